@@ -32,7 +32,7 @@ endif
 
 # Headers take most of a compiler's time, so the files of a library are compiled eight at a time, and a name in an anonymous
 # namespace is unique in its library.
-together = ['unity=on', 'unity_size=8']
+unity = ['unity=on', 'unity_size=8']
 add_project_arguments(cpp.get_supported_arguments('-Wno-subobject-linkage'), language: 'cpp')  # takes the included files for headers
 
 # Dependencies.  `feature` options: auto takes what is there, enabled fails where it is missing.
@@ -56,10 +56,10 @@ boost_dep = dependency('boost', version: '>=1.74')
 openssl_dep = dependency('openssl', version: '>=3.0')
 
 ucx_dep = dependency('ucx', version: '>=1.13', required: get_option('ucx'))
-# Only its headers: transports/ofi_library.cc loads it when a run needs it.
+# Only its headers: transports/libfabric/ofi_library.cc loads it when a run needs it.
 libfabric_dep = dependency('libfabric', version: '>=1.17', required: get_option('libfabric')).partial_dependency(
   compile_args: true, includes: true)
-# Only its headers, likewise: runtime/cli/doctor_gpus.cc loads it.
+# Only its headers, likewise: cli/doctor_gpus.cc loads it.
 hwloc_dep = dependency('hwloc', version: '>=2.1', required: get_option('hwloc')).partial_dependency(
   compile_args: true, includes: true)
 
@@ -78,17 +78,6 @@ if cuda_found
     dependencies: [cudart_dep, threads_dep, cpp.find_library('dl', required: false), cpp.find_library('rt', required: false)])
 endif
 
-# Found so that `gossamer doctor` and the summary below can tell; no code uses them yet.
-gpu_found = {}
-cuda_inc = cuda_found ? ['-I' + cuda_home / 'include'] : []
-nccl_dep = cpp.find_library('nccl', has_headers: 'nccl.h', header_args: cuda_inc, required: get_option('nccl'))
-gpu_found += {'NCCL': nccl_dep.found()}
-torch_found = not get_option('torch').disabled() and cpp.has_header('torch/script.h')
-if get_option('torch').enabled() and not torch_found
-  error('torch/script.h not found: name its folders in CPLUS_INCLUDE_PATH, or build with -Dtorch=disabled')
-endif
-gpu_found += {'libtorch': torch_found}
-
 subdir('base')
 subdir('topologies')
 subdir('kernels')
@@ -96,6 +85,10 @@ subdir('transports')
 subdir('gossip')
 subdir('trainer')
 subdir('runtime')
+subdir('simulator')
+subdir('sweep')
+subdir('benchmarks')
+subdir('cli')
 subdir('python')
 
 # What `meson install` gives to others: the libraries, their headers under include/gossamer, and a pkg-config file.
@@ -128,4 +121,3 @@ summary({
     'libfabric': libfabric_dep,
     'CUDA': cuda_found ? nvcc.full_path() : 'NO ' + cuda_lacks,
   }, section: 'Features', bool_yn: true)
-summary(gpu_found, section: 'Found, not used yet', bool_yn: true)

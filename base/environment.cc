@@ -1,4 +1,4 @@
-#include "runtime/config/environment.h"
+#include "base/environment.h"
 
 #include <fmt/format.h>
 #include <unistd.h>

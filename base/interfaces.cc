@@ -1,4 +1,4 @@
-#include "transports/interfaces.h"
+#include "base/interfaces.h"
 
 #include <arpa/inet.h>
 #include <ifaddrs.h>

@@ -1,4 +1,4 @@
-#include "runtime/results/text.h"
+#include "base/text.h"
 
 #include <fmt/format.h>
 

@@ -1,4 +1,4 @@
-#include "runtime/config/version.h"
+#include "base/version.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "runtime/bench/bare_libfabric.h"
+#include "benchmarks/bare_libfabric.h"
 
 #include <rdma/fi_cm.h>
 #include <rdma/fi_domain.h>
@@ -17,11 +17,11 @@
 #include <vector>
 
 #include "base/serial.h"
-#include "runtime/bench/figures.h"
-#include "runtime/bench/talk.h"
-#include "runtime/bench/transport_measure.h"
-#include "transports/interfaces.h"
-#include "transports/ofi_provider.h"
+#include "benchmarks/figures.h"
+#include "benchmarks/talk.h"
+#include "benchmarks/transport_measure.h"
+#include "base/interfaces.h"
+#include "transports/libfabric/ofi_provider.h"
 
 namespace gossamer::bench {
 namespace {

@@ -2,8 +2,8 @@
 #include <memory>
 #include <string>
 
-#include "runtime/bench/bare_libfabric.h"
-#include "runtime/bench/transport_measure.h"
+#include "benchmarks/bare_libfabric.h"
+#include "benchmarks/transport_measure.h"
 
 namespace gossamer::bench {
 

@@ -1,4 +1,4 @@
-#include "runtime/bench/codec_cases.h"
+#include "benchmarks/codec_cases.h"
 
 #include <algorithm>
 #include <cmath>

@@ -1,4 +1,4 @@
-#include "runtime/bench/device_measure.h"
+#include "benchmarks/device_measure.h"
 
 #include <cstdint>
 #include <memory>
@@ -6,7 +6,7 @@
 
 #include "kernels/device/codecs.h"
 #include "kernels/device/vector.h"
-#include "runtime/bench/codec_cases.h"
+#include "benchmarks/codec_cases.h"
 
 namespace gossamer {
 namespace {

@@ -11,7 +11,7 @@
 
 #include "base/result.h"
 #include "kernels/device/stream.h"
-#include "runtime/bench/kernels_measure.h"
+#include "benchmarks/kernels_measure.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "runtime/bench/exchange_measure.h"
+#include "benchmarks/exchange_measure.h"
 
 #include <fmt/format.h>
 
@@ -13,9 +13,9 @@
 #include "base/memory.h"
 #include "base/reserved_port.h"
 #include "kernels/parallel.h"
-#include "runtime/bench/figures.h"
-#include "runtime/bench/memory_limits.h"
-#include "runtime/bench/talk.h"
+#include "benchmarks/figures.h"
+#include "benchmarks/memory_limits.h"
+#include "benchmarks/talk.h"
 #include "runtime/session/session.h"
 #include "topologies/topology_spec.h"
 
@@ -137,7 +137,7 @@ Result<> serve_exchange(const std::string& what) {
 Result<std::map<std::string, double>> measure_reference(const std::string& name, const Exchange& exchange) {
   std::error_code error;
   const auto folder = std::filesystem::read_symlink("/proc/self/exe", error).parent_path();
-  const std::string program = (folder / "bench" / ("exchange_" + name)).string();
+  const std::string program = (folder.parent_path() / "benchmarks" / ("exchange_" + name)).string();
   if (!std::filesystem::exists(program, error))
     return fail(Errc::unsupported,
                 fmt::format("{} is not in this build (`tools/setup bench` installs what it needs)", name));

@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "base/result.h"
-#include "runtime/cli/exit_code.h"
+#include "runtime/launcher/exit_code.h"
 
 namespace gossamer::bench {
 

@@ -1,4 +1,4 @@
-#include "runtime/bench/kernels_measure.h"
+#include "benchmarks/kernels_measure.h"
 
 #include <fmt/format.h>
 
@@ -14,10 +14,10 @@
 #include "base/memory.h"
 #include "kernels/parallel.h"
 #include "kernels/vector.h"
-#include "runtime/bench/codec_cases.h"
-#include "runtime/bench/figures.h"
-#include "runtime/bench/memory_limits.h"
-#include "runtime/bench/torch_reference.h"
+#include "benchmarks/codec_cases.h"
+#include "benchmarks/figures.h"
+#include "benchmarks/memory_limits.h"
+#include "benchmarks/torch_reference.h"
 
 namespace gossamer {
 namespace {

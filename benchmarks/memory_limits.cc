@@ -1,8 +1,8 @@
-#include "runtime/bench/memory_limits.h"
+#include "benchmarks/memory_limits.h"
 
 // Highway compiles the loops for every kind of processor and chooses at run time.
 #undef HWY_TARGET_INCLUDE
-#define HWY_TARGET_INCLUDE "runtime/bench/memory_limits.cc"
+#define HWY_TARGET_INCLUDE "benchmarks/memory_limits.cc"
 #include <hwy/cache_control.h>
 #include <hwy/foreach_target.h>
 #include <hwy/highway.h>

@@ -1,12 +1,12 @@
 # `gossamer bench`: nothing else depends on it.
-bench_sources = ['codec_cases.cc', 'device_measure.cc', 'exchange_command.cc', 'exchange_measure.cc', 'kernels_command.cc', 'kernels_measure.cc', 'memory_limits.cc', 'talk.cc', 'torch_reference.cc',
-  'transport_command.cc', 'transport_measure.cc', 'transport_references.cc']
-bench_sources += libfabric_dep.found() ? 'bare_libfabric.cc' : 'bare_libfabric_absent.cc'
-bench_command_lib = static_library('gossamer_bench_command', bench_sources, include_directories: root_inc,
-  dependencies: [commands_dep, gossip_dep, kernels_dep, cuda_dep, transports_dep, results_dep, base_dep, json_dep.as_system(), fmt_dep,
+bench_sources = ['codec_cases.cc', 'device_measure.cc', 'exchange_measure.cc', 'kernels_measure.cc', 'memory_limits.cc', 'talk.cc', 'torch_reference.cc',
+  'transport_measure.cc', 'transport_references.cc']
+bench_sources += libfabric_dep.found() ? 'bare_libfabric.cc' : 'bare_libfabric_stub.cc'
+benchmarks_lib = static_library('gossamer_benchmarks', bench_sources, include_directories: root_inc,
+  dependencies: [runtime_dep, gossip_dep, kernels_dep, cuda_dep, transports_dep, worker_dep, base_dep, json_dep.as_system(), fmt_dep,
                  threads_dep] + (libfabric_dep.found() ? [libfabric_dep] : []))
-bench_command_dep = declare_dependency(link_with: bench_command_lib, include_directories: root_inc,
-  dependencies: [runtime_dep, gossip_dep, kernels_dep, cuda_dep, transports_dep, results_dep])
+benchmarks_dep = declare_dependency(link_with: benchmarks_lib, include_directories: root_inc,
+  dependencies: [runtime_dep, gossip_dep, kernels_dep, cuda_dep, transports_dep, worker_dep])
 
 # The references of `bench exchange`: programs without Gossamer's code, which `gossamer` finds beside itself.
 reference_args = ['-O3'] + cpp.get_supported_arguments('-march=native')

@@ -1,4 +1,4 @@
-#include "runtime/bench/talk.h"
+#include "benchmarks/talk.h"
 
 #include <fcntl.h>
 #include <poll.h>

@@ -1,4 +1,4 @@
-#include "runtime/bench/torch_reference.h"
+#include "benchmarks/torch_reference.h"
 
 #include <fmt/format.h>
 #include <sys/mman.h>
@@ -10,7 +10,7 @@
 #include <sstream>
 
 #include "base/file_descriptor.h"
-#include "runtime/bench/talk.h"
+#include "benchmarks/talk.h"
 
 namespace gossamer::bench {
 namespace {

@@ -1,4 +1,4 @@
-#include "runtime/bench/transport_measure.h"
+#include "benchmarks/transport_measure.h"
 
 #include <poll.h>
 #include <sched.h>
@@ -14,8 +14,8 @@
 
 #include "base/relax.h"
 #include "base/serial.h"
-#include "runtime/bench/bare_libfabric.h"
-#include "runtime/bench/talk.h"
+#include "benchmarks/bare_libfabric.h"
+#include "benchmarks/talk.h"
 
 namespace gossamer::bench {
 namespace {

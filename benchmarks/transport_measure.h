@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "base/result.h"
-#include "transports/transports.h"
+#include "transports/factory/transports.h"
 
 namespace gossamer::bench {
 

@@ -1,4 +1,4 @@
-#include "runtime/bench/transport_references.h"
+#include "benchmarks/transport_references.h"
 
 #include <poll.h>
 
@@ -11,9 +11,9 @@
 #include <vector>
 
 #include "base/reserved_port.h"
-#include "runtime/bench/bare_libfabric.h"
-#include "runtime/bench/figures.h"
-#include "runtime/bench/talk.h"
+#include "benchmarks/bare_libfabric.h"
+#include "benchmarks/figures.h"
+#include "benchmarks/talk.h"
 
 namespace gossamer::bench {
 namespace {

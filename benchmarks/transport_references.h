@@ -5,7 +5,7 @@
 #include <string>
 
 #include "base/result.h"
-#include "runtime/bench/transport_measure.h"
+#include "benchmarks/transport_measure.h"
 
 namespace gossamer::bench {
 

@@ -11,10 +11,10 @@
 #include <vector>
 
 #include "base/nearest.h"
-#include "runtime/cli/commands.h"
+#include "cli/commands.h"
 #include "runtime/config/combinations.h"
 #include "runtime/config/presets.h"
-#include "runtime/results/table.h"
+#include "runtime/report/table.h"
 
 namespace gossamer {
 namespace {

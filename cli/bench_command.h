@@ -5,7 +5,7 @@
 #include <type_traits>
 #include <utility>
 
-#include "runtime/cli/command_line.h"
+#include "cli/command_line.h"
 
 namespace gossamer {
 

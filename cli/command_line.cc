@@ -1,4 +1,4 @@
-#include "runtime/cli/command_line.h"
+#include "cli/command_line.h"
 
 #include <fcntl.h>
 #include <fmt/format.h>
@@ -14,7 +14,7 @@
 #include <filesystem>
 
 #include "base/nearest.h"
-#include "runtime/cli/exit_code.h"
+#include "runtime/launcher/exit_code.h"
 
 namespace gossamer {
 namespace {

@@ -1,7 +1,7 @@
 // The commands, each from the file that is named after it.
 #pragma once
 
-#include "runtime/cli/command_line.h"
+#include "cli/command_line.h"
 
 namespace gossamer {
 
@@ -11,5 +11,8 @@ Command simulate_command();
 Command sweep_command();
 Command topology_command();
 Command watch_command();
+
+// Executes the launch request on standard input. Returns the exit code.
+int host_command();
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-#include "runtime/cli/doctor.h"
+#include "cli/doctor.h"
 
 #include <fmt/format.h>
 #include <sys/resource.h>
@@ -11,11 +11,11 @@
 #include <nlohmann/json.hpp>
 
 #include "base/file.h"
-#include "runtime/cli/run_command.h"
-#include "runtime/config/place.h"
-#include "runtime/config/version.h"
+#include "cli/run_command.h"
+#include "runtime/config/launch_info.h"
+#include "base/version.h"
 #include "runtime/control/preflight.h"
-#include "transports/interfaces.h"
+#include "base/interfaces.h"
 
 namespace gossamer {
 namespace {

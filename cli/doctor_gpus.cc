@@ -6,7 +6,7 @@
 #include <memory>
 #include <type_traits>
 
-#include "runtime/cli/doctor.h"
+#include "cli/doctor.h"
 
 #ifdef GOSSAMER_HAVE_HWLOC
 #include <hwloc.h>

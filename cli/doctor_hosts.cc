@@ -4,17 +4,17 @@
 #include <ctime>
 #include <nlohmann/json.hpp>
 
-#include "runtime/cli/command_line.h"
-#include "runtime/cli/doctor.h"
-#include "runtime/cli/exit_code.h"
-#include "runtime/cli/hosts.h"
-#include "runtime/config/run_file.h"
+#include "cli/command_line.h"
+#include "cli/doctor.h"
+#include "runtime/launcher/exit_code.h"
+#include "cli/hosts.h"
+#include "runtime/config/run_config.h"
 #include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
 #include "runtime/control/key.h"
 #include "runtime/control/preflight.h"
-#include "runtime/results/table.h"
-#include "transports/interfaces.h"
+#include "runtime/report/table.h"
+#include "base/interfaces.h"
 
 namespace gossamer {
 namespace {

@@ -1,4 +1,4 @@
-#include "runtime/cli/doctor.h"
+#include "cli/doctor.h"
 
 #include <dlfcn.h>
 #include <fmt/format.h>
@@ -12,8 +12,8 @@
 
 #include "base/file.h"
 #include "transports/device_memory.h"
-#include "transports/ofi.h"
-#include "transports/ucx.h"
+#include "transports/libfabric/ofi.h"
+#include "transports/ucx/ucx.h"
 
 #ifdef GOSSAMER_HAVE_UCX
 #include <ucp/api/ucp.h>

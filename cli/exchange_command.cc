@@ -1,4 +1,4 @@
-#include "runtime/bench/bench_command.h"
+#include "cli/bench_command.h"
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
@@ -12,9 +12,9 @@
 #include <string>
 #include <vector>
 
-#include "runtime/bench/exchange_measure.h"
-#include "runtime/bench/figures.h"
-#include "runtime/results/table.h"
+#include "benchmarks/exchange_measure.h"
+#include "benchmarks/figures.h"
+#include "runtime/report/table.h"
 
 namespace gossamer {
 namespace {

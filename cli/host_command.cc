@@ -10,15 +10,15 @@
 #include "base/file.h"
 #include "base/file_descriptor.h"
 #include "base/reserved_port.h"
-#include "runtime/cli/doctor.h"
-#include "runtime/cli/exit_code.h"
-#include "runtime/cli/launch.h"
-#include "runtime/cli/order.h"
-#include "runtime/cli/run_command.h"
+#include "cli/doctor.h"
+#include "runtime/launcher/exit_code.h"
+#include "runtime/launcher/launch.h"
+#include "runtime/launcher/launch_request.h"
+#include "cli/run_command.h"
 #include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
-#include "runtime/results/run_folder.h"
-#include "transports/interfaces.h"
+#include "runtime/monitor/output_dir.h"
+#include "base/interfaces.h"
 
 namespace gossamer {
 namespace {

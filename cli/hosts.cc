@@ -1,4 +1,4 @@
-#include "runtime/cli/hosts.h"
+#include "cli/hosts.h"
 
 #include <fcntl.h>
 #include <fmt/format.h>
@@ -12,12 +12,12 @@
 
 #include "base/file.h"
 #include "base/file_descriptor.h"
-#include "runtime/cli/exit_code.h"
-#include "runtime/cli/run_command.h"
+#include "runtime/launcher/exit_code.h"
+#include "cli/run_command.h"
 #include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
 #include "runtime/control/key.h"
-#include "runtime/results/run_folder.h"
+#include "runtime/monitor/output_dir.h"
 
 namespace gossamer {
 namespace {

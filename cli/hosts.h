@@ -11,9 +11,9 @@
 
 #include "base/reserved_port.h"
 #include "base/result.h"
-#include "runtime/cli/launch.h"
-#include "runtime/cli/order.h"
-#include "runtime/config/environment.h"
+#include "runtime/launcher/launch.h"
+#include "runtime/launcher/launch_request.h"
+#include "base/environment.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "runtime/bench/bench_command.h"
+#include "cli/bench_command.h"
 
 #include <fmt/format.h>
 
@@ -7,9 +7,9 @@
 #include <nlohmann/json.hpp>
 
 #include "kernels/cuda/cuda.h"
-#include "runtime/bench/device_measure.h"
-#include "runtime/bench/figures.h"
-#include "runtime/bench/kernels_measure.h"
+#include "benchmarks/device_measure.h"
+#include "benchmarks/figures.h"
+#include "benchmarks/kernels_measure.h"
 
 namespace gossamer {
 namespace {

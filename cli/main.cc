@@ -5,15 +5,15 @@
 #include <memory>
 #include <utility>
 
-#include "runtime/cli/command_line.h"
-#include "runtime/cli/commands.h"
-#include "runtime/cli/doctor.h"
-#include "runtime/cli/exit_code.h"
-#include "runtime/cli/order.h"
-#include "runtime/cli/run_command.h"
-#include "runtime/cli/stop_signals.h"
+#include "cli/command_line.h"
+#include "cli/commands.h"
+#include "cli/doctor.h"
+#include "runtime/launcher/exit_code.h"
+#include "runtime/launcher/launch_request.h"
+#include "cli/run_command.h"
+#include "runtime/launcher/stop_signals.h"
 #include "runtime/config/option_list.h"
-#include "runtime/config/version.h"
+#include "base/version.h"
 
 namespace gossamer {
 namespace {

@@ -19,16 +19,19 @@ endif
 if cuda_found
   built_with += '"CUDA"'
 endif
-foreach name, found : gpu_found
-  if found
-    built_with += '"@0@ (not used yet)"'.format(name)
-  endif
-endforeach
 cli_args += '-DGOSSAMER_BUILT_WITH=' + ','.join(built_with)
 commands_lib = static_library('gossamer_commands',
-  'algorithms_command.cc', 'command_line.cc', 'doctor.cc', 'doctor_gpus.cc', 'doctor_hosts.cc', 'doctor_libraries.cc', 'host_command.cc', 'hosts.cc', 'launch.cc',
-  'order.cc', 'peer.cc', 'processes.cc', 'report_command.cc', 'run_command.cc', 'start_command.cc', 'stop_signals.cc', 'topology_command.cc', 'topology_design.cc', 'watch_command.cc',
+  'algorithms_command.cc', 'command_line.cc', 'doctor.cc', 'doctor_gpus.cc', 'doctor_hosts.cc', 'doctor_libraries.cc', 'host_command.cc', 'hosts.cc',
+  'peer.cc', 'report_command.cc', 'run_command.cc', 'start_command.cc', 'topology_command.cc', 'topology_design.cc', 'watch_command.cc',
   include_directories: root_inc, cpp_args: cli_args,
   dependencies: [runtime_dep, network_options_dep, doctor_deps, cli11_dep.as_system(), json_dep.as_system(), fmt_dep, threads_dep],
-  override_options: together + ['optimization=1'])
+  override_options: unity + ['optimization=1'])
 commands_dep = declare_dependency(link_with: commands_lib, include_directories: root_inc, dependencies: [runtime_dep, network_options_dep, fmt_dep])
+
+gossamer_exe = executable('gossamer', 'main.cc', dependencies: commands_dep, override_options: 'optimization=1', install: true)
+# `simulate`, `sweep` and `bench` are a separate executable, so that examples/quickstart need not build them.
+tool_commands_lib = static_library('gossamer_tool_commands',
+  'exchange_command.cc', 'kernels_command.cc', 'simulate_command.cc', 'sweep_command.cc', 'transport_command.cc',
+  dependencies: [commands_dep, benchmarks_dep, sweep_dep, json_dep.as_system()], override_options: 'optimization=1')
+gossamer_tools_exe = executable('gossamer-tools', 'tools_main.cc', link_with: tool_commands_lib, dependencies: commands_dep,
+  override_options: 'optimization=1', install: true)

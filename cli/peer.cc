@@ -3,10 +3,10 @@
 #include <thread>
 #include <utility>
 
-#include "runtime/cli/run_command.h"
+#include "cli/run_command.h"
 #include "runtime/node/node_session.h"
-#include "runtime/results/training.h"
-#include "runtime/watch/watch.h"
+#include "runtime/worker/training.h"
+#include "runtime/dashboard/watch.h"
 #include "trainer/partition.h"
 
 namespace gossamer {

@@ -1,4 +1,4 @@
-#include "runtime/cli/report_command.h"
+#include "cli/report_command.h"
 
 #include <fmt/format.h>
 
@@ -9,11 +9,11 @@
 #include <set>
 
 #include "base/file.h"
-#include "runtime/cli/commands.h"
-#include "runtime/results/html.h"
-#include "runtime/results/run_folder.h"
-#include "runtime/results/summary.h"
-#include "runtime/results/table.h"
+#include "cli/commands.h"
+#include "runtime/report/html.h"
+#include "runtime/monitor/output_dir.h"
+#include "runtime/metrics/summary.h"
+#include "runtime/report/table.h"
 
 namespace gossamer {
 namespace {

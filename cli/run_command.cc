@@ -1,4 +1,4 @@
-#include "runtime/cli/run_command.h"
+#include "cli/run_command.h"
 
 #include <fmt/format.h>
 #include <sched.h>
@@ -10,14 +10,14 @@
 #include <thread>
 
 #include "base/file.h"
-#include "runtime/cli/exit_code.h"
-#include "runtime/cli/hosts.h"
-#include "runtime/cli/stop_signals.h"
+#include "runtime/launcher/exit_code.h"
+#include "cli/hosts.h"
+#include "runtime/launcher/stop_signals.h"
 #include "runtime/config/check_run.h"
-#include "runtime/results/checkpoint_files.h"
-#include "runtime/results/run_folder.h"
+#include "runtime/checkpoint/checkpoint_files.h"
+#include "runtime/monitor/output_dir.h"
 #include "runtime/session/session.h"
-#include "runtime/watch/watch.h"
+#include "runtime/dashboard/watch.h"
 #include "transports/loopback.h"
 
 namespace gossamer {

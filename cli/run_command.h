@@ -12,10 +12,10 @@
 #include "base/log.h"
 #include "base/result.h"
 #include "kernels/cuda/cuda.h"
-#include "runtime/cli/command_line.h"
-#include "runtime/config/environment.h"
-#include "runtime/config/place.h"
-#include "runtime/config/run_file.h"
+#include "cli/command_line.h"
+#include "base/environment.h"
+#include "runtime/config/launch_info.h"
+#include "runtime/config/run_config.h"
 
 namespace gossamer {
 
@@ -76,7 +76,7 @@ Result<std::vector<CudaDevice>> gpus_to_train_on();
 
 // Both print errors to standard error and return the exit code of the command.
 //
-// run_command() starts a process for each peer (runtime/cli/launch.h), and each calls `peer_main`.  Over the
+// run_command() starts a process for each peer (runtime/launcher/launch.h), and each calls `peer_main`.  Over the
 // loopback transport, which joins the threads of one process, it calls `peer_main` on one thread per peer.
 int run_command(const RunArguments& arguments, const PeerMain& peer_main);
 int peer_command(const PeerArguments& arguments, const PeerMain& peer_main);

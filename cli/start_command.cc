@@ -6,8 +6,8 @@
 #include <filesystem>
 
 #include "base/nearest.h"
-#include "runtime/cli/hosts.h"
-#include "runtime/cli/run_command.h"
+#include "cli/hosts.h"
+#include "cli/run_command.h"
 #include "runtime/config/first_key.h"
 
 namespace gossamer {

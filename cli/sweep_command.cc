@@ -2,8 +2,8 @@
 
 #include <memory>
 
-#include "runtime/cli/commands.h"
-#include "runtime/sweep/sweep.h"
+#include "cli/commands.h"
+#include "sweep/sweep.h"
 
 namespace gossamer {
 

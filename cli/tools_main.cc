@@ -1,8 +1,8 @@
 // `gossamer-tools`: the commands of `gossamer` that a first run does not need. They are a program of their
 // own, so that the first build is quick.
-#include "runtime/bench/bench_command.h"
-#include "runtime/cli/command_line.h"
-#include "runtime/cli/commands.h"
+#include "cli/bench_command.h"
+#include "cli/command_line.h"
+#include "cli/commands.h"
 
 int main(int argc, char** argv) {
   using namespace gossamer;

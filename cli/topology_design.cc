@@ -7,13 +7,13 @@
 #include <vector>
 
 #include "base/file.h"
-#include "runtime/cli/commands.h"
-#include "runtime/cli/topology_design.h"
-#include "runtime/results/table.h"
-#include "runtime/simulator/network_options.h"
-#include "topologies/check.h"
-#include "topologies/design.h"
-#include "topologies/draw.h"
+#include "cli/commands.h"
+#include "cli/topology_design.h"
+#include "runtime/report/table.h"
+#include "simulator/network_options.h"
+#include "topologies/analysis/check.h"
+#include "topologies/analysis/design.h"
+#include "topologies/analysis/draw.h"
 #include "topologies/topology_file.h"
 
 namespace gossamer {

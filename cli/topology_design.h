@@ -3,9 +3,9 @@
 
 #include <cstddef>
 
-#include "runtime/cli/command_line.h"
-#include "runtime/simulator/network_options.h"
-#include "topologies/draw.h"
+#include "cli/command_line.h"
+#include "simulator/network_options.h"
+#include "topologies/analysis/draw.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "runtime/bench/bench_command.h"
+#include "cli/bench_command.h"
 
 #include <fmt/format.h>
 
@@ -12,10 +12,10 @@
 #include <string>
 #include <vector>
 
-#include "runtime/bench/figures.h"
-#include "runtime/bench/transport_measure.h"
-#include "runtime/bench/transport_references.h"
-#include "runtime/results/table.h"
+#include "benchmarks/figures.h"
+#include "benchmarks/transport_measure.h"
+#include "benchmarks/transport_references.h"
+#include "runtime/report/table.h"
 
 namespace gossamer {
 namespace {

@@ -15,15 +15,15 @@
 
 #include "base/clock.h"
 #include "base/file.h"
-#include "runtime/cli/commands.h"
-#include "runtime/cli/exit_code.h"
+#include "cli/commands.h"
+#include "runtime/launcher/exit_code.h"
 #include "runtime/control/addresses.h"
-#include "runtime/results/status_line.h"
-#include "runtime/results/summary.h"
-#include "runtime/results/table.h"
-#include "runtime/results/text.h"
-#include "runtime/watch/event_client.h"
-#include "runtime/watch/watch.h"
+#include "runtime/report/status_line.h"
+#include "runtime/metrics/summary.h"
+#include "runtime/report/table.h"
+#include "base/text.h"
+#include "runtime/dashboard/event_client.h"
+#include "runtime/dashboard/watch.h"
 
 namespace gossamer {
 namespace {
@@ -69,7 +69,7 @@ std::string end_words(const std::string& text, double loss, double accuracy, con
                      report.empty() ? "" : "\nreport: " + report);
 }
 
-// A run as the events of its page tell it (runtime/watch/live_text.h).
+// A run as the events of its page tell it (runtime/dashboard/live_text.h).
 class Watched {
  public:
   void take(const EventClient::Event& event) {

@@ -1,4 +1,4 @@
-#include "gossip/part_engine.h"
+#include "gossip/bucket_engine.h"
 
 #include <fmt/format.h>
 #include <algorithm>
@@ -11,7 +11,7 @@
 #include "base/check.h"
 #include "kernels/vector.h"
 #include "topologies/topology_spec.h"
-#include "topologies/without.h"
+#include "topologies/repair.h"
 
 namespace gossamer {
 namespace {

@@ -1,7 +1,7 @@
 // Backup workers: rounds that close without their last payloads.
 #include <fmt/format.h>
 
-#include "gossip/part_engine.h"
+#include "gossip/bucket_engine.h"
 
 namespace gossamer {
 

@@ -6,7 +6,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "gossip/part_engine.h"
+#include "gossip/bucket_engine.h"
 #include "kernels/device/stream.h"
 
 namespace gossamer {

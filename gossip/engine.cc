@@ -6,7 +6,7 @@
 
 #include "base/check.h"
 #include "gossip/average.h"
-#include "gossip/part_engine.h"
+#include "gossip/bucket_engine.h"
 #include "kernels/buffer.h"
 
 namespace gossamer {

@@ -1,9 +1,9 @@
 subdir('mixers')
 # gossip_dep is for the folders above.
 gossip_lib = static_library('gossamer_gossip',
-  'algorithms.cc', 'average.cc', 'engine.cc', 'fusion.cc', 'membership.cc', 'outer_optimizer.cc', 'part_engine.cc', 'part_engine_missing.cc', 'part_engine_questions.cc', 'periodic_average.cc', 'ratio_warmup.cc', 'requirements.cc',
+  'algorithms.cc', 'average.cc', 'engine.cc', 'fusion.cc', 'membership.cc', 'outer_optimizer.cc', 'bucket_engine.cc', 'bucket_engine_missing.cc', 'bucket_engine_requests.cc', 'periodic_average.cc', 'ratio_warmup.cc', 'requirements.cc',
   mixer_files,
   include_directories: root_inc, dependencies: [base_dep, topologies_dep, kernels_dep, transports_dep, xxhash_dep],
-  override_options: together, install: true)
+  override_options: unity, install: true)
 gossip_dep = declare_dependency(link_with: gossip_lib, include_directories: root_inc,
   dependencies: [transports_dep, kernels_dep, topologies_dep, base_dep])

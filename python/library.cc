@@ -19,15 +19,15 @@
 #include "kernels/cuda/cuda.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/first_key.h"
-#include "runtime/config/place.h"
-#include "runtime/config/run_file.h"
-#include "runtime/config/version.h"
-#include "runtime/results/common_step.h"
-#include "runtime/results/reporter.h"
-#include "runtime/results/run_folder.h"
-#include "runtime/session/agreement.h"
+#include "runtime/config/launch_info.h"
+#include "runtime/config/run_config.h"
+#include "base/version.h"
+#include "runtime/checkpoint/pause_coordinator.h"
+#include "runtime/monitor/reporter.h"
+#include "runtime/monitor/output_dir.h"
+#include "runtime/session/config_fields.h"
 #include "runtime/session/session.h"
-#include "runtime/watch/watch.h"
+#include "runtime/dashboard/watch.h"
 
 // Of the interpreter that has loaded this library, if one has (its stable ABI).
 extern "C" {

@@ -1,4 +1,4 @@
-#include "runtime/simulator/checkers.h"
+#include "simulator/checkers.h"
 
 #include <fmt/format.h>
 #include <xxhash.h>

@@ -39,7 +39,7 @@
 
 #include "gossip/algorithms.h"
 #include "gossip/mixer.h"
-#include "runtime/simulator/events.h"
+#include "simulator/events.h"
 #include "trainer/optimizer.h"
 
 namespace gossamer::sim {

@@ -1,4 +1,4 @@
-#include "runtime/simulator/consensus.h"
+#include "simulator/consensus.h"
 
 #include <fmt/format.h>
 #include <cmath>

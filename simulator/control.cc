@@ -1,4 +1,4 @@
-#include "runtime/simulator/control.h"
+#include "simulator/control.h"
 
 #include <fmt/format.h>
 #include <algorithm>

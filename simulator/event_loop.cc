@@ -1,4 +1,4 @@
-#include "runtime/simulator/playing.h"
+#include "simulator/event_loop.h"
 
 #include <fmt/format.h>
 #include <algorithm>

@@ -11,13 +11,13 @@
 
 #include "base/log.h"
 #include "base/random.h"
-#include "runtime/results/training.h"
-#include "runtime/simulator/checkers.h"
-#include "runtime/simulator/control.h"
-#include "runtime/simulator/events.h"
-#include "runtime/simulator/fiber.h"
-#include "runtime/simulator/network.h"
-#include "runtime/simulator/simulation.h"
+#include "runtime/worker/training.h"
+#include "simulator/checkers.h"
+#include "simulator/control.h"
+#include "simulator/events.h"
+#include "simulator/fiber.h"
+#include "simulator/network.h"
+#include "simulator/simulation.h"
 #include "trainer/data.h"
 
 namespace gossamer::sim {

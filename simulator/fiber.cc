@@ -1,4 +1,4 @@
-#include "runtime/simulator/fiber.h"
+#include "simulator/fiber.h"
 
 #include <sys/mman.h>
 #include <ucontext.h>

@@ -5,10 +5,10 @@ network_options_dep = declare_dependency(link_with: network_options_lib, include
 
 # Runs in virtual time, with the classes of production.
 simulator_lib = static_library('gossamer_simulator',
-  'checkers.cc', 'consensus.cc', 'control.cc', 'fiber.cc', 'network.cc', 'playing.cc', 'simulation.cc',
+  'checkers.cc', 'consensus.cc', 'control.cc', 'fiber.cc', 'network.cc', 'event_loop.cc', 'simulation.cc',
   include_directories: root_inc,
-  dependencies: [network_options_dep, results_dep, session_dep, config_dep, gossip_dep, trainer_dep, transports_dep, kernels_dep, topologies_dep, base_dep, fmt_dep,
+  dependencies: [network_options_dep, worker_dep, session_dep, config_dep, gossip_dep, trainer_dep, transports_dep, kernels_dep, topologies_dep, base_dep, fmt_dep,
                  xxhash_dep],
-  override_options: together, install: true)
+  override_options: unity, install: true)
 simulator_dep = declare_dependency(link_with: simulator_lib, include_directories: root_inc,
-  dependencies: [network_options_dep, results_dep, session_dep, gossip_dep, trainer_dep, transports_dep, kernels_dep, topologies_dep, base_dep])
+  dependencies: [network_options_dep, worker_dep, session_dep, gossip_dep, trainer_dep, transports_dep, kernels_dep, topologies_dep, base_dep])

@@ -1,4 +1,4 @@
-#include "runtime/simulator/network.h"
+#include "simulator/network.h"
 
 #include <fmt/format.h>
 #include <xxhash.h>

@@ -20,8 +20,8 @@
 
 #include "base/ids.h"
 #include "base/random.h"
-#include "runtime/simulator/events.h"
-#include "runtime/simulator/network_options.h"
+#include "simulator/events.h"
+#include "simulator/network_options.h"
 #include "transports/fabric.h"
 
 namespace gossamer::sim {

@@ -1,4 +1,4 @@
-#include "runtime/simulator/network_options.h"
+#include "simulator/network_options.h"
 
 #include <fmt/format.h>
 #include <algorithm>

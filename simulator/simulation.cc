@@ -1,4 +1,4 @@
-#include "runtime/simulator/simulation.h"
+#include "simulator/simulation.h"
 
 #include <fmt/format.h>
 #include <xxhash.h>
@@ -10,7 +10,7 @@
 #include "gossip/fusion.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
-#include "runtime/simulator/playing.h"
+#include "simulator/event_loop.h"
 #include "topologies/topology_spec.h"
 #include "trainer/partition.h"
 

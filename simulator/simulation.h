@@ -18,10 +18,10 @@
 
 #include "base/result.h"
 #include "gossip/mixer.h"
-#include "runtime/config/run_file.h"
-#include "runtime/simulator/checkers.h"
-#include "runtime/simulator/network.h"
-#include "runtime/simulator/network_options.h"
+#include "runtime/config/run_config.h"
+#include "simulator/checkers.h"
+#include "simulator/network.h"
+#include "simulator/network_options.h"
 
 namespace gossamer::sim {
 

@@ -1,4 +1,4 @@
-#include "runtime/sweep/cells.h"
+#include "sweep/cells.h"
 
 #include <fmt/format.h>
 

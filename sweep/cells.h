@@ -6,8 +6,8 @@
 #include <vector>
 
 #include "base/result.h"
-#include "runtime/config/run_file.h"
-#include "runtime/sweep/sweep_file.h"
+#include "runtime/config/run_config.h"
+#include "sweep/sweep_file.h"
 
 namespace gossamer::sweep {
 

@@ -1,4 +1,4 @@
-#include "runtime/sweep/figure.h"
+#include "sweep/figure.h"
 
 #include <fmt/format.h>
 
@@ -6,8 +6,8 @@
 #include <cmath>
 #include <iterator>
 
-#include "runtime/results/text.h"
-#include "runtime/sweep/results.h"
+#include "base/text.h"
+#include "sweep/results.h"
 
 namespace gossamer::sweep {
 namespace {

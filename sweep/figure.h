@@ -9,7 +9,7 @@
 #include <utility>
 #include <vector>
 
-#include "runtime/results/axis.h"
+#include "runtime/report/axis.h"
 
 namespace gossamer::sweep {
 

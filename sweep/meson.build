@@ -2,6 +2,6 @@
 sweep_lib = static_library('gossamer_sweep',
   'cells.cc', 'figure.cc', 'pace.cc', 'page.cc', 'presentation.cc', 'results.cc', 'statistics.cc', 'sweep.cc', 'sweep_file.cc', 'trial.cc', 'trials.cc', 'tuning.cc',
   include_directories: root_inc,
-  dependencies: [simulator_dep, results_dep, config_dep, topologies_dep, base_dep, boost_dep, json_dep, xxhash_dep, fmt_dep],
-  override_options: together + ['optimization=1'])
-sweep_dep = declare_dependency(link_with: sweep_lib, include_directories: root_inc, dependencies: [simulator_dep, results_dep, config_dep])
+  dependencies: [simulator_dep, worker_dep, config_dep, topologies_dep, base_dep, boost_dep, json_dep, xxhash_dep, fmt_dep],
+  override_options: unity + ['optimization=1'])
+sweep_dep = declare_dependency(link_with: sweep_lib, include_directories: root_inc, dependencies: [simulator_dep, worker_dep, config_dep])

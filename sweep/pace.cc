@@ -1,4 +1,4 @@
-#include "runtime/sweep/pace.h"
+#include "sweep/pace.h"
 
 #include <fmt/format.h>
 

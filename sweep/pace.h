@@ -9,9 +9,9 @@
 #include <vector>
 
 #include "base/result.h"
-#include "runtime/sweep/cells.h"
-#include "runtime/sweep/sweep_file.h"
-#include "runtime/sweep/trials.h"
+#include "sweep/cells.h"
+#include "sweep/sweep_file.h"
+#include "sweep/trials.h"
 
 namespace gossamer::sweep {
 

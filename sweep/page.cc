@@ -1,15 +1,15 @@
-#include "runtime/sweep/page.h"
+#include "sweep/page.h"
 
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <cmath>
 
-#include "runtime/results/chart.h"
-#include "runtime/results/html.h"
-#include "runtime/results/text.h"
-#include "runtime/sweep/cells.h"
-#include "runtime/sweep/presentation.h"
+#include "runtime/report/chart.h"
+#include "runtime/report/html.h"
+#include "base/text.h"
+#include "sweep/cells.h"
+#include "sweep/presentation.h"
 
 namespace gossamer::sweep {
 namespace {

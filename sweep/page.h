@@ -4,8 +4,8 @@
 #include <string>
 #include <vector>
 
-#include "runtime/sweep/results.h"
-#include "runtime/sweep/sweep_file.h"
+#include "sweep/results.h"
+#include "sweep/sweep_file.h"
 
 namespace gossamer::sweep {
 

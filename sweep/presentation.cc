@@ -1,4 +1,4 @@
-#include "runtime/sweep/presentation.h"
+#include "sweep/presentation.h"
 
 #include <fmt/format.h>
 #include <sys/wait.h>
@@ -12,9 +12,9 @@
 #include <set>
 
 #include "base/file.h"
-#include "runtime/results/run_folder.h"
-#include "runtime/results/table.h"
-#include "runtime/results/text.h"
+#include "runtime/monitor/output_dir.h"
+#include "runtime/report/table.h"
+#include "base/text.h"
 
 namespace gossamer::sweep {
 namespace {

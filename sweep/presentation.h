@@ -5,9 +5,9 @@
 #include <vector>
 
 #include "base/result.h"
-#include "runtime/sweep/figure.h"
-#include "runtime/sweep/results.h"
-#include "runtime/sweep/sweep_file.h"
+#include "sweep/figure.h"
+#include "sweep/results.h"
+#include "sweep/sweep_file.h"
 
 namespace gossamer::sweep {
 

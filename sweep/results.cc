@@ -1,4 +1,4 @@
-#include "runtime/sweep/results.h"
+#include "sweep/results.h"
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
@@ -12,8 +12,8 @@
 #include <type_traits>
 #include <utility>
 
-#include "runtime/results/table.h"
-#include "runtime/results/text.h"
+#include "runtime/report/table.h"
+#include "base/text.h"
 
 namespace gossamer::sweep {
 namespace {

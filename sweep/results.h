@@ -5,9 +5,9 @@
 #include <string>
 #include <vector>
 
-#include "runtime/sweep/statistics.h"
-#include "runtime/sweep/sweep_file.h"
-#include "runtime/sweep/trial.h"
+#include "sweep/statistics.h"
+#include "sweep/sweep_file.h"
+#include "sweep/trial.h"
 
 namespace gossamer::sweep {
 

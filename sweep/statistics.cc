@@ -1,4 +1,4 @@
-#include "runtime/sweep/statistics.h"
+#include "sweep/statistics.h"
 
 #include <boost/math/distributions/students_t.hpp>
 #include <cmath>

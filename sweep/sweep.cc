@@ -1,4 +1,4 @@
-#include "runtime/sweep/sweep.h"
+#include "sweep/sweep.h"
 
 #include <fmt/format.h>
 
@@ -9,16 +9,16 @@
 #include <thread>
 
 #include "base/file.h"
-#include "runtime/results/run_folder.h"
-#include "runtime/results/text.h"
-#include "runtime/sweep/cells.h"
-#include "runtime/sweep/pace.h"
-#include "runtime/sweep/page.h"
-#include "runtime/sweep/presentation.h"
-#include "runtime/sweep/results.h"
-#include "runtime/sweep/sweep_file.h"
-#include "runtime/sweep/trials.h"
-#include "runtime/sweep/tuning.h"
+#include "runtime/monitor/output_dir.h"
+#include "base/text.h"
+#include "sweep/cells.h"
+#include "sweep/pace.h"
+#include "sweep/page.h"
+#include "sweep/presentation.h"
+#include "sweep/results.h"
+#include "sweep/sweep_file.h"
+#include "sweep/trials.h"
+#include "sweep/tuning.h"
 
 namespace gossamer::sweep {
 namespace {

@@ -1,4 +1,4 @@
-#include "runtime/sweep/sweep_file.h"
+#include "sweep/sweep_file.h"
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>

@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "base/result.h"
-#include "runtime/config/run_file.h"
-#include "runtime/simulator/network_options.h"
+#include "runtime/config/run_config.h"
+#include "simulator/network_options.h"
 
 namespace gossamer::sweep {
 

@@ -1,4 +1,4 @@
-#include "runtime/sweep/trial.h"
+#include "sweep/trial.h"
 
 #include <fcntl.h>
 #include <fmt/format.h>
@@ -15,11 +15,11 @@
 
 #include "base/clock.h"
 #include "base/file.h"
-#include "runtime/config/version.h"
-#include "runtime/results/json.h"
-#include "runtime/results/run_folder.h"
-#include "runtime/simulator/simulation.h"
-#include "runtime/sweep/results.h"
+#include "base/version.h"
+#include "runtime/metrics/json.h"
+#include "runtime/monitor/output_dir.h"
+#include "simulator/simulation.h"
+#include "sweep/results.h"
 
 namespace gossamer::sweep {
 namespace {

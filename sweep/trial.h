@@ -9,9 +9,9 @@
 #include <vector>
 
 #include "base/result.h"
-#include "runtime/config/run_file.h"
-#include "runtime/results/records.h"
-#include "runtime/simulator/network_options.h"
+#include "runtime/config/run_config.h"
+#include "runtime/metrics/records.h"
+#include "simulator/network_options.h"
 #include "trainer/data.h"
 
 namespace gossamer::sweep {

@@ -1,4 +1,4 @@
-#include "runtime/sweep/trials.h"
+#include "sweep/trials.h"
 
 #include <fmt/format.h>
 #include <signal.h>
@@ -14,7 +14,7 @@
 
 #include "base/clock.h"
 #include "base/file.h"
-#include "runtime/results/text.h"
+#include "base/text.h"
 
 namespace gossamer::sweep {
 namespace {

@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "base/result.h"
-#include "runtime/sweep/trial.h"
+#include "sweep/trial.h"
 
 namespace gossamer::sweep {
 

@@ -1,4 +1,4 @@
-#include "runtime/sweep/tuning.h"
+#include "sweep/tuning.h"
 
 #include <fmt/format.h>
 
@@ -12,8 +12,8 @@
 #include <set>
 
 #include "base/random.h"
-#include "runtime/sweep/pace.h"
-#include "runtime/sweep/results.h"
+#include "sweep/pace.h"
+#include "sweep/results.h"
 #include "trainer/tasks.h"
 
 namespace gossamer::sweep {

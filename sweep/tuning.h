@@ -7,8 +7,8 @@
 #include <vector>
 
 #include "base/result.h"
-#include "runtime/sweep/cells.h"
-#include "runtime/sweep/trials.h"
+#include "sweep/cells.h"
+#include "sweep/trials.h"
 
 namespace gossamer::sweep {
 

@@ -1,4 +1,4 @@
-#include "topologies/without.h"
+#include "topologies/repair.h"
 
 #include <fmt/format.h>
 #include <algorithm>

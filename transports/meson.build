@@ -1,22 +1,22 @@
 # Moves bytes between peers. Backends implement fabric.h; channel.h sends payloads over any backend.
-transports_sources = ['channel.cc', 'channel_notices.cc', 'cuda_memory.cc', 'doorbell.cc', 'interfaces.cc', 'loopback.cc',
-  'neighbours.cc', 'neighbours_messages.cc', 'shared_memory.cc', 'transports.cc', 'waiter.cc', 'wire.cc']
+transports_sources = ['channel.cc', 'channel_notifications.cc', 'cuda_memory.cc', 'common/doorbell.cc', 'loopback.cc',
+  'common/shm_transport.cc', 'common/shm_messages.cc', 'common/shared_memory.cc', 'factory/transports.cc', 'common/waiter.cc', 'common/wire.cc']
 transports_backend_deps = []
 if ucx_dep.found()
-  transports_sources += ['ucx.cc', 'ucx_core.cc', 'ucx_endpoints.cc', 'ucx_messages.cc', 'ucx_wire.cc']
+  transports_sources += ['ucx/ucx.cc', 'ucx/ucx_core.cc', 'ucx/ucx_endpoints.cc', 'ucx/ucx_messages.cc', 'ucx/ucx_wire.cc']
   transports_backend_deps += ucx_dep
 else
-  transports_sources += 'ucx_absent.cc'
+  transports_sources += 'ucx/ucx_stub.cc'
 endif
 if libfabric_dep.found()
-  transports_sources += ['ofi_core.cc', 'ofi_endpoints.cc', 'ofi_library.cc', 'ofi_messages.cc', 'ofi_provider.cc']
+  transports_sources += ['libfabric/ofi_core.cc', 'libfabric/ofi_endpoints.cc', 'libfabric/ofi_library.cc', 'libfabric/ofi_messages.cc', 'libfabric/ofi_provider.cc']
   transports_backend_deps += libfabric_dep
 else
-  transports_sources += 'ofi_absent.cc'
+  transports_sources += 'libfabric/ofi_stub.cc'
 endif
 
 transports_lib = static_library('gossamer_transports', transports_sources,
   include_directories: root_inc, dependencies: [base_dep, xxhash_dep] + transports_backend_deps,
-  override_options: together, install: true)
+  override_options: unity, install: true)
 # The folders above use transports_dep.
 transports_dep = declare_dependency(link_with: transports_lib, include_directories: root_inc, dependencies: [base_dep])

@@ -17,7 +17,7 @@
 #include "gossip/algorithms.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
-#include "topologies/check.h"
+#include "topologies/analysis/check.h"
 
 namespace gossamer {
 namespace {

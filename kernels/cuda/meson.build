@@ -13,6 +13,6 @@ if cuda_found
     dependencies: [kernels_dep, cudart_dep], install: true)
   cuda_dep = declare_dependency(link_with: cuda_lib, dependencies: [kernels_dep, cudart_dep])
 else
-  cuda_lib = static_library('gossamer_cuda', 'cuda_absent.cc', include_directories: root_inc, dependencies: kernels_dep, install: true)
+  cuda_lib = static_library('gossamer_cuda', 'cuda_stub.cc', include_directories: root_inc, dependencies: kernels_dep, install: true)
   cuda_dep = declare_dependency(link_with: cuda_lib, dependencies: kernels_dep)
 endif

@@ -1,4 +1,4 @@
-#include "runtime/results/checkpoint_files.h"
+#include "runtime/checkpoint/checkpoint_files.h"
 
 #include <fmt/format.h>
 #include <xxhash.h>
@@ -12,8 +12,8 @@
 #include <memory>
 
 #include "base/file.h"
-#include "runtime/results/json.h"
-#include "runtime/results/safetensors.h"
+#include "runtime/metrics/json.h"
+#include "runtime/checkpoint/safetensors.h"
 
 namespace gossamer {
 namespace {

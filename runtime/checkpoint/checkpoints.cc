@@ -1,4 +1,4 @@
-#include "runtime/results/checkpoints.h"
+#include "runtime/checkpoint/checkpoints.h"
 
 #include <fmt/format.h>
 #include <sys/resource.h>
@@ -11,7 +11,7 @@
 #include <utility>
 
 #include "gossip/algorithms.h"
-#include "runtime/results/resume.h"
+#include "runtime/checkpoint/resume.h"
 
 namespace gossamer {
 namespace {

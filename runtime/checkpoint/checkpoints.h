@@ -24,9 +24,9 @@
 #include "base/clock.h"
 #include "base/log.h"
 #include "base/serial.h"
-#include "runtime/config/run_file.h"
-#include "runtime/results/checkpoint_files.h"
-#include "runtime/results/common_step.h"
+#include "runtime/config/run_config.h"
+#include "runtime/checkpoint/checkpoint_files.h"
+#include "runtime/checkpoint/pause_coordinator.h"
 #include "runtime/session/session.h"
 
 namespace gossamer {

@@ -1,4 +1,4 @@
-#include "runtime/results/node_state.h"
+#include "runtime/checkpoint/node_state.h"
 
 #include <algorithm>
 #include <span>

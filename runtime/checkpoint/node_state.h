@@ -15,7 +15,7 @@
 #include "base/result.h"
 #include "base/serial.h"
 #include "runtime/node/members.h"
-#include "runtime/results/resume.h"
+#include "runtime/checkpoint/resume.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "runtime/results/common_step.h"
+#include "runtime/checkpoint/pause_coordinator.h"
 
 #include <algorithm>
 #include <utility>

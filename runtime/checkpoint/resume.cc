@@ -1,4 +1,4 @@
-#include "runtime/results/resume.h"
+#include "runtime/checkpoint/resume.h"
 
 #include <fmt/format.h>
 
@@ -9,7 +9,7 @@
 #include <utility>
 
 #include "base/serial.h"
-#include "runtime/session/agreement.h"
+#include "runtime/session/config_fields.h"
 
 namespace gossamer {
 namespace {

@@ -8,8 +8,8 @@
 #include "base/layout.h"
 #include "base/log.h"
 #include "base/result.h"
-#include "runtime/config/run_file.h"
-#include "runtime/results/checkpoint_files.h"
+#include "runtime/config/run_config.h"
+#include "runtime/checkpoint/checkpoint_files.h"
 #include "runtime/session/session.h"
 
 namespace gossamer {

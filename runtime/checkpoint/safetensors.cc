@@ -1,4 +1,4 @@
-#include "runtime/results/safetensors.h"
+#include "runtime/checkpoint/safetensors.h"
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>

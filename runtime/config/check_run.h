@@ -3,7 +3,7 @@
 #pragma once
 
 #include "base/result.h"
-#include "runtime/config/run_file.h"
+#include "runtime/config/run_config.h"
 
 namespace gossamer {
 

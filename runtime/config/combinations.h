@@ -12,7 +12,7 @@
 
 #include "base/result.h"
 #include "gossip/algorithms.h"
-#include "runtime/config/run_file.h"
+#include "runtime/config/run_config.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "runtime/config/place.h"
+#include "runtime/config/launch_info.h"
 
 #include <fmt/format.h>
 
@@ -11,7 +11,7 @@
 #include "base/nearest.h"
 #include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
-#include "transports/interfaces.h"
+#include "base/interfaces.h"
 
 namespace gossamer {
 namespace {

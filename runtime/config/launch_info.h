@@ -12,7 +12,7 @@
 #include "base/ids.h"
 #include "base/reserved_port.h"
 #include "base/result.h"
-#include "runtime/config/environment.h"
+#include "base/environment.h"
 #include "runtime/control/launcher_store.h"
 #include "topologies/topology_spec.h"
 

@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "base/yaml.h"
-#include "runtime/config/run_file.h"
+#include "runtime/config/run_config.h"
 
 namespace gossamer {
 

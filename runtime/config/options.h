@@ -1,6 +1,6 @@
 // How the peers of a run exchange models: the options of a Session, as plain structs.
 //
-// A run file (runtime/config/run_file.h) is one way to fill them; docs/run-file.md has ranges and reasons.
+// A run file (runtime/config/run_config.h) is one way to fill them; docs/run-file.md has ranges and reasons.
 #pragma once
 
 #include <cstddef>

@@ -15,7 +15,7 @@
 #include "base/clock.h"
 #include "base/ids.h"
 #include "base/result.h"
-#include "runtime/config/environment.h"
+#include "base/environment.h"
 #include "runtime/config/options.h"
 #include "trainer/data.h"
 #include "trainer/optimizer.h"

@@ -14,7 +14,7 @@
 #include <thread>
 
 #include "base/thread.h"
-#include "runtime/control/ledger.h"
+#include "runtime/control/send_window.h"
 #include "runtime/control/mailbox.h"
 #include "runtime/control/node.h"
 

@@ -1,4 +1,4 @@
-#include "runtime/control/news.h"
+#include "runtime/control/membership_updates.h"
 
 #include <utility>
 

@@ -14,11 +14,11 @@ control_proto_lib = static_library('gossamer_control_proto', control_proto,
 control_asio_args = ['-DBOOST_ASIO_NO_DEPRECATED', '-DBOOST_ASIO_SEPARATE_COMPILATION', '-DBOOST_ASIO_DISABLE_FENCED_BLOCK']
 
 control_lib = static_library('gossamer_control',
-  'addresses.cc', 'asio.cc', 'control.cc', 'gathering.cc', 'key.cc', 'launcher_store.cc', 'ledger.cc', 'link.cc', 'mailbox.cc', 'news.cc', 'node.cc',
+  'addresses.cc', 'asio.cc', 'control.cc', 'rendezvous_state.cc', 'key.cc', 'launcher_store.cc', 'send_window.cc', 'link.cc', 'mailbox.cc', 'membership_updates.cc', 'node.cc',
   'node_invite.cc', 'node_join.cc', 'node_leave.cc', 'node_links.cc', 'node_messages.cc', 'node_return.cc', 'node_seek.cc', 'preflight.cc', 'printable.cc', 'stream.cc', control_proto[1],
   cpp_args: control_asio_args,
   include_directories: root_inc, link_with: control_proto_lib,
   dependencies: [base_dep, protobuf_dep, boost_dep, openssl_dep, threads_dep],
-  override_options: together + ['optimization=1'], install: true)
+  override_options: unity + ['optimization=1'], install: true)
 control_dep = declare_dependency(link_with: [control_lib, control_proto_lib], include_directories: root_inc,
   dependencies: [base_dep, protobuf_dep, openssl_dep])

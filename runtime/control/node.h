@@ -29,11 +29,11 @@
 #include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
 #include "runtime/control/control.pb.h"
-#include "runtime/control/gathering.h"
-#include "runtime/control/ledger.h"
+#include "runtime/control/rendezvous_state.h"
+#include "runtime/control/send_window.h"
 #include "runtime/control/link.h"
 #include "runtime/control/mailbox.h"
-#include "runtime/control/news.h"
+#include "runtime/control/membership_updates.h"
 #include "runtime/control/warnings.h"
 
 namespace gossamer::control {

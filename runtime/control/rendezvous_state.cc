@@ -1,4 +1,4 @@
-#include "runtime/control/gathering.h"
+#include "runtime/control/rendezvous_state.h"
 
 #include <algorithm>
 

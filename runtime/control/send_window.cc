@@ -1,4 +1,4 @@
-#include "runtime/control/ledger.h"
+#include "runtime/control/send_window.h"
 
 #include <string>
 

@@ -1,4 +1,4 @@
-#include "runtime/watch/event_client.h"
+#include "runtime/dashboard/event_client.h"
 
 #include <fmt/format.h>
 

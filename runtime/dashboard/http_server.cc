@@ -1,4 +1,4 @@
-#include "runtime/watch/http_server.h"
+#include "runtime/dashboard/http_server.h"
 
 #include <fcntl.h>
 #include <fmt/format.h>

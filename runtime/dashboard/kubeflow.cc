@@ -1,4 +1,4 @@
-#include "runtime/watch/kubeflow.h"
+#include "runtime/dashboard/kubeflow.h"
 
 #include <fmt/chrono.h>
 #include <fmt/format.h>

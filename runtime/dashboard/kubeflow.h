@@ -6,8 +6,8 @@
 #include <memory>
 
 #include "base/log.h"
-#include "runtime/config/environment.h"
-#include "runtime/results/run_observer.h"
+#include "base/environment.h"
+#include "runtime/monitor/run_observer.h"
 
 namespace gossamer {
 

@@ -1,8 +1,8 @@
-#include "runtime/watch/live_page.h"
+#include "runtime/dashboard/live_page.h"
 
 #include <string_view>
 
-#include "runtime/results/page_assets.h"
+#include "runtime/report/page_assets.h"
 
 namespace gossamer {
 namespace {

@@ -1,12 +1,12 @@
-#include "runtime/watch/live_run.h"
+#include "runtime/dashboard/live_run.h"
 
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <cmath>
 
-#include "runtime/results/pulses.h"
-#include "runtime/results/text.h"
+#include "runtime/monitor/status_reports.h"
+#include "base/text.h"
 
 namespace gossamer {
 namespace {

@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "base/clock.h"
-#include "runtime/results/run_observer.h"
-#include "runtime/results/stalls.h"
+#include "runtime/monitor/run_observer.h"
+#include "runtime/metrics/stalls.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "runtime/watch/live_text.h"
+#include "runtime/dashboard/live_text.h"
 
 #include <fmt/format.h>
 
@@ -8,8 +8,8 @@
 #include <nlohmann/json.hpp>
 
 #include "base/random.h"
-#include "runtime/results/chart.h"
-#include "topologies/draw.h"
+#include "runtime/report/chart.h"
+#include "topologies/analysis/draw.h"
 
 namespace gossamer {
 namespace {

@@ -6,7 +6,7 @@
 
 #include <string>
 
-#include "runtime/watch/live_run.h"
+#include "runtime/dashboard/live_run.h"
 
 namespace gossamer {
 

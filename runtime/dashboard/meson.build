@@ -1,7 +1,7 @@
 # Shows a run while it trains.  Boost.Beast stays inside.
-watch_lib = static_library('gossamer_watch',
+dashboard_lib = static_library('gossamer_dashboard',
   'event_client.cc', 'http_server.cc', 'kubeflow.cc', 'live_page.cc', 'live_run.cc', 'live_text.cc', 'watch.cc',
   cpp_args: control_asio_args, include_directories: root_inc,
-  dependencies: [results_dep, control_dep, topologies_dep, base_dep, boost_dep, openssl_dep, json_dep, fmt_dep, threads_dep],
-  override_options: together + ['optimization=1'])
-watch_dep = declare_dependency(link_with: watch_lib, include_directories: root_inc, dependencies: [results_dep])
+  dependencies: [monitor_dep, control_dep, topologies_dep, base_dep, boost_dep, openssl_dep, json_dep, fmt_dep, threads_dep],
+  override_options: unity + ['optimization=1'])
+dashboard_dep = declare_dependency(link_with: dashboard_lib, include_directories: root_inc, dependencies: [monitor_dep])

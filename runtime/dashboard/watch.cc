@@ -1,4 +1,4 @@
-#include "runtime/watch/watch.h"
+#include "runtime/dashboard/watch.h"
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
@@ -15,13 +15,13 @@
 #include "base/file.h"
 #include "runtime/control/addresses.h"
 #include "runtime/control/key.h"
-#include "runtime/results/json.h"
-#include "runtime/results/pulses.h"
-#include "runtime/watch/http_server.h"
-#include "runtime/watch/kubeflow.h"
-#include "runtime/watch/live_page.h"
-#include "runtime/watch/live_run.h"
-#include "runtime/watch/live_text.h"
+#include "runtime/metrics/json.h"
+#include "runtime/monitor/status_reports.h"
+#include "runtime/dashboard/http_server.h"
+#include "runtime/dashboard/kubeflow.h"
+#include "runtime/dashboard/live_page.h"
+#include "runtime/dashboard/live_run.h"
+#include "runtime/dashboard/live_text.h"
 
 namespace gossamer {
 namespace {

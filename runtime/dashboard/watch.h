@@ -11,8 +11,8 @@
 
 #include "base/log.h"
 #include "base/result.h"
-#include "runtime/results/run_folder.h"
-#include "runtime/results/run_observer.h"
+#include "runtime/monitor/output_dir.h"
+#include "runtime/monitor/run_observer.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "runtime/cli/launch.h"
+#include "runtime/launcher/launch.h"
 
 #include <fcntl.h>
 #include <fmt/format.h>
@@ -17,9 +17,9 @@
 
 #include "base/file.h"
 #include "base/file_descriptor.h"
-#include "runtime/cli/exit_code.h"
-#include "runtime/cli/processes.h"
-#include "runtime/cli/stop_signals.h"
+#include "runtime/launcher/exit_code.h"
+#include "runtime/launcher/processes.h"
+#include "runtime/launcher/stop_signals.h"
 
 namespace gossamer {
 namespace {

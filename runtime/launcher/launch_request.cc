@@ -1,4 +1,4 @@
-#include "runtime/cli/order.h"
+#include "runtime/launcher/launch_request.h"
 
 #include <fmt/format.h>
 #include <sys/mman.h>
@@ -9,7 +9,7 @@
 #include <nlohmann/json.hpp>
 
 #include "base/file.h"
-#include "runtime/config/version.h"
+#include "base/version.h"
 
 namespace gossamer {
 

@@ -10,7 +10,7 @@
 
 #include "base/file_descriptor.h"
 #include "base/result.h"
-#include "runtime/config/environment.h"
+#include "base/environment.h"
 #include "runtime/control/preflight.h"
 
 namespace gossamer {
@@ -61,8 +61,5 @@ Result<FileInMemory> give_run_file(std::string_view text, std::vector<std::vecto
 std::string pack(const Order& order);
 // Reads no byte more than pack() has written.  Error: version.
 Result<Order> read_order(int descriptor);
-
-// Does what the order on standard input says, and returns the exit code.
-int host_command();
 
 }  // namespace gossamer

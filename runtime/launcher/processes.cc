@@ -1,4 +1,4 @@
-#include "runtime/cli/processes.h"
+#include "runtime/launcher/processes.h"
 
 #include <fmt/format.h>
 

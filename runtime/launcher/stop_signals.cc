@@ -1,4 +1,4 @@
-#include "runtime/cli/stop_signals.h"
+#include "runtime/launcher/stop_signals.h"
 
 #include <poll.h>
 #include <sys/eventfd.h>
@@ -10,7 +10,7 @@
 #include <cstdint>
 
 #include "base/check.h"
-#include "runtime/cli/exit_code.h"
+#include "runtime/launcher/exit_code.h"
 
 namespace gossamer {
 namespace {

@@ -11,7 +11,7 @@
 #include <string_view>
 
 #include "base/result.h"
-#include "runtime/results/records.h"
+#include "runtime/metrics/records.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "runtime/results/jsonl.h"
+#include "runtime/metrics/jsonl.h"
 
 #include <fcntl.h>
 #include <fmt/format.h>
@@ -9,7 +9,7 @@
 #include <cmath>
 
 #include "base/file.h"
-#include "runtime/results/json.h"
+#include "runtime/metrics/json.h"
 
 namespace gossamer {
 namespace {

@@ -13,7 +13,7 @@
 
 #include "base/file_descriptor.h"
 #include "base/result.h"
-#include "runtime/results/records.h"
+#include "runtime/metrics/records.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "runtime/results/messages.h"
+#include "runtime/metrics/messages.h"
 
 #include <fmt/format.h>
 

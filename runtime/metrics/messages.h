@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "base/result.h"
-#include "runtime/results/records.h"
+#include "runtime/metrics/records.h"
 
 namespace gossamer::messages {
 

@@ -1,11 +1,11 @@
-#include "runtime/results/stalls.h"
+#include "runtime/metrics/stalls.h"
 
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <utility>
 
-#include "runtime/results/text.h"
+#include "base/text.h"
 
 namespace gossamer {
 namespace {

@@ -14,7 +14,7 @@
 #include <vector>
 
 #include "base/clock.h"
-#include "runtime/results/records.h"
+#include "runtime/metrics/records.h"
 
 namespace gossamer {
 

@@ -1,9 +1,9 @@
-#include "runtime/results/summary.h"
+#include "runtime/metrics/summary.h"
 
 #include <fmt/core.h>
 
 #include "base/file.h"
-#include "runtime/results/json.h"
+#include "runtime/metrics/json.h"
 
 namespace gossamer {
 namespace {

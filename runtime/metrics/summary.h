@@ -9,7 +9,7 @@
 #include <utility>
 
 #include "base/result.h"
-#include "runtime/results/records.h"
+#include "runtime/metrics/records.h"
 
 namespace gossamer {
 

@@ -1,13 +1,13 @@
-#include "runtime/results/recorder.h"
+#include "runtime/monitor/aggregator.h"
 
 #include <fmt/format.h>
 #include <algorithm>
 #include <cmath>
 
 #include "base/file.h"
-#include "runtime/results/html.h"
-#include "runtime/results/summary.h"
-#include "topologies/draw.h"
+#include "runtime/report/html.h"
+#include "runtime/metrics/summary.h"
+#include "topologies/analysis/draw.h"
 
 namespace gossamer {
 namespace {

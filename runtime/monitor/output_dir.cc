@@ -1,4 +1,4 @@
-#include "runtime/results/run_folder.h"
+#include "runtime/monitor/output_dir.h"
 
 #include <fcntl.h>
 #include <fmt/chrono.h>
@@ -19,10 +19,10 @@
 
 #include "base/file.h"
 #include "runtime/control/addresses.h"
-#include "runtime/results/checkpoint_files.h"
-#include "runtime/results/jsonl.h"
-#include "runtime/results/recorder.h"
-#include "runtime/results/summary.h"
+#include "runtime/checkpoint/checkpoint_files.h"
+#include "runtime/metrics/jsonl.h"
+#include "runtime/monitor/aggregator.h"
+#include "runtime/metrics/summary.h"
 
 namespace gossamer {
 namespace {

@@ -8,8 +8,8 @@
 #include "base/clock.h"
 #include "base/file_descriptor.h"
 #include "base/result.h"
-#include "runtime/config/run_file.h"
-#include "runtime/results/html.h"
+#include "runtime/config/run_config.h"
+#include "runtime/report/html.h"
 
 namespace gossamer {
 

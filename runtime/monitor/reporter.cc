@@ -1,4 +1,4 @@
-#include "runtime/results/reporter.h"
+#include "runtime/monitor/reporter.h"
 
 #include <fmt/format.h>
 #include <unistd.h>
@@ -12,10 +12,10 @@
 #include "base/random.h"
 #include "gossip/algorithms.h"
 #include "kernels/vector.h"
-#include "runtime/results/run_folder.h"
-#include "runtime/results/safetensors.h"
-#include "runtime/results/table.h"
-#include "runtime/results/text.h"
+#include "runtime/monitor/output_dir.h"
+#include "runtime/checkpoint/safetensors.h"
+#include "runtime/report/table.h"
+#include "base/text.h"
 
 namespace gossamer {
 namespace {

@@ -7,8 +7,8 @@
 #include <string>
 #include <vector>
 
-#include "runtime/results/records.h"
-#include "runtime/results/status_line.h"
+#include "runtime/metrics/records.h"
+#include "runtime/report/status_line.h"
 #include "runtime/session/session.h"
 #include "topologies/topology.h"
 

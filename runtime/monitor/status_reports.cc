@@ -1,9 +1,9 @@
-#include "runtime/results/pulses.h"
+#include "runtime/monitor/status_reports.h"
 
 #include <algorithm>
 #include <cmath>
 
-#include "runtime/results/messages.h"
+#include "runtime/metrics/messages.h"
 
 namespace gossamer {
 

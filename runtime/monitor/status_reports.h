@@ -13,8 +13,8 @@
 
 #include "base/clock.h"
 #include "base/result.h"
-#include "runtime/results/records.h"
-#include "runtime/results/stalls.h"
+#include "runtime/metrics/records.h"
+#include "runtime/metrics/stalls.h"
 #include "runtime/session/session.h"
 
 namespace gossamer {

@@ -6,7 +6,7 @@
 #include "base/relax.h"
 #include "kernels/vector.h"
 #include "runtime/node/node_group.h"
-#include "transports/shared_memory.h"
+#include "transports/common/shared_memory.h"
 
 namespace gossamer {
 namespace {

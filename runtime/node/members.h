@@ -19,7 +19,7 @@
 #include "base/clock.h"
 #include "base/file_descriptor.h"
 #include "base/result.h"
-#include "transports/shared_memory.h"
+#include "transports/common/shared_memory.h"
 
 namespace gossamer {
 

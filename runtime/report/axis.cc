@@ -1,4 +1,4 @@
-#include "runtime/results/axis.h"
+#include "runtime/report/axis.h"
 
 #include <fmt/core.h>
 

@@ -1,4 +1,4 @@
-#include "runtime/results/chart.h"
+#include "runtime/report/chart.h"
 
 #include <fmt/format.h>
 
@@ -7,7 +7,7 @@
 #include <iterator>
 #include <string_view>
 
-#include "runtime/results/text.h"
+#include "base/text.h"
 
 namespace gossamer {
 namespace {

@@ -10,8 +10,8 @@
 #include <string>
 #include <vector>
 
-#include "runtime/results/axis.h"
-#include "runtime/results/series.h"
+#include "runtime/report/axis.h"
+#include "runtime/report/series.h"
 
 namespace gossamer {
 

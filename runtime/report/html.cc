@@ -1,4 +1,4 @@
-#include "runtime/results/html.h"
+#include "runtime/report/html.h"
 
 #include <fmt/format.h>
 
@@ -10,9 +10,9 @@
 #include <optional>
 #include <set>
 
-#include "runtime/results/chart.h"
-#include "runtime/results/page_assets.h"
-#include "runtime/results/text.h"
+#include "runtime/report/chart.h"
+#include "runtime/report/page_assets.h"
+#include "base/text.h"
 
 namespace gossamer {
 namespace {

@@ -9,7 +9,7 @@
 #include <string>
 #include <vector>
 
-#include "runtime/results/records.h"
+#include "runtime/metrics/records.h"
 
 namespace gossamer {
 

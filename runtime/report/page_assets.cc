@@ -1,4 +1,4 @@
-#include "runtime/results/page_assets.h"
+#include "runtime/report/page_assets.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "runtime/results/series.h"
+#include "runtime/report/series.h"
 
 #include <algorithm>
 #include <cmath>

@@ -7,7 +7,7 @@
 #include <span>
 #include <vector>
 
-#include "runtime/results/records.h"
+#include "runtime/metrics/records.h"
 
 namespace gossamer {
 

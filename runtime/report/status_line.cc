@@ -1,4 +1,4 @@
-#include "runtime/results/status_line.h"
+#include "runtime/report/status_line.h"
 
 #include <fmt/format.h>
 #include <sys/ioctl.h>
@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "base/file.h"
-#include "runtime/results/text.h"
+#include "base/text.h"
 
 namespace gossamer {
 namespace {

@@ -12,7 +12,7 @@
 #include <string_view>
 
 #include "base/clock.h"
-#include "runtime/results/records.h"
+#include "runtime/metrics/records.h"
 
 namespace gossamer {
 

@@ -1,9 +1,9 @@
-#include "runtime/results/table.h"
+#include "runtime/report/table.h"
 
 #include <algorithm>
 
 #include "base/check.h"
-#include "runtime/results/text.h"
+#include "base/text.h"
 
 namespace gossamer {
 

@@ -5,7 +5,7 @@
 #include <utility>
 #include <vector>
 
-#include "runtime/results/records.h"
+#include "runtime/metrics/records.h"
 
 namespace gossamer {
 

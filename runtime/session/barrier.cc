@@ -1,4 +1,4 @@
-#include "runtime/session/meeting.h"
+#include "runtime/session/barrier.h"
 
 #include <fmt/format.h>
 #include <algorithm>

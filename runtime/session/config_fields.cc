@@ -1,4 +1,4 @@
-#include "runtime/session/agreement.h"
+#include "runtime/session/config_fields.h"
 
 #include <fmt/format.h>
 #include <xxhash.h>

@@ -5,7 +5,7 @@
 #include <string_view>
 #include <vector>
 
-#include "runtime/config/run_file.h"
+#include "runtime/config/run_config.h"
 #include "runtime/control/control.h"
 
 namespace gossamer {

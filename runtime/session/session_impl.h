@@ -16,7 +16,7 @@
 #include "kernels/buffer.h"
 #include "runtime/config/composition.h"
 #include "runtime/session/elastic.h"
-#include "runtime/session/meeting.h"
+#include "runtime/session/barrier.h"
 #include "runtime/session/session.h"
 #include "runtime/session/world.h"
 #include "transports/channel.h"

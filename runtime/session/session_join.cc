@@ -8,14 +8,14 @@
 
 #include "kernels/cuda/cuda.h"
 #include "runtime/config/check_run.h"
-#include "runtime/config/place.h"
-#include "runtime/config/version.h"
+#include "runtime/config/launch_info.h"
+#include "base/version.h"
 #include "runtime/control/addresses.h"
-#include "runtime/session/agreement.h"
+#include "runtime/session/config_fields.h"
 #include "runtime/session/engine_driver.h"
 #include "runtime/session/session_impl.h"
-#include "transports/interfaces.h"
-#include "transports/transports.h"
+#include "base/interfaces.h"
+#include "transports/factory/transports.h"
 
 namespace gossamer {
 namespace {

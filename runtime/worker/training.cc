@@ -1,4 +1,4 @@
-#include "runtime/results/training.h"
+#include "runtime/worker/training.h"
 
 #include <fmt/format.h>
 #include <algorithm>
@@ -7,9 +7,9 @@
 
 #include "kernels/vector.h"
 #include "runtime/config/composition.h"
-#include "runtime/results/resume.h"
-#include "runtime/results/run_folder.h"
-#include "runtime/session/agreement.h"
+#include "runtime/checkpoint/resume.h"
+#include "runtime/monitor/output_dir.h"
+#include "runtime/session/config_fields.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {

@@ -16,14 +16,14 @@
 #include <thread>
 
 #include "base/file.h"
-#include "runtime/cli/doctor.h"
-#include "runtime/cli/exit_code.h"
-#include "runtime/cli/run_command.h"
+#include "cli/doctor.h"
+#include "runtime/launcher/exit_code.h"
+#include "cli/run_command.h"
 #include "runtime/config/option_list.h"
-#include "runtime/config/version.h"
-#include "runtime/results/run_folder.h"
-#include "transports/ofi.h"
-#include "transports/ucx.h"
+#include "base/version.h"
+#include "runtime/monitor/output_dir.h"
+#include "transports/libfabric/ofi.h"
+#include "transports/ucx/ucx.h"
 
 namespace gossamer {
 namespace {
@@ -182,7 +182,7 @@ TEST_F(Command, DoctorShowsTheGpuOfAPeerAndWhatItLacks) {
   const Outcome json =
       gossamer("doctor --json",
                fmt::format("LD_LIBRARY_PATH={}:{} HWLOC_XMLFILE={}", folder_, variable("LD_LIBRARY_PATH"),
-                           variable("SOURCE_ROOT") + "/tests/runtime/cli/machines/dgx-h100.xml"));
+                           variable("SOURCE_ROOT") + "/tests/cli/machines/dgx-h100.xml"));
   const auto all = nlohmann::json::parse(json.output, nullptr, false);
   ASSERT_FALSE(all.is_discarded()) << json.output;
   std::map<std::string, nlohmann::json> findings;

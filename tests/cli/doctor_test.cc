@@ -6,8 +6,8 @@
 #include <string>
 #include <vector>
 
-#include "runtime/cli/doctor.h"
-#include "runtime/config/place.h"
+#include "cli/doctor.h"
+#include "runtime/config/launch_info.h"
 
 namespace gossamer {
 namespace {
@@ -23,7 +23,7 @@ class DoctorOfGpus : public ::testing::Test {
   }
   static std::vector<Gpu> machine(const std::string& name) {
     const auto gpus =
-        gpus_on_bus(std::string(std::getenv("SOURCE_ROOT")) + "/tests/runtime/cli/machines/" + name + ".xml");
+        gpus_on_bus(std::string(std::getenv("SOURCE_ROOT")) + "/tests/cli/machines/" + name + ".xml");
     EXPECT_TRUE(gpus) << name << " does not load";
     return gpus.value_or(std::vector<Gpu>{});
   }

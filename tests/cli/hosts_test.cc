@@ -1,4 +1,4 @@
-#include "runtime/cli/hosts.h"
+#include "cli/hosts.h"
 
 #include <fcntl.h>
 #include <gmock/gmock.h>
@@ -6,7 +6,7 @@
 #include <unistd.h>
 
 #include "base/file.h"
-#include "tests/runtime/results/temp_dir.h"
+#include "tests/base/temp_dir.h"
 
 namespace gossamer {
 namespace {

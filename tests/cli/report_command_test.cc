@@ -1,16 +1,16 @@
-#include "runtime/cli/report_command.h"
+#include "cli/report_command.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <nlohmann/json.hpp>
 
-#include "runtime/cli/commands.h"
-#include "runtime/results/jsonl.h"
-#include "runtime/results/run_folder.h"
-#include "runtime/results/summary.h"
-#include "tests/runtime/results/sample_run.h"
-#include "tests/runtime/results/temp_dir.h"
+#include "cli/commands.h"
+#include "runtime/metrics/jsonl.h"
+#include "runtime/monitor/output_dir.h"
+#include "runtime/metrics/summary.h"
+#include "tests/runtime/report/sample_run.h"
+#include "tests/base/temp_dir.h"
 
 namespace gossamer {
 namespace {

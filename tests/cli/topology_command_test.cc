@@ -9,9 +9,9 @@
 #include <sstream>
 
 #include "gossip/algorithms.h"
-#include "runtime/cli/commands.h"
+#include "cli/commands.h"
 #include "runtime/config/check_run.h"
-#include "runtime/config/run_file.h"
+#include "runtime/config/run_config.h"
 #include "topologies/topology_file.h"
 
 namespace gossamer {

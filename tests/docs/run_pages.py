@@ -4,7 +4,7 @@
     run_pages.py GOSSAMER [--gtest_output=xml:FILE] [PAGE...]
 
 A page is one test case.  It runs in a copy of the source tree, in which `gossamer` and
-`build/release/runtime/gossamer` are the program under test:
+`build/release/cli/gossamer` are the program under test:
 
   ```sh     commands; each block must end with status 0
   ```python a script; so must this.  If its first line is a comment with a name, it is a file like the next
@@ -119,7 +119,7 @@ def main():
             folder = Path(scratch) / 'gossamer'
             shutil.copytree(ROOT, folder, ignore=shutil.ignore_patterns('.git', 'build*', 'out', '__pycache__'))
             (folder / 'build' / 'release').mkdir(parents=True)
-            (folder / 'build' / 'release' / 'runtime').symlink_to(gossamer.parent)
+            (folder / 'build' / 'release' / 'cli').symlink_to(gossamer.parent)
             try:
                 for line, reason in run_page(page.read_text(), folder, environment):
                     block = ElementTree.SubElement(suite, 'testcase', classname='Pages', name=f'{name}, line {line}',

@@ -4,12 +4,12 @@ e2e_env = environment({'COMMAND_UNDER_TEST': gossamer_exe.full_path(), 'SOURCE_R
            'OPENBLAS_NUM_THREADS': '1'})
 e2e_env.append('ASAN_OPTIONS', 'fast_unwind_on_malloc=0')
 foreach name, file : {
-    'e2e same bits': 'same_bits_test.cc',
+    'e2e same bits': 'reproducibility_test.cc',
     'e2e modes': 'modes_test.cc',
-    'e2e what is left': 'what_is_left_test.cc',
-    'e2e refusals': 'refusals_test.cc',
+    'e2e what is left': 'output_files_test.cc',
+    'e2e refusals': 'validation_test.cc',
     'e2e joining': 'joining_test.cc',
-    'e2e endings': 'endings_test.cc',
+    'e2e endings': 'termination_test.cc',
     'e2e any command': 'any_command_test.cc',
     'e2e waiting': 'waiting_test.cc',
     'e2e listening': 'listening_test.cc',
@@ -66,7 +66,7 @@ test('e2e accuracy of five seeds', accuracy_test, protocol: 'gtest', env: e2e_en
   suite: ['e2e', 'long'], args: '--gtest_filter=AccuracyOfFiveSeeds.*')
 
 # The command with a device that only its own kernels can access, instead of CUDA (tests/kernels/guarded_stream.h).
-gossamer_guarded = executable('gossamer_guarded', '../../runtime/cli/main.cc', '../kernels/guarded_cuda.cc', '../transports/fake_cuda.cc',
+gossamer_guarded = executable('gossamer_guarded', '../../cli/main.cc', '../kernels/guarded_cuda.cc', '../transports/fake_cuda.cc',
   include_directories: root_inc, cpp_args: '-DFAKE_CUDA_DRIVER="@0@"'.format(libcuda.full_path()), link_with: emulated_device,
   dependencies: [commands_dep, cli11_dep.as_system(), gtest_dep], override_options: 'optimization=1', export_dynamic: true)
 device_env = e2e_env

@@ -10,7 +10,7 @@
 
 #include "gossip/algorithms.h"
 #include "tests/e2e/command.h"
-#include "tests/runtime/results/temp_dir.h"
+#include "tests/base/temp_dir.h"
 
 namespace gossamer::e2e {
 namespace {

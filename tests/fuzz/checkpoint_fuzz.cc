@@ -4,7 +4,7 @@
 #include <string_view>
 #include <vector>
 
-#include "runtime/results/safetensors.h"
+#include "runtime/checkpoint/safetensors.h"
 
 using namespace gossamer;
 

@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "runtime/control/link.h"
-#include "runtime/results/messages.h"
+#include "runtime/metrics/messages.h"
 
 using namespace gossamer;
 

@@ -13,7 +13,7 @@ if cpp.get_id() == 'clang'
     'topology': [topologies_dep],
     'wire': [transports_dep, xxhash_dep],
   }
-  fuzz_more = {'checkpoint': files('../../runtime/results/safetensors.cc'), 'control': [files('../../runtime/results/messages.cc'), control_proto[1]]}
+  fuzz_more = {'checkpoint': files('../../runtime/checkpoint/safetensors.cc'), 'control': [files('../../runtime/metrics/messages.cc'), control_proto[1]]}
   foreach name, deps : fuzz_deps
     executable(name + '_fuzz', name + '_fuzz.cc', fuzz_more.get(name, []), include_directories: root_inc, build_by_default: false,
       cpp_args: name == 'control' ? control_asio_args : [], dependencies: [deps, base_dep, fmt_dep, threads_dep, fuzz_link])

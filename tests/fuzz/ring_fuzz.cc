@@ -14,8 +14,8 @@
 #include <vector>
 
 #include "base/serial.h"
-#include "transports/neighbours.h"
-#include "transports/neighbours_reception.h"
+#include "transports/common/shm_transport.h"
+#include "transports/common/shm_registry.h"
 
 using namespace gossamer;
 

@@ -3,7 +3,7 @@
 #include <cstdlib>
 #include <string_view>
 
-#include "runtime/config/run_file.h"
+#include "runtime/config/run_config.h"
 
 using namespace gossamer;
 

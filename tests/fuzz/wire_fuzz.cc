@@ -14,8 +14,8 @@
 #include <string>
 #include <string_view>
 
-#include "transports/neighbours.h"
-#include "transports/wire.h"
+#include "transports/common/shm_transport.h"
+#include "transports/common/wire.h"
 
 using namespace gossamer;
 

@@ -3,7 +3,7 @@
 
 #include "tests/gossip/network.h"
 #include "topologies/topology_spec.h"
-#include "transports/ucx.h"
+#include "transports/ucx/ucx.h"
 
 namespace gossamer {
 namespace {

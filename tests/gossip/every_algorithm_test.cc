@@ -7,7 +7,7 @@
 #include <map>
 
 #include "tests/gossip/training.h"
-#include "topologies/check.h"
+#include "topologies/analysis/check.h"
 
 namespace gossamer {
 namespace {

@@ -6,7 +6,7 @@
 #include <numeric>
 
 #include "tests/gossip/network.h"
-#include "topologies/check.h"
+#include "topologies/analysis/check.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {

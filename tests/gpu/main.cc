@@ -13,7 +13,7 @@
 #include <string>
 
 #include "kernels/cuda/cuda.h"
-#include "runtime/bench/device_measure.h"
+#include "benchmarks/device_measure.h"
 #include "tests/gpu/sort.h"
 #include "tests/kernels/device_cases.h"
 #include "tests/kernels/emulated_stream.h"

@@ -14,7 +14,7 @@ device_lib = shared_library('gossamer_guarded', '../../python/library.cc', '../k
 test('python on a device', test_python, args: files('device_test.py'), depends: [device_lib, libcuda], protocol: 'gtest', timeout: 300,
   env: {'PYTHONPATH': meson.project_source_root() / 'python', 'GOSSAMER_LIBRARY': device_lib.full_path(), 'PYTHONDONTWRITEBYTECODE': '1',
         'LD_LIBRARY_PATH': meson.project_build_root() / 'tests' / 'transports' / 'driver'})
-test('python refusals', test_python, args: files('refusals_test.py'), env: python_environment, depends: python_lib, protocol: 'gtest', timeout: 300)
+test('python refusals', test_python, args: files('validation_test.py'), env: python_environment, depends: python_lib, protocol: 'gtest', timeout: 300)
 test('python node', test_python, args: files('node_test.py'), env: python_environment, depends: python_lib, protocol: 'gtest', timeout: 300)
 test('topology export', test_python, args: [files('export_test.py'), gossamer_exe], env: python_environment, depends: gossamer_exe,
      protocol: 'gtest', timeout: 60)

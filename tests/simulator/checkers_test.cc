@@ -1,11 +1,11 @@
 // Every checker reports a broken promise, and so does the fabric's own accounting.
-#include "runtime/simulator/checkers.h"
+#include "simulator/checkers.h"
 
 #include <gtest/gtest.h>
 
 #include <algorithm>
 
-#include "runtime/simulator/consensus.h"
+#include "simulator/consensus.h"
 #include "tests/gossip/network.h"
 #include "tests/simulator/runs.h"
 #include "tests/simulator/wrong_mixer.h"

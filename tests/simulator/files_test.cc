@@ -1,7 +1,7 @@
 // The network and faults files are written and read back, and errors in them are reported with their place.
 #include <gtest/gtest.h>
 
-#include "runtime/simulator/network_options.h"
+#include "simulator/network_options.h"
 #include "tests/simulator/network_yaml.h"
 
 namespace gossamer::sim {

@@ -7,7 +7,7 @@
 #include <string>
 #include <vector>
 
-#include "runtime/simulator/simulation.h"
+#include "simulator/simulation.h"
 #include "tests/simulator/runs.h"
 
 namespace gossamer {

@@ -9,7 +9,7 @@
 #include <utility>
 #include <vector>
 
-#include "runtime/simulator/simulation.h"
+#include "simulator/simulation.h"
 #include "tests/simulator/runs.h"
 #include "tests/simulator/wrong_mixer.h"
 #include "topologies/topology_spec.h"

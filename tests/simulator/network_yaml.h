@@ -8,7 +8,7 @@
 #include <string>
 
 #include "base/yaml.h"
-#include "runtime/simulator/network_options.h"
+#include "simulator/network_options.h"
 
 namespace gossamer::sim {
 

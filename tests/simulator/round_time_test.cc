@@ -5,7 +5,7 @@
 #include <vector>
 
 #include "tests/simulator/runs.h"
-#include "topologies/design.h"
+#include "topologies/analysis/design.h"
 
 namespace gossamer {
 namespace {

@@ -12,9 +12,9 @@
 #include "base/reserved_port.h"
 #include "gossip/algorithms.h"
 #include "runtime/config/combinations.h"
-#include "runtime/config/run_file.h"
-#include "runtime/results/training.h"
-#include "runtime/simulator/simulation.h"
+#include "runtime/config/run_config.h"
+#include "runtime/worker/training.h"
+#include "simulator/simulation.h"
 #include "transports/loopback.h"
 
 namespace gossamer::testing_support {

@@ -6,7 +6,7 @@
 #include <map>
 #include <vector>
 
-#include "runtime/simulator/simulation.h"
+#include "simulator/simulation.h"
 #include "tests/simulator/runs.h"
 #include "tests/simulator/wrong_mixer.h"
 

@@ -1,5 +1,5 @@
 // Whole runs in virtual time: the same bits as over loopback, faults that change nothing, and clear errors.
-#include "runtime/simulator/simulation.h"
+#include "simulator/simulation.h"
 
 #include <gtest/gtest.h>
 

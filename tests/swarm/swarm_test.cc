@@ -31,7 +31,7 @@
 #include "base/file.h"
 #include "base/random.h"
 #include "runtime/config/check_run.h"
-#include "runtime/simulator/simulation.h"
+#include "simulator/simulation.h"
 #include "tests/simulator/network_yaml.h"
 #include "topologies/family.h"
 

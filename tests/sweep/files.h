@@ -7,9 +7,9 @@
 #include <sstream>
 #include <string>
 
-#include "runtime/sweep/cells.h"
-#include "runtime/sweep/sweep_file.h"
-#include "tests/runtime/results/temp_dir.h"
+#include "sweep/cells.h"
+#include "sweep/sweep_file.h"
+#include "tests/base/temp_dir.h"
 
 namespace gossamer::sweep {
 

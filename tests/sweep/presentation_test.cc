@@ -1,5 +1,5 @@
 // Figures, tables and the page.
-#include "runtime/sweep/presentation.h"
+#include "sweep/presentation.h"
 
 #include <gtest/gtest.h>
 
@@ -7,7 +7,7 @@
 #include <cmath>
 #include <utility>
 
-#include "runtime/sweep/page.h"
+#include "sweep/page.h"
 
 namespace gossamer::sweep {
 namespace {

@@ -1,5 +1,5 @@
 // Statistics and tables.
-#include "runtime/sweep/results.h"
+#include "sweep/results.h"
 
 #include <gtest/gtest.h>
 

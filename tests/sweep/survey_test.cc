@@ -5,10 +5,10 @@
 #include <cstdlib>
 #include <filesystem>
 
-#include "runtime/config/run_file.h"
-#include "runtime/simulator/simulation.h"
-#include "runtime/sweep/cells.h"
-#include "runtime/sweep/sweep_file.h"
+#include "runtime/config/run_config.h"
+#include "simulator/simulation.h"
+#include "sweep/cells.h"
+#include "sweep/sweep_file.h"
 
 namespace gossamer {
 namespace {

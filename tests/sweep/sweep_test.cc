@@ -1,5 +1,5 @@
 // Whole sweeps, of runs that take milliseconds.
-#include "runtime/sweep/sweep.h"
+#include "sweep/sweep.h"
 
 #include <algorithm>
 #include <filesystem>

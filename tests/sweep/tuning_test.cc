@@ -2,8 +2,8 @@
 #include <algorithm>
 #include <set>
 
-#include "runtime/sweep/pace.h"
-#include "runtime/sweep/tuning.h"
+#include "sweep/pace.h"
+#include "sweep/tuning.h"
 #include "tests/sweep/files.h"
 
 namespace gossamer::sweep {

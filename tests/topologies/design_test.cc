@@ -4,7 +4,7 @@
 #include <algorithm>
 #include <cmath>
 
-#include "topologies/design.h"
+#include "topologies/analysis/design.h"
 #include "topologies/topology_file.h"
 
 namespace gossamer {

@@ -5,7 +5,7 @@
 #include <nlohmann/json.hpp>
 #include <sstream>
 
-#include "topologies/check.h"
+#include "topologies/analysis/check.h"
 #include "topologies/family.h"
 #include "topologies/topology_file.h"
 

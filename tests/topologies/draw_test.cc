@@ -1,5 +1,5 @@
 // Pictures of topologies.
-#include "topologies/draw.h"
+#include "topologies/analysis/draw.h"
 
 #include <gtest/gtest.h>
 

@@ -6,7 +6,7 @@
 #include <set>
 
 #include "tests/topologies/all_families.h"
-#include "topologies/check.h"
+#include "topologies/analysis/check.h"
 
 namespace gossamer {
 namespace {

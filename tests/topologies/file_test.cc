@@ -11,7 +11,7 @@
 #include "base/random.h"
 #include "base/yaml.h"
 #include "tests/topologies/all_families.h"
-#include "topologies/check.h"
+#include "topologies/analysis/check.h"
 
 namespace gossamer {
 namespace {

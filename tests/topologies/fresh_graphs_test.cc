@@ -6,7 +6,7 @@
 #include <set>
 
 #include "base/random.h"
-#include "topologies/check.h"
+#include "topologies/analysis/check.h"
 #include "topologies/matcha.h"
 #include "topologies/random_order.h"
 #include "topologies/topology_spec.h"

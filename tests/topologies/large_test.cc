@@ -7,7 +7,7 @@
 
 #include "tests/topologies/all_families.h"
 #include "tests/topologies/counting.h"
-#include "topologies/check.h"
+#include "topologies/analysis/check.h"
 
 namespace gossamer {
 namespace {

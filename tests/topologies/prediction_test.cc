@@ -4,7 +4,7 @@
 #include <cmath>
 
 #include "base/random.h"
-#include "topologies/check.h"
+#include "topologies/analysis/check.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {

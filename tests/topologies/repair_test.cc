@@ -1,5 +1,5 @@
 // Every family with some peers absent.
-#include "topologies/without.h"
+#include "topologies/repair.h"
 
 #include <gtest/gtest.h>
 

@@ -13,7 +13,7 @@
 
 #include "base/random.h"
 #include "tests/topologies/all_families.h"
-#include "topologies/check.h"
+#include "topologies/analysis/check.h"
 
 namespace gossamer {
 namespace {

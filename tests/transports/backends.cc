@@ -3,8 +3,8 @@
 #include "tests/transports/fake_cuda.h"
 #include "tests/transports/faulty.h"
 #include "transports/loopback.h"
-#include "transports/ofi.h"
-#include "transports/ucx.h"
+#include "transports/libfabric/ofi.h"
+#include "transports/ucx/ucx.h"
 
 namespace gossamer::testing {
 namespace {

@@ -4,8 +4,8 @@
 #include "tests/transports/fabric_fixture.h"
 #include "tests/transports/fake_cuda.h"
 #include "transports/loopback.h"
-#include "transports/ofi.h"
-#include "transports/ucx.h"
+#include "transports/libfabric/ofi.h"
+#include "transports/ucx/ucx.h"
 
 namespace gossamer::testing {
 namespace {

@@ -8,7 +8,7 @@ test('cuda memory', executable('cuda_memory_test', 'cuda_memory_test.cc', link_w
   dependencies: [transports_dep, gtest_dep]), protocol: 'gtest', depends: fake_cuda_driver)
 test('shared memory', executable('shared_memory_test', 'shared_memory_test.cc',
   dependencies: [transports_dep, gtest_dep]), protocol: 'gtest')
-test('ring', executable('ring_test', 'ring_test.cc', 'neighbours_test.cc', dependencies: [transports_dep, gtest_dep]),
+test('ring', executable('ring_test', 'ring_test.cc', 'shm_transport_test.cc', dependencies: [transports_dep, gtest_dep]),
   protocol: 'gtest', timeout: 120)
 test('wire', executable('wire_test', 'wire_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest')
 fabric_test = executable('fabric_test', 'fabric_test.cc', 'fabric_device_test.cc', 'fabric_map_test.cc', 'faulty_test.cc',
@@ -43,7 +43,7 @@ if libfabric_dep.found()
   test('libfabric', executable('ofi_test', 'ofi_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest', env: through_fabrics)
 endif
 channel_test = executable('channel_test', 'channel_test.cc', 'channel_peer_changes_test.cc', 'channel_hostile_test.cc',
-  'channel_backends_test.cc', 'channel_device_test.cc', 'channel_lend_test.cc', link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
+  'channel_backends_test.cc', 'channel_device_test.cc', 'channel_zero_copy_test.cc', link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
 test('channel', channel_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=-*/ChannelBackends.*:OnDevice/*')
 test('channel over every backend', channel_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,

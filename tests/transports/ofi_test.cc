@@ -1,5 +1,5 @@
 // The files that libfabric's shm leaves in /dev/shm.
-#include "transports/ofi.h"
+#include "transports/libfabric/ofi.h"
 
 #include <gtest/gtest.h>
 #include <unistd.h>

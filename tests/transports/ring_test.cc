@@ -1,5 +1,5 @@
 // Rings between processes of one machine. Neither a killed nor a hostile process may harm the other side.
-#include "transports/ring.h"
+#include "transports/common/ring.h"
 
 #include <gtest/gtest.h>
 #include <sys/wait.h>

@@ -1,5 +1,5 @@
 // Memory shared between processes: both sides see all writes, and wrong handles do no harm.
-#include "transports/shared_memory.h"
+#include "transports/common/shared_memory.h"
 
 #include <fcntl.h>
 #include <gtest/gtest.h>

@@ -1,5 +1,5 @@
 // Neighbours: connecting, death, hostile processes, and wake-ups.
-#include "transports/neighbours.h"
+#include "transports/common/shm_transport.h"
 
 #include <gtest/gtest.h>
 #include <sys/wait.h>
@@ -13,7 +13,7 @@
 #include "base/serial.h"
 #include "tests/transports/fabric_harness.h"
 #include "tests/transports/pipe_messages.h"
-#include "transports/neighbours_reception.h"
+#include "transports/common/shm_registry.h"
 
 namespace gossamer::testing {
 namespace {

@@ -1,12 +1,12 @@
 // Tests for UCX only: regions of neighbours that cannot be mapped, and wrong keys.
-#include "transports/ucx.h"
+#include "transports/ucx/ucx.h"
 
 #include <gtest/gtest.h>
 
 #include <functional>
 
 #include "tests/transports/fabric_harness.h"
-#include "transports/ucx_wire.h"
+#include "transports/ucx/ucx_wire.h"
 
 namespace gossamer::testing {
 namespace {

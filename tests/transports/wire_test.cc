@@ -1,6 +1,6 @@
 // Addresses of fabrics: incompatible and damaged ones are refused with the reason. Also networks, doorbells
 // and waiters.
-#include "transports/wire.h"
+#include "transports/common/wire.h"
 
 #include <gtest/gtest.h>
 #include <poll.h>
@@ -8,11 +8,11 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "transports/doorbell.h"
-#include "transports/interfaces.h"
-#include "transports/ofi.h"
-#include "transports/ucx.h"
-#include "transports/waiter.h"
+#include "transports/common/doorbell.h"
+#include "base/interfaces.h"
+#include "transports/libfabric/ofi.h"
+#include "transports/ucx/ucx.h"
+#include "transports/common/waiter.h"
 
 namespace gossamer::testing {
 namespace {

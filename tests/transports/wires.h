@@ -7,8 +7,8 @@
 #include <vector>
 
 #include "transports/fabric.h"
-#include "transports/ofi.h"
-#include "transports/ucx.h"
+#include "transports/libfabric/ofi.h"
+#include "transports/ucx/ucx.h"
 
 namespace gossamer::testing {
 

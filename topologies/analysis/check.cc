@@ -1,4 +1,4 @@
-#include "topologies/check.h"
+#include "topologies/analysis/check.h"
 
 #include <fmt/format.h>
 #include <algorithm>
@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "base/random.h"
-#include "topologies/prediction.h"
+#include "topologies/analysis/prediction.h"
 #include "topologies/spectrum.h"
 
 namespace gossamer {

@@ -6,7 +6,7 @@
 #include <string>
 
 #include "base/result.h"
-#include "topologies/prediction.h"
+#include "topologies/analysis/prediction.h"
 #include "topologies/topology.h"
 
 namespace gossamer {

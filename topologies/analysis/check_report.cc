@@ -3,7 +3,7 @@
 #include <cmath>
 #include <nlohmann/json.hpp>
 
-#include "topologies/check.h"
+#include "topologies/analysis/check.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "topologies/design.h"
+#include "topologies/analysis/design.h"
 
 #include <fmt/format.h>
 #include <algorithm>

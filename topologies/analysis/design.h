@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "base/result.h"
-#include "topologies/prediction.h"
+#include "topologies/analysis/prediction.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {

@@ -1,4 +1,4 @@
-#include "topologies/draw.h"
+#include "topologies/analysis/draw.h"
 
 #include <fmt/format.h>
 #include <algorithm>

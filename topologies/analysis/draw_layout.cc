@@ -8,7 +8,7 @@
 #include <span>
 
 #include "base/random.h"
-#include "topologies/draw.h"
+#include "topologies/analysis/draw.h"
 #include "topologies/graph_rule.h"
 
 namespace gossamer {

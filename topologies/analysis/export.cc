@@ -1,11 +1,11 @@
-#include "topologies/export.h"
+#include "topologies/analysis/export.h"
 
 #include <fmt/format.h>
 #include <bit>
 #include <cstring>
 #include <nlohmann/json.hpp>
 
-#include "topologies/prediction.h"
+#include "topologies/analysis/prediction.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "topologies/prediction.h"
+#include "topologies/analysis/prediction.h"
 
 #include <algorithm>
 #include <cmath>

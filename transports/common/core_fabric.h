@@ -21,9 +21,9 @@
 
 #include "base/check.h"
 #include "transports/fabric.h"
-#include "transports/neighbours.h"
-#include "transports/shared_memory.h"
-#include "transports/wire.h"
+#include "transports/common/shm_transport.h"
+#include "transports/common/shared_memory.h"
+#include "transports/common/wire.h"
 
 namespace gossamer {
 

@@ -12,9 +12,9 @@
 
 #include "transports/device_memory.h"
 #include "transports/fabric.h"
-#include "transports/shared_memory.h"
-#include "transports/waiter.h"
-#include "transports/wire.h"
+#include "transports/common/shared_memory.h"
+#include "transports/common/waiter.h"
+#include "transports/common/wire.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "transports/doorbell.h"
+#include "transports/common/doorbell.h"
 
 #include <fcntl.h>
 #include <sys/stat.h>

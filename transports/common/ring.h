@@ -23,9 +23,9 @@
 
 #include "base/check.h"
 #include "base/result.h"
-#include "transports/doorbell.h"
+#include "transports/common/doorbell.h"
 #include "transports/fabric.h"
-#include "transports/wire.h"
+#include "transports/common/wire.h"
 
 namespace gossamer::ring {
 

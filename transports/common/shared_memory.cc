@@ -1,4 +1,4 @@
-#include "transports/shared_memory.h"
+#include "transports/common/shared_memory.h"
 
 #include <fcntl.h>
 #include <sys/mman.h>

@@ -4,7 +4,7 @@
 #include <cstring>
 #include <utility>
 
-#include "transports/neighbours.h"
+#include "transports/common/shm_transport.h"
 
 namespace gossamer {
 

@@ -1,5 +1,5 @@
 // How neighbours connect, leave and die. The messages between them are in neighbours_messages.cc.
-#include "transports/neighbours.h"
+#include "transports/common/shm_transport.h"
 
 #include <poll.h>
 #include <unistd.h>
@@ -7,7 +7,7 @@
 #include <algorithm>
 
 #include "base/serial.h"
-#include "transports/neighbours_reception.h"
+#include "transports/common/shm_registry.h"
 
 namespace gossamer {
 namespace {

@@ -30,14 +30,14 @@
 #include <utility>
 #include <vector>
 
-#include "transports/core_state.h"
+#include "transports/common/core_state.h"
 #include "transports/device_memory.h"
-#include "transports/doorbell.h"
+#include "transports/common/doorbell.h"
 #include "transports/fabric.h"
-#include "transports/ring.h"
-#include "transports/shared_memory.h"
-#include "transports/waiter.h"
-#include "transports/wire.h"
+#include "transports/common/ring.h"
+#include "transports/common/shared_memory.h"
+#include "transports/common/waiter.h"
+#include "transports/common/wire.h"
 
 namespace gossamer {
 

@@ -1,4 +1,4 @@
-#include "transports/waiter.h"
+#include "transports/common/waiter.h"
 
 #include <sys/epoll.h>
 #include <sys/timerfd.h>

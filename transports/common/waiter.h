@@ -9,7 +9,7 @@
 
 #include "base/file_descriptor.h"
 #include "base/result.h"
-#include "transports/wire.h"
+#include "transports/common/wire.h"
 
 namespace gossamer {
 

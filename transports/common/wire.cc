@@ -1,4 +1,4 @@
-#include "transports/wire.h"
+#include "transports/common/wire.h"
 
 #include <sys/prctl.h>
 #include <sys/syscall.h>

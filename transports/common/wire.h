@@ -19,7 +19,7 @@
 #include "base/file_descriptor.h"
 #include "base/result.h"
 #include "transports/fabric.h"
-#include "transports/shared_memory.h"
+#include "transports/common/shared_memory.h"
 
 namespace gossamer::wire {
 

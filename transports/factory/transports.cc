@@ -1,4 +1,4 @@
-#include "transports/transports.h"
+#include "transports/factory/transports.h"
 
 namespace gossamer {
 

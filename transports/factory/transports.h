@@ -6,8 +6,8 @@
 
 #include "transports/fabric.h"
 #include "transports/loopback.h"
-#include "transports/ofi.h"
-#include "transports/ucx.h"
+#include "transports/libfabric/ofi.h"
+#include "transports/ucx/ucx.h"
 
 namespace gossamer {
 

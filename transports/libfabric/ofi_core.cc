@@ -1,4 +1,4 @@
-#include "transports/ofi_core.h"
+#include "transports/libfabric/ofi_core.h"
 
 #include <poll.h>
 #include <rdma/fi_cm.h>
@@ -11,8 +11,8 @@
 #include <cstring>
 
 #include "base/serial.h"
-#include "transports/core_fabric.h"
-#include "transports/interfaces.h"
+#include "transports/common/core_fabric.h"
+#include "base/interfaces.h"
 
 namespace gossamer::ofi {
 namespace {

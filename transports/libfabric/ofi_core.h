@@ -21,11 +21,11 @@
 #include <utility>
 #include <vector>
 
-#include "transports/core_state.h"
-#include "transports/doorbell.h"
+#include "transports/common/core_state.h"
+#include "transports/common/doorbell.h"
 #include "transports/fabric.h"
-#include "transports/ofi.h"
-#include "transports/ofi_provider.h"
+#include "transports/libfabric/ofi.h"
+#include "transports/libfabric/ofi_provider.h"
 
 namespace gossamer::ofi {
 

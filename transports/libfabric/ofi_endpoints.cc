@@ -7,7 +7,7 @@
 #include <utility>
 
 #include "base/serial.h"
-#include "transports/ofi_core.h"
+#include "transports/libfabric/ofi_core.h"
 
 namespace gossamer::ofi {
 

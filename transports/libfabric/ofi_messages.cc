@@ -8,7 +8,7 @@
 #include <utility>
 
 #include "base/check.h"
-#include "transports/ofi_core.h"
+#include "transports/libfabric/ofi_core.h"
 
 namespace gossamer::ofi {
 namespace {

@@ -1,4 +1,4 @@
-#include "transports/ofi_provider.h"
+#include "transports/libfabric/ofi_provider.h"
 
 #include <rdma/fi_domain.h>
 #include <rdma/fi_endpoint.h>
@@ -13,7 +13,7 @@
 #include <utility>
 #include <vector>
 
-#include "transports/interfaces.h"
+#include "base/interfaces.h"
 
 namespace gossamer::ofi {
 namespace {

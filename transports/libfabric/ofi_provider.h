@@ -7,7 +7,7 @@
 #include <string>
 
 #include "base/result.h"
-#include "transports/ofi.h"
+#include "transports/libfabric/ofi.h"
 
 namespace gossamer::ofi {
 

@@ -1,5 +1,5 @@
 // Replaces ofi.cc if libfabric was not found at build time.
-#include "transports/ofi.h"
+#include "transports/libfabric/ofi.h"
 
 namespace gossamer {
 

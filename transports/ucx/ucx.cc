@@ -1,9 +1,9 @@
-#include "transports/ucx.h"
+#include "transports/ucx/ucx.h"
 
 #include <utility>
 
-#include "transports/core_fabric.h"
-#include "transports/ucx_core.h"
+#include "transports/common/core_fabric.h"
+#include "transports/ucx/ucx_core.h"
 
 namespace gossamer {
 namespace ucx {

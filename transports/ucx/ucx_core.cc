@@ -1,4 +1,4 @@
-#include "transports/ucx_core.h"
+#include "transports/ucx/ucx_core.h"
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
@@ -13,7 +13,7 @@
 #include <sstream>
 #include <utility>
 
-#include "transports/interfaces.h"
+#include "base/interfaces.h"
 
 // Most packages of UCX's development headers have this file, but not all.
 #if __has_include(<ucs/config/global_opts.h>)

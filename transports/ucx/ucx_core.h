@@ -20,9 +20,9 @@
 #include <vector>
 
 #include "base/file_descriptor.h"
-#include "transports/core_state.h"
-#include "transports/ucx.h"
-#include "transports/ucx_wire.h"
+#include "transports/common/core_state.h"
+#include "transports/ucx/ucx.h"
+#include "transports/ucx/ucx_wire.h"
 
 namespace gossamer::ucx {
 

@@ -6,7 +6,7 @@
 #include <cstring>
 #include <utility>
 
-#include "transports/ucx_core.h"
+#include "transports/ucx/ucx_core.h"
 
 namespace gossamer::ucx {
 namespace {

@@ -5,7 +5,7 @@
 #include <utility>
 
 #include "base/check.h"
-#include "transports/ucx_core.h"
+#include "transports/ucx/ucx_core.h"
 
 namespace gossamer::ucx {
 namespace {

@@ -1,5 +1,5 @@
 // Replaces ucx.cc if UCX was not found at build time.
-#include "transports/ucx.h"
+#include "transports/ucx/ucx.h"
 
 namespace gossamer {
 

@@ -1,11 +1,11 @@
-#include "transports/ucx_wire.h"
+#include "transports/ucx/ucx_wire.h"
 
 #include <algorithm>
 #include <filesystem>
 #include <initializer_list>
 
-#include "transports/interfaces.h"
-#include "transports/ucx.h"
+#include "base/interfaces.h"
+#include "transports/ucx/ucx.h"
 
 namespace gossamer::ucx {
 

@@ -1,10 +1,10 @@
-// The UCX backend's additions to transports/wire.h. Private to it.
+// The UCX backend's additions to transports/common/wire.h. Private to it.
 #pragma once
 
 #include <string>
 #include <string_view>
 
-#include "transports/wire.h"
+#include "transports/common/wire.h"
 
 namespace gossamer::ucx {
 

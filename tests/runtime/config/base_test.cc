@@ -2,8 +2,8 @@
 #include <gtest/gtest.h>
 
 #include "base/file.h"
-#include "runtime/config/run_file.h"
-#include "tests/runtime/results/temp_dir.h"
+#include "runtime/config/run_config.h"
+#include "tests/base/temp_dir.h"
 
 namespace gossamer {
 namespace {

@@ -1,4 +1,4 @@
-#include "runtime/config/place.h"
+#include "runtime/config/launch_info.h"
 
 #include <gtest/gtest.h>
 

@@ -1,4 +1,4 @@
-#include "runtime/config/run_file.h"
+#include "runtime/config/run_config.h"
 
 #include <fmt/format.h>
 #include <gtest/gtest.h>

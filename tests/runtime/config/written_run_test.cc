@@ -6,7 +6,7 @@
 #include "base/random.h"
 #include "gossip/algorithms.h"
 #include "runtime/config/presets.h"
-#include "runtime/config/run_file.h"
+#include "runtime/config/run_config.h"
 
 namespace gossamer {
 namespace {

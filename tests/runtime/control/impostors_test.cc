@@ -1,7 +1,7 @@
 // Two processes as one incarnation, and news in any order: frames that a correct peer would not send.
-#include "runtime/control/gathering.h"
+#include "runtime/control/rendezvous_state.h"
 #include "tests/runtime/control/fixture.h"
-#include "tests/runtime/control/stranger.h"
+#include "tests/runtime/control/raw_client.h"
 
 namespace gossamer {
 namespace {

@@ -7,12 +7,12 @@
 #include <filesystem>
 #include <fstream>
 
-#include "runtime/control/gathering.h"
+#include "runtime/control/rendezvous_state.h"
 #include "runtime/control/key.h"
 #include "runtime/control/printable.h"
 #include "runtime/control/warnings.h"
 #include "tests/runtime/control/fixture.h"
-#include "tests/runtime/control/stranger.h"
+#include "tests/runtime/control/raw_client.h"
 
 namespace gossamer {
 namespace {

@@ -8,7 +8,7 @@ control_tests = {
   'control-impostors': ['impostors_test.cc'],
   'control-incarnations': ['incarnations_test.cc'],
   'control-return': ['return_test.cc'],
-  'control-strangers': ['strangers_test.cc'],
+  'control-strangers': ['unauthenticated_test.cc'],
   'control-processes': ['processes_test.cc'],
   'control-failures': ['failures_test.cc'],
   'control-preflight': ['preflight_test.cc'],

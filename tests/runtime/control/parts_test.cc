@@ -2,10 +2,10 @@
 #include <gtest/gtest.h>
 
 #include "runtime/control/addresses.h"
-#include "runtime/control/gathering.h"
-#include "runtime/control/ledger.h"
+#include "runtime/control/rendezvous_state.h"
+#include "runtime/control/send_window.h"
 #include "runtime/control/mailbox.h"
-#include "runtime/control/news.h"
+#include "runtime/control/membership_updates.h"
 
 namespace gossamer::control {
 namespace {

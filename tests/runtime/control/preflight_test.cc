@@ -9,9 +9,9 @@
 #include <chrono>
 #include <thread>
 
-#include "runtime/control/gathering.h"
+#include "runtime/control/rendezvous_state.h"
 #include "tests/runtime/control/fixture.h"
-#include "tests/runtime/control/stranger.h"
+#include "tests/runtime/control/raw_client.h"
 
 namespace gossamer {
 namespace {

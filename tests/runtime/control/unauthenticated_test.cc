@@ -1,7 +1,7 @@
 // Bytes that no peer sends are refused with a reason, and do not disturb the run.
-#include "runtime/control/gathering.h"
+#include "runtime/control/rendezvous_state.h"
 #include "tests/runtime/control/fixture.h"
-#include "tests/runtime/control/stranger.h"
+#include "tests/runtime/control/raw_client.h"
 
 namespace gossamer {
 namespace {

@@ -1,5 +1,5 @@
 // The server of the page, towards browsers and strangers.
-#include "runtime/watch/http_server.h"
+#include "runtime/dashboard/http_server.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
@@ -15,7 +15,7 @@
 #include <thread>
 #include <vector>
 
-#include "runtime/watch/event_client.h"
+#include "runtime/dashboard/event_client.h"
 
 namespace gossamer {
 namespace {

@@ -1,5 +1,5 @@
 // What the page knows of a run, from what its recorder hears.
-#include "runtime/watch/live_run.h"
+#include "runtime/dashboard/live_run.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
@@ -7,7 +7,7 @@
 #include <nlohmann/json.hpp>
 #include <utility>
 
-#include "runtime/watch/live_text.h"
+#include "runtime/dashboard/live_text.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {

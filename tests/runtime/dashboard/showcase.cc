@@ -1,6 +1,6 @@
 // Serves the page of an invented run, to look at the page while it is changed:
 //
-//     build/test/tests/runtime/watch/showcase PORT FAMILY PEERS [training|stalled|ended|failed]
+//     build/test/tests/runtime/dashboard/showcase PORT FAMILY PEERS [training|stalled|ended|failed]
 //
 // and open http://127.0.0.1:PORT/ in a browser.  It ends with Ctrl-C.
 #include <fmt/format.h>
@@ -13,7 +13,7 @@
 
 #include "base/log.h"
 #include "base/random.h"
-#include "runtime/watch/watch.h"
+#include "runtime/dashboard/watch.h"
 #include "topologies/topology_spec.h"
 
 using namespace gossamer;

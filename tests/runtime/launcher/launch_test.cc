@@ -1,4 +1,4 @@
-#include "runtime/cli/launch.h"
+#include "runtime/launcher/launch.h"
 
 #include <fcntl.h>
 #include <gtest/gtest.h>
@@ -18,7 +18,7 @@
 #include <vector>
 
 #include "base/file_descriptor.h"
-#include "runtime/cli/stop_signals.h"
+#include "runtime/launcher/stop_signals.h"
 
 namespace gossamer {
 namespace {

@@ -1,10 +1,10 @@
-#include "runtime/results/jsonl.h"
+#include "runtime/metrics/jsonl.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include "base/random.h"
-#include "tests/runtime/results/temp_dir.h"
+#include "tests/base/temp_dir.h"
 
 namespace gossamer {
 namespace {

@@ -1,5 +1,5 @@
 // The recorder names the peer that keeps others waiting, once.
-#include "runtime/results/stalls.h"
+#include "runtime/metrics/stalls.h"
 
 #include <gtest/gtest.h>
 

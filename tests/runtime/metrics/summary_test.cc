@@ -1,9 +1,9 @@
-#include "runtime/results/summary.h"
+#include "runtime/metrics/summary.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "tests/runtime/results/temp_dir.h"
+#include "tests/base/temp_dir.h"
 
 namespace gossamer {
 namespace {

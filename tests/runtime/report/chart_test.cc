@@ -4,9 +4,9 @@
 #include <cmath>
 
 #include "base/random.h"
-#include "runtime/results/axis.h"
-#include "runtime/results/series.h"
-#include "runtime/results/text.h"
+#include "runtime/report/axis.h"
+#include "runtime/report/series.h"
+#include "base/text.h"
 
 namespace gossamer {
 namespace {

@@ -1,11 +1,11 @@
-#include "runtime/results/html.h"
+#include "runtime/report/html.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <regex>
 
-#include "tests/runtime/results/sample_run.h"
+#include "tests/runtime/report/sample_run.h"
 #include "tests/topologies/xml_check.h"
 
 namespace gossamer {

@@ -4,7 +4,7 @@
 #include <cmath>
 #include <string>
 
-#include "runtime/results/html.h"
+#include "runtime/report/html.h"
 
 namespace gossamer::test {
 

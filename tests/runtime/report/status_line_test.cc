@@ -1,11 +1,11 @@
-#include "runtime/results/status_line.h"
+#include "runtime/report/status_line.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <optional>
 
-#include "runtime/results/text.h"
+#include "base/text.h"
 
 namespace gossamer {
 namespace {

@@ -1,4 +1,4 @@
-#include "runtime/results/table.h"
+#include "runtime/report/table.h"
 
 #include <gtest/gtest.h>
 

@@ -1,6 +1,6 @@
 // Meetings of peers whose messages are carried in any order, while recorders die and each peer learns of the
 // next recorder at its own time.
-#include "runtime/session/meeting.h"
+#include "runtime/session/barrier.h"
 
 #include <gtest/gtest.h>
 

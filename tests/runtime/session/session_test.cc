@@ -9,7 +9,7 @@
 #include <mutex>
 
 #include "kernels/vector.h"
-#include "runtime/config/run_file.h"
+#include "runtime/config/run_config.h"
 #include "tests/runtime/session/sessions.h"
 #include "trainer/optimizer.h"
 

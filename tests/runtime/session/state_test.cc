@@ -9,7 +9,7 @@
 
 #include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
-#include "runtime/config/run_file.h"
+#include "runtime/config/run_config.h"
 #include "tests/runtime/session/sessions.h"
 
 namespace gossamer {

@@ -33,7 +33,7 @@ std::string_view remedy(int error) {
   }
 }
 
-std::string folder_of(const std::string& path) {
+std::string directory_of(const std::string& path) {
   const std::size_t slash = path.rfind('/');
   if (slash == std::string::npos) return ".";
   return slash == 0 ? "/" : path.substr(0, slash);
@@ -43,9 +43,9 @@ std::string folder_of(const std::string& path) {
 std::string temporary_name(const std::string& path) {
   static std::atomic<unsigned> next{0};
   const std::size_t slash = path.rfind('/');
-  const std::string folder = slash == std::string::npos ? "" : path.substr(0, slash + 1);
+  const std::string directory = slash == std::string::npos ? "" : path.substr(0, slash + 1);
   const std::string name = slash == std::string::npos ? path : path.substr(slash + 1);
-  return fmt::format("{}.{}.{}.{}.tmp", folder, name, ::getpid(),
+  return fmt::format("{}.{}.{}.{}.tmp", directory, name, ::getpid(),
                      next.fetch_add(1, std::memory_order_relaxed));
 }
 
@@ -129,8 +129,8 @@ Result<> write_file_atomically(const std::string& path, std::span<const std::str
   }
   // The new name is stored in the folder, so the folder is flushed too. File systems that return EINVAL keep
   // names and data in order without it.
-  FileDescriptor folder(::open(folder_of(path).c_str(), O_RDONLY | O_DIRECTORY | O_CLOEXEC));
-  if (folder.number() >= 0 && ::fsync(folder.number()) != 0 && errno != EINVAL)
+  FileDescriptor directory(::open(directory_of(path).c_str(), O_RDONLY | O_DIRECTORY | O_CLOEXEC));
+  if (directory.number() >= 0 && ::fsync(directory.number()) != 0 && errno != EINVAL)
     return system_failure("cannot flush the folder of", path, errno);
   return {};
 }

@@ -69,12 +69,12 @@ bool lies_in(const Bits& bits, const Subnet& subnet) {
 
 // In Mbit/s; 0 if it is unknown.  Bridges and tunnels have no speed of their own, but report one.
 long speed_of(const std::string& interface) {
-  const std::filesystem::path folder = "/sys/class/net/" + interface;
+  const std::filesystem::path directory = "/sys/class/net/" + interface;
   std::error_code error;
   for (const char* made : {"bridge", "tun_flags"})
-    if (std::filesystem::exists(folder / made, error)) return 0;
+    if (std::filesystem::exists(directory / made, error)) return 0;
   long speed = 0;
-  std::ifstream(folder / "speed") >> speed;
+  std::ifstream(directory / "speed") >> speed;
   return std::max(speed, 0L);
 }
 

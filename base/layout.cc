@@ -18,11 +18,11 @@ Layout Layout::flat(std::size_t count) {
   return layout;
 }
 
-std::vector<LayoutPart> cut(const Layout& layout, std::size_t least, std::size_t parts_max) {
+std::vector<Bucket> cut(const Layout& layout, std::size_t least, std::size_t parts_max) {
   // If parts have at least size / parts_max elements, there are at most parts_max of them.
   least = std::max({least, (layout.size() + parts_max - 1) / parts_max, std::size_t{1}});
   const std::vector<Tensor>& tensors = layout.tensors();
-  std::vector<LayoutPart> parts;
+  std::vector<Bucket> parts;
   for (std::size_t end = tensors.size(); end > 0;) {
     std::size_t begin = end, count = 0;
     while (begin > 0 && count < least) count += tensors[--begin].count;
@@ -30,7 +30,7 @@ std::vector<LayoutPart> cut(const Layout& layout, std::size_t least, std::size_t
     if (std::all_of(tensors.begin(), tensors.begin() + static_cast<std::ptrdiff_t>(begin),
                     [](const Tensor& one) { return one.count == 0; }))
       begin = 0;
-    LayoutPart part{tensors[begin].offset, {}};
+    Bucket part{tensors[begin].offset, {}};
     for (std::size_t i = begin; i < end; ++i) part.layout.add(tensors[i].name, tensors[i].shape);
     parts.push_back(std::move(part));
     end = begin;

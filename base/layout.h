@@ -38,7 +38,7 @@ class Layout {
 };
 
 // Consecutive tensors, as a layout of their own.
-struct LayoutPart {
+struct Bucket {
   std::size_t offset = 0;  // of its first element in the whole layout
   Layout layout;           // its tensors, with offsets from 0
 };
@@ -46,6 +46,6 @@ struct LayoutPart {
 // Cuts a layout between tensors into at most `parts_max` parts, in ascending order. Parts are filled from the
 // last tensor on, because a backward pass finishes the last tensors first. Every part but the first has at
 // least `least` elements. REQUIRES: parts_max >= 1.
-std::vector<LayoutPart> cut(const Layout& layout, std::size_t least, std::size_t parts_max);
+std::vector<Bucket> cut(const Layout& layout, std::size_t least, std::size_t parts_max);
 
 }  // namespace gossamer

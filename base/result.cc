@@ -19,8 +19,8 @@ std::string_view name(Errc code) {
     case Errc::diverged: return "diverged";
     case Errc::internal: return "internal";
     case Errc::finished: return "finished";
-    case Errc::expelled: return "expelled";
-    case Errc::gave_up: return "gave_up";
+    case Errc::evicted: return "expelled";
+    case Errc::aborted: return "gave_up";
   }
   return "unknown";
 }

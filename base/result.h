@@ -29,8 +29,8 @@ enum class [[nodiscard]] Errc{
     diverged = 12,     // a value became NaN or infinite
     internal = 13,     // a bug in this program
     finished = 14,     // the run had ended before this peer could take part
-    expelled = 15,     // the others took this peer for dead; it may join again
-    gave_up = 16,      // another peer ended with an error of its own
+    evicted = 15,     // the others took this peer for dead; it may join again
+    aborted = 16,      // another peer ended with an error of its own
 };
 
 std::string_view name(Errc code);

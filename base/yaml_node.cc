@@ -113,7 +113,7 @@ std::string flow(const Node& node) {
 namespace {
 
 // Thrown by Builder through the parser, and caught in build().
-struct Refused {
+struct Rejected {
   YAML::Mark mark;
   std::string why;
 };
@@ -130,19 +130,19 @@ class Builder final : public YAML::EventHandler {
   Node* top() const { return top_; }
 
   void OnDocumentStart(const YAML::Mark& mark) override {
-    if (documents_++ > 0) throw Refused{mark, "a second document begins here; keep one per file"};
+    if (documents_++ > 0) throw Rejected{mark, "a second document begins here; keep one per file"};
   }
   void OnDocumentEnd() override {}
   void OnNull(const YAML::Mark& mark, YAML::anchor_t anchor) override { add(mark, anchor, Node::Kind::null); }
   void OnAlias(const YAML::Mark& mark, YAML::anchor_t anchor) override {
     const auto it = anchors_.find(anchor);
     if (it == anchors_.end() || !it->second.second)
-      throw Refused{mark, "an alias inside of what it names; write the value out"};
+      throw Rejected{mark, "an alias inside of what it names; write the value out"};
     place(mark, copy(mark, *it->second.first));
   }
   void OnScalar(const YAML::Mark& mark, const std::string& tag, YAML::anchor_t anchor,
                 const std::string& value) override {
-    if (tag != "?" && tag != "!" && !tag.empty()) refuse_tag(mark, tag);
+    if (tag != "?" && tag != "!" && !tag.empty()) reject_tag(mark, tag);
     if (awaits_key()) {
       take_key(mark, value);
       return;
@@ -153,13 +153,13 @@ class Builder final : public YAML::EventHandler {
   }
   void OnSequenceStart(const YAML::Mark& mark, const std::string& tag, YAML::anchor_t anchor,
                        YAML::EmitterStyle::value) override {
-    if (tag != "?" && tag != "!" && !tag.empty()) refuse_tag(mark, tag);
+    if (tag != "?" && tag != "!" && !tag.empty()) reject_tag(mark, tag);
     push(mark, anchor, Node::Kind::list);
   }
   void OnSequenceEnd() override { pop(); }
   void OnMapStart(const YAML::Mark& mark, const std::string& tag, YAML::anchor_t anchor,
                   YAML::EmitterStyle::value) override {
-    if (tag != "?" && tag != "!" && !tag.empty()) refuse_tag(mark, tag);
+    if (tag != "?" && tag != "!" && !tag.empty()) reject_tag(mark, tag);
     push(mark, anchor, Node::Kind::map);
   }
   void OnMapEnd() override { pop(); }
@@ -171,8 +171,8 @@ class Builder final : public YAML::EventHandler {
     bool awaits_key;
   };
 
-  [[noreturn]] static void refuse_tag(const YAML::Mark& mark, const std::string& tag) {
-    throw Refused{mark, fmt::format("the tag {} is not used here; remove it", tag)};
+  [[noreturn]] static void reject_tag(const YAML::Mark& mark, const std::string& tag) {
+    throw Rejected{mark, fmt::format("the tag {} is not used here; remove it", tag)};
   }
 
   bool awaits_key() const {
@@ -183,11 +183,11 @@ class Builder final : public YAML::EventHandler {
     Level& level = levels_.back();
     for (const Entry& entry : level.node->entries) {
       if (entry.key != key) continue;
-      throw Refused{mark, marks_ ? fmt::format("the key `{}` occurs twice (first in line {}); keep one", key,
+      throw Rejected{mark, marks_ ? fmt::format("the key `{}` occurs twice (first in line {}); keep one", key,
                                                entry.line)
                                  : fmt::format("the key `{}` occurs twice; keep one", key)};
     }
-    if (key == "<<") throw Refused{mark, "merge keys (<<) are not part of YAML 1.2; write the keys out"};
+    if (key == "<<") throw Rejected{mark, "merge keys (<<) are not part of YAML 1.2; write the keys out"};
     level.node->entries.push_back({.key = key,
                                    .line = marks_ ? mark.line + 1 : 0,
                                    .column = marks_ ? mark.column + 1 : 0,
@@ -206,7 +206,7 @@ class Builder final : public YAML::EventHandler {
 
   Node* copy(const YAML::Mark& mark, const Node& from) {
     if (++copies_ > kCopiesMax)
-      throw Refused{mark, "the aliases make the file too large; write fewer of them"};
+      throw Rejected{mark, "the aliases make the file too large; write fewer of them"};
     Node* node = make(mark, from.kind);
     node->scalar = from.scalar;
     node->quoted = from.quoted;
@@ -229,7 +229,7 @@ class Builder final : public YAML::EventHandler {
       return;
     }
     if (level.awaits_key)
-      throw Refused{mark, "a list or mapping stands where a key belongs; is a bracket left open?"};
+      throw Rejected{mark, "a list or mapping stands where a key belongs; is a bracket left open?"};
     Entry& entry = level.node->entries.back();
     entry.value = node;
     level.awaits_key = true;
@@ -278,7 +278,7 @@ Result<Node*> build(State& state, std::string_view text, std::string origin, std
   if (text.find('\0') != std::string_view::npos)
     return fail(Errc::invalid_argument,
                 fmt::format("{}: not a text file; it holds a zero byte", state.origins[index]));
-  const auto refused = [&](const YAML::Mark& mark, const std::string& why) {
+  const auto rejected = [&](const YAML::Mark& mark, const std::string& why) {
     const bool known = whole && !mark.is_null();
     return fail(Errc::invalid_argument,
                 fmt::format("{}: {}",
@@ -290,10 +290,10 @@ Result<Node*> build(State& state, std::string_view text, std::string origin, std
     YAML::Parser parser(stream);
     while (parser.HandleNextDocument(builder)) {
     }
-  } catch (const Refused& refusal) {
-    return refused(refusal.mark, refusal.why);
+  } catch (const Rejected& rejection) {
+    return rejected(rejection.mark, rejection.why);
   } catch (const YAML::Exception& error) {
-    return refused(error.mark, fmt::format("not YAML: {}", error.msg));
+    return rejected(error.mark, fmt::format("not YAML: {}", error.msg));
   }
   Node* top = builder.top();
   if (top == nullptr) top = state.make(Node::Kind::null, index, layer);

@@ -29,7 +29,7 @@ namespace {
 using ofi::Owned;
 using Clock = std::chrono::steady_clock;
 constexpr std::size_t kWindow = 16;  // sends and receives under way
-constexpr std::chrono::seconds kPatience{30};
+constexpr std::chrono::seconds kTimeout{30};
 
 // One endpoint, one buffer, one peer.
 class BareEndpoint {
@@ -136,7 +136,7 @@ class BareEndpoint {
   }
   template <class Done>
   Result<> wait(Done&& done, const Talk* talk = nullptr) {
-    const auto deadline = Clock::now() + kPatience;
+    const auto deadline = Clock::now() + kTimeout;
     for (unsigned polls = 1; !done(); ++polls) {
       GOSSAMER_TRY(progress());
       if (polls % 4096 != 0) continue;
@@ -156,7 +156,7 @@ class BareEndpoint {
   void* next() { return &contexts_[turn_ = (turn_ + 1) % contexts_.size()]; }
   template <class Call>
   Result<> start(Call&& call) {
-    const auto deadline = Clock::now() + kPatience;
+    const auto deadline = Clock::now() + kTimeout;
     for (;;) {
       const ssize_t status = call();
       if (status == 0) return {};

@@ -36,11 +36,11 @@ void all_reduce(const std::shared_ptr<gloo::Context>& context, Options::Algorith
   gloo::allreduce(options);
 }
 
-void peer(int rank, int peers, std::size_t count, int warm_up, int rounds, const std::string& folder) {
+void peer(int rank, int peers, std::size_t count, int warm_up, int rounds, const std::string& directory) {
   gloo::transport::tcp::attr attributes;
   attributes.hostname = "127.0.0.1";
   auto device = gloo::transport::tcp::CreateDevice(attributes);
-  gloo::rendezvous::FileStore store(folder);
+  gloo::rendezvous::FileStore store(directory);
   auto context = std::make_shared<gloo::rendezvous::Context>(rank, peers);
   context->connectFullMesh(store, device);
   // So small that repeated sums do not overflow.
@@ -71,14 +71,14 @@ int main(int argc, char** argv) {
   }
   const int peers = std::atoi(argv[1]), warm_up = std::atoi(argv[3]), rounds = std::atoi(argv[4]);
   const auto count = static_cast<std::size_t>(std::atoll(argv[2]));
-  std::string folder = (std::filesystem::temp_directory_path() / "gossamer-gloo-XXXXXX").string();
-  if (::mkdtemp(folder.data()) == nullptr) return 1;
+  std::string directory = (std::filesystem::temp_directory_path() / "gossamer-gloo-XXXXXX").string();
+  if (::mkdtemp(directory.data()) == nullptr) return 1;
   std::vector<pid_t> processes;
   for (int rank = 0; rank < peers; ++rank) {
     const pid_t process = ::fork();
     if (process == 0) {
       try {
-        peer(rank, peers, count, warm_up, rounds, folder);
+        peer(rank, peers, count, warm_up, rounds, directory);
       } catch (const std::exception& error) {
         std::fprintf(stderr, "exchange_gloo: %s\n", error.what());
         ::_exit(1);
@@ -94,6 +94,6 @@ int main(int argc, char** argv) {
     if (status != 0) worst = 1;
   }
   std::error_code error;
-  std::filesystem::remove_all(folder, error);
+  std::filesystem::remove_all(directory, error);
   return worst;
 }

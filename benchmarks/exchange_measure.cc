@@ -136,8 +136,8 @@ Result<> serve_exchange(const std::string& what) {
 // The references are built beside this program, and are not installed.
 Result<std::map<std::string, double>> measure_reference(const std::string& name, const Exchange& exchange) {
   std::error_code error;
-  const auto folder = std::filesystem::read_symlink("/proc/self/exe", error).parent_path();
-  const std::string program = (folder.parent_path() / "benchmarks" / ("exchange_" + name)).string();
+  const auto directory = std::filesystem::read_symlink("/proc/self/exe", error).parent_path();
+  const std::string program = (directory.parent_path() / "benchmarks" / ("exchange_" + name)).string();
   if (!std::filesystem::exists(program, error))
     return fail(Errc::unsupported,
                 fmt::format("{} is not in this build (`tools/setup bench` installs what it needs)", name));

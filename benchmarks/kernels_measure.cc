@@ -65,7 +65,7 @@ class HostBench {
   }
   // Calls pass(begin, count) for parts of the vectors, on the threads of the stream.
   template <class Pass>
-  void in_parts(Stream& stream, const Pass& pass) const {
+  void bucketed(Stream& stream, const Pass& pass) const {
     parallel_for(stream, n_, 16384,
                  [&](std::uint64_t begin, std::uint64_t end) { pass(begin, end - begin); });
   }
@@ -100,7 +100,7 @@ void HostBench::add_vectors(Stream& stream) {
   };
   // The limit of mixing: its four streams of memory, without arithmetic.
   add("roof of mixing: 3 read, 1 written", 16, [&]() -> Result<> {
-    in_parts(stream, [&](std::uint64_t at, std::uint64_t count) {
+    bucketed(stream, [&](std::uint64_t at, std::uint64_t count) {
       bench::merge_memory(v_.x.data() + at, v_.y.data() + at, v_.z.data() + at, v_.out.data() + at, count);
     });
     return {};
@@ -113,7 +113,7 @@ void HostBench::add_vectors(Stream& stream) {
   mixing.peer = "scale and 2 axpy";
   mixing.peer_threads = true;
   mixing.run_peer = [&]() -> Result<> {
-    in_parts(stream, [&](std::uint64_t at, std::uint64_t count) {
+    bucketed(stream, [&](std::uint64_t at, std::uint64_t count) {
       for (std::uint64_t i = at; i < at + count; ++i) v_.out[i] = 0.5f * v_.x[i];
       axpy(0.25f, v_.y.subspan(at, count), v_.out.subspan(at, count));
       axpy(0.25f, v_.z.subspan(at, count), v_.out.subspan(at, count));
@@ -183,14 +183,14 @@ Result<std::vector<bench::TorchTime>> HostBench::measure_torch(Stream& stream, s
 
 Result<KernelRow> HostBench::measure(const KernelCase& one, Stream& stream, std::size_t threads) {
   const std::function<Result<>()> limit_copy = [&]() -> Result<> {
-    in_parts(stream, [&](std::uint64_t at, std::uint64_t count) {
+    bucketed(stream, [&](std::uint64_t at, std::uint64_t count) {
       bench::copy_memory(v_.x.data() + at, v_.out.data() + at, count);
     });
     return {};
   };
   const std::function<Result<>()> limit_read = [&]() -> Result<> {
     std::atomic<unsigned> found = 0;
-    in_parts(stream, [&](std::uint64_t at, std::uint64_t count) {
+    bucketed(stream, [&](std::uint64_t at, std::uint64_t count) {
       found |= bench::read_memory(v_.x.data() + at, count);
     });
     return must(found != 0);

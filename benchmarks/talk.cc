@@ -19,7 +19,7 @@ extern char** environ;
 namespace gossamer::bench {
 namespace {
 
-constexpr int kPatienceMs = 20'000;
+constexpr int kTimeoutMs = 20'000;
 constexpr std::size_t kTextMax = 64 << 10;
 
 // Returns 0 or errno. `in` and `out` become standard input and output of the child.
@@ -56,7 +56,7 @@ bool Talk::send(const std::string& text) {
 
 Result<std::string> Talk::receive() {
   pollfd one{descriptor_, POLLIN, 0};
-  if (::poll(&one, 1, kPatienceMs) == 0)
+  if (::poll(&one, 1, kTimeoutMs) == 0)
     return fail(Errc::timed_out, "the other side of the measurement says nothing");
   std::string text(kTextMax, '\0');
   const ssize_t got = ::recv(descriptor_, text.data(), text.size(), 0);

@@ -21,7 +21,7 @@ namespace gossamer::bench {
 namespace {
 
 using Clock = std::chrono::steady_clock;
-constexpr std::chrono::seconds kPatience{30};
+constexpr std::chrono::seconds kTimeout{30};
 constexpr int kLooksAtTalk = 4096;  // polls between two looks at the talk, or the clock
 constexpr int kPatientPolls = 256;  // without news; after that a side yields, because both may share one core
 
@@ -93,7 +93,7 @@ std::uint64_t nanoseconds() {
 Result<> put_patiently(Fabric& fabric, FabricEvents& events, Link& link, const Put& put) {
   Errc status = link.put(put);
   if (status == Errc::ok) return {};
-  for (const auto deadline = Clock::now() + kPatience;; status = link.put(put)) {
+  for (const auto deadline = Clock::now() + kTimeout;; status = link.put(put)) {
     if (status == Errc::ok) return {};
     if (status != Errc::would_block) return fail(status, "a put was refused: " + std::string(name(status)));
     fabric.poll(&events);
@@ -146,7 +146,7 @@ class Server {
     std::unique_ptr<Region> region;
     Path path;
     FabricEvents events;
-    std::vector<Notice> notices;  // being served
+    std::vector<Notification> notifications;  // being served
     std::uint64_t taken = 0, expected = 0;
     ~One() {
       path.target.reset();
@@ -167,30 +167,30 @@ class Server {
   }
 
   Result<> serve(One& one) {
-    std::swap(one.notices, one.events.notices);
+    std::swap(one.notifications, one.events.notifications);
     one.events.clear();
-    for (const Notice& notice : one.notices) {
+    for (const Notification& notification : one.notifications) {
       Order order;
-      if (notice.size != sizeof order) return fail(Errc::corrupt, "a notice that is no order");
-      std::memcpy(&order, notice.data.data(), sizeof order);
+      if (notification.size != sizeof order) return fail(Errc::corrupt, "a notice that is no order");
+      std::memcpy(&order, notification.data.data(), sizeof order);
       if (order.what == Do::take) ++one.taken;
       if (order.what == Do::rest) rests_ = order.value != 0;
       if (order.what == Do::wake) {
         const Order seen{Do::wake, nanoseconds()};
-        GOSSAMER_TRY(put_patiently(*one.fabric, one.events, *one.path.link, {.notice = bytes_of(seen)}));
+        GOSSAMER_TRY(put_patiently(*one.fabric, one.events, *one.path.link, {.notification = bytes_of(seen)}));
       }
       if (order.what == Do::finish) one.expected = order.value;
       const Put answer{.source = one.region.get(),
                        .size = order.what == Do::answer ? order.value : 0,
                        .target = one.path.target.get(),
-                       .notice = notice.bytes()};
+                       .notification = notification.bytes()};
       if (order.what == Do::answer)
         GOSSAMER_TRY(put_patiently(*one.fabric, one.events, *one.path.link, answer));
     }
     if (one.expected != 0 && one.taken == one.expected) {
       one.taken = one.expected = 0;
       const Order done{Do::finish, 0};
-      GOSSAMER_TRY(put_patiently(*one.fabric, one.events, *one.path.link, {.notice = bytes_of(done)}));
+      GOSSAMER_TRY(put_patiently(*one.fabric, one.events, *one.path.link, {.notification = bytes_of(done)}));
     }
     return {};
   }
@@ -240,7 +240,7 @@ class OurMeasurement final : public FabricMeasurement {
     const auto go = [&](std::size_t round_trips) -> Result<> {
       for (std::size_t i = 0; i < round_trips; ++i) {
         GOSSAMER_TRY(put(paths_.front(), amount.size, order));
-        GOSSAMER_TRY(wait([&] { return !events_.notices.empty(); }));
+        GOSSAMER_TRY(wait([&] { return !events_.notifications.empty(); }));
         events_.clear();
       }
       return {};
@@ -265,9 +265,9 @@ class OurMeasurement final : public FabricMeasurement {
       (void)::poll(nullptr, 0, static_cast<int>(kFallAsleep.count()));
       const std::uint64_t start = nanoseconds();
       GOSSAMER_TRY(put(paths_.front(), 0, {Do::wake, 0}));
-      GOSSAMER_TRY(wait([&] { return !events_.notices.empty(); }));
+      GOSSAMER_TRY(wait([&] { return !events_.notifications.empty(); }));
       Order seen;
-      std::memcpy(&seen, events_.notices.front().data.data(), sizeof seen);
+      std::memcpy(&seen, events_.notifications.front().data.data(), sizeof seen);
       if (seen.what != Do::wake || seen.value < start)
         return fail(Errc::internal, "the clocks of two processes differ");
       times.push_back(static_cast<double>(seen.value - start) / 1000);
@@ -322,12 +322,12 @@ class OurMeasurement final : public FabricMeasurement {
   Result<> put(Path& path, std::size_t size, const Order& order) {
     return put_patiently(
         *fabric_, events_, *path.link,
-        {.source = region_.get(), .size = size, .target = path.target.get(), .notice = bytes_of(order)});
+        {.source = region_.get(), .size = size, .target = path.target.get(), .notification = bytes_of(order)});
   }
 
   template <class Done>
   Result<> wait(Done&& done) {
-    const auto deadline = Clock::now() + kPatience;
+    const auto deadline = Clock::now() + kTimeout;
     for (int polls = 1;; ++polls) {
       fabric_->poll(&events_);
       if (done()) return {};
@@ -346,8 +346,8 @@ class OurMeasurement final : public FabricMeasurement {
       for (Path& path : paths_) GOSSAMER_TRY(put(path, amount.size, {Do::take, 0}));
     for (Path& path : paths_) {
       GOSSAMER_TRY(put(path, 0, {Do::finish, per_link}));
-      GOSSAMER_TRY(wait([&] { return !events_.notices.empty(); }));
-      events_.notices.clear();
+      GOSSAMER_TRY(wait([&] { return !events_.notifications.empty(); }));
+      events_.notifications.clear();
     }
     const double seconds = std::chrono::duration<double>(Clock::now() - start).count();
     GOSSAMER_TRY(wait([&] { return true; }));

@@ -22,7 +22,7 @@ namespace {
 using Names = std::vector<std::string>;
 
 // Why the algorithm does not go with each of `all`; empty where it does.
-Names refusals(const Algorithm& algorithm, const std::vector<Choice>& all) {
+Names rejections(const Algorithm& algorithm, const std::vector<Choice>& all) {
   Names why;
   for (const Choice& choice : all) {
     const auto fits = combine(algorithm, {&choice, 1});
@@ -54,7 +54,7 @@ struct Grid {
   std::vector<Names> why;  // by algorithm and choice
 
   Grid() {
-    for (const Algorithm& algorithm : algorithms()) why.push_back(refusals(algorithm, columns));
+    for (const Algorithm& algorithm : algorithms()) why.push_back(rejections(algorithm, columns));
   }
 
   // A table for each knob: its head, and then a row for each algorithm.
@@ -86,7 +86,7 @@ std::string to_text(const Algorithm& algorithm) {
   std::string text = fmt::format("{}\n", algorithm.name);
   for (const auto& [head, fact] : facts(algorithm)) text += fmt::format("  {:<10} {}\n", head, fact);
   const std::vector<Choice> all = choices();
-  const Names why = refusals(algorithm, all);
+  const Names why = rejections(algorithm, all);
   for (std::size_t i = 0; i < all.size(); ++i) {
     if (i == 0 || all[i].knob != all[i - 1].knob) text += fmt::format("\n{}\n", all[i].knob);
     text += fmt::format("  {:<17}  {}\n", all[i].value, why[i].empty() ? "yes" : "no: " + why[i]);
@@ -102,7 +102,7 @@ nlohmann::ordered_json to_json(const Algorithm& algorithm) {
   one["keeps_mean"] = algorithm.keeps_mean;
   one["combines"] = nlohmann::ordered_json::array();
   const std::vector<Choice> all = choices();
-  const Names why = refusals(algorithm, all);
+  const Names why = rejections(algorithm, all);
   for (std::size_t i = 0; i < all.size(); ++i) {
     nlohmann::ordered_json settings;
     for (const Choice::Setting& setting : all[i].settings) settings[std::string(setting.key)] = setting.value;
@@ -160,17 +160,17 @@ Command algorithms_command() {
   };
   const auto flags = std::make_shared<Flags>();
   const auto run = [flags] {
-    const auto refused = [](const std::string& why) {
-      return refuse("gossamer algorithms", {Errc::invalid_argument, why});
+    const auto rejected = [](const std::string& why) {
+      return reject("gossamer algorithms", {Errc::invalid_argument, why});
     };
     const Algorithm* one = find_algorithm(flags->name);
     if (!flags->name.empty() && !one) {
       Names known;
       for (const Algorithm& algorithm : algorithms()) known.emplace_back(algorithm.name);
-      return refused(
+      return rejected(
           fmt::format("there is no algorithm {}; {}", flags->name, suggestion(flags->name, known)));
     }
-    if (one && flags->markdown) return refused("--markdown is about all algorithms; leave the name away");
+    if (one && flags->markdown) return rejected("--markdown is about all algorithms; leave the name away");
     if (flags->json) {
       nlohmann::ordered_json all = nlohmann::ordered_json::array();
       if (!one)

@@ -150,8 +150,8 @@ int explain(const CLI::App& app, const CLI::ParseError& error, bool takes_rest) 
 // Replaces this process by the program that has the command.  Returns only if that fails.
 int become(const Command& command, std::vector<std::string> words) {
   std::error_code none;
-  const auto folder = std::filesystem::read_symlink("/proc/self/exe", none).parent_path();
-  const std::string path = folder / command.program;
+  const auto directory = std::filesystem::read_symlink("/proc/self/exe", none).parent_path();
+  const std::string path = directory / command.program;
   std::string name = "gossamer";
   std::vector<char*> arguments = {name.data()};
   for (std::string& word : words) arguments.push_back(word.data());
@@ -160,7 +160,7 @@ int become(const Command& command, std::vector<std::string> words) {
   fmt::print(stderr,
              "gossamer: `{}` is a part that a first build leaves out ({}: {}); build everything with\n"
              "          meson compile -C {}\n",
-             command.name, path, std::strerror(errno), folder.parent_path().string());
+             command.name, path, std::strerror(errno), directory.parent_path().string());
   return exit_code(Errc::unsupported);
 }
 
@@ -177,7 +177,7 @@ int run_command_line(const Command& program, std::vector<std::string> words) {
     command.rest->assign(dashes + 1, words.end());
     words.erase(dashes, words.end());
     if (command.rest->empty())
-      return refuse(
+      return reject(
           program.name + " " + command.name,
           {Errc::invalid_argument, "there is no command after --; write for instance -- python train.py"});
   }
@@ -201,7 +201,7 @@ int run_command_line(const Command& program, std::vector<std::string> words) {
   return command->run();
 }
 
-int refuse(std::string_view command, const Error& error) {
+int reject(std::string_view command, const Error& error) {
   fmt::print(stderr, "{}: {}\n", command, error.message);
   return exit_code(error.code);
 }

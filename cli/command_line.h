@@ -56,6 +56,6 @@ int run_command_line(const Command& program, std::vector<std::string> words);
 int run_program(const Command& program, int argc, char** argv);
 
 // Prints the error after the name of the command, and returns the exit code that stands for it.
-int refuse(std::string_view command, const Error& error);
+int reject(std::string_view command, const Error& error);
 
 }  // namespace gossamer

@@ -12,7 +12,7 @@
 
 namespace gossamer {
 
-struct Order;
+struct LaunchRequest;
 
 struct Finding {
   enum class State {
@@ -64,8 +64,8 @@ int examine_hosts(const std::string& hosts, const std::vector<std::pair<std::str
 
 // Its parts on each host: the answers to an Order.  `control` is the address of the control plane, which may
 // be empty, and `port` is free.
-std::string examine_host(const Order& order, std::string control, std::uint16_t port);
-Result<std::string> reach_hosts(const Order& order);
+std::string examine_host(const LaunchRequest& order, std::string control, std::uint16_t port);
+Result<std::string> reach_hosts(const LaunchRequest& order);
 
 std::string to_text(const Diagnosis& diagnosis);
 std::string to_json(const Diagnosis& diagnosis);  // ends with a newline

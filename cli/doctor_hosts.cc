@@ -28,7 +28,7 @@ std::string interface_of(const std::string& address) {
 }
 
 // What the host itself finds wrong.
-std::vector<std::string> problems_of(const Order& order) {
+std::vector<std::string> problems_of(const LaunchRequest& order) {
   std::vector<std::string> problems;
   const Diagnosis diagnosis = diagnose();
   const auto rdma = std::ranges::find(diagnosis.findings, "RDMA devices", &Finding::name);
@@ -41,7 +41,7 @@ std::vector<std::string> problems_of(const Order& order) {
 }
 
 // What concerns only other launchers than `gossamer run --hosts`, which passes the key on.
-std::string note_of(const Order& order) {
+std::string note_of(const LaunchRequest& order) {
   if (order.key.empty()) return "";
   ::setenv("GOSSAMER_KEY_FILE", order.key_file.c_str(), 1);  // and no other
   const auto key = load_key();
@@ -53,7 +53,7 @@ std::string note_of(const Order& order) {
 
 }  // namespace
 
-std::string examine_host(const Order& order, std::string control, std::uint16_t port) {
+std::string examine_host(const LaunchRequest& order, std::string control, std::uint16_t port) {
   if (control.empty()) control = address_towards(order.host);  // where a run on these hosts would meet
   if (control.empty() || !loopback_host(control + ":1").empty())
     control = own_address("").value_or("127.0.0.1");
@@ -78,42 +78,42 @@ std::string examine_host(const Order& order, std::string control, std::uint16_t 
   return answer.dump(-1, ' ', false, Json::error_handler_t::replace);
 }
 
-Result<std::string> reach_hosts(const Order& order) {
+Result<std::string> reach_hosts(const LaunchRequest& order) {
   const std::vector<Destination>& own = order.addresses[order.self];
-  GOSSAMER_TRY_ASSIGN(const Doorstep doorstep, Doorstep::open("", own.front().port));
+  GOSSAMER_TRY_ASSIGN(const ProbeListener probe_listener, ProbeListener::open("", own.front().port));
   std::vector<Destination> others;
   for (std::size_t i = 0; i < order.addresses.size(); ++i)
     if (i != order.self) others.insert(others.end(), order.addresses[i].begin(), order.addresses[i].end());
   const std::vector<std::string> problems = unreachable(others, "");
-  doorstep.wait_for((order.addresses.size() - 1) * own.size(), kReachPatience);
+  probe_listener.wait_for((order.addresses.size() - 1) * own.size(), kReachTimeout);
   return Json(problems).dump(-1, ' ', false, Json::error_handler_t::replace);
 }
 
 int examine_hosts(const std::string& text, const std::vector<std::pair<std::string, std::string>>& settings) {
   std::optional<std::size_t> peers;
   auto hosts = parse_hosts(text, &peers);
-  if (!hosts) return refuse("gossamer doctor", hosts.error());
+  if (!hosts) return reject("gossamer doctor", hosts.error());
   Overrides overrides{.sets = {{"trainer.task", "quadratic"}}};  // needs no data
   overrides.sets.insert(overrides.sets.end(), settings.begin(), settings.end());
-  const auto run = parse_run_file("", "", overrides);
-  if (!run) return refuse("gossamer doctor", run.error());
+  const auto run = parse_run_config("", "", overrides);
+  if (!run) return reject("gossamer doctor", run.error());
   const auto key = load_or_make_key();
 
   std::vector<std::string> problems, notes;
   if (!key) problems.push_back(key.error().message);
-  Order order{.what = Order::What::examine,
+  LaunchRequest order{.what = LaunchRequest::What::examine,
               .network = run->control_interface,
               .data_network = run->transport.interface};
   if (key) order.key = key->secret, order.key_file = key->file;
   const double before = static_cast<double>(std::time(nullptr));
   const auto answers = ask_hosts(*hosts, order);
   if (const auto& first = answers.front(); !first && first.error().code == Errc::interrupted)
-    return refuse("gossamer doctor", first.error());
+    return reject("gossamer doctor", first.error());
   const double after = static_cast<double>(std::time(nullptr));
 
   std::vector<std::vector<std::string>> rows;
   std::vector<Host> there;
-  order.what = Order::What::reach;
+  order.what = LaunchRequest::What::reach;
   for (std::size_t i = 0; i < hosts->size(); ++i) {
     const std::string& name = (*hosts)[i].name;
     const Json answer = answers[i] ? Json::parse(*answers[i], nullptr, false) : Json();

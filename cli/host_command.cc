@@ -33,7 +33,7 @@ std::string address_of_ssh(const Environment& environment) {
 }
 
 // Where the peers could meet on this host.  Without a host, it is the name by which the others know this one.
-Result<control::HostPort> look(const Order& order) {
+Result<control::HostPort> look(const LaunchRequest& order) {
   GOSSAMER_TRY_ASSIGN(const ReservedPort port, reserve_port());
   std::string address;
   if (!order.network.empty()) {
@@ -45,10 +45,10 @@ Result<control::HostPort> look(const Order& order) {
   return control::HostPort{address, port.number};
 }
 
-Result<int> launch_here(const Order& order) {
+Result<int> launch_here(const LaunchRequest& order) {
   Environment environment = own_environment();
   for (const auto& [name, value] : order.environment) environment[name] = value;
-  std::optional<FileInMemory> key, run_file;
+  std::optional<FileInMemory> key, run_config;
   if (!order.key.empty()) {
     GOSSAMER_TRY_ASSIGN(key, FileInMemory::make(order.key));
     environment["GOSSAMER_KEY_FILE"] = key->path();
@@ -57,8 +57,8 @@ Result<int> launch_here(const Order& order) {
   options.executable = order.executable;
   options.name = order.name;
   options.arguments = order.arguments;
-  if (!order.run_file.empty()) {
-    GOSSAMER_TRY_ASSIGN(run_file, give_run_file(order.run_file, &options.arguments));
+  if (!order.run_config.empty()) {
+    GOSSAMER_TRY_ASSIGN(run_config, give_run_config(order.run_config, &options.arguments));
   }
   options.environment = child_environment(environment, usable_cores(), order.arguments.size());
   options.environment.insert(options.environment.end(), order.variables.begin(), order.variables.end());
@@ -78,18 +78,18 @@ Result<int> launch_here(const Order& order) {
 }
 
 Result<int> do_order() {
-  GOSSAMER_TRY_ASSIGN(const Order order, read_order(STDIN_FILENO));
+  GOSSAMER_TRY_ASSIGN(const LaunchRequest order, read_launch_request(STDIN_FILENO));
   ::signal(SIGPIPE, SIG_IGN);  // if the connection is lost, peers still save and end well
-  if (::chdir(order.folder.c_str()) != 0)
+  if (::chdir(order.directory.c_str()) != 0)
     return fail(Errc::not_found,
-                fmt::format("there is no folder {} here; start from one that all hosts have", order.folder));
-  if (order.what == Order::What::launch) return launch_here(order);
+                fmt::format("there is no folder {} here; start from one that all hosts have", order.directory));
+  if (order.what == LaunchRequest::What::launch) return launch_here(order);
   std::string answer;
-  if (order.what == Order::What::reach) {
+  if (order.what == LaunchRequest::What::reach) {
     GOSSAMER_TRY_ASSIGN(answer, reach_hosts(order));
   } else {
     GOSSAMER_TRY_ASSIGN(const control::HostPort at, look(order));
-    answer = order.what == Order::What::examine ? examine_host(order, at.host, at.port)
+    answer = order.what == LaunchRequest::What::examine ? examine_host(order, at.host, at.port)
                                                 : control::format_host_port(at.host, at.port);
   }
   fmt::print("{}\n", answer);

@@ -52,7 +52,7 @@ std::string own_path() {
 }
 
 // What starts `gossamer host` on each host, with that host's order as its standard input.
-LaunchOptions connections(const std::vector<Host>& hosts, const std::vector<Order>& orders) {
+LaunchOptions connections(const std::vector<Host>& hosts, const std::vector<LaunchRequest>& orders) {
   ::signal(SIGPIPE, SIG_IGN);  // a host may be gone when it is told something
   const Environment environment = own_environment();
   std::string here = in_quotes(own_path()) + " host", there = here;
@@ -206,10 +206,10 @@ std::string to_text(const std::vector<Host>& hosts) {
   return text;
 }
 
-std::vector<Result<std::string>> ask_hosts(const std::vector<Host>& hosts, Order order) {
+std::vector<Result<std::string>> ask_hosts(const std::vector<Host>& hosts, LaunchRequest order) {
   std::error_code error;
-  order.folder = std::filesystem::current_path(error);
-  std::vector<Order> orders;
+  order.directory = std::filesystem::current_path(error);
+  std::vector<LaunchRequest> orders;
   for (const Host& host : hosts) {
     order.self = orders.size();
     order.by_ssh = !is_this_host(host.name);
@@ -238,12 +238,12 @@ std::vector<Result<std::string>> ask_hosts(const std::vector<Host>& hosts, Order
   return answers;
 }
 
-Result<MeetingPoint> meet_on(const std::vector<Host>& hosts, const std::string& network) {
+Result<RendezvousPoint> meet_on(const std::vector<Host>& hosts, const std::string& network) {
   if (hosts.empty()) {
     GOSSAMER_TRY_ASSIGN(ReservedPort port, reserve_port());
-    return MeetingPoint{fmt::format("127.0.0.1:{}", port.number), std::move(port)};
+    return RendezvousPoint{fmt::format("127.0.0.1:{}", port.number), std::move(port)};
   }
-  const auto answers = ask_hosts(hosts, {.what = Order::What::look, .network = network});
+  const auto answers = ask_hosts(hosts, {.what = LaunchRequest::What::look, .network = network});
   std::string problems;
   Errc code = Errc::ok;
   for (const auto& answer : answers) {
@@ -255,23 +255,23 @@ Result<MeetingPoint> meet_on(const std::vector<Host>& hosts, const std::string& 
   if (!problems.empty()) return fail(code, problems);
   const std::string& met = *answers.front();
   const std::string port = met.substr(met.rfind(':') + 1);
-  if (hosts.size() == 1) return MeetingPoint{"127.0.0.1:" + port, {}};
-  if (!met.starts_with(':')) return MeetingPoint{met, {}};
+  if (hosts.size() == 1) return RendezvousPoint{"127.0.0.1:" + port, {}};
+  if (!met.starts_with(':')) return RendezvousPoint{met, {}};
   // The others know this machine by the name on the command line, unless that is a loopback address.
   std::string host = hosts.front().name;
   if (!loopback_host(host + ":1").empty()) {
     GOSSAMER_TRY_ASSIGN(host, own_address(""));
   }
-  return MeetingPoint{control::format_host_port(host, static_cast<std::uint16_t>(std::stoul(port))), {}};
+  return RendezvousPoint{control::format_host_port(host, static_cast<std::uint16_t>(std::stoul(port))), {}};
 }
 
 Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions options,
-                               const Environment& environment, std::string run_file) {
+                               const Environment& environment, std::string run_config) {
   const SteadyClock clock;
   if (hosts.empty()) {
     std::optional<FileInMemory> file;
-    if (!run_file.empty()) {
-      GOSSAMER_TRY_ASSIGN(file, give_run_file(run_file, &options.arguments));
+    if (!run_config.empty()) {
+      GOSSAMER_TRY_ASSIGN(file, give_run_config(run_config, &options.arguments));
     }
     const auto all = child_environment(environment, usable_cores(), options.arguments.size());
     options.environment.insert(options.environment.begin(), all.begin(), all.end());
@@ -280,10 +280,10 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
   auto key = load_or_make_key();
   if (!key && hosts.size() > 1) return Failure(key.error());
   std::error_code error;
-  Order order{.what = Order::What::launch,
-              .folder = std::filesystem::current_path(error),
+  LaunchRequest order{.what = LaunchRequest::What::launch,
+              .directory = std::filesystem::current_path(error),
               .key = key ? key->secret : "",
-              .run_file = std::move(run_file),
+              .run_config = std::move(run_config),
               .executable = options.executable,
               .name = options.name,
               .variables = options.environment,
@@ -294,7 +294,7 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
               .stop_deadline_s = seconds(options.stop_deadline)};
   for (const auto& [name, value] : environment)
     if (!of_this_host(name)) order.environment.emplace(name, value);
-  std::vector<Order> orders;
+  std::vector<LaunchRequest> orders;
   for (const Host& host : hosts) {
     const auto begin = options.arguments.begin() + static_cast<std::ptrdiff_t>(order.first);
     order.arguments.assign(begin, begin + static_cast<std::ptrdiff_t>(host.peers));

@@ -32,23 +32,23 @@ Result<> remember_hosts(const std::string& out, const std::vector<Host>& hosts);
 void share_peers(std::vector<Host>& hosts, std::size_t peers);
 
 // Gives the order to all hosts at the same time.  Each answer is one line, or an error that names the host.
-std::vector<Result<std::string>> ask_hosts(const std::vector<Host>& hosts, Order order);
+std::vector<Result<std::string>> ask_hosts(const std::vector<Host>& hosts, LaunchRequest order);
 
 // " on n1 (0 to 3), n2 (4 to 7)"; empty without hosts.
 std::string to_text(const std::vector<Host>& hosts);
 
-struct MeetingPoint {
+struct RendezvousPoint {
   std::string rendezvous;  // host:port
   ReservedPort port;       // until the peers of this machine listen there
 };
 // Where the peers of a run on these hosts meet; without hosts, on this machine.  Errors name each host that
 // cannot be reached, or lacks what the run needs.
-Result<MeetingPoint> meet_on(const std::vector<Host>& hosts, const std::string& network);
+Result<RendezvousPoint> meet_on(const std::vector<Host>& hosts, const std::string& network);
 
 // launch() on these hosts; without hosts, on this machine.  The peers get `environment`, as
-// child_environment() filters it, and `options.environment`.  Peers of the built-in training get `run_file`,
+// child_environment() filters it, and `options.environment`.  Peers of the built-in training get `run_config`,
 // a text.
 Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions options,
-                               const Environment& environment, std::string run_file = "");
+                               const Environment& environment, std::string run_config = "");
 
 }  // namespace gossamer

@@ -73,7 +73,7 @@ int run(Options options) {
       names += fmt::format("{}{}", names.empty() ? "" : ", ", kernels->name);
     }
     if (options.bench.kernels == nullptr)
-      return bench::refuse(
+      return bench::reject(
           {Errc::invalid_argument, fmt::format("--implementation {}: this processor has {}; a GPU is cuda",
                                                options.implementation, names)});
   }
@@ -90,7 +90,7 @@ int run(Options options) {
   TorchFound torch{.version = "", .skipped = "its rows are those of the processor"};
   if (!only_gpu) {
     auto measured = measure_kernels(options.bench, show);
-    if (!measured) return bench::refuse(measured.error());
+    if (!measured) return bench::reject(measured.error());
     torch = std::move(*measured);
   }
   // The GPU is measured if it was asked for, or if no implementation was named.
@@ -98,7 +98,7 @@ int run(Options options) {
       fail(Errc::unsupported, fmt::format("--implementation {} was asked for", options.implementation));
   if (only_gpu || options.implementation.empty()) gpu = measure_gpu(options, show);
   if (only_gpu && !gpu)
-    return bench::refuse({gpu.error().code, "--implementation cuda: " + gpu.error().message});
+    return bench::reject({gpu.error().code, "--implementation cuda: " + gpu.error().message});
   if (options.json) {
     nlohmann::ordered_json all{{"implementation", only_gpu ? "cuda" : options.bench.kernels->name},
                                {"rows", rows}};

@@ -14,9 +14,9 @@ namespace {
 
 // Sleeps until a step has taken as long as the run asks for.  No payloads move meanwhile, as in a longer
 // computation, unless the run overlaps.  A peer that was asked to stop takes its last steps faster.
-class SlowPace final : public Pace {
+class StragglerThrottle final : public StepThrottle {
  public:
-  SlowPace(Duration pace, double factor, const std::atomic<bool>* stop)
+  StragglerThrottle(Duration pace, double factor, const std::atomic<bool>* stop)
       : pace_(pace), factor_(factor), stop_(stop) {}
 
   void begin() override {
@@ -58,7 +58,7 @@ Result<> within_memory(const std::function<Result<>()>& work) {
 }
 
 // The GPU of this peer, by its number on this machine.
-Result<> take_gpu(const Place& place, TrainingSetup* setup, Log& log) {
+Result<> take_gpu(const LaunchInfo& place, TrainingSetup* setup, Log& log) {
   GOSSAMER_TRY_ASSIGN(const std::vector<CudaDevice> devices, gpus_to_train_on());
   const std::size_t number = local_rank(own_environment()).value_or(place.rank),
                     device = number % devices.size();
@@ -75,7 +75,7 @@ Result<> take_gpu(const Place& place, TrainingSetup* setup, Log& log) {
   return {};
 }
 
-Result<> load_task(const RunFile& run, const Place& place, TrainingSetup* setup, Log& log) {
+Result<> load_task(const RunConfig& run, const LaunchInfo& place, TrainingSetup* setup, Log& log) {
   const TrainerOptions& training = run.trainer;
   if (training.device == "cuda") GOSSAMER_TRY(take_gpu(place, setup, log));
   Split data;
@@ -96,7 +96,7 @@ Result<> load_task(const RunFile& run, const Place& place, TrainingSetup* setup,
 }
 
 Result<> train(const PeerProcess& process, Log& log) {
-  const RunFile& run = process.run;
+  const RunConfig& run = process.run;
   const SteadyClock clock;
   TrainingSetup setup{.checkpoints = true,
                       .resume = process.resume,
@@ -130,7 +130,7 @@ Result<> train(const PeerProcess& process, Log& log) {
         NodeMembers::meet({.name = fmt::format("gossamer {} {}", process.place.rendezvous, *options.rank),
                            .rank = process.place.rank % processes,
                            .size = processes,
-                           .deadline = run.deadlines.join,
+                           .deadline = run.timeouts.join,
                            .interrupted = setup.interrupted}));
     setup.node = node.get();
     return {};
@@ -144,7 +144,7 @@ Result<> train(const PeerProcess& process, Log& log) {
   const auto& slow = run.trainer.slow;
   const double factor = slow.peer == process.place.rank ? slow.factor : 1;
   if (run.trainer.pace > Duration::zero() || factor != 1)
-    setup.pace = std::make_unique<SlowPace>(run.trainer.pace, factor, process.stop);
+    setup.pace = std::make_unique<StragglerThrottle>(run.trainer.pace, factor, process.stop);
   TrainingPeer peer(run, std::move(setup), clock, log);
   return within_memory([&] {
     return peer.run(std::move(options), [&](SessionOptions complete, Layout layout) {
@@ -167,7 +167,7 @@ Result<> run_peer(const PeerProcess& process) {
   for (;;) {
     const auto done = train(process, log);
     // Schedulers do not start single tasks again.
-    if (done || done.error().code != Errc::expelled) return done;
+    if (done || done.error().code != Errc::evicted) return done;
     log.warn("{}; joins the run again", done.error().message);
   }
 }

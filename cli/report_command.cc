@@ -19,34 +19,34 @@ namespace gossamer {
 namespace {
 
 // Runs whose folders have the same name get the paths as they were given.
-void tell_apart(std::vector<ReportRun>& runs, const std::vector<std::string>& folders) {
+void tell_apart(std::vector<ReportRun>& runs, const std::vector<std::string>& directories) {
   std::multiset<std::string> names;
   for (const ReportRun& run : runs) names.insert(run.name);
   for (std::size_t i = 0; i < runs.size(); ++i)
-    if (names.count(runs[i].name) > 1) runs[i].name = folders[i];
+    if (names.count(runs[i].name) > 1) runs[i].name = directories[i];
 }
 
 }  // namespace
 
 Result<ReportAnswer> make_report(const ReportRequest& request) {
-  std::vector<std::string> folders;
-  for (const std::string& folder : request.folders) {
+  std::vector<std::string> directories;
+  for (const std::string& directory : request.directories) {
     std::error_code ignored;
-    if (std::filesystem::exists(folder + "/summary.csv", ignored) &&
-        std::filesystem::exists(folder + "/trials", ignored))
+    if (std::filesystem::exists(directory + "/summary.csv", ignored) &&
+        std::filesystem::exists(directory + "/trials", ignored))
       return fail(Errc::invalid_argument,
-                  fmt::format("{0} has the results of a sweep; their page is {0}/report.html", folder));
-    GOSSAMER_TRY_ASSIGN(const std::vector<std::string> found, find_run_folders(folder));
+                  fmt::format("{0} has the results of a sweep; their page is {0}/report.html", directory));
+    GOSSAMER_TRY_ASSIGN(const std::vector<std::string> found, find_output_dirs(directory));
     for (const std::string& one : found)
-      if (std::find(folders.begin(), folders.end(), one) == folders.end()) folders.push_back(one);
+      if (std::find(directories.begin(), directories.end(), one) == directories.end()) directories.push_back(one);
   }
-  if (folders.empty()) return fail(Errc::invalid_argument, "name at least one folder of a run");
+  if (directories.empty()) return fail(Errc::invalid_argument, "name at least one folder of a run");
   ReportInput input;
-  for (const std::string& folder : folders) {
-    GOSSAMER_TRY_ASSIGN(ReportRun run, read_run_folder(folder));
+  for (const std::string& directory : directories) {
+    GOSSAMER_TRY_ASSIGN(ReportRun run, read_output_dir(directory));
     input.runs.push_back(std::move(run));
   }
-  tell_apart(input.runs, folders);
+  tell_apart(input.runs, directories);
   input.title = !request.title.empty()   ? request.title
                 : input.runs.size() == 1 ? input.runs[0].name
                                          : fmt::format("Comparison of {} runs", input.runs.size());
@@ -55,8 +55,8 @@ Result<ReportAnswer> make_report(const ReportRequest& request) {
 
   ReportAnswer answer;
   answer.page = !request.output.empty() ? request.output
-                : request.folders.size() == 1
-                    ? (std::filesystem::path(request.folders[0]) / "report.html").string()
+                : request.directories.size() == 1
+                    ? (std::filesystem::path(request.directories[0]) / "report.html").string()
                     : "report.html";
   answer.table = comparison_text(summaries);
   answer.json = to_json(summaries);
@@ -74,7 +74,7 @@ Command report_command() {
   return {
       .name = "report",
       .help = "Compare runs: a table here, and a page with charts",
-      .arguments = {{"DIR", &request.folders, "Folders that `gossamer run` wrote, or folders of such folders",
+      .arguments = {{"DIR", &request.directories, "Folders that `gossamer run` wrote, or folders of such folders",
                      "", true},
                     {"-o,--output", &request.output,
                      "The page to write; default report.html in DIR, or here when there are several", "FILE"},
@@ -82,7 +82,7 @@ Command report_command() {
                     {"--json", &flags->json, "Print the summaries as JSON instead of a table"}},
       .run = [flags] {
         const auto answer = make_report(flags->request);
-        if (!answer) return refuse("gossamer report", answer.error());
+        if (!answer) return reject("gossamer report", answer.error());
         if (flags->json)
           fmt::print("{}", answer->json);
         else

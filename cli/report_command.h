@@ -9,7 +9,7 @@
 namespace gossamer {
 
 struct ReportRequest {
-  std::vector<std::string> folders;  // of runs, or folders of such folders
+  std::vector<std::string> directories;  // of runs, or folders of such folders
   std::string output;                // empty: report.html in the only folder, or here when there are several
   std::string title;                 // empty: the name of the only run, or "Comparison of n runs"
 };

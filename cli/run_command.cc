@@ -29,13 +29,13 @@ void warn_of_misspelt(const Environment& environment) {
 }
 
 // One thread per peer.  The first peer that fails stops the others.
-int run_in_threads(const RunArguments& arguments, const RunFile& run, const std::string& out,
+int run_in_threads(const RunArguments& arguments, const RunConfig& run, const std::string& out,
                    const std::string& rendezvous, LogLevel log, const PeerMain& peer_main) {
   StopSignals signals;
   const std::size_t peers = run.topology.peers;
   const auto hub = std::make_shared<LoopbackHub>();
-  const auto prepare_out = [&](const FolderLock& lock) {
-    return prepare_folder(lock, run, arguments.resume, arguments.force);
+  const auto prepare_out = [&](const DirectoryLock& lock) {
+    return prepare_directory(lock, run, arguments.resume, arguments.force);
   };
   std::mutex mutex;
   std::vector<std::pair<std::size_t, Error>> failed;  // in the order in which they ended
@@ -70,7 +70,7 @@ int run_in_threads(const RunArguments& arguments, const RunFile& run, const std:
 }
 
 // The file in a run's folder has every choice written out, so another algorithm brings no codec of its own.
-void tell_what_stays(const RunFile& run, const Overrides& overrides) {
+void tell_what_stays(const RunConfig& run, const Overrides& overrides) {
   const auto sets = [&](std::string_view section) {
     return std::ranges::any_of(overrides.sets,
                                [&](const auto& set) { return set.first.starts_with(section); });
@@ -81,7 +81,7 @@ void tell_what_stays(const RunFile& run, const Overrides& overrides) {
 }
 
 // The folder of a run may stand for its run file, if the run is to go on.
-bool resume_in_folder(std::string* file, std::string* out) {
+bool resume_in_directory(std::string* file, std::string* out) {
   std::error_code error;
   if (!std::filesystem::is_directory(*file, error)) return false;
   if (out->empty()) *out = *file;
@@ -111,14 +111,14 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
           "calls gossip.resume()");
     return start_command(arguments, environment, std::move(hosts));
   }
-  const bool in_folder = arguments.resume && resume_in_folder(&arguments.file, &arguments.out);
+  const bool in_directory = arguments.resume && resume_in_directory(&arguments.file, &arguments.out);
   if (arguments.file.empty())
     return fail(Errc::invalid_argument, "FILE is missing; name a run file, or a command after --");
   const bool same_hosts = arguments.resume && hosts.empty() && !arguments.out.empty();
   if (same_hosts) {
     GOSSAMER_TRY_ASSIGN(hosts, hosts_of_run(arguments.out, &arguments.overrides.peers));
   }
-  GOSSAMER_TRY_ASSIGN(RunFile run, load_run_file(arguments.file, arguments.overrides));
+  GOSSAMER_TRY_ASSIGN(RunConfig run, load_run_config(arguments.file, arguments.overrides));
   const std::uint32_t per_node = run.node_processes;
   if (!hosts.empty() && hosts.front().peers > 0 && per_node > 1) {  // --hosts counts processes
     for (const Host& host : hosts)
@@ -129,13 +129,13 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
                         "multiple of that",
                         host.peers, host.name, per_node));
     arguments.overrides.peers = *arguments.overrides.peers / per_node;
-    GOSSAMER_TRY_ASSIGN(run, load_run_file(arguments.file, arguments.overrides));
+    GOSSAMER_TRY_ASSIGN(run, load_run_config(arguments.file, arguments.overrides));
   }
   if (arguments.resume && arguments.out.empty())
     return fail(Errc::invalid_argument,
                 "which run goes on is not known; name its folder with --out, or instead of the run file");
   GOSSAMER_TRY(check_run(run));
-  if (in_folder) tell_what_stays(run, arguments.overrides);
+  if (in_directory) tell_what_stays(run, arguments.overrides);
   GOSSAMER_TRY(check_watch(run.report.watch));
   const std::size_t peers = run.topology.peers, processes = peers * run.node_processes;
   if (hosts.empty() && run.trainer.device == "cuda") GOSSAMER_TRY(gpus_to_train_on());
@@ -158,14 +158,14 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
 
   std::string out = arguments.out;
   if (out.empty()) {
-    GOSSAMER_TRY_ASSIGN(out, make_new_folder(run.name, ""));
+    GOSSAMER_TRY_ASSIGN(out, make_new_directory(run.name, ""));
   }
   {  // the recorder does it again, but here a refusal comes before the start of the peers
-    GOSSAMER_TRY_ASSIGN(const FolderLock lock, FolderLock::take(out));
+    GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(out));
     if (arguments.resume)  // keeps its run file until all peers agree that it can go on
       GOSSAMER_TRY(prepare_to_resume(lock, arguments.force));
     else
-      GOSSAMER_TRY(prepare_folder(lock, run, false, arguments.force));
+      GOSSAMER_TRY(prepare_directory(lock, run, false, arguments.force));
     GOSSAMER_TRY(remember_hosts(out, hosts));
   }
 
@@ -199,7 +199,7 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
   options.elastic = run.membership.mode == MembershipMode::elastic;
   options.restarts = run.membership.restarts;
   options.restart_after = run.membership.restart_after;
-  options.stop_deadline = run.deadlines.stop;
+  options.stop_deadline = run.timeouts.stop;
 
   GOSSAMER_TRY_ASSIGN(const LaunchReport end, launch_on(hosts, options, environment, to_yaml(run)));
   if (!end.message.empty()) fmt::print(stderr, "gossamer: {}\n", end.message);
@@ -211,22 +211,22 @@ Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess
   GOSSAMER_TRY_ASSIGN(process.log, log_level(arguments.quiet, arguments.verbose, environment));
   process.status_line = !arguments.quiet;
   warn_of_misspelt(environment);
-  const bool in_folder = arguments.resume && resume_in_folder(&arguments.file, &arguments.out);
-  GOSSAMER_TRY_ASSIGN(process.run, load_run_file(arguments.file, arguments.overrides));
-  GOSSAMER_TRY_ASSIGN(const PlaceFlags topology, place_in(process.run.topology, arguments.rank));
+  const bool in_directory = arguments.resume && resume_in_directory(&arguments.file, &arguments.out);
+  GOSSAMER_TRY_ASSIGN(process.run, load_run_config(arguments.file, arguments.overrides));
+  GOSSAMER_TRY_ASSIGN(const LaunchFlags topology, place_in(process.run.topology, arguments.rank));
   const std::size_t per_node = process.run.node_processes;
   const auto processes_of = [&](std::optional<std::size_t> peers) {
     return peers ? std::optional(*peers * per_node) : std::nullopt;
   };
-  const PlaceFlags flags{topology.rank, processes_of(arguments.overrides.peers), arguments.rendezvous};
-  PlaceFlags otherwise = topology;
+  const LaunchFlags flags{topology.rank, processes_of(arguments.overrides.peers), arguments.rendezvous};
+  LaunchFlags otherwise = topology;
   otherwise.peers = processes_of(topology.peers);
-  GOSSAMER_TRY_ASSIGN(process.place, find_place(flags, environment, otherwise));
+  GOSSAMER_TRY_ASSIGN(process.place, detect_launch_info(flags, environment, otherwise));
   GOSSAMER_TRY(check_run(process.run));
-  if (in_folder && process.place.rank == 0) tell_what_stays(process.run, arguments.overrides);
+  if (in_directory && process.place.rank == 0) tell_what_stays(process.run, arguments.overrides);
   GOSSAMER_TRY(check_watch(process.run.report.watch));
   GOSSAMER_TRY(find_rendezvous(process.place, environment, process.run.control_interface,
-                               process.run.deadlines.join, {}));
+                               process.run.timeouts.join, {}));
   if (process.run.topology.peers * per_node != process.place.peers)
     return fail(
         Errc::invalid_argument,
@@ -249,7 +249,7 @@ Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess
                 "transport.kind: ucx (or libfabric)");
   process.out = arguments.out;
   if (!process.out.empty()) {
-    GOSSAMER_TRY(make_output_folder(process.out));
+    GOSSAMER_TRY(make_output_directory(process.out));
   } else {
     if (process.resume && process.place.job.empty())
       return fail(Errc::invalid_argument,
@@ -258,15 +258,15 @@ Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess
       if (process.resume) {  // a job of Slurm that starts again has the same number
         process.out = former;
       } else {
-        GOSSAMER_TRY_ASSIGN(process.out, make_new_folder(process.run.name, process.place.job));
+        GOSSAMER_TRY_ASSIGN(process.out, make_new_directory(process.run.name, process.place.job));
       }
       if (!arguments.quiet) fmt::print(stderr, "gossamer: output in {}\n", process.out);
       return process.out;
     };
   }
   // Called by the first recorder alone: a peer that returns finds the files of its own run.
-  process.prepare_out = [&](const FolderLock& lock) {
-    return prepare_folder(lock, process.run, process.resume, arguments.force);
+  process.prepare_out = [&](const DirectoryLock& lock) {
+    return prepare_directory(lock, process.run, process.resume, arguments.force);
   };
   const StopSignals signals;
   process.stop = &signals.stop();
@@ -276,17 +276,17 @@ Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess
 // After an error that came before the training: the others would wait for this peer.
 void tell_others(const PeerArguments& arguments, const PeerProcess& process, const Error& why) {
   const Environment environment = own_environment();
-  Place place = process.place;
+  LaunchInfo place = process.place;
   if (place.rendezvous.empty()) {
     auto topology = place_in(process.run.topology, arguments.rank);
     if (!topology) return;
     if (process.run.name.empty()) topology->peers.reset();  // the run file was not read
-    const PlaceFlags flags{topology->rank, arguments.overrides.peers, arguments.rendezvous};
-    auto found = find_place(flags, environment, *topology);
+    const LaunchFlags flags{topology->rank, arguments.overrides.peers, arguments.rendezvous};
+    auto found = detect_launch_info(flags, environment, *topology);
     if (!found) return;
     place = std::move(*found);
-    constexpr Duration kPatience = std::chrono::seconds(10);
-    if (!find_rendezvous(place, environment, process.run.control_interface, kPatience, {})) return;
+    constexpr Duration kTimeout = std::chrono::seconds(10);
+    if (!find_rendezvous(place, environment, process.run.control_interface, kTimeout, {})) return;
   }
   Log log(fmt::format("peer {}", place.rank), process.log);
   SessionOptions options = options_at(place);
@@ -334,7 +334,7 @@ Result<LogLevel> log_level(bool quiet, bool verbose, const Environment& environm
 
 int run_command(const RunArguments& arguments, const PeerMain& peer_main) {
   const auto code = start_run(arguments, peer_main);
-  return code ? *code : refuse("gossamer", code.error());
+  return code ? *code : reject("gossamer", code.error());
 }
 
 int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
@@ -351,17 +351,17 @@ int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
   if (!trains) tell_others(arguments, process, done.error());
   // `gossamer run` gives its peers this variable, names them in the output, and says how the run goes on.
   if (process.place.source.empty() || own_environment().contains("GOSSAMER_RANK"))
-    return refuse("gossamer", done.error());
+    return reject("gossamer", done.error());
   // All were asked to stop, or have lost the same peer, so rank 0 says it for all in the output that a
   // launcher has gathered.
   const Errc code = done.error().code;
-  const bool lost = (code == Errc::peer_gone || code == Errc::gave_up) &&
+  const bool lost = (code == Errc::peer_gone || code == Errc::aborted) &&
                     process.run.membership.mode == MembershipMode::fixed &&
                     !done.error().message.starts_with("peer 0 ");
   const bool known = trains && (lost || code == Errc::interrupted) && process.place.source != "flags" &&
                      process.place.rank != 0;
   if (known) return exit_code(code);
-  const int status = refuse(fmt::format("[peer {}] gossamer", process.place.rank), done.error());
+  const int status = reject(fmt::format("[peer {}] gossamer", process.place.rank), done.error());
   if (process.place.rank == 0) fmt::print(stderr, "{}", how_to_go_on("peer", process.out, status));
   return status;
 }

@@ -19,7 +19,7 @@
 
 namespace gossamer {
 
-class FolderLock;
+class DirectoryLock;
 class LoopbackHub;
 struct Host;
 
@@ -52,10 +52,10 @@ struct PeerArguments {
 
 // What a peer is started with.
 struct PeerProcess {
-  Place place;      // among all processes
-  RunFile run;      // run.topology.peers * run.node_processes == place.peers
+  LaunchInfo place;      // among all processes
+  RunConfig run;      // run.topology.peers * run.node_processes == place.peers
   std::string out;  // an existing folder; empty: rank 0 chooses it
-  std::function<Result<>(const FolderLock&)> prepare_out;  // see TrainingSetup
+  std::function<Result<>(const DirectoryLock&)> prepare_out;  // see TrainingSetup
   std::function<Result<std::string>()> choose_out;
   bool resume = false;
   LogLevel log = LogLevel::info;

@@ -52,7 +52,7 @@ std::string replay(const Flags& flags) {
 std::string hex(std::uint64_t hash) { return fmt::format("{:016x}", hash); }
 
 // The JSON library writes numbers that are not finite as null.
-std::string to_json(const Flags& flags, const RunFile& run, const sim::SimulationOutcome& outcome) {
+std::string to_json(const Flags& flags, const RunConfig& run, const sim::SimulationOutcome& outcome) {
   const sim::NetworkCounts& network = outcome.network;
   auto curve = nlohmann::ordered_json::array(), per_peer = curve, violations = curve;
   for (const sim::CurvePoint& point : outcome.curve)
@@ -101,11 +101,11 @@ std::string to_json(const Flags& flags, const RunFile& run, const sim::Simulatio
                                 {"models", hex(outcome.models_hash)},
                                 {"network",
                                  {{"puts", network.puts},
-                                  {"notices", network.notices},
+                                  {"notices", network.notifications},
                                   {"lost", network.lost},
                                   {"duplicated", network.duplicated},
                                   {"reordered", network.reordered},
-                                  {"refused", network.refused},
+                                  {"refused", network.rejected},
                                   {"broken", network.broken}}},
                                 {"curve", curve},
                                 {"per_peer", per_peer},
@@ -116,7 +116,7 @@ std::string to_json(const Flags& flags, const RunFile& run, const sim::Simulatio
   return top.dump(2) + "\n";
 }
 
-std::string to_text(const Flags& flags, const RunFile& run, const sim::SimulationOutcome& outcome) {
+std::string to_text(const Flags& flags, const RunConfig& run, const sim::SimulationOutcome& outcome) {
   double sent = 0;
   for (const sim::PeerOutcome& peer : outcome.peers)
     sent += static_cast<double>(peer.bytes_sent) / static_cast<double>(outcome.peers.size());
@@ -127,8 +127,8 @@ std::string to_text(const Flags& flags, const RunFile& run, const sim::Simulatio
       "{} events, trace {}, models {}\n\n",
       run.algorithm, outcome.peers.size(), run.seeds.network, outcome.seconds, outcome.seconds_per_round,
       sent, outcome.loss, outcome.accuracy, outcome.consensus_distance, outcome.network.puts,
-      outcome.network.notices, outcome.network.lost, outcome.network.duplicated, outcome.network.reordered,
-      outcome.network.refused, outcome.events, hex(outcome.trace_hash), hex(outcome.models_hash));
+      outcome.network.notifications, outcome.network.lost, outcome.network.duplicated, outcome.network.reordered,
+      outcome.network.rejected, outcome.events, hex(outcome.trace_hash), hex(outcome.models_hash));
   if (outcome.view > 0) {
     const auto alive = std::count_if(outcome.peers.begin(), outcome.peers.end(),
                                      [](const auto& peer) { return !peer.crashed && !peer.error; });
@@ -175,7 +175,7 @@ std::string to_text(const Flags& flags, const RunFile& run, const sim::Simulatio
   return text;
 }
 
-Result<int> consensus(const Flags& flags, const RunFile& run) {
+Result<int> consensus(const Flags& flags, const RunConfig& run) {
   GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(run.topology));
   const SteadyClock clock;
   const Time begin = clock.now();
@@ -205,7 +205,7 @@ Result<int> consensus(const Flags& flags, const RunFile& run) {
 Result<int> simulate(const Flags& flags) {
   Overrides overrides = flags.overrides;
   if (flags.seed) overrides.sets.emplace_back("seed", std::to_string(*flags.seed));
-  GOSSAMER_TRY_ASSIGN(const RunFile run, load_run_file(flags.run, overrides));
+  GOSSAMER_TRY_ASSIGN(const RunConfig run, load_run_config(flags.run, overrides));
   if (flags.consensus) return consensus(flags, run);
   sim::SimulationSetup setup{
       .run = run, .seed = run.seeds.network, .check = !flags.no_checks, .out = flags.out};
@@ -216,8 +216,8 @@ Result<int> simulate(const Flags& flags) {
     GOSSAMER_TRY_ASSIGN(setup.faults, sim::load_faults(flags.faults));
   }
   if (!flags.out.empty()) {
-    GOSSAMER_TRY_ASSIGN(const FolderLock lock, FolderLock::take(flags.out));
-    GOSSAMER_TRY(prepare_folder(lock, run, false, flags.force));
+    GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(flags.out));
+    GOSSAMER_TRY(prepare_directory(lock, run, false, flags.force));
   }
   GOSSAMER_TRY_ASSIGN(const auto outcome, sim::simulate(setup));
   if (!flags.out.empty()) fmt::print(stderr, "gossamer: results in {}\n", flags.out);
@@ -259,7 +259,7 @@ Command simulate_command() {
                 .needs = "--consensus"}}),
           .run = [flags] {
             const auto done = simulate(*flags);
-            return done ? *done : refuse("gossamer simulate", done.error());
+            return done ? *done : reject("gossamer simulate", done.error());
           }};
 }
 

@@ -19,7 +19,7 @@ Result<std::string> find_program(const std::string& word, std::string_view path)
   if (path.empty()) path = "/bin:/usr/bin";
   for (std::size_t end = 0; end != path.npos; path.remove_prefix(std::min(end + 1, path.size()))) {
     end = path.find(':');
-    const std::string folder(path.substr(0, end)), file = (folder.empty() ? "." : folder) + "/" + word;
+    const std::string directory(path.substr(0, end)), file = (directory.empty() ? "." : directory) + "/" + word;
     std::error_code error;
     if (::access(file.c_str(), X_OK) == 0 && std::filesystem::is_regular_file(file, error)) return file;
   }
@@ -32,23 +32,23 @@ Result<std::string> find_program(const std::string& word, std::string_view path)
 
 // Whether --set may give `key` to a command.
 Result<> check_key(const std::string& key) {
-  const auto refuse = [&](std::string_view why) {
+  const auto reject = [&](std::string_view why) {
     return fail(Errc::invalid_argument, fmt::format("--set {}: {}", key, why));
   };
-  const std::vector<std::string> keys = run_file_keys();
+  const std::vector<std::string> keys = run_config_keys();
   if (key.starts_with("trainer"))
-    return refuse("belongs to the built-in training; a command has a training loop of its own");
+    return reject("belongs to the built-in training; a command has a training loop of its own");
   if (std::ranges::find(keys, key) != keys.end()) return {};
   const auto inside =
       std::ranges::find_if(keys, [&](const std::string& each) { return each.starts_with(key + "."); });
   if (inside != keys.end())
-    return refuse(fmt::format("is a section; a command takes single keys, as in --set {}=...", *inside));
-  return refuse("unknown key; " + suggestion(key, keys));
+    return reject(fmt::format("is a section; a command takes single keys, as in --set {}=...", *inside));
+  return reject("unknown key; " + suggestion(key, keys));
 }
 
 // What the launcher itself has to know.  A value of any other key may make sense only beside those that the
 // command chooses.
-Result<RunFile> load_for_launcher(const RunArguments& arguments, const Environment& environment) {
+Result<RunConfig> load_for_launcher(const RunArguments& arguments, const Environment& environment) {
   Overrides overrides{.sets = {{"trainer.task", "quadratic"}},  // needs no data
                       .peers = arguments.overrides.peers,
                       .transport = arguments.overrides.transport,
@@ -57,13 +57,13 @@ Result<RunFile> load_for_launcher(const RunArguments& arguments, const Environme
     return key.starts_with("membership.") || key == "topology.peers" || key == "topology.file" ||
            key == "transport.kind" || key == "control.interface" || key == "deadlines.stop";
   };
-  for (const std::string& key : run_file_keys())
+  for (const std::string& key : run_config_keys())
     if (const auto found = environment.find(variable_of(key)); counts(key) && found != environment.end())
       overrides.environment->insert(*found);
   for (const auto& set : arguments.overrides.sets)
     if (counts(set.first)) overrides.sets.push_back(set);
-  return arguments.file.empty() ? parse_run_file("", "", overrides)
-                                : load_run_file(arguments.file, overrides);
+  return arguments.file.empty() ? parse_run_config("", "", overrides)
+                                : load_run_config(arguments.file, overrides);
 }
 
 }  // namespace
@@ -76,7 +76,7 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
     environment[variable_of(key)] = value;
   }
   if (!overrides.transport.empty()) environment[variable_of("transport.kind")] = overrides.transport;
-  GOSSAMER_TRY_ASSIGN(const RunFile run, load_for_launcher(arguments, environment));
+  GOSSAMER_TRY_ASSIGN(const RunConfig run, load_for_launcher(arguments, environment));
   if (run.transport.kind == "loopback")
     return fail(Errc::invalid_argument,
                 "the loopback transport joins the threads of one process, but each peer of a command is a "
@@ -89,7 +89,7 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
   GOSSAMER_TRY_ASSIGN(const std::string program,
                       find_program(arguments.command.front(), value_of(environment, "PATH")));
   if (!hosts.empty()) share_peers(hosts, peers);
-  GOSSAMER_TRY_ASSIGN(const MeetingPoint meeting, meet_on(hosts, run.control_interface));
+  GOSSAMER_TRY_ASSIGN(const RendezvousPoint meeting, meet_on(hosts, run.control_interface));
 
   if (arguments.quiet) environment["GOSSAMER_LOG"] = "warn";
   if (arguments.verbose) environment["GOSSAMER_LOG"] = "debug";
@@ -114,7 +114,7 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
   options.elastic = run.membership.mode == MembershipMode::elastic;
   options.restarts = run.membership.restarts;
   options.restart_after = run.membership.restart_after;
-  options.stop_deadline = run.deadlines.stop;
+  options.stop_deadline = run.timeouts.stop;
 
   GOSSAMER_TRY_ASSIGN(const LaunchReport end, launch_on(hosts, options, environment));
   if (!end.message.empty()) fmt::print(stderr, "gossamer: {}\n", end.message);

@@ -26,7 +26,7 @@ Command sweep_command() {
                          "Only say what would run, how long, and what is refused"}},
           .run = [request] {
             const auto found = sweep::run_sweep(*request);
-            if (!found) return refuse("gossamer sweep", found.error());
+            if (!found) return reject("gossamer sweep", found.error());
             fmt::print("{}", *found);
             return 0;
           }};

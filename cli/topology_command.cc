@@ -40,7 +40,7 @@ Result<> write(const std::string& path, std::string_view text) {
   return {};
 }
 
-int end(const Result<>& result) { return result ? 0 : refuse("gossamer", result.error()); }
+int end(const Result<>& result) { return result ? 0 : reject("gossamer", result.error()); }
 
 // "4x8", "4,8" or "3".
 Result<std::vector<double>> numbers(const std::string& key, const std::string& text) {
@@ -138,7 +138,7 @@ struct Check {
 
 // Whether a run of `algorithm` on this topology starts: its preset decides everything else.
 Result<> fits(const Algorithm& algorithm, const TopologySpec& topology) {
-  RunFile run;
+  RunConfig run;
   run.algorithm = algorithm.name;
   apply_preset(algorithm, run);
   run.topology = topology;

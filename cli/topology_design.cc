@@ -149,7 +149,7 @@ Command topology_design_command() {
            {"--json", &d->json, "All candidates, for programs"}},
       .run = [d] {
         const auto ended = design(*d);
-        return ended ? 0 : refuse("gossamer", ended.error());
+        return ended ? 0 : reject("gossamer", ended.error());
       }};
 }
 

@@ -234,13 +234,13 @@ class Bench {
       if (wire.ucx_tls.empty() || !has_perftest_) break;
       const bool tcp = wire.ucx_tls.starts_with("tcp");
       // Connections of "tag -e" notice the death of a peer, as Gossamer's do. Over shared memory UCX cannot.
-      const bool notices = test == "tag -e";
-      if (notices && (latency || !tcp)) continue;
+      const bool notifications = test == "tag -e";
+      if (notifications && (latency || !tcp)) continue;
       // UCX emulates these puts by small fragments. At 64 MB they reach 20 MB/s, so the test would take
       // minutes.
       if (test == "put" && !latency && tcp && amount.size > (1 << 20)) continue;
       const std::string name =
-          notices ? "tag_bw -e" : (test == "tag" ? "" : "ucp_") + test + (latency ? "_lat" : "_bw");
+          notifications ? "tag_bw -e" : (test == "tag" ? "" : "ucp_") + test + (latency ? "_lat" : "_bw");
       GOSSAMER_TRY_ASSIGN(has_perftest_, add(line, name, bench::ucx_perftest(wire, name, amount)));
     }
     if (wire.bare_provider.empty()) return {};
@@ -284,10 +284,10 @@ class Bench {
 int bench_transport(const Flags& flags) {
   if (!flags.serve.empty()) {
     const auto served = bench::serve(flags.serve);
-    return served ? 0 : bench::refuse(served.error());
+    return served ? 0 : bench::reject(served.error());
   }
   Bench bench(flags);
-  if (const auto done = bench.run(); !done) return bench::refuse(done.error());
+  if (const auto done = bench.run(); !done) return bench::reject(done.error());
   fmt::print("{}", flags.json ? bench.json() : bench.text());
   return 0;
 }

@@ -32,7 +32,7 @@ using Json = nlohmann::json;
 
 constexpr Duration kAnswer = std::chrono::seconds(5);
 // How long a run may have no recorder: until its death is noticed, and another peer has taken over.
-constexpr Duration kPatience = std::chrono::seconds(30);
+constexpr Duration kTimeout = std::chrono::seconds(30);
 constexpr std::size_t kEventsShown = 4;
 
 double number(const Json& object, const char* key) {
@@ -209,15 +209,15 @@ bool unread() {
 }
 
 // How the run in a folder has ended; empty if that is not known.
-Result<std::string> end_in(const std::string& folder) {
+Result<std::string> end_in(const std::string& directory) {
   std::error_code none;
-  const std::string path = folder + "/" + kSummaryFile;
+  const std::string path = directory + "/" + kSummaryFile;
   const auto written = std::filesystem::last_write_time(path, none);
   // A run that goes on after its end has both files.  The time of a missing file is the least.
-  if (written <= std::filesystem::last_write_time(folder + "/" + kWatchFile, none)) return "";
+  if (written <= std::filesystem::last_write_time(directory + "/" + kWatchFile, none)) return "";
   GOSSAMER_TRY_ASSIGN(const RunSummary summary, read_summary(path));
   return end_words("the run has ended after " + format_duration(summary.wall_s), summary.mean_model_loss,
-                   summary.mean_model_accuracy, folder + "/report.html");
+                   summary.mean_model_accuracy, directory + "/report.html");
 }
 
 // Where the run can be watched now.
@@ -228,8 +228,8 @@ Result<std::string> place_of(const std::string& target) {
     return fail(Errc::not_found,
                 fmt::format("there is no folder {}; name that of a run, or HOST:PORT", target));
   }
-  const auto place = read_watch_place(target);
-  if (const auto runs = find_run_folders(target);
+  const auto place = read_dashboard_address(target);
+  if (const auto runs = find_output_dirs(target);
       !place && !is_in_use(target) && runs && runs->front() == target)
     return fail(
         Errc::peer_gone,
@@ -269,7 +269,7 @@ Result<int> watch(const std::string& target) {
   Watched run;
   std::string told;  // where the page is
   Time answered = clock.now();
-  for (bool refused = false;;) {
+  for (bool rejected = false;;) {
     GOSSAMER_TRY_ASSIGN(const std::string end, end_in(target));
     if (!end.empty()) {
       fmt::print("{}\n", end);
@@ -285,7 +285,7 @@ Result<int> watch(const std::string& target) {
     }
     while (client) {
       if (unread()) return 0;
-      const auto event = client->next(kPatience);
+      const auto event = client->next(kTimeout);
       if (!event) break;
       answered = clock.now();
       if (!*event) continue;
@@ -304,13 +304,13 @@ Result<int> watch(const std::string& target) {
     }
     // The run may have ended just now, so its folder is looked at again.  One that was watched may get
     // another recorder.
-    if (!run.known() && !client && std::exchange(refused, true))
+    if (!run.known() && !client && std::exchange(rejected, true))
       return address == target
                  ? fail(Errc::not_found, fmt::format("there is no run: {}; if it has ended, name its folder",
                                                      client.error().message))
                  : fail(Errc::peer_gone, fmt::format("the run in {} has ended without a word: {}", target,
                                                      client.error().message));
-    if (clock.now() - answered > kPatience)
+    if (clock.now() - answered > kTimeout)
       return fail(Errc::peer_gone, client ? "the recorder has ended without a word" : client.error().message);
     std::this_thread::sleep_for(std::chrono::milliseconds(500));
   }
@@ -325,7 +325,7 @@ Command watch_command() {
           .arguments = {{"RUN", target.get(), "The run's output folder, or HOST:PORT of its page", "", true}},
           .run = [target] {
             const auto code = watch(*target);
-            return code ? *code : refuse("gossamer watch", code.error());
+            return code ? *code : reject("gossamer watch", code.error());
           }};
 }
 

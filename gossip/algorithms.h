@@ -33,7 +33,7 @@ struct MixerSetup {
   ReplicaForm replicas = ReplicaForm::automatic;
   bool verify_replicas = false;  // send a hash of each replica along, and compare
   bool elastic = false;          // members may leave and come
-  std::size_t rounds_open = 1;   // rounds that may be under way at once: 1 + synchrony.stale
+  std::size_t rounds_open = 1;   // rounds that may be under way at once: 1 + synchronization.stale
   // Payloads that a round may go on without.
   std::size_t backup_workers = 0;
   double momentum = 0.9;  // qg-dsgdm's beta and mu; decentlam's beta; motef's 1 - lambda
@@ -69,9 +69,9 @@ struct Algorithm {
   Weights weights = Weights::any;
   Shape shape = Shape::any;
   bool keeps_mean = false;      // the corrections of a round sum to zero over all peers
-  bool asynchronous = false;    // peers never wait for each other: synchrony: async
-  bool rounds_overlap = false;  // supports synchrony: stale
-  // Supports synchrony.backup_workers: nothing counts on a payload that is missing.
+  bool asynchronous = false;    // peers never wait for each other: synchronization: async
+  bool rounds_overlap = false;  // supports synchronization: stale
+  // Supports synchronization.backup_workers: nothing counts on a payload that is missing.
   bool drops_late = false;
   bool lossy_codecs = false;  // supports all codecs; otherwise only none, fp16, bf16 and `codecs`
   std::span<const CodecId> codecs = {};

@@ -48,7 +48,7 @@ void Average::begin(const View& view, std::span<const float> vector, std::span<f
   stripes_ = (stripes_ + abreast_ - 1) / abreast_ * abreast_;
   messages_ = stripes_ * phases();
   sent_ = used_ = 0;
-  patience_ = kRequestAfter;
+  timeout_ = kRequestAfter;
   request_due_ = clock_.now();
   outcome_.reset();
 }
@@ -141,8 +141,8 @@ Result<> Average::receive() {
 void Average::request() {
   if (used_ > 0 || !arrivals_.empty() || clock_.now() < request_due_) return;
   transport_.request({.peer = previous(), .part = part_, .view = call_.view, .round = call_.number});
-  request_due_ = clock_.now() + patience_;
-  patience_ = std::min(2 * patience_, kRequestAfterMax);
+  request_due_ = clock_.now() + timeout_;
+  timeout_ = std::min(2 * timeout_, kRequestAfterMax);
 }
 
 // Makes of a slice what the next member gets, and takes the mean out of it if it is finished.  False while no

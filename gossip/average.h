@@ -88,7 +88,7 @@ class Average {
   std::deque<Arrival> arrivals_;     // not used yet
   std::deque<SendBuffer> outgoing_;  // what was made of arrivals and has not been sent
   std::map<PeerId, Call> asked_;     // the newest call that each peer wants slices of
-  Duration patience_{};
+  Duration timeout_{};
   Time request_due_;
 };
 

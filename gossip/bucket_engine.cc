@@ -49,7 +49,7 @@ std::string senders(std::span<const Arrival> arrivals) {
 
 }  // namespace
 
-PartEngine::PartEngine(const EngineSetup& setup, std::uint32_t part, std::size_t size, const Clock& clock,
+BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t part, std::size_t size, const Clock& clock,
                        const Topology& topology, Mixer& mixer, Transport& transport, Stream& stream)
     : setup_(setup),
       part_(part),
@@ -66,12 +66,12 @@ PartEngine::PartEngine(const EngineSetup& setup, std::uint32_t part, std::size_t
   if (traits_.asynchronous) askers_ = neighbours();
 }
 
-void PartEngine::go_on(Round next_round) {
+void BucketEngine::resume(Round next_round) {
   GOSSAMER_CHECK(!published_, "a run goes on before its first round");
   next_round_ = next_round;
 }
 
-void PartEngine::enter(const View& view, Round first_round) {
+void BucketEngine::enter(const View& view, Round first_round) {
   GOSSAMER_CHECK(next_round_ == 0 && views_.size() == 1, "a newcomer enters once, before its first round");
   next_round_ = first_round;
   views_.front() = with_graph(view);
@@ -83,30 +83,30 @@ void PartEngine::enter(const View& view, Round first_round) {
   if (traits_.asynchronous) askers_ = neighbours();
 }
 
-PartEngine::ViewGraph PartEngine::with_graph(const View& view) const {
+BucketEngine::ViewGraph BucketEngine::with_graph(const View& view) const {
   if (view.members() == view.incarnations.size()) return {view, nullptr};
   std::vector<bool> absent(view.incarnations.size());
   for (PeerId peer = 0; peer < absent.size(); ++peer) absent[peer] = !view.has(peer);
   return {view, without(topology_, std::move(absent))};
 }
 
-std::vector<PeerId> PartEngine::neighbours() const {
+std::vector<PeerId> BucketEngine::neighbours() const {
   std::vector<PeerId> peers = potential_neighbours(graph(views_.back()), setup_.self);
   std::erase_if(peers, [&](PeerId peer) { return !view().has(peer); });
   return peers;
 }
 
 // The next round is the first one of the next view.
-bool PartEngine::view_ends() const { return views_.size() > 1 && views_[1].view.first_round <= next_round_; }
+bool BucketEngine::view_ends() const { return views_.size() > 1 && views_[1].view.first_round <= next_round_; }
 
-void PartEngine::next_view() {
+void BucketEngine::next_view() {
   stats_.last_from.clear();  // the neighbours may be others
   const std::vector<PeerId> ranks = changed(views_[0].view, views_[1].view);
   views_.pop_front();
   mixer_.view(views_[0].view, graph(views_[0]), ranks);
 }
 
-void PartEngine::install(const View& next) {
+void BucketEngine::install(const View& next) {
   GOSSAMER_CHECK(next.number > view().number && next.incarnations.size() == setup_.peers,
                  "views out of order");
   const std::vector<PeerId> ranks = changed(view(), next);
@@ -131,7 +131,7 @@ void PartEngine::install(const View& next) {
 }
 
 // Removes a peer that left from all open rounds and drops its payloads.
-void PartEngine::forget(PeerId peer) {
+void BucketEngine::forget(PeerId peer) {
   transport_.drop_peer(peer);
   std::erase_if(waiting_, [&](const auto& waiting) {
     if (waiting.second.from != peer) return false;
@@ -153,7 +153,7 @@ void PartEngine::forget(PeerId peer) {
 }
 
 // Drops payloads that have no receivers left.
-void PartEngine::drop_served(std::vector<Pending>& sends) {
+void BucketEngine::drop_served(std::vector<Pending>& sends) {
   std::erase_if(sends, [&](const Pending& pending) {
     if (!pending.what.to.empty()) return false;
     if (pending.buffer && !pending.kept) transport_.give_back(*pending.buffer);
@@ -162,13 +162,13 @@ void PartEngine::drop_served(std::vector<Pending>& sends) {
 }
 
 // The age of the oldest open round counts, not the number of open rounds: later rounds may close before it.
-bool PartEngine::can_publish() const {
-  if (traits_.asynchronous) return skips_ < setup_.skips_max;
+bool BucketEngine::can_publish() const {
+  if (traits_.asynchronous) return skips_ < setup_.max_skips;
   if ((view_ends() && !open_.empty()) || gap_is_full()) return false;
   return open_.empty() || next_round_ - open_.begin()->first < setup_.rounds_open;
 }
 
-void PartEngine::publish(std::span<const float> vector, double learning_rate) {
+void BucketEngine::publish(std::span<const float> vector, double learning_rate) {
   GOSSAMER_CHECK(can_publish(), "publish() while too many rounds are open");
   GOSSAMER_CHECK(!correction_ready(), "publish() before the last correction was applied");
   if (traits_.asynchronous) copy(stream_, vector, sized(stream_, shadow_, size_));
@@ -230,7 +230,7 @@ void PartEngine::publish(std::span<const float> vector, double learning_rate) {
           return std::ranges::find(what.to, await.from) != what.to.end();
         }))
       round.unaware.push_back(await.from);
-  round.request_due = round.opened + round.patience;
+  round.request_due = round.opened + round.timeout;
   for (Outgoing& what : plan.send) {
     // The same receivers would otherwise be served last in every round, and never hear of this peer.
     if (setup_.backup_workers > 0 && !what.to.empty())
@@ -251,7 +251,7 @@ void PartEngine::publish(std::span<const float> vector, double learning_rate) {
   if (const auto encoded = encode(round.info, payload); !encoded) failed_ = encoded.error();
 }
 
-std::span<float> PartEngine::apply(std::span<float> vector) {
+std::span<float> BucketEngine::apply(std::span<float> vector) {
   if (!home_) first_home_ = vector;
   if (!unmixed_.empty()) {
     OpenRound& round = unmixed_.mapped();
@@ -285,7 +285,7 @@ std::span<float> PartEngine::apply(std::span<float> vector) {
 
 // Memory that the vector may be written to: a send buffer, which is stored in `buffer`, or, if none is free,
 // the trainer's own memory, which no neighbour reads.
-std::span<float> PartEngine::elsewhere(std::span<float> vector, std::optional<SendBuffer>* buffer) {
+std::span<float> BucketEngine::elsewhere(std::span<float> vector, std::optional<SendBuffer>* buffer) {
   if (!vector_moves()) return vector;
   const auto leased = transport_.lease();
   if (!leased) return first_home_;
@@ -293,23 +293,23 @@ std::span<float> PartEngine::elsewhere(std::span<float> vector, std::optional<Se
   return floats(*leased, size_);
 }
 
-void PartEngine::move_home(std::optional<SendBuffer> buffer) {
+void BucketEngine::move_home(std::optional<SendBuffer> buffer) {
   if (home_) transport_.give_back(*home_);
   home_ = buffer;
   home_shown_ = false;
 }
 
-void PartEngine::lost(std::span<const PeerId> peers) { gone_.insert(peers.begin(), peers.end()); }
+void BucketEngine::lost(std::span<const PeerId> peers) { gone_.insert(peers.begin(), peers.end()); }
 
 // Releases the slot and the buffers of a closed round.
-void PartEngine::finish(OpenRound& round) {
+void BucketEngine::finish(OpenRound& round) {
   slots_.push_back(round.info.slot);
   if (round.snapshot.size() > 0) snapshots_.push_back(std::move(round.snapshot));
   const auto kept = std::exchange(round.kept, std::nullopt);
   if (kept && !(home_ && home_->index == kept->index)) transport_.give_back(*kept);
 }
 
-Result<> PartEngine::advance() {
+Result<> BucketEngine::advance() {
   if (failed_) return Failure(*failed_);
   for (auto& answer : answers_) {
     drop_gone(answer.sends);
@@ -343,7 +343,7 @@ Result<> PartEngine::advance() {
 }
 
 // Stores a payload until its round needs it.
-Result<> PartEngine::take(const Arrival& arrival) {
+Result<> BucketEngine::take(const Arrival& arrival) {
   ++stats_.payloads_received;
   has_phases_ |= arrival.header.phase > 0;
   const Key key{arrival.header.round, arrival.header.phase, arrival.from};
@@ -365,11 +365,11 @@ Result<> PartEngine::take(const Arrival& arrival) {
   return {};
 }
 
-void PartEngine::take(const Request& request) {
+void BucketEngine::take(const Request& request) {
   requested_ = std::max(requested_, std::optional(request.round));
 }
 
-std::optional<Round> PartEngine::asked_for() const {
+std::optional<Round> BucketEngine::asked_for() const {
   std::optional<Round> newest = requested_;
   if (!waiting_.empty()) newest = std::max(newest, std::optional(waiting_.rbegin()->first.round));
   return newest >= next_round_ ? newest : std::nullopt;
@@ -377,7 +377,7 @@ std::optional<Round> PartEngine::asked_for() const {
 
 // A peer that has taken its last step opens a round, and grants the mailboxes for it, only if it hears that
 // another peer needs it.
-void PartEngine::request(OpenRound& round) {
+void BucketEngine::request(OpenRound& round) {
   if ((round.unaware.empty() && round.sends.empty()) || clock_.now() < round.request_due) return;
   std::erase_if(round.unaware, [&](PeerId peer) {
     return std::ranges::none_of(round.awaits, [&](const Await& await) {
@@ -389,11 +389,11 @@ void PartEngine::request(OpenRound& round) {
   for (const PeerId peer : peers)
     if (!gone_.contains(peer))
       transport_.request({.peer = peer, .part = part_, .view = round.info.view, .round = round.info.round});
-  round.patience = std::min(4 * round.patience, kRequestAfterMax);
-  round.request_due = clock_.now() + round.patience;
+  round.timeout = std::min(4 * round.timeout, kRequestAfterMax);
+  round.request_due = clock_.now() + round.timeout;
 }
 
-Failure PartEngine::unawaited(const Arrival& arrival) const {
+Failure BucketEngine::unawaited(const Arrival& arrival) const {
   return fail(
       Errc::corrupt,
       fmt::format(
@@ -402,14 +402,14 @@ Failure PartEngine::unawaited(const Arrival& arrival) const {
 }
 
 // Drops answers to peers that are gone.
-void PartEngine::drop_gone(std::vector<Pending>& sends) {
+void BucketEngine::drop_gone(std::vector<Pending>& sends) {
   for (Pending& pending : sends)
     std::erase_if(pending.what.to, [&](PeerId to) { return gone_.contains(to); });
   drop_served(sends);
 }
 
 // Returns whether the round has closed.
-Result<bool> PartEngine::advance(OpenRound& round) {
+Result<bool> BucketEngine::advance(OpenRound& round) {
   for (;;) {
     // An awaited peer can send only after it was granted a mailbox.
     for (const Await& await : round.awaits)
@@ -424,7 +424,7 @@ Result<bool> PartEngine::advance(OpenRound& round) {
 }
 
 // Encodes the payload into its buffer and fills in its header.
-Result<> PartEngine::encode(const RoundInfo& info, Pending& pending) {
+Result<> BucketEngine::encode(const RoundInfo& info, Pending& pending) {
   GOSSAMER_TRY_ASSIGN(const Encoded encoded,
                       mixer_.encode(stream_, info, pending.what, pending.buffer->bytes.range()));
   GOSSAMER_TRY(stream_.finish());  // a fabric is to read it
@@ -441,13 +441,13 @@ Result<> PartEngine::encode(const RoundInfo& info, Pending& pending) {
 }
 
 // Encodes and sends payloads to receivers that have credit.  Returns whether all were sent.
-Result<bool> PartEngine::pump_sends(const RoundInfo& info, std::vector<Pending>& sends) {
+Result<bool> BucketEngine::pump_sends(const RoundInfo& info, std::vector<Pending>& sends) {
   for (Pending& pending : sends) {
     std::vector<PeerId> now;
     for (const PeerId to : pending.what.to) {
       if (gone_.contains(to)) continue;
       GOSSAMER_TRY(transport_.open(to, false));
-      if (transport_.has_credit(to) && !(setup_.first_parts_first && transport_.busy(to))) now.push_back(to);
+      if (transport_.has_credit(to) && !(setup_.prioritize_first_buckets && transport_.busy(to))) now.push_back(to);
     }
     if (now.empty()) continue;
     if (!pending.buffer) {
@@ -473,7 +473,7 @@ Result<bool> PartEngine::pump_sends(const RoundInfo& info, std::vector<Pending>&
 
 // Hands the arrivals of this phase to the mixer if all have come, and starts the next phase.  Returns whether
 // it did.
-Result<bool> PartEngine::pump_arrivals(OpenRound& round) {
+Result<bool> BucketEngine::pump_arrivals(OpenRound& round) {
   std::vector<Arrival> here;
   std::vector<Await> missing;
   for (const Await& await : round.awaits) {
@@ -513,13 +513,13 @@ Result<bool> PartEngine::pump_arrivals(OpenRound& round) {
 }
 
 // Whether apply() mixes the payloads straight into the trainer's vector.
-bool PartEngine::mixes_late() const {
+bool BucketEngine::mixes_late() const {
   return setup_.trainer_waits && setup_.rounds_open == 1 && traits_.mixes_in_one_pass &&
          !traits_.asynchronous;
 }
 
 // Adds the mixer's result to the correction that waits for the trainer and, asynchronous, to the shadow.
-void PartEngine::settle(const RoundInfo& info) {
+void BucketEngine::settle(const RoundInfo& info) {
   const auto affine = mixer_.result(stream_, info, sized(stream_, add_, size_));
   if (!affine) return;
   stats_.correction_norm =
@@ -535,14 +535,14 @@ void PartEngine::settle(const RoundInfo& info) {
   }
 }
 
-bool PartEngine::awaited(const Key& key) const {
+bool BucketEngine::awaited(const Key& key) const {
   const auto round = open_.find(key.round);
   if (round == open_.end()) return false;
   const auto& awaits = round->second.awaits;
   return std::find(awaits.begin(), awaits.end(), Await{key.from, key.phase}) != awaits.end();
 }
 
-Result<> PartEngine::check(const OpenRound& round) const {
+Result<> BucketEngine::check(const OpenRound& round) const {
   for (const PeerId peer : waiting_for(round))
     if (gone_.contains(peer) && !setup_.elastic)
       return fail(Errc::peer_gone,
@@ -554,7 +554,7 @@ Result<> PartEngine::check(const OpenRound& round) const {
   return {};
 }
 
-std::vector<PeerId> PartEngine::waiting_for() const {
+std::vector<PeerId> BucketEngine::waiting_for() const {
   std::vector<PeerId> peers;
   for (const auto& [number, round] : open_) {
     const auto these = waiting_for(round);
@@ -566,7 +566,7 @@ std::vector<PeerId> PartEngine::waiting_for() const {
   return peers;
 }
 
-std::vector<PeerId> PartEngine::waiting_for(const OpenRound& round) const {
+std::vector<PeerId> BucketEngine::waiting_for(const OpenRound& round) const {
   std::vector<PeerId> peers;
   for (const Await& await : round.awaits)
     if (!waiting_.contains({round.info.round, await.phase, await.from})) peers.push_back(await.from);
@@ -575,7 +575,7 @@ std::vector<PeerId> PartEngine::waiting_for(const OpenRound& round) const {
   return peers;
 }
 
-std::string PartEngine::describe_waiting(const OpenRound& round) const {
+std::string BucketEngine::describe_waiting(const OpenRound& round) const {
   std::string text;
   for (const Await& await : round.awaits)
     if (!waiting_.contains({round.info.round, await.phase, await.from}))
@@ -586,7 +586,7 @@ std::string PartEngine::describe_waiting(const OpenRound& round) const {
   return text.empty() ? "all payloads are there" : text;
 }
 
-Time PartEngine::next_deadline() const {
+Time BucketEngine::next_deadline() const {
   Time next{std::numeric_limits<std::int64_t>::max()};
   for (const auto& [number, round] : open_) {
     next = std::min(next, round.patient_until.value_or(round.opened + setup_.round_deadline));

@@ -1,8 +1,8 @@
 // Runs the rounds of one part of the vector.  The topology names the neighbours, the mixer makes the
 // payloads, the transport carries them.  The correction waits here until the trainer applies it.
 //
-// An Engine (engine.h) has one PartEngine per part.  It polls the transport that they share and hands each
-// PartEngine its payloads.  What engine.h says of rounds and views holds for each part by itself.
+// An Engine (engine.h) has one BucketEngine per part.  It polls the transport that they share and hands each
+// BucketEngine its payloads.  What engine.h says of rounds and views holds for each part by itself.
 //
 // Belongs to one thread at a time, the engine's.
 #pragma once
@@ -29,11 +29,11 @@
 
 namespace gossamer {
 
-class PartEngine {
+class BucketEngine {
  public:
   // `part` is the number in the headers of its payloads, `size` the number of its floats.  All references
-  // outlive the PartEngine.
-  PartEngine(const EngineSetup& setup, std::uint32_t part, std::size_t size, const Clock& clock,
+  // outlive the BucketEngine.
+  BucketEngine(const EngineSetup& setup, std::uint32_t part, std::size_t size, const Clock& clock,
              const Topology& topology, Mixer& mixer, Transport& transport, Stream& stream);
 
   Mixer& mixer() { return mixer_; }
@@ -41,7 +41,7 @@ class PartEngine {
 
   // As in Engine.
   bool can_publish() const;
-  void go_on(Round next_round);
+  void resume(Round next_round);
   void enter(const View& view, Round first_round);
   void install(const View& view);
   const View& view() const { return views_.back().view; }
@@ -104,7 +104,7 @@ class PartEngine {
     std::optional<Time> patient_until;  // with backup workers: for its last payloads
     std::vector<PeerId>
         unaware;  // awaited peers that get no payload, so only a request tells them of this round
-    Duration patience = kRequestAfter;
+    Duration timeout = kRequestAfter;
     Time request_due;
   };
   struct Answer {  // asynchronous: to a question

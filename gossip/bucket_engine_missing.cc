@@ -10,7 +10,7 @@ namespace gossamer {
 // Of two neighbours that are equally fast, the same one could come last in every round, and never count.  A
 // few peers would then decide what all learn.  So the last ones get an eighth of the time that the others
 // took.
-bool PartEngine::go_without(OpenRound& round, const std::vector<Await>& missing) {
+bool BucketEngine::go_without(OpenRound& round, const std::vector<Await>& missing) {
   if (missing.size() == round.awaits.size()) return false;
   const Time now = clock_.now();
   if (!round.patient_until) round.patient_until = now + (now - round.opened) / 8;
@@ -29,13 +29,13 @@ bool PartEngine::go_without(OpenRound& round, const std::vector<Await>& missing)
   return true;
 }
 
-bool PartEngine::gap_is_full() const {
-  return !missing_.empty() && next_round_ - missing_.begin()->round > setup_.gap_max;
+bool BucketEngine::gap_is_full() const {
+  return !missing_.empty() && next_round_ - missing_.begin()->round > setup_.max_lag;
 }
 
 // A payload that is missing will come: even a peer that has taken its last step hears of the round, because
 // in all graphs of these algorithms payloads find a way back to each sender.  Unless the sender is gone.
-Result<> PartEngine::check_missing() const {
+Result<> BucketEngine::check_missing() const {
   if (setup_.elastic) return {};
   for (const Key& key : missing_)
     if (gone_.contains(key.from))

@@ -11,14 +11,14 @@
 
 namespace gossamer {
 
-void PartEngine::save_correction(Writer& to) const {
+void BucketEngine::save_correction(Writer& to) const {
   to.put<std::uint8_t>(pending_);
   if (!pending_) return;
   to.put(a_);
   to.array(OnHost<float>(&stream_, sum_.span()).span());
 }
 
-void PartEngine::load_correction(Reader& from) {
+void BucketEngine::load_correction(Reader& from) {
   pending_ = from.get<std::uint8_t>() != 0;
   if (!pending_) return;
   a_ = from.get<double>();
@@ -30,7 +30,7 @@ void PartEngine::load_correction(Reader& from) {
 
 // A mailbox frees its slots in their order.  So a payload that a later phase needs may hold up all others,
 // and the peers of a ring could wait for each other's slots in a circle.  Copies occupy none.
-Result<> PartEngine::make_room() {
+Result<> BucketEngine::make_room() {
   if (!has_phases_ || traits_.asynchronous) return {};
   for (auto& [key, arrival] : waiting_) {
     if (copies_.contains(key) || !transport_.mailbox_full(arrival.from)) continue;
@@ -42,7 +42,7 @@ Result<> PartEngine::make_room() {
   return {};
 }
 
-Buffer<std::byte> PartEngine::copy_of(const Arrival& arrival) {
+Buffer<std::byte> BucketEngine::copy_of(const Arrival& arrival) {
   const std::span<const std::byte> from = arrival.bytes.range();
   Buffer<std::byte> copy(&stream_, from.size());
   if (stream_.kind() == MemoryKind::host)
@@ -52,13 +52,13 @@ Buffer<std::byte> PartEngine::copy_of(const Arrival& arrival) {
   return copy;
 }
 
-void PartEngine::release(const Arrival& arrival) {
+void BucketEngine::release(const Arrival& arrival) {
   if (copies_.erase({arrival.header.round, arrival.header.phase, arrival.from}) == 0)
     transport_.release(arrival);
 }
 
 // Any potential neighbour may ask at any time, because each asynchronous peer is in a round of its own.
-void PartEngine::listen() {
+void BucketEngine::listen() {
   if (!traits_.asynchronous || !published_) return;
   for (const PeerId peer : askers_)
     if (!gone_.contains(peer))
@@ -66,7 +66,7 @@ void PartEngine::listen() {
 }
 
 // Hands a question to an asynchronous mixer at once.
-Result<> PartEngine::answer(const Arrival& arrival) {
+Result<> BucketEngine::answer(const Arrival& arrival) {
   const RoundInfo info{
       .round = arrival.header.round, .self = setup_.self, .peers = setup_.peers, .view = view().number};
   auto plan = mixer_.arrived(stream_, info, {&arrival, 1});
@@ -80,12 +80,12 @@ Result<> PartEngine::answer(const Arrival& arrival) {
 }
 
 // The average opens mailboxes before the first publication, and neighbours may use them to ask.
-Result<> PartEngine::keep(const Arrival& arrival) {
+Result<> BucketEngine::keep(const Arrival& arrival) {
   early_.push_back({arrival, copy_of(arrival)});
   return stream_.finish();
 }
 
-void PartEngine::answer_early() {
+void BucketEngine::answer_early() {
   for (Early& early : std::exchange(early_, {})) {
     early.arrival.bytes = {early.bytes.span().data(), early.bytes.span().size(),
                            early.arrival.bytes.device()};

@@ -13,43 +13,43 @@ namespace gossamer {
 namespace {
 
 // In the headers of an average's slices, whatever parts the vector has.
-constexpr std::uint32_t kAveragePart = ~std::uint32_t{0};
+constexpr std::uint32_t kAverageBucket = ~std::uint32_t{0};
 
 }  // namespace
 
 Engine::Engine(EngineSetup setup, const Clock& clock, const Topology& topology, Mixer& mixer,
                Transport& transport, Stream& stream)
-    : Engine(setup, clock, topology, std::vector<EnginePart>{{0, setup.vector_size, &mixer}}, transport,
+    : Engine(setup, clock, topology, std::vector<EngineBucket>{{0, setup.vector_size, &mixer}}, transport,
              stream) {}
 
 Engine::Engine(EngineSetup setup, const Clock& clock, const Topology& topology,
-               std::span<const EnginePart> parts, Transport& transport, Stream& stream)
+               std::span<const EngineBucket> parts, Transport& transport, Stream& stream)
     : setup_(setup), clock_(clock), topology_(topology), transport_(transport), stream_(stream) {
   make_parts(parts);
-  average_ = std::make_unique<Average>(setup.self, kAveragePart, clock, transport, stream);
+  average_ = std::make_unique<Average>(setup.self, kAverageBucket, clock, transport, stream);
 }
 
-void Engine::make_parts(std::span<const EnginePart> parts) {
+void Engine::make_parts(std::span<const EngineBucket> parts) {
   parts_.assign(parts.begin(), parts.end());
   engines_.clear();
   std::size_t end = 0;
-  for (const EnginePart& part : parts_) {
+  for (const EngineBucket& part : parts_) {
     GOSSAMER_CHECK(part.offset == end, "parts cover the vector without a gap");
     end += part.count;
-    engines_.push_back(std::make_unique<PartEngine>(setup_, static_cast<std::uint32_t>(engines_.size()),
+    engines_.push_back(std::make_unique<BucketEngine>(setup_, static_cast<std::uint32_t>(engines_.size()),
                                                     part.count, clock_, topology_, *part.mixer, transport_,
                                                     stream_));
   }
   GOSSAMER_CHECK(!parts_.empty() && end == setup_.vector_size, "parts cover the whole vector");
 }
 
-void Engine::exchange_in(std::span<const EnginePart> parts, Round next_round, const EngineStats& before) {
+void Engine::exchange_in(std::span<const EngineBucket> parts, Round next_round, const EngineStats& before) {
   GOSSAMER_CHECK(open_rounds() == 0 && !correction_ready() && !setup_.elastic,
                  "other parts between two rounds of fixed members");
   before_ = before;
   setup_.vector_size = parts.back().offset + parts.back().count;
   make_parts(parts);
-  go_on(next_round);
+  resume(next_round);
 }
 
 Engine::~Engine() = default;
@@ -57,12 +57,12 @@ Engine::~Engine() = default;
 const MixerTraits& Engine::traits() const { return engines_.front()->traits(); }
 
 void Engine::start(std::span<const float> common) {
-  for (const EnginePart& part : parts_) part.mixer->start(common.subspan(part.offset, part.count));
+  for (const EngineBucket& part : parts_) part.mixer->start(common.subspan(part.offset, part.count));
 }
 
 void Engine::gradient(std::span<float> gradient, double learning_rate) {
   const RoundInfo info{.round = next_round(), .learning_rate = learning_rate};
-  for (const EnginePart& part : parts_)
+  for (const EngineBucket& part : parts_)
     part.mixer->gradient(stream_, info, gradient.subspan(part.offset, part.count));
 }
 
@@ -71,8 +71,8 @@ bool Engine::can_publish() const {
                                [](const auto& engine) { return engine->can_publish(); });
 }
 
-void Engine::go_on(Round next_round) {
-  for (auto& engine : engines_) engine->go_on(next_round);
+void Engine::resume(Round next_round) {
+  for (auto& engine : engines_) engine->resume(next_round);
 }
 
 void Engine::enter(const View& view, Round first_round) {
@@ -155,11 +155,11 @@ Result<> Engine::step_parts() {
   for (const Request& request : events_.requests)
     if (request.part < engines_.size()) {
       engines_[request.part]->take(request);
-    } else if (request.part == kAveragePart) {
+    } else if (request.part == kAverageBucket) {
       average_->take(request);
     }
   for (const Arrival& arrival : events_.arrivals) {
-    if (arrival.header.part == kAveragePart) {
+    if (arrival.header.part == kAverageBucket) {
       GOSSAMER_TRY(average_->take(arrival));
       continue;
     }

@@ -7,11 +7,11 @@
 //
 // Synchrony.  publish() opens a round with a snapshot of the vector.  The round closes when all payloads that
 // the mixer awaits have come.  A `bulk` trainer waits for that.  With `stale: s`, up to s older rounds may
-// still be open when the trainer publishes.  An `async` trainer waits only after EngineSetup::skips_max
+// still be open when the trainer publishes.  An `async` trainer waits only after EngineSetup::max_skips
 // publications that found the last exchange still open.
 //
 // Backup workers.  A round may close without its last payloads (EngineSetup::backup_workers).  Each of them
-// is dropped when it comes, and a peer whose payloads come late may lag by EngineSetup::gap_max rounds at
+// is dropped when it comes, and a peer whose payloads come late may lag by EngineSetup::max_lag rounds at
 // most.
 //
 // Parts.  The vector may be exchanged in parts (`overlap: layerwise`).  Each part has its own mixer and its
@@ -44,7 +44,7 @@
 namespace gossamer {
 
 class Average;
-class PartEngine;
+class BucketEngine;
 
 struct EngineSetup {
   PeerId self = 0;
@@ -52,17 +52,17 @@ struct EngineSetup {
   std::size_t vector_size = 0;  // floats
   std::size_t rounds_open = 1;  // as the mixer was set up
   // Asynchronous: how many publications in a row may find the last exchange still open.
-  std::size_t skips_max = 8;
+  std::size_t max_skips = 8;
   // So many payloads of a phase may be missing when it ends, but not all.
   std::size_t backup_workers = 0;
-  std::size_t gap_max = 0;  // how many rounds old a missing payload may be when the next round begins
+  std::size_t max_lag = 0;  // how many rounds old a missing payload may be when the next round begins
   // The trainer does not write the vector between publish() and apply(), and continues at the address that
   // apply() returns.  This saves copies: apply() mixes the neighbours' payloads straight into the vector, and
   // the vector may lie in a send buffer from which it is published next.
   bool trainer_waits = false;
   // The network carries payloads in their order.  So it gets only as many as keep it busy, and among those
   // that wait the first part goes next.
-  bool first_parts_first = false;
+  bool prioritize_first_buckets = false;
   Duration round_deadline = std::chrono::seconds(60);
   bool elastic = false;  // members may change: a lost peer ends no round until a view excludes it
 };
@@ -79,7 +79,7 @@ struct EngineStats {
 };
 
 // A range of the vector that is exchanged by itself.
-struct EnginePart {
+struct EngineBucket {
   std::size_t offset = 0;
   std::size_t count = 0;
   Mixer* mixer = nullptr;  // of a layout of `count` elements; outlives the engine
@@ -94,14 +94,14 @@ class Engine {
   // cover the vector without gaps, in ascending order, and their mixers are of one algorithm.
   Engine(EngineSetup setup, const Clock& clock, const Topology& topology, Mixer& mixer, Transport& transport,
          Stream& stream);
-  Engine(EngineSetup setup, const Clock& clock, const Topology& topology, std::span<const EnginePart> parts,
+  Engine(EngineSetup setup, const Clock& clock, const Topology& topology, std::span<const EngineBucket> parts,
          Transport& transport, Stream& stream);
   ~Engine();
   Engine(const Engine&) = delete;
   Engine& operator=(const Engine&) = delete;
 
   const MixerTraits& traits() const;
-  std::span<const EnginePart> parts() const { return parts_; }
+  std::span<const EngineBucket> parts() const { return parts_; }
 
   // Passes the vector that all peers start from to the mixers.
   void start(std::span<const float> common);
@@ -109,7 +109,7 @@ class Engine {
   void gradient(std::span<float> gradient, double learning_rate);
 
   // Whether publish() is allowed: the oldest open round is fewer than `rounds_open` rounds old, and no
-  // missing payload is more than `gap_max` rounds old. Asynchronous: fewer than `skips_max` publications in a
+  // missing payload is more than `max_lag` rounds old. Asynchronous: fewer than `max_skips` publications in a
   // row found the last exchange open, because staleness must stay bounded.
   bool can_publish() const;
   // No round begins while the engine is held.
@@ -117,12 +117,12 @@ class Engine {
   bool held() const { return held_; }
 
   // For a run that goes on, before its first publication: the mixers have their state of this round.
-  void go_on(Round next_round);
+  void resume(Round next_round);
   // From the next round on, another vector is exchanged, or the same one in other parts; stats() goes on from
   // `before`.  All peers call it after the same round, and no peer may publish before all have done so; an
   // average() in between sees to that.  REQUIRES: no round is open, no correction waits, and the members do
   // not change.
-  void exchange_in(std::span<const EnginePart> parts, Round next_round, const EngineStats& before);
+  void exchange_in(std::span<const EngineBucket> parts, Round next_round, const EngineStats& before);
   // For a newcomer, before its first publication: it begins in this view, at this round.
   void enter(const View& view, Round first_round);
   // The members have changed.  Channels to members that left are dropped.  Introduce new members to the
@@ -206,7 +206,7 @@ class Engine {
   std::optional<Round> asked_for() const;
 
  private:
-  void make_parts(std::span<const EnginePart> parts);
+  void make_parts(std::span<const EngineBucket> parts);
   Result<> step_parts();
 
   EngineSetup setup_;
@@ -214,8 +214,8 @@ class Engine {
   const Topology& topology_;
   Transport& transport_;
   Stream& stream_;
-  std::vector<EnginePart> parts_;
-  std::vector<std::unique_ptr<PartEngine>> engines_;
+  std::vector<EngineBucket> parts_;
+  std::vector<std::unique_ptr<BucketEngine>> engines_;
   std::unique_ptr<Average> average_;
   EngineStats before_;  // exchange_in()
   bool held_ = false;

@@ -20,7 +20,7 @@ constexpr std::int64_t kNever = std::numeric_limits<std::int64_t>::max();
 // free[k][i]: when the network is free again after the parts from i on, in k exchanges.  If it is free
 // earlier, no later exchange ends later.  So the best way to part i goes on from a best way to a part behind
 // it.
-std::vector<std::size_t> merge_by(std::int64_t deadline, std::span<const PartCost> parts,
+std::vector<std::size_t> merge_by(std::int64_t deadline, std::span<const BucketCost> parts,
                                   const ExchangeCost& cost, const FusionLimits& limits) {
   const std::size_t n = parts.size(), most = std::min(limits.exchanges, n);
   std::vector<std::vector<std::int64_t>> free(most + 1, std::vector<std::int64_t>(n + 1, kNever));
@@ -50,14 +50,14 @@ std::vector<std::size_t> merge_by(std::int64_t deadline, std::span<const PartCos
 
 }  // namespace
 
-std::vector<std::size_t> merge_parts(std::span<const PartCost> parts, const ExchangeCost& cost,
+std::vector<std::size_t> merge_buckets(std::span<const BucketCost> parts, const ExchangeCost& cost,
                                      const FusionLimits& limits) {
   std::vector<std::size_t> best = merge_by(kNever - 1, parts, cost, limits);
   GOSSAMER_CHECK(!best.empty(), "parts that fit into so many exchanges");
   // The earliest deadline, by halves.
   std::int64_t early = 0, late = 0;
-  for (const PartCost& part : parts) late = std::max(late, part.ready_ns);
-  for (const PartCost& part : parts) late += cost.busy.of(part.bytes) + cost.whole.of(part.bytes);
+  for (const BucketCost& part : parts) late = std::max(late, part.ready_ns);
+  for (const BucketCost& part : parts) late += cost.busy.of(part.bytes) + cost.whole.of(part.bytes);
   while (early < late) {
     const std::int64_t middle = early + (late - early) / 2;
     if (auto found = merge_by(middle, parts, cost, limits); found.empty()) {
@@ -78,9 +78,9 @@ constexpr std::size_t kLineSize = 4 + 2 + 2 + 8 + 8;
 
 class FusedMixer final : public Mixer {
  public:
-  explicit FusedMixer(std::vector<FusedPart> parts) {
+  explicit FusedMixer(std::vector<FusedBucket> parts) {
     std::size_t offset = 0;
-    for (const FusedPart& part : parts) {
+    for (const FusedBucket& part : parts) {
       parts_.push_back({part.mixer, offset, part.count, {}});
       offset += part.count;
     }
@@ -237,7 +237,7 @@ class FusedMixer final : public Mixer {
 
 std::size_t fused_size(std::size_t payload) { return aligned(payload) + aligned(kLineSize); }
 
-std::unique_ptr<Mixer> fuse(std::vector<FusedPart> parts) {
+std::unique_ptr<Mixer> fuse(std::vector<FusedBucket> parts) {
   return std::make_unique<FusedMixer>(std::move(parts));
 }
 

@@ -15,7 +15,7 @@
 namespace gossamer {
 
 // Whole numbers, because all peers must merge alike on any processor.
-struct PartCost {
+struct BucketCost {
   std::int64_t ready_ns = 0;  // when its gradient is final, since the first part's was
   std::size_t bytes = 0;      // of its payload
 };
@@ -40,10 +40,10 @@ struct FusionLimits {
 // several such ways one with the fewest exchanges.  The rule is that of Shi et al., "MG-WFBP: Efficient Data
 // Communication for Distributed Synchronous SGD Algorithms" (INFOCOM 2019), where `busy` equals `whole`.
 // REQUIRES: there is such a way within the limits.
-std::vector<std::size_t> merge_parts(std::span<const PartCost> parts, const ExchangeCost& cost,
+std::vector<std::size_t> merge_buckets(std::span<const BucketCost> parts, const ExchangeCost& cost,
                                      const FusionLimits& limits);
 
-struct FusedPart {
+struct FusedBucket {
   std::size_t count = 0;   // elements
   Mixer* mixer = nullptr;  // outlives the fused one
 };
@@ -53,6 +53,6 @@ std::size_t fused_size(std::size_t payload);
 
 // One mixer for neighbouring parts, whose payloads it joins.  REQUIRES: the mixers are of one algorithm with
 // common rounds, only one round is open at once, and the members do not change.
-std::unique_ptr<Mixer> fuse(std::vector<FusedPart> parts);
+std::unique_ptr<Mixer> fuse(std::vector<FusedBucket> parts);
 
 }  // namespace gossamer

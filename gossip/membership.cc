@@ -31,7 +31,7 @@ void put_ballot(Writer& writer, const Ballot& ballot) {
 void put(Writer& writer, const View& view) {
   writer.put(view.number);
   writer.put(view.first_round);
-  writer.put(view.recorder);
+  writer.put(view.aggregator);
   writer.array(std::span<const Incarnation>(view.incarnations));
 }
 
@@ -48,7 +48,7 @@ View get_view(Reader& reader, std::size_t peers) {
   View view;
   view.number = reader.get<std::uint32_t>();
   view.first_round = reader.get<Round>();
-  view.recorder = reader.get<PeerId>();
+  view.aggregator = reader.get<PeerId>();
   view.incarnations.resize(peers);
   reader.array(std::span<Incarnation>(view.incarnations));
   return view;
@@ -138,7 +138,7 @@ std::optional<PeerId> Membership::next_proposer() const {
 // prepare tell which view holds.
 bool Membership::proposes() const {
   if (next_proposer() == setup_.self) return true;
-  if (refused_ <= view_.number || promised_.number <= view_.number) return false;
+  if (rejected_ <= view_.number || promised_.number <= view_.number) return false;
   const PeerId to = proposer(promised_);
   return to == setup_.self || !stays(to);
 }
@@ -227,11 +227,11 @@ void Membership::count_promises() {
     first = std::max(first, promised->second);
   }
   View next{proposal_->ballot.number, setup_.rounds_shared ? first : 0, proposal_->incarnations,
-            view_.recorder};
+            view_.aggregator};
   const auto goes_on = [&](PeerId peer) {
     return view_.has(peer) && next.has(peer, view_.incarnations[peer]);
   };
-  for (PeerId peer = 0; !goes_on(next.recorder); ++peer) next.recorder = peer;  // at the latest this one
+  for (PeerId peer = 0; !goes_on(next.aggregator); ++peer) next.aggregator = peer;  // at the latest this one
   const Ballot ballot = proposal_->ballot;
   Writer writer = begin(Kind::install);
   put_ballot(writer, ballot);
@@ -243,7 +243,7 @@ void Membership::count_promises() {
 void Membership::install(const View& view, const Ballot& ballot) {
   if (!member_ || view.number <= view_.number) return;
   if (ballot < promised_) {
-    refused_ = std::max(refused_, view.number);
+    rejected_ = std::max(rejected_, view.number);
     return;
   }
   if (!view.has(setup_.self, setup_.incarnation)) {
@@ -351,7 +351,7 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
     const View view = get_view(reader, setup_.alive.size());
     std::vector<Incarnation> before(setup_.alive.size());
     reader.array(std::span<Incarnation>(before));
-    if (!reader.ok() || reader.left() > 0 || !view.has(view.recorder)) return corrupt();
+    if (!reader.ok() || reader.left() > 0 || !view.has(view.aggregator)) return corrupt();
     Invitation& newest = invitations_[from];
     if (newest.view.number <= view.number)
       newest = {ballot, view, std::move(before)};  // the same number may come again from a later incarnation
@@ -362,7 +362,7 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
   const Round theirs = kind == Kind::promise ? reader.get<Round>() : 0;
   const bool closed = kind == Kind::promise && reader.get<std::uint8_t>() != 0;
   const View view = get_view(reader, setup_.alive.size());
-  if (!reader.ok() || reader.left() > 0 || !view.has(view.recorder)) return corrupt();
+  if (!reader.ok() || reader.left() > 0 || !view.has(view.aggregator)) return corrupt();
   switch (kind) {
     case Kind::apply:
     case Kind::invite: break;
@@ -384,7 +384,7 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
           proposal_ && proposal_->ballot == promised_ &&
           std::pair(ballot.number, ballot.order) == std::pair(promised_.number, promised_.order);
       if (view.number > view_.number) {
-        refused_ = std::max(refused_, view.number);
+        rejected_ = std::max(rejected_, view.number);
         if (!asked) return {};
         // A member has installed this view, so all members must install it before the next one.
         install(view, promised_);

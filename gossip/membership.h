@@ -146,7 +146,7 @@ class Membership {
   Ballot chosen_;                    // of view_
   Ballot promised_;
   std::uint32_t attempts_ = 0;
-  std::uint32_t refused_ = 0;       // the newest view that was refused because of an earlier ballot
+  std::uint32_t rejected_ = 0;       // the newest view that was refused because of an earlier ballot
   std::optional<PeerId> proposer_;  // of view_, if this peer got it from there and may have to hand it on
   std::optional<Proposal> proposal_;
   std::vector<Incarnation> ended_;    // by rank: the newest incarnation known to have died

@@ -12,7 +12,7 @@
 // All payloads of a phase are encoded before its arrivals are handed over.  The arrivals come all at once, in
 // ascending order of peer, so that floating-point sums are the same in every run.
 //
-// Rounds may overlap (`synchrony: stale`).  Open rounds have different slots (RoundInfo::slot), by which a
+// Rounds may overlap (`synchronization: stale`).  Open rounds have different slots (RoundInfo::slot), by which a
 // mixer stores what it needs per round.  They may close in any order.
 //
 // An asynchronous mixer (MixerTraits::asynchronous) also gets questions: payloads that it does not await, one

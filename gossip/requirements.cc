@@ -16,7 +16,7 @@ namespace {
 constexpr double kRounding = 1e-9;
 
 template <class... Args>
-Failure refuse(fmt::format_string<Args...> text, Args&&... args) {
+Failure reject(fmt::format_string<Args...> text, Args&&... args) {
   return fail(Errc::invalid_argument, fmt::format(text, std::forward<Args>(args)...));
 }
 
@@ -27,13 +27,13 @@ Result<> check_codec(const Algorithm& algorithm, const Compressor& compressor) {
   if (!algorithm.lossy_codecs && !rounds_only && !listed) {
     std::string others;
     for (const CodecId other : algorithm.codecs) others += fmt::format("{}, ", codec_name(other));
-    return refuse(
+    return reject(
         "{} has no memory of what the codec {} drops, so its models would drift or stall; use algorithm: "
         "choco-sgd, or codec: {}none, fp16 or bf16",
         algorithm.name, compressor.name(), others);
   }
   if (algorithm.plain_floats && codec != CodecId::none)
-    return refuse("{} sends sums, which codec {} cannot carry; use codec: none", algorithm.name,
+    return reject("{} sends sums, which codec {} cannot carry; use codec: none", algorithm.name,
                   compressor.name());
   return {};
 }
@@ -54,19 +54,19 @@ Result<> check_weights(const Algorithm& algorithm, const MixerSetup& setup) {
     for (const Edge& edge : edges.out) column += edge.weight;
     const bool rows = std::abs(row - 1) <= kRounding, columns = std::abs(column - 1) <= kRounding;
     if (algorithm.weights == Weights::columns && !columns)
-      return refuse(
+      return reject(
           "{} loses mass unless what each peer gives away and keeps sums to 1; in round {} of {} peer {}'s "
           "sums to {:.6g}. Use weights: "
           "uniform",
           algorithm.name, round, topology.name(), setup.self, column);
     if (algorithm.weights >= Weights::doubly && !(rows && columns))
-      return refuse(
+      return reject(
           "{} keeps the average only when rows and columns of W sum to 1; in round {} of {} those of peer {} "
           "sum to {:.6g} and "
           "{:.6g}. Use weights: metropolis on an undirected graph, or algorithm: sgp",
           algorithm.name, round, topology.name(), setup.self, row, column);
     if (algorithm.weights == Weights::symmetric && !same_edges(edges.in, edges.out))
-      return refuse(
+      return reject(
           "{} needs the same weight in both directions of every edge; in round {} of {} peer {} has other "
           "senders than receivers. Use "
           "an undirected graph, or algorithm: choco-sgd or sgp",
@@ -117,22 +117,22 @@ Result<> check_shape(const Algorithm& algorithm, const MixerSetup& setup) {
     case Shape::any: return {};
     case Shape::fixed:
       if (topology.period() == 1) return {};
-      return refuse(
+      return reject(
           "{} needs a graph that never changes, and {} does; use a static graph, or algorithm: d-psgd",
           algorithm.name, topology.name());
     case Shape::tree:
       if (!looks_at_whole || is_tree(topology)) return {};
-      return refuse("{} relays along a tree, and {} is none; use family: binary-tree, path or star",
+      return reject("{} relays along a tree, and {} is none; use family: binary-tree, path or star",
                     algorithm.name, topology.name());
     case Shape::star:
       if (setup.peers >= 2 && (!looks_at_whole || is_star(topology))) return {};
-      return refuse(
+      return reject(
           "{} needs a hub that is a neighbour of all other peers, and {} has none; use family: star with at "
           "least 2 peers",
           algorithm.name, topology.name());
     case Shape::power_of_two:
       if (std::has_single_bit(setup.peers)) return {};
-      return refuse("{} needs a power of two of peers, not {}; use algorithm: all-reduce", algorithm.name,
+      return reject("{} needs a power of two of peers, not {}; use algorithm: all-reduce", algorithm.name,
                     setup.peers);
   }
   return {};
@@ -142,11 +142,11 @@ Result<> check_shape(const Algorithm& algorithm, const MixerSetup& setup) {
 Result<> check_backup_workers(const Algorithm& algorithm, const MixerSetup& setup) {
   if (setup.backup_workers == 0) return {};
   if (algorithm.asynchronous)
-    return refuse("synchrony.backup_workers with {}: its peers wait for no neighbour anyway; remove it",
+    return reject("synchronization.backup_workers with {}: its peers wait for no neighbour anyway; remove it",
                   algorithm.name);
   if (!algorithm.drops_late)
-    return refuse(
-        "synchrony.backup_workers with {}: it counts on every payload of a round, so none may be dropped; "
+    return reject(
+        "synchronization.backup_workers with {}: it counts on every payload of a round, so none may be dropped; "
         "use algorithm: d-psgd, qg-dsgdm or parameter-server",
         algorithm.name);
   if (setup.self > 0) return {};  // peer 0 looks at the whole graph
@@ -158,8 +158,8 @@ Result<> check_backup_workers(const Algorithm& algorithm, const MixerSetup& setu
       most = std::max(most, topology.at(round, peer).in.size());
       if (most > setup.backup_workers) return {};
     }
-  return refuse(
-      "synchrony.backup_workers: {} on {}: no peer has more than {} neighbour{} in a round, and one of them "
+  return reject(
+      "synchronization.backup_workers: {} on {}: no peer has more than {} neighbour{} in a round, and one of them "
       "must not be missing; use {}",
       setup.backup_workers, topology.name(), most, most == 1 ? "" : "s",
       most > 1 ? fmt::format("at most {}", most - 1) : "a graph with more of them, such as family: torus");
@@ -169,15 +169,15 @@ Result<> check_backup_workers(const Algorithm& algorithm, const MixerSetup& setu
 
 Result<> check_requirements(const Algorithm& algorithm, const MixerSetup& setup) {
   if (setup.topology->peer_count() != setup.peers)
-    return refuse("the topology has {} peers and the run {}", setup.topology->peer_count(), setup.peers);
+    return reject("the topology has {} peers and the run {}", setup.topology->peer_count(), setup.peers);
   if (setup.rounds_open > 1 && !algorithm.rounds_overlap)
-    return refuse(
-        "{} closes one round before it opens the next, so synchrony: stale with {} rounds behind makes no "
-        "sense; use synchrony: {}, or "
+    return reject(
+        "{} closes one round before it opens the next, so synchronization: stale with {} rounds behind makes no "
+        "sense; use synchronization: {}, or "
         "algorithm: d-psgd or sgp",
         algorithm.name, setup.rounds_open - 1, algorithm.asynchronous ? "async" : "bulk");
   if (setup.elastic && !algorithm.elastic)
-    return refuse(
+    return reject(
         "{} needs every peer that it began with, so membership.mode: elastic makes no sense; use "
         "membership.mode: fixed, or algorithm: "
         "d-psgd or choco-sgd",

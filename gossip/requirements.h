@@ -1,4 +1,4 @@
-// Checks whether an algorithm, a topology, a codec and a synchrony fit together.
+// Checks whether an algorithm, a topology, a codec and a synchronization fit together.
 #pragma once
 
 #include "base/result.h"

@@ -19,7 +19,7 @@ struct View {
   std::vector<Incarnation> incarnations;  // the incarnation of each rank; 0: not a member
   // The member that writes the results: rank 0 at first.  If it leaves, the lowest rank of the previous view
   // that is still a member follows.
-  PeerId recorder = 0;
+  PeerId aggregator = 0;
 
   static View first(std::size_t peers) { return {0, 0, std::vector<Incarnation>(peers, 1)}; }
 

@@ -30,7 +30,7 @@ inline constexpr std::uint32_t kInfinityBits = 0x7f800000u;
 inline constexpr std::uint32_t kTooLargeBf16Bits = 0x7f7f8000u;
 
 // The first magnitude, as bits, that a code cannot encode.
-GOSSAMER_HD inline std::uint32_t refused_bits(Code code) {
+GOSSAMER_HD inline std::uint32_t rejected_bits(Code code) {
   return code == Code::f32 ? kInfinityBits : code == Code::bf16 ? kTooLargeBf16Bits : kTooLargeBits;
 }
 
@@ -90,7 +90,7 @@ GOSSAMER_HD inline Scaling scaling_of(const Quantizer& how, float measure) {
   return {};
 }
 
-// ---- Conversions between floats and codes.  Magnitudes of `x` are below refused_bits().
+// ---- Conversions between floats and codes.  Magnitudes of `x` are below rejected_bits().
 
 GOSSAMER_HD inline std::uint32_t to_bf16(float x) {
   const std::uint32_t bits = float_bits(x);

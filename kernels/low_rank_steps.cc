@@ -85,7 +85,7 @@ Result<std::vector<std::uint64_t>> orthonormalise_there(DeviceStream& stream,
   std::vector<double> inverses(kInverse * matrices.size());
   stream.download(arrays.inverses, inverses.data(), inverses.size() * sizeof(double));
   GOSSAMER_TRY_ASSIGN(const device::Status status, device::status_of(stream, arrays.status));
-  if (status.refused != 0) return fail(Errc::diverged, "a column is not finite");
+  if (status.rejected != 0) return fail(Errc::diverged, "a column is not finite");
   std::vector<std::uint64_t> vanished(matrices.size());
   for (std::size_t m = 0; m < matrices.size(); ++m)
     for (unsigned k = 0; k < rank; ++k)

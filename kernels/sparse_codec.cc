@@ -103,7 +103,7 @@ class SparseCodec final : public Compressor {
   bool encode_values(std::span<const float> values, const Chunk& chunk, std::uint64_t seed,
                      std::byte* to) const;
   void decode_values(const std::byte* from, std::span<float> values) const;
-  const char* refuse_values(const std::byte* from, std::size_t k) const;
+  const char* reject_values(const std::byte* from, std::size_t k) const;
 
   // Reads all chunks of a payload into memory that the sender cannot change.
   Result<std::vector<Selection>> read(std::span<const std::byte> encoded, const Layout& layout,
@@ -172,7 +172,7 @@ void SparseCodec::decode_values(const std::byte* from, std::span<float> values) 
                    .out = values.data()});
 }
 
-const char* SparseCodec::refuse_values(const std::byte* from, std::size_t k) const {
+const char* SparseCodec::reject_values(const std::byte* from, std::size_t k) const {
   const Code code = values_.how.code;
   if (has_scale(code))
     for (std::size_t t = 0; t < tile_count(k); ++t)
@@ -244,7 +244,7 @@ Result<std::vector<Selection>> SparseCodec::read(std::span<const std::byte> enco
   std::vector<Selection> all;
   for (const Chunk& chunk : chunks.chunks()) {
     Selection& selection = all.emplace_back();
-    const auto refuse = [&](const char* why) {
+    const auto reject = [&](const char* why) {
       return fail(Errc::corrupt, fmt::format("{} payload, block at {}: {}", name(),
                                              describe_element(layout, chunk.first), why));
     };
@@ -254,20 +254,20 @@ Result<std::vector<Selection>> SparseCodec::read(std::span<const std::byte> enco
       draw(chunk, seed, &selection.indices);
       k = selection.indices.size();
     } else {
-      if (left < 16) return refuse("it is cut off");
+      if (left < 16) return reject("it is cut off");
       const auto sent = load<std::uint64_t>(encoded.data() + at),
                  positions = load<std::uint64_t>(encoded.data() + at + 8);
       if (options_.codec == CodecId::top_k ? sent != kept(options_.ratio, chunk.count) : sent > chunk.count)
-        return refuse("the sender kept another number of elements");
+        return reject("the sender kept another number of elements");
       k = sent;
-      if (positions > left - 16 || padded(positions, 8) > left - 16) return refuse("it is cut off");
+      if (positions > left - 16 || padded(positions, 8) > left - 16) return reject("it is cut off");
       if (const char* const why =
               read_positions(encoded.subspan(at + 16, positions), chunk.count, k, &selection.indices))
-        return refuse(why);
+        return reject(why);
       at += 16 + padded(positions, 8);
     }
-    if (format_.value_bytes(k) > encoded.size() - at) return refuse("it is cut off");
-    if (const char* const why = refuse_values(encoded.data() + at, k)) return refuse(why);
+    if (format_.value_bytes(k) > encoded.size() - at) return reject("it is cut off");
+    if (const char* const why = reject_values(encoded.data() + at, k)) return reject(why);
     selection.values.resize(k);
     decode_values(encoded.data() + at, selection.values);
     at += format_.value_bytes(k);

@@ -150,13 +150,13 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
   GOSSAMER_CHECK(encoded.size() >= size, "less room than capacity()");
   std::byte* const codes = encoded.data() + format_.codes_at(chunks);
   const std::uint64_t key = draw_key(seed);
-  const auto refused = [&] { return cannot_encode(name(), input, layout, 0, layout.size()); };
+  const auto rejected = [&] { return cannot_encode(name(), input, layout, 0, layout.size()); };
 
   std::vector<float> measures(options_.one_scale ? chunks.chunks().size() : 0);
   for (std::size_t c = 0; c < measures.size(); ++c) {
     measures[c] = measure(stream, input, chunks.chunks()[c]);
     const Scaling by = scaling_of(quantizer_for(options_, chunks.chunks()[c].count), measures[c]);
-    if (!valid_scale(how_.code, by.scale)) return refused();
+    if (!valid_scale(how_.code, by.scale)) return rejected();
     store(by.scale, scale_of(encoded.data(), chunks, chunks.chunks()[c], 0));
   }
 
@@ -187,7 +187,7 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
                 if (!kernels_.encode(job)) fits = false;
               });
   });
-  if (!fits) return refused();
+  if (!fits) return rejected();
 
   if (!format_.has_header()) return size;
   const CodecHeader head = format_.header(layout, chunks);

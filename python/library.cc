@@ -120,7 +120,7 @@ struct GossamerPeer final : private gossamer::ModelState {
   std::string stats() const;
   bool row_due() const { return reporter->due(steps_); }
 
-  gossamer::RunFile run;
+  gossamer::RunConfig run;
   gossamer::Layout layout;  // of what this process exchanges
   gossamer::Layout whole;   // of the peer's model; differs if the peer is a node
   bool in_node = false;
@@ -130,9 +130,9 @@ struct GossamerPeer final : private gossamer::ModelState {
   std::unique_ptr<gossamer::Reporter> reporter;
   gossamer::SessionOptions options;
   std::unique_ptr<gossamer::Session> session;
-  std::unique_ptr<gossamer::CommonStep> common_step;
+  std::unique_ptr<gossamer::PauseCoordinator> common_step;
   std::string text;  // that a caller reads
-  std::map<std::string, gossamer::FolderLock> locked;
+  std::map<std::string, gossamer::DirectoryLock> locked;
   bool has_results = false;
   bool alone = false;      // no launcher has started it
   void* stream = nullptr;  // of the caller, on a device
@@ -145,7 +145,7 @@ struct GossamerPeer final : private gossamer::ModelState {
   // ModelState
   gossamer::Vector model() override { return vector(model_); }
   std::uint64_t step() const override { return steps_; }
-  void go_to(std::uint64_t step) override { steps_ = step; }
+  void set_step(std::uint64_t step) override { steps_ = step; }
 
   float* model_ = nullptr;
   std::uint64_t steps_ = 0;
@@ -172,20 +172,20 @@ Result<std::unique_ptr<GossamerPeer>> GossamerPeer::join(const Request& request)
       overrides.arguments.emplace_back(key, first.empty() ? value.dump() : json{{first, value}}.dump());
     }
   const auto read = [&] {
-    return file.empty() ? parse_run_file("", script, overrides) : load_run_file(file, overrides);
+    return file.empty() ? parse_run_config("", script, overrides) : load_run_config(file, overrides);
   };
   // How many peers there are, the launcher knows; a topology file may say where they meet.
   GOSSAMER_TRY_ASSIGN(peer->run, read());
-  GOSSAMER_TRY_ASSIGN(PlaceFlags otherwise, place_in(peer->run.topology, ""));
+  GOSSAMER_TRY_ASSIGN(LaunchFlags otherwise, place_in(peer->run.topology, ""));
   otherwise.peers.reset();
   otherwise.alone = true;
-  PlaceFlags told;
+  LaunchFlags told;
   const json node = request.value("node", json::object());
   peer->in_node = !node.empty();
   peer->whole = peer->in_node ? Layout::flat(node.at("parameters")) : peer->layout;
   if (peer->in_node) {
     const std::size_t processes = node.at("processes"), nodes = node.at("nodes");
-    const auto launched = find_place({}, environment, otherwise);
+    const auto launched = detect_launch_info({}, environment, otherwise);
     if (launched && launched->source != "alone" && launched->peers != processes * nodes)
       return fail(Errc::invalid_argument,
                   fmt::format("torch.distributed has {} processes, and {} has started {}; call "
@@ -194,7 +194,7 @@ Result<std::unique_ptr<GossamerPeer>> GossamerPeer::join(const Request& request)
     told = {.rank = node.at("rank"), .peers = nodes, .rendezvous = node.at("rendezvous")};
   }
   const bool leads = !peer->in_node || node.at("process") == 0;
-  GOSSAMER_TRY_ASSIGN(Place place, find_place(told, environment, otherwise));
+  GOSSAMER_TRY_ASSIGN(LaunchInfo place, detect_launch_info(told, environment, otherwise));
   if (place.peers != peer->run.topology.peers) {
     overrides.peers = place.peers;
     GOSSAMER_TRY_ASSIGN(peer->run, read());
@@ -204,16 +204,16 @@ Result<std::unique_ptr<GossamerPeer>> GossamerPeer::join(const Request& request)
     GOSSAMER_TRY_ASSIGN(const ReservedPort port, reserve_port());
     place.rendezvous = fmt::format("127.0.0.1:{}", port.number);
   }
-  const RunFile& run = peer->run;
+  const RunConfig& run = peer->run;
   GOSSAMER_TRY(check_run(run));
-  if (run.first_layers_first)
+  if (run.priority_scheduling)
     return fail(
         Errc::unsupported,
-        "first_layers_first: a Python program updates all layers at once, so its next step cannot begin "
+        "priority_scheduling: a Python program updates all layers at once, so its next step cannot begin "
         "with the first ones; leave it out");
   if (peer->in_node) GOSSAMER_TRY(check_slices(run));
   GOSSAMER_TRY(
-      find_rendezvous(place, environment, run.control_interface, run.deadlines.join, Unlocked::interrupted));
+      find_rendezvous(place, environment, run.control_interface, run.timeouts.join, Unlocked::interrupted));
   GOSSAMER_TRY(check_watch(run.report.watch));
   GOSSAMER_TRY_ASSIGN(const LogLevel level, log_level(environment));
   const std::string name = peer->in_node
@@ -225,7 +225,7 @@ Result<std::unique_ptr<GossamerPeer>> GossamerPeer::join(const Request& request)
   static int joins = 0;  // of this program, each with results of its own
   if (++joins > 1 && !out.empty()) out += fmt::format("-{}", joins);
   peer->has_results = leads && (!out.empty() || !request.at("out").is_null());
-  peer->common_step = std::make_unique<CommonStep>(find_algorithm(run.algorithm)->asynchronous);
+  peer->common_step = std::make_unique<PauseCoordinator>(find_algorithm(run.algorithm)->asynchronous);
   peer->reporter = std::make_unique<Reporter>(
       run, *peer->topology, peer->whole,
       ReporterSetup{.models = request.value("models", true),
@@ -234,17 +234,17 @@ Result<std::unique_ptr<GossamerPeer>> GossamerPeer::join(const Request& request)
                     .meanwhile = [common = peer->common_step.get()] { return common->hear(); },
                     .observe = leads ? watch_run(run.report.watch, *peer->log) : MakeObservers()},
       peer->clock, *peer->log);
-  std::vector<Fact> agreement;
+  std::vector<ConfigField> config_fields;
   constexpr std::size_t kShapesTold = 200;  // of very large models, only that they differ
   for (const json& tensor : request.at("tensors"))
-    if (!peer->in_node && agreement.size() < kShapesTold)
-      agreement.push_back({fmt::format("shape of {}", tensor.at(0).get<std::string>()), tensor.at(1).dump()});
+    if (!peer->in_node && config_fields.size() < kShapesTold)
+      config_fields.push_back({fmt::format("shape of {}", tensor.at(0).get<std::string>()), tensor.at(1).dump()});
   const json named = request.value("agreement", json::object());
   for (const auto& [name, text] : named.items())
-    agreement.push_back(fingerprint(name, text.get<std::string>()));
+    config_fields.push_back(fingerprint(name, text.get<std::string>()));
   peer->options = options_at(place);
   peer->options.exchange = run;
-  peer->options.agreement = std::move(agreement);
+  peer->options.config_fields = std::move(config_fields);
   peer->options.observer = peer->reporter.get();
   peer->options.log = peer->log.get();
   if (request.contains("device") && !request.at("device").is_null()) {
@@ -253,18 +253,18 @@ Result<std::unique_ptr<GossamerPeer>> GossamerPeer::join(const Request& request)
   }
   GOSSAMER_TRY_ASSIGN(peer->session, Session::join(peer->options, peer->layout));
   if (!peer->has_results) return peer;
-  const auto shared = peer->reporter->share_folder(*peer->session, [&]() -> Result<std::string> {
-    std::string folder = out.empty() ? request.at("out").get<std::string>() : out;
-    if (folder.empty()) {
-      GOSSAMER_TRY_ASSIGN(folder, make_new_folder(run.name, place.job));
+  const auto shared = peer->reporter->share_directory(*peer->session, [&]() -> Result<std::string> {
+    std::string directory = out.empty() ? request.at("out").get<std::string>() : out;
+    if (directory.empty()) {
+      GOSSAMER_TRY_ASSIGN(directory, make_new_directory(run.name, place.job));
     }
-    GOSSAMER_TRY_ASSIGN(const FolderLock lock, FolderLock::take(folder));
+    GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(directory));
     const bool force = request.value("force", false) || !value_of(environment, "GOSSAMER_FORCE").empty();
-    GOSSAMER_TRY(prepare_folder(lock, run, false, force));
-    return folder;
+    GOSSAMER_TRY(prepare_directory(lock, run, false, force));
+    return directory;
   });
   if (shared) return peer;
-  peer->session->give_up(shared.error());
+  peer->session->abort(shared.error());
   return Failure(shared.error());
 }
 
@@ -281,7 +281,7 @@ Result<> GossamerPeer::start(float* model) {
 Result<> GossamerPeer::exchange(float* model, double rate, double loss) {
   model_ = model;
   auto done = take_step(rate, loss);
-  if (!done && done.error().code == Errc::expelled) done = join_again(done.error());
+  if (!done && done.error().code == Errc::evicted) done = join_again(done.error());
   returned_ = clock.now();
   return done;
 }
@@ -351,7 +351,7 @@ std::string GossamerPeer::facts() const {
   const Algorithm& algorithm = *find_algorithm(run.algorithm);
   json parts = json::array();
   if (run.overlap == Overlap::layerwise)
-    for (const LayoutPart& part : session->parts()) parts.push_back({part.offset, part.layout.size()});
+    for (const Bucket& part : session->parts()) parts.push_back({part.offset, part.layout.size()});
   return json{{"rank", session->rank()},
               {"peers", session->peers()},
               {"algorithm", run.algorithm},
@@ -361,11 +361,11 @@ std::string GossamerPeer::facts() const {
               {"asynchronous", algorithm.asynchronous},
               {"alone", alone},
               {"elastic", run.membership.mode == MembershipMode::elastic},
-              {"newcomer", session->newcomer()},
+              {"newcomer", session->joining()},
               {"hub", session->hub() ? json(*session->hub()) : json()},
               {"step", steps_},
               {"parts", parts},
-              {"out", reporter->folder()},
+              {"out", reporter->directory()},
               {"settings", to_yaml(run)}}
       .dump();
 }
@@ -374,7 +374,7 @@ std::string GossamerPeer::stats() const {
   const SessionStats now = session->stats();
   json staleness = json::object();
   for (const auto& [peer, rounds] : now.staleness) staleness[std::to_string(peer)] = rounds;
-  const auto recorder = session->recorder();
+  const auto aggregator = session->aggregator();
   return json{{"step", steps_},
               {"exchanged", session->exchanged()},  // after that step
               {"rounds", now.rounds},
@@ -384,7 +384,7 @@ std::string GossamerPeer::stats() const {
               {"correction_norm", known(now.rounds ? now.correction_norm : kUnknown)},
               {"consensus_distance", known(reporter->consensus_distance())},
               {"staleness", staleness},
-              {"recorder", recorder ? json(*recorder) : json()}}
+              {"recorder", aggregator ? json(*aggregator) : json()}}
       .dump();
 }
 
@@ -398,12 +398,12 @@ const char* gossamer_error(void) { return last_error.c_str(); }
 const char* gossamer_place(void) {
   const Unlocked unlocked;
   static std::string text;
-  static Place place;  // keeps the port
+  static LaunchInfo place;  // keeps the port
   const Environment environment = own_environment();
   const auto find = [&]() -> Result<> {
-    GOSSAMER_TRY_ASSIGN(place, find_place({}, environment, {.alone = true}));
+    GOSSAMER_TRY_ASSIGN(place, detect_launch_info({}, environment, {.alone = true}));
     const std::string network(value_of(environment, "GOSSAMER_CONTROL_INTERFACE"));
-    return find_rendezvous(place, environment, network, DeadlineOptions().join, Unlocked::interrupted);
+    return find_rendezvous(place, environment, network, TimeoutOptions().join, Unlocked::interrupted);
   };
   if (code_of(find()) != 0) return nullptr;
   text = json{{"rank", place.rank}, {"peers", place.peers}, {"rendezvous", place.rendezvous}}.dump();
@@ -495,11 +495,11 @@ int gossamer_pause(GossamerPeer* peer, int why, int* all) {
   return code_of(pause ? Result<>() : Failure(pause.error()));
 }
 
-int gossamer_lock(GossamerPeer* peer, const char* folder) {
+int gossamer_lock(GossamerPeer* peer, const char* directory) {
   const Unlocked unlocked;
-  if (peer->locked.contains(folder)) return 0;
-  auto lock = FolderLock::take(folder);
-  if (lock) peer->locked.emplace(folder, std::move(*lock));
+  if (peer->locked.contains(directory)) return 0;
+  auto lock = DirectoryLock::take(directory);
+  if (lock) peer->locked.emplace(directory, std::move(*lock));
   return code_of(lock ? Result<>() : Failure(lock.error()));
 }
 
@@ -545,7 +545,7 @@ void gossamer_give_up(GossamerPeer* peer, const char* why, int code) {
   const Unlocked unlocked;
   const Error error{static_cast<Errc>(code), why};
   peer->reporter->failed(error);
-  peer->session->give_up(error);
+  peer->session->abort(error);
 }
 
 void gossamer_close(GossamerPeer* peer) {

@@ -88,7 +88,7 @@ int gossamer_load(GossamerPeer* peer, const char* state, size_t size);
 int gossamer_pause(GossamerPeer* peer, int why, int* all);
 
 // Keeps other runs out of a folder that exists, until gossamer_close().  For checkpoints of the caller.
-int gossamer_lock(GossamerPeer* peer, const char* folder);
+int gossamer_lock(GossamerPeer* peer, const char* directory);
 
 // After the last step.  Returns when all peers have taken theirs.
 int gossamer_finish(GossamerPeer* peer, float* model, double rate);

@@ -15,7 +15,7 @@ constexpr int kToldMax = 5;  // violations of each checker that are kept
 // Tolerances, relative to the norms of all summands.  Rounding of float32 leaves about 1e-7 of each; a lost
 // difference leaves much more.
 constexpr double kMeanTolerance = 2e-6;
-constexpr double kLedgerTolerance = 1e-5;
+constexpr double kSendWindowTolerance = 1e-5;
 
 double norm(std::span<const double> x) {
   double sum = 0;
@@ -45,7 +45,7 @@ Checkers::Checkers(CheckSetup setup, const EventQueue& queue)
       in_force_(setup.peers, View::first(setup.peers)),
       newest_(in_force_),
       recent_(setup.peers),
-      newcomer_(setup.peers) {}
+      joining_(setup.peers) {}
 
 void Checkers::violate(std::string_view checker, PeerId peer, Round round, std::string what) {
   ++found_;
@@ -55,18 +55,18 @@ void Checkers::violate(std::string_view checker, PeerId peer, Round round, std::
 }
 
 void Checkers::begun(PeerId peer, Round round, const Neighbourhood* edges) {
-  if (round != begun_[peer] && !newcomer_[peer])
+  if (round != begun_[peer] && !joining_[peer])
     violate(
         "staleness", peer, round,
         fmt::format("begins round {} after round {}", round, static_cast<std::int64_t>(begun_[peer]) - 1));
   begun_[peer] = round + 1;
-  newcomer_[peer] = false;
+  joining_[peer] = false;
   if (setup_.traits.asynchronous || !setup_.traits.uses_graph) return;
   auto& recent = recent_[peer];
   Begun& now = recent.emplace_back(Begun{round, {}});
   for (const Edge& edge : edges ? edges->in : setup_.topology->at(round, peer).in)
     now.neighbours.push_back({edge.peer, in_force_[peer].incarnations[edge.peer]});
-  if (recent.size() <= std::max(setup_.rounds_open, setup_.gap_max + 1)) return;
+  if (recent.size() <= std::max(setup_.rounds_open, setup_.max_lag + 1)) return;
   const Begun closed = std::move(recent.front());
   recent.erase(recent.begin());
   for (const Life& neighbour : closed.neighbours)
@@ -124,9 +124,9 @@ void Checkers::corrected(PeerId peer, Round round, double a, std::span<const flo
                          std::span<const float> add, std::optional<PeerId> partner) {
   progressed(peer);
   if (setup_.traits.exchanges == Exchanges::model && a == 1 && ledgers_[peer].kept) {
-    Ledger& ledger = ledgers_[peer];
-    for (std::size_t i = 0; i < add.size() && i < ledger.model.size(); ++i) ledger.model[i] += add[i];
-    ledger.scale += norm(add);
+    SendWindow& send_window = ledgers_[peer];
+    for (std::size_t i = 0; i < add.size() && i < send_window.model.size(); ++i) send_window.model[i] += add[i];
+    send_window.scale += norm(add);
   } else {
     ledgers_[peer].kept = false;
   }
@@ -189,8 +189,8 @@ void Checkers::mass_begins(PeerId peer, std::span<const float> model) {
 void Checkers::entered(PeerId peer, const View& view) {
   in_force_[peer] = view;
   if (setup_.traits.asynchronous) return;
-  if (newcomer_[peer]) begun_[peer] = view.first_round;
-  newcomer_[peer] = false;
+  if (joining_[peer]) begun_[peer] = view.first_round;
+  joining_[peer] = false;
   if (begun_[peer] != view.first_round)
     violate("view", peer, begun_[peer],
             fmt::format("is in view {} in round {}; it begins in round {}", view.number, begun_[peer],
@@ -210,7 +210,7 @@ void Checkers::returned(PeerId peer, Incarnation incarnation) {
   progress_[peer] = queue_.now();
   begun_[peer] = 0;
   recent_[peer].clear();
-  newcomer_[peer] = true;
+  joining_[peer] = true;
   ledgers_[peer] = {};
   newest_[peer] = in_force_[peer] = View{.incarnations = std::vector<Incarnation>(setup_.peers)};
 }
@@ -254,15 +254,15 @@ void Checkers::check_views() {
 
 void Checkers::stepped(PeerId peer, std::span<const float> before, std::span<const float> after) {
   progressed(peer);
-  Ledger& ledger = ledgers_[peer];
+  SendWindow& send_window = ledgers_[peer];
   double moved = 0;
-  for (std::size_t i = 0; i < before.size() && i < ledger.model.size(); ++i) {
+  for (std::size_t i = 0; i < before.size() && i < send_window.model.size(); ++i) {
     const double by = static_cast<double>(after[i]) - before[i];
-    ledger.model[i] += by;
-    ledger.own[i] += by;
+    send_window.model[i] += by;
+    send_window.own[i] += by;
     moved += by * by;
   }
-  ledger.scale += std::sqrt(moved) + norm(after) * 0x1p-10;  // every addition rounds the model
+  send_window.scale += std::sqrt(moved) + norm(after) * 0x1p-10;  // every addition rounds the model
 }
 
 void Checkers::progressed(PeerId peer) { progress_[peer] = queue_.now(); }
@@ -285,23 +285,23 @@ void Checkers::memory(PeerId peer, std::size_t bytes, std::size_t bound) {
 }
 
 void Checkers::at_rest(PeerId peer, std::span<const float> model, const std::optional<Mass>& mass) {
-  const Ledger& ledger = ledgers_[peer];
+  const SendWindow& send_window = ledgers_[peer];
   if (mass) {
     if (!(mass->weight > 0))
       violate("mass", peer, begun_[peer], fmt::format("its push-sum weight is {}", mass->weight));
     ++mass_.peers;
     weight_ += mass->weight;
     mass_.sum.resize(model.size());
-    mass_.scale += ledger.scale + norm(model);
+    mass_.scale += send_window.scale + norm(model);
     for (std::size_t i = 0; i < model.size(); ++i)
-      mass_.sum[i] += static_cast<double>(mass->x[i]) + model[i] - mass->expected[i] - ledger.own[i];
+      mass_.sum[i] += static_cast<double>(mass->x[i]) + model[i] - mass->expected[i] - send_window.own[i];
   }
-  if (!ledger.kept || setup_.traits.exchanges != Exchanges::model || ledger.model.size() != model.size())
+  if (!send_window.kept || setup_.traits.exchanges != Exchanges::model || send_window.model.size() != model.size())
     return;
   double apart = 0;
   for (std::size_t i = 0; i < model.size(); ++i)
-    apart += (model[i] - ledger.model[i]) * (model[i] - ledger.model[i]);
-  if (!(std::sqrt(apart) <= kLedgerTolerance * (ledger.scale + norm(model))))
+    apart += (model[i] - send_window.model[i]) * (model[i] - send_window.model[i]);
+  if (!(std::sqrt(apart) <= kSendWindowTolerance * (send_window.scale + norm(model))))
     violate("ledger", peer, begun_[peer],
             fmt::format("the model is {:.3g} away from its start plus its steps plus its corrections",
                         std::sqrt(apart)));
@@ -321,7 +321,7 @@ void Checkers::check_mass() {
     violate("mass", 0, begun_[0],
             fmt::format("the push-sum weights sum to {:.12g} with {} members", weight_, members));
   const double apart = norm(std::span<const double>(mass_.sum));
-  if (!(apart <= kLedgerTolerance * mass_.scale))
+  if (!(apart <= kSendWindowTolerance * mass_.scale))
     violate("mass", 0, begun_[0],
             fmt::format("the push-sum shares are {:.3g} away from the starts plus the local steps", apart));
 }

@@ -13,7 +13,7 @@
 //              between living peers is left over
 //   replica    both ends of an edge hold the same bits of the same replica
 //   staleness  a round begins only after all neighbours have begun the round that had to be closed for it, or
-//              with backup workers the one that is `gap_max` older
+//              with backup workers the one that is `max_lag` older
 //   backup     no more payloads are missing in a round than there are backup workers, and never all
 //   progress   every peer makes a step or a correction within a bound
 //   memory     registered memory stays below what window and neighbours allow
@@ -61,7 +61,7 @@ struct CheckSetup {
   std::size_t vector_size = 0;
   std::size_t rounds_open = 1;
   std::size_t backup_workers = 0;
-  std::size_t gap_max = 0;
+  std::size_t max_lag = 0;
   const Topology* topology = nullptr;  // outlives the checkers
   MixerTraits traits;
   bool keeps_mean = true;
@@ -133,7 +133,7 @@ class Checkers {
     View view;
     std::vector<Life> by;
   };
-  struct Ledger {
+  struct SendWindow {
     std::vector<double> model;
     std::vector<double> own;  // without corrections
     double scale = 0;
@@ -164,7 +164,7 @@ class Checkers {
   std::uint64_t sums_checked_ = 0;
   Sum mass_;
   double weight_ = 0;
-  std::vector<Ledger> ledgers_;
+  std::vector<SendWindow> ledgers_;
   std::vector<Time> progress_;
   std::vector<bool> left_;
 
@@ -174,7 +174,7 @@ class Checkers {
   std::vector<View> newest_;                // the last view that each peer has installed
   std::map<std::uint32_t, Known> views_;    // by number
   std::vector<std::vector<Begun>> recent_;  // the last rounds that each peer has begun
-  std::vector<bool> newcomer_;              // returned and has not begun a round yet
+  std::vector<bool> joining_;              // returned and has not begun a round yet
 };
 
 // Forwards all calls to `mixer` and reports them to the checkers.  A new function of Mixer must be forwarded

@@ -14,7 +14,7 @@ constexpr std::uint64_t kMessages = std::uint64_t{0xC3} << 32, kNews = std::uint
 
 }  // namespace
 
-Switchboard::Switchboard(EventQueue& queue, Delay delay, std::size_t peers, std::uint64_t seed,
+SimControlBus::SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, std::uint64_t seed,
                          std::function<void(PeerId)> wake)
     : queue_(queue),
       delay_(delay),
@@ -27,7 +27,7 @@ Switchboard::Switchboard(EventQueue& queue, Delay delay, std::size_t peers, std:
   for (Desk& desk : desks_) desk.known = desk.told = now_;
 }
 
-void Switchboard::arrive(PeerId peer, std::string address) {
+void SimControlBus::arrive(PeerId peer, std::string address) {
   arrived_[peer] = std::move(address);
   if (begun_ ||
       !std::all_of(arrived_.begin(), arrived_.end(), [](const auto& one) { return one.has_value(); }))
@@ -39,7 +39,7 @@ void Switchboard::arrive(PeerId peer, std::string address) {
   }
 }
 
-std::optional<Roster> Switchboard::joined(PeerId peer) {
+std::optional<Roster> SimControlBus::joined(PeerId peer) {
   if (!begun_ || !arrived_[peer]) return std::nullopt;
   const bool late = !now_[peer].alive;
   if (late) {
@@ -54,7 +54,7 @@ std::optional<Roster> Switchboard::joined(PeerId peer) {
   return roster;
 }
 
-Roster::Entry Switchboard::entry(PeerId peer, Incarnation incarnation, bool alive) const {
+Roster::Entry SimControlBus::entry(PeerId peer, Incarnation incarnation, bool alive) const {
   const auto address = addresses_.find({peer, incarnation});
   return {.rank = peer,
           .host = "simulated",
@@ -64,33 +64,33 @@ Roster::Entry Switchboard::entry(PeerId peer, Incarnation incarnation, bool aliv
           .alive = alive};
 }
 
-Switchboard::Wire& Switchboard::wire(PeerId from, Incarnation incarnation, PeerId to) {
+SimControlBus::Wire& SimControlBus::wire(PeerId from, Incarnation incarnation, PeerId to) {
   return wires_
       .try_emplace({from, incarnation, to},
                    Random(mix_seed(seed_, incarnation), Purpose::link, from, kMessages + to))
       .first->second;
 }
 
-Switchboard::Wire& Switchboard::news_wire(PeerId about, PeerId to) {
+SimControlBus::Wire& SimControlBus::news_wire(PeerId about, PeerId to) {
   return news_wires_.try_emplace({about, to}, Random(seed_, Purpose::link, about, kNews + to)).first->second;
 }
 
 // In order: never before the one before it.
-Time Switchboard::arrival(Wire& wire, Duration after) {
+Time SimControlBus::arrival(Wire& wire, Duration after) {
   wire.last = std::max(wire.last, queue_.now() + after + delay_.draw(wire.random));
   return wire.last;
 }
 
-void Switchboard::died(PeerId peer, Duration noticed_after, Death::How how) {
+void SimControlBus::died(PeerId peer, Duration noticed_after, Death::How how) {
   end({peer, now_[peer].incarnation, What::died, how}, noticed_after);
 }
 
-void Switchboard::left(PeerId peer, bool run_ended) {
+void SimControlBus::left(PeerId peer, bool run_ended) {
   run_ended_ |= run_ended;
   end({peer, now_[peer].incarnation, What::left}, {});
 }
 
-void Switchboard::end(const News& news, Duration after) {
+void SimControlBus::end(const News& news, Duration after) {
   if (!begun_) {  // its place is free again
     arrived_[news.peer].reset();
     return;
@@ -109,7 +109,7 @@ void Switchboard::end(const News& news, Duration after) {
   announce(news, after);
 }
 
-bool Switchboard::admits(PeerId peer) const {
+bool SimControlBus::admits(PeerId peer) const {
   if (now_[peer].alive) return false;
   for (PeerId other = 0; other < now_.size(); ++other)
     if (now_[other].alive)
@@ -118,7 +118,7 @@ bool Switchboard::admits(PeerId peer) const {
   return false;
 }
 
-void Switchboard::let_in(PeerId peer) {
+void SimControlBus::let_in(PeerId peer) {
   Desk& desk = desks_[peer];
   for (PeerId other = 0; other < now_.size(); ++other)
     if (now_[other].alive) {
@@ -151,7 +151,7 @@ void Switchboard::let_in(PeerId peer) {
 }
 
 // Each peer hears it on its own time, in order.
-void Switchboard::announce(const News& news, Duration after) {
+void SimControlBus::announce(const News& news, Duration after) {
   for (PeerId to = 0; to < now_.size(); ++to) {
     if (to == news.peer || !now_[to].alive) continue;
     queue_.at(arrival(news_wire(news.peer, to), after), [this, to, incarnation = now_[to].incarnation, news] {
@@ -160,7 +160,7 @@ void Switchboard::announce(const News& news, Duration after) {
   }
 }
 
-void Switchboard::tell(PeerId to, const News& news) {
+void SimControlBus::tell(PeerId to, const News& news) {
   Desk& desk = desks_[to];
   State& told = desk.told[news.peer];
   const bool returned = news.what == What::returned;
@@ -182,7 +182,7 @@ void Switchboard::tell(PeerId to, const News& news) {
   wake_(to);
 }
 
-bool Switchboard::send(PeerId from, PeerId to, std::string topic, std::string bytes) {
+bool SimControlBus::send(PeerId from, PeerId to, std::string topic, std::string bytes) {
   const State known = desks_[from].known[to];
   if (!known.alive || !now_[from].alive) return false;
   const Incarnation incarnation = now_[from].incarnation;
@@ -207,7 +207,7 @@ bool Switchboard::send(PeerId from, PeerId to, std::string topic, std::string by
   return true;
 }
 
-std::vector<Death> Switchboard::take_deaths(PeerId peer) {
+std::vector<Death> SimControlBus::take_deaths(PeerId peer) {
   Desk& desk = desks_[peer];
   std::vector<Death> taken;
   std::erase_if(desk.news, [&](const News& news) {
@@ -228,7 +228,7 @@ std::vector<Death> Switchboard::take_deaths(PeerId peer) {
   return taken;
 }
 
-std::vector<Roster::Entry> Switchboard::take_returns(PeerId peer) {
+std::vector<Roster::Entry> SimControlBus::take_returns(PeerId peer) {
   Desk& desk = desks_[peer];
   std::vector<Roster::Entry> taken;
   std::erase_if(desk.news, [&](const News& news) {
@@ -245,9 +245,9 @@ std::vector<Roster::Entry> Switchboard::take_returns(PeerId peer) {
   return taken;
 }
 
-std::vector<PeerId> Switchboard::departed(PeerId peer) { return desks_[peer].departed; }
+std::vector<PeerId> SimControlBus::departed(PeerId peer) { return desks_[peer].departed; }
 
-std::vector<Message> Switchboard::take_messages(PeerId peer) {
+std::vector<Message> SimControlBus::take_messages(PeerId peer) {
   Desk& desk = desks_[peer];
   std::vector<Message> taken;
   std::erase_if(desk.letters, [&](Letter& letter) {
@@ -258,7 +258,7 @@ std::vector<Message> Switchboard::take_messages(PeerId peer) {
   return taken;
 }
 
-bool Switchboard::waits(PeerId peer) const {
+bool SimControlBus::waits(PeerId peer) const {
   const Desk& desk = desks_[peer];
   return !desk.news.empty() ||
          std::any_of(desk.letters.begin(), desk.letters.end(), [&](const Letter& letter) {
@@ -286,13 +286,13 @@ Result<> SimControl::send(PeerId to, std::string_view topic, std::string&& bytes
   return fail(Errc::peer_gone, fmt::format("peer {} is gone", to));
 }
 
-Result<> SimControl::standing() const {
+Result<> SimControl::membership_status() const {
   if (incarnation_ == 0 || (board_.alive(self_) && board_.incarnation(self_) == incarnation_)) return {};
   return fail(Errc::timed_out, "the other peers took this one for dead: it was silent for too long");
 }
 
 Result<> SimControl::leave(bool run_ended) {
-  if (incarnation_ != 0 && standing()) board_.left(self_, run_ended);
+  if (incarnation_ != 0 && membership_status()) board_.left(self_, run_ended);
   return {};
 }
 

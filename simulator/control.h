@@ -31,10 +31,10 @@
 
 namespace gossamer::sim {
 
-class Switchboard {
+class SimControlBus {
  public:
   // `wake` is called when a peer has something to take.
-  Switchboard(EventQueue& queue, Delay delay, std::size_t peers, std::uint64_t seed,
+  SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, std::uint64_t seed,
               std::function<void(PeerId)> wake);
 
   // A peer asks to join.  The run begins when all have asked.  After that, a peer may join when its earlier
@@ -132,7 +132,7 @@ class SimControl final : public ControlPlane {
   // How the peer waits: until it is woken, or for so long.
   using Wait = std::function<void(Duration)>;
 
-  SimControl(Switchboard& board, PeerId self, Duration join_deadline, Wait wait)
+  SimControl(SimControlBus& board, PeerId self, Duration join_deadline, Wait wait)
       : board_(board), self_(self), join_deadline_(join_deadline), wait_(std::move(wait)) {}
 
   Result<Roster> join(std::string transport_address, const std::function<bool()>& interrupted) override;
@@ -142,16 +142,16 @@ class SimControl final : public ControlPlane {
   std::vector<Roster::Entry> returned() override { return board_.take_returns(self_); }
   std::vector<PeerId> departed() const override { return board_.departed(self_); }
   bool run_ended() const override { return board_.run_ended(); }
-  Result<> standing() const override;
-  bool news() const override { return board_.waits(self_) || !standing(); }
+  Result<> membership_status() const override;
+  bool news() const override { return board_.waits(self_) || !membership_status(); }
   int wake_fd() const override { return -1; }
   Result<> leave(Duration) override { return leave(true); }
-  Result<> give_up(Duration) override { return leave(false); }
+  Result<> abort(Duration) override { return leave(false); }
 
  private:
   Result<> leave(bool run_ended);
 
-  Switchboard& board_;
+  SimControlBus& board_;
   PeerId self_;
   Incarnation incarnation_ = 0;
   Duration join_deadline_;

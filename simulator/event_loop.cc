@@ -117,7 +117,7 @@ void Simulation::ended(Peer& peer, const Result<>& result) {
   network_->crash(peer.id, kEndNoticed);
   for (auto& checkers : checkers_) checkers->died(peer.id);
   // A peer that the others have given up finds out when it wakes; its launcher may start it again.
-  if (board_->begun() && !board_->alive(peer.id) && peer.outcome.expelled) {
+  if (board_->begun() && !board_->alive(peer.id) && peer.outcome.evicted) {
     peer.outcome.crashed = true;
     return;
   }
@@ -130,8 +130,8 @@ void Simulation::ended(Peer& peer, const Result<>& result) {
 // All other peers are done with their last step, or gone.
 bool Simulation::trained_without(const Peer& peer) const {
   return std::all_of(peers_.begin(), peers_.end(), [&](const auto& other) {
-    const bool newcomer = other->incarnation > 1 && !other->trains;
-    return other.get() == &peer || other->finished || other->outcome.expelled || newcomer ||
+    const bool joining = other->incarnation > 1 && !other->trains;
+    return other.get() == &peer || other->finished || other->outcome.evicted || joining ||
            other->state == Peer::State::ended;
   });
 }
@@ -151,7 +151,7 @@ void Simulation::crash(PeerId id, std::optional<Duration> noticed_after,
   stop(peer);
   network_->crash(id, noticed_after);
   if (!board_->begun() || board_->alive(id))
-    board_->died(id, noticed_after.value_or(run_.deadlines.silence),
+    board_->died(id, noticed_after.value_or(run_.timeouts.silence),
                  noticed_after ? Death::How::connection_reset : Death::How::silence);
 }
 
@@ -161,12 +161,12 @@ void Simulation::pause(PeerId id, const PauseOptions& pause) {
   Peer& peer = *peers_[id];
   if (peer.state == Peer::State::ended) return;
   peer.frozen_until = std::max(peer.frozen_until, queue_.now() + pause.length);
-  if (pause.length <= run_.deadlines.silence) return;
-  queue_.at(queue_.now() + run_.deadlines.silence, [this, &peer, restart_after = pause.restart_after] {
+  if (pause.length <= run_.timeouts.silence) return;
+  queue_.at(queue_.now() + run_.timeouts.silence, [this, &peer, restart_after = pause.restart_after] {
     if (peer.state == Peer::State::ended || !board_->begun() || !board_->alive(peer.id)) return;
     late_change_ |= peer.finished || trained_without(peer);
     board_->died(peer.id, {}, Death::How::silence);
-    peer.outcome.expelled = true;
+    peer.outcome.evicted = true;
     for (auto& checkers : checkers_) checkers->died(peer.id);
     if (!restart_after) return;
     ++restarts_;
@@ -224,7 +224,7 @@ void Simulation::watch_over() {
 // False if nothing has happened since the last call, and nothing is to come.
 bool Simulation::moves() {
   std::uint64_t work = 0;
-  bool busy = restarts_ > 0 || network_->under_way() > 0;
+  bool busy = restarts_ > 0 || network_->in_flight() > 0;
   for (const auto& peer : peers_) {
     if (const Session* session = peer->training->session())
       work += peer->training->steps() + session->stats().rounds + session->view();

@@ -41,7 +41,7 @@ struct Peer {
   bool finished = false;              // its last step is done
   bool trains = false;                // its model counts
   std::uint64_t begun = 0;            // steps whose exchange is done, when it last began another one
-  std::vector<float> whole;           // first_layers_first: its model after these steps
+  std::vector<float> whole;           // priority_scheduling: its model after these steps
   std::optional<Error> engine_error;  // of its thread
   Time frozen_until;
   Time wake_at = EventQueue::kNever;
@@ -104,13 +104,13 @@ class Simulation {
   bool moves();
 
   const SimulationSetup& setup_;
-  RunFile run_;
+  RunConfig run_;
   Log log_;
   Stream stream_;
   std::unique_ptr<Topology> topology_;
   EventQueue queue_;
   std::unique_ptr<Network> network_;
-  std::unique_ptr<Switchboard> board_;
+  std::unique_ptr<SimControlBus> board_;
   std::vector<std::unique_ptr<Checkers>>
       checkers_;  // one for each part of the vector; none if nothing is checked
   std::vector<std::unique_ptr<Peer>> peers_;

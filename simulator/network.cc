@@ -59,10 +59,10 @@ struct Network::Endpoint {
   std::map<std::uint32_t, std::size_t> in_flight;  // puts per link
   std::set<std::uint32_t> down;
   std::map<std::uint64_t, std::shared_ptr<Flight>> puts;  // not ended yet, in the order in which they left
-  Random refusals;
+  Random rejections;
 
   Endpoint(PeerId rank, std::uint64_t number, std::uint64_t seed)
-      : peer(rank), incarnation(number), refusals(seed, Purpose::faults, rank, number) {}
+      : peer(rank), incarnation(number), rejections(seed, Purpose::faults, rank, number) {}
 };
 
 struct Network::Flight {
@@ -76,7 +76,7 @@ struct Network::Flight {
   std::size_t source_offset = 0, target_offset = 0, size = 0;
   std::size_t counted = 0;  // bytes, the notice's included, after enlarge()
   std::uint64_t source_hash = 0;
-  std::vector<std::byte> notice;
+  std::vector<std::byte> notification;
   bool lost = false;
   bool broken = false;
   bool over = false;                  // ended early, by a crash or at the end of the run
@@ -146,7 +146,7 @@ class SimLink final : public Link {
   }
 
   Errc put(const Put& put) override {
-    if (put.notice.size() > kNoticeSizeMax) return Errc::invalid_argument;
+    if (put.notification.size() > kNotificationSizeMax) return Errc::invalid_argument;
     const auto* source = dynamic_cast<const SimRegion*>(put.source);
     const auto* target = dynamic_cast<const SimTarget*>(put.target);
     if ((put.source && (!source || source->incarnation() != from_->incarnation)) ||
@@ -159,8 +159,8 @@ class SimLink final : public Link {
     if (target && (put.target_offset > target->size() || put.size > target->size() - put.target_offset))
       return Errc::invalid_argument;
     if (from_->down.contains(id_)) return Errc::peer_gone;
-    if (from_->in_flight[id_] >= network_.options_.puts_in_flight_max || refuse()) return Errc::would_block;
-    auto flight = start(put.notice);
+    if (from_->in_flight[id_] >= network_.options_.puts_in_flight_max || reject()) return Errc::would_block;
+    auto flight = start(put.notification);
     flight->is_put = true;
     flight->token = put.token;
     flight->size = put.size;
@@ -179,12 +179,12 @@ class SimLink final : public Link {
     return Errc::ok;
   }
 
-  Errc notify(std::span<const std::byte> notice) override {
-    if (notice.size() > kNoticeSizeMax) return Errc::invalid_argument;
+  Errc notify(std::span<const std::byte> notification) override {
+    if (notification.size() > kNotificationSizeMax) return Errc::invalid_argument;
     if (from_->down.contains(id_)) return Errc::peer_gone;
-    if (refuse()) return Errc::would_block;
-    ++network_.counts_.notices;
-    network_.launch(start(notice));
+    if (reject()) return Errc::would_block;
+    ++network_.counts_.notifications;
+    network_.launch(start(notification));
     return Errc::ok;
   }
 
@@ -192,21 +192,21 @@ class SimLink final : public Link {
 
  private:
   // After a refusal the peer is woken soon, so that it tries again.
-  bool refuse() {
-    if (network_.faults_.refuse <= 0 || from_->refusals.uniform() >= network_.faults_.refuse) return false;
-    ++network_.counts_.refused;
+  bool reject() {
+    if (network_.faults_.reject <= 0 || from_->rejections.uniform() >= network_.faults_.reject) return false;
+    ++network_.counts_.rejected;
     network_.queue_.at(network_.queue_.now() + std::chrono::microseconds(10),
                        [&network = network_, peer = from_->peer] { network.wake_(peer); });
     return true;
   }
 
-  std::shared_ptr<Network::Flight> start(std::span<const std::byte> notice) {
+  std::shared_ptr<Network::Flight> start(std::span<const std::byte> notification) {
     auto flight = std::make_shared<Network::Flight>();
     flight->from = from_;
     flight->to = to_;
     flight->link = id_;
-    flight->notice.assign(notice.begin(), notice.end());
-    ++from_->traffic.notices_sent;
+    flight->notification.assign(notification.begin(), notification.end());
+    ++from_->traffic.notifications_sent;
     return flight;
   }
 
@@ -266,7 +266,7 @@ class SimFabric final : public Fabric {
   void poll(FabricEvents* events) override {
     FabricEvents& mine = self_->events;
     for (const Ended& ended : mine.ended) events->ended.push_back(ended);
-    for (const Notice& notice : mine.notices) events->notices.push_back(notice);
+    for (const Notification& notification : mine.notifications) events->notifications.push_back(notification);
     for (const std::uint32_t down : mine.down) events->down.push_back(down);
     mine.clear();
   }
@@ -364,7 +364,7 @@ void Network::enlarge(double plain, double encoded) {
 
 std::size_t Network::counted(const Flight& put) const {
   if (put.size == 0 || (plain_ == 1 && encoded_ == 1)) return put.size;
-  const auto header = load_payload_header(put.notice);
+  const auto header = load_payload_header(put.notification);
   const bool plain = !header || header->codec == static_cast<std::uint16_t>(CodecId::none);
   return static_cast<std::size_t>(std::llround(static_cast<double>(put.size) * (plain ? plain_ : encoded_)));
 }
@@ -379,7 +379,7 @@ void Network::launch(std::shared_ptr<Flight> flight) {
   const Delay& latency = *way.link.latency;
   const auto happens = [&](double probability) { return probability > 0 && random.uniform() < probability; };
 
-  const std::size_t bytes = flight->counted = counted(*flight) + flight->notice.size();
+  const std::size_t bytes = flight->counted = counted(*flight) + flight->notification.size();
   from.traffic.bytes_sent += bytes;
   flight->lost = happens(loss) || parted(from.peer, flight->to->peer);
   if (flight->lost) {
@@ -404,7 +404,7 @@ void Network::launch(std::shared_ptr<Flight> flight) {
     ++counts_.duplicated;
     flight->again = latency.draw(random);
   }
-  ++under_way_;
+  ++in_flight_;
   if (flight->is_put) from.puts.emplace(flight->number = counts_.puts, flight);
   if (options_.card_bandwidth <= 0 && options_.per_message == Duration{}) {
     flight->link_free = std::max(flight->link_free, cross_racks(way, bytes));
@@ -476,7 +476,7 @@ void Network::reach(const std::shared_ptr<Flight>& flight) {
 }
 
 void Network::land(const std::shared_ptr<Flight>& flight) {
-  --under_way_;
+  --in_flight_;
   if (flight->over) return;
   const bool reachable = flight->to->alive && endpoints_[flight->to->peer] == flight->to;
   if (flight->source) {
@@ -486,12 +486,12 @@ void Network::land(const std::shared_ptr<Flight>& flight) {
     if (reachable && !flight->target->retired)
       std::memcpy(flight->target->view.data + flight->target_offset, bytes, lands);
   }
-  if (!flight->lost) deliver(flight->to->peer, flight->to->incarnation, flight->notice, flight->counted);
+  if (!flight->lost) deliver(flight->to->peer, flight->to->incarnation, flight->notification, flight->counted);
   if (flight->again) {
-    ++under_way_;
+    ++in_flight_;
     queue_.at(queue_.now() + *flight->again, [this, flight] {
-      --under_way_;
-      deliver(flight->to->peer, flight->to->incarnation, flight->notice, flight->notice.size());
+      --in_flight_;
+      deliver(flight->to->peer, flight->to->incarnation, flight->notification, flight->notification.size());
     });
   }
   if (!flight->is_put) return;
@@ -525,16 +525,16 @@ void Network::close() {
     }
 }
 
-void Network::deliver(PeerId to, std::uint64_t incarnation, std::span<const std::byte> notice,
+void Network::deliver(PeerId to, std::uint64_t incarnation, std::span<const std::byte> notification,
                       std::uint64_t bytes) {
   Endpoint& there = *endpoints_[to];
   if (there.incarnation != incarnation || !there.alive) return;
-  Notice& arrived = there.events.notices.emplace_back();
-  arrived.size = static_cast<std::uint16_t>(notice.size());
-  std::copy(notice.begin(), notice.end(), arrived.data.begin());
+  Notification& arrived = there.events.notifications.emplace_back();
+  arrived.size = static_cast<std::uint16_t>(notification.size());
+  std::copy(notification.begin(), notification.end(), arrived.data.begin());
   there.traffic.bytes_received += bytes;
   queue_.trace().record(
-      {2, static_cast<std::uint64_t>(queue_.now().ns), to, bytes, XXH3_64bits(notice.data(), notice.size())});
+      {2, static_cast<std::uint64_t>(queue_.now().ns), to, bytes, XXH3_64bits(notification.data(), notification.size())});
   wake_(to);
 }
 

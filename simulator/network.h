@@ -29,11 +29,11 @@ namespace gossamer::sim {
 // What happened to all messages, summed over all peers.
 struct NetworkCounts {
   std::uint64_t puts = 0;
-  std::uint64_t notices = 0;  // without a put
+  std::uint64_t notifications = 0;  // without a put
   std::uint64_t lost = 0;
   std::uint64_t duplicated = 0;
   std::uint64_t reordered = 0;
-  std::uint64_t refused = 0;
+  std::uint64_t rejected = 0;
   std::uint64_t broken = 0;
 };
 
@@ -67,7 +67,7 @@ class Network {
   std::size_t memory_most(PeerId peer) const;
   std::size_t links(PeerId peer) const;
   // Puts and notices that have left and not arrived.
-  std::uint64_t under_way() const { return under_way_; }
+  std::uint64_t in_flight() const { return in_flight_; }
   // Sources that were modified while a put still read from them.  If this is not 0, a transport is wrong.
   std::uint64_t sources_disturbed() const { return sources_disturbed_; }
 
@@ -98,7 +98,7 @@ class Network {
   void land(const std::shared_ptr<Flight>& flight);
   void end(Flight& flight);
   void abandon(Endpoint& endpoint);
-  void deliver(PeerId to, std::uint64_t incarnation, std::span<const std::byte> notice, std::uint64_t bytes);
+  void deliver(PeerId to, std::uint64_t incarnation, std::span<const std::byte> notification, std::uint64_t bytes);
 
   EventQueue& queue_;
   const NetworkOptions& options_;
@@ -113,7 +113,7 @@ class Network {
   std::vector<Uplink> uplinks_;  // by rack
   NetworkCounts counts_;
   std::uint64_t incarnations_ = 0;
-  std::uint64_t under_way_ = 0;
+  std::uint64_t in_flight_ = 0;
   std::uint64_t sources_disturbed_ = 0;
 };
 

@@ -206,7 +206,7 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
   faults.duplicate = top.number("duplicate", faults.duplicate, kProbability);
   faults.reorder = top.number("reorder", faults.reorder, kProbability);
   faults.reorder_delay = top.duration("reorder_delay", faults.reorder_delay, kPositive);
-  faults.refuse = top.number("refuse", faults.refuse, kLoss);
+  faults.reject = top.number("refuse", faults.reject, kLoss);
   faults.broken_puts = top.number("broken_puts", faults.broken_puts, kProbability);
   faults.repair = top.boolean("repair", faults.repair);
   for (const YamlMap& map : top.maps("partitions")) {

@@ -105,7 +105,7 @@ struct FaultPlan {
   double duplicate = 0;  // a notice arrives twice
   double reorder = 0;    // a message is held back so that later ones overtake it
   Duration reorder_delay = std::chrono::milliseconds(1);  // the longest time for which it is held back
-  double refuse = 0;  // put() and notify() return would_block although there is room
+  double reject = 0;  // put() and notify() return would_block although there is room
   // Breaks the one promise of a fabric, to prove that the checkers notice: the notice arrives although the
   // bytes did not land.
   double broken_puts = 0;

@@ -60,9 +60,9 @@ class SimDriver final : public Driver {
   std::mutex mutex_;
 };
 
-class SimPace final : public Pace {
+class SimThrottle final : public StepThrottle {
  public:
-  SimPace(Simulation& simulation, Peer& peer) : simulation_(simulation), peer_(peer) {}
+  SimThrottle(Simulation& simulation, Peer& peer) : simulation_(simulation), peer_(peer) {}
 
   void begin() override {
     begun_ = simulation_.queue().now();
@@ -126,7 +126,7 @@ Result<> Simulation::compose() {
         "leave it out");
   const auto wake_up = [this](PeerId id) { wake(id); };
   network_ = std::make_unique<Network>(queue_, setup_.network, setup_.faults, n, setup_.seed, wake_up);
-  board_ = std::make_unique<Switchboard>(queue_, setup_.network.control.value_or(setup_.network.latency), n,
+  board_ = std::make_unique<SimControlBus>(queue_, setup_.network.control.value_or(setup_.network.latency), n,
                                          setup_.seed, wake_up);
   shards_.resize(n);
   if (needs_data(run_.trainer.task)) {
@@ -158,7 +158,7 @@ Result<> Simulation::begin(Peer& peer) {
   TrainingSetup setup{.samples = data_.train ? data_.train->samples : 0,
                       .out = setup_.out,
                       .transport = "simulated",
-                      .pace = std::make_unique<SimPace>(*this, peer)};
+                      .pace = std::make_unique<SimThrottle>(*this, peer)};
   GOSSAMER_TRY_ASSIGN(setup.task, make_task(training.task, data_, shards_[peer.id], training.batch_size,
                                             peer.id, topology_->peer_count(), run_.seeds.batches));
   if (peers_.size() == 1 && setup_.network.parameters > 0) GOSSAMER_TRY(enlarge(setup.task->layout()));
@@ -170,7 +170,7 @@ Result<> Simulation::begin(Peer& peer) {
   if (setup_.check)
     setup.around_optimizer = [this, &peer](std::unique_ptr<Optimizer> optimizer) {
       std::vector<WatchedPart> watched;
-      for (const LayoutPart& part : cut_into_parts(run_, peer.training->task().layout()))
+      for (const Bucket& part : split_into_buckets(run_, peer.training->task().layout()))
         watched.push_back({part.offset, part.layout.size(), checkers_[watched.size()].get()});
       return watch(std::move(optimizer), peer.id, std::move(watched));
     };
@@ -194,7 +194,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
                      .verify_replicas = setup_.verify_replicas};
   peer.fabric = world.fabric.get();
   world.control =
-      std::make_unique<SimControl>(*board_, peer.id, run_.deadlines.join,
+      std::make_unique<SimControl>(*board_, peer.id, run_.timeouts.join,
                                    [this, &peer](Duration at_most) { wait(peer, queue_.now() + at_most); });
   world.make_driver = [this, &peer](const DriverSetup& setup) {
     peer.engine = &setup.engine;
@@ -203,7 +203,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
     return std::make_unique<SimDriver>(*this, peer, elastic ? kWaitMaxElastic : kWaitMax);
   };
   const bool merges = run_.overlap == Overlap::layerwise && run_.bucket_mib == 0;
-  world.around_mixer = [this, &peer, merges](std::unique_ptr<Mixer> mixer, const LayoutPart& of,
+  world.around_mixer = [this, &peer, merges](std::unique_ptr<Mixer> mixer, const Bucket& of,
                                              std::size_t part) {
     if (setup_.wrap) mixer = setup_.wrap(peer.id, std::move(mixer));
     if (merges)  // all parts may become one, and vectors without a codec are timed
@@ -229,7 +229,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
   }
   peer.incarnation = board_->incarnation(peer.id);
   peer.outcome.incarnations = peer.incarnation;
-  if ((*session)->newcomer())
+  if ((*session)->joining())
     for (auto& checkers : checkers_) checkers->returned(peer.id, peer.incarnation);
   return session;
 }
@@ -262,7 +262,7 @@ Result<> Simulation::enlarge(const Layout& layout) {
   GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(exchange));
   const auto bytes_of = [&](const Layout& model) {
     double bytes = 0;
-    for (const LayoutPart& part : cut_into_parts(run_, model))
+    for (const Bucket& part : split_into_buckets(run_, model))
       bytes += static_cast<double>(codec->capacity(part.layout));
     return bytes / static_cast<double>(model.size());
   };
@@ -277,19 +277,19 @@ Result<> Simulation::enlarge(const Layout& layout) {
 Result<> Simulation::make_checkers(const Layout& layout) {
   if (!setup_.check || !checkers_.empty()) return {};
   GOSSAMER_TRY_ASSIGN(const auto compressor, compose_codec(run_));
-  for (const LayoutPart& part : cut_into_parts(run_, layout)) {
+  for (const Bucket& part : split_into_buckets(run_, layout)) {
     GOSSAMER_TRY_ASSIGN(const auto mixer,
                         compose_mixer(run_, mixer_setup(run_, 0, *topology_, *compressor, part.layout)));
     checkers_.push_back(std::make_unique<Checkers>(
         CheckSetup{.peers = topology_->peer_count(),
                    .vector_size = part.layout.size(),
                    .rounds_open = rounds_open(run_),
-                   .backup_workers = run_.synchrony.backup_workers,
-                   .gap_max = gap_max(run_),
+                   .backup_workers = run_.synchronization.backup_workers,
+                   .max_lag = max_lag(run_),
                    .topology = topology_.get(),
                    .traits = mixer->traits(),
                    .keeps_mean = keeps_mean(*find_algorithm(run_.algorithm), run_.compression.codec) &&
-                                 !run_.outer.active() && run_.synchrony.backup_workers == 0,
+                                 !run_.outer.active() && run_.synchronization.backup_workers == 0,
                    .progress_bound = progress_bound()},
         queue_));
   }
@@ -301,7 +301,7 @@ Duration Simulation::progress_bound() const {
 }
 
 std::span<const float> Simulation::range(const Peer& peer, std::size_t part) const {
-  const LayoutPart& one = peer.training->session()->parts()[part];
+  const Bucket& one = peer.training->session()->parts()[part];
   return peer.training->trained().subspan(one.offset, one.layout.size());
 }
 
@@ -309,7 +309,7 @@ std::span<const float> Simulation::range(const Peer& peer, std::size_t part) con
 std::vector<const Peer*> Simulation::present() const {
   std::vector<const Peer*> peers;
   for (const auto& peer : peers_) {
-    const bool gone = peer->outcome.crashed || peer->outcome.error || peer->outcome.expelled;
+    const bool gone = peer->outcome.crashed || peer->outcome.error || peer->outcome.evicted;
     if (peer->training->session() &&
         (run_.membership.mode == MembershipMode::fixed || (!gone && peer->trains)))
       peers.push_back(peer.get());
@@ -336,11 +336,11 @@ bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
           : static_cast<std::uint64_t>((queue_.now() - *started_) / (run_.trainer.time / points));
   if (now < samples_) return false;
   // Between two exchanges a model is that of its peer alone.
-  const bool settled = sample_every_ == 0 || !setup_.judge_curve || run_.synchrony.mode != Synchrony::bulk ||
-                       run_.trainer.adapt_every > 0 || least == 0 || run_.synchrony.exchanges_after(least);
+  const bool settled = sample_every_ == 0 || !setup_.judge_curve || run_.synchronization.mode != Synchronization::sync ||
+                       run_.trainer.adapt_every > 0 || least == 0 || run_.synchronization.exchanges_after(least);
   if (!settled && !std::ranges::all_of(peers, &Peer::finished)) return false;
   samples_ = now + 1;
-  sampled_ = run_.synchrony.mode == Synchrony::bulk ? least : sum / peers.size();
+  sampled_ = run_.synchronization.mode == Synchronization::sync ? least : sum / peers.size();
   return true;
 }
 
@@ -348,7 +348,7 @@ void Simulation::sample(Peer& sampling) {
   sampling.trains = true;
   sampling.begun = sampling.training->steps();
   // The next exchanges change it layer by layer.
-  if (run_.first_layers_first && setup_.judge_curve &&
+  if (run_.priority_scheduling && setup_.judge_curve &&
       (sample_every_ == 0 || sampling.begun % sample_every_ == 0))
     sampling.whole.assign(sampling.training->trained().begin(), sampling.training->trained().end());
   const std::vector<const Peer*> peers = present();

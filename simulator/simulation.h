@@ -26,7 +26,7 @@
 namespace gossamer::sim {
 
 struct SimulationSetup {
-  RunFile run;
+  RunConfig run;
   NetworkOptions network;
   FaultPlan faults;
   std::uint64_t seed = 1;  // of network and faults; run.seeds are those of training
@@ -64,8 +64,8 @@ struct PeerOutcome {
   bool crashed = false;          // and did not come back
   Incarnation incarnations = 1;  // steps, rounds and times are those of the last one
   Round cut_short = 0;
-  std::uint64_t dropped = 0;  // payloads that came too late (synchrony.backup_workers)
-  bool expelled = false;      // the others took it for dead while it was silent
+  std::uint64_t dropped = 0;  // payloads that came too late (synchronization.backup_workers)
+  bool evicted = false;      // the others took it for dead while it was silent
   std::optional<Error> error;
 };
 

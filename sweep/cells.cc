@@ -45,7 +45,7 @@ void keep_peers(std::vector<OverrideLayer>& layers, std::size_t base_peers) {
   }
 }
 
-void set_seeds(const SeedPlan& plan, std::uint64_t seed, RunFile& run) {
+void set_seeds(const SeedPlan& plan, std::uint64_t seed, RunConfig& run) {
   const auto vary = [&](std::string_view which, std::uint64_t& to) {
     if (std::ranges::find(plan.vary, which) != plan.vary.end()) to = seed;
   };
@@ -58,10 +58,10 @@ void set_seeds(const SeedPlan& plan, std::uint64_t seed, RunFile& run) {
   vary("graph", run.topology.seed);
 }
 
-Result<RunFile> load(const SweepFile& file, std::vector<OverrideLayer> layers) {
-  return load_run_file(
+Result<RunConfig> load(const SweepFile& file, std::vector<OverrideLayer> layers) {
+  return load_run_config(
       file.base,
-      {.own_loop = !file.command.empty(), .layers = std::move(layers), .layers_folder = file.folder});
+      {.own_loop = !file.command.empty(), .layers = std::move(layers), .layers_directory = file.directory});
 }
 
 // Whether `won` has all settings of `lost`, or the whole parts of the run file that they belong to.
@@ -116,17 +116,17 @@ std::string words_for(const SweepFile& file, const std::vector<std::size_t>& at)
   return words.empty() ? file.name : words;
 }
 
-Result<RunFile> make_run(const SweepFile& file, const std::vector<std::size_t>& at, std::uint64_t seed,
+Result<RunConfig> make_run(const SweepFile& file, const std::vector<std::size_t>& at, std::uint64_t seed,
                          const Sets& more) {
   std::vector<OverrideLayer> layers = layers_of(file, at, more);
   const bool other_graph = std::ranges::any_of(layers, [](const OverrideLayer& layer) {
     return std::ranges::any_of(layer.sets, [](const auto& set) { return set.first == "topology"; });
   });
   if (other_graph) {
-    GOSSAMER_TRY_ASSIGN(const RunFile base, load(file, {}));
+    GOSSAMER_TRY_ASSIGN(const RunConfig base, load(file, {}));
     keep_peers(layers, base.topology.peers);
   }
-  GOSSAMER_TRY_ASSIGN(RunFile run, load(file, std::move(layers)));
+  GOSSAMER_TRY_ASSIGN(RunConfig run, load(file, std::move(layers)));
   run.name = file.name;
   set_seeds(file.seeds, seed, run);
   if (file.budget.limits()) run.trainer.time = {};
@@ -161,7 +161,7 @@ Result<std::vector<Cell>> make_cells(const SweepFile& file) {
         // Only settings that do not fit together are refused.  A slip of the pen is an error.
         for (const OverrideLayer& layer : layers_of(file, at, {})) GOSSAMER_TRY(check_values(layer));
         if (run.error().code == Errc::not_found) return Failure(run.error());
-        cell.refused = run.error().message;
+        cell.rejected = run.error().message;
       }
       cells.push_back(std::move(cell));
     }
@@ -171,9 +171,9 @@ Result<std::vector<Cell>> make_cells(const SweepFile& file) {
       if (!more) at[a] = 0;
     }
   }
-  if (std::ranges::all_of(cells, [](const Cell& cell) { return !cell.refused.empty(); }))
+  if (std::ranges::all_of(cells, [](const Cell& cell) { return !cell.rejected.empty(); }))
     return fail(Errc::invalid_argument,
-                fmt::format("no cell can run; {}: {}", words_for(file, cells[0].at), cells[0].refused));
+                fmt::format("no cell can run; {}: {}", words_for(file, cells[0].at), cells[0].rejected));
   return cells;
 }
 

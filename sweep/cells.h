@@ -14,8 +14,8 @@ namespace gossamer::sweep {
 struct Cell {
   std::vector<std::size_t> at;  // the variant of each axis
   std::uint64_t seed = 0;
-  RunFile run;          // every setting
-  std::string refused;  // why these settings do not fit together; else empty
+  RunConfig run;          // every setting
+  std::string rejected;  // why these settings do not fit together; else empty
   std::string tuned;    // what was chosen for it, for people
   // If a value of one axis wins over that of another: "method RelaySGD has its own topology".
   std::string own = {};
@@ -26,7 +26,7 @@ struct Cell {
 Result<std::vector<Cell>> make_cells(const SweepFile& file);
 
 // The run of one combination.  `more` lies over its own settings.  Errors: settings that do not fit together.
-Result<RunFile> make_run(const SweepFile& file, const std::vector<std::size_t>& at, std::uint64_t seed,
+Result<RunConfig> make_run(const SweepFile& file, const std::vector<std::size_t>& at, std::uint64_t seed,
                          const Sets& more = {});
 
 // Replaces "{peers}" by the value that the cell has on the axis `peers`.

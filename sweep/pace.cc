@@ -14,15 +14,15 @@ constexpr std::uint64_t kRounds = 24;  // a multiple of the periods of most sche
 constexpr std::uint64_t kStepsLeast = 1440, kStepsMost = 10'000;  // of a trial that times uneven steps
 
 bool learns_the_same_everywhere(const Trial& trial) {
-  const RunFile& run = trial.run;
-  return run.synchrony.mode == Synchrony::bulk && run.synchrony.backup_workers == 0 &&
+  const RunConfig& run = trial.run;
+  return run.synchronization.mode == Synchronization::sync && run.synchronization.backup_workers == 0 &&
          run.trainer.adapt_every == 0 && run.membership.mode == MembershipMode::fixed &&
          (!trial.faults || trial.faults->crashes.empty());
 }
 
 // Peers of an asynchronous run do not wait for each other, so each takes as many steps as the time allows.
-bool trains_for_a_time(const SweepFile& file, const RunFile& run) {
-  return file.budget.seconds > 0 && run.synchrony.mode == Synchrony::async &&
+bool trains_for_a_time(const SweepFile& file, const RunConfig& run) {
+  return file.budget.seconds > 0 && run.synchronization.mode == Synchronization::async &&
          run.membership.mode == MembershipMode::fixed && run.trainer.adapt_every == 0 &&
          run.node_processes == 1;
 }
@@ -32,8 +32,8 @@ bool draws_times(const Trial& trial) { return trial.faults || trial.network.rand
 
 // Whether some steps take longer than others.
 bool uneven(const Trial& trial) {
-  const SynchronyOptions& synchrony = trial.run.synchrony;
-  return draws_times(trial) || synchrony.local_steps > 1 || synchrony.average_every > 0 ||
+  const SynchronizationOptions& synchronization = trial.run.synchronization;
+  return draws_times(trial) || synchronization.local_steps > 1 || synchronization.average_every > 0 ||
          trial.run.ratio_warmup > 0;
 }
 
@@ -47,7 +47,7 @@ Trial pace_trial(const Trial& trial) {
   pace.run.seeds = Seeds(1);
   pace.run.topology.seed = 1;
   pace.points = 3;
-  training.steps = 3 * kRounds * pace.run.synchrony.local_steps;
+  training.steps = 3 * kRounds * pace.run.synchronization.local_steps;
   if (uneven(pace))
     training.steps = pace.points = std::clamp(trial.run.trainer.steps, kStepsLeast, kStepsMost);
   if (draws_times(pace)) {
@@ -116,7 +116,7 @@ Result<std::vector<CellTrial>> prepare(const SweepFile& file, const std::vector<
   std::vector<Trial> paces;
   std::vector<CellTrial> prepared;
   for (const Cell& cell : cells) {
-    if (!cell.refused.empty()) continue;
+    if (!cell.rejected.empty()) continue;
     CellTrial& one = prepared.emplace_back();
     one.trial = {.run = cell.run,
                  .words = fmt::format("{}, seed {}", words_for(file, cell.at), cell.seed),
@@ -156,7 +156,7 @@ Result<std::vector<CellTrial>> prepare(const SweepFile& file, const std::vector<
     if (one.trial.run.trainer.time > Duration::zero()) budget.seconds = 0;  // the peers look at the clock
     const bool known = trials[*one.pace].failed.empty();                    // otherwise result_of() tells why
     one.trial.run.trainer.steps =
-        known ? steps_within(budget, {*one.pace, trials}, one.trial.run.synchrony.local_steps) : 1;
+        known ? steps_within(budget, {*one.pace, trials}, one.trial.run.synchronization.local_steps) : 1;
   }
   return prepared;
 }

@@ -494,7 +494,7 @@ std::string table_csv(const SweepFile& file, const TableSpec& spec, const std::v
   return text;
 }
 
-Result<std::string> write_presentation(SweepFile file, const std::string& folder,
+Result<std::string> write_presentation(SweepFile file, const std::string& directory,
                                        const std::vector<CellResult>& cells,
                                        const std::vector<Summary>& rows) {
   if (!has_classes(cells)) {  // then loss is what can be shown
@@ -508,14 +508,14 @@ Result<std::string> write_presentation(SweepFile file, const std::string& folder
     return write_file_atomically(path, text);
   };
   std::error_code ignored;  // those of another sweep file would be taken for these
-  for (const char* old : {"/figures", "/tables"}) std::filesystem::remove_all(folder + old, ignored);
-  if (!file.figures.empty()) GOSSAMER_TRY(make_output_folder(folder + "/figures"));
+  for (const char* old : {"/figures", "/tables"}) std::filesystem::remove_all(directory + old, ignored);
+  if (!file.figures.empty()) GOSSAMER_TRY(make_output_directory(directory + "/figures"));
   for (std::size_t f = 0; f < file.figures.size(); ++f) {
     const std::vector<Figure> figures = make_figures(file, file.figures[f], cells);
     for (std::size_t i = 0; i < figures.size(); ++i) {
       const FigureSpec& spec = file.figures[f];
       const std::string what = spec.kind == "dots" ? spec.x[i] : spec.y + "-by-" + spec.x[i];
-      const std::string path = fmt::format("{}/figures/{}-{}", folder, f + 1, what);
+      const std::string path = fmt::format("{}/figures/{}-{}", directory, f + 1, what);
       GOSSAMER_TRY(write(path + ".svg", figure_svg(figures[i])));
       GOSSAMER_TRY(write(path + ".csv", figure_csv(figures[i])));
       const int pdf = make_pdf(path + ".svg", path + ".pdf");
@@ -524,7 +524,7 @@ Result<std::string> write_presentation(SweepFile file, const std::string& folder
                        : fmt::format("rsvg-convert could not make a PDF of {}.svg", path);
     }
   }
-  if (!file.tables.empty()) GOSSAMER_TRY(make_output_folder(folder + "/tables"));
+  if (!file.tables.empty()) GOSSAMER_TRY(make_output_directory(directory + "/tables"));
   for (std::size_t t = 0; t < file.tables.size(); ++t) {
     const TableSpec& spec = file.tables[t];
     const std::vector<Summary> shown = spec.at ? summarize(file, cut(cells, *spec.at)) : rows;
@@ -532,7 +532,7 @@ Result<std::string> write_presentation(SweepFile file, const std::string& folder
     std::erase(name, '%');
     while (name.ends_with(' ')) name.pop_back();
     std::ranges::replace(name, ' ', '-');
-    const std::string path = fmt::format("{}/tables/{}-{}", folder, t + 1, name);
+    const std::string path = fmt::format("{}/tables/{}-{}", directory, t + 1, name);
     GOSSAMER_TRY(write(path + ".tex", table_tex(file, spec, shown)));
     GOSSAMER_TRY(write(path + ".txt", table_text(file, spec, shown)));
     GOSSAMER_TRY(write(path + ".csv", table_csv(file, spec, shown)));

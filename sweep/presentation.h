@@ -24,7 +24,7 @@ std::string table_csv(const SweepFile& file, const TableSpec& spec, const std::v
 
 // Writes all that the file asks for into `folder`: SVG, with rsvg-convert also PDF, and CSV; LaTeX, text and
 // CSV. Returns a sentence if there is something to say.
-Result<std::string> write_presentation(SweepFile file, const std::string& folder,
+Result<std::string> write_presentation(SweepFile file, const std::string& directory,
                                        const std::vector<CellResult>& cells,
                                        const std::vector<Summary>& rows);
 

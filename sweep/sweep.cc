@@ -35,11 +35,11 @@ std::size_t jobs_for(const SweepFile& file, const std::vector<Cell>& cells, std:
 }
 
 // The first cell of each combination that is refused, with the reason.
-std::string refusals(const SweepFile& file, const std::vector<Cell>& cells) {
+std::string rejections(const SweepFile& file, const std::vector<Cell>& cells) {
   std::string text;
   for (std::size_t i = 0; i < cells.size(); i += file.seeds.count)
-    if (!cells[i].refused.empty())
-      text += fmt::format("refused: {}: {}\n", words_for(file, cells[i].at), cells[i].refused);
+    if (!cells[i].rejected.empty())
+      text += fmt::format("refused: {}: {}\n", words_for(file, cells[i].at), cells[i].rejected);
   return text;
 }
 
@@ -96,9 +96,9 @@ Result<std::string> run_sweep(const SweepRequest& request) {
   GOSSAMER_TRY_ASSIGN(std::vector<Cell> cells, make_cells(file));
   const std::string out = request.out.empty() ? "out/" + file.name : request.out;
   std::error_code ignored;
-  GOSSAMER_TRY_ASSIGN(const FolderLock lock, FolderLock::take(out));
+  GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(out));
   if (!std::filesystem::exists(out + "/trials", ignored)) GOSSAMER_TRY(prepare_output(lock, request.force));
-  GOSSAMER_TRY(make_output_folder(out + "/trials"));
+  GOSSAMER_TRY(make_output_directory(out + "/trials"));
   const std::size_t jobs = jobs_for(file, cells, request.jobs);
   Trials trials(out + "/trials", jobs, say);
   Tuning tuning(file, cells);
@@ -109,7 +109,7 @@ Result<std::string> run_sweep(const SweepRequest& request) {
   GOSSAMER_TRY_ASSIGN(const std::string planned,
                       plan(cells, tuning.first(), trials_of(prepared), trials, jobs));
   if (request.dry_run) {
-    std::string text = planned + "\n" + refusals(file, cells);
+    std::string text = planned + "\n" + rejections(file, cells);
     for (const auto& sentences : {own_settings(cells), tuning.untried()})
       for (const std::string& sentence : sentences) text += "warning: " + sentence + "\n";
     return text;
@@ -129,8 +129,8 @@ Result<std::string> run_sweep(const SweepRequest& request) {
   auto next = prepared.begin();
   for (const Cell& cell : cells) {
     results.push_back(
-        {.at = cell.at, .seed = cell.seed, .tuned = cell.tuned, .missing = cell.refused, .own = cell.own});
-    if (!cell.refused.empty()) continue;
+        {.at = cell.at, .seed = cell.seed, .tuned = cell.tuned, .missing = cell.rejected, .own = cell.own});
+    if (!cell.rejected.empty()) continue;
     TrialResult result = result_of(*next++, trials);
     results.back().points = std::move(result.points);
     results.back().missing = std::move(result.failed);

@@ -50,7 +50,7 @@ class Keys {
   }
 
  private:
-  const std::vector<std::string> keys_ = run_file_keys();
+  const std::vector<std::string> keys_ = run_config_keys();
 };
 
 // Parts of a run file that a mapping replaces as a whole, if it makes this choice.
@@ -85,7 +85,7 @@ void read_sets(const Keys& keys, const YamlValue& value, const std::string& key,
   const YamlMap map = value.map();
   for (const std::string& word : map.keys()) {
     if (key.empty() && word == "tune") continue;                      // read_tunables()
-    if (key.empty() && (word == "base" || word == "name")) continue;  // of read_run_file()
+    if (key.empty() && (word == "base" || word == "name")) continue;  // of read_run_config()
     const std::string inside =
         key.empty() ? keys.find(word, map.find(word).is_map()) : keys.find(key + "." + word);
     if (inside.empty() && !axis.empty() && !keys.find(word).empty()) {
@@ -119,8 +119,8 @@ std::vector<Tunable> read_tunables(const Keys& keys, const YamlMap& map,
 std::string name_of(const YamlValue& value) { return value.is_scalar() ? value.text() : value.yaml(); }
 
 // A method that has a run file of its own.  What that file takes from its base is the sweep's business.
-void read_run_file(const Keys& keys, const std::string& folder, const YamlValue& value, Sets& sets) {
-  const std::string path = (std::filesystem::path(folder) / value.text()).lexically_normal().string();
+void read_run_config(const Keys& keys, const std::string& directory, const YamlValue& value, Sets& sets) {
+  const std::string path = (std::filesystem::path(directory) / value.text()).lexically_normal().string();
   const auto text = read_file(path);
   const auto document = text ? YamlDocument::parse(*text, path) : Failure(text.error());
   if (document) read_sets(keys, document->top(), "", sets);
@@ -129,7 +129,7 @@ void read_run_file(const Keys& keys, const std::string& folder, const YamlValue&
                done.error().code);
 }
 
-GridAxis read_axis(const Keys& keys, const std::string& folder, const std::string& name,
+GridAxis read_axis(const Keys& keys, const std::string& directory, const std::string& name,
                    const YamlValue& value) {
   GridAxis axis{.name = name};
   YamlValue values = value;
@@ -145,7 +145,7 @@ GridAxis read_axis(const Keys& keys, const std::string& folder, const std::strin
       one.fail(fmt::format("`{}` is there twice; remove one of them", variant));
     axis.variants.push_back({.name = variant});
     if (key.empty() && one.is_scalar())
-      read_run_file(keys, folder, one, axis.variants.back().sets);
+      read_run_config(keys, directory, one, axis.variants.back().sets);
     else
       read_sets(keys, one, key, axis.variants.back().sets,
                 !key.empty() && key == keys.find(name) ? name : "");
@@ -168,7 +168,7 @@ GridAxis read_axis(const Keys& keys, const std::string& folder, const std::strin
 }
 
 // The keys of a network file, or the path of one; `faults` likewise.
-NetworkChoice read_network(const std::string& folder, const YamlValue& value) {
+NetworkChoice read_network(const std::string& directory, const YamlValue& value) {
   NetworkChoice choice;
   const auto text_of = [&](const YamlValue& part, std::string_view without) {
     std::string yaml;
@@ -176,7 +176,7 @@ NetworkChoice read_network(const std::string& folder, const YamlValue& value) {
       const YamlMap map = part.map();
       for (const std::string& key : map.keys())
         if (key != without) yaml += fmt::format("{}: {}\n", key, map.find(key).yaml());
-    } else if (auto text = read_file((std::filesystem::path(folder) / part.text()).string())) {
+    } else if (auto text = read_file((std::filesystem::path(directory) / part.text()).string())) {
       yaml = *std::move(text);
     } else {
       part.fail(text.error().message, text.error().code);
@@ -207,7 +207,7 @@ void read_networks(const YamlValue& value, SweepFile& file) {
   GridAxis axis{.name = "network"};
   const YamlMap map = value.map();
   for (const std::string& name : map.keys()) {
-    file.networks.push_back(read_network(file.folder, map.find(name)));
+    file.networks.push_back(read_network(file.directory, map.find(name)));
     axis.variants.push_back({.name = name});
   }
   if (axis.variants.empty())
@@ -465,8 +465,8 @@ Result<SweepFile> parse_sweep_file(std::string_view text, const std::string& ori
   GOSSAMER_TRY_ASSIGN(YamlDocument document, YamlDocument::parse(text, origin));
   const YamlMap top = document.root();
   const Keys keys;
-  SweepFile file{.name = fs::path(origin).stem().string(), .folder = fs::path(origin).parent_path().string()};
-  file.base = (fs::path(file.folder) / top.require("base").text()).string();
+  SweepFile file{.name = fs::path(origin).stem().string(), .directory = fs::path(origin).parent_path().string()};
+  file.base = (fs::path(file.directory) / top.require("base").text()).string();
   constexpr std::string_view kEngines[] = {"simulate", "run"};
   if (const YamlValue engine = top.find("engine"); engine.present())
     file.simulated = engine.choice(kEngines) != 1;
@@ -480,7 +480,7 @@ Result<SweepFile> parse_sweep_file(std::string_view text, const std::string& ori
     if (std::ranges::find(kColumns, name) != std::end(kColumns))
       grid.find(name).fail(
           "is a column of the results; choose another name, and say {key: ..., values: [...]}");
-    file.grid.push_back(read_axis(keys, file.folder, name, grid.find(name)));
+    file.grid.push_back(read_axis(keys, file.directory, name, grid.find(name)));
   }
   read_networks(top.find("network"), file);
   file.budget = read_budget(top.map("budget"));

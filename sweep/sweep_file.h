@@ -123,7 +123,7 @@ struct TableSpec {
 };
 
 struct SweepFile {
-  std::string name, folder;          // of the file
+  std::string name, directory;          // of the file
   std::string base;                  // path of the run file that the cells start from
   bool simulated = true;             // else by `gossamer run`
   std::vector<std::string> command;  // with a training loop of its own; only if not simulated

@@ -48,7 +48,7 @@ TrialResult result_of(const sim::SimulationOutcome& outcome) {
   const double share = 1 / static_cast<double>(outcome.peers.size());
   std::uint64_t steps = 0, there = 0;  // of peers that have reached the end
   for (const sim::PeerOutcome& peer : outcome.peers) {
-    if (!peer.crashed && !peer.expelled) steps += peer.steps, ++there;
+    if (!peer.crashed && !peer.evicted) steps += peer.steps, ++there;
     end.bytes += static_cast<double>(peer.bytes_sent) * share;
     end.own_accuracy += peer.accuracy * share;
   }
@@ -144,7 +144,7 @@ std::vector<TrialPoint> curve_over_steps(const ReportRun& run) {
 
 TrialResult result_of(const ReportRun& run, const Trial& trial) {
   TrialResult result;
-  const bool abreast = trial.run.synchrony.mode != Synchrony::async;
+  const bool abreast = trial.run.synchronization.mode != Synchronization::async;
   if (!run.records.empty())
     result.points = abreast ? curve_over_steps(run) : curve_over_time(run, trial.points);
   if (result.points.empty()) result.points.emplace_back();
@@ -209,7 +209,7 @@ Result<TrialResult> run_for_real(const Trial& trial, const std::string& scratch)
     result.failed =
         said && !said->empty() ? last_line(*said) : fmt::format("`{}` failed", fmt::join(words, " "));
   } else {
-    GOSSAMER_TRY_ASSIGN(const ReportRun run, read_run_folder(out));
+    GOSSAMER_TRY_ASSIGN(const ReportRun run, read_output_dir(out));
     result = result_of(run, trial);
   }
   fs::remove_all(scratch, error);
@@ -219,7 +219,7 @@ Result<TrialResult> run_for_real(const Trial& trial, const std::string& scratch)
 }  // namespace
 
 std::string id_of(const Trial& trial) {
-  RunFile run = trial.run;
+  RunConfig run = trial.run;
   run.name = "run";
   const std::string all =
       fmt::format("{}\n{}\n{}\n{}\n{}\n{}", gossamer_version(), to_yaml(run), trial.points,

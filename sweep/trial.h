@@ -17,7 +17,7 @@
 namespace gossamer::sweep {
 
 struct Trial {
-  RunFile run;
+  RunConfig run;
   std::string words;        // which one it is, for people; empty: not worth a line
   std::size_t points = 20;  // of the curve
   bool trains = true;       // else only its times and bytes mean something

@@ -33,7 +33,7 @@ std::string how_it_ended(const Trial& trial, const TrialResult& result) {
 constexpr double kParts = 20;
 
 // So many of the twenty parts of a trial.
-Trial beginning_of(const Trial& trial, std::size_t parts) {
+Trial resume_point_of(const Trial& trial, std::size_t parts) {
   Trial first = trial;
   first.points = std::max<std::size_t>(1, trial.points * parts / static_cast<std::size_t>(kParts));
   TrainerOptions& training = first.run.trainer;
@@ -47,8 +47,8 @@ Trial beginning_of(const Trial& trial, std::size_t parts) {
 
 }  // namespace
 
-Trials::Trials(std::string folder, std::size_t jobs, std::function<void(const std::string&)> say)
-    : folder_(std::move(folder)), jobs_(std::max<std::size_t>(jobs, 1)), say_(std::move(say)) {}
+Trials::Trials(std::string directory, std::size_t jobs, std::function<void(const std::string&)> say)
+    : directory_(std::move(directory)), jobs_(std::max<std::size_t>(jobs, 1)), say_(std::move(say)) {}
 
 Result<std::vector<const Trial*>> Trials::missing(const std::vector<Trial>& trials) {
   std::vector<const Trial*> missing;
@@ -82,7 +82,7 @@ Result<Split> Trials::data_for(const Trial& trial) {
 }
 
 void Trials::work(const Trial& trial, const std::string& id, const Split& data) const {
-  auto result = run_trial(trial, data, folder_ + "/" + id);
+  auto result = run_trial(trial, data, directory_ + "/" + id);
   // Settings that the run itself refuses, such as too many peers for the data, are a result, too.
   if (!result) result = TrialResult{.failed = result.error().message};
   const auto written = write_file_atomically(file_of(id), std::string_view(to_json(trial, *result)));
@@ -174,8 +174,8 @@ Result<double> Trials::estimate(const std::vector<Trial>& trials) {
     const std::size_t probes = std::min(todo.size(), 2 * jobs_);
     const auto probed = [&](std::size_t i) -> const Trial& { return *todo[i * todo.size() / probes]; };
     for (std::size_t i = 0; i < probes; ++i)
-      for (const std::size_t parts : {1, 2}) shorter.push_back(beginning_of(probed(i), parts));
-    Trials quiet(folder_, jobs_, [](const std::string&) {});
+      for (const std::size_t parts : {1, 2}) shorter.push_back(resume_point_of(probed(i), parts));
+    Trials quiet(directory_, jobs_, [](const std::string&) {});
     GOSSAMER_TRY(quiet.run(shorter));
     for (std::size_t i = 0; i < probes; ++i, ++count) {
       const double one = quiet[shorter[2 * i]].took_s, two = quiet[shorter[2 * i + 1]].took_s;

@@ -16,7 +16,7 @@ namespace gossamer::sweep {
 class Trials {
  public:
   // `jobs` processes at once.  `say` gets a line for each trial that has ended.
-  Trials(std::string folder, std::size_t jobs, std::function<void(const std::string&)> say);
+  Trials(std::string directory, std::size_t jobs, std::function<void(const std::string&)> say);
 
   // Returns when each trial has a result.  Equal trials run once.  If the process of a trial crashes, then
   // the trial has failed, and there is no file, so that the next sweep tries again.
@@ -33,14 +33,14 @@ class Trials {
   Result<double> estimate(const std::vector<Trial>& trials);
 
  private:
-  std::string file_of(const std::string& id) const { return folder_ + "/" + id + ".json"; }
+  std::string file_of(const std::string& id) const { return directory_ + "/" + id + ".json"; }
   // The trial's data set.  Loaded before the process starts, so that those of the same data share the memory.
   Result<Split> data_for(const Trial& trial);
   // In the process of the trial: leaves its file.
   [[noreturn]] void work(const Trial& trial, const std::string& id, const Split& data) const;
   Result<> collect(const Trial& trial, const std::string& id, int status);
 
-  const std::string folder_;
+  const std::string directory_;
   const std::size_t jobs_;
   const std::function<void(const std::string&)> say_;
   std::map<std::string, TrialResult> results_;

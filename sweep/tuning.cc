@@ -75,7 +75,7 @@ Tuning::Tuning(const SweepFile& file, const std::vector<Cell>& cells) : file_(fi
   for (const Cell& cell : cells) {
     std::vector<std::size_t> which;
     for (const std::size_t axis : file.tune.per) which.push_back(cell.at[axis]);
-    if (!cell.refused.empty() || !seen.insert(which).second) continue;
+    if (!cell.rejected.empty() || !seen.insert(which).second) continue;
     TunedGroup group{.at = cell.at, .keys = keys_for(file, cell.at)};
     if (!group.keys.empty()) groups_.push_back(std::move(group));
   }
@@ -165,9 +165,9 @@ Result<> Tuning::make_trials(Trials& trials) {
         Trial& trial = candidate.trials.emplace_back((next++)->trial);
         trial.words = fmt::format("tuning {}: {}", words_of(group), words_of_sets(candidate.sets));
         trial.points = 1;
-        const SynchronyOptions& synchrony = trial.run.synchrony;
+        const SynchronizationOptions& synchronization = trial.run.synchronization;
         group.steps_least = std::max<std::uint64_t>(
-            group.steps_least, std::uint64_t{synchrony.local_steps} * std::max(1u, synchrony.average_every));
+            group.steps_least, std::uint64_t{synchronization.local_steps} * std::max(1u, synchronization.average_every));
         TrainerOptions& training = trial.run.trainer;
         if (needs_data(training.task)) training.data.validation_fraction = file_.tune.validation;
         if (file_.tune.steps == 0) continue;
@@ -250,17 +250,17 @@ const TunedGroup* Tuning::group_of(const std::vector<std::size_t>& at) const {
 
 void Tuning::apply(std::vector<Cell>& cells) const {
   for (Cell& cell : cells) {
-    const TunedGroup* group = cell.refused.empty() ? group_of(cell.at) : nullptr;
+    const TunedGroup* group = cell.rejected.empty() ? group_of(cell.at) : nullptr;
     if (group == nullptr) continue;
     const TunedGroup::Candidate& best = group->candidates.front();
     cell.tuned = words_of_sets(best.sets);
     auto run = best.score == kWorst
-                   ? Result<RunFile>(fail(Errc::diverged, "every tuned setting failed: " + best.failed))
+                   ? Result<RunConfig>(fail(Errc::diverged, "every tuned setting failed: " + best.failed))
                    : make_run(file_, cell.at, cell.seed, best.sets);
     if (run)
       cell.run = *std::move(run);
     else
-      cell.refused = run.error().message;
+      cell.rejected = run.error().message;
   }
 }
 

@@ -187,7 +187,7 @@ class Base final : public Topology {
     return here;
   }
 
-  TopologyFacts facts() const override {
+  TopologyProperties facts() const override {
     return facts_of_exact_schedule(*this, "construction (the product over a period is J)");
   }
 

@@ -38,8 +38,8 @@ class CirculantRule final : public GraphRule {
     return ends;
   }
 
-  TopologyFacts facts(double w) const override {
-    TopologyFacts facts = directed_ ? TopologyFacts{} : GraphRule::facts(w);
+  TopologyProperties facts(double w) const override {
+    TopologyProperties facts = directed_ ? TopologyProperties{} : GraphRule::facts(w);
     facts.degree = max_degree();
     if (peers_ < 2) return facts;
     facts.connected = joined();

@@ -133,8 +133,8 @@ double FamilyRequest::number(std::string_view key, double otherwise) const {
   return found == options->end() || found->second.empty() ? otherwise : found->second.front();
 }
 
-TopologyFacts facts_of_exact_schedule(const Topology& topology, std::string_view source) {
-  TopologyFacts facts;
+TopologyProperties facts_of_exact_schedule(const Topology& topology, std::string_view source) {
+  TopologyProperties facts;
   if (topology.peer_count() < 2) return facts;
   facts.connected = facts.doubly_stochastic = facts.symmetric = true;
   facts.beta = facts.second_modulus = 0;

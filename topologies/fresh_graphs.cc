@@ -99,7 +99,7 @@ class FreshGraphs final : public Topology {
  public:
   using Rule = Neighbourhood (*)(const Shape& shape, Random random, std::size_t self);
 
-  FreshGraphs(std::string_view name, const FamilyRequest& r, Shape shape, Rule rule, TopologyFacts facts)
+  FreshGraphs(std::string_view name, const FamilyRequest& r, Shape shape, Rule rule, TopologyProperties facts)
       : name_(name), seed_(r.seed), stream_(r.stream), shape_(shape), rule_(rule), facts_(std::move(facts)) {
     facts_.connected = facts_.doubly_stochastic = true;  // in the long run
   }
@@ -113,18 +113,18 @@ class FreshGraphs final : public Topology {
     // Static families draw from (stream, attempt), so a constant keeps these numbers apart.
     return rule_(shape_, Random(seed_, Purpose::topology, mix_seed(stream_, 0x6672657368), round), self);
   }
-  TopologyFacts facts() const override { return facts_; }
+  TopologyProperties facts() const override { return facts_; }
 
  private:
   std::string_view name_;
   std::uint64_t seed_, stream_;
   Shape shape_;
   Rule rule_;
-  TopologyFacts facts_;
+  TopologyProperties facts_;
 };
 
 Result<std::unique_ptr<Topology>> fresh(std::string_view name, const FamilyRequest& r, FreshGraphs::Rule rule,
-                                        Shape shape, TopologyFacts facts) {
+                                        Shape shape, TopologyProperties facts) {
   GOSSAMER_TRY(needs_own_weights(name, r.weights, "the same on all edges"));
   return std::make_unique<FreshGraphs>(name, r, shape, rule, std::move(facts));
 }
@@ -134,7 +134,7 @@ Result<std::unique_ptr<Topology>> make_groups(std::string_view name, const Famil
   if (size > r.peers && r.peers > 1)
     return fail(Errc::invalid_argument,
                 fmt::format("{}: a group of {} is too large for {} peers", name, size, r.peers));
-  TopologyFacts facts{.symmetric = true};
+  TopologyProperties facts{.symmetric = true};
   if (r.peers % size == 0) facts.degree = size - 1;
   return fresh(name, r, random_groups, {.peers = r.peers, .groups = (r.peers + size - 1) / size}, facts);
 }

@@ -9,8 +9,8 @@
 
 namespace gossamer {
 
-TopologyFacts GraphRule::facts(double edge_weight) const {
-  TopologyFacts facts;
+TopologyProperties GraphRule::facts(double edge_weight) const {
+  TopologyProperties facts;
   if (regular()) facts.degree = max_degree();
   const auto ends = laplacian();
   if (!ends) return facts;
@@ -123,7 +123,7 @@ class WeightedGraph final : public Topology {
     return here;
   }
 
-  TopologyFacts facts() const override {
+  TopologyProperties facts() const override {
     double w = 0;
     switch (rule_) {
       case WeightRule::standard:
@@ -165,8 +165,8 @@ class WeightedGraph final : public Topology {
     const double w = 1.0 / static_cast<double>(1 + degree);
     return rule_ == WeightRule::lazy ? w / 2 : w;
   }
-  TopologyFacts structure() const {
-    TopologyFacts facts;
+  TopologyProperties structure() const {
+    TopologyProperties facts;
     if (graph_->regular()) facts.degree = graph_->max_degree();
     return facts;
   }

@@ -29,7 +29,7 @@ class CompleteRule final : public GraphRule {
     if (peers_ < 2) return std::nullopt;
     return LaplacianEnds{static_cast<double>(peers_), static_cast<double>(peers_)};
   }
-  TopologyFacts facts(double w) const override {
+  TopologyProperties facts(double w) const override {
     auto facts = GraphRule::facts(w);
     facts.bipartite = peers_ <= 2;
     return facts;
@@ -192,7 +192,7 @@ class GridGroups final : public Topology {
     here.out = here.in;
     return here;
   }
-  TopologyFacts facts() const override {
+  TopologyProperties facts() const override {
     return facts_of_exact_schedule(*this, "construction (each round averages over one dimension)");
   }
 

@@ -164,7 +164,7 @@ class Matcha final : public Topology {
     here.out = here.in;
     return here;
   }
-  TopologyFacts facts() const override {
+  TopologyProperties facts() const override {
     return {.connected = true, .doubly_stochastic = true, .symmetric = true};  // in the long run
   }
 

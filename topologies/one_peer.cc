@@ -34,8 +34,8 @@ class OnePeerExponential final : public Topology {
             {{static_cast<PeerId>((self + hop) % peers_), 0.5}}};
   }
 
-  TopologyFacts facts() const override {
-    TopologyFacts facts;
+  TopologyProperties facts() const override {
+    TopologyProperties facts;
     if (peers_ < 2) return facts;
     facts.degree = 1;
     facts.connected = facts.doubly_stochastic = true;
@@ -80,8 +80,8 @@ class OnePeerHypercube final : public Topology {
     return {0.5, {{partner, 0.5}}, {{partner, 0.5}}};
   }
 
-  TopologyFacts facts() const override {
-    TopologyFacts facts;
+  TopologyProperties facts() const override {
+    TopologyProperties facts;
     if (peers_ < 2) return facts;
     facts.degree = 1;
     facts.bipartite = facts.connected = facts.doubly_stochastic = facts.symmetric = true;

@@ -176,7 +176,7 @@ class Without final : public Topology {
     if (std::find(absent_.begin(), absent_.end(), true) == absent_.end()) return;
     // A property that `base` lacks may hold for the peers that remain, so only `true` is kept.
     const auto certain = [](std::optional<bool> fact) { return fact == true ? fact : std::nullopt; };
-    TopologyFacts left;
+    TopologyProperties left;
     left.symmetric = certain(facts_.symmetric);
     left.doubly_stochastic = certain(facts_.doubly_stochastic);
     facts_ = left;
@@ -185,7 +185,7 @@ class Without final : public Topology {
   std::string_view name() const override { return name_; }
   std::size_t peer_count() const override { return absent_.size(); }
   std::size_t period() const override { return base_.period(); }
-  TopologyFacts facts() const override { return facts_; }
+  TopologyProperties facts() const override { return facts_; }
 
   Neighbourhood at(Round round, PeerId self) const override {
     GOSSAMER_CHECK(self < absent_.size(), "a topology was asked for a peer that it does not have");
@@ -280,7 +280,7 @@ class Without final : public Topology {
   const Topology& base_;
   std::vector<bool> absent_;
   std::string name_;
-  TopologyFacts facts_;
+  TopologyProperties facts_;
 };
 
 }  // namespace

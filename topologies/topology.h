@@ -38,7 +38,7 @@ inline constexpr double kRounding = 1e-9;
 
 // What is known about a family without computation; check_topology() computes absent values. P is the product
 // of the matrices of one period, J the matrix of all 1/n.
-struct TopologyFacts {
+struct TopologyProperties {
   std::optional<std::size_t> degree;  // of every peer in every round
   std::optional<bool> bipartite;      // of the union over the period
   std::optional<bool> connected;
@@ -65,7 +65,7 @@ class Topology {
   // peers. REQUIRES: self < peer_count().
   virtual Neighbourhood at(Round round, PeerId self) const = 0;
 
-  virtual TopologyFacts facts() const { return {}; }
+  virtual TopologyProperties facts() const { return {}; }
 };
 
 }  // namespace gossamer

@@ -189,7 +189,7 @@ void write_graph(const GraphSpec& graph, const std::string& indent, std::string*
 
 }  // namespace
 
-TopologySpec read_topology(const YamlMap& map, const std::string& folder) {
+TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
   TopologySpec spec;
   if (map.has("file")) {
     for (const auto* key : {"name", "graph", "schedule", "family", "edges", "matcha", "weights", "seed"})
@@ -199,7 +199,7 @@ TopologySpec read_topology(const YamlMap& map, const std::string& folder) {
                       "line, --set topology='{{family: ..., peers: ...}}' replaces both)",
                       key));
     const YamlValue value = map.find("file"), peers = map.find("peers");
-    auto loaded = load_topology((std::filesystem::path(folder) / value.text()).string());
+    auto loaded = load_topology((std::filesystem::path(directory) / value.text()).string());
     if (!loaded) {
       value.fail(loaded.error().message, loaded.error().code);
       return spec;
@@ -243,10 +243,10 @@ TopologySpec read_topology(const YamlMap& map, const std::string& folder) {
 }
 
 Result<TopologySpec> parse_topology_yaml(std::string_view text, const std::string& origin,
-                                         const std::string& folder) {
+                                         const std::string& directory) {
   GOSSAMER_TRY_ASSIGN(const YamlDocument document, YamlDocument::parse(text, origin));
   const YamlMap map = document.root();
-  TopologySpec spec = read_topology(map, folder);
+  TopologySpec spec = read_topology(map, directory);
   GOSSAMER_TRY(document.finish());
   return spec;
 }

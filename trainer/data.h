@@ -97,7 +97,7 @@ struct PartitionOptions {
   std::string scheme = "iid";   // iid | by-label | dirichlet
   double alpha = 0.5;           // dirichlet: concentration; large is near iid, small is skewed
   std::size_t shards = 2;       // by-label: pieces of the label-sorted set that each peer gets
-  std::size_t samples_min = 1;  // the fewest samples of a peer
+  std::size_t min_samples = 1;  // the fewest samples of a peer
 };
 
 }  // namespace gossamer

@@ -37,7 +37,7 @@ struct DeviceDataset {
 
 class DeviceNetwork final : public Network {
  public:
-  DeviceNetwork(TaskParts parts, DeviceStream& stream, std::unique_ptr<Cublas> cublas)
+  DeviceNetwork(TaskBuckets parts, DeviceStream& stream, std::unique_ptr<Cublas> cublas)
       : Network(std::move(parts), MemoryKind::cuda),
         stream_(stream),
         cublas_(std::move(cublas)),
@@ -162,7 +162,7 @@ class DeviceNetwork final : public Network {
 
 }  // namespace
 
-Result<std::unique_ptr<Task>> make_network(TaskParts parts, DeviceStream& stream) {
+Result<std::unique_ptr<Task>> make_network(TaskBuckets parts, DeviceStream& stream) {
   GOSSAMER_TRY_ASSIGN(auto cublas, Cublas::load(stream));
   return std::make_unique<DeviceNetwork>(std::move(parts), stream, std::move(cublas));
 }

@@ -37,7 +37,7 @@ BatchLoss squared_loss(std::size_t rows, const float* scores, const float* targe
 double penalty(double l2, std::span<const float> weights);
 
 // The arguments of make_task(), already checked.
-struct TaskParts {
+struct TaskBuckets {
   TaskOptions options;
   Split data;
   std::vector<std::uint32_t> shard;
@@ -47,7 +47,7 @@ struct TaskParts {
 };
 
 // linear, logistic, mlp; on the CPU and on the GPU of `stream`
-std::unique_ptr<Task> make_network(TaskParts parts);
-Result<std::unique_ptr<Task>> make_network(TaskParts parts, DeviceStream& stream);
+std::unique_ptr<Task> make_network(TaskBuckets parts);
+Result<std::unique_ptr<Task>> make_network(TaskBuckets parts, DeviceStream& stream);
 
 }  // namespace gossamer

@@ -16,7 +16,7 @@ namespace {
 constexpr std::size_t kEvaluationRows = 256;  // of the test set at a time
 }
 
-Network::Network(TaskParts parts, MemoryKind memory)
+Network::Network(TaskBuckets parts, MemoryKind memory)
     : name_(parts.options.kind),
       mlp_(parts.options.kind == "mlp"),
       torch_(parts.options.init == "torch"),
@@ -123,7 +123,7 @@ namespace {
 
 class HostNetwork final : public Network {
  public:
-  explicit HostNetwork(TaskParts parts) : Network(std::move(parts), MemoryKind::host) {
+  explicit HostNetwork(TaskBuckets parts) : Network(std::move(parts), MemoryKind::host) {
     for (const Shape& shape : shapes_)
       layers_.push_back({shape, AlignedBuffer<float>(shape.in * shape.out),
                          AlignedBuffer<float>(rows_max_ * shape.out),
@@ -241,7 +241,7 @@ class HostNetwork final : public Network {
 
 }  // namespace
 
-std::unique_ptr<Task> make_network(TaskParts parts) {
+std::unique_ptr<Task> make_network(TaskBuckets parts) {
   return std::make_unique<HostNetwork>(std::move(parts));
 }
 

@@ -141,7 +141,7 @@ class AdamW final : public Buffered {
   }
 
  private:
-  double gain() const { return options_.batch_gain > 0 ? options_.batch_gain : 1; }
+  double gain() const { return options_.lr_scale > 0 ? options_.lr_scale : 1; }
 
   OptimizerOptions options_;
   device::AdamwStep step_;
@@ -174,8 +174,8 @@ Result<> validate(const OptimizerOptions& o) {
     return fail(Errc::invalid_argument, "momentum and nesterov belong to sgd; adamw's momentum is beta1");
   if (!(o.beta1 >= 0 && o.beta1 < 1)) return out_of_range("beta1", o.beta1, "in [0, 1)");
   if (!(o.beta2 >= 0 && o.beta2 < 1)) return out_of_range("beta2", o.beta2, "in [0, 1)");
-  if (!(o.batch_gain >= 0) || std::isinf(o.batch_gain))
-    return out_of_range("batch_gain", o.batch_gain, "finite and at least 0");
+  if (!(o.lr_scale >= 0) || std::isinf(o.lr_scale))
+    return out_of_range("lr_scale", o.lr_scale, "finite and at least 0");
   if (!(o.epsilon > 0)) return out_of_range("epsilon", o.epsilon, "above 0");
   return {};
 }

@@ -41,7 +41,7 @@ struct OptimizerOptions {
   double beta1 = 0.9, beta2 = 0.999, epsilon = 1e-8;  // adamw
   // adamw: steps are so many times as long, for gradients of a smaller batch than the model sees.  0: 1, or
   // what the run chooses.
-  double batch_gain = 0;
+  double lr_scale = 0;
 };
 
 // Works on `stream`, which outlives it; null is the host.

@@ -84,8 +84,8 @@ Result<> validate(const PartitionOptions& o) {
   if (!(o.alpha > 0) || std::isinf(o.alpha))
     return fail(Errc::invalid_argument, fmt::format("alpha is {}; it must be finite and above 0", o.alpha));
   if (o.shards == 0) return fail(Errc::invalid_argument, "shards is 0; every peer needs at least one");
-  if (o.samples_min == 0)
-    return fail(Errc::invalid_argument, "samples_min is 0; every peer needs at least one sample to train on");
+  if (o.min_samples == 0)
+    return fail(Errc::invalid_argument, "min_samples is 0; every peer needs at least one sample to train on");
   return {};
 }
 
@@ -93,13 +93,13 @@ Result<Shards> partition(const Dataset& data, const PartitionOptions& options, s
                          std::uint64_t seed) {
   GOSSAMER_TRY(validate(options));
   if (peers == 0) return fail(Errc::invalid_argument, "a partition needs at least one peer");
-  if (options.samples_min > data.samples / peers)
+  if (options.min_samples > data.samples / peers)
     return fail(
         Errc::invalid_argument,
         fmt::format(
             "{} training samples are too few for {} peers with at least {} each; use fewer peers or more "
             "data",
-            data.samples, peers, options.samples_min));
+            data.samples, peers, options.min_samples));
   if (options.scheme != "iid" && data.classes == 0)
     return fail(Errc::invalid_argument,
                 fmt::format("partition scheme {} divides by class, and {} has none; use iid", options.scheme,
@@ -118,7 +118,7 @@ Result<Shards> partition(const Dataset& data, const PartitionOptions& options, s
   for (auto& shard : shards) std::sort(shard.begin(), shard.end());
   const auto by_size = [](const auto& a, const auto& b) { return a.size() < b.size(); };
   for (auto& needy : shards)
-    while (needy.size() < options.samples_min) {
+    while (needy.size() < options.min_samples) {
       auto& rich = *std::max_element(shards.begin(), shards.end(), by_size);
       needy.insert(std::upper_bound(needy.begin(), needy.end(), rich.back()), rich.back());
       rich.pop_back();

@@ -23,8 +23,8 @@ Result<> validate(const PartitionOptions& options);
 //              dealt at random (McMahan et al. 2017): each peer sees about `shards` classes
 //   dirichlet  each class is divided by proportions drawn from Dirichlet(alpha) (Hsu et al. 2019)
 //
-// Every peer gets at least samples_min samples: while a peer has fewer, the peer with the most samples gives
-// it one. Errors: invalid_argument if there are fewer than peers * samples_min samples, or if the scheme
+// Every peer gets at least min_samples samples: while a peer has fewer, the peer with the most samples gives
+// it one. Errors: invalid_argument if there are fewer than peers * min_samples samples, or if the scheme
 // needs classes and the set has none.
 Result<std::vector<std::vector<std::uint32_t>>> partition(const Dataset& data,
                                                           const PartitionOptions& options, std::size_t peers,

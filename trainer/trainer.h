@@ -50,7 +50,7 @@ class Trainer {
   void set_epochs(double epochs) { epochs_ = epochs; }
 
   // Continues at this step: a peer that joins late begins at the step of the others.
-  void go_to(std::uint64_t step) { step_ = step; }
+  void set_step(std::uint64_t step) { step_ = step; }
 
   // Saves and loads the step count and the optimizer's state, but not the model. REQUIRES: can_save().
   void save(Writer& writer) const;

@@ -163,7 +163,7 @@ bool Transport::has_credit(PeerId to) const {
 
 std::size_t Transport::on_the_way(const Peer& peer) {
   return static_cast<std::size_t>(std::ranges::count_if(
-      peer.unacked, [](const Unacked& sent) { return !sent.lent && (sent.under_way || sent.retained); }));
+      peer.unacked, [](const Unacked& sent) { return !sent.lent && (sent.in_flight || sent.retained); }));
 }
 
 bool Transport::busy(PeerId to) const {
@@ -261,15 +261,15 @@ bool Transport::put(Peer& peer, Unacked& sent) {
               .size = sent.header.used,
               .target = peer.target.get(),
               .target_offset = (sent.sequence - 1) % peer.slots * peer.slot_size,
-              .notice = header,
+              .notification = header,
               .token = next_token_};
   Writer lent;
   if (sent.lent) {
-    lent = begin_notice(NoticeKind::lent, setup_, peer.incarnation);
+    lent = begin_notification(NotificationKind::lent, setup_, peer.incarnation);
     lent.bytes(header);
     lent.put<std::uint64_t>(0);  // offset in the region
     write_region(lent, request.source->remote());
-    request = {.notice = lent.view(), .token = next_token_};
+    request = {.notification = lent.view(), .token = next_token_};
   }
   if (request.size > 0 && !puts_.empty()) {
     const Time from = may_overtake(sent);
@@ -287,7 +287,7 @@ bool Transport::put(Peer& peer, Unacked& sent) {
                           .size = request.size,
                           .round = sent.header.round,
                           .ready = sent.ready};
-  sent.under_way = true;
+  sent.in_flight = true;
   sent.sent = clock_.now();
   ++sent.attempts;
   ++buffers_[sent.buffer]->pins;
@@ -304,7 +304,7 @@ bool Transport::put(Peer& peer, Unacked& sent) {
 // waiting for the end costs more than it gains. A peer that is stopped never ends its put, so each put is
 // waited for only once.
 Time Transport::may_overtake(const Unacked& sent) const {
-  const PutUnderWay& oldest = puts_.begin()->second;
+  const PutInFlight& oldest = puts_.begin()->second;
   if (oldest.size == 0 || oldest.overtaken || oldest.round >= sent.header.round) return Time{};
   const Duration ahead = sent.ready - oldest.ready;
   const Peer* const receiver = find(oldest.peer);
@@ -332,7 +332,7 @@ void Transport::request(const Request& request) {
   const Peer* const peer = find(request.peer);
   // The peer may have restarted since open().
   if (!peer || peer->gone || !peer->link) return;
-  Writer writer = begin_notice(NoticeKind::request, setup_, peer->incarnation);
+  Writer writer = begin_notification(NotificationKind::request, setup_, peer->incarnation);
   writer.put(request.part);
   writer.put(request.view);
   writer.put(request.round);
@@ -372,14 +372,14 @@ bool Transport::mailbox_full(PeerId from) const {
 }
 
 void Transport::say_hello(Peer& peer) {
-  Writer writer = begin_notice(NoticeKind::hello, setup_, peer.incarnation);
+  Writer writer = begin_notification(NotificationKind::hello, setup_, peer.incarnation);
   writer.put(setup_.run);
   writer.put<std::uint64_t>(setup_.payload_size_max);
   writer.put<std::uint32_t>((peer.target ? 1u : 0u) | (peer.hello_known ? 2u : 0u));
   writer.put<std::uint32_t>(peer.mailbox ? setup_.window : 0);
   writer.put<std::uint64_t>(peer.mailbox ? slot_size(setup_) : 0);
   write_region(writer, peer.mailbox ? peer.mailbox->remote() : RemoteRegion{});
-  GOSSAMER_CHECK(writer.view().size() <= kNoticeSizeMax, "hello longer than a notice");
+  GOSSAMER_CHECK(writer.view().size() <= kNotificationSizeMax, "hello longer than a notice");
   if (peer.link->notify(writer.view()) == Errc::ok) {
     peer.hello_due = false;
     peer.hello_sent = clock_.now();
@@ -389,14 +389,14 @@ void Transport::say_hello(Peer& peer) {
 
 // `time` is that of the peer that asks.  A ping may be lost.
 void Transport::ping(Peer& peer, std::int64_t time, bool answer) {
-  Writer writer = begin_notice(NoticeKind::ping, setup_, peer.incarnation);
+  Writer writer = begin_notification(NotificationKind::ping, setup_, peer.incarnation);
   writer.put(time);
   writer.put<std::uint32_t>(answer);
   if (peer.link) (void)peer.link->notify(writer.view());
 }
 
 void Transport::acknowledge(Peer& peer) {
-  Writer writer = begin_notice(NoticeKind::ack, setup_, peer.incarnation);
+  Writer writer = begin_notification(NotificationKind::ack, setup_, peer.incarnation);
   writer.put(peer.received);
   writer.put(peer.consumed);
   if (peer.link->notify(writer.view()) == Errc::ok) peer.ack_due = false;
@@ -405,7 +405,7 @@ void Transport::acknowledge(Peer& peer) {
 // At most half of the send buffers are lent, so that slow readers cannot block sends to other peers. The rest
 // is for copies, which end soon.
 bool Transport::lends(const Peer& peer, const Buffer& buffer, std::size_t size) const {
-  return setup_.memory == MemoryKind::host && size >= setup_.lend_size_min && size > 0 && !peer.declines &&
+  return setup_.memory == MemoryKind::host && size >= setup_.zero_copy_min_bytes && size > 0 && !peer.declines &&
          peer.target->mapped() && (buffer.lent > 0 || lent_buffers_ < setup_.send_buffers_max / 2);
 }
 
@@ -454,22 +454,22 @@ void Transport::pump(Peer& peer) {
   if (peer.hello_due) say_hello(peer);
   if (peer.ack_due) acknowledge(peer);
   while (!peer.declined.empty()) {
-    Writer writer = begin_notice(NoticeKind::declined, setup_, peer.incarnation);
+    Writer writer = begin_notification(NotificationKind::declined, setup_, peer.incarnation);
     writer.put(*peer.declined.begin());
     if (peer.link->notify(writer.view()) != Errc::ok) break;
     peer.declined.erase(peer.declined.begin());
   }
   for (Unacked& sent : peer.unacked) {
-    if (sent.under_way || !sent.retained) continue;
+    if (sent.in_flight || !sent.retained) continue;
     if (!sent.sent || now - *sent.sent >= retry_interval(sent.attempts - 1))
       if (!put(peer, sent)) break;
   }
   // The probe repeats the newest payload's notice. The peer already has that payload, so it answers with an
   // acknowledgement.
   if (starved(peer) && now - peer.probed >= retry_interval(peer.probes)) {
-    std::array<std::byte, kPayloadHeaderSize> notice;
-    store(peer.newest, notice);
-    if (peer.link->notify(notice) == Errc::ok) {
+    std::array<std::byte, kPayloadHeaderSize> notification;
+    store(peer.newest, notification);
+    if (peer.link->notify(notification) == Errc::ok) {
       peer.probed = now;
       ++peer.probes;
     }
@@ -484,17 +484,17 @@ void Transport::poll(TransportEvents* events) {
   for (const Ended& ended : fabric_events_.ended) {
     const auto found = puts_.find(ended.token);
     if (found == puts_.end()) continue;  // started by an earlier Transport of this fabric
-    const PutUnderWay put = found->second;
+    const PutInFlight put = found->second;
     puts_.erase(found);
     unpin(put.buffer);
     Peer* peer = find(put.peer);
     if (!peer || peer->generation != put.generation) continue;  // the peer was dropped
     if (put.size > 0) learn(*peer, clock_.now() - put.ready);
     for (Unacked& sent : peer->unacked)
-      if (sent.sequence == put.sequence) sent.under_way = false;
+      if (sent.sequence == put.sequence) sent.in_flight = false;
     drop_acknowledged(*peer);
   }
-  for (const Notice& notice : fabric_events_.notices) on_notice(notice.bytes(), events);
+  for (const Notification& notification : fabric_events_.notifications) on_notification(notification.bytes(), events);
   for (const std::uint32_t link : fabric_events_.down)
     if (const auto found = links_.find(link); found != links_.end())
       if (Peer* peer = find(found->second)) lose(*peer, events);
@@ -507,7 +507,7 @@ void Transport::drop_acknowledged(Peer& peer) {
   std::erase_if(peer.unacked, [&](Unacked& sent) {
     if (sent.sequence > peer.received_there) return false;
     release_retained(sent);
-    return !sent.under_way;
+    return !sent.in_flight;
   });
 }
 
@@ -546,7 +546,7 @@ Time Transport::next_deadline() const {
     if (peer->ack_due || !peer->declined.empty())
       next = std::min(next, clock_.now() + std::chrono::milliseconds(1));
     for (const Unacked& sent : peer->unacked) {
-      if (sent.under_way || !sent.retained) continue;
+      if (sent.in_flight || !sent.retained) continue;
       Time due = clock_.now() + std::chrono::milliseconds(1);
       if (sent.sent) {
         due = *sent.sent + retry_interval(sent.attempts - 1);

@@ -47,7 +47,7 @@ namespace gossamer {
 
 class Reader;  // base/serial.h
 
-inline constexpr std::size_t kNeverLend = std::numeric_limits<std::size_t>::max();
+inline constexpr std::size_t kZeroCopyDisabled = std::numeric_limits<std::size_t>::max();
 
 struct TransportSetup {
   PeerId self = 0;
@@ -57,8 +57,8 @@ struct TransportSetup {
   std::size_t payload_size_max = 0;  // bytes of the largest payload of this run
   std::uint32_t window = 2;          // slots that each sender gets in its mailbox here, 1..64
   std::size_t send_buffers_max = 256;
-  // Payloads of at least this size are lent to neighbours; smaller ones are copied. kNeverLend: copy all.
-  std::size_t lend_size_min = std::size_t{64} << 10;
+  // Payloads of at least this size are lent to neighbours; smaller ones are copied. kZeroCopyDisabled: copy all.
+  std::size_t zero_copy_min_bytes = std::size_t{64} << 10;
   // How long to wait for an acknowledgement on an unreliable fabric, and for the answer to a hello on any
   // fabric.
   Duration resend_after = std::chrono::milliseconds(200);
@@ -195,7 +195,7 @@ class Transport {
   struct Unacked;
   struct Borrowed;
   struct StoredPayload;
-  struct PutUnderWay {
+  struct PutInFlight {
     PeerId peer = 0;
     std::uint64_t generation = 0;
     Sequence sequence = 0;
@@ -239,7 +239,7 @@ class Transport {
   void release_retained(Unacked& sent);
   void drop_acknowledged(Peer& peer);
   void fault(PeerId peer, Errc code, std::string text, TransportEvents* events) const;
-  void on_notice(std::span<const std::byte> notice, TransportEvents* events);
+  void on_notification(std::span<const std::byte> notification, TransportEvents* events);
   void on_hello(const Prefix& prefix, Reader& reader, TransportEvents* events);
   void on_ack(Peer& peer, Reader& reader, TransportEvents* events);
   void on_lent(const Prefix& prefix, Reader& reader, TransportEvents* events);
@@ -261,7 +261,7 @@ class Transport {
   std::vector<std::unique_ptr<Buffer>> buffers_;
   std::vector<std::uint32_t> free_buffers_;
   std::map<std::uint32_t, PeerId> links_;      // fabric link id -> peer
-  std::map<std::uint64_t, PutUnderWay> puts_;  // by token
+  std::map<std::uint64_t, PutInFlight> puts_;  // by token
   std::uint64_t next_token_ = 1;
   std::uint64_t next_generation_ = 1;
   std::size_t lent_buffers_ = 0;

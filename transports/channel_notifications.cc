@@ -24,11 +24,11 @@ void Transport::lose(Peer& peer, TransportEvents* events) {
   events->gone.push_back(peer.id);
 }
 
-void Transport::on_notice(std::span<const std::byte> notice, TransportEvents* events) {
-  Reader reader(notice);
+void Transport::on_notification(std::span<const std::byte> notification, TransportEvents* events) {
+  Reader reader(notification);
   const auto magic = reader.get<std::uint32_t>();
   if (magic == kPayloadMagic) {
-    const auto header = load_payload_header(notice);
+    const auto header = load_payload_header(notification);
     if (!header) return fault(setup_.self, header.error().code, header.error().message, events);
     if (Peer* const peer = check_payload(*header, events))
       arrive(*peer, {.header = *header, .offset = (header->sequence - 1) % setup_.window * slot_size(setup_)},
@@ -36,11 +36,11 @@ void Transport::on_notice(std::span<const std::byte> notice, TransportEvents* ev
     return;
   }
   const auto version = reader.get<std::uint16_t>();
-  const auto kind = reader.get<NoticeKind>();
+  const auto kind = reader.get<NotificationKind>();
   Prefix prefix{.sender = reader.get<PeerId>()};
   if (!reader.ok() || magic != kControlMagic)
     return fault(setup_.self, Errc::corrupt,
-                 fmt::format("a notice of {} bytes that is not Gossamer's", notice.size()), events);
+                 fmt::format("a notice of {} bytes that is not Gossamer's", notification.size()), events);
   if (version != kWireVersion)
     return fault(
         prefix.sender, Errc::version,
@@ -58,18 +58,18 @@ void Transport::on_notice(std::span<const std::byte> notice, TransportEvents* ev
   const bool current =
       peer && !peer->gone && prefix.incarnation == peer->incarnation && prefix.to == setup_.incarnation;
   switch (kind) {
-    case NoticeKind::hello: return on_hello(prefix, reader, events);
-    case NoticeKind::lent: return on_lent(prefix, reader, events);
-    case NoticeKind::ack:
+    case NotificationKind::hello: return on_hello(prefix, reader, events);
+    case NotificationKind::lent: return on_lent(prefix, reader, events);
+    case NotificationKind::ack:
       if (current) on_ack(*peer, reader, events);
       return;
-    case NoticeKind::declined:
+    case NotificationKind::declined:
       if (current) on_declined(*peer, reader, events);
       return;
-    case NoticeKind::request:
+    case NotificationKind::request:
       if (current) on_request(*peer, reader, events);
       return;
-    case NoticeKind::ping:
+    case NotificationKind::ping:
       if (current) on_ping(*peer, reader, events);
       return;
   }

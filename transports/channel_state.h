@@ -18,9 +18,9 @@ namespace gossamer {
 
 // The layout of control notices is in gossip/PROTOCOL.md.
 inline constexpr std::uint32_t kControlMagic = 0x43535347;  // "GSSC"
-enum class NoticeKind : std::uint16_t { hello = 1, ack = 2, lent = 3, declined = 4, request = 5, ping = 6 };
+enum class NotificationKind : std::uint16_t { hello = 1, ack = 2, lent = 3, declined = 4, request = 5, ping = 6 };
 
-inline Writer begin_notice(NoticeKind kind, const TransportSetup& setup, Incarnation to) {
+inline Writer begin_notification(NotificationKind kind, const TransportSetup& setup, Incarnation to) {
   Writer writer;
   writer.put(kControlMagic);
   writer.put(kWireVersion);
@@ -84,7 +84,7 @@ struct Transport::Unacked {
   bool lent = false;  // the receiver reads it in the send buffer; only a notice travels
   // Pins the buffer for a put that is still to start; a put under way has a pin of its own.
   bool retained = true;
-  bool under_way = false;
+  bool in_flight = false;
   Time ready;                // when it was handed to send()
   bool unreadable = false;   // its device memory could not be read; reported once
   std::optional<Time> sent;  // the last put, or the last failed attempt to read the memory

@@ -34,7 +34,7 @@ namespace gossamer {
 class DeviceMemory;  // transports/device_memory.h
 
 // The longest notice: enough for a payload header, or for a hello with a region's key.
-inline constexpr std::size_t kNoticeSizeMax = 512;
+inline constexpr std::size_t kNotificationSizeMax = 512;
 
 // Names memory on another peer. Plain data that travels in messages.
 struct RemoteRegion {
@@ -76,7 +76,7 @@ struct Put {
   std::size_t size = 0;  // 0: only the notice travels, and an Ended follows
   const Target* target = nullptr;
   std::size_t target_offset = 0;
-  std::span<const std::byte> notice;  // copied before put() returns; at most kNoticeSizeMax
+  std::span<const std::byte> notification;  // copied before put() returns; at most kNotificationSizeMax
   std::uint64_t token = 0;            // chosen by the caller, returned in Ended
 };
 
@@ -86,7 +86,7 @@ inline bool within_bounds(const Put& put) {
   const auto inside = [&](std::size_t offset, std::size_t size) {
     return offset <= size && put.size <= size - offset;
   };
-  if (put.notice.size() > kNoticeSizeMax || (put.size > 0 && (!put.source || !put.target))) return false;
+  if (put.notification.size() > kNotificationSizeMax || (put.size > 0 && (!put.source || !put.target))) return false;
   return (!put.source || inside(put.source_offset, put.source->memory().size)) &&
          (!put.target || inside(put.target_offset, put.target->size()));
 }
@@ -110,7 +110,7 @@ class Link {
   virtual Errc put(const Put& put) = 0;
 
   // Sends a notice without a put. Returns the same codes as put(); no Ended follows.
-  virtual Errc notify(std::span<const std::byte> notice) = 0;
+  virtual Errc notify(std::span<const std::byte> notification) = 0;
 
   // Names this link in FabricEvents::down; unique within its fabric.
   virtual std::uint32_t id() const = 0;
@@ -127,26 +127,26 @@ struct Ended {
   Errc status = Errc::ok;
 };
 
-struct Notice {
-  Notice() {}  // not defaulted, so that emplace_back() does not clear all bytes
-  // REQUIRES: at most kNoticeSizeMax bytes.
-  explicit Notice(std::span<const std::byte> bytes) : size(static_cast<std::uint16_t>(bytes.size())) {
+struct Notification {
+  Notification() {}  // not defaulted, so that emplace_back() does not clear all bytes
+  // REQUIRES: at most kNotificationSizeMax bytes.
+  explicit Notification(std::span<const std::byte> bytes) : size(static_cast<std::uint16_t>(bytes.size())) {
     std::copy(bytes.begin(), bytes.end(), data.begin());
   }
   std::uint16_t size = 0;
-  std::array<std::byte, kNoticeSizeMax> data;  // only the first `size` bytes are set
+  std::array<std::byte, kNotificationSizeMax> data;  // only the first `size` bytes are set
   std::span<const std::byte> bytes() const { return {data.data(), size}; }
 };
 
 struct FabricEvents {
   std::vector<Ended> ended;
-  std::vector<Notice> notices;
+  std::vector<Notification> notifications;
   std::vector<std::uint32_t> down;  // links that accept no more puts or notices; each is named once
 
-  bool empty() const { return ended.empty() && notices.empty() && down.empty(); }
+  bool empty() const { return ended.empty() && notifications.empty() && down.empty(); }
   void clear() {
     ended.clear();
-    notices.clear();
+    notifications.clear();
     down.clear();
   }
 };
@@ -163,16 +163,16 @@ struct Traffic {
   std::uint64_t bytes_sent = 0;
   std::uint64_t bytes_received = 0;
   std::uint64_t puts_sent = 0;
-  std::uint64_t notices_sent = 0;
+  std::uint64_t notifications_sent = 0;
 
   void count(const Put& put) {
     bytes_sent += put.size;
     puts_sent += 1;
-    count_notice(put.notice);
+    count_notification(put.notification);
   }
-  void count_notice(std::span<const std::byte> notice) {
-    bytes_sent += notice.size();
-    notices_sent += 1;
+  void count_notification(std::span<const std::byte> notification) {
+    bytes_sent += notification.size();
+    notifications_sent += 1;
   }
 };
 

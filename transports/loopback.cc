@@ -23,7 +23,7 @@ namespace {
 constexpr std::string_view kAddressPrefix = "loopback:";
 // The limit of notices per link that the receiver has not polled. At the limit, put() and notify() return
 // would_block, and the sender is woken when the receiver has polled.
-constexpr std::size_t kNoticesQueuedMax = 1024;
+constexpr std::size_t kNotificationsQueuedMax = 1024;
 
 // Registered memory, as senders see it. Senders copy under the shared lock. The owner takes the exclusive
 // lock to retire the region, so no put writes to it after its Region is destroyed.
@@ -69,10 +69,10 @@ struct SharedLink {
 };
 
 struct Arrived {
-  Arrived(std::span<const std::byte> notice, std::uint64_t bytes, std::shared_ptr<SharedLink> link)
-      : notice(notice), bytes(bytes), link(std::move(link)) {}
+  Arrived(std::span<const std::byte> notification, std::uint64_t bytes, std::shared_ptr<SharedLink> link)
+      : notification(notification), bytes(bytes), link(std::move(link)) {}
 
-  Notice notice;
+  Notification notification;
   std::uint64_t bytes;  // of the notice and its put
   std::shared_ptr<SharedLink> link;
 };
@@ -238,7 +238,7 @@ class LoopbackLink final : public Link {
         return Errc::io;
       }
     }
-    if (status == Errc::ok) status = deliver(put.notice, put.size);
+    if (status == Errc::ok) status = deliver(put.notification, put.size);
     if (status != Errc::ok) break_down();
 
     ++shared_->puts;
@@ -248,12 +248,12 @@ class LoopbackLink final : public Link {
     return Errc::ok;
   }
 
-  Errc notify(std::span<const std::byte> notice) override {
-    if (notice.size() > kNoticeSizeMax) return Errc::invalid_argument;
+  Errc notify(std::span<const std::byte> notification) override {
+    if (notification.size() > kNotificationSizeMax) return Errc::invalid_argument;
     if (down()) return Errc::peer_gone;
     if (const Errc room = inbox_has_room(); room != Errc::ok) return room;
-    if (deliver(notice, 0) != Errc::ok) return Errc::peer_gone;
-    local_->traffic.count_notice(notice);
+    if (deliver(notification, 0) != Errc::ok) return Errc::peer_gone;
+    local_->traffic.count_notification(notification);
     return Errc::ok;
   }
 
@@ -288,16 +288,16 @@ class LoopbackLink final : public Link {
   Errc inbox_has_room() {
     const std::lock_guard lock(peer_->mutex);
     if (!peer_->open) return Errc::peer_gone;
-    if (shared_->queued < kNoticesQueuedMax) return Errc::ok;
+    if (shared_->queued < kNotificationsQueuedMax) return Errc::ok;
     shared_->starved = true;
     return Errc::would_block;
   }
 
   // Only this link adds to its share of the inbox, so the room found by inbox_has_room() is still free.
-  Errc deliver(std::span<const std::byte> notice, std::uint64_t put_size) {
+  Errc deliver(std::span<const std::byte> notification, std::uint64_t put_size) {
     const std::lock_guard lock(peer_->mutex);
     if (!peer_->open) return Errc::peer_gone;
-    peer_->inbox.emplace_back(notice, put_size + notice.size(), shared_);
+    peer_->inbox.emplace_back(notification, put_size + notification.size(), shared_);
     ++shared_->queued;
     peer_->signal_locked();
     return Errc::ok;
@@ -456,7 +456,7 @@ class LoopbackFabric final : public Fabric {
       if (const auto sender = link->sender.lock()) sender->call_attention();
     for (Arrived& arrived : arrived_) {
       local_->traffic.bytes_received += arrived.bytes;
-      events->notices.push_back(arrived.notice);
+      events->notifications.push_back(arrived.notification);
     }
     arrived_.clear();
 

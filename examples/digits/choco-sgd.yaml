@@ -2,7 +2,7 @@
 # with another neighbour.
 algorithm: choco-sgd
 topology: {family: one-peer-hypercube, peers: 8}
-synchrony: {mode: bulk, local_steps: 1}
+synchronization: {mode: bulk, local_steps: 1}
 compression: {codec: qsgd, bits: 4, scope: tensor}
 mixing: {step_size: 0.4}
 overlap: none

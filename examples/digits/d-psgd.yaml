@@ -2,7 +2,7 @@
 # two neighbours on a ring.
 algorithm: d-psgd
 topology: {family: ring, peers: 8}
-synchrony: {mode: bulk, local_steps: 1}
+synchronization: {mode: bulk, local_steps: 1}
 compression: {codec: none}
 trainer:
   task: mlp

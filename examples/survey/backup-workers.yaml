@@ -1,4 +1,4 @@
 # Backup workers (Chen et al. 2016): the server averages the gradients that come first, here all but one.
 base: task.yaml
 algorithm: parameter-server
-synchrony: {backup_workers: 1}
+synchronization: {backup_workers: 1}

@@ -1,5 +1,5 @@
 # DiLoCo (Douillard et al. 2023, arXiv 2311.08105): an outer optimizer with Nesterov momentum between rare averages.
 base: task.yaml
 algorithm: d-psgd
-synchrony: {local_steps: 20, average_every: 1}
+synchronization: {local_steps: 20, average_every: 1}
 outer: {rate: 0.7, momentum: 0.9, nesterov: true}

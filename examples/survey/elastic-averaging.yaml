@@ -4,4 +4,4 @@
 base: task.yaml
 algorithm: d-psgd
 topology: {family: star}
-synchrony: {local_steps: 4}
+synchronization: {local_steps: 4}

@@ -1,4 +1,4 @@
 # Gossip-PGA (Chen et al., ICML 2021): gossip, and an exact average in every sixth round.
 base: task.yaml
 algorithm: d-psgd
-synchrony: {average_every: 6}
+synchronization: {average_every: 6}

@@ -2,4 +2,4 @@
 base: task.yaml
 algorithm: d-psgd
 topology: {family: torus}
-synchrony: {backup_workers: 1, gap_max: 4}
+synchronization: {backup_workers: 1, max_lag: 4}

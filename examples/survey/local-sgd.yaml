@@ -1,4 +1,4 @@
 # Local SGD (Stich, ICLR 2019; FedAvg, McMahan et al. 2017): the mean of all models after every eighth step.
 base: task.yaml
 algorithm: d-psgd
-synchrony: {local_steps: 8, average_every: 1}
+synchronization: {local_steps: 8, average_every: 1}

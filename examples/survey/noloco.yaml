@@ -2,5 +2,5 @@
 base: task.yaml
 algorithm: d-psgd
 topology: {family: random-matching}
-synchrony: {local_steps: 20}
+synchronization: {local_steps: 20}
 outer: {rate: 0.7, momentum: 0.5, pull: 0.7}

@@ -1,4 +1,4 @@
 # Overlap SGP (Assran et al., ICML 2019): payloads may arrive a round late, beside the computation.
 base: task.yaml
 algorithm: sgp
-synchrony: {mode: stale, stale: 1}
+synchronization: {mode: stale, stale: 1}

@@ -3,4 +3,4 @@
 base: task.yaml
 algorithm: all-reduce
 overlap: layerwise
-first_layers_first: true
+priority_scheduling: true

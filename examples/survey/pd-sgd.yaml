@@ -1,4 +1,4 @@
 # PD-SGD (Li et al. 2019, arXiv 1910.09126): three steps alone, then two with an exchange.
 base: task.yaml
 algorithm: d-psgd
-synchrony: {local_steps: 4, mixing_steps: 2}
+synchronization: {local_steps: 4, mixing_steps: 2}

@@ -1,5 +1,5 @@
 # SlowMo (Wang et al., ICLR 2020): a slow momentum over the averages of local SGD.
 base: task.yaml
 algorithm: d-psgd
-synchrony: {local_steps: 8, average_every: 1}
+synchronization: {local_steps: 8, average_every: 1}
 outer: {momentum: 0.5}

@@ -3,4 +3,4 @@
 base: task.yaml
 algorithm: d-psgd
 topology: {family: complete}
-synchrony: {mode: stale, stale: 2}
+synchronization: {mode: stale, stale: 2}

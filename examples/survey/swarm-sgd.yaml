@@ -2,4 +2,4 @@
 base: task.yaml
 algorithm: d-psgd
 topology: {family: random-matching}
-synchrony: {local_steps: 3}
+synchronization: {local_steps: 3}

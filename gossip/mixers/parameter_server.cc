@@ -5,7 +5,7 @@
 //
 // The hub is a peer that trains like the others.  `parameter-server` averages gradients, which equals one big
 // batch under any optimizer; `parameter-server-models` averages models.  The hub sums in ascending order of
-// peers, and all peers use its result.  With `synchrony.backup_workers` the mean is that of the vectors that
+// peers, and all peers use its result.  With `synchronization.backup_workers` the mean is that of the vectors that
 // came in time (Chen et al., "Revisiting Distributed Synchronous SGD", 2016).
 #include <fmt/format.h>
 

@@ -27,9 +27,9 @@ class DeviceCodec : public Compressor {
 
   // The errors for data that the device has refused.  The data is copied to the host and tried there, so that
   // both report the same.
-  Failure refused_vector(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
+  Failure rejected_vector(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
                          std::uint64_t seed) const;
-  Failure refused_payload(DeviceStream& stream, std::span<const WeightedPayload> payloads,
+  Failure rejected_payload(DeviceStream& stream, std::span<const WeightedPayload> payloads,
                           const Layout& layout) const;
 
  private:

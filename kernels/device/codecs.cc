@@ -9,7 +9,7 @@
 namespace gossamer {
 namespace device {
 
-Failure DeviceCodec::refused_vector(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
+Failure DeviceCodec::rejected_vector(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
                                     std::uint64_t seed) const {
   std::vector<float> x(input.x.size()), memory(input.memory.size()), seen(input.seen.size());
   stream.download(input.x.data(), x.data(), input.x.size_bytes());
@@ -23,7 +23,7 @@ Failure DeviceCodec::refused_vector(DeviceStream& stream, const EncodeInput& inp
               fmt::format("{}: the device found what it cannot encode, which is no longer there", name()));
 }
 
-Failure DeviceCodec::refused_payload(DeviceStream& stream, std::span<const WeightedPayload> payloads,
+Failure DeviceCodec::rejected_payload(DeviceStream& stream, std::span<const WeightedPayload> payloads,
                                      const Layout& layout) const {
   Stream here;
   std::vector<float> aside(layout.size());

@@ -57,9 +57,9 @@ struct Decode {
   // Writes nothing if a payload was refused.
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    const bool refused =
-        warp.ballot([&](unsigned) { return work.status->refused != 0 || work.status->bad_scale != 0; }) != 0;
-    if (refused) return;
+    const bool rejected =
+        warp.ballot([&](unsigned) { return work.status->rejected != 0 || work.status->bad_scale != 0; }) != 0;
+    if (rejected) return;
     for_tiles_of_warp(work.chunks, index, [&](std::uint32_t c, std::uint64_t tile, std::uint64_t left) {
       const Chunk& chunk = work.chunks.table[c];
       const Place at{.first = chunk.first + tile * kTile,
@@ -227,7 +227,7 @@ struct Check {
       warp.each([&](unsigned lane) {
         if (!has_header || lane >= sizeof expected / 4 || lane == kSeed / 4 || lane == kSeed / 4 + 1) return;
         const auto ours = load_any<std::uint32_t>(reinterpret_cast<const std::byte*>(&expected) + 4 * lane);
-        if (load_any<std::uint32_t>(payload + 4 * lane) != ours) status->refused = 1;
+        if (load_any<std::uint32_t>(payload + 4 * lane) != ours) status->rejected = 1;
       });
       return;
     }

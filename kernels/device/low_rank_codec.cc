@@ -132,7 +132,7 @@ Result<std::size_t> LowRankCodec::encode_vector(Stream& any, const EncodeInput& 
                          .from = {body.floats},
                          .status = body.status});
   GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, body.status));
-  if (status.refused != 0) return refused_vector(stream, input, layout, seed);
+  if (status.rejected != 0) return rejected_vector(stream, input, layout, seed);
   return size;
 }
 
@@ -157,7 +157,7 @@ Result<> LowRankCodec::decode_payloads(Stream& any, std::span<const WeightedPayl
   launch_passes(stream, Expand{.slices = bodies.slices, .rank = rank_, .status = bodies.status}, into,
                 payloads, [&](std::size_t p) { return bodies.floats + p * table.floats(); });
   GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, bodies.status));
-  if (status.refused != 0) return refused_payload(stream, payloads, layout);
+  if (status.rejected != 0) return rejected_payload(stream, payloads, layout);
   return {};
 }
 

@@ -245,7 +245,7 @@ struct Whiten {
           return total;
         });
     warp.once([&] {
-      if (!whiten(gram, rank, inverses + index * kRankOfDevice * kRankOfDevice)) status->refused = 1;
+      if (!whiten(gram, rank, inverses + index * kRankOfDevice * kRankOfDevice)) status->rejected = 1;
     });
   }
 };
@@ -299,7 +299,7 @@ struct MoveBody {
           value = load_any<float>(there);
         else
           value = part.factor ? body[i] : v[part.element + (i - part.at)];
-        if (magnitude_bits(value) > part.largest) status->refused = 1;
+        if (magnitude_bits(value) > part.largest) status->rejected = 1;
         if (writes) store_any(value, there);
         body[i] = value;
       }
@@ -321,7 +321,7 @@ struct Expand {
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    if (warp.ballot([&](unsigned) { return status->refused != 0; }) != 0) return;
+    if (warp.ballot([&](unsigned) { return status->rejected != 0; }) != 0) return;
     const std::uint64_t begin = index * kFloatsOfWarp, end = smaller(begin + kFloatsOfWarp, slices.elements);
     const std::uint32_t first = entry_at(slices.table, slices.count, begin, &LowRankChunk::first);
     warp.each([&](unsigned lane) {

@@ -370,7 +370,7 @@ struct WriteKept {
           const float value = v[row.first + i];
           indices[to] = row.at + i;
           values[to] = value;
-          if (magnitude_bits(value) >= kInfinityBits) status->refused = 1;
+          if (magnitude_bits(value) >= kInfinityBits) status->rejected = 1;
         }
       });
       at += all_kept;

@@ -296,7 +296,7 @@ Result<std::size_t> SparseCodec::encode_vector(Stream& any, const EncodeInput& i
       std::vector<Counts> extras(selections.table.size());
       stream.download(arrays.sums, extras.data(), extras.size() * sizeof(Counts));
       GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
-      if (status.refused != 0) return refused_vector(stream, input, layout, seed);
+      if (status.rejected != 0) return rejected_vector(stream, input, layout, seed);
       for (std::size_t c = 0; c < extras.size(); ++c) selections.sparse[c].positions += extras[c].a;
     }
   }
@@ -330,7 +330,7 @@ Result<std::size_t> SparseCodec::encode_vector(Stream& any, const EncodeInput& i
                           .status = arrays.status});
   }
   GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
-  if (status.refused != 0) return refused_vector(stream, input, layout, seed);
+  if (status.rejected != 0) return rejected_vector(stream, input, layout, seed);
   return used;
 }
 
@@ -416,7 +416,7 @@ Result<> SparseCodec::decode_payloads(Stream& any, std::span<const WeightedPaylo
   std::vector<std::uint64_t> seeds;
   GOSSAMER_TRY_ASSIGN(const std::vector<Selections> selections,
                       read_fronts(stream, payloads, layout, chunks, &vector, &seeds));
-  if (selections.size() != payloads.size()) return refused_payload(stream, payloads, layout);
+  if (selections.size() != payloads.size()) return rejected_payload(stream, payloads, layout);
 
   // Check all payloads before anything is written.
   struct Arrays {
@@ -457,7 +457,7 @@ Result<> SparseCodec::decode_payloads(Stream& any, std::span<const WeightedPaylo
     stream.launch(CheckValues{of.chunks, format_.values.how.code, bytes, arrays.status});
   }
   GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
-  if (status.refused != 0) return refused_payload(stream, payloads, layout);
+  if (status.rejected != 0) return rejected_payload(stream, payloads, layout);
 
   if (into.target == DecodeTo::assign || into.target == DecodeTo::difference)
     stream.clear(into.out.data(), into.out.size_bytes());

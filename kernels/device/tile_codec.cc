@@ -97,7 +97,7 @@ Result<std::size_t> TileCodec::encode_vector(Stream& any, const EncodeInput& inp
   }
   stream.launch(work);
   GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
-  if (status.refused != 0) return refused_vector(stream, input, layout, seed);
+  if (status.rejected != 0) return rejected_vector(stream, input, layout, seed);
   return size;
 }
 
@@ -139,7 +139,7 @@ Result<> TileCodec::decode_payloads(Stream& any, std::span<const WeightedPayload
     GOSSAMER_TRY(check(stream, payload, layout, chunks, floats && !seen_after, arrays.status));
   if (floats && !seen_after) {  // an invalid payload must be found before the first write
     GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
-    if (status.refused != 0 || status.not_a_number != 0) return refused_payload(stream, payloads, layout);
+    if (status.rejected != 0 || status.not_a_number != 0) return rejected_payload(stream, payloads, layout);
   }
 
   const DecodeWork work{.how = how_,
@@ -148,13 +148,13 @@ Result<> TileCodec::decode_payloads(Stream& any, std::span<const WeightedPayload
                         .status = arrays.status};
   launch_passes(stream, work, into, payloads, [&](std::size_t p) { return payloads[p].encoded.data(); });
   GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
-  if (status.refused != 0 || status.bad_scale != 0) return refused_payload(stream, payloads, layout);
+  if (status.rejected != 0 || status.bad_scale != 0) return rejected_payload(stream, payloads, layout);
   if (seen_after && status.not_a_number != 0) {  // either a payload has it, or only the sum is infinite
     stream.clear(arrays.status, sizeof status);
     for (const WeightedPayload& payload : payloads)
       GOSSAMER_TRY(check(stream, payload, layout, chunks, true, arrays.status));
     GOSSAMER_TRY_ASSIGN(const Status of_payloads, status_of(stream, arrays.status));
-    if (of_payloads.not_a_number != 0) return refused_payload(stream, payloads, layout);
+    if (of_payloads.not_a_number != 0) return rejected_payload(stream, payloads, layout);
   }
   return {};
 }

@@ -31,7 +31,7 @@ struct Chunks {
 
 // What the kernels of one call report.  The status is cleared before the first one.
 struct Status {
-  std::uint32_t refused = 0;       // an element cannot be encoded, or a payload is invalid
+  std::uint32_t rejected = 0;       // an element cannot be encoded, or a payload is invalid
   std::uint32_t not_a_number = 0;  // a decoded value is NaN or infinite
   std::uint64_t bad_scale = 0;  // the complement of the lowest index of an invalid scale; 0 if there is none
 };
@@ -115,7 +115,7 @@ struct Encode {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     // Set by Measure, before any memory was updated, or by another tile.
-    if (warp.ballot([&](unsigned) { return work.status->refused != 0; }) != 0) return;
+    if (warp.ballot([&](unsigned) { return work.status->rejected != 0; }) != 0) return;
     for_tiles_of_warp(work.chunks, index, [&](std::uint32_t c, std::uint64_t tile, std::uint64_t left) {
       const Chunk& chunk = work.chunks.table[c];
       Place at{.first = chunk.first + tile * kTile,
@@ -154,7 +154,7 @@ struct Encode {
   // encoded.
   template <class Warp>
   GOSSAMER_HD bool scale(Warp& warp, const Place& at, std::uint32_t most, Scaling* by) const {
-    bool fits = most < refused_bits(kCode);
+    bool fits = most < rejected_bits(kCode);
     if (fits) {
       float measure = at.measure;
       if (at.scale != nullptr) {
@@ -168,7 +168,7 @@ struct Encode {
     }
     warp.once([&] {
       if (!fits)
-        work.status->refused = 1;
+        work.status->rejected = 1;
       else if (at.scale != nullptr)
         store_any(by->scale, at.scale);
     });

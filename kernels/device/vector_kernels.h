@@ -342,7 +342,7 @@ struct Measure {
       const Scaling by = scaling_of(of_chunk, measure);
       measures[index] = measure;
       if (!(most[index] < kTooLargeBits) || !valid_scale(how.code, by.scale))
-        status->refused = 1;
+        status->rejected = 1;
       else
         store_any(by.scale, payload + chunk.scales);
     });

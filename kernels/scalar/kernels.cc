@@ -65,7 +65,7 @@ bool encode_tile(const EncodeTiles& job, std::size_t first, std::size_t count, s
   float* const memory = job.memory == nullptr ? nullptr : job.memory + first;
   float v[kTile];
   for (std::size_t i = 0; i < count; ++i) v[i] = source_of(job.source, x, memory, i);
-  if (largest(v, nullptr, count) >= refused_bits(how.code)) return false;
+  if (largest(v, nullptr, count) >= rejected_bits(how.code)) return false;
 
   const std::uint64_t tile = first / kTile;
   const Scaling by =

@@ -346,7 +346,7 @@ bool encode_with(const EncodeTiles& job) {
       v = made;
     }
     const std::uint32_t most = largest_of(v);
-    if (most >= refused_bits(kCode)) return false;
+    if (most >= rejected_bits(kCode)) return false;
     if (own_scale) {
       float measure = float_of(most);
       if constexpr (kCode == Code::sign) measure = mean_magnitude(v);

@@ -16,11 +16,11 @@ results()     what a run has recorded, as a data frame
 
 from . import workers  # children of a forkserver import the program, and need this
 from .launch import launch
-from .peer import Error, PeerLost, SettingsError, version
+from .peer import Error, PeerLostError, ConfigError, version
 from .results import results
 from .session import Session
 
-__all__ = ['join', 'Gossip', 'node_group', 'Session', 'launch', 'results', 'Error', 'SettingsError', 'PeerLost', 'version']
+__all__ = ['join', 'Gossip', 'node_group', 'Session', 'launch', 'results', 'Error', 'ConfigError', 'PeerLostError', 'version']
 
 
 def __getattr__(name):

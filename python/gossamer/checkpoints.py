@@ -19,7 +19,7 @@ from pathlib import Path
 
 import torch
 
-from .peer import Error, SettingsError
+from .peer import Error, ConfigError
 from .workers import ASKING
 
 SAVE, STOP = 1, 2  # why all peers pause
@@ -72,7 +72,7 @@ class Checkpoints:
             try:
                 os.makedirs(folder, exist_ok=True)
                 self._peer.lock(os.fsencode(os.path.abspath(folder)))
-            except SettingsError as refused:
+            except ConfigError as refused:
                 problem = str(refused)
             except (OSError, Error):
                 pass
@@ -217,7 +217,7 @@ class Checkpoints:
         """If peers have a problem, the first of them says it, and the others that this one has ended."""
         first = self._first_with(problem)
         if first == self._gossip.rank:
-            raise SettingsError(problem)
+            raise ConfigError(problem)
         if first is not None:
             self._gossip.average(0.)
 

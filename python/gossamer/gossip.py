@@ -7,11 +7,11 @@ import sys
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from .batch_gain import BatchGain
+from .lr_scale import BatchGain
 from .checkpoints import Checkpoints, random_state, set_random_state
 from .layerwise import Layerwise
 from .node import Node
-from .peer import NAN, Error, Peer, SettingsError, own_random_numbers, why_no_device
+from .peer import NAN, Error, Peer, ConfigError, own_random_numbers, why_no_device
 from .safetensors import save
 from .settings import settings
 from .steps import follow_scalers, of_optimizer, watch_strangers
@@ -20,7 +20,7 @@ from .workers import shield
 
 
 def join(model, optimizer, algorithm=None, topology=None, compression='auto', *, run=None, out='', force=False, evaluate=None,
-         batch_gain='auto', accumulate=1, node_group=None, **keys):
+         lr_scale='auto', accumulate=1, node_group=None, **keys):
     """Makes this process a peer: from here on each optimizer.step() also exchanges with the neighbours.
 
     Waits until all peers of the run are there. Then all have the model of rank 0, and each has random numbers of its own, so
@@ -38,7 +38,7 @@ def join(model, optimizer, algorithm=None, topology=None, compression='auto', *,
     force        write into that folder even if it has files
     evaluate     a function without arguments that says how good `model` is now: its loss, or (loss, accuracy).  finish()
                  calls it for this peer's model and for the mean model
-    batch_gain   for Adam and its kin: how many times as long each step is; 'auto' is the square root of the number of
+    lr_scale   for Adam and its kin: how many times as long each step is; 'auto' is the square root of the number of
                  peers if models are mixed, and 1 if gradients are
     accumulate   how many backward passes make a step; only overlap='layerwise' needs to know
     node_group   lets whole nodes be the peers: a group of torch.distributed with the processes of this node, or True for
@@ -55,7 +55,7 @@ def join(model, optimizer, algorithm=None, topology=None, compression='auto', *,
                         f'{type(model).__name__} and {", ".join(type(each).__name__ for each in optimizers)}; several models '
                         'are one torch.nn.ModuleList([...])')
     given = settings(algorithm=algorithm, topology=topology, compression=compression, **keys)
-    return Gossip(model, optimizers, evaluate, batch_gain, accumulate, node_group,
+    return Gossip(model, optimizers, evaluate, lr_scale, accumulate, node_group,
                   {'file': run or '', 'arguments': given, 'out': out, 'force': force})
 
 
@@ -70,13 +70,13 @@ class Gossip:
     settings      the run as a run file (YAML), with every choice written out
     """
 
-    def __init__(self, model, optimizers, evaluate, batch_gain, accumulate, node_group, request):
+    def __init__(self, model, optimizers, evaluate, lr_scale, accumulate, node_group, request):
         self.model, self._optimizers, self._evaluate = model, optimizers, evaluate
         self._bare = model.module if isinstance(model, DistributedDataParallel) else model
         self._sharded = any(hasattr(parameter, 'to_local') for parameter in model.parameters())  # by fully_shard()
         if self._sharded:
             if not node_group:
-                raise SettingsError('the model is sharded over several processes, which are one peer; name them in join(node_group=...)')
+                raise ConfigError('the model is sharded over several processes, which are one peer; name them in join(node_group=...)')
             from .shards import ShardedNode, Shards
             self._node = ShardedNode(node_group)
             self._vector = Shards(self._bare, self._node)
@@ -85,7 +85,7 @@ class Gossip:
             self._vector = Vector(self._bare, *([self._node.room] if self._node else []))
         if not self._node and any(isinstance(module, DistributedDataParallel) and torch.distributed.get_world_size(module.process_group) > 1
                                   for module in model.modules()):
-            raise SettingsError('DistributedDataParallel averages the gradients of several processes; if these are one node, name '
+            raise ConfigError('DistributedDataParallel averages the gradients of several processes; if these are one node, name '
                                 'them in join(node_group=...), and else join the model without DistributedDataParallel')
         self._check_optimizers()
         # Statistics such as BatchNorm's stay with each peer, and are averaged for the mean model.
@@ -108,7 +108,7 @@ class Gossip:
         shield()
         try:
             self._check_algorithm()
-            self._gain = BatchGain(batch_gain, self._optimizers, self._peer, self.rank)
+            self._gain = BatchGain(lr_scale, self._optimizers, self._peer, self.rank)
             with torch.no_grad():
                 if self._node:
                     self.out = self._node.text_of_first(self.out)
@@ -204,16 +204,16 @@ class Gossip:
     def load_state_dict(self, state):
         """Goes on where state_dict() was called: after join() and before the first step, at all peers.
 
-        Load the model, the optimizer and the state of the random numbers of the same checkpoint too. Where synchrony is bulk,
+        Load the model, the optimizer and the state of the random numbers of the same checkpoint too. Where synchronization is bulk,
         the run then has the same bits as one that was never interrupted. It has as many peers as before.
         """
         state = bytes(state['exchange'].numpy())
         self._peer.load(state, len(state))
 
-    def save_due(self, every=600):
+    def should_checkpoint(self, every=600):
         """Whether all peers save now, after the same step: `every` so many seconds, and when one of them was asked to stop.
 
-            if gossip.save_due():
+            if gossip.should_checkpoint():
                 gossip.save('checkpoints', epoch=epoch)
                 if gossip.stopping: sys.exit(130)
 
@@ -224,7 +224,7 @@ class Gossip:
 
     @property
     def stopping(self):
-        """Whether save_due() has said that the run ends here."""
+        """Whether should_checkpoint() has said that the run ends here."""
         return self._checkpoints.stopping
 
     def save(self, folder, keep=2, **more):
@@ -253,7 +253,7 @@ class Gossip:
 
             first = gossip.resume('checkpoints').get('epoch', 0)
 
-        All peers call it before the first step. Where synchrony is bulk, the run then has the same bits as one that was never
+        All peers call it before the first step. Where synchronization is bulk, the run then has the same bits as one that was never
         interrupted. If there were more or fewer peers, or another algorithm, it begins with the mean of the saved models.
         """
         with self._leaves_on_error():
@@ -343,10 +343,10 @@ class Gossip:
 
     def _before(self, optimizer, arguments, _):
         if self._in_mean:
-            raise SettingsError('optimizer.step() inside of `with gossip.mean():` would train the mean model, which is put away at '
+            raise ConfigError('optimizer.step() inside of `with gossip.mean():` would train the mean model, which is put away at '
                                 'the end of the block; end the block first')
         if self._gradients and any(callable(argument) for argument in arguments[1:]):
-            raise SettingsError(f'{self._peer.algorithm} changes gradients before the optimizer uses them, which '
+            raise ConfigError(f'{self._peer.algorithm} changes gradients before the optimizer uses them, which '
                                 'optimizer.step(closure) computes too late; call backward() before step()')
         self._vector.attach()
         if sum(len(group['params']) for group in optimizer.param_groups) != self._counts[id(optimizer)]:
@@ -367,7 +367,7 @@ class Gossip:
             self._marks = {id(each): marks(each) for each in self._optimizers}
         elif self._marks[id(optimizer)] != marks(optimizer):
             if self._peer.works_on_gradients and not self._peer.exchanges_gradients:
-                raise SettingsError(f'{self._peer.algorithm} corrects all gradients at the first of several optimizers, but there was '
+                raise ConfigError(f'{self._peer.algorithm} corrects all gradients at the first of several optimizers, but there was '
                                     'a backward pass after it; call backward() for all before the first step()')
             self._gradient_given = False
 
@@ -394,10 +394,10 @@ class Gossip:
     def skipped(self, optimizer):
         """A GradScaler found infinite gradients: the neighbours get the unchanged model."""
         if self._layerwise:
-            raise SettingsError("overlap='layerwise' sends gradients before a GradScaler can look at them; use "
+            raise ConfigError("overlap='layerwise' sends gradients before a GradScaler can look at them; use "
                                 "overlap='delayed', or bfloat16, which needs no scaler")
         if self._averages_in_node:
-            raise SettingsError('a GradScaler may leave out a step in one process of a node and not in the others; wrap the model '
+            raise ConfigError('a GradScaler may leave out a step in one process of a node and not in the others; wrap the model '
                                 'in DistributedDataParallel(model, process_group=node), or use bfloat16, which needs no scaler')
         self._vector.attach()
         if self._gradients and not self._gradient_given:
@@ -419,7 +419,7 @@ class Gossip:
         if self._device is None:
             return tensor.cpu()
         if torch.cuda.is_available() and torch.cuda.is_current_stream_capturing():
-            raise SettingsError('an exchange cannot be part of a CUDA graph; capture the forward and backward pass alone, and '
+            raise ConfigError('an exchange cannot be part of a CUDA graph; capture the forward and backward pass alone, and '
                                 'call optimizer.step() outside')
         self._peer.stream(_stream(self._device))
         return tensor.to(self._vector.data.device)
@@ -447,7 +447,7 @@ class Gossip:
         vector = self._for_library(data)
         try:
             call(vector.data_ptr(), *numbers)
-        except SettingsError:
+        except ConfigError:
             raise  # changes nothing
         except Error as problem:  # the session is over, and another join() is possible
             self._leave(problem)
@@ -562,11 +562,11 @@ class Gossip:
                    for parameter in group['params'] if parameter.requires_grad}
         strange = [tuple(parameter.shape) for number, parameter in trained.items() if number not in self._vector.numbers]
         if strange:
-            raise SettingsError(f'the optimizer trains a parameter of shape {strange[0]} that is not in the joined model, '
+            raise ConfigError(f'the optimizer trains a parameter of shape {strange[0]} that is not in the joined model, '
                                 'so the peers would not exchange it; join when the model is complete')
         for name, parameter in zip(self._vector.names, self._vector.parameters):
             if id(parameter) not in trained:
-                raise SettingsError(f'{name} is trainable, but in none of the optimizers; name them all, or freeze it '
+                raise ConfigError(f'{name} is trainable, but in none of the optimizers; name them all, or freeze it '
                                     '(requires_grad_(False))')
 
     def _check_algorithm(self):
@@ -574,10 +574,10 @@ class Gossip:
         if peer.own_momentum:
             for optimizer in self._optimizers:
                 if not isinstance(optimizer, torch.optim.SGD) or any(group['momentum'] for group in optimizer.param_groups):
-                    raise SettingsError(f'{peer.algorithm} says itself how gradients become steps; use torch.optim.SGD without '
+                    raise ConfigError(f'{peer.algorithm} says itself how gradients become steps; use torch.optim.SGD without '
                                         'momentum')
         if peer.parts and not peer.exchanges_gradients:
-            raise SettingsError(f"overlap='layerwise' sends gradients while they are computed, but {peer.algorithm} mixes models, "
+            raise ConfigError(f"overlap='layerwise' sends gradients while they are computed, but {peer.algorithm} mixes models, "
                                 "which move only in optimizer.step(); use overlap='delayed'")
 
 

@@ -15,7 +15,7 @@ import traceback
 from .peer import Error, end_all
 
 
-_LOST = 'gossamer.peer.PeerLost'
+_LOST = 'gossamer.peer.PeerLostError'
 
 
 def launch(function, peers=4, *arguments, **named):

@@ -2,7 +2,7 @@
 
 import torch
 
-from .peer import SettingsError
+from .peer import ConfigError
 
 
 class Layerwise:
@@ -31,7 +31,7 @@ class Layerwise:
     def _ready(self, index):
         self._passes[index] += 1
         if self._passes[index] > self._accumulate:
-            raise SettingsError(f"a backward pass more than the {self._accumulate} of join(accumulate=...): with "
+            raise ConfigError(f"a backward pass more than the {self._accumulate} of join(accumulate=...): with "
                                 "overlap='layerwise' the gradients have left already")
         if self._passes[index] == self._accumulate:
             part = self._part_of[index]

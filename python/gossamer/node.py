@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from .peer import PeerLost, SettingsError, place
+from .peer import PeerLostError, ConfigError, place
 
 
 _host = None  # of rank 0, if this file has started torch.distributed
@@ -70,7 +70,7 @@ class Node:
     def __init__(self, group):
         self._group = node_group() if group is True or group == 'auto' else group
         if not isinstance(self._group, dist.ProcessGroup):
-            raise SettingsError('node_group is True, or a group of torch.distributed with the processes of this node (as '
+            raise ConfigError('node_group is True, or a group of torch.distributed with the processes of this node (as '
                                 f'gossamer.node_group() makes it), not {group!r}')
         self._ranks = dist.get_process_group_ranks(self._group)
         self.process, self.processes = dist.get_rank(self._group), len(self._ranks)
@@ -81,7 +81,7 @@ class Node:
         all_told = gather_objects((self._ranks, self._port.getsockname()[1], os.getpid(), os.stat('/proc/self/ns/pid').st_ino))
         self._nodes = sorted({tuple(ranks) for ranks, *_ in all_told})
         if sum(map(len, self._nodes)) != len(all_told) or len({len(ranks) for ranks in self._nodes}) > 1:
-            raise SettingsError(f'the nodes have the processes {", ".join(map(str, map(list, self._nodes)))} of {len(all_told)}; '
+            raise ConfigError(f'the nodes have the processes {", ".join(map(str, map(list, self._nodes)))} of {len(all_told)}; '
                                 'let each process be in one node, and each node have as many')
         self.node, self.nodes = self._nodes.index(tuple(self._ranks)), len(self._nodes)
         self.place = dist.get_rank(), dist.get_world_size()
@@ -89,7 +89,7 @@ class Node:
         self._processes = {rank: all_told[rank][2] for rank in self._ranks if all_told[rank][3] == all_told[dist.get_rank()][3]}
         host = _host or os.environ.get('MASTER_ADDR')
         if not host and self.nodes > 1:
-            raise SettingsError('the host of rank 0 is not known; set MASTER_ADDR to its name')
+            raise ConfigError('the host of rank 0 is not known; set MASTER_ADDR to its name')
         host = host or '127.0.0.1'
         port = all_told[self._nodes[0][self.process]][1]
         self._rendezvous = f'[{host}]:{port}' if ':' in host else f'{host}:{port}'
@@ -100,7 +100,7 @@ class Node:
         slice_size = self.slice_size(sum(sizes))
         begin, end, at, slices = self.process * slice_size, (self.process + 1) * slice_size, 0, []
         if (self.processes - 1) * slice_size >= sum(sizes):
-            raise SettingsError(f'the model has {sum(sizes)} parameters, too few to be cut into {self.processes} slices; leave '
+            raise ConfigError(f'the model has {sum(sizes)} parameters, too few to be cut into {self.processes} slices; leave '
                                 'node_group out')
         for (name, shape), size in zip(tensors, sizes):
             inside = min(at + size, end) - max(at, begin)
@@ -188,7 +188,7 @@ class Node:
         wrapped = [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
         for module in wrapped:
             if dist.get_process_group_ranks(module.process_group) != self._ranks:
-                raise SettingsError('DistributedDataParallel averages the gradients of other processes than those of node_group; '
+                raise ConfigError('DistributedDataParallel averages the gradients of other processes than those of node_group; '
                                     'give both the same group: DistributedDataParallel(model, process_group=node)')
         inside = {id(parameter) for module in wrapped for parameter in module.parameters()}
         return all(id(parameter) in inside for parameter in model.parameters() if parameter.requires_grad)
@@ -222,7 +222,7 @@ class Node:
             text = self.lost(problem)
             if not text:
                 raise
-            raise PeerLost(text) from None
+            raise PeerLostError(text) from None
 
 
 def _product(shape):

@@ -21,11 +21,11 @@ class Error(RuntimeError):
     """What Gossamer refuses or cannot do. The message names the cause and the remedy."""
 
 
-class SettingsError(Error, ValueError):
+class ConfigError(Error, ValueError):
     """Settings that make no sense, or do not fit together."""
 
 
-class PeerLost(Error):
+class PeerLostError(Error):
     """Another peer has ended before its time, so this one cannot go on."""
 
     code = 11  # of the library's error
@@ -36,7 +36,7 @@ class PeerLost(Error):
         return 11 if self.code == 16 else 5
 
 
-_KINDS = {2: SettingsError, 7: PeerLost, 8: PeerLost, 9: SettingsError, 16: PeerLost}
+_KINDS = {2: ConfigError, 7: PeerLostError, 8: PeerLostError, 9: ConfigError, 16: PeerLostError}
 
 
 def _failure(code, message):
@@ -78,7 +78,7 @@ def place():
     library = _functions()
     found = library.gossamer_place()
     if found is None:
-        raise SettingsError(library.gossamer_error().decode())
+        raise ConfigError(library.gossamer_error().decode())
     return json.loads(found)
 
 
@@ -102,7 +102,7 @@ class Peer:
             request.update(node.request(request['tensors']))
         self._process = os.getpid()
         if any(peer._process == self._process for peer in Peer._here):
-            raise SettingsError('this process is in a run already; finish() that first. Two models in one run are one '
+            raise ConfigError('this process is in a run already; finish() that first. Two models in one run are one '
                                 'torch.nn.ModuleList')
         request.setdefault('script', os.path.basename(getattr(sys.modules['__main__'], '__file__', None) or 'notebook'))
         self._peer = self._library.gossamer_join(json.dumps(request).encode())
@@ -174,7 +174,7 @@ class Peer:
             return
         Peer._here.discard(self)
         if why:
-            code = why.code if isinstance(why, PeerLost) else 13 if isinstance(why, Exception) else 11
+            code = why.code if isinstance(why, PeerLostError) else 13 if isinstance(why, Exception) else 11
             self._library.gossamer_give_up(peer, describe(why).encode(), code)
         elif self.out and self.rank == 0 and os.path.exists(f'{self.out}/report.html'):
             print(f'gossamer: wrote {min(self.out, os.path.relpath(self.out), key=len)}/report.html', file=sys.stderr, flush=True)
@@ -194,7 +194,7 @@ def own_random_numbers(rank):
 
 def describe(why):
     """An exception as its traceback ends."""
-    if isinstance(why, Error) and not isinstance(why, SettingsError):
+    if isinstance(why, Error) and not isinstance(why, ConfigError):
         return str(why)
     return f'{type(why).__name__}: {why}'.rstrip(': ') if isinstance(why, BaseException) else why
 
@@ -213,10 +213,10 @@ def _report(kind, problem, trace, before=sys.excepthook):
     for peer in list(Peer._here):
         if lost := peer.lost(problem):
             peer.end(lost)
-            kind, problem = PeerLost, PeerLost(lost)
+            kind, problem = PeerLostError, PeerLostError(lost)
     if issubclass(kind, KeyboardInterrupt) and os.environ.get('GOSSAMER_RANK', '0') != '0':
         sys.exit(130)  # peer 0 shows where it was
-    if not issubclass(kind, PeerLost):
+    if not issubclass(kind, PeerLostError):
         if not Peer.joined and os.environ.get('GOSSAMER_RANK', '0') != '0':
             time.sleep(1)  # if peer 0 has made the same mistake, its traceback is enough, and the launcher ends this process
         return before(kind, problem, trace)

@@ -1,6 +1,6 @@
 """NumPy vectors as the models of peers."""
 
-from .peer import NAN, Peer, SettingsError, own_random_numbers
+from .peer import NAN, Peer, ConfigError, own_random_numbers
 from .settings import settings
 
 
@@ -29,18 +29,18 @@ class Session:
 
     def _address(self, array, any_shape=False):
         if array.dtype != 'float32' or not array.flags.c_contiguous or not array.flags.writeable:
-            raise SettingsError('a vector must be a writable, contiguous array of float32; make one by '
+            raise ConfigError('a vector must be a writable, contiguous array of float32; make one by '
                                 'numpy.ascontiguousarray(x, "float32")')
         if any_shape or array.shape == self._shape:
             return array.ctypes.data
-        raise SettingsError(f'an array of shape {array.shape}, where the model has {self._shape}')
+        raise ConfigError(f'an array of shape {array.shape}, where the model has {self._shape}')
 
     def _call(self, name, *arguments):
         if self._peer is None:
-            raise SettingsError(f'{name}: this session has ended')
+            raise ConfigError(f'{name}: this session has ended')
         try:
             return getattr(self._peer, name)(*arguments)
-        except SettingsError:
+        except ConfigError:
             raise  # changes nothing
         except BaseException as problem:
             self._end(problem)
@@ -91,4 +91,4 @@ class Session:
         if problem is not None:
             self._end(problem)
         elif self._peer is not None:
-            self._end(SettingsError('its block ended before finish(model)'))
+            self._end(ConfigError('its block ended before finish(model)'))

@@ -1,14 +1,14 @@
 """The arguments of join() and Session, as keys of run files."""
 
-from .peer import SettingsError
+from .peer import ConfigError
 
 
 def settings(**keys):
     """Drops what was not said."""
     if 'trainer' in keys:
-        raise SettingsError('trainer: belongs to the built-in training loop of `gossamer run`; here the loop is yours')
+        raise ConfigError('trainer: belongs to the built-in training loop of `gossamer run`; here the loop is yours')
     if 'node' in keys:
-        raise SettingsError('node: belongs to the built-in training loop of `gossamer run`; here node_group=True makes the processes '
+        raise ConfigError('node: belongs to the built-in training loop of `gossamer run`; here node_group=True makes the processes '
                             'of a host one peer')
     if keys.get('compression', 'auto') is None:
         keys['compression'] = 'none'

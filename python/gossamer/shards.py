@@ -5,7 +5,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from .node import Node, gather_objects
-from .peer import SettingsError
+from .peer import ConfigError
 from .vector import hash_of, trainable
 
 
@@ -16,7 +16,7 @@ class ShardedNode(Node):
         size = sum(torch.Size(shape).numel() for _, shape in tensors)
         self._sizes = gather_objects(size, self._group)
         if not all(self._sizes):
-            raise SettingsError(f'the model is so small that process {self._sizes.index(0)} of its node has no part of it; use '
+            raise ConfigError(f'the model is so small that process {self._sizes.index(0)} of its node has no part of it; use '
                                 'DistributedDataParallel(model, process_group=node) in place of fully_shard()')
         return {'tensors': [tensor for tensor in tensors if 0 not in tensor[1]], 'node': self.about(sum(self._sizes))}
 
@@ -42,10 +42,10 @@ class ShardedNode(Node):
     def check(self, model):
         for name, parameter in model.named_parameters():
             if not isinstance(parameter, DTensor):
-                raise SettingsError(f'{name} is whole, while other parameters are sharded; call fully_shard(model) for the whole model '
+                raise ConfigError(f'{name} is whole, while other parameters are sharded; call fully_shard(model) for the whole model '
                                     'after its layers')
             if parameter.device_mesh.ndim > 1 or parameter.device_mesh.mesh.tolist() != self._ranks:
-                raise SettingsError('fully_shard() has cut the model among other processes than those of node_group; give both the '
+                raise ConfigError('fully_shard() has cut the model among other processes than those of node_group; give both the '
                                     "same: fully_shard(model, mesh=DeviceMesh.from_group(node, 'cuda'))")
 
 

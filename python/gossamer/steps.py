@@ -5,7 +5,7 @@ import weakref
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from .peer import SettingsError
+from .peer import ConfigError
 
 of_optimizer = weakref.WeakKeyDictionary()  # the Gossip to which each belongs
 
@@ -23,7 +23,7 @@ def watch_strangers():
             # If an optimizer that has joined took a step meanwhile, this one is a wrapper around it.
             if gossip._steps_of_optimizers == steps and any(
                     id(parameter) in gossip._vector.numbers for group in optimizer.param_groups for parameter in group['params']):
-                raise SettingsError(f'this {type(optimizer).__name__} is not the optimizer that gossamer.join() was given, so '
+                raise ConfigError(f'this {type(optimizer).__name__} is not the optimizer that gossamer.join() was given, so '
                                     'nothing is exchanged; join after the last optimizer is made')
 
     if not hasattr(watch_strangers, 'hooks'):

@@ -4,7 +4,7 @@ import hashlib
 
 import torch
 
-from .peer import SettingsError
+from .peer import ConfigError
 
 
 def trainable(model):
@@ -16,14 +16,14 @@ def trainable(model):
         else:
             frozen.append((name, parameter))
     if not named:
-        raise SettingsError('the model has no trainable parameter; set requires_grad before gossamer.join()')
+        raise ConfigError('the model has no trainable parameter; set requires_grad before gossamer.join()')
     devices = {parameter.device for _, parameter in named}
     if len(devices) > 1:
-        raise SettingsError(f'the parameters are on several devices ({", ".join(map(str, devices))}); '
+        raise ConfigError(f'the parameters are on several devices ({", ".join(map(str, devices))}); '
                             'a peer trains a model that is on one')
     for name, parameter in named:
         if parameter.dtype != torch.float32:
-            raise SettingsError(f'{name} is {parameter.dtype}, but peers exchange float32; call model.float() before the '
+            raise ConfigError(f'{name} is {parameter.dtype}, but peers exchange float32; call model.float() before the '
                                 'optimizer is made (torch.autocast computes in less)')
     return named, frozen
 
@@ -59,20 +59,20 @@ class Vector:
         """Takes back the parameters that other code has moved elsewhere. Costs microseconds if there are none."""
         for owner, key, value, name in self._places:
             if owner.get(key) is not value:
-                raise SettingsError(f'{name} of the model was replaced after gossamer.join(), so the peers would not exchange it; copy values into '
+                raise ConfigError(f'{name} of the model was replaced after gossamer.join(), so the peers would not exchange it; copy values into '
                                     'the parameters that there are (load_state_dict() without assign=True), or join when the model '
                                     'is complete')
         for name, parameter, view in zip(self.names, self.parameters, self._views):
             if parameter.data_ptr() == view.data_ptr() and parameter.dtype == view.dtype:
                 continue
             if parameter.dtype != view.dtype or parameter.device != view.device or parameter.shape != view.shape:
-                raise SettingsError(f'{name} is now {tuple(parameter.shape)}, {parameter.dtype} on {parameter.device}; '
+                raise ConfigError(f'{name} is now {tuple(parameter.shape)}, {parameter.dtype} on {parameter.device}; '
                                     'convert or move a model before gossamer.join()')
             view.copy_(parameter.data)
             parameter.data = view
         for name, parameter in self.frozen:
             if parameter.requires_grad:
-                raise SettingsError(f'{name} was frozen at gossamer.join(), so the peers do not exchange it; '
+                raise ConfigError(f'{name} was frozen at gossamer.join(), so the peers do not exchange it; '
                                     'finish(), and join again with the parameters that train now')
 
     def read(self):

@@ -27,12 +27,12 @@ constexpr std::string_view kTraining = "gossamer.training", kExchange = "gossame
 constexpr const char* kAloneSince = "alone_since";
 constexpr std::size_t kManifestMax = std::size_t{64} << 20;
 
-std::string folder_of_set(const std::string& out, std::uint64_t step) {
+std::string directory_of_set(const std::string& out, std::uint64_t step) {
   return fmt::format("{}/checkpoints/{}", out, step);
 }
 
 std::string file_of_peer(const std::string& out, std::uint64_t step, PeerId peer) {
-  return fmt::format("{}/peer-{}.safetensors", folder_of_set(out, step), peer);
+  return fmt::format("{}/peer-{}.safetensors", directory_of_set(out, step), peer);
 }
 
 std::string_view text_of(std::span<const std::byte> bytes) {
@@ -54,12 +54,12 @@ std::vector<std::uint64_t> steps_in(const std::string& out) {
 }
 
 // That of a common set, or those of peers that have saved for themselves.
-std::vector<std::string> manifests_in(const std::string& folder) {
+std::vector<std::string> manifests_in(const std::string& directory) {
   std::error_code error;
-  const std::string common = folder + "/" + kManifest;
+  const std::string common = directory + "/" + kManifest;
   if (fs::exists(common, error)) return {common};
   std::vector<std::string> alone;
-  for (const auto& entry : fs::directory_iterator(folder, error))
+  for (const auto& entry : fs::directory_iterator(directory, error))
     if (entry.path().filename().string().starts_with(kManifestAlone)) alone.push_back(entry.path());
   std::ranges::sort(alone);
   return alone;
@@ -100,7 +100,7 @@ Result<CheckpointSet> parse_manifest(std::string_view text) {
 std::vector<CheckpointSet> find_checkpoints(const std::string& out, Log& log) {
   std::vector<CheckpointSet> sets;
   for (const std::uint64_t step : steps_in(out))
-    for (const std::string& path : manifests_in(folder_of_set(out, step))) {
+    for (const std::string& path : manifests_in(directory_of_set(out, step))) {
       const auto text = read_file(path, kManifestMax);
       auto set = text ? parse_manifest(*text) : Failure(text.error());
       if (set && set->step == step)
@@ -133,7 +133,7 @@ Result<> write_manifest(const std::string& out, const CheckpointSet& set) {
     manifest[kAloneSince] = *set.alone_since;
     name = fmt::format("{}{}.json", kManifestAlone, set.files.begin()->first);
   }
-  return write_file_atomically(folder_of_set(out, set.step) + "/" + name,
+  return write_file_atomically(directory_of_set(out, set.step) + "/" + name,
                                std::string_view(manifest.dump(1) + "\n"));
 }
 
@@ -143,19 +143,19 @@ void keep_checkpoints(const std::string& out, std::span<const std::uint64_t> ste
     // The manifest first, so that no set seems whole that has lost a file.  What cannot be removed does no
     // harm.
     std::error_code ignored;
-    const std::string folder = folder_of_set(out, step);
-    if (fs::exists(folder + "/" + kOfPython, ignored)) continue;
-    for (const std::string& manifest : manifests_in(folder)) fs::remove(manifest, ignored);
-    fs::remove_all(folder, ignored);
+    const std::string directory = directory_of_set(out, step);
+    if (fs::exists(directory + "/" + kOfPython, ignored)) continue;
+    for (const std::string& manifest : manifests_in(directory)) fs::remove(manifest, ignored);
+    fs::remove_all(directory, ignored);
   }
 }
 
 Result<FileSum> write_checkpoint(const std::string& out, std::uint64_t step, PeerId peer,
                                  const Layout& layout, const SavedPeer& saved) {
-  const std::string folder = folder_of_set(out, step);
+  const std::string directory = directory_of_set(out, step);
   std::error_code error;
-  fs::create_directories(folder, error);
-  if (error) return system_failure("cannot make the folder", folder, error.value());
+  fs::create_directories(directory, error);
+  if (error) return system_failure("cannot make the folder", directory, error.value());
   GOSSAMER_TRY_ASSIGN(const std::string header, safetensors_header(layout, {},
                                                                    {{kTraining, saved.training.size()},
                                                                     {kExchange, saved.exchange.size()}}));

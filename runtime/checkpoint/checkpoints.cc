@@ -45,7 +45,7 @@ bool ready(const std::future<T>& future) {
 
 }  // namespace
 
-Checkpoints::Checkpoints(const RunFile& run, std::string out, const Layout& layout, const std::string& data,
+Checkpoints::Checkpoints(const RunConfig& run, std::string out, const Layout& layout, const std::string& data,
                          const Clock& clock, Log& log)
     : run_(run),
       out_(std::move(out)),
@@ -68,7 +68,7 @@ Result<> Checkpoints::begin(Session& session, std::uint64_t step, std::vector<st
   // Asynchronous peers may lie before the step after which their set is named.
   common_step_.begin(session, std::max(step, kept_.empty() ? 0 : kept_.back()));
   // The others may expect a file of this peer's last incarnation, or a manifest.
-  for (PeerId peer = 0; session.newcomer() && peer < session.peers(); ++peer)
+  for (PeerId peer = 0; session.joining() && peer < session.peers(); ++peer)
     if (peer != session.rank()) GOSSAMER_TRY(session.send(peer, kSaved, ""));
   return {};
 }
@@ -89,14 +89,14 @@ bool Checkpoints::stop() {
     else
       wanted_ = true;
   }
-  return clock_.now() - *stopped_ > run_.deadlines.stop;
+  return clock_.now() - *stopped_ > run_.timeouts.stop;
 }
 
 // If peers are in step, and sets are due after a number of steps, none needs to ask.
 Result<> Checkpoints::ask_when_due(std::uint64_t step) {
   if (elastic_ && wanted_ && !keeps()) {
     wanted_ = false;
-    return session_->recorder() ? session_->send(*session_->recorder(), kDue, "") : Result<>();
+    return session_->aggregator() ? session_->send(*session_->aggregator(), kDue, "") : Result<>();
   }
   if (!keeps() || keeper_) return {};  // the last one is still being written
   const CheckpointOptions& options = run_.checkpoint;
@@ -160,7 +160,7 @@ Result<> Checkpoints::save(const Due& due, double epoch, std::span<const float> 
     }
   }
   // A newcomer does not know which sets count before the first one is closed.
-  const bool knows_kept = !kept_.empty() || !session_->newcomer();
+  const bool knows_kept = !kept_.empty() || !session_->joining();
   writing_ = in_background([this, knows_kept, kept = kept_, set = set_, peer = session_->rank(),
                             saved = std::move(spare_)]() mutable -> Written {
     // On a disk of this host alone, no other peer does it.
@@ -240,7 +240,7 @@ Result<> Checkpoints::report(Report report) {
 }
 
 Result<> Checkpoints::take_messages() {
-  const auto refuse = [](PeerId peer) {
+  const auto reject = [](PeerId peer) {
     return fail(Errc::corrupt,
                 fmt::format("peer {} sent a message about checkpoints that does not parse", peer));
   };
@@ -260,7 +260,7 @@ Result<> Checkpoints::take_messages() {
     Report report{.set = reader.get<std::uint64_t>()};
     report.sum = {reader.get<std::uint64_t>(), reader.get<std::uint64_t>()};
     report.problem = reader.text();
-    if (!reader.ok()) return refuse(peer);
+    if (!reader.ok()) return reject(peer);
     over_ = over_ || report.problem == kFinished;
     reports_[peer] = std::move(report);
   }
@@ -268,7 +268,7 @@ Result<> Checkpoints::take_messages() {
     Reader reader(bytes);
     std::vector<std::uint64_t> kept(std::min<std::size_t>(reader.get<std::uint64_t>(), reader.left()));
     for (std::uint64_t& set : kept) set = reader.get<std::uint64_t>();
-    if (!reader.ok()) return refuse(peer);
+    if (!reader.ok()) return reject(peer);
     if (peer != keeper_) continue;
     keeper_.reset();
     kept_ = std::move(kept);

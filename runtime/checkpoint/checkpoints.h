@@ -33,8 +33,8 @@ namespace gossamer {
 
 class Checkpoints {
  public:
-  // `out` is the run's folder, and `data` as in find_beginning().  All references outlive this object.
-  Checkpoints(const RunFile& run, std::string out, const Layout& layout, const std::string& data,
+  // `out` is the run's folder, and `data` as in find_resume_point().  All references outlive this object.
+  Checkpoints(const RunConfig& run, std::string out, const Layout& layout, const std::string& data,
               const Clock& clock, Log& log);
   ~Checkpoints();
 
@@ -86,14 +86,14 @@ class Checkpoints {
   };
 
   bool saved_lately() const;
-  bool keeps() const { return session_->recorder() == session_->rank(); }
+  bool keeps() const { return session_->aggregator() == session_->rank(); }
   Result<> ask_when_due(std::uint64_t step);
   Result<> take_messages();
   Result<> report(Report report);
   void close();
   Result<> tell_closed(Result<std::vector<std::uint64_t>> kept);
 
-  const RunFile& run_;
+  const RunConfig& run_;
   const std::string out_;
   const Layout& layout_;
   const std::string settings_;  // settings_of_state()
@@ -101,7 +101,7 @@ class Checkpoints {
   const Clock& clock_;
   Log& log_;
   const bool elastic_, asynchronous_;
-  CommonStep common_step_;
+  PauseCoordinator common_step_;
   Session* session_ = nullptr;
   Time last_save_;
   std::uint64_t first_step_ = 0;     // after which this peer began

@@ -32,7 +32,7 @@ std::optional<bool> NodeState::pauses_after(std::uint64_t step) const {
   return members_->kept(0, NodeMembers::ends_after) != 0;
 }
 
-bool NodeState::stops(bool asked, const Clock& clock, Duration patience) {
+bool NodeState::stops(bool asked, const Clock& clock, Duration timeout) {
   if (!members_) return asked;
   if (leads()) {
     for (std::size_t other = 1; other < processes(); ++other)
@@ -42,7 +42,7 @@ bool NodeState::stops(bool asked, const Clock& clock, Duration patience) {
   if (!asked || members_->kept(0, NodeMembers::saves) == 0) return asked;
   members_->keep(NodeMembers::asked_to_stop, 1);
   if (!asked_) asked_ = clock.now();
-  return clock.now() - *asked_ > patience;
+  return clock.now() - *asked_ > timeout;
 }
 
 Result<> NodeState::collect(Writer* state) const {
@@ -54,16 +54,16 @@ Result<> NodeState::collect(Writer* state) const {
   return {};
 }
 
-Result<> NodeState::share(Beginning* beginning) const {
-  SavedPeer& saved = beginning->saved;
+Result<> NodeState::share(ResumePoint* resume_point) const {
+  SavedPeer& saved = resume_point->saved;
   if (members_) {
     Writer writer;
     if (leads()) {
-      writer.put(beginning->from);
-      writer.put(beginning->step);
-      writer.put(beginning->epoch);
-      writer.put<std::uint8_t>(beginning->same_peers);
-      writer.put(beginning->processes);
+      writer.put(resume_point->from);
+      writer.put(resume_point->step);
+      writer.put(resume_point->epoch);
+      writer.put<std::uint8_t>(resume_point->same_peers);
+      writer.put(resume_point->processes);
       writer.array(std::span<const float>(saved.model.span()));
       writer.array(std::span<const std::byte>(saved.training));
       writer.array(std::span<const std::byte>(saved.exchange));
@@ -72,11 +72,11 @@ Result<> NodeState::share(Beginning* beginning) const {
     if (!leads()) {
       Reader reader(std::span<const std::byte>(shown.front().bytes()));
       const auto bytes = [&] { return reader.bytes(reader.get<std::uint64_t>()); };
-      beginning->from = reader.get<Beginning::From>();
-      beginning->step = reader.get<std::uint64_t>();
-      beginning->epoch = reader.get<double>();
-      beginning->same_peers = reader.get<std::uint8_t>() != 0;
-      beginning->processes = reader.get<std::uint32_t>();
+      resume_point->from = reader.get<ResumePoint::From>();
+      resume_point->step = reader.get<std::uint64_t>();
+      resume_point->epoch = reader.get<double>();
+      resume_point->same_peers = reader.get<std::uint8_t>() != 0;
+      resume_point->processes = reader.get<std::uint32_t>();
       const std::size_t floats = reader.get<std::uint64_t>();
       saved.model = AlignedBuffer<float>(floats);
       const auto model = reader.bytes(floats * sizeof(float));
@@ -88,8 +88,8 @@ Result<> NodeState::share(Beginning* beginning) const {
       if (!reader.ok()) return fail(Errc::version, "the processes of a node have different versions");
     }
   }
-  if (beginning->processes == 1) return {};
-  const std::size_t index = (members_ ? members_->rank() : 0) % beginning->processes;
+  if (resume_point->processes == 1) return {};
+  const std::size_t index = (members_ ? members_->rank() : 0) % resume_point->processes;
   for (auto* const state : {&saved.training, &saved.exchange})
     if (!state->empty()) {
       GOSSAMER_TRY_ASSIGN(*state, part_of(*state, index));

@@ -35,12 +35,12 @@ class NodeState {
   std::optional<bool> pauses_after(std::uint64_t step) const;
   // Whether this process is to stop.  If process 0 saves, it decides that, unless it takes longer than
   // `patience`.
-  bool stops(bool asked, const Clock& clock, Duration patience);
+  bool stops(bool asked, const Clock& clock, Duration timeout);
 
   // Replaces the state at process 0 by those of all processes.
   Result<> collect(Writer* state) const;
   // Gives all processes the beginning that process 0 has found, each with its own part of the state.
-  Result<> share(Beginning* beginning) const;
+  Result<> share(ResumePoint* resume_point) const;
 
  private:
   NodeMembers* members_;

@@ -19,12 +19,12 @@ enum What : std::uint8_t {
 
 }  // namespace
 
-void CommonStep::begin(Session& session, std::uint64_t step) {
+void PauseCoordinator::begin(Session& session, std::uint64_t step) {
   session_ = &session;
   step_ = last_pause_ = step;
 }
 
-Result<> CommonStep::tell(PeerId peer, std::uint8_t what, std::uint64_t step, std::uint8_t flags) {
+Result<> PauseCoordinator::tell(PeerId peer, std::uint8_t what, std::uint64_t step, std::uint8_t flags) {
   Writer writer;
   writer.put(what);
   writer.put(step);
@@ -32,12 +32,12 @@ Result<> CommonStep::tell(PeerId peer, std::uint8_t what, std::uint64_t step, st
   return session_->send(peer, kCommonStep, writer.string());
 }
 
-Result<> CommonStep::tell_others(std::uint8_t what, std::uint64_t step, std::uint8_t flags) {
+Result<> PauseCoordinator::tell_others(std::uint8_t what, std::uint64_t step, std::uint8_t flags) {
   for (PeerId peer = 1; peer < session_->peers(); ++peer) GOSSAMER_TRY(tell(peer, what, step, flags));
   return {};
 }
 
-Result<> CommonStep::answer() {
+Result<> PauseCoordinator::answer() {
   said_ = step_;
   if (session_->rank() == 0) {
     places_[0] = {step_, ended_};
@@ -46,7 +46,7 @@ Result<> CommonStep::answer() {
   return tell(0, kHere, step_, ended_ ? 1 : 0);
 }
 
-Result<> CommonStep::hear() {
+Result<> PauseCoordinator::hear() {
   if (session_ == nullptr) return {};
   if (session_->rank() == 0)
     why_ |= std::exchange(wanted_, 0);
@@ -69,7 +69,7 @@ Result<> CommonStep::hear() {
 }
 
 // At peer 0.  A pause that is wanted while another one is on its way follows that one.
-Result<> CommonStep::settle() {
+Result<> PauseCoordinator::settle() {
   if (!asking_ && why_ != 0 && !pause_) {
     asking_ = true;
     places_.clear();
@@ -92,7 +92,7 @@ Result<> CommonStep::settle() {
   return tell_others(kPause, last_pause_, why);
 }
 
-Result<std::optional<CommonStep::Pause>> CommonStep::reached(std::uint64_t step) {
+Result<std::optional<PauseCoordinator::Pause>> PauseCoordinator::reached(std::uint64_t step) {
   step_ = step;
   GOSSAMER_TRY(hear());
   if (said_ && step > *said_) {

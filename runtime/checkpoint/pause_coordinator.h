@@ -16,9 +16,9 @@
 
 namespace gossamer {
 
-class CommonStep {
+class PauseCoordinator {
  public:
-  explicit CommonStep(bool asynchronous) : asynchronous_(asynchronous) {}
+  explicit PauseCoordinator(bool asynchronous) : asynchronous_(asynchronous) {}
 
   // After join().  The session outlives this object.
   void begin(Session& session, std::uint64_t step);

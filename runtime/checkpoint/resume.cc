@@ -58,7 +58,7 @@ Result<Offer> unpack(std::string_view bytes) {
 
 class Search {
  public:
-  Search(Session& session, const RunFile& run, const std::string& out, const Layout& layout,
+  Search(Session& session, const RunConfig& run, const std::string& out, const Layout& layout,
          const std::string& data, Log& log)
       : session_(session),
         run_(run),
@@ -68,8 +68,8 @@ class Search {
         data_(data),
         log_(log) {}
 
-  Result<Beginning> lead();
-  Result<Beginning> follow();
+  Result<ResumePoint> lead();
+  Result<ResumePoint> follow();
 
  private:
   // The file's content, or empty and the reason in `problem_`.  An error, if it has another model.
@@ -87,10 +87,10 @@ class Search {
   }
   Result<> offer_to_others(const CheckpointSet& set, Offer offer);
   Result<bool> others_have_theirs();
-  Result<std::optional<Beginning>> mean_of(std::span<const CheckpointSet> sets);
+  Result<std::optional<ResumePoint>> mean_of(std::span<const CheckpointSet> sets);
 
   Session& session_;
-  const RunFile& run_;
+  const RunConfig& run_;
   const std::string settings_;
   const std::string& out_;
   const Layout& layout_;
@@ -123,7 +123,7 @@ Result<bool> Search::others_have_theirs() {
 }
 
 // At peer 0, which knows the manifests.
-Result<Beginning> Search::lead() {
+Result<ResumePoint> Search::lead() {
   const std::vector<CheckpointSet> sets = find_checkpoints(out_, log_);
   std::vector<std::uint64_t> kept;
   for (auto set = sets.rbegin(); set != sets.rend(); ++set) kept.push_back(set->step);
@@ -148,7 +148,7 @@ Result<Beginning> Search::lead() {
     if (all && own && !own->exchange.empty()) {  // an elastic run has saved none
       offer.what = Offer::What::take_it;
       GOSSAMER_TRY(offer_to_others(set, offer));
-      return Beginning{Beginning::From::itself, set.step,        set.epoch,      true,
+      return ResumePoint{ResumePoint::From::itself, set.step,        set.epoch,      true,
                        set.processes,           std::move(*own), std::move(kept)};
     }
     kept.pop_back();
@@ -156,24 +156,24 @@ Result<Beginning> Search::lead() {
   for (std::span<const CheckpointSet> rest(sets); !rest.empty();) {
     const auto newest = of_same_end(rest);
     rest = rest.subspan(newest.size());
-    GOSSAMER_TRY_ASSIGN(auto beginning, mean_of(newest));
-    if (!beginning) continue;
+    GOSSAMER_TRY_ASSIGN(auto resume_point, mean_of(newest));
+    if (!resume_point) continue;
     const Offer offer{.what = Offer::What::mean,
-                      .step = beginning->step,
-                      .epoch = beginning->epoch,
-                      .same_peers = beginning->same_peers,
-                      .processes = beginning->processes};
+                      .step = resume_point->step,
+                      .epoch = resume_point->epoch,
+                      .same_peers = resume_point->same_peers,
+                      .processes = resume_point->processes};
     GOSSAMER_TRY(offer_to_others(newest.front(), offer));
-    return std::move(*beginning);
+    return std::move(*resume_point);
   }
   GOSSAMER_TRY(offer_to_others({}, {}));
-  return Beginning();
+  return ResumePoint();
 }
 
-Result<std::optional<Beginning>> Search::mean_of(std::span<const CheckpointSet> sets) {
+Result<std::optional<ResumePoint>> Search::mean_of(std::span<const CheckpointSet> sets) {
   const CheckpointSet& newest = sets.front();
-  Beginning beginning{
-      Beginning::From::mean, newest.step, newest.epoch, same_peers(newest), newest.processes, {}, {}};
+  ResumePoint resume_point{
+      ResumePoint::From::mean, newest.step, newest.epoch, same_peers(newest), newest.processes, {}, {}};
   std::vector<Offer> files;
   for (const CheckpointSet& set : sets)
     for (const auto& [peer, sum] : set.files) files.push_back({.step = set.step, .file = peer, .sum = sum});
@@ -185,23 +185,23 @@ Result<std::optional<Beginning>> Search::mean_of(std::span<const CheckpointSet> 
       continue;
     }
     if (++count == 1) {
-      beginning.saved = std::move(*saved);
+      resume_point.saved = std::move(*saved);
       continue;
     }
-    float* const mean = beginning.saved.model.data();
+    float* const mean = resume_point.saved.model.data();
     for (std::size_t i = 0; i < layout_.size(); ++i)
       mean[i] += (saved->model[i] - mean[i]) / static_cast<float>(count);
   }
-  if (count == 0) return std::optional<Beginning>();
+  if (count == 0) return std::optional<ResumePoint>();
   const std::uint64_t first = sets.back().step;
   log_.info("begins with {}, after step{} {} of a run of {} with {} peers, at epoch {:.1f}",
             count == 1 ? "a saved model" : fmt::format("the mean of {} saved models", count),
             first == newest.step ? "" : fmt::format("s {} to", first), newest.step, newest.algorithm,
             newest.peers, newest.epoch);
-  return std::optional(std::move(beginning));
+  return std::optional(std::move(resume_point));
 }
 
-Result<Beginning> Search::follow() {
+Result<ResumePoint> Search::follow() {
   for (std::optional<SavedPeer> own;;) {
     std::string bytes;
     GOSSAMER_TRY(session_.wait([&] {
@@ -209,18 +209,18 @@ Result<Beginning> Search::follow() {
       return !bytes.empty();
     }));
     GOSSAMER_TRY_ASSIGN(const Offer offer, unpack(bytes));
-    if (offer.what == Offer::What::nothing) return Beginning();
-    Beginning beginning{Beginning::From::itself, offer.step, offer.epoch, offer.same_peers != 0,
+    if (offer.what == Offer::What::nothing) return ResumePoint();
+    ResumePoint resume_point{ResumePoint::From::itself, offer.step, offer.epoch, offer.same_peers != 0,
                         offer.processes,         {},         {}};
     if (offer.what == Offer::What::take_it && own) {
-      beginning.saved = std::move(*own);
-      return beginning;
+      resume_point.saved = std::move(*own);
+      return resume_point;
     }
     GOSSAMER_TRY_ASSIGN(own, read(offer));
     if (offer.what == Offer::What::mean) {
-      beginning.from = Beginning::From::mean;
-      if (own) beginning.saved = std::move(*own);
-      return beginning;
+      resume_point.from = ResumePoint::From::mean;
+      if (own) resume_point.saved = std::move(*own);
+      return resume_point;
     }
     GOSSAMER_TRY(session_.send(0, kOffer, problem_));
   }
@@ -228,12 +228,12 @@ Result<Beginning> Search::follow() {
 
 }  // namespace
 
-std::string settings_of_state(const RunFile& run) {
+std::string settings_of_state(const RunConfig& run) {
   constexpr std::string_view kSections[] = {"algorithm",   "topology",           "mixing",
-                                            "compression", "synchrony",          "outer",
-                                            "overlap",     "first_layers_first", "bucket_mib"};
-  std::vector<Fact> facts = settings_of(run);
-  std::erase_if(facts, [&](const Fact& fact) {
+                                            "compression", "synchronization",          "outer",
+                                            "overlap",     "priority_scheduling", "bucket_mib"};
+  std::vector<ConfigField> facts = settings_of(run);
+  std::erase_if(facts, [&](const ConfigField& fact) {
     const std::string_view section = std::string_view(fact.name).substr(0, fact.name.find('.'));
     return fact.name == "topology.peers" ||  // is compared by itself
            (fact.name != "trainer.batch_size" &&
@@ -242,9 +242,9 @@ std::string settings_of_state(const RunFile& run) {
   return fmt::format("{:x}", hash_of(facts));
 }
 
-Result<Beginning> find_beginning(Session& session, const RunFile& run, const std::string& out,
+Result<ResumePoint> find_resume_point(Session& session, const RunConfig& run, const std::string& out,
                                  const Layout& layout, const std::string& data, Log& log) {
-  if (session.newcomer()) return Beginning();
+  if (session.joining()) return ResumePoint();
   Search search(session, run, out, layout, data, log);
   return session.rank() == 0 ? search.lead() : search.follow();
 }

@@ -14,7 +14,7 @@
 
 namespace gossamer {
 
-struct Beginning {
+struct ResumePoint {
   enum class From : std::uint8_t {
     nothing,  // a new run
     itself,   // each peer goes on with what it has saved
@@ -33,12 +33,12 @@ struct Beginning {
 
 // A fingerprint of the settings that the saved state of single peers fits: how they exchange, and how many
 // samples a step has.
-std::string settings_of_state(const RunFile& run);
+std::string settings_of_state(const RunConfig& run);
 
 // Call it between join() and start() at all peers, or at none.  `out` is the run's folder, and `data` a
 // fingerprint of the training and test data.  Damaged files are said, and an older checkpoint is taken.
 // Errors: invalid_argument, if the checkpoint has another model or other data.
-Result<Beginning> find_beginning(Session& session, const RunFile& run, const std::string& out,
+Result<ResumePoint> find_resume_point(Session& session, const RunConfig& run, const std::string& out,
                                  const Layout& layout, const std::string& data, Log& log);
 
 }  // namespace gossamer

@@ -13,109 +13,109 @@
 namespace gossamer {
 namespace {
 
-Result<> check_synchrony(const ExchangeOptions& run, const MixerTraits& traits) {
-  const auto refuse = [&](std::string_view key, std::string_view why, std::string_view remedy) {
+Result<> check_synchronization(const ExchangeOptions& run, const MixerTraits& traits) {
+  const auto reject = [&](std::string_view key, std::string_view why, std::string_view remedy) {
     return fail(Errc::invalid_argument, fmt::format("{} with {}: {}; {}", key, run.algorithm, why, remedy));
   };
   const bool gradients = traits.exchanges == Exchanges::gradient;
-  if (traits.asynchronous != (run.synchrony.mode == Synchrony::async)) {
+  if (traits.asynchronous != (run.synchronization.mode == Synchronization::async)) {
     if (traits.asynchronous)
-      return refuse("synchrony.mode: " + std::string(name(run.synchrony.mode)),
+      return reject("synchronization.mode: " + std::string(name(run.synchronization.mode)),
                     "its peers exchange whenever they like, and there are no rounds to wait for",
-                    "use synchrony: {mode: async}");
-    return refuse("synchrony.mode: async", "its rounds need this round's neighbours",
-                  "use algorithm: ad-psgd, or parameter-server-async on a star, or synchrony: {mode: bulk}");
+                    "use synchronization: {mode: async}");
+    return reject("synchronization.mode: async", "its rounds need this round's neighbours",
+                  "use algorithm: ad-psgd, or parameter-server-async on a star, or synchronization: {mode: bulk}");
   }
-  if (run.synchrony.mode == Synchrony::stale && gradients)
-    return refuse("synchrony.mode: stale", "the optimizer needs the average gradient of this very step",
+  if (run.synchronization.mode == Synchronization::stale && gradients)
+    return reject("synchronization.mode: stale", "the optimizer needs the average gradient of this very step",
                   "use overlap: delayed, which is one step late");
-  if (gradients && run.synchrony.local_steps > 1)
-    return refuse("synchrony.local_steps", "gradients are exchanged at every step",
+  if (gradients && run.synchronization.local_steps > 1)
+    return reject("synchronization.local_steps", "gradients are exchanged at every step",
                   "use d-psgd on a complete graph for local SGD");
   const std::string overlap = fmt::format("overlap: {}", name(run.overlap));
-  if (run.overlap != Overlap::none && run.synchrony.mode != Synchrony::bulk)
-    return refuse(
+  if (run.overlap != Overlap::none && run.synchronization.mode != Synchronization::sync)
+    return reject(
         overlap,
-        fmt::format("synchrony.mode: {} never waits for the exchange as it is", name(run.synchrony.mode)),
+        fmt::format("synchronization.mode: {} never waits for the exchange as it is", name(run.synchronization.mode)),
         "drop one of the two");
   const Algorithm* algorithm = find_algorithm(run.algorithm);
   if (run.overlap == Overlap::delayed && !gradients && algorithm && algorithm->own_momentum)
-    return refuse(
+    return reject(
         overlap,
         "its next step needs the exchange of the last one, which would have come or not as the network likes",
         "use overlap: none or layerwise");
   if (run.overlap == Overlap::layerwise && algorithm && algorithm->whole_vectors)
-    return refuse(overlap, "it compares whole models, which it does not have part by part",
+    return reject(overlap, "it compares whole models, which it does not have part by part",
                   "use overlap: delayed");
   if (run.overlap == Overlap::layerwise && run.bucket_mib == 0) {
     if (run.membership.mode == MembershipMode::elastic)
-      return refuse("bucket_mib: auto", "peers that come later have not measured with the others",
+      return reject("bucket_mib: auto", "peers that come later have not measured with the others",
                     "use a number of MiB, or membership.mode: fixed");
-    if (run.synchrony.backup_workers > 0)
-      return refuse("bucket_mib: auto and synchrony.backup_workers",
+    if (run.synchronization.backup_workers > 0)
+      return reject("bucket_mib: auto and synchronization.backup_workers",
                     "late payloads would come in other parts than those that are exchanged now",
                     "use a number of MiB");
   }
-  if (run.first_layers_first && run.bucket_mib == 0)
-    return refuse("first_layers_first and bucket_mib: auto",
+  if (run.priority_scheduling && run.bucket_mib == 0)
+    return reject("priority_scheduling and bucket_mib: auto",
                   "layers are merged so that the last exchange ends earliest, and here the first one counts",
                   "use a number of MiB");
-  if (run.first_layers_first && run.membership.mode == MembershipMode::elastic)
-    return refuse("first_layers_first",
+  if (run.priority_scheduling && run.membership.mode == MembershipMode::elastic)
+    return reject("priority_scheduling",
                   "a newcomer gets the model of a member between two steps, when it is not whole",
                   "use membership.mode: fixed");
   if (run.overlap == Overlap::layerwise && run.mixing.order == MixingOrder::combine_then_adapt)
-    return refuse(overlap + " and mixing.order: combine-then-adapt",
+    return reject(overlap + " and mixing.order: combine-then-adapt",
                   "the model leaves before its gradient is computed", "use overlap: delayed");
   if (run.mixing.order == MixingOrder::combine_then_adapt &&
-      (gradients || run.synchrony.mode != Synchrony::bulk))
-    return refuse("mixing.order: combine-then-adapt", "it orders a model's step and its bulk exchange",
+      (gradients || run.synchronization.mode != Synchronization::sync))
+    return reject("mixing.order: combine-then-adapt", "it orders a model's step and its bulk exchange",
                   "use adapt-then-combine");
   return {};
 }
 
 // What stands around the mixer: the outer optimizer and the exact averages.
 Result<> check_around(const ExchangeOptions& run, const MixerTraits& traits) {
-  const auto refuse = [&](std::string_view key, std::string_view why, std::string_view remedy) {
+  const auto reject = [&](std::string_view key, std::string_view why, std::string_view remedy) {
     return fail(Errc::invalid_argument, fmt::format("{} with {}: {}; {}", key, run.algorithm, why, remedy));
   };
   const Algorithm* algorithm = find_algorithm(run.algorithm);
-  const SynchronyOptions& synchrony = run.synchrony;
+  const SynchronizationOptions& synchronization = run.synchronization;
   const bool gradients = traits.exchanges == Exchanges::gradient;
-  if (synchrony.local_steps == 1 && (synchrony.mixing_steps > 1 || synchrony.local_from > 0))
-    return refuse(synchrony.mixing_steps > 1 ? "synchrony.mixing_steps" : "synchrony.local_from",
-                  "every step ends with an exchange anyway", "use synchrony.local_steps, too");
+  if (synchronization.local_steps == 1 && (synchronization.mixing_steps > 1 || synchronization.local_sgd_start_step > 0))
+    return reject(synchronization.mixing_steps > 1 ? "synchronization.mixing_steps" : "synchronization.local_sgd_start_step",
+                  "every step ends with an exchange anyway", "use synchronization.local_steps, too");
   if (run.outer.nesterov && run.outer.momentum == 0)
-    return refuse("outer.nesterov", "there is no momentum", "use outer.momentum, too");
-  if (run.ratio_warmup > 0 && synchrony.mode != Synchrony::bulk)
-    return refuse("compression.warmup", "both ends of an edge must be in the same round",
-                  "use synchrony: {mode: bulk}");
-  for (const std::string_view key : {"outer", "synchrony.average_every"}) {
-    if (key == "outer" ? !run.outer.active() : synchrony.average_every == 0) continue;
+    return reject("outer.nesterov", "there is no momentum", "use outer.momentum, too");
+  if (run.ratio_warmup > 0 && synchronization.mode != Synchronization::sync)
+    return reject("compression.warmup", "both ends of an edge must be in the same round",
+                  "use synchronization: {mode: bulk}");
+  for (const std::string_view key : {"outer", "synchronization.average_every"}) {
+    if (key == "outer" ? !run.outer.active() : synchronization.average_every == 0) continue;
     if (gradients)
-      return refuse(key, "its peers average gradients, and have one model anyway",
-                    "use algorithm: d-psgd with synchrony.local_steps");
-    if (synchrony.mode != Synchrony::bulk)
-      return refuse(key, "it belongs to rounds that end before the next one begins",
-                    "use synchrony: {mode: bulk} and an algorithm with rounds, such as d-psgd");
+      return reject(key, "its peers average gradients, and have one model anyway",
+                    "use algorithm: d-psgd with synchronization.local_steps");
+    if (synchronization.mode != Synchronization::sync)
+      return reject(key, "it belongs to rounds that end before the next one begins",
+                    "use synchronization: {mode: bulk} and an algorithm with rounds, such as d-psgd");
   }
-  if (run.outer.active() && algorithm && algorithm->own_momentum && synchrony.average_every == 0)
-    return refuse("outer", "it says itself how displacements become steps", "use algorithm: d-psgd");
-  if (synchrony.average_every == 0) return {};
+  if (run.outer.active() && algorithm && algorithm->own_momentum && synchronization.average_every == 0)
+    return reject("outer", "it says itself how displacements become steps", "use algorithm: d-psgd");
+  if (synchronization.average_every == 0) return {};
   if (run.membership.mode == MembershipMode::elastic)
-    return refuse("synchrony.average_every with membership.mode: elastic", "an average needs all peers",
+    return reject("synchronization.average_every with membership.mode: elastic", "an average needs all peers",
                   "use membership.mode: fixed");
   if (algorithm && algorithm->shape == Shape::star)
-    return refuse("synchrony.average_every", "its hub averages all models in every round",
-                  "use synchrony.local_steps");
+    return reject("synchronization.average_every", "its hub averages all models in every round",
+                  "use synchronization.local_steps");
   if (algorithm && !algorithm->keeps_mean)
-    return refuse("synchrony.average_every",
+    return reject("synchronization.average_every",
                   "it does not keep the mean of the models, so an exact average would change its result",
                   "use algorithm: d-psgd");
   return {};
 }
 
-Result<> check_optimizer(const RunFile& run) {
+Result<> check_optimizer(const RunConfig& run) {
   const Algorithm* algorithm = find_algorithm(run.algorithm);
   const OptimizerOptions& optimizer = run.trainer.optimizer;
   if (optimizer.clip > 0 && run.overlap == Overlap::layerwise)
@@ -131,50 +131,50 @@ Result<> check_optimizer(const RunFile& run) {
                                                   run.algorithm));
 }
 
-Result<> check_adaptation(const RunFile& run) {
+Result<> check_adaptation(const RunConfig& run) {
   if (run.trainer.adapt_every == 0) return {};
   const Algorithm* algorithm = find_algorithm(run.algorithm);
-  const auto refuse = [](std::string_view why) {
+  const auto reject = [](std::string_view why) {
     return fail(Errc::invalid_argument, fmt::format("trainer.adapt_every: {}", why));
   };
   if (algorithm && algorithm->exchanges == Exchanges::gradient)
-    return refuse("peers exchange gradients in every step; use algorithm: d-psgd");
-  if (run.synchrony.local_steps == 1)
-    return refuse("every step ends with an exchange from the beginning; use synchrony.local_steps, too");
+    return reject("peers exchange gradients in every step; use algorithm: d-psgd");
+  if (run.synchronization.local_steps == 1)
+    return reject("every step ends with an exchange from the beginning; use synchronization.local_steps, too");
   if (run.membership.mode == MembershipMode::elastic)
-    return refuse("newcomers count rounds by local steps that stay; use membership.mode: fixed");
+    return reject("newcomers count rounds by local steps that stay; use membership.mode: fixed");
   if (run.node_processes > 1)
-    return refuse("the processes of a node do not share their losses; use node: {processes: 1}");
+    return reject("the processes of a node do not share their losses; use node: {processes: 1}");
   return {};
 }
 
-Result<> check_time(const RunFile& run) {
+Result<> check_time(const RunConfig& run) {
   if (run.trainer.time == Duration::zero()) return {};
-  const auto refuse = [](std::string_view why) {
+  const auto reject = [](std::string_view why) {
     return fail(Errc::invalid_argument, fmt::format("trainer.time: {}", why));
   };
-  if (run.synchrony.mode != Synchrony::async)
-    return refuse(
-        "peers that wait for each other take equally many steps; use trainer.steps, or synchrony.mode: "
+  if (run.synchronization.mode != Synchronization::async)
+    return reject(
+        "peers that wait for each other take equally many steps; use trainer.steps, or synchronization.mode: "
         "async");
   if (run.trainer.adapt_every > 0)
-    return refuse("with trainer.adapt_every all peers take equally many steps; use trainer.steps");
+    return reject("with trainer.adapt_every all peers take equally many steps; use trainer.steps");
   if (run.membership.mode == MembershipMode::elastic)
-    return refuse("newcomers do not know when the run began; use membership.mode: fixed");
+    return reject("newcomers do not know when the run began; use membership.mode: fixed");
   if (run.node_processes > 1)
-    return refuse("the processes of a node end after the same step; use node: {processes: 1}");
+    return reject("the processes of a node end after the same step; use node: {processes: 1}");
   return {};
 }
 
-Result<> check_catching_up(const RunFile& run) {
-  const auto refuse = [](std::string_view why) {
+Result<> check_catching_up(const RunConfig& run) {
+  const auto reject = [](std::string_view why) {
     return fail(Errc::invalid_argument, fmt::format("trainer.catch_up: {}", why));
   };
   if (!run.trainer.catch_up) return {};
-  if (run.synchrony.backup_workers == 0)
-    return refuse("no peer goes on without one that lags; use synchrony.backup_workers, too");
+  if (run.synchronization.backup_workers == 0)
+    return reject("no peer goes on without one that lags; use synchronization.backup_workers, too");
   if (run.node_processes > 1)
-    return refuse("the processes of a node compute each gradient together; use node: {processes: 1}");
+    return reject("the processes of a node compute each gradient together; use node: {processes: 1}");
   return {};
 }
 
@@ -217,12 +217,12 @@ Result<> check_connected(const Topology& topology) {
 
 }  // namespace
 
-Result<> check_run(const RunFile& run) {
+Result<> check_run(const RunConfig& run) {
   if (const auto fits = check_parts(run); !fits) return fail(run.name, fits.error());
   return {};
 }
 
-Result<> check_parts(const RunFile& run) {
+Result<> check_parts(const RunConfig& run) {
   GOSSAMER_TRY(check_optimizer(run));
   GOSSAMER_TRY(check_adaptation(run));
   GOSSAMER_TRY(check_time(run));
@@ -251,7 +251,7 @@ Result<> check_exchange(const ExchangeOptions& run) {
     GOSSAMER_TRY_ASSIGN(const auto mixer,
                         make_mixer(run.algorithm, mixer_setup(run, self, *topology, *compressor, layout)));
     if (self > 0) continue;
-    GOSSAMER_TRY(check_synchrony(run, mixer->traits()));
+    GOSSAMER_TRY(check_synchronization(run, mixer->traits()));
     GOSSAMER_TRY(check_around(run, mixer->traits()));
     if (mixer->traits().uses_graph) GOSSAMER_TRY(check_connected(*topology));
   }
@@ -259,21 +259,21 @@ Result<> check_exchange(const ExchangeOptions& run) {
 }
 
 Result<> check_slices(const ExchangeOptions& run) {
-  const auto refuse = [&](std::string_view what, std::string_view why, std::string_view remedy) {
+  const auto reject = [&](std::string_view what, std::string_view why, std::string_view remedy) {
     return fail(Errc::invalid_argument, fmt::format("{} with nodes as peers: {}; {}", what, why, remedy));
   };
   const Algorithm* algorithm = find_algorithm(run.algorithm);
   if (algorithm && algorithm->whole_vectors)
-    return refuse(run.algorithm, "it needs the norm of whole models, and each process exchanges a slice",
+    return reject(run.algorithm, "it needs the norm of whole models, and each process exchanges a slice",
                   "use d-psgd");
   if (run.algorithm == "power-gossip")
-    return refuse(run.algorithm, "it compresses whole matrices, which slices cut",
+    return reject(run.algorithm, "it compresses whole matrices, which slices cut",
                   "use choco-sgd, whose codecs take any vector");
   if (run.membership.mode == MembershipMode::elastic)
-    return refuse("membership.mode: elastic", "a node without one of its processes cannot go on",
+    return reject("membership.mode: elastic", "a node without one of its processes cannot go on",
                   "use membership: {mode: fixed}, and checkpoints");
   if (run.overlap == Overlap::layerwise)
-    return refuse("overlap: layerwise", "each process has a slice of the gradient only when all is there",
+    return reject("overlap: layerwise", "each process has a slice of the gradient only when all is there",
                   "use overlap: delayed");
   return {};
 }

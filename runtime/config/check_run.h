@@ -1,4 +1,4 @@
-// Checks before any process starts whether algorithm, topology, codec, synchrony and overlap fit together.
+// Checks before any process starts whether algorithm, topology, codec, synchronization and overlap fit together.
 // A refusal names the reason and the nearest choice that works.
 #pragma once
 
@@ -8,9 +8,9 @@
 namespace gossamer {
 
 // Touches no data file.  Errors: invalid_argument, unsupported; they begin with the run's name.
-Result<> check_run(const RunFile& run);
+Result<> check_run(const RunConfig& run);
 // The same without that name: the sentence alone.
-Result<> check_parts(const RunFile& run);
+Result<> check_parts(const RunConfig& run);
 // What a session needs of it.
 Result<> check_exchange(const ExchangeOptions& options);
 

@@ -13,17 +13,17 @@ std::vector<Choice> choices() {
   constexpr std::string_view kUneven =
       "[[0, 1], [1, 2], [2, 3], [3, 4], [4, 5], [5, 6], [6, 7], [7, 0], [0, 4]]";
   std::vector<Choice> all = {
-      {"synchrony", "bulk", {{"synchrony.mode", "bulk"}}},
-      {"synchrony", "stale", {{"synchrony.mode", "stale"}, {"synchrony.stale", "2"}}},
-      {"synchrony", "async", {{"synchrony.mode", "async"}}},
-      {"backup workers", "one", {{"synchrony.backup_workers", "1"}}},
-      {"local steps", "several", {{"synchrony.local_steps", "4"}}},
+      {"synchronization", "bulk", {{"synchronization.mode", "bulk"}}},
+      {"synchronization", "stale", {{"synchronization.mode", "stale"}, {"synchronization.stale", "2"}}},
+      {"synchronization", "async", {{"synchronization.mode", "async"}}},
+      {"backup workers", "one", {{"synchronization.backup_workers", "1"}}},
+      {"local steps", "several", {{"synchronization.local_steps", "4"}}},
       {"outer optimizer", "momentum", {{"outer.rate", "0.7"}, {"outer.momentum", "0.5"}}},
-      {"exact average", "every 4 rounds", {{"synchrony.average_every", "4"}}},
+      {"exact average", "every 4 rounds", {{"synchronization.average_every", "4"}}},
       {"overlap", "none", {{"overlap", "none"}}},
       {"overlap", "delayed", {{"overlap", "delayed"}}},
       {"overlap", "layerwise", {{"overlap", "layerwise"}}},
-      {"overlap", "first layers first", {{"overlap", "layerwise"}, {"first_layers_first", "true"}}},
+      {"overlap", "first layers first", {{"overlap", "layerwise"}, {"priority_scheduling", "true"}}},
       {"membership", "fixed", {{"membership.mode", "fixed"}}},
       {"membership", "elastic", {{"membership.mode", "elastic"}}},
   };
@@ -50,17 +50,17 @@ std::string written(const Choice& choice) {
   return text;
 }
 
-Result<RunFile> run_of(const Algorithm& algorithm, std::span<const Choice> over) {
+Result<RunConfig> run_of(const Algorithm& algorithm, std::span<const Choice> over) {
   Overrides overrides{.sets = {}, .peers = kCombinedPeers, .environment = Environment{}};
   for (const Choice& choice : over)
     for (const Choice::Setting& setting : choice.settings)
       overrides.sets.emplace_back(setting.key, setting.value);
-  return parse_run_file(fmt::format("algorithm: {}\ntrainer: {{task: quadratic}}\n", algorithm.name),
+  return parse_run_config(fmt::format("algorithm: {}\ntrainer: {{task: quadratic}}\n", algorithm.name),
                         std::string(algorithm.name), overrides);
 }
 
 Result<> combine(const Algorithm& algorithm, std::span<const Choice> over) {
-  GOSSAMER_TRY_ASSIGN(const RunFile run, run_of(algorithm, over));
+  GOSSAMER_TRY_ASSIGN(const RunConfig run, run_of(algorithm, over));
   return check_parts(run);
 }
 

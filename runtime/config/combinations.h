@@ -19,10 +19,10 @@ namespace gossamer {
 // One value of one knob, as a run file writes it.
 struct Choice {
   struct Setting {
-    std::string_view key;  // "synchrony.mode"
+    std::string_view key;  // "synchronization.mode"
     std::string_view value;
   };
-  std::string_view knob;   // "synchrony"
+  std::string_view knob;   // "synchronization"
   std::string_view value;  // "bulk": the title of its column
   std::vector<Setting> settings;
 };
@@ -33,12 +33,12 @@ constexpr std::size_t kCombinedPeers = 8;
 // In the order of the table, all values of a knob one after another.
 std::vector<Choice> choices();
 
-// "synchrony.mode: bulk", joined by commas.
+// "synchronization.mode: bulk", joined by commas.
 std::string written(const Choice& choice);
 
 // The preset of `algorithm`, of kCombinedPeers peers, with `over` written over it; where two set the same key
 // the later one wins. Reads neither files nor environment.
-Result<RunFile> run_of(const Algorithm& algorithm, std::span<const Choice> over);
+Result<RunConfig> run_of(const Algorithm& algorithm, std::span<const Choice> over);
 
 // Whether that run makes sense.  Errors: why it does not, and the nearest choice that does.
 Result<> combine(const Algorithm& algorithm, std::span<const Choice> over);

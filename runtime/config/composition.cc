@@ -41,17 +41,17 @@ StepRules step_rules(const CompressionOptions& codec) {
 }  // namespace
 
 std::size_t rounds_open(const ExchangeOptions& options) {
-  return options.synchrony.mode == Synchrony::stale ? options.synchrony.stale + std::size_t{1} : 1;
+  return options.synchronization.mode == Synchronization::stale ? options.synchronization.stale + std::size_t{1} : 1;
 }
 
-std::size_t gap_max(const ExchangeOptions& options) {
+std::size_t max_lag(const ExchangeOptions& options) {
   // A round that is still open may end without a payload when the next one begins.
-  return options.synchrony.backup_workers == 0
+  return options.synchronization.backup_workers == 0
              ? 0
-             : std::max<std::size_t>(options.synchrony.gap_max, rounds_open(options) - 1);
+             : std::max<std::size_t>(options.synchronization.max_lag, rounds_open(options) - 1);
 }
 
-std::vector<LayoutPart> cut_into_parts(const ExchangeOptions& options, const Layout& layout) {
+std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout) {
   constexpr std::size_t kPartsMax = 32;    // a channel has at most 64 slots, and a part may need two
   constexpr std::size_t kMergedMost = 64;  // several are merged
   if (options.overlap != Overlap::layerwise) return cut(layout, layout.size(), 1);
@@ -65,7 +65,7 @@ std::size_t exchanges_abreast(const ExchangeOptions& options, std::size_t parts)
 }
 
 std::uint32_t window_for(const ExchangeOptions& options, std::size_t parts) {
-  const std::size_t payloads = (2 + gap_max(options)) * exchanges_abreast(options, parts);
+  const std::size_t payloads = (2 + max_lag(options)) * exchanges_abreast(options, parts);
   return static_cast<std::uint32_t>(std::clamp<std::size_t>(payloads, 2, 64));
 }
 
@@ -104,7 +104,7 @@ MixerSetup mixer_setup(const ExchangeOptions& options, PeerId self, const Topolo
           .verify_replicas = mixing.verify_replicas,
           .elastic = options.membership.mode == MembershipMode::elastic,
           .rounds_open = rounds_open(options),
-          .backup_workers = options.synchrony.backup_workers,
+          .backup_workers = options.synchronization.backup_workers,
           .momentum = mixing.momentum,
           .clip = mixing.clip,
           .bound = mixing.bound,
@@ -128,7 +128,7 @@ Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, con
   GOSSAMER_TRY_ASSIGN(auto mixer, make_mixer(options.algorithm, setup));
   if (const auto* const codec = dynamic_cast<const RatioWarmup*>(setup.compressor))
     mixer = with_ratio_warmup(std::move(mixer), *codec);
-  const std::uint32_t every = options.synchrony.average_every;
+  const std::uint32_t every = options.synchronization.average_every;
   if (every == 0)
     return options.outer.active() ? with_outer_optimizer(std::move(mixer), options.outer, setup, vector_rests)
                                   : std::move(mixer);
@@ -138,7 +138,7 @@ Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, con
   return with_periodic_average(std::move(mixer), std::move(average), every);
 }
 
-double batch_gain(const ExchangeOptions& options, std::size_t peers) {
+double lr_scale(const ExchangeOptions& options, std::size_t peers) {
   const Algorithm* algorithm = find_algorithm(options.algorithm);
   const bool own_batch = algorithm != nullptr && algorithm->exchanges == Exchanges::model;
   return own_batch ? std::sqrt(static_cast<double>(peers)) : 1;

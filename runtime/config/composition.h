@@ -16,10 +16,10 @@ namespace gossamer {
 std::size_t rounds_open(const ExchangeOptions& options);
 
 // Rounds that a neighbour may lag whose vectors come too late; 0 without backup workers.
-std::size_t gap_max(const ExchangeOptions& options);
+std::size_t max_lag(const ExchangeOptions& options);
 
 // The parts in which a vector of this layout is exchanged: several under `overlap: layerwise`, else one.
-std::vector<LayoutPart> cut_into_parts(const ExchangeOptions& options, const Layout& layout);
+std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout);
 
 // How many exchanges are under way at once, at most, if the vector has so many parts.
 std::size_t exchanges_abreast(const ExchangeOptions& options, std::size_t parts);
@@ -43,9 +43,9 @@ Result<std::unique_ptr<Compressor>> compose_codec(const ExchangeOptions& options
 // The mixer with all that the options put around it.  Errors: as make_mixer().
 Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, const MixerSetup& setup);
 
-// `batch_gain: auto`, for Adam and its kin: a peer's second moment holds the noise of its own small batch, so
+// `lr_scale: auto`, for Adam and its kin: a peer's second moment holds the noise of its own small batch, so
 // the mean of n peers' steps is up to sqrt(n) times too short.
-double batch_gain(const ExchangeOptions& options, std::size_t peers);
+double lr_scale(const ExchangeOptions& options, std::size_t peers);
 
 // What the gradient of a peer that holds `own_samples` of `all_samples` is multiplied by.
 double gradient_scale(const ExchangeOptions& options, std::uint64_t own_samples, std::uint64_t all_samples,

@@ -46,7 +46,7 @@ bool of_slurm(const LauncherVariables& launcher, const Environment& environment)
                                       environment.contains("SLURM_STEP_NUM_TASKS"));
 }
 
-void ask_slurm(const Environment& environment, Place& place) {
+void ask_slurm(const Environment& environment, LaunchInfo& place) {
   std::size_t job = 0, step = 0;
   if (!parse(value_of(environment, "SLURM_JOB_ID"), &job) ||
       !parse(value_of(environment, "SLURM_STEP_ID"), &step))
@@ -67,7 +67,7 @@ void ask_slurm(const Environment& environment, Place& place) {
 }
 
 // Fills in what a launcher says of the place where its processes meet.
-void ask_launcher(const LauncherVariables& launcher, const Environment& environment, Place& place) {
+void ask_launcher(const LauncherVariables& launcher, const Environment& environment, LaunchInfo& place) {
   if (of_slurm(launcher, environment)) return ask_slurm(environment, place);
   if (!place.rendezvous.empty()) return;
   const std::string_view peers = value_of(environment, launcher.peers);
@@ -155,8 +155,8 @@ Result<> check_rendezvous(const std::string& address) {
   return {};
 }
 
-Result<PlaceFlags> place_in(const TopologySpec& topology, const std::string& rank) {
-  PlaceFlags place{.peers = topology.peers};
+Result<LaunchFlags> place_in(const TopologySpec& topology, const std::string& rank) {
+  LaunchFlags place{.peers = topology.peers};
   if (!topology.members.empty() && topology.members.front().port != 0)
     place.rendezvous = fmt::format("{}:{}", topology.members.front().host, topology.members.front().port);
   if (rank.empty()) return place;
@@ -172,9 +172,9 @@ Result<PlaceFlags> place_in(const TopologySpec& topology, const std::string& ran
   return place;
 }
 
-Result<Place> find_place(const PlaceFlags& flags, const Environment& environment,
-                         const PlaceFlags& otherwise) {
-  Place place;
+Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environment& environment,
+                         const LaunchFlags& otherwise) {
+  LaunchInfo place;
   std::optional<std::size_t> rank = flags.rank, peers = flags.peers;
   place.rendezvous = flags.rendezvous;
   place.source = "flags";
@@ -203,7 +203,7 @@ Result<Place> find_place(const PlaceFlags& flags, const Environment& environment
     GOSSAMER_TRY(from_variable(&peers, launcher->peers, name));
   }
   // A rendezvous without a rank is a mistake, so that process is not alone.
-  if (otherwise.alone && !rank && !peers && place.rendezvous.empty()) return Place{.source = "alone"};
+  if (otherwise.alone && !rank && !peers && place.rendezvous.empty()) return LaunchInfo{.source = "alone"};
   if (launcher != std::end(kLaunchers)) {
     ask_launcher(*launcher, environment, place);
     // A peer with a rank of its own may replace one of another launch.
@@ -252,7 +252,7 @@ std::optional<std::size_t> local_rank(const Environment& environment) {
   return {};
 }
 
-Result<> find_rendezvous(Place& place, const Environment& environment, const std::string& network,
+Result<> find_rendezvous(LaunchInfo& place, const Environment& environment, const std::string& network,
                          Duration deadline, const std::function<bool()>& interrupted) {
   if (!place.rendezvous.empty() || place.peers == 1) return {};
   std::string own;

@@ -18,7 +18,7 @@
 
 namespace gossamer {
 
-struct Place {
+struct LaunchInfo {
   PeerId rank = 0;
   std::size_t peers = 1;
   std::string rendezvous;  // host:port where rank 0 listens and all others connect; empty: `store` tells
@@ -35,7 +35,7 @@ struct Place {
   std::shared_ptr<const ReservedPort> port;  // of the rendezvous, until the peer listens there
 };
 
-struct PlaceFlags {
+struct LaunchFlags {
   std::optional<std::size_t> rank;
   std::optional<std::size_t> peers;
   std::string rendezvous;
@@ -43,13 +43,13 @@ struct PlaceFlags {
 };
 
 // What a topology says of the peer that `rank` names, by number or by name; empty: of any peer.
-Result<PlaceFlags> place_in(const TopologySpec& topology, const std::string& rank);
+Result<LaunchFlags> place_in(const TopologySpec& topology, const std::string& rank);
 
 // Flags come before GOSSAMER_RANK, GOSSAMER_PEERS and GOSSAMER_RENDEZVOUS, and these before a launcher's
 // variables, for each of the three values.  Errors: invalid_argument for a missing or contradictory value.
 // `otherwise` has what the topology file says; it counts if nothing else does.
-Result<Place> find_place(const PlaceFlags& flags, const Environment& environment,
-                         const PlaceFlags& otherwise = {});
+Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environment& environment,
+                         const LaunchFlags& otherwise = {});
 
 // The number of this process among those that its launcher started on this host, if one says it.  A peer uses
 // the GPU with this number, modulo the number of GPUs that are visible to it.
@@ -57,7 +57,7 @@ std::optional<std::size_t> local_rank(const Environment& environment);
 
 // Fills in the rendezvous if only the launcher's store can tell it.  Rank 0 then chooses a free port of
 // `network` (an interface, subnet or address; empty: the one by which its host is known).  Waits for rank 0.
-Result<> find_rendezvous(Place& place, const Environment& environment, const std::string& network,
+Result<> find_rendezvous(LaunchInfo& place, const Environment& environment, const std::string& network,
                          Duration deadline, const std::function<bool()>& interrupted);
 
 // "host:port" or "[v6 address]:port" with a port in 1 .. 65535.

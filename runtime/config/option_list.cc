@@ -33,7 +33,7 @@ struct Options {
   }
 };
 
-void add_run(RunFile& run, Options& to) {
+void add_run(RunConfig& run, Options& to) {
   Seeds& seeds = run.seeds;
   // Read before all others; the lines of the file that it names count as if they stood here.
   to.add(
@@ -57,7 +57,7 @@ void add_run(RunFile& run, Options& to) {
          "larger ones have less overhead; `auto` [measures both](algorithms.md#merged-layers) in the first "
          "rounds",
          {"overlap", "layerwise"});
-  to.add("first_layers_first", flag(run.first_layers_first),
+  to.add("priority_scheduling", flag(run.priority_scheduling),
          "waiting parts of the first layers leave before those of the others, and the next step [begins with "
          "the layers](algorithms.md#the-first-layers-first) whose exchange has ended",
          {"overlap", "layerwise"});
@@ -102,46 +102,46 @@ void add_topology(Options& to) {
              option.help);
 }
 
-void add_exchange(RunFile& run, Options& to) {
-  SynchronyOptions& synchrony = run.synchrony;
+void add_exchange(RunConfig& run, Options& to) {
+  SynchronizationOptions& synchronization = run.synchronization;
   CompressionOptions& codec = run.compression;
   MixingOptions& mixing = run.mixing;
   constexpr CodecId kValues[] = {CodecId::none, CodecId::fp16, CodecId::bf16,   CodecId::fp8,
                                  CodecId::int8, CodecId::int4, CodecId::natural};
   std::vector<std::pair<std::string_view, CodecId>> values;
   for (const CodecId each : kValues) values.emplace_back(name(each), each);
-  to.add("synchrony.mode", word(synchrony.mode),
+  to.add("synchronization.mode", word(synchronization.mode),
          "`bulk` waits for the neighbours of the round (never for all peers) and is reproducible to the bit; "
          "`stale` lets them lag; `async` waits for no peer, except for its own exchange when that is late by "
-         "far (`skips_max`)");
+         "far (`max_skips`)");
   to.add(
-      "synchrony.stale", count(synchrony.stale, kUpToMillion),
+      "synchronization.stale", count(synchronization.stale, kUpToMillion),
       "how many rounds a neighbour may lag. `d-psgd` takes smaller steps towards its neighbours the larger "
       "it is ([why](algorithms.md#what-all-of-them-share))",
-      {"synchrony.mode", "stale"});
-  to.add("synchrony.skips_max", count(synchrony.skips_max, kUpToMillion),
+      {"synchronization.mode", "stale"});
+  to.add("synchronization.max_skips", count(synchronization.max_skips, kUpToMillion),
          "how many publications in a row may find the last exchange still open before the peer waits for it. "
          "Theory wants bounded staleness, and a peer that never waits on a slow network hardly mixes; eight "
          "steps hide most round trips",
-         {"synchrony.mode", "async"});
-  to.add("synchrony.backup_workers", count(synchrony.backup_workers, {.least = 0, .most = 1'000'000}),
+         {"synchronization.mode", "async"});
+  to.add("synchronization.backup_workers", count(synchronization.backup_workers, {.least = 0, .most = 1'000'000}),
          "a round waits for all of its neighbours but so many, and for one at least. What comes later is "
          "dropped, so a peer that is slow now and then slows no other "
          "([why](algorithms.md#backup-workers))");
   to.add(
-      "synchrony.gap_max", count(synchrony.gap_max, {.least = 1, .most = 62}),
+      "synchronization.max_lag", count(synchronization.max_lag, {.least = 1, .most = 62}),
       "backup_workers: how many rounds a neighbour may lag before the peers that go on without it wait. Each "
       "neighbour's mailbox has room for so many models more");
-  to.add("synchrony.local_steps", count(synchrony.local_steps, kUpToMillion),
+  to.add("synchronization.local_steps", count(synchronization.local_steps, kUpToMillion),
          "optimizer steps between two rounds of gossip; more send less and drift further");
-  to.add("synchrony.mixing_steps", count(synchrony.mixing_steps, kUpToMillion),
+  to.add("synchronization.mixing_steps", count(synchronization.mixing_steps, kUpToMillion),
          "so many steps in a row end with a round, after `local_steps` - 1 that do not: I2 of PD-SGD and "
          "LD-SGD, whose I1 is `local_steps` - 1");
-  to.add("synchrony.local_from", count(synchrony.local_from, {.least = 0, .most = kStepsMax}),
+  to.add("synchronization.local_sgd_start_step", count(synchronization.local_sgd_start_step, {.least = 0, .most = kStepsMax}),
          "so many first steps all end with a round, whatever `local_steps` says (post-local SGD: until the "
          "learning rate falls for the first time)");
   to.add(
-      "synchrony.average_every", count(synchrony.average_every, {.least = 0, .most = 1'000'000}),
+      "synchronization.average_every", count(synchronization.average_every, {.least = 0, .most = 1'000'000}),
       "every so many rounds, all peers average their models exactly, uncompressed, instead of mixing them "
       "with their neighbours' (Gossip-PGA); 0: never ([why](algorithms.md#local-steps-and-exact-averages))");
 
@@ -269,12 +269,12 @@ void add_trainer(TrainerOptions& trainer, Options& to) {
          "ones; if `trainer.steps` is set, it stays the most that a peer takes",
          kLoop);
   to.add("trainer.adapt_every", count(trainer.adapt_every, {.least = 0, .most = kStepsMax}),
-         "after every so many steps, `synchrony.local_steps` becomes its first value times sqrt(loss / first "
+         "after every so many steps, `synchronization.local_steps` becomes its first value times sqrt(loss / first "
          "loss), with the mean loss of all peers since the last time (AdaComm); 0: it stays",
          kLoop);
   to.add(
       "trainer.catch_up", flag(trainer.catch_up),
-      "with `synchrony.backup_workers`: a peer that lags by half of `gap_max` takes part in the next rounds "
+      "with `synchronization.backup_workers`: a peer that lags by half of `max_lag` takes part in the next rounds "
       "without computing gradients, until it has caught up (Hop's skipped iterations). So a peer that is "
       "always "
       "slow slows no other either",
@@ -326,7 +326,7 @@ void add_trainer(TrainerOptions& trainer, Options& to) {
          {"trainer.partition.scheme", "dirichlet"});
   to.add("trainer.partition.shards", count(partition.shards, kAtLeastOne),
          "pieces of the label-sorted set per peer", {"trainer.partition.scheme", "by-label"});
-  to.add("trainer.partition.samples_min", count(partition.samples_min, kAtLeastOne),
+  to.add("trainer.partition.min_samples", count(partition.min_samples, kAtLeastOne),
          "what every peer gets at least", kLoop);
 
   to.add("trainer.optimizer.name", word(optimizer.name, {"sgd", "adamw"}), "how gradients become steps",
@@ -346,7 +346,7 @@ void add_trainer(TrainerOptions& trainer, Options& to) {
          kAdamw);
   to.add("trainer.optimizer.epsilon", number(optimizer.epsilon, kPositive), "keeps the divisor above 0",
          kAdamw);
-  to.add("trainer.optimizer.batch_gain", number_or_auto(optimizer.batch_gain, kPositive),
+  to.add("trainer.optimizer.lr_scale", number_or_auto(optimizer.lr_scale, kPositive),
          "steps are so many times as long, because a peer sees a smaller batch than the mean model does "
          "([why](algorithms.md#adam)); `auto`: the square root of the number of peers if models are mixed, "
          "1 if gradients are",
@@ -372,13 +372,13 @@ void add_trainer(TrainerOptions& trainer, Options& to) {
          "how many times as long as they would", kLoop, "required in `slow`");
 }
 
-void add_process(RunFile& run, Options& to) {
+void add_process(RunConfig& run, Options& to) {
   to.add("node.processes", count(run.node_processes, {.least = 1, .most = 64}),
          "how many processes of a host are one peer: inside they average, and between nodes each exchanges a "
          "slice ([nodes as peers](gpu.md#nodes-as-peers)). `topology.peers` then counts nodes",
          {"trainer.task", "quadratic, linear, logistic, mlp", true});
   TransportOptions& transport = run.transport;
-  DeadlineOptions& deadlines = run.deadlines;
+  TimeoutOptions& timeouts = run.timeouts;
   MembershipOptions& membership = run.membership;
   constexpr Option::With kElastic{"membership.mode", "elastic"};
   to.add(
@@ -414,16 +414,16 @@ void add_process(RunFile& run, Options& to) {
   to.add("control.interface", text(run.control_interface, "interface, subnet or address"),
          "which network the [control plane](control-plane.md) takes", {}, "that of the rendezvous");
 
-  to.add("deadlines.join", duration(deadlines.join, kDeadline),
+  to.add("deadlines.join", duration(timeouts.join, kDeadline),
          "until every peer must have joined; a queue may start them one by one");
-  to.add("deadlines.heartbeat", duration(deadlines.heartbeat, kDeadline), "between two heartbeats of a peer");
-  to.add("deadlines.silence", duration(deadlines.silence, kDeadline),
+  to.add("deadlines.heartbeat", duration(timeouts.heartbeat, kDeadline), "between two heartbeats of a peer");
+  to.add("deadlines.silence", duration(timeouts.silence, kDeadline),
          "a peer without heartbeat for so long counts as dead; at least three times the heartbeat");
   to.add(
-      "deadlines.stall", duration(deadlines.stall, kDeadline),
+      "deadlines.stall", duration(timeouts.stall, kDeadline),
       "if peers have waited for so long, the recorder says for which other; they go on waiting. If all wait "
       "for each other for 120 times as long, the run ends");
-  to.add("deadlines.stop", duration(deadlines.stop, kDeadline),
+  to.add("deadlines.stop", duration(timeouts.stop, kDeadline),
          "until a peer that was asked to stop must have saved its checkpoint and ended; `gossamer run` then "
          "kills it. Slurm (`KillWait`) and Kubernetes have limits of their own, 30 s as well");
 
@@ -455,7 +455,7 @@ void add_process(RunFile& run, Options& to) {
 
 }  // namespace
 
-std::vector<Option> options_of(RunFile& run) {
+std::vector<Option> options_of(RunConfig& run) {
   Options to;
   add_run(run, to);
   add_topology(to);

@@ -16,14 +16,14 @@ namespace gossamer {
 
 // The folders to which relative paths refer.
 struct Paths {
-  std::string data_folder;         // GOSSAMER_DATA, or empty
-  std::string layers_folder = {};  // of Overrides::layers
+  std::string data_directory;         // GOSSAMER_DATA, or empty
+  std::string layers_directory = {};  // of Overrides::layers
   bool check = false;              // files must exist
 
   // The absolute path for a value of the file, of a variable or of a flag.
   std::string resolve(const YamlValue& value) const;
   // Where a relative path of that value starts; empty: the current folder.
-  std::string folder_of(const YamlValue& value) const;
+  std::string directory_of(const YamlValue& value) const;
 };
 
 // A field of a run, as text.
@@ -47,7 +47,7 @@ struct Option {
 };
 
 // In the order in which they are written.  The options refer to `run` and must not outlive it.
-std::vector<Option> options_of(RunFile& run);
+std::vector<Option> options_of(RunConfig& run);
 
 // The option whose value makes `option` meaningless, or null.  REQUIRES: both are of `all`.
 const Option* ruled_out_by(const Option& option, const std::vector<Option>& all);

@@ -15,19 +15,19 @@ std::string_view word_of(E value, const std::string_view (&words)[N]) {
 
 }  // namespace
 
-std::uint64_t SynchronyOptions::exchanges_in(std::uint64_t steps) const {
-  const std::uint64_t first = std::min(steps, local_from), alone = local_steps - 1;
+std::uint64_t SynchronizationOptions::exchanges_in(std::uint64_t steps) const {
+  const std::uint64_t first = std::min(steps, local_sgd_start_step), alone = local_steps - 1;
   const std::uint64_t cycle = alone + mixing_steps, rest = (steps - first) % cycle;
   return first + (steps - first) / cycle * mixing_steps + (rest > alone ? rest - alone : 0);
 }
 
-std::uint64_t SynchronyOptions::step_of(std::uint64_t exchange) const {
-  if (exchange <= local_from) return exchange;
-  const std::uint64_t before = exchange - local_from - 1;
+std::uint64_t SynchronizationOptions::step_of(std::uint64_t exchange) const {
+  if (exchange <= local_sgd_start_step) return exchange;
+  const std::uint64_t before = exchange - local_sgd_start_step - 1;
   return exchange + (before / mixing_steps + 1) * (local_steps - 1);
 }
 
-std::string_view name(Synchrony mode) { return word_of(mode, {"bulk", "stale", "async"}); }
+std::string_view name(Synchronization mode) { return word_of(mode, {"bulk", "stale", "async"}); }
 std::string_view name(Overlap overlap) { return word_of(overlap, {"none", "delayed", "layerwise"}); }
 std::string_view name(MembershipMode mode) { return word_of(mode, {"fixed", "elastic"}); }
 std::string_view name(MixingOrder order) {

@@ -15,25 +15,25 @@
 
 namespace gossamer {
 
-enum class Synchrony : std::uint8_t {
-  bulk,   // a round waits for the neighbours of that round
+enum class Synchronization : std::uint8_t {
+  sync,   // a round waits for the neighbours of that round
   stale,  // a neighbour may lag by some rounds
   async,  // peers exchange whenever they are ready
 };
 
-struct SynchronyOptions {
-  Synchrony mode = Synchrony::bulk;
+struct SynchronizationOptions {
+  Synchronization mode = Synchronization::sync;
   std::uint32_t stale = 1;      // mode stale: rounds that a neighbour may lag
-  std::uint32_t skips_max = 8;  // mode async: publications in a row that may find the last exchange open
-  // So many neighbours may be missing in a round, and lag by up to `gap_max` rounds.
+  std::uint32_t max_skips = 8;  // mode async: publications in a row that may find the last exchange open
+  // So many neighbours may be missing in a round, and lag by up to `max_lag` rounds.
   std::uint32_t backup_workers = 0;
-  std::uint32_t gap_max = 4;
+  std::uint32_t max_lag = 4;
 
-  // Which steps end with an exchange: first the next `local_from` steps all do.  Then local_steps - 1 do not,
+  // Which steps end with an exchange: first the next `local_sgd_start_step` steps all do.  Then local_steps - 1 do not,
   // and the next `mixing_steps` do, and so on.
   std::uint32_t local_steps = 1;
   std::uint32_t mixing_steps = 1;
-  std::uint64_t local_from = 0;
+  std::uint64_t local_sgd_start_step = 0;
   std::uint32_t average_every = 0;  // exchanges, the last of which averages all peers exactly; 0: none does
 
   // Steps and exchanges count from 1.
@@ -74,7 +74,7 @@ struct TransportOptions {
   bool lend = true;  // neighbours on one machine read large payloads in place (transports/channel.h)
 };
 
-struct DeadlineOptions {
+struct TimeoutOptions {
   Duration join = std::chrono::seconds(60);      // until every peer must have joined
   Duration heartbeat = std::chrono::seconds(1);  // between two heartbeats of a peer
   Duration silence = std::chrono::seconds(10);   // a peer without heartbeat for so long counts as dead
@@ -112,7 +112,7 @@ struct Seeds {
 struct ExchangeOptions {
   std::string algorithm = "d-psgd";  // a name of gossip/algorithms.h
   TopologySpec topology;
-  SynchronyOptions synchrony;
+  SynchronizationOptions synchronization;
   CompressionOptions compression;
   std::uint32_t ratio_warmup = 0;  // top-k, random-k: rounds in which the ratio falls to compression.ratio
   MixingOptions mixing;
@@ -120,18 +120,18 @@ struct ExchangeOptions {
   Overlap overlap = Overlap::none;
   // layerwise: the least size of a part of the vector, in MiB; 0: merged by what exchanges cost
   double bucket_mib = 1;
-  bool first_layers_first =
+  bool priority_scheduling =
       false;  // layerwise: the next step begins with the layers whose exchange has ended
   TransportOptions transport;
   std::string
       control_interface;  // as transport.interface, for small messages; empty: the route to the rendezvous
-  DeadlineOptions deadlines;
+  TimeoutOptions timeouts;
   MembershipOptions membership;
   Seeds seeds;
 };
 
 // The words of run files.
-std::string_view name(Synchrony mode);
+std::string_view name(Synchronization mode);
 std::string_view name(Overlap overlap);
 std::string_view name(MembershipMode mode);
 std::string_view name(MixingOrder order);

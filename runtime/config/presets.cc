@@ -69,7 +69,7 @@ void apply_preset(const Algorithm& algorithm, ExchangeOptions& options) {
   const Preset* preset = find_preset(algorithm.name);
   options.topology =
       family_spec(std::string(preset ? preset->family : simplest_family(algorithm.shape)), kPeers);
-  if (algorithm.asynchronous) options.synchrony.mode = Synchrony::async;
+  if (algorithm.asynchronous) options.synchronization.mode = Synchronization::async;
   if (preset == nullptr) return;
   options.topology.weights = preset->weights;
   options.compression = preset->compression;

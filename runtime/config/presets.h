@@ -1,4 +1,4 @@
-// What an algorithm's name alone stands for: a complete choice of topology, synchrony and compression.  A run
+// What an algorithm's name alone stands for: a complete choice of topology, synchronization and compression.  A run
 // file overrides any part of it.
 #pragma once
 

@@ -33,7 +33,7 @@ std::string standard(const Option& option) {
 }  // namespace
 
 std::string options_as_markdown() {
-  RunFile run;
+  RunConfig run;
   const std::vector<Option> options = options_of(run);
   std::string text =
       "<!-- keys: written by `gossamer keys` -->\n## Presets\n\n"
@@ -47,7 +47,7 @@ std::string options_as_markdown() {
             : std::string(name(preset.compression.codec)),
         preset.why);
   text +=
-      "\nEach has 4 peers. `ad-psgd`, `gosgd` and `parameter-server-async` are `synchrony: async`, the "
+      "\nEach has 4 peers. `ad-psgd`, `gosgd` and `parameter-server-async` are `synchronization: async`, the "
       "others `bulk`.\n\n## Keys\n\n### The run\n";
   const std::string head = "\n| key | value | default | meaning and reason |\n|---|---|---|---|\n";
   text += head;

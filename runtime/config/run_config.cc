@@ -44,7 +44,7 @@ YamlValue value_at(const YamlMap& top, std::string_view key) {
 }
 
 // What the file leaves open about the graph comes from the preset.
-void complete_topology(YamlDocument& document, const RunFile& preset) {
+void complete_topology(YamlDocument& document, const RunConfig& preset) {
   const std::string origin = fmt::format("the preset of {}", preset.algorithm);
   const YamlValue topology = document.root().find("topology");
   if (topology.present() && !topology.is_map()) return;  // which is an error that reading it will tell
@@ -67,7 +67,7 @@ void complete_topology(YamlDocument& document, const RunFile& preset) {
 }
 
 // `value` is there, but the option means nothing beside what `owner` says.
-void refuse(const YamlValue& value, const Option& option, const Option& owner, const YamlValue& owning) {
+void reject(const YamlValue& value, const Option& option, const Option& owner, const YamlValue& owning) {
   const std::string word = owner.value.text();
   // A flag that switches the codec also switches off the file's settings of the other codec.
   if (word.empty() || (owning.present() && value.layer() < owning.layer())) return;
@@ -89,7 +89,7 @@ void read_options(const YamlMap& top, const Paths& paths, const std::vector<Opti
     const YamlValue value = section.find(leaf_of(option.key));
     const Option* owner = ruled_out_by(option, options);
     if (value.present() && owner != nullptr)
-      refuse(value, option, *owner, value_at(top, owner->key));
+      reject(value, option, *owner, value_at(top, owner->key));
     else if (value.present())
       option.value.set(value, paths);
     else if (option.standard == "required" && owner == nullptr)
@@ -107,7 +107,7 @@ void read_precision(const YamlMap& compression, const Paths& paths, const Option
 }
 
 // What no option can tell by itself.
-void check_together(const YamlMap& top, const RunFile& run, bool own_loop) {
+void check_together(const YamlMap& top, const RunConfig& run, bool own_loop) {
   if (top.has("name") && (run.name.empty() || run.name.find('/') != std::string::npos))
     top.find("name").fail("is part of a folder's name; write a word without /");
 
@@ -135,18 +135,18 @@ void check_together(const YamlMap& top, const RunFile& run, bool own_loop) {
                             run.topology.peers));
   }
 
-  const DeadlineOptions& deadlines = run.deadlines;
+  const TimeoutOptions& timeouts = run.timeouts;
   const YamlMap map = top.map("deadlines");
-  if (deadlines.silence < 3 * deadlines.heartbeat)
+  if (timeouts.silence < 3 * timeouts.heartbeat)
     map.find(map.has("silence") ? "silence" : "heartbeat")
         .fail(fmt::format("peers with a heartbeat every {} would count as dead after {}; make silence at "
                           "least three times the heartbeat",
-                          yaml_duration(deadlines.heartbeat), yaml_duration(deadlines.silence)));
+                          yaml_duration(timeouts.heartbeat), yaml_duration(timeouts.silence)));
 }
 
 // Errors are left in the document.
-RunFile read(YamlDocument& document, const Paths& paths, bool own_loop) {
-  RunFile run;
+RunConfig read(YamlDocument& document, const Paths& paths, bool own_loop) {
+  RunConfig run;
   const std::vector<Option> options = options_of(run);
   const auto option = [&](std::string_view key) -> const Option& {
     return *std::find_if(options.begin(), options.end(), [&](const Option& each) { return each.key == key; });
@@ -165,7 +165,7 @@ RunFile read(YamlDocument& document, const Paths& paths, bool own_loop) {
     complete_topology(document, run);
   }
   const YamlMap topology = top.map("topology");
-  run.topology = read_topology(topology, paths.folder_of(topology.find("file")));
+  run.topology = read_topology(topology, paths.directory_of(topology.find("file")));
   read_options(top, paths, options);
   if (run.compression.codec == CodecId::qsgd)
     read_precision(top.map("compression"), paths, option("compression.bits"));
@@ -234,11 +234,11 @@ Result<> put(YamlDocument& document, const std::string& section_or_key, const st
   return document.set(key, value, std::move(origin), layer);
 }
 
-Result<RunFile> parse(std::string_view text, const std::string& origin, const Overrides& overrides,
+Result<RunConfig> parse(std::string_view text, const std::string& origin, const Overrides& overrides,
                       Paths paths) {
   GOSSAMER_TRY_ASSIGN(YamlDocument document, YamlDocument::parse(text, origin));
   GOSSAMER_TRY(add_bases(text, origin, document));
-  const std::vector<std::string> keys = run_file_keys();
+  const std::vector<std::string> keys = run_config_keys();
   for (const auto& argument : overrides.arguments) {
     const std::string &key = argument.first, &value = argument.second;
     const auto inside = std::ranges::find_if(keys, [&](const std::string& each) {
@@ -273,9 +273,9 @@ Result<RunFile> parse(std::string_view text, const std::string& origin, const Ov
       GOSSAMER_TRY(document.set(key, value, overrides.layers[i].origin,
                                 kFromFlags + 1 + static_cast<std::uint32_t>(i)));
   if (overrides.own_loop) GOSSAMER_TRY(document.set("trainer.task", "own", "the program", kFromFlags));
-  paths.data_folder = value_of(environment, "GOSSAMER_DATA");
-  paths.layers_folder = overrides.layers_folder;
-  RunFile run = read(document, paths, overrides.own_loop);
+  paths.data_directory = value_of(environment, "GOSSAMER_DATA");
+  paths.layers_directory = overrides.layers_directory;
+  RunConfig run = read(document, paths, overrides.own_loop);
   GOSSAMER_TRY(document.finish());
   if (run.name.empty()) run.name = std::filesystem::path(origin).stem().string();
   if (run.name.empty()) run.name = "run";
@@ -292,9 +292,9 @@ void accept(const YamlValue& value) {
 
 }  // namespace
 
-std::string Paths::folder_of(const YamlValue& value) const {
+std::string Paths::directory_of(const YamlValue& value) const {
   if (value.layer() == kFromPreset) return std::filesystem::path(value.origin()).parent_path().string();
-  return value.layer() > kFromFlags ? layers_folder : "";  // flags and variables: the current folder
+  return value.layer() > kFromFlags ? layers_directory : "";  // flags and variables: the current folder
 }
 
 std::string Paths::resolve(const YamlValue& value) const {
@@ -305,10 +305,10 @@ std::string Paths::resolve(const YamlValue& value) const {
     return {};
   }
   std::error_code error;
-  const fs::path beside = fs::path(folder_of(value)) / text;
+  const fs::path beside = fs::path(directory_of(value)) / text;
   fs::path path = beside;
-  if (!fs::exists(beside, error) && !data_folder.empty() && fs::exists(fs::path(data_folder) / text, error))
-    path = fs::path(data_folder) / text;
+  if (!fs::exists(beside, error) && !data_directory.empty() && fs::exists(fs::path(data_directory) / text, error))
+    path = fs::path(data_directory) / text;
   path = fs::absolute(path, error).lexically_normal();
   if (check && !fs::is_regular_file(path, error))
     value.fail(fmt::format(
@@ -319,19 +319,19 @@ std::string Paths::resolve(const YamlValue& value) const {
   return path.string();
 }
 
-Result<RunFile> load_run_file(const std::string& path, const Overrides& overrides) {
+Result<RunConfig> load_run_config(const std::string& path, const Overrides& overrides) {
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path, kFileMax));
   return parse(text, path, overrides, {.check = true});
 }
 
-Result<RunFile> parse_run_file(std::string_view text, const std::string& origin, const Overrides& overrides) {
+Result<RunConfig> parse_run_config(std::string_view text, const std::string& origin, const Overrides& overrides) {
   return parse(text, origin, overrides, {});
 }
 
 Result<> check_values(const OverrideLayer& layer) {
   GOSSAMER_TRY_ASSIGN(YamlDocument document, YamlDocument::parse("", layer.origin));
   for (const auto& [key, value] : layer.sets) GOSSAMER_TRY(document.set(key, value, layer.origin));
-  RunFile run;
+  RunConfig run;
   for (const Option& option : options_of(run)) {
     const YamlValue value = value_at(document.root(), option.key);
     if (!value.present()) continue;
@@ -356,16 +356,16 @@ Result<ExchangeOptions> parse_exchange_options(std::string_view yaml) {
   if (const YamlValue value = value_at(document.root(), "mixing.weigh_by_samples"); value.present())
     value.fail("scales gradients by a peer's share of the data; here the caller does that");
   GOSSAMER_TRY(document.set("trainer.task", "own", origin, kFromPreset));
-  const RunFile run = read(document, {}, true);
+  const RunConfig run = read(document, {}, true);
   GOSSAMER_TRY(document.finish());
   return static_cast<const ExchangeOptions&>(run);
 }
 
-std::string to_yaml(const RunFile& run) {
+std::string to_yaml(const RunConfig& run) {
   const auto graph = to_yaml(run.topology);
   GOSSAMER_CHECK(graph, "the topology of a run was checked when its file was read");
   std::string topology = "topology:\n" + indented(*graph);
-  RunFile copy = run;  // options refer to fields that may change
+  RunConfig copy = run;  // options refer to fields that may change
   const std::vector<Option> options = options_of(copy);
   std::string text;
   const auto line = [&](std::string_view key, std::string_view value) {
@@ -388,8 +388,8 @@ std::string to_yaml(const RunFile& run) {
   return text;
 }
 
-std::vector<std::string> run_file_keys() {
-  RunFile run;
+std::vector<std::string> run_config_keys() {
+  RunConfig run;
   std::vector<std::string> keys;
   for (const Option& option : options_of(run)) keys.emplace_back(option.key);
   return keys;
@@ -403,7 +403,7 @@ std::string variable_of(std::string_view key) {
 }
 
 std::vector<std::string> misspelt_variables(const Environment& environment) {
-  const std::vector<std::string> keys = run_file_keys();
+  const std::vector<std::string> keys = run_config_keys();
   std::vector<std::string> variables(std::begin(kReservedVariables), std::end(kReservedVariables));
   for (const std::string_view section : kSectionsOfOneWord) variables.push_back(variable_of(section));
   for (const std::string& key : keys) variables.push_back(variable_of(key));

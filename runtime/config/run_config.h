@@ -33,7 +33,7 @@ struct TrainerOptions {
   double epochs = 10;
   std::uint64_t steps = 0;        // instead of epochs, when not 0
   Duration time{};                // asynchronous: a peer takes no step after it; then epochs do not count
-  std::uint64_t adapt_every = 0;  // steps after which the loss decides on synchrony.local_steps; 0: never
+  std::uint64_t adapt_every = 0;  // steps after which the loss decides on synchronization.local_steps; 0: never
   bool catch_up = false;          // a peer that lags leaves out gradients until it has caught up
   std::string device = "cpu";     // cpu | cuda
   // For experiments with slow peers: a step takes at least `pace` (0: as fast as it can be), and at one peer
@@ -61,7 +61,7 @@ struct CheckpointOptions {
   bool wanted() const { return every > Duration::zero() || every_steps > 0; }
 };
 
-struct RunFile : ExchangeOptions {
+struct RunConfig : ExchangeOptions {
   std::string name;                // of the file, without folder and extension
   std::size_t node_processes = 1;  // that are one peer together (runtime/node/node_session.h)
   TrainerOptions trainer;
@@ -87,16 +87,16 @@ struct Overrides {
   std::vector<std::pair<std::string, std::string>> arguments = {};
   bool own_loop = false;
   std::vector<OverrideLayer> layers = {};  // after all others
-  std::string layers_folder = {};          // to which relative paths in `layers` refer
+  std::string layers_directory = {};          // to which relative paths in `layers` refer
 };
 
 // Reads, applies the algorithm's preset, then the environment, then `overrides`, and checks every value's
 // range. Relative paths are relative to the file's folder; those of flags and variables to the current one.
 // Errors: invalid_argument ("file:line:column: key: cause; remedy"), not_found and io for the file itself and
 // for data and topology files that it names.
-Result<RunFile> load_run_file(const std::string& path, const Overrides& overrides = {});
+Result<RunConfig> load_run_config(const std::string& path, const Overrides& overrides = {});
 // The same for a text; `origin` stands for the file's path.  Data files need not exist.
-Result<RunFile> parse_run_file(std::string_view text, const std::string& origin,
+Result<RunConfig> parse_run_config(std::string_view text, const std::string& origin,
                                const Overrides& overrides = {});
 
 // How peers exchange models, for programs with a training loop of their own: the keys of a run file, except
@@ -104,13 +104,13 @@ Result<RunFile> parse_run_file(std::string_view text, const std::string& origin,
 // relative to the current folder.
 Result<ExchangeOptions> parse_exchange_options(std::string_view yaml);
 
-// The resolved run as YAML, every key written out that means something for this run; load_run_file() of it
+// The resolved run as YAML, every key written out that means something for this run; load_run_config() of it
 // gives the same run.
-std::string to_yaml(const RunFile& run);
+std::string to_yaml(const RunConfig& run);
 
 // Every key that a run file may hold, as "trainer.optimizer.momentum"; those of list items are not among
 // them.
-std::vector<std::string> run_file_keys();
+std::vector<std::string> run_config_keys();
 
 // The environment variable that stands for a key: "trainer.batch_size" is GOSSAMER_TRAINER_BATCH_SIZE.
 std::string variable_of(std::string_view key);

@@ -113,10 +113,10 @@ class Control::Impl {
       : join_deadline_(options.join_deadline),
         log_(log),
         mailbox_(options.inbox_limit),
-        ledger_(options.send_limit),
+        send_window_(options.send_limit),
         io_(1),
         work_(boost::asio::make_work_guard(io_)),
-        node_(io_, std::move(options), log, mailbox_, ledger_) {}
+        node_(io_, std::move(options), log, mailbox_, send_window_) {}
 
   ~Impl() {
     if (!thread_.joinable()) return;
@@ -145,7 +145,7 @@ class Control::Impl {
       what([answer](Result<T> result) { answer->give(std::move(result)); });
     });
     if (auto result = answer->wait(deadline + kSlack, meanwhile)) return std::move(*result);
-    GOSSAMER_TRY(mailbox_.standing());
+    GOSSAMER_TRY(mailbox_.membership_status());
     return fail(Errc::internal, "the control thread did not answer within " +
                                     std::to_string(seconds(deadline + kSlack)) + " s");
   }
@@ -156,7 +156,7 @@ class Control::Impl {
     return [this, &interrupted, left = false]() mutable {
       if (left || !interrupted()) return;
       left = true;
-      boost::asio::post(io_, [this] { node_.leave(control::wire::Departure::GAVE_UP, {}, [](Result<>) {}); });
+      boost::asio::post(io_, [this] { node_.leave(control::wire::Departure::ABORTED, {}, [](Result<>) {}); });
     };
   }
 
@@ -169,7 +169,7 @@ class Control::Impl {
   const Duration join_deadline_;
   Log& log_;
   control::Mailbox mailbox_;
-  control::Ledger ledger_;
+  control::SendWindow send_window_;
   boost::asio::io_context io_;
   boost::asio::executor_work_guard<boost::asio::io_context::executor_type> work_;
   control::Node node_;
@@ -185,7 +185,7 @@ class Control::Impl {
       // Asio and Protocol Buffers throw if memory runs out.
       log_.error("control: the control thread failed: {}", error.what());
       const Error why{Errc::internal, std::string("the control thread failed: ") + error.what()};
-      ledger_.close_all(why);
+      send_window_.close_all(why);
       mailbox_.fail_standing(why);
       node_.stop();
       try {
@@ -244,9 +244,9 @@ Result<> Control::send(PeerId to, std::string_view topic, std::string&& bytes) {
     return fail(Errc::invalid_argument, "a message has at most 4 GiB");
   const std::size_t cost = control::cost_of(bytes.size());
   const std::lock_guard lock(impl_->send_mutex_);
-  GOSSAMER_TRY_ASSIGN(const Incarnation incarnation, impl_->ledger_.take(to, cost));
+  GOSSAMER_TRY_ASSIGN(const Incarnation incarnation, impl_->send_window_.take(to, cost));
   if (to == impl_->self_) {
-    impl_->ledger_.give(to, incarnation, cost);
+    impl_->send_window_.give(to, incarnation, cost);
     impl_->mailbox_.add(Message{to, std::string(topic), std::move(bytes)}, incarnation);
     return {};
   }
@@ -277,20 +277,20 @@ std::vector<Death> Control::deaths() { return impl_->mailbox_.deaths(); }
 std::vector<Roster::Entry> Control::returned() {
   bool drained = false;
   auto entries = impl_->mailbox_.returned(
-      [this](const Roster::Entry& entry) { impl_->ledger_.reopen(entry.rank, entry.incarnation); }, drained);
+      [this](const Roster::Entry& entry) { impl_->send_window_.reopen(entry.rank, entry.incarnation); }, drained);
   if (drained) boost::asio::post(impl_->io_, [&node = impl_->node_] { node.drained(); });
   return entries;
 }
 
 std::vector<PeerId> Control::departed() const { return impl_->mailbox_.departed(); }
 bool Control::run_ended() const { return impl_->mailbox_.run_ended(); }
-Result<> Control::standing() const { return impl_->mailbox_.standing(); }
+Result<> Control::membership_status() const { return impl_->mailbox_.membership_status(); }
 bool Control::news() const { return impl_->mailbox_.news(); }
 int Control::wake_fd() const { return impl_->mailbox_.wake_fd(); }
 
 Result<> Control::leave(Duration deadline) { return impl_->leave(control::wire::Departure::LEFT, deadline); }
-Result<> Control::give_up(Duration deadline) {
-  return impl_->leave(control::wire::Departure::GAVE_UP, deadline);
+Result<> Control::abort(Duration deadline) {
+  return impl_->leave(control::wire::Departure::ABORTED, deadline);
 }
 
 }  // namespace gossamer

@@ -38,7 +38,7 @@
 namespace gossamer {
 
 // Something that must be equal at all peers.  A value that begins with # is a hash: errors do not show it.
-struct Fact {
+struct ConfigField {
   std::string name;  // as in "its NAME is VALUE"
   std::string value;
 };
@@ -68,7 +68,7 @@ struct ControlOptions {
   Key key;
 
   std::uint64_t run_hash = 0;    // peers with a different hash are refused
-  std::vector<Fact> facts;       // with which the refusal can say what is different
+  std::vector<ConfigField> facts;       // with which the refusal can say what is different
   std::string software_version;  // peers with a different version are refused
   // Peers that are gone may be started again and join the running run.  Equal at all peers.
   bool elastic = false;
@@ -150,12 +150,12 @@ class ControlPlane {
   virtual std::vector<Roster::Entry> returned() = 0;
   virtual std::vector<PeerId> departed() const = 0;
   virtual bool run_ended() const = 0;
-  virtual Result<> standing() const = 0;
+  virtual Result<> membership_status() const = 0;
   // True if messages, deaths, returns or departures wait to be taken, or standing() is an error.  Cheap.
   virtual bool news() const = 0;
   virtual int wake_fd() const = 0;
   virtual Result<> leave(Duration deadline) = 0;
-  virtual Result<> give_up(Duration deadline) = 0;
+  virtual Result<> abort(Duration deadline) = 0;
 };
 
 class Control final : public ControlPlane {
@@ -213,7 +213,7 @@ class Control final : public ControlPlane {
 
   // An error if this peer cannot continue: the others declared it dead because it was stopped or
   // disconnected, or its control thread failed.
-  Result<> standing() const override;
+  Result<> membership_status() const override;
   bool news() const override;
 
   // Readable while a message, a death or a return waits to be taken, and after standing() has become an
@@ -226,7 +226,7 @@ class Control final : public ControlPlane {
   Result<> leave(Duration deadline) override;
 
   // The same before the run has ended, which goes on without this peer if it is elastic.
-  Result<> give_up(Duration deadline) override;
+  Result<> abort(Duration deadline) override;
 
  private:
   class Impl;

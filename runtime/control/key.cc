@@ -50,11 +50,11 @@ Result<Key> read_key(const std::string& file) {
 
 // Writes a new key beside `file` and gives it that name, unless another process was faster.
 Result<> make_key(const std::string& file) {
-  const std::filesystem::path folder = std::filesystem::path(file).parent_path();
+  const std::filesystem::path directory = std::filesystem::path(file).parent_path();
   std::error_code failed;
-  std::filesystem::create_directories(folder.parent_path(), failed);
-  if (::mkdir(folder.c_str(), 0700) != 0 && errno != EEXIST)
-    return system_failure("cannot make", folder, errno);
+  std::filesystem::create_directories(directory.parent_path(), failed);
+  if (::mkdir(directory.c_str(), 0700) != 0 && errno != EEXIST)
+    return system_failure("cannot make", directory, errno);
 
   unsigned char bytes[kKeyBytes];
   if (::getentropy(bytes, sizeof bytes) != 0) return system_failure("cannot make the key", file, errno);

@@ -23,7 +23,7 @@ constexpr auto kBetweenLooks = std::chrono::milliseconds(100);
 constexpr std::size_t kAnswerMax = 4096;
 
 // What all ways of waiting have in common.
-struct Patience {
+struct Timeout {
   std::chrono::steady_clock::time_point until;
   const std::function<bool()>& interrupted;
 
@@ -98,14 +98,14 @@ bool listens(const std::string& address) {
 // attempt share.  So what the store holds may be of an earlier attempt, and counts only if a process listens
 // there.
 Result<std::string> meet_through_torchrun(const std::string& address, const std::string& key, PeerId rank,
-                                          const std::string& rendezvous, const Patience& patience) {
+                                          const std::string& rendezvous, const Timeout& timeout) {
   GOSSAMER_TRY_ASSIGN(const control::HostPort at, control::parse_host_port(address));
   for (;;) {
     TorchStore store(at);
     if (rank == 0) store.set(key, rendezvous);
     const std::string found = store.get(key);
     if (rank == 0 ? found == rendezvous : listens(found)) return found;
-    GOSSAMER_TRY(patience.check(
+    GOSSAMER_TRY(timeout.check(
         rank == 0
             ? "the store of torchrun at " + address + " does not answer; set GOSSAMER_RENDEZVOUS to host:port"
             : "peer 0 has not told the store of torchrun at " + address + " where the peers meet"));
@@ -125,7 +125,7 @@ class ProcessManager {
   }
 
   // Returns what the answer says of `name`.
-  Result<std::string> ask(const std::string& command, std::string_view name, const Patience& patience) const {
+  Result<std::string> ask(const std::string& command, std::string_view name, const Timeout& timeout) const {
     const std::string line = "cmd=" + command + "\n";
     if (::send(descriptor_, line.data(), line.size(), MSG_NOSIGNAL) != static_cast<ssize_t>(line.size()))
       return fail(Errc::io, "the PMI of this launcher does not answer; set GOSSAMER_RENDEZVOUS to host:port");
@@ -134,7 +134,7 @@ class ProcessManager {
       pollfd readable{descriptor_, POLLIN, 0};
       char next = 0;  // byte by byte: what follows is for the MPI library
       if (::poll(&readable, 1, static_cast<int>(kBetweenLooks.count())) <= 0) {
-        GOSSAMER_TRY(patience.check("not all processes of the launcher have come to meet"));
+        GOSSAMER_TRY(timeout.check("not all processes of the launcher have come to meet"));
       } else if (::read(descriptor_, &next, 1) == 1 && answer.size() < kAnswerMax) {
         answer += next;
       } else {
@@ -152,13 +152,13 @@ class ProcessManager {
 };
 
 Result<std::string> meet_through_pmi(const std::string& address, const std::string& key, PeerId rank,
-                                     const std::string& rendezvous, const Patience& patience) {
+                                     const std::string& rendezvous, const Timeout& timeout) {
   static const ProcessManager manager(address);
-  GOSSAMER_TRY_ASSIGN(const std::string space, manager.ask("get_my_kvsname", "kvsname", patience));
+  GOSSAMER_TRY_ASSIGN(const std::string space, manager.ask("get_my_kvsname", "kvsname", timeout));
   const std::string where = " kvsname=" + space + " key=" + key;
-  if (rank == 0) GOSSAMER_TRY(manager.ask("put" + where + " value=" + rendezvous, "rc", patience));
-  GOSSAMER_TRY(manager.ask("barrier_in", "rc", patience));
-  GOSSAMER_TRY_ASSIGN(std::string found, manager.ask("get" + where, "value", patience));
+  if (rank == 0) GOSSAMER_TRY(manager.ask("put" + where + " value=" + rendezvous, "rc", timeout));
+  GOSSAMER_TRY(manager.ask("barrier_in", "rc", timeout));
+  GOSSAMER_TRY_ASSIGN(std::string found, manager.ask("get" + where, "value", timeout));
   if (found.empty()) return fail(Errc::io, "the PMI of this launcher has lost where the peers meet");
   return found;
 }
@@ -246,13 +246,13 @@ Result<std::string> meet_through_pmix(const std::string& key, PeerId rank, const
 
 Result<std::string> meet_through(const LauncherStore& store, PeerId rank, const std::string& rendezvous,
                                  Duration deadline, const std::function<bool()>& interrupted) {
-  const Patience patience{std::chrono::steady_clock::now() + deadline, interrupted};
+  const Timeout timeout{std::chrono::steady_clock::now() + deadline, interrupted};
   static std::atomic<int> calls = 0;  // a program may join several runs
   const std::string key = "gossamer-" + std::to_string(++calls);
   switch (store.kind) {
     case LauncherStore::Kind::torchrun:
-      return meet_through_torchrun(store.address, key, rank, rendezvous, patience);
-    case LauncherStore::Kind::pmi: return meet_through_pmi(store.address, key, rank, rendezvous, patience);
+      return meet_through_torchrun(store.address, key, rank, rendezvous, timeout);
+    case LauncherStore::Kind::pmi: return meet_through_pmi(store.address, key, rank, rendezvous, timeout);
     case LauncherStore::Kind::pmix: return meet_through_pmix(key, rank, rendezvous);
     default: return fail(Errc::unsupported, "this launcher has no store");
   }

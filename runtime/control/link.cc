@@ -47,7 +47,7 @@ std::string encode(const wire::Frame& frame, std::size_t payload_size) {
 
 Link::Link(asio::ip::tcp::socket socket, Owner& owner, std::size_t body_limit, Tls* tls)
     : stream_(std::move(socket)),
-      patience_(stream_.get_executor()),
+      timeout_(stream_.get_executor()),
       owner_(&owner),
       tls_(tls),
       body_limit_(body_limit) {
@@ -77,7 +77,7 @@ void Link::meet() {
     if (error) return self->close(Stream::ended(error) ? Ending::end_of_stream : Ending::reset);
     if (first == kHandshake) return self->encrypt(Stream::Encrypted::server);
     self->open_ = true;
-    self->refuse(
+    self->reject(
         "the peers of this run have a key, and this process has none; GOSSAMER_KEY_FILE can name the file");
   });
 }
@@ -130,13 +130,13 @@ void Link::read_body() {
   const std::size_t body = get_u32(header_.data() + 4);
   const std::size_t payload = get_u32(header_.data() + 8);
   if (magic != kMagic)
-    return refuse("its bytes (\"" + readable(header_.data(), header_.size()) +
+    return reject("its bytes (\"" + readable(header_.data(), header_.size()) +
                   "\") are not those of a Gossamer peer");
   if (body > body_limit_)
-    return refuse("a frame of " + std::to_string(body) + " bytes, where " + std::to_string(body_limit_) +
+    return reject("a frame of " + std::to_string(body) + " bytes, where " + std::to_string(body_limit_) +
                   " are allowed");
   if (payload > kChunkSize)
-    return refuse("a piece of " + std::to_string(payload) + " bytes, where " + std::to_string(kChunkSize) +
+    return reject("a piece of " + std::to_string(payload) + " bytes, where " + std::to_string(kChunkSize) +
                   " are allowed");
   body_.resize(body);
   payload_.resize(payload);
@@ -149,10 +149,10 @@ void Link::read_body() {
 
 void Link::read_payload() {
   if (ignoring_) return discard();
-  if (!frame_.ParseFromString(body_)) return refuse("a frame that does not parse");
+  if (!frame_.ParseFromString(body_)) return reject("a frame that does not parse");
   if (frame_.message_case() == wire::Frame::MESSAGE_NOT_SET)
-    return refuse("a message that this version does not know; do all peers run the same version?");
-  if (!payload_.empty() && !frame_.has_chunk()) return refuse("bytes behind a message that has none");
+    return reject("a message that this version does not know; do all peers run the same version?");
+  if (!payload_.empty() && !frame_.has_chunk()) return reject("bytes behind a message that has none");
   if (payload_.empty()) return deliver();
   asio::async_read(stream_, asio::buffer(payload_),
                    [self = shared_from_this()](error_code error, std::size_t) {
@@ -184,7 +184,7 @@ void Link::end_of_stream() {
   if (!finishing_ || queue_.empty()) close(Ending::end_of_stream);
 }
 
-void Link::refuse(const std::string& why) {
+void Link::reject(const std::string& why) {
   broken_ = true;
   owner_->malformed(*this, why);
   read_header();  // discards
@@ -225,7 +225,7 @@ void Link::write() {
   });
 }
 
-void Link::finish(Duration patience, Rest rest) {
+void Link::finish(Duration timeout, Rest rest) {
   if (owner_ == nullptr || ignoring_) return;
   ignoring_ = rest == Rest::ignored;
   paused_ = false;
@@ -233,8 +233,8 @@ void Link::finish(Duration patience, Rest rest) {
     finishing_ = true;
     if (queue_.empty()) shut_down();
   }
-  patience_.expires_after(std::chrono::duration_cast<asio::steady_timer::duration>(patience));
-  patience_.async_wait([self = shared_from_this()](error_code error) {
+  timeout_.expires_after(std::chrono::duration_cast<asio::steady_timer::duration>(timeout));
+  timeout_.async_wait([self = shared_from_this()](error_code error) {
     if (!error && self->owner_ != nullptr) self->close(Ending::reset);
   });
   if (waiting_) {
@@ -261,7 +261,7 @@ void Link::close(Ending how) {
 void Link::abandon() {
   owner_ = nullptr;
   error_code ignored;
-  patience_.cancel();
+  timeout_.cancel();
   stream_.socket().close(ignored);
   queue_.clear();
 }

@@ -80,7 +80,7 @@ class Link : public std::enable_shared_from_this<Link> {
   // Sends the queued frames, closes this direction, and waits up to `patience` until the other side closes
   // too.  Frames that still arrive are ignored or delivered, as `rest` says.  Ends in closed().
   enum class Rest : std::uint8_t { ignored, delivered };
-  void finish(Duration patience, Rest rest = Rest::ignored);
+  void finish(Duration timeout, Rest rest = Rest::ignored);
   bool finishing() const { return finishing_; }
   // Ends the connection now, without a callback.
   void abandon();
@@ -91,7 +91,7 @@ class Link : public std::enable_shared_from_this<Link> {
   const boost::asio::ip::tcp::endpoint& local() const { return local_; }
 
   // Set and read by the owner only: which process is at the other side.
-  enum class Role : std::uint8_t { stranger, joiner, collector, inbound, outbound, former };
+  enum class Role : std::uint8_t { stranger, joiner, coordinator, inbound, outbound, former };
   Role role = Role::stranger;
   std::uint32_t peer = 0;
   std::chrono::steady_clock::time_point since;
@@ -116,10 +116,10 @@ class Link : public std::enable_shared_from_this<Link> {
   void write();
   void shut_down();
   void close(Ending how);
-  void refuse(const std::string& why);
+  void reject(const std::string& why);
 
   Stream stream_;
-  boost::asio::steady_timer patience_;
+  boost::asio::steady_timer timeout_;
   Owner* owner_;
   Tls* const tls_;
   const std::size_t body_limit_;

@@ -207,7 +207,7 @@ bool Mailbox::run_ended() const {
   return run_ended_;
 }
 
-Result<> Mailbox::standing() const {
+Result<> Mailbox::membership_status() const {
   const std::lock_guard lock(mutex_);
   if (broken_) return Failure(*broken_);
   return {};

@@ -49,7 +49,7 @@ class Mailbox {
   std::vector<Roster::Entry> returned(const std::function<void(const Roster::Entry&)>& told, bool& drained);
   std::vector<PeerId> departed() const;
   bool run_ended() const;
-  Result<> standing() const;
+  Result<> membership_status() const;
   int wake_fd() const { return wake_fd_; }
   bool news() const {
     return signalled_.load(std::memory_order_relaxed) || farewell_.load(std::memory_order_relaxed);

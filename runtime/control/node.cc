@@ -15,20 +15,20 @@ namespace {
 using boost::system::error_code;
 
 // How long a connection may stay without a first message.
-constexpr auto kHandshakePatience = std::chrono::seconds(10);
+constexpr auto kHandshakeTimeout = std::chrono::seconds(10);
 // How many such connections there may be, beside one of each peer.  After them the oldest one is dropped, so
 // a process that opens connections and says nothing keeps no peer out.
 constexpr std::size_t kStrangersMax = 256;
 // How long a refused process may take to read the reason.
-constexpr Duration kRefusalPatience = std::chrono::seconds(1);
+constexpr Duration kRejectionTimeout = std::chrono::seconds(1);
 
 std::uint64_t draw_instance() {
   std::random_device device;
   return (std::uint64_t{device()} << 32) | device() | 1;
 }
 
-bool of_another(wire::Refusal::Code code) {
-  return code == wire::Refusal::MOVED || code == wire::Refusal::RUN || code == wire::Refusal::STARTED;
+bool of_another(wire::Rejection::Code code) {
+  return code == wire::Rejection::MOVED || code == wire::Rejection::RUN || code == wire::Rejection::STARTED;
 }
 
 bool holds(const std::vector<IpAddress>& addresses, const IpAddress& wanted) {
@@ -39,13 +39,13 @@ bool holds(const std::vector<IpAddress>& addresses, const IpAddress& wanted) {
 }  // namespace
 
 bool is_farewell(wire::Departure::Kind kind) {
-  return kind == wire::Departure::LEFT || kind == wire::Departure::GAVE_UP;
+  return kind == wire::Departure::LEFT || kind == wire::Departure::ABORTED;
 }
 
 std::string_view word(wire::Departure::Kind kind) {
   switch (kind) {
     case wire::Departure::LEFT:
-    case wire::Departure::GAVE_UP: return "it left";
+    case wire::Departure::ABORTED: return "it left";
     case wire::Departure::RESET: return "its connection was reset";
     case wire::Departure::SILENCE: return "it fell silent";
     case wire::Departure::ENDED: return "no process listens on its port any more";
@@ -55,12 +55,12 @@ std::string_view word(wire::Departure::Kind kind) {
   }
 }
 
-Node::Node(boost::asio::io_context& io, ControlOptions options, Log& log, Mailbox& mailbox, Ledger& ledger)
+Node::Node(boost::asio::io_context& io, ControlOptions options, Log& log, Mailbox& mailbox, SendWindow& send_window)
     : io_(io),
       options_(std::move(options)),
       log_(log),
       mailbox_(mailbox),
-      ledger_(ledger),
+      send_window_(send_window),
       tls_(options_.key.secret.empty() ? nullptr : std::make_unique<Tls>(options_.key.secret)),
       warnings_(log),
       instance_(draw_instance()),
@@ -119,7 +119,7 @@ Result<> Node::listen() {
 
   std::vector<IpAddress> addresses;
   if (options_.rendezvous.empty()) {
-    collector_ = true;
+    coordinator_ = true;
   } else {
     GOSSAMER_TRY_ASSIGN(rendezvous_, parse_host_port(options_.rendezvous));
     if (auto found = resolve(rendezvous_.host)) addresses = std::move(*found);
@@ -131,11 +131,11 @@ Result<> Node::listen() {
   const bool here =
       addresses.empty() || (std::any_of(addresses.begin(), addresses.end(), is_local) &&
                             (listening_.bind.is_unspecified() || holds(addresses, listening_.bind)));
-  if (here && options_.port == rendezvous_.port) collector_ = true;
+  if (here && options_.port == rendezvous_.port) coordinator_ = true;
   if (here && options_.port == 0 && (options_.rank == PeerId{0} || options_.first_on_host)) {
     auto bound = bind_port(rendezvous_.port);
     if (bound) {
-      collector_ = true;
+      coordinator_ = true;
     } else if (bound.error().code != Errc::address_in_use) {
       return bound;
     } else {
@@ -245,10 +245,10 @@ void Node::run_tick() {
   for (auto i = links_.begin(); i != links_.end();) {
     const LinkPtr link = *i++;
     if (link->role != Link::Role::stranger || link->finishing() || link->paused() ||
-        now - link->since < kHandshakePatience)
+        now - link->since < kHandshakeTimeout)
       continue;
-    refuse(*link, wire::Refusal::MALFORMED,
-           "no message came within " + std::to_string(kHandshakePatience.count()) + " s");
+    reject(*link, wire::Rejection::MALFORMED,
+           "no message came within " + std::to_string(kHandshakeTimeout.count()) + " s");
   }
   warnings_.count();
   if (joined_ && now > say_missing_) {
@@ -257,7 +257,7 @@ void Node::run_tick() {
   }
   if (state_ == State::collecting) tell_waiting();
   if (!member()) return;
-  for (const Returner& returner : returners_) tell_returner(returner);
+  for (const RejoiningPeer& rejoining_peer : rejoining_peers_) tell_rejoining_peer(rejoining_peer);
   wire::Frame ping;
   ping.mutable_ping()->set_count(++pings_);
   for (Peer& peer : peers_)
@@ -277,7 +277,7 @@ void Node::frame(Link& link, wire::Frame& frame, std::string& payload) {
   make_printable(frame);
   switch (link.role) {
     case Link::Role::stranger: return frame_from_stranger(link, frame);
-    case Link::Role::collector: return frame_from_collector(link, frame);
+    case Link::Role::coordinator: return frame_from_coordinator(link, frame);
     case Link::Role::joiner: return malformed(link, "it has joined and has to wait for the others");
     case Link::Role::inbound:
       peers_[link.peer].heard = std::chrono::steady_clock::now();
@@ -292,7 +292,7 @@ void Node::frame(Link& link, wire::Frame& frame, std::string& payload) {
 void Node::frame_from_stranger(Link& link, wire::Frame& frame) {
   if (frame.has_join()) {
     // Before join(), this peer does not know which run it is in, so the answer has to wait.
-    if (state_ == State::idle && collector_ && frame.join().instance() != instance_) return park(link, frame);
+    if (state_ == State::idle && coordinator_ && frame.join().instance() != instance_) return park(link, frame);
     return on_join(link, frame.join());
   }
   if (frame.has_hello()) {
@@ -324,47 +324,47 @@ void Node::frame_from_acceptor(Link& link, wire::Frame& frame) {
     case wire::Frame::kPong: return;
     case wire::Frame::kAck: return on_ack(link, frame.ack());
     case wire::Frame::kChanges: return on_changes(frame.changes());
-    case wire::Frame::kRefusal: {
+    case wire::Frame::kRejection: {
       // The farewell of this peer has already reached the other one through a third peer.
-      if (farewell_said_ && frame.refusal().code() == wire::Refusal::STARTED)
-        return link.finish(kRefusalPatience);
-      if (frame.refusal().code() == wire::Refusal::EXPELLED) return expel(frame.refusal().reason());
+      if (farewell_said_ && frame.rejection().code() == wire::Rejection::STARTED)
+        return link.finish(kRejectionTimeout);
+      if (frame.rejection().code() == wire::Rejection::EVICTED) return evict(frame.rejection().reason());
       // Another process now listens on the port of that peer.
-      if (of_another(frame.refusal().code())) return notice(link.peer, wire::Departure::ENDED);
-      log_.warn("control: {} refused this peer: {}", remote_name(link), frame.refusal().reason());
-      return notice(link.peer, wire::Departure::BROKE_PROTOCOL);
+      if (of_another(frame.rejection().code())) return notification(link.peer, wire::Departure::ENDED);
+      log_.warn("control: {} refused this peer: {}", remote_name(link), frame.rejection().reason());
+      return notification(link.peer, wire::Departure::BROKE_PROTOCOL);
     }
     default: return malformed(link, "a message that has no place here");
   }
 }
 
-void Node::refuse(Link& link, wire::Refusal::Code code, const std::string& why) {
+void Node::reject(Link& link, wire::Rejection::Code code, const std::string& why) {
   warnings_.add("refused " + remote_name(link) + ": " + why);
   if (!link.open()) return drop(link.shared_from_this());
   say_no(link, code, why);
 }
 
-void Node::say_no(Link& link, wire::Refusal::Code code, const std::string& why) {
+void Node::say_no(Link& link, wire::Rejection::Code code, const std::string& why) {
   wire::Frame frame;
-  frame.mutable_refusal()->set_code(code);
-  frame.mutable_refusal()->set_reason(why);
+  frame.mutable_rejection()->set_code(code);
+  frame.mutable_rejection()->set_reason(why);
   link.send(frame);
-  link.finish(kRefusalPatience);
+  link.finish(kRejectionTimeout);
 }
 
 void Node::malformed(Link& link, const std::string& why) {
   if (link.role == Link::Role::former) return;
-  if (link.role == Link::Role::collector) {
+  if (link.role == Link::Role::coordinator) {
     const std::string where = remote_name(link);
-    link.finish(kRefusalPatience);
+    link.finish(kRejectionTimeout);
     seeking_.reset();
     return join_failed({Errc::corrupt, "the process at " + where + " is no Gossamer peer of this version: " +
                                            why + "; check the rendezvous"});
   }
   const Link::Role role = link.role;
-  refuse(link, link.without_key() ? wire::Refusal::KEY : wire::Refusal::MALFORMED, why);
+  reject(link, link.without_key() ? wire::Rejection::KEY : wire::Rejection::MALFORMED, why);
   if (role == Link::Role::inbound || role == Link::Role::outbound)
-    notice(link.peer, wire::Departure::BROKE_PROTOCOL);
+    notification(link.peer, wire::Departure::BROKE_PROTOCOL);
 }
 
 void Node::park(Link& link, const wire::Frame& frame) {
@@ -390,26 +390,26 @@ void Node::closed(Link& link, Link::Ending how) {
     case Link::Role::stranger:
       if (how != Link::Ending::other_key) return;
       warnings_.add("refused " + remote_name(link) + ": it has not the key of this run");
-      if (gathering_)
-        gathering_->refused(std::nullopt, "a process at " + plain(link.remote().address()).to_string(),
+      if (rendezvous_state_)
+        rendezvous_state_->rejected(std::nullopt, "a process at " + plain(link.remote().address()).to_string(),
                             "it has not the key of this run");
       return;
     case Link::Role::former: return;
     case Link::Role::joiner:
-      std::erase_if(returners_, [&](const Returner& r) { return r.link == keep; });
+      std::erase_if(rejoining_peers_, [&](const RejoiningPeer& r) { return r.link == keep; });
       for (auto i = joiners_.begin(); i != joiners_.end(); ++i) {
         if (i->second != keep) continue;
-        if (gathering_) gathering_->remove(i->first);
+        if (rendezvous_state_) rendezvous_state_->remove(i->first);
         joiners_.erase(i);
         if (state_ == State::collecting && ending_) return check_ending();
         if (state_ == State::collecting) {
-          log_.info("control: {} gave up joining; {}", remote_name(link), gathering_->absent());
+          log_.info("control: {} gave up joining; {}", remote_name(link), rendezvous_state_->absent());
           tell_waiting();
         }
         return;
       }
       return;
-    case Link::Role::collector:
+    case Link::Role::coordinator:
       if (seeking_ != keep) return;
       seeking_.reset();
       if (how == Link::Ending::other_key) return join_failed(other_key(remote_name(link)));
@@ -418,7 +418,7 @@ void Node::closed(Link& link, Link::Ending how) {
     case Link::Role::inbound: {
       Peer& peer = peers_[link.peer];
       if (peer.in == keep) peer.in.reset();
-      if (!link.finishing()) notice(link.peer, wire::Departure::RESET);
+      if (!link.finishing()) notification(link.peer, wire::Departure::RESET);
       return check_leave();
     }
     case Link::Role::outbound: {
@@ -436,7 +436,7 @@ void Node::closed(Link& link, Link::Ending how) {
         return open_again(link.peer, how == Link::Ending::reset ? "reset" : "closed",
                           link.open() || how == Link::Ending::other_key);
       peer.wanted = false;
-      if (!link.finishing()) notice(link.peer, wire::Departure::RESET);
+      if (!link.finishing()) notification(link.peer, wire::Departure::RESET);
       return check_leave();
     }
   }
@@ -459,7 +459,7 @@ void Node::stop() {
     if (peer.retry) peer.retry->cancel();
   for (const LinkPtr& link : links_) link->abandon();
   links_.clear();
-  returners_.clear();
+  rejoining_peers_.clear();
   if (inviting_) inviting_->close(ignored);
   if (joined_) join_failed({Errc::interrupted, "this peer closed its control plane while it was joining"});
 }

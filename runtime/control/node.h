@@ -44,14 +44,14 @@ inline constexpr std::uint64_t kWindow = std::uint64_t{4} << 20;
 inline constexpr std::uint64_t kMessageLimit = std::uint64_t{4} << 30;
 inline constexpr std::size_t kTopicLimit = 255;
 // How long the last frames on a connection may take.
-inline constexpr Duration kFarewellPatience = std::chrono::seconds(2);
+inline constexpr Duration kFarewellTimeout = std::chrono::seconds(2);
 
 class Node final : public Link::Owner {
  public:
   using Done = std::function<void(Result<>)>;
   using Joined = std::function<void(Result<Roster>)>;
 
-  Node(boost::asio::io_context& io, ControlOptions options, Log& log, Mailbox& mailbox, Ledger& ledger);
+  Node(boost::asio::io_context& io, ControlOptions options, Log& log, Mailbox& mailbox, SendWindow& send_window);
   ~Node();
 
   Result<> listen();
@@ -96,7 +96,7 @@ class Node final : public Link::Owner {
     LinkPtr out;
     bool wanted = false;             // `out` exists or is being connected
     bool ready = false;              // `out` has received its Welcome
-    std::optional<Instant> refused;  // since when connections have been refused
+    std::optional<Instant> rejected;  // since when connections have been refused
     std::unique_ptr<Timer> retry;
     std::uint64_t told = 0;  // news_ up to this number was sent to the peer
 
@@ -111,7 +111,7 @@ class Node final : public Link::Owner {
     std::uint64_t taken = 0;  // cost of the pieces received from the peer
     bool owes_ack = false;
   };
-  struct Returner {
+  struct RejoiningPeer {
     LinkPtr link;
     wire::Join join;
   };
@@ -134,8 +134,8 @@ class Node final : public Link::Owner {
   void frame_from_stranger(Link& link, wire::Frame& frame);
   void frame_from_opener(Link& link, wire::Frame& frame, std::string& payload);
   void frame_from_acceptor(Link& link, wire::Frame& frame);
-  void refuse(Link& link, wire::Refusal::Code code, const std::string& why);
-  void say_no(Link& link, wire::Refusal::Code code, const std::string& why);
+  void reject(Link& link, wire::Rejection::Code code, const std::string& why);
+  void say_no(Link& link, wire::Rejection::Code code, const std::string& why);
   void park(Link& link, const wire::Frame& frame);
   void unpark();
   LinkPtr adopt(Tcp::socket socket, std::size_t body_limit, Link::Role role);
@@ -149,37 +149,37 @@ class Node final : public Link::Owner {
   void collect();
   void on_join(Link& link, const wire::Join& join);
   void gather_complete();
-  void gather_failed(wire::Refusal::Code code, const Error& error);
+  void gather_failed(wire::Rejection::Code code, const Error& error);
   void tell_ending(Link& link, const wire::Join& join);
   void check_ending();
   void check_clock(const wire::Join& join);
-  bool misfit_for_good(const wire::Join& join, const wire::Refusal& refusal) const;
+  bool misfit_for_good(const wire::Join& join, const wire::Rejection& rejection) const;
   void tell_waiting();
   std::string awaited() const;
   void seek();
   void seek_at(HostPort target);
-  void expect_answer(Duration patience);
+  void expect_answer(Duration timeout);
   void seek_connected(const HostPort& target, Tcp::socket socket);
   void seek_again(const std::string& why);
-  void frame_from_collector(Link& link, wire::Frame& frame);
+  void frame_from_coordinator(Link& link, wire::Frame& frame);
   void on_redirect(const wire::Redirect& redirect);
   void join_deadline();
   bool displaced(Errc code) const;
   void join_failed(Error error);
-  Result<> become_member(const wire::Roster& roster, LinkPtr collector);
+  Result<> become_member(const wire::Roster& roster, LinkPtr coordinator);
 
   // node_return.cc: peers that join a running run
   std::optional<PeerId> lowest_staying() const;
   void on_return(Link& link, const wire::Join& join);
   void admit_waiting();
-  bool admit(const Returner& returner);
+  bool admit(const RejoiningPeer& rejoining_peer);
   void let_in(PeerId rank, const LinkPtr& link);
   Result<std::string> address_of(const wire::Join& join, const Link& link) const;
   std::string address_for(const Link& asker, const Peer& peer) const;
   std::vector<std::string> living_for(const Link& asker, PeerId asked) const;
   std::string obstacle(const wire::Join& join) const;
   void send_on(Link& link);
-  void tell_returner(const Returner& returner);
+  void tell_rejoining_peer(const RejoiningPeer& rejoining_peer);
   void on_changes(const wire::Changes& changes);
   void on_departure(const wire::Departure& departure);
   void on_arrival(const wire::Arrival& arrival);
@@ -194,7 +194,7 @@ class Node final : public Link::Owner {
   // node_links.cc: connections between peers, heartbeats and deaths
   void open(PeerId rank);
   void connect(PeerId rank);
-  void open_again(PeerId rank, const std::string& why, bool refused);
+  void open_again(PeerId rank, const std::string& why, bool rejected);
   void on_hello(Link& link, const wire::Hello& hello);
   void on_welcome(Link& link, const wire::Welcome& welcome);
   void out_ready(PeerId rank);
@@ -202,13 +202,13 @@ class Node final : public Link::Owner {
   std::set<PeerId> neighbours() const;
   void watch();
   void check_silence();
-  void notice(PeerId rank, wire::Departure::Kind kind);
+  void notification(PeerId rank, wire::Departure::Kind kind);
   void depart(const wire::Departure& departure);
   void send_news(Link& link, std::uint64_t told);
   void tell_news(PeerId rank);
   void spread_news();
   Link* usable(const Peer& peer) const;
-  void expel(const std::string& why);
+  void evict(const std::string& why);
   bool member() const { return state_ == State::member || state_ == State::leaving; }
   Incarnation incarnation() const { return peers_[self_].entry.incarnation; }
 
@@ -227,7 +227,7 @@ class Node final : public Link::Owner {
   const ControlOptions options_;
   Log& log_;
   Mailbox& mailbox_;
-  Ledger& ledger_;
+  SendWindow& send_window_;
   const std::unique_ptr<Tls> tls_;  // if there is a key
   Warnings warnings_;
   const std::uint64_t instance_;
@@ -242,7 +242,7 @@ class Node final : public Link::Owner {
   HostPort rendezvous_;
   bool rendezvous_on_loopback_ = false;
   std::vector<IpAddress> rendezvous_addresses_;  // of its name, when this peer started
-  bool collector_ = false;                       // this peer knows that it is the collector
+  bool coordinator_ = false;                       // this peer knows that it is the collector
 
   State state_ = State::idle;
   std::set<LinkPtr> links_;
@@ -253,12 +253,12 @@ class Node final : public Link::Owner {
   std::string transport_address_;
   Joined joined_;
   Timer join_timer_;
-  std::unique_ptr<Gathering> gathering_;
+  std::unique_ptr<RendezvousState> rendezvous_state_;
   std::map<std::uint64_t, LinkPtr> joiners_;  // by instance
   std::string failure_;                       // why this peer cannot join
   // At the collector, why the run cannot start.  Peers that come later are told, too.
   struct Ending {
-    wire::Refusal::Code code = wire::Refusal::UNKNOWN;
+    wire::Rejection::Code code = wire::Rejection::UNKNOWN;
     Error error;
     std::set<std::uint64_t> told;  // instances
   };
@@ -276,7 +276,7 @@ class Node final : public Link::Owner {
   std::size_t turn_ = 0;          // failed attempts: the rendezvous and living_ take turns
   bool accepted_ = false;
   bool overtime_ = false;   // the join deadline has passed
-  bool under_way_ = false;  // a running run has accepted this peer
+  bool in_flight_ = false;  // a running run has accepted this peer
   std::string missing_;
   Instant say_missing_;  // when people are told next
   std::string last_failure_;
@@ -292,7 +292,7 @@ class Node final : public Link::Owner {
 
   std::shared_ptr<Tcp::socket> inviting_;  // being connected to the rendezvous
   Instant invited_;                        // when that connection was started
-  std::vector<Returner> returners_;        // waiting to be accepted, in the order of their arrival
+  std::vector<RejoiningPeer> rejoining_peers_;        // waiting to be accepted, in the order of their arrival
 
   // Leaving
   wire::Departure::Kind leaves_how_ = wire::Departure::LEFT;

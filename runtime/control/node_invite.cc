@@ -12,7 +12,7 @@ namespace {
 using boost::system::error_code;
 
 // How long one attempt to connect may take.
-constexpr Duration kPatience = std::chrono::seconds(3);
+constexpr Duration kTimeout = std::chrono::seconds(3);
 
 }  // namespace
 
@@ -26,7 +26,7 @@ void Node::invite() {
   const Instant now = std::chrono::steady_clock::now();
   if (inviting_) {
     error_code ignored;
-    if (now - invited_ > kPatience) inviting_->close(ignored);
+    if (now - invited_ > kTimeout) inviting_->close(ignored);
     return;
   }
   invited_ = now;
@@ -50,16 +50,16 @@ void Node::invite_at(const Tcp::endpoint& endpoint) {
     for (std::string& address : living_for(*link, self_)) invitation.add_living(std::move(address));
     link->start();
     link->send(frame);
-    link->finish(kFarewellPatience);
+    link->finish(kFarewellTimeout);
   });
 }
 
 void Node::on_invitation(Link& link, const wire::Invitation& invitation) {
-  link.finish(kFarewellPatience);
+  link.finish(kFarewellTimeout);
   auto target = parse_host_port(invitation.address());
   const bool fits = options_.elastic && target && invitation.protocol() == kProtocol &&
                     invitation.run_hash() == options_.run_hash;
-  const bool waits = (state_ == State::collecting && !ending_) || (state_ == State::idle && collector_);
+  const bool waits = (state_ == State::collecting && !ending_) || (state_ == State::idle && coordinator_);
   if (!fits || !waits) return;
   log_.info("control: the run is under way; asking {} to be let in", invitation.address());
   hear_of(invitation.living(), living_);
@@ -67,7 +67,7 @@ void Node::on_invitation(Link& link, const wire::Invitation& invitation) {
   error_code not_literal;
   const IpAddress address = boost::asio::ip::make_address(target->host, not_literal);
   rendezvous_on_loopback_ = !not_literal && is_loopback(address);
-  collector_ = false;
+  coordinator_ = false;
   if (state_ == State::idle)
     return unpark();  // redirects the waiting joiners; join() will ask at that address
   wire::Frame frame;
@@ -78,9 +78,9 @@ void Node::on_invitation(Link& link, const wire::Invitation& invitation) {
   joiners.swap(joiners_);
   for (const auto& [instance, joiner] : joiners) {
     joiner->send(frame);
-    joiner->finish(kFarewellPatience);
+    joiner->finish(kFarewellTimeout);
   }
-  gathering_.reset();
+  rendezvous_state_.reset();
   state_ = State::seeking;
   seek();
 }

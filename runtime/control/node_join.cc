@@ -42,10 +42,10 @@ wire::Join Node::own_join() const {
   join.set_failure(failure_);
   join.set_launch(options_.launch);
   std::size_t size = 0;
-  for (const Fact& fact : options_.facts) {
+  for (const ConfigField& fact : options_.facts) {
     size += fact.name.size() + fact.value.size() + 16;
     if (size > kFactsLimit) break;
-    wire::Fact& told = *join.add_facts();
+    wire::ConfigField& told = *join.add_facts();
     told.set_name(fact.name);
     told.set_value(fact.value);
   }
@@ -66,7 +66,7 @@ void Node::join(std::string transport_address, Joined done) {
   join_timer_.async_wait([this](error_code error) {
     if (!error) join_deadline();
   });
-  if (collector_) return collect();
+  if (coordinator_) return collect();
   state_ = State::seeking;
   seek();
 }
@@ -78,9 +78,9 @@ void Node::decline(std::string why, Done done) {
 
 void Node::collect() {
   state_ = State::collecting;
-  collector_ = true;
-  gathering_ = std::make_unique<Gathering>(own_join());
-  if (!failure_.empty()) ending_ = Ending{wire::Refusal::FAILED, {Errc::gave_up, failure_of(own_join())}, {}};
+  coordinator_ = true;
+  rendezvous_state_ = std::make_unique<RendezvousState>(own_join());
+  if (!failure_.empty()) ending_ = Ending{wire::Rejection::FAILED, {Errc::aborted, failure_of(own_join())}, {}};
   // Between machines, a wrong address is the most likely reason why peers do not arrive, so it is logged.
   else if (rendezvous_on_loopback_ || listening_.loopback_only)
     log_.debug("control: collecting {} peers at {}", options_.peers, address());
@@ -90,7 +90,7 @@ void Node::collect() {
   // Another process may be started in place of this one.
   if (ending_ && options_.elastic) return join_failed(ending_->error);
   if (ending_) return check_ending();
-  if (state_ == State::collecting && gathering_->complete()) gather_complete();
+  if (state_ == State::collecting && rendezvous_state_->complete()) gather_complete();
 }
 
 void Node::on_join(Link& link, const wire::Join& join) {
@@ -98,43 +98,43 @@ void Node::on_join(Link& link, const wire::Join& join) {
     wire::Frame frame;
     frame.mutable_redirect()->set_instance(instance_);
     link.send(frame);
-    return link.finish(kFarewellPatience);
+    return link.finish(kFarewellTimeout);
   }
   if (state_ == State::collecting) {
     if (ending_) return tell_ending(link, join);
-    if (auto refusal = gathering_->add(join, {link.remote().address(), link.local().address()})) {
-      warnings_.add("refused " + describe(join) + ": " + refusal->reason());
-      if (misfit_for_good(join, *refusal)) {
+    if (auto rejection = rendezvous_state_->add(join, {link.remote().address(), link.local().address()})) {
+      warnings_.add("refused " + describe(join) + ": " + rejection->reason());
+      if (misfit_for_good(join, *rejection)) {
         link.role = Link::Role::joiner;
         joiners_[join.instance()] = link.shared_from_this();
-        return gather_failed(wire::Refusal::MISFIT,
-                             {Errc::version, describe(join) + " does not fit the run: " + refusal->reason()});
+        return gather_failed(wire::Rejection::MISFIT,
+                             {Errc::version, describe(join) + " does not fit the run: " + rejection->reason()});
       }
       wire::Frame frame;
-      *frame.mutable_refusal() = std::move(*refusal);
+      *frame.mutable_rejection() = std::move(*rejection);
       link.send(frame);
-      link.finish(kFarewellPatience);
+      link.finish(kFarewellTimeout);
       return tell_waiting();
     }
     check_clock(join);
     if (!join.failure().empty() && options_.elastic) {
       log_.warn("control: {}", failure_of(join));
-      gathering_->refused(join.has_rank() ? std::optional(join.rank()) : std::nullopt, describe(join),
+      rendezvous_state_->rejected(join.has_rank() ? std::optional(join.rank()) : std::nullopt, describe(join),
                           "failed before it joined: " + join.failure());
-      say_no(link, wire::Refusal::FAILED, "the others wait for another process in its place");
+      say_no(link, wire::Rejection::FAILED, "the others wait for another process in its place");
       return tell_waiting();
     }
     link.role = Link::Role::joiner;
     joiners_[join.instance()] = link.shared_from_this();
     if (!join.failure().empty()) {
       log_.warn("control: {}", failure_of(join));
-      return gather_failed(wire::Refusal::FAILED, {Errc::gave_up, failure_of(join)});
+      return gather_failed(wire::Rejection::FAILED, {Errc::aborted, failure_of(join)});
     }
     log_.debug("control: {} joined from {}; {}", describe(join), remote_name(link),
-               gathering_->complete() ? "all peers are here" : gathering_->absent());
-    if (gathering_->complete()) return gather_complete();
+               rendezvous_state_->complete() ? "all peers are here" : rendezvous_state_->absent());
+    if (rendezvous_state_->complete()) return gather_complete();
     wire::Frame frame;
-    frame.mutable_waiting()->set_missing(gathering_->absent());
+    frame.mutable_waiting()->set_missing(rendezvous_state_->absent());
     return link.send(frame);
   }
   if (state_ == State::idle || state_ == State::seeking) {
@@ -145,38 +145,38 @@ void Node::on_join(Link& link, const wire::Join& join) {
     frame.mutable_redirect()->set_instance(instance_);
     frame.mutable_redirect()->set_address(format_host_port(host, rendezvous_.port));
     link.send(frame);
-    return link.finish(kFarewellPatience);
+    return link.finish(kFarewellTimeout);
   }
   if (options_.elastic) return on_return(link, join);
-  refuse(link, wire::Refusal::STARTED,
+  reject(link, wire::Rejection::STARTED,
          member() ? "the run has started already, with " + std::to_string(options_.peers) +
                         " peers, and is not elastic: no process can join it now"
                   : "this peer's run is over");
 }
 
 // Whether the launcher will start no other process in the place of this one.
-bool Node::misfit_for_good(const wire::Join& join, const wire::Refusal& refusal) const {
+bool Node::misfit_for_good(const wire::Join& join, const wire::Rejection& rejection) const {
   return !options_.elastic && !options_.launch.empty() && join.launch() == options_.launch &&
-         (refusal.code() == wire::Refusal::VERSION || refusal.code() == wire::Refusal::RUN);
+         (rejection.code() == wire::Rejection::VERSION || rejection.code() == wire::Rejection::RUN);
 }
 
 void Node::tell_waiting() {
   wire::Frame frame;
-  frame.mutable_waiting()->set_missing(gathering_->absent());
+  frame.mutable_waiting()->set_missing(rendezvous_state_->absent());
   for (const auto& [instance, link] : joiners_) link->send(frame);
 }
 
 // What join() waits for.
 std::string Node::awaited() const {
-  if (gathering_) return "the others; " + gathering_->absent();
-  if (accepted_) return (under_way_ ? "" : "the others; ") + missing_;
+  if (rendezvous_state_) return "the others; " + rendezvous_state_->absent();
+  if (accepted_) return (in_flight_ ? "" : "the others; ") + missing_;
   return "an answer from " + options_.rendezvous + (last_failure_.empty() ? "" : " (" + last_failure_ + ")");
 }
 
 void Node::gather_complete() {
   const std::uint64_t run = (std::uint64_t{std::random_device{}()} << 32) | std::random_device{}();
-  auto roster = gathering_->roster(run);
-  if (!roster) return gather_failed(wire::Refusal::UNREACHABLE, roster.error());
+  auto roster = rendezvous_state_->roster(run);
+  if (!roster) return gather_failed(wire::Rejection::UNREACHABLE, roster.error());
   wire::Frame frame;
   *frame.mutable_roster() = *roster;
   for (const auto& [instance, link] : joiners_) link->send(frame);
@@ -195,7 +195,7 @@ void Node::gather_complete() {
 }
 
 // Tells all joiners.  This peer's join() ends when they have read it, because its process may end then.
-void Node::gather_failed(wire::Refusal::Code code, const Error& error) {
+void Node::gather_failed(wire::Rejection::Code code, const Error& error) {
   ending_ = Ending{code, error, {}};
   for (const auto& [instance, link] : joiners_) {
     ending_->told.insert(instance);
@@ -214,7 +214,7 @@ void Node::tell_ending(Link& link, const wire::Join& join) {
 
 // If a peer has failed or does not fit, those that are still to come would wait in vain for this one.
 void Node::check_ending() {
-  const bool early = ending_->code == wire::Refusal::FAILED || ending_->code == wire::Refusal::MISFIT;
+  const bool early = ending_->code == wire::Rejection::FAILED || ending_->code == wire::Rejection::MISFIT;
   const bool all = !early || ending_->told.size() + 1 >= options_.peers;
   if (all && joiners_.empty()) join_failed(ending_->error);
 }
@@ -227,13 +227,13 @@ void Node::check_clock(const wire::Join& join) {
 
 // ---- The roster
 
-Result<> Node::become_member(const wire::Roster& roster, LinkPtr collector) {
+Result<> Node::become_member(const wire::Roster& roster, LinkPtr coordinator) {
   const auto wrong = [](std::string_view why) {
     return fail(Errc::corrupt, "the collector's roster is wrong: " + std::string(why));
   };
   if (static_cast<std::size_t>(roster.members_size()) != options_.peers)
     return wrong("another number of peers");
-  if (roster.collector() >= options_.peers) return wrong("no such collector");
+  if (roster.coordinator() >= options_.peers) return wrong("no such collector");
   if (roster.started() && !options_.elastic) return wrong("it is of a run under way");
   std::vector<Peer> peers(options_.peers);
   bool found = false;
@@ -251,7 +251,7 @@ Result<> Node::become_member(const wire::Roster& roster, LinkPtr collector) {
     found = true;
   }
   if (!found) return wrong("this peer is not in it");
-  if (collector && roster.collector() == self_) return wrong("it calls this peer the collector");
+  if (coordinator && roster.coordinator() == self_) return wrong("it calls this peer the collector");
   for (const wire::Change& change : roster.changes()) {
     const PeerId rank = change.has_departure() ? change.departure().rank() : change.arrival().member().rank();
     if (rank >= options_.peers || (rank == self_ && change.has_departure()))
@@ -264,7 +264,7 @@ Result<> Node::become_member(const wire::Roster& roster, LinkPtr collector) {
   run_ = roster.run();
   state_ = State::member;
   join_timer_.cancel();
-  gathering_.reset();
+  rendezvous_state_.reset();
   seeking_.reset();
   bool run_ended = false;
   for (const wire::Change& change : roster.changes()) {
@@ -283,20 +283,20 @@ Result<> Node::become_member(const wire::Roster& roster, LinkPtr collector) {
     if (peer.presence == Presence::left) departed.push_back(peer.entry.rank);
   }
   mailbox_.begin(incarnations, std::move(departed), run_ended);
-  ledger_.open(incarnations);
+  send_window_.open(incarnations);
   for (const Peer& peer : peers_) {
     if (peer.presence == Presence::here) continue;
     const std::string fate = peer.presence == Presence::left ? " had left" : " was dead";
-    ledger_.close(
+    send_window_.close(
         peer.entry.rank, peer.entry.incarnation,
         {Errc::peer_gone, "rank " + std::to_string(peer.entry.rank) + fate + " before this peer came"});
   }
-  if (collector) {
-    Peer& peer = peers_[roster.collector()];
+  if (coordinator) {
+    Peer& peer = peers_[roster.coordinator()];
     peer.told = news_.last();
-    collector->role = Link::Role::outbound;
-    collector->peer = roster.collector();
-    peer.out = std::move(collector);
+    coordinator->role = Link::Role::outbound;
+    coordinator->peer = roster.coordinator();
+    peer.out = std::move(coordinator);
     peer.wanted = peer.ready = true;
   }
   Roster told;

@@ -14,14 +14,14 @@ void Node::leave(wire::Departure::Kind how, Duration deadline, Done done) {
   if (state_ != State::member) {
     if (joined_) join_failed({Errc::interrupted, "stopped while it waited for " + awaited()});
     const bool over = state_ == State::over;
-    done(over ? mailbox_.standing() : Result<>());
+    done(over ? mailbox_.membership_status() : Result<>());
     return;
   }
   state_ = State::leaving;
   leaves_how_ = how;
   leave_done_ = std::move(done);
   leave_until_ = std::chrono::steady_clock::now() + deadline;
-  ledger_.close_all({Errc::peer_gone, "this peer is leaving"});
+  send_window_.close_all({Errc::peer_gone, "this peer is leaving"});
   admit_waiting();  // redirects the waiting joiners
   leave_timer_.expires_at(std::chrono::time_point_cast<Timer::duration>(leave_until_));
   leave_timer_.async_wait([this](error_code error) {
@@ -88,7 +88,7 @@ void Node::left(Result<> result) {
   leave_timer_.cancel();
   if (result)
     log_.debug("control: left the run");
-  else if (leaves_how_ == wire::Departure::GAVE_UP)  // for a reason that is told elsewhere
+  else if (leaves_how_ == wire::Departure::ABORTED)  // for a reason that is told elsewhere
     log_.debug("control: {}", result.error().message);
   else
     log_.warn("control: {}", result.error().message);

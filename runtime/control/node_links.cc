@@ -16,7 +16,7 @@ constexpr std::size_t kNewsPerFrame = std::size_t{64} << 10;
 constexpr auto kRetry = std::chrono::milliseconds(50);
 // How long connections may be refused until the process counts as ended: the news that the peer left may
 // still be on its way.
-constexpr Duration kRefusedPatience = std::chrono::milliseconds(300);
+constexpr Duration kRejectedTimeout = std::chrono::milliseconds(300);
 
 }  // namespace
 
@@ -75,22 +75,22 @@ void Node::connect(PeerId rank) {
       });
 }
 
-void Node::open_again(PeerId rank, const std::string& why, bool refused) {
+void Node::open_again(PeerId rank, const std::string& why, bool rejected) {
   Peer& peer = peers_[rank];
   if (peer.presence != Presence::here) {
     peer.wanted = false;
     return check_leave();
   }
-  if (refused && farewell_said_) {  // only the farewell was left to send, and the peer is gone
+  if (rejected && farewell_said_) {  // only the farewell was left to send, and the peer is gone
     peer.wanted = false;
     return check_leave();
   }
   const Instant now = std::chrono::steady_clock::now();
-  if (!refused) peer.refused.reset();
-  if (refused && !peer.refused) peer.refused = now;
-  if (refused && now - *peer.refused > kRefusedPatience) {
+  if (!rejected) peer.rejected.reset();
+  if (rejected && !peer.rejected) peer.rejected = now;
+  if (rejected && now - *peer.rejected > kRejectedTimeout) {
     peer.wanted = false;
-    return notice(rank, wire::Departure::ENDED);
+    return notification(rank, wire::Departure::ENDED);
   }
   log_.debug("control: cannot connect to rank {}: {}", rank, why);
   if (!peer.retry) peer.retry = std::make_unique<Timer>(io_);
@@ -105,40 +105,40 @@ void Node::open_again(PeerId rank, const std::string& why, bool refused) {
 void Node::on_hello(Link& link, const wire::Hello& hello) {
   const std::string name = "rank " + std::to_string(hello.rank());
   const auto moved = [&] {
-    say_no(link, wire::Refusal::MOVED, "the peer that it calls does not listen here any more");
+    say_no(link, wire::Rejection::MOVED, "the peer that it calls does not listen here any more");
   };
   if (!member()) {
     if (hello.to_instance() != instance_) return moved();
-    return refuse(link, wire::Refusal::STARTED, "this peer is in no run");
+    return reject(link, wire::Rejection::STARTED, "this peer is in no run");
   }
   if (hello.protocol() != kProtocol)
-    return refuse(link, wire::Refusal::VERSION, "it speaks another version of the control protocol");
-  if (hello.run() != run_) return refuse(link, wire::Refusal::RUN, "it belongs to another run");
+    return reject(link, wire::Rejection::VERSION, "it speaks another version of the control protocol");
+  if (hello.run() != run_) return reject(link, wire::Rejection::RUN, "it belongs to another run");
   if (hello.to_instance() != instance_ || hello.to_incarnation() != incarnation()) return moved();
   if (hello.rank() >= peers_.size() || hello.rank() == self_)
-    return refuse(link, wire::Refusal::RANK, "it calls itself " + name);
+    return reject(link, wire::Rejection::RANK, "it calls itself " + name);
   // A peer that returned may call before this peer has heard of the return.
   if (hello.has_arrival() && options_.elastic) {
     const wire::Member& caller = hello.arrival().member();
     if (caller.rank() != hello.rank() || caller.incarnation() != hello.incarnation())
-      return refuse(link, wire::Refusal::MALFORMED, "it introduces another peer");
+      return reject(link, wire::Rejection::MALFORMED, "it introduces another peer");
     on_arrival(hello.arrival());
-    if (!member()) return say_no(link, wire::Refusal::OVER, "this peer is out of the run");
+    if (!member()) return say_no(link, wire::Rejection::OVER, "this peer is out of the run");
   }
   Peer& peer = peers_[hello.rank()];
   if (hello.incarnation() < peer.entry.incarnation)
-    return refuse(link, wire::Refusal::EXPELLED,
+    return reject(link, wire::Rejection::EVICTED,
                   name + " was taken for dead, and lives on as another process (pid " +
                       std::to_string(peer.entry.pid) + ")");
   if (hello.incarnation() > peer.entry.incarnation)
-    return refuse(link, wire::Refusal::RANK, name + " has had no such incarnation");
+    return reject(link, wire::Rejection::RANK, name + " has had no such incarnation");
   if (peer.presence == Presence::died)
-    return refuse(link, wire::Refusal::EXPELLED, name + " was taken for dead");
+    return reject(link, wire::Rejection::EVICTED, name + " was taken for dead");
   // Sent first, because this peer may be gone before anything else is written.
   if (farewell_said_) send_news(link, farewell_);
   // The caller wants to say farewell, but another peer has already passed that on.
-  if (peer.presence == Presence::left) return say_no(link, wire::Refusal::STARTED, name + " has left");
-  if (peer.in) return refuse(link, wire::Refusal::DUPLICATE, name + " is connected already");
+  if (peer.presence == Presence::left) return say_no(link, wire::Rejection::STARTED, name + " has left");
+  if (peer.in) return reject(link, wire::Rejection::DUPLICATE, name + " is connected already");
   link.role = Link::Role::inbound;
   link.peer = hello.rank();
   peer.in = link.shared_from_this();
@@ -156,8 +156,8 @@ void Node::on_welcome(Link& link, const wire::Welcome& welcome) {
   Peer& peer = peers_[link.peer];
   if (peer.out.get() != &link || peer.presence != Presence::here) return;
   if (peer.ready) return malformed(link, "a second Welcome");
-  if (welcome.incarnation() != peer.entry.incarnation) return notice(link.peer, wire::Departure::ENDED);
-  peer.refused.reset();
+  if (welcome.incarnation() != peer.entry.incarnation) return notification(link.peer, wire::Departure::ENDED);
+  peer.rejected.reset();
   peer.ready = true;
   out_ready(link.peer);
 }
@@ -254,13 +254,13 @@ void Node::check_silence() {
     const Peer& peer = peers_[rank];
     const bool connecting = peer.wanted && !peer.ready;
     if (peer.presence != Presence::here || !(peer.watched || connecting)) continue;
-    if (now - peer.heard > options_.silence_deadline) notice(rank, wire::Departure::SILENCE);
+    if (now - peer.heard > options_.silence_deadline) notification(rank, wire::Departure::SILENCE);
   }
 }
 
 // ---- Death
 
-void Node::notice(PeerId rank, wire::Departure::Kind kind) {
+void Node::notification(PeerId rank, wire::Departure::Kind kind) {
   if (!member() || peers_[rank].presence != Presence::here) return;
   wire::Departure departure;
   departure.set_rank(rank);
@@ -288,14 +288,14 @@ void Node::depart(const wire::Departure& departure) {
     log_.debug("control: {} (host {}, pid {}) is dead: {}; silent for {:.3f} s; noticed by {}", name,
                peer.entry.host, peer.entry.pid, word(departure.kind()), seconds(silent),
                departure.witness() == self_ ? "this peer" : "rank " + std::to_string(departure.witness()));
-    ledger_.close(rank, ended,
+    send_window_.close(rank, ended,
                   {Errc::peer_gone,
                    name + " (host " + peer.entry.host + ") is dead: " + std::string(word(departure.kind()))});
     mailbox_.add(Death{rank, peer.entry.host, peer.entry.pid, silent, how_of(departure.kind()),
                        departure.witness(), ended});
   } else {
     log_.debug("control: {} (host {}) left", name, peer.entry.host);
-    ledger_.close(rank, ended, {Errc::peer_gone, name + " (host " + peer.entry.host + ") has left"});
+    send_window_.close(rank, ended, {Errc::peer_gone, name + " (host " + peer.entry.host + ") has left"});
     mailbox_.add_departed(rank, departure.kind() == wire::Departure::LEFT);
   }
   // A peer that left may have acknowledged messages on the connection that is still being read; closed()
@@ -318,31 +318,31 @@ void Node::depart(const wire::Departure& departure) {
   for (const LinkPtr& link : {peer.in, peer.out}) {
     if (!link) continue;
     if (dead) link->send(frame);
-    link->finish(kFarewellPatience, dead ? Link::Rest::ignored : Link::Rest::delivered);
+    link->finish(kFarewellTimeout, dead ? Link::Rest::ignored : Link::Rest::delivered);
   }
   spread_news();
   watch();
   check_leave();
   // After the frame that is being read, which may say that another peer has already accepted a waiting
   // joiner.
-  if (!returners_.empty()) boost::asio::post(io_, [this] { admit_waiting(); });
+  if (!rejoining_peers_.empty()) boost::asio::post(io_, [this] { admit_waiting(); });
 }
 
-void Node::expel(const std::string& why) {
+void Node::evict(const std::string& why) {
   if (!member()) return;
   state_ = State::over;
   log_.error("control: {}; this peer is out of the run", why);
   const Error error{Errc::timed_out, why};  // this peer was silent for too long, or its connections broke
-  ledger_.close_all(error);
+  send_window_.close_all(error);
   mailbox_.fail_standing(error);
   for (Peer& peer : peers_) {
     peer.watched = false;
     if (peer.retry) peer.retry->cancel();
     for (const LinkPtr& link : {peer.in, peer.out})
-      if (link) link->finish(kFarewellPatience);
+      if (link) link->finish(kFarewellTimeout);
   }
-  for (const Returner& returner : returners_) returner.link->finish(kFarewellPatience);
-  returners_.clear();
+  for (const RejoiningPeer& rejoining_peer : rejoining_peers_) rejoining_peer.link->finish(kFarewellTimeout);
+  rejoining_peers_.clear();
   if (leave_done_) left(Failure(error));
 }
 

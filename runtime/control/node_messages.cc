@@ -47,7 +47,7 @@ void Node::on_ack(Link& link, const wire::Ack& ack) {
     return malformed(link, "it acknowledges what was not sent");
   peer.acked = ack.cost();
   while (!peer.unacked.empty() && peer.unacked.front().end <= peer.acked) {
-    ledger_.give(link.peer, peer.entry.incarnation, peer.unacked.front().cost);
+    send_window_.give(link.peer, peer.entry.incarnation, peer.unacked.front().cost);
     peer.unacked.pop_front();
   }
   pump(link.peer);

@@ -78,61 +78,61 @@ std::optional<PeerId> Node::lowest_staying() const {
 }
 
 void Node::on_return(Link& link, const wire::Join& join) {
-  if (!member()) return say_no(link, wire::Refusal::OVER, "it is out of the run");
-  if (auto refusal = misfit(own_join(), join, "the run")) {
-    warnings_.add("refused " + describe(join) + ": " + refusal->reason());
-    return say_no(link, refusal->code(), refusal->reason());
+  if (!member()) return say_no(link, wire::Rejection::OVER, "it is out of the run");
+  if (auto rejection = misfit(own_join(), join, "the run")) {
+    warnings_.add("refused " + describe(join) + ": " + rejection->reason());
+    return say_no(link, rejection->code(), rejection->reason());
   }
   if (!join.failure().empty()) {
     warnings_.add(failure_of(join));
-    return say_no(link, wire::Refusal::FAILED, "the run goes on");
+    return say_no(link, wire::Rejection::FAILED, "the run goes on");
   }
   if (lowest_staying() != self_) return send_on(link);
   // The same process may have joined before, over a connection that broke.
-  for (const Returner& returner : returners_)
-    if (returner.join.instance() == join.instance()) returner.link->finish(kFarewellPatience);
-  std::erase_if(returners_, [&](const Returner& r) { return r.join.instance() == join.instance(); });
+  for (const RejoiningPeer& rejoining_peer : rejoining_peers_)
+    if (rejoining_peer.join.instance() == join.instance()) rejoining_peer.link->finish(kFarewellTimeout);
+  std::erase_if(rejoining_peers_, [&](const RejoiningPeer& r) { return r.join.instance() == join.instance(); });
   link.role = Link::Role::joiner;
-  const Returner returner{link.shared_from_this(), join};
-  returners_.push_back(returner);
+  const RejoiningPeer rejoining_peer{link.shared_from_this(), join};
+  rejoining_peers_.push_back(rejoining_peer);
   admit_waiting();
   if (link.role != Link::Role::joiner || link.finishing()) return;
   log_.debug("control: {} wants to return; {}", describe(join), obstacle(join));
-  tell_returner(returner);
+  tell_rejoining_peer(rejoining_peer);
 }
 
 // Accepts all joiners that need not wait, in the order of their arrival.
 void Node::admit_waiting() {
   if (!member()) return;
-  std::vector<Returner> waiting;
-  waiting.swap(returners_);
-  for (Returner& returner : waiting) {
-    if (returner.link->finishing() || links_.count(returner.link) == 0) continue;
+  std::vector<RejoiningPeer> waiting;
+  waiting.swap(rejoining_peers_);
+  for (RejoiningPeer& rejoining_peer : waiting) {
+    if (rejoining_peer.link->finishing() || links_.count(rejoining_peer.link) == 0) continue;
     if (lowest_staying() != self_)
-      send_on(*returner.link);
-    else if (!admit(returner))
-      returners_.push_back(std::move(returner));
+      send_on(*rejoining_peer.link);
+    else if (!admit(rejoining_peer))
+      rejoining_peers_.push_back(std::move(rejoining_peer));
   }
 }
 
 // Returns true if this joiner was accepted or refused, false if it has to wait.
-bool Node::admit(const Returner& returner) {
-  const wire::Join& join = returner.join;
+bool Node::admit(const RejoiningPeer& rejoining_peer) {
+  const wire::Join& join = rejoining_peer.join;
   std::optional<PeerId> rank;
   for (PeerId r = 0; r < peers_.size() && !rank; ++r) {
     const Peer& peer = peers_[r];
     // Another peer has accepted this process, but could not send it the roster.
     if (peer.presence == Presence::here && peer.instance == join.instance() && r != self_) {
       if (peer.in) return false;
-      let_in(r, returner.link);
+      let_in(r, rejoining_peer.link);
       return true;
     }
     if (peer.presence != Presence::here && (!join.has_rank() || join.rank() == r)) rank = r;
   }
   if (!rank) return false;
-  auto address = address_of(join, *returner.link);
+  auto address = address_of(join, *rejoining_peer.link);
   if (!address) {
-    refuse(*returner.link, wire::Refusal::UNREACHABLE, address.error().message);
+    reject(*rejoining_peer.link, wire::Rejection::UNREACHABLE, address.error().message);
     return true;
   }
   const Roster::Entry entry{*rank,
@@ -145,7 +145,7 @@ bool Node::admit(const Returner& returner) {
   wire::Arrival arrival;
   *arrival.mutable_member() = member_of(entry, join.instance(), join.loopback_only());
   if (const wire::Departure* previous = news_.departure(*rank)) *arrival.mutable_previous() = *previous;
-  arrive(arrival, returner.link);
+  arrive(arrival, rejoining_peer.link);
   return true;
 }
 
@@ -195,18 +195,18 @@ std::string Node::obstacle(const wire::Join& join) const {
   return "the earlier " + describe(peers_[join.rank()].entry) + " is not known to be dead yet";
 }
 
-void Node::tell_returner(const Returner& returner) {
+void Node::tell_rejoining_peer(const RejoiningPeer& rejoining_peer) {
   wire::Frame frame;
   wire::Waiting& waiting = *frame.mutable_waiting();
-  waiting.set_missing(obstacle(returner.join));
+  waiting.set_missing(obstacle(rejoining_peer.join));
   waiting.set_started(true);
-  for (std::string& address : living_for(*returner.link, self_)) waiting.add_living(std::move(address));
-  returner.link->send(frame);
+  for (std::string& address : living_for(*rejoining_peer.link, self_)) waiting.add_living(std::move(address));
+  rejoining_peer.link->send(frame);
 }
 
 void Node::send_on(Link& link) {
   const auto to = lowest_staying();
-  if (!to) return say_no(link, wire::Refusal::OVER, "it is the last one, and leaves");
+  if (!to) return say_no(link, wire::Rejection::OVER, "it is the last one, and leaves");
   const Peer& peer = peers_[*to];
   wire::Frame frame;
   wire::Redirect& redirect = *frame.mutable_redirect();
@@ -214,7 +214,7 @@ void Node::send_on(Link& link) {
   redirect.set_address(format_host_port(address_for(link, peer), peer.entry.control_port));
   for (std::string& address : living_for(link, *to)) redirect.add_living(std::move(address));
   link.send(frame);
-  link.finish(kFarewellPatience);
+  link.finish(kFarewellTimeout);
 }
 
 // Sends the roster to an accepted joiner, whose arrival all peers know or will hear of.  The connection of
@@ -223,7 +223,7 @@ void Node::let_in(PeerId rank, const LinkPtr& link) {
   wire::Frame frame;
   wire::Roster& roster = *frame.mutable_roster();
   roster.set_run(run_);
-  roster.set_collector(self_);
+  roster.set_coordinator(self_);
   roster.set_started(true);
   for (const Peer& member : peers_) {
     Roster::Entry entry = member.entry;
@@ -256,7 +256,7 @@ void Node::on_departure(const wire::Departure& departure) {
   if (departure.incarnation() < known) return;
   if (departure.rank() == self_) {
     if (is_farewell(departure.kind()) && departure.incarnation() == known) return;
-    return expel("rank " + std::to_string(departure.witness()) +
+    return evict("rank " + std::to_string(departure.witness()) +
                  " took this peer for dead: " + std::string(word(departure.kind())) + ", after " +
                  std::to_string(departure.silent_ns() / 1'000'000) + " ms");
   }
@@ -287,12 +287,12 @@ void Node::on_arrival(const wire::Arrival& arrival) {
   if (member.incarnation() == known) {
     if (peer.presence != Presence::here || peer.instance == member.instance()) return;
     if (rank == self_)
-      return expel("another process (host " + member.host() + ", pid " + std::to_string(member.pid()) +
+      return evict("another process (host " + member.host() + ", pid " + std::to_string(member.pid()) +
                    ") came as this peer at the same time");
-    return notice(rank, wire::Departure::TWICE);
+    return notification(rank, wire::Departure::TWICE);
   }
   if (rank == self_)
-    return expel("this peer was taken for dead, and lives on as another process (host " + member.host() +
+    return evict("this peer was taken for dead, and lives on as another process (host " + member.host() +
                  ", pid " + std::to_string(member.pid()) + ")");
   if (peer.presence == Presence::here) {
     wire::Departure ended = arrival.previous();
@@ -326,14 +326,14 @@ void Node::arrive(const wire::Arrival& arrival, const LinkPtr& link) {
   spread_news();
   watch();
   check_leave();
-  if (!returners_.empty()) boost::asio::post(io_, [this] { admit_waiting(); });
+  if (!rejoining_peers_.empty()) boost::asio::post(io_, [this] { admit_waiting(); });
 }
 
 // Ends a connection that belongs to an earlier incarnation.
 void Node::detach(LinkPtr& link) {
   if (!link) return;
   link->role = Link::Role::former;
-  link->finish(kFarewellPatience);
+  link->finish(kFarewellTimeout);
   link.reset();
 }
 

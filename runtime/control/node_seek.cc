@@ -18,7 +18,7 @@ namespace {
 namespace asio = boost::asio;
 using boost::system::error_code;
 
-constexpr Duration kAttemptPatience = std::chrono::seconds(3);
+constexpr Duration kAttemptTimeout = std::chrono::seconds(3);
 constexpr std::string_view kNeedsLiving =
     "to return to a running run, a peer needs the address of one that lives";
 // If a run that this peer waited to join does not answer so often, it has ended.
@@ -27,19 +27,19 @@ constexpr std::size_t kFailuresOfAStart = 8;  // two seconds
 constexpr auto kFirstBackoff = std::chrono::milliseconds(20);
 constexpr auto kLastBackoff = std::chrono::milliseconds(500);
 
-Errc code_of(wire::Refusal::Code code) {
+Errc code_of(wire::Rejection::Code code) {
   switch (code) {
-    case wire::Refusal::VERSION:
-    case wire::Refusal::KEY:
-    case wire::Refusal::MISFIT:
-    case wire::Refusal::RUN: return Errc::version;
-    case wire::Refusal::RANK:
-    case wire::Refusal::DUPLICATE: return Errc::invalid_argument;
-    case wire::Refusal::STARTED:
-    case wire::Refusal::UNREACHABLE: return Errc::unsupported;
-    case wire::Refusal::FAILED: return Errc::gave_up;
-    case wire::Refusal::INCOMPLETE: return Errc::timed_out;
-    case wire::Refusal::EXPELLED: return Errc::timed_out;
+    case wire::Rejection::VERSION:
+    case wire::Rejection::KEY:
+    case wire::Rejection::MISFIT:
+    case wire::Rejection::RUN: return Errc::version;
+    case wire::Rejection::RANK:
+    case wire::Rejection::DUPLICATE: return Errc::invalid_argument;
+    case wire::Rejection::STARTED:
+    case wire::Rejection::UNREACHABLE: return Errc::unsupported;
+    case wire::Rejection::FAILED: return Errc::aborted;
+    case wire::Rejection::INCOMPLETE: return Errc::timed_out;
+    case wire::Rejection::EVICTED: return Errc::timed_out;
     default: return Errc::corrupt;
   }
 }
@@ -70,7 +70,7 @@ void Node::seek() {
 void Node::seek_at(HostPort target) {
   const std::uint64_t attempt = ++attempt_;
   asking_ = target;
-  expect_answer(kAttemptPatience);
+  expect_answer(kAttemptTimeout);
   const auto connect = [this, attempt, target](const std::vector<Tcp::endpoint>& endpoints) {
     auto socket = std::make_shared<Tcp::socket>(io_);
     asio::async_connect(
@@ -96,9 +96,9 @@ void Node::seek_at(HostPort target) {
       });
 }
 
-void Node::expect_answer(Duration patience) {
-  attempt_timer_.expires_after(std::chrono::duration_cast<Timer::duration>(patience));
-  attempt_timer_.async_wait([this, attempt = attempt_, patience](error_code error) {
+void Node::expect_answer(Duration timeout) {
+  attempt_timer_.expires_after(std::chrono::duration_cast<Timer::duration>(timeout));
+  attempt_timer_.async_wait([this, attempt = attempt_, timeout](error_code error) {
     if (error || attempt != attempt_ || state_ != State::seeking) return;
     if (seeking_) {
       links_.erase(seeking_);
@@ -107,12 +107,12 @@ void Node::expect_answer(Duration patience) {
     }
     resolver_.cancel();
     seek_again("no answer from " + format_host_port(asking_.host, asking_.port) + " within " +
-               seconds_text(patience));
+               seconds_text(timeout));
   });
 }
 
 void Node::seek_connected(const HostPort&, Tcp::socket socket) {
-  seeking_ = adopt(std::move(socket), kRosterBodyLimit, Link::Role::collector);
+  seeking_ = adopt(std::move(socket), kRosterBodyLimit, Link::Role::coordinator);
   wire::Frame frame;
   *frame.mutable_join() = own_join();
   seeking_->send(frame);
@@ -128,10 +128,10 @@ void Node::seek_again(const std::string& why) {
   if (failures_ == kFailuresOfAStart && !rendezvous_on_loopback_)
     log_.info("control: {}; trying again until the join deadline", why);
   // By hand, no other peer was started at the rendezvous of rank 0.
-  if (rendezvous_taken_ && !options_.first_on_host && living_.empty() && !under_way_)
+  if (rendezvous_taken_ && !options_.first_on_host && living_.empty() && !in_flight_)
     return join_failed({Errc::address_in_use, why});
   ++turn_;
-  if (under_way_ && failures_ > kFailuresOfAnEnd + 2 * living_.size())
+  if (in_flight_ && failures_ > kFailuresOfAnEnd + 2 * living_.size())
     return join_failed({Errc::finished, "the run ended while this peer waited to return: " + missing_});
   const auto backoff = std::min<std::chrono::milliseconds>(
       kLastBackoff, kFirstBackoff * (1 << std::min<std::size_t>(failures_, 5)));
@@ -142,27 +142,27 @@ void Node::seek_again(const std::string& why) {
   });
 }
 
-void Node::frame_from_collector(Link& link, wire::Frame& frame) {
+void Node::frame_from_coordinator(Link& link, wire::Frame& frame) {
   if (seeking_.get() != &link) return;
   switch (frame.message_case()) {
     case wire::Frame::kRedirect: {
-      link.finish(kFarewellPatience);
+      link.finish(kFarewellTimeout);
       seeking_.reset();
       return on_redirect(frame.redirect());
     }
-    case wire::Frame::kRefusal: {
+    case wire::Frame::kRejection: {
       const std::string where = remote_name(link);
-      link.finish(kFarewellPatience);
+      link.finish(kFarewellTimeout);
       seeking_.reset();
-      const wire::Refusal& refusal = frame.refusal();
-      if (refusal.code() == wire::Refusal::OVER && failure_.empty())
-        return seek_again("the peer at " + where + " says: " + refusal.reason());
+      const wire::Rejection& rejection = frame.rejection();
+      if (rejection.code() == wire::Rejection::OVER && failure_.empty())
+        return seek_again("the peer at " + where + " says: " + rejection.reason());
       const bool incomplete =
-          refusal.code() == wire::Refusal::INCOMPLETE || refusal.code() == wire::Refusal::UNREACHABLE ||
-          refusal.code() == wire::Refusal::MISFIT || refusal.code() == wire::Refusal::FAILED;
-      return join_failed({code_of(refusal.code()),
-                          incomplete ? refusal.reason()
-                                     : "the peer at " + where + " refused this one: " + refusal.reason()});
+          rejection.code() == wire::Rejection::INCOMPLETE || rejection.code() == wire::Rejection::UNREACHABLE ||
+          rejection.code() == wire::Rejection::MISFIT || rejection.code() == wire::Rejection::FAILED;
+      return join_failed({code_of(rejection.code()),
+                          incomplete ? rejection.reason()
+                                     : "the peer at " + where + " refused this one: " + rejection.reason()});
     }
     case wire::Frame::kWaiting:
       if (!accepted_) {
@@ -172,10 +172,10 @@ void Node::frame_from_collector(Link& link, wire::Frame& frame) {
       accepted_ = true;
       failures_ = 0;
       missing_ = frame.waiting().missing();
-      under_way_ = frame.waiting().started();
+      in_flight_ = frame.waiting().started();
       // Waiting is repeated with every heartbeat.  If it stops, that peer may be stopped, and another one
       // will answer.
-      if (under_way_) {
+      if (in_flight_) {
         hear_of(frame.waiting().living(), living_);
         expect_answer(options_.silence_deadline);
       }
@@ -185,7 +185,7 @@ void Node::frame_from_collector(Link& link, wire::Frame& frame) {
       const LinkPtr keep = seeking_;
       if (auto entered = become_member(frame.roster(), keep); !entered) {
         seeking_.reset();
-        keep->finish(kFarewellPatience);
+        keep->finish(kFarewellTimeout);
         join_failed(entered.error());
       }
       return;
@@ -218,22 +218,22 @@ void Node::join_deadline() {
   const std::string within = " within " + seconds_text(options_.join_deadline);
   if (ending_) return join_failed(ending_->error);
   if (state_ == State::collecting)
-    return gather_failed(wire::Refusal::INCOMPLETE,
-                         {Errc::timed_out, "not all peers came" + within + ": " + gathering_->report() +
+    return gather_failed(wire::Rejection::INCOMPLETE,
+                         {Errc::timed_out, "not all peers came" + within + ": " + rendezvous_state_->report() +
                                                (options_.elastic ? "; " + std::string(kNeedsLiving) : "")});
   if (state_ != State::seeking) return;
   // The collector knows more, and its deadline passes at about the same time.
-  if (accepted_ && !under_way_ && !std::exchange(overtime_, true)) {
+  if (accepted_ && !in_flight_ && !std::exchange(overtime_, true)) {
     join_timer_.expires_after(std::chrono::seconds(1));
     return join_timer_.async_wait([this](error_code error) {
       if (!error) join_deadline();
     });
   }
   if (seeking_) {
-    seeking_->finish(kFarewellPatience);
+    seeking_->finish(kFarewellTimeout);
     seeking_.reset();
   }
-  if (accepted_ && under_way_)
+  if (accepted_ && in_flight_)
     return join_failed({Errc::timed_out, "could not return to the running run" + within + ": " + missing_});
   if (accepted_) return join_failed({Errc::timed_out, "not all peers came" + within + "; " + missing_});
   const std::string why = last_failure_.empty() ? "no answer" : last_failure_;
@@ -244,7 +244,7 @@ void Node::join_deadline() {
 
 // Whether what this peer found at its own rendezvous is no peer of the run.
 bool Node::displaced(Errc code) const {
-  if (!rendezvous_taken_ || accepted_ || under_way_) return false;
+  if (!rendezvous_taken_ || accepted_ || in_flight_) return false;
   switch (code) {
     case Errc::address_in_use:
     case Errc::timed_out: return true;

@@ -38,12 +38,12 @@ int connect_from(int socket, const std::string& from, const Endpoint& to) {
 }
 
 std::vector<std::string> try_some(const Destination* first, std::size_t count, const std::string& from,
-                                  Duration patience) {
+                                  Duration timeout) {
   constexpr int kAgainMs = 50;  // how soon a port is tried again that was not open yet
   std::vector<FileDescriptor> sockets(count);
   std::vector<pollfd> waited(count, {-1, POLLOUT, 0});
   std::vector<int> errors(count, ECONNREFUSED);  // 0: reached; EINPROGRESS: there is no answer yet
-  const auto until = std::chrono::steady_clock::now() + patience;
+  const auto until = std::chrono::steady_clock::now() + timeout;
   for (bool open = true; open && std::chrono::steady_clock::now() < until;) {
     for (std::size_t i = 0; i < count; ++i) {
       if (errors[i] != ECONNREFUSED) continue;
@@ -55,23 +55,23 @@ std::vector<std::string> try_some(const Destination* first, std::size_t count, c
     }
     ::poll(waited.data(), waited.size(), kAgainMs);
     open = false;
-    bool refused = false;
+    bool rejected = false;
     for (std::size_t i = 0; i < count; ++i) {
       if (waited[i].fd >= 0 && waited[i].revents != 0) {
         socklen_t size = sizeof errors[i];
         ::getsockopt(waited[i].fd, SOL_SOCKET, SO_ERROR, &errors[i], &size);
         waited[i].fd = -1;
       }
-      refused |= errors[i] == ECONNREFUSED;
+      rejected |= errors[i] == ECONNREFUSED;
       open |= errors[i] == EINPROGRESS || errors[i] == ECONNREFUSED;
     }
-    if (refused) std::this_thread::sleep_for(std::chrono::milliseconds(kAgainMs));
+    if (rejected) std::this_thread::sleep_for(std::chrono::milliseconds(kAgainMs));
   }
   std::vector<std::string> problems;
   for (std::size_t i = 0; i < count; ++i) {
     if (errors[i] == 0) continue;
     const std::string why = errors[i] == EINPROGRESS
-                                ? fmt::format("no answer within {:g} s", seconds(patience))
+                                ? fmt::format("no answer within {:g} s", seconds(timeout))
                                 : std::strerror(errors[i]);
     problems.push_back(fmt::format("cannot reach {} at {}: {}", first[i].name, first[i].address, why));
   }
@@ -90,7 +90,7 @@ rlim_t raise(int resource, rlim_t needed) {
 
 }  // namespace
 
-Result<Doorstep> Doorstep::open(const std::string& address, std::uint16_t port) {
+Result<ProbeListener> ProbeListener::open(const std::string& address, std::uint16_t port) {
   boost::system::error_code wrong;
   const IpAddress named = boost::asio::ip::make_address(address, wrong);
   // One socket for IPv4 and IPv6, if this machine has both.
@@ -99,7 +99,7 @@ Result<Doorstep> Doorstep::open(const std::string& address, std::uint16_t port) 
   int error = 0;
   for (const IpAddress& each : addresses) {
     Endpoint endpoint(each, port);
-    Doorstep made;
+    ProbeListener made;
     made.socket_ = new_socket(endpoint);
     const int both = 0;
     if (each.is_v6()) ::setsockopt(made.socket_.number(), IPPROTO_IPV6, IPV6_V6ONLY, &both, sizeof both);
@@ -116,8 +116,8 @@ Result<Doorstep> Doorstep::open(const std::string& address, std::uint16_t port) 
               "cannot listen on " + (wrong ? "this machine" : address) + ": " + std::strerror(error));
 }
 
-void Doorstep::wait_for(std::size_t callers, Duration patience) const {
-  const auto until = std::chrono::steady_clock::now() + patience;
+void ProbeListener::wait_for(std::size_t callers, Duration timeout) const {
+  const auto until = std::chrono::steady_clock::now() + timeout;
   pollfd waited{socket_.number(), POLLIN, 0};
   while (callers > 0) {
     const auto left =
@@ -129,10 +129,10 @@ void Doorstep::wait_for(std::size_t callers, Duration patience) const {
 }
 
 std::vector<std::string> unreachable(const std::vector<Destination>& destinations, const std::string& from,
-                                     Duration patience) {
+                                     Duration timeout) {
   std::vector<std::string> problems;
   for (std::size_t i = 0; i < destinations.size() && problems.empty(); i += kAtOnce)
-    problems = try_some(&destinations[i], std::min(kAtOnce, destinations.size() - i), from, patience);
+    problems = try_some(&destinations[i], std::min(kAtOnce, destinations.size() - i), from, timeout);
   if (!problems.empty())
     problems.front() +=
         "; let firewalls pass all ports between the hosts of a run, or name another network in "
@@ -169,8 +169,8 @@ std::string clock_problem(const std::string& host, Duration ahead) {
 std::vector<std::string> rdma_devices() {
   std::vector<std::string> devices;
   std::error_code none;
-  for (const char* folder : {"/sys/class/infiniband", "/sys/class/cxi"})
-    for (const auto& entry : std::filesystem::directory_iterator(folder, none))
+  for (const char* directory : {"/sys/class/infiniband", "/sys/class/cxi"})
+    for (const auto& entry : std::filesystem::directory_iterator(directory, none))
       devices.push_back(entry.path().filename().string());
   std::sort(devices.begin(), devices.end());
   return devices;

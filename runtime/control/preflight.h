@@ -19,14 +19,14 @@ namespace gossamer {
 
 // A port of this machine to which others can connect as long as the Doorstep exists.  The kernel answers, and
 // no connection is ever served.
-class Doorstep {
+class ProbeListener {
  public:
-  Doorstep() = default;
+  ProbeListener() = default;
   // `address` is one of this machine; empty: all interfaces.  Port 0: any that is free.
-  static Result<Doorstep> open(const std::string& address, std::uint16_t port = 0);
+  static Result<ProbeListener> open(const std::string& address, std::uint16_t port = 0);
 
   // Returns when so many have connected, or the time is over.
-  void wait_for(std::size_t callers, Duration patience) const;
+  void wait_for(std::size_t callers, Duration timeout) const;
 
   std::uint16_t port() const { return port_; }  // 0: none is open
 
@@ -41,13 +41,13 @@ struct Destination {
   std::uint16_t port = 0;
 };
 
-inline constexpr Duration kReachPatience = std::chrono::seconds(5);
+inline constexpr Duration kReachTimeout = std::chrono::seconds(5);
 
 // Connects to each of them, from the address `from` if there is one.  "cannot reach peer 5 (n3) at 10.1.0.3:
 // Connection refused".  A port that refuses may not be open yet, so it is tried again until the time is over.
 // Ends soon after the first problem, which has the remedy, so others may be missing.
 std::vector<std::string> unreachable(const std::vector<Destination>& destinations, const std::string& from,
-                                     Duration patience = kReachPatience);
+                                     Duration timeout = kReachTimeout);
 
 // Raise the soft limit of this process to the hard one if a run needs that.
 std::string check_open_files(std::size_t peers);

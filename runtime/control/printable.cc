@@ -52,13 +52,13 @@ void make_printable(wire::Frame& frame) {
       clean(frame.mutable_join()->mutable_host());
       clean(frame.mutable_join()->mutable_address());
       clean(frame.mutable_join()->mutable_failure());
-      for (wire::Fact& fact : *frame.mutable_join()->mutable_facts()) {
+      for (wire::ConfigField& fact : *frame.mutable_join()->mutable_facts()) {
         clean(fact.mutable_name());
         clean(fact.mutable_value());
       }
       return clean(frame.mutable_join()->mutable_software_version());
     case wire::Frame::kRedirect: return clean(frame.mutable_redirect()->mutable_address());
-    case wire::Frame::kRefusal: return clean(frame.mutable_refusal()->mutable_reason());
+    case wire::Frame::kRejection: return clean(frame.mutable_rejection()->mutable_reason());
     case wire::Frame::kWaiting: return clean(frame.mutable_waiting()->mutable_missing());
     case wire::Frame::kInvitation: return clean(frame.mutable_invitation()->mutable_address());
     case wire::Frame::kHello:

@@ -10,8 +10,8 @@ namespace {
 constexpr std::size_t kListed = 12;     // ranges in a sentence
 constexpr std::size_t kRemembered = 8;  // refused processes in a sentence
 
-wire::Refusal refusal(wire::Refusal::Code code, std::string reason) {
-  wire::Refusal made;
+wire::Rejection rejection(wire::Rejection::Code code, std::string reason) {
+  wire::Rejection made;
   made.set_code(code);
   made.set_reason(std::move(reason));
   return made;
@@ -19,7 +19,7 @@ wire::Refusal refusal(wire::Refusal::Code code, std::string reason) {
 
 std::string quoted(const std::string& text) { return text.empty() ? "none" : "'" + text + "'"; }
 
-const wire::Fact* find_fact(const wire::Join& join, const std::string& name) {
+const wire::ConfigField* find_fact(const wire::Join& join, const std::string& name) {
   const auto found =
       std::find_if(join.facts().begin(), join.facts().end(), [&](const auto& f) { return f.name() == name; });
   return found == join.facts().end() ? nullptr : &*found;
@@ -27,15 +27,15 @@ const wire::Fact* find_fact(const wire::Join& join, const std::string& name) {
 
 // The first difference between two peers that should have the same settings, model and data.
 std::string difference(const wire::Join& own, const wire::Join& join, const std::string& other) {
-  for (const wire::Fact& fact : join.facts()) {
-    const wire::Fact* const here = find_fact(own, fact.name());
+  for (const wire::ConfigField& fact : join.facts()) {
+    const wire::ConfigField* const here = find_fact(own, fact.name());
     if (here == nullptr)
       return "it has " + fact.name() + ": " + fact.value() + ", which " + other + " has not";
     if (here->value() == fact.value()) continue;
     if (fact.value().starts_with('#')) return "it differs from " + other + " in its " + fact.name();
     return "its " + fact.name() + " is " + fact.value() + ", that of " + other + " is " + here->value();
   }
-  for (const wire::Fact& fact : own.facts())
+  for (const wire::ConfigField& fact : own.facts())
     if (find_fact(join, fact.name()) == nullptr)
       return other + " has " + fact.name() + ": " + fact.value() + ", which it has not";
   return "its settings or its model differ from those of " + other;
@@ -77,85 +77,85 @@ std::string failure_of(const wire::Join& join) {
          join.host() + ") failed before it joined: " + join.failure();
 }
 
-std::optional<wire::Refusal> misfit(const wire::Join& own, const wire::Join& join, std::string_view with) {
+std::optional<wire::Rejection> misfit(const wire::Join& own, const wire::Join& join, std::string_view with) {
   const std::string other(with);
   if (join.protocol() != kProtocol)
-    return refusal(wire::Refusal::VERSION, "it speaks version " + std::to_string(join.protocol()) +
+    return rejection(wire::Rejection::VERSION, "it speaks version " + std::to_string(join.protocol()) +
                                                " of the control protocol, " + other + " speaks " +
                                                std::to_string(kProtocol) +
                                                ": install the same Gossamer on every host");
   if (join.software_version() != own.software_version())
-    return refusal(wire::Refusal::VERSION, "it is Gossamer " + quoted(join.software_version()) + ", " +
+    return rejection(wire::Rejection::VERSION, "it is Gossamer " + quoted(join.software_version()) + ", " +
                                                other + " is " + quoted(own.software_version()) +
                                                ": install the same one on every host");
   if (join.has_rank() && join.rank() >= own.peers())
-    return refusal(wire::Refusal::RANK, "rank " + std::to_string(join.rank()) +
+    return rejection(wire::Rejection::RANK, "rank " + std::to_string(join.rank()) +
                                             " does not exist in a run of " + std::to_string(own.peers()) +
                                             " peers");
   if (join.peers() != own.peers())
-    return refusal(wire::Refusal::RUN, "it expects " + std::to_string(join.peers()) + " peers, " + other +
+    return rejection(wire::Rejection::RUN, "it expects " + std::to_string(join.peers()) + " peers, " + other +
                                            " expects " + std::to_string(own.peers()));
   if (!join.failure().empty() && join.run_hash() == 0) return std::nullopt;  // it may have read no run file
   if (join.run_hash() != own.run_hash())
-    return refusal(wire::Refusal::RUN, difference(own, join, other) +
+    return rejection(wire::Rejection::RUN, difference(own, join, other) +
                                            ": give every peer the same run file, flags, model and data");
   if (join.elastic() != own.elastic())
-    return refusal(wire::Refusal::RUN,
+    return rejection(wire::Rejection::RUN,
                    "its run is " + std::string(join.elastic() ? "" : "not ") + "elastic, that of " + other +
                        " is" + (own.elastic() ? "" : " not") + ": give every peer the same file and flags");
   if (join.control_port() == 0 || join.control_port() > 65535)
-    return refusal(wire::Refusal::MALFORMED, "it listens on no port");
+    return rejection(wire::Rejection::MALFORMED, "it listens on no port");
   if (join.transport_address().size() > kTransportAddressLimit)
-    return refusal(wire::Refusal::MALFORMED, "its transport address is too long");
+    return rejection(wire::Rejection::MALFORMED, "its transport address is too long");
   return std::nullopt;
 }
 
-Gathering::Gathering(wire::Join own) : own_(std::move(own)) { entries_.push_back({own_, {}}); }
+RendezvousState::RendezvousState(wire::Join own) : own_(std::move(own)) { entries_.push_back({own_, {}}); }
 
-std::optional<wire::Refusal> Gathering::add(const wire::Join& join, const Arrival& arrival) {
-  const auto refuse = [&](wire::Refusal::Code code, const std::string& why) {
-    const bool known = join.has_rank() && join.rank() < own_.peers() && code != wire::Refusal::DUPLICATE;
-    refused(known ? std::optional(join.rank()) : std::nullopt, describe(join), why);
-    return refusal(code, why);
+std::optional<wire::Rejection> RendezvousState::add(const wire::Join& join, const Arrival& arrival) {
+  const auto reject = [&](wire::Rejection::Code code, const std::string& why) {
+    const bool known = join.has_rank() && join.rank() < own_.peers() && code != wire::Rejection::DUPLICATE;
+    rejected(known ? std::optional(join.rank()) : std::nullopt, describe(join), why);
+    return rejection(code, why);
   };
   if (const auto wrong = misfit(own_, join, "the peer at the rendezvous"))
-    return refuse(wrong->code(), wrong->reason());
+    return reject(wrong->code(), wrong->reason());
   for (const Entry& entry : entries_) {
     if (entry.join.instance() == join.instance())
-      return refuse(wire::Refusal::DUPLICATE, "it has joined already");
+      return reject(wire::Rejection::DUPLICATE, "it has joined already");
     if (join.has_rank() && entry.join.has_rank() && entry.join.rank() == join.rank())
-      return refuse(wire::Refusal::DUPLICATE, "rank " + std::to_string(join.rank()) + " is taken by pid " +
+      return reject(wire::Rejection::DUPLICATE, "rank " + std::to_string(join.rank()) + " is taken by pid " +
                                                   std::to_string(entry.join.pid()) + " on host " +
                                                   entry.join.host() + ": each peer needs a rank of its own");
   }
-  if (complete()) return refuse(wire::Refusal::STARTED, "all peers have come already");
+  if (complete()) return reject(wire::Rejection::STARTED, "all peers have come already");
   if (!join.failure().empty()) return std::nullopt;
   entries_.push_back({join, arrival});
-  if (join.has_rank()) std::erase_if(refused_, [&](const Refused& r) { return r.rank == join.rank(); });
+  if (join.has_rank()) std::erase_if(rejected_, [&](const Rejected& r) { return r.rank == join.rank(); });
   return std::nullopt;
 }
 
-void Gathering::refused(std::optional<PeerId> rank, const std::string& who, const std::string& why) {
+void RendezvousState::rejected(std::optional<PeerId> rank, const std::string& who, const std::string& why) {
   const std::string text = who + ": " + why;
   std::size_t others = 0;
-  for (Refused& refused : refused_) {
-    others += refused.rank ? 0 : 1;
-    if (refused.rank != rank || (!rank && refused.text != text)) continue;
-    refused = {rank, text};
+  for (Rejected& rejected : rejected_) {
+    others += rejected.rank ? 0 : 1;
+    if (rejected.rank != rank || (!rank && rejected.text != text)) continue;
+    rejected = {rank, text};
     return;
   }
-  if (rank || others < kRemembered) refused_.push_back({rank, text});
+  if (rank || others < kRemembered) rejected_.push_back({rank, text});
 }
 
-void Gathering::remove(std::uint64_t instance) {
+void RendezvousState::remove(std::uint64_t instance) {
   const auto found = std::find_if(entries_.begin() + 1, entries_.end(),
                                   [&](const Entry& e) { return e.join.instance() == instance; });
   if (found == entries_.end()) return;
-  if (found->join.has_rank()) refused_.push_back({found->join.rank(), describe(found->join), true});
+  if (found->join.has_rank()) rejected_.push_back({found->join.rank(), describe(found->join), true});
   entries_.erase(found);
 }
 
-std::string Gathering::missing() const {
+std::string RendezvousState::missing() const {
   std::vector<bool> taken(own_.peers(), false);
   std::size_t ranked = 0;
   for (const Entry& entry : entries_) {
@@ -164,9 +164,9 @@ std::string Gathering::missing() const {
     ++ranked;
   }
   std::size_t absent = own_.peers() - entries_.size();
-  for (const Refused& refused : refused_) {
-    if (!refused.rank || taken[*refused.rank] || absent == 0) continue;
-    taken[*refused.rank] = true;
+  for (const Rejected& rejected : rejected_) {
+    if (!rejected.rank || taken[*rejected.rank] || absent == 0) continue;
+    taken[*rejected.rank] = true;
     --absent;
   }
   if (absent == 0) return {};
@@ -181,20 +181,20 @@ std::string Gathering::missing() const {
   return (ranks.size() == 1 ? "rank " : "ranks ") + list_ranks(ranks);
 }
 
-std::string Gathering::absent() const {
+std::string RendezvousState::absent() const {
   const std::string unheard = missing();
   std::string text = unheard.empty() ? "" : "missing: " + unheard;
-  for (std::size_t i = 0; i < std::min(refused_.size(), kRemembered); ++i) {
-    const bool same = i > 0 && refused_[i - 1].gone == refused_[i].gone;
+  for (std::size_t i = 0; i < std::min(rejected_.size(), kRemembered); ++i) {
+    const bool same = i > 0 && rejected_[i - 1].gone == rejected_[i].gone;
     text += text.empty() ? "" : "; ";
-    text += (same ? "" : refused_[i].gone ? "gone: " : "refused: ") + refused_[i].text;
+    text += (same ? "" : rejected_[i].gone ? "gone: " : "refused: ") + rejected_[i].text;
   }
-  if (refused_.size() > kRemembered)
-    text += "; and " + std::to_string(refused_.size() - kRemembered) + " more";
+  if (rejected_.size() > kRemembered)
+    text += "; and " + std::to_string(rejected_.size() - kRemembered) + " more";
   return text;
 }
 
-std::string Gathering::report() const {
+std::string RendezvousState::report() const {
   std::string text =
       std::to_string(entries_.size()) + " of " + std::to_string(own_.peers()) + " peers came; " + absent();
   text += "; here: ";
@@ -204,7 +204,7 @@ std::string Gathering::report() const {
   return text;
 }
 
-Result<wire::Roster> Gathering::roster(std::uint64_t run) const {
+Result<wire::Roster> RendezvousState::roster(std::uint64_t run) const {
   GOSSAMER_CHECK(complete(), "a roster is made of all peers");
   wire::Roster roster;
   roster.set_run(run);
@@ -253,7 +253,7 @@ Result<wire::Roster> Gathering::roster(std::uint64_t run) const {
     member.set_transport_address(entry.join.transport_address());
     member.set_instance(entry.join.instance());
     member.set_loopback_only(entry.join.loopback_only());
-    if (own) roster.set_collector(rank);
+    if (own) roster.set_coordinator(rank);
   }
   return roster;
 }

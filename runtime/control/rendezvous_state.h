@@ -25,9 +25,9 @@ std::string list_ranks(const std::vector<PeerId>& ranks);
 
 // Why this joiner does not fit the run of `own`; empty if it fits.  `with` names, in the error, the process
 // with which the joiner was compared.
-std::optional<wire::Refusal> misfit(const wire::Join& own, const wire::Join& join, std::string_view with);
+std::optional<wire::Rejection> misfit(const wire::Join& own, const wire::Join& join, std::string_view with);
 
-class Gathering {
+class RendezvousState {
  public:
   // The two ends of a joiner's connection: the joiner's address, and the local address that it called.
   struct Arrival {
@@ -36,16 +36,16 @@ class Gathering {
   };
 
   // `own` is the collector's own Join; all others must agree with it.
-  explicit Gathering(wire::Join own);
+  explicit RendezvousState(wire::Join own);
 
   // Empty if the joiner is accepted.
-  std::optional<wire::Refusal> add(const wire::Join& join, const Arrival& arrival);
+  std::optional<wire::Rejection> add(const wire::Join& join, const Arrival& arrival);
   // Call when the connection of a joiner ended before all had joined.  Its place is free again.
   void remove(std::uint64_t instance);
 
   bool complete() const { return entries_.size() == own_.peers(); }
   // A process that is no peer of this run.  It may have come instead of the right one, so errors name it.
-  void refused(std::optional<PeerId> rank, const std::string& who, const std::string& why);
+  void rejected(std::optional<PeerId> rank, const std::string& who, const std::string& why);
 
   // The peers that nothing was heard of: "rank 2", "ranks 2 and 5", "2 peers of any rank".
   std::string missing() const;
@@ -66,12 +66,12 @@ class Gathering {
 
   const wire::Join own_;
   std::vector<Entry> entries_;  // in the order of arrival; the first is the collector
-  struct Refused {
+  struct Rejected {
     std::optional<PeerId> rank;  // that has not come otherwise
     std::string text;
     bool gone = false;  // not refused: it had come
   };
-  std::vector<Refused> refused_;
+  std::vector<Rejected> rejected_;
 };
 
 // "peer 3 (host a) failed before it joined: why".

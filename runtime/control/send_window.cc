@@ -6,12 +6,12 @@
 
 namespace gossamer::control {
 
-void Ledger::open(const std::vector<Incarnation>& incarnations) {
+void SendWindow::open(const std::vector<Incarnation>& incarnations) {
   const std::lock_guard lock(mutex_);
   for (const Incarnation incarnation : incarnations) accounts_.push_back({incarnation, 0, 0, {}});
 }
 
-void Ledger::close(PeerId peer, Incarnation incarnation, Error why) {
+void SendWindow::close(PeerId peer, Incarnation incarnation, Error why) {
   const std::lock_guard lock(mutex_);
   Account& account = accounts_[peer];
   if (incarnation <= account.ended) return;
@@ -19,12 +19,12 @@ void Ledger::close(PeerId peer, Incarnation incarnation, Error why) {
   account.why = std::move(why);
 }
 
-void Ledger::close_all(Error why) {
+void SendWindow::close_all(Error why) {
   const std::lock_guard lock(mutex_);
   if (!closed_) closed_ = std::move(why);
 }
 
-void Ledger::reopen(PeerId peer, Incarnation incarnation) {
+void SendWindow::reopen(PeerId peer, Incarnation incarnation) {
   const std::lock_guard lock(mutex_);
   Account& account = accounts_[peer];
   GOSSAMER_CHECK(incarnation > account.incarnation, "a return begins a later life");
@@ -32,7 +32,7 @@ void Ledger::reopen(PeerId peer, Incarnation incarnation) {
   account.waiting = 0;
 }
 
-Result<Incarnation> Ledger::take(PeerId peer, std::size_t cost) {
+Result<Incarnation> SendWindow::take(PeerId peer, std::size_t cost) {
   const std::lock_guard lock(mutex_);
   if (closed_) return Failure(*closed_);
   if (accounts_.empty()) return fail(Errc::invalid_argument, "cannot send before the run is joined");
@@ -48,7 +48,7 @@ Result<Incarnation> Ledger::take(PeerId peer, std::size_t cost) {
   return account.incarnation;
 }
 
-void Ledger::give(PeerId peer, Incarnation incarnation, std::size_t cost) {
+void SendWindow::give(PeerId peer, Incarnation incarnation, std::size_t cost) {
   const std::lock_guard lock(mutex_);
   Account& account = accounts_[peer];
   if (account.incarnation != incarnation) return;

@@ -17,9 +17,9 @@
 
 namespace gossamer::control {
 
-class Ledger {
+class SendWindow {
  public:
-  explicit Ledger(std::size_t limit) : limit_(limit) {}
+  explicit SendWindow(std::size_t limit) : limit_(limit) {}
 
   // Call when the run is joined, with the incarnation of each rank.
   void open(const std::vector<Incarnation>& incarnations);

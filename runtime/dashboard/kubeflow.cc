@@ -106,12 +106,12 @@ std::string post(const StatusServer& server, const std::string& certificates, co
 class KubeflowProgress final : public RunObserver {
  public:
   KubeflowProgress(StatusServer server, std::string certificates, std::string token_file,
-                   const RunFacts& facts, Log& log)
+                   const RunInfo& facts, Log& log)
       : server_(std::move(server)),
         certificates_(std::move(certificates)),
         token_file_(std::move(token_file)),
         steps_(facts.steps),
-        recorder_(facts.recorder),
+        aggregator_(facts.aggregator),
         log_(log) {
     thread_ = start_beside([this] { run(); });
   }
@@ -121,12 +121,12 @@ class KubeflowProgress final : public RunObserver {
     thread_.join();
   }
 
-  void pulse(PeerId peer, const Pulse& pulse) override {
-    if (peer != recorder_) return;
+  void status_report(PeerId peer, const StatusReport& status_report) override {
+    if (peer != aggregator_) return;
     change([&] {
-      told_.step = pulse.step;
-      told_.elapsed_s = pulse.seconds;
-      if (!std::isnan(pulse.loss)) told_.loss = pulse.loss;
+      told_.step = status_report.step;
+      told_.elapsed_s = status_report.seconds;
+      if (!std::isnan(status_report.loss)) told_.loss = status_report.loss;
     });
   }
   void interval(const Status& mean) override {
@@ -213,7 +213,7 @@ class KubeflowProgress final : public RunObserver {
   const StatusServer server_;
   const std::string certificates_, token_file_;
   const std::uint64_t steps_;
-  const PeerId recorder_;
+  const PeerId aggregator_;
   Log& log_;
   std::mutex mutex_;
   std::condition_variable wake_;
@@ -225,7 +225,7 @@ class KubeflowProgress final : public RunObserver {
 
 }  // namespace
 
-std::unique_ptr<RunObserver> kubeflow_progress(const RunFacts& facts, const Environment& environment,
+std::unique_ptr<RunObserver> kubeflow_progress(const RunInfo& facts, const Environment& environment,
                                                Log& log) {
   const std::string url(value_of(environment, "KUBEFLOW_TRAINER_SERVER_URL"));
   if (url.empty()) return nullptr;

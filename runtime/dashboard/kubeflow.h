@@ -13,7 +13,7 @@ namespace gossamer {
 
 // Empty if the variables are not set.  A server that is slow or refuses costs a warning, and never time of
 // the run.
-std::unique_ptr<RunObserver> kubeflow_progress(const RunFacts& facts, const Environment& environment,
+std::unique_ptr<RunObserver> kubeflow_progress(const RunInfo& facts, const Environment& environment,
                                                Log& log);
 
 }  // namespace gossamer

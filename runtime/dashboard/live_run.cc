@@ -19,7 +19,7 @@ Duration sample_after(double elapsed_s) { return from_seconds(std::clamp(elapsed
 constexpr double kPaceOver = 5;
 // A peer that sends nothing may be in a long step.  This time, and two steps as long as the last ones, pass
 // first.
-constexpr double kPatience = 5;
+constexpr double kTimeout = 5;
 
 double mean_of_known(double a, double b) { return std::isnan(a) ? b : std::isnan(b) ? a : (a + b) / 2; }
 
@@ -35,40 +35,40 @@ LiveSample merged(const LiveSample& a, const LiveSample& b) {
 
 }  // namespace
 
-LiveRun::LiveRun(RunFacts facts)
+LiveRun::LiveRun(RunInfo facts)
     : facts_(std::move(facts)),
       peers_(facts_.hosts.size()),
-      stalls_(facts_.recorder, facts_.stall, pulse_interval(peers_.size()),
+      stalls_(facts_.aggregator, facts_.stall, status_report_interval(peers_.size()),
               [this](PeerId peer) { return facts_.hosts[peer]; }) {
   for (std::size_t peer = 0; peer < peers_.size(); ++peer) peers_[peer].present = facts_.present[peer];
 }
 
-void LiveRun::pulse(PeerId id, const Pulse& pulse, Time now) {
+void LiveRun::status_report(PeerId id, const StatusReport& status_report, Time now) {
   if (id >= peers_.size()) return;
   Known& peer = peers_[id];
-  const bool restarted = peer.pulse && pulse.bytes_sent < peer.pulse->bytes_sent;
+  const bool restarted = peer.status_report && status_report.bytes_sent < peer.status_report->bytes_sent;
   if (restarted) {
-    peer.sent_before += peer.pulse->bytes_sent;
-    peer.received_before += peer.pulse->bytes_received;
+    peer.sent_before += peer.status_report->bytes_sent;
+    peer.received_before += peer.status_report->bytes_received;
   }
-  const Mark mark{pulse.seconds, pulse.wait_s, pulse.step, pulse.bytes_sent, pulse.sent_to};
-  if (!peer.pulse || restarted || pulse.seconds < peer.from.seconds) {
+  const Mark mark{status_report.seconds, status_report.wait_s, status_report.step, status_report.bytes_sent, status_report.sent_to};
+  if (!peer.status_report || restarted || status_report.seconds < peer.from.seconds) {
     peer.from = peer.next = mark;
-  } else if (pulse.seconds - peer.next.seconds >= kPaceOver && pulse.step >= peer.next.step + 2) {
+  } else if (status_report.seconds - peer.next.seconds >= kPaceOver && status_report.step >= peer.next.step + 2) {
     peer.from = std::exchange(peer.next, mark);
   }
-  if (!std::isnan(pulse.loss)) peer.loss = pulse.loss;
-  peer.pulse = pulse;
+  if (!std::isnan(status_report.loss)) peer.loss = status_report.loss;
+  peer.status_report = status_report;
   peer.heard = now;
-  stalls_.heard(id, pulse, now);
-  if (id != facts_.recorder) return;
-  started_ = now + -from_seconds(pulse.seconds);
+  stalls_.heard(id, status_report, now);
+  if (id != facts_.aggregator) return;
+  started_ = now + -from_seconds(status_report.seconds);
   LiveSample sample = mean();
   sample.accuracy = sample.consensus_distance = kUnknown;  // only rows have them
   if (now - sampled_ < sample_after(sample.seconds) || std::isnan(sample.loss)) return;
   if (!samples_.empty() && sample.step < samples_.back().step + 1) return;
   add(sample, now);
-  pulses_sampled_ = true;
+  status_reports_sampled_ = true;
 }
 
 void LiveRun::interval(const Status& mean, Time now) {
@@ -77,7 +77,7 @@ void LiveRun::interval(const Status& mean, Time now) {
                     .bytes = mean.bytes_per_peer,
                     .accuracy = mean.accuracy,
                     .consensus_distance = mean.consensus_distance};
-  if (!std::exchange(pulses_sampled_, false)) {  // else the curve of the loss is there already
+  if (!std::exchange(status_reports_sampled_, false)) {  // else the curve of the loss is there already
     sample.loss = mean.loss;
     sample.least_loss = mean.least_loss;
     sample.greatest_loss = mean.greatest_loss;
@@ -104,7 +104,7 @@ void LiveRun::add(const LiveSample& sample, Time now) {
 
 void LiveRun::event(const Event& event, Time now) {
   using Kind = Event::Kind;
-  const bool gone = event.kind == Kind::died || event.kind == Kind::left || event.kind == Kind::gave_up;
+  const bool gone = event.kind == Kind::died || event.kind == Kind::left || event.kind == Kind::aborted;
   const bool came = event.kind == Kind::returned || event.kind == Kind::entered;
   if ((gone || came) && event.peer < peers_.size()) peers_[event.peer].present = came;
   if (event.kind == Kind::returned && event.peer < peers_.size()) facts_.hosts[event.peer] = event.host;
@@ -118,8 +118,8 @@ void LiveRun::stall(const std::string& text, bool over, Time now) {
 
 void LiveRun::ended(const RunSummary& summary, Time now) {
   for (const PeerSummary& one : summary.peers) {
-    if (one.peer >= peers_.size() || !peers_[one.peer].pulse) continue;
-    Pulse& last = *peers_[one.peer].pulse;
+    if (one.peer >= peers_.size() || !peers_[one.peer].status_report) continue;
+    StatusReport& last = *peers_[one.peer].status_report;
     last.step = one.steps;
     last.round = one.rounds;
     last.waiting_s = 0;
@@ -145,9 +145,9 @@ void LiveRun::say(LiveEvent::Kind kind, std::string text, Time now) {
 // The thread that trains at the recorder passes on what all peers say.  While it is in a long step, nothing
 // newer is known of any peer.
 Time LiveRun::known_until(Time now) const {
-  const Known& recorder = peers_[facts_.recorder];
+  const Known& aggregator = peers_[facts_.aggregator];
   if (ended_) return *ended_;
-  return recorder.pulse && now - recorder.heard > 2 * pulse_interval(peers_.size()) ? recorder.heard : now;
+  return aggregator.status_report && now - aggregator.heard > 2 * status_report_interval(peers_.size()) ? aggregator.heard : now;
 }
 
 std::vector<LivePeer> LiveRun::peers(Time now) const {
@@ -156,31 +156,31 @@ std::vector<LivePeer> LiveRun::peers(Time now) const {
   for (std::size_t id = 0; id < peers_.size(); ++id) {
     const Known& known = peers_[id];
     LivePeer& peer = all.emplace_back(LivePeer{.host = facts_.hosts[id], .loss = known.loss});
-    if (known.pulse) {
-      const Pulse& pulse = *known.pulse;
-      peer.step = pulse.step;
-      peer.round = pulse.round;
-      peer.bytes_sent = known.sent_before + pulse.bytes_sent;
-      peer.bytes_received = known.received_before + pulse.bytes_received;
-      peer.wait_s = pulse.wait_s;
-      peer.heard_s = gossamer::seconds((id == facts_.recorder ? ended_.value_or(now) : until) - known.heard);
-      const double passed = pulse.seconds - known.from.seconds;
-      if (known.present && passed > 0 && pulse.step > known.from.step) {
-        peer.step_s = passed / static_cast<double>(pulse.step - known.from.step);
-        peer.waiting_share = std::clamp((pulse.wait_s - known.from.wait_s) / passed, 0.0, 1.0);
-        peer.bytes_per_s = static_cast<double>(pulse.bytes_sent - known.from.bytes_sent) / passed;
+    if (known.status_report) {
+      const StatusReport& status_report = *known.status_report;
+      peer.step = status_report.step;
+      peer.round = status_report.round;
+      peer.bytes_sent = known.sent_before + status_report.bytes_sent;
+      peer.bytes_received = known.received_before + status_report.bytes_received;
+      peer.wait_s = status_report.wait_s;
+      peer.heard_s = gossamer::seconds((id == facts_.aggregator ? ended_.value_or(now) : until) - known.heard);
+      const double passed = status_report.seconds - known.from.seconds;
+      if (known.present && passed > 0 && status_report.step > known.from.step) {
+        peer.step_s = passed / static_cast<double>(status_report.step - known.from.step);
+        peer.waiting_share = std::clamp((status_report.wait_s - known.from.wait_s) / passed, 0.0, 1.0);
+        peer.bytes_per_s = static_cast<double>(status_report.bytes_sent - known.from.bytes_sent) / passed;
       }
-      for (const auto& [from, rounds] : pulse.staleness) peer.staleness = std::max(peer.staleness, rounds);
-      const double patience = kPatience + 2 * gossamer::seconds(pulse_interval(peers_.size())) +
+      for (const auto& [from, rounds] : status_report.staleness) peer.staleness = std::max(peer.staleness, rounds);
+      const double timeout = kTimeout + 2 * gossamer::seconds(status_report_interval(peers_.size())) +
                               (std::isnan(peer.step_s) ? 0 : 2 * peer.step_s);
-      peer.state = (facts_.steps > 0 && pulse.step >= facts_.steps) || result_ ? LivePeer::State::finished
+      peer.state = (facts_.steps > 0 && status_report.step >= facts_.steps) || result_ ? LivePeer::State::finished
                    : ended_                                                    ? LivePeer::State::stopped
-                   : peer.heard_s > patience                                   ? LivePeer::State::silent
-                   : pulse.waiting_s >= 1                                      ? LivePeer::State::waiting
+                   : peer.heard_s > timeout                                   ? LivePeer::State::silent
+                   : status_report.waiting_s >= 1                                      ? LivePeer::State::waiting
                                                                                : LivePeer::State::training;
       if (peer.state == LivePeer::State::waiting) {
-        peer.waiting_s = pulse.waiting_s;
-        peer.waiting_for = pulse.waiting_for;
+        peer.waiting_s = status_report.waiting_s;
+        peer.waiting_for = status_report.waiting_for;
       }
     }
     if (!known.present) peer.state = LivePeer::State::gone;
@@ -192,16 +192,16 @@ std::vector<LiveEdge> LiveRun::edges() const {
   std::vector<LiveEdge> all;
   for (PeerId from = 0; from < peers_.size(); ++from) {
     const Known& known = peers_[from];
-    if (!known.pulse || !known.present) continue;
-    const double passed = known.pulse->seconds - known.from.seconds;
-    for (const auto& [to, bytes] : known.pulse->sent_to) {
+    if (!known.status_report || !known.present) continue;
+    const double passed = known.status_report->seconds - known.from.seconds;
+    for (const auto& [to, bytes] : known.status_report->sent_to) {
       const auto before = known.from.sent_to.find(to);
       const std::uint64_t lately = bytes - (before == known.from.sent_to.end() ? 0 : before->second);
       if (lately == 0 || passed <= 0 || to >= peers_.size() || !peers_[to].present) continue;
       LiveEdge edge{.from = from, .to = to, .bytes_per_s = static_cast<double>(lately) / passed};
-      if (peers_[to].pulse)
-        if (const auto rounds = peers_[to].pulse->staleness.find(from);
-            rounds != peers_[to].pulse->staleness.end())
+      if (peers_[to].status_report)
+        if (const auto rounds = peers_[to].status_report->staleness.find(from);
+            rounds != peers_[to].status_report->staleness.end())
           edge.staleness = rounds->second;
       all.push_back(edge);
     }
@@ -213,11 +213,11 @@ LiveSample LiveRun::mean() const {
   LiveSample mean;
   double count = 0, losses = 0, loss = 0;
   for (const Known& peer : peers_) {
-    if (!peer.pulse || !peer.present) continue;
+    if (!peer.status_report || !peer.present) continue;
     ++count;
-    mean.step += static_cast<double>(peer.pulse->step);
-    mean.bytes += static_cast<double>(peer.sent_before + peer.pulse->bytes_sent);
-    mean.seconds = std::max(mean.seconds, peer.pulse->seconds);
+    mean.step += static_cast<double>(peer.status_report->step);
+    mean.bytes += static_cast<double>(peer.sent_before + peer.status_report->bytes_sent);
+    mean.seconds = std::max(mean.seconds, peer.status_report->seconds);
     if (std::isnan(peer.loss)) continue;
     ++losses;
     loss += peer.loss;

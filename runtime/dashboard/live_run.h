@@ -59,19 +59,19 @@ struct LiveSample {
 
 class LiveRun {
  public:
-  explicit LiveRun(RunFacts facts);
+  explicit LiveRun(RunInfo facts);
   LiveRun(const LiveRun&) = delete;
   LiveRun& operator=(const LiveRun&) = delete;
 
   // What a RunObserver hears.
-  void pulse(PeerId peer, const Pulse& pulse, Time now);
+  void status_report(PeerId peer, const StatusReport& status_report, Time now);
   void interval(const Status& mean, Time now);
   void event(const Event& event, Time now);
   void stall(const std::string& text, bool over, Time now);
   void ended(const RunSummary& summary, Time now);
   void failed(const std::string& why, Time now);
 
-  const RunFacts& facts() const { return facts_; }
+  const RunInfo& facts() const { return facts_; }
   std::vector<LivePeer> peers(Time now) const;
   std::vector<LiveEdge> edges() const;
   const std::deque<LiveEvent>& events() const { return events_; }
@@ -101,7 +101,7 @@ class LiveRun {
   };
   struct Known {
     bool present = true;
-    std::optional<Pulse> pulse;  // the last one
+    std::optional<StatusReport> status_report;  // the last one
     Time heard;
     double loss = kUnknown;  // the last that is known
     Mark from, next;         // paces are those since `from`; `next` takes its place later
@@ -111,7 +111,7 @@ class LiveRun {
   void add(const LiveSample& sample, Time now);
   void say(LiveEvent::Kind kind, std::string text, Time now);
 
-  RunFacts facts_;
+  RunInfo facts_;
   std::vector<Known> peers_;
   Stalls stalls_;
   std::optional<Time> started_, ended_;
@@ -119,7 +119,7 @@ class LiveRun {
   std::size_t together_ = 1, joined_ = 0;  // points that make one sample; those in the last one
   std::uint64_t drawing_ = 1;
   Time sampled_;
-  bool pulses_sampled_ = false;  // since the last interval
+  bool status_reports_sampled_ = false;  // since the last interval
   std::deque<LiveEvent> events_;
   std::string end_;
   std::optional<RunSummary> result_;

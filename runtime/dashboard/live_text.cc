@@ -98,7 +98,7 @@ std::string metric_value(double value) { return std::isnan(value) ? "NaN" : fmt:
 }  // namespace
 
 std::string run_json(const LiveRun& run) {
-  const RunFacts& facts = run.facts();
+  const RunInfo& facts = run.facts();
   JsonObject object;
   object.add("name", facts.name)
       .add("algorithm", facts.algorithm)
@@ -109,7 +109,7 @@ std::string run_json(const LiveRun& run) {
       .add("parameters", facts.parameters)
       .add("steps", facts.steps)
       .add("epochs", facts.epochs)
-      .add("recorder", facts.recorder)
+      .add("recorder", facts.aggregator)
       .add("out", facts.out)
       .add("period", facts.topology->period())
       .raw("hosts", json_list(facts.hosts, [](const std::string& host) { return json_of(host); }));
@@ -228,7 +228,7 @@ std::string metrics_text(const LiveRun& run, Time now) {
   const auto describe = [&](std::string_view name, std::string_view type, std::string_view help) {
     fmt::format_to(to, "# HELP gossamer_{0} {2}\n# TYPE gossamer_{0} {1}\n", name, type, help);
   };
-  const RunFacts& facts = run.facts();
+  const RunInfo& facts = run.facts();
   describe("run_info", "gauge", "The run: its value is always 1.");
   fmt::format_to(
       to,

@@ -54,21 +54,21 @@ Result<HttpServer::Options> options_of(const std::string& setting) {
 // The page of one run.
 class RunPage final : public RunObserver, private HttpServer::Site {
  public:
-  RunPage(const RunFacts& facts, Log& log)
-      : run_(facts), log_(log), folder_(facts.out), recorder_(facts.recorder) {
-    place_.host = facts.hosts[recorder_];
+  RunPage(const RunInfo& facts, Log& log)
+      : run_(facts), log_(log), directory_(facts.out), aggregator_(facts.aggregator) {
+    place_.host = facts.hosts[aggregator_];
   }
   ~RunPage() override {
     server_.reset();  // its thread uses all the rest
     std::error_code ignored;
-    if (!folder_.empty() && told_place_) std::filesystem::remove(folder_ + "/" + kWatchFile, ignored);
+    if (!directory_.empty() && told_place_) std::filesystem::remove(directory_ + "/" + kWatchFile, ignored);
   }
 
   Result<> serve(HttpServer::Options options) {
     place_.loopback = options.token.empty();
     const std::uint16_t wanted = options.port;
     // Pages that are open then find the next recorder of an elastic run, or the run that goes on.
-    if (const auto before = read_watch_place(folder_); wanted == 0 && before && before->host == place_.host)
+    if (const auto before = read_dashboard_address(directory_); wanted == 0 && before && before->host == place_.host)
       if (const auto place = control::parse_host_port(before->address)) options.port = place->port;
     auto server = HttpServer::start(options, *this);
     if (!server && server.error().code == Errc::address_in_use) {  // by another run, perhaps
@@ -83,22 +83,22 @@ class RunPage final : public RunObserver, private HttpServer::Site {
       place_.address = control::format_host_port(control::primary_address().to_string(), server_->port());
     if (wanted != 0 && wanted != server_->port())
       log_.warn("port {} is taken, so this run can be watched at {}", wanted, place_.address);
-    if (folder_.empty()) return {};
+    if (directory_.empty()) return {};
     const nlohmann::ordered_json place = {{"host", place_.host}, {"address", place_.address}};
     const auto written =
-        write_file_atomically(folder_ + "/" + kWatchFile, std::string_view(place.dump() + "\n"));
+        write_file_atomically(directory_ + "/" + kWatchFile, std::string_view(place.dump() + "\n"));
     told_place_ = written.has_value();
     return written;
   }
 
   // RunObserver, on the thread that trains
-  void pulse(PeerId peer, const Pulse& pulse) override {
-    if (peer == recorder_ && pulse.seconds >= kWorthALine && !std::exchange(announced_, true)) {
+  void status_report(PeerId peer, const StatusReport& status_report) override {
+    if (peer == aggregator_ && status_report.seconds >= kWorthALine && !std::exchange(announced_, true)) {
       // The log may be read by others, so it does not have the token.
       place_.loopback ? log_.info("watch this run at http://{}/", place_.address)
                       : log_.info("watch this run: gossamer watch {}", place_.address);
     }
-    later([=, this](Time now) { run_.pulse(peer, pulse, now); });
+    later([=, this](Time now) { run_.status_report(peer, status_report, now); });
   }
   void interval(const Status& mean) override {
     later([=, this](Time now) { run_.interval(mean, now); });
@@ -142,7 +142,7 @@ class RunPage final : public RunObserver, private HttpServer::Site {
     if (std::exchange(drawn_, run_.drawing()) != run_.drawing()) tell("charts", charts_html(run_));
     tell("now",
          state_json(run_, clock_.now()));  // the last one: if the run has ended, the page stops listening
-    return std::max(kRefreshEvery, pulse_interval(run_.facts().hosts.size()) / 2);
+    return std::max(kRefreshEvery, status_report_interval(run_.facts().hosts.size()) / 2);
   }
   const std::string& run_text() {
     if (run_text_.empty()) run_text_ = run_json(run_);
@@ -152,9 +152,9 @@ class RunPage final : public RunObserver, private HttpServer::Site {
   SteadyClock clock_;
   LiveRun run_;
   Log& log_;
-  std::string folder_;
-  PeerId recorder_;
-  WatchPlace place_;
+  std::string directory_;
+  PeerId aggregator_;
+  DashboardAddress place_;
   bool told_place_ = false, announced_ = false;
   std::string run_text_;
   std::uint64_t drawn_ = 0;  // LiveRun::drawing() of the charts that were told
@@ -175,11 +175,11 @@ Result<std::string> page_token() {
   return fmt::format("{:02x}", fmt::join(std::span(hash).first(16), ""));
 }
 
-Result<WatchPlace> read_watch_place(const std::string& folder) {
-  if (folder.empty()) return fail(Errc::not_found, "the run has no folder");
-  const std::string path = folder + "/" + kWatchFile;
+Result<DashboardAddress> read_dashboard_address(const std::string& directory) {
+  if (directory.empty()) return fail(Errc::not_found, "the run has no folder");
+  const std::string path = directory + "/" + kWatchFile;
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path, 4096));
-  WatchPlace place;
+  DashboardAddress place;
   const auto object = parse_json_object(text);
   if (!object) return fail(path, object.error());
   ObjectReader reader(*object);
@@ -200,7 +200,7 @@ Result<> check_watch(const std::string& setting) {
 }
 
 MakeObservers watch_run(const std::string& setting, Log& log) {
-  return [setting, &log](const RunFacts& facts) {
+  return [setting, &log](const RunInfo& facts) {
     std::vector<std::unique_ptr<RunObserver>> observers;
     if (auto progress = kubeflow_progress(facts, own_environment(), log))
       observers.push_back(std::move(progress));

@@ -17,12 +17,12 @@
 namespace gossamer {
 
 // Where the page is: what kWatchFile holds.
-struct WatchPlace {
+struct DashboardAddress {
   std::string host;      // the machine
   std::string address;   // host:port
   bool loopback = true;  // only that machine can reach it
 };
-Result<WatchPlace> read_watch_place(const std::string& folder);
+Result<DashboardAddress> read_dashboard_address(const std::string& directory);
 
 // What readers of a page show if other machines can reach it.  It comes from the user's key, and is the same
 // for all runs.  Errors: those of load_key().

@@ -20,12 +20,12 @@ inline int exit_code(Errc code) {
     case Errc::io: return 4;
     case Errc::peer_gone: return 5;
     case Errc::timed_out:
-    case Errc::expelled: return 6;
+    case Errc::evicted: return 6;
     case Errc::unsupported: return 7;
     case Errc::address_in_use: return 8;
     case Errc::version: return 9;
     case Errc::diverged: return 10;
-    case Errc::gave_up: return 11;
+    case Errc::aborted: return 11;
     case Errc::interrupted: return 130;
   }
   return 1;
@@ -33,7 +33,7 @@ inline int exit_code(Errc code) {
 
 // Whether a peer that ends like this has only noticed the end of another.
 inline bool lost_another(Errc code) {
-  return code == Errc::peer_gone || code == Errc::timed_out || code == Errc::gave_up;
+  return code == Errc::peer_gone || code == Errc::timed_out || code == Errc::aborted;
 }
 
 // What such a number means, for people.

@@ -60,7 +60,7 @@ struct Child {
 // return.
 bool ends_the_run(const ChildEnd& end) {
   if (end.signal != 0) return false;
-  for (const Errc code : {Errc::invalid_argument, Errc::not_found, Errc::peer_gone, Errc::gave_up,
+  for (const Errc code : {Errc::invalid_argument, Errc::not_found, Errc::peer_gone, Errc::aborted,
                           Errc::unsupported, Errc::version, Errc::diverged})
     if (end.code == exit_code(code)) return true;
   return false;
@@ -68,7 +68,7 @@ bool ends_the_run(const ChildEnd& end) {
 
 bool lost_another(const ChildEnd& end) {
   return end.signal == 0 && (end.code == exit_code(Errc::peer_gone) ||
-                             end.code == exit_code(Errc::timed_out) || end.code == exit_code(Errc::gave_up));
+                             end.code == exit_code(Errc::timed_out) || end.code == exit_code(Errc::aborted));
 }
 
 class Launcher {
@@ -171,10 +171,10 @@ Result<FileDescriptor> Launcher::give_order(std::size_t index, Child& child) con
 
 Result<> Launcher::start(std::size_t index, Child& child) {
   const std::string& executable = options_.executable;
-  const auto refused = [&](int error) {
+  const auto rejected = [&](int error) {
     return system_failure(fmt::format("cannot start {} from", name_of(index)), executable, error);
   };
-  if (::access(executable.c_str(), X_OK) != 0) return refused(errno);
+  if (::access(executable.c_str(), X_OK) != 0) return rejected(errno);
   // Everything that allocates happens before the fork.
   std::string name = options_.name, rank = fmt::format("GOSSAMER_RANK={}", options_.first + index),
               local_rank = fmt::format("GOSSAMER_LOCAL_RANK={}", index);
@@ -195,11 +195,11 @@ Result<> Launcher::start(std::size_t index, Child& child) {
   environment.push_back(nullptr);
 
   int lines[2];
-  if (::pipe2(lines, O_CLOEXEC) != 0) return refused(errno);
+  if (::pipe2(lines, O_CLOEXEC) != 0) return rejected(errno);
   child.lines = FileDescriptor(lines[0]);
   const FileDescriptor output(lines[1]);
   FileDescriptor input(::open("/dev/null", O_RDONLY | O_CLOEXEC));
-  if (!input) return refused(errno);
+  if (!input) return rejected(errno);
   if (!options_.hosts.empty()) {
     GOSSAMER_TRY_ASSIGN(input, give_order(index, child));
   }
@@ -207,7 +207,7 @@ Result<> Launcher::start(std::size_t index, Child& child) {
 
   const pid_t parent = ::getpid();
   child.pid = ::fork();
-  if (child.pid < 0) return refused(errno);
+  if (child.pid < 0) return rejected(errno);
   if (child.pid == 0) {  // only calls that are safe between fork and exec
     ::setpgid(0, 0);
     const bool dies_with_parent = ::prctl(PR_SET_PDEATHSIG, SIGKILL) == 0 && ::getppid() == parent;
@@ -465,8 +465,8 @@ void Launcher::reap(std::size_t index, Child& child) {
     return;
   }
   failed_.push_back(index);
-  const bool gave_up = child.end.code == exit_code(Errc::gave_up);
-  if (options_.elastic || !lost_another(child.end) || !(options_.foreign || gave_up))
+  const bool aborted = child.end.code == exit_code(Errc::aborted);
+  if (options_.elastic || !lost_another(child.end) || !(options_.foreign || aborted))
     stop_all();
   else if (!end_at_)
     end_at_ = clock_.now() + kLastWords;

@@ -48,7 +48,7 @@ struct LaunchOptions {
   bool foreign = false;  // a user's program: of its exit codes only 5, 6 and 11 have Gossamer's meaning
   std::vector<std::vector<std::string>> arguments;    // per child, without the program's name
   std::vector<std::string> environment;               // "NAME=value", all that the children get
-  Duration stop_deadline = std::chrono::seconds(30);  // see DeadlineOptions
+  Duration stop_deadline = std::chrono::seconds(30);  // see TimeoutOptions
   bool elastic = false;
   std::uint32_t restarts = 0;  // elastic: how often each child is started again
   Duration restart_after = std::chrono::seconds(1);

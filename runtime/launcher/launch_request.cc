@@ -14,8 +14,8 @@
 namespace gossamer {
 
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(Destination, name, address, port)
-NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(Order, what, folder, environment, key, self, by_ssh, network, data_network,
-                                   key_file, addresses, run_file, executable, name, arguments, variables,
+NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(LaunchRequest, what, directory, environment, key, self, by_ssh, network, data_network,
+                                   key_file, addresses, run_config, executable, name, arguments, variables,
                                    first, host, foreign, elastic, restarts, restart_after_s, stop_deadline_s)
 
 namespace {
@@ -47,19 +47,19 @@ Result<FileInMemory> FileInMemory::make(std::string_view bytes) {
 
 std::string FileInMemory::path() const { return fmt::format("/proc/{}/fd/{}", ::getpid(), file_.number()); }
 
-Result<FileInMemory> give_run_file(std::string_view text, std::vector<std::vector<std::string>>* arguments) {
+Result<FileInMemory> give_run_config(std::string_view text, std::vector<std::vector<std::string>>* arguments) {
   GOSSAMER_TRY_ASSIGN(FileInMemory file, FileInMemory::make(text));
   for (std::vector<std::string>& words : *arguments) words.insert(words.begin() + 1, file.path());
   return file;
 }
 
-std::string pack(const Order& order) {
+std::string pack(const LaunchRequest& order) {
   const auto bytes = nlohmann::json::to_msgpack(order);  // text may be of any encoding
   return fmt::format("{} {}\n{}", gossamer_version(), bytes.size(),
                      std::string_view(reinterpret_cast<const char*>(bytes.data()), bytes.size()));
 }
 
-Result<Order> read_order(int descriptor) {
+Result<LaunchRequest> read_launch_request(int descriptor) {
   std::string header;
   for (char next = 0; next != '\n' && header.size() < kHeaderMax; header += next)
     GOSSAMER_TRY(read_exactly(descriptor, &next, 1));
@@ -73,7 +73,7 @@ Result<Order> read_order(int descriptor) {
   GOSSAMER_TRY(read_exactly(descriptor, bytes.data(), size));
   const auto parsed = nlohmann::json::from_msgpack(bytes, true, false);
   if (parsed.is_discarded()) return fail(Errc::corrupt, "the order on standard input does not parse");
-  return parsed.get<Order>();
+  return parsed.get<LaunchRequest>();
 }
 
 }  // namespace gossamer

@@ -15,10 +15,10 @@
 
 namespace gossamer {
 
-struct Order {
+struct LaunchRequest {
   enum class What : std::uint8_t { look, examine, reach, launch };
   What what = What::look;
-  std::string folder;
+  std::string directory;
   Environment environment;
   std::string key;
   std::size_t self = 0;  // which of the hosts this is
@@ -31,7 +31,7 @@ struct Order {
   std::vector<std::vector<Destination>> addresses;  // reach: in each network, of each host
 
   // Launch: see LaunchOptions.
-  std::string run_file;  // its text, for peers of the built-in training
+  std::string run_config;  // its text, for peers of the built-in training
   std::string executable, name;
   std::vector<std::vector<std::string>> arguments;
   std::vector<std::string> variables;
@@ -55,11 +55,11 @@ class FileInMemory {
 
 // The peers with these arguments, which begin with `peer`, get this run file.  No folder holds it, because
 // two runs that begin at the same time in the same folder would read each other's.
-Result<FileInMemory> give_run_file(std::string_view text, std::vector<std::vector<std::string>>* arguments);
+Result<FileInMemory> give_run_config(std::string_view text, std::vector<std::vector<std::string>>* arguments);
 
 // As bytes, which begin with this program's version.
-std::string pack(const Order& order);
+std::string pack(const LaunchRequest& order);
 // Reads no byte more than pack() has written.  Error: version.
-Result<Order> read_order(int descriptor);
+Result<LaunchRequest> read_launch_request(int descriptor);
 
 }  // namespace gossamer

@@ -79,26 +79,26 @@ Result<Record> unpack_record(std::string_view bytes) {
   return to;
 }
 
-std::string pack(const Pulse& pulse) {
+std::string pack(const StatusReport& status_report) {
   Writer writer;
-  put(writer, pulse);
-  put_counts(writer, pulse.staleness);
-  put_counts(writer, pulse.sent_to);
-  writer.array(std::span(pulse.waiting_for));
+  put(writer, status_report);
+  put_counts(writer, status_report.staleness);
+  put_counts(writer, status_report.sent_to);
+  writer.array(std::span(status_report.waiting_for));
   return writer.string();
 }
 
-Result<Pulse> unpack_pulse(std::string_view bytes) {
+Result<StatusReport> unpack_status_report(std::string_view bytes) {
   Reader reader(bytes);
-  Pulse pulse;
-  get(reader, pulse);
-  get_counts(reader, pulse.staleness);
-  get_counts(reader, pulse.sent_to);
+  StatusReport status_report;
+  get(reader, status_report);
+  get_counts(reader, status_report.staleness);
+  get_counts(reader, status_report.sent_to);
   for (auto left = std::min(reader.get<std::uint64_t>(), kListMax); left > 0 && reader.ok(); --left)
-    pulse.waiting_for.push_back(reader.get<PeerId>());
+    status_report.waiting_for.push_back(reader.get<PeerId>());
   if (!reader.ok() || reader.left() != 0)
     return fail(Errc::corrupt, fmt::format("a pulse of {} bytes does not parse", bytes.size()));
-  return pulse;
+  return status_report;
 }
 
 std::string pack(const PeerSummary& summary) {

@@ -14,10 +14,10 @@
 namespace gossamer::messages {
 
 inline constexpr std::string_view kRecord = "record";    // from a peer: one interval
-inline constexpr std::string_view kPulse = "pulse";      // from a peer, every second
+inline constexpr std::string_view kStatusReport = "pulse";      // from a peer, every second
 inline constexpr std::string_view kSummary = "summary";  // from a peer: its numbers at the end
 inline constexpr std::string_view kWritten = "written";  // from the recorder: the results are written
-inline constexpr std::string_view kFolder = "folder";    // from the recorder: where the results go
+inline constexpr std::string_view kDirectory = "folder";    // from the recorder: where the results go
 
 struct Record {
   IntervalRecord record;
@@ -27,8 +27,8 @@ struct Record {
 std::string pack(const Record& record);
 Result<Record> unpack_record(std::string_view bytes);
 
-std::string pack(const Pulse& pulse);
-Result<Pulse> unpack_pulse(std::string_view bytes);
+std::string pack(const StatusReport& status_report);
+Result<StatusReport> unpack_status_report(std::string_view bytes);
 
 std::string pack(const PeerSummary& summary);
 Result<PeerSummary> unpack_summary(std::string_view bytes);

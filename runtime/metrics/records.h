@@ -56,7 +56,7 @@ struct IntervalRecord {
 };
 
 // What a peer does at this moment.  It says so every second: also between two rows, and while it waits.
-struct Pulse {
+struct StatusReport {
   std::uint64_t step = 0;
   Round round = 0;               // rounds of gossip completed
   std::uint64_t bytes_sent = 0;  // totals of this incarnation
@@ -70,16 +70,16 @@ struct Pulse {
   std::map<PeerId, std::uint64_t> sent_to = {};    // by neighbour: bytes of payloads
 
   // Calls `use(key, member)` for each number.
-  template <class Pulse, class Use>
-  static void each_member(Pulse& pulse, Use&& use) {
-    use("step", pulse.step);
-    use("round", pulse.round);
-    use("bytes_sent", pulse.bytes_sent);
-    use("bytes_received", pulse.bytes_received);
-    use("seconds", pulse.seconds);
-    use("loss", pulse.loss);
-    use("wait_s", pulse.wait_s);
-    use("waiting_s", pulse.waiting_s);
+  template <class StatusReport, class Use>
+  static void each_member(StatusReport& status_report, Use&& use) {
+    use("step", status_report.step);
+    use("round", status_report.round);
+    use("bytes_sent", status_report.bytes_sent);
+    use("bytes_received", status_report.bytes_received);
+    use("seconds", status_report.seconds);
+    use("loss", status_report.loss);
+    use("wait_s", status_report.wait_s);
+    use("waiting_s", status_report.waiting_s);
   }
 };
 

@@ -33,21 +33,21 @@ std::string peer_list(const std::set<PeerId>& peers) {
   return named == peers.size() ? text : text + fmt::format(" and {} others", peers.size() - named);
 }
 
-Stalls::Stalls(PeerId self, Duration deadline, Duration pulse, std::function<std::string(PeerId)> host)
-    : self_(self), deadline_(deadline), pulse_(pulse), host_(std::move(host)) {}
+Stalls::Stalls(PeerId self, Duration deadline, Duration status_report, std::function<std::string(PeerId)> host)
+    : self_(self), deadline_(deadline), status_report_(status_report), host_(std::move(host)) {}
 
-void Stalls::heard(PeerId peer, const Pulse& pulse, Time now) { peers_[peer] = {pulse, now}; }
+void Stalls::heard(PeerId peer, const StatusReport& status_report, Time now) { peers_[peer] = {status_report, now}; }
 
 // Peers stall one after the other, so the others count from half of the deadline on.  A peer that waits sends
 // pulses; without them it has begun to do something else.
 bool Stalls::waits(const Heard& heard, Time now) const {
-  return heard.pulse.waiting_s >= seconds(deadline_) / 2 && now - heard.at < deadline_ + 3 * pulse_;
+  return heard.status_report.waiting_s >= seconds(deadline_) / 2 && now - heard.at < deadline_ + 3 * status_report_;
 }
 
 std::optional<Stalls::Word> Stalls::news(Time now, std::optional<PeerId> only) {
   const auto still_waits = [&](const auto& one) {
     const auto heard = peers_.find(one.first);
-    return heard != peers_.end() && waits(heard->second, now) && heard->second.pulse.round == one.second;
+    return heard != peers_.end() && waits(heard->second, now) && heard->second.status_report.round == one.second;
   };
   if (told_ && std::ranges::none_of(told_->waiting, still_waits)) {
     Word word{fmt::format("round {} goes on after {}", first_round(told_->waiting),
@@ -73,13 +73,13 @@ std::optional<Stalls::Stall> Stalls::present(Time now) const {
   for (const auto& [peer, heard] : peers_) {
     const bool waits_now = waits(heard, now);
     (waits_now ? waiting : at_work).insert(peer);
-    if (waits_now) longest = std::max(longest, heard.pulse.waiting_s);
+    if (waits_now) longest = std::max(longest, heard.status_report.waiting_s);
   }
   if (longest < seconds(deadline_)) return std::nullopt;
   std::map<PeerId, std::set<PeerId>> kept_waiting;  // by the peer that they wait for
   bool all_for_neighbours = true;
   for (const PeerId peer : waiting) {
-    const std::vector<PeerId>& neighbours = peers_.at(peer).pulse.waiting_for;
+    const std::vector<PeerId>& neighbours = peers_.at(peer).status_report.waiting_for;
     all_for_neighbours &= !neighbours.empty();
     // Without a neighbour to wait for, it waits for all to reach the same point.
     for (const PeerId other : neighbours.empty() ? at_work : std::set(neighbours.begin(), neighbours.end()))
@@ -98,7 +98,7 @@ std::optional<Stalls::Stall> Stalls::present(Time now) const {
     others = their;
   }
   Stall stall{.slow = slow, .since = now + -from_seconds(longest)};
-  for (const PeerId peer : slow ? others : waiting) stall.waiting[peer] = peers_.at(peer).pulse.round;
+  for (const PeerId peer : slow ? others : waiting) stall.waiting[peer] = peers_.at(peer).status_report.round;
   const Round round = first_round(stall.waiting);
   if (!slow) {
     stall.text = fmt::format("round {}: {} wait for each other", round, peer_list(waiting));
@@ -116,8 +116,8 @@ std::optional<Stalls::Stall> Stalls::present(Time now) const {
 Duration Stalls::standstill(Time now) const {
   const auto stall = present(now);
   if (!stall || stall->slow || stall->waiting.size() < peers_.size()) return {};
-  double shortest = peers_.at(stall->waiting.begin()->first).pulse.waiting_s;
-  for (const auto& [peer, heard] : peers_) shortest = std::min(shortest, heard.pulse.waiting_s);
+  double shortest = peers_.at(stall->waiting.begin()->first).status_report.waiting_s;
+  for (const auto& [peer, heard] : peers_) shortest = std::min(shortest, heard.status_report.waiting_s);
   return from_seconds(shortest);
 }
 

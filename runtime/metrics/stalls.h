@@ -23,9 +23,9 @@ class Stalls {
   // `self` is never named: a peer that hears of others waiting for it is at work again.  A peer is stalled
   // once it has waited for `deadline`.  `pulse` is the time between two pulses.  `host` names the machine of
   // a peer.
-  Stalls(PeerId self, Duration deadline, Duration pulse, std::function<std::string(PeerId)> host);
+  Stalls(PeerId self, Duration deadline, Duration status_report, std::function<std::string(PeerId)> host);
 
-  void heard(PeerId peer, const Pulse& pulse, Time now);
+  void heard(PeerId peer, const StatusReport& status_report, Time now);
   void gone(PeerId peer) { peers_.erase(peer); }
 
   struct Stall {
@@ -50,7 +50,7 @@ class Stalls {
 
  private:
   struct Heard {
-    Pulse pulse;
+    StatusReport status_report;
     Time at;
   };
 
@@ -58,7 +58,7 @@ class Stalls {
   std::string describe(PeerId peer, Time now) const;
 
   PeerId self_;
-  Duration deadline_, pulse_;
+  Duration deadline_, status_report_;
   std::function<std::string(PeerId)> host_;
   std::map<PeerId, Heard> peers_;
   std::optional<Stall> told_;

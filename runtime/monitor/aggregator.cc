@@ -61,7 +61,7 @@ std::string codec_words(const CompressionOptions& options) {
   }
 }
 
-Recorder::Recorder(const RunFile& run, const Topology& topology, std::size_t parameters, Log& log,
+MetricsAggregator::MetricsAggregator(const RunConfig& run, const Topology& topology, std::size_t parameters, Log& log,
                    std::string out, std::string transport)
     : run_(run),
       topology_(topology),
@@ -71,7 +71,7 @@ Recorder::Recorder(const RunFile& run, const Topology& topology, std::size_t par
       transport_(std::move(transport)),
       peers_(topology.peer_count()) {}
 
-Result<> Recorder::open(RecordWriter::Start start, std::uint64_t last) {
+Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) {
   if (out_.empty()) return {};
   for (PeerId peer = 0; peer < peers_; ++peer) {
     const std::string path = out_ + "/" + record_file_name(peer);
@@ -92,7 +92,7 @@ Result<> Recorder::open(RecordWriter::Start start, std::uint64_t last) {
   return write_file_atomically(out_ + "/topology.svg", topology_svg_);
 }
 
-Result<> Recorder::take_record(PeerId from, std::string_view bytes) {
+Result<> MetricsAggregator::take_record(PeerId from, std::string_view bytes) {
   GOSSAMER_TRY_ASSIGN(auto record, messages::unpack_record(bytes));
   if (absent_.contains(from)) return {};  // of an incarnation that has ended
   IntervalRecord& row = record.record;
@@ -106,7 +106,7 @@ Result<> Recorder::take_record(PeerId from, std::string_view bytes) {
   row.bytes_received += before.bytes_received;
   until_now_[from] = {row.seconds, row.bytes_sent, row.bytes_received};
   const std::uint64_t step = row.step;
-  if (run_.synchrony.mode == Synchrony::async) {
+  if (run_.synchronization.mode == Synchronization::async) {
     if (const auto last = reported_.find(from); last != reported_.end() && step <= last->second) return {};
     reported_[from] = step;
     settle_alone(from, std::move(record));
@@ -119,7 +119,7 @@ Result<> Recorder::take_record(PeerId from, std::string_view bytes) {
   return {};
 }
 
-Result<> Recorder::take_summary(PeerId from, std::string_view bytes) {
+Result<> MetricsAggregator::take_summary(PeerId from, std::string_view bytes) {
   GOSSAMER_TRY_ASSIGN(auto summary, messages::unpack_summary(bytes));
   summary.peer = from;
   summary.bytes_sent += before_[from].bytes_sent;
@@ -128,17 +128,17 @@ Result<> Recorder::take_summary(PeerId from, std::string_view bytes) {
   return {};
 }
 
-void Recorder::left(PeerId peer) {
+void MetricsAggregator::left(PeerId peer) {
   latest_.erase(peer);
   if (absent_.insert(peer).second) settle_complete();
 }
 
-void Recorder::settle_complete() {
+void MetricsAggregator::settle_complete() {
   for (auto at = steps_.begin(); at != steps_.end();)
     if (const std::uint64_t step = (at++)->first; all_reported(step)) settle(step);
 }
 
-void Recorder::came(PeerId peer, double at) {
+void MetricsAggregator::came(PeerId peer, double at) {
   absent_.erase(peer);
   before_[peer] = until_now_[peer];
   before_[peer].seconds = at;
@@ -146,7 +146,7 @@ void Recorder::came(PeerId peer, double at) {
 
 // Peers report their steps in order.  If a newcomer has reported a later step, this step is complete without
 // the newcomer.
-bool Recorder::all_reported(std::uint64_t step) const {
+bool MetricsAggregator::all_reported(std::uint64_t step) const {
   const auto records = steps_.find(step);
   for (PeerId peer = 0; peer < peers_; ++peer) {
     if (absent_.contains(peer) || records->second.contains(peer)) continue;
@@ -156,7 +156,7 @@ bool Recorder::all_reported(std::uint64_t step) const {
   return true;
 }
 
-void Recorder::write(IntervalRecord& row) {
+void MetricsAggregator::write(IntervalRecord& row) {
   if (row.peer < writers_.size())
     if (const auto written = writers_[row.peer].append(row); !written && !write_failed_) {
       write_failed_ = true;  // the run goes on: its models are worth more than its log
@@ -166,7 +166,7 @@ void Recorder::write(IntervalRecord& row) {
 }
 
 // Peers of an asynchronous run are in different steps, so each row counts with the last ones of the others.
-void Recorder::settle_alone(PeerId from, messages::Record record) {
+void MetricsAggregator::settle_alone(PeerId from, messages::Record record) {
   const messages::Record& now = latest_.insert_or_assign(from, std::move(record)).first->second;
   IntervalRecord row = now.record;
   const bool all = latest_.size() + absent_.size() == peers_;
@@ -186,7 +186,7 @@ void Recorder::settle_alone(PeerId from, messages::Record record) {
 }
 
 // All peers have reported this step: the consensus distance is known, and the rows can be written.
-void Recorder::settle(std::uint64_t step) {
+void MetricsAggregator::settle(std::uint64_t step) {
   auto& records = steps_[step];
   settled_until_ = std::max(settled_until_.value_or(0), step);
   const double distance = distance_of_sketches(records);
@@ -201,15 +201,15 @@ void Recorder::settle(std::uint64_t step) {
   steps_.erase(step);
 }
 
-std::vector<Status> Recorder::intervals() { return std::exchange(settled_, {}); }
+std::vector<Status> MetricsAggregator::intervals() { return std::exchange(settled_, {}); }
 
-bool Recorder::complete() const {
+bool MetricsAggregator::complete() const {
   for (PeerId peer = 0; peer < peers_; ++peer)
     if (!absent_.contains(peer) && !summaries_.contains(peer)) return false;
   return true;
 }
 
-Result<RunSummary> Recorder::finish(const std::optional<Evaluation>& result, std::optional<PeerId> hub,
+Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& result, std::optional<PeerId> hub,
                                     std::size_t batch_size, std::uint64_t from) {
   RunSummary summary;
   summary.hub = hub;

@@ -30,10 +30,10 @@ namespace gossamer {
 // The codec with the number that decides how many bytes it sends.
 std::string codec_words(const CompressionOptions& options);
 
-class Recorder {
+class MetricsAggregator {
  public:
   // All references outlive the Recorder.  `out` may be empty: then nothing is written.
-  Recorder(const RunFile& run, const Topology& topology, std::size_t parameters, Log& log, std::string out,
+  MetricsAggregator(const RunConfig& run, const Topology& topology, std::size_t parameters, Log& log, std::string out,
            std::string transport);
 
   // Opens the files of rows.  With Start::resume those of another recorder, whose peers send theirs again, or
@@ -67,7 +67,7 @@ class Recorder {
   void settle_alone(PeerId from, messages::Record record);
   void write(IntervalRecord& row);
 
-  const RunFile& run_;
+  const RunConfig& run_;
   const Topology& topology_;
   std::size_t parameters_;
   Log& log_;

@@ -46,12 +46,12 @@ Result<std::string> read_if_there(const fs::path& path) {
 }
 
 // The names of a folder's files in their order.
-Result<std::set<std::string>> entries(const std::string& folder) {
+Result<std::set<std::string>> entries(const std::string& directory) {
   std::error_code problem;
   std::set<std::string> names;
-  for (const auto& entry : fs::directory_iterator(folder, problem))
+  for (const auto& entry : fs::directory_iterator(directory, problem))
     names.insert(entry.path().filename().string());
-  if (problem) return system_failure("cannot read the folder", folder, problem.value());
+  if (problem) return system_failure("cannot read the folder", directory, problem.value());
   return names;
 }
 
@@ -65,7 +65,7 @@ bool left_by_a_run(const std::string& name) {
 RunSummary summary_so_far(const std::string& run_yaml, const std::vector<IntervalRecord>& records) {
   RunSummary summary{.ended = false};
   const Overrides alone{.environment = Environment(), .own_loop = true};  // only the exchange counts here
-  if (const auto run = parse_run_file(run_yaml, kRunFile, alone)) {
+  if (const auto run = parse_run_config(run_yaml, kRunConfig, alone)) {
     summary.algorithm = run->algorithm;
     if (const auto topology = make_topology(run->topology)) summary.topology = (*topology)->name();
     summary.codec = codec_words(run->compression);
@@ -101,84 +101,84 @@ RunSummary summary_so_far(const std::string& run_yaml, const std::vector<Interva
 
 std::string model_file_name(PeerId peer) { return fmt::format("model-{}.safetensors", peer); }
 
-Result<ReportRun> read_run_folder(const std::string& folder) {
+Result<ReportRun> read_output_dir(const std::string& directory) {
   ReportRun run;
-  const fs::path path(folder);
+  const fs::path path(directory);
   std::error_code ignored;
   run.name = fs::weakly_canonical(path, ignored).filename().string();
-  if (run.name.empty()) run.name = folder;
-  GOSSAMER_TRY_ASSIGN(const auto names, entries(folder));
+  if (run.name.empty()) run.name = directory;
+  GOSSAMER_TRY_ASSIGN(const auto names, entries(directory));
   for (const std::string& name : names) {
     if (!holds_records(name)) continue;
     GOSSAMER_TRY_ASSIGN(std::vector<IntervalRecord> records, read_records((path / name).string()));
     std::move(records.begin(), records.end(), std::back_inserter(run.records));
   }
-  GOSSAMER_TRY_ASSIGN(run.run_yaml, read_if_there(path / kRunFile));
+  GOSSAMER_TRY_ASSIGN(run.run_yaml, read_if_there(path / kRunConfig));
   GOSSAMER_TRY_ASSIGN(run.topology_svg, read_if_there(path / kDrawingFile));
   if (names.contains(kSummaryFile)) {
     GOSSAMER_TRY_ASSIGN(run.summary, read_summary((path / kSummaryFile).string()));
   } else if (run.records.empty()) {
-    return fail(Errc::not_found, fmt::format("{} has no {} and no row of a peer yet", folder, kSummaryFile));
+    return fail(Errc::not_found, fmt::format("{} has no {} and no row of a peer yet", directory, kSummaryFile));
   } else {
     run.summary = summary_so_far(run.run_yaml, run.records);
   }
   return run;
 }
 
-Result<std::vector<std::string>> find_run_folders(const std::string& folder) {
-  GOSSAMER_TRY_ASSIGN(const auto names, entries(folder));
+Result<std::vector<std::string>> find_output_dirs(const std::string& directory) {
+  GOSSAMER_TRY_ASSIGN(const auto names, entries(directory));
   const auto is_of_a_run = [](const std::string& name) {
     return name == kSummaryFile || holds_records(name);
   };
-  if (std::ranges::any_of(names, is_of_a_run)) return std::vector<std::string>{folder};
+  if (std::ranges::any_of(names, is_of_a_run)) return std::vector<std::string>{directory};
   std::vector<std::string> found;
   for (const std::string& name : names) {
-    const std::string inner = (fs::path(folder) / name).string();
+    const std::string inner = (fs::path(directory) / name).string();
     if (const auto files = entries(inner); files && std::ranges::any_of(*files, is_of_a_run))
       found.push_back(inner);
   }
   if (!found.empty()) return found;
   return fail(Errc::not_found, fmt::format("there is no run in {} or in a folder directly inside it: name a "
                                            "folder that `gossamer run` wrote",
-                                           folder));
+                                           directory));
 }
 
-Result<> make_output_folder(const std::string& folder) {
+Result<> make_output_directory(const std::string& directory) {
   std::error_code error;
-  if (std::filesystem::exists(folder, error) && !std::filesystem::is_directory(folder, error))
+  if (std::filesystem::exists(directory, error) && !std::filesystem::is_directory(directory, error))
     return fail(Errc::invalid_argument,
-                fmt::format("the output folder {} is a file; name another with --out", folder));
-  std::filesystem::create_directories(folder, error);
+                fmt::format("the output folder {} is a file; name another with --out", directory));
+  std::filesystem::create_directories(directory, error);
   if (!error) return {};
   // An error of the machine, whatever errno says about missing files.
-  const Error cause = system_failure("cannot make the output folder", folder, error.value()).value();
+  const Error cause = system_failure("cannot make the output folder", directory, error.value()).value();
   return fail(Errc::io, cause.message);
 }
 
-Result<std::string> make_new_folder(const std::string& name, const std::string& what) {
+Result<std::string> make_new_directory(const std::string& name, const std::string& what) {
   std::error_code error;
-  GOSSAMER_TRY(make_output_folder("out"));
+  GOSSAMER_TRY(make_output_directory("out"));
   const std::string number =
       what.empty() ? fmt::format("{:%Y%m%d-%H%M%S}", fmt::localtime(std::time(nullptr))) : what;
   const std::string first = fmt::format("out/{}-{}", name, number);
-  std::string folder = first;
+  std::string directory = first;
   // Another run may do the same at this moment, so what counts is which of them makes the folder.
-  for (int again = 2; !fs::create_directory(folder, error); ++again) {
-    if (error) return system_failure("cannot make the output folder", folder, error.value());
-    folder = fmt::format("{}-{}", first, again);
+  for (int again = 2; !fs::create_directory(directory, error); ++again) {
+    if (error) return system_failure("cannot make the output folder", directory, error.value());
+    directory = fmt::format("{}-{}", first, again);
   }
-  return folder;
+  return directory;
 }
 
 // A lock of a process, not of an open file, because children that a program forks would inherit that.
-Result<FolderLock> FolderLock::take(const std::string& folder, Duration patience) {
-  GOSSAMER_TRY(make_output_folder(folder));
-  const std::string path = folder + "/" + kLockFile;
-  const auto until = std::chrono::steady_clock::now() + patience;
+Result<DirectoryLock> DirectoryLock::take(const std::string& directory, Duration timeout) {
+  GOSSAMER_TRY(make_output_directory(directory));
+  const std::string path = directory + "/" + kLockFile;
+  const auto until = std::chrono::steady_clock::now() + timeout;
   FileDescriptor file;
   for (struct stat opened{}, named{}; !file || opened.st_ino != named.st_ino;) {
     file = FileDescriptor(::open(path.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, 0644));
-    if (!file) return system_failure("cannot write into the output folder", folder, errno);
+    if (!file) return system_failure("cannot write into the output folder", directory, errno);
     struct flock whole {};
     whole.l_type = F_WRLCK;
     whole.l_whence = SEEK_SET;
@@ -190,7 +190,7 @@ Result<FolderLock> FolderLock::take(const std::string& folder, Duration patience
       }
       const auto owner = read_file(path, kTextMax);
       return fail(Errc::invalid_argument,
-                  fmt::format("another run writes into {} now ({}); name another folder", folder,
+                  fmt::format("another run writes into {} now ({}); name another folder", directory,
                               owner ? *owner : "its host is not known"));
     }
     // The last owner may have removed the file since it was opened.
@@ -198,46 +198,46 @@ Result<FolderLock> FolderLock::take(const std::string& folder, Duration patience
   }
   const std::string owner = fmt::format("pid {} on {}", ::getpid(), control::machine_name());
   if (::ftruncate(file.number(), 0) != 0 || ::pwrite(file.number(), owner.data(), owner.size(), 0) < 0)
-    return system_failure("cannot write into the output folder", folder, errno);
-  return FolderLock(folder, std::move(file));
+    return system_failure("cannot write into the output folder", directory, errno);
+  return DirectoryLock(directory, std::move(file));
 }
 
-FolderLock::~FolderLock() {
-  if (file_) ::unlink((folder_ + "/" + kLockFile).c_str());
+DirectoryLock::~DirectoryLock() {
+  if (file_) ::unlink((directory_ + "/" + kLockFile).c_str());
 }
 
-bool is_in_use(const std::string& folder) {
-  const FileDescriptor file(::open((folder + "/" + kLockFile).c_str(), O_RDONLY | O_CLOEXEC));
+bool is_in_use(const std::string& directory) {
+  const FileDescriptor file(::open((directory + "/" + kLockFile).c_str(), O_RDONLY | O_CLOEXEC));
   struct flock whole {};
   whole.l_type = F_WRLCK;
   // A file system without locks does not tell.
   return file && (::fcntl(file.number(), F_GETLK, &whole) != 0 || whole.l_type != F_UNLCK);
 }
 
-Result<> prepare_output(const FolderLock& lock, bool force) {
-  const std::string& folder = lock.folder();
+Result<> prepare_output(const DirectoryLock& lock, bool force) {
+  const std::string& directory = lock.directory();
   std::error_code error;
   // A run that was refused has left only these.
-  const bool empty = std::ranges::all_of(fs::directory_iterator(folder, error), [](const auto& entry) {
+  const bool empty = std::ranges::all_of(fs::directory_iterator(directory, error), [](const auto& entry) {
     const std::string name = entry.path().filename();
-    return name == kRunFile || name == kHostsFile || name == kLockFile;
+    return name == kRunConfig || name == kHostsFile || name == kLockFile;
   });
-  if (error) return system_failure("cannot look into the output folder", folder, error.value());
+  if (error) return system_failure("cannot look into the output folder", directory, error.value());
   Log silent = Log::silent();
-  const auto sets = find_checkpoints(folder, silent);
-  if (!sets.empty() && !fs::exists(fs::path(folder) / kSummaryFile, error))
+  const auto sets = find_checkpoints(directory, silent);
+  if (!sets.empty() && !fs::exists(fs::path(directory) / kSummaryFile, error))
     return fail(
         Errc::invalid_argument,
         fmt::format("{} has a run that was saved after step {}; let it go on with --resume, or remove "
                     "its checkpoints",
-                    folder, sets.front().step));
+                    directory, sets.front().step));
   if (!force && !empty)
     return fail(Errc::invalid_argument, fmt::format("the output folder {} is not empty; name another with "
                                                     "--out, or write over it with --force",
-                                                    folder));
-  keep_checkpoints(folder, {});
-  fs::remove(folder + "/checkpoints", error);
-  for (const fs::directory_entry& entry : fs::directory_iterator(folder, error)) {
+                                                    directory));
+  keep_checkpoints(directory, {});
+  fs::remove(directory + "/checkpoints", error);
+  for (const fs::directory_entry& entry : fs::directory_iterator(directory, error)) {
     if (!left_by_a_run(entry.path().filename().string()) || !entry.is_regular_file(error)) continue;
     if (!fs::remove(entry, error))
       return system_failure("cannot remove", entry.path().string(), error.value());
@@ -245,9 +245,9 @@ Result<> prepare_output(const FolderLock& lock, bool force) {
   return {};
 }
 
-void remove_files_of_others(const std::string& folder, std::size_t peers) {
+void remove_files_of_others(const std::string& directory, std::size_t peers) {
   std::error_code ignored;
-  for (const fs::directory_entry& entry : fs::directory_iterator(folder, ignored)) {
+  for (const fs::directory_entry& entry : fs::directory_iterator(directory, ignored)) {
     const std::string name = entry.path().filename();
     const auto peer = static_cast<PeerId>(std::strtoul(name.c_str() + name.find('-') + 1, nullptr, 10));
     if (peer >= peers && (name == record_file_name(peer) || name == model_file_name(peer)))
@@ -255,23 +255,23 @@ void remove_files_of_others(const std::string& folder, std::size_t peers) {
   }
 }
 
-Result<> prepare_to_resume(const FolderLock& lock, bool force) {
-  const std::string& folder = lock.folder();
+Result<> prepare_to_resume(const DirectoryLock& lock, bool force) {
+  const std::string& directory = lock.directory();
   Log silent = Log::silent();
-  if (!find_checkpoints(folder, silent).empty()) return {};
+  if (!find_checkpoints(directory, silent).empty()) return {};
   std::error_code ignored;
-  if (!force && fs::exists(fs::path(folder) / kSummaryFile, ignored))
+  if (!force && fs::exists(fs::path(directory) / kSummaryFile, ignored))
     return fail(
         Errc::invalid_argument,
         fmt::format("{} has the results of a run and no checkpoint to go on from; name another folder "
                     "with --out, or write over it with --force",
-                    folder));
+                    directory));
   return prepare_output(lock, true);
 }
 
-Result<> prepare_folder(const FolderLock& lock, const RunFile& run, bool resume, bool force) {
+Result<> prepare_directory(const DirectoryLock& lock, const RunConfig& run, bool resume, bool force) {
   GOSSAMER_TRY(resume ? prepare_to_resume(lock, force) : prepare_output(lock, force));
-  return write_file_atomically(lock.folder() + "/" + kRunFile, std::string_view(to_yaml(run)));
+  return write_file_atomically(lock.directory() + "/" + kRunConfig, std::string_view(to_yaml(run)));
 }
 
 }  // namespace gossamer

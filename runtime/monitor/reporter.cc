@@ -31,7 +31,7 @@ constexpr int kStandstill = 120;
 
 }  // namespace
 
-Reporter::Reporter(const RunFile& run, const Topology& topology, const Layout& layout, ReporterSetup setup,
+Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout& layout, ReporterSetup setup,
                    const Clock& clock, Log& log)
     : run_(run), topology_(topology), layout_(layout), setup_(std::move(setup)), clock_(clock), log_(log) {
   interval_ = run.report.interval_steps;
@@ -39,41 +39,41 @@ Reporter::Reporter(const RunFile& run, const Topology& topology, const Layout& l
     interval_ = std::max<std::uint64_t>(1, setup_.length.steps / kIntervalsPerRun);
 }
 
-Result<> Reporter::share_folder(Session& session, const std::function<Result<std::string>()>& choose) {
-  if (session.rank() == 0 && !session.newcomer()) {
-    GOSSAMER_TRY_ASSIGN(const std::string folder, choose());
-    setup_.out = std::filesystem::absolute(folder).string();
+Result<> Reporter::share_directory(Session& session, const std::function<Result<std::string>()>& choose) {
+  if (session.rank() == 0 && !session.joining()) {
+    GOSSAMER_TRY_ASSIGN(const std::string directory, choose());
+    setup_.out = std::filesystem::absolute(directory).string();
     for (PeerId other = 1; other < session.peers(); ++other)
-      GOSSAMER_TRY(session.send(other, messages::kFolder, setup_.out));
+      GOSSAMER_TRY(session.send(other, messages::kDirectory, setup_.out));
     return {};
   }
   // Newcomers hear of it between two steps of the recorder, which may end before.
-  const Time deadline = clock_.now() + run_.deadlines.join;
+  const Time deadline = clock_.now() + run_.timeouts.join;
   GOSSAMER_TRY(session.wait([&] {
-    for (auto& [peer, folder] : session.receive(messages::kFolder)) setup_.out = std::move(folder);
-    return !setup_.out.empty() || (session.newcomer() && clock_.now() > deadline);
+    for (auto& [peer, directory] : session.receive(messages::kDirectory)) setup_.out = std::move(directory);
+    return !setup_.out.empty() || (session.joining() && clock_.now() > deadline);
   }));
   if (setup_.out.empty())
     return fail(Errc::timed_out,
                 fmt::format("the members of the run did not say where its results go within {:g} s "
                             "(deadlines.join); name the run's folder with --out",
-                            seconds(run_.deadlines.join)));
-  return make_output_folder(setup_.out);  // another host may not share it
+                            seconds(run_.timeouts.join)));
+  return make_output_directory(setup_.out);  // another host may not share it
 }
 
 // A newcomer may have been started without it, whatever the others were given.
-Result<> Reporter::tell_folder(PeerId newcomer) {
+Result<> Reporter::tell_directory(PeerId joining) {
   if (setup_.out.empty()) return {};
-  return session_->send(newcomer, messages::kFolder, std::filesystem::absolute(setup_.out).string());
+  return session_->send(joining, messages::kDirectory, std::filesystem::absolute(setup_.out).string());
 }
 
 Result<> Reporter::begin(Session& session, std::optional<std::uint64_t> resumed) {
   session_ = &session;
-  pulses_.emplace(session, clock_, run_.deadlines.stall);
+  status_reports_.emplace(session, clock_, run_.timeouts.stall);
   started_ = clock_.now();
-  if (session.newcomer()) {
-    known_recorder_.reset();
-    recorder_.reset();  // of an earlier incarnation
+  if (session.joining()) {
+    known_aggregator_.reset();
+    aggregator_.reset();  // of an earlier incarnation
     log_.info("the run is under way; asking a neighbour for its model");
     return {};
   }
@@ -83,7 +83,7 @@ Result<> Reporter::begin(Session& session, std::optional<std::uint64_t> resumed)
 void Reporter::started(std::uint64_t step) {
   started_ = clock_.now();
   steps_ = interval_step_ = step;
-  counted_from_ = session_->newcomer() ? 0 : step;
+  counted_from_ = session_->joining() ? 0 : step;
 }
 
 void Reporter::took(double loss, Duration computed) {
@@ -97,7 +97,7 @@ void Reporter::log(double loss, const Evaluation& evaluation) {
   if (!std::isnan(loss)) {
     interval_loss_ += loss;
     ++losses_;
-    if (pulses_) pulses_->took(loss);
+    if (status_reports_) status_reports_->took(loss);
   }
   if (!std::isnan(evaluation.loss)) evaluation_.loss = evaluation.loss;
   if (!std::isnan(evaluation.accuracy)) evaluation_.accuracy = evaluation.accuracy;
@@ -132,7 +132,7 @@ void Reporter::record(std::uint64_t step, double learning_rate, std::span<const 
   row.samples_per_s = elapsed > 0 && setup_.batch_size > 0 ? samples / elapsed : kUnknown;
   message.sketch.resize(kSketchSize);
   // Models of equal steps are compared, but those of asynchronous peers at any steps.
-  const std::uint64_t common = run_.synchrony.mode == Synchrony::async ? 0 : row.step;
+  const std::uint64_t common = run_.synchronization.mode == Synchronization::async ? 0 : row.step;
   sketch(model, mix_seed(run_.seeds.exchange, common), message.sketch);
   if (!std::ranges::all_of(message.sketch, [](float value) { return std::isfinite(value); }))
     diverged_after_ = row.step;
@@ -162,14 +162,14 @@ void Reporter::send_row() {
     rows_.push_back(packed);
     if (rows_.size() > kRowsKept) rows_.pop_front();
   }
-  if (known_recorder_)
-    (void)session_->send(*known_recorder_, messages::kRecord, std::move(packed)).has_value();
+  if (known_aggregator_)
+    (void)session_->send(*known_aggregator_, messages::kRecord, std::move(packed)).has_value();
 }
 
 Result<Vector> Reporter::finish(Vector model, double learning_rate) {
   wall_s_ = elapsed();
   waited_ = stats().waited;
-  pulses_->hurry();
+  status_reports_->hurry();
   GOSSAMER_TRY_ASSIGN(const Vector finished, session_->finish(model, learning_rate));
   trained_ = stats();
   return finished;
@@ -210,8 +210,8 @@ Result<> Reporter::load(Reader& from) {
 // All peers get the same events, so only the recorder logs them above the level debug.  A stall is told by
 // the recorder, which knows the peer that causes it.
 void Reporter::event(const Event& event) {
-  if (event.kind == Event::Kind::recorder) return;  // the new recorder logs this itself
-  if (event.kind == Event::Kind::stalled || (!recorder_ && event.kind != Event::Kind::joined)) {
+  if (event.kind == Event::Kind::aggregator) return;  // the new recorder logs this itself
+  if (event.kind == Event::Kind::stalled || (!aggregator_ && event.kind != Event::Kind::joined)) {
     log_.debug("{}", event.text);
   } else if (event.kind == Event::Kind::returned || event.kind == Event::Kind::entered ||
              event.kind == Event::Kind::joined) {
@@ -219,47 +219,47 @@ void Reporter::event(const Event& event) {
   } else if (!event.text.empty()) {
     log_.warn("{}", event.text);
   }
-  if (event.kind == Event::Kind::died && event.peer == known_recorder_) loss_of_recorder_ = event.text;
-  if (!recorder_) return;
+  if (event.kind == Event::Kind::died && event.peer == known_aggregator_) loss_of_aggregator_ = event.text;
+  if (!aggregator_) return;
   if (event.kind == Event::Kind::died || event.kind == Event::Kind::left ||
-      event.kind == Event::Kind::gave_up) {
-    recorder_->left(event.peer);
-    pulses_->gone(event.peer);
+      event.kind == Event::Kind::aborted) {
+    aggregator_->left(event.peer);
+    status_reports_->gone(event.peer);
   }
-  if (event.kind == Event::Kind::returned) (void)tell_folder(event.peer).has_value();
-  if (event.kind == Event::Kind::entered) recorder_->came(event.peer, elapsed());
+  if (event.kind == Event::Kind::returned) (void)tell_directory(event.peer).has_value();
+  if (event.kind == Event::Kind::entered) aggregator_->came(event.peer, elapsed());
   if (event.kind == Event::Kind::stalled) return;
   for (const auto& observer : observers_) observer->event(event);
 }
 
 Result<> Reporter::begin_recording(bool after_another, std::optional<std::uint64_t> resumed) {
   if (!setup_.out.empty() && !after_another) {
-    GOSSAMER_TRY_ASSIGN(FolderLock lock, FolderLock::take(setup_.out));
-    folder_lock_.emplace(std::move(lock));
-    if (setup_.prepare_out) GOSSAMER_TRY(setup_.prepare_out(*folder_lock_));
+    GOSSAMER_TRY_ASSIGN(DirectoryLock lock, DirectoryLock::take(setup_.out));
+    directory_lock_.emplace(std::move(lock));
+    if (setup_.prepare_out) GOSSAMER_TRY(setup_.prepare_out(*directory_lock_));
     // A finished run that goes on has not ended.
     std::error_code ignored;
     std::filesystem::remove(setup_.out + "/" + kSummaryFile, ignored);
   }
   const std::string& transport = setup_.transport.empty() ? run_.transport.kind : setup_.transport;
-  recorder_ = std::make_unique<Recorder>(run_, topology_, layout_.size(), log_, setup_.out, transport);
+  aggregator_ = std::make_unique<MetricsAggregator>(run_, topology_, layout_.size(), log_, setup_.out, transport);
   if (resumed)
-    GOSSAMER_TRY(recorder_->open(RecordWriter::Start::resume, *resumed));
+    GOSSAMER_TRY(aggregator_->open(RecordWriter::Start::resume, *resumed));
   else
-    GOSSAMER_TRY(recorder_->open(after_another ? RecordWriter::Start::resume : RecordWriter::Start::fresh));
+    GOSSAMER_TRY(aggregator_->open(after_another ? RecordWriter::Start::resume : RecordWriter::Start::fresh));
   if (after_another) {
-    if (!loss_of_recorder_.empty()) log_.warn("{}", loss_of_recorder_);
+    if (!loss_of_aggregator_.empty()) log_.warn("{}", loss_of_aggregator_);
     log_.warn("peer {} writes the results from here on, in {}", session_->rank(), setup_.out);
     for (PeerId peer = 0; peer < session_->peers(); ++peer) {
       if (session_->member(peer)) continue;
-      recorder_->left(peer);
+      aggregator_->left(peer);
       // It may have come back to the last recorder.
-      GOSSAMER_TRY(tell_folder(peer));
+      GOSSAMER_TRY(tell_directory(peer));
     }
   }
   if (setup_.to_people) status_ = std::make_unique<StatusLine>(make_status_line(STDOUT_FILENO));
   if (!setup_.observe) return {};
-  RunFacts facts{.name = run_.name,
+  RunInfo facts{.name = run_.name,
                  .algorithm = run_.algorithm,
                  .codec = codec_words(run_.compression),
                  .transport = transport,
@@ -267,9 +267,9 @@ Result<> Reporter::begin_recording(bool after_another, std::optional<std::uint64
                  .parameters = layout_.size(),
                  .steps = setup_.length.steps,
                  .epochs = setup_.length.epochs,
-                 .recorder = session_->rank(),
+                 .aggregator = session_->rank(),
                  .out = setup_.out,
-                 .stall = run_.deadlines.stall};
+                 .stall = run_.timeouts.stall};
   for (PeerId peer = 0; peer < session_->peers(); ++peer) {
     facts.hosts.push_back(session_->host(peer));
     facts.present.push_back(session_->member(peer));
@@ -278,19 +278,19 @@ Result<> Reporter::begin_recording(bool after_another, std::optional<std::uint64
   return {};
 }
 
-Result<> Reporter::exchange_pulses() {
-  GOSSAMER_TRY_ASSIGN(const auto heard, pulses_->exchange(steps_, elapsed(), *known_recorder_));
+Result<> Reporter::exchange_status_reports() {
+  GOSSAMER_TRY_ASSIGN(const auto heard, status_reports_->exchange(steps_, elapsed(), *known_aggregator_));
   if (heard.empty()) return {};
   for (const auto& observer : observers_)
-    for (const auto& [peer, pulse] : heard) observer->pulse(peer, pulse);
-  if (const auto word = pulses_->stalls(*known_recorder_)) {
+    for (const auto& [peer, status_report] : heard) observer->status_report(peer, status_report);
+  if (const auto word = status_reports_->stalls(*known_aggregator_)) {
     word->over ? log_.info("{}", word->text) : log_.warn("{}", word->text);
     for (const auto& observer : observers_) observer->stall(word->text, word->over);
   }
-  if (!recorder_) return {};
+  if (!aggregator_) return {};
   show_progress();
-  const Duration standstill = pulses_->standstill();
-  if (standstill < kStandstill * run_.deadlines.stall) return {};
+  const Duration standstill = status_reports_->standstill();
+  if (standstill < kStandstill * run_.timeouts.stall) return {};
   return fail(Errc::timed_out,
               fmt::format("all peers have waited for each other for {}, so the network of their payloads "
                           "has failed",
@@ -317,35 +317,35 @@ Result<> Reporter::waiting() {
                     "rate, or find the batch whose loss is not finite",
                     *diverged_after_));
   if (setup_.meanwhile) GOSSAMER_TRY(setup_.meanwhile());
-  if (const std::optional<PeerId> recorder = session_->recorder(); recorder && recorder != known_recorder_) {
-    known_recorder_ = recorder;
-    if (recorder == session_->rank()) {
+  if (const std::optional<PeerId> aggregator = session_->aggregator(); aggregator && aggregator != known_aggregator_) {
+    known_aggregator_ = aggregator;
+    if (aggregator == session_->rank()) {
       if (written_) {  // some peers may have missed the message
         GOSSAMER_TRY(tell_written());
         return {};
       }
       GOSSAMER_TRY(begin_recording(true));
     }
-    for (const std::string& row : rows_) GOSSAMER_TRY(session_->send(*recorder, messages::kRecord, row));
-    if (!last_words_.empty()) GOSSAMER_TRY(session_->send(*recorder, messages::kSummary, last_words_));
+    for (const std::string& row : rows_) GOSSAMER_TRY(session_->send(*aggregator, messages::kRecord, row));
+    if (!last_words_.empty()) GOSSAMER_TRY(session_->send(*aggregator, messages::kSummary, last_words_));
   }
-  if (known_recorder_) GOSSAMER_TRY(exchange_pulses());
-  if (!recorder_) return {};
-  if (!folder_lock_ && !setup_.out.empty() && clock_.now() >= lock_again_) {
+  if (known_aggregator_) GOSSAMER_TRY(exchange_status_reports());
+  if (!aggregator_) return {};
+  if (!directory_lock_ && !setup_.out.empty() && clock_.now() >= lock_again_) {
     // The last recorder may have been paused, and keep the folder until it hears that there is another.
     lock_again_ = clock_.now() + std::chrono::seconds(1);
-    if (auto lock = FolderLock::take(setup_.out, {})) folder_lock_.emplace(std::move(*lock));
+    if (auto lock = DirectoryLock::take(setup_.out, {})) directory_lock_.emplace(std::move(*lock));
   }
   for (const auto& [peer, bytes] : session_->receive(messages::kRecord))
-    GOSSAMER_TRY(recorder_->take_record(peer, bytes));
+    GOSSAMER_TRY(aggregator_->take_record(peer, bytes));
   for (const auto& [peer, bytes] : session_->receive(messages::kSummary))
-    GOSSAMER_TRY(recorder_->take_summary(peer, bytes));
+    GOSSAMER_TRY(aggregator_->take_summary(peer, bytes));
   show();
   return {};
 }
 
 void Reporter::show() {
-  std::vector<Status> intervals = recorder_->intervals();
+  std::vector<Status> intervals = aggregator_->intervals();
   for (Status& status : intervals) {
     status.steps = setup_.length.steps;
     status.epochs = std::round(10 * setup_.length.epochs) / 10;
@@ -409,10 +409,10 @@ Result<> Reporter::conclude(std::span<const float> model, std::span<const float>
   const std::optional<PeerId> hub = session_->hub();
   if (hub == session_->rank()) GOSSAMER_TRY(save_result(model));
   last_words_ = messages::pack(summary);
-  if (known_recorder_) GOSSAMER_TRY(session_->send(*known_recorder_, messages::kSummary, last_words_));
+  if (known_aggregator_) GOSSAMER_TRY(session_->send(*known_aggregator_, messages::kSummary, last_words_));
   GOSSAMER_TRY(session_->wait([this] {
     written_ = written_ || !session_->receive(messages::kWritten).empty();
-    return written_ || (recorder_ && recorder_->complete());
+    return written_ || (aggregator_ && aggregator_->complete());
   }));
   return written_ ? Result<>() : write_results(hub, mean, evaluate_mean);
 }
@@ -428,7 +428,7 @@ Result<> Reporter::write_results(std::optional<PeerId> hub, std::span<const floa
   if (const std::string warning = divergence(first_loss_.value_or(kUnknown), shown_.loss); !warning.empty())
     log_.warn("{}", warning);
   GOSSAMER_TRY_ASSIGN(const RunSummary summary,
-                      recorder_->finish(result, hub, setup_.batch_size, counted_from_));
+                      aggregator_->finish(result, hub, setup_.batch_size, counted_from_));
   for (const auto& observer : observers_) observer->ended(summary);
   if (setup_.to_people) fmt::print("{}", comparison_text({{run_.name, summary}}));
   written_ = true;

@@ -45,7 +45,7 @@ struct ReporterSetup {
   bool models = true;          // whether conclude() writes the models; false: the caller does
   bool rows_wait = false;      // for what is logged until the next step
   // Called by the first recorder before it writes into `out`, which it has locked.  May be empty.
-  std::function<Result<>(const FolderLock& lock)> prepare_out;
+  std::function<Result<>(const DirectoryLock& lock)> prepare_out;
   std::string transport;   // as the summary says it; empty: that of the run file
   bool to_people = false;  // the recorder shows a status line and a table on standard output
   std::function<bool()> interrupted;
@@ -63,14 +63,14 @@ struct NodeCounts {
 class Reporter final : public SessionObserver {
  public:
   // All references outlive it.
-  Reporter(const RunFile& run, const Topology& topology, const Layout& layout, ReporterSetup setup,
+  Reporter(const RunConfig& run, const Topology& topology, const Layout& layout, ReporterSetup setup,
            const Clock& clock, Log& log);
 
   // For a folder that rank 0 chooses, after it has joined: all first peers call it before begin(), or none.
   // `choose` is called at rank 0, and makes the folder.  The others hear where it is.  A newcomer without a
   // folder calls it in either case.
-  Result<> share_folder(Session& session, const std::function<Result<std::string>()>& choose);
-  const std::string& folder() const { return setup_.out; }
+  Result<> share_directory(Session& session, const std::function<Result<std::string>()>& choose);
+  const std::string& directory() const { return setup_.out; }
 
   // Between join() and start() of the session, which outlives the Reporter.  If the run goes on after a
   // checkpoint, the rows up to its step stay.
@@ -124,8 +124,8 @@ class Reporter final : public SessionObserver {
 
   Result<> begin_recording(bool after_another, std::optional<std::uint64_t> resumed = {});
   SessionStats stats() const;  // with those of earlier parts of the run
-  Result<> tell_folder(PeerId newcomer);
-  Result<> exchange_pulses();
+  Result<> tell_directory(PeerId joining);
+  Result<> exchange_status_reports();
   void show_progress();
   void send_row();
   void show();
@@ -136,7 +136,7 @@ class Reporter final : public SessionObserver {
   Result<> save(const std::string& file, std::span<const float> model) const;
   Result<> save_result(std::span<const float> model) const;
 
-  const RunFile& run_;
+  const RunConfig& run_;
   const Topology& topology_;
   const Layout& layout_;
   ReporterSetup setup_;
@@ -168,18 +168,18 @@ class Reporter final : public SessionObserver {
   std::optional<messages::Record> row_;  // not yet sent
   std::optional<std::uint64_t> diverged_after_;
 
-  std::optional<Pulses> pulses_;
+  std::optional<StatusReports> status_reports_;
 
-  std::optional<FolderLock> folder_lock_;  // of the recorder
+  std::optional<DirectoryLock> directory_lock_;  // of the recorder
   Time lock_again_;                        // when it tries to get one
-  std::unique_ptr<Recorder> recorder_;     // only at the recorder
+  std::unique_ptr<MetricsAggregator> aggregator_;     // only at the recorder
   std::vector<std::unique_ptr<RunObserver>> observers_;
   std::unique_ptr<StatusLine> status_;
   Status shown_;
   std::optional<double> first_loss_;  // of the first interval, mean over all peers
-  std::string loss_of_recorder_;      // how the last recorder died, for people
+  std::string loss_of_aggregator_;      // how the last recorder died, for people
   std::vector<double> growing_;       // consensus distances, each larger than the one before
-  std::optional<PeerId> known_recorder_ = 0;
+  std::optional<PeerId> known_aggregator_ = 0;
   bool written_ = false;          // the results
   std::deque<std::string> rows_;  // for another recorder, if the run is elastic
   std::string last_words_;        // this peer's summary, for another recorder

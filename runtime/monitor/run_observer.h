@@ -15,13 +15,13 @@
 namespace gossamer {
 
 // What is known of a run before it trains.
-struct RunFacts {
+struct RunInfo {
   std::string name, algorithm, codec, transport;
   const Topology* topology = nullptr;  // outlives the observer
   std::size_t parameters = 0;
   std::uint64_t steps = 0;  // of each peer; 0: known only at the end
   double epochs = 0;        // 0: not known
-  PeerId recorder = 0;
+  PeerId aggregator = 0;
   std::vector<std::string> hosts;  // by rank
   std::vector<bool> present;       // by rank; false: the peer is gone
   std::string out;                 // the folder of the results; may be empty
@@ -33,7 +33,7 @@ class RunObserver {
  public:
   virtual ~RunObserver() = default;
 
-  virtual void pulse(PeerId peer, const Pulse& pulse) = 0;
+  virtual void status_report(PeerId peer, const StatusReport& status_report) = 0;
   // All peers have reported a step.
   virtual void interval(const Status& mean) = 0;
   // A member has died, left, returned, ...
@@ -46,6 +46,6 @@ class RunObserver {
   virtual void failed(const std::string& why) = 0;
 };
 
-using MakeObservers = std::function<std::vector<std::unique_ptr<RunObserver>>(const RunFacts&)>;
+using MakeObservers = std::function<std::vector<std::unique_ptr<RunObserver>>(const RunInfo&)>;
 
 }  // namespace gossamer

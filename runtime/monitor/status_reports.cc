@@ -8,23 +8,23 @@
 namespace gossamer {
 
 // So that the recorder of a large run gets a hundred pulses a second at most.
-Duration pulse_interval(std::size_t peers) {
+Duration status_report_interval(std::size_t peers) {
   return std::max<Duration>(std::chrono::seconds(1), std::chrono::milliseconds(10) * peers);
 }
 
-Pulses::Pulses(Session& session, const Clock& clock, Duration stall)
+StatusReports::StatusReports(Session& session, const Clock& clock, Duration stall)
     : session_(session),
       clock_(clock),
-      every_(pulse_interval(session.peers())),
+      every_(status_report_interval(session.peers())),
       stalls_(session.rank(), stall, every_, [&session](PeerId peer) { return session.host(peer); }) {}
 
-void Pulses::took(double loss) {
+void StatusReports::took(double loss) {
   if (std::isnan(loss)) return;
   loss_ = losses_ == 0 ? loss : loss_ + (loss - loss_) / static_cast<double>(losses_ + 1);
   ++losses_;
 }
 
-Pulse Pulses::take(std::uint64_t step, double since_start) {
+StatusReport StatusReports::take(std::uint64_t step, double since_start) {
   SessionStats stats = session_.stats();
   losses_ = 0;
   return {.step = step,
@@ -40,33 +40,33 @@ Pulse Pulses::take(std::uint64_t step, double since_start) {
           .sent_to = std::move(stats.sent_to)};
 }
 
-std::optional<PeerId> Pulses::deputy_of(PeerId recorder) const {
+std::optional<PeerId> StatusReports::deputy_of(PeerId aggregator) const {
   for (PeerId peer = 0; peer < session_.peers(); ++peer)
-    if (peer != recorder && session_.member(peer)) return peer;
+    if (peer != aggregator && session_.member(peer)) return peer;
   return std::nullopt;
 }
 
-Result<std::vector<std::pair<PeerId, Pulse>>> Pulses::exchange(std::uint64_t step, double since_start,
-                                                               PeerId recorder) {
+Result<std::vector<std::pair<PeerId, StatusReport>>> StatusReports::exchange(std::uint64_t step, double since_start,
+                                                               PeerId aggregator) {
   const Time now = clock_.now();
-  std::vector<std::pair<PeerId, Pulse>> heard;
-  for (const auto& [peer, bytes] : session_.receive(messages::kPulse)) {
-    GOSSAMER_TRY_ASSIGN(Pulse pulse, messages::unpack_pulse(bytes));
-    heard.emplace_back(peer, std::move(pulse));
+  std::vector<std::pair<PeerId, StatusReport>> heard;
+  for (const auto& [peer, bytes] : session_.receive(messages::kStatusReport)) {
+    GOSSAMER_TRY_ASSIGN(StatusReport status_report, messages::unpack_status_report(bytes));
+    heard.emplace_back(peer, std::move(status_report));
   }
   if (now >= next_) {
     next_ = now + every_;
-    Pulse pulse = take(step, since_start);
-    const bool recording = recorder == session_.rank();
-    const bool for_recorder = pulse.waiting_s > 0 && std::ranges::count(pulse.waiting_for, recorder) > 0;
-    if (!recording) GOSSAMER_TRY(session_.send(recorder, messages::kPulse, messages::pack(pulse)));
-    if (recording || for_recorder || told_deputy_)
-      if (const auto deputy = deputy_of(recorder))
-        GOSSAMER_TRY(session_.send(*deputy, messages::kPulse, messages::pack(pulse)));
-    told_deputy_ = for_recorder;
-    if (recording) heard.emplace_back(recorder, std::move(pulse));
+    StatusReport status_report = take(step, since_start);
+    const bool recording = aggregator == session_.rank();
+    const bool for_aggregator = status_report.waiting_s > 0 && std::ranges::count(status_report.waiting_for, aggregator) > 0;
+    if (!recording) GOSSAMER_TRY(session_.send(aggregator, messages::kStatusReport, messages::pack(status_report)));
+    if (recording || for_aggregator || told_deputy_)
+      if (const auto deputy = deputy_of(aggregator))
+        GOSSAMER_TRY(session_.send(*deputy, messages::kStatusReport, messages::pack(status_report)));
+    told_deputy_ = for_aggregator;
+    if (recording) heard.emplace_back(aggregator, std::move(status_report));
   }
-  for (const auto& [peer, pulse] : heard) stalls_.heard(peer, pulse, now);
+  for (const auto& [peer, status_report] : heard) stalls_.heard(peer, status_report, now);
   return heard;
 }
 

@@ -20,12 +20,12 @@
 namespace gossamer {
 
 // The time between two pulses of a peer.
-Duration pulse_interval(std::size_t peers);
+Duration status_report_interval(std::size_t peers);
 
-class Pulses {
+class StatusReports {
  public:
   // Both references outlive it.  A peer that has waited for `stall` is stalled.
-  Pulses(Session& session, const Clock& clock, Duration stall);
+  StatusReports(Session& session, const Clock& clock, Duration stall);
 
   // A step has been taken.  `loss` may be unknown.
   void took(double loss);
@@ -34,19 +34,19 @@ class Pulses {
 
   // Call it between steps and while the session waits.  Sends this peer's pulse when it is due, and returns
   // those that have come: at the recorder of all peers, its own included.  Errors: corrupt.
-  Result<std::vector<std::pair<PeerId, Pulse>>> exchange(std::uint64_t step, double since_start,
-                                                         PeerId recorder);
+  Result<std::vector<std::pair<PeerId, StatusReport>>> exchange(std::uint64_t step, double since_start,
+                                                         PeerId aggregator);
 
   // At the recorder; and at its deputy, which hears and tells only of peers that wait for the recorder.
-  std::optional<Stalls::Word> stalls(PeerId recorder) {
-    return stalls_.news(clock_.now(), recorder == session_.rank() ? std::nullopt : std::optional(recorder));
+  std::optional<Stalls::Word> stalls(PeerId aggregator) {
+    return stalls_.news(clock_.now(), aggregator == session_.rank() ? std::nullopt : std::optional(aggregator));
   }
   Duration standstill() const { return stalls_.standstill(clock_.now()); }
   void gone(PeerId peer) { stalls_.gone(peer); }
 
  private:
-  Pulse take(std::uint64_t step, double since_start);
-  std::optional<PeerId> deputy_of(PeerId recorder) const;
+  StatusReport take(std::uint64_t step, double since_start);
+  std::optional<PeerId> deputy_of(PeerId aggregator) const;
 
   Session& session_;
   const Clock& clock_;

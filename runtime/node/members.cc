@@ -62,7 +62,7 @@ struct NodeMembers::Page {
   std::array<std::array<Words, kSizeMax>, 2> words;
 };
 
-Result<std::unique_ptr<NodeMembers>> NodeMembers::meet(NodePlace place) {
+Result<std::unique_ptr<NodeMembers>> NodeMembers::meet(NodePosition place) {
   if (place.size < 1 || place.size > kSizeMax || place.rank >= place.size)
     return fail(Errc::invalid_argument,
                 fmt::format("a node has 1 to {} processes, so process {} of {} is none", kSizeMax, place.rank,

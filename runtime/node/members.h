@@ -23,7 +23,7 @@
 
 namespace gossamer {
 
-struct NodePlace {
+struct NodePosition {
   std::string name;      // the same at all members, at most 90 bytes
   std::size_t rank = 0;  // of this process in its node
   std::size_t size = 1;
@@ -37,7 +37,7 @@ class NodeMembers {
   static constexpr std::size_t kWordsMax = 256;  // bytes that a member can tell
 
   // Returns when all are there.  Errors: timed_out, peer_gone, interrupted, address_in_use, unsupported.
-  static Result<std::unique_ptr<NodeMembers>> meet(NodePlace place);
+  static Result<std::unique_ptr<NodeMembers>> meet(NodePosition place);
 
   std::size_t rank() const { return place_.rank; }
   std::size_t size() const { return place_.size; }
@@ -79,13 +79,13 @@ class NodeMembers {
  private:
   struct Page;
 
-  explicit NodeMembers(NodePlace place) : place_(std::move(place)) {}
+  explicit NodeMembers(NodePosition place) : place_(std::move(place)) {}
   Page& page() const { return *reinterpret_cast<Page*>(memory_.bytes().data()); }
   Result<> invite();
   Result<> ask();
   Result<> until(const std::function<bool()>& done, const std::function<std::string()>& what);
 
-  NodePlace place_;
+  NodePosition place_;
   std::optional<Time> end_;  // of the wait for the others to come
   SteadyClock clock_;
   SharedMemory memory_;

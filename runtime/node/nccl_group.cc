@@ -152,7 +152,7 @@ class NcclGroup final : public NodeGroup {
 
   Result<> done(nccl::Status status, std::string_view doing) {
     if (status == nccl::kInProgress) return settle(doing);
-    if (const auto good = must(status, doing); !good) give_up(good.error());
+    if (const auto good = must(status, doing); !good) abort(good.error());
     return verdict();
   }
 
@@ -161,9 +161,9 @@ class NcclGroup final : public NodeGroup {
     for (const Time end = clock_.now() + kStartDeadline;;) {
       const nccl::Status status = ask();
       if (status != nccl::kInProgress) return verdict();
-      if (const auto text = members_.lost()) give_up({Errc::peer_gone, *text});
+      if (const auto text = members_.lost()) abort({Errc::peer_gone, *text});
       if (!error_ && clock_.now() > end)
-        give_up({Errc::timed_out, fmt::format("NCCL, {}: the GPUs of this node did not answer within {:g} s",
+        abort({Errc::timed_out, fmt::format("NCCL, {}: the GPUs of this node did not answer within {:g} s",
                                               doing, seconds(kStartDeadline))});
       GOSSAMER_TRY(verdict());
       std::this_thread::sleep_for(kNcclPause);
@@ -178,11 +178,11 @@ class NcclGroup final : public NodeGroup {
     if (status == nccl::kSuccess || status == nccl::kInProgress) return status;
     // The end of a member is the cause of other errors.
     const auto text = members_.lost();
-    give_up(text ? Error{Errc::peer_gone, *text} : must(status, "exchanging inside this node").error());
+    abort(text ? Error{Errc::peer_gone, *text} : must(status, "exchanging inside this node").error());
     return status;
   }
 
-  void give_up(Error why) {
+  void abort(Error why) {
     if (error_) return;
     error_ = std::move(why);
     if (communicator_ != nullptr) (void)nccl_.ncclCommAbort(communicator_);
@@ -198,7 +198,7 @@ class NcclGroup final : public NodeGroup {
       const std::lock_guard lock(mutex_);
       if (error_) return;
       (void)ask();
-      if (const auto text = members_.lost()) give_up({Errc::peer_gone, *text});
+      if (const auto text = members_.lost()) abort({Errc::peer_gone, *text});
     }
   }
 

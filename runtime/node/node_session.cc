@@ -52,7 +52,7 @@ class NodeSession final : public Session {
     const std::size_t size = slice_size(layout.size(), members_.size()), begin = size * members_.rank();
     Layout slice = slice_of_layout(layout, begin, std::min(size, layout.size() - begin));
     const std::size_t rank = members_.rank();
-    options.agreement.push_back({"process of the node", fmt::format("{} of {}", rank, members_.size())});
+    options.config_fields.push_back({"process of the node", fmt::format("{} of {}", rank, members_.size())});
 
     // The first processes meet where the run does, and tell the others where they meet.
     ReservedPort port;
@@ -78,10 +78,10 @@ class NodeSession final : public Session {
   PeerId rank() const override { return outside_->rank(); }
   std::size_t peers() const override { return outside_->peers(); }
   const std::string& host(PeerId peer) const override { return outside_->host(peer); }
-  std::optional<PeerId> recorder() const override { return outside_->recorder(); }
+  std::optional<PeerId> aggregator() const override { return outside_->aggregator(); }
   bool member(PeerId peer) const override { return outside_->member(peer); }
   std::optional<PeerId> hub() const override { return outside_->hub(); }
-  bool newcomer() const override { return false; }
+  bool joining() const override { return false; }
 
   Result<> start(ModelState& state) override {
     const Vector model = state.model();
@@ -112,10 +112,10 @@ class NodeSession final : public Session {
   Result<> set_local_steps(std::uint32_t steps) override { return outside_->set_local_steps(steps); }
   Result<> poll() override { return outside_->poll(); }
 
-  bool in_parts() const override { return false; }
+  bool bucketed() const override { return false; }
   bool exchanges_gradients() const override { return outside_->exchanges_gradients(); }
   bool works_on_gradients() const override { return true; }
-  std::span<const LayoutPart> parts() const override { return {}; }
+  std::span<const Bucket> parts() const override { return {}; }
   Result<> gradient(std::size_t, Vector, double) override { return no_parts(); }
   Result<> publish(std::size_t, Vector, double) override { return no_parts(); }
   Result<> settle(std::size_t, Vector) override { return no_parts(); }
@@ -173,8 +173,8 @@ class NodeSession final : public Session {
     GOSSAMER_TRY(members_.tell_all(""));
     return {};
   }
-  void give_up(const Error& why) override {
-    if (outside_) outside_->give_up(why);
+  void abort(const Error& why) override {
+    if (outside_) outside_->abort(why);
   }
 
  private:
@@ -184,7 +184,7 @@ class NodeSession final : public Session {
 
     Vector model() override { return slice; }
     std::uint64_t step() const override { return whole->step(); }
-    void go_to(std::uint64_t step) override { whole->go_to(step); }
+    void set_step(std::uint64_t step) override { whole->set_step(step); }
   };
 
   static Result<> no_parts() {

@@ -264,7 +264,7 @@ std::string peer_table(const ReportRun& run, const Detail& detail) {
   return out;
 }
 
-std::string run_file(const std::string& yaml, const Detail& detail) {
+std::string run_config(const std::string& yaml, const Detail& detail) {
   if (yaml.empty()) return "";
   const bool cut = yaml.size() > detail.text_bytes;
   return fmt::format(
@@ -277,7 +277,7 @@ std::string run_file(const std::string& yaml, const Detail& detail) {
 
 std::string run_body(const ReportRun& run, const Detail& detail) {
   return tiles(run.summary) + run_charts(run, detail) + "<h3>Peers</h3>" + peer_table(run, detail) +
-         run_file(run.run_yaml, detail);
+         run_config(run.run_yaml, detail);
 }
 
 std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& detail) {

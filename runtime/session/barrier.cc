@@ -8,16 +8,16 @@
 
 namespace gossamer {
 
-void Meeting::reach(std::uint64_t number) {
+void Barrier::reach(std::uint64_t number) {
   ++reached_;
   number_ = number;
   report();
   settle();
 }
 
-void Meeting::report() {
-  if (!recorder_ || reached_ == 0) return;
-  if (*recorder_ == self_) {
+void Barrier::report() {
+  if (!aggregator_ || reached_ == 0) return;
+  if (*aggregator_ == self_) {
     reports_[self_] = {reached_, number_};
     return;
   }
@@ -26,24 +26,24 @@ void Meeting::report() {
   writer.put(number_);
   writer.put(met_);
   writer.put(result_);
-  messages_.push_back({*recorder_, kReached, writer.string()});
+  messages_.push_back({*aggregator_, kReached, writer.string()});
 }
 
-void Meeting::answer(PeerId to) {
+void Barrier::answer(PeerId to) {
   Writer writer;
   writer.put(met_);
   writer.put(result_);
   messages_.push_back({to, kMet, writer.string()});
 }
 
-void Meeting::follow(std::optional<PeerId> recorder, const std::vector<Incarnation>& members) {
-  if (recorder == recorder_ && members == members_) return;
+void Barrier::follow(std::optional<PeerId> aggregator, const std::vector<Incarnation>& members) {
+  if (aggregator == aggregator_ && members == members_) return;
   members_ = members;
-  if (std::exchange(recorder_, recorder) != recorder) report();
+  if (std::exchange(aggregator_, aggregator) != aggregator) report();
   settle();
 }
 
-Result<> Meeting::heard(PeerId from, std::string_view topic, std::string_view bytes) {
+Result<> Barrier::heard(PeerId from, std::string_view topic, std::string_view bytes) {
   Reader reader(bytes);
   Report report;
   if (topic == kReached) report = {reader.get<std::uint64_t>(), reader.get<std::uint64_t>(), true};
@@ -59,8 +59,8 @@ Result<> Meeting::heard(PeerId from, std::string_view topic, std::string_view by
 
 // At the recorder: when every member has reached the next point, its result is known.  Answers the members
 // that wait for a known result.
-void Meeting::settle() {
-  if (recorder_ != self_) return;
+void Barrier::settle() {
+  if (aggregator_ != self_) return;
   bool all = true;
   std::uint64_t largest = 0;
   for (PeerId peer = 0; peer < members_.size(); ++peer) {
@@ -76,6 +76,6 @@ void Meeting::settle() {
   }
 }
 
-std::vector<Meeting::Message> Meeting::take_messages() { return std::exchange(messages_, {}); }
+std::vector<Barrier::Message> Barrier::take_messages() { return std::exchange(messages_, {}); }
 
 }  // namespace gossamer

@@ -20,12 +20,12 @@
 
 namespace gossamer {
 
-class Meeting {
+class Barrier {
  public:
   static constexpr std::string_view kReached = "reached";  // a member's, to the recorder
   static constexpr std::string_view kMet = "met";          // the recorder's answer
 
-  Meeting(PeerId self, std::size_t peers) : self_(self), reports_(peers) {}
+  Barrier(PeerId self, std::size_t peers) : self_(self), reports_(peers) {}
 
   // This peer is at its next point.  REQUIRES: all points that it reached before are met.
   void reach(std::uint64_t number);
@@ -35,7 +35,7 @@ class Meeting {
   std::uint64_t result() const { return result_; }
 
   // To be called when either may have changed.
-  void follow(std::optional<PeerId> recorder, const std::vector<Incarnation>& members);
+  void follow(std::optional<PeerId> aggregator, const std::vector<Incarnation>& members);
   // An incarnation of this peer has ended; what it reported does not count for the next one.
   void forget(PeerId peer) { reports_[peer] = {}; }
   // Errors: corrupt, for bytes that no Meeting writes.
@@ -66,7 +66,7 @@ class Meeting {
   // No member is more than one point ahead of another, so the last result is all that one may lack.
   std::uint64_t met_ = 0;  // points
   std::uint64_t result_ = 0;
-  std::optional<PeerId> recorder_;
+  std::optional<PeerId> aggregator_;
   std::vector<Incarnation> members_;  // by rank; 0: none
   std::vector<Report> reports_;       // by rank, where this peer is the recorder
   std::vector<Message> messages_;

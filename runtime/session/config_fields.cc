@@ -7,7 +7,7 @@
 
 namespace gossamer {
 
-std::vector<Fact> settings_of(RunFile run) {
+std::vector<ConfigField> settings_of(RunConfig run) {
   run.name.clear();
   run.transport.interface.clear();
   run.control_interface.clear();
@@ -16,7 +16,7 @@ std::vector<Fact> settings_of(RunFile run) {
   for (std::string* path :
        {&data.file, &data.images, &data.labels, &data.test_file, &data.test_images, &data.test_labels})
     path->clear();
-  std::vector<Fact> facts;
+  std::vector<ConfigField> facts;
   std::vector<std::string> path;  // the keys above a line, each with all keys above it
   std::istringstream lines(to_yaml(run));
   for (std::string line; std::getline(lines, line);) {
@@ -29,20 +29,20 @@ std::vector<Fact> settings_of(RunFile run) {
     path.push_back((path.empty() ? "" : path.back() + ".") + line.substr(indent, colon - indent));
     facts.push_back({path.back(), line.substr(std::min(colon + 2, line.size()))});
   }
-  std::erase_if(facts, [](const Fact& fact) { return fact.value.empty(); });
+  std::erase_if(facts, [](const ConfigField& fact) { return fact.value.empty(); });
   constexpr std::size_t kShown = 80;
-  for (Fact& fact : facts)
+  for (ConfigField& fact : facts)
     if (fact.value.size() > kShown || fact.value.ends_with('\n')) fact = fingerprint(fact.name, fact.value);
   return facts;
 }
 
-Fact fingerprint(std::string name, std::string_view content) {
+ConfigField fingerprint(std::string name, std::string_view content) {
   return {std::move(name), fmt::format("#{:x}", XXH3_64bits(content.data(), content.size()))};
 }
 
-std::uint64_t hash_of(const std::vector<Fact>& facts) {
+std::uint64_t hash_of(const std::vector<ConfigField>& facts) {
   std::string text;
-  for (const Fact& fact : facts) text += fact.name + ": " + fact.value + "\n";
+  for (const ConfigField& fact : facts) text += fact.name + ": " + fact.value + "\n";
   return XXH3_64bits(text.data(), text.size());
 }
 

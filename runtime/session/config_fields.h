@@ -11,11 +11,11 @@
 namespace gossamer {
 
 // "trainer.steps" is 20, and so on, without what each host may call otherwise: files, networks.
-std::vector<Fact> settings_of(RunFile run);
+std::vector<ConfigField> settings_of(RunConfig run);
 
 // Of something that is too long to be told.
-Fact fingerprint(std::string name, std::string_view content);
+ConfigField fingerprint(std::string name, std::string_view content);
 
-std::uint64_t hash_of(const std::vector<Fact>& facts);
+std::uint64_t hash_of(const std::vector<ConfigField>& facts);
 
 }  // namespace gossamer

@@ -10,11 +10,11 @@
 
 namespace gossamer {
 
-Elastic::Elastic(MembershipSetup setup, const Topology& graph, const SynchronyOptions& synchrony,
+Elastic::Elastic(MembershipSetup setup, const Topology& graph, const SynchronizationOptions& synchronization,
                  Engine& engine, ModelState& state, Stream& stream)
     : self_(setup.self),
       peers_(setup.alive.size()),
-      synchrony_(synchrony),
+      synchronization_(synchronization),
       graph_(graph),
       engine_(engine),
       state_(state),
@@ -85,7 +85,7 @@ Result<> Elastic::heard(PeerId from, std::string_view topic, std::string_view by
     GOSSAMER_TRY(state_.load(reader));
     if (!reader.ok())
       return fail(Errc::corrupt, fmt::format("peer {} sent a state of another size than this peer's", from));
-    state_.go_to(step);
+    state_.set_step(step);
     from_host<float>(&stream_, model, state_.model().span());
     GOSSAMER_TRY(stream_.finish());
     has_state_ = true;
@@ -112,7 +112,7 @@ void Elastic::settle() {
     const View before = member_ ? engine_.view() : View{.incarnations = std::vector<Incarnation>(peers_)};
     for (const PeerId peer : changed(before, views.back()))
       if (peer != self_ && views.back().has(peer))
-        newcomers_.push_back({peer, views.back().incarnations[peer]});
+        joining_peers_.push_back({peer, views.back().incarnations[peer]});
   }
   for (const View& view : views) {
     if (member_) {
@@ -120,9 +120,9 @@ void Elastic::settle() {
       continue;
     }
     member_ = true;
-    const Round begun = synchrony_.exchanges_in(state_.step());
+    const Round begun = synchronization_.exchanges_in(state_.step());
     engine_.enter(view, engine_.traits().asynchronous ? begun : view.first_round);
-    state_.go_to(synchrony_.step_of(engine_.next_round()));
+    state_.set_step(synchronization_.step_of(engine_.next_round()));
   }
   engine_.hold(membership_.frozen());
   for (auto& message : membership_.take_messages())
@@ -130,6 +130,6 @@ void Elastic::settle() {
 }
 
 std::vector<Elastic::Message> Elastic::take_messages() { return std::exchange(messages_, {}); }
-std::vector<Elastic::Newcomer> Elastic::take_newcomers() { return std::exchange(newcomers_, {}); }
+std::vector<Elastic::JoiningPeer> Elastic::take_joining_peers() { return std::exchange(joining_peers_, {}); }
 
 }  // namespace gossamer

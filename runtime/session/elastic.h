@@ -31,9 +31,9 @@ class Elastic {
   static constexpr std::string_view kStatePlease = "state-please";
   static constexpr std::string_view kState = "state";  // model, step, optimizer; empty from a newcomer
 
-  // `graph` is that of the whole run, and `synchrony` says which steps rounds follow.  All references outlive
+  // `graph` is that of the whole run, and `synchronization` says which steps rounds follow.  All references outlive
   // this.
-  Elastic(MembershipSetup setup, const Topology& graph, const SynchronyOptions& synchrony, Engine& engine,
+  Elastic(MembershipSetup setup, const Topology& graph, const SynchronizationOptions& synchronization, Engine& engine,
           ModelState& state, Stream& stream);
 
   void died(PeerId peer, Incarnation incarnation);
@@ -56,11 +56,11 @@ class Elastic {
 
   // The members that came with the views installed since the last call.  The transport must know them before
   // the engine's next step().
-  struct Newcomer {
+  struct JoiningPeer {
     PeerId peer = 0;
     Incarnation incarnation = 0;
   };
-  std::vector<Newcomer> take_newcomers();
+  std::vector<JoiningPeer> take_joining_peers();
 
   // False for a newcomer until the engine has a view that contains it.
   bool member() const { return member_; }
@@ -74,7 +74,7 @@ class Elastic {
 
   const PeerId self_;
   const std::size_t peers_;
-  const SynchronyOptions synchrony_;
+  const SynchronizationOptions synchronization_;
   const Topology& graph_;
   Engine& engine_;
   ModelState& state_;
@@ -87,7 +87,7 @@ class Elastic {
   std::set<PeerId> no_members_;  // peers that are newcomers themselves
   std::set<PeerId> asking_;      // newcomers that wait for this peer's state
   std::vector<Message> messages_;
-  std::vector<Newcomer> newcomers_;
+  std::vector<JoiningPeer> joining_peers_;
   std::optional<Error> error_;
 };
 

@@ -22,16 +22,16 @@ Session::Impl::Impl(SessionOptions options, Layout layout, SessionWorld world)
       world_(std::move(world)),
       clock_(*world_.clock),
       stream_(world_.stream ? std::move(world_.stream) : std::make_unique<Stream>()),
-      meeting_(0, 1) {}
+      barrier_(0, 1) {}
 
-Session::Impl::Turn::Turn(Impl& session, const Vector& vector) : session_(session), stream_(vector.stream) {
+Session::Impl::StreamGuard::StreamGuard(Impl& session, const Vector& vector) : session_(session), stream_(vector.stream) {
   DeviceStream* const device = session_.device();
   if (device == nullptr) return;
   const auto guard = session_.driver_->lock();
   device->follow(stream_);
 }
 
-Session::Impl::Turn::~Turn() {
+Session::Impl::StreamGuard::~StreamGuard() {
   DeviceStream* const device = session_.device();
   if (device == nullptr) return;
   const auto guard = session_.driver_->lock();
@@ -45,19 +45,19 @@ Result<> Session::Impl::join() {
   GOSSAMER_TRY_ASSIGN(roster_, world_.control->join(greeting(), [this] {
     return options_.observer && options_.observer->interrupted();
   }));
-  meeting_ = Meeting(rank(), peers());
+  barrier_ = Barrier(rank(), peers());
   for (const Roster::Entry& peer : roster_.peers)
     presence_.push_back(peer.alive ? Presence::here : Presence::died);
-  if (!roster_.started) recorder_ = 0;
+  if (!roster_.started) aggregator_ = 0;
   auto done = check_network();
   if (done) done = with_memory([this] { return compose(); });
-  if (!done) give_up(done.error());  // the others have begun to wait for this peer
+  if (!done) abort(done.error());  // the others have begun to wait for this peer
   return done;
 }
 
 Result<> Session::Impl::compose() {
   const ExchangeOptions& exchange = options_.exchange;
-  parts_ = cut_into_parts(exchange, layout_);
+  parts_ = split_into_buckets(exchange, layout_);
   settled_ = parts_.size();
   TransportSetup channel{
       .self = rank(),
@@ -66,32 +66,32 @@ Result<> Session::Impl::compose() {
       .run = mix_seed(exchange.seeds.exchange, layout_.size()),
       .payload_size_max = Engine::kPayloadSizeMin,
       .window = window_for(exchange, parts_.size()),
-      .lend_size_min = exchange.transport.lend ? TransportSetup{}.lend_size_min : kNeverLend,
+      .zero_copy_min_bytes = exchange.transport.lend ? TransportSetup{}.zero_copy_min_bytes : kZeroCopyDisabled,
       .resend_after = world_.resend_after,
       .checksum = exchange.transport.checksum,
       .memory = stream_->kind()};
-  for (const LayoutPart& part : parts_) {
-    GOSSAMER_TRY_ASSIGN(auto mixer, make_part_mixer(part.layout, mixers_.size()));
+  for (const Bucket& part : parts_) {
+    GOSSAMER_TRY_ASSIGN(auto mixer, make_bucket_mixer(part.layout, mixers_.size()));
     if (world_.around_mixer) mixer = world_.around_mixer(std::move(mixer), part, mixers_.size());
     channel.payload_size_max = std::max(channel.payload_size_max, mixer->payload_capacity());
     mixers_.push_back(std::move(mixer));
   }
-  GOSSAMER_TRY_ASSIGN(const std::vector<EnginePart> exchanged, first_parts(&channel));
+  GOSSAMER_TRY_ASSIGN(const std::vector<EngineBucket> exchanged, first_parts(&channel));
   transport_ = std::make_unique<Transport>(channel, *world_.fabric, clock_);
   const MixerTraits& traits = mixers_.front()->traits();
   const bool layerwise = exchange.overlap == Overlap::layerwise;
-  free_running_ = exchange.synchrony.mode == Synchrony::stale || traits.asynchronous;
+  free_running_ = exchange.synchronization.mode == Synchronization::stale || traits.asynchronous;
   late_ = exchange.overlap == Overlap::delayed || exchange.mixing.order == MixingOrder::combine_then_adapt;
   engine_ = std::make_unique<Engine>(
       EngineSetup{.self = rank(),
                   .peers = peers(),
                   .vector_size = layout_.size(),
                   .rounds_open = rounds_open(exchange),
-                  .skips_max = exchange.synchrony.skips_max,
-                  .backup_workers = exchange.synchrony.backup_workers,
-                  .gap_max = gap_max(exchange),
+                  .max_skips = exchange.synchronization.max_skips,
+                  .backup_workers = exchange.synchronization.backup_workers,
+                  .max_lag = max_lag(exchange),
                   .trainer_waits = options_.moves_model && !free_running_ && !late_ && !layerwise,
-                  .first_parts_first = exchange.first_layers_first,
+                  .prioritize_first_buckets = exchange.priority_scheduling,
                   .round_deadline = std::chrono::hours(100'000),  // only a death ends a wait
                   .elastic = elastic()},
       clock_, *topology_, exchanged, *transport_, *stream_);
@@ -114,7 +114,7 @@ Result<> Session::Impl::compose() {
 Result<> Session::Impl::introduce(PeerId peer) {
   if (peer == rank()) return {};
   const Roster::Entry& entry = roster_.peers[peer];
-  GOSSAMER_TRY_ASSIGN(const Greeting greeting, read_greeting(entry));
+  GOSSAMER_TRY_ASSIGN(const Handshake greeting, read_greeting(entry));
   return transport_->set_peer(peer, greeting.fabric, entry.incarnation);
 }
 
@@ -177,10 +177,10 @@ Result<> Session::Impl::publish(std::span<const float> vector, double rate) {
 Result<> Session::Impl::gradient(Vector vector, double rate) {
   GOSSAMER_TRY(require(Phase::started, "gradient()"));
   GOSSAMER_TRY_ASSIGN(const std::span<float> gradient, check(vector, layout_.size()));
-  const Turn turn(*this, vector);
+  const StreamGuard turn(*this, vector);
   gradient_given_ = true;
   if (parts_out_ > 0) {  // exchanged part by part
-    if (options_.exchange.first_layers_first) {
+    if (options_.exchange.priority_scheduling) {
       ++steps_;
       leave_unsettled();
       return {};
@@ -227,7 +227,7 @@ Result<> Session::Impl::gradient(Vector vector, double rate) {
 Result<Vector> Session::Impl::exchange(Vector vector, double rate) {
   GOSSAMER_TRY(require(Phase::started, "exchange()"));
   GOSSAMER_TRY_ASSIGN(const std::span<float> model, check(vector, layout_.size()));
-  const Turn turn(*this, vector);
+  const StreamGuard turn(*this, vector);
   if (works_on_gradients() && !std::exchange(gradient_given_, false))
     return fail(Errc::invalid_argument,
                 fmt::format("{} works on gradients; call gradient() in every step, before the optimizer",
@@ -238,9 +238,9 @@ Result<Vector> Session::Impl::exchange(Vector vector, double rate) {
   GOSSAMER_TRY(require_settled());
   GOSSAMER_TRY(follow());
   ++steps_;
-  exchanged_ = options_.exchange.synchrony.exchanges_after(steps_);
+  exchanged_ = options_.exchange.synchronization.exchanges_after(steps_);
   if (parts_out_ > 0) {
-    if (options_.exchange.first_layers_first) {
+    if (options_.exchange.priority_scheduling) {
       leave_unsettled();
       return vector;
     }
@@ -268,9 +268,9 @@ Result<> Session::Impl::set_local_steps(std::uint32_t steps) {
                 steps == 0  ? "there is at least 1 step from one exchange to the next"
                 : elastic() ? "newcomers to an elastic run count its rounds by local steps that stay the same"
                             : "this algorithm exchanges gradients, in every step");
-  SynchronyOptions& synchrony = options_.exchange.synchrony;
-  if (steps != synchrony.local_steps) synchrony.local_from = std::max(synchrony.local_from, steps_);
-  synchrony.local_steps = steps;
+  SynchronizationOptions& synchronization = options_.exchange.synchronization;
+  if (steps != synchronization.local_steps) synchronization.local_sgd_start_step = std::max(synchronization.local_sgd_start_step, steps_);
+  synchronization.local_steps = steps;
   return {};
 }
 
@@ -305,7 +305,7 @@ Result<Vector> Session::Impl::finish(Vector vector, double rate) {
   GOSSAMER_TRY(require(Phase::started, "finish()"));
   GOSSAMER_TRY(require_settled());
   GOSSAMER_TRY_ASSIGN(std::span<float> model, check(vector, layout_.size()));
-  const Turn turn(*this, vector);
+  const StreamGuard turn(*this, vector);
   model_ = model;
   at_rest_ = true;  // from here on
   GOSSAMER_TRY(follow());
@@ -327,7 +327,7 @@ Result<std::span<float>> Session::Impl::serve(std::span<float> model, double rat
   Buffer<float> nothing;  // a gradient of zeros
   {
     const auto guard = driver_->lock();
-    meeting_.reach(engine_->traits().asynchronous ? 0 : engine_->next_round());
+    barrier_.reach(engine_->traits().asynchronous ? 0 : engine_->next_round());
   }
   GOSSAMER_TRY(follow());
   for (;;) {
@@ -337,10 +337,10 @@ Result<std::span<float>> Session::Impl::serve(std::span<float> model, double rat
       open = engine_->can_publish() &&
              (engine_->traits().asynchronous
                   ? engine_->owes_publication()
-                  : (meeting_.met() && next < meeting_.result()) || engine_->asked_for().has_value());
-      return open || (meeting_.met() && next >= meeting_.result() && !engine_->held());
+                  : (barrier_.met() && next < barrier_.result()) || engine_->asked_for().has_value());
+      return open || (barrier_.met() && next >= barrier_.result() && !engine_->held());
     }));
-    if (meeting_.met()) GOSSAMER_TRY(check_place(Place::end));
+    if (barrier_.met()) GOSSAMER_TRY(check_place(LaunchInfo::end));
     if (!open) break;
     std::span<float> vector = model;
     if (exchanges_gradients()) {
@@ -369,7 +369,7 @@ Result<> Session::Impl::average(Vector own, Vector mean) {
   GOSSAMER_TRY_ASSIGN(const std::span<float> from, check(own, own.size));
   GOSSAMER_TRY_ASSIGN(const std::span<float> to, check(mean, own.size));
   GOSSAMER_TRY(require_settled());
-  const Turn turn(*this, own);
+  const StreamGuard turn(*this, own);
   if (elastic() && from.data() == to.data())
     return fail(Errc::invalid_argument,
                 "if a member dies the average begins again, so an elastic run needs other memory for it");
@@ -400,26 +400,26 @@ Result<> Session::Impl::average_now(std::span<const float> own, std::span<float>
 }
 
 // Returns when all members are at the same point, with the largest of their numbers.
-Result<std::uint64_t> Session::Impl::meet(std::uint64_t number, Place place) {
+Result<std::uint64_t> Session::Impl::meet(std::uint64_t number, LaunchInfo place) {
   {
     const auto guard = driver_->lock();
-    meeting_.reach(static_cast<std::uint64_t>(place) << kPlaceShift | number);
+    barrier_.reach(static_cast<std::uint64_t>(place) << kPlaceShift | number);
   }
   GOSSAMER_TRY(follow());
-  GOSSAMER_TRY(until(For::control, [this] { return meeting_.met(); }));
+  GOSSAMER_TRY(until(For::control, [this] { return barrier_.met(); }));
   GOSSAMER_TRY(check_place(place));
-  return meeting_.result() & ((1ull << kPlaceShift) - 1);
+  return barrier_.result() & ((1ull << kPlaceShift) - 1);
 }
 
 // Of the peers that are at different places, those at the lower one see it.
-Result<> Session::Impl::check_place(Place place) const {
-  const auto there = static_cast<Place>(meeting_.result() >> kPlaceShift);
+Result<> Session::Impl::check_place(LaunchInfo place) const {
+  const auto there = static_cast<LaunchInfo>(barrier_.result() >> kPlaceShift);
   if (there <= place) return {};
   return fail(Errc::invalid_argument,
               fmt::format("another peer {} its state now, but this one {}; let every peer do that after the "
                           "same number of steps",
-                          there == Place::save ? "saves" : "loads",
-                          place == Place::end ? "has finished" : "saves it"));
+                          there == LaunchInfo::save ? "saves" : "loads",
+                          place == LaunchInfo::end ? "has finished" : "saves it"));
 }
 
 Result<> Session::Impl::wait(const std::function<bool()>& done) {
@@ -459,11 +459,11 @@ Result<> Session::Impl::leave() {
   {
     const auto guard = driver_->lock();
     leaving_ = true;
-    meeting_.reach(0);
+    barrier_.reach(0);
   }
   GOSSAMER_TRY(follow());
   GOSSAMER_TRY(until(
-      For::control, [&] { return (meeting_.met() || (farewell_ && !here(*recorder_))) && outbox_.empty(); }));
+      For::control, [&] { return (barrier_.met() || (farewell_ && !here(*aggregator_))) && outbox_.empty(); }));
   phase_ = Phase::left;
   return world_.control->leave(std::chrono::seconds(5));
 }

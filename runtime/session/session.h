@@ -20,7 +20,7 @@
 // A session reads no file, writes no file and prints nothing; a SessionObserver hears what happens.
 //
 // Errors are values: a call in the wrong order is Errc::invalid_argument and changes nothing.  After any
-// other error the session is over; give_up() tells the other peers why.  After Errc::expelled, of an elastic
+// other error the session is over; abort() tells the other peers why.  After Errc::expelled, of an elastic
 // run, the same process may join again, as a newcomer.
 //
 // If memory runs out, join() returns an error.  Later calls throw std::bad_alloc, whose what() says how much
@@ -83,7 +83,7 @@ class ModelState {
   virtual ~ModelState() = default;
   virtual Vector model() = 0;
   virtual std::uint64_t step() const = 0;
-  virtual void go_to(std::uint64_t step) = 0;  // as if so many steps were taken
+  virtual void set_step(std::uint64_t step) = 0;  // as if so many steps were taken
   // The optimizer's state.
   virtual void save(Writer&) const {}
   virtual Result<> load(Reader&) { return {}; }
@@ -96,8 +96,8 @@ struct Event {
     left,      // a peer, before its last step
     returned,  // a peer, as its next incarnation; it may become a member
     entered,   // a peer that returned is a member
-    gave_up,   // a peer, for the reason in the text
-    recorder,  // another peer writes the results from now on
+    aborted,   // a peer, for the reason in the text
+    aggregator,  // another peer writes the results from now on
     joined,    // this peer is a member of a run that was under way
     stalled,   // this peer has waited for a while
   };
@@ -120,7 +120,7 @@ class SessionObserver {
 
 struct SessionOptions {
   ExchangeOptions exchange;     // the same at all peers
-  std::vector<Fact> agreement;  // what else must be the same at all peers; one that differs is refused
+  std::vector<ConfigField> config_fields;  // what else must be the same at all peers; one that differs is refused
   std::optional<PeerId> rank;   // empty: any free one
   // host:port of one peer.  Rank 0 may be given its own: it then listens there.
   std::string rendezvous;
@@ -135,10 +135,10 @@ struct SessionOptions {
   Log* log = nullptr;                   // outlives the session; empty: nothing is logged
 };
 
-struct Place;
+struct LaunchInfo;
 
-// Those that follow from where find_place() has found this process in its run.
-SessionOptions options_at(const Place& place);
+// Those that follow from where detect_launch_info() has found this process in its run.
+SessionOptions options_at(const LaunchInfo& place);
 
 struct SessionStats {
   Round rounds = 0;      // that this incarnation has closed
@@ -175,13 +175,13 @@ class Session {
   virtual const std::string& host(PeerId peer) const = 0;  // the name of its machine
   // The peer that writes the results: rank 0, or if that is gone the member that follows.  Empty for a
   // newcomer before start().
-  virtual std::optional<PeerId> recorder() const = 0;
+  virtual std::optional<PeerId> aggregator() const = 0;
   virtual bool member(PeerId peer) const = 0;  // of the newest view
   // The peer that alone holds the result of the algorithm (a parameter server's), if there is one.
   virtual std::optional<PeerId> hub() const = 0;
 
   // This peer came to a run that was under way.
-  virtual bool newcomer() const = 0;
+  virtual bool joining() const = 0;
 
   // The common start.  All peers get the model of rank 0; a newcomer gets that of a neighbour, and its state.
   // `state` outlives the session.
@@ -197,7 +197,7 @@ class Session {
 
   // Whether the last call of exchange() was part of a round, and not the end of a local step.
   virtual bool exchanged() const = 0;
-  // From here on there are so many steps from one exchange to the next, instead of synchrony.local_steps.
+  // From here on there are so many steps from one exchange to the next, instead of synchronization.local_steps.
   // All members call it between the same two steps.  Not for elastic runs.
   virtual Result<> set_local_steps(std::uint32_t steps) = 0;
 
@@ -205,18 +205,18 @@ class Session {
   // ask for it. Without it newcomers to an elastic run wait until this peer has finished.
   virtual Result<> poll() = 0;
 
-  // The same part by part, while the backward pass still computes (overlap: layerwise).  If in_parts(), each
+  // The same part by part, while the backward pass still computes (overlap: layerwise).  If bucketed(), each
   // step calls gradient(part, ...) once for every part as soon as its gradient is final, moves that part by
   // the optimizer, and calls publish(part, ...), unless the algorithm exchanges gradients.  Then exchange()
   // ends the step, or gradient() does.
-  virtual bool in_parts() const = 0;
+  virtual bool bucketed() const = 0;
   virtual bool exchanges_gradients() const = 0;
   // Each step needs gradient(): the algorithm exchanges or corrects gradients.
   virtual bool works_on_gradients() const = 0;
-  virtual std::span<const LayoutPart> parts() const = 0;
+  virtual std::span<const Bucket> parts() const = 0;
   virtual Result<> gradient(std::size_t part, Vector gradient, double rate) = 0;
   virtual Result<> publish(std::size_t part, Vector range, double rate) = 0;
-  // With first_layers_first, the call that ends such a step does not wait for the exchange.  The next step
+  // With priority_scheduling, the call that ends such a step does not wait for the exchange.  The next step
   // calls this for every part, in their order, before it uses that part: waits for its exchange, and mixes
   // the range (of the gradient, if the algorithm exchanges gradients).  Until all parts are settled no other
   // call may exchange, average or save.
@@ -232,7 +232,7 @@ class Session {
 
   // The state of the exchange (rounds, replicas, error memory, trackers), for a run that goes on later.  All
   // members call save() between the same two steps.  It ends what is under way, so the model may move. Then
-  // the run that goes on at once and the one that goes on from `to` have the same bits, if synchrony is bulk.
+  // the run that goes on at once and the one that goes on from `to` have the same bits, if synchronization is bulk.
   // The model and the optimizer's state are the caller's.  Not for elastic runs.
   virtual Result<Vector> save(Vector model, double rate, Writer& to) = 0;
   // All members call it after start() and before the first step, each with its own state of the same save().
@@ -253,7 +253,7 @@ class Session {
   // After finish(), or right after a save() with which all members end.  Returns when every member is here.
   virtual Result<> leave() = 0;
   // Tells the others why this peer ends before its time.
-  virtual void give_up(const Error& why) = 0;
+  virtual void abort(const Error& why) = 0;
 
  private:
   class Impl;

@@ -45,12 +45,12 @@ LinearTime line_through(std::size_t small, std::int64_t small_ns, std::size_t la
 
 }  // namespace
 
-bool Session::Impl::in_parts() const {
+bool Session::Impl::bucketed() const {
   return options_.exchange.overlap == Overlap::layerwise &&
-         (exchanges_gradients() || options_.exchange.synchrony.exchanges_after(steps_ + 1));
+         (exchanges_gradients() || options_.exchange.synchronization.exchanges_after(steps_ + 1));
 }
 
-Result<std::unique_ptr<Mixer>> Session::Impl::make_part_mixer(const Layout& layout, std::size_t number) {
+Result<std::unique_ptr<Mixer>> Session::Impl::make_bucket_mixer(const Layout& layout, std::size_t number) {
   MixerSetup mixing = mixer_setup(options_.exchange, rank(), *topology_, *compressor_, layout, number);
   mixing.stream = stream_.get();
   mixing.verify_replicas = mixing.verify_replicas || world_.verify_replicas;
@@ -58,13 +58,13 @@ Result<std::unique_ptr<Mixer>> Session::Impl::make_part_mixer(const Layout& layo
 }
 
 // What the engine exchanges if each of these parts begins a range of merged ones.
-std::vector<EnginePart> Session::Impl::merge(std::span<const std::size_t> firsts) {
-  std::vector<EnginePart> exchanged;
+std::vector<EngineBucket> Session::Impl::merge(std::span<const std::size_t> firsts) {
+  std::vector<EngineBucket> exchanged;
   merged_.clear();
   for (std::size_t i = 0; i < firsts.size(); ++i) {
     Merged one{.first = firsts[i], .end = i + 1 < firsts.size() ? firsts[i + 1] : parts_.size()};
-    EnginePart range{parts_[one.first].offset, 0, mixers_[one.first].get()};
-    std::vector<FusedPart> fused;
+    EngineBucket range{parts_[one.first].offset, 0, mixers_[one.first].get()};
+    std::vector<FusedBucket> fused;
     for (std::size_t part = one.first; part < one.end; ++part) {
       range.count += parts_[part].layout.size();
       fused.push_back({parts_[part].layout.size(), mixers_[part].get()});
@@ -76,18 +76,18 @@ std::vector<EnginePart> Session::Impl::merge(std::span<const std::size_t> firsts
   return exchanged;
 }
 
-// As merge_parts(), within the limits of this run.
+// As merge_buckets(), within the limits of this run.
 std::vector<std::size_t> Session::Impl::plan_merge(std::span<const float> ready,
                                                    const ExchangeCost& cost) const {
-  std::vector<PartCost> parts;
+  std::vector<BucketCost> parts;
   for (std::size_t i = 0; i < parts_.size(); ++i)
     parts.push_back({nanoseconds(ready[i]), fused_size(mixers_[i]->payload_capacity())});
   const std::size_t most = exchanges_abreast(options_.exchange, parts_.size());
-  return merge_parts(parts, cost, {most, merged_size_max(mixers_, most, world_.enlarged)});
+  return merge_buckets(parts, cost, {most, merged_size_max(mixers_, most, world_.enlarged)});
 }
 
 // The parts of the first rounds.
-Result<std::vector<EnginePart>> Session::Impl::first_parts(TransportSetup* channel) {
+Result<std::vector<EngineBucket>> Session::Impl::first_parts(TransportSetup* channel) {
   std::vector<std::size_t> firsts;
   if (options_.exchange.overlap != Overlap::layerwise || options_.exchange.bucket_mib > 0) {
     for (std::size_t i = 0; i < parts_.size(); ++i) firsts.push_back(i);
@@ -96,7 +96,7 @@ Result<std::vector<EnginePart>> Session::Impl::first_parts(TransportSetup* chann
   merge_at_ = kRoundsBefore;
   ready_.resize(parts_.size());
   const Layout timed = Layout::flat(std::min(layout_.size(), kTimedLarge));
-  GOSSAMER_TRY_ASSIGN(const auto mixer, make_part_mixer(timed, 0));
+  GOSSAMER_TRY_ASSIGN(const auto mixer, make_bucket_mixer(timed, 0));
   const std::size_t most = exchanges_abreast(options_.exchange, parts_.size());
   channel->payload_size_max =
       std::max(merged_size_max(mixers_, most, world_.enlarged), mixer->payload_capacity());
@@ -105,11 +105,11 @@ Result<std::vector<EnginePart>> Session::Impl::first_parts(TransportSetup* chann
 
 Result<> Session::Impl::gradient(std::size_t part, Vector vector, double rate) {
   GOSSAMER_TRY(require(Phase::started, "gradient()"));
-  if (!in_parts() || part >= parts_.size())
+  if (!bucketed() || part >= parts_.size())
     return fail(Errc::invalid_argument,
                 fmt::format("this step has no part {} that is exchanged by itself", part));
   GOSSAMER_TRY_ASSIGN(const std::span<float> gradient, check(vector, parts_[part].layout.size()));
-  const Turn turn(*this, vector);
+  const StreamGuard turn(*this, vector);
   gradient_given_ = true;
   if (merge_at_) {
     if (device()) {  // which may still have to compute it
@@ -129,17 +129,17 @@ Result<> Session::Impl::gradient(std::size_t part, Vector vector, double rate) {
   auto guard = driver_->lock();
   mixers_[part]->gradient(*stream_, {.round = engine_->next_round(), .learning_rate = rate}, gradient);
   if (!exchanges_gradients()) return {};
-  return publish_part(part, gradient, rate, std::move(guard));
+  return publish_bucket(part, gradient, rate, std::move(guard));
 }
 
 Result<> Session::Impl::publish(std::size_t part, Vector vector, double rate) {
   GOSSAMER_TRY(require(Phase::started, "publish()"));
-  if (!in_parts() || exchanges_gradients() || part >= parts_.size())
+  if (!bucketed() || exchanges_gradients() || part >= parts_.size())
     return fail(Errc::invalid_argument,
                 fmt::format("this step has no part {} of the model to publish", part));
   GOSSAMER_TRY_ASSIGN(const std::span<float> range, check(vector, parts_[part].layout.size()));
-  const Turn turn(*this, vector);
-  return publish_part(part, range, rate, driver_->lock());
+  const StreamGuard turn(*this, vector);
+  return publish_bucket(part, range, rate, driver_->lock());
 }
 
 // The step ends here, and the next one waits for each part by itself.
@@ -162,7 +162,7 @@ Result<> Session::Impl::settle(std::size_t part, Vector vector) {
                     ? "no part of the last step is left to settle"
                     : fmt::format("parts are settled in their order, and part {} is the next", settled_));
   GOSSAMER_TRY_ASSIGN(const std::span<float> range, check(vector, parts_[part].layout.size()));
-  const Turn turn(*this, vector);
+  const StreamGuard turn(*this, vector);
   GOSSAMER_TRY(until(For::neighbours, [&] { return engine_->open_rounds(part) == 0; }));
   const auto guard = driver_->lock();
   engine_->apply(part, range);
@@ -171,11 +171,11 @@ Result<> Session::Impl::settle(std::size_t part, Vector vector) {
 }
 
 // Merged parts leave with the last of them.
-Result<> Session::Impl::publish_part(std::size_t part, std::span<float> range, double rate,
+Result<> Session::Impl::publish_bucket(std::size_t part, std::span<float> range, double rate,
                                      std::unique_lock<std::mutex> guard) {
   const auto at = std::ranges::find_if(merged_, [&](const Merged& one) { return part < one.end; });
   const std::size_t parts = at->end - at->first;
-  const EnginePart& whole = engine_->parts()[static_cast<std::size_t>(at - merged_.begin())];
+  const EngineBucket& whole = engine_->parts()[static_cast<std::size_t>(at - merged_.begin())];
   float* const begin = range.data() - (parts_[part].offset - whole.offset);
   if (at->given == 0) at->begin = begin;
   if (at->begin != begin)
@@ -188,7 +188,7 @@ Result<> Session::Impl::publish_part(std::size_t part, std::span<float> range, d
 }
 
 // Returns when all peers exchange in these parts.
-Result<> Session::Impl::exchange_in(std::span<const EnginePart> parts, Round next_round,
+Result<> Session::Impl::exchange_in(std::span<const EngineBucket> parts, Round next_round,
                                     const EngineStats& before) {
   {
     const auto guard = driver_->lock();
@@ -206,9 +206,9 @@ Result<Session::Impl::Timed> Session::Impl::time_rounds(std::size_t vectors, std
   trial->layout = Layout::flat(std::min(static_cast<std::size_t>(enough), layout_.size()));
   const std::size_t size = trial->layout.size();
   Buffer<float> all(stream_.get(), vectors * size);
-  std::vector<EnginePart> parts;
+  std::vector<EngineBucket> parts;
   for (std::size_t i = 0; i < vectors; ++i) {
-    GOSSAMER_TRY_ASSIGN(auto mixer, make_part_mixer(trial->layout, i));
+    GOSSAMER_TRY_ASSIGN(auto mixer, make_bucket_mixer(trial->layout, i));
     mixer->start(all.span().first(size));
     parts.push_back({i * size, size, mixer.get()});
     trial->mixers.push_back(std::move(mixer));

@@ -31,10 +31,10 @@ class Session::Impl final : public Session {
   PeerId rank() const override { return roster_.self; }
   std::size_t peers() const override { return roster_.peers.size(); }
   const std::string& host(PeerId peer) const override { return roster_.peers[peer].host; }
-  std::optional<PeerId> recorder() const override { return recorder_; }
+  std::optional<PeerId> aggregator() const override { return aggregator_; }
   bool member(PeerId peer) const override { return elastic_ ? elastic_->view().has(peer) : peer < peers(); }
   std::optional<PeerId> hub() const override { return engine_->traits().hub; }
-  bool newcomer() const override { return roster_.started; }
+  bool joining() const override { return roster_.started; }
   Result<> start(ModelState& state) override;
   Result<> start(std::span<float> model) override;
   Result<> gradient(Vector gradient, double rate) override;
@@ -42,14 +42,14 @@ class Session::Impl final : public Session {
   bool exchanged() const override { return exchanged_; }
   Result<> set_local_steps(std::uint32_t steps) override;
   Result<> poll() override;
-  bool in_parts() const override;
+  bool bucketed() const override;
   // Whether the correction of a round waits for the next exchange, at the same place in every run.
   bool corrects_later() const { return late_ && !free_running_ && !exchanges_gradients(); }
   bool exchanges_gradients() const override { return engine_->traits().exchanges == Exchanges::gradient; }
   bool works_on_gradients() const override {
     return exchanges_gradients() || engine_->traits().corrects_gradient;
   }
-  std::span<const LayoutPart> parts() const override { return parts_; }
+  std::span<const Bucket> parts() const override { return parts_; }
   Result<> gradient(std::size_t part, Vector gradient, double rate) override;
   Result<> publish(std::size_t part, Vector range, double rate) override;
   Result<> settle(std::size_t part, Vector range) override;
@@ -63,23 +63,23 @@ class Session::Impl final : public Session {
   SessionStats stats() const override;
   std::uint32_t view() const override { return view_.value_or(0); }
   Result<> leave() override;
-  void give_up(const Error& why) override;
+  void abort(const Error& why) override;
 
  private:
   enum class Phase : std::uint8_t { joined, started, finished, left };
   // What a call waits for decides how it sleeps.
   enum class For : std::uint8_t { neighbours, control };
-  enum class Presence : std::uint8_t { here, died, gave_up, left };
+  enum class Presence : std::uint8_t { here, died, aborted, left };
   using Letters = std::vector<std::pair<PeerId, std::string>>;  // sender and bytes
 
   // What the others must know of this peer before they can exchange payloads with it.
-  struct Greeting {
+  struct Handshake {
     std::string fabric;  // its address there
     std::string host;    // the address of its machine on that network; empty: as for the control plane
-    std::uint16_t doorstep = 0;  // see SessionWorld
+    std::uint16_t probe_listener = 0;  // see SessionWorld
   };
   std::string greeting() const;
-  static Result<Greeting> read_greeting(const Roster::Entry& entry);
+  static Result<Handshake> read_greeting(const Roster::Entry& entry);
   Result<> check_network();
 
   bool elastic() const { return options_.exchange.membership.mode == MembershipMode::elastic; }
@@ -90,12 +90,12 @@ class Session::Impl final : public Session {
   Result<std::span<float>> check(Vector vector, std::size_t size) const;
   // A call of the session that works on this vector: after the work of its stream, and before what the caller
   // enqueues there when the call has ended.
-  class Turn {
+  class StreamGuard {
    public:
-    Turn(Impl& session, const Vector& vector);
-    ~Turn();
-    Turn(const Turn&) = delete;
-    Turn& operator=(const Turn&) = delete;
+    StreamGuard(Impl& session, const Vector& vector);
+    ~StreamGuard();
+    StreamGuard(const StreamGuard&) = delete;
+    StreamGuard& operator=(const StreamGuard&) = delete;
 
    private:
     Impl& session_;
@@ -110,7 +110,7 @@ class Session::Impl final : public Session {
   template <class Done>
   Result<> until(For what, Done done);
   Result<> follow();
-  Result<> go_on() const;
+  Result<> resume() const;
   void name_transport();
   Result<> follow_members(bool news, std::vector<Event>* events);
   Result<> died(const Death& death, std::vector<Event>* events);
@@ -158,20 +158,20 @@ class Session::Impl final : public Session {
     float round = 0;        // seconds
     std::size_t bytes = 0;  // of a payload
   };
-  Result<std::unique_ptr<Mixer>> make_part_mixer(const Layout& layout, std::size_t number);
-  Result<std::vector<EnginePart>> first_parts(TransportSetup* channel);
-  std::vector<EnginePart> merge(std::span<const std::size_t> firsts);
+  Result<std::unique_ptr<Mixer>> make_bucket_mixer(const Layout& layout, std::size_t number);
+  Result<std::vector<EngineBucket>> first_parts(TransportSetup* channel);
+  std::vector<EngineBucket> merge(std::span<const std::size_t> firsts);
   std::vector<std::size_t> plan_merge(std::span<const float> ready, const ExchangeCost& cost) const;
-  Result<> publish_part(std::size_t part, std::span<float> range, double rate,
+  Result<> publish_bucket(std::size_t part, std::span<float> range, double rate,
                         std::unique_lock<std::mutex> guard);
-  Result<> exchange_in(std::span<const EnginePart> parts, Round next_round, const EngineStats& before);
+  Result<> exchange_in(std::span<const EngineBucket> parts, Round next_round, const EngineStats& before);
   Result<Timed> time_rounds(std::size_t vectors, std::size_t elements, const EngineStats& before);
   Result<> merge_if_due();
 
   // Where peers meet.  The highest bits of a meeting's number say so, and others expect the same.
-  enum class Place : std::uint64_t { end = 0, save = 1, load = 2 };
-  Result<std::uint64_t> meet(std::uint64_t number, Place place = Place::end);
-  Result<> check_place(Place place) const;
+  enum class LaunchInfo : std::uint64_t { end = 0, save = 1, load = 2 };
+  Result<std::uint64_t> meet(std::uint64_t number, LaunchInfo place = LaunchInfo::end);
+  Result<> check_place(LaunchInfo place) const;
   Result<std::span<float>> serve(std::span<float> model, double rate);
 
   SessionOptions options_;
@@ -182,7 +182,7 @@ class Session::Impl final : public Session {
   std::unique_ptr<Stream> stream_;  // on which the engine works
   std::unique_ptr<Topology> topology_;
   std::unique_ptr<Compressor> compressor_;
-  std::vector<LayoutPart> parts_;
+  std::vector<Bucket> parts_;
   std::vector<std::unique_ptr<Mixer>> mixers_;  // one for each part
   std::vector<Merged> merged_;
   struct Trial {
@@ -227,11 +227,11 @@ class Session::Impl final : public Session {
   bool in_common_call_ = false;               // now
   std::map<PeerId, CommonCall> others_wait_;  // in such a call, as they said when they had waited for long
 
-  Meeting meeting_;
+  Barrier barrier_;
   std::vector<Presence> presence_;  // by rank, as reported to this peer
   bool farewell_ = false;           // a peer has left after the last meeting
   bool leaving_ = false;            // this peer has nothing left to do
-  std::optional<PeerId> recorder_;
+  std::optional<PeerId> aggregator_;
   std::optional<std::uint32_t> view_;                  // the last that this peer entered
   std::map<std::string, Letters, std::less<>> inbox_;  // by topic
   struct Outgoing {
@@ -249,14 +249,14 @@ inline constexpr std::string_view kStartReply = "start-reply";  // "same" or "se
 inline constexpr std::string_view kStartModel = "start-model";  // a piece of it
 inline constexpr std::string_view kStart = "start";             // all peers begin when they hear it
 inline constexpr std::string_view kFailed = "failed";           // why: an error of the sender's own
-inline constexpr std::string_view kGaveUp = "gave-up";          // why: it was stopped, or lost another
+inline constexpr std::string_view kAborted = "gave-up";          // why: it was stopped, or lost another
 inline constexpr std::string_view kCommonCall = "common-call";  // the sender waits in it: number, step
 }  // namespace topics
 
 template <class Done>
 Result<> Session::Impl::until(For what, Done done) {
   const Time since = clock_.now();
-  Time next_word = since + options_.exchange.deadlines.stall;
+  Time next_word = since + options_.exchange.timeouts.stall;
   for (;;) {
     {
       auto guard = driver_->lock();
@@ -274,7 +274,7 @@ Result<> Session::Impl::until(For what, Done done) {
     if (options_.observer) GOSSAMER_TRY(options_.observer->waiting());
     if (clock_.now() < next_word) continue;
     stalled(since);
-    next_word = clock_.now() + 12 * options_.exchange.deadlines.stall;
+    next_word = clock_.now() + 12 * options_.exchange.timeouts.stall;
   }
   if (waiting_since_) waited_ += clock_.now() - since;
   waiting_since_.reset();

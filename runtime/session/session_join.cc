@@ -78,9 +78,9 @@ Result<Key> key_for(const SessionOptions& options) {
                          key.error().message);
     return Key();
   }
-  constexpr Duration kPatience = std::chrono::seconds(5);  // for rank 0, in a home that the hosts share
+  constexpr Duration kTimeout = std::chrono::seconds(5);  // for rank 0, in a home that the hosts share
   const SteadyClock clock;
-  const Time end = clock.now() + kPatience;
+  const Time end = clock.now() + kTimeout;
   auto key = load_key();
   for (; !key && key.error().code == Errc::not_found && clock.now() < end; key = load_key())
     std::this_thread::sleep_for(std::chrono::milliseconds(50));
@@ -98,17 +98,17 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
           .key = std::move(key),
           .software_version = std::string(gossamer_version()),
           .elastic = exchange.membership.mode == MembershipMode::elastic,
-          .join_deadline = exchange.deadlines.join,
-          .heartbeat = exchange.deadlines.heartbeat,
-          .silence_deadline = exchange.deadlines.silence};
+          .join_deadline = exchange.timeouts.join,
+          .heartbeat = exchange.timeouts.heartbeat,
+          .silence_deadline = exchange.timeouts.silence};
 }
 
-std::vector<Fact> facts_of(const SessionOptions& options, const Layout& layout) {
-  std::vector<Fact> facts = options.agreement;
-  RunFile run;
+std::vector<ConfigField> facts_of(const SessionOptions& options, const Layout& layout) {
+  std::vector<ConfigField> facts = options.config_fields;
+  RunConfig run;
   static_cast<ExchangeOptions&>(run) = options.exchange;
-  for (Fact& fact : settings_of(run)) {
-    const auto known = [&](const Fact& other) { return other.name == fact.name; };
+  for (ConfigField& fact : settings_of(run)) {
+    const auto known = [&](const ConfigField& other) { return other.name == fact.name; };
     if (std::ranges::none_of(facts, known)) facts.push_back(std::move(fact));
   }
   facts.push_back({"number of parameters", std::to_string(layout.size())});
@@ -196,13 +196,13 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   if (!interface.empty()) {
     GOSSAMER_TRY_ASSIGN(world.host, own_address(host_of(interface)));
   }
-  GOSSAMER_TRY_ASSIGN(world.doorstep, Doorstep::open(world.host));
+  GOSSAMER_TRY_ASSIGN(world.probe_listener, ProbeListener::open(world.host));
   return world;
 }
 
 }  // namespace
 
-SessionOptions options_at(const Place& place) {
+SessionOptions options_at(const LaunchInfo& place) {
   return {.rank = place.rank,
           .rendezvous = place.rendezvous,
           .first_on_host = place.first_on_host,
@@ -246,13 +246,13 @@ std::string Session::Impl::greeting() const {
   Writer writer;
   writer.text(world_.fabric->address());
   writer.text(world_.host);
-  writer.put(world_.doorstep.port());
+  writer.put(world_.probe_listener.port());
   return writer.string();
 }
 
-Result<Session::Impl::Greeting> Session::Impl::read_greeting(const Roster::Entry& entry) {
+Result<Session::Impl::Handshake> Session::Impl::read_greeting(const Roster::Entry& entry) {
   Reader reader(entry.transport_address);
-  Greeting greeting{.fabric = reader.text(), .host = reader.text(), .doorstep = reader.get<std::uint16_t>()};
+  Handshake greeting{.fabric = reader.text(), .host = reader.text(), .probe_listener = reader.get<std::uint16_t>()};
   if (!reader.ok())
     return fail(Errc::corrupt,
                 fmt::format("peer {} on {} told no address that parses", entry.rank, entry.host));
@@ -262,16 +262,16 @@ Result<Session::Impl::Greeting> Session::Impl::read_greeting(const Roster::Entry
 // Each pair of hosts must reach each other.  The first peer of every host tries it.
 Result<> Session::Impl::check_network() {
   const Roster::Entry& own = roster_.peers[rank()];
-  if (world_.doorstep.port() == 0 || roster_.started) return {};
+  if (world_.probe_listener.port() == 0 || roster_.started) return {};
   std::set<std::string> hosts;
   std::vector<Destination> others;
   for (const Roster::Entry& peer : roster_.peers) {
     if (!hosts.insert(peer.host).second) continue;
     if (peer.host == own.host && peer.rank != rank()) return {};
-    GOSSAMER_TRY_ASSIGN(const Greeting greeting, read_greeting(peer));
-    if (peer.rank == rank() || greeting.doorstep == 0) continue;
+    GOSSAMER_TRY_ASSIGN(const Handshake greeting, read_greeting(peer));
+    if (peer.rank == rank() || greeting.probe_listener == 0) continue;
     others.push_back({fmt::format("peer {} ({})", peer.rank, peer.host),
-                      greeting.host.empty() ? peer.address : greeting.host, greeting.doorstep});
+                      greeting.host.empty() ? peer.address : greeting.host, greeting.probe_listener});
   }
   const std::vector<std::string> problems = unreachable(others, world_.host);
   if (problems.empty()) return {};

@@ -11,7 +11,7 @@ namespace gossamer {
 Result<> Session::Impl::follow() {
   const bool news = world_.control->news();
   if (names_transport_) name_transport();
-  if (!news && !elastic_ && outbox_.empty() && meeting_.met() && !meeting_.has_messages()) return go_on();
+  if (!news && !elastic_ && outbox_.empty() && barrier_.met() && !barrier_.has_messages()) return resume();
   std::vector<Event> events;
   Result<> done;
   {
@@ -36,7 +36,7 @@ void Session::Impl::name_transport() {
   options_.log->info("transport: {}", taken);
 }
 
-Result<> Session::Impl::go_on() const {
+Result<> Session::Impl::resume() const {
   if (options_.observer && options_.observer->interrupted()) return fail(Errc::interrupted, "asked to stop");
   return {};
 }
@@ -58,17 +58,17 @@ Result<> Session::Impl::follow_members(bool news, std::vector<Event>* events) {
     take_messages();  // after the farewells, and so all that was sent before them
   }
   // If a peer has died, a launcher stops all others.  Each of them then reports the death, not the stop.
-  GOSSAMER_TRY(go_on());
-  for (const std::string_view topic : {topics::kFailed, topics::kGaveUp}) {
+  GOSSAMER_TRY(resume());
+  for (const std::string_view topic : {topics::kFailed, topics::kAborted}) {
     for (const auto& [peer, why] : take(topic)) {
       if (!elastic() || starts_with(peer)) {
         told_ = true;
-        return fail(topic == topics::kFailed ? Errc::gave_up : Errc::peer_gone,
+        return fail(topic == topics::kFailed ? Errc::aborted : Errc::peer_gone,
                     fmt::format("peer {} on {} gave up: {}", peer, roster_.peers[peer].host, why));
       }
       events->push_back(
-          {Event::Kind::gave_up, peer, fmt::format("peer {} gives up: {}; the others go on", peer, why)});
-      gone(peer, Presence::gave_up);
+          {Event::Kind::aborted, peer, fmt::format("peer {} gives up: {}; the others go on", peer, why)});
+      gone(peer, Presence::aborted);
     }
   }
   for (const PeerId peer : departed) {
@@ -95,15 +95,15 @@ Result<> Session::Impl::follow_members(bool news, std::vector<Event>* events) {
     if (elastic_->error() && !farewell_ && !over()) return Failure(*elastic_->error());
   }
   if (phase_ != Phase::joined)
-    meeting_.follow(recorder_,
+    barrier_.follow(aggregator_,
                     elastic_ ? elastic_->view().incarnations : std::vector<Incarnation>(peers(), 1));
-  for (const std::string_view topic : {Meeting::kReached, Meeting::kMet})
-    for (auto& [peer, bytes] : take(topic)) GOSSAMER_TRY(meeting_.heard(peer, topic, bytes));
-  for (auto& message : meeting_.take_messages()) post(message.to, message.topic, std::move(message.bytes));
-  auto standing = world_.control->standing();
-  if (!standing && elastic() && standing.error().code == Errc::timed_out)
-    standing.error().code = Errc::expelled;
-  return standing;
+  for (const std::string_view topic : {Barrier::kReached, Barrier::kMet})
+    for (auto& [peer, bytes] : take(topic)) GOSSAMER_TRY(barrier_.heard(peer, topic, bytes));
+  for (auto& message : barrier_.take_messages()) post(message.to, message.topic, std::move(message.bytes));
+  auto membership_status = world_.control->membership_status();
+  if (!membership_status && elastic() && membership_status.error().code == Errc::timed_out)
+    membership_status.error().code = Errc::evicted;
+  return membership_status;
 }
 
 // All peers begin with the model of rank 0, so until then its end is the end of the run.
@@ -118,7 +118,7 @@ bool Session::Impl::over() const {
 
 // A death ends the run, unless its members may change.
 Result<> Session::Impl::died(const Death& death, std::vector<Event>* events) {
-  if (farewell_ || (presence_[death.rank] == Presence::gave_up &&
+  if (farewell_ || (presence_[death.rank] == Presence::aborted &&
                     death.incarnation == roster_.peers[death.rank].incarnation)) {
     presence_[death.rank] = Presence::died;
     return {};
@@ -142,13 +142,13 @@ Result<> Session::Impl::died(const Death& death, std::vector<Event>* events) {
 // An elastic run goes on without this peer.
 void Session::Impl::gone(PeerId peer, Presence how) {
   presence_[peer] = how;
-  meeting_.forget(peer);
+  barrier_.forget(peer);
   if (elastic_) elastic_->died(peer, roster_.peers[peer].incarnation);
 }
 
 Result<> Session::Impl::follow_view(std::vector<Event>* events) {
-  for (const auto& [peer, incarnation] : elastic_->take_newcomers()) {
-    GOSSAMER_TRY_ASSIGN(const Greeting greeting, read_greeting(roster_.peers[peer]));
+  for (const auto& [peer, incarnation] : elastic_->take_joining_peers()) {
+    GOSSAMER_TRY_ASSIGN(const Handshake greeting, read_greeting(roster_.peers[peer]));
     GOSSAMER_TRY(transport_->set_peer(peer, greeting.fabric, incarnation));
     // To a newcomer all members are new.
     if (view_)
@@ -158,10 +158,10 @@ Result<> Session::Impl::follow_view(std::vector<Event>* events) {
   if (!elastic_->member() || view_ == view.number) return {};
   view_ = view.number;
   if (world_.entered) world_.entered(view);
-  if (recorder_ != view.recorder)
-    events->push_back({Event::Kind::recorder, view.recorder,
-                       fmt::format("peer {} writes the results from here on", view.recorder)});
-  recorder_ = view.recorder;
+  if (aggregator_ != view.aggregator)
+    events->push_back({Event::Kind::aggregator, view.aggregator,
+                       fmt::format("peer {} writes the results from here on", view.aggregator)});
+  aggregator_ = view.aggregator;
   return {};
 }
 
@@ -253,10 +253,10 @@ Result<> Session::Impl::check_calls() {
 Error Session::Impl::explain(Error error) {
   if (error.code != Errc::peer_gone || told_) return error;
   const Time end =
-      clock_.now() + std::min<Duration>(options_.exchange.deadlines.silence, std::chrono::seconds(1));
+      clock_.now() + std::min<Duration>(options_.exchange.timeouts.silence, std::chrono::seconds(1));
   while (clock_.now() < end) {
     const auto news = follow();
-    if (!news && (news.error().code == Errc::peer_gone || news.error().code == Errc::gave_up))
+    if (!news && (news.error().code == Errc::peer_gone || news.error().code == Errc::aborted))
       return news.error();
     driver_->sleep(std::chrono::milliseconds(5));
   }
@@ -277,20 +277,20 @@ std::vector<std::pair<PeerId, std::string>> Session::Impl::receive(std::string_v
 }
 
 // Tells the others why before this peer goes, so that they can say more than that it went.
-void Session::Impl::give_up(const Error& why) {
+void Session::Impl::abort(const Error& why) {
   if (phase_ == Phase::left) return;
   phase_ = Phase::left;
   // What the control plane has told this peer, it tells the others as well.  What only the transport of this
   // peer has noticed, they may never notice.
   const bool lost = why.code == Errc::peer_gone;
   const bool own =
-      !lost && why.code != Errc::interrupted && why.code != Errc::timed_out && why.code != Errc::expelled;
-  if (lost ? !told_ && !elastic() : why.code != Errc::gave_up)
+      !lost && why.code != Errc::interrupted && why.code != Errc::timed_out && why.code != Errc::evicted;
+  if (lost ? !told_ && !elastic() : why.code != Errc::aborted)
     for (PeerId peer = 0; peer < peers(); ++peer)
       if (peer != rank())
-        (void)world_.control->send(peer, own ? topics::kFailed : topics::kGaveUp, std::string(why.message))
+        (void)world_.control->send(peer, own ? topics::kFailed : topics::kAborted, std::string(why.message))
             .has_value();
-  (void)world_.control->give_up(std::chrono::seconds(2)).has_value();
+  (void)world_.control->abort(std::chrono::seconds(2)).has_value();
 }
 
 }  // namespace gossamer

@@ -16,7 +16,7 @@ class Alone final : public ModelState {
   explicit Alone(std::span<float> model) : model_(model) {}
   Vector model() override { return model_; }
   std::uint64_t step() const override { return step_; }
-  void go_to(std::uint64_t step) override { step_ = step; }
+  void set_step(std::uint64_t step) override { step_ = step; }
 
  private:
   std::span<float> model_;
@@ -37,7 +37,7 @@ Result<> Session::Impl::start(std::span<float> model) {
 Result<> Session::Impl::start(ModelState& state) {
   GOSSAMER_TRY(require(Phase::joined, "start()"));
   GOSSAMER_TRY(check(state.model(), layout_.size()));
-  const Turn turn(*this, state.model());
+  const StreamGuard turn(*this, state.model());
   state_ = &state;
   model_ = state.model().span();
   if (elastic()) {
@@ -49,11 +49,11 @@ Result<> Session::Impl::start(ModelState& state) {
                           .member = !roster_.started};
     for (const Roster::Entry& peer : roster_.peers)
       (peer.alive ? setup.alive : setup.ended)[peer.rank] = peer.incarnation;
-    elastic_ = std::make_unique<Elastic>(std::move(setup), *topology_, options_.exchange.synchrony, *engine_,
+    elastic_ = std::make_unique<Elastic>(std::move(setup), *topology_, options_.exchange.synchronization, *engine_,
                                          state, *stream_);
   }
   GOSSAMER_TRY(roster_.started ? catch_up() : common_start());
-  world_.doorstep = {};  // all have come, and have looked at it
+  world_.probe_listener = {};  // all have come, and have looked at it
   names_transport_ = rank() == 0 && !roster_.started && options_.log && !options_.hub;
   phase_ = Phase::started;
   steps_ = state.step();
@@ -142,21 +142,21 @@ Result<> Session::Impl::receive_model() {
 Result<> Session::Impl::end_if_over() {
   if (!over()) return {};
   phase_ = Phase::left;
-  (void)world_.control->give_up(std::chrono::seconds(2)).has_value();
+  (void)world_.control->abort(std::chrono::seconds(2)).has_value();
   return fail(Errc::finished, "the run has ended before this peer was one of its members");
 }
 
 // Into a run that is under way: first a neighbour's model, then a place among the members.
 Result<> Session::Impl::catch_up() {
-  recorder_.reset();
-  const Duration patience = options_.exchange.deadlines.join;
-  const Time deadline = clock_.now() + patience;
+  aggregator_.reset();
+  const Duration timeout = options_.exchange.timeouts.join;
+  const Time deadline = clock_.now() + timeout;
   GOSSAMER_TRY(until(For::control, [&] { return over() || elastic_->member() || clock_.now() > deadline; }));
   GOSSAMER_TRY(end_if_over());
   if (!elastic_->member())
     return fail(Errc::timed_out,
                 fmt::format("the members of the run did not take this peer in within {:g} s (deadlines.join)",
-                            seconds(patience)));
+                            seconds(timeout)));
   emit({Event::Kind::joined, rank(),
         fmt::format("member of view {} from round {} on", elastic_->view().number, engine_->next_round())});
   return {};

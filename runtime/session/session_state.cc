@@ -13,7 +13,7 @@ Result<Vector> Session::Impl::save(Vector vector, double rate, Writer& to) {
         Errc::unsupported,
         "an elastic run keeps its state in its members, and cannot save it; use membership.mode: fixed");
   GOSSAMER_TRY_ASSIGN(std::span<float> model, check(vector, layout_.size()));
-  const Turn turn(*this, vector);
+  const StreamGuard turn(*this, vector);
   model_ = model;
   ++common_calls_;
   in_common_call_ = true;
@@ -29,7 +29,7 @@ Result<Vector> Session::Impl::save(Vector vector, double rate, Writer& to) {
     averaged_ = true;
   }
   GOSSAMER_TRY(until(For::control, [this] { return engine_->drained(); }));
-  GOSSAMER_TRY(meet(0, Place::save));
+  GOSSAMER_TRY(meet(0, LaunchInfo::save));
   // Pairs that exchange when they like may have moved this model until the last of them was here.
   if (!exchanges_gradients() && !corrects_later()) model = apply(model);
   {
@@ -38,14 +38,14 @@ Result<Vector> Session::Impl::save(Vector vector, double rate, Writer& to) {
     to.put<std::uint64_t>(peers());
     to.put<std::uint64_t>(engine_->next_round());
     to.put(steps_);
-    to.put(options_.exchange.synchrony.local_steps);  // which set_local_steps() may have changed
-    to.put(options_.exchange.synchrony.local_from);
+    to.put(options_.exchange.synchronization.local_steps);  // which set_local_steps() may have changed
+    to.put(options_.exchange.synchronization.local_sgd_start_step);
     to.put<std::uint8_t>(averaged_);
     if (averaged_) to.array(OnHost<float>(stream_.get(), own_gradient_.span()).span());
     for (const auto& mixer : mixers_) mixer->save(to);
     if (corrects_later()) engine_->save_corrections(to);
   }
-  GOSSAMER_TRY(meet(0, Place::save));  // before any goes on
+  GOSSAMER_TRY(meet(0, LaunchInfo::save));  // before any goes on
   in_common_call_ = false;
   saved_after_ = steps_;
   return to_caller(model);
@@ -69,7 +69,7 @@ Result<> Session::Impl::load(Reader& from) {
   const auto round = from.get<std::uint64_t>();
   const auto steps = from.get<std::uint64_t>();
   const auto local_steps = from.get<std::uint32_t>();
-  const auto local_from = from.get<std::uint64_t>();
+  const auto local_sgd_start_step = from.get<std::uint64_t>();
   averaged_ = from.get<std::uint8_t>() != 0;
   if (averaged_) {
     std::vector<float> average(layout_.size());
@@ -78,8 +78,8 @@ Result<> Session::Impl::load(Reader& from) {
     from_host<float>(stream_.get(), average, own_gradient_.span());
   }
   if (!from.ok() || local_steps == 0) return fail(Errc::corrupt, "the saved state is not complete");
-  options_.exchange.synchrony.local_steps = local_steps;
-  options_.exchange.synchrony.local_from = local_from;
+  options_.exchange.synchronization.local_steps = local_steps;
+  options_.exchange.synchronization.local_sgd_start_step = local_sgd_start_step;
   {
     const auto guard = driver_->lock();
     for (const auto& mixer : mixers_)
@@ -92,13 +92,13 @@ Result<> Session::Impl::load(Reader& from) {
       if (!from.ok()) return fail(Errc::corrupt, "the saved state is not complete");
       outstanding_ = engine_->correction_ready();
     }
-    engine_->go_on(round);
+    engine_->resume(round);
     if (merge_at_) *merge_at_ += round;
   }
   ++common_calls_;
   in_common_call_ = true;
   const bool any_round = engine_->traits().asynchronous;
-  GOSSAMER_TRY_ASSIGN(const std::uint64_t newest, meet(any_round ? 0 : round, Place::load));
+  GOSSAMER_TRY_ASSIGN(const std::uint64_t newest, meet(any_round ? 0 : round, LaunchInfo::load));
   in_common_call_ = false;
   steps_ = steps;
   if (any_round || newest == round) return {};

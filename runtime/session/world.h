@@ -24,14 +24,14 @@ struct SessionWorld {
   // Where other machines can see before the start whether they reach this one, on the network of the
   // payloads.
   std::string host = {};  // empty: at the address of the control plane
-  Doorstep doorstep = {};
+  ProbeListener probe_listener = {};
 
   Duration resend_after = TransportSetup{}.resend_after;
   double enlarged = 1;           // each element of the model stands for so many
   bool verify_replicas = false;  // even if the options do not ask for it
   // May be empty.  The first puts something around the mixer of a part; the second is told of each view that
   // this peer enters.
-  std::function<std::unique_ptr<Mixer>(std::unique_ptr<Mixer>, const LayoutPart&, std::size_t part)>
+  std::function<std::unique_ptr<Mixer>(std::unique_ptr<Mixer>, const Bucket&, std::size_t part)>
       around_mixer;
   std::function<void(const View&)> entered;
 };

@@ -31,9 +31,9 @@ class PartsOfStep final : public StepObserver {
  public:
   using Tell = std::function<Result<>(std::size_t part)>;
 
-  PartsOfStep(std::span<const LayoutPart> parts, Tell needed, Tell ready)
+  PartsOfStep(std::span<const Bucket> parts, Tell needed, Tell ready)
       : parts_(parts), needed_(std::move(needed)), ready_(std::move(ready)) {
-    for (const LayoutPart& part : parts) missing_.push_back(part.layout.size());
+    for (const Bucket& part : parts) missing_.push_back(part.layout.size());
   }
 
   void needs(std::size_t offset, std::size_t count) override {
@@ -54,7 +54,7 @@ class PartsOfStep final : public StepObserver {
   Result<> told() const { return told_; }
 
  private:
-  std::span<const LayoutPart> parts_;
+  std::span<const Bucket> parts_;
   Tell needed_, ready_;
   std::size_t next_ = 0;  // the first part that was not needed yet
   std::vector<std::size_t> missing_;
@@ -78,7 +78,7 @@ RunLength run_length(const TrainerOptions& options, std::size_t peers, std::uint
   return length;
 }
 
-TrainingPeer::TrainingPeer(const RunFile& run, TrainingSetup setup, const Clock& clock, Log& log)
+TrainingPeer::TrainingPeer(const RunConfig& run, TrainingSetup setup, const Clock& clock, Log& log)
     : run_(run),
       setup_(std::move(setup)),
       clock_(clock),
@@ -96,9 +96,9 @@ TrainingPeer::TrainingPeer(const RunFile& run, TrainingSetup setup, const Clock&
 Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
   GOSSAMER_TRY(compose());
   options.exchange = run_;
-  options.agreement = settings_of(run_);
-  options.agreement.push_back({"data", "#" + data_});
-  options.agreement.push_back({"--resume", setup_.resume ? "given" : "not given"});
+  options.config_fields = settings_of(run_);
+  options.config_fields.push_back({"data", "#" + data_});
+  options.config_fields.push_back({"--resume", setup_.resume ? "given" : "not given"});
   options.moves_model = true;
   options.device = setup_.device;
   options.observer = reporter_.get();
@@ -126,7 +126,7 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
   if (done.error().code == Errc::peer_gone && run_.membership.mode == MembershipMode::elastic &&
       setup_.interrupted && setup_.interrupted())
     done = fail(Errc::interrupted, "asked to stop");
-  if (session_) session_->give_up(done.error());
+  if (session_) session_->abort(done.error());
   return done;
 }
 
@@ -142,7 +142,7 @@ Result<> TrainingPeer::compose() {
   task.initialise(run_.seeds.model, initial.span());
   from_host<float>(&stream_, initial.span(), first_model_.span());
   OptimizerOptions optimizer = training.optimizer;
-  if (optimizer.batch_gain == 0) optimizer.batch_gain = batch_gain(run_, peers);
+  if (optimizer.lr_scale == 0) optimizer.lr_scale = lr_scale(run_, peers);
   GOSSAMER_TRY_ASSIGN(optimizer_, make_optimizer(optimizer, task.layout().size(), &stream_));
   if (setup_.around_optimizer) optimizer_ = setup_.around_optimizer(std::move(optimizer_));
   trainer_ = std::make_unique<Trainer>(task, *optimizer_, training.optimizer, training.schedule,
@@ -166,66 +166,66 @@ Result<> TrainingPeer::compose() {
 // Before a peer ends it saves, together with the others.
 bool TrainingPeer::interrupted() {
   const bool asked = setup_.interrupted && setup_.interrupted();
-  return node_.stops(asked, clock_, run_.deadlines.stop) && (!checkpoints_ || checkpoints_->stop());
+  return node_.stops(asked, clock_, run_.timeouts.stop) && (!checkpoints_ || checkpoints_->stop());
 }
 
 // The common start, or that of the part of the run which follows a checkpoint.
 Result<> TrainingPeer::begin() {
-  if (setup_.choose_out) GOSSAMER_TRY(reporter_->share_folder(*session_, setup_.choose_out));
-  const std::string& out = reporter_->folder();
+  if (setup_.choose_out) GOSSAMER_TRY(reporter_->share_directory(*session_, setup_.choose_out));
+  const std::string& out = reporter_->directory();
   if (setup_.checkpoints && run_.checkpoint.wanted() && !out.empty())
     checkpoints_ = std::make_unique<Checkpoints>(run_, out, setup_.task->layout(), data_, clock_, log_);
-  Beginning beginning;
+  ResumePoint resume_point;
   if (setup_.resume) {
     if (node_.leads()) {
-      GOSSAMER_TRY_ASSIGN(beginning,
-                          find_beginning(*session_, run_, out, setup_.task->layout(), data_, log_));
+      GOSSAMER_TRY_ASSIGN(resume_point,
+                          find_resume_point(*session_, run_, out, setup_.task->layout(), data_, log_));
     }
-    GOSSAMER_TRY(node_.share(&beginning));
+    GOSSAMER_TRY(node_.share(&resume_point));
   }
   const bool speaks = session_->rank() == 0 && node_.leads();
-  const bool resumed = beginning.from != Beginning::From::nothing;
-  if (setup_.resume && !resumed && speaks && !session_->newcomer())
+  const bool resumed = resume_point.from != ResumePoint::From::nothing;
+  if (setup_.resume && !resumed && speaks && !session_->joining())
     log_.info("no checkpoint in {}: begins at step 0", out);
   // As far in the run as the peers were, however many they were.
-  const bool steps_count = run_.trainer.steps > 0 || beginning.same_peers;
+  const bool steps_count = run_.trainer.steps > 0 || resume_point.same_peers;
   const std::uint64_t step =
-      steps_count ? beginning.step
-                  : static_cast<std::uint64_t>(std::llround(beginning.epoch * length_.steps_per_epoch));
+      steps_count ? resume_point.step
+                  : static_cast<std::uint64_t>(std::llround(resume_point.epoch * length_.steps_per_epoch));
   if (length_.steps > 0 && step > length_.steps)
     return fail(Errc::invalid_argument,
                 fmt::format("the run in {} was saved after step {}, and now it would end after step {}; set "
                             "more trainer.epochs or trainer.steps",
                             out, step, length_.steps));
-  const std::span<const float> model = beginning.saved.model.span();
-  Reader training(beginning.saved.training), exchange(beginning.saved.exchange);
+  const std::span<const float> model = resume_point.saved.model.span();
+  Reader training(resume_point.saved.training), exchange(resume_point.saved.exchange);
   // Before the folder changes, because another optimizer refuses this.
   if (training.left() > 0) GOSSAMER_TRY(trainer_->load(training));
-  const bool by_itself = beginning.from == Beginning::From::itself;
+  const bool by_itself = resume_point.from == ResumePoint::From::itself;
   const std::uint64_t own_step = trainer_->steps();
-  trainer_->go_to(by_itself ? 0 : step);  // the session counts its own steps until it has loaded its state
+  trainer_->set_step(by_itself ? 0 : step);  // the session counts its own steps until it has loaded its state
   GOSSAMER_TRY(reporter_->begin(
-      *session_, resumed && beginning.same_peers ? std::optional(beginning.step) : std::nullopt));
-  if (beginning.from == Beginning::From::mean)  // which only some peers have; all get it at the start
+      *session_, resumed && resume_point.same_peers ? std::optional(resume_point.step) : std::nullopt));
+  if (resume_point.from == ResumePoint::From::mean)  // which only some peers have; all get it at the start
     from_host(&stream_, model, trainer_->model().first(model.size()));
   // The folder is now this run's, and no peer saves before the common start.
-  if (!beginning.kept.empty()) keep_checkpoints(out, beginning.kept);
+  if (!resume_point.kept.empty()) keep_checkpoints(out, resume_point.kept);
   GOSSAMER_TRY(session_->start(*this));
-  if (resumed && !beginning.same_peers && node_.leads()) remove_files_of_others(out, session_->peers());
+  if (resumed && !resume_point.same_peers && node_.leads()) remove_files_of_others(out, session_->peers());
   if (by_itself) {
     GOSSAMER_TRY(session_->load(exchange));
-    trainer_->go_to(own_step);
+    trainer_->set_step(own_step);
     from_host(&stream_, model, trainer_->model());
   }
   reporter_->started(trainer_->steps());
-  if (beginning.same_peers && training.left() > 0) {
+  if (resume_point.same_peers && training.left() > 0) {
     GOSSAMER_TRY(reporter_->load(training));
     first_loss_ = training.get<double>();
     losses_ = training.get<double>();
   }
   if (resumed && speaks) log_.info("goes on after step {} of {}", trainer_->steps(), length_.steps);
   if (!checkpoints_) return {};
-  GOSSAMER_TRY(checkpoints_->begin(*session_, trainer_->steps(), std::move(beginning.kept)));
+  GOSSAMER_TRY(checkpoints_->begin(*session_, trainer_->steps(), std::move(resume_point.kept)));
   node_.saves();
   return look_ahead();
 }
@@ -303,12 +303,12 @@ Result<> TrainingPeer::train() {
     if (setup_.pace) setup_.pace->begin();
     settling_ = {};
     catches_up_ = run_.trainer.catch_up && lags();
-    if (catches_up_ || !session_->in_parts()) GOSSAMER_TRY(settle());
+    if (catches_up_ || !session_->bucketed()) GOSSAMER_TRY(settle());
     if (setup_.pace && unsettled_ == 0) setup_.pace->whole();
     if (catches_up_)
       trainer_->leave_out_gradient();
-    else if (session_->in_parts())
-      GOSSAMER_TRY(compute_in_parts());
+    else if (session_->bucketed())
+      GOSSAMER_TRY(compute_bucketed());
     else
       compute_whole();
     if (!std::isfinite(last_loss_)) GOSSAMER_TRY(stream_.finish());  // a device may have failed
@@ -362,11 +362,11 @@ bool TrainingPeer::over() {
   return passed >= time;
 }
 
-// Neighbours wait for a peer that is `gap_max` rounds behind them.  One that catches up does so until a round
+// Neighbours wait for a peer that is `max_lag` rounds behind them.  One that catches up does so until a round
 // begins in which they get its model in time: all earlier ones were dropped.
 bool TrainingPeer::lags() {
   const Round before = std::exchange(behind_, session_->stats().behind);
-  return catches_up_ ? before > 0 : behind_ > std::max(1u, run_.synchrony.gap_max / 2);
+  return catches_up_ ? before > 0 : behind_ > std::max(1u, run_.synchronization.max_lag / 2);
 }
 
 // AdaComm (Wang and Joshi, MLSys 2019): far from the optimum, peers may drift; near it they must agree.
@@ -385,7 +385,7 @@ Result<> TrainingPeer::adapt_local_steps() {
   const double now = mean.span()[0];
   if (first_loss_ == 0) first_loss_ = now;
   const double share = first_loss_ > 0 && now > 0 ? std::sqrt(now / first_loss_) : 0;
-  const double steps = std::ceil(share * run_.synchrony.local_steps);
+  const double steps = std::ceil(share * run_.synchronization.local_steps);
   return session_->set_local_steps(static_cast<std::uint32_t>(std::clamp(steps, 1., 1e6)));
 }
 
@@ -408,7 +408,7 @@ void TrainingPeer::record(bool last) {
 
 // The mean overwrites the gradient, which is no longer needed.
 Result<> TrainingPeer::conclude() {
-  const bool wanted = !reporter_->folder().empty() || setup_.to_people;
+  const bool wanted = !reporter_->directory().empty() || setup_.to_people;
   if (!wanted && node_.processes() == 1) return {};
   const std::span<float> model = trainer_->model(), mean = trainer_->gradient();
   // All processes of a node take part.
@@ -429,7 +429,7 @@ void TrainingPeer::compute_whole() {
   if (gradient_scale_ != 1) scale(stream_, static_cast<float>(gradient_scale_), trainer_->gradient());
 }
 
-// With first_layers_first: waits for the exchange of the next part that is not settled.
+// With priority_scheduling: waits for the exchange of the next part that is not settled.
 Result<> TrainingPeer::settle_next() {
   const Time begun = clock_.now();
   const std::size_t part = session_->parts().size() - unsettled_;
@@ -452,9 +452,9 @@ Result<> TrainingPeer::settle() {
 }
 
 // Each part leaves as soon as its gradient is final.
-Result<> TrainingPeer::compute_in_parts() {
+Result<> TrainingPeer::compute_bucketed() {
   const double rate = trainer_->learning_rate();
-  const std::span<const LayoutPart> parts = session_->parts();
+  const std::span<const Bucket> parts = session_->parts();
   std::size_t ready = 0;
   const auto needed = [&](std::size_t part) -> Result<> {
     if (unsettled_ == 0) return {};
@@ -481,9 +481,9 @@ Result<> TrainingPeer::compute_in_parts() {
 // The rest of a step: the update by the optimizer, then the exchange with the neighbours.
 Result<> TrainingPeer::move() {
   const double rate = trainer_->learning_rate();
-  const bool in_parts = !catches_up_ && session_->in_parts();
-  const bool moved = in_parts && !session_->exchanges_gradients();
-  if (in_parts && run_.first_layers_first) unsettled_ = session_->parts().size();
+  const bool bucketed = !catches_up_ && session_->bucketed();
+  const bool moved = bucketed && !session_->exchanges_gradients();
+  if (bucketed && run_.priority_scheduling) unsettled_ = session_->parts().size();
   if (!moved) {
     GOSSAMER_TRY(session_->gradient(vector(trainer_->gradient()), rate));
     unsettled_ > 0 ? trainer_->go_ahead() : trainer_->apply_gradient();

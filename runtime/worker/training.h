@@ -29,9 +29,9 @@ RunLength run_length(const TrainerOptions& options, std::size_t peers, std::uint
                      std::uint64_t task_steps_per_epoch);
 
 // Makes steps take a given time.  Without a Pace, a step takes as long as it computes.
-class Pace {
+class StepThrottle {
  public:
-  virtual ~Pace() = default;
+  virtual ~StepThrottle() = default;
   virtual void begin() = 0;
   // Returns when this share of the step has passed.
   virtual void reach(double share) = 0;
@@ -57,13 +57,13 @@ struct TrainingSetup {
   bool resume = false;       // go on from the newest in `out`, if there is one
   // As in ReporterSetup.
   std::string out;
-  std::function<Result<>(const FolderLock&)> prepare_out;
-  std::function<Result<std::string>()> choose_out;  // Reporter::share_folder(); empty: `out` counts
+  std::function<Result<>(const DirectoryLock&)> prepare_out;
+  std::function<Result<std::string>()> choose_out;  // Reporter::share_directory(); empty: `out` counts
   std::string transport = "";
   bool to_people = false;
   std::function<bool()> interrupted;
   MakeObservers observe = {};
-  std::unique_ptr<Pace> pace;                                                              // may be empty
+  std::unique_ptr<StepThrottle> pace;                                                              // may be empty
   std::function<std::unique_ptr<Optimizer>(std::unique_ptr<Optimizer>)> around_optimizer;  // may be empty
 };
 
@@ -72,7 +72,7 @@ class TrainingPeer final : private ModelState {
   using Join = std::function<Result<std::unique_ptr<Session>>(SessionOptions, Layout)>;
 
   // The references outlive it.
-  TrainingPeer(const RunFile& run, TrainingSetup setup, const Clock& clock, Log& log);
+  TrainingPeer(const RunConfig& run, TrainingSetup setup, const Clock& clock, Log& log);
 
   // Returns when the run has ended for this peer.  The other peers are told why if that is before its time.
   // `options` are completed from the run file.
@@ -92,7 +92,7 @@ class TrainingPeer final : private ModelState {
   // ModelState
   Vector model() override { return vector(trainer_->model()); }
   std::uint64_t step() const override { return trainer_->steps(); }
-  void go_to(std::uint64_t step) override { trainer_->go_to(step); }
+  void set_step(std::uint64_t step) override { trainer_->set_step(step); }
   void save(Writer& writer) const override { trainer_->save(writer); }
   Result<> load(Reader& reader) override { return trainer_->load(reader); }
 
@@ -110,7 +110,7 @@ class TrainingPeer final : private ModelState {
   Result<bool> save_if_due();
   bool interrupted();
   void compute_whole();
-  Result<> compute_in_parts();
+  Result<> compute_bucketed();
   Result<> settle_next();
   Result<> settle();
   bool lags();
@@ -121,7 +121,7 @@ class TrainingPeer final : private ModelState {
   void record(bool last);
   Result<> conclude();
 
-  const RunFile& run_;
+  const RunConfig& run_;
   TrainingSetup setup_;
   const Clock& clock_;
   Log& log_;

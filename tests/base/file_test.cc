@@ -19,17 +19,17 @@ class File : public testing::Test {
   void SetUp() override {
     std::string name = (std::filesystem::temp_directory_path() / "gossamer-file-XXXXXX").string();
     ASSERT_NE(::mkdtemp(name.data()), nullptr);
-    folder_ = name;
+    directory_ = name;
   }
-  void TearDown() override { std::filesystem::remove_all(folder_); }
-  std::string path(const char* name) const { return folder_ + "/" + name; }
-  std::size_t entries(const std::string& folder) const {
+  void TearDown() override { std::filesystem::remove_all(directory_); }
+  std::string path(const char* name) const { return directory_ + "/" + name; }
+  std::size_t entries(const std::string& directory) const {
     std::size_t count = 0;
-    for ([[maybe_unused]] const auto& entry : std::filesystem::directory_iterator(folder)) ++count;
+    for ([[maybe_unused]] const auto& entry : std::filesystem::directory_iterator(directory)) ++count;
     return count;
   }
 
-  std::string folder_;
+  std::string directory_;
 };
 
 TEST_F(File, WhatWasWrittenIsReadBackAndReplacesTheOldFile) {
@@ -41,7 +41,7 @@ TEST_F(File, WhatWasWrittenIsReadBackAndReplacesTheOldFile) {
   EXPECT_EQ(read_file(path("f")).value(), long_bytes);
   ASSERT_TRUE(write_file_atomically(path("f"), std::string_view()));
   EXPECT_EQ(read_file(path("f")).value(), "");
-  EXPECT_EQ(entries(folder_), 1u) << "a temporary file was left behind";
+  EXPECT_EQ(entries(directory_), 1u) << "a temporary file was left behind";
 }
 
 TEST_F(File, AReaderNeverSeesHalfAFile) {
@@ -64,12 +64,12 @@ TEST_F(File, ErrorsNameTheFileTheCauseAndTheRemedy) {
   EXPECT_EQ(missing.error().code, Errc::not_found);
   EXPECT_EQ(missing.error().message,
             "cannot read " + path("missing") + ": no such file or folder; check the path");
-  EXPECT_EQ(read_file(folder_).error().code, Errc::invalid_argument);
+  EXPECT_EQ(read_file(directory_).error().code, Errc::invalid_argument);
   ASSERT_TRUE(write_file_atomically(path("f"), std::string_view("12345")));
   EXPECT_EQ(read_file(path("f"), 4).error().code, Errc::invalid_argument);
   EXPECT_TRUE(read_file(path("f"), 5));
   EXPECT_EQ(write_file_atomically(path("none/f"), std::string_view("x")).error().code, Errc::not_found);
-  EXPECT_EQ(write_file_atomically(folder_, std::string_view("x")).error().code, Errc::invalid_argument);
+  EXPECT_EQ(write_file_atomically(directory_, std::string_view("x")).error().code, Errc::invalid_argument);
   EXPECT_EQ(write_file_atomically(path("f/g"), std::string_view("x")).error().code, Errc::not_found);
 }
 

@@ -9,9 +9,9 @@
 namespace gossamer {
 namespace {
 
-std::vector<std::pair<std::size_t, std::size_t>> ranges(const std::vector<LayoutPart>& parts) {
+std::vector<std::pair<std::size_t, std::size_t>> ranges(const std::vector<Bucket>& parts) {
   std::vector<std::pair<std::size_t, std::size_t>> all;
-  for (const LayoutPart& part : parts) all.emplace_back(part.offset, part.layout.size());
+  for (const Bucket& part : parts) all.emplace_back(part.offset, part.layout.size());
   return all;
 }
 
@@ -50,7 +50,7 @@ TEST(Cut, CoversEveryLayoutWithoutAGapInFewEnoughParts) {
     ASSERT_GE(parts.size(), 1u);
     ASSERT_LE(parts.size(), most);
     std::size_t end = 0, tensors = 0;
-    for (const LayoutPart& part : parts) {
+    for (const Bucket& part : parts) {
       ASSERT_EQ(part.offset, end);
       end += part.layout.size();
       tensors += part.layout.tensors().size();

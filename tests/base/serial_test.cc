@@ -40,7 +40,7 @@ TEST(Serial, EveryTruncationIsNoticed) {
   }
 }
 
-TEST(Serial, AHostileLengthIsRefused) {
+TEST(Serial, AHostileLengthIsRejected) {
   Writer writer;
   writer.put<std::uint64_t>(~0ull);
   Reader reader(writer.view());
@@ -48,7 +48,7 @@ TEST(Serial, AHostileLengthIsRefused) {
   EXPECT_FALSE(reader.ok());
 }
 
-TEST(PayloadHeader, RoundTripsAndRefusesOthers) {
+TEST(PayloadHeader, RoundTripsAndRejectsOthers) {
   PayloadHeader header;
   header.sender = 3;
   header.sequence = 9;

@@ -15,7 +15,7 @@ YamlDocument parsed(std::string_view text) {
 
 std::string message(const Result<>& result) { return result ? "no error" : result.error().message; }
 
-std::string refusal(std::string_view text) {
+std::string rejection(std::string_view text) {
   auto document = YamlDocument::parse(text, "run.yaml");
   return document ? "no error" : document.error().message;
 }
@@ -164,21 +164,21 @@ TEST(Yaml, TheFirstErrorWins) {
 }
 
 TEST(Yaml, SyntaxErrorsCarryLineAndColumn) {
-  EXPECT_EQ(refusal("a: [1, 2\nb: 3\n").substr(0, 21), "run.yaml:2:2: not YAM")
-      << refusal("a: [1, 2\nb: 3\n");
-  EXPECT_EQ(refusal("a: 1\n\tb: 2\n").rfind("run.yaml:2:", 0), 0u) << refusal("a: 1\n\tb: 2\n");
-  EXPECT_EQ(refusal("a: *nothing\n").rfind("run.yaml:1:4: not YAML: ", 0), 0u) << refusal("a: *nothing\n");
-  EXPECT_EQ(refusal(std::string_view("a: \0", 4)), "run.yaml: not a text file; it holds a zero byte");
+  EXPECT_EQ(rejection("a: [1, 2\nb: 3\n").substr(0, 21), "run.yaml:2:2: not YAM")
+      << rejection("a: [1, 2\nb: 3\n");
+  EXPECT_EQ(rejection("a: 1\n\tb: 2\n").rfind("run.yaml:2:", 0), 0u) << rejection("a: 1\n\tb: 2\n");
+  EXPECT_EQ(rejection("a: *nothing\n").rfind("run.yaml:1:4: not YAML: ", 0), 0u) << rejection("a: *nothing\n");
+  EXPECT_EQ(rejection(std::string_view("a: \0", 4)), "run.yaml: not a text file; it holds a zero byte");
 }
 
-TEST(Yaml, DuplicateKeysSecondDocumentsTagsAndMergesAreRefused) {
-  EXPECT_EQ(refusal("a: 1\nb: {x: 1, x: 2}\n"),
+TEST(Yaml, DuplicateKeysSecondDocumentsTagsAndMergesAreRejected) {
+  EXPECT_EQ(rejection("a: 1\nb: {x: 1, x: 2}\n"),
             "run.yaml:2:11: the key `x` occurs twice (first in line 2); keep one");
-  EXPECT_EQ(refusal("a: 1\na: 2\n"), "run.yaml:2:1: the key `a` occurs twice (first in line 1); keep one");
-  EXPECT_EQ(refusal("a: 1\n---\nb: 2\n").substr(0, 11), "run.yaml:2:");
-  EXPECT_NE(refusal("a: !!binary x\n").find("tag"), std::string::npos);
-  EXPECT_NE(refusal("x: &x {a: 1}\ny:\n  <<: *x\n").find("run.yaml:3:3: merge keys"), std::string::npos);
-  EXPECT_NE(refusal("[a, b]: 1\n").find("stands where a key belongs"), std::string::npos);
+  EXPECT_EQ(rejection("a: 1\na: 2\n"), "run.yaml:2:1: the key `a` occurs twice (first in line 1); keep one");
+  EXPECT_EQ(rejection("a: 1\n---\nb: 2\n").substr(0, 11), "run.yaml:2:");
+  EXPECT_NE(rejection("a: !!binary x\n").find("tag"), std::string::npos);
+  EXPECT_NE(rejection("x: &x {a: 1}\ny:\n  <<: *x\n").find("run.yaml:3:3: merge keys"), std::string::npos);
+  EXPECT_NE(rejection("[a, b]: 1\n").find("stands where a key belongs"), std::string::npos);
 }
 
 TEST(Yaml, AliasesAreCopiesAndCannotExplode) {
@@ -193,10 +193,10 @@ TEST(Yaml, AliasesAreCopiesAndCannotExplode) {
     for (int j = 1; j < 10; ++j) bomb += ", " + last;
     bomb += "]\n";
   }
-  EXPECT_NE(refusal(bomb).find("too large"), std::string::npos);
-  EXPECT_NE(refusal("a: &a [*a]\n").find("an alias inside of what it names"), std::string::npos);
-  EXPECT_NE(refusal("a: " + std::string(100'000, '[')), "no error");
-  EXPECT_NE(refusal("a: " + std::string(100'000, '[') + std::string(100'000, ']')), "no error")
+  EXPECT_NE(rejection(bomb).find("too large"), std::string::npos);
+  EXPECT_NE(rejection("a: &a [*a]\n").find("an alias inside of what it names"), std::string::npos);
+  EXPECT_NE(rejection("a: " + std::string(100'000, '[')), "no error");
+  EXPECT_NE(rejection("a: " + std::string(100'000, '[') + std::string(100'000, ']')), "no error")
       << "depth is bounded";
 }
 
@@ -222,7 +222,7 @@ TEST(Yaml, SetGoesOverTheFileAndErrorsNameTheFlag) {
             "--set seed=[1: a list or mapping stands where a key belongs; is a bracket left open?");
 }
 
-TEST(Yaml, AnInapplicableKeyIsRefusedUnlessAHigherLayerSwitchedItOff) {
+TEST(Yaml, AnInapplicableKeyIsRejectedUnlessAHigherLayerSwitchedItOff) {
   auto document = parsed("codec: top-k\nbits: 4\n");
   document.root().text("codec", "");
   document.root().inapplicable("bits", "codec", "belongs to codec qsgd; remove it");

@@ -38,14 +38,14 @@ class Command : public testing::Test {
   void SetUp() override {
     std::string name = (std::filesystem::temp_directory_path() / "gossamer-command-XXXXXX").string();
     ASSERT_NE(::mkdtemp(name.data()), nullptr);
-    folder_ = name;
-    file_ = folder_ + "/small.yaml";
+    directory_ = name;
+    file_ = directory_ + "/small.yaml";
     ASSERT_TRUE(write_file_atomically(
         file_,
         std::string_view(
             "topology: {peers: 3}\ntrainer: {task: quadratic, steps: 2}\ntransport: {kind: loopback}\n")));
   }
-  void TearDown() override { std::filesystem::remove_all(folder_); }
+  void TearDown() override { std::filesystem::remove_all(directory_); }
 
   struct Outcome {
     int code = -1;
@@ -57,7 +57,7 @@ class Command : public testing::Test {
     EXPECT_NE(binary, "") << "meson test passes the path of the command";
     Outcome outcome;
     std::FILE* pipe = ::popen(
-        ("cd '" + folder_ + "' && " + environment + " '" + binary + "' " + arguments + " 2>&1").c_str(), "r");
+        ("cd '" + directory_ + "' && " + environment + " '" + binary + "' " + arguments + " 2>&1").c_str(), "r");
     if (pipe == nullptr) return outcome;
     char piece[4096];
     for (std::size_t got; (got = std::fread(piece, 1, sizeof piece, pipe)) > 0;)
@@ -73,7 +73,7 @@ class Command : public testing::Test {
     EXPECT_NE(outcome.output.find(part), std::string::npos) << arguments << "\n" << outcome.output;
   }
 
-  std::string folder_, file_;
+  std::string directory_, file_;
 };
 
 TEST_F(Command, TellsItsVersionAndItsHelp) {
@@ -83,7 +83,7 @@ TEST_F(Command, TellsItsVersionAndItsHelp) {
 }
 
 TEST_F(Command, APartThatWasNotBuiltIsNamedWithItsRemedy) {
-  std::filesystem::copy_file(variable("COMMAND_UNDER_TEST"), folder_ + "/gossamer");
+  std::filesystem::copy_file(variable("COMMAND_UNDER_TEST"), directory_ + "/gossamer");
   const std::string alone = "/dev/null; ./gossamer simulate small.yaml";
   const Outcome outcome = gossamer("--version > " + alone);
   EXPECT_EQ(outcome.code, 7) << outcome.output;
@@ -108,11 +108,11 @@ TEST_F(Command, BadRunFilesAndVariablesEndWithTheDocumentedCode) {
   expect("run small.yaml --set trainer.epocs=3", 2, "did you mean `GOSSAMER_SEED`?", "GOSSAMER_SED=3");
   expect("run small.yaml", 2, "GOSSAMER_LOG: `loud` is no level", "GOSSAMER_LOG=loud");
   expect("run small.yaml --quiet --verbose", 2, "contradict");
-  ASSERT_TRUE(write_file_atomically(folder_ + "/bad.yaml", std::string_view("trainer:\n  task: mpl\n")));
+  ASSERT_TRUE(write_file_atomically(directory_ + "/bad.yaml", std::string_view("trainer:\n  task: mpl\n")));
   expect("run bad.yaml", 2, "bad.yaml:2:9: trainer.task: `mpl` is not known here; did you mean `mlp`?");
 }
 
-TEST_F(Command, ACommandForPeersIsRefusedWithTheRemedy) {
+TEST_F(Command, ACommandForPeersIsRejectedWithTheRemedy) {
   expect("run --", 2, "there is no command after --");
   expect("run --peers 2 sh train.sh", 2,
          "unknown argument train.sh; the command of the peers comes after --");
@@ -135,23 +135,23 @@ TEST_F(Command, APeerNeedsToKnowItsPlace) {
          "joins the threads of one process");
 }
 
-TEST_F(Command, AFolderThatHoldsSomethingIsRefused) {
-  std::filesystem::create_directory(folder_ + "/out");
-  ASSERT_TRUE(write_file_atomically(folder_ + "/out/notes", std::string_view("mine")));
+TEST_F(Command, ADirectoryThatHoldsSomethingIsRejected) {
+  std::filesystem::create_directory(directory_ + "/out");
+  ASSERT_TRUE(write_file_atomically(directory_ + "/out/notes", std::string_view("mine")));
   expect("run small.yaml --out out", 2,
          "the output folder out is not empty; name another with --out, or write over it with --force");
-  EXPECT_FALSE(std::filesystem::exists(folder_ + "/out/run.yaml"));
-  ASSERT_TRUE(write_file_atomically(folder_ + "/out/peer-9.jsonl", std::string_view("old")));
-  const auto lock = FolderLock::take(folder_ + "/out");
+  EXPECT_FALSE(std::filesystem::exists(directory_ + "/out/run.yaml"));
+  ASSERT_TRUE(write_file_atomically(directory_ + "/out/peer-9.jsonl", std::string_view("old")));
+  const auto lock = DirectoryLock::take(directory_ + "/out");
   ASSERT_TRUE(lock && prepare_output(*lock, true));
-  EXPECT_TRUE(std::filesystem::exists(folder_ + "/out/notes")) << "not a run's";
-  EXPECT_FALSE(std::filesystem::exists(folder_ + "/out/peer-9.jsonl")) << "of an earlier run";
-  EXPECT_EQ(FolderLock::take(file_).error().code, Errc::invalid_argument);
+  EXPECT_TRUE(std::filesystem::exists(directory_ + "/out/notes")) << "not a run's";
+  EXPECT_FALSE(std::filesystem::exists(directory_ + "/out/peer-9.jsonl")) << "of an earlier run";
+  EXPECT_EQ(DirectoryLock::take(file_).error().code, Errc::invalid_argument);
 }
 
-TEST_F(Command, AFolderOfRunsIsNoRunToWatch) {
-  std::filesystem::create_directories(folder_ + "/all/one");
-  ASSERT_TRUE(write_file_atomically(folder_ + "/all/one/peer-0.jsonl", std::string_view("")));
+TEST_F(Command, ADirectoryOfRunsIsNoRunToWatch) {
+  std::filesystem::create_directories(directory_ + "/all/one");
+  ASSERT_TRUE(write_file_atomically(directory_ + "/all/one/peer-0.jsonl", std::string_view("")));
   expect("watch all/one", 5, "has ended before its time");
   expect("watch all", 3, "no run that can be watched");
 }
@@ -178,10 +178,10 @@ TEST_F(Command, DoctorSpeaksToPeopleAndToPrograms) {
 
 // With a stand-in for the CUDA driver, on a stored machine.
 TEST_F(Command, DoctorShowsTheGpuOfAPeerAndWhatItLacks) {
-  std::filesystem::create_symlink(FAKE_CUDA_DRIVER, folder_ + "/libcuda.so.1");
+  std::filesystem::create_symlink(FAKE_CUDA_DRIVER, directory_ + "/libcuda.so.1");
   const Outcome json =
       gossamer("doctor --json",
-               fmt::format("LD_LIBRARY_PATH={}:{} HWLOC_XMLFILE={}", folder_, variable("LD_LIBRARY_PATH"),
+               fmt::format("LD_LIBRARY_PATH={}:{} HWLOC_XMLFILE={}", directory_, variable("LD_LIBRARY_PATH"),
                            variable("SOURCE_ROOT") + "/tests/cli/machines/dgx-h100.xml"));
   const auto all = nlohmann::json::parse(json.output, nullptr, false);
   ASSERT_FALSE(all.is_discarded()) << json.output;
@@ -205,7 +205,7 @@ class RunCommand : public Command {
   RunArguments arguments(const std::string& out) const {
     RunArguments all;
     all.file = file_;
-    all.out = folder_ + "/" + out;
+    all.out = directory_ + "/" + out;
     all.quiet = true;
     all.overrides.environment = Environment{};
     return all;
@@ -229,7 +229,7 @@ TEST_F(RunCommand, StartsEveryPeerOnceAndLeavesTheResolvedRun) {
   EXPECT_EQ(ranks, (std::set<PeerId>{0, 1, 2}));
   EXPECT_EQ(hubs.size(), 1u) << "all meet at one hub";
   EXPECT_FALSE(hubs.contains(nullptr));
-  const auto resolved = load_run_file(folder_ + "/a/run.yaml", {.environment = Environment{}});
+  const auto resolved = load_run_config(directory_ + "/a/run.yaml", {.environment = Environment{}});
   ASSERT_TRUE(resolved) << resolved.error().message;
   EXPECT_EQ(resolved->name, "small") << "the name is that of the first file";
   EXPECT_EQ(resolved->topology.peers, 3u);
@@ -286,18 +286,18 @@ TEST(Pages, EveryExitCodeIsDocumentedInTheWordsOfTheCommand) {
     EXPECT_NE(text.find("`" + std::string(reserved) + "`"), std::string::npos) << reserved;
 }
 
-TEST(Pages, TheKeysOfTheRunFilePageAreThoseOfTheCode) {
+TEST(Pages, TheKeysOfTheRunConfigPageAreThoseOfTheCode) {
   EXPECT_NE(page("run-file.md").find(options_as_markdown()), std::string::npos)
       << "the tables are out of date; write the output of `gossamer keys` between the two comments "
          "`keys` of docs/run-file.md";
 }
 
-TEST(Pages, TheExampleOfTheRunFilePageIsARun) {
+TEST(Pages, TheExampleOfTheRunConfigPageIsARun) {
   const std::string text = page("run-file.md");
   const std::size_t begin = text.find("```yaml\n"), end = text.find("```", begin + 8);
   ASSERT_NE(end, std::string::npos);
   const auto run =
-      parse_run_file(text.substr(begin + 8, end - begin - 8), "run-file.md", {.environment = Environment{}});
+      parse_run_config(text.substr(begin + 8, end - begin - 8), "run-file.md", {.environment = Environment{}});
   ASSERT_TRUE(run) << run.error().message;
   EXPECT_EQ(run->algorithm, "choco-sgd");
 }

@@ -31,8 +31,8 @@ TEST(Hosts, AreNamedOnTheCommandLine) {
 }
 
 TEST(Hosts, AreReadFromAFile) {
-  const test::TempDir folder;
-  const std::string file = folder / "machines";
+  const test::TempDir directory;
+  const std::string file = directory / "machines";
   ASSERT_TRUE(write_file_atomically(
       file, std::string_view("# the first rack\nn1 slots=4 max_slots=8\n\nn2:2  # half of it\nn3 slots=1")));
   EXPECT_EQ(hosts_in(file), "n1 4, n2 2, n3 1");
@@ -48,23 +48,23 @@ TEST(Hosts, AMistakeIsExplained) {
 }
 
 TEST(Hosts, AreThoseOfTheRunThatGoesOn) {
-  const test::TempDir folder;
+  const test::TempDir directory;
   const auto again = [&](std::optional<std::size_t> peers) {
-    auto hosts = hosts_of_run(folder.path(), &peers);
+    auto hosts = hosts_of_run(directory.path(), &peers);
     if (!hosts) return hosts.error().message;
     if (!hosts->empty()) share_peers(*hosts, *peers);
     return to_text(*hosts);
   };
   EXPECT_EQ(again({}), "");
-  ASSERT_TRUE(remember_hosts(folder.path(), {{"n1", 3}, {"fe80::1", 1}}));
+  ASSERT_TRUE(remember_hosts(directory.path(), {{"n1", 3}, {"fe80::1", 1}}));
   EXPECT_EQ(again({}), " on n1 (0 to 2), fe80::1 (3)");
   EXPECT_EQ(again(2), " on n1 (0), fe80::1 (1)") << "--peers";
-  ASSERT_TRUE(remember_hosts(folder.path(), {}));
+  ASSERT_TRUE(remember_hosts(directory.path(), {}));
   EXPECT_EQ(again({}), "") << "a run without hosts follows";
 }
 
 TEST(Orders, ArriveAsTheyWere) {
-  const Order order{.what = Order::What::launch,
+  const LaunchRequest order{.what = LaunchRequest::What::launch,
                     .environment = {{"NAME", "not UTF-8: \xff\n"}},
                     .arguments = {{"a", ""}, {"b"}},
                     .first = 7,
@@ -72,16 +72,16 @@ TEST(Orders, ArriveAsTheyWere) {
   int ends[2];
   ASSERT_EQ(::pipe(ends), 0);
   ASSERT_TRUE(write_all(ends[1], pack(order) + "next", "pipe"));
-  const auto read = read_order(ends[0]);
+  const auto read = read_launch_request(ends[0]);
   ASSERT_TRUE(read) << read.error().message;
   EXPECT_EQ(pack(*read), pack(order));
   EXPECT_EQ(read->environment, order.environment);
   char rest[8];
   EXPECT_EQ(::read(ends[0], rest, sizeof rest), 4) << "what follows is left alone";
   ASSERT_TRUE(write_all(ends[1], "0.0.1 5\n", "pipe"));
-  EXPECT_EQ(read_order(ends[0]).error().code, Errc::version);
+  EXPECT_EQ(read_launch_request(ends[0]).error().code, Errc::version);
   ::close(ends[1]);
-  EXPECT_FALSE(read_order(ends[0])) << "nothing comes any more";
+  EXPECT_FALSE(read_launch_request(ends[0])) << "nothing comes any more";
   ::close(ends[0]);
 }
 

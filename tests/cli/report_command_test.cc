@@ -21,11 +21,11 @@ using test::sample_run;
 using test::TempDir;
 using testing::HasSubstr;
 
-void leave(const ReportRun& run, const std::string& folder) {
-  std::filesystem::create_directories(folder);
-  ASSERT_TRUE(write_summary(folder + "/summary.json", run.summary));
+void leave(const ReportRun& run, const std::string& directory) {
+  std::filesystem::create_directories(directory);
+  ASSERT_TRUE(write_summary(directory + "/summary.json", run.summary));
   for (const PeerSummary& peer : run.summary.peers) {
-    auto writer = RecordWriter::open(folder + "/" + record_file_name(peer.peer));
+    auto writer = RecordWriter::open(directory + "/" + record_file_name(peer.peer));
     ASSERT_TRUE(writer);
     for (const IntervalRecord& record : run.records) {
       if (record.peer == peer.peer) {
@@ -33,22 +33,22 @@ void leave(const ReportRun& run, const std::string& folder) {
       }
     }
   }
-  put(folder + "/run.yaml", run.run_yaml);
-  put(folder + "/topology.svg", "<svg xmlns=\"http://www.w3.org/2000/svg\"><circle r=\"1\"/></svg>");
-  put(folder + "/peer-x.jsonl", "not records\n");
-  put(folder + "/peer-0.log", "not records\n");
+  put(directory + "/run.yaml", run.run_yaml);
+  put(directory + "/topology.svg", "<svg xmlns=\"http://www.w3.org/2000/svg\"><circle r=\"1\"/></svg>");
+  put(directory + "/peer-x.jsonl", "not records\n");
+  put(directory + "/peer-0.log", "not records\n");
 }
 
 TEST(ReportCommand, ReadsWhatRunsLeaveBehind) {
   const TempDir dir;
   leave(sample_run("", 3, 20), dir / "dense");
   leave(sample_run("", 3, 20, 0.01), dir / "sparse");
-  const auto run = read_run_folder(dir / "sparse/");
+  const auto run = read_output_dir(dir / "sparse/");
   ASSERT_TRUE(run) << run.error().message;
   EXPECT_EQ(run->records.size(), 60u);
   EXPECT_EQ(run->run_yaml, "algorithm: d-psgd\n");
 
-  const auto answer = make_report({.folders = {dir / "dense", dir / "sparse"}, .output = dir / "out.html"});
+  const auto answer = make_report({.directories = {dir / "dense", dir / "sparse"}, .output = dir / "out.html"});
   ASSERT_TRUE(answer) << answer.error().message;
   EXPECT_THAT(answer->table, HasSubstr("\ndense"));
   EXPECT_THAT(answer->table, HasSubstr("10.0 kB         1.00 %"));
@@ -59,30 +59,30 @@ TEST(ReportCommand, ReadsWhatRunsLeaveBehind) {
   EXPECT_THAT(page, HasSubstr("data-name=\"sparse\""));
 }
 
-TEST(ReportCommand, AFolderOfRunsStandsForThem) {
+TEST(ReportCommand, ADirectoryOfRunsStandsForThem) {
   const TempDir dir;
   leave(sample_run("", 1, 5), dir / "b");
   leave(sample_run("", 1, 5), dir / "a");
-  const auto answer = make_report({.folders = {dir.path()}});
+  const auto answer = make_report({.directories = {dir.path()}});
   ASSERT_TRUE(answer) << answer.error().message;
   EXPECT_EQ(answer->page, dir / "report.html");
   EXPECT_LT(answer->table.find("\na "), answer->table.find("\nb "));
   leave(sample_run("", 1, 5), dir / "b/a");
-  const auto twice = make_report({.folders = {dir / "a", dir / "b/a", dir / "a"}, .output = dir / "r.html"});
+  const auto twice = make_report({.directories = {dir / "a", dir / "b/a", dir / "a"}, .output = dir / "r.html"});
   ASSERT_TRUE(twice);
   EXPECT_THAT(twice->table, HasSubstr("/a "));
 }
 
 TEST(ReportCommand, SaysWhatIsMissing) {
   const TempDir dir;
-  EXPECT_EQ(make_report({.folders = {dir / "no"}}).error().code, Errc::not_found);
-  EXPECT_THAT(make_report({.folders = {dir.path()}}).error().message,
+  EXPECT_EQ(make_report({.directories = {dir / "no"}}).error().code, Errc::not_found);
+  EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message,
               HasSubstr("name a folder that `gossamer run` wrote"));
   put(dir / "peer-0.jsonl", "");
-  EXPECT_THAT(make_report({.folders = {dir.path()}}).error().message, HasSubstr("no row of a peer yet"));
+  EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message, HasSubstr("no row of a peer yet"));
   put(dir / "summary.json", "{");
-  EXPECT_EQ(make_report({.folders = {dir.path()}}).error().code, Errc::corrupt);
-  EXPECT_THAT(make_report({.folders = {dir.path()}}).error().message, HasSubstr("summary.json: "));
+  EXPECT_EQ(make_report({.directories = {dir.path()}}).error().code, Errc::corrupt);
+  EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message, HasSubstr("summary.json: "));
 }
 
 TEST(ReportCommand, ARunWithoutASummaryIsShownAsFarAsItCame) {
@@ -91,7 +91,7 @@ TEST(ReportCommand, ARunWithoutASummaryIsShownAsFarAsItCame) {
   leave(sample_run("", 2, 5), dir / "stopped");
   std::filesystem::remove(dir / "stopped/summary.json");
   put(dir / "stopped/run.yaml", "algorithm: choco-sgd\ntopology: {family: ring, peers: 2}\n");
-  const auto answer = make_report({.folders = {dir.path()}});
+  const auto answer = make_report({.directories = {dir.path()}});
   ASSERT_TRUE(answer) << answer.error().message;
   EXPECT_THAT(answer->table,
               testing::ContainsRegex("\nstopped, not ended +- +90.00 % +0.2 +- +5.00 kB +- +5.01 s"));

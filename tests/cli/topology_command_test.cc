@@ -20,13 +20,13 @@ namespace {
 class TopologyCommand : public ::testing::Test {
  protected:
   TopologyCommand()
-      : folder_(std::filesystem::temp_directory_path() /
+      : directory_(std::filesystem::temp_directory_path() /
                 ("gossamer-topology-command-" + std::to_string(getpid()))) {
-    std::filesystem::create_directories(folder_);
+    std::filesystem::create_directories(directory_);
   }
-  ~TopologyCommand() override { std::filesystem::remove_all(folder_); }
+  ~TopologyCommand() override { std::filesystem::remove_all(directory_); }
 
-  std::string path(const std::string& name) const { return (folder_ / name).string(); }
+  std::string path(const std::string& name) const { return (directory_ / name).string(); }
   std::string read(const std::string& name) const {
     std::ostringstream text;
     text << std::ifstream(path(name)).rdbuf();
@@ -46,7 +46,7 @@ class TopologyCommand : public ::testing::Test {
     return code;
   }
 
-  std::filesystem::path folder_;
+  std::filesystem::path directory_;
   std::string out_, err_;
 };
 
@@ -89,10 +89,10 @@ TEST_F(TopologyCommand, ChecksSayOfEveryAlgorithmWhatARunOnThatTopologySays) {
     EXPECT_EQ(said.size(), algorithms().size());
     for (const Algorithm& algorithm : algorithms()) {
       const std::string word(algorithm.name);
-      const auto run_file = parse_run_file("{algorithm: " + word + ", trainer: {task: quadratic}}", "run",
+      const auto run_config = parse_run_config("{algorithm: " + word + ", trainer: {task: quadratic}}", "run",
                                            {.sets = {{"topology.file", file}}, .environment = Environment{}});
-      ASSERT_TRUE(run_file) << run_file.error().message;
-      const auto starts = check_parts(*run_file);
+      ASSERT_TRUE(run_config) << run_config.error().message;
+      const auto starts = check_parts(*run_config);
       EXPECT_EQ(said[word]["fits"], starts.has_value()) << word << " on " << name;
       EXPECT_EQ(said[word]["reason"], starts ? "" : starts.error().message) << word << " on " << name;
       accepted[word] += starts.has_value();
@@ -121,7 +121,7 @@ TEST_F(TopologyCommand, DrawsAndLeavesNoHalfFile) {
   EXPECT_EQ(run({"draw", path("big.yaml"), "-o", path("big.svg")}), 2);
   EXPECT_FALSE(std::filesystem::exists(path("big.svg")));
   std::size_t files = 0;
-  for ([[maybe_unused]] const auto& entry : std::filesystem::directory_iterator(folder_)) ++files;
+  for ([[maybe_unused]] const auto& entry : std::filesystem::directory_iterator(directory_)) ++files;
   EXPECT_EQ(files, 3u) << "a temporary file was left behind";
 }
 
@@ -156,7 +156,7 @@ TEST_F(TopologyCommand, DesignsForANetworkAndDrawsItsRacks) {
   EXPECT_NE(err_.find("peer 6"), std::string::npos) << err_;
 }
 
-TEST_F(TopologyCommand, RefusesWithTheDocumentedExitCodeAndARemedy) {
+TEST_F(TopologyCommand, RejectsWithTheDocumentedExitCodeAndARemedy) {
   EXPECT_EQ(run({"make", "hypercube", "--peers", "6", "-o", path("x.yaml")}), 2);
   EXPECT_NE(err_.find("4 or 8"), std::string::npos) << err_;
   EXPECT_FALSE(std::filesystem::exists(path("x.yaml")));

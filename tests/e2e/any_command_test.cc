@@ -23,7 +23,7 @@ TEST(AnyCommand, PeersFindTheirPlaceAndTheSettingsInTheirEnvironment) {
                        "--set",   "seed=4",
                        "--",      "sh",
                        "-c",      "env > $1/$GOSSAMER_RANK",
-                       "--quiet", scratch.folder()};
+                       "--quiet", scratch.directory()};
   const Ended end = gossamer(words, scratch, {{"GOSSAMER_SEED", "3"}, {"GOSSAMER_OVERLAP", "delayed"}});
   ASSERT_EQ(end.code, 0) << end.err;
   EXPECT_FALSE(std::filesystem::exists(scratch / "out")) << "the peers make it";
@@ -82,9 +82,9 @@ try:
 except KeyboardInterrupt:
     print('saved what there is', file=sys.stderr)
 )");
-  Process run({"run", "--peers", "2", "--", kPython, script, scratch.folder()}, scratch);
+  Process run({"run", "--peers", "2", "--", kPython, script, scratch.directory()}, scratch);
   for (const char* worker : {"00", "01", "10", "11"})
-    ASSERT_TRUE(eventually(kPatience, [&] { return std::filesystem::exists(scratch / worker); }))
+    ASSERT_TRUE(eventually(kTimeout, [&] { return std::filesystem::exists(scratch / worker); }))
         << run.err();
   EXPECT_EQ(processes_with(script).size(), 7u) << "the launcher, two peers with two workers each";
   run.send(SIGINT);
@@ -127,7 +127,7 @@ TEST(AnyCommand, AnElasticRunStartsAPeerAgain) {
                 "--set", "membership.restart_after=10 ms", "--", "sh", "-c",
                 "if [ $GOSSAMER_RANK = 0 ]; then until [ -e $0/again ]; do sleep 0.02; done\n"
                 "elif [ -e $0/once ]; then touch $0/again; else touch $0/once; kill -9 $$; fi",
-                scratch.folder()},
+                scratch.directory()},
                scratch);
   EXPECT_EQ(end.code, 0) << end.err;
   EXPECT_NE(end.err.find("peer 1 was killed by signal 9 (Killed); it is started again"), std::string::npos)
@@ -136,15 +136,15 @@ TEST(AnyCommand, AnElasticRunStartsAPeerAgain) {
 
 TEST(AnyCommand, APeerThatLinuxKillsForLackOfMemoryIsNamedSo) {
   const Scratch scratch;
-  const std::string folder = "/sys/fs/cgroup/memory/gossamer-" + std::to_string(::getpid());
+  const std::string directory = "/sys/fs/cgroup/memory/gossamer-" + std::to_string(::getpid());
   std::error_code error;
-  if (!std::filesystem::create_directory(folder, error))
-    GTEST_SKIP() << "needs the right to limit memory (cgroup v1): " << folder << ": " << error.message();
+  if (!std::filesystem::create_directory(directory, error))
+    GTEST_SKIP() << "needs the right to limit memory (cgroup v1): " << directory << ": " << error.message();
   const Ended end = gossamer(
       {"run", "--peers", "1", "--", "sh", "-c",
-       "echo 20M > $0/memory.limit_in_bytes; echo $$ > $0/cgroup.procs; exec tail /dev/zero", folder},
+       "echo 20M > $0/memory.limit_in_bytes; echo $$ > $0/cgroup.procs; exec tail /dev/zero", directory},
       scratch);
-  std::filesystem::remove(folder, error);
+  std::filesystem::remove(directory, error);
   EXPECT_EQ(end.code, 5) << end.err;
   EXPECT_NE(end.err.find("peer 0 was killed by signal 9 (Killed); since the run began, Linux has killed "),
             std::string::npos)

@@ -67,7 +67,7 @@ TEST(BenchExchange, MeasuresOursBesideWhatThisBuildCanCompareItWith) {
   EXPECT_EQ(report["others"].empty(), report["not_measured"].size() == 2) << run.out;
 }
 
-TEST(BenchExchange, RefusesANumberThatIsNone) {
+TEST(BenchExchange, RejectsANumberThatIsNone) {
   Scratch scratch;
   const Ended run = gossamer({"bench", "exchange", "--parameters", "many"}, scratch);
   EXPECT_EQ(run.code, 2);
@@ -154,7 +154,7 @@ TEST(BenchTransport, MeasuresMemoryOfADevice) {
   words.insert(words.end(), {"--sizes", "1048576", "--json", "--wires", "loopback,libfabric-shm", "--memory",
                              "cuda", "--staged"});
   const Ended run = gossamer(words, scratch,
-                             {{"LD_LIBRARY_PATH", scratch.folder() + (path ? std::string(":") + path : "")}});
+                             {{"LD_LIBRARY_PATH", scratch.directory() + (path ? std::string(":") + path : "")}});
   ASSERT_EQ(run.code, 0) << run.err;
   const auto report = nlohmann::json::parse(run.out);
   EXPECT_EQ(report["memory"], "cuda");
@@ -172,7 +172,7 @@ TEST(BenchTransport, MeasuresMemoryOfADevice) {
   EXPECT_GE(rows.size() + report["not_measured"].size(), 2u) << run.out;
 }
 
-TEST(BenchTransport, RefusesAWireThatDoesNotExist) {
+TEST(BenchTransport, RejectsAWireThatDoesNotExist) {
   Scratch scratch;
   Words words = kQuick;
   words.insert(words.end(), {"--wires", "pigeon"});

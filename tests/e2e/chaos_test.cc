@@ -86,8 +86,8 @@ TEST_P(Chaos, TheLivingGoOnAtTheirPaceToTheSameLoss) {
                        "report: {interval_steps: 1, evaluate_every_epochs: 0}\n"
                        "deadlines: {heartbeat: 300 ms, silence: 1 s, join: 30 s}\n");
   const std::string out = scratch / "out";
-  const auto words = [&](const std::string& folder, Words sets) {
-    Words all = {"run", file, "--out", folder};
+  const auto words = [&](const std::string& directory, Words sets) {
+    Words all = {"run", file, "--out", directory};
     sets.insert(sets.end(), GetParam().sets.begin(), GetParam().sets.end());
     for (const std::string& set : sets) {
       all.push_back("--set");
@@ -103,7 +103,7 @@ TEST_P(Chaos, TheLivingGoOnAtTheirPaceToTheSameLoss) {
   Process run(
       words(out, {"membership={mode: elastic, restarts: 100000, restart_after: 1 s}", "trainer.pace=100 ms"}),
       scratch);
-  ASSERT_TRUE(eventually(kPatience, [&] {
+  ASSERT_TRUE(eventually(kTimeout, [&] {
     return names_in(out).size() > kPeers && !contents(out + "/peer-0.jsonl").empty();
   })) << run.err();
 

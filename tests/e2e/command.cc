@@ -73,12 +73,12 @@ Scratch::Scratch() {
     ADD_FAILURE() << "no temporary folder";
     std::abort();
   }
-  folder_ = name;
+  directory_ = name;
 }
 
 Scratch::~Scratch() {
   std::error_code ignored;
-  fs::remove_all(folder_, ignored);
+  fs::remove_all(directory_, ignored);
 }
 
 std::string Scratch::file(const std::string& name, const std::string& text) const {
@@ -86,11 +86,11 @@ std::string Scratch::file(const std::string& name, const std::string& text) cons
   return *this / name;
 }
 
-Process::Process(const Words& arguments, const Scratch& folder, const Variables& variables)
+Process::Process(const Words& arguments, const Scratch& directory, const Variables& variables)
     : begun_(std::chrono::steady_clock::now()) {
   static int count = 0;
-  const std::string base = folder / ("printed-" + std::to_string(count++));
-  folder_ = folder.folder();
+  const std::string base = directory / ("printed-" + std::to_string(count++));
+  directory_ = directory.directory();
   out_ = base + ".out";
   err_ = base + ".err";
   std::vector<std::string> words = {variable("COMMAND_UNDER_TEST")};
@@ -101,7 +101,7 @@ Process::Process(const Words& arguments, const Scratch& folder, const Variables&
   const int nothing = ::open("/dev/null", O_RDONLY | O_CLOEXEC);
   const int out = ::open(out_.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
   const int err = ::open(err_.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
-  const char* const where = folder.folder().c_str();
+  const char* const where = directory.directory().c_str();
   pid_ = ::fork();
   if (pid_ == 0) {
     ::setpgid(0, 0);  // a terminal's Ctrl-C reaches only the test, which decides what to kill
@@ -124,17 +124,17 @@ void Process::send(int signal) const { EXPECT_EQ(::kill(pid_, signal), 0); }
 
 std::string Process::err() const { return text_of(err_); }
 
-bool Process::says(const std::string& text, Duration patience) const {
-  return eventually(patience, [&] { return err().find(text) != std::string::npos; });
+bool Process::says(const std::string& text, Duration timeout) const {
+  return eventually(timeout, [&] { return err().find(text) != std::string::npos; });
 }
 
-Ended Process::wait(Duration patience) {
+Ended Process::wait(Duration timeout) {
   Ended ended;
   int status = 0;
-  const bool in_time = eventually(patience, [&] { return ::waitpid(pid_, &status, WNOHANG) == pid_; });
+  const bool in_time = eventually(timeout, [&] { return ::waitpid(pid_, &status, WNOHANG) == pid_; });
   std::string where;
   if (!in_time) {
-    where = whereabouts(folder_);
+    where = whereabouts(directory_);
     ended.late = true;
     ::kill(pid_, SIGKILL);
     ::waitpid(pid_, &status, 0);
@@ -145,14 +145,14 @@ Ended Process::wait(Duration patience) {
   ended.signal = WIFSIGNALED(status) ? WTERMSIG(status) : 0;
   ended.out = text_of(out_);
   ended.err = text_of(err_);
-  EXPECT_FALSE(ended.late) << "still running after " << seconds(patience) << " s; it had said:\n"
+  EXPECT_FALSE(ended.late) << "still running after " << seconds(timeout) << " s; it had said:\n"
                            << ended.err << "\nwhere it and its peers were:\n"
                            << where;
   return ended;
 }
 
-Ended gossamer(const Words& arguments, const Scratch& folder, const Process::Variables& variables) {
-  return Process(arguments, folder, variables).wait();
+Ended gossamer(const Words& arguments, const Scratch& directory, const Process::Variables& variables) {
+  return Process(arguments, directory, variables).wait();
 }
 
 Words run_of(const std::string& file, const std::string& out, const Words& sets) {
@@ -191,10 +191,10 @@ std::vector<Json> rows(const std::string& out, std::size_t peer) {
   return result;
 }
 
-std::vector<std::string> names_in(const std::string& folder) {
+std::vector<std::string> names_in(const std::string& directory) {
   std::vector<std::string> names;
   std::error_code error;
-  for (const auto& entry : fs::directory_iterator(folder, error))
+  for (const auto& entry : fs::directory_iterator(directory, error))
     names.push_back(entry.path().filename().string());
   std::sort(names.begin(), names.end());
   return names;
@@ -235,8 +235,8 @@ std::set<std::string> listening(const std::string& text) {
   return addresses;
 }
 
-bool nobody_left(const std::string& text, Duration patience) {
-  return eventually(patience, [&] { return processes_with(text).empty(); });
+bool nobody_left(const std::string& text, Duration timeout) {
+  return eventually(timeout, [&] { return processes_with(text).empty(); });
 }
 
 Port::Port(bool listens) {
@@ -255,12 +255,12 @@ std::string whereabouts(const std::string& text) {
   };
   std::string all;
   for (const pid_t pid : processes_with(text)) {
-    const fs::path folder = "/proc/" + std::to_string(pid);
-    std::string command = text_of(folder / "cmdline");
+    const fs::path directory = "/proc/" + std::to_string(pid);
+    std::string command = text_of(directory / "cmdline");
     std::replace(command.begin(), command.end(), '\0', ' ');
     all += "process " + std::to_string(pid) + ": " + command + "\n";
     std::error_code error;
-    for (const auto& thread : fs::directory_iterator(folder / "task", error)) {
+    for (const auto& thread : fs::directory_iterator(directory / "task", error)) {
       const std::string stat = text_of(thread.path() / "stat");
       const std::size_t state = stat.rfind(')');
       all += "  " + line(thread.path() / "comm") + ": state" +
@@ -271,8 +271,8 @@ std::string whereabouts(const std::string& text) {
   return all.empty() ? "there are no such processes" : all;
 }
 
-bool eventually(Duration patience, const std::function<bool()>& holds) {
-  const auto until = std::chrono::steady_clock::now() + patience;
+bool eventually(Duration timeout, const std::function<bool()>& holds) {
+  const auto until = std::chrono::steady_clock::now() + timeout;
   for (;;) {
     if (holds()) return true;
     if (std::chrono::steady_clock::now() > until) return false;

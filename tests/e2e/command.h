@@ -21,10 +21,10 @@ namespace gossamer::e2e {
 using Words = std::vector<std::string>;
 using Json = nlohmann::json;
 
-// Longer than anything here takes on a busy machine, so a test that waits this long hangs. $PATIENCE
+// Longer than anything here takes on a busy machine, so a test that waits this long hangs. $GOSSAMER_TEST_TIMEOUT_SCALE
 // multiplies it for slow builds (sanitizers).
-inline const Duration kPatience = std::chrono::seconds(60) * [] {
-  const char* factor = std::getenv("PATIENCE");
+inline const Duration kTimeout = std::chrono::seconds(60) * [] {
+  const char* factor = std::getenv("GOSSAMER_TEST_TIMEOUT_SCALE");
   return factor ? std::max(1, std::atoi(factor)) : 1;
 }();
 
@@ -35,13 +35,13 @@ class Scratch {
   ~Scratch();
   Scratch(const Scratch&) = delete;
   Scratch& operator=(const Scratch&) = delete;
-  std::string operator/(const std::string& name) const { return folder_ + "/" + name; }
-  const std::string& folder() const { return folder_; }
+  std::string operator/(const std::string& name) const { return directory_ + "/" + name; }
+  const std::string& directory() const { return directory_; }
   // Writes a file and returns its path.
   std::string file(const std::string& name, const std::string& text) const;
 
  private:
-  std::string folder_;
+  std::string directory_;
 };
 
 struct Ended {
@@ -59,7 +59,7 @@ class Process {
 
   // Its output goes to files in `folder`.  Of this environment's GOSSAMER_* variables it gets only
   // GOSSAMER_DATA.
-  Process(const Words& arguments, const Scratch& folder, const Variables& variables = {});
+  Process(const Words& arguments, const Scratch& directory, const Variables& variables = {});
   ~Process();
   Process(const Process&) = delete;
   Process& operator=(const Process&) = delete;
@@ -67,17 +67,17 @@ class Process {
   pid_t pid() const { return pid_; }
   void send(int signal) const;
   // Waits until standard error holds `text`.
-  bool says(const std::string& text, Duration patience = kPatience) const;
+  bool says(const std::string& text, Duration timeout = kTimeout) const;
   std::string err() const;
-  Ended wait(Duration patience = kPatience);
+  Ended wait(Duration timeout = kTimeout);
 
  private:
   pid_t pid_ = -1;
-  std::string folder_, out_, err_;
+  std::string directory_, out_, err_;
   std::chrono::steady_clock::time_point begun_;
 };
 
-Ended gossamer(const Words& arguments, const Scratch& folder, const Process::Variables& variables = {});
+Ended gossamer(const Words& arguments, const Scratch& directory, const Process::Variables& variables = {});
 
 // `run` of an example on the digits, with --quiet, --out <out> and --set for each of `sets`.  Here and below
 // peers have 30 s to join unless `sets` say otherwise.  So a run names the missing peers before the test
@@ -91,7 +91,7 @@ std::string contents(const std::string& path);  // fails the test if the file ca
 Json summary(const std::string& out);
 std::vector<Json> rows(const std::string& out, std::size_t peer);
 // The sorted names of the entries of a folder; empty if the folder does not exist.
-std::vector<std::string> names_in(const std::string& folder);
+std::vector<std::string> names_in(const std::string& directory);
 
 // A port of the loopback interface, reserved while this object exists.  A peer may listen there; with
 // `listens` this process does.
@@ -112,12 +112,12 @@ pid_t peer_process(const std::string& out, std::size_t rank);
 // The local addresses and ports, in hexadecimal, on which those processes listen: "0100007F:1F90".
 std::set<std::string> listening(const std::string& text);
 // Waits until no command line of a process contains `text`.
-bool nobody_left(const std::string& text, Duration patience = std::chrono::seconds(10));
+bool nobody_left(const std::string& text, Duration timeout = std::chrono::seconds(10));
 
 // What each thread of the processes with `text` on their command line is doing, for the message of a test
 // that waited in vain.
 std::string whereabouts(const std::string& text);
 
-bool eventually(Duration patience, const std::function<bool()>& holds);
+bool eventually(Duration timeout, const std::function<bool()>& holds);
 
 }  // namespace gossamer::e2e

@@ -72,7 +72,7 @@ INSTANTIATE_TEST_SUITE_P(
         Training{"mlp_layerwise", {"overlap=layerwise"}},
         Training{"mlp_merged_layers", {"overlap=layerwise", "bucket_mib=auto"}},
         Training{"mlp_first_layers_first",
-                 {"overlap=layerwise", "bucket_mib=0.001", "first_layers_first=true"}},
+                 {"overlap=layerwise", "bucket_mib=0.001", "priority_scheduling=true"}},
         Training{"mlp_delayed", {"overlap=delayed"}}, Training{"mlp_all_reduce", {"algorithm=all-reduce"}},
         Training{"logistic", {"trainer.task=logistic"}},
         Training{"logistic_adamw",

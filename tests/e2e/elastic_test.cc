@@ -64,7 +64,7 @@ class Elastic : public testing::Test {
     run_ = std::make_unique<Process>(with({"run", file(), "--out", out()}, sets), scratch_);
   }
   bool at_step(int step) const {
-    return eventually(kPatience, [&] {
+    return eventually(kTimeout, [&] {
       std::error_code error;
       if (std::filesystem::file_size(out() + "/peer-0.jsonl", error) == 0 || error) return false;
       const std::string text = contents(out() + "/peer-0.jsonl");
@@ -86,7 +86,7 @@ class Elastic : public testing::Test {
   }
   bool member_again(std::size_t rank, std::size_t incarnations = 1) const {
     const std::regex line("\\[peer " + std::to_string(rank) + "\\] info +member of view");
-    return eventually(kPatience, [&] {
+    return eventually(kTimeout, [&] {
       const std::string text = run_->err();
       return std::distance(std::sregex_iterator(text.begin(), text.end(), line), {}) >=
              static_cast<std::ptrdiff_t>(incarnations);
@@ -207,7 +207,7 @@ TEST_F(Elastic, WithoutRestartsTheRestFinishAndAreCounted) {
   EXPECT_GE(rows(out(), 3).size(), 3u) << "what it reported while it lived stays";
 }
 
-TEST_F(Elastic, APausedPeerIsExpelledAndReturnsByItselfWhenItWakes) {
+TEST_F(Elastic, APausedPeerIsEvictedAndReturnsByItselfWhenItWakes) {
   start({"membership.restarts=0"});
   ASSERT_TRUE(at_step(15)) << run_->err();
   const pid_t paused = signal(3, SIGSTOP);
@@ -218,13 +218,13 @@ TEST_F(Elastic, APausedPeerIsExpelledAndReturnsByItselfWhenItWakes) {
   expect_well(kPeers);
 }
 
-TEST_F(Elastic, ThePeerThatFollowsAPausedRecorderKeepsOtherRunsOut) {
+TEST_F(Elastic, ThePeerThatFollowsAPausedAggregatorKeepsOtherRunsOut) {
   start({"membership.restarts=0", "trainer.pace=80 ms"});
   ASSERT_TRUE(at_step(15)) << run_->err();
   const pid_t paused = signal(0, SIGSTOP);
   ASSERT_TRUE(run_->says("writes the results from here on")) << run_->err();
   EXPECT_EQ(::kill(paused, SIGCONT), 0);
-  EXPECT_TRUE(eventually(kPatience, [&] {
+  EXPECT_TRUE(eventually(kTimeout, [&] {
     std::ifstream lock(out() + "/.lock");
     std::string word;
     pid_t owner = 0;
@@ -248,7 +248,7 @@ TEST_F(Elastic, ANewcomerWhoseNeighbourIsKilledWhileItLoadsAsksAnother) {
   start();
   ASSERT_TRUE(at_step(15)) << run_->err();
   signal(3);
-  ASSERT_TRUE(eventually(kPatience, [&] {
+  ASSERT_TRUE(eventually(kTimeout, [&] {
     return run_->err().find("[peer 3] info    the run is under way") != std::string::npos;
   })) << run_->err();
   signal(2);  // the peer that was asked for its model
@@ -283,7 +283,7 @@ TEST_F(Elastic, APeerKilledTwiceReturnsTwice) {
 // The peer dies before, while, or just after the peers agree on the first model.
 TEST_F(Elastic, APeerKilledWhileTheRunStartsReturns) {
   start();
-  ASSERT_TRUE(eventually(kPatience, [&] { return peer_process(out(), 5) > 0; }));
+  ASSERT_TRUE(eventually(kTimeout, [&] { return peer_process(out(), 5) > 0; }));
   ::usleep(100'000);
   signal(5);
   expect_well(kPeers);
@@ -326,7 +326,7 @@ TEST_F(Gathering, WithoutRank0AnotherGathersTheResults) {
     }
     EXPECT_FALSE(std::filesystem::exists(out() + "/model-0.safetensors"));
     EXPECT_TRUE(std::filesystem::exists(out() + "/model.safetensors"));
-    for (const char* folder : {"out", "calm"}) std::filesystem::remove_all(scratch_ / folder);
+    for (const char* directory : {"out", "calm"}) std::filesystem::remove_all(scratch_ / directory);
   }
 }
 
@@ -357,7 +357,7 @@ TEST_F(Gathering, OneAfterTheOtherGathersTheResults) {
 }
 
 // The recorder dies while the others send their results, or just after.
-TEST_F(Gathering, TheRecorderMayDieAtTheEnd) {
+TEST_F(Gathering, TheAggregatorMayDieAtTheEnd) {
   for (const char* algorithm : {"d-psgd", "ad-psgd"})
     for (const int before : {5, 0}) {
       start({"algorithm=" + std::string(algorithm), "membership.restarts=0"});
@@ -438,7 +438,7 @@ TEST_F(ElasticCheckpoints, DoNotWaitForThoseOfAnEarlierIncarnation) {
   start({"algorithm=ad-psgd", "checkpoint.every=20 steps", "trainer.steps=200"});
   ASSERT_TRUE(at_step(10)) << run_->err();
   for (const std::size_t rank : {3, 5}) signal(rank, SIGSTOP);
-  ASSERT_TRUE(eventually(kPatience, [&] {
+  ASSERT_TRUE(eventually(kTimeout, [&] {
     return std::filesystem::exists(out() + "/checkpoints/20/peer-0.safetensors");
   })) << run_->err();
   signal(3);

@@ -77,7 +77,7 @@ std::vector<Method> presets(bool asynchronous) {
   return all;
 }
 
-std::vector<Method> bulk() {
+std::vector<Method> sync() {
   std::vector<Method> all = presets(false);
   const std::vector<Method> more = {
       {"choco_per_edge_on_a_schedule",
@@ -126,7 +126,7 @@ class Algorithms : public testing::TestWithParam<Method> {
 };
 
 class BulkAlgorithms : public Algorithms {};
-INSTANTIATE_TEST_SUITE_P(, BulkAlgorithms, testing::ValuesIn(bulk()),
+INSTANTIATE_TEST_SUITE_P(, BulkAlgorithms, testing::ValuesIn(sync()),
                          [](const auto& info) { return info.param.label; });
 
 TEST_P(BulkAlgorithms, EndAsProcessesWithTheBitsOfTheSimulator) {
@@ -150,8 +150,8 @@ const Words kUneven = {"trainer.pace=2 ms", "trainer.slow={peer: 2, factor: 5}"}
 
 std::vector<Method> free_running() {
   std::vector<Method> all = presets(true);
-  all.push_back({"d_psgd_stale", {"algorithm=d-psgd", "synchrony={mode: stale, stale: 3}"}});
-  all.push_back({"sgp_stale", {"algorithm=sgp", "synchrony={mode: stale, stale: 3}"}});
+  all.push_back({"d_psgd_stale", {"algorithm=d-psgd", "synchronization={mode: stale, stale: 3}"}});
+  all.push_back({"sgp_stale", {"algorithm=sgp", "synchronization={mode: stale, stale: 3}"}});
   for (Method& method : all) method.sets.insert(method.sets.end(), kUneven.begin(), kUneven.end());
   return all;
 }

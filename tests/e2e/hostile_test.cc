@@ -120,7 +120,7 @@ TEST_P(Hostile, ConnectionsChangeNothing) {
   const std::string out = scratch / "attacked";
   Process run(run_of(file, out, {"trainer.pace=10 ms", "report.interval_steps=1"}), scratch,
               {{"GOSSAMER_KEY_FILE", key_file}});
-  ASSERT_TRUE(eventually(kPatience, [&] {
+  ASSERT_TRUE(eventually(kTimeout, [&] {
     const auto names = names_in(out);
     return std::count(names.begin(), names.end(), "peer-3.jsonl") == 1;
   })) << run.err();
@@ -136,7 +136,7 @@ TEST_P(Hostile, ConnectionsChangeNothing) {
     std::cout << "peer " << rank << " needed " << more << " KiB more\n";
     EXPECT_LT(more, 64 << 10);
   }
-  const Ended end = run.wait(kPatience * 10);
+  const Ended end = run.wait(kTimeout * 10);
   EXPECT_EQ(end.code, 0) << end.err;
   EXPECT_EQ(end.err.find("is gone"), std::string::npos) << end.err;
   std::cout << end.err.size() << " bytes of log in " << end.seconds << " s\n";

@@ -93,10 +93,10 @@ TEST_F(Joining, PeersThatShareNoMemoryNeedATransport) {
     for (auto& process : peers) ends.push_back(process->wait());
     return ends;
   };
-  const std::vector<Ended> refused = run({});
-  if (refused.empty()) GTEST_SKIP() << "needs the right to make namespaces (root)";
-  EXPECT_NE((refused[0].err + refused[1].err).find("set transport.tls to tcp,self"), std::string::npos)
-      << refused[0].err << refused[1].err;
+  const std::vector<Ended> rejected = run({});
+  if (rejected.empty()) GTEST_SKIP() << "needs the right to make namespaces (root)";
+  EXPECT_NE((rejected[0].err + rejected[1].err).find("set transport.tls to tcp,self"), std::string::npos)
+      << rejected[0].err << rejected[1].err;
   for (const Ended& end : run({"transport.tls=tcp,self"})) EXPECT_EQ(end.code, 0) << end.err;
 }
 
@@ -116,28 +116,28 @@ TEST_F(Joining, AMissingRankIsNamedWhenTheDeadlinePasses) {
   EXPECT_EQ(names_in(scratch_ / "out"), std::vector<std::string>{}) << "no run, no files";
 }
 
-TEST_F(Joining, ATakenRankIsRefused) {
+TEST_F(Joining, ATakenRankIsRejected) {
   const Port port(false);
-  const auto collector = start(peer(0, port.address()));
+  const auto coordinator = start(peer(0, port.address()));
   const auto first = start(peer(1, port.address()));
-  ASSERT_TRUE(collector->says("rank 1 (host ")) << collector->err();
+  ASSERT_TRUE(coordinator->says("rank 1 (host ")) << coordinator->err();
   const Ended second = start(peer(1, port.address()))->wait();
   EXPECT_EQ(second.code, 2) << second.err;
   EXPECT_NE(second.err.find("rank 1"), std::string::npos) << second.err;
   EXPECT_NE(second.err.find("taken"), std::string::npos) << second.err;
 }
 
-TEST_F(Joining, AnotherRunFileIsRefused) {
+TEST_F(Joining, AnotherRunConfigIsRejected) {
   const Port port(false);
-  const auto collector = start(peer(0, port.address()));
-  ASSERT_TRUE(collector->says("collecting")) << collector->err();
+  const auto coordinator = start(peer(0, port.address()));
+  ASSERT_TRUE(coordinator->says("collecting")) << coordinator->err();
   const Ended other = start(peer(1, port.address(), {"trainer.steps=21"}))->wait();
   EXPECT_EQ(other.code, 9) << other.err;
   EXPECT_NE(other.err.find("its trainer.steps is 21, that of the peer at the rendezvous is 20"),
             std::string::npos)
       << other.err;
   // It has come, so it is not missing.
-  const Ended end = collector->wait();
+  const Ended end = coordinator->wait();
   EXPECT_NE(end.err.find("1 of 4 peers came; missing: ranks 2 and 3; refused: rank 1 (host "),
             std::string::npos)
       << end.err;
@@ -193,10 +193,10 @@ TEST_F(Joining, VariablesThatAreNoKeysEndNoRun) {
 }
 
 // By content: hosts may keep their data where they like.
-TEST_F(Joining, PeersWithOtherDataAreRefusedAndThoseWithTheSameAreNot) {
+TEST_F(Joining, PeersWithOtherDataAreRejectedAndThoseWithTheSameAreNot) {
   write_two_classes(scratch_, 400, 100);
-  for (const char* folder : {"/same", "/other"})
-    std::filesystem::create_directory(scratch_.folder() + folder);
+  for (const char* directory : {"/same", "/other"})
+    std::filesystem::create_directory(scratch_.directory() + directory);
   for (const char* half : {"train", "test"})
     for (const char* kind : {".images", ".labels"}) {
       const std::string name = std::string(half) + kind;
@@ -206,11 +206,11 @@ TEST_F(Joining, PeersWithOtherDataAreRefusedAndThoseWithTheSameAreNot) {
   std::string changed = contents(scratch_ / "other/train.labels");
   changed.back() ^= 1;
   scratch_.file("other/train.labels", changed);
-  const auto run = [&](const std::string& folder) {
+  const auto run = [&](const std::string& directory) {
     const Port port(false);
     std::vector<std::unique_ptr<Process>> peers;
     for (const int rank : {0, 1}) {
-      const std::string from = rank == 0 ? scratch_.folder() : folder;
+      const std::string from = rank == 0 ? scratch_.directory() : directory;
       Words words = peer(rank, port.address(),
                          {"trainer={task: logistic, steps: 20, data: {format: idx, images: " + from +
                           "/train.images, labels: " + from + "/train.labels}}"});
@@ -245,7 +245,7 @@ TEST_F(Joining, APortInUseIsSaidSo) {
 }
 
 // As one of four tasks of `srun`.  Those that a person starts go on waiting for the right one.
-TEST_F(Joining, AmongPeersOfALauncherOneWithAnotherRunFileEndsAll) {
+TEST_F(Joining, AmongPeersOfALauncherOneWithAnotherRunConfigEndsAll) {
   const Port port(false);
   std::vector<std::unique_ptr<Process>> peers;
   for (int rank = 0; rank < 4; ++rank) {
@@ -272,7 +272,7 @@ TEST_F(Joining, AmongPeersOfALauncherOneWithAnotherRunFileEndsAll) {
 // The address is no loopback address, so the peers may be on several hosts.
 TEST_F(Joining, OnlyRank0MakesAKeyAndTheOthersWaitForIt) {
   const Port port(false);
-  const std::string home = scratch_ / "home", folder = home + "/.config/gossamer";
+  const std::string home = scratch_ / "home", directory = home + "/.config/gossamer";
   const auto begin = [&] {
     return std::make_unique<Process>(
         peer(1, "0.0.0.0:" + std::to_string(port.number()), {"deadlines.join=1 s"}), scratch_,
@@ -280,16 +280,16 @@ TEST_F(Joining, OnlyRank0MakesAKeyAndTheOthersWaitForIt) {
   };
   const Ended without = begin()->wait();
   EXPECT_EQ(without.code, 3) << without.err;
-  EXPECT_NE(without.err.find("there is no key at " + folder + "/key: copy it from the host of rank 0"),
+  EXPECT_NE(without.err.find("there is no key at " + directory + "/key: copy it from the host of rank 0"),
             std::string::npos)
       << without.err;
   EXPECT_FALSE(std::filesystem::exists(home));
   const auto late = begin();
   ::usleep(500'000);
-  std::filesystem::create_directories(folder);
+  std::filesystem::create_directories(directory);
   const std::string made = scratch_.file("key", std::string(64, 'a'));
   std::filesystem::permissions(made, std::filesystem::perms::owner_read);
-  std::filesystem::rename(made, folder + "/key");
+  std::filesystem::rename(made, directory + "/key");
   EXPECT_NE(late->wait().err.find("found no run at"), std::string::npos) << late->err();
 }
 

@@ -39,7 +39,7 @@ class Listening : public testing::TestWithParam<const char*> {
                         {"trainer.steps=10000000", "report.interval_steps=1",
                          "report.evaluate_every_epochs=0", "transport=" + std::string(GetParam())}),
                  scratch_);
-    ASSERT_TRUE(eventually(kPatience,
+    ASSERT_TRUE(eventually(kTimeout,
                            [&] {
                              std::error_code error;
                              return fs::file_size(out_ + "/peer-7.jsonl", error) > 0 && !error;
@@ -86,8 +86,8 @@ TEST(Processes, APeerIsCalledGossamer) {
   const Scratch scratch;
   Process run(digits("d-psgd", scratch / "out", {"trainer.steps=10000000"}), scratch);
   pid_t peer = 0;
-  ASSERT_TRUE(eventually(kPatience, [&] { return (peer = peer_process(scratch / "out", 3)) > 0; }));
-  EXPECT_TRUE(eventually(kPatience, [&] {
+  ASSERT_TRUE(eventually(kTimeout, [&] { return (peer = peer_process(scratch / "out", 3)) > 0; }));
+  EXPECT_TRUE(eventually(kTimeout, [&] {
     return contents("/proc/" + std::to_string(peer) + "/comm") == "gossamer\n";
   })) << contents("/proc/" + std::to_string(peer) + "/comm");
   EXPECT_TRUE(contents("/proc/" + std::to_string(peer) + "/cmdline").starts_with("gossamer"));

@@ -32,8 +32,8 @@ TEST(Nodes, GossipBetweenNodesAndCountTheBytesOfAllProcesses) {
   ASSERT_EQ(run.code, 0) << run.err;
   ASSERT_EQ(gossamer(digits("d-psgd", flat, sets), scratch).code, 0);
   EXPECT_GT(summary(out)["mean_model"]["accuracy"].get<double>(), 0.8);
-  const auto sent_per_step = [](const std::string& folder) {
-    const Json last = rows(folder, 0).back();
+  const auto sent_per_step = [](const std::string& directory) {
+    const Json last = rows(directory, 0).back();
     return last["bytes_sent"].get<double>() / last["step"].get<double>();
   };
   EXPECT_NEAR(sent_per_step(out) / sent_per_step(flat), 1, 0.05);
@@ -47,7 +47,7 @@ TEST(Nodes, AKilledProcessIsNamed) {
                       "report.interval_steps=1", "report.evaluate_every_epochs=0"}),
               scratch);
   // The processes have trained, because rows have been written.
-  ASSERT_TRUE(eventually(kPatience, [&] {
+  ASSERT_TRUE(eventually(kTimeout, [&] {
     std::error_code error;
     return std::filesystem::file_size(out + "/peer-1.jsonl", error) > 0 && !error;
   })) << run.err();
@@ -82,7 +82,7 @@ TEST(Nodes, GoOnFromACheckpointWithTheBitsOfTheWholeRun) {
   Words slow = sets;
   slow.push_back("trainer.pace=20 ms");
   Process run(digits("choco-sgd", stopped, slow), scratch);
-  ASSERT_TRUE(eventually(kPatience, [&] {
+  ASSERT_TRUE(eventually(kTimeout, [&] {
     std::error_code error;
     return std::filesystem::file_size(stopped + "/peer-1.jsonl", error) > 0 && !error;
   })) << run.err();
@@ -99,7 +99,7 @@ TEST(Nodes, GoOnFromACheckpointWithTheBitsOfTheWholeRun) {
   EXPECT_NE(other.err.find("begins with the mean of 2 saved models"), std::string::npos) << other.err;
 }
 
-TEST(Nodes, RefuseWhatNeedsWholeVectors) {
+TEST(Nodes, RejectWhatNeedsWholeVectors) {
   const Scratch scratch;
   for (const auto& [set, words] :
        std::map<std::string, std::string>{{"algorithm=clipped-gossip", "norm of whole models"},

@@ -213,7 +213,7 @@ TEST_F(Left, PageLoadsNothingFromAnywhere) {
   EXPECT_FALSE(std::regex_search(page, match, fetch)) << match.str();
 }
 
-TEST_F(Left, ReportCommandReadsTheFolder) {
+TEST_F(Left, ReportCommandReadsTheDirectory) {
   const Ended report = gossamer({"report", out(), "--json", "-o", *scratch_ / "again.html"}, *scratch_);
   ASSERT_EQ(report.code, 0) << report.err;
   const Json list = Json::parse(report.out, nullptr, false);
@@ -221,7 +221,7 @@ TEST_F(Left, ReportCommandReadsTheFolder) {
   EXPECT_EQ(list[0]["summary"], summary(out()));
 }
 
-TEST_F(Left, RunFileGivesTheSameModelAgain) {
+TEST_F(Left, RunConfigGivesTheSameModelAgain) {
   const Ended run = gossamer(run_of(out() + "/run.yaml", *scratch_ / "again"), *scratch_);
   ASSERT_EQ(run.code, 0) << run.err;
   EXPECT_TRUE(contents(out() + "/model.safetensors") == contents(*scratch_ / "again" + "/model.safetensors"));

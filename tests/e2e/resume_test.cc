@@ -62,18 +62,18 @@ std::vector<Kind> kinds(bool asynchronous) {
     all.push_back({label, {"algorithm=" + std::string(algorithm.name)}});
   }
   if (asynchronous) {  // or as reproducible
-    all.push_back({"backup_workers", {"algorithm=d-psgd", "synchrony.backup_workers=1"}});
+    all.push_back({"backup_workers", {"algorithm=d-psgd", "synchronization.backup_workers=1"}});
     return all;
   }
   const Words choco = {"algorithm=choco-sgd", "compression={codec: top-k, ratio: 0.1}"};
   for (const std::string more :
-       {"overlap=delayed", "overlap=layerwise", "synchrony={mode: bulk, local_steps: 4}"}) {
+       {"overlap=delayed", "overlap=layerwise", "synchronization={mode: bulk, local_steps: 4}"}) {
     all.push_back({"choco_sgd_" + std::to_string(all.size()), choco});
     all.back().sets.push_back(more);
   }
-  all.push_back({"outer_optimizer", {"synchrony.local_steps=3", "outer={rate: 0.7, momentum: 0.5}"}});
-  all.push_back({"exact_averages", {"synchrony.average_every=4", "outer.momentum=0.3", "overlap=delayed"}});
-  all.push_back({"adaptive_steps", {"synchrony.local_steps=9", "trainer.adapt_every=15"}});
+  all.push_back({"outer_optimizer", {"synchronization.local_steps=3", "outer={rate: 0.7, momentum: 0.5}"}});
+  all.push_back({"exact_averages", {"synchronization.average_every=4", "outer.momentum=0.3", "overlap=delayed"}});
+  all.push_back({"adaptive_steps", {"synchronization.local_steps=9", "trainer.adapt_every=15"}});
   all.push_back({"all_reduce_delayed", {"algorithm=all-reduce", "overlap=delayed"}});
   return all;
 }
@@ -133,7 +133,7 @@ TEST_P(Signals, SaveTheRunBeforeItEnds) {
     Process stopped({"run", file_, "--out", scratch_ / "out", "--set", "trainer.pace=20 ms", "--set",
                      "checkpoint={every: 10 min}"},
                     scratch_);
-    ASSERT_TRUE(eventually(kPatience, [&] {
+    ASSERT_TRUE(eventually(kTimeout, [&] {
       std::error_code error;
       return fs::file_size(scratch_ / "out/peer-3.jsonl", error) > 0 && !error;
     })) << stopped.err();
@@ -207,7 +207,7 @@ TEST_F(Resuming, AMissingFileOrOtherPeersBeginWithTheMean) {
 TEST_F(Resuming, AnotherExchangeOrBatchBeginsWithTheMean) {
   const Words choco = {"algorithm=choco-sgd", "compression=sign"};
   ASSERT_EQ(run("out", choco).code, 0);
-  for (const std::string other : {"topology=star", "topology.weights=lazy", "synchrony.local_steps=5",
+  for (const std::string other : {"topology=star", "topology.weights=lazy", "synchronization.local_steps=5",
                                   "overlap=delayed", "trainer.batch_size=2"}) {
     const std::string copy = "with-" + other;
     fs::copy(scratch_ / "out", scratch_ / copy, fs::copy_options::recursive);
@@ -219,7 +219,7 @@ TEST_F(Resuming, AnotherExchangeOrBatchBeginsWithTheMean) {
 }
 
 // The run would be tested on samples that it has learned.
-TEST_F(Resuming, AnotherSplitOfTheDataIsRefused) {
+TEST_F(Resuming, AnotherSplitOfTheDataIsRejected) {
   ASSERT_EQ(
       gossamer(digits("d-psgd", scratch_ / "out", {"trainer.epochs=2", "checkpoint.every=5 steps"}), scratch_)
           .code,
@@ -280,9 +280,9 @@ TEST_F(Resuming, WithoutACheckpointItBegins) {
   EXPECT_EQ(first.code, 0) << first.err;
   // Results of a run without checkpoints are not written over.
   ASSERT_EQ(run("never", {"checkpoint={every: never}"}).code, 0);
-  const Ended refused = run("never", {}, {"--resume"});
-  EXPECT_EQ(refused.code, 2);
-  EXPECT_NE(refused.err.find("no checkpoint to go on from"), std::string::npos) << refused.err;
+  const Ended rejected = run("never", {}, {"--resume"});
+  EXPECT_EQ(rejected.code, 2);
+  EXPECT_NE(rejected.err.find("no checkpoint to go on from"), std::string::npos) << rejected.err;
   const Ended nowhere = gossamer({"run", file_, "--resume"}, scratch_);
   EXPECT_EQ(nowhere.code, 2);
   EXPECT_NE(nowhere.err.find("name its folder with --out"), std::string::npos) << nowhere.err;
@@ -302,7 +302,7 @@ TEST_F(Resuming, AnotherAlgorithmSaysThatItKeepsTheCodecOfTheRun) {
   EXPECT_NE(contents(scratch_ / "out/run.yaml").find("codec: top-k"), std::string::npos);
 }
 
-TEST_F(Resuming, AnotherModelIsRefused) {
+TEST_F(Resuming, AnotherModelIsRejected) {
   ASSERT_EQ(run("out", {}).code, 0);
   const Ended other = run("out", {"trainer.dimension=80"}, {"--resume"});
   EXPECT_EQ(other.code, 2);
@@ -335,7 +335,7 @@ TEST_F(Resuming, AJobWhoseRunHasEndedDoesNothingMore) {
   EXPECT_NE(again.err.find("the run in out/run-7.0 has ended already"), std::string::npos) << again.err;
 }
 
-TEST_F(Resuming, OfTwoRunsThatBeginTogetherOneHasTheFolder) {
+TEST_F(Resuming, OfTwoRunsThatBeginTogetherOneHasTheDirectory) {
   for (const std::string name : {"first", "second", "third"}) {
     const std::string out = scratch_ / name;
     const auto begin = [&](const char* seed) {
@@ -352,13 +352,13 @@ TEST_F(Resuming, OfTwoRunsThatBeginTogetherOneHasTheFolder) {
   }
 }
 
-TEST_F(Resuming, AFolderHasOneRunAtATime) {
+TEST_F(Resuming, ADirectoryHasOneRunAtATime) {
   for (const std::string transport : {"ucx", "loopback"}) {
     const std::string out = scratch_ / transport;
     Process first({"run", file_, "--out", out, "--transport", transport, "--set", "trainer.pace=50 ms",
                    "--set", "trainer.steps=200"},
                   scratch_);
-    ASSERT_TRUE(eventually(kPatience, [&] { return fs::exists(out + "/checkpoints/25/manifest.json"); }))
+    ASSERT_TRUE(eventually(kTimeout, [&] { return fs::exists(out + "/checkpoints/25/manifest.json"); }))
         << first.err();
     for (const Words& flags : {Words{"--force"}, Words{"--resume"}}) {
       const Ended second = run(transport, {}, flags);
@@ -379,12 +379,12 @@ TEST_F(Resuming, AFolderHasOneRunAtATime) {
   }
 }
 
-TEST_F(Resuming, ARefusedRunLeavesTheCheckpointThatAnotherIsWriting) {
+TEST_F(Resuming, ARejectedRunLeavesTheCheckpointThatAnotherIsWriting) {
   const std::string out = scratch_ / "out";
   Process first({"run", file_, "--out", out, "--transport", "loopback", "--peers", "1", "--set",
                  "trainer.pace=20 ms", "--set", "trainer.steps=500"},
                 scratch_);
-  ASSERT_TRUE(eventually(kPatience, [&] { return fs::exists(out + "/checkpoints/25/manifest.json"); }))
+  ASSERT_TRUE(eventually(kTimeout, [&] { return fs::exists(out + "/checkpoints/25/manifest.json"); }))
       << first.err();
   first.send(SIGSTOP);
   fs::create_directories(out + "/checkpoints/1000");

@@ -16,7 +16,7 @@ void append(std::string& bytes, std::uint32_t value) {
 
 }  // namespace
 
-void write_two_classes(const Scratch& folder, std::size_t train, std::size_t test) {
+void write_two_classes(const Scratch& directory, std::size_t train, std::size_t test) {
   std::uint64_t state = 2026;
   const auto uniform = [&] { return static_cast<double>((state = mix_seed(state, 1)) >> 11) * 0x1p-53; };
   for (const auto& [name, samples] : {std::pair<std::string, std::size_t>{"train", train}, {"test", test}}) {
@@ -35,8 +35,8 @@ void write_two_classes(const Scratch& folder, std::size_t train, std::size_t tes
       }
       labels.push_back(uniform() < 1 / (1 + std::exp(-score)) ? 1 : 0);
     }
-    folder.file(name + ".images", images);
-    folder.file(name + ".labels", labels);
+    directory.file(name + ".images", images);
+    directory.file(name + ".labels", labels);
   }
 }
 

@@ -10,6 +10,6 @@ namespace gossamer::e2e {
 
 // Writes train.images, train.labels, test.images and test.labels (idx) to the folder.  A sample has 20
 // features, and a logistic model of them draws its label.  The bytes are always the same.
-void write_two_classes(const Scratch& folder, std::size_t train, std::size_t test);
+void write_two_classes(const Scratch& directory, std::size_t train, std::size_t test);
 
 }  // namespace gossamer::e2e

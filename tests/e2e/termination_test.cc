@@ -24,8 +24,8 @@ class Endings : public testing::TestWithParam<const char*> {
   Words launcher() const { return digits("choco-sgd", out(), sets()); }
 
   // Peers have trained, because rows have been written.
-  bool under_way() const {
-    return eventually(kPatience, [&] {
+  bool in_flight() const {
+    return eventually(kTimeout, [&] {
       std::error_code error;
       return std::filesystem::file_size(out() + "/peer-7.jsonl", error) > 0 && !error;
     });
@@ -45,7 +45,7 @@ class Endings : public testing::TestWithParam<const char*> {
 
 TEST_P(Endings, CtrlCEndsAllWith130) {
   Process run(launcher(), scratch_);
-  ASSERT_TRUE(under_way()) << run.err() << whereabouts(out());
+  ASSERT_TRUE(in_flight()) << run.err() << whereabouts(out());
   run.send(SIGINT);
   const Ended end = run.wait();
   EXPECT_EQ(end.code, 130) << end.err;
@@ -57,7 +57,7 @@ TEST_P(Endings, CtrlCEndsAllWith130) {
 
 TEST_P(Endings, KilledLauncherTakesItsPeersAlong) {
   Process run(launcher(), scratch_);
-  ASSERT_TRUE(under_way()) << run.err() << whereabouts(out());
+  ASSERT_TRUE(in_flight()) << run.err() << whereabouts(out());
   EXPECT_EQ(processes_with(out()).size(), 9u);
   run.send(SIGKILL);
   EXPECT_EQ(run.wait().signal, SIGKILL);
@@ -67,11 +67,11 @@ TEST_P(Endings, KilledLauncherTakesItsPeersAlong) {
 
 TEST_P(Endings, AKilledPeerIsNamedAndEndsTheRunWith5) {
   Process run(launcher(), scratch_);
-  ASSERT_TRUE(under_way()) << run.err() << whereabouts(out());
+  ASSERT_TRUE(in_flight()) << run.err() << whereabouts(out());
   const pid_t victim = peer_process(out(), 3);
   ASSERT_GT(victim, 0);
   ASSERT_EQ(::kill(victim, SIGKILL), 0);
-  const Ended end = run.wait(kPatience / 2);
+  const Ended end = run.wait(kTimeout / 2);
   EXPECT_EQ(end.code, 5) << end.err;
   EXPECT_NE(end.err.find("peer 3 was killed by signal 9"), std::string::npos) << end.err;
   EXPECT_TRUE(nobody_left(out()));
@@ -80,7 +80,7 @@ TEST_P(Endings, AKilledPeerIsNamedAndEndsTheRunWith5) {
 
 TEST_P(Endings, APausedPeerIsNamedOnceAndEndsTheRunWith5) {
   Process run(launcher(), scratch_);
-  ASSERT_TRUE(under_way()) << run.err() << whereabouts(out());
+  ASSERT_TRUE(in_flight()) << run.err() << whereabouts(out());
   const pid_t victim = peer_process(out(), 3);
   ASSERT_GT(victim, 0);
   ASSERT_EQ(::kill(victim, SIGSTOP), 0);
@@ -121,10 +121,10 @@ TEST_P(Endings, SurvivorsStartedByHandNameTheKilledPeerAndEndWith5) {
       text += "process " + std::to_string(peer->pid()) + " said: " + peer->err() + "\n";
     return text;
   };
-  ASSERT_TRUE(under_way()) << all_said() << whereabouts(out());
+  ASSERT_TRUE(in_flight()) << all_said() << whereabouts(out());
   peers[3]->send(SIGKILL);
   for (int rank = 0; rank < 8; ++rank) {
-    const Ended end = peers[static_cast<std::size_t>(rank)]->wait(kPatience / 3);
+    const Ended end = peers[static_cast<std::size_t>(rank)]->wait(kTimeout / 3);
     if (rank == 3) continue;
     EXPECT_EQ(end.code, 5) << end.err;
     const std::regex words("gossamer: peer 3 on \\S+ \\(pid \\d+\\) is gone: .*, silent for \\d");

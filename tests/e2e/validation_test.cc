@@ -23,9 +23,9 @@ struct Bad {
 
 void PrintTo(const Bad& bad, std::ostream* out) { *out << bad.label; }
 
-class Refused : public testing::TestWithParam<Bad> {};
+class Rejected : public testing::TestWithParam<Bad> {};
 
-TEST_P(Refused, BeforeAnythingStarts) {
+TEST_P(Rejected, BeforeAnythingStarts) {
   const Scratch scratch;
   const std::string file = scratch.file("run.yaml", GetParam().text);
   scratch.file("split.edges", "0 1\n2 3\n");
@@ -37,13 +37,13 @@ TEST_P(Refused, BeforeAnythingStarts) {
     EXPECT_NE(run.err.find(part), std::string::npos) << "no `" << part << "` in: " << run.err;
   EXPECT_EQ(run.out, "");
   EXPECT_EQ(names_in(scratch / "out"), std::vector<std::string>{}) << "nothing was to be written";
-  EXPECT_TRUE(processes_with(scratch.folder()).empty());
+  EXPECT_TRUE(processes_with(scratch.directory()).empty());
 }
 
 const std::string kQuadratic = "trainer: {task: quadratic, steps: 3}\n";
 
 INSTANTIATE_TEST_SUITE_P(
-    , Refused,
+    , Rejected,
     testing::Values(
         Bad{"malformed_yaml", "algorithm: [d-psgd\n", 2, {"run.yaml:2:1: "}},
         Bad{"unknown_key",
@@ -116,7 +116,7 @@ TEST(DamagedData, IsNamedAndNothingIsTrained) {
   EXPECT_NE(run.err.find(cut), std::string::npos) << run.err;
   const auto left = names_in(scratch / "out");
   EXPECT_EQ(std::count(left.begin(), left.end(), "summary.json"), 0);
-  EXPECT_TRUE(nobody_left(scratch.folder()));
+  EXPECT_TRUE(nobody_left(scratch.directory()));
 }
 
 TEST(Gpu, ThatIsMissingIsSaidBeforeAnythingStarts) {
@@ -130,7 +130,7 @@ TEST(Gpu, ThatIsMissingIsSaidBeforeAnythingStarts) {
   EXPECT_EQ(names_in(scratch / "out"), std::vector<std::string>{});
 }
 
-TEST(OutputFolder, BelowAFileCannotBeMade) {
+TEST(OutputDirectory, BelowAFileCannotBeMade) {
   const Scratch scratch;
   const std::string file = scratch.file("run.yaml", kQuadratic);
   const Ended run = gossamer(run_of(file, file + "/out"), scratch);
@@ -139,10 +139,10 @@ TEST(OutputFolder, BelowAFileCannotBeMade) {
   EXPECT_EQ(std::count(run.err.begin(), run.err.end(), '\n'), 1) << run.err;
 }
 
-TEST(OutputFolder, WithSomethingInItIsLeftAlone) {
+TEST(OutputDirectory, WithSomethingInItIsLeftAlone) {
   const Scratch scratch;
   const std::string file = scratch.file("run.yaml", kQuadratic);
-  const Ended run = gossamer(run_of(file, scratch.folder()), scratch);
+  const Ended run = gossamer(run_of(file, scratch.directory()), scratch);
   EXPECT_EQ(run.code, 2) << run.err;
   EXPECT_NE(run.err.find("--force"), std::string::npos) << run.err;
   EXPECT_EQ(contents(file), kQuadratic);
@@ -177,7 +177,7 @@ TEST_P(FullDisk, HasTheResultIfThereIsRoomAndNeverHalfAFile) {
     }
   }
   EXPECT_EQ(::umount(disk.c_str()), 0);
-  EXPECT_TRUE(nobody_left(scratch.folder()));
+  EXPECT_TRUE(nobody_left(scratch.directory()));
 }
 
 INSTANTIATE_TEST_SUITE_P(, FullDisk, testing::Values(std::pair("size=192k", 0), std::pair("size=72k", 4)),

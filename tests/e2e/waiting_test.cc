@@ -41,7 +41,7 @@ TEST_P(Waiting, ForAStragglerTakesLessThanATenthOfACore) {
                 "report.interval_steps=1", "report.evaluate_every_epochs=0"};
   sets.insert(sets.end(), GetParam().sets.begin(), GetParam().sets.end());
   Process run(digits("d-psgd", out, sets), scratch);
-  ASSERT_TRUE(eventually(kPatience,
+  ASSERT_TRUE(eventually(kTimeout,
                          [&] {
                            std::ifstream rows(out + "/peer-7.jsonl");
                            return rows.peek() != std::ifstream::traits_type::eof();
@@ -70,7 +70,7 @@ INSTANTIATE_TEST_SUITE_P(, Waiting,
                          testing::Values(Wire{"shared_memory", {}}, Wire{"tcp", {"transport.tls=tcp,self"}},
                                          Wire{"spinning_first", {"transport.spin=50 us"}},
                                          Wire{"delayed", {"overlap=delayed"}},
-                                         Wire{"stale", {"synchrony={mode: stale, stale: 2}"}}),
+                                         Wire{"stale", {"synchronization={mode: stale, stale: 2}"}}),
                          [](const auto& info) { return info.param.label; });
 
 // The straggler is slow by the given factor, and the summary shows that its neighbours wait.

@@ -67,9 +67,9 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   // A separate copy, so that AddressSanitizer notices a read past its end.
   const std::string bytes(reinterpret_cast<const char*>(data) + 1, size - 1);
   if (data[0] == 4) {
-    const auto pulse = messages::unpack_pulse(bytes);
-    if (!pulse) require(!pulse.error().message.empty());
-    if (pulse) require(messages::unpack_pulse(messages::pack(*pulse)).has_value());
+    const auto status_report = messages::unpack_status_report(bytes);
+    if (!status_report) require(!status_report.error().message.empty());
+    if (status_report) require(messages::unpack_status_report(messages::pack(*status_report)).has_value());
     return 0;
   }
   switch (data[0] & 3) {

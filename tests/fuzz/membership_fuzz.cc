@@ -38,22 +38,22 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     PeerId from = 0, to = 0;
     std::vector<std::byte> bytes;
   };
-  std::deque<Message> under_way;
+  std::deque<Message> in_flight;
   std::vector<Round> next(kPeers);
   std::vector<Incarnation> incarnations(kPeers, 1);
   std::vector<std::uint32_t> number(kPeers);
-  bool newcomer = (mode & 2) != 0;  // peer 3, until it is in a view
+  bool joining = (mode & 2) != 0;  // peer 3, until it is in a view
   for (PeerId self = 0; self < kPeers; ++self) number[self] = peers[self].view().number;
   const auto settle = [&](PeerId self) {
     for (auto& message : peers[self].take_messages()) {
       require(message.to < kPeers && message.to != self);
-      if (under_way.size() < 64) under_way.push_back({self, message.to, std::move(message.bytes)});
+      if (in_flight.size() < 64) in_flight.push_back({self, message.to, std::move(message.bytes)});
     }
     for (const View& view : peers[self].take_views()) {
       require(view.number > number[self]);
       number[self] = view.number;
       require(view.has(self) || peers[self].error().has_value());
-      if (self == 3) newcomer = false;
+      if (self == 3) joining = false;
     }
     if (peers[self].error()) require(!peers[self].error()->message.empty());
   };
@@ -64,17 +64,17 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     switch (op & 7) {
       case 0:  // a message arrives; in case 1 it may arrive again
       case 1: {
-        if (under_way.empty()) break;
-        const std::size_t at = input.get<std::uint8_t>() % under_way.size();
-        const Message message = under_way[at];
-        if ((op & 7) == 0) under_way.erase(under_way.begin() + static_cast<std::ptrdiff_t>(at));
+        if (in_flight.empty()) break;
+        const std::size_t at = input.get<std::uint8_t>() % in_flight.size();
+        const Message message = in_flight[at];
+        if ((op & 7) == 0) in_flight.erase(in_flight.begin() + static_cast<std::ptrdiff_t>(at));
         (void)peers[message.to].heard(message.from, message.bytes, next[message.to]).has_value();
         settle(message.to);
         break;
       }
       case 2: {  // a changed message, or another sender
-        if (under_way.empty()) break;
-        Message message = under_way[input.get<std::uint8_t>() % under_way.size()];
+        if (in_flight.empty()) break;
+        Message message = in_flight[input.get<std::uint8_t>() % in_flight.size()];
         const auto where = input.get<std::uint8_t>(), what = input.get<std::uint8_t>();
         if (!message.bytes.empty())
           message.bytes[where % message.bytes.size()] = static_cast<std::byte>(what);
@@ -104,7 +104,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         settle(self);
         break;
       default:
-        if (self == 3 && newcomer) peers[self].apply();
+        if (self == 3 && joining) peers[self].apply();
         settle(self);
     }
   }

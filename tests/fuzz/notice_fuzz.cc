@@ -68,13 +68,13 @@ class StubTarget final : public Target {
 };
 
 struct Stub {
-  std::deque<std::vector<std::byte>> notices;
-  std::vector<std::uint64_t> under_way;
+  std::deque<std::vector<std::byte>> notifications;
+  std::vector<std::uint64_t> in_flight;
   std::set<std::uint32_t> links;
   std::vector<std::uint32_t> down;
   std::uint32_t next_link = 1;
   bool end_puts = true;
-  bool refuse = false;
+  bool reject = false;
 };
 
 class StubMapping final : public Mapping {
@@ -99,17 +99,17 @@ class StubLink final : public Link {
     return std::make_unique<StubMapping>(region.size);
   }
   Errc put(const Put& put) override {
-    if (stub_.refuse) return Errc::would_block;
-    require(put.notice.size() <= kNoticeSizeMax);
+    if (stub_.reject) return Errc::would_block;
+    require(put.notification.size() <= kNotificationSizeMax);
     require(put.size == 0 || put.source_offset + put.size <= put.source->memory().size);
     require(put.size == 0 ||
             (put.target_offset <= put.target->size() && put.size <= put.target->size() - put.target_offset));
-    stub_.under_way.push_back(put.token);
+    stub_.in_flight.push_back(put.token);
     return Errc::ok;
   }
-  Errc notify(std::span<const std::byte> notice) override {
-    require(notice.size() <= kNoticeSizeMax);
-    return stub_.refuse ? Errc::would_block : Errc::ok;
+  Errc notify(std::span<const std::byte> notification) override {
+    require(notification.size() <= kNotificationSizeMax);
+    return stub_.reject ? Errc::would_block : Errc::ok;
   }
   std::uint32_t id() const override { return id_; }
 
@@ -144,15 +144,15 @@ class StubFabric final : public Fabric {
   }
   void poll(FabricEvents* events) override {
     if (stub_.end_puts) {
-      for (const std::uint64_t token : stub_.under_way) events->ended.push_back({token, Errc::ok});
-      stub_.under_way.clear();
+      for (const std::uint64_t token : stub_.in_flight) events->ended.push_back({token, Errc::ok});
+      stub_.in_flight.clear();
     }
-    for (const auto& bytes : stub_.notices) {
-      Notice& notice = events->notices.emplace_back();
-      notice.size = static_cast<std::uint16_t>(bytes.size());
-      std::copy(bytes.begin(), bytes.end(), notice.data.begin());
+    for (const auto& bytes : stub_.notifications) {
+      Notification& notification = events->notifications.emplace_back();
+      notification.size = static_cast<std::uint16_t>(bytes.size());
+      std::copy(bytes.begin(), bytes.end(), notification.data.begin());
     }
-    stub_.notices.clear();
+    stub_.notifications.clear();
     events->down = std::exchange(stub_.down, {});
   }
   int wait_fd() const override { return -1; }
@@ -182,7 +182,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
                        .payload_size_max = kPayload,
                        .window = window,
                        .send_buffers_max = 8,
-                       .lend_size_min = (mode & 4) != 0 ? 8 : kNeverLend,
+                       .zero_copy_min_bytes = (mode & 4) != 0 ? 8 : kZeroCopyDisabled,
                        .checksum = (mode & 2) != 0,
                        .memory = on_device ? MemoryKind::cuda : MemoryKind::host},
                       fabric, clock);
@@ -234,7 +234,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     switch (op & 15) {
       case 0: {  // plain bytes
         const auto bytes = input.bytes(std::min<std::size_t>(input.left(), input.get<std::uint8_t>() * 2u));
-        stub.notices.emplace_back(bytes.begin(), bytes.end());
+        stub.notifications.emplace_back(bytes.begin(), bytes.end());
         break;
       }
       case 1:
@@ -251,7 +251,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
           writer.put<std::uint64_t>(kPayload);
         }
         writer.bytes(input.bytes(std::min<std::size_t>(input.left(), input.get<std::uint8_t>() % 80)));
-        stub.notices.push_back(writer.take());
+        stub.notifications.push_back(writer.take());
         break;
       }
       case 3: {  // a payload
@@ -261,9 +261,9 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         header.sequence = input.get<std::uint8_t>();
         header.used = input.get<std::uint8_t>();
         header.checksum = (op & 16) != 0 ? input.get<std::uint32_t>() : 0;
-        std::vector<std::byte> notice(kPayloadHeaderSize);
-        store(header, std::span<std::byte, kPayloadHeaderSize>(notice.data(), kPayloadHeaderSize));
-        stub.notices.push_back(std::move(notice));
+        std::vector<std::byte> notification(kPayloadHeaderSize);
+        store(header, std::span<std::byte, kPayloadHeaderSize>(notification.data(), kPayloadHeaderSize));
+        stub.notifications.push_back(std::move(notification));
         break;
       }
       case 4: {  // a complete hello that grants a mailbox
@@ -284,7 +284,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         writer.put<std::uint64_t>(1);
         writer.put<std::uint64_t>(input.get<std::uint16_t>());
         writer.text("stub");
-        stub.notices.push_back(writer.take());
+        stub.notifications.push_back(writer.take());
         break;
       }
       case 13:
@@ -315,7 +315,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
           writer.put<std::uint64_t>(input.get<std::uint8_t>());
           if ((op & 32) != 0) writer.put<Round>(input.get<std::uint8_t>());
         }
-        stub.notices.push_back(writer.take());
+        stub.notifications.push_back(writer.take());
         break;
       }
       case 5:  // send, if there is credit
@@ -336,7 +336,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         break;
       case 7: clock.advance(std::chrono::milliseconds(input.get<std::uint8_t>() * 4)); break;
       case 8: stub.end_puts = (op & 16) != 0; break;
-      case 9: stub.refuse = (op & 16) != 0; break;
+      case 9: stub.reject = (op & 16) != 0; break;
       case 10:
         if (!stub.links.empty()) stub.down.push_back(*stub.links.begin());
         break;

@@ -32,7 +32,7 @@ T must(Result<T> result) {
 }  // namespace
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
-  const auto victim = must(Neighbours::make(1));
+  const auto victim = must(ShmTransport::make(1));
   // A separate allocation, so that AddressSanitizer notices a write past its end.
   const auto region = std::make_unique<std::byte[]>(kRegion);
   victim->add_region(5, {region.get(), kRegion, MemoryKind::host});
@@ -44,22 +44,22 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   SharedHandle handle;
   address.array(std::span(&victims_bell, 1));
   address.array(std::span(&handle, 1));
-  SharedMemory reception_memory = must(SharedMemory::open(handle));
-  auto& reception = *reinterpret_cast<ReceptionLayout*>(reception_memory.bytes().data());
+  SharedMemory registry_memory = must(SharedMemory::open(handle));
+  auto& registry = *reinterpret_cast<RegistryLayout*>(registry_memory.bytes().data());
 
   Doorbell bell = must(Doorbell::make());
   SharedMemory memory = must(SharedMemory::create(ring::kSize));
   ring::Writer writer(memory.bytes(),
                       {.from = 2, .to = 1, .process = wire::this_process(), .bell = bell.handle()});
-  if (!reception.knock(memory.handle().process, memory.handle().descriptor)) std::abort();
+  if (!registry.knock(memory.handle().process, memory.handle().descriptor)) std::abort();
 
   FabricEvents events;
   std::size_t handed_out = 0;
   const auto poll = [&] {
     victim->poll(&events);
-    for (const Notice& notice : events.notices)
-      if (notice.size > kNoticeSizeMax) std::abort();
-    handed_out += events.notices.size();
+    for (const Notification& notification : events.notifications)
+      if (notification.size > kNotificationSizeMax) std::abort();
+    handed_out += events.notifications.size();
     if (!events.ended.empty() || !events.down.empty()) std::abort();  // it has no links
     events.clear();
   };
@@ -71,16 +71,16 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
       case 0: {
         ring::Message message{
             .kind = static_cast<wire::Kind>(input.get<std::uint8_t>() % 8),
-            .notice_size = static_cast<std::uint16_t>(input.get<std::uint16_t>() % (kNoticeSizeMax + 1))};
+            .notification_size = static_cast<std::uint16_t>(input.get<std::uint16_t>() % (kNotificationSizeMax + 1))};
         message.body_size = static_cast<std::uint32_t>(input.get<std::uint16_t>() %
-                                                       (ring::kBytesMax - message.notice_size + 1));
+                                                       (ring::kBytesMax - message.notification_size + 1));
         message.region = input.get<std::uint8_t>();
         message.offset = input.get<std::uint64_t>();
         message.size = input.get<std::uint64_t>();
         if (!input.ok() || writer.room() != Errc::ok) break;
-        const std::vector<std::byte> bytes(message.notice_size + message.body_size, std::byte{0xab});
-        writer.write(message, std::span(bytes).first(message.notice_size),
-                     std::span(bytes).subspan(message.notice_size));
+        const std::vector<std::byte> bytes(message.notification_size + message.body_size, std::byte{0xab});
+        writer.write(message, std::span(bytes).first(message.notification_size),
+                     std::span(bytes).subspan(message.notification_size));
         ++said;
         break;
       }
@@ -93,9 +93,9 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         break;
       }
       case 2: {
-        auto& place = reception.places[input.get<std::uint8_t>() % reception.places.size()];
+        auto& place = registry.places[input.get<std::uint8_t>() % registry.places.size()];
         place = input.get<std::uint64_t>();
-        reception.bell = 1;
+        registry.bell = 1;
         break;
       }
       default: poll();

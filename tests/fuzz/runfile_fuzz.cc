@@ -10,13 +10,13 @@ using namespace gossamer;
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   Overrides overrides;
   overrides.environment.emplace();  // empty, instead of this process's variables
-  const auto run = parse_run_file({reinterpret_cast<const char*>(data), size}, "fuzz.yaml", overrides);
+  const auto run = parse_run_config({reinterpret_cast<const char*>(data), size}, "fuzz.yaml", overrides);
   if (!run) {
     if (run.error().message.empty()) std::abort();
     return 0;
   }
   const std::string written = to_yaml(*run);
-  const auto again = parse_run_file(written, "again.yaml", overrides);
+  const auto again = parse_run_config(written, "again.yaml", overrides);
   if (!again || to_yaml(*again) != written) std::abort();
   return 0;
 }

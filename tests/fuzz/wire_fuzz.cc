@@ -33,7 +33,7 @@ T must(Result<T> result) {
 
 // Connects a fabric to another one whose address for neighbours was changed.
 void meet(wire::Address address) {
-  const auto victim = must(Neighbours::make(1)), other = must(Neighbours::make(2));
+  const auto victim = must(ShmTransport::make(1)), other = must(ShmTransport::make(2));
   std::string theirs = other->address();
   const std::string& change = address.neighbours;
   const bool honest =
@@ -48,14 +48,14 @@ void meet(wire::Address address) {
   FabricEvents events;
   if (link && victim->notify(link, std::as_bytes(std::span("here", 4))) == Errc::ok) {
     other->poll(&events);
-    require(events.notices.size() == (honest ? 1 : events.notices.size()) && events.notices.size() <= 1 &&
+    require(events.notifications.size() == (honest ? 1 : events.notifications.size()) && events.notifications.size() <= 1 &&
             events.ended.empty());
     events.clear();
   } else {
     require(!honest);
   }
   victim->poll(&events);
-  require(events.notices.empty() && events.down.size() <= 1);
+  require(events.notifications.empty() && events.down.size() <= 1);
   if (link) victim->forget(link);
   // Closed in this order, neither fabric waits for the other.
   other->close();

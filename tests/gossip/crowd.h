@@ -62,12 +62,12 @@ struct CrowdOptions {
   std::optional<Layout> layout;  // with this dimension; otherwise one flat tensor
   std::size_t rounds_open = 1;
   std::uint32_t window = 2;
-  std::size_t backup_workers = 0, gap_max = 0;
+  std::size_t backup_workers = 0, max_lag = 0;
   CompressionOptions compression;
   std::uint64_t seed = 1;
   Duration round_deadline = std::chrono::seconds(60);
   bool trainer_waits = false;
-  std::size_t lend_size_min = kNeverLend;
+  std::size_t zero_copy_min_bytes = kZeroCopyDisabled;
   std::size_t send_buffers_max = TransportSetup{}.send_buffers_max;
   bool elastic = false;
   std::size_t rank = 1, power_iterations = 1;  // power-gossip
@@ -132,7 +132,7 @@ class Crowd {
                        .payload_size_max = std::max(peer.mixer->payload_capacity(), Engine::kPayloadSizeMin),
                        .window = options.window,
                        .send_buffers_max = options.send_buffers_max,
-                       .lend_size_min = options.lend_size_min},
+                       .zero_copy_min_bytes = options.zero_copy_min_bytes},
                       [&](std::unique_ptr<Fabric> inner) {
                         auto made = std::make_unique<HookedFabric>(std::move(inner));
                         peer.hooks = made.get();
@@ -144,7 +144,7 @@ class Crowd {
                                                .vector_size = options.dimension,
                                                .rounds_open = options.rounds_open,
                                                .backup_workers = options.backup_workers,
-                                               .gap_max = options.gap_max,
+                                               .max_lag = options.max_lag,
                                                .trainer_waits = options.trainer_waits,
                                                .round_deadline = options.round_deadline,
                                                .elastic = options.elastic},

@@ -40,7 +40,7 @@ TEST_P(EngineGraphs, LendingAndMixingInPlaceChangeNoBit) {
       CrowdOptions options{.dimension = 5000, .rounds_open = rounds_open, .compression = {.codec = codec}};
       Crowd plain(*topology, options);
       options.trainer_waits = true;
-      options.lend_size_min = 1;
+      options.zero_copy_min_bytes = 1;
       Crowd lent(*topology, options);
       plain.run(rounds, 5);
       lent.run(rounds, 5);  // the order matters where rounds overlap
@@ -59,7 +59,7 @@ TEST_P(EngineGraphs, LendingAndMixingInPlaceChangeNoBit) {
 
 TEST(EngineInPlace, KeepsOneVectorBesideTheModelAndNoMailboxIsWritten) {
   const auto topology = graph("ring", 4);
-  Crowd crowd(*topology, {.dimension = 5000, .trainer_waits = true, .lend_size_min = 1});
+  Crowd crowd(*topology, {.dimension = 5000, .trainer_waits = true, .zero_copy_min_bytes = 1});
   crowd.run(20, 3);
   for (PeerId id = 0; id < crowd.size(); ++id) {
     std::size_t written = 0;
@@ -76,7 +76,7 @@ TEST(EngineInPlace, KeepsOneVectorBesideTheModelAndNoMailboxIsWritten) {
 
 TEST(EngineInPlace, ANanEndsTheRunWithTheNameOfItsSender) {
   const auto topology = graph("ring", 3);
-  Crowd crowd(*topology, {.dimension = 100, .trainer_waits = true, .lend_size_min = 1});
+  Crowd crowd(*topology, {.dimension = 100, .trainer_waits = true, .zero_copy_min_bytes = 1});
   for (PeerId id = 0; id < 3; ++id) crowd.lend(id, 1);
   for (int turn = 0; turn < 10; ++turn)
     for (PeerId id = 0; id < 3; ++id) ASSERT_TRUE(crowd[id].engine->step());
@@ -98,7 +98,7 @@ TEST(EngineInPlace, ANanEndsTheRunWithTheNameOfItsSender) {
 TEST(EngineInPlace, APeerThatPublishesAnInfinityGetsAnError) {
   const auto topology = graph("ring", 3);
   for (const bool later : {false, true}) {
-    Crowd crowd(*topology, {.dimension = 100, .trainer_waits = true, .lend_size_min = 1});
+    Crowd crowd(*topology, {.dimension = 100, .trainer_waits = true, .zero_copy_min_bytes = 1});
     if (later) crowd.run(2, 3);  // the vector lies where it is published from
     crowd[2].at[7] = std::numeric_limits<float>::infinity();
     crowd[2].engine->publish(crowd[2].at, 0);
@@ -120,7 +120,7 @@ TEST(EngineInPlace, AModelIsPublishedFromWhereItWasMixed) {
   const auto topology = graph("ring", 4);
   for (const std::size_t buffers : {2, 256}) {  // too few, and a model goes home in between
     Crowd crowd(*topology,
-                {.dimension = 5000, .trainer_waits = true, .lend_size_min = 1, .send_buffers_max = buffers});
+                {.dimension = 5000, .trainer_waits = true, .zero_copy_min_bytes = 1, .send_buffers_max = buffers});
     Crowd plain(*topology, {.dimension = 5000});
     crowd.run(20, 3);
     plain.run(20, 3);
@@ -272,12 +272,12 @@ TEST_P(EngineStale, KeepsTheMeanWhenAllRoundsHaveClosed) {
 // Corrections that may come s rounds late are damped by sin(pi / (2 (2s + 1))), late or not.
 TEST_P(EngineStale, GivesTheBulkCorrectionsDampedWhenNothingOverlaps) {
   const auto topology = graph("ring", 6);
-  Crowd stale(*topology, {.rounds_open = GetParam()}), bulk(*topology, {});
+  Crowd stale(*topology, {.rounds_open = GetParam()}), sync(*topology, {});
   const double damping = std::map<std::size_t, double>{{2, 0.5}, {3, 0.309017}, {4, 0.222521}}.at(GetParam());
   for (int round = 0; round < 20; ++round) {
     std::vector<std::vector<float>> before;
-    for (PeerId i = 0; i < 6; ++i) before.push_back(bulk[i].model = stale[i].model);
-    for (Crowd* crowd : {&stale, &bulk}) {
+    for (PeerId i = 0; i < 6; ++i) before.push_back(sync[i].model = stale[i].model);
+    for (Crowd* crowd : {&stale, &sync}) {
       for (PeerId i = 0; i < 6; ++i) (*crowd)[i].engine->publish((*crowd)[i].model, 0);
       for (int turn = 0; turn < 20; ++turn)
         for (PeerId i = 0; i < 6; ++i) ASSERT_TRUE((*crowd)[i].engine->step());
@@ -288,7 +288,7 @@ TEST_P(EngineStale, GivesTheBulkCorrectionsDampedWhenNothingOverlaps) {
     }
     for (PeerId i = 0; i < 6; ++i)
       for (std::size_t k = 0; k < before[i].size(); ++k)
-        EXPECT_NEAR(stale[i].model[k] - before[i][k], damping * (bulk[i].model[k] - before[i][k]), 1e-5)
+        EXPECT_NEAR(stale[i].model[k] - before[i][k], damping * (sync[i].model[k] - before[i][k]), 1e-5)
             << "round " << round;
   }
 }
@@ -298,7 +298,7 @@ INSTANTIATE_TEST_SUITE_P(RoundsOpen, EngineStale, ::testing::Values(2, 3, 4),
 
 TEST(EngineBackup, TheOthersGoOnWithoutALatePeerButNotFurtherThanTheGap) {
   const auto topology = graph("complete", 5);
-  Crowd crowd(*topology, {.window = 6, .backup_workers = 1, .gap_max = 4, .trainer_waits = true});
+  Crowd crowd(*topology, {.window = 6, .backup_workers = 1, .max_lag = 4, .trainer_waits = true});
   for (int turn = 0; turn < 100; ++turn)
     for (PeerId id = 0; id < 5; ++id) crowd.lend(id, 1);
   for (int turn = 0; turn < 1000; ++turn)

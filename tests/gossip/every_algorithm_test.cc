@@ -44,25 +44,25 @@ TEST_P(EveryAlgorithm, ItsEntryAgreesWithItsMixer) {
   EXPECT_FALSE(GetParam().source.empty());
 }
 
-TEST_P(EveryAlgorithm, RefusesCodecsThatItDoesNotSupport) {
+TEST_P(EveryAlgorithm, RejectsCodecsThatItDoesNotSupport) {
   const auto topology = graph_for(GetParam(), 8);
   const std::string name(GetParam().name);
-  EXPECT_EQ(refusal(name, *topology), "");
-  EXPECT_EQ(refusal(name, *topology, {.codec = CodecId::top_k, .ratio = 0.1}).empty(),
+  EXPECT_EQ(rejection(name, *topology), "");
+  EXPECT_EQ(rejection(name, *topology, {.codec = CodecId::top_k, .ratio = 0.1}).empty(),
             GetParam().lossy_codecs);
-  EXPECT_EQ(refusal(name, *topology, {.codec = CodecId::bf16}).empty(), !GetParam().plain_floats);
+  EXPECT_EQ(rejection(name, *topology, {.codec = CodecId::bf16}).empty(), !GetParam().plain_floats);
 }
 
-TEST_P(EveryAlgorithm, RefusesOverlappingRoundsUnlessItSupportsThem) {
+TEST_P(EveryAlgorithm, RejectsOverlappingRoundsUnlessItSupportsThem) {
   const auto topology = graph_for(GetParam(), 8);
   const std::string said =
-      refusal(std::string(GetParam().name), *topology, {}, [](MixerSetup& setup) { setup.rounds_open = 2; });
+      rejection(std::string(GetParam().name), *topology, {}, [](MixerSetup& setup) { setup.rounds_open = 2; });
   EXPECT_EQ(said.empty(), GetParam().rounds_overlap) << said;
 }
 
-TEST_P(EveryAlgorithm, RefusesBackupWorkersUnlessItSupportsThem) {
+TEST_P(EveryAlgorithm, RejectsBackupWorkersUnlessItSupportsThem) {
   const auto topology = graph_for(GetParam(), 8);
-  const std::string said = refusal(std::string(GetParam().name), *topology, {},
+  const std::string said = rejection(std::string(GetParam().name), *topology, {},
                                    [](MixerSetup& setup) { setup.backup_workers = 1; });
   EXPECT_EQ(said.empty(), GetParam().drops_late) << said;
 }
@@ -351,12 +351,12 @@ TEST(PowerGossip, SendsOneSideOfTheMatrixInTurn) {
   EXPECT_NEAR(left, 4 * 2 * 20, 300);
 }
 
-TEST(PowerGossip, UnsupportedOptionsAndGraphsAreRefused) {
+TEST(PowerGossip, UnsupportedOptionsAndGraphsAreRejected) {
   const auto ring = graph("ring", 4);
-  EXPECT_NE(refusal("power-gossip", *ring, {.codec = CodecId::bf16}), "");
-  EXPECT_NE(refusal("power-gossip", *ring, {}, [](MixerSetup& setup) { setup.rank = 0; }), "");
-  EXPECT_NE(refusal("power-gossip", *ring, {}, [](MixerSetup& setup) { setup.power_iterations = 65; }), "");
-  EXPECT_NE(refusal("power-gossip", *graph("one-peer-exponential", 8)).find("both directions"),
+  EXPECT_NE(rejection("power-gossip", *ring, {.codec = CodecId::bf16}), "");
+  EXPECT_NE(rejection("power-gossip", *ring, {}, [](MixerSetup& setup) { setup.rank = 0; }), "");
+  EXPECT_NE(rejection("power-gossip", *ring, {}, [](MixerSetup& setup) { setup.power_iterations = 65; }), "");
+  EXPECT_NE(rejection("power-gossip", *graph("one-peer-exponential", 8)).find("both directions"),
             std::string::npos);
 }
 

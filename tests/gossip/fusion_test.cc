@@ -15,7 +15,7 @@ namespace {
 using Firsts = std::vector<std::size_t>;
 
 // When the last exchange ends.  Never, if the limits forbid these exchanges.
-std::int64_t end_of(const Firsts& firsts, std::span<const PartCost> parts, const ExchangeCost& cost,
+std::int64_t end_of(const Firsts& firsts, std::span<const BucketCost> parts, const ExchangeCost& cost,
                     const FusionLimits& limits) {
   std::int64_t free = 0, ended = 0;
   for (std::size_t i = firsts.size(), end = parts.size(); i-- > 0; end = firsts[i]) {
@@ -38,7 +38,7 @@ TEST(MergeParts, IsTheBestOfAllWays) {
   Random random(1, Purpose::test, 0, 0);
   std::size_t merged = 0, separate = 0;
   for (int trial = 0; trial < 300; ++trial) {
-    std::vector<PartCost> parts(kParts);
+    std::vector<BucketCost> parts(kParts);
     std::int64_t now = 0;
     for (std::size_t i = kParts; i-- > 0;) {
       parts[i] = {now, 1 + random.below(100'000)};
@@ -62,7 +62,7 @@ TEST(MergeParts, IsTheBestOfAllWays) {
       best = end;
     }
     if (best == std::numeric_limits<std::int64_t>::max()) continue;  // no way is within the limits
-    const Firsts found = merge_parts(parts, cost, limits);
+    const Firsts found = merge_buckets(parts, cost, limits);
     EXPECT_EQ(end_of(found, parts, cost, limits), best) << "trial " << trial;
     EXPECT_EQ(found.size(), fewest) << "trial " << trial;
     merged += found.size() < kParts;
@@ -74,9 +74,9 @@ TEST(MergeParts, IsTheBestOfAllWays) {
 
 // A layer waits for the next one if that is final before the network would be free anyway.
 TEST(MergeParts, ExtremesOfTheNetwork) {
-  const std::vector<PartCost> parts = {{3000, 1000}, {2000, 1000}, {1000, 1000}, {0, 1000}};
+  const std::vector<BucketCost> parts = {{3000, 1000}, {2000, 1000}, {1000, 1000}, {0, 1000}};
   const FusionLimits limits{4, 1 << 20};
-  const auto merged = [&](LinearTime time) { return merge_parts(parts, {time, time}, limits); };
+  const auto merged = [&](LinearTime time) { return merge_buckets(parts, {time, time}, limits); };
   EXPECT_EQ(merged({1'000'000, 0}), Firsts{0}) << "each exchange is dear";
   EXPECT_EQ(merged({0, 999}), (Firsts{0, 1, 2, 3})) << "each is over just before the next layer is final";
   EXPECT_EQ(merged({0, 100}), (Firsts{0, 1})) << "only the last one counts";

@@ -44,7 +44,7 @@ class LastSteps : public ::testing::TestWithParam<Run> {
       Engine& engine = *crowd[id].engine;
       return engine.next_round() >= steps[id] && engine.open_rounds() == 0 && !engine.correction_ready();
     };
-    const auto go_on = [&](PeerId id) {
+    const auto resume = [&](PeerId id) {
       Crowd::Peer& peer = crowd[id];
       Engine& engine = *peer.engine;
       const auto stepped = engine.step();
@@ -69,7 +69,7 @@ class LastSteps : public ::testing::TestWithParam<Run> {
     };
     for (int turn = 0; turn < 200'000; ++turn) {
       const auto id = static_cast<PeerId>(random() % steps.size());
-      for (auto burst = random() % 8; burst > 0; --burst) go_on(id);
+      for (auto burst = random() % 8; burst > 0; --burst) resume(id);
       if (HasFatalFailure()) return {};
       crowd.clock().advance(std::chrono::microseconds(100));
       bool done = true;
@@ -96,13 +96,13 @@ TEST_P(LastSteps, PeersThatEndEarlyServeTheOthersAndBitsDoNotDependOnTiming) {
   EXPECT_EQ(run({.window = 1}, 5), models) << "with one slot in each mailbox";
   if (GetParam().algorithm != std::string("d-psgd")) return;
   EXPECT_FALSE(run({.rounds_open = 3}, 6).empty()) << "with rounds that overlap";
-  EXPECT_EQ(run({.trainer_waits = true, .lend_size_min = 1}, 7), models) << "mixed in place";
+  EXPECT_EQ(run({.trainer_waits = true, .zero_copy_min_bytes = 1}, 7), models) << "mixed in place";
   if (GetParam().family == std::string_view("one-peer-hypercube") ||
       GetParam().family == std::string_view("one-peer-exponential"))
     return;
   for (const std::uint64_t order : {8, 9, 10})
     EXPECT_FALSE(
-        run({.window = 4, .backup_workers = 1, .gap_max = 2, .trainer_waits = order > 8}, order).empty())
+        run({.window = 4, .backup_workers = 1, .max_lag = 2, .trainer_waits = order > 8}, order).empty())
         << "with a backup worker";
 }
 

@@ -197,19 +197,19 @@ TEST(Membership, ADeathLeadsToAViewFromARoundThatNoPeerHasBegun) {
   EXPECT_EQ(cluster.peers().at(0).membership->view().first_round, 15u);
 }
 
-TEST(Membership, TheRecorderChangesOnlyIfItLeaves) {
+TEST(Membership, TheAggregatorChangesOnlyIfItLeaves) {
   Cluster cluster(5, 1);
-  const auto recorder = [&] { return cluster.peers().begin()->second.membership->view().recorder; };
+  const auto aggregator = [&] { return cluster.peers().begin()->second.membership->view().aggregator; };
   cluster.kill(1);
   cluster.settle();
-  EXPECT_EQ(recorder(), 0u);
+  EXPECT_EQ(aggregator(), 0u);
   cluster.kill(0);
   cluster.settle();
-  EXPECT_EQ(recorder(), 2u);
+  EXPECT_EQ(aggregator(), 2u);
   cluster.restart(0);
   cluster.settle();
   expect_agreement(cluster, 1);
-  EXPECT_EQ(recorder(), 2u);
+  EXPECT_EQ(aggregator(), 2u);
 }
 
 TEST(Membership, TheDeathOfTheProposerLeadsToAView) {
@@ -258,7 +258,7 @@ TEST(Membership, AnAsynchronousRunStopsNoPeer) {
   EXPECT_EQ(membership.take_messages().size(), 1u);
 }
 
-TEST(Membership, MalformedMessagesAreRefused) {
+TEST(Membership, MalformedMessagesAreRejected) {
   Membership membership(
       {.self = 0, .incarnation = 1, .alive = {1, 1, 1}, .rounds_shared = true, .member = true});
   Membership other({.self = 1, .incarnation = 1, .alive = {0, 1, 1}, .rounds_shared = true, .member = true});
@@ -343,9 +343,9 @@ TEST(Membership, ALatePrepareOfADeadProposerLeavesAProposer) {
   for (const PeerId other : {2u, 3u}) carry(0, other);
   ASSERT_EQ(peers[3].view().number, 1u);
   peers[0].returned(4, 2);
-  Membership newcomer({.self = 4, .incarnation = 2, .alive = {1, 1, 1, 1, 2}, .member = false});
-  newcomer.apply();
-  for (auto& message : newcomer.take_messages())
+  Membership joining({.self = 4, .incarnation = 2, .alive = {1, 1, 1, 1, 2}, .member = false});
+  joining.apply();
+  for (auto& message : joining.take_messages())
     if (message.to == 0) {
       EXPECT_TRUE(peers[0].heard(4, message.bytes, 7));
     }

@@ -111,7 +111,7 @@ TEST(Dpsgd, RoundedModelsKeepTheMean) {
   EXPECT_LT(network.spread(network.mean()) / 1600, 1e-4) << "they agree up to what bf16 resolves";
 }
 
-TEST(Dpsgd, ALossyCodecIsRefusedWithTheRemedy) {
+TEST(Dpsgd, ALossyCodecIsRejectedWithTheRemedy) {
   const auto ring = graph("ring", 4);
   const Layout layout = Layout::flat(10);
   const auto top_k = make_compressor({.codec = CodecId::top_k}).value();
@@ -225,7 +225,7 @@ TEST(Choco, TheAggregateIsTheWeightedSumOfTheReplicas) {
                   2e-6);
 }
 
-TEST(Choco, TheAggregateFormIsRefusedOnAChangingGraph) {
+TEST(Choco, TheAggregateFormIsRejectedOnAChangingGraph) {
   const auto cube = graph("one-peer-hypercube", 8);
   const Layout layout = Layout::flat(10);
   const auto none = make_compressor({}).value();
@@ -274,7 +274,7 @@ TEST(Choco, ConvergesAtLeastAsFastAsTheTheoremSays) {
   }
 }
 
-TEST(Choco, AGammaOutOfRangeIsRefused) {
+TEST(Choco, AGammaOutOfRangeIsRejected) {
   const auto ring = graph("ring", 4);
   const Layout layout = Layout::flat(10);
   const auto none = make_compressor({}).value();

@@ -158,13 +158,13 @@ TEST(AsyncServer, ACheckpointHoldsTheHubsModel) {
   EXPECT_FALSE(other.mixer(1).load(cut));
 }
 
-TEST(AsyncServer, UnsupportedGraphsAreRefused) {
-  EXPECT_NE(refusal("parameter-server-async", *graph("ring", 4)).find("family: star"), std::string::npos);
+TEST(AsyncServer, UnsupportedGraphsAreRejected) {
+  EXPECT_NE(rejection("parameter-server-async", *graph("ring", 4)).find("family: star"), std::string::npos);
   // A star around peer 1.
   const TopologySpec around{.peers = 4, .schedule = {{.edges = {{1, 0}, {1, 2}, {1, 3}}}}};
   const auto star = make_topology(around);
   ASSERT_TRUE(star) << star.error().message;
-  EXPECT_EQ(refusal("parameter-server-async", **star), "");
+  EXPECT_EQ(rejection("parameter-server-async", **star), "");
 }
 
 TEST(AsyncServer, NamesThePeerWhoseModelIsTheResult) {

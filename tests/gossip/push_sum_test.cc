@@ -65,9 +65,9 @@ TEST(Sgp, IsPushSumWithGradientSteps) {
   }
 }
 
-TEST(Sgp, TheRatioIsTheTrueMeanWhereNeighbourAveragingIsRefused) {
+TEST(Sgp, TheRatioIsTheTrueMeanWhereNeighbourAveragingIsRejected) {
   const auto topology = lopsided();
-  EXPECT_NE(refusal("d-psgd", *topology).find("sgp"), std::string::npos);
+  EXPECT_NE(rejection("d-psgd", *topology).find("sgp"), std::string::npos);
   Network network(*topology, {.algorithm = "sgp", .dimension = 20});
   network.randomise(4);
   const auto mean = network.mean();
@@ -161,7 +161,7 @@ TEST(Sgp, NoMassIsLostWhileRoundsOverlap) {
   for (PeerId p = 0; p < 6; ++p)
     for (std::size_t i = 0; i < d; ++i) mass[i] += network.model(p)[i];
   for (PeerId p = 0; p < 6; ++p) network.engine(p).publish(network.model(p), 0);
-  bool something_under_way = false;
+  bool something_in_flight = false;
   std::size_t overlapped = 0;
   for (int turn = 0; turn < 6000; ++turn) {
     const auto p = static_cast<PeerId>(random.below(6));
@@ -185,11 +185,11 @@ TEST(Sgp, NoMassIsLostWhileRoundsOverlap) {
       weight += state.weight;
       for (std::size_t i = 0; i < d; ++i) x[i] += state.x[i];
     }
-    something_under_way |= flight.weight > 0.1;
+    something_in_flight |= flight.weight > 0.1;
     ASSERT_NEAR(weight, 6, 1e-9) << turn;
     for (std::size_t i = 0; i < d; ++i) ASSERT_NEAR(x[i], mass[i], 2e-4) << turn;
   }
-  EXPECT_TRUE(something_under_way);
+  EXPECT_TRUE(something_in_flight);
   EXPECT_GT(overlapped, 100u);
   // All peers go on to the round of the fastest one.
   Round last = 0;

@@ -249,7 +249,7 @@ TEST(Moniqua, FindsModelsThatAreTooFarApart) {
     EXPECT_EQ(result.error().code, Errc::diverged);
     EXPECT_NE(result.error().message.find("mixing.bound"), std::string::npos) << result.error().message;
   }
-  EXPECT_NE(refusal("moniqua", *pair, {}, [](MixerSetup& setup) { setup.bound = 0; }), "");
+  EXPECT_NE(rejection("moniqua", *pair, {}, [](MixerSetup& setup) { setup.bound = 0; }), "");
 }
 
 // x_i = (1 - m) x_i + m (x_i + x_j) / 2, with one mask m for both

@@ -66,9 +66,9 @@ TEST(ClippedGossip, PeersThatFlipSignsHardlyMoveTheHonestOnes) {
   EXPECT_LT(honest_error(clipped(0.05, 0)), 0.15);
 }
 
-TEST(ClippedGossip, ABoundBelowZeroIsRefused) {
+TEST(ClippedGossip, ABoundBelowZeroIsRejected) {
   for (const double tau : {-1., std::nan("")})
-    EXPECT_NE(refusal("clipped-gossip", *graph("ring", 4), {}, [&](MixerSetup& setup) { setup.clip = tau; }),
+    EXPECT_NE(rejection("clipped-gossip", *graph("ring", 4), {}, [&](MixerSetup& setup) { setup.clip = tau; }),
               "");
 }
 

@@ -107,11 +107,11 @@ std::string between(const std::string& file, const std::string& first, const std
 TEST(Bubble, ThePageQuotesWhatIsCompiled) {
   const char* root = std::getenv("SOURCE_ROOT");
   if (root == nullptr) GTEST_SKIP() << "SOURCE_ROOT is not set; meson test sets it";
-  const std::string folder = std::string(root) + "/";
-  const std::string here = between(folder + "tests/gossip/toy_mixer_test.cc",
+  const std::string directory = std::string(root) + "/";
+  const std::string here = between(directory + "tests/gossip/toy_mixer_test.cc",
                                    "// docs/algorithms.md quotes from here\n", "// end of quotation");
   EXPECT_GT(here.size(), 1000u);
-  EXPECT_EQ(between(folder + "docs/algorithms.md", "```cpp\n", "```"), here);
+  EXPECT_EQ(between(directory + "docs/algorithms.md", "```cpp\n", "```"), here);
 }
 
 TEST(Bubble, AgreesButNotOnTheMean) {

@@ -107,14 +107,14 @@ TEST(D2, TheFirstStepIsThatOfDpsgd) {
   EXPECT_NE(d2.model(0), plain.model(0));
 }
 
-TEST(D2, MinusAThirdIsRefusedWithTheRemedyAndDivergesWithoutTheRefusal) {
-  EXPECT_EQ(refusal("d2", *graph("ring", 5)), "");
-  EXPECT_EQ(refusal("d2", *graph("ring", 6, WeightRule::lazy)), "");
-  const std::string even = refusal("d2", *graph("ring", 6));
+TEST(D2, MinusAThirdIsRejectedWithTheRemedyAndDivergesWithoutTheRejection) {
+  EXPECT_EQ(rejection("d2", *graph("ring", 5)), "");
+  EXPECT_EQ(rejection("d2", *graph("ring", 6, WeightRule::lazy)), "");
+  const std::string even = rejection("d2", *graph("ring", 6));
   EXPECT_NE(even.find("-1/3"), std::string::npos) << even;
   EXPECT_NE(even.find("lazy"), std::string::npos) << even;
-  EXPECT_NE(refusal("d2", *graph("torus", 16)), "") << "a 4 x 4 torus has the eigenvalue -3/5";
-  EXPECT_NE(refusal("d2", *graph("one-peer-hypercube", 8)).find("never changes"), std::string::npos);
+  EXPECT_NE(rejection("d2", *graph("torus", 16)), "") << "a 4 x 4 torus has the eigenvalue -3/5";
+  EXPECT_NE(rejection("d2", *graph("one-peer-hypercube", 8)).find("never changes"), std::string::npos);
 }
 
 // d = beta m + g;  x' = W (x - eta d);  m' = beta m + (1 - beta) (x - x') / eta
@@ -182,7 +182,7 @@ TEST(QuasiGlobal, ARateOfZeroLeavesTheMomentum) {
   train(network, 1, 0);
   EXPECT_EQ(vector_of(network.mixer(0), kDimension, 0), before);
   for (const double momentum : {-0.1, 1., std::nan("")})
-    EXPECT_NE(refusal("qg-dsgdm", *ring, {}, [&](MixerSetup& setup) { setup.momentum = momentum; }), "");
+    EXPECT_NE(rejection("qg-dsgdm", *ring, {}, [&](MixerSetup& setup) { setup.momentum = momentum; }), "");
 }
 
 class Resumed : public testing::TestWithParam<const char*> {};

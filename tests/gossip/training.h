@@ -111,7 +111,7 @@ inline double largest_error(Network& network) {
 }
 
 // The error text of make_mixer(), empty if it succeeds.
-inline std::string refusal(const std::string& algorithm, const Topology& topology,
+inline std::string rejection(const std::string& algorithm, const Topology& topology,
                            CompressionOptions compression = {},
                            const std::function<void(MixerSetup&)>& adjust = {}) {
   const Layout layout = Layout::flat(10);

@@ -107,10 +107,10 @@ TEST_P(Trees, RelaySgdAveragesModelsAsOldAsTheirDistance) {
   }
 }
 
-TEST(RelaySgd, AGraphWithACycleOrAScheduleIsRefused) {
-  EXPECT_NE(refusal("relay-sgd", *graph("ring", 5)).find("binary-tree"), std::string::npos);
-  EXPECT_NE(refusal("relay-sgd", *graph("one-peer-hypercube", 8)), "");
-  EXPECT_EQ(refusal("relay-sgd", *graph("path", 5)), "");
+TEST(RelaySgd, AGraphWithACycleOrAScheduleIsRejected) {
+  EXPECT_NE(rejection("relay-sgd", *graph("ring", 5)).find("binary-tree"), std::string::npos);
+  EXPECT_NE(rejection("relay-sgd", *graph("one-peer-hypercube", 8)), "");
+  EXPECT_EQ(rejection("relay-sgd", *graph("path", 5)), "");
 }
 
 class Servers : public testing::TestWithParam<const char*> {};
@@ -170,15 +170,15 @@ TEST(ParameterServer, RoundedModelsEndWithTheSameBitsEverywhere) {
   for (PeerId p = 1; p < 4; ++p) EXPECT_EQ(network.model(p), network.model(0));
 }
 
-TEST(ParameterServer, GraphsOtherThanAStarAreRefused) {
+TEST(ParameterServer, GraphsOtherThanAStarAreRejected) {
   for (const char* family : {"ring", "complete", "path"})
-    EXPECT_NE(refusal("parameter-server", *graph(family, 5)).find("family: star"), std::string::npos)
+    EXPECT_NE(rejection("parameter-server", *graph(family, 5)).find("family: star"), std::string::npos)
         << family;
-  EXPECT_NE(refusal("parameter-server", *graph("star", 4), {.codec = CodecId::top_k}), "");
+  EXPECT_NE(rejection("parameter-server", *graph("star", 4), {.codec = CodecId::top_k}), "");
 }
 
-TEST(HalvingDoubling, OtherNumbersThanPowersOfTwoAreRefused) {
-  EXPECT_NE(refusal("all-reduce-halving-doubling", *graph("complete", 6)).find("algorithm: all-reduce"),
+TEST(HalvingDoubling, OtherNumbersThanPowersOfTwoAreRejected) {
+  EXPECT_NE(rejection("all-reduce-halving-doubling", *graph("complete", 6)).find("algorithm: all-reduce"),
             std::string::npos);
 }
 

@@ -105,7 +105,7 @@ inline std::string verdict(const Compressor& codec, std::span<const std::byte> b
   return done.error().message;
 }
 
-#define EXPECT_REFUSED(codec, bytes, layout, why) \
+#define EXPECT_REJECTED(codec, bytes, layout, why) \
   EXPECT_NE(verdict(codec, bytes, layout).find(why), std::string::npos) << verdict(codec, bytes, layout)
 
 }  // namespace gossamer

@@ -18,8 +18,8 @@
 namespace gossamer {
 namespace {
 
-TEST(MakeCompressor, RefusesBadOptionsWithKeyAndRange) {
-  const auto refusal = [](CompressionOptions options) {
+TEST(MakeCompressor, RejectsBadOptionsWithKeyAndRange) {
+  const auto rejection = [](CompressionOptions options) {
     const auto made = make_compressor(options);
     EXPECT_FALSE(made.has_value());
     if (made) return std::string();
@@ -28,15 +28,15 @@ TEST(MakeCompressor, RefusesBadOptionsWithKeyAndRange) {
   };
   for (double ratio : {0.0, -0.1, 1.01, std::nan("")})
     for (CodecId codec : {CodecId::top_k, CodecId::random_k})
-      EXPECT_NE(refusal({.codec = codec, .ratio = ratio}).find("compression.ratio"), std::string::npos);
+      EXPECT_NE(rejection({.codec = codec, .ratio = ratio}).find("compression.ratio"), std::string::npos);
   for (std::uint32_t levels : {0u, 128u})
-    EXPECT_NE(refusal({.codec = CodecId::qsgd, .levels = levels}).find("1 .. 127"), std::string::npos);
+    EXPECT_NE(rejection({.codec = CodecId::qsgd, .levels = levels}).find("1 .. 127"), std::string::npos);
   for (CodecId codec :
        {CodecId::top_k, CodecId::sign, CodecId::fp16, CodecId::bf16, CodecId::int8, CodecId::natural})
-    EXPECT_NE(refusal({.codec = codec, .unbiased = true}).find("compression.unbiased"), std::string::npos);
+    EXPECT_NE(rejection({.codec = codec, .unbiased = true}).find("compression.unbiased"), std::string::npos);
   for (CodecId codec : {CodecId::top_k, CodecId::int4, CodecId::fp8, CodecId::terngrad})
-    EXPECT_NE(refusal({.codec = codec, .one_scale = true}).find("compression.scales"), std::string::npos);
-  EXPECT_NE(refusal({.codec = static_cast<CodecId>(99)}).find("99"), std::string::npos);
+    EXPECT_NE(rejection({.codec = codec, .one_scale = true}).find("compression.scales"), std::string::npos);
+  EXPECT_NE(rejection({.codec = static_cast<CodecId>(99)}).find("99"), std::string::npos);
 }
 
 // The hashes of one vector's payload under every codec.  They were computed by a second program, which was
@@ -104,10 +104,10 @@ TEST(Identity, CarriesEveryBit) {
   EXPECT_TRUE(same_bits(round_trip(*compressor({.codec = CodecId::none}), x, Layout::flat(77)), x));
 }
 
-TEST(Identity, RefusesNaNFromTheWire) {
+TEST(Identity, RejectsNaNFromTheWire) {
   const auto codec = compressor({.codec = CodecId::none});
   const auto bytes = encoded(*codec, normal_vector(5), Layout::flat(5));
-  EXPECT_REFUSED(*codec, with_word(bytes, 16, std::nanf("")), Layout::flat(5), "NaN or infinite");
+  EXPECT_REJECTED(*codec, with_word(bytes, 16, std::nanf("")), Layout::flat(5), "NaN or infinite");
 }
 
 TEST(Bf16, RoundsToTheNearestAndTiesToEven) {
@@ -403,7 +403,7 @@ TEST(DenseCodecs, HaveTheRightCapacityBeyond32Bits) {
   EXPECT_EQ(compressor({.codec = CodecId::none})->capacity(Layout::flat(kN)), 4 * kN);
 }
 
-TEST(TopK, RefusesPositionsThatDoNotAscendOrLieOutside) {
+TEST(TopK, RejectsPositionsThatDoNotAscendOrLieOutside) {
   const auto codec = compressor({.codec = CodecId::top_k, .ratio = 0.03});
   const Layout layout = Layout::flat(100);
   const auto bytes = encoded(*codec, normal_vector(100), layout);
@@ -412,19 +412,19 @@ TEST(TopK, RefusesPositionsThatDoNotAscendOrLieOutside) {
     return with_word(with_word(with_word(bytes, 81, a), 82, b), 83, c);
   };
   EXPECT_EQ(verdict(*codec, with_offsets(0, 98, 99), layout), "accepted");
-  EXPECT_REFUSED(*codec, with_offsets(0, 99, 100), layout, "past the end");
-  EXPECT_REFUSED(*codec, with_offsets(0, 1, 255), layout, "past the end");
-  EXPECT_REFUSED(*codec, with_offsets(5, 5, 6), layout, "ascend");
-  EXPECT_REFUSED(*codec, with_offsets(5, 7, 6), layout, "ascend");
-  EXPECT_REFUSED(*codec, with_word(bytes, 80, std::uint8_t{2}), layout, "another number");
-  EXPECT_REFUSED(*codec, with_word(bytes, 80, std::uint8_t{4}), layout, "cut off");
-  EXPECT_REFUSED(*codec, with_word(bytes, 64, std::uint64_t{2}), layout, "another number");
-  EXPECT_REFUSED(*codec, with_word(bytes, 72, ~std::uint64_t{0}), layout, "cut off");
-  EXPECT_REFUSED(*codec, with_word(bytes, 72, std::uint64_t{3}), layout, "cut off");
-  EXPECT_REFUSED(*codec, with_word(bytes, 88, std::nanf("")), layout, "NaN");
+  EXPECT_REJECTED(*codec, with_offsets(0, 99, 100), layout, "past the end");
+  EXPECT_REJECTED(*codec, with_offsets(0, 1, 255), layout, "past the end");
+  EXPECT_REJECTED(*codec, with_offsets(5, 5, 6), layout, "ascend");
+  EXPECT_REJECTED(*codec, with_offsets(5, 7, 6), layout, "ascend");
+  EXPECT_REJECTED(*codec, with_word(bytes, 80, std::uint8_t{2}), layout, "another number");
+  EXPECT_REJECTED(*codec, with_word(bytes, 80, std::uint8_t{4}), layout, "cut off");
+  EXPECT_REJECTED(*codec, with_word(bytes, 64, std::uint64_t{2}), layout, "another number");
+  EXPECT_REJECTED(*codec, with_word(bytes, 72, ~std::uint64_t{0}), layout, "cut off");
+  EXPECT_REJECTED(*codec, with_word(bytes, 72, std::uint64_t{3}), layout, "cut off");
+  EXPECT_REJECTED(*codec, with_word(bytes, 88, std::nanf("")), layout, "NaN");
 }
 
-TEST(TopK, RefusesABitmapWithAnotherCountOrBitsPastTheEnd) {
+TEST(TopK, RejectsABitmapWithAnotherCountOrBitsPastTheEnd) {
   const auto codec = compressor({.codec = CodecId::top_k, .ratio = 0.2});
   // k = 8 of 42: a bitmap of six bytes, the last 6 bits of which are padding.
   const Layout layout = Layout::flat(42);
@@ -434,9 +434,9 @@ TEST(TopK, RefusesABitmapWithAnotherCountOrBitsPastTheEnd) {
   ASSERT_EQ(word_at<std::uint64_t>(bytes, 72), 6u);
   ASSERT_EQ(word_at<std::uint32_t>(bytes, 80), 1u << 3 | 31u << 9 | 1u << 31);
   ASSERT_EQ(word_at<std::uint16_t>(bytes, 84), 1u << 9);
-  EXPECT_REFUSED(*codec, with_word(bytes, 84, std::uint16_t{3u << 8}), layout, "another number");
-  EXPECT_REFUSED(*codec, with_word(bytes, 84, std::uint16_t{0}), layout, "another number");
-  EXPECT_REFUSED(*codec, with_word(bytes, 84, std::uint16_t{1u << 10}), layout, "past the end");
+  EXPECT_REJECTED(*codec, with_word(bytes, 84, std::uint16_t{3u << 8}), layout, "another number");
+  EXPECT_REJECTED(*codec, with_word(bytes, 84, std::uint16_t{0}), layout, "another number");
+  EXPECT_REJECTED(*codec, with_word(bytes, 84, std::uint16_t{1u << 10}), layout, "past the end");
 }
 
 TEST(Threshold, SendsAllElementsThatReachIt) {
@@ -586,7 +586,7 @@ TEST(RandomK, PayloadsOfOneSeedCanBeAdded) {
   EXPECT_EQ(added, encoded(*codec, sum, layout, 5));
 }
 
-TEST(RandomK, RefusesValuesThatScalingMakesInfinite) {
+TEST(RandomK, RejectsValuesThatScalingMakesInfinite) {
   const auto codec = compressor({.codec = CodecId::random_k, .ratio = 0.01, .unbiased = true});
   std::vector<std::byte> bytes(codec->capacity(Layout::flat(100)));
   Stream stream;

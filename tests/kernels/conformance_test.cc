@@ -320,7 +320,7 @@ TEST_P(Codecs, NeverEnlargeADenormalVector) {
   }
 }
 
-TEST_P(Codecs, RefuseNaNAndInfinity) {
+TEST_P(Codecs, RejectNaNAndInfinity) {
   const Layout layout = awkward_layout();
   const float nan = std::numeric_limits<float>::quiet_NaN(),
               infinity = std::numeric_limits<float>::infinity();
@@ -357,7 +357,7 @@ TEST_P(Codecs, NameTheTensorThatDiverged) {
       << used.error().message;
 }
 
-TEST_P(Codecs, RefuseTheLargestFloatsOrDecodeThemToFiniteValues) {
+TEST_P(Codecs, RejectTheLargestFloatsOrDecodeThemToFiniteValues) {
   const Layout layout = awkward_layout();
   const std::vector<float> x(layout.size(), std::numeric_limits<float>::max());
   std::vector<std::byte> bytes(codec_->capacity(layout));
@@ -438,7 +438,7 @@ struct Guarded {
   std::size_t count;
 };
 
-TEST_P(Codecs, RefusePayloadsOfAnyOtherLength) {
+TEST_P(Codecs, RejectPayloadsOfAnyOtherLength) {
   const Layout layout = awkward_layout();
   const auto bytes = encoded(*codec_, normal_vector(layout.size()), layout);
   Guarded guarded(layout.size());
@@ -461,7 +461,7 @@ TEST_P(Codecs, SurviveHostileBytes) {
   const auto bytes = encoded(*codec_, normal_vector(layout.size()), layout);
   Random random(GetParam().options.levels, Purpose::test,
                 static_cast<std::uint64_t>(GetParam().options.codec));
-  std::size_t accepted = 0, refused = 0;
+  std::size_t accepted = 0, rejected = 0;
   for (int attempt = 0; attempt < 2000; ++attempt) {
     auto hostile = bytes;
     for (std::uint64_t flips = 1 + random.below(4); flips > 0; --flips) {
@@ -479,13 +479,13 @@ TEST_P(Codecs, SurviveHostileBytes) {
       ++accepted;
       ASSERT_TRUE(all_finite(guarded.target()));
     } else {
-      ++refused;
+      ++rejected;
       ASSERT_TRUE(done.error().code == Errc::corrupt || done.error().code == Errc::version);
       ASSERT_TRUE(guarded.untouched());
     }
   }
-  EXPECT_GT(accepted + refused, 0u);
-  EXPECT_GT(refused, 0u);
+  EXPECT_GT(accepted + rejected, 0u);
+  EXPECT_GT(rejected, 0u);
 }
 
 INSTANTIATE_TEST_SUITE_P(All, Codecs,

@@ -119,24 +119,24 @@ TEST(DenseCodecs, KeepTheCompressionErrorForFeedback) {
   }
 }
 
-TEST(DenseCodecs, RefuseAHeaderOfOtherOptions) {
+TEST(DenseCodecs, RejectAHeaderOfOtherOptions) {
   const Layout layout = Layout::flat(300);
   const auto codec = compressor({.codec = CodecId::qsgd, .levels = 5});
   const auto bytes = encoded(*codec, normal_vector(300), layout);
   ASSERT_EQ(verdict(*codec, bytes, layout), "accepted");
-  EXPECT_REFUSED(*codec, with_word(bytes, 0, 7u), layout, "does not begin with the header");
-  EXPECT_REFUSED(*codec, with_word(bytes, 4, std::uint16_t{9}), layout, "version 9");
-  EXPECT_REFUSED(*codec, with_word(bytes, 6, std::uint16_t{3}), layout, "codec 3 where this peer has 7");
-  EXPECT_REFUSED(*codec, with_word(bytes, 8, std::uint8_t{9}), layout, "value code");
-  EXPECT_REFUSED(*codec, with_word(bytes, 9, std::uint8_t{1}), layout, "norm");
-  EXPECT_REFUSED(*codec, with_word(bytes, 10, std::uint8_t{1}), layout, "scope");
-  EXPECT_REFUSED(*codec, with_word(bytes, 11, std::uint8_t{2}), layout, "flags");
-  EXPECT_REFUSED(*codec, with_word(bytes, 12, 6u), layout, "levels 6 where this peer has 5");
-  EXPECT_REFUSED(*codec, with_word(bytes, 16, std::uint64_t{301}), layout, "elements 301");
-  EXPECT_REFUSED(*codec, with_word(bytes, 24, std::uint64_t{1}), layout, "whose header says 1");
-  EXPECT_REFUSED(*codec, with_word(bytes, 40, 0.5), layout, "parameter");
-  EXPECT_REFUSED(*codec, with_word(bytes, 48, std::uint64_t{5}), layout, "other tensors");
-  EXPECT_REFUSED(*codec, with_word(bytes, 60, 1u), layout, "whose header says");
+  EXPECT_REJECTED(*codec, with_word(bytes, 0, 7u), layout, "does not begin with the header");
+  EXPECT_REJECTED(*codec, with_word(bytes, 4, std::uint16_t{9}), layout, "version 9");
+  EXPECT_REJECTED(*codec, with_word(bytes, 6, std::uint16_t{3}), layout, "codec 3 where this peer has 7");
+  EXPECT_REJECTED(*codec, with_word(bytes, 8, std::uint8_t{9}), layout, "value code");
+  EXPECT_REJECTED(*codec, with_word(bytes, 9, std::uint8_t{1}), layout, "norm");
+  EXPECT_REJECTED(*codec, with_word(bytes, 10, std::uint8_t{1}), layout, "scope");
+  EXPECT_REJECTED(*codec, with_word(bytes, 11, std::uint8_t{2}), layout, "flags");
+  EXPECT_REJECTED(*codec, with_word(bytes, 12, 6u), layout, "levels 6 where this peer has 5");
+  EXPECT_REJECTED(*codec, with_word(bytes, 16, std::uint64_t{301}), layout, "elements 301");
+  EXPECT_REJECTED(*codec, with_word(bytes, 24, std::uint64_t{1}), layout, "whose header says 1");
+  EXPECT_REJECTED(*codec, with_word(bytes, 40, 0.5), layout, "parameter");
+  EXPECT_REJECTED(*codec, with_word(bytes, 48, std::uint64_t{5}), layout, "other tensors");
+  EXPECT_REJECTED(*codec, with_word(bytes, 60, 1u), layout, "whose header says");
   // Two layouts of the same size with different tensors.
   Layout other;
   other.add("a", {100});
@@ -145,17 +145,17 @@ TEST(DenseCodecs, RefuseAHeaderOfOtherOptions) {
   same.add("a", {200});
   same.add("b", {100});
   const auto sign = compressor({.codec = CodecId::sign});
-  EXPECT_REFUSED(*sign, encoded(*sign, normal_vector(300), other), same, "other tensors");
+  EXPECT_REJECTED(*sign, encoded(*sign, normal_vector(300), other), same, "other tensors");
 }
 
-TEST(DenseCodecs, RefuseInvalidScales) {
+TEST(DenseCodecs, RejectInvalidScales) {
   for (const CodecId codec : {CodecId::fp16, CodecId::fp8, CodecId::int8, CodecId::int4, CodecId::qsgd,
                               CodecId::terngrad, CodecId::sign, CodecId::natural}) {
     const auto made = compressor({.codec = codec});
     const auto bytes = encoded(*made, normal_vector(600), Layout::flat(600));
     for (const std::size_t tile : {0u, 1u, 2u})
       for (const float bad : {std::nanf(""), -1.0f, std::numeric_limits<float>::infinity(), 0x1p121f})
-        EXPECT_REFUSED(*made, with_word(bytes, kScalesAt + 4 * tile, bad), Layout::flat(600), "scale");
+        EXPECT_REJECTED(*made, with_word(bytes, kScalesAt + 4 * tile, bad), Layout::flat(600), "scale");
   }
 }
 

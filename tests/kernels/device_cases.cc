@@ -114,7 +114,7 @@ std::string encodes_all_alike(DeviceStream& stream, const CompressionOptions& op
   return {};
 }
 
-std::string refuses_alike(DeviceStream& stream, const CompressionOptions& options) {
+std::string rejects_alike(DeviceStream& stream, const CompressionOptions& options) {
   const Codecs codecs(options);
   const Layout layout = layouts().back();
   const std::vector<float> memory = awkward_vector(layout.size(), 0, 2);
@@ -353,7 +353,7 @@ std::vector<DeviceCase> device_cases() {
             {name + ": " + what, [options, run](DeviceStream& stream) { return run(stream, options); }});
       };
       add("encodes", encodes_all_alike);
-      add("refuses", refuses_alike);
+      add("refuses", rejects_alike);
       add("decodes", decodes_all_alike);
       add("hostile bytes", decodes_hostile_bytes_alike);
     }

@@ -137,7 +137,7 @@ TEST_P(EachCode, EncodesTheBytesOfTheReference) {
     }
 }
 
-TEST_P(EachCode, RefusesNaNAndInfinityAtEveryPosition) {
+TEST_P(EachCode, RejectsNaNAndInfinityAtEveryPosition) {
   const auto x = normal_vector(600);
   const std::vector<float> bad = {std::nanf(""), -std::nanf(""), std::numeric_limits<float>::infinity(),
                                   -std::numeric_limits<float>::infinity()};

@@ -229,37 +229,37 @@ TEST(LowRank, SendsVectorsAndSmallMatricesUnchanged) {
   }
 }
 
-TEST(LowRank, RefusesBadOptionsWithTheirNames) {
-  const auto refusal = [](CompressionOptions options) {
+TEST(LowRank, RejectsBadOptionsWithTheirNames) {
+  const auto rejection = [](CompressionOptions options) {
     options.codec = CodecId::low_rank;
     const auto made = make_compressor(options);
     return made ? std::string("accepted") : made.error().message;
   };
   for (const std::uint32_t rank : {0u, 5u})
-    EXPECT_NE(refusal({.rank = rank}).find("compression.rank"), std::string::npos);
-  EXPECT_NE(refusal({.power_iterations = 9}).find("compression.power_iterations"), std::string::npos);
-  EXPECT_NE(refusal({.scope = Scope::model}).find("compression.scope"), std::string::npos);
-  EXPECT_NE(refusal({.unbiased = true}).find("compression.unbiased"), std::string::npos);
-  EXPECT_NE(refusal({.values = CodecId::int8}).find("compression.values"), std::string::npos);
-  EXPECT_EQ(refusal({.rank = 4, .power_iterations = 8}), "accepted");
+    EXPECT_NE(rejection({.rank = rank}).find("compression.rank"), std::string::npos);
+  EXPECT_NE(rejection({.power_iterations = 9}).find("compression.power_iterations"), std::string::npos);
+  EXPECT_NE(rejection({.scope = Scope::model}).find("compression.scope"), std::string::npos);
+  EXPECT_NE(rejection({.unbiased = true}).find("compression.unbiased"), std::string::npos);
+  EXPECT_NE(rejection({.values = CodecId::int8}).find("compression.values"), std::string::npos);
+  EXPECT_EQ(rejection({.rank = 4, .power_iterations = 8}), "accepted");
 }
 
-TEST(LowRank, RefusesPayloadsWithOtherRanksShapesOrInvalidFactors) {
+TEST(LowRank, RejectsPayloadsWithOtherRanksShapesOrInvalidFactors) {
   const Layout layout = layout_of({{20, 30}, {6, 40}, {5}});
   const auto codec = compressor({.codec = CodecId::low_rank, .rank = 2});
   const auto bytes = encoded(*codec, normal_vector(layout.size()), layout);
   ASSERT_EQ(verdict(*codec, bytes, layout), "accepted");
-  EXPECT_REFUSED(*codec, with_word<std::uint32_t>(bytes, 12, 1), layout, "levels");
-  EXPECT_REFUSED(*codec, bytes, layout_of({{30, 20}, {6, 40}, {5}}),
+  EXPECT_REJECTED(*codec, with_word<std::uint32_t>(bytes, 12, 1), layout, "levels");
+  EXPECT_REJECTED(*codec, bytes, layout_of({{30, 20}, {6, 40}, {5}}),
                  "other tensors");  // as many floats, but other matrices
-  EXPECT_REFUSED(*codec, bytes, layout_of({{20, 30}, {6, 40}, {6}}), "bytes");
+  EXPECT_REJECTED(*codec, bytes, layout_of({{20, 30}, {6, 40}, {6}}), "bytes");
   // The first matrix is 20 x 30, which is wide, so its right factor is the orthonormal one.
   const std::size_t left = 64, right = left + 4 * 2 * 20, vector = right + 4 * 2 * 30 + 4 * 2 * 46;
-  EXPECT_REFUSED(*codec, with_word(bytes, right + 8, 2.5f), layout, "magnitudes are at most 2");
-  EXPECT_REFUSED(*codec, with_word(bytes, left, -0x1p121f), layout,
+  EXPECT_REJECTED(*codec, with_word(bytes, right + 8, 2.5f), layout, "magnitudes are at most 2");
+  EXPECT_REJECTED(*codec, with_word(bytes, left, -0x1p121f), layout,
                  "factors of the tensor of element 0 of tensor 't0'");
-  EXPECT_REFUSED(*codec, with_word(bytes, right - 4, std::nanf("")), layout, "magnitudes");
-  EXPECT_REFUSED(*codec, with_word(bytes, vector + 4, std::numeric_limits<float>::infinity()), layout,
+  EXPECT_REJECTED(*codec, with_word(bytes, right - 4, std::nanf("")), layout, "magnitudes");
+  EXPECT_REJECTED(*codec, with_word(bytes, vector + 4, std::numeric_limits<float>::infinity()), layout,
                  "NaN or infinite");
   // The largest factors that a decoder accepts give finite values.
   auto most = bytes;

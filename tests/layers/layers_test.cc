@@ -271,7 +271,7 @@ TEST_F(Rules, AnArrowThatGoesSidewaysIsFound) {
                        "trainer/d.cc:1: trainer may not include gossip (gossip/b.h)"}));
 }
 
-TEST_F(Rules, AnArrowUpBetweenTheFoldersOfRuntimeIsFound) {
+TEST_F(Rules, AnArrowUpBetweenTheDirectoriesOfRuntimeIsFound) {
   write("runtime/config/a.h", "#pragma once\n#include \"runtime/control/b.h\"\n");
   EXPECT_EQ(wrong_arrows(root_), Sentences());
   write("runtime/config/c.cc", "#include \"runtime/session/session.h\"\n");
@@ -283,12 +283,12 @@ TEST_F(Rules, AnArrowUpBetweenTheFoldersOfRuntimeIsFound) {
   EXPECT_EQ(wrong_arrows(root_).size(), 1u);
 }
 
-TEST_F(Rules, NoOtherFolderIncludesTheTests) {
+TEST_F(Rules, NoOtherDirectoryIncludesTheTests) {
   write("examples/c.cc", "#include \"tests/support/d.h\"\n");
   EXPECT_EQ(wrong_arrows(root_).size(), 1u);
 }
 
-TEST_F(Rules, AFolderWithoutAFloorIsFound) {
+TEST_F(Rules, ADirectoryWithoutAFloorIsFound) {
   write("extras/deep/c.cc", "int x;\n");
   EXPECT_EQ(wrong_arrows(root_).size(), 1u);
 }

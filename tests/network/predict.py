@@ -41,7 +41,7 @@ RUNS = {
     "d-psgd on a ring, layerwise": ("d-psgd", "{family: ring, peers: 4}", "overlap: layerwise\nbucket_mib: 0.2", False),
     "all-reduce, layerwise": ("all-reduce", "{family: complete, peers: 4}", "overlap: layerwise\nbucket_mib: 0.2", False),
     "all-reduce, first layers first": ("all-reduce", "{family: complete, peers: 4}",
-                                       "overlap: layerwise\nbucket_mib: 0.2\nfirst_layers_first: true", False),
+                                       "overlap: layerwise\nbucket_mib: 0.2\npriority_scheduling: true", False),
     "parameter server": ("parameter-server", "{family: star, peers: 4}", "", True),
 }
 

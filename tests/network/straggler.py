@@ -53,8 +53,8 @@ def main():
     wrong = []
     print(f"{'steps/s of the seven others':28} {'alike':>8} {'one slow':>9} {'kept':>6} {'predicted':>10} {'ratio':>6}")
     for algorithm in ("ad-psgd", "d-psgd"):
-        synchrony = "async" if algorithm == "ad-psgd" else "bulk"
-        words = [arguments.digits, "--set", f"algorithm={algorithm}", "--set", f"synchrony={{mode: {synchrony}}}", "--set",
+        synchronization = "async" if algorithm == "ad-psgd" else "bulk"
+        words = [arguments.digits, "--set", f"algorithm={algorithm}", "--set", f"synchronization={{mode: {synchronization}}}", "--set",
                  f"trainer.steps={arguments.steps}", "--set", "report.evaluate_every_epochs=0"]
         with tempfile.TemporaryDirectory(prefix="gossamer-straggler-") as folder:
             alike, slow = others(real(arguments.gossamer, words, folder, False)), others(real(arguments.gossamer, words, folder, True))

@@ -95,8 +95,8 @@ def test_every_algorithm_on_nodes_or_a_reason():
     cases = [('all-reduce', {}), ('parameter-server', {'topology': 'star'}), ('parameter-server-models', {'topology': 'star'}),
              ('parameter-server-async', {'topology': 'star'}), ('choco-sgd', {}), ('deep-squeeze', {}), ('ad-psgd', {}), ('sgp', {}),
              ('relay-sgd', {'topology': 'path'}), ('gradient-tracking', {}), ('d2', {}), ('qg-dsgdm', {}),
-             ('d-psgd', {'overlap': 'delayed'}), ('d-psgd', {'synchrony': {'local_steps': 4}}), ('all-reduce', {'overlap': 'delayed'}),
-             ('d-psgd', {'synchrony': {'mode': 'stale', 'stale': 1}})]
+             ('d-psgd', {'overlap': 'delayed'}), ('d-psgd', {'synchronization': {'local_steps': 4}}), ('all-reduce', {'overlap': 'delayed'}),
+             ('d-psgd', {'synchronization': {'mode': 'stale', 'stale': 1}})]
 
     def process(node):
         ends = []
@@ -160,7 +160,7 @@ def test_goes_on_from_a_checkpoint_with_the_same_bits():
             optimizer.step()
             if stop and gossip.rank == 3 and step == 4:
                 gossip._checkpoints._stop()  # as a signal does
-            if gossip.save_due(every=None):
+            if gossip.should_checkpoint(every=None):
                 gossip.save(folder, step=step + 1)
                 return step + 1
         gossip.finish()

@@ -184,11 +184,11 @@ for step in range(first, 100):
         print(f'peer {gossip.rank} trains', flush=True)
     if step == 20 and gossip.rank == 1 and 'FULL' in os.environ:
         resource.setrlimit(resource.RLIMIT_FSIZE, (2000, 2000))  # as on a disk with 2000 bytes left
-    if gossip.save_due(every):
+    if gossip.should_checkpoint(every):
         gossip.save(folder, step=step + 1)
         if gossip.stopping:
             try:
-                gossip.save_due()
+                gossip.should_checkpoint()
             except gossamer.Error as problem:
                 print(f'then: {problem}', flush=True)
             sys.exit(130)

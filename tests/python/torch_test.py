@@ -106,9 +106,9 @@ def test_adam_steps_grow_with_the_number_of_peers():
     found = gossamer.launch(adam, 4)
     expected = [[.086732069, .213489617, .297210517]] * 2 + [[.088097187, .217299292, .292631921]] * 2
     torch.testing.assert_close(torch.stack(found), torch.tensor(expected), rtol=0, atol=1e-6)
-    without = gossamer.launch(lambda: adam(batch_gain=1), 4)
+    without = gossamer.launch(lambda: adam(lr_scale=1), 4)
     assert (torch.stack(without) - torch.tensor(expected)).abs().max() > 1e-3
-    must_fail(lambda: peer_alone(batch_gain=2), 'batch_gain', 'Adam')
+    must_fail(lambda: peer_alone(lr_scale=2), 'lr_scale', 'Adam')
 
 
 def test_an_outer_optimizer_and_local_steps_that_change():
@@ -118,7 +118,7 @@ def test_an_outer_optimizer_and_local_steps_that_change():
         model = nn.Linear(1, 1, bias=False)
         nn.init.zeros_(model.weight)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.)
-        gossip = gossamer.join(model, optimizer, 'd-psgd', 'complete', synchrony={'local_steps': 2},
+        gossip = gossamer.join(model, optimizer, 'd-psgd', 'complete', synchronization={'local_steps': 2},
                                outer={'rate': .5, 'momentum': .5}, **QUIET)
         after = []
         for step in range(5):
@@ -141,7 +141,7 @@ def test_the_mean_model_has_the_mean_of_the_statistics():
         rank = int(os.environ['GOSSAMER_RANK'])
         model = small_model(norm=True)
         optimizer = torch.optim.SGD(model.parameters(), lr=.1)
-        gossip = gossamer.join(model, optimizer, 'd-psgd', 'ring', synchrony={'local_steps': 100}, **QUIET)
+        gossip = gossamer.join(model, optimizer, 'd-psgd', 'ring', synchronization={'local_steps': 100}, **QUIET)
         train(model, optimizer, rank, 5)
         own = copy.deepcopy(model.state_dict())
         with gossip.mean() as mean:
@@ -271,7 +271,7 @@ def test_the_average_of_numbers_and_tensors():
 def same_as_two_joined(train_both, peers=2, **settings):
     """`train_both(model, rank, join)` trains; with equal batches at all peers, gossip changes nothing."""
     def run():
-        return train_both(lambda model, optimizer: gossamer.join(model, optimizer, batch_gain=1, **{**QUIET, **settings}))
+        return train_both(lambda model, optimizer: gossamer.join(model, optimizer, lr_scale=1, **{**QUIET, **settings}))
 
     expected = train_both(lambda *_: None)
     for found in gossamer.launch(run, peers):

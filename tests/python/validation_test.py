@@ -26,11 +26,11 @@ def test_what_does_not_work_says_what_does():
     must_fail(lambda: peer_alone(make_optimizer=torch.optim.AdamW, algorithm='qg-dsgdm', topology={'family': 'ring'}),
               'qg-dsgdm', 'SGD')
     must_fail(lambda: peer_alone(algorithm='d-psgd', overlap='layerwise'), 'layerwise', 'delayed')
-    must_fail(lambda: peer_alone(algorithm='all-reduce', overlap='layerwise', first_layers_first=True), 'all layers at once', 'leave it out')
+    must_fail(lambda: peer_alone(algorithm='all-reduce', overlap='layerwise', priority_scheduling=True), 'all layers at once', 'leave it out')
     must_fail(lambda: gossamer.join(sgd, model, **QUIET), 'Module, then its optimizer', 'SGD')
     must_fail(lambda: gossamer.join(model.double(), sgd, **QUIET), 'float64', 'model.float()')
     model.float()
-    must_fail(lambda: gossamer.join(model, sgd, local_steps=5, **QUIET), "synchrony={'local_steps': 5}")
+    must_fail(lambda: gossamer.join(model, sgd, local_steps=5, **QUIET), "synchronization={'local_steps': 5}")
     frozen = small_model().requires_grad_(False)
     must_fail(lambda: gossamer.join(frozen, sgd, **QUIET), 'no trainable')
 
@@ -114,7 +114,7 @@ def test_layers_without_a_gradient_stay():
     def run():
         model = small_model()
         optimizer = torch.optim.AdamW(model.parameters(), lr=.1)
-        with gossamer.join(model, optimizer, 'all-reduce', batch_gain=1, **QUIET) as gossip:
+        with gossamer.join(model, optimizer, 'all-reduce', lr_scale=1, **QUIET) as gossip:
             train(model, optimizer, gossip.rank, 3)
             model[0].requires_grad_(False)
             before = model[0].weight.clone()

@@ -28,8 +28,8 @@ const sim::Violation* find(const sim::SimulationOutcome& outcome, std::string_vi
   return found == outcome.violations.end() ? nullptr : &*found;
 }
 
-RunFile choco_per_edge(std::size_t peers) {
-  RunFile run = small_run("choco-sgd", "ring", peers);
+RunConfig choco_per_edge(std::size_t peers) {
+  RunConfig run = small_run("choco-sgd", "ring", peers);
   run.compression = {.codec = CodecId::qsgd, .levels = 15};
   run.mixing.step_size = 0.3;
   run.mixing.replicas = "per-edge";
@@ -93,10 +93,10 @@ TEST(Checkers, LossWithoutRepairIsSeenWithinARound) {
   const auto* replica = find(outcome, "replica");
   EXPECT_TRUE(outcome.error || (replica && replica->round <= once->round + 1)) << told(outcome);
   setup.run.transport.checksum = true;
-  const auto refused = must_simulate(setup);
-  ASSERT_TRUE(refused.error);
-  EXPECT_EQ(refused.error->code, Errc::corrupt) << refused.error->message;
-  EXPECT_EQ(refused.violations_found, 0u) << told(refused);
+  const auto rejected = must_simulate(setup);
+  ASSERT_TRUE(rejected.error);
+  EXPECT_EQ(rejected.error->code, Errc::corrupt) << rejected.error->message;
+  EXPECT_EQ(rejected.violations_found, 0u) << told(rejected);
 }
 
 // The same loss, but the network claims to be reliable: the round never closes.

@@ -40,7 +40,7 @@ std::vector<std::vector<Choice>> singles_and_pairs() {
 
 struct Allowed {
   std::string label;
-  RunFile run;
+  RunConfig run;
 };
 
 // The combinations that the table allows.  Equal runs occur once, because many choices are those of the
@@ -53,14 +53,14 @@ std::vector<Allowed> allowed(const Algorithm& algorithm) {
   for (const std::vector<Choice>& over : singles_and_pairs()) {
     if (!combine(algorithm, over)) continue;
     if (over.size() == 2 && ++pairs % kShare != 0) continue;
-    RunFile run = run_of(algorithm, over).value();
+    RunConfig run = run_of(algorithm, over).value();
     if (known.insert(to_yaml(run)).second) all.push_back({label(algorithm, over), std::move(run)});
   }
   return all;
 }
 
 // Gives the run a small task, and keeps the combination.
-sim::SimulationSetup small(RunFile run) {
+sim::SimulationSetup small(RunConfig run) {
   run.trainer.task = {
       .kind = "quadratic", .dimension = 12, .condition = 4, .heterogeneity = 0.2, .noise = 0.05};
   // Several parts, if the combination has parts.
@@ -117,7 +117,7 @@ TEST_P(Combinations, WhatIsElasticGoesOnThroughADeathAndAReturn) {
   }
 }
 
-TEST_P(Combinations, WhatIsRefusedNamesARemedy) {
+TEST_P(Combinations, WhatIsRejectedNamesARemedy) {
   for (const std::vector<Choice>& over : singles_and_pairs()) {
     const auto fits = combine(GetParam(), over);
     if (fits) continue;

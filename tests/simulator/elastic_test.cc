@@ -27,18 +27,18 @@ using testing_support::Wrong;
 
 struct Case {
   std::string name;
-  RunFile run;
+  RunConfig run;
 };
 
-RunFile elastic(const std::string& algorithm, const std::string& family, std::size_t peers,
+RunConfig elastic(const std::string& algorithm, const std::string& family, std::size_t peers,
                 std::uint64_t steps = 60) {
-  RunFile run = small_run(algorithm, family, peers, steps);
+  RunConfig run = small_run(algorithm, family, peers, steps);
   run.membership.mode = MembershipMode::elastic;
   run.topology.seed = 3;
   run.trainer.task.heterogeneity = 0.2;
   run.trainer.optimizer.learning_rate = 0.05;
   const Algorithm* found = find_algorithm(algorithm);
-  if (found->asynchronous) run.synchrony.mode = Synchrony::async;
+  if (found->asynchronous) run.synchronization.mode = Synchronization::async;
   if (found->lossy_codecs) {
     run.compression = {.codec = CodecId::qsgd, .levels = 31};
     run.mixing.step_size = 0.3;
@@ -46,8 +46,8 @@ RunFile elastic(const std::string& algorithm, const std::string& family, std::si
   return run;
 }
 
-RunFile choco_top_k(const std::string& family, std::size_t peers) {
-  RunFile run = elastic("choco-sgd", family, peers);
+RunConfig choco_top_k(const std::string& family, std::size_t peers) {
+  RunConfig run = elastic("choco-sgd", family, peers);
   run.compression = {.codec = CodecId::top_k, .ratio = 0.25};
   return run;
 }
@@ -63,7 +63,7 @@ std::vector<Case> cases() {
       continue;
     }
     for (const char* family : {"ring", "torus", "one-peer-exponential", "random-regular"}) {
-      RunFile run = elastic(name, family, 8);
+      RunConfig run = elastic(name, family, 8);
       if (check_run(run)) all.push_back({name + " on " + family, run});
     }
   }
@@ -73,9 +73,9 @@ std::vector<Case> cases() {
     Case delayed{std::string(name) + ", delayed", elastic(name, "ring", 8)};
     delayed.run.overlap = Overlap::delayed;
     Case local{std::string(name) + ", local steps", elastic(name, "ring", 8)};
-    local.run.synchrony.local_steps = 3;
+    local.run.synchronization.local_steps = 3;
     Case stale{std::string(name) + ", stale", elastic(name, "one-peer-exponential", 8)};
-    stale.run.synchrony = {.mode = Synchrony::stale, .stale = 2};
+    stale.run.synchronization = {.mode = Synchronization::stale, .stale = 2};
     Case first{std::string(name) + ", combine then adapt", elastic(name, "ring", 8)};
     first.run.mixing.order = MixingOrder::combine_then_adapt;
     for (const Case& one : {delayed, local, stale, first}) all.push_back(one);
@@ -104,7 +104,7 @@ std::vector<Storm> storms() {
            {crash(2, 60, 40), crash(2, 160, 40), crash(2, 260, 40), crash(4, 165, 40), crash(4, 330, 60)}}};
 }
 
-SimulationSetup weather(const RunFile& run, std::uint64_t seed) {
+SimulationSetup weather(const RunConfig& run, std::uint64_t seed) {
   SimulationSetup setup{.run = run, .seed = seed};
   setup.network.latency = {
       .kind = sim::Delay::Kind::lognormal, .base = std::chrono::microseconds(500), .sigma = 1};
@@ -187,10 +187,10 @@ TEST(ElasticSimulation, APeerThatReturnsDoesNotBeginTheCurveAgain) {
 }
 
 // A stopped process is silent.  When it wakes, it finds that the others went on without it.
-TEST(ElasticSimulation, APeerThatIsSilentForTooLongIsExpelledAndMayReturn) {
+TEST(ElasticSimulation, APeerThatIsSilentForTooLongIsEvictedAndMayReturn) {
   for (const bool returns : {false, true}) {
     SimulationSetup setup = weather(elastic("d-psgd", "ring", 6, 150), 1);
-    setup.run.deadlines.silence = milliseconds(200);
+    setup.run.timeouts.silence = milliseconds(200);
     setup.faults.pauses = {{.peer = 2, .at = milliseconds(103), .length = milliseconds(500)}};
     if (returns) setup.faults.pauses[0].restart_after = milliseconds(10);
     const auto outcome = must_simulate(setup);
@@ -215,10 +215,10 @@ TEST(ElasticSimulation, TheSmallerPartEndsWithAClearError) {
 TEST(ElasticSimulation, ReturnsNeedARunWhoseMembersMayChange) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 6)};
   setup.faults.crashes = {{.peer = 2, .at = milliseconds(103), .restart_after = milliseconds(100)}};
-  const auto refused = sim::simulate(setup);
-  ASSERT_FALSE(refused);
-  EXPECT_NE(refused.error().message.find("membership.mode: elastic"), std::string::npos)
-      << refused.error().message;
+  const auto rejected = sim::simulate(setup);
+  ASSERT_FALSE(rejected);
+  EXPECT_NE(rejected.error().message.find("membership.mode: elastic"), std::string::npos)
+      << rejected.error().message;
 }
 
 // If the model that a newcomer gets is almost finished, the newcomer has no step left.  It must publish all
@@ -286,7 +286,7 @@ TEST(ElasticSimulation, NewsOfAReturnMayComeAfterTheViewThatHasIt) {
 // request from the view before.
 TEST(ElasticSimulation, AnswersAreOwedToNeighboursOfTheViewBefore) {
   SimulationSetup setup = weather(elastic("ad-psgd", "star", 7), 1);
-  setup.run.synchrony.local_steps = 6;
+  setup.run.synchronization.local_steps = 6;
   setup.network.control = sim::Delay{.base = std::chrono::microseconds(200)};
   setup.network.compute = {.base = milliseconds(8)};
   setup.network.stragglers = {{.peer = 5, .factor = 4}};

@@ -71,19 +71,19 @@ TEST(Files, MistakesAreSaidWithTheirPlace) {
                                    {"racks: [{peers: 3-1}]", "0-7"},
                                    {"racks: [{peers: 0-3}, {peers: [3, 4]}]", "another rack"},
                                    {"latency: {uniform: [1 s]}", "two times"}}) {
-    const auto refused = parse_network(text, "net.yaml");
-    ASSERT_FALSE(refused) << text;
-    EXPECT_NE(refused.error().message.find(says), std::string::npos) << refused.error().message;
-    EXPECT_EQ(refused.error().message.find("net.yaml:1:"), 0u) << refused.error().message;
+    const auto rejected = parse_network(text, "net.yaml");
+    ASSERT_FALSE(rejected) << text;
+    EXPECT_NE(rejected.error().message.find(says), std::string::npos) << rejected.error().message;
+    EXPECT_EQ(rejected.error().message.find("net.yaml:1:"), 0u) << rejected.error().message;
   }
   for (const auto& [text, says] : {std::pair{"loss: 1", "0.9"},
                                    {"partitions: [{until: 1 s}]", "no peers"},
                                    {"pauses: [{at: 1 s, length: 1 s}]", "peer"},
                                    {"pauses: [{at: 1 s, every: 2 s, length: 1 s}]", "keep one"},
                                    {"partitions: [{from: 2 s, until: 1 s, peers: [0]}]", "later"}}) {
-    const auto refused = parse_faults(text, "faults.yaml");
-    ASSERT_FALSE(refused) << text;
-    EXPECT_NE(refused.error().message.find(says), std::string::npos) << refused.error().message;
+    const auto rejected = parse_faults(text, "faults.yaml");
+    ASSERT_FALSE(rejected) << text;
+    EXPECT_NE(rejected.error().message.find(says), std::string::npos) << rejected.error().message;
   }
 }
 

@@ -25,7 +25,7 @@ INSTANTIATE_TEST_SUITE_P(, Fusion, testing::ValuesIn(algorithms().begin(), algor
 TEST_P(Fusion, GivesTheBitsOfSeparateLayers) {
   const auto layerwise = layerwise_run(GetParam());
   if (!layerwise) GTEST_SKIP() << "does not go with overlap: layerwise";
-  RunFile run = *layerwise;
+  RunConfig run = *layerwise;
   run.bucket_mib = kSeparate;
   const auto separate = must_simulate({.run = run});
   EXPECT_TRUE(separate.good()) << told(separate);
@@ -38,7 +38,7 @@ TEST_P(Fusion, GivesTheBitsOfSeparateLayers) {
 }
 
 TEST(FusedRun, GivesTheSameBitsWhateverIsMeasured) {
-  RunFile run = small_run("choco-sgd", "ring", 4);
+  RunConfig run = small_run("choco-sgd", "ring", 4);
   run.compression = {.codec = CodecId::qsgd};
   run.trainer.task.tensors = 6;
   run.overlap = Overlap::layerwise;
@@ -49,16 +49,16 @@ TEST(FusedRun, GivesTheSameBitsWhateverIsMeasured) {
   EXPECT_EQ(simulated.trace_hash, must_simulate({.run = run}).trace_hash);
 }
 
-TEST(FusedRun, IsRefusedWherePeersMeasureApart) {
-  RunFile run = small_run("d-psgd", "ring", 4);
+TEST(FusedRun, IsRejectedWherePeersMeasureApart) {
+  RunConfig run = small_run("d-psgd", "ring", 4);
   run.overlap = Overlap::layerwise;
   run.bucket_mib = kAuto;
   EXPECT_TRUE(check_run(run));
-  RunFile elastic = run, backup = run;
+  RunConfig elastic = run, backup = run;
   elastic.membership.mode = MembershipMode::elastic;
-  backup.synchrony.backup_workers = 1;
-  for (const RunFile& refused : {elastic, backup}) {
-    const auto checked = check_run(refused);
+  backup.synchronization.backup_workers = 1;
+  for (const RunConfig& rejected : {elastic, backup}) {
+    const auto checked = check_run(rejected);
     ASSERT_FALSE(checked);
     EXPECT_NE(checked.error().message.find("use a number of MiB"), std::string::npos)
         << checked.error().message;
@@ -67,7 +67,7 @@ TEST(FusedRun, IsRefusedWherePeersMeasureApart) {
 
 // Mailboxes free their slots in order, and each round of a ring has many phases.
 TEST(Layerwise, PartsDoNotWaitForSlotsInACircle) {
-  RunFile run = small_run("all-reduce", "complete", 4, 5);
+  RunConfig run = small_run("all-reduce", "complete", 4, 5);
   run.trainer.task = {.kind = "quadratic", .dimension = 64, .tensors = 32};
   run.overlap = Overlap::layerwise;
   run.bucket_mib = kSeparate;
@@ -79,7 +79,7 @@ TEST(Layerwise, PartsDoNotWaitForSlotsInACircle) {
 }
 
 double seconds_per_round(double bucket_mib, const sim::NetworkOptions& network) {
-  RunFile run = small_run("d-psgd", "ring", 4, 20);
+  RunConfig run = small_run("d-psgd", "ring", 4, 20);
   run.trainer.task = {.kind = "quadratic", .dimension = 1024, .tensors = 24};
   run.overlap = Overlap::layerwise;
   run.bucket_mib = bucket_mib;

@@ -20,11 +20,11 @@ using Models = std::vector<std::vector<float>>;
 
 constexpr std::size_t kPeers = 8;
 
-RunFile run_of(const std::string& algorithm, const std::string& family = "ring", std::uint64_t steps = 20) {
+RunConfig run_of(const std::string& algorithm, const std::string& family = "ring", std::uint64_t steps = 20) {
   return small_run(algorithm, family, kPeers, steps);
 }
 
-Models models(const RunFile& run) {
+Models models(const RunConfig& run) {
   const auto outcome = must_simulate({.run = run});
   EXPECT_TRUE(outcome.good()) << run.algorithm << ": " << told(outcome);
   return outcome.models;
@@ -40,7 +40,7 @@ double apart(const Models& a, const Models& b) {
 }
 
 // Each peer trains alone.
-Models alone(const RunFile& run) {
+Models alone(const RunConfig& run) {
   Models all;
   Stream stream;
   for (PeerId id = 0; id < kPeers; ++id) {
@@ -77,30 +77,30 @@ TEST(Identities, OfDpsgd) {
   const Models plain = models(run_of("d-psgd"));
   EXPECT_GT(apart(plain, alone(run_of("d-psgd"))), 0.1);
 
-  RunFile choco = run_of("choco-sgd");  // equal up to the rounding of x - h
+  RunConfig choco = run_of("choco-sgd");  // equal up to the rounding of x - h
   EXPECT_LT(apart(models(choco), plain), 1e-5);
   for (const char* replicas : {"per-edge", "aggregate"}) {
     choco.mixing.replicas = replicas;
     EXPECT_LT(apart(models(choco), plain), 1e-5) << replicas;
   }
 
-  RunFile global = run_of("qg-dsgdm");  // without momentum
+  RunConfig global = run_of("qg-dsgdm");  // without momentum
   global.mixing.momentum = 0;
   EXPECT_LT(apart(models(global), plain), 1e-5);
 
-  RunFile clipped = run_of("clipped-gossip");  // without clipping
+  RunConfig clipped = run_of("clipped-gossip");  // without clipping
   clipped.mixing.clip = 1e30;
   EXPECT_LT(apart(models(clipped), plain), 1e-5);
 
-  RunFile squeezed = run_of("deep-squeeze");  // nothing is dropped, so no error is remembered
+  RunConfig squeezed = run_of("deep-squeeze");  // nothing is dropped, so no error is remembered
   EXPECT_LT(apart(models(squeezed), plain), 1e-5);
 
-  RunFile push = run_of("sgp", "one-peer-exponential");  // the weights stay 1
+  RunConfig push = run_of("sgp", "one-peer-exponential");  // the weights stay 1
   EXPECT_LT(apart(models(push), models(run_of("d-psgd", "one-peer-exponential"))), 1e-5);
 }
 
 TEST(Identities, TheFirstStepOfD2IsThatOfDpsgd) {
-  RunFile d2 = run_of("d2", "ring", 1), plain = run_of("d-psgd", "ring", 1);
+  RunConfig d2 = run_of("d2", "ring", 1), plain = run_of("d-psgd", "ring", 1);
   d2.topology.weights = plain.topology.weights = WeightRule::lazy;
   EXPECT_LT(apart(models(d2), models(plain)), 1e-6);
   d2.trainer.steps = plain.trainer.steps = 3;
@@ -108,17 +108,17 @@ TEST(Identities, TheFirstStepOfD2IsThatOfDpsgd) {
 }
 
 TEST(Identities, APeerWithoutNeighboursTrainsAlone) {
-  RunFile choco = run_of("choco-sgd");
+  RunConfig choco = run_of("choco-sgd");
   choco.mixing.step_size = 1e-30;
   EXPECT_LT(apart(models(choco), alone(choco)), 1e-6);
-  RunFile clipped = run_of("clipped-gossip");
+  RunConfig clipped = run_of("clipped-gossip");
   clipped.mixing.clip = 0;
   EXPECT_LT(apart(models(clipped), alone(clipped)), 1e-6);
 }
 
 sim::SimulationOutcome with_straggler(const std::string& algorithm, double factor, std::uint64_t steps) {
   sim::SimulationSetup setup{.run = run_of(algorithm, "ring", steps)};
-  if (algorithm == "ad-psgd") setup.run.synchrony.mode = Synchrony::async;
+  if (algorithm == "ad-psgd") setup.run.synchronization.mode = Synchronization::async;
   setup.network.latency = {.base = std::chrono::microseconds(100)};
   setup.network.compute = {.base = std::chrono::milliseconds(10)};
   setup.network.stragglers = {{.peer = 3, .factor = factor}};
@@ -128,18 +128,18 @@ sim::SimulationOutcome with_straggler(const std::string& algorithm, double facto
 }
 
 // A round trip takes as long as forty steps.  With each exchange a peer makes one step, and as many more as
-// skips_max allows.
+// max_skips allows.
 TEST(Straggler, HowFarAPeerOutrunsItsExchangesIsTheRunFilesChoice) {
   for (const std::uint32_t skips : {1u, 8u, 100u}) {
     sim::SimulationSetup setup{.run = run_of("ad-psgd", "ring", 180)};
-    setup.run.synchrony = {.mode = Synchrony::async, .skips_max = skips};
+    setup.run.synchronization = {.mode = Synchronization::async, .max_skips = skips};
     setup.network.latency = {.base = std::chrono::milliseconds(200)};
     setup.network.compute = {.base = std::chrono::milliseconds(10)};
     const auto outcome = must_simulate(setup);
     EXPECT_TRUE(outcome.good()) << told(outcome);
     const double exchanges = 180.0 / (skips + 1), floor = std::max(180 * 0.01, exchanges * 0.4);
     for (const auto& peer : outcome.peers)
-      EXPECT_NEAR(peer.finished_s, floor, 0.2 * floor + 0.9) << "skips_max " << skips;
+      EXPECT_NEAR(peer.finished_s, floor, 0.2 * floor + 0.9) << "max_skips " << skips;
   }
 }
 

@@ -27,8 +27,8 @@ constexpr std::size_t kPeers = 8;
 constexpr std::uint64_t kSteps = 60;
 constexpr double kRate = 0.1;
 
-RunFile run_of(const std::string& family) {
-  RunFile run = small_run("d-psgd", family, kPeers, kSteps);
+RunConfig run_of(const std::string& family) {
+  RunConfig run = small_run("d-psgd", family, kPeers, kSteps);
   run.trainer.task.noise = 0;
   run.trainer.optimizer.learning_rate = kRate;
   return run;
@@ -44,7 +44,7 @@ Vector64 sum(double a, const Vector64& x, double b, const Vector64& y) {
 // The peers' functions and mixing matrices of a run, in double.
 class Reference {
  public:
-  explicit Reference(const RunFile& run) : topology_(make_topology(run.topology).value()) {
+  explicit Reference(const RunConfig& run) : topology_(make_topology(run.topology).value()) {
     Stream stream;
     for (PeerId p = 0; p < kPeers; ++p) {
       const auto task = make_quadratic(run.trainer.task, 1, p, kPeers, run.seeds.batches).value();
@@ -104,13 +104,13 @@ class Reference {
   Models64 matrix_, centres_;
 };
 
-std::vector<std::vector<float>> trained(const RunFile& run) {
+std::vector<std::vector<float>> trained(const RunConfig& run) {
   const auto outcome = must_simulate({.run = run});
   EXPECT_TRUE(outcome.good()) << told(outcome);
   return outcome.models;
 }
 
-void expect_equal(const RunFile& run, const Models64& wanted) {
+void expect_equal(const RunConfig& run, const Models64& wanted) {
   const auto models = trained(run);
   ASSERT_EQ(models.size(), wanted.size());
   double apart = 0, size = 0;
@@ -125,8 +125,8 @@ void expect_equal(const RunFile& run, const Models64& wanted) {
 
 // Douillard et al. 2023: the outer optimizer is SGD with Nesterov momentum, as PyTorch computes it.
 TEST(Methods, DiLoCo) {
-  RunFile run = run_of("complete");
-  run.synchrony.local_steps = 5;
+  RunConfig run = run_of("complete");
+  run.synchronization.local_steps = 5;
   run.outer = {.rate = 0.7, .momentum = 0.9, .nesterov = true};
   const Reference reference(run);
   Models64 x = reference.start();
@@ -141,14 +141,14 @@ TEST(Methods, DiLoCo) {
   }
   expect_equal(run, x);
   run.topology = family_spec("ring", kPeers);  // the same by an all-reduce
-  run.synchrony.average_every = 1;
+  run.synchronization.average_every = 1;
   expect_equal(run, x);
 }
 
 // Kolehmainen et al. 2025: pairs exchange displacements and slow models.
 TEST(Methods, NoLoCo) {
-  RunFile run = run_of("one-peer-hypercube");
-  run.synchrony.local_steps = 4;
+  RunConfig run = run_of("one-peer-hypercube");
+  run.synchronization.local_steps = 4;
   run.outer = {.rate = 0.7, .momentum = 0.5, .pull = 0.7};
   const Reference reference(run);
   Models64 x = reference.start(), slow = x, buffer = x;
@@ -170,8 +170,8 @@ TEST(Methods, NoLoCo) {
 
 // p = phi - eta (phi - theta);  q = W p;  phi' = q + mu (q - q of the round before)
 TEST(Methods, GASLoC) {
-  RunFile run = run_of("random-regular");
-  run.synchrony.local_steps = 3;
+  RunConfig run = run_of("random-regular");
+  run.synchronization.local_steps = 3;
   run.outer = {.rate = 0.8, .momentum = 0.6, .nesterov = true};
   const Reference reference(run);
   Models64 x = reference.start(), slow = x, before = x;
@@ -189,8 +189,8 @@ TEST(Methods, GASLoC) {
 
 // Wang et al., ICLR 2020, over D-PSGD: u = beta u + (x_0 - mean x_tau) / eta;  x_0 = x_0 - alpha eta u.
 TEST(Methods, SlowMoOverGossip) {
-  RunFile run = run_of("random-regular");
-  run.synchrony.average_every = 6;
+  RunConfig run = run_of("random-regular");
+  run.synchronization.average_every = 6;
   run.outer = {.rate = 0.9, .momentum = 0.5};
   const Reference reference(run);
   Models64 x = reference.start();
@@ -210,8 +210,8 @@ TEST(Methods, SlowMoOverGossip) {
 
 // Chen et al., ICML 2021.
 TEST(Methods, GossipPGA) {
-  RunFile run = run_of("random-regular");
-  run.synchrony.average_every = 4;
+  RunConfig run = run_of("random-regular");
+  run.synchronization.average_every = 4;
   const Reference reference(run);
   Models64 x = reference.start();
   for (std::uint64_t t = 1; t <= kSteps; ++t) {
@@ -222,16 +222,16 @@ TEST(Methods, GossipPGA) {
       x = reference.mix(x, t - 1);
   }
   expect_equal(run, x);
-  run.synchrony.average_every = 1;  // after an average, all have the same bits
+  run.synchronization.average_every = 1;  // after an average, all have the same bits
   const auto models = trained(run);
   for (PeerId p = 1; p < kPeers; ++p) EXPECT_EQ(models[p], models[0]);
 }
 
 // Li et al. 2019: I1 = 3 steps alone, then I2 = 2 with an exchange each.
 TEST(Methods, PdSgd) {
-  RunFile run = run_of("random-regular");
-  run.synchrony.local_steps = 4;
-  run.synchrony.mixing_steps = 2;
+  RunConfig run = run_of("random-regular");
+  run.synchronization.local_steps = 4;
+  run.synchronization.mixing_steps = 2;
   const Reference reference(run);
   Models64 x = reference.start();
   Round round = 0;
@@ -244,9 +244,9 @@ TEST(Methods, PdSgd) {
 
 // Lin et al., ICLR 2020: large batches first, then local SGD.
 TEST(Methods, PostLocalSgd) {
-  RunFile run = run_of("complete");
-  run.synchrony.local_steps = 7;
-  run.synchrony.local_from = 15;
+  RunConfig run = run_of("complete");
+  run.synchronization.local_steps = 7;
+  run.synchronization.local_sgd_start_step = 15;
   const Reference reference(run);
   Models64 x = reference.start();
   for (std::uint64_t t = 1; t <= kSteps; ++t) {
@@ -258,8 +258,8 @@ TEST(Methods, PostLocalSgd) {
 
 // Wang and Joshi, MLSys 2019: tau = ceil(tau_0 sqrt(F / F_0)).
 TEST(Methods, AdaComm) {
-  RunFile run = run_of("complete");
-  run.synchrony.local_steps = 6;
+  RunConfig run = run_of("complete");
+  run.synchronization.local_steps = 6;
   run.trainer.adapt_every = 8;
   const Reference reference(run);
   Models64 x = reference.start();
@@ -304,9 +304,9 @@ class Listening final : public testing_support::Wrong {
 // Luo et al., ASPLOS 2019: a peer averages its model with those that have come, which are all but one at
 // least.
 TEST(Methods, Hop) {
-  RunFile run = run_of("complete");
-  run.synchrony.backup_workers = 2;
-  run.synchrony.gap_max = 3;
+  RunConfig run = run_of("complete");
+  run.synchronization.backup_workers = 2;
+  run.synchronization.max_lag = 3;
   Heard heard(kPeers);
   sim::SimulationSetup setup{.run = run};
   setup.network.compute = {.kind = sim::Delay::Kind::exponential,
@@ -342,8 +342,8 @@ TEST(Methods, Hop) {
 
 // Otherwise those that are served first would decide what all learn.
 TEST(Methods, HopLeavesOutNobodyIfAllAreEquallyFast) {
-  RunFile run = run_of("ring");
-  run.synchrony.backup_workers = 1;
+  RunConfig run = run_of("ring");
+  run.synchronization.backup_workers = 1;
   run.trainer.task.dimension = 200'000;
   run.trainer.steps = 8;
   sim::SimulationSetup setup{.run = run};
@@ -359,12 +359,12 @@ TEST(Methods, HopWithAPeerThatCatchesUp) {
   for (const char* algorithm : {"d-psgd", "qg-dsgdm"})
     for (const Overlap overlap : {Overlap::none, Overlap::layerwise}) {
       SCOPED_TRACE(std::string(algorithm) + ", overlap: " + std::string(name(overlap)));
-      RunFile run = run_of("torus");
+      RunConfig run = run_of("torus");
       run.algorithm = algorithm;
       run.overlap = overlap;
       run.trainer.task.tensors = 3;
       run.bucket_mib = 1e-6;
-      run.synchrony.backup_workers = 1;
+      run.synchronization.backup_workers = 1;
       const auto trained_with = [&](bool catch_up, double factor) {
         run.trainer.catch_up = catch_up;
         sim::SimulationSetup setup{.run = run};
@@ -385,13 +385,13 @@ TEST(Methods, HopWithAPeerThatCatchesUp) {
 
 // Chen et al. 2016: the server averages the gradients that have come, so that all peers keep one model.
 TEST(Methods, BackupWorkersOfAServer) {
-  RunFile run = run_of("star");
+  RunConfig run = run_of("star");
   run.algorithm = "parameter-server";
-  run.synchrony.backup_workers = 2;
+  run.synchronization.backup_workers = 2;
   sim::SimulationSetup setup{.run = run};
   setup.network.compute = {.kind = sim::Delay::Kind::exponential, .spread = std::chrono::milliseconds(10)};
   const auto waiting = [&](std::uint32_t backup) {
-    setup.run.synchrony.backup_workers = backup;
+    setup.run.synchronization.backup_workers = backup;
     return must_simulate(setup);
   };
   const auto all = waiting(0), most = waiting(2);
@@ -405,7 +405,7 @@ TEST(Methods, BackupWorkersOfAServer) {
 // Lin et al., ICLR 2018, with all of its techniques: momentum correction and factor masking, local clipping,
 // and a ratio that falls.
 TEST(Methods, DeepGradientCompression) {
-  RunFile run = run_of("complete");
+  RunConfig run = run_of("complete");
   run.algorithm = "all-gather";
   run.compression = {.codec = CodecId::top_k, .ratio = 1. / 12};
   run.ratio_warmup = 40;
@@ -439,8 +439,8 @@ TEST(Methods, DeepGradientCompression) {
 }
 
 TEST(OuterOptimizer, OfRateOneWithoutMomentumIsNone) {
-  RunFile run = run_of("random-regular");
-  run.synchrony.local_steps = 3;
+  RunConfig run = run_of("random-regular");
+  run.synchronization.local_steps = 3;
   const auto plain = trained(run);
   run.outer = {.rate = 1, .momentum = 0};
   EXPECT_EQ(trained(run), plain);
@@ -451,16 +451,16 @@ TEST(OuterOptimizer, OfRateOneWithoutMomentumIsNone) {
 // Overlap changes when a correction comes, not what it is: cut into parts the run has the same bits, and one
 // round late it still goes where the others go.
 TEST(OuterOptimizer, GoesWithOverlap) {
-  RunFile run = run_of("random-regular");
+  RunConfig run = run_of("random-regular");
   run.trainer.task.tensors = 4;
-  run.synchrony.local_steps = 4;
+  run.synchronization.local_steps = 4;
   run.outer = {.rate = 0.7, .momentum = 0.5};
   const auto plain = trained(run);
   run.bucket_mib = 1e-6;
   run.overlap = Overlap::layerwise;
   EXPECT_EQ(trained(run), plain);
   run.trainer.steps = 600;
-  run.synchrony.average_every = 5;
+  run.synchronization.average_every = 5;
   const auto there = trained(run);
   run.overlap = Overlap::delayed;
   const auto late = trained(run);
@@ -468,12 +468,12 @@ TEST(OuterOptimizer, GoesWithOverlap) {
 }
 
 TEST(Methods, AreReadBackAsTheyWereWritten) {
-  RunFile run = run_of("ring");
-  run.synchrony = {.backup_workers = 1,
-                   .gap_max = 9,
+  RunConfig run = run_of("ring");
+  run.synchronization = {.backup_workers = 1,
+                   .max_lag = 9,
                    .local_steps = 7,
                    .mixing_steps = 3,
-                   .local_from = 11,
+                   .local_sgd_start_step = 11,
                    .average_every = 5};
   run.outer = {.rate = 0.7, .momentum = 0.5, .nesterov = true, .pull = 0.3};
   run.compression = {.codec = CodecId::top_k, .ratio = 0.1};
@@ -482,14 +482,14 @@ TEST(Methods, AreReadBackAsTheyWereWritten) {
   run.trainer.catch_up = true;
   run.trainer.time = std::chrono::minutes(90);
   run.trainer.optimizer.clip = 2.5;
-  const auto back = parse_run_file(to_yaml(run), "run.yaml", {.environment = Environment{}});
+  const auto back = parse_run_config(to_yaml(run), "run.yaml", {.environment = Environment{}});
   ASSERT_TRUE(back) << back.error().message;
-  EXPECT_EQ(back->synchrony.backup_workers, 1u);
-  EXPECT_EQ(back->synchrony.gap_max, 9u);
-  EXPECT_EQ(back->synchrony.local_steps, 7u);
-  EXPECT_EQ(back->synchrony.mixing_steps, 3u);
-  EXPECT_EQ(back->synchrony.local_from, 11u);
-  EXPECT_EQ(back->synchrony.average_every, 5u);
+  EXPECT_EQ(back->synchronization.backup_workers, 1u);
+  EXPECT_EQ(back->synchronization.max_lag, 9u);
+  EXPECT_EQ(back->synchronization.local_steps, 7u);
+  EXPECT_EQ(back->synchronization.mixing_steps, 3u);
+  EXPECT_EQ(back->synchronization.local_sgd_start_step, 11u);
+  EXPECT_EQ(back->synchronization.average_every, 5u);
   EXPECT_EQ(back->outer.rate, 0.7);
   EXPECT_EQ(back->outer.momentum, 0.5);
   EXPECT_TRUE(back->outer.nesterov);
@@ -501,20 +501,20 @@ TEST(Methods, AreReadBackAsTheyWereWritten) {
   EXPECT_EQ(back->trainer.optimizer.clip, 2.5);
 }
 
-TEST(Synchrony, StepsAndExchangesAgree) {
+TEST(Synchronization, StepsAndExchangesAgree) {
   for (const std::uint64_t from : {0, 1, 7})
     for (const std::uint32_t local : {1u, 2u, 5u})
       for (const std::uint32_t mixing : {1u, 3u}) {
-        const SynchronyOptions synchrony{.local_steps = local, .mixing_steps = mixing, .local_from = from};
+        const SynchronizationOptions synchronization{.local_steps = local, .mixing_steps = mixing, .local_sgd_start_step = from};
         std::uint64_t exchanges = 0;
         for (std::uint64_t step = 1; step < 60; ++step) {
           const bool wanted = step <= from || (step - from - 1) % (local - 1 + mixing) >= local - 1;
-          ASSERT_EQ(synchrony.exchanges_after(step), wanted)
+          ASSERT_EQ(synchronization.exchanges_after(step), wanted)
               << "step " << step << ": " << from << ", " << local << ", " << mixing;
           exchanges += wanted;
-          EXPECT_EQ(synchrony.exchanges_in(step), exchanges);
+          EXPECT_EQ(synchronization.exchanges_in(step), exchanges);
           if (wanted) {
-            EXPECT_EQ(synchrony.step_of(exchanges), step);
+            EXPECT_EQ(synchronization.step_of(exchanges), step);
           }
         }
       }

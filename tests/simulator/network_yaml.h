@@ -71,7 +71,7 @@ inline std::string to_yaml(const FaultPlan& faults) {
   std::string text = fmt::format(
       "loss: {}\nduplicate: {}\nreorder: {}\nreorder_delay: {}\nrefuse: {}\nbroken_puts: {}\nrepair: {}\n",
       yaml_number(faults.loss), yaml_number(faults.duplicate), yaml_number(faults.reorder),
-      yaml_duration(faults.reorder_delay), yaml_number(faults.refuse), yaml_number(faults.broken_puts),
+      yaml_duration(faults.reorder_delay), yaml_number(faults.reject), yaml_number(faults.broken_puts),
       faults.repair);
   if (!faults.partitions.empty()) text += "partitions:\n";
   for (const CutOptions& cut : faults.partitions)

@@ -1,4 +1,4 @@
-// first_layers_first.  It changes when layers are exchanged and used, and not their values.
+// priority_scheduling.  It changes when layers are exchanged and used, and not their values.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -25,13 +25,13 @@ TEST_P(FirstLayers, GiveTheBitsOfStepsThatWait) {
   const auto layerwise = layerwise_run(GetParam());
   if (!layerwise) GTEST_SKIP() << "does not go with overlap: layerwise";
   sim::SimulationSetup setup{.run = *layerwise};
-  RunFile& run = setup.run;
+  RunConfig& run = setup.run;
   run.bucket_mib = kSeparate;
   setup.curve_points = 3;
   setup.network.compute = {.base = std::chrono::milliseconds(30)};
   const auto waiting = must_simulate(setup);
   EXPECT_TRUE(waiting.good()) << told(waiting);
-  run.first_layers_first = true;
+  run.priority_scheduling = true;
   const auto ahead = must_simulate(setup);
   EXPECT_TRUE(ahead.good()) << told(ahead);
   EXPECT_EQ(ahead.models, waiting.models);
@@ -42,25 +42,25 @@ TEST_P(FirstLayers, GiveTheBitsOfStepsThatWait) {
 
 TEST(FirstLayersFirst, GiveTheSameBitsOnRealThreads) {
   for (const char* algorithm : {"all-reduce", "choco-sgd"}) {
-    RunFile run = small_run(algorithm, "complete", 4);
+    RunConfig run = small_run(algorithm, "complete", 4);
     run.trainer.task.tensors = 6;
     run.overlap = Overlap::layerwise;
     run.bucket_mib = kSeparate;
     const auto waiting = train_over_loopback(run);
-    run.first_layers_first = true;
+    run.priority_scheduling = true;
     EXPECT_EQ(train_over_loopback(run), waiting) << algorithm;
   }
 }
 
 // A step without an exchange needs the whole model of the step before.
 TEST(FirstLayersFirst, GoWithLocalSteps) {
-  RunFile run = small_run("d-psgd", "ring", 4);
+  RunConfig run = small_run("d-psgd", "ring", 4);
   run.trainer.task.tensors = 6;
   run.overlap = Overlap::layerwise;
   run.bucket_mib = kSeparate;
-  run.synchrony.local_steps = 3;
+  run.synchronization.local_steps = 3;
   const auto waiting = must_simulate({.run = run});
-  run.first_layers_first = true;
+  run.priority_scheduling = true;
   EXPECT_EQ(must_simulate({.run = run}).models, waiting.models);
 }
 
@@ -69,7 +69,7 @@ TEST(FirstLayersFirst, GoWithLocalSteps) {
 // it rests during the forward pass.  Otherwise only the last layers, for 5 ms, cannot be computed beside it.
 TEST(FirstLayersFirst, KeepTheNetworkBusyDuringTheForwardPass) {
   constexpr double kTransfer = 40e-3, kForward = 10e-3;
-  RunFile run = small_run("d-psgd", "ring", 4);
+  RunConfig run = small_run("d-psgd", "ring", 4);
   run.trainer.task = {.kind = "quadratic", .dimension = 16'000, .tensors = 16};
   run.overlap = Overlap::layerwise;
   run.bucket_mib = kSeparate;
@@ -78,8 +78,8 @@ TEST(FirstLayersFirst, KeepTheNetworkBusyDuringTheForwardPass) {
   network.latency = {.base = std::chrono::microseconds(100)};
   network.card_bandwidth = 2 * 16'000 * sizeof(float) / kTransfer;  // to two neighbours
   network.compute = {.base = from_seconds(3 * kForward)};
-  const auto seconds_per_step = [&](bool first_layers_first) {
-    run.first_layers_first = first_layers_first;
+  const auto seconds_per_step = [&](bool priority_scheduling) {
+    run.priority_scheduling = priority_scheduling;
     run.trainer.steps = 20;
     const double first = must_simulate({.run = run, .network = network}).seconds;
     run.trainer.steps = 60;
@@ -89,12 +89,12 @@ TEST(FirstLayersFirst, KeepTheNetworkBusyDuringTheForwardPass) {
   EXPECT_LT(seconds_per_step(true), kTransfer + 0.75 * kForward);
 }
 
-TEST(FirstLayersFirst, AreRefusedWhereTheModelMustBeWhole) {
-  RunFile run = small_run("d-psgd", "ring", 4);
+TEST(FirstLayersFirst, AreRejectedWhereTheModelMustBeWhole) {
+  RunConfig run = small_run("d-psgd", "ring", 4);
   run.overlap = Overlap::layerwise;
-  run.first_layers_first = true;
+  run.priority_scheduling = true;
   EXPECT_TRUE(check_run(run));
-  RunFile elastic = run, merged = run;
+  RunConfig elastic = run, merged = run;
   elastic.membership.mode = MembershipMode::elastic;
   merged.bucket_mib = 0;
   EXPECT_NE(check_run(elastic).error().message.find("use membership.mode: fixed"), std::string::npos);

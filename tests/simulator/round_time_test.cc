@@ -31,7 +31,7 @@ double computed(const sim::NetworkOptions& network, const Topology& topology) {
 // Without the first rounds, in which the peers connect.
 double simulated(const sim::NetworkOptions& network, const std::string& algorithm,
                  const std::string& family) {
-  RunFile run = small_run(algorithm, family, kPeers, 40);
+  RunConfig run = small_run(algorithm, family, kPeers, 40);
   const double first = must_simulate({.run = run, .network = network}).seconds;
   run.trainer.steps = 160;
   return (must_simulate({.run = run, .network = network}).seconds - first) / 120;

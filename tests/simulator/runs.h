@@ -27,9 +27,9 @@ inline std::string name_of_test(const testing::TestParamInfo<Algorithm>& info) {
 }
 
 // A quadratic with another optimum for each peer, so that a wrong exchange shows.
-inline RunFile small_run(const std::string& algorithm, const std::string& family, std::size_t peers,
+inline RunConfig small_run(const std::string& algorithm, const std::string& family, std::size_t peers,
                          std::uint64_t steps = 20) {
-  RunFile run;
+  RunConfig run;
   run.name = "small";
   run.algorithm = algorithm;
   run.topology = family_spec(family, peers);
@@ -41,10 +41,10 @@ inline RunFile small_run(const std::string& algorithm, const std::string& family
 }
 
 // A run with `overlap: layerwise` and seven layers; an error if that does not go with the algorithm.
-inline Result<RunFile> layerwise_run(const Algorithm& algorithm) {
+inline Result<RunConfig> layerwise_run(const Algorithm& algorithm) {
   const Choice layerwise{"overlap", "layerwise", {{"overlap", "layerwise"}}};
   GOSSAMER_TRY(combine(algorithm, {&layerwise, 1}));
-  GOSSAMER_TRY_ASSIGN(RunFile run, run_of(algorithm, {&layerwise, 1}));
+  GOSSAMER_TRY_ASSIGN(RunConfig run, run_of(algorithm, {&layerwise, 1}));
   run.trainer.task = {.kind = "quadratic", .dimension = 20, .tensors = 7, .heterogeneity = 0.5};
   run.trainer.batch_size = 1;
   run.trainer.steps = 12;
@@ -53,7 +53,7 @@ inline Result<RunFile> layerwise_run(const Algorithm& algorithm) {
 }
 
 // The last models of all peers, trained by threads of this process over loopback.
-inline std::vector<std::vector<float>> train_over_loopback(RunFile run) {
+inline std::vector<std::vector<float>> train_over_loopback(RunConfig run) {
   run.transport.kind = "loopback";
   const std::size_t n = run.topology.peers;
   const auto port = reserve_port();
@@ -102,7 +102,7 @@ inline sim::FaultPlan rough_weather() {
           .duplicate = 0.1,
           .reorder = 0.2,
           .reorder_delay = std::chrono::milliseconds(5),
-          .refuse = 0.05};
+          .reject = 0.05};
 }
 
 }  // namespace gossamer::testing_support

@@ -19,7 +19,7 @@ using testing_support::told;
 
 sim::SimulationOutcome serve(const char* algorithm, double factor, PeerId slow) {
   sim::SimulationSetup setup{.run = small_run(algorithm, "star", 8, 60)};
-  if (std::string(algorithm) == "parameter-server-async") setup.run.synchrony.mode = Synchrony::async;
+  if (std::string(algorithm) == "parameter-server-async") setup.run.synchronization.mode = Synchronization::async;
   setup.network.latency = {.base = std::chrono::milliseconds(1)};
   setup.network.compute = {.base = std::chrono::milliseconds(10)};
   setup.network.stragglers = {{.peer = slow, .factor = factor}};
@@ -64,7 +64,7 @@ class Staleness final : public testing_support::Wrong {
 // is one per other leaf.  A leaf that needs ten times as long sees ten times as many.
 TEST(Servers, APushIsAsStaleAsItsLeafIsSlow) {
   sim::SimulationSetup setup{.run = small_run("parameter-server-async", "star", 8, 100)};
-  setup.run.synchrony.mode = Synchrony::async;
+  setup.run.synchronization.mode = Synchronization::async;
   setup.network.latency = {.base = std::chrono::microseconds(100)};
   setup.network.compute = {.kind = sim::Delay::Kind::uniform,
                            .base = std::chrono::milliseconds(9),
@@ -98,7 +98,7 @@ TEST(Servers, APushIsAsStaleAsItsLeafIsSlow) {
 // Only the hub has the common model.  If another peer leaves, it may come back.
 TEST(Servers, AreNothingWithoutTheirHub) {
   sim::SimulationSetup setup{.run = small_run("parameter-server-async", "star", 6, 60)};
-  setup.run.synchrony.mode = Synchrony::async;
+  setup.run.synchronization.mode = Synchronization::async;
   setup.run.membership.mode = MembershipMode::elastic;
   setup.network.compute = {.base = std::chrono::milliseconds(10)};
   setup.faults.crashes = {

@@ -19,44 +19,44 @@ using testing_support::told;
 using testing_support::train_over_loopback;
 
 // With `overlap: layerwise`, in as many parts as the model has tensors.
-RunFile in_parts(RunFile run, std::size_t tensors = 5) {
+RunConfig bucketed(RunConfig run, std::size_t tensors = 5) {
   run.overlap = Overlap::layerwise;
   run.trainer.task.tensors = tensors;
   run.bucket_mib = 1e-6;
   return run;
 }
 
-RunFile choco(const std::string& family, std::size_t peers) {
-  RunFile run = small_run("choco-sgd", family, peers);
+RunConfig choco(const std::string& family, std::size_t peers) {
+  RunConfig run = small_run("choco-sgd", family, peers);
   run.compression = {.codec = CodecId::top_k, .ratio = 0.25};
   run.mixing.step_size = 0.3;
   return run;
 }
 
-std::vector<RunFile> bulk_runs() {
-  std::vector<RunFile> runs = {small_run("d-psgd", "ring", 5), small_run("d-psgd", "one-peer-exponential", 8),
+std::vector<RunConfig> bulk_runs() {
+  std::vector<RunConfig> runs = {small_run("d-psgd", "ring", 5), small_run("d-psgd", "one-peer-exponential", 8),
                                small_run("all-reduce", "ring", 4), choco("ring", 5),
                                choco("one-peer-hypercube", 8)};
   runs.push_back(small_run("d-psgd", "ring", 5));
   runs.back().overlap = Overlap::delayed;
   runs.push_back(small_run("d-psgd", "ring", 5));
-  runs.back().synchrony.local_steps = 3;
+  runs.back().synchronization.local_steps = 3;
   runs.push_back(small_run("d-psgd", "ring", 5));
   runs.back().mixing.order = MixingOrder::combine_then_adapt;
   runs.push_back(small_run("d-psgd", "ring", 1));
-  runs.push_back(in_parts(small_run("d-psgd", "ring", 5)));
-  runs.push_back(in_parts(small_run("all-reduce", "ring", 4)));
-  runs.push_back(in_parts(choco("one-peer-hypercube", 8)));
-  runs.back().synchrony.local_steps = 2;
+  runs.push_back(bucketed(small_run("d-psgd", "ring", 5)));
+  runs.push_back(bucketed(small_run("all-reduce", "ring", 4)));
+  runs.push_back(bucketed(choco("one-peer-hypercube", 8)));
+  runs.back().synchronization.local_steps = 2;
   runs.push_back(small_run("d-psgd", "ring", 5));
-  runs.back().synchrony = {.local_steps = 2, .average_every = 3};
+  runs.back().synchronization = {.local_steps = 2, .average_every = 3};
   runs.back().outer = {.rate = 0.7, .momentum = 0.5};
   return runs;
 }
 
 // The simulator runs the same code as production, so not one bit differs.
 TEST(Simulation, BulkRunsGiveTheBitsOfLoopback) {
-  for (const RunFile& run : bulk_runs()) {
+  for (const RunConfig& run : bulk_runs()) {
     const SimulationOutcome outcome = must_simulate({.run = run});
     EXPECT_TRUE(outcome.good()) << run.algorithm << ": " << told(outcome);
     EXPECT_EQ(outcome.models, train_over_loopback(run)) << run.algorithm;
@@ -64,7 +64,7 @@ TEST(Simulation, BulkRunsGiveTheBitsOfLoopback) {
 }
 
 TEST(Simulation, FaultsThatAreRepairedChangeNoBit) {
-  for (const RunFile& run : bulk_runs()) {
+  for (const RunConfig& run : bulk_runs()) {
     SimulationSetup setup{.run = run};
     const auto wanted = must_simulate(setup);
     setup.faults = rough_weather();
@@ -82,7 +82,7 @@ TEST(Simulation, FaultsThatAreRepairedChangeNoBit) {
       EXPECT_GT(outcome.network.lost, 0u);
       EXPECT_GT(outcome.network.duplicated, 0u);
       EXPECT_GT(outcome.network.reordered, 0u);
-      EXPECT_GT(outcome.network.refused, 0u);
+      EXPECT_GT(outcome.network.rejected, 0u);
     }
   }
 }
@@ -213,7 +213,7 @@ TEST(Simulation, ACrashEndsTheSurvivorsWithAClearError) {
 
 TEST(Simulation, ACrashThatNoConnectionShowsIsFoundByItsSilence) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 4, 200)};
-  setup.run.deadlines.silence = std::chrono::seconds(3);
+  setup.run.timeouts.silence = std::chrono::seconds(3);
   setup.faults.crashes = {{.peer = 2, .at = std::chrono::milliseconds(500), .noticed_after = std::nullopt}};
   const auto outcome = must_simulate(setup);
   ASSERT_TRUE(outcome.error);
@@ -272,8 +272,8 @@ TEST(Simulation, TheCurveShowsModelsAfterTheExchangeOfTheirStep) {
 
 TEST(Simulation, PausesAtRandomMomentsCostTheirShareOfTheTime) {
   SimulationSetup setup{.run = small_run("ad-psgd", "ring", 4, 10'000), .check = false};
-  setup.run.synchrony.mode = Synchrony::async;
-  setup.run.synchrony.skips_max = 1'000'000;  // no peer waits for one that pauses
+  setup.run.synchronization.mode = Synchronization::async;
+  setup.run.synchronization.max_skips = 1'000'000;  // no peer waits for one that pauses
   setup.faults.pauses = {{.every = std::chrono::seconds(1), .length = std::chrono::milliseconds(250)}};
   const auto outcome = must_simulate(setup);
   std::set<double> ends;
@@ -287,7 +287,7 @@ TEST(Simulation, PausesAtRandomMomentsCostTheirShareOfTheTime) {
 // Peers whose steps take equally long ask each other at the same time.  They must not only swap their models.
 TEST(Simulation, AsynchronousPeersInLockstepAgree) {
   SimulationSetup setup{.run = small_run("ad-psgd", "ring", 8, 300)};
-  setup.run.synchrony.mode = Synchrony::async;
+  setup.run.synchronization.mode = Synchronization::async;
   setup.run.trainer.task.heterogeneity = 0;
   setup.run.trainer.task.noise = 1;
   const auto lockstep = must_simulate(setup);
@@ -299,7 +299,7 @@ TEST(Simulation, AsynchronousPeersInLockstepAgree) {
 
 TEST(Simulation, PeersThatTrainForATimeTakeAsManyStepsAsTheyCan) {
   SimulationSetup setup{.run = small_run("ad-psgd", "ring", 4)};
-  setup.run.synchrony.mode = Synchrony::async;
+  setup.run.synchronization.mode = Synchronization::async;
   setup.run.trainer.steps = 0;
   setup.run.trainer.time = std::chrono::seconds(2);
   setup.run.trainer.schedule.kind = "cosine";
@@ -317,18 +317,18 @@ TEST(Simulation, PeersThatTrainForATimeTakeAsManyStepsAsTheyCan) {
   EXPECT_NEAR(static_cast<double>(outcome.curve[10].step), (3 * 100 + 10) / 4, 3) << "on average";
   setup.run.trainer.steps = 50;
   EXPECT_EQ(must_simulate(setup).peers[0].steps, 50u) << "the most that a peer takes";
-  setup.run.synchrony.mode = Synchrony::bulk;
+  setup.run.synchronization.mode = Synchronization::sync;
   setup.run.algorithm = "d-psgd";
-  const auto refused = simulate(setup);
-  ASSERT_FALSE(refused);
-  EXPECT_NE(refused.error().message.find("use trainer.steps"), std::string::npos) << refused.error().message;
+  const auto rejected = simulate(setup);
+  ASSERT_FALSE(rejected);
+  EXPECT_NE(rejected.error().message.find("use trainer.steps"), std::string::npos) << rejected.error().message;
 }
 
 // If graphs alternate, later rounds may close while an old one waits for a slow peer.  The bound counts from
 // the oldest open round.
 TEST(Simulation, StalenessIsBoundedOnASchedule) {
   SimulationSetup setup{.run = small_run("d-psgd", "base", 11, 40)};
-  setup.run.synchrony = {.mode = Synchrony::stale, .stale = 2};
+  setup.run.synchronization = {.mode = Synchronization::stale, .stale = 2};
   setup.network.stragglers = {{.peer = 5, .factor = 100}};
   const auto outcome = must_simulate(setup);
   EXPECT_TRUE(outcome.good()) << told(outcome);
@@ -345,7 +345,7 @@ TEST(Simulation, ModelsComeTogetherHoweverLateTheCorrectionsAre) {
         SimulationSetup setup{.run = small_run(algorithm, family, 8, 200)};
         setup.run.trainer.task.heterogeneity = 0.3;
         setup.run.trainer.optimizer.learning_rate = 0.05;
-        setup.run.synchrony = {.mode = Synchrony::stale, .stale = stale};
+        setup.run.synchronization = {.mode = Synchronization::stale, .stale = stale};
         setup.network.compute = {.base = std::chrono::milliseconds(10)};
         setup.network.stragglers = {{.peer = 2, .factor = 5}};
         const auto outcome = must_simulate(setup);
@@ -361,9 +361,9 @@ TEST(Simulation, AStepThatNeedsTheLastExchangeDoesNotOverlapIt) {
     SimulationSetup setup{.run = small_run(algorithm, "ring", 4)};
     EXPECT_TRUE(must_simulate(setup).good()) << algorithm;
     setup.run.overlap = Overlap::delayed;
-    const auto refused = sim::simulate(setup);
-    ASSERT_FALSE(refused) << algorithm;
-    EXPECT_NE(refused.error().message.find("overlap: none"), std::string::npos) << refused.error().message;
+    const auto rejected = sim::simulate(setup);
+    ASSERT_FALSE(rejected) << algorithm;
+    EXPECT_NE(rejected.error().message.find("overlap: none"), std::string::npos) << rejected.error().message;
   }
 }
 
@@ -373,7 +373,7 @@ TEST(Simulation, PartsThatLeaveEarlyChangeNoBit) {
   for (const char* algorithm :
        {"d-psgd", "choco-sgd", "gradient-tracking", "qg-dsgdm", "relay-sgd", "parameter-server", "d2"}) {
     const std::string_view name = algorithm;
-    RunFile run = small_run(algorithm,
+    RunConfig run = small_run(algorithm,
                             name == "parameter-server" ? "star"
                             : name == "relay-sgd"      ? "binary-tree"
                                                        : "ring",
@@ -382,7 +382,7 @@ TEST(Simulation, PartsThatLeaveEarlyChangeNoBit) {
       run.compression = {.codec = CodecId::top_k, .ratio = 0.25};
       run.mixing.step_size = 0.4;  // `auto` depends on the part
     }
-    const RunFile parted = in_parts(run);
+    const RunConfig parted = bucketed(run);
     run.trainer.task = parted.trainer.task;
     const auto whole = must_simulate({.run = run}), parts = must_simulate({.run = parted});
     EXPECT_TRUE(whole.good() && parts.good()) << algorithm << ": " << told(whole) << told(parts);
@@ -394,8 +394,8 @@ TEST(Simulation, PartsThatLeaveEarlyChangeNoBit) {
 // All-reduce cuts each part into its own slices, so only the order of the sums differs.
 TEST(Simulation, AnAllReduceInPartsIsTheSameAverage) {
   for (const char* algorithm : {"all-reduce", "all-reduce-halving-doubling"}) {
-    RunFile run = small_run(algorithm, "ring", 4);
-    const RunFile parted = in_parts(run);
+    RunConfig run = small_run(algorithm, "ring", 4);
+    const RunConfig parted = bucketed(run);
     run.trainer.task = parted.trainer.task;
     const auto whole = must_simulate({.run = run}), parts = must_simulate({.run = parted});
     EXPECT_TRUE(whole.good() && parts.good()) << algorithm << ": " << told(whole) << told(parts);
@@ -410,7 +410,7 @@ TEST(Simulation, AnAllReduceInPartsIsTheSameAverage) {
 
 // If sending takes as long as the backward pass, only the sending of the last part is not hidden behind it.
 TEST(Simulation, PartsThatLeaveEarlyHideBehindTheBackwardPass) {
-  RunFile run = in_parts(small_run("d-psgd", "ring", 4), 10);
+  RunConfig run = bucketed(small_run("d-psgd", "ring", 4), 10);
   run.trainer.task.dimension = 10000;
   SimulationSetup setup{.run = run};
   setup.network.latency = {.base = std::chrono::microseconds(100)};
@@ -439,10 +439,10 @@ TEST(Simulation, AThousandPeersTrain) {
 TEST(Simulation, WhatTheFilesGetWrongIsSaid) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 4)};
   setup.network.stragglers = {{.peer = 4, .factor = 2}};
-  const auto refused = sim::simulate(setup);
-  ASSERT_FALSE(refused);
-  EXPECT_EQ(refused.error().code, Errc::invalid_argument);
-  EXPECT_NE(refused.error().message.find("peers 0 to 3"), std::string::npos) << refused.error().message;
+  const auto rejected = sim::simulate(setup);
+  ASSERT_FALSE(rejected);
+  EXPECT_EQ(rejected.error().code, Errc::invalid_argument);
+  EXPECT_NE(rejected.error().message.find("peers 0 to 3"), std::string::npos) << rejected.error().message;
 }
 
 }  // namespace

@@ -1,6 +1,6 @@
 // Random runs over random networks with random faults, each from one seed.
 //
-// The seed decides algorithm, codec, graph, peers, synchrony, overlap, local steps, order of mixing, times,
+// The seed decides algorithm, codec, graph, peers, synchronization, overlap, local steps, order of mixing, times,
 // bandwidths and clocks.  It also decides which kinds of faults happen, and how often.  Each kind is often
 // off, because a run then gets further with the others.  A new algorithm takes part without a change here.
 //
@@ -101,8 +101,8 @@ std::string draw_family(Draw& draw, const Algorithm& algorithm) {
   return std::string(draw.of(families()).name);
 }
 
-RunFile draw_run(Draw& draw, std::uint64_t seed) {
-  RunFile run;
+RunConfig draw_run(Draw& draw, std::uint64_t seed) {
+  RunConfig run;
   // Consecutive seeds take the algorithms in turn.
   const Algorithm& algorithm = algorithms()[seed % algorithms().size()];
   run.name = fmt::format("swarm-{}", seed);
@@ -131,12 +131,12 @@ RunFile draw_run(Draw& draw, std::uint64_t seed) {
   if (draw.chance(0.3)) run.mixing.order = MixingOrder::combine_then_adapt;
   if (draw.chance(0.3)) run.overlap = Overlap::delayed;
   if (algorithm.asynchronous)
-    run.synchrony.mode = Synchrony::async;
+    run.synchronization.mode = Synchronization::async;
   else if (algorithm.rounds_overlap && draw.chance(0.4))
-    run.synchrony.mode = Synchrony::stale;
-  run.synchrony.stale = static_cast<std::uint32_t>(draw.between(1, 4));
+    run.synchronization.mode = Synchronization::stale;
+  run.synchronization.stale = static_cast<std::uint32_t>(draw.between(1, 4));
   if (algorithm.exchanges == Exchanges::model && draw.chance(0.4))
-    run.synchrony.local_steps = static_cast<std::uint32_t>(draw.between(2, 5));
+    run.synchronization.local_steps = static_cast<std::uint32_t>(draw.between(2, 5));
   run.trainer.task = {.kind = "quadratic",
                       .dimension = draw.between(1, 60),
                       .condition = 4,
@@ -169,7 +169,7 @@ void draw_network(Draw& draw, std::size_t peers, sim::SimulationSetup* setup) {
   if (draw.chance(0.5)) faults.duplicate = draw.real(0.5);
   if (draw.chance(0.5)) faults.reorder = draw.real(0.5);
   faults.reorder_delay = draw.time(10, 1000000);
-  if (draw.chance(0.4)) faults.refuse = draw.real(0.5);
+  if (draw.chance(0.4)) faults.reject = draw.real(0.5);
   if (draw.chance(0.25)) {
     const Duration from = draw.time(100, 500000);
     sim::CutOptions cut{.from = from, .until = from + draw.time(1000, 3000000), .one_way = draw.chance(0.5)};
@@ -192,7 +192,7 @@ void draw_churn(Draw& draw, double length, sim::SimulationSetup* setup) {
   const bool hub = find_algorithm(setup->run.algorithm)->shape == Shape::star;
   if (hub)
     std::erase_if(setup->faults.pauses, [](const sim::PauseOptions& pause) { return pause.peer == 0; });
-  setup->run.deadlines.silence = draw.time(us / 20, us);
+  setup->run.timeouts.silence = draw.time(us / 20, us);
   if (draw.chance(0.5)) setup->network.control = delay(draw, us / 1000, us / 20);
   struct Absence {
     PeerId peer;
@@ -233,20 +233,20 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
     // Invalid runs are drawn again.
     if (!make_topology(setup.run.topology) || !check_run(setup.run)) continue;
     if (Draw parts(mix_seed(seed, 2)); setup.run.overlap == Overlap::none && parts.chance(0.3)) {
-      RunFile run = setup.run;
+      RunConfig run = setup.run;
       run.overlap = Overlap::layerwise;
       run.trainer.task.tensors = parts.between(1, run.trainer.task.dimension);
       run.bucket_mib =
           static_cast<double>(parts.between(1, run.trainer.task.dimension)) * sizeof(float) / (1 << 20);
       if (parts.chance(0.3)) run.bucket_mib = 0;
-      run.first_layers_first = parts.chance(0.5);
+      run.priority_scheduling = parts.chance(0.5);
       if (check_run(run)) setup.run = std::move(run);
     }
     draw_network(draw, setup.run.topology.peers, &setup);
     if (Draw churn(mix_seed(seed, 1)); find_algorithm(setup.run.algorithm)->elastic && churn.chance(0.5)) {
       sim::SimulationSetup calm = setup;
       setup.run.membership.mode = MembershipMode::elastic;
-      setup.run.deadlines.join = std::chrono::seconds(600);
+      setup.run.timeouts.join = std::chrono::seconds(600);
       if (!check_run(setup.run)) continue;
       calm.check = false;
       const auto without = sim::simulate(calm);
@@ -254,15 +254,15 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
       draw_churn(churn, std::max(without->seconds, 1e-3), &setup);
     }
     if (Draw around(mix_seed(seed, 3)); around.chance(0.5)) {
-      RunFile run = setup.run;
+      RunConfig run = setup.run;
       if (around.chance(0.6)) run.outer = {.rate = 0.5 + around.real(0.5), .momentum = around.real(0.5)};
-      if (around.chance(0.4)) run.synchrony.average_every = static_cast<std::uint32_t>(around.between(1, 5));
+      if (around.chance(0.4)) run.synchronization.average_every = static_cast<std::uint32_t>(around.between(1, 5));
       if (check_run(run)) setup.run = std::move(run);
     }
     if (Draw backup(mix_seed(seed, 4)); backup.chance(0.5)) {
-      RunFile run = setup.run;
-      run.synchrony.backup_workers = static_cast<std::uint32_t>(backup.between(1, 3));
-      run.synchrony.gap_max = static_cast<std::uint32_t>(backup.between(1, 6));
+      RunConfig run = setup.run;
+      run.synchronization.backup_workers = static_cast<std::uint32_t>(backup.between(1, 3));
+      run.synchronization.max_lag = static_cast<std::uint32_t>(backup.between(1, 6));
       run.trainer.catch_up = backup.chance(0.5);
       if (check_run(run)) setup.run = std::move(run);
     }
@@ -273,9 +273,9 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
 
 std::string describe(const sim::SimulationSetup& setup, const sim::SimulationOutcome& outcome) {
   std::string text =
-      fmt::format("{} on {} of {}, codec {}, synchrony {}, overlap {}, {} steps{}\n", setup.run.algorithm,
+      fmt::format("{} on {} of {}, codec {}, synchronization {}, overlap {}, {} steps{}\n", setup.run.algorithm,
                   setup.run.topology.schedule.front().family, setup.run.topology.peers,
-                  static_cast<int>(setup.run.compression.codec), static_cast<int>(setup.run.synchrony.mode),
+                  static_cast<int>(setup.run.compression.codec), static_cast<int>(setup.run.synchronization.mode),
                   name(setup.run.overlap), setup.run.trainer.steps,
                   setup.run.membership.mode == MembershipMode::elastic
                       ? fmt::format(", {} crashes", setup.faults.crashes.size())
@@ -287,13 +287,13 @@ std::string describe(const sim::SimulationSetup& setup, const sim::SimulationOut
   return text + fmt::format("replay: {}swarm --first {} --seeds 1", GOSSAMER_SWARM_FOLDER, setup.seed);
 }
 
-void write(const sim::SimulationSetup& setup, const std::string& folder) {
-  ASSERT_TRUE(write_file_atomically(folder + "/run.yaml", to_yaml(setup.run)));
-  ASSERT_TRUE(write_file_atomically(folder + "/network.yaml", sim::to_yaml(setup.network)));
-  ASSERT_TRUE(write_file_atomically(folder + "/faults.yaml", sim::to_yaml(setup.faults)));
+void write(const sim::SimulationSetup& setup, const std::string& directory) {
+  ASSERT_TRUE(write_file_atomically(directory + "/run.yaml", to_yaml(setup.run)));
+  ASSERT_TRUE(write_file_atomically(directory + "/network.yaml", sim::to_yaml(setup.network)));
+  ASSERT_TRUE(write_file_atomically(directory + "/faults.yaml", sim::to_yaml(setup.faults)));
   fmt::print(
       "gossamer simulate {0}/run.yaml --network {0}/network.yaml --faults {0}/faults.yaml --seed {1}\n",
-      folder, setup.seed);
+      directory, setup.seed);
 }
 
 // Whether an elastic run ended early for a good reason: a view lost its majority, or all members were gone
@@ -334,7 +334,7 @@ void one(std::uint64_t seed, Tally* tally) {
   }
   EXPECT_TRUE(outcome->good()) << describe(*setup, *outcome);
   EXPECT_TRUE(std::isfinite(outcome->consensus_distance)) << describe(*setup, *outcome);
-  if (setup->run.synchrony.mode == Synchrony::bulk && setup->run.synchrony.backup_workers == 0 && !elastic) {
+  if (setup->run.synchronization.mode == Synchronization::sync && setup->run.synchronization.backup_workers == 0 && !elastic) {
     const auto calm = sim::simulate(
         {.run = setup->run, .seed = seed, .check = false, .verify_replicas = setup->verify_replicas});
     ASSERT_TRUE(calm);

@@ -28,7 +28,7 @@ TEST_F(Cells, AnotherGraphKeepsTheNumberOfPeers) {
   const auto cells =
       cells_of("seeds: 1\ngrid: {topology: {cube: {family: hypercube}, star: {family: star}}, peers: [8]}\n");
   ASSERT_EQ(cells.size(), 2u);
-  for (const Cell& cell : cells) EXPECT_EQ(cell.run.topology.peers, 8u) << cell.refused;
+  for (const Cell& cell : cells) EXPECT_EQ(cell.run.topology.peers, 8u) << cell.rejected;
   const auto own = cells_of("seeds: 1\ngrid: {method: {A: {topology: {family: complete}}}}\n");
   EXPECT_EQ(own.at(0).run.topology.peers, 4u) << "as in the base";
 }
@@ -42,8 +42,8 @@ TEST_F(Cells, ALineOfANamedVariantWinsOverTheAxisOfThatKey) {
       "  topology: {ring: {family: ring}, cube: {family: hypercube}}\n");
   ASSERT_EQ(cells.size(), 4u);
   EXPECT_EQ(cells[1].run.topology.schedule.front().family, "hypercube");
-  EXPECT_EQ(cells[2].run.topology.schedule.front().family, "binary-tree") << cells[2].refused;
-  EXPECT_EQ(cells[3].run.topology.schedule.front().family, "binary-tree") << cells[3].refused;
+  EXPECT_EQ(cells[2].run.topology.schedule.front().family, "binary-tree") << cells[2].rejected;
+  EXPECT_EQ(cells[3].run.topology.schedule.front().family, "binary-tree") << cells[3].rejected;
   EXPECT_EQ(cells[1].own, "");
   EXPECT_EQ(cells[2].own, "method relay has its own topology");
 }
@@ -68,21 +68,21 @@ TEST_F(Cells, AVariantThatChangesTheCodecSwitchesOffTheOptionsOfTheOther) {
   const auto cells = cells_of(
       "seeds: 1\ngrid: {codec: [sign, qsgd], method: {same: {}, more: {compression: {codec: qsgd, bits: "
       "8}}}}\n");
-  EXPECT_EQ(cells.at(0).run.compression.codec, CodecId::sign) << cells[0].refused;
-  EXPECT_EQ(cells.at(1).run.compression.levels, 127u) << cells[1].refused;
-  EXPECT_EQ(cells.at(2).run.compression.codec, CodecId::qsgd) << cells[2].refused;
+  EXPECT_EQ(cells.at(0).run.compression.codec, CodecId::sign) << cells[0].rejected;
+  EXPECT_EQ(cells.at(1).run.compression.levels, 127u) << cells[1].rejected;
+  EXPECT_EQ(cells.at(2).run.compression.codec, CodecId::qsgd) << cells[2].rejected;
 }
 
-TEST_F(Cells, SettingsThatDoNotFitTogetherAreRefusedWithTheReason) {
+TEST_F(Cells, SettingsThatDoNotFitTogetherAreRejectedWithTheReason) {
   const auto cells = cells_of("seeds: 1\ngrid: {algorithm: [d-psgd, relay-sgd]}\n");
-  EXPECT_EQ(cells.at(0).refused, "");
-  EXPECT_NE(cells.at(1).refused.find("tree"), std::string::npos) << cells[1].refused;
+  EXPECT_EQ(cells.at(0).rejected, "");
+  EXPECT_NE(cells.at(1).rejected.find("tree"), std::string::npos) << cells[1].rejected;
   const auto none = make_cells(parse("grid: {algorithm: [relay-sgd]}\n").value());
   ASSERT_FALSE(none) << "a sweep without a cell that can run is a mistake";
   EXPECT_NE(none.error().message.find("tree"), std::string::npos) << none.error().message;
 }
 
-TEST_F(Cells, ASlipOfThePenIsAnErrorAndNoRefusal) {
+TEST_F(Cells, ASlipOfThePenIsAnErrorAndNoRejection) {
   const auto error = [&](const std::string& text) {
     const auto file = parse("seeds: 1\n" + text);
     const auto cells = file ? make_cells(*file) : Failure(file.error());
@@ -109,8 +109,8 @@ TEST_F(Cells, NamesOfOtherAxesAreFilledIn) {
           "peers: " + std::to_string(peers) + "\ngraph: {family: complete}\n");
   const auto cells =
       cells_of("seeds: 1\ngrid: {peers: [4, 6], topology: {own: {file: 'own{peers}.yaml'}}}\n");
-  EXPECT_EQ(cells.at(0).run.topology.peers, 4u) << cells[0].refused;
-  EXPECT_EQ(cells.at(1).run.topology.peers, 6u) << cells[1].refused;
+  EXPECT_EQ(cells.at(0).run.topology.peers, 4u) << cells[0].rejected;
+  EXPECT_EQ(cells.at(1).run.topology.peers, 6u) << cells[1].rejected;
 }
 
 TEST_F(Cells, SeedsAreThoseOfTheirNumberUnlessTheyAreKept) {
@@ -125,45 +125,45 @@ TEST_F(Cells, SeedsAreThoseOfTheirNumberUnlessTheyAreKept) {
   EXPECT_EQ(cells[1].run.topology.seed, 8u);
 }
 
-TEST_F(Cells, BadFilesAreRefusedWithPlaceAndRemedy) {
-  const auto refusal = [&](const std::string& text) {
+TEST_F(Cells, BadFilesAreRejectedWithPlaceAndRemedy) {
+  const auto rejection = [&](const std::string& text) {
     const auto file = parse(text);
     return file ? "" : file.error().message;
   };
-  EXPECT_NE(refusal("grid: {method: {A: {algoritm: d-psgd}}}\n").find("did you mean `algorithm`?"),
+  EXPECT_NE(rejection("grid: {method: {A: {algoritm: d-psgd}}}\n").find("did you mean `algorithm`?"),
             std::string::npos);
-  EXPECT_NE(refusal("grid: {methods: [a, b]}\n").find("small.yaml:2:"), std::string::npos);
-  EXPECT_NE(refusal("grid: {seed: [1, 2]}\n").find("column of the results"), std::string::npos);
-  EXPECT_NE(refusal("grid: {peers: [4]}\ncompare: {to: 5}\n").find("no value of the grid"),
+  EXPECT_NE(rejection("grid: {methods: [a, b]}\n").find("small.yaml:2:"), std::string::npos);
+  EXPECT_NE(rejection("grid: {seed: [1, 2]}\n").find("column of the results"), std::string::npos);
+  EXPECT_NE(rejection("grid: {peers: [4]}\ncompare: {to: 5}\n").find("no value of the grid"),
             std::string::npos);
-  EXPECT_NE(refusal("grid: {peers: [4, 4]}\n").find("twice"), std::string::npos);
-  EXPECT_NE(refusal("seeds: {vary: [modell]}\n").find("did you mean `model`?"), std::string::npos);
+  EXPECT_NE(rejection("grid: {peers: [4, 4]}\n").find("twice"), std::string::npos);
+  EXPECT_NE(rejection("seeds: {vary: [modell]}\n").find("did you mean `model`?"), std::string::npos);
   EXPECT_NE(
-      refusal("engine: run\ncommand: [python, train.py, '{sead}']\ngrid: {peers: [4]}\n").find("`seed`"),
+      rejection("engine: run\ncommand: [python, train.py, '{sead}']\ngrid: {peers: [4]}\n").find("`seed`"),
       std::string::npos);
-  EXPECT_NE(refusal("budget: {steps: 9}\ngrid: {trainer.epochs: [1, 2]}\n").find("remove one of them"),
+  EXPECT_NE(rejection("budget: {steps: 9}\ngrid: {trainer.epochs: [1, 2]}\n").find("remove one of them"),
             std::string::npos);
-  EXPECT_NE(refusal("grid: {rate: [0.1, 0.3]}\n").find("is no key"), std::string::npos)
+  EXPECT_NE(rejection("grid: {rate: [0.1, 0.3]}\n").find("is no key"), std::string::npos)
       << "it could be the learning rate, or that of the outer optimizer";
-  EXPECT_NE(refusal("grid: {peers: [4]}\nfigures: [{y_range: [90, 100]}]\n").find("90 %"), std::string::npos);
+  EXPECT_NE(rejection("grid: {peers: [4]}\nfigures: [{y_range: [90, 100]}]\n").find("90 %"), std::string::npos);
   const std::string taken =
-      refusal("grid: {overlap: {none: {}, late: {algorithm: d-psgd, overlap: delayed}}}\n");
+      rejection("grid: {overlap: {none: {}, late: {algorithm: d-psgd, overlap: delayed}}}\n");
   EXPECT_NE(taken.find("the axis `overlap` has the name of that key"), std::string::npos) << taken;
-  const std::string graph = refusal("grid: {graph: {mine: {algorithm: d-psgd}}}\n");
+  const std::string graph = rejection("grid: {graph: {mine: {algorithm: d-psgd}}}\n");
   EXPECT_NE(graph.find("the axis `graph` has the name of that key"), std::string::npos) << graph;
-  const std::string vague = refusal("grid: {momentum: [0, 0.9]}\n");
+  const std::string vague = rejection("grid: {momentum: [0, 0.9]}\n");
   EXPECT_NE(vague.find("`outer.momentum`, `trainer.optimizer.momentum`"), std::string::npos) << vague;
   EXPECT_NE(taken.find("such as `overlap kind`"), std::string::npos) << taken;
-  EXPECT_NE(refusal("grid: {peers: [4, 8]}\ntables: [{value: difference}]\n").find("compare: {to: "),
+  EXPECT_NE(rejection("grid: {peers: [4, 8]}\ntables: [{value: difference}]\n").find("compare: {to: "),
             std::string::npos);
-  EXPECT_NE(refusal("grid: {peers: [4, 8]}\nfigures: [{y: difference}]\n"), "") << "curves have no pairs";
-  const std::string slip = refusal("grid: {topology: {A: {familie: ring}}}\n");
+  EXPECT_NE(rejection("grid: {peers: [4, 8]}\nfigures: [{y: difference}]\n"), "") << "curves have no pairs";
+  const std::string slip = rejection("grid: {topology: {A: {familie: ring}}}\n");
   EXPECT_NE(slip.find("did you mean `topology.family`?"), std::string::npos) << slip;
   const std::string grid = "grid: {algorithm: [d-psgd, sgp], peers: [4, 8], alpha: {a: {}, b: {}}}\n";
-  EXPECT_NE(refusal(grid + "figures: [{only: {peer: 4}}]\n").find("did you mean `peers`?"),
+  EXPECT_NE(rejection(grid + "figures: [{only: {peer: 4}}]\n").find("did you mean `peers`?"),
             std::string::npos);
-  EXPECT_NE(refusal(grid + "tables: [{only: {peers: 5}}]\n").find("small.yaml:3:"), std::string::npos);
-  EXPECT_NE(refusal(grid + "tables: [{columns: peers}]\n").find("only: {alpha: a}"), std::string::npos);
+  EXPECT_NE(rejection(grid + "tables: [{only: {peers: 5}}]\n").find("small.yaml:3:"), std::string::npos);
+  EXPECT_NE(rejection(grid + "tables: [{columns: peers}]\n").find("only: {alpha: a}"), std::string::npos);
 }
 
 TEST_F(Cells, TablesSayWhatTheyShow) {

@@ -22,16 +22,16 @@ class SweepFiles : public testing::Test {
           "0.1}}\n");
   }
 
-  void write(const std::string& name, const std::string& text) { std::ofstream(folder_ / name) << text; }
+  void write(const std::string& name, const std::string& text) { std::ofstream(directory_ / name) << text; }
   std::string read(const std::string& name) {
-    std::ifstream file(folder_ / name);
+    std::ifstream file(directory_ / name);
     EXPECT_TRUE(file) << "there is no " << name;
     std::stringstream text;
     text << file.rdbuf();
     return text.str();
   }
   Result<SweepFile> parse(const std::string& text) {
-    return parse_sweep_file("base: base.yaml\n" + text, folder_ / "small.yaml");
+    return parse_sweep_file("base: base.yaml\n" + text, directory_ / "small.yaml");
   }
   std::vector<Cell> cells_of(const std::string& text) {
     const auto file = parse(text);
@@ -41,7 +41,7 @@ class SweepFiles : public testing::Test {
     return cells ? *std::move(cells) : std::vector<Cell>();
   }
 
-  test::TempDir folder_;
+  test::TempDir directory_;
 };
 
 }  // namespace gossamer::sweep

@@ -76,8 +76,8 @@ TEST_F(Tables, SayWhenALossWasReached) {
 }
 
 TEST_F(Tables, HaveARowForEachPoint) {
-  CellResult refused{.at = {1}, .seed = 1, .missing = "needs a \"tree\""};
-  const std::vector<CellResult> cells = {cell(0, 1, 0.5), refused};
+  CellResult rejected{.at = {1}, .seed = 1, .missing = "needs a \"tree\""};
+  const std::vector<CellResult> cells = {cell(0, 1, 0.5), rejected};
   EXPECT_EQ(results_csv(file_, cells),
             "method,seed,step,seconds,bytes,train_loss,loss,accuracy,own_accuracy,consensus_distance,final,"
             "tuned,refused\n"

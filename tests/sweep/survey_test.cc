@@ -13,12 +13,12 @@
 namespace gossamer {
 namespace {
 
-const std::string kFolder = std::string(std::getenv("SOURCE_ROOT")) + "/examples/survey/";
+const std::string kDirectory = std::string(std::getenv("SOURCE_ROOT")) + "/examples/survey/";
 
 std::vector<std::string> methods() {
   std::vector<std::string> names;
   const std::vector<std::string> others = {"all", "skewed", "task", "fashion"};
-  for (const auto& entry : std::filesystem::directory_iterator(kFolder)) {
+  for (const auto& entry : std::filesystem::directory_iterator(kDirectory)) {
     const std::string name = entry.path().stem();
     if (entry.path().extension() == ".yaml" && std::ranges::find(others, name) == others.end()) {
       names.push_back(name);
@@ -36,7 +36,7 @@ INSTANTIATE_TEST_SUITE_P(Every, Survey, testing::ValuesIn(methods()),
 TEST_P(Survey, TrainsAsItsAlgorithmPromises) {
   std::string name = GetParam();
   std::ranges::replace(name, '_', '-');
-  const auto run = load_run_file(kFolder + name + ".yaml", {.sets = {{"trainer.steps", "12"}}});
+  const auto run = load_run_config(kDirectory + name + ".yaml", {.sets = {{"trainer.steps", "12"}}});
   ASSERT_TRUE(run) << run.error().message;
   const auto outcome = sim::simulate({.run = *run, .seed = 1});
   ASSERT_TRUE(outcome) << outcome.error().message;
@@ -45,13 +45,13 @@ TEST_P(Survey, TrainsAsItsAlgorithmPromises) {
   EXPECT_LT(outcome->loss, 2.3) << "a tenth of the samples is right by chance";
 }
 
-TEST(SurveySweep, RefusesNone) {
+TEST(SurveySweep, RejectsNone) {
   for (const char* name : {"all.yaml", "skewed.yaml"}) {
-    const auto file = sweep::load_sweep_file(kFolder + name);
+    const auto file = sweep::load_sweep_file(kDirectory + name);
     ASSERT_TRUE(file) << file.error().message;
     const auto cells = sweep::make_cells(*file);
     ASSERT_TRUE(cells) << cells.error().message;
-    for (const sweep::Cell& cell : *cells) EXPECT_EQ(cell.refused, "") << sweep::words_for(*file, cell.at);
+    for (const sweep::Cell& cell : *cells) EXPECT_EQ(cell.rejected, "") << sweep::words_for(*file, cell.at);
   }
 }
 

@@ -14,7 +14,7 @@ class Sweep : public SweepFiles {
   std::string run(const std::string& text, bool dry_run = false) {
     write("small.yaml", "base: base.yaml\n" + text);
     const auto said =
-        run_sweep({.file = folder_ / "small.yaml", .out = folder_ / "out", .jobs = 2, .dry_run = dry_run});
+        run_sweep({.file = directory_ / "small.yaml", .out = directory_ / "out", .jobs = 2, .dry_run = dry_run});
     EXPECT_TRUE(said) << said.error().message;
     return said.value_or("");
   }
@@ -31,7 +31,7 @@ constexpr const char* kMethods =
     "           relay: {algorithm: relay-sgd}}\n"
     "compare: {to: exact}\n";
 
-TEST_F(Sweep, LeavesTablesAndNamesWhatItRefused) {
+TEST_F(Sweep, LeavesTablesAndNamesWhatItRejected) {
   const std::string said = run(kMethods);
   EXPECT_NE(said.find("vs exact"), std::string::npos) << said;
   EXPECT_NE(said.find("- relay: "), std::string::npos) << said;
@@ -48,11 +48,11 @@ TEST_F(Sweep, MarksAMethodWithoutUseForASetting) {
   EXPECT_EQ(table.find("choco does not"), std::string::npos) << table;
 }
 
-TEST_F(Sweep, KeepsOutOfFoldersOfOthers) {
-  std::filesystem::create_directory(folder_ / "out");
+TEST_F(Sweep, KeepsOutOfDirectoriesOfOthers) {
+  std::filesystem::create_directory(directory_ / "out");
   write("out/results.csv", "mine");
   write("small.yaml", "base: base.yaml\nseeds: 1\npoints: 2\n");
-  SweepRequest request{.file = folder_ / "small.yaml", .out = folder_ / "out", .jobs = 2};
+  SweepRequest request{.file = directory_ / "small.yaml", .out = directory_ / "out", .jobs = 2};
   for (const bool dry_run : {true, false}) {
     request.dry_run = dry_run;
     const auto said = run_sweep(request);
@@ -72,7 +72,7 @@ TEST_F(Sweep, GoesOnWhereItStopped) {
   const std::string before = read("out/results.csv");
   EXPECT_NE(run(kMethods, true).find("0 runs to do"), std::string::npos);
   // As if it had been killed before the last run had ended.
-  for (const auto& file : std::filesystem::directory_iterator(folder_ / "out/trials"))
+  for (const auto& file : std::filesystem::directory_iterator(directory_ / "out/trials"))
     if (read("out/trials/" + file.path().filename().string()).find("gossip, seed 2") != std::string::npos)
       std::filesystem::remove(file);
   EXPECT_NE(run(kMethods, true).find("1 runs to do"), std::string::npos);

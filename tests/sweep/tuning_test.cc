@@ -20,8 +20,8 @@ class TunedSweep : public SweepFiles {
     cells_ = *std::move(cells);
   }
   Trials trials() {
-    std::filesystem::create_directories(folder_ / "trials");
-    return {folder_ / "trials", 2, [](const std::string&) {}};
+    std::filesystem::create_directories(directory_ / "trials");
+    return {directory_ / "trials", 2, [](const std::string&) {}};
   }
   SweepFile file_;
   std::vector<Cell> cells_;
@@ -101,7 +101,7 @@ TEST_F(TunedSweep, HalvingTrainsFewerForLonger) {
 
 TEST_F(TunedSweep, HalvingGoesOnUntilTheModelsWereExchanged) {
   load(
-      "seeds: {count: 1, vary: [batches]}\ngrid: {synchrony.local_steps: [30]}\n"
+      "seeds: {count: 1, vary: [batches]}\ngrid: {synchronization.local_steps: [30]}\n"
       "tune: {learning_rate: [0.0001, 0.001, 0.01, 0.1], halving: 2}\n");
   Trials runs = trials();
   Tuning tuning(file_, cells_);
@@ -195,9 +195,9 @@ TEST_F(TunedSweep, ABudgetOfTimeLetsAsynchronousPeersGoAhead) {
     ends.push_back(result_of(cell, runs).points.back());
     EXPECT_NEAR(ends.back().seconds, 3, ends.size() % 3 == 0 ? 0.7 : 0.1) << ends.size();
   }
-  const double bulk = 30, async = (3 * 300 + 30) / 4.;
+  const double sync = 30, async = (3 * 300 + 30) / 4.;
   EXPECT_NEAR(static_cast<double>(ends[0].step), 300, 5);
-  EXPECT_NEAR(static_cast<double>(ends[1].step), bulk, 2) << "all wait for the slow peer";
+  EXPECT_NEAR(static_cast<double>(ends[1].step), sync, 2) << "all wait for the slow peer";
   EXPECT_NEAR(static_cast<double>(ends[3].step), 300, 5);
   EXPECT_NEAR(static_cast<double>(ends[4].step), async, 5) << "only one peer is slow";
   EXPECT_LT(ends[2].step, 0.8 * static_cast<double>(ends[5].step)) << "pauses stop the neighbours, too";
@@ -235,7 +235,7 @@ TEST_F(TunedSweep, UnevenStepsAreTimedForEachSeed) {
 
 TEST_F(TunedSweep, RareExchangesTakeTheirTimeWhenTheyHappen) {
   write("base.yaml",
-        "topology: {family: ring, peers: 4}\nsynchrony: {local_steps: 10}\n"
+        "topology: {family: ring, peers: 4}\nsynchronization: {local_steps: 10}\n"
         "trainer: {task: quadratic, dimension: 10000, steps: 45}\n");
   load("seeds: 1\npoints: 9\nnetwork: {slow: {compute: 1 ms, card_bandwidth: 800 kB}}\n");
   Trials runs = trials();

@@ -22,7 +22,7 @@ class Counting final : public Topology {
     edges += here.in.size();
     return here;
   }
-  TopologyFacts facts() const override { return inner_->facts(); }
+  TopologyProperties facts() const override { return inner_->facts(); }
 
   mutable std::size_t asked = 0, edges = 0;
 

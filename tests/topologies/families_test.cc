@@ -270,13 +270,13 @@ TEST(Schedule, RunsItsGraphsOneAfterAnother) {
   }
 }
 
-struct Refused {
+struct Rejected {
   const char* why;
   TopologySpec spec;
   const char* says;
 };
 
-TEST(MakeTopology, RefusesWhatMakesNoSenseWithCauseAndRemedy) {
+TEST(MakeTopology, RejectsWhatMakesNoSenseWithCauseAndRemedy) {
   const auto weighted = [](TopologySpec spec, WeightRule rule) {
     spec.weights = rule;
     return spec;
@@ -287,7 +287,7 @@ TEST(MakeTopology, RefusesWhatMakesNoSenseWithCauseAndRemedy) {
     spec.schedule.push_back({.edges = std::move(list), .directed = directed});
     return spec;
   };
-  const Refused cases[] = {
+  const Rejected cases[] = {
       {"no peers", family_spec("ring", 0), "set peers"},
       {"no graph", {.peers = 3}, "needs a graph"},
       {"unknown family", family_spec("rign", 4), "did you mean `ring`?"},

@@ -31,13 +31,13 @@ double gap(const TopologySpec& spec) {
   return check_topology(**t)->spectral_gap;
 }
 
-class Folder {
+class Directory {
  public:
-  Folder()
+  Directory()
       : path_(std::filesystem::temp_directory_path() / ("gossamer-topology-" + std::to_string(getpid()))) {
     std::filesystem::create_directories(path_);
   }
-  ~Folder() { std::filesystem::remove_all(path_); }
+  ~Directory() { std::filesystem::remove_all(path_); }
   std::string write(const std::string& name, const std::string& text) const {
     std::ofstream(path_ / name) << text;
     return (path_ / name).string();
@@ -98,13 +98,13 @@ TEST(TopologyYaml, ReadsSchedulesOfGraphsAndFamilies) {
   EXPECT_EQ((*t)->period(), 7u);
 }
 
-TEST(TopologyYaml, StandsUnderAKeyOfARunFileAndMayNameAnotherFile) {
-  const Folder folder;
-  folder.write("ring.yaml", "peers: 6\nfamily: ring\n");
+TEST(TopologyYaml, StandsUnderAKeyOfARunConfigAndMayNameAnotherFile) {
+  const Directory directory;
+  directory.write("ring.yaml", "peers: 6\nfamily: ring\n");
   const auto parse = [&](std::string text) -> Result<TopologySpec> {
     auto document = YamlDocument::parse(text, "run.yaml");
     EXPECT_TRUE(document);
-    auto spec = read_topology(document->root().map("topology"), folder.path());
+    auto spec = read_topology(document->root().map("topology"), directory.path());
     GOSSAMER_TRY(document->finish());
     return spec;
   };
@@ -120,13 +120,13 @@ TEST(TopologyYaml, StandsUnderAKeyOfARunFileAndMayNameAnotherFile) {
 }
 
 TEST(TopologyYaml, ANumberOfPeersBesideAFileMustBeTheFiles) {
-  const Folder folder;
-  folder.write("ring.yaml", "peers: 6\nfamily: ring\n");
+  const Directory directory;
+  directory.write("ring.yaml", "peers: 6\nfamily: ring\n");
   const auto parse = [&](const std::string& text, const char* peers, std::uint32_t layer) {
     auto document = YamlDocument::parse("topology: " + text, "run.yaml");
     EXPECT_TRUE(document);
     EXPECT_TRUE(document->set("topology.peers", peers, "--peers " + std::string(peers), layer));
-    const TopologySpec spec = read_topology(document->root().map("topology"), folder.path());
+    const TopologySpec spec = read_topology(document->root().map("topology"), directory.path());
     const auto done = document->finish();
     return done ? std::to_string(spec.peers) : done.error().message;
   };
@@ -252,7 +252,7 @@ struct Bad {
   const char* says;
 };
 
-void refuses(Result<TopologySpec> (*import)(std::string_view, const std::string&), const Bad& bad) {
+void rejects(Result<TopologySpec> (*import)(std::string_view, const std::string&), const Bad& bad) {
   const auto spec = import(bad.text, "f");
   ASSERT_FALSE(spec) << bad.text;
   EXPECT_EQ(spec.error().code, Errc::invalid_argument);
@@ -261,7 +261,7 @@ void refuses(Result<TopologySpec> (*import)(std::string_view, const std::string&
                                                                     << spec.error().message;
 }
 
-TEST(EdgeList, RefusesMalformedLinesWithTheirPlace) {
+TEST(EdgeList, RejectsMalformedLinesWithTheirPlace) {
   const Bad cases[] = {
       {"", "f:", "no nodes"},
       {"# nothing\n", "f:", "no nodes"},
@@ -280,10 +280,10 @@ TEST(EdgeList, RefusesMalformedLinesWithTheirPlace) {
       {"0 959075021\n", "f:", "is the most"},
       {"0 1 nan\n", "f:1:1:", "not above 0"},
   };
-  for (const auto& bad : cases) refuses(import_edge_list, bad);
+  for (const auto& bad : cases) rejects(import_edge_list, bad);
 }
 
-TEST(NodeLink, RefusesMalformedDocumentsWithTheirPlace) {
+TEST(NodeLink, RejectsMalformedDocumentsWithTheirPlace) {
   const Bad cases[] = {
       {"", "f:1:1:", "not JSON"},
       {"{\n  \"nodes\": [}\n", "f:2:13:", "not JSON"},
@@ -308,7 +308,7 @@ TEST(NodeLink, RefusesMalformedDocumentsWithTheirPlace) {
        "f:", "drop them"},
       {"{\"directed\": 3, \"nodes\": [], \"links\": []}", "f:", "neither true nor false"},
   };
-  for (const auto& bad : cases) refuses(import_node_link, bad);
+  for (const auto& bad : cases) rejects(import_node_link, bad);
   const std::string deep = std::string(100'000, '[') + std::string(100'000, ']');
   EXPECT_FALSE(import_node_link(deep, "deep.json"));
   EXPECT_FALSE(
@@ -334,7 +334,7 @@ TEST(Import, SurvivesRandomDamage) {
   };
   const auto spec = to_yaml(good(load_topology(data("davis.json"))));
   ASSERT_TRUE(spec);
-  std::size_t refused = 0;
+  std::size_t rejected = 0;
   for (const auto& [name, import] : {std::pair<std::string, Import>{"davis.json", import_node_link},
                                      {"regular-4-16.edges", import_edge_list},
                                      {"", parse}}) {
@@ -356,24 +356,24 @@ TEST(Import, SurvivesRandomDamage) {
         }
       }
       const auto read = import(text, "damaged");
-      refused += !read;
+      rejected += !read;
       if (read) {
         EXPECT_TRUE(make_topology(*read));
       }
     }
   }
-  EXPECT_GT(refused, 600u);
+  EXPECT_GT(rejected, 600u);
 }
 
-TEST(LoadTopology, ChoosesByExtensionAndRefusesOthers) {
-  const Folder folder;
-  EXPECT_EQ(good(load_topology(folder.write("a.YML", "{peers: 3, family: ring}"))).peers, 3u);
+TEST(LoadTopology, ChoosesByExtensionAndRejectsOthers) {
+  const Directory directory;
+  EXPECT_EQ(good(load_topology(directory.write("a.YML", "{peers: 3, family: ring}"))).peers, 3u);
   for (const auto& name : {"a.txt", "a.graphml", "noextension"}) {
-    const auto spec = load_topology(folder.write(name, "3\n"));
+    const auto spec = load_topology(directory.write(name, "3\n"));
     ASSERT_FALSE(spec);
     EXPECT_NE(spec.error().message.find("node_link_data"), std::string::npos);
   }
-  const auto absent = load_topology(folder.path() + "/absent.json");
+  const auto absent = load_topology(directory.path() + "/absent.json");
   ASSERT_FALSE(absent);
   EXPECT_EQ(absent.error().code, Errc::not_found);
 }

@@ -238,7 +238,7 @@ TEST(Matcha, SpendsItsBudgetWhereItHoldsTheGraphTogether) {
   EXPECT_GT(meetings, 900u);
 }
 
-TEST(Matcha, RefusesWhatItCannotDivide) {
+TEST(Matcha, RejectsWhatItCannotDivide) {
   auto spec = family_spec("static-exponential", 8);
   spec.schedule[0].matcha = 0.5;
   EXPECT_NE(make_topology(spec).error().message.find("undirected"), std::string::npos);

@@ -47,9 +47,9 @@ TEST(AHundredThousandPeers, OfACompleteGraphAreCheckedFromItsClosedForm) {
   EXPECT_EQ(report->degree_max, kMany - 1);
   EXPECT_EQ(report->beta, 0);
   EXPECT_EQ(report->rounds_to_consensus, 1u);
-  const auto refused = check_topology(t, {.use_theory = false});
-  ASSERT_FALSE(refused);
-  EXPECT_EQ(refused.error().code, Errc::unsupported);
+  const auto rejected = check_topology(t, {.use_theory = false});
+  ASSERT_FALSE(rejected);
+  EXPECT_EQ(rejected.error().code, Errc::unsupported);
 }
 
 TEST(AHundredThousandPeers, ReachTheAsymptoticGaps) {

@@ -332,7 +332,7 @@ class Contradicting final : public Topology {
   }
 };
 
-TEST(Check, RefusesATopologyWhoseEndsDisagree) {
+TEST(Check, RejectsATopologyWhoseEndsDisagree) {
   const auto report = check_topology(Contradicting());
   ASSERT_FALSE(report);
   EXPECT_EQ(report.error().code, Errc::invalid_argument);

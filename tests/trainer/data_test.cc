@@ -22,8 +22,8 @@ std::string idx(unsigned char type, std::initializer_list<std::uint32_t> dimensi
   return bytes.append(values);
 }
 
-std::string gzipped(const ScratchFolder& folder, std::string_view bytes) {
-  const std::string path = folder.path("temporary.gz");
+std::string gzipped(const ScratchDirectory& directory, std::string_view bytes) {
+  const std::string path = directory.path("temporary.gz");
   gzFile file = gzopen(path.c_str(), "wb");
   gzwrite(file, bytes.data(), static_cast<unsigned>(bytes.size()));
   gzclose(file);
@@ -34,12 +34,12 @@ std::string gzipped(const ScratchFolder& folder, std::string_view bytes) {
 class Idx : public testing::Test {
  protected:
   Result<RawDataset> read(std::string_view images, std::string_view labels, const DataOptions& options = {}) {
-    return read_idx(folder_.file("images", images), folder_.file("labels", labels), options);
+    return read_idx(directory_.file("images", images), directory_.file("labels", labels), options);
   }
   const std::string images_ =
       idx(0x08, {3, 2, 2}, std::string_view("\x00\x01\x02\x03\x04\x05\x06\x07\x08\x09\x0a\xff", 12));
   const std::string labels_ = idx(0x08, {3}, std::string_view("\x01\x00\x07", 3));
-  ScratchFolder folder_;
+  ScratchDirectory directory_;
 };
 
 TEST_F(Idx, GivesEveryPixelScaledAndEveryLabel) {
@@ -71,14 +71,14 @@ TEST_F(Idx, ReadsEveryNumberType) {
 
 TEST_F(Idx, ReadsGzippedFilesAsIfTheyWereNot) {
   const auto plain = read(images_, labels_);
-  const auto zipped = read_idx(folder_.file("i.gz", gzipped(folder_, images_)),
-                               folder_.file("l.gz", gzipped(folder_, labels_)), {});
+  const auto zipped = read_idx(directory_.file("i.gz", gzipped(directory_, images_)),
+                               directory_.file("l.gz", gzipped(directory_, labels_)), {});
   ASSERT_TRUE(plain && zipped);
   EXPECT_EQ(plain->data.x, zipped->data.x);
   EXPECT_EQ(plain->labels, zipped->labels);
 }
 
-TEST_F(Idx, EveryTruncationIsRefused) {
+TEST_F(Idx, EveryTruncationIsRejected) {
   for (std::size_t size = 0; size < images_.size(); ++size)
     expect_failure(read(images_.substr(0, size), labels_), Errc::corrupt, {"images"});
   for (std::size_t size = 0; size < labels_.size(); ++size)
@@ -92,7 +92,7 @@ TEST_F(Idx, WrongMagicSaysWhatWasFound) {
   expect_failure(read(idx(0x0a, {1}, "x"), labels_), Errc::corrupt, {"00 00 0a 01"});
 }
 
-TEST_F(Idx, TrailingBytesAreRefused) {
+TEST_F(Idx, TrailingBytesAreRejected) {
   expect_failure(read(images_ + "x", labels_), Errc::corrupt, {"has 13 bytes"});
 }
 
@@ -105,49 +105,49 @@ TEST_F(Idx, ExchangedFilesAreNoticed) {
   expect_failure(read(labels_, images_), Errc::corrupt, {"exchanged"});
 }
 
-TEST_F(Idx, HugeDimensionsAreRefusedWithoutAllocatingThem) {
+TEST_F(Idx, HugeDimensionsAreRejectedWithoutAllocatingThem) {
   expect_failure(read(idx(0x08, {0xffffffff, 0xffffffff, 0xffffffff, 0xffffffff}, "xy"), labels_),
                  Errc::corrupt, {"images"});
   expect_failure(read(idx(0x08, {3, 0}, ""), labels_), Errc::corrupt, {"dimension 2 is 0"});
 }
 
-TEST_F(Idx, NumbersThatAreNoneAreRefused) {
+TEST_F(Idx, NumbersThatAreNoneAreRejected) {
   expect_failure(read(idx(0x0d, {1, 1}, std::string_view("\x7f\xc0\0\0", 4)), idx(0x08, {1}, "\x03")),
                  Errc::corrupt, {"sample 1", "not a finite float32 number"});
 }
 
-TEST(WholeFile, DamagedGzipIsRefused) {
-  const ScratchFolder folder;
+TEST(WholeFile, DamagedGzipIsRejected) {
+  const ScratchDirectory directory;
   std::string text;
   Random random(1, Purpose::test);
   for (int i = 0; i < 5000; ++i) text += std::to_string(random.below(10)) + (i % 10 == 9 ? "\n" : ",");
-  const std::string zipped = gzipped(folder, text);
-  EXPECT_EQ(*read_whole_file(folder.file("good.gz", zipped)), text);
+  const std::string zipped = gzipped(directory, text);
+  EXPECT_EQ(*read_whole_file(directory.file("good.gz", zipped)), text);
 
-  expect_failure(read_whole_file(folder.file("short.gz", zipped.substr(0, zipped.size() / 2))), Errc::corrupt,
+  expect_failure(read_whole_file(directory.file("short.gz", zipped.substr(0, zipped.size() / 2))), Errc::corrupt,
                  {"short.gz", "ends early", "fetch it again"});
-  expect_failure(read_whole_file(folder.file("cut.gz", zipped.substr(0, zipped.size() - 4))), Errc::corrupt,
+  expect_failure(read_whole_file(directory.file("cut.gz", zipped.substr(0, zipped.size() - 4))), Errc::corrupt,
                  {"ends early"});
   std::string flipped = zipped;
   flipped[zipped.size() - 8] = static_cast<char>(flipped[zipped.size() - 8] ^ 1);  // in the checksum
-  expect_failure(read_whole_file(folder.file("flipped.gz", flipped)), Errc::corrupt,
+  expect_failure(read_whole_file(directory.file("flipped.gz", flipped)), Errc::corrupt,
                  {"flipped.gz", "damaged"});
-  expect_failure(read_whole_file(folder.file("plain.gz", "1,2\n")), Errc::corrupt, {"not gzipped"});
+  expect_failure(read_whole_file(directory.file("plain.gz", "1,2\n")), Errc::corrupt, {"not gzipped"});
 }
 
 TEST(WholeFile, SaysWhyThereIsNone) {
-  const ScratchFolder folder;
-  expect_failure(read_whole_file(folder.path("absent.csv")), Errc::not_found, {"absent.csv", "No such file"});
-  expect_failure(read_whole_file(folder.file("empty.csv", "")), Errc::corrupt, {"empty"});
-  expect_failure(read_whole_file(folder.path("")), Errc::io, {"directory"});
+  const ScratchDirectory directory;
+  expect_failure(read_whole_file(directory.path("absent.csv")), Errc::not_found, {"absent.csv", "No such file"});
+  expect_failure(read_whole_file(directory.file("empty.csv", "")), Errc::corrupt, {"empty"});
+  expect_failure(read_whole_file(directory.path("")), Errc::io, {"directory"});
 }
 
 class Csv : public testing::Test {
  protected:
   Result<RawDataset> read(std::string_view text, const DataOptions& options = {}) {
-    return read_csv(folder_.file("set.csv", text), options);
+    return read_csv(directory_.file("set.csv", text), options);
   }
-  ScratchFolder folder_;
+  ScratchDirectory directory_;
 };
 
 TEST_F(Csv, ReadsLabelLastAndFirst) {
@@ -184,14 +184,14 @@ TEST_F(Csv, BadCellsAreNamedByLineAndColumn) {
   expect_failure(read("x,y,label\n1,2,0\n"), Errc::corrupt, {"line 1, column 1", "header: true"});
 }
 
-TEST_F(Csv, NumbersBeyondFloat32AreRefusedBeforeAndAfterScaling) {
+TEST_F(Csv, NumbersBeyondFloat32AreRejectedBeforeAndAfterScaling) {
   expect_failure(read("1e39,0\n"), Errc::corrupt, {"line 1, column 1", "'1e39'", "float32"});
   DataOptions options;
   options.scale = 1e10;
   expect_failure(read("1,0\n1e30,1\n", options), Errc::corrupt, {"line 2, column 1", "lower the scale"});
 }
 
-TEST_F(Csv, RaggedRowsAreRefused) {
+TEST_F(Csv, RaggedRowsAreRejected) {
   expect_failure(read("1,2,0\n3,1\n"), Errc::corrupt, {"line 2 has 2 columns", "line 1 has 3"});
   expect_failure(read("1;2;0\n"), Errc::corrupt, {"line 1, column 1", "'1;2;0'"});
   expect_failure(read("1\n2\n"), Errc::corrupt, {"one column", "separator"});
@@ -208,9 +208,9 @@ TEST_F(Csv, FractionalLabelsNeedRegression) {
 class Libsvm : public testing::Test {
  protected:
   Result<RawDataset> read(std::string_view text, const DataOptions& options = {}) {
-    return read_libsvm(folder_.file("set.svm", text), options);
+    return read_libsvm(directory_.file("set.svm", text), options);
   }
-  ScratchFolder folder_;
+  ScratchDirectory directory_;
 };
 
 TEST_F(Libsvm, KeepsRowsSparse) {
@@ -248,13 +248,13 @@ TEST_F(Libsvm, MalformedLinesAreNamed) {
 
 // Damaged input gives an error or a valid data set, never a crash.
 TEST(LoadData, DamagedFilesNeverGiveABrokenDataset) {
-  const ScratchFolder folder;
+  const ScratchDirectory directory;
   const std::string texts[] = {
       idx(0x0d, {3, 1}, std::string_view("\x3f\xc0\0\0\x3f\xc0\0\0\x40\xc0\0\0", 12)),
       "1,2,0\n3,4,1\n-5,6.5e1,0\n7,8,1\n", "+1 1:0.5 4:-2 # x\n-1 2:3\n+1 3:1e3\n-1 1:1\n"};
-  const std::string labels = folder.file("labels", idx(0x08, {3}, std::string_view("\0\1\0", 3)));
+  const std::string labels = directory.file("labels", idx(0x08, {3}, std::string_view("\0\1\0", 3)));
   Random random(9, Purpose::test);
-  int refused = 0, accepted = 0;
+  int rejected = 0, accepted = 0;
   for (int trial = 0; trial < 1500; ++trial) {
     std::string bytes = texts[trial % 3];
     for (std::uint64_t changes = 1 + random.below(3); changes > 0; --changes) {
@@ -266,12 +266,12 @@ TEST(LoadData, DamagedFilesNeverGiveABrokenDataset) {
             trial % 3 == 0 ? static_cast<char>(random.below(256)) : "0123456789.,:-+e# \n"[random.below(19)];
       if (bytes.empty()) bytes = "?";
     }
-    const std::string path = folder.file("set", bytes);
+    const std::string path = directory.file("set", bytes);
     const auto raw = trial % 3 == 0   ? read_idx(path, labels, {})
                      : trial % 3 == 1 ? read_csv(path, {})
                                       : read_libsvm(path, {});
     if (!raw) {
-      ++refused;
+      ++rejected;
       EXPECT_NE(raw.error().message.find("set"), std::string::npos) << raw.error().message;
       continue;
     }
@@ -287,7 +287,7 @@ TEST(LoadData, DamagedFilesNeverGiveABrokenDataset) {
       for (const float x : row) ASSERT_TRUE(std::isfinite(x));
     }
   }
-  EXPECT_GT(refused, 250);
+  EXPECT_GT(rejected, 250);
   EXPECT_GT(accepted, 250);
 }
 
@@ -306,27 +306,27 @@ TEST(LoadData, DigitsAreWhatTheirReadmeSays) {
 }
 
 TEST(LoadData, TrainingAndTestFilesShareOneNumberingOfClasses) {
-  const ScratchFolder folder;
+  const ScratchDirectory directory;
   DataOptions options;
   options.format = "csv";
-  options.file = folder.file("train.csv", "1,-1\n2,5\n");
-  options.test_file = folder.file("test.csv", "1,5\n2,3\n");
+  options.file = directory.file("train.csv", "1,-1\n2,5\n");
+  options.test_file = directory.file("test.csv", "1,5\n2,3\n");
   const auto data = load_data(options, 1);
   ASSERT_TRUE(data) << data.error().message;
   EXPECT_EQ(data->train->classes, 3u);
   EXPECT_EQ(data->train->label_values, (std::vector<double>{-1, 3, 5}));
   EXPECT_EQ(data->train->labels, (std::vector<std::int32_t>{0, 2}));
   EXPECT_EQ(data->test->labels, (std::vector<std::int32_t>{2, 1}));
-  options.test_file = folder.file("test.csv", "1,2,5\n");
+  options.test_file = directory.file("test.csv", "1,2,5\n");
   expect_failure(load_data(options, 1), Errc::corrupt, {"has 1 features", "has 2"});
 }
 
 TEST(LoadData, LibsvmTakesTheLargestIndexOfBothFiles) {
-  const ScratchFolder folder;
+  const ScratchDirectory directory;
   DataOptions options;
   options.format = "libsvm";
-  options.file = folder.file("train", "+1 1:1\n-1 2:1\n");
-  options.test_file = folder.file("test", "+1 7:1\n");
+  options.file = directory.file("train", "+1 1:1\n-1 2:1\n");
+  options.test_file = directory.file("test", "+1 7:1\n");
   const auto data = load_data(options, 1);
   ASSERT_TRUE(data) << data.error().message;
   EXPECT_EQ(data->train->features, 7u);
@@ -334,20 +334,20 @@ TEST(LoadData, LibsvmTakesTheLargestIndexOfBothFiles) {
 }
 
 TEST(LoadData, OneClassIsNoClassification) {
-  const ScratchFolder folder;
+  const ScratchDirectory directory;
   DataOptions options;
   options.format = "csv";
-  options.file = folder.file("train.csv", "1,3\n2,3\n");
+  options.file = directory.file("train.csv", "1,3\n2,3\n");
   expect_failure(load_data(options, 1), Errc::corrupt, {"every label is 3"});
 }
 
 TEST(LoadData, RegressionKeepsTargets) {
-  const ScratchFolder folder;
+  const ScratchDirectory directory;
   DataOptions options;
   options.format = "csv";
   options.regression = true;
   options.scale = 1;
-  options.file = folder.file("train.csv", "1,0.5\n2,1.5\n3,2.5\n4,3.5\n");
+  options.file = directory.file("train.csv", "1,0.5\n2,1.5\n3,2.5\n4,3.5\n");
   options.test_fraction = 0.25;
   const auto data = load_data(options, 1);
   ASSERT_TRUE(data) << data.error().message;
@@ -381,7 +381,7 @@ TEST(Split, IsAFunctionOfTheSeed) {
   EXPECT_NE(split(all, 0.3, 1)->train->x, split(all, 0.3, 2)->train->x);
 }
 
-TEST(Split, SmallClassesAreInBothHalvesAndImpossibleSplitsAreRefused) {
+TEST(Split, SmallClassesAreInBothHalvesAndImpossibleSplitsAreRejected) {
   Dataset all = made_up(12, 1, 2);
   for (auto& label : all.labels) label = 0;
   all.labels[3] = all.labels[7] = 1;
@@ -393,13 +393,13 @@ TEST(Split, SmallClassesAreInBothHalvesAndImpossibleSplitsAreRefused) {
 }
 
 TEST(Split, SparseRowsStayWhole) {
-  const ScratchFolder folder;
+  const ScratchDirectory directory;
   std::string text;
   for (int i = 1; i <= 20; ++i)
     text += (i % 2 ? "+1 " : "-1 ") + std::to_string(i) + ":" + std::to_string(i) + " 21:1\n";
   DataOptions options;
   options.format = "libsvm";
-  options.file = folder.file("set", text);
+  options.file = directory.file("set", text);
   const auto data = load_data(options, 3);
   ASSERT_TRUE(data) << data.error().message;
   std::set<float> seen;
@@ -416,7 +416,7 @@ TEST(Split, SparseRowsStayWhole) {
   EXPECT_EQ(seen.size(), 20u);
 }
 
-TEST(DataOptions, BadOnesAreRefusedWithTheRemedy) {
+TEST(DataOptions, BadOnesAreRejectedWithTheRemedy) {
   const auto with = [](auto change) {
     DataOptions options;
     options.format = "csv";
@@ -441,24 +441,24 @@ TEST(DataOptions, BadOnesAreRefusedWithTheRemedy) {
 }
 
 TEST(Scale, WithoutOneDenseFeaturesAreDividedByTheLargestOfBothHalves) {
-  const ScratchFolder folder;
+  const ScratchDirectory directory;
   DataOptions options;
   options.format = "csv";
-  options.file = folder.file("train.csv", "1,-2,0\n0,4,1\n");
-  options.test_file = folder.file("test.csv", "-8,2,0\n6,1,1\n");
+  options.file = directory.file("train.csv", "1,-2,0\n0,4,1\n");
+  options.test_file = directory.file("test.csv", "-8,2,0\n6,1,1\n");
   const auto data = load_data(options, 1);
   ASSERT_TRUE(data) << data.error().message;
   EXPECT_EQ(data->train->x, (std::vector<float>{0.125, -0.25, 0, 0.5}));
   EXPECT_EQ(data->test->x, (std::vector<float>{-1, 0.25, 0.75, 0.125}));
 
-  options.file = folder.file("zeros.csv", "0,0,0\n0,0,1\n0,0,1\n0,0,0\n");
+  options.file = directory.file("zeros.csv", "0,0,0\n0,0,1\n0,0,1\n0,0,0\n");
   options.test_file.clear();
   const auto zeros = load_data(options, 1);
   ASSERT_TRUE(zeros) << zeros.error().message;
   EXPECT_EQ(zeros->train->x, std::vector<float>(zeros->train->x.size(), 0.0f));
 
   options.format = "libsvm";
-  options.file = folder.file("set.svm", "0 1:3\n1 1:5\n0 1:3\n1 1:5\n");
+  options.file = directory.file("set.svm", "0 1:3\n1 1:5\n0 1:3\n1 1:5\n");
   const auto sparse = load_data(options, 1);
   ASSERT_TRUE(sparse) << sparse.error().message;
   for (const float value : sparse->train->value) EXPECT_TRUE(value == 3 || value == 5) << value;

@@ -131,7 +131,7 @@ TEST_P(Checkpoint, ContinuesBitForBit) {
   EXPECT_EQ(model, copy);
 }
 
-TEST_P(Checkpoint, TruncatedStateIsRefused) {
+TEST_P(Checkpoint, TruncatedStateIsRejected) {
   auto optimizer = make_optimizer(GetParam(), 4);
   Writer writer;
   (*optimizer)->save(writer);
@@ -145,7 +145,7 @@ TEST_P(Checkpoint, TruncatedStateIsRefused) {
 INSTANTIATE_TEST_SUITE_P(Optimizer, Checkpoint,
                          testing::Values(sgd(), sgd(0.9), sgd(0.9, true, 1e-4), adamw(), adamw(0.1)));
 
-TEST(Optimizer, StateOfAnotherKindOrModelIsRefused) {
+TEST(Optimizer, StateOfAnotherKindOrModelIsRejected) {
   Writer writer;
   (*make_optimizer(sgd(0.9), 4))->save(writer);
   const auto bytes = writer.take();
@@ -155,7 +155,7 @@ TEST(Optimizer, StateOfAnotherKindOrModelIsRefused) {
   expect_failure((*make_optimizer(sgd(), 4))->load(three), Errc::invalid_argument, {"momentum"});
 }
 
-TEST(Optimizer, BadOptionsAreRefused) {
+TEST(Optimizer, BadOptionsAreRejected) {
   const auto with = [](auto change) {
     OptimizerOptions options;
     change(options);
@@ -208,7 +208,7 @@ TEST(Schedule, CosineRunsFromThePeakToTheFinalFraction) {
                    0.2 + 0.8 * 0.5 * (1 + std::cos(3.14159265358979 / 4)));
 }
 
-TEST(Schedule, BadOptionsAreRefused) {
+TEST(Schedule, BadOptionsAreRejected) {
   const auto with = [](auto change) {
     ScheduleOptions schedule;
     change(schedule);

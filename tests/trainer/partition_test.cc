@@ -42,7 +42,7 @@ TEST_P(EveryScheme, IsExhaustiveDisjointAscendingAndLeavesNoPeerEmpty) {
       PartitionOptions options;
       options.scheme = GetParam();
       options.alpha = alpha;
-      options.samples_min = 4;
+      options.min_samples = 4;
       const Shards shards = cut(data, options, peers);
       ASSERT_EQ(shards.size(), peers);
       std::vector<int> owners(data.samples);
@@ -124,7 +124,7 @@ TEST(Partition, ThePeerWithTheMostSamplesGivesToThoseWithTooFew) {
     for (const auto& shard : cut(data, options, 3, seed)) EXPECT_EQ(shard.size(), 1u);
 }
 
-TEST(Partition, ImpossibleOnesAreRefused) {
+TEST(Partition, ImpossibleOnesAreRejected) {
   const Dataset data = made_up(10, 1, 2);
   PartitionOptions options;
   expect_failure(partition(data, options, 11, 1), Errc::invalid_argument,

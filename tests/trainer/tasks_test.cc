@@ -57,7 +57,7 @@ std::vector<float> some_model(const Task& task, std::uint64_t seed = 3) {
   return model;
 }
 
-struct Recorder final : StepObserver {
+struct MetricsAggregator final : StepObserver {
   // The model is there when it is needed, and not before.
   void needs(std::size_t offset, std::size_t count) override {
     needed.emplace_back(offset, count);
@@ -106,7 +106,7 @@ TEST_P(EveryTask, TellsOfEveryTensorOnceThatItIsNeededAndThatItsGradientIsFinal)
   const double loss = task->loss_and_gradient(stream, source, 3, expected, nullptr);
   std::vector<float> model(source.size(), std::numeric_limits<float>::quiet_NaN()),
       gradient(source.size(), 99.0f);
-  Recorder sink;
+  MetricsAggregator sink;
   sink.source = source;
   sink.model = model;
   sink.gradient = gradient;
@@ -404,7 +404,7 @@ TEST(Evaluate, TakesEvenlySpacedSamplesWhenAskedForFewer) {
   EXPECT_EQ((*task)->evaluate(stream, model, 10000).samples, 600u);
 }
 
-TEST(MakeTask, RefusesDataThatDoNotFit) {
+TEST(MakeTask, RejectsDataThatDoNotFit) {
   const Split classes = made_up_split(20, 3, 2), values = made_up_split(20, 3, 0);
   const auto with = [](const char* kind, const Split& data, std::vector<std::uint32_t> shard = {0, 1},
                        std::size_t batch = 4) {
@@ -423,7 +423,7 @@ TEST(MakeTask, RefusesDataThatDoNotFit) {
   EXPECT_TRUE(with("quadratic", {}));
 }
 
-TEST(TaskOptions, BadOnesAreRefused) {
+TEST(TaskOptions, BadOnesAreRejected) {
   const auto with = [](auto change) {
     TaskOptions options;
     change(options);

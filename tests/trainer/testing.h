@@ -16,14 +16,14 @@
 namespace gossamer {
 
 // A temporary folder for one test.
-class ScratchFolder {
+class ScratchDirectory {
  public:
-  ScratchFolder() {
+  ScratchDirectory() {
     std::string path = (std::filesystem::temp_directory_path() / "gossamer-trainer-XXXXXX").string();
     if (mkdtemp(path.data()) == nullptr) std::abort();
     path_ = path;
   }
-  ~ScratchFolder() { std::filesystem::remove_all(path_); }
+  ~ScratchDirectory() { std::filesystem::remove_all(path_); }
 
   // Writes a file and returns its path.
   std::string file(const std::string& name, std::string_view bytes) const {

@@ -170,12 +170,12 @@ TEST(TrainerDeathTest, AGradientIsAppliedOnce) {
 
 // UCI Statlog heart as LIBSVM's site has it: 270 rows of 13 features, labels -1 and +1.
 TEST(HeartScale, LogisticRegressionFitsIt) {
-  const char* folder = std::getenv("GOSSAMER_DATA");
-  if (folder == nullptr)
+  const char* directory = std::getenv("GOSSAMER_DATA");
+  if (directory == nullptr)
     GTEST_SKIP() << "GOSSAMER_DATA is not set; it names a folder with LIBSVM's heart_scale";
   DataOptions options;
   options.format = "libsvm";
-  options.file = std::string(folder) + "/heart_scale";
+  options.file = std::string(directory) + "/heart_scale";
   const auto data = load_data(options, 1);
   ASSERT_TRUE(data) << data.error().message;
   EXPECT_EQ(data->train->samples + data->test->samples, 270u);
@@ -197,7 +197,7 @@ TEST(Trainers, OfOneRunHaveTheSameLearningRateForAnyShards) {
   PartitionOptions skewed;
   skewed.scheme = "dirichlet";
   skewed.alpha = 0.1;
-  skewed.samples_min = 20;
+  skewed.min_samples = 20;
   constexpr std::size_t kPeers = 4, kBatch = 16;
   const auto shards = partition(*data->train, skewed, kPeers, 1);
   ASSERT_TRUE(shards) << shards.error().message;

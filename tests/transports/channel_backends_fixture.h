@@ -40,8 +40,8 @@ class ChannelBackendsFixture : public ::testing::TestWithParam<Backend> {
   // Polls until done() returns true. Sleeps in between as a peer does: on the descriptors, at most until the
   // next deadline.
   bool until(const std::vector<Node*>& nodes, const std::function<bool()>& done,
-             Duration patience = 2 * kPatience) {
-    const Time deadline = clock_.now() + patience;
+             Duration timeout = 2 * kTimeout) {
+    const Time deadline = clock_.now() + timeout;
     std::vector<pollfd> fds(nodes.size());
     while (!done()) {
       const Time now = clock_.now();

@@ -60,13 +60,13 @@ TEST_P(ChannelBackends, RepeatLostPayloads) {
     TransportSetup lossy = setup(id, kSizeMax);
     lossy.resend_after = std::chrono::milliseconds(5);
     const FaultOptions faults{.seed = 20 + id,
-                              .refuse = .1,
+                              .reject = .1,
                               .delay_ended = .1,
-                              .delay_notice = .1,
+                              .delay_notification = .1,
                               .reorder = .3,
                               .drop_put = .05,
-                              .drop_notice = .05,
-                              .duplicate_notice = .1};
+                              .drop_notification = .05,
+                              .duplicate_notification = .1};
     nodes[id] = make(lossy, [&](std::unique_ptr<Fabric> inner) {
       auto made = std::make_unique<FaultyFabric>(std::move(inner), faults);
       faulty[id] = made.get();
@@ -106,7 +106,7 @@ TEST_P(ChannelBackends, ReturnABufferSentToManyPeersOnce) {
   for (PeerId id = 0; id < kPeers; ++id) {
     TransportSetup one = setup(id, 70'000, kPeers);
     one.send_buffers_max = 1;
-    one.lend_size_min = kNeverLend;  // a lent buffer would return only after the release
+    one.zero_copy_min_bytes = kZeroCopyDisabled;  // a lent buffer would return only after the release
     nodes.push_back(make(one));
   }
   std::vector<Node*> all;
@@ -214,7 +214,7 @@ TEST_P(ChannelBackends, StartANewIncarnationWithSequenceOne) {
   a.transport->release(old);
 }
 
-TEST_P(ChannelBackends, MayBeDestroyedWithPayloadsUnderWay) {
+TEST_P(ChannelBackends, MayBeDestroyedWithPayloadsInFlight) {
   Node a = make(setup(0, 200'000)), b = make(setup(1, 200'000));
   connect(a, b);
   for (std::uint64_t i = 1; i <= 3; ++i) a.send(i, 200'000, 1);

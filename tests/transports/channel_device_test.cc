@@ -9,7 +9,7 @@ class ChannelDevice : public ChannelBackendsFixture {
   static TransportSetup in(MemoryKind memory, PeerId id, std::size_t payload_size_max) {
     TransportSetup one = setup(id, payload_size_max);
     one.memory = memory;
-    one.lend_size_min = 20;
+    one.zero_copy_min_bytes = 20;
     return one;
   }
   bool is_fake() const { return GetParam().device == fake_cuda::device(); }
@@ -83,7 +83,7 @@ INSTANTIATE_TEST_SUITE_P(OnDevice, ChannelDevice, ::testing::ValuesIn(device_bac
 
 class ChannelWithoutDevice : public ChannelBackendsFixture {};
 
-TEST_P(ChannelWithoutDevice, RefusesDeviceMemoryWithTheReason) {
+TEST_P(ChannelWithoutDevice, RejectsDeviceMemoryWithTheReason) {
   TransportSetup wrong = setup(0, 100);
   wrong.memory = MemoryKind::cuda;
   Node a = make(wrong), b = make(setup(1, 100));
@@ -180,7 +180,7 @@ TEST_F(DeviceLoopback, ALentPayloadIsDeclinedAndSentAsACopy) {
   EXPECT_TRUE(victim.events.faults.empty());
   p.poll();
   EXPECT_EQ(
-      std::ranges::count_if(p.events.notices, [](const Notice& notice) { return is_control(notice, 4); }), 1);
+      std::ranges::count_if(p.events.notifications, [](const Notification& notification) { return is_control(notification, 4); }), 1);
   p.say(p.payload(1, 10));
   victim.poll();
   ASSERT_EQ(victim.events.arrivals.size(), 1u);

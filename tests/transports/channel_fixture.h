@@ -91,26 +91,26 @@ std::size_t first_difference(PayloadBytes<Byte> in, std::uint64_t seed) {
 
 inline void must(const Result<>& result) { ASSERT_TRUE(result) << result.error().message; }
 
-inline std::vector<std::byte> cut(std::vector<std::byte> notice, std::size_t size) {
-  notice.resize(size);
-  return notice;
+inline std::vector<std::byte> cut(std::vector<std::byte> notification, std::size_t size) {
+  notification.resize(size);
+  return notification;
 }
 
-inline std::uint32_t magic_of(const Notice& notice) {
+inline std::uint32_t magic_of(const Notification& notification) {
   std::uint32_t magic = 0;
-  if (notice.size >= sizeof magic) std::memcpy(&magic, notice.data.data(), sizeof magic);
+  if (notification.size >= sizeof magic) std::memcpy(&magic, notification.data.data(), sizeof magic);
   return magic;
 }
-inline bool is_payload(const Notice& notice) { return magic_of(notice) == kPayloadMagic; }
+inline bool is_payload(const Notification& notification) { return magic_of(notification) == kPayloadMagic; }
 // The kind of a control notice follows magic and version.
-inline bool is_control(const Notice& notice, std::uint16_t kind) {
+inline bool is_control(const Notification& notification, std::uint16_t kind) {
   std::uint16_t found = 0;
-  if (is_payload(notice) || notice.size < 8) return false;
-  std::memcpy(&found, notice.data.data() + 6, sizeof found);
+  if (is_payload(notification) || notification.size < 8) return false;
+  std::memcpy(&found, notification.data.data() + 6, sizeof found);
   return found == kind;
 }
-inline bool is_hello(const Notice& notice) { return is_control(notice, 1); }
-inline bool is_ack(const Notice& notice) { return is_control(notice, 2); }
+inline bool is_hello(const Notification& notification) { return is_control(notification, 1); }
+inline bool is_ack(const Notification& notification) { return is_control(notification, 2); }
 
 // A Transport with its fabric and all events that it has reported.
 struct Node {
@@ -287,17 +287,17 @@ struct Puppet {
     writer.text(region.key);
     return writer.take();
   }
-  void say(std::span<const std::byte> notice) {
-    ASSERT_EQ(link->notify(notice), Errc::ok);
+  void say(std::span<const std::byte> notification) {
+    ASSERT_EQ(link->notify(notification), Errc::ok);
     poll();
   }
   // Polls, and remembers the mailbox that a hello grants.
   void poll() {
     events.clear();
     fabric->poll(&events);
-    for (const Notice& notice : events.notices) {
-      if (!is_hello(notice)) continue;
-      Reader reader(notice.bytes());
+    for (const Notification& notification : events.notifications) {
+      if (!is_hello(notification)) continue;
+      Reader reader(notification.bytes());
       reader.bytes(20 + 8 + 8 + 4);
       slots = reader.get<std::uint32_t>();
       slot_size = reader.get<std::uint64_t>();

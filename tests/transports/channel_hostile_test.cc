@@ -48,15 +48,15 @@ class ChannelHostile : public ChannelFixture {
   }
 
   // Sends a notice from the puppet to the victim, and returns the victim's faults.
-  const std::vector<Fault>& send_from_puppet(std::span<const std::byte> notice) {
+  const std::vector<Fault>& send_from_puppet(std::span<const std::byte> notification) {
     victim_.events.clear();
-    puppet_.say(notice);
+    puppet_.say(notification);
     victim_.poll();
     puppet_.poll();
     return victim_.events.faults;
   }
-  void expect_fault(std::span<const std::byte> notice, Errc code, const std::string& word, PeerId names = 1) {
-    const auto& faults = send_from_puppet(notice);
+  void expect_fault(std::span<const std::byte> notification, Errc code, const std::string& word, PeerId names = 1) {
+    const auto& faults = send_from_puppet(notification);
     ASSERT_EQ(faults.size(), 1u) << word;
     EXPECT_EQ(faults[0].error.code, code) << faults[0].error.message;
     EXPECT_EQ(faults[0].peer, names) << faults[0].error.message;
@@ -97,7 +97,7 @@ TEST_P(ChannelHostile, InvalidHellosAreFaultsWithAReason) {
 }
 
 // Otherwise payloads would overlap or exceed the mailbox.
-TEST_P(ChannelHostile, SlotsSmallerThanAPayloadAreRefused) {
+TEST_P(ChannelHostile, SlotsSmallerThanAPayloadAreRejected) {
   expect_fault(puppet_.hello({.slot_size = 99}), Errc::corrupt, "slots of 99 bytes");
   EXPECT_FALSE(victim_.transport->has_credit(1));
   send_from_puppet(puppet_.hello({.slot_size = 100}));
@@ -208,46 +208,46 @@ TEST_P(ChannelHostile, EachHelloGetsAtMostOneAnswer) {
     victim_.poll();
     puppet_.poll();
     answers += static_cast<int>(
-        std::count_if(puppet_.events.notices.begin(), puppet_.events.notices.end(), is_hello));
+        std::count_if(puppet_.events.notifications.begin(), puppet_.events.notifications.end(), is_hello));
   }
   EXPECT_LE(answers, 500);
   ask.flags = 3;
   for (int i = 0; i < 500; ++i) {
     send_from_puppet(puppet_.hello(ask));
     puppet_.poll();
-    EXPECT_EQ(std::count_if(puppet_.events.notices.begin(), puppet_.events.notices.end(), is_hello), 0);
+    EXPECT_EQ(std::count_if(puppet_.events.notifications.begin(), puppet_.events.notifications.end(), is_hello), 0);
   }
   EXPECT_TRUE(victim_.events.faults.empty());
 }
 
 // Sends valid notices with changed bits or bytes, truncated or extended ones, and random bytes.
-TEST_P(ChannelHostile, MutatedNoticesDisturbNoOtherPeer) {
+TEST_P(ChannelHostile, MutatedNotificationsDisturbNoOtherPeer) {
   std::mt19937_64 random(42);
   Sequence sent = 0;
   std::size_t faults = 0, arrivals = 0;
   std::vector<std::size_t> restarts;
   open_both_directions();
   for (int i = 0; i < 30000; ++i) {
-    std::vector<std::byte> notice;
+    std::vector<std::byte> notification;
     switch (random() % 4) {
-      case 0: notice = puppet_.hello(); break;
-      case 1: notice = puppet_.ack(random() % 4, random() % 4); break;
+      case 0: notification = puppet_.hello(); break;
+      case 1: notification = puppet_.ack(random() % 4, random() % 4); break;
       case 2:
-        notice = puppet_.payload(random() % 6, random() % 110, static_cast<std::uint32_t>(random() % 2));
+        notification = puppet_.payload(random() % 6, random() % 110, static_cast<std::uint32_t>(random() % 2));
         break;
       default:
-        notice.resize(random() % (kNoticeSizeMax + 1));
-        for (std::byte& byte : notice) byte = static_cast<std::byte>(random());
+        notification.resize(random() % (kNotificationSizeMax + 1));
+        for (std::byte& byte : notification) byte = static_cast<std::byte>(random());
     }
-    for (auto changes = random() % 4; changes > 0 && !notice.empty(); --changes) {
-      const std::size_t at = random() % notice.size();
+    for (auto changes = random() % 4; changes > 0 && !notification.empty(); --changes) {
+      const std::size_t at = random() % notification.size();
       switch (random() % 3) {
-        case 0: notice[at] ^= static_cast<std::byte>(1u << random() % 8); break;
-        case 1: notice[at] = static_cast<std::byte>(random()); break;
-        default: notice.resize(std::min<std::size_t>(kNoticeSizeMax, random() % 2 ? at : notice.size() + at));
+        case 0: notification[at] ^= static_cast<std::byte>(1u << random() % 8); break;
+        case 1: notification[at] = static_cast<std::byte>(random()); break;
+        default: notification.resize(std::min<std::size_t>(kNotificationSizeMax, random() % 2 ? at : notification.size() + at));
       }
     }
-    faults += send_from_puppet(notice).size();
+    faults += send_from_puppet(notification).size();
     for (const Fault& fault : victim_.events.faults) {
       EXPECT_LT(fault.peer, 3u);
       EXPECT_FALSE(fault.error.message.empty());
@@ -302,8 +302,8 @@ TEST_P(ChannelChecksum, DetectsAFlippedBitIfItIsOn) {
   ASSERT_EQ(hooks->allocated.size(), 1u);  // the mailbox
   // Flips a bit of byte 99 in slot 0, after the bytes have arrived and before the Transport reads them.
   hooks->after_poll = [&](FabricEvents* events) {
-    for (const Notice& notice : events->notices)
-      if (is_payload(notice)) {
+    for (const Notification& notification : events->notifications)
+      if (is_payload(notification)) {
         const PayloadBytes<std::byte> one(hooks->allocated[0].data + 99, 1, hooks->device());
         std::byte flipped = copied(one)[0] ^ std::byte{1};
         std::string why_not;

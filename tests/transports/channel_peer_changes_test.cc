@@ -267,7 +267,7 @@ TEST_P(ChannelReconnect, TheEndOfAnOldPutDoesNotEndANewOne) {
   hooks->after_poll = {};
 }
 
-TEST_P(ChannelEnd, TheDestructorWaitsForPutsUnderWay) {
+TEST_P(ChannelEnd, TheDestructorWaitsForPutsInFlight) {
   Node b = world_.make(ChannelWorld::setup(1));
   Node a = world_.make(ChannelWorld::setup(0));
   ChannelWorld::introduce_both(a, b);

@@ -64,7 +64,7 @@ TEST_P(ChannelStream, DeliversEachPayloadOnceAndInOrder) {
       TransportSetup setup = ChannelWorld::setup(id);
       setup.window = c.window;
       setup.checksum = c.checksum;
-      setup.lend_size_min = c.lent ? 20 : kNeverLend;
+      setup.zero_copy_min_bytes = c.lent ? 20 : kZeroCopyDisabled;
       setup.send_buffers_max = 16;  // few, so that each is reused often
       setup.resend_after = std::chrono::milliseconds(5);
       FaultOptions faults = c.faults;
@@ -110,10 +110,10 @@ TEST_P(ChannelStream, DeliversEachPayloadOnceAndInOrder) {
           << "payloads are lent only in host memory";
     }
     const FaultCounts met = faulty[0]->counts();
-    EXPECT_EQ(met.dropped > 0, c.faults.drop_put > 0 || c.faults.drop_notice > 0);
-    EXPECT_EQ(met.duplicated > 0, c.faults.duplicate_notice > 0);
-    EXPECT_EQ(met.refused > 0, c.faults.refuse > 0);
-    EXPECT_EQ(met.delayed > 0, c.faults.delay_notice > 0 || c.faults.delay_ended > 0);
+    EXPECT_EQ(met.dropped > 0, c.faults.drop_put > 0 || c.faults.drop_notification > 0);
+    EXPECT_EQ(met.duplicated > 0, c.faults.duplicate_notification > 0);
+    EXPECT_EQ(met.rejected > 0, c.faults.reject > 0);
+    EXPECT_EQ(met.delayed > 0, c.faults.delay_notification > 0 || c.faults.delay_ended > 0);
     EXPECT_EQ(met.reordered > 0, c.faults.reorder > 0);
   }
 }
@@ -122,38 +122,38 @@ INSTANTIATE_TEST_SUITE_P(
     Faults, ChannelStream,
     ::testing::Combine(
         ::testing::Values(StreamCase{"none", {}, 10000, 4, false}, StreamCase{"one_slot", {}, 1000, 1, true},
-                          StreamCase{"refuse", {.refuse = .3}},
-                          StreamCase{"delay", {.delay_ended = .2, .delay_notice = .3, .reorder = .5}},
-                          StreamCase{"drop", {.drop_put = .05, .drop_notice = .05}},
-                          StreamCase{"drop_one_slot", {.drop_put = .1, .drop_notice = .1}, 500, 1},
-                          StreamCase{"duplicate", {.duplicate_notice = .2}},
+                          StreamCase{"refuse", {.reject = .3}},
+                          StreamCase{"delay", {.delay_ended = .2, .delay_notification = .3, .reorder = .5}},
+                          StreamCase{"drop", {.drop_put = .05, .drop_notification = .05}},
+                          StreamCase{"drop_one_slot", {.drop_put = .1, .drop_notification = .1}, 500, 1},
+                          StreamCase{"duplicate", {.duplicate_notification = .2}},
                           StreamCase{"everything",
-                                     {.refuse = .1,
+                                     {.reject = .1,
                                       .delay_ended = .1,
-                                      .delay_notice = .1,
+                                      .delay_notification = .1,
                                       .reorder = .3,
                                       .drop_put = .03,
-                                      .drop_notice = .03,
-                                      .duplicate_notice = .1},
+                                      .drop_notification = .03,
+                                      .duplicate_notification = .1},
                                      2000,
                                      8,
                                      true},
                           StreamCase{"lent", {}, 10000, 4, true, true},
                           StreamCase{"lent_one_slot", {}, 1000, 1, false, true},
                           StreamCase{"lent_delay",
-                                     {.delay_ended = .2, .delay_notice = .3, .reorder = .5},
+                                     {.delay_ended = .2, .delay_notification = .3, .reorder = .5},
                                      2000,
                                      4,
                                      false,
                                      true},
                           StreamCase{"lent_everything",
-                                     {.refuse = .1,
+                                     {.reject = .1,
                                       .delay_ended = .1,
-                                      .delay_notice = .1,
+                                      .delay_notification = .1,
                                       .reorder = .3,
                                       .drop_put = .03,
-                                      .drop_notice = .03,
-                                      .duplicate_notice = .1},
+                                      .drop_notification = .03,
+                                      .duplicate_notification = .1},
                                      2000,
                                      7,
                                      true,
@@ -218,7 +218,7 @@ TEST_P(ChannelCredits, ReturnEvenIfTheLastAcknowledgementIsLost) {
   EXPECT_FALSE(a.transport->has_credit(1));
   int lost = 0;
   hooks->after_poll = [&](FabricEvents* events) {
-    lost += static_cast<int>(std::erase_if(events->notices, is_ack));
+    lost += static_cast<int>(std::erase_if(events->notifications, is_ack));
   };
   b.transport->release(b.events.arrivals[0]);
   world_.settle({&a, &b}, 50);
@@ -284,7 +284,7 @@ TEST_P(ChannelTime, TimeZeroIsAValidTime) {
   });
   ChannelWorld::introduce(a, b);
   ASSERT_TRUE(a.transport->open(1, false));  // b does not know a yet, so it drops this hello
-  ASSERT_EQ(a.fabric->traffic().notices_sent, 1u);
+  ASSERT_EQ(a.fabric->traffic().notifications_sent, 1u);
   b.poll();
   ChannelWorld::introduce(b, a);
   EXPECT_LE(a.transport->next_deadline(), Time{} + setup.resend_after);
@@ -296,7 +296,7 @@ TEST_P(ChannelTime, TimeZeroIsAValidTime) {
   ASSERT_TRUE(a.transport->has_credit(1));
   a.send(1, 1, 1);
   const auto puts = a.fabric->traffic().puts_sent;
-  hooks->after_poll = [](FabricEvents* events) { events->notices.clear(); };
+  hooks->after_poll = [](FabricEvents* events) { events->notifications.clear(); };
   for (int i = 0; i < 10; ++i) a.poll();
   EXPECT_EQ(a.fabric->traffic().puts_sent, puts) << "the payload was put again too early";
   world_.clock.advance(setup.resend_after);

@@ -10,7 +10,7 @@ namespace {
 
 TransportSetup lending(PeerId self, std::size_t peers = 2) {
   TransportSetup setup = ChannelWorld::setup(self, peers);
-  setup.lend_size_min = 20;
+  setup.zero_copy_min_bytes = 20;
   return setup;
 }
 
@@ -53,7 +53,7 @@ class MappingFabric final : public ForwardingFabric {
       return std::make_unique<Counted>(std::move(mapping), mapped_);
     }
     Errc put(const Put& put) override { return inner_->put(put); }
-    Errc notify(std::span<const std::byte> notice) override { return inner_->notify(notice); }
+    Errc notify(std::span<const std::byte> notification) override { return inner_->notify(notification); }
     std::uint32_t id() const override { return inner_->id(); }
 
    private:
@@ -95,8 +95,8 @@ TEST_F(ChannelLend, ALargePayloadIsReadInTheSendersBuffer) {
   EXPECT_FALSE(lies_in(b.events.arrivals[1].bytes, hooks->allocated[1])) << "small payloads are copied";
   EXPECT_EQ(first_difference(b.events.arrivals[0].bytes, 1), 100u);
   EXPECT_EQ(first_difference(b.events.arrivals[1].bytes, 2), 19u);
-  const auto notices = a.fabric->traffic().bytes_sent - before - 19;
-  EXPECT_EQ(a.transport->traffic().bytes_sent - before, notices + 119) << "lent bytes count as sent";
+  const auto notifications = a.fabric->traffic().bytes_sent - before - 19;
+  EXPECT_EQ(a.transport->traffic().bytes_sent - before, notifications + 119) << "lent bytes count as sent";
   EXPECT_EQ(b.transport->traffic().bytes_received - b.fabric->traffic().bytes_received, 100u);
 }
 
@@ -334,7 +334,7 @@ TEST_F(ChannelLend, ABufferReturnsEvenIfTheAcknowledgementIsLost) {
   world_.connect(a, b);
   a.send(1, 100, 1);
   ASSERT_TRUE(world_.until({&a, &b}, [&] { return a.events.deliveries.size() == 1; }));
-  hooks->after_poll = [](FabricEvents* events) { std::erase_if(events->notices, is_ack); };
+  hooks->after_poll = [](FabricEvents* events) { std::erase_if(events->notifications, is_ack); };
   b.transport->release(b.events.arrivals[0]);
   world_.settle({&a, &b}, 50);
   hooks->after_poll = {};
@@ -361,8 +361,8 @@ class ChannelLendHostile : public ChannelLend {
     puppet_.poll();
     region_ = puppet_.fabric->allocate(128).value();
   }
-  void expect_fault(std::span<const std::byte> notice, std::string_view text) {
-    puppet_.say(notice);
+  void expect_fault(std::span<const std::byte> notification, std::string_view text) {
+    puppet_.say(notification);
     victim_.poll();
     EXPECT_TRUE(victim_.events.arrivals.empty());
     ASSERT_EQ(victim_.events.faults.size(), 1u) << text;
@@ -377,7 +377,7 @@ class ChannelLendHostile : public ChannelLend {
   std::unique_ptr<Region> region_;
 };
 
-TEST_F(ChannelLendHostile, AnInvalidNoticeIsAFault) {
+TEST_F(ChannelLendHostile, AnInvalidNotificationIsAFault) {
   const RemoteRegion good = region_->remote();
   RemoteRegion large = good;
   large.size = std::uint64_t{1} << 40;
@@ -410,7 +410,7 @@ TEST_F(ChannelLendHostile, UnknownMemoryIsDeclinedAndNeverRead) {
   EXPECT_TRUE(victim_.events.faults.empty());
   puppet_.poll();
   std::size_t declined = 0;
-  for (const Notice& notice : puppet_.events.notices) declined += is_control(notice, 4);
+  for (const Notification& notification : puppet_.events.notifications) declined += is_control(notification, 4);
   EXPECT_EQ(declined, 2u);
   // A declined payload may still arrive as a copy.
   puppet_.say(puppet_.payload(1, 10));

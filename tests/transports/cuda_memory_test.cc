@@ -75,7 +75,7 @@ TEST_P(CudaMemory, MayBeUsedByManyThreads) {
   for (std::thread& thread : threads) thread.join();
 }
 
-TEST_P(CudaMemory, TooMuchIsRefusedWithTheReason) {
+TEST_P(CudaMemory, TooMuchIsRejectedWithTheReason) {
   const auto memory = device_->allocate(std::size_t{1} << 50);
   ASSERT_FALSE(memory);
   EXPECT_EQ(memory.error().code, Errc::io);

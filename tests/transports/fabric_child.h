@@ -65,9 +65,9 @@ class Child {
   }
   bool send(const std::string& text) { return write_message(in_, text); }
   // Reads the next message. False: none came in time, or the process has closed its output.
-  bool receive(std::string* text, std::chrono::milliseconds patience = kPatience) {
+  bool receive(std::string* text, std::chrono::milliseconds timeout = kTimeout) {
     pollfd descriptor{out_, POLLIN, 0};
-    return ::poll(&descriptor, 1, static_cast<int>(patience.count())) == 1 && read_message(out_, text);
+    return ::poll(&descriptor, 1, static_cast<int>(timeout.count())) == 1 && read_message(out_, text);
   }
   pid_t number() const { return pid_; }
 

@@ -29,14 +29,14 @@ class FabricDevice : public FabricFixture {
                             {.source = &source,
                              .size = size,
                              .target = target.get(),
-                             .notice = as_notice(number),
+                             .notification = as_notification(number),
                              .token = number},
                             {&sender, &receiver}),
               Errc::ok);
     ASSERT_TRUE(wait_until({&sender, &receiver}, [&] {
-      return !receiver.events.notices.empty() && !sender.events.ended.empty();
+      return !receiver.events.notifications.empty() && !sender.events.ended.empty();
     })) << size;
-    EXPECT_EQ(from_notice<std::uint64_t>(receiver.events.notices[0]), number);
+    EXPECT_EQ(from_notification<std::uint64_t>(receiver.events.notifications[0]), number);
     EXPECT_EQ(sender.events.ended[0].status, Errc::ok);
     EXPECT_EQ(first_wrong(sink, 0, size, number), size) << size;
     sender.events.clear();
@@ -99,7 +99,7 @@ TEST_P(FabricDevice, AReadErrorIsReturnedAndNothingIsStarted) {
     const auto source = allocate(sender, size);
     exchange(sender, receiver, *link, *source, *sink, size);  // the device works
     const Put put{
-        .source = source.get(), .size = size, .target = target.get(), .notice = as_notice(size), .token = 1};
+        .source = source.get(), .size = size, .target = target.get(), .notification = as_notification(size), .token = 1};
     {
       const fake_cuda::Broken broken;
       EXPECT_EQ(link->put(put), Errc::io);
@@ -125,14 +125,14 @@ TEST_P(FabricDevice, AWriteErrorBreaksTheLink) {
     const Errc status = link->put({.source = source.get(),
                                    .size = size,
                                    .target = target.get(),
-                                   .notice = as_notice(size),
+                                   .notification = as_notification(size),
                                    .token = 1});
     if (status == Errc::io) continue;  // here the sender copies the bytes, so put() returns the error
     ASSERT_EQ(status, Errc::ok);
     EXPECT_TRUE(wait_until({&sender, &receiver}, [&] {
       return !sender.events.down.empty() && !sender.events.ended.empty();
     })) << size;
-    EXPECT_TRUE(receiver.events.notices.empty());
+    EXPECT_TRUE(receiver.events.notifications.empty());
     EXPECT_NE(receiver.fabric->description().find("unspecified launch failure"), std::string::npos)
         << receiver.fabric->description();
   }
@@ -143,7 +143,7 @@ INSTANTIATE_TEST_SUITE_P(OnDevice, FabricDevice, ::testing::ValuesIn(device_back
 
 class FabricWithoutDevice : public FabricFixture {};
 
-TEST_P(FabricWithoutDevice, RefusesDeviceMemoryWithTheReason) {
+TEST_P(FabricWithoutDevice, RejectsDeviceMemoryWithTheReason) {
   const Side side = make_side();
   EXPECT_FALSE(side.fabric->limits().device_memory);
   const auto allocated = side.fabric->allocate_device(100);
@@ -161,7 +161,7 @@ INSTANTIATE_TEST_SUITE_P(Over, FabricWithoutDevice, ::testing::ValuesIn(all_back
                          [](const auto& info) { return info.param.name; });
 
 // If the library does not support device memory, making the fabric fails, not the first put.
-TEST(DirectDevice, IsRefusedByAUcxWithoutCuda) {
+TEST(DirectDevice, IsRejectedByAUcxWithoutCuda) {
   if (ucx_version().empty()) GTEST_SKIP() << "this build has no UCX";
   if (ucx_knows_cuda()) GTEST_SKIP() << "this UCX knows CUDA memory";
   const auto fabric =
@@ -172,7 +172,7 @@ TEST(DirectDevice, IsRefusedByAUcxWithoutCuda) {
     EXPECT_NE(fabric.error().message.find(word), std::string::npos) << fabric.error().message;
 }
 
-TEST(DirectDevice, IsRefusedByALibfabricWithoutCuda) {
+TEST(DirectDevice, IsRejectedByALibfabricWithoutCuda) {
   if (ofi_version().empty()) GTEST_SKIP() << "this build has no libfabric";
   if (make_cuda_memory()) GTEST_SKIP() << "there is a GPU, and its libfabric may know it";
   for (const char* provider : {"", "tcp", "shm"}) {

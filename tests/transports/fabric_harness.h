@@ -42,12 +42,12 @@ std::vector<Backend> all_backends();
 // GPU.
 std::vector<Backend> device_backends();
 
-// $PATIENCE is the factor by which everything is slower (under a sanitizer, in an emulated machine).
+// $GOSSAMER_TEST_TIMEOUT_SCALE is the factor by which everything is slower (under a sanitizer, in an emulated machine).
 inline const int kSlowness = [] {
-  const char* factor = std::getenv("PATIENCE");
+  const char* factor = std::getenv("GOSSAMER_TEST_TIMEOUT_SCALE");
   return factor ? std::max(1, std::atoi(factor)) : 1;
 }();
-inline const std::chrono::seconds kPatience = std::chrono::seconds(10) * kSlowness;
+inline const std::chrono::seconds kTimeout = std::chrono::seconds(10) * kSlowness;
 
 // A fabric with all events that it has returned.
 struct Side {
@@ -59,8 +59,8 @@ struct Side {
 
 // Polls the sides until done() returns true, at most for `patience`. Sleeps on their descriptors in between.
 inline bool wait_until(std::vector<Side*> sides, const std::function<bool()>& done,
-                       std::chrono::nanoseconds patience = kPatience) {
-  const auto deadline = std::chrono::steady_clock::now() + patience;
+                       std::chrono::nanoseconds timeout = kTimeout) {
+  const auto deadline = std::chrono::steady_clock::now() + timeout;
   for (;;) {
     for (Side* side : sides) side->poll();
     if (done()) return true;
@@ -93,15 +93,15 @@ inline std::size_t first_difference(std::span<const std::byte> in, std::uint64_t
 }
 
 template <class T>
-std::span<const std::byte> as_notice(const T& value) {
+std::span<const std::byte> as_notification(const T& value) {
   return std::as_bytes(std::span(&value, 1));
 }
 
 template <class T>
-T from_notice(const Notice& notice) {
+T from_notification(const Notification& notification) {
   T value{};
-  EXPECT_EQ(notice.size, sizeof value);
-  std::memcpy(&value, notice.data.data(), std::min<std::size_t>(notice.size, sizeof value));
+  EXPECT_EQ(notification.size, sizeof value);
+  std::memcpy(&value, notification.data.data(), std::min<std::size_t>(notification.size, sizeof value));
   return value;
 }
 

@@ -13,8 +13,8 @@ class FabricMapPromise : public FabricFixture {
   // Sends a notice, so that both sides are connected.
   static void greet(Link& link, Side& to, Side& from) {
     ASSERT_TRUE(wait_until({&to, &from}, [&, said = false]() mutable {
-      if (!said) said = link.notify(as_notice(std::uint64_t{7})) == Errc::ok;
-      return !to.events.notices.empty();
+      if (!said) said = link.notify(as_notification(std::uint64_t{7})) == Errc::ok;
+      return !to.events.notifications.empty();
     }));
     to.events.clear();
     from.events.clear();
@@ -33,7 +33,7 @@ class FabricMapPromise : public FabricFixture {
   }
 };
 
-TEST_P(FabricMapPromise, BytesWrittenBeforeANoticeAreVisibleWhenItArrives) {
+TEST_P(FabricMapPromise, BytesWrittenBeforeANotificationAreVisibleWhenItArrives) {
   Side owner = make_side(), reader = make_side();
   constexpr std::size_t kSize = 300'001;
   auto region = allocate(owner, kSize);
@@ -49,11 +49,11 @@ TEST_P(FabricMapPromise, BytesWrittenBeforeANoticeAreVisibleWhenItArrives) {
     Errc status = Errc::would_block;
     ASSERT_TRUE(wait_until({&owner, &reader}, [&] {
       if (status == Errc::would_block)
-        status = round % 2 == 0 ? to_reader->notify(as_notice(round))
-                                : to_reader->put({.notice = as_notice(round), .token = round});
-      return !reader.events.notices.empty();
+        status = round % 2 == 0 ? to_reader->notify(as_notification(round))
+                                : to_reader->put({.notification = as_notification(round), .token = round});
+      return !reader.events.notifications.empty();
     }));
-    EXPECT_EQ(from_notice<std::uint64_t>(reader.events.notices[0]), round);
+    EXPECT_EQ(from_notification<std::uint64_t>(reader.events.notifications[0]), round);
     EXPECT_EQ(first_difference(mapping->bytes().first(size), round), size) << round;
     reader.events.clear();
     owner.events.clear();

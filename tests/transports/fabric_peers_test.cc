@@ -11,7 +11,7 @@ namespace {
 
 class FabricPeers : public FabricFixture {};
 
-TEST_P(FabricPeers, PutsUnderWayEndWhenThePeerLeaves) {
+TEST_P(FabricPeers, PutsInFlightEndWhenThePeerLeaves) {
   Side sender = make_side(), receiver = make_side();
   constexpr std::size_t kSize = 400'000;
   auto source = allocate(sender, kSize);
@@ -20,19 +20,19 @@ TEST_P(FabricPeers, PutsUnderWayEndWhenThePeerLeaves) {
   auto target = open(*link, sink->remote());
   const std::uint64_t first = 0;
   ASSERT_EQ(
-      link->put({.source = source.get(), .size = kSize, .target = target.get(), .notice = as_notice(first)}),
+      link->put({.source = source.get(), .size = kSize, .target = target.get(), .notification = as_notification(first)}),
       Errc::ok);
   // The receiver says goodbye only to peers that it knows. Otherwise the sender would notice only the end of
   // its process.
   ASSERT_TRUE(wait_until({&sender, &receiver}, [&] {
-    return sender.events.ended.size() == 1 && receiver.events.notices.size() == 1;
+    return sender.events.ended.size() == 1 && receiver.events.notifications.size() == 1;
   }));
   std::uint64_t started = 1;
   for (int i = 0; i < 8; ++i) {
     const Errc status = link->put({.source = source.get(),
                                    .size = kSize,
                                    .target = target.get(),
-                                   .notice = as_notice(started),
+                                   .notification = as_notification(started),
                                    .token = started});
     if (status == Errc::ok) ++started;
   }
@@ -64,10 +64,10 @@ TEST_P(FabricPeers, LosingOnePeerDoesNotDisturbAnother) {
        stable_target = open(*stable_link, stable_sink->remote());
   fill_region(*source, 0, kSize, 9);
   const std::uint64_t hello = 0;
-  ASSERT_EQ(doomed_link->notify(as_notice(hello)), Errc::ok);
-  ASSERT_EQ(stable_link->notify(as_notice(hello)), Errc::ok);
+  ASSERT_EQ(doomed_link->notify(as_notification(hello)), Errc::ok);
+  ASSERT_EQ(stable_link->notify(as_notification(hello)), Errc::ok);
   ASSERT_TRUE(wait_until({&sender, &doomed, &stable},
-                         [&] { return !doomed.events.notices.empty() && !stable.events.notices.empty(); }));
+                         [&] { return !doomed.events.notifications.empty() && !stable.events.notifications.empty(); }));
   stable.events.clear();
   std::size_t doomed_puts = 0;
   for (std::uint64_t i = 1; i <= 20; ++i) {
@@ -82,7 +82,7 @@ TEST_P(FabricPeers, LosingOnePeerDoesNotDisturbAnother) {
                             {.source = source.get(),
                              .size = kSize,
                              .target = stable_target.get(),
-                             .notice = as_notice(i),
+                             .notification = as_notification(i),
                              .token = i},
                             {&sender, &stable}),
               Errc::ok);
@@ -90,7 +90,7 @@ TEST_P(FabricPeers, LosingOnePeerDoesNotDisturbAnother) {
   // The notice may arrive before the sender's put has ended.
   EXPECT_TRUE(wait_until({&sender, &stable},
                          [&] {
-                           return stable.events.notices.size() == 20 && !sender.events.down.empty() &&
+                           return stable.events.notifications.size() == 20 && !sender.events.down.empty() &&
                                   sender.events.ended.size() == 20 + doomed_puts;
                          }))
       << sender.events.ended.size() << " of 20 and " << doomed_puts << " puts ended";
@@ -111,7 +111,7 @@ TEST_P(FabricPeers, APutToADestroyedRegionBreaksTheLink) {
   ASSERT_EQ(link->put({.source = source.get(), .size = 100, .target = target.get(), .token = 7}), Errc::ok);
   EXPECT_TRUE(wait_until({&sender, &receiver},
                          [&] { return !sender.events.down.empty() && !sender.events.ended.empty(); }));
-  EXPECT_TRUE(receiver.events.notices.empty());
+  EXPECT_TRUE(receiver.events.notifications.empty());
 }
 
 TEST_P(FabricPeers, APeerThatReturnsIsReachedAgain) {
@@ -127,10 +127,10 @@ TEST_P(FabricPeers, APeerThatReturnsIsReachedAgain) {
     auto link = connect(sender, receiver);
     auto target = open(*link, sink->remote());
     ASSERT_EQ(
-        link->put({.source = source.get(), .size = 5000, .target = target.get(), .notice = as_notice(round)}),
+        link->put({.source = source.get(), .size = 5000, .target = target.get(), .notification = as_notification(round)}),
         Errc::ok);
     ASSERT_TRUE(wait_until({&sender, &receiver},
-                           [&] { return !receiver.events.notices.empty() && !sender.events.ended.empty(); }));
+                           [&] { return !receiver.events.notifications.empty() && !sender.events.ended.empty(); }));
     EXPECT_EQ(first_wrong(*sink, 0, 5000, 4), 5000u);
     sender.events.clear();
     sink.reset();
@@ -179,12 +179,12 @@ TEST_P(FabricPeers, ManyPeersExchangePuts) {
                                                 .size = 9000,
                                                 .target = members[from].targets[to].get(),
                                                 .target_offset = from * 9000,
-                                                .notice = as_notice(from)}),
+                                                .notification = as_notification(from)}),
                   Errc::ok);
       }
   EXPECT_TRUE(wait_until(sides, [&] {
     return std::all_of(sides.begin(), sides.end(), [](const Side* side) {
-      return side->events.notices.size() == kPeers - 1 && side->events.ended.size() == kPeers - 1;
+      return side->events.notifications.size() == kPeers - 1 && side->events.ended.size() == kPeers - 1;
     });
   }));
   for (std::size_t to = 0; to < kPeers; ++to)
@@ -240,7 +240,7 @@ TEST_P(FabricPeers, OneMayComeAndGoWhileTheOtherSeldomLooks) {
   for (const int seldom : {1, 4, 16}) {
     Side host = make_side(), guest = make_side();
     auto back = connect(host, guest), there = connect(guest, host);
-    const Put put{.notice = as_notice(seldom)};
+    const Put put{.notification = as_notification(seldom)};
     ASSERT_EQ(put_patiently(*there, put, {&guest, &host}), Errc::ok);
     int looks = 0;
     EXPECT_TRUE(wait_until({&guest}, [&] {
@@ -251,7 +251,7 @@ TEST_P(FabricPeers, OneMayComeAndGoWhileTheOtherSeldomLooks) {
     guest.fabric.reset();
     (void)wait_until(
         {&host}, [&] { return !host.events.down.empty(); }, std::chrono::milliseconds(100) * kSlowness);
-    EXPECT_LE(host.events.notices.size(), 1u);
+    EXPECT_LE(host.events.notifications.size(), 1u);
     EXPECT_LE(host.events.down.size(), 1u);
     EXPECT_TRUE(host.events.ended.empty());
   }
@@ -266,15 +266,15 @@ TEST_P(FabricPeers, NoWakeUpIsLostInTenThousandRounds) {
   const auto play = [&](Side& me, std::unique_ptr<Link> link, bool serves) {
     std::uint64_t next = 0;
     if (serves) {
-      EXPECT_EQ(link->notify(as_notice(next)), Errc::ok);
+      EXPECT_EQ(link->notify(as_notification(next)), Errc::ok);
     }
     while (next < kRounds && !lost) {
       me.poll();
-      for (const Notice& notice : me.events.notices) {
-        EXPECT_EQ(from_notice<std::uint64_t>(notice), next);
+      for (const Notification& notification : me.events.notifications) {
+        EXPECT_EQ(from_notification<std::uint64_t>(notification), next);
         if (!serves || next + 1 < kRounds) {
           const std::uint64_t answer = serves ? next + 1 : next;
-          EXPECT_EQ(link->notify(as_notice(answer)), Errc::ok);
+          EXPECT_EQ(link->notify(as_notification(answer)), Errc::ok);
         }
         ++next;
       }
@@ -302,8 +302,8 @@ TEST_P(FabricPeers, NoWakeUpIsLostInTenThousandRounds) {
 TEST_P(FabricPeers, AnIdleFabricSleeps) {
   Side sides[2] = {make_side(), make_side()};
   auto link = connect(sides[0], sides[1]);
-  ASSERT_EQ(link->notify(as_notice(std::uint64_t{1})), Errc::ok);
-  ASSERT_TRUE(wait_until({&sides[0], &sides[1]}, [&] { return !sides[1].events.notices.empty(); }));
+  ASSERT_EQ(link->notify(as_notification(std::uint64_t{1})), Errc::ok);
+  ASSERT_TRUE(wait_until({&sides[0], &sides[1]}, [&] { return !sides[1].events.notifications.empty(); }));
   // Wait until the connection is complete.
   (void)wait_until(
       {&sides[0], &sides[1]}, [] { return false; }, std::chrono::milliseconds(50));
@@ -333,10 +333,10 @@ TEST_P(FabricPeers, TwoThreadsMoveDataThroughSleepingReceivers) {
   std::thread other([&] {
     std::uint64_t seen = 0;
     EXPECT_TRUE(wait_until({&receiver}, [&] {
-      for (const Notice& notice : receiver.events.notices) {
-        EXPECT_EQ(from_notice<std::uint64_t>(notice), seen);
+      for (const Notification& notification : receiver.events.notifications) {
+        EXPECT_EQ(from_notification<std::uint64_t>(notification), seen);
         EXPECT_EQ(first_wrong(*sink, 0, kSize, seen), kSize) << "put " << seen;
-        EXPECT_EQ(back->notify(as_notice(seen)), Errc::ok);
+        EXPECT_EQ(back->notify(as_notification(seen)), Errc::ok);
         ++seen;
       }
       receiver.events.clear();
@@ -348,10 +348,10 @@ TEST_P(FabricPeers, TwoThreadsMoveDataThroughSleepingReceivers) {
   for (std::uint64_t i = 0; i < kPuts; ++i) {
     fill_region(*source, 0, kSize, i);
     ASSERT_EQ(
-        link->put({.source = source.get(), .size = kSize, .target = target.get(), .notice = as_notice(i)}),
+        link->put({.source = source.get(), .size = kSize, .target = target.get(), .notification = as_notification(i)}),
         Errc::ok);
     ASSERT_TRUE(wait_until({&sender}, [&] {
-      return !sender.events.ended.empty() && !sender.events.notices.empty();
+      return !sender.events.ended.empty() && !sender.events.notifications.empty();
     })) << i;
     sender.events.clear();
   }

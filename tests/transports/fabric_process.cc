@@ -53,10 +53,10 @@ int sink(Fabric& fabric, bool gets_stuck) {
   FabricEvents events;
   for (;;) {
     fabric.poll(&events);
-    for (const Notice& notice : events.notices) {
+    for (const Notification& notification : events.notifications) {
       Label label{};
-      if (notice.size != sizeof label) return 5;
-      std::memcpy(&label, notice.data.data(), sizeof label);
+      if (notification.size != sizeof label) return 5;
+      std::memcpy(&label, notification.data.data(), sizeof label);
       if (label.offset > kRegionSize || label.size > kRegionSize - label.offset) return 5;
       const bool good = first_difference((*region)->memory().bytes().subspan(label.offset, label.size),
                                          label.number) == label.size;
@@ -103,23 +103,23 @@ std::string hammer(Fabric& fabric) {
   std::vector<std::size_t> free_slots;
   for (std::size_t i = 0; i < kSlots; ++i) free_slots.push_back(i);
   // The slot of each put by its number. It is free when the put has ended and its answer has arrived.
-  std::map<std::uint64_t, std::size_t> under_way;
+  std::map<std::uint64_t, std::size_t> in_flight;
   std::map<std::uint64_t, int> halves;
   std::uint64_t number = 0, bytes = 0;
   FabricEvents events;
   const auto half = [&](std::uint64_t which) {
     if (++halves[which] < 2) return;
     halves.erase(which);
-    free_slots.push_back(under_way.at(which));
-    under_way.erase(which);
+    free_slots.push_back(in_flight.at(which));
+    in_flight.erase(which);
   };
   const auto start = std::chrono::steady_clock::now();
   std::string wrong;
   while (wrong.empty()) {
     const auto elapsed = std::chrono::steady_clock::now() - start;
-    if (elapsed > 2 * kPatience) return std::to_string(under_way.size()) + " puts have not come back in time";
+    if (elapsed > 2 * kTimeout) return std::to_string(in_flight.size()) + " puts have not come back in time";
     const bool over = elapsed > std::chrono::seconds(2);
-    if (over && under_way.empty()) break;
+    if (over && in_flight.empty()) break;
     while (!over && !free_slots.empty()) {
       const std::size_t slot = free_slots.back();
       const std::uint64_t size = number % 7 == 0 ? kSlot - number % 64 : number * 2654435761u % 20'000;
@@ -131,7 +131,7 @@ std::string hammer(Fabric& fabric) {
                                         .size = size,
                                         .target = target->get(),
                                         .target_offset = slot * kSlot,
-                                        .notice = as_notice(label),
+                                        .notification = as_notification(label),
                                         .token = number});
       if (status == Errc::would_block) {
         --number;
@@ -139,7 +139,7 @@ std::string hammer(Fabric& fabric) {
       }
       if (status != Errc::ok) return "a put was refused: " + std::string(name(status));
       free_slots.pop_back();
-      under_way[number] = slot;
+      in_flight[number] = slot;
       bytes += size;
     }
     fabric.poll(&events);
@@ -147,8 +147,8 @@ std::string hammer(Fabric& fabric) {
       if (end.status != Errc::ok) wrong = "a put ended with " + std::string(name(end.status));
       half(end.token);
     }
-    for (const Notice& notice : events.notices) {
-      const std::string verdict(reinterpret_cast<const char*>(notice.data.data()), notice.size);
+    for (const Notification& notification : events.notifications) {
+      const std::string verdict(reinterpret_cast<const char*>(notification.data.data()), notification.size);
       if (!verdict.ends_with(" good")) wrong = verdict;
       half(std::stoull(verdict));
     }
@@ -193,7 +193,7 @@ class Mesh {
       (void)peer.link->put({.source = source->get(),
                             .size = kPutSize,
                             .target = peer.target.get(),
-                            .notice = as_notice(hello)});
+                            .notification = as_notification(hello)});
     }
     for (;;) {
       serve(peers);
@@ -223,11 +223,11 @@ class Mesh {
 
   void serve(std::vector<Peer>& peers) {
     fabric_->poll(&events_);
-    for (const Notice& notice : events_.notices) ++received_[from_notice<std::uint64_t>(notice)];
+    for (const Notification& notification : events_.notifications) ++received_[from_notification<std::uint64_t>(notification)];
     events_.clear();
     for (Peer& peer : peers) {
       if (peer.asked == 0) continue;
-      const Errc status = peer.link->notify(as_notice(peer.asked));
+      const Errc status = peer.link->notify(as_notification(peer.asked));
       if (status == Errc::would_block) continue;
       if (status != Errc::ok)
         write_message(STDOUT_FILENO, "a living peer is not reached: " + std::string(name(status)));

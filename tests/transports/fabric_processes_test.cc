@@ -58,7 +58,7 @@ class FabricProcesses : public ::testing::TestWithParam<Wire> {
     return path.link->put({.source = source_.get(),
                            .size = size,
                            .target = path.target.get(),
-                           .notice = as_notice(label),
+                           .notification = as_notification(label),
                            .token = number});
   }
 
@@ -66,8 +66,8 @@ class FabricProcesses : public ::testing::TestWithParam<Wire> {
   void exchange(const Path& path, std::uint64_t number, std::size_t size) {
     fill(source_->memory().bytes().first(size), number);
     ASSERT_EQ(put(path, number, size), Errc::ok);
-    ASSERT_TRUE(wait_until({&me_}, [&] { return !me_.events.notices.empty() && !me_.events.ended.empty(); }));
-    const auto bytes = me_.events.notices[0].bytes();
+    ASSERT_TRUE(wait_until({&me_}, [&] { return !me_.events.notifications.empty() && !me_.events.ended.empty(); }));
+    const auto bytes = me_.events.notifications[0].bytes();
     EXPECT_EQ(std::string(reinterpret_cast<const char*>(bytes.data()), bytes.size()),
               std::to_string(number) + " good");
     me_.events.clear();
@@ -120,11 +120,11 @@ TEST_P(FabricProcesses, AKilledPeerDisturbsNoOther) {
   for (std::uint64_t i = 100; i < 110; ++i) {
     fill(source_->memory().bytes().first(50'000), i);
     ASSERT_EQ(put(to_stable, i, 50'000), Errc::ok);
-    ASSERT_TRUE(wait_until({&me_}, [&] { return !me_.events.notices.empty(); }));
-    const auto bytes = me_.events.notices[0].bytes();
+    ASSERT_TRUE(wait_until({&me_}, [&] { return !me_.events.notifications.empty(); }));
+    const auto bytes = me_.events.notifications[0].bytes();
     EXPECT_EQ(std::string(reinterpret_cast<const char*>(bytes.data()), bytes.size()),
               std::to_string(i) + " good");
-    me_.events.notices.clear();
+    me_.events.notifications.clear();
   }
   // After the link is destroyed, every put must have ended.
   to_doomed.close();

@@ -43,8 +43,8 @@ void FabricPromise::hammer(std::uint64_t puts, std::uint64_t seed) {
   Random random(seed, Purpose::test);
   std::uint64_t sent = 0, seen = 0, ended = 0;
   const bool finished = wait_until({&sender, &receiver}, [&] {
-    for (const Notice& notice : receiver.events.notices) {
-      const auto label = from_notice<Label>(notice);
+    for (const Notification& notification : receiver.events.notifications) {
+      const auto label = from_notification<Label>(notification);
       if (first_wrong(*sink, label.slot * kSlotSize, label.size, label.number) != label.size)
         ADD_FAILURE() << "put " << label.number;
       ++seen;
@@ -70,7 +70,7 @@ void FabricPromise::hammer(std::uint64_t puts, std::uint64_t seed) {
                                      .size = size,
                                      .target = target.get(),
                                      .target_offset = slot * kSlotSize,
-                                     .notice = as_notice(label),
+                                     .notification = as_notification(label),
                                      .token = slot});
       if (status == Errc::would_block) break;
       EXPECT_EQ(status, Errc::ok);
@@ -94,14 +94,14 @@ void FabricPromise::one_put(Side& sender, Side& receiver, const Region& source, 
                            .size = size,
                            .target = &target,
                            .target_offset = to,
-                           .notice = as_notice(number),
+                           .notification = as_notification(number),
                            .token = number},
                           {&sender, &receiver}),
             Errc::ok);
   ASSERT_TRUE(wait_until({&sender, &receiver}, [&] {
-    return !receiver.events.notices.empty() && !sender.events.ended.empty();
+    return !receiver.events.notifications.empty() && !sender.events.ended.empty();
   })) << size;
-  EXPECT_EQ(from_notice<std::uint64_t>(receiver.events.notices[0]), number);
+  EXPECT_EQ(from_notification<std::uint64_t>(receiver.events.notifications[0]), number);
   EXPECT_EQ(sender.events.ended[0].token, number);
   EXPECT_EQ(first_wrong(sink, to, size, number), size) << size;
   EXPECT_EQ(read(sink, to + size, 1), before) << "a byte behind the put changed, size " << size;
@@ -109,7 +109,7 @@ void FabricPromise::one_put(Side& sender, Side& receiver, const Region& source, 
   sender.events.clear();
 }
 
-TEST_P(FabricPromise, BytesAreVisibleWhenTheirNoticeArrives) { hammer(10'000, 1); }
+TEST_P(FabricPromise, BytesAreVisibleWhenTheirNotificationArrives) { hammer(10'000, 1); }
 
 TEST_P(FabricPromise, PutsOf0BytesTo64MiBArriveAtUnalignedOffsets) {
   Side sender = make_side(), receiver = make_side();
@@ -142,11 +142,11 @@ TEST_P(FabricPromise, MemoryOfTheCallerWorksLikeAllocatedMemory) {
   ASSERT_EQ(link->put({.source = source->get(),
                        .size = kSize,
                        .target = target.get(),
-                       .notice = as_notice(label),
+                       .notification = as_notification(label),
                        .token = 1}),
             Errc::ok);
   ASSERT_TRUE(wait_until({&sender, &receiver},
-                         [&] { return !receiver.events.notices.empty() && !sender.events.ended.empty(); }));
+                         [&] { return !receiver.events.notifications.empty() && !sender.events.ended.empty(); }));
   EXPECT_EQ(first_wrong(**sink, 0, kSize, 5), kSize);
 }
 
@@ -161,7 +161,7 @@ TEST_P(FabricPromise, AllocatedMemoryIsZeroed) {
   }
 }
 
-TEST_P(FabricPromise, EachBareNoticeArrivesOnce) {
+TEST_P(FabricPromise, EachBareNotificationArrivesOnce) {
   Side sender = make_side(), receiver = make_side();
   auto link = connect(sender, receiver);
   constexpr std::size_t kCount = 3'000;
@@ -169,18 +169,18 @@ TEST_P(FabricPromise, EachBareNoticeArrivesOnce) {
   std::size_t sent = 0, seen = 0;
   EXPECT_TRUE(wait_until({&sender, &receiver}, [&] {
     while (sent < kCount) {
-      std::vector<std::byte> notice(8 + sent % (kNoticeSizeMax - 7));
-      std::memcpy(notice.data(), &sent, 8);
-      const Errc status = link->notify(notice);
+      std::vector<std::byte> notification(8 + sent % (kNotificationSizeMax - 7));
+      std::memcpy(notification.data(), &sent, 8);
+      const Errc status = link->notify(notification);
       if (status == Errc::would_block) break;
       EXPECT_EQ(status, Errc::ok);
       ++sent;
     }
-    for (const Notice& notice : receiver.events.notices) {
+    for (const Notification& notification : receiver.events.notifications) {
       std::size_t number = kCount;
-      std::memcpy(&number, notice.data.data(), 8);
-      if (number >= kCount || notice.size != 8 + number % (kNoticeSizeMax - 7)) {
-        ADD_FAILURE() << "a notice of " << notice.size << " bytes says it is " << number;
+      std::memcpy(&number, notification.data.data(), 8);
+      if (number >= kCount || notification.size != 8 + number % (kNotificationSizeMax - 7)) {
+        ADD_FAILURE() << "a notice of " << notification.size << " bytes says it is " << number;
         continue;
       }
       ++times[number];
@@ -193,7 +193,7 @@ TEST_P(FabricPromise, EachBareNoticeArrivesOnce) {
   EXPECT_TRUE(sender.events.ended.empty()) << "no Ended follows a bare notice";
 }
 
-TEST_P(FabricPromise, AFullQueueRefusesAndThenRecovers) {
+TEST_P(FabricPromise, AFullQueueRejectsAndThenRecovers) {
   Side sender = make_side(), receiver = make_side();
   const std::size_t limit = sender.fabric->limits().puts_in_flight_max;
   ASSERT_GT(limit, 0u);
@@ -207,7 +207,7 @@ TEST_P(FabricPromise, AFullQueueRefusesAndThenRecovers) {
     return link->put({.source = source.get(),
                       .size = kSize,
                       .target = target.get(),
-                      .notice = as_notice(started),
+                      .notification = as_notification(started),
                       .token = started});
   };
   while (started <= limit) {  // without polls the queue must fill up
@@ -220,16 +220,16 @@ TEST_P(FabricPromise, AFullQueueRefusesAndThenRecovers) {
   EXPECT_GE(started, 1u);
   EXPECT_EQ(start(), Errc::would_block) << "still full";
   EXPECT_TRUE(wait_until({&sender, &receiver}, [&] {
-    return sender.events.ended.size() == started && receiver.events.notices.size() == started;
+    return sender.events.ended.size() == started && receiver.events.notifications.size() == started;
   }));
   EXPECT_EQ(start(), Errc::ok) << "the queue has drained";
   ++started;
   EXPECT_TRUE(wait_until({&sender, &receiver}, [&] {
-    return sender.events.ended.size() == started && receiver.events.notices.size() == started;
+    return sender.events.ended.size() == started && receiver.events.notifications.size() == started;
   }));
 }
 
-TEST_P(FabricPromise, PutsOutsideTheirRegionsAreRefused) {
+TEST_P(FabricPromise, PutsOutsideTheirRegionsAreRejected) {
   Side sender = make_side(), receiver = make_side();
   auto source = allocate(sender, 1000);
   auto sink = allocate(receiver, 1000);
@@ -250,17 +250,17 @@ TEST_P(FabricPromise, PutsOutsideTheirRegionsAreRefused) {
   EXPECT_EQ(put(1001, 0, 0), Errc::invalid_argument);
   EXPECT_EQ(put(0, 2, ~std::size_t{0}), Errc::invalid_argument) << "offset + size wraps around";
   EXPECT_EQ(put(~std::size_t{0}, 2, 0), Errc::invalid_argument);
-  std::vector<std::byte> long_notice(kNoticeSizeMax + 1);
-  EXPECT_EQ(link->put({.source = source.get(), .size = 1, .target = target.get(), .notice = long_notice}),
+  std::vector<std::byte> long_notification(kNotificationSizeMax + 1);
+  EXPECT_EQ(link->put({.source = source.get(), .size = 1, .target = target.get(), .notification = long_notification}),
             Errc::invalid_argument);
-  EXPECT_EQ(link->notify(long_notice), Errc::invalid_argument);
+  EXPECT_EQ(link->notify(long_notification), Errc::invalid_argument);
   EXPECT_EQ(put(0, 1000, 0), Errc::ok) << "a valid put still works";
   EXPECT_TRUE(wait_until({&sender, &receiver}, [&] {
-    return sender.events.ended.size() == 1 && receiver.events.notices.size() == 1;
+    return sender.events.ended.size() == 1 && receiver.events.notifications.size() == 1;
   }));
 }
 
-TEST_P(FabricPromise, TheKeyOfAnEarlierFabricIsRefused) {
+TEST_P(FabricPromise, TheKeyOfAnEarlierFabricIsRejected) {
   Side sender = make_side(), first = make_side();
   auto old_region = allocate(first, 100);
   const RemoteRegion old_key = old_region->remote();
@@ -268,9 +268,9 @@ TEST_P(FabricPromise, TheKeyOfAnEarlierFabricIsRefused) {
   Side second = make_side();
   auto region = allocate(second, 100);
   auto link = connect(sender, second);
-  const auto refused = link->open(old_key);
-  ASSERT_FALSE(refused);
-  EXPECT_EQ(refused.error().code, Errc::corrupt);
+  const auto rejected = link->open(old_key);
+  ASSERT_FALSE(rejected);
+  EXPECT_EQ(rejected.error().code, Errc::corrupt);
   EXPECT_EQ(link->open({"", 0, 100}).error().code, Errc::corrupt);
   EXPECT_EQ(link->open({std::string(200, 'x'), 0, 100}).error().code, Errc::corrupt);
   RemoteRegion larger = region->remote();
@@ -282,7 +282,7 @@ TEST_P(FabricPromise, TheKeyOfAnEarlierFabricIsRefused) {
   EXPECT_TRUE(link->open(region->remote()));
 }
 
-TEST_P(FabricPromise, InvalidAddressesAreRefused) {
+TEST_P(FabricPromise, InvalidAddressesAreRejected) {
   Side side = make_side();
   for (const std::string address :
        {"", "loopback:", "loopback:7x", "nonsense", "loopback:99999999999999999999999"}) {
@@ -295,7 +295,7 @@ TEST_P(FabricPromise, InvalidAddressesAreRefused) {
 // Longer tests, which run in the suite `long`.
 class FabricAtLength : public FabricPromise {};
 
-TEST_P(FabricAtLength, BytesOfAHundredThousandPutsAreVisibleWhenTheirNoticeArrives) {
+TEST_P(FabricAtLength, BytesOfAHundredThousandPutsAreVisibleWhenTheirNotificationArrives) {
   for (std::uint64_t seed = 2; seed < 12; ++seed) hammer(10'000, seed);
 }
 

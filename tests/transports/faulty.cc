@@ -15,9 +15,9 @@ namespace {
 // Sent instead of the notice of a put that was cut.
 constexpr std::string_view kCutMarker = "gossamer/faulty: this put was cut";
 
-bool is_cut_marker(const Notice& notice) {
-  return notice.size == kCutMarker.size() &&
-         std::equal(kCutMarker.begin(), kCutMarker.end(), notice.data.begin(),
+bool is_cut_marker(const Notification& notification) {
+  return notification.size == kCutMarker.size() &&
+         std::equal(kCutMarker.begin(), kCutMarker.end(), notification.data.begin(),
                     [](char a, std::byte b) { return static_cast<std::byte>(a) == b; });
 }
 
@@ -46,7 +46,7 @@ struct FaultyFabric::State {
     unsigned polls = 0;
     T event;
   };
-  struct UnderWay {
+  struct InFlight {
     std::uint64_t token = 0;
     std::uint32_t link = 0;
     bool cut = false;
@@ -69,16 +69,16 @@ struct FaultyFabric::State {
   Random random;
   FaultCounts counts;
   bool silent = false;
-  bool refused = false;  // a call was refused since the last poll
+  bool rejected = false;  // a call was refused since the last poll
 
   std::uint64_t next_token = 0;
-  std::unordered_map<std::uint64_t, UnderWay> under_way;  // by the token passed to the inner fabric
+  std::unordered_map<std::uint64_t, InFlight> in_flight;  // by the token passed to the inner fabric
   std::unordered_set<std::uint32_t> down;
   std::unordered_map<std::uint32_t, FaultyLink*> links;
 
   FabricEvents raw;
   std::vector<Late<Ended>> ended_late;
-  std::vector<Late<Notice>> notices_late;
+  std::vector<Late<Notification>> notifications_late;
   std::vector<std::uint32_t> down_events;
 };
 
@@ -115,17 +115,17 @@ class FaultyLink final : public Link {
     const auto* target = dynamic_cast<const FaultyTarget*>(put.target);
     if ((put.target && !target) || !within_bounds(put)) return Errc::invalid_argument;
     if (is_down()) return Errc::peer_gone;
-    if (refuse()) return Errc::would_block;
+    if (reject()) return Errc::would_block;
     if (state_->silent) return wait(put, target);
     return start(put, target ? target->inner.get() : nullptr);
   }
 
-  Errc notify(std::span<const std::byte> notice) override {
-    if (notice.size() > kNoticeSizeMax) return Errc::invalid_argument;
+  Errc notify(std::span<const std::byte> notification) override {
+    if (notification.size() > kNotificationSizeMax) return Errc::invalid_argument;
     if (is_down()) return Errc::peer_gone;
-    if (refuse()) return Errc::would_block;
-    if (state_->silent) return wait(Put{.notice = notice}, nullptr, false);
-    return start_notice(notice);
+    if (reject()) return Errc::would_block;
+    if (state_->silent) return wait(Put{.notification = notification}, nullptr, false);
+    return start_notification(notification);
   }
 
   std::uint32_t id() const override { return inner_->id(); }
@@ -135,10 +135,10 @@ class FaultyLink final : public Link {
     std::size_t done = 0;
     for (; done < waiting_.size(); ++done) {
       Waiting& waiting = waiting_[done];
-      waiting.put.notice = waiting.notice;
+      waiting.put.notification = waiting.notification;
       Errc status = is_down()        ? Errc::peer_gone
                     : waiting.is_put ? start(waiting.put, waiting.target.get())
-                                     : start_notice(waiting.notice);
+                                     : start_notification(waiting.notification);
       if (status == Errc::would_block) break;
       if (status != Errc::ok && waiting.is_put) state_->end({waiting.put.token, status});
     }
@@ -151,23 +151,23 @@ class FaultyLink final : public Link {
     bool is_put = false;
     Put put;
     std::shared_ptr<Target> target;
-    std::vector<std::byte> notice;
+    std::vector<std::byte> notification;
   };
 
   bool is_down() const { return !state_->inner || state_->down.contains(inner_->id()); }
 
-  bool refuse() {
+  bool reject() {
     // While earlier puts wait, later ones are refused too, so that resume() keeps the order of each link.
     const bool full = waiting_.size() >= limit_ || (!state_->silent && !waiting_.empty());
-    if (!full && !state_->chance(state_->options.refuse)) return false;
-    if (!full) ++state_->counts.refused;
-    state_->refused = true;
+    if (!full && !state_->chance(state_->options.reject)) return false;
+    if (!full) ++state_->counts.rejected;
+    state_->rejected = true;
     return true;
   }
 
   Errc wait(const Put& put, const FaultyTarget* target, bool is_put = true) {
     waiting_.push_back(
-        {is_put, put, target ? target->inner : nullptr, {put.notice.begin(), put.notice.end()}});
+        {is_put, put, target ? target->inner : nullptr, {put.notification.begin(), put.notification.end()}});
     return Errc::ok;
   }
 
@@ -177,30 +177,30 @@ class FaultyLink final : public Link {
       state_->end({put.token, Errc::ok});
       return Errc::ok;
     }
-    FaultyFabric::State::UnderWay under_way{put.token, inner_->id(), false};
+    FaultyFabric::State::InFlight in_flight{put.token, inner_->id(), false};
     if (put.size > 0 && state_->chance(state_->options.cut_put)) {
-      under_way.cut = true;
+      in_flight.cut = true;
       put.size = state_->random.below(put.size);
-      put.notice = std::as_bytes(std::span(kCutMarker.data(), kCutMarker.size()));
+      put.notification = std::as_bytes(std::span(kCutMarker.data(), kCutMarker.size()));
     }
     put.token = state_->next_token++;
     put.target = target;
     const Errc status = inner_->put(put);
     if (status != Errc::ok) return status;
-    state_->under_way.emplace(put.token, under_way);
-    if (under_way.cut) {
+    state_->in_flight.emplace(put.token, in_flight);
+    if (in_flight.cut) {
       ++state_->counts.cut;
       state_->break_link(inner_->id());
     }
     return Errc::ok;
   }
 
-  Errc start_notice(std::span<const std::byte> notice) {
-    if (state_->chance(state_->options.drop_notice)) {
+  Errc start_notification(std::span<const std::byte> notification) {
+    if (state_->chance(state_->options.drop_notification)) {
       ++state_->counts.dropped;
       return Errc::ok;
     }
-    return inner_->notify(notice);
+    return inner_->notify(notification);
   }
 
   std::shared_ptr<FaultyFabric::State> state_;
@@ -235,7 +235,7 @@ std::string FaultyFabric::description() const { return "faults over " + state_->
 FabricLimits FaultyFabric::limits() const {
   FabricLimits limits = state_->inner->limits();
   const FaultOptions& options = state_->options;
-  if (options.drop_put > 0 || options.drop_notice > 0 || options.duplicate_notice > 0)
+  if (options.drop_put > 0 || options.drop_notification > 0 || options.duplicate_notification > 0)
     limits.reliable = false;
   return limits;
 }
@@ -262,33 +262,33 @@ void FaultyFabric::poll(FabricEvents* events) {
   State& state = *state_;
   state.raw.clear();
   state.inner->poll(&state.raw);
-  state.refused = false;
+  state.rejected = false;
 
   // New events are queued behind the delayed ones.
   for (const Ended& ended : state.raw.ended) {
-    const auto found = state.under_way.find(ended.token);
-    GOSSAMER_CHECK(found != state.under_way.end(), "the inner fabric ended a put that was never started");
+    const auto found = state.in_flight.find(ended.token);
+    GOSSAMER_CHECK(found != state.in_flight.end(), "the inner fabric ended a put that was never started");
     state.end({found->second.token, found->second.cut ? Errc::peer_gone : ended.status});
-    state.under_way.erase(found);
+    state.in_flight.erase(found);
   }
-  for (const Notice& notice : state.raw.notices) {
-    if (is_cut_marker(notice)) continue;
+  for (const Notification& notification : state.raw.notifications) {
+    if (is_cut_marker(notification)) continue;
     unsigned polls = 0;
-    if (state.chance(state.options.delay_notice)) {
+    if (state.chance(state.options.delay_notification)) {
       ++state.counts.delayed;
       polls = state.some_polls();
     }
-    state.notices_late.push_back({polls, notice});
-    if (state.chance(state.options.duplicate_notice)) {
+    state.notifications_late.push_back({polls, notification});
+    if (state.chance(state.options.duplicate_notification)) {
       ++state.counts.duplicated;
-      state.notices_late.push_back({state.some_polls(), notice});
+      state.notifications_late.push_back({state.some_polls(), notification});
     }
   }
   for (const std::uint32_t link : state.raw.down) state.break_link(link);
   if (state.silent) return;
 
   for (const auto& [id, link] : state.links) link->release();
-  const std::size_t first = events->notices.size();
+  const std::size_t first = events->notifications.size();
   const auto hand_out = [](auto& late, auto& to) {
     std::erase_if(late, [&](auto& one) {
       if (one.polls > 0) {
@@ -300,10 +300,10 @@ void FaultyFabric::poll(FabricEvents* events) {
     });
   };
   hand_out(state.ended_late, events->ended);
-  hand_out(state.notices_late, events->notices);
-  if (events->notices.size() - first > 1 && state.chance(state.options.reorder)) {
+  hand_out(state.notifications_late, events->notifications);
+  if (events->notifications.size() - first > 1 && state.chance(state.options.reorder)) {
     ++state.counts.reordered;
-    std::span<Notice> batch(events->notices.data() + first, events->notices.size() - first);
+    std::span<Notification> batch(events->notifications.data() + first, events->notifications.size() - first);
     state.random.shuffle(batch);
   }
   events->down.insert(events->down.end(), state.down_events.begin(), state.down_events.end());
@@ -316,7 +316,7 @@ bool FaultyFabric::arm() {
   State& state = *state_;
   if (!state.silent) {
     // Delays are counted in polls, so the caller must keep polling.
-    if (state.refused || !state.ended_late.empty() || !state.notices_late.empty() ||
+    if (state.rejected || !state.ended_late.empty() || !state.notifications_late.empty() ||
         !state.down_events.empty())
       return false;
     for (const auto& [id, link] : state.links)

@@ -21,9 +21,9 @@ struct FaultOptions {
   std::uint64_t seed = 1;
 
   // Faults that a reliable fabric may have.
-  double refuse = 0;        // put() and notify() return would_block although there is room
+  double reject = 0;        // put() and notify() return would_block although there is room
   double delay_ended = 0;   // an Ended is returned some polls late
-  double delay_notice = 0;  // a notice is returned some polls late, after newer ones
+  double delay_notification = 0;  // a notice is returned some polls late, after newer ones
   unsigned delay_polls_max = 8;
   double reorder = 0;  // the notices of one poll are returned in random order
   // A put breaks off: only its first bytes arrive, no notice comes, the put ends with peer_gone, and its link
@@ -32,13 +32,13 @@ struct FaultOptions {
 
   // Faults that only an unreliable fabric may have. With any of them, limits().reliable is false.
   double drop_put = 0;          // neither bytes nor notice arrive, although the put ends with ok
-  double drop_notice = 0;       // a bare notice is lost
-  double duplicate_notice = 0;  // a notice is returned twice, the second time some polls later
+  double drop_notification = 0;       // a bare notice is lost
+  double duplicate_notification = 0;  // a notice is returned twice, the second time some polls later
 };
 
 // How often each fault occurred, so that a test can check that it met the fault.
 struct FaultCounts {
-  std::uint64_t refused = 0;
+  std::uint64_t rejected = 0;
   std::uint64_t delayed = 0;
   std::uint64_t reordered = 0;
   std::uint64_t cut = 0;

@@ -39,7 +39,7 @@ struct Pair {
                       .size = kSlotSize,
                       .target = target.get(),
                       .target_offset = at,
-                      .notice = as_notice(number),
+                      .notification = as_notification(number),
                       .token = number});
   }
   bool landed(std::uint64_t number) const {
@@ -52,9 +52,9 @@ struct Pair {
       to.poll();
     }
   }
-  std::map<std::uint64_t, int> notices() const {
+  std::map<std::uint64_t, int> notifications() const {
     std::map<std::uint64_t, int> times;
-    for (const Notice& notice : to.events.notices) ++times[from_notice<std::uint64_t>(notice)];
+    for (const Notification& notification : to.events.notifications) ++times[from_notification<std::uint64_t>(notification)];
     return times;
   }
 
@@ -67,25 +67,25 @@ struct Pair {
   std::unique_ptr<Target> target;
 };
 
-TEST(Faulty, ARefusedPutStartsNothingAndMayBeRepeated) {
-  Pair pair({.refuse = 0.5});
+TEST(Faulty, ARejectedPutStartsNothingAndMayBeRepeated) {
+  Pair pair({.reject = 0.5});
   EXPECT_TRUE(pair.sender->limits().reliable);
-  int refused = 0;
+  int rejected = 0;
   for (std::uint64_t i = 0; i < 40; ++i) {
     while (pair.put(i) == Errc::would_block) {
-      ++refused;
+      ++rejected;
       EXPECT_FALSE(pair.sender->arm()) << "a sender whose put was refused must not sleep";
     }
     pair.settle();
   }
-  EXPECT_GT(refused, 10);
-  EXPECT_EQ(pair.sender->counts().refused, static_cast<std::uint64_t>(refused));
+  EXPECT_GT(rejected, 10);
+  EXPECT_EQ(pair.sender->counts().rejected, static_cast<std::uint64_t>(rejected));
   EXPECT_EQ(pair.from.events.ended.size(), 40u);
-  EXPECT_EQ(pair.to.events.notices.size(), 40u);
+  EXPECT_EQ(pair.to.events.notifications.size(), 40u);
 }
 
-TEST(Faulty, DelayedAndShuffledNoticesArriveAfterTheirBytes) {
-  Pair pair({.delay_ended = 0.5}, {.delay_notice = 0.5, .reorder = 0.5});
+TEST(Faulty, DelayedAndShuffledNotificationsArriveAfterTheirBytes) {
+  Pair pair({.delay_ended = 0.5}, {.delay_notification = 0.5, .reorder = 0.5});
   EXPECT_TRUE(pair.receiver->limits().reliable);
   for (std::uint64_t i = 0; i < 60; ++i) {
     ASSERT_EQ(pair.put(i), Errc::ok);
@@ -94,10 +94,10 @@ TEST(Faulty, DelayedAndShuffledNoticesArriveAfterTheirBytes) {
   }
   pair.settle();
   std::vector<std::uint64_t> order;
-  for (const Notice& notice : pair.to.events.notices) order.push_back(from_notice<std::uint64_t>(notice));
+  for (const Notification& notification : pair.to.events.notifications) order.push_back(from_notification<std::uint64_t>(notification));
   EXPECT_EQ(order.size(), 60u);
   EXPECT_FALSE(std::is_sorted(order.begin(), order.end()));
-  for (const auto& [number, times] : pair.notices()) {
+  for (const auto& [number, times] : pair.notifications()) {
     EXPECT_EQ(times, 1);
     EXPECT_TRUE(pair.landed(number));
   }
@@ -114,29 +114,29 @@ TEST(Faulty, DroppedPutsWriteNothingAndStillEnd) {
     ASSERT_EQ(pair.put(i), Errc::ok);
     pair.settle();
   }
-  const auto notices = pair.notices();
+  const auto notifications = pair.notifications();
   EXPECT_GT(pair.sender->counts().dropped, 10u);
-  EXPECT_EQ(notices.size() + pair.sender->counts().dropped, 60u);
-  for (std::uint64_t i = 0; i < 60; ++i) EXPECT_EQ(pair.landed(i), notices.contains(i)) << i;
+  EXPECT_EQ(notifications.size() + pair.sender->counts().dropped, 60u);
+  for (std::uint64_t i = 0; i < 60; ++i) EXPECT_EQ(pair.landed(i), notifications.contains(i)) << i;
   EXPECT_EQ(pair.from.events.ended.size(), 60u);
 }
 
-TEST(Faulty, DuplicatedNoticesArriveExactlyTwice) {
-  Pair pair({}, {.duplicate_notice = 0.5});
+TEST(Faulty, DuplicatedNotificationsArriveExactlyTwice) {
+  Pair pair({}, {.duplicate_notification = 0.5});
   EXPECT_FALSE(pair.receiver->limits().reliable);
-  for (std::uint64_t i = 0; i < 40; ++i) ASSERT_EQ(pair.link->notify(as_notice(i)), Errc::ok);
+  for (std::uint64_t i = 0; i < 40; ++i) ASSERT_EQ(pair.link->notify(as_notification(i)), Errc::ok);
   pair.settle();
   std::uint64_t twice = 0;
-  for (const auto& [number, times] : pair.notices()) {
+  for (const auto& [number, times] : pair.notifications()) {
     EXPECT_TRUE(times == 1 || times == 2);
     twice += times == 2 ? 1 : 0;
   }
-  EXPECT_EQ(pair.notices().size(), 40u);
+  EXPECT_EQ(pair.notifications().size(), 40u);
   EXPECT_EQ(twice, pair.receiver->counts().duplicated);
   EXPECT_GT(twice, 5u);
 }
 
-TEST(Faulty, ACutPutArrivesInPartWithoutNoticeAndBreaksTheLink) {
+TEST(Faulty, ACutPutArrivesInPartWithoutNotificationAndBreaksTheLink) {
   Pair pair({.cut_put = 1});
   ASSERT_EQ(pair.put(3), Errc::ok);
   EXPECT_EQ(pair.put(4), Errc::peer_gone);
@@ -145,7 +145,7 @@ TEST(Faulty, ACutPutArrivesInPartWithoutNoticeAndBreaksTheLink) {
   EXPECT_EQ(pair.from.events.ended[0].status, Errc::peer_gone);
   EXPECT_EQ(pair.from.events.ended[0].token, 3u);
   EXPECT_EQ(pair.from.events.down, std::vector{pair.link->id()});
-  EXPECT_TRUE(pair.to.events.notices.empty());
+  EXPECT_TRUE(pair.to.events.notifications.empty());
   const auto slot = pair.sink->memory().bytes().subspan(3 * kSlotSize, kSlotSize);
   const std::size_t landed = first_difference(slot, 3);
   EXPECT_LT(landed, kSlotSize);
@@ -153,7 +153,7 @@ TEST(Faulty, ACutPutArrivesInPartWithoutNoticeAndBreaksTheLink) {
                           [](std::byte b) { return b == std::byte{0}; }));
 }
 
-TEST(Faulty, ALinkTakenDownIsReportedOnceAndRefusesPuts) {
+TEST(Faulty, ALinkTakenDownIsReportedOnceAndRejectsPuts) {
   Pair pair({});
   pair.sender->take_down(pair.link->id());
   EXPECT_FALSE(pair.sender->arm());
@@ -174,15 +174,15 @@ TEST(Faulty, SilenceDelaysBothDirectionsAndLosesNothing) {
   while (taken < kSlots && pair.put(taken) == Errc::ok) ++taken;
   EXPECT_EQ(taken, pair.sender->limits().puts_in_flight_max);
   EXPECT_EQ(pair.link->notify({}), Errc::would_block) << "the queue is bounded during silence, too";
-  ASSERT_EQ(back->notify(as_notice(std::uint64_t{7})), Errc::ok);
+  ASSERT_EQ(back->notify(as_notification(std::uint64_t{7})), Errc::ok);
   pair.settle();
   EXPECT_TRUE(pair.from.events.empty());
   EXPECT_TRUE(pair.to.events.empty());
   pair.sender->resume();
   pair.settle();
-  EXPECT_EQ(pair.from.events.notices.size(), 1u);
+  EXPECT_EQ(pair.from.events.notifications.size(), 1u);
   EXPECT_EQ(pair.from.events.ended.size(), taken);
-  EXPECT_EQ(pair.notices().size(), taken);
+  EXPECT_EQ(pair.notifications().size(), taken);
   for (std::uint64_t i = 0; i < taken; ++i) EXPECT_TRUE(pair.landed(i));
 }
 
@@ -196,13 +196,13 @@ TEST(Faulty, PutsThatWaitInSilenceEndWhenTheirLinkIsDestroyed) {
   pair.settle();
   ASSERT_EQ(pair.from.events.ended.size(), 1u);
   EXPECT_EQ(pair.from.events.ended[0].status, Errc::peer_gone);
-  EXPECT_TRUE(pair.to.events.notices.empty());
+  EXPECT_TRUE(pair.to.events.notifications.empty());
 }
 
 TEST(Faulty, ASeedRepeatsEveryFault) {
   const auto run = [](std::uint64_t seed) {
-    Pair pair({.seed = seed, .refuse = 0.2, .delay_ended = 0.3, .drop_put = 0.2},
-              {.seed = seed + 1, .delay_notice = 0.3, .reorder = 0.3, .duplicate_notice = 0.2});
+    Pair pair({.seed = seed, .reject = 0.2, .delay_ended = 0.3, .drop_put = 0.2},
+              {.seed = seed + 1, .delay_notification = 0.3, .reorder = 0.3, .duplicate_notification = 0.2});
     std::vector<std::uint64_t> story;
     for (std::uint64_t i = 0; i < 60; ++i) {
       story.push_back(static_cast<std::uint64_t>(pair.put(i)));
@@ -210,7 +210,7 @@ TEST(Faulty, ASeedRepeatsEveryFault) {
       pair.to.poll();
     }
     pair.settle();
-    for (const Notice& notice : pair.to.events.notices) story.push_back(from_notice<std::uint64_t>(notice));
+    for (const Notification& notification : pair.to.events.notifications) story.push_back(from_notification<std::uint64_t>(notification));
     for (const Ended& ended : pair.from.events.ended) story.push_back(ended.token);
     return story;
   };

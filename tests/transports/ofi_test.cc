@@ -49,8 +49,8 @@ TEST(OfiShm, StartsAfterAKilledProcessWithTheSameId) {
     Side a{std::move(*second), {}}, b{std::move(*third), {}};
     auto link = a.fabric->connect(b.fabric->address());
     ASSERT_TRUE(link) << link.error().message;
-    ASSERT_EQ((*link)->notify(as_notice(7)), Errc::ok);
-    EXPECT_TRUE(wait_until({&a, &b}, [&] { return b.events.notices.size() == 1; }));
+    ASSERT_EQ((*link)->notify(as_notification(7)), Errc::ok);
+    EXPECT_TRUE(wait_until({&a, &b}, [&] { return b.events.notifications.size() == 1; }));
   }
   EXPECT_EQ(own_segments().size(), 1u) << "an endpoint that is closed leaves no file";
 }

@@ -24,30 +24,30 @@ class Ring : public ::testing::Test {
     EXPECT_TRUE(memory) << memory.error().message;
     memory_ = std::move(*memory);
     writer_ = std::make_unique<ring::Writer>(
-        memory_.bytes(), ring::Introduction{.from = 2, .to = 1, .process = {}, .bell = {}});
+        memory_.bytes(), ring::RingHeader{.from = 2, .to = 1, .process = {}, .bell = {}});
     reader_ = std::make_unique<ring::Reader>(memory_.bytes());
   }
 
   ring::Layout& layout() { return *reinterpret_cast<ring::Layout*>(memory_.bytes().data()); }
 
-  static std::size_t notice_size(std::uint64_t number) { return number * 2654435761u % (kNoticeSizeMax + 1); }
+  static std::size_t notification_size(std::uint64_t number) { return number * 2654435761u % (kNotificationSizeMax + 1); }
   static std::size_t body_size(std::uint64_t number) {
-    return number * 40503u % (ring::kBytesMax - notice_size(number) + 1);
+    return number * 40503u % (ring::kBytesMax - notification_size(number) + 1);
   }
 
   // Writes message `number`; its sizes and bytes are derived from the number.
   static Errc write(ring::Writer& writer, std::uint64_t number) {
     if (const Errc status = writer.room(); status != Errc::ok) return status;
     std::array<std::byte, ring::kBytesMax> bytes;
-    const std::size_t notice = notice_size(number), body = body_size(number);
-    fill(std::span(bytes).first(notice + body), number);
+    const std::size_t notification = notification_size(number), body = body_size(number);
+    fill(std::span(bytes).first(notification + body), number);
     writer.write({.kind = wire::Kind::put,
-                  .notice_size = static_cast<std::uint16_t>(notice),
+                  .notification_size = static_cast<std::uint16_t>(notification),
                   .body_size = static_cast<std::uint32_t>(body),
                   .region = number,
                   .offset = ~number,
                   .size = number + 1},
-                 std::span(bytes).first(notice), std::span(bytes).subspan(notice, body));
+                 std::span(bytes).first(notification), std::span(bytes).subspan(notification, body));
     return Errc::ok;
   }
 
@@ -55,10 +55,10 @@ class Ring : public ::testing::Test {
     ring::Message message;
     std::span<const std::byte> bytes;
     if (const Errc status = reader.look(&message, &bytes); status != Errc::ok) return status;
-    const bool good = message.kind == wire::Kind::put && message.notice_size == notice_size(number) &&
+    const bool good = message.kind == wire::Kind::put && message.notification_size == notification_size(number) &&
                       message.body_size == body_size(number) && message.region == number &&
                       message.offset == ~number && message.size == number + 1 &&
-                      first_difference(bytes, number) == notice_size(number) + body_size(number);
+                      first_difference(bytes, number) == notification_size(number) + body_size(number);
     reader.done();
     return good ? Errc::ok : Errc::internal;
   }
@@ -86,7 +86,7 @@ TEST_F(Ring, ReturnsMessagesInOrderOverManyLaps) {
   }
 }
 
-TEST_F(Ring, RefusesMessagesWhileItIsFullAndAsksTheReaderToRing) {
+TEST_F(Ring, RejectsMessagesWhileItIsFullAndAsksTheReaderToRing) {
   std::uint64_t written = 0;
   while (write(*writer_, written) == Errc::ok) ++written;
   EXPECT_EQ(written, ring::kSlots);
@@ -103,7 +103,7 @@ TEST_F(Ring, RefusesMessagesWhileItIsFullAndAsksTheReaderToRing) {
 TEST_F(Ring, AnUnfinishedMessageIsNeverRead) {
   for (std::uint64_t number = 0; number < 2 * ring::kSlots; ++number) {
     ring::Slot& next = layout().slots[number % ring::kSlots];
-    next.message = {.notice_size = 1, .body_size = 2, .region = 3, .offset = 4, .size = 5};
+    next.message = {.notification_size = 1, .body_size = 2, .region = 3, .offset = 4, .size = 5};
     std::ranges::fill(next.bytes, std::byte{0xff});
     ASSERT_FALSE(reader_->pending());
     ASSERT_EQ(read(*reader_, number), Errc::would_block);
@@ -131,20 +131,20 @@ TEST_F(Ring, AnUnexpectedSequenceIsCorrupt) {
 }
 
 TEST_F(Ring, InvalidSizesAreCorrupt) {
-  const auto look = [&](std::uint16_t notice, std::uint32_t body) {
-    layout().slots[0].message = {.notice_size = notice, .body_size = body};
+  const auto look = [&](std::uint16_t notification, std::uint32_t body) {
+    layout().slots[0].message = {.notification_size = notification, .body_size = body};
     layout().slots[0].sequence = 1;
     ring::Message message;
     std::span<const std::byte> bytes;
     const Errc status = reader_->look(&message, &bytes);
     if (status == Errc::ok) {
-      EXPECT_EQ(bytes.size(), std::size_t{notice} + body);
+      EXPECT_EQ(bytes.size(), std::size_t{notification} + body);
     }
     return status;
   };
-  EXPECT_EQ(look(kNoticeSizeMax, ring::kBytesMax - kNoticeSizeMax), Errc::ok);
+  EXPECT_EQ(look(kNotificationSizeMax, ring::kBytesMax - kNotificationSizeMax), Errc::ok);
   EXPECT_EQ(look(0, ring::kBytesMax), Errc::ok);
-  EXPECT_EQ(look(kNoticeSizeMax + 1, 0), Errc::corrupt);
+  EXPECT_EQ(look(kNotificationSizeMax + 1, 0), Errc::corrupt);
   EXPECT_EQ(look(0xffff, 0), Errc::corrupt);
   EXPECT_EQ(look(0, ring::kBytesMax + 1), Errc::corrupt);
   EXPECT_EQ(look(1, ring::kBytesMax), Errc::corrupt);
@@ -275,7 +275,7 @@ TEST_F(Ring, FillsUpAfterItsReaderWasKilled) {
   }
   ASSERT_GT(child, 0);
   std::uint64_t number = 0;
-  const auto deadline = std::chrono::steady_clock::now() + kPatience;
+  const auto deadline = std::chrono::steady_clock::now() + kTimeout;
   while (number < 5000 && std::chrono::steady_clock::now() < deadline)
     if (write(*writer_, number) == Errc::ok) ++number;
   EXPECT_EQ(number, 5000u);

@@ -28,7 +28,7 @@ SharedMemory create(std::size_t size = kSize) {
   return memory ? std::move(*memory) : SharedMemory();
 }
 
-Errc refused(const SharedHandle& handle) {
+Errc rejected(const SharedHandle& handle) {
   const auto opened = SharedMemory::open(handle);
   EXPECT_FALSE(opened);
   if (opened) return Errc::ok;
@@ -90,13 +90,13 @@ TEST(SharedMemory, UnsharedMemoryIsZeroedAndHasNoHandle) {
   EXPECT_TRUE(std::ranges::all_of(bytes, [](std::byte byte) { return byte == std::byte{0}; }));
   bytes.back() = std::byte{7};
   EXPECT_EQ(memory->handle().size, 0u);
-  EXPECT_EQ(refused(memory->handle()), Errc::corrupt);
+  EXPECT_EQ(rejected(memory->handle()), Errc::corrupt);
   const SharedMemory moved = std::move(*memory);
   EXPECT_TRUE(memory->bytes().empty());
   EXPECT_EQ(moved.bytes().back(), std::byte{7});
 }
 
-TEST(SharedMemory, TooMuchUnsharedMemoryIsRefusedWithTheReason) {
+TEST(SharedMemory, TooMuchUnsharedMemoryIsRejectedWithTheReason) {
   EXPECT_EQ(SharedMemory::create_unshared(0).error().code, Errc::invalid_argument);
   const auto memory = SharedMemory::create_unshared(std::size_t{1} << 62);
   ASSERT_FALSE(memory);
@@ -131,15 +131,15 @@ TEST(SharedMemory, StaysValidWhenItsOwnerDies) {
 TEST(SharedMemory, OfADeadProcessCannotBeOpened) {
   Owner owner;
   owner.kill();
-  EXPECT_EQ(refused(owner.handle), Errc::peer_gone);
+  EXPECT_EQ(rejected(owner.handle), Errc::peer_gone);
 }
 
 TEST(SharedMemory, CannotBeOpenedOnceClosedEvenIfItsDescriptorIsReused) {
   const SharedHandle handle = create().handle();
-  EXPECT_EQ(refused(handle), Errc::peer_gone);
+  EXPECT_EQ(rejected(handle), Errc::peer_gone);
   const SharedMemory other = create();  // reuses the descriptor
   ASSERT_EQ(other.handle().descriptor, handle.descriptor);
-  EXPECT_EQ(refused(handle), Errc::corrupt);
+  EXPECT_EQ(rejected(handle), Errc::corrupt);
 }
 
 TEST(SharedMemory, IsNotOpenedWithAWrongHandle) {
@@ -148,42 +148,42 @@ TEST(SharedMemory, IsNotOpenedWithAWrongHandle) {
                                    std::uint64_t{1} << 40, std::numeric_limits<std::uint64_t>::max()}) {
     SharedHandle lie = memory.handle();
     lie.size = size;
-    EXPECT_EQ(refused(lie), Errc::corrupt) << size;
+    EXPECT_EQ(rejected(lie), Errc::corrupt) << size;
   }
   SharedHandle lie = memory.handle();
   ++lie.inode;
-  EXPECT_EQ(refused(lie), Errc::corrupt);
+  EXPECT_EQ(rejected(lie), Errc::corrupt);
   lie = memory.handle();
   ++lie.device;
-  EXPECT_EQ(refused(lie), Errc::corrupt);
+  EXPECT_EQ(rejected(lie), Errc::corrupt);
   lie = memory.handle();
   lie.process = std::numeric_limits<std::uint64_t>::max();
-  EXPECT_EQ(refused(lie), Errc::peer_gone);
+  EXPECT_EQ(rejected(lie), Errc::peer_gone);
   lie = memory.handle();
   lie.descriptor = std::numeric_limits<std::uint64_t>::max();
-  EXPECT_EQ(refused(lie), Errc::peer_gone);
+  EXPECT_EQ(rejected(lie), Errc::peer_gone);
 }
 
-TEST(SharedMemory, AFileThatMayShrinkIsRefused) {
+TEST(SharedMemory, AFileThatMayShrinkIsRejected) {
   const int file = ::memfd_create("shrinks", MFD_CLOEXEC | MFD_ALLOW_SEALING);
   ASSERT_EQ(::ftruncate(file, kSize), 0);
-  EXPECT_EQ(refused(handle_of(file)), Errc::corrupt);
+  EXPECT_EQ(rejected(handle_of(file)), Errc::corrupt);
   ::close(file);
   const SharedMemory sealed = create();
   EXPECT_NE(::ftruncate(static_cast<int>(sealed.handle().descriptor), 1), 0);
 }
 
-TEST(SharedMemory, OtherFilesAreRefusedWithoutOpeningThem) {
+TEST(SharedMemory, OtherFilesAreRejectedWithoutOpeningThem) {
   int ends[2];
   ASSERT_EQ(::pipe2(ends, O_CLOEXEC), 0);
   SharedHandle handle = handle_of(ends[1]);
   handle.size = 1;
-  EXPECT_EQ(refused(handle), Errc::corrupt);
+  EXPECT_EQ(rejected(handle), Errc::corrupt);
   ::close(ends[0]);
   ::close(ends[1]);
   const int file = ::open("/proc/self/exe", O_RDONLY | O_CLOEXEC);
   ASSERT_GE(file, 0);
-  EXPECT_NE(refused(handle_of(file)), Errc::ok);
+  EXPECT_NE(rejected(handle_of(file)), Errc::ok);
   ::close(file);
 }
 
@@ -215,7 +215,7 @@ TEST(SharedMemory, LeavesNoDescriptorBehind) {
     EXPECT_EQ(descriptors(), before + 1) << "a mapping needs no descriptor";
     SharedHandle lie = memory.handle();
     ++lie.size;
-    (void)refused(lie);
+    (void)rejected(lie);
     SharedMemory moved = create();
     moved = create();
     EXPECT_EQ(moved.bytes().size(), kSize);

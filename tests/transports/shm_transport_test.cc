@@ -20,7 +20,7 @@ namespace {
 
 struct Peer {
   explicit Peer(std::uint64_t nonce) : nonce(nonce) {
-    auto made = Neighbours::make(nonce);
+    auto made = ShmTransport::make(nonce);
     EXPECT_TRUE(made) << made.error().message;
     all = std::move(*made);
   }
@@ -29,19 +29,19 @@ struct Peer {
             .machine = wire::this_machine(),
             .network = 0,
             .process = wire::this_process(),
-            .dialect = "none",
+            .protocol_id = "none",
             .endpoint = "none",
             .neighbours = all->address()};
   }
   void poll() { all->poll(&events); }
 
   std::uint64_t nonce;
-  std::shared_ptr<Neighbours> all;
+  std::shared_ptr<ShmTransport> all;
   FabricEvents events;
 };
 
 bool wait_for(std::vector<Peer*> peers, const std::function<bool()>& done) {
-  const auto deadline = std::chrono::steady_clock::now() + kPatience;
+  const auto deadline = std::chrono::steady_clock::now() + kTimeout;
   while (std::chrono::steady_clock::now() < deadline) {
     for (Peer* peer : peers) peer->poll();
     if (done()) return true;
@@ -56,7 +56,7 @@ class Hostile {
     bell_ = std::move(*Doorbell::make());
     memory_ = std::move(*SharedMemory::create(ring::kSize));
     writer_ =
-        std::make_unique<ring::Writer>(memory_.bytes(), ring::Introduction{.from = nonce,
+        std::make_unique<ring::Writer>(memory_.bytes(), ring::RingHeader{.from = nonce,
                                                                            .to = to != 0 ? to : victim.nonce,
                                                                            .process = wire::this_process(),
                                                                            .bell = bell_.handle()});
@@ -67,11 +67,11 @@ class Hostile {
     reader.array(std::span(&bell, 1));
     SharedHandle handle;
     reader.array(std::span(&handle, 1));
-    reception_ = std::move(*SharedMemory::open(handle));
-    EXPECT_GE(reception_.bytes().size(), sizeof(ReceptionLayout));
+    registry_ = std::move(*SharedMemory::open(handle));
+    EXPECT_GE(registry_.bytes().size(), sizeof(RegistryLayout));
   }
-  bool knock() { return reception().knock(memory_.handle().process, memory_.handle().descriptor); }
-  ReceptionLayout& reception() { return *reinterpret_cast<ReceptionLayout*>(reception_.bytes().data()); }
+  bool knock() { return registry().knock(memory_.handle().process, memory_.handle().descriptor); }
+  RegistryLayout& registry() { return *reinterpret_cast<RegistryLayout*>(registry_.bytes().data()); }
   ring::Layout& layout() { return *reinterpret_cast<ring::Layout*>(memory_.bytes().data()); }
   ring::Writer& writer() { return *writer_; }
   ring::Verdict verdict() { return writer_->verdict(); }
@@ -79,27 +79,27 @@ class Hostile {
 
  private:
   Doorbell bell_;
-  SharedMemory memory_, reception_;
+  SharedMemory memory_, registry_;
   std::unique_ptr<ring::Writer> writer_;
 };
 
-TEST(Neighbours, ConnectWithoutALibraryAndSayGoodbye) {
+TEST(ShmTransport, ConnectWithoutALibraryAndSayGoodbye) {
   Peer a(1), b(2);
   const auto link = a.all->connect(b.address());
   ASSERT_TRUE(link);
   const std::uint64_t word = 42;
-  EXPECT_EQ(a.all->notify(link, as_notice(word)), Errc::ok) << "the receiver does not have to poll first";
-  ASSERT_TRUE(wait_for({&b}, [&] { return !b.events.notices.empty(); }));
-  EXPECT_EQ(from_notice<std::uint64_t>(b.events.notices[0]), word);
+  EXPECT_EQ(a.all->notify(link, as_notification(word)), Errc::ok) << "the receiver does not have to poll first";
+  ASSERT_TRUE(wait_for({&b}, [&] { return !b.events.notifications.empty(); }));
+  EXPECT_EQ(from_notification<std::uint64_t>(b.events.notifications[0]), word);
   b.all->close();
   ASSERT_TRUE(wait_for({&a}, [&] { return !a.events.down.empty(); }));
   EXPECT_EQ(a.events.down, std::vector{link->id});
-  EXPECT_EQ(a.all->notify(link, as_notice(word)), Errc::peer_gone);
+  EXPECT_EQ(a.all->notify(link, as_notification(word)), Errc::peer_gone);
   for (int i = 0; i < 1000; ++i) a.poll();
   EXPECT_EQ(a.events.down.size(), 1u) << "told once";
 }
 
-TEST(Neighbours, ConnectOnlyOnTheSameMachineAndAsTheSameUser) {
+TEST(ShmTransport, ConnectOnlyOnTheSameMachineAndAsTheSameUser) {
   Peer a(1), b(2);
   wire::Address elsewhere = b.address();
   ++elsewhere.machine;
@@ -116,11 +116,11 @@ TEST(Neighbours, ConnectOnlyOnTheSameMachineAndAsTheSameUser) {
   EXPECT_TRUE(a.all->connect(b.address()));
 }
 
-TEST(Neighbours, NoticesOfSixtyNeighboursAllArrive) {
+TEST(ShmTransport, NotificationsOfSixtyNeighboursAllArrive) {
   constexpr std::uint64_t kPeers = 60;
   Peer hub(1);
   std::vector<std::unique_ptr<Peer>> peers;
-  std::vector<std::shared_ptr<Neighbours::LinkState>> links;
+  std::vector<std::shared_ptr<ShmTransport::LinkState>> links;
   for (std::uint64_t i = 0; i < kPeers; ++i) {
     peers.push_back(std::make_unique<Peer>(100 + i));
     links.push_back(peers.back()->all->connect(hub.address()));
@@ -131,17 +131,17 @@ TEST(Neighbours, NoticesOfSixtyNeighboursAllArrive) {
     std::vector<std::uint64_t> speakers;
     for (std::uint64_t i = 0; i < kPeers; ++i)
       if (round == 0 || random() % 9 == 0) speakers.push_back(i);
-    for (const std::uint64_t i : speakers) ASSERT_EQ(peers[i]->all->notify(links[i], as_notice(i)), Errc::ok);
-    ASSERT_TRUE(wait_for({&hub}, [&] { return hub.events.notices.size() == speakers.size(); })) << round;
+    for (const std::uint64_t i : speakers) ASSERT_EQ(peers[i]->all->notify(links[i], as_notification(i)), Errc::ok);
+    ASSERT_TRUE(wait_for({&hub}, [&] { return hub.events.notifications.size() == speakers.size(); })) << round;
     std::vector<std::uint64_t> heard;
-    for (const Notice& notice : hub.events.notices) heard.push_back(from_notice<std::uint64_t>(notice));
+    for (const Notification& notification : hub.events.notifications) heard.push_back(from_notification<std::uint64_t>(notification));
     std::ranges::sort(heard);
     EXPECT_EQ(heard, speakers);
     hub.events.clear();
   }
 }
 
-TEST(Neighbours, NoticesOfADeadNeighbourArriveBeforeItsLinkGoesDown) {
+TEST(ShmTransport, NotificationsOfADeadNeighbourArriveBeforeItsLinkGoesDown) {
   for (int round = 0; round < 10; ++round) {
     Peer me(1);
     int to_child[2], from_child[2];
@@ -158,7 +158,7 @@ TEST(Neighbours, NoticesOfADeadNeighbourArriveBeforeItsLinkGoesDown) {
       std::string go;
       if (!read_message(to_child[0], &go)) ::_exit(2);
       for (std::uint64_t number = 0; number < 100; ++number)
-        if (other.all->notify(link, as_notice(number)) != Errc::ok) ::_exit(3);
+        if (other.all->notify(link, as_notification(number)) != Errc::ok) ::_exit(3);
       write_message(from_child[1], "said");
       for (;;) ::pause();
     }
@@ -173,46 +173,46 @@ TEST(Neighbours, NoticesOfADeadNeighbourArriveBeforeItsLinkGoesDown) {
     ::kill(child, SIGKILL);
     ::waitpid(child, nullptr, 0);
     (void)me.all->arm();  // the next poll checks all neighbours, also the dead one
-    std::size_t notices_before_down = 0;
+    std::size_t notifications_before_down = 0;
     ASSERT_TRUE(wait_for({&me}, [&] {
-      if (me.events.down.empty()) notices_before_down = me.events.notices.size();
+      if (me.events.down.empty()) notifications_before_down = me.events.notifications.size();
       return !me.events.down.empty();
     }));
-    EXPECT_EQ(me.events.notices.size(), 100u) << notices_before_down << " came in polls before it";
-    for (std::uint64_t number = 0; number < me.events.notices.size(); ++number)
-      EXPECT_EQ(from_notice<std::uint64_t>(me.events.notices[number]), number);
+    EXPECT_EQ(me.events.notifications.size(), 100u) << notifications_before_down << " came in polls before it";
+    for (std::uint64_t number = 0; number < me.events.notifications.size(); ++number)
+      EXPECT_EQ(from_notification<std::uint64_t>(me.events.notifications[number]), number);
     EXPECT_EQ(me.events.down, std::vector{link->id});
     for (int i = 0; i < 1000; ++i) me.poll();
     EXPECT_EQ(me.events.down.size(), 1u);
-    EXPECT_EQ(me.events.notices.size(), 100u);
+    EXPECT_EQ(me.events.notifications.size(), 100u);
     for (const int end : {to_child[0], to_child[1], from_child[0], from_child[1]}) ::close(end);
   }
 }
 
-TEST(Neighbours, ASleepingSenderIsWokenWhenAFullRingHasRoom) {
+TEST(ShmTransport, ASleepingSenderIsWokenWhenAFullRingHasRoom) {
   Peer a(1), b(2);
   const auto link = a.all->connect(b.address());
   ASSERT_TRUE(link);
   std::uint64_t sent = 0;
-  while (a.all->notify(link, as_notice(sent)) == Errc::ok) ++sent;
+  while (a.all->notify(link, as_notification(sent)) == Errc::ok) ++sent;
   EXPECT_EQ(sent, ring::kSlots);
   ASSERT_TRUE(wait_for({&a}, [&] { return a.all->arm(); }));
   pollfd descriptor{a.all->fd(), POLLIN, 0};
   EXPECT_EQ(::poll(&descriptor, 1, 20), 0) << "nothing has changed yet";
   b.poll();
-  EXPECT_EQ(b.events.notices.size(), sent);
-  EXPECT_EQ(::poll(&descriptor, 1, static_cast<int>(std::chrono::milliseconds(kPatience).count())), 1);
+  EXPECT_EQ(b.events.notifications.size(), sent);
+  EXPECT_EQ(::poll(&descriptor, 1, static_cast<int>(std::chrono::milliseconds(kTimeout).count())), 1);
   a.poll();
-  EXPECT_EQ(a.all->notify(link, as_notice(sent)), Errc::ok);
+  EXPECT_EQ(a.all->notify(link, as_notification(sent)), Errc::ok);
 
   // If the ring gets room after would_block but before arm(), arm() notices it.
-  while (a.all->notify(link, as_notice(sent)) == Errc::ok) ++sent;
+  while (a.all->notify(link, as_notification(sent)) == Errc::ok) ++sent;
   b.poll();
   a.poll();
   EXPECT_FALSE(a.all->arm());
 }
 
-TEST(Neighbours, PutsArriveNoLaterThanTheirNotice) {
+TEST(ShmTransport, PutsArriveNoLaterThanTheirNotification) {
   Peer a(1), b(2);
   const auto link = a.all->connect(b.address());
   ASSERT_TRUE(link);
@@ -224,12 +224,12 @@ TEST(Neighbours, PutsArriveNoLaterThanTheirNotice) {
   for (const std::size_t size :
        {std::size_t{0}, std::size_t{1}, ring::kBytesMax - 8, ring::kBytesMax - 7, from.size() - 1}) {
     std::ranges::fill(to, std::byte{0});
-    ASSERT_EQ(a.all->put(link, {.size = size, .notice = as_notice(label), .token = ++token}, from.data(),
+    ASSERT_EQ(a.all->put(link, {.size = size, .notification = as_notification(label), .token = ++token}, from.data(),
                          nullptr, 9, to),
               Errc::ok);
-    ASSERT_TRUE(wait_for({&a, &b}, [&] { return !b.events.notices.empty() && !a.events.ended.empty(); }))
+    ASSERT_TRUE(wait_for({&a, &b}, [&] { return !b.events.notifications.empty() && !a.events.ended.empty(); }))
         << size;
-    EXPECT_EQ(from_notice<std::uint64_t>(b.events.notices[0]), label);
+    EXPECT_EQ(from_notification<std::uint64_t>(b.events.notifications[0]), label);
     EXPECT_EQ(a.events.ended[0].token, token);
     EXPECT_EQ(a.events.ended[0].status, Errc::ok);
     EXPECT_EQ(first_difference(std::span(to).first(size), 5), size);
@@ -240,27 +240,27 @@ TEST(Neighbours, PutsArriveNoLaterThanTheirNotice) {
   EXPECT_EQ(a.all->traffic().bytes_sent, b.all->traffic().bytes_received);
 }
 
-TEST(Neighbours, ACorruptRingBreaksOnlyItsOwnLink) {
+TEST(ShmTransport, ACorruptRingBreaksOnlyItsOwnLink) {
   Peer victim(1), friendly(2);
   const auto link = friendly.all->connect(victim.address());
   ASSERT_TRUE(link);
   Hostile liar(victim);
   ASSERT_TRUE(liar.knock());
   const std::uint64_t word = 1;
-  liar.writer().write({.notice_size = 8}, as_notice(word), {});
+  liar.writer().write({.notification_size = 8}, as_notification(word), {});
   victim.poll();
-  EXPECT_EQ(victim.events.notices.size(), 1u) << "the ring is still valid";
+  EXPECT_EQ(victim.events.notifications.size(), 1u) << "the ring is still valid";
   EXPECT_EQ(liar.verdict(), ring::Verdict::taken);
   liar.layout().slots[1].sequence = 12345;
   ASSERT_TRUE(wait_for({&victim}, [&] { return liar.verdict() == ring::Verdict::corrupt; }));
   liar.layout().slots[1].sequence = 2;  // correct again, but too late
   for (int i = 0; i < 100; ++i) victim.poll();
-  EXPECT_EQ(victim.events.notices.size(), 1u);
-  ASSERT_EQ(friendly.all->notify(link, as_notice(word)), Errc::ok);
-  EXPECT_TRUE(wait_for({&victim}, [&] { return victim.events.notices.size() == 2; }));
+  EXPECT_EQ(victim.events.notifications.size(), 1u);
+  ASSERT_EQ(friendly.all->notify(link, as_notification(word)), Errc::ok);
+  EXPECT_TRUE(wait_for({&victim}, [&] { return victim.events.notifications.size() == 2; }));
 }
 
-TEST(Neighbours, AMessageOutsideARegionIsRefused) {
+TEST(ShmTransport, AMessageOutsideARegionIsRejected) {
   using wire::Kind;
   for (const ring::Message lie :
        {ring::Message{.kind = Kind::put, .body_size = 8, .region = 4, .offset = 0, .size = 8},
@@ -270,7 +270,7 @@ TEST(Neighbours, AMessageOutsideARegionIsRefused) {
         ring::Message{.kind = Kind::part, .body_size = 101, .region = 5, .offset = 0, .size = 101},
         ring::Message{.kind = Kind::landed, .region = 5, .offset = 100, .size = 1},
         ring::Message{.kind = Kind::landed, .body_size = 1, .region = 5, .offset = 0, .size = 1},
-        ring::Message{.kind = Kind::notice, .body_size = 8}, ring::Message{.kind = Kind::hello},
+        ring::Message{.kind = Kind::notification, .body_size = 8}, ring::Message{.kind = Kind::hello},
         ring::Message{.kind = static_cast<Kind>(999)}}) {
     Peer victim(1);
     std::vector<std::byte> memory(100);
@@ -280,14 +280,14 @@ TEST(Neighbours, AMessageOutsideARegionIsRefused) {
     std::vector<std::byte> body(lie.body_size, std::byte{0xee});
     liar.writer().write(lie, {}, body);
     victim.poll();
-    EXPECT_EQ(liar.verdict(), ring::Verdict::refused) << static_cast<int>(lie.kind) << " at " << lie.offset;
+    EXPECT_EQ(liar.verdict(), ring::Verdict::rejected) << static_cast<int>(lie.kind) << " at " << lie.offset;
     EXPECT_TRUE(victim.events.empty());
     EXPECT_TRUE(std::ranges::all_of(memory, [](std::byte b) { return b == std::byte{0}; }));
   }
 }
 
 // Writes words into the reception that name no ring, or a ring for another fabric.
-TEST(Neighbours, InvalidAnnouncementsInTheReceptionAreIgnored) {
+TEST(ShmTransport, InvalidAnnouncementsInTheRegistryAreIgnored) {
   Peer victim(1);
   Hostile other(victim, 666, 99);  // a ring for another fabric
   ASSERT_TRUE(other.knock());
@@ -295,8 +295,8 @@ TEST(Neighbours, InvalidAnnouncementsInTheReceptionAreIgnored) {
   const auto me = static_cast<std::uint64_t>(::getpid());
   for (int round = 0; round < 20; ++round) {
     for (std::size_t i = 0; i < 20; ++i)
-      other.reception().places[i] = random() % 2 == 0 ? random() : me << 32 | random() % 40;
-    other.reception().bell = 1;
+      other.registry().places[i] = random() % 2 == 0 ? random() : me << 32 | random() % 40;
+    other.registry().bell = 1;
     victim.poll();
   }
   EXPECT_EQ(other.verdict(), ring::Verdict::none);
@@ -312,21 +312,21 @@ TEST(Neighbours, InvalidAnnouncementsInTheReceptionAreIgnored) {
   EXPECT_EQ(liar.verdict(), ring::Verdict::taken) << "the corrected ring is accepted";
 }
 
-TEST(Neighbours, AReaderWithAnImpossibleCountBreaksItsLink) {
+TEST(ShmTransport, AReaderWithAnImpossibleCountBreaksItsLink) {
   Peer a(1), b(2);
   const auto link = a.all->connect(b.address());
   ASSERT_TRUE(link);
   std::uint64_t sent = 0;
-  while (a.all->notify(link, as_notice(sent)) == Errc::ok) ++sent;
+  while (a.all->notify(link, as_notification(sent)) == Errc::ok) ++sent;
   reinterpret_cast<ring::Layout*>(link->endpoint->out_memory.bytes().data())->taken = ~std::uint64_t{0};
-  EXPECT_EQ(a.all->notify(link, as_notice(sent)), Errc::peer_gone);
+  EXPECT_EQ(a.all->notify(link, as_notification(sent)), Errc::peer_gone);
   a.poll();
   EXPECT_EQ(a.events.down, std::vector{link->id});
 }
 
 // A thread overwrites the ring while it is read. Not under ThreadSanitizer, because this race is intended.
 #ifndef __SANITIZE_THREAD__
-TEST(Neighbours, ARingThatChangesWhileItIsReadDoesNoHarm) {
+TEST(ShmTransport, ARingThatChangesWhileItIsReadDoesNoHarm) {
   Peer victim(1);
   std::vector<std::byte> memory(1000);
   victim.all->add_region(5, {memory.data(), memory.size(), MemoryKind::host});
@@ -345,17 +345,17 @@ TEST(Neighbours, ARingThatChangesWhileItIsReadDoesNoHarm) {
     });
     for (std::uint64_t i = 0; i < 50; ++i) {
       liar.writer().write({.kind = wire::Kind::put,
-                           .notice_size = 8,
+                           .notification_size = 8,
                            .body_size = 100,
                            .region = 5,
                            .offset = 10 * i,
                            .size = 100},
-                          as_notice(i), std::span(memory).first(100));
+                          as_notification(i), std::span(memory).first(100));
       victim.poll();
     }
     stop = true;
     scribbler.join();
-    for (const Notice& notice : victim.events.notices) EXPECT_LE(notice.size, kNoticeSizeMax);
+    for (const Notification& notification : victim.events.notifications) EXPECT_LE(notification.size, kNotificationSizeMax);
     victim.events.clear();
   }
 }

@@ -39,13 +39,13 @@ struct Pair {
       fill(source->memory().bytes().first(size), ++number);
       ASSERT_EQ(
           link->put(
-              {.source = source.get(), .size = size, .target = target.get(), .notice = as_notice(number)}),
+              {.source = source.get(), .size = size, .target = target.get(), .notification = as_notification(number)}),
           Errc::ok);
       ASSERT_TRUE(
           wait_until({&sender, &receiver},
-                     [&] { return !receiver.events.notices.empty() && !sender.events.ended.empty(); }))
+                     [&] { return !receiver.events.notifications.empty() && !sender.events.ended.empty(); }))
           << size << " bytes did not arrive";
-      EXPECT_EQ(from_notice<std::uint64_t>(receiver.events.notices[0]), number);
+      EXPECT_EQ(from_notification<std::uint64_t>(receiver.events.notifications[0]), number);
       EXPECT_EQ(sender.events.ended[0].status, Errc::ok);
       EXPECT_EQ(first_difference(sink->memory().bytes().first(size), number), size);
       sender.events.clear();
@@ -101,19 +101,19 @@ TEST(Ucx, ManyLargePutsByMessagesOverSharedMemoryAllArrive) {
     ASSERT_EQ(pair.link->put({.source = pair.source.get(),
                               .size = kSize,
                               .target = target.get(),
-                              .notice = as_notice(i),
+                              .notification = as_notification(i),
                               .token = i}),
               Errc::ok);
   EXPECT_EQ(pair.link->put({.source = pair.source.get(), .size = kSize, .target = target.get()}),
             Errc::would_block);
   EXPECT_TRUE(wait_until({&pair.sender, &pair.receiver}, [&] {
-    return pair.receiver.events.notices.size() == puts && pair.sender.events.ended.size() == puts;
+    return pair.receiver.events.notifications.size() == puts && pair.sender.events.ended.size() == puts;
   }));
   EXPECT_EQ(first_difference(pair.sink->memory().bytes(), 1), kSize);
 }
 
 // UCX ignores the transports of a list that it does not find, even if only `self` is left.
-TEST(Ucx, TransportsThatReachNoOtherProcessAreRefused) {
+TEST(Ucx, TransportsThatReachNoOtherProcessAreRejected) {
   const auto fabric = make_ucx({.tls = "tcp,self", .interface = "nosuchdevice0"});
   ASSERT_FALSE(fabric);
   EXPECT_EQ(fabric.error().code, Errc::unsupported);

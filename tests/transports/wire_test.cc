@@ -22,7 +22,7 @@ wire::Address some_address() {
           .machine = 8,
           .network = 0,
           .process = {9, 10},
-          .dialect = "UCX 1.13",
+          .protocol_id = "UCX 1.13",
           .endpoint = "worker"};
 }
 
@@ -33,7 +33,7 @@ TEST(WireAddress, SurvivesPackingAndUnpacking) {
   EXPECT_EQ(back->nonce, 7u);
   EXPECT_EQ(back->machine, 8u);
   EXPECT_EQ(back->process, (wire::Process{9, 10}));
-  EXPECT_EQ(back->dialect, "UCX 1.13");
+  EXPECT_EQ(back->protocol_id, "UCX 1.13");
   EXPECT_EQ(back->endpoint, "worker");
 }
 
@@ -42,33 +42,33 @@ TEST(WireAddress, IsCorruptIfAnyByteIsChangedOrMissing) {
   for (std::size_t i = 0; i < good.size(); ++i) {
     std::string bent = good;
     bent[i] ^= 4;
-    const auto refused = wire::unpack(bent);
-    ASSERT_FALSE(refused) << "byte " << i;
-    EXPECT_EQ(refused.error().code, Errc::corrupt);
+    const auto rejected = wire::unpack(bent);
+    ASSERT_FALSE(rejected) << "byte " << i;
+    EXPECT_EQ(rejected.error().code, Errc::corrupt);
     EXPECT_FALSE(wire::unpack(std::string_view(good).substr(0, i))) << "cut to " << i;
   }
   EXPECT_FALSE(wire::unpack(good + "x"));
 }
 
-TEST(WireAddress, AnotherDialectIsRefusedWithTheReason) {
-  const auto refused = wire::check_reachable(
+TEST(WireAddress, AnotherProtocolIdIsRejectedWithTheReason) {
+  const auto rejected = wire::check_reachable(
       some_address(), "libfabric 1.17 tcp;ofi_rxm, protocol 11.1, messages of 8760 bytes");
-  ASSERT_FALSE(refused);
-  EXPECT_EQ(refused.error().code, Errc::version);
-  EXPECT_NE(refused.error().message.find("`UCX 1.13`"), std::string::npos) << refused.error().message;
-  EXPECT_NE(refused.error().message.find("tcp;ofi_rxm"), std::string::npos);
+  ASSERT_FALSE(rejected);
+  EXPECT_EQ(rejected.error().code, Errc::version);
+  EXPECT_NE(rejected.error().message.find("`UCX 1.13`"), std::string::npos) << rejected.error().message;
+  EXPECT_NE(rejected.error().message.find("tcp;ofi_rxm"), std::string::npos);
   EXPECT_TRUE(wire::check_reachable(some_address(), "UCX 1.13"));
 }
 
-TEST(WireAddress, TheLoopbackOfAnotherMachineIsRefusedWithTheReason) {
+TEST(WireAddress, TheLoopbackOfAnotherMachineIsRejectedWithTheReason) {
   wire::Address address = some_address();
   address.network = wire::this_network();
-  EXPECT_TRUE(wire::check_reachable(address, address.dialect));
+  EXPECT_TRUE(wire::check_reachable(address, address.protocol_id));
   address.network ^= 1;
-  const auto refused = wire::check_reachable(address, address.dialect);
-  ASSERT_FALSE(refused);
-  EXPECT_EQ(refused.error().code, Errc::invalid_argument);
-  EXPECT_NE(refused.error().message.find("transport.interface"), std::string::npos);
+  const auto rejected = wire::check_reachable(address, address.protocol_id);
+  ASSERT_FALSE(rejected);
+  EXPECT_EQ(rejected.error().code, Errc::invalid_argument);
+  EXPECT_NE(rejected.error().message.find("transport.interface"), std::string::npos);
 }
 
 // Fabrics of two libraries, and of two providers of the same library.
@@ -131,7 +131,7 @@ TEST(Networks, AreNamedByInterfaceAddressOrSubnet) {
   EXPECT_EQ(host_of("mlx5_0:1"), "");
 }
 
-TEST(Networks, AMissingNetworkIsRefusedWithTheReason) {
+TEST(Networks, AMissingNetworkIsRejectedWithTheReason) {
   for (const auto& fabric : {make_ofi({.provider = "tcp", .interface = "203.0.113.0/24"}),
                              make_ucx({.interface = "203.0.113.0/24"})}) {
     ASSERT_FALSE(fabric);
@@ -165,7 +165,7 @@ TEST(Doorbell, WakesOnlyASleepingOwnerAndOnlyOnce) {
   EXPECT_FALSE(rung());
 }
 
-TEST(Doorbell, AWrongHandleIsRefused) {
+TEST(Doorbell, AWrongHandleIsRejected) {
   auto bell = Doorbell::make();
   ASSERT_TRUE(bell);
   DoorbellHandle handle = bell->handle();

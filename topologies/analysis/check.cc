@@ -406,7 +406,7 @@ class Check {
   const Topology& topology_;
   const CheckOptions& options_;
   std::size_t n_;
-  TopologyFacts facts_;
+  TopologyProperties facts_;
   TopologyReport report_;
   Rounds rounds_;
   bool both_ = true;  // the union is undirected

@@ -30,7 +30,7 @@ struct NetworkTimes {
   double alone(PeerId i, PeerId j) const;
 };
 
-// The mean time of a round if every peer waits only for its senders, as with synchrony: bulk. This is the
+// The mean time of a round if every peer waits only for its senders, as with synchronization: bulk. This is the
 // largest cycle mean of the times between peers. Marfoq et al., "Throughput-Optimal Topology Design for
 // Cross-Silo Federated Learning" (NeurIPS 2020).  It is no less than the time for which a card, a link or an
 // uplink carries the payloads of a round.

@@ -36,7 +36,7 @@ class CoreFabric final : public Fabric {
   // Shared by a fabric and its regions and links.
   struct Shared {
     std::shared_ptr<Core> core;
-    std::shared_ptr<Neighbours> neighbours;  // null if all puts go through the library
+    std::shared_ptr<ShmTransport> neighbours;  // null if all puts go through the library
   };
 
   class OwnRegion final : public Region {
@@ -104,7 +104,7 @@ class CoreFabric final : public Fabric {
   class OwnLink final : public Link {
    public:
     // `neighbour` is null, or `library` is null until it is needed.
-    OwnLink(Shared shared, wire::Address address, std::shared_ptr<Neighbours::LinkState> neighbour,
+    OwnLink(Shared shared, wire::Address address, std::shared_ptr<ShmTransport::LinkState> neighbour,
             std::shared_ptr<LinkState> library)
         : shared_(std::move(shared)),
           address_(std::move(address)),
@@ -160,10 +160,10 @@ class CoreFabric final : public Fabric {
           target ? target->bytes() : std::span<std::byte>());
     }
 
-    Errc notify(std::span<const std::byte> notice) override {
-      if (notice.size() > kNoticeSizeMax) return Errc::invalid_argument;
-      return neighbour_ ? shared_.neighbours->notify(neighbour_, notice)
-                        : shared_.core->notify(library_, notice);
+    Errc notify(std::span<const std::byte> notification) override {
+      if (notification.size() > kNotificationSizeMax) return Errc::invalid_argument;
+      return neighbour_ ? shared_.neighbours->notify(neighbour_, notification)
+                        : shared_.core->notify(library_, notification);
     }
 
     std::uint32_t id() const override { return neighbour_ ? neighbour_->id : library_->id; }
@@ -184,7 +184,7 @@ class CoreFabric final : public Fabric {
 
     Shared shared_;
     wire::Address address_;
-    std::shared_ptr<Neighbours::LinkState> neighbour_;
+    std::shared_ptr<ShmTransport::LinkState> neighbour_;
     std::shared_ptr<LinkState> library_;
     std::size_t targets_ = 0;  // targets of this link that exist
   };
@@ -194,9 +194,9 @@ class CoreFabric final : public Fabric {
     if (core->options().puts_in_flight_max == 0)
       return fail(Errc::invalid_argument, "a " + std::string(Core::kName) +
                                               " fabric that may have nothing in flight can send nothing");
-    std::shared_ptr<Neighbours> neighbours;
+    std::shared_ptr<ShmTransport> neighbours;
     if (core->maps_neighbours()) {
-      auto made = Neighbours::make(core->nonce(), core->options().puts_in_flight_max);
+      auto made = ShmTransport::make(core->nonce(), core->options().puts_in_flight_max);
       if (!made && made.error().code != Errc::unsupported) return Failure(made.error());
       if (made) {
         neighbours = std::move(*made);
@@ -215,8 +215,8 @@ class CoreFabric final : public Fabric {
     std::string text = core_->description();
     if (!neighbours_) return text;
     // The first clause says what is in use.
-    if (neighbours_->traffic().notices_sent > 0)
-      text = (core_->traffic().notices_sent > 0 ? "shared memory and " : "shared memory; ") + text;
+    if (neighbours_->traffic().notifications_sent > 0)
+      text = (core_->traffic().notifications_sent > 0 ? "shared memory and " : "shared memory; ") + text;
     text +=
         "; on one machine a put is a copy into mapped memory, and its notice goes through a ring in shared "
         "memory";
@@ -238,7 +238,7 @@ class CoreFabric final : public Fabric {
     all.bytes_sent += more.bytes_sent;
     all.bytes_received += more.bytes_received;
     all.puts_sent += more.puts_sent;
-    all.notices_sent += more.notices_sent;
+    all.notifications_sent += more.notifications_sent;
     return all;
   }
   DeviceMemory* device() const override { return core_->options().device.memory.get(); }
@@ -260,7 +260,7 @@ class CoreFabric final : public Fabric {
   }
   Result<std::unique_ptr<Link>> connect(std::string_view bytes) override {
     GOSSAMER_TRY_ASSIGN(const wire::Address address, wire::unpack(bytes));
-    GOSSAMER_TRY(wire::check_reachable(address, core_->dialect()));
+    GOSSAMER_TRY(wire::check_reachable(address, core_->protocol_id()));
     if (neighbours_)
       if (auto state = neighbours_->connect(address)) {
         core_->reached_without_library(address);
@@ -300,7 +300,7 @@ class CoreFabric final : public Fabric {
  private:
   static constexpr unsigned kPollsPerLibrary = 256;
 
-  CoreFabric(std::shared_ptr<Core> core, std::shared_ptr<Neighbours> neighbours)
+  CoreFabric(std::shared_ptr<Core> core, std::shared_ptr<ShmTransport> neighbours)
       : core_(std::move(core)), neighbours_(std::move(neighbours)) {}
   Result<std::unique_ptr<Region>> new_region(MemoryView memory) {
     GOSSAMER_TRY_ASSIGN(auto state, core_->map(memory));
@@ -309,7 +309,7 @@ class CoreFabric final : public Fabric {
   Shared shared() const { return {core_, neighbours_}; }
 
   std::shared_ptr<Core> core_;
-  std::shared_ptr<Neighbours> neighbours_;
+  std::shared_ptr<ShmTransport> neighbours_;
   std::uint32_t next_link_ = 0;  // ids below those of Neighbours
   unsigned polls_ = 0;
   bool armed_ = false;

@@ -20,7 +20,7 @@ namespace gossamer {
 
 // The limit of bare notices per link that the library has not sent. At the limit, notify() returns
 // would_block.
-inline constexpr std::size_t kNoticesInFlightMax = 256;
+inline constexpr std::size_t kNotificationsInFlightMax = 256;
 // Polls between two checks for ended processes, if the caller never sleeps.
 inline constexpr unsigned kPollsPerProcessCheck = 256;
 
@@ -30,7 +30,7 @@ struct LinkTo {
   std::uint32_t id = 0;
   std::shared_ptr<Endpoint> endpoint;  // null if the peer could not be reached
   std::size_t puts = 0;                // accepted puts whose Ended poll() has not returned
-  std::size_t notices = 0;             // bare notices that have not left the library
+  std::size_t notifications = 0;             // bare notices that have not left the library
   bool down = false;
   bool reported_down = false;
 };
@@ -61,10 +61,10 @@ struct News {
     std::shared_ptr<RegionState> source;
   };
   std::vector<EndedPut> ended;
-  std::vector<Notice> notices;
+  std::vector<Notification> notifications;
   std::vector<std::uint32_t> down;
 
-  bool empty() const { return ended.empty() && notices.empty() && down.empty(); }
+  bool empty() const { return ended.empty() && notifications.empty() && down.empty(); }
 
   // Marks a link as down and reports it once.
   void lose(LinkState& link) {
@@ -77,9 +77,9 @@ struct News {
       --put.link->puts;
       events->ended.push_back(put.ended);
     }
-    events->notices.insert(events->notices.end(), notices.begin(), notices.end());
+    events->notifications.insert(events->notifications.end(), notifications.begin(), notifications.end());
     events->down.insert(events->down.end(), down.begin(), down.end());
-    notices.clear();
+    notifications.clear();
     down.clear();
     forget_puts();
   }
@@ -181,7 +181,7 @@ class CoreState {
   std::unordered_map<std::uint32_t, std::shared_ptr<LinkState>> links_;     // by id
   News<LinkState, Region> news_;
   Traffic traffic_;
-  std::uint64_t refused_ = 0;   // received messages that were invalid, or named an unknown region
+  std::uint64_t rejected_ = 0;   // received messages that were invalid, or named an unknown region
   std::string device_trouble_;  // the last error of a copy from or to the device
   std::uint64_t next_region_ = 1;
 };

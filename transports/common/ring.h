@@ -31,11 +31,11 @@ namespace gossamer::ring {
 
 inline constexpr std::size_t kSlots = 128;
 inline constexpr std::size_t kBytesMax = 536;  // notice and body of one message together
-static_assert((kSlots & (kSlots - 1)) == 0 && kBytesMax >= kNoticeSizeMax);
+static_assert((kSlots & (kSlots - 1)) == 0 && kBytesMax >= kNotificationSizeMax);
 
 struct Message {
-  wire::Kind kind = wire::Kind::notice;
-  std::uint16_t notice_size = 0;
+  wire::Kind kind = wire::Kind::notification;
+  std::uint16_t notification_size = 0;
   std::uint32_t body_size = 0;  // bytes for a region; they follow the notice
   std::uint64_t region = 0;
   std::uint64_t offset = 0;
@@ -44,7 +44,7 @@ struct Message {
 static_assert(sizeof(Message) == 32 && std::has_unique_object_representations_v<Message>);
 
 // Names the writer and the receiver. Written before the receiver learns of the ring.
-struct Introduction {
+struct RingHeader {
   std::uint64_t magic = kMagic;
   std::uint64_t from = 0, to = 0;  // nonces of the fabrics
   wire::Process process;           // the writer's
@@ -52,9 +52,9 @@ struct Introduction {
 
   static constexpr std::uint64_t kMagic = 0x3147'4e49'5246'5347;  // "GSFRING1"
 };
-static_assert(std::has_unique_object_representations_v<Introduction>);
+static_assert(std::has_unique_object_representations_v<RingHeader>);
 
-enum class Verdict : std::uint32_t { none, taken, refused, corrupt };
+enum class Verdict : std::uint32_t { none, taken, rejected, corrupt };
 
 struct alignas(64) Slot {
   std::atomic<std::uint64_t> sequence;
@@ -65,7 +65,7 @@ static_assert(sizeof(Slot) == 576);
 
 // Fields that are written by different sides, or at different times, lie in different cache lines.
 struct Layout {
-  Introduction introduction;
+  RingHeader introduction;
   alignas(64) std::atomic<std::uint32_t> wants_room;  // set by the writer, cleared by the reader
   alignas(64) std::atomic<std::uint64_t> taken;       // written by the reader: messages that it has read
   alignas(64) std::atomic<Verdict> verdict;           // written by the reader
@@ -78,7 +78,7 @@ class Writer {
  public:
   // Starts a ring in zeroed memory: `kSize` bytes, page-aligned, not yet shared. The memory must outlive the
   // Writer.
-  Writer(std::span<std::byte> memory, const Introduction& introduction)
+  Writer(std::span<std::byte> memory, const RingHeader& introduction)
       : layout_(reinterpret_cast<Layout*>(memory.data())) {
     GOSSAMER_CHECK(memory.size() >= kSize, "a ring needs all of its memory");
     std::memcpy(&layout_->introduction, &introduction, sizeof introduction);
@@ -90,12 +90,12 @@ class Writer {
   Errc room() { return written_ - taken_ < kSlots ? Errc::ok : look_for_room(); }
   // REQUIRES: room() returned ok; notice and body have the sizes in `message` and fit into kBytesMax. Ring
   // the reader's doorbell afterwards, because the reader may sleep.
-  void write(const Message& message, std::span<const std::byte> notice, std::span<const std::byte> body) {
+  void write(const Message& message, std::span<const std::byte> notification, std::span<const std::byte> body) {
     Slot& slot = layout_->slots[written_ % kSlots];
     slot.message = message;
     std::byte* const to = slot.bytes.data();
-    if (!notice.empty()) std::memcpy(to, notice.data(), notice.size());
-    if (!body.empty()) std::memcpy(to + notice.size(), body.data(), body.size());
+    if (!notification.empty()) std::memcpy(to, notification.data(), notification.size());
+    if (!body.empty()) std::memcpy(to + notification.size(), body.data(), body.size());
     // Not sequentially consistent: the reader spins on this cache line and has to see the change at once.
     slot.sequence.store(++written_, std::memory_order_release);
   }
@@ -127,8 +127,8 @@ class Reader {
   explicit Reader(std::span<std::byte> memory) : layout_(reinterpret_cast<Layout*>(memory.data())) {}
 
   // Returns an unchecked copy.
-  Introduction introduction() const {
-    Introduction copy;
+  RingHeader introduction() const {
+    RingHeader copy;
     std::memcpy(&copy, &layout_->introduction, sizeof copy);
     read_once();
     return copy;
@@ -149,9 +149,9 @@ class Reader {
     if (sequence != read_ + 1) return Errc::corrupt;
     *message = next.message;
     read_once();
-    if (message->notice_size > kNoticeSizeMax || message->body_size > kBytesMax - message->notice_size)
+    if (message->notification_size > kNotificationSizeMax || message->body_size > kBytesMax - message->notification_size)
       return Errc::corrupt;
-    *bytes = std::span(next.bytes).first(message->notice_size + message->body_size);
+    *bytes = std::span(next.bytes).first(message->notification_size + message->body_size);
     return Errc::ok;
   }
   // Call this after copying the message.

@@ -10,31 +10,31 @@ namespace gossamer {
 
 // --- Sending.
 
-Errc Neighbours::room(Neighbour& neighbour) {
+Errc ShmTransport::room(Neighbour& neighbour) {
   if (!neighbour.out) return Errc::peer_gone;
   const Errc status = neighbour.out->room();
   if (status == Errc::would_block) neighbour.starved = true;
   if (status != Errc::corrupt) return status;
-  ++refused_;
+  ++rejected_;
   drop_ring(neighbour);
   return Errc::peer_gone;
 }
 
-Errc Neighbours::put(const std::shared_ptr<LinkState>& link, const Put& put, const std::byte* data,
+Errc ShmTransport::put(const std::shared_ptr<LinkState>& link, const Put& put, const std::byte* data,
                      DeviceMemory* device, std::uint64_t region, std::span<std::byte> to) {
   if (link->down || !open_) return Errc::peer_gone;
   if (link->puts >= puts_in_flight_max_) return Errc::would_block;
   Neighbour& neighbour = *link->endpoint;
   if (const Errc status = room(neighbour); status != Errc::ok) return status;
   ring::Message message{.kind = wire::Kind::put,
-                        .notice_size = static_cast<std::uint16_t>(put.notice.size()),
+                        .notification_size = static_cast<std::uint16_t>(put.notification.size()),
                         .region = region,
                         .offset = put.target_offset,
                         .size = put.size};
   std::array<std::byte, ring::kBytesMax> staged;
   // A small put travels in the ring together with its notice, although a copy to its target is possible. The
   // copy would touch more cache lines that one processor has to fetch from the other.
-  if (put.size <= ring::kBytesMax - put.notice.size()) {
+  if (put.size <= ring::kBytesMax - put.notification.size()) {
     message.body_size = static_cast<std::uint32_t>(put.size);
     if (device != nullptr && put.size > 0) {
       if (!copy_bytes(device, data, staged.data(), put.size, &device_trouble_)) return Errc::io;
@@ -44,7 +44,7 @@ Errc Neighbours::put(const std::shared_ptr<LinkState>& link, const Put& put, con
     message.kind = wire::Kind::landed;
     if (!copy_bytes(device, data, to.data() + put.target_offset, put.size, &device_trouble_)) return Errc::io;
   }
-  neighbour.out->write(message, put.notice, {data, message.body_size});
+  neighbour.out->write(message, put.notification, {data, message.body_size});
   neighbour.bell->ring();
   ended_.push_back({{put.token, Errc::ok}, link.get()});
   ++link->puts;
@@ -52,17 +52,17 @@ Errc Neighbours::put(const std::shared_ptr<LinkState>& link, const Put& put, con
   return Errc::ok;
 }
 
-Errc Neighbours::notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notice) {
+Errc ShmTransport::notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification) {
   if (link->down || !open_) return Errc::peer_gone;
   Neighbour& neighbour = *link->endpoint;
   if (const Errc status = room(neighbour); status != Errc::ok) return status;
-  neighbour.out->write({.notice_size = static_cast<std::uint16_t>(notice.size())}, notice, {});
+  neighbour.out->write({.notification_size = static_cast<std::uint16_t>(notification.size())}, notification, {});
   neighbour.bell->ring();
-  traffic_.count_notice(notice);
+  traffic_.count_notification(notification);
   return Errc::ok;
 }
 
-void Neighbours::hand_out(FabricEvents* events) {
+void ShmTransport::hand_out(FabricEvents* events) {
   for (const EndedPut& put : ended_) {
     if (put.link != nullptr) --put.link->puts;
     events->ended.push_back(put.ended);
@@ -76,19 +76,19 @@ void Neighbours::hand_out(FabricEvents* events) {
 
 // Finds out for certain whether the writer sleeps until its ring has room. That check is expensive, so
 // read_ring() skips it; it runs when the ring is empty or before this fabric sleeps.
-void Neighbours::settle_room(Neighbour& neighbour) {
+void ShmTransport::settle_room(Neighbour& neighbour) {
   if (std::exchange(neighbour.settle_room_due, false) && neighbour.in && neighbour.in->give_room(true))
     neighbour.bell->ring();
 }
 
-void Neighbours::read_ring(Neighbour& neighbour, FabricEvents* events) {
+void ShmTransport::read_ring(Neighbour& neighbour, FabricEvents* events) {
   for (std::size_t i = 0; i < ring::kSlots; ++i) {
     ring::Message message;
     std::span<const std::byte> bytes;
     const Errc status = neighbour.in->look(&message, &bytes);
     if (status == Errc::would_block) break;
-    if (status == Errc::corrupt) return refuse(neighbour, ring::Verdict::corrupt);
-    if (!deliver(message, bytes, events)) return refuse(neighbour, ring::Verdict::refused);
+    if (status == Errc::corrupt) return reject(neighbour, ring::Verdict::corrupt);
+    if (!deliver(message, bytes, events)) return reject(neighbour, ring::Verdict::rejected);
     neighbour.in->done();
   }
   neighbour.settle_room_due = true;
@@ -97,7 +97,7 @@ void Neighbours::read_ring(Neighbour& neighbour, FabricEvents* events) {
 }
 
 // Returns the target of the message's bytes; null if it is not inside a region.
-std::byte* Neighbours::reached(const ring::Message& message) {
+std::byte* ShmTransport::reached(const ring::Message& message) {
   if (message.region != last_region_.first) {
     const auto found = regions_.find(message.region);
     if (found == regions_.end()) return nullptr;
@@ -109,11 +109,11 @@ std::byte* Neighbours::reached(const ring::Message& message) {
 }
 
 // Returns false if the message is invalid or names an unknown region.
-bool Neighbours::deliver(const ring::Message& message, std::span<const std::byte> bytes,
+bool ShmTransport::deliver(const ring::Message& message, std::span<const std::byte> bytes,
                          FabricEvents* events) {
-  const auto notice = bytes.first(message.notice_size), body = bytes.subspan(message.notice_size);
+  const auto notification = bytes.first(message.notification_size), body = bytes.subspan(message.notification_size);
   switch (message.kind) {
-    case wire::Kind::notice:
+    case wire::Kind::notification:
       if (!body.empty() || message.size != 0) return false;
       break;
     case wire::Kind::landed:
@@ -129,15 +129,15 @@ bool Neighbours::deliver(const ring::Message& message, std::span<const std::byte
       return false;
     default: return false;
   }
-  traffic_.bytes_received += message.size + notice.size();
-  events->notices.emplace_back(notice);
+  traffic_.bytes_received += message.size + notification.size();
+  events->notifications.emplace_back(notification);
   return true;
 }
 
 // Stops reading from a neighbour that broke the rules. The verdict tells the neighbour that its link is
 // broken. If its ring is corrupt, this fabric stops writing to it as well.
-void Neighbours::refuse(Neighbour& neighbour, ring::Verdict verdict) {
-  ++refused_;
+void ShmTransport::reject(Neighbour& neighbour, ring::Verdict verdict) {
+  ++rejected_;
   neighbour.in->judge(verdict);
   neighbour.in.reset();
   neighbour.in_memory = {};

@@ -10,7 +10,7 @@
 namespace gossamer {
 
 // Shared memory, zeroed at first. Any process of the same user may write any word at any time.
-struct ReceptionLayout {
+struct RegistryLayout {
   static constexpr std::size_t kPlaces = 500;
 
   alignas(64) std::atomic<std::uint32_t> bell;  // a ring was announced since the last take_all()

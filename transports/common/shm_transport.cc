@@ -17,34 +17,34 @@ constexpr int kSettleRounds = 200;         // of a millisecond each, to deliver 
 
 }  // namespace
 
-Result<std::shared_ptr<Neighbours>> Neighbours::make(std::uint64_t nonce, std::size_t puts_in_flight_max) {
-  std::shared_ptr<Neighbours> made(new Neighbours(nonce, puts_in_flight_max));
+Result<std::shared_ptr<ShmTransport>> ShmTransport::make(std::uint64_t nonce, std::size_t puts_in_flight_max) {
+  std::shared_ptr<ShmTransport> made(new ShmTransport(nonce, puts_in_flight_max));
   made->machine_ = wire::this_machine();
   made->user_ = wire::this_user();
   if (made->machine_ == 0 || made->user_ == 0)
     return fail(Errc::unsupported, "other processes of this machine may not look into this one's memory");
   GOSSAMER_TRY_ASSIGN(made->bell_, Doorbell::make());
-  GOSSAMER_TRY_ASSIGN(made->reception_, SharedMemory::create(sizeof(ReceptionLayout)));
+  GOSSAMER_TRY_ASSIGN(made->registry_, SharedMemory::create(sizeof(RegistryLayout)));
   GOSSAMER_TRY_ASSIGN(made->waiter_, Waiter::make());
   GOSSAMER_TRY(made->waiter_.watch(made->bell_.fd()));
   return made;
 }
 
-ReceptionLayout& Neighbours::reception() const {
-  return *reinterpret_cast<ReceptionLayout*>(reception_.bytes().data());
+RegistryLayout& ShmTransport::registry() const {
+  return *reinterpret_cast<RegistryLayout*>(registry_.bytes().data());
 }
 
-std::string Neighbours::address() const {
+std::string ShmTransport::address() const {
   if (!open_) return {};
   Writer writer;
   writer.put(user_);
   const DoorbellHandle bell = bell_.handle();
   writer.array(std::span(&bell, 1));
-  writer.array(std::span(&reception_.handle(), 1));
+  writer.array(std::span(&registry_.handle(), 1));
   return writer.string();
 }
 
-std::shared_ptr<Neighbours::LinkState> Neighbours::connect(const wire::Address& address) {
+std::shared_ptr<ShmTransport::LinkState> ShmTransport::connect(const wire::Address& address) {
   if (!open_ || address.machine != machine_ || address.neighbours.empty()) return nullptr;
   Reader reader(address.neighbours);
   const auto user = reader.get<std::uint64_t>();
@@ -66,7 +66,7 @@ std::shared_ptr<Neighbours::LinkState> Neighbours::connect(const wire::Address& 
 }
 
 // Returns the neighbour, connecting to it if it is new. Null if it is dead or cannot be reached.
-std::shared_ptr<Neighbours::Neighbour> Neighbours::meet(std::uint64_t nonce, const wire::Process& process,
+std::shared_ptr<ShmTransport::Neighbour> ShmTransport::meet(std::uint64_t nonce, const wire::Process& process,
                                                         const DoorbellHandle& bell) {
   if (const auto known = neighbours_.find(nonce); known != neighbours_.end()) return known->second;
   auto opened = RemoteDoorbell::open(bell);
@@ -84,12 +84,12 @@ std::shared_ptr<Neighbours::Neighbour> Neighbours::meet(std::uint64_t nonce, con
 }
 
 // Creates the ring to a neighbour and announces it in the neighbour's reception. False if that fails.
-bool Neighbours::announce_ring(const SharedHandle& there, Neighbour& neighbour) {
+bool ShmTransport::announce_ring(const SharedHandle& there, Neighbour& neighbour) {
   const auto cannot = [&](std::string why) {
     why_not_ = std::move(why);
     return false;
   };
-  if (there.size < sizeof(ReceptionLayout)) return cannot("a neighbour's reception is too small");
+  if (there.size < sizeof(RegistryLayout)) return cannot("a neighbour's reception is too small");
   auto theirs = SharedMemory::open(there);
   if (!theirs) return cannot(theirs.error().message);
   auto memory = SharedMemory::create(ring::kSize);
@@ -98,10 +98,10 @@ bool Neighbours::announce_ring(const SharedHandle& there, Neighbour& neighbour) 
   neighbour.taken = false;
   neighbour.out.emplace(
       neighbour.out_memory.bytes(),
-      ring::Introduction{
+      ring::RingHeader{
           .from = nonce_, .to = neighbour.nonce, .process = wire::this_process(), .bell = bell_.handle()});
   const SharedHandle& handle = neighbour.out_memory.handle();
-  if (!reinterpret_cast<ReceptionLayout*>(theirs->bytes().data())->knock(handle.process, handle.descriptor)) {
+  if (!reinterpret_cast<RegistryLayout*>(theirs->bytes().data())->knock(handle.process, handle.descriptor)) {
     neighbour.out.reset();
     return cannot("a neighbour has not looked at its reception for so long that it is full");
   }
@@ -109,13 +109,13 @@ bool Neighbours::announce_ring(const SharedHandle& there, Neighbour& neighbour) 
   return true;
 }
 
-void Neighbours::open_announced_rings() {
-  for (const std::uint64_t word : reception().take_all())
-    if (!open_ring(ReceptionLayout::process(word), ReceptionLayout::descriptor(word))) ++refused_;
+void ShmTransport::open_announced_rings() {
+  for (const std::uint64_t word : registry().take_all())
+    if (!open_ring(RegistryLayout::process(word), RegistryLayout::descriptor(word))) ++rejected_;
 }
 
 // Opens a ring that was announced in the reception. A ring that is not valid is ignored without an answer.
-bool Neighbours::open_ring(std::uint64_t process, std::uint64_t descriptor) {
+bool ShmTransport::open_ring(std::uint64_t process, std::uint64_t descriptor) {
   const auto handle = SharedMemory::find(process, descriptor);
   if (!handle || handle->size != ring::kSize) return false;
   auto memory = SharedMemory::open(*handle);
@@ -124,8 +124,8 @@ bool Neighbours::open_ring(std::uint64_t process, std::uint64_t descriptor) {
     return false;
   }
   ring::Reader in(memory->bytes());
-  const ring::Introduction introduction = in.introduction();
-  if (introduction.magic != ring::Introduction::kMagic || introduction.to != nonce_ ||
+  const ring::RingHeader introduction = in.introduction();
+  if (introduction.magic != ring::RingHeader::kMagic || introduction.to != nonce_ ||
       introduction.from == 0 || introduction.process.id != process ||
       introduction.bell.word.process != process || in.verdict() != ring::Verdict::none)
     return false;
@@ -139,7 +139,7 @@ bool Neighbours::open_ring(std::uint64_t process, std::uint64_t descriptor) {
   return true;
 }
 
-SharedMemory Neighbours::map(const wire::RegionKey& key) {
+SharedMemory ShmTransport::map(const wire::RegionKey& key) {
   auto mapped = key.memory.size == key.size ? SharedMemory::open(key.memory)
                                             : fail(Errc::corrupt, "its handle is not of its size");
   if (mapped) return std::move(*mapped);
@@ -147,26 +147,26 @@ SharedMemory Neighbours::map(const wire::RegionKey& key) {
   return {};
 }
 
-void Neighbours::forget(const std::shared_ptr<LinkState>& link) {
+void ShmTransport::forget(const std::shared_ptr<LinkState>& link) {
   links_.erase(link->id);
   link->down = link->reported_down = true;
   for (EndedPut& put : ended_)
     if (put.link == link.get()) put.link = nullptr;
 }
 
-void Neighbours::lose(LinkState& link) {
+void ShmTransport::lose(LinkState& link) {
   link.down = true;
   if (!std::exchange(link.reported_down, true)) down_.push_back(link.id);
 }
 
-bool Neighbours::lose_link(std::uint32_t id) {
+bool ShmTransport::lose_link(std::uint32_t id) {
   const auto found = links_.find(id);
   if (found != links_.end()) lose(*found->second);
   return found != links_.end();
 }
 
 // Marks a neighbour as recently active, so that every poll reads its ring.
-void Neighbours::mark_active(Neighbour& neighbour) {
+void ShmTransport::mark_active(Neighbour& neighbour) {
   Neighbour*& place = active_[next_active_++ % active_.size()];
   if (place != nullptr) place->active = false;
   place = &neighbour;
@@ -174,7 +174,7 @@ void Neighbours::mark_active(Neighbour& neighbour) {
 }
 
 // Drops the ring to a neighbour, and reports all links to it as down.
-void Neighbours::drop_ring(Neighbour& neighbour) {
+void ShmTransport::drop_ring(Neighbour& neighbour) {
   neighbour.out.reset();
   neighbour.out_memory = {};
   for (const auto& [id, link] : links_)
@@ -182,7 +182,7 @@ void Neighbours::drop_ring(Neighbour& neighbour) {
 }
 
 // Handles a neighbour that has left or died.
-void Neighbours::lose(Neighbour& neighbour, bool died, FabricEvents* events) {
+void ShmTransport::lose(Neighbour& neighbour, bool died, FabricEvents* events) {
   if (std::exchange(neighbour.gone, true)) return;
   any_gone_ = true;
   drain(neighbour, events);
@@ -193,7 +193,7 @@ void Neighbours::lose(Neighbour& neighbour, bool died, FabricEvents* events) {
   left_.push_back({neighbour.nonce, died});
 }
 
-void Neighbours::sweep() {
+void ShmTransport::sweep() {
   any_gone_ = false;
   for (Neighbour*& active : active_)
     if (active != nullptr && active->gone) active = nullptr;
@@ -201,7 +201,7 @@ void Neighbours::sweep() {
   std::erase_if(neighbours_, [](const auto& one) { return one.second->gone; });
 }
 
-void Neighbours::check(Neighbour& neighbour, FabricEvents* events) {
+void ShmTransport::check(Neighbour& neighbour, FabricEvents* events) {
   // Read the doorbell before the ring: a neighbour that has closed its doorbell writes no more, so the ring
   // is then complete.
   const bool closed = neighbour.bell->closed();
@@ -213,14 +213,14 @@ void Neighbours::check(Neighbour& neighbour, FabricEvents* events) {
     case ring::Verdict::taken:
       if (!std::exchange(neighbour.taken, true)) neighbour.out_memory.withdraw();
       return;
-    case ring::Verdict::refused:
+    case ring::Verdict::rejected:
     case ring::Verdict::corrupt: break;
   }
   drop_ring(neighbour);
 }
 
 // True if this fabric must not go to sleep because of this neighbour.
-bool Neighbours::has_news(Neighbour& neighbour) {
+bool ShmTransport::has_news(Neighbour& neighbour) {
   if (neighbour.starved && room(neighbour) != Errc::would_block) {
     neighbour.starved = false;
     return true;
@@ -230,11 +230,11 @@ bool Neighbours::has_news(Neighbour& neighbour) {
   return neighbour.out && neighbour.out->verdict() > ring::Verdict::taken;
 }
 
-void Neighbours::poll(FabricEvents* events) {
+void ShmTransport::poll(FabricEvents* events) {
   if (!open_) return;
   const bool slept = std::exchange(slept_, false);
   disarm();
-  if (reception().knocked()) open_announced_rings();
+  if (registry().knocked()) open_announced_rings();
   for (Neighbour* const active : active_)
     if (active != nullptr) drain(*active, events);
   const std::size_t count = slept ? all_.size() : std::min(kChecksPerPoll, all_.size());
@@ -250,11 +250,11 @@ void Neighbours::poll(FabricEvents* events) {
   if (!ended_.empty() || !down_.empty()) hand_out(events);
 }
 
-bool Neighbours::arm() {
+bool ShmTransport::arm() {
   if (!open_ || !ended_.empty() || !down_.empty()) return false;
   bell_.will_sleep();
   asleep_ = slept_ = true;
-  bool news = reception().knocked();
+  bool news = registry().knocked();
   for (const auto& neighbour : all_) {
     settle_room(*neighbour);
     if (has_news(*neighbour)) news = true;
@@ -264,14 +264,14 @@ bool Neighbours::arm() {
 }
 
 // slept_ stays set: the next poll() checks all neighbours, as after a sleep.
-void Neighbours::disarm() {
+void ShmTransport::disarm() {
   if (std::exchange(asleep_, false)) bell_.awake();
 }
 
 // True if no neighbour still has to open a ring with messages in it. Also drops neighbours that are gone.
-bool Neighbours::all_taken() {
+bool ShmTransport::all_taken() {
   FabricEvents ignored;
-  if (reception().knocked()) open_announced_rings();
+  if (registry().knocked()) open_announced_rings();
   for (const std::uint64_t nonce : waiter_.ended())
     if (const auto dead = neighbours_.find(nonce); dead != neighbours_.end())
       lose(*dead->second, true, &ignored);
@@ -282,7 +282,7 @@ bool Neighbours::all_taken() {
   });
 }
 
-void Neighbours::close() {
+void ShmTransport::close() {
   if (!open_) return;
   for (int round = 0; !all_taken() && round < kSettleRounds; ++round) {
     pollfd none{-1, 0, 0};

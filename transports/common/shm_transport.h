@@ -41,9 +41,9 @@
 
 namespace gossamer {
 
-struct ReceptionLayout;
+struct RegistryLayout;
 
-class Neighbours {
+class ShmTransport {
  public:
   // Another fabric on this machine, with the rings to it and from it.
   struct Neighbour;
@@ -68,8 +68,8 @@ class Neighbours {
 
   // For the fabric with this nonce. Errors: io; unsupported if other processes may not access this one's
   // memory.
-  static Result<std::shared_ptr<Neighbours>> make(std::uint64_t nonce, std::size_t puts_in_flight_max = 64);
-  ~Neighbours() { close(); }
+  static Result<std::shared_ptr<ShmTransport>> make(std::uint64_t nonce, std::size_t puts_in_flight_max = 64);
+  ~ShmTransport() { close(); }
 
   // For wire::Address::neighbours.
   std::string address() const;
@@ -91,7 +91,7 @@ class Neighbours {
   // host memory. The caller has checked all bounds.
   Errc put(const std::shared_ptr<LinkState>& link, const Put& put, const std::byte* data,
            DeviceMemory* device, std::uint64_t region, std::span<std::byte> to);
-  Errc notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notice);
+  Errc notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification);
 
   void poll(FabricEvents* events);
   bool arm();
@@ -121,10 +121,10 @@ class Neighbours {
     LinkState* link = nullptr;  // null if the link was destroyed
   };
 
-  Neighbours(std::uint64_t nonce, std::size_t puts_in_flight_max)
+  ShmTransport(std::uint64_t nonce, std::size_t puts_in_flight_max)
       : nonce_(nonce), puts_in_flight_max_(puts_in_flight_max) {}
 
-  ReceptionLayout& reception() const;
+  RegistryLayout& registry() const;
   bool announce_ring(const SharedHandle& there, Neighbour& neighbour);
   void open_announced_rings();
   bool open_ring(std::uint64_t process, std::uint64_t descriptor);
@@ -144,7 +144,7 @@ class Neighbours {
   void read_ring(Neighbour& neighbour, FabricEvents* events);
   bool deliver(const ring::Message& message, std::span<const std::byte> bytes, FabricEvents* events);
   std::byte* reached(const ring::Message& message);
-  void refuse(Neighbour& neighbour, ring::Verdict verdict);
+  void reject(Neighbour& neighbour, ring::Verdict verdict);
   void check(Neighbour& neighbour, FabricEvents* events);
   bool has_news(Neighbour& neighbour);
   void lose(Neighbour& neighbour, bool died, FabricEvents* events);
@@ -162,7 +162,7 @@ class Neighbours {
   std::uint64_t user_ = 0, machine_ = 0;
   bool open_ = true;
   Doorbell bell_;
-  SharedMemory reception_;
+  SharedMemory registry_;
   Waiter waiter_;
   bool asleep_ = false;  // asleep, or going to sleep
   bool slept_ = false;   // has slept, or prepared to, since the last poll
@@ -183,7 +183,7 @@ class Neighbours {
   std::vector<std::uint32_t> down_;
   std::vector<Gone> left_;
   Traffic traffic_;
-  std::uint64_t refused_ = 0;  // messages that were invalid, or named an unknown region
+  std::uint64_t rejected_ = 0;  // messages that were invalid, or named an unknown region
   // The upper half of the ids; the library uses the lower half.
   std::uint32_t next_link_ = std::uint32_t{1} << 31;
 };

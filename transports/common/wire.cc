@@ -23,7 +23,7 @@ namespace {
 
 constexpr std::uint64_t kAddressMagic = 0x3352444441465347;  // "GSFADDR3"
 constexpr std::size_t kEndpointAddressMax = 64 << 10;
-constexpr std::size_t kDialectMax = 256;
+constexpr std::size_t kProtocolIdMax = 256;
 constexpr std::size_t kNeighboursMax = 256;
 
 std::string seal(Writer writer) {
@@ -47,7 +47,7 @@ std::string pack(const Address& address) {
   for (const std::uint64_t field :
        {address.nonce, address.machine, address.network, address.process.id, address.process.started})
     writer.put(field);
-  writer.text(address.dialect);
+  writer.text(address.protocol_id);
   writer.text(address.endpoint);
   writer.text(address.neighbours);
   return seal(std::move(writer));
@@ -61,20 +61,20 @@ Result<Address> unpack(std::string_view bytes) {
   for (std::uint64_t* field :
        {&address.nonce, &address.machine, &address.network, &address.process.id, &address.process.started})
     *field = reader.get<std::uint64_t>();
-  address.dialect = reader.text();
+  address.protocol_id = reader.text();
   address.endpoint = reader.text();
   address.neighbours = reader.text();
   // The libraries do not validate their addresses, so a damaged address must not reach them.
   if (!sealed(reader, bytes) || address.endpoint.empty() || address.endpoint.size() > kEndpointAddressMax ||
-      address.dialect.size() > kDialectMax || address.neighbours.size() > kNeighboursMax)
+      address.protocol_id.size() > kProtocolIdMax || address.neighbours.size() > kNeighboursMax)
     return fail(Errc::corrupt, "the address of a fabric was cut or changed on its way");
   return address;
 }
 
 Result<> check_reachable(const Address& address, std::string_view own) {
-  if (address.dialect != own)
+  if (address.protocol_id != own)
     return fail(Errc::version,
-                "that peer's fabric is `" + address.dialect + "`, this peer's is `" + std::string(own) +
+                "that peer's fabric is `" + address.protocol_id + "`, this peer's is `" + std::string(own) +
                     "`: every peer of a run needs the same transport (kind, provider) and library version");
   if (address.network != 0 && address.network != this_network())
     return fail(Errc::invalid_argument,

@@ -1,6 +1,6 @@
 // The messages between fabrics that connect processes (UCX, libfabric). Private to these backends.
 //
-// Every message is a Header, followed by `notice_size` bytes of notice and, if a put travels as a message, by
+// Every message is a Header, followed by `notification_size` bytes of notice and, if a put travels as a message, by
 // the put's bytes. A fabric names itself by its nonce, a random number. Messages for an earlier fabric of a
 // restarted peer therefore do not match the new one.
 //
@@ -27,9 +27,9 @@ inline constexpr std::uint32_t kMagic = 0x32465347;  // "GSF2"; the digit is the
 
 enum class Kind : std::uint16_t {
   put = 1,      // bytes for a region, and a notice
-  notice = 2,   // a notice alone
+  notification = 2,   // a notice alone
   hello = 3,    // the sender has connected; the body starts with its address, `size` bytes long
-  refused = 4,  // the sender has no memory as named by a put: the link is broken
+  rejected = 4,  // the sender has no memory as named by a put: the link is broken
   bye = 5,      // the sender is being destroyed
   landed = 6,   // a notice; the sender has already written its `size` bytes into the region
   part = 7,     // bytes for a region; more parts or the final `put` follow
@@ -37,8 +37,8 @@ enum class Kind : std::uint16_t {
 
 struct Header {
   std::uint32_t magic = kMagic;
-  Kind kind = Kind::notice;
-  std::uint16_t notice_size = 0;
+  Kind kind = Kind::notification;
+  std::uint16_t notification_size = 0;
   std::uint64_t to = 0;    // nonce of the receiver
   std::uint64_t from = 0;  // nonce of the sender
   std::uint64_t region = 0;
@@ -67,7 +67,7 @@ struct Address {
   std::uint64_t network = 0;
   Process process;
   // Fabrics can communicate if their dialects are equal. Readable, for error messages: "UCX 1.13".
-  std::string dialect;
+  std::string protocol_id;
   std::string endpoint;  // the library's own address
   // For processes on the same machine, see neighbours.h. Empty: they use the library, too.
   std::string neighbours;

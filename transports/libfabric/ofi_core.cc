@@ -97,7 +97,7 @@ Result<> Core::open() {
 
   // Messages within the provider's inject size complete at once. Use that size as the limit if it leaves room
   // for bytes of a put.
-  const std::size_t least = sizeof(wire::Header) + kNoticeSizeMax;
+  const std::size_t least = sizeof(wire::Header) + kNotificationSizeMax;
   body_max_ = info->tx_attr->inject_size >= 2 * least ? std::min(info->tx_attr->inject_size - least, kBodyMax)
                                                       : kBodyMax;
   body_max_ = std::min(body_max_, std::max(info->ep_attr->max_msg_size, least) - least);
@@ -105,7 +105,7 @@ Result<> Core::open() {
     return fail(Errc::unsupported, "libfabric's provider " + provider + " carries messages of " +
                                        std::to_string(info->ep_attr->max_msg_size) + " bytes only");
   chunk_ = info->ep_attr->max_msg_size;
-  dialect_ = "libfabric " + ofi_version() + " " + provider + ", protocol " +
+  protocol_id_ = "libfabric " + ofi_version() + " " + provider + ", protocol " +
              std::to_string(info->ep_attr->protocol) + "." + std::to_string(info->ep_attr->protocol_version) +
              ", messages of " + std::to_string(least + body_max_) + " bytes";
   if (info->addr_format == FI_SOCKADDR_IN || info->addr_format == FI_SOCKADDR_IN6 ||
@@ -151,7 +151,7 @@ Result<> Core::open_queue() {
 
 Result<> Core::post_all_receives() {
   const std::size_t count = std::min(kReceives, std::max<std::size_t>(offer_.info->rx_attr->size, 1));
-  const std::size_t size = sizeof(wire::Header) + kNoticeSizeMax + body_max_;
+  const std::size_t size = sizeof(wire::Header) + kNotificationSizeMax + body_max_;
   receive_memory_.reset(new std::byte[count * size]);
   GOSSAMER_TRY_ASSIGN(receive_memory_registered_,
                       register_memory({receive_memory_.get(), count * size}, FI_RECV));
@@ -262,7 +262,7 @@ std::string Core::address(std::string neighbours) const {
                      .machine = machine_,
                      .network = offer_.loopback ? wire::this_network() : 0,
                      .process = wire::this_process(),
-                     .dialect = dialect_,
+                     .protocol_id = protocol_id_,
                      .endpoint = {reinterpret_cast<const char*>(bytes.data()), bytes.size()},
                      .neighbours = std::move(neighbours)});
 }
@@ -270,7 +270,7 @@ std::string Core::address(std::string neighbours) const {
 std::string Core::description() const {
   const fi_info& info = *offer_.info;
   std::string text =
-      dialect_ + ", domain " + (info.domain_attr->name != nullptr ? info.domain_attr->name : "?");
+      protocol_id_ + ", domain " + (info.domain_attr->name != nullptr ? info.domain_attr->name : "?");
   if (!own_network_.empty())
     text += "; advertises " + own_network_ + (offer_.loopback ? " (loopback: this machine only)" : "");
   text += offer_.writes ? "; a large put is a one-sided write, its notice a message " : "; a put is messages";
@@ -284,7 +284,7 @@ std::string Core::description() const {
 }
 
 bool Core::starved() const {
-  return queued_ > 0 || !closing_.empty() || !unposted_.empty() || (!can_wait_ && under_way_ > given_up_);
+  return queued_ > 0 || !closing_.empty() || !unposted_.empty() || (!can_wait_ && in_flight_ > given_up_);
 }
 
 void Core::poll(FabricEvents* events) {
@@ -356,7 +356,7 @@ void Core::shutdown() {
     pump();
     check_processes();
     sweep_closing();
-    if (queued_ == 0 && under_way_ <= given_up_) break;
+    if (queued_ == 0 && in_flight_ <= given_up_) break;
     pollfd none{-1, 0, 0};
     (void)::poll(&none, 1, kSettleMs);
   }

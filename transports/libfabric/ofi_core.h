@@ -96,7 +96,7 @@ struct Outgoing {
   std::uint64_t remote_address = 0, remote_key = 0;
   Outgoing* whole = nullptr;  // the put that this part belongs to
 
-  std::size_t under_way = 0;  // its operations and parts that have not ended
+  std::size_t in_flight = 0;  // its operations and parts that have not ended
   Errc status = Errc::ok;
   bool queued = false;
   bool given_up = false;  // its Ended was reported although libfabric has not finished it
@@ -127,13 +127,13 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
 
   Errc put(const std::shared_ptr<LinkState>& link, const Put& put, const std::shared_ptr<RegionState>& source,
            const RemoteState* remote);
-  Errc notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notice);
+  Errc notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification);
 
   void poll(FabricEvents* events);
   bool arm();
   // True if libfabric has connections or events, so that poll() is needed in every round.
   bool busy() const {
-    return !endpoints_.empty() || !closing_.empty() || under_way_ > given_up_ || !unposted_.empty() ||
+    return !endpoints_.empty() || !closing_.empty() || in_flight_ > given_up_ || !unposted_.empty() ||
            !news_.empty();
   }
   // Called when a peer is reached without libfabric.
@@ -142,7 +142,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   void left(std::uint64_t nonce, bool died);
   void shutdown();
 
-  const std::string& dialect() const { return dialect_; }
+  const std::string& protocol_id() const { return protocol_id_; }
   // `neighbours` as in wire::Address.
   std::string address(std::string neighbours = {}) const;
   std::string description() const;
@@ -171,7 +171,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   void send_control(wire::Kind kind, const std::shared_ptr<Endpoint>& endpoint, std::uint64_t value);
   void receive_hello(const wire::Header& header, std::span<const std::byte> body);
   void fail_endpoint(std::uint64_t nonce, std::size_t polls);
-  void give_up(const Closing& closing);
+  void abort(const Closing& closing);
   void sweep_closing();
   void check_processes();
 
@@ -179,15 +179,15 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   int progress();
   void ended(Operation& operation, bool good);
   void received(Operation& operation, std::size_t size);
-  void deliver(const wire::Header& header, std::span<const std::byte> notice,
+  void deliver(const wire::Header& header, std::span<const std::byte> notification,
                std::span<const std::byte> body);
   bool post_receive(Operation& operation);
   bool reaches(const wire::Header& header, std::uint64_t size) const;
-  void refuse(const wire::Header& header);
+  void reject(const wire::Header& header);
   bool take_bytes(Outgoing& outgoing, const Put& put);
 
   Outgoing* prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,
-                    std::span<const std::byte> notice);
+                    std::span<const std::byte> notification);
   void recycle(Outgoing* outgoing);
   Errc send(Outgoing* outgoing);
   enum class Step { posted, held, broken };
@@ -203,7 +203,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   void end(Outgoing& outgoing, Errc status);
 
   Offer offer_;
-  std::string dialect_;
+  std::string protocol_id_;
   std::shared_ptr<Domain> domain_;
   Owned<fid_av> addresses_;
   Owned<fid_cq> completions_;
@@ -236,7 +236,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   std::vector<Operation*> spare_writes_;
   std::size_t parts_ = 0;      // parts under way
   std::size_t queued_ = 0;     // messages in the queues of all endpoints
-  std::size_t under_way_ = 0;  // operations that libfabric has not finished, without receives
+  std::size_t in_flight_ = 0;  // operations that libfabric has not finished, without receives
   std::size_t given_up_ = 0;   // those of them that were given up
 
   std::deque<std::shared_ptr<RegionState>> retired_;  // destroyed regions that late writes may still reach

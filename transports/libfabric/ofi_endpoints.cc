@@ -75,8 +75,8 @@ void Core::send_control(wire::Kind kind, const std::shared_ptr<Endpoint>& endpoi
 void Core::receive_hello(const wire::Header& header, std::span<const std::byte> body) {
   const auto address =
       wire::unpack({reinterpret_cast<const char*>(body.data()), static_cast<std::size_t>(header.size)});
-  if (!address || address->nonce != header.from || !wire::check_reachable(*address, dialect_)) {
-    ++refused_;
+  if (!address || address->nonce != header.from || !wire::check_reachable(*address, protocol_id_)) {
+    ++rejected_;
     return;
   }
   auto found = endpoints_.find(address->nonce);
@@ -112,7 +112,7 @@ void Core::forget(const std::shared_ptr<LinkState>& link) {
     closing_.push_back({nullptr, link, options_.abandon_polls});
 }
 
-void Core::give_up(const Closing& closing) {
+void Core::abort(const Closing& closing) {
   for (const auto& outgoing : outgoing_) {
     if (!outgoing->endpoint || outgoing->given_up) continue;
     if (closing.endpoint ? outgoing->endpoint != closing.endpoint : outgoing->link != closing.link) continue;
@@ -129,7 +129,7 @@ void Core::give_up(const Closing& closing) {
     }
     outgoing->given_up = true;
     outgoing->status = Errc::peer_gone;
-    given_up_ += outgoing->under_way;
+    given_up_ += outgoing->in_flight;
     if (outgoing->is_put())
       news_.ended.push_back({{outgoing->token, Errc::peer_gone}, outgoing->link, outgoing->source});
   }
@@ -142,7 +142,7 @@ void Core::sweep_closing() {
       --closing.polls_left;
       return false;
     }
-    give_up(closing);
+    abort(closing);
     return true;
   });
 }

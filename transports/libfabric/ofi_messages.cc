@@ -24,9 +24,9 @@ constexpr std::size_t kCompletions = 16;  // completions in one read
 // --- Sending.
 
 Outgoing* Core::prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,
-                        std::span<const std::byte> notice) {
+                        std::span<const std::byte> notification) {
   if (spare_.empty()) {
-    const std::size_t size = sizeof(wire::Header) + kNoticeSizeMax + body_max_;
+    const std::size_t size = sizeof(wire::Header) + kNotificationSizeMax + body_max_;
     Slab slab{std::unique_ptr<std::byte[]>(new std::byte[kSlabMessages * size]), nullptr};
     if (auto registered = register_memory({slab.memory.get(), kSlabMessages * size}, FI_SEND))
       slab.registered = std::move(*registered);
@@ -44,10 +44,10 @@ Outgoing* Core::prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,
   spare_.pop_back();
   header.from = nonce_;
   header.to = endpoint->nonce;
-  header.notice_size = static_cast<std::uint16_t>(notice.size());
+  header.notification_size = static_cast<std::uint16_t>(notification.size());
   outgoing->header = header;  // post_message() copies it into the message
-  std::copy(notice.begin(), notice.end(), outgoing->message.bytes + sizeof header);
-  outgoing->message_size = sizeof header + notice.size();
+  std::copy(notification.begin(), notification.end(), outgoing->message.bytes + sizeof header);
+  outgoing->message_size = sizeof header + notification.size();
   outgoing->endpoint = std::move(endpoint);
   return outgoing;
 }
@@ -77,7 +77,7 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
                                 .region = remote != nullptr ? remote->region : 0,
                                 .offset = put.target_offset,
                                 .size = put.size},
-                               put.notice);
+                               put.notification);
   outgoing->link = link;
   outgoing->source = source;
   outgoing->token = put.token;
@@ -114,13 +114,13 @@ bool Core::take_bytes(Outgoing& outgoing, const Put& put) {
   return copy_bytes(device, data, outgoing.staged.get(), put.size, &device_trouble_);
 }
 
-Errc Core::notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notice) {
+Errc Core::notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification) {
   if (link->down || !open_) return Errc::peer_gone;
-  if (link->notices >= kNoticesInFlightMax) return Errc::would_block;
-  Outgoing* outgoing = prepare(link->endpoint, {}, notice);
+  if (link->notifications >= kNotificationsInFlightMax) return Errc::would_block;
+  Outgoing* outgoing = prepare(link->endpoint, {}, notification);
   outgoing->link = link;
-  ++link->notices;
-  traffic_.count_notice(notice);
+  ++link->notifications;
+  traffic_.count_notification(notification);
   return send(outgoing);
 }
 
@@ -184,8 +184,8 @@ bool Core::is_closed(const Endpoint& endpoint) { return endpoint.bell && endpoin
 
 Core::Step Core::after(ssize_t returned, Outgoing& outgoing) {
   if (returned == 0) {
-    ++outgoing.under_way;
-    ++under_way_;
+    ++outgoing.in_flight;
+    ++in_flight_;
     return Step::posted;
   }
   return returned == -FI_EAGAIN || returned == -FI_ENOMEM ? Step::held : Step::broken;
@@ -238,7 +238,7 @@ Core::Step Core::post_parts(Outgoing& outgoing) {
       return step;
     }
     part->whole = &outgoing;
-    ++outgoing.under_way;
+    ++outgoing.in_flight;
     ++parts_;
     outgoing.posted += body_max_;
   }
@@ -267,7 +267,7 @@ Core::Step Core::post_message(Outgoing& outgoing) {
 
 // Called when an operation of `outgoing` has ended. Ends the whole message if that was the last one.
 void Core::settle(Outgoing& outgoing) {
-  if (outgoing.under_way > 0 || outgoing.queued) return;
+  if (outgoing.in_flight > 0 || outgoing.queued) return;
   if (outgoing.status != Errc::ok || outgoing.endpoint->failed || outgoing.message_posted)
     return end(outgoing, outgoing.message_posted ? outgoing.status : Errc::peer_gone);
   if (outgoing.posted == outgoing.size && outgoing.by_writes)
@@ -277,12 +277,12 @@ void Core::settle(Outgoing& outgoing) {
 void Core::end(Outgoing& outgoing, Errc status) {
   if (outgoing.is_put() && !outgoing.given_up)
     news_.ended.push_back({{outgoing.token, status}, outgoing.link, outgoing.source});
-  if (outgoing.link && outgoing.header.kind == wire::Kind::notice) --outgoing.link->notices;
+  if (outgoing.link && outgoing.header.kind == wire::Kind::notification) --outgoing.link->notifications;
   Outgoing* const whole = outgoing.whole;
   recycle(&outgoing);
   if (whole == nullptr) return;
   --parts_;
-  --whole->under_way;
+  --whole->in_flight;
   if (whole->given_up) --given_up_;
   if (status != Errc::ok) whole->status = status;
   settle(*whole);
@@ -290,8 +290,8 @@ void Core::end(Outgoing& outgoing, Errc status) {
 
 void Core::ended(Operation& operation, bool good) {
   Outgoing& outgoing = *operation.of;
-  --under_way_;
-  --outgoing.under_way;
+  --in_flight_;
+  --outgoing.in_flight;
   if (outgoing.given_up) --given_up_;
   if (operation.type == Operation::Type::write) spare_writes_.push_back(&operation);
   if (!good) {
@@ -307,7 +307,7 @@ void Core::ended(Operation& operation, bool good) {
 // --- Receiving.
 
 bool Core::post_receive(Operation& operation) {
-  return fi_recv(endpoint_.get(), operation.bytes, sizeof(wire::Header) + kNoticeSizeMax + body_max_,
+  return fi_recv(endpoint_.get(), operation.bytes, sizeof(wire::Header) + kNotificationSizeMax + body_max_,
                  operation.descriptor, FI_ADDR_UNSPEC, &operation.context) == 0;
 }
 
@@ -326,7 +326,7 @@ int Core::progress() {
       if (operation.type != Operation::Type::receive) {
         ended(operation, false);
       } else if (error.err != FI_ECANCELED) {  // for example a message that is too long
-        ++refused_;
+        ++rejected_;
         if (!post_receive(operation)) unposted_.push_back(&operation);
       }
       continue;
@@ -351,33 +351,33 @@ int Core::progress() {
 void Core::received(Operation& operation, std::size_t size) {
   wire::Header header;
   if (size < sizeof header) {
-    ++refused_;
+    ++rejected_;
     return;
   }
   std::memcpy(&header, operation.bytes, sizeof header);
   const std::size_t rest = size - sizeof header;
-  if (header.magic != wire::kMagic || header.notice_size > kNoticeSizeMax || header.notice_size > rest) {
-    ++refused_;
+  if (header.magic != wire::kMagic || header.notification_size > kNotificationSizeMax || header.notification_size > rest) {
+    ++rejected_;
     return;
   }
-  const std::span notice(operation.bytes + sizeof header, header.notice_size);
-  const std::span body(notice.data() + notice.size(), rest - notice.size());
+  const std::span notification(operation.bytes + sizeof header, header.notification_size);
+  const std::span body(notification.data() + notification.size(), rest - notification.size());
   const bool has_body =
       header.kind == wire::Kind::put || header.kind == wire::Kind::part || header.kind == wire::Kind::hello;
   if (has_body ? header.size != body.size() : !body.empty()) {
-    ++refused_;
+    ++rejected_;
     return;
   }
-  if (header.kind == wire::Kind::refused)
+  if (header.kind == wire::Kind::rejected)
     return fail_endpoint(header.region, options_.abandon_polls);  // `region` names the fabric that refused
-  if (header.to != nonce_) return refuse(header);
+  if (header.to != nonce_) return reject(header);
   if (header.kind == wire::Kind::hello) return receive_hello(header, body);
   const auto from = endpoints_.find(header.from);
   // If the number is not the next one, a message was lost: the connection broke and came back, and the sender
   // does not know.
-  if (from == endpoints_.end() || header.sequence != from->second->received + 1) return refuse(header);
+  if (from == endpoints_.end() || header.sequence != from->second->received + 1) return reject(header);
   from->second->received = header.sequence;
-  deliver(header, notice, body);
+  deliver(header, notification, body);
 }
 
 bool Core::reaches(const wire::Header& header, std::uint64_t size) const {
@@ -386,28 +386,28 @@ bool Core::reaches(const wire::Header& header, std::uint64_t size) const {
          size <= region->second->memory.size - header.offset;
 }
 
-void Core::deliver(const wire::Header& header, std::span<const std::byte> notice,
+void Core::deliver(const wire::Header& header, std::span<const std::byte> notification,
                    std::span<const std::byte> body) {
   switch (header.kind) {
     case wire::Kind::bye: return fail_endpoint(header.from, options_.abandon_polls);
-    case wire::Kind::notice: break;
+    case wire::Kind::notification: break;
     case wire::Kind::landed:
-      if (!reaches(header, header.size)) return refuse(header);
+      if (!reaches(header, header.size)) return reject(header);
       if (DeviceMemory* const device = regions_.at(header.region)->device.get(); device != nullptr) {
         if (const auto settled = device->settle(); !settled) {
           device_trouble_ = settled.error().message;
-          return refuse(header);
+          return reject(header);
         }
       }
       break;
     case wire::Kind::put:
     case wire::Kind::part:
       if (!body.empty()) {
-        if (!reaches(header, body.size())) return refuse(header);
+        if (!reaches(header, body.size())) return reject(header);
         const RegionState& region = *regions_.at(header.region);
         if (!copy_bytes(region.device.get(), body.data(), region.memory.data + header.offset, body.size(),
                         &device_trouble_))
-          return refuse(header);
+          return reject(header);
       }
       if (header.kind == wire::Kind::part) {
         traffic_.bytes_received += body.size();
@@ -415,23 +415,23 @@ void Core::deliver(const wire::Header& header, std::span<const std::byte> notice
       }
       break;
     default:
-      ++refused_;  // an unknown kind
+      ++rejected_;  // an unknown kind
       return;
   }
-  news_.notices.emplace_back(notice);
-  traffic_.bytes_received += header.size + notice.size();
+  news_.notifications.emplace_back(notification);
+  traffic_.bytes_received += header.size + notification.size();
 }
 
 // Tells the sender that its link is broken. If the put were dropped silently, the promise to deliver each put
 // once would be broken. The answer contains the nonce that the sender used, which may be that of an earlier
 // fabric.
-void Core::refuse(const wire::Header& header) {
-  ++refused_;
+void Core::reject(const wire::Header& header) {
+  ++rejected_;
   if (const auto found = endpoints_.find(header.from); found != endpoints_.end())
-    return send_control(wire::Kind::refused, std::shared_ptr(found->second), header.to);
+    return send_control(wire::Kind::rejected, std::shared_ptr(found->second), header.to);
   const auto lost = lost_.find(header.from);
   if (lost == lost_.end() || is_closed(*lost->second)) return;
-  Outgoing* outgoing = prepare(lost->second, {.kind = wire::Kind::refused, .region = header.to}, {});
+  Outgoing* outgoing = prepare(lost->second, {.kind = wire::Kind::rejected, .region = header.to}, {});
   if (post_message(*outgoing) != Step::posted) recycle(outgoing);  // the next message is refused again
 }
 

@@ -57,7 +57,7 @@ struct UcxOptions {
   // cuda_ipc, GPUDirect). make_ucx() fails if this UCX or the chosen transports do not support that.
   Device device;
   // The timeout for opening a connection over an RDMA device; then its links go down.
-  std::chrono::milliseconds wire_up_patience = std::chrono::seconds(30);
+  std::chrono::milliseconds wire_up_timeout = std::chrono::seconds(30);
   // How many calls of poll() to wait for the puts of a destroyed link before they are reported as peer_gone.
   // Applies where UCX does not notice that the peer is gone.
   std::size_t abandon_polls = 1000;

@@ -121,7 +121,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   const std::string in_force =
       printed([&](FILE* to) { ucp_config_print(config.get(), to, nullptr, UCS_CONFIG_PRINT_CONFIG); });
   core->tls_ = setting(in_force, "TLS");
-  // During a wire-up, wire_up_patience decides instead of UCX's timeout, see Endpoint.
+  // During a wire-up, wire_up_timeout decides instead of UCX's timeout, see Endpoint.
   if (may_wire_up(core->tls_) &&
       std::ranges::none_of(settings, [](const auto& one) { return one.first == "UD_TIMEOUT"; }))
     (void)ucp_config_modify(config.get(), "UD_TIMEOUT", kNever);
@@ -166,10 +166,10 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   attributes.field_mask = UCP_WORKER_ATTR_FIELD_MAX_AM_HEADER;
   if (const ucs_status_t status = ucp_worker_query(core->worker_, &attributes); status != UCS_OK)
     return fail(Errc::internal, "UCX cannot say what its worker can do: " + say(status));
-  if (attributes.max_am_header < sizeof(Header) + kNoticeSizeMax)
+  if (attributes.max_am_header < sizeof(Header) + kNotificationSizeMax)
     return fail(Errc::unsupported, "the transports '" + core->tls_ + "' carry message headers of " +
                                        std::to_string(attributes.max_am_header) + " bytes only; " +
-                                       std::to_string(sizeof(Header) + kNoticeSizeMax) + " are needed");
+                                       std::to_string(sizeof(Header) + kNotificationSizeMax) + " are needed");
   if (const ucs_status_t status = ucp_worker_get_efd(core->worker_, &core->worker_fd_); status != UCS_OK)
     return fail(Errc::unsupported,
                 "the transports '" + core->tls_ + "' cannot wake a sleeping process: " + say(status));
@@ -204,7 +204,7 @@ std::string Core::address(std::string neighbours) const {
                       .machine = machine_,
                       .network = loopback_only_ ? wire::this_network() : 0,
                       .process = machine_ != 0 ? wire::this_process() : wire::Process{},
-                      .dialect = dialect(),
+                      .protocol_id = protocol_id(),
                       .endpoint = bytes,
                       .neighbours = std::move(neighbours)});
 }
@@ -269,9 +269,9 @@ void Core::forget(const std::shared_ptr<LinkState>& link) {
 }
 
 template <class Which>
-void Core::give_up(Which&& which) {
+void Core::abort(Which&& which) {
   for (const auto& outgoing : outgoing_) {
-    if (!outgoing->link || outgoing->kind() == Kind::notice || outgoing->given_up || !which(*outgoing->link))
+    if (!outgoing->link || outgoing->kind() == Kind::notification || outgoing->given_up || !which(*outgoing->link))
       continue;
     outgoing->given_up = true;
     if (std::exchange(outgoing->waits_for_room, false)) --waiting_for_room_;  // not waited for any more
@@ -288,7 +288,7 @@ void Core::fail_endpoint(std::uint64_t nonce) {
   if (endpoint->opens_by_hello && !endpoint->hello_sent) --unsent_hellos_;
   if (endpoint->wires_up) remove_device_endpoint();
   end_held(*endpoint, nullptr);
-  if (!endpoint->tells_failures) give_up([&](const LinkState& link) { return link.endpoint == endpoint; });
+  if (!endpoint->tells_failures) abort([&](const LinkState& link) { return link.endpoint == endpoint; });
 }
 
 void Core::broken(Endpoint& endpoint) {
@@ -331,7 +331,7 @@ void Core::sweep_closing() {
     }
     end_held(*closing.link->endpoint, closing.link.get());
     if (!closing.link->endpoint->ends_by_itself())
-      give_up([&](const LinkState& link) { return &link == closing.link.get(); });
+      abort([&](const LinkState& link) { return &link == closing.link.get(); });
     return true;
   });
 }
@@ -443,7 +443,7 @@ void Core::shutdown() {
   worker_ = nullptr;
 
   for (const auto& [id, link] : links_) link->down = true;
-  give_up([](const LinkState&) { return true; });
+  abort([](const LinkState&) { return true; });
   news_.forget_puts();
   outgoing_.clear();
   spare_.clear();

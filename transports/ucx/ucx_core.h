@@ -99,7 +99,7 @@ struct Held {
 // message"). Therefore nothing is sent after a hello until the other side's hello has arrived. On this side
 // the wire-up is over when that hello has arrived and UCX has sent this side's hello. The second may never
 // happen, if the peer has died since its hello. During a wire-up UD_TIMEOUT keeps UCX from declaring the peer
-// dead, and UcxOptions::wire_up_patience decides instead. An endpoint that fails during its wire-up is never
+// dead, and UcxOptions::wire_up_timeout decides instead. An endpoint that fails during its wire-up is never
 // closed: it is left to UCX, and at shutdown its worker is left too.
 //
 // Over shared memory a sender claims a place in the receiver's queue and then fills it. If it dies in
@@ -120,9 +120,9 @@ struct Endpoint {
   unsigned wire_up_ticks = 0;
   // An empty message is sent over a device now and then, because the adapter reports a dead peer only when
   // something is sent. One at a time.
-  std::shared_ptr<bool> ping_under_way = std::make_shared<bool>(false);
+  std::shared_ptr<bool> ping_in_flight = std::make_shared<bool>(false);
   bool hello_sent = false;  // this side's hello has left or, if it starts a wire-up, was passed to UCX
-  std::shared_ptr<bool> hello_under_way = std::make_shared<bool>(false);  // UCX holds this side's hello
+  std::shared_ptr<bool> hello_in_flight = std::make_shared<bool>(false);  // UCX holds this side's hello
   bool hello_received = false;  // the other side's hello has arrived
   bool direct = false;          // over shared memory, see above
   unsigned attempts = 0;        // failed attempts to send the hello
@@ -134,7 +134,7 @@ struct Endpoint {
   // True if UCX ends all sends by itself when the peer is gone. Over a device it does so only after the
   // adapter has reported the failure.
   bool ends_by_itself() const { return tells_failures && !wires_up; }
-  bool is_wiring() const { return wires_up && !broken && (!hello_received || *hello_under_way); }
+  bool is_wiring() const { return wires_up && !broken && (!hello_received || *hello_in_flight); }
 };
 
 using LinkState = LinkTo<Endpoint>;
@@ -152,23 +152,23 @@ struct Outgoing {
   // What UCX sends: the header, with the notice behind it.
   struct Message {
     Header header;
-    std::array<std::byte, kNoticeSizeMax> notice;
+    std::array<std::byte, kNotificationSizeMax> notification;
   } message;
   Kind kind() const { return message.header.kind; }
   bool is_put() const { return kind() == Kind::put; }
   // A large put over TCP is sent in parts, followed by the put itself with the last bytes. The put has ended
   // when all these messages have. `whole` is the put that this part belongs to.
   Outgoing* whole = nullptr;
-  std::size_t under_way = 0;  // messages of a split put that UCX has not finished
+  std::size_t in_flight = 0;  // messages of a split put that UCX has not finished
   Errc status = Errc::ok;
   ucs_memory_type_t memory_type = UCS_MEMORY_TYPE_HOST;  // of the bytes to send
   std::unique_ptr<std::byte[]> staged;  // a host copy of the bytes, if they come from a device
-  std::shared_ptr<bool> is_under_way;   // set to false when the message has ended
+  std::shared_ptr<bool> is_in_flight;   // set to false when the message has ended
   bool waits_for_room = false;          // counted in waiting_for_room_
   bool given_up = false;                // its Ended was reported although UCX has not finished it
   std::uint64_t token = 0;
 };
-static_assert(sizeof(Outgoing::Message) == sizeof(Header) + kNoticeSizeMax, "no padding");
+static_assert(sizeof(Outgoing::Message) == sizeof(Header) + kNotificationSizeMax, "no padding");
 
 class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
  public:
@@ -187,7 +187,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
 
   Errc put(const std::shared_ptr<LinkState>& link, const Put& put, const std::shared_ptr<RegionState>& source,
            const RemoteState* remote);
-  Errc notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notice);
+  Errc notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification);
 
   void poll(FabricEvents* events);
   bool arm();
@@ -204,7 +204,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   }
   void shutdown();
 
-  std::string dialect() const { return ucx::dialect(); }
+  std::string protocol_id() const { return ucx::protocol_id(); }
   // `neighbours` as in wire::Address.
   std::string address(std::string neighbours = {}) const;
   std::string description() const;
@@ -218,7 +218,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
     std::unique_ptr<std::byte[]> bounce;
     std::uint64_t offset = 0, size = 0;
     std::uint64_t sender = 0;
-    Notice notice;
+    Notification notification;
   };
 
   // The parts received of a peer's latest split put.
@@ -239,7 +239,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   static void on_received(void* request, ucs_status_t status, std::size_t size, void* user_data);
   static void on_error(void* arg, ucp_ep_h endpoint, ucs_status_t status);
 
-  ucs_status_t receive_put(const Header& header, std::span<const std::byte> notice, void* data,
+  ucs_status_t receive_put(const Header& header, std::span<const std::byte> notification, void* data,
                            std::size_t size, const ucp_am_recv_param_t& param);
   void receive_part(const Header& header);
   bool is_whole(const Header& header) const;
@@ -247,11 +247,11 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   void add_device_endpoint();
   void check_devices();
   void remove_device_endpoint();
-  ucs_status_t refuse(const Header& header, const ucp_am_recv_param_t& param);
+  ucs_status_t reject(const Header& header, const ucp_am_recv_param_t& param);
   void received(Incoming& incoming, ucs_status_t status);
-  void deliver(std::span<const std::byte> notice, std::uint64_t put_size);
+  void deliver(std::span<const std::byte> notification, std::uint64_t put_size);
 
-  Outgoing* prepare(Header header, std::span<const std::byte> notice);
+  Outgoing* prepare(Header header, std::span<const std::byte> notification);
   const std::byte* take_from_device(Outgoing* outgoing, const std::byte* data, std::size_t size);
   Errc send_parts(Outgoing* whole, const std::byte* data, std::size_t part);
   Errc send(Outgoing* outgoing, Endpoint& endpoint, const void* data, std::size_t size);
@@ -272,7 +272,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   void fail_endpoint(std::uint64_t nonce);
   void broken(Endpoint& endpoint);
   template <class Which>
-  void give_up(Which&& which);
+  void abort(Which&& which);
   void close_by_force(ucp_ep_h endpoint);
   void sweep_requests();
   void sweep_failures();
@@ -300,10 +300,10 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   std::size_t unsent_hellos_ = 0;               // endpoints whose hello was not sent
   std::size_t device_endpoints_ = 0;            // the number of endpoints_ that use an RDMA device
   FileDescriptor device_timer_;                 // a timer that ticks while there are such endpoints
-  struct Refusal {
+  struct Rejection {
     std::uint64_t from = 0, to = 0;  // sender and receiver named by the refused message
   };
-  std::vector<Refusal> refusals_;                                    // to be sent after UCX's callbacks
+  std::vector<Rejection> rejections_;                                    // to be sent after UCX's callbacks
   std::unordered_map<std::uint64_t, ReceivedParts> received_parts_;  // by nonce
   std::vector<Closing> closing_;
   std::vector<void*> requests_;  // UCX requests to close or flush endpoints

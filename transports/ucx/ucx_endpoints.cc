@@ -12,7 +12,7 @@ namespace gossamer::ucx {
 namespace {
 
 constexpr unsigned kDirectAttempts = 100;  // to send the first hello to a neighbour at once
-constexpr unsigned kTicks = 8;             // ticks of the timer within wire_up_patience
+constexpr unsigned kTicks = 8;             // ticks of the timer within wire_up_timeout
 
 bool has_any(const std::string& lanes, std::initializer_list<std::string_view> transports) {
   return std::ranges::any_of(transports,
@@ -93,13 +93,13 @@ void Core::send_hello(Endpoint& endpoint) {
   const Header header{.kind = Kind::hello, .to = endpoint.nonce, .from = nonce_, .size = address.size()};
   // Pad the hello to the length of the longest message without a body: if UCX can send this one at once, it
   // can send all of them.
-  address.resize(std::max(address.size(), kNoticeSizeMax));
+  address.resize(std::max(address.size(), kNotificationSizeMax));
   if (endpoint.wires_up) {
     Outgoing* hello = prepare(header, {});
     hello->staged.reset(new std::byte[address.size()]);
     std::memcpy(hello->staged.get(), address.data(), address.size());
-    *endpoint.hello_under_way = true;
-    hello->is_under_way = endpoint.hello_under_way;
+    *endpoint.hello_in_flight = true;
+    hello->is_in_flight = endpoint.hello_in_flight;
     if (send_now(hello, endpoint.handle, hello->staged.get(), address.size(), false) != Errc::ok)
       return recycle(hello);
   } else {
@@ -123,8 +123,8 @@ void Core::send_hello(Endpoint& endpoint) {
 void Core::advance_connections() {
   for (const ReceivedHello& hello : std::exchange(received_hellos_, {})) {
     const auto address = wire::unpack(hello.address);
-    if (!address || !wire::check_reachable(*address, dialect())) {
-      ++refused_;
+    if (!address || !wire::check_reachable(*address, protocol_id())) {
+      ++rejected_;
       continue;
     }
     auto found = endpoints_.find(address->nonce);
@@ -137,9 +137,9 @@ void Core::advance_connections() {
     if (!endpoint || !endpoint->opens_by_hello || std::exchange(endpoint->hello_received, true)) continue;
     if (endpoint->is_open()) send_held(*endpoint);
   }
-  for (const Refusal& refusal : std::exchange(refusals_, {}))
-    if (const auto found = endpoints_.find(refusal.from); found != endpoints_.end())
-      send_control(Kind::refused, *std::shared_ptr(found->second), refusal.to);
+  for (const Rejection& rejection : std::exchange(rejections_, {}))
+    if (const auto found = endpoints_.find(rejection.from); found != endpoints_.end())
+      send_control(Kind::rejected, *std::shared_ptr(found->second), rejection.to);
   if (unsent_hellos_ == 0 && waiting_for_room_ == 0) return;
   std::vector<std::shared_ptr<Endpoint>> waiting;  // a copy, because sending may remove endpoints
   for (const auto& [nonce, endpoint] : endpoints_)
@@ -157,9 +157,9 @@ void Core::advance_connections() {
 
 void Core::add_device_endpoint() {
   if (device_endpoints_++ > 0) return;
-  const auto patience =
-      std::chrono::duration_cast<std::chrono::nanoseconds>(options_.wire_up_patience).count();
-  const long tick = std::max<long>(patience / kTicks, 1);
+  const auto timeout =
+      std::chrono::duration_cast<std::chrono::nanoseconds>(options_.wire_up_timeout).count();
+  const long tick = std::max<long>(timeout / kTicks, 1);
   itimerspec ticks{};
   ticks.it_value = ticks.it_interval = {.tv_sec = tick / 1'000'000'000, .tv_nsec = tick % 1'000'000'000};
   (void)::timerfd_settime(device_timer_.number(), 0, &ticks, nullptr);
@@ -174,11 +174,11 @@ void Core::check_devices() {
   for (const auto& endpoint : all) {
     if (endpoint->is_wiring()) {
       if ((endpoint->wire_up_ticks += static_cast<unsigned>(ticks)) > kTicks) fail_endpoint(endpoint->nonce);
-    } else if (endpoint->is_open() && !endpoint->failed && !*endpoint->ping_under_way) {
+    } else if (endpoint->is_open() && !endpoint->failed && !*endpoint->ping_in_flight) {
       // An empty hello only makes the adapter send something.
       Outgoing* const ping = prepare({.kind = Kind::hello, .to = endpoint->nonce}, {});
-      *endpoint->ping_under_way = true;
-      ping->is_under_way = endpoint->ping_under_way;
+      *endpoint->ping_in_flight = true;
+      ping->is_in_flight = endpoint->ping_in_flight;
       if (send(ping, *endpoint, nullptr, 0) != Errc::ok) recycle(ping);
     }
   }
@@ -214,7 +214,7 @@ void Core::send_held(Endpoint& endpoint) {
 // Reports the held messages as peer_gone: the puts of one link, or all messages if `link` is null.
 void Core::end_held(Endpoint& endpoint, const LinkState* link) {
   std::erase_if(endpoint.held, [&](const Held& held) {
-    if (link != nullptr && (held.outgoing->link.get() != link || held.outgoing->kind() == Kind::notice))
+    if (link != nullptr && (held.outgoing->link.get() != link || held.outgoing->kind() == Kind::notification))
       return false;
     sent(held.outgoing, Errc::peer_gone);
     return true;

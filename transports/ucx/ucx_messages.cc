@@ -13,11 +13,11 @@ namespace {
 // The bytes of a put that fit into one TCP segment of UCX, together with all headers and a notice. A segment
 // has 64 KiB unless UCX_TCP_RX_SEG_SIZE is set.
 constexpr std::size_t kPart = (64 << 10) - 1024;
-static_assert(sizeof(Header) + kNoticeSizeMax + 256 <= 1024);
+static_assert(sizeof(Header) + kNotificationSizeMax + 256 <= 1024);
 
 }  // namespace
 
-Outgoing* Core::prepare(Header header, std::span<const std::byte> notice) {
+Outgoing* Core::prepare(Header header, std::span<const std::byte> notification) {
   if (spare_.empty()) {
     spare_.push_back(outgoing_.emplace_back(std::make_unique<Outgoing>()).get());
     spare_.back()->core = this;
@@ -25,9 +25,9 @@ Outgoing* Core::prepare(Header header, std::span<const std::byte> notice) {
   Outgoing* outgoing = spare_.back();
   spare_.pop_back();
   header.from = nonce_;
-  header.notice_size = static_cast<std::uint16_t>(notice.size());
+  header.notification_size = static_cast<std::uint16_t>(notification.size());
   outgoing->message.header = header;
-  std::copy(notice.begin(), notice.end(), outgoing->message.notice.begin());
+  std::copy(notification.begin(), notification.end(), outgoing->message.notification.begin());
   return outgoing;
 }
 
@@ -38,8 +38,8 @@ void Core::recycle(Outgoing* outgoing) {
   outgoing->whole = nullptr;
   outgoing->memory_type = UCS_MEMORY_TYPE_HOST;
   outgoing->staged.reset();
-  if (const auto flag = std::exchange(outgoing->is_under_way, nullptr)) *flag = false;
-  outgoing->under_way = 0;
+  if (const auto flag = std::exchange(outgoing->is_in_flight, nullptr)) *flag = false;
+  outgoing->in_flight = 0;
   outgoing->status = Errc::ok;
   if (std::exchange(outgoing->waits_for_room, false)) --waiting_for_room_;
   spare_.push_back(outgoing);
@@ -71,7 +71,7 @@ Errc Core::send_now(Outgoing* outgoing, ucp_ep_h endpoint, const void* data, std
     params.flags = UCP_AM_SEND_FLAG_REPLY;
   }
   void* request = ucp_am_send_nbx(endpoint, kMessageId, &outgoing->message,
-                                  sizeof(Header) + outgoing->message.header.notice_size, data, size, &params);
+                                  sizeof(Header) + outgoing->message.header.notification_size, data, size, &params);
   if (UCS_PTR_IS_ERR(request)) {
     const ucs_status_t status = UCS_PTR_STATUS(request);
     return status == UCS_ERR_NO_RESOURCE || status == UCS_ERR_NO_MEMORY ? Errc::would_block : Errc::peer_gone;
@@ -104,7 +104,7 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
                                 .region = remote != nullptr ? remote->region : 0,
                                 .offset = put.target_offset,
                                 .size = put.size},
-                               put.notice);
+                               put.notification);
   outgoing->link = link;
   outgoing->source = source;
   outgoing->token = put.token;
@@ -157,7 +157,7 @@ Errc Core::send_parts(Outgoing* whole, const std::byte* data, std::size_t part) 
   const std::shared_ptr<LinkState> link = whole->link;
   Header& last = whole->message.header;
   const std::uint64_t number = ++link->endpoint->splits << 16;
-  whole->under_way = 1;
+  whole->in_flight = 1;
   std::size_t at = 0;
   for (; last.size - at > part; at += part) {
     Header header = last;
@@ -169,12 +169,12 @@ Errc Core::send_parts(Outgoing* whole, const std::byte* data, std::size_t part) 
     outgoing->link = link;
     outgoing->whole = whole;
     outgoing->memory_type = whole->memory_type;
-    ++whole->under_way;
+    ++whole->in_flight;
     const Errc status = send(outgoing, *link->endpoint, data + at, part);
     if (status == Errc::ok) continue;
     recycle(outgoing);
     if (at == 0) return status;
-    --whole->under_way;
+    --whole->in_flight;
     sent(whole, Errc::peer_gone);
     fail_endpoint(link->endpoint->nonce);
     return Errc::ok;
@@ -189,19 +189,19 @@ Errc Core::send_parts(Outgoing* whole, const std::byte* data, std::size_t part) 
   return Errc::ok;
 }
 
-Errc Core::notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notice) {
+Errc Core::notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification) {
   if (link->down || worker_ == nullptr) return Errc::peer_gone;
-  if (link->notices >= kNoticesInFlightMax) return Errc::would_block;
-  Outgoing* outgoing = prepare({.kind = Kind::notice, .to = link->endpoint->nonce}, notice);
+  if (link->notifications >= kNotificationsInFlightMax) return Errc::would_block;
+  Outgoing* outgoing = prepare({.kind = Kind::notification, .to = link->endpoint->nonce}, notification);
   outgoing->link = link;
-  ++link->notices;
+  ++link->notifications;
   if (const Errc status = send(outgoing, *link->endpoint, nullptr, 0); status != Errc::ok) {
-    --link->notices;
+    --link->notifications;
     recycle(outgoing);
     if (status == Errc::peer_gone) fail_endpoint(link->endpoint->nonce);
     return status;
   }
-  traffic_.count_notice(notice);
+  traffic_.count_notification(notification);
   return Errc::ok;
 }
 
@@ -217,11 +217,11 @@ void Core::sent(Outgoing* outgoing, Errc status) {
     return sent(whole, status);
   }
   if (status != Errc::ok) outgoing->status = status;
-  if (outgoing->under_way > 0 && --outgoing->under_way > 0) return;
+  if (outgoing->in_flight > 0 && --outgoing->in_flight > 0) return;
   status = outgoing->status;
   if (outgoing->is_put() && !outgoing->given_up)
     news_.ended.push_back({{outgoing->token, status}, outgoing->link, outgoing->source});
-  if (outgoing->kind() == Kind::notice) --outgoing->link->notices;
+  if (outgoing->kind() == Kind::notification) --outgoing->link->notifications;
   recycle(outgoing);
 }
 
@@ -230,9 +230,9 @@ void Core::on_error(void* arg, ucp_ep_h, ucs_status_t) {
   endpoint->core->broken(*endpoint);
 }
 
-void Core::deliver(std::span<const std::byte> notice, std::uint64_t put_size) {
-  news_.notices.emplace_back(notice);
-  traffic_.bytes_received += put_size + notice.size();
+void Core::deliver(std::span<const std::byte> notification, std::uint64_t put_size) {
+  news_.notifications.emplace_back(notification);
+  traffic_.bytes_received += put_size + notification.size();
 }
 
 ucs_status_t Core::on_message(void* arg, const void* message, std::size_t message_size, void* data,
@@ -240,27 +240,27 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
   Core& core = *static_cast<Core*>(arg);
   Header header;
   if (message_size < sizeof header) {
-    ++core.refused_;
+    ++core.rejected_;
     return UCS_OK;
   }
   std::memcpy(&header, message, sizeof header);
-  const std::span notice(static_cast<const std::byte*>(message) + sizeof header,
+  const std::span notification(static_cast<const std::byte*>(message) + sizeof header,
                          message_size - sizeof header);
-  if (header.magic != wire::kMagic || header.notice_size != notice.size() || notice.size() > kNoticeSizeMax ||
+  if (header.magic != wire::kMagic || header.notification_size != notification.size() || notification.size() > kNotificationSizeMax ||
       (header.kind != Kind::put && header.kind != Kind::part && header.kind != Kind::hello && size != 0)) {
-    ++core.refused_;
+    ++core.rejected_;
     return UCS_OK;
   }
-  if (header.kind == Kind::refused) {  // `region` names the fabric that refused
+  if (header.kind == Kind::rejected) {  // `region` names the fabric that refused
     core.fail_endpoint(header.region);
     return UCS_OK;
   }
   try {
-    if (header.to != core.nonce_) return core.refuse(header, *param);
+    if (header.to != core.nonce_) return core.reject(header, *param);
     switch (header.kind) {
       case Kind::put:
-      case Kind::part: return core.receive_put(header, notice, data, size, *param);
-      case Kind::notice: core.deliver(notice, 0); return UCS_OK;
+      case Kind::part: return core.receive_put(header, notification, data, size, *param);
+      case Kind::notification: core.deliver(notification, 0); return UCS_OK;
       case Kind::hello:
         if (size > 0 && header.size <= size && (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) == 0)
           core.received_hellos_.push_back(
@@ -273,51 +273,51 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
         core.fail_endpoint(header.from);
         return UCS_OK;
       case Kind::landed:  // sent by libfabric fabrics and in rings only
-      case Kind::refused: break;
+      case Kind::rejected: break;
     }
   } catch (const std::bad_alloc&) {
-    return core.refuse(header, *param);
+    return core.reject(header, *param);
   }
-  ++core.refused_;  // an unknown kind
+  ++core.rejected_;  // an unknown kind
   return UCS_OK;
 }
 
 // Tells the sender that its link is broken. If the put were dropped silently, the promise to deliver each put
 // once would be broken.
-ucs_status_t Core::refuse(const Header& header, const ucp_am_recv_param_t& param) {
-  ++refused_;
+ucs_status_t Core::reject(const Header& header, const ucp_am_recv_param_t& param) {
+  ++rejected_;
   if ((param.recv_attr & UCP_AM_RECV_ATTR_FIELD_REPLY_EP) != 0) {
-    send_own(Kind::refused, param.reply_ep, header.from, header.to);
+    send_own(Kind::rejected, param.reply_ep, header.from, header.to);
   } else {
-    refusals_.push_back({header.from, header.to});
+    rejections_.push_back({header.from, header.to});
   }
   return UCS_OK;
 }
 
-ucs_status_t Core::receive_put(const Header& header, std::span<const std::byte> notice, void* data,
+ucs_status_t Core::receive_put(const Header& header, std::span<const std::byte> notification, void* data,
                                std::size_t size, const ucp_am_recv_param_t& param) {
-  if (header.size != size || !is_whole(header)) return refuse(header, param);
+  if (header.size != size || !is_whole(header)) return reject(header, param);
   if (size == 0) {
-    deliver(notice, 0);
+    deliver(notification, 0);
     return UCS_OK;
   }
   const auto found = regions_.find(header.region);
-  if (found == regions_.end()) return refuse(header, param);
+  if (found == regions_.end()) return reject(header, param);
   const std::shared_ptr<RegionState>& region = found->second;
   if (header.offset > region->memory.size || size > region->memory.size - header.offset)
-    return refuse(header, param);
+    return reject(header, param);
   std::byte* to = region->memory.data + header.offset;
   if ((param.recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) == 0) {
     if (!copy_bytes(region->device.get(), static_cast<const std::byte*>(data), to, size, &device_trouble_))
-      return refuse(header, param);
+      return reject(header, param);
     if (header.kind == Kind::part) {
       receive_part(header);
     } else {
-      deliver(notice, size);
+      deliver(notification, size);
     }
     return UCS_OK;
   }
-  if (header.kind == Kind::part) return refuse(header, param);  // parts are always sent eagerly
+  if (header.kind == Kind::part) return reject(header, param);  // parts are always sent eagerly
 
   auto owned = std::make_unique<Incoming>();
   Incoming* incoming = owned.get();
@@ -326,7 +326,7 @@ ucs_status_t Core::receive_put(const Header& header, std::span<const std::byte> 
   incoming->offset = header.offset;
   incoming->size = size;
   incoming->sender = header.from;
-  incoming->notice = Notice(notice);
+  incoming->notification = Notification(notification);
   const bool to_device = region->device && region->allocated && options_.device.is_direct();
   if (!to_device && (region->device || !region->allocated)) {
     incoming->bounce.reset(new std::byte[size]);
@@ -342,7 +342,7 @@ ucs_status_t Core::receive_put(const Header& header, std::span<const std::byte> 
   void* request = ucp_am_recv_data_nbx(worker_, data, to, size, &params);
   if (UCS_PTR_IS_ERR(request)) {
     incoming_.erase(incoming);
-    (void)refuse(header, param);
+    (void)reject(header, param);
   } else if (request == nullptr) {
     received(*incoming, UCS_OK);
   }
@@ -382,11 +382,11 @@ void Core::received(Incoming& incoming, ucs_status_t status) {
     landed = settled.has_value();
   }
   if (landed) {
-    deliver(incoming.notice.bytes(), incoming.size);
+    deliver(incoming.notification.bytes(), incoming.size);
   } else {
     // The sender believes that the put has arrived, so its link must be broken.
-    ++refused_;
-    refusals_.push_back({incoming.sender, nonce_});
+    ++rejected_;
+    rejections_.push_back({incoming.sender, nonce_});
   }
   incoming_.erase(&incoming);
 }

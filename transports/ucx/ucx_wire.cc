@@ -9,7 +9,7 @@
 
 namespace gossamer::ucx {
 
-std::string dialect() {
+std::string protocol_id() {
   const std::string version = ucx_version();
   return "UCX " + version.substr(0, version.find('.', version.find('.') + 1));
 }

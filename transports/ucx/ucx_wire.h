@@ -18,7 +18,7 @@ inline constexpr unsigned kMessageId = 17;
 
 // Address::dialect of this UCX, "UCX 1.13". The version is part of it because UCX's worker addresses change
 // between releases.
-std::string dialect();
+std::string protocol_id();
 
 // True if connections may need a wire-up over an RDMA device (rc, dc) with this value of UCX_TLS.
 bool may_wire_up(std::string_view tls);

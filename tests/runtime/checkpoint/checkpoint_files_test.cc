@@ -106,7 +106,7 @@ TEST_F(CheckpointFiles, AnyOtherByteIsNoticed) {
   }
 }
 
-TEST_F(CheckpointFiles, OfAnotherModelAreRefused) {
+TEST_F(CheckpointFiles, OfAnotherModelAreRejected) {
   const CheckpointSet set = write(3);
   Layout other;
   other.add("weight", {3, 2});

@@ -55,7 +55,7 @@ TEST(Safetensors, ReadsWhatThePythonPackageWrites) {
   }
 }
 
-TEST(Safetensors, RefusesNamesThatNoReaderCouldTellApart) {
+TEST(Safetensors, RejectsNamesThatNoReaderCouldTellApart) {
   const TempDir dir;
   for (const char* name : {"same", "__metadata__", "\xff\xfe"}) {
     Layout layout;
@@ -83,7 +83,7 @@ TEST(Safetensors, AFullDiskLeavesTheOldModelAndNothingElse) {
   EXPECT_EQ(dir.entries(), 1u);
 }
 
-TEST(Safetensors, AMissingFolderIsNamed) {
+TEST(Safetensors, AMissingDirectoryIsNamed) {
   const TempDir dir;
   const auto wrote = write_safetensors(dir / "no/such/m", kSmallValues, small_layout());
   ASSERT_FALSE(wrote);

@@ -8,21 +8,21 @@
 namespace gossamer {
 namespace {
 
-class BaseOfARunFile : public testing::Test {
+class BaseOfARunConfig : public testing::Test {
  protected:
   // The last of the files; each names the one before as its base.
-  Result<RunFile> load(const std::vector<std::string>& files, Overrides overrides = {}) {
+  Result<RunConfig> load(const std::vector<std::string>& files, Overrides overrides = {}) {
     std::string base, path;
     for (std::size_t i = 0; i < files.size(); ++i) {
-      path = folder_ / (std::to_string(i) + ".yaml");
+      path = directory_ / (std::to_string(i) + ".yaml");
       EXPECT_TRUE(write_file_atomically(path, std::string_view(base + files[i])));
       base = "base: " + std::to_string(i) + ".yaml\n";
     }
     overrides.environment = Environment{};
-    return load_run_file(path, overrides);
+    return load_run_config(path, overrides);
   }
 
-  test::TempDir folder_;
+  test::TempDir directory_;
 };
 
 constexpr const char* kTask =
@@ -30,7 +30,7 @@ constexpr const char* kTask =
     "compression: {codec: qsgd, bits: 8}\n"
     "trainer: {task: quadratic, steps: 7, optimizer: {learning_rate: 0.3, momentum: 0.9}}\n";
 
-TEST_F(BaseOfARunFile, CountsWhereTheFileSaysNothing) {
+TEST_F(BaseOfARunConfig, CountsWhereTheFileSaysNothing) {
   const auto run = load({kTask, "trainer: {steps: 9}", "trainer: {optimizer: {momentum: 0.5}}"});
   ASSERT_TRUE(run) << run.error().message;
   EXPECT_EQ(run->name, "2");
@@ -40,7 +40,7 @@ TEST_F(BaseOfARunFile, CountsWhereTheFileSaysNothing) {
   EXPECT_EQ(run->trainer.optimizer.momentum, 0.5);
 }
 
-TEST_F(BaseOfARunFile, AnotherGraphOrCodecReplacesTheSectionButNotTheNumberOfPeers) {
+TEST_F(BaseOfARunConfig, AnotherGraphOrCodecReplacesTheSectionButNotTheNumberOfPeers) {
   const auto run = load({kTask, "topology: {peers: 9}",
                          "algorithm: choco-sgd\ntopology: {family: torus, shape: [3, 3]}\n"
                          "compression: {codec: top-k, ratio: 0.5}"});
@@ -54,7 +54,7 @@ TEST_F(BaseOfARunFile, AnotherGraphOrCodecReplacesTheSectionButNotTheNumberOfPee
   EXPECT_EQ(flagged->topology.peers, 5u);
 }
 
-TEST_F(BaseOfARunFile, AnotherLengthOfTheRunReplacesIt) {
+TEST_F(BaseOfARunConfig, AnotherLengthOfTheRunReplacesIt) {
   const auto steps = load({"trainer: {task: quadratic, epochs: 3}", "trainer: {steps: 9}"});
   ASSERT_TRUE(steps) << steps.error().message;
   EXPECT_EQ(steps->trainer.steps, 9u);
@@ -64,7 +64,7 @@ TEST_F(BaseOfARunFile, AnotherLengthOfTheRunReplacesIt) {
   EXPECT_EQ(epochs->trainer.epochs, 2);
 }
 
-TEST_F(BaseOfARunFile, ErrorsNameTheFileThatHasThem) {
+TEST_F(BaseOfARunConfig, ErrorsNameTheFileThatHasThem) {
   const auto wrong = load({"trainer: {task: quadratic, stebs: 3}", "algorithm: d-psgd"});
   ASSERT_FALSE(wrong);
   EXPECT_NE(wrong.error().message.find("0.yaml:1:"), std::string::npos) << wrong.error().message;

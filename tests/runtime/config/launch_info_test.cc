@@ -9,8 +9,8 @@
 namespace gossamer {
 namespace {
 
-std::string refusal(const PlaceFlags& flags, const Environment& environment) {
-  const auto place = find_place(flags, environment);
+std::string rejection(const LaunchFlags& flags, const Environment& environment) {
+  const auto place = detect_launch_info(flags, environment);
   return place ? "no error" : place.error().message;
 }
 
@@ -21,7 +21,7 @@ TEST(Place, FlagsWinOverTheEnvironmentAndThatOverTheLauncher) {
                              {"SLURM_STEP_ID", "2"},
                              {"SLURM_JOB_NODELIST", "node[01-09],other"},
                              {"SLURM_STEP_NODELIST", "node[07-09],other"}};
-  auto place = find_place({}, slurm);
+  auto place = detect_launch_info({}, slurm);
   ASSERT_TRUE(place) << place.error().message;
   EXPECT_EQ(place->rank, 3u);
   EXPECT_EQ(place->peers, 8u);
@@ -32,13 +32,13 @@ TEST(Place, FlagsWinOverTheEnvironmentAndThatOverTheLauncher) {
   Environment own = slurm;
   own["GOSSAMER_RANK"] = "1";
   own["GOSSAMER_RENDEZVOUS"] = "[::1]:5000";
-  place = find_place({}, own);
+  place = detect_launch_info({}, own);
   ASSERT_TRUE(place) << place.error().message;
   EXPECT_EQ(place->rank, 1u);
   EXPECT_EQ(place->peers, 8u);
   EXPECT_EQ(place->rendezvous, "[::1]:5000");
 
-  place = find_place({.rank = 2, .peers = 4, .rendezvous = "a:1"}, own);
+  place = detect_launch_info({.rank = 2, .peers = 4, .rendezvous = "a:1"}, own);
   ASSERT_TRUE(place) << place.error().message;
   EXPECT_EQ(place->rank, 2u);
   EXPECT_EQ(place->peers, 4u);
@@ -48,7 +48,7 @@ TEST(Place, FlagsWinOverTheEnvironmentAndThatOverTheLauncher) {
 }
 
 TEST(Place, AnMpirunInsideASlurmJobIsTheNearerLauncher) {
-  const auto place = find_place({}, {{"SLURM_PROCID", "0"},
+  const auto place = detect_launch_info({}, {{"SLURM_PROCID", "0"},
                                      {"SLURM_STEP_NUM_TASKS", "1"},
                                      {"OMPI_COMM_WORLD_RANK", "2"},
                                      {"OMPI_COMM_WORLD_SIZE", "4"},
@@ -64,17 +64,17 @@ TEST(Place, AnMpirunInsideASlurmJobIsTheNearerLauncher) {
 TEST(Place, PeersOfALauncherOnOneHostMeetAtItsLoopbackInterface) {
   Environment slurm = {{"SLURM_PROCID", "1"},  {"SLURM_STEP_NUM_TASKS", "2"}, {"SLURM_JOB_ID", "7"},
                        {"SLURM_STEP_ID", "0"}, {"SLURM_STEP_NODELIST", "n1"}, {"SLURM_STEP_NUM_NODES", "1"}};
-  auto place = find_place({}, slurm);
+  auto place = detect_launch_info({}, slurm);
   ASSERT_TRUE(place) << place.error().message;
   EXPECT_EQ(place->rendezvous, "127.0.0.1:23267");
   slurm["SLURM_STEP_NUM_NODES"] = "2";
-  EXPECT_EQ(find_place({}, slurm)->rendezvous, "n1:23267");
+  EXPECT_EQ(detect_launch_info({}, slurm)->rendezvous, "n1:23267");
 
   const Environment mpirun = {{"OMPI_COMM_WORLD_RANK", "1"},
                               {"OMPI_COMM_WORLD_SIZE", "4"},
                               {"OMPI_COMM_WORLD_LOCAL_SIZE", "4"},
                               {"PMIX_NAMESPACE", "1234"}};
-  place = find_place({}, mpirun);
+  place = detect_launch_info({}, mpirun);
   ASSERT_TRUE(place) << place.error().message;
   EXPECT_EQ(place->rendezvous.substr(0, 11), "127.0.0.1:2");
 }
@@ -86,7 +86,7 @@ TEST(Place, StepsOfSlurmNeverMeetEachOther) {
     for (int step = 0; step < 50; ++step) {
       slurm["SLURM_JOB_ID"] = std::to_string(job);
       slurm["SLURM_STEP_ID"] = std::to_string(step);
-      const auto place = find_place({}, slurm);
+      const auto place = detect_launch_info({}, slurm);
       ASSERT_TRUE(place) << place.error().message;
       places.insert(place->rendezvous);
       EXPECT_EQ(place->job, std::to_string(job) + "." + std::to_string(step));
@@ -95,14 +95,14 @@ TEST(Place, StepsOfSlurmNeverMeetEachOther) {
 }
 
 TEST(Place, ABatchScriptOfSlurmIsNoPeer) {
-  EXPECT_NE(refusal({}, {{"SLURM_PROCID", "0"}, {"SLURM_NTASKS", "8"}, {"SLURM_JOB_ID", "1"}})
+  EXPECT_NE(rejection({}, {{"SLURM_PROCID", "0"}, {"SLURM_NTASKS", "8"}, {"SLURM_JOB_ID", "1"}})
                 .find("inside of a batch script"),
             std::string::npos);
 }
 
 TEST(Place, WhereOnlyTheLaunchersStoreKnowsTheRendezvousItIsNamed) {
   const auto store = [](const Environment& environment) {
-    const auto place = find_place({}, environment);
+    const auto place = detect_launch_info({}, environment);
     EXPECT_TRUE(place) << place.error().message;
     EXPECT_EQ(place->rendezvous, "");
     return place->store;
@@ -124,9 +124,9 @@ TEST(Place, WhereOnlyTheLaunchersStoreKnowsTheRendezvousItIsNamed) {
   EXPECT_EQ(store(torchrun).address, "head:29500");
   // Nothing listens there, as with Kubeflow's variables.
   torchrun.erase("TORCHELASTIC_USE_AGENT_STORE");
-  EXPECT_EQ(find_place({}, torchrun)->rendezvous, "head:29500");
+  EXPECT_EQ(detect_launch_info({}, torchrun)->rendezvous, "head:29500");
   // srun --mpi=pmi2 speaks another protocol.
-  const auto srun = find_place({}, {{"PMI_RANK", "1"},
+  const auto srun = detect_launch_info({}, {{"PMI_RANK", "1"},
                                     {"PMI_SIZE", "4"},
                                     {"PMI_FD", "6"},
                                     {"PMI_JOBID", "8.0"},
@@ -140,21 +140,21 @@ TEST(Place, WhereOnlyTheLaunchersStoreKnowsTheRendezvousItIsNamed) {
 }
 
 TEST(Place, WhatIsMissingOrContradictoryIsNamedWithTheRemedy) {
-  EXPECT_NE(refusal({}, {}).find("use --rank, set GOSSAMER_RANK"), std::string::npos);
-  EXPECT_NE(refusal({.rank = 0}, {}).find("use --peers or set GOSSAMER_PEERS"), std::string::npos);
-  EXPECT_NE(refusal({.rank = 0, .peers = 2}, {}).find("set GOSSAMER_RENDEZVOUS to host:port"),
+  EXPECT_NE(rejection({}, {}).find("use --rank, set GOSSAMER_RANK"), std::string::npos);
+  EXPECT_NE(rejection({.rank = 0}, {}).find("use --peers or set GOSSAMER_PEERS"), std::string::npos);
+  EXPECT_NE(rejection({.rank = 0, .peers = 2}, {}).find("set GOSSAMER_RENDEZVOUS to host:port"),
             std::string::npos);
-  EXPECT_EQ(refusal({.rank = 0, .peers = 1}, {}), "no error") << "one peer meets nobody";
-  EXPECT_EQ(refusal({.rank = 4, .peers = 4, .rendezvous = "a:1"}, {}),
+  EXPECT_EQ(rejection({.rank = 0, .peers = 1}, {}), "no error") << "one peer meets nobody";
+  EXPECT_EQ(rejection({.rank = 4, .peers = 4, .rendezvous = "a:1"}, {}),
             "rank 4 does not exist among 4 peers; ranks run from 0 to 3");
-  EXPECT_EQ(refusal({}, {{"GOSSAMER_RANK", "x"}}),
+  EXPECT_EQ(rejection({}, {{"GOSSAMER_RANK", "x"}}),
             "environment variable GOSSAMER_RANK: `x` is not a whole number");
   for (const char* bad : {"host", "host:", ":5", "host:0", "host:65536", "host:5x", "::1:5000"})
-    EXPECT_NE(refusal({.rank = 0, .peers = 2, .rendezvous = bad}, {}).find("is not a place to meet"),
+    EXPECT_NE(rejection({.rank = 0, .peers = 2, .rendezvous = bad}, {}).find("is not a place to meet"),
               std::string::npos)
         << bad;
   for (const char* good : {"host:1", "10.0.0.1:65535", "[fe80::1]:5"})
-    EXPECT_EQ(refusal({.rank = 0, .peers = 2, .rendezvous = good}, {}), "no error") << good;
+    EXPECT_EQ(rejection({.rank = 0, .peers = 2, .rendezvous = good}, {}), "no error") << good;
 }
 
 TEST(Place, KnowsItsNumberOnItsMachineFromTheNearestLauncher) {
@@ -171,14 +171,14 @@ TEST(Place, KnowsItsNumberOnItsMachineFromTheNearestLauncher) {
 }
 
 TEST(Place, AProcessThatWasToldNothingIsAloneIfTheCallerPermitsIt) {
-  const auto place = find_place({}, {{"SLURM_NTASKS", "4"}, {"MASTER_ADDR", "head"}}, {.alone = true});
+  const auto place = detect_launch_info({}, {{"SLURM_NTASKS", "4"}, {"MASTER_ADDR", "head"}}, {.alone = true});
   ASSERT_TRUE(place) << place.error().message;
   EXPECT_EQ(place->rank, 0u);
   EXPECT_EQ(place->peers, 1u);
   EXPECT_EQ(place->source, "alone");
   for (const Environment& half :
        {Environment{{"GOSSAMER_PEERS", "4"}}, Environment{{"GOSSAMER_RENDEZVOUS", "a:1"}}})
-    EXPECT_FALSE(find_place({}, half, {.alone = true})) << half.begin()->first;
+    EXPECT_FALSE(detect_launch_info({}, half, {.alone = true})) << half.begin()->first;
 }
 
 TEST(Place, HostsOfASlurmList) {

@@ -20,24 +20,24 @@ constexpr std::string_view kSmall = "trainer: {task: quadratic}\n";
 
 Overrides no_environment() { return {.environment = Environment{}}; }
 
-RunFile parsed(std::string_view text, const Overrides& overrides = no_environment()) {
-  auto run = parse_run_file(text, "folder/ring.yaml", overrides);
+RunConfig parsed(std::string_view text, const Overrides& overrides = no_environment()) {
+  auto run = parse_run_config(text, "folder/ring.yaml", overrides);
   EXPECT_TRUE(run) << run.error().message;
-  return run.value_or(RunFile{});
+  return run.value_or(RunConfig{});
 }
 
-std::string refusal(std::string_view text, const Overrides& overrides = no_environment()) {
-  const auto run = parse_run_file(text, "run.yaml", overrides);
+std::string rejection(std::string_view text, const Overrides& overrides = no_environment()) {
+  const auto run = parse_run_config(text, "run.yaml", overrides);
   if (run) return "no error";
   EXPECT_EQ(run.error().code, Errc::invalid_argument);
   return run.error().message;
 }
 
-TEST(RunFile, ReadsTheWholeShape) {
-  const RunFile run = parsed(R"(
+TEST(RunConfig, ReadsTheWholeShape) {
+  const RunConfig run = parsed(R"(
 algorithm: choco-sgd
 topology: {family: one-peer-hypercube, peers: 8}
-synchrony: {mode: bulk, local_steps: 3}
+synchronization: {mode: bulk, local_steps: 3}
 compression: {codec: qsgd, bits: 8, scope: model}
 mixing: {step_size: 0.25}
 overlap: delayed
@@ -59,7 +59,7 @@ seed: 18446744073709551615
   EXPECT_EQ(run.topology.peers, 8u);
   ASSERT_EQ(run.topology.schedule.size(), 1u);
   EXPECT_EQ(run.topology.schedule[0].family, "one-peer-hypercube");
-  EXPECT_EQ(run.synchrony.local_steps, 3u);
+  EXPECT_EQ(run.synchronization.local_steps, 3u);
   EXPECT_EQ(run.compression.codec, CodecId::qsgd);
   EXPECT_EQ(run.compression.levels, 127u);
   EXPECT_EQ(run.compression.scope, Scope::model);
@@ -75,13 +75,13 @@ seed: 18446744073709551615
   EXPECT_EQ(run.trainer.batch_size, 16u);
   EXPECT_EQ(run.trainer.epochs, 7);
   EXPECT_EQ(run.transport.interface, "eth0");
-  EXPECT_EQ(run.deadlines.silence, std::chrono::milliseconds(2500));
+  EXPECT_EQ(run.timeouts.silence, std::chrono::milliseconds(2500));
   EXPECT_EQ(run.report.interval_steps, 25u);
   EXPECT_FALSE(run.report.save_models);
   EXPECT_TRUE(run.seeds == Seeds(18446744073709551615u));
 }
 
-TEST(RunFile, OneSeedSetsAllAndAnySingleOneHasAKeyOfItsOwn) {
+TEST(RunConfig, OneSeedSetsAllAndAnySingleOneHasAKeyOfItsOwn) {
   EXPECT_TRUE(parsed(kSmall).seeds == Seeds(1));
   EXPECT_TRUE(parsed("seed: 7\n" + std::string(kSmall)).seeds == Seeds(7));
   Seeds wanted(7);
@@ -90,19 +90,19 @@ TEST(RunFile, OneSeedSetsAllAndAnySingleOneHasAKeyOfItsOwn) {
   EXPECT_TRUE(parsed("seed: 7\nseeds: {model: 8, exchange: 9}\n" + std::string(kSmall)).seeds == wanted);
 }
 
-TEST(RunFile, AnAlgorithmWithoutAPresetGetsTheSimplestGraphThatItCanWorkWith) {
+TEST(RunConfig, AnAlgorithmWithoutAPresetGetsTheSimplestGraphThatItCanWorkWith) {
   for (const auto& [shape, family] :
        {std::pair{Shape::any, "ring"}, {Shape::tree, "binary-tree"}, {Shape::star, "star"}}) {
-    RunFile run;
+    RunConfig run;
     apply_preset({.name = "no such preset", .shape = shape, .asynchronous = true}, run);
     EXPECT_EQ(run.topology.schedule.front().family, family);
-    EXPECT_EQ(run.synchrony.mode, Synchrony::async);
+    EXPECT_EQ(run.synchronization.mode, Synchronization::async);
   }
 }
 
-TEST(RunFile, AnAlgorithmsNameIsACompleteChoice) {
+TEST(RunConfig, AnAlgorithmsNameIsACompleteChoice) {
   for (const Algorithm& algorithm : algorithms()) {
-    const RunFile run = parsed("algorithm: " + std::string(algorithm.name) + "\n" + std::string(kSmall));
+    const RunConfig run = parsed("algorithm: " + std::string(algorithm.name) + "\n" + std::string(kSmall));
     EXPECT_EQ(run.algorithm, algorithm.name);
     EXPECT_GE(run.topology.peers, 2u);
     const auto fits = check_run(run);
@@ -110,15 +110,15 @@ TEST(RunFile, AnAlgorithmsNameIsACompleteChoice) {
   }
   for (const Preset& preset : presets())
     EXPECT_NE(find_algorithm(preset.algorithm), nullptr) << preset.algorithm;
-  const RunFile choco = parsed("algorithm: choco-sgd\n" + std::string(kSmall));
+  const RunConfig choco = parsed("algorithm: choco-sgd\n" + std::string(kSmall));
   EXPECT_EQ(choco.compression.codec, CodecId::qsgd);
   EXPECT_EQ(choco.compression.levels, 7u);
   EXPECT_EQ(parsed("algorithm: d-psgd\n" + std::string(kSmall)).compression.codec, CodecId::none);
 }
 
-TEST(RunFile, TheStepSizeFollowsTheCodecUnlessTheFileSaysOne) {
+TEST(RunConfig, TheStepSizeFollowsTheCodecUnlessTheFileSaysOne) {
   const auto step = [](std::string_view algorithm, std::string_view more) {
-    const RunFile run = parsed(fmt::format("algorithm: {}\n{}\n{}", algorithm, more, kSmall));
+    const RunConfig run = parsed(fmt::format("algorithm: {}\n{}\n{}", algorithm, more, kSmall));
     return step_size(run, *make_compressor(run.compression).value(), Layout::flat(10'000));
   };
   EXPECT_EQ(step("choco-sgd", "mixing: {step_size: 0.3}"), 0.3);
@@ -137,8 +137,8 @@ TEST(RunFile, TheStepSizeFollowsTheCodecUnlessTheFileSaysOne) {
 }
 
 // The error would speak of lazy weights, which the run file does not have.
-TEST(RunFile, APresetsWeightsAreNotForFamiliesThatBringTheirs) {
-  const RunFile changing =
+TEST(RunConfig, APresetsWeightsAreNotForFamiliesThatBringTheirs) {
+  const RunConfig changing =
       parsed("algorithm: d2\ntopology: {family: one-peer-hypercube, peers: 8}\n" + std::string(kSmall));
   EXPECT_EQ(changing.topology.weights, WeightRule::standard);
   const auto fits = check_run(changing);
@@ -149,8 +149,8 @@ TEST(RunFile, APresetsWeightsAreNotForFamiliesThatBringTheirs) {
       WeightRule::lazy);
 }
 
-TEST(RunFile, AnyPartOfAPresetIsOverridden) {
-  const RunFile run =
+TEST(RunConfig, AnyPartOfAPresetIsOverridden) {
+  const RunConfig run =
       parsed("algorithm: choco-sgd\ncompression: {codec: top-k, ratio: 0.05}\ntopology: {peers: 6}\n" +
              std::string(kSmall));
   EXPECT_EQ(run.compression.codec, CodecId::top_k);
@@ -160,12 +160,12 @@ TEST(RunFile, AnyPartOfAPresetIsOverridden) {
   EXPECT_EQ(run.topology.peers, 6u);
 }
 
-TEST(RunFile, FlagWinsOverEnvironmentOverFileOverPresetOverDefault) {
+TEST(RunConfig, FlagWinsOverEnvironmentOverFileOverPresetOverDefault) {
   const std::string preset = "algorithm: choco-sgd\n" + std::string(kSmall);
   const std::string file = preset + "compression: {codec: sign}\n";
   Overrides overrides{.environment = Environment{{"HOME", "/"}, {"GOSSAMER_LOG", "debug"}}};
   const auto codec = [&](const std::string& text) { return parsed(text, overrides).compression.codec; };
-  EXPECT_EQ(RunFile{}.compression.codec, CodecId::none) << "default";
+  EXPECT_EQ(RunConfig{}.compression.codec, CodecId::none) << "default";
   EXPECT_EQ(codec(preset), CodecId::qsgd) << "preset";
   EXPECT_EQ(codec(file), CodecId::sign) << "file";
   (*overrides.environment)["GOSSAMER_COMPRESSION_CODEC"] = "fp16";
@@ -179,49 +179,49 @@ TEST(RunFile, FlagWinsOverEnvironmentOverFileOverPresetOverDefault) {
   EXPECT_EQ(codec(preset), CodecId::none) << "the preset is that of the final algorithm";
 }
 
-TEST(RunFile, AFlagThatSwitchesTheCodecSwitchesOffTheFilesSettingsOfTheOther) {
+TEST(RunConfig, AFlagThatSwitchesTheCodecSwitchesOffTheFilesSettingsOfTheOther) {
   Overrides overrides = no_environment();
   const std::string file = "compression: {codec: qsgd, bits: 2}\n" + std::string(kSmall);
   overrides.sets = {{"compression.codec", "top-k"}, {"compression.ratio", "0.5"}};
   EXPECT_EQ(parsed(file, overrides).compression.ratio, 0.5);
   overrides.sets = {{"compression.codec", "top-k"}, {"compression.bits", "2"}};
-  EXPECT_EQ(refusal(file, overrides),
+  EXPECT_EQ(rejection(file, overrides),
             "--set compression.bits=2: compression.bits: means nothing with codec: top-k; remove it, or set "
             "codec: qsgd");
 }
 
-TEST(RunFile, OfEpochsAndStepsTheOneOfTheHigherLayerIsTheLength) {
+TEST(RunConfig, OfEpochsAndStepsTheOneOfTheHigherLayerIsTheLength) {
   Overrides overrides = no_environment();
   overrides.sets = {{"trainer.epochs", "3"}};
   EXPECT_EQ(parsed("trainer: {task: quadratic, steps: 600}\n", overrides).trainer.steps, 0u);
   // Files that runs have written have all lengths.
   const std::string written = to_yaml(parsed("trainer: {task: quadratic, epochs: 2}\n", no_environment()));
   EXPECT_EQ(parsed(written, overrides).trainer.epochs, 3);
-  EXPECT_EQ(refusal("trainer: {task: quadratic, steps: 600, epochs: 3}\n", no_environment()),
+  EXPECT_EQ(rejection("trainer: {task: quadratic, steps: 600, epochs: 3}\n", no_environment()),
             "run.yaml:1:48: trainer.epochs: means nothing with steps: 600; remove it, or set steps: 0");
 }
 
-TEST(RunFile, AnotherGraphTakesThePlaceOfTheOneInTheFile) {
+TEST(RunConfig, AnotherGraphTakesThePlaceOfTheOneInTheFile) {
   Overrides overrides = no_environment();
   const std::string written = to_yaml(parsed("trainer: {task: quadratic, steps: 6}\n", overrides));
   overrides.sets = {{"topology", "complete"}};
   EXPECT_NE(to_yaml(parsed(written, overrides)).find("family: complete"), std::string::npos);
 }
 
-TEST(RunFile, AVariableMayStandForASection) {
+TEST(RunConfig, AVariableMayStandForASection) {
   const Overrides overrides{.environment = Environment{{"GOSSAMER_COMPRESSION", "sign"}}};
-  const RunFile run = parsed("algorithm: choco-sgd\ntrainer: {task: quadratic, steps: 6}\n", overrides);
+  const RunConfig run = parsed("algorithm: choco-sgd\ntrainer: {task: quadratic, steps: 6}\n", overrides);
   EXPECT_EQ(run.compression.codec, CodecId::sign);
 }
 
-TEST(RunFile, AVariableIsReadLikeItsKey) {
+TEST(RunConfig, AVariableIsReadLikeItsKey) {
   Overrides overrides{.environment = Environment{{"GOSSAMER_TRAINER_EPOCHS", "-3"}}};
-  EXPECT_EQ(refusal(kSmall, overrides),
+  EXPECT_EQ(rejection(kSmall, overrides),
             "environment variable GOSSAMER_TRAINER_EPOCHS=-3: trainer.epochs: -3 is out of range; it must be "
             "greater than 0");
 }
 
-TEST(RunFile, AVariableThatIsNoKeyEndsNoRunAndIsNamedOnlyIfItLooksLikeOne) {
+TEST(RunConfig, AVariableThatIsNoKeyEndsNoRunAndIsNamedOnlyIfItLooksLikeOne) {
   Environment environment;
   for (const std::string_view variable : kReservedVariables) environment[std::string(variable)] = "x";
   environment["GOSSAMER_HOME"] = "/opt/gossamer";
@@ -239,12 +239,12 @@ TEST(RunFile, AVariableThatIsNoKeyEndsNoRunAndIsNamedOnlyIfItLooksLikeOne) {
           "did you mean `GOSSAMER_TRAINER_EPOCHS`?",
           "environment variable GOSSAMER_TRAINER_LEARNING_RATE stands for no key of the run file and is "
           "ignored; `gossamer keys` lists the keys"}));
-  EXPECT_EQ(refusal(kSmall, {.environment = environment}), "no error");
+  EXPECT_EQ(rejection(kSmall, {.environment = environment}), "no error");
 }
 
-TEST(RunFile, VariablesStandForOneKeyEach) {
+TEST(RunConfig, VariablesStandForOneKeyEach) {
   std::set<std::string> variables(std::begin(kReservedVariables), std::end(kReservedVariables));
-  const auto keys = run_file_keys();
+  const auto keys = run_config_keys();
   EXPECT_GT(keys.size(), 50u);
   for (const std::string& key : keys) EXPECT_TRUE(variables.insert(variable_of(key)).second) << key;
   EXPECT_EQ(variable_of("trainer.batch_size"), "GOSSAMER_TRAINER_BATCH_SIZE");
@@ -255,9 +255,9 @@ struct Bad {
   const char* message;
 };
 
-class BadRunFile : public testing::TestWithParam<Bad> {};
+class BadRunConfig : public testing::TestWithParam<Bad> {};
 
-TEST_P(BadRunFile, IsRefusedWithPlaceCauseAndRemedy) {
+TEST_P(BadRunConfig, IsRejectedWithPlaceCauseAndRemedy) {
   std::string wanted = GetParam().message;
   if (const auto at = wanted.find("{algorithms}"); at != std::string::npos) {
     std::string names;
@@ -265,12 +265,12 @@ TEST_P(BadRunFile, IsRefusedWithPlaceCauseAndRemedy) {
       names += (names.empty() ? "" : ", ") + std::string(algorithm.name);
     wanted.replace(at, std::string("{algorithms}").size(), names);
   }
-  EXPECT_EQ(refusal(std::string(GetParam().text) + "\n"), wanted);
+  EXPECT_EQ(rejection(std::string(GetParam().text) + "\n"), wanted);
 }
 
 #define QUADRATIC "trainer: {task: quadratic}\n"
 INSTANTIATE_TEST_SUITE_P(
-    All, BadRunFile,
+    All, BadRunConfig,
     testing::Values(
         Bad{"trainer: {task: quadratic, data: {format: csv, file: a}}",
             "run.yaml:1:43: trainer.data.format: means nothing with trainer.task: quadratic; remove it, or "
@@ -300,15 +300,15 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{QUADRATIC "compression: {codec: top-k, bits: 4}",
             "run.yaml:2:35: compression.bits: means nothing with codec: top-k; remove it, or set codec: "
             "qsgd"},
-        Bad{QUADRATIC "synchrony: {local_steps: 0}",
-            "run.yaml:2:26: synchrony.local_steps: 0 is out of range; it must be in [1, 1000000]"},
-        Bad{QUADRATIC "synchrony: {skips_max: 2}",
-            "run.yaml:2:24: synchrony.skips_max: means nothing with mode: bulk; remove it, or set mode: "
+        Bad{QUADRATIC "synchronization: {local_steps: 0}",
+            "run.yaml:2:26: synchronization.local_steps: 0 is out of range; it must be in [1, 1000000]"},
+        Bad{QUADRATIC "synchronization: {max_skips: 2}",
+            "run.yaml:2:24: synchronization.max_skips: means nothing with mode: bulk; remove it, or set mode: "
             "async"},
-        Bad{QUADRATIC "synchrony: {mode: async, skips_max: 0}",
-            "run.yaml:2:37: synchrony.skips_max: 0 is out of range; it must be in [1, 1000000]"},
-        Bad{QUADRATIC "synchrony: {stale: 2}",
-            "run.yaml:2:20: synchrony.stale: means nothing with mode: bulk; remove it, or set mode: stale"},
+        Bad{QUADRATIC "synchronization: {mode: async, max_skips: 0}",
+            "run.yaml:2:37: synchronization.max_skips: 0 is out of range; it must be in [1, 1000000]"},
+        Bad{QUADRATIC "synchronization: {stale: 2}",
+            "run.yaml:2:20: synchronization.stale: means nothing with mode: bulk; remove it, or set mode: stale"},
         Bad{QUADRATIC "mixing: {step_size: 1.5}",
             "run.yaml:2:21: mixing.step_size: 1.5 is out of range; it must be in (0, 1]"},
         Bad{QUADRATIC "overlap: delay",
@@ -351,33 +351,33 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{QUADRATIC "topology: ring",
             "run.yaml:2:11: topology: is a single value; write a mapping such as {key: value}"}));
 
-TEST(RunFile, AMisspeltFamilyIsRefusedWithItsLine) {
-  const std::string message = refusal("topology: {family: rng, peers: 4}\n" + std::string(kSmall));
+TEST(RunConfig, AMisspeltFamilyIsRejectedWithItsLine) {
+  const std::string message = rejection("topology: {family: rng, peers: 4}\n" + std::string(kSmall));
   EXPECT_EQ(message.rfind("run.yaml:1:", 0), 0u) << message;
   EXPECT_NE(message.find("ring"), std::string::npos) << message;
 }
 
-TEST(RunFile, FilesThatAreNotThereAreNamedWithTheLineThatNamesThem) {
-  std::string folder = (std::filesystem::temp_directory_path() / "gossamer-run-XXXXXX").string();
-  ASSERT_NE(::mkdtemp(folder.data()), nullptr);
-  const std::string path = folder + "/run.yaml";
+TEST(RunConfig, FilesThatAreNotThereAreNamedWithTheLineThatNamesThem) {
+  std::string directory = (std::filesystem::temp_directory_path() / "gossamer-run-XXXXXX").string();
+  ASSERT_NE(::mkdtemp(directory.data()), nullptr);
+  const std::string path = directory + "/run.yaml";
   const std::string text = "trainer:\n  data: {format: csv, file: x.csv}\n";
   ASSERT_TRUE(write_file_atomically(path, std::string_view(text)));
-  const auto missing = load_run_file(path, no_environment());
+  const auto missing = load_run_config(path, no_environment());
   ASSERT_FALSE(missing);
   EXPECT_EQ(missing.error().message.rfind(
-                path + ":2:29: trainer.data.file: there is no file " + folder + "/x.csv", 0),
+                path + ":2:29: trainer.data.file: there is no file " + directory + "/x.csv", 0),
             0u)
       << missing.error().message;
-  std::filesystem::create_directory(folder + "/data");
-  ASSERT_TRUE(write_file_atomically(folder + "/data/x.csv", std::string_view("1,2\n")));
-  const auto found = load_run_file(path, {.environment = Environment{{"GOSSAMER_DATA", folder + "/data"}}});
+  std::filesystem::create_directory(directory + "/data");
+  ASSERT_TRUE(write_file_atomically(directory + "/data/x.csv", std::string_view("1,2\n")));
+  const auto found = load_run_config(path, {.environment = Environment{{"GOSSAMER_DATA", directory + "/data"}}});
   ASSERT_TRUE(found) << found.error().message;
-  EXPECT_EQ(found->trainer.data.file, folder + "/data/x.csv");
-  const auto none = load_run_file(folder + "/none.yaml", no_environment());
+  EXPECT_EQ(found->trainer.data.file, directory + "/data/x.csv");
+  const auto none = load_run_config(directory + "/none.yaml", no_environment());
   ASSERT_FALSE(none);
   EXPECT_EQ(none.error().code, Errc::not_found);
-  std::filesystem::remove_all(folder);
+  std::filesystem::remove_all(directory);
 }
 
 }  // namespace

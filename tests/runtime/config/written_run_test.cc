@@ -12,7 +12,7 @@ namespace gossamer {
 namespace {
 
 // A run with every choice drawn at random.
-RunFile random_run(std::uint64_t seed) {
+RunConfig random_run(std::uint64_t seed) {
   Random random(seed, Purpose::test);
   const auto pick = [&](auto... values) {
     using T = std::common_type_t<decltype(values)...>;
@@ -20,7 +20,7 @@ RunFile random_run(std::uint64_t seed) {
     return all[random.below(sizeof...(values))];
   };
   const auto real = [&](double most) { return most * (1e-9 + random.uniform()); };
-  RunFile run;
+  RunConfig run;
   run.name = pick("a", "true", "x y", "7");
   run.algorithm = pick("all-reduce", "d-psgd", "choco-sgd");
   apply_preset(*find_algorithm(run.algorithm), run);
@@ -30,12 +30,12 @@ RunFile random_run(std::uint64_t seed) {
   if (random.below(2) == 0) run.seeds.split = random.bits64(), run.seeds.network = random.bits64();
   if (random.below(2) == 0) run.seeds.partition = random.bits64(), run.seeds.batches = random.bits64();
   if (random.below(2) == 0) run.seeds.model = random.bits64(), run.seeds.exchange = random.bits64();
-  run.synchrony.mode = pick(Synchrony::bulk, Synchrony::stale, Synchrony::async);
-  run.synchrony.local_steps = static_cast<std::uint32_t>(1 + random.below(100));
-  if (run.synchrony.mode == Synchrony::stale)
-    run.synchrony.stale = static_cast<std::uint32_t>(1 + random.below(9));
-  if (run.synchrony.mode == Synchrony::async)
-    run.synchrony.skips_max = static_cast<std::uint32_t>(1 + random.below(20));
+  run.synchronization.mode = pick(Synchronization::sync, Synchronization::stale, Synchronization::async);
+  run.synchronization.local_steps = static_cast<std::uint32_t>(1 + random.below(100));
+  if (run.synchronization.mode == Synchronization::stale)
+    run.synchronization.stale = static_cast<std::uint32_t>(1 + random.below(9));
+  if (run.synchronization.mode == Synchronization::async)
+    run.synchronization.max_skips = static_cast<std::uint32_t>(1 + random.below(20));
   CompressionOptions& c = run.compression;
   c.codec = pick(CodecId::none, CodecId::fp16, CodecId::bf16, CodecId::top_k, CodecId::random_k,
                  CodecId::sign, CodecId::qsgd, CodecId::fp8, CodecId::int8, CodecId::int4, CodecId::terngrad,
@@ -62,7 +62,7 @@ RunFile random_run(std::uint64_t seed) {
                 pick("auto", "per-edge", "aggregate")};
   run.overlap = pick(Overlap::none, Overlap::delayed, Overlap::layerwise);
   if (run.overlap == Overlap::layerwise) run.bucket_mib = pick(0., 1e-3 + real(100));
-  run.first_layers_first = run.overlap == Overlap::layerwise && random.below(2) == 0;
+  run.priority_scheduling = run.overlap == Overlap::layerwise && random.below(2) == 0;
   TrainerOptions& t = run.trainer;
   t.task.kind = pick("quadratic", "linear", "logistic", "mlp");
   if (t.task.kind == "quadratic") {
@@ -99,7 +99,7 @@ RunFile random_run(std::uint64_t seed) {
   t.partition.scheme = pick("iid", "by-label", "dirichlet");
   if (t.partition.scheme == "dirichlet") t.partition.alpha = real(10);
   if (t.partition.scheme == "by-label") t.partition.shards = 1 + random.below(9);
-  t.partition.samples_min = 1 + random.below(50);
+  t.partition.min_samples = 1 + random.below(50);
   t.optimizer.name = pick("sgd", "adamw");
   t.optimizer.learning_rate = real(1);
   t.optimizer.weight_decay = real(0.1);
@@ -131,11 +131,11 @@ RunFile random_run(std::uint64_t seed) {
   run.transport.checksum = random.below(2) == 0;
   run.transport.lend = random.below(2) == 0;
   run.transport.spin = std::chrono::microseconds(random.below(1000));
-  run.deadlines.join = Duration(1 + static_cast<std::int64_t>(random.below(1'000'000'000'000)));
-  run.deadlines.heartbeat = Duration(1 + static_cast<std::int64_t>(random.below(1'000'000'000)));
-  run.deadlines.silence =
-      3 * run.deadlines.heartbeat + Duration(static_cast<std::int64_t>(random.below(1'000'000'000)));
-  run.deadlines.stall = std::chrono::milliseconds(1 + random.below(100'000));
+  run.timeouts.join = Duration(1 + static_cast<std::int64_t>(random.below(1'000'000'000'000)));
+  run.timeouts.heartbeat = Duration(1 + static_cast<std::int64_t>(random.below(1'000'000'000)));
+  run.timeouts.silence =
+      3 * run.timeouts.heartbeat + Duration(static_cast<std::int64_t>(random.below(1'000'000'000)));
+  run.timeouts.stall = std::chrono::milliseconds(1 + random.below(100'000));
   run.mixing.verify_replicas = random.below(2) == 0;
   run.report.interval_steps = random.below(50);
   run.report.evaluate_every_epochs = real(3);
@@ -144,15 +144,15 @@ RunFile random_run(std::uint64_t seed) {
 }
 
 // Compares every field. A comparison of to_yaml() would miss a field that to_yaml() forgets.
-void expect_same(const RunFile& a, const RunFile& b) {
+void expect_same(const RunConfig& a, const RunConfig& b) {
   EXPECT_EQ(a.name, b.name);
   EXPECT_EQ(a.algorithm, b.algorithm);
   EXPECT_TRUE(a.topology == b.topology);
   EXPECT_TRUE(a.seeds == b.seeds);
-  EXPECT_EQ(a.synchrony.mode, b.synchrony.mode);
-  EXPECT_EQ(a.synchrony.stale, b.synchrony.stale);
-  EXPECT_EQ(a.synchrony.skips_max, b.synchrony.skips_max);
-  EXPECT_EQ(a.synchrony.local_steps, b.synchrony.local_steps);
+  EXPECT_EQ(a.synchronization.mode, b.synchronization.mode);
+  EXPECT_EQ(a.synchronization.stale, b.synchronization.stale);
+  EXPECT_EQ(a.synchronization.max_skips, b.synchronization.max_skips);
+  EXPECT_EQ(a.synchronization.local_steps, b.synchronization.local_steps);
   EXPECT_EQ(a.compression.codec, b.compression.codec);
   EXPECT_EQ(a.compression.scope, b.compression.scope);
   EXPECT_EQ(a.compression.ratio, b.compression.ratio);
@@ -169,7 +169,7 @@ void expect_same(const RunFile& a, const RunFile& b) {
   EXPECT_EQ(a.mixing.verify_replicas, b.mixing.verify_replicas);
   EXPECT_EQ(a.overlap, b.overlap);
   EXPECT_EQ(a.bucket_mib, b.bucket_mib);
-  EXPECT_EQ(a.first_layers_first, b.first_layers_first);
+  EXPECT_EQ(a.priority_scheduling, b.priority_scheduling);
   const TrainerOptions &s = a.trainer, &t = b.trainer;
   EXPECT_EQ(s.task.kind, t.task.kind);
   EXPECT_EQ(s.task.l2, t.task.l2);
@@ -195,7 +195,7 @@ void expect_same(const RunFile& a, const RunFile& b) {
   EXPECT_EQ(s.partition.scheme, t.partition.scheme);
   EXPECT_EQ(s.partition.alpha, t.partition.alpha);
   EXPECT_EQ(s.partition.shards, t.partition.shards);
-  EXPECT_EQ(s.partition.samples_min, t.partition.samples_min);
+  EXPECT_EQ(s.partition.min_samples, t.partition.min_samples);
   EXPECT_EQ(s.optimizer.name, t.optimizer.name);
   EXPECT_EQ(s.optimizer.learning_rate, t.optimizer.learning_rate);
   EXPECT_EQ(s.optimizer.momentum, t.optimizer.momentum);
@@ -223,20 +223,20 @@ void expect_same(const RunFile& a, const RunFile& b) {
   EXPECT_EQ(a.transport.checksum, b.transport.checksum);
   EXPECT_EQ(a.transport.lend, b.transport.lend);
   EXPECT_EQ(a.transport.spin, b.transport.spin);
-  EXPECT_EQ(a.deadlines.join, b.deadlines.join);
-  EXPECT_EQ(a.deadlines.heartbeat, b.deadlines.heartbeat);
-  EXPECT_EQ(a.deadlines.silence, b.deadlines.silence);
-  EXPECT_EQ(a.deadlines.stall, b.deadlines.stall);
+  EXPECT_EQ(a.timeouts.join, b.timeouts.join);
+  EXPECT_EQ(a.timeouts.heartbeat, b.timeouts.heartbeat);
+  EXPECT_EQ(a.timeouts.silence, b.timeouts.silence);
+  EXPECT_EQ(a.timeouts.stall, b.timeouts.stall);
   EXPECT_EQ(a.report.interval_steps, b.report.interval_steps);
   EXPECT_EQ(a.report.evaluate_every_epochs, b.report.evaluate_every_epochs);
   EXPECT_EQ(a.report.save_models, b.report.save_models);
 }
 
-TEST(RunFile, WhatIsWrittenReadsBackAsTheSameRun) {
+TEST(RunConfig, WhatIsWrittenReadsBackAsTheSameRun) {
   for (std::uint64_t seed = 0; seed < 300 && !testing::Test::HasFailure(); ++seed) {
-    const RunFile run = random_run(seed);
+    const RunConfig run = random_run(seed);
     const std::string text = to_yaml(run);
-    const auto back = parse_run_file(text, "other/file.yaml", {.environment = Environment{}});
+    const auto back = parse_run_config(text, "other/file.yaml", {.environment = Environment{}});
     ASSERT_TRUE(back) << back.error().message << "\nseed " << seed << "\n" << text;
     expect_same(run, *back);
     EXPECT_EQ(to_yaml(*back), text);

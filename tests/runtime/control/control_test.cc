@@ -59,7 +59,7 @@ TEST(Join, TheAddressOfAnyPeerWillDo) {
   });
 }
 
-TEST(Join, PeersThatNameEachOtherInACircleAgreeOnACollector) {
+TEST(Join, PeersThatNameEachOtherInACircleAgreeOnACoordinator) {
   Log log = Log::silent();
   // The ports must be known before the peers listen on them.
   std::vector<std::uint16_t> ports;
@@ -176,7 +176,7 @@ struct Misfit {
 
 class Misfits : public testing::TestWithParam<Misfit> {};
 
-TEST_P(Misfits, AreToldWhyTheyAreRefusedAndDisturbNoPeer) {
+TEST_P(Misfits, AreToldWhyTheyAreRejectedAndDisturbNoPeer) {
   Log log = Log::silent();
   std::vector<std::unique_ptr<Control>> controls;
   for (PeerId rank = 0; rank < 2; ++rank) {
@@ -194,10 +194,10 @@ TEST_P(Misfits, AreToldWhyTheyAreRefusedAndDisturbNoPeer) {
   {
     auto misfit = Control::start(options, log);
     ASSERT_TRUE(misfit) << misfit.error().message;
-    const auto refused = (*misfit)->join("");
-    EXPECT_FALSE(refused);
-    EXPECT_EQ(refused.error().code, GetParam().code) << error_of(refused);
-    EXPECT_NE(error_of(refused).find(GetParam().says), std::string::npos) << error_of(refused);
+    const auto rejected = (*misfit)->join("");
+    EXPECT_FALSE(rejected);
+    EXPECT_EQ(rejected.error().code, GetParam().code) << error_of(rejected);
+    EXPECT_NE(error_of(rejected).find(GetParam().says), std::string::npos) << error_of(rejected);
   }
   EXPECT_GE(log.problems(), 1u);
 
@@ -276,7 +276,7 @@ TEST(Start, APortInUseIsNamedWithTheRemedy) {
   EXPECT_NE(second.error().message.find("0 takes any free one"), std::string::npos);
 }
 
-TEST(Start, OptionsThatMakeNoSenseAreRefused) {
+TEST(Start, OptionsThatMakeNoSenseAreRejected) {
   Log log = Log::silent();
   const std::vector<std::function<void(ControlOptions&)>> wrongs = {
       [](ControlOptions& o) { o.peers = 0; },

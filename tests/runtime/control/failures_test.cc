@@ -44,7 +44,7 @@ TEST_P(Failures, AreKnownToTheOthersAtOnce) {
     for (PeerId rank = 0; rank < 3; ++rank) {
       if (rank == GetParam()) continue;
       ASSERT_FALSE(results[rank]);
-      EXPECT_EQ(results[rank].error().code, Errc::gave_up);
+      EXPECT_EQ(results[rank].error().code, Errc::aborted);
       const std::string text = error_of(results[rank]);
       EXPECT_EQ(text.find("peer " + std::to_string(GetParam()) + " (host "), 0u) << text;
       EXPECT_TRUE(text.ends_with(") failed before it joined: no space\\x1b left")) << text;

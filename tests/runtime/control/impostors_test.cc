@@ -58,7 +58,7 @@ class Puppet {
   }
 
   static constexpr std::uint64_t kInstance = 77;
-  Stranger link;
+  RawClient link;
   wire::Roster roster;
 
  private:
@@ -72,7 +72,7 @@ class Impostors : public testing::Test {
   Peers run;
 };
 
-TEST_F(Impostors, TwoProcessesOfOneIncarnationAreBothExpelled) {
+TEST_F(Impostors, TwoProcessesOfOneIncarnationAreBothEvicted) {
   Hearing hearing(run[1]);
   Hearing another(run[2]);
   run.kill(4);
@@ -84,10 +84,10 @@ TEST_F(Impostors, TwoProcessesOfOneIncarnationAreBothExpelled) {
   wire::Member& other = *frame.mutable_hello()->mutable_arrival()->mutable_member();
   other = first.roster.members(4);
   other.set_instance(99);
-  Stranger second(run[2].address());
+  RawClient second(run[2].address());
   second.say(frame);
-  const wire::Refusal refusal = second.refusal();
-  EXPECT_EQ(refusal.code(), wire::Refusal::EXPELLED) << refusal.reason();
+  const wire::Rejection rejection = second.rejection();
+  EXPECT_EQ(rejection.code(), wire::Rejection::EVICTED) << rejection.reason();
   for (;;) {
     const wire::Frame news = first.link.hear_frame();
     ASSERT_NE(news.message_case(), wire::Frame::MESSAGE_NOT_SET) << "the first one did not hear of its fate";
@@ -120,17 +120,17 @@ TEST_F(Impostors, OneProcessMayBeAcceptedTwiceAsOneIncarnation) {
   EXPECT_EQ(hearing.so_far(), "-4.1 +4.2 -0.1");
 }
 
-TEST_F(Impostors, AnEarlierIncarnationIsToldWhyItIsRefused) {
+TEST_F(Impostors, AnEarlierIncarnationIsToldWhyItIsRejected) {
   run.kill(3);
   run.kill(4);
   ASSERT_TRUE(run.restart(3, 1));
   const Puppet puppet(run[0].address(), 4, 5);
-  Stranger earlier(run[1].address());
+  RawClient earlier(run[1].address());
   earlier.say(puppet.hello(3, 1, 1));
-  const wire::Refusal refusal = earlier.refusal();
-  EXPECT_EQ(refusal.code(), wire::Refusal::EXPELLED);
-  EXPECT_NE(refusal.reason().find("lives on as another process"), std::string::npos) << refusal.reason();
-  EXPECT_TRUE(run[3].standing());
+  const wire::Rejection rejection = earlier.rejection();
+  EXPECT_EQ(rejection.code(), wire::Rejection::EVICTED);
+  EXPECT_NE(rejection.reason().find("lives on as another process"), std::string::npos) << rejection.reason();
+  EXPECT_TRUE(run[3].membership_status());
 }
 
 TEST_F(Impostors, AProcessOnThePortOfAnEarlierIncarnationSaysThatItIsAnother) {
@@ -138,10 +138,10 @@ TEST_F(Impostors, AProcessOnThePortOfAnEarlierIncarnationSaysThatItIsAnother) {
   const Puppet puppet(run[0].address(), 4, 5);
   for (PeerId rank = 0; rank < 4; ++rank) EXPECT_EQ(Hearing(run[rank]).until("-4.1 +4.2"), "-4.1 +4.2");
   // The caller looks for rank 3, but rank 1 listens on that port.
-  Stranger caller(run[1].address());
+  RawClient caller(run[1].address());
   const std::uint64_t problems = run.log.problems();
   caller.say(puppet.hello(4, 2, 3));
-  EXPECT_EQ(caller.refusal().code(), wire::Refusal::MOVED);
+  EXPECT_EQ(caller.rejection().code(), wire::Rejection::MOVED);
   EXPECT_EQ(run.log.problems(), problems) << "there is nothing wrong with that";
 }
 
@@ -177,8 +177,8 @@ TEST_F(Impostors, NewsCountsInWhateverOrderItComes) {
   tell(false, 4, 1);
   std::this_thread::sleep_for(200ms);
   EXPECT_EQ(hearing.so_far(), "-4.1 +4.2 -3.1 -3.5");
-  EXPECT_TRUE(run[2].standing());
-  EXPECT_FALSE(run[3].standing()) << "it has heard that it is dead";
+  EXPECT_TRUE(run[2].membership_status());
+  EXPECT_FALSE(run[3].membership_status()) << "it has heard that it is dead";
   const auto roster = run.restart(3, 2);
   ASSERT_TRUE(roster) << roster.error().message;
   EXPECT_EQ(roster->peers[3].incarnation, 6u);
@@ -207,7 +207,7 @@ TEST_F(Impostors, MembersThatCannotBeAreNoNews) {
   for (PeerId rank = 0; rank < 4; ++rank) {
     Hearing hearing(run[rank]);
     EXPECT_EQ(hearing.until("-4.1 +4.2"), "-4.1 +4.2");
-    EXPECT_TRUE(run[rank].standing());
+    EXPECT_TRUE(run[rank].membership_status());
   }
 }
 

@@ -44,7 +44,7 @@ TEST_P(KilledAndStartedAgain, IsReportedByAllPeersForThreeIncarnations) {
   all_leave(processes, {0, 1, 2, 3, 4});
 }
 
-INSTANTIATE_TEST_SUITE_P(TheCollectorOrAnother, KilledAndStartedAgain, testing::Values(0u, 3u));
+INSTANTIATE_TEST_SUITE_P(TheCoordinatorOrAnother, KilledAndStartedAgain, testing::Values(0u, 3u));
 
 TEST(StoppedAndStartedAgain, ComesBackAfterTheSilenceDeadlineAndTheEarlierProcessLearnsOfIt) {
   Processes processes(5, elastic_and_impatient);

@@ -36,8 +36,8 @@ class KeyFile : public testing::Test {
   }
 
   std::string home_ = [] {
-    std::string folder = testing::TempDir() + "/gossamer-key-XXXXXX";
-    return ::mkdtemp(folder.data()) == nullptr ? std::string("nowhere") : folder;
+    std::string directory = testing::TempDir() + "/gossamer-key-XXXXXX";
+    return ::mkdtemp(directory.data()) == nullptr ? std::string("nowhere") : directory;
   }();
 };
 
@@ -87,7 +87,7 @@ TEST_F(KeyFile, IsWhereTheEnvironmentSays) {
   ::unsetenv("GOSSAMER_KEY_FILE");
 }
 
-TEST_F(KeyFile, ThatOthersCanOpenOrThatIsNoKeyIsRefusedWithTheRemedy) {
+TEST_F(KeyFile, ThatOthersCanOpenOrThatIsNoKeyIsRejectedWithTheRemedy) {
   ::setenv("GOSSAMER_KEY_FILE", (home_ + "/key").c_str(), 1);
   for (const int mode : {0640, 0604, 0602}) {
     write(std::string(64, 'a'), mode);
@@ -165,7 +165,7 @@ TEST(Keyed, AKilledPeerIsNoticedAndReturns) {
 // The keys of the collector and of a joiner, and what the joiner's error says.
 struct Difference {
   const char* label;
-  Key collector, joiner;
+  Key coordinator, joiner;
   const char* says;
 };
 void PrintTo(const Difference& difference, std::ostream* out) { *out << difference.label; }
@@ -180,16 +180,16 @@ TEST_P(DifferentKeys, AreAnErrorAtOnceAndTheOthersGoOn) {
     options.key = key;
     return *Control::start(std::move(options), log);
   };
-  const auto first = start(0, "", GetParam().collector);
-  std::thread collector([&] { EXPECT_TRUE(first->join("")); });
+  const auto first = start(0, "", GetParam().coordinator);
+  std::thread coordinator([&] { EXPECT_TRUE(first->join("")); });
   start(1, first->address(), GetParam().joiner)->decline("this would end the run");
-  const auto refused = start(1, first->address(), GetParam().joiner)->join("");
-  ASSERT_FALSE(refused);
-  EXPECT_EQ(refused.error().code, Errc::version);
-  EXPECT_NE(refused.error().message.find(GetParam().says), std::string::npos) << refused.error().message;
-  EXPECT_NE(refused.error().message.find("GOSSAMER_KEY_FILE"), std::string::npos) << refused.error().message;
-  EXPECT_TRUE(start(1, first->address(), GetParam().collector)->join(""));
-  collector.join();
+  const auto rejected = start(1, first->address(), GetParam().joiner)->join("");
+  ASSERT_FALSE(rejected);
+  EXPECT_EQ(rejected.error().code, Errc::version);
+  EXPECT_NE(rejected.error().message.find(GetParam().says), std::string::npos) << rejected.error().message;
+  EXPECT_NE(rejected.error().message.find("GOSSAMER_KEY_FILE"), std::string::npos) << rejected.error().message;
+  EXPECT_TRUE(start(1, first->address(), GetParam().coordinator)->join(""));
+  coordinator.join();
 }
 
 INSTANTIATE_TEST_SUITE_P(All, DifferentKeys,
@@ -219,15 +219,15 @@ TEST(Keyed, AProcessWithoutTheKeyLearnsNothing) {
   Peers run(3, keyed);
   for (const std::string& bytes :
        {right_join(3), std::string("GET / HTTP/1.1\r\n\r\n"), std::string(4096, '\xa5')}) {
-    Stranger stranger(run[0].address());
+    RawClient stranger(run[0].address());
     stranger.say(bytes);
-    const wire::Refusal refusal = stranger.refusal();
-    EXPECT_EQ(refusal.code(), wire::Refusal::KEY);
+    const wire::Rejection rejection = stranger.rejection();
+    EXPECT_EQ(rejection.code(), wire::Rejection::KEY);
     EXPECT_EQ(
-        refusal.reason(),
+        rejection.reason(),
         "the peers of this run have a key, and this process has none; GOSSAMER_KEY_FILE can name the file");
   }
-  Stranger stranger(run[0].address());
+  RawClient stranger(run[0].address());
   stranger.say(
       std::string("\x16\x03\x01\x00\x04\x02\x00\x00\x00", 9));  // a message that only the called side sends
   EXPECT_LE(stranger.hear().size(), 7u) << "an alert of TLS";
@@ -280,10 +280,10 @@ TEST_P(Idle, ConnectionsKeepNoPeerOut) {
     return all;
   };
   const auto first = *Control::start(options(0, ""), log);
-  std::thread collector([&] { EXPECT_TRUE(first->join("")); });
-  std::vector<std::unique_ptr<Stranger>> strangers;
+  std::thread coordinator([&] { EXPECT_TRUE(first->join("")); });
+  std::vector<std::unique_ptr<RawClient>> strangers;
   for (int i = 0; i < 600; ++i) {
-    strangers.push_back(std::make_unique<Stranger>(first->address()));
+    strangers.push_back(std::make_unique<RawClient>(first->address()));
     if (i % 2 == 0) strangers.back()->say(GetParam() ? "\x16\x03\x01" : "GSC1");
   }
   in_parallel(2, [&](std::size_t i) {
@@ -292,7 +292,7 @@ TEST_P(Idle, ConnectionsKeepNoPeerOut) {
     EXPECT_TRUE(roster) << roster.error().message;
     EXPECT_TRUE(control->leave(kPlenty));
   });
-  collector.join();
+  coordinator.join();
   EXPECT_LT(log.problems(), 60u) << "warnings are limited";
 }
 

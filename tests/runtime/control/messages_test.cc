@@ -100,9 +100,9 @@ TEST(Messages, BeyondTheSendLimitAreNotQueued) {
   });
   // A single message may be larger than the limit.
   ASSERT_TRUE(run[1].send(0, "model", pattern(std::size_t{16} << 20, 1)));
-  const auto refused = run[1].send(0, "model", pattern(std::size_t{1} << 20, 2));
-  ASSERT_FALSE(refused);
-  EXPECT_EQ(refused.error().code, Errc::would_block) << refused.error().message;
+  const auto rejected = run[1].send(0, "model", pattern(std::size_t{1} << 20, 2));
+  ASSERT_FALSE(rejected);
+  EXPECT_EQ(rejected.error().code, Errc::would_block) << rejected.error().message;
   EXPECT_EQ(receive_all(run[0], 1).size(), 1u);
   // A received message makes room for the next one.
   EXPECT_TRUE(eventually([&] { return run[1].send(0, "model", "more").has_value(); }));
@@ -119,7 +119,7 @@ TEST(Messages, OfOneTopicAreTakenAndOthersStay) {
   EXPECT_EQ(rest[0].topic, "b");
 }
 
-TEST(Messages, ToARankThatDoesNotExistAreRefused) {
+TEST(Messages, ToARankThatDoesNotExistAreRejected) {
   Log log = Log::silent();
   auto alone = Control::start(test_options(2, 0), log);
   ASSERT_TRUE(alone);

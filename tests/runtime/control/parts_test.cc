@@ -58,11 +58,11 @@ wire::Join join_of(std::optional<PeerId> rank, std::uint64_t instance, std::uint
   return join;
 }
 
-const Gathering::Arrival kHere{ip("127.0.0.1"), ip("127.0.0.1")};
-const Gathering::Arrival kElsewhere{ip("192.0.2.7"), ip("198.51.100.2")};
+const RendezvousState::Arrival kHere{ip("127.0.0.1"), ip("127.0.0.1")};
+const RendezvousState::Arrival kElsewhere{ip("192.0.2.7"), ip("198.51.100.2")};
 
 TEST(Gatherings, KeepLoopbackAmongPeersOfOneMachine) {
-  Gathering gathering(join_of(0, 1, 2));
+  RendezvousState gathering(join_of(0, 1, 2));
   ASSERT_FALSE(gathering.add(join_of(1, 2, 2), kHere));
   const auto roster = gathering.roster(7);
   ASSERT_TRUE(roster);
@@ -71,7 +71,7 @@ TEST(Gatherings, KeepLoopbackAmongPeersOfOneMachine) {
 }
 
 TEST(Gatherings, NeverTellALoopbackAddressToAnotherHost) {
-  Gathering gathering(join_of(0, 1, 3));
+  RendezvousState gathering(join_of(0, 1, 3));
   ASSERT_FALSE(gathering.add(join_of(1, 2, 3), kHere));
   ASSERT_FALSE(gathering.add(join_of(2, 3, 3), kElsewhere));
   const auto roster = gathering.roster(7);
@@ -81,8 +81,8 @@ TEST(Gatherings, NeverTellALoopbackAddressToAnotherHost) {
   EXPECT_EQ(roster->members(2).address(), "192.0.2.7");
 }
 
-TEST(Gatherings, RefuseAPeerThatListensOnLoopbackOnlyBesideAnotherHost) {
-  Gathering gathering(join_of(0, 1, 3));
+TEST(Gatherings, RejectAPeerThatListensOnLoopbackOnlyBesideAnotherHost) {
+  RendezvousState gathering(join_of(0, 1, 3));
   wire::Join shy = join_of(1, 2, 3, "127.0.0.1");
   shy.set_loopback_only(true);
   ASSERT_FALSE(gathering.add(shy, kHere));
@@ -93,13 +93,13 @@ TEST(Gatherings, RefuseAPeerThatListensOnLoopbackOnlyBesideAnotherHost) {
   EXPECT_NE(roster.error().message.find("rank 1"), std::string::npos) << roster.error().message;
 }
 
-TEST(Gatherings, NameTheMissingAndTheRefused) {
-  Gathering gathering(join_of(1, 1, 6));
+TEST(Gatherings, NameTheMissingAndTheRejected) {
+  RendezvousState gathering(join_of(1, 1, 6));
   EXPECT_EQ(gathering.missing(), "ranks 0 and 2-5");
   ASSERT_FALSE(gathering.add(join_of(2, 2, 6), kHere));
-  const auto refusal = gathering.add(join_of(2, 3, 6), kHere);
-  ASSERT_TRUE(refusal);
-  EXPECT_EQ(refusal->code(), wire::Refusal::DUPLICATE);
+  const auto rejection = gathering.add(join_of(2, 3, 6), kHere);
+  ASSERT_TRUE(rejection);
+  EXPECT_EQ(rejection->code(), wire::Rejection::DUPLICATE);
   EXPECT_NE(gathering.report().find("refused: rank 2 (host h3"), std::string::npos) << gathering.report();
   ASSERT_FALSE(gathering.add(join_of(std::nullopt, 4, 6), kHere));
   EXPECT_EQ(gathering.missing(), "3 peers of the ranks 0 and 3-5");
@@ -109,27 +109,27 @@ TEST(Gatherings, NameTheMissingAndTheRefused) {
   ASSERT_FALSE(gathering.add(join_of(2, 5, 6), kHere)) << "its place is free again";
 }
 
-TEST(Gatherings, APeerThatWasRefusedIsNotMissing) {
-  Gathering gathering(join_of(0, 1, 4));
+TEST(Gatherings, APeerThatWasRejectedIsNotMissing) {
+  RendezvousState gathering(join_of(0, 1, 4));
   ASSERT_FALSE(gathering.add(join_of(1, 2, 4), kHere));
   EXPECT_EQ(gathering.absent(), "missing: ranks 2 and 3");
   wire::Join other = join_of(2, 3, 4);
   other.set_run_hash(99);
   for (int times = 0; times < 3; ++times) ASSERT_TRUE(gathering.add(other, kHere));
-  const std::string refused = "refused: rank 2 (host h3, pid 0): its settings or its model differ";
-  EXPECT_EQ(gathering.absent().find("missing: rank 3; " + refused), 0u) << gathering.absent();
+  const std::string rejected = "refused: rank 2 (host h3, pid 0): its settings or its model differ";
+  EXPECT_EQ(gathering.absent().find("missing: rank 3; " + rejected), 0u) << gathering.absent();
   ASSERT_FALSE(gathering.add(join_of(3, 4, 4), kHere));
-  EXPECT_EQ(gathering.absent().find(refused), 0u) << gathering.absent();
+  EXPECT_EQ(gathering.absent().find(rejected), 0u) << gathering.absent();
   ASSERT_FALSE(gathering.add(join_of(2, 5, 4), kHere));
   EXPECT_EQ(gathering.absent(), "") << "the right one has come";
   EXPECT_TRUE(gathering.complete());
 }
 
 TEST(Gatherings, StrangersAreNamedOnceAndFillNoMemory) {
-  Gathering gathering(join_of(0, 1, 2));
+  RendezvousState gathering(join_of(0, 1, 2));
   for (int times = 0; times < 100; ++times) {
-    gathering.refused(std::nullopt, "a process at 192.0.2.7", "it has another key");
-    gathering.refused(std::nullopt, "a process at 192.0.2." + std::to_string(times), "it has another key");
+    gathering.rejected(std::nullopt, "a process at 192.0.2.7", "it has another key");
+    gathering.rejected(std::nullopt, "a process at 192.0.2." + std::to_string(times), "it has another key");
   }
   const std::string text = gathering.absent();
   EXPECT_EQ(text.find("missing: rank 1; refused: a process at 192.0.2.7: it has another key; "), 0u) << text;
@@ -138,36 +138,36 @@ TEST(Gatherings, StrangersAreNamedOnceAndFillNoMemory) {
 }
 
 TEST(Ledgers, HoldBackAndLetGo) {
-  Ledger ledger(100);
-  EXPECT_EQ(ledger.take(0, 1).error().code, Errc::invalid_argument);
-  ledger.open({1, 4});
-  EXPECT_EQ(ledger.take(1, 500), Incarnation{4}) << "one alone may exceed the limit";
-  EXPECT_EQ(ledger.take(1, 1).error().code, Errc::would_block);
-  ASSERT_TRUE(ledger.take(0, 1)) << "another peer has a limit of its own";
-  ledger.give(1, 4, 500);
-  ASSERT_TRUE(ledger.take(1, 1));
-  ledger.close(1, 4, {Errc::peer_gone, "first"});
-  ledger.close(1, 4, {Errc::peer_gone, "second"});
-  EXPECT_EQ(ledger.take(1, 1).error().message, "first");
-  EXPECT_EQ(ledger.take(2, 1).error().code, Errc::invalid_argument);
+  SendWindow send_window(100);
+  EXPECT_EQ(send_window.take(0, 1).error().code, Errc::invalid_argument);
+  send_window.open({1, 4});
+  EXPECT_EQ(send_window.take(1, 500), Incarnation{4}) << "one alone may exceed the limit";
+  EXPECT_EQ(send_window.take(1, 1).error().code, Errc::would_block);
+  ASSERT_TRUE(send_window.take(0, 1)) << "another peer has a limit of its own";
+  send_window.give(1, 4, 500);
+  ASSERT_TRUE(send_window.take(1, 1));
+  send_window.close(1, 4, {Errc::peer_gone, "first"});
+  send_window.close(1, 4, {Errc::peer_gone, "second"});
+  EXPECT_EQ(send_window.take(1, 1).error().message, "first");
+  EXPECT_EQ(send_window.take(2, 1).error().code, Errc::invalid_argument);
 }
 
 TEST(Ledgers, KeepAnAccountOfEachIncarnation) {
-  Ledger ledger(100);
-  ledger.open({1, 1});
-  ASSERT_TRUE(ledger.take(1, 90));
-  ledger.close(1, 1, {Errc::peer_gone, "it died"});
-  ledger.reopen(1, 2);
-  EXPECT_EQ(ledger.take(1, 90), Incarnation{2}) << "what waited for the earlier life counts no more";
-  ledger.give(1, 1, 90);
-  EXPECT_EQ(ledger.take(1, 90).error().code, Errc::would_block) << "nor does what it took in";
+  SendWindow send_window(100);
+  send_window.open({1, 1});
+  ASSERT_TRUE(send_window.take(1, 90));
+  send_window.close(1, 1, {Errc::peer_gone, "it died"});
+  send_window.reopen(1, 2);
+  EXPECT_EQ(send_window.take(1, 90), Incarnation{2}) << "what waited for the earlier life counts no more";
+  send_window.give(1, 1, 90);
+  EXPECT_EQ(send_window.take(1, 90).error().code, Errc::would_block) << "nor does what it took in";
   // Incarnation 3 ended before this peer was told of its start.
-  ledger.close(1, 3, {Errc::peer_gone, "it died again"});
-  EXPECT_EQ(ledger.take(1, 1).error().message, "it died again");
-  ledger.reopen(1, 3);
-  EXPECT_EQ(ledger.take(1, 1).error().message, "it died again");
-  ledger.reopen(1, 4);
-  EXPECT_EQ(ledger.take(1, 1), Incarnation{4});
+  send_window.close(1, 3, {Errc::peer_gone, "it died again"});
+  EXPECT_EQ(send_window.take(1, 1).error().message, "it died again");
+  send_window.reopen(1, 3);
+  EXPECT_EQ(send_window.take(1, 1).error().message, "it died again");
+  send_window.reopen(1, 4);
+  EXPECT_EQ(send_window.take(1, 1), Incarnation{4});
 }
 
 TEST(Mailboxes, SayWhenThereIsRoomAgainForThoseHeldBack) {

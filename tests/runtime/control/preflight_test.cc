@@ -20,12 +20,12 @@ namespace wire = control::wire;
 
 TEST(Preflight, ADoorstepIsReachedAndAClosedPortIsNot) {
   std::vector<Destination> all;
-  std::vector<Doorstep> doorsteps;
+  std::vector<ProbeListener> doorsteps;
   for (int i = 0; i < 100; ++i) {  // more than are tried at once
-    auto doorstep = Doorstep::open(i % 2 == 0 ? "" : "127.0.0.1");
-    ASSERT_TRUE(doorstep) << doorstep.error().message;
-    all.push_back({"peer " + std::to_string(i), "127.0.0.1", doorstep->port()});
-    doorsteps.push_back(std::move(*doorstep));
+    auto probe_listener = ProbeListener::open(i % 2 == 0 ? "" : "127.0.0.1");
+    ASSERT_TRUE(probe_listener) << probe_listener.error().message;
+    all.push_back({"peer " + std::to_string(i), "127.0.0.1", probe_listener->port()});
+    doorsteps.push_back(std::move(*probe_listener));
   }
   EXPECT_EQ(unreachable(all, ""), std::vector<std::string>());
   EXPECT_EQ(unreachable(all, "127.0.0.1"), std::vector<std::string>());
@@ -40,23 +40,23 @@ TEST(Preflight, ADoorstepIsReachedAndAClosedPortIsNot) {
 }
 
 TEST(Preflight, ADoorstepMayOpenLater) {
-  const std::uint16_t port = Doorstep::open("").value().port();
+  const std::uint16_t port = ProbeListener::open("").value().port();
   std::vector<std::string> problems = {"not tried"};
   std::thread early([&] { problems = unreachable({{"n2", "127.0.0.1", port}}, ""); });
   std::this_thread::sleep_for(200ms);
   const auto begin = std::chrono::steady_clock::now();
-  const auto doorstep = Doorstep::open("", port);
-  if (doorstep) doorstep->wait_for(1, 5s);
+  const auto probe_listener = ProbeListener::open("", port);
+  if (probe_listener) probe_listener->wait_for(1, 5s);
   early.join();
-  ASSERT_TRUE(doorstep) << doorstep.error().message;
+  ASSERT_TRUE(probe_listener) << probe_listener.error().message;
   EXPECT_EQ(problems, std::vector<std::string>());
   EXPECT_LT(std::chrono::steady_clock::now() - begin, 4s) << "the caller was not noticed";
 }
 
-TEST(Preflight, AnAddressOfAnotherMachineIsRefused) {
-  const auto doorstep = Doorstep::open("192.0.2.7");
-  ASSERT_FALSE(doorstep);
-  EXPECT_EQ(doorstep.error().message, "cannot listen on 192.0.2.7: Cannot assign requested address");
+TEST(Preflight, AnAddressOfAnotherMachineIsRejected) {
+  const auto probe_listener = ProbeListener::open("192.0.2.7");
+  ASSERT_FALSE(probe_listener);
+  EXPECT_EQ(probe_listener.error().message, "cannot listen on 192.0.2.7: Cannot assign requested address");
 }
 
 // Runs in a process of its own, because a hard limit cannot be raised again.
@@ -107,9 +107,9 @@ TEST(Preflight, AClockOfAnotherHostMayBeSomeSecondsOff) {
 
 TEST(Preflight, AWrongClockIsLoggedOnceForEachHost) {
   Log log = Log::silent();
-  auto collector = Control::start(test_options(9, 0), log);
-  ASSERT_TRUE(collector);
-  std::thread joining([&] { (void)(*collector)->join("").has_value(); });
+  auto coordinator = Control::start(test_options(9, 0), log);
+  ASSERT_TRUE(coordinator);
+  std::thread joining([&] { (void)(*coordinator)->join("").has_value(); });
   const auto problems_after = [&](PeerId rank, const std::string& host, Duration ahead) {
     wire::Frame frame;
     wire::Join& join = *frame.mutable_join();
@@ -123,7 +123,7 @@ TEST(Preflight, AWrongClockIsLoggedOnceForEachHost) {
     join.set_instance(rank);
     join.set_host(host);
     join.set_time_ns(Duration(std::chrono::system_clock::now().time_since_epoch() + ahead).count());
-    control::Stranger peer((*collector)->address());
+    control::RawClient peer((*coordinator)->address());
     peer.say(frame);
     EXPECT_TRUE(peer.hear_frame().has_waiting());
     return log.problems();
@@ -132,7 +132,7 @@ TEST(Preflight, AWrongClockIsLoggedOnceForEachHost) {
   EXPECT_EQ(problems_after(2, "n2", 3600s), 1u);
   EXPECT_EQ(problems_after(3, "n2", 3600s), 1u);
   EXPECT_EQ(problems_after(4, "n3", -60s), 2u);
-  (void)(*collector)->leave(0s).has_value();
+  (void)(*coordinator)->leave(0s).has_value();
   joining.join();
 }
 

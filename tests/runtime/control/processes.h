@@ -193,8 +193,8 @@ class Processes {
           say("but it was not known to be gone");
         incarnations[entry.rank] = entry.incarnation;
       }
-      if (const auto standing = (*control)->standing(); !standing) {
-        say("expelled " + standing.error().message);
+      if (const auto membership_status = (*control)->membership_status(); !membership_status) {
+        say("expelled " + membership_status.error().message);
         return 6;
       }
       if (asked == 0) continue;

@@ -43,7 +43,7 @@ TEST_P(Killed, IsNamedOnceByEverySurvivorAndItsLog) {
   }
 }
 
-INSTANTIATE_TEST_SUITE_P(TheCollectorOrAnother, Killed, testing::Values(0u, 3u));
+INSTANTIATE_TEST_SUITE_P(TheCoordinatorOrAnother, Killed, testing::Values(0u, 3u));
 
 TEST(Stopped, IsNamedBySilenceAndLearnsOfItsFateWhenItWakes) {
   Processes processes(5, impatient);

@@ -15,19 +15,19 @@
 namespace gossamer::control {
 
 // A plain socket to a peer's control port.
-class Stranger {
+class RawClient {
  public:
-  explicit Stranger(const std::string& address) : fd_(::socket(AF_INET, SOCK_STREAM, 0)) {
+  explicit RawClient(const std::string& address) : fd_(::socket(AF_INET, SOCK_STREAM, 0)) {
     sockaddr_in to{};
     to.sin_family = AF_INET;
     to.sin_port = htons(static_cast<std::uint16_t>(std::stoi(address.substr(address.rfind(':') + 1))));
     to.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
-    const timeval patience{20, 0};
-    ::setsockopt(fd_, SOL_SOCKET, SO_RCVTIMEO, &patience, sizeof patience);
+    const timeval timeout{20, 0};
+    ::setsockopt(fd_, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout);
     if (::connect(fd_, reinterpret_cast<const sockaddr*>(&to), sizeof to) != 0)
       ADD_FAILURE() << "cannot connect";
   }
-  ~Stranger() { ::close(fd_); }
+  ~RawClient() { ::close(fd_); }
   void say(const std::string& bytes) {
     EXPECT_EQ(::send(fd_, bytes.data(), bytes.size(), MSG_NOSIGNAL), static_cast<ssize_t>(bytes.size()));
   }
@@ -51,13 +51,13 @@ class Stranger {
       heard.append(buffer, static_cast<std::size_t>(got));
     return heard;
   }
-  wire::Refusal refusal() {
+  wire::Rejection rejection() {
     const std::string heard = hear();
     wire::Frame frame;
     if (heard.size() < kFrameHeaderSize || !frame.ParseFromString(heard.substr(kFrameHeaderSize)))
       ADD_FAILURE() << "the answer is no single frame (" << heard.size() << " bytes)";
-    EXPECT_TRUE(frame.has_refusal());
-    return frame.refusal();
+    EXPECT_TRUE(frame.has_rejection());
+    return frame.rejection();
   }
 
  private:

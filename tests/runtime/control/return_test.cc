@@ -64,7 +64,7 @@ TEST_P(OfRank, IsReportedToAllPeersAfterItsDeath) {
   run.leave();
 }
 
-INSTANTIATE_TEST_SUITE_P(TheCollectorTheLastOrAnother, OfRank, testing::Values(0u, 2u, kPeers - 1));
+INSTANTIATE_TEST_SUITE_P(TheCoordinatorTheLastOrAnother, OfRank, testing::Values(0u, 2u, kPeers - 1));
 
 TEST(Return, ThriceGivesThreeMoreIncarnations) {
   Peers run(4, elastic);
@@ -153,9 +153,9 @@ TEST(Return, OfAPeerThatHadLeftIsNoDeath) {
 }
 
 // A newcomer must know, because only in the latter case there are no members that could take it in.
-TEST(Return, ItsRosterTellsAPeerThatGaveUpFromTheEndOfTheRun) {
+TEST(Return, ItsRosterTellsAPeerThatAbortedFromTheEndOfTheRun) {
   Peers run(4, elastic);
-  ASSERT_TRUE(run[1].give_up(kPlenty));
+  ASSERT_TRUE(run[1].abort(kPlenty));
   ASSERT_TRUE(eventually([&] { return run[0].departed() == std::vector<PeerId>{1}; }));
   EXPECT_FALSE(run[0].run_ended());
   run.kill(2);
@@ -198,7 +198,7 @@ TEST(Return, WaitsWhileTheEarlierIncarnationIsNotKnownToBeDead) {
   });
   std::this_thread::sleep_for(300ms);
   EXPECT_FALSE(back);
-  EXPECT_TRUE(earlier->standing());
+  EXPECT_TRUE(earlier->membership_status());
   earlier.reset();
   restart.join();
   expect_all_meet(run);
@@ -218,7 +218,7 @@ TEST(Return, ThatNeverHappensNamesTheEarlierProcess) {
   EXPECT_NE(error_of(roster).find("the earlier peer 1 (host "), std::string::npos) << error_of(roster);
   EXPECT_NE(error_of(roster).find(", pid " + std::to_string(::getpid()) + ") is not known to be dead yet"),
             std::string::npos);
-  EXPECT_TRUE(earlier->standing());
+  EXPECT_TRUE(earlier->membership_status());
 }
 
 TEST(Return, ToADeadRendezvousSaysWhichAddressIsNeeded) {
@@ -245,7 +245,7 @@ struct Misfit {
 
 class ReturningMisfits : public testing::TestWithParam<Misfit> {};
 
-TEST_P(ReturningMisfits, AreRefusedAsAtTheStart) {
+TEST_P(ReturningMisfits, AreRejectedAsAtTheStart) {
   Peers run(3, elastic);
   run.kill(2);
   ControlOptions options = test_options(3, 2, run[1].address());
@@ -253,10 +253,10 @@ TEST_P(ReturningMisfits, AreRefusedAsAtTheStart) {
   GetParam().make(options);
   auto control = Control::start(options, run.log);
   ASSERT_TRUE(control) << control.error().message;
-  const auto refused = (*control)->join("");
-  ASSERT_FALSE(refused);
-  EXPECT_EQ(refused.error().code, GetParam().code) << error_of(refused);
-  EXPECT_NE(error_of(refused).find(GetParam().says), std::string::npos) << error_of(refused);
+  const auto rejected = (*control)->join("");
+  ASSERT_FALSE(rejected);
+  EXPECT_EQ(rejected.error().code, GetParam().code) << error_of(rejected);
+  EXPECT_NE(error_of(rejected).find(GetParam().says), std::string::npos) << error_of(rejected);
   EXPECT_TRUE(run.restart(2, 1)) << "it disturbs nobody";
 }
 
@@ -276,7 +276,7 @@ INSTANTIATE_TEST_SUITE_P(
                            Errc::invalid_argument, "rank 7 does not exist in a run of 3 peers"}),
     [](const auto& info) { return info.param.what; });
 
-TEST(Return, ToARunThatIsNotElasticIsRefused) {
+TEST(Return, ToARunThatIsNotElasticIsRejected) {
   Peers run(3);
   run.kill(1);
   const auto roster = run.restart(1, 2);
@@ -329,9 +329,9 @@ TEST(Return, MessagesReceivedBeforeItIsReportedAreOfTheEarlierIncarnation) {
 TEST(Return, LeavesNoPartOfALongMessageBehind) {
   // The earlier incarnation dies in the middle of a message in either direction.
   Peers run(2, elastic);
-  const std::string bulk(std::size_t{64} << 20, 'x');
-  ASSERT_TRUE(run[0].send(1, "bulk", std::string(bulk)));
-  ASSERT_TRUE(run[1].send(0, "bulk", std::string(bulk)));
+  const std::string sync(std::size_t{64} << 20, 'x');
+  ASSERT_TRUE(run[0].send(1, "bulk", std::string(sync)));
+  ASSERT_TRUE(run[1].send(0, "bulk", std::string(sync)));
   run.kill(1);
   ASSERT_TRUE(run.restart(1, 0));
   ASSERT_TRUE(run[1].send(0, "note", "short"));

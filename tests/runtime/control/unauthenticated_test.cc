@@ -54,14 +54,14 @@ const std::vector<Bad>& bad_ones() {
   return bad;
 }
 
-TEST(Strangers, AreRefusedInWordsWhileARunGoesOn) {
+TEST(Strangers, AreRejectedInWordsWhileARunGoesOn) {
   Peers run(3);
   for (const Bad& bad : bad_ones()) {
     const std::uint64_t problems = run.log.problems();
-    Stranger stranger(run[0].address());
+    RawClient stranger(run[0].address());
     stranger.say(bad.bytes);
-    const wire::Refusal refusal = stranger.refusal();
-    EXPECT_NE(refusal.reason().find(bad.says), std::string::npos) << bad.what << ": " << refusal.reason();
+    const wire::Rejection rejection = stranger.rejection();
+    EXPECT_NE(rejection.reason().find(bad.says), std::string::npos) << bad.what << ": " << rejection.reason();
     EXPECT_EQ(run.log.problems(), problems + 1) << bad.what;
   }
   in_parallel(3, [&](std::size_t i) {
@@ -70,26 +70,26 @@ TEST(Strangers, AreRefusedInWordsWhileARunGoesOn) {
   });
 }
 
-TEST(Strangers, AreRefusedInWordsWhileTheRunGathers) {
+TEST(Strangers, AreRejectedInWordsWhileTheRunGathers) {
   Log log = Log::silent();
   auto first = Control::start(test_options(2, 0), log);
   auto second = Control::start(test_options(2, 1, (*first)->address()), log);
   ASSERT_TRUE(first && second);
-  std::thread collector([&] { EXPECT_TRUE((*first)->join("")); });
+  std::thread coordinator([&] { EXPECT_TRUE((*first)->join("")); });
   for (const Bad& bad : bad_ones()) {
-    Stranger stranger((*first)->address());
+    RawClient stranger((*first)->address());
     stranger.say(bad.bytes);
-    EXPECT_FALSE(stranger.refusal().reason().empty()) << bad.what;
+    EXPECT_FALSE(stranger.rejection().reason().empty()) << bad.what;
   }
   EXPECT_TRUE((*second)->join(""));
-  collector.join();
+  coordinator.join();
 }
 
 TEST(Strangers, ThatHangUpInTheMiddleOfAFrameDisturbNoPeer) {
   Peers run(2);
   const std::string whole = hello(1);
   for (std::size_t size = 0; size < whole.size(); ++size) {
-    Stranger stranger(run[1].address());
+    RawClient stranger(run[1].address());
     stranger.say(whole.substr(0, size));
   }
   in_parallel(2, [&](std::size_t i) { EXPECT_TRUE(meet(run[i], 0, 2)); });

@@ -19,7 +19,7 @@ using State = LivePeer::State;
 class ARingOfFour : public testing::Test {
  protected:
   // A pulse of a peer that takes ten steps a second, each with a payload of 100 bytes for both neighbours.
-  static Pulse at_work(PeerId peer, double seconds) {
+  static StatusReport at_work(PeerId peer, double seconds) {
     const auto step = static_cast<std::uint64_t>(10 * seconds);
     return {.step = step,
             .round = step,
@@ -34,7 +34,7 @@ class ARingOfFour : public testing::Test {
   void until(double seconds, PeerId but = 4) {
     for (; seconds_ < seconds; ++seconds_) {
       for (PeerId peer = 0; peer < 4; ++peer)
-        if (peer != but) run_.pulse(peer, at_work(peer, seconds_), now());
+        if (peer != but) run_.status_report(peer, at_work(peer, seconds_), now());
     }
   }
   Time now() const { return Time{1'000'000'000'000} + from_seconds(seconds_); }
@@ -91,12 +91,12 @@ TEST_F(ARingOfFour, APeerMayReturnOnAnotherHost) {
 TEST_F(ARingOfFour, WhatAnEarlierIncarnationSentStillCounts) {
   until(20);
   const std::uint64_t before = run_.peers(now())[1].bytes_sent;
-  run_.pulse(1, {.step = 200, .bytes_sent = 50, .seconds = 21}, now());
+  run_.status_report(1, {.step = 200, .bytes_sent = 50, .seconds = 21}, now());
   EXPECT_EQ(run_.peers(now())[1].bytes_sent, before + 50);
 }
 
 // Its thread passes on what all peers say.
-TEST_F(ARingOfFour, WhileTheRecorderIsInALongStepNoPeerIsCalledSilent) {
+TEST_F(ARingOfFour, WhileTheAggregatorIsInALongStepNoPeerIsCalledSilent) {
   until(20);
   seconds_ = 60;
   EXPECT_EQ(run_.peers(now())[3].state, State::training);
@@ -106,10 +106,10 @@ TEST_F(ARingOfFour, WhileTheRecorderIsInALongStepNoPeerIsCalledSilent) {
 TEST_F(ARingOfFour, AStallNamesThePeer) {
   until(10);
   for (PeerId peer : {0, 2, 3}) {
-    Pulse pulse = at_work(peer, seconds_);
-    pulse.waiting_s = 6;
-    pulse.waiting_for = {peer == 3 ? PeerId{0} : PeerId{1}};
-    run_.pulse(peer, pulse, now());
+    StatusReport status_report = at_work(peer, seconds_);
+    status_report.waiting_s = 6;
+    status_report.waiting_for = {peer == 3 ? PeerId{0} : PeerId{1}};
+    run_.status_report(peer, status_report, now());
   }
   EXPECT_THAT(run_.stalled(now()), testing::HasSubstr("peers 0 and 2 wait for peer 1 (n1)"));
   EXPECT_EQ(state()["peers"][3]["waiting_for"], Json({0}));
@@ -145,7 +145,7 @@ TEST_F(ARingOfFour, NamesCannotBreakTheText) {
   EXPECT_EQ(metrics.find("\nrun"), std::string::npos);
 }
 
-TEST_F(ARingOfFour, BeforeTheFirstPulseNothingIsKnown) {
+TEST_F(ARingOfFour, BeforeTheFirstStatusReportNothingIsKnown) {
   const Json now = state();
   EXPECT_EQ(now["peers"][0]["state"], "unheard");
   EXPECT_TRUE(now["loss"].is_null());

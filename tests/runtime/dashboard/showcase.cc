@@ -29,33 +29,33 @@ double noise(std::uint64_t a, std::uint64_t b) {
 
 double loss_at(double step) { return 0.08 + 2.2 * std::exp(-step / 220); }
 
-Pulse pulse_of(const Topology& topology, PeerId peer, double seconds, bool stalled) {
+StatusReport status_report_of(const Topology& topology, PeerId peer, double seconds, bool stalled) {
   const double step = seconds / kStep;
   const auto whole = static_cast<std::uint64_t>(step);
   const PeerId slow = static_cast<PeerId>(topology.peer_count() / 3);
-  Pulse pulse{.step = whole,
+  StatusReport status_report{.step = whole,
               .round = whole,
               .seconds = seconds,
               .loss = loss_at(step) * (1 + 0.2 * noise(peer, whole))};
-  pulse.wait_s = seconds * (peer == slow ? 0.02 : 0.12 + 0.1 * noise(peer, 7));
+  status_report.wait_s = seconds * (peer == slow ? 0.02 : 0.12 + 0.1 * noise(peer, 7));
   for (Round round = whole < topology.period() ? 0 : whole - topology.period(); round <= whole; ++round) {
     const Neighbourhood edges = topology.at(round, peer);
     for (const Edge& edge : edges.out)
-      pulse.sent_to[edge.peer] = whole * 30'000 * (topology.period() > 1 ? 1 : 2);
-    for (const Edge& edge : edges.in) pulse.staleness[edge.peer] = whole - round;
-    pulse.bytes_sent = 60'000 * whole * edges.out.size();
+      status_report.sent_to[edge.peer] = whole * 30'000 * (topology.period() > 1 ? 1 : 2);
+    for (const Edge& edge : edges.in) status_report.staleness[edge.peer] = whole - round;
+    status_report.bytes_sent = 60'000 * whole * edges.out.size();
   }
-  pulse.bytes_received = pulse.bytes_sent;
-  if (!stalled || peer == slow) return pulse;
-  pulse.waiting_s = 8;
+  status_report.bytes_received = status_report.bytes_sent;
+  if (!stalled || peer == slow) return status_report;
+  status_report.waiting_s = 8;
   const Neighbourhood edges = topology.at(whole, peer);
   const auto distance = [&](const Edge& edge) {
     const std::size_t n = topology.peer_count(), apart = (edge.peer + n - slow) % n;
     return edge.peer == n * 5 / 8 ? n : std::min(apart, n - apart);  // that one is gone
   };
-  if (!edges.in.empty()) pulse.waiting_for = {std::ranges::min(edges.in, {}, distance).peer};
-  if (!pulse.waiting_for.empty() && pulse.waiting_for.front() == slow) pulse.staleness[slow] = 9;
-  return pulse;
+  if (!edges.in.empty()) status_report.waiting_for = {std::ranges::min(edges.in, {}, distance).peer};
+  if (!status_report.waiting_for.empty() && status_report.waiting_for.front() == slow) status_report.staleness[slow] = 9;
+  return status_report;
 }
 
 }  // namespace
@@ -66,7 +66,7 @@ int main(int argc, char** argv) {
   const TopologySpec spec = family_spec(argv[2], static_cast<std::size_t>(std::atoi(argv[3])));
   const auto topology = make_topology(spec);
   if (!topology) return fmt::print(stderr, "{}\n", topology.error().message), 2;
-  RunFacts facts{.name = "digits-choco",
+  RunInfo facts{.name = "digits-choco",
                  .algorithm = "choco-sgd",
                  .codec = "qsgd, 4 bits",
                  .transport = "ucx",
@@ -98,14 +98,14 @@ int main(int argc, char** argv) {
                    .bytes_per_peer = at * 60'000,
                    .elapsed_s = at * kStep});
   }
-  const auto pulses = [&](double seconds, bool stalled) {
+  const auto status_reports = [&](double seconds, bool stalled) {
     const PeerId slow = static_cast<PeerId>(spec.peers / 3), dead = static_cast<PeerId>(spec.peers * 5 / 8);
     for (PeerId peer = 0; peer < spec.peers; ++peer)
       if (!(stalled && peer == slow) && !(scene == "stalled" && peer == dead && spec.peers > 4))
-        page.pulse(peer, pulse_of(**topology, peer, seconds, stalled));
+        page.status_report(peer, status_report_of(**topology, peer, seconds, stalled));
   };
   const double now = static_cast<double>(until) * kStep;
-  for (double back = 30; back >= 0; back -= 1) pulses(now - back, false);
+  for (double back = 30; back >= 0; back -= 1) status_reports(now - back, false);
   const auto pass = [] { std::this_thread::sleep_for(std::chrono::milliseconds(1200)); };
   if (scene == "stalled") {
     const PeerId slow = static_cast<PeerId>(spec.peers / 3), dead = static_cast<PeerId>(spec.peers * 5 / 8);
@@ -135,7 +135,7 @@ int main(int argc, char** argv) {
   if (scene == "failed") page.failed("peer 3 on n1 (pid 4711) is gone: connection reset, silent for 0.0 s");
   for (double passed = 0;; passed += 1) {
     if (scene != "ended" && scene != "failed")
-      pulses(scene == "stalled" ? now : now + passed, scene == "stalled");
+      status_reports(scene == "stalled" ? now : now + passed, scene == "stalled");
     std::this_thread::sleep_for(std::chrono::seconds(1));
   }
 }

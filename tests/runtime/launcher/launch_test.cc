@@ -44,19 +44,19 @@ class Launch : public testing::Test {
   void SetUp() override {
     std::string name = (std::filesystem::temp_directory_path() / "gossamer-launch-XXXXXX").string();
     ASSERT_NE(::mkdtemp(name.data()), nullptr);
-    folder_ = name;
-    lines_path_ = folder_ + "/lines";
+    directory_ = name;
+    lines_path_ = directory_ + "/lines";
     lines_ = FileDescriptor(::open(lines_path_.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600));
     ASSERT_TRUE(lines_);
   }
-  void TearDown() override { std::filesystem::remove_all(folder_); }
+  void TearDown() override { std::filesystem::remove_all(directory_); }
 
   // One shell script per child.
   LaunchOptions shells(std::vector<std::string> scripts) const {
     LaunchOptions options;
     options.executable = "/bin/sh";
     for (std::string& script : scripts) options.arguments.push_back({"-c", std::move(script)});
-    options.environment = {"PATH=/usr/bin:/bin", "FOLDER=" + folder_};
+    options.environment = {"PATH=/usr/bin:/bin", "FOLDER=" + directory_};
     options.error_descriptor = lines_.number();
     options.stop_deadline = std::chrono::seconds(5);
     return options;
@@ -84,7 +84,7 @@ class Launch : public testing::Test {
     return report.value_or(LaunchReport{});
   }
   int starts(std::size_t child) const {
-    std::ifstream file(folder_ + "/starts-" + std::to_string(child));
+    std::ifstream file(directory_ + "/starts-" + std::to_string(child));
     return static_cast<int>(std::count(std::istreambuf_iterator<char>(file), {}, '\n'));
   }
 
@@ -103,7 +103,7 @@ class Launch : public testing::Test {
 
   // The number that a script wrote; -1 until then.
   int number(const std::string& file) const {
-    std::ifstream stream(folder_ + "/" + file);
+    std::ifstream stream(directory_ + "/" + file);
     int value = -1;
     std::string end;
     return stream >> value >> end && end == "." ? value : -1;
@@ -118,7 +118,7 @@ class Launch : public testing::Test {
   }
 
   SteadyClock clock_;
-  std::string folder_, lines_path_;
+  std::string directory_, lines_path_;
   FileDescriptor lines_;
 };
 
@@ -159,7 +159,7 @@ TEST_F(Launch, APeerThatOnlyNoticedTheLossIsNotToBlame) {
 }
 
 // It may need a while to tell the others; a request to stop would change its exit code.
-TEST_F(Launch, APeerThatGaveUpMayEndAfterThoseThatHeardOfIt) {
+TEST_F(Launch, APeerThatAbortedMayEndAfterThoseThatHeardOfIt) {
   const Time begin = clock_.now();
   const auto report = run({"trap 'exit 130' TERM; sleep 0.3 & wait; exit 2", "exit 11", "exec sleep 30"});
   EXPECT_LT(seconds(clock_.now() - begin), 4);
@@ -235,12 +235,12 @@ TEST_F(Launch, ChildrenGetTheGivenEnvironmentAndNoInput) {
 
 TEST_F(Launch, AProgramThatCannotBeStartedIsAnErrorWithItsName) {
   LaunchOptions options = shells({"exit 0"});
-  options.executable = folder_ + "/missing";
+  options.executable = directory_ + "/missing";
   const auto report = launch(options, clock_);
   ASSERT_FALSE(report);
   EXPECT_EQ(report.error().code, Errc::not_found);
   EXPECT_EQ(report.error().message,
-            "cannot start peer 0 from " + folder_ + "/missing: no such file or folder; check the path");
+            "cannot start peer 0 from " + directory_ + "/missing: no such file or folder; check the path");
 }
 
 TEST_F(Launch, WhatAChildLeavesBehindIsKilled) {
@@ -308,8 +308,8 @@ TEST_F(Launch, AChildThatSaysThatTheRunCannotGoOnStopsAll) {
     EXPECT_NE(report.message.find("its last line: too few"), std::string::npos) << report.message;
     EXPECT_EQ(report.ends[0].signal, SIGTERM);
     EXPECT_EQ(starts(1), 1) << code;
-    std::filesystem::remove(folder_ + "/starts-0");
-    std::filesystem::remove(folder_ + "/starts-1");
+    std::filesystem::remove(directory_ + "/starts-0");
+    std::filesystem::remove(directory_ + "/starts-1");
   }
 }
 
@@ -384,7 +384,7 @@ TEST_F(Launch, AHostGetsItsOrderAndThenAByteForEachSignal) {
   EXPECT_EQ(report->exit_code, 5);
   EXPECT_EQ(report->message, "lost the connection to n2; its last line: the last words");
   EXPECT_EQ(lines(), "[n2] the last words\n");
-  std::ifstream order(folder_ + "/order"), bytes(folder_ + "/bytes");
+  std::ifstream order(directory_ + "/order"), bytes(directory_ + "/bytes");
   std::string text;
   EXPECT_TRUE(std::getline(order, text) && text == "do this") << text;
   int alive = -1, signal = -1;

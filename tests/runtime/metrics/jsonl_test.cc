@@ -86,7 +86,7 @@ TEST(RecordLine, PassesOverKeysOfOtherVersions) {
   EXPECT_TRUE(std::isnan(back->loss));
 }
 
-TEST(RecordLine, RefusesValuesOfAnotherKind) {
+TEST(RecordLine, RejectsValuesOfAnotherKind) {
   for (const char* line : {"", "[]", "7", "{", R"({"step":-1})", R"({"step":1.5})", R"({"loss":"low"})",
                            R"({"peer":4294967296})", R"({"staleness":[]})", R"({"staleness":{"x":1}})",
                            R"({"staleness":{"1":-1}})", R"({} {})"})

@@ -13,7 +13,7 @@ constexpr Duration kSecond = std::chrono::seconds(1);
 // A ring of peers whose pulses come every second.
 class StallsOfARing : public testing::Test {
  protected:
-  void pulse(PeerId peer, Round round, double waiting_s, std::vector<PeerId> waiting_for = {}) {
+  void status_report(PeerId peer, Round round, double waiting_s, std::vector<PeerId> waiting_for = {}) {
     stalls_.heard(peer, {.round = round, .waiting_s = waiting_s, .waiting_for = std::move(waiting_for)},
                   now_);
   }
@@ -21,16 +21,16 @@ class StallsOfARing : public testing::Test {
   void peer_4_is_slow_for(int duration_s) {
     for (int s = 1; s <= duration_s; ++s) {
       now_ = now_ + kSecond;
-      pulse(3, 315, s, {4});
-      pulse(5, 315, s, {4});
-      pulse(2, 316, s - 0.1, {3});
-      pulse(6, 316, s - 0.1, {5});
+      status_report(3, 315, s, {4});
+      status_report(5, 315, s, {4});
+      status_report(2, 316, s - 0.1, {3});
+      status_report(6, 316, s - 0.1, {5});
       say();
     }
   }
   void all_work(Round round) {
     now_ = now_ + kSecond;
-    for (PeerId peer = 0; peer < 8; ++peer) pulse(peer, round, 0);
+    for (PeerId peer = 0; peer < 8; ++peer) status_report(peer, round, 0);
     say();
   }
   void say() {
@@ -73,18 +73,18 @@ TEST_F(StallsOfARing, StallsThatComeAgainAndAgainAreToldSeldom) {
   EXPECT_LE(told_.size(), 8u);
 }
 
-TEST_F(StallsOfARing, ThePeerThatReadsThePulsesIsNotBlamed) {
+TEST_F(StallsOfARing, ThePeerThatReadsTheStatusReportsIsNotBlamed) {
   all_work(7);
-  pulse(1, 7, 20, {0});
-  pulse(7, 7, 20, {0});
+  status_report(1, 7, 20, {0});
+  status_report(7, 7, 20, {0});
   say();
   EXPECT_EQ(told_, Lines());
 }
 
 // It hears only of peers that wait for the recorder, and would blame others wrongly.
-TEST_F(StallsOfARing, TheDeputySpeaksOfTheRecorderAlone) {
+TEST_F(StallsOfARing, TheDeputySpeaksOfTheAggregatorAlone) {
   all_work(7);
-  pulse(2, 7, 20, {4});
+  status_report(2, 7, 20, {4});
   EXPECT_FALSE(stalls_.news(now_, 5));
   const auto word = stalls_.news(now_, 4);
   ASSERT_TRUE(word);
@@ -93,7 +93,7 @@ TEST_F(StallsOfARing, TheDeputySpeaksOfTheRecorderAlone) {
 
 TEST_F(StallsOfARing, PeersThatHaveFinishedWaitForTheOneThatTrains) {
   all_work(99);
-  for (const PeerId peer : {0, 1, 2, 3, 4, 5, 7}) pulse(peer, 100, 6);
+  for (const PeerId peer : {0, 1, 2, 3, 4, 5, 7}) status_report(peer, 100, 6);
   say();
   EXPECT_EQ(told_, Lines({"round 100: peers 0, 1, 2 and 4 others wait for peer 6 (n4), last heard 0 s ago"}));
 }
@@ -101,10 +101,10 @@ TEST_F(StallsOfARing, PeersThatHaveFinishedWaitForTheOneThatTrains) {
 TEST_F(StallsOfARing, SeveralSlowPeersAreNamed) {
   all_work(10);
   now_ = now_ + 6 * kSecond;
-  pulse(1, 10, 6, {2});
-  pulse(3, 10, 6, {2, 4});
-  pulse(5, 10, 6, {4, 6});
-  pulse(7, 10, 6, {6});
+  status_report(1, 10, 6, {2});
+  status_report(3, 10, 6, {2, 4});
+  status_report(5, 10, 6, {4, 6});
+  status_report(7, 10, 6, {6});
   say();
   EXPECT_EQ(told_,
             Lines({"round 10: peers 1 and 3 wait for peer 2 (n2), last heard 6 s ago; peers 4 and 6 keep "
@@ -112,11 +112,11 @@ TEST_F(StallsOfARing, SeveralSlowPeersAreNamed) {
 }
 
 TEST_F(StallsOfARing, StandStillIfAllWaitForEachOther) {
-  for (PeerId peer = 0; peer < 8; ++peer) pulse(peer, 7, 600 + peer, {(peer + 1) % 8});
+  for (PeerId peer = 0; peer < 8; ++peer) status_report(peer, 7, 600 + peer, {(peer + 1) % 8});
   EXPECT_EQ(stalls_.standstill(now_), 600 * kSecond);
-  pulse(3, 7, 0);
+  status_report(3, 7, 0);
   EXPECT_EQ(stalls_.standstill(now_), Duration{}) << "peer 3 is at work, however long the others wait for it";
-  pulse(3, 7, 4, {4});
+  status_report(3, 7, 4, {4});
   EXPECT_EQ(stalls_.standstill(now_), 4 * kSecond) << "it has been at work until 4 s ago";
 }
 

@@ -206,7 +206,7 @@ TEST(Node, OperationsInAnotherOrderAreAnErrorOfAll) {
   for (const Said& each : said) EXPECT_NE(each.text.find("invalid usage"), std::string::npos) << each.text;
 }
 
-TEST(Node, RefusesVectorsInHostMemory) {
+TEST(Node, RejectsVectorsInHostMemory) {
   const auto said = on_a_node([](Member& member, std::size_t) -> Result<std::string> {
     std::vector<float> vector(1000);
     const auto done = member.group->average(vector, &member.stream);

@@ -20,12 +20,12 @@ class Room {
     follows_.resize(peers, true);
   }
 
-  Meeting& operator[](PeerId peer) { return meetings_[peer]; }
+  Barrier& operator[](PeerId peer) { return meetings_[peer]; }
 
   void die(PeerId peer) {
     members_[peer] = 0;
-    for (Meeting& meeting : meetings_) meeting.forget(peer);
-    std::erase_if(under_way_, [&](const auto& letter) { return letter.message.to == peer; });
+    for (Barrier& meeting : meetings_) meeting.forget(peer);
+    std::erase_if(in_flight_, [&](const auto& letter) { return letter.message.to == peer; });
     follows_.assign(follows_.size(), false);
   }
 
@@ -36,15 +36,15 @@ class Room {
         if (!follows_[peer] && random.below(4) == 0) follow(peer), follows_[peer] = true;
       for (PeerId peer = 0; peer < meetings_.size(); ++peer)
         for (auto& message : meetings_[peer].take_messages())
-          if (members_[peer] && members_[message.to]) under_way_.push_back({peer, std::move(message)});
-      if (under_way_.empty()) return;
-      std::size_t next = random.below(under_way_.size());
+          if (members_[peer] && members_[message.to]) in_flight_.push_back({peer, std::move(message)});
+      if (in_flight_.empty()) return;
+      std::size_t next = random.below(in_flight_.size());
       for (std::size_t i = 0; i < next; ++i)
-        if (under_way_[i].from == under_way_[next].from &&
-            under_way_[i].message.to == under_way_[next].message.to)
+        if (in_flight_[i].from == in_flight_[next].from &&
+            in_flight_[i].message.to == in_flight_[next].message.to)
           next = i;
-      const Letter letter = std::move(under_way_[next]);
-      under_way_.erase(under_way_.begin() + static_cast<std::ptrdiff_t>(next));
+      const Letter letter = std::move(in_flight_[next]);
+      in_flight_.erase(in_flight_.begin() + static_cast<std::ptrdiff_t>(next));
       EXPECT_TRUE(
           meetings_[letter.message.to].heard(letter.from, letter.message.topic, letter.message.bytes));
       if (random.below(10) == 0) return;
@@ -62,7 +62,7 @@ class Room {
  private:
   struct Letter {
     PeerId from;
-    Meeting::Message message;
+    Barrier::Message message;
   };
   void follow(PeerId peer) {
     PeerId lowest = 0;
@@ -71,12 +71,12 @@ class Room {
   }
 
   std::vector<Incarnation> members_;
-  std::vector<Meeting> meetings_;
+  std::vector<Barrier> meetings_;
   std::vector<bool> follows_;  // by peer: knows the present members
-  std::deque<Letter> under_way_;
+  std::deque<Letter> in_flight_;
 };
 
-TEST(Meeting, TheLastPeerBringsTheLargestNumber) {
+TEST(Barrier, TheLastPeerBringsTheLargestNumber) {
   Random random(1, Purpose::test);
   Room room(4);
   for (const PeerId peer : {3, 0, 2}) room[peer].reach(10 + peer);
@@ -88,7 +88,7 @@ TEST(Meeting, TheLastPeerBringsTheLargestNumber) {
   for (PeerId peer = 0; peer < 4; ++peer) EXPECT_EQ(room[peer].result(), 13u);
 }
 
-TEST(Meeting, TheOthersMeetIfPeersDieAndAgreeOnTheNumber) {
+TEST(Barrier, TheOthersMeetIfPeersDieAndAgreeOnTheNumber) {
   for (std::uint64_t seed = 0; seed < 3000; ++seed) {
     Random random(seed, Purpose::test);
     const std::size_t peers = 2 + random.below(5);
@@ -118,12 +118,12 @@ TEST(Meeting, TheOthersMeetIfPeersDieAndAgreeOnTheNumber) {
   }
 }
 
-TEST(Meeting, BytesOfOtherKindsAreRefused) {
-  Meeting meeting(0, 2);
+TEST(Barrier, BytesOfOtherKindsAreRejected) {
+  Barrier meeting(0, 2);
   meeting.follow(0, {1, 1});
-  EXPECT_FALSE(meeting.heard(1, Meeting::kReached, "short"));
-  EXPECT_FALSE(meeting.heard(1, Meeting::kMet, std::string(9, '\xff')));
-  EXPECT_FALSE(meeting.heard(7, Meeting::kReached, std::string(24, '\0')));
+  EXPECT_FALSE(meeting.heard(1, Barrier::kReached, "short"));
+  EXPECT_FALSE(meeting.heard(1, Barrier::kMet, std::string(9, '\xff')));
+  EXPECT_FALSE(meeting.heard(7, Barrier::kReached, std::string(24, '\0')));
 }
 
 }  // namespace

@@ -122,7 +122,7 @@ TEST(SessionOnADevice, SaysIfTheDeviceHasTooLittleMemory) {
   }
 }
 
-TEST(SessionOnADevice, RefusesVectorsInHostMemory) {
+TEST(SessionOnADevice, RejectsVectorsInHostMemory) {
   SessionOptions options;
   options.device = 0;
   must_run(

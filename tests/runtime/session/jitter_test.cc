@@ -26,7 +26,7 @@ using testing_support::NetworkOptions;
 constexpr std::size_t kDimension = 8;
 constexpr double kNoise = 0.2,
                  kStep = 1e-2;  // so that corrections stay large and the mean moves
-constexpr auto kPatience = std::chrono::seconds(120);
+constexpr auto kTimeout = std::chrono::seconds(120);
 
 // Usually returns at once, sometimes yields, seldom sleeps.
 void dawdle(Random& random) {
@@ -151,7 +151,7 @@ Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
   }
   std::atomic<std::size_t> ready{0};
   std::atomic<bool> failed{false};
-  const auto until = std::chrono::steady_clock::now() + kPatience;
+  const auto until = std::chrono::steady_clock::now() + kTimeout;
   const auto run = [&](PeerId self) -> Result<> {
     Random random(12, Purpose::test, self);
     Engine& engine = network.engine(self);

@@ -126,13 +126,13 @@ TEST(Session, LocalStepsExchangeEveryHSteps) {
     if (t % 4 == 3) x = mix_ring(x);
   }
   ExchangeOptions exchange = exchange_of("d-psgd", "ring", 5);
-  exchange.synchrony.local_steps = 4;
+  exchange.synchronization.local_steps = 4;
   expect_near(train(exchange, 4, {}), x, 1e-5);
 }
 
 TEST(Session, LocalStepsMayChange) {
   ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
-  exchange.synchrony.local_steps = 3;
+  exchange.synchronization.local_steps = 3;
   must_run(exchange, 2, [](Session& session) -> Result<> {
     std::vector<float> model(2);
     EXPECT_EQ(session.set_local_steps(2).error().code, Errc::invalid_argument) << "before start()";
@@ -238,7 +238,7 @@ TEST(Session, PeersMayTakeDifferentNumbersOfSteps) {
   const std::size_t d = 3;
   for (const char* algorithm : {"d-psgd", "choco-sgd", "gradient-tracking", "ad-psgd", "all-reduce", "sgp"}) {
     ExchangeOptions exchange = exchange_of(algorithm, "ring", 4);
-    if (std::string(algorithm) == "ad-psgd") exchange.synchrony.mode = Synchrony::async;
+    if (std::string(algorithm) == "ad-psgd") exchange.synchronization.mode = Synchronization::async;
     std::vector<Round> rounds(4);
     must_run(exchange, d, [&](Session& session) -> Result<> {
       std::vector<float> model(d), gradient(d);
@@ -253,7 +253,7 @@ TEST(Session, PeersMayTakeDifferentNumbersOfSteps) {
       rounds[session.rank()] = session.stats().rounds;
       return session.leave();
     });
-    EXPECT_TRUE(exchange.synchrony.mode == Synchrony::async || rounds == std::vector<Round>(4, 15))
+    EXPECT_TRUE(exchange.synchronization.mode == Synchronization::async || rounds == std::vector<Round>(4, 15))
         << algorithm;
   }
 }
@@ -295,7 +295,7 @@ TEST(Session, TheAverageIsThatOfAllPeersBetweenAnyTwoSteps) {
 TEST(Session, AnAverageMayComeBeforeTheFirstExchangeOfAsynchronousPeers) {
   for (const char* algorithm : {"ad-psgd", "parameter-server-async"}) {
     ExchangeOptions exchange = exchange_of(algorithm, "star", 3);
-    exchange.synchrony.mode = Synchrony::async;
+    exchange.synchronization.mode = Synchronization::async;
     must_run(exchange, 2, [&](Session& session) -> Result<> {
       std::vector<float> model(2, 1), mean(2);
       GOSSAMER_TRY(session.start(model));
@@ -329,7 +329,7 @@ class Listener final : public SessionObserver {
 
 TEST(Session, APauseLongerThanAnyDeadlineEndsNothingAndIsNamed) {
   ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
-  exchange.deadlines.stall = std::chrono::milliseconds(100);
+  exchange.timeouts.stall = std::chrono::milliseconds(100);
   Listener listener;
   must_run(exchange, 2,
            [&](Session& session) -> Result<> {
@@ -351,7 +351,7 @@ TEST(Session, AnAverageThatOnlyOnePeerWantsIsAnErrorOfTheOthers) {
   constexpr int kSteps = 4;
   for (const int lonely : {2, kSteps}) {  // then the others train on, or have finished
     ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
-    exchange.deadlines.stall = std::chrono::milliseconds(100);
+    exchange.timeouts.stall = std::chrono::milliseconds(100);
     const auto results = run_peers(exchange, 2, [&](Session& session) -> Result<> {
       std::vector<float> model(2), mean(2);
       GOSSAMER_TRY(session.start(model));
@@ -382,18 +382,18 @@ TEST(Session, APeerThatGivesUpEndsAllAndItsReasonIsTold) {
   });
   for (PeerId rank : {0, 1}) {
     ASSERT_FALSE(results[rank]);
-    EXPECT_EQ(results[rank].error().code, Errc::gave_up);
+    EXPECT_EQ(results[rank].error().code, Errc::aborted);
     EXPECT_NE(results[rank].error().message.find("the moon is full"), std::string::npos)
         << results[rank].error().message;
   }
 }
 
 // As if its transport could not reach peer 1 any more, of which the control plane knows nothing.
-TEST(Session, ALossThatOnlyOnePeerNoticesEndsAll) {
+TEST(Session, ALossThatOnlyOnePeerNotificationsEndsAll) {
   class : public SessionObserver {
     bool interrupted() override { return SteadyClock().now() > end_; }
     const Time end_ = SteadyClock().now() + std::chrono::seconds(20);
-  } patience;
+  } timeout;
   const auto results = run_peers(exchange_of("d-psgd", "ring", 3), 2,
                                  [&](Session& session) -> Result<> {
                                    std::vector<float> model(2);
@@ -404,7 +404,7 @@ TEST(Session, ALossThatOnlyOnePeerNoticesEndsAll) {
                                      GOSSAMER_TRY(session.exchange(std::span(model), kRate));
                                    }
                                  },
-                                 {.observer = &patience});
+                                 {.observer = &timeout});
   for (PeerId rank : {0, 1})
     EXPECT_NE(results[rank].error().message.find("no way to peer 1"), std::string::npos)
         << results[rank].error().message;
@@ -413,22 +413,22 @@ TEST(Session, ALossThatOnlyOnePeerNoticesEndsAll) {
 TEST(Session, AWrongCallIsAnErrorAndChangesNothing) {
   must_run(exchange_of("d-psgd", "ring", 2), 4, [&](Session& session) -> Result<> {
     std::vector<float> model(4), other(5);
-    const auto refused = [](const auto& result) {
+    const auto rejected = [](const auto& result) {
       return !result && result.error().code == Errc::invalid_argument;
     };
-    EXPECT_TRUE(refused(session.exchange(std::span(model), kRate)));
-    EXPECT_TRUE(refused(session.start(other)));
+    EXPECT_TRUE(rejected(session.exchange(std::span(model), kRate)));
+    EXPECT_TRUE(rejected(session.start(other)));
     GOSSAMER_TRY(session.start(model));
-    EXPECT_TRUE(refused(session.start(model)));
-    EXPECT_TRUE(refused(session.exchange(std::span(other), kRate)));
-    EXPECT_TRUE(refused(session.publish(0, std::span(model), kRate)));
-    EXPECT_TRUE(refused(session.send(7, "topic", "")));
-    EXPECT_TRUE(refused(session.leave()));
+    EXPECT_TRUE(rejected(session.start(model)));
+    EXPECT_TRUE(rejected(session.exchange(std::span(other), kRate)));
+    EXPECT_TRUE(rejected(session.publish(0, std::span(model), kRate)));
+    EXPECT_TRUE(rejected(session.send(7, "topic", "")));
+    EXPECT_TRUE(rejected(session.leave()));
     const auto device = session.exchange(Vector(model.data(), 4, MemoryKind::cuda), kRate);
     EXPECT_TRUE(!device && device.error().code == Errc::unsupported);
     GOSSAMER_TRY(session.exchange(std::span(model), kRate));
     GOSSAMER_TRY(session.finish(std::span(model), kRate));
-    EXPECT_TRUE(refused(session.exchange(std::span(model), kRate)));
+    EXPECT_TRUE(rejected(session.exchange(std::span(model), kRate)));
     return session.leave();
   });
 }
@@ -436,18 +436,18 @@ TEST(Session, AWrongCallIsAnErrorAndChangesNothing) {
 TEST(Session, PartsOfTheLastStepAreSettledInTheirOrder) {
   ExchangeOptions exchange = exchange_of("d-psgd", "ring", 2);
   exchange.overlap = Overlap::layerwise;
-  exchange.first_layers_first = true;
+  exchange.priority_scheduling = true;
   exchange.bucket_mib = 1e-6;
   Layout layout;
   for (const char* tensor : {"a", "b"}) layout.add(tensor, {3});
   must_run(exchange, layout, [](Session& session) -> Result<> {
     std::vector<float> model(6, static_cast<float>(session.rank()));
     const auto part = [&](std::size_t i) { return std::span(model).subspan(3 * i, 3); };
-    const auto refused = [](const auto& result) {
+    const auto rejected = [](const auto& result) {
       return !result && result.error().code == Errc::invalid_argument;
     };
     GOSSAMER_TRY(session.start(model));
-    EXPECT_TRUE(refused(session.settle(0, part(0)))) << "there was no step";
+    EXPECT_TRUE(rejected(session.settle(0, part(0)))) << "there was no step";
     std::ranges::fill(model, static_cast<float>(session.rank()));
     std::vector<float> gradient(3);
     for (const std::size_t i : {1, 0}) {
@@ -456,11 +456,11 @@ TEST(Session, PartsOfTheLastStepAreSettledInTheirOrder) {
     }
     GOSSAMER_TRY(session.exchange(std::span(model), kRate));
     EXPECT_EQ(model, std::vector<float>(6, static_cast<float>(session.rank()))) << "mixed too early";
-    EXPECT_TRUE(refused(session.settle(1, part(1))));
+    EXPECT_TRUE(rejected(session.settle(1, part(1))));
     GOSSAMER_TRY(session.settle(0, part(0)));
     EXPECT_EQ(model[0], 0.5f);
-    EXPECT_TRUE(refused(session.exchange(std::span(model), kRate)));
-    EXPECT_TRUE(refused(session.finish(std::span(model), kRate)));
+    EXPECT_TRUE(rejected(session.exchange(std::span(model), kRate)));
+    EXPECT_TRUE(rejected(session.finish(std::span(model), kRate)));
     GOSSAMER_TRY(session.settle(1, part(1)));
     EXPECT_EQ(model, std::vector<float>(6, 0.5f));
     GOSSAMER_TRY(session.finish(std::span(model), kRate));
@@ -468,7 +468,7 @@ TEST(Session, PartsOfTheLastStepAreSettledInTheirOrder) {
   });
 }
 
-TEST(Session, PeersWithOtherOptionsAreRefused) {
+TEST(Session, PeersWithOtherOptionsAreRejected) {
   const auto port = reserve_port();
   std::vector<Result<>> results(2);
   std::vector<std::thread> threads;
@@ -476,8 +476,8 @@ TEST(Session, PeersWithOtherOptionsAreRefused) {
     threads.emplace_back([&, rank] {
       SessionOptions options{.rank = rank, .rendezvous = "127.0.0.1:" + std::to_string(port->number)};
       options.exchange = exchange_of("d-psgd", "ring", 2);
-      options.exchange.deadlines.join = std::chrono::seconds(3);
-      options.exchange.synchrony.local_steps = rank + 1;
+      options.exchange.timeouts.join = std::chrono::seconds(3);
+      options.exchange.synchronization.local_steps = rank + 1;
       options.hub = std::make_shared<LoopbackHub>();
       const auto session = Session::join(options, Layout::flat(4));
       if (!session) results[rank] = Failure(session.error());
@@ -488,12 +488,12 @@ TEST(Session, PeersWithOtherOptionsAreRefused) {
 }
 
 // The last peer has died and come back, but is no member yet.
-class Newcomer : public testing::Test {
+class JoiningPeer : public testing::Test {
  protected:
   struct State final : ModelState {
     Vector model() override { return std::span(values); }
     std::uint64_t step() const override { return 0; }
-    void go_to(std::uint64_t) override {}
+    void set_step(std::uint64_t) override {}
     std::vector<float> values = std::vector<float>(4);
   };
 
@@ -525,8 +525,8 @@ class Newcomer : public testing::Test {
     }  // it dies
     auto second = join(last);
     ASSERT_TRUE(second) << second.error().message;
-    newcomer_ = std::move(*second);
-    EXPECT_TRUE(newcomer_->newcomer());
+    joining_ = std::move(*second);
+    EXPECT_TRUE(joining_->joining());
   }
   void TearDown() override {
     for (std::thread& other : others_) other.join();
@@ -534,33 +534,33 @@ class Newcomer : public testing::Test {
 
   const Result<ReservedPort> port_ = reserve_port();
   const std::shared_ptr<LoopbackHub> hub_ = std::make_shared<LoopbackHub>();
-  std::unique_ptr<Session> newcomer_;
+  std::unique_ptr<Session> joining_;
   std::vector<std::thread> others_;
 };
 
 // The others have finished before they could answer it.
-TEST_F(Newcomer, EndsWithTheRun) {
+TEST_F(JoiningPeer, EndsWithTheRun) {
   std::atomic<bool> returned = false;
   begin(3, [&](Session& session, State& state) -> Result<> {
     GOSSAMER_TRY(session.wait([&] { return returned.load(); }));
     GOSSAMER_TRY(session.finish(state.model(), kRate));
     return session.leave();
   });
-  ASSERT_TRUE(newcomer_);
+  ASSERT_TRUE(joining_);
   returned = true;
   const Time until = SteadyClock().now() + std::chrono::seconds(20);
-  const auto waited = newcomer_->wait([&] { return SteadyClock().now() > until; });
+  const auto waited = joining_->wait([&] { return SteadyClock().now() > until; });
   ASSERT_FALSE(waited) << "it waits for ever";
   EXPECT_EQ(waited.error().code, Errc::finished) << waited.error().message;
 }
 
 // That peer has not heard of the newcomer yet, so it does not tell it why.
-TEST_F(Newcomer, GoesOnWhenAPeerGivesUp) {
+TEST_F(JoiningPeer, GoesOnWhenAPeerGivesUp) {
   std::atomic<bool> returned = false, gone = false, over = false;
   begin(4, [&](Session& session, State& state) -> Result<> {
     if (session.rank() == 1) {
       while (!returned) std::this_thread::sleep_for(std::chrono::milliseconds(1));
-      session.give_up({Errc::interrupted, "asked to stop"});
+      session.abort({Errc::interrupted, "asked to stop"});
       gone = true;
       return {};
     }
@@ -568,12 +568,12 @@ TEST_F(Newcomer, GoesOnWhenAPeerGivesUp) {
     GOSSAMER_TRY(session.finish(state.model(), kRate));
     return session.leave();
   });
-  ASSERT_TRUE(newcomer_);
+  ASSERT_TRUE(joining_);
   returned = true;
-  const auto told = newcomer_->wait([&] { return gone.load(); });
+  const auto told = joining_->wait([&] { return gone.load(); });
   EXPECT_TRUE(told) << told.error().message;
   const Time later = SteadyClock().now() + std::chrono::milliseconds(200);
-  const auto waited = newcomer_->wait([&] { return SteadyClock().now() > later; });
+  const auto waited = joining_->wait([&] { return SteadyClock().now() > later; });
   EXPECT_TRUE(waited) << waited.error().message;
   over = true;
 }
@@ -583,10 +583,10 @@ TEST(ExchangeOptions, AreTheWordsOfRunFilesWithoutTheTrainer) {
   ASSERT_TRUE(options) << options.error().message;
   EXPECT_EQ(options->compression.codec, CodecId::qsgd) << "the preset of choco-sgd";
   EXPECT_EQ(options->topology.peers, 4u);
-  const auto refused = parse_exchange_options("trainer: {steps: 3}\n");
-  ASSERT_FALSE(refused);
-  EXPECT_NE(refused.error().message.find("the caller has the training loop"), std::string::npos)
-      << refused.error().message;
+  const auto rejected = parse_exchange_options("trainer: {steps: 3}\n");
+  ASSERT_FALSE(rejected);
+  EXPECT_NE(rejected.error().message.find("the caller has the training loop"), std::string::npos)
+      << rejected.error().message;
 }
 
 }  // namespace

@@ -20,7 +20,7 @@ struct ModelAt final : ModelState {
   explicit ModelAt(Vector place) : where(place) {}
   Vector model() override { return where; }
   std::uint64_t step() const override { return 0; }
-  void go_to(std::uint64_t) override {}
+  void set_step(std::uint64_t) override {}
   Vector where;
 };
 
@@ -52,7 +52,7 @@ inline std::vector<Result<>> run_peers(const ExchangeOptions& exchange, const La
       auto session = Session::join(std::move(mine), layout);
       if (session) {
         results[rank] = body(**session);
-        if (!results[rank]) (*session)->give_up(results[rank].error());
+        if (!results[rank]) (*session)->abort(results[rank].error());
       } else {
         results[rank] = Failure(session.error());
       }

@@ -100,9 +100,9 @@ TEST_P(SavedState, GoesOnWithTheSameBits) { expect_to_go_on(exchange_for(GetPara
 
 const std::string kDelayed = ", overlap: delayed";
 
-class SavedWhileUnderWay : public testing::TestWithParam<std::string> {};
+class SavedWhileInFlight : public testing::TestWithParam<std::string> {};
 
-TEST_P(SavedWhileUnderWay, GoesOnWithTheSameBits) { expect_to_go_on(exchange_for(GetParam(), kDelayed)); }
+TEST_P(SavedWhileInFlight, GoesOnWithTheSameBits) { expect_to_go_on(exchange_for(GetParam(), kDelayed)); }
 
 // Those with rounds that can run with these options.
 std::vector<std::string> algorithms_with(const std::string& more) {
@@ -121,11 +121,11 @@ std::string test_name(const testing::TestParamInfo<std::string>& info) {
 }
 
 INSTANTIATE_TEST_SUITE_P(, SavedState, testing::ValuesIn(algorithms_with("")), test_name);
-INSTANTIATE_TEST_SUITE_P(, SavedWhileUnderWay, testing::ValuesIn(algorithms_with(kDelayed)), test_name);
+INSTANTIATE_TEST_SUITE_P(, SavedWhileInFlight, testing::ValuesIn(algorithms_with(kDelayed)), test_name);
 
 TEST(SavedStateOfLocalSteps, GoesOnBetweenTwoExchanges) {
   ExchangeOptions exchange = exchange_of("choco-sgd", "ring", 3);
-  exchange.synchrony.local_steps = 3;  // the state is saved after step 7
+  exchange.synchronization.local_steps = 3;  // the state is saved after step 7
   expect_to_go_on(exchange);
 }
 
@@ -159,7 +159,7 @@ TEST(SavedStateOfAsynchronousPeers, IsOfAMomentAtWhichAllRest) {
   });
 }
 
-TEST(SavedStateOf, AnotherRoundOrModelIsRefused) {
+TEST(SavedStateOf, AnotherRoundOrModelIsRejected) {
   const ExchangeOptions exchange = exchange_of("choco-sgd", "ring", 3);
   std::vector<std::string> early(3), late(3);
   must_run(exchange, kFloats, [&](Session& session) -> Result<> {

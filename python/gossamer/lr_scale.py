@@ -9,7 +9,7 @@ import sys
 
 import torch
 
-from .peer import SettingsError
+from .peer import ConfigError
 
 
 class BatchGain:
@@ -23,10 +23,10 @@ class BatchGain:
         elif (adams or wanted == 1) and isinstance(wanted, (int, float)) and 0 < wanted < math.inf:
             self._gain = float(wanted)
         else:
-            raise SettingsError(f'batch_gain={wanted!r} must be "auto" or a number above 0, and belongs to Adam and its kin')
+            raise ConfigError(f'lr_scale={wanted!r} must be "auto" or a number above 0, and belongs to Adam and its kin')
         if self._gain != 1 and rank == 0:
             print(f"gossamer: each step of {type(adams[0]).__name__} is {self._gain:.3g} times as long, because a peer's batch is "
-                  'smaller than that of all (batch_gain)', file=sys.stderr, flush=True)
+                  'smaller than that of all (lr_scale)', file=sys.stderr, flush=True)
 
     def lengthen(self, optimizer):
         self.shorten(optimizer)  # if the last step ended with an exception

@@ -78,6 +78,10 @@ if cuda_found
     dependencies: [cudart_dep, threads_dep, cpp.find_library('dl', required: false), cpp.find_library('rt', required: false)])
 endif
 
+# Embeds asset files in a target. With embed.process('assets/report.css') among its sources, the target can include
+# <report.css.h>, which defines gossamer::assets::kReportCss.
+embed = generator(find_program('tools/embed.py'), output: '@PLAINNAME@.h', arguments: ['@INPUT@', '@OUTPUT@'])
+
 subdir('base')
 subdir('topologies')
 subdir('kernels')

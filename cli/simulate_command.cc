@@ -73,7 +73,7 @@ std::string to_json(const Flags& flags, const RunConfig& run, const sim::Simulat
                         {"accuracy", peer.accuracy},
                         {"bytes_sent", peer.bytes_sent},
                         {"bytes_received", peer.bytes_received},
-                        {"memory_most", peer.memory_most},
+                        {"memory_most", peer.peak_memory},
                         {"crashed", peer.crashed},
                         {"lives", peer.incarnations},
                         {"cut_short", peer.cut_short},

@@ -33,7 +33,7 @@ struct MixerSetup {
   ReplicaForm replicas = ReplicaForm::automatic;
   bool verify_replicas = false;  // send a hash of each replica along, and compare
   bool elastic = false;          // members may leave and come
-  std::size_t rounds_open = 1;   // rounds that may be under way at once: 1 + synchronization.stale
+  std::size_t max_open_rounds = 1;   // rounds that may be under way at once: 1 + synchronization.stale
   // Payloads that a round may go on without.
   std::size_t backup_workers = 0;
   double momentum = 0.9;  // qg-dsgdm's beta and mu; decentlam's beta; motef's 1 - lambda
@@ -75,9 +75,9 @@ struct Algorithm {
   bool drops_late = false;
   bool lossy_codecs = false;  // supports all codecs; otherwise only none, fp16, bf16 and `codecs`
   std::span<const CodecId> codecs = {};
-  bool plain_floats = false;   // supports only the codec none
+  bool fp32_only = false;   // supports only the codec none
   bool elastic = false;        // peers may leave and come while it runs
-  bool whole_vectors = false;  // needs the whole vector at once, so no overlap: layerwise
+  bool needs_full_vector = false;  // needs the whole vector at once, so no overlap: layerwise
   bool own_momentum = false;   // has its own momentum: needs optimizer: sgd without momentum
   bool step_size = false;      // moves towards its neighbours by MixerSetup::step_size
   Result<std::unique_ptr<Mixer>> (*make)(const MixerSetup&) = nullptr;

@@ -60,8 +60,8 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t part, std::si
       traits_(mixer.traits()),
       transport_(transport),
       stream_(stream) {
-  GOSSAMER_CHECK(setup.rounds_open >= 1, "at least one round must be able to open");
-  for (std::size_t slot = setup.rounds_open; slot > 0; --slot) slots_.push_back(slot - 1);
+  GOSSAMER_CHECK(setup.max_open_rounds >= 1, "at least one round must be able to open");
+  for (std::size_t slot = setup.max_open_rounds; slot > 0; --slot) slots_.push_back(slot - 1);
   views_.push_back(with_graph(View::first(setup_.peers)));
   if (traits_.asynchronous) askers_ = neighbours();
 }
@@ -165,7 +165,7 @@ void BucketEngine::drop_served(std::vector<Pending>& sends) {
 bool BucketEngine::can_publish() const {
   if (traits_.asynchronous) return skips_ < setup_.max_skips;
   if ((view_ends() && !open_.empty()) || gap_is_full()) return false;
-  return open_.empty() || next_round_ - open_.begin()->first < setup_.rounds_open;
+  return open_.empty() || next_round_ - open_.begin()->first < setup_.max_open_rounds;
 }
 
 void BucketEngine::publish(std::span<const float> vector, double learning_rate) {
@@ -213,7 +213,7 @@ void BucketEngine::publish(std::span<const float> vector, double learning_rate) 
   round.info.payload_kept = round.kept.has_value();
   if (traits_.asynchronous) {
     snapshot = shadow_.span();
-  } else if (!round.kept && setup_.rounds_open == 1) {
+  } else if (!round.kept && setup_.max_open_rounds == 1) {
     copy(stream_, vector, sized(stream_, shadow_, size_));
     snapshot = shadow_.span();
   } else if (!round.kept) {
@@ -369,7 +369,7 @@ void BucketEngine::take(const Request& request) {
   requested_ = std::max(requested_, std::optional(request.round));
 }
 
-std::optional<Round> BucketEngine::asked_for() const {
+std::optional<Round> BucketEngine::requested_round() const {
   std::optional<Round> newest = requested_;
   if (!waiting_.empty()) newest = std::max(newest, std::optional(waiting_.rbegin()->first.round));
   return newest >= next_round_ ? newest : std::nullopt;
@@ -514,7 +514,7 @@ Result<bool> BucketEngine::pump_arrivals(OpenRound& round) {
 
 // Whether apply() mixes the payloads straight into the trainer's vector.
 bool BucketEngine::mixes_late() const {
-  return setup_.trainer_waits && setup_.rounds_open == 1 && traits_.mixes_in_one_pass &&
+  return setup_.trainer_waits && setup_.max_open_rounds == 1 && traits_.mixes_in_one_pass &&
          !traits_.asynchronous;
 }
 
@@ -547,10 +547,10 @@ Result<> BucketEngine::check(const OpenRound& round) const {
     if (gone_.contains(peer) && !setup_.elastic)
       return fail(Errc::peer_gone,
                   fmt::format("lost the connection to peer {} in round {}", peer, round.info.round));
-  if (const Duration open_for = clock_.now() - round.opened; open_for >= setup_.round_deadline)
+  if (const Duration open_for = clock_.now() - round.opened; open_for >= setup_.round_timeout)
     return fail(Errc::timed_out,
                 fmt::format("round {} is open for {:.1f} s (deadline {:.1f} s): {}", round.info.round,
-                            seconds(open_for), seconds(setup_.round_deadline), describe_waiting(round)));
+                            seconds(open_for), seconds(setup_.round_timeout), describe_waiting(round)));
   return {};
 }
 
@@ -589,7 +589,7 @@ std::string BucketEngine::describe_waiting(const OpenRound& round) const {
 Time BucketEngine::next_deadline() const {
   Time next{std::numeric_limits<std::int64_t>::max()};
   for (const auto& [number, round] : open_) {
-    next = std::min(next, round.patient_until.value_or(round.opened + setup_.round_deadline));
+    next = std::min(next, round.patient_until.value_or(round.opened + setup_.round_timeout));
     if (!round.unaware.empty() || !round.sends.empty()) next = std::min(next, round.request_due);
   }
   return next;

@@ -46,10 +46,10 @@ class BucketEngine {
   void install(const View& view);
   const View& view() const { return views_.back().view; }
   std::vector<PeerId> neighbours() const;
-  bool owes_publication() const {
+  bool needs_publish() const {
     return traits_.asynchronous && !published_ && (setup_.elastic || requested_ || !early_.empty());
   }
-  bool owes_exchange() const { return traits_.hub && owed_ && open_.empty(); }
+  bool needs_exchange() const { return traits_.server && owed_ && open_.empty(); }
   void publish(std::span<const float> vector, double learning_rate);
   std::size_t open_rounds() const { return open_.size(); }
   bool correction_ready() const { return pending_ || !unmixed_.empty(); }
@@ -60,7 +60,7 @@ class BucketEngine {
   std::vector<PeerId> waiting_for() const;
   const EngineStats& stats() const { return stats_; }
   Round next_round() const { return next_round_; }
-  std::optional<Round> asked_for() const;
+  std::optional<Round> requested_round() const;
 
   // Engine::step() calls these, in this order.
   void lost(std::span<const PeerId> peers);

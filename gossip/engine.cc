@@ -43,7 +43,7 @@ void Engine::make_parts(std::span<const EngineBucket> parts) {
   GOSSAMER_CHECK(!parts_.empty() && end == setup_.vector_size, "parts cover the whole vector");
 }
 
-void Engine::exchange_in(std::span<const EngineBucket> parts, Round next_round, const EngineStats& before) {
+void Engine::set_buckets(std::span<const EngineBucket> parts, Round next_round, const EngineStats& before) {
   GOSSAMER_CHECK(open_rounds() == 0 && !correction_ready() && !setup_.elastic,
                  "other parts between two rounds of fixed members");
   before_ = before;
@@ -91,9 +91,9 @@ const View& Engine::view() const { return engines_.front()->view(); }
 
 std::vector<PeerId> Engine::neighbours() const { return engines_.front()->neighbours(); }
 
-bool Engine::owes_publication() const { return engines_.front()->owes_publication(); }
+bool Engine::needs_publish() const { return engines_.front()->needs_publish(); }
 
-bool Engine::owes_exchange() const { return engines_.front()->owes_exchange(); }
+bool Engine::needs_exchange() const { return engines_.front()->needs_exchange(); }
 
 void Engine::publish(std::span<const float> vector, double learning_rate) {
   for (std::size_t part = 0; part < parts_.size(); ++part)
@@ -140,7 +140,7 @@ void Engine::average(std::span<const float> vector, std::span<float> mean) {
   average_->begin(view(), vector, mean);
 }
 
-std::optional<Errc> Engine::averaged() const { return average_->outcome(); }
+std::optional<Errc> Engine::average_status() const { return average_->outcome(); }
 
 Result<> Engine::step() {
   return with_memory([this] { return step_parts(); });
@@ -234,10 +234,10 @@ Round Engine::next_round() const {
   return next;
 }
 
-std::optional<Round> Engine::asked_for() const {
+std::optional<Round> Engine::requested_round() const {
   std::optional<Round> newest;
   if (traits().asynchronous) return newest;
-  for (const auto& engine : engines_) newest = std::max(newest, engine->asked_for());
+  for (const auto& engine : engines_) newest = std::max(newest, engine->requested_round());
   return newest;
 }
 

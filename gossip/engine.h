@@ -50,7 +50,7 @@ struct EngineSetup {
   PeerId self = 0;
   std::size_t peers = 0;
   std::size_t vector_size = 0;  // floats
-  std::size_t rounds_open = 1;  // as the mixer was set up
+  std::size_t max_open_rounds = 1;  // as the mixer was set up
   // Asynchronous: how many publications in a row may find the last exchange still open.
   std::size_t max_skips = 8;
   // So many payloads of a phase may be missing when it ends, but not all.
@@ -63,7 +63,7 @@ struct EngineSetup {
   // The network carries payloads in their order.  So it gets only as many as keep it busy, and among those
   // that wait the first part goes next.
   bool prioritize_first_buckets = false;
-  Duration round_deadline = std::chrono::seconds(60);
+  Duration round_timeout = std::chrono::seconds(60);
   bool elastic = false;  // members may change: a lost peer ends no round until a view excludes it
 };
 
@@ -101,7 +101,7 @@ class Engine {
   Engine& operator=(const Engine&) = delete;
 
   const MixerTraits& traits() const;
-  std::span<const EngineBucket> parts() const { return parts_; }
+  std::span<const EngineBucket> buckets() const { return parts_; }
 
   // Passes the vector that all peers start from to the mixers.
   void start(std::span<const float> common);
@@ -122,7 +122,7 @@ class Engine {
   // `before`.  All peers call it after the same round, and no peer may publish before all have done so; an
   // average() in between sees to that.  REQUIRES: no round is open, no correction waits, and the members do
   // not change.
-  void exchange_in(std::span<const EngineBucket> parts, Round next_round, const EngineStats& before);
+  void set_buckets(std::span<const EngineBucket> parts, Round next_round, const EngineStats& before);
   // For a newcomer, before its first publication: it begins in this view, at this round.
   void enter(const View& view, Round first_round);
   // The members have changed.  Channels to members that left are dropped.  Introduce new members to the
@@ -136,10 +136,10 @@ class Engine {
   // Asynchronous algorithms: another peer waits for an answer, which this one gives only after its first
   // publication.  A newcomer may take its last step before that.  If members may change, the answer is always
   // owed, because a later newcomer may ask when this peer has stopped publishing.
-  bool owes_publication() const;
+  bool needs_publish() const;
   // Asynchronous algorithms with a hub: the last publication found an exchange open, so the hub has not got
   // it yet, and that exchange has ended since.
-  bool owes_exchange() const;
+  bool needs_exchange() const;
 
   // Opens the next round with a snapshot of `vector`.  Asynchronous, if the last exchange is still open:
   // updates the shadow and opens no round.  REQUIRES: can_publish(), and no correction waits.
@@ -178,7 +178,7 @@ class Engine {
   // member is gone, or a new view was installed; call average() again in the next view.  If a member dies,
   // the call may succeed at some members and fail at others, so members must agree on the outcome before they
   // rely on it.
-  std::optional<Errc> averaged() const;
+  std::optional<Errc> average_status() const;
 
   // Moves transport, rounds and average forward.  An error ends the run: an awaited peer is gone, a deadline
   // has passed, or received bytes break the protocol.
@@ -203,7 +203,7 @@ class Engine {
   // final vector while asked_for() has a value.  When all peers have taken their last steps, each publishes
   // up to the largest next_round() of them all.  Then all have taken part in the same rounds, and the result
   // does not depend on timing.
-  std::optional<Round> asked_for() const;
+  std::optional<Round> requested_round() const;
 
  private:
   void make_parts(std::span<const EngineBucket> parts);

@@ -36,7 +36,7 @@ std::vector<std::size_t> merge_by(std::int64_t deadline, std::span<const BucketC
         if (bytes > limits.bytes && end > i + 1) break;
         if (free[k - 1][end] == kNever) continue;
         const std::int64_t begun = std::max(free[k - 1][end], ready), done = begun + cost.busy.of(bytes);
-        if (std::max(done, begun + cost.whole.of(bytes)) <= deadline && done < free[k][i])
+        if (std::max(done, begun + cost.total.of(bytes)) <= deadline && done < free[k][i])
           free[k][i] = done, next[k][i] = end;
       }
     }
@@ -57,7 +57,7 @@ std::vector<std::size_t> merge_buckets(std::span<const BucketCost> parts, const 
   // The earliest deadline, by halves.
   std::int64_t early = 0, late = 0;
   for (const BucketCost& part : parts) late = std::max(late, part.ready_ns);
-  for (const BucketCost& part : parts) late += cost.busy.of(part.bytes) + cost.whole.of(part.bytes);
+  for (const BucketCost& part : parts) late += cost.busy.of(part.bytes) + cost.total.of(part.bytes);
   while (early < late) {
     const std::int64_t middle = early + (late - early) / 2;
     if (auto found = merge_by(middle, parts, cost, limits); found.empty()) {

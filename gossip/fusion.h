@@ -28,7 +28,7 @@ struct LinearTime {
 };
 struct ExchangeCost {
   LinearTime busy;   // until the next exchange can follow
-  LinearTime whole;  // until it has ended, which latency makes longer
+  LinearTime total;  // until it has ended, which latency makes longer
 };
 struct FusionLimits {
   std::size_t exchanges = 0;

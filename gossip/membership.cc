@@ -100,7 +100,7 @@ void Membership::learn(PeerId peer, Incarnation incarnation) {
   if (applying_ && !member_) send_application(peer);
 }
 
-void Membership::apply() {
+void Membership::request_join() {
   GOSSAMER_CHECK(!member_, "a member applied");
   applying_ = true;
   // To all peers, because each of them may be the next proposer.
@@ -318,7 +318,7 @@ void Membership::answer_late(Round next_round) {
   promise(from, ballot, next_round);
 }
 
-Result<> Membership::heard(PeerId from, std::span<const std::byte> bytes, Round next_round) {
+Result<> Membership::receive(PeerId from, std::span<const std::byte> bytes, Round next_round) {
   GOSSAMER_TRY(take(from, bytes, next_round));
   // The message may make this peer the next proposer, for example a prepare of a proposer that is known to be
   // dead.

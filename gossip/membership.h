@@ -28,7 +28,7 @@
 // previous members, or exactly half of them with the lowest rank among them.  The other half ends with an
 // error.
 //
-// A rank that returns is a new incarnation.  It calls apply() when it has a model, and only then can a view
+// A rank that returns is a new incarnation.  It calls request_join() when it has a model, and only then can a view
 // include it.
 //
 // A member that has closed says so in its promises.  Each new view needs them all, so none has newcomers.
@@ -57,7 +57,7 @@ struct MembershipSetup {
   std::vector<Incarnation> alive;       // by rank: the living incarnation as known now; 0: dead
   std::vector<Incarnation> ended = {};  // by rank: the newest incarnation known to have died; may be empty
   bool rounds_shared = true;  // false: an asynchronous algorithm; views hold at once and no round is held up
-  bool member = true;         // false: a newcomer, which has to call apply()
+  bool member = true;         // false: a newcomer, which has to call request_join()
 };
 
 class Membership {
@@ -69,14 +69,14 @@ class Membership {
   void returned(PeerId peer, Incarnation incarnation);
 
   // This newcomer has a model and asks the members to include it.
-  void apply();
+  void request_join();
   // The run ends.  If true, no later view has newcomers while this peer lives, whichever peer proposes it.
   // False while a view is being agreed on, which may have some: call it again when that view is installed.
   bool close();
 
   // A message of another Membership.  `next_round` is the first round that this peer has not begun.
   // Errors: corrupt, if the message is malformed.
-  Result<> heard(PeerId from, std::span<const std::byte> bytes, Round next_round);
+  Result<> receive(PeerId from, std::span<const std::byte> bytes, Round next_round);
   // Call it after died() and returned(), and after this peer may have begun rounds, so that a proposer's own
   // promise is up to date.
   void advance(Round next_round);

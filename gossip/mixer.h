@@ -109,7 +109,7 @@ struct Mass {
 struct MixerTraits {
   Exchanges exchanges = Exchanges::model;
   bool asynchronous = false;  // pairs exchange at any time; peers have no common rounds
-  bool each_once = false;     // payloads are differences, so none may be lost or repeated
+  bool exactly_once = false;     // payloads are differences, so none may be lost or repeated
   // The mixer sends one payload, a plain copy of the vector.  The engine then uses this payload as the
   // snapshot: it calls encode() right after begin() and keeps the payload until result() or mix()
   // (RoundInfo::payload_kept).  This saves a copy, or two if the vector already lies in a send buffer.
@@ -117,7 +117,7 @@ struct MixerTraits {
   bool mixes_in_one_pass = false;  // has mix()
   bool corrects_gradient = false;  // has gradient()
   bool uses_graph = true;          // false: the algorithm has a schedule of its own (all-reduce)
-  std::optional<PeerId> hub = {};  // the peer whose model is the run's result; the run needs it
+  std::optional<PeerId> server = {};  // the peer whose model is the run's result; the run needs it
 };
 
 // Where the next encoded vector of a payload begins, because device codecs read whole words.

@@ -32,7 +32,7 @@ Result<> check_codec(const Algorithm& algorithm, const Compressor& compressor) {
         "choco-sgd, or codec: {}none, fp16 or bf16",
         algorithm.name, compressor.name(), others);
   }
-  if (algorithm.plain_floats && codec != CodecId::none)
+  if (algorithm.fp32_only && codec != CodecId::none)
     return reject("{} sends sums, which codec {} cannot carry; use codec: none", algorithm.name,
                   compressor.name());
   return {};
@@ -170,12 +170,12 @@ Result<> check_backup_workers(const Algorithm& algorithm, const MixerSetup& setu
 Result<> check_requirements(const Algorithm& algorithm, const MixerSetup& setup) {
   if (setup.topology->peer_count() != setup.peers)
     return reject("the topology has {} peers and the run {}", setup.topology->peer_count(), setup.peers);
-  if (setup.rounds_open > 1 && !algorithm.rounds_overlap)
+  if (setup.max_open_rounds > 1 && !algorithm.rounds_overlap)
     return reject(
         "{} closes one round before it opens the next, so synchronization: stale with {} rounds behind makes no "
         "sense; use synchronization: {}, or "
         "algorithm: d-psgd or sgp",
-        algorithm.name, setup.rounds_open - 1, algorithm.asynchronous ? "async" : "bulk");
+        algorithm.name, setup.max_open_rounds - 1, algorithm.asynchronous ? "async" : "bulk");
   if (setup.elastic && !algorithm.elastic)
     return reject(
         "{} needs every peer that it began with, so membership.mode: elastic makes no sense; use "

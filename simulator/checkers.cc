@@ -66,7 +66,7 @@ void Checkers::begun(PeerId peer, Round round, const Neighbourhood* edges) {
   Begun& now = recent.emplace_back(Begun{round, {}});
   for (const Edge& edge : edges ? edges->in : setup_.topology->at(round, peer).in)
     now.neighbours.push_back({edge.peer, in_force_[peer].incarnations[edge.peer]});
-  if (recent.size() <= std::max(setup_.rounds_open, setup_.max_lag + 1)) return;
+  if (recent.size() <= std::max(setup_.max_open_rounds, setup_.max_lag + 1)) return;
   const Begun closed = std::move(recent.front());
   recent.erase(recent.begin());
   for (const Life& neighbour : closed.neighbours)

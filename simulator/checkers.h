@@ -59,7 +59,7 @@ bool keeps_mean(const Algorithm& algorithm, CodecId codec);
 struct CheckSetup {
   std::size_t peers = 0;
   std::size_t vector_size = 0;
-  std::size_t rounds_open = 1;
+  std::size_t max_open_rounds = 1;
   std::size_t backup_workers = 0;
   std::size_t max_lag = 0;
   const Topology* topology = nullptr;  // outlives the checkers

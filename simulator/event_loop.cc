@@ -74,7 +74,7 @@ Result<> Simulation::step(Peer& peer) {
   const std::size_t links = peer.links_most = std::max(peer.links_most, network_->links(peer.id));
   const std::size_t parts = checkers_.size();
   const std::size_t payloads =
-      2 * window_for(run_, parts) * links + rounds_open(run_) * links * exchanges_abreast(run_, parts) + 8;
+      2 * window_for(run_, parts) * links + max_open_rounds(run_) * links * exchanges_abreast(run_, parts) + 8;
   checkers_.front()->memory(peer.id, network_->memory(peer.id),
                             (peer.payload_size + 63) / 64 * 64 * payloads);
   return {};
@@ -230,7 +230,7 @@ bool Simulation::moves() {
       work += peer->training->steps() + session->stats().rounds + session->view();
     busy |= peer->state == Peer::State::computes || peer->frozen_until > queue_.now();
   }
-  for (const CutOptions& cut : setup_.faults.partitions)
+  for (const PartitionFault& cut : setup_.faults.partitions)
     busy |= EventQueue::kStart + cut.until > queue_.now();
   return std::exchange(work_, work) != work || busy;
 }

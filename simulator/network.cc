@@ -53,7 +53,7 @@ struct Network::Endpoint {
   Time card_in;  // when the card has received all that has arrived so far
   std::map<std::uint64_t, std::shared_ptr<Memory>> regions;
   std::uint64_t next_region = 1;
-  std::size_t memory = 0, memory_most = 0;
+  std::size_t memory = 0, peak_memory = 0;
   std::uint32_t next_link = 0;
   std::map<std::uint32_t, std::uint64_t> links;    // open ones, and the incarnation at the other end
   std::map<std::uint32_t, std::size_t> in_flight;  // puts per link
@@ -280,7 +280,7 @@ class SimFabric final : public Fabric {
     const std::size_t size = memory->view.size;
     self_->regions.emplace(id, memory);
     self_->memory += size;
-    self_->memory_most = std::max(self_->memory_most, self_->memory);
+    self_->peak_memory = std::max(self_->peak_memory, self_->memory);
     return std::make_unique<SimRegion>(self_->incarnation, id, std::move(memory),
                                        [endpoint = self_, id, size] {
                                          endpoint->regions.erase(id);
@@ -315,7 +315,7 @@ std::unique_ptr<Fabric> Network::make_fabric(PeerId peer) {
 }
 
 std::size_t Network::memory(PeerId peer) const { return endpoints_[peer]->memory; }
-std::size_t Network::memory_most(PeerId peer) const { return endpoints_[peer]->memory_most; }
+std::size_t Network::peak_memory(PeerId peer) const { return endpoints_[peer]->peak_memory; }
 std::size_t Network::links(PeerId peer) const { return endpoints_[peer]->links.size(); }
 
 Network::Path& Network::path(PeerId from, PeerId to) {
@@ -331,7 +331,7 @@ Network::Path& Network::path(PeerId from, PeerId to) {
 
 bool Network::parted(PeerId from, PeerId to) const {
   const Time now = queue_.now();
-  for (const CutOptions& cut : faults_.partitions) {
+  for (const PartitionFault& cut : faults_.partitions) {
     const Duration since = now - EventQueue::kStart;
     if (since < cut.from || since >= cut.until) continue;
     const bool from_inside = std::find(cut.peers.begin(), cut.peers.end(), from) != cut.peers.end();

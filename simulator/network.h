@@ -64,7 +64,7 @@ class Network {
   const NetworkCounts& counts() const { return counts_; }
   // Bytes that this peer's fabric has registered now, and the most that it ever had.
   std::size_t memory(PeerId peer) const;
-  std::size_t memory_most(PeerId peer) const;
+  std::size_t peak_memory(PeerId peer) const;
   std::size_t links(PeerId peer) const;
   // Puts and notices that have left and not arrived.
   std::uint64_t in_flight() const { return in_flight_; }

@@ -210,7 +210,7 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
   faults.broken_puts = top.number("broken_puts", faults.broken_puts, kProbability);
   faults.repair = top.boolean("repair", faults.repair);
   for (const YamlMap& map : top.maps("partitions")) {
-    CutOptions cut;
+    PartitionFault cut;
     cut.from = map.duration("from", {});
     cut.until = map.require("until").duration(kPositive);
     for (const std::uint64_t peer : map.counts("peers", {}, kPeers))
@@ -275,7 +275,7 @@ Result<> validate(const NetworkOptions& network, const FaultPlan& faults, std::s
     GOSSAMER_TRY(check("network: links", link.from));
     GOSSAMER_TRY(check("network: links", link.to));
   }
-  for (const CutOptions& cut : faults.partitions)
+  for (const PartitionFault& cut : faults.partitions)
     for (const PeerId peer : cut.peers) GOSSAMER_TRY(check("faults: partitions", peer));
   for (const PauseOptions& pause : faults.pauses)
     GOSSAMER_TRY(check("faults: pauses", pause.peer.value_or(0)));

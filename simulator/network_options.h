@@ -77,7 +77,7 @@ struct NetworkOptions {
   LinkOptions link(PeerId from, PeerId to) const;
 };
 
-struct CutOptions {
+struct PartitionFault {
   Duration from{}, until{};   // since the start of the run
   std::vector<PeerId> peers;  // on one side; all other peers are on the other side
   bool one_way = false;       // only messages from `peers` to the others are lost
@@ -111,7 +111,7 @@ struct FaultPlan {
   double broken_puts = 0;
   // If false, a fabric that loses messages claims to be reliable, so nothing is sent again.
   bool repair = true;
-  std::vector<CutOptions> partitions;
+  std::vector<PartitionFault> partitions;
   std::vector<PauseOptions> pauses;
   std::vector<CrashOptions> crashes;
 };

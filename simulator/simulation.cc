@@ -283,7 +283,7 @@ Result<> Simulation::make_checkers(const Layout& layout) {
     checkers_.push_back(std::make_unique<Checkers>(
         CheckSetup{.peers = topology_->peer_count(),
                    .vector_size = part.layout.size(),
-                   .rounds_open = rounds_open(run_),
+                   .max_open_rounds = max_open_rounds(run_),
                    .backup_workers = run_.synchronization.backup_workers,
                    .max_lag = max_lag(run_),
                    .topology = topology_.get(),
@@ -336,7 +336,7 @@ bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
           : static_cast<std::uint64_t>((queue_.now() - *started_) / (run_.trainer.time / points));
   if (now < samples_) return false;
   // Between two exchanges a model is that of its peer alone.
-  const bool settled = sample_every_ == 0 || !setup_.judge_curve || run_.synchronization.mode != Synchronization::sync ||
+  const bool settled = sample_every_ == 0 || !setup_.evaluate_curve || run_.synchronization.mode != Synchronization::sync ||
                        run_.trainer.adapt_every > 0 || least == 0 || run_.synchronization.exchanges_after(least);
   if (!settled && !std::ranges::all_of(peers, &Peer::finished)) return false;
   samples_ = now + 1;
@@ -348,7 +348,7 @@ void Simulation::sample(Peer& sampling) {
   sampling.trains = true;
   sampling.begun = sampling.training->steps();
   // The next exchanges change it layer by layer.
-  if (run_.priority_scheduling && setup_.judge_curve &&
+  if (run_.priority_scheduling && setup_.evaluate_curve &&
       (sample_every_ == 0 || sampling.begun % sample_every_ == 0))
     sampling.whole.assign(sampling.training->trained().begin(), sampling.training->trained().end());
   const std::vector<const Peer*> peers = present();
@@ -357,7 +357,7 @@ void Simulation::sample(Peer& sampling) {
   const double share = 1 / static_cast<double>(peers.size());
   for (const Peer* peer : peers)
     point.bytes_per_peer += static_cast<double>(peer->fabric->traffic().bytes_sent) * share;
-  if (!setup_.judge_curve) return curve_.push_back(point);
+  if (!setup_.evaluate_curve) return curve_.push_back(point);
   if (sampled_ == 0) point.loss = kUnknown;
   // All own models together take about as long as the mean model.
   const std::uint64_t judged =
@@ -410,7 +410,7 @@ Result<SimulationOutcome> Simulation::conclude() {
     const Evaluation evaluation = judge_->evaluate(stream_, model, 0);
     one.loss = evaluation.loss;
     one.accuracy = evaluation.accuracy;
-    one.memory_most = network_->memory_most(peer->id);
+    one.peak_memory = network_->peak_memory(peer->id);
     outcome.models_hash = mix_seed(outcome.models_hash, XXH3_64bits(model.data(), model.size_bytes()));
     outcome.models.emplace_back(model.begin(), model.end());
     outcome.peers.push_back(one);

@@ -36,7 +36,7 @@ struct SimulationSetup {
   // The longest wait of all peers at once, after which the simulation ends; 0: two minutes.
   Duration progress_bound{};
   std::size_t curve_points = 20;  // how often the curve is sampled
-  bool judge_curve = true;        // or else it has only times and bytes
+  bool evaluate_curve = true;        // or else it has only times and bytes
   Split data;                     // what load_data() gives for the run, if it is loaded already
   // Puts something between an engine and its mixer, inside the checkers' watch; for tests.
   std::function<std::unique_ptr<Mixer>(PeerId, std::unique_ptr<Mixer>)> wrap;
@@ -60,7 +60,7 @@ struct PeerOutcome {
   double wait_s = 0;              // neither computing nor done
   double loss = 0, accuracy = 0;  // of its last model, on the test set
   std::uint64_t bytes_sent = 0, bytes_received = 0;
-  std::size_t memory_most = 0;   // registered
+  std::size_t peak_memory = 0;   // registered
   bool crashed = false;          // and did not come back
   Incarnation incarnations = 1;  // steps, rounds and times are those of the last one
   Round cut_short = 0;

@@ -240,7 +240,7 @@ Result<TrialResult> run_trial(const Trial& trial, const Split& data, const std::
                                        .seed = trial.run.seeds.network,
                                        .check = false,
                                        .curve_points = trial.points,
-                                       .judge_curve = trial.trains,
+                                       .evaluate_curve = trial.trains,
                                        .data = data}));
     result = result_of(outcome);
   } else {

@@ -40,7 +40,7 @@ class AdPsgd final : public Mixer {
         delta_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "ad-psgd"; }
-  MixerTraits traits() const override { return {.asynchronous = true, .each_once = true}; }
+  MixerTraits traits() const override { return {.asynchronous = true, .exactly_once = true}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> shadow) override {

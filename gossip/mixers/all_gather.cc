@@ -30,7 +30,7 @@ class AllGather final : public Mixer {
 
   std::string_view name() const override { return "all-gather"; }
   MixerTraits traits() const override {
-    return {.exchanges = Exchanges::gradient, .each_once = true, .uses_graph = false};
+    return {.exchanges = Exchanges::gradient, .exactly_once = true, .uses_graph = false};
   }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 

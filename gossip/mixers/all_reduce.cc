@@ -99,7 +99,7 @@ Algorithm all_reduce_algorithm() {
               "Exact average of the gradients by a ring of slices; equals one big batch under any optimizer.",
           .source = "Patarasuk and Yuan 2009 (ring all-reduce)",
           .exchanges = Exchanges::gradient,
-          .plain_floats = true,
+          .fp32_only = true,
           .make = make_all_reduce};
 }
 

@@ -32,7 +32,7 @@ class Motef final : public Mixer {
   }
 
   std::string_view name() const override { return name_; }
-  MixerTraits traits() const override { return {.each_once = true, .corrects_gradient = true}; }
+  MixerTraits traits() const override { return {.exactly_once = true, .corrects_gradient = true}; }
   std::size_t payload_capacity() const override {
     return 2 * aligned(setup_.compressor->capacity(*setup_.layout)) + kNumberSize;
   }

@@ -42,7 +42,7 @@ class Choco : public Mixer {
   explicit Choco(const MixerSetup& setup) : setup_(setup) {}
 
   std::string_view name() const override { return "choco-sgd"; }
-  MixerTraits traits() const override { return {.each_once = true}; }
+  MixerTraits traits() const override { return {.exactly_once = true}; }
   std::size_t payload_capacity() const override {
     return setup_.compressor->capacity(*setup_.layout) + kNumberSize;
   }

@@ -79,7 +79,7 @@ Algorithm clipped_gossip_algorithm() {
           .weights = Weights::doubly,
           .drops_late = true,
           .elastic = true,
-          .whole_vectors = true,
+          .needs_full_vector = true,
           .make = make_clipped_gossip};
 }
 

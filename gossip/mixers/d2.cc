@@ -32,7 +32,7 @@ class D2 final : public Mixer {
         theirs_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "d2"; }
-  MixerTraits traits() const override { return {.each_once = true}; }
+  MixerTraits traits() const override { return {.exactly_once = true}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {

@@ -29,7 +29,7 @@ class DcdPsgd final : public Mixer {
       : setup_(setup), models_(setup), half_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "dcd-psgd"; }
-  MixerTraits traits() const override { return {.each_once = true}; }
+  MixerTraits traits() const override { return {.exactly_once = true}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   void start(std::span<const float> common) override { models_.start(common); }

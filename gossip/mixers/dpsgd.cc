@@ -27,8 +27,8 @@ class Dpsgd final : public Mixer {
  public:
   explicit Dpsgd(const MixerSetup& setup)
       : setup_(setup),
-        damping_(std::sin(std::numbers::pi / (4 * static_cast<double>(setup.rounds_open) - 2))),
-        open_(setup.rounds_open) {
+        damping_(std::sin(std::numbers::pi / (4 * static_cast<double>(setup.max_open_rounds) - 2))),
+        open_(setup.max_open_rounds) {
     if (!exact())
       for (Open& open : open_) open.rounded = Buffer<float>(setup.stream, setup.layout->size());
   }

@@ -29,7 +29,7 @@ class EcdPsgd final : public Mixer {
   }
 
   std::string_view name() const override { return "ecd-psgd"; }
-  MixerTraits traits() const override { return {.each_once = true}; }
+  MixerTraits traits() const override { return {.exactly_once = true}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {

@@ -29,7 +29,7 @@ class Gosgd final : public Mixer {
         delta_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "gosgd"; }
-  MixerTraits traits() const override { return {.asynchronous = true, .each_once = true}; }
+  MixerTraits traits() const override { return {.asynchronous = true, .exactly_once = true}; }
   std::size_t payload_capacity() const override {
     return kShareSize + setup_.compressor->capacity(*setup_.layout);
   }

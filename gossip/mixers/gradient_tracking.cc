@@ -26,7 +26,7 @@ class GradientTracking final : public Mixer {
   }
 
   std::string_view name() const override { return "gradient-tracking"; }
-  MixerTraits traits() const override { return {.each_once = true, .corrects_gradient = true}; }
+  MixerTraits traits() const override { return {.exactly_once = true, .corrects_gradient = true}; }
   std::size_t payload_capacity() const override { return 2 * setup_.compressor->capacity(*setup_.layout); }
 
   void gradient(Stream& stream, const RoundInfo&, std::span<float> gradient) override {

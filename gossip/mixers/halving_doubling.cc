@@ -111,7 +111,7 @@ Algorithm halving_doubling_algorithm() {
           .source = "Thakur, Rabenseifner and Gropp 2005",
           .exchanges = Exchanges::gradient,
           .shape = Shape::power_of_two,
-          .plain_floats = true,
+          .fp32_only = true,
           .make = make_halving_doubling};
 }
 

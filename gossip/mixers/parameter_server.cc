@@ -39,9 +39,9 @@ class ParameterServer final : public Mixer {
     if (is_hub(info)) {
       for (const Edge& leaf : info.edges->in) plan.await.push_back({leaf.peer, kUp});
     } else {
-      const PeerId hub = info.edges->out.front().peer;
-      plan.send.push_back({.id = 0, .phase = kUp, .kind = 0, .to = {hub}});
-      plan.await.push_back({hub, kDown});
+      const PeerId server = info.edges->out.front().peer;
+      plan.send.push_back({.id = 0, .phase = kUp, .kind = 0, .to = {server}});
+      plan.await.push_back({server, kDown});
     }
     return plan;
   }

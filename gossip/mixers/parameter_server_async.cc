@@ -33,16 +33,16 @@ constexpr Phase kPush = 0, kReply = 1;  // also Outgoing::kind
 
 class AsyncParameterServer final : public Mixer {
  public:
-  AsyncParameterServer(const MixerSetup& setup, PeerId hub)
+  AsyncParameterServer(const MixerSetup& setup, PeerId server)
       : setup_(setup),
-        hub_(hub),
+        hub_(server),
         share_(1.f / static_cast<float>(setup.peers)),
         base_(setup.stream, setup.layout->size()),
         theirs_(setup.stream, setup.layout->size()),
         move_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "parameter-server-async"; }
-  MixerTraits traits() const override { return {.asynchronous = true, .each_once = true, .hub = hub_}; }
+  MixerTraits traits() const override { return {.asynchronous = true, .exactly_once = true, .server = hub_}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   void start(std::span<const float> common) override {
@@ -146,10 +146,10 @@ class AsyncParameterServer final : public Mixer {
 
 Result<std::unique_ptr<Mixer>> make_parameter_server_async(const MixerSetup& setup) {
   const Neighbourhood edges = setup.topology->at(0, setup.self);
-  const PeerId hub = setup.peers == 2                     ? 0
+  const PeerId server = setup.peers == 2                     ? 0
                      : edges.in.size() == setup.peers - 1 ? setup.self
                                                           : edges.in.front().peer;
-  return std::make_unique<AsyncParameterServer>(setup, hub);
+  return std::make_unique<AsyncParameterServer>(setup, server);
 }
 
 }  // namespace

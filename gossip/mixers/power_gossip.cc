@@ -58,7 +58,7 @@ class PowerGossip final : public Mixer {
   }
 
   std::string_view name() const override { return "power-gossip"; }
-  MixerTraits traits() const override { return {.each_once = true}; }
+  MixerTraits traits() const override { return {.exactly_once = true}; }
   std::size_t payload_capacity() const override { return (whole_ + std::max(left_, right_)) * sizeof(float); }
 
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
@@ -254,7 +254,7 @@ Algorithm power_gossip_algorithm() {
           .source = "Vogels et al., NeurIPS 2020, arXiv 2008.01425",
           .weights = Weights::symmetric,
           .keeps_mean = true,
-          .plain_floats = true,
+          .fp32_only = true,
           .elastic = true,
           .make = make_power_gossip};
 }

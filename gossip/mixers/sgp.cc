@@ -41,7 +41,7 @@ class Sgp final : public Mixer {
         theirs_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "sgp"; }
-  MixerTraits traits() const override { return {.each_once = true}; }
+  MixerTraits traits() const override { return {.exactly_once = true}; }
   std::size_t payload_capacity() const override {
     return kWeightSize + setup_.compressor->capacity(*setup_.layout);
   }

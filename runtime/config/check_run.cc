@@ -44,7 +44,7 @@ Result<> check_synchronization(const ExchangeOptions& run, const MixerTraits& tr
         overlap,
         "its next step needs the exchange of the last one, which would have come or not as the network likes",
         "use overlap: none or layerwise");
-  if (run.overlap == Overlap::layerwise && algorithm && algorithm->whole_vectors)
+  if (run.overlap == Overlap::layerwise && algorithm && algorithm->needs_full_vector)
     return reject(overlap, "it compares whole models, which it does not have part by part",
                   "use overlap: delayed");
   if (run.overlap == Overlap::layerwise && run.bucket_mib == 0) {
@@ -263,7 +263,7 @@ Result<> check_slices(const ExchangeOptions& run) {
     return fail(Errc::invalid_argument, fmt::format("{} with nodes as peers: {}; {}", what, why, remedy));
   };
   const Algorithm* algorithm = find_algorithm(run.algorithm);
-  if (algorithm && algorithm->whole_vectors)
+  if (algorithm && algorithm->needs_full_vector)
     return reject(run.algorithm, "it needs the norm of whole models, and each process exchanges a slice",
                   "use d-psgd");
   if (run.algorithm == "power-gossip")

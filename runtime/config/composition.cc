@@ -40,7 +40,7 @@ StepRules step_rules(const CompressionOptions& codec) {
 
 }  // namespace
 
-std::size_t rounds_open(const ExchangeOptions& options) {
+std::size_t max_open_rounds(const ExchangeOptions& options) {
   return options.synchronization.mode == Synchronization::stale ? options.synchronization.stale + std::size_t{1} : 1;
 }
 
@@ -48,7 +48,7 @@ std::size_t max_lag(const ExchangeOptions& options) {
   // A round that is still open may end without a payload when the next one begins.
   return options.synchronization.backup_workers == 0
              ? 0
-             : std::max<std::size_t>(options.synchronization.max_lag, rounds_open(options) - 1);
+             : std::max<std::size_t>(options.synchronization.max_lag, max_open_rounds(options) - 1);
 }
 
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout) {
@@ -103,7 +103,7 @@ MixerSetup mixer_setup(const ExchangeOptions& options, PeerId self, const Topolo
                                                        : ReplicaForm::automatic,
           .verify_replicas = mixing.verify_replicas,
           .elastic = options.membership.mode == MembershipMode::elastic,
-          .rounds_open = rounds_open(options),
+          .max_open_rounds = max_open_rounds(options),
           .backup_workers = options.synchronization.backup_workers,
           .momentum = mixing.momentum,
           .clip = mixing.clip,

@@ -13,7 +13,7 @@
 namespace gossamer {
 
 // Rounds that a peer may have open at once.
-std::size_t rounds_open(const ExchangeOptions& options);
+std::size_t max_open_rounds(const ExchangeOptions& options);
 
 // Rounds that a neighbour may lag whose vectors come too late; 0 without backup workers.
 std::size_t max_lag(const ExchangeOptions& options);

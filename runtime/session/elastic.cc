@@ -25,7 +25,7 @@ Elastic::Elastic(MembershipSetup setup, const Topology& graph, const Synchroniza
 }
 
 void Elastic::died(PeerId peer, Incarnation incarnation) {
-  if (engine_.traits().hub == peer && !error_)
+  if (engine_.traits().server == peer && !error_)
     error_ = Error{Errc::peer_gone, fmt::format("peer {} is gone, the hub, without which its leaves cannot "
                                                 "go on; start the run again, or use an algorithm "
                                                 "without a hub, as ad-psgd",
@@ -62,7 +62,7 @@ void Elastic::ask_for_state() {
 Result<> Elastic::heard(PeerId from, std::string_view topic, std::string_view bytes) {
   if (topic == kViews) {
     GOSSAMER_TRY(
-        membership_.heard(from, std::as_bytes(std::span(bytes.data(), bytes.size())), engine_.next_round()));
+        membership_.receive(from, std::as_bytes(std::span(bytes.data(), bytes.size())), engine_.next_round()));
     settle();
   } else if (topic == kStatePlease) {
     if (!member_) messages_.push_back({from, kState, ""});
@@ -89,7 +89,7 @@ Result<> Elastic::heard(PeerId from, std::string_view topic, std::string_view by
     from_host<float>(&stream_, model, state_.model().span());
     GOSSAMER_TRY(stream_.finish());
     has_state_ = true;
-    membership_.apply();
+    membership_.request_join();
     settle();
   }
   return {};

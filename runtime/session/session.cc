@@ -86,13 +86,13 @@ Result<> Session::Impl::compose() {
       EngineSetup{.self = rank(),
                   .peers = peers(),
                   .vector_size = layout_.size(),
-                  .rounds_open = rounds_open(exchange),
+                  .max_open_rounds = max_open_rounds(exchange),
                   .max_skips = exchange.synchronization.max_skips,
                   .backup_workers = exchange.synchronization.backup_workers,
                   .max_lag = max_lag(exchange),
                   .trainer_waits = options_.moves_model && !free_running_ && !late_ && !layerwise,
                   .prioritize_first_buckets = exchange.priority_scheduling,
-                  .round_deadline = std::chrono::hours(100'000),  // only a death ends a wait
+                  .round_timeout = std::chrono::hours(100'000),  // only a death ends a wait
                   .elastic = elastic()},
       clock_, *topology_, exchanged, *transport_, *stream_);
   // The transport looks at each peer that it knows whenever it polls, so it knows no more than it must.  A
@@ -292,7 +292,7 @@ Result<std::span<float>> Session::Impl::end_exchange(std::span<float> model, dou
     bool again = false;
     {
       const auto guard = driver_->lock();
-      again = engine_->owes_exchange();
+      again = engine_->needs_exchange();
     }
     if (!again) break;
     GOSSAMER_TRY(until(For::neighbours, [this] { return engine_->can_publish(); }));
@@ -336,8 +336,8 @@ Result<std::span<float>> Session::Impl::serve(std::span<float> model, double rat
       const Round next = engine_->next_round();
       open = engine_->can_publish() &&
              (engine_->traits().asynchronous
-                  ? engine_->owes_publication()
-                  : (barrier_.met() && next < barrier_.result()) || engine_->asked_for().has_value());
+                  ? engine_->needs_publish()
+                  : (barrier_.met() && next < barrier_.result()) || engine_->requested_round().has_value());
       return open || (barrier_.met() && next >= barrier_.result() && !engine_->held());
     }));
     if (barrier_.met()) GOSSAMER_TRY(check_place(LaunchInfo::end));
@@ -381,7 +381,7 @@ Result<> Session::Impl::average(Vector own, Vector mean) {
     GOSSAMER_TRY(average_now(from, to));
     if (!elastic()) break;
     // If a member dies, some of the others may have their average and some not.
-    GOSSAMER_TRY_ASSIGN(const std::uint64_t failed, meet(engine_->averaged() == Errc::ok ? 0 : 1));
+    GOSSAMER_TRY_ASSIGN(const std::uint64_t failed, meet(engine_->average_status() == Errc::ok ? 0 : 1));
     done = failed == 0;
   }
   in_common_call_ = false;
@@ -396,7 +396,7 @@ Result<> Session::Impl::average_now(std::span<const float> own, std::span<float>
       GOSSAMER_TRY(introduce(static_cast<PeerId>((rank() + beside) % peers())));
   engine_->average(own, mean);
   GOSSAMER_TRY(nudge(std::move(guard)));
-  return until(For::neighbours, [this] { return engine_->averaged().has_value(); });
+  return until(For::neighbours, [this] { return engine_->average_status().has_value(); });
 }
 
 // Returns when all members are at the same point, with the largest of their numbers.

@@ -175,7 +175,7 @@ Result<> Session::Impl::publish_bucket(std::size_t part, std::span<float> range,
                                      std::unique_lock<std::mutex> guard) {
   const auto at = std::ranges::find_if(merged_, [&](const Merged& one) { return part < one.end; });
   const std::size_t parts = at->end - at->first;
-  const EngineBucket& whole = engine_->parts()[static_cast<std::size_t>(at - merged_.begin())];
+  const EngineBucket& whole = engine_->buckets()[static_cast<std::size_t>(at - merged_.begin())];
   float* const begin = range.data() - (parts_[part].offset - whole.offset);
   if (at->given == 0) at->begin = begin;
   if (at->begin != begin)
@@ -192,7 +192,7 @@ Result<> Session::Impl::exchange_in(std::span<const EngineBucket> parts, Round n
                                     const EngineStats& before) {
   {
     const auto guard = driver_->lock();
-    engine_->exchange_in(parts, next_round, before);
+    engine_->set_buckets(parts, next_round, before);
   }
   Buffer<float> nothing(stream_.get(), 1);
   return average_now(nothing.span(), nothing.span());
@@ -259,7 +259,7 @@ Result<> Session::Impl::merge_if_due() {
            (kTimedSideBySide - 1);
   };
   const ExchangeCost cost{.busy = line_through(bytes[0], busy(0), bytes[1], busy(1)),
-                          .whole = line_through(bytes[0], alone(0), bytes[1], alone(1))};
+                          .total = line_through(bytes[0], alone(0), bytes[1], alone(1))};
   const std::vector<std::size_t> firsts = plan_merge(ready, cost);
   const std::vector<Merged> replaced = std::exchange(merged_, {});  // the engine still uses their mixers
   GOSSAMER_TRY(exchange_in(merge(firsts), next_round, before));

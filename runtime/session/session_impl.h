@@ -33,7 +33,7 @@ class Session::Impl final : public Session {
   const std::string& host(PeerId peer) const override { return roster_.peers[peer].host; }
   std::optional<PeerId> aggregator() const override { return aggregator_; }
   bool member(PeerId peer) const override { return elastic_ ? elastic_->view().has(peer) : peer < peers(); }
-  std::optional<PeerId> hub() const override { return engine_->traits().hub; }
+  std::optional<PeerId> hub() const override { return engine_->traits().server; }
   bool joining() const override { return roster_.started; }
   Result<> start(ModelState& state) override;
   Result<> start(std::span<float> model) override;

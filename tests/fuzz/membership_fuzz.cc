@@ -68,7 +68,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         const std::size_t at = input.get<std::uint8_t>() % in_flight.size();
         const Message message = in_flight[at];
         if ((op & 7) == 0) in_flight.erase(in_flight.begin() + static_cast<std::ptrdiff_t>(at));
-        (void)peers[message.to].heard(message.from, message.bytes, next[message.to]).has_value();
+        (void)peers[message.to].receive(message.from, message.bytes, next[message.to]).has_value();
         settle(message.to);
         break;
       }
@@ -78,7 +78,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         const auto where = input.get<std::uint8_t>(), what = input.get<std::uint8_t>();
         if (!message.bytes.empty())
           message.bytes[where % message.bytes.size()] = static_cast<std::byte>(what);
-        const auto heard = peers[self].heard(other, message.bytes, next[self]);
+        const auto heard = peers[self].receive(other, message.bytes, next[self]);
         if (!heard) require(!heard.error().message.empty());
         settle(self);
         break;
@@ -86,7 +86,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
       case 3: {  // an invented message
         const auto bytes = input.bytes(std::min<std::size_t>(input.left(), input.get<std::uint8_t>()));
         const std::vector<std::byte> copy(bytes.begin(), bytes.end());
-        const auto heard = peers[self].heard(other, copy, next[self]);
+        const auto heard = peers[self].receive(other, copy, next[self]);
         if (!heard) require(!heard.error().message.empty());
         settle(self);
         break;
@@ -104,7 +104,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         settle(self);
         break;
       default:
-        if (self == 3 && joining) peers[self].apply();
+        if (self == 3 && joining) peers[self].request_join();
         settle(self);
     }
   }

@@ -52,7 +52,7 @@ void drive(Crowd& crowd, const std::set<PeerId>& peers, std::uint64_t order = 1,
     const auto stepped = engine.step();
     ASSERT_TRUE(stepped) << stepped.error().message;
     crowd.clock().advance(std::chrono::microseconds(10));
-    if (std::ranges::all_of(those, [&](PeerId peer) { return crowd[peer].engine->averaged().has_value(); }))
+    if (std::ranges::all_of(those, [&](PeerId peer) { return crowd[peer].engine->average_status().has_value(); }))
       return;
   }
 }
@@ -72,7 +72,7 @@ TEST_P(AverageOf, PeersIsExactAndTheSameAtAllOfThem) {
         for (PeerId peer = 0; peer < n; ++peer) crowd[peer].engine->average(vectors[peer], means[peer]);
         drive(crowd, all(crowd), size);
         for (PeerId peer = 0; peer < n; ++peer) {
-          ASSERT_EQ(crowd[peer].engine->averaged(), Errc::ok)
+          ASSERT_EQ(crowd[peer].engine->average_status(), Errc::ok)
               << "peer " << peer << ", " << size << " numbers";
           EXPECT_EQ(means[peer], expected) << "peer " << peer << ", " << size << " numbers";
         }
@@ -115,7 +115,7 @@ TEST(Average, BetweenRoundsChangesNoBitOfThem) {
         stage[id] = 1;
       } else if (stage[id] == 1) {
         ASSERT_TRUE(engine.step());
-        if (engine.averaged()) stage[id] = 2;
+        if (engine.average_status()) stage[id] = 2;
       } else {
         crowd.lend(id, 9);
       }
@@ -154,7 +154,7 @@ TEST(Average, RunsWhileAsynchronousNeighboursAreStillAnswered) {
   }
   for (PeerId id = 0; id < 6; ++id) {
     ASSERT_TRUE(begun[id]) << "peer " << id << " waits for an answer";
-    EXPECT_EQ(crowd[id].engine->averaged(), Errc::ok);
+    EXPECT_EQ(crowd[id].engine->average_status(), Errc::ok);
     EXPECT_EQ(means[id], mean(vectors, all(crowd)));
   }
 }
@@ -185,12 +185,12 @@ TEST(Average, EndsWhenAMemberDiesAndCanBeCalledAgainWithoutIt) {
     for (const PeerId peer : order) {
       Engine& engine = *crowd[peer].engine;
       engine.install(view);
-      ASSERT_TRUE(engine.averaged());
-      if (engine.averaged() == Errc::ok) {
+      ASSERT_TRUE(engine.average_status());
+      if (engine.average_status() == Errc::ok) {
         ++well;
         EXPECT_EQ(means[peer], mean(vectors, {0, 1, 2, 3, 4}));
       } else {
-        EXPECT_EQ(engine.averaged(), Errc::peer_gone);
+        EXPECT_EQ(engine.average_status(), Errc::peer_gone);
       }
       engine.average(vectors[peer], means[peer]);
       for (int some = 0; some < 5; ++some)
@@ -199,7 +199,7 @@ TEST(Average, EndsWhenAMemberDiesAndCanBeCalledAgainWithoutIt) {
     ended_well.insert(well);
     drive(crowd, others, 9);
     for (const PeerId peer : others) {
-      ASSERT_EQ(crowd[peer].engine->averaged(), Errc::ok) << "killed after " << turns << " turns";
+      ASSERT_EQ(crowd[peer].engine->average_status(), Errc::ok) << "killed after " << turns << " turns";
       EXPECT_EQ(means[peer], mean(vectors, others)) << "killed after " << turns << " turns";
     }
   }

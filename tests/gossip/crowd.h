@@ -60,12 +60,12 @@ struct CrowdOptions {
   std::string algorithm = "d-psgd";
   std::size_t dimension = 16;
   std::optional<Layout> layout;  // with this dimension; otherwise one flat tensor
-  std::size_t rounds_open = 1;
+  std::size_t max_open_rounds = 1;
   std::uint32_t window = 2;
   std::size_t backup_workers = 0, max_lag = 0;
   CompressionOptions compression;
   std::uint64_t seed = 1;
-  Duration round_deadline = std::chrono::seconds(60);
+  Duration round_timeout = std::chrono::seconds(60);
   bool trainer_waits = false;
   std::size_t zero_copy_min_bytes = kZeroCopyDisabled;
   std::size_t send_buffers_max = TransportSetup{}.send_buffers_max;
@@ -115,7 +115,7 @@ class Crowd {
                              .stream = peer.stream.get(),
                              .step_size = 0.3,
                              .elastic = options.elastic,
-                             .rounds_open = options.rounds_open,
+                             .max_open_rounds = options.max_open_rounds,
                              .backup_workers = options.backup_workers,
                              .rank = options.rank,
                              .power_iterations = options.power_iterations,
@@ -142,11 +142,11 @@ class Crowd {
           std::make_unique<Engine>(EngineSetup{.self = id,
                                                .peers = n,
                                                .vector_size = options.dimension,
-                                               .rounds_open = options.rounds_open,
+                                               .max_open_rounds = options.max_open_rounds,
                                                .backup_workers = options.backup_workers,
                                                .max_lag = options.max_lag,
                                                .trainer_waits = options.trainer_waits,
-                                               .round_deadline = options.round_deadline,
+                                               .round_timeout = options.round_timeout,
                                                .elastic = options.elastic},
                                    world_.clock, topology_, *peer.mixer, *peer.node.transport, *peer.stream);
       peer.model.resize(options.dimension);

@@ -46,7 +46,7 @@ std::vector<Kind> kinds() {
       {"d_psgd", "ring", {}},
       {"d_psgd_in_place", "ring", {.trainer_waits = true}},
       {"d_psgd_one_peer", "one-peer-hypercube", {}},
-      {"d_psgd_stale", "ring", {.rounds_open = 2}},
+      {"d_psgd_stale", "ring", {.max_open_rounds = 2}},
       {"d_psgd_bf16", "ring", {.compression = bf16}},
       {"choco_top_k", "ring", {.algorithm = "choco-sgd", .compression = top_k}},
       {"choco_qsgd_one_peer", "one-peer-hypercube", {.algorithm = "choco-sgd", .compression = qsgd}},
@@ -112,13 +112,13 @@ Outcome play(const Kind& kind, CrowdOptions options) {
     for (PeerId id = 0; id < 4; ++id) {
       const auto stepped = crowd[id].engine->step();
       EXPECT_TRUE(stepped) << stepped.error().message;
-      done &= crowd[id].engine->averaged().has_value();
+      done &= crowd[id].engine->average_status().has_value();
     }
     if (done) break;
     crowd.clock().advance(std::chrono::milliseconds(1));
   }
   for (PeerId id = 0; id < 4; ++id) {
-    EXPECT_EQ(crowd[id].engine->averaged(), Errc::ok);
+    EXPECT_EQ(crowd[id].engine->average_status(), Errc::ok);
     const OnHost<float> mean(crowd[id].stream.get(), means[id].span());
     outcome.means.emplace_back(mean.span().begin(), mean.span().end());
   }

@@ -33,7 +33,7 @@ class EngineAlone : public ::testing::Test {
           {.self = id, .peers = 4, .run = 7, .payload_size_max = mixer_->payload_capacity(), .window = 8}));
     for (PeerId id = 1; id < 4; ++id) ChannelWorld::introduce_both(nodes_[0], nodes_[id]);
     engine_ = std::make_unique<Engine>(
-        EngineSetup{.self = 0, .peers = 4, .vector_size = 4, .round_deadline = std::chrono::seconds(5)},
+        EngineSetup{.self = 0, .peers = 4, .vector_size = 4, .round_timeout = std::chrono::seconds(5)},
         world_.clock, *ring_, *mixer_, *nodes_[0].transport, stream_);
     for (PeerId id : {1u, 2u, 3u}) {
       ASSERT_TRUE(nodes_[id].transport->open(0, true));

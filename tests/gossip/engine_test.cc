@@ -35,9 +35,9 @@ TEST_P(EngineGraphs, LendingAndMixingInPlaceChangeNoBit) {
   constexpr std::size_t n = 8;
   constexpr Round rounds = 30;
   const auto topology = graph(GetParam(), n);
-  for (const std::size_t rounds_open : {1, 3})
+  for (const std::size_t max_open_rounds : {1, 3})
     for (const CodecId codec : {CodecId::none, CodecId::bf16}) {
-      CrowdOptions options{.dimension = 5000, .rounds_open = rounds_open, .compression = {.codec = codec}};
+      CrowdOptions options{.dimension = 5000, .max_open_rounds = max_open_rounds, .compression = {.codec = codec}};
       Crowd plain(*topology, options);
       options.trainer_waits = true;
       options.zero_copy_min_bytes = 1;
@@ -46,7 +46,7 @@ TEST_P(EngineGraphs, LendingAndMixingInPlaceChangeNoBit) {
       lent.run(rounds, 5);  // the order matters where rounds overlap
       for (PeerId id = 0; id < n; ++id) {
         EXPECT_TRUE(std::ranges::equal(lent[id].at, plain[id].at))
-            << "peer " << id << ", " << rounds_open << " rounds open";
+            << "peer " << id << ", " << max_open_rounds << " rounds open";
         const EngineStats a = lent[id].engine->stats(), b = plain[id].engine->stats();
         EXPECT_EQ(a.correction_norm, b.correction_norm);
         EXPECT_EQ(a.payloads_received, b.payloads_received);
@@ -244,7 +244,7 @@ class EngineStale : public ::testing::TestWithParam<std::size_t> {};
 TEST_P(EngineStale, KeepsTheMeanWhenAllRoundsHaveClosed) {
   for (const char* family : {"ring", "one-peer-exponential"}) {
     const auto topology = graph(family, 8);
-    Crowd crowd(*topology, {.rounds_open = GetParam(), .window = static_cast<std::uint32_t>(GetParam()) + 1});
+    Crowd crowd(*topology, {.max_open_rounds = GetParam(), .window = static_cast<std::uint32_t>(GetParam()) + 1});
     const auto mean = crowd.mean();
     bool overlapped = false;
     std::mt19937_64 random(4);
@@ -272,7 +272,7 @@ TEST_P(EngineStale, KeepsTheMeanWhenAllRoundsHaveClosed) {
 // Corrections that may come s rounds late are damped by sin(pi / (2 (2s + 1))), late or not.
 TEST_P(EngineStale, GivesTheBulkCorrectionsDampedWhenNothingOverlaps) {
   const auto topology = graph("ring", 6);
-  Crowd stale(*topology, {.rounds_open = GetParam()}), sync(*topology, {});
+  Crowd stale(*topology, {.max_open_rounds = GetParam()}), sync(*topology, {});
   const double damping = std::map<std::size_t, double>{{2, 0.5}, {3, 0.309017}, {4, 0.222521}}.at(GetParam());
   for (int round = 0; round < 20; ++round) {
     std::vector<std::vector<float>> before;
@@ -319,7 +319,7 @@ TEST(EngineBackup, TheOthersGoOnWithoutALatePeerButNotFurtherThanTheGap) {
 
 TEST(EngineMemory, DoesNotGrowOverTenThousandRounds) {
   const auto topology = graph("ring", 4);
-  Crowd crowd(*topology, {.dimension = 4, .rounds_open = 2, .window = 3});
+  Crowd crowd(*topology, {.dimension = 4, .max_open_rounds = 2, .window = 3});
   crowd.run(100, 1);
   std::vector<std::size_t> regions;
   for (PeerId i = 0; i < 4; ++i) regions.push_back(crowd[i].hooks->allocated.size());

@@ -50,13 +50,13 @@ TEST_P(EveryAlgorithm, RejectsCodecsThatItDoesNotSupport) {
   EXPECT_EQ(rejection(name, *topology), "");
   EXPECT_EQ(rejection(name, *topology, {.codec = CodecId::top_k, .ratio = 0.1}).empty(),
             GetParam().lossy_codecs);
-  EXPECT_EQ(rejection(name, *topology, {.codec = CodecId::bf16}).empty(), !GetParam().plain_floats);
+  EXPECT_EQ(rejection(name, *topology, {.codec = CodecId::bf16}).empty(), !GetParam().fp32_only);
 }
 
 TEST_P(EveryAlgorithm, RejectsOverlappingRoundsUnlessItSupportsThem) {
   const auto topology = graph_for(GetParam(), 8);
   const std::string said =
-      rejection(std::string(GetParam().name), *topology, {}, [](MixerSetup& setup) { setup.rounds_open = 2; });
+      rejection(std::string(GetParam().name), *topology, {}, [](MixerSetup& setup) { setup.max_open_rounds = 2; });
   EXPECT_EQ(said.empty(), GetParam().rounds_overlap) << said;
 }
 

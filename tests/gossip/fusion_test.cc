@@ -28,7 +28,7 @@ std::int64_t end_of(const Firsts& firsts, std::span<const BucketCost> parts, con
     if (bytes > limits.bytes && end - firsts[i] > 1) return std::numeric_limits<std::int64_t>::max();
     const std::int64_t begun = std::max(free, ready);
     free = begun + cost.busy.of(bytes);
-    ended = std::max({ended, free, begun + cost.whole.of(bytes)});
+    ended = std::max({ended, free, begun + cost.total.of(bytes)});
   }
   return firsts.size() > limits.exchanges ? std::numeric_limits<std::int64_t>::max() : ended;
 }

@@ -59,7 +59,7 @@ class LastSteps : public ::testing::TestWithParam<Run> {
       if (!engine.can_publish()) return;
       const Round next = engine.next_round();
       const bool trains = next < steps[id];
-      if (!trains && !engine.asked_for() && (!all_ended || next == last)) return;
+      if (!trains && !engine.requested_round() && (!all_ended || next == last)) return;
       ASSERT_LT(next, last) << "peer " << id << " opens a round that no peer needs";
       if (gradients)
         for (std::size_t i = 0; i < exchanged.size(); ++i) exchanged[i] = trains ? peer.at[i] : 0;
@@ -95,7 +95,7 @@ TEST_P(LastSteps, PeersThatEndEarlyServeTheOthersAndBitsDoNotDependOnTiming) {
   for (const std::uint64_t order : {2, 3, 4}) EXPECT_EQ(run({}, order), models);
   EXPECT_EQ(run({.window = 1}, 5), models) << "with one slot in each mailbox";
   if (GetParam().algorithm != std::string("d-psgd")) return;
-  EXPECT_FALSE(run({.rounds_open = 3}, 6).empty()) << "with rounds that overlap";
+  EXPECT_FALSE(run({.max_open_rounds = 3}, 6).empty()) << "with rounds that overlap";
   EXPECT_EQ(run({.trainer_waits = true, .zero_copy_min_bytes = 1}, 7), models) << "mixed in place";
   if (GetParam().family == std::string_view("one-peer-hypercube") ||
       GetParam().family == std::string_view("one-peer-exponential"))

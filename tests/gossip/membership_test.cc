@@ -44,7 +44,7 @@ class Cluster {
     ++incarnations_[id];
     for (auto& [other, peer] : peers_) news_[other].push_back({id, incarnations_[id], true});
     start(id, false);
-    peers_.at(id).membership->apply();
+    peers_.at(id).membership->request_join();
     collect(id);
   }
 
@@ -130,7 +130,7 @@ class Cluster {
     const auto bytes = std::move(messages.front());
     messages.pop_front();
     Peer& peer = peers_.at(edge.second);
-    const auto heard = peer.membership->heard(edge.first, bytes, peer.next_round);
+    const auto heard = peer.membership->receive(edge.first, bytes, peer.next_round);
     EXPECT_TRUE(heard) << heard.error().message;
     collect(edge.second);
   }
@@ -267,15 +267,15 @@ TEST(Membership, MalformedMessagesAreRejected) {
   ASSERT_EQ(messages.size(), 1u);
   const auto good = messages.front().bytes;
   for (std::size_t size = 0; size < good.size(); ++size)
-    EXPECT_FALSE(membership.heard(1, std::span(good).first(size), 0)) << size;
+    EXPECT_FALSE(membership.receive(1, std::span(good).first(size), 0)) << size;
   for (std::size_t at = 0; at < 8; ++at) {
     auto bad = good;
     bad[at] ^= std::byte{0x55};
-    EXPECT_FALSE(membership.heard(1, bad, 0)) << at;
+    EXPECT_FALSE(membership.receive(1, bad, 0)) << at;
   }
-  EXPECT_FALSE(membership.heard(0, good, 0));
-  EXPECT_FALSE(membership.heard(7, good, 0));
-  EXPECT_TRUE(membership.heard(1, good, 0));
+  EXPECT_FALSE(membership.receive(0, good, 0));
+  EXPECT_FALSE(membership.receive(7, good, 0));
+  EXPECT_TRUE(membership.receive(1, good, 0));
 }
 
 // A view may name a new incarnation before the control plane does.  Messages to it must wait for the control
@@ -288,7 +288,7 @@ TEST(Membership, AnInvitationWaitsUntilTheNewcomerCanBeReached) {
     int carried = 0;
     for (const auto& message : from.take_messages())
       if (message.to == receiver) {
-        EXPECT_TRUE(to.heard(self, message.bytes, 5));
+        EXPECT_TRUE(to.receive(self, message.bytes, 5));
         ++carried;
       }
     return carried;
@@ -301,7 +301,7 @@ TEST(Membership, AnInvitationWaitsUntilTheNewcomerCanBeReached) {
     EXPECT_EQ(carry(zero, 0, one, 1), 1);  // install
     if (change == 1) break;
     zero.returned(2, 2);
-    two.apply();
+    two.request_join();
     EXPECT_EQ(carry(two, 2, zero, 0), 1);
   }
   EXPECT_EQ(one.view().incarnations, (std::vector<Incarnation>{1, 1, 2}));
@@ -329,7 +329,7 @@ TEST(Membership, ALatePrepareOfADeadProposerLeavesAProposer) {
   const auto carry = [&](PeerId from, PeerId to) {
     auto& wire = wires[{from, to}];
     EXPECT_FALSE(wire.empty()) << from << " to " << to;
-    for (; !wire.empty(); wire.pop_front()) EXPECT_TRUE(peers[to].heard(from, wire.front(), 7));
+    for (; !wire.empty(); wire.pop_front()) EXPECT_TRUE(peers[to].receive(from, wire.front(), 7));
     collect(to);
   };
   const auto dies = [&](PeerId who, PeerId told) {
@@ -344,10 +344,10 @@ TEST(Membership, ALatePrepareOfADeadProposerLeavesAProposer) {
   ASSERT_EQ(peers[3].view().number, 1u);
   peers[0].returned(4, 2);
   Membership joining({.self = 4, .incarnation = 2, .alive = {1, 1, 1, 1, 2}, .member = false});
-  joining.apply();
+  joining.request_join();
   for (auto& message : joining.take_messages())
     if (message.to == 0) {
-      EXPECT_TRUE(peers[0].heard(4, message.bytes, 7));
+      EXPECT_TRUE(peers[0].receive(4, message.bytes, 7));
     }
   collect(0);
   for (const PeerId told : {1u, 2u, 3u}) dies(0, told);

@@ -31,7 +31,7 @@ struct NetworkOptions {
   std::function<std::unique_ptr<Fabric>(PeerId)> make_fabric;  // loopback when empty
   std::size_t dimension = 0;
   std::vector<std::size_t> shape = {};  // of the one tensor; `dimension` alone when empty
-  std::size_t rounds_open = 1;
+  std::size_t max_open_rounds = 1;
   std::function<void(MixerSetup&)> adjust = {};                        // sets what is not listed above
   std::function<std::unique_ptr<Mixer>(const MixerSetup&)> make = {};  // in place of `algorithm`
 };
@@ -62,7 +62,7 @@ class Network {
                        .step_size = options_.step_size,
                        .replicas = options_.replicas,
                        .verify_replicas = options_.verify_replicas,
-                       .rounds_open = options_.rounds_open,
+                       .max_open_rounds = options_.max_open_rounds,
                        .seed = options_.seed};
       if (options_.adjust) options_.adjust(setup);
       if (options_.make) {
@@ -81,7 +81,7 @@ class Network {
                                       *peer->fabric, clock_);
       peer->engine = std::make_unique<Engine>(
           EngineSetup{
-              .self = id, .peers = n, .vector_size = options_.dimension, .rounds_open = options_.rounds_open},
+              .self = id, .peers = n, .vector_size = options_.dimension, .max_open_rounds = options_.max_open_rounds},
           clock_, topology_, *peer->mixer, *peer->transport, peer->stream);
       peer->model.resize(options_.dimension);
       peers_.push_back(std::move(peer));

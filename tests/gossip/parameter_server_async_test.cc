@@ -171,7 +171,7 @@ TEST(AsyncServer, NamesThePeerWhoseModelIsTheResult) {
   const TopologySpec around{.peers = 4, .schedule = {{.edges = {{1, 0}, {1, 2}, {1, 3}}}}};
   const auto star = make_topology(around).value();
   Network network(*star, server(1));
-  for (PeerId p = 0; p < 4; ++p) EXPECT_EQ(network.mixer(p).traits().hub, 1u);
+  for (PeerId p = 0; p < 4; ++p) EXPECT_EQ(network.mixer(p).traits().server, 1u);
 }
 
 // The hub accepts only pushes of leaves, and a leaf only answers of the hub.

@@ -152,7 +152,7 @@ TEST(Sgp, NoMassIsLostWhileRoundsOverlap) {
   const std::size_t d = 4;
   const auto topology = lopsided();
   InFlight flight{.x = std::vector<double>(d)};
-  Network network(*topology, {.dimension = d, .rounds_open = 3, .make = [&](const MixerSetup& setup) {
+  Network network(*topology, {.dimension = d, .max_open_rounds = 3, .make = [&](const MixerSetup& setup) {
                                 return std::make_unique<Counted>(make_mixer("sgp", setup).value(), &flight);
                               }});
   network.randomise(6);

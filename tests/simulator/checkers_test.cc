@@ -20,7 +20,7 @@ using testing_support::Biased;
 using testing_support::must_simulate;
 using testing_support::small_run;
 using testing_support::told;
-using testing_support::Wrong;
+using testing_support::ForwardingMixer;
 
 const sim::Violation* find(const sim::SimulationOutcome& outcome, std::string_view checker) {
   const auto found = std::find_if(outcome.violations.begin(), outcome.violations.end(),
@@ -37,9 +37,9 @@ RunConfig choco_per_edge(std::size_t peers) {
 }
 
 // One difference is not applied, as if the network lost a payload and the transport skipped it.
-class Forgetful final : public Wrong {
+class Forgetful final : public ForwardingMixer {
  public:
-  using Wrong::Wrong;
+  using ForwardingMixer::ForwardingMixer;
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     std::vector<Arrival> left(arrivals.begin(), arrivals.end());
     if (info.round == 4) left.erase(left.begin());
@@ -48,9 +48,9 @@ class Forgetful final : public Wrong {
 };
 
 // One difference is applied twice.
-class Repeating final : public Wrong {
+class Repeating final : public ForwardingMixer {
  public:
-  using Wrong::Wrong;
+  using ForwardingMixer::ForwardingMixer;
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     if (info.round == 4) GOSSAMER_TRY(inner_->arrived(stream, info, arrivals.first(1)));
     return inner_->arrived(stream, info, arrivals);

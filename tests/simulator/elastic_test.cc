@@ -23,7 +23,7 @@ using testing_support::must_simulate;
 using testing_support::rough_weather;
 using testing_support::small_run;
 using testing_support::told;
-using testing_support::Wrong;
+using testing_support::ForwardingMixer;
 
 struct Case {
   std::string name;
@@ -297,9 +297,9 @@ TEST(ElasticSimulation, AnswersAreOwedToNeighboursOfTheViewBefore) {
 }
 
 // Keeps its state of a peer that has returned as a new incarnation.
-class Nostalgic final : public Wrong {
+class Nostalgic final : public ForwardingMixer {
  public:
-  using Wrong::Wrong;
+  using ForwardingMixer::ForwardingMixer;
   void view(const View& view, const Topology& graph, std::span<const PeerId>) override {
     inner_->view(view, graph, {});
   }
@@ -308,7 +308,7 @@ class Nostalgic final : public Wrong {
 TEST(ElasticSimulation, AReplicaThatIsNotResetForANewIncarnationIsSeen) {
   SimulationSetup setup = weather(choco_top_k("ring", 6), 1);
   setup.faults.crashes = {{.peer = 2, .at = milliseconds(103), .restart_after = milliseconds(100)}};
-  setup.wrap = at_peer<Wrong>(1);
+  setup.wrap = at_peer<ForwardingMixer>(1);
   const auto right = must_simulate(setup);
   EXPECT_TRUE(right.good()) << told(right);
   setup.wrap = at_peer<Nostalgic>(1);

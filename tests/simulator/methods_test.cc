@@ -286,10 +286,10 @@ TEST(Methods, AdaComm) {
 
 // Whose payloads each round of a peer had.
 using Heard = std::vector<std::vector<std::vector<PeerId>>>;  // by peer and round
-class Listening final : public testing_support::Wrong {
+class Listening final : public testing_support::ForwardingMixer {
  public:
   Listening(std::unique_ptr<Mixer> inner, std::vector<std::vector<PeerId>>& heard)
-      : Wrong(std::move(inner)), heard_(heard) {}
+      : ForwardingMixer(std::move(inner)), heard_(heard) {}
   Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
                      std::span<const float> vector, std::span<float> to) override {
     heard_.emplace_back();

@@ -74,7 +74,7 @@ inline std::string to_yaml(const FaultPlan& faults) {
       yaml_duration(faults.reorder_delay), yaml_number(faults.reject), yaml_number(faults.broken_puts),
       faults.repair);
   if (!faults.partitions.empty()) text += "partitions:\n";
-  for (const CutOptions& cut : faults.partitions)
+  for (const PartitionFault& cut : faults.partitions)
     text += fmt::format("  - {{from: {}, until: {}, peers: [{}], one_way: {}}}\n", yaml_duration(cut.from),
                         yaml_duration(cut.until), fmt::join(cut.peers, ", "), cut.one_way);
   if (!faults.pauses.empty()) text += "pauses:\n";

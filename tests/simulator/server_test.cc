@@ -42,10 +42,10 @@ TEST(Servers, ASlowLeafDelaysNoOtherLeafOfAnAsynchronousOne) {
 }
 
 // At the hub: the pushes of other leaves between the answer that a leaf got and its next push.
-class Staleness final : public testing_support::Wrong {
+class Staleness final : public testing_support::ForwardingMixer {
  public:
   Staleness(std::unique_ptr<Mixer> inner, std::map<PeerId, std::vector<std::uint64_t>>* seen)
-      : Wrong(std::move(inner)), seen_(*seen) {}
+      : ForwardingMixer(std::move(inner)), seen_(*seen) {}
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     const PeerId from = arrivals.front().from;
     if (const auto last = answered_.find(from); last != answered_.end())

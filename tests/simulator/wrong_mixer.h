@@ -10,9 +10,9 @@
 namespace gossamer::testing_support {
 
 // Forwards all calls; subclasses make the mistakes.
-class Wrong : public Mixer {
+class ForwardingMixer : public Mixer {
  public:
-  explicit Wrong(std::unique_ptr<Mixer> inner) : inner_(std::move(inner)) {}
+  explicit ForwardingMixer(std::unique_ptr<Mixer> inner) : inner_(std::move(inner)) {}
   std::string_view name() const override { return inner_->name(); }
   MixerTraits traits() const override { return inner_->traits(); }
   std::size_t payload_capacity() const override { return inner_->payload_capacity(); }
@@ -50,9 +50,9 @@ class Wrong : public Mixer {
 };
 
 // Moves its own model by more than the algorithm does.
-class Biased : public Wrong {
+class Biased : public ForwardingMixer {
  public:
-  using Wrong::Wrong;
+  using ForwardingMixer::ForwardingMixer;
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
     const auto affine = inner_->result(stream, info, add);
     add[0] += bias(info);

@@ -118,7 +118,7 @@ RunConfig draw_run(Draw& draw, std::uint64_t seed) {
                               CodecId::int8,      CodecId::int4,    CodecId::terngrad, CodecId::natural,
                               CodecId::threshold, CodecId::low_rank};
   constexpr CodecId kExact[] = {CodecId::none, CodecId::fp16, CodecId::bf16};
-  run.compression.codec = algorithm.plain_floats   ? CodecId::none
+  run.compression.codec = algorithm.fp32_only   ? CodecId::none
                           : algorithm.lossy_codecs ? draw.of(kAny)
                                                    : draw.of(kExact);
   run.compression.ratio = 0.05 + draw.real(0.5);
@@ -172,7 +172,7 @@ void draw_network(Draw& draw, std::size_t peers, sim::SimulationSetup* setup) {
   if (draw.chance(0.4)) faults.reject = draw.real(0.5);
   if (draw.chance(0.25)) {
     const Duration from = draw.time(100, 500000);
-    sim::CutOptions cut{.from = from, .until = from + draw.time(1000, 3000000), .one_way = draw.chance(0.5)};
+    sim::PartitionFault cut{.from = from, .until = from + draw.time(1000, 3000000), .one_way = draw.chance(0.5)};
     for (PeerId peer = 0; peer < peers; ++peer)
       if (draw.chance(0.5)) cut.peers.push_back(peer);
     if (!cut.peers.empty()) faults.partitions.push_back(std::move(cut));

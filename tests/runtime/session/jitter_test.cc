@@ -39,14 +39,14 @@ void dawdle(Random& random) {
 }
 
 // The algorithm, with random delays in the engine's thread.
-class Late final : public testing_support::Wrong {
+class Late final : public testing_support::ForwardingMixer {
  public:
   // `forgets`: ignores one correction, the first after the hundredth that moves a number by a quarter.
   Late(std::unique_ptr<Mixer> inner, PeerId self, bool forgets)
-      : Wrong(std::move(inner)), random_(11, Purpose::test, self), forgets_(forgets) {}
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
+      : ForwardingMixer(std::move(inner)), random_(11, Purpose::test, self), forgets_(forgets) {}
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
     dawdle(random_);
-    return inner_->begin(stream, info, shadow);
+    return inner_->begin(stream, info, snapshot);
   }
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
@@ -81,7 +81,7 @@ class Late final : public testing_support::Wrong {
 struct Kind {
   std::string label, algorithm;
   TopologySpec graph;
-  std::size_t rounds_open = 1;
+  std::size_t max_open_rounds = 1;
   CompressionOptions compression = {};
   double step_size = 1;
 };
@@ -124,7 +124,7 @@ Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
   const Layout layout = Layout::flat(kDimension);
   Network network(*topology, {.compression = kind.compression,
                               .dimension = kDimension,
-                              .rounds_open = kind.rounds_open,
+                              .max_open_rounds = kind.max_open_rounds,
                               .make = [&](const MixerSetup& setup) -> std::unique_ptr<Mixer> {
                                 MixerSetup ours = setup;
                                 ours.step_size = kind.step_size;

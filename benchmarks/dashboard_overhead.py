@@ -48,7 +48,7 @@ def main():
     with tempfile.TemporaryDirectory() as folder:
         run = subprocess.Popen([gossamer, 'run', ROOT / 'examples/digits/d-psgd.yaml', '--peers', peers, '--out', f'{folder}/out', '--quiet', '--set',
                                 'topology.family=static-exponential', '--set', 'trainer.hidden=[16]', '--set', 'trainer.steps=1000000',
-                                '--set', 'trainer.pace=1s', '--set', 'report.evaluate_every_epochs=0'])
+                                '--set', 'trainer.min_step_time=1s', '--set', 'report.evaluate_every_epochs=0'])
         try:
             while not os.path.exists(f'{folder}/out/watch.json'):
                 time.sleep(.1)

@@ -59,8 +59,8 @@ std::vector<std::vector<float>> expected(const Topology& topology, std::size_t r
 Result<> exchange_models(const Exchange& exchange, PeerId self, const std::string& rendezvous, Talk& talk) {
   SessionOptions options{.rank = self, .rendezvous = rendezvous, .moves_model = true};
   options.exchange.topology = family_spec("ring", exchange.peers);
-  options.exchange.transport.kind = exchange.transport;
-  options.exchange.transport.lend = !exchange.copy;
+  options.exchange.transport.backend = exchange.transport;
+  options.exchange.transport.zero_copy = !exchange.copy;
   options.exchange.transport.spin = std::chrono::microseconds(exchange.spin_us);
   GOSSAMER_TRY_ASSIGN(const auto session, Session::join(options, Layout::flat(exchange.parameters)));
   AlignedBuffer<float> memory(exchange.parameters);

@@ -16,37 +16,37 @@ namespace {
 // computation, unless the run overlaps.  A peer that was asked to stop takes its last steps faster.
 class StragglerThrottle final : public StepThrottle {
  public:
-  StragglerThrottle(Duration pace, double factor, const std::atomic<bool>* stop)
-      : pace_(pace), factor_(factor), stop_(stop) {}
+  StragglerThrottle(Duration min_step_time, double factor, const std::atomic<bool>* stop)
+      : min_step_time_(min_step_time), factor_(factor), stop_(stop) {}
 
   void begin() override {
-    begun_ = clock_.now();
+    step_start_ = clock_.now();
     slept_ = {};
   }
   void reach(double share) override {
-    constexpr Duration kNap = std::chrono::milliseconds(50);
-    const double busy = seconds(clock_.now() - begun_ - slept_);
-    const Time until = begun_ + from_seconds(factor_ * std::max(share * seconds(pace_), busy));
+    constexpr Duration kMaxSleep = std::chrono::milliseconds(50);
+    const double busy = seconds(clock_.now() - step_start_ - slept_);
+    const Time until = step_start_ + from_seconds(factor_ * std::max(share * seconds(min_step_time_), busy));
     for (Time now = clock_.now(); now < until; now = clock_.now()) {
-      const bool stops = stop_ && *stop_;
-      std::this_thread::sleep_for(std::min<Duration>(until - now, kNap));
+      const bool stopping = stop_ && *stop_;
+      std::this_thread::sleep_for(std::min<Duration>(until - now, kMaxSleep));
       slept_ += clock_.now() - now;
-      if (stops) break;
+      if (stopping) break;
     }
   }
-  void pause(Duration length) override { begun_ = begun_ + length; }
+  void pause(Duration length) override { step_start_ = step_start_ + length; }
 
  private:
   SteadyClock clock_;
-  Duration pace_;
+  Duration min_step_time_;
   double factor_;
   const std::atomic<bool>* stop_;
-  Time begun_;
+  Time step_start_;
   Duration slept_{};
 };
 
 // Calls `work`, which may need more memory than there is.
-Result<> within_memory(const std::function<Result<>()>& work) {
+Result<> catch_out_of_memory(const std::function<Result<>()>& work) {
   try {
     return work();
   } catch (const DeviceIsFull& full) {
@@ -58,15 +58,15 @@ Result<> within_memory(const std::function<Result<>()>& work) {
 }
 
 // The GPU of this peer, by its number on this machine.
-Result<> take_gpu(const LaunchInfo& place, TrainingSetup* setup, Log& log) {
-  GOSSAMER_TRY_ASSIGN(const std::vector<CudaDevice> devices, gpus_to_train_on());
-  const std::size_t number = local_rank(own_environment()).value_or(place.rank),
+Result<> select_gpu(const LaunchInfo& launch, TrainingSetup* setup, Log& log) {
+  GOSSAMER_TRY_ASSIGN(const std::vector<CudaDevice> devices, training_gpus());
+  const std::size_t number = local_rank(own_environment()).value_or(launch.rank),
                     device = number % devices.size();
   if (number == devices.size())
     log.info(
         "sees {} GPU{}, and is peer {} of its machine: peers share GPUs, unless each sees one of its own",
         devices.size(), devices.size() == 1 ? "" : "s", number + 1);
-  if (place.rank == 0)
+  if (launch.rank == 0)
     log.info("trains on GPU {}, {}", device, devices[device].name);
   else
     log.debug("trains on GPU {}, {}", device, devices[device].name);
@@ -75,22 +75,22 @@ Result<> take_gpu(const LaunchInfo& place, TrainingSetup* setup, Log& log) {
   return {};
 }
 
-Result<> load_task(const RunConfig& run, const LaunchInfo& place, TrainingSetup* setup, Log& log) {
+Result<> load_task(const RunConfig& run, const LaunchInfo& launch, TrainingSetup* setup, Log& log) {
   const TrainerOptions& training = run.trainer;
-  if (training.device == "cuda") GOSSAMER_TRY(take_gpu(place, setup, log));
+  if (training.device == "cuda") GOSSAMER_TRY(select_gpu(launch, setup, log));
   Split data;
   std::vector<std::uint32_t> shard;
   if (needs_data(training.task)) {
     GOSSAMER_TRY_ASSIGN(data, load_data(training.data, run.seeds.split));
     GOSSAMER_TRY_ASSIGN(auto shards,
-                        partition(*data.train, training.partition, place.peers, run.seeds.partition));
-    shard = std::move(shards[place.rank]);
+                        partition(*data.train, training.partition, launch.peers, run.seeds.partition));
+    shard = std::move(shards[launch.rank]);
     setup->samples = data.train->samples;
     setup->data = hash_of(data);
   }
   GOSSAMER_TRY_ASSIGN(setup->task,
-                      make_task(training.task, data, std::move(shard), training.batch_size, place.rank,
-                                place.peers, run.seeds.batches,
+                      make_task(training.task, data, std::move(shard), training.batch_size, launch.rank,
+                                launch.peers, run.seeds.batches,
                                 setup->device ? static_cast<DeviceStream*>(setup->stream.get()) : nullptr));
   return {};
 }
@@ -106,14 +106,14 @@ Result<> train(const PeerProcess& process, Log& log) {
                       .to_people = process.status_line,
                       .interrupted = [&process] { return process.stop && *process.stop; },
                       .observe = watch_run(run.report.watch, log)};
-  SessionOptions options = options_at(process.place);
+  SessionOptions options = options_at(process.launch);
   options.hub = process.hub;
   // Processes with consecutive ranks are a node.
-  const std::size_t processes = run.node_processes;
+  const std::size_t processes = run.local_world_size;
   std::unique_ptr<NodeMembers> node;
   if (processes > 1) {
-    options.rank = static_cast<PeerId>(process.place.rank / processes);
-    if (process.place.rank % processes > 0) {
+    options.rank = static_cast<PeerId>(process.launch.rank / processes);
+    if (process.launch.rank % processes > 0) {
       setup.checkpoints = false;
       setup.out.clear();
       setup.prepare_out = {};
@@ -122,13 +122,13 @@ Result<> train(const PeerProcess& process, Log& log) {
       setup.observe = {};
     }
   }
-  const auto loaded = within_memory([&]() -> Result<> {
-    GOSSAMER_TRY(load_task(run, process.place, &setup, log));
+  const auto loaded = catch_out_of_memory([&]() -> Result<> {
+    GOSSAMER_TRY(load_task(run, process.launch, &setup, log));
     if (processes == 1) return {};
     GOSSAMER_TRY_ASSIGN(
         node,
-        NodeMembers::meet({.name = fmt::format("gossamer {} {}", process.place.rendezvous, *options.rank),
-                           .rank = process.place.rank % processes,
+        NodeMembers::meet({.name = fmt::format("gossamer {} {}", process.launch.rendezvous, *options.rank),
+                           .rank = process.launch.rank % processes,
                            .size = processes,
                            .deadline = run.timeouts.join,
                            .interrupted = setup.interrupted}));
@@ -141,12 +141,12 @@ Result<> train(const PeerProcess& process, Log& log) {
     Session::decline(options, loaded.error(), setup.interrupted);
     return loaded;
   }
-  const auto& slow = run.trainer.slow;
-  const double factor = slow.peer == process.place.rank ? slow.factor : 1;
-  if (run.trainer.pace > Duration::zero() || factor != 1)
-    setup.pace = std::make_unique<StragglerThrottle>(run.trainer.pace, factor, process.stop);
+  const auto& straggler = run.trainer.straggler;
+  const double factor = straggler.peer == process.launch.rank ? straggler.factor : 1;
+  if (run.trainer.min_step_time > Duration::zero() || factor != 1)
+    setup.pace = std::make_unique<StragglerThrottle>(run.trainer.min_step_time, factor, process.stop);
   TrainingPeer peer(run, std::move(setup), clock, log);
-  return within_memory([&] {
+  return catch_out_of_memory([&] {
     return peer.run(std::move(options), [&](SessionOptions complete, Layout layout) {
       return node ? join_as_node(std::move(complete), layout, *node)
                   : Session::join(std::move(complete), std::move(layout));
@@ -156,14 +156,14 @@ Result<> train(const PeerProcess& process, Log& log) {
 
 }  // namespace
 
-Result<std::vector<CudaDevice>> gpus_to_train_on() {
+Result<std::vector<CudaDevice>> training_gpus() {
   auto devices = cuda_devices();
   if (!devices) devices.error().message += "; or train on the CPU, with trainer.device: cpu";
   return devices;
 }
 
 Result<> run_peer(const PeerProcess& process) {
-  Log log(fmt::format("peer {}", process.place.rank), process.log);
+  Log log(fmt::format("peer {}", process.launch.rank), process.log);
   for (;;) {
     const auto done = train(process, log);
     // Schedulers do not start single tasks again.

@@ -24,7 +24,7 @@ namespace gossamer {
 namespace {
 
 void warn_of_misspelt(const Environment& environment) {
-  for (const std::string& warning : misspelt_variables(environment))
+  for (const std::string& warning : misspelled_variables(environment))
     fmt::print(stderr, "gossamer: {}\n", warning);
 }
 
@@ -42,7 +42,7 @@ int run_in_threads(const RunArguments& arguments, const RunConfig& run, const st
   std::vector<std::thread> threads;
   for (std::size_t rank = 0; rank < peers; ++rank) {
     threads.emplace_back([&, rank] {
-      const auto done = peer_main({.place = {static_cast<PeerId>(rank), peers, rendezvous, "one process"},
+      const auto done = peer_main({.launch = {static_cast<PeerId>(rank), peers, rendezvous, "one process"},
                                    .run = run,
                                    .out = out,
                                    .prepare_out = prepare_out,
@@ -62,7 +62,7 @@ int run_in_threads(const RunArguments& arguments, const RunConfig& run, const st
   // A peer that was stopped, or noticed the loss of another, is not the cause.
   const auto cause = std::find_if(failed.begin(), failed.end(), [](const auto& failure) {
     const Errc code = failure.second.code;
-    return code != Errc::interrupted && !lost_another(code);
+    return code != Errc::interrupted && !is_secondary_failure(code);
   });
   const auto& [rank, error] = cause == failed.end() ? failed.front() : *cause;
   fmt::print(stderr, "gossamer: peer {}: {}\n", rank, error.message);
@@ -119,13 +119,13 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
     GOSSAMER_TRY_ASSIGN(hosts, hosts_of_run(arguments.out, &arguments.overrides.peers));
   }
   GOSSAMER_TRY_ASSIGN(RunConfig run, load_run_config(arguments.file, arguments.overrides));
-  const std::uint32_t per_node = run.node_processes;
+  const std::uint32_t per_node = run.local_world_size;
   if (!hosts.empty() && hosts.front().peers > 0 && per_node > 1) {  // --hosts counts processes
     for (const Host& host : hosts)
       if (host.peers % per_node != 0)
         return fail(
             Errc::invalid_argument,
-            fmt::format("--hosts gives {} processes to {}, and node.processes is {}; give each host a "
+            fmt::format("--hosts gives {} processes to {}, and node.local_world_size is {}; give each host a "
                         "multiple of that",
                         host.peers, host.name, per_node));
     arguments.overrides.peers = *arguments.overrides.peers / per_node;
@@ -137,14 +137,14 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
   GOSSAMER_TRY(check_run(run));
   if (in_directory) tell_what_stays(run, arguments.overrides);
   GOSSAMER_TRY(check_watch(run.report.watch));
-  const std::size_t peers = run.topology.peers, processes = peers * run.node_processes;
-  if (hosts.empty() && run.trainer.device == "cuda") GOSSAMER_TRY(gpus_to_train_on());
+  const std::size_t peers = run.topology.peers, processes = peers * run.local_world_size;
+  if (hosts.empty() && run.trainer.device == "cuda") GOSSAMER_TRY(training_gpus());
   if (!hosts.empty()) {
     if (hosts.front().peers == 0) {
       share_peers(hosts, peers);
       for (Host& host : hosts) host.peers *= per_node;  // a node is on one host
     }
-    if (run.transport.kind == "loopback")
+    if (run.transport.backend == "loopback")
       return fail(Errc::invalid_argument,
                   "the loopback transport joins the threads of one process; with "
                   "--hosts use --transport ucx (or libfabric)");
@@ -172,18 +172,18 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
   if (!arguments.quiet)
     fmt::print(stderr, "gossamer: {} peer{}{}{}{}, {}, transport {}; output in {}\n", peers,
                peers == 1 ? "" : "s",
-               processes == peers ? "" : fmt::format(" of {} processes", run.node_processes), to_text(hosts),
+               processes == peers ? "" : fmt::format(" of {} processes", run.local_world_size), to_text(hosts),
                same_hosts && !hosts.empty() ? " as before (--hosts names others)" : "", run.algorithm,
-               run.transport.kind, out);
+               run.transport.backend, out);
   const auto ended = [&](int code) {
     std::error_code error;
     const std::string page = out + "/report.html";
     if (code == 0 && !arguments.quiet && std::filesystem::exists(page, error))
       fmt::print("report: {}\n", page);
-    fmt::print(stderr, "{}", how_to_go_on("run", out, code));
+    fmt::print(stderr, "{}", resume_hint("run", out, code));
     return code;
   };
-  if (run.transport.kind == "loopback")
+  if (run.transport.backend == "loopback")
     return ended(run_in_threads(arguments, run, out, rendezvous, log, peer_main));
 
   LaunchOptions options;
@@ -213,52 +213,52 @@ Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess
   warn_of_misspelt(environment);
   const bool in_directory = arguments.resume && resume_in_directory(&arguments.file, &arguments.out);
   GOSSAMER_TRY_ASSIGN(process.run, load_run_config(arguments.file, arguments.overrides));
-  GOSSAMER_TRY_ASSIGN(const LaunchFlags topology, place_in(process.run.topology, arguments.rank));
-  const std::size_t per_node = process.run.node_processes;
+  GOSSAMER_TRY_ASSIGN(const LaunchFlags topology, launch_flags_from_topology(process.run.topology, arguments.rank));
+  const std::size_t per_node = process.run.local_world_size;
   const auto processes_of = [&](std::optional<std::size_t> peers) {
     return peers ? std::optional(*peers * per_node) : std::nullopt;
   };
   const LaunchFlags flags{topology.rank, processes_of(arguments.overrides.peers), arguments.rendezvous};
   LaunchFlags otherwise = topology;
   otherwise.peers = processes_of(topology.peers);
-  GOSSAMER_TRY_ASSIGN(process.place, detect_launch_info(flags, environment, otherwise));
+  GOSSAMER_TRY_ASSIGN(process.launch, detect_launch_info(flags, environment, otherwise));
   GOSSAMER_TRY(check_run(process.run));
-  if (in_directory && process.place.rank == 0) tell_what_stays(process.run, arguments.overrides);
+  if (in_directory && process.launch.rank == 0) tell_what_stays(process.run, arguments.overrides);
   GOSSAMER_TRY(check_watch(process.run.report.watch));
-  GOSSAMER_TRY(find_rendezvous(process.place, environment, process.run.control_interface,
+  GOSSAMER_TRY(find_rendezvous(process.launch, environment, process.run.control_interface,
                                process.run.timeouts.join, {}));
-  if (process.run.topology.peers * per_node != process.place.peers)
+  if (process.run.topology.peers * per_node != process.launch.peers)
     return fail(
         Errc::invalid_argument,
         fmt::format(
             "the topology has {} peers{}, but this process is one of {} ({}); start as many as the topology "
             "has, or set topology.peers",
             process.run.topology.peers, per_node > 1 ? fmt::format(" of {} processes", per_node) : "",
-            process.place.peers, process.place.source));
-  process.resume = arguments.resume || process.place.requeued;
+            process.launch.peers, process.launch.source));
+  process.resume = arguments.resume || process.launch.requeued;
   const std::string former =
-      arguments.out.empty() ? fmt::format("out/{}-{}", process.run.name, process.place.job) : arguments.out;
-  if (process.place.requeued && std::filesystem::exists(former + "/" + kSummaryFile)) {
+      arguments.out.empty() ? fmt::format("out/{}-{}", process.run.name, process.launch.job) : arguments.out;
+  if (process.launch.requeued && std::filesystem::exists(former + "/" + kSummaryFile)) {
     // In an elastic run, a peer that died makes a job fail whose run has ended well.
-    if (process.place.rank == 0) fmt::print(stderr, "gossamer: the run in {} has ended already\n", former);
+    if (process.launch.rank == 0) fmt::print(stderr, "gossamer: the run in {} has ended already\n", former);
     return {};
   }
-  if (process.run.transport.kind == "loopback" && process.place.peers > 1)
+  if (process.run.transport.backend == "loopback" && process.launch.peers > 1)
     return fail(Errc::invalid_argument,
                 "the loopback transport joins the threads of one process; use `gossamer run`, or "
-                "transport.kind: ucx (or libfabric)");
+                "transport.backend: ucx (or libfabric)");
   process.out = arguments.out;
   if (!process.out.empty()) {
     GOSSAMER_TRY(make_output_directory(process.out));
   } else {
-    if (process.resume && process.place.job.empty())
+    if (process.resume && process.launch.job.empty())
       return fail(Errc::invalid_argument,
                   "which run goes on is not known; name its folder with --out, or instead of the run file");
     process.choose_out = [&]() -> Result<std::string> {
       if (process.resume) {  // a job of Slurm that starts again has the same number
         process.out = former;
       } else {
-        GOSSAMER_TRY_ASSIGN(process.out, make_new_directory(process.run.name, process.place.job));
+        GOSSAMER_TRY_ASSIGN(process.out, make_new_directory(process.run.name, process.launch.job));
       }
       if (!arguments.quiet) fmt::print(stderr, "gossamer: output in {}\n", process.out);
       return process.out;
@@ -276,9 +276,9 @@ Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess
 // After an error that came before the training: the others would wait for this peer.
 void tell_others(const PeerArguments& arguments, const PeerProcess& process, const Error& why) {
   const Environment environment = own_environment();
-  LaunchInfo place = process.place;
+  LaunchInfo place = process.launch;
   if (place.rendezvous.empty()) {
-    auto topology = place_in(process.run.topology, arguments.rank);
+    auto topology = launch_flags_from_topology(process.run.topology, arguments.rank);
     if (!topology) return;
     if (process.run.name.empty()) topology->peers.reset();  // the run file was not read
     const LaunchFlags flags{topology->rank, arguments.overrides.peers, arguments.rendezvous};
@@ -298,7 +298,7 @@ void tell_others(const PeerArguments& arguments, const PeerProcess& process, con
 
 }  // namespace
 
-std::string how_to_go_on(std::string_view command, const std::string& out, int code) {
+std::string resume_hint(std::string_view command, const std::string& out, int code) {
   constexpr Errc kFromOutside[] = {Errc::peer_gone, Errc::timed_out, Errc::io, Errc::interrupted};
   if (std::ranges::none_of(kFromOutside, [&](Errc each) { return exit_code(each) == code; })) return "";
   Log silent = Log::silent();
@@ -320,7 +320,7 @@ std::vector<Argument> with_overrides(Overrides& overrides, std::vector<Argument>
                     "KEY=VALUE"});
   others.push_back({"--peers", &overrides.peers, "How many peers take part, instead of topology.peers", "N"});
   others.push_back(
-      {"--transport", &overrides.transport, "Same as --set transport.kind=KIND", "loopback|ucx|libfabric"});
+      {"--transport", &overrides.transport, "Same as --set transport.backend=KIND", "loopback|ucx|libfabric"});
   return others;
 }
 
@@ -350,7 +350,7 @@ int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
   if (done) return 0;
   if (!trains) tell_others(arguments, process, done.error());
   // `gossamer run` gives its peers this variable, names them in the output, and says how the run goes on.
-  if (process.place.source.empty() || own_environment().contains("GOSSAMER_RANK"))
+  if (process.launch.source.empty() || own_environment().contains("GOSSAMER_RANK"))
     return reject("gossamer", done.error());
   // All were asked to stop, or have lost the same peer, so rank 0 says it for all in the output that a
   // launcher has gathered.
@@ -358,11 +358,11 @@ int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
   const bool lost = (code == Errc::peer_gone || code == Errc::aborted) &&
                     process.run.membership.mode == MembershipMode::fixed &&
                     !done.error().message.starts_with("peer 0 ");
-  const bool known = trains && (lost || code == Errc::interrupted) && process.place.source != "flags" &&
-                     process.place.rank != 0;
+  const bool known = trains && (lost || code == Errc::interrupted) && process.launch.source != "flags" &&
+                     process.launch.rank != 0;
   if (known) return exit_code(code);
-  const int status = reject(fmt::format("[peer {}] gossamer", process.place.rank), done.error());
-  if (process.place.rank == 0) fmt::print(stderr, "{}", how_to_go_on("peer", process.out, status));
+  const int status = reject(fmt::format("[peer {}] gossamer", process.launch.rank), done.error());
+  if (process.launch.rank == 0) fmt::print(stderr, "{}", resume_hint("peer", process.out, status));
   return status;
 }
 

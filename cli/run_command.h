@@ -52,7 +52,7 @@ struct PeerArguments {
 
 // What a peer is started with.
 struct PeerProcess {
-  LaunchInfo place;      // among all processes
+  LaunchInfo launch;      // among all processes
   RunConfig run;      // run.topology.peers * run.node_processes == place.peers
   std::string out;  // an existing folder; empty: rank 0 chooses it
   std::function<Result<>(const DirectoryLock&)> prepare_out;  // see TrainingSetup
@@ -72,7 +72,7 @@ using PeerMain = std::function<Result<>(const PeerProcess&)>;
 Result<> run_peer(const PeerProcess& process);
 
 // The GPUs that this process sees, for trainer.device: cuda.  At least one, or an error with the remedy.
-Result<std::vector<CudaDevice>> gpus_to_train_on();
+Result<std::vector<CudaDevice>> training_gpus();
 
 // Both print errors to standard error and return the exit code of the command.
 //
@@ -87,7 +87,7 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
 
 // For people: how a run goes on that has ended with this code, as "`gossamer run out/x --resume` goes on
 // after step 300".  Empty if it has no checkpoint, or if the same would happen again.
-std::string how_to_go_on(std::string_view command, const std::string& out, int code);
+std::string resume_hint(std::string_view command, const std::string& out, int code);
 
 // The cores that this process may use; 0 if the kernel does not say.
 std::size_t usable_cores();

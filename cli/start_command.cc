@@ -55,10 +55,10 @@ Result<RunConfig> load_for_launcher(const RunArguments& arguments, const Environ
                       .environment = Environment()};
   const auto counts = [](std::string_view key) {
     return key.starts_with("membership.") || key == "topology.peers" || key == "topology.file" ||
-           key == "transport.kind" || key == "control.interface" || key == "deadlines.stop";
+           key == "transport.backend" || key == "control.interface" || key == "timeouts.stop";
   };
   for (const std::string& key : run_config_keys())
-    if (const auto found = environment.find(variable_of(key)); counts(key) && found != environment.end())
+    if (const auto found = environment.find(env_var_name(key)); counts(key) && found != environment.end())
       overrides.environment->insert(*found);
   for (const auto& set : arguments.overrides.sets)
     if (counts(set.first)) overrides.sets.push_back(set);
@@ -73,16 +73,16 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
   for (auto& [key, value] : overrides.sets) key = full_key(key, value);
   for (const auto& [key, value] : overrides.sets) {
     GOSSAMER_TRY(check_key(key));
-    environment[variable_of(key)] = value;
+    environment[env_var_name(key)] = value;
   }
-  if (!overrides.transport.empty()) environment[variable_of("transport.kind")] = overrides.transport;
+  if (!overrides.transport.empty()) environment[env_var_name("transport.backend")] = overrides.transport;
   GOSSAMER_TRY_ASSIGN(const RunConfig run, load_for_launcher(arguments, environment));
-  if (run.transport.kind == "loopback")
+  if (run.transport.backend == "loopback")
     return fail(Errc::invalid_argument,
                 "the loopback transport joins the threads of one process, but each peer of a command is a "
                 "process; use --transport ucx (or libfabric)");
-  if (arguments.file.empty() && !overrides.peers && !environment.contains(variable_of("topology.peers")) &&
-      !environment.contains(variable_of("topology.file")))
+  if (arguments.file.empty() && !overrides.peers && !environment.contains(env_var_name("topology.peers")) &&
+      !environment.contains(env_var_name("topology.file")))
     return fail(Errc::invalid_argument,
                 "how many peers there are is not known; use --peers, or name a run file before --");
   const std::size_t peers = run.topology.peers;

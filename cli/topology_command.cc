@@ -142,7 +142,7 @@ Result<> fits(const Algorithm& algorithm, const TopologySpec& topology) {
   run.algorithm = algorithm.name;
   apply_preset(algorithm, run);
   run.topology = topology;
-  return check_parts(run);
+  return check_compatibility(run);
 }
 
 Result<> check(const Check& c) {

@@ -99,7 +99,7 @@ class OuterOptimizer final : public Mixer {
   }
 
  private:
-  double share() const { return options_.rate / options_.pull; }  // of the displacement that is sent
+  double share() const { return options_.lr / options_.pull; }  // of the displacement that is sent
 
   std::unique_ptr<Mixer> inner_;
   const OuterOptions options_;

@@ -23,13 +23,13 @@ class Mixer;
 struct MixerSetup;
 
 struct OuterOptions {
-  double rate = 1;
+  double lr = 1;
   double momentum = 0;
   bool nesterov = false;
   double pull = 1;  // how far a peer moves towards the mixed model
 
   // Otherwise phi is what the mixer returns.
-  bool active() const { return rate != 1 || momentum != 0 || pull != 1; }
+  bool active() const { return lr != 1 || momentum != 0 || pull != 1; }
 };
 
 // `vector_rests`: the trainer leaves its vector alone between publish() and apply().  Then phi replaces it,

@@ -175,7 +175,7 @@ Result<> check_requirements(const Algorithm& algorithm, const MixerSetup& setup)
         "{} closes one round before it opens the next, so synchronization: stale with {} rounds behind makes no "
         "sense; use synchronization: {}, or "
         "algorithm: d-psgd or sgp",
-        algorithm.name, setup.max_open_rounds - 1, algorithm.asynchronous ? "async" : "bulk");
+        algorithm.name, setup.max_open_rounds - 1, algorithm.asynchronous ? "async" : "sync");
   if (setup.elastic && !algorithm.elastic)
     return reject(
         "{} needs every peer that it began with, so membership.mode: elastic makes no sense; use "

@@ -165,7 +165,7 @@ Result<std::unique_ptr<GossamerPeer>> GossamerPeer::join(const Request& request)
   const Environment environment = own_environment();
   const std::string chosen(value_of(environment, "GOSSAMER_RUN")), script = request.value("script", "run");
   const std::string file = chosen.empty() ? request.value("file", "") : chosen;
-  Overrides overrides{.own_loop = true};
+  Overrides overrides{.external_loop = true};
   if (chosen.empty())
     for (const auto& [key, value] : request.at("arguments").items()) {
       const std::string first = value.is_string() ? first_key(key, value.get<std::string>()) : "";
@@ -176,7 +176,7 @@ Result<std::unique_ptr<GossamerPeer>> GossamerPeer::join(const Request& request)
   };
   // How many peers there are, the launcher knows; a topology file may say where they meet.
   GOSSAMER_TRY_ASSIGN(peer->run, read());
-  GOSSAMER_TRY_ASSIGN(LaunchFlags otherwise, place_in(peer->run.topology, ""));
+  GOSSAMER_TRY_ASSIGN(LaunchFlags otherwise, launch_flags_from_topology(peer->run.topology, ""));
   otherwise.peers.reset();
   otherwise.alone = true;
   LaunchFlags told;

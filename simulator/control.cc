@@ -278,7 +278,7 @@ Result<Roster> SimControl::join(std::string transport_address, const std::functi
     if (interrupted()) return fail(Errc::interrupted, "stopped while it waited for the other peers");
     wait_(kAgain);
   }
-  return fail(Errc::timed_out, "not all peers came in time (deadlines.join)");
+  return fail(Errc::timed_out, "not all peers came in time (timeouts.join)");
 }
 
 Result<> SimControl::send(PeerId to, std::string_view topic, std::string&& bytes) {

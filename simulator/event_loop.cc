@@ -74,7 +74,7 @@ Result<> Simulation::step(Peer& peer) {
   const std::size_t links = peer.links_most = std::max(peer.links_most, network_->links(peer.id));
   const std::size_t parts = checkers_.size();
   const std::size_t payloads =
-      2 * window_for(run_, parts) * links + max_open_rounds(run_) * links * exchanges_abreast(run_, parts) + 8;
+      2 * window_for(run_, parts) * links + max_open_rounds(run_) * links * max_concurrent_exchanges(run_, parts) + 8;
   checkers_.front()->memory(peer.id, network_->memory(peer.id),
                             (peer.payload_size + 63) / 64 * 64 * payloads);
   return {};
@@ -82,8 +82,8 @@ Result<> Simulation::step(Peer& peer) {
 
 Duration Simulation::draw_step(Peer& peer) {
   const TrainerOptions& training = run_.trainer;
-  const double slow = training.slow.peer == peer.id ? training.slow.factor : 1;
-  const Duration drawn = std::max(setup_.network.compute.draw(peer.compute), training.pace);
+  const double slow = training.straggler.peer == peer.id ? training.straggler.factor : 1;
+  const Duration drawn = std::max(setup_.network.compute.draw(peer.compute), training.min_step_time);
   const double needed = static_cast<double>(drawn.count()) * peer.factor * slow;
   return Duration(std::max<std::int64_t>(1, static_cast<std::int64_t>(needed)));
 }
@@ -151,7 +151,7 @@ void Simulation::crash(PeerId id, std::optional<Duration> noticed_after,
   stop(peer);
   network_->crash(id, noticed_after);
   if (!board_->begun() || board_->alive(id))
-    board_->died(id, noticed_after.value_or(run_.timeouts.silence),
+    board_->died(id, noticed_after.value_or(run_.timeouts.heartbeat),
                  noticed_after ? Death::How::connection_reset : Death::How::silence);
 }
 
@@ -161,8 +161,8 @@ void Simulation::pause(PeerId id, const PauseOptions& pause) {
   Peer& peer = *peers_[id];
   if (peer.state == Peer::State::ended) return;
   peer.frozen_until = std::max(peer.frozen_until, queue_.now() + pause.length);
-  if (pause.length <= run_.timeouts.silence) return;
-  queue_.at(queue_.now() + run_.timeouts.silence, [this, &peer, restart_after = pause.restart_after] {
+  if (pause.length <= run_.timeouts.heartbeat) return;
+  queue_.at(queue_.now() + run_.timeouts.heartbeat, [this, &peer, restart_after = pause.restart_after] {
     if (peer.state == Peer::State::ended || !board_->begun() || !board_->alive(peer.id)) return;
     late_change_ |= peer.finished || trained_without(peer);
     board_->died(peer.id, {}, Death::How::silence);

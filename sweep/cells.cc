@@ -61,7 +61,7 @@ void set_seeds(const SeedPlan& plan, std::uint64_t seed, RunConfig& run) {
 Result<RunConfig> load(const SweepFile& file, std::vector<OverrideLayer> layers) {
   return load_run_config(
       file.base,
-      {.own_loop = !file.command.empty(), .layers = std::move(layers), .layers_directory = file.directory});
+      {.external_loop = !file.command.empty(), .layers = std::move(layers), .layers_directory = file.directory});
 }
 
 // Whether `won` has all settings of `lost`, or the whole parts of the run file that they belong to.
@@ -140,7 +140,7 @@ Result<RunConfig> make_run(const SweepFile& file, const std::vector<std::size_t>
   run.report.watch = "off";
   run.checkpoint.every = {};
   run.checkpoint.every_steps = 0;
-  GOSSAMER_TRY(check_parts(run));
+  GOSSAMER_TRY(check_compatibility(run));
   return run;
 }
 

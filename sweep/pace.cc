@@ -24,7 +24,7 @@ bool learns_the_same_everywhere(const Trial& trial) {
 bool trains_for_a_time(const SweepFile& file, const RunConfig& run) {
   return file.budget.seconds > 0 && run.synchronization.mode == Synchronization::async &&
          run.membership.mode == MembershipMode::fixed && run.trainer.adapt_every == 0 &&
-         run.node_processes == 1;
+         run.local_world_size == 1;
 }
 
 // Whether the seed decides how long steps take.

@@ -14,5 +14,5 @@ trainer:
   batch_size: 32
   schedule: {kind: cosine}
   epochs: 100
-transport: {kind: ucx}
+transport: {backend: ucx}
 seed: 1

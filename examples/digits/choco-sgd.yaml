@@ -2,7 +2,7 @@
 # with another neighbour.
 algorithm: choco-sgd
 topology: {family: one-peer-hypercube, peers: 8}
-synchronization: {mode: bulk, local_steps: 1}
+synchronization: {mode: sync, local_steps: 1}
 compression: {codec: qsgd, bits: 4, scope: tensor}
 mixing: {step_size: 0.4}
 overlap: none
@@ -19,5 +19,5 @@ trainer:
   batch_size: 32
   schedule: {kind: cosine}
   epochs: 100
-transport: {kind: ucx}
+transport: {backend: ucx}
 seed: 1

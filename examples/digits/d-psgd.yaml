@@ -2,7 +2,7 @@
 # two neighbours on a ring.
 algorithm: d-psgd
 topology: {family: ring, peers: 8}
-synchronization: {mode: bulk, local_steps: 1}
+synchronization: {mode: sync, local_steps: 1}
 compression: {codec: none}
 trainer:
   task: mlp
@@ -17,5 +17,5 @@ trainer:
   batch_size: 32
   schedule: {kind: cosine}
   epochs: 100
-transport: {kind: ucx}
+transport: {backend: ucx}
 seed: 1

@@ -2,4 +2,4 @@
 base: task.yaml
 algorithm: d-psgd
 synchronization: {local_steps: 20, average_every: 1}
-outer: {rate: 0.7, momentum: 0.9, nesterov: true}
+outer: {lr: 0.7, momentum: 0.9, nesterov: true}

@@ -3,4 +3,4 @@ base: task.yaml
 algorithm: d-psgd
 topology: {family: random-matching}
 synchronization: {local_steps: 20}
-outer: {rate: 0.7, momentum: 0.5, pull: 0.7}
+outer: {lr: 0.7, momentum: 0.5, pull: 0.7}

@@ -151,7 +151,7 @@ Result<> Checkpoints::save(const Due& due, double epoch, std::span<const float> 
                  .epoch = epoch,
                  .algorithm = run_.algorithm,
                  .peers = static_cast<std::uint32_t>(session_->peers()),
-                 .processes = static_cast<std::uint32_t>(run_.node_processes),
+                 .processes = static_cast<std::uint32_t>(run_.local_world_size),
                  .settings = settings_,
                  .data = data_};
     if (!elastic_) {

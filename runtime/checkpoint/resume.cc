@@ -80,7 +80,7 @@ class Search {
     return saved ? std::optional(std::move(*saved)) : std::nullopt;
   }
   bool same_peers(const CheckpointSet& set) const {
-    return set.peers == session_.peers() && set.processes == run_.node_processes && same_settings(set);
+    return set.peers == session_.peers() && set.processes == run_.local_world_size && same_settings(set);
   }
   bool same_settings(const CheckpointSet& set) const {
     return set.settings.empty() || set.settings == settings_;

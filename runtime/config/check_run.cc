@@ -24,7 +24,7 @@ Result<> check_synchronization(const ExchangeOptions& run, const MixerTraits& tr
                     "its peers exchange whenever they like, and there are no rounds to wait for",
                     "use synchronization: {mode: async}");
     return reject("synchronization.mode: async", "its rounds need this round's neighbours",
-                  "use algorithm: ad-psgd, or parameter-server-async on a star, or synchronization: {mode: bulk}");
+                  "use algorithm: ad-psgd, or parameter-server-async on a star, or synchronization: {mode: sync}");
   }
   if (run.synchronization.mode == Synchronization::stale && gradients)
     return reject("synchronization.mode: stale", "the optimizer needs the average gradient of this very step",
@@ -89,7 +89,7 @@ Result<> check_around(const ExchangeOptions& run, const MixerTraits& traits) {
     return reject("outer.nesterov", "there is no momentum", "use outer.momentum, too");
   if (run.ratio_warmup > 0 && synchronization.mode != Synchronization::sync)
     return reject("compression.warmup", "both ends of an edge must be in the same round",
-                  "use synchronization: {mode: bulk}");
+                  "use synchronization: {mode: sync}");
   for (const std::string_view key : {"outer", "synchronization.average_every"}) {
     if (key == "outer" ? !run.outer.active() : synchronization.average_every == 0) continue;
     if (gradients)
@@ -97,7 +97,7 @@ Result<> check_around(const ExchangeOptions& run, const MixerTraits& traits) {
                     "use algorithm: d-psgd with synchronization.local_steps");
     if (synchronization.mode != Synchronization::sync)
       return reject(key, "it belongs to rounds that end before the next one begins",
-                    "use synchronization: {mode: bulk} and an algorithm with rounds, such as d-psgd");
+                    "use synchronization: {mode: sync} and an algorithm with rounds, such as d-psgd");
   }
   if (run.outer.active() && algorithm && algorithm->own_momentum && synchronization.average_every == 0)
     return reject("outer", "it says itself how displacements become steps", "use algorithm: d-psgd");
@@ -143,8 +143,8 @@ Result<> check_adaptation(const RunConfig& run) {
     return reject("every step ends with an exchange from the beginning; use synchronization.local_steps, too");
   if (run.membership.mode == MembershipMode::elastic)
     return reject("newcomers count rounds by local steps that stay; use membership.mode: fixed");
-  if (run.node_processes > 1)
-    return reject("the processes of a node do not share their losses; use node: {processes: 1}");
+  if (run.local_world_size > 1)
+    return reject("the processes of a node do not share their losses; use node: {local_world_size: 1}");
   return {};
 }
 
@@ -161,8 +161,8 @@ Result<> check_time(const RunConfig& run) {
     return reject("with trainer.adapt_every all peers take equally many steps; use trainer.steps");
   if (run.membership.mode == MembershipMode::elastic)
     return reject("newcomers do not know when the run began; use membership.mode: fixed");
-  if (run.node_processes > 1)
-    return reject("the processes of a node end after the same step; use node: {processes: 1}");
+  if (run.local_world_size > 1)
+    return reject("the processes of a node end after the same step; use node: {local_world_size: 1}");
   return {};
 }
 
@@ -173,8 +173,8 @@ Result<> check_catching_up(const RunConfig& run) {
   if (!run.trainer.catch_up) return {};
   if (run.synchronization.backup_workers == 0)
     return reject("no peer goes on without one that lags; use synchronization.backup_workers, too");
-  if (run.node_processes > 1)
-    return reject("the processes of a node compute each gradient together; use node: {processes: 1}");
+  if (run.local_world_size > 1)
+    return reject("the processes of a node compute each gradient together; use node: {local_world_size: 1}");
   return {};
 }
 
@@ -218,21 +218,21 @@ Result<> check_connected(const Topology& topology) {
 }  // namespace
 
 Result<> check_run(const RunConfig& run) {
-  if (const auto fits = check_parts(run); !fits) return fail(run.name, fits.error());
+  if (const auto fits = check_compatibility(run); !fits) return fail(run.name, fits.error());
   return {};
 }
 
-Result<> check_parts(const RunConfig& run) {
+Result<> check_compatibility(const RunConfig& run) {
   GOSSAMER_TRY(check_optimizer(run));
   GOSSAMER_TRY(check_adaptation(run));
   GOSSAMER_TRY(check_time(run));
   GOSSAMER_TRY(check_catching_up(run));
-  if (run.node_processes > 1) {
+  if (run.local_world_size > 1) {
     GOSSAMER_TRY(check_slices(run));
-    if (run.transport.kind == "loopback")
+    if (run.transport.backend == "loopback")
       return fail(Errc::invalid_argument,
-                  "transport.kind: loopback with node.processes: it joins threads, and these are processes; "
-                  "use transport: {kind: ucx}");
+                  "transport.backend: loopback with node.local_world_size: it joins threads, and these are processes; "
+                  "use transport: {backend: ucx}");
   }
   return check_exchange(run);
 }

@@ -10,7 +10,7 @@ namespace gossamer {
 // Touches no data file.  Errors: invalid_argument, unsupported; they begin with the run's name.
 Result<> check_run(const RunConfig& run);
 // The same without that name: the sentence alone.
-Result<> check_parts(const RunConfig& run);
+Result<> check_compatibility(const RunConfig& run);
 // What a session needs of it.
 Result<> check_exchange(const ExchangeOptions& options);
 

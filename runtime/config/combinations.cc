@@ -13,12 +13,12 @@ std::vector<Choice> choices() {
   constexpr std::string_view kUneven =
       "[[0, 1], [1, 2], [2, 3], [3, 4], [4, 5], [5, 6], [6, 7], [7, 0], [0, 4]]";
   std::vector<Choice> all = {
-      {"synchronization", "bulk", {{"synchronization.mode", "bulk"}}},
+      {"synchronization", "sync", {{"synchronization.mode", "sync"}}},
       {"synchronization", "stale", {{"synchronization.mode", "stale"}, {"synchronization.stale", "2"}}},
       {"synchronization", "async", {{"synchronization.mode", "async"}}},
       {"backup workers", "one", {{"synchronization.backup_workers", "1"}}},
       {"local steps", "several", {{"synchronization.local_steps", "4"}}},
-      {"outer optimizer", "momentum", {{"outer.rate", "0.7"}, {"outer.momentum", "0.5"}}},
+      {"outer optimizer", "momentum", {{"outer.lr", "0.7"}, {"outer.momentum", "0.5"}}},
       {"exact average", "every 4 rounds", {{"synchronization.average_every", "4"}}},
       {"overlap", "none", {{"overlap", "none"}}},
       {"overlap", "delayed", {{"overlap", "delayed"}}},
@@ -61,7 +61,7 @@ Result<RunConfig> run_of(const Algorithm& algorithm, std::span<const Choice> ove
 
 Result<> combine(const Algorithm& algorithm, std::span<const Choice> over) {
   GOSSAMER_TRY_ASSIGN(const RunConfig run, run_of(algorithm, over));
-  return check_parts(run);
+  return check_compatibility(run);
 }
 
 }  // namespace gossamer

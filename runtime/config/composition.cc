@@ -59,13 +59,13 @@ std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Lay
   return cut(layout, static_cast<std::size_t>(options.bucket_mib * (1 << 20) / sizeof(float)), kPartsMax);
 }
 
-std::size_t exchanges_abreast(const ExchangeOptions& options, std::size_t parts) {
+std::size_t max_concurrent_exchanges(const ExchangeOptions& options, std::size_t parts) {
   constexpr std::size_t kMerged = 16;  // each takes memory of the transport
   return options.overlap == Overlap::layerwise && options.bucket_mib == 0 ? kMerged : parts;
 }
 
 std::uint32_t window_for(const ExchangeOptions& options, std::size_t parts) {
-  const std::size_t payloads = (2 + max_lag(options)) * exchanges_abreast(options, parts);
+  const std::size_t payloads = (2 + max_lag(options)) * max_concurrent_exchanges(options, parts);
   return static_cast<std::uint32_t>(std::clamp<std::size_t>(payloads, 2, 64));
 }
 

@@ -22,7 +22,7 @@ std::size_t max_lag(const ExchangeOptions& options);
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout);
 
 // How many exchanges are under way at once, at most, if the vector has so many parts.
-std::size_t exchanges_abreast(const ExchangeOptions& options, std::size_t parts);
+std::size_t max_concurrent_exchanges(const ExchangeOptions& options, std::size_t parts);
 
 // Slots of a channel that carries so many parts.  Each part needs one for the payload that is awaited and one
 // for the next, or parts would wait for each other's slots in a circle; with backup workers one more for each

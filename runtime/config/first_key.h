@@ -6,14 +6,14 @@
 
 namespace gossamer {
 
-inline constexpr std::string_view kSectionsOfOneWord[] = {"topology", "compression", "transport", "synchronization",
+inline constexpr std::string_view kShorthandSections[] = {"topology", "compression", "transport", "synchronization",
                                                           "membership"};
 
 // The key of `section` that the word `value` is for; empty if the section has none.
 inline std::string first_key(std::string_view section, std::string_view value) {
   if (section == "topology") return value.ends_with(".yaml") || value.ends_with(".yml") ? "file" : "family";
   if (section == "compression") return "codec";
-  if (section == "transport") return "kind";
+  if (section == "transport") return "backend";
   if (section == "synchronization" || section == "membership") return "mode";
   return {};
 }

@@ -155,7 +155,7 @@ Result<> check_rendezvous(const std::string& address) {
   return {};
 }
 
-Result<LaunchFlags> place_in(const TopologySpec& topology, const std::string& rank) {
+Result<LaunchFlags> launch_flags_from_topology(const TopologySpec& topology, const std::string& rank) {
   LaunchFlags place{.peers = topology.peers};
   if (!topology.members.empty() && topology.members.front().port != 0)
     place.rendezvous = fmt::format("{}:{}", topology.members.front().host, topology.members.front().port);

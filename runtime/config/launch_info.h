@@ -43,7 +43,7 @@ struct LaunchFlags {
 };
 
 // What a topology says of the peer that `rank` names, by number or by name; empty: of any peer.
-Result<LaunchFlags> place_in(const TopologySpec& topology, const std::string& rank);
+Result<LaunchFlags> launch_flags_from_topology(const TopologySpec& topology, const std::string& rank);
 
 // Flags come before GOSSAMER_RANK, GOSSAMER_PEERS and GOSSAMER_RENDEZVOUS, and these before a launcher's
 // variables, for each of the three values.  Errors: invalid_argument for a missing or contradictory value.

@@ -111,7 +111,7 @@ void add_exchange(RunConfig& run, Options& to) {
   std::vector<std::pair<std::string_view, CodecId>> values;
   for (const CodecId each : kValues) values.emplace_back(name(each), each);
   to.add("synchronization.mode", word(synchronization.mode),
-         "`bulk` waits for the neighbours of the round (never for all peers) and is reproducible to the bit; "
+         "`sync` waits for the neighbours of the round (never for all peers) and is reproducible to the bit; "
          "`stale` lets them lag; `async` waits for no peer, except for its own exchange when that is late by "
          "far (`max_skips`)");
   to.add(
@@ -213,14 +213,14 @@ void add_exchange(RunConfig& run, Options& to) {
   to.add("mixing.power_iterations", count(mixing.power_iterations, {.least = 1, .most = 64}),
          "power-gossip: exchanges per round, each with the newest bases");
 
-  to.add("outer.rate", number(run.outer.rate, {.least = 0, .most = 10, .above_least = true}),
+  to.add("outer.lr", number(run.outer.lr, {.least = 0, .most = 10, .above_least = true}),
          "how much of the way that the model has moved between two rounds counts: the learning rate of the "
          "outer optimizer. DiLoCo and NoLoCo use 0.7, SlowMo 1");
   to.add("outer.momentum", number(run.outer.momentum, kDecay),
          "from round to round. DiLoCo uses 0.9, NoLoCo and SlowMo 0.5");
   to.add("outer.nesterov", flag(run.outer.nesterov), "needs momentum; DiLoCo and GASLoC use it");
   to.add("outer.pull", number(run.outer.pull, kShare),
-         "how far a peer moves towards what its neighbours have sent; NoLoCo uses that of `outer.rate`");
+         "how far a peer moves towards what its neighbours have sent; NoLoCo uses that of `outer.lr`");
 }
 
 void add_trainer(TrainerOptions& trainer, Options& to) {
@@ -283,7 +283,7 @@ void add_trainer(TrainerOptions& trainer, Options& to) {
          "where models lie and gradients are computed; `cuda`: each peer takes a GPU of its machine "
          "([tasks and data](tasks-and-data.md#on-a-gpu))",
          kWithData);
-  to.add("trainer.pace", duration(trainer.pace, {.least = 0, .most = 3600}),
+  to.add("trainer.min_step_time", duration(trainer.min_step_time, {.least = 0, .most = 3600}),
          "a step takes at least so long (the peer sleeps for the rest): for experiments that need steps as "
          "long as those of a larger model",
          kLoop);
@@ -364,16 +364,16 @@ void add_trainer(TrainerOptions& trainer, Options& to) {
   to.add("trainer.schedule.final_fraction", number(schedule.final_fraction, kFraction),
          "where it ends, as a fraction of the peak", {"trainer.schedule.kind", "cosine"});
 
-  to.add("trainer.slow.peer",
-         of_slow_peer(count(trainer.slow.peer, {.least = 0, .most = 0xffffffff}), trainer.slow),
-         "one peer whose steps take longer: a straggler, made to order", kLoop, "required in `slow`");
-  to.add("trainer.slow.factor",
-         of_slow_peer(number(trainer.slow.factor, {.least = 1, .most = 1e6}), trainer.slow),
-         "how many times as long as they would", kLoop, "required in `slow`");
+  to.add("trainer.straggler.peer",
+         of_slow_peer(count(trainer.straggler.peer, {.least = 0, .most = 0xffffffff}), trainer.straggler),
+         "one peer whose steps take longer: a straggler, made to order", kLoop, "required in `straggler`");
+  to.add("trainer.straggler.factor",
+         of_slow_peer(number(trainer.straggler.factor, {.least = 1, .most = 1e6}), trainer.straggler),
+         "how many times as long as they would", kLoop, "required in `straggler`");
 }
 
 void add_process(RunConfig& run, Options& to) {
-  to.add("node.processes", count(run.node_processes, {.least = 1, .most = 64}),
+  to.add("node.local_world_size", count(run.local_world_size, {.least = 1, .most = 64}),
          "how many processes of a host are one peer: inside they average, and between nodes each exchanges a "
          "slice ([nodes as peers](gpu.md#nodes-as-peers)). `topology.peers` then counts nodes",
          {"trainer.task", "quadratic, linear, logistic, mlp", true});
@@ -382,24 +382,24 @@ void add_process(RunConfig& run, Options& to) {
   MembershipOptions& membership = run.membership;
   constexpr Option::With kElastic{"membership.mode", "elastic"};
   to.add(
-      "transport.kind", word(transport.kind, {"ucx", "libfabric", "loopback"}),
+      "transport.backend", word(transport.backend, {"ucx", "libfabric", "loopback"}),
       "what carries the models ([transports](transports.md)); `loopback` joins threads of one process: for "
       "tests, and for machines without both");
   to.add("transport.interface", text(transport.interface, "interface, subnet or address"),
          "which network the data takes: `eth0`, `10.1.0.0/16`; also devices by the library's own names, "
          "`mlx5_0:1`",
          {}, "the fastest ([several networks](clusters.md#several-networks))");
-  to.add("transport.tls", text(transport.tls), "UCX_TLS for this run, such as `tcp,self`",
-         {"transport.kind", "ucx"}, "UCX's choice");
+  to.add("transport.ucx_tls", text(transport.ucx_tls), "UCX_TLS for this run, such as `tcp,self`",
+         {"transport.backend", "ucx"}, "UCX's choice");
   to.add(
       "transport.provider", text(transport.provider),
       "which of its providers, such as `tcp`, `verbs;ofi_rxm`, `efa`, `cxi` (`gossamer doctor` lists them)",
-      {"transport.kind", "libfabric"}, "libfabric's choice");
+      {"transport.backend", "libfabric"}, "libfabric's choice");
   to.add("transport.gpu_memory", word(transport.gpu_memory, {"auto", "direct", "staged"}),
          "payloads of models on a GPU: `direct`: the network card or the library reads them there; `staged`: "
          "they "
          "go through host memory; `auto`: direct if this machine can ([gpu](gpu.md))");
-  to.add("transport.lend", flag(transport.lend),
+  to.add("transport.zero_copy", flag(transport.zero_copy),
          "on one machine large payloads stay in their sender's memory and are read there "
          "([lending](transports.md)); without it they are copied into mailboxes");
   to.add("transport.spin", duration(transport.spin, {.least = 0, .most = 60}),
@@ -414,16 +414,16 @@ void add_process(RunConfig& run, Options& to) {
   to.add("control.interface", text(run.control_interface, "interface, subnet or address"),
          "which network the [control plane](control-plane.md) takes", {}, "that of the rendezvous");
 
-  to.add("deadlines.join", duration(timeouts.join, kDeadline),
+  to.add("timeouts.join", duration(timeouts.join, kDeadline),
          "until every peer must have joined; a queue may start them one by one");
-  to.add("deadlines.heartbeat", duration(timeouts.heartbeat, kDeadline), "between two heartbeats of a peer");
-  to.add("deadlines.silence", duration(timeouts.silence, kDeadline),
+  to.add("timeouts.heartbeat_interval", duration(timeouts.heartbeat_interval, kDeadline), "between two heartbeats of a peer");
+  to.add("timeouts.heartbeat", duration(timeouts.heartbeat, kDeadline),
          "a peer without heartbeat for so long counts as dead; at least three times the heartbeat");
   to.add(
-      "deadlines.stall", duration(timeouts.stall, kDeadline),
+      "timeouts.stall", duration(timeouts.stall, kDeadline),
       "if peers have waited for so long, the recorder says for which other; they go on waiting. If all wait "
       "for each other for 120 times as long, the run ends");
-  to.add("deadlines.stop", duration(timeouts.stop, kDeadline),
+  to.add("timeouts.stop", duration(timeouts.stop, kDeadline),
          "until a peer that was asked to stop must have saved its checkpoint and ended; `gossamer run` then "
          "kills it. Slurm (`KillWait`) and Kubernetes have limits of their own, 30 s as well");
 

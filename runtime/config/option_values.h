@@ -172,7 +172,7 @@ inline OptionValue checkpoint_interval(CheckpointOptions& options) {
           },
           [&options] {
             if (options.every_steps > 0) return fmt::format("{} steps", options.every_steps);
-            return options.wanted() ? yaml_duration(options.every) : std::string("never");
+            return options.enabled() ? yaml_duration(options.every) : std::string("never");
           }};
 }
 

@@ -27,7 +27,7 @@ std::uint64_t SynchronizationOptions::step_of(std::uint64_t exchange) const {
   return exchange + (before / mixing_steps + 1) * (local_steps - 1);
 }
 
-std::string_view name(Synchronization mode) { return word_of(mode, {"bulk", "stale", "async"}); }
+std::string_view name(Synchronization mode) { return word_of(mode, {"sync", "stale", "async"}); }
 std::string_view name(Overlap overlap) { return word_of(overlap, {"none", "delayed", "layerwise"}); }
 std::string_view name(MembershipMode mode) { return word_of(mode, {"fixed", "elastic"}); }
 std::string_view name(MixingOrder order) {

@@ -64,20 +64,20 @@ enum class Overlap : std::uint8_t {
 };
 
 struct TransportOptions {
-  std::string kind = "ucx";         // ucx | libfabric | loopback
+  std::string backend = "ucx";         // ucx | libfabric | loopback
   std::string interface;            // network interface name or subnet; empty chooses
-  std::string tls;                  // UCX_TLS for this run; empty leaves UCX's own choice
+  std::string ucx_tls;                  // UCX_TLS for this run; empty leaves UCX's own choice
   std::string provider;             // of libfabric; empty leaves libfabric's own choice
   std::string gpu_memory = "auto";  // auto | direct | staged: how payloads get off a GPU
   bool checksum = false;            // of each payload
   Duration spin{0};                 // how long a waiting peer polls before it sleeps
-  bool lend = true;  // neighbours on one machine read large payloads in place (transports/channel.h)
+  bool zero_copy = true;  // neighbours on one machine read large payloads in place (transports/channel.h)
 };
 
 struct TimeoutOptions {
   Duration join = std::chrono::seconds(60);      // until every peer must have joined
-  Duration heartbeat = std::chrono::seconds(1);  // between two heartbeats of a peer
-  Duration silence = std::chrono::seconds(10);   // a peer without heartbeat for so long counts as dead
+  Duration heartbeat_interval = std::chrono::seconds(1);  // between two heartbeats of a peer
+  Duration heartbeat = std::chrono::seconds(10);   // a peer without heartbeat for so long counts as dead
   Duration stall = std::chrono::seconds(5);      // a peer that has waited for so long is stalled
   Duration stop = std::chrono::seconds(30);      // until a peer that was asked to stop must have ended
 };

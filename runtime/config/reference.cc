@@ -17,7 +17,7 @@ std::string_view about(std::string_view section) {
     return "[Topologies](topologies.md) describes families, their options, weights, schedules and files.\n\n";
   if (section == "trainer")
     return "[Tasks and data](tasks-and-data.md) describes tasks, formats and partitions.\n\n";
-  return section == "deadlines" ? "Nothing waits without one.\n\n" : "";
+  return section == "timeouts" ? "Nothing waits without one.\n\n" : "";
 }
 
 // "top-k, random-k: " where the option belongs to these codecs only.
@@ -48,7 +48,7 @@ std::string options_as_markdown() {
         preset.why);
   text +=
       "\nEach has 4 peers. `ad-psgd`, `gosgd` and `parameter-server-async` are `synchronization: async`, the "
-      "others `bulk`.\n\n## Keys\n\n### The run\n";
+      "others `sync`.\n\n## Keys\n\n### The run\n";
   const std::string head = "\n| key | value | default | meaning and reason |\n|---|---|---|---|\n";
   text += head;
   std::string section;

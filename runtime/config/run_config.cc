@@ -107,7 +107,7 @@ void read_precision(const YamlMap& compression, const Paths& paths, const Option
 }
 
 // What no option can tell by itself.
-void check_together(const YamlMap& top, const RunConfig& run, bool own_loop) {
+void check_together(const YamlMap& top, const RunConfig& run, bool external_loop) {
   if (top.has("name") && (run.name.empty() || run.name.find('/') != std::string::npos))
     top.find("name").fail("is part of a folder's name; write a word without /");
 
@@ -120,32 +120,32 @@ void check_together(const YamlMap& top, const RunConfig& run, bool own_loop) {
   };
   if (trainer.task.kind != "own")
     check("trainer", validate(trainer.task));
-  else if (!own_loop)
+  else if (!external_loop)
     top.map("trainer").find("task").fail(
         "own stands for the training loop of a program; start it with `gossamer run FILE -- PROGRAM`");
   check("trainer.data", validate(trainer.data));
   check("trainer.partition", validate(trainer.partition));
   check("trainer.optimizer", validate(trainer.optimizer));
   check("trainer.schedule", validate(trainer.schedule));
-  if (const YamlMap map = top.map("trainer"); map.has("slow")) {
-    const YamlMap slow = map.map("slow");
+  if (const YamlMap map = top.map("trainer"); map.has("straggler")) {
+    const YamlMap slow = map.map("straggler");
     slow.require("factor");
-    if (const YamlValue peer = slow.require("peer"); trainer.slow.peer >= run.topology.peers)
-      peer.fail(fmt::format("there is no peer {} among {}; ranks begin at 0", trainer.slow.peer,
+    if (const YamlValue peer = slow.require("peer"); trainer.straggler.peer >= run.topology.peers)
+      peer.fail(fmt::format("there is no peer {} among {}; ranks begin at 0", trainer.straggler.peer,
                             run.topology.peers));
   }
 
   const TimeoutOptions& timeouts = run.timeouts;
-  const YamlMap map = top.map("deadlines");
-  if (timeouts.silence < 3 * timeouts.heartbeat)
-    map.find(map.has("silence") ? "silence" : "heartbeat")
+  const YamlMap map = top.map("timeouts");
+  if (timeouts.heartbeat < 3 * timeouts.heartbeat_interval)
+    map.find(map.has("heartbeat") ? "heartbeat" : "heartbeat_interval")
         .fail(fmt::format("peers with a heartbeat every {} would count as dead after {}; make silence at "
                           "least three times the heartbeat",
-                          yaml_duration(timeouts.heartbeat), yaml_duration(timeouts.silence)));
+                          yaml_duration(timeouts.heartbeat_interval), yaml_duration(timeouts.heartbeat)));
 }
 
 // Errors are left in the document.
-RunConfig read(YamlDocument& document, const Paths& paths, bool own_loop) {
+RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop) {
   RunConfig run;
   const std::vector<Option> options = options_of(run);
   const auto option = [&](std::string_view key) -> const Option& {
@@ -169,7 +169,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, bool own_loop) {
   read_options(top, paths, options);
   if (run.compression.codec == CodecId::qsgd)
     read_precision(top.map("compression"), paths, option("compression.bits"));
-  check_together(top, run, own_loop);
+  check_together(top, run, external_loop);
   return run;
 }
 
@@ -253,17 +253,17 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
     GOSSAMER_TRY(document.set(key, value, fmt::format("{}={}", key, value), kFromProgram));
   }
   const Environment environment = overrides.environment ? *overrides.environment : own_environment();
-  std::vector<std::string> in_environment(std::begin(kSectionsOfOneWord), std::end(kSectionsOfOneWord));
+  std::vector<std::string> in_environment(std::begin(kShorthandSections), std::end(kShorthandSections));
   in_environment.insert(in_environment.end(), keys.begin(), keys.end());
   for (const std::string& key : in_environment)
-    if (const auto found = environment.find(variable_of(key)); found != environment.end())
+    if (const auto found = environment.find(env_var_name(key)); found != environment.end())
       GOSSAMER_TRY(put(document, key, found->second,
                        fmt::format("environment variable {}={}", found->first, found->second),
                        kFromEnvironment));
   for (const auto& [key, value] : overrides.sets)
     GOSSAMER_TRY(put(document, key, value, fmt::format("--set {}={}", key, value), kFromFlags));
   if (!overrides.transport.empty())
-    GOSSAMER_TRY(document.set("transport.kind", overrides.transport,
+    GOSSAMER_TRY(document.set("transport.backend", overrides.transport,
                               fmt::format("--transport {}", overrides.transport), kFromFlags));
   if (overrides.peers)
     GOSSAMER_TRY(document.set("topology.peers", std::to_string(*overrides.peers),
@@ -272,10 +272,10 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
     for (const auto& [key, value] : overrides.layers[i].sets)
       GOSSAMER_TRY(document.set(key, value, overrides.layers[i].origin,
                                 kFromFlags + 1 + static_cast<std::uint32_t>(i)));
-  if (overrides.own_loop) GOSSAMER_TRY(document.set("trainer.task", "own", "the program", kFromFlags));
+  if (overrides.external_loop) GOSSAMER_TRY(document.set("trainer.task", "own", "the program", kFromFlags));
   paths.data_directory = value_of(environment, "GOSSAMER_DATA");
   paths.layers_directory = overrides.layers_directory;
-  RunConfig run = read(document, paths, overrides.own_loop);
+  RunConfig run = read(document, paths, overrides.external_loop);
   GOSSAMER_TRY(document.finish());
   if (run.name.empty()) run.name = std::filesystem::path(origin).stem().string();
   if (run.name.empty()) run.name = "run";
@@ -395,18 +395,18 @@ std::vector<std::string> run_config_keys() {
   return keys;
 }
 
-std::string variable_of(std::string_view key) {
+std::string env_var_name(std::string_view key) {
   std::string variable = "GOSSAMER_";
   for (const char c : key)
     variable += c == '.' || c == '-' ? '_' : static_cast<char>(c >= 'a' && c <= 'z' ? c - 'a' + 'A' : c);
   return variable;
 }
 
-std::vector<std::string> misspelt_variables(const Environment& environment) {
+std::vector<std::string> misspelled_variables(const Environment& environment) {
   const std::vector<std::string> keys = run_config_keys();
   std::vector<std::string> variables(std::begin(kReservedVariables), std::end(kReservedVariables));
-  for (const std::string_view section : kSectionsOfOneWord) variables.push_back(variable_of(section));
-  for (const std::string& key : keys) variables.push_back(variable_of(key));
+  for (const std::string_view section : kShorthandSections) variables.push_back(env_var_name(section));
+  for (const std::string& key : keys) variables.push_back(env_var_name(key));
   std::vector<std::string> found;
   for (const auto& entry : environment) {
     const std::string& variable = entry.first;  // clang 14 lets no lambda capture a structured binding.
@@ -415,7 +415,7 @@ std::vector<std::string> misspelt_variables(const Environment& environment) {
       continue;
     const bool in_section = std::any_of(keys.begin(), keys.end(), [&](std::string_view key) {
       const std::string_view section = section_of(key);
-      return !section.empty() && variable.starts_with(variable_of(section) + "_");
+      return !section.empty() && variable.starts_with(env_var_name(section) + "_");
     });
     const std::string near = nearest(variable, variables);
     const bool slip = !near.empty() && edit_distance(variable, near) <= 1;

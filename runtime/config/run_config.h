@@ -38,11 +38,11 @@ struct TrainerOptions {
   std::string device = "cpu";     // cpu | cuda
   // For experiments with slow peers: a step takes at least `pace` (0: as fast as it can be), and at one peer
   // `factor` times as long as it would.
-  Duration pace{};
-  struct Slow {
+  Duration min_step_time{};
+  struct Straggler {
     PeerId peer = 0;
     double factor = 1;
-  } slow;
+  } straggler;
 };
 
 struct ReportOptions {
@@ -58,12 +58,12 @@ struct CheckpointOptions {
   std::uint64_t every_steps = 0;              // 0: not after a number of steps
   std::uint32_t keep = 2;                     // the newest ones
 
-  bool wanted() const { return every > Duration::zero() || every_steps > 0; }
+  bool enabled() const { return every > Duration::zero() || every_steps > 0; }
 };
 
 struct RunConfig : ExchangeOptions {
   std::string name;                // of the file, without folder and extension
-  std::size_t node_processes = 1;  // that are one peer together (runtime/node/node_session.h)
+  std::size_t local_world_size = 1;  // that are one peer together (runtime/node/node_session.h)
   TrainerOptions trainer;
   CheckpointOptions checkpoint;
   ReportOptions report;
@@ -85,7 +85,7 @@ struct Overrides {
   // Of a program that has a training loop of its own: what it says comes after the environment, which its
   // user can change without the program.  Then the file's trainer counts for nothing.
   std::vector<std::pair<std::string, std::string>> arguments = {};
-  bool own_loop = false;
+  bool external_loop = false;
   std::vector<OverrideLayer> layers = {};  // after all others
   std::string layers_directory = {};          // to which relative paths in `layers` refer
 };
@@ -113,10 +113,10 @@ std::string to_yaml(const RunConfig& run);
 std::vector<std::string> run_config_keys();
 
 // The environment variable that stands for a key: "trainer.batch_size" is GOSSAMER_TRAINER_BATCH_SIZE.
-std::string variable_of(std::string_view key);
+std::string env_var_name(std::string_view key);
 
 // A warning for each variable that begins with GOSSAMER_ and looks like a misspelt key.  Other variables may
 // belong to other programs.
-std::vector<std::string> misspelt_variables(const Environment& environment);
+std::vector<std::string> misspelled_variables(const Environment& environment);
 
 }  // namespace gossamer

@@ -32,12 +32,12 @@ inline int exit_code(Errc code) {
 }
 
 // Whether a peer that ends like this has only noticed the end of another.
-inline bool lost_another(Errc code) {
+inline bool is_secondary_failure(Errc code) {
   return code == Errc::peer_gone || code == Errc::timed_out || code == Errc::aborted;
 }
 
 // What such a number means, for people.
-inline std::string_view exit_words(int code) {
+inline std::string_view describe_exit_code(int code) {
   constexpr std::string_view kWords[] = {
       "ended well",
       "an error inside of the program",

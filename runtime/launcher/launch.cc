@@ -66,7 +66,7 @@ bool ends_the_run(const ChildEnd& end) {
   return false;
 }
 
-bool lost_another(const ChildEnd& end) {
+bool is_secondary_failure(const ChildEnd& end) {
   return end.signal == 0 && (end.code == exit_code(Errc::peer_gone) ||
                              end.code == exit_code(Errc::timed_out) || end.code == exit_code(Errc::aborted));
 }
@@ -130,7 +130,7 @@ class Launcher {
 
   const LaunchOptions& options_;
   const Clock& clock_;
-  SignalsAsData signals_;
+  SignalReader signals_;
   std::vector<Child> children_;
   std::vector<std::size_t> failed_;  // in the order in which they ended
   std::optional<Time> stop_at_;      // when the children that still run are killed
@@ -215,10 +215,10 @@ Result<> Launcher::start(std::size_t index, Child& child) {
         (options_.first + index == 0 || ::dup2(output.number(), 1) >= 0)) {
       // A library's handler would end a child that is asked to stop before it is another program.
       for (const int signal : {SIGINT, SIGTERM, SIGHUP, SIGUSR1})
-        if (signals_.takes(signal)) ::signal(signal, SIG_DFL);
+        if (signals_.handles(signal)) ::signal(signal, SIG_DFL);
       // A peer of Gossamer saves and ends well if the launcher and its terminal are gone.
       if (options_.foreign) ::signal(SIGPIPE, SIG_DFL);
-      ::sigprocmask(SIG_SETMASK, &signals_.before(), nullptr);
+      ::sigprocmask(SIG_SETMASK, &signals_.previous_mask(), nullptr);
       // Runs a script without a first line `#!` in a shell; the path has a slash, so PATH does not count.
       ::execvpe(executable.c_str(), arguments.data(), environment.data());
     }
@@ -407,7 +407,7 @@ std::string Launcher::describe(std::size_t index, const ChildEnd& end) const {
                        ::strsignal(end.signal), end.memory_kills > 0 ? memory : "");
   }
   const std::string text = fmt::format("{} ended with exit code {}", name_with_host(index), end.code);
-  return options_.foreign && !lost_another(end) ? text : fmt::format("{}: {}", text, exit_words(end.code));
+  return options_.foreign && !is_secondary_failure(end) ? text : fmt::format("{}: {}", text, describe_exit_code(end.code));
 }
 
 std::string Launcher::describe_with_last_line(std::size_t index, const ChildEnd& end) const {
@@ -466,7 +466,7 @@ void Launcher::reap(std::size_t index, Child& child) {
   }
   failed_.push_back(index);
   const bool aborted = child.end.code == exit_code(Errc::aborted);
-  if (options_.elastic || !lost_another(child.end) || !(options_.foreign || aborted))
+  if (options_.elastic || !is_secondary_failure(child.end) || !(options_.foreign || aborted))
     stop_all();
   else if (!end_at_)
     end_at_ = clock_.now() + kLastWords;
@@ -541,7 +541,7 @@ LaunchReport Launcher::report() const {
   // of libinfinipath), or because another one was gone (5, 6, 11).
   const auto by_itself = [&](std::size_t i) {
     const ChildEnd& end = children_[i].end;
-    return !end.killed && end.signal != SIGTERM && !lost_another(end) &&
+    return !end.killed && end.signal != SIGTERM && !is_secondary_failure(end) &&
            (end.signal != 0 || (end.code != 130 && !(end.code == 1 && children_[i].asked)));
   };
   // A foreign program that was asked may have failed before: an exception of Python's is exit code 1, too.

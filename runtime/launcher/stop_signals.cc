@@ -15,20 +15,20 @@
 namespace gossamer {
 namespace {
 
-constexpr int kStopping[] = {SIGINT, SIGTERM, SIGHUP, SIGUSR1};
+constexpr int kStopSignals[] = {SIGINT, SIGTERM, SIGHUP, SIGUSR1};
 
 // What the kernel says of SIGHUP; the handler comes first.
-void* hangup_at_start[8];
+void* initial_sighup_action[8];
 
 bool ignores_hangup() {
   struct sigaction now {};
   ::sigaction(SIGHUP, nullptr, &now);
-  return hangup_at_start[0] == reinterpret_cast<void*>(SIG_IGN) || now.sa_handler == SIG_IGN;
+  return initial_sighup_action[0] == reinterpret_cast<void*>(SIG_IGN) || now.sa_handler == SIG_IGN;
 }
 
 // A thread that does not block the signal got it, such as one that a library started before.  The thread
 // blocks it from now on, and leaves it to the descriptor.
-void hand_on(int signal, siginfo_t*, void* interrupted) {
+void forward_to_signalfd(int signal, siginfo_t*, void* interrupted) {
   sigaddset(&static_cast<ucontext_t*>(interrupted)->uc_sigmask, signal);
   ::kill(::getpid(), signal);
 }
@@ -36,42 +36,42 @@ void hand_on(int signal, siginfo_t*, void* interrupted) {
 }  // namespace
 
 // Runs before the run-time libraries of sanitizers are ready.
-__attribute__((no_sanitize("address", "thread", "undefined"))) void look_at_hangup() {
-  ::syscall(SYS_rt_sigaction, SIGHUP, nullptr, hangup_at_start, _NSIG / 8);
+__attribute__((no_sanitize("address", "thread", "undefined"))) void record_initial_sighup() {
+  ::syscall(SYS_rt_sigaction, SIGHUP, nullptr, initial_sighup_action, _NSIG / 8);
 }
 
-SignalsAsData::SignalsAsData() {
-  sigemptyset(&taken_);
-  for (const int signal : kStopping) sigaddset(&taken_, signal);
+SignalReader::SignalReader() {
+  sigemptyset(&handled_);
+  for (const int signal : kStopSignals) sigaddset(&handled_, signal);
   if (ignores_hangup()) {
-    sigdelset(&taken_, SIGHUP);
+    sigdelset(&handled_, SIGHUP);
     ::signal(SIGHUP, SIG_IGN);
   }
-  pthread_sigmask(SIG_BLOCK, &taken_, &before_);
+  pthread_sigmask(SIG_BLOCK, &handled_, &previous_mask_);
   struct sigaction action {};
-  action.sa_sigaction = hand_on;
-  action.sa_mask = taken_;
+  action.sa_sigaction = forward_to_signalfd;
+  action.sa_mask = handled_;
   action.sa_flags = SA_SIGINFO | SA_RESTART;
-  for (const int signal : kStopping)
-    if (takes(signal)) ::sigaction(signal, &action, &actions_[signal]);
-  descriptor_ = FileDescriptor(::signalfd(-1, &taken_, SFD_CLOEXEC | SFD_NONBLOCK));
+  for (const int signal : kStopSignals)
+    if (handles(signal)) ::sigaction(signal, &action, &previous_actions_[signal]);
+  descriptor_ = FileDescriptor(::signalfd(-1, &handled_, SFD_CLOEXEC | SFD_NONBLOCK));
   GOSSAMER_CHECK(descriptor_, "a new process can open a descriptor");
 }
 
-SignalsAsData::~SignalsAsData() {
+SignalReader::~SignalReader() {
   take();  // a late signal must not end the process before its report
-  for (const auto& [signal, action] : actions_) ::sigaction(signal, &action, nullptr);
-  pthread_sigmask(SIG_SETMASK, &before_, nullptr);
+  for (const auto& [signal, action] : previous_actions_) ::sigaction(signal, &action, nullptr);
+  pthread_sigmask(SIG_SETMASK, &previous_mask_, nullptr);
 }
 
-void SignalsAsData::ignore_later() {
-  for (auto& [signal, action] : actions_) {
+void SignalReader::ignore_after_destruction() {
+  for (auto& [signal, action] : previous_actions_) {
     action = {};
     action.sa_handler = SIG_IGN;
   }
 }
 
-int SignalsAsData::take() {
+int SignalReader::take() {
   int count = 0;
   signalfd_siginfo info;
   for (; ::read(descriptor_.number(), &info, sizeof info) == sizeof info; ++count)
@@ -79,20 +79,20 @@ int SignalsAsData::take() {
   return count;
 }
 
-StopSignals::StopSignals() : end_(::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {
-  GOSSAMER_CHECK(end_, "a new process can open two descriptors");
+StopSignals::StopSignals() : shutdown_event_(::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {
+  GOSSAMER_CHECK(shutdown_event_, "a new process can open two descriptors");
   watcher_ = std::thread([this] { watch(); });
 }
 
 StopSignals::~StopSignals() {
   const std::uint64_t one = 1;
-  [[maybe_unused]] const auto written = ::write(end_.number(), &one, sizeof one);
+  [[maybe_unused]] const auto written = ::write(shutdown_event_.number(), &one, sizeof one);
   watcher_.join();
-  signals_.ignore_later();
+  signals_.ignore_after_destruction();
 }
 
 void StopSignals::watch() {
-  pollfd watched[2] = {{signals_.descriptor(), POLLIN, 0}, {end_.number(), POLLIN, 0}};
+  pollfd watched[2] = {{signals_.descriptor(), POLLIN, 0}, {shutdown_event_.number(), POLLIN, 0}};
   // No deadline: the destructor ends the wait.
   while (watched[1].revents == 0) {
     if (::poll(watched, 2, -1) < 0) continue;

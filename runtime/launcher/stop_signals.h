@@ -12,29 +12,29 @@
 namespace gossamer {
 
 // For the .preinit_array of a program: whether SIGHUP is ignored.  UCX handles it before main() begins.
-void look_at_hangup();
+void record_initial_sighup();
 
 // While this object lives, these signals are read from a descriptor.  Create it before other threads where
 // that is possible: they inherit the set of blocked signals, so no signal interrupts them.
 // If SIGHUP was ignored when the program began, as nohup(1) does it, it stays ignored.
-class SignalsAsData {
+class SignalReader {
  public:
-  SignalsAsData();
-  SignalsAsData(const SignalsAsData&) = delete;
-  SignalsAsData& operator=(const SignalsAsData&) = delete;
-  ~SignalsAsData();
+  SignalReader();
+  SignalReader(const SignalReader&) = delete;
+  SignalReader& operator=(const SignalReader&) = delete;
+  ~SignalReader();
 
   // The number of signals since the last call.
   int take();
   int last() const { return last_; }  // of these signals
   int descriptor() const { return descriptor_.number(); }
-  void ignore_later();                                // these signals, when this object has ended
-  const sigset_t& before() const { return before_; }  // the signals that were blocked before
-  bool takes(int signal) const { return sigismember(&taken_, signal) == 1; }
+  void ignore_after_destruction();                                // these signals, when this object has ended
+  const sigset_t& previous_mask() const { return previous_mask_; }  // the signals that were blocked before
+  bool handles(int signal) const { return sigismember(&handled_, signal) == 1; }
 
  private:
-  sigset_t taken_, before_;
-  std::map<int, struct sigaction> actions_;  // before
+  sigset_t handled_, previous_mask_;
+  std::map<int, struct sigaction> previous_actions_;  // before
   FileDescriptor descriptor_;
   int last_ = 0;
 };
@@ -57,8 +57,8 @@ class StopSignals {
   void watch();
 
   std::atomic<bool> stop_{false}, interrupted_{false};
-  SignalsAsData signals_;
-  FileDescriptor end_;
+  SignalReader signals_;
+  FileDescriptor shutdown_event_;
   std::thread watcher_;
 };
 

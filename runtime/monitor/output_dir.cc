@@ -64,12 +64,12 @@ bool left_by_a_run(const std::string& name) {
 // What the last rows of all peers tell.  Models were not averaged, so nothing is known of their mean.
 RunSummary summary_so_far(const std::string& run_yaml, const std::vector<IntervalRecord>& records) {
   RunSummary summary{.ended = false};
-  const Overrides alone{.environment = Environment(), .own_loop = true};  // only the exchange counts here
+  const Overrides alone{.environment = Environment(), .external_loop = true};  // only the exchange counts here
   if (const auto run = parse_run_config(run_yaml, kRunConfig, alone)) {
     summary.algorithm = run->algorithm;
     if (const auto topology = make_topology(run->topology)) summary.topology = (*topology)->name();
     summary.codec = codec_words(run->compression);
-    summary.transport = run->transport.kind;
+    summary.transport = run->transport.backend;
     summary.seed = run->seeds.exchange;
   }
   std::map<PeerId, PeerSummary> peers;

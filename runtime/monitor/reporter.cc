@@ -56,7 +56,7 @@ Result<> Reporter::share_directory(Session& session, const std::function<Result<
   if (setup_.out.empty())
     return fail(Errc::timed_out,
                 fmt::format("the members of the run did not say where its results go within {:g} s "
-                            "(deadlines.join); name the run's folder with --out",
+                            "(timeouts.join); name the run's folder with --out",
                             seconds(run_.timeouts.join)));
   return make_output_directory(setup_.out);  // another host may not share it
 }
@@ -241,7 +241,7 @@ Result<> Reporter::begin_recording(bool after_another, std::optional<std::uint64
     std::error_code ignored;
     std::filesystem::remove(setup_.out + "/" + kSummaryFile, ignored);
   }
-  const std::string& transport = setup_.transport.empty() ? run_.transport.kind : setup_.transport;
+  const std::string& transport = setup_.transport.empty() ? run_.transport.backend : setup_.transport;
   aggregator_ = std::make_unique<MetricsAggregator>(run_, topology_, layout_.size(), log_, setup_.out, transport);
   if (resumed)
     GOSSAMER_TRY(aggregator_->open(RecordWriter::Start::resume, *resumed));

@@ -39,7 +39,7 @@ class NodeSession final : public Session {
       return fail(
           Errc::invalid_argument,
           fmt::format("the model has {} parameters, too few for the {} processes of a node; use node: "
-                      "{{processes: 1}}",
+                      "{{local_world_size: 1}}",
                       layout.size(), members_.size()));
     if (SessionObserver* const observer = options.observer)
       members_.interrupted_by([observer] { return observer->interrupted(); });

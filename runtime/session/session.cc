@@ -66,7 +66,7 @@ Result<> Session::Impl::compose() {
       .run = mix_seed(exchange.seeds.exchange, layout_.size()),
       .payload_size_max = Engine::kPayloadSizeMin,
       .window = window_for(exchange, parts_.size()),
-      .zero_copy_min_bytes = exchange.transport.lend ? TransportSetup{}.zero_copy_min_bytes : kZeroCopyDisabled,
+      .zero_copy_min_bytes = exchange.transport.zero_copy ? TransportSetup{}.zero_copy_min_bytes : kZeroCopyDisabled,
       .resend_after = world_.resend_after,
       .checksum = exchange.transport.checksum,
       .memory = stream_->kind()};

@@ -82,7 +82,7 @@ std::vector<std::size_t> Session::Impl::plan_merge(std::span<const float> ready,
   std::vector<BucketCost> parts;
   for (std::size_t i = 0; i < parts_.size(); ++i)
     parts.push_back({nanoseconds(ready[i]), fused_size(mixers_[i]->payload_capacity())});
-  const std::size_t most = exchanges_abreast(options_.exchange, parts_.size());
+  const std::size_t most = max_concurrent_exchanges(options_.exchange, parts_.size());
   return merge_buckets(parts, cost, {most, merged_size_max(mixers_, most, world_.enlarged)});
 }
 
@@ -97,7 +97,7 @@ Result<std::vector<EngineBucket>> Session::Impl::first_parts(TransportSetup* cha
   ready_.resize(parts_.size());
   const Layout timed = Layout::flat(std::min(layout_.size(), kTimedLarge));
   GOSSAMER_TRY_ASSIGN(const auto mixer, make_bucket_mixer(timed, 0));
-  const std::size_t most = exchanges_abreast(options_.exchange, parts_.size());
+  const std::size_t most = max_concurrent_exchanges(options_.exchange, parts_.size());
   channel->payload_size_max =
       std::max(merged_size_max(mixers_, most, world_.enlarged), mixer->payload_capacity());
   return merge(plan_merge(ready_, {}));

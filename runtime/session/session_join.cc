@@ -26,7 +26,7 @@ bool library_chooses(const TransportOptions& transport) {
     const char* const value = std::getenv(variable);
     return setting.empty() && value ? std::string(value) : setting;
   };
-  const std::string tls = either(transport.tls, "UCX_TLS");
+  const std::string tls = either(transport.ucx_tls, "UCX_TLS");
   const std::string provider = either(transport.provider, "FI_PROVIDER");
   const auto rdma = [&](std::string_view name) { return tls.find(name) != std::string::npos; };
   return std::getenv("UCX_NET_DEVICES") || std::getenv("FI_TCP_IFACE") || rdma("ib") || rdma("rc") ||
@@ -41,8 +41,8 @@ std::string loopback_interface() {
 
 // Peers on one machine share memory, so UCX needs no port.
 std::string local_transports(const TransportOptions& transport) {
-  const bool chosen = !transport.tls.empty() || std::getenv("UCX_TLS") || std::getenv("UCX_NET_DEVICES");
-  return chosen ? transport.tls : "posix,cma,self";
+  const bool chosen = !transport.ucx_tls.empty() || std::getenv("UCX_TLS") || std::getenv("UCX_NET_DEVICES");
+  return chosen ? transport.ucx_tls : "posix,cma,self";
 }
 
 Log& log_of(const SessionOptions& options) {
@@ -99,8 +99,8 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
           .software_version = std::string(gossamer_version()),
           .elastic = exchange.membership.mode == MembershipMode::elastic,
           .join_deadline = exchange.timeouts.join,
-          .heartbeat = exchange.timeouts.heartbeat,
-          .silence_deadline = exchange.timeouts.silence};
+          .heartbeat = exchange.timeouts.heartbeat_interval,
+          .silence_deadline = exchange.timeouts.heartbeat};
 }
 
 std::vector<ConfigField> facts_of(const SessionOptions& options, const Layout& layout) {
@@ -153,7 +153,7 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   const auto warn = [&](const std::string& problem) {
     if (!problem.empty()) log.warn("{}", problem);
   };
-  std::string interface = exchange.transport.interface, tls = exchange.transport.tls;
+  std::string interface = exchange.transport.interface, tls = exchange.transport.ucx_tls;
   // All peers are on this machine then, so none of their ports needs to be open to others.
   const bool one_machine = !only_host(options).empty();
   if (interface.empty() && !library_chooses(exchange.transport))
@@ -170,7 +170,7 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   }
   GOSSAMER_TRY_ASSIGN(
       auto fabric, make_fabric_for(exchange.transport,
-                                   {.kind = exchange.transport.kind,
+                                   {.kind = exchange.transport.backend,
                                     .ucx = {.tls = tls, .interface = interface},
                                     .ofi = {.provider = exchange.transport.provider, .interface = interface},
                                     .loopback = {},

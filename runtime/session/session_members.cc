@@ -253,7 +253,7 @@ Result<> Session::Impl::check_calls() {
 Error Session::Impl::explain(Error error) {
   if (error.code != Errc::peer_gone || told_) return error;
   const Time end =
-      clock_.now() + std::min<Duration>(options_.exchange.timeouts.silence, std::chrono::seconds(1));
+      clock_.now() + std::min<Duration>(options_.exchange.timeouts.heartbeat, std::chrono::seconds(1));
   while (clock_.now() < end) {
     const auto news = follow();
     if (!news && (news.error().code == Errc::peer_gone || news.error().code == Errc::aborted))

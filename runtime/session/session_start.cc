@@ -155,7 +155,7 @@ Result<> Session::Impl::catch_up() {
   GOSSAMER_TRY(end_if_over());
   if (!elastic_->member())
     return fail(Errc::timed_out,
-                fmt::format("the members of the run did not take this peer in within {:g} s (deadlines.join)",
+                fmt::format("the members of the run did not take this peer in within {:g} s (timeouts.join)",
                             seconds(timeout)));
   emit({Event::Kind::joined, rank(),
         fmt::format("member of view {} from round {} on", elastic_->view().number, engine_->next_round())});

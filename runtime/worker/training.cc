@@ -173,7 +173,7 @@ bool TrainingPeer::interrupted() {
 Result<> TrainingPeer::begin() {
   if (setup_.choose_out) GOSSAMER_TRY(reporter_->share_directory(*session_, setup_.choose_out));
   const std::string& out = reporter_->directory();
-  if (setup_.checkpoints && run_.checkpoint.wanted() && !out.empty())
+  if (setup_.checkpoints && run_.checkpoint.enabled() && !out.empty())
     checkpoints_ = std::make_unique<Checkpoints>(run_, out, setup_.task->layout(), data_, clock_, log_);
   ResumePoint resume_point;
   if (setup_.resume) {

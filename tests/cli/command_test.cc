@@ -43,7 +43,7 @@ class Command : public testing::Test {
     ASSERT_TRUE(write_file_atomically(
         file_,
         std::string_view(
-            "topology: {peers: 3}\ntrainer: {task: quadratic, steps: 2}\ntransport: {kind: loopback}\n")));
+            "topology: {peers: 3}\ntrainer: {task: quadratic, steps: 2}\ntransport: {backend: loopback}\n")));
   }
   void TearDown() override { std::filesystem::remove_all(directory_); }
 
@@ -123,7 +123,7 @@ TEST_F(Command, ACommandForPeersIsRejectedWithTheRemedy) {
   expect("run --peers 2 -- small.yaml", 3, "write ./small.yaml for the file in this folder");
   expect("run --peers 2 -- ./small.yaml", 4, "permission denied");
   expect("run --peers 2 --set algoritm=d-psgd -- sh", 2, "unknown key; did you mean `algorithm`?");
-  expect("run --peers 2 --set deadlines={} -- sh", 2, "is a section; a command takes single keys");
+  expect("run --peers 2 --set timeouts={} -- sh", 2, "is a section; a command takes single keys");
   expect("run --peers 2 --set trainer.epochs=3 -- sh", 2, "has a training loop of its own");
 }
 
@@ -131,7 +131,7 @@ TEST_F(Command, APeerNeedsToKnowItsPlace) {
   expect("peer small.yaml", 2, "use --rank, set GOSSAMER_RANK");
   expect("peer small.yaml --rank 0 --peers 3 --rendezvous nowhere", 2, "is not a place to meet");
   // Until the join deadline it would tell the others, if there were some.
-  expect("peer small.yaml --rank 0 --peers 3 --rendezvous 127.0.0.1:7 --set deadlines.join=0.1s", 2,
+  expect("peer small.yaml --rank 0 --peers 3 --rendezvous 127.0.0.1:7 --set timeouts.join=0.1s", 2,
          "joins the threads of one process");
 }
 
@@ -279,7 +279,7 @@ TEST(Pages, EveryExitCodeIsDocumentedInTheWordsOfTheCommand) {
   for (int code = 0; code <= static_cast<int>(Errc::internal); ++code)
     codes.insert(exit_code(static_cast<Errc>(code)));
   for (const int code : codes)
-    EXPECT_NE(text.find("| " + std::to_string(code) + " | " + std::string(exit_words(code)) + " |"),
+    EXPECT_NE(text.find("| " + std::to_string(code) + " | " + std::string(describe_exit_code(code)) + " |"),
               std::string::npos)
         << code;
   for (const auto reserved : kReservedVariables)

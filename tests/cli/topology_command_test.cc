@@ -92,7 +92,7 @@ TEST_F(TopologyCommand, ChecksSayOfEveryAlgorithmWhatARunOnThatTopologySays) {
       const auto run_config = parse_run_config("{algorithm: " + word + ", trainer: {task: quadratic}}", "run",
                                            {.sets = {{"topology.file", file}}, .environment = Environment{}});
       ASSERT_TRUE(run_config) << run_config.error().message;
-      const auto starts = check_parts(*run_config);
+      const auto starts = check_compatibility(*run_config);
       EXPECT_EQ(said[word]["fits"], starts.has_value()) << word << " on " << name;
       EXPECT_EQ(said[word]["reason"], starts ? "" : starts.error().message) << word << " on " << name;
       accepted[word] += starts.has_value();

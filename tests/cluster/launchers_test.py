@@ -89,7 +89,7 @@ class Job:
     def __init__(self, name, settings=''):
         script = cluster().folder / f'{name}.sh'
         script.write_text(f'''#!/bin/sh
-            [ "$SLURM_RESTART_COUNT" ] || export GOSSAMER_TRAINER_PACE=100ms
+            [ "$SLURM_RESTART_COUNT" ] || export GOSSAMER_TRAINER_MIN_STEP_TIME=100ms
             srun {GOSSAMER} peer run.yaml {settings}
             status=$?
             if [ $status -gt 128 ]; then scontrol requeue "$SLURM_JOB_ID"; fi
@@ -146,7 +146,7 @@ def test_peers_that_slurm_kills_go_on_from_the_last_checkpoint():
 
 
 def test_a_killed_peer_returns_by_a_new_step():
-    words = [word for value in ('membership.mode=elastic', 'trainer.pace=50ms', 'trainer.steps=200', 'name=elastic')
+    words = [word for value in ('membership.mode=elastic', 'trainer.min_step_time=50ms', 'trainer.steps=200', 'name=elastic')
              for word in ('--set', value)]
     run = start('srun', '-N', '3', '-n', '4', GOSSAMER, 'peer', 'run.yaml', *words, **slurm().variables)
     text = ''
@@ -167,7 +167,7 @@ def test_a_killed_peer_returns_by_a_new_step():
 
 
 def test_scancel_ends_every_peer():
-    run = start('srun', '-N', '3', '-n', '4', *peer('cancelled', '--set', 'trainer.pace=1s'), **slurm().variables)
+    run = start('srun', '-N', '3', '-n', '4', *peer('cancelled', '--set', 'trainer.min_step_time=1s'), **slurm().variables)
     until((cluster().folder / 'cancelled' / 'peer-3.jsonl').exists, 'the first rows')
     slurm().run('scancel', '--user=root')
     run.communicate(timeout=60)
@@ -198,7 +198,7 @@ def test_a_signal_to_mpirun_saves_the_run():
     """Open MPI's library starts threads in each peer before it trains."""
     need(('mpirun', 'openmpi-bin'))
     run = start('mpirun', '--allow-run-as-root', '--mca', 'plm_rsh_agent', ssh().command, '-n', '4', '-H', 'n1:2,n2:2',
-                *peer('stopped', '--set', 'trainer.pace=100ms'))
+                *peer('stopped', '--set', 'trainer.min_step_time=100ms'))
     out = cluster().folder / 'stopped'
     until(lambda: (out / 'peer-3.jsonl').exists() and (out / 'peer-3.jsonl').stat().st_size > 0, 'the first rows')
     cluster().hosts[0].run('pkill', '-USR1', 'mpirun')
@@ -206,7 +206,7 @@ def test_a_signal_to_mpirun_saves_the_run():
     assert run.returncode == 130, f'ended with {run.returncode}:\n{said}'
     assert list(out.glob('checkpoints/*/manifest.json')), said
     end(start('mpirun', '--allow-run-as-root', '--mca', 'plm_rsh_agent', ssh().command, '-n', '4', '-H', 'n1:2,n2:2',
-              GOSSAMER, 'peer', 'stopped', '--resume', '--quiet', '--set', 'trainer.pace=0s'))
+              GOSSAMER, 'peer', 'stopped', '--resume', '--quiet', '--set', 'trainer.min_step_time=0s'))
     check('stopped')
 
 

@@ -90,7 +90,7 @@ def test_ssh():
 
 
 def test_slurm():
-    job = re.search(r'Submitted batch job (\d+)', run('Slurm', GOSSAMER_TRAINER_PACE='50ms', **slurm().variables))[1]
+    job = re.search(r'Submitted batch job (\d+)', run('Slurm', GOSSAMER_TRAINER_MIN_STEP_TIME='50ms', **slurm().variables))[1]
     out = cluster().folder / f'out/run-{job}.0'
 
     def state():
@@ -147,7 +147,7 @@ def test_which_ends_start_a_job_again():
 def test_scancel_ends_the_job_for_good():
     [script] = [text for _, text, _ in blocks('Slurm') if text.startswith('#!')]
     (cluster().folder / 'job.sh').write_text(script)
-    job = re.search(r'\d+', end(start('sbatch', 'job.sh', GOSSAMER_TRAINER_PACE='1s', **slurm().variables, **prepare())))[0]
+    job = re.search(r'\d+', end(start('sbatch', 'job.sh', GOSSAMER_TRAINER_MIN_STEP_TIME='1s', **slurm().variables, **prepare())))[0]
     until((cluster().folder / f'out/run-{job}.0/peer-7.jsonl').exists, 'the peers')
     slurm().run('scancel', job)
     until(lambda: not any(host.processes('gossamer peer') for host in cluster().hosts), 'the peers to end')

@@ -71,7 +71,7 @@ def test_a_network_with_ipv6_only():
         host.run('sh', '-ec', f'ip addr flush dev eth1; ip addr add fd00::{i}/64 dev eth1 nodad')
     try:
         for transport in 'ucx', 'libfabric':
-            end(run(f'six-{transport}', 'six2:2,six3:2', '--set', f'transport={{kind: {transport}, interface: eth1}}'))
+            end(run(f'six-{transport}', 'six2:2,six3:2', '--set', f'transport={{backend: {transport}, interface: eth1}}'))
             check(f'six-{transport}')
     finally:
         names.write_text(before)
@@ -101,7 +101,7 @@ def test_hosts_that_share_no_files():
 
 def long_run(out, *more, steps=9999):
     """A run that takes its time, after its first steps."""
-    process = run(out, 'n2:2,n1:1,n3:1', '--set', f'trainer.steps={steps}', *more, GOSSAMER_TRAINER_PACE='50ms')
+    process = run(out, 'n2:2,n1:1,n3:1', '--set', f'trainer.steps={steps}', *more, GOSSAMER_TRAINER_MIN_STEP_TIME='50ms')
     file = cluster().folder / out / 'peer-3.jsonl'
     until(lambda: file.exists() and file.stat().st_size > 0, 'the first rows')
     return process
@@ -162,7 +162,7 @@ def test_a_peer_that_is_killed_is_the_cause():
 
 def test_libfabric_on_hosts_of_which_one_lacks_a_network():
     cluster().hosts[2].run('ip', 'link', 'set', 'eth1', 'down')
-    libfabric = 'n1:1,n3:3', '--set', 'transport={kind: libfabric, provider: tcp}'
+    libfabric = 'n1:1,n3:3', '--set', 'transport={backend: libfabric, provider: tcp}'
     began = time.monotonic()
     try:
         end(run('lacks', *libfabric))
@@ -176,7 +176,7 @@ def test_libfabric_on_hosts_of_which_one_lacks_a_network():
 
 def test_a_frozen_host():
     """The command does not wait for it, and what runs there ends when it goes on."""
-    process = long_run('frozen', '--set', 'deadlines={heartbeat: 300 ms, silence: 3 s}')
+    process = long_run('frozen', '--set', 'timeouts={heartbeat_interval: 300 ms, heartbeat: 3 s}')
     there = [line.split()[0] for text in ('gossamer host$', 'gossamer peer .*--out frozen') for line in cluster().hosts[2].processes(text)]
     assert len(there) == 2, there
     began = time.monotonic()
@@ -200,7 +200,7 @@ def test_an_elastic_run_starts_a_peer_again():
 def test_an_elastic_run_goes_on_without_a_host():
     """That of peer 0, which writes the results and shows them."""
     process = start(GOSSAMER, 'run', '--hosts', 'n3:1,n1:1,n2:2', 'run.yaml', '--out', 'less', '--set', 'membership.mode=elastic',
-                    '--set', 'trainer.steps=100', GOSSAMER_SSH=ssh().command, GOSSAMER_TRAINER_PACE='50ms')
+                    '--set', 'trainer.steps=100', GOSSAMER_SSH=ssh().command, GOSSAMER_TRAINER_MIN_STEP_TIME='50ms')
     until((cluster().folder / 'less/peer-3.jsonl').exists, 'the peers')
     time.sleep(1)
     [there] = cluster().hosts[2].processes('gossamer host$')
@@ -223,7 +223,7 @@ def test_a_host_whose_connection_is_lost():
 
 
 def test_a_run_goes_on_without_the_host_that_was_lost():
-    process = long_run('lost', '--set', 'checkpoint.every=5 steps', '--set', 'deadlines={heartbeat: 300 ms, silence: 3 s}', steps=40)
+    process = long_run('lost', '--set', 'checkpoint.every=5 steps', '--set', 'timeouts={heartbeat_interval: 300 ms, heartbeat: 3 s}', steps=40)
     until(lambda: list(cluster().folder.glob('lost/checkpoints/*/manifest.json')), 'a checkpoint')
     cluster().cut(2)
     try:
@@ -240,7 +240,7 @@ def test_a_run_goes_on_without_the_host_that_was_lost():
 
 def test_a_network_of_payloads_that_fails():
     """The control plane has another one, so no peer is missed."""
-    process = long_run('apart', '--set', 'transport.interface=eth1', '--set', 'deadlines.stall=50 ms', '--set', 'checkpoint.every=5 steps')
+    process = long_run('apart', '--set', 'transport.interface=eth1', '--set', 'timeouts.stall=50 ms', '--set', 'checkpoint.every=5 steps')
     until(lambda: list(cluster().folder.glob('apart/checkpoints/*/manifest.json')), 'a checkpoint')
     cluster().cut(2, networks=[1])
     try:
@@ -258,7 +258,7 @@ def test_a_full_disk_of_one_host():
     there.run('mount', '-t', 'tmpfs', '-o', 'size=1m', 'tmpfs', full)
     there.run('sh', '-c', f'head -c 1M /dev/zero > {full}/filler; truncate -s -50K {full}/filler')
     process = start(GOSSAMER, 'run', '--hosts', 'n1:2,n3:2', 'run.yaml', '--out', 'full/run', '--set', 'trainer.hidden=[128]',
-                    '--set', 'trainer.steps=9999', '--set', 'checkpoint.every=10 steps', GOSSAMER_SSH=ssh().command, GOSSAMER_TRAINER_PACE='20ms')
+                    '--set', 'trainer.steps=9999', '--set', 'checkpoint.every=10 steps', GOSSAMER_SSH=ssh().command, GOSSAMER_TRAINER_MIN_STEP_TIME='20ms')
     said = ''
     while said.count('is not whole, so the one before it counts: peer') < 5:
         said += process.stdout.readline()

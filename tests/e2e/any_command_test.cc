@@ -109,7 +109,7 @@ TEST(AnyCommand, NohupProtectsARunAndItsPeers) {
 
 TEST(AnyCommand, APeerThatDoesNotStopInTimeIsKilled) {
   const Scratch scratch;
-  Process run({"run", "--peers", "1", "--set", "deadlines.stop=1s", "--", "sh", "-c",
+  Process run({"run", "--peers", "1", "--set", "timeouts.stop=1s", "--", "sh", "-c",
                "trap '' INT TERM; echo ready >&2; while :; do sleep 0.1; done"},
               scratch);
   ASSERT_TRUE(run.says("ready"));

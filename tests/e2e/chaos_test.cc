@@ -84,7 +84,7 @@ TEST_P(Chaos, TheLivingGoOnAtTheirPaceToTheSameLoss) {
                        std::to_string(steps) +
                        "\n"
                        "report: {interval_steps: 1, evaluate_every_epochs: 0}\n"
-                       "deadlines: {heartbeat: 300 ms, silence: 1 s, join: 30 s}\n");
+                       "timeouts: {heartbeat_interval: 300 ms, heartbeat: 1 s, join: 30 s}\n");
   const std::string out = scratch / "out";
   const auto words = [&](const std::string& directory, Words sets) {
     Words all = {"run", file, "--out", directory};
@@ -96,12 +96,12 @@ TEST_P(Chaos, TheLivingGoOnAtTheirPaceToTheSameLoss) {
     return all;
   };
   const Ended calm =
-      gossamer(words(scratch / "calm", {"transport={kind: loopback}", "report.interval_steps=0"}), scratch);
+      gossamer(words(scratch / "calm", {"transport={backend: loopback}", "report.interval_steps=0"}), scratch);
   ASSERT_EQ(calm.code, 0) << calm.err;
   const double undisturbed = summary(scratch / "calm")["mean_model"]["loss"];
 
   Process run(
-      words(out, {"membership={mode: elastic, restarts: 100000, restart_after: 1 s}", "trainer.pace=100 ms"}),
+      words(out, {"membership={mode: elastic, restarts: 100000, restart_after: 1 s}", "trainer.min_step_time=100 ms"}),
       scratch);
   ASSERT_TRUE(eventually(kTimeout, [&] {
     return names_in(out).size() > kPeers && !contents(out + "/peer-0.jsonl").empty();

@@ -156,7 +156,7 @@ Ended gossamer(const Words& arguments, const Scratch& directory, const Process::
 }
 
 Words run_of(const std::string& file, const std::string& out, const Words& sets) {
-  Words words = {"run", file, "--quiet", "--out", out, "--set", "deadlines.join=30 s"};
+  Words words = {"run", file, "--quiet", "--out", out, "--set", "timeouts.join=30 s"};
   for (const std::string& set : sets) {
     words.push_back("--set");
     words.push_back(set);

@@ -54,13 +54,13 @@ class Elastic : public testing::Test {
                              std::to_string(kSteps) +
                              "\n"
                              "report: {interval_steps: 5, evaluate_every_epochs: 0}\n"
-                             "deadlines: {heartbeat: 300 ms, silence: 3 s, join: 30 s}\n");
+                             "timeouts: {heartbeat_interval: 300 ms, heartbeat: 3 s, join: 30 s}\n");
   }
 
   // Starts a run of the command, and waits until it has trained for a while.
   void start(Words sets = {}) {
     sets.insert(sets.begin(),
-                {"membership={mode: elastic, restarts: 3, restart_after: 50 ms}", "trainer.pace=20 ms"});
+                {"membership={mode: elastic, restarts: 3, restart_after: 50 ms}", "trainer.min_step_time=20 ms"});
     run_ = std::make_unique<Process>(with({"run", file(), "--out", out()}, sets), scratch_);
   }
   bool at_step(int step) const {
@@ -100,7 +100,7 @@ class Elastic : public testing::Test {
     if (const auto found = known.find(sets); found != known.end()) return found->second;
     double& loss = known[sets];
     const std::string calm = scratch_ / "calm";
-    sets.push_back("transport={kind: loopback}");
+    sets.push_back("transport={backend: loopback}");
     const Ended end = gossamer(with({"run", file(), "--quiet", "--out", calm}, sets), scratch_);
     EXPECT_EQ(end.code, 0) << end.err;
     return loss = summary(calm)["mean_model"]["loss"];
@@ -163,7 +163,7 @@ TEST_P(ElasticKinds, AKilledPeerIsStartedAgainAndTheRunEndsAsWell) {
 }
 
 INSTANTIATE_TEST_SUITE_P(, ElasticKinds,
-                         testing::Values(Kind{"d_psgd", {}}, Kind{"tcp", {"transport.tls=tcp,self"}},
+                         testing::Values(Kind{"d_psgd", {}}, Kind{"tcp", {"transport.ucx_tls=tcp,self"}},
                                          Kind{"delayed", {"overlap=delayed"}},
                                          Kind{"layerwise", {"overlap=layerwise", "bucket_mib=0.0001"}},
                                          Kind{"choco_sgd",
@@ -179,7 +179,7 @@ TEST_F(Elastic, MemoryThatAKilledPeerLentOrBorrowedHarmsNoOther) {
   start(
       {"trainer={task: quadratic, dimension: 200000, condition: 2, heterogeneity: 0, noise: 0, "
        "batch_size: 1, steps: " +
-       std::to_string(kSteps) + ", pace: 20 ms, optimizer: {learning_rate: 0.2}}"});
+       std::to_string(kSteps) + ", min_step_time: 20 ms, optimizer: {learning_rate: 0.2}}"});
   ASSERT_TRUE(at_step(15)) << run_->err();
   for (const std::size_t rank : {3, 6}) signal(rank);
   for (const std::size_t rank : {3, 6}) ASSERT_TRUE(member_again(rank)) << run_->err();
@@ -219,7 +219,7 @@ TEST_F(Elastic, APausedPeerIsEvictedAndReturnsByItselfWhenItWakes) {
 }
 
 TEST_F(Elastic, ThePeerThatFollowsAPausedAggregatorKeepsOtherRunsOut) {
-  start({"membership.restarts=0", "trainer.pace=80 ms"});
+  start({"membership.restarts=0", "trainer.min_step_time=80 ms"});
   ASSERT_TRUE(at_step(15)) << run_->err();
   const pid_t paused = signal(0, SIGSTOP);
   ASSERT_TRUE(run_->says("writes the results from here on")) << run_->err();
@@ -466,7 +466,7 @@ TEST_F(Elastic, APeerStartedByHandAgainReturnsToItsRun) {
     Words words = {"peer",    run, "--rank",       std::to_string(rank),
                    "--peers", "8", "--rendezvous", port.address()};
     words.insert(words.end(), more.begin(), more.end());
-    return std::make_unique<Process>(with(words, {"membership={mode: elastic}", "trainer.pace=20 ms"}),
+    return std::make_unique<Process>(with(words, {"membership={mode: elastic}", "trainer.min_step_time=20 ms"}),
                                      scratch_);
   };
   std::vector<std::unique_ptr<Process>> peers;

@@ -141,12 +141,12 @@ TEST_P(BulkAlgorithms, EndAsProcessesWithTheBitsOfTheSimulator) {
 TEST_F(Algorithms, OfAnotherSeedEndWithOtherBits) {
   const Words sets = {"algorithm=d-psgd"};
   EXPECT_NE(simulate(kSmall, sets)["models"], simulate(kSmall, {"algorithm=d-psgd", "seed=2"})["models"]);
-  run(kSmall, {"algorithm=d-psgd", "seed=2", "transport={kind: loopback}"});
+  run(kSmall, {"algorithm=d-psgd", "seed=2", "transport={backend: loopback}"});
   EXPECT_NE(hash_of_models(out()), simulate(kSmall, sets)["models"].get<std::string>());
 }
 
 // No two peers are in step: steps are paced, and one peer is slow.
-const Words kUneven = {"trainer.pace=2 ms", "trainer.slow={peer: 2, factor: 5}"};
+const Words kUneven = {"trainer.min_step_time=2 ms", "trainer.straggler={peer: 2, factor: 5}"};
 
 std::vector<Method> free_running() {
   std::vector<Method> all = presets(true);
@@ -172,7 +172,7 @@ TEST_P(FreeRunningAlgorithms, MoveTheMeanByTheirStepsAlone) {
   if (GetParam().label == "gosgd") GTEST_SKIP() << "it keeps the mean of models weighted by its weights";
   static std::vector<float> exact;  // the result of exact averages, which lose nothing
   if (exact.empty()) {
-    run(kFlat, {"algorithm=all-reduce", "transport={kind: loopback}"}, "exact");
+    run(kFlat, {"algorithm=all-reduce", "transport={backend: loopback}"}, "exact");
     exact = model(out("exact") + "/model.safetensors");
   }
   run(kFlat, GetParam().sets);

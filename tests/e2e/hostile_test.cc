@@ -113,12 +113,12 @@ TEST_P(Hostile, ConnectionsChangeNothing) {
       bytes += contents(scratch / out + "/model-" + std::to_string(peer) + ".safetensors");
     return bytes;
   };
-  ASSERT_EQ(gossamer(run_of(file, scratch / "calm", {"transport={kind: loopback}"}), scratch).code, 0);
+  ASSERT_EQ(gossamer(run_of(file, scratch / "calm", {"transport={backend: loopback}"}), scratch).code, 0);
 
   const std::string key_file = scratch.file("key", key);
   std::filesystem::permissions(key_file, std::filesystem::perms::owner_read);
   const std::string out = scratch / "attacked";
-  Process run(run_of(file, out, {"trainer.pace=10 ms", "report.interval_steps=1"}), scratch,
+  Process run(run_of(file, out, {"trainer.min_step_time=10 ms", "report.interval_steps=1"}), scratch,
               {{"GOSSAMER_KEY_FILE", key_file}});
   ASSERT_TRUE(eventually(kTimeout, [&] {
     const auto names = names_in(out);

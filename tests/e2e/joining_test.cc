@@ -32,14 +32,14 @@ class Joining : public testing::Test {
   std::string file_ = scratch_.file("run.yaml",
                                     "topology: {family: ring, peers: 4}\n"
                                     "trainer: {task: quadratic, steps: 20}\n"
-                                    "deadlines: {join: 3 s}\n");
+                                    "timeouts: {join: 3 s}\n");
 };
 
 TEST_F(Joining, FourPeersStartedByHandMakeOneRun) {
   const Port port(false);
   std::vector<std::unique_ptr<Process>> peers;
   for (int rank = 3; rank >= 0; --rank)
-    peers.push_back(start(peer(rank, port.address(), {"deadlines.join=30 s"})));
+    peers.push_back(start(peer(rank, port.address(), {"timeouts.join=30 s"})));
   for (auto& process : peers) {
     const Ended end = process->wait();
     EXPECT_EQ(end.code, 0) << end.err;
@@ -95,9 +95,9 @@ TEST_F(Joining, PeersThatShareNoMemoryNeedATransport) {
   };
   const std::vector<Ended> rejected = run({});
   if (rejected.empty()) GTEST_SKIP() << "needs the right to make namespaces (root)";
-  EXPECT_NE((rejected[0].err + rejected[1].err).find("set transport.tls to tcp,self"), std::string::npos)
+  EXPECT_NE((rejected[0].err + rejected[1].err).find("set transport.ucx_tls to tcp,self"), std::string::npos)
       << rejected[0].err << rejected[1].err;
-  for (const Ended& end : run({"transport.tls=tcp,self"})) EXPECT_EQ(end.code, 0) << end.err;
+  for (const Ended& end : run({"transport.ucx_tls=tcp,self"})) EXPECT_EQ(end.code, 0) << end.err;
 }
 
 TEST_F(Joining, AMissingRankIsNamedWhenTheDeadlinePasses) {
@@ -155,7 +155,7 @@ TEST_F(Joining, TheOthersHearAtOnceWhyAPeerFails) {
     std::vector<std::unique_ptr<Process>> peers;
     for (int each = 0; each < 4; ++each)
       peers.push_back(
-          start(peer(each, port.address(), each == rank ? mistake.first : Words{"deadlines.join=50 s"})));
+          start(peer(each, port.address(), each == rank ? mistake.first : Words{"timeouts.join=50 s"})));
     for (int each = 0; each < 4; ++each) {
       const Ended end = peers[each]->wait();
       EXPECT_LT(end.seconds, 20) << end.err;
@@ -176,7 +176,7 @@ TEST_F(Joining, ASmallSoftLimitOfOpenFilesIsRaised) {
   const rlimit small{60, before.rlim_max};
   ASSERT_EQ(::setrlimit(RLIMIT_NOFILE, &small), 0);
   const Ended end =
-      gossamer(run_of(file_, scratch_ / "out", {"topology.peers=16", "deadlines.join=50 s"}), scratch_);
+      gossamer(run_of(file_, scratch_ / "out", {"topology.peers=16", "timeouts.join=50 s"}), scratch_);
   ASSERT_EQ(::setrlimit(RLIMIT_NOFILE, &before), 0);
   EXPECT_EQ(end.code, 0) << end.err;
 }
@@ -231,10 +231,10 @@ TEST_F(Joining, PeersWithOtherDataAreRejectedAndThoseWithTheSameAreNot) {
 // By a program that says nothing, and by a run with other settings.
 TEST_F(Joining, APortInUseIsSaidSo) {
   const Port silent(true), port(false);
-  const auto other = start(peer(0, port.address(), {"deadlines.join=50 s"}));
+  const auto other = start(peer(0, port.address(), {"timeouts.join=50 s"}));
   ASSERT_TRUE(other->says("collecting")) << other->err();
   for (const Port* taken : {&silent, &port}) {
-    const Ended end = start(peer(0, taken->address(), {"deadlines.join=50 s", "trainer.steps=21"}))->wait();
+    const Ended end = start(peer(0, taken->address(), {"timeouts.join=50 s", "trainer.steps=21"}))->wait();
     EXPECT_EQ(end.code, 8) << end.err;
     EXPECT_NE(end.err.find("port " + std::to_string(taken->number()) +
                            " of this host is in use by another program"),
@@ -251,7 +251,7 @@ TEST_F(Joining, AmongPeersOfALauncherOneWithAnotherRunConfigEndsAll) {
   for (int rank = 0; rank < 4; ++rank) {
     const std::string steps = rank == 2 ? "trainer.steps=21" : "trainer.steps=20";
     peers.push_back(std::make_unique<Process>(
-        Words{"peer", file_, "--set", steps, "--set", "deadlines.join=50 s"}, scratch_,
+        Words{"peer", file_, "--set", steps, "--set", "timeouts.join=50 s"}, scratch_,
         Process::Variables{{"GOSSAMER_RENDEZVOUS", port.address()},
                            {"SLURM_PROCID", std::to_string(rank)},
                            {"SLURM_STEP_NUM_TASKS", "4"},
@@ -275,7 +275,7 @@ TEST_F(Joining, OnlyRank0MakesAKeyAndTheOthersWaitForIt) {
   const std::string home = scratch_ / "home", directory = home + "/.config/gossamer";
   const auto begin = [&] {
     return std::make_unique<Process>(
-        peer(1, "0.0.0.0:" + std::to_string(port.number()), {"deadlines.join=1 s"}), scratch_,
+        peer(1, "0.0.0.0:" + std::to_string(port.number()), {"timeouts.join=1 s"}), scratch_,
         Process::Variables{{"HOME", home}, {"XDG_CONFIG_HOME", ""}});
   };
   const Ended without = begin()->wait();

@@ -65,17 +65,17 @@ TEST_P(Listening, ARunOnOneMachineListensOnItsLoopbackInterfaceOnly) {
   for (const std::string& address : addresses)
     EXPECT_TRUE(loopback.contains(address.substr(0, address.find(':')))) << address;
   EXPECT_EQ(segments(out_), 0u) << "users of the same group could write into them";
-  if (GetParam() == std::string("{kind: ucx}")) {
+  if (GetParam() == std::string("{backend: ucx}")) {
     EXPECT_EQ(addresses.size(), 9u) << "only the control plane of each peer listens, and the page";
   }
   stop();
 }
 
 std::vector<const char*> transports() {
-  std::vector<const char*> all = {"{kind: ucx}", "{kind: ucx, interface: lo}", "{kind: ucx, tls: tcp}",
-                                  "{kind: loopback}"};
+  std::vector<const char*> all = {"{backend: ucx}", "{backend: ucx, interface: lo}", "{backend: ucx, ucx_tls: tcp}",
+                                  "{backend: loopback}"};
 #ifdef GOSSAMER_HAVE_LIBFABRIC
-  all.push_back("{kind: libfabric}");
+  all.push_back("{backend: libfabric}");
 #endif
   return all;
 }

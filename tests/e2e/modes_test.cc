@@ -27,7 +27,7 @@ TEST_P(Modes, TrainAsProcessesAndGiveTheSameBitsAsThreads) {
   for (const char* kind : {"ucx", "loopback"}) {
     const std::string out = scratch / kind;
     Words sets = GetParam().sets;
-    sets.push_back("transport.kind=" + std::string(kind));
+    sets.push_back("transport.backend=" + std::string(kind));
     const Ended run = gossamer(digits(GetParam().example, out, sets), scratch);
     ASSERT_EQ(run.code, 0) << run.err;
     EXPECT_GE(summary(out)["mean_model"]["accuracy"].get<double>(), GetParam().accuracy);
@@ -69,8 +69,8 @@ TEST(Tasks, PeersThatTrainForATimeDoNotWaitForASlowOne) {
   const std::string file = scratch.file("timed.yaml",
                                         "algorithm: ad-psgd\n"
                                         "topology: {family: ring, peers: 4}\n"
-                                        "trainer: {task: quadratic, dimension: 50, time: 2 s, pace: 10 ms,\n"
-                                        "          slow: {peer: 2, factor: 20}}\n");
+                                        "trainer: {task: quadratic, dimension: 50, time: 2 s, min_step_time: 10 ms,\n"
+                                        "          straggler: {peer: 2, factor: 20}}\n");
   const std::string out = scratch / "out";
   const Ended run = gossamer(run_of(file, out), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
@@ -94,7 +94,7 @@ TEST(Tasks, ASweepComparesRealAsynchronousRunsAtEqualTimes) {
       "base.yaml",
       "algorithm: ad-psgd\n"
       "topology: {family: ring, peers: 3}\n"
-      "trainer: {task: quadratic, dimension: 50, steps: 60, pace: 10 ms, slow: {peer: 2, factor: 4}}\n");
+      "trainer: {task: quadratic, dimension: 50, steps: 60, min_step_time: 10 ms, straggler: {peer: 2, factor: 4}}\n");
   const std::string file = scratch.file("real.yaml", "base: base.yaml\nengine: run\nseeds: 1\npoints: 8\n");
   const std::string out = scratch / "out";
   const Ended sweep = gossamer({"sweep", file, "--out", out}, scratch);

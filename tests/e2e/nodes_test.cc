@@ -15,7 +15,7 @@ TEST(Nodes, HaveTheModelOfAsManyPeers) {
   const std::string flat = scratch / "flat", nodes = scratch / "nodes";
   ASSERT_EQ(gossamer(digits("all-reduce", flat, {"topology.peers=4", "trainer.epochs=3"}), scratch).code, 0);
   const Ended run = gossamer(
-      digits("all-reduce", nodes, {"topology.peers=2", "node.processes=2", "trainer.epochs=3"}), scratch);
+      digits("all-reduce", nodes, {"topology.peers=2", "node.local_world_size=2", "trainer.epochs=3"}), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   const Json one = summary(flat), other = summary(nodes);
   EXPECT_NEAR(other["mean_model"]["loss"].get<double>(), one["mean_model"]["loss"].get<double>(), 1e-3);
@@ -27,7 +27,7 @@ TEST(Nodes, GossipBetweenNodesAndCountTheBytesOfAllProcesses) {
   const std::string out = scratch / "out", flat = scratch / "flat";
   const Words sets = {"topology={family: ring, peers: 2}", "trainer.epochs=5"};
   Words with_nodes = sets;
-  with_nodes.push_back("node.processes=2");
+  with_nodes.push_back("node.local_world_size=2");
   const Ended run = gossamer(digits("d-psgd", out, with_nodes), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   ASSERT_EQ(gossamer(digits("d-psgd", flat, sets), scratch).code, 0);
@@ -43,7 +43,7 @@ TEST(Nodes, AKilledProcessIsNamed) {
   const Scratch scratch;
   const std::string out = scratch / "out";
   Process run(digits("d-psgd", out,
-                     {"topology.peers=2", "node.processes=2", "trainer.steps=10000000",
+                     {"topology.peers=2", "node.local_world_size=2", "trainer.steps=10000000",
                       "report.interval_steps=1", "report.evaluate_every_epochs=0"}),
               scratch);
   // The processes have trained, because rows have been written.
@@ -68,7 +68,7 @@ std::string models(const std::string& out) {
 TEST(Nodes, GoOnFromACheckpointWithTheBitsOfTheWholeRun) {
   const Scratch scratch;
   const std::string out = scratch / "out", stopped = scratch / "stopped";
-  const Words sets = {"topology={family: ring, peers: 2}", "node.processes=2", "trainer.steps=60",
+  const Words sets = {"topology={family: ring, peers: 2}", "node.local_world_size=2", "trainer.steps=60",
                       "checkpoint={every: 25 steps}", "report.interval_steps=5"};
   const Ended first = gossamer(digits("choco-sgd", out, sets), scratch);
   ASSERT_EQ(first.code, 0) << first.err;
@@ -80,7 +80,7 @@ TEST(Nodes, GoOnFromACheckpointWithTheBitsOfTheWholeRun) {
   EXPECT_TRUE(models(out) == whole);
 
   Words slow = sets;
-  slow.push_back("trainer.pace=20 ms");
+  slow.push_back("trainer.min_step_time=20 ms");
   Process run(digits("choco-sgd", stopped, slow), scratch);
   ASSERT_TRUE(eventually(kTimeout, [&] {
     std::error_code error;
@@ -90,11 +90,11 @@ TEST(Nodes, GoOnFromACheckpointWithTheBitsOfTheWholeRun) {
   const Ended end = run.wait();
   EXPECT_EQ(end.code, 130) << end.err;
   EXPECT_NE(end.err.find("--resume` goes on after step"), std::string::npos) << end.err;
-  const Ended rest = gossamer({"run", stopped, "--resume", "--set", "trainer.pace=0 s"}, scratch);
+  const Ended rest = gossamer({"run", stopped, "--resume", "--set", "trainer.min_step_time=0 s"}, scratch);
   ASSERT_EQ(rest.code, 0) << rest.err;
   EXPECT_TRUE(models(stopped) == whole);
 
-  const Ended other = gossamer({"run", out, "--resume", "--set", "node.processes=1"}, scratch);
+  const Ended other = gossamer({"run", out, "--resume", "--set", "node.local_world_size=1"}, scratch);
   EXPECT_EQ(other.code, 0) << other.err;
   EXPECT_NE(other.err.find("begins with the mean of 2 saved models"), std::string::npos) << other.err;
 }
@@ -105,8 +105,8 @@ TEST(Nodes, RejectWhatNeedsWholeVectors) {
        std::map<std::string, std::string>{{"algorithm=clipped-gossip", "norm of whole models"},
                                           {"overlap=layerwise", "use overlap: delayed"},
                                           {"membership.mode=elastic", "use membership: {mode: fixed}"},
-                                          {"transport.kind=loopback", "use transport: {kind: ucx}"}}) {
-    const Ended run = gossamer(digits("d-psgd", scratch / "out", {"node.processes=2", set}), scratch);
+                                          {"transport.backend=loopback", "use transport: {backend: ucx}"}}) {
+    const Ended run = gossamer(digits("d-psgd", scratch / "out", {"node.local_world_size=2", set}), scratch);
     EXPECT_EQ(run.code, 2) << set;
     EXPECT_NE(run.err.find(words), std::string::npos) << run.err;
   }

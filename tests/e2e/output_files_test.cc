@@ -157,7 +157,7 @@ TEST(RowsOfALongRun, ComeSoon) {
   const Scratch scratch;
   const std::string file =
       scratch.file("run.yaml", "trainer: {task: quadratic, steps: 5000}\ntopology: {peers: 2}\n");
-  const Ended run = gossamer(run_of(file, scratch / "out", {"transport={kind: loopback}"}), scratch);
+  const Ended run = gossamer(run_of(file, scratch / "out", {"transport={backend: loopback}"}), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   std::vector<std::uint64_t> steps;
   for (const Json& row : rows(scratch / "out", 0)) steps.push_back(row["step"]);

@@ -36,27 +36,27 @@ class SameBits : public testing::TestWithParam<Method> {
 };
 
 TEST_P(SameBits, OverEveryWireAndInEveryRunOfASeed) {
-  const std::string loopback = models("loopback", {"transport={kind: loopback}"});
+  const std::string loopback = models("loopback", {"transport={backend: loopback}"});
   ASSERT_GT(loopback.size(), 9u * 17226 * 4);
-  EXPECT_TRUE(models("tcp", {"transport.tls=tcp,self"}) == loopback) << "UCX over TCP gives another model";
-  EXPECT_TRUE(models("shared", {"transport.tls=sm,self"}) == loopback)
+  EXPECT_TRUE(models("tcp", {"transport.ucx_tls=tcp,self"}) == loopback) << "UCX over TCP gives another model";
+  EXPECT_TRUE(models("shared", {"transport.ucx_tls=sm,self"}) == loopback)
       << "UCX over shared memory gives another model";
-  EXPECT_TRUE(models("copied", {"transport={kind: ucx, tls: \"sm,self\", lend: false}"}) == loopback)
+  EXPECT_TRUE(models("copied", {"transport={backend: ucx, ucx_tls: \"sm,self\", zero_copy: false}"}) == loopback)
       << "with nothing lent";
-  EXPECT_TRUE(models("spinning", {"transport={kind: ucx, tls: \"sm,self\", spin: 50 us}"}) == loopback)
+  EXPECT_TRUE(models("spinning", {"transport={backend: ucx, ucx_tls: \"sm,self\", spin: 50 us}"}) == loopback)
       << "with peers that spin before they sleep";
-  EXPECT_TRUE(models("again", {"transport.tls=sm,self"}) == loopback) << "two runs of one seed differ";
-  EXPECT_FALSE(models("other", {"transport={kind: loopback}", "seed=2"}) == loopback)
+  EXPECT_TRUE(models("again", {"transport.ucx_tls=sm,self"}) == loopback) << "two runs of one seed differ";
+  EXPECT_FALSE(models("other", {"transport={backend: loopback}", "seed=2"}) == loopback)
       << "the seed does nothing";
 }
 
 class SameBitsOverLibfabric : public SameBits {};
 
 TEST_P(SameBitsOverLibfabric, AsOverTheLoopback) {
-  const std::string loopback = models("loopback", {"transport={kind: loopback}"});
-  EXPECT_TRUE(models("tcp", {"transport={kind: libfabric, provider: tcp, interface: lo}"}) == loopback)
+  const std::string loopback = models("loopback", {"transport={backend: loopback}"});
+  EXPECT_TRUE(models("tcp", {"transport={backend: libfabric, provider: tcp, interface: lo}"}) == loopback)
       << "over TCP";
-  EXPECT_TRUE(models("shm", {"transport={kind: libfabric, provider: shm}"}) == loopback)
+  EXPECT_TRUE(models("shm", {"transport={backend: libfabric, provider: shm}"}) == loopback)
       << "over shared memory";
 }
 

@@ -67,11 +67,11 @@ std::vector<Kind> kinds(bool asynchronous) {
   }
   const Words choco = {"algorithm=choco-sgd", "compression={codec: top-k, ratio: 0.1}"};
   for (const std::string more :
-       {"overlap=delayed", "overlap=layerwise", "synchronization={mode: bulk, local_steps: 4}"}) {
+       {"overlap=delayed", "overlap=layerwise", "synchronization={mode: sync, local_steps: 4}"}) {
     all.push_back({"choco_sgd_" + std::to_string(all.size()), choco});
     all.back().sets.push_back(more);
   }
-  all.push_back({"outer_optimizer", {"synchronization.local_steps=3", "outer={rate: 0.7, momentum: 0.5}"}});
+  all.push_back({"outer_optimizer", {"synchronization.local_steps=3", "outer={lr: 0.7, momentum: 0.5}"}});
   all.push_back({"exact_averages", {"synchronization.average_every=4", "outer.momentum=0.3", "overlap=delayed"}});
   all.push_back({"adaptive_steps", {"synchronization.local_steps=9", "trainer.adapt_every=15"}});
   all.push_back({"all_reduce_delayed", {"algorithm=all-reduce", "overlap=delayed"}});
@@ -82,7 +82,7 @@ class EveryKind : public Resuming, public testing::WithParamInterface<Kind> {};
 
 TEST_P(EveryKind, EndsWithTheBitsOfTheUnbrokenRun) {
   Words sets = GetParam().sets;
-  sets.push_back("transport={kind: loopback}");
+  sets.push_back("transport={backend: loopback}");
   ASSERT_EQ(run("out", sets).code, 0);
   const std::string whole = models("out");
   const std::vector<Json> rows_of_whole = rows(scratch_ / "out", 2);
@@ -111,8 +111,8 @@ class EveryAsynchronousKind : public Resuming, public testing::WithParamInterfac
 
 TEST_P(EveryAsynchronousKind, GoesOn) {
   Words sets = GetParam().sets;
-  sets.push_back("transport={kind: loopback}");
-  sets.push_back("trainer.pace=5 ms");
+  sets.push_back("transport={backend: loopback}");
+  sets.push_back("trainer.min_step_time=5 ms");
   const Ended first = run("out", sets);
   ASSERT_EQ(first.code, 0) << first.err;
   ASSERT_FALSE(names_in(scratch_ / "out/checkpoints").empty()) << first.err;
@@ -130,7 +130,7 @@ class Signals : public Resuming, public testing::WithParamInterface<int> {};
 TEST_P(Signals, SaveTheRunBeforeItEnds) {
   ASSERT_EQ(run("whole", {}).code, 0);
   {
-    Process stopped({"run", file_, "--out", scratch_ / "out", "--set", "trainer.pace=20 ms", "--set",
+    Process stopped({"run", file_, "--out", scratch_ / "out", "--set", "trainer.min_step_time=20 ms", "--set",
                      "checkpoint={every: 10 min}"},
                     scratch_);
     ASSERT_TRUE(eventually(kTimeout, [&] {
@@ -142,7 +142,7 @@ TEST_P(Signals, SaveTheRunBeforeItEnds) {
     EXPECT_EQ(end.code, 130) << end.err;
     EXPECT_NE(end.err.find("--resume goes on from there"), std::string::npos) << end.err;
   }
-  const Ended again = gossamer({"run", scratch_ / "out", "--resume", "--set", "trainer.pace=0 s"}, scratch_);
+  const Ended again = gossamer({"run", scratch_ / "out", "--resume", "--set", "trainer.min_step_time=0 s"}, scratch_);
   EXPECT_EQ(again.code, 0) << again.err;
   EXPECT_TRUE(models("out") == models("whole"));
 }
@@ -160,7 +160,7 @@ TEST_F(Resuming, KilledAtRandomMomentsItEndsWithTheSameBits) {
     // From the start again and again, so that each kill meets the run anywhere.
     if (kill % 4 == 0) fs::remove_all(scratch_ / "out");
     Process run(
-        {"run", file_, "--out", scratch_ / "out", "--resume", "--set", sets[0], "--set", "trainer.pace=4 ms"},
+        {"run", file_, "--out", scratch_ / "out", "--resume", "--set", sets[0], "--set", "trainer.min_step_time=4 ms"},
         scratch_);
     std::this_thread::sleep_for(std::chrono::milliseconds(50 + random() % 400));
     run.send(SIGKILL);
@@ -259,14 +259,14 @@ TEST_F(Resuming, BytesAndWhatAllReduceWouldSendAreOfTheSameSteps) {
 TEST_F(Resuming, AFinishedRunThatGoesOnHasNoSummaryUntilItEnds) {
   ASSERT_EQ(run("out", {}).code, 0);
   Process longer(
-      {"run", scratch_ / "out", "--resume", "--set", "trainer.steps=500", "--set", "trainer.pace=20 ms"},
+      {"run", scratch_ / "out", "--resume", "--set", "trainer.steps=500", "--set", "trainer.min_step_time=20 ms"},
       scratch_);
   ASSERT_TRUE(longer.says("goes on after step")) << longer.err();
   EXPECT_FALSE(fs::exists(scratch_ / "out/summary.json"));
 }
 
 TEST_F(Resuming, AnElasticRunGoesOnFromTheMean) {
-  const Words sets = {"membership={mode: elastic}", "trainer.pace=5 ms"};
+  const Words sets = {"membership={mode: elastic}", "trainer.min_step_time=5 ms"};
   ASSERT_EQ(run("out", sets).code, 0);
   for (const Words& now : {sets, Words{"membership.mode=fixed"}}) {
     const Ended again = run("out", now, {"--resume"});
@@ -355,7 +355,7 @@ TEST_F(Resuming, OfTwoRunsThatBeginTogetherOneHasTheDirectory) {
 TEST_F(Resuming, ADirectoryHasOneRunAtATime) {
   for (const std::string transport : {"ucx", "loopback"}) {
     const std::string out = scratch_ / transport;
-    Process first({"run", file_, "--out", out, "--transport", transport, "--set", "trainer.pace=50 ms",
+    Process first({"run", file_, "--out", out, "--transport", transport, "--set", "trainer.min_step_time=50 ms",
                    "--set", "trainer.steps=200"},
                   scratch_);
     ASSERT_TRUE(eventually(kTimeout, [&] { return fs::exists(out + "/checkpoints/25/manifest.json"); }))
@@ -382,7 +382,7 @@ TEST_F(Resuming, ADirectoryHasOneRunAtATime) {
 TEST_F(Resuming, ARejectedRunLeavesTheCheckpointThatAnotherIsWriting) {
   const std::string out = scratch_ / "out";
   Process first({"run", file_, "--out", out, "--transport", "loopback", "--peers", "1", "--set",
-                 "trainer.pace=20 ms", "--set", "trainer.steps=500"},
+                 "trainer.min_step_time=20 ms", "--set", "trainer.steps=500"},
                 scratch_);
   ASSERT_TRUE(eventually(kTimeout, [&] { return fs::exists(out + "/checkpoints/25/manifest.json"); }))
       << first.err();
@@ -399,7 +399,7 @@ TEST_F(Resuming, ARejectedRunLeavesTheCheckpointThatAnotherIsWriting) {
 
 TEST_F(Resuming, ACheckpointThatFindsNoRoomDoesNotEndTheRun) {
   const Words sets = {"trainer.dimension=50000", "trainer.optimizer.momentum=0.9",
-                      "transport={kind: loopback}"};
+                      "transport={backend: loopback}"};
   // The peers inherit the limit, under which a model fits, but not a model and its momentum.
   const test::FileSizeLimit limit(300'000);
   const Ended end = run("out", sets);

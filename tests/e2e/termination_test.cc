@@ -16,8 +16,8 @@ class Endings : public testing::TestWithParam<const char*> {
  protected:
   Words sets() const {
     Words sets = {"trainer.steps=10000000", "report.interval_steps=1", "report.evaluate_every_epochs=0",
-                  "deadlines={heartbeat: 300 ms, silence: 3 s, join: 30 s}"};
-    if (*GetParam() != '\0') sets.push_back("transport.tls=" + std::string(GetParam()));
+                  "timeouts={heartbeat_interval: 300 ms, heartbeat: 3 s, join: 30 s}"};
+    if (*GetParam() != '\0') sets.push_back("transport.ucx_tls=" + std::string(GetParam()));
     return sets;
   }
   std::string out() const { return scratch_ / "out"; }

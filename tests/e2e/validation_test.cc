@@ -86,7 +86,7 @@ INSTANTIATE_TEST_SUITE_P(
             2,
             {"aggregate", "per-edge"}},
         Bad{"slow_peer_that_does_not_exist",
-            "topology: {family: ring, peers: 4}\ntrainer: {task: quadratic, slow: {peer: 4, factor: 2}}\n",
+            "topology: {family: ring, peers: 4}\ntrainer: {task: quadratic, straggler: {peer: 4, factor: 2}}\n",
             2,
             {"run.yaml:2:", "no peer 4"}},
         Bad{"missing_data",

@@ -37,7 +37,7 @@ TEST_P(Waiting, ForAStragglerTakesLessThanATenthOfACore) {
   const Scratch scratch;
   const std::string out = scratch / "out";
   // Seven peers wait for nine tenths of the time.
-  Words sets = {"trainer.pace=50 ms", "trainer.slow={peer: 3, factor: 10}", "trainer.steps=100000",
+  Words sets = {"trainer.min_step_time=50 ms", "trainer.straggler={peer: 3, factor: 10}", "trainer.steps=100000",
                 "report.interval_steps=1", "report.evaluate_every_epochs=0"};
   sets.insert(sets.end(), GetParam().sets.begin(), GetParam().sets.end());
   Process run(digits("d-psgd", out, sets), scratch);
@@ -67,7 +67,7 @@ TEST_P(Waiting, ForAStragglerTakesLessThanATenthOfACore) {
 }
 
 INSTANTIATE_TEST_SUITE_P(, Waiting,
-                         testing::Values(Wire{"shared_memory", {}}, Wire{"tcp", {"transport.tls=tcp,self"}},
+                         testing::Values(Wire{"shared_memory", {}}, Wire{"tcp", {"transport.ucx_tls=tcp,self"}},
                                          Wire{"spinning_first", {"transport.spin=50 us"}},
                                          Wire{"delayed", {"overlap=delayed"}},
                                          Wire{"stale", {"synchronization={mode: stale, stale: 2}"}}),
@@ -77,8 +77,8 @@ INSTANTIATE_TEST_SUITE_P(, Waiting,
 TEST(Straggler, IsSlowByTheFactorAndTheOthersWait) {
   const Scratch scratch;
   const Ended run = gossamer(digits("d-psgd", scratch / "out",
-                                    {"trainer.pace=10 ms", "trainer.slow={peer: 3, factor: 10}",
-                                     "trainer.steps=20", "transport={kind: loopback}"}),
+                                    {"trainer.min_step_time=10 ms", "trainer.straggler={peer: 3, factor: 10}",
+                                     "trainer.steps=20", "transport={backend: loopback}"}),
                              scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   const Json all = summary(scratch / "out");

@@ -21,14 +21,14 @@ from namespaces import Network, missing
 MEGABITS = 1000
 SILENCE = 2.0
 WIRES = {
-    "ucx": ("ucx", "tcp,self", "eth0", '{kind: ucx, tls: "tcp,self", interface: 10.77.0.0/24}'),
-    "libfabric": ("libfabric", "tcp", "10.77.0.0/24", "{kind: libfabric, provider: tcp, interface: 10.77.0.0/24}"),
+    "ucx": ("ucx", "tcp,self", "eth0", '{backend: ucx, ucx_tls: "tcp,self", interface: 10.77.0.0/24}'),
+    "libfabric": ("libfabric", "tcp", "10.77.0.0/24", "{backend: libfabric, provider: tcp, interface: 10.77.0.0/24}"),
 }
 RUN = """\
 algorithm: d-psgd
 topology: {{family: ring, peers: 4}}
-trainer: {{task: quadratic, dimension: 20000, steps: 100000, pace: 20 ms, batch_size: 1}}
-deadlines: {{heartbeat: 500 ms, silence: {silence} s}}
+trainer: {{task: quadratic, dimension: 20000, steps: 100000, min_step_time: 20 ms, batch_size: 1}}
+timeouts: {{heartbeat_interval: 500 ms, heartbeat: {silence} s}}
 transport: {transport}
 report: {{save_models: false, evaluate_every_epochs: 0}}
 """

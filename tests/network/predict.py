@@ -30,8 +30,8 @@ RUN = """\
 algorithm: {algorithm}
 topology: {topology}
 {more}
-trainer: {{task: quadratic, dimension: 500000, tensors: 10, steps: {steps}, pace: 50 ms, batch_size: 1}}
-transport: {{kind: ucx, tls: "tcp,self", interface: eth0}}
+trainer: {{task: quadratic, dimension: 500000, tensors: 10, steps: {steps}, min_step_time: 50 ms, batch_size: 1}}
+transport: {{backend: ucx, ucx_tls: "tcp,self", interface: eth0}}
 report: {{save_models: false, evaluate_every_epochs: 0}}
 """
 RUNS = {
@@ -70,7 +70,7 @@ def measure(gossamer, network, file, out):
 def step_time(gossamer, file, folder):
     """Seconds per round without a network: pace, encoding, mixing and optimizer."""
     out = os.path.join(folder, "loopback")
-    run(gossamer, "run", file, "--quiet", "--out", out, "--force", "--set", "transport={kind: loopback}")
+    run(gossamer, "run", file, "--quiet", "--out", out, "--force", "--set", "transport={backend: loopback}")
     with open(os.path.join(out, "summary.json")) as file:
         summary = json.load(file)
     return summary["wall_s"] / summary["peers"][0]["rounds"]

@@ -21,8 +21,8 @@ FACTOR = 10
 
 def real(gossamer, words, folder, slow):
     out = os.path.join(folder, f"out-{slow}")
-    slowness = ["--set", f"trainer.slow={{peer: {SLOW}, factor: {FACTOR}}}"] if slow else []
-    subprocess.run([gossamer, "run", *words, *slowness, "--set", f"trainer.pace={PACE_S * 1000:.0f} ms", "--quiet", "--out", out],
+    slowness = ["--set", f"trainer.straggler={{peer: {SLOW}, factor: {FACTOR}}}"] if slow else []
+    subprocess.run([gossamer, "run", *words, *slowness, "--set", f"trainer.min_step_time={PACE_S * 1000:.0f} ms", "--quiet", "--out", out],
                    check=True, stdout=subprocess.DEVNULL)
     with open(os.path.join(out, "summary.json")) as file:
         return [peer["steps"] / peer["wall_s"] for peer in json.load(file)["peers"]]
@@ -53,7 +53,7 @@ def main():
     wrong = []
     print(f"{'steps/s of the seven others':28} {'alike':>8} {'one slow':>9} {'kept':>6} {'predicted':>10} {'ratio':>6}")
     for algorithm in ("ad-psgd", "d-psgd"):
-        synchronization = "async" if algorithm == "ad-psgd" else "bulk"
+        synchronization = "async" if algorithm == "ad-psgd" else "sync"
         words = [arguments.digits, "--set", f"algorithm={algorithm}", "--set", f"synchronization={{mode: {synchronization}}}", "--set",
                  f"trainer.steps={arguments.steps}", "--set", "report.evaluate_every_epochs=0"]
         with tempfile.TemporaryDirectory(prefix="gossamer-straggler-") as folder:

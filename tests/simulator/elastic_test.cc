@@ -190,7 +190,7 @@ TEST(ElasticSimulation, APeerThatReturnsDoesNotBeginTheCurveAgain) {
 TEST(ElasticSimulation, APeerThatIsSilentForTooLongIsEvictedAndMayReturn) {
   for (const bool returns : {false, true}) {
     SimulationSetup setup = weather(elastic("d-psgd", "ring", 6, 150), 1);
-    setup.run.timeouts.silence = milliseconds(200);
+    setup.run.timeouts.heartbeat = milliseconds(200);
     setup.faults.pauses = {{.peer = 2, .at = milliseconds(103), .length = milliseconds(500)}};
     if (returns) setup.faults.pauses[0].restart_after = milliseconds(10);
     const auto outcome = must_simulate(setup);

@@ -127,7 +127,7 @@ void expect_equal(const RunConfig& run, const Models64& wanted) {
 TEST(Methods, DiLoCo) {
   RunConfig run = run_of("complete");
   run.synchronization.local_steps = 5;
-  run.outer = {.rate = 0.7, .momentum = 0.9, .nesterov = true};
+  run.outer = {.lr = 0.7, .momentum = 0.9, .nesterov = true};
   const Reference reference(run);
   Models64 x = reference.start();
   Vector64 global = x[0], buffer = x[0];
@@ -149,7 +149,7 @@ TEST(Methods, DiLoCo) {
 TEST(Methods, NoLoCo) {
   RunConfig run = run_of("one-peer-hypercube");
   run.synchronization.local_steps = 4;
-  run.outer = {.rate = 0.7, .momentum = 0.5, .pull = 0.7};
+  run.outer = {.lr = 0.7, .momentum = 0.5, .pull = 0.7};
   const Reference reference(run);
   Models64 x = reference.start(), slow = x, buffer = x;
   for (std::uint64_t t = 1; t <= kSteps; ++t) {
@@ -172,7 +172,7 @@ TEST(Methods, NoLoCo) {
 TEST(Methods, GASLoC) {
   RunConfig run = run_of("random-regular");
   run.synchronization.local_steps = 3;
-  run.outer = {.rate = 0.8, .momentum = 0.6, .nesterov = true};
+  run.outer = {.lr = 0.8, .momentum = 0.6, .nesterov = true};
   const Reference reference(run);
   Models64 x = reference.start(), slow = x, before = x;
   for (std::uint64_t t = 1; t <= kSteps; ++t) {
@@ -191,7 +191,7 @@ TEST(Methods, GASLoC) {
 TEST(Methods, SlowMoOverGossip) {
   RunConfig run = run_of("random-regular");
   run.synchronization.average_every = 6;
-  run.outer = {.rate = 0.9, .momentum = 0.5};
+  run.outer = {.lr = 0.9, .momentum = 0.5};
   const Reference reference(run);
   Models64 x = reference.start();
   Vector64 first = x[0], u = x[0];
@@ -442,9 +442,9 @@ TEST(OuterOptimizer, OfRateOneWithoutMomentumIsNone) {
   RunConfig run = run_of("random-regular");
   run.synchronization.local_steps = 3;
   const auto plain = trained(run);
-  run.outer = {.rate = 1, .momentum = 0};
+  run.outer = {.lr = 1, .momentum = 0};
   EXPECT_EQ(trained(run), plain);
-  run.outer.rate = 0.5;
+  run.outer.lr = 0.5;
   EXPECT_NE(trained(run), plain);
 }
 
@@ -454,7 +454,7 @@ TEST(OuterOptimizer, GoesWithOverlap) {
   RunConfig run = run_of("random-regular");
   run.trainer.task.tensors = 4;
   run.synchronization.local_steps = 4;
-  run.outer = {.rate = 0.7, .momentum = 0.5};
+  run.outer = {.lr = 0.7, .momentum = 0.5};
   const auto plain = trained(run);
   run.bucket_mib = 1e-6;
   run.overlap = Overlap::layerwise;
@@ -475,7 +475,7 @@ TEST(Methods, AreReadBackAsTheyWereWritten) {
                    .mixing_steps = 3,
                    .local_sgd_start_step = 11,
                    .average_every = 5};
-  run.outer = {.rate = 0.7, .momentum = 0.5, .nesterov = true, .pull = 0.3};
+  run.outer = {.lr = 0.7, .momentum = 0.5, .nesterov = true, .pull = 0.3};
   run.compression = {.codec = CodecId::top_k, .ratio = 0.1};
   run.ratio_warmup = 90;
   run.trainer.adapt_every = 13;
@@ -490,7 +490,7 @@ TEST(Methods, AreReadBackAsTheyWereWritten) {
   EXPECT_EQ(back->synchronization.mixing_steps, 3u);
   EXPECT_EQ(back->synchronization.local_sgd_start_step, 11u);
   EXPECT_EQ(back->synchronization.average_every, 5u);
-  EXPECT_EQ(back->outer.rate, 0.7);
+  EXPECT_EQ(back->outer.lr, 0.7);
   EXPECT_EQ(back->outer.momentum, 0.5);
   EXPECT_TRUE(back->outer.nesterov);
   EXPECT_EQ(back->outer.pull, 0.3);

@@ -54,7 +54,7 @@ inline Result<RunConfig> layerwise_run(const Algorithm& algorithm) {
 
 // The last models of all peers, trained by threads of this process over loopback.
 inline std::vector<std::vector<float>> train_over_loopback(RunConfig run) {
-  run.transport.kind = "loopback";
+  run.transport.backend = "loopback";
   const std::size_t n = run.topology.peers;
   const auto port = reserve_port();
   EXPECT_TRUE(port);

@@ -50,7 +50,7 @@ std::vector<RunConfig> bulk_runs() {
   runs.back().synchronization.local_steps = 2;
   runs.push_back(small_run("d-psgd", "ring", 5));
   runs.back().synchronization = {.local_steps = 2, .average_every = 3};
-  runs.back().outer = {.rate = 0.7, .momentum = 0.5};
+  runs.back().outer = {.lr = 0.7, .momentum = 0.5};
   return runs;
 }
 
@@ -213,7 +213,7 @@ TEST(Simulation, ACrashEndsTheSurvivorsWithAClearError) {
 
 TEST(Simulation, ACrashThatNoConnectionShowsIsFoundByItsSilence) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 4, 200)};
-  setup.run.timeouts.silence = std::chrono::seconds(3);
+  setup.run.timeouts.heartbeat = std::chrono::seconds(3);
   setup.faults.crashes = {{.peer = 2, .at = std::chrono::milliseconds(500), .noticed_after = std::nullopt}};
   const auto outcome = must_simulate(setup);
   ASSERT_TRUE(outcome.error);

@@ -192,7 +192,7 @@ void draw_churn(Draw& draw, double length, sim::SimulationSetup* setup) {
   const bool hub = find_algorithm(setup->run.algorithm)->shape == Shape::star;
   if (hub)
     std::erase_if(setup->faults.pauses, [](const sim::PauseOptions& pause) { return pause.peer == 0; });
-  setup->run.timeouts.silence = draw.time(us / 20, us);
+  setup->run.timeouts.heartbeat = draw.time(us / 20, us);
   if (draw.chance(0.5)) setup->network.control = delay(draw, us / 1000, us / 20);
   struct Absence {
     PeerId peer;
@@ -255,7 +255,7 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
     }
     if (Draw around(mix_seed(seed, 3)); around.chance(0.5)) {
       RunConfig run = setup.run;
-      if (around.chance(0.6)) run.outer = {.rate = 0.5 + around.real(0.5), .momentum = around.real(0.5)};
+      if (around.chance(0.6)) run.outer = {.lr = 0.5 + around.real(0.5), .momentum = around.real(0.5)};
       if (around.chance(0.4)) run.synchronization.average_every = static_cast<std::uint32_t>(around.between(1, 5));
       if (check_run(run)) setup.run = std::move(run);
     }

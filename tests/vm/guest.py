@@ -16,9 +16,9 @@ ADDRESS = "10.66.0.1"
 os.environ.update({"UCX_UD_VERBS_ETH_DGID_CHECK": "n", "UCX_RC_RETRY_COUNT": "6", "FI_UNIVERSE_SIZE": "16"})
 PEERS = 4
 WIRES = {  # for a run file, and for fabric_process
-    "tcp": ('{kind: ucx, tls: "tcp,self", interface: lo}', ("ucx", "tcp,self", "lo")),
-    "rc": ('{kind: ucx, tls: "rc_v,self", interface: "rxe0:1"}', ("ucx", "rc_v,self", "rxe0:1")),
-    "verbs": ('{kind: libfabric, provider: "verbs;ofi_rxm"}', ("libfabric", "verbs;ofi_rxm", "")),
+    "tcp": ('{backend: ucx, ucx_tls: "tcp,self", interface: lo}', ("ucx", "tcp,self", "lo")),
+    "rc": ('{backend: ucx, ucx_tls: "rc_v,self", interface: "rxe0:1"}', ("ucx", "rc_v,self", "rxe0:1")),
+    "verbs": ('{backend: libfabric, provider: "verbs;ofi_rxm"}', ("libfabric", "verbs;ofi_rxm", "")),
 }
 OVER_RDMA = ("rc", "verbs")
 DIGITS = {  # the run file, and settings for --set
@@ -29,8 +29,8 @@ DIGITS = {  # the run file, and settings for --set
 ENDLESS = """\
 algorithm: d-psgd
 topology: {{family: ring, peers: {peers}}}
-trainer: {{task: quadratic, dimension: 200000, steps: 1000000, pace: 50 ms, batch_size: 1}}
-deadlines: {{heartbeat: 1 s, silence: {silence} s}}
+trainer: {{task: quadratic, dimension: 200000, steps: 1000000, min_step_time: 50 ms, batch_size: 1}}
+timeouts: {{heartbeat_interval: 1 s, heartbeat: {silence} s}}
 transport: {transport}
 report: {{save_models: false, evaluate_every_epochs: 0}}
 """
@@ -184,7 +184,7 @@ def peers(group, log, *words):
 
 def train(method, wire, results):
     file, more = DIGITS[method]
-    sets = [f"transport={WIRES[wire][0]}", f"trainer.epochs={orders['epochs']}", "deadlines.silence=60 s", *more]
+    sets = [f"transport={WIRES[wire][0]}", f"trainer.epochs={orders['epochs']}", "timeouts.heartbeat=60 s", *more]
     out = f"/tmp/{method}-{wire}"
     before = packets()
     deadline = time.monotonic() + minutes(4)

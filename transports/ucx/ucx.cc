@@ -25,7 +25,7 @@ Result<> expect_cuda(ucp_context_h context, const std::string& tls) {
     return fail(Errc::unsupported,
                 what + " by the transports '" + tls +
                     "', but would with more of them: add cuda_copy, and cuda_ipc for one machine's "
-                    "GPUs, to transport.tls or UCX_TLS");
+                    "GPUs, to transport.ucx_tls or UCX_TLS");
   return fail(Errc::unsupported, what +
                                      " here: take a UCX that was configured --with-cuda (some distributions "
                                      "have its part for it in a package of "

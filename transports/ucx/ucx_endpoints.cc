@@ -55,7 +55,7 @@ Result<std::shared_ptr<LinkState>> Core::connect(const Address& address, std::ui
   if (address.machine != machine_ && needs_shared_memory(tls_))
     return fail(Errc::unsupported,
                 "that peer shares no memory with this one, as in another container, and the transports '" +
-                    tls_ + "' need it: set transport.tls to tcp,self at all peers");
+                    tls_ + "' need it: set transport.ucx_tls to tcp,self at all peers");
   const auto known = endpoints_.find(address.nonce);
   return new_link(id, known != endpoints_.end() ? known->second : reach(address));
 }

@@ -37,7 +37,7 @@ TEST(RunConfig, ReadsTheWholeShape) {
   const RunConfig run = parsed(R"(
 algorithm: choco-sgd
 topology: {family: one-peer-hypercube, peers: 8}
-synchronization: {mode: bulk, local_steps: 3}
+synchronization: {mode: sync, local_steps: 3}
 compression: {codec: qsgd, bits: 8, scope: model}
 mixing: {step_size: 0.25}
 overlap: delayed
@@ -49,8 +49,8 @@ trainer:
   optimizer: {name: sgd, learning_rate: 0.2, momentum: 0.9}
   batch_size: 16
   epochs: 7
-transport: {kind: ucx, interface: eth0}
-deadlines: {join: 5 s, silence: 2500 ms, heartbeat: 500 ms}
+transport: {backend: ucx, interface: eth0}
+timeouts: {join: 5 s, heartbeat: 2500 ms, heartbeat_interval: 500 ms}
 report: {interval_steps: 25, save_models: false}
 seed: 18446744073709551615
 )");
@@ -75,7 +75,7 @@ seed: 18446744073709551615
   EXPECT_EQ(run.trainer.batch_size, 16u);
   EXPECT_EQ(run.trainer.epochs, 7);
   EXPECT_EQ(run.transport.interface, "eth0");
-  EXPECT_EQ(run.timeouts.silence, std::chrono::milliseconds(2500));
+  EXPECT_EQ(run.timeouts.heartbeat, std::chrono::milliseconds(2500));
   EXPECT_EQ(run.report.interval_steps, 25u);
   EXPECT_FALSE(run.report.save_models);
   EXPECT_TRUE(run.seeds == Seeds(18446744073709551615u));
@@ -226,12 +226,12 @@ TEST(RunConfig, AVariableThatIsNoKeyEndsNoRunAndIsNamedOnlyIfItLooksLikeOne) {
   for (const std::string_view variable : kReservedVariables) environment[std::string(variable)] = "x";
   environment["GOSSAMER_HOME"] = "/opt/gossamer";
   environment["PATH"] = "/bin";
-  EXPECT_EQ(misspelt_variables(environment), std::vector<std::string>());
+  EXPECT_EQ(misspelled_variables(environment), std::vector<std::string>());
   environment["GOSSAMER_TRAINER_EPOCH"] = "3";
   environment["GOSSAMER_TRAINER_LEARNING_RATE"] = "3";
   environment["GOSSAMER_SEDE"] = "3";
   EXPECT_EQ(
-      misspelt_variables(environment),
+      misspelled_variables(environment),
       (std::vector<std::string>{
           "environment variable GOSSAMER_SEDE stands for no key of the run file and is ignored; did you "
           "mean `GOSSAMER_SEED`?",
@@ -246,8 +246,8 @@ TEST(RunConfig, VariablesStandForOneKeyEach) {
   std::set<std::string> variables(std::begin(kReservedVariables), std::end(kReservedVariables));
   const auto keys = run_config_keys();
   EXPECT_GT(keys.size(), 50u);
-  for (const std::string& key : keys) EXPECT_TRUE(variables.insert(variable_of(key)).second) << key;
-  EXPECT_EQ(variable_of("trainer.batch_size"), "GOSSAMER_TRAINER_BATCH_SIZE");
+  for (const std::string& key : keys) EXPECT_TRUE(variables.insert(env_var_name(key)).second) << key;
+  EXPECT_EQ(env_var_name("trainer.batch_size"), "GOSSAMER_TRAINER_BATCH_SIZE");
 }
 
 struct Bad {
@@ -303,12 +303,12 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{QUADRATIC "synchronization: {local_steps: 0}",
             "run.yaml:2:26: synchronization.local_steps: 0 is out of range; it must be in [1, 1000000]"},
         Bad{QUADRATIC "synchronization: {max_skips: 2}",
-            "run.yaml:2:24: synchronization.max_skips: means nothing with mode: bulk; remove it, or set mode: "
+            "run.yaml:2:24: synchronization.max_skips: means nothing with mode: sync; remove it, or set mode: "
             "async"},
         Bad{QUADRATIC "synchronization: {mode: async, max_skips: 0}",
             "run.yaml:2:37: synchronization.max_skips: 0 is out of range; it must be in [1, 1000000]"},
         Bad{QUADRATIC "synchronization: {stale: 2}",
-            "run.yaml:2:20: synchronization.stale: means nothing with mode: bulk; remove it, or set mode: stale"},
+            "run.yaml:2:20: synchronization.stale: means nothing with mode: sync; remove it, or set mode: stale"},
         Bad{QUADRATIC "mixing: {step_size: 1.5}",
             "run.yaml:2:21: mixing.step_size: 1.5 is out of range; it must be in (0, 1]"},
         Bad{QUADRATIC "overlap: delay",
@@ -318,15 +318,15 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{QUADRATIC "bucket_mib: 4",
             "run.yaml:2:13: bucket_mib: means nothing with overlap: none; remove it, or set overlap: "
             "layerwise"},
-        Bad{QUADRATIC "deadlines: {heartbeat: 10 s, silence: 11 s}",
-            "run.yaml:2:39: deadlines.silence: peers with a heartbeat every 10 s would count as dead after "
+        Bad{QUADRATIC "timeouts: {heartbeat_interval: 10 s, heartbeat: 11 s}",
+            "run.yaml:2:39: timeouts.heartbeat: peers with a heartbeat every 10 s would count as dead after "
             "11 s; make silence at least three times the heartbeat"},
         Bad{QUADRATIC "name: a/b", "run.yaml:2:7: name: is part of a folder's name; write a word without /"},
-        Bad{QUADRATIC "transport: {kind: ucx, provider: tcp}",
-            "run.yaml:2:34: transport.provider: means nothing with kind: ucx; remove it, or set kind: "
+        Bad{QUADRATIC "transport: {backend: ucx, provider: tcp}",
+            "run.yaml:2:34: transport.provider: means nothing with backend: ucx; remove it, or set kind: "
             "libfabric"},
-        Bad{QUADRATIC "transport: {kind: loopback, tls: tcp}",
-            "run.yaml:2:34: transport.tls: means nothing with kind: loopback; remove it, or set kind: ucx"},
+        Bad{QUADRATIC "transport: {backend: loopback, ucx_tls: tcp}",
+            "run.yaml:2:34: transport.ucx_tls: means nothing with backend: loopback; remove it, or set backend: ucx"},
         Bad{"trainer: {task: mlp}", "run.yaml:1:10: trainer.data.format: is missing; add it"},
         Bad{"trainer: {task: mlp, data: {format: idx, images: a}}",
             "run.yaml:1:28: trainer.data.labels: is missing; add it"},

@@ -49,7 +49,7 @@ class Run:
         self.folder = tempfile.TemporaryDirectory(prefix='gossamer-page-')
         self.out = Path(self.folder.name) / 'out'
         self.lines = Path(self.folder.name) / 'lines'
-        settings = ('trainer.pace=20ms', f'trainer.steps={steps}', 'deadlines.stall=2s', 'deadlines.silence=60s', *settings)
+        settings = ('trainer.min_step_time=20ms', f'trainer.steps={steps}', 'timeouts.stall=2s', 'timeouts.heartbeat=60s', *settings)
         words = [word for setting in settings for word in ('--set', setting)]
         with self.lines.open('w') as lines:
             self.process = subprocess.Popen([GOSSAMER, 'run', file, '--out', self.out, *words], stdin=subprocess.DEVNULL, stdout=lines,
@@ -254,7 +254,7 @@ def test_a_page_gets_out_of_the_way():
             assert f'port {port} is taken' in run.said(), run.said()
     with Run('report.watch=off', steps=150) as run:
         assert run.process.wait(GOSSAMER_TEST_TIMEOUT_SCALE) == 0 and 'watch' not in run.said(), run.said()
-    with Run('trainer.pace=0ms', steps=20) as run:
+    with Run('trainer.min_step_time=0ms', steps=20) as run:
         assert run.process.wait(GOSSAMER_TEST_TIMEOUT_SCALE) == 0 and 'watch' not in run.said(), 'a short run says nothing of its page: ' + run.said()
         assert not (run.out / 'watch.json').exists()
 

@@ -31,7 +31,7 @@ inline ExchangeOptions exchange_of(const std::string& algorithm, const std::stri
   ExchangeOptions exchange;
   exchange.algorithm = algorithm;
   exchange.topology = family_spec(family, peers);
-  exchange.transport.kind = "loopback";
+  exchange.transport.backend = "loopback";
   return exchange;
 }
 

@@ -84,7 +84,7 @@ void expect_to_go_on(const ExchangeOptions& exchange) {
 ExchangeOptions exchange_for(const std::string& name, const std::string& more = "") {
   const Shape shape = find_algorithm(name)->shape;
   const auto exchange = parse_exchange_options(fmt::format(
-      "{{algorithm: {}, topology: {{family: {}, peers: 4}}, transport: {{kind: loopback}}{}}}", name,
+      "{{algorithm: {}, topology: {{family: {}, peers: 4}}, transport: {{backend: loopback}}{}}}", name,
       shape == Shape::star    ? "star"
       : shape == Shape::tree  ? "path"
       : shape == Shape::fixed ? "ring"

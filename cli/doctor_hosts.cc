@@ -56,7 +56,7 @@ std::string note_of(const LaunchRequest& order) {
 std::string examine_host(const LaunchRequest& order, std::string control, std::uint16_t port) {
   if (control.empty()) control = address_towards(order.host);  // where a run on these hosts would meet
   if (control.empty() || !loopback_host(control + ":1").empty())
-    control = own_address("").value_or("127.0.0.1");
+    control = advertised_address("").value_or("127.0.0.1");
   const Finding rdma = find_rdma();
   std::string data = host_of(order.data_network);
   // As Session::join() chooses.  The library chooses among RDMA devices, so the control plane's network
@@ -97,7 +97,7 @@ int examine_hosts(const std::string& text, const std::vector<std::pair<std::stri
   overrides.sets.insert(overrides.sets.end(), settings.begin(), settings.end());
   const auto run = parse_run_config("", "", overrides);
   if (!run) return reject("gossamer doctor", run.error());
-  const auto key = load_or_make_key();
+  const auto key = load_or_create_key();
 
   std::vector<std::string> problems, notes;
   if (!key) problems.push_back(key.error().message);
@@ -130,7 +130,7 @@ int examine_hosts(const std::string& text, const std::vector<std::pair<std::stri
     for (const std::string problem : answer["problems"]) problems.push_back(name + ": " + problem);
     if (const std::string note = answer["note"]; !note.empty()) notes.push_back(name + ": " + note);
     const double time = answer["time"], skew = time < before ? time - before : std::max(0.0, time - after);
-    if (std::string problem = clock_problem(name, from_seconds(skew)); !problem.empty())
+    if (std::string problem = check_clock_skew(name, from_seconds(skew)); !problem.empty())
       problems.push_back(std::move(problem));
   }
   if (there.size() > 1) {

@@ -38,7 +38,7 @@ Result<control::HostPort> look(const LaunchRequest& order) {
   std::string address;
   if (!order.network.empty()) {
     const std::string host = host_of(order.network);
-    GOSSAMER_TRY_ASSIGN(address, own_address(host.empty() ? order.network : host));
+    GOSSAMER_TRY_ASSIGN(address, advertised_address(host.empty() ? order.network : host));
   } else if (order.by_ssh) {
     address = address_of_ssh(own_environment());
   }

@@ -260,7 +260,7 @@ Result<RendezvousPoint> meet_on(const std::vector<Host>& hosts, const std::strin
   // The others know this machine by the name on the command line, unless that is a loopback address.
   std::string host = hosts.front().name;
   if (!loopback_host(host + ":1").empty()) {
-    GOSSAMER_TRY_ASSIGN(host, own_address(""));
+    GOSSAMER_TRY_ASSIGN(host, advertised_address(""));
   }
   return RendezvousPoint{control::format_host_port(host, static_cast<std::uint16_t>(std::stoul(port))), {}};
 }
@@ -277,7 +277,7 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
     options.environment.insert(options.environment.begin(), all.begin(), all.end());
     return launch(options, clock);
   }
-  auto key = load_or_make_key();
+  auto key = load_or_create_key();
   if (!key && hosts.size() > 1) return Failure(key.error());
   std::error_code error;
   LaunchRequest order{.what = LaunchRequest::What::launch,

@@ -105,7 +105,7 @@ Result<> train(const PeerProcess& process, Log& log) {
                       .choose_out = process.choose_out,
                       .to_people = process.status_line,
                       .interrupted = [&process] { return process.stop && *process.stop; },
-                      .observe = watch_run(run.report.watch, log)};
+                      .observe = dashboard_observers(run.report.watch, log)};
   SessionOptions options = options_at(process.launch);
   options.hub = process.hub;
   // Processes with consecutive ranks are a node.

@@ -136,7 +136,7 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
                 "which run goes on is not known; name its folder with --out, or instead of the run file");
   GOSSAMER_TRY(check_run(run));
   if (in_directory) tell_what_stays(run, arguments.overrides);
-  GOSSAMER_TRY(check_watch(run.report.watch));
+  GOSSAMER_TRY(check_dashboard_setting(run.report.watch));
   const std::size_t peers = run.topology.peers, processes = peers * run.local_world_size;
   if (hosts.empty() && run.trainer.device == "cuda") GOSSAMER_TRY(training_gpus());
   if (!hosts.empty()) {
@@ -224,7 +224,7 @@ Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess
   GOSSAMER_TRY_ASSIGN(process.launch, detect_launch_info(flags, environment, otherwise));
   GOSSAMER_TRY(check_run(process.run));
   if (in_directory && process.launch.rank == 0) tell_what_stays(process.run, arguments.overrides);
-  GOSSAMER_TRY(check_watch(process.run.report.watch));
+  GOSSAMER_TRY(check_dashboard_setting(process.run.report.watch));
   GOSSAMER_TRY(find_rendezvous(process.launch, environment, process.run.control_interface,
                                process.run.timeouts.join, {}));
   if (process.run.topology.peers * per_node != process.launch.peers)

@@ -253,7 +253,7 @@ Result<std::string> place_of(const std::string& target) {
 Result<EventClient> connect(const std::string& address, std::string* page) {
   auto client = EventClient::open(address, "", kAnswer);
   if (client || client.error().code != Errc::version) return client;
-  GOSSAMER_TRY_ASSIGN(const std::string token, page_token());
+  GOSSAMER_TRY_ASSIGN(const std::string token, dashboard_token());
   *page += "?token=" + token;
   auto known = EventClient::open(address, token, kAnswer);
   if (!known && known.error().code == Errc::version)

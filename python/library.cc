@@ -214,7 +214,7 @@ Result<std::unique_ptr<GossamerPeer>> GossamerPeer::join(const Request& request)
   if (peer->in_node) GOSSAMER_TRY(check_slices(run));
   GOSSAMER_TRY(
       find_rendezvous(place, environment, run.control_interface, run.timeouts.join, Unlocked::interrupted));
-  GOSSAMER_TRY(check_watch(run.report.watch));
+  GOSSAMER_TRY(check_dashboard_setting(run.report.watch));
   GOSSAMER_TRY_ASSIGN(const LogLevel level, log_level(environment));
   const std::string name = peer->in_node
                                ? fmt::format("node {}.{}", place.rank, node.at("process").get<int>())
@@ -232,7 +232,7 @@ Result<std::unique_ptr<GossamerPeer>> GossamerPeer::join(const Request& request)
                     .rows_wait = true,
                     .interrupted = Unlocked::interrupted,
                     .meanwhile = [common = peer->common_step.get()] { return common->hear(); },
-                    .observe = leads ? watch_run(run.report.watch, *peer->log) : MakeObservers()},
+                    .observe = leads ? dashboard_observers(run.report.watch, *peer->log) : MakeObservers()},
       peer->clock, *peer->log);
   std::vector<ConfigField> config_fields;
   constexpr std::size_t kShapesTold = 200;  // of very large models, only that they differ

@@ -81,7 +81,7 @@ Time SimControlBus::arrival(Wire& wire, Duration after) {
   return wire.last;
 }
 
-void SimControlBus::died(PeerId peer, Duration noticed_after, Death::How how) {
+void SimControlBus::died(PeerId peer, Duration noticed_after, Death::Cause how) {
   end({peer, now_[peer].incarnation, What::died, how}, noticed_after);
 }
 
@@ -220,7 +220,7 @@ std::vector<Death> SimControlBus::take_deaths(PeerId peer) {
       taken.push_back({.rank = news.peer,
                        .host = "simulated",
                        .pid = news.peer + 1,
-                       .how = news.how,
+                       .cause = news.how,
                        .incarnation = news.incarnation});
     }
     return true;
@@ -269,7 +269,7 @@ bool SimControlBus::waits(PeerId peer) const {
 Result<Roster> SimControl::join(std::string transport_address, const std::function<bool()>& interrupted) {
   constexpr Duration kAgain = std::chrono::milliseconds(5);
   board_.arrive(self_, std::move(transport_address));
-  for (Duration waited{}; waited < join_deadline_; waited += kAgain) {
+  for (Duration waited{}; waited < join_timeout_; waited += kAgain) {
     if (auto roster = board_.joined(self_)) {
       incarnation_ = board_.incarnation(self_);
       return std::move(*roster);

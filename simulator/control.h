@@ -48,7 +48,7 @@ class SimControlBus {
   }
 
   // The verdict on a peer's present incarnation; the others are told from `noticed_after` on.
-  void died(PeerId peer, Duration noticed_after, Death::How how);
+  void died(PeerId peer, Duration noticed_after, Death::Cause how);
   // The same of a peer that says farewell: because the run has ended, or before.
   void left(PeerId peer, bool run_ended);
 
@@ -79,7 +79,7 @@ class SimControlBus {
     PeerId peer;
     Incarnation incarnation;
     What what;
-    Death::How how = Death::How::connection_reset;
+    Death::Cause how = Death::Cause::connection_reset;
   };
   struct Letter {
     Message message;
@@ -132,18 +132,18 @@ class SimControl final : public ControlPlane {
   // How the peer waits: until it is woken, or for so long.
   using Wait = std::function<void(Duration)>;
 
-  SimControl(SimControlBus& board, PeerId self, Duration join_deadline, Wait wait)
-      : board_(board), self_(self), join_deadline_(join_deadline), wait_(std::move(wait)) {}
+  SimControl(SimControlBus& board, PeerId self, Duration join_timeout, Wait wait)
+      : board_(board), self_(self), join_timeout_(join_timeout), wait_(std::move(wait)) {}
 
   Result<Roster> join(std::string transport_address, const std::function<bool()>& interrupted) override;
   Result<> send(PeerId to, std::string_view topic, std::string&& bytes) override;
   std::vector<Message> receive() override { return board_.take_messages(self_); }
   std::vector<Death> deaths() override { return board_.take_deaths(self_); }
-  std::vector<Roster::Entry> returned() override { return board_.take_returns(self_); }
+  std::vector<Roster::Entry> rejoined() override { return board_.take_returns(self_); }
   std::vector<PeerId> departed() const override { return board_.departed(self_); }
   bool run_ended() const override { return board_.run_ended(); }
   Result<> membership_status() const override;
-  bool news() const override { return board_.waits(self_) || !membership_status(); }
+  bool has_events() const override { return board_.waits(self_) || !membership_status(); }
   int wake_fd() const override { return -1; }
   Result<> leave(Duration) override { return leave(true); }
   Result<> abort(Duration) override { return leave(false); }
@@ -154,7 +154,7 @@ class SimControl final : public ControlPlane {
   SimControlBus& board_;
   PeerId self_;
   Incarnation incarnation_ = 0;
-  Duration join_deadline_;
+  Duration join_timeout_;
   Wait wait_;
 };
 

@@ -121,7 +121,7 @@ void Simulation::ended(Peer& peer, const Result<>& result) {
     peer.outcome.crashed = true;
     return;
   }
-  if (board_->alive(peer.id)) board_->died(peer.id, kEndNoticed, Death::How::connection_reset);
+  if (board_->alive(peer.id)) board_->died(peer.id, kEndNoticed, Death::Cause::connection_reset);
   peer.outcome.error = result.error();
   if (!error_)
     error_ = Error{result.error().code, fmt::format("peer {}: {}", peer.id, result.error().message)};
@@ -152,7 +152,7 @@ void Simulation::crash(PeerId id, std::optional<Duration> noticed_after,
   network_->crash(id, noticed_after);
   if (!board_->begun() || board_->alive(id))
     board_->died(id, noticed_after.value_or(run_.timeouts.heartbeat),
-                 noticed_after ? Death::How::connection_reset : Death::How::silence);
+                 noticed_after ? Death::Cause::connection_reset : Death::Cause::heartbeat_timeout);
 }
 
 // A peer that is silent for too long is taken for dead.  It wakes, does what it was about to do, and finds
@@ -165,7 +165,7 @@ void Simulation::pause(PeerId id, const PauseOptions& pause) {
   queue_.at(queue_.now() + run_.timeouts.heartbeat, [this, &peer, restart_after = pause.restart_after] {
     if (peer.state == Peer::State::ended || !board_->begun() || !board_->alive(peer.id)) return;
     late_change_ |= peer.finished || trained_without(peer);
-    board_->died(peer.id, {}, Death::How::silence);
+    board_->died(peer.id, {}, Death::Cause::heartbeat_timeout);
     peer.outcome.evicted = true;
     for (auto& checkers : checkers_) checkers->died(peer.id);
     if (!restart_after) return;

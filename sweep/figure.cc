@@ -51,8 +51,8 @@ struct Place {
   double left, top, height;
   const Axis& x;
   const Axis& y;
-  double at_x(double value) const { return left + std::clamp(x.place(value), -0.02, 1.02) * kWidth; }
-  double at_y(double value) const { return top + (1 - std::clamp(y.place(value), -0.02, 1.02)) * height; }
+  double at_x(double value) const { return left + std::clamp(x.position(value), -0.02, 1.02) * kWidth; }
+  double at_y(double value) const { return top + (1 - std::clamp(y.position(value), -0.02, 1.02)) * height; }
 };
 
 // "alpha 0.1, peers 16, ..." in lines that fit over a panel.
@@ -105,15 +105,15 @@ class Drawing {
     for (const Extent& x : own) {
       const Extent& shown = apart && !x.empty() ? x : xs;
       x_.push_back(make_axis(lines && !figure.x_log ? std::min(0.0, shown.low) : shown.low, shown.high,
-                             figure.x_unit, figure.x_log, lines ? Ends::exact : Ends::round, 4));
+                             figure.x_unit, figure.x_log, lines ? AxisLimits::exact : AxisLimits::round, 4));
     }
-    y_ = make_axis(ys.low, ys.high, figure.y_unit, figure.y_log, Ends::round);
+    y_ = make_axis(ys.low, ys.high, figure.y_unit, figure.y_log, AxisLimits::round);
     if (figure.kind == Figure::Kind::dots) {
       const auto count = static_cast<double>(figure.rows.size());
       height_ = std::max(kHeight, count * kRow);
       y_ = {.low = count - 0.5, .high = -0.5};  // the first row on top
       for (std::size_t r = 0; r < figure.rows.size(); ++r)
-        y_.ticks.push_back({y_.place(static_cast<double>(r)), figure.rows[r]});
+        y_.ticks.push_back({y_.position(static_cast<double>(r)), figure.rows[r]});
     }
     std::size_t longest = 0;
     for (const Tick& tick : y_.ticks) longest = std::max(longest, display_width(tick.label));

@@ -264,12 +264,12 @@ Result<> find_rendezvous(LaunchInfo& place, const Environment& environment, cons
       host = known;
     } else if (!place.one_host) {
       const std::string interface = host_of(network);
-      GOSSAMER_TRY_ASSIGN(host, own_address(interface.empty() ? network : interface));
+      GOSSAMER_TRY_ASSIGN(host, advertised_address(interface.empty() ? network : interface));
     }
     own = control::format_host_port(host, port.number);
     place.port = std::make_shared<const ReservedPort>(std::move(port));
   }
-  auto met = meet_through(place.store, place.rank, own, deadline, interrupted);
+  auto met = exchange_rendezvous_address(place.store, place.rank, own, deadline, interrupted);
   if (met) {
     place.rendezvous = std::move(*met);
     return {};

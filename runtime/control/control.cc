@@ -70,12 +70,12 @@ Result<> check(const ControlOptions& options) {
     return wrong("rank " + std::to_string(*options.rank) + " does not exist in a run of " +
                  std::to_string(options.peers) + " peers: ranks go from 0 to " +
                  std::to_string(options.peers - 1));
-  if (options.heartbeat <= Duration::zero()) return wrong("the heartbeat must be longer than nothing");
-  if (options.silence_deadline / 3 < options.heartbeat)
+  if (options.heartbeat_interval <= Duration::zero()) return wrong("the heartbeat must be longer than nothing");
+  if (options.heartbeat_timeout / 3 < options.heartbeat_interval)
     return wrong(
         "the silence deadline must be at least three heartbeats, so that one late answer is not taken for a "
         "death");
-  if (options.join_deadline <= Duration::zero())
+  if (options.join_timeout <= Duration::zero())
     return wrong("the join deadline must be longer than nothing");
   if (options.software_version.size() > 1024) return wrong("the software version is longer than 1024 bytes");
   return {};
@@ -92,17 +92,17 @@ std::string loopback_host(std::string_view rendezvous) {
   return loopback ? address->host : std::string();
 }
 
-Result<std::string> own_address(const std::string& network) {
+Result<std::string> advertised_address(const std::string& network) {
   GOSSAMER_TRY_ASSIGN(const control::Listening listening, control::resolve_listening(network));
   return listening.advertise.empty() ? control::primary_address().to_string() : listening.advertise;
 }
 
-std::string_view name(Death::How how) {
+std::string_view name(Death::Cause how) {
   switch (how) {
-    case Death::How::connection_reset: return "connection reset";
-    case Death::How::silence: return "silence";
-    case Death::How::process_ended: return "process ended";
-    case Death::How::broke_protocol: return "broke the protocol";
+    case Death::Cause::connection_reset: return "connection reset";
+    case Death::Cause::heartbeat_timeout: return "silence";
+    case Death::Cause::process_exited: return "process ended";
+    case Death::Cause::protocol_violation: return "broke the protocol";
   }
   return "unknown";
 }
@@ -110,7 +110,7 @@ std::string_view name(Death::How how) {
 class Control::Impl {
  public:
   Impl(ControlOptions options, Log& log)
-      : join_deadline_(options.join_deadline),
+      : join_timeout_(options.join_timeout),
         log_(log),
         mailbox_(options.inbox_limit),
         send_window_(options.send_limit),
@@ -166,7 +166,7 @@ class Control::Impl {
                      [this, how, deadline](auto done) { node_.leave(how, deadline, std::move(done)); });
   }
 
-  const Duration join_deadline_;
+  const Duration join_timeout_;
   Log& log_;
   control::Mailbox mailbox_;
   control::SendWindow send_window_;
@@ -203,7 +203,7 @@ Control::~Control() = default;
 
 Result<std::unique_ptr<Control>> Control::start(ControlOptions options, Log& log) {
   GOSSAMER_TRY(check(options));
-  for (Duration* deadline : {&options.join_deadline, &options.heartbeat, &options.silence_deadline})
+  for (Duration* deadline : {&options.join_timeout, &options.heartbeat_interval, &options.heartbeat_timeout})
     *deadline = bounded(*deadline);
   try {
     auto impl = std::make_unique<Impl>(std::move(options), log);
@@ -219,7 +219,7 @@ std::string Control::address() const { return impl_->address_; }
 Result<Roster> Control::join(std::string transport_address, const std::function<bool()>& interrupted) {
   auto& node = impl_->node_;
   auto roster = impl_->ask<Roster>(
-      impl_->join_deadline_,
+      impl_->join_timeout_,
       [&node, address = std::move(transport_address)](auto done) mutable {
         node.join(std::move(address), std::move(done));
       },
@@ -231,7 +231,7 @@ Result<Roster> Control::join(std::string transport_address, const std::function<
 void Control::decline(std::string why, const std::function<bool()>& interrupted) {
   auto& node = impl_->node_;
   const auto told = impl_->ask<void>(
-      impl_->join_deadline_,
+      impl_->join_timeout_,
       [&node, why = std::move(why)](auto done) mutable { node.decline(std::move(why), std::move(done)); },
       impl_->ending_if(interrupted));
   if (!told) impl_->log_.debug("control: {}", told.error().message);
@@ -274,9 +274,9 @@ std::vector<Message> Control::receive(std::string_view topic, Duration deadline)
 
 std::vector<Death> Control::deaths() { return impl_->mailbox_.deaths(); }
 
-std::vector<Roster::Entry> Control::returned() {
+std::vector<Roster::Entry> Control::rejoined() {
   bool drained = false;
-  auto entries = impl_->mailbox_.returned(
+  auto entries = impl_->mailbox_.rejoined(
       [this](const Roster::Entry& entry) { impl_->send_window_.reopen(entry.rank, entry.incarnation); }, drained);
   if (drained) boost::asio::post(impl_->io_, [&node = impl_->node_] { node.drained(); });
   return entries;
@@ -285,7 +285,7 @@ std::vector<Roster::Entry> Control::returned() {
 std::vector<PeerId> Control::departed() const { return impl_->mailbox_.departed(); }
 bool Control::run_ended() const { return impl_->mailbox_.run_ended(); }
 Result<> Control::membership_status() const { return impl_->mailbox_.membership_status(); }
-bool Control::news() const { return impl_->mailbox_.news(); }
+bool Control::has_events() const { return impl_->mailbox_.has_events(); }
 int Control::wake_fd() const { return impl_->mailbox_.wake_fd(); }
 
 Result<> Control::leave(Duration deadline) { return impl_->leave(control::wire::Departure::LEFT, deadline); }

@@ -68,15 +68,15 @@ struct ControlOptions {
   Key key;
 
   std::uint64_t run_hash = 0;    // peers with a different hash are refused
-  std::vector<ConfigField> facts;       // with which the refusal can say what is different
+  std::vector<ConfigField> config_fields;       // with which the refusal can say what is different
   std::string software_version;  // peers with a different version are refused
   // Peers that are gone may be started again and join the running run.  Equal at all peers.
   bool elastic = false;
 
-  Duration join_deadline = std::chrono::seconds(60);
-  Duration heartbeat = std::chrono::seconds(1);
+  Duration join_timeout = std::chrono::seconds(60);
+  Duration heartbeat_interval = std::chrono::seconds(1);
   // A peer that sends nothing for so long is declared dead.
-  Duration silence_deadline = std::chrono::seconds(10);
+  Duration heartbeat_timeout = std::chrono::seconds(10);
 
   // Limits of memory.  A single message may exceed either limit; it is then sent alone.
   // Bytes that wait for one peer; beyond them send() returns would_block.
@@ -91,7 +91,7 @@ std::string loopback_host(std::string_view rendezvous);
 
 // The address by which other machines reach this one: that of the interface, subnet or host name `network`,
 // or without it the source address of the default route.
-Result<std::string> own_address(const std::string& network);
+Result<std::string> advertised_address(const std::string& network);
 
 struct Roster {
   struct Entry {
@@ -116,22 +116,22 @@ struct Message {
 };
 
 struct Death {
-  enum class How : std::uint8_t {
+  enum class Cause : std::uint8_t {
     connection_reset,  // its connections ended without a farewell, as when a process is killed
-    silence,           // no answer within the silence deadline: stopped, or its host or network is gone
-    process_ended,     // no process listens on its port any more
-    broke_protocol,    // it sent bytes that no peer sends
+    heartbeat_timeout,          // no answer within the silence deadline: stopped, or its host or network is gone
+    process_exited,     // no process listens on its port any more
+    protocol_violation,    // it sent bytes that no peer sends
   };
   PeerId rank = 0;
   std::string host;
   std::int64_t pid = 0;
   Duration silent{};  // from its last message until it was declared dead
-  How how = How::connection_reset;
+  Cause cause = Cause::connection_reset;
   PeerId witness = 0;           // the peer that noticed
   Incarnation incarnation = 0;  // the one that ended
 };
 
-std::string_view name(Death::How how);
+std::string_view name(Death::Cause cause);
 
 // The control plane as a Session uses it.  Control connects processes; the simulator has an implementation on
 // virtual time.
@@ -147,12 +147,12 @@ class ControlPlane {
   // Takes the messages that have arrived.
   virtual std::vector<Message> receive() = 0;
   virtual std::vector<Death> deaths() = 0;
-  virtual std::vector<Roster::Entry> returned() = 0;
+  virtual std::vector<Roster::Entry> rejoined() = 0;
   virtual std::vector<PeerId> departed() const = 0;
   virtual bool run_ended() const = 0;
   virtual Result<> membership_status() const = 0;
   // True if messages, deaths, returns or departures wait to be taken, or standing() is an error.  Cheap.
-  virtual bool news() const = 0;
+  virtual bool has_events() const = 0;
   virtual int wake_fd() const = 0;
   virtual Result<> leave(Duration deadline) = 0;
   virtual Result<> abort(Duration deadline) = 0;
@@ -185,7 +185,7 @@ class Control final : public ControlPlane {
 
   // Queues a message of up to 4 GiB; the topic has at most 255 bytes.  A peer may send to itself.
   // would_block: `send_limit` bytes already wait for that peer, and nothing was queued.
-  // peer_gone: the peer died or left, and returned() has not reported its return.
+  // peer_gone: the peer died or left, and rejoined() has not reported its return.
   Result<> send(PeerId to, std::string_view topic, std::string&& bytes) override;
 
   // Takes the messages that have arrived; with a topic, only those.  Waits up to `deadline` for the first
@@ -195,7 +195,7 @@ class Control final : public ControlPlane {
   std::vector<Message> receive(std::string_view topic, Duration deadline);
 
   // Takes the deaths noticed since the last call; each is reported once.  A peer that left is not dead.  If
-  // the run is elastic, the death of an incarnation is held until returned() has reported its start.  An
+  // the run is elastic, the death of an incarnation is held until rejoined() has reported its start.  An
   // incarnation that ended before this peer heard of its start is a death without a return, with pid 0.
   std::vector<Death> deaths() override;
 
@@ -203,7 +203,7 @@ class Control final : public ControlPlane {
   // From then on send() reaches the new incarnation, and its messages can be received.  Messages from the
   // earlier incarnation that were not received are dropped.  A return is held until deaths() has reported the
   // earlier death, so call deaths() first.
-  std::vector<Roster::Entry> returned() override;
+  std::vector<Roster::Entry> rejoined() override;
 
   // The ranks that have left and not returned.
   std::vector<PeerId> departed() const override;
@@ -214,7 +214,7 @@ class Control final : public ControlPlane {
   // An error if this peer cannot continue: the others declared it dead because it was stopped or
   // disconnected, or its control thread failed.
   Result<> membership_status() const override;
-  bool news() const override;
+  bool has_events() const override;
 
   // Readable while a message, a death or a return waits to be taken, and after standing() has become an
   // error.  Use it with poll() and never read from it.

@@ -92,7 +92,7 @@ Result<Key> load_key() {
   return no_place(key.error().message);
 }
 
-Result<Key> load_or_make_key() {
+Result<Key> load_or_create_key() {
   auto key = load_key();
   if (key || key.error().code != Errc::not_found || !variable("GOSSAMER_KEY_FILE").empty()) return key;
   if (const auto made = make_key(key_file_at_home()); !made) return no_place(made.error().message);

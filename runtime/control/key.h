@@ -24,6 +24,6 @@ Result<Key> load_key();
 
 // The same, but makes the key at home if it is missing.  Processes that do so at the same time get the same
 // key.  For the one process of a run that the others can get it from: two hosts would make two keys.
-Result<Key> load_or_make_key();
+Result<Key> load_or_create_key();
 
 }  // namespace gossamer

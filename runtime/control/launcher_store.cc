@@ -244,7 +244,7 @@ Result<std::string> meet_through_pmix(const std::string& key, PeerId rank, const
 
 }  // namespace
 
-Result<std::string> meet_through(const LauncherStore& store, PeerId rank, const std::string& rendezvous,
+Result<std::string> exchange_rendezvous_address(const LauncherStore& store, PeerId rank, const std::string& rendezvous,
                                  Duration deadline, const std::function<bool()>& interrupted) {
   const Timeout timeout{std::chrono::steady_clock::now() + deadline, interrupted};
   static std::atomic<int> calls = 0;  // a program may join several runs

@@ -27,7 +27,7 @@ struct LauncherStore {
 // torchrun, which may start all of them again, it returns only when a process listens there. Errors:
 // timed_out; interrupted, if `interrupted` returns true, which is asked every 100 ms; unsupported: there is
 // no such store here.
-Result<std::string> meet_through(const LauncherStore& store, PeerId rank, const std::string& rendezvous,
+Result<std::string> exchange_rendezvous_address(const LauncherStore& store, PeerId rank, const std::string& rendezvous,
                                  Duration deadline, const std::function<bool()>& interrupted);
 
 }  // namespace gossamer

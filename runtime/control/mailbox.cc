@@ -163,7 +163,7 @@ std::vector<Death> Mailbox::deaths() {
   return taken;
 }
 
-std::vector<Roster::Entry> Mailbox::returned(const std::function<void(const Roster::Entry&)>& told,
+std::vector<Roster::Entry> Mailbox::rejoined(const std::function<void(const Roster::Entry&)>& told,
                                              bool& drained) {
   const std::lock_guard lock(mutex_);
   std::vector<Roster::Entry> taken;

@@ -46,12 +46,12 @@ class Mailbox {
   std::vector<Message> receive(std::optional<std::string_view> topic, Duration deadline, bool& drained);
   std::vector<Death> deaths();
   // `told(entry)` is called for each return, before messages of that incarnation can be received.
-  std::vector<Roster::Entry> returned(const std::function<void(const Roster::Entry&)>& told, bool& drained);
+  std::vector<Roster::Entry> rejoined(const std::function<void(const Roster::Entry&)>& told, bool& drained);
   std::vector<PeerId> departed() const;
   bool run_ended() const;
   Result<> membership_status() const;
   int wake_fd() const { return wake_fd_; }
-  bool news() const {
+  bool has_events() const {
     return signalled_.load(std::memory_order_relaxed) || farewell_.load(std::memory_order_relaxed);
   }
 

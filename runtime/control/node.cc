@@ -225,7 +225,7 @@ void Node::accept() {
 }
 
 void Node::tick() {
-  ticker_.expires_after(std::chrono::duration_cast<Timer::duration>(options_.heartbeat));
+  ticker_.expires_after(std::chrono::duration_cast<Timer::duration>(options_.heartbeat_interval));
   ticker_.async_wait([this](error_code error) {
     if (error || state_ == State::closed) return;
     run_tick();
@@ -237,7 +237,7 @@ void Node::run_tick() {
   const Instant now = std::chrono::steady_clock::now();
   const Duration gap = now - last_tick_;
   last_tick_ = now;
-  if (gap > std::max(options_.silence_deadline / 2, 3 * options_.heartbeat)) {
+  if (gap > std::max(options_.heartbeat_timeout / 2, 3 * options_.heartbeat_interval)) {
     // This process itself was stopped.  Messages that the others sent meanwhile are still to be read.
     log_.warn("control: this process was stopped or starved for {:.2f} s", seconds(gap));
     for (Peer& peer : peers_) peer.heard = now;

@@ -163,7 +163,7 @@ class Node final : public Link::Owner {
   void seek_again(const std::string& why);
   void frame_from_coordinator(Link& link, wire::Frame& frame);
   void on_redirect(const wire::Redirect& redirect);
-  void join_deadline();
+  void join_timeout();
   bool displaced(Errc code) const;
   void join_failed(Error error);
   Result<> become_member(const wire::Roster& roster, LinkPtr coordinator);
@@ -306,7 +306,7 @@ class Node final : public Link::Owner {
 
 bool is_farewell(wire::Departure::Kind kind);  // the peer said itself that it leaves
 std::string_view word(wire::Departure::Kind kind);
-Death::How how_of(wire::Departure::Kind kind);
+Death::Cause how_of(wire::Departure::Kind kind);
 // Replaces `living` by these addresses, unless there are none.
 void hear_of(const google::protobuf::RepeatedPtrField<std::string>& addresses, std::vector<HostPort>& living);
 Roster::Entry entry_of(const wire::Member& member);

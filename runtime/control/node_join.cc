@@ -42,7 +42,7 @@ wire::Join Node::own_join() const {
   join.set_failure(failure_);
   join.set_launch(options_.launch);
   std::size_t size = 0;
-  for (const ConfigField& fact : options_.facts) {
+  for (const ConfigField& fact : options_.config_fields) {
     size += fact.name.size() + fact.value.size() + 16;
     if (size > kFactsLimit) break;
     wire::ConfigField& told = *join.add_facts();
@@ -62,9 +62,9 @@ void Node::join(std::string transport_address, Joined done) {
   joined_ = std::move(done);
   constexpr auto kQuietWait = std::chrono::seconds(5);  // before the log says what is missing
   say_missing_ = std::chrono::steady_clock::now() + kQuietWait;
-  join_timer_.expires_after(std::chrono::duration_cast<Timer::duration>(options_.join_deadline));
+  join_timer_.expires_after(std::chrono::duration_cast<Timer::duration>(options_.join_timeout));
   join_timer_.async_wait([this](error_code error) {
-    if (!error) join_deadline();
+    if (!error) join_timeout();
   });
   if (coordinator_) return collect();
   state_ = State::seeking;
@@ -221,7 +221,7 @@ void Node::check_ending() {
 
 void Node::check_clock(const wire::Join& join) {
   if (join.time_ns() == 0 || join.host() == machine_ || !clocks_.insert(join.host()).second) return;
-  const std::string problem = clock_problem(join.host(), Duration(join.time_ns() - own_time()));
+  const std::string problem = check_clock_skew(join.host(), Duration(join.time_ns() - own_time()));
   if (!problem.empty()) log_.warn("control: {}", problem);
 }
 

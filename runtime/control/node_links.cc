@@ -20,13 +20,13 @@ constexpr Duration kRejectedTimeout = std::chrono::milliseconds(300);
 
 }  // namespace
 
-Death::How how_of(wire::Departure::Kind kind) {
+Death::Cause how_of(wire::Departure::Kind kind) {
   switch (kind) {
-    case wire::Departure::SILENCE: return Death::How::silence;
-    case wire::Departure::ENDED: return Death::How::process_ended;
+    case wire::Departure::SILENCE: return Death::Cause::heartbeat_timeout;
+    case wire::Departure::ENDED: return Death::Cause::process_exited;
     case wire::Departure::BROKE_PROTOCOL:
-    case wire::Departure::TWICE: return Death::How::broke_protocol;
-    default: return Death::How::connection_reset;
+    case wire::Departure::TWICE: return Death::Cause::protocol_violation;
+    default: return Death::Cause::connection_reset;
   }
 }
 
@@ -254,7 +254,7 @@ void Node::check_silence() {
     const Peer& peer = peers_[rank];
     const bool connecting = peer.wanted && !peer.ready;
     if (peer.presence != Presence::here || !(peer.watched || connecting)) continue;
-    if (now - peer.heard > options_.silence_deadline) notification(rank, wire::Departure::SILENCE);
+    if (now - peer.heard > options_.heartbeat_timeout) notification(rank, wire::Departure::SILENCE);
   }
 }
 

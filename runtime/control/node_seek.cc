@@ -177,7 +177,7 @@ void Node::frame_from_coordinator(Link& link, wire::Frame& frame) {
       // will answer.
       if (in_flight_) {
         hear_of(frame.waiting().living(), living_);
-        expect_answer(options_.silence_deadline);
+        expect_answer(options_.heartbeat_timeout);
       }
       return;
     case wire::Frame::kRoster: {
@@ -214,8 +214,8 @@ void Node::on_redirect(const wire::Redirect& redirect) {
   seek_at(std::move(*target));
 }
 
-void Node::join_deadline() {
-  const std::string within = " within " + seconds_text(options_.join_deadline);
+void Node::join_timeout() {
+  const std::string within = " within " + seconds_text(options_.join_timeout);
   if (ending_) return join_failed(ending_->error);
   if (state_ == State::collecting)
     return gather_failed(wire::Rejection::INCOMPLETE,
@@ -226,7 +226,7 @@ void Node::join_deadline() {
   if (accepted_ && !in_flight_ && !std::exchange(overtime_, true)) {
     join_timer_.expires_after(std::chrono::seconds(1));
     return join_timer_.async_wait([this](error_code error) {
-      if (!error) join_deadline();
+      if (!error) join_timeout();
     });
   }
   if (seeking_) {

@@ -158,7 +158,7 @@ std::string check_locked_memory(std::size_t bytes) {
          "/etc/security/limits.conf";
 }
 
-std::string clock_problem(const std::string& host, Duration ahead) {
+std::string check_clock_skew(const std::string& host, Duration ahead) {
   if (std::chrono::abs(ahead) < kClockDifference) return {};
   return "the clock of " + host + " is " +
          std::to_string(std::chrono::duration_cast<std::chrono::seconds>(std::chrono::abs(ahead)).count()) +

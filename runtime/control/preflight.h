@@ -54,7 +54,7 @@ std::string check_open_files(std::size_t peers);
 std::string check_locked_memory(std::size_t bytes);
 
 // `ahead` is negative if the other clock is behind.
-std::string clock_problem(const std::string& host, Duration ahead);
+std::string check_clock_skew(const std::string& host, Duration ahead);
 
 // The network devices of this machine that need no IP: InfiniBand, RoCE, EFA, Slingshot.
 std::vector<std::string> rdma_devices();

@@ -26,8 +26,8 @@ double mean_of_known(double a, double b) { return std::isnan(a) ? b : std::isnan
 LiveSample merged(const LiveSample& a, const LiveSample& b) {
   LiveSample both = b;
   both.loss = mean_of_known(a.loss, b.loss);
-  both.least_loss = std::fmin(a.least_loss, b.least_loss);
-  both.greatest_loss = std::fmax(a.greatest_loss, b.greatest_loss);
+  both.min_loss = std::fmin(a.min_loss, b.min_loss);
+  both.max_loss = std::fmax(a.max_loss, b.max_loss);
   if (std::isnan(b.accuracy)) both.accuracy = a.accuracy;
   if (std::isnan(b.consensus_distance)) both.consensus_distance = a.consensus_distance;
   return both;
@@ -79,8 +79,8 @@ void LiveRun::interval(const Status& mean, Time now) {
                     .consensus_distance = mean.consensus_distance};
   if (!std::exchange(status_reports_sampled_, false)) {  // else the curve of the loss is there already
     sample.loss = mean.loss;
-    sample.least_loss = mean.least_loss;
-    sample.greatest_loss = mean.greatest_loss;
+    sample.min_loss = mean.min_loss;
+    sample.max_loss = mean.max_loss;
   }
   add(sample, now);
 }
@@ -221,8 +221,8 @@ LiveSample LiveRun::mean() const {
     if (std::isnan(peer.loss)) continue;
     ++losses;
     loss += peer.loss;
-    mean.least_loss = std::fmin(mean.least_loss, peer.loss);
-    mean.greatest_loss = std::fmax(mean.greatest_loss, peer.loss);
+    mean.min_loss = std::fmin(mean.min_loss, peer.loss);
+    mean.max_loss = std::fmax(mean.max_loss, peer.loss);
   }
   if (count > 0) {
     mean.step /= count;

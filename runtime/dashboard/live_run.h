@@ -53,7 +53,7 @@ struct LiveEvent {
 // A point of the curves.
 struct LiveSample {
   double step = 0, seconds = 0, bytes = 0;  // means over the peers
-  double loss = kUnknown, least_loss = kUnknown, greatest_loss = kUnknown;
+  double loss = kUnknown, min_loss = kUnknown, max_loss = kUnknown;
   double accuracy = kUnknown, consensus_distance = kUnknown;
 };
 

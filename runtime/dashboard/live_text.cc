@@ -213,8 +213,8 @@ std::string charts_html(const LiveRun& run) {
       plot.lines.push_back(
           {"mean of peers", kMeanColour, line_of(run.samples(), kPlaces[i], each.value, chart.log)});
       if (!loss || run.facts().hosts.size() < 2) continue;
-      plot.low = line_of(run.samples(), kPlaces[i], &LiveSample::least_loss, chart.log);
-      plot.high = line_of(run.samples(), kPlaces[i], &LiveSample::greatest_loss, chart.log);
+      plot.low = line_of(run.samples(), kPlaces[i], &LiveSample::min_loss, chart.log);
+      plot.high = line_of(run.samples(), kPlaces[i], &LiveSample::max_loss, chart.log);
       if (plot.low.size() != plot.high.size()) plot.low = plot.high = {};
     }
     html += chart_figure(chart, kChartPoints);

@@ -40,7 +40,7 @@ Result<HttpServer::Options> options_of(const std::string& setting) {
     options.address = listening.bind.to_string();
     port = std::to_string(given.port);
     if (!listening.loopback_only) {
-      GOSSAMER_TRY_ASSIGN(options.token, page_token());
+      GOSSAMER_TRY_ASSIGN(options.token, dashboard_token());
     }
   }
   const auto [end, error] = std::from_chars(port.data(), port.data() + port.size(), options.port);
@@ -164,7 +164,7 @@ class RunPage final : public RunObserver, private HttpServer::Site {
 }  // namespace
 
 // Addresses show the token, so it does not reveal the key.
-Result<std::string> page_token() {
+Result<std::string> dashboard_token() {
   GOSSAMER_TRY_ASSIGN(const Key key, load_key());
   constexpr std::string_view kPurpose = "gossamer page";
   std::array<unsigned char, EVP_MAX_MD_SIZE> hash{};
@@ -192,14 +192,14 @@ Result<DashboardAddress> read_dashboard_address(const std::string& directory) {
   return place;
 }
 
-Result<> check_watch(const std::string& setting) {
+Result<> check_dashboard_setting(const std::string& setting) {
   if (setting == "off") return {};
   const auto options = options_of(setting);
   if (!options) return fail("report.watch", options.error());
   return {};
 }
 
-MakeObservers watch_run(const std::string& setting, Log& log) {
+MakeObservers dashboard_observers(const std::string& setting, Log& log) {
   return [setting, &log](const RunInfo& facts) {
     std::vector<std::unique_ptr<RunObserver>> observers;
     if (auto progress = kubeflow_progress(facts, own_environment(), log))

@@ -26,14 +26,14 @@ Result<DashboardAddress> read_dashboard_address(const std::string& directory);
 
 // What readers of a page show if other machines can reach it.  It comes from the user's key, and is the same
 // for all runs.  Errors: those of load_key().
-Result<std::string> page_token();
+Result<std::string> dashboard_token();
 
 // Whether `setting`, the value of `report.watch`, can be used.  Errors: invalid_argument.
-Result<> check_watch(const std::string& setting);
+Result<> check_dashboard_setting(const std::string& setting);
 
 // For ReporterSetup::observe: the page, and the progress for Kubeflow where its variables are set.  The log
 // says where the page is, once the run has lasted for so long that a person may want to look.  If the page
 // cannot be served, it says why, and the run goes on without it.  `log` outlives the observers.
-MakeObservers watch_run(const std::string& setting, Log& log);
+MakeObservers dashboard_observers(const std::string& setting, Log& log);
 
 }  // namespace gossamer

@@ -36,8 +36,8 @@ Status mean_of(const std::vector<const IntervalRecord*>& rows) {
     all.epoch += row->epoch * share;
     all.elapsed_s = std::max(all.elapsed_s, row->seconds);
     all.loss += row->loss * share;
-    all.least_loss = std::fmin(all.least_loss, row->loss);
-    all.greatest_loss = std::fmax(all.greatest_loss, row->loss);
+    all.min_loss = std::fmin(all.min_loss, row->loss);
+    all.max_loss = std::fmax(all.max_loss, row->loss);
     all.accuracy += row->accuracy * share;
     all.bytes_per_peer += static_cast<double>(row->bytes_sent) * share;
   }

@@ -63,15 +63,15 @@ std::string power_label(int exponent) {
   return text;
 }
 
-void linear_ticks(Axis& axis, double low, double high, std::size_t wanted, Ends ends, bool fraction) {
+void linear_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisLimits ends, bool fraction) {
   const bool to_100 = fraction && high <= 100;  // an axis of accuracy ends there
   if (!(high > low)) {                          // a single value: widen the range around it
     const double room = low == 0 ? 1 : std::abs(low) * 0.1;
     high = low + room;
-    low = ends == Ends::exact ? low : low - room;
+    low = ends == AxisLimits::exact ? low : low - room;
   }
   const double step = nice_step(high - low, wanted);
-  if (ends == Ends::round) {
+  if (ends == AxisLimits::round) {
     low = std::floor(low / step + 1e-9) * step;
     high = std::ceil(high / step - 1e-9) * step;
     if (to_100) high = std::min(high, 100.0);
@@ -93,16 +93,16 @@ double round_down(double exponent) {
   return whole + (rest >= std::log10(5.0) ? std::log10(5.0) : rest >= std::log10(2.0) ? std::log10(2.0) : 0);
 }
 
-void log_ticks(Axis& axis, double low, double high, std::size_t wanted, Ends ends) {
+void log_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisLimits ends) {
   double a = std::log10(low), b = std::log10(high);
   if (b - a < 1e-9) {
     a -= 0.5;
     b += 0.5;
   }
-  if (ends == Ends::round && b - a >= 1) {
+  if (ends == AxisLimits::round && b - a >= 1) {
     a = round_down(a);
     b = -round_down(-b);
-  } else if (ends == Ends::round) {
+  } else if (ends == AxisLimits::round) {
     const double room = (b - a) * 0.08;
     a -= room;
     b += room;
@@ -132,9 +132,9 @@ void log_ticks(Axis& axis, double low, double high, std::size_t wanted, Ends end
 
 }  // namespace
 
-double Axis::place(double value) const { return ((log ? std::log10(value) : value) - low) / (high - low); }
+double Axis::position(double value) const { return ((log ? std::log10(value) : value) - low) / (high - low); }
 
-Axis make_axis(double low, double high, Unit unit, bool log, Ends ends, std::size_t ticks) {
+Axis make_axis(double low, double high, Unit unit, bool log, AxisLimits ends, std::size_t ticks) {
   GOSSAMER_CHECK(std::isfinite(low) && std::isfinite(high) && (!log || low > 0),
                  "an axis spans finite values");
   const Scale scale = scale_for(unit, std::max(std::abs(low), std::abs(high)));

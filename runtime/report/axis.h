@@ -22,16 +22,16 @@ struct Axis {
   std::string unit;  // of the labels: "", "%", "min", "MB"
 
   // The position of `value`: 0 at the low end, 1 at the high end.  REQUIRES: value > 0 if `log`.
-  double place(double value) const;
+  double position(double value) const;
 };
 
-enum class Ends {
+enum class AxisLimits {
   round,  // extended to the next tick: for the vertical axis
   exact,  // equal to the ends of the data: for the horizontal axis
 };
 
 // An axis from `low` to `high` with about `ticks` labels at round values.
 // REQUIRES: both are finite, and positive if `log`.
-Axis make_axis(double low, double high, Unit unit, bool log, Ends ends, std::size_t ticks = 5);
+Axis make_axis(double low, double high, Unit unit, bool log, AxisLimits ends, std::size_t ticks = 5);
 
 }  // namespace gossamer

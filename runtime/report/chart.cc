@@ -14,12 +14,12 @@ namespace {
 
 constexpr std::size_t kMarkersMax = 24;  // a line with at most this many points has a marker at each
 
-struct XAxis {
+struct XAxisStyle {
   std::string_view css_class, title;
   Unit unit;
 };
 // In the order of kAgainst.
-constexpr XAxis kXAxes[] = {{"x-step", "steps of each peer", Unit::count},
+constexpr XAxisStyle kXAxisStyles[] = {{"x-step", "steps of each peer", Unit::count},
                             {"x-time", "time since the start", Unit::seconds},
                             {"x-bytes", "bytes sent by each peer", Unit::bytes}};
 
@@ -38,7 +38,7 @@ struct Box {
   const Axis& x;
   const Axis& y;
   std::string point(const Point& p) const {
-    return fmt::format("{} {}", tenth(x.place(p.x)), tenth(1 - y.place(p.y)));
+    return fmt::format("{} {}", tenth(x.position(p.x)), tenth(1 - y.position(p.y)));
   }
   static std::string tenth(double at) {
     std::string text = fmt::format("{:.1f}", std::clamp(at, -0.5, 1.5) * 1000);
@@ -110,7 +110,7 @@ void append_band(std::string& out, const Line& low, const Line& high, const Box&
   fmt::format_to(std::back_inserter(out), "<path {} d=\"{}{}Z\"/>", attributes, there, back);
 }
 
-std::string draw(const Chart& chart, const Plot& plot, const XAxis& axis, std::size_t points) {
+std::string draw(const Chart& chart, const Plot& plot, const XAxisStyle& axis, std::size_t points) {
   Range xs, ys;
   const auto include = [&](const Line& line) {
     for (const Point& p : line) xs.include(p.x), ys.include(p.y);
@@ -123,8 +123,8 @@ std::string draw(const Chart& chart, const Plot& plot, const XAxis& axis, std::s
   if (axis.unit == Unit::bytes && xs.high <= 0)
     return fmt::format("<p class=\"none {}\">No bytes were sent.</p>", axis.css_class);
 
-  const Axis x = make_axis(0, std::max(xs.high, plot.reach), axis.unit, false, Ends::exact);
-  const Axis y = make_axis(ys.low, ys.high, chart.unit, chart.log, Ends::round);
+  const Axis x = make_axis(0, std::max(xs.high, plot.reach), axis.unit, false, AxisLimits::exact);
+  const Axis y = make_axis(ys.low, ys.high, chart.unit, chart.log, AxisLimits::round);
   std::string summary = chart.title;
   if (!plot.lines.empty() && !plot.lines.back().line.empty()) {
     const ChartLine& last = plot.lines.back();
@@ -169,17 +169,17 @@ std::string colour_class(int colour) {
 
 std::string chart_figure(const Chart& chart, std::size_t points) {
   std::string out = "<figure class=\"chart\">" + caption(chart.title, chart.explanation);
-  for (std::size_t i = 0; i < chart.plots.size(); ++i) out += draw(chart, chart.plots[i], kXAxes[i], points);
+  for (std::size_t i = 0; i < chart.plots.size(); ++i) out += draw(chart, chart.plots[i], kXAxisStyles[i], points);
   if (!chart.note.empty()) out += fmt::format("<p class=\"note\">{}</p>", escape_html(chart.note));
   return out + "</figure>\n";
 }
 
-std::string cost_figure(const std::vector<Dot>& dots) {
+std::string cost_figure(const std::vector<CostPoint>& dots) {
   const std::string title = "What accuracy costs";
   std::string out = "<figure class=\"chart\">" + caption(title, "accuracy of the mean model against bytes");
-  std::vector<const Dot*> shown;
+  std::vector<const CostPoint*> shown;
   Range bytes, accuracy;
-  for (const Dot& dot : dots) {
+  for (const CostPoint& dot : dots) {
     if (!std::isfinite(dot.accuracy) || !std::isfinite(dot.bytes) || dot.bytes <= 0) continue;
     shown.push_back(&dot);
     bytes.include(dot.bytes);
@@ -190,20 +190,20 @@ std::string cost_figure(const std::vector<Dot>& dots) {
   const bool log = bytes.high / bytes.low > 5;
   const double room = log ? std::pow(bytes.high / bytes.low, 0.08) : 1;
   const Axis x = make_axis(log ? bytes.low / room : 0, log ? bytes.high * room : bytes.high * 1.05,
-                           Unit::bytes, log, Ends::exact);
+                           Unit::bytes, log, AxisLimits::exact);
   const double air = (accuracy.high - accuracy.low) * 0.1;
-  const Axis y = make_axis(accuracy.low - air, accuracy.high + air, Unit::fraction, false, Ends::round);
+  const Axis y = make_axis(accuracy.low - air, accuracy.high + air, Unit::fraction, false, AxisLimits::round);
   out += "<div class=\"plot\"><svg role=\"img\" width=\"100%\" height=\"100%\" aria-label=\"" + title + "\">";
   append_axes(out, x, "bytes sent by each peer", y);
 
   // Place the names from top to bottom.  A name that would overlap the one above it moves down.
-  std::sort(shown.begin(), shown.end(), [](const Dot* a, const Dot* b) { return a->accuracy > b->accuracy; });
+  std::sort(shown.begin(), shown.end(), [](const CostPoint* a, const CostPoint* b) { return a->accuracy > b->accuracy; });
   constexpr double kNameHeight = 7;  // percent of the plot
   constexpr std::size_t kNamesMax = 10;
   double lowest = -kNameHeight;
   const auto to = std::back_inserter(out);
-  for (const Dot* dot : shown) {
-    const double at_x = x.place(dot->bytes) * 100, at_y = (1 - y.place(dot->accuracy)) * 100;
+  for (const CostPoint* dot : shown) {
+    const double at_x = x.position(dot->bytes) * 100, at_y = (1 - y.position(dot->accuracy)) * 100;
     fmt::format_to(
         to, "<circle class=\"{}\" cx=\"{:.2f}%\" cy=\"{:.2f}%\" r=\"6\"><title>{}: {}, {}</title></circle>",
         colour_class(dot->colour), at_x, at_y, escape_html(dot->name), format_percent(dot->accuracy),

@@ -47,13 +47,13 @@ struct Chart {
 std::string chart_figure(const Chart& chart, std::size_t points);
 
 // A run in the chart of accuracy against bytes.
-struct Dot {
+struct CostPoint {
   std::string name;
   int colour = 0;
   double bytes = 0;
   double accuracy = 0;
 };
-std::string cost_figure(const std::vector<Dot>& dots);
+std::string cost_figure(const std::vector<CostPoint>& dots);
 
 // The CSS classes of a line or swatch of this colour.
 std::string colour_class(int colour);

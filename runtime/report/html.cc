@@ -37,15 +37,15 @@ constexpr std::size_t kNameMax = 120;
 constexpr std::size_t kCompareLines = 2 * kColours;  // more lines could not be told apart
 
 struct MeasureText {
-  Measure measure;
+  ChartMetric measure;
   const char* title;
   const char* explanation;
   Unit unit;
 };
 constexpr std::array<MeasureText, 3> kMeasures = {
-    {{Measure::loss, "Training loss", "mean of each interval", Unit::number},
-     {Measure::accuracy, "Accuracy", "of each peer's own model on the test set", Unit::fraction},
-     {Measure::consensus, "Consensus distance", "how far the peers' models lie from their mean; logarithmic",
+    {{ChartMetric::loss, "Training loss", "mean of each interval", Unit::number},
+     {ChartMetric::accuracy, "Accuracy", "of each peer's own model on the test set", Unit::fraction},
+     {ChartMetric::consensus, "Consensus distance", "how far the peers' models lie from their mean; logarithmic",
       Unit::number}}};
 
 std::string name_of(const std::string& name) { return escape_html(clip(name, kNameMax)); }
@@ -109,7 +109,7 @@ std::string subtitle(const RunSummary& s) {
 void widen(Chart& chart, const std::vector<IntervalRecord>& records) {
   for (std::size_t i = 0; i < chart.plots.size(); ++i)
     for (const IntervalRecord& record : records)
-      if (const double at = progress(record, kAgainst[i]); std::isfinite(at))
+      if (const double at = progress(record, kXAxes[i]); std::isfinite(at))
         chart.plots[i].reach = std::max(chart.plots[i].reach, at);
 }
 
@@ -161,13 +161,13 @@ std::string run_charts(const ReportRun& run, const Detail& detail) {
   for (const MeasureText& text : kMeasures) {
     Chart chart{.title = text.title, .explanation = text.explanation, .unit = text.unit};
     widen(chart, run.records);
-    const bool consensus = text.measure == Measure::consensus;
-    chart.log = consensus || (text.measure == Measure::loss && spans_decades(run.records));
+    const bool consensus = text.measure == ChartMetric::consensus;
+    chart.log = consensus || (text.measure == ChartMetric::loss && spans_decades(run.records));
     if (chart.log && !consensus) chart.explanation += "; logarithmic";
     for (std::size_t i = 0; i < chart.plots.size(); ++i) {
       Plot& plot = chart.plots[i];
-      const auto lines = peer_lines(run.records, text.measure, kAgainst[i], consensus);
-      Together all = together(lines);
+      const auto lines = peer_lines(run.records, text.measure, kXAxes[i], consensus);
+      Envelope all = together(lines);
       if (lines.size() > std::max<std::size_t>(detail.peer_lines, 1)) {
         plot.low = std::move(all.low);
         plot.high = std::move(all.high);
@@ -183,7 +183,7 @@ std::string run_charts(const ReportRun& run, const Detail& detail) {
         averaged = true;
       }
     }
-    if (text.measure == Measure::loss) chart.note = loss_note(run.records);
+    if (text.measure == ChartMetric::loss) chart.note = loss_note(run.records);
     if (consensus) {
       const auto zeros = std::count_if(run.records.begin(), run.records.end(),
                                        [](const IntervalRecord& r) { return r.consensus_distance == 0; });
@@ -340,18 +340,18 @@ std::string comparison_charts(const std::vector<ReportRun>& runs, const Detail& 
   for (const MeasureText& text : kMeasures) {
     Chart chart{.title = text.title, .explanation = "mean of each run's peers", .unit = text.unit};
     for (std::size_t r = 0; r < shown; ++r) widen(chart, runs[r].records);
-    const bool consensus = text.measure == Measure::consensus;
+    const bool consensus = text.measure == ChartMetric::consensus;
     chart.log = consensus;
     if (consensus) chart.explanation += "; logarithmic";
     for (std::size_t i = 0; i < chart.plots.size(); ++i)
       for (std::size_t r = 0; r < shown; ++r) {
-        Line mean = together(peer_lines(runs[r].records, text.measure, kAgainst[i], consensus)).mean;
+        Line mean = together(peer_lines(runs[r].records, text.measure, kXAxes[i], consensus)).mean;
         if (!mean.empty())
           chart.plots[i].lines.push_back({entries[r].name, entries[r].colour, std::move(mean)});
       }
     figures += chart_figure(chart, detail.points);
   }
-  std::vector<Dot> dots;
+  std::vector<CostPoint> dots;
   for (std::size_t r = 0; r < shown; ++r)
     dots.push_back({entries[r].name, entries[r].colour, runs[r].summary.bytes_sent_per_peer,
                     runs[r].summary.mean_model_accuracy});
@@ -439,7 +439,7 @@ std::string report_html(const ReportInput& input) {
   std::string html;
   for (const Detail& detail : kDetails) {
     html = page(input, detail);
-    if (html.size() <= kReportSizeMax) break;
+    if (html.size() <= kMaxReportBytes) break;
   }
   return html;
 }

@@ -13,7 +13,7 @@
 
 namespace gossamer {
 
-inline constexpr std::size_t kReportSizeMax = 2'000'000;
+inline constexpr std::size_t kMaxReportBytes = 2'000'000;
 
 struct ReportRun {
   std::string name;

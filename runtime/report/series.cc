@@ -9,7 +9,7 @@ namespace {
 
 constexpr std::size_t kGridMax = 240;
 
-double measured(const IntervalRecord& record, Measure measure) {
+double measured(const IntervalRecord& record, ChartMetric measure) {
   constexpr double IntervalRecord::*kMembers[] = {&IntervalRecord::loss, &IntervalRecord::accuracy,
                                                   &IntervalRecord::consensus_distance};
   return record.*kMembers[static_cast<std::size_t>(measure)];
@@ -45,16 +45,16 @@ std::vector<double> places(std::span<const PeerLine> lines) {
 
 }  // namespace
 
-double progress(const IntervalRecord& record, Against against) {
-  if (against == Against::seconds) return record.seconds;
-  return static_cast<double>(against == Against::step ? record.step : record.bytes_sent);
+double progress(const IntervalRecord& record, XAxis x_axis) {
+  if (x_axis == XAxis::seconds) return record.seconds;
+  return static_cast<double>(x_axis == XAxis::step ? record.step : record.bytes_sent);
 }
 
-std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, Measure measure, Against against,
+std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, ChartMetric measure, XAxis x_axis,
                                  bool positive) {
   std::map<PeerId, Line> lines;
   for (const IntervalRecord& record : records) {
-    const Point point{progress(record, against), measured(record, measure)};
+    const Point point{progress(record, x_axis), measured(record, measure)};
     if (std::isfinite(point.x) && std::isfinite(point.y) && (!positive || point.y > 0))
       lines[record.peer].push_back(point);
   }
@@ -66,8 +66,8 @@ std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, Measur
   return out;
 }
 
-Together together(std::span<const PeerLine> lines) {
-  Together out;
+Envelope together(std::span<const PeerLine> lines) {
+  Envelope out;
   if (lines.empty()) return out;
   const std::vector<double> grid = places(lines);
   struct Cell {

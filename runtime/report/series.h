@@ -11,9 +11,9 @@
 
 namespace gossamer {
 
-enum class Measure { loss, accuracy, consensus };
-enum class Against { step, seconds, bytes };
-inline constexpr Against kAgainst[] = {Against::step, Against::seconds, Against::bytes};
+enum class ChartMetric { loss, accuracy, consensus };
+enum class XAxis { step, seconds, bytes };
+inline constexpr XAxis kXAxes[] = {XAxis::step, XAxis::seconds, XAxis::bytes};
 
 struct Point {
   double x = 0;
@@ -22,7 +22,7 @@ struct Point {
 using Line = std::vector<Point>;  // ascending in x, all values finite
 
 // Where the record lies on that x axis.
-double progress(const IntervalRecord& record, Against against);
+double progress(const IntervalRecord& record, XAxis x_axis);
 
 struct PeerLine {
   PeerId peer = 0;
@@ -31,15 +31,15 @@ struct PeerLine {
 
 // One line for each peer that has a value, in the order of ranks.  Values that are not finite are left out.
 // With `positive`, which a logarithmic axis needs, so are values that are not positive.
-std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, Measure measure, Against against,
+std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, ChartMetric measure, XAxis x_axis,
                                  bool positive);
 
 // The mean, least and greatest value of all lines along x.  If the lines have different x values, they are
 // interpolated on an even grid, as far as at least half of them have values.
-struct Together {
+struct Envelope {
   Line mean, low, high;
 };
-Together together(std::span<const PeerLine> lines);
+Envelope together(std::span<const PeerLine> lines);
 
 // At most `points` points that keep the shape of the line (the algorithm LTTB of Steinarsson, 2013).
 // With `log`, the triangles are measured on a logarithmic y axis.

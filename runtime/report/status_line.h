@@ -22,7 +22,7 @@ struct Status {
   double epoch = 0;
   double epochs = 0;                                       // 0 if unknown
   double loss = kUnknown;                                  // mean over all peers, as accuracy
-  double least_loss = kUnknown, greatest_loss = kUnknown;  // of one peer
+  double min_loss = kUnknown, max_loss = kUnknown;  // of one peer
   double accuracy = kUnknown;
   double consensus_distance = kUnknown;
   double bytes_per_peer = 0;

@@ -64,7 +64,7 @@ std::string fastest_interface_of(const SessionOptions& options) {
   std::string control = network.empty() ? address_towards(at ? at->host : "") : host_of(network);
   // The machine's own name may stand for a loopback address.
   const bool loopback = !loopback_host(control + ":1").empty();
-  return fastest_interface(own_address(loopback ? "" : control).value_or(""));
+  return fastest_interface(advertised_address(loopback ? "" : control).value_or(""));
 }
 
 // Peers on one machine look at the same place, and do without a key if there is none.  On several machines
@@ -72,7 +72,7 @@ std::string fastest_interface_of(const SessionOptions& options) {
 Result<Key> key_for(const SessionOptions& options) {
   const bool one_machine = !only_host(options).empty();
   if (one_machine || options.rank.value_or(0) == 0) {
-    auto key = load_or_make_key();
+    auto key = load_or_create_key();
     if (key || !one_machine || key.error().code != Errc::unsupported) return key;
     log_of(options).info("control: there is no key, so other users of this machine could join the run: {}",
                          key.error().message);
@@ -98,9 +98,9 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
           .key = std::move(key),
           .software_version = std::string(gossamer_version()),
           .elastic = exchange.membership.mode == MembershipMode::elastic,
-          .join_deadline = exchange.timeouts.join,
-          .heartbeat = exchange.timeouts.heartbeat_interval,
-          .silence_deadline = exchange.timeouts.heartbeat};
+          .join_timeout = exchange.timeouts.join,
+          .heartbeat_interval = exchange.timeouts.heartbeat_interval,
+          .heartbeat_timeout = exchange.timeouts.heartbeat};
 }
 
 std::vector<ConfigField> facts_of(const SessionOptions& options, const Layout& layout) {
@@ -183,8 +183,8 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
     // No interface: the control plane names those there are.
     if (control_plane.host.empty()) control_plane.host = exchange.control_interface;
   }
-  control_plane.facts = facts_of(options, layout);
-  control_plane.run_hash = hash_of(control_plane.facts);
+  control_plane.config_fields = facts_of(options, layout);
+  control_plane.run_hash = hash_of(control_plane.config_fields);
   GOSSAMER_TRY_ASSIGN(auto control, Control::start(std::move(control_plane), log));
   SessionWorld world{
       .clock = std::make_shared<SteadyClock>(),
@@ -194,7 +194,7 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
       .stream = std::move(stream)};
   if (one_machine || !over_ip) return world;
   if (!interface.empty()) {
-    GOSSAMER_TRY_ASSIGN(world.host, own_address(host_of(interface)));
+    GOSSAMER_TRY_ASSIGN(world.host, advertised_address(host_of(interface)));
   }
   GOSSAMER_TRY_ASSIGN(world.probe_listener, ProbeListener::open(world.host));
   return world;
@@ -228,7 +228,7 @@ void Session::decline(const SessionOptions& options, const Error& why,
   if (!key) return;
   ControlOptions control_plane = control_options(options, std::move(*key));
   // Peers of one job start within seconds of each other.
-  control_plane.join_deadline = std::min<Duration>(control_plane.join_deadline, std::chrono::seconds(15));
+  control_plane.join_timeout = std::min<Duration>(control_plane.join_timeout, std::chrono::seconds(15));
   const auto control = Control::start(std::move(control_plane), log);
   if (!control) return;
   const SteadyClock clock;

@@ -9,7 +9,7 @@ namespace gossamer {
 
 // The control plane's news: messages, deaths, returns.  Costs next to nothing if there are none.
 Result<> Session::Impl::follow() {
-  const bool news = world_.control->news();
+  const bool news = world_.control->has_events();
   if (names_transport_) name_transport();
   if (!news && !elastic_ && outbox_.empty() && barrier_.met() && !barrier_.has_messages()) return resume();
   std::vector<Event> events;
@@ -45,7 +45,7 @@ Result<> Session::Impl::follow_members(bool news, std::vector<Event>* events) {
   std::vector<PeerId> departed;
   if (news) {
     for (const Death& death : world_.control->deaths()) GOSSAMER_TRY(died(death, events));
-    for (const Roster::Entry& entry : world_.control->returned()) {
+    for (const Roster::Entry& entry : world_.control->rejoined()) {
       roster_.peers[entry.rank] = entry;
       presence_[entry.rank] = Presence::here;
       events->push_back({Event::Kind::returned, entry.rank,
@@ -124,10 +124,10 @@ Result<> Session::Impl::died(const Death& death, std::vector<Event>* events) {
     return {};
   }
   std::string text = fmt::format("peer {} on {} (pid {}) is gone: {}, silent for {:.1f} s", death.rank,
-                                 death.host, death.pid, name(death.how), seconds(death.silent));
+                                 death.host, death.pid, name(death.cause), seconds(death.silent));
   if (death.pid == 0)
     text = fmt::format("peer {} is gone: {}, as incarnation {}, whose start was not reported", death.rank,
-                       name(death.how), death.incarnation);
+                       name(death.cause), death.incarnation);
   if (!elastic() || starts_with(death.rank)) {
     told_ = true;
     if (elastic()) text += "; not all had begun with its model";

@@ -142,7 +142,7 @@ TEST(OneAddressForAll, AnotherRunThatIsCollectedThereIsLeftAlone) {
 TEST(Admission, OfTwoProcessesOfOneRankTheSecondWaitsForTheFirst) {
   Peers run(4, [](ControlOptions& options) {
     options.elastic = true;
-    options.join_deadline = 3s;
+    options.join_timeout = 3s;
   });
   run.kill(3);
   std::vector<std::unique_ptr<Control>> controls(2);
@@ -150,7 +150,7 @@ TEST(Admission, OfTwoProcessesOfOneRankTheSecondWaitsForTheFirst) {
   in_parallel(2, [&](std::size_t i) {
     ControlOptions options = test_options(4, 3, run[i + 1].address());
     options.elastic = true;
-    options.join_deadline = 3s;
+    options.join_timeout = 3s;
     auto control = Control::start(options, run.log);
     ASSERT_TRUE(control);
     rosters[i] = (*control)->join("");

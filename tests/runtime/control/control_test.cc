@@ -136,7 +136,7 @@ TEST(Join, AtTheDeadlineAllPeersNameTheMissingOnes) {
     ControlOptions options = test_options(5, rank, controls.empty() ? "" : controls[0]->address());
     // Rank 1 gets the error from the collector.  The deadline of rank 3 ends more than a second earlier, and
     // its error names the ranks too.
-    options.join_deadline = rank == 3 ? 600ms : rank == 1 ? Duration(kPlenty) : 2600ms;
+    options.join_timeout = rank == 3 ? 600ms : rank == 1 ? Duration(kPlenty) : 2600ms;
     auto control = Control::start(options, log);
     ASSERT_TRUE(control);
     controls.push_back(std::move(*control));
@@ -157,7 +157,7 @@ TEST(Join, AtTheDeadlineAllPeersNameTheMissingOnes) {
 TEST(Join, WithoutAListenerTheErrorSaysSo) {
   Log log = Log::silent();
   ControlOptions options = test_options(2, 1, "127.0.0.1:9");
-  options.join_deadline = 300ms;
+  options.join_timeout = 300ms;
   auto control = Control::start(options, log);
   ASSERT_TRUE(control) << control.error().message;
   const auto roster = (*control)->join("");
@@ -219,25 +219,25 @@ INSTANTIATE_TEST_SUITE_P(
                     Misfit{"OtherSetting",
                            [](ControlOptions& o) {
                              o.run_hash = 0x99;
-                             o.facts[1].value = "0.2";
+                             o.config_fields[1].value = "0.2";
                            },
                            Errc::version, "its rate is 0.2, that of the peer at the rendezvous is 0.1: give"},
                     Misfit{"OtherModel",
                            [](ControlOptions& o) {
                              o.run_hash = 0x99;
-                             o.facts[2].value = "#77";
+                             o.config_fields[2].value = "#77";
                            },
                            Errc::version, "it differs from the peer at the rendezvous in its model: give"},
                     Misfit{"OneSettingMore",
                            [](ControlOptions& o) {
                              o.run_hash = 0x99;
-                             o.facts.push_back({"momentum", "0.9"});
+                             o.config_fields.push_back({"momentum", "0.9"});
                            },
                            Errc::version, "it has momentum: 0.9, which the peer at the rendezvous has not"},
                     Misfit{"OneSettingLess",
                            [](ControlOptions& o) {
                              o.run_hash = 0x99;
-                             o.facts.erase(o.facts.begin());
+                             o.config_fields.erase(o.facts.begin());
                            },
                            Errc::version, "the peer at the rendezvous has steps: 20, which it has not"},
                     Misfit{"OtherSize", [](ControlOptions& o) { o.peers = 4; }, Errc::version,
@@ -281,8 +281,8 @@ TEST(Start, OptionsThatMakeNoSenseAreRejected) {
   const std::vector<std::function<void(ControlOptions&)>> wrongs = {
       [](ControlOptions& o) { o.peers = 0; },
       [](ControlOptions& o) { o.rank = 3; },
-      [](ControlOptions& o) { o.heartbeat = Duration::zero(); },
-      [](ControlOptions& o) { o.silence_deadline = o.heartbeat; },
+      [](ControlOptions& o) { o.heartbeat_interval = Duration::zero(); },
+      [](ControlOptions& o) { o.heartbeat_timeout = o.heartbeat_interval; },
       [](ControlOptions& o) { o.rendezvous = "nowhere"; },
       [](ControlOptions& o) { o.host = "192.0.2.7"; },
       [](ControlOptions& o) { o.host = "no-such-interface0"; },

@@ -58,7 +58,7 @@ INSTANTIATE_TEST_SUITE_P(, Failures, testing::Values(0, 2), testing::PrintToStri
 TEST_F(Failures, InAnElasticRunAnotherProcessMayComeInstead) {
   const auto results = run(2, [](ControlOptions& options) {
     options.elastic = true;
-    options.join_deadline = 1500ms;
+    options.join_timeout = 1500ms;
   });
   for (PeerId rank = 0; rank < 2; ++rank) {
     ASSERT_FALSE(results[rank]);
@@ -77,7 +77,7 @@ TEST(AMisfit, OfTheSameLaunchEndsTheRunForAllAtOnce) {
     const auto options = [&](PeerId rank) {
       ControlOptions all = test_options(3, rank, rank == 0 ? "" : controls[0]->address());
       all.launch = "Slurm 7.0";
-      if (rank == different) all.run_hash = 1, all.facts[0].value = "21";
+      if (rank == different) all.run_hash = 1, all.config_fields[0].value = "21";
       return all;
     };
     for (PeerId rank = 0; rank < 3; ++rank) controls.push_back(*Control::start(options(rank), log));

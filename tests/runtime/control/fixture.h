@@ -32,11 +32,11 @@ inline ControlOptions test_options(std::size_t peers, std::optional<PeerId> rank
   options.rendezvous = std::move(rendezvous);
   options.host = "127.0.0.1";
   options.run_hash = 0x1234;
-  options.facts = {{"steps", "20"}, {"rate", "0.1"}, {"model", "#1234"}};
+  options.config_fields = {{"steps", "20"}, {"rate", "0.1"}, {"model", "#1234"}};
   options.software_version = "test";
-  options.join_deadline = kPlenty;
-  options.heartbeat = 50ms;
-  options.silence_deadline = 5s;  // without a kill, no test may see a death
+  options.join_timeout = kPlenty;
+  options.heartbeat_interval = 50ms;
+  options.heartbeat_timeout = 5s;  // without a kill, no test may see a death
   return options;
 }
 
@@ -133,7 +133,7 @@ inline void expect_all_meet(Peers& run) {
     std::set<PeerId> heard;
     EXPECT_TRUE(eventually([&] {
       run[i].deaths();
-      run[i].returned();
+      run[i].rejoined();
       for (PeerId to = 0; to < peers; ++to) static_cast<void>(run[i].send(to, "all meet", ""));
       const bool before = heard.size() == peers;
       for (const Message& message : run[i].receive("all meet", 10ms)) heard.insert(message.from);
@@ -153,7 +153,7 @@ class Hearing {
   explicit Hearing(Control& control) : control_(control) {}
   const std::string& so_far() {
     for (const Death& death : control_.deaths()) note('-', death.rank, death.incarnation);
-    for (const Roster::Entry& entry : control_.returned()) note('+', entry.rank, entry.incarnation);
+    for (const Roster::Entry& entry : control_.rejoined()) note('+', entry.rank, entry.incarnation);
     return heard_;
   }
   // Waits until the text is as long as `what`, and returns it.

@@ -11,7 +11,7 @@ constexpr Duration kSilence = 500ms;
 
 void elastic_and_impatient(ControlOptions& options) {
   options.elastic = true;
-  options.silence_deadline = kSilence;
+  options.heartbeat_timeout = kSilence;
 }
 
 // Every other peer reports the end of a rank and then its return.

@@ -51,7 +51,7 @@ TEST_F(KeyFile, IsMadeOnceForProcessesThatBeginAtTheSameTime) {
     char go = 0;
     ::close(together[1]);
     (void)!::read(together[0], &go, 1);
-    const auto key = load_or_make_key();
+    const auto key = load_or_create_key();
     const std::string secret = key ? key->secret : std::string(64, '?');
     ::_exit(::write(results[1], secret.data(), secret.size()) == 64 ? 0 : 1);
   }
@@ -76,14 +76,14 @@ TEST_F(KeyFile, IsMadeOnceForProcessesThatBeginAtTheSameTime) {
 
 TEST_F(KeyFile, IsWhereTheEnvironmentSays) {
   ::setenv("XDG_CONFIG_HOME", (home_ + "/settings").c_str(), 1);
-  const auto made = load_or_make_key();
+  const auto made = load_or_create_key();
   ASSERT_TRUE(made) << made.error().message;
   EXPECT_EQ(made->file, home_ + "/settings/gossamer/key");
   const std::string file = write(std::string(64, 'a') + "\n", 0600);
   ::setenv("GOSSAMER_KEY_FILE", file.c_str(), 1);
   EXPECT_EQ(load_key()->secret, std::string(64, 'a'));
   ::setenv("GOSSAMER_KEY_FILE", (home_ + "/other").c_str(), 1);
-  EXPECT_EQ(load_or_make_key().error().code, Errc::not_found) << "a misspelt name makes no new key";
+  EXPECT_EQ(load_or_create_key().error().code, Errc::not_found) << "a misspelt name makes no new key";
   ::unsetenv("GOSSAMER_KEY_FILE");
 }
 
@@ -122,7 +122,7 @@ TEST_F(KeyFile, IsMissedWithTheRemedyAndNotMade) {
 TEST_F(KeyFile, HasNoPlaceWithoutAHomeThatCanBeWritten) {
   for (const char* home : {"", "/dev/null", "/proc"}) {
     ::setenv("HOME", home, 1);
-    const auto key = load_or_make_key();
+    const auto key = load_or_create_key();
     ASSERT_FALSE(key) << home;
     EXPECT_EQ(key.error().code, Errc::unsupported) << key.error().message;
     EXPECT_NE(key.error().message.find("GOSSAMER_KEY_FILE"), std::string::npos) << key.error().message;
@@ -176,7 +176,7 @@ TEST_P(DifferentKeys, AreAnErrorAtOnceAndTheOthersGoOn) {
   Log log = Log::silent();
   const auto start = [&](PeerId rank, const std::string& rendezvous, const Key& key) {
     ControlOptions options = test_options(2, rank, rendezvous);
-    options.join_deadline = 1h;
+    options.join_timeout = 1h;
     options.key = key;
     return *Control::start(std::move(options), log);
   };

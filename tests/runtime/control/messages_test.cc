@@ -69,7 +69,7 @@ TEST(Messages, GatheredAtOnePeerThatReceivesSlowlyAreHeldBackAndComeWhole) {
   const std::size_t size = std::size_t{8} << 20;
   Peers run(4, [&](ControlOptions& o) {
     o.inbox_limit = size;
-    o.silence_deadline = 1s;
+    o.heartbeat_timeout = 1s;
   });
   for (PeerId rank = 1; rank < 4; ++rank)
     for (std::uint64_t k = 0; k < 2; ++k)

@@ -187,7 +187,7 @@ TEST(Mailboxes, SayWhenThereIsRoomAgainForThoseHeldBack) {
 }
 
 Death death_of(PeerId rank, Incarnation incarnation) {
-  return {rank, "h", 1, {}, Death::How::silence, 0, incarnation};
+  return {rank, "h", 1, {}, Death::Cause::heartbeat_timeout, 0, incarnation};
 }
 
 Roster::Entry life_of(PeerId rank, Incarnation incarnation) {
@@ -207,7 +207,7 @@ TEST(Mailboxes, ReportTheIncarnationsOfARankInOrder) {
   const auto returned = [&] {
     std::vector<Incarnation> incarnations;
     for (const Roster::Entry& entry :
-         mailbox.returned([&](const Roster::Entry& e) { told.push_back(e.rank); }, drained))
+         mailbox.rejoined([&](const Roster::Entry& e) { told.push_back(e.rank); }, drained))
       incarnations.push_back(entry.incarnation);
     return incarnations;
   };
@@ -255,7 +255,7 @@ TEST(Mailboxes, ReportTheEndOfAnIncarnationWhoseStartWasNotReported) {
     for (const Death& death : mailbox.deaths()) ended.push_back(death.incarnation);
     return ended;
   };
-  const auto returned = [&] { return mailbox.returned([](const Roster::Entry&) {}, drained).size(); };
+  const auto returned = [&] { return mailbox.rejoined([](const Roster::Entry&) {}, drained).size(); };
   mailbox.add(death_of(1, 1));
   mailbox.add(life_of(1, 2));
   mailbox.add(death_of(1, 2));
@@ -278,7 +278,7 @@ TEST(Mailboxes, DropTheMessagesOfAnEarlierIncarnation) {
   mailbox.add(death_of(1, 1));
   mailbox.add(life_of(1, 2));
   EXPECT_EQ(mailbox.deaths().size(), 1u);
-  EXPECT_EQ(mailbox.returned([](const Roster::Entry&) {}, drained).size(), 1u);
+  EXPECT_EQ(mailbox.rejoined([](const Roster::Entry&) {}, drained).size(), 1u);
   EXPECT_TRUE(drained);
   EXPECT_TRUE(mailbox.receive(std::nullopt, Duration::zero(), drained).empty());
 }

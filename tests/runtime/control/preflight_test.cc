@@ -99,10 +99,10 @@ TEST(Preflight, LimitsAreRaisedAndNamedIfThatIsNotEnough) {
 }
 
 TEST(Preflight, AClockOfAnotherHostMayBeSomeSecondsOff) {
-  EXPECT_EQ(clock_problem("n3", 4s), "");
-  EXPECT_EQ(clock_problem("n3", -4s), "");
-  EXPECT_EQ(clock_problem("n3", 3600s).find("the clock of n3 is 3600 s ahead of that of "), 0u);
-  EXPECT_EQ(clock_problem("n3", -90s).find("the clock of n3 is 90 s behind that of "), 0u);
+  EXPECT_EQ(check_clock_skew("n3", 4s), "");
+  EXPECT_EQ(check_clock_skew("n3", -4s), "");
+  EXPECT_EQ(check_clock_skew("n3", 3600s).find("the clock of n3 is 3600 s ahead of that of "), 0u);
+  EXPECT_EQ(check_clock_skew("n3", -90s).find("the clock of n3 is 90 s behind that of "), 0u);
 }
 
 TEST(Preflight, AWrongClockIsLoggedOnceForEachHost) {

@@ -177,7 +177,7 @@ class Processes {
     while (end == 0) {
       if (!(*control)->receive(20ms).empty()) return 5;
       for (const Death& death : (*control)->deaths()) {
-        say("death " + std::to_string(death.rank) + " " + std::string(name(death.how)) + " pid " +
+        say("death " + std::to_string(death.rank) + " " + std::string(name(death.cause)) + " pid " +
             std::to_string(death.pid) + " " + std::to_string(death.silent / 1ms));
         // An incarnation that ended before this peer heard of its start is reported after an earlier one has
         // ended.
@@ -186,7 +186,7 @@ class Processes {
         if (!unheard && incarnations[death.rank] != death.incarnation) say("but it was not known to live");
         incarnations[death.rank] = -std::int64_t{death.incarnation};
       }
-      for (const Roster::Entry& entry : (*control)->returned()) {
+      for (const Roster::Entry& entry : (*control)->rejoined()) {
         say("returned " + std::to_string(entry.rank) + " " + std::to_string(entry.incarnation) + " pid " +
             std::to_string(entry.pid));
         if (incarnations[entry.rank] > 0 || -incarnations[entry.rank] >= entry.incarnation)

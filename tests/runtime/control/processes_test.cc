@@ -8,7 +8,7 @@ namespace {
 
 constexpr Duration kSilence = 500ms;
 
-void impatient(ControlOptions& options) { options.silence_deadline = kSilence; }
+void impatient(ControlOptions& options) { options.heartbeat_timeout = kSilence; }
 
 std::string text_of(const std::string& path) {
   std::ifstream file(path);

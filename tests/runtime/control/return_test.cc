@@ -45,7 +45,7 @@ TEST_P(OfRank, IsReportedToAllPeersAfterItsDeath) {
     std::vector<Roster::Entry> returned;
     EXPECT_TRUE(eventually([&] {
       for (Death& death : run[rank].deaths()) deaths.push_back(std::move(death));
-      for (Roster::Entry& back : run[rank].returned()) returned.push_back(std::move(back));
+      for (Roster::Entry& back : run[rank].rejoined()) returned.push_back(std::move(back));
       return !returned.empty();
     })) << rank;
     ASSERT_EQ(deaths.size(), 1u);
@@ -59,7 +59,7 @@ TEST_P(OfRank, IsReportedToAllPeersAfterItsDeath) {
     EXPECT_TRUE(returned[0].alive);
   }
   EXPECT_TRUE(run[victim].deaths().empty());
-  EXPECT_TRUE(run[victim].returned().empty()) << "it has not returned to itself";
+  EXPECT_TRUE(run[victim].rejoined().empty()) << "it has not returned to itself";
   expect_all_meet(run);
   run.leave();
 }
@@ -102,7 +102,7 @@ TEST(Return, OfTwoAtOnceAndOfTheLowestRanksInSuccession) {
     for (const Roster::Entry& entry : run.rosters[rank].peers) known.push_back(entry.incarnation);
     EXPECT_TRUE(eventually([&] {
       for (const Death& death : run[rank].deaths()) EXPECT_EQ(death.incarnation, known[death.rank]) << rank;
-      for (const Roster::Entry& entry : run[rank].returned()) {
+      for (const Roster::Entry& entry : run[rank].rejoined()) {
         EXPECT_GT(entry.incarnation, known[entry.rank]) << rank;
         known[entry.rank] = entry.incarnation;
       }
@@ -207,7 +207,7 @@ TEST(Return, WaitsWhileTheEarlierIncarnationIsNotKnownToBeDead) {
 TEST(Return, ThatNeverHappensNamesTheEarlierProcess) {
   Peers run(3, [](ControlOptions& options) {
     options.elastic = true;
-    options.join_deadline = 1s;
+    options.join_timeout = 1s;
   });
   const std::unique_ptr<Control> earlier = std::move(run.controls[1]);
   const auto begin = std::chrono::steady_clock::now();
@@ -224,7 +224,7 @@ TEST(Return, ThatNeverHappensNamesTheEarlierProcess) {
 TEST(Return, ToADeadRendezvousSaysWhichAddressIsNeeded) {
   Peers run(3, [](ControlOptions& options) {
     options.elastic = true;
-    options.join_deadline = 500ms;
+    options.join_timeout = 500ms;
   });
   const std::string dead = run[1].address();
   run.kill(1);
@@ -322,7 +322,7 @@ TEST(Return, MessagesReceivedBeforeItIsReportedAreOfTheEarlierIncarnation) {
   const auto messages = run[0].receive(Duration::zero());
   ASSERT_EQ(messages.size(), 1u);
   EXPECT_EQ(messages[0].bytes, "from the first life");
-  EXPECT_EQ(run[0].returned().size(), 1u);
+  EXPECT_EQ(run[0].rejoined().size(), 1u);
   EXPECT_EQ(next_from(run[0], 2), "from the second life");
 }
 
@@ -357,7 +357,7 @@ TEST(Return, WakesWaitingThreads) {
   ASSERT_TRUE(run.restart(2, 1));
   receiver.join();
   ASSERT_EQ(::poll(&waiting, 1, 20000), 1);
-  EXPECT_EQ(run[0].returned().size(), 1u);
+  EXPECT_EQ(run[0].rejoined().size(), 1u);
   EXPECT_EQ(::poll(&waiting, 1, 0), 0);
 }
 

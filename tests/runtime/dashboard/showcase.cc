@@ -81,7 +81,7 @@ int main(int argc, char** argv) {
     facts.present.push_back(true);
   }
   Log log("showcase");
-  const auto observers = watch_run(argv[1], log)(facts);
+  const auto observers = dashboard_observers(argv[1], log)(facts);
   if (observers.empty()) return 1;
   RunObserver& page = *observers.front();
   const std::uint64_t until = scene == "ended" ? kSteps : 1130;
@@ -90,8 +90,8 @@ int main(int argc, char** argv) {
     const double loss = loss_at(at) * (1 + 0.06 * noise(step, 1));
     page.interval({.step = step,
                    .loss = loss,
-                   .least_loss = loss * 0.85,
-                   .greatest_loss = loss * 1.2,
+                   .min_loss = loss * 0.85,
+                   .max_loss = loss * 1.2,
                    .accuracy = step % 100 == 0 ? 0.98 - 0.9 * std::exp(-at / 260) : kUnknown,
                    .consensus_distance =
                        0.9 * std::exp(-at / 500) * (1 + 0.15 * noise(step, 2)) * std::min(1.0, at / 60),

@@ -22,30 +22,30 @@ std::vector<std::string> labels(const Axis& axis) {
 }
 
 TEST(Axis, HasRoundLabelsInAFittingUnit) {
-  const Axis steps = make_axis(0, 4000, Unit::count, false, Ends::exact);
+  const Axis steps = make_axis(0, 4000, Unit::count, false, AxisLimits::exact);
   EXPECT_THAT(labels(steps), ElementsAre("0", "1000", "2000", "3000", "4000"));
   EXPECT_EQ(steps.unit, "");
-  const Axis bytes = make_axis(0, 70.4e6, Unit::bytes, false, Ends::exact);
+  const Axis bytes = make_axis(0, 70.4e6, Unit::bytes, false, AxisLimits::exact);
   EXPECT_THAT(labels(bytes), ElementsAre("0", "10", "20", "30", "40", "50", "60", "70"));
   EXPECT_EQ(bytes.unit, "MB");
-  EXPECT_NEAR(bytes.place(35.2e6), 0.5, 1e-12);
-  const Axis time = make_axis(0, 1500, Unit::seconds, false, Ends::exact);
+  EXPECT_NEAR(bytes.position(35.2e6), 0.5, 1e-12);
+  const Axis time = make_axis(0, 1500, Unit::seconds, false, AxisLimits::exact);
   EXPECT_THAT(labels(time), ElementsAre("0", "5", "10", "15", "20", "25"));
   EXPECT_EQ(time.unit, "min");
-  const Axis accuracy = make_axis(0.42, 0.991, Unit::fraction, false, Ends::round);
+  const Axis accuracy = make_axis(0.42, 0.991, Unit::fraction, false, AxisLimits::round);
   EXPECT_THAT(labels(accuracy), ElementsAre("40", "50", "60", "70", "80", "90", "100"));
   EXPECT_NEAR(accuracy.low, 0.4, 1e-12);
   EXPECT_NEAR(accuracy.high, 1.0, 1e-12);
-  EXPECT_NEAR(make_axis(0.97, 0.97, Unit::fraction, false, Ends::round).high, 1.0, 1e-12);
+  EXPECT_NEAR(make_axis(0.97, 0.97, Unit::fraction, false, AxisLimits::round).high, 1.0, 1e-12);
 }
 
 TEST(Axis, LogarithmicLabelsArePowersOrRoundValues) {
-  EXPECT_THAT(labels(make_axis(0.01, 10, Unit::number, true, Ends::round)),
+  EXPECT_THAT(labels(make_axis(0.01, 10, Unit::number, true, AxisLimits::round)),
               ElementsAre("0.01", "0.1", "1", "10"));
-  EXPECT_THAT(labels(make_axis(2.1, 42, Unit::number, true, Ends::round)),
+  EXPECT_THAT(labels(make_axis(2.1, 42, Unit::number, true, AxisLimits::round)),
               ElementsAre("2", "5", "10", "20", "50"));
-  EXPECT_THAT(labels(make_axis(1e-12, 1, Unit::number, true, Ends::round)), Not(testing::IsEmpty()));
-  EXPECT_THAT(labels(make_axis(1e-12, 1, Unit::number, true, Ends::round)), testing::Contains("10⁻¹²"));
+  EXPECT_THAT(labels(make_axis(1e-12, 1, Unit::number, true, AxisLimits::round)), Not(testing::IsEmpty()));
+  EXPECT_THAT(labels(make_axis(1e-12, 1, Unit::number, true, AxisLimits::round)), testing::Contains("10⁻¹²"));
 }
 
 TEST(Axis, ShowsAnyRangeWithAFewTicksInside) {
@@ -57,15 +57,15 @@ TEST(Axis, ShowsAnyRangeWithAFewTicksInside) {
     double high = low + random.uniform() * std::abs(low) * (i % 3 == 0 ? 1e-3 : 1e3);
     if (i % 50 == 0) high = low;
     const auto unit = static_cast<Unit>(i % 5);
-    const Axis axis = make_axis(low, high, unit, log, i % 4 < 2 ? Ends::round : Ends::exact);
+    const Axis axis = make_axis(low, high, unit, log, i % 4 < 2 ? AxisLimits::round : AxisLimits::exact);
     EXPECT_GE(axis.ticks.size(), 1u) << low << " " << high;
     EXPECT_LE(axis.ticks.size(), 14u) << low << " " << high;
     for (const Tick& tick : axis.ticks) {
       EXPECT_GE(tick.at, -1e-6);
       EXPECT_LE(tick.at, 1 + 1e-6);
     }
-    EXPECT_GE(axis.place(low), -1e-6) << low << " " << high;
-    EXPECT_LE(axis.place(high), 1 + 1e-6) << low << " " << high;
+    EXPECT_GE(axis.position(low), -1e-6) << low << " " << high;
+    EXPECT_LE(axis.position(high), 1 + 1e-6) << low << " " << high;
   }
 }
 
@@ -81,11 +81,11 @@ IntervalRecord at(PeerId peer, std::uint64_t step, double loss) {
 TEST(Series, MeanAndRangeAtCommonSteps) {
   const std::vector<IntervalRecord> records = {at(1, 20, 4), at(0, 10, 1), at(0, 20, 2), at(1, 10, 3),
                                                at(2, 10, kUnknown)};
-  const auto lines = peer_lines(records, Measure::loss, Against::step, false);
+  const auto lines = peer_lines(records, ChartMetric::loss, XAxis::step, false);
   ASSERT_EQ(lines.size(), 2u);
   EXPECT_EQ(lines[1].peer, 1u);
   EXPECT_EQ(lines[1].line[0].y, 3);
-  const Together all = together(lines);
+  const Envelope all = together(lines);
   ASSERT_EQ(all.mean.size(), 2u);
   EXPECT_EQ(all.mean[0].y, 2);
   EXPECT_EQ(all.low[1].y, 2);
@@ -98,7 +98,7 @@ TEST(Series, PeersOfDifferentPaceMeetByInterpolation) {
     for (PeerId peer = 0; peer < 2; ++peer)
       records.push_back(at(peer, step, static_cast<double>(step * (1 + peer))));
   // Against time both lines are y = x, so is their mean.
-  const Together all = together(peer_lines(records, Measure::loss, Against::seconds, false));
+  const Envelope all = together(peer_lines(records, ChartMetric::loss, XAxis::seconds, false));
   ASSERT_GT(all.mean.size(), 50u);
   for (const Point& point : all.mean) EXPECT_NEAR(point.y, point.x, 1e-9);
   EXPECT_EQ(all.mean.back().x, 200);
@@ -106,7 +106,7 @@ TEST(Series, PeersOfDifferentPaceMeetByInterpolation) {
 
 TEST(Series, SinglePointsStillHaveAMean) {
   const std::vector<IntervalRecord> records = {at(0, 10, 1), at(1, 11, 3), at(2, 15, 8)};
-  const Together all = together(peer_lines(records, Measure::loss, Against::step, false));
+  const Envelope all = together(peer_lines(records, ChartMetric::loss, XAxis::step, false));
   ASSERT_EQ(all.mean.size(), 1u);
   EXPECT_EQ(all.mean[0].y, 4);
   EXPECT_EQ(all.mean[0].x, 12);

@@ -24,7 +24,7 @@ std::size_t count(const std::string& text, const std::string& part) {
 }
 
 void expect_sound(const std::string& page) {
-  EXPECT_LE(page.size(), kReportSizeMax);
+  EXPECT_LE(page.size(), kMaxReportBytes);
   for (const std::string_view svg : svgs_of(page)) EXPECT_EQ(xml_problem(svg), "");
   const std::string body = page.substr(page.find("<body"), page.rfind("<script>") - page.find("<body"));
   for (const char* tag : {"div", "section", "figure", "table", "details", "p", "ul", "span", "main"}) {

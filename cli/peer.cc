@@ -12,8 +12,9 @@
 namespace gossamer {
 namespace {
 
-// Sleeps until a step has taken as long as the run asks for.  No payloads move meanwhile, as in a longer
-// computation, unless the run overlaps.  A peer that was asked to stop takes its last steps faster.
+// Implements trainer.min_step_time and trainer.straggler by sleeping. As during real computation,
+// communication only progresses meanwhile if overlap is enabled. After a stop request the sleeps are cut
+// short.
 class StragglerThrottle final : public StepThrottle {
  public:
   StragglerThrottle(Duration min_step_time, double factor, const std::atomic<bool>* stop)
@@ -45,7 +46,7 @@ class StragglerThrottle final : public StepThrottle {
   Duration slept_{};
 };
 
-// Calls `work`, which may need more memory than there is.
+// Calls `work` and converts host and GPU allocation failures to errors.
 Result<> catch_out_of_memory(const std::function<Result<>()>& work) {
   try {
     return work();
@@ -53,23 +54,23 @@ Result<> catch_out_of_memory(const std::function<Result<>()>& work) {
     return fail(Errc::unsupported, fmt::format("{}; use a smaller model or trainer.batch_size", full.what()));
   } catch (const std::bad_alloc&) {
     return fail(Errc::unsupported,
-                "the memory of this machine is full; use a smaller model or trainer.batch_size");
+                "out of host memory; use a smaller model or trainer.batch_size");
   }
 }
 
-// The GPU of this peer, by its number on this machine.
+// Selects this peer's GPU by local rank.
 Result<> select_gpu(const LaunchInfo& launch, TrainingSetup* setup, Log& log) {
   GOSSAMER_TRY_ASSIGN(const std::vector<CudaDevice> devices, training_gpus());
   const std::size_t number = local_rank(own_environment()).value_or(launch.rank),
                     device = number % devices.size();
   if (number == devices.size())
     log.info(
-        "sees {} GPU{}, and is peer {} of its machine: peers share GPUs, unless each sees one of its own",
+        "only {} GPU{} visible to at least {} peers on this host; peers share GPUs unless each has its own CUDA_VISIBLE_DEVICES",
         devices.size(), devices.size() == 1 ? "" : "s", number + 1);
   if (launch.rank == 0)
-    log.info("trains on GPU {}, {}", device, devices[device].name);
+    log.info("training on GPU {}, {}", device, devices[device].name);
   else
-    log.debug("trains on GPU {}, {}", device, devices[device].name);
+    log.debug("training on GPU {}, {}", device, devices[device].name);
   setup->device = static_cast<int>(device);
   GOSSAMER_TRY_ASSIGN(setup->stream, make_cuda_stream(*setup->device));
   return {};
@@ -108,7 +109,7 @@ Result<> train(const PeerProcess& process, Log& log) {
                       .observe = dashboard_observers(run.report.watch, log)};
   SessionOptions options = options_at(process.launch);
   options.hub = process.hub;
-  // Processes with consecutive ranks are a node.
+  // Consecutive ranks form a node group.
   const std::size_t processes = run.local_world_size;
   std::unique_ptr<NodeMembers> node;
   if (processes > 1) {
@@ -166,9 +167,9 @@ Result<> run_peer(const PeerProcess& process) {
   Log log(fmt::format("peer {}", process.launch.rank), process.log);
   for (;;) {
     const auto done = train(process, log);
-    // Schedulers do not start single tasks again.
+    // An evicted peer rejoins by itself, because schedulers do not restart individual tasks.
     if (done || done.error().code != Errc::evicted) return done;
-    log.warn("{}; joins the run again", done.error().message);
+    log.warn("{}; rejoining the run", done.error().message);
   }
 }
 

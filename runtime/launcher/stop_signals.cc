@@ -17,7 +17,7 @@ namespace {
 
 constexpr int kStopSignals[] = {SIGINT, SIGTERM, SIGHUP, SIGUSR1};
 
-// What the kernel says of SIGHUP; the handler comes first.
+// The kernel's struct sigaction for SIGHUP. Its first field is the handler.
 void* initial_sighup_action[8];
 
 bool ignores_hangup() {
@@ -26,8 +26,8 @@ bool ignores_hangup() {
   return initial_sighup_action[0] == reinterpret_cast<void*>(SIG_IGN) || now.sa_handler == SIG_IGN;
 }
 
-// A thread that does not block the signal got it, such as one that a library started before.  The thread
-// blocks it from now on, and leaves it to the descriptor.
+// Runs on threads that do not block the signal, such as those that a library started earlier. Blocks the
+// signal on that thread and raises it again, so that it eventually reaches the signalfd.
 void forward_to_signalfd(int signal, siginfo_t*, void* interrupted) {
   sigaddset(&static_cast<ucontext_t*>(interrupted)->uc_sigmask, signal);
   ::kill(::getpid(), signal);
@@ -35,7 +35,7 @@ void forward_to_signalfd(int signal, siginfo_t*, void* interrupted) {
 
 }  // namespace
 
-// Runs before the run-time libraries of sanitizers are ready.
+// Runs before the sanitizer runtimes are initialized.
 __attribute__((no_sanitize("address", "thread", "undefined"))) void record_initial_sighup() {
   ::syscall(SYS_rt_sigaction, SIGHUP, nullptr, initial_sighup_action, _NSIG / 8);
 }
@@ -55,11 +55,11 @@ SignalReader::SignalReader() {
   for (const int signal : kStopSignals)
     if (handles(signal)) ::sigaction(signal, &action, &previous_actions_[signal]);
   descriptor_ = FileDescriptor(::signalfd(-1, &handled_, SFD_CLOEXEC | SFD_NONBLOCK));
-  GOSSAMER_CHECK(descriptor_, "a new process can open a descriptor");
+  GOSSAMER_CHECK(descriptor_, "signalfd() failed");
 }
 
 SignalReader::~SignalReader() {
-  take();  // a late signal must not end the process before its report
+  take();  // a pending signal must not kill the process before it prints its report
   for (const auto& [signal, action] : previous_actions_) ::sigaction(signal, &action, nullptr);
   pthread_sigmask(SIG_SETMASK, &previous_mask_, nullptr);
 }
@@ -80,7 +80,7 @@ int SignalReader::take() {
 }
 
 StopSignals::StopSignals() : shutdown_event_(::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {
-  GOSSAMER_CHECK(shutdown_event_, "a new process can open two descriptors");
+  GOSSAMER_CHECK(shutdown_event_, "eventfd() failed");
   watcher_ = std::thread([this] { watch(); });
 }
 
@@ -93,7 +93,7 @@ StopSignals::~StopSignals() {
 
 void StopSignals::watch() {
   pollfd watched[2] = {{signals_.descriptor(), POLLIN, 0}, {shutdown_event_.number(), POLLIN, 0}};
-  // No deadline: the destructor ends the wait.
+  // No timeout is needed: the destructor signals shutdown_event_.
   while (watched[1].revents == 0) {
     if (::poll(watched, 2, -1) < 0) continue;
     for (int signals = signals_.take(); signals > 0; --signals) {

@@ -1,5 +1,5 @@
-// The signals that ask a process to stop: SIGINT, SIGTERM, SIGHUP, and SIGUSR1, by which schedulers announce
-// the end of a job's time.
+// Handling of the stop signals: SIGINT, SIGTERM, SIGHUP and SIGUSR1, which schedulers send before a job's
+// time limit.
 #pragma once
 
 #include <atomic>
@@ -11,12 +11,13 @@
 
 namespace gossamer {
 
-// For the .preinit_array of a program: whether SIGHUP is ignored.  UCX handles it before main() begins.
+// Records whether SIGHUP is ignored. Call it from .preinit_array, because UCX installs a handler before
+// main().
 void record_initial_sighup();
 
-// While this object lives, these signals are read from a descriptor.  Create it before other threads where
-// that is possible: they inherit the set of blocked signals, so no signal interrupts them.
-// If SIGHUP was ignored when the program began, as nohup(1) does it, it stays ignored.
+// Blocks the stop signals for its lifetime and delivers them through a signalfd. Construct it before starting
+// threads if possible, so that they inherit the signal mask. If SIGHUP was ignored at start-up (nohup), it
+// stays ignored.
 class SignalReader {
  public:
   SignalReader();
@@ -24,24 +25,25 @@ class SignalReader {
   SignalReader& operator=(const SignalReader&) = delete;
   ~SignalReader();
 
-  // The number of signals since the last call.
+  // Consumes the pending signals and returns their count.
   int take();
-  int last() const { return last_; }  // of these signals
+  int last() const { return last_; }  // most recently consumed signal
   int descriptor() const { return descriptor_.number(); }
-  void ignore_after_destruction();                                // these signals, when this object has ended
-  const sigset_t& previous_mask() const { return previous_mask_; }  // the signals that were blocked before
+  // instead of restoring the previous handlers
+  void ignore_after_destruction();
+  const sigset_t& previous_mask() const { return previous_mask_; }
   bool handles(int signal) const { return sigismember(&handled_, signal) == 1; }
 
  private:
   sigset_t handled_, previous_mask_;
-  std::map<int, struct sigaction> previous_actions_;  // before
+  std::map<int, struct sigaction> previous_actions_;
   FileDescriptor descriptor_;
   int last_ = 0;
 };
 
-// A flag that ends the loops of this process's peers.  The first signal sets the flag, and a second one ends
-// the process with the exit code of an interruption.  After the end of this object the signals are ignored,
-// so that a library's handler (libinfinipath's exits with 1) cannot change the exit code.
+// Sets a stop flag on the first stop signal and exits with code 130 on the second. After destruction the
+// signals are ignored, so that a library's handler (libinfinipath's exits with 1) cannot change the exit
+// code.
 class StopSignals {
  public:
   StopSignals();
@@ -50,7 +52,7 @@ class StopSignals {
   ~StopSignals();
 
   const std::atomic<bool>& stop() const { return stop_; }
-  void set_stop() { stop_ = true; }  // without a signal
+  void set_stop() { stop_ = true; }  // requests a stop without a signal
   bool interrupted() const { return interrupted_; }
 
  private:

@@ -1,17 +1,17 @@
-// Checks of the program's own invariants. They stay on in release builds, because a run with a broken
-// invariant would silently train a wrong model.
+// Assertions for internal invariants. They remain enabled in release builds, because a violated invariant
+// could silently produce a wrong model.
 //
-// Input from outside (files, messages, flags) must never fail a check; return an Error instead.
+// Never use them to validate external input (files, messages, flags); return an Error instead.
 #pragma once
 
 namespace gossamer {
 
-[[noreturn]] void check_failed(const char* file, int line, const char* expression, const char* why) noexcept;
+[[noreturn]] void check_failed(const char* file, int line, const char* expression, const char* message) noexcept;
 
 }  // namespace gossamer
 
-#define GOSSAMER_CHECK(expression, why)                               \
+#define GOSSAMER_CHECK(expression, message)                               \
   do {                                                                \
     if (!(expression)) [[unlikely]]                                   \
-      ::gossamer::check_failed(__FILE__, __LINE__, #expression, why); \
+      ::gossamer::check_failed(__FILE__, __LINE__, #expression, message); \
   } while (false)

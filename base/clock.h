@@ -1,7 +1,7 @@
-// Time as a dependency.
+// Injectable clock.
 //
-// Code below runtime/ takes a Clock instead of asking the operating system for the time. The simulator runs
-// the same code on virtual time.
+// Code below runtime/ takes a Clock instead of reading the system time, so that the simulator can run the
+// same code in virtual time.
 #pragma once
 
 #include <chrono>
@@ -11,7 +11,7 @@ namespace gossamer {
 
 using Duration = std::chrono::nanoseconds;
 
-// Nanoseconds since some fixed point in the past; only differences mean anything.
+// A time point in nanoseconds since an arbitrary epoch. Only differences are meaningful.
 struct Time {
   std::int64_t ns = 0;
   friend constexpr auto operator<=>(Time, Time) = default;
@@ -29,13 +29,13 @@ class Clock {
   virtual Time now() const = 0;
 };
 
-// The monotonic clock of this machine.
+// The system's monotonic clock.
 class SteadyClock final : public Clock {
  public:
   Time now() const override;
 };
 
-// A clock that moves when told to.  Belongs to one thread.
+// A clock that changes only through advance() and set(). Not thread-safe.
 class ManualClock final : public Clock {
  public:
   Time now() const override { return now_; }

@@ -9,14 +9,14 @@
 
 namespace gossamer {
 
-Environment own_environment() {
-  Environment all;
+Environment process_environment() {
+  Environment result;
   for (char** variable = ::environ; variable != nullptr && *variable != nullptr; ++variable) {
     const std::string_view text = *variable;
     const std::size_t equals = text.find('=');
-    if (equals != std::string_view::npos) all.emplace(text.substr(0, equals), text.substr(equals + 1));
+    if (equals != std::string_view::npos) result.emplace(text.substr(0, equals), text.substr(equals + 1));
   }
-  return all;
+  return result;
 }
 
 std::string_view value_of(const Environment& environment, std::string_view name) {
@@ -24,29 +24,29 @@ std::string_view value_of(const Environment& environment, std::string_view name)
   return it == environment.end() ? std::string_view() : std::string_view(it->second);
 }
 
-std::vector<std::string> child_environment(const Environment& own, std::size_t cores, std::size_t children) {
-  std::vector<std::string> all;
-  for (const auto& [name, value] : own) {
+std::vector<std::string> child_environment(const Environment& parent, std::size_t cores, std::size_t children) {
+  std::vector<std::string> result;
+  for (const auto& [name, value] : parent) {
     if (name.starts_with("GOSSAMER_") && name != "GOSSAMER_DATA" && name != "GOSSAMER_LOG" &&
         name != "GOSSAMER_KEY_FILE")
       continue;
-    all.push_back(name + "=" + value);
+    result.push_back(name + "=" + value);
   }
-  // Eight peers with as many threads each as there are cores would spend their time in the scheduler.
+  // Numerical libraries default to one thread per core in every process, which oversubscribes the CPU.
   const std::size_t share = std::max<std::size_t>(1, cores / std::max<std::size_t>(1, children));
   for (const char* name : {"OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS"})
-    if (!own.contains(name)) all.push_back(fmt::format("{}={}", name, share));
-  return all;
+    if (!parent.contains(name)) result.push_back(fmt::format("{}={}", name, share));
+  return result;
 }
 
 Result<LogLevel> log_level(const Environment& environment) {
-  const std::string_view wanted = value_of(environment, "GOSSAMER_LOG");
-  if (wanted.empty()) return LogLevel::info;
+  const std::string_view value = value_of(environment, "GOSSAMER_LOG");
+  if (value.empty()) return LogLevel::info;
   const std::vector<std::string> names = {"debug", "info", "warn", "error", "off"};
-  const auto it = std::find(names.begin(), names.end(), wanted);
+  const auto it = std::find(names.begin(), names.end(), value);
   if (it == names.end())
-    return fail(Errc::invalid_argument, fmt::format("environment variable GOSSAMER_LOG: `{}` is no level; {}",
-                                                    wanted, suggestion(wanted, names)));
+    return fail(Errc::invalid_argument, fmt::format("environment variable GOSSAMER_LOG: unknown log level `{}`; {}",
+                                                    value, suggestion(value, names)));
   return static_cast<LogLevel>(it - names.begin());
 }
 

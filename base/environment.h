@@ -1,4 +1,4 @@
-// The environment variables of a process, as a value that tests can replace.
+// Environment variables as a value type that tests can inject.
 #pragma once
 
 #include <map>
@@ -13,24 +13,24 @@ namespace gossamer {
 
 using Environment = std::map<std::string, std::string, std::less<>>;
 
-// Those of this process.
-Environment own_environment();
+// Returns the environment of the calling process.
+Environment process_environment();
 
-// The value, or empty when there is none.
+// Returns the value of `name`, or an empty string if it is unset.
 std::string_view value_of(const Environment& environment, std::string_view name);
 
-// Variables that begin with GOSSAMER_ and are no keys of the run file.
+// GOSSAMER_* variables that are not overrides of config keys.
 inline constexpr std::string_view kReservedVariables[] = {
     "GOSSAMER_RANK", "GOSSAMER_LOCAL_RANK", "GOSSAMER_PEERS", "GOSSAMER_RENDEZVOUS",
     "GOSSAMER_RUN",  "GOSSAMER_OUT",        "GOSSAMER_FORCE", "GOSSAMER_DATA",
     "GOSSAMER_LOG",  "GOSSAMER_KEY_FILE",   "GOSSAMER_SSH"};
 
-// What the children of a launcher get, as "NAME=value".  The launcher has read the variables that stand for
-// keys and has written the resolved run file.  The children do not get them, or the variables would win over
-// --set flags.  Numerical libraries get their share of `cores`, unless the environment has a number.
-std::vector<std::string> child_environment(const Environment& own, std::size_t cores, std::size_t children);
+// Builds the environment of a launcher's child processes as "NAME=value" entries. Config overrides are
+// removed: the launcher has already merged them into the resolved config file, and in a child they would take
+// precedence over --set flags. OMP_NUM_THREADS and OPENBLAS_NUM_THREADS default to `cores / children`.
+std::vector<std::string> child_environment(const Environment& parent, std::size_t cores, std::size_t children);
 
-// What GOSSAMER_LOG says (debug, info, warn, error, off); without it, info.
+// Parses GOSSAMER_LOG (debug, info, warn, error or off). The default is info.
 Result<LogLevel> log_level(const Environment& environment);
 
 }  // namespace gossamer

@@ -18,16 +18,16 @@ namespace {
 std::string_view remedy(int error) {
   switch (error) {
     case ENOSPC: return "the disk is full; free some space or write elsewhere";
-    case EDQUOT: return "the disk quota is used up; free some space or write elsewhere";
+    case EDQUOT: return "disk quota exceeded; free some space or write elsewhere";
     case EACCES:
-    case EPERM: return "permission denied; check the owner and mode of the file and of its folders";
+    case EPERM: return "permission denied; check the owner and mode of the file and its parent directories";
     case EROFS: return "the file system is read-only; write elsewhere";
-    case ENOENT: return "no such file or folder; check the path";
-    case ENOTDIR: return "a part of the path is a file and not a folder; check the path";
-    case EISDIR: return "this is a folder; name a file";
+    case ENOENT: return "no such file or directory; check the path";
+    case ENOTDIR: return "a path component is not a directory; check the path";
+    case EISDIR: return "is a directory; specify a file";
     case EMFILE:
     case ENFILE: return "too many open files; raise the limit (ulimit -n)";
-    case EIO: return "the device reports an error; check the disk";
+    case EIO: return "input/output error; check the disk";
     case EFBIG: return "the file is too large for this file system or for ulimit -f";
     default: return {};
   }
@@ -39,7 +39,7 @@ std::string directory_of(const std::string& path) {
   return slash == 0 ? "/" : path.substr(0, slash);
 }
 
-// Unique among the running threads and processes of this machine.
+// Returns a name that is unique across all running threads and processes on this host.
 std::string temporary_name(const std::string& path) {
   static std::atomic<unsigned> next{0};
   const std::size_t slash = path.rfind('/');
@@ -61,13 +61,13 @@ Result<> write_and_flush(const std::string& temporary, std::span<const std::stri
 
 }  // namespace
 
-Failure system_failure(std::string_view doing, const std::string& path, int error) {
-  const std::string_view words = remedy(error);
+Failure system_failure(std::string_view operation, const std::string& path, int error) {
+  const std::string_view hint = remedy(error);
   const Errc code = error == ENOENT || error == ENOTDIR ? Errc::not_found
                     : error == EISDIR                   ? Errc::invalid_argument
                                                         : Errc::io;
-  return fail(code, fmt::format("{} {}: {}", doing, path,
-                                words.empty() ? std::generic_category().message(error) : std::string(words)));
+  return fail(code, fmt::format("{} {}: {}", operation, path,
+                                hint.empty() ? std::generic_category().message(error) : std::string(hint)));
 }
 
 Result<> write_all(int descriptor, std::string_view bytes, const std::string& path) {
@@ -82,17 +82,17 @@ Result<> write_all(int descriptor, std::string_view bytes, const std::string& pa
   return {};
 }
 
-Result<std::string> read_file(const std::string& path, std::size_t size_max) {
+Result<std::string> read_file(const std::string& path, std::size_t max_bytes) {
   FileDescriptor file(::open(path.c_str(), O_RDONLY | O_CLOEXEC));
   if (file.number() < 0) return system_failure("cannot read", path, errno);
   std::string bytes;
-  struct stat about {};
-  if (::fstat(file.number(), &about) == 0) {
-    if (S_ISDIR(about.st_mode)) return system_failure("cannot read", path, EISDIR);
-    if (about.st_size > 0 && static_cast<std::size_t>(about.st_size) <= size_max)
-      bytes.reserve(static_cast<std::size_t>(about.st_size) + 1);
+  struct stat status {};
+  if (::fstat(file.number(), &status) == 0) {
+    if (S_ISDIR(status.st_mode)) return system_failure("cannot read", path, EISDIR);
+    if (status.st_size > 0 && static_cast<std::size_t>(status.st_size) <= max_bytes)
+      bytes.reserve(static_cast<std::size_t>(status.st_size) + 1);
   }
-  // The size is only a hint: the file may be a pipe, or grow.
+  // Read until end of file instead of relying on st_size: the file may be a pipe or may still be growing.
   constexpr std::size_t kPiece = std::size_t{1} << 16;
   for (;;) {
     const std::size_t had = bytes.size();
@@ -102,20 +102,20 @@ Result<std::string> read_file(const std::string& path, std::size_t size_max) {
     bytes.resize(had + (got > 0 ? static_cast<std::size_t>(got) : 0));
     if (got == 0) return bytes;
     if (got < 0 && error != EINTR) return system_failure("cannot read", path, error);
-    if (bytes.size() > size_max)
+    if (bytes.size() > max_bytes)
       return fail(
           Errc::invalid_argument,
-          fmt::format("cannot read {}: it is larger than the {} bytes permitted here", path, size_max));
+          fmt::format("cannot read {}: it is larger than the {} bytes permitted here", path, max_bytes));
   }
 }
 
 Result<> write_file_atomically(const std::string& path, std::span<const std::string_view> pieces) {
-  struct stat about {};
-  if (::stat(path.c_str(), &about) == 0 && !S_ISREG(about.st_mode)) {
+  struct stat status {};
+  if (::stat(path.c_str(), &status) == 0 && !S_ISREG(status.st_mode)) {
     return fail(
         Errc::invalid_argument,
-        fmt::format("cannot write {}: this is a {}; name a plain file", path,
-                    S_ISDIR(about.st_mode) ? "folder" : "device or pipe, which a new file would replace"));
+        fmt::format("cannot write {}: is a {}; specify a regular file", path,
+                    S_ISDIR(status.st_mode) ? "directory" : "device or pipe"));
   }
   const std::string temporary = temporary_name(path);
   if (auto written = write_and_flush(temporary, pieces, path); !written) {
@@ -127,11 +127,10 @@ Result<> write_file_atomically(const std::string& path, std::span<const std::str
     ::unlink(temporary.c_str());
     return system_failure("cannot write", path, error);
   }
-  // The new name is stored in the folder, so the folder is flushed too. File systems that return EINVAL keep
-  // names and data in order without it.
+  // Sync the directory to make the rename durable. EINVAL means that the file system does not support this.
   FileDescriptor directory(::open(directory_of(path).c_str(), O_RDONLY | O_DIRECTORY | O_CLOEXEC));
   if (directory.number() >= 0 && ::fsync(directory.number()) != 0 && errno != EINVAL)
-    return system_failure("cannot flush the folder of", path, errno);
+    return system_failure("cannot sync the parent directory of", path, errno);
   return {};
 }
 

@@ -1,6 +1,7 @@
-// Reads and writes whole files. A crash, a full disk or a second writer never leaves a half-written file.
+// Whole-file reads and atomic writes. A crash, a full disk or a concurrent writer never leaves a partial
+// file.
 //
-// Every error names the operation, the file, the cause and the remedy.
+// Error messages include the operation, the path, the cause and the remedy.
 #pragma once
 
 #include <cstddef>
@@ -12,22 +13,26 @@
 
 namespace gossamer {
 
-// Errors: not_found; io; invalid_argument if `path` is a folder or the file is larger than `size_max`.
-Result<std::string> read_file(const std::string& path, std::size_t size_max = std::size_t{1} << 32);
+// Returns the contents of a file. Without `max_bytes`, a regular file may have any size, whereas pipes and
+// devices are limited to 4 GiB because they may never reach end of file.
+//
+// Errors: not_found; io; invalid_argument if `path` is a directory or the contents exceed the limit.
+Result<std::string> read_file(const std::string& path, std::size_t max_bytes = std::size_t{1} << 32);
 
-// Replaces the file in one step: readers see the old bytes or the new ones, never a mixture, even after a
-// power cut. The bytes go to a temporary file beside `path`, which is flushed to the disk and then renamed.
-// If anything fails, the temporary file is removed. Errors: io; not_found if the folder is missing;
-// invalid_argument if `path` is not a plain file.
+// Atomically replaces a file: readers see either the old or the new contents, even after a power failure. The
+// data is written to a temporary file in the same directory, synced to disk and renamed. The temporary file
+// is removed on failure.
+//
+// Errors: io; not_found if the directory is missing; invalid_argument if `path` is not a regular file.
 Result<> write_file_atomically(const std::string& path, std::string_view bytes);
 Result<> write_file_atomically(const std::string& path, std::span<const std::byte> bytes);
-// Writes the pieces one after the other, so that a large vector need not be copied behind its header.
+// Writes the concatenation of `pieces`, which avoids copying a large vector just to prepend a header.
 Result<> write_file_atomically(const std::string& path, std::span<const std::string_view> pieces);
 
-// Writes all bytes to an open descriptor, in as many calls as it takes. `path` is for the error message.
+// Writes all bytes to an open descriptor, retrying after short writes. `path` is used in error messages.
 Result<> write_all(int descriptor, std::string_view bytes, const std::string& path);
 
-// The Error for `error`, an errno. `doing` begins the message, for example "cannot write".
-Failure system_failure(std::string_view doing, const std::string& path, int error);
+// Converts the errno value `error` to an Error. `operation` is the message prefix, such as "cannot write".
+Failure system_failure(std::string_view operation, const std::string& path, int error);
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-// Owns a file descriptor and closes it in the destructor. -1 means none.
+// RAII owner of a file descriptor. An empty object holds -1.
 #pragma once
 
 #include <unistd.h>
@@ -24,7 +24,7 @@ class FileDescriptor {
 
   int number() const { return number_; }
   explicit operator bool() const { return number_ >= 0; }
-  // Returns 0 or an errno. Some file systems report a full disk only here.
+  // Returns 0 or an errno value. Some file systems report a full disk only on close.
   int close() {
     if (number_ < 0) return 0;
     return ::close(std::exchange(number_, -1)) == 0 ? 0 : errno;

@@ -5,19 +5,19 @@
 
 namespace gossamer {
 
-// A peer's rank in the run, 0 .. peers-1.
+// Rank of a peer, in [0, peers).
 using PeerId = std::uint32_t;
 
-// Counts exchanges. A peer's round r exchanges payloads with round r of its neighbours.
+// Index of a communication round. A peer in round r exchanges payloads with round r of its neighbours.
 using Round = std::uint64_t;
 
-// Numbers the exchanges within one round, from 0. Most algorithms have one per round, a parameter server two.
+// Zero-based index of an exchange within a round. Most algorithms have one phase; a parameter server has two.
 using Phase = std::uint16_t;
 
-// Numbers the payloads from one peer to another, from 1, without gaps.
+// Sequence number of a payload for one sender-receiver pair. Starts at 1 and has no gaps.
 using Sequence = std::uint64_t;
 
-// Which start of a rank: a peer that is started again under the same rank has a larger incarnation.
+// Distinguishes restarts of a rank: a restarted peer has a higher incarnation than its predecessor.
 using Incarnation = std::uint32_t;
 
 }  // namespace gossamer

@@ -30,10 +30,10 @@ using Bits = std::array<unsigned char, 16>;
 std::optional<Bits> bits_of(const std::string& text) {
   Bits bits{};
   if (::inet_pton(AF_INET6, text.c_str(), bits.data()) == 1) return bits;
-  in_addr four{};
-  if (::inet_pton(AF_INET, text.c_str(), &four) != 1) return std::nullopt;
+  in_addr ipv4{};
+  if (::inet_pton(AF_INET, text.c_str(), &ipv4) != 1) return std::nullopt;
   bits[10] = bits[11] = 0xff;
-  std::memcpy(bits.data() + 12, &four, 4);
+  std::memcpy(bits.data() + 12, &ipv4, 4);
   return bits;
 }
 
@@ -51,15 +51,15 @@ std::optional<Subnet> subnet_of(std::string_view text) {
   Subnet subnet{*bits, 128};
   if (slash == std::string_view::npos) return subnet;
   const std::string_view digits = text.substr(slash + 1);
-  const unsigned longest = address.find(':') == std::string::npos ? 32 : 128;
+  const unsigned max_prefix = address.find(':') == std::string::npos ? 32 : 128;
   unsigned prefix = 0;
   const auto [end, error] = std::from_chars(digits.data(), digits.data() + digits.size(), prefix);
-  if (error != std::errc() || end != digits.data() + digits.size() || prefix > longest) return std::nullopt;
-  subnet.prefix = prefix + 128 - longest;
+  if (error != std::errc() || end != digits.data() + digits.size() || prefix > max_prefix) return std::nullopt;
+  subnet.prefix = prefix + 128 - max_prefix;
   return subnet;
 }
 
-bool lies_in(const Bits& bits, const Subnet& subnet) {
+bool in_subnet(const Bits& bits, const Subnet& subnet) {
   for (unsigned i = 0; i < subnet.prefix; ++i) {
     const unsigned mask = 0x80u >> (i % 8);
     if ((bits[i / 8] & mask) != (subnet.bits[i / 8] & mask)) return false;
@@ -67,12 +67,13 @@ bool lies_in(const Bits& bits, const Subnet& subnet) {
   return true;
 }
 
-// In Mbit/s; 0 if it is unknown.  Bridges and tunnels have no speed of their own, but report one.
+// Returns the link speed in Mbit/s, or 0 if unknown. The speed that bridges and tunnels report is
+// meaningless.
 long speed_of(const std::string& interface) {
   const std::filesystem::path directory = "/sys/class/net/" + interface;
   std::error_code error;
-  for (const char* made : {"bridge", "tun_flags"})
-    if (std::filesystem::exists(directory / made, error)) return 0;
+  for (const char* marker : {"bridge", "tun_flags"})
+    if (std::filesystem::exists(directory / marker, error)) return 0;
   long speed = 0;
   std::ifstream(directory / "speed") >> speed;
   return std::max(speed, 0L);
@@ -85,16 +86,16 @@ NetworkAddress network_address(const sockaddr* address) {
   if (address == nullptr) return result;
   std::array<char, INET6_ADDRSTRLEN> text{};
   if (address->sa_family == AF_INET) {
-    sockaddr_in four{};
-    std::memcpy(&four, address, sizeof four);
-    result.text = ::inet_ntop(AF_INET, &four.sin_addr, text.data(), text.size());
-    result.loopback = (ntohl(four.sin_addr.s_addr) >> 24) == 127;
+    sockaddr_in ipv4{};
+    std::memcpy(&ipv4, address, sizeof ipv4);
+    result.text = ::inet_ntop(AF_INET, &ipv4.sin_addr, text.data(), text.size());
+    result.loopback = (ntohl(ipv4.sin_addr.s_addr) >> 24) == 127;
   } else if (address->sa_family == AF_INET6) {
-    sockaddr_in6 six{};
-    std::memcpy(&six, address, sizeof six);
-    result.text = ::inet_ntop(AF_INET6, &six.sin6_addr, text.data(), text.size());
-    result.loopback = IN6_IS_ADDR_LOOPBACK(&six.sin6_addr);
-    result.link_local = IN6_IS_ADDR_LINKLOCAL(&six.sin6_addr);
+    sockaddr_in6 ipv6{};
+    std::memcpy(&ipv6, address, sizeof ipv6);
+    result.text = ::inet_ntop(AF_INET6, &ipv6.sin6_addr, text.data(), text.size());
+    result.loopback = IN6_IS_ADDR_LOOPBACK(&ipv6.sin6_addr);
+    result.link_local = IN6_IS_ADDR_LINKLOCAL(&ipv6.sin6_addr);
   }
   return result;
 }
@@ -104,84 +105,82 @@ std::vector<NetworkAddress> network_addresses() {
   ifaddrs* all = nullptr;
   if (::getifaddrs(&all) != 0) return result;
   const std::unique_ptr<ifaddrs, decltype(&::freeifaddrs)> owner(all, &::freeifaddrs);
-  for (const ifaddrs* one = all; one != nullptr; one = one->ifa_next) {
-    if ((one->ifa_flags & IFF_UP) == 0) continue;
-    NetworkAddress address = network_address(one->ifa_addr);
+  for (const ifaddrs* entry = all; entry != nullptr; entry = entry->ifa_next) {
+    if ((entry->ifa_flags & IFF_UP) == 0) continue;
+    NetworkAddress address = network_address(entry->ifa_addr);
     if (address.text.empty()) continue;
-    address.interface = one->ifa_name;
+    address.interface = entry->ifa_name;
     result.push_back(std::move(address));
   }
   return result;
 }
 
-bool names(std::string_view wanted, const NetworkAddress& address) {
-  if (wanted == address.interface) return true;
-  const auto subnet = subnet_of(wanted);
+bool address_matches(std::string_view selector, const NetworkAddress& address) {
+  if (selector == address.interface) return true;
+  const auto subnet = subnet_of(selector);
   const auto bits = bits_of(address.text);
-  return subnet && bits && lies_in(*bits, *subnet);
+  return subnet && bits && in_subnet(*bits, *subnet);
 }
 
-std::vector<std::string> interfaces_of(std::string_view wanted) {
-  if (!subnet_of(wanted)) return {std::string(wanted)};
+std::vector<std::string> interfaces_of(std::string_view selector) {
+  if (!subnet_of(selector)) return {std::string(selector)};
   std::vector<std::string> result;
   for (const NetworkAddress& address : network_addresses())
-    if (names(wanted, address) && std::ranges::find(result, address.interface) == result.end())
+    if (address_matches(selector, address) && std::ranges::find(result, address.interface) == result.end())
       result.push_back(address.interface);
   return result;
 }
 
-Result<> check_interface(const std::string& wanted) {
-  const std::string device = wanted.substr(0, wanted.find(':'));  // mlx5_0:1 is port 1 of mlx5_0
+Result<> check_interface(const std::string& selector) {
+  const std::string device = selector.substr(0, selector.find(':'));  // mlx5_0:1 is port 1 of mlx5_0
   std::error_code ignored;
-  if (wanted.empty() || !host_of(wanted).empty()) return {};
+  if (selector.empty() || !host_of(selector).empty()) return {};
   const auto is_in = [&](const char* all) {
-    return wanted.find('/') == std::string::npos && std::filesystem::exists(all + device, ignored);
+    return selector.find('/') == std::string::npos && std::filesystem::exists(all + device, ignored);
   };
   if (is_in("/sys/class/infiniband/")) return {};
   if (is_in("/sys/class/net/"))
     return fail(Errc::not_found,
-                fmt::format("the network interface {} is down or has no address on this machine; "
-                            "`ip address show {}` says more",
-                            wanted, wanted));
-  std::set<std::string> here;
-  for (const NetworkAddress& address : network_addresses()) here.insert(address.interface);
+                fmt::format("network interface {} is down or has no address on this host; check `ip address show {}`",
+                            selector, selector));
+  std::set<std::string> available;
+  for (const NetworkAddress& address : network_addresses()) available.insert(address.interface);
   return fail(Errc::not_found,
-              fmt::format("there is no network interface, device or address {} on this machine; "
-                          "it has {}",
-                          wanted, fmt::join(here, ", ")));
+              fmt::format("no network interface, device or address matches {} on this host; available interfaces: {}",
+                          selector, fmt::join(available, ", ")));
 }
 
-std::string host_of(std::string_view wanted) {
+std::string host_of(std::string_view selector) {
   for (const NetworkAddress& address : network_addresses())
-    if (names(wanted, address)) return wanted == address.interface ? address.interface : address.text;
+    if (address_matches(selector, address)) return selector == address.interface ? address.interface : address.text;
   return {};
 }
 
-std::string address_towards(const std::string& host) {
+std::string source_address_for(const std::string& host) {
   addrinfo hints{};
-  hints.ai_socktype = SOCK_DGRAM;  // connecting such a socket sends nothing
+  hints.ai_socktype = SOCK_DGRAM;  // connect() on a UDP socket sends no packets
   addrinfo* all = nullptr;
   if (::getaddrinfo(host.c_str(), "9", &hints, &all) != 0) return {};
   const std::unique_ptr<addrinfo, decltype(&::freeaddrinfo)> owner(all, &::freeaddrinfo);
-  for (const addrinfo* one = all; one != nullptr; one = one->ai_next) {
-    const FileDescriptor socket(::socket(one->ai_family, SOCK_DGRAM | SOCK_CLOEXEC, 0));
-    sockaddr_storage own{};
-    socklen_t size = sizeof own;
-    if (socket && ::connect(socket.number(), one->ai_addr, one->ai_addrlen) == 0 &&
-        ::getsockname(socket.number(), reinterpret_cast<sockaddr*>(&own), &size) == 0)
-      return network_address(reinterpret_cast<const sockaddr*>(&own)).text;
+  for (const addrinfo* entry = all; entry != nullptr; entry = entry->ai_next) {
+    const FileDescriptor socket(::socket(entry->ai_family, SOCK_DGRAM | SOCK_CLOEXEC, 0));
+    sockaddr_storage local{};
+    socklen_t size = sizeof local;
+    if (socket && ::connect(socket.number(), entry->ai_addr, entry->ai_addrlen) == 0 &&
+        ::getsockname(socket.number(), reinterpret_cast<sockaddr*>(&local), &size) == 0)
+      return network_address(reinterpret_cast<const sockaddr*>(&local)).text;
   }
   return {};
 }
 
 std::string fastest_interface(std::string_view preferred) {
   std::string fastest;
-  std::pair<long, bool> most(-1, false);
+  std::pair<long, bool> best(-1, false);
   for (const NetworkAddress& address : network_addresses()) {
-    if (address.loopback || address.link_local || names("169.254.0.0/16", address)) continue;
-    const std::pair<long, bool> worth(speed_of(address.interface), address.text == preferred);
-    if (worth <= most) continue;
-    most = worth;
+    if (address.loopback || address.link_local || address_matches("169.254.0.0/16", address)) continue;
+    const std::pair<long, bool> score(speed_of(address.interface), address.text == preferred);
+    if (score <= best) continue;
+    best = score;
     fastest = address.interface;
   }
   return fastest;

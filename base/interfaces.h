@@ -1,5 +1,6 @@
-// The network addresses of this machine, and the ways to name one in a setting: `eth0`, `10.1.0.0/16`,
-// `10.1.2.3`.
+// Discovery of local network interfaces.
+//
+// A selector identifies a network by interface name (`eth0`), subnet (`10.1.0.0/16`) or address (`10.1.2.3`).
 #pragma once
 
 #include <sys/socket.h>
@@ -16,35 +17,36 @@ struct NetworkAddress {
   std::string interface;
   std::string text;  // "10.1.2.3", without a port
   bool loopback = false;
-  bool link_local = false;  // an IPv6 address that is only valid together with its interface
+  bool link_local = false;  // IPv6 link-local address, valid only on its interface
 };
 
-// The addresses of all interfaces that are up.
+// Returns the addresses of all interfaces that are up.
 std::vector<NetworkAddress> network_addresses();
 
-// Converts a socket address; `interface` stays empty. `text` is empty if it is not an IP address.
+// Converts a socket address, leaving `interface` empty. `text` is empty for non-IP addresses.
 NetworkAddress network_address(const sockaddr* address);
 
-// True if `wanted` names this address: its interface, the address itself, or a subnet that contains it.
-bool names(std::string_view wanted, const NetworkAddress& address);
+// Returns whether `selector` is the address itself, its interface, or a subnet that contains it.
+bool address_matches(std::string_view selector, const NetworkAddress& address);
 
-// The interfaces with an address in `wanted`, a subnet or an address. If `wanted` is neither, it is taken as
-// the name of an interface or device and returned as it is.
-std::vector<std::string> interfaces_of(std::string_view wanted);
+// Returns the interfaces that match a subnet or address. Any other selector is treated as an interface or
+// device name and returned unchanged.
+std::vector<std::string> interfaces_of(std::string_view selector);
 
-// Errors: not_found, if `wanted` names no interface, RDMA device or address of this machine.  Empty is good.
-Result<> check_interface(const std::string& wanted);
+// Fails with not_found if `selector` matches no local interface, RDMA device or address. An empty selector is
+// valid.
+Result<> check_interface(const std::string& selector);
 
-// The interface or address in `wanted` that a socket can listen on. Empty if `wanted` names no IP network of
-// this machine, for example an RDMA device.
-std::string host_of(std::string_view wanted);
+// Returns the interface or address to listen on, or an empty string if `selector` matches no local IP network
+// (for example, if it is an RDMA device).
+std::string host_of(std::string_view selector);
 
-// The address with which this machine connects to a host, given by its name or address.  Empty if it has
-// none.
-std::string address_towards(const std::string& host);
+// Returns the local source address for connections to `host` (a name or address), or an empty string if there
+// is no route.
+std::string source_address_for(const std::string& host);
 
-// The interface with the highest speed; among equals the one with the address `preferred`.  Without loopback
-// and addresses that are valid on one link only.  Empty if there is no other.
+// Returns the interface with the highest link speed, breaking ties in favour of the address `preferred`.
+// Ignores loopback and link-local addresses, and returns an empty string if there are no others.
 std::string fastest_interface(std::string_view preferred);
 
 }  // namespace gossamer

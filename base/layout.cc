@@ -18,25 +18,25 @@ Layout Layout::flat(std::size_t count) {
   return layout;
 }
 
-std::vector<Bucket> cut(const Layout& layout, std::size_t least, std::size_t parts_max) {
-  // If parts have at least size / parts_max elements, there are at most parts_max of them.
-  least = std::max({least, (layout.size() + parts_max - 1) / parts_max, std::size_t{1}});
+std::vector<Bucket> split_layout(const Layout& layout, std::size_t min_elements, std::size_t max_buckets) {
+  // A minimum size of ceil(size / max_buckets) guarantees at most max_buckets buckets.
+  min_elements = std::max({min_elements, (layout.size() + max_buckets - 1) / max_buckets, std::size_t{1}});
   const std::vector<Tensor>& tensors = layout.tensors();
-  std::vector<Bucket> parts;
+  std::vector<Bucket> buckets;
   for (std::size_t end = tensors.size(); end > 0;) {
     std::size_t begin = end, count = 0;
-    while (begin > 0 && count < least) count += tensors[--begin].count;
-    // If all tensors that are left are empty, they join this part.
+    while (begin > 0 && count < min_elements) count += tensors[--begin].count;
+    // If only empty tensors remain, include them here to avoid an empty bucket.
     if (std::all_of(tensors.begin(), tensors.begin() + static_cast<std::ptrdiff_t>(begin),
-                    [](const Tensor& one) { return one.count == 0; }))
+                    [](const Tensor& tensor) { return tensor.count == 0; }))
       begin = 0;
-    Bucket part{tensors[begin].offset, {}};
-    for (std::size_t i = begin; i < end; ++i) part.layout.add(tensors[i].name, tensors[i].shape);
-    parts.push_back(std::move(part));
+    Bucket bucket{tensors[begin].offset, {}};
+    for (std::size_t i = begin; i < end; ++i) bucket.layout.add(tensors[i].name, tensors[i].shape);
+    buckets.push_back(std::move(bucket));
     end = begin;
   }
-  std::reverse(parts.begin(), parts.end());
-  return parts;
+  std::reverse(buckets.begin(), buckets.end());
+  return buckets;
 }
 
 }  // namespace gossamer

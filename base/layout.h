@@ -1,7 +1,7 @@
-// The tensors inside a flat vector.
+// Positions of the parameter tensors in a flat vector.
 //
-// A model is one contiguous vector of float32; its Layout says where each parameter tensor lies. Per-tensor
-// compression, the exchange in parts and safetensors files need it.
+// A model is stored as one contiguous float32 vector. Per-tensor compression, bucketing and safetensors
+// export use its Layout to locate each tensor.
 #pragma once
 
 #include <cstddef>
@@ -15,21 +15,21 @@ struct Tensor {
   std::string name;
   std::vector<std::size_t> shape;  // row-major
   std::size_t offset = 0;          // in elements, from the start of the flat vector
-  std::size_t count = 0;           // elements; the product of shape
+  std::size_t count = 0;           // number of elements (the product of `shape`)
 };
 
-// Tensors in ascending order, without gaps. Once built, a Layout may be shared between threads.
+// Contiguous tensors in order of increasing offset. Const methods are thread-safe.
 class Layout {
  public:
   Layout() = default;
 
-  // Appends a tensor after the last one.
+  // Appends a tensor.
   void add(std::string name, std::vector<std::size_t> shape);
 
-  // One unnamed tensor of `count` elements.
+  // Returns a layout with one unnamed tensor of `count` elements.
   static Layout flat(std::size_t count);
 
-  std::size_t size() const { return size_; }  // elements in all tensors
+  std::size_t size() const { return size_; }  // total number of elements
   const std::vector<Tensor>& tensors() const { return tensors_; }
 
  private:
@@ -37,15 +37,16 @@ class Layout {
   std::size_t size_ = 0;
 };
 
-// Consecutive tensors, as a layout of their own.
+// A group of consecutive tensors that are exchanged together.
 struct Bucket {
-  std::size_t offset = 0;  // of its first element in the whole layout
-  Layout layout;           // its tensors, with offsets from 0
+  std::size_t offset = 0;  // index of the bucket's first element in the full vector
+  Layout layout;           // tensor offsets are relative to the bucket
 };
 
-// Cuts a layout between tensors into at most `parts_max` parts, in ascending order. Parts are filled from the
-// last tensor on, because a backward pass finishes the last tensors first. Every part but the first has at
-// least `least` elements. REQUIRES: parts_max >= 1.
-std::vector<Bucket> cut(const Layout& layout, std::size_t least, std::size_t parts_max);
+// Splits a layout at tensor boundaries into at most `max_buckets` buckets, ordered by offset. Buckets are
+// filled starting from the last tensor, because the backward pass produces those gradients first. Every
+// bucket except the first has at least `min_elements` elements.
+// REQUIRES: max_buckets >= 1.
+std::vector<Bucket> split_layout(const Layout& layout, std::size_t min_elements, std::size_t max_buckets);
 
 }  // namespace gossamer

@@ -20,37 +20,37 @@ spdlog::level::level_enum level_of(LogLevel level) {
   return spdlog::level::off;
 }
 
-std::string pattern(const std::string& who) {
-  return who.empty() ? "%H:%M:%S.%e %-7l %v" : "%H:%M:%S.%e [" + who + "] %-7l %v";
+std::string pattern(const std::string& tag) {
+  return tag.empty() ? "%H:%M:%S.%e %-7l %v" : "%H:%M:%S.%e [" + tag + "] %-7l %v";
 }
 
 }  // namespace
 
 struct Log::Sink {
-  std::string who;
+  std::string tag;
   std::shared_ptr<spdlog::logger> logger;
 };
 
-Log::Log(std::string who, LogLevel least) : least_(least) {
-  auto logger = std::make_shared<spdlog::logger>(who, std::make_shared<spdlog::sinks::stderr_sink_mt>());
+Log::Log(std::string tag, LogLevel min_level) : min_level_(min_level) {
+  auto logger = std::make_shared<spdlog::logger>(tag, std::make_shared<spdlog::sinks::stderr_sink_mt>());
   logger->set_level(spdlog::level::trace);
-  // On a terminal, the line under way may be a status, which is shown again later.
-  logger->set_pattern((::isatty(STDERR_FILENO) == 1 ? "\r\x1b[K" : "") + pattern(who));
+  // On a terminal, first erase the current line: it may hold the status line, which is redrawn later.
+  logger->set_pattern((::isatty(STDERR_FILENO) == 1 ? "\r\x1b[K" : "") + pattern(tag));
   logger->flush_on(spdlog::level::info);
-  sink_ = std::make_unique<Sink>(Sink{std::move(who), std::move(logger)});
+  sink_ = std::make_unique<Sink>(Sink{std::move(tag), std::move(logger)});
 }
 
 Log Log::silent() { return Log("", LogLevel::off); }
 
 Log::Log(Log&& other) noexcept
-    : sink_(std::move(other.sink_)), least_(other.least_), problems_(other.problems_.load()) {}
+    : sink_(std::move(other.sink_)), min_level_(other.min_level_), problems_(other.problems_.load()) {}
 
 Log::~Log() = default;
 
-void Log::also_to_file(const std::string& path) {
+void Log::add_file_sink(const std::string& path) {
   try {
     auto file = std::make_shared<spdlog::sinks::basic_file_sink_mt>(path, true);
-    file->set_pattern(pattern(sink_->who));
+    file->set_pattern(pattern(sink_->tag));
     sink_->logger->sinks().push_back(std::move(file));
   } catch (const spdlog::spdlog_ex& e) {
     warn("cannot write the log file {}: {}", path, e.what());

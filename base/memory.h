@@ -1,6 +1,6 @@
-// Views of memory on the host or on a GPU, and the streams that order work on it.
+// Views of host or GPU memory, and execution streams.
 //
-// A MemoryView refers to bytes that another object owns, and must not outlive that object.
+// A MemoryView is non-owning and must not outlive the underlying buffer.
 #pragma once
 
 #include <cstddef>
@@ -26,31 +26,31 @@ struct MemoryView {
   std::span<std::byte> bytes() const { return {data, size}; }
 };
 
-// Orders work on one device. Work on the host is done when the call that asked for it returns. Work on a GPU
-// is done after finish().
+// An ordered queue of work on one device. Host streams are synchronous. GPU streams are asynchronous, and
+// their work is complete only after finish().
 class Stream {
  public:
   virtual ~Stream() = default;
   virtual MemoryKind kind() const { return MemoryKind::host; }
-  // Waits until all work enqueued so far is done. Errors: those of a device.
+  // Blocks until all enqueued work is complete. Returns any device error.
   virtual Result<> finish() { return {}; }
 
-  // Host streams only: calls part(context, p) for p = 0 .. parts-1, at most width() at once, and returns when
-  // all are done. This class runs them on the caller's thread; kernels/parallel.h has a stream with threads.
+  // Parallel loop for host streams: run() calls part(context, p) for each p in [0, parts) on up to width()
+  // threads and waits for completion. The default uses the calling thread; see kernels/parallel.h for a
+  // thread pool.
   using Part = void (*)(void* context, std::size_t part);
   virtual std::size_t width() const { return 1; }
   virtual void run(std::size_t parts, Part part, void* context) {
     for (std::size_t p = 0; p < parts; ++p) part(context, p);
   }
 
-  // A T that lives as long as the stream, so that calls reuse the memory of earlier ones: new memory costs a
-  // page fault for every 4 KiB. Not thread safe. While a call uses its T, no call inside it may use the same
-  // T.
+  // Returns the stream's scratch object of type T, creating it on first use. Reusing scratch memory across
+  // calls avoids one page fault per 4 KiB. Not thread-safe, and nested calls must not share the same T.
   template <class T>
-  T& keep() {
-    for (const Kept& kept : kept_)
-      if (kept.type == typeid(T)) return *static_cast<T*>(kept.value.get());
-    return *static_cast<T*>(kept_.emplace_back(Kept{typeid(T), std::make_shared<T>()}).value.get());
+  T& scratch() {
+    for (const ScratchEntry& entry : scratch_)
+      if (entry.type == typeid(T)) return *static_cast<T*>(entry.value.get());
+    return *static_cast<T*>(scratch_.emplace_back(ScratchEntry{typeid(T), std::make_shared<T>()}).value.get());
   }
 
   Stream() = default;
@@ -58,20 +58,20 @@ class Stream {
   Stream& operator=(const Stream&) = delete;
 
  private:
-  struct Kept {
+  struct ScratchEntry {
     std::type_index type;
     std::shared_ptr<void> value;
   };
-  std::vector<Kept> kept_;
+  std::vector<ScratchEntry> scratch_;
 };
 
-// Asks the kernel for large pages, so that a pass over a model takes 1 page fault instead of 512. Has an
-// effect if /sys/kernel/mm/transparent_hugepage/enabled is `madvise`. REQUIRES: the memory has not been
-// written yet.
-void prefer_large_pages(void* data, std::size_t size);
+// Requests transparent huge pages, which reduces page faults by a factor of 512. Takes effect if
+// /sys/kernel/mm/transparent_hugepage/enabled is `madvise`.
+// REQUIRES: the memory has not been written yet.
+void prefer_huge_pages(void* data, std::size_t size);
 
-// Host memory, zeroed and aligned to a cache line (64 bytes); movable, not copyable. Large buffers ask for
-// large pages.
+// A move-only, zero-initialized host buffer aligned to a cache line (64 bytes). Large buffers request huge
+// pages.
 template <class T>
 class AlignedBuffer {
  public:
@@ -82,7 +82,7 @@ class AlignedBuffer {
       : data_(count == 0 ? nullptr
                          : static_cast<T*>(::operator new (count * sizeof(T), std::align_val_t{kAlignment}))),
         count_(count) {
-    prefer_large_pages(data_, count * sizeof(T));
+    prefer_huge_pages(data_, count * sizeof(T));
     for (std::size_t i = 0; i < count; ++i) new (data_ + i) T{};
   }
   AlignedBuffer(AlignedBuffer&& other) noexcept

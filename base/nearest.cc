@@ -11,7 +11,7 @@ char folded(char c) {
   return c == '_' || c == ' ' ? '-' : c;
 }
 
-// The most edits that count as a typing error.
+// Maximum edit distance that is considered a typo.
 std::size_t tolerance(std::size_t length) { return length <= 3 ? 1 : std::max<std::size_t>(2, length / 3); }
 
 template <class Word>
@@ -19,8 +19,7 @@ std::string_view nearest_of(std::string_view word, std::span<const Word> candida
   std::string_view best;
   std::size_t best_edits = tolerance(word.size()) + 1;
   for (const std::string_view candidate : candidates) {
-    // A word of 3 or more letters that begins a candidate ("learn") counts as one edit, however many letters
-    // are missing.
+    // A prefix of at least 3 characters ("learn" for "learning_rate") counts as a single edit.
     const bool start = word.size() >= 3 && candidate.size() > word.size() &&
                        edit_distance(word, candidate.substr(0, word.size())) == 0;
     const std::size_t edits = start ? 1 : edit_distance(word, candidate);
@@ -62,7 +61,7 @@ std::string nearest(std::string_view word, std::span<const std::string> candidat
 std::string suggestion(std::string_view word, std::span<const std::string> candidates) {
   if (const auto near = nearest_of(word, candidates); !near.empty())
     return "did you mean `" + std::string(near) + "`?";
-  if (candidates.empty()) return "nothing is known here";
+  if (candidates.empty()) return "there are no valid choices";
   std::string text = "known: ";
   for (std::size_t i = 0; i < candidates.size(); ++i) text += (i == 0 ? "" : ", ") + candidates[i];
   return text;

@@ -1,4 +1,4 @@
-// "Did you mean": finds the known word that is most similar to a mistyped one.
+// "Did you mean" suggestions for misspelled names.
 #pragma once
 
 #include <cstddef>
@@ -8,16 +8,16 @@
 
 namespace gossamer {
 
-// The number of edits (insert, delete, replace, swap two neighbours) that turn `a` into `b`. Case is ignored;
-// `-`, `_` and space are equal.
+// Returns the Damerau-Levenshtein distance (insertions, deletions, substitutions and adjacent
+// transpositions). Ignores case and treats `-`, `_` and space as equal.
 std::size_t edit_distance(std::string_view a, std::string_view b);
 
-// The first candidate with the fewest edits; empty if all candidates are too different.
+// Returns the first candidate with the smallest edit distance, or an empty string if none is close enough.
 std::string nearest(std::string_view word, std::span<const std::string_view> candidates);
 std::string nearest(std::string_view word, std::span<const std::string> candidates);
 
-// The end of an error about an unknown word: "did you mean `x`?", or "known: a, b, c" if no candidate is
-// similar.
+// Returns a hint to append to an error about an unknown name: "did you mean `x`?", or "known: a, b, c" if no
+// candidate is close.
 std::string suggestion(std::string_view word, std::span<const std::string> candidates);
 
 }  // namespace gossamer

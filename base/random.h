@@ -1,10 +1,10 @@
-// Counter-based random numbers: a pure function of (key, counter), the same on every machine and device.
+// Counter-based random numbers: a pure function of (key, counter) that is identical on all hosts and devices.
 //
-// Philox4x32-R of Salmon, Moraes, Dror and Shaw, "Parallel Random Numbers: As Easy as 1, 2, 3" (SC'11). 10
-// rounds are the authors' default. Codecs use 7, the fewest that pass BigCrush, because the generator takes a
-// large part of their time.
+// Implements Philox4x32-R from Salmon, Moraes, Dror and Shaw, "Parallel Random Numbers: As Easy as 1, 2, 3"
+// (SC'11). The authors recommend 10 rounds. Codecs use 7, the minimum that passes BigCrush, because random
+// number generation is a large share of their run time.
 //
-// Each use has a Purpose of its own, so that no two uses draw the same numbers.
+// Each use has a distinct Purpose, which selects an independent stream.
 #pragma once
 
 #include <array>
@@ -29,7 +29,7 @@ constexpr Philox4 philox4x32(Philox4 counter, std::array<std::uint32_t, 2> key) 
   return counter;
 }
 
-// What the numbers are used for. Never change or reuse a value: the same seed would then give another run.
+// Never change or reuse a value: that would change the results for existing seeds.
 enum class Purpose : std::uint32_t {
   test = 1,
   topology = 2,
@@ -55,10 +55,10 @@ constexpr std::uint64_t mix_seed(std::uint64_t a, std::uint64_t b) {
   return (std::uint64_t{r[1]} << 32) | r[0];
 }
 
-// A stream of random numbers. Works with the standard library as a UniformRandomBitGenerator, but has
-// distributions of its own, because those of <random> differ between standard libraries.
+// A random number generator that satisfies UniformRandomBitGenerator. It provides its own distributions,
+// because those in <random> differ between standard libraries.
 //
-// A copy continues with the same numbers as the original.
+// A copy produces the same sequence as the original.
 class Random {
  public:
   using result_type = std::uint32_t;
@@ -90,7 +90,7 @@ class Random {
   // Uniform in [0, 1), 53 bits.
   double uniform() { return static_cast<double>(bits64() >> 11) * 0x1.0p-53; }
 
-  // Uniform in 0 .. bound-1 without bias; bound > 0.
+  // Unbiased uniform integer in [0, bound). REQUIRES: bound > 0.
   std::uint64_t below(std::uint64_t bound) {
     const std::uint64_t limit =
         std::numeric_limits<std::uint64_t>::max() - std::numeric_limits<std::uint64_t>::max() % bound;
@@ -99,8 +99,7 @@ class Random {
     return draw % bound;
   }
 
-  // Standard normal, by Box-Muller. The second number of each pair is dropped, so that the stream keeps no
-  // other state.
+  // Standard normal (Box-Muller). Discards the second value of each pair to avoid extra state.
   double normal() {
     const double u = 1.0 - uniform();
     return std::sqrt(-2.0 * std::log(u)) * std::cos(6.283185307179586 * uniform());

@@ -1,4 +1,4 @@
-// A pause for loops that poll memory until another processor writes it.
+// CPU hint for spin-wait loops.
 #pragma once
 
 #if defined(__x86_64__) || defined(__i386__)
@@ -7,10 +7,10 @@
 
 namespace gossamer {
 
-// Call it between two reads. Without it, the loop requests the cache line so often that the writer is
-// delayed: by a fifth if the two processors share no cache. It also leaves more of the core to a hyperthread.
-// Takes some ten nanoseconds.
-inline void relax() {
+// Call between two polls of a shared variable. Otherwise contention for the cache line slows the writer, by
+// about 20% if the cores share no cache. It also frees execution resources for a sibling hyperthread. Takes
+// tens of nanoseconds.
+inline void cpu_relax() {
 #if defined(__x86_64__) || defined(__i386__)
   _mm_pause();
 #elif defined(__aarch64__)

@@ -33,14 +33,13 @@ Result<ReservedPort> reserve_port() {
     ReservedPort port;
     port.number = static_cast<std::uint16_t>(std::uniform_int_distribution<int>(first, last)(random));
     port.socket = FileDescriptor(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
-    if (!port.socket) return system_failure("cannot make a socket on", "127.0.0.1", errno);
+    if (!port.socket) return system_failure("cannot create a socket on", "127.0.0.1", errno);
     sockaddr_in address{};
     address.sin_family = AF_INET;
     address.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
     address.sin_port = htons(port.number);
     const int yes = 1;
-    // SO_REUSEADDR is set after bind(), because with it bind() accepts a port that another process has
-    // reserved.
+    // Set SO_REUSEADDR only after bind(), which would otherwise accept a port reserved by another process.
     if (::bind(port.socket.number(), reinterpret_cast<const sockaddr*>(&address), sizeof address) == 0 &&
         ::setsockopt(port.socket.number(), SOL_SOCKET, SO_REUSEADDR, &yes, sizeof yes) == 0)
       return port;

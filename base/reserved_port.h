@@ -1,6 +1,6 @@
-// Reserves a TCP port of the loopback interface for as long as the object lives. The reserving socket is
-// bound but does not listen. So a socket with SO_REUSEADDR can still listen on the port, but the system
-// assigns the port to no other program.
+// Reserves a loopback TCP port for the lifetime of the object. The socket is bound but not listening, so a
+// socket with SO_REUSEADDR can still listen on the port, while the kernel will not assign it to another
+// program.
 #pragma once
 
 #include <cstdint>
@@ -15,8 +15,8 @@ struct ReservedPort {
   std::uint16_t number = 0;
 };
 
-// Prefers ports outside the range that the kernel uses for outgoing connections. Inside that range, an
-// unrelated connection could occupy the port, and listening on it would fail.
+// Prefers ports outside the ephemeral range, where an unrelated outgoing connection could take the port and
+// make listen() fail.
 Result<ReservedPort> reserve_port();
 
 }  // namespace gossamer

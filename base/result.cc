@@ -19,8 +19,8 @@ std::string_view name(Errc code) {
     case Errc::diverged: return "diverged";
     case Errc::internal: return "internal";
     case Errc::finished: return "finished";
-    case Errc::evicted: return "expelled";
-    case Errc::aborted: return "gave_up";
+    case Errc::evicted: return "evicted";
+    case Errc::aborted: return "aborted";
   }
   return "unknown";
 }

@@ -1,8 +1,8 @@
-// Errors as values.
+// Error handling by return value.
 //
-// A function that can fail returns Result<T>: either the T or an Error with a code for programs and a
-// sentence for people. The sentence names the cause and, if there is one, the remedy. Functions on the data
-// path return a bare Errc, because failures are frequent there and a string would cost time.
+// A function that can fail returns Result<T>, which holds either a T or an Error with a code and a
+// human-readable message. The message states the cause and, where possible, the remedy. Functions on the data
+// path return a plain Errc, because they fail frequently and building a string would be too slow.
 #pragma once
 
 #include <string>
@@ -12,25 +12,25 @@
 
 namespace gossamer {
 
-// Values appear in reports and decide the exit code of the command (docs/commands.md); do not reorder.
+// These values appear in reports and determine the CLI exit code (docs/commands.md). Do not renumber them.
 enum class [[nodiscard]] Errc{
     ok = 0,
-    would_block = 1,       // nothing was started; make progress and try again
-    invalid_argument = 2,  // a file, a flag or an option asks for something that makes no sense
+    would_block = 1,       // the operation was not started; drive progress and retry
+    invalid_argument = 2,  // invalid file, flag or option
     not_found = 3,
-    io = 4,           // the operating system refused: disk full, permission, short read
-    corrupt = 5,      // bytes from outside that do not parse
-    unsupported = 6,  // this build or this machine lacks what is asked for
-    peer_gone = 7,    // a peer died, left or stopped responding
-    timed_out = 8,    // a deadline passed
-    version = 9,      // the other peer has another version, run file or key
+    io = 4,           // system error: disk full, permission denied, short read
+    corrupt = 5,      // malformed external data
+    unsupported = 6,  // not available in this build or on this host
+    peer_gone = 7,    // a peer crashed, left or stopped responding
+    timed_out = 8,    // a timeout expired
+    version = 9,      // a peer has a different version, config or key
     address_in_use = 10,
-    interrupted = 11,  // a signal asked this process to end
+    interrupted = 11,  // the process received a stop signal
     diverged = 12,     // a value became NaN or infinite
-    internal = 13,     // a bug in this program
-    finished = 14,     // the run had ended before this peer could take part
-    evicted = 15,     // the others took this peer for dead; it may join again
-    aborted = 16,      // another peer ended with an error of its own
+    internal = 13,     // a bug in Gossamer
+    finished = 14,     // the run finished before this peer could join
+    evicted = 15,     // the other peers declared this peer dead; it may rejoin
+    aborted = 16,      // another peer aborted with an error
 };
 
 std::string_view name(Errc code);
@@ -47,9 +47,9 @@ using Failure = tl::unexpected<Error>;
 
 inline Failure fail(Errc code, std::string message) { return Failure(Error{code, std::move(message)}); }
 
-// The same failure with a prefix that names the operation.
-inline Failure fail(std::string_view doing, const Error& error) {
-  return Failure(Error{error.code, std::string(doing) + ": " + error.message});
+// Returns `error` with its message prefixed by `operation`.
+inline Failure fail(std::string_view operation, const Error& error) {
+  return Failure(Error{error.code, std::string(operation) + ": " + error.message});
 }
 
 // Returns from the enclosing function when `expression` (a Result) holds an error.
@@ -62,7 +62,8 @@ inline Failure fail(std::string_view doing, const Error& error) {
 #define GOSSAMER_CONCAT_(a, b) a##b
 #define GOSSAMER_CONCAT(a, b) GOSSAMER_CONCAT_(a, b)
 
-// `GOSSAMER_TRY_ASSIGN(auto x, f())`: x becomes the value, or the enclosing function returns the error.
+// `GOSSAMER_TRY_ASSIGN(auto x, f())` assigns the value to x, or returns the error from the enclosing
+// function.
 #define GOSSAMER_TRY_ASSIGN(declaration, expression) \
   GOSSAMER_TRY_ASSIGN_(GOSSAMER_CONCAT(gossamer_result_, __LINE__), declaration, expression)
 #define GOSSAMER_TRY_ASSIGN_(temporary, declaration, expression)            \

@@ -1,7 +1,7 @@
-// Little-endian bytes for messages and checkpoints.
+// Little-endian binary serialization for messages and checkpoints. All lengths are 64-bit.
 //
-// A Writer appends. A Reader never reads past the end: once a read fails, ok() is false and every later read
-// gives zeros or nothing. Call ok() once, after the last read and before the values are used.
+// Reader is bounds-checked and its errors are sticky: after a failed read, ok() is false and later reads
+// return zero or empty values. Check ok() once, after the last read and before using any value.
 #pragma once
 
 #include <cstddef>
@@ -16,7 +16,7 @@
 
 namespace gossamer {
 
-// The same bytes, for interfaces that take text.
+// Copies bytes into a string.
 inline std::string string_of(std::span<const std::byte> bytes) {
   return {reinterpret_cast<const char*>(bytes.data()), bytes.size()};
 }
@@ -24,7 +24,7 @@ inline std::string string_of(std::span<const std::byte> bytes) {
 class Writer {
  public:
   Writer() = default;
-  // Writes into the memory of these bytes, which are lost: new memory costs a page fault for every 4 KiB.
+  // Reuses the capacity of `memory` and discards its contents. This avoids reallocation and page faults.
   explicit Writer(std::vector<std::byte>&& memory) : bytes_(std::move(memory)) { bytes_.clear(); }
 
   template <class T>
@@ -63,7 +63,7 @@ class Reader {
       std::memcpy(&value, from.data(), sizeof value);
     return value;
   }
-  // The next `size` bytes, or none at all if fewer are left.
+  // Returns the next `size` bytes. Fails and returns an empty span if fewer remain.
   std::span<const std::byte> bytes(std::size_t size) {
     if (size > rest_.size()) {
       ok_ = false;

@@ -31,7 +31,7 @@ std::string with_prefix(double value, std::string_view unit) {
   return suffix.empty() ? number : number + " " + suffix;
 }
 
-// The length of the valid UTF-8 character at the front, or 0.
+// Returns the byte length of the first UTF-8 character, or 0 if it is invalid.
 std::size_t utf8_length(std::string_view text) {
   const auto at = [&](std::size_t i) { return static_cast<unsigned char>(text[i]); };
   const unsigned char lead = at(0);
@@ -40,7 +40,7 @@ std::size_t utf8_length(std::string_view text) {
   if (lead < 0xc2 || lead > 0xf4 || text.size() < length) return 0;
   for (std::size_t i = 1; i < length; ++i)
     if ((at(i) & 0xc0) != 0x80) return 0;
-  // Invalid are overlong forms, surrogates, and values beyond the last code point.
+  // Reject overlong encodings, surrogates and values above U+10FFFF.
   if ((lead == 0xe0 && at(1) < 0xa0) || (lead == 0xed && at(1) > 0x9f) || (lead == 0xf0 && at(1) < 0x90) ||
       (lead == 0xf4 && at(1) > 0x8f))
     return 0;
@@ -73,7 +73,7 @@ std::string format_duration(double s) {
 std::string format_percent(double fraction) {
   if (!std::isfinite(fraction)) return std::string(kUnknownText);
   const double percent = fraction * 100;
-  // A ratio of bytes can be far below one percent and must not be shown as 0.
+  // Compression ratios can be far below 1% and must not be rounded to 0.
   if (percent != 0 && std::abs(percent) < 0.1) return fmt::format("{:.2g} %", percent);
   return std::abs(percent) >= 999.5 ? fmt::format("{:.0f} %", percent) : fmt::format("{:.2f} %", percent);
 }
@@ -82,11 +82,11 @@ std::string format_number(double value, int digits) {
   return std::isfinite(value) ? fmt::format("{:.{}g}", value, digits) : std::string(kUnknownText);
 }
 
-std::string divergence(double first_loss, double last_loss) {
+std::string divergence_warning(double first_loss, double last_loss) {
   if (!(last_loss > 2 * first_loss)) return "";
   return fmt::format(
-      "the run has diverged: its loss has grown from {:.4g} to {:.4g}; use a smaller "
-      "trainer.optimizer.learning_rate, mixing.step_size or outer.momentum",
+      "training diverged: the loss increased from {:.4g} to {:.4g}; use a smaller "
+"trainer.optimizer.learning_rate, mixing.step_size or outer.momentum",
       first_loss, last_loss);
 }
 

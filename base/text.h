@@ -1,6 +1,6 @@
-// Formats numbers and strings for people: in the page, the tables and the status line.
+// Human-readable formatting for reports, tables and the status line.
 //
-// A number that is not finite becomes "-".  A space separates a number from its unit.
+// Non-finite numbers are formatted as "-". A space separates a number from its unit.
 #pragma once
 
 #include <cstddef>
@@ -15,19 +15,16 @@ std::string format_count(double count);       // "950", "12.3 k", "1.25 M"
 std::string format_percent(double fraction);  // 0.9731: "97.31 %"
 std::string format_number(double value, int digits = 4);  // significant digits: "0.1234", "1.2e-05"
 
-// Warns of a run whose training loss has grown by much.  Empty if it has not.
-std::string divergence(double first_loss, double last_loss);
+// Returns a warning if the training loss has more than doubled, and an empty string otherwise.
+std::string divergence_warning(double first_loss, double last_loss);
 
-// Escapes text for HTML or XML, also inside double-quoted attributes.  Control characters and bytes that are
-// not UTF-8 become U+FFFD.
+// Escapes HTML or XML text and attribute values. Replaces control characters and invalid UTF-8 with U+FFFD.
 std::string escape_html(std::string_view text);
 
-// The number of terminal columns that `text` takes, counted as one per character, which is right for most
-// alphabets.
+// Returns the width of `text` in terminal columns, assuming one column per code point.
 std::size_t display_width(std::string_view text);
 
-// The first `characters` of `text`, without cutting a character in two.  A shortened text ends in "..." if
-// that fits.
+// Truncates `text` to `characters` code points, including a trailing "..." if there is room for it.
 std::string clip(std::string_view text, std::size_t characters);
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-// Threads that work beside those of the program.
+// Background threads.
 #pragma once
 
 #include <csignal>
@@ -7,9 +7,9 @@
 
 namespace gossamer {
 
-// Starts a thread that gets no signals: they are for the program's own threads.
+// Starts a thread with all signals blocked, so that signals are delivered to the application's threads.
 template <class Work>
-std::thread start_beside(Work work) {
+std::thread start_background_thread(Work work) {
   sigset_t all;
   sigset_t before;
   sigfillset(&all);

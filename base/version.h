@@ -1,4 +1,4 @@
-// The version of this build.  All peers of a run have the same one.
+// The Gossamer release version, which must match on all peers of a run.
 #pragma once
 
 #include <string_view>

@@ -37,8 +37,8 @@ bool parse_all(std::string_view text, T* value) {
 }
 
 bool contains(const NumberRange& range, double value) {
-  return (range.above_least ? value > range.least : value >= range.least) &&
-         (range.below_most ? value < range.most : value <= range.most);
+  return (range.exclusive_min ? value > range.min : value >= range.min) &&
+         (range.exclusive_max ? value < range.max : value <= range.max);
 }
 
 // Splits "500 ms" into 500 and "ms".
@@ -66,44 +66,44 @@ const Unit* find_unit(std::span<const Unit> units, std::string_view name) {
   return it == units.end() ? nullptr : &*it;
 }
 
-void add_absent(Node& to, const Node& from, std::span<const std::string_view> whole) {
+void merge_missing(Node& to, const Node& from, std::span<const std::string_view> excluded) {
   for (const yaml_detail::Entry& entry : from.entries) {
-    if (std::ranges::find(whole, entry.key) != whole.end()) continue;
+    if (std::ranges::find(excluded, entry.key) != excluded.end()) continue;
     const auto same = std::ranges::find(to.entries, entry.key, &yaml_detail::Entry::key);
     if (same == to.entries.end()) {
       to.entries.push_back(entry);
     } else if (same->value->kind == Node::Kind::map) {
       std::vector<std::string_view> inside;
-      for (const std::string_view path : whole)
+      for (const std::string_view path : excluded)
         if (path.starts_with(entry.key) && path.substr(entry.key.size()).starts_with('.'))
           inside.push_back(path.substr(entry.key.size() + 1));
-      add_absent(*same->value, *entry.value, inside);
+      merge_missing(*same->value, *entry.value, inside);
     }
   }
 }
 
 }  // namespace
 
-std::string range_words(const NumberRange& range, std::string_view unit) {
-  const bool low = std::isfinite(range.least), high = std::isfinite(range.most);
+std::string format_range(const NumberRange& range, std::string_view unit) {
+  const bool low = std::isfinite(range.min), high = std::isfinite(range.max);
   if (low && high)
-    return fmt::format("in {}{}, {}{}{}", range.above_least ? '(' : '[', range.least, range.most,
-                       range.below_most ? ')' : ']', unit);
-  if (low) return fmt::format("{} {}{}", range.above_least ? "greater than" : "at least", range.least, unit);
-  if (high) return fmt::format("{} {}{}", range.below_most ? "less than" : "at most", range.most, unit);
+    return fmt::format("in {}{}, {}{}{}", range.exclusive_min ? '(' : '[', range.min, range.max,
+                       range.exclusive_max ? ')' : ']', unit);
+  if (low) return fmt::format("{} {}{}", range.exclusive_min ? "greater than" : "at least", range.min, unit);
+  if (high) return fmt::format("{} {}{}", range.exclusive_max ? "less than" : "at most", range.max, unit);
   return "any number";
 }
 
-std::string range_words(const CountRange& range) {
-  return range.most == std::numeric_limits<std::uint64_t>::max()
-             ? fmt::format("at least {}", range.least)
-             : fmt::format("in [{}, {}]", range.least, range.most);
+std::string format_range(const CountRange& range) {
+  return range.max == std::numeric_limits<std::uint64_t>::max()
+             ? fmt::format("at least {}", range.min)
+             : fmt::format("in [{}, {}]", range.min, range.max);
 }
 
 // ---- YamlValue
 
-void YamlValue::fail(std::string why, Errc code) const {
-  if (node_ != nullptr) state_->record(*node_, path_, why, false, code);
+void YamlValue::fail(std::string message, Errc code) const {
+  if (node_ != nullptr) state_->record(*node_, path_, message, false, code);
 }
 
 std::string YamlValue::yaml() const { return node_ == nullptr ? "" : yaml_detail::flow(*node_); }
@@ -113,13 +113,13 @@ bool YamlValue::is_scalar() const { return node_ != nullptr && node_->kind == No
 bool YamlValue::is_list() const { return node_ != nullptr && node_->kind == Node::Kind::list; }
 bool YamlValue::is_map() const { return node_ != nullptr && node_->kind == Node::Kind::map; }
 
-const std::string* YamlValue::scalar(std::string_view wanted) const {
+const std::string* YamlValue::scalar(std::string_view expected) const {
   if (node_ == nullptr) return nullptr;
   if (node_->kind == Node::Kind::scalar) return &node_->scalar;
   if (node_->kind == Node::Kind::null)
-    fail(fmt::format("has no value; write {} behind it or remove the key", wanted));
+    fail(fmt::format("missing value; specify {} or remove the key", expected));
   else
-    fail(fmt::format("is {}; write {}", kind_name(node_->kind), wanted));
+    fail(fmt::format("got {}, expected {}", kind_name(node_->kind), expected));
   return nullptr;
 }
 
@@ -129,18 +129,18 @@ std::string YamlValue::text() const {
 }
 
 std::uint64_t YamlValue::count(CountRange range) const {
-  const std::string* from = scalar("a whole number");
+  const std::string* from = scalar("an integer");
   if (from == nullptr) return 0;
   std::uint64_t value = 0;
   std::int64_t negative = 0;
   if (node_->quoted || !parse_all(*from, &value)) {
     if (!node_->quoted && parse_all(*from, &negative))
-      fail(fmt::format("{} is out of range; it must be {}", negative, range_words(range)));
+      fail(fmt::format("{} is out of range; it must be {}", negative, format_range(range)));
     else
-      fail(fmt::format("{} is not a whole number; write one {}", yaml_detail::shown(*node_),
-                       range_words(range)));
-  } else if (value < range.least || value > range.most) {
-    fail(fmt::format("{} is out of range; it must be {}", value, range_words(range)));
+      fail(fmt::format("{} is not an integer; the value must be {}", yaml_detail::describe(*node_),
+                       format_range(range)));
+  } else if (value < range.min || value > range.max) {
+    fail(fmt::format("{} is out of range; it must be {}", value, format_range(range)));
   } else {
     return value;
   }
@@ -152,9 +152,9 @@ double YamlValue::number(NumberRange range) const {
   if (from == nullptr) return 0;
   double value = 0;
   if (node_->quoted || !parse_all(*from, &value) || !std::isfinite(value))
-    fail(fmt::format("{} is not a number; write one {}", yaml_detail::shown(*node_), range_words(range)));
+    fail(fmt::format("{} is not a number; the value must be {}", yaml_detail::describe(*node_), format_range(range)));
   else if (!contains(range, value))
-    fail(fmt::format("{} is out of range; it must be {}", *from, range_words(range)));
+    fail(fmt::format("{} is out of range; it must be {}", *from, format_range(range)));
   else
     return value;
   return 0;
@@ -165,7 +165,7 @@ bool YamlValue::boolean() const {
   if (from == nullptr) return false;
   if (!node_->quoted && *from == "true") return true;
   if (node_->quoted || *from != "false")
-    fail(fmt::format("{} is neither true nor false; write one of them", yaml_detail::shown(*node_)));
+    fail(fmt::format("{} is not a boolean; use true or false", yaml_detail::describe(*node_)));
   return false;
 }
 
@@ -175,14 +175,14 @@ Duration YamlValue::duration(NumberRange seconds) const {
   double value = 0;
   std::string_view unit;
   if (!split_unit(*from, &value, &unit) || !std::isfinite(value)) {
-    fail(fmt::format("{} is not a duration; write a number and a unit, such as `10 s` or `500 ms`",
-                     yaml_detail::shown(*node_)));
+    fail(fmt::format("{} is not a duration; use a number and a unit, such as `10 s` or `500 ms`",
+                     yaml_detail::describe(*node_)));
     return {};
   }
   const Unit* known = find_unit(kDurations, unit);
   if (known == nullptr) {
     fail(unit.empty()
-             ? fmt::format("{} has no unit; write for instance `{} s` (units: ns, us, ms, s, min, h)", *from,
+             ? fmt::format("{} has no unit; add one, as in `{} s` (units: ns, us, ms, s, min, h)", *from,
                            *from)
              : fmt::format("`{}` is not a unit of time; use ns, us, ms, s, min or h", unit));
     return {};
@@ -190,8 +190,8 @@ Duration YamlValue::duration(NumberRange seconds) const {
   const double ns = value * known->factor;
   if (!contains(seconds, ns * 1e-9) || std::abs(ns) >= 9.2e18) {
     NumberRange shown = seconds;
-    shown.most = std::min(shown.most, 9.2e9);
-    fail(fmt::format("{} is out of range; it must be {}", *from, range_words(shown, " s")));
+    shown.max = std::min(shown.max, 9.2e9);
+    fail(fmt::format("{} is out of range; it must be {}", *from, format_range(shown, " s")));
     return {};
   }
   return Duration(std::llround(ns));
@@ -203,15 +203,15 @@ std::uint64_t YamlValue::bytes() const {
   double value = 0;
   std::string_view unit;
   if (!split_unit(*from, &value, &unit) || !std::isfinite(value) || value < 0) {
-    fail(fmt::format("{} is not a size; write a number and a unit, such as `64 MiB`",
-                     yaml_detail::shown(*node_)));
+    fail(fmt::format("{} is not a size; use a number and a unit, such as `64 MiB`",
+                     yaml_detail::describe(*node_)));
     return 0;
   }
   const Unit* known = find_unit(kSizes, unit);
   if (known == nullptr) {
     fail(
         unit.empty()
-            ? fmt::format("{} has no unit; write for instance `{} MiB` (units: B, kB, MB, GB, KiB, MiB, GiB)",
+            ? fmt::format("{} has no unit; add one, as in `{} MiB` (units: B, kB, MB, GB, KiB, MiB, GiB)",
                           *from, *from)
             : fmt::format("`{}` is not a unit of size; use B, kB, MB, GB, KiB, MiB or GiB", unit));
     return 0;
@@ -235,21 +235,21 @@ std::uint64_t YamlValue::rate() const {
         return static_cast<std::uint64_t>(std::llround(value * known->factor));
   }
   if (scalar("a rate, such as `1 Gbit/s`") != nullptr)
-    fail(fmt::format("{} is not a rate; write for instance `1 Gbit/s` or `125 MB/s`",
-                     yaml_detail::shown(*node_)));
+    fail(fmt::format("{} is not a rate; use a value such as `1 Gbit/s` or `125 MB/s`",
+                     yaml_detail::describe(*node_)));
   return 0;
 }
 
-std::size_t YamlValue::choice(std::span<const std::string_view> words) const {
-  const std::string* from = scalar("a word");
-  if (from == nullptr) return words.size();
-  const auto it = std::find(words.begin(), words.end(), *from);
-  if (it != words.end()) return static_cast<std::size_t>(it - words.begin());
-  const std::string near = nearest(*from, words);
-  fail(fmt::format("`{}` is not known here; {}choose one of: {}", *from,
+std::size_t YamlValue::choice(std::span<const std::string_view> choices) const {
+  const std::string* from = scalar("a name");
+  if (from == nullptr) return choices.size();
+  const auto it = std::find(choices.begin(), choices.end(), *from);
+  if (it != choices.end()) return static_cast<std::size_t>(it - choices.begin());
+  const std::string near = nearest(*from, choices);
+  fail(fmt::format("unknown value `{}`; {}choose one of: {}", *from,
                    near.empty() ? std::string() : fmt::format("did you mean `{}`? ", near),
-                   fmt::join(words, ", ")));
-  return words.size();
+                   fmt::join(choices, ", ")));
+  return choices.size();
 }
 
 std::vector<YamlValue> YamlValue::items() const {
@@ -257,8 +257,8 @@ std::vector<YamlValue> YamlValue::items() const {
   if (node_ == nullptr) return values;
   if (node_->kind != Node::Kind::list) {
     fail(node_->kind == Node::Kind::null
-             ? "has no value; write a list such as [1, 2]"
-             : fmt::format("is {}; write a list such as [1, 2]", kind_name(node_->kind)));
+             ? "missing value; specify a list such as [1, 2]"
+             : fmt::format("got {}, expected a list such as [1, 2]", kind_name(node_->kind)));
     return values;
   }
   for (std::size_t i = 0; i < node_->items.size(); ++i)
@@ -269,9 +269,9 @@ std::vector<YamlValue> YamlValue::items() const {
 YamlMap YamlValue::map() const {
   if (node_ != nullptr && node_->kind != Node::Kind::map)
     fail(node_->kind == Node::Kind::null
-             ? "has no value; write a mapping such as {key: value}"
-             : fmt::format("is {}; write a mapping such as {{key: value}}", kind_name(node_->kind)));
-  // An absent map records the known keys, too.
+             ? "missing value; specify a mapping such as {key: value}"
+             : fmt::format("got {}, expected a mapping such as {{key: value}}", kind_name(node_->kind)));
+  // Known keys are tracked for absent mappings too.
   const Node* node = node_ != nullptr && node_->kind == Node::Kind::map ? node_ : state_->empty_map(node_);
   state_->open(node, path_);
   return YamlMap(state_, node, path_);
@@ -280,7 +280,7 @@ YamlMap YamlValue::map() const {
 // ---- YamlMap
 
 YamlValue YamlMap::find(std::string_view key) const {
-  state_->ask(node_, path_, key);
+  state_->mark_known(node_, path_, key);
   return YamlValue(state_, node_->find(key), join(path_, key));
 }
 
@@ -288,7 +288,7 @@ bool YamlMap::has(std::string_view key) const { return find(key).present(); }
 
 YamlValue YamlMap::require(std::string_view key) const {
   YamlValue value = find(key);
-  if (!value.present()) state_->record(*node_, join(path_, key), "is missing; add it", true);
+  if (!value.present()) state_->record(*node_, join(path_, key), "required key is missing", true);
   return value;
 }
 
@@ -296,7 +296,7 @@ std::vector<std::string> YamlMap::keys() const {
   std::vector<std::string> keys;
   for (const yaml_detail::Entry& entry : node_->entries) {
     keys.push_back(entry.key);
-    state_->ask(node_, path_, entry.key);
+    state_->mark_known(node_, path_, entry.key);
   }
   return keys;
 }
@@ -345,14 +345,14 @@ std::vector<YamlMap> YamlMap::maps(std::string_view key) const {
   return list;
 }
 
-void YamlMap::inapplicable(std::string_view key, std::string_view owner, std::string why) const {
+void YamlMap::inapplicable(std::string_view key, std::string_view owner, std::string message) const {
   const YamlValue value = find(key);
   const YamlValue owning = find(owner);
   if (!value.present() || (owning.present() && value.node_->layer < owning.node_->layer)) return;
-  value.fail(std::move(why));
+  value.fail(std::move(message));
 }
 
-void YamlMap::fail(std::string why) const { state_->record(*node_, path_, why, false); }
+void YamlMap::fail(std::string message) const { state_->record(*node_, path_, message, false); }
 
 // ---- YamlDocument
 
@@ -371,20 +371,20 @@ Result<> YamlDocument::set(std::string_view path, std::string_view value, std::s
                            std::uint32_t layer) {
   GOSSAMER_TRY_ASSIGN(Node * leaf, yaml_detail::build(*state_, value, origin, layer, false));
   Node* at = state_->top;
-  std::string so_far;
+  std::string prefix;
   for (std::string_view rest = path;;) {
     const std::size_t dot = rest.find('.');
     const std::string key(rest.substr(0, dot));
     if (key.empty())
       return fail(
           Errc::invalid_argument,
-          fmt::format("{}: `{}` is not the path of a key; write for instance trainer.epochs", origin, path));
+          fmt::format("{}: `{}` is not a valid key path; use a path such as trainer.epochs", origin, path));
     if (at->kind == Node::Kind::null) at->kind = Node::Kind::map;
     if (at->kind != Node::Kind::map)
       return fail(Errc::invalid_argument,
-                  fmt::format("{}: {} is {}, so there is no `{}` in it; set {} itself", origin, so_far,
-                              kind_name(at->kind), key, so_far));
-    so_far = join(so_far, key);
+                  fmt::format("{}: {} is {} and has no key `{}`; set {} directly", origin, prefix,
+                              kind_name(at->kind), key, prefix));
+    prefix = join(prefix, key);
     Node** slot = at->slot(key);
     if (dot == std::string_view::npos) {
       *slot = leaf;
@@ -413,9 +413,9 @@ void YamlDocument::erase(std::string_view path) {
 }
 
 Result<> YamlDocument::add_base(std::string_view text, std::string origin,
-                                std::span<const std::string_view> whole) {
+                                std::span<const std::string_view> excluded) {
   GOSSAMER_TRY_ASSIGN(const Node* const base, yaml_detail::build(*state_, text, std::move(origin), 0, true));
-  if (state_->top->kind == Node::Kind::map) add_absent(*state_->top, *base, whole);
+  if (state_->top->kind == Node::Kind::map) merge_missing(*state_->top, *base, excluded);
   return {};
 }
 
@@ -423,7 +423,7 @@ YamlValue YamlDocument::top() const { return YamlValue(state_.get(), state_->top
 YamlMap YamlDocument::root() const { return top().map(); }
 
 Result<> YamlDocument::finish() const {
-  // A missing key is often a misspelt one. An unknown key then makes the better message.
+  // A missing key is often just misspelled, in which case the unknown-key error is more helpful.
   if (!state_->first || state_->first_is_missing) {
     if (auto unknown = state_->unknown_key()) return Failure(std::move(*unknown));
   }

@@ -52,11 +52,11 @@ std::string State::where(std::uint32_t origin, std::int32_t line, std::int32_t c
 
 std::string State::where(const Node& node) const { return where(node.origin, node.line, node.column); }
 
-void State::record(const Node& node, const std::string& path, const std::string& why, bool missing,
+void State::record(const Node& node, const std::string& path, const std::string& message, bool missing,
                    Errc code) {
   if (first) return;
-  first = Error{code, path.empty() ? fmt::format("{}: {}", where(node), why)
-                                   : fmt::format("{}: {}: {}", where(node), path, why)};
+  first = Error{code, path.empty() ? fmt::format("{}: {}", where(node), message)
+                                   : fmt::format("{}: {}: {}", where(node), path, message)};
   first_is_missing = missing;
 }
 
@@ -64,7 +64,7 @@ void State::open(const Node* node, const std::string& path) {
   if (opened_index.emplace(node, opened.size()).second) opened.push_back({node, path, {}});
 }
 
-void State::ask(const Node* node, const std::string& path, std::string_view key) {
+void State::mark_known(const Node* node, const std::string& path, std::string_view key) {
   open(node, path);
   auto& keys = opened[opened_index.at(node)].keys;
   if (std::find(keys.begin(), keys.end(), key) == keys.end()) keys.emplace_back(key);
@@ -84,9 +84,9 @@ std::optional<Error> State::unknown_key() const {
   return std::nullopt;
 }
 
-std::string shown(const Node& node) {
-  constexpr std::size_t kLongest = 60;
-  std::string text = node.scalar.size() <= kLongest ? node.scalar : node.scalar.substr(0, kLongest) + "...";
+std::string describe(const Node& node) {
+  constexpr std::size_t kMaxLength = 60;
+  std::string text = node.scalar.size() <= kMaxLength ? node.scalar : node.scalar.substr(0, kMaxLength) + "...";
   return node.quoted ? "the quoted text \"" + text + "\"" : "`" + text + "`";
 }
 
@@ -96,7 +96,7 @@ std::string flow(const Node& node) {
   switch (node.kind) {
     case Node::Kind::null: return "null";
     case Node::Kind::scalar: {
-      // Plain text of a block may have characters that end a value inside of braces.
+      // An unquoted scalar in block style may contain characters that are delimiters in flow style.
       const bool plain = node.scalar.find_first_of(",[]{}#&*!|>'\"%@`:\n") == std::string::npos;
       return !node.quoted && plain ? node.scalar : yaml_text(node.scalar);
     }
@@ -113,14 +113,14 @@ std::string flow(const Node& node) {
 namespace {
 
 // Thrown by Builder through the parser, and caught in build().
-struct Rejected {
+struct ParseError {
   YAML::Mark mark;
-  std::string why;
+  std::string message;
 };
 
-// The most nodes that aliases may copy. Without a limit, nested aliases in a small file could fill the
+// Maximum number of nodes created by alias expansion. Nested aliases in a small file could otherwise exhaust
 // memory.
-constexpr std::size_t kCopiesMax = 200'000;
+constexpr std::size_t kMaxAliasNodes = 200'000;
 
 class Builder final : public YAML::EventHandler {
  public:
@@ -130,14 +130,14 @@ class Builder final : public YAML::EventHandler {
   Node* top() const { return top_; }
 
   void OnDocumentStart(const YAML::Mark& mark) override {
-    if (documents_++ > 0) throw Rejected{mark, "a second document begins here; keep one per file"};
+    if (documents_++ > 0) throw ParseError{mark, "found a second YAML document; use one document per file"};
   }
   void OnDocumentEnd() override {}
   void OnNull(const YAML::Mark& mark, YAML::anchor_t anchor) override { add(mark, anchor, Node::Kind::null); }
   void OnAlias(const YAML::Mark& mark, YAML::anchor_t anchor) override {
     const auto it = anchors_.find(anchor);
     if (it == anchors_.end() || !it->second.second)
-      throw Rejected{mark, "an alias inside of what it names; write the value out"};
+      throw ParseError{mark, "recursive alias; replace it with an explicit value"};
     place(mark, copy(mark, *it->second.first));
   }
   void OnScalar(const YAML::Mark& mark, const std::string& tag, YAML::anchor_t anchor,
@@ -172,7 +172,7 @@ class Builder final : public YAML::EventHandler {
   };
 
   [[noreturn]] static void reject_tag(const YAML::Mark& mark, const std::string& tag) {
-    throw Rejected{mark, fmt::format("the tag {} is not used here; remove it", tag)};
+    throw ParseError{mark, fmt::format("unsupported tag {}; remove it", tag)};
   }
 
   bool awaits_key() const {
@@ -183,11 +183,11 @@ class Builder final : public YAML::EventHandler {
     Level& level = levels_.back();
     for (const Entry& entry : level.node->entries) {
       if (entry.key != key) continue;
-      throw Rejected{mark, marks_ ? fmt::format("the key `{}` occurs twice (first in line {}); keep one", key,
+      throw ParseError{mark, marks_ ? fmt::format("duplicate key `{}` (first defined on line {}); remove one", key,
                                                entry.line)
-                                 : fmt::format("the key `{}` occurs twice; keep one", key)};
+                                 : fmt::format("duplicate key `{}`; remove one", key)};
     }
-    if (key == "<<") throw Rejected{mark, "merge keys (<<) are not part of YAML 1.2; write the keys out"};
+    if (key == "<<") throw ParseError{mark, "merge keys (<<) are not part of YAML 1.2; list the keys explicitly"};
     level.node->entries.push_back({.key = key,
                                    .line = marks_ ? mark.line + 1 : 0,
                                    .column = marks_ ? mark.column + 1 : 0,
@@ -205,8 +205,8 @@ class Builder final : public YAML::EventHandler {
   }
 
   Node* copy(const YAML::Mark& mark, const Node& from) {
-    if (++copies_ > kCopiesMax)
-      throw Rejected{mark, "the aliases make the file too large; write fewer of them"};
+    if (++copies_ > kMaxAliasNodes)
+      throw ParseError{mark, "the document is too large after alias expansion; use fewer aliases"};
     Node* node = make(mark, from.kind);
     node->scalar = from.scalar;
     node->quoted = from.quoted;
@@ -229,12 +229,12 @@ class Builder final : public YAML::EventHandler {
       return;
     }
     if (level.awaits_key)
-      throw Rejected{mark, "a list or mapping stands where a key belongs; is a bracket left open?"};
+      throw ParseError{mark, "expected a key but found a list or mapping; check for an unclosed bracket"};
     Entry& entry = level.node->entries.back();
     entry.value = node;
     level.awaits_key = true;
     if (node->kind == Node::Kind::null) {
-      // The parser notices a missing value only at the next token, so its key is the better place for errors.
+      // The parser detects a missing value only at the next token, so report errors at the key instead.
       node->line = entry.line;
       node->column = entry.column;
     }
@@ -266,51 +266,51 @@ class Builder final : public YAML::EventHandler {
   std::size_t copies_ = 0;
   Node* top_ = nullptr;
   std::vector<Level> levels_;
-  std::map<YAML::anchor_t, std::pair<Node*, bool>> anchors_;  // and whether it is complete
+  std::map<YAML::anchor_t, std::pair<Node*, bool>> anchors_;  // (node, fully parsed)
 };
 
 }  // namespace
 
 Result<Node*> build(State& state, std::string_view text, std::string origin, std::uint32_t layer,
-                    bool whole) {
+                    bool is_file) {
   const auto index = static_cast<std::uint32_t>(state.origins.size());
   state.origins.push_back(std::move(origin));
   if (text.find('\0') != std::string_view::npos)
     return fail(Errc::invalid_argument,
-                fmt::format("{}: not a text file; it holds a zero byte", state.origins[index]));
-  const auto rejected = [&](const YAML::Mark& mark, const std::string& why) {
-    const bool known = whole && !mark.is_null();
+                fmt::format("{}: not a text file (contains a NUL byte)", state.origins[index]));
+  const auto rejected = [&](const YAML::Mark& mark, const std::string& message) {
+    const bool known = is_file && !mark.is_null();
     return fail(Errc::invalid_argument,
                 fmt::format("{}: {}",
-                            state.where(index, known ? mark.line + 1 : 0, known ? mark.column + 1 : 0), why));
+                            state.where(index, known ? mark.line + 1 : 0, known ? mark.column + 1 : 0), message));
   };
-  Builder builder(state, index, layer, whole);
+  Builder builder(state, index, layer, is_file);
   try {
     std::istringstream stream{std::string(text)};
     YAML::Parser parser(stream);
     while (parser.HandleNextDocument(builder)) {
     }
-  } catch (const Rejected& rejection) {
-    return rejected(rejection.mark, rejection.why);
+  } catch (const ParseError& rejection) {
+    return rejected(rejection.mark, rejection.message);
   } catch (const YAML::Exception& error) {
-    return rejected(error.mark, fmt::format("not YAML: {}", error.msg));
+    return rejected(error.mark, fmt::format("invalid YAML: {}", error.msg));
   }
   Node* top = builder.top();
   if (top == nullptr) top = state.make(Node::Kind::null, index, layer);
-  if (whole && top->kind == Node::Kind::null) top->kind = Node::Kind::map;
+  if (is_file && top->kind == Node::Kind::null) top->kind = Node::Kind::map;
   return top;
 }
 
 }  // namespace yaml_detail
 
-// ---- writing
+// ---- Serialization
 
 std::string yaml_text(std::string_view text) {
   const auto plain = [](char c) {
     return (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z') || (c >= '0' && c <= '9') || c == '-' ||
            c == '_' || c == '.' || c == '/';
   };
-  // Quotes every text that a YAML reader could take for another type.
+  // Quote strings that a YAML parser could interpret as another type.
   constexpr std::string_view kSpecial[] = {"null", "true", "false", "yes", "no", "on", "off"};
   std::string lower(text);
   for (char& c : lower) c = c >= 'A' && c <= 'Z' ? static_cast<char>(c - 'A' + 'a') : c;

@@ -1,4 +1,4 @@
-// The tree behind base/yaml.h.  Included by base/yaml*.cc only.
+// Internal document tree of base/yaml.h. Include it only from base/yaml*.cc.
 #pragma once
 
 #include <cstdint>
@@ -17,7 +17,7 @@ struct Node;
 
 struct Entry {
   std::string key;
-  std::int32_t line = 0, column = 0;  // of the key; 0 if the value is not from a file
+  std::int32_t line = 0, column = 0;  // position of the key; 0 if not from a file
   std::uint32_t origin = 0;
   Node* value = nullptr;
 };
@@ -27,11 +27,11 @@ struct Node {
   Kind kind = Kind::null;
   bool quoted = false;
   std::uint32_t origin = 0;           // index into State::origins
-  std::int32_t line = 0, column = 0;  // from 1
+  std::int32_t line = 0, column = 0;  // one-based
   std::uint32_t layer = 0;            // 0 is the file; YamlDocument::set() adds others
   std::string scalar;
   std::vector<Node*> items;
-  std::vector<Entry> entries;  // in the order of the file
+  std::vector<Entry> entries;  // in file order
 
   const Node* find(std::string_view key) const;
   Node** slot(const std::string& key);  // the value of this key, created if absent
@@ -45,7 +45,7 @@ struct State {
   std::optional<Error> first;
   bool first_is_missing = false;
 
-  // The keys that getters asked for, per mapping, in the order in which the mappings were opened.
+  // The keys accessed in each mapping. Mappings are listed in order of first access.
   struct Opened {
     const Node* node;
     std::string path;
@@ -58,19 +58,20 @@ struct State {
   const Node* empty_map(const Node* instead_of);
   std::string where(const Node& node) const;
   std::string where(std::uint32_t origin, std::int32_t line, std::int32_t column) const;
-  void record(const Node& node, const std::string& path, const std::string& why, bool missing,
+  void record(const Node& node, const std::string& path, const std::string& message, bool missing,
               Errc code = Errc::invalid_argument);
   void open(const Node* node, const std::string& path);
-  void ask(const Node* node, const std::string& path, std::string_view key);
+  void mark_known(const Node* node, const std::string& path, std::string_view key);
   std::optional<Error> unknown_key() const;
 };
 
-// The value as it was written, for messages.
-std::string shown(const Node& node);
-// The same value as YAML in one line.
+// Formats a scalar for an error message.
+std::string describe(const Node& node);
+// Serializes a node as single-line (flow style) YAML.
 std::string flow(const Node& node);
 
-// Parses `text` into nodes of `state`. If `whole`, the text is a file, and an empty text is an empty mapping.
-Result<Node*> build(State& state, std::string_view text, std::string origin, std::uint32_t layer, bool whole);
+// Parses `text` into nodes owned by `state`. If `is_file` is set, source positions are recorded and empty
+// input yields an empty mapping.
+Result<Node*> build(State& state, std::string_view text, std::string origin, std::uint32_t layer, bool is_file);
 
 }  // namespace gossamer::yaml_detail

@@ -134,7 +134,7 @@ class Server {
         continue;
       }
       in_vain = idle ? in_vain + 1 : 0;
-      if (idle) relax();
+      if (idle) cpu_relax();
       if (in_vain % kPatientPolls == kPatientPolls - 1) ::sched_yield();
       if (idle && polls % kLooksAtTalk == 0 && talk_.has_news()) return {};
     }
@@ -331,7 +331,7 @@ class OurMeasurement final : public FabricMeasurement {
     for (int polls = 1;; ++polls) {
       fabric_->poll(&events_);
       if (done()) return {};
-      relax();
+      cpu_relax();
       if (!events_.down.empty()) return fail(Errc::peer_gone, "the other side of the measurement has gone");
       if (polls % kPatientPolls == 0) ::sched_yield();
       if (polls % kLooksAtTalk == 0 && Clock::now() > deadline)

@@ -149,7 +149,7 @@ Diagnosis diagnose() {
       find_ucx(),
       find_libfabric(),
       driver,
-      describe_gpus(std::move(gpus), gpus_on_bus(), local_rank(own_environment()).value_or(0)),
+      describe_gpus(std::move(gpus), gpus_on_bus(), local_rank(process_environment()).value_or(0)),
       find_cuda_toolkit(),
       find_nccl()};
   diagnosis.ready =

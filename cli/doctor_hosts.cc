@@ -54,7 +54,7 @@ std::string note_of(const LaunchRequest& order) {
 }  // namespace
 
 std::string examine_host(const LaunchRequest& order, std::string control, std::uint16_t port) {
-  if (control.empty()) control = address_towards(order.host);  // where a run on these hosts would meet
+  if (control.empty()) control = source_address_for(order.host);  // where a run on these hosts would meet
   if (control.empty() || !loopback_host(control + ":1").empty())
     control = advertised_address("").value_or("127.0.0.1");
   const Finding rdma = find_rdma();

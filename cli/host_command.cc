@@ -40,13 +40,13 @@ Result<control::HostPort> look(const LaunchRequest& order) {
     const std::string host = host_of(order.network);
     GOSSAMER_TRY_ASSIGN(address, advertised_address(host.empty() ? order.network : host));
   } else if (order.by_ssh) {
-    address = address_of_ssh(own_environment());
+    address = address_of_ssh(process_environment());
   }
   return control::HostPort{address, port.number};
 }
 
 Result<int> launch_here(const LaunchRequest& order) {
-  Environment environment = own_environment();
+  Environment environment = process_environment();
   for (const auto& [name, value] : order.environment) environment[name] = value;
   std::optional<FileInMemory> key, run_config;
   if (!order.key.empty()) {

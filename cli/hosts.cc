@@ -54,7 +54,7 @@ std::string own_path() {
 // What starts `gossamer host` on each host, with that host's order as its standard input.
 LaunchOptions connections(const std::vector<Host>& hosts, const std::vector<LaunchRequest>& orders) {
   ::signal(SIGPIPE, SIG_IGN);  // a host may be gone when it is told something
-  const Environment environment = own_environment();
+  const Environment environment = process_environment();
   std::string here = in_quotes(own_path()) + " host", there = here;
   // Its libraries may be where only this variable says.
   if (const std::string_view libraries = value_of(environment, "LD_LIBRARY_PATH"); !libraries.empty())

@@ -90,7 +90,7 @@ bool resume_in_directory(std::string* file, std::string* out) {
 }
 
 Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
-  const Environment environment = own_environment();
+  const Environment environment = process_environment();
   GOSSAMER_TRY_ASSIGN(const LogLevel log, log_level(arguments.quiet, arguments.verbose, environment));
   warn_of_misspelt(environment);
   std::vector<Host> hosts;
@@ -207,7 +207,7 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
 }
 
 Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess& process) {
-  const Environment environment = own_environment();
+  const Environment environment = process_environment();
   GOSSAMER_TRY_ASSIGN(process.log, log_level(arguments.quiet, arguments.verbose, environment));
   process.status_line = !arguments.quiet;
   warn_of_misspelt(environment);
@@ -275,7 +275,7 @@ Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess
 
 // After an error that came before the training: the others would wait for this peer.
 void tell_others(const PeerArguments& arguments, const PeerProcess& process, const Error& why) {
-  const Environment environment = own_environment();
+  const Environment environment = process_environment();
   LaunchInfo place = process.launch;
   if (place.rendezvous.empty()) {
     auto topology = launch_flags_from_topology(process.run.topology, arguments.rank);
@@ -350,7 +350,7 @@ int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
   if (done) return 0;
   if (!trains) tell_others(arguments, process, done.error());
   // `gossamer run` gives its peers this variable, names them in the output, and says how the run goes on.
-  if (process.launch.source.empty() || own_environment().contains("GOSSAMER_RANK"))
+  if (process.launch.source.empty() || process_environment().contains("GOSSAMER_RANK"))
     return reject("gossamer", done.error());
   // All were asked to stop, or have lost the same peer, so rank 0 says it for all in the output that a
   // launcher has gathered.

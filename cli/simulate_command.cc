@@ -146,7 +146,7 @@ std::string to_text(const Flags& flags, const RunConfig& run, const sim::Simulat
                    rows) +
         "\n";
   if (outcome.curve.size() > 2)
-    if (const std::string warning = divergence(outcome.curve[1].loss, outcome.curve.back().loss);
+    if (const std::string warning = divergence_warning(outcome.curve[1].loss, outcome.curve.back().loss);
         !warning.empty())
       text += "warning: " + warning + "\n\n";
   rows.clear();

@@ -93,7 +93,7 @@ Result<> Average::take(const Arrival& arrival) {
   const Call call{arrival.header.view, arrival.header.round};
   if (call_.number == 0 || call > call_)
     return fail(Errc::corrupt, fmt::format("peer {} sent a payload of part {}, the average, unasked",
-                                           arrival.from, arrival.header.part));
+                                           arrival.from, arrival.header.bucket));
   if (outcome_ || call < call_) {  // of a call that has been given up
     transport_.release(arrival);
   } else if (arrival.from == previous() && used_ + arrivals_.size() < messages_) {
@@ -197,7 +197,7 @@ Result<> Average::send() {
     header.round = call_.number;
     header.count = count;
     header.used = count * (phase + 1u < ring_.size() ? sizeof(double) : sizeof(float));
-    header.part = part_;
+    header.bucket = part_;
     const PeerId to[] = {next()};
     transport_.send(outgoing_.front(), header, to, true);
     outgoing_.pop_front();

@@ -433,7 +433,7 @@ Result<> BucketEngine::encode(const RoundInfo& info, Pending& pending) {
   pending.header.kind = pending.what.kind;
   pending.header.round = info.round;
   pending.header.view = info.view;
-  pending.header.part = part_;
+  pending.header.bucket = part_;
   pending.header.count = encoded.count;
   pending.header.used = encoded.used;
   if (traits_.asynchronous) settle(info);

@@ -159,15 +159,15 @@ Result<> Engine::step_parts() {
       average_->take(request);
     }
   for (const Arrival& arrival : events_.arrivals) {
-    if (arrival.header.part == kAverageBucket) {
+    if (arrival.header.bucket == kAverageBucket) {
       GOSSAMER_TRY(average_->take(arrival));
       continue;
     }
-    if (arrival.header.part >= engines_.size())
+    if (arrival.header.bucket >= engines_.size())
       return fail(Errc::corrupt,
                   fmt::format("peer {} sent a payload of part {}; the vector has {} parts here", arrival.from,
-                              arrival.header.part, engines_.size()));
-    GOSSAMER_TRY(engines_[arrival.header.part]->take(arrival));
+                              arrival.header.bucket, engines_.size()));
+    GOSSAMER_TRY(engines_[arrival.header.bucket]->take(arrival));
   }
   for (auto& engine : engines_) GOSSAMER_TRY(engine->advance());
   if (engines_.size() > 1)

@@ -243,7 +243,7 @@ bool all_numbers(const std::vector<float>& values) {
 bool select_at_least(Stream& stream, const Kernels& kernels, const float* x, const float* y,
                      std::size_t count, std::uint32_t least, Selection* selection) {
   const std::span<const Found> found =
-      *find_all(stream, kernels, {x, y, count}, least, count, &stream.keep<Scratch>());
+      *find_all(stream, kernels, {x, y, count}, least, count, &stream.scratch<Scratch>());
   selection->indices.clear();
   selection->values.clear();
   selection->indices.reserve(count_of(found));
@@ -265,7 +265,7 @@ bool select_largest(Stream& stream, const Kernels& kernels, const float* x, cons
   // A sample pays only if both the sample and k are small compared with the vector.
   const double share = static_cast<double>(k) / static_cast<double>(count);
   if (count >= (1 << 18) && share <= 0.125 && 64 / share <= static_cast<double>(count) / 16) {
-    Scratch& scratch = stream.keep<Scratch>();
+    Scratch& scratch = stream.scratch<Scratch>();
     const std::uint32_t least = sampled_threshold(v, k, &scratch);
     if (least >= kInfinityBits) return false;
     if (const auto found = find_all(stream, kernels, v, least, 2 * k + kBlock, &scratch);

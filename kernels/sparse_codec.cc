@@ -201,7 +201,7 @@ Result<std::size_t> SparseCodec::encode_vector(Stream& stream, const EncodeInput
   GOSSAMER_CHECK(encoded.size() >= capacity(layout), "less room than capacity()");
   const ChunkTable chunks = format_.table(layout);
   std::size_t used = kCodecHeaderSize;
-  auto& [selection, sent] = stream.keep<EncodeScratch>();
+  auto& [selection, sent] = stream.scratch<EncodeScratch>();
   for (const Chunk& chunk : chunks.chunks()) {
     const bool numbers = choose(stream, input, chunk, seed, &selection);
     std::byte* to = encoded.data() + used;

@@ -162,7 +162,7 @@ Result<std::unique_ptr<GossamerPeer>> GossamerPeer::join(const Request& request)
   for (const json& tensor : request.at("tensors"))
     peer->layout.add(tensor.at(0), tensor.at(1).get<std::vector<std::size_t>>());
 
-  const Environment environment = own_environment();
+  const Environment environment = process_environment();
   const std::string chosen(value_of(environment, "GOSSAMER_RUN")), script = request.value("script", "run");
   const std::string file = chosen.empty() ? request.value("file", "") : chosen;
   Overrides overrides{.external_loop = true};
@@ -399,7 +399,7 @@ const char* gossamer_place(void) {
   const Unlocked unlocked;
   static std::string text;
   static LaunchInfo place;  // keeps the port
-  const Environment environment = own_environment();
+  const Environment environment = process_environment();
   const auto find = [&]() -> Result<> {
     GOSSAMER_TRY_ASSIGN(place, detect_launch_info({}, environment, {.alone = true}));
     const std::string network(value_of(environment, "GOSSAMER_CONTROL_INTERFACE"));

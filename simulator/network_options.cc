@@ -11,10 +11,10 @@
 namespace gossamer::sim {
 namespace {
 
-constexpr NumberRange kProbability{.least = 0, .most = 1};
+constexpr NumberRange kProbability{.min = 0, .max = 1};
 // If all messages were lost, a run would never end.
-constexpr NumberRange kLoss{.least = 0, .most = 0.9};
-constexpr CountRange kPeers{.most = 0xffffffff};
+constexpr NumberRange kLoss{.min = 0, .max = 0.9};
+constexpr CountRange kPeers{.max = 0xffffffff};
 
 Delay read_delay(const YamlMap& map, std::string_view key, Delay fallback) {
   const YamlValue value = map.find(key);
@@ -42,7 +42,7 @@ Delay read_delay(const YamlMap& map, std::string_view key, Delay fallback) {
   } else if (const YamlValue lognormal = how.find("lognormal"); lognormal.present()) {
     delay.kind = Delay::Kind::lognormal;
     delay.base = lognormal.duration();
-    delay.sigma = how.number("sigma", 0.5, {.least = 0, .most = 5});
+    delay.sigma = how.number("sigma", 0.5, {.min = 0, .max = 5});
   } else {
     how.fail("says no distribution; write a time (50 us), or one of uniform, exponential, lognormal");
   }
@@ -160,7 +160,7 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
   network.per_message = top.duration("per_message", network.per_message);
   network.in_order = top.boolean("in_order", network.in_order);
   network.puts_in_flight_max =
-      top.count("puts_in_flight", network.puts_in_flight_max, {.least = 1, .most = 1 << 20});
+      top.count("puts_in_flight", network.puts_in_flight_max, {.min = 1, .max = 1 << 20});
   network.resend_after = top.duration("resend_after", network.resend_after, kPositive);
   const YamlMap as_if = top.map("as_if");
   if (const YamlValue size = as_if.find("parameters"); size.present()) network.parameters = read_size(size);
@@ -173,7 +173,7 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
         {static_cast<PeerId>(map.require("peer").count(kPeers)), map.require("factor").number(kPositive)});
   const YamlMap clocks = top.map("clocks");
   network.clock_offset = clocks.duration("offset", network.clock_offset);
-  network.clock_drift = clocks.number("drift", network.clock_drift, {.least = 0, .most = 0.1});
+  network.clock_drift = clocks.number("drift", network.clock_drift, {.min = 0, .max = 0.1});
   for (const YamlMap& map : top.maps("racks")) {
     RackOptions rack;
     rack.peers = read_peers(map.require("peers"));

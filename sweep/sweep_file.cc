@@ -231,11 +231,11 @@ Moment read_goal(const YamlValue& value) {
         value.fail("must be above 0 and at most 1, or a percentage such as 90 %");
       return {measure, share};
     }
-  return {"loss", map.number("loss", 1, {.least = 0, .above_least = true})};
+  return {"loss", map.number("loss", 1, {.min = 0, .exclusive_min = true})};
 }
 
 Budget read_budget(const YamlMap& map) {
-  Budget budget{.steps = map.count("steps", 0, {.least = 1})};
+  Budget budget{.steps = map.count("steps", 0, {.min = 1})};
   if (const YamlValue bytes = map.find("bytes"); bytes.present())
     budget.bytes = static_cast<double>(bytes.bytes());
   budget.seconds = seconds(map.duration("time", {}, kPositive));
@@ -251,21 +251,21 @@ std::optional<Moment> read_moment(const YamlMap& table) {
   if (const YamlValue bytes = map.find("bytes"); bytes.present())
     return Moment{"bytes", static_cast<double>(bytes.bytes())};
   if (map.has("time")) return Moment{"time", seconds(map.duration("time", {}, kPositive))};
-  if (map.has("steps")) return Moment{"steps", static_cast<double>(map.count("steps", 0, {.least = 1}))};
+  if (map.has("steps")) return Moment{"steps", static_cast<double>(map.count("steps", 0, {.min = 1}))};
   return read_goal(table.find("at"));
 }
 
 SeedPlan read_seeds(const YamlValue& value) {
   SeedPlan plan;
   if (!value.present()) return plan;
-  constexpr CountRange kSeedCount{.least = 1, .most = 10'000};
+  constexpr CountRange kSeedCount{.min = 1, .max = 10'000};
   if (!value.is_map()) {
     plan.count = value.count(kSeedCount);
     return plan;
   }
   const YamlMap map = value.map();
   plan.count = map.count("count", plan.count, kSeedCount);
-  plan.first = map.count("first", plan.first, {.most = 1'000'000'000});
+  plan.first = map.count("first", plan.first, {.max = 1'000'000'000});
   const YamlValue vary = map.find("vary"), keep = map.find("keep");
   const auto words = [](const YamlValue& list) {
     std::set<std::string_view> chosen;
@@ -287,13 +287,13 @@ TunePlan read_tuning(const Keys& keys, const YamlMap& map, const std::vector<Gri
   constexpr std::string_view kOptions[] = {"per",   "seed",    "seeds",     "trials",
                                            "steps", "halving", "validation"};
   TunePlan plan{.keys = read_tunables(keys, map, kOptions)};
-  plan.seed = map.count("seed", plan.seed, {.most = 1'000'000'000});
-  plan.seeds = map.count("seeds", plan.seeds, {.least = 1, .most = 1000});
-  plan.trials = map.count("trials", plan.trials, {.least = 1, .most = 100'000});
-  plan.steps = map.count("steps", plan.steps, {.least = 1});
-  plan.halving = map.count("halving", plan.halving, {.least = 2, .most = 100});
+  plan.seed = map.count("seed", plan.seed, {.max = 1'000'000'000});
+  plan.seeds = map.count("seeds", plan.seeds, {.min = 1, .max = 1000});
+  plan.trials = map.count("trials", plan.trials, {.min = 1, .max = 100'000});
+  plan.steps = map.count("steps", plan.steps, {.min = 1});
+  plan.halving = map.count("halving", plan.halving, {.min = 2, .max = 100});
   plan.validation = map.number("validation", plan.validation,
-                               {.least = 0, .most = 1, .above_least = true, .below_most = true});
+                               {.min = 0, .max = 1, .exclusive_min = true, .exclusive_max = true});
   std::vector<std::string_view> names;
   for (const GridAxis& axis : grid) names.push_back(axis.name);
   if (const YamlValue per = map.find("per"); per.present()) {
@@ -506,7 +506,7 @@ Result<SweepFile> parse_sweep_file(std::string_view text, const std::string& ori
       top.find("command").fail(
           fmt::format("has the word {}, which is no axis of the grid; {}", word, suggestion(name, names)));
   }
-  file.points = top.count("points", file.points, {.least = 1, .most = 10'000});
+  file.points = top.count("points", file.points, {.min = 1, .max = 10'000});
   const YamlMap tune = top.map("tune");
   file.tune = read_tuning(keys, tune, file.grid);
   if (tunes(file) && !file.command.empty())

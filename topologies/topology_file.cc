@@ -23,7 +23,7 @@ constexpr std::array kWeights = {WeightRule::standard,   WeightRule::metropolis,
 
 void read_peers(const YamlValue& value, TopologySpec* spec) {
   if (!value.is_list()) {
-    spec->peers = value.count({.least = 1, .most = kMostPeers});
+    spec->peers = value.count({.min = 1, .max = kMostPeers});
     return;
   }
   for (const auto& item : value.items()) {
@@ -32,7 +32,7 @@ void read_peers(const YamlValue& value, TopologySpec* spec) {
       const YamlMap map = item.map();
       peer.name = map.text("name", "");
       peer.host = map.text("host", "");
-      peer.port = static_cast<std::uint16_t>(map.count("port", 0, {.least = 0, .most = 65535}));
+      peer.port = static_cast<std::uint16_t>(map.count("port", 0, {.min = 0, .max = 65535}));
     } else {
       peer.name = item.text();
     }
@@ -59,7 +59,7 @@ PeerId read_end(const YamlValue& value, const TopologySpec& spec) {
       return 0;
     }
   }
-  return static_cast<PeerId>(value.count({.least = 0, .most = kMostPeers - 1}));
+  return static_cast<PeerId>(value.count({.min = 0, .max = kMostPeers - 1}));
 }
 
 void read_edges(const YamlValue& list, const TopologySpec& spec, GraphSpec* graph) {
@@ -99,7 +99,7 @@ void read_family(const YamlMap& map, GraphSpec* graph) {
     const YamlValue given = map.find(option.key);
     if (!given.present()) continue;
     auto& values = graph->options[std::string(option.key)];
-    const NumberRange range{.least = option.least, .most = option.most};
+    const NumberRange range{.min = option.least, .max = option.most};
     const CountRange counts{static_cast<std::uint64_t>(option.least),
                             static_cast<std::uint64_t>(option.most)};
     switch (option.kind) {
@@ -134,8 +134,8 @@ GraphSpec read_graph(const YamlMap& map, const TopologySpec& spec, bool in_sched
   } else {
     map.fail("a graph needs family or edges, for example {family: ring} or {edges: [[0, 1], [1, 2]]}");
   }
-  graph.matcha = map.number("matcha", 0, {.least = 0, .most = 1});
-  if (in_schedule) graph.rounds = map.count("rounds", 0, {.least = 1, .most = 1'000'000});
+  graph.matcha = map.number("matcha", 0, {.min = 0, .max = 1});
+  if (in_schedule) graph.rounds = map.count("rounds", 0, {.min = 1, .max = 1'000'000});
   return graph;
 }
 
@@ -206,7 +206,7 @@ TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
     }
     // As in inapplicable(): a flag that names another file switches off the run file's number of peers.
     const bool counts = peers.present() && peers.layer() >= value.layer();
-    if (const std::uint64_t count = counts ? peers.count({.least = 1, .most = kMostPeers}) : loaded->peers;
+    if (const std::uint64_t count = counts ? peers.count({.min = 1, .max = kMostPeers}) : loaded->peers;
         count != loaded->peers)
       peers.fail(
           fmt::format("{} peers are asked for, but the topology file {} has {}; leave the number out, "

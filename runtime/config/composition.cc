@@ -54,9 +54,9 @@ std::size_t max_lag(const ExchangeOptions& options) {
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout) {
   constexpr std::size_t kPartsMax = 32;    // a channel has at most 64 slots, and a part may need two
   constexpr std::size_t kMergedMost = 64;  // several are merged
-  if (options.overlap != Overlap::layerwise) return cut(layout, layout.size(), 1);
-  if (options.bucket_mib == 0) return cut(layout, 1, kMergedMost);
-  return cut(layout, static_cast<std::size_t>(options.bucket_mib * (1 << 20) / sizeof(float)), kPartsMax);
+  if (options.overlap != Overlap::layerwise) return split_layout(layout, layout.size(), 1);
+  if (options.bucket_mib == 0) return split_layout(layout, 1, kMergedMost);
+  return split_layout(layout, static_cast<std::size_t>(options.bucket_mib * (1 << 20) / sizeof(float)), kPartsMax);
 }
 
 std::size_t max_concurrent_exchanges(const ExchangeOptions& options, std::size_t parts) {

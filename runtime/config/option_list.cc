@@ -15,14 +15,14 @@ namespace {
 
 using namespace option_values;
 
-constexpr CountRange kAtLeastOne{.least = 1};
-constexpr CountRange kUpToMillion{.least = 1, .most = 1'000'000};
+constexpr CountRange kAtLeastOne{.min = 1};
+constexpr CountRange kUpToMillion{.min = 1, .max = 1'000'000};
 constexpr std::uint64_t kStepsMax = 1'000'000'000'000;
-constexpr NumberRange kFraction{.least = 0, .most = 1};
-constexpr NumberRange kShare{.least = 0, .most = 1, .above_least = true};
-constexpr NumberRange kDecay{.least = 0, .most = 1, .below_most = true};
+constexpr NumberRange kFraction{.min = 0, .max = 1};
+constexpr NumberRange kShare{.min = 0, .max = 1, .exclusive_min = true};
+constexpr NumberRange kDecay{.min = 0, .max = 1, .exclusive_max = true};
 // A deadline of years is a mistake, and would overflow where deadlines are added up.
-constexpr NumberRange kDeadline{.least = 0, .most = 31'536'000, .above_least = true};
+constexpr NumberRange kDeadline{.min = 0, .max = 31'536'000, .exclusive_min = true};
 
 struct Options {
   std::vector<Option> all;
@@ -51,7 +51,7 @@ void add_run(RunConfig& run, Options& to) {
          "`delayed` applies a correction one exchange late, so that communication hides behind computation; "
          "`layerwise` sends each part of the vector as soon as its gradient is final, while those of the "
          "layers below are still computed; `none` is easiest to reason about");
-  to.add("bucket_mib", number_or_auto(run.bucket_mib, {.least = 0, .most = 65536, .above_least = true}),
+  to.add("bucket_mib", number_or_auto(run.bucket_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
          "neighbouring tensors are sent together until a part has so many MiB (the largest layer, if it has "
          "more; at most 32 parts, all buffers are as large as the largest). Smaller parts leave earlier, "
          "larger ones have less overhead; `auto` [measures both](algorithms.md#merged-layers) in the first "
@@ -124,12 +124,12 @@ void add_exchange(RunConfig& run, Options& to) {
          "Theory wants bounded staleness, and a peer that never waits on a slow network hardly mixes; eight "
          "steps hide most round trips",
          {"synchronization.mode", "async"});
-  to.add("synchronization.backup_workers", count(synchronization.backup_workers, {.least = 0, .most = 1'000'000}),
+  to.add("synchronization.backup_workers", count(synchronization.backup_workers, {.min = 0, .max = 1'000'000}),
          "a round waits for all of its neighbours but so many, and for one at least. What comes later is "
          "dropped, so a peer that is slow now and then slows no other "
          "([why](algorithms.md#backup-workers))");
   to.add(
-      "synchronization.max_lag", count(synchronization.max_lag, {.least = 1, .most = 62}),
+      "synchronization.max_lag", count(synchronization.max_lag, {.min = 1, .max = 62}),
       "backup_workers: how many rounds a neighbour may lag before the peers that go on without it wait. Each "
       "neighbour's mailbox has room for so many models more");
   to.add("synchronization.local_steps", count(synchronization.local_steps, kUpToMillion),
@@ -137,11 +137,11 @@ void add_exchange(RunConfig& run, Options& to) {
   to.add("synchronization.mixing_steps", count(synchronization.mixing_steps, kUpToMillion),
          "so many steps in a row end with a round, after `local_steps` - 1 that do not: I2 of PD-SGD and "
          "LD-SGD, whose I1 is `local_steps` - 1");
-  to.add("synchronization.local_sgd_start_step", count(synchronization.local_sgd_start_step, {.least = 0, .most = kStepsMax}),
+  to.add("synchronization.local_sgd_start_step", count(synchronization.local_sgd_start_step, {.min = 0, .max = kStepsMax}),
          "so many first steps all end with a round, whatever `local_steps` says (post-local SGD: until the "
          "learning rate falls for the first time)");
   to.add(
-      "synchronization.average_every", count(synchronization.average_every, {.least = 0, .most = 1'000'000}),
+      "synchronization.average_every", count(synchronization.average_every, {.min = 0, .max = 1'000'000}),
       "every so many rounds, all peers average their models exactly, uncompressed, instead of mixing them "
       "with their neighbours' (Gossip-PGA); 0: never ([why](algorithms.md#local-steps-and-exact-averages))");
 
@@ -153,19 +153,19 @@ void add_exchange(RunConfig& run, Options& to) {
           "fp16, fp8, int8, int4, qsgd, sign, terngrad, natural, top-k, threshold, random-k"});
   to.add("compression.ratio", number(codec.ratio, kShare), "the fraction that is kept",
          {"compression.codec", "top-k, random-k"});
-  to.add("compression.warmup", count(run.ratio_warmup, {.least = 0, .most = 1'000'000}),
+  to.add("compression.warmup", count(run.ratio_warmup, {.min = 0, .max = 1'000'000}),
          "in the first so many rounds more is kept: a quarter, then 1/16, 1/64, 1/256 (Deep Gradient "
          "Compression does so for four epochs). Mailboxes are then as large as for a quarter",
          {"compression.codec", "top-k, random-k"});
   to.add("compression.threshold",
-         number(codec.threshold, {.least = 0x1p-80, .most = 0x1p120}, "2^-80 to 2^120"),
+         number(codec.threshold, {.min = 0x1p-80, .max = 0x1p120}, "2^-80 to 2^120"),
          "the smallest magnitude that is sent", {"compression.codec", "threshold"});
   to.add("compression.values", word(codec.values, std::move(values)),
          "how the kept values are sent; none is float32",
          {"compression.codec", "top-k, threshold, random-k"});
-  to.add("compression.rank", count(codec.rank, {.least = 1, .most = 4}),
+  to.add("compression.rank", count(codec.rank, {.min = 1, .max = 4}),
          "columns of each factor of a matrix; bytes grow with it", {"compression.codec", "low-rank"});
-  to.add("compression.power_iterations", count(codec.power_iterations, {.least = 0, .most = 8}),
+  to.add("compression.power_iterations", count(codec.power_iterations, {.min = 0, .max = 8}),
          "how often factors are refined; each reads the vector twice, and more than 1 gains little",
          {"compression.codec", "low-rank"});
   to.add("compression.bits", bits(codec.levels),
@@ -202,18 +202,18 @@ void add_exchange(RunConfig& run, Options& to) {
       "qg-dsgdm: beta and mu; decentlam: beta; motef: 1 - lambda, the share of the old gradients in its "
       "running mean; all-gather: that of Deep Gradient Compression, which is corrected for what waits, and "
       "stops where elements are sent. Their optimizer is sgd without momentum");
-  to.add("mixing.clip", number(mixing.clip, kNotNegative),
+  to.add("mixing.clip", number(mixing.clip, kNonNegative),
          "clipped-gossip: the distance between models beyond which a neighbour's pull no longer grows; about "
          "the honest peers' own spread");
   to.add("mixing.bound", number(mixing.bound, kPositive),
          "moniqua: the most by which the models of neighbours may differ in any element; a larger difference "
          "ends the run. Too large a bound costs precision: 8 bits resolve a hundredth of it");
-  to.add("mixing.rank", count(mixing.rank, {.least = 1, .most = 64}),
+  to.add("mixing.rank", count(mixing.rank, {.min = 1, .max = 64}),
          "power-gossip: columns of each product; bytes grow with it");
-  to.add("mixing.power_iterations", count(mixing.power_iterations, {.least = 1, .most = 64}),
+  to.add("mixing.power_iterations", count(mixing.power_iterations, {.min = 1, .max = 64}),
          "power-gossip: exchanges per round, each with the newest bases");
 
-  to.add("outer.lr", number(run.outer.lr, {.least = 0, .most = 10, .above_least = true}),
+  to.add("outer.lr", number(run.outer.lr, {.min = 0, .max = 10, .exclusive_min = true}),
          "how much of the way that the model has moved between two rounds counts: the learning rate of the "
          "outer optimizer. DiLoCo and NoLoCo use 0.7, SlowMo 1");
   to.add("outer.momentum", number(run.outer.momentum, kDecay),
@@ -244,31 +244,31 @@ void add_trainer(TrainerOptions& trainer, Options& to) {
          "the first weights. `he`: normal with variance 2 / inputs for mlp, else 0; `torch`: uniform in "
          "+-1 / sqrt(inputs), as PyTorch's linear layers, to repeat what others have published",
          kWithData);
-  to.add("trainer.l2", number(task.l2, kNotNegative), "l2/2 times the squared weights is added to the loss",
+  to.add("trainer.l2", number(task.l2, kNonNegative), "l2/2 times the squared weights is added to the loss",
          kWithData);
-  to.add("trainer.dimension", count(task.dimension, {.least = 1, .most = 1'000'000'000}), "length of x",
+  to.add("trainer.dimension", count(task.dimension, {.min = 1, .max = 1'000'000'000}), "length of x",
          kQuadratic);
-  to.add("trainer.tensors", count(task.tensors, {.least = 1, .most = 10'000}),
+  to.add("trainer.tensors", count(task.tensors, {.min = 1, .max = 10'000}),
          "into how many tensors x is cut", kQuadratic);
-  to.add("trainer.condition", number(task.condition, {.least = 1}), "largest over smallest eigenvalue",
+  to.add("trainer.condition", number(task.condition, {.min = 1}), "largest over smallest eigenvalue",
          kQuadratic);
-  to.add("trainer.heterogeneity", number(task.heterogeneity, kNotNegative),
+  to.add("trainer.heterogeneity", number(task.heterogeneity, kNonNegative),
          "how far the peers' optima lie apart", kQuadratic);
-  to.add("trainer.noise", number(task.noise, kNotNegative), "standard deviation of a sample's gradient",
+  to.add("trainer.noise", number(task.noise, kNonNegative), "standard deviation of a sample's gradient",
          kQuadratic);
   to.add("trainer.steps_per_epoch", count(task.steps_per_epoch, kAtLeastOne), "what it calls an epoch",
          kQuadratic);
-  to.add("trainer.batch_size", count(trainer.batch_size, {.least = 1, .most = 1'000'000'000}),
+  to.add("trainer.batch_size", count(trainer.batch_size, {.min = 1, .max = 1'000'000'000}),
          "samples per step and peer", kLoop);
   to.add("trainer.steps", count(trainer.steps), "length of the run, in steps of each peer; 0: epochs count",
          kLoop);
   to.add("trainer.epochs", number(trainer.epochs, kPositive),
          "length of the run: passes over the training set by all peers together", {"trainer.steps", "0"});
-  to.add("trainer.time", duration(trainer.time, {.least = 0, .most = 1e9}),
+  to.add("trainer.time", duration(trainer.time, {.min = 0, .max = 1e9}),
          "async: length of the run instead of steps or epochs, so that fast peers take more steps than slow "
          "ones; if `trainer.steps` is set, it stays the most that a peer takes",
          kLoop);
-  to.add("trainer.adapt_every", count(trainer.adapt_every, {.least = 0, .most = kStepsMax}),
+  to.add("trainer.adapt_every", count(trainer.adapt_every, {.min = 0, .max = kStepsMax}),
          "after every so many steps, `synchronization.local_steps` becomes its first value times sqrt(loss / first "
          "loss), with the mean loss of all peers since the last time (AdaComm); 0: it stays",
          kLoop);
@@ -283,7 +283,7 @@ void add_trainer(TrainerOptions& trainer, Options& to) {
          "where models lie and gradients are computed; `cuda`: each peer takes a GPU of its machine "
          "([tasks and data](tasks-and-data.md#on-a-gpu))",
          kWithData);
-  to.add("trainer.min_step_time", duration(trainer.min_step_time, {.least = 0, .most = 3600}),
+  to.add("trainer.min_step_time", duration(trainer.min_step_time, {.min = 0, .max = 3600}),
          "a step takes at least so long (the peer sleeps for the rest): for experiments that need steps as "
          "long as those of a larger model",
          kLoop);
@@ -297,12 +297,12 @@ void add_trainer(TrainerOptions& trainer, Options& to) {
   to.add("trainer.data.file", path(data.file), "samples and labels", kTable, "required");
   to.add("trainer.data.test_file", path(data.test_file), "a test set of its own", kTable);
   to.add("trainer.data.test_fraction",
-         number(data.test_fraction, {.least = 0, .most = 1, .above_least = true, .below_most = true}),
+         number(data.test_fraction, {.min = 0, .max = 1, .exclusive_min = true, .exclusive_max = true}),
          "what is split off for the test where there is no test set of its own, class by class, shuffled by "
          "`seeds.split`",
          kWithData);
   to.add("trainer.data.validation_fraction",
-         number(data.validation_fraction, {.least = 0, .most = 1, .below_most = true}),
+         number(data.validation_fraction, {.min = 0, .max = 1, .exclusive_max = true}),
          "what is split off the training set, in the same way, to be tested on instead of the test set: for "
          "choosing settings",
          kWithData);
@@ -317,7 +317,7 @@ void add_trainer(TrainerOptions& trainer, Options& to) {
   to.add("trainer.data.header", flag(data.header), "the first line names the columns", kCsv);
   to.add("trainer.data.separator", text(data.separator, "one character, or tab"), "between two columns", kCsv,
          ",");
-  to.add("trainer.data.features", count(data.features, {.least = 0, .most = 0xffffffff}),
+  to.add("trainer.data.features", count(data.features, {.min = 0, .max = 0xffffffff}),
          "columns; 0 takes the largest index", {"trainer.data.format", "libsvm"});
 
   to.add("trainer.partition.scheme", word(partition.scheme, {"iid", "by-label", "dirichlet"}),
@@ -333,9 +333,9 @@ void add_trainer(TrainerOptions& trainer, Options& to) {
          kLoop);
   to.add("trainer.optimizer.learning_rate", number(optimizer.learning_rate, kPositive),
          "the peak of the schedule", kLoop);
-  to.add("trainer.optimizer.weight_decay", number(optimizer.weight_decay, kNotNegative),
+  to.add("trainer.optimizer.weight_decay", number(optimizer.weight_decay, kNonNegative),
          "sgd: added to the gradient; adamw: decoupled", kLoop);
-  to.add("trainer.optimizer.clip", number(optimizer.clip, kNotNegative),
+  to.add("trainer.optimizer.clip", number(optimizer.clip, kNonNegative),
          "a longer gradient is shortened to this norm, before it is exchanged or used; if gradients are "
          "exchanged, to 1/sqrt(peers) of it, since their mean is shorter by about that; 0: none is",
          kLoop);
@@ -354,7 +354,7 @@ void add_trainer(TrainerOptions& trainer, Options& to) {
 
   to.add("trainer.schedule.kind", word(schedule.kind, {"constant", "step", "cosine"}),
          "the learning rate over time", kLoop);
-  to.add("trainer.schedule.warmup_epochs", number(schedule.warmup_epochs, kNotNegative),
+  to.add("trainer.schedule.warmup_epochs", number(schedule.warmup_epochs, kNonNegative),
          "linear, from warmup_start times the peak", kLoop);
   to.add("trainer.schedule.warmup_start", number(schedule.warmup_start, kFraction),
          "where the warm-up begins, as a fraction of the peak", kLoop);
@@ -365,15 +365,15 @@ void add_trainer(TrainerOptions& trainer, Options& to) {
          "where it ends, as a fraction of the peak", {"trainer.schedule.kind", "cosine"});
 
   to.add("trainer.straggler.peer",
-         of_slow_peer(count(trainer.straggler.peer, {.least = 0, .most = 0xffffffff}), trainer.straggler),
+         of_slow_peer(count(trainer.straggler.peer, {.min = 0, .max = 0xffffffff}), trainer.straggler),
          "one peer whose steps take longer: a straggler, made to order", kLoop, "required in `straggler`");
   to.add("trainer.straggler.factor",
-         of_slow_peer(number(trainer.straggler.factor, {.least = 1, .most = 1e6}), trainer.straggler),
+         of_slow_peer(number(trainer.straggler.factor, {.min = 1, .max = 1e6}), trainer.straggler),
          "how many times as long as they would", kLoop, "required in `straggler`");
 }
 
 void add_process(RunConfig& run, Options& to) {
-  to.add("node.local_world_size", count(run.local_world_size, {.least = 1, .most = 64}),
+  to.add("node.local_world_size", count(run.local_world_size, {.min = 1, .max = 64}),
          "how many processes of a host are one peer: inside they average, and between nodes each exchanges a "
          "slice ([nodes as peers](gpu.md#nodes-as-peers)). `topology.peers` then counts nodes",
          {"trainer.task", "quadratic, linear, logistic, mlp", true});
@@ -402,7 +402,7 @@ void add_process(RunConfig& run, Options& to) {
   to.add("transport.zero_copy", flag(transport.zero_copy),
          "on one machine large payloads stay in their sender's memory and are read there "
          "([lending](transports.md)); without it they are copied into mailboxes");
-  to.add("transport.spin", duration(transport.spin, {.least = 0, .most = 60}),
+  to.add("transport.spin", duration(transport.spin, {.min = 0, .max = 60}),
          "how long a waiting peer polls, from the last arrival on, before it sleeps: `50us` where each peer "
          "has "
          "a core of its own and rounds are short; where peers share cores, polling keeps the awaited peer "
@@ -432,20 +432,20 @@ void add_process(RunConfig& run, Options& to) {
       "`fixed`: a peer that dies ends the run (exit code 5). `elastic`: the others agree on a view without "
       "it and go on; started again, it returns "
       "([algorithms.md](algorithms.md#members-that-leave-and-come))");
-  to.add("membership.restarts", count(membership.restarts, {.least = 0, .most = 1'000'000}),
+  to.add("membership.restarts", count(membership.restarts, {.min = 0, .max = 1'000'000}),
          "how often `gossamer run` starts a peer again that died", kElastic);
-  to.add("membership.restart_after", duration(membership.restart_after, {.least = 0, .most = 86'400}),
+  to.add("membership.restart_after", duration(membership.restart_after, {.min = 0, .max = 86'400}),
          "how long `gossamer run` waits before it does", kElastic);
 
   to.add("checkpoint.every", checkpoint_interval(run.checkpoint),
          "how often all peers save what `--resume` goes on with; also when the run is asked to stop, unless "
          "this is `never` ([checkpoints](checkpoints.md))");
-  to.add("checkpoint.keep", count(run.checkpoint.keep, {.least = 1, .most = 1'000'000}),
+  to.add("checkpoint.keep", count(run.checkpoint.keep, {.min = 1, .max = 1'000'000}),
          "how many of them stay, the newest");
   to.add(
       "report.interval_steps", count(run.report.interval_steps),
       "steps between two records of one peer; 0 makes it a hundredth of the run, and less at its beginning");
-  to.add("report.evaluate_every_epochs", number(run.report.evaluate_every_epochs, kNotNegative),
+  to.add("report.evaluate_every_epochs", number(run.report.evaluate_every_epochs, kNonNegative),
          "test loss and accuracy of each peer's own model; 0 never");
   to.add("report.save_models", flag(run.report.save_models), "write the models at the end");
   to.add("report.watch", text(run.report.watch, "off, port, or address:port"),

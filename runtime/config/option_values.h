@@ -29,13 +29,13 @@ inline OptionValue flag(bool& field) {
 template <class T>
 OptionValue count(T& field, CountRange range = {}) {
   return {
-      range.least == 0 && range.most >= 0xffffffff ? "whole number" : range_words(range),
+      range.min == 0 && range.max >= 0xffffffff ? "whole number" : format_range(range),
       [&field, range](const YamlValue& value, const Paths&) { field = static_cast<T>(value.count(range)); },
       [&field] { return fmt::format("{}", field); }};
 }
 
 inline OptionValue number(double& field, NumberRange range = {}, std::string_view type = "") {
-  return {type.empty() ? range_words(range) : std::string(type),
+  return {type.empty() ? format_range(range) : std::string(type),
           [&field, range](const YamlValue& value, const Paths&) { field = value.number(range); },
           [&field] { return yaml_number(field); }};
 }
@@ -65,7 +65,7 @@ OptionValue list(std::vector<T>& field, std::string type) {
               if constexpr (std::is_floating_point_v<T>)
                 field.push_back(item.number(kPositive));
               else
-                field.push_back(item.count({.least = 1, .most = 1 << 20}));
+                field.push_back(item.count({.min = 1, .max = 1 << 20}));
           },
           [&field] { return fmt::format("[{}]", fmt::join(field, ", ")); }};
 }
@@ -119,7 +119,7 @@ inline OptionValue bits(std::uint32_t& levels) {
   return {"2, 4, 8",
           [&levels](const YamlValue& value, const Paths&) {
             // A refused value reads as 0.
-            const std::uint64_t bits = std::max<std::uint64_t>(value.count({.least = 2, .most = 8}), 2);
+            const std::uint64_t bits = std::max<std::uint64_t>(value.count({.min = 2, .max = 8}), 2);
             if (!std::has_single_bit(bits))
               value.fail("must be 2, 4 or 8, which fill a byte; levels says any precision up to 8 bits");
             levels = (std::uint32_t{1} << (bits - 1)) - 1;
@@ -128,7 +128,7 @@ inline OptionValue bits(std::uint32_t& levels) {
 }
 
 inline OptionValue levels(std::uint32_t& field) {
-  OptionValue value = count(field, {.least = 1, .most = 127});
+  OptionValue value = count(field, {.min = 1, .max = 127});
   value.text = [&field] { return fills_bits(field) ? "" : fmt::format("{}", field); };
   return value;
 }
@@ -167,7 +167,7 @@ inline OptionValue checkpoint_interval(CheckpointOptions& options) {
               if (steps == 0) value.fail("must be at least 1 step; write never for no checkpoints");
               options.every_steps = steps;
             } else {
-              options.every = value.duration({.least = 0, .most = 31'536'000, .above_least = true});
+              options.every = value.duration({.min = 0, .max = 31'536'000, .exclusive_min = true});
             }
           },
           [&options] {

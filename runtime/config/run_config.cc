@@ -252,7 +252,7 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
                               section_of(*inside)));
     GOSSAMER_TRY(document.set(key, value, fmt::format("{}={}", key, value), kFromProgram));
   }
-  const Environment environment = overrides.environment ? *overrides.environment : own_environment();
+  const Environment environment = overrides.environment ? *overrides.environment : process_environment();
   std::vector<std::string> in_environment(std::begin(kShorthandSections), std::end(kShorthandSections));
   in_environment.insert(in_environment.end(), keys.begin(), keys.end());
   for (const std::string& key : in_environment)

@@ -133,7 +133,7 @@ class Control::Impl {
     GOSSAMER_TRY(node_.listen());
     address_ = node_.address();
     boost::asio::post(io_, [this] { node_.begin(); });
-    thread_ = start_beside([this] { run(); });
+    thread_ = start_background_thread([this] { run(); });
     return {};
   }
 

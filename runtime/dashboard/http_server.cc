@@ -323,7 +323,7 @@ HttpServer::HttpServer(std::unique_ptr<Impl> impl) : impl_(std::move(impl)) {}
 Result<std::unique_ptr<HttpServer>> HttpServer::start(Options options, Site& site) {
   auto impl = std::make_unique<Impl>(std::move(options), site);
   GOSSAMER_TRY(impl->listen());
-  impl->thread_ = start_beside([server = impl.get()] { server->run(); });
+  impl->thread_ = start_background_thread([server = impl.get()] { server->run(); });
   return std::unique_ptr<HttpServer>(new HttpServer(std::move(impl)));
 }
 

@@ -113,7 +113,7 @@ class KubeflowProgress final : public RunObserver {
         steps_(facts.steps),
         aggregator_(facts.aggregator),
         log_(log) {
-    thread_ = start_beside([this] { run(); });
+    thread_ = start_background_thread([this] { run(); });
   }
 
   ~KubeflowProgress() override {

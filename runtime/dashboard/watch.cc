@@ -202,7 +202,7 @@ Result<> check_dashboard_setting(const std::string& setting) {
 MakeObservers dashboard_observers(const std::string& setting, Log& log) {
   return [setting, &log](const RunInfo& facts) {
     std::vector<std::unique_ptr<RunObserver>> observers;
-    if (auto progress = kubeflow_progress(facts, own_environment(), log))
+    if (auto progress = kubeflow_progress(facts, process_environment(), log))
       observers.push_back(std::move(progress));
     if (setting == "off") return observers;
     const auto options = options_of(setting);

@@ -425,7 +425,7 @@ Result<> Reporter::write_results(std::optional<PeerId> hub, std::span<const floa
     result = evaluate_mean();
     GOSSAMER_TRY(save_result(mean));
   }
-  if (const std::string warning = divergence(first_loss_.value_or(kUnknown), shown_.loss); !warning.empty())
+  if (const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), shown_.loss); !warning.empty())
     log_.warn("{}", warning);
   GOSSAMER_TRY_ASSIGN(const RunSummary summary,
                       aggregator_->finish(result, hub, setup_.batch_size, counted_from_));

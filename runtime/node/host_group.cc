@@ -97,7 +97,7 @@ class HostGroup final : public NodeGroup {
     for (std::size_t other = 0; other < size(); ++other)
       for (int tries = 0; area(other).reached.load(std::memory_order_acquire) < reached_; ++tries) {
         if (tries < kSpins) {
-          relax();
+          cpu_relax();
         } else if (tries < kSpins + kYields) {
           std::this_thread::yield();
         } else {

@@ -71,7 +71,7 @@ Result<> EngineDriver::spin(const Progress& progress, Time last) {
       end = now + spin_;
     }
     if (now >= std::min(end, last)) break;
-    relax();
+    cpu_relax();
     GOSSAMER_TRY(engine_.step());
   }
   return {};

@@ -61,7 +61,7 @@ std::string fastest_interface_of(const SessionOptions& options) {
   if (!rdma_devices().empty()) return {};
   const std::string& network = options.exchange.control_interface;
   const auto at = control::parse_host_port(options.rendezvous);
-  std::string control = network.empty() ? address_towards(at ? at->host : "") : host_of(network);
+  std::string control = network.empty() ? source_address_for(at ? at->host : "") : host_of(network);
   // The machine's own name may stand for a loopback address.
   const bool loopback = !loopback_host(control + ":1").empty();
   return fastest_interface(advertised_address(loopback ? "" : control).value_or(""));

@@ -32,7 +32,7 @@ class File : public testing::Test {
   std::string directory_;
 };
 
-TEST_F(File, WhatWasWrittenIsReadBackAndReplacesTheOldFile) {
+TEST_F(File, RoundTripsAndOverwrites) {
   const std::string bytes("a\0b\n", 4), long_bytes(300'000, 'x');
   ASSERT_TRUE(write_file_atomically(path("f"), std::string_view("old")));
   ASSERT_TRUE(write_file_atomically(path("f"), std::string_view(bytes)));
@@ -44,7 +44,7 @@ TEST_F(File, WhatWasWrittenIsReadBackAndReplacesTheOldFile) {
   EXPECT_EQ(entries(directory_), 1u) << "a temporary file was left behind";
 }
 
-TEST_F(File, AReaderNeverSeesHalfAFile) {
+TEST_F(File, ReaderNeverSeesPartialWrite) {
   const std::string a(200'000, 'a'), b(100'000, 'b');
   ASSERT_TRUE(write_file_atomically(path("f"), std::string_view(a)));
   std::jthread writer([&] {
@@ -58,12 +58,12 @@ TEST_F(File, AReaderNeverSeesHalfAFile) {
   }
 }
 
-TEST_F(File, ErrorsNameTheFileTheCauseAndTheRemedy) {
+TEST_F(File, ErrorsIncludePathCauseAndRemedy) {
   const auto missing = read_file(path("missing"));
   ASSERT_FALSE(missing);
   EXPECT_EQ(missing.error().code, Errc::not_found);
   EXPECT_EQ(missing.error().message,
-            "cannot read " + path("missing") + ": no such file or folder; check the path");
+            "cannot read " + path("missing") + ": no such file or directory; check the path");
   EXPECT_EQ(read_file(directory_).error().code, Errc::invalid_argument);
   ASSERT_TRUE(write_file_atomically(path("f"), std::string_view("12345")));
   EXPECT_EQ(read_file(path("f"), 4).error().code, Errc::invalid_argument);
@@ -73,14 +73,14 @@ TEST_F(File, ErrorsNameTheFileTheCauseAndTheRemedy) {
   EXPECT_EQ(write_file_atomically(path("f/g"), std::string_view("x")).error().code, Errc::not_found);
 }
 
-TEST_F(File, ADeviceIsNotReplacedByAFile) {
+TEST_F(File, DoesNotReplaceDeviceFile) {
   EXPECT_EQ(write_file_atomically("/dev/null", std::string_view("x")).error().code, Errc::invalid_argument);
-  struct stat about {};
-  ASSERT_EQ(::stat("/dev/null", &about), 0);
-  EXPECT_TRUE(S_ISCHR(about.st_mode));
+  struct stat status {};
+  ASSERT_EQ(::stat("/dev/null", &status), 0);
+  EXPECT_TRUE(S_ISCHR(status.st_mode));
 }
 
-TEST_F(File, AFullDeviceIsAnErrorInWords) {
+TEST_F(File, ReportsFullDevice) {
   const int full = ::open("/dev/full", O_WRONLY | O_CLOEXEC);
   if (full < 0) GTEST_SKIP() << "this machine has no /dev/full";
   const auto written = write_all(full, "x", "/dev/full");
@@ -91,8 +91,8 @@ TEST_F(File, AFullDeviceIsAnErrorInWords) {
             "cannot write /dev/full: the disk is full; free some space or write elsewhere");
 }
 
-TEST_F(File, AFullDiskKeepsTheOldFileAndLeavesNoTemporaryFile) {
-  if (::geteuid() != 0) GTEST_SKIP() << "needs root, to mount a small file system";
+TEST_F(File, FullDiskKeepsOldFileAndRemovesTemporary) {
+  if (::geteuid() != 0) GTEST_SKIP() << "requires root to mount a small file system";
   const std::string mounted = path("small");
   std::filesystem::create_directory(mounted);
   if (::mount("tmpfs", mounted.c_str(), "tmpfs", 0, "size=64k") != 0)

@@ -7,8 +7,8 @@
 namespace gossamer {
 namespace {
 
-// The known-answer vectors of the authors' Random123 distribution (kat_vectors, philox4x32).
-TEST(Philox, MatchesTheAuthorsKnownAnswers) {
+// Known-answer vectors from the Random123 distribution (kat_vectors, philox4x32).
+TEST(Philox, MatchesKnownAnswerVectors) {
   EXPECT_EQ((philox4x32<10>({0, 0, 0, 0}, {0, 0})),
             (Philox4{0x6627e8d5, 0xe169c58d, 0xbc57ac4c, 0x9b00dbd8}));
   EXPECT_EQ((philox4x32<10>({~0u, ~0u, ~0u, ~0u}, {~0u, ~0u})),
@@ -25,7 +25,7 @@ TEST(Random, PurposesAndSubStreamsDiffer) {
   EXPECT_EQ(Random(1, Purpose::test, 3, 4)(), Random(1, Purpose::test, 3, 4)());
 }
 
-TEST(Random, MomentsAreRight) {
+TEST(Random, MatchesExpectedMoments) {
   Random random(7, Purpose::test);
   const int n = 200000;
   double uniform = 0, normal = 0, normal2 = 0, gamma = 0, exponential = 0;

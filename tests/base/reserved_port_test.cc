@@ -25,13 +25,13 @@ int listen_on(std::uint16_t port, FileDescriptor* socket) {
   return ::listen(socket->number(), 1) == 0 ? 0 : errno;
 }
 
-TEST(ReservedPort, IsGivenOnlyOnceAndCanBeListenedOn) {
+TEST(ReservedPort, IsUniqueAndAllowsListening) {
   std::vector<ReservedPort> ports;
   std::set<int> numbers;
   for (int i = 0; i < 200; ++i) {
     auto port = reserve_port();
     ASSERT_TRUE(port) << port.error().message;
-    EXPECT_TRUE(numbers.insert(port->number).second) << "port " << port->number << " was given twice";
+    EXPECT_TRUE(numbers.insert(port->number).second) << "port " << port->number << " was reserved twice";
     ports.push_back(std::move(*port));
   }
   FileDescriptor listener, second;
@@ -39,10 +39,10 @@ TEST(ReservedPort, IsGivenOnlyOnceAndCanBeListenedOn) {
   EXPECT_EQ(listen_on(ports[0].number, &second), EADDRINUSE);
 }
 
-TEST(ReservedPort, IsOutsideTheRangeOfOutgoingConnections) {
+TEST(ReservedPort, AvoidsEphemeralRange) {
   int first = 0, last = 0;
   std::ifstream("/proc/sys/net/ipv4/ip_local_port_range") >> first >> last;
-  if (first < 12000) GTEST_SKIP() << "this machine gives connections nearly all ports";
+  if (first < 12000) GTEST_SKIP() << "the ephemeral range covers nearly all ports";
   for (int i = 0; i < 50; ++i) {
     const auto port = reserve_port();
     ASSERT_TRUE(port) << port.error().message;

@@ -10,7 +10,7 @@
 namespace gossamer {
 namespace {
 
-TEST(Serial, GivesBackWhatWasWritten) {
+TEST(Serial, RoundTrips) {
   Writer writer;
   writer.put<std::uint32_t>(7);
   writer.put(3.5);
@@ -28,7 +28,7 @@ TEST(Serial, GivesBackWhatWasWritten) {
   EXPECT_EQ(reader.left(), 0u);
 }
 
-TEST(Serial, EveryTruncationIsNoticed) {
+TEST(Serial, DetectsTruncation) {
   Writer writer;
   writer.put<std::uint64_t>(7);
   writer.text("a longer text");
@@ -40,7 +40,7 @@ TEST(Serial, EveryTruncationIsNoticed) {
   }
 }
 
-TEST(Serial, AHostileLengthIsRejected) {
+TEST(Serial, RejectsOversizedLength) {
   Writer writer;
   writer.put<std::uint64_t>(~0ull);
   Reader reader(writer.view());
@@ -48,7 +48,7 @@ TEST(Serial, AHostileLengthIsRejected) {
   EXPECT_FALSE(reader.ok());
 }
 
-TEST(PayloadHeader, RoundTripsAndRejectsOthers) {
+TEST(PayloadHeader, RoundTripsAndRejectsInvalidInput) {
   PayloadHeader header;
   header.sender = 3;
   header.sequence = 9;
@@ -65,7 +65,7 @@ TEST(PayloadHeader, RoundTripsAndRejectsOthers) {
   EXPECT_EQ(load_payload_header(other).error().code, Errc::corrupt);
 }
 
-TEST(Layout, TensorsAreGapless) {
+TEST(Layout, TensorsAreContiguous) {
   Layout layout;
   layout.add("w", {3, 4});
   layout.add("b", {4});
@@ -73,7 +73,7 @@ TEST(Layout, TensorsAreGapless) {
   EXPECT_EQ(layout.tensors()[1].offset, 12u);
 }
 
-TEST(AlignedBuffer, OfLargePagesIsAllZeroesAndWritableToItsEnds) {
+TEST(AlignedBuffer, HugePageBufferIsZeroedAndWritable) {
   AlignedBuffer<float> buffer((std::size_t{5} << 20) / sizeof(float) + 3);
   for (std::size_t i = 0; i < buffer.size(); ++i) ASSERT_EQ(buffer[i], 0.0f) << i;
   buffer[0] = buffer[buffer.size() - 1] = 1.0f;
@@ -90,7 +90,7 @@ TEST(AlignedBuffer, IsAlignedZeroedAndMovable) {
   EXPECT_EQ(a.size(), 0u);
 }
 
-TEST(Log, CountsProblems) {
+TEST(Log, CountsWarningsAndErrors) {
   Log log = Log::silent();
   log.info("fine {}", 1);
   log.warn("not fine {}", 2);

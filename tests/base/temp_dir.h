@@ -1,4 +1,4 @@
-// A folder that is removed at the end of the test, and a limit that simulates a full disk.
+// Test helpers: a self-deleting temporary directory, and a file size limit that simulates a full disk.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -34,8 +34,7 @@ class TempDir {
   std::filesystem::path path_;
 };
 
-// While this object exists, no file of this process grows beyond `bytes`.  Writing more fails with EFBIG, as
-// on a full disk.
+// Limits the size of files written by this process to `bytes` while in scope. Larger writes fail with EFBIG.
 class FileSizeLimit {
  public:
   explicit FileSizeLimit(rlim_t bytes) : handler_(std::signal(SIGXFSZ, SIG_IGN)) {

@@ -22,7 +22,7 @@ std::string rejection(std::string_view text) {
 
 constexpr std::string_view kModes[] = {"bulk", "stale", "async", "fast"};
 
-TEST(Yaml, ReadsEveryKindOfValue) {
+TEST(Yaml, ReadsAllValueTypes) {
   auto document = parsed(
       "name: ring of 8\ncount: 18446744073709551615\nrate: 1e-3\nflag: true\nwait: 1.5 "
       "s\nsize: 64 MiB\n"
@@ -45,7 +45,7 @@ TEST(Yaml, ReadsEveryKindOfValue) {
   EXPECT_EQ(message(document.finish()), "no error");
 }
 
-TEST(Yaml, WhatIsAbsentGivesItsFallback) {
+TEST(Yaml, AbsentKeysUseFallbacks) {
   auto document = parsed("# only a comment\n");
   const YamlMap top = document.root();
   EXPECT_EQ(top.text("name", "none"), "none");
@@ -55,7 +55,7 @@ TEST(Yaml, WhatIsAbsentGivesItsFallback) {
   EXPECT_EQ(message(document.finish()), "no error");
 }
 
-TEST(Yaml, AnUnknownKeyIsNamedWithItsPlaceAndTheNearestKnownOne) {
+TEST(Yaml, UnknownKeyReportsPositionAndSuggestion) {
   auto document = parsed("trainer:\n  task: mlp\n  epocs: 3\n");
   const YamlMap trainer = document.root().map("trainer");
   trainer.text("task", "");
@@ -63,33 +63,33 @@ TEST(Yaml, AnUnknownKeyIsNamedWithItsPlaceAndTheNearestKnownOne) {
   EXPECT_EQ(message(document.finish()), "run.yaml:3:3: trainer.epocs: unknown key; did you mean `epochs`?");
 }
 
-TEST(Yaml, AnUnknownKeyNearNothingListsTheKnownOnes) {
+TEST(Yaml, UnknownKeyWithoutMatchListsKnownKeys) {
   auto document = parsed("zzzzzz: 1\n");
   document.root().text("task", "");
   document.root().text("seed", "");
   EXPECT_EQ(message(document.finish()), "run.yaml:1:1: zzzzzz: unknown key; known: task, seed");
 }
 
-TEST(Yaml, AMisspeltRequiredKeyIsCalledMisspelt) {
+TEST(Yaml, SuggestsMisspelledRequiredKey) {
   auto document = parsed("familly: ring\n");
   EXPECT_EQ(document.root().require("family").text(), "");
   EXPECT_EQ(message(document.finish()), "run.yaml:1:1: familly: unknown key; did you mean `family`?");
 }
 
-TEST(Yaml, AMissingRequiredKeyIsNamed) {
+TEST(Yaml, ReportsMissingRequiredKey) {
   auto document = parsed("a: {peers: 8}\n");
   const YamlMap a = document.root().map("a");
   a.count("peers", 0);
   a.require("family");
-  EXPECT_EQ(message(document.finish()), "run.yaml:1:4: a.family: is missing; add it");
+  EXPECT_EQ(message(document.finish()), "run.yaml:1:4: a.family: required key is missing");
 }
 
-TEST(Yaml, WhatIsMissingInAMissingMappingIsPlacedAtTheNearestOneThatIsThere) {
+TEST(Yaml, ReportsMissingKeyAtNearestAncestor) {
   auto document = parsed("trainer:\n  task: mlp\n");
   const YamlMap trainer = document.root().map("trainer");
   trainer.text("task", "");
   trainer.map("data").require("format");
-  EXPECT_EQ(message(document.finish()), "run.yaml:2:3: trainer.data.format: is missing; add it");
+  EXPECT_EQ(message(document.finish()), "run.yaml:2:3: trainer.data.format: required key is missing");
 }
 
 struct Bad {
@@ -99,14 +99,14 @@ struct Bad {
 
 class YamlBadValue : public testing::TestWithParam<Bad> {};
 
-TEST_P(YamlBadValue, CarriesPlaceCauseAndRemedy) {
+TEST_P(YamlBadValue, ReportsPositionCauseAndRemedy) {
   auto document = parsed(GetParam().text);
   const YamlMap top = document.root();
-  top.count("count", 1, {.least = 1, .most = 9});
-  top.number("ratio", 1, {.least = 0, .most = 1, .above_least = true});
+  top.count("count", 1, {.min = 1, .max = 9});
+  top.number("ratio", 1, {.min = 0, .max = 1, .exclusive_min = true});
   top.number("rate", 1, kPositive);
   top.boolean("flag", false);
-  top.duration("wait", {}, {.least = 0, .above_least = true});
+  top.duration("wait", {}, {.min = 0, .exclusive_min = true});
   top.find("size").bytes();
   top.counts("list", {});
   top.map("map").count("x", 0);
@@ -123,65 +123,64 @@ INSTANTIATE_TEST_SUITE_P(
     testing::Values(
         Bad{"count: 0", "run.yaml:1:8: count: 0 is out of range; it must be in [1, 9]"},
         Bad{"count: -2", "run.yaml:1:8: count: -2 is out of range; it must be in [1, 9]"},
-        Bad{"count: 1.5", "run.yaml:1:8: count: `1.5` is not a whole number; write one in [1, 9]"},
+        Bad{"count: 1.5", "run.yaml:1:8: count: `1.5` is not an integer; the value must be in [1, 9]"},
         Bad{"count: '4'",
-            "run.yaml:1:8: count: the quoted text \"4\" is not a whole number; write one in [1, 9]"},
+            "run.yaml:1:8: count: the quoted text \"4\" is not an integer; the value must be in [1, 9]"},
         Bad{"count: 99999999999999999999",
-            "run.yaml:1:8: count: `99999999999999999999` is not a whole number; write one in [1, 9]"},
+            "run.yaml:1:8: count: `99999999999999999999` is not an integer; the value must be in [1, 9]"},
         Bad{"ratio: 0", "run.yaml:1:8: ratio: 0 is out of range; it must be in (0, 1]"},
         Bad{"ratio: 1.5", "run.yaml:1:8: ratio: 1.5 is out of range; it must be in (0, 1]"},
-        Bad{"ratio: nan", "run.yaml:1:8: ratio: `nan` is not a number; write one in (0, 1]"},
-        Bad{"rate: .inf", "run.yaml:1:7: rate: `.inf` is not a number; write one greater than 0"},
-        Bad{"rate: 0.1x", "run.yaml:1:7: rate: `0.1x` is not a number; write one greater than 0"},
-        Bad{"flag: yes", "run.yaml:1:7: flag: `yes` is neither true nor false; write one of them"},
+        Bad{"ratio: nan", "run.yaml:1:8: ratio: `nan` is not a number; the value must be in (0, 1]"},
+        Bad{"rate: .inf", "run.yaml:1:7: rate: `.inf` is not a number; the value must be greater than 0"},
+        Bad{"rate: 0.1x", "run.yaml:1:7: rate: `0.1x` is not a number; the value must be greater than 0"},
+        Bad{"flag: yes", "run.yaml:1:7: flag: `yes` is not a boolean; use true or false"},
         Bad{"wait: 10",
-            "run.yaml:1:7: wait: 10 has no unit; write for instance `10 s` (units: ns, us, ms, s, min, h)"},
+            "run.yaml:1:7: wait: 10 has no unit; add one, as in `10 s` (units: ns, us, ms, s, min, h)"},
         Bad{"wait: 10 sec", "run.yaml:1:7: wait: `sec` is not a unit of time; use ns, us, ms, s, min or h"},
         Bad{"wait: 0 s", "run.yaml:1:7: wait: 0 s is out of range; it must be in (0, 9200000000] s"},
         Bad{"wait: soon",
-            "run.yaml:1:7: wait: `soon` is not a duration; write a number and a unit, such as `10 s` or `500 "
-            "ms`"},
+            "run.yaml:1:7: wait: `soon` is not a duration; use a number and a unit, such as `10 s` or `500 ms`"},
         Bad{"size: 5 MO",
             "run.yaml:1:7: size: `MO` is not a unit of size; use B, kB, MB, GB, KiB, MiB or GiB"},
         Bad{"size: -5 MB",
-            "run.yaml:1:7: size: `-5 MB` is not a size; write a number and a unit, such as `64 MiB`"},
-        Bad{"list: 3", "run.yaml:1:7: list: is a single value; write a list such as [1, 2]"},
-        Bad{"list:\n  - 1\n  - x", "run.yaml:3:5: list[1]: `x` is not a whole number; write one at least 0"},
-        Bad{"map: 3", "run.yaml:1:6: map: is a single value; write a mapping such as {key: value}"},
-        Bad{"text: [a]", "run.yaml:1:7: text: is a list; write text"},
-        Bad{"text:\nflag: true", "run.yaml:1:1: text: has no value; write text behind it or remove the key"},
+            "run.yaml:1:7: size: `-5 MB` is not a size; use a number and a unit, such as `64 MiB`"},
+        Bad{"list: 3", "run.yaml:1:7: list: got a single value, expected a list such as [1, 2]"},
+        Bad{"list:\n  - 1\n  - x", "run.yaml:3:5: list[1]: `x` is not an integer; the value must be at least 0"},
+        Bad{"map: 3", "run.yaml:1:6: map: got a single value, expected a mapping such as {key: value}"},
+        Bad{"text: [a]", "run.yaml:1:7: text: got a list, expected text"},
+        Bad{"text:\nflag: true", "run.yaml:1:1: text: missing value; specify text or remove the key"},
         Bad{"mode: bluk",
-            "run.yaml:1:7: mode: `bluk` is not known here; did you mean `bulk`? choose one of: bulk, stale, "
+            "run.yaml:1:7: mode: unknown value `bluk`; did you mean `bulk`? choose one of: bulk, stale, "
             "async"},
         Bad{"mode: xyzzyx",
-            "run.yaml:1:7: mode: `xyzzyx` is not known here; choose one of: bulk, stale, async"}));
+            "run.yaml:1:7: mode: unknown value `xyzzyx`; choose one of: bulk, stale, async"}));
 
-TEST(Yaml, TheFirstErrorWins) {
+TEST(Yaml, ReportsFirstError) {
   auto document = parsed("a: x\nb: y\n");
   document.root().count("b", 0);
   document.root().count("a", 0);
-  EXPECT_EQ(message(document.finish()), "run.yaml:2:4: b: `y` is not a whole number; write one at least 0");
+  EXPECT_EQ(message(document.finish()), "run.yaml:2:4: b: `y` is not an integer; the value must be at least 0");
 }
 
-TEST(Yaml, SyntaxErrorsCarryLineAndColumn) {
-  EXPECT_EQ(rejection("a: [1, 2\nb: 3\n").substr(0, 21), "run.yaml:2:2: not YAM")
+TEST(Yaml, SyntaxErrorsIncludePosition) {
+  EXPECT_EQ(rejection("a: [1, 2\nb: 3\n").substr(0, 21), "run.yaml:2:2: invalid")
       << rejection("a: [1, 2\nb: 3\n");
   EXPECT_EQ(rejection("a: 1\n\tb: 2\n").rfind("run.yaml:2:", 0), 0u) << rejection("a: 1\n\tb: 2\n");
-  EXPECT_EQ(rejection("a: *nothing\n").rfind("run.yaml:1:4: not YAML: ", 0), 0u) << rejection("a: *nothing\n");
-  EXPECT_EQ(rejection(std::string_view("a: \0", 4)), "run.yaml: not a text file; it holds a zero byte");
+  EXPECT_EQ(rejection("a: *nothing\n").rfind("run.yaml:1:4: invalid YAML: ", 0), 0u) << rejection("a: *nothing\n");
+  EXPECT_EQ(rejection(std::string_view("a: \0", 4)), "run.yaml: not a text file (contains a NUL byte)");
 }
 
-TEST(Yaml, DuplicateKeysSecondDocumentsTagsAndMergesAreRejected) {
+TEST(Yaml, RejectsDuplicateKeysAndUnsupportedSyntax) {
   EXPECT_EQ(rejection("a: 1\nb: {x: 1, x: 2}\n"),
-            "run.yaml:2:11: the key `x` occurs twice (first in line 2); keep one");
-  EXPECT_EQ(rejection("a: 1\na: 2\n"), "run.yaml:2:1: the key `a` occurs twice (first in line 1); keep one");
+            "run.yaml:2:11: duplicate key `x` (first defined on line 2); remove one");
+  EXPECT_EQ(rejection("a: 1\na: 2\n"), "run.yaml:2:1: duplicate key `a` (first defined on line 1); remove one");
   EXPECT_EQ(rejection("a: 1\n---\nb: 2\n").substr(0, 11), "run.yaml:2:");
   EXPECT_NE(rejection("a: !!binary x\n").find("tag"), std::string::npos);
   EXPECT_NE(rejection("x: &x {a: 1}\ny:\n  <<: *x\n").find("run.yaml:3:3: merge keys"), std::string::npos);
-  EXPECT_NE(rejection("[a, b]: 1\n").find("stands where a key belongs"), std::string::npos);
+  EXPECT_NE(rejection("[a, b]: 1\n").find("expected a key"), std::string::npos);
 }
 
-TEST(Yaml, AliasesAreCopiesAndCannotExplode) {
+TEST(Yaml, AliasExpansionIsBounded) {
   auto document = parsed("a: &a {x: 3}\nb: *a\n");
   EXPECT_EQ(document.root().map("b").count("x", 0), 3u);
   EXPECT_EQ(document.root().map("a").count("x", 0), 3u);
@@ -194,13 +193,13 @@ TEST(Yaml, AliasesAreCopiesAndCannotExplode) {
     bomb += "]\n";
   }
   EXPECT_NE(rejection(bomb).find("too large"), std::string::npos);
-  EXPECT_NE(rejection("a: &a [*a]\n").find("an alias inside of what it names"), std::string::npos);
+  EXPECT_NE(rejection("a: &a [*a]\n").find("recursive alias"), std::string::npos);
   EXPECT_NE(rejection("a: " + std::string(100'000, '[')), "no error");
   EXPECT_NE(rejection("a: " + std::string(100'000, '[') + std::string(100'000, ']')), "no error")
       << "depth is bounded";
 }
 
-TEST(Yaml, SetGoesOverTheFileAndErrorsNameTheFlag) {
+TEST(Yaml, SetOverridesFileAndErrorsCiteFlag) {
   auto document = parsed("trainer: {epochs: 3}\nseed: 1\n");
   ASSERT_TRUE(document.set("trainer.epochs", "5", "--set trainer.epochs=5"));
   ASSERT_TRUE(document.set("trainer.hidden", "[4, 5]", "--set"));
@@ -215,14 +214,14 @@ TEST(Yaml, SetGoesOverTheFileAndErrorsNameTheFlag) {
   EXPECT_EQ(message(document.finish()),
             "--set trainer.epocs=5: trainer.epocs: unknown key; did you mean `epochs`?");
   EXPECT_EQ(message(document.set("seed.x", "5", "--set seed.x=5")),
-            "--set seed.x=5: seed is a single value, so there is no `x` in it; set seed itself");
+            "--set seed.x=5: seed is a single value and has no key `x`; set seed directly");
   EXPECT_EQ(message(document.set("trainer..x", "5", "--set trainer..x=5")),
-            "--set trainer..x=5: `trainer..x` is not the path of a key; write for instance trainer.epochs");
+            "--set trainer..x=5: `trainer..x` is not a valid key path; use a path such as trainer.epochs");
   EXPECT_EQ(message(document.set("seed", "[1", "--set seed=[1")),
-            "--set seed=[1: a list or mapping stands where a key belongs; is a bracket left open?");
+            "--set seed=[1: expected a key but found a list or mapping; check for an unclosed bracket");
 }
 
-TEST(Yaml, AnInapplicableKeyIsRejectedUnlessAHigherLayerSwitchedItOff) {
+TEST(Yaml, RejectsInapplicableKeyUnlessOwnerIsOverridden) {
   auto document = parsed("codec: top-k\nbits: 4\n");
   document.root().text("codec", "");
   document.root().inapplicable("bits", "codec", "belongs to codec qsgd; remove it");
@@ -234,7 +233,7 @@ TEST(Yaml, AnInapplicableKeyIsRejectedUnlessAHigherLayerSwitchedItOff) {
   EXPECT_EQ(message(layered.finish()), "no error");
 }
 
-TEST(Yaml, WhatIsWrittenReadsBack) {
+TEST(Yaml, ScalarsRoundTrip) {
   for (const std::string text :
        {"plain", "", "true", "null", "~", "7", "a: b", "#x", "quote\" and \\", "line\nbreak", "tab\t",
         "/a/b.gz", "[x]", "-", "ümlaut", " leading", "0.5", "*a", "no"}) {
@@ -253,7 +252,7 @@ TEST(Yaml, WhatIsWrittenReadsBack) {
   }
 }
 
-TEST(Yaml, AValueCanBeWrittenIntoAnotherDocument) {
+TEST(Yaml, CopiesValueBetweenDocuments) {
   auto from =
       parsed("a:\n  text: one, two\n  number: 1e-3\n  word: \"5\"\n  wait: 10 ms\n  list: [[1, x], {y: }]\n");
   auto to = parsed("");
@@ -265,10 +264,10 @@ TEST(Yaml, AValueCanBeWrittenIntoAnotherDocument) {
   EXPECT_EQ(map.duration("wait", {}), std::chrono::milliseconds(10));
   EXPECT_EQ(map.find("list").yaml(), "[[1, x], {y: null}]");
   EXPECT_EQ(map.keys(), (std::vector<std::string>{"text", "number", "word", "wait", "list"}));
-  EXPECT_EQ(message(to.finish()), "no error") << "keys() makes them known";
+  EXPECT_EQ(message(to.finish()), "no error") << "keys() must mark all keys as known";
 }
 
-TEST(Yaml, RatesAreInBitsOrBytes) {
+TEST(Yaml, ParsesBitAndByteRates) {
   auto document = parsed("a: 1 Gbit/s\nb: 125 MB/s\nc: 125 MB\nd: 1 Gbit\n");
   const YamlMap top = document.root();
   for (const char* key : {"a", "b", "c"}) EXPECT_EQ(top.find(key).rate(), 125'000'000u) << key;
@@ -276,14 +275,14 @@ TEST(Yaml, RatesAreInBitsOrBytes) {
   EXPECT_NE(message(document.finish()).find("is not a rate"), std::string::npos);
 }
 
-TEST(Nearest, CountsSwapsAsOneEditAndFoldsCaseAndDashes) {
+TEST(Nearest, HandlesTranspositionsCaseAndSeparators) {
   EXPECT_EQ(edit_distance("bluk", "bulk"), 1u);
   EXPECT_EQ(edit_distance("kitten", "sitting"), 3u);
   EXPECT_EQ(edit_distance("Local_Steps", "local-steps"), 0u);
   EXPECT_EQ(edit_distance("", "abc"), 3u);
 }
 
-TEST(Nearest, SaysNothingWhenNothingIsNear) {
+TEST(Nearest, SuggestsOnlyCloseMatches) {
   const std::vector<std::string> words = {"learning_rate", "momentum", "name"};
   EXPECT_EQ(nearest("momentu", words), "momentum");
   EXPECT_EQ(nearest("learning-rte", words), "learning_rate");

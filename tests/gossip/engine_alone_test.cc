@@ -240,7 +240,7 @@ TEST_F(EngineAlone, APayloadOfAPeerThatIsNoNeighbourIsCorruptWhenItsRoundCloses)
 TEST_F(EngineAlone, APartThatTheVectorDoesNotHaveIsCorrupt) {
   engine_->publish(model_, 0);
   send(1, 0);
-  forge({.count = 4, .used = 16, .part = 1});
+  forge({.count = 4, .used = 16, .bucket = 1});
   expect_corrupt(turns(5), "peer 3 sent a payload of part 1");
 }
 

@@ -115,14 +115,14 @@ TEST(Networks, AreNamedByInterfaceAddressOrSubnet) {
       six{.interface = "ib0", .text = "fd00::2"};
   for (const char* wanted :
        {"eth0", "10.1.2.3", "10.1.2.3/32", "10.1.2.0/24", "10.0.0.0/8", "10.1.2.2/31", "0.0.0.0/0"})
-    EXPECT_TRUE(names(wanted, four)) << wanted;
+    EXPECT_TRUE(address_matches(wanted, four)) << wanted;
   for (const char* wanted : {"eth1", "10.1.2.4", "10.1.3.0/24", "10.1.2.4/31", "10.1.2.3/33", "10.1.2.3/",
                              "10.1.2.3/x", "10.1.2", "", "fd00::/64"})
-    EXPECT_FALSE(names(wanted, four)) << wanted;
+    EXPECT_FALSE(address_matches(wanted, four)) << wanted;
   for (const char* wanted : {"ib0", "fd00::2", "fd00::/64", "fd00::/8", "::/0"})
-    EXPECT_TRUE(names(wanted, six)) << wanted;
+    EXPECT_TRUE(address_matches(wanted, six)) << wanted;
   for (const char* wanted : {"fd01::/16", "fd00::3", "fd00::2/129"})
-    EXPECT_FALSE(names(wanted, six)) << wanted;
+    EXPECT_FALSE(address_matches(wanted, six)) << wanted;
   EXPECT_EQ(interfaces_of("127.0.0.0/8"), std::vector<std::string>{"lo"});
   EXPECT_EQ(interfaces_of("mlx5_0:1"), std::vector<std::string>{"mlx5_0:1"}) << "a device";
   EXPECT_TRUE(interfaces_of("203.0.113.0/24").empty()) << "no interface has this network";

@@ -59,7 +59,7 @@ Result<SharedMemory> SharedMemory::map(std::size_t size, int access, int flags, 
                                        const std::string& what) {
   void* const data = ::mmap(nullptr, size, access, flags, file, 0);
   if (data == MAP_FAILED) return cannot(what, errno);
-  prefer_large_pages(data, size);
+  prefer_huge_pages(data, size);
   SharedMemory memory;
   memory.data_ = static_cast<std::byte*>(data);
   memory.size_ = size;

@@ -67,7 +67,7 @@ NetworkAddress network_of(const fi_info& info) {
 // the address of an interface, "ib0"; either may be given.
 bool fits(const fi_info& info, const std::string& wanted, const std::vector<NetworkAddress>& interfaces) {
   NetworkAddress address = network_of(info);
-  if (names(wanted, address)) return true;
+  if (address_matches(wanted, address)) return true;
   if (info.nic != nullptr && info.nic->device_attr != nullptr && info.nic->device_attr->name != nullptr &&
       wanted == info.nic->device_attr->name)
     return true;

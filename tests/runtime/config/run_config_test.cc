@@ -280,7 +280,7 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{"trainer: {task: quadratic, epocs: 3}",
             "run.yaml:1:28: trainer.epocs: unknown key; did you mean `epochs`?"},
         Bad{QUADRATIC "algorithm: d-pgsd",
-            "run.yaml:2:12: algorithm: `d-pgsd` is not known here; did you mean `d-psgd`? choose one of: "
+            "run.yaml:2:12: algorithm: unknown value `d-pgsd`; did you mean `d-psgd`? choose one of: "
             "{algorithms}"},
         Bad{QUADRATIC "compression: {codec: top-k, ratio: 0}",
             "run.yaml:2:36: compression.ratio: 0 is out of range; it must be in (0, 1]"},
@@ -312,7 +312,7 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{QUADRATIC "mixing: {step_size: 1.5}",
             "run.yaml:2:21: mixing.step_size: 1.5 is out of range; it must be in (0, 1]"},
         Bad{QUADRATIC "overlap: delay",
-            "run.yaml:2:10: overlap: `delay` is not known here; did you mean `delayed`? choose one of: none, "
+            "run.yaml:2:10: overlap: unknown value `delay`; did you mean `delayed`? choose one of: none, "
             "delayed, "
             "layerwise"},
         Bad{QUADRATIC "bucket_mib: 4",
@@ -327,9 +327,9 @@ INSTANTIATE_TEST_SUITE_P(
             "libfabric"},
         Bad{QUADRATIC "transport: {backend: loopback, ucx_tls: tcp}",
             "run.yaml:2:34: transport.ucx_tls: means nothing with backend: loopback; remove it, or set backend: ucx"},
-        Bad{"trainer: {task: mlp}", "run.yaml:1:10: trainer.data.format: is missing; add it"},
+        Bad{"trainer: {task: mlp}", "run.yaml:1:10: trainer.data.format: required key is missing"},
         Bad{"trainer: {task: mlp, data: {format: idx, images: a}}",
-            "run.yaml:1:28: trainer.data.labels: is missing; add it"},
+            "run.yaml:1:28: trainer.data.labels: required key is missing"},
         Bad{"trainer: {task: mlp, data: {format: csv, file: a, images: b}}",
             "run.yaml:1:59: trainer.data.images: means nothing with format: csv; remove it, or set format: "
             "idx"},
@@ -345,11 +345,11 @@ INSTANTIATE_TEST_SUITE_P(
             "run.yaml:1:38: trainer.schedule: milestone 2 is 2; milestones must be above 0 and ascend"},
         Bad{"trainer: {task: quadratic, batch_size: 0}",
             "run.yaml:1:40: trainer.batch_size: 0 is out of range; it must be in [1, 1000000000]"},
-        Bad{"trainer: {task: quadratic", "run.yaml:2:1: not YAML: end of map flow not found"},
+        Bad{"trainer: {task: quadratic", "run.yaml:2:1: invalid YAML: end of map flow not found"},
         Bad{QUADRATIC "seed: -1", "run.yaml:2:7: seed: -1 is out of range; it must be at least 0"},
-        Bad{"- a", "run.yaml:1:1: is a list; write a mapping such as {key: value}"},
+        Bad{"- a", "run.yaml:1:1: got a list, expected a mapping such as {key: value}"},
         Bad{QUADRATIC "topology: ring",
-            "run.yaml:2:11: topology: is a single value; write a mapping such as {key: value}"}));
+            "run.yaml:2:11: topology: got a single value, expected a mapping such as {key: value}"}));
 
 TEST(RunConfig, AMisspeltFamilyIsRejectedWithItsLine) {
   const std::string message = rejection("topology: {family: rng, peers: 4}\n" + std::string(kSmall));

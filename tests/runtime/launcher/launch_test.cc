@@ -240,7 +240,7 @@ TEST_F(Launch, AProgramThatCannotBeStartedIsAnErrorWithItsName) {
   ASSERT_FALSE(report);
   EXPECT_EQ(report.error().code, Errc::not_found);
   EXPECT_EQ(report.error().message,
-            "cannot start peer 0 from " + directory_ + "/missing: no such file or folder; check the path");
+            "cannot start peer 0 from " + directory_ + "/missing: no such file or directory; check the path");
 }
 
 TEST_F(Launch, WhatAChildLeavesBehindIsKilled) {

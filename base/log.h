@@ -3,7 +3,7 @@
 // There is no global logger; callers pass a Log explicitly.
 #pragma once
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 #include <atomic>
 #include <cstdint>
 #include <memory>

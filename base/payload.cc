@@ -1,6 +1,6 @@
 #include "base/payload.h"
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 #include <bit>
 #include <cstring>
 

@@ -1,7 +1,7 @@
 // What the commands of `gossamer bench` share.
 #pragma once
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 
 #include <algorithm>
 #include <cstdio>

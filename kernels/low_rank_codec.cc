@@ -6,7 +6,7 @@
 // therefore a function of vector and seed: one codec serves any number of edges, and checkpoints and new
 // members need no extra state.  The contraction holds for every single payload, whatever was sent before
 // (docs/compression.md).
-#include <fmt/core.h>
+#include <fmt/format.h>
 
 #include <algorithm>
 #include <atomic>

@@ -1,6 +1,6 @@
 #include "kernels/low_rank_payload.h"
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 
 #include <algorithm>
 

@@ -1,5 +1,5 @@
 // Codecs that send only some elements: the k largest, those above a threshold, or k drawn from the seed.
-#include <fmt/core.h>
+#include <fmt/format.h>
 
 #include <algorithm>
 #include <cmath>

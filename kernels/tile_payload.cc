@@ -1,6 +1,6 @@
 #include "kernels/tile_payload.h"
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 
 #include "kernels/codes.h"
 

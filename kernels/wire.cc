@@ -1,6 +1,6 @@
 #include "kernels/wire.h"
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 
 namespace gossamer {
 

@@ -1,7 +1,7 @@
 #include "trainer/cublas.h"
 
 #include <dlfcn.h>
-#include <fmt/core.h>
+#include <fmt/format.h>
 
 #include <algorithm>
 #include <vector>

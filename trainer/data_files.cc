@@ -1,6 +1,6 @@
 #include "trainer/data_files.h"
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 #include <zlib.h>
 #include <algorithm>
 #include <cerrno>

@@ -1,7 +1,7 @@
 // Networks on the CPU, and what they share with those on a GPU.
 #include "trainer/network.h"
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 #include <algorithm>
 #include <cmath>
 #include <limits>

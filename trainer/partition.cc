@@ -1,6 +1,6 @@
 #include "trainer/partition.h"
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 #include <algorithm>
 #include <cmath>
 #include <numeric>

@@ -1,6 +1,6 @@
 #include "trainer/tasks.h"
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 #include <cmath>
 
 #include "base/check.h"

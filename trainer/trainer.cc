@@ -1,6 +1,6 @@
 #include "trainer/trainer.h"
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 
 #include "base/check.h"
 #include "kernels/vector.h"

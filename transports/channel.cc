@@ -1,6 +1,6 @@
 #include "transports/channel.h"
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 #include <xxhash.h>
 #include <algorithm>
 #include <atomic>

@@ -1,5 +1,5 @@
 // Handles incoming notices. This is the only place that validates them; all other code may trust the values.
-#include <fmt/core.h>
+#include <fmt/format.h>
 #include <algorithm>
 #include <cstddef>
 #include <utility>

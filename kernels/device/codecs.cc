@@ -1,6 +1,6 @@
 #include "kernels/device/codecs.h"
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 
 #include <vector>
 

@@ -2,7 +2,7 @@
 // includes all of nlohmann json.
 #pragma once
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 
 #include <cstdint>
 #include <functional>

@@ -1,6 +1,6 @@
 #include "runtime/metrics/summary.h"
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 
 #include "base/file.h"
 #include "runtime/metrics/json.h"

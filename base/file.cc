@@ -5,9 +5,11 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <atomic>
 #include <cerrno>
 #include <cstdio>
+#include <limits>
 #include <system_error>
 
 #include "base/file_descriptor.h"
@@ -82,31 +84,35 @@ Result<> write_all(int descriptor, std::string_view bytes, const std::string& pa
   return {};
 }
 
-Result<std::string> read_file(const std::string& path, std::size_t max_bytes) {
-  FileDescriptor file(::open(path.c_str(), O_RDONLY | O_CLOEXEC));
-  if (file.number() < 0) return system_failure("cannot read", path, errno);
-  std::string bytes;
+Result<std::string> read_file(const std::string& path, std::optional<std::size_t> max_bytes) {
+  constexpr std::size_t kBlockBytes = std::size_t{1} << 16;
+  constexpr std::size_t kMaxStreamBytes = std::size_t{1} << 32;
+
+  const FileDescriptor file(::open(path.c_str(), O_RDONLY | O_CLOEXEC));
   struct stat status {};
-  if (::fstat(file.number(), &status) == 0) {
-    if (S_ISDIR(status.st_mode)) return system_failure("cannot read", path, EISDIR);
-    if (status.st_size > 0 && static_cast<std::size_t>(status.st_size) <= max_bytes)
-      bytes.reserve(static_cast<std::size_t>(status.st_size) + 1);
+  if (!file || ::fstat(file.number(), &status) != 0) return system_failure("cannot read", path, errno);
+  if (S_ISDIR(status.st_mode)) return system_failure("cannot read", path, EISDIR);
+  const std::size_t limit =
+      max_bytes.value_or(S_ISREG(status.st_mode) ? std::numeric_limits<std::size_t>::max() : kMaxStreamBytes);
+
+  try {
+    std::string bytes;
+    // The extra block is for the final read, which would otherwise reallocate and copy the whole contents.
+    bytes.reserve(std::min(static_cast<std::size_t>(status.st_size), limit) + kBlockBytes);
+    // st_size is only a hint: it is wrong for pipes, for /proc and /sys, and for files that are still growing.
+    while (bytes.size() <= limit) {
+      const std::size_t offset = bytes.size();
+      bytes.resize(offset + kBlockBytes);
+      const ssize_t count = ::read(file.number(), bytes.data() + offset, kBlockBytes);
+      if (count < 0 && errno != EINTR) return system_failure("cannot read", path, errno);
+      bytes.resize(offset + (count > 0 ? static_cast<std::size_t>(count) : 0));
+      if (count == 0) return bytes;
+    }
+  } catch (const std::bad_alloc&) {
+    return system_failure("cannot read", path, ENOMEM);
   }
-  // Read until end of file instead of relying on st_size: the file may be a pipe or may still be growing.
-  constexpr std::size_t kPiece = std::size_t{1} << 16;
-  for (;;) {
-    const std::size_t had = bytes.size();
-    bytes.resize(had + kPiece);
-    const ssize_t got = ::read(file.number(), bytes.data() + had, kPiece);
-    const int error = errno;
-    bytes.resize(had + (got > 0 ? static_cast<std::size_t>(got) : 0));
-    if (got == 0) return bytes;
-    if (got < 0 && error != EINTR) return system_failure("cannot read", path, error);
-    if (bytes.size() > max_bytes)
-      return fail(
-          Errc::invalid_argument,
-          fmt::format("cannot read {}: it is larger than the {} bytes permitted here", path, max_bytes));
-  }
+  return fail(Errc::invalid_argument,
+              fmt::format("cannot read {}: the file is larger than the limit of {} bytes", path, limit));
 }
 
 Result<> write_file_atomically(const std::string& path, std::span<const std::string_view> pieces) {

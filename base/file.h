@@ -5,6 +5,7 @@
 #pragma once
 
 #include <cstddef>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
@@ -17,7 +18,7 @@ namespace gossamer {
 // devices are limited to 4 GiB because they may never reach end of file.
 //
 // Errors: not_found; io; invalid_argument if `path` is a directory or the contents exceed the limit.
-Result<std::string> read_file(const std::string& path, std::size_t max_bytes = std::size_t{1} << 32);
+Result<std::string> read_file(const std::string& path, std::optional<std::size_t> max_bytes = std::nullopt);
 
 // Atomically replaces a file: readers see either the old or the new contents, even after a power failure. The
 // data is written to a temporary file in the same directory, synced to disk and renamed. The temporary file

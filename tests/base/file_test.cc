@@ -11,6 +11,9 @@
 #include <thread>
 #include <vector>
 
+#include "base/file_descriptor.h"
+#include "base/serial.h"
+
 namespace gossamer {
 namespace {
 
@@ -42,6 +45,36 @@ TEST_F(File, RoundTripsAndOverwrites) {
   ASSERT_TRUE(write_file_atomically(path("f"), std::string_view()));
   EXPECT_EQ(read_file(path("f")).value(), "");
   EXPECT_EQ(entries(directory_), 1u) << "a temporary file was left behind";
+}
+
+TEST_F(File, ReadDoesNotDoubleItsBuffer) {
+  constexpr std::size_t kSize = 1'000'000;
+  ASSERT_TRUE(write_file_atomically(path("f"), std::string_view(std::string(kSize, 'x'))));
+  EXPECT_LT(read_file(path("f")).value().capacity(), kSize + kSize / 4);
+}
+
+using LargeFile = File;
+
+// The file is sparse, so this test needs 4 GiB of memory but almost no disk space.
+TEST_F(LargeFile, ReadsAndDeserializesBeyond4GiB) {
+  constexpr std::uint64_t kSize = (std::uint64_t{1} << 32) + 5;
+  if (::sysconf(_SC_PHYS_PAGES) * ::sysconf(_SC_PAGESIZE) < (7L << 30))
+    GTEST_SKIP() << "requires 7 GiB of memory";
+  Writer header, trailer;
+  header.put(kSize);
+  trailer.text("end");
+  const FileDescriptor file(::open(path("f").c_str(), O_WRONLY | O_CREAT | O_CLOEXEC, 0600));
+  ASSERT_TRUE(write_all(file.number(), header.string(), "f"));
+  ASSERT_GT(::lseek(file.number(), kSize, SEEK_CUR), 0);
+  ASSERT_TRUE(write_all(file.number(), trailer.string(), "f"));
+
+  const auto bytes = read_file(path("f"));
+  ASSERT_TRUE(bytes) << bytes.error().message;
+  Reader reader{std::string_view(*bytes)};
+  EXPECT_EQ(reader.bytes(reader.get<std::uint64_t>()).size(), kSize);
+  EXPECT_EQ(reader.text(), "end");
+  EXPECT_TRUE(reader.ok());
+  EXPECT_EQ(reader.left(), 0u);
 }
 
 TEST_F(File, ReaderNeverSeesPartialWrite) {

@@ -106,7 +106,7 @@ TEST_F(Command, BadRunFilesAndVariablesEndWithTheDocumentedCode) {
   expect("run small.yaml --set trainer.epocs=3", 2,
          "--set trainer.epocs=3: trainer.epocs: unknown key; did you mean `epochs`?");
   expect("run small.yaml --set trainer.epocs=3", 2, "did you mean `GOSSAMER_SEED`?", "GOSSAMER_SED=3");
-  expect("run small.yaml", 2, "GOSSAMER_LOG: `loud` is no level", "GOSSAMER_LOG=loud");
+  expect("run small.yaml", 2, "GOSSAMER_LOG: unknown log level `loud`", "GOSSAMER_LOG=loud");
   expect("run small.yaml --quiet --verbose", 2, "contradict");
   ASSERT_TRUE(write_file_atomically(directory_ + "/bad.yaml", std::string_view("trainer:\n  task: mpl\n")));
   expect("run bad.yaml", 2, "bad.yaml:2:9: trainer.task: unknown value `mpl`; did you mean `mlp`?");

@@ -69,7 +69,7 @@ def test_a_network_that_was_asked_for_and_is_down():
     finally:
         cluster().hosts[2].run('ip', 'link', 'set', 'eth1', 'up')
     assert set(codes) <= {3, 11} and took < 20, (codes, took, texts)
-    assert 'the network interface eth1 is down or has no address' in texts[4], texts[4]
+    assert 'network interface eth1 is down or has no address' in texts[4], texts[4]
 
 
 def test_a_host_whose_shared_memory_is_full():

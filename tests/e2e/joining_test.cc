@@ -148,7 +148,7 @@ TEST_F(Joining, TheOthersHearAtOnceWhyAPeerFails) {
   const std::map<int, std::pair<Words, std::string>> failing = {
       {0,
        {{"trainer={task: logistic, data: {format: idx, images: /nowhere, labels: /nowhere}}"}, "/nowhere"}},
-      {2, {{"transport.interface=eht0"}, "there is no network interface, device or address eht0"}},
+      {2, {{"transport.interface=eht0"}, "no network interface, device or address matches eht0"}},
       {3, {{"trainer.steps=many"}, "trainer.steps"}}};
   for (const auto& [rank, mistake] : failing) {
     const Port port(false);

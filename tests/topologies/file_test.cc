@@ -306,7 +306,7 @@ TEST(NodeLink, RejectsMalformedDocumentsWithTheirPlace) {
       {"{\"nodes\": [{\"id\": 0}, {\"id\": 1}],\n \"links\": [{\"source\": 0, \"target\": 1, \"weight\": "
        "4}]}",
        "f:", "drop them"},
-      {"{\"directed\": 3, \"nodes\": [], \"links\": []}", "f:", "neither true nor false"},
+      {"{\"directed\": 3, \"nodes\": [], \"links\": []}", "f:", "not a boolean"},
   };
   for (const auto& bad : cases) rejects(import_node_link, bad);
   const std::string deep = std::string(100'000, '[') + std::string(100'000, ']');

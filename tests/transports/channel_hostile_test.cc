@@ -107,7 +107,7 @@ TEST_P(ChannelHostile, SlotsSmallerThanAPayloadAreRejected) {
 TEST_P(ChannelHostile, BytesWithoutASenderAreReportedWithoutNamingAPeer) {
   const auto hello = puppet_.hello();
   for (const std::size_t size : {1u, 4u, 8u, 11u})
-    expect_fault(std::span(hello).first(size), Errc::corrupt, "not Gossamer's", 0);
+    expect_fault(std::span(hello).first(size), Errc::corrupt, "invalid magic number", 0);
   expect_fault(std::span(hello).first(30), Errc::corrupt, "does not parse", 1);
   expect_fault(cut(puppet_.payload(1), 63), Errc::corrupt, "payload header", 0);
   puppet_.id = 77;

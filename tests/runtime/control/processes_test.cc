@@ -61,7 +61,7 @@ TEST(Stopped, IsNamedBySilenceAndLearnsOfItsFateWhenItWakes) {
   EXPECT_LT(took, 10s);
   processes.signal(2, SIGCONT);
   const std::string fate = processes.line(2);
-  EXPECT_EQ(fate.rfind("evicted", 0), 0u) << fate;
+  EXPECT_EQ(fate.rfind("expelled", 0), 0u) << fate;
   EXPECT_NE(fate.find("took this peer for dead: it fell silent"), std::string::npos) << fate;
   all_leave(processes, {0, 1, 3, 4});
 }

@@ -184,22 +184,22 @@ Command check() {
 
 struct Draw {
   std::string file, out, title, network;
-  std::size_t rounds = DrawOptions{}.rounds_max;
+  std::size_t rounds = DrawOptions{}.max_rounds;
 };
 
 Result<> draw(const Draw& d) {
   GOSSAMER_TRY_ASSIGN(const TopologySpec spec, load(d.file));
   GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(spec));
-  if (topology->peer_count() > kDrawnPeersMax)
+  if (topology->peer_count() > kMaxDrawnPeers)
     return fail(
         Errc::invalid_argument,
         fmt::format(
             "{}: {} peers are too many to see in a picture (at most {}); `gossamer topology check` describes "
             "them in numbers",
-            d.file, topology->peer_count(), kDrawnPeersMax));
+            d.file, topology->peer_count(), kMaxDrawnPeers));
   DrawOptions options;
   options.title = d.title;
-  options.rounds_max = d.rounds;
+  options.max_rounds = d.rounds;
   for (const auto& member : spec.members) options.labels.push_back(member.name);
   if (!d.network.empty()) {
     GOSSAMER_TRY_ASSIGN(const auto network, sim::load_network(d.network));

@@ -87,7 +87,7 @@ BucketEngine::ViewGraph BucketEngine::with_graph(const View& view) const {
   if (view.members() == view.incarnations.size()) return {view, nullptr};
   std::vector<bool> absent(view.incarnations.size());
   for (PeerId peer = 0; peer < absent.size(); ++peer) absent[peer] = !view.has(peer);
-  return {view, without(topology_, std::move(absent))};
+  return {view, repair_topology(topology_, std::move(absent))};
 }
 
 std::vector<PeerId> BucketEngine::neighbours() const {

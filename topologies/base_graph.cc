@@ -187,8 +187,8 @@ class Base final : public Topology {
     return here;
   }
 
-  TopologyProperties facts() const override {
-    return facts_of_exact_schedule(*this, "construction (the product over a period is J)");
+  TopologyProperties properties() const override {
+    return exact_schedule_properties(*this, "construction (the product over a period is J)");
   }
 
  private:

@@ -38,23 +38,23 @@ class CirculantRule final : public GraphRule {
     return ends;
   }
 
-  TopologyProperties facts(double w) const override {
-    TopologyProperties facts = directed_ ? TopologyProperties{} : GraphRule::facts(w);
-    facts.degree = max_degree();
-    if (peers_ < 2) return facts;
-    facts.connected = joined();
-    facts.doubly_stochastic = true;
-    facts.symmetric = !directed_;
-    facts.source = "closed form (Fourier vectors of a circulant matrix)";
-    if (!directed_) return facts;
+  TopologyProperties properties(double w) const override {
+    TopologyProperties properties = directed_ ? TopologyProperties{} : GraphRule::properties(w);
+    properties.degree = max_degree();
+    if (peers_ < 2) return properties;
+    properties.connected = joined();
+    properties.doubly_stochastic = true;
+    properties.symmetric = !directed_;
+    properties.source = "closed form (Fourier vectors of a circulant matrix)";
+    if (!directed_) return properties;
     double most = 0;
     for (std::size_t k = 1; k <= peers_ / 2; ++k) {
       const auto [real, imaginary] = symbol(k);
       most = std::max(most, std::hypot(1 - w * real, w * imaginary));
     }
     if (!joined()) most = 1;
-    facts.beta = facts.second_modulus = most;  // circulant matrices are normal
-    return facts;
+    properties.beta = properties.second_modulus = most;  // circulant matrices are normal
+    return properties;
   }
 
  private:

@@ -68,21 +68,21 @@ Result<std::unique_ptr<Topology>> make_weighted(std::string name, const GraphSpe
     for (const auto& e : nodes[i].out) column += e.weight;
     if (!self_given[i]) {
       nodes[i].self_weight = 1 - row;
-      if (nodes[i].self_weight < -kRounding)
+      if (nodes[i].self_weight < -kWeightTolerance)
         return fail(
             Errc::invalid_argument,
             fmt::format(
                 "{}: the weights of what peer {} receives sum to {:.6g}, more than 1, so that nothing is "
                 "left for itself; lower them, or remove them for Metropolis weights",
                 name, i, row));
-      if (nodes[i].self_weight < kRounding) nodes[i].self_weight = std::max(0.0, nodes[i].self_weight);
+      if (nodes[i].self_weight < kWeightTolerance) nodes[i].self_weight = std::max(0.0, nodes[i].self_weight);
     }
     row += nodes[i].self_weight;
     column += nodes[i].self_weight;
     if (std::abs(row - 1) > worst_row) worst_row = std::abs(row - 1), row_peer = i;
     if (std::abs(column - 1) > worst_column) worst_column = std::abs(column - 1), column_peer = i;
   }
-  if (worst_row > kRounding && worst_column > kRounding)
+  if (worst_row > kWeightTolerance && worst_column > kWeightTolerance)
     return fail(
         Errc::invalid_argument,
         fmt::format(

@@ -133,15 +133,15 @@ double FamilyRequest::number(std::string_view key, double otherwise) const {
   return found == options->end() || found->second.empty() ? otherwise : found->second.front();
 }
 
-TopologyProperties facts_of_exact_schedule(const Topology& topology, std::string_view source) {
-  TopologyProperties facts;
-  if (topology.peer_count() < 2) return facts;
-  facts.connected = facts.doubly_stochastic = facts.symmetric = true;
-  facts.beta = facts.second_modulus = 0;
-  facts.exact_after = topology.period();
-  if (topology.period() == 1) facts.lambda_min = 0;  // W is J itself
-  facts.source = source;
-  return facts;
+TopologyProperties exact_schedule_properties(const Topology& topology, std::string_view source) {
+  TopologyProperties properties;
+  if (topology.peer_count() < 2) return properties;
+  properties.connected = properties.doubly_stochastic = properties.symmetric = true;
+  properties.beta = properties.second_modulus = 0;
+  properties.exact_after = topology.period();
+  if (topology.period() == 1) properties.lambda_min = 0;  // W is J itself
+  properties.source = source;
+  return properties;
 }
 
 Result<> check_options(const Family& family, const FamilyOptions& options) {

@@ -52,7 +52,7 @@ std::span<const Family> families();
 const Family* find_family(std::string_view name);
 
 // Of schedules of symmetric rounds whose product over a period is J.
-TopologyProperties facts_of_exact_schedule(const Topology& topology, std::string_view source);
+TopologyProperties exact_schedule_properties(const Topology& topology, std::string_view source);
 
 // Checks that every option exists and that its values have the right kind and range.
 Result<> check_options(const Family& family, const FamilyOptions& options);

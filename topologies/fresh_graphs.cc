@@ -99,9 +99,9 @@ class FreshGraphs final : public Topology {
  public:
   using Rule = Neighbourhood (*)(const Shape& shape, Random random, std::size_t self);
 
-  FreshGraphs(std::string_view name, const FamilyRequest& r, Shape shape, Rule rule, TopologyProperties facts)
-      : name_(name), seed_(r.seed), stream_(r.stream), shape_(shape), rule_(rule), facts_(std::move(facts)) {
-    facts_.connected = facts_.doubly_stochastic = true;  // in the long run
+  FreshGraphs(std::string_view name, const FamilyRequest& r, Shape shape, Rule rule, TopologyProperties properties)
+      : name_(name), seed_(r.seed), stream_(r.stream), shape_(shape), rule_(rule), properties_(std::move(properties)) {
+    properties_.connected = properties_.doubly_stochastic = true;  // in the long run
   }
 
   std::string_view name() const override { return name_; }
@@ -113,20 +113,20 @@ class FreshGraphs final : public Topology {
     // Static families draw from (stream, attempt), so a constant keeps these numbers apart.
     return rule_(shape_, Random(seed_, Purpose::topology, mix_seed(stream_, 0x6672657368), round), self);
   }
-  TopologyProperties facts() const override { return facts_; }
+  TopologyProperties properties() const override { return properties_; }
 
  private:
   std::string_view name_;
   std::uint64_t seed_, stream_;
   Shape shape_;
   Rule rule_;
-  TopologyProperties facts_;
+  TopologyProperties properties_;
 };
 
 Result<std::unique_ptr<Topology>> fresh(std::string_view name, const FamilyRequest& r, FreshGraphs::Rule rule,
-                                        Shape shape, TopologyProperties facts) {
+                                        Shape shape, TopologyProperties properties) {
   GOSSAMER_TRY(needs_own_weights(name, r.weights, "the same on all edges"));
-  return std::make_unique<FreshGraphs>(name, r, shape, rule, std::move(facts));
+  return std::make_unique<FreshGraphs>(name, r, shape, rule, std::move(properties));
 }
 
 Result<std::unique_ptr<Topology>> make_groups(std::string_view name, const FamilyRequest& r,
@@ -134,9 +134,9 @@ Result<std::unique_ptr<Topology>> make_groups(std::string_view name, const Famil
   if (size > r.peers && r.peers > 1)
     return fail(Errc::invalid_argument,
                 fmt::format("{}: a group of {} is too large for {} peers", name, size, r.peers));
-  TopologyProperties facts{.symmetric = true};
-  if (r.peers % size == 0) facts.degree = size - 1;
-  return fresh(name, r, random_groups, {.peers = r.peers, .groups = (r.peers + size - 1) / size}, facts);
+  TopologyProperties properties{.symmetric = true};
+  if (r.peers % size == 0) properties.degree = size - 1;
+  return fresh(name, r, random_groups, {.peers = r.peers, .groups = (r.peers + size - 1) / size}, properties);
 }
 Result<std::unique_ptr<Topology>> make_random_matching(const FamilyRequest& r) {
   return make_groups("random-matching", r, 2);

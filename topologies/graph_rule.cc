@@ -9,22 +9,22 @@
 
 namespace gossamer {
 
-TopologyProperties GraphRule::facts(double edge_weight) const {
-  TopologyProperties facts;
-  if (regular()) facts.degree = max_degree();
+TopologyProperties GraphRule::properties(double edge_weight) const {
+  TopologyProperties properties;
+  if (regular()) properties.degree = max_degree();
   const auto ends = laplacian();
-  if (!ends) return facts;
-  facts.connected = ends->second > 0;
-  facts.symmetric = facts.doubly_stochastic = true;
+  if (!ends) return properties;
+  properties.connected = ends->second > 0;
+  properties.symmetric = properties.doubly_stochastic = true;
   const double second = 1 - edge_weight * ends->second;
-  facts.lambda_min = 1 - edge_weight * ends->largest;
-  facts.beta = facts.second_modulus = std::max(std::abs(second), std::abs(*facts.lambda_min));
-  if (*facts.beta < 1e-14) {
-    facts.beta = facts.second_modulus = 0;
-    facts.exact_after = 1;
+  properties.lambda_min = 1 - edge_weight * ends->largest;
+  properties.beta = properties.second_modulus = std::max(std::abs(second), std::abs(*properties.lambda_min));
+  if (*properties.beta < 1e-14) {
+    properties.beta = properties.second_modulus = 0;
+    properties.exact_after = 1;
   }
-  facts.source = "closed form (Laplacian eigenvalues of the family)";
-  return facts;
+  properties.source = "closed form (Laplacian eigenvalues of the family)";
+  return properties;
 }
 
 Result<> check_stored(std::string_view what, std::size_t peers) {
@@ -123,7 +123,7 @@ class WeightedGraph final : public Topology {
     return here;
   }
 
-  TopologyProperties facts() const override {
+  TopologyProperties properties() const override {
     double w = 0;
     switch (rule_) {
       case WeightRule::standard:
@@ -141,7 +141,7 @@ class WeightedGraph final : public Topology {
       case WeightRule::best_constant:
       case WeightRule::given: w = constant_; break;
     }
-    return graph_->facts(w);
+    return graph_->properties(w);
   }
 
  private:
@@ -166,9 +166,9 @@ class WeightedGraph final : public Topology {
     return rule_ == WeightRule::lazy ? w / 2 : w;
   }
   TopologyProperties structure() const {
-    TopologyProperties facts;
-    if (graph_->regular()) facts.degree = graph_->max_degree();
-    return facts;
+    TopologyProperties properties;
+    if (graph_->regular()) properties.degree = graph_->max_degree();
+    return properties;
   }
 
   std::string name_;

@@ -36,7 +36,7 @@ class GraphRule {
   // Known only for undirected graphs with a closed form.
   virtual std::optional<LaplacianEnds> laplacian() const { return std::nullopt; }
   // What is known about the matrix with weight `edge_weight` on every edge.
-  virtual TopologyProperties facts(double edge_weight) const;
+  virtual TopologyProperties properties(double edge_weight) const;
 
   std::size_t peer_count() const { return peers_; }
   std::size_t max_degree() const { return max_degree_; }

@@ -29,10 +29,10 @@ class CompleteRule final : public GraphRule {
     if (peers_ < 2) return std::nullopt;
     return LaplacianEnds{static_cast<double>(peers_), static_cast<double>(peers_)};
   }
-  TopologyProperties facts(double w) const override {
-    auto facts = GraphRule::facts(w);
-    facts.bipartite = peers_ <= 2;
-    return facts;
+  TopologyProperties properties(double w) const override {
+    auto properties = GraphRule::properties(w);
+    properties.bipartite = peers_ <= 2;
+    return properties;
   }
 };
 
@@ -192,8 +192,8 @@ class GridGroups final : public Topology {
     here.out = here.in;
     return here;
   }
-  TopologyProperties facts() const override {
-    return facts_of_exact_schedule(*this, "construction (each round averages over one dimension)");
+  TopologyProperties properties() const override {
+    return exact_schedule_properties(*this, "construction (each round averages over one dimension)");
   }
 
  private:

@@ -164,7 +164,7 @@ class Matcha final : public Topology {
     here.out = here.in;
     return here;
   }
-  TopologyProperties facts() const override {
+  TopologyProperties properties() const override {
     return {.connected = true, .doubly_stochastic = true, .symmetric = true};  // in the long run
   }
 

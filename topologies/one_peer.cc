@@ -34,18 +34,18 @@ class OnePeerExponential final : public Topology {
             {{static_cast<PeerId>((self + hop) % peers_), 0.5}}};
   }
 
-  TopologyProperties facts() const override {
-    TopologyProperties facts;
-    if (peers_ < 2) return facts;
-    facts.degree = 1;
-    facts.connected = facts.doubly_stochastic = true;
-    facts.symmetric = peers_ == 2;
-    facts.source = "closed form (the rounds are circulant and commute)";
+  TopologyProperties properties() const override {
+    TopologyProperties properties;
+    if (peers_ < 2) return properties;
+    properties.degree = 1;
+    properties.connected = properties.doubly_stochastic = true;
+    properties.symmetric = peers_ == 2;
+    properties.source = "closed form (the rounds are circulant and commute)";
     if (std::has_single_bit(peers_)) {
-      facts.beta = facts.second_modulus = 0;
-      facts.exact_after = hops_;
-      if (peers_ == 2) facts.lambda_min = 0;
-      return facts;
+      properties.beta = properties.second_modulus = 0;
+      properties.exact_after = hops_;
+      if (peers_ == 2) properties.lambda_min = 0;
+      return properties;
     }
     // A round with hop h scales the k-th Fourier vector by |cos(pi k h / n)|. The factors multiply over a
     // period.
@@ -57,8 +57,8 @@ class OnePeerExponential final : public Topology {
                                      static_cast<double>(peers_)));
       most = std::max(most, product);
     }
-    facts.beta = facts.second_modulus = most;
-    return facts;
+    properties.beta = properties.second_modulus = most;
+    return properties;
   }
 
  private:
@@ -80,16 +80,16 @@ class OnePeerHypercube final : public Topology {
     return {0.5, {{partner, 0.5}}, {{partner, 0.5}}};
   }
 
-  TopologyProperties facts() const override {
-    TopologyProperties facts;
-    if (peers_ < 2) return facts;
-    facts.degree = 1;
-    facts.bipartite = facts.connected = facts.doubly_stochastic = facts.symmetric = true;
-    facts.beta = facts.second_modulus = 0;
-    facts.exact_after = bits_;
-    if (bits_ == 1) facts.lambda_min = 0;
-    facts.source = "closed form (each round averages over one bit of the peer's number)";
-    return facts;
+  TopologyProperties properties() const override {
+    TopologyProperties properties;
+    if (peers_ < 2) return properties;
+    properties.degree = 1;
+    properties.bipartite = properties.connected = properties.doubly_stochastic = properties.symmetric = true;
+    properties.beta = properties.second_modulus = 0;
+    properties.exact_after = bits_;
+    if (bits_ == 1) properties.lambda_min = 0;
+    properties.source = "closed form (each round averages over one bit of the peer's number)";
+    return properties;
   }
 
  private:

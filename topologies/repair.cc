@@ -172,20 +172,20 @@ std::string describe(const Topology& base, const std::vector<bool>& absent) {
 class Without final : public Topology {
  public:
   Without(const Topology& base, std::vector<bool> absent)
-      : base_(base), absent_(std::move(absent)), name_(describe(base, absent_)), facts_(base.facts()) {
+      : base_(base), absent_(std::move(absent)), name_(describe(base, absent_)), properties_(base.properties()) {
     if (std::find(absent_.begin(), absent_.end(), true) == absent_.end()) return;
     // A property that `base` lacks may hold for the peers that remain, so only `true` is kept.
     const auto certain = [](std::optional<bool> fact) { return fact == true ? fact : std::nullopt; };
     TopologyProperties left;
-    left.symmetric = certain(facts_.symmetric);
-    left.doubly_stochastic = certain(facts_.doubly_stochastic);
-    facts_ = left;
+    left.symmetric = certain(properties_.symmetric);
+    left.doubly_stochastic = certain(properties_.doubly_stochastic);
+    properties_ = left;
   }
 
   std::string_view name() const override { return name_; }
   std::size_t peer_count() const override { return absent_.size(); }
   std::size_t period() const override { return base_.period(); }
-  TopologyProperties facts() const override { return facts_; }
+  TopologyProperties properties() const override { return properties_; }
 
   Neighbourhood at(Round round, PeerId self) const override {
     GOSSAMER_CHECK(self < absent_.size(), "a topology was asked for a peer that it does not have");
@@ -227,7 +227,7 @@ class Without final : public Topology {
       to_visit.pop_back();
       gap.first = std::min(gap.first, visited);
       const Neighbourhood there = base_.at(round, visited);
-      if (std::abs(there.self_weight + total(there.out) - 1) > kRounding) gap.columns = false;
+      if (std::abs(there.self_weight + total(there.out) - 1) > kWeightTolerance) gap.columns = false;
       for (const auto* edges : {&there.in, &there.out})
         for (const Edge& e : *edges) {
           if (!absent_[e.peer]) {
@@ -255,7 +255,7 @@ class Without final : public Topology {
   std::vector<Flow> flows_of(const Gap& gap, PeerId self) const {
     if (gap.senders.empty() || gap.receivers.empty()) return {};
     if (symmetric(gap) || (same_peers(gap) && !gap.balanced())) return chain(gap, self);
-    if (gap.balanced() && facts_.doubly_stochastic == true) return transport(gap);
+    if (gap.balanced() && properties_.doubly_stochastic == true) return transport(gap);
     return share_out(gap, self);
   }
 
@@ -280,12 +280,12 @@ class Without final : public Topology {
   const Topology& base_;
   std::vector<bool> absent_;
   std::string name_;
-  TopologyProperties facts_;
+  TopologyProperties properties_;
 };
 
 }  // namespace
 
-std::unique_ptr<Topology> without(const Topology& base, std::vector<bool> absent) {
+std::unique_ptr<Topology> repair_topology(const Topology& base, std::vector<bool> absent) {
   GOSSAMER_CHECK(absent.size() == base.peer_count(), "`absent` has one entry per peer");
   return std::make_unique<Without>(base, std::move(absent));
 }

@@ -35,6 +35,6 @@ namespace gossamer {
 // at() asks `base` for the peer itself and for every absent peer of the gaps beside it.
 //
 // REQUIRES: absent.size() == base.peer_count(); `base` outlives the result.
-std::unique_ptr<Topology> without(const Topology& base, std::vector<bool> absent);
+std::unique_ptr<Topology> repair_topology(const Topology& base, std::vector<bool> absent);
 
 }  // namespace gossamer

@@ -106,7 +106,7 @@ Result<ExtremeValues> extreme_values(std::size_t n, const std::vector<SparseEntr
   const Vector v = view(vector);
   ExtremeValues values;
   try {
-    if (n <= kDense) {
+    if (n <= kMaxDensePeers) {
       // Moves the known eigenvalue below all others, where it is left out.
       Eigen::MatrixXd a = Eigen::MatrixXd::Zero(size, size);
       for (const auto& e : entries) a(e.row, e.column) += e.value;

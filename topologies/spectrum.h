@@ -57,7 +57,7 @@ RitzValues lanczos(std::size_t n, const Operator& apply, std::size_t steps_max,
                    const std::function<bool(const RitzValues&)>& enough = {});
 
 // Up to so many peers matrices are dense.
-inline constexpr std::size_t kDense = 320;
+inline constexpr std::size_t kMaxDensePeers = 320;
 
 // The largest |eigenvalue| of an n x n matrix, without one eigenvalue 1. Dense, so for small n only.
 double second_modulus_dense(std::size_t n, const std::vector<double>& row_major);

@@ -34,7 +34,7 @@ struct Neighbourhood {
 };
 
 // Sums of weights may differ from 1 by this much.
-inline constexpr double kRounding = 1e-9;
+inline constexpr double kWeightTolerance = 1e-9;
 
 // What is known about a family without computation; check_topology() computes absent values. P is the product
 // of the matrices of one period, J the matrix of all 1/n.
@@ -65,7 +65,7 @@ class Topology {
   // peers. REQUIRES: self < peer_count().
   virtual Neighbourhood at(Round round, PeerId self) const = 0;
 
-  virtual TopologyProperties facts() const { return {}; }
+  virtual TopologyProperties properties() const { return {}; }
 };
 
 }  // namespace gossamer

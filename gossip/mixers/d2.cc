@@ -70,7 +70,7 @@ Result<std::unique_ptr<Mixer>> make_d2(const MixerSetup& setup) {
   if (setup.self != 0)
     return std::make_unique<D2>(
         setup);  // the eigenvalue is the same for all peers, so only peer 0 computes it
-  std::optional<double> least = setup.topology->facts().lambda_min;
+  std::optional<double> least = setup.topology->properties().lambda_min;
   if (!least) {
     GOSSAMER_TRY_ASSIGN(const TopologyReport report, check_topology(*setup.topology));
     least = report.lambda_min;

@@ -194,7 +194,7 @@ Result<> check_connected(const Topology& topology) {
   const std::size_t peers = topology.peer_count(), period = topology.period();
   // A schedule that never repeats is connected over time by its family's rule; one that is too large to look
   // at here is left to `gossamer topology check`.
-  if (topology.facts().connected.value_or(false) || period == 0 || period > kWorkMax / peers) return {};
+  if (topology.properties().connected.value_or(false) || period == 0 || period > kWorkMax / peers) return {};
   std::vector<PeerId> root(peers);
   std::iota(root.begin(), root.end(), PeerId{0});
   const auto find = [&](PeerId peer) {

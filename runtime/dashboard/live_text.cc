@@ -113,9 +113,9 @@ std::string run_json(const LiveRun& run) {
       .add("out", facts.out)
       .add("period", facts.topology->period())
       .raw("hosts", json_list(facts.hosts, [](const std::string& host) { return json_of(host); }));
-  if (facts.hosts.size() > kDrawnPeersMax) return object.done();
+  if (facts.hosts.size() > kMaxDrawnPeers) return object.done();
   const auto place = [](const Position& at) { return fmt::format("[{:.4f},{:.4f}]", at.x, at.y); };
-  return object.raw("circle", lies_on_circle(facts.topology->name()) ? "true" : "false")
+  return object.raw("circle", uses_circular_layout(facts.topology->name()) ? "true" : "false")
       .raw("places", json_list(layout_peers(*facts.topology), place))
       .done();
 }

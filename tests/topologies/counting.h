@@ -22,7 +22,7 @@ class Counting final : public Topology {
     edges += here.in.size();
     return here;
   }
-  TopologyProperties facts() const override { return inner_->facts(); }
+  TopologyProperties properties() const override { return inner_->properties(); }
 
   mutable std::size_t asked = 0, edges = 0;
 

@@ -30,13 +30,13 @@ TEST(Draw, IsWellFormedForEveryFamilyAndShowsEveryPeerInEveryRound) {
       const auto t = make_topology(spec);
       ASSERT_TRUE(t);
       const std::string svg = draw_svg(**t);
-      ASSERT_EQ(test::xml_problem(svg), "") << svg.substr(0, 400);
+      ASSERT_EQ(test::find_xml_error(svg), "") << svg.substr(0, 400);
       for (const char* wrong : {"\"nan", " nan", "-nan", "\"inf", " inf", "-inf"})
         ASSERT_EQ(svg.find(wrong), std::string::npos) << wrong;
       const std::size_t panels = count(svg, "<rect class=\"card");
       EXPECT_GE(panels, 1u);
       EXPECT_LE(panels,
-                std::min<std::size_t>(std::max<std::size_t>((*t)->period(), 1), DrawOptions{}.rounds_max));
+                std::min<std::size_t>(std::max<std::size_t>((*t)->period(), 1), DrawOptions{}.max_rounds));
       EXPECT_EQ(count(svg, "<circle class=\"node"), n * panels);
     }
 }
@@ -81,7 +81,7 @@ TEST(Draw, ShowsDirectionAndWeight) {
 TEST(Draw, ShowsAScheduleRoundByRoundUpToALimit) {
   const std::string all = draw(family_spec("one-peer-hypercube", 16));
   EXPECT_EQ(count(all, ">round "), 4u);
-  const std::string some = draw(family_spec("one-peer-hypercube", 16), {.rounds_max = 2});
+  const std::string some = draw(family_spec("one-peer-hypercube", 16), {.max_rounds = 2});
   EXPECT_EQ(count(some, ">round "), 2u);
   EXPECT_NE(some.find("the first 2 are shown"), std::string::npos);
 }
@@ -101,7 +101,7 @@ TEST(Draw, ShowsEachDifferentRoundOnceWithItsCount) {
 TEST(Draw, EscapesWhatPeopleWrite) {
   const std::string svg =
       draw(family_spec("ring", 3), {.title = "<script>&\"\x01", .labels = {"<a>", "b&c", "d"}});
-  EXPECT_EQ(test::xml_problem(svg), "");
+  EXPECT_EQ(test::find_xml_error(svg), "");
   EXPECT_NE(svg.find("<title>&lt;script&gt;&amp;&quot;</title>"), std::string::npos) << svg;
 }
 

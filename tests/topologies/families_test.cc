@@ -22,7 +22,7 @@ TEST_P(EveryFamily, HasRowsOrColumnsThatSumToOneAndListsInOrder) {
     const std::size_t n = t.peer_count();
     ASSERT_EQ(n, GetParam());
     ASSERT_GT(t.period(), 0u);
-    const auto facts = t.facts();
+    const auto properties = t.properties();
     for (Round r = 0; r < t.period(); ++r) {
       std::vector<double> column(n, 0);
       double worst_row = 0;
@@ -44,8 +44,8 @@ TEST_P(EveryFamily, HasRowsOrColumnsThatSumToOneAndListsInOrder) {
         if (spec.weights != WeightRule::best_constant) {
           ASSERT_GT(here.self_weight, 0) << "round " << r << " peer " << i;
         }
-        if (facts.degree) {
-          ASSERT_EQ(here.out.size(), *facts.degree);
+        if (properties.degree) {
+          ASSERT_EQ(here.out.size(), *properties.degree);
         }
       }
       double worst_column = 0;
@@ -122,12 +122,12 @@ TEST_P(EveryFamily, HasTheoryThatAgreesWithComputation) {
     if (theory->lambda_min && computed->lambda_min) {
       EXPECT_NEAR(*theory->lambda_min, *computed->lambda_min, 1e-9);
     }
-    const auto facts = (*t)->facts();
-    EXPECT_EQ(facts.symmetric.value_or(computed->symmetric), computed->symmetric);
-    EXPECT_EQ(facts.connected.value_or(computed->connected), computed->connected);
-    EXPECT_EQ(facts.bipartite.value_or(computed->bipartite), computed->bipartite);
+    const auto properties = (*t)->properties();
+    EXPECT_EQ(properties.symmetric.value_or(computed->symmetric), computed->symmetric);
+    EXPECT_EQ(properties.connected.value_or(computed->connected), computed->connected);
+    EXPECT_EQ(properties.bipartite.value_or(computed->bipartite), computed->bipartite);
     const bool doubly = computed->row_stochastic && computed->column_stochastic;
-    EXPECT_EQ(facts.doubly_stochastic.value_or(doubly), doubly);
+    EXPECT_EQ(properties.doubly_stochastic.value_or(doubly), doubly);
   }
 }
 

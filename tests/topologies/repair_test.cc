@@ -87,14 +87,14 @@ struct Left {
 
 // Checks the promises that hold for every topology and every set of absent peers.
 Left check(const Topology& base, const std::vector<bool>& absent) {
-  const auto t = without(base, absent);
+  const auto t = repair_topology(base, absent);
   const std::size_t n = base.peer_count();
   EXPECT_EQ(t->peer_count(), n);
   EXPECT_EQ(t->period(), base.period());
   Left left;
   std::set<std::pair<PeerId, PeerId>> met, base_met;
   std::vector<std::set<PeerId>> neighbours(n);
-  const auto facts = t->facts();
+  const auto properties = t->properties();
   for (Round r = 0; r < base.period(); ++r) {
     const Matrix before = matrix(base, r), after = matrix(*t, r);
     for (const auto& [at, weight] : before)
@@ -137,11 +137,11 @@ Left check(const Topology& base, const std::vector<bool>& absent) {
     if (was.column <= 1e-12) {
       EXPECT_LE(is.column, 1e-12);
     }
-    if (facts.symmetric) {
-      EXPECT_EQ(*facts.symmetric, is.symmetric);
+    if (properties.symmetric) {
+      EXPECT_EQ(*properties.symmetric, is.symmetric);
     }
-    if (facts.doubly_stochastic) {
-      EXPECT_EQ(*facts.doubly_stochastic, is.row <= 1e-12 && is.column <= 1e-12);
+    if (properties.doubly_stochastic) {
+      EXPECT_EQ(*properties.doubly_stochastic, is.row <= 1e-12 && is.column <= 1e-12);
     }
   }
   for (PeerId i = 0; i < n; ++i) {
@@ -199,9 +199,9 @@ TEST_P(Without, EqualsTheBaseBitForBitIfNoPeerIsAbsent) {
     SCOPED_TRACE(what);
     const auto base = make_topology(spec);
     ASSERT_TRUE(base) << base.error().message;
-    const auto t = without(**base, std::vector<bool>(GetParam(), false));
+    const auto t = repair_topology(**base, std::vector<bool>(GetParam(), false));
     EXPECT_EQ(t->name(), (*base)->name());
-    EXPECT_EQ(t->facts().beta, (*base)->facts().beta);
+    EXPECT_EQ(t->properties().beta, (*base)->properties().beta);
     for (Round r = 0; r < (*base)->period() + 2; ++r)
       for (PeerId i = 0; i < GetParam(); ++i) ASSERT_EQ(t->at(r, i), (*base)->at(r, i));
   }
@@ -259,7 +259,7 @@ TEST(ARing, StaysARingWithItsWeights) {
       const auto living = static_cast<std::size_t>(std::count(absent.begin(), absent.end(), false));
       const auto small = make_topology(family_spec("ring", living, options));
       ASSERT_TRUE(small);
-      expect_equal_up_to_ranks(*without(**base, absent), absent, **small);
+      expect_equal_up_to_ranks(*repair_topology(**base, absent), absent, **small);
     }
   }
 }
@@ -267,11 +267,11 @@ TEST(ARing, StaysARingWithItsWeights) {
 TEST(ARing, OfWhichTwoAreLeftJoinsThemOverBothSides) {
   const auto base = make_topology(family_spec("ring", 6));
   ASSERT_TRUE(base);
-  const auto t = without(**base, absent_of(6, {0, 2, 3, 5}));
+  const auto t = repair_topology(**base, absent_of(6, {0, 2, 3, 5}));
   const double third = 1.0 / 3;
   EXPECT_EQ(t->at(0, 1).in, (std::vector<Edge>{{4, third + third}}));
   EXPECT_EQ(t->at(0, 4).in, (std::vector<Edge>{{1, third + third}}));
-  const auto last = without(**base, absent_of(6, {0, 1, 2, 3, 5}));
+  const auto last = repair_topology(**base, absent_of(6, {0, 1, 2, 3, 5}));
   EXPECT_EQ(last->at(0, 4), Neighbourhood{});
 }
 
@@ -294,7 +294,7 @@ TEST(ATree, StaysATree) {
 TEST(AStar, ThatLostItsHubBecomesAPath) {
   const auto base = make_topology(family_spec("star", 6));
   ASSERT_TRUE(base);
-  const auto t = without(**base, absent_of(6, {0}));
+  const auto t = repair_topology(**base, absent_of(6, {0}));
   const double half = 1.0 / 6 / 2;  // an inner peer of the path splits its weight with the hub
   EXPECT_EQ(t->at(0, 1).in, (std::vector<Edge>{{2, half}}));
   EXPECT_EQ(t->at(0, 3).in, (std::vector<Edge>{{2, half}, {4, half}}));
@@ -306,7 +306,7 @@ TEST(AStar, ThatLostItsHubBecomesAPath) {
 TEST(OnePeerExponential, PassesOnWhatWentThroughTheAbsent) {
   const auto base = make_topology(family_spec("one-peer-exponential", 8));
   ASSERT_TRUE(base);
-  const auto t = without(**base, absent_of(8, {3, 4}));
+  const auto t = repair_topology(**base, absent_of(8, {3, 4}));
   EXPECT_EQ(t->at(0, 2), (Neighbourhood{0.5, {{1, 0.5}}, {{5, 0.5}}}));  // 2 -> 3 -> 4 -> 5
   EXPECT_EQ(t->at(0, 5), (Neighbourhood{0.5, {{2, 0.5}}, {{6, 0.5}}}));
   EXPECT_EQ(t->at(1, 1), (Neighbourhood{0.5, {{7, 0.5}}, {{5, 0.5}}}));  // 1 -> 3 -> 5
@@ -324,7 +324,7 @@ TEST(OnePeerHypercube, HoldsTogetherWithoutAnyThreeOfSixteen) {
         EXPECT_TRUE(check(**base, absent).connected) << ranks(absent);
       }
   // A peer whose partners are all absent has no edges.
-  const auto alone = without(**base, absent_of(16, {1, 2, 4, 8}));
+  const auto alone = repair_topology(**base, absent_of(16, {1, 2, 4, 8}));
   EXPECT_TRUE(potential_neighbours(*alone, 0).empty());
 }
 
@@ -368,7 +368,7 @@ TEST(APeer, AsksForItselfAndForTheGapsBesideItOnly) {
   std::vector<bool> absent(kMany, false);
   for (PeerId r = 500; r < 510; ++r) absent[r] = true;
   for (PeerId r = 1000; r < kMany; r += 2) absent[r] = true;
-  const auto t = without(base, absent);
+  const auto t = repair_topology(base, absent);
   base.asked = 0;
   const auto here = t->at(0, 510);
   EXPECT_EQ(here.in, ((std::vector<Edge>{{499, 1.0 / 3}, {511, 1.0 / 3}})));
@@ -378,9 +378,9 @@ TEST(APeer, AsksForItselfAndForTheGapsBesideItOnly) {
 TEST(TheName, SaysWhichPeersAreAbsent) {
   const auto base = make_topology(family_spec("ring", 8));
   ASSERT_TRUE(base);
-  EXPECT_EQ(without(**base, absent_of(8, {2}))->name(), "ring of 8 without 2");
-  EXPECT_EQ(without(**base, absent_of(8, {0, 2, 5}))->name(), "ring of 8 without 0, 2 and 5");
-  EXPECT_EQ(without(**base, absent_of(8, {0, 1, 2, 3, 5}))->name(), "ring of 8 without 5 peers");
+  EXPECT_EQ(repair_topology(**base, absent_of(8, {2}))->name(), "ring of 8 without 2");
+  EXPECT_EQ(repair_topology(**base, absent_of(8, {0, 2, 5}))->name(), "ring of 8 without 0, 2 and 5");
+  EXPECT_EQ(repair_topology(**base, absent_of(8, {0, 1, 2, 3, 5}))->name(), "ring of 8 without 5 peers");
 }
 
 }  // namespace

@@ -205,7 +205,7 @@ TEST(OnePeerExponential, LeavesTheKnownErrorForOtherSizes) {
     EXPECT_FALSE(report.rounds_to_consensus.has_value());
     const auto t = make_topology(spec);
     ASSERT_TRUE(t);
-    EXPECT_NEAR((*t)->facts().beta.value_or(-1), error, 5.1e-4) << n;
+    EXPECT_NEAR((*t)->properties().beta.value_or(-1), error, 5.1e-4) << n;
   }
 }
 

@@ -9,7 +9,7 @@
 namespace gossamer::test {
 
 // Empty when `text` is exactly one well-formed element, otherwise what is wrong.
-inline std::string xml_problem(std::string_view text) {
+inline std::string find_xml_error(std::string_view text) {
   std::vector<std::string> open;
   bool closed = false;
   std::size_t i = 0;
@@ -88,7 +88,7 @@ inline std::string xml_problem(std::string_view text) {
 }
 
 // Every outermost svg element of a page.
-inline std::vector<std::string_view> svgs_of(std::string_view page) {
+inline std::vector<std::string_view> extract_svgs(std::string_view page) {
   std::vector<std::string_view> out;
   std::size_t at = page.find("<body");
   while ((at = page.find("<svg", at)) != std::string_view::npos) {

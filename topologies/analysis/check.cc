@@ -95,12 +95,12 @@ class Check {
     report_.period = topology_.period();
     // Without a period, the window is twice the number of rounds in which a fast schedule reaches all peers.
     report_.window = report_.period != 0 ? report_.period : 2 * (std::bit_width(n_) + 1);
-    facts_ = topology_.facts();
+    properties_ = topology_.properties();
     const bool too_many =
-        facts_.degree && *facts_.degree > kMostEdges / n_ / std::max<std::size_t>(report_.window, 1);
+        properties_.degree && *properties_.degree > kMostEdges / n_ / std::max<std::size_t>(report_.window, 1);
     const bool known =
-        facts_.beta && facts_.symmetric && facts_.bipartite && facts_.connected && facts_.doubly_stochastic;
-    if (!options_.use_theory) facts_ = {};
+        properties_.beta && properties_.symmetric && properties_.bipartite && properties_.connected && properties_.doubly_stochastic;
+    if (!options_.use_theory) properties_ = {};
     if (too_many && known && options_.use_theory) {
       structure_from_theory();
     } else if (too_many) {
@@ -134,13 +134,13 @@ class Check {
   }
 
   void structure_from_theory() {
-    report_.degree_min = report_.degree_max = *facts_.degree;
+    report_.degree_min = report_.degree_max = *properties_.degree;
     report_.self_weight_min = topology_.at(0, 0).self_weight;
-    report_.symmetric = *facts_.symmetric;
-    report_.row_stochastic = report_.column_stochastic = *facts_.doubly_stochastic;
-    report_.connected = *facts_.connected;
-    report_.bipartite = *facts_.bipartite;
-    bytes(static_cast<double>(*facts_.degree), *facts_.degree);
+    report_.symmetric = *properties_.symmetric;
+    report_.row_stochastic = report_.column_stochastic = *properties_.doubly_stochastic;
+    report_.connected = *properties_.connected;
+    report_.bipartite = *properties_.bipartite;
+    bytes(static_cast<double>(*properties_.degree), *properties_.degree);
   }
 
   void bytes(double mean_degree, std::size_t most) {
@@ -173,7 +173,7 @@ class Check {
     double in_weight = 0;
     for (const auto& m : rounds_.matrices)
       for (const auto& e : m.entry) in_weight += e.weight;
-    if (edges != out_edges_ || std::abs(in_weight - out_weight_) > kRounding * static_cast<double>(edges + 1))
+    if (edges != out_edges_ || std::abs(in_weight - out_weight_) > kWeightTolerance * static_cast<double>(edges + 1))
       return fail(Errc::invalid_argument,
                   fmt::format("{} contradicts itself: peers receive over {} edges and send over {}",
                               report_.name, edges, out_edges_));
@@ -206,9 +206,9 @@ class Check {
               std::lower_bound(first, last, i, [](const Edge& x, PeerId p) { return x.peer < p; });
           report_.symmetric = back != last && back->peer == i && std::abs(back->weight - w) <= 1e-12;
         }
-        report_.row_stochastic &= std::abs(row - 1) <= kRounding;
+        report_.row_stochastic &= std::abs(row - 1) <= kWeightTolerance;
       }
-      for (const double sum : column) report_.column_stochastic &= std::abs(sum - 1) <= kRounding;
+      for (const double sum : column) report_.column_stochastic &= std::abs(sum - 1) <= kWeightTolerance;
     }
     sort_unique(&in);
     sort_unique(&out);
@@ -221,7 +221,7 @@ class Check {
       return reachable(n_, [&](PeerId at) { return std::span(next[at]); }) == n_;
     };
     // Rounds that never repeat are connected in the long run, even if those of the window are not.
-    report_.connected = (report_.period == 0 && topology_.facts().connected.value_or(false)) ||
+    report_.connected = (report_.period == 0 && topology_.properties().connected.value_or(false)) ||
                         (reaches_all(out) && (in == out || reaches_all(in)));
     report_.bipartite = is_bipartite(both);
     both_ = in == out;
@@ -229,12 +229,12 @@ class Check {
   }
 
   Result<> spectrum() {
-    if (facts_.beta && facts_.second_modulus) {
-      report_.beta = *facts_.beta;
-      report_.second_eigenvalue_modulus = *facts_.second_modulus;
-      report_.lambda_min = facts_.lambda_min;
-      report_.rounds_to_consensus = facts_.exact_after;
-      report_.method = facts_.source;
+    if (properties_.beta && properties_.second_modulus) {
+      report_.beta = *properties_.beta;
+      report_.second_eigenvalue_modulus = *properties_.second_modulus;
+      report_.lambda_min = properties_.lambda_min;
+      report_.rounds_to_consensus = properties_.exact_after;
+      report_.method = properties_.source;
       return {};
     }
     find_exact_round();
@@ -294,7 +294,7 @@ class Check {
           if (pi[j] == 0) {
             pi[j] = there;
             stack.push_back(j);
-          } else if (std::abs(pi[j] - there) > kRounding * pi[j]) {
+          } else if (std::abs(pi[j] - there) > kWeightTolerance * pi[j]) {
             return {};
           }
         }
@@ -356,7 +356,7 @@ class Check {
   }
 
   Result<> general() {
-    if (n_ <= kDense) {
+    if (n_ <= kMaxDensePeers) {
       const auto p = rounds_.dense();
       report_.beta = report_.rounds_to_consensus ? 0 : beta_dense(n_, p);
       report_.second_eigenvalue_modulus = report_.rounds_to_consensus ? 0 : second_modulus_dense(n_, p);
@@ -374,10 +374,10 @@ class Check {
     Random random(0x6d6f6475, Purpose::topology);
     std::vector<double> x(n_);
     for (auto& value : x) value = random.uniform() - 0.5;
-    const std::size_t rounds_max = std::max<std::size_t>(1, 400 / rounds_.matrices.size());
+    const std::size_t max_rounds = std::max<std::size_t>(1, 400 / rounds_.matrices.size());
     double log_norm = 0;
     std::vector<double> logs{0};
-    for (std::size_t k = 0; k < rounds_max; ++k) {
+    for (std::size_t k = 0; k < max_rounds; ++k) {
       remove_mean(&x);
       if (report_.column_stochastic) {
         rounds_.forward(&x);
@@ -406,7 +406,7 @@ class Check {
   const Topology& topology_;
   const CheckOptions& options_;
   std::size_t n_;
-  TopologyProperties facts_;
+  TopologyProperties properties_;
   TopologyReport report_;
   Rounds rounds_;
   bool both_ = true;  // the union is undirected

@@ -85,7 +85,7 @@ class Picture {
  public:
   Picture(const Topology& topology, const DrawOptions& options)
       : topology_(topology), options_(options), n_(topology.peer_count()), places_(layout_peers(topology)) {
-    round_ = lies_on_circle(topology.name());
+    round_ = uses_circular_layout(topology.name());
     grid_ = topology.name() == "torus";
     if (!options.distances.empty()) {
       places_ = layout_map(n_, options.distances);
@@ -99,12 +99,12 @@ class Picture {
     // Long schedules of large graphs are compared only as far as that takes no time.
     constexpr std::size_t kComparedEdgesMax = 200'000;
     std::size_t compared = 0;
-    for (; seen_ < period && (seen_ < options.rounds_max || compared < kComparedEdgesMax); ++seen_) {
+    for (; seen_ < period && (seen_ < options.max_rounds || compared < kComparedEdgesMax); ++seen_) {
       Panel panel{.first = seen_, .lines = lines_of(topology, seen_)};
       compared += panel.lines.size() + n_;
       if (const auto same = std::ranges::find(panels_, panel.lines, &Panel::lines); same != panels_.end())
         ++same->times;
-      else if (panels_.empty() || panels_.size() < options.rounds_max)
+      else if (panels_.empty() || panels_.size() < options.max_rounds)
         panels_.push_back(std::move(panel));
       else
         break;
@@ -326,17 +326,17 @@ std::string size_card(const Topology& topology, const DrawOptions& options) {
       "<text class=\"title\" x=\"28\" y=\"58\" font-size=\"20\">{0}</text>\n"
       "<text class=\"note\" x=\"28\" y=\"88\" font-size=\"13\">{2} peers: too many to draw (up to {3} are "
       "drawn)</text>\n</svg>\n",
-      escaped(title), kStyle, topology.peer_count(), kDrawnPeersMax);
+      escaped(title), kStyle, topology.peer_count(), kMaxDrawnPeers);
 }
 
 }  // namespace
 
 std::string draw_svg(const Topology& topology, const DrawOptions& options) {
   const std::size_t n = topology.peer_count();
-  if (n > kDrawnPeersMax) return size_card(topology, options);
+  if (n > kMaxDrawnPeers) return size_card(topology, options);
   std::size_t edges = 0;
   for (PeerId i = 0; i < n; ++i) edges += topology.at(0, i).out.size();
-  if (edges > 20 * kDrawnPeersMax) return size_card(topology, options);
+  if (edges > 20 * kMaxDrawnPeers) return size_card(topology, options);
   return Picture(topology, options).draw();
 }
 

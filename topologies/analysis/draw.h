@@ -21,7 +21,7 @@ struct DrawOptions {
   };
   std::string title;                // empty: the topology's name and the number of peers
   std::vector<std::string> labels;  // of the peers; empty: their numbers
-  std::size_t rounds_max = 12;      // of a schedule; equal rounds count once
+  std::size_t max_rounds = 12;      // of a schedule; equal rounds count once
   bool legend = true;
   std::vector<Group> groups;  // peers that lie together in a frame, such as those of a rack
   // Between all pairs of peers, at [i * peers + j]; near peers then lie near each other, as on a map.
@@ -30,7 +30,7 @@ struct DrawOptions {
 
 // If there are more peers than this, or twenty times as many edges in round 0, draw_svg() draws only a card
 // with the number of peers.
-inline constexpr std::size_t kDrawnPeersMax = 2000;
+inline constexpr std::size_t kMaxDrawnPeers = 2000;
 
 std::string draw_svg(const Topology& topology, const DrawOptions& options = {});
 
@@ -52,6 +52,6 @@ struct Area {
 std::vector<Area> layout_groups(std::size_t peers, const std::vector<DrawOptions::Group>& groups,
                                 std::vector<Position>* places);
 // Whether layout_peers() puts the peers of this family on a circle.
-bool lies_on_circle(std::string_view family);
+bool uses_circular_layout(std::string_view family);
 
 }  // namespace gossamer

@@ -195,7 +195,7 @@ void fit(std::vector<Position>* places) {
 
 }  // namespace
 
-bool lies_on_circle(std::string_view family) {
+bool uses_circular_layout(std::string_view family) {
   constexpr std::string_view kCircles[] = {
       "ring", "circulant", "complete", "static-exponential", "one-peer-exponential", "small-world", "base"};
   return std::find(std::begin(kCircles), std::end(kCircles), family) != std::end(kCircles);
@@ -267,7 +267,7 @@ std::vector<Position> layout_peers(const Topology& topology) {
   const std::size_t n = topology.peer_count();
   const std::string_view name = topology.name();
   std::vector<Position> places;
-  if (n <= 2 || lies_on_circle(name)) {
+  if (n <= 2 || uses_circular_layout(name)) {
     places = circle(n);
   } else if (name == "star") {
     places = star(n);

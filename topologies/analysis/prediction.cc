@@ -27,10 +27,10 @@ class Probes {
   // Up to kDense peers these are the columns of I - J, so that squares() is exactly ||P - J||_F^2. For more
   // peers they are random, and squares() has that mean.
   explicit Probes(std::size_t peers)
-      : count_(peers <= kDense ? peers : std::max<std::size_t>(2, 8192 / peers)) {
+      : count_(peers <= kMaxDensePeers ? peers : std::max<std::size_t>(2, 8192 / peers)) {
     const auto n = static_cast<double>(peers);
-    values_.assign(peers * count_, peers <= kDense ? -1 / n : 0);
-    if (peers <= kDense) {
+    values_.assign(peers * count_, peers <= kMaxDensePeers ? -1 / n : 0);
+    if (peers <= kMaxDensePeers) {
       for (std::size_t i = 0; i < peers; ++i) values_[i * count_ + i] += 1;
       return;
     }

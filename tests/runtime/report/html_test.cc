@@ -12,8 +12,8 @@ namespace gossamer {
 namespace {
 
 using test::sample_run;
-using test::svgs_of;
-using test::xml_problem;
+using test::extract_svgs;
+using test::find_xml_error;
 using testing::HasSubstr;
 using testing::Not;
 
@@ -25,7 +25,7 @@ std::size_t count(const std::string& text, const std::string& part) {
 
 void expect_sound(const std::string& page) {
   EXPECT_LE(page.size(), kMaxReportBytes);
-  for (const std::string_view svg : svgs_of(page)) EXPECT_EQ(xml_problem(svg), "");
+  for (const std::string_view svg : extract_svgs(page)) EXPECT_EQ(find_xml_error(svg), "");
   const std::string body = page.substr(page.find("<body"), page.rfind("<script>") - page.find("<body"));
   for (const char* tag : {"div", "section", "figure", "table", "details", "p", "ul", "span", "main"}) {
     const std::regex open(std::string("<") + tag + "[ >]");
@@ -43,10 +43,10 @@ void expect_sound(const std::string& page) {
 }
 
 TEST(XmlCheck, SeesWhatIsNotWellFormed) {
-  EXPECT_EQ(xml_problem("<svg a=\"1\"><g/>x &amp; y</svg>"), "");
+  EXPECT_EQ(find_xml_error("<svg a=\"1\"><g/>x &amp; y</svg>"), "");
   for (const char* bad : {"", "<svg>", "<svg></g>", "<svg a=1/>", "<svg a=\"1\" a=\"2\"/>",
                           "<svg>&nbsp;</svg>", "<svg/><svg/>", "<svg a=\"<\"/>", "<svg><g></svg>", "x<svg/>"})
-    EXPECT_NE(xml_problem(bad), "") << bad;
+    EXPECT_NE(find_xml_error(bad), "") << bad;
 }
 
 TEST(Report, ShowsTheNumbersOfARun) {
@@ -60,7 +60,7 @@ TEST(Report, ShowsTheNumbersOfARun) {
   EXPECT_THAT(page, HasSubstr("width:20.0%"));  // waiting
   EXPECT_THAT(page, HasSubstr("algorithm: d-psgd\n"));
   EXPECT_THAT(page, HasSubstr("prefers-color-scheme:dark"));
-  EXPECT_EQ(svgs_of(page).size(), 9u + 5u);               // three charts by three axes; five swatches
+  EXPECT_EQ(extract_svgs(page).size(), 9u + 5u);               // three charts by three axes; five swatches
   EXPECT_EQ(count(page, "data-name=\"peer 3\" d="), 9u);  // one line per peer in each
   EXPECT_EQ(count(page, "data-name=\"mean of peers\" d="), 9u);
 }

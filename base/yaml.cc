@@ -362,18 +362,80 @@ YamlDocument::YamlDocument(YamlDocument&&) noexcept = default;
 YamlDocument& YamlDocument::operator=(YamlDocument&&) noexcept = default;
 YamlDocument::~YamlDocument() = default;
 
-Result<YamlDocument> YamlDocument::parse(std::string_view text, std::string origin) {
+namespace {
+
+// Rewrites the deprecated keys and values of one file or layer.
+class AliasResolver {
+ public:
+  AliasResolver(State& state, yaml_detail::Spellings& spellings) : state_(state), spellings_(spellings) {}
+
+  // Returns the current name of `path`. `location` is the prefix of messages.
+  Result<std::string> resolve_key(const std::string& path, const std::string& location) {
+    if (state_.aliases == nullptr) return path;
+    std::string current = state_.aliases->key(path);
+    if (const std::string& first = spellings_.emplace(current, path).first->second; first != path)
+      return fail(Errc::invalid_argument, fmt::format("{}: `{}` and `{}` are the same key; keep only `{}`",
+                                                      location, first, path, current));
+    return current;
+  }
+
+  // `path` is the key of `node` as it was written.
+  Result<> resolve_value(Node& node, const std::string& path) {
+    if (state_.aliases == nullptr) return {};
+    if (node.kind == Node::Kind::scalar) {
+      std::string current = state_.aliases->value(state_.aliases->key(path), node.scalar);
+      warn_if_renamed(state_.where(node), node.scalar, current);
+      node.scalar = std::move(current);
+    }
+    for (yaml_detail::Entry& entry : node.entries) {
+      if (entry.key.find('.') != std::string::npos) continue;  // finish() reports it as unknown
+      const std::string written = path.empty() ? entry.key : path + "." + entry.key;
+      const std::string location = state_.where(entry.origin, entry.line, entry.column);
+      GOSSAMER_TRY_ASSIGN(const std::string current, resolve_key(written, location));
+      std::string leaf = current.substr(current.rfind('.') + 1);
+      if (leaf != entry.key) warn_if_renamed(location, written, current);
+      entry.key = std::move(leaf);
+      if (entry.value != nullptr) GOSSAMER_TRY(resolve_value(*entry.value, written));
+    }
+    return {};
+  }
+
+  void warn_if_renamed(std::string_view location, std::string_view written, std::string_view current) {
+    if (written != current)
+      state_.deprecations.push_back(fmt::format("{}: `{}` is deprecated; use `{}`", location, written, current));
+  }
+
+ private:
+  State& state_;
+  yaml_detail::Spellings& spellings_;
+};
+
+Result<Node*> build_file(State& state, std::string_view text, std::string origin) {
+  GOSSAMER_TRY_ASSIGN(Node* const top, yaml_detail::build(state, text, std::move(origin), 0, true));
+  yaml_detail::Spellings spellings;
+  GOSSAMER_TRY(AliasResolver(state, spellings).resolve_value(*top, ""));
+  return top;
+}
+
+}  // namespace
+
+Result<YamlDocument> YamlDocument::parse(std::string_view text, std::string origin, const YamlAliases* aliases) {
   auto state = std::make_unique<State>();
-  GOSSAMER_TRY_ASSIGN(state->top, yaml_detail::build(*state, text, std::move(origin), 0, true));
+  state->aliases = aliases;
+  GOSSAMER_TRY_ASSIGN(state->top, build_file(*state, text, std::move(origin)));
   return YamlDocument(std::move(state));
 }
 
 Result<> YamlDocument::set(std::string_view path, std::string_view value, std::string origin,
                            std::uint32_t layer) {
   GOSSAMER_TRY_ASSIGN(Node * leaf, yaml_detail::build(*state_, value, origin, layer, false));
+  AliasResolver resolver(*state_, state_->layer_spellings[layer]);
+  GOSSAMER_TRY_ASSIGN(const std::string current, resolver.resolve_key(std::string(path), origin));
+  resolver.warn_if_renamed(origin, path, current);
+  GOSSAMER_TRY(resolver.resolve_value(*leaf, std::string(path)));
   Node* at = state_->top;
   std::string prefix;
-  for (std::string_view rest = path;;) {
+  for (std::string_view rest = current;;) {
     const std::size_t dot = rest.find('.');
     const std::string key(rest.substr(0, dot));
     if (key.empty())
@@ -415,13 +477,15 @@ void YamlDocument::erase(std::string_view path) {
 
 Result<> YamlDocument::add_base(std::string_view text, std::string origin,
                                 std::span<const std::string_view> excluded) {
-  GOSSAMER_TRY_ASSIGN(const Node* const base, yaml_detail::build(*state_, text, std::move(origin), 0, true));
+  GOSSAMER_TRY_ASSIGN(const Node* const base, build_file(*state_, text, std::move(origin)));
   if (state_->top->kind == Node::Kind::map) merge_missing(*state_->top, *base, excluded);
   return {};
 }
 
 YamlValue YamlDocument::top() const { return YamlValue(state_.get(), state_->top, ""); }
 YamlMap YamlDocument::root() const { return top().map(); }
+
+const std::vector<std::string>& YamlDocument::deprecations() const { return state_->deprecations; }
 
 Result<> YamlDocument::finish() const {
   // A missing key is often just misspelled, in which case the unknown-key error is more helpful.

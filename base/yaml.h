@@ -48,6 +48,12 @@ struct CountRange {
 std::string format_range(const NumberRange& range, std::string_view unit = "");
 std::string format_range(const CountRange& range);
 
+// Maps deprecated keys and values to their current spelling. Both functions return other input unchanged.
+struct YamlAliases {
+  std::string (*key)(std::string_view path);  // must not move a key into a different mapping
+  std::string (*value)(std::string_view current_path, std::string_view scalar);
+};
+
 namespace yaml_detail {
 struct Node;
 struct State;
@@ -143,7 +149,10 @@ class YamlMap {
 class YamlDocument {
  public:
   // `origin` is the file name used in error messages. Empty input yields an empty mapping.
-  static Result<YamlDocument> parse(std::string_view text, std::string origin);
+  // `aliases` also apply to set() and add_base(), and must outlive the document. Using two names of a key in
+  // the same file or layer is an error.
+  static Result<YamlDocument> parse(std::string_view text, std::string origin,
+                                    const YamlAliases* aliases = nullptr);
   YamlDocument(YamlDocument&&) noexcept;
   YamlDocument& operator=(YamlDocument&&) noexcept;
   ~YamlDocument();
@@ -165,6 +174,9 @@ class YamlDocument {
 
   // Returns the first recorded error, or an error for the first unknown key.
   Result<> finish() const;
+
+  // One warning for each deprecated key or value that was used.
+  const std::vector<std::string>& deprecations() const;
 
  private:
   explicit YamlDocument(std::unique_ptr<yaml_detail::State> state);

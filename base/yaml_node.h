@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "base/result.h"
+#include "base/yaml.h"
 
 namespace gossamer::yaml_detail {
 
@@ -37,10 +38,17 @@ struct Node {
   Node** slot(const std::string& key);  // the value of this key, created if absent
 };
 
+// Maps the current path of each key to the path as it was written.
+using Spellings = std::map<std::string, std::string>;
+
 struct State {
   std::deque<Node> nodes;  // stable addresses
   std::vector<std::string> origins;
   Node* top = nullptr;
+
+  const YamlAliases* aliases = nullptr;
+  std::map<std::uint32_t, Spellings> layer_spellings;
+  std::vector<std::string> deprecations;
 
   std::optional<Error> first;
   bool first_is_missing = false;

@@ -8,7 +8,7 @@
 #include "base/nearest.h"
 #include "cli/hosts.h"
 #include "cli/run_command.h"
-#include "runtime/config/first_key.h"
+#include "runtime/config/aliases.h"
 
 namespace gossamer {
 namespace {
@@ -46,6 +46,26 @@ Result<> check_key(const std::string& key) {
   return reject("unknown key; " + suggestion(key, keys));
 }
 
+// Rewrites the --set flags to canonical keys and passes them to the command as environment variables.
+Result<> export_overrides(Overrides& overrides, Environment& environment) {
+  const auto export_key = [&](std::string_view key, const std::string& value) {
+    environment.erase(env_var_name(deprecated_key(key)));
+    environment[env_var_name(key)] = value;
+  };
+  GOSSAMER_TRY_ASSIGN(YamlDocument flags, YamlDocument::parse("", "", &kConfigAliases));
+  for (auto& [key, value] : overrides.sets) {
+    const std::string written = expand_shorthand(key, value);
+    GOSSAMER_TRY(flags.set(written, value, fmt::format("--set {}={}", key, value)));
+    key = canonical_key(written);
+    value = canonical_value(key, value);
+    GOSSAMER_TRY(check_key(key));
+    export_key(key, value);
+  }
+  std::ranges::for_each(flags.deprecations(), print_deprecation);
+  if (!overrides.transport.empty()) export_key("transport.backend", overrides.transport);
+  return {};
+}
+
 // What the launcher itself has to know.  A value of any other key may make sense only beside those that the
 // command chooses.
 Result<RunConfig> load_for_launcher(const RunArguments& arguments, const Environment& environment) {
@@ -57,8 +77,9 @@ Result<RunConfig> load_for_launcher(const RunArguments& arguments, const Environ
     return key.starts_with("membership.") || key == "topology.peers" || key == "topology.file" ||
            key == "transport.backend" || key == "control.interface" || key == "timeouts.stop";
   };
-  for (const std::string& key : run_config_keys())
-    if (const auto found = environment.find(env_var_name(key)); counts(key) && found != environment.end())
+  for (const std::string& key : environment_keys())
+    if (const auto found = environment.find(env_var_name(key));
+        found != environment.end() && counts(canonical_key(expand_shorthand(key, found->second))))
       overrides.environment->insert(*found);
   for (const auto& set : arguments.overrides.sets)
     if (counts(set.first)) overrides.sets.push_back(set);
@@ -70,12 +91,7 @@ Result<RunConfig> load_for_launcher(const RunArguments& arguments, const Environ
 
 Result<int> start_command(RunArguments arguments, Environment environment, std::vector<Host> hosts) {
   Overrides& overrides = arguments.overrides;
-  for (auto& [key, value] : overrides.sets) key = full_key(key, value);
-  for (const auto& [key, value] : overrides.sets) {
-    GOSSAMER_TRY(check_key(key));
-    environment[env_var_name(key)] = value;
-  }
-  if (!overrides.transport.empty()) environment[env_var_name("transport.backend")] = overrides.transport;
+  GOSSAMER_TRY(export_overrides(overrides, environment));
   GOSSAMER_TRY_ASSIGN(const RunConfig run, load_for_launcher(arguments, environment));
   if (run.transport.backend == "loopback")
     return fail(Errc::invalid_argument,

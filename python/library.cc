@@ -18,7 +18,7 @@
 #include "kernels/buffer.h"
 #include "kernels/cuda/cuda.h"
 #include "runtime/config/check_run.h"
-#include "runtime/config/first_key.h"
+#include "runtime/config/aliases.h"
 #include "runtime/config/launch_info.h"
 #include "runtime/config/run_config.h"
 #include "base/version.h"
@@ -168,8 +168,7 @@ Result<std::unique_ptr<GossamerPeer>> GossamerPeer::join(const Request& request)
   Overrides overrides{.external_loop = true};
   if (chosen.empty())
     for (const auto& [key, value] : request.at("arguments").items()) {
-      const std::string first = value.is_string() ? first_key(key, value.get<std::string>()) : "";
-      overrides.arguments.emplace_back(key, first.empty() ? value.dump() : json{{first, value}}.dump());
+      overrides.arguments.emplace_back(key, value.dump());
     }
   const auto read = [&] {
     return file.empty() ? parse_run_config("", script, overrides) : load_run_config(file, overrides);

@@ -7,6 +7,7 @@
 
 #include "runtime/config/check_run.h"
 #include "runtime/config/option_list.h"
+#include "runtime/config/aliases.h"
 
 namespace gossamer::sweep {
 namespace {
@@ -68,7 +69,7 @@ Result<RunConfig> load(const SweepFile& file, std::vector<OverrideLayer> layers)
 bool covers(const Variant& won, const Variant& lost) {
   return !lost.sets.empty() && std::ranges::all_of(lost.sets, [&](const auto& set) {
     return std::ranges::any_of(won.sets, [&](const auto& whole) {
-      return set.first == whole.first || set.first.starts_with(whole.first + ".");
+      return (canonical_key(set.first) + ".").starts_with(canonical_key(whole.first) + ".");
     });
   });
 }

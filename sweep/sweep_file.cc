@@ -10,6 +10,7 @@
 #include "base/file.h"
 #include "base/nearest.h"
 #include "base/yaml.h"
+#include "runtime/config/aliases.h"
 
 namespace gossamer::sweep {
 namespace {
@@ -28,16 +29,12 @@ class Keys {
   // The whole path, or "" if there is no such key.
   std::string find(const std::string& word, bool part = false) const {
     if (word == "peers") return "topology.peers";
-    std::set<std::string> keys, parts;
-    for (const std::string& key : keys_) {
-      if (key == word || key.starts_with(word + ".")) return word;
-      if (key.ends_with("." + word) || key.ends_with("_" + word)) keys.insert(key);  // `rate` says too little
-      const std::size_t inside = key.find("." + word + ".");
-      if (inside != key.npos) parts.insert(key.substr(0, inside + 1 + word.size()));
-    }
-    if (part && parts.size() == 1) return *parts.begin();
-    const bool one = keys.size() == 1 && parts.empty() && keys.begin()->ends_with("." + word);
-    return one ? *keys.begin() : "";
+    if (word == "lr" || word == "kind") return "";  // too generic to mean outer.lr or trainer.schedule.kind
+    std::vector<std::string> deprecated_keys;
+    for (const std::string& key : keys_) deprecated_keys.push_back(deprecated_key(key));
+    const std::string current = match(keys_, word, part), deprecated = match(deprecated_keys, word, part);
+    if (current.empty()) return deprecated;  // the config parser translates it and warns
+    return deprecated.empty() || canonical_key(deprecated) == current ? current : "";
   }
   // The end of an error about a word that is no key.
   std::string near(const std::string& word) const {
@@ -50,6 +47,19 @@ class Keys {
   }
 
  private:
+  static std::string match(const std::vector<std::string>& known, const std::string& word, bool part) {
+    std::set<std::string> keys, parts;
+    for (const std::string& key : known) {
+      if (key == word || key.starts_with(word + ".")) return word;
+      if (key.ends_with("." + word) || key.ends_with("_" + word)) keys.insert(key);  // `rate` says too little
+      const std::size_t inside = key.find("." + word + ".");
+      if (inside != key.npos) parts.insert(key.substr(0, inside + 1 + word.size()));
+    }
+    if (part && parts.size() == 1) return *parts.begin();
+    const bool one = keys.size() == 1 && parts.empty() && keys.begin()->ends_with("." + word);
+    return one ? *keys.begin() : "";
+  }
+
   const std::vector<std::string> keys_ = run_config_keys();
 };
 

@@ -11,7 +11,7 @@
 #include "base/nearest.h"
 #include "base/yaml.h"
 #include "gossip/algorithms.h"
-#include "runtime/config/first_key.h"
+#include "runtime/config/aliases.h"
 #include "runtime/config/option_list.h"
 #include "runtime/config/presets.h"
 #include "topologies/family.h"
@@ -225,7 +225,7 @@ Result<> add_bases(std::string_view text, const std::string& origin, YamlDocumen
 // A value that comes over those of the file.  Another graph takes the place of the one that there was.
 Result<> put(YamlDocument& document, const std::string& section_or_key, const std::string& value,
              std::string origin, std::uint32_t layer) {
-  const std::string key = full_key(section_or_key, value);
+  const std::string key = expand_shorthand(section_or_key, value);
   if (section_of(key) == "topology" && std::ranges::find(kGraphKeys, leaf_of(key)) != std::end(kGraphKeys))
     for (const char* other : kGraphKeys)
       if (const std::string path = fmt::format("topology.{}", other);
@@ -234,9 +234,16 @@ Result<> put(YamlDocument& document, const std::string& section_or_key, const st
   return document.set(key, value, std::move(origin), layer);
 }
 
+// Expands the shorthand in a program argument. Unlike --set, topology="ring" replaces the whole section.
+std::string expand_argument(const std::string& key, const std::string& value) {
+  const auto parsed = YamlDocument::parse(value, key);
+  const std::string leaf = parsed && parsed->top().is_scalar() ? shorthand_key(key, parsed->top().text()) : "";
+  return leaf.empty() ? value : fmt::format("{{{}: {}}}", leaf, value);
+}
+
 Result<RunConfig> parse(std::string_view text, const std::string& origin, const Overrides& overrides,
                       Paths paths) {
-  GOSSAMER_TRY_ASSIGN(YamlDocument document, YamlDocument::parse(text, origin));
+  GOSSAMER_TRY_ASSIGN(YamlDocument document, YamlDocument::parse(text, origin, &kConfigAliases));
   GOSSAMER_TRY(add_bases(text, origin, document));
   const std::vector<std::string> keys = run_config_keys();
   for (const auto& argument : overrides.arguments) {
@@ -250,12 +257,10 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
       return fail(Errc::invalid_argument,
                   fmt::format("{0}={1}: belongs into a section, as in {2}={{'{0}': {1}}}", key, value,
                               section_of(*inside)));
-    GOSSAMER_TRY(document.set(key, value, fmt::format("{}={}", key, value), kFromProgram));
+    GOSSAMER_TRY(document.set(key, expand_argument(key, value), fmt::format("{}={}", key, value), kFromProgram));
   }
   const Environment environment = overrides.environment ? *overrides.environment : process_environment();
-  std::vector<std::string> in_environment(std::begin(kShorthandSections), std::end(kShorthandSections));
-  in_environment.insert(in_environment.end(), keys.begin(), keys.end());
-  for (const std::string& key : in_environment)
+  for (const std::string& key : environment_keys())
     if (const auto found = environment.find(env_var_name(key)); found != environment.end())
       GOSSAMER_TRY(put(document, key, found->second,
                        fmt::format("environment variable {}={}", found->first, found->second),
@@ -273,6 +278,7 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
       GOSSAMER_TRY(document.set(key, value, overrides.layers[i].origin,
                                 kFromFlags + 1 + static_cast<std::uint32_t>(i)));
   if (overrides.external_loop) GOSSAMER_TRY(document.set("trainer.task", "own", "the program", kFromFlags));
+  std::ranges::for_each(document.deprecations(), overrides.on_deprecation ? overrides.on_deprecation : print_deprecation);
   paths.data_directory = value_of(environment, "GOSSAMER_DATA");
   paths.layers_directory = overrides.layers_directory;
   RunConfig run = read(document, paths, overrides.external_loop);
@@ -329,7 +335,7 @@ Result<RunConfig> parse_run_config(std::string_view text, const std::string& ori
 }
 
 Result<> check_values(const OverrideLayer& layer) {
-  GOSSAMER_TRY_ASSIGN(YamlDocument document, YamlDocument::parse("", layer.origin));
+  GOSSAMER_TRY_ASSIGN(YamlDocument document, YamlDocument::parse("", layer.origin, &kConfigAliases));
   for (const auto& [key, value] : layer.sets) GOSSAMER_TRY(document.set(key, value, layer.origin));
   RunConfig run;
   for (const Option& option : options_of(run)) {
@@ -349,13 +355,14 @@ Result<> check_values(const OverrideLayer& layer) {
 
 Result<ExchangeOptions> parse_exchange_options(std::string_view yaml) {
   const std::string origin = "options";
-  GOSSAMER_TRY_ASSIGN(YamlDocument document, YamlDocument::parse(yaml, origin));
+  GOSSAMER_TRY_ASSIGN(YamlDocument document, YamlDocument::parse(yaml, origin, &kConfigAliases));
   for (const char* section : {"trainer", "report", "name"})
     if (const YamlValue value = document.root().find(section); value.present())
       value.fail("belongs to runs of the gossamer command; here the caller has the training loop");
   if (const YamlValue value = value_at(document.root(), "mixing.weigh_by_samples"); value.present())
     value.fail("scales gradients by a peer's share of the data; here the caller does that");
   GOSSAMER_TRY(document.set("trainer.task", "own", origin, kFromPreset));
+  std::ranges::for_each(document.deprecations(), print_deprecation);
   const RunConfig run = read(document, {}, true);
   GOSSAMER_TRY(document.finish());
   return static_cast<const ExchangeOptions&>(run);
@@ -395,6 +402,17 @@ std::vector<std::string> run_config_keys() {
   return keys;
 }
 
+std::vector<std::string> environment_keys() {
+  // Shorthands come first, so that a variable for the full key overrides them.
+  std::vector<std::string> current = run_config_keys(), keys;
+  current.insert(current.begin(), std::begin(kShorthandSections), std::end(kShorthandSections));
+  for (const std::string& key : current) {
+    keys.push_back(key);
+    if (std::string deprecated = deprecated_key(key); deprecated != key) keys.push_back(std::move(deprecated));
+  }
+  return keys;
+}
+
 std::string env_var_name(std::string_view key) {
   std::string variable = "GOSSAMER_";
   for (const char c : key)
@@ -403,9 +421,8 @@ std::string env_var_name(std::string_view key) {
 }
 
 std::vector<std::string> misspelled_variables(const Environment& environment) {
-  const std::vector<std::string> keys = run_config_keys();
+  const std::vector<std::string> keys = environment_keys();
   std::vector<std::string> variables(std::begin(kReservedVariables), std::end(kReservedVariables));
-  for (const std::string_view section : kShorthandSections) variables.push_back(env_var_name(section));
   for (const std::string& key : keys) variables.push_back(env_var_name(key));
   std::vector<std::string> found;
   for (const auto& entry : environment) {

@@ -11,6 +11,7 @@
 #include <string_view>
 #include <utility>
 #include <vector>
+#include <functional>
 
 #include "base/clock.h"
 #include "base/ids.h"
@@ -88,6 +89,8 @@ struct Overrides {
   bool external_loop = false;
   std::vector<OverrideLayer> layers = {};  // after all others
   std::string layers_directory = {};          // to which relative paths in `layers` refer
+  // Receives a warning for each deprecated key or value. By default, warnings go to stderr.
+  std::function<void(const std::string&)> on_deprecation = {};
 };
 
 // Reads, applies the algorithm's preset, then the environment, then `overrides`, and checks every value's
@@ -111,6 +114,9 @@ std::string to_yaml(const RunConfig& run);
 // Every key that a run file may hold, as "trainer.optimizer.momentum"; those of list items are not among
 // them.
 std::vector<std::string> run_config_keys();
+
+// All keys that environment variables can set, including shorthands and deprecated names.
+std::vector<std::string> environment_keys();
 
 // The environment variable that stands for a key: "trainer.batch_size" is GOSSAMER_TRAINER_BATCH_SIZE.
 std::string env_var_name(std::string_view key);

@@ -16,4 +16,4 @@ jitter_test = executable('jitter_test', 'session/jitter_test.cc', dependencies: 
 test('jitter', jitter_test, protocol: 'gtest', timeout: 120, args: '--gtest_filter=-LongJitter.*')
 test('jitter of a hundred thousand', jitter_test, protocol: 'gtest', timeout: 900, suite: 'long', args: '--gtest_filter=LongJitter.*')
 test('place', executable('place_test', 'config/launch_info_test.cc', dependencies: [config_dep, gtest_dep]), protocol: 'gtest')
-test('run_file', executable('run_file_test', 'config/base_test.cc', 'config/run_config_test.cc', 'config/written_run_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')
+test('run_file', executable('run_file_test', 'config/aliases_test.cc', 'config/base_test.cc', 'config/run_config_test.cc', 'config/written_run_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')

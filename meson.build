@@ -1,45 +1,46 @@
 # Gossamer: decentralized gossip-based training.
 #
-# Folders are listed in layer order; a folder sees only the <name>_dep variables of those above it in
-# this file, so an arrow that goes up is an undefined variable here (and a failing test: tests/layers).
+# Directories are listed in layer order: each may depend only on those before it. tests/layers enforces this.
 project('gossamer', 'cpp',
   version: '0.1.0',
   license: 'Apache-2.0',
   meson_version: '>=1.0',
-  # libdir: without dpkg-dev Meson takes lib64 on Debian, where pkg-config does not look.
+  # Without dpkg-dev, Meson defaults libdir to lib64 on Debian, which pkg-config does not search.
   default_options: ['cpp_std=c++20', 'warning_level=3', 'buildtype=release', 'b_ndebug=false', 'default_library=static', 'libdir=lib'])
 
 cpp = meson.get_compiler('cpp')
 fs = import('fs')
 root_inc = include_directories('.')
 
-# Results must not depend on which compiler fused which multiply and add.
+# Fused multiply-add is disabled so that results are bitwise identical across compilers.
 add_project_arguments(cpp.get_supported_arguments(
     '-ffp-contract=off', '-Wno-missing-field-initializers', '-Wimplicit-fallthrough', '-Wnon-virtual-dtor'),
   language: 'cpp')
 
-# At -O3, gcc 12 sees overlapping and out-of-range copies inside the standard library's own string and vector (gcc bugs
-# 105329 and 105651); the warnings stay on at every other level.
+# Keeps the source path out of __FILE__, so that ccache can share objects between checkouts.
+add_project_arguments('-fmacro-prefix-map=@0@/='.format(meson.project_source_root()), language: 'cpp')
+
+# At -O3, GCC 12 reports false positives inside std::string and std::vector (GCC bugs 105329 and 105651).
 if get_option('optimization') == '3'
   add_project_arguments(cpp.get_supported_arguments('-Wno-restrict', '-Wno-stringop-overflow'), language: 'cpp')
 endif
 
-# ThreadSanitizer does not know fences, and gcc 12 warns of each; ours order what two processes share, and it sees one of them.
-# With any sanitizer gcc takes more for uninitialized than is (as its manual says of -fsanitize).
-if get_option('b_sanitize') != 'none'
+# ThreadSanitizer does not model fences; ours only order memory shared between processes. Sanitizers also cause
+# false -Wmaybe-uninitialized warnings.
+sanitized = get_option('b_sanitize') != 'none'
+if sanitized
   add_project_arguments(cpp.get_supported_arguments('-Wno-tsan', '-Wno-maybe-uninitialized'), language: 'cpp')
 endif
 
-# Headers take most of a compiler's time, so the files of a library are compiled eight at a time, and a name in an anonymous
-# namespace is unique in its library.
+# Parsing headers dominates compile time, so libraries use unity builds. Names in anonymous namespaces must
+# therefore be unique within a library.
 unity = ['unity=on', 'unity_size=8']
-add_project_arguments(cpp.get_supported_arguments('-Wno-subobject-linkage'), language: 'cpp')  # takes the included files for headers
+add_project_arguments(cpp.get_supported_arguments('-Wno-subobject-linkage'), language: 'cpp')  # spurious in unity builds
 
-# Dependencies.  `feature` options: auto takes what is there, enabled fails where it is missing.
 threads_dep = dependency('threads')
 expected_dep = declare_dependency()
 if not cpp.has_header('tl/expected.hpp')
-  error('tl/expected.hpp not found: install libexpected-dev (tests/run installs everything)')
+  error('tl/expected.hpp not found: run `tools/setup run`, or see docs/installation.md')
 endif
 fmt_dep = dependency('fmt', version: '>=9')
 spdlog_dep = dependency('spdlog', version: '>=1.10')
@@ -63,15 +64,15 @@ libfabric_dep = dependency('libfabric', version: '>=1.17', required: get_option(
 hwloc_dep = dependency('hwloc', version: '>=2.1', required: get_option('hwloc')).partial_dependency(
   compile_args: true, includes: true)
 
-# nvcc compiles kernels/cuda; linking its runtime statically, binaries also start where there is no CUDA.
+# The CUDA runtime is linked statically, so that the binaries also start on hosts without CUDA.
 nvcc = find_program('nvcc', dirs: ['/usr/local/cuda/bin'], required: get_option('cuda'))
 cuda_home = nvcc.found() ? fs.parent(fs.parent(nvcc.full_path())) : '/usr/local/cuda'
 cudart_dep = cpp.find_library('cudart_static', dirs: fs.is_dir(cuda_home / 'lib64') ? [cuda_home / 'lib64'] : [],
   has_headers: 'cuda_runtime_api.h', header_args: '-I' + cuda_home / 'include', required: get_option('cuda'))
 cuda_found = nvcc.found() and cudart_dep.found()
-cuda_lacks = '(nvcc and libcudart_static not found: GPU tests are skipped)'
+cuda_note = '(nvcc and libcudart_static not found: GPU tests are skipped)'
 if get_option('cuda').disabled()
-  cuda_lacks = '(-Dcuda=disabled: GPU tests are skipped)'
+  cuda_note = '(-Dcuda=disabled: GPU tests are skipped)'
 endif
 if cuda_found
   cudart_dep = declare_dependency(compile_args: ['-isystem', cuda_home / 'include'],
@@ -81,6 +82,18 @@ endif
 # Embeds asset files in a target. With embed.process('assets/report.css') among its sources, the target can include
 # <report.css.h>, which defines gossamer::assets::kReportCss.
 embed = generator(find_program('tools/embed.py'), output: '@PLAINNAME@.h', arguments: ['@INPUT@', '@OUTPUT@'])
+
+wheel = get_option('wheel')
+if wheel or get_option('tests').allowed()
+  python = import('python').find_installation(pure: false)
+endif
+# The Python interpreter cannot load a sanitized extension module.
+build_binding = wheel or (get_option('tests').allowed() and not sanitized)
+build_binding = build_binding and fs.exists('python/binding.cc')
+executable_install = {'install': true}
+if wheel
+  executable_install += {'install_dir': python.get_install_dir() / 'gossamer/bin', 'install_tag': 'python-runtime'}
+endif
 
 subdir('base')
 subdir('topologies')
@@ -93,9 +106,11 @@ subdir('simulator')
 subdir('sweep')
 subdir('benchmarks')
 subdir('cli')
-subdir('python')
+if build_binding
+  subdir('python')
+endif
 
-# What `meson install` gives to others: the libraries, their headers under include/gossamer, and a pkg-config file.
+# `meson install` provides the libraries, their headers under include/gossamer, and a pkg-config file.
 pc_requires = ['fmt', 'spdlog', 'yaml-cpp', 'libxxhash', 'zlib', 'libhwy', 'protobuf', 'openssl']
 if ucx_dep.found()
   pc_requires += 'ucx'
@@ -107,9 +122,8 @@ import('pkgconfig').generate(
 meson.add_install_script('tools/install_headers.py', get_option('includedir'),
   'base', 'topologies', 'kernels', 'transports', 'gossip', 'trainer', 'runtime')
 
-# Runs to start with; their data lie beside them.
-foreach folder : ['digits', 'data', 'embed']
-  install_subdir('examples' / folder, install_dir: get_option('datadir') / 'gossamer' / 'examples')
+foreach directory : ['digits', 'data', 'embed']
+  install_subdir('examples' / directory, install_dir: get_option('datadir') / 'gossamer' / 'examples')
 endforeach
 
 if get_option('tests').allowed()
@@ -123,5 +137,5 @@ endif
 summary({
     'UCX': ucx_dep,
     'libfabric': libfabric_dep,
-    'CUDA': cuda_found ? nvcc.full_path() : 'NO ' + cuda_lacks,
+    'CUDA': cuda_found ? nvcc.full_path() : 'NO ' + cuda_note,
   }, section: 'Features', bool_yn: true)

@@ -88,9 +88,7 @@ Command keys() {
           }};
 }
 
-#ifndef main  // the Python package's library has this file, too, and no .preinit_array
 [[gnu::section(".preinit_array"), gnu::used]] void (*const first)() = record_initial_sighup;
-#endif
 
 }  // namespace
 }  // namespace gossamer

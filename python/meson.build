@@ -1,22 +1,24 @@
-# What `python/build` puts into the wheel besides the Python files.
-#
-# The library also has the code of the commands, so that the wheel has it once.
-python_mains = []
-foreach name, source : {'gossamer_main': '../cli/main.cc', 'gossamer_tools_main': '../cli/tools_main.cc'}
-  python_mains += static_library(name, source, cpp_args: '-Dmain=' + name, include_directories: root_inc,
-    dependencies: [commands_dep, benchmarks_dep, simulator_dep], override_options: 'optimization=1')
-endforeach
+# The extension module gossamer._core. nanobind is distributed as source inside its Python package.
+nanobind_query = run_command(python, '-c', 'import nanobind; print(nanobind.__path__[0])', check: false)
+if nanobind_query.returncode() != 0
+  error('nanobind not found: run `@0@ -m pip install nanobind`'.format(python.full_path()))
+endif
+nanobind_dir = nanobind_query.stdout().strip()
+nanobind_headers = declare_dependency(dependencies: python.dependency().as_system(),
+  compile_args: ['-isystem', nanobind_dir / 'include', '-isystem', nanobind_dir / 'ext/robin_map/include'])
+nanobind_lib = static_library('nanobind', nanobind_dir / 'src/nb_combined.cpp', dependencies: nanobind_headers,
+  cpp_args: ['-fno-strict-aliasing', '-w'], gnu_symbol_visibility: 'hidden')
 
-# -static-libstdc++: a conda environment may have an older C++ library than the compiler.
-# OpenSSL comes with the library too: a process that loads it may have another version, which Python's own ssl needs.
-# rpath: the libraries of the wheel, then the UCX of PyPI; DT_RPATH, which those libraries inherit.
-beside = '-Wl,--disable-new-dtags,-rpath,$ORIGIN:$ORIGIN/../libucx/lib'
-python_lib = shared_library('gossamer', 'library.cc', 'programs.cc', include_directories: root_inc,
-  dependencies: [commands_dep, benchmarks_dep, simulator_dep, sweep_dep, runtime_dep, json_dep.as_system(), fmt_dep, threads_dep],
-  link_with: [python_mains, tool_commands_lib],
-  link_args: ['-static-libstdc++', '-l:libssl.a', '-l:libcrypto.a', '-Wl,--version-script=' + meson.current_source_dir() / 'exports.map', beside],
-  link_depends: 'exports.map', override_options: 'optimization=1')
-python_commands = []
-foreach name, function : {'gossamer-command': 'gossamer_run_program', 'gossamer-tools-command': 'gossamer_run_tools'}
-  python_commands += executable(name, 'program.cc', cpp_args: '-DGOSSAMER_FUNCTION="@0@"'.format(function), link_args: beside)
-endforeach
+binding_lib = static_library('gossamer_binding', 'binding.cc',
+  dependencies: [nanobind_headers, runtime_dep, json_dep.as_system()],
+  gnu_symbol_visibility: 'hidden', override_options: 'optimization=1')
+# --exclude-libs hides the symbols of static libraries, because the process may hold other versions of them.
+binding_dep = declare_dependency(link_with: nanobind_lib, dependencies: runtime_dep, link_args: '-Wl,--exclude-libs,ALL')
+binding_objects = binding_lib.extract_all_objects(recursive: false)
+
+core_module = python.extension_module('_core', objects: binding_objects, dependencies: binding_dep,
+  subdir: 'gossamer', install: wheel, install_tag: 'python-runtime')
+if wheel
+  install_subdir('gossamer', install_dir: python.get_install_dir(), install_tag: 'python-runtime',
+    exclude_directories: ['__pycache__', 'integrations/__pycache__'])
+endif

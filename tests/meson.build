@@ -1,6 +1,6 @@
-# One folder per floor; each test binary is one `meson test` entry.
-# UCX and libfabric have no frame pointers, so AddressSanitizer unwinds the stacks of their leaks slowly.  Other tests use the fast way,
-# which takes a tenth of the time.
+# The directories mirror the source tree. Tests in the suite `full` run only with `tests/run --all`.
+
+# UCX and libfabric lack frame pointers, so leak suppressions need AddressSanitizer's slow unwinder.
 through_fabrics = environment()
 through_fabrics.append('ASAN_OPTIONS', 'fast_unwind_on_malloc=0')
 subdir('base')
@@ -16,14 +16,27 @@ subdir('sweep')
 subdir('cli')
 subdir('swarm')
 subdir('layers')
-subdir('scripts')
-subdir('python')
-subdir('docs')
-subdir('install')
 subdir('e2e')
-subdir('cluster')
 subdir('network')
 subdir('vm')
 
-# Suites that run only if they are named; tests/run has the same list.
+# Each entry is one pytest process. Paths are relative to this directory.
+pytest_suites = {
+  'scripts': {'args': ['scripts']},
+  'dashboard-e2e': {'args': ['runtime/dashboard']},
+}
+if build_binding
+  subdir('python')
+  foreach name : ['cluster', 'docs', 'packaging']
+    pytest_suites += {name: {'args': [name], 'suite': ['full', name]}}
+  endforeach
+endif
+foreach name, entry : pytest_suites
+  # These take longest, so they start first.
+  test(name, python, priority: 100, timeout: 900, suite: entry.get('suite', name), workdir: meson.current_source_dir(),
+    args: ['-m', 'pytest', '--junitxml=' + meson.project_build_root() / name + '.xml'] + entry['args'],
+    env: entry.get('env', {}) + {'GOSSAMER_BUILD_DIR': meson.project_build_root()})
+endforeach
+
+# These suites run only when named. tests/run has the same list.
 add_test_setup('default', exclude_suites: ['vm', 'chaos', 'long', 'bench'], is_default: true)

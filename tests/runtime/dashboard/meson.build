@@ -1,7 +1,5 @@
 test('watch units', executable('watch_units_test', 'http_server_test.cc', 'live_run_test.cc',
   dependencies: [dashboard_dep, boost_dep, json_dep.as_system(), gtest_dep, gmock_dep]), protocol: 'gtest', timeout: 60)
-test('watch', find_program('/usr/bin/python3', 'python3'), args: [files('watch_test.py'), gossamer_exe], depends: gossamer_exe,
-  protocol: 'gtest', timeout: 300)
 
 # Not a test: tests/runtime/dashboard/showcase.cc says what it is for.
 executable('showcase', 'showcase.cc', dependencies: [dashboard_dep, topologies_dep, fmt_dep], build_by_default: false)

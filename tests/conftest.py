@@ -1,0 +1,33 @@
+"""Points all Python tests, and the processes that they start, at one build.
+
+`GOSSAMER_BUILD_DIR` selects the build. The default is build/test, which `tests/run` creates.
+"""
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[1]
+BUILD_DIR = Path(os.environ.get("GOSSAMER_BUILD_DIR", ROOT / "build" / "test")).resolve()
+CLI = BUILD_DIR / "cli" / "gossamer"
+SITE = BUILD_DIR / "tests" / "python" / os.environ.get("GOSSAMER_TEST_SITE", "site")
+
+sys.path.insert(0, str(SITE))
+os.environ.update(
+    GOSSAMER_BUILD_DIR=str(BUILD_DIR),
+    GOSSAMER_CLI=str(CLI),
+    PYTHONPATH=str(SITE),
+    PATH=os.pathsep.join([str(CLI.parent), str(Path(sys.executable).parent), os.environ["PATH"]]),
+)
+
+
+@pytest.fixture(scope="session")
+def build_dir() -> Path:
+    return BUILD_DIR
+
+
+@pytest.fixture(scope="session")
+def gossamer_cli() -> Path:
+    return CLI

@@ -24,7 +24,7 @@ std::string_view value_of(const Environment& environment, std::string_view name)
   return it == environment.end() ? std::string_view() : std::string_view(it->second);
 }
 
-std::vector<std::string> child_environment(const Environment& parent, std::size_t cores, std::size_t children) {
+std::vector<std::string> child_environment(const Environment& parent, std::optional<std::size_t> cores, std::size_t children) {
   std::vector<std::string> result;
   for (const auto& [name, value] : parent) {
     if (name.starts_with("GOSSAMER_") && name != "GOSSAMER_DATA" && name != "GOSSAMER_LOG" &&
@@ -33,9 +33,9 @@ std::vector<std::string> child_environment(const Environment& parent, std::size_
     result.push_back(name + "=" + value);
   }
   // Numerical libraries default to one thread per core in every process, which oversubscribes the CPU.
-  const std::size_t share = std::max<std::size_t>(1, cores / std::max<std::size_t>(1, children));
+  const std::size_t share = std::max<std::size_t>(1, cores.value_or(0) / std::max<std::size_t>(1, children));
   for (const char* name : {"OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS"})
-    if (!parent.contains(name)) result.push_back(fmt::format("{}={}", name, share));
+    if (cores && !parent.contains(name)) result.push_back(fmt::format("{}={}", name, share));
   return result;
 }
 

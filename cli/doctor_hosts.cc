@@ -93,6 +93,7 @@ int examine_hosts(const std::string& text, const std::vector<std::pair<std::stri
   std::optional<std::size_t> peers;
   auto hosts = parse_hosts(text, &peers);
   if (!hosts) return reject("gossamer doctor", hosts.error());
+  share_peers(*hosts, hosts->size());  // merges repeated names
   Overrides overrides{.sets = {{"trainer.task", "quadratic"}}};  // needs no data
   overrides.sets.insert(overrides.sets.end(), settings.begin(), settings.end());
   const auto run = parse_run_config("", "", overrides);

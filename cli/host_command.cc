@@ -19,6 +19,8 @@
 #include "runtime/control/control.h"
 #include "runtime/monitor/output_dir.h"
 #include "base/interfaces.h"
+#include "cli/hosts.h"
+#include "runtime/launcher/processes.h"
 
 namespace gossamer {
 namespace {
@@ -33,8 +35,9 @@ std::string address_of_ssh(const Environment& environment) {
 }
 
 // Where the peers could meet on this host.  Without a host, it is the name by which the others know this one.
-Result<control::HostPort> look(const LaunchRequest& order) {
+Result<ProbeReply> look(const LaunchRequest& order) {
   GOSSAMER_TRY_ASSIGN(const ReservedPort port, reserve_port());
+  GOSSAMER_TRY_ASSIGN(const ReservedPort master_port, reserve_port());
   std::string address;
   if (!order.network.empty()) {
     const std::string host = host_of(order.network);
@@ -42,13 +45,15 @@ Result<control::HostPort> look(const LaunchRequest& order) {
   } else if (order.by_ssh) {
     address = address_of_ssh(process_environment());
   }
-  return control::HostPort{address, port.number};
+  // A GOSSAMER_SSH wrapper that is not ssh may give each name its own resources on the same machine.
+  const bool wrapped = order.by_ssh && !own_environment().contains("SSH_CONNECTION");
+  return ProbeReply{address, port.number, master_port.number, wrapped ? "" : machine_id()};
 }
 
 Result<int> launch_here(const LaunchRequest& order) {
   Environment environment = process_environment();
   for (const auto& [name, value] : order.environment) environment[name] = value;
-  std::optional<FileInMemory> key, run_config;
+  std::optional<FileInMemory> key;
   if (!order.key.empty()) {
     GOSSAMER_TRY_ASSIGN(key, FileInMemory::make(order.key));
     environment["GOSSAMER_KEY_FILE"] = key->path();
@@ -57,11 +62,8 @@ Result<int> launch_here(const LaunchRequest& order) {
   options.executable = order.executable;
   options.name = order.name;
   options.arguments = order.arguments;
-  if (!order.run_config.empty()) {
-    GOSSAMER_TRY_ASSIGN(run_config, give_run_config(order.run_config, &options.arguments));
-  }
-  options.environment = child_environment(environment, usable_cores(), order.arguments.size());
-  options.environment.insert(options.environment.end(), order.variables.begin(), order.variables.end());
+  options.environment = order.variables;
+  options.torchrun = order.torchrun;
   options.first = order.first;
   options.host = order.host;
   options.foreign = order.foreign;
@@ -70,7 +72,7 @@ Result<int> launch_here(const LaunchRequest& order) {
   options.restart_after = from_seconds(order.restart_after_s);
   options.stop_deadline = from_seconds(order.stop_deadline_s);
   options.owner = STDIN_FILENO;
-  GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch(options, SteadyClock()));
+  GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on({}, options, environment, order.run_config));
   if (!report.message.empty()) fmt::print(stderr, "{}{}\n", kReportMark, report.message);
   const int signal = report.failed ? report.ends[*report.failed].signal : 0;
   return signal != 0 && report.exit_code != exit_code(Errc::interrupted) ? kSignalCode + signal
@@ -88,9 +90,9 @@ Result<int> do_order() {
   if (order.what == LaunchRequest::What::reach) {
     GOSSAMER_TRY_ASSIGN(answer, reach_hosts(order));
   } else {
-    GOSSAMER_TRY_ASSIGN(const control::HostPort at, look(order));
-    answer = order.what == LaunchRequest::What::examine ? examine_host(order, at.host, at.port)
-                                                : control::format_host_port(at.host, at.port);
+    GOSSAMER_TRY_ASSIGN(const ProbeReply probed, look(order));
+    answer = order.what == LaunchRequest::What::examine ? examine_host(order, probed.address, probed.rendezvous_port)
+                                                : format_probe_reply(probed);
   }
   fmt::print("{}\n", answer);
   return 0;

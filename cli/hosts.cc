@@ -9,6 +9,7 @@
 #include <filesystem>
 #include <iterator>
 #include <sstream>
+#include <map>
 
 #include "base/file.h"
 #include "base/file_descriptor.h"
@@ -75,6 +76,25 @@ LaunchOptions connections(const std::vector<Host>& hosts, const std::vector<Laun
   }
   for (const auto& [name, value] : environment) options.environment.push_back(name + "=" + value);
   return options;
+}
+
+// Merges entries with the same non-empty `id(index)` into the first of them. Each machine must have a single
+// launcher, or its peers would get duplicate local ranks and share GPUs.
+void merge_hosts(std::vector<Host>& hosts, const std::function<std::string(std::size_t)>& id) {
+  std::vector<Host> merged;
+  std::map<std::string, std::size_t> positions;
+  for (std::size_t i = 0; i < hosts.size(); ++i) {
+    const auto [entry, is_new] = positions.emplace(id(i), merged.size());
+    if (is_new || entry->first.empty())
+      merged.push_back(hosts[i]);
+    else
+      merged[entry->second].peers += hosts[i].peers;
+  }
+  hosts = std::move(merged);
+}
+
+void merge_repeated_names(std::vector<Host>& hosts) {
+  merge_hosts(hosts, [&](std::size_t i) { return hosts[i].name; });
 }
 
 // Why a host has not answered.
@@ -159,7 +179,10 @@ Result<std::vector<Host>> parse_hosts(const std::string& text, std::optional<std
   if (sum > 0 && peers->value_or(sum) != sum)
     return fail(Errc::invalid_argument,
                 fmt::format("--hosts has {} peers and --peers {}; leave one out", sum, **peers));
-  if (sum > 0) *peers = sum;
+  if (sum > 0) {
+    *peers = sum;
+    merge_repeated_names(hosts);
+  }
   return hosts;
 }
 
@@ -192,6 +215,7 @@ void share_peers(std::vector<Host>& hosts, std::size_t peers) {
   const std::size_t each = peers / hosts.size(), more = peers % hosts.size();
   for (std::size_t i = 0; i < hosts.size(); ++i) hosts[i].peers = each + (i < more ? 1 : 0);
   std::erase_if(hosts, [](const Host& host) { return host.peers == 0; });
+  merge_repeated_names(hosts);
 }
 
 std::string to_text(const std::vector<Host>& hosts) {
@@ -238,10 +262,17 @@ std::vector<Result<std::string>> ask_hosts(const std::vector<Host>& hosts, Launc
   return answers;
 }
 
-Result<RendezvousPoint> meet_on(const std::vector<Host>& hosts, const std::string& network) {
+std::string RendezvousPoint::address() const { return control::format_host_port(host, port); }
+
+Result<RendezvousPoint> meet_on(std::vector<Host>& hosts, const std::string& network) {
   if (hosts.empty()) {
-    GOSSAMER_TRY_ASSIGN(ReservedPort port, reserve_port());
-    return RendezvousPoint{fmt::format("127.0.0.1:{}", port.number), std::move(port)};
+    RendezvousPoint point{"127.0.0.1"};
+    for (std::uint16_t* number : {&point.port, &point.master_port}) {
+      GOSSAMER_TRY_ASSIGN(ReservedPort port, reserve_port());
+      *number = port.number;
+      point.reservations.push_back(std::move(port));
+    }
+    return point;
   }
   const auto answers = ask_hosts(hosts, {.what = LaunchRequest::What::look, .network = network});
   std::string problems;
@@ -253,16 +284,22 @@ Result<RendezvousPoint> meet_on(const std::vector<Host>& hosts, const std::strin
     if (code == Errc::ok) code = answer.error().code;
   }
   if (!problems.empty()) return fail(code, problems);
-  const std::string& met = *answers.front();
-  const std::string port = met.substr(met.rfind(':') + 1);
-  if (hosts.size() == 1) return RendezvousPoint{"127.0.0.1:" + port, {}};
-  if (!met.starts_with(':')) return RendezvousPoint{met, {}};
-  // The others know this machine by the name on the command line, unless that is a loopback address.
-  std::string host = hosts.front().name;
-  if (!loopback_host(host + ":1").empty()) {
-    GOSSAMER_TRY_ASSIGN(host, advertised_address(""));
+  std::vector<ProbeReply> probes;
+  for (std::size_t i = 0; i < hosts.size(); ++i) {
+    auto probed = parse_probe_reply(*answers[i]);
+    if (!probed) return fail(probed.error().code, fmt::format("{}: {}", hosts[i].name, probed.error().message));
+    probes.push_back(*std::move(probed));
   }
-  return RendezvousPoint{control::format_host_port(host, static_cast<std::uint16_t>(std::stoul(port))), {}};
+  merge_hosts(hosts, [&](std::size_t i) { return probes[i].machine_id; });
+  std::string host = hosts.size() == 1 ? "127.0.0.1" : probes.front().address;
+  if (host.empty()) {
+    // Other hosts reach this machine by its name on the command line, unless that is a loopback address.
+    host = hosts.front().name;
+    if (!loopback_host(control::format_host_port(host, 1)).empty()) {
+      GOSSAMER_TRY_ASSIGN(host, advertised_address(""));
+    }
+  }
+  return RendezvousPoint{host, probes.front().rendezvous_port, probes.front().master_port};
 }
 
 Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions options,
@@ -273,7 +310,9 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
     if (!run_config.empty()) {
       GOSSAMER_TRY_ASSIGN(file, give_run_config(run_config, &options.arguments));
     }
-    const auto all = child_environment(environment, usable_cores(), options.arguments.size());
+    // User programs get torchrun's thread count instead of a share of the cores.
+    const auto cores = options.torchrun.enabled() ? std::nullopt : std::optional(usable_cores());
+    const auto all = child_environment(environment, cores, options.arguments.size());
     options.environment.insert(options.environment.begin(), all.begin(), all.end());
     return launch(options, clock);
   }
@@ -291,7 +330,9 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
               .elastic = options.elastic,
               .restarts = options.restarts,
               .restart_after_s = seconds(options.restart_after),
-              .stop_deadline_s = seconds(options.stop_deadline)};
+              .stop_deadline_s = seconds(options.stop_deadline),
+              .torchrun = options.torchrun};
+  order.torchrun.num_nodes = hosts.size();
   for (const auto& [name, value] : environment)
     if (!of_this_host(name)) order.environment.emplace(name, value);
   std::vector<LaunchRequest> orders;
@@ -299,6 +340,7 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
     const auto begin = options.arguments.begin() + static_cast<std::ptrdiff_t>(order.first);
     order.arguments.assign(begin, begin + static_cast<std::ptrdiff_t>(host.peers));
     if (hosts.size() > 1) order.host = host.name;
+    order.torchrun.node_rank = orders.size();
     orders.push_back(order);
     order.first += host.peers;
   }

@@ -38,12 +38,16 @@ std::vector<Result<std::string>> ask_hosts(const std::vector<Host>& hosts, Launc
 std::string to_text(const std::vector<Host>& hosts);
 
 struct RendezvousPoint {
-  std::string rendezvous;  // host:port
-  ReservedPort port;       // until the peers of this machine listen there
+  std::string host;  // of rank 0
+  std::uint16_t port = 0;
+  std::uint16_t master_port = 0;                // a second free port, for torch.distributed
+  std::vector<ReservedPort> reservations = {};  // keep both ports free if the run is local
+
+  std::string address() const;  // host:port
 };
-// Where the peers of a run on these hosts meet; without hosts, on this machine.  Errors name each host that
-// cannot be reached, or lacks what the run needs.
-Result<RendezvousPoint> meet_on(const std::vector<Host>& hosts, const std::string& network);
+// Probes `hosts` (empty: this machine) and chooses the rendezvous on the first one. Entries that turn out to
+// be the same machine are merged. The error lists every host that is unreachable or cannot run the job.
+Result<RendezvousPoint> meet_on(std::vector<Host>& hosts, const std::string& network);
 
 // launch() on these hosts; without hosts, on this machine.  The peers get `environment`, as
 // child_environment() filters it, and `options.environment`.  Peers of the built-in training get `run_config`,

@@ -42,7 +42,7 @@ int run_in_threads(const RunArguments& arguments, const RunConfig& run, const st
   std::vector<std::thread> threads;
   for (std::size_t rank = 0; rank < peers; ++rank) {
     threads.emplace_back([&, rank] {
-      const auto done = peer_main({.launch = {static_cast<PeerId>(rank), peers, rendezvous, "one process"},
+      const auto done = peer_main({.launch = {.rank = static_cast<PeerId>(rank), .peers = peers, .rendezvous = rendezvous, .source = "one process", .local_rank = rank, .local_world_size = peers},
                                    .run = run,
                                    .out = out,
                                    .prepare_out = prepare_out,
@@ -154,7 +154,7 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
     meeting.error().message +=
         "\n          The run had these hosts; --hosts names others, as in --hosts n1:4,n2:4";
   if (!meeting) return Failure(meeting.error());
-  const std::string& rendezvous = meeting->rendezvous;
+  const std::string rendezvous = meeting->address();
 
   std::string out = arguments.out;
   if (out.empty()) {

@@ -122,11 +122,12 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
         std::ranges::find(kReservedVariables, name) == std::end(kReservedVariables))
       tell(name, value);
   tell("GOSSAMER_PEERS", std::to_string(peers));
-  tell("GOSSAMER_RENDEZVOUS", meeting.rendezvous);
+  tell("GOSSAMER_RENDEZVOUS", meeting.address());
   if (!arguments.file.empty()) tell("GOSSAMER_RUN", std::filesystem::absolute(arguments.file).string());
   if (!arguments.out.empty()) tell("GOSSAMER_OUT", std::filesystem::absolute(arguments.out).string());
   if (arguments.force) tell("GOSSAMER_FORCE", "1");
   options.foreign = true;
+  options.torchrun = {.world_size = peers, .master_addr = meeting.host, .master_port = meeting.master_port};
   options.elastic = run.membership.mode == MembershipMode::elastic;
   options.restarts = run.membership.restarts;
   options.restart_after = run.membership.restart_after;

@@ -7,6 +7,7 @@
 #include <sstream>
 #include <string_view>
 #include <vector>
+#include <cstdio>
 
 #include "base/nearest.h"
 #include "runtime/control/addresses.h"
@@ -124,6 +125,61 @@ std::string host_of_mpirun(std::string_view uri) {
   return std::string(uri.substr(0, uri.find_first_of(",:;")));
 }
 
+// Reads this node's entry from Slurm's run-length encoded task counts, e.g. "4(x2),1".
+std::optional<std::size_t> slurm_tasks_on_node(const Environment& environment) {
+  std::size_t node = 0;
+  if (!parse(value_of(environment, "SLURM_NODEID"), &node)) return {};
+  std::istringstream entries{std::string(value_of(environment, "SLURM_STEP_TASKS_PER_NODE"))};
+  for (std::string entry; std::getline(entries, entry, ',');) {
+    std::size_t tasks = 0, repeats = 1;
+    if (std::sscanf(entry.c_str(), "%zu(x%zu)", &tasks, &repeats) < 1) break;
+    if (node < repeats) return tasks;
+    node -= repeats;
+  }
+  return {};
+}
+
+struct LocalPosition {
+  std::size_t rank;
+  std::optional<std::size_t> size;
+};
+
+// Uses the innermost launcher that provides a local rank.
+std::optional<LocalPosition> local_position(const Environment& environment) {
+  constexpr std::pair<const char*, const char*> kVariables[] = {
+      {"GOSSAMER_LOCAL_RANK", "GOSSAMER_LOCAL_WORLD_SIZE"},
+      {"LOCAL_RANK", "LOCAL_WORLD_SIZE"},
+      {"OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"},
+      {"MPI_LOCALRANKID", "MPI_LOCALNRANKS"}};
+  std::size_t rank = 0, size = 0;
+  for (const auto& [rank_name, size_name] : kVariables)
+    if (parse(value_of(environment, rank_name), &rank))
+      return LocalPosition{rank, parse(value_of(environment, size_name), &size)
+                                     ? std::optional(size)
+                                     : slurm_tasks_on_node(environment)};
+  // Outside a job step, every process inherits SLURM_LOCALID=0 from the batch script.
+  if (environment.contains("SLURM_STEP_NUM_TASKS") && parse(value_of(environment, "SLURM_LOCALID"), &rank))
+    return LocalPosition{rank, slurm_tasks_on_node(environment)};
+  return {};
+}
+
+void set_local_position(const Environment& environment, const std::vector<std::string>& hosts, LaunchInfo& place) {
+  if (place.peers == 1 || place.one_host || !loopback_host(place.rendezvous).empty()) {
+    place.local_rank = place.rank;
+    place.local_world_size = place.peers;
+  } else if (hosts.size() == place.peers && !hosts[place.rank].empty()) {
+    place.local_rank = std::count(hosts.begin(), hosts.begin() + place.rank, hosts[place.rank]);
+    place.local_world_size = std::ranges::count(hosts, hosts[place.rank]);
+  } else {
+    place.local_rank_known = false;
+  }
+  if (const auto local = local_position(environment)) {
+    place.local_rank = local->rank;
+    place.local_world_size = std::max(local->size.value_or(place.local_world_size), local->rank + 1);
+    place.local_rank_known = true;
+  }
+}
+
 }  // namespace
 
 std::vector<std::string> expand_hosts(std::string_view list) {
@@ -159,6 +215,7 @@ Result<LaunchFlags> launch_flags_from_topology(const TopologySpec& topology, con
   LaunchFlags place{.peers = topology.peers};
   if (!topology.members.empty() && topology.members.front().port != 0)
     place.rendezvous = fmt::format("{}:{}", topology.members.front().host, topology.members.front().port);
+  for (const PeerSpec& peer : topology.members) place.hosts.push_back(peer.host);
   if (rank.empty()) return place;
   std::vector<std::string> names;
   for (const PeerSpec& peer : topology.members) names.push_back(peer.name);
@@ -241,15 +298,13 @@ Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environmen
   }
   place.rank = static_cast<PeerId>(*rank);
   place.peers = *peers;
+  set_local_position(environment, otherwise.hosts, place);
   return place;
 }
 
 std::optional<std::size_t> local_rank(const Environment& environment) {
-  std::size_t number = 0;
-  for (const char* name : {"GOSSAMER_LOCAL_RANK", "LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK",
-                           "MPI_LOCALRANKID", "SLURM_LOCALID"})
-    if (parse(value_of(environment, name), &number)) return number;
-  return {};
+  const auto local = local_position(environment);
+  return local ? std::optional(local->rank) : std::nullopt;
 }
 
 Result<> find_rendezvous(LaunchInfo& place, const Environment& environment, const std::string& network,

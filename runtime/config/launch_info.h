@@ -7,6 +7,7 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "base/clock.h"
 #include "base/ids.h"
@@ -24,6 +25,12 @@ struct LaunchInfo {
   std::string rendezvous;  // host:port where rank 0 listens and all others connect; empty: `store` tells
   std::string source;      // for people: "flags", "Slurm", "alone", ...
 
+  // Position among the processes of this host, from the launcher, a loopback rendezvous or the hosts in the
+  // topology file. If none of them applies, the values are 0 and 1 and `local_rank_known` is false.
+  std::size_t local_rank = 0;
+  std::size_t local_world_size = 1;
+  bool local_rank_known = true;
+
   // What the launcher says besides.
   LauncherStore store;
   bool one_host = false;       // all peers are on this machine
@@ -40,6 +47,7 @@ struct LaunchFlags {
   std::optional<std::size_t> peers;
   std::string rendezvous;
   bool alone = false;  // in `otherwise`: a process that was told nothing is the only peer of its run
+  std::vector<std::string> hosts = {};  // host of each rank, if a topology file lists them
 };
 
 // What a topology says of the peer that `rank` names, by number or by name; empty: of any peer.

@@ -20,6 +20,7 @@
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/processes.h"
 #include "runtime/launcher/stop_signals.h"
+#include "runtime/launcher/peer_environment.h"
 
 namespace gossamer {
 namespace {
@@ -176,22 +177,15 @@ Result<> Launcher::start(std::size_t index, Child& child) {
   };
   if (::access(executable.c_str(), X_OK) != 0) return rejected(errno);
   // Everything that allocates happens before the fork.
-  std::string name = options_.name, rank = fmt::format("GOSSAMER_RANK={}", options_.first + index),
-              local_rank = fmt::format("GOSSAMER_LOCAL_RANK={}", index);
-  std::vector<char*> arguments = {name.data()}, environment = {rank.data(), local_rank.data()};
+  std::string name = options_.name;
+  std::vector<std::string> variables;
+  for (const auto& [variable, value] : peer_environment(options_, index, child.end.restarts))
+    variables.push_back(variable + "=" + value);
+  std::vector<char*> arguments = {name.data()}, environment;
   for (const std::string& argument : options_.arguments[index])
     arguments.push_back(const_cast<char*>(argument.c_str()));
   arguments.push_back(nullptr);
-  for (const std::string& variable : options_.environment)
-    environment.push_back(const_cast<char*>(variable.c_str()));
-  // Python would keep the lines of a pipe until it has some thousand bytes.  On a terminal, where it writes
-  // whole lines by itself, this variable would part them from their ends.
-  std::string unbuffered = "PYTHONUNBUFFERED=1";
-  const bool has_own = std::ranges::any_of(
-      options_.environment, [](const std::string& each) { return each.starts_with("PYTHONUNBUFFERED="); });
-  if (options_.foreign && options_.hosts.empty() && !has_own &&
-      (options_.first + index > 0 || ::isatty(STDOUT_FILENO) == 0))
-    environment.push_back(unbuffered.data());
+  for (std::string& variable : variables) environment.push_back(variable.data());
   environment.push_back(nullptr);
 
   int lines[2];

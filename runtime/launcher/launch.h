@@ -42,6 +42,16 @@ struct HostLink {
 inline constexpr int kSignalCode = 128;
 inline constexpr char kReportMark = '\x1e';
 
+// The job-wide values behind torchrun's environment variables (see peer_environment.h).
+struct TorchrunJob {
+  std::size_t world_size = 0;
+  std::size_t node_rank = 0, num_nodes = 1;
+  std::string master_addr = {};  // host of rank 0
+  std::uint16_t master_port = 0;
+
+  bool enabled() const { return world_size > 0; }
+};
+
 struct LaunchOptions {
   std::string executable = "/proc/self/exe";  // a path
   std::string name = "gossamer";              // what the program is told to be called
@@ -59,6 +69,7 @@ struct LaunchOptions {
   std::vector<HostLink> hosts;       // what the children stand for; empty: for peers
   std::string host;                  // of the children, for messages; empty: the run has no other
   int owner = -1;                    // the other end: where a HostLink's bytes come from
+  TorchrunJob torchrun;
 };
 
 struct ChildEnd {

@@ -14,9 +14,11 @@
 namespace gossamer {
 
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(Destination, name, address, port)
+NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(TorchrunJob, world_size, node_rank, num_nodes, master_addr, master_port)
+NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(ProbeReply, address, rendezvous_port, master_port, machine_id)
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(LaunchRequest, what, directory, environment, key, self, by_ssh, network, data_network,
                                    key_file, addresses, run_config, executable, name, arguments, variables,
-                                   first, host, foreign, elastic, restarts, restart_after_s, stop_deadline_s)
+                                   first, host, foreign, elastic, restarts, restart_after_s, stop_deadline_s, torchrun)
 
 namespace {
 
@@ -51,6 +53,19 @@ Result<FileInMemory> give_run_config(std::string_view text, std::vector<std::vec
   GOSSAMER_TRY_ASSIGN(FileInMemory file, FileInMemory::make(text));
   for (std::vector<std::string>& words : *arguments) words.insert(words.begin() + 1, file.path());
   return file;
+}
+
+std::string format_probe_reply(const ProbeReply& reply) {
+  return nlohmann::json(reply).dump(-1, ' ', false, nlohmann::json::error_handler_t::replace);
+}
+
+Result<ProbeReply> parse_probe_reply(const std::string& line) {
+  try {
+    return nlohmann::json::parse(line).get<ProbeReply>();
+  } catch (const nlohmann::json::exception&) {
+    return fail(Errc::corrupt, fmt::format("unexpected reply `{}`; check that all hosts run the same build and "
+                                           "that the remote shell prints nothing on exit", line));
+  }
 }
 
 std::string pack(const LaunchRequest& order) {

@@ -12,6 +12,7 @@
 #include "base/result.h"
 #include "base/environment.h"
 #include "runtime/control/preflight.h"
+#include "runtime/launcher/launch.h"
 
 namespace gossamer {
 
@@ -40,7 +41,19 @@ struct LaunchRequest {
   bool foreign = false, elastic = false;
   std::uint32_t restarts = 0;
   double restart_after_s = 1, stop_deadline_s = 30;
+  TorchrunJob torchrun;
 };
+
+// A host's reply to a probe request.
+struct ProbeReply {
+  std::string address;  // for the rendezvous; empty if the host's name should be used
+  std::uint16_t rendezvous_port = 0, master_port = 0;  // two free ports
+  std::string machine_id;  // equal for all names of one host; empty if unknown
+};
+
+// A ProbeReply is sent as one line of text. Parsing fails with `corrupt`.
+std::string format_probe_reply(const ProbeReply& reply);
+Result<ProbeReply> parse_probe_reply(const std::string& line);
 
 // A file that only memory holds, and that other processes of the user can open while this object exists.
 class FileInMemory {

@@ -5,6 +5,8 @@
 #include <cstdlib>
 #include <string>
 #include <string_view>
+#include <filesystem>
+#include <fstream>
 
 #include "base/file.h"
 
@@ -22,6 +24,17 @@ std::uint64_t killed_for_memory() {
   const auto counts = read_file("/proc/vmstat", std::size_t{1} << 20);
   const std::size_t at = counts ? counts->find(kKey) : std::string::npos;
   return at == std::string::npos ? 0 : std::strtoull(counts->c_str() + at + kKey.size(), nullptr, 10);
+}
+
+std::string machine_id() {
+  std::string id;
+  if (!(std::ifstream("/proc/sys/kernel/random/boot_id") >> id)) return {};
+  for (const char* link : {"/proc/self/ns/pid", "/proc/self/ns/net"}) {
+    std::error_code error;
+    id += " " + std::filesystem::read_symlink(link, error).string();
+    if (error) return {};
+  }
+  return id;
 }
 
 }  // namespace gossamer

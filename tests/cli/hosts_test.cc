@@ -38,6 +38,12 @@ TEST(Hosts, AreReadFromAFile) {
   EXPECT_EQ(hosts_in(file), "n1 4, n2 2, n3 1");
 }
 
+TEST(Hosts, MergesRepeatedNames) {
+  EXPECT_EQ(hosts_in("n1,n1,n1,n2", 4), "n1 3, n2 1");
+  EXPECT_EQ(hosts_in("n1,n2,n1,n2", 8), "n1 4, n2 4");
+  EXPECT_EQ(hosts_in("n1:1,n2:2,n1:3"), "n1 4, n2 2");
+}
+
 TEST(Hosts, AMistakeIsExplained) {
   for (const char* wrong :
        {"n1:0", "n1:four", "-oProxyCommand=touch", ":4", "n1:4000000", "n[2-1]", "n[1", "n1 2"})

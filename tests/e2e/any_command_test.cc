@@ -45,6 +45,26 @@ TEST(AnyCommand, PeersFindTheirPlaceAndTheSettingsInTheirEnvironment) {
   }
 }
 
+TEST(AnyCommand, RepeatedHostsGetDistinctLocalRanks) {
+  for (const char* hostfile : {"localhost\nlocalhost\nlocalhost\n", "localhost:2\n127.0.0.1:1\n"}) {
+    const Scratch scratch;
+    const Ended end = gossamer({"run", "--hosts", scratch.file("nodes", hostfile), "--peers", "3", "--", "sh", "-c",
+                                "echo $GOSSAMER_LOCAL_RANK $LOCAL_RANK $LOCAL_WORLD_SIZE > $0/$RANK", scratch.directory()},
+                               scratch);
+    ASSERT_EQ(end.code, 0) << end.err;
+    EXPECT_EQ(contents(scratch / "0") + contents(scratch / "1") + contents(scratch / "2"), "0 0 3\n1 1 3\n2 2 3\n");
+  }
+}
+
+TEST(AnyCommand, DeprecatedKeysReachTheCommandUnderTheirCurrentName) {
+  const Scratch scratch;
+  const Ended end = gossamer({"run", "--peers", "1", "--set", "synchrony=bulk", "--set", "outer.lr=0.5", "--", "sh", "-c",
+                              "echo $GOSSAMER_SYNCHRONIZATION_MODE $GOSSAMER_OUTER_LR $GOSSAMER_OUTER_RATE"},
+                             scratch, {{"GOSSAMER_OUTER_RATE", "2"}});
+  EXPECT_EQ(end.out, "sync 0.5\n") << end.err;
+  EXPECT_NE(end.err.find("`bulk` is deprecated; use `sync`"), std::string::npos) << end.err;
+}
+
 TEST(AnyCommand, TheExceptionOfThePeerThatFailedIsTheLastMessage) {
   const Scratch scratch;
   const std::string script = scratch.file("train.py", R"(

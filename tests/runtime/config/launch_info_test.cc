@@ -170,6 +170,25 @@ TEST(Place, KnowsItsNumberOnItsMachineFromTheNearestLauncher) {
   EXPECT_EQ(local_rank({}), std::nullopt);
 }
 
+TEST(Place, DetectsLocalWorldSize) {
+  const auto local = [](const Environment& environment, const char* rendezvous = "a:1",
+                        std::vector<std::string> hosts = {}) {
+    const LaunchInfo info =
+        detect_launch_info({.rank = 3, .peers = 5, .rendezvous = rendezvous}, environment, {.hosts = hosts}).value();
+    return std::to_string(info.local_rank) + "/" + std::to_string(info.local_world_size) + (info.local_rank_known ? "" : "?");
+  };
+  EXPECT_EQ(local({{"GOSSAMER_LOCAL_RANK", "1"}, {"GOSSAMER_LOCAL_WORLD_SIZE", "3"}}), "1/3");
+  EXPECT_EQ(local({{"LOCAL_RANK", "1"}, {"LOCAL_WORLD_SIZE", "3"}}), "1/3");
+  EXPECT_EQ(local({{"OMPI_COMM_WORLD_LOCAL_RANK", "1"}, {"OMPI_COMM_WORLD_LOCAL_SIZE", "3"}}), "1/3");
+  EXPECT_EQ(local({{"MPI_LOCALRANKID", "1"}, {"MPI_LOCALNRANKS", "3"}}), "1/3");
+  for (const auto& [node, expected] : {std::pair("0", "0/2"), std::pair("1", "0/2"), std::pair("2", "0/1")})
+    EXPECT_EQ(local({{"SLURM_STEP_NUM_TASKS", "5"}, {"SLURM_STEP_TASKS_PER_NODE", "2(x2),1"},
+                     {"SLURM_NODEID", node}, {"SLURM_LOCALID", "0"}}), expected);
+  EXPECT_EQ(local({{"SLURM_LOCALID", "0"}}, "127.0.0.1:1"), "3/5") << "started manually from a batch script";
+  EXPECT_EQ(local({}, "a:1", {"a", "b", "a", "b", "b"}), "1/3");
+  EXPECT_EQ(local({}), "0/1?");
+}
+
 TEST(Place, AProcessThatWasToldNothingIsAloneIfTheCallerPermitsIt) {
   const auto place = detect_launch_info({}, {{"SLURM_NTASKS", "4"}, {"MASTER_ADDR", "head"}}, {.alone = true});
   ASSERT_TRUE(place) << place.error().message;

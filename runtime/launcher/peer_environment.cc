@@ -1,0 +1,48 @@
+#include "runtime/launcher/peer_environment.h"
+
+#include <fmt/format.h>
+#include <unistd.h>
+
+namespace gossamer {
+
+Environment peer_environment(const LaunchOptions& options, std::size_t local_rank, std::uint32_t restarts) {
+  Environment environment;
+  for (const std::string& variable : options.environment) {
+    const std::size_t equals = variable.find('=');
+    environment[variable.substr(0, equals)] = variable.substr(equals + 1);
+  }
+  if (!options.hosts.empty()) return environment;  // the child is an ssh connection
+
+  const auto set = [&](const char* name, const auto& value) { environment[name] = fmt::to_string(value); };
+  const std::size_t rank = options.first + local_rank, local_world_size = options.arguments.size();
+  set("GOSSAMER_RANK", rank);
+  set("GOSSAMER_LOCAL_RANK", local_rank);
+  set("GOSSAMER_LOCAL_WORLD_SIZE", local_world_size);
+  // Python block-buffers pipes. A terminal is line-buffered already, and unbuffered writes would let the
+  // output of other peers split its lines.
+  if (options.foreign && (rank > 0 || ::isatty(STDOUT_FILENO) == 0)) environment.emplace("PYTHONUNBUFFERED", "1");
+
+  const TorchrunJob& job = options.torchrun;
+  if (!job.enabled()) return environment;
+  set("RANK", rank);
+  set("WORLD_SIZE", job.world_size);
+  set("LOCAL_RANK", local_rank);
+  set("LOCAL_WORLD_SIZE", local_world_size);
+  set("GROUP_RANK", job.node_rank);
+  set("GROUP_WORLD_SIZE", job.num_nodes);
+  set("ROLE_NAME", "default");
+  set("ROLE_RANK", rank);
+  set("ROLE_WORLD_SIZE", job.world_size);
+  set("MASTER_ADDR", job.master_addr);
+  set("MASTER_PORT", job.master_port);
+  // Lightning detects an external launcher by this variable, and would otherwise assume a single node.
+  set("TORCHELASTIC_RUN_ID", fmt::format("gossamer-{}", job.master_port));
+  set("TORCHELASTIC_RESTART_COUNT", restarts);
+  set("TORCHELASTIC_MAX_RESTARTS", options.restarts);
+  set("TORCHELASTIC_USE_AGENT_STORE", "False");  // rank 0 hosts the TCPStore
+  environment.emplace("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1");
+  if (local_world_size > 1) environment.emplace("OMP_NUM_THREADS", "1");
+  return environment;
+}
+
+}  // namespace gossamer

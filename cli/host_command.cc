@@ -46,7 +46,7 @@ Result<ProbeReply> look(const LaunchRequest& order) {
     address = address_of_ssh(process_environment());
   }
   // A GOSSAMER_SSH wrapper that is not ssh may give each name its own resources on the same machine.
-  const bool wrapped = order.by_ssh && !own_environment().contains("SSH_CONNECTION");
+  const bool wrapped = order.by_ssh && !process_environment().contains("SSH_CONNECTION");
   return ProbeReply{address, port.number, master_port.number, wrapped ? "" : machine_id()};
 }
 

@@ -61,7 +61,7 @@ Result<> catch_out_of_memory(const std::function<Result<>()>& work) {
 // Selects this peer's GPU by local rank.
 Result<> select_gpu(const LaunchInfo& launch, TrainingSetup* setup, Log& log) {
   GOSSAMER_TRY_ASSIGN(const std::vector<CudaDevice> devices, training_gpus());
-  const std::size_t number = local_rank(process_environment()).value_or(launch.rank),
+  const std::size_t number = launch.local_rank_known ? launch.local_rank : launch.rank,
                     device = number % devices.size();
   if (number == devices.size())
     log.info(

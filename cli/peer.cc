@@ -104,10 +104,10 @@ Result<> train(const PeerProcess& process, Log& log) {
                       .out = process.out,
                       .prepare_out = process.prepare_out,
                       .choose_out = process.choose_out,
-                      .to_people = process.status_line,
+                      .show_progress = process.status_line,
                       .interrupted = [&process] { return process.stop && *process.stop; },
                       .observe = dashboard_observers(run.report.watch, log)};
-  SessionOptions options = options_at(process.launch);
+  SessionOptions options = session_options_for(process.launch);
   options.hub = process.hub;
   // Consecutive ranks form a node group.
   const std::size_t processes = run.local_world_size;
@@ -119,7 +119,7 @@ Result<> train(const PeerProcess& process, Log& log) {
       setup.out.clear();
       setup.prepare_out = {};
       setup.choose_out = {};
-      setup.to_people = false;
+      setup.show_progress = false;
       setup.observe = {};
     }
   }
@@ -128,10 +128,10 @@ Result<> train(const PeerProcess& process, Log& log) {
     if (processes == 1) return {};
     GOSSAMER_TRY_ASSIGN(
         node,
-        NodeMembers::meet({.name = fmt::format("gossamer {} {}", process.launch.rendezvous, *options.rank),
+        NodeMembers::join({.name = fmt::format("gossamer {} {}", process.launch.rendezvous, *options.rank),
                            .rank = process.launch.rank % processes,
                            .size = processes,
-                           .deadline = run.timeouts.join,
+                           .timeout = run.timeouts.join,
                            .interrupted = setup.interrupted}));
     setup.node = node.get();
     return {};
@@ -145,7 +145,7 @@ Result<> train(const PeerProcess& process, Log& log) {
   const auto& straggler = run.trainer.straggler;
   const double factor = straggler.peer == process.launch.rank ? straggler.factor : 1;
   if (run.trainer.min_step_time > Duration::zero() || factor != 1)
-    setup.pace = std::make_unique<StragglerThrottle>(run.trainer.min_step_time, factor, process.stop);
+    setup.throttle = std::make_unique<StragglerThrottle>(run.trainer.min_step_time, factor, process.stop);
   TrainingPeer peer(run, std::move(setup), clock, log);
   return catch_out_of_memory([&] {
     return peer.run(std::move(options), [&](SessionOptions complete, Layout layout) {

@@ -289,7 +289,7 @@ void tell_others(const PeerArguments& arguments, const PeerProcess& process, con
     if (!find_rendezvous(place, environment, process.run.control_interface, kTimeout, {})) return;
   }
   Log log(fmt::format("peer {}", place.rank), process.log);
-  SessionOptions options = options_at(place);
+  SessionOptions options = session_options_for(place);
   options.log = &log;
   options.exchange = process.run;
   options.exchange.topology.peers = place.peers;

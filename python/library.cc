@@ -241,7 +241,7 @@ Result<std::unique_ptr<GossamerPeer>> GossamerPeer::join(const Request& request)
   const json named = request.value("agreement", json::object());
   for (const auto& [name, text] : named.items())
     config_fields.push_back(fingerprint(name, text.get<std::string>()));
-  peer->options = options_at(place);
+  peer->options = session_options_for(place);
   peer->options.exchange = run;
   peer->options.config_fields = std::move(config_fields);
   peer->options.observer = peer->reporter.get();
@@ -350,18 +350,18 @@ std::string GossamerPeer::facts() const {
   const Algorithm& algorithm = *find_algorithm(run.algorithm);
   json parts = json::array();
   if (run.overlap == Overlap::layerwise)
-    for (const Bucket& part : session->parts()) parts.push_back({part.offset, part.layout.size()});
+    for (const Bucket& part : session->buckets()) parts.push_back({part.offset, part.layout.size()});
   return json{{"rank", session->rank()},
               {"peers", session->peers()},
               {"algorithm", run.algorithm},
               {"exchanges_gradients", session->exchanges_gradients()},
-              {"works_on_gradients", session->works_on_gradients()},
+              {"works_on_gradients", session->needs_gradients()},
               {"own_momentum", algorithm.own_momentum},
               {"asynchronous", algorithm.asynchronous},
               {"alone", alone},
               {"elastic", run.membership.mode == MembershipMode::elastic},
               {"newcomer", session->joining()},
-              {"hub", session->hub() ? json(*session->hub()) : json()},
+              {"hub", session->server() ? json(*session->server()) : json()},
               {"step", steps_},
               {"parts", parts},
               {"out", reporter->directory()},
@@ -451,7 +451,7 @@ int gossamer_gradient(GossamerPeer* peer, float* gradient, double rate) {
 }
 
 int gossamer_gradient_part(GossamerPeer* peer, size_t part, float* gradient, double rate) {
-  const auto parts = peer->session->parts();
+  const auto parts = peer->session->buckets();
   const std::size_t size = part < parts.size() ? parts[part].layout.size() : 0;
   return code_of_call([&] { return peer->session->gradient(part, peer->vector(gradient, size), rate); });
 }

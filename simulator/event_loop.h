@@ -58,7 +58,7 @@ struct Peer {
         incarnation(one),
         compute(one == 1 ? seed : mix_seed(seed, one), Purpose::link, self, 0xC0) {}
 
-  std::span<const float> model() const { return whole.empty() ? training->trained() : whole; }
+  std::span<const float> model() const { return whole.empty() ? training->local_model() : whole; }
 };
 
 class Simulation {

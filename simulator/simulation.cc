@@ -33,7 +33,7 @@ class SimDriver final : public Driver {
 
   std::unique_lock<std::mutex> lock() override { return std::unique_lock(mutex_); }
 
-  Result<> nudge(std::unique_lock<std::mutex>&) override { return simulation_.step(peer_); }
+  Result<> progress(std::unique_lock<std::mutex>&) override { return simulation_.step(peer_); }
 
   Result<> wait(std::unique_lock<std::mutex>& guard) override {
     const Progress progress(*peer_.engine);
@@ -75,7 +75,7 @@ class SimThrottle final : public StepThrottle {
   }
 
   void pause(Duration length) override { begun_ = begun_ + length; }
-  void whole() override { simulation_.sample(peer_); }
+  void model_ready() override { simulation_.sample(peer_); }
   void end() override { simulation_.trained(peer_); }
 
  private:
@@ -158,7 +158,7 @@ Result<> Simulation::begin(Peer& peer) {
   TrainingSetup setup{.samples = data_.train ? data_.train->samples : 0,
                       .out = setup_.out,
                       .transport = "simulated",
-                      .pace = std::make_unique<SimThrottle>(*this, peer)};
+                      .throttle = std::make_unique<SimThrottle>(*this, peer)};
   GOSSAMER_TRY_ASSIGN(setup.task, make_task(training.task, data_, shards_[peer.id], training.batch_size,
                                             peer.id, topology_->peer_count(), run_.seeds.batches));
   if (peers_.size() == 1 && setup_.network.parameters > 0) GOSSAMER_TRY(enlarge(setup.task->layout()));
@@ -168,7 +168,7 @@ Result<> Simulation::begin(Peer& peer) {
         1, run_length(training, topology_->peer_count(), setup.samples, setup.task->steps_per_epoch()).steps /
                setup_.curve_points);
   if (setup_.check)
-    setup.around_optimizer = [this, &peer](std::unique_ptr<Optimizer> optimizer) {
+    setup.wrap_optimizer = [this, &peer](std::unique_ptr<Optimizer> optimizer) {
       std::vector<WatchedPart> watched;
       for (const Bucket& part : split_into_buckets(run_, peer.training->task().layout()))
         watched.push_back({part.offset, part.layout.size(), checkers_[watched.size()].get()});
@@ -190,7 +190,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
   SessionWorld world{.clock = peer.clock,
                      .fabric = network_->make_fabric(peer.id),
                      .resend_after = setup_.network.resend_after,
-                     .enlarged = enlarged_,
+                     .size_multiplier = enlarged_,
                      .verify_replicas = setup_.verify_replicas};
   peer.fabric = world.fabric.get();
   world.control =
@@ -198,12 +198,12 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
                                    [this, &peer](Duration at_most) { wait(peer, queue_.now() + at_most); });
   world.make_driver = [this, &peer](const DriverSetup& setup) {
     peer.engine = &setup.engine;
-    peer.beside = setup.beside;
+    peer.beside = setup.background;
     const bool elastic = run_.membership.mode == MembershipMode::elastic;
     return std::make_unique<SimDriver>(*this, peer, elastic ? kWaitMaxElastic : kWaitMax);
   };
   const bool merges = run_.overlap == Overlap::layerwise && run_.bucket_mib == 0;
-  world.around_mixer = [this, &peer, merges](std::unique_ptr<Mixer> mixer, const Bucket& of,
+  world.wrap_mixer = [this, &peer, merges](std::unique_ptr<Mixer> mixer, const Bucket& of,
                                              std::size_t part) {
     if (setup_.wrap) mixer = setup_.wrap(peer.id, std::move(mixer));
     if (merges)  // all parts may become one, and vectors without a codec are timed
@@ -214,7 +214,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
     peer.mixers.push_back(mixer.get());
     return mixer;
   };
-  world.entered = [this, &peer](const View& view) {
+  world.on_view = [this, &peer](const View& view) {
     if (view.number == 0) return;
     late_change_ |= peer.finished && trained_without(peer);
     for (auto& checkers : checkers_) checkers->installed(peer.id, view);
@@ -301,8 +301,8 @@ Duration Simulation::progress_bound() const {
 }
 
 std::span<const float> Simulation::range(const Peer& peer, std::size_t part) const {
-  const Bucket& one = peer.training->session()->parts()[part];
-  return peer.training->trained().subspan(one.offset, one.layout.size());
+  const Bucket& one = peer.training->session()->buckets()[part];
+  return peer.training->local_model().subspan(one.offset, one.layout.size());
 }
 
 // Peers whose models count.
@@ -350,7 +350,7 @@ void Simulation::sample(Peer& sampling) {
   // The next exchanges change it layer by layer.
   if (run_.priority_scheduling && setup_.evaluate_curve &&
       (sample_every_ == 0 || sampling.begun % sample_every_ == 0))
-    sampling.whole.assign(sampling.training->trained().begin(), sampling.training->trained().end());
+    sampling.whole.assign(sampling.training->local_model().begin(), sampling.training->local_model().end());
   const std::vector<const Peer*> peers = present();
   if (!reached_sample(peers)) return;
   CurvePoint point{.step = sampled_, .seconds = seconds(queue_.now() - *started_)};
@@ -392,7 +392,7 @@ Result<SimulationOutcome> Simulation::conclude() {
       const bool here = whole && !one.crashed && !one.error;
       for (std::size_t part = 0; here && part < checkers_.size(); ++part)
         checkers_[part]->at_rest(peer->id, range(*peer, part), peer->mixers[part]->mass());
-      const PeerSummary words = peer->training->words();
+      const PeerSummary words = peer->training->summary();
       one.steps = words.steps;
       one.rounds = words.rounds;
       one.compute_s = words.compute_s;
@@ -406,7 +406,7 @@ Result<SimulationOutcome> Simulation::conclude() {
       outcome.seconds = std::max(outcome.seconds, one.finished_s);
       outcome.view = std::max(outcome.view, session->view());
     }
-    const std::span<const float> model = peer->training->trained();
+    const std::span<const float> model = peer->training->local_model();
     const Evaluation evaluation = judge_->evaluate(stream_, model, 0);
     one.loss = evaluation.loss;
     one.accuracy = evaluation.accuracy;
@@ -432,7 +432,7 @@ Result<SimulationOutcome> Simulation::conclude() {
     outcome.train_loss += peer->training->last_loss() / static_cast<double>(peers.size());
   outcome.consensus_distance = consensus(peers, &mean);
   std::vector<float> result(mean.begin(), mean.end());
-  if (const auto hub = peers.front()->training->session()->hub()) result = outcome.models[*hub];
+  if (const auto hub = peers.front()->training->session()->server()) result = outcome.models[*hub];
   const Evaluation evaluation = judge_->evaluate(stream_, result, 0);
   outcome.loss = evaluation.loss;
   outcome.accuracy = evaluation.accuracy;

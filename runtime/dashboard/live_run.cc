@@ -60,7 +60,7 @@ void LiveRun::status_report(PeerId id, const StatusReport& status_report, Time n
   if (!std::isnan(status_report.loss)) peer.loss = status_report.loss;
   peer.status_report = status_report;
   peer.heard = now;
-  stalls_.heard(id, status_report, now);
+  stalls_.update(id, status_report, now);
   if (id != facts_.aggregator) return;
   started_ = now + -from_seconds(status_report.seconds);
   LiveSample sample = mean();
@@ -108,7 +108,7 @@ void LiveRun::event(const Event& event, Time now) {
   const bool came = event.kind == Kind::returned || event.kind == Kind::entered;
   if ((gone || came) && event.peer < peers_.size()) peers_[event.peer].present = came;
   if (event.kind == Kind::returned && event.peer < peers_.size()) facts_.hosts[event.peer] = event.host;
-  if (gone) stalls_.gone(event.peer);
+  if (gone) stalls_.remove(event.peer);
   say(gone ? LiveEvent::Kind::bad : LiveEvent::Kind::good, event.text, now);
 }
 
@@ -250,7 +250,7 @@ double LiveRun::seconds_left(Time now) const {
 
 std::string LiveRun::stalled(Time now) const {
   if (ended_) return {};
-  const auto stall = stalls_.present(known_until(now));
+  const auto stall = stalls_.current(known_until(now));
   return stall ? stall->text : std::string();
 }
 

@@ -113,7 +113,7 @@ class LiveRun {
 
   RunInfo facts_;
   std::vector<Known> peers_;
-  Stalls stalls_;
+  StallDetector stalls_;
   std::optional<Time> started_, ended_;
   std::vector<LiveSample> samples_;
   std::size_t together_ = 1, joined_ = 0;  // points that make one sample; those in the last one

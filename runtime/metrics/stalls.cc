@@ -33,18 +33,18 @@ std::string peer_list(const std::set<PeerId>& peers) {
   return named == peers.size() ? text : text + fmt::format(" and {} others", peers.size() - named);
 }
 
-Stalls::Stalls(PeerId self, Duration deadline, Duration status_report, std::function<std::string(PeerId)> host)
-    : self_(self), deadline_(deadline), status_report_(status_report), host_(std::move(host)) {}
+StallDetector::StallDetector(PeerId self, Duration timeout, Duration status_report, std::function<std::string(PeerId)> host)
+    : self_(self), deadline_(timeout), status_report_(status_report), host_(std::move(host)) {}
 
-void Stalls::heard(PeerId peer, const StatusReport& status_report, Time now) { peers_[peer] = {status_report, now}; }
+void StallDetector::update(PeerId peer, const StatusReport& status_report, Time now) { peers_[peer] = {status_report, now}; }
 
 // Peers stall one after the other, so the others count from half of the deadline on.  A peer that waits sends
 // pulses; without them it has begun to do something else.
-bool Stalls::waits(const Heard& heard, Time now) const {
+bool StallDetector::waits(const Heard& heard, Time now) const {
   return heard.status_report.waiting_s >= seconds(deadline_) / 2 && now - heard.at < deadline_ + 3 * status_report_;
 }
 
-std::optional<Stalls::Word> Stalls::news(Time now, std::optional<PeerId> only) {
+std::optional<StallDetector::Word> StallDetector::next_message(Time now, std::optional<PeerId> only) {
   const auto still_waits = [&](const auto& one) {
     const auto heard = peers_.find(one.first);
     return heard != peers_.end() && waits(heard->second, now) && heard->second.status_report.round == one.second;
@@ -57,7 +57,7 @@ std::optional<Stalls::Word> Stalls::news(Time now, std::optional<PeerId> only) {
     return word;
   }
   if (now < quiet_until_) return std::nullopt;
-  std::optional<Stall> stall = present(now);
+  std::optional<Stall> stall = current(now);
   if (!stall || (only && stall->slow != only)) return std::nullopt;
   // After a long time without a stall the next one is told at once, and again after the shortest time.
   const bool fresh = quiet_ == Duration{} || now - quiet_until_ > quiet_;
@@ -67,7 +67,7 @@ std::optional<Stalls::Word> Stalls::news(Time now, std::optional<PeerId> only) {
   return Word{told_->text, false};
 }
 
-std::optional<Stalls::Stall> Stalls::present(Time now) const {
+std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
   std::set<PeerId> waiting, at_work;
   double longest = 0;
   for (const auto& [peer, heard] : peers_) {
@@ -113,15 +113,15 @@ std::optional<Stalls::Stall> Stalls::present(Time now) const {
   return stall;
 }
 
-Duration Stalls::standstill(Time now) const {
-  const auto stall = present(now);
+Duration StallDetector::standstill(Time now) const {
+  const auto stall = current(now);
   if (!stall || stall->slow || stall->waiting.size() < peers_.size()) return {};
   double shortest = peers_.at(stall->waiting.begin()->first).status_report.waiting_s;
   for (const auto& [peer, heard] : peers_) shortest = std::min(shortest, heard.status_report.waiting_s);
   return from_seconds(shortest);
 }
 
-std::string Stalls::describe(PeerId peer, Time now) const {
+std::string StallDetector::describe(PeerId peer, Time now) const {
   const std::string host = host_(peer);
   std::string text = fmt::format("peer {}{}", peer, host.empty() ? "" : fmt::format(" ({})", host));
   const auto found = peers_.find(peer);

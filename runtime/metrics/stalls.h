@@ -18,15 +18,15 @@
 
 namespace gossamer {
 
-class Stalls {
+class StallDetector {
  public:
   // `self` is never named: a peer that hears of others waiting for it is at work again.  A peer is stalled
   // once it has waited for `deadline`.  `pulse` is the time between two pulses.  `host` names the machine of
   // a peer.
-  Stalls(PeerId self, Duration deadline, Duration status_report, std::function<std::string(PeerId)> host);
+  StallDetector(PeerId self, Duration timeout, Duration status_report, std::function<std::string(PeerId)> host);
 
-  void heard(PeerId peer, const StatusReport& status_report, Time now);
-  void gone(PeerId peer) { peers_.erase(peer); }
+  void update(PeerId peer, const StatusReport& status_report, Time now);
+  void remove(PeerId peer) { peers_.erase(peer); }
 
   struct Stall {
     std::string text;                 // which peer keeps which others waiting
@@ -35,7 +35,7 @@ class Stalls {
     Time since;
   };
   // What holds at this moment.
-  std::optional<Stall> present(Time now) const;
+  std::optional<Stall> current(Time now) const;
 
   // How long all peers have waited for each other; 0 if one of them is at work.
   Duration standstill(Time now) const;
@@ -46,7 +46,7 @@ class Stalls {
   };
   // What is new and worth a line.  A stall that lasts is told again after a minute, then after two, four,
   // ...; so are stalls that come again and again.  If `only` is given, stalls by other peers are not told.
-  std::optional<Word> news(Time now, std::optional<PeerId> only = {});
+  std::optional<Word> next_message(Time now, std::optional<PeerId> only = {});
 
  private:
   struct Heard {

@@ -46,7 +46,7 @@ Status mean_of(const std::vector<const IntervalRecord*>& rows) {
 
 }  // namespace
 
-std::string codec_words(const CompressionOptions& options) {
+std::string describe_codec(const CompressionOptions& options) {
   const auto compressor = make_compressor(options);
   if (!compressor) return {};
   const std::string name((*compressor)->name());
@@ -215,7 +215,7 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
   summary.hub = hub;
   summary.algorithm = run_.algorithm;
   summary.topology = topology_.name();
-  summary.codec = codec_words(run_.compression);
+  summary.codec = describe_codec(run_.compression);
   summary.transport = transport_;
   summary.seed = run_.seeds.exchange;
   summary.parameters = parameters_;

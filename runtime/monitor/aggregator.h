@@ -28,7 +28,7 @@
 namespace gossamer {
 
 // The codec with the number that decides how many bytes it sends.
-std::string codec_words(const CompressionOptions& options);
+std::string describe_codec(const CompressionOptions& options);
 
 class MetricsAggregator {
  public:

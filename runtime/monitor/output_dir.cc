@@ -68,7 +68,7 @@ RunSummary summary_so_far(const std::string& run_yaml, const std::vector<Interva
   if (const auto run = parse_run_config(run_yaml, kRunConfig, alone)) {
     summary.algorithm = run->algorithm;
     if (const auto topology = make_topology(run->topology)) summary.topology = (*topology)->name();
-    summary.codec = codec_words(run->compression);
+    summary.codec = describe_codec(run->compression);
     summary.transport = run->transport.backend;
     summary.seed = run->seeds.exchange;
   }

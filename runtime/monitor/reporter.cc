@@ -257,11 +257,11 @@ Result<> Reporter::begin_recording(bool after_another, std::optional<std::uint64
       GOSSAMER_TRY(tell_directory(peer));
     }
   }
-  if (setup_.to_people) status_ = std::make_unique<StatusLine>(make_status_line(STDOUT_FILENO));
+  if (setup_.show_progress) status_ = std::make_unique<StatusLine>(make_status_line(STDOUT_FILENO));
   if (!setup_.observe) return {};
   RunInfo facts{.name = run_.name,
                  .algorithm = run_.algorithm,
-                 .codec = codec_words(run_.compression),
+                 .codec = describe_codec(run_.compression),
                  .transport = transport,
                  .topology = &topology_,
                  .parameters = layout_.size(),
@@ -376,7 +376,7 @@ void Reporter::warn_of_parting(double distance) {
       distance, has_step_size ? "mixing.step_size, a smaller " : "");
 }
 
-PeerSummary Reporter::words() const {
+PeerSummary Reporter::summary() const {
   const SessionStats stats = trained_ ? *trained_ : this->stats();
   return {.peer = session_->rank(),
           .host = session_->host(session_->rank()),
@@ -398,7 +398,7 @@ void Reporter::failed(const Error& why) {
 Result<> Reporter::conclude(std::span<const float> model, std::span<const float> mean, const Evaluation& own,
                             const std::function<Evaluation()>& evaluate_mean) {
   send_row();
-  PeerSummary summary = words();
+  PeerSummary summary = this->summary();
   summary.loss = own.loss;
   summary.accuracy = own.accuracy;
   summary.distance = std::sqrt(squared_distance(model, mean));
@@ -406,7 +406,7 @@ Result<> Reporter::conclude(std::span<const float> model, std::span<const float>
   if (run_.report.save_models)
     if (const auto saved = save(model_file_name(session_->rank()), model); !saved)
       log_.warn("this peer's own model is not saved: {}", saved.error().message);
-  const std::optional<PeerId> hub = session_->hub();
+  const std::optional<PeerId> hub = session_->server();
   if (hub == session_->rank()) GOSSAMER_TRY(save_result(model));
   last_words_ = messages::pack(summary);
   if (known_aggregator_) GOSSAMER_TRY(session_->send(*known_aggregator_, messages::kSummary, last_words_));
@@ -430,7 +430,7 @@ Result<> Reporter::write_results(std::optional<PeerId> hub, std::span<const floa
   GOSSAMER_TRY_ASSIGN(const RunSummary summary,
                       aggregator_->finish(result, hub, setup_.batch_size, counted_from_));
   for (const auto& observer : observers_) observer->ended(summary);
-  if (setup_.to_people) fmt::print("{}", comparison_text({{run_.name, summary}}));
+  if (setup_.show_progress) fmt::print("{}", comparison_text({{run_.name, summary}}));
   written_ = true;
   return tell_written();
 }

@@ -47,7 +47,7 @@ struct ReporterSetup {
   // Called by the first recorder before it writes into `out`, which it has locked.  May be empty.
   std::function<Result<>(const DirectoryLock& lock)> prepare_out;
   std::string transport;   // as the summary says it; empty: that of the run file
-  bool to_people = false;  // the recorder shows a status line and a table on standard output
+  bool show_progress = false;  // the recorder shows a status line and a table on standard output
   std::function<bool()> interrupted;
   std::function<Result<>()>
       meanwhile;               // called as often as the session asks while a call waits; may be empty
@@ -108,7 +108,7 @@ class Reporter final : public SessionObserver {
                     const std::function<Evaluation()>& evaluate_mean);
 
   // What this peer did until its last step.
-  PeerSummary words() const;
+  PeerSummary summary() const;
   // At the recorder: the distance between the peers' models, as of the last row.
   double consensus_distance() const { return shown_.consensus_distance; }
   // The run ends here before its time.  Removes the status line, so that the error can be printed.

@@ -66,7 +66,7 @@ Result<std::vector<std::pair<PeerId, StatusReport>>> StatusReports::exchange(std
     told_deputy_ = for_aggregator;
     if (recording) heard.emplace_back(aggregator, std::move(status_report));
   }
-  for (const auto& [peer, status_report] : heard) stalls_.heard(peer, status_report, now);
+  for (const auto& [peer, status_report] : heard) stalls_.update(peer, status_report, now);
   return heard;
 }
 

@@ -38,11 +38,11 @@ class StatusReports {
                                                          PeerId aggregator);
 
   // At the recorder; and at its deputy, which hears and tells only of peers that wait for the recorder.
-  std::optional<Stalls::Word> stalls(PeerId aggregator) {
-    return stalls_.news(clock_.now(), aggregator == session_.rank() ? std::nullopt : std::optional(aggregator));
+  std::optional<StallDetector::Word> stalls(PeerId aggregator) {
+    return stalls_.next_message(clock_.now(), aggregator == session_.rank() ? std::nullopt : std::optional(aggregator));
   }
   Duration standstill() const { return stalls_.standstill(clock_.now()); }
-  void gone(PeerId peer) { stalls_.gone(peer); }
+  void gone(PeerId peer) { stalls_.remove(peer); }
 
  private:
   StatusReport take(std::uint64_t step, double since_start);
@@ -55,7 +55,7 @@ class StatusReports {
   double loss_ = kUnknown;    // mean of `losses_` steps, or that of the last pulse
   std::uint64_t losses_ = 0;  // since the last pulse
   bool told_deputy_ = false;  // that this peer waits for the recorder
-  Stalls stalls_;
+  StallDetector stalls_;
 };
 
 }  // namespace gossamer

@@ -62,13 +62,13 @@ struct NodeMembers::Page {
   std::array<std::array<Words, kSizeMax>, 2> words;
 };
 
-Result<std::unique_ptr<NodeMembers>> NodeMembers::meet(NodePosition place) {
+Result<std::unique_ptr<NodeMembers>> NodeMembers::join(NodePosition place) {
   if (place.size < 1 || place.size > kSizeMax || place.rank >= place.size)
     return fail(Errc::invalid_argument,
                 fmt::format("a node has 1 to {} processes, so process {} of {} is none", kSizeMax, place.rank,
                             place.size));
   std::unique_ptr<NodeMembers> members(new NodeMembers(std::move(place)));
-  members->end_ = members->clock_.now() + members->place_.deadline;
+  members->end_ = members->clock_.now() + members->place_.timeout;
   members->watched_.resize(members->size());
   GOSSAMER_TRY(members->rank() == 0 ? members->invite() : members->ask());
   Page& page = members->page();
@@ -91,7 +91,7 @@ Result<std::unique_ptr<NodeMembers>> NodeMembers::meet(NodePosition place) {
   }
   members->end_.reset();
   // All watch all before one may end.
-  GOSSAMER_TRY(members->tell_all(""));
+  GOSSAMER_TRY(members->all_gather(""));
   return members;
 }
 
@@ -164,13 +164,13 @@ Result<> NodeMembers::until(const std::function<bool()>& done, const std::functi
     if (end_ && clock_.now() > *end_)
       return fail(Errc::timed_out,
                   fmt::format("{} did not come within {:g} s; start all processes of a node together", what(),
-                              seconds(place_.deadline)));
+                              seconds(place_.timeout)));
     std::this_thread::sleep_for(kMeetingPause);
   }
   return {};
 }
 
-Result<std::vector<std::string>> NodeMembers::tell_all(std::string_view own) {
+Result<std::vector<std::string>> NodeMembers::all_gather(std::string_view own) {
   if (own.size() > kWordsMax) return fail(Errc::internal, "more than a member of a node can tell");
   auto& words = page().words[++turn_ % 2];
   words[rank()].size = static_cast<std::uint32_t>(own.size());
@@ -191,7 +191,7 @@ Result<std::vector<std::string>> NodeMembers::tell_all(std::string_view own) {
 
 Result<std::vector<SharedMemory>> NodeMembers::open_all(const SharedMemory& own) {
   const SharedHandle handle = own.handle();
-  GOSSAMER_TRY_ASSIGN(const auto told, tell_all({reinterpret_cast<const char*>(&handle), sizeof handle}));
+  GOSSAMER_TRY_ASSIGN(const auto told, all_gather({reinterpret_cast<const char*>(&handle), sizeof handle}));
   std::vector<SharedMemory> all(size());
   for (std::size_t rank = 0; rank < size(); ++rank) {
     SharedHandle other;
@@ -201,7 +201,7 @@ Result<std::vector<SharedMemory>> NodeMembers::open_all(const SharedMemory& own)
     if (other.size == 0) continue;
     GOSSAMER_TRY_ASSIGN(all[rank], SharedMemory::open(other));
   }
-  GOSSAMER_TRY(tell_all(""));  // all have opened it, so its owner may go
+  GOSSAMER_TRY(all_gather(""));  // all have opened it, so its owner may go
   return all;
 }
 

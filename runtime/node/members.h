@@ -27,7 +27,7 @@ struct NodePosition {
   std::string name;      // the same at all members, at most 90 bytes
   std::size_t rank = 0;  // of this process in its node
   std::size_t size = 1;
-  Duration deadline = std::chrono::seconds(60);  // until all are there
+  Duration timeout = std::chrono::seconds(60);  // until all are there
   std::function<bool()> interrupted = {};        // asked every few ms; may be empty
 };
 
@@ -37,14 +37,14 @@ class NodeMembers {
   static constexpr std::size_t kWordsMax = 256;  // bytes that a member can tell
 
   // Returns when all are there.  Errors: timed_out, peer_gone, interrupted, address_in_use, unsupported.
-  static Result<std::unique_ptr<NodeMembers>> meet(NodePosition place);
+  static Result<std::unique_ptr<NodeMembers>> join(NodePosition place);
 
   std::size_t rank() const { return place_.rank; }
   std::size_t size() const { return place_.size; }
 
   // Each member brings its words, and gets those of all by rank.  All members call it as often, and wait for
   // each other as long as it takes.  Errors: peer_gone, interrupted.
-  Result<std::vector<std::string>> tell_all(std::string_view own);
+  Result<std::vector<std::string>> all_gather(std::string_view own);
 
   // Opens the memory of each member, by rank, and no memory for those that have none.  All members call it,
   // and wait for each other.  Errors: as tell_all() and SharedMemory::open().

@@ -74,7 +74,7 @@ class NcclGroup final : public NodeGroup {
     GOSSAMER_TRY(agree_on_version());
     nccl::UniqueId id{};
     if (members_.rank() == 0) GOSSAMER_TRY(must(nccl_.ncclGetUniqueId(&id), "beginning"));
-    GOSSAMER_TRY_ASSIGN(const auto told, members_.tell_all({id.bytes, sizeof id.bytes}));
+    GOSSAMER_TRY_ASSIGN(const auto told, members_.all_gather({id.bytes, sizeof id.bytes}));
     std::copy(told.front().begin(), told.front().end(), id.bytes);
     nccl::Config config;
     const auto size = static_cast<int>(members_.size()), rank = static_cast<int>(members_.rank());
@@ -116,7 +116,7 @@ class NcclGroup final : public NodeGroup {
 
  private:
   Result<> agree_on_version() {
-    GOSSAMER_TRY_ASSIGN(const auto versions, members_.tell_all(std::to_string(nccl_.version)));
+    GOSSAMER_TRY_ASSIGN(const auto versions, members_.all_gather(std::to_string(nccl_.version)));
     for (std::size_t rank = 1; rank < versions.size(); ++rank)
       if (versions[rank] != versions[0])
         return fail(Errc::version,

@@ -1,6 +1,6 @@
 // The processes of one node as one peer: their vectors are averaged and put together inside the node.
 //
-//     auto members = NodeMembers::meet({.name = "run 7, node 0", .rank = 1, .size = 4});
+//     auto members = NodeMembers::join({.name = "run 7, node 0", .rank = 1, .size = 4});
 //     auto group = make_nccl_group(**members, 0);
 //     (*group)->average(gradient, stream);                       // in every step
 //     ...                                                        // its slice is mixed with other nodes

@@ -59,13 +59,13 @@ class NodeSession final : public Session {
     if (options.rank == 0 && rank > 0) {
       GOSSAMER_TRY_ASSIGN(port, reserve_port());
     }
-    GOSSAMER_TRY_ASSIGN(const auto ports, members_.tell_all(std::to_string(port.number)));
+    GOSSAMER_TRY_ASSIGN(const auto ports, members_.all_gather(std::to_string(port.number)));
     std::string all_ports;
     if (rank == 0) {
       GOSSAMER_TRY_ASSIGN(outside_, Session::join(options, std::move(slice)));
       GOSSAMER_TRY_ASSIGN(all_ports, share_ports(ports));
     }
-    GOSSAMER_TRY_ASSIGN(const auto told, members_.tell_all(all_ports));
+    GOSSAMER_TRY_ASSIGN(const auto told, members_.all_gather(all_ports));
     if (rank == 0) return {};
     std::istringstream numbers(told.front());
     std::string number;
@@ -80,7 +80,7 @@ class NodeSession final : public Session {
   const std::string& host(PeerId peer) const override { return outside_->host(peer); }
   std::optional<PeerId> aggregator() const override { return outside_->aggregator(); }
   bool member(PeerId peer) const override { return outside_->member(peer); }
-  std::optional<PeerId> hub() const override { return outside_->hub(); }
+  std::optional<PeerId> server() const override { return outside_->server(); }
   bool joining() const override { return false; }
 
   Result<> start(ModelState& state) override {
@@ -99,7 +99,7 @@ class NodeSession final : public Session {
 
   Result<> gradient(Vector gradient, double rate) override {
     GOSSAMER_TRY(group_->average(gradient.span(), gradient.stream));
-    if (!outside_->works_on_gradients()) return {};
+    if (!outside_->needs_gradients()) return {};
     GOSSAMER_TRY(outside_->gradient(slice(gradient), rate));
     return gather(gradient);
   }
@@ -114,8 +114,8 @@ class NodeSession final : public Session {
 
   bool bucketed() const override { return false; }
   bool exchanges_gradients() const override { return outside_->exchanges_gradients(); }
-  bool works_on_gradients() const override { return true; }
-  std::span<const Bucket> parts() const override { return {}; }
+  bool needs_gradients() const override { return true; }
+  std::span<const Bucket> buckets() const override { return {}; }
   Result<> gradient(std::size_t, Vector, double) override { return no_parts(); }
   Result<> publish(std::size_t, Vector, double) override { return no_parts(); }
   Result<> settle(std::size_t, Vector) override { return no_parts(); }
@@ -170,7 +170,7 @@ class NodeSession final : public Session {
   // The members of a node end together, because each watches the others.
   Result<> leave() override {
     GOSSAMER_TRY(outside_->leave());
-    GOSSAMER_TRY(members_.tell_all(""));
+    GOSSAMER_TRY(members_.all_gather(""));
     return {};
   }
   void abort(const Error& why) override {

@@ -1,6 +1,6 @@
 // A Session of a peer that is a whole node.
 //
-//     auto members = NodeMembers::meet({.name = "run 7, node 0", .rank = 1, .size = 4});
+//     auto members = NodeMembers::join({.name = "run 7, node 0", .rank = 1, .size = 4});
 //     auto session = join_as_node(options, layout, **members);
 //
 // Each process of the node has one, and uses it like any Session, with whole vectors.  `options.rank` is the

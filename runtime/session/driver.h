@@ -25,7 +25,7 @@ class Driver {
   // between a question and the wait for another answer.
 
   // Lends the engine time without waiting.  Call it after a publication.
-  virtual Result<> nudge(std::unique_lock<std::mutex>& guard) = 0;
+  virtual Result<> progress(std::unique_lock<std::mutex>& guard) = 0;
 
   // For a caller whose rounds are open: returns when one may have closed, when the control plane has news, or
   // after a while, so that the caller can look at what else it waits for.
@@ -43,7 +43,7 @@ struct DriverSetup {
   Fabric& fabric;
   const Clock& clock;
   int wake_fd = -1;     // readable while the control plane has news
-  bool beside = false;  // the engine runs while the caller computes
+  bool background = false;  // the engine runs while the caller computes
   Duration spin{};
 };
 

@@ -23,7 +23,7 @@ EngineDriver::EngineDriver(const DriverSetup& setup)
       clock_(setup.clock),
       wake_fd_(setup.wake_fd),
       spin_(setup.spin) {
-  if (!setup.beside) return;
+  if (!setup.background) return;
   nudge_fd_ = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
   GOSSAMER_CHECK(nudge_fd_ >= 0, "no descriptor left for an eventfd");
   thread_ = std::thread([this] { run(); });
@@ -37,7 +37,7 @@ EngineDriver::~EngineDriver() {
   close(nudge_fd_);
 }
 
-Result<> EngineDriver::nudge(std::unique_lock<std::mutex>&) {
+Result<> EngineDriver::progress(std::unique_lock<std::mutex>&) {
   if (!thread_.joinable()) return engine_.step();
   eventfd_write(nudge_fd_, 1);
   if (error_) return Failure(*error_);
@@ -83,7 +83,7 @@ Result<> EngineDriver::pause(std::unique_lock<std::mutex>& guard) {
     pollfd control{wake_fd_, POLLIN, 0};
     ::poll(&control, 1, static_cast<int>(kSleepMax.count()));
     guard.lock();
-    return nudge(guard);
+    return progress(guard);
   }
   GOSSAMER_TRY(engine_.step());
   if (fabric_.arm()) sleep(engine_.next_deadline(), wake_fd_);

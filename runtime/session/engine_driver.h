@@ -25,7 +25,7 @@ class EngineDriver final : public Driver {
   EngineDriver& operator=(const EngineDriver&) = delete;
 
   std::unique_lock<std::mutex> lock() override { return std::unique_lock(mutex_); }
-  Result<> nudge(std::unique_lock<std::mutex>& guard) override;
+  Result<> progress(std::unique_lock<std::mutex>& guard) override;
   Result<> wait(std::unique_lock<std::mutex>& guard) override;
   Result<> pause(std::unique_lock<std::mutex>& guard) override;
   void sleep(Duration length) override { std::this_thread::sleep_for(length); }

@@ -72,7 +72,7 @@ Result<> Session::Impl::compose() {
       .memory = stream_->kind()};
   for (const Bucket& part : parts_) {
     GOSSAMER_TRY_ASSIGN(auto mixer, make_bucket_mixer(part.layout, mixers_.size()));
-    if (world_.around_mixer) mixer = world_.around_mixer(std::move(mixer), part, mixers_.size());
+    if (world_.wrap_mixer) mixer = world_.wrap_mixer(std::move(mixer), part, mixers_.size());
     channel.payload_size_max = std::max(channel.payload_size_max, mixer->payload_capacity());
     mixers_.push_back(std::move(mixer));
   }
@@ -106,7 +106,7 @@ Result<> Session::Impl::compose() {
                                 .fabric = *world_.fabric,
                                 .clock = clock_,
                                 .wake_fd = world_.control->wake_fd(),
-                                .beside = free_running_ || layerwise || exchange.overlap == Overlap::delayed,
+                                .background = free_running_ || layerwise || exchange.overlap == Overlap::delayed,
                                 .spin = exchange.transport.spin});
   return {};
 }
@@ -150,8 +150,8 @@ std::span<float> Session::Impl::apply(std::span<float> vector) {
 }
 
 // What was published leaves.
-Result<> Session::Impl::nudge(std::unique_lock<std::mutex> guard) {
-  auto lent = driver_->nudge(guard);
+Result<> Session::Impl::progress(std::unique_lock<std::mutex> guard) {
+  auto lent = driver_->progress(guard);
   guard.unlock();
   if (!lent) return Failure(explain(std::move(lent).error()));
   return {};
@@ -163,7 +163,7 @@ Result<std::span<float>> Session::Impl::publish_mixed(std::span<float> model, do
   const std::span<float> mixed = mix(model);
   engine_->publish(mixed, rate);
   outstanding_ = true;
-  GOSSAMER_TRY(nudge(std::move(guard)));
+  GOSSAMER_TRY(progress(std::move(guard)));
   return mixed;
 }
 
@@ -171,7 +171,7 @@ Result<> Session::Impl::publish(std::span<const float> vector, double rate) {
   auto guard = driver_->lock();
   engine_->publish(vector, rate);
   outstanding_ = true;
-  return nudge(std::move(guard));
+  return progress(std::move(guard));
 }
 
 Result<> Session::Impl::gradient(Vector vector, double rate) {
@@ -228,7 +228,7 @@ Result<Vector> Session::Impl::exchange(Vector vector, double rate) {
   GOSSAMER_TRY(require(Phase::started, "exchange()"));
   GOSSAMER_TRY_ASSIGN(const std::span<float> model, check(vector, layout_.size()));
   const StreamGuard turn(*this, vector);
-  if (works_on_gradients() && !std::exchange(gradient_given_, false))
+  if (needs_gradients() && !std::exchange(gradient_given_, false))
     return fail(Errc::invalid_argument,
                 fmt::format("{} works on gradients; call gradient() in every step, before the optimizer",
                             options_.exchange.algorithm));
@@ -392,10 +392,10 @@ Result<> Session::Impl::average(Vector own, Vector mean) {
 Result<> Session::Impl::average_now(std::span<const float> own, std::span<float> mean) {
   auto guard = driver_->lock();
   if (!elastic())
-    for (const std::size_t beside : {1ul, peers() - 1})
-      GOSSAMER_TRY(introduce(static_cast<PeerId>((rank() + beside) % peers())));
+    for (const std::size_t background : {1ul, peers() - 1})
+      GOSSAMER_TRY(introduce(static_cast<PeerId>((rank() + background) % peers())));
   engine_->average(own, mean);
-  GOSSAMER_TRY(nudge(std::move(guard)));
+  GOSSAMER_TRY(progress(std::move(guard)));
   return until(For::neighbours, [this] { return engine_->average_status().has_value(); });
 }
 

@@ -138,7 +138,7 @@ struct SessionOptions {
 struct LaunchInfo;
 
 // Those that follow from where detect_launch_info() has found this process in its run.
-SessionOptions options_at(const LaunchInfo& place);
+SessionOptions session_options_for(const LaunchInfo& place);
 
 struct SessionStats {
   Round rounds = 0;      // that this incarnation has closed
@@ -178,7 +178,7 @@ class Session {
   virtual std::optional<PeerId> aggregator() const = 0;
   virtual bool member(PeerId peer) const = 0;  // of the newest view
   // The peer that alone holds the result of the algorithm (a parameter server's), if there is one.
-  virtual std::optional<PeerId> hub() const = 0;
+  virtual std::optional<PeerId> server() const = 0;
 
   // This peer came to a run that was under way.
   virtual bool joining() const = 0;
@@ -212,8 +212,8 @@ class Session {
   virtual bool bucketed() const = 0;
   virtual bool exchanges_gradients() const = 0;
   // Each step needs gradient(): the algorithm exchanges or corrects gradients.
-  virtual bool works_on_gradients() const = 0;
-  virtual std::span<const Bucket> parts() const = 0;
+  virtual bool needs_gradients() const = 0;
+  virtual std::span<const Bucket> buckets() const = 0;
   virtual Result<> gradient(std::size_t part, Vector gradient, double rate) = 0;
   virtual Result<> publish(std::size_t part, Vector range, double rate) = 0;
   // With priority_scheduling, the call that ends such a step does not wait for the exchange.  The next step

@@ -21,14 +21,14 @@ constexpr std::size_t kTimedSmall = 64, kTimedLarge = std::size_t{1} << 16;  // 
 // A larger payload would need larger buffers for each neighbour, and save little.  All parts fit into so many
 // exchanges.
 std::size_t merged_size_max(const std::vector<std::unique_ptr<Mixer>>& mixers, std::size_t exchanges,
-                            double enlarged) {
+                            double size_multiplier) {
   std::size_t all = 0, largest = 0;
   for (const auto& mixer : mixers) {
     all += fused_size(mixer->payload_capacity());
     largest = std::max(largest, fused_size(mixer->payload_capacity()));
   }
   return std::max(
-      {largest, 2 * all / exchanges + 1, std::min(all, static_cast<std::size_t>((1 << 20) / enlarged))});
+      {largest, 2 * all / exchanges + 1, std::min(all, static_cast<std::size_t>((1 << 20) / size_multiplier))});
 }
 
 std::int64_t nanoseconds(float seconds) { return std::llround(static_cast<double>(seconds) * 1e9); }
@@ -83,7 +83,7 @@ std::vector<std::size_t> Session::Impl::plan_merge(std::span<const float> ready,
   for (std::size_t i = 0; i < parts_.size(); ++i)
     parts.push_back({nanoseconds(ready[i]), fused_size(mixers_[i]->payload_capacity())});
   const std::size_t most = max_concurrent_exchanges(options_.exchange, parts_.size());
-  return merge_buckets(parts, cost, {most, merged_size_max(mixers_, most, world_.enlarged)});
+  return merge_buckets(parts, cost, {most, merged_size_max(mixers_, most, world_.size_multiplier)});
 }
 
 // The parts of the first rounds.
@@ -99,7 +99,7 @@ Result<std::vector<EngineBucket>> Session::Impl::first_parts(TransportSetup* cha
   GOSSAMER_TRY_ASSIGN(const auto mixer, make_bucket_mixer(timed, 0));
   const std::size_t most = max_concurrent_exchanges(options_.exchange, parts_.size());
   channel->payload_size_max =
-      std::max(merged_size_max(mixers_, most, world_.enlarged), mixer->payload_capacity());
+      std::max(merged_size_max(mixers_, most, world_.size_multiplier), mixer->payload_capacity());
   return merge(plan_merge(ready_, {}));
 }
 
@@ -184,7 +184,7 @@ Result<> Session::Impl::publish_bucket(std::size_t part, std::span<float> range,
   if (++at->given < parts) return {};
   at->given = 0;
   engine_->publish(static_cast<std::size_t>(at - merged_.begin()), {begin, whole.count}, rate);
-  return nudge(std::move(guard));
+  return progress(std::move(guard));
 }
 
 // Returns when all peers exchange in these parts.
@@ -202,7 +202,7 @@ Result<> Session::Impl::exchange_in(std::span<const EngineBucket> parts, Round n
 Result<Session::Impl::Timed> Session::Impl::time_rounds(std::size_t vectors, std::size_t elements,
                                                         const EngineStats& before) {
   auto trial = std::make_unique<Trial>();
-  const double enough = std::max(1., static_cast<double>(elements) / world_.enlarged);
+  const double enough = std::max(1., static_cast<double>(elements) / world_.size_multiplier);
   trial->layout = Layout::flat(std::min(static_cast<std::size_t>(enough), layout_.size()));
   const std::size_t size = trial->layout.size();
   Buffer<float> all(stream_.get(), vectors * size);

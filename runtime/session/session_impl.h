@@ -33,7 +33,7 @@ class Session::Impl final : public Session {
   const std::string& host(PeerId peer) const override { return roster_.peers[peer].host; }
   std::optional<PeerId> aggregator() const override { return aggregator_; }
   bool member(PeerId peer) const override { return elastic_ ? elastic_->view().has(peer) : peer < peers(); }
-  std::optional<PeerId> hub() const override { return engine_->traits().server; }
+  std::optional<PeerId> server() const override { return engine_->traits().server; }
   bool joining() const override { return roster_.started; }
   Result<> start(ModelState& state) override;
   Result<> start(std::span<float> model) override;
@@ -46,10 +46,10 @@ class Session::Impl final : public Session {
   // Whether the correction of a round waits for the next exchange, at the same place in every run.
   bool corrects_later() const { return late_ && !free_running_ && !exchanges_gradients(); }
   bool exchanges_gradients() const override { return engine_->traits().exchanges == Exchanges::gradient; }
-  bool works_on_gradients() const override {
+  bool needs_gradients() const override {
     return exchanges_gradients() || engine_->traits().corrects_gradient;
   }
-  std::span<const Bucket> parts() const override { return parts_; }
+  std::span<const Bucket> buckets() const override { return parts_; }
   Result<> gradient(std::size_t part, Vector gradient, double rate) override;
   Result<> publish(std::size_t part, Vector range, double rate) override;
   Result<> settle(std::size_t part, Vector range) override;
@@ -142,7 +142,7 @@ class Session::Impl final : public Session {
   std::span<float> mix(std::span<float> vector);  // REQUIRES: the engine is locked
   std::span<float> apply(std::span<float> vector);
   Result<std::span<float>> publish_mixed(std::span<float> model, double rate);
-  Result<> nudge(std::unique_lock<std::mutex> guard);
+  Result<> progress(std::unique_lock<std::mutex> guard);
   Result<> publish(std::span<const float> vector, double rate);
   Result<std::span<float>> end_exchange(std::span<float> model, double rate);
   Result<> average_now(std::span<const float> own, std::span<float> mean);

@@ -202,7 +202,7 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
 
 }  // namespace
 
-SessionOptions options_at(const LaunchInfo& place) {
+SessionOptions session_options_for(const LaunchInfo& place) {
   return {.rank = place.rank,
           .rendezvous = place.rendezvous,
           .first_on_host = place.first_on_host,

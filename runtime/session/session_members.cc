@@ -157,7 +157,7 @@ Result<> Session::Impl::follow_view(std::vector<Event>* events) {
   const View& view = elastic_->view();
   if (!elastic_->member() || view_ == view.number) return {};
   view_ = view.number;
-  if (world_.entered) world_.entered(view);
+  if (world_.on_view) world_.on_view(view);
   if (aggregator_ != view.aggregator)
     events->push_back({Event::Kind::aggregator, view.aggregator,
                        fmt::format("peer {} writes the results from here on", view.aggregator)});

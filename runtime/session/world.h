@@ -27,13 +27,13 @@ struct SessionWorld {
   ProbeListener probe_listener = {};
 
   Duration resend_after = TransportSetup{}.resend_after;
-  double enlarged = 1;           // each element of the model stands for so many
+  double size_multiplier = 1;           // each element of the model stands for so many
   bool verify_replicas = false;  // even if the options do not ask for it
   // May be empty.  The first puts something around the mixer of a part; the second is told of each view that
   // this peer enters.
   std::function<std::unique_ptr<Mixer>(std::unique_ptr<Mixer>, const Bucket&, std::size_t part)>
-      around_mixer;
-  std::function<void(const View&)> entered;
+      wrap_mixer;
+  std::function<void(const View&)> on_view;
 };
 
 }  // namespace gossamer

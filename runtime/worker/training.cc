@@ -144,7 +144,7 @@ Result<> TrainingPeer::compose() {
   OptimizerOptions optimizer = training.optimizer;
   if (optimizer.lr_scale == 0) optimizer.lr_scale = lr_scale(run_, peers);
   GOSSAMER_TRY_ASSIGN(optimizer_, make_optimizer(optimizer, task.layout().size(), &stream_));
-  if (setup_.around_optimizer) optimizer_ = setup_.around_optimizer(std::move(optimizer_));
+  if (setup_.wrap_optimizer) optimizer_ = setup_.wrap_optimizer(std::move(optimizer_));
   trainer_ = std::make_unique<Trainer>(task, *optimizer_, training.optimizer, training.schedule,
                                        length_.epochs, stream_, first_model_.span(), length_.steps_per_epoch);
   reporter_ = std::make_unique<Reporter>(
@@ -155,7 +155,7 @@ Result<> TrainingPeer::compose() {
                     .out = setup_.out,
                     .prepare_out = std::move(setup_.prepare_out),
                     .transport = setup_.transport,
-                    .to_people = setup_.to_people,
+                    .show_progress = setup_.show_progress,
                     .interrupted = [this] { return interrupted(); },
                     .meanwhile = [this] { return checkpoints_ ? checkpoints_->hear() : Result<>(); },
                     .observe = std::move(setup_.observe)},
@@ -300,11 +300,11 @@ Result<> TrainingPeer::train() {
   GOSSAMER_TRY(begin());
   while (!over()) {
     const Time begun = clock_.now();
-    if (setup_.pace) setup_.pace->begin();
+    if (setup_.throttle) setup_.throttle->begin();
     settling_ = {};
     catches_up_ = run_.trainer.catch_up && lags();
     if (catches_up_ || !session_->bucketed()) GOSSAMER_TRY(settle());
-    if (setup_.pace && unsettled_ == 0) setup_.pace->whole();
+    if (setup_.throttle && unsettled_ == 0) setup_.throttle->model_ready();
     if (catches_up_)
       trainer_->leave_out_gradient();
     else if (session_->bucketed())
@@ -317,7 +317,7 @@ Result<> TrainingPeer::train() {
                   fmt::format("the loss of step {} is {}; use a smaller trainer.optimizer.learning_rate or a "
                               "smaller mixing.step_size",
                               trainer_->steps(), last_loss_));
-    if (setup_.pace && !catches_up_) setup_.pace->reach(1);
+    if (setup_.throttle && !catches_up_) setup_.throttle->reach(1);
     left_out_ += catches_up_;
     const Duration computed = clock_.now() - begun - settling_;
     GOSSAMER_TRY(move());
@@ -342,7 +342,7 @@ Result<> TrainingPeer::train() {
     log_.info("left out the gradients of {} of {} steps to catch up with its neighbours", left_out_,
               trainer_->steps());
   if (checkpoints_) checkpoints_->finish();
-  if (setup_.pace) setup_.pace->end();
+  if (setup_.throttle) setup_.throttle->end();
   GOSSAMER_TRY_ASSIGN(const Vector model, reporter_->finish(this->model(), trainer_->learning_rate()));
   trainer_->go_on_with(model.span());
   record(true);
@@ -408,7 +408,7 @@ void TrainingPeer::record(bool last) {
 
 // The mean overwrites the gradient, which is no longer needed.
 Result<> TrainingPeer::conclude() {
-  const bool wanted = !reporter_->directory().empty() || setup_.to_people;
+  const bool wanted = !reporter_->directory().empty() || setup_.show_progress;
   if (!wanted && node_.processes() == 1) return {};
   const std::span<float> model = trainer_->model(), mean = trainer_->gradient();
   // All processes of a node take part.
@@ -432,15 +432,15 @@ void TrainingPeer::compute_whole() {
 // With priority_scheduling: waits for the exchange of the next part that is not settled.
 Result<> TrainingPeer::settle_next() {
   const Time begun = clock_.now();
-  const std::size_t part = session_->parts().size() - unsettled_;
-  const std::size_t offset = session_->parts()[part].offset, count = session_->parts()[part].layout.size();
+  const std::size_t part = session_->buckets().size() - unsettled_;
+  const std::size_t offset = session_->buckets()[part].offset, count = session_->buckets()[part].layout.size();
   const bool gradients = session_->exchanges_gradients();
   const std::span<float> vector = gradients ? trainer_->gradient() : trainer_->model();
   GOSSAMER_TRY(session_->settle(part, this->vector(vector.subspan(offset, count))));
   if (gradients) trainer_->apply_gradient(offset, count);
   --unsettled_;
   settling_ += clock_.now() - begun;
-  if (setup_.pace) setup_.pace->pause(clock_.now() - begun);
+  if (setup_.throttle) setup_.throttle->pause(clock_.now() - begun);
   if (unsettled_ == 0 && std::exchange(records_later_, false)) record(false);
   return {};
 }
@@ -454,19 +454,19 @@ Result<> TrainingPeer::settle() {
 // Each part leaves as soon as its gradient is final.
 Result<> TrainingPeer::compute_bucketed() {
   const double rate = trainer_->learning_rate();
-  const std::span<const Bucket> parts = session_->parts();
+  const std::span<const Bucket> parts = session_->buckets();
   std::size_t ready = 0;
   const auto needed = [&](std::size_t part) -> Result<> {
     if (unsettled_ == 0) return {};
-    if (setup_.pace) setup_.pace->reach(forward_share(parts[part].offset, trainer_->model().size()));
+    if (setup_.throttle) setup_.throttle->reach(forward_share(parts[part].offset, trainer_->model().size()));
     GOSSAMER_TRY(settle_next());
-    if (setup_.pace && unsettled_ == 0) setup_.pace->whole();
+    if (setup_.throttle && unsettled_ == 0) setup_.throttle->model_ready();
     return {};
   };
   PartsOfStep observer(parts, needed, [&](std::size_t part) -> Result<> {
     const std::size_t offset = parts[part].offset, count = parts[part].layout.size();
     ready += count;
-    if (setup_.pace) setup_.pace->reach(backward_share(ready, trainer_->model().size()));
+    if (setup_.throttle) setup_.throttle->reach(backward_share(ready, trainer_->model().size()));
     const std::span<float> gradient = trainer_->gradient().subspan(offset, count);
     if (gradient_scale_ != 1) scale(stream_, static_cast<float>(gradient_scale_), gradient);
     GOSSAMER_TRY(session_->gradient(part, vector(gradient), rate));
@@ -483,7 +483,7 @@ Result<> TrainingPeer::move() {
   const double rate = trainer_->learning_rate();
   const bool bucketed = !catches_up_ && session_->bucketed();
   const bool moved = bucketed && !session_->exchanges_gradients();
-  if (bucketed && run_.priority_scheduling) unsettled_ = session_->parts().size();
+  if (bucketed && run_.priority_scheduling) unsettled_ = session_->buckets().size();
   if (!moved) {
     GOSSAMER_TRY(session_->gradient(vector(trainer_->gradient()), rate));
     unsettled_ > 0 ? trainer_->go_ahead() : trainer_->apply_gradient();

@@ -38,7 +38,7 @@ class StepThrottle {
   // So much time has passed in which the step did not compute.
   virtual void pause(Duration) = 0;
   // Once in each step, before it changes the model: this is the model after the last one.
-  virtual void whole() {}
+  virtual void model_ready() {}
   // After the last step.
   virtual void end() {}
 };
@@ -60,11 +60,11 @@ struct TrainingSetup {
   std::function<Result<>(const DirectoryLock&)> prepare_out;
   std::function<Result<std::string>()> choose_out;  // Reporter::share_directory(); empty: `out` counts
   std::string transport = "";
-  bool to_people = false;
+  bool show_progress = false;
   std::function<bool()> interrupted;
   MakeObservers observe = {};
-  std::unique_ptr<StepThrottle> pace;                                                              // may be empty
-  std::function<std::unique_ptr<Optimizer>(std::unique_ptr<Optimizer>)> around_optimizer;  // may be empty
+  std::unique_ptr<StepThrottle> throttle;                                                              // may be empty
+  std::function<std::unique_ptr<Optimizer>(std::unique_ptr<Optimizer>)> wrap_optimizer;  // may be empty
 };
 
 class TrainingPeer final : private ModelState {
@@ -79,10 +79,10 @@ class TrainingPeer final : private ModelState {
   Result<> run(SessionOptions options, const Join& join);
 
   // The model as it is now, where the peer trains.
-  std::span<const float> trained() const { return trainer_->model(); }
+  std::span<const float> local_model() const { return trainer_->model(); }
   std::uint64_t steps() const { return trainer_->steps(); }
   // What this peer did until its last step.
-  PeerSummary words() const { return reporter_->words(); }
+  PeerSummary summary() const { return reporter_->summary(); }
   const Session* session() const { return session_.get(); }
   double last_loss() const { return last_loss_; }
   const Task& task() const { return *setup_.task; }

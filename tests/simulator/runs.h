@@ -75,7 +75,7 @@ inline std::vector<std::vector<float>> train_over_loopback(RunConfig run) {
                      return Session::join(std::move(options), std::move(layout));
                    });
       EXPECT_TRUE(done) << done.error().message;
-      models[id].assign(peer.trained().begin(), peer.trained().end());
+      models[id].assign(peer.local_model().begin(), peer.local_model().end());
     });
   for (std::thread& thread : threads) thread.join();
   return models;

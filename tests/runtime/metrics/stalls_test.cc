@@ -14,7 +14,7 @@ constexpr Duration kSecond = std::chrono::seconds(1);
 class StallsOfARing : public testing::Test {
  protected:
   void status_report(PeerId peer, Round round, double waiting_s, std::vector<PeerId> waiting_for = {}) {
-    stalls_.heard(peer, {.round = round, .waiting_s = waiting_s, .waiting_for = std::move(waiting_for)},
+    stalls_.update(peer, {.round = round, .waiting_s = waiting_s, .waiting_for = std::move(waiting_for)},
                   now_);
   }
   // Peer 4 is silent from now on; its neighbours wait for it, and theirs for them.
@@ -34,11 +34,11 @@ class StallsOfARing : public testing::Test {
     say();
   }
   void say() {
-    if (const auto word = stalls_.news(now_)) told_.push_back((word->over ? "over: " : "") + word->text);
+    if (const auto word = stalls_.next_message(now_)) told_.push_back((word->over ? "over: " : "") + word->text);
   }
 
   Time now_{1'000'000'000'000};
-  Stalls stalls_{0, 5 * kSecond, kSecond, [](PeerId peer) { return fmt::format("n{}", peer / 2 + 1); }};
+  StallDetector stalls_{0, 5 * kSecond, kSecond, [](PeerId peer) { return fmt::format("n{}", peer / 2 + 1); }};
   std::vector<std::string> told_;
 };
 
@@ -85,8 +85,8 @@ TEST_F(StallsOfARing, ThePeerThatReadsTheStatusReportsIsNotBlamed) {
 TEST_F(StallsOfARing, TheDeputySpeaksOfTheAggregatorAlone) {
   all_work(7);
   status_report(2, 7, 20, {4});
-  EXPECT_FALSE(stalls_.news(now_, 5));
-  const auto word = stalls_.news(now_, 4);
+  EXPECT_FALSE(stalls_.next_message(now_, 5));
+  const auto word = stalls_.next_message(now_, 4);
   ASSERT_TRUE(word);
   EXPECT_EQ(word->text, "round 7: peer 2 waits for peer 4 (n3), last heard 0 s ago");
 }
@@ -123,7 +123,7 @@ TEST_F(StallsOfARing, StandStillIfAllWaitForEachOther) {
 TEST_F(StallsOfARing, APeerThatIsGoneKeepsNoneWaiting) {
   all_work(315);
   peer_4_is_slow_for(3);
-  stalls_.gone(4);
+  stalls_.remove(4);
   all_work(316);
   EXPECT_EQ(told_, Lines());
 }

@@ -102,7 +102,7 @@ struct Member {
   static Result<std::unique_ptr<Member>> join(const std::string& name, std::size_t rank, std::size_t size) {
     load_fake_nccl();
     auto member = std::make_unique<Member>();
-    GOSSAMER_TRY_ASSIGN(member->members, NodeMembers::meet({.name = name, .rank = rank, .size = size}));
+    GOSSAMER_TRY_ASSIGN(member->members, NodeMembers::join({.name = name, .rank = rank, .size = size}));
     GOSSAMER_TRY_ASSIGN(member->group, make_nccl_group(*member->members, 0));
     return member;
   }
@@ -116,7 +116,7 @@ struct Member {
     stream.upload(values.data(), vector.data(), values.size_bytes());
   }
   // All have read what they need.
-  void leave() { (void)members->tell_all(""); }
+  void leave() { (void)members->all_gather(""); }
 };
 
 // Runs the body in the four processes of one node.
@@ -245,8 +245,8 @@ TEST(Node, SaysWhatToInstall) {
 TEST(Node, MembersThatDoNotComeAreNamed) {
   const std::string name = unique_name();
   const auto said = run_processes(2, [&](std::size_t rank) -> std::string {
-    const auto members = NodeMembers::meet(
-        {.name = name, .rank = rank, .size = 3, .deadline = std::chrono::milliseconds(300)});
+    const auto members = NodeMembers::join(
+        {.name = name, .rank = rank, .size = 3, .timeout = std::chrono::milliseconds(300)});
     return members ? "met" : members.error().message;
   });
   EXPECT_EQ(said[0].text.find("1 of the 3 processes of this node did not come within 0.3 s"), 0)

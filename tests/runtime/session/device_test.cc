@@ -66,7 +66,7 @@ Models train(const Run& run, bool on_device) {
         std::span<float> at = model.span();
         for (std::uint64_t step = 0; step < kSteps; ++step) {
           add_difference(*stream, 0, 1, at, goal.span(), gradient.span());
-          if (session.works_on_gradients()) GOSSAMER_TRY(session.gradient(vector(gradient.span()), 0.1));
+          if (session.needs_gradients()) GOSSAMER_TRY(session.gradient(vector(gradient.span()), 0.1));
           axpy(*stream, -0.1f, gradient.span(), at);
           // A device works early or late.
           if (step % 2 == 0) GOSSAMER_TRY(stream->finish());

@@ -61,12 +61,12 @@ TEST(EngineDriver, LeavesTheFabricToTheHolderOfTheLock) {
                               },
                               .dimension = 4});
   const SteadyClock clock;
-  EngineDriver driver({.engine = network.engine(0), .fabric = *fabric, .clock = clock, .beside = true});
+  EngineDriver driver({.engine = network.engine(0), .fabric = *fabric, .clock = clock, .background = true});
   const auto until = std::chrono::steady_clock::now() + std::chrono::seconds(30);
   for (int turn = 0; turn < 30 || fabric->armed() < 30; ++turn) {
     ASSERT_LT(std::chrono::steady_clock::now(), until) << "the driver's thread does not run";
     auto guard = driver.lock();
-    ASSERT_TRUE(driver.nudge(guard));  // wakes the driver's thread, which arms the fabric
+    ASSERT_TRUE(driver.progress(guard));  // wakes the driver's thread, which arms the fabric
     ASSERT_FALSE(fabric->visited()) << "in turn " << turn;
     std::this_thread::sleep_for(std::chrono::microseconds(200));
     ASSERT_FALSE(fabric->visited()) << "a little later in turn " << turn;

@@ -77,7 +77,7 @@ int average_over_nccl(const std::string& name, std::size_t rank, std::size_t siz
   // NCCL refuses two ranks on one GPU of a host, so each claims a host of its own.
   ::setenv("NCCL_HOSTID", std::to_string(rank).c_str(), 1);
   const auto run = [&]() -> Result<int> {
-    GOSSAMER_TRY_ASSIGN(const auto members, NodeMembers::meet({.name = name, .rank = rank, .size = size}));
+    GOSSAMER_TRY_ASSIGN(const auto members, NodeMembers::join({.name = name, .rank = rank, .size = size}));
     GOSSAMER_TRY_ASSIGN(const auto group, make_nccl_group(*members, 0));
     GOSSAMER_TRY_ASSIGN(const auto stream, make_cuda_stream(0));
     Buffer<float> vector(stream.get(), 100'000);
@@ -89,7 +89,7 @@ int average_over_nccl(const std::string& name, std::size_t rank, std::size_t siz
     GOSSAMER_TRY(group->check());
     for (const float value : mean.span())
       if (value != static_cast<float>(size - 1) / 2) return 1;
-    GOSSAMER_TRY(members->tell_all(""));
+    GOSSAMER_TRY(members->all_gather(""));
     if (size == 1) return 0;
     // The collective of a member whose partner has died must end.
     if (rank == 1) ::raise(SIGKILL);

@@ -140,7 +140,7 @@ Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
   std::vector<std::unique_ptr<EngineDriver>> drivers;
   for (PeerId p = 0; p < n; ++p)
     drivers.push_back(std::make_unique<EngineDriver>(DriverSetup{
-        .engine = network.engine(p), .fabric = network.fabric(p), .clock = clock, .beside = true}));
+        .engine = network.engine(p), .fabric = network.fabric(p), .clock = clock, .background = true}));
 
   // Bulk peers must take equally many rounds, so rounds are counted instead of payloads.
   std::uint64_t each = wanted / n;
@@ -179,7 +179,7 @@ Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
         }
         engine.apply(model);
         engine.publish(model, 0);
-        GOSSAMER_TRY(driver.nudge(guard));
+        GOSSAMER_TRY(driver.progress(guard));
       }
     }
     GOSSAMER_TRY(wait_for([&] { return engine.open_rounds() == 0; }));
@@ -189,7 +189,7 @@ Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
       if (failed) return fail(Errc::interrupted, "another one failed");
       {
         auto guard = driver.lock();
-        GOSSAMER_TRY(driver.nudge(guard));
+        GOSSAMER_TRY(driver.progress(guard));
       }
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
     }

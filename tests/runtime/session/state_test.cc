@@ -33,7 +33,7 @@ Result<> train(Session& session, std::vector<float>& model, std::uint64_t first,
   for (std::uint64_t step = first; step < last; ++step) {
     for (std::size_t i = 0; i < kFloats; ++i)
       gradient[i] = model[i] - std::sin(static_cast<float>(7 * session.rank() + 3 * step + i));
-    if (session.works_on_gradients()) GOSSAMER_TRY(session.gradient(std::span(gradient), kRate));
+    if (session.needs_gradients()) GOSSAMER_TRY(session.gradient(std::span(gradient), kRate));
     for (std::size_t i = 0; i < kFloats; ++i) model[i] -= static_cast<float>(kRate) * gradient[i];
     GOSSAMER_TRY(session.exchange(std::span(model), kRate));
   }

@@ -129,7 +129,7 @@ void HostBench::add_vectors(Stream& stream) {
     GOSSAMER_TRY_ASSIGN(const auto none, make_compressor({.codec = CodecId::none}, bench_.kernels));
     const WeightedPayload payloads[] = {{std::as_bytes(v_.y), 0.25f}, {std::as_bytes(v_.z), 0.25f}};
     return none->decode(stream, payloads, Layout::flat(n_),
-                        {.target = DecodeTo::difference, .out = v_.out, .own = v_.x});
+                        {.target = DecodeTo::difference, .out = v_.out, .local = v_.x});
   });
   add("distance", 8, [&] { return must(squared_distance(stream, v_.x, v_.y) > 0); }).hardly_writes = true;
 }

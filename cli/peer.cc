@@ -50,7 +50,7 @@ class StragglerThrottle final : public StepThrottle {
 Result<> catch_out_of_memory(const std::function<Result<>()>& work) {
   try {
     return work();
-  } catch (const DeviceIsFull& full) {
+  } catch (const DeviceOutOfMemory& full) {
     return fail(Errc::unsupported, fmt::format("{}; use a smaller model or trainer.batch_size", full.what()));
   } catch (const std::bad_alloc&) {
     return fail(Errc::unsupported,

@@ -143,7 +143,7 @@ void Engine::average(std::span<const float> vector, std::span<float> mean) {
 std::optional<Errc> Engine::average_status() const { return average_->outcome(); }
 
 Result<> Engine::step() {
-  return with_memory([this] { return step_parts(); });
+  return catch_out_of_memory([this] { return step_parts(); });
 }
 
 Result<> Engine::step_parts() {

@@ -15,9 +15,9 @@
 
 namespace gossamer {
 
-class DeviceIsFull : public std::bad_alloc {
+class DeviceOutOfMemory : public std::bad_alloc {
  public:
-  explicit DeviceIsFull(std::string why) : why_(std::make_shared<const std::string>(std::move(why))) {}
+  explicit DeviceOutOfMemory(std::string why) : why_(std::make_shared<const std::string>(std::move(why))) {}
   const char* what() const noexcept override { return why_->c_str(); }
 
  private:
@@ -26,7 +26,7 @@ class DeviceIsFull : public std::bad_alloc {
 
 // Makes an error of a std::bad_alloc.
 template <class Call>
-auto with_memory(const Call& call) -> decltype(call()) {
+auto catch_out_of_memory(const Call& call) -> decltype(call()) {
   try {
     return call();
   } catch (const std::bad_alloc& shortage) {
@@ -49,7 +49,7 @@ class Buffer {
     }
     auto& device = static_cast<DeviceStream&>(*stream);
     const auto memory = device.allocate(count * sizeof(T));
-    if (!memory) throw DeviceIsFull(memory.error().message);
+    if (!memory) throw DeviceOutOfMemory(memory.error().message);
     device_ = &device;
     span_ = {reinterpret_cast<T*>(*memory), count};
     device.clear(*memory, count * sizeof(T));

@@ -25,11 +25,11 @@ Result<> Compressor::decode(Stream& stream, std::span<const WeightedPayload> pay
   const auto fits = [&](auto vector, bool used) { return vector.size() == (used ? layout.size() : 0); };
   GOSSAMER_CHECK(stream.kind() == memory(), "the stream is of another device than the codec");
   GOSSAMER_CHECK(fits(into.out, into.target != DecodeTo::wide), "the vector is not that of the layout");
-  GOSSAMER_CHECK(fits(into.own, into.target == DecodeTo::difference || into.target == DecodeTo::follow),
+  GOSSAMER_CHECK(fits(into.local, into.target == DecodeTo::difference || into.target == DecodeTo::replica),
                  "own: another length");
-  GOSSAMER_CHECK(fits(into.sum, into.target == DecodeTo::follow), "sum: another length");
+  GOSSAMER_CHECK(fits(into.sum, into.target == DecodeTo::replica), "sum: another length");
   GOSSAMER_CHECK(fits(into.wide, into.target == DecodeTo::wide), "wide: another length");
-  GOSSAMER_CHECK(payloads.size() == 1 || (into.target != DecodeTo::follow && into.target != DecodeTo::wide),
+  GOSSAMER_CHECK(payloads.size() == 1 || (into.target != DecodeTo::replica && into.target != DecodeTo::wide),
                  "one payload at a time");
   return decode_payloads(stream, payloads, layout, into);
 }

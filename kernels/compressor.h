@@ -62,7 +62,7 @@ struct WeightedPayload {
 struct DecodeInto {
   DecodeTo target = DecodeTo::add;
   std::span<float> out = {};        // all targets but wide
-  std::span<const float> own = {};  // difference, follow
+  std::span<const float> local = {};  // difference, follow
   std::span<float> sum = {};        // follow
   std::span<double> wide = {};      // wide
   double wide_weight = 1;

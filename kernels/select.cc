@@ -173,11 +173,11 @@ Cut cut_by_counting(Stream& stream, const Vector& v, std::size_t k) {
   for (const Digit& digit : kDigits) {
     std::vector<std::atomic<std::size_t>> histogram(digit.bins);
     parallel_for(stream, v.count, kElementsOfSearch, [&](std::uint64_t begin, std::uint64_t end) {
-      std::array<std::size_t, 2048> own = {};
+      std::array<std::size_t, 2048> local = {};
       for (std::uint64_t i = begin; i < end; ++i)
         if (const std::uint32_t m = magnitude_bits(v[i]); (m & known) == prefix)
-          ++own[(m >> digit.shift) & (digit.bins - 1)];
-      for (std::uint32_t b = 0; b < digit.bins; ++b) histogram[b] += own[b];
+          ++local[(m >> digit.shift) & (digit.bins - 1)];
+      for (std::uint32_t b = 0; b < digit.bins; ++b) histogram[b] += local[b];
     });
     std::uint32_t bin = digit.bins - 1;
     while (histogram[bin] < rank) rank -= histogram[bin--];

@@ -309,10 +309,10 @@ Result<> SparseCodec::decode_payloads(Stream& stream, std::span<const WeightedPa
     case DecodeTo::wide:
       scatter_all(0, into.wide, [&](double& x, float q) { x += into.wide_weight * static_cast<double>(q); });
       return {};
-    case DecodeTo::follow:
+    case DecodeTo::replica:
       scatter_all(0, out, [](float& x, float q) { x += q; });
       each([&, weight = payloads[0].weight](std::size_t i) {
-        into.sum[i] += weight * (out[i] - into.own[i]);
+        into.sum[i] += weight * (out[i] - into.local[i]);
       });
       return {};
     case DecodeTo::difference: {
@@ -321,7 +321,7 @@ Result<> SparseCodec::decode_payloads(Stream& stream, std::span<const WeightedPa
       for (std::size_t p = 0; p < payloads.size(); ++p) {
         if (p > 0) each([&](std::size_t i) { q[i] = 0; });
         scatter_all(p, std::span(q), [](float& x, float value) { x = value; });
-        each([&, weight = payloads[p].weight](std::size_t i) { out[i] += weight * (q[i] - into.own[i]); });
+        each([&, weight = payloads[p].weight](std::size_t i) { out[i] += weight * (q[i] - into.local[i]); });
       }
       return {};
     }

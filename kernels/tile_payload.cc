@@ -36,7 +36,7 @@ DecodeTiles tiles_into(const DecodeInto& into, std::size_t at, std::size_t count
           .target = into.target,
           .from = from,
           .count = count,
-          .own = from_element(into.own),
+          .local = from_element(into.local),
           .out = from_element(into.out),
           .sum = from_element(into.sum),
           .wide = from_element(into.wide),

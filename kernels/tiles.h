@@ -148,7 +148,7 @@ enum class DecodeTo : std::uint8_t {
   add,         // out += sum_j w_j q_j
   assign,      // out = sum_j w_j q_j
   difference,  // out = sum_j w_j (q_j - own)
-  follow,      // out += q;  sum += w (out - own)        one payload
+  replica,      // out += q;  sum += w (out - own)        one payload
   wide,        // wide += w q, in double                 one payload
 };
 
@@ -158,7 +158,7 @@ struct DecodeTiles {
   DecodeTo target = DecodeTo::add;
   std::span<const CodedTiles> from;  // added in this order
   std::size_t count = 0;             // as in EncodeTiles
-  const float* own = nullptr;
+  const float* local = nullptr;
   float* out = nullptr;
   float* sum = nullptr;
   double* wide = nullptr;

@@ -144,21 +144,21 @@ void widen(Stream& stream, std::span<const double> x, std::span<const float> y, 
   });
 }
 
-void move_by_periods(Stream& stream, float period, std::span<const float> near, std::span<float> x) {
-  if (DeviceStream* const device = device_of(stream)) return move_by_periods(*device, period, near, x);
+void wrap_modulo(Stream& stream, float period, std::span<const float> near, std::span<float> x) {
+  if (DeviceStream* const device = device_of(stream)) return wrap_modulo(*device, period, near, x);
   GOSSAMER_CHECK(near.empty() || near.size() == x.size(), "vectors of one length");
-  const device::MoveByPeriods step{period, near.empty() ? nullptr : near.data(), x.data()};
+  const device::WrapModulo step{period, near.empty() ? nullptr : near.data(), x.data()};
   elementwise(stream, x.size(), [&](std::size_t begin, std::size_t end) {
     for (std::size_t i = begin; i < end; ++i) step(i);
   });
 }
 
-void limit_by_mean(Stream& stream, float keep, float correct, float most, std::span<float> square,
+void clip_by_rms(Stream& stream, float keep, float correct, float most, std::span<float> square,
                    std::span<float> x) {
   if (DeviceStream* const device = device_of(stream))
-    return limit_by_mean(*device, keep, correct, most, square, x);
+    return clip_by_rms(*device, keep, correct, most, square, x);
   GOSSAMER_CHECK(square.size() == x.size(), "vectors of one length");
-  const device::LimitByMean step{keep, correct, most, square.data(), x.data()};
+  const device::ClipByRms step{keep, correct, most, square.data(), x.data()};
   elementwise(stream, x.size(), [&](std::size_t begin, std::size_t end) {
     for (std::size_t i = begin; i < end; ++i) step(i);
   });

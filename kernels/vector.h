@@ -55,14 +55,14 @@ void widen(Stream& stream, std::span<const double> x, std::span<const float> y, 
 
 // x = x - period * round((x - near) / period), which is the number closest to `near` that is a whole number
 // of periods away from x.  near = 0 if it is empty.
-void move_by_periods(Stream& stream, float period, std::span<const float> near, std::span<float> x);
+void wrap_modulo(Stream& stream, float period, std::span<const float> near, std::span<float> x);
 
 // Updates a running mean of x^2, and shortens the elements of x that are large for it:
 //
 //     square = (keep * square) + ((1 - keep) * x^2);      x = x * min(1, most / sqrt(correct * square))
 //
 // `correct` makes up for a mean that began at 0: 1 / (1 - keep^times).
-void limit_by_mean(Stream& stream, float keep, float correct, float most, std::span<float> square,
+void clip_by_rms(Stream& stream, float keep, float correct, float most, std::span<float> square,
                    std::span<float> x);
 
 // out = ((w0 * x0) + w1 * x1) + ... in fp32, in the order given; zeros if there are no terms.  `out` may be

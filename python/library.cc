@@ -89,7 +89,7 @@ int code_of(const Result<>& done) {
 template <class Call>
 int code_of_call(const Call& call) {
   const Unlocked unlocked;
-  return code_of(with_memory(call));
+  return code_of(catch_out_of_memory(call));
 }
 
 json known(double value) { return std::isfinite(value) ? json(value) : json(); }
@@ -297,7 +297,7 @@ Result<> GossamerPeer::take_step(double rate, double loss) {
 }
 
 void GossamerPeer::record(double rate) {
-  if (reader_) reader_->follow(stream);
+  if (reader_) reader_->wait_for_stream(stream);
   reporter->record(steps_, rate, OnHost<float>(reader_.get(), model().span()).span());
 }
 

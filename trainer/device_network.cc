@@ -37,7 +37,7 @@ struct DeviceDataset {
 
 class DeviceNetwork final : public Network {
  public:
-  DeviceNetwork(TaskBuckets parts, DeviceStream& stream, std::unique_ptr<Cublas> cublas)
+  DeviceNetwork(TaskArguments parts, DeviceStream& stream, std::unique_ptr<Cublas> cublas)
       : Network(std::move(parts), MemoryKind::cuda),
         stream_(stream),
         cublas_(std::move(cublas)),
@@ -56,7 +56,7 @@ class DeviceNetwork final : public Network {
  private:
   struct Layer : Shape {
     Buffer<float> output;  // rows x out, after ReLU
-    Buffer<float> slope;   // batch x out, d loss / d (output before ReLU)
+    Buffer<float> grad;   // batch x out, d loss / d (output before ReLU)
   };
 
   const DeviceDataset& on_device(const Dataset& data) const {
@@ -106,7 +106,7 @@ class DeviceNetwork final : public Network {
                                     .labels = from.labels.span().data(),
                                     .targets = from.targets.span().data(),
                                     .scale = scale,
-                                    .slope = scale == 0 ? nullptr : last.slope.span().data(),
+                                    .grad = scale == 0 ? nullptr : last.grad.span().data(),
                                     .losses = losses_.span().data()});
   }
 
@@ -129,20 +129,20 @@ class DeviceNetwork final : public Network {
   void backward(std::size_t l, std::size_t rows, std::span<const float> model,
                 std::span<float> gradient) override {
     const Layer& layer = layers_[l];
-    const float* const slope = layer.slope.span().data();
+    const float* const grad = layer.grad.span().data();
     const std::span<const float> weight = weight_of(layer, model);
     const std::span<float> to = gradient.subspan(layer.weight, weight.size());
     if (l2_ != 0) copy(stream_, weight, to);
-    cublas_->multiply(layer.out, layer.in, rows, {slope, 1, layer.out}, {input_of(l), layer.in, 1},
+    cublas_->multiply(layer.out, layer.in, rows, {grad, 1, layer.out}, {input_of(l), layer.in, 1},
                       static_cast<float>(l2_), to.data());
-    cublas_->multiply(layer.out, 1, rows, {slope, 1, layer.out}, {ones_.span().data(), 1, 1}, 0,
+    cublas_->multiply(layer.out, 1, rows, {grad, 1, layer.out}, {ones_.span().data(), 1, 1}, 0,
                       &gradient[layer.bias]);
     if (l == 0) return;
     Layer& below = layers_[l - 1];
-    float* const down = below.slope.span().data();
-    cublas_->multiply(rows, layer.in, layer.out, {slope, layer.out, 1}, {weight.data(), layer.in, 1}, 0,
+    float* const down = below.grad.span().data();
+    cublas_->multiply(rows, layer.in, layer.out, {grad, layer.out, 1}, {weight.data(), layer.in, 1}, 0,
                       down);
-    each(rows * below.out, device::MaskSlope{.output = below.output.span().data(), .slope = down});
+    each(rows * below.out, device::ReluBackward{.output = below.output.span().data(), .grad = down});
   }
 
   const float* input_of(std::size_t l) const {
@@ -162,7 +162,7 @@ class DeviceNetwork final : public Network {
 
 }  // namespace
 
-Result<std::unique_ptr<Task>> make_network(TaskBuckets parts, DeviceStream& stream) {
+Result<std::unique_ptr<Task>> make_network(TaskArguments parts, DeviceStream& stream) {
   GOSSAMER_TRY_ASSIGN(auto cublas, Cublas::load(stream));
   return std::make_unique<DeviceNetwork>(std::move(parts), stream, std::move(cublas));
 }

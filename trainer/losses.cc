@@ -20,24 +20,24 @@ BatchLoss sum_of_rows(std::size_t rows, const Row& row) {
 }  // namespace
 
 BatchLoss softmax_loss(std::size_t rows, std::size_t classes, const float* scores, const std::int32_t* labels,
-                       float scale, float* slope) {
+                       float scale, float* grad) {
   return sum_of_rows(rows, [=](std::size_t r) {
     return device::softmax_row(classes, scores + r * classes, labels[r], scale,
-                               slope ? slope + r * classes : nullptr);
+                               grad ? grad + r * classes : nullptr);
   });
 }
 
 BatchLoss logistic_loss(std::size_t rows, const float* scores, const std::int32_t* labels, float scale,
-                        float* slope) {
+                        float* grad) {
   return sum_of_rows(rows, [=](std::size_t r) {
-    return device::logistic_row(scores[r], labels[r], scale, slope ? slope + r : nullptr);
+    return device::logistic_row(scores[r], labels[r], scale, grad ? grad + r : nullptr);
   });
 }
 
 BatchLoss squared_loss(std::size_t rows, const float* scores, const float* targets, float scale,
-                       float* slope) {
+                       float* grad) {
   return sum_of_rows(rows, [=](std::size_t r) {
-    return device::squared_row(scores[r], targets[r], scale, slope ? slope + r : nullptr);
+    return device::squared_row(scores[r], targets[r], scale, grad ? grad + r : nullptr);
   });
 }
 

@@ -25,19 +25,19 @@ struct BatchLoss {
 
 // Softmax cross-entropy.
 BatchLoss softmax_loss(std::size_t rows, std::size_t classes, const float* scores, const std::int32_t* labels,
-                       float scale, float* slope);
+                       float scale, float* grad);
 // Logistic loss of one score per row: positive scores mean label 1, negative ones label 0.
 BatchLoss logistic_loss(std::size_t rows, const float* scores, const std::int32_t* labels, float scale,
-                        float* slope);
+                        float* grad);
 // Half the squared error of one score per row; `right` stays 0.
 BatchLoss squared_loss(std::size_t rows, const float* scores, const float* targets, float scale,
-                       float* slope);
+                       float* grad);
 
 // l2/2 * |weights|^2.
 double penalty(double l2, std::span<const float> weights);
 
 // The arguments of make_task(), already checked.
-struct TaskBuckets {
+struct TaskArguments {
   TaskOptions options;
   Split data;
   std::vector<std::uint32_t> shard;
@@ -47,7 +47,7 @@ struct TaskBuckets {
 };
 
 // linear, logistic, mlp; on the CPU and on the GPU of `stream`
-std::unique_ptr<Task> make_network(TaskBuckets parts);
-Result<std::unique_ptr<Task>> make_network(TaskBuckets parts, DeviceStream& stream);
+std::unique_ptr<Task> make_network(TaskArguments parts);
+Result<std::unique_ptr<Task>> make_network(TaskArguments parts, DeviceStream& stream);
 
 }  // namespace gossamer

@@ -16,7 +16,7 @@ namespace {
 constexpr std::size_t kEvaluationRows = 256;  // of the test set at a time
 }
 
-Network::Network(TaskBuckets parts, MemoryKind memory)
+Network::Network(TaskArguments parts, MemoryKind memory)
     : name_(parts.options.kind),
       mlp_(parts.options.kind == "mlp"),
       torch_(parts.options.init == "torch"),
@@ -123,7 +123,7 @@ namespace {
 
 class HostNetwork final : public Network {
  public:
-  explicit HostNetwork(TaskBuckets parts) : Network(std::move(parts), MemoryKind::host) {
+  explicit HostNetwork(TaskArguments parts) : Network(std::move(parts), MemoryKind::host) {
     for (const Shape& shape : shapes_)
       layers_.push_back({shape, AlignedBuffer<float>(shape.in * shape.out),
                          AlignedBuffer<float>(rows_max_ * shape.out),
@@ -138,7 +138,7 @@ class HostNetwork final : public Network {
   struct Layer : Shape {
     AlignedBuffer<float> transposed;  // the weight as [in, out]
     AlignedBuffer<float> output;      // rows x out, after ReLU
-    AlignedBuffer<float> slope;       // batch x out, d loss / d (output before ReLU)
+    AlignedBuffer<float> grad;       // batch x out, d loss / d (output before ReLU)
   };
 
   // A single layer reads sparse samples as they are; mlp needs them in input_.
@@ -183,16 +183,16 @@ class HostNetwork final : public Network {
 
   void lose(const Dataset& from, std::size_t rows, float scale) override {
     Layer& last = layers_.back();
-    float* const slope = scale == 0 ? nullptr : last.slope.data();
+    float* const grad = scale == 0 ? nullptr : last.grad.data();
     const float* const scores = last.output.data();
     if (from.classes == 0) {
       for (std::size_t r = 0; r < rows; ++r) targets_[r] = from.targets[samples_[r]];
-      lost_ = squared_loss(rows, scores, targets_.data(), scale, slope);
+      lost_ = squared_loss(rows, scores, targets_.data(), scale, grad);
       return;
     }
     for (std::size_t r = 0; r < rows; ++r) labels_[r] = from.labels[samples_[r]];
-    lost_ = !mlp_ && from.classes == 2 ? logistic_loss(rows, scores, labels_.data(), scale, slope)
-                                       : softmax_loss(rows, last.out, scores, labels_.data(), scale, slope);
+    lost_ = !mlp_ && from.classes == 2 ? logistic_loss(rows, scores, labels_.data(), scale, grad)
+                                       : softmax_loss(rows, last.out, scores, labels_.data(), scale, grad);
   }
   BatchLoss lost(std::size_t) override { return lost_; }
   double penalty_of(std::span<const float> weight) override { return penalty(l2_, weight); }
@@ -200,7 +200,7 @@ class HostNetwork final : public Network {
   void backward(std::size_t l, std::size_t rows, std::span<const float> model,
                 std::span<float> gradient) override {
     Layer& layer = layers_[l];
-    const float* slope = layer.slope.data();
+    const float* grad = layer.grad.data();
     const auto weight = weight_of(layer, model);
 
     float* to = gradient.data() + layer.weight;
@@ -212,21 +212,21 @@ class HostNetwork final : public Network {
     if (stays_sparse(*data_.train))
       for (std::size_t o = 0; o < layer.out; ++o)
         for_entries(*data_.train, rows, [&](std::size_t r, std::size_t column, float value) {
-          to[o * layer.in + column] += slope[r * layer.out + o] * value;
+          to[o * layer.in + column] += grad[r * layer.out + o] * value;
         });
     else
-      multiply_add(layer.out, layer.in, rows, {slope, 1, layer.out}, input_of(l), layer.in, to, layer.in);
+      multiply_add(layer.out, layer.in, rows, {grad, 1, layer.out}, input_of(l), layer.in, to, layer.in);
 
     float* bias = gradient.data() + layer.bias;
     std::fill_n(bias, layer.out, 0.0f);
     for (std::size_t r = 0; r < rows; ++r)
-      for (std::size_t o = 0; o < layer.out; ++o) bias[o] += slope[r * layer.out + o];
+      for (std::size_t o = 0; o < layer.out; ++o) bias[o] += grad[r * layer.out + o];
 
     if (l == 0) return;
     Layer& below = layers_[l - 1];
-    float* down = below.slope.data();
+    float* down = below.grad.data();
     std::fill_n(down, rows * below.out, 0.0f);
-    multiply_add(rows, layer.in, layer.out, {slope, layer.out, 1}, weight.data(), layer.in, down, layer.in);
+    multiply_add(rows, layer.in, layer.out, {grad, layer.out, 1}, weight.data(), layer.in, down, layer.in);
     for (std::size_t i = 0; i < rows * below.out; ++i) down[i] = below.output[i] > 0 ? down[i] : 0;
   }
 
@@ -241,7 +241,7 @@ class HostNetwork final : public Network {
 
 }  // namespace
 
-std::unique_ptr<Task> make_network(TaskBuckets parts) {
+std::unique_ptr<Task> make_network(TaskArguments parts) {
   return std::make_unique<HostNetwork>(std::move(parts));
 }
 

@@ -31,7 +31,7 @@ class Network : public Task {
     std::size_t weight, bias;  // offsets in the model: [out, in] and [out]
   };
 
-  Network(TaskBuckets parts, MemoryKind memory);
+  Network(TaskArguments parts, MemoryKind memory);
 
   // Fetches the samples in samples_[0, rows), the input of the first layer.
   virtual void fetch(const Dataset& data, std::size_t rows) = 0;

@@ -69,7 +69,7 @@ class Quadratic final : public QuadraticTask {
   std::uint64_t steps_per_epoch() const override { return steps_per_epoch_; }
   std::uint64_t samples() const override { return batch_size_ * steps_per_epoch_; }
   std::span<const float> optimum() const override { return mean_rounded_; }
-  std::span<const float> own_optimum() const override { return own_rounded_; }
+  std::span<const float> local_optimum() const override { return own_rounded_; }
 
   void initialise(std::uint64_t, std::span<float> model) const override {
     GOSSAMER_CHECK(model.size() == layout_.size(), "the model has the size of the layout");

@@ -68,7 +68,7 @@ class QuadraticTask : public Task {
   // argmin of the average of all peers' functions.
   virtual std::span<const float> optimum() const = 0;
   // argmin of this peer's own function, c_i.
-  virtual std::span<const float> own_optimum() const = 0;
+  virtual std::span<const float> local_optimum() const = 0;
 };
 
 Result<std::unique_ptr<QuadraticTask>> make_quadratic(const TaskOptions& options, std::size_t batch_size,

@@ -26,7 +26,7 @@ double Trainer::compute_gradient(StepObserver* observer) {
   return task_.loss_and_gradient(stream_, model_, step_, gradient_.span(), observer);
 }
 
-void Trainer::leave_out_gradient() {
+void Trainer::zero_gradient() {
   pending_ = true;
   clear(stream_, gradient_.span());
 }
@@ -46,7 +46,7 @@ void Trainer::apply_gradient(std::size_t offset, std::size_t count) {
   ahead_ = false;
 }
 
-void Trainer::go_ahead() {
+void Trainer::defer_update() {
   GOSSAMER_CHECK(pending_ && applied_ == 0, "a gradient waits to be applied");
   optimizer_.begin(learning_rate());
   ahead_ = true;

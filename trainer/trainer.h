@@ -28,7 +28,7 @@ class Trainer {
   // The first half of a step: returns the loss of the model and leaves its gradient in gradient().
   double compute_gradient(StepObserver* observer = nullptr);
   // Instead of the first half: a step with a gradient of zero.
-  void leave_out_gradient();
+  void zero_gradient();
   // Between the halves, the caller may replace the gradient, for example by an average.
   std::span<float> gradient() { return gradient_.span(); }
   // The second half: the optimizer moves the model. REQUIRES: compute_gradient() was called.
@@ -39,11 +39,11 @@ class Trainer {
   void finish_step();
   // Ends the step before any range is applied. That is left to the forward pass of the next step, which
   // applies each range before it is needed (StepObserver).
-  void go_ahead();
+  void defer_update();
 
   std::span<float> model() { return model_; }
   // Continues with a model at another place in memory. REQUIRES: no step is open.
-  void go_on_with(std::span<float> model) { model_ = model; }
+  void set_model(std::span<float> model) { model_ = model; }
   std::uint64_t steps() const { return step_; }  // finished
   double learning_rate() const;                  // of the current or the next step
   // Another length of the run, if it was not known before.

@@ -53,7 +53,7 @@ class AdaGossip final : public Mixer {
     narrow(stream, 1, models_.sum(), add);
     ++rounds_;
     const double correct = 1 / (1 - std::pow(static_cast<double>(kAdaBeta), rounds_));
-    limit_by_mean(stream, kAdaBeta, static_cast<float>(correct), static_cast<float>(setup_.step_size),
+    clip_by_rms(stream, kAdaBeta, static_cast<float>(correct), static_cast<float>(setup_.step_size),
                   square_.span(), add);
     return Affine{};
   }

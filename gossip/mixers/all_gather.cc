@@ -111,9 +111,9 @@ class AllGather final : public Mixer {
     }
     for (int sign = 0; sign < 2; ++sign) {  // first where it is positive, then where it is negative
       copy(stream, velocity, part);
-      const device::MaskSlope positive{.output = sent.data(), .slope = part.data()};
+      const device::ReluBackward positive{.output = sent.data(), .grad = part.data()};
       static_cast<DeviceStream&>(stream).launch(
-          device::Each<device::MaskSlope>{positive, static_cast<std::uint64_t>(sent.size())});
+          device::Each<device::ReluBackward>{positive, static_cast<std::uint64_t>(sent.size())});
       axpy(stream, -1, part, velocity);
       scale(stream, -1, sent);
     }

@@ -128,9 +128,9 @@ class ChocoPerEdge final : public Choco {
       const WeightedPayload q{bytes, gamma() * static_cast<float>(edge->weight)};
       if (mirrored(*edge, info.edges->out)) {  // theirs += q;  sum += weight (theirs - own)
         GOSSAMER_TRY(setup_.compressor->decode(stream, {&q, 1}, *setup_.layout,
-                                               {.target = DecodeTo::follow,
+                                               {.target = DecodeTo::replica,
                                                 .out = pair.theirs.span(),
-                                                .own = pair.own.span(),
+                                                .local = pair.own.span(),
                                                 .sum = sum_.span()}));
       } else {
         GOSSAMER_TRY(setup_.compressor->add_decoded(stream, bytes, *setup_.layout, 1, pair.theirs.span()));

@@ -76,7 +76,7 @@ class Dpsgd final : public Mixer {
     open.mixed = true;
     GOSSAMER_TRY(setup_.compressor->decode(
         stream, models, *setup_.layout,
-        {.target = DecodeTo::difference, .out = open.sum.span(), .own = open.model}));
+        {.target = DecodeTo::difference, .out = open.sum.span(), .local = open.model}));
     return Plan{};
   }
 

@@ -48,10 +48,10 @@ class Moniqua final : public Mixer {
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
                          std::span<std::byte> out) override {
     copy(stream, shadow_, theirs_.span());
-    move_by_periods(stream, period_, {}, theirs_.span());
+    wrap_modulo(stream, period_, {}, theirs_.span());
     GOSSAMER_TRY_ASSIGN(Encoded encoded, encode_vector(stream, setup_, theirs_.span(),
                                                        mix_seed(setup_.seed, info.round), out, seen_.span()));
-    move_by_periods(stream, period_, shadow_, seen_.span());
+    wrap_modulo(stream, period_, shadow_, seen_.span());
     put_number(stream, squared_norm(stream, seen_.span()), out.subspan(encoded.used));
     encoded.used += kNormSize;
     return encoded;
@@ -65,7 +65,7 @@ class Moniqua final : public Mixer {
         return fail(Errc::corrupt, fmt::format("peer {} sent a payload without its norm", arrival.from));
       GOSSAMER_TRY_ASSIGN(const double norm, get_number<double>(stream, bytes.last(kNormSize)));
       GOSSAMER_TRY(decode_vector(stream, setup_, bytes.first(bytes.size() - kNormSize), theirs_.span()));
-      move_by_periods(stream, period_, shadow_, theirs_.span());
+      wrap_modulo(stream, period_, shadow_, theirs_.span());
       if (squared_norm(stream, theirs_.span()) != norm)
         return fail(
             Errc::diverged,

@@ -43,8 +43,8 @@ class CudaStream final : public DeviceStream {
     return verdict();
   }
 
-  void follow(void* other) override { order(static_cast<cudaStream_t>(other), stream_); }
-  void lead(void* other) override { order(stream_, static_cast<cudaStream_t>(other)); }
+  void wait_for_stream(void* other) override { order(static_cast<cudaStream_t>(other), stream_); }
+  void signal_stream(void* other) override { order(stream_, static_cast<cudaStream_t>(other)); }
 
   void call(const std::function<Result<>(void* stream)>& functions) override {
     const Here here(this);
@@ -118,13 +118,13 @@ class CudaStream final : public DeviceStream {
   }
 
   Result<std::byte*> scratch(std::size_t size, unsigned slot) override {
-    Scratch& own = scratch_[slot];
-    if (size <= own.size && own.memory != nullptr) return own.memory;
-    if (own.memory != nullptr) release(std::exchange(own.memory, nullptr));
+    Scratch& local = scratch_[slot];
+    if (size <= local.size && local.memory != nullptr) return local.memory;
+    if (local.memory != nullptr) release(std::exchange(local.memory, nullptr));
     // A quarter more, so that small increases need no new memory.
-    GOSSAMER_TRY_ASSIGN(own.memory, allocate(size + size / 4));
-    own.size = size + size / 4;
-    return own.memory;
+    GOSSAMER_TRY_ASSIGN(local.memory, allocate(size + size / 4));
+    local.size = size + size / 4;
+    return local.memory;
   }
 
   Result<double> seconds_of(const std::function<void()>& work) override {

@@ -11,8 +11,8 @@ class Warp {
  public:
   template <class T>
   struct PerLane {
-    T own;
-    __device__ T& operator[](unsigned) { return own; }
+    T local;
+    __device__ T& operator[](unsigned) { return local; }
   };
 
   template <class F>
@@ -51,22 +51,22 @@ class Warp {
   }
   template <class T>
   __device__ PerLane<T> exchange(PerLane<T> values, unsigned mask) {
-    return {static_cast<T>(__shfl_xor_sync(kAll, values.own, mask))};
+    return {static_cast<T>(__shfl_xor_sync(kAll, values.local, mask))};
   }
   template <class T>
   __device__ T pick(PerLane<T> values, unsigned lane) {
-    return __shfl_sync(kAll, values.own, lane);
+    return __shfl_sync(kAll, values.local, lane);
   }
   template <class F>
   __device__ PerLane<std::uint32_t> before(F f, std::uint32_t* total) {
-    const std::uint32_t own = f(lane());
-    std::uint32_t through = own;
+    const std::uint32_t local = f(lane());
+    std::uint32_t through = local;
     for (unsigned width = 1; width < device::kLanes; width *= 2) {
       const std::uint32_t lower = __shfl_up_sync(kAll, through, width);
       if (lane() >= width) through += lower;
     }
     *total = __shfl_sync(kAll, through, device::kLanes - 1);
-    return {through - own};
+    return {through - local};
   }
 
   __device__ static std::uint32_t add(std::uint32_t* p, std::uint32_t n) { return atomicAdd(p, n); }

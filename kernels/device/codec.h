@@ -69,7 +69,7 @@ template <class Work, class From>
 void launch_passes(DeviceStream& stream, Work work, const DecodeInto& into,
                    std::span<const WeightedPayload> payloads, const From& from) {
   work.into = {.target = into.target,
-               .own = into.own.data(),
+               .local = into.local.data(),
                .out = into.out.data(),
                .sum = into.sum.data(),
                .wide = into.wide.data(),

@@ -12,7 +12,7 @@ namespace gossamer::device {
 // DecodeInto (kernels/compressor.h) for device kernels, with the weights of the payloads of one pass.
 struct DecodePass {
   DecodeTo target = DecodeTo::add;
-  const float* own = nullptr;
+  const float* local = nullptr;
   float* out = nullptr;
   float* sum = nullptr;
   double* wide = nullptr;
@@ -21,7 +21,7 @@ struct DecodePass {
   unsigned payloads = 0;
   float weights[kPayloadsOfPass] = {};
 
-  GOSSAMER_HD bool uses_own() const { return target == DecodeTo::difference || target == DecodeTo::follow; }
+  GOSSAMER_HD bool uses_own() const { return target == DecodeTo::difference || target == DecodeTo::replica; }
   GOSSAMER_HD bool begins_with_out() const { return target == DecodeTo::add || goes_on; }
 
   // The term that payload p adds to an element of `out` for add, assign and difference. q is its decoded
@@ -30,7 +30,7 @@ struct DecodePass {
     return weights[p] * (target == DecodeTo::difference ? q - own_one : q);
   }
   // Target follow, which takes one payload.
-  GOSSAMER_HD void follow(float q, float own_one, float* out_one, float* sum_one) const {
+  GOSSAMER_HD void update_replica(float q, float own_one, float* out_one, float* sum_one) const {
     *out_one += q;
     *sum_one += weights[0] * (*out_one - own_one);
   }
@@ -120,7 +120,7 @@ struct Decode {
     const DecodePass& into = work.into;
     const std::uint64_t first = at.first;
     const std::uint32_t most = warp.max([&](unsigned lane) -> std::uint32_t {
-      if (into.target == DecodeTo::follow || into.target == DecodeTo::wide) {
+      if (into.target == DecodeTo::replica || into.target == DecodeTo::wide) {
         const EightCodes codes = get(work.from[0] + at.codes, lane);
         const float scale = scale_of(0, at);
         if (into.target == DecodeTo::wide) {
@@ -131,23 +131,23 @@ struct Decode {
           return 0;
         }
         Eight out = load_eight(into.out + first, lane), sum = load_eight(into.sum + first, lane);
-        const Eight own = load_eight(into.own + first, lane);
+        const Eight local = load_eight(into.local + first, lane);
         GOSSAMER_UNROLL
         for (int i = 0; i < 8; ++i)
-          into.follow(decode_element(kCode, codes.v[i], scale), own.v[i], &out.v[i], &sum.v[i]);
+          into.update_replica(decode_element(kCode, codes.v[i], scale), local.v[i], &out.v[i], &sum.v[i]);
         store_eight(out, into.out + first, lane);
         store_eight(sum, into.sum + first, lane);
         return 0;
       }
-      Eight sum{}, own{};
+      Eight sum{}, local{};
       if (into.begins_with_out()) sum = load_eight(into.out + first, lane);
-      if (into.uses_own()) own = load_eight(into.own + first, lane);
+      if (into.uses_own()) local = load_eight(into.local + first, lane);
       for (unsigned p = 0; p < into.payloads; ++p) {
         const EightCodes codes = get(work.from[p] + at.codes, lane);
         const float scale = scale_of(p, at);
         GOSSAMER_UNROLL
         for (int i = 0; i < 8; ++i)
-          sum.v[i] += into.term(p, decode_element(kCode, codes.v[i], scale), own.v[i]);
+          sum.v[i] += into.term(p, decode_element(kCode, codes.v[i], scale), local.v[i]);
       }
       store_eight(sum, into.out + first, lane);
       return largest_bits(sum);
@@ -172,14 +172,14 @@ struct Decode {
       std::uint32_t largest = 0;
       for (std::uint64_t i = lane; i < at.count; i += kLanes) {
         const std::uint64_t e = at.first + i;
-        if (into.target == DecodeTo::follow) {
-          into.follow(decoded(0, at, stride, i), into.own[e], into.out + e, into.sum + e);
+        if (into.target == DecodeTo::replica) {
+          into.update_replica(decoded(0, at, stride, i), into.local[e], into.out + e, into.sum + e);
         } else if (into.target == DecodeTo::wide) {
           into.widen(e, decoded(0, at, stride, i));
         } else {
           float sum = into.begins_with_out() ? into.out[e] : 0.0f;
           for (unsigned p = 0; p < into.payloads; ++p)
-            sum += into.term(p, decoded(p, at, stride, i), into.uses_own() ? into.own[e] : 0.0f);
+            sum += into.term(p, decoded(p, at, stride, i), into.uses_own() ? into.local[e] : 0.0f);
           into.out[e] = sum;
           largest = larger(largest, magnitude_bits(sum));
         }

@@ -124,7 +124,7 @@ Result<std::size_t> LowRankCodec::encode_vector(Stream& any, const EncodeInput& 
     stream.launch(Expand{.slices = body.slices,
                          .rank = rank_,
                          .keeps_error = input.source == EncodeOf::feedback,
-                         .into = {.own = input.x.data(),
+                         .into = {.local = input.x.data(),
                                   .out = input.memory.data(),
                                   .sum = input.seen.data(),
                                   .payloads = 1,

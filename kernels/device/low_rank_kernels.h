@@ -101,15 +101,15 @@ struct Times {
       const std::uint64_t end = smaller(begin + kSumChunk, m.columns);
       typename Warp::template PerLane<Four> sums;
       warp.each([&](unsigned lane) {
-        Four own{};
+        Four local{};
         GOSSAMER_UNROLL_BY(4)
         for (std::uint64_t j = begin + lane; j < end; j += kLanes) {
           const float element = v[first + j];
           GOSSAMER_UNROLL
           for (unsigned k = 0; k < kRankOfDevice; ++k)
-            if (k < rank) own.v[k] += element * right[k * m.columns + j];
+            if (k < rank) local.v[k] += element * right[k * m.columns + j];
         }
-        sums[lane] = own;
+        sums[lane] = local;
       });
       GOSSAMER_UNROLL
       for (unsigned k = 0; k < kRankOfDevice; ++k)
@@ -360,17 +360,17 @@ struct Expand {
   GOSSAMER_HD void element(const LowRankChunk& slice, std::uint64_t i) const {
     const Place at = place_of(slice, i - slice.first);
     if (keeps_error) {
-      const float q = decoded(from[0], at), v = into.own[i] + into.out[i];
+      const float q = decoded(from[0], at), v = into.local[i] + into.out[i];
       into.out[i] = v - q;
       into.sum[i] = q;
-    } else if (into.target == DecodeTo::follow) {
-      into.follow(decoded(from[0], at), into.own[i], into.out + i, into.sum + i);
+    } else if (into.target == DecodeTo::replica) {
+      into.update_replica(decoded(from[0], at), into.local[i], into.out + i, into.sum + i);
     } else if (into.target == DecodeTo::wide) {
       into.widen(i, decoded(from[0], at));
     } else {
       float total = into.begins_with_out() ? into.out[i] : 0.0f;
       for (unsigned p = 0; p < into.payloads; ++p)
-        total += into.term(p, decoded(from[p], at), into.uses_own() ? into.own[i] : 0.0f);
+        total += into.term(p, decoded(from[p], at), into.uses_own() ? into.local[i] : 0.0f);
       into.out[i] = total;
     }
   }

@@ -81,29 +81,29 @@ struct CountPositions {
       before =
           ceil_div(n, 256) + counts_between(warp, written, from.chunks.table[row.chunk].first_part, index).a;
     const std::uint64_t sum = warp.sum([&](unsigned lane) {
-      std::uint64_t own = 0;
+      std::uint64_t local = 0;
       switch (form) {
         case PositionForm::bitmap:
           for (std::uint64_t b = row.at / 8 + lane; b < ceil_div(row.at + row.count, 8); b += kLanes)
-            own += count_bits(static_cast<std::uint32_t>(bytes[b]));
+            local += count_bits(static_cast<std::uint32_t>(bytes[b]));
           break;
         case PositionForm::bytes:
           if (lane < ceil_div(row.count, 256)) {
             const std::uint64_t block = row.at / 256 + lane;
             const auto count = static_cast<std::uint64_t>(bytes[block]);
-            own = count == 255 ? 256 : count;
+            local = count == 255 ? 256 : count;
             if (second && count == 255) {
               std::uint64_t last = before + 255;
               for (unsigned lower = 0; lower < lane; ++lower) last += offsets_of(bytes[row.at / 256 + lower]);
-              if (last < size && static_cast<std::uint32_t>(bytes[last]) == 0) own = 255;
+              if (last < size && static_cast<std::uint32_t>(bytes[last]) == 0) local = 255;
             }
           }
           break;
         case PositionForm::words:
-          if (lane == 0 && row.at % 65536 == 0) own = load_any<std::uint32_t>(bytes + row.at / 65536 * 4);
+          if (lane == 0 && row.at % 65536 == 0) local = load_any<std::uint32_t>(bytes + row.at / 65536 * 4);
           break;
       }
-      return own;
+      return local;
     });
     warp.once([&] { rows[index] = {sum, 0}; });
   }

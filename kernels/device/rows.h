@@ -60,14 +60,14 @@ GOSSAMER_HD Counts sum_of(Warp& warp, const Counts* counts, std::uint64_t begin,
   typename Warp::template PerLane<std::uint64_t> second;
   Counts all;
   all.a = warp.sum([&](unsigned lane) {
-    Counts own;
+    Counts local;
     GOSSAMER_UNROLL_BY(4)
     for (std::uint64_t i = begin + lane; i < end; i += kLanes) {
-      own.a += counts[i].a;
-      own.b += counts[i].b;
+      local.a += counts[i].a;
+      local.b += counts[i].b;
     }
-    second[lane] = own.b;
-    return own.a;
+    second[lane] = local.b;
+    return local.a;
   });
   all.b = warp.sum([&](unsigned lane) { return second[lane]; });
   return all;

@@ -238,7 +238,7 @@ struct CountDigits {
     const Choice& choice = choices[row.chunk];
     if (choice.counted == 0) return;
     const Digit digit = digit_of(choice, round);
-    std::uint64_t* const own = bins + std::uint64_t{row.chunk} * kDigitBins;
+    std::uint64_t* const local = bins + std::uint64_t{row.chunk} * kDigitBins;
     warp.each([&](unsigned lane) {
       // Equal digits that follow each other are added at once.  Otherwise lanes would queue for one bin if
       // all elements are equal.
@@ -249,13 +249,13 @@ struct CountDigits {
         if (shifted(d, digit.upper) != choice.prefix) return;
         const std::uint32_t bin = shifted(d, digit.shift) & (kDigitBins - 1);
         if (bin != last && run > 0) {
-          Warp::add(own + last, run);
+          Warp::add(local + last, run);
           run = 0;
         }
         last = bin;
         ++run;
       });
-      if (run > 0) Warp::add(own + last, run);
+      if (run > 0) Warp::add(local + last, run);
     });
   }
 };

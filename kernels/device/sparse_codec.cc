@@ -479,7 +479,7 @@ Result<> SparseCodec::decode_payloads(Stream& any, std::span<const WeightedPaylo
         scatter.wide = into.wide.data();
         scatter.wide_weight = into.wide_weight;
         break;
-      case DecodeTo::follow: break;
+      case DecodeTo::replica: break;
       case DecodeTo::difference:
         stream.clear(arrays.q, n * sizeof(float));
         scatter.target = ScatterTo::put;
@@ -487,10 +487,10 @@ Result<> SparseCodec::decode_payloads(Stream& any, std::span<const WeightedPaylo
         break;
     }
     stream.launch(scatter);
-    if (into.target == DecodeTo::follow)
-      stream.launch(AddDistance{into.sum.data(), into.out.data(), into.own.data(), weight, n});
+    if (into.target == DecodeTo::replica)
+      stream.launch(AddDistance{into.sum.data(), into.out.data(), into.local.data(), weight, n});
     if (into.target == DecodeTo::difference)
-      stream.launch(AddDistance{into.out.data(), arrays.q, into.own.data(), weight, n});
+      stream.launch(AddDistance{into.out.data(), arrays.q, into.local.data(), weight, n});
   }
   return stream.finish();
 }

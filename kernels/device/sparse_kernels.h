@@ -242,7 +242,7 @@ struct Scatter {
 struct AddDistance {
   float* sum = nullptr;
   const float* of = nullptr;
-  const float* own = nullptr;
+  const float* local = nullptr;
   float weight = 1;
   std::uint64_t count = 0;
 
@@ -254,7 +254,7 @@ struct AddDistance {
     warp.each([&](unsigned lane) {
       GOSSAMER_UNROLL_BY(8)
       for (std::uint64_t i = index * kOfWarp + lane; i < (index + 1) * kOfWarp && i < count; i += kLanes)
-        sum[i] += weight * (of[i] - own[i]);
+        sum[i] += weight * (of[i] - local[i]);
     });
   }
 };

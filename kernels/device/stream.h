@@ -25,9 +25,9 @@ class DeviceStream : public Stream {
 
   // Orders this stream and one of another library, a cudaStream_t on the same device; null is CUDA's default
   // stream.  Work enqueued here from now on begins after all that `other` has now.
-  virtual void follow(void* other) = 0;
+  virtual void wait_for_stream(void* other) = 0;
   // Work enqueued in `other` from now on begins after all that this stream has now.
-  virtual void lead(void* other) = 0;
+  virtual void signal_stream(void* other) = 0;
 
   // Calls functions of another CUDA library, with this stream's device as the current one of the thread.
   // `stream` is the cudaStream_t.  If they fail, so does finish().

@@ -75,11 +75,11 @@ struct AddBias {
 };
 
 // The slope before a rectifier with this output.
-struct MaskSlope {
+struct ReluBackward {
   const float* output = nullptr;
-  float* slope = nullptr;
+  float* grad = nullptr;
 
-  GOSSAMER_HD void operator()(std::uint64_t i) const { slope[i] = output[i] > 0 ? slope[i] : 0; }
+  GOSSAMER_HD void operator()(std::uint64_t i) const { grad[i] = output[i] > 0 ? grad[i] : 0; }
 };
 
 // Copies samples of a data set, dense or sparse, to the rows of a matrix.
@@ -120,38 +120,38 @@ struct RowLoss {
 
 // Softmax cross-entropy.
 GOSSAMER_HD inline RowLoss softmax_row(std::size_t classes, const float* scores, std::int32_t label,
-                                       float scale, float* slope) {
+                                       float scale, float* grad) {
   std::size_t best = 0;
   for (std::size_t c = 1; c < classes; ++c)
     if (scores[c] > scores[best]) best = c;
-  const float top = scores[best], own = scores[label];
+  const float top = scores[best], local = scores[label];
   double sum = 0;
   for (std::size_t c = 0; c < classes; ++c) {
     const float e = std::exp(scores[c] - top);
-    if (slope != nullptr) slope[c] = e;
+    if (grad != nullptr) grad[c] = e;
     sum += static_cast<double>(e);
   }
-  if (slope != nullptr) {
+  if (grad != nullptr) {
     const float factor = static_cast<float>(static_cast<double>(scale) / sum);
-    for (std::size_t c = 0; c < classes; ++c) slope[c] *= factor;
-    slope[label] -= scale;
+    for (std::size_t c = 0; c < classes; ++c) grad[c] *= factor;
+    grad[label] -= scale;
   }
-  return {std::log(sum) + static_cast<double>(top) - static_cast<double>(own),
+  return {std::log(sum) + static_cast<double>(top) - static_cast<double>(local),
           best == static_cast<std::size_t>(label)};
 }
 
 // Logistic loss of one score: a positive one means label 1, a negative one label 0.
-GOSSAMER_HD inline RowLoss logistic_row(float score, std::int32_t label, float scale, float* slope) {
+GOSSAMER_HD inline RowLoss logistic_row(float score, std::int32_t label, float scale, float* grad) {
   const double sign = label == 1 ? 1 : -1, margin = sign * static_cast<double>(score);
   const double e = std::exp(-std::fabs(margin));  // never overflows
-  if (slope != nullptr) *slope = scale * static_cast<float>(-sign * (margin < 0 ? 1 : e) / (1 + e));
+  if (grad != nullptr) *grad = scale * static_cast<float>(-sign * (margin < 0 ? 1 : e) / (1 + e));
   return {std::log1p(e) + (margin < 0 ? -margin : 0), margin > 0};
 }
 
 // Half the squared error of one score.
-GOSSAMER_HD inline RowLoss squared_row(float score, float target, float scale, float* slope) {
+GOSSAMER_HD inline RowLoss squared_row(float score, float target, float scale, float* grad) {
   const float off = score - target;
-  if (slope != nullptr) *slope = scale * off;
+  if (grad != nullptr) *grad = scale * off;
   return {0.5 * static_cast<double>(off) * static_cast<double>(off), 0};
 }
 
@@ -166,7 +166,7 @@ struct LoseRows {
   const std::int32_t* labels = nullptr;    // of all samples; squared: null
   const float* targets = nullptr;          // squared
   float scale = 1;
-  float* slope = nullptr;  // may be null
+  float* grad = nullptr;  // may be null
   RowLoss* losses = nullptr;
 
   GOSSAMER_HD std::uint64_t warps() const { return ceil_div(rows, kLanes); }
@@ -177,7 +177,7 @@ struct LoseRows {
       const std::uint64_t row = index * kLanes + lane;
       if (row >= rows) return;
       const float* const from = scores + row * outputs;
-      float* const to = slope == nullptr ? nullptr : slope + row * outputs;
+      float* const to = grad == nullptr ? nullptr : grad + row * outputs;
       const std::uint32_t sample = samples[row];
       switch (kind) {
         case LossKind::softmax: losses[row] = softmax_row(outputs, from, labels[sample], scale, to); break;

@@ -134,19 +134,19 @@ void widen(DeviceStream& stream, std::span<const double> x, std::span<const floa
     stream.launch(device::Widen{x.empty() ? nullptr : x.data(), y.data(), out.data(), out.size()});
 }
 
-void move_by_periods(DeviceStream& stream, float period, std::span<const float> near, std::span<float> x) {
+void wrap_modulo(DeviceStream& stream, float period, std::span<const float> near, std::span<float> x) {
   GOSSAMER_CHECK(near.empty() || near.size() == x.size(), "vectors of one length");
   if (!x.empty())
-    stream.launch(device::Each<device::MoveByPeriods>{
+    stream.launch(device::Each<device::WrapModulo>{
         {period, near.empty() ? nullptr : near.data(), x.data()}, x.size()});
 }
 
-void limit_by_mean(DeviceStream& stream, float keep, float correct, float most, std::span<float> square,
+void clip_by_rms(DeviceStream& stream, float keep, float correct, float most, std::span<float> square,
                    std::span<float> x) {
   GOSSAMER_CHECK(square.size() == x.size(), "vectors of one length");
   if (!x.empty())
     stream.launch(
-        device::Each<device::LimitByMean>{{keep, correct, most, square.data(), x.data()}, x.size()});
+        device::Each<device::ClipByRms>{{keep, correct, most, square.data(), x.data()}, x.size()});
 }
 
 Result<double> dot(DeviceStream& stream, std::span<const float> x, std::span<const float> y) {

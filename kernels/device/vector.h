@@ -21,8 +21,8 @@ void add_difference(DeviceStream& stream, float a, float w, std::span<const floa
 void blend(DeviceStream& stream, double a, std::span<const float> x, double b, std::span<const float> y,
            double divisor, std::span<float> out);
 void widen(DeviceStream& stream, std::span<const double> x, std::span<const float> y, std::span<double> out);
-void move_by_periods(DeviceStream& stream, float period, std::span<const float> near, std::span<float> x);
-void limit_by_mean(DeviceStream& stream, float keep, float correct, float most, std::span<float> square,
+void wrap_modulo(DeviceStream& stream, float period, std::span<const float> near, std::span<float> x);
+void clip_by_rms(DeviceStream& stream, float keep, float correct, float most, std::span<float> square,
                    std::span<float> x);
 
 // out = ((w0 * x0) + w1 * x1) + ... in fp32; `out` may be one of the inputs.

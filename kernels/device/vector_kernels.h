@@ -116,15 +116,15 @@ struct Widen {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     elementwise(warp, index, count, [&](std::uint64_t i) {
-      const double own = static_cast<double>(y[i]);
-      out[i] = x == nullptr ? own : x[i] + own;
+      const double local = static_cast<double>(y[i]);
+      out[i] = x == nullptr ? local : x[i] + local;
     });
   }
 };
 
 // x -= period * round((x - near) / period): the number closest to `near` that is whole periods away from x.
 // near = 0 if it is null.
-struct MoveByPeriods {
+struct WrapModulo {
   float period = 1;
   const float* near = nullptr;
   float* x = nullptr;
@@ -136,7 +136,7 @@ struct MoveByPeriods {
 };
 
 // square = (keep square) + ((1 - keep) x^2);  x *= min(1, most / sqrt(correct square)).
-struct LimitByMean {
+struct ClipByRms {
   float keep = 0, correct = 1, most = 1;
   float* square = nullptr;
   float* x = nullptr;
@@ -195,18 +195,18 @@ struct Mix {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     struct Moved {
-      float own, by;
+      float local, by;
     };
     squares_of_part(
         warp, index, count, parts,
         [&](std::uint64_t i) {
-          const float own = x[i];
+          const float local = x[i];
           float by = 0;
-          for (unsigned t = 0; t < others; ++t) by += weights[t] * (from[t][i] - own);
-          return Moved{own, by};
+          for (unsigned t = 0; t < others; ++t) by += weights[t] * (from[t][i] - local);
+          return Moved{local, by};
         },
         [&](std::uint64_t i, const Moved& moved) {
-          out[i] = moved.own + moved.by;
+          out[i] = moved.local + moved.by;
           return moved.by;
         });
   }

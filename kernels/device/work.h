@@ -18,7 +18,7 @@ namespace gossamer::device {
 using Work = std::variant<
     // Tiles and vectors.
     EncodeWork, DecodeWork, Check, WeightedSum, Mix, CopyAndSquare<float>, CopyAndSquare<double>, Sum, Fold,
-    Measure, AddDifference, Blend, Widen, Each<MoveByPeriods>, Each<LimitByMean>,
+    Measure, AddDifference, Blend, Widen, Each<WrapModulo>, Each<ClipByRms>,
     // Selection of elements.
     Sample, SetThreshold, MakeBitmap, PrepareDigits, CountDigits, PickDigit, CountRows, WriteKept,
     // Writing sparse payloads.
@@ -28,7 +28,7 @@ using Work = std::variant<
     // Low rank.
     FirstGuess, Times, TransposedTimes, FoldBlocks, Gram, Whiten, Rotate, MoveBody, Expand,
     // Training.
-    Each<SgdStep>, Each<AdamwStep>, Each<AddBias>, Each<MaskSlope>, GatherRows, LoseRows>;
+    Each<SgdStep>, Each<AdamwStep>, Each<AddBias>, Each<ReluBackward>, GatherRows, LoseRows>;
 
 // Calls run(kernel) with the kernel that does the work: a template instance for its code, or the work itself.
 template <class Run>

@@ -106,16 +106,16 @@ std::uint32_t decode_tile(const DecodeTiles& job, std::size_t first, std::size_t
   };
   for (std::size_t i = 0; i < count; ++i) {
     const std::size_t e = first + i;
-    if (job.target == DecodeTo::follow) {
+    if (job.target == DecodeTo::replica) {
       job.out[e] += decoded(job.from[0], i);
-      job.sum[e] += job.from[0].weight * (job.out[e] - job.own[e]);
+      job.sum[e] += job.from[0].weight * (job.out[e] - job.local[e]);
     } else if (job.target == DecodeTo::wide) {
       job.wide[e] += job.wide_weight * static_cast<double>(decoded(job.from[0], i));
     } else {
       float sum = job.target == DecodeTo::add ? job.out[e] : 0.0f;
       for (const CodedTiles& from : job.from)
         sum += from.weight *
-               (job.target == DecodeTo::difference ? decoded(from, i) - job.own[e] : decoded(from, i));
+               (job.target == DecodeTo::difference ? decoded(from, i) - job.local[e] : decoded(from, i));
       job.out[e] = sum;
       if (job.target != DecodeTo::add) most = std::max(most, magnitude_bits(sum));
     }
@@ -204,10 +204,10 @@ void squares_of(std::size_t count, double* sums, Move move) {
 void mix(std::span<const WeightedVector> others, std::size_t first, const float* x, float* out,
          std::size_t count, bool, double* sums) {
   squares_of(count, sums, [=](std::size_t i) {
-    const float own = x[i];
+    const float local = x[i];
     float d = 0;
-    for (const WeightedVector& other : others) d += other.weight * (other.x[first + i] - own);
-    out[i] = own + d;
+    for (const WeightedVector& other : others) d += other.weight * (other.x[first + i] - local);
+    out[i] = local + d;
     return d;
   });
 }

@@ -392,11 +392,11 @@ HWY_INLINE VI add_tile(const DecodeTiles& job, std::size_t t, bool streaming, VI
   float* const out = job.out + t * kTile;
   for (std::size_t i = 0; i < kTile; i += kGroup * kLanes) {
     if constexpr (kPrefetches && kTarget == DecodeTo::difference)
-      fetch_ahead<kGroup * kLanes>(job.own + t * kTile + i);
-    VF sum[kGroup], own[kGroup];
+      fetch_ahead<kGroup * kLanes>(job.local + t * kTile + i);
+    VF sum[kGroup], local[kGroup];
     for (std::size_t g = 0; g < kGroup; ++g) {
       sum[g] = kTarget == DecodeTo::add ? load(out + i + g * kLanes) : hn::Zero(F());
-      if constexpr (kTarget == DecodeTo::difference) own[g] = load(job.own + t * kTile + i + g * kLanes);
+      if constexpr (kTarget == DecodeTo::difference) local[g] = load(job.local + t * kTile + i + g * kLanes);
     }
     for (const CodedTiles& from : job.from) {
       VF scale = hn::Zero(F());
@@ -408,7 +408,7 @@ HWY_INLINE VI add_tile(const DecodeTiles& job, std::size_t t, bool streaming, VI
             reinterpret_cast<const float*>(from.codes + t * kStride + i * code_bits(kCode) / 8));
       for (std::size_t g = 0; g < kGroup; ++g) {
         VF q = decode_lanes<kCode>(from.codes + t * kStride, i + g * kLanes, scale);
-        if constexpr (kTarget == DecodeTo::difference) q = hn::Sub(q, own[g]);
+        if constexpr (kTarget == DecodeTo::difference) q = hn::Sub(q, local[g]);
         sum[g] = hn::Add(sum[g], hn::Mul(weight, q));
       }
     }
@@ -431,7 +431,7 @@ HWY_INLINE void follow_tile(const DecodeTiles& job, std::size_t t) {
     const VF q = decode_lanes<kCode>(from.codes + t * tile_stride(kCode, kTile), i - t * kTile, scale);
     const VF out = hn::Add(load(job.out + i), q);
     store(out, job.out + i);
-    store(hn::Add(load(job.sum + i), hn::Mul(weight, hn::Sub(out, load(job.own + i)))), job.sum + i);
+    store(hn::Add(load(job.sum + i), hn::Mul(weight, hn::Sub(out, load(job.local + i)))), job.sum + i);
   }
 }
 
@@ -462,7 +462,7 @@ std::uint32_t decode_with(const DecodeTiles& job) {
       case DecodeTo::add: add_tile<kCode, DecodeTo::add>(job, t, false, most); break;
       case DecodeTo::assign: most = add_tile<kCode, DecodeTo::assign>(job, t, streaming, most); break;
       case DecodeTo::difference: most = add_tile<kCode, DecodeTo::difference>(job, t, streaming, most); break;
-      case DecodeTo::follow: follow_tile<kCode>(job, t); break;
+      case DecodeTo::replica: follow_tile<kCode>(job, t); break;
       case DecodeTo::wide: widen_tile<kCode>(job, t); break;
     }
   if (streaming) hwy::FlushStream();

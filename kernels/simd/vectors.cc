@@ -164,9 +164,9 @@ void mix_of(std::span<const WeightedVector> others, std::size_t first, const flo
   }
   const auto lanes = [=](std::size_t i, VF(&move)[kSummedVectors]) HWY_ATTR {
     fetch_ahead<kSummed>(x + i);
-    VF own[kSummedVectors];
+    VF local[kSummedVectors];
     for (std::size_t v = 0; v < kSummedVectors; ++v) {
-      own[v] = load(x + i + v * kLanes);
+      local[v] = load(x + i + v * kLanes);
       move[v] = hn::Zero(F());
     }
     for (std::size_t t = 0; t < n; ++t) {
@@ -174,16 +174,16 @@ void mix_of(std::span<const WeightedVector> others, std::size_t first, const flo
       const float* const other = (kOthers == 0 ? others[t].x.data() + first : from[t]) + i;
       fetch_ahead<kSummed>(other);
       for (std::size_t v = 0; v < kSummedVectors; ++v)
-        move[v] = hn::Add(move[v], hn::Mul(weight, hn::Sub(load(other + v * kLanes), own[v])));
+        move[v] = hn::Add(move[v], hn::Mul(weight, hn::Sub(load(other + v * kLanes), local[v])));
     }
     for (std::size_t v = 0; v < kSummedVectors; ++v)
-      put(hn::Add(own[v], move[v]), out + i + v * kLanes, lines);
+      put(hn::Add(local[v], move[v]), out + i + v * kLanes, lines);
   };
   const auto one = [=](std::size_t i) {
-    const float own = x[i];
+    const float local = x[i];
     float move = 0;
-    for (const WeightedVector& other : others) move += other.weight * (other.x[first + i] - own);
-    out[i] = own + move;
+    for (const WeightedVector& other : others) move += other.weight * (other.x[first + i] - local);
+    out[i] = local + move;
     return move;
   };
   sums_of_chunks(count, sums, [&](std::size_t at, std::size_t size) HWY_ATTR {

@@ -127,9 +127,9 @@ class NodeSession final : public Session {
   }
   Result<> average(Vector own, Vector mean) override {
     if (copier_) {
-      copier_->follow(own.stream);
+      copier_->wait_for_stream(own.stream);
       copier_->copy(own.data, mean.data, own.size * sizeof(float));
-      copier_->lead(mean.stream);
+      copier_->signal_stream(mean.stream);
     } else if (own.data != mean.data) {
       std::copy_n(own.data, own.size, mean.data);
     }

@@ -28,14 +28,14 @@ Session::Impl::StreamGuard::StreamGuard(Impl& session, const Vector& vector) : s
   DeviceStream* const device = session_.device();
   if (device == nullptr) return;
   const auto guard = session_.driver_->lock();
-  device->follow(stream_);
+  device->wait_for_stream(stream_);
 }
 
 Session::Impl::StreamGuard::~StreamGuard() {
   DeviceStream* const device = session_.device();
   if (device == nullptr) return;
   const auto guard = session_.driver_->lock();
-  device->lead(stream_);
+  device->signal_stream(stream_);
 }
 
 Result<> Session::Impl::join() {
@@ -50,7 +50,7 @@ Result<> Session::Impl::join() {
     presence_.push_back(peer.alive ? Presence::here : Presence::died);
   if (!roster_.started) aggregator_ = 0;
   auto done = check_network();
-  if (done) done = with_memory([this] { return compose(); });
+  if (done) done = catch_out_of_memory([this] { return compose(); });
   if (!done) abort(done.error());  // the others have begun to wait for this peer
   return done;
 }

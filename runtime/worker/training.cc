@@ -243,7 +243,7 @@ Result<> TrainingPeer::look_ahead() {
 Result<> TrainingPeer::save_state(Writer* training, Writer* exchange) {
   GOSSAMER_TRY_ASSIGN(const Vector model,
                       session_->save(this->model(), trainer_->learning_rate(), *exchange));
-  trainer_->go_on_with(model.span());
+  trainer_->set_model(model.span());
   save_training(*training);
   GOSSAMER_TRY(node_.collect(training));
   return node_.collect(exchange);
@@ -306,7 +306,7 @@ Result<> TrainingPeer::train() {
     if (catches_up_ || !session_->bucketed()) GOSSAMER_TRY(settle());
     if (setup_.throttle && unsettled_ == 0) setup_.throttle->model_ready();
     if (catches_up_)
-      trainer_->leave_out_gradient();
+      trainer_->zero_gradient();
     else if (session_->bucketed())
       GOSSAMER_TRY(compute_bucketed());
     else
@@ -344,7 +344,7 @@ Result<> TrainingPeer::train() {
   if (checkpoints_) checkpoints_->finish();
   if (setup_.throttle) setup_.throttle->end();
   GOSSAMER_TRY_ASSIGN(const Vector model, reporter_->finish(this->model(), trainer_->learning_rate()));
-  trainer_->go_on_with(model.span());
+  trainer_->set_model(model.span());
   record(true);
   if (checkpoints_) GOSSAMER_TRY(checkpoints_->wait_until_closed());  // so that the last one counts
   return {};
@@ -486,10 +486,10 @@ Result<> TrainingPeer::move() {
   if (bucketed && run_.priority_scheduling) unsettled_ = session_->buckets().size();
   if (!moved) {
     GOSSAMER_TRY(session_->gradient(vector(trainer_->gradient()), rate));
-    unsettled_ > 0 ? trainer_->go_ahead() : trainer_->apply_gradient();
+    unsettled_ > 0 ? trainer_->defer_update() : trainer_->apply_gradient();
   }
   GOSSAMER_TRY_ASSIGN(const Vector model, session_->exchange(this->model(), rate));
-  trainer_->go_on_with(model.span());
+  trainer_->set_model(model.span());
   if (model.data != first_model_.span().data())
     first_model_ = {};  // the session has its own memory for the model
   if (moved) trainer_->finish_step();

@@ -167,7 +167,7 @@ TEST(TopK, FindsTheLargestEvenIfTheSampleMisleads) {
   constexpr std::size_t kN = (std::size_t{1} << 20) + 12345, kKept = kN / 100;
   ThreadedStream three(3);
   for (int kind = 0; kind < 5; ++kind) {
-    std::vector<float> x = normal_vector(kN, 3), own = normal_vector(kN, 4);
+    std::vector<float> x = normal_vector(kN, 3), local = normal_vector(kN, 4);
     if (kind == 1)  // all large elements in one place
       for (std::size_t i = 0; i < kN; ++i) x[i] *= i < kN / 50 ? 1000.0f : 0.01f;
     if (kind == 2) std::fill(x.begin(), x.end(), -0.5f);  // only ties
@@ -177,7 +177,7 @@ TEST(TopK, FindsTheLargestEvenIfTheSampleMisleads) {
       for (std::size_t i = 0; i < kN; ++i) x[i] = i % 64 == 13 ? x[i] : 0;
     for (const bool difference : {false, true}) {
       std::vector<float> d(kN);
-      for (std::size_t i = 0; i < kN; ++i) d[i] = difference ? x[i] - own[i] : x[i];
+      for (std::size_t i = 0; i < kN; ++i) d[i] = difference ? x[i] - local[i] : x[i];
       std::vector<std::uint32_t> magnitudes(kN);
       for (std::size_t i = 0; i < kN; ++i) magnitudes[i] = magnitude_bits(d[i]);
       auto sorted = magnitudes;
@@ -191,7 +191,7 @@ TEST(TopK, FindsTheLargestEvenIfTheSampleMisleads) {
       Stream alone;
       for (Stream* stream : {&alone, static_cast<Stream*>(&three)}) {
         Selection found;
-        ASSERT_TRUE(select_largest(*stream, best_kernels(), x.data(), difference ? own.data() : nullptr, kN,
+        ASSERT_TRUE(select_largest(*stream, best_kernels(), x.data(), difference ? local.data() : nullptr, kN,
                                    kKept, &found));
         ASSERT_TRUE(found.indices == expected) << kind << difference << stream->width();
         for (std::size_t j = 0; j < kKept; ++j)

@@ -44,7 +44,7 @@ TEST(DenseCodecs, GiveTheSameBytesWithEveryImplementationAndAnyNumberOfThreads) 
             std::vector<float> out(layout.size());
             const WeightedPayload payloads[] = {{bytes, 0.3f}, {bytes, 0.6f}};
             ASSERT_TRUE(made->decode(*stream, payloads, layout,
-                                     {.target = DecodeTo::difference, .out = out, .own = old})
+                                     {.target = DecodeTo::difference, .out = out, .local = old})
                             .has_value());
             if (expected.empty()) {
               expected = bytes;
@@ -63,7 +63,7 @@ TEST(DenseCodecs, DecodeEachTargetByItsFormula) {
   const Layout layout = awkward_layout();
   const std::size_t n = layout.size();
   Stream stream;
-  const auto own = normal_vector(n, 7), start = normal_vector(n, 8), sums = normal_vector(n, 9);
+  const auto local = normal_vector(n, 7), start = normal_vector(n, 8), sums = normal_vector(n, 9);
   for (const CodecId codec : kDense) {
     const auto made = compressor({.codec = codec});
     const auto a = encoded(*made, normal_vector(n, 1), layout, 1),
@@ -78,10 +78,10 @@ TEST(DenseCodecs, DecodeEachTargetByItsFormula) {
     ASSERT_TRUE(
         made->decode(stream, both, layout, {.target = DecodeTo::assign, .out = assigned}).has_value());
     ASSERT_TRUE(
-        made->decode(stream, both, layout, {.target = DecodeTo::difference, .out = difference, .own = own})
+        made->decode(stream, both, layout, {.target = DecodeTo::difference, .out = difference, .local = local})
             .has_value());
     ASSERT_TRUE(made->decode(stream, one, layout,
-                             {.target = DecodeTo::follow, .out = followed, .own = own, .sum = sum})
+                             {.target = DecodeTo::replica, .out = followed, .local = local, .sum = sum})
                     .has_value());
     ASSERT_TRUE(
         made->decode(stream, one, layout, {.target = DecodeTo::wide, .wide = wide, .wide_weight = -0.1})
@@ -90,10 +90,10 @@ TEST(DenseCodecs, DecodeEachTargetByItsFormula) {
       const float pa = 0.25f * qa[i], pb = 0.7f * qb[i];
       ASSERT_EQ(added[i], (start[i] + pa) + pb) << made->name();
       ASSERT_EQ(assigned[i], (0.0f + pa) + pb) << made->name();
-      const float da = 0.25f * (qa[i] - own[i]), db = 0.7f * (qb[i] - own[i]);
+      const float da = 0.25f * (qa[i] - local[i]), db = 0.7f * (qb[i] - local[i]);
       ASSERT_EQ(difference[i], (0.0f + da) + db) << made->name();
       ASSERT_EQ(followed[i], start[i] + qa[i]) << made->name();
-      const float step = 0.25f * (followed[i] - own[i]);
+      const float step = 0.25f * (followed[i] - local[i]);
       ASSERT_EQ(sum[i], sums[i] + step) << made->name();
       const double product = -0.1 * static_cast<double>(qa[i]);
       ASSERT_EQ(wide[i], 0.125 + product) << made->name();

@@ -134,10 +134,10 @@ std::string decodes_alike(DeviceStream& stream, const Codecs& codecs, const Layo
                           const std::vector<std::vector<std::byte>>& payloads, DecodeTo target,
                           std::size_t shift) {
   const std::size_t n = layout.size();
-  const bool follow = target == DecodeTo::follow, wide = target == DecodeTo::wide;
+  const bool follow = target == DecodeTo::replica, wide = target == DecodeTo::wide;
   std::vector<float> out = wide ? std::vector<float>() : awkward_vector(n, 0, 3),
                      sum = follow ? awkward_vector(n, 0, 4) : std::vector<float>();
-  const std::vector<float> own =
+  const std::vector<float> local =
       follow || target == DecodeTo::difference ? awkward_vector(n, 0, 5) : std::vector<float>();
   std::vector<double> totals(wide ? n : 0, 0.25);
   const std::vector<float> before = out;
@@ -151,16 +151,16 @@ std::string decodes_alike(DeviceStream& stream, const Codecs& codecs, const Layo
     there_payloads.push_back({bytes_there[p].span(), weight});
   }
   const OnDevice<float> out_there(stream, out, shift), sum_there(stream, sum, shift),
-      own_there(stream, own, shift);
+      own_there(stream, local, shift);
   const OnDevice<double> wide_there(stream, totals, shift);
   Stream here;
   const auto expected = codecs.host->decode(
       here, here_payloads, layout,
-      {.target = target, .out = out, .own = own, .sum = sum, .wide = totals, .wide_weight = 1.0 / 3});
+      {.target = target, .out = out, .local = local, .sum = sum, .wide = totals, .wide_weight = 1.0 / 3});
   const auto got = codecs.device->decode(stream, there_payloads, layout,
                                          {.target = target,
                                           .out = out_there.span(),
-                                          .own = own_there.span(),
+                                          .local = own_there.span(),
                                           .sum = sum_there.span(),
                                           .wide = wide_there.span(),
                                           .wide_weight = 1.0 / 3});
@@ -201,8 +201,8 @@ std::string decodes_all_alike(DeviceStream& stream, const CompressionOptions& op
       for (std::uint64_t seed = 1; seed <= 3; ++seed)
         payloads.push_back(encoded(*codecs.host, awkward_vector(layout.size(), kind, seed), layout, seed));
       for (const DecodeTo target :
-           {DecodeTo::add, DecodeTo::assign, DecodeTo::difference, DecodeTo::follow, DecodeTo::wide}) {
-        const bool single = target == DecodeTo::follow || target == DecodeTo::wide;
+           {DecodeTo::add, DecodeTo::assign, DecodeTo::difference, DecodeTo::replica, DecodeTo::wide}) {
+        const bool single = target == DecodeTo::replica || target == DecodeTo::wide;
         std::vector<std::vector<std::byte>> some(payloads.begin(),
                                                  payloads.begin() + (single || kind == 1 ? 1 : 3));
         if (auto found = decodes_alike(stream, codecs, layout, some, target, kind % 2); !found.empty())

@@ -59,13 +59,13 @@ std::string mixes_alike(DeviceStream& stream) {
   if (auto found = difference("blend", z_there.back(), z); !found.empty()) return found;
   auto square = std::vector<float>(y.size(), 0.25f);
   const OnDevice<float> square_there(stream, square, 1);
-  move_by_periods(stream, 2, {}, y_there.span());
-  move_by_periods(here, 2, {}, y);
-  move_by_periods(stream, 0.3f, x_there.span(), y_there.span());
-  move_by_periods(here, 0.3f, x, y);
+  wrap_modulo(stream, 2, {}, y_there.span());
+  wrap_modulo(here, 2, {}, y);
+  wrap_modulo(stream, 0.3f, x_there.span(), y_there.span());
+  wrap_modulo(here, 0.3f, x, y);
   if (auto found = difference("move_by_periods", y_there.back(), y); !found.empty()) return found;
-  limit_by_mean(stream, 0.9f, 3, 0.5f, square_there.span(), y_there.span());
-  limit_by_mean(here, 0.9f, 3, 0.5f, square, y);
+  clip_by_rms(stream, 0.9f, 3, 0.5f, square_there.span(), y_there.span());
+  clip_by_rms(here, 0.9f, 3, 0.5f, square, y);
   if (auto found = difference("limit_by_mean", y_there.back(), y); !found.empty()) return found;
   if (auto found = difference("limit_by_mean, square", square_there.back(), square); !found.empty())
     return found;
@@ -213,16 +213,16 @@ std::string trains_alike(DeviceStream& stream) {
     for (int i = 0; i < 3 && found.empty(); ++i) found = difference(name, there[i].back(), here[i]);
   };
   for (const bool nesterov : {false, true})
-    compare("sgd", [&](const float* slope, float* model, float* buffer, float*) {
-      return SgdStep{0.1f, 0.01f, 0.9f, nesterov, slope, model, buffer};
+    compare("sgd", [&](const float* grad, float* model, float* buffer, float*) {
+      return SgdStep{0.1f, 0.01f, 0.9f, nesterov, grad, model, buffer};
     });
-  compare("adamw", [](const float* slope, float* model, float* mean, float* square) {
-    return AdamwStep{0.9f, 0.99f, 1e-8f, 0.999f, 0.01f, 3, slope, model, mean, square};
+  compare("adamw", [](const float* grad, float* model, float* mean, float* square) {
+    return AdamwStep{0.9f, 0.99f, 1e-8f, 0.999f, 0.01f, 3, grad, model, mean, square};
   });
-  compare("bias", [](const float* slope, float* model, float*, float*) {
-    return AddBias{slope, kClasses, true, model};
+  compare("bias", [](const float* grad, float* model, float*, float*) {
+    return AddBias{grad, kClasses, true, model};
   });
-  compare("slopes", [](const float* slope, float* model, float*, float*) { return MaskSlope{slope, model}; });
+  compare("slopes", [](const float* grad, float* model, float*, float*) { return ReluBackward{grad, model}; });
   if (!found.empty()) return found;
 
   // Row r holds sample kSamples - 1 - r, whose label is its number modulo kClasses.
@@ -244,14 +244,14 @@ std::string trains_alike(DeviceStream& stream) {
     stream.download(losses.data(), results.data(), kRows * sizeof(RowLoss));
     const std::vector<float> there = slopes.back();
     for (std::uint32_t r = 0; r < kRows; ++r) {
-      float slope[kClasses];
+      float grad[kClasses];
       const float* const row = &scores[r * outputs];
       const std::int32_t label = labels[samples[r]];
-      const RowLoss one = kind == LossKind::softmax ? softmax_row(outputs, row, label, 0.5f, slope)
-                                                    : logistic_row(*row, label, 0.5f, slope);
+      const RowLoss one = kind == LossKind::softmax ? softmax_row(outputs, row, label, 0.5f, grad)
+                                                    : logistic_row(*row, label, 0.5f, grad);
       bool near = std::fabs(one.loss - results[r].loss) < 1e-5 && one.right == results[r].right;
       for (std::uint32_t c = 0; c < outputs; ++c)
-        near = near && std::fabs(slope[c] - there[r * outputs + c]) < 1e-6f;
+        near = near && std::fabs(grad[c] - there[r * outputs + c]) < 1e-6f;
       if (!near) return "loss of row " + std::to_string(r);
     }
   }

@@ -70,12 +70,12 @@ class EmulatedWarp {
   }
   template <class F>
   PerLane<std::uint32_t> before(F f, std::uint32_t* total) {
-    PerLane<std::uint32_t> own, lower;
-    each([&](unsigned lane) { own[lane] = f(lane); });
+    PerLane<std::uint32_t> local, lower;
+    each([&](unsigned lane) { local[lane] = f(lane); });
     *total = 0;
     for (unsigned lane = 0; lane < device::kLanes; ++lane) {
       lower[lane] = *total;
-      *total += own[lane];
+      *total += local[lane];
     }
     return lower;
   }
@@ -112,8 +112,8 @@ class EmulatedStream final : public DeviceStream {
     downloads_.clear();
     return {};
   }
-  void follow(void*) override {}  // all work is done at once
-  void lead(void*) override {}
+  void wait_for_stream(void*) override {}  // all work is done at once
+  void signal_stream(void*) override {}
   void call(const std::function<Result<>(void* stream)>& functions) override {
     GOSSAMER_CHECK(functions(this).has_value(), "functions that work");
   }

@@ -28,10 +28,10 @@ class GuardedStream final : public DeviceStream {
     return called_;
   }
   // `other` is a GuardedStream; null is the CPU, whose work is done.
-  void follow(void* other) override {
-    if (other != nullptr) static_cast<GuardedStream*>(other)->lead(this);
+  void wait_for_stream(void* other) override {
+    if (other != nullptr) static_cast<GuardedStream*>(other)->signal_stream(this);
   }
-  void lead(void* other) override {
+  void signal_stream(void* other) override {
     if (other == nullptr) return run_until(added_);
     static_cast<GuardedStream*>(other)->add([this, end = added_] { run_until(end); });
   }

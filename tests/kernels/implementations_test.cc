@@ -177,11 +177,11 @@ TEST_P(EachCode, DecodesAnyBytesToTheNumbersOfTheReference) {
                       .one_scale = p == 2,
                       .weight = 0.25f * static_cast<float>(p + 1)});
     }
-    const auto own = normal_vector(n, 3), start = normal_vector(n, 4), sum = normal_vector(n, 5);
+    const auto local = normal_vector(n, 3), start = normal_vector(n, 4), sum = normal_vector(n, 5);
     for (const DecodeTo target :
-         {DecodeTo::add, DecodeTo::assign, DecodeTo::difference, DecodeTo::follow, DecodeTo::wide})
+         {DecodeTo::add, DecodeTo::assign, DecodeTo::difference, DecodeTo::replica, DecodeTo::wide})
       for (const std::size_t payloads : {0u, 1u, 2u, 3u}) {
-        const bool single = target == DecodeTo::follow || target == DecodeTo::wide;
+        const bool single = target == DecodeTo::replica || target == DecodeTo::wide;
         if (single && payloads != 1) continue;
         const auto run = [&](const Kernels& kernels, bool streaming, std::size_t shift) {
           AlignedBuffer<float> out(n + shift), total(n + shift);
@@ -192,7 +192,7 @@ TEST_P(EachCode, DecodesAnyBytesToTheNumbersOfTheReference) {
                           .target = target,
                           .from = std::span(from).first(payloads),
                           .count = n,
-                          .own = own.data(),
+                          .local = local.data(),
                           .out = out.data() + shift,
                           .sum = total.data() + shift,
                           .wide = wide.data() + shift,
@@ -304,11 +304,11 @@ TEST(Implementations, MixLikeTheReference) {
           terms.push_back({t == 1 ? -0.75f : 0.3f / static_cast<float>(t + 1), models[t]});
         const auto x = awkward_vector(n, kind, 1, 0x1p60f);
         const auto mixed_by = [&](const Kernels& kernels, bool in_place, bool streaming, std::size_t shift) {
-          AlignedBuffer<float> own(n + shift), out(n + shift);
-          std::copy(x.begin(), x.end(), own.data() + shift);
+          AlignedBuffer<float> local(n + shift), out(n + shift);
+          std::copy(x.begin(), x.end(), local.data() + shift);
           std::vector<double> sums(n / kSumChunk + 1, -1.0);
-          float* const to = (in_place ? own : out).data() + shift;
-          kernels.mix(terms, kFirst, own.data() + shift, to, n, streaming, sums.data());
+          float* const to = (in_place ? local : out).data() + shift;
+          kernels.mix(terms, kFirst, local.data() + shift, to, n, streaming, sums.data());
           return std::pair(std::vector<float>(to, to + n), sums);
         };
         const auto [expected, expected_sums] = mixed_by(scalar_kernels(), false, false, 0);

@@ -275,7 +275,7 @@ TEST(LowRank, KeepsTheReplicasOfSenderAndReceiverEqual) {
   const auto codec = compressor({.codec = CodecId::low_rank, .rank = 2});
   Stream alone;
   ThreadedStream two(2);
-  const auto x = normal_vector(layout.size(), 1), own = normal_vector(layout.size(), 2);
+  const auto x = normal_vector(layout.size(), 1), local = normal_vector(layout.size(), 2);
   std::vector<float> replica(layout.size()), theirs(layout.size()), sum(layout.size());
   std::vector<std::byte> bytes(codec->capacity(layout));
   for (std::uint64_t round = 0; round < 60; ++round) {
@@ -284,11 +284,11 @@ TEST(LowRank, KeepsTheReplicasOfSenderAndReceiverEqual) {
     auto expected = sum;
     ASSERT_TRUE(codec
                     ->decode(alone, {&one, 1}, layout,
-                             {.target = DecodeTo::follow, .out = theirs, .own = own, .sum = sum})
+                             {.target = DecodeTo::replica, .out = theirs, .local = local, .sum = sum})
                     .has_value());
     ASSERT_TRUE(same_bits(theirs, replica)) << round;
     for (std::size_t i = 0; i < sum.size(); ++i)
-      ASSERT_EQ(sum[i], expected[i] + 0.25f * (theirs[i] - own[i]));
+      ASSERT_EQ(sum[i], expected[i] + 0.25f * (theirs[i] - local[i]));
   }
   EXPECT_LT(squared_error(x, replica), 1e-6 * squared(x));
 }

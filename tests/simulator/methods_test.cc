@@ -49,7 +49,7 @@ class Reference {
     for (PeerId p = 0; p < kPeers; ++p) {
       const auto task = make_quadratic(run.trainer.task, 1, p, kPeers, run.seeds.batches).value();
       const std::size_t d = task->layout().size();
-      centres_.emplace_back(task->own_optimum().begin(), task->own_optimum().end());
+      centres_.emplace_back(task->local_optimum().begin(), task->local_optimum().end());
       if (p > 0) continue;
       std::vector<float> x(d), at_zero(d), g(d);
       task->loss_and_gradient(stream, x, 0, at_zero, nullptr);

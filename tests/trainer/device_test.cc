@@ -28,9 +28,9 @@ TEST(OptimizersOnADevice, HaveTheBitsAndTheStateOfTheHost) {
         OptimizerOptions{.name = "adamw", .weight_decay = 0.1}}) {
     // Runs two steps, saves the optimizer, and runs two more with one that has loaded the state.
     const auto train = [&](Stream& stream) {
-      Buffer<float> model(&stream, kCount), slope(&stream, kCount);
+      Buffer<float> model(&stream, kCount), grad(&stream, kCount);
       from_host<float>(&stream, start, model.span());
-      from_host<float>(&stream, gradient, slope.span());
+      from_host<float>(&stream, gradient, grad.span());
       Writer state;
       for (int part = 0; part < 2; ++part) {
         const auto optimizer = make_optimizer(options, kCount, &stream).value();
@@ -41,7 +41,7 @@ TEST(OptimizersOnADevice, HaveTheBitsAndTheStateOfTheHost) {
         for (int step = 0; step < 2; ++step) {
           optimizer->begin(0.1);
           for (const auto& [begin, count] : {std::pair<std::size_t, std::size_t>{1000, 2000}, {0, 1000}})
-            optimizer->apply(stream, begin, slope.span().subspan(begin, count),
+            optimizer->apply(stream, begin, grad.span().subspan(begin, count),
                              model.span().subspan(begin, count));
         }
         if (part == 0) optimizer->save(state);

@@ -223,8 +223,8 @@ TEST(Quadratic, OptimumIsWhereTheMeanGradientVanishes) {
     (*task)->loss_and_gradient(stream, (*task)->optimum(), 0, gradient, nullptr);
     for (std::size_t k = 0; k < 30; ++k) sum[k] += static_cast<double>(gradient[k]);
     EXPECT_NEAR((*task)->evaluate(stream, (*task)->optimum()).loss, 0, 1e-12);
-    EXPECT_GT((*task)->evaluate(stream, (*task)->own_optimum()).loss, 0.1) << "peers want different things";
-    EXPECT_NEAR((*task)->loss_and_gradient(stream, (*task)->own_optimum(), 0, gradient, nullptr), 0, 1e-12);
+    EXPECT_GT((*task)->evaluate(stream, (*task)->local_optimum()).loss, 0.1) << "peers want different things";
+    EXPECT_NEAR((*task)->loss_and_gradient(stream, (*task)->local_optimum(), 0, gradient, nullptr), 0, 1e-12);
   }
   for (const double s : sum) EXPECT_NEAR(s, 0, 1e-5);
 }
@@ -233,8 +233,8 @@ TEST(Quadratic, WithoutHeterogeneityAllPeersAgree) {
   const auto a = make_quadratic(quadratic(10, 0), 1, 0, 3, 4),
              b = make_quadratic(quadratic(10, 0), 1, 2, 3, 4);
   EXPECT_TRUE(
-      std::equal((*a)->own_optimum().begin(), (*a)->own_optimum().end(), (*b)->own_optimum().begin()));
-  for (std::size_t k = 0; k < 30; ++k) EXPECT_NEAR((*a)->own_optimum()[k], (*a)->optimum()[k], 1e-6);
+      std::equal((*a)->local_optimum().begin(), (*a)->local_optimum().end(), (*b)->local_optimum().begin()));
+  for (std::size_t k = 0; k < 30; ++k) EXPECT_NEAR((*a)->local_optimum()[k], (*a)->optimum()[k], 1e-6);
 }
 
 TEST(Quadratic, CurvatureLiesBetweenTheInverseConditionAndOne) {
@@ -245,7 +245,7 @@ TEST(Quadratic, CurvatureLiesBetweenTheInverseConditionAndOne) {
   const auto rayleigh = [&](const std::vector<double>& direction) {
     std::vector<float> x(30), g(30);
     double square = 0, curve = 0;
-    for (std::size_t k = 0; k < 30; ++k) x[k] = (*task)->own_optimum()[k] + static_cast<float>(direction[k]);
+    for (std::size_t k = 0; k < 30; ++k) x[k] = (*task)->local_optimum()[k] + static_cast<float>(direction[k]);
     (*task)->loss_and_gradient(stream, x, 0, g, nullptr);
     for (std::size_t k = 0; k < 30; ++k) {
       square += direction[k] * direction[k];
@@ -260,7 +260,7 @@ TEST(Quadratic, CurvatureLiesBetweenTheInverseConditionAndOne) {
     for (int i = 0; i < 3000; ++i) {
       std::vector<float> x(30), g(30);
       double norm = 0;
-      for (std::size_t k = 0; k < 30; ++k) x[k] = (*task)->own_optimum()[k] + static_cast<float>(v[k]);
+      for (std::size_t k = 0; k < 30; ++k) x[k] = (*task)->local_optimum()[k] + static_cast<float>(v[k]);
       (*task)->loss_and_gradient(stream, x, 0, g, nullptr);
       for (std::size_t k = 0; k < 30; ++k)
         v[k] = bottom ? 1.01 * v[k] - static_cast<double>(g[k]) : static_cast<double>(g[k]);
@@ -280,7 +280,7 @@ TEST(Quadratic, NoiseHasTheAskedDeviationAndNoBias) {
   std::vector<float> gradient(30);
   double sum = 0, square = 0, count = 0;
   for (std::uint64_t step = 0; step < 400; ++step) {
-    (*task)->loss_and_gradient(stream, (*task)->own_optimum(), step, gradient, nullptr);
+    (*task)->loss_and_gradient(stream, (*task)->local_optimum(), step, gradient, nullptr);
     for (const float g : gradient) {
       sum += static_cast<double>(g);
       square += static_cast<double>(g) * static_cast<double>(g);

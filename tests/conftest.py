@@ -1,6 +1,6 @@
 """Points all Python tests, and the processes that they start, at one build.
 
-`GOSSAMER_BUILD_DIR` selects the build. The default is build/test, which `tests/run` creates.
+`BUILD_UNDER_TEST` selects the build. The default is build/test, which `tests/run` creates.
 """
 
 import os
@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
-BUILD_DIR = Path(os.environ.get("GOSSAMER_BUILD_DIR", ROOT / "build" / "test")).resolve()
+BUILD_DIR = Path(os.environ.get("BUILD_UNDER_TEST", ROOT / "build" / "test")).resolve()
 CLI = BUILD_DIR / "cli" / "gossamer"
-SITE = BUILD_DIR / "tests" / "python" / os.environ.get("GOSSAMER_TEST_SITE", "site")
+SITE = BUILD_DIR / "tests" / "python" / os.environ.get("SITE_UNDER_TEST", "site")
 
 sys.path.insert(0, str(SITE))
 os.environ.update(
-    GOSSAMER_BUILD_DIR=str(BUILD_DIR),
-    GOSSAMER_CLI=str(CLI),
+    BUILD_UNDER_TEST=str(BUILD_DIR),
+    COMMAND_UNDER_TEST=str(CLI),
     PYTHONPATH=str(SITE),
     PATH=os.pathsep.join([str(CLI.parent), str(Path(sys.executable).parent), os.environ["PATH"]]),
 )

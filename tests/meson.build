@@ -35,7 +35,7 @@ foreach name, entry : pytest_suites
   # These take longest, so they start first.
   test(name, python, priority: 100, timeout: 900, suite: entry.get('suite', name), workdir: meson.current_source_dir(),
     args: ['-m', 'pytest', '--junitxml=' + meson.project_build_root() / name + '.xml'] + entry['args'],
-    env: entry.get('env', {}) + {'GOSSAMER_BUILD_DIR': meson.project_build_root()})
+    env: entry.get('env', {}) + {'BUILD_UNDER_TEST': meson.project_build_root()})
 endforeach
 
 # These suites run only when named. tests/run has the same list.

@@ -21,10 +21,10 @@ namespace gossamer::e2e {
 using Words = std::vector<std::string>;
 using Json = nlohmann::json;
 
-// Longer than anything here takes on a busy machine, so a test that waits this long hangs. $GOSSAMER_TEST_TIMEOUT_SCALE
+// Longer than anything here takes on a busy machine, so a test that waits this long hangs. $TEST_TIMEOUT_SCALE
 // multiplies it for slow builds (sanitizers).
 inline const Duration kTimeout = std::chrono::seconds(60) * [] {
-  const char* factor = std::getenv("GOSSAMER_TEST_TIMEOUT_SCALE");
+  const char* factor = std::getenv("TEST_TIMEOUT_SCALE");
   return factor ? std::max(1, std::atoi(factor)) : 1;
 }();
 

@@ -11,6 +11,6 @@ pytest_suites += {
   'python': {'args': ['python', '--ignore=python/device_test.py']},
   'python-device': {
     'args': ['python/device_test.py'],
-    'env': {'GOSSAMER_TEST_SITE': 'site-device', 'LD_LIBRARY_PATH': fs.parent(libcuda.full_path())},
+    'env': {'SITE_UNDER_TEST': 'site-device', 'LD_LIBRARY_PATH': fs.parent(libcuda.full_path())},
   },
 }

@@ -42,9 +42,9 @@ std::vector<Backend> all_backends();
 // GPU.
 std::vector<Backend> device_backends();
 
-// $GOSSAMER_TEST_TIMEOUT_SCALE is the factor by which everything is slower (under a sanitizer, in an emulated machine).
+// $TEST_TIMEOUT_SCALE is the factor by which everything is slower (under a sanitizer, in an emulated machine).
 inline const int kSlowness = [] {
-  const char* factor = std::getenv("GOSSAMER_TEST_TIMEOUT_SCALE");
+  const char* factor = std::getenv("TEST_TIMEOUT_SCALE");
   return factor ? std::max(1, std::atoi(factor)) : 1;
 }();
 inline const std::chrono::seconds kTimeout = std::chrono::seconds(10) * kSlowness;

@@ -259,7 +259,7 @@ def main():
     with open(f"{OUT}/orders.json") as file:
         orders.update(json.load(file))
     os.chdir(orders["root"])
-    os.environ["GOSSAMER_TEST_TIMEOUT_SCALE"] = str(orders["slowness"])
+    os.environ["TEST_TIMEOUT_SCALE"] = str(orders["slowness"])
     sys.path.insert(0, os.path.join(orders["root"], "tests/network"))
     wanted = orders["parts"].__contains__
     if not case("device", "a Soft-RoCE device comes up", device):

@@ -30,14 +30,14 @@ import browser  # noqa: E402
 import cases  # noqa: E402
 
 GOSSAMER = os.path.abspath(sys.argv.pop(1))
-GOSSAMER_TEST_TIMEOUT_SCALE = 60 * int(os.environ.get('GOSSAMER_TEST_TIMEOUT_SCALE', 1))
+TEST_TIMEOUT_SCALE = 60 * int(os.environ.get('TEST_TIMEOUT_SCALE', 1))
 RING = ROOT / 'examples' / 'digits' / 'd-psgd.yaml'
 
 
 def until(done, what):
-    end = time.monotonic() + GOSSAMER_TEST_TIMEOUT_SCALE
+    end = time.monotonic() + TEST_TIMEOUT_SCALE
     while not (value := done()):
-        assert time.monotonic() < end, f'after {GOSSAMER_TEST_TIMEOUT_SCALE} s still waiting for {what}'
+        assert time.monotonic() < end, f'after {TEST_TIMEOUT_SCALE} s still waiting for {what}'
         time.sleep(.05)
     return value
 
@@ -75,7 +75,7 @@ class Run:
         return until(place, 'the page')
 
     def get(self, path, **headers):
-        with urllib.request.urlopen(urllib.request.Request(f'http://{self.address()}{path}', headers=headers), timeout=GOSSAMER_TEST_TIMEOUT_SCALE) as answer:
+        with urllib.request.urlopen(urllib.request.Request(f'http://{self.address()}{path}', headers=headers), timeout=TEST_TIMEOUT_SCALE) as answer:
             return answer.read().decode()
 
     def state(self):
@@ -106,7 +106,7 @@ def page(run, **options):
 
 
 def shows(tab, expression, what):
-    assert tab.until(expression, GOSSAMER_TEST_TIMEOUT_SCALE), f'{what}; the page says: {tab.value("document.body.innerText")}'
+    assert tab.until(expression, TEST_TIMEOUT_SCALE), f'{what}; the page says: {tab.value("document.body.innerText")}'
 
 
 STATE = "document.getElementById('state').textContent"
@@ -176,7 +176,7 @@ def test_a_terminal_shows_the_run():
         ours, theirs = pty.openpty()
         watching = subprocess.Popen([GOSSAMER, 'watch', run.out], stdout=theirs, stderr=theirs)
         os.close(theirs)
-        piped = subprocess.run([GOSSAMER, 'watch', run.address()], capture_output=True, text=True, timeout=GOSSAMER_TEST_TIMEOUT_SCALE)
+        piped = subprocess.run([GOSSAMER, 'watch', run.address()], capture_output=True, text=True, timeout=TEST_TIMEOUT_SCALE)
         seen = b''
         with contextlib.suppress(OSError):  # the terminal is closed
             while piece := os.read(ours, 65536):
@@ -188,7 +188,7 @@ def test_a_terminal_shows_the_run():
         assert re.search(r'^ *\d+ %  step \d+/400  loss ', piped.stdout, re.M), piped.stdout
         assert '\x1b' not in piped.stdout and f'report: {run.out}/report.html' in piped.stdout, piped.stdout
         run.process.wait()
-        later = subprocess.run([GOSSAMER, 'watch', run.out], capture_output=True, text=True, timeout=GOSSAMER_TEST_TIMEOUT_SCALE)
+        later = subprocess.run([GOSSAMER, 'watch', run.out], capture_output=True, text=True, timeout=TEST_TIMEOUT_SCALE)
         assert later.returncode == 0 and later.stdout == piped.stdout[piped.stdout.rindex('the run has ended after'):], later
 
 
@@ -198,12 +198,12 @@ def test_without_a_run_the_command_says_so():
         Path(folder, 'killed', 'watch.json').write_text(json.dumps({'host': socket.gethostname(), 'address': '127.0.0.1:1'}))
         for target, words in ((folder, 'no run that can be watched writes into'), (f'{folder}/x', 'there is no folder'),
                               ('127.0.0.1:1', 'there is no run: 127.0.0.1:1 does not answer'), (f'{folder}/killed', 'has ended without a word')):
-            ended = subprocess.run([GOSSAMER, 'watch', target], capture_output=True, text=True, timeout=GOSSAMER_TEST_TIMEOUT_SCALE)
+            ended = subprocess.run([GOSSAMER, 'watch', target], capture_output=True, text=True, timeout=TEST_TIMEOUT_SCALE)
             assert ended.returncode != 0 and words in ended.stderr, ended
         # Its page is on another host, as far as the run lives.
         Path(folder, 'killed', 'watch.json').write_text(json.dumps({'host': 'n9', 'address': '127.0.0.1:1'}))
         for status, words in ((5, 'has ended without a word'), (7, 'the run is watched on n9')):
-            ended = subprocess.run([GOSSAMER, 'watch', f'{folder}/killed'], capture_output=True, text=True, timeout=GOSSAMER_TEST_TIMEOUT_SCALE)
+            ended = subprocess.run([GOSSAMER, 'watch', f'{folder}/killed'], capture_output=True, text=True, timeout=TEST_TIMEOUT_SCALE)
             assert ended.returncode == status and words in ended.stderr, ended
             lock = Path(folder, 'killed', '.lock').open('w')
             fcntl.lockf(lock, fcntl.LOCK_EX)
@@ -242,7 +242,7 @@ def test_others_see_the_page_only_with_the_key():
                                     env={**os.environ, 'GOSSAMER_KEY_FILE': key}) for key in keys]
             assert 'step' in shown[0].stdout, shown[0]
             first = shown[0].stdout.splitlines()[0]
-            assert urllib.request.urlopen(first, timeout=GOSSAMER_TEST_TIMEOUT_SCALE).status == 200 and '?token=' in first, first
+            assert urllib.request.urlopen(first, timeout=TEST_TIMEOUT_SCALE).status == 200 and '?token=' in first, first
             assert shown[1].returncode == 9 and 'another key' in shown[1].stderr, shown[1]
 
 
@@ -250,12 +250,12 @@ def test_a_page_gets_out_of_the_way():
     with socket.create_server(('127.0.0.1', 0)) as taken:
         port = taken.getsockname()[1]
         with Run(f'report.watch={port}', steps=20) as run:
-            assert run.process.wait(GOSSAMER_TEST_TIMEOUT_SCALE) == 0, run.said()
+            assert run.process.wait(TEST_TIMEOUT_SCALE) == 0, run.said()
             assert f'port {port} is taken' in run.said(), run.said()
     with Run('report.watch=off', steps=150) as run:
-        assert run.process.wait(GOSSAMER_TEST_TIMEOUT_SCALE) == 0 and 'watch' not in run.said(), run.said()
+        assert run.process.wait(TEST_TIMEOUT_SCALE) == 0 and 'watch' not in run.said(), run.said()
     with Run('trainer.min_step_time=0ms', steps=20) as run:
-        assert run.process.wait(GOSSAMER_TEST_TIMEOUT_SCALE) == 0 and 'watch' not in run.said(), 'a short run says nothing of its page: ' + run.said()
+        assert run.process.wait(TEST_TIMEOUT_SCALE) == 0 and 'watch' not in run.said(), 'a short run says nothing of its page: ' + run.said()
         assert not (run.out / 'watch.json').exists()
 
 
@@ -284,7 +284,7 @@ def test_kubeflow_hears_of_the_progress():
         variables = {'KUBEFLOW_TRAINER_SERVER_URL': f'https://localhost:{server.server_port}/apis/status',
                      'KUBEFLOW_TRAINER_SERVER_CA_CERT': f'{folder}/ca', 'KUBEFLOW_TRAINER_SERVER_TOKEN': f'{folder}/token'}
         with Run(steps=300, environment=variables) as run:
-            assert run.process.wait(GOSSAMER_TEST_TIMEOUT_SCALE) == 0, run.said()
+            assert run.process.wait(TEST_TIMEOUT_SCALE) == 0, run.said()
             assert 'Kubeflow' not in run.said(), run.said()
         server.shutdown()
         server.server_close()

@@ -6,7 +6,7 @@
 
 namespace gossamer {
 
-// The list is that of gossip/mixers/meson.build.
+// list.inc is generated from gossip/mixers/meson.build.
 #define GOSSAMER_ALGORITHM(name) Algorithm name##_algorithm();
 #include "gossip/mixers/list.inc"
 #undef GOSSAMER_ALGORITHM

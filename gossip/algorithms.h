@@ -1,7 +1,7 @@
-// The list of gossip algorithms: names, requirements and factories.
+// Registry of gossip algorithms: names, requirements and factories.
 //
-// To add an algorithm, write a file in gossip/mixers/ that ends with its Algorithm, and add its name to the
-// list in gossip/mixers/meson.build.
+// To add an algorithm, create a file in gossip/mixers/ that defines NAME_algorithm(), and add NAME to
+// gossip/mixers/meson.build.
 #pragma once
 
 #include <limits>
@@ -18,27 +18,30 @@
 
 namespace gossamer {
 
-// CHOCO-SGD's two forms; see mixers/choco.cc.
+// How CHOCO-SGD stores its replicas; see mixers/choco.cc.
 enum class ReplicaForm : std::uint8_t { automatic, per_edge, aggregate };
 
 struct MixerSetup {
   PeerId self = 0;
   std::size_t peers = 0;
-  const Layout* layout = nullptr;          // of the vector exchanged; outlives the mixer
-  const Topology* topology = nullptr;      // outlives the mixer
-  const Compressor* compressor = nullptr;  // outlives the mixer
-  // Where vectors and payloads lie.  Outlives the mixer; null: the host.
+  const Layout* layout = nullptr;          // layout of the exchanged vector; must outlive the mixer
+  const Topology* topology = nullptr;      // must outlive the mixer
+  // must outlive the mixer
+  // Determines where vectors and payloads are stored (null: host memory). Must outlive the mixer.
+  const Compressor* compressor = nullptr;
   Stream* stream = nullptr;
   double step_size = 1;  // CHOCO's gamma
   ReplicaForm replicas = ReplicaForm::automatic;
-  bool verify_replicas = false;  // send a hash of each replica along, and compare
-  bool elastic = false;          // members may leave and come
-  std::size_t max_open_rounds = 1;   // rounds that may be under way at once: 1 + synchronization.stale
-  // Payloads that a round may go on without.
+  bool verify_replicas = false;  // attach a hash of the replica to each payload and verify it
+  bool elastic = false;          // membership may change
+  // rounds in flight: 1 + synchronization.stale
+  // Number of payloads that may be missing when a round completes.
+  std::size_t max_open_rounds = 1;
   std::size_t backup_workers = 0;
   double momentum = 0.9;  // qg-dsgdm's beta and mu; decentlam's beta; motef's 1 - lambda
   double clip = std::numeric_limits<double>::infinity();  // clipped-gossip's tau: a distance between models
-  double bound = 16;                                      // moniqua's theta: how far models may be apart
+  // moniqua's theta: maximum element-wise difference between models
+  double bound = 16;
   std::size_t rank = 1;                                   // power-gossip: columns of each basis
   std::size_t power_iterations = 1;                       // power-gossip: phases of a round
   std::uint64_t seed = 1;
@@ -58,38 +61,39 @@ enum class Shape : std::uint8_t {
   fixed,         // the same in every round
   tree,          // fixed, undirected, no cycle
   star,          // a tree with a hub
-  power_of_two,  // any graph, of 2^k peers
+  power_of_two,  // any graph with 2^k peers
 };
 
 struct Algorithm {
-  std::string_view name;     // as run files write it
+  std::string_view name;     // as written in config files
   std::string_view summary;  // one sentence
   std::string_view source;   // the paper
   Exchanges exchanges = Exchanges::model;
   Weights weights = Weights::any;
   Shape shape = Shape::any;
   bool keeps_mean = false;      // the corrections of a round sum to zero over all peers
-  bool asynchronous = false;    // peers never wait for each other: synchronization: async
-  bool rounds_overlap = false;  // supports synchronization: stale
-  // Supports synchronization.backup_workers: nothing counts on a payload that is missing.
+  bool asynchronous = false;    // requires synchronization: async
+  // supports synchronization: stale
+  // Tolerates dropped payloads, and therefore supports synchronization.backup_workers.
+  bool rounds_overlap = false;
   bool drops_late = false;
   bool lossy_codecs = false;  // supports all codecs; otherwise only none, fp16, bf16 and `codecs`
   std::span<const CodecId> codecs = {};
   bool fp32_only = false;   // supports only the codec none
-  bool elastic = false;        // peers may leave and come while it runs
-  bool needs_full_vector = false;  // needs the whole vector at once, so no overlap: layerwise
-  bool own_momentum = false;   // has its own momentum: needs optimizer: sgd without momentum
-  bool step_size = false;      // moves towards its neighbours by MixerSetup::step_size
+  bool elastic = false;        // supports membership changes
+  bool needs_full_vector = false;  // cannot be split into buckets
+  bool own_momentum = false;   // requires optimizer: sgd without momentum
+  bool step_size = false;      // uses MixerSetup::step_size
   Result<std::unique_ptr<Mixer>> (*make)(const MixerSetup&) = nullptr;
 };
 
 std::span<const Algorithm> algorithms();
 
-// Null if there is no such algorithm.
+// Returns null if no algorithm has this name.
 const Algorithm* find_algorithm(std::string_view name);
 
-// Checks that algorithm, topology and codec fit together (requirements.h), then makes the mixer.
-// Errors: invalid_argument with the reason and the nearest choice that works.
+// Creates a mixer. Fails with not_found for an unknown algorithm, and with invalid_argument if the algorithm
+// does not support the topology, codec or synchronization mode (requirements.h).
 Result<std::unique_ptr<Mixer>> make_mixer(std::string_view algorithm, const MixerSetup& setup);
 
 }  // namespace gossamer

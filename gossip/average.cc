@@ -25,9 +25,9 @@ std::span<const T> elements(const Arrival& arrival) {
 }  // namespace
 
 void Average::begin(const View& view, std::span<const float> vector, std::span<float> mean) {
-  GOSSAMER_CHECK(outcome_, "average() while one is under way");
+  GOSSAMER_CHECK(outcome_, "average() called while another average is in progress");
   GOSSAMER_CHECK(view.has(self_) && vector.size() == mean.size(),
-                 "average() of a member's vector, to its mean");
+                 "average() requires a member, and input and output of equal size");
   call_ = {view.number, call_.view == view.number ? call_.number + 1 : 1};
   vector_ = vector;
   mean_ = mean;
@@ -41,7 +41,7 @@ void Average::begin(const View& view, std::span<const float> vector, std::span<f
     return;
   }
   const std::size_t slice_max = std::min(transport_.payload_size_max(), kSliceBytesMax) / sizeof(double);
-  GOSSAMER_CHECK(slice_max > 0, "payloads take a number of an average (Engine::kPayloadSizeMin)");
+  GOSSAMER_CHECK(slice_max > 0, "payload capacity is below Engine::kPayloadSizeMin");
   const std::size_t stripe_max = slice_max * ring_.size();
   stripes_ = (vector.size() + stripe_max - 1) / stripe_max;
   abreast_ = std::clamp<std::size_t>(stripes_, 1, 2);
@@ -70,8 +70,8 @@ void Average::end(Errc outcome) {
   outcome_ = outcome;
 }
 
-// What the member at `place` sends as its message of that number.  In phase p it passes on what it got in
-// phase p - 1; in phase 0 it begins with its own values.
+// Returns the slice that the member at `position` sends in the given message. Phase 0 carries its local
+// values, and phase p forwards the slice received in phase p - 1.
 Average::Slice Average::slice(std::size_t place, std::uint64_t message) const {
   const std::size_t n = ring_.size();
   const std::uint64_t together = abreast_ * phases();
@@ -92,15 +92,15 @@ void Average::take(const Request& request) {
 Result<> Average::take(const Arrival& arrival) {
   const Call call{arrival.header.view, arrival.header.round};
   if (call_.number == 0 || call > call_)
-    return fail(Errc::corrupt, fmt::format("peer {} sent a payload of part {}, the average, unasked",
+    return fail(Errc::corrupt, fmt::format("peer {} sent an unrequested averaging payload (bucket {})",
                                            arrival.from, arrival.header.bucket));
-  if (outcome_ || call < call_) {  // of a call that has been given up
+  if (outcome_ || call < call_) {  // belongs to an aborted call
     transport_.release(arrival);
   } else if (arrival.from == previous() && used_ + arrivals_.size() < messages_) {
     arrivals_.push_back(arrival);
   } else {
     return fail(Errc::corrupt,
-                fmt::format("peer {} sent a slice of an average that no peer awaits", arrival.from));
+                fmt::format("peer {} sent an unexpected averaging payload", arrival.from));
   }
   return {};
 }
@@ -126,7 +126,7 @@ Result<> Average::receive() {
     GOSSAMER_TRY(transport_.open(previous(), true));
     request();
   }
-  // Not before the own message of that number is out: so there are never more than `abreast_` in `outgoing_`.
+  // Processing message k only after sending message k limits outgoing_ to pipeline_depth_ buffers.
   while (!arrivals_.empty() && used_ < sent_) {
     GOSSAMER_TRY_ASSIGN(const bool done, use(arrivals_.front()));
     if (!done) break;
@@ -137,7 +137,7 @@ Result<> Average::receive() {
   return {};
 }
 
-// Asks the previous member for slices until the first one comes.
+// Repeats the request to the predecessor until the first slice arrives.
 void Average::request() {
   if (used_ > 0 || !arrivals_.empty() || clock_.now() < request_due_) return;
   transport_.request({.peer = previous(), .part = part_, .view = call_.view, .round = call_.number});
@@ -145,8 +145,8 @@ void Average::request() {
   timeout_ = std::min(2 * timeout_, kRequestAfterMax);
 }
 
-// Makes of a slice what the next member gets, and takes the mean out of it if it is finished.  False while no
-// buffer is free.
+// Reduces a received slice, stores the mean if it is final, and queues the result for the successor. Returns
+// false if no send buffer is free.
 Result<bool> Average::use(const Arrival& arrival) {
   const std::size_t n = ring_.size();
   const auto [phase, begin, count] = slice((place_ + n - 1) % n, used_);
@@ -154,7 +154,7 @@ Result<bool> Average::use(const Arrival& arrival) {
   if (arrival.header.phase != phase || arrival.header.count != count ||
       arrival.bytes.size() != count * (sum ? sizeof(double) : sizeof(float)))
     return fail(Errc::corrupt,
-                fmt::format("peer {} averages a vector of another size than this peer", arrival.from));
+                fmt::format("peer {} is averaging a vector of a different size; all peers must pass the same size", arrival.from));
   const bool goes_on = phase + 1u < phases();
   if (goes_on) {
     const auto leased = transport_.lease();
@@ -164,7 +164,7 @@ Result<bool> Average::use(const Arrival& arrival) {
   }
   const std::span<const float> own = vector_.subspan(begin, count);
   const std::span<float> mean = mean_.subspan(begin, count);
-  if (sum) {  // what goes on
+  if (sum) {
     const auto with_own = elements<double>(outgoing_.back(), count);
     widen(stream_, elements<double>(arrival), own, with_own);
     if (phase + 2u == n) narrow(stream_, 1 / static_cast<double>(n), with_own, mean);

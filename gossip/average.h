@@ -1,14 +1,12 @@
-// The mean of the vectors of all members, computed on a ring of them in ascending order of rank.
+// Exact average of the vectors of all members, computed by a pipelined ring all-reduce in rank order.
 //
-// The vector is cut into slices.  A slice goes round the ring as a sum, to which each member adds its own
-// values, and then once more as the finished mean.  So no member holds another one's vector, and beside the
-// caller's memory there are only the slices under way.
+// The vector is split into slices. Each slice travels around the ring twice: first as an fp64 partial sum,
+// then as the fp32 mean. Only the slices in flight need extra memory.
 //
-// Slices have a fixed order on every link.  Each call is named by its view and its number in that view.  A
-// member sends only after the next one has asked for that call, so that no slice waits in a mailbox that a
-// round needs.
+// A call is identified by its view and its sequence number within the view. A member sends only after its
+// successor has requested that call, so slices never occupy receive buffers that a round needs.
 //
-// Belongs to one thread at a time, the engine's.
+// Not thread-safe.
 #pragma once
 
 #include <compare>
@@ -30,19 +28,19 @@ namespace gossamer {
 
 class Average {
  public:
-  // `part` is what the headers of its payloads carry.  All references outlive the Average.
+  // `bucket` is the ID used in payload headers. All references must outlive this object.
   Average(PeerId self, std::uint32_t part, const Clock& clock, Transport& transport, Stream& stream)
       : self_(self), part_(part), clock_(clock), transport_(transport), stream_(stream) {}
 
-  // As Engine::average() and Engine::averaged().
+  // See Engine::average() and Engine::average_status().
   void begin(const View& view, std::span<const float> vector, std::span<float> mean);
   std::optional<Errc> outcome() const { return outcome_; }
   std::vector<PeerId> waiting_for() const;
 
-  // The members have changed: a call under way ends.
+  // Aborts the call in progress, if any.
   void members_changed();
 
-  // What Engine::step() is made of.  Errors: bytes that break the protocol.
+  // Called by Engine::step(). Fail on protocol violations.
   void take(const Request& request);
   Result<> take(const Arrival& arrival);
   Result<> advance();
@@ -51,7 +49,7 @@ class Average {
  private:
   struct Call {
     std::uint32_t view = 0;
-    Round number = 0;  // from 1 in each view
+    Round number = 0;  // starts at 1 in each view
     friend auto operator<=>(const Call&, const Call&) = default;
   };
   struct Slice {
@@ -75,19 +73,19 @@ class Average {
   Transport& transport_;
   Stream& stream_;
 
-  Call call_;  // the newest one
+  Call call_;  // the latest call
   std::optional<Errc> outcome_ = Errc::ok;
   std::span<const float> vector_;
   std::span<float> mean_;
   std::vector<PeerId> ring_;
-  std::size_t place_ = 0;       // of this peer in the ring
-  std::size_t abreast_ = 1;     // stripes under way at once, so that a link is busy while sums are made
-  std::size_t stripes_ = 0;     // each is cut into one slice per member
-  std::uint64_t messages_ = 0;  // on each link
+  std::size_t place_ = 0;       // this peer's index in ring_
+  std::size_t abreast_ = 1;     // stripes in flight, to overlap transfer and summation
+  std::size_t stripes_ = 0;     // each stripe has one slice per member
+  std::uint64_t messages_ = 0;  // per link
   std::uint64_t sent_ = 0, used_ = 0;
-  std::deque<Arrival> arrivals_;     // not used yet
-  std::deque<SendBuffer> outgoing_;  // what was made of arrivals and has not been sent
-  std::map<PeerId, Call> asked_;     // the newest call that each peer wants slices of
+  std::deque<Arrival> arrivals_;     // received but not yet processed
+  std::deque<SendBuffer> outgoing_;  // processed but not yet forwarded
+  std::map<PeerId, Call> asked_;     // the latest call that each peer has requested
   Duration timeout_{};
   Time request_due_;
 };

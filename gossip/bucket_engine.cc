@@ -60,19 +60,19 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t part, std::si
       traits_(mixer.traits()),
       transport_(transport),
       stream_(stream) {
-  GOSSAMER_CHECK(setup.max_open_rounds >= 1, "at least one round must be able to open");
+  GOSSAMER_CHECK(setup.max_open_rounds >= 1, "max_open_rounds must be at least 1");
   for (std::size_t slot = setup.max_open_rounds; slot > 0; --slot) slots_.push_back(slot - 1);
   views_.push_back(with_graph(View::first(setup_.peers)));
   if (traits_.asynchronous) askers_ = neighbours();
 }
 
 void BucketEngine::resume(Round next_round) {
-  GOSSAMER_CHECK(!published_, "a run goes on before its first round");
+  GOSSAMER_CHECK(!published_, "resume() must precede the first publish()");
   next_round_ = next_round;
 }
 
 void BucketEngine::enter(const View& view, Round first_round) {
-  GOSSAMER_CHECK(next_round_ == 0 && views_.size() == 1, "a newcomer enters once, before its first round");
+  GOSSAMER_CHECK(next_round_ == 0 && views_.size() == 1, "enter() must be called once, before the first round");
   next_round_ = first_round;
   views_.front() = with_graph(view);
   std::vector<PeerId> ranks(setup_.peers);
@@ -96,11 +96,11 @@ std::vector<PeerId> BucketEngine::neighbours() const {
   return peers;
 }
 
-// The next round is the first one of the next view.
+// Whether the next round belongs to the next view.
 bool BucketEngine::view_ends() const { return views_.size() > 1 && views_[1].view.first_round <= next_round_; }
 
 void BucketEngine::next_view() {
-  stats_.last_from.clear();  // the neighbours may be others
+  stats_.last_from.clear();  // the neighbours may change
   const std::vector<PeerId> ranks = changed(views_[0].view, views_[1].view);
   views_.pop_front();
   mixer_.view(views_[0].view, graph(views_[0]), ranks);
@@ -108,7 +108,7 @@ void BucketEngine::next_view() {
 
 void BucketEngine::install(const View& next) {
   GOSSAMER_CHECK(next.number > view().number && next.incarnations.size() == setup_.peers,
-                 "views out of order");
+                 "views must be installed in order");
   const std::vector<PeerId> ranks = changed(view(), next);
   for (const PeerId peer : ranks) {
     forget(peer);
@@ -120,12 +120,11 @@ void BucketEngine::install(const View& next) {
   }
   views_.push_back(with_graph(next));
   if (!traits_.asynchronous) {
-    GOSSAMER_CHECK(next.first_round >= next_round_, "a view of rounds that have begun");
+    GOSSAMER_CHECK(next.first_round >= next_round_, "the view's first round has already started");
     return;
   }
   next_view();
-  // Peers that sent a question in the previous view still expect an answer, even if they are no neighbours
-  // now.
+  // Neighbours from the previous view may still be waiting for a reply.
   for (const PeerId peer : neighbours())
     if (std::find(askers_.begin(), askers_.end(), peer) == askers_.end()) askers_.push_back(peer);
 }
@@ -161,7 +160,7 @@ void BucketEngine::drop_served(std::vector<Pending>& sends) {
   });
 }
 
-// The age of the oldest open round counts, not the number of open rounds: later rounds may close before it.
+// Rounds can close out of order, so the limit applies to the age of the oldest open round.
 bool BucketEngine::can_publish() const {
   if (traits_.asynchronous) return skips_ < setup_.max_skips;
   if ((view_ends() && !open_.empty()) || gap_is_full()) return false;
@@ -197,12 +196,12 @@ void BucketEngine::publish(std::span<const float> vector, double learning_rate) 
   round.opened = clock_.now();
   ++next_round_;
   std::span<const float> snapshot = vector;
-  // On a device encode() would wait here for the trainer's work, and not beside it.
+  // On a device, encoding here would block the training thread until its kernels finish.
   const bool at_once = stream_.kind() == MemoryKind::host || setup_.trainer_waits;
   if (traits_.payload_is_snapshot && at_once && !round.edges.out.empty()) {
     if (home_) {
       GOSSAMER_CHECK(vector.data() == floats(*home_, size_).data(),
-                     "publish() of a vector that is not where apply() left it");
+                     "publish() requires the vector returned by apply()");
       round.kept = home_;
       home_shown_ = true;
     } else if (const auto buffer =
@@ -232,7 +231,8 @@ void BucketEngine::publish(std::span<const float> vector, double learning_rate) 
       round.unaware.push_back(await.from);
   round.request_due = round.opened + round.timeout;
   for (Outgoing& what : plan.send) {
-    // The same receivers would otherwise be served last in every round, and never hear of this peer.
+    // Rotate the receivers, or the same ones would be served last and drop this peer's payload in every
+    // round.
     if (setup_.backup_workers > 0 && !what.to.empty())
       std::rotate(what.to.begin(),
                   what.to.begin() +
@@ -244,7 +244,7 @@ void BucketEngine::publish(std::span<const float> vector, double learning_rate) 
   if (traits_.asynchronous) settle(round.info);
   if (!early_.empty()) answer_early();
   if (!round.kept) return;
-  GOSSAMER_CHECK(round.sends.size() == 1, "one payload is the snapshot");
+  GOSSAMER_CHECK(round.sends.size() == 1, "payload_is_snapshot requires exactly one payload");
   Pending& payload = round.sends.front();
   payload.buffer = round.kept;
   payload.kept = true;
@@ -262,7 +262,7 @@ std::span<float> BucketEngine::apply(std::span<float> vector) {
     if (moved) {
       stats_.correction_norm = std::sqrt(*moved);
     } else {
-      failed_ = fail(fmt::format("round {}, with payloads of {}", round.info.round, senders(round.last)),
+      failed_ = fail(fmt::format("round {}, payloads from {}", round.info.round, senders(round.last)),
                      moved.error())
                     .value();
     }
@@ -325,7 +325,7 @@ Result<> BucketEngine::advance() {
       ++next;
       continue;
     }
-    // Payloads left over were not awaited: an unknown phase, or a sender that is no neighbour in this round.
+    // Any remaining payload has an unknown phase, or a sender that is not a neighbour in this round.
     if (const auto left = waiting_.lower_bound({round.info.round, 0, 0});
         left != waiting_.end() && left->first.round == round.info.round)
       return unawaited(left->second);
@@ -359,7 +359,7 @@ Result<> BucketEngine::take(const Arrival& arrival) {
     transport_.release(arrival);
     return taken;
   }
-  // A payload of a closed round, or a second one of the same phase, breaks the protocol.
+  // A payload for a closed round, or a duplicate, violates the protocol.
   const bool late = arrival.header.round < next_round_ && !open_.contains(arrival.header.round);
   if (late || !waiting_.emplace(key, arrival).second) return unawaited(arrival);
   return {};
@@ -375,8 +375,7 @@ std::optional<Round> BucketEngine::requested_round() const {
   return newest >= next_round_ ? newest : std::nullopt;
 }
 
-// A peer that has taken its last step opens a round, and grants the mailboxes for it, only if it hears that
-// another peer needs it.
+// A peer that has finished training opens a round only on request.
 void BucketEngine::request(OpenRound& round) {
   if ((round.unaware.empty() && round.sends.empty()) || clock_.now() < round.request_due) return;
   std::erase_if(round.unaware, [&](PeerId peer) {
@@ -397,7 +396,7 @@ Failure BucketEngine::unawaited(const Arrival& arrival) const {
   return fail(
       Errc::corrupt,
       fmt::format(
-          "peer {} sent a payload of round {} phase {} that is not awaited (this peer is at round {})",
+          "peer {} sent an unexpected payload for round {} phase {} (this peer is at round {})",
           arrival.from, arrival.header.round, arrival.header.phase, next_round_));
 }
 
@@ -427,7 +426,7 @@ Result<bool> BucketEngine::advance(OpenRound& round) {
 Result<> BucketEngine::encode(const RoundInfo& info, Pending& pending) {
   GOSSAMER_TRY_ASSIGN(const Encoded encoded,
                       mixer_.encode(stream_, info, pending.what, pending.buffer->bytes.range()));
-  GOSSAMER_TRY(stream_.finish());  // a fabric is to read it
+  GOSSAMER_TRY(stream_.finish());  // the fabric reads the buffer next
   pending.header.codec = static_cast<std::uint16_t>(encoded.codec);
   pending.header.phase = pending.what.phase;
   pending.header.kind = pending.what.kind;
@@ -471,8 +470,8 @@ Result<bool> BucketEngine::pump_sends(const RoundInfo& info, std::vector<Pending
   return sends.empty();
 }
 
-// Hands the arrivals of this phase to the mixer if all have come, and starts the next phase.  Returns whether
-// it did.
+// Once all payloads of the phase have arrived, passes them to the mixer and starts the next phase. Returns
+// whether the phase completed.
 Result<bool> BucketEngine::pump_arrivals(OpenRound& round) {
   std::vector<Arrival> here;
   std::vector<Await> missing;
@@ -485,7 +484,7 @@ Result<bool> BucketEngine::pump_arrivals(OpenRound& round) {
     }
     if (came->second.header.view != round.info.view && !traits_.asynchronous)
       return fail(Errc::corrupt,
-                  fmt::format("peer {} sent a payload of round {} in view {}, this peer is in view {} there",
+                  fmt::format("peer {} sent a payload for round {} in view {}, but this peer is in view {}",
                               await.from, round.info.round, came->second.header.view, round.info.view));
     here.push_back(came->second);
   }
@@ -505,7 +504,7 @@ Result<bool> BucketEngine::pump_arrivals(OpenRound& round) {
     release(arrival);
   }
   if (!plan)
-    return fail(fmt::format("round {}, with payloads of {}", round.info.round, senders(here)), plan.error());
+    return fail(fmt::format("round {}, payloads from {}", round.info.round, senders(here)), plan.error());
   if (traits_.asynchronous) settle(round.info);
   for (Outgoing& what : plan->send) round.sends.push_back({std::move(what), std::nullopt, {}});
   round.awaits = std::move(plan->await);
@@ -518,7 +517,7 @@ bool BucketEngine::mixes_late() const {
          !traits_.asynchronous;
 }
 
-// Adds the mixer's result to the correction that waits for the trainer and, asynchronous, to the shadow.
+// Adds the mixer's result to the pending correction and, for asynchronous mixers, to the snapshot.
 void BucketEngine::settle(const RoundInfo& info) {
   const auto affine = mixer_.result(stream_, info, sized(stream_, add_, size_));
   if (!affine) return;
@@ -549,7 +548,7 @@ Result<> BucketEngine::check(const OpenRound& round) const {
                   fmt::format("lost the connection to peer {} in round {}", peer, round.info.round));
   if (const Duration open_for = clock_.now() - round.opened; open_for >= setup_.round_timeout)
     return fail(Errc::timed_out,
-                fmt::format("round {} is open for {:.1f} s (deadline {:.1f} s): {}", round.info.round,
+                fmt::format("round {} timed out after {:.1f} s (limit {:.1f} s): {}", round.info.round,
                             seconds(open_for), seconds(setup_.round_timeout), describe_waiting(round)));
   return {};
 }
@@ -579,11 +578,11 @@ std::string BucketEngine::describe_waiting(const OpenRound& round) const {
   std::string text;
   for (const Await& await : round.awaits)
     if (!waiting_.contains({round.info.round, await.phase, await.from}))
-      text += fmt::format("{}nothing came from peer {}", text.empty() ? "" : ", ", await.from);
+      text += fmt::format("{}no payload from peer {}", text.empty() ? "" : ", ", await.from);
   for (const Pending& pending : round.sends)
     for (const PeerId to : pending.what.to)
-      text += fmt::format("{}peer {} takes no payload", text.empty() ? "" : ", ", to);
-  return text.empty() ? "all payloads are there" : text;
+      text += fmt::format("{}peer {} is not accepting payloads", text.empty() ? "" : ", ", to);
+  return text.empty() ? "all payloads have arrived" : text;
 }
 
 Time BucketEngine::next_deadline() const {

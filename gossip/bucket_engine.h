@@ -1,10 +1,10 @@
-// Runs the rounds of one part of the vector.  The topology names the neighbours, the mixer makes the
-// payloads, the transport carries them.  The correction waits here until the trainer applies it.
+// Runs the rounds of one bucket. The topology selects the neighbours, the mixer encodes and decodes payloads,
+// and the transport carries them. The correction is stored here until the trainer applies it.
 //
-// An Engine (engine.h) has one BucketEngine per part.  It polls the transport that they share and hands each
-// BucketEngine its payloads.  What engine.h says of rounds and views holds for each part by itself.
+// Engine (engine.h) owns one BucketEngine per bucket, polls the shared transport and dispatches payloads. The
+// rules for rounds and views in engine.h apply to each bucket separately.
 //
-// Belongs to one thread at a time, the engine's.
+// Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -31,15 +31,15 @@ namespace gossamer {
 
 class BucketEngine {
  public:
-  // `part` is the number in the headers of its payloads, `size` the number of its floats.  All references
-  // outlive the BucketEngine.
+  // `bucket` is the ID used in payload headers and `size` the number of elements. All references must outlive
+  // this object.
   BucketEngine(const EngineSetup& setup, std::uint32_t part, std::size_t size, const Clock& clock,
              const Topology& topology, Mixer& mixer, Transport& transport, Stream& stream);
 
   Mixer& mixer() { return mixer_; }
   const MixerTraits& traits() const { return traits_; }
 
-  // As in Engine.
+  // See the Engine methods of the same names.
   bool can_publish() const;
   void resume(Round next_round);
   void enter(const View& view, Round first_round);
@@ -53,7 +53,7 @@ class BucketEngine {
   void publish(std::span<const float> vector, double learning_rate);
   std::size_t open_rounds() const { return open_.size(); }
   bool correction_ready() const { return pending_ || !unmixed_.empty(); }
-  // The correction that waits, if there is one.  REQUIRES: not EngineSetup::trainer_waits.
+  // Serializes the pending correction, if any. REQUIRES: !EngineSetup::trainer_waits.
   void save_correction(Writer& to) const;
   void load_correction(Reader& from);
   std::span<float> apply(std::span<float> vector);
@@ -64,19 +64,19 @@ class BucketEngine {
 
   // Engine::step() calls these, in this order.
   void lost(std::span<const PeerId> peers);
-  void listen();  // asynchronous: opens channels for questions, which may come at any time
+  void listen();  // async only: opens channels for incoming requests
   Result<> take(const Arrival& arrival);
   void take(const Request& request);
   Result<> advance();
   Result<> make_room();
 
-  // When advance() must run even if nothing arrives.
+  // The time at which advance() must run even if nothing arrives.
   Time next_deadline() const;
-  // Every question of an asynchronous neighbour is answered.
+  // Whether all replies to asynchronous requests have been sent.
   bool answered() const { return answers_.empty(); }
 
  private:
-  // How long a payload is awaited before it is asked for.  Each time it is four times as long.
+  // Time to wait for a payload before requesting it. The timeout quadruples after each request.
   static constexpr Duration kRequestAfter = std::chrono::milliseconds(10);
   static constexpr Duration kRequestAfterMax = std::chrono::minutes(1);
 
@@ -97,29 +97,29 @@ class BucketEngine {
     Neighbourhood edges;
     std::vector<Pending> sends;
     std::vector<Await> awaits;
-    Buffer<float> snapshot;          // only where rounds overlap
+    Buffer<float> snapshot;          // only if rounds overlap
     std::optional<SendBuffer> kept;  // the payload, if it serves as the snapshot
     std::vector<Arrival> last;       // payloads that apply() will mix
     Time opened;
-    std::optional<Time> patient_until;  // with backup workers: for its last payloads
+    std::optional<Time> patient_until;  // backup workers: end of the wait for stragglers
     std::vector<PeerId>
-        unaware;  // awaited peers that get no payload, so only a request tells them of this round
+        unaware;  // senders that learn of this round only through a request
     Duration timeout = kRequestAfter;
     Time request_due;
   };
-  struct Answer {  // asynchronous: to a question
+  struct Answer {  // reply to an asynchronous request
     RoundInfo info;
     std::vector<Pending> sends;
   };
 
-  struct Early {  // asynchronous: a question from before the first publication
+  struct Early {  // asynchronous request received before the first publish()
     Arrival arrival;
     Buffer<std::byte> bytes;  // a copy, because the average needs the mailbox
   };
 
   struct ViewGraph {  // a view and the graph of its members
     View view;
-    std::unique_ptr<Topology> reduced;  // if not all peers are members
+    std::unique_ptr<Topology> reduced;  // set if some ranks are not members
   };
 
   const Topology& graph(const ViewGraph& view) const { return view.reduced ? *view.reduced : topology_; }
@@ -166,34 +166,34 @@ class BucketEngine {
   Transport& transport_;
   Stream& stream_;
 
-  std::deque<ViewGraph> views_;  // the first one holds in the next round
-  bool published_ = false;       // at least once
-  bool owed_ = false;            // the last publication found an exchange open and began none
+  std::deque<ViewGraph> views_;  // the front applies to the next round
+  bool published_ = false;       // publish() has been called
+  bool owed_ = false;            // the last publish() was skipped
   Round next_round_ = 0;
-  std::size_t skips_ = 0;  // in a row
+  std::size_t skips_ = 0;  // consecutive skipped exchanges
   std::map<Round, OpenRound> open_;
-  std::vector<Buffer<float>> snapshots_;  // free ones
-  std::vector<std::size_t> slots_;        // free ones
+  std::vector<Buffer<float>> snapshots_;  // free list
+  std::vector<std::size_t> slots_;        // free list
   std::vector<Answer> answers_;
   std::vector<Early> early_;
 
   // Allocated when first used.
   Buffer<float> shadow_;
-  Buffer<float> add_;  // of one result
-  Buffer<float> sum_;  // of all results that wait for apply()
+  Buffer<float> add_;  // output of Mixer::result()
+  Buffer<float> sum_;  // accumulated pending correction
   double a_ = 1;
   bool pending_ = false;
-  std::optional<SendBuffer> home_;  // the send buffer that the trainer's vector lies in, if any
+  std::optional<SendBuffer> home_;  // the send buffer that holds the trainer's vector, if any
   bool home_shown_ = false;         // published, so neighbours may be reading it: do not modify
   std::span<float> first_home_;     // the trainer's memory
   std::map<Round, OpenRound>::node_type unmixed_;  // the closed round that apply() will mix
-  std::optional<Error> failed_;                    // of publish() or apply(); the next advance() returns it
+  std::optional<Error> failed_;                    // error in publish() or apply(), returned by advance()
 
-  std::map<Key, Arrival> waiting_;           // arrivals that their round does not need yet; they occupy slots
-  std::map<Key, Buffer<std::byte>> copies_;  // of those that do not, see make_room()
-  bool has_phases_ = false;                  // rounds have several
-  std::set<Key> missing_;           // payloads that their rounds have closed without, and that will come
-  std::optional<Round> requested_;  // the newest round that a peer has sent a request for
+  std::map<Key, Arrival> waiting_;           // early arrivals; they occupy mailbox slots
+  std::map<Key, Buffer<std::byte>> copies_;  // early arrivals copied out by make_room()
+  bool has_phases_ = false;                  // rounds have more than one phase
+  std::set<Key> missing_;           // late payloads of rounds that have already closed
+  std::optional<Round> requested_;  // the latest round that a peer has requested
   std::vector<PeerId> askers_;      // asynchronous: peers that may send questions
   std::set<PeerId> gone_;
   EngineStats stats_;

@@ -5,11 +5,10 @@
 
 namespace gossamer {
 
-// Ends a phase without payloads that have not come, unless those were all.
+// Backup workers: completes a phase without its missing payloads, provided that at least one has arrived.
 //
-// Of two neighbours that are equally fast, the same one could come last in every round, and never count.  A
-// few peers would then decide what all learn.  So the last ones get an eighth of the time that the others
-// took.
+// Among equally fast neighbours, the same one could arrive last in every round and never contribute. Late
+// payloads therefore get a grace period of 1/8 of the time that the others took.
 bool BucketEngine::go_without(OpenRound& round, const std::vector<Await>& missing) {
   if (missing.size() == round.awaits.size()) return false;
   const Time now = clock_.now();
@@ -21,8 +20,8 @@ bool BucketEngine::go_without(OpenRound& round, const std::vector<Await>& missin
     for (const Edge& edge : round.edges.in)
       if (edge.peer == await.from) rest -= edge.weight;
   }
-  // The other weights grow until they sum to 1 again.  With a negative self weight they would exceed it, so
-  // there the peer's own model takes the place of the missing ones.
+  // Rescale the remaining weights to sum to 1. If the self weight is negative, rescaling would overshoot, so
+  // the local model replaces the missing ones instead.
   const double growth = round.edges.self_weight < 0 ? 1 : 1 / rest;
   round.edges.self_weight *= growth;
   for (Edge& edge : round.edges.in) edge.weight *= growth;
@@ -33,8 +32,8 @@ bool BucketEngine::gap_is_full() const {
   return !missing_.empty() && next_round_ - missing_.begin()->round > setup_.max_lag;
 }
 
-// A payload that is missing will come: even a peer that has taken its last step hears of the round, because
-// in all graphs of these algorithms payloads find a way back to each sender.  Unless the sender is gone.
+// A missing payload eventually arrives unless its sender is gone. These graphs are strongly connected, so
+// even a peer that has finished training learns of the round.
 Result<> BucketEngine::check_missing() const {
   if (setup_.elastic) return {};
   for (const Key& key : missing_)

@@ -28,8 +28,8 @@ void BucketEngine::load_correction(Reader& from) {
   from_host<float>(&stream_, sum, sum_.span());
 }
 
-// A mailbox frees its slots in their order.  So a payload that a later phase needs may hold up all others,
-// and the peers of a ring could wait for each other's slots in a circle.  Copies occupy none.
+// Mailbox slots are freed in order, so a payload for a later phase can block all others and deadlock a ring.
+// Copying it out frees its slot.
 Result<> BucketEngine::make_room() {
   if (!has_phases_ || traits_.asynchronous) return {};
   for (auto& [key, arrival] : waiting_) {
@@ -57,7 +57,7 @@ void BucketEngine::release(const Arrival& arrival) {
     transport_.release(arrival);
 }
 
-// Any potential neighbour may ask at any time, because each asynchronous peer is in a round of its own.
+// Asynchronous peers do not share rounds, so any potential neighbour may send a request at any time.
 void BucketEngine::listen() {
   if (!traits_.asynchronous || !published_) return;
   for (const PeerId peer : askers_)
@@ -65,13 +65,13 @@ void BucketEngine::listen() {
       if (const auto opened = transport_.open(peer, true); !opened) gone_.insert(peer);
 }
 
-// Hands a question to an asynchronous mixer at once.
+// Passes a request to an asynchronous mixer and queues the reply.
 Result<> BucketEngine::answer(const Arrival& arrival) {
   const RoundInfo info{
       .round = arrival.header.round, .self = setup_.self, .peers = setup_.peers, .view = view().number};
   auto plan = mixer_.arrived(stream_, info, {&arrival, 1});
-  GOSSAMER_TRY(stream_.finish());  // its sender may write there again
-  if (!plan) return fail(fmt::format("a payload of peer {}", arrival.from), plan.error());
+  GOSSAMER_TRY(stream_.finish());  // the buffer is released next
+  if (!plan) return fail(fmt::format("payload from peer {}", arrival.from), plan.error());
   settle(info);
   Answer answer{info, {}};
   for (Outgoing& what : plan->send) answer.sends.push_back({std::move(what), std::nullopt, {}});
@@ -79,7 +79,7 @@ Result<> BucketEngine::answer(const Arrival& arrival) {
   return {};
 }
 
-// The average opens mailboxes before the first publication, and neighbours may use them to ask.
+// average() can open mailboxes before the first publish(), so requests may arrive early.
 Result<> BucketEngine::keep(const Arrival& arrival) {
   early_.push_back({arrival, copy_of(arrival)});
   return stream_.finish();

@@ -12,7 +12,7 @@
 namespace gossamer {
 namespace {
 
-// In the headers of an average's slices, whatever parts the vector has.
+// Bucket ID reserved for the payloads of average().
 constexpr std::uint32_t kAverageBucket = ~std::uint32_t{0};
 
 }  // namespace
@@ -34,18 +34,18 @@ void Engine::make_parts(std::span<const EngineBucket> parts) {
   engines_.clear();
   std::size_t end = 0;
   for (const EngineBucket& part : parts_) {
-    GOSSAMER_CHECK(part.offset == end, "parts cover the vector without a gap");
+    GOSSAMER_CHECK(part.offset == end, "buckets must be contiguous");
     end += part.count;
     engines_.push_back(std::make_unique<BucketEngine>(setup_, static_cast<std::uint32_t>(engines_.size()),
                                                     part.count, clock_, topology_, *part.mixer, transport_,
                                                     stream_));
   }
-  GOSSAMER_CHECK(!parts_.empty() && end == setup_.vector_size, "parts cover the whole vector");
+  GOSSAMER_CHECK(!parts_.empty() && end == setup_.vector_size, "buckets must cover the whole vector");
 }
 
 void Engine::set_buckets(std::span<const EngineBucket> parts, Round next_round, const EngineStats& before) {
   GOSSAMER_CHECK(open_rounds() == 0 && !correction_ready() && !setup_.elastic,
-                 "other parts between two rounds of fixed members");
+                 "set_buckets() requires fixed membership and no round in progress");
   before_ = before;
   setup_.vector_size = parts.back().offset + parts.back().count;
   make_parts(parts);
@@ -82,7 +82,7 @@ void Engine::enter(const View& view, Round first_round) {
 void Engine::install(const View& view) {
   average_->members_changed();
   for (auto& engine : engines_) {
-    GOSSAMER_CHECK(engine->next_round() == next_round(), "a view while a round is published in part");
+    GOSSAMER_CHECK(engine->next_round() == next_round(), "install() called while a round is partially published");
     engine->install(view);
   }
 }
@@ -136,7 +136,7 @@ void Engine::load_corrections(Reader& from) {
 }
 
 void Engine::average(std::span<const float> vector, std::span<float> mean) {
-  GOSSAMER_CHECK(traits().asynchronous || open_rounds() == 0, "average() between rounds only");
+  GOSSAMER_CHECK(traits().asynchronous || open_rounds() == 0, "average() called while a round is open");
   average_->begin(view(), vector, mean);
 }
 
@@ -165,7 +165,7 @@ Result<> Engine::step_parts() {
     }
     if (arrival.header.bucket >= engines_.size())
       return fail(Errc::corrupt,
-                  fmt::format("peer {} sent a payload of part {}; the vector has {} parts here", arrival.from,
+                  fmt::format("peer {} sent a payload for bucket {}, but this peer has {} buckets", arrival.from,
                               arrival.header.bucket, engines_.size()));
     GOSSAMER_TRY(engines_[arrival.header.bucket]->take(arrival));
   }

@@ -1,30 +1,26 @@
-// Runs the exchange rounds of one peer.  Each published vector (a model or a gradient) opens a round:
-// payloads go to and come from this round's neighbours, and the result is a correction that the trainer
-// applies.
+// Runs the exchange rounds of one peer. Publishing a vector (a model or a gradient) opens a round. The peer
+// exchanges payloads with that round's neighbours, and the result is a correction that the trainer applies.
 //
-// The engine has no thread and never sleeps.  step() does a bounded amount of work.  In production a thread
-// calls it, in tests the event queue of the simulator.
+// The engine owns no thread and never blocks. step() does a bounded amount of work, and is called by a driver
+// in production and by the event queue in the simulator.
 //
-// Synchrony.  publish() opens a round with a snapshot of the vector.  The round closes when all payloads that
-// the mixer awaits have come.  A `bulk` trainer waits for that.  With `stale: s`, up to s older rounds may
-// still be open when the trainer publishes.  An `async` trainer waits only after EngineSetup::max_skips
-// publications that found the last exchange still open.
+// Synchronization. A round closes when all payloads that the mixer expects have arrived. A `sync` trainer
+// waits for that. With `stale: s`, up to s older rounds may be open when the trainer publishes. An `async`
+// trainer waits only after EngineSetup::max_skips consecutive skipped exchanges.
 //
-// Backup workers.  A round may close without its last payloads (EngineSetup::backup_workers).  Each of them
-// is dropped when it comes, and a peer whose payloads come late may lag by EngineSetup::max_lag rounds at
-// most.
+// Backup workers. A round may close without its slowest payloads, which are dropped on arrival. Their senders
+// may lag by at most EngineSetup::max_lag rounds.
 //
-// Parts.  The vector may be exchanged in parts (`overlap: layerwise`).  Each part has its own mixer and its
-// own rounds; all parts share the transport.  All peers cut their vectors alike.  A round of the vector is
-// closed when it is closed for every part.
+// Buckets. The vector may be split into buckets, in the same way on all peers. Each bucket has its own mixer
+// and rounds, and all share the transport. A round is closed when it is closed for every bucket.
 //
-// Views.  install() announces that members left or came.  Rounds before the view's first round finish without
-// the members that left.  The first round of the view begins when those are closed.
+// Views. install() applies a membership change. Earlier rounds finish without the members that left, and the
+// view's first round starts after they have closed.
 //
-// The shadow is the last published vector plus all corrections that are not applied yet.  An asynchronous
-// peer answers others with its shadow, so it answers only after its first publication.
+// The snapshot is the last published vector plus all pending corrections. An asynchronous peer replies with
+// its snapshot, so it cannot reply before its first publish().
 //
-// Belongs to one thread at a time; runtime/session/engine_driver.h serialises trainer and engine.
+// Not thread-safe; runtime/session/engine_driver.h serializes access.
 #pragma once
 
 #include <cstdint>
@@ -49,49 +45,49 @@ class BucketEngine;
 struct EngineSetup {
   PeerId self = 0;
   std::size_t peers = 0;
-  std::size_t vector_size = 0;  // floats
-  std::size_t max_open_rounds = 1;  // as the mixer was set up
-  // Asynchronous: how many publications in a row may find the last exchange still open.
+  std::size_t vector_size = 0;  // elements
+  // must match MixerSetup::max_open_rounds
+  // Async: how many consecutive publish() calls may skip their exchange because the previous one is open.
+  std::size_t max_open_rounds = 1;
   std::size_t max_skips = 8;
-  // So many payloads of a phase may be missing when it ends, but not all.
+  // Number of payloads that may be missing when a phase completes. At least one must arrive.
   std::size_t backup_workers = 0;
-  std::size_t max_lag = 0;  // how many rounds old a missing payload may be when the next round begins
+  // maximum age of a missing payload, in rounds
   // The trainer does not write the vector between publish() and apply(), and continues at the address that
-  // apply() returns.  This saves copies: apply() mixes the neighbours' payloads straight into the vector, and
-  // the vector may lie in a send buffer from which it is published next.
+  // apply() returns. apply() can then mix directly into a send buffer, which saves copies.
+  std::size_t max_lag = 0;
   bool trainer_waits = false;
-  // The network carries payloads in their order.  So it gets only as many as keep it busy, and among those
-  // that wait the first part goes next.
+  // Submit only enough payloads to keep the network busy, and send the lowest waiting bucket next.
   bool prioritize_first_buckets = false;
   Duration round_timeout = std::chrono::seconds(60);
-  bool elastic = false;  // members may change: a lost peer ends no round until a view excludes it
+  bool elastic = false;  // a lost peer is not an error; rounds wait for the next view
 };
 
 struct EngineStats {
-  Round rounds = 0;                 // closed, by every part
-  Round cut_short = 0;              // rounds that were open when a peer they needed left
-  Round skipped = 0;                // async: publications that found the last exchange still open
-  std::uint64_t dropped = 0;        // payloads that came after their round had closed without them
+  Round rounds = 0;                 // closed by every bucket
+  Round cut_short = 0;              // rounds during which a neighbour left
+  Round skipped = 0;                // async: exchanges skipped because the previous one was open
+  std::uint64_t dropped = 0;        // payloads that arrived after their round had closed
   double correction_norm = 0;       // 2-norm of the last correction of the whole vector
-  std::uint64_t payloads_sent = 0;  // of all parts, as all below
+  std::uint64_t payloads_sent = 0;  // summed over all buckets
   std::uint64_t payloads_received = 0;
-  std::map<PeerId, Round> last_from;  // by sender: the newest round of its payloads
+  std::map<PeerId, Round> last_from;  // latest round received from each sender
 };
 
-// A range of the vector that is exchanged by itself.
+// A contiguous range of the vector that is exchanged independently.
 struct EngineBucket {
   std::size_t offset = 0;
   std::size_t count = 0;
-  Mixer* mixer = nullptr;  // of a layout of `count` elements; outlives the engine
+  Mixer* mixer = nullptr;  // for `count` elements; must outlive the engine
 };
 
 class Engine {
  public:
-  // Transport payloads must take at least so many bytes (TransportSetup::payload_size_max).
+  // Lower bound on TransportSetup::payload_size_max, in bytes.
   static constexpr std::size_t kPayloadSizeMin = 8;
 
-  // All references outlive the engine.  The first form exchanges the vector as one part.  REQUIRES: the parts
-  // cover the vector without gaps, in ascending order, and their mixers are of one algorithm.
+  // All references must outlive the engine. The first overload uses a single bucket. REQUIRES: the buckets
+  // cover the vector in order without gaps, and all use the same algorithm.
   Engine(EngineSetup setup, const Clock& clock, const Topology& topology, Mixer& mixer, Transport& transport,
          Stream& stream);
   Engine(EngineSetup setup, const Clock& clock, const Topology& topology, std::span<const EngineBucket> parts,
@@ -103,91 +99,87 @@ class Engine {
   const MixerTraits& traits() const;
   std::span<const EngineBucket> buckets() const { return parts_; }
 
-  // Passes the vector that all peers start from to the mixers.
+  // Passes the initial vector, which is identical on all peers, to the mixers.
   void start(std::span<const float> common);
   // Lets the mixers change a gradient before the optimizer uses it.
   void gradient(std::span<float> gradient, double learning_rate);
 
-  // Whether publish() is allowed: the oldest open round is fewer than `rounds_open` rounds old, and no
-  // missing payload is more than `max_lag` rounds old. Asynchronous: fewer than `max_skips` publications in a
-  // row found the last exchange open, because staleness must stay bounded.
+  // Whether publish() may be called without exceeding `max_open_rounds`, `max_lag` or `max_skips`.
   bool can_publish() const;
-  // No round begins while the engine is held.
+  // While held, the engine starts no round.
   void hold(bool held) { held_ = held; }
   bool held() const { return held_; }
 
-  // For a run that goes on, before its first publication: the mixers have their state of this round.
+  // Sets the next round after the mixers' state was restored from a checkpoint. Call before the first
+  // publish().
   void resume(Round next_round);
-  // From the next round on, another vector is exchanged, or the same one in other parts; stats() goes on from
-  // `before`.  All peers call it after the same round, and no peer may publish before all have done so; an
-  // average() in between sees to that.  REQUIRES: no round is open, no correction waits, and the members do
-  // not change.
+  // Replaces the buckets, starting at `next_round`. stats() continues from `before`. All peers must call this
+  // after the same round and synchronize, for example with average(), before publishing again. REQUIRES: no
+  // open round, no pending correction and fixed membership.
   void set_buckets(std::span<const EngineBucket> parts, Round next_round, const EngineStats& before);
-  // For a newcomer, before its first publication: it begins in this view, at this round.
+  // Sets the first view and round of a joining peer. Call before the first publish().
   void enter(const View& view, Round first_round);
-  // The members have changed.  Channels to members that left are dropped.  Introduce new members to the
-  // transport (Transport::set_peer) before the next step().  REQUIRES: the view's number is larger than
-  // before, its first round is not smaller than next_round(), and no round is published in part.
+  // Applies a membership change and closes the channels to members that left. Call Transport::set_peer() for
+  // new members before the next step(). REQUIRES: view numbers increase, view.first_round >= next_round(),
+  // and no round is partially published.
   void install(const View& view);
   const View& view() const;
-  // All peers that this one may exchange payloads with in the newest view.
+  // All peers that this peer may exchange payloads with in the latest view.
   std::vector<PeerId> neighbours() const;
 
-  // Asynchronous algorithms: another peer waits for an answer, which this one gives only after its first
-  // publication.  A newcomer may take its last step before that.  If members may change, the answer is always
-  // owed, because a later newcomer may ask when this peer has stopped publishing.
+  // Async: whether this peer has never published but must do so to reply to requests. A joining peer may
+  // finish training without publishing. In elastic runs this holds even without a pending request, because a
+  // later joiner may send one.
   bool needs_publish() const;
-  // Asynchronous algorithms with a hub: the last publication found an exchange open, so the hub has not got
-  // it yet, and that exchange has ended since.
+  // Async parameter server: whether the last publish() was skipped, so that the server lacks this peer's
+  // latest steps, and a new exchange can now start.
   bool needs_exchange() const;
 
-  // Opens the next round with a snapshot of `vector`.  Asynchronous, if the last exchange is still open:
-  // updates the shadow and opens no round.  REQUIRES: can_publish(), and no correction waits.
+  // Opens the next round with a snapshot of `vector`. If an asynchronous exchange is still open, only updates
+  // the snapshot. REQUIRES: can_publish() and no pending correction.
   void publish(std::span<const float> vector, double learning_rate);
-  // The same for one part.  Every part is published once, in any order, before the first one is published
-  // again.
+  // Publishes one bucket. Each round publishes every bucket once, in any order.
   void publish(std::size_t part, std::span<const float> range, double learning_rate);
 
-  // Rounds that are open for at least one part.
+  // Number of rounds that are open for at least one bucket.
   std::size_t open_rounds() const;
   std::size_t open_rounds(std::size_t part) const;
 
-  // A round has closed and its correction is not applied yet.
+  // Whether a closed round is waiting for apply().
   bool correction_ready() const;
-  // Applies all corrections that wait: vector = a * vector + add.  Returns where the vector lies now.  That
-  // differs from `vector` only with EngineSetup::trainer_waits; it is then memory of the transport, valid
-  // until the next apply() and writable until the next publish().
+  // Applies all pending corrections (vector = a * vector + add) and returns the vector's new location. It
+  // moves only with EngineSetup::trainer_waits, into transport memory that is valid until the next apply()
+  // and writable until the next publish().
   std::span<float> apply(std::span<float> vector);
-  // The same of one part, whose rounds have closed.
+  // Applies the corrections of one bucket whose rounds have closed.
   void apply(std::size_t part, std::span<float> range);
-  // The corrections that wait, for a run that goes on with them.  REQUIRES: not EngineSetup::trainer_waits.
+  // Saves and restores pending corrections. REQUIRES: !EngineSetup::trainer_waits.
   void save_corrections(Writer& to) const;
   void load_corrections(Reader& from);
 
-  // Begins to compute the mean of the vectors of all members of view().  Every member must call this; step()
-  // does the work.  Each element is summed in double and rounded once, so all members get the same bits, and
-  // the mean of equal vectors is that vector.  The vectors may have any length, the same at all members.
+  // Starts averaging `vector` over all members of view(); step() makes progress. Every member must call this
+  // with the same size. Elements are summed in fp64 and rounded once, so the result is bitwise identical on
+  // all members, and the mean of equal vectors is exact.
   //
-  // Do not touch either span until averaged() has a value.  Both may be the same memory, but after a failure
-  // that memory holds neither the vector nor the mean.
+  // Do not access either span until average_status() has a value. They may alias, in which case their
+  // contents are undefined after a failure.
   //
-  // REQUIRES: all members are introduced to the transport (Transport::set_peer), and no other average is
-  // under way.  Algorithms with common rounds: no round is open.
+  // REQUIRES: Transport::set_peer() was called for all members, no other average is in progress, and no
+  // synchronous round is open.
   void average(std::span<const float> vector, std::span<float> mean);
-  // The outcome of the last average(); no value while it is under way.  ok: `mean` is complete.  peer_gone: a
-  // member is gone, or a new view was installed; call average() again in the next view.  If a member dies,
-  // the call may succeed at some members and fail at others, so members must agree on the outcome before they
-  // rely on it.
+  // Status of the last average(): nullopt while in progress, ok when `mean` is complete, or peer_gone if a
+  // member was lost or the view changed (retry in the next view). A failure may affect only some members, so
+  // they must agree on the status before using the result.
   std::optional<Errc> average_status() const;
 
-  // Moves transport, rounds and average forward.  An error ends the run: an awaited peer is gone, a deadline
-  // has passed, or received bytes break the protocol.
+  // Makes progress on the transport, rounds and average. Errors are fatal: a lost neighbour, a timeout or a
+  // protocol violation.
   Result<> step();
 
-  // When to call step() even if nothing arrives.
+  // The time at which step() must be called even if nothing arrives.
   Time next_deadline() const;
 
-  // Everything was sent and has arrived.
+  // Whether all outgoing payloads have been delivered.
   bool drained() const;
 
   // The peers that open rounds and the average are waiting for.
@@ -195,14 +187,14 @@ class Engine {
 
   EngineStats stats() const;
   Round rounds_closed() const;  // stats().rounds
-  Round next_round() const;     // that some part has not opened yet
-  // The newest round that a neighbour needs and this peer has not opened.  No value for asynchronous
+  // the first round that some bucket has not opened
+  // The latest round that a neighbour needs and this peer has not opened; always nullopt for asynchronous
   // algorithms.
   //
-  // Peers may take different numbers of steps.  A peer that has taken its last step keeps publishing its
-  // final vector while asked_for() has a value.  When all peers have taken their last steps, each publishes
-  // up to the largest next_round() of them all.  Then all have taken part in the same rounds, and the result
-  // does not depend on timing.
+  // This supports uneven inputs. A peer that has finished training keeps publishing its final vector while
+  // requested_round() has a value. Once all have finished, each publishes up to the largest next_round() of
+  // any peer, so the result does not depend on timing.
+  Round next_round() const;
   std::optional<Round> requested_round() const;
 
  private:
@@ -217,7 +209,7 @@ class Engine {
   std::vector<EngineBucket> parts_;
   std::vector<std::unique_ptr<BucketEngine>> engines_;
   std::unique_ptr<Average> average_;
-  EngineStats before_;  // exchange_in()
+  EngineStats before_;  // totals before the last set_buckets()
   bool held_ = false;
   TransportEvents events_;
 };

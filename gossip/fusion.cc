@@ -14,12 +14,11 @@ namespace {
 
 constexpr std::int64_t kNever = std::numeric_limits<std::int64_t>::max();
 
-// The first part of each exchange in a way with the fewest ones that all end by `deadline`; none if there is
-// no such way.
+// Returns the grouping with the fewest exchanges that all complete by `deadline`, or an empty vector if none
+// exists.
 //
-// free[k][i]: when the network is free again after the parts from i on, in k exchanges.  If it is free
-// earlier, no later exchange ends later.  So the best way to part i goes on from a best way to a part behind
-// it.
+// Dynamic program: free[k][i] is the earliest time at which the network is idle after sending buckets i..n-1
+// in k exchanges. An earlier time never delays a later exchange, so the substructure is optimal.
 std::vector<std::size_t> merge_by(std::int64_t deadline, std::span<const BucketCost> parts,
                                   const ExchangeCost& cost, const FusionLimits& limits) {
   const std::size_t n = parts.size(), most = std::min(limits.exchanges, n);
@@ -30,7 +29,7 @@ std::vector<std::size_t> merge_by(std::int64_t deadline, std::span<const BucketC
     for (std::size_t i = 0; i < n; ++i) {
       std::size_t bytes = 0;
       std::int64_t ready = 0;
-      for (std::size_t end = i + 1; end <= n; ++end) {  // the exchange of the parts from i to end
+      for (std::size_t end = i + 1; end <= n; ++end) {  // one exchange for buckets [i, end)
         bytes += parts[end - 1].bytes;
         ready = std::max(ready, parts[end - 1].ready_ns);
         if (bytes > limits.bytes && end > i + 1) break;
@@ -53,8 +52,8 @@ std::vector<std::size_t> merge_by(std::int64_t deadline, std::span<const BucketC
 std::vector<std::size_t> merge_buckets(std::span<const BucketCost> parts, const ExchangeCost& cost,
                                      const FusionLimits& limits) {
   std::vector<std::size_t> best = merge_by(kNever - 1, parts, cost, limits);
-  GOSSAMER_CHECK(!best.empty(), "parts that fit into so many exchanges");
-  // The earliest deadline, by halves.
+  GOSSAMER_CHECK(!best.empty(), "the buckets do not fit within the fusion limits");
+  // Binary search for the earliest feasible deadline.
   std::int64_t early = 0, late = 0;
   for (const BucketCost& part : parts) late = std::max(late, part.ready_ns);
   for (const BucketCost& part : parts) late += cost.busy.of(part.bytes) + cost.total.of(part.bytes);
@@ -72,8 +71,8 @@ std::vector<std::size_t> merge_buckets(std::span<const BucketCost> parts, const 
 
 namespace {
 
-// A payload is a table, and then the payloads of the parts.  A line of the table has the number of the part,
-// and codec, kind, count and used of its header.
+// A fused payload is a table followed by the buckets' payloads. Each entry holds the bucket index and the
+// header fields codec, kind, count and used.
 constexpr std::size_t kLineSize = 4 + 2 + 2 + 8 + 8;
 
 class FusedMixer final : public Mixer {
@@ -141,8 +140,8 @@ class FusedMixer final : public Mixer {
         return std::ranges::find(awaits, Await{piece.from, piece.header.phase}) != awaits.end();
       };
       if (pieces[i].size() != awaits.size() || !std::ranges::all_of(pieces[i], awaited))
-        return fail(Errc::corrupt, "a payload of merged parts lacks one of them, or has one too many");
-      if (awaits.empty()) continue;  // this part has ended its round
+        return fail(Errc::corrupt, "a fused payload has a missing or unexpected bucket");
+      if (awaits.empty()) continue;  // this bucket has finished its round
       GOSSAMER_TRY_ASSIGN(plans[i], parts_[i].mixer->arrived(stream, info, pieces[i]));
     }
     return join(std::move(plans));
@@ -152,7 +151,7 @@ class FusedMixer final : public Mixer {
     Affine all{.squared_norm = 0};
     for (const Part& part : parts_) {
       const auto one = part.mixer->result(stream, info, part.of(add));
-      GOSSAMER_CHECK(one && (&part == &parts_.front() || one->a == all.a), "parts of one algorithm");
+      GOSSAMER_CHECK(one && (&part == &parts_.front() || one->a == all.a), "fused buckets must use the same algorithm");
       all.a = one->a;
       if (all.squared_norm && one->squared_norm)
         *all.squared_norm += *one->squared_norm;
@@ -178,7 +177,7 @@ class FusedMixer final : public Mixer {
     Outgoing what;
   };
 
-  // What the parts send to the same peers in the same phase becomes one payload.
+  // Merges payloads with the same receivers and phase.
   Plan join(std::vector<Plan> plans) {
     Plan all;
     pieces_.clear();
@@ -207,7 +206,7 @@ class FusedMixer final : public Mixer {
   Result<> take_apart(Stream& stream, const Arrival& arrival, std::vector<std::vector<Arrival>>* pieces) {
     const std::uint64_t lines = arrival.header.count;
     const auto malformed = [&] {
-      return fail(Errc::corrupt, fmt::format("peer {} sent merged parts that do not parse", arrival.from));
+      return fail(Errc::corrupt, fmt::format("peer {} sent a malformed fused payload", arrival.from));
     };
     if (lines > parts_.size() || aligned(lines * kLineSize) > arrival.bytes.size()) return malformed();
     const OnHost<std::byte> table(&stream, arrival.bytes.range().first(lines * kLineSize));
@@ -230,7 +229,7 @@ class FusedMixer final : public Mixer {
   }
 
   std::vector<Part> parts_;
-  std::vector<std::vector<Piece>> pieces_;  // by payload of the phase under way
+  std::vector<std::vector<Piece>> pieces_;  // indexed by Outgoing::id, for the current phase
 };
 
 }  // namespace

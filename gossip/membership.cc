@@ -101,9 +101,9 @@ void Membership::learn(PeerId peer, Incarnation incarnation) {
 }
 
 void Membership::request_join() {
-  GOSSAMER_CHECK(!member_, "a member applied");
+  GOSSAMER_CHECK(!member_, "request_join() called by a member");
   applying_ = true;
-  // To all peers, because each of them may be the next proposer.
+  // Any peer may become the next proposer.
   for (PeerId peer = 0; peer < setup_.alive.size(); ++peer)
     if (peer != setup_.self && alive(peer)) send_application(peer);
 }
@@ -133,9 +133,8 @@ std::optional<PeerId> Membership::next_proposer() const {
   return first;
 }
 
-// This peer refuses a view of an earlier ballot than it has promised.  If the proposer that it promised to
-// dies, this peer may be the only one that lacks the refused view.  Then it proposes too: the answers to its
-// prepare tell which view holds.
+// A peer that rejected a view for its outdated ballot may be the only one without that view once the proposer
+// it promised has failed. It then proposes too, and learns the current view from the replies.
 bool Membership::proposes() const {
   if (next_proposer() == setup_.self) return true;
   if (rejected_ <= view_.number || promised_.number <= view_.number) return false;
@@ -143,7 +142,7 @@ bool Membership::proposes() const {
   return to == setup_.self || !stays(to);
 }
 
-// The members that still live, and while the run goes on the living newcomers that have applied.
+// Returns the surviving members plus, unless closed, the live peers that have asked to join.
 std::vector<Incarnation> Membership::desired() const {
   std::vector<Incarnation> incarnations(setup_.alive.size());
   for (PeerId peer = 0; peer < incarnations.size(); ++peer)
@@ -162,8 +161,7 @@ void Membership::advance(Round next_round) {
   }
   const std::vector<Incarnation> incarnations = desired();
   if (proposal_ && proposal_->incarnations == incarnations && proposal_->ballot >= promised_) return;
-  // Members that promised have stopped beginning rounds.  They need a new view to go on, even one with the
-  // same members.
+  // Members that promised are blocked until a new view is installed, even an unchanged one.
   const bool members_wait = promised_.number > view_.number;
   if (incarnations == view_.incarnations && !members_wait) return;
   propose(next_round);
@@ -186,15 +184,13 @@ void Membership::propose(Round next_round) {
   if (2 * kept < view_.members() || (2 * kept == view_.members() && !stays(*lowest))) {
     error_ =
         Error{Errc::peer_gone,
-              fmt::format("{} of {} members are left ({} {} gone): the others may be going on without this "
-                          "part, which ends here",
+              fmt::format("quorum lost: only {} of {} members are left ({} {} gone); stopping because the others may be running in a separate network partition",
                           kept, view_.members(), lost.size() == 1 ? "peer" : "peers",
                           names(lost) + (lost.size() == 1 ? " is" : " are"))};
     return;
   }
   const Ballot ballot{view_.number + 1, order(setup_.self), ++attempts_};
-  // A later proposer has taken over, so the control plane has declared this peer dead; the news is on its
-  // way.
+  // A later proposer has taken over, so this peer has been declared dead and will be notified shortly.
   if (ballot < promised_) return;
   proposal_ = Proposal{ballot, incarnations, {}};
   promised_ = ballot;
@@ -231,7 +227,8 @@ void Membership::count_promises() {
   const auto goes_on = [&](PeerId peer) {
     return view_.has(peer) && next.has(peer, view_.incarnations[peer]);
   };
-  for (PeerId peer = 0; !goes_on(next.aggregator); ++peer) next.aggregator = peer;  // at the latest this one
+  // terminates at this peer at the latest
+  for (PeerId peer = 0; !goes_on(next.aggregator); ++peer) next.aggregator = peer;
   const Ballot ballot = proposal_->ballot;
   Writer writer = begin(Kind::install);
   put_ballot(writer, ballot);
@@ -248,7 +245,7 @@ void Membership::install(const View& view, const Ballot& ballot) {
   }
   if (!view.has(setup_.self, setup_.incarnation)) {
     error_ = Error{Errc::timed_out,
-                   fmt::format("the other peers went on without this one (view {})", view.number)};
+                   fmt::format("this peer was evicted: the other peers installed view {} without it", view.number)};
     return;
   }
   before_ = view_.incarnations;
@@ -263,7 +260,7 @@ void Membership::install(const View& view, const Ballot& ballot) {
   if (!stays(*proposer_)) hand_on();
 }
 
-// Sends the view to all members, because its proposer may have died before it had sent it to all.
+// Forwards the view to all members, because its proposer may have failed while broadcasting it.
 void Membership::hand_on() {
   proposer_.reset();
   Writer writer = begin(Kind::install);
@@ -285,8 +282,8 @@ void Membership::installed(const View& view, const Ballot& ballot) {
     if (view.has(peer)) learn(peer, view.incarnations[peer]);
 }
 
-// A newcomer enters a view only if more than half of the old members, or all living ones, have invited it.  A
-// single member could die right after its invitation, and the others might never install that view.
+// A joining peer needs invitations from a majority of the old members, or from all live ones. A single member
+// could fail right after inviting it, and the others might never install that view.
 void Membership::enter() {
   for (const auto& [by, invitation] : invitations_) {
     const View& view = invitation.view;
@@ -309,7 +306,7 @@ void Membership::enter() {
   }
 }
 
-// Answers a prepare that had come before the view that it builds on.
+// Replies to a prepare that arrived before its base view.
 void Membership::answer_late(Round next_round) {
   if (!unanswered_ || unanswered_->second.number > view_.number + 1) return;
   const auto [from, ballot] = *std::exchange(unanswered_, std::nullopt);
@@ -320,8 +317,7 @@ void Membership::answer_late(Round next_round) {
 
 Result<> Membership::receive(PeerId from, std::span<const std::byte> bytes, Round next_round) {
   GOSSAMER_TRY(take(from, bytes, next_round));
-  // The message may make this peer the next proposer, for example a prepare of a proposer that is known to be
-  // dead.
+  // The message may make this peer the proposer, for example a prepare from a peer that is known to be dead.
   advance(next_round);
   return {};
 }
@@ -329,15 +325,14 @@ Result<> Membership::receive(PeerId from, std::span<const std::byte> bytes, Roun
 Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round next_round) {
   if (from >= setup_.alive.size() || from == setup_.self)
     return fail(Errc::corrupt,
-                fmt::format("a membership message of peer {}, which is not one of the others", from));
+                fmt::format("membership message from invalid rank {}", from));
   Reader reader(bytes);
   const auto corrupt = [&] {
-    return fail(Errc::corrupt, fmt::format("peer {} sent a membership message that does not parse", from));
+    return fail(Errc::corrupt, fmt::format("peer {} sent a malformed membership message", from));
   };
   if (reader.get<std::uint32_t>() != kMagic) return corrupt();
   if (const auto version = reader.get<std::uint16_t>(); version != kVersion)
-    return fail(Errc::version, fmt::format("peer {} speaks version {} of the membership protocol, this peer "
-                                           "{}: start all peers from one build",
+    return fail(Errc::version, fmt::format("peer {} uses membership protocol version {}, but this peer uses {}; run the same build on all peers",
                                            from, version, kVersion));
   const auto kind = reader.get<Kind>();
   if (kind == Kind::apply) {
@@ -354,7 +349,7 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
     if (!reader.ok() || reader.left() > 0 || !view.has(view.aggregator)) return corrupt();
     Invitation& newest = invitations_[from];
     if (newest.view.number <= view.number)
-      newest = {ballot, view, std::move(before)};  // the same number may come again from a later incarnation
+      newest = {ballot, view, std::move(before)};  // a later incarnation may repeat the view number
     return {};
   }
   const auto ballot = get_ballot<Ballot>(reader);
@@ -367,8 +362,7 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
     case Kind::apply:
     case Kind::invite: break;
     case Kind::prepare:
-      // This peer may not have got the proposer's view yet, because that view's own proposer died or is
-      // slower.
+      // This peer may not have received the proposer's view yet, if the previous proposer failed or is slow.
       install(view, chosen);
       if (!member_ || view.number > view_.number) {
         if (!unanswered_ || unanswered_->second < ballot) unanswered_ = {from, ballot};

@@ -54,9 +54,9 @@ namespace gossamer {
 struct MembershipSetup {
   PeerId self = 0;
   Incarnation incarnation = 1;
-  std::vector<Incarnation> alive;       // by rank: the living incarnation as known now; 0: dead
-  std::vector<Incarnation> ended = {};  // by rank: the newest incarnation known to have died; may be empty
-  bool rounds_shared = true;  // false: an asynchronous algorithm; views hold at once and no round is held up
+  std::vector<Incarnation> alive;       // live incarnation of each rank; 0 if dead
+  std::vector<Incarnation> ended = {};  // latest dead incarnation of each rank; may be empty
+  bool rounds_shared = true;  // false for async algorithms, where views apply immediately
   bool member = true;         // false: a newcomer, which has to call request_join()
 };
 
@@ -64,49 +64,48 @@ class Membership {
  public:
   explicit Membership(MembershipSetup setup);
 
-  // Reports of the control plane.  Reports about earlier incarnations than the known one change nothing.
+  // Events from the control plane. Events for outdated incarnations are ignored.
   void died(PeerId peer, Incarnation incarnation);
   void returned(PeerId peer, Incarnation incarnation);
 
   // This newcomer has a model and asks the members to include it.
   void request_join();
-  // The run ends.  If true, no later view has newcomers while this peer lives, whichever peer proposes it.
-  // False while a view is being agreed on, which may have some: call it again when that view is installed.
+  // Stops admitting peers at the end of a run. Returns true if no later view can admit one while this peer is
+  // alive. Returns false during a view change; retry after that view is installed.
   bool close();
 
-  // A message of another Membership.  `next_round` is the first round that this peer has not begun.
-  // Errors: corrupt, if the message is malformed.
+  // Handles a message from another peer. `next_round` is the first round that this peer has not started.
+  // Fails with corrupt if the message is malformed.
   Result<> receive(PeerId from, std::span<const std::byte> bytes, Round next_round);
-  // Call it after died() and returned(), and after this peer may have begun rounds, so that a proposer's own
-  // promise is up to date.
+  // Call after died() and returned(), and after starting rounds, to keep a proposer's own promise current.
   void advance(Round next_round);
 
   struct Message {
     PeerId to = 0;
     std::vector<std::byte> bytes;
   };
-  // Messages to send in this order, through a channel that is reliable and ordered while both peers live.
+  // Returns outgoing messages. They require reliable, ordered delivery while both peers are alive.
   std::vector<Message> take_messages();
 
-  // This peer must not begin a round: a new view is being agreed on, or was not taken yet.
+  // Whether this peer must not start a round, because a view change is in progress or take_views() is due.
   bool frozen() const {
     return !fresh_.empty() || (setup_.rounds_shared && member_ && promised_.number > view_.number);
   }
 
-  // The views installed since the last call, in order.  A view may name an incarnation before the control
-  // plane has reported where to find it.  Such a view is held back, unless a later one is complete.
+  // Returns the views installed since the last call, in order. A view is withheld until the control plane has
+  // reported the addresses of all its members, or of all members of a later view.
   std::vector<View> take_views();
   const View& view() const { return view_; }
-  // As the control plane has reported, or as a view says.
+  // Whether `peer` is alive according to the control plane or a view.
   bool alive(PeerId peer) const { return setup_.alive[peer] != 0; }
 
-  // Set when this peer cannot go on: the others installed a view without it, or too few members are left.
+  // Set if this peer was evicted or the quorum was lost.
   const std::optional<Error>& error() const { return error_; }
 
  private:
   struct Ballot {
     std::uint32_t number = 0;  // of the proposed view
-    std::uint32_t order = 0;   // of its proposer; later proposers of the same view have higher ones
+    std::uint32_t order = 0;   // the proposer's position in the order of succession
     std::uint32_t attempt = 0;
     friend auto operator<=>(const Ballot&, const Ballot&) = default;
   };
@@ -143,29 +142,30 @@ class Membership {
   View view_;
   std::vector<Incarnation> before_;  // the members of the previous view
   std::vector<View> fresh_;          // for take_views()
-  Ballot chosen_;                    // of view_
+  Ballot chosen_;                    // ballot of view_
   Ballot promised_;
   std::uint32_t attempts_ = 0;
-  std::uint32_t rejected_ = 0;       // the newest view that was refused because of an earlier ballot
-  std::optional<PeerId> proposer_;  // of view_, if this peer got it from there and may have to hand it on
+  std::uint32_t rejected_ = 0;       // latest view rejected for an outdated ballot
+  std::optional<PeerId> proposer_;  // proposer of view_, while the view may need forwarding
   std::optional<Proposal> proposal_;
-  std::vector<Incarnation> ended_;    // by rank: the newest incarnation known to have died
-  std::vector<Incarnation> applied_;  // by rank: the newest incarnation that has applied
-  // Used by newcomers only.
+  std::vector<Incarnation> ended_;    // latest dead incarnation of each rank
+  // latest incarnation of each rank that has asked to join
+  // State of a joining peer.
+  std::vector<Incarnation> applied_;
   bool applying_ = false;
   struct Invitation {
     Ballot ballot;  // of the view
     View view;
     std::vector<Incarnation> before;  // the members of the previous view
   };
-  std::map<PeerId, Invitation> invitations_;  // by sender: the newest one
+  std::map<PeerId, Invitation> invitations_;  // latest invitation from each sender
   std::optional<std::pair<PeerId, Ballot>>
-      unanswered_;  // the newest prepare that came before the view that it builds on
+      unanswered_;  // latest prepare that arrived before its base view
   std::vector<Message> messages_;
-  std::vector<Incarnation> told_;  // by rank: the newest incarnation that the control plane has reported
+  std::vector<Incarnation> told_;  // latest incarnation of each rank reported by the control plane
   std::vector<Message>
-      early_;            // to incarnations known from a view only; the control plane cannot reach them yet
-  bool closed_ = false;  // by this peer, or by a member that has promised
+      early_;            // for incarnations that the control plane cannot reach yet
+  bool closed_ = false;  // this peer or a promising member has called close()
   std::optional<Error> error_;
 };
 

@@ -99,7 +99,8 @@ class OuterOptimizer final : public Mixer {
   }
 
  private:
-  double share() const { return options_.lr / options_.pull; }  // of the displacement that is sent
+  // weight of the displacement in the sent vector
+  double share() const { return options_.lr / options_.pull; }
 
   std::unique_ptr<Mixer> inner_;
   const OuterOptions options_;
@@ -108,9 +109,9 @@ class OuterOptimizer final : public Mixer {
   Buffer<float> slow_;      // phi
   Buffer<float> momentum_;  // m
   Buffer<float> sent_;
-  std::span<const float> trained_;  // theta, of the round under way
-  std::span<const float> to_mix_;   // what the mixer got of it
-  bool started_ = false;            // phi is the model after an exchange, or the start
+  std::span<const float> trained_;  // theta in the current round
+  std::span<const float> to_mix_;   // input of the inner mixer
+  bool started_ = false;            // phi is initialized
 };
 
 }  // namespace

@@ -1,18 +1,17 @@
-// An optimizer outside of the local one, around any mixer of models with common rounds.
+// Outer optimizer that wraps any synchronous model mixer.
 //
-// Between two exchanges, local steps move a peer's model from the slow model phi to theta.  This displacement
-// is a gradient for the outer optimizer.  M is what the mixer makes of the vectors of all peers:
+// Between exchanges, local steps move the model from the slow weights phi to theta. The displacement is the
+// outer optimizer's pseudo-gradient. With M the mixing operator:
 //
-//     sent = phi - (rate / pull) (phi - theta)
-//     d    = pull (phi - M sent)
-//     m    = momentum m + d
-//     phi  = phi - m,                     or with nesterov  phi - d - momentum m
+//   sent = phi - (lr / pull) (phi - theta)
+//   d    = pull (phi - M sent)
+//   m    = momentum m + d
+//   phi  = phi - m,  or phi - d - momentum m with Nesterov momentum
 //
-// If M is the mean of all peers, every phi is the same, and this is DiLoCo (Douillard et al. 2023, with
-// nesterov) or SlowMo (Wang et al., ICLR 2020, at a constant learning rate).  With the mean of two peers and
-// pull = rate it is NoLoCo (Kolehmainen et al. 2025), whose models and displacements then travel as one
-// vector.  With any W, pull = 1 and nesterov, phi is q + momentum (q - q of the round before), q = W sent, as
-// in GASLoC.
+// If M is the global mean, this is DiLoCo (Douillard et al. 2023, with Nesterov momentum) or SlowMo (Wang et
+// al., ICLR 2020, at a constant learning rate). With pairwise averaging and pull = lr it is NoLoCo
+// (Kolehmainen et al. 2025), with model and displacement sent as one vector. With any W, pull = 1 and
+// Nesterov momentum it is GASLoC: phi = q + momentum (q - previous q), where q = W sent.
 #pragma once
 
 #include <memory>
@@ -26,14 +25,14 @@ struct OuterOptions {
   double lr = 1;
   double momentum = 0;
   bool nesterov = false;
-  double pull = 1;  // how far a peer moves towards the mixed model
+  double pull = 1;  // step size towards the mixed model
 
-  // Otherwise phi is what the mixer returns.
+  // False if the outer optimizer would have no effect.
   bool active() const { return lr != 1 || momentum != 0 || pull != 1; }
 };
 
-// `vector_rests`: the trainer leaves its vector alone between publish() and apply().  Then phi replaces it,
-// so that equal phi are equal to the bit.
+// Set `trainer_waits` if the trainer does not modify its vector between publish() and apply(). phi then
+// overwrites the vector, so peers with equal phi are bitwise identical.
 std::unique_ptr<Mixer> with_outer_optimizer(std::unique_ptr<Mixer> mixer, const OuterOptions& options,
                                             const MixerSetup& setup, bool vector_rests);
 

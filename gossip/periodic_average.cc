@@ -46,7 +46,7 @@ class PeriodicAverage final : public Mixer {
   }
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
     auto affine = of(info).result(stream, info, add);
-    // The norm of a change, and not that of the model which replaces the old one.
+    // Report the norm of the change rather than that of the new model.
     if (affine && affine->a == 0 && !affine->squared_norm)
       affine->squared_norm = squared_distance(stream, add, shadow_);
     return affine;

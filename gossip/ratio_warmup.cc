@@ -37,7 +37,7 @@ class WarmingUp final : public Mixer {
     inner_->gradient(stream, info, gradient);
   }
 
-  // Other parts of the vector use the same codec, so each call says its round.
+  // All buckets share the codec, so every call selects its round.
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
     codec_.enter(info.round);
     return inner_->begin(stream, info, shadow);

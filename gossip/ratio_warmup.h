@@ -1,5 +1,5 @@
-// top-k or random-k with a ratio that falls during the first rounds: the warm-up of Deep Gradient Compression
-// (Lin et al., ICLR 2018), because early steps are large and differ much from one to the next.
+// Sparsity warm-up for top-k and random-k, from Deep Gradient Compression (Lin et al., ICLR 2018). Early
+// rounds send more elements, because early updates are large and change quickly.
 #pragma once
 
 #include <array>
@@ -16,12 +16,12 @@ class RatioWarmup final : public Compressor {
  public:
   using Make = std::function<Result<std::unique_ptr<Compressor>>(const CompressionOptions&)>;
 
-  // In the four quarters of the first `rounds` rounds the ratio is 1/4, 1/16, 1/64 and 1/256, but never less
-  // than that of the options, which holds from then on.  `make` makes codecs for vectors in this memory.
+  // The first `rounds` rounds have four equal stages with ratios 1/4, 1/16, 1/64 and 1/256, clamped below by
+  // options.ratio, which applies afterwards. `make` creates codecs for vectors in `memory`.
   static Result<std::unique_ptr<Compressor>> make(CompressionOptions options, std::uint32_t rounds,
                                                   const Make& make, MemoryKind memory);
 
-  // The round of all payloads until the next call.  Belongs to the thread that encodes and decodes.
+  // Selects the stage for `round`. Call on the thread that encodes and decodes.
   void enter(Round round) const;
 
   std::string_view name() const override { return last().name(); }
@@ -31,7 +31,7 @@ class RatioWarmup final : public Compressor {
   double contraction(const Layout& layout) const override { return last().contraction(layout); }
 
  private:
-  static constexpr std::size_t kStages = 4;  // and the ratio that stays
+  static constexpr std::size_t kStages = 4;  // excluding the final ratio
 
   RatioWarmup(std::uint32_t rounds, MemoryKind memory) : rounds_(rounds), memory_(memory) {}
   const Compressor& last() const { return *stages_.back(); }
@@ -51,7 +51,7 @@ class RatioWarmup final : public Compressor {
   mutable std::size_t stage_ = 0;
 };
 
-// Tells the codec of each round that begins.  Rounds must not overlap.
+// Wraps `mixer` so that `codec` follows the current round. Rounds must not overlap.
 std::unique_ptr<Mixer> with_ratio_warmup(std::unique_ptr<Mixer> mixer, const RatioWarmup& codec);
 
 }  // namespace gossamer

@@ -28,12 +28,11 @@ Result<> check_codec(const Algorithm& algorithm, const Compressor& compressor) {
     std::string others;
     for (const CodecId other : algorithm.codecs) others += fmt::format("{}, ", codec_name(other));
     return reject(
-        "{} has no memory of what the codec {} drops, so its models would drift or stall; use algorithm: "
-        "choco-sgd, or codec: {}none, fp16 or bf16",
+        "{} has no error compensation for the lossy codec {}, so training would drift or stall; use algorithm: choco-sgd, or codec: {}none, fp16 or bf16",
         algorithm.name, compressor.name(), others);
   }
   if (algorithm.fp32_only && codec != CodecId::none)
-    return reject("{} sends sums, which codec {} cannot carry; use codec: none", algorithm.name,
+    return reject("{} sends fp32 sums and does not support codec {}; use codec: none", algorithm.name,
                   compressor.name());
   return {};
 }
@@ -55,21 +54,15 @@ Result<> check_weights(const Algorithm& algorithm, const MixerSetup& setup) {
     const bool rows = std::abs(row - 1) <= kRounding, columns = std::abs(column - 1) <= kRounding;
     if (algorithm.weights == Weights::columns && !columns)
       return reject(
-          "{} loses mass unless what each peer gives away and keeps sums to 1; in round {} of {} peer {}'s "
-          "sums to {:.6g}. Use weights: "
-          "uniform",
+          "{} requires column-stochastic weights, but in round {} of {} the column of peer {} sums to {:.6g}; use weights: uniform",
           algorithm.name, round, topology.name(), setup.self, column);
     if (algorithm.weights >= Weights::doubly && !(rows && columns))
       return reject(
-          "{} keeps the average only when rows and columns of W sum to 1; in round {} of {} those of peer {} "
-          "sum to {:.6g} and "
-          "{:.6g}. Use weights: metropolis on an undirected graph, or algorithm: sgp",
+          "{} requires doubly stochastic weights, but in round {} of {} the row and column of peer {} sum to {:.6g} and {:.6g}; use weights: metropolis on an undirected graph, or algorithm: sgp",
           algorithm.name, round, topology.name(), setup.self, row, column);
     if (algorithm.weights == Weights::symmetric && !same_edges(edges.in, edges.out))
       return reject(
-          "{} needs the same weight in both directions of every edge; in round {} of {} peer {} has other "
-          "senders than receivers. Use "
-          "an undirected graph, or algorithm: choco-sgd or sgp",
+          "{} requires the same weight in both directions of every edge, but in round {} of {} the edges of peer {} are asymmetric; use an undirected graph, or algorithm: choco-sgd or sgp",
           algorithm.name, round, topology.name(), setup.self);
   }
   return {};
@@ -118,21 +111,20 @@ Result<> check_shape(const Algorithm& algorithm, const MixerSetup& setup) {
     case Shape::fixed:
       if (topology.period() == 1) return {};
       return reject(
-          "{} needs a graph that never changes, and {} does; use a static graph, or algorithm: d-psgd",
+          "{} does not support the time-varying graph {}; use a static graph, or algorithm: d-psgd",
           algorithm.name, topology.name());
     case Shape::tree:
       if (!looks_at_whole || is_tree(topology)) return {};
-      return reject("{} relays along a tree, and {} is none; use family: binary-tree, path or star",
+      return reject("{} requires a tree, but the topology is {}; use family: binary-tree, path or star",
                     algorithm.name, topology.name());
     case Shape::star:
       if (setup.peers >= 2 && (!looks_at_whole || is_star(topology))) return {};
       return reject(
-          "{} needs a hub that is a neighbour of all other peers, and {} has none; use family: star with at "
-          "least 2 peers",
+          "{} requires a star, but the topology is {}; use family: star with at least 2 peers",
           algorithm.name, topology.name());
     case Shape::power_of_two:
       if (std::has_single_bit(setup.peers)) return {};
-      return reject("{} needs a power of two of peers, not {}; use algorithm: all-reduce", algorithm.name,
+      return reject("{} requires the number of peers to be a power of two, got {}; use algorithm: all-reduce", algorithm.name,
                     setup.peers);
   }
   return {};
@@ -142,14 +134,13 @@ Result<> check_shape(const Algorithm& algorithm, const MixerSetup& setup) {
 Result<> check_backup_workers(const Algorithm& algorithm, const MixerSetup& setup) {
   if (setup.backup_workers == 0) return {};
   if (algorithm.asynchronous)
-    return reject("synchronization.backup_workers with {}: its peers wait for no neighbour anyway; remove it",
+    return reject("synchronization.backup_workers has no effect with the asynchronous algorithm {}; remove it",
                   algorithm.name);
   if (!algorithm.drops_late)
     return reject(
-        "synchronization.backup_workers with {}: it counts on every payload of a round, so none may be dropped; "
-        "use algorithm: d-psgd, qg-dsgdm or parameter-server",
+        "synchronization.backup_workers is not supported by {}, which cannot tolerate dropped payloads; use algorithm: d-psgd, qg-dsgdm or parameter-server",
         algorithm.name);
-  if (setup.self > 0) return {};  // peer 0 looks at the whole graph
+  if (setup.self > 0) return {};  // only rank 0 checks the whole graph
   const Topology& topology = *setup.topology;
   const std::size_t rounds = std::min<std::size_t>(topology.period() ? topology.period() : 64, 64);
   std::size_t most = 0;
@@ -159,28 +150,23 @@ Result<> check_backup_workers(const Algorithm& algorithm, const MixerSetup& setu
       if (most > setup.backup_workers) return {};
     }
   return reject(
-      "synchronization.backup_workers: {} on {}: no peer has more than {} neighbour{} in a round, and one of them "
-      "must not be missing; use {}",
+      "synchronization.backup_workers: {} is too large for {}: no peer has more than {} neighbour{} in a round, and at least one payload must arrive; use {}",
       setup.backup_workers, topology.name(), most, most == 1 ? "" : "s",
-      most > 1 ? fmt::format("at most {}", most - 1) : "a graph with more of them, such as family: torus");
+      most > 1 ? fmt::format("at most {}", most - 1) : "a denser graph, such as family: torus");
 }
 
 }  // namespace
 
 Result<> check_requirements(const Algorithm& algorithm, const MixerSetup& setup) {
   if (setup.topology->peer_count() != setup.peers)
-    return reject("the topology has {} peers and the run {}", setup.topology->peer_count(), setup.peers);
+    return reject("the topology has {} peers, but the run has {}", setup.topology->peer_count(), setup.peers);
   if (setup.max_open_rounds > 1 && !algorithm.rounds_overlap)
     return reject(
-        "{} closes one round before it opens the next, so synchronization: stale with {} rounds behind makes no "
-        "sense; use synchronization: {}, or "
-        "algorithm: d-psgd or sgp",
+        "{} does not support overlapping rounds (synchronization: stale, staleness {}); use synchronization: {}, or algorithm: d-psgd or sgp",
         algorithm.name, setup.max_open_rounds - 1, algorithm.asynchronous ? "async" : "sync");
   if (setup.elastic && !algorithm.elastic)
     return reject(
-        "{} needs every peer that it began with, so membership.mode: elastic makes no sense; use "
-        "membership.mode: fixed, or algorithm: "
-        "d-psgd or choco-sgd",
+        "{} does not support membership.mode: elastic; use membership.mode: fixed, or algorithm: d-psgd or choco-sgd",
         algorithm.name);
   GOSSAMER_TRY(check_backup_workers(algorithm, setup));
   GOSSAMER_TRY(check_codec(algorithm, *setup.compressor));

@@ -1,4 +1,4 @@
-// Checks whether an algorithm, a topology, a codec and a synchronization fit together.
+// Validates a combination of algorithm, topology, codec and synchronization mode.
 #pragma once
 
 #include "base/result.h"
@@ -8,9 +8,8 @@ namespace gossamer {
 struct Algorithm;
 struct MixerSetup;
 
-// Checks the edges of setup.self over one period, at most 64 rounds.  Only peer 0 checks properties of the
-// whole graph, such as being a tree.  Errors: invalid_argument with the reason and the nearest choice that
-// works.
+// Checks the edges of setup.self over one period, up to 64 rounds. Only rank 0 checks global properties, such
+// as being a tree. Fails with invalid_argument and suggests a supported alternative.
 Result<> check_requirements(const Algorithm& algorithm, const MixerSetup& setup);
 
 }  // namespace gossamer

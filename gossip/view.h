@@ -1,7 +1,7 @@
-// The set of members of a run, from one round on.
+// A view is the set of members of a run, starting at a given round.
 //
-// View 0 contains the first incarnation of every rank.  Membership (membership.h) agrees on later views.
-// Every peer changes views at the same round, and payloads name the view that they were sent in.
+// View 0 contains the first incarnation of every rank, and membership.h decides later views. All peers switch
+// views at the same round, and every payload carries its view number.
 #pragma once
 
 #include <algorithm>
@@ -15,10 +15,10 @@ namespace gossamer {
 
 struct View {
   std::uint32_t number = 0;
-  Round first_round = 0;  // asynchronous algorithms have no common rounds: 0, the view holds at once
-  std::vector<Incarnation> incarnations;  // the incarnation of each rank; 0: not a member
-  // The member that writes the results: rank 0 at first.  If it leaves, the lowest rank of the previous view
-  // that is still a member follows.
+  Round first_round = 0;  // 0 for asynchronous algorithms, where views apply immediately
+  // incarnation of each rank; 0 if not a member
+  // The member that writes the results. Initially rank 0; if it leaves, the lowest surviving rank takes over.
+  std::vector<Incarnation> incarnations;
   PeerId aggregator = 0;
 
   static View first(std::size_t peers) { return {0, 0, std::vector<Incarnation>(peers, 1)}; }
@@ -35,7 +35,7 @@ struct View {
   friend bool operator==(const View&, const View&) = default;
 };
 
-// The ranks that left, came, or restarted.
+// Returns the ranks that left, joined or restarted.
 inline std::vector<PeerId> changed(const View& before, const View& after) {
   std::vector<PeerId> peers;
   for (PeerId peer = 0; peer < after.incarnations.size(); ++peer)

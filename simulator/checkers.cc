@@ -11,9 +11,10 @@
 namespace gossamer::sim {
 namespace {
 
-constexpr int kToldMax = 5;  // violations of each checker that are kept
-// Tolerances, relative to the norms of all summands.  Rounding of float32 leaves about 1e-7 of each; a lost
-// difference leaves much more.
+// violations stored per checker
+// Tolerances relative to the summands' norms. fp32 rounding contributes about 1e-7, a lost difference far
+// more.
+constexpr int kToldMax = 5;
 constexpr double kMeanTolerance = 2e-6;
 constexpr double kSendWindowTolerance = 1e-5;
 
@@ -58,7 +59,7 @@ void Checkers::begun(PeerId peer, Round round, const Neighbourhood* edges) {
   if (round != begun_[peer] && !joining_[peer])
     violate(
         "staleness", peer, round,
-        fmt::format("begins round {} after round {}", round, static_cast<std::int64_t>(begun_[peer]) - 1));
+        fmt::format("started round {} after round {}", round, static_cast<std::int64_t>(begun_[peer]) - 1));
   begun_[peer] = round + 1;
   joining_[peer] = false;
   if (setup_.traits.asynchronous || !setup_.traits.uses_graph) return;
@@ -73,7 +74,7 @@ void Checkers::begun(PeerId peer, Round round, const Neighbourhood* edges) {
     if (incarnations(neighbour) && begun_[neighbour.peer] <= closed.round)
       violate(
           "staleness", peer, round,
-          fmt::format("begins round {} although peer {}, its neighbour in round {}, has begun only {} rounds",
+          fmt::format("started round {} although peer {}, its neighbour in round {}, has started only {} rounds",
                       round, neighbour.peer, closed.round, begun_[neighbour.peer]));
 }
 
@@ -96,7 +97,7 @@ void Checkers::went_without(PeerId to, Round round, std::size_t came, std::span<
   }
   if (alive > setup_.backup_workers || (alive > 0 && came == 0))
     violate("backup", to, round,
-            fmt::format("went on with {} payloads and without {}; {} may be missing", came, alive,
+            fmt::format("completed a phase with {} payloads and {} missing; at most {} may be missing", came, alive,
                         setup_.backup_workers));
 }
 
@@ -107,7 +108,7 @@ void Checkers::handed_over(PeerId to, const Arrival& arrival) {
   const auto sent = payloads_.find(key);
   if (sent == payloads_.end()) {
     violate("once", to, key.round,
-            fmt::format("was handed payload {} of peer {} (phase {}) twice, or it was never sent",
+            fmt::format("received payload {} from peer {} (phase {}), which is a duplicate or was never sent",
                         arrival.header.sequence, arrival.from, key.phase));
     return;
   }
@@ -115,7 +116,7 @@ void Checkers::handed_over(PeerId to, const Arrival& arrival) {
   const auto same = std::find(hashes.begin(), hashes.end(), hash);
   if (same == hashes.end())
     violate("once", to, key.round,
-            fmt::format("payload {} of peer {} is not what was sent", arrival.header.sequence, arrival.from));
+            fmt::format("payload {} from peer {} is not what was sent", arrival.header.sequence, arrival.from));
   hashes.erase(same == hashes.end() ? hashes.begin() : same);
   if (hashes.empty()) payloads_.erase(sent);
 }
@@ -158,7 +159,7 @@ void Checkers::check_sum(const Sum& sum, PeerId peer, Round round) {
   if (!(moved <= kMeanTolerance * sum.scale))
     violate("mean", peer, round,
             fmt::format(
-                "the corrections sum to a vector of norm {:.3g} instead of 0 (their sizes add up to {:.3g})",
+                "the corrections sum to a vector of norm {:.3g} instead of 0 (scale {:.3g})",
                 moved, sum.scale));
 }
 
@@ -171,7 +172,7 @@ void Checkers::their_replica(PeerId at, PeerId of, Round round, Phase phase, std
   if (owner == replicas_.end()) return;  // the checker "once" reports this
   if (owner->second != hash)
     violate("replica", at, round,
-            fmt::format("holds a replica of peer {} that has parted from its owner's", of));
+            fmt::format("replica mismatch with peer {}", of));
   replicas_.erase(owner);
 }
 
@@ -193,7 +194,7 @@ void Checkers::entered(PeerId peer, const View& view) {
   joining_[peer] = false;
   if (begun_[peer] != view.first_round)
     violate("view", peer, begun_[peer],
-            fmt::format("is in view {} in round {}; it begins in round {}", view.number, begun_[peer],
+            fmt::format("entered view {} in round {}, but the view starts in round {}", view.number, begun_[peer],
                         view.first_round));
 }
 
@@ -218,7 +219,7 @@ void Checkers::returned(PeerId peer, Incarnation incarnation) {
 void Checkers::installed(PeerId peer, const View& view) {
   newest_[peer] = view;
   if (!view.has(peer, incarnations_[peer]))
-    violate("view", peer, begun_[peer], fmt::format("installs view {}, which it is not in", view.number));
+    violate("view", peer, begun_[peer], fmt::format("installed view {} without being a member", view.number));
   Known& known = views_[view.number];
   if (known.by.empty()) known.view = view;
   if (known.view != view) {
@@ -227,7 +228,7 @@ void Checkers::installed(PeerId peer, const View& view) {
         std::find_if(known.by.begin(), known.by.end(), [&](const Life& one) { return incarnations(one); });
     if (other != known.by.end())
       violate("view", peer, begun_[peer],
-              fmt::format("installs another view {} than peer {}", view.number, other->peer));
+              fmt::format("installed a view {} that differs from that of peer {}", view.number, other->peer));
     known = {view, {}};
   }
   known.by.push_back(now(peer));
@@ -241,14 +242,14 @@ void Checkers::check_views() {
     const View& view = newest_[peer];
     if (view != newest_[*first])
       violate("view", peer, begun_[peer],
-              fmt::format("ends in view {}, and peer {} in view {}", view.number, *first,
+              fmt::format("finished in view {}, but peer {} finished in view {}", view.number, *first,
                           newest_[*first].number));
     for (PeerId other = 0; other < setup_.peers; ++other)
       if (view.has(other) != incarnations(now(other)) ||
           (view.has(other) && view.incarnations[other] != incarnations_[other]))
         violate(
             "view", peer, begun_[peer],
-            fmt::format("ends in a view that {} peer {}", view.has(other) ? "still has" : "lacks", other));
+            fmt::format("finished in a view that {} peer {}", view.has(other) ? "still has" : "lacks", other));
   }
 }
 
@@ -281,7 +282,7 @@ void Checkers::look_for_progress() {
 void Checkers::memory(PeerId peer, std::size_t bytes, std::size_t bound) {
   if (bytes > bound)
     violate("memory", peer, begun_[peer],
-            fmt::format("has {} bytes registered; {} is the most that it should need", bytes, bound));
+            fmt::format("registered {} bytes, exceeding the bound of {}", bytes, bound));
 }
 
 void Checkers::at_rest(PeerId peer, std::span<const float> model, const std::optional<Mass>& mass) {
@@ -303,7 +304,7 @@ void Checkers::at_rest(PeerId peer, std::span<const float> model, const std::opt
     apart += (model[i] - send_window.model[i]) * (model[i] - send_window.model[i]);
   if (!(std::sqrt(apart) <= kSendWindowTolerance * (send_window.scale + norm(model))))
     violate("ledger", peer, begun_[peer],
-            fmt::format("the model is {:.3g} away from its start plus its steps plus its corrections",
+            fmt::format("the model differs by {:.3g} from the initial model plus its steps and corrections",
                         std::sqrt(apart)));
 }
 
@@ -323,7 +324,7 @@ void Checkers::check_mass() {
   const double apart = norm(std::span<const double>(mass_.sum));
   if (!(apart <= kSendWindowTolerance * mass_.scale))
     violate("mass", 0, begun_[0],
-            fmt::format("the push-sum shares are {:.3g} away from the starts plus the local steps", apart));
+            fmt::format("the push-sum numerators differ by {:.3g} from the initial models plus the local steps", apart));
 }
 
 void Checkers::ended() {
@@ -455,7 +456,7 @@ class WatchedMixer final : public Mixer {
   Checkers& checkers_;
   bool asynchronous_;
   std::map<Round, std::span<const float>> shadows_;  // of open rounds
-  std::map<Round, std::vector<Await>> awaits_;       // of their phases
+  std::map<Round, std::vector<Await>> awaits_;       // expected in the current phase
   std::span<const float> live_;
   std::optional<PeerId> partner_;  // of the last payload encoded or handed over
   bool view_is_new_ = false;
@@ -475,7 +476,7 @@ class WatchedOptimizer final : public Optimizer {
     for (const WatchedPart& part : parts_) {
       if (part.offset + part.count <= offset || part.offset >= offset + model.size()) continue;
       GOSSAMER_CHECK(part.offset >= offset && part.offset + part.count <= offset + model.size(),
-                     "parts are moved whole");
+                     "an optimizer update must cover whole buckets");
       const std::size_t at = part.offset - offset;
       part.checkers->stepped(self_, std::span(before_).subspan(at, part.count),
                              model.subspan(at, part.count));

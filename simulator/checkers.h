@@ -1,31 +1,25 @@
-// Checks the promises of a run from outside while it runs.
+// Invariant checkers for simulated runs.
 //
-// The checkers learn what happens from the simulator and from two watchers, which forward every call
-// unchanged: WatchedMixer between engine and mixer, and WatchedOptimizer between trainer and optimizer.  The
-// peers do not know of them.
+// Events come from the simulator and from two transparent wrappers, WatchedMixer and WatchedOptimizer.
 //
-//   mean       the corrections of a round sum to zero over the members of its view, so gossip moves the
-//              mean of the models only by rounding (asynchronous: those of each pair over the whole run)
-//   ledger     a peer's last model is its first one plus its local steps plus its corrections, each once
-//   mass       push-sum's weights are positive and sum to the number of members; its shares sum to the
-//              members' models when their view began plus their local steps since
-//   once       a mixer gets the bytes that were encoded for it, and gets them once; at the end no payload
-//              between living peers is left over
-//   replica    both ends of an edge hold the same bits of the same replica
-//   staleness  a round begins only after all neighbours have begun the round that had to be closed for it, or
-//              with backup workers the one that is `max_lag` older
-//   backup     no more payloads are missing in a round than there are backup workers, and never all
-//   progress   every peer makes a step or a correction within a bound
-//   memory     registered memory stays below what window and neighbours allow
-//   view       no two peers are in different views of one number; a view begins with the round that it names;
-//              at the end all living peers are in one view, and no other peer is in it
+//   mean       a round's corrections sum to zero over its view (async: over each pair, for the whole run)
+//   ledger     a peer's final model equals its initial model plus its local steps and corrections
+//   mass       push-sum weights are positive and sum to the member count; the numerators sum to the
+//              models at the start of the view plus all local steps since
+//   once       every payload between live peers is delivered intact and exactly once
+//   replica    replicas are bitwise identical at both ends of an edge
+//   staleness  no peer is further ahead of a neighbour than the staleness bound or `max_lag` allows
+//   backup     a round drops at most `backup_workers` payloads, and never all of them
+//   progress   every peer takes a step or applies a correction within a time bound
+//   memory     registered memory stays within its bound
+//   view       views with equal numbers are equal and start at their stated round; the final view
+//              contains exactly the live peers
 //
-// Payloads and replicas belong to one incarnation at either end.  After a death some sums cannot be checked:
-// those of rounds that a member has not closed, those of asynchronous pairs that lost an end, and the mass of
-// a view that lost a member.  All other promises hold through deaths and returns.  From the first round of
-// the next view on all sums are checked again.
+// Payloads and replicas are tracked per incarnation. After a failure, sums are not checked for rounds that a
+// member did not close, for asynchronous pairs that lost a peer, or for the mass of the affected view.
+// Checking resumes in the next view. All other invariants hold throughout.
 //
-// The checkers belong to one thread.
+// Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -48,12 +42,12 @@ struct Violation {
   std::string checker;  // one of the names above
   PeerId peer = 0;
   Round round = 0;
-  double seconds = 0;  // of virtual time since the start
+  double seconds = 0;  // virtual time since the start
   std::string what;
 };
 
-// Whether the corrections of an algorithm sum to zero over all peers.  The leaves of a server take over the
-// mean as the codec encodes it, so a lossy codec moves the mean.
+// Whether the algorithm's corrections sum to zero. With a parameter server this requires a lossless codec,
+// because workers adopt the encoded mean.
 bool keeps_mean(const Algorithm& algorithm, CodecId codec);
 
 struct CheckSetup {
@@ -72,32 +66,31 @@ class Checkers {
  public:
   Checkers(CheckSetup setup, const EventQueue& queue);
 
-  // Called by the watchers.
-  // `edges` are those of this round; null: those of the topology.
+  // Events from the wrappers. If `edges` is null, the topology's edges are used.
   void begun(PeerId peer, Round round, const Neighbourhood* edges = nullptr);
   void encoded(PeerId from, Round round, const Outgoing& what, std::span<const std::byte> bytes);
   void handed_over(PeerId to, const Arrival& arrival);
-  // A phase has ended with `came` payloads and without these.
+  // A phase completed with `arrived` payloads and without those in `missing`.
   void went_without(PeerId to, Round round, std::size_t came, std::span<const Await> missing);
   void corrected(PeerId peer, Round round, double a, std::span<const float> shadow,
                  std::span<const float> add,
-                 std::optional<PeerId> partner = std::nullopt);  // asynchronous: the other end
+                 std::optional<PeerId> partner = std::nullopt);  // async only
   void own_replica(PeerId from, PeerId to, Round round, Phase phase, std::uint64_t hash);
   void their_replica(PeerId at, PeerId of, Round round, Phase phase, std::uint64_t hash);
   void stepped(PeerId peer, std::span<const float> before, std::span<const float> after);
   void entered(PeerId peer, const View& view);  // its next round belongs to `view`
   void mass_begins(PeerId peer, std::span<const float> model);
 
-  // Called by the simulator.
+  // Events from the simulator.
   void started(PeerId peer, std::span<const float> model);
   void progressed(PeerId peer);
   void left(PeerId peer);  // finished, failed or crashed: no more progress is expected
-  void died(PeerId peer);  // its incarnation has ended, or the other peers take it for dead
-  void returned(PeerId peer, Incarnation incarnation);  // nothing is known of its model until started()
+  void died(PeerId peer);  // crashed or evicted
+  void returned(PeerId peer, Incarnation incarnation);  // its model is unknown until started()
   void installed(PeerId peer, const View& view);
   void look_for_progress();
   void memory(PeerId peer, std::size_t bytes, std::size_t bound);
-  // At the end, when all peers have finished and no message is under way.
+  // Final checks, once all peers have finished and no message is in flight.
   void at_rest(PeerId peer, std::span<const float> model, const std::optional<Mass>& mass);
   void ended();
 
@@ -121,13 +114,13 @@ class Checkers {
   };
   struct Sum {
     std::vector<double> sum;
-    double scale = 0;  // sum of the norms of what was added
+    double scale = 0;  // sum of the summands' norms
     std::size_t peers = 0;
     std::vector<Incarnation> members;
   };
   struct Begun {
     Round round;
-    std::vector<Life> neighbours;  // that send to this peer
+    std::vector<Life> neighbours;  // in-neighbours
   };
   struct Known {  // a view, and the incarnations that have installed it
     View view;
@@ -156,9 +149,9 @@ class Checkers {
 
   std::vector<Round> begun_;                            // rounds begun per peer
   std::map<Key, std::vector<std::uint64_t>> payloads_;  // hashes of what was encoded and not yet handed over
-  std::set<Key> unwanted_;                              // not yet encoded, and no longer awaited
+  std::set<Key> unwanted_;                              // dropped by the receiver before being encoded
   std::map<Key, std::uint64_t> replicas_;               // hashes at the owner, not yet compared
-  std::map<std::pair<std::uint32_t, Round>, Sum> rounds_;  // by number of the view
+  std::map<std::pair<std::uint32_t, Round>, Sum> rounds_;  // keyed by view number and round
   std::map<std::pair<Life, Life>, Sum> pairs_;             // asynchronous
   Sum whole_;                                              // asynchronous corrections that belong to no pair
   std::uint64_t sums_checked_ = 0;
@@ -177,10 +170,9 @@ class Checkers {
   std::vector<bool> joining_;              // returned and has not begun a round yet
 };
 
-// Forwards all calls to `mixer` and reports them to the checkers.  A new function of Mixer must be forwarded
-// here too.
+// Wraps `mixer` so that its calls are reported to `checkers`.
 std::unique_ptr<Mixer> watch(std::unique_ptr<Mixer> mixer, PeerId self, Checkers& checkers);
-// Each part of the vector has checkers of its own.
+// Each bucket has its own checkers.
 struct WatchedPart {
   std::size_t offset = 0, count = 0;
   Checkers* checkers = nullptr;

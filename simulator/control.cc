@@ -9,7 +9,7 @@
 namespace gossamer::sim {
 namespace {
 
-// Streams of random numbers that no payload draws from.
+// Random streams distinct from those of the data plane.
 constexpr std::uint64_t kMessages = std::uint64_t{0xC3} << 32, kNews = std::uint64_t{0xC4} << 32;
 
 }  // namespace
@@ -75,7 +75,7 @@ SimControlBus::Wire& SimControlBus::news_wire(PeerId about, PeerId to) {
   return news_wires_.try_emplace({about, to}, Random(seed_, Purpose::link, about, kNews + to)).first->second;
 }
 
-// In order: never before the one before it.
+// Samples an arrival time that preserves FIFO order.
 Time SimControlBus::arrival(Wire& wire, Duration after) {
   wire.last = std::max(wire.last, queue_.now() + after + delay_.draw(wire.random));
   return wire.last;
@@ -91,11 +91,11 @@ void SimControlBus::left(PeerId peer, bool run_ended) {
 }
 
 void SimControlBus::end(const News& news, Duration after) {
-  if (!begun_) {  // its place is free again
+  if (!begun_) {  // the rank may register again
     arrived_[news.peer].reset();
     return;
   }
-  GOSSAMER_CHECK(now_[news.peer].alive, "an incarnation ends once");
+  GOSSAMER_CHECK(now_[news.peer].alive, "the incarnation has already ended");
   now_[news.peer].alive = false;
   now_[news.peer].left = news.what == What::left;
   Desk& desk = desks_[news.peer];
@@ -133,7 +133,7 @@ void SimControlBus::let_in(PeerId peer) {
   desk.departed.clear();
   queue_.trace().record({7, static_cast<std::uint64_t>(queue_.now().ns), peer, now_[peer].incarnation});
   announce({peer, now_[peer].incarnation, What::returned}, {});
-  // It hears later what the peer that let it in had not heard yet.
+  // Deliver the updates that the admitting peer had not yet received.
   for (PeerId other = 0; other < now_.size(); ++other) {
     const State told = desk.told[other], now = now_[other];
     if (other == peer || (told.incarnation == now.incarnation && told.alive == now.alive)) continue;
@@ -150,7 +150,7 @@ void SimControlBus::let_in(PeerId peer) {
   }
 }
 
-// Each peer hears it on its own time, in order.
+// Notifies each peer in order, after an independent delay.
 void SimControlBus::announce(const News& news, Duration after) {
   for (PeerId to = 0; to < now_.size(); ++to) {
     if (to == news.peer || !now_[to].alive) continue;
@@ -274,11 +274,11 @@ Result<Roster> SimControl::join(std::string transport_address, const std::functi
       incarnation_ = board_.incarnation(self_);
       return std::move(*roster);
     }
-    if (board_.over()) return fail(Errc::finished, "all other peers have ended");
-    if (interrupted()) return fail(Errc::interrupted, "stopped while it waited for the other peers");
+    if (board_.over()) return fail(Errc::finished, "all other peers have exited");
+    if (interrupted()) return fail(Errc::interrupted, "interrupted while waiting for the other peers");
     wait_(kAgain);
   }
-  return fail(Errc::timed_out, "not all peers came in time (timeouts.join)");
+  return fail(Errc::timed_out, "rendezvous timed out; increase timeouts.join");
 }
 
 Result<> SimControl::send(PeerId to, std::string_view topic, std::string&& bytes) {
@@ -288,7 +288,7 @@ Result<> SimControl::send(PeerId to, std::string_view topic, std::string&& bytes
 
 Result<> SimControl::membership_status() const {
   if (incarnation_ == 0 || (board_.alive(self_) && board_.incarnation(self_) == incarnation_)) return {};
-  return fail(Errc::timed_out, "the other peers took this one for dead: it was silent for too long");
+  return fail(Errc::timed_out, "this peer was evicted after a heartbeat timeout");
 }
 
 Result<> SimControl::leave(bool run_ended) {

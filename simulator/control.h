@@ -1,15 +1,15 @@
-// The control plane in virtual time: what runtime/control/ promises, without its sockets.
+// Simulated control plane with the guarantees of runtime/control/.
 //
-// A Switchboard connects all peers.  Each incarnation of a peer has a SimControl, the control plane of its
-// session.  Messages between two peers arrive in order and once, while both are there.  Each peer hears of
-// deaths, farewells and returns after a random delay of its own.  For each rank it takes, in this order: the
-// death of an incarnation, the return as a later one, the messages of that one.
+// SimControlBus connects all peers, and each incarnation accesses it through a SimControl. Messages between
+// live peers arrive in order and exactly once. Each peer learns of failures, departures and rejoins after an
+// independent random delay. For any rank it observes the old incarnation's failure, then the rejoin, then the
+// new incarnation's messages.
 //
-// Messages of an earlier incarnation that were not taken before the return are dropped, and so are messages
-// that are on their way to an earlier one.  If a peer dies, some of its last messages do not arrive.  If an
-// incarnation ends before its return was taken, its end may be reported or not.
+// Unread messages from, and in-flight messages to, an old incarnation are dropped. A crash loses a random
+// suffix of the peer's messages. If an incarnation ends before its rejoin was observed, its end may go
+// unreported.
 //
-// One thread: that of the event queue.
+// Runs on the event queue's thread.
 #pragma once
 
 #include <algorithm>
@@ -33,39 +33,39 @@ namespace gossamer::sim {
 
 class SimControlBus {
  public:
-  // `wake` is called when a peer has something to take.
+  // `wake` is called when a peer has pending events.
   SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, std::uint64_t seed,
               std::function<void(PeerId)> wake);
 
-  // A peer asks to join.  The run begins when all have asked.  After that, a peer may join when its earlier
-  // incarnation is known to be gone.
+  // Registers a join request. The run starts when all peers have registered. Later, a peer may rejoin once
+  // its previous incarnation is known to be gone.
   void arrive(PeerId peer, std::string address);
-  // Empty as long as it has to wait.
+  // Returns nullopt until the peer is admitted.
   std::optional<Roster> joined(PeerId peer);
   bool begun() const { return begun_; }
   bool over() const {
     return begun_ && std::none_of(now_.begin(), now_.end(), [](const State& one) { return one.alive; });
   }
 
-  // The verdict on a peer's present incarnation; the others are told from `noticed_after` on.
+  // Declares the peer's current incarnation dead. The others are notified after at least `noticed_after`.
   void died(PeerId peer, Duration noticed_after, Death::Cause how);
-  // The same of a peer that says farewell: because the run has ended, or before.
+  // Records a graceful departure, at or before the end of the run.
   void left(PeerId peer, bool run_ended);
 
   Incarnation incarnation(PeerId peer) const { return now_[peer].incarnation; }
   bool alive(PeerId peer) const { return now_[peer].alive; }
 
-  // False: the receiver is gone, as the sender sees it.
+  // Returns false if the sender knows that the receiver is gone.
   bool send(PeerId from, PeerId to, std::string topic, std::string bytes);
 
-  // To be called in this order.
+  // Call these in the order declared.
   std::vector<Death> take_deaths(PeerId peer);
   std::vector<Roster::Entry> take_returns(PeerId peer);
   std::vector<Message> take_messages(PeerId peer);
   std::vector<PeerId> departed(PeerId peer);
   bool run_ended() const { return run_ended_; }
 
-  // Something can be taken.
+  // Whether `peer` has pending events or messages.
   bool waits(PeerId peer) const;
 
  private:
@@ -73,7 +73,7 @@ class SimControlBus {
   struct State {
     Incarnation incarnation = 1;
     bool alive = true;
-    bool left = false;  // not alive, because it has left
+    bool left = false;  // left gracefully
   };
   struct News {
     PeerId peer;
@@ -85,9 +85,9 @@ class SimControlBus {
     Message message;
     Incarnation incarnation;  // of its sender
   };
-  struct Desk {                // of one peer's present incarnation
-    std::vector<State> known;  // taken
-    std::vector<State> told;   // and what `news` adds
+  struct Desk {                // inbox of a peer's current incarnation
+    std::vector<State> known;  // as observed by the peer
+    std::vector<State> told;   // `known` plus the pending updates
     std::vector<News> news;
     std::deque<Letter> letters;
     std::vector<PeerId> departed;
@@ -103,7 +103,7 @@ class SimControlBus {
   Wire& wire(PeerId from, Incarnation incarnation, PeerId to);
   Wire& news_wire(PeerId about, PeerId to);
   Time arrival(Wire& wire, Duration after);
-  // The lowest living rank knows that the earlier incarnation is gone.
+  // Whether the lowest live rank knows that the previous incarnation is gone.
   bool admits(PeerId peer) const;
   void let_in(PeerId peer);
   Roster::Entry entry(PeerId peer, Incarnation incarnation, bool alive) const;
@@ -118,18 +118,18 @@ class SimControlBus {
   std::vector<State> now_;
   std::vector<Desk> desks_;
   std::map<std::tuple<PeerId, Incarnation, PeerId>, Wire> wires_;
-  std::map<std::pair<PeerId, PeerId>, Wire> news_wires_;  // about, to
+  std::map<std::pair<PeerId, PeerId>, Wire> news_wires_;  // keyed by (subject, receiver)
   Random random_;
   bool begun_ = false;
   bool run_ended_ = false;
-  std::vector<std::optional<std::string>> arrived_;                  // of peers that wait to join
-  std::map<std::pair<PeerId, Incarnation>, std::string> addresses_;  // of their transports
+  std::vector<std::optional<std::string>> arrived_;                  // addresses of peers waiting to join
+  std::map<std::pair<PeerId, Incarnation>, std::string> addresses_;  // transport addresses
 };
 
-// One incarnation's.
+// The control plane of one incarnation.
 class SimControl final : public ControlPlane {
  public:
-  // How the peer waits: until it is woken, or for so long.
+  // Suspends the peer until it is woken or the timeout expires.
   using Wait = std::function<void(Duration)>;
 
   SimControl(SimControlBus& board, PeerId self, Duration join_timeout, Wait wait)

@@ -8,14 +8,14 @@
 namespace gossamer::sim {
 namespace {
 
-// A process whose deadline is past or near sleeps for at least so long (runtime/session/engine_driver.cc).
+// Minimum sleep, as in runtime/session/engine_driver.cc.
 constexpr Duration kSleepLeast = std::chrono::milliseconds(1);
-// How soon the connections of a process that ends break at the others.
+// Delay until other peers see the connections of an exited process close.
 constexpr Duration kEndNoticed = std::chrono::milliseconds(10);
 
 }  // namespace
 
-// At most one wake-up is pending per peer; one that is no longer meant finds another number.
+// Each peer has at most one pending wake-up; wake_number invalidates superseded ones.
 void Simulation::schedule(Peer& peer, Time when) {
   if (peer.state == Peer::State::ended || when >= EventQueue::kNever || peer.wake_at <= when) return;
   peer.wake_at = when;
@@ -44,7 +44,7 @@ void Simulation::resume(Peer& peer) {
   if (peer.fiber->ended() && peer.state != Peer::State::ended) stop(peer);
 }
 
-// What a session's driver calls: returns when something has happened, or at `until` of virtual time.
+// Suspends the peer until an event wakes it or virtual time reaches `until`.
 void Simulation::wait(Peer& peer, Time until) {
   peer.state = Peer::State::waits;
   schedule(peer, std::max(until, queue_.now() + kSleepLeast));
@@ -65,12 +65,12 @@ void Simulation::compute(Peer& peer, Time until) {
   queue_.trace().record({3, static_cast<std::uint64_t>(queue_.now().ns), peer.id, peer.training->steps()});
 }
 
-// Lends the engine time.
+// Steps the engine and checks its memory use.
 Result<> Simulation::step(Peer& peer) {
   if (peer.engine_error) return Failure(*peer.engine_error);
   GOSSAMER_TRY(peer.engine->step());
   if (!setup_.check) return {};
-  // Buffers stay when neighbours leave.
+  // Buffers are not freed when neighbours leave.
   const std::size_t links = peer.links_most = std::max(peer.links_most, network_->links(peer.id));
   const std::size_t parts = checkers_.size();
   const std::size_t payloads =
@@ -88,35 +88,35 @@ Duration Simulation::draw_step(Peer& peer) {
   return Duration(std::max<std::int64_t>(1, static_cast<std::int64_t>(needed)));
 }
 
-// The last step is done, and no other is expected.
+// Called after the peer's last step.
 void Simulation::trained(Peer& peer) {
   for (auto& checkers : checkers_) checkers->left(peer.id);
   peer.finished = true;
   sample(peer);
 }
 
-// The process is over, whatever the reason.
+// Marks the process as exited.
 void Simulation::stop(Peer& peer) {
   peer.state = Peer::State::ended;
   for (auto& checkers : checkers_) checkers->left(peer.id);
   --busy_;
 }
 
-// The training of a peer has returned.
+// Handles the result of a peer's training loop.
 void Simulation::ended(Peer& peer, const Result<>& result) {
   const Time now = queue_.now();
   queue_.trace().record({4, static_cast<std::uint64_t>(now.ns), peer.id,
                          result ? 0 : static_cast<std::uint64_t>(result.error().code)});
   if (peer.outcome.finished_s == 0) peer.outcome.finished_s = seconds(now - EventQueue::kStart);
   if (result && peer.trains) return;
-  if (result) {  // it came when the others had finished
+  if (result) {  // it joined after the others had finished
     for (auto& checkers : checkers_) checkers->died(peer.id);
     peer.outcome.crashed = true;
     return;
   }
   network_->crash(peer.id, kEndNoticed);
   for (auto& checkers : checkers_) checkers->died(peer.id);
-  // A peer that the others have given up finds out when it wakes; its launcher may start it again.
+  // An evicted peer exits when it wakes, and may be restarted.
   if (board_->begun() && !board_->alive(peer.id) && peer.outcome.evicted) {
     peer.outcome.crashed = true;
     return;
@@ -127,7 +127,7 @@ void Simulation::ended(Peer& peer, const Result<>& result) {
     error_ = Error{result.error().code, fmt::format("peer {}: {}", peer.id, result.error().message)};
 }
 
-// All other peers are done with their last step, or gone.
+// Whether all other peers have finished training or are gone.
 bool Simulation::trained_without(const Peer& peer) const {
   return std::all_of(peers_.begin(), peers_.end(), [&](const auto& other) {
     const bool joining = other->incarnation > 1 && !other->trains;
@@ -155,8 +155,8 @@ void Simulation::crash(PeerId id, std::optional<Duration> noticed_after,
                  noticed_after ? Death::Cause::connection_reset : Death::Cause::heartbeat_timeout);
 }
 
-// A peer that is silent for too long is taken for dead.  It wakes, does what it was about to do, and finds
-// out.
+// Freezes a peer. If the pause exceeds the heartbeat timeout, the peer is evicted and finds out after it
+// wakes.
 void Simulation::pause(PeerId id, const PauseOptions& pause) {
   Peer& peer = *peers_[id];
   if (peer.state == Peer::State::ended) return;
@@ -174,7 +174,7 @@ void Simulation::pause(PeerId id, const PauseOptions& pause) {
   });
 }
 
-// The next of random pauses.  The time between two is exponential, so they do not gather.
+// Schedules the next random pause, with exponentially distributed gaps.
 void Simulation::pause_again(PeerId id, const PauseOptions& pause, Random random) {
   const Time next = std::max(queue_.now(), peers_[id]->frozen_until) +
                     from_seconds(seconds(pause.every) * random.exponential());
@@ -184,7 +184,7 @@ void Simulation::pause_again(PeerId id, const PauseOptions& pause, Random random
   });
 }
 
-// As a process that is started again: nothing is left of the earlier incarnation.
+// Starts a new incarnation with fresh state.
 void Simulation::restart(PeerId id) {
   --restarts_;
   const PeerOutcome before = peers_[id]->outcome;
@@ -212,8 +212,7 @@ void Simulation::watch_over() {
     if (!error_)
       error_ =
           Error{Errc::timed_out,
-                fmt::format("after {:.6g} s all peers wait for messages that never come; a lost message is "
-                            "sent again only with `repair: true` in the faults",
+                fmt::format("deadlock at {:.6g} s: all peers are waiting for messages; lost messages are retransmitted only with `repair: true` in the faults file",
                             seconds(moved_ - EventQueue::kStart))};
     busy_ = 0;
     return;
@@ -221,7 +220,7 @@ void Simulation::watch_over() {
   queue_.at(now + progress_bound() / 4, [this] { watch_over(); });
 }
 
-// False if nothing has happened since the last call, and nothing is to come.
+// Whether any peer has made progress since the last call, or progress is still possible.
 bool Simulation::moves() {
   std::uint64_t work = 0;
   bool busy = restarts_ > 0 || network_->in_flight() > 0;
@@ -236,7 +235,7 @@ bool Simulation::moves() {
 }
 
 void Simulation::play() {
-  std::uint64_t number = 0xBA0000;  // apart from the incarnations, which draw from the same stream
+  std::uint64_t number = 0xBA0000;  // distinct from the incarnation numbers, which seed the same stream
   for (const PauseOptions& one : setup_.faults.pauses) {
     ++number;
     if (one.every == Duration{}) {

@@ -1,5 +1,5 @@
-// Inside of simulation.h: the peers of a simulation and what happens to them.  simulation.cc puts them
-// together and sums up; playing.cc lets them run.
+// Simulator internals. simulation.cc sets up the peers and collects results; event_loop.cc schedules peers
+// and injects faults.
 #pragma once
 
 #include <cstdint>
@@ -24,25 +24,25 @@ namespace gossamer::sim {
 
 class Simulation;
 
-// One incarnation of a peer: what is a process in production.
+// One incarnation of a peer, corresponding to a process in production.
 struct Peer {
   PeerId id = 0;
   Incarnation incarnation = 1;
   std::shared_ptr<PeerClock> clock;
   std::unique_ptr<TrainingPeer> training;
-  std::unique_ptr<Fiber> fiber;  // in which `training` runs; goes before it
+  std::unique_ptr<Fiber> fiber;  // runs `training`, and is destroyed first
 
-  // A peer that computes answers no other peer, unless its engine has a thread of its own.
+  // A computing peer does not communicate unless its engine runs in the background.
   enum class State : std::uint8_t { waits, computes, ended };
   State state = State::waits;
-  Engine* engine = nullptr;  // from join() on
+  Engine* engine = nullptr;  // set by join()
   Fabric* fabric = nullptr;
   bool beside = false;
   bool finished = false;              // its last step is done
-  bool trains = false;                // its model counts
-  std::uint64_t begun = 0;            // steps whose exchange is done, when it last began another one
-  std::vector<float> whole;           // priority_scheduling: its model after these steps
-  std::optional<Error> engine_error;  // of its thread
+  bool trains = false;                // included in the metrics
+  std::uint64_t begun = 0;            // completed steps at the last sample() call
+  std::vector<float> whole;           // priority_scheduling: the model after those steps
+  std::optional<Error> engine_error;  // from the background thread
   Time frozen_until;
   Time wake_at = EventQueue::kNever;
   std::uint64_t wake_number = 0;
@@ -70,7 +70,7 @@ class Simulation {
   void play();
   Result<SimulationOutcome> conclude();
 
-  // For the clocks, drivers and paces of the peers.
+  // Called by the peers' drivers and throttles.
   void wait(Peer& peer, Time until);
   void compute(Peer& peer, Time until);
   Result<> step(Peer& peer);
@@ -112,22 +112,22 @@ class Simulation {
   std::unique_ptr<Network> network_;
   std::unique_ptr<SimControlBus> board_;
   std::vector<std::unique_ptr<Checkers>>
-      checkers_;  // one for each part of the vector; none if nothing is checked
+      checkers_;  // one per bucket; empty if checks are disabled
   std::vector<std::unique_ptr<Peer>> peers_;
-  std::vector<std::unique_ptr<Peer>> past_;  // earlier incarnations, which events still name
+  std::vector<std::unique_ptr<Peer>> past_;  // earlier incarnations, still referenced by events
   Split data_;
-  std::unique_ptr<Task> judge_;  // measures models while the tasks of the peers compute
+  std::unique_ptr<Task> judge_;  // evaluates models without disturbing the peers' tasks
   std::vector<std::vector<std::uint32_t>> shards_;
-  double enlarged_ = 1;              // each element of the model stands for so many
-  std::uint64_t sample_every_ = 0;   // steps between points of the curve; 0: they are as far apart in time
+  double enlarged_ = 1;              // simulated parameters per trained parameter
+  std::uint64_t sample_every_ = 0;   // steps between curve points; 0 samples by time
   std::optional<Time> started_;      // when the last peer began its first step
-  std::uint64_t samples_ = 0;        // points that were due
-  std::uint64_t sampled_ = 0;        // steps at the last one
+  std::uint64_t samples_ = 0;        // index of the next curve point
+  std::uint64_t sampled_ = 0;        // step of the last curve point
   std::size_t busy_ = 0;             // peers that have not ended
-  std::size_t restarts_ = 0;         // that are still to come
-  std::uint64_t work_ = 0;           // steps, rounds and views at the last look
-  Time moved_ = EventQueue::kStart;  // when there was more of it
-  bool late_change_ = false;         // of the members, when no view was needed any more
+  std::size_t restarts_ = 0;         // scheduled restarts
+  std::uint64_t work_ = 0;           // steps + rounds + views at the last progress check
+  Time moved_ = EventQueue::kStart;  // when work_ last changed
+  bool late_change_ = false;         // membership changed after training had finished
   std::optional<Error> error_;
   std::vector<CurvePoint> curve_;
 };

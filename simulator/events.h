@@ -1,8 +1,7 @@
-// Virtual time: a queue of future events, and the clocks of the peers.
+// Virtual time: the event queue and the peers' clocks.
 //
-// Events run one after another on the caller's thread, in the order of their times.  Events of the same time
-// run in the order in which at() was called.  A run is therefore a pure function of its seed.  To prove it,
-// what happens is recorded in a trace: two runs are the same if the hashes of their traces are.
+// Events run on the caller's thread in time order, with ties broken by insertion order. A run is therefore a
+// pure function of its seed, which tests verify by comparing trace hashes.
 #pragma once
 
 #include <cstdint>
@@ -16,7 +15,7 @@
 
 namespace gossamer::sim {
 
-// A hash over everything recorded, in order.
+// Order-dependent hash of the recorded events.
 class Trace {
  public:
   void record(std::initializer_list<std::uint64_t> words) {
@@ -38,7 +37,7 @@ class EventQueue {
   static constexpr Time kNever{std::numeric_limits<std::int64_t>::max()};
 
   Time now() const { return now_; }
-  // Times in the past mean now.
+  // Schedules an event. Times in the past are clamped to now().
   void at(Time when, std::function<void()> what) {
     queue_.push({when < now_ ? now_ : when, next_++, std::move(what)});
   }
@@ -49,8 +48,7 @@ class EventQueue {
 
   // Runs the next event.  REQUIRES: not empty.
   void step() {
-    // The queue returns its top as const.  The function can be moved out all the same, because the order of
-    // the queue does not depend on it.
+    // Moving the callback out of the const top() is safe, because the ordering does not depend on it.
     Event& top = const_cast<Event&>(queue_.top());
     const std::function<void()> what = std::move(top.what);
     now_ = top.when;
@@ -90,12 +88,12 @@ class PeerClock final : public Clock {
     return virtual_time + offset_ +
            Duration(static_cast<std::int64_t>(static_cast<double>(virtual_time.ns) * drift_));
   }
-  // The first virtual time at which this clock shows `local` or later; kNever if no clock reaches `local`.
+  // Returns the earliest virtual time at which this clock reads at least `local`, or kNever.
   Time when(Time local) const {
     constexpr std::int64_t kNever = std::numeric_limits<std::int64_t>::max();
     if (local.ns > kNever / 2) return {kNever};
     Time guess{static_cast<std::int64_t>(static_cast<double>(local.ns - offset_.count()) / (1 + drift_))};
-    // The division rounds, so the clock may not show `local` yet.
+    // Correct for rounding in the division.
     while (shown(guess) < local) guess.ns += 1;
     return guess;
   }

@@ -19,7 +19,7 @@
 namespace gossamer::sim {
 namespace {
 
-constexpr std::size_t kStack = std::size_t{1} << 20;  // of which only what is touched takes memory
+constexpr std::size_t kStack = std::size_t{1} << 20;  // committed lazily
 constexpr std::size_t kGuard = 4096;
 
 struct Unwind {};
@@ -88,7 +88,7 @@ struct Fiber::Context {
     arrived(kept, &outside_stack, &outside_size);
   }
 
-  // What AddressSanitizer wants to hear after each switch.
+  // Notifies AddressSanitizer after a context switch.
   static void arrived([[maybe_unused]] void* kept, [[maybe_unused]] const void** from,
                       [[maybe_unused]] std::size_t* size) {
 #if defined(__SANITIZE_ADDRESS__)
@@ -117,14 +117,14 @@ Fiber::~Fiber() {
 }
 
 void Fiber::resume() {
-  GOSSAMER_CHECK(!context_->ended && !context_->running, "a fiber is resumed from outside, until it ends");
+  GOSSAMER_CHECK(!context_->ended && !context_->running, "resume() called on a running or finished fiber");
   context_->running = context_->begun = true;
   context_->enter();
   context_->running = false;
 }
 
 void Fiber::pause() {
-  GOSSAMER_CHECK(context_->running, "a fiber pauses itself");
+  GOSSAMER_CHECK(context_->running, "pause() called outside the fiber");
   if (!context_->unwinding) context_->leave(false);
   if (context_->unwinding) throw Unwind{};
 }

@@ -1,7 +1,5 @@
-// A function that can stop in the middle and go on later, on the thread that resumes it.
-//
-// The simulator runs each peer in a Fiber: code that waits in production gives the processor back to the
-// event queue here.
+// A stackful coroutine. The simulator runs each peer in a fiber, so code that blocks in production yields to
+// the event queue instead.
 #pragma once
 
 #include <cstddef>
@@ -13,14 +11,14 @@ namespace gossamer::sim {
 class Fiber {
  public:
   explicit Fiber(std::function<void()> function);
-  // A function that has not ended is unwound: pause() throws, and the destructors of its frames run.
+  // Unwinds an unfinished function by making pause() throw.
   ~Fiber();
   Fiber(const Fiber&) = delete;
   Fiber& operator=(const Fiber&) = delete;
 
   // Runs the function until it calls pause() or ends.  REQUIRES: not ended(), and not called from within.
   void resume();
-  // Called by the function itself.  Returns at the next resume().
+  // Yields from inside the fiber. Returns at the next resume().
   void pause();
   bool ended() const;
 

@@ -19,9 +19,9 @@ Duration time_for(std::size_t bytes, double bandwidth) {
   return bandwidth > 0 ? from_seconds(static_cast<double>(bytes) / bandwidth) : Duration{};
 }
 
-// A card sends this much of a message before it serves its next link.
+// Bytes that a NIC sends before serving its next link.
 constexpr std::size_t kPiece = std::size_t{4} << 10;
-constexpr std::size_t kPiecesMost = 32;  // of one message; larger messages have larger pieces
+constexpr std::size_t kPiecesMost = 32;  // per message; larger messages use larger pieces
 
 std::string pack(std::uint64_t a, std::uint64_t b) {
   Writer writer;
@@ -33,32 +33,32 @@ std::string pack(std::uint64_t a, std::uint64_t b) {
 struct Memory {
   AlignedBuffer<std::byte> owned;
   MemoryView view;
-  std::size_t uses = 0;  // puts under way from it
+  std::size_t uses = 0;  // in-flight puts that read this memory
   bool retired = false;
 };
 
 }  // namespace
 
-// One incarnation of a peer, as the network sees it.
+// Network state of one incarnation.
 struct Network::Endpoint {
   PeerId peer = 0;
   std::uint64_t incarnation = 0;
   bool alive = true;
   FabricEvents events;
   Traffic traffic;
-  // The card serves its links in turn, and sends one piece of a link's first message each time.
+  // The NIC serves its links round-robin, one piece at a time.
   std::map<std::uint32_t, std::deque<std::shared_ptr<Flight>>> sending;  // by link
   std::deque<std::uint32_t> turns;
   bool card_busy = false;
-  Time card_in;  // when the card has received all that has arrived so far
+  Time card_in;  // when the NIC's receive side becomes idle
   std::map<std::uint64_t, std::shared_ptr<Memory>> regions;
   std::uint64_t next_region = 1;
   std::size_t memory = 0, peak_memory = 0;
   std::uint32_t next_link = 0;
-  std::map<std::uint32_t, std::uint64_t> links;    // open ones, and the incarnation at the other end
+  std::map<std::uint32_t, std::uint64_t> links;    // open links and their remote incarnations
   std::map<std::uint32_t, std::size_t> in_flight;  // puts per link
   std::set<std::uint32_t> down;
-  std::map<std::uint64_t, std::shared_ptr<Flight>> puts;  // not ended yet, in the order in which they left
+  std::map<std::uint64_t, std::shared_ptr<Flight>> puts;  // in flight, in submission order
   Random rejections;
 
   Endpoint(PeerId rank, std::uint64_t number, std::uint64_t seed)
@@ -74,18 +74,18 @@ struct Network::Flight {
   std::uint64_t number = 0;
   std::shared_ptr<Memory> source, target;
   std::size_t source_offset = 0, target_offset = 0, size = 0;
-  std::size_t counted = 0;  // bytes, the notice's included, after enlarge()
+  std::size_t counted = 0;  // scaled bytes, including the notification
   std::uint64_t source_hash = 0;
   std::vector<std::byte> notification;
   bool lost = false;
   bool broken = false;
-  bool over = false;                  // ended early, by a crash or at the end of the run
-  std::size_t lands = 0;              // bytes of a lost put that still land
+  bool over = false;                  // completed or cancelled
+  std::size_t lands = 0;              // bytes written by a lost put
   std::size_t unsent = 0, piece = 0;  // bytes not sent by the card; size of its last piece
-  Time link_free;                     // when the link has taken it
+  Time link_free;                     // when the link has finished transmitting it
   Duration latency{}, held{};
-  Duration back{};                // from landing until the sender's fabric reports the end
-  std::optional<Duration> again;  // delay until the notice arrives a second time
+  Duration back{};                // delay from delivery to the sender's completion
+  std::optional<Duration> again;  // delay of the duplicate notification
 };
 
 namespace {
@@ -96,7 +96,7 @@ class SimRegion final : public Region {
             std::function<void()> release)
       : incarnation_(incarnation), id_(id), memory_(std::move(memory)), release_(std::move(release)) {}
   ~SimRegion() override {
-    GOSSAMER_CHECK(memory_->uses == 0, "a region was destroyed while a put under way still names it");
+    GOSSAMER_CHECK(memory_->uses == 0, "region destroyed while a put from it is in flight");
     memory_->retired = true;
     release_();
   }
@@ -132,16 +132,16 @@ class SimLink final : public Link {
   }
 
   Result<std::unique_ptr<Target>> open(const RemoteRegion& remote) override {
-    if (from_->down.contains(id_)) return fail(Errc::peer_gone, "cannot open a region: the peer has gone");
+    if (from_->down.contains(id_)) return fail(Errc::peer_gone, "cannot open the region: the peer is gone");
     Reader reader(remote.key);
     const auto incarnation = reader.get<std::uint64_t>();
     const auto id = reader.get<std::uint64_t>();
     if (!reader.ok() || reader.left() != 0 || incarnation != to_->incarnation)
       return fail(Errc::corrupt,
-                  "the region's key is not of this fabric, or of an earlier incarnation of this peer");
+                  "the region key belongs to another fabric or an earlier incarnation");
     const auto found = to_->regions.find(id);
     if (found == to_->regions.end() || found->second->view.size != remote.size)
-      return fail(Errc::corrupt, "the region's key names no region of this peer");
+      return fail(Errc::corrupt, "the region key does not match any region of this peer");
     return std::make_unique<SimTarget>(found->second, id_);
   }
 
@@ -191,7 +191,7 @@ class SimLink final : public Link {
   std::uint32_t id() const override { return id_; }
 
  private:
-  // After a refusal the peer is woken soon, so that it tries again.
+  // Injects would_block, and wakes the peer shortly afterwards to retry.
   bool reject() {
     if (network_.faults_.reject <= 0 || from_->rejections.uniform() >= network_.faults_.reject) return false;
     ++network_.counts_.rejected;
@@ -240,7 +240,7 @@ class SimFabric final : public Fabric {
   }
   Result<std::unique_ptr<Region>> add_region(MemoryView view) override {
     if (view.kind != MemoryKind::host)
-      return fail(Errc::unsupported, "the simulated network moves host memory only");
+      return fail(Errc::unsupported, "the simulated network supports only host memory");
     auto memory = std::make_shared<Memory>();
     memory->view = view;
     return keep(std::move(memory));
@@ -251,7 +251,7 @@ class SimFabric final : public Fabric {
     const auto peer = reader.get<std::uint64_t>();
     const auto incarnation = reader.get<std::uint64_t>();
     if (!reader.ok() || reader.left() != 0 || peer >= network_.endpoints_.size())
-      return fail(Errc::corrupt, "not an address of the simulated network");
+      return fail(Errc::corrupt, "invalid simulated network address");
     const auto& there = network_.endpoints_[peer];
     const std::uint32_t id = self_->next_link++;
     self_->links.emplace(id, incarnation);
@@ -341,8 +341,7 @@ bool Network::parted(PeerId from, PeerId to) const {
   return false;
 }
 
-// When the uplinks have carried `bytes` that leave the sender now. The second one passes on what arrives
-// while the first one is still sending.
+// Returns when `bytes` sent now will have crossed both uplinks, with cut-through forwarding.
 Time Network::cross_racks(const Path& way, std::size_t bytes) {
   Time done = queue_.now(), begun = done;
   const auto carry = [&](std::size_t rack, Time Uplink::*direction) {
@@ -369,7 +368,7 @@ std::size_t Network::counted(const Flight& put) const {
   return static_cast<std::size_t>(std::llround(static_cast<double>(put.size) * (plain ? plain_ : encoded_)));
 }
 
-// Draws all random events of a message, always in the same order, and begins to send it.
+// Samples the message's faults and delays in a fixed order, then starts sending it.
 void Network::launch(std::shared_ptr<Flight> flight) {
   Endpoint& from = *flight->from;
   Path& way = path(from.peer, flight->to->peer);
@@ -521,7 +520,7 @@ void Network::close() {
     for (const auto& endpoint : *incarnations) {
       if (!endpoint) continue;
       abandon(*endpoint);
-      endpoint->sending.clear();  // a message that was not sent refers to its endpoint
+      endpoint->sending.clear();  // break the reference cycle through unsent messages
     }
 }
 

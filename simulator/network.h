@@ -1,14 +1,11 @@
-// A network in virtual time, and the Fabric through which each simulated peer uses it.
+// Simulated network and its Fabric implementation.
 //
-// A put passes the sender's card (card_bandwidth), the link (bandwidth), the uplinks of both racks if they
-// differ, the latency and the receiver's card. Cards, links and uplinks carry one thing after another.  Then
-// the bytes are copied from the source, and the notice is delivered.  One latency later the sender's fabric
-// reports the put as ended.  A lost put ends at the same time as it would have otherwise; any first part of
-// its bytes may land before that.
+// A put passes through the sender's NIC (card_bandwidth), the link (bandwidth), the uplinks of both racks if
+// they differ, the propagation latency and the receiver's NIC. Each of these resources serializes its
+// traffic. The bytes are then copied and the notification is delivered. The sender sees the completion one
+// latency later. A lost put completes at the usual time, and may have written any prefix of its bytes.
 //
-// Peers share only what transports/fabric.h promises, and see each other only through what arrives.
-//
-// One thread: that of the event queue.
+// Peers interact only through transports/fabric.h. Runs on the event queue's thread.
 #pragma once
 
 #include <cstdint>
@@ -26,7 +23,7 @@
 
 namespace gossamer::sim {
 
-// What happened to all messages, summed over all peers.
+// Message counters, summed over all peers.
 struct NetworkCounts {
   std::uint64_t puts = 0;
   std::uint64_t notifications = 0;  // without a put
@@ -41,7 +38,7 @@ class SimFabric;
 
 class Network {
  public:
-  // `wake` is called when a peer's fabric has something to poll for.  All references outlive the Network.
+  // `wake` is called when a peer's fabric has events. All references must outlive the network.
   Network(EventQueue& queue, const NetworkOptions& options, const FaultPlan& faults, std::size_t peers,
           std::uint64_t seed, std::function<void(PeerId)> wake);
   ~Network();
@@ -49,26 +46,24 @@ class Network {
   // Each call starts a new incarnation of the peer.  The fabric must be destroyed before the network.
   std::unique_ptr<Fabric> make_fabric(PeerId peer);
 
-  // A small model is taken for a large one: from now on a payload counts as `plain` times its bytes if it has
-  // plain floats, and as `encoded` times if it has a codec.  Notices do not grow.
+  // Emulates a larger model: payload sizes are multiplied by `plain` for fp32 and by `encoded` for other
+  // codecs. Notifications are not scaled.
   void enlarge(double plain, double encoded);
 
-  // From now on no message leaves or reaches this peer.  After `noticed_after` the peers linked to it see
-  // their links go down.
+  // Disconnects the peer. Its neighbours see their links go down after `noticed_after`.
   void crash(PeerId peer, std::optional<Duration> noticed_after);
 
-  // Ends all puts at once, so that transports can be destroyed while puts are under way.  The queue must not
-  // run afterwards.
+  // Completes all in-flight puts so that transports can be destroyed. The queue must not run afterwards.
   void close();
 
   const NetworkCounts& counts() const { return counts_; }
-  // Bytes that this peer's fabric has registered now, and the most that it ever had.
+  // Current and peak registered memory of a peer, in bytes.
   std::size_t memory(PeerId peer) const;
   std::size_t peak_memory(PeerId peer) const;
   std::size_t links(PeerId peer) const;
-  // Puts and notices that have left and not arrived.
+  // Number of puts and notifications in flight.
   std::uint64_t in_flight() const { return in_flight_; }
-  // Sources that were modified while a put still read from them.  If this is not 0, a transport is wrong.
+  // Number of source buffers modified during a put. A nonzero value indicates a transport bug.
   std::uint64_t sources_disturbed() const { return sources_disturbed_; }
 
  private:
@@ -77,18 +72,18 @@ class Network {
   struct Endpoint;
   struct Flight;
 
-  struct Path {  // of one direction between two peers
+  struct Path {  // one direction between two peers
     Random random;
-    Time free;          // when the link has carried all that was sent so far
+    Time free;          // when the link becomes idle
     Time last_arrival;  // with in_order, later messages arrive no earlier
     LinkOptions link;
     std::size_t up, down;  // the racks of both ends if they differ, else racks.size()
   };
-  struct Uplink {  // when it has carried all that was sent so far
+  struct Uplink {  // when each direction becomes idle
     Time up, down;
   };
   Path& path(PeerId from, PeerId to);
-  std::size_t counted(const Flight& put) const;  // its bytes, after enlarge()
+  std::size_t counted(const Flight& put) const;  // size in bytes after scaling
   bool parted(PeerId from, PeerId to) const;
   Time cross_racks(const Path& way, std::size_t bytes);
   void launch(std::shared_ptr<Flight> flight);
@@ -102,13 +97,13 @@ class Network {
 
   EventQueue& queue_;
   const NetworkOptions& options_;
-  double plain_ = 1, encoded_ = 1;  // of enlarge()
+  double plain_ = 1, encoded_ = 1;  // scale factors
   const FaultPlan& faults_;
   bool reliable_;
   std::uint64_t seed_;
   std::function<void(PeerId)> wake_;
   std::vector<std::shared_ptr<Endpoint>> endpoints_;
-  std::vector<std::shared_ptr<Endpoint>> past_;  // of earlier incarnations
+  std::vector<std::shared_ptr<Endpoint>> past_;  // earlier incarnations
   std::map<std::pair<PeerId, PeerId>, Path> paths_;
   std::vector<Uplink> uplinks_;  // by rack
   NetworkCounts counts_;

@@ -29,12 +29,12 @@ Delay read_delay(const YamlMap& map, std::string_view key, Delay fallback) {
     delay.kind = Delay::Kind::uniform;
     const auto ends = uniform.items();
     if (ends.size() != 2) {
-      uniform.fail("needs two times; write for instance uniform: [10 us, 50 us]");
+      uniform.fail("requires two durations, for example uniform: [10 us, 50 us]");
       return delay;
     }
     delay.base = ends[0].duration();
     delay.spread = ends[1].duration();
-    if (delay.spread < delay.base) uniform.fail("the second time is the larger one; swap them");
+    if (delay.spread < delay.base) uniform.fail("the minimum exceeds the maximum; swap them");
   } else if (const YamlValue exponential = how.find("exponential"); exponential.present()) {
     delay.kind = Delay::Kind::exponential;
     delay.spread = exponential.duration();
@@ -44,7 +44,7 @@ Delay read_delay(const YamlMap& map, std::string_view key, Delay fallback) {
     delay.base = lognormal.duration();
     delay.sigma = how.number("sigma", 0.5, {.min = 0, .max = 5});
   } else {
-    how.fail("says no distribution; write a time (50 us), or one of uniform, exponential, lognormal");
+    how.fail("specifies no distribution; use a duration (50 us), or one of uniform, exponential, lognormal");
   }
   return delay;
 }
@@ -60,14 +60,14 @@ double read_bandwidth(const YamlMap& map, std::string_view key) {
   return value.present() ? static_cast<double>(value.rate()) : 0;
 }
 
-// "25.6 M"
+// Parses a count such as "25.6 M".
 double read_size(const YamlValue& value) {
   const std::string text = value.text();
   char* end = nullptr;
   const double number = std::strtod(text.c_str(), &end);
   const std::string_view unit = std::string_view(end).substr(*end == ' ' ? 1 : 0);
   const double factor = unit.empty() ? 1 : unit == "k" ? 1e3 : unit == "M" ? 1e6 : unit == "G" ? 1e9 : 0;
-  if (!(number * factor >= 1)) value.fail("is no number of parameters; write for instance 25.6 M");
+  if (!(number * factor >= 1)) value.fail("is not a valid parameter count; expected a value such as 25.6 M");
   return number * factor;
 }
 
@@ -90,7 +90,7 @@ std::vector<PeerId> read_peers(const YamlValue& value) {
     at = std::find_if(read.ptr, end, [](char c) { return c != ' '; });
     more = at != end && *at == ',';
     if (read.ec != std::errc() || last < first || last - first > kMost || (at != end && !more)) {
-      value.fail(fmt::format("{} names no peers; write for instance 0-7, or [0, 1, 5]", text));
+      value.fail(fmt::format("{} is not a valid list of ranks; expected a value such as 0-7 or [0, 1, 5]", text));
       return {};
     }
     for (PeerId peer = first; peer <= last; ++peer) peers.push_back(peer);
@@ -165,7 +165,7 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
   const YamlMap as_if = top.map("as_if");
   if (const YamlValue size = as_if.find("parameters"); size.present()) network.parameters = read_size(size);
   if (const YamlValue own = as_if.find("compute"); own.present() && top.has("compute"))
-    own.fail("excludes `compute` beside as_if; keep one");
+    own.fail("conflicts with the top-level `compute`; keep one of them");
   network.compute = read_delay(as_if, "compute", read_delay(top, "compute", network.compute));
   if (top.has("control")) network.control = read_delay(top, "control", {});
   for (const YamlMap& map : top.maps("stragglers"))
@@ -216,7 +216,7 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
     for (const std::uint64_t peer : map.counts("peers", {}, kPeers))
       cut.peers.push_back(static_cast<PeerId>(peer));
     cut.one_way = map.boolean("one_way", false);
-    if (cut.peers.empty()) map.fail("names no peers on its one side; write for instance peers: [0, 1]");
+    if (cut.peers.empty()) map.fail("lists no peers; specify one side of the partition, for example peers: [0, 1]");
     if (cut.until <= cut.from) map.fail("ends before it begins; `until` must be later than `from`");
     faults.partitions.push_back(std::move(cut));
   }
@@ -225,7 +225,7 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
                        .restart_after = read_restart(map)};
     if (map.has("every")) {
       pause.every = map.duration("every", {}, kPositive);
-      if (map.has("at")) map.find("at").fail("is one moment, and `every` means many; keep one of them");
+      if (map.has("at")) map.find("at").fail("conflicts with `every`; keep one of them");
     } else {
       pause.at = map.require("at").duration();
     }
@@ -265,7 +265,7 @@ Result<> validate(const NetworkOptions& network, const FaultPlan& faults, std::s
   const auto check = [&](std::string_view where, PeerId peer) -> Result<> {
     if (peer < peers) return {};
     return fail(Errc::invalid_argument,
-                fmt::format("{} names peer {}, and the run has peers 0 to {}", where, peer, peers - 1));
+                fmt::format("{} refers to peer {}, but the run has peers 0 to {}", where, peer, peers - 1));
   };
   for (const StragglerOptions& straggler : network.stragglers)
     GOSSAMER_TRY(check("network: stragglers", straggler.peer));

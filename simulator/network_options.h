@@ -1,6 +1,4 @@
-// The simulated network, the machines and their faults, as plain data.
-//
-// docs/simulator.md documents every key of the two files, its default and the reason.
+// Configuration of the simulated network, hosts and faults. docs/simulator.md documents every key.
 #pragma once
 
 #include <cstddef>
@@ -17,12 +15,12 @@
 
 namespace gossamer::sim {
 
-// A time that is drawn anew for every message or step.
+// A distribution of durations, sampled per message or step.
 struct Delay {
   enum class Kind : std::uint8_t { constant, uniform, exponential, lognormal };
   Kind kind = Kind::constant;
-  Duration base{};    // constant: the time; uniform, exponential: the least; lognormal: the median
-  Duration spread{};  // uniform: the most; exponential: the mean of what is added to `base`
+  Duration base{};    // the constant value, the minimum (uniform, exponential) or the median (lognormal)
+  Duration spread{};  // the maximum (uniform) or the mean added to `base` (exponential)
   double sigma = 0;   // lognormal: standard deviation of the logarithm
 
   Duration draw(Random& random) const;
@@ -39,41 +37,43 @@ struct LinkOptions {
   std::optional<double> loss;
 };
 
-// Peers behind one switch. What they exchange with peers outside passes the uplink, which they share.
+// Peers behind one switch, which share an uplink for traffic to other racks.
 struct RackOptions {
   std::vector<PeerId> peers;
   double uplink = 0;             // in each direction, bytes per second; 0: no limit
-  std::optional<Delay> latency;  // from here to another rack; none: as elsewhere
+  std::optional<Delay> latency;  // to other racks; defaults to NetworkOptions::latency
 };
 
 struct StragglerOptions {
   PeerId peer = 0;
-  double factor = 1;  // its steps take this many times as long
+  double factor = 1;  // step time multiplier
 };
 
 struct NetworkOptions {
   Delay latency{.base = std::chrono::microseconds(50)};
-  double bandwidth = 0;       // of each link, bytes per second; 0: no limit
-  double card_bandwidth = 0;  // of each peer's network card in each direction; 0: no limit
-  Duration per_message{};     // that the sender's card needs for any message, beside the time of its bytes
-  // Bytes are those of a model with so many parameters (`as_if`); 0: of the one that is trained.
+  double bandwidth = 0;       // per link, in bytes per second; 0 is unlimited
+  double card_bandwidth = 0;  // per NIC and direction, in bytes per second; 0 is unlimited
+  // fixed send overhead
+  // Parameter count of the emulated model (`as_if`); 0 uses the trained model's size.
+  Duration per_message{};
   double parameters = 0;
-  bool in_order = true;                 // messages on one link arrive in the order in which they left
+  bool in_order = true;                 // each link is FIFO
   std::size_t puts_in_flight_max = 64;  // per link
   Duration resend_after = std::chrono::milliseconds(200);  // as in TransportSetup
   Delay compute{.base = std::chrono::milliseconds(10)};    // one local step
-  std::optional<Delay> control;  // of a message of the control plane; none: as `latency`
+  std::optional<Delay> control;  // control-plane latency; defaults to `latency`
   std::vector<StragglerOptions> stragglers;
-  Duration clock_offset{};         // each clock is ahead of virtual time by up to this
-  double clock_drift = 0;          // and runs fast or slow by up to this fraction
-  std::vector<RackOptions> racks;  // a peer is in one of them at most
+  Duration clock_offset{};         // maximum offset from virtual time
+  double clock_drift = 0;          // maximum relative drift
+  std::vector<RackOptions> racks;  // disjoint
   std::vector<LinkOptions> links;  // the last entry for a link wins
 
   // The rack of a peer, or racks.size().
   std::size_t rack_of(PeerId peer) const;
-  // Whether messages or steps take times that are drawn.
+  // Whether any delay or loss is random.
   bool random() const;
-  // What holds from one peer to another. `latency` and `bandwidth` are set; `loss` only if `links` says so.
+  // Returns the effective options of a link. `latency` and `bandwidth` are always set, `loss` only if
+  // overridden.
   LinkOptions link(PeerId from, PeerId to) const;
 };
 
@@ -84,32 +84,31 @@ struct PartitionFault {
 };
 
 struct PauseOptions {
-  std::optional<PeerId> peer;  // none: all, each at moments of its own; only with `every`
+  std::optional<PeerId> peer;  // unset: every peer independently; requires `every`
   Duration at{};
-  Duration every{};  // at random moments, on average so far apart; 0: once, at `at`
+  Duration every{};  // mean gap between random pauses; 0 pauses once, at `at`
   Duration length{};
-  std::optional<Duration> restart_after;  // elastic runs: after a peer has ended because the others took it
-                                          // for dead; none: it stays away
+  std::optional<Duration> restart_after;  // restart delay after an eviction; unset: never
 };
 
 struct CrashOptions {
   PeerId peer = 0;
   Duration at{};
   std::optional<Duration> noticed_after =
-      std::chrono::milliseconds(10);      // until the others' fabrics notice; none: never
-  std::optional<Duration> restart_after;  // elastic runs: until the next incarnation starts; none: never
+      std::chrono::milliseconds(10);      // until the links go down; unset: never
+  std::optional<Duration> restart_after;  // restart delay in elastic runs; unset: never
 };
 
 struct FaultPlan {
-  double loss = 0;       // of a put or a notice; any first part of a lost put may land
+  double loss = 0;       // probability per message; a lost put may write a prefix
   double duplicate = 0;  // a notice arrives twice
   double reorder = 0;    // a message is held back so that later ones overtake it
-  Duration reorder_delay = std::chrono::milliseconds(1);  // the longest time for which it is held back
-  double reject = 0;  // put() and notify() return would_block although there is room
-  // Breaks the one promise of a fabric, to prove that the checkers notice: the notice arrives although the
-  // bytes did not land.
+  Duration reorder_delay = std::chrono::milliseconds(1);  // maximum extra delay
+  // put() and notify() spuriously return would_block
+  // Delivers the notification without the data. This violates the Fabric contract, to test the checkers.
+  double reject = 0;
   double broken_puts = 0;
-  // If false, a fabric that loses messages claims to be reliable, so nothing is sent again.
+  // If false, a lossy fabric claims to be reliable, so nothing is retransmitted.
   bool repair = true;
   std::vector<PartitionFault> partitions;
   std::vector<PauseOptions> pauses;
@@ -121,7 +120,7 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
 Result<NetworkOptions> load_network(const std::string& path);
 Result<FaultPlan> load_faults(const std::string& path);
 
-// Errors: a peer is named that does not exist.
+// Fails if an option refers to a rank that does not exist.
 Result<> validate(const NetworkOptions& network, const FaultPlan& faults, std::size_t peers);
 
 }  // namespace gossamer::sim

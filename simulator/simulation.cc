@@ -17,14 +17,14 @@
 namespace gossamer::sim {
 namespace {
 
-// Test samples on which a peer's own model is judged for the curve, at least.
+// Minimum number of test samples for evaluating a local model.
 constexpr std::uint64_t kJudgedLeast = 250;
 
-// How long a peer sleeps at most.  All news wake it, so only what depends on time alone is late, such as the
-// words about a stall.  Newcomers of an elastic run ask again each time, as often as processes do.
+// Maximum sleep. Events wake a peer, so this delays only time-driven work such as stall warnings. Elastic
+// runs use the production interval, because joining peers retry at each wake-up.
 constexpr Duration kWaitMax = std::chrono::seconds(10), kWaitMaxElastic = std::chrono::milliseconds(100);
 
-// The driver of a simulated session: what sleeps in production gives the processor back to the event queue.
+// A Driver that yields to the event queue instead of blocking.
 class SimDriver final : public Driver {
  public:
   SimDriver(Simulation& simulation, Peer& peer, Duration wait_max)
@@ -103,8 +103,7 @@ double consensus(const std::vector<const Peer*>& peers, std::vector<double>* mea
 
 }  // namespace
 
-// Puts that are under way end before the memory that they name; then the frames of peers that have not ended
-// unwind.
+// Completes in-flight puts before their memory is freed, then unwinds unfinished peers.
 Simulation::~Simulation() {
   if (network_) network_->close();
   for (auto* peers : {&peers_, &past_})
@@ -122,8 +121,7 @@ Result<> Simulation::compose() {
        std::any_of(setup_.faults.pauses.begin(), setup_.faults.pauses.end(), restarts)))
     return fail(
         Errc::invalid_argument,
-        "faults: restart_after needs a run whose members may change; set membership.mode: elastic, or "
-        "leave it out");
+        "faults: restart_after requires elastic membership; set membership.mode: elastic, or remove restart_after");
   const auto wake_up = [this](PeerId id) { wake(id); };
   network_ = std::make_unique<Network>(queue_, setup_.network, setup_.faults, n, setup_.seed, wake_up);
   board_ = std::make_unique<SimControlBus>(queue_, setup_.network.control.value_or(setup_.network.latency), n,
@@ -143,7 +141,7 @@ Result<> Simulation::compose() {
     GOSSAMER_TRY(begin(*peers_.back()));
   }
   busy_ = n;
-  samples_ = setup_.curve_points == 1 ? 1 : 0;  // a curve has a beginning, one point has not
+  samples_ = setup_.curve_points == 1 ? 1 : 0;  // a single point omits step 0
   return {};
 }
 
@@ -206,7 +204,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
   world.wrap_mixer = [this, &peer, merges](std::unique_ptr<Mixer> mixer, const Bucket& of,
                                              std::size_t part) {
     if (setup_.wrap) mixer = setup_.wrap(peer.id, std::move(mixer));
-    if (merges)  // all parts may become one, and vectors without a codec are timed
+    if (merges)  // all buckets may be fused, and calibration sends fp32
       peer.payload_size += fused_size(mixer->payload_capacity()) + of.layout.size() * sizeof(float);
     else
       peer.payload_size = std::max(peer.payload_size, mixer->payload_capacity());
@@ -224,7 +222,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
   };
   auto session = Session::join(std::move(options), std::move(layout), std::move(world));
   if (!session) {
-    peer.fabric = nullptr;  // it went with the session
+    peer.fabric = nullptr;  // destroyed with the session
     return session;
   }
   peer.incarnation = board_->incarnation(peer.id);
@@ -234,14 +232,14 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
   return session;
 }
 
-// Payloads count as those of a model with `parameters`, of as many tensors.  The codec knows both sizes.
+// Scales payload sizes to those of a model with `parameters` elements and the same number of tensors.
 Result<> Simulation::enlarge(const Layout& layout) {
   const double size = enlarged_ = setup_.network.parameters / static_cast<double>(layout.size());
   double matrices = 0;
   for (const Tensor& tensor : layout.tensors())
     if (tensor.shape.size() > 1) matrices += static_cast<double>(tensor.count);
   const double vectors = static_cast<double>(layout.size()) - matrices;
-  // Layers grow in both directions, biases in one.
+  // Matrices grow in two dimensions, biases in one.
   const double wider = std::sqrt(size);
   const double matrix = matrices > 0 ? (setup_.network.parameters - vectors * wider) / matrices : 0;
   Layout large;
@@ -255,8 +253,8 @@ Result<> Simulation::enlarge(const Layout& layout) {
     large.add(tensor.name, std::move(shape));
   }
   ExchangeOptions exchange = run_;
-  const bool ranks = run_.algorithm == "power-gossip";  // sends what a codec of this kind would
-  exchange.ratio_warmup = 0;  // the first rounds have larger payloads, in proportion
+  const bool ranks = run_.algorithm == "power-gossip";  // same payload size as the low-rank codec
+  exchange.ratio_warmup = 0;  // warm-up payloads scale by the same factor
   if (ranks)
     exchange.compression = {.codec = CodecId::low_rank, .rank = static_cast<std::uint32_t>(run_.mixing.rank)};
   GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(exchange));
@@ -267,13 +265,13 @@ Result<> Simulation::enlarge(const Layout& layout) {
     return bytes / static_cast<double>(model.size());
   };
   const double large_bytes = bytes_of(large);
-  if (run_.bucket_mib > 0) run_.bucket_mib /= size;  // as many parts as the large model has
+  if (run_.bucket_mib > 0) run_.bucket_mib /= size;  // match the large model's bucket count
   const double encoded = size * large_bytes / bytes_of(layout);
   network_->enlarge(ranks ? encoded : size, encoded);
   return {};
 }
 
-// One for each part.  A mixer tells what is to be expected of all of them.
+// Creates checkers for each bucket. A temporary mixer provides the traits.
 Result<> Simulation::make_checkers(const Layout& layout) {
   if (!setup_.check || !checkers_.empty()) return {};
   GOSSAMER_TRY_ASSIGN(const auto compressor, compose_codec(run_));
@@ -305,7 +303,7 @@ std::span<const float> Simulation::range(const Peer& peer, std::size_t part) con
   return peer.training->local_model().subspan(one.offset, one.layout.size());
 }
 
-// Peers whose models count.
+// Returns the peers included in the metrics.
 std::vector<const Peer*> Simulation::present() const {
   std::vector<const Peer*> peers;
   for (const auto& peer : peers_) {
@@ -317,9 +315,8 @@ std::vector<const Peer*> Simulation::present() const {
   return peers;
 }
 
-// Returns whether a point of the curve is due: at the beginning, and whenever the last peer has done so many
-// steps.  If peers train for a time, so much of it has passed.  If they do not wait for each other, the step
-// is that of a peer on average.
+// Whether a curve point is due: at the start, then every sample_every_ steps of the slowest peer, or at fixed
+// intervals in time-limited runs. Runs that are not synchronous report the mean step.
 bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
   const auto trains = [](const Peer* peer) { return peer->trains; };
   if (setup_.curve_points == 0 || !std::ranges::all_of(peers, trains)) return false;
@@ -335,7 +332,7 @@ bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
           ? least / sample_every_
           : static_cast<std::uint64_t>((queue_.now() - *started_) / (run_.trainer.time / points));
   if (now < samples_) return false;
-  // Between two exchanges a model is that of its peer alone.
+  // Sample only after an exchange, because local models drift apart in between.
   const bool settled = sample_every_ == 0 || !setup_.evaluate_curve || run_.synchronization.mode != Synchronization::sync ||
                        run_.trainer.adapt_every > 0 || least == 0 || run_.synchronization.exchanges_after(least);
   if (!settled && !std::ranges::all_of(peers, &Peer::finished)) return false;
@@ -347,7 +344,7 @@ bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
 void Simulation::sample(Peer& sampling) {
   sampling.trains = true;
   sampling.begun = sampling.training->steps();
-  // The next exchanges change it layer by layer.
+  // Copy the model, because the next exchanges update it layer by layer.
   if (run_.priority_scheduling && setup_.evaluate_curve &&
       (sample_every_ == 0 || sampling.begun % sample_every_ == 0))
     sampling.whole.assign(sampling.training->local_model().begin(), sampling.training->local_model().end());
@@ -359,7 +356,7 @@ void Simulation::sample(Peer& sampling) {
     point.bytes_per_peer += static_cast<double>(peer->fabric->traffic().bytes_sent) * share;
   if (!setup_.evaluate_curve) return curve_.push_back(point);
   if (sampled_ == 0) point.loss = kUnknown;
-  // All own models together take about as long as the mean model.
+  // Evaluating all local models should cost about as much as evaluating the averaged model.
   const std::uint64_t judged =
       data_.test ? std::max<std::uint64_t>(data_.test->samples / peers.size(), kJudgedLeast) : 0;
   for (const Peer* peer : peers) {
@@ -416,7 +413,7 @@ Result<SimulationOutcome> Simulation::conclude() {
     outcome.peers.push_back(one);
   }
   GOSSAMER_CHECK(network_->sources_disturbed() == 0,
-                 "a transport wrote a buffer while a put of it was under way");
+                 "a transport modified a buffer during a put");
   for (auto& checkers : checkers_) {
     if (whole && !late_change_) checkers->ended();
     outcome.sums_checked += checkers->sums_checked();

@@ -1,21 +1,19 @@
 // AD-PSGD: Lian, Zhang, Zhang, Liu, "Asynchronous Decentralized Parallel Stochastic Gradient Descent", ICML
 // 2018.
 //
-//     at any time, i averages with a neighbour j:   x_i, x_j <- (x_i + x_j) / 2
+//   at any time, i averages with a neighbour j:  x_i, x_j <- (x_i + x_j) / 2
 //
-// Peer i sends its shadow s_i as a question and keeps a copy.  Peer j answers with its shadow s_j and moves
-// at once; i moves when the answer comes:
+// Peer i sends its snapshot s_i as a request and keeps a copy. Peer j replies with its snapshot s_j and
+// updates immediately; i updates when the reply arrives:
 //
-//     j: x_j += (s_i - s_j) / 2,      i: x_i += (s_j - s_i) / 2
+//   j: x_j += (s_i - s_j) / 2,    i: x_i += (s_j - s_i) / 2
 //
-// The two moves cancel, whatever gradients or other exchanges land in between, so only gradients change the
-// mean. (Overwriting both models with the average would lose half of every gradient that lands during an
-// exchange.)
+// The updates cancel regardless of concurrent gradients and exchanges, so only gradients change the mean.
+// Overwriting both models with their average would lose half of every concurrent gradient.
 //
-// A peer answers questions while it waits for its own answer.  So any connected graph works; the paper needs
-// a bipartite one because its peers do not.  With such an answer both move by a third instead of a half: two
-// peers that ask each other at the same time move twice, and with halves they would only swap their models.
-// The partner is drawn from this round's receivers; in a schedule of matchings it is the scheduled one.
+// Unlike in the paper, a peer serves requests while waiting for its own reply, so the graph need not be
+// bipartite. Such exchanges use weight 1/3: with 1/2, two peers that send each other requests simultaneously
+// would merely swap models. The partner is sampled from this round's out-neighbours.
 #include <fmt/format.h>
 #include <map>
 
@@ -28,7 +26,7 @@ namespace gossamer {
 namespace {
 
 constexpr Phase kAsk = 0, kAnswer = 1;
-// What Outgoing::kind says: a question (kAsk), or an answer, and by which part of their difference both move.
+// Outgoing::kind of a reply, which selects the mixing weight. Requests use kRequest.
 constexpr std::uint16_t kHalf = 1, kThird = 2;
 
 class AdPsgd final : public Mixer {
@@ -79,7 +77,7 @@ class AdPsgd final : public Mixer {
     if (arrival.header.kind != kAsk || asked_.contains(arrival.from))
       return fail(
           Errc::corrupt,
-          fmt::format("peer {} sent a payload of kind {} that is neither a first question nor an answer",
+          fmt::format("peer {} sent a duplicate request or a payload of unknown kind {}",
                       arrival.from, arrival.header.kind));
     Buffer<float> theirs =
         free_.empty() ? Buffer<float>(setup_.stream, setup_.layout->size()) : std::move(free_.back());
@@ -97,7 +95,7 @@ class AdPsgd final : public Mixer {
     return moved_by(stream, delta_.span(), add);
   }
 
-  // Exchanges with peers that left have no effect.
+  // Discards requests from peers that left.
   void view(const View&, const Topology&, std::span<const PeerId> changed) override {
     for (const PeerId peer : changed) asked_.erase(peer);
   }
@@ -110,12 +108,12 @@ class AdPsgd final : public Mixer {
 
   MixerSetup setup_;
   std::span<const float> shadow_;  // changes with every correction
-  Buffer<float> sent_;             // as sent with the open question
+  Buffer<float> sent_;             // the vector sent in the open request
   Buffer<float> theirs_, delta_;
-  std::map<PeerId, Buffer<float>> asked_;  // questions not yet answered
+  std::map<PeerId, Buffer<float>> asked_;  // requests waiting for a reply
   std::vector<Buffer<float>> free_;
   bool moved_ = false;
-  bool waits_ = false;  // for an answer
+  bool waits_ = false;
 };
 
 Result<std::unique_ptr<Mixer>> make_ad_psgd(const MixerSetup& setup) {
@@ -126,7 +124,7 @@ Result<std::unique_ptr<Mixer>> make_ad_psgd(const MixerSetup& setup) {
 
 Algorithm ad_psgd_algorithm() {
   return {.name = "ad-psgd",
-          .summary = "Each peer averages with a random neighbour at any time; there are no common rounds.",
+          .summary = "Each peer averages with a random neighbour asynchronously, without shared rounds.",
           .source = "Lian et al., ICML 2018, arXiv 1710.06952",
           .keeps_mean = true,
           .asynchronous = true,

@@ -90,7 +90,7 @@ Result<std::unique_ptr<Mixer>> make_ada_gossip(const MixerSetup& setup) {
 Algorithm ada_gossip_algorithm() {
   return {.name = "ada-gossip",
           .summary =
-              "CHOCO-SGD with a step size for each parameter, from how far the neighbours are apart in it.",
+              "CHOCO-SGD with a per-parameter step size that adapts to the disagreement between neighbours.",
           .source = "Aketi, Hashemi and Roy 2024, arXiv 2404.05919",
           .weights = Weights::symmetric,
           .shape = Shape::fixed,

@@ -1,16 +1,13 @@
-// A peer's vector as its neighbours know it, and theirs, on a graph that never changes.  Compressed
-// differences keep both up to date.
+// Memory-efficient CHOCO state for static graphs, updated by compressed differences:
 //
-//     h_i                               the replica of this peer's vector
-//     r_i = sum_j w_ij (h_j - h_i)      how far it is from its neighbours'
+//   h_i                           the replica of this peer's vector
+//   r_i = sum_j w_ij (h_j - h_i)  its weighted difference to the neighbours' replicas
 //
-// Memory does not grow with the degree, because r_i stands for all neighbours.  That is correct only while W
-// never changes.
+// r_i replaces one replica per neighbour, which is valid only if W is constant.
 //
-// Some authors keep s_i = sum_j w_ij h_j and subtract h_i when they mix.  With weights such as 1/3, whose
-// float32 values do not sum to 1, that pulls the mean by 3e-8 of itself each round.  r_i does not.  It is
-// kept in double, because a rounding error in it moves the model in every later round (in float32, with sign
-// compression, the mean had drifted by 2e-5 of itself after 1000 rounds).
+// Storing s_i = sum_j w_ij h_j instead would bias the mean by a relative 3e-8 per round, because fp32 weights
+// such as 1/3 do not sum to 1. r_i is fp64 because its rounding errors affect every later round: in fp32 with
+// sign compression, the mean drifted by a relative 2e-5 in 1000 rounds.
 #pragma once
 
 #include <span>
@@ -28,7 +25,8 @@ class Aggregate {
   // All replicas are equal, so r = 0.
   void start(std::span<const float> common) { copy(setup_, common, own_.span()); }
 
-  // Writes q = C(x - h); then h += q.  Returns the bytes of q.  `payload` tells apart those of one round.
+  // Encodes q = C(x - h), updates h += q and returns the size of q. `payload` distinguishes payloads within a
+  // round.
   Result<std::size_t> encode(Stream& stream, const RoundInfo& info, std::span<const float> x,
                              std::span<std::byte> out, std::uint32_t payload = 0) {
     GOSSAMER_TRY_ASSIGN(const std::size_t used,
@@ -40,14 +38,14 @@ class Aggregate {
     return used;
   }
 
-  // For q of a neighbour: h_j += q.
+  // Applies a neighbour's difference: h_j += q.
   Result<> add(Stream& stream, double weight, std::span<const std::byte> q) {
     const WeightedPayload one{q};
     return setup_.compressor->decode(stream, {&one, 1}, *setup_.layout,
                                      {.target = DecodeTo::wide, .wide = sum_.span(), .wide_weight = weight});
   }
 
-  // For a round whose payloads are one q each.  Returns a plan that awaits nothing more.
+  // Applies one difference per arrival and returns an empty plan.
   Result<Plan> add(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) {
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));

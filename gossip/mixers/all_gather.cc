@@ -1,14 +1,14 @@
-// Every peer sends its compressed gradient to all others, with error memory: Stich et al., "Sparsified SGD
-// with Memory", NeurIPS 2018; with momentum, Deep Gradient Compression (Lin et al., ICLR 2018):
+// All-gather of compressed gradients with error feedback (Stich et al., "Sparsified SGD with Memory", NeurIPS
+// 2018). With momentum this is Deep Gradient Compression (Lin et al., ICLR 2018):
 //
-//     u_i <- momentum u_i + g_i        momentum correction: what waits is velocity, not gradient
-//     v_i <- v_i + u_i
-//     q_i  = C(v_i),   v_i <- v_i - q_i
-//     u_i <- 0 where q_i is not        momentum factor masking, for codecs that send some elements
-//     g   <- mean of all q
+//   u_i <- momentum u_i + g_i          momentum correction
+//   v_i <- v_i + u_i
+//   q_i = C(v_i),  v_i <- v_i - q_i
+//   u_i <- 0 where q_i != 0            momentum factor masking, for sparsifying codecs
+//   g <- mean of all q
 //
-// The optimizer is SGD without momentum, because g has it already.  All peers add the same decoded payloads
-// in the same order, so their models stay equal to the bit.
+// g already includes momentum, so the optimizer is plain SGD. All peers sum the same payloads in the same
+// order, so their models stay bitwise identical.
 #include <fmt/format.h>
 
 #include "base/random.h"
@@ -40,7 +40,7 @@ class AllGather final : public Mixer {
       blend(stream, setup_.momentum, velocity, 1, shadow, 1, velocity);
       fresh_ = velocity;
     }
-    if (setup_.peers == 1) copy(stream, fresh_, own_.span());  // nothing is sent, so nothing is dropped
+    if (setup_.peers == 1) copy(stream, fresh_, own_.span());  // a single peer does not compress
     Plan plan;
     Outgoing to_all;
     for (PeerId peer = 0; peer < setup_.peers; ++peer) {
@@ -101,7 +101,7 @@ class AllGather final : public Mixer {
     return codec == CodecId::top_k || codec == CodecId::random_k || codec == CodecId::threshold;
   }
 
-  // velocity = 0 where own is not.
+  // Zeroes the velocity of the elements that were sent.
   void stop_sent(Stream& stream) {
     const std::span<float> sent = own_.span(), velocity = velocity_.span(), part = sum_.span();
     if (stream.kind() == MemoryKind::host) {
@@ -109,7 +109,7 @@ class AllGather final : public Mixer {
         if (sent[i] != 0) velocity[i] = 0;
       return;
     }
-    for (int sign = 0; sign < 2; ++sign) {  // first where it is positive, then where it is negative
+    for (int sign = 0; sign < 2; ++sign) {  // positive elements, then negative ones
       copy(stream, velocity, part);
       const device::ReluBackward positive{.output = sent.data(), .grad = part.data()};
       static_cast<DeviceStream&>(stream).launch(
@@ -138,7 +138,7 @@ Result<std::unique_ptr<Mixer>> make_all_gather(const MixerSetup& setup) {
 
 Algorithm all_gather_algorithm() {
   return {.name = "all-gather",
-          .summary = "Every peer sends its compressed gradient to all others, and later what that dropped.",
+          .summary = "Every peer sends its compressed gradient to all others, with error feedback.",
           .source = "Lin et al., ICLR 2018, arXiv 1712.01887 (Deep Gradient Compression)",
           .exchanges = Exchanges::gradient,
           .lossy_codecs = true,

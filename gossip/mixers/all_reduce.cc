@@ -1,8 +1,8 @@
-// All-reduce as an exact schedule of slices on a ring of all peers (Patarasuk and Yuan 2009).
+// Ring all-reduce (Patarasuk and Yuan 2009).
 //
-// The vector is cut into n slices.  In each of n-1 phases, a peer sends a partial sum of one slice to the
-// next peer and adds its own values to the one it gets.  Then n-1 phases pass the finished slices on.  Every
-// peer sends 2 (n-1)/n of the vector. One peer finishes each slice, so all peers get the same bits.
+// The vector is split into n slices. A reduce-scatter of n-1 phases is followed by an all-gather of n-1
+// phases, so every peer sends 2 (n-1)/n of the vector. Each slice is finalized by one peer, so the result is
+// bitwise identical on all peers.
 #include <fmt/format.h>
 
 #include "gossip/algorithms.h"
@@ -38,11 +38,11 @@ class RingAllReduce final : public Mixer {
     const auto slice = span_of(slice_in(phase_));
     GOSSAMER_TRY(check_payload(arrival, CodecId::none, slice.size()));
     if (arrival.bytes.size() != slice.size_bytes())
-      return fail(Errc::corrupt, fmt::format("peer {} sent {} bytes for a slice of {}", arrival.from,
+      return fail(Errc::corrupt, fmt::format("peer {} sent a slice of {} bytes, expected {}", arrival.from,
                                              arrival.bytes.size(), slice.size_bytes()));
     const std::span theirs(reinterpret_cast<const float*>(arrival.bytes.address()), slice.size());
     if (phase_ < peers() - 1)
-      axpy(stream, 1, theirs, slice);  // so each slice is summed in the order of the ring
+      axpy(stream, 1, theirs, slice);  // each slice is summed in ring order
     else
       copy(stream, theirs, slice);
     ++phase_;
@@ -64,7 +64,7 @@ class RingAllReduce final : public Mixer {
     return sum_.span().subspan(begin, end - begin);
   }
 
-  // In each phase a peer sends the slice that it got in the phase before, and its own slice in phase 0.
+  // A peer sends its own slice in phase 0, and afterwards the slice that it received in the previous phase.
   std::size_t slice_out(Phase phase) const { return (setup_.self + 2 * peers() - phase) % peers(); }
   std::size_t slice_in(Phase phase) const { return (setup_.self + 2 * peers() - phase - 1) % peers(); }
 
@@ -87,7 +87,7 @@ class RingAllReduce final : public Mixer {
 Result<std::unique_ptr<Mixer>> make_all_reduce(const MixerSetup& setup) {
   if (setup.peers > 16384)
     return fail(Errc::invalid_argument,
-                "ring all-reduce among more than 16384 peers has too many phases; use gossip");
+                "ring all-reduce supports at most 16384 peers; use a gossip algorithm");
   return std::make_unique<RingAllReduce>(setup);
 }
 
@@ -96,7 +96,7 @@ Result<std::unique_ptr<Mixer>> make_all_reduce(const MixerSetup& setup) {
 Algorithm all_reduce_algorithm() {
   return {.name = "all-reduce",
           .summary =
-              "Exact average of the gradients by a ring of slices; equals one big batch under any optimizer.",
+              "Ring all-reduce of the gradients, as in DDP; equivalent to large-batch training with any optimizer.",
           .source = "Patarasuk and Yuan 2009 (ring all-reduce)",
           .exchanges = Exchanges::gradient,
           .fp32_only = true,

@@ -54,7 +54,7 @@ class Motef final : public Mixer {
     return exchange_with_neighbours(*info.edges);
   }
 
-  // Payload: the difference of the model, that of the tracker, and the size of the first.
+  // Payload: the model difference, the tracker difference, and the size of the former.
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
                          std::span<std::byte> out) override {
     GOSSAMER_TRY_ASSIGN(const std::uint64_t of_model, models_.encode(stream, info, shadow_, out));
@@ -116,7 +116,7 @@ class Motef final : public Mixer {
   Buffer<float> tracker_;  // v
   Buffer<float> mean_;     // m
   Buffer<float> next_, published_;
-  bool started_ = false;  // a gradient has come
+  bool started_ = false;  // gradient() has been called
 };
 
 Result<std::unique_ptr<Mixer>> make_beer(const MixerSetup& setup) {
@@ -147,7 +147,7 @@ Algorithm beer_algorithm() {
 
 Algorithm motef_algorithm() {
   return {.name = "motef",
-          .summary = "BEER on a running mean of each peer's gradients, which has less noise.",
+          .summary = "BEER with a moving average of each peer's gradients, which reduces noise.",
           .source = "Islamov, Gao and Stich, ICLR 2025, arXiv 2405.20114",
           .weights = Weights::symmetric,
           .shape = Shape::fixed,

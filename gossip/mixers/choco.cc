@@ -61,7 +61,7 @@ class Choco : public Mixer {
     return Encoded{used, setup_.compressor->codec(), setup_.layout->size()};
   }
 
-  // The codec's bytes of a payload, without the hash that may follow.
+  // Returns the payload without its optional trailing hash.
   Result<std::span<const std::byte>> codec_bytes(const Arrival& arrival) const {
     GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
     if (!(arrival.header.kind & kHashed)) return arrival.bytes.range();
@@ -79,8 +79,7 @@ class Choco : public Mixer {
       return fail(
           Errc::corrupt,
           fmt::format(
-              "the replica of peer {} has parted from its owner's in round {}: a difference was lost or "
-              "applied twice",
+              "replica mismatch with peer {} in round {}: a difference was lost or applied twice",
               arrival.from, arrival.header.round));
     return {};
   }
@@ -148,7 +147,7 @@ class ChocoPerEdge final : public Choco {
     return moved_by(stream, sum_.span(), add);
   }
 
-  // Replicas of an edge to a newcomer start at 0, because the newcomer does not know the common start.
+  // Replicas shared with a joining peer start at 0, because it does not know the initial model.
   void view(const View& view, const Topology&, std::span<const PeerId> changed) override {
     for (const PeerId peer : changed) edges_.erase(peer);
     incarnations_ = view.incarnations;
@@ -185,8 +184,8 @@ class ChocoPerEdge final : public Choco {
 
  private:
   struct Replicas {
-    Buffer<float> own;     // of this peer's model, as the other end holds it
-    Buffer<float> theirs;  // of the other end's model
+    Buffer<float> own;     // the neighbour's replica of this peer's model
+    Buffer<float> theirs;  // replica of the neighbour's model
   };
 
   // Whether the edge has both directions with the same weight.
@@ -209,7 +208,7 @@ class ChocoPerEdge final : public Choco {
     return found->second;
   }
 
-  Buffer<float> common_;  // where the replicas of a new edge start; empty: at 0
+  Buffer<float> common_;  // initial value of new replicas; zeros if empty
   std::map<PeerId, Replicas> edges_;
   std::vector<Incarnation> incarnations_;  // by rank; empty: all are in their first incarnation
   Buffer<float> sum_;
@@ -221,7 +220,7 @@ class ChocoAggregate final : public Choco {
 
   void start(std::span<const float> common) override { models_.start(common); }
 
-  // No hash goes along, because receivers hold only the sum, no replica.
+  // Payloads carry no hash, because receivers store only the aggregate.
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> shadow) override {
     shadow_ = shadow;
     return exchange_with_neighbours(*info.edges);
@@ -261,15 +260,11 @@ Result<std::unique_ptr<Mixer>> make_choco(const MixerSetup& setup) {
                 fmt::format("choco-sgd needs 0 < mixing.step_size <= 1, not {}", setup.step_size));
   const bool is_static = setup.topology->period() == 1;
   if (setup.replicas == ReplicaForm::aggregate && !is_static)
-    return fail(Errc::invalid_argument, fmt::format("mixing.replicas: aggregate is right only while the "
-                                                    "graph never changes, and {} changes every round; use "
-                                                    "mixing.replicas: per-edge, or a static graph",
+    return fail(Errc::invalid_argument, fmt::format("mixing.replicas: aggregate requires a static graph, but {} is time-varying; use mixing.replicas: per-edge, or a static graph",
                                                     setup.topology->name()));
   if (setup.replicas == ReplicaForm::aggregate && setup.elastic)
     return fail(Errc::invalid_argument,
-                "mixing.replicas: aggregate keeps the weights of peers that leave in its sum; "
-                "use mixing.replicas: "
-                "per-edge with membership.mode: elastic");
+                "mixing.replicas: aggregate does not support membership.mode: elastic; use mixing.replicas: per-edge");
   if (setup.replicas == ReplicaForm::per_edge || !is_static || setup.elastic)
     return std::make_unique<ChocoPerEdge>(setup);
   return std::make_unique<ChocoAggregate>(setup);
@@ -279,7 +274,7 @@ Result<std::unique_ptr<Mixer>> make_choco(const MixerSetup& setup) {
 
 Algorithm choco_algorithm() {
   return {.name = "choco-sgd",
-          .summary = "Gossip on compressed differences to replicas that both ends keep.",
+          .summary = "Gossip on compressed differences between each model and a replica that its neighbours track.",
           .source = "Koloskova et al., ICML 2019 and ICLR 2020, arXiv 1902.00340 and 1907.09356",
           .weights = Weights::doubly,
           .keeps_mean = true,

@@ -74,7 +74,7 @@ Result<std::unique_ptr<Mixer>> make_clipped_gossip(const MixerSetup& setup) {
 
 Algorithm clipped_gossip_algorithm() {
   return {.name = "clipped-gossip",
-          .summary = "D-PSGD in which no neighbour moves a peer further than a bound.",
+          .summary = "Byzantine-robust D-PSGD that clips each neighbour's contribution.",
           .source = "He, Karimireddy and Jaggi 2022, arXiv 2202.01545",
           .weights = Weights::doubly,
           .drops_late = true,

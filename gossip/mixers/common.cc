@@ -23,11 +23,11 @@ Plan exchange_with_neighbours(const Neighbourhood& edges) {
 Result<> check_payload(const Arrival& arrival, CodecId codec, std::uint64_t count) {
   if (arrival.header.codec != static_cast<std::uint16_t>(codec))
     return fail(Errc::version,
-                fmt::format("peer {} sent codec {}, this run uses {}; start all peers with the same run file",
+                fmt::format("peer {} sent codec {}, but this peer uses {}; start all peers with the same config file",
                             arrival.from, arrival.header.codec, static_cast<int>(codec)));
   if (arrival.header.count != count)
     return fail(Errc::version,
-                fmt::format("peer {} sent a vector of {} elements, this model has {}: another model",
+                fmt::format("peer {} sent a vector of {} elements, expected {}; all peers must use the same model",
                             arrival.from, arrival.header.count, count));
   return {};
 }
@@ -54,7 +54,7 @@ double weight_from(const Neighbourhood& edges, PeerId from) {
   const auto edge = std::lower_bound(edges.in.begin(), edges.in.end(), from,
                                      [](const Edge& e, PeerId p) { return e.peer < p; });
   GOSSAMER_CHECK(edge != edges.in.end() && edge->peer == from,
-                 "a payload of a peer that is no neighbour in this round");
+                 "payload from a peer that is not a neighbour in this round");
   return edge->weight;
 }
 

@@ -89,8 +89,7 @@ Result<std::unique_ptr<Mixer>> make_d2(const MixerSetup& setup) {
 Algorithm d2_algorithm() {
   return {.name = "d2",
           .summary =
-              "D-PSGD with each peer's last correction carried over, which cancels how its data differ from "
-              "the others'.",
+              "D-PSGD that carries over the previous correction to cancel the bias from heterogeneous data.",
           .source = "Tang et al., ICML 2018",
           .weights = Weights::symmetric,
           .shape = Shape::fixed,

@@ -78,7 +78,7 @@ Result<std::unique_ptr<Mixer>> make_dcd_psgd(const MixerSetup& setup) {
 Algorithm dcd_psgd_algorithm() {
   return {
       .name = "dcd-psgd",
-      .summary = "D-PSGD in which every peer moves by a compressed difference, which its neighbours follow.",
+      .summary = "D-PSGD with compressed model updates, which the neighbours replay on their replicas.",
       .source = "Tang et al., NeurIPS 2018, arXiv 1803.06443",
       .weights = Weights::symmetric,
       .shape = Shape::fixed,

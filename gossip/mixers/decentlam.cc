@@ -62,7 +62,7 @@ class DecentLam final : public Mixer {
     const WeightedVector terms[] = {{1, sum_.span()},
                                     {-beta * static_cast<float>(steps_.rates()), momentum_.span()}};
     weighted_sum(stream, terms, add);
-    if (steps_.rates() > 0)  // with a learning rate of 0 the model has no direction
+    if (steps_.rates() > 0)  // the direction is undefined at a learning rate of 0
       add_difference(stream, beta, static_cast<float>(1 / steps_.rates()), steps_.moved(), sum_.span(),
                      momentum_.span());
     return Affine{};
@@ -97,7 +97,7 @@ Result<std::unique_ptr<Mixer>> make_decentlam(const MixerSetup& setup) {
 
 Algorithm decentlam_algorithm() {
   return {.name = "decentlam",
-          .summary = "D-PSGD with a momentum behind the mixing, which does not amplify how peers differ.",
+          .summary = "D-PSGD with momentum applied after mixing, which avoids amplifying data heterogeneity.",
           .source = "Yuan et al., ICCV 2021, arXiv 2104.11981",
           .weights = Weights::symmetric,
           .shape = Shape::fixed,

@@ -77,8 +77,7 @@ Result<std::unique_ptr<Mixer>> make_deep_squeeze(const MixerSetup& setup) {
 Algorithm deep_squeeze_algorithm() {
   return {.name = "deep-squeeze",
           .summary =
-              "Gossip on compressed models; each peer adds to the next model what compression dropped of the "
-              "last.",
+              "Gossip on compressed models, with error feedback.",
           .source = "Tang et al. 2019, arXiv 1907.07346",
           .weights = Weights::symmetric,
           .keeps_mean = true,

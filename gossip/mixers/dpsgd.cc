@@ -71,7 +71,7 @@ class Dpsgd final : public Mixer {
       while (edge->peer != arrival.from) ++edge;
       models.push_back({arrival.bytes.range(), static_cast<float>(damping_ * edge->weight)});
     }
-    // One pass over all payloads, wherever they lie.
+    // Decode and accumulate all payloads in one pass.
     if (open.sum.size() == 0) open.sum = Buffer<float>(setup_.stream, setup_.layout->size());
     open.mixed = true;
     GOSSAMER_TRY(setup_.compressor->decode(
@@ -94,7 +94,7 @@ class Dpsgd final : public Mixer {
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
       if (arrival.bytes.size() != vector.size_bytes())
-        return fail(Errc::corrupt, fmt::format("peer {} sent {} bytes where {} floats were due", arrival.from,
+        return fail(Errc::corrupt, fmt::format("peer {} sent {} bytes, expected {} floats", arrival.from,
                                                arrival.bytes.size(), vector.size()));
       while (edge->peer != arrival.from) ++edge;
       models.push_back({static_cast<float>(damping_ * edge->weight),
@@ -102,12 +102,12 @@ class Dpsgd final : public Mixer {
     }
     if (const auto moved = gossamer::mix(stream, models, vector, to)) return *moved;
     if (to.data() != vector.data() && !all_finite(stream, vector))
-      return fail(Errc::diverged, "this peer's own model has a value that is NaN or infinite");
+      return fail(Errc::diverged, "the local model has a value that is NaN or infinite");
     for (std::size_t i = 0; i < models.size(); ++i)
       if (!all_finite(stream, models[i].x))
         return fail(Errc::corrupt,
                     fmt::format("peer {} sent a value that is NaN or infinite", arrivals[i].from));
-    return fail(Errc::diverged, "the difference to a neighbour's model is too large for a float");
+    return fail(Errc::diverged, "the difference to a neighbour's model overflows fp32");
   }
 
  private:
@@ -120,7 +120,7 @@ class Dpsgd final : public Mixer {
   bool exact() const { return setup_.compressor->codec() == CodecId::none; }
 
   MixerSetup setup_;
-  double damping_;  // 1 where rounds do not overlap
+  double damping_;  // 1 unless rounds overlap
   std::vector<Open> open_;
 };
 

@@ -34,7 +34,7 @@ class EcdPsgd final : public Mixer {
 
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
     ++t_;
-    if (t_ == 2) {  // nothing is known of the neighbours yet
+    if (t_ == 2) {  // no estimates of the neighbours yet
       clear(stream, move_.span());
       copy(stream, shadow, model_.span());
       copy(stream, shadow, sent_.span());
@@ -81,8 +81,8 @@ class EcdPsgd final : public Mixer {
 
  private:
   MixerSetup setup_;
-  std::uint64_t t_ = 1;     // of the last round
-  Buffer<float> model_;     // x, without local steps since
+  std::uint64_t t_ = 1;     // t of the last round
+  Buffer<float> model_;     // x after the last round
   Buffer<float> believed_;  // u
   Buffer<float> move_, sent_, seen_, theirs_;
 };

@@ -100,7 +100,7 @@ Result<std::unique_ptr<Mixer>> make_gosgd(const MixerSetup& setup) { return std:
 Algorithm gosgd_algorithm() {
   return {
       .name = "gosgd",
-      .summary = "Each peer pushes its model to a random neighbour at any time; no peer waits or answers.",
+      .summary = "Each peer pushes its model to a random neighbour asynchronously, without a reply.",
       .source = "Blot et al. 2016, arXiv 1611.09726",
       .asynchronous = true,
       .elastic = true,

@@ -69,7 +69,7 @@ class GossipGrad final : public Mixer {
   MixerSetup setup_;
   std::uint64_t period_;
   std::uint64_t rounds_ = 0;
-  Buffer<float> model_;  // x, without local steps since
+  Buffer<float> model_;  // x after the last round
   Buffer<float> update_, seen_, theirs_, sum_;
 };
 
@@ -82,8 +82,7 @@ Result<std::unique_ptr<Mixer>> make_gossip_grad(const MixerSetup& setup) {
 Algorithm gossip_grad_algorithm() {
   return {.name = "gossip-grad",
           .summary =
-              "Every peer averages its update with one partner, another one in each step, and now and then "
-              "its model.",
+              "Peers average their updates with a rotating partner, and periodically their models.",
           .source = "Daily et al. 2018, arXiv 1803.05880",
           .weights = Weights::doubly,
           .keeps_mean = true,

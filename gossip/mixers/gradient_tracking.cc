@@ -54,7 +54,7 @@ class GradientTracking final : public Mixer {
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), 2 * setup_.layout->size()));
       const std::size_t half =
-          arrival.bytes.size() / 2;  // these codecs encode every vector in equally many bytes
+          arrival.bytes.size() / 2;  // the supported codecs have a fixed size
       const double weight = weight_from(*info.edges, arrival.from);
       GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().first(half), theirs_.span()));
       add_difference(stream, weight, theirs_.span(), seen_x_.span(), sum_.span());
@@ -68,7 +68,7 @@ class GradientTracking final : public Mixer {
     return moved_by(stream, sum_.span(), add);
   }
 
-  // The sum of all y lacks the share of members that left.  So all restart with y = g.
+  // Departed members take their share of sum(y) with them, so all peers reset to y = g.
   void view(const View&, const Topology&, std::span<const PeerId>) override {
     copy(setup_, old_.span(), tracker_.span());
   }
@@ -89,7 +89,7 @@ class GradientTracking final : public Mixer {
   std::span<const float> shadow_;
   Buffer<float> tracker_;    // y
   Buffer<float> old_;        // the last gradient; zero before the first, so that y starts as g
-  Buffer<float> published_;  // y of the round under way
+  Buffer<float> published_;  // y at the start of the current round
   Buffer<float> seen_x_, seen_y_, theirs_, sum_;
 };
 

@@ -47,7 +47,7 @@ class HalvingDoubling final : public Mixer {
     const auto range = incoming(phase_);
     GOSSAMER_TRY(check_payload(arrival, CodecId::none, range.size()));
     if (arrival.bytes.size() != range.size_bytes())
-      return fail(Errc::corrupt, fmt::format("peer {} sent {} bytes for a range of {}", arrival.from,
+      return fail(Errc::corrupt, fmt::format("peer {} sent a range of {} bytes, expected {}", arrival.from,
                                              arrival.bytes.size(), range.size_bytes()));
     const std::span theirs(reinterpret_cast<const float*>(arrival.bytes.address()), range.size());
     if (phase_ < levels_)
@@ -107,7 +107,7 @@ Result<std::unique_ptr<Mixer>> make_halving_doubling(const MixerSetup& setup) {
 
 Algorithm halving_doubling_algorithm() {
   return {.name = "all-reduce-halving-doubling",
-          .summary = "The same average in 2 log2 n phases, for a power of two of peers.",
+          .summary = "All-reduce by recursive halving and doubling in 2 log2 n phases; n must be a power of two.",
           .source = "Thakur, Rabenseifner and Gropp 2005",
           .exchanges = Exchanges::gradient,
           .shape = Shape::power_of_two,

@@ -1,4 +1,4 @@
-// Functions that several mixers use.
+// Helpers shared by the mixers.
 #pragma once
 
 #include <algorithm>
@@ -18,14 +18,14 @@ Plan exchange_with_neighbours(const Neighbourhood& edges);
 // Checks codec and length in the header of a payload.
 Result<> check_payload(const Arrival& arrival, CodecId codec, std::uint64_t count);
 
-// Encodes a vector, and writes to `seen` what its receivers will decode.  Algorithms that keep the mean
-// compute differences to `seen`, not to `x`.
+// Encodes `x` and writes the decoded result to `decoded`. To preserve the mean, take differences to `decoded`
+// rather than `x`.
 Result<Encoded> encode_vector(Stream& stream, const MixerSetup& setup, std::span<const float> x,
                               std::uint64_t seed, std::span<std::byte> out, std::span<float> seen);
 
-// to = the vector that encode_vector() wrote into the payload.
+// Validates and decodes a payload written by encode_vector().
 Result<> decode_vector(Stream& stream, const MixerSetup& setup, const Arrival& arrival, std::span<float> to);
-// The same for a part of a payload that carries several vectors.
+// Decodes one of several vectors in a payload.
 Result<> decode_vector(Stream& stream, const MixerSetup& setup, std::span<const std::byte> bytes,
                        std::span<float> to);
 
@@ -36,8 +36,8 @@ double weight_from(const Neighbourhood& edges, PeerId from);
 void add_difference(Stream& stream, double weight, std::span<const float> theirs, std::span<const float> own,
                     std::span<float> sum);
 
-// For payloads of encode_vector(): sum += factor * sum_j w_ij (theirs_j - seen).  Overwrites `theirs`.
-// Returns a plan that awaits nothing more.
+// Computes sum += factor * sum_j w_ij (x_j - decoded) for payloads written by encode_vector(), with
+// `received` as scratch space. Returns an empty plan.
 Result<Plan> add_neighbours(Stream& stream, const MixerSetup& setup, const RoundInfo& info,
                             std::span<const Arrival> arrivals, std::span<const float> seen,
                             std::span<float> theirs, std::span<float> sum, double factor = 1);
@@ -45,8 +45,8 @@ Result<Plan> add_neighbours(Stream& stream, const MixerSetup& setup, const Round
 // Seeds the codec for this sender, round and payload.  Receivers need no seed.
 std::uint64_t codec_seed(const MixerSetup& setup, const RoundInfo& info, std::uint32_t payload);
 
-// A number in front of or behind the vectors of a payload, which may lie in memory of a device.  Counts,
-// sizes and hashes take so many bytes.
+// Size of a scalar field (count, size or hash) in a payload. put_number() and get_number() access such fields
+// in host or device memory.
 inline constexpr std::size_t kNumberSize = sizeof(std::uint64_t);
 template <class T>
 void put_number(Stream& stream, T number, std::span<std::byte> bytes) {
@@ -67,10 +67,10 @@ Result<T> get_number(Stream& stream, std::span<const std::byte> bytes) {
   return number;
 }
 
-// to = from, where there is no Stream&.
+// Copies on the mixer's stream, for methods without a Stream argument.
 void copy(const MixerSetup& setup, std::span<const float> from, std::span<float> to);
 
-// A vector of a mixer's state, for Mixer::save() and load().
+// Serializes a state vector for Mixer::save().
 template <class T>
 void save_vector(const MixerSetup& setup, Writer& writer, const Buffer<T>& vector) {
   writer.array(OnHost<T>(setup.stream, vector.span()).span());
@@ -83,8 +83,7 @@ void load_vector(const MixerSetup& setup, Reader& reader, Buffer<T>& vector) {
   from_host<T>(setup.stream, loaded, vector.span());
 }
 
-// The result() of a correction `move` that is ready: copies it to `add` and computes its norm in the same
-// pass.
+// Implements result() for a precomputed correction: copies it to `add` and computes its norm in one pass.
 Affine moved_by(Stream& stream, std::span<const float> move, std::span<float> add);
 
 }  // namespace gossamer

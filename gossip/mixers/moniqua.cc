@@ -23,7 +23,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::size_t kNormSize = sizeof(double);
-constexpr double kCodecError = 1. / 7;  // e: of 4 bits; finer codecs need less
+constexpr double kCodecError = 1. / 7;  // e for 4-bit codecs, an upper bound for finer ones
 
 class Moniqua final : public Mixer {
  public:
@@ -95,8 +95,7 @@ constexpr CodecId kMoniquaCodecs[] = {CodecId::int8, CodecId::int4, CodecId::qsg
 Result<std::unique_ptr<Mixer>> make_moniqua(const MixerSetup& setup) {
   if (!(setup.bound > 0 && setup.bound < 1e30))
     return fail(Errc::invalid_argument,
-                fmt::format("moniqua needs mixing.bound > 0 (the most by which models "
-                            "of neighbours differ in an element), not {}",
+                fmt::format("moniqua requires mixing.bound > 0 (the maximum element-wise difference between neighbours), got {}",
                             setup.bound));
   return std::make_unique<Moniqua>(setup);
 }
@@ -107,7 +106,7 @@ Algorithm moniqua_algorithm() {
   return {
       .name = "moniqua",
       .summary =
-          "D-PSGD that sends models modulo a bound on their distance, which takes few bits and no memory.",
+          "D-PSGD with modulo quantization, which needs few bits and no extra state.",
       .source = "Lu and De Sa, ICML 2020, arXiv 2002.11787",
       .weights = Weights::symmetric,
       .keeps_mean = true,

@@ -1,7 +1,5 @@
-// How far this peer's own steps have moved its model, for momentum that follows the mixed model.
-//
-// There may be several steps between two rounds.  So the sum of eta g is kept, and that of eta, by which it
-// is divided.
+// Accumulates the local displacement sum(eta g) and sum(eta) over the steps between two rounds, for
+// algorithms whose momentum follows the mixed model.
 #pragma once
 
 #include <span>
@@ -23,14 +21,14 @@ class OwnSteps {
     axpy(stream, static_cast<float>(rate), gradient, next_.span());
     next_rates_ += rate;
   }
-  // Of a round.  Later steps belong to the next one.
+  // Starts a round. Later steps count towards the next one.
   void begin(Stream& stream) {
     std::swap(next_, moved_);
     clear(stream, next_.span());
     rates_ = std::exchange(next_rates_, 0);
   }
 
-  // Sums over the steps before the round under way.
+  // Sums over the steps that preceded the current round.
   std::span<const float> moved() const { return moved_.span(); }
   double rates() const { return rates_; }
 

@@ -48,7 +48,7 @@ class ParameterServer final : public Mixer {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
                          std::span<std::byte> out) override {
-    // The hub uses what its leaves decode, so that all peers get the same bits with rounding codecs too.
+    // The server adopts the decoded value, so that all peers stay bitwise identical with rounding codecs.
     GOSSAMER_TRY_ASSIGN(const Encoded encoded,
                         encode_vector(stream, setup_, mean_.span(), 0, out, theirs_.span()));
     copy(stream, theirs_.span(), mean_.span());
@@ -81,13 +81,13 @@ class ParameterServer final : public Mixer {
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
     copy(stream, mean_.span(), add);
     if (exchanges_ == Exchanges::gradient) return Affine{.a = 0};
-    // A local step taken meanwhile stays.
+    // An additive correction preserves concurrent local steps.
     axpy(stream, -1, shadow_, add);
     return Affine{};
   }
 
  private:
-  // Of two peers the first is the hub.
+  // With two peers, rank 0 is the server.
   bool is_hub(const RoundInfo& info) const {
     return info.peers > 2 ? info.edges->in.size() == info.peers - 1 : info.self == 0;
   }
@@ -110,7 +110,7 @@ Result<std::unique_ptr<Mixer>> make_parameter_server_models(const MixerSetup& se
 
 Algorithm parameter_server_algorithm() {
   return {.name = "parameter-server",
-          .summary = "The hub of a star averages all gradients and sends the average back.",
+          .summary = "A parameter server averages all gradients and broadcasts the result.",
           .source = "Li et al., OSDI 2014 (synchronous; the hub is a peer)",
           .exchanges = Exchanges::gradient,
           .shape = Shape::star,
@@ -120,7 +120,7 @@ Algorithm parameter_server_algorithm() {
 
 Algorithm parameter_server_models_algorithm() {
   return {.name = "parameter-server-models",
-          .summary = "The hub of a star averages all models and sends the average back.",
+          .summary = "A parameter server averages all models and broadcasts the result.",
           .source = "Li et al., OSDI 2014 (synchronous; the hub is a peer)",
           .shape = Shape::star,
           .keeps_mean = true,

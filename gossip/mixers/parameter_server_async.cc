@@ -1,24 +1,22 @@
-// An asynchronous parameter server: Li et al., "Scaling Distributed Machine Learning with the Parameter
-// Server", OSDI 2014; with the local steps of Downpour SGD: Dean et al., "Large Scale Distributed Deep
-// Networks", NeurIPS 2012.
+// Asynchronous parameter server (Li et al., "Scaling Distributed Machine Learning with the Parameter Server",
+// OSDI 2014), with the local steps of Downpour SGD (Dean et al., "Large Scale Distributed Deep Networks",
+// NeurIPS 2012).
 //
-//     leaf, at any time:          push d = x - b;   b <- b + d     (b: the hub's model as last received, plus
-//     later pushes) hub, for each push:         z <- z + d / n;   answer z leaf, for each answer:      x <- x
-//     + (z - b);   b <- z
+//   worker, at any time:     push d = x - b;  b <- b + d
+//   server, for each push:   z <- z + d / n;  reply with z
+//   worker, for each reply:  x <- x + (z - b);  b <- z
 //
-// d is what the leaf's optimizer did since the last push.  Under plain SGD that is -eta times its gradients,
-// which were computed on a model as old as the last exchange.  If all n peers push equally often, the hub's
-// model moves by their average, as with a synchronous server, but no leaf waits for another.  A slow leaf
-// contributes in proportion to its steps.
+// b is the last model received from the server plus later pushes, so d is the worker's update since its last
+// push. If all n peers push equally often, z moves by their average, as with a synchronous server, but
+// workers never wait for each other. A slow worker contributes in proportion to its steps.
 //
-// The hub trains too; its own steps count as pushes that take no time.  After each exchange a peer's model is
-// the hub's.  Each push counts once:
+// The server also trains, and its steps count as instantaneous pushes. The invariant is not the mean of the
+// models but
 //
-//     z = start + 1/n sum of all pushes
+//   z = initial model + (sum of all pushes) / n
 //
-// This sum is what the algorithm keeps, not the mean of the models.  A leaf computes each push from what the
-// hub decoded of earlier ones, so a later push makes up for rounding in an earlier one.  Rounding in answers
-// enters no push.
+// b tracks the decoded pushes, so each push compensates for the rounding error of the previous one. Rounding
+// errors in replies do not affect pushes.
 #include <fmt/format.h>
 #include <set>
 
@@ -52,7 +50,7 @@ class AsyncParameterServer final : public Mixer {
 
   Plan begin(Stream& stream, const RoundInfo&, std::span<const float> shadow) override {
     shadow_ = shadow;
-    if (!started_) start(shadow);  // a newcomer: its first push is empty and brings it the hub's model
+    if (!started_) start(shadow);  // a joining peer's first push is zero and fetches the server's model
     Plan plan;
     if (is_hub()) {
       clear(stream, theirs_.span());
@@ -82,8 +80,7 @@ class AsyncParameterServer final : public Mixer {
     const bool expected = is_hub() ? arrival.header.kind == kPush && asked_.insert(arrival.from).second
                                    : arrival.header.kind == kReply && arrival.from == hub_;
     if (!expected)
-      return fail(Errc::corrupt, fmt::format("peer {} sent a payload of kind {}, which is neither a leaf's "
-                                             "first push to the hub nor the hub's answer",
+      return fail(Errc::corrupt, fmt::format("peer {} sent an unexpected payload of kind {}; expected one push per worker, or the server's reply",
                                              arrival.from, arrival.header.kind));
     GOSSAMER_TRY(decode_vector(stream, setup_, arrival, theirs_.span()));
     Plan plan;
@@ -104,7 +101,7 @@ class AsyncParameterServer final : public Mixer {
     return moved_by(stream, move_.span(), add);
   }
 
-  // If leaves come or go, only the share of each peer changes.
+  // A membership change affects only the weight 1/n.
   void view(const View& view, const Topology&, std::span<const PeerId> changed) override {
     share_ = 1.f / static_cast<float>(view.members());
     for (const PeerId peer : changed) asked_.erase(peer);
@@ -124,8 +121,7 @@ class AsyncParameterServer final : public Mixer {
  private:
   bool is_hub() const { return setup_.self == hub_; }
 
-  // Adds a leaf's push, theirs_, and the steps of the hub's own trainer to the hub's model, which the trainer
-  // then takes over.
+  // Adds a worker's push (received_) and the server's local steps to z, and moves the local model to z.
   void take(Stream& stream) {
     add_difference(stream, 1, 1, shadow_, base_.span(), theirs_.span());
     axpy(stream, share_, theirs_.span(), base_.span());
@@ -139,7 +135,7 @@ class AsyncParameterServer final : public Mixer {
   std::span<const float> shadow_;  // changes with every correction
   Buffer<float> base_;             // leaf: b; hub: z
   Buffer<float> theirs_, move_;
-  std::set<PeerId> asked_;  // hub: leaves not yet answered
+  std::set<PeerId> asked_;  // workers waiting for a reply
   bool started_ = false;
   bool moved_ = false;
 };
@@ -157,8 +153,7 @@ Result<std::unique_ptr<Mixer>> make_parameter_server_async(const MixerSetup& set
 Algorithm parameter_server_async_algorithm() {
   return {.name = "parameter-server-async",
           .summary =
-              "Leaves push what their steps did to the hub of a star and take its model back; no leaf waits "
-              "for another.",
+              "Workers asynchronously push their updates to a parameter server and pull its model.",
           .source = "Li et al., OSDI 2014; Dean et al., NeurIPS 2012 (Downpour SGD)",
           .shape = Shape::star,
           .asynchronous = true,

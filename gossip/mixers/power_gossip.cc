@@ -76,7 +76,7 @@ class PowerGossip final : public Mixer {
     for (const LowRankChunk& chunk : chunks_)
       if (what.phase == 0 && !chunk.matrix())
         copy(stream, shadow_.subspan(chunk.first, chunk.count), whole.subspan(chunk.at, chunk.count));
-    // The model with the moves of this round so far.
+    // Multiply the model, including this round's corrections so far.
     GOSSAMER_TRY(multiply(stream, matrices_, setup_.rank, link->other(), shadow_, sum_.span(), body));
     const std::size_t before = what.phase == 0 ? whole_ : 0, count = before + product.size();
     const std::span<float> payload(reinterpret_cast<float*>(out.data()), count);
@@ -92,7 +92,7 @@ class PowerGossip final : public Mixer {
       const std::size_t before = phase_ == 0 ? whole_ : 0, count = before + product.size();
       GOSSAMER_TRY(check_payload(arrival, CodecId::none, count));
       if (arrival.bytes.size() != count * sizeof(float))
-        return fail(Errc::corrupt, fmt::format("peer {} sent {} bytes of products, not {}", arrival.from,
+        return fail(Errc::corrupt, fmt::format("peer {} sent low-rank factors of {} bytes, expected {}", arrival.from,
                                                arrival.bytes.size(), count * sizeof(float)));
       const std::span<const float> theirs(reinterpret_cast<const float*>(arrival.bytes.address()), count);
       const bool lower = info.self < arrival.from;
@@ -176,7 +176,7 @@ class PowerGossip final : public Mixer {
     return {setup_.seed, Purpose::low_rank, edge, mix_seed(matrix, iteration)};
   }
 
-  // The bases of an edge, random at its first use.
+  // Returns the state of an edge, with random bases on first use.
   Result<Link*> link_to(Stream& stream, PeerId self, PeerId other) {
     const auto [found, fresh] = links_.try_emplace(other);
     Link& link = found->second;
@@ -187,8 +187,8 @@ class PowerGossip final : public Mixer {
     return &link;
   }
 
-  // Makes the bases orthonormal.  Columns in the bit mask `redrawn` are replaced by random ones before, and
-  // then those that vanish, because they would stay zero.
+  // Orthonormalizes the bases. Columns in the bit mask `redrawn` are resampled first. Columns that vanish are
+  // resampled too, because they would otherwise stay zero.
   Result<> make_bases(Stream& stream, Link& link, PeerId self, PeerId other, std::uint64_t redrawn) {
     std::vector<LowRankChunk> open = matrices_;
     std::vector<std::uint64_t> vanished(open.size(), redrawn);
@@ -216,12 +216,12 @@ class PowerGossip final : public Mixer {
       if (!made) return Failure(std::move(made.error()));
       vanished = std::move(*made);
     }
-    return fail(Errc::internal, "random columns are dependent");  // impossible with fewer columns than rows
+    return fail(Errc::internal, "random basis columns are linearly dependent");  // impossible with fewer columns than rows
   }
 
   MixerSetup setup_;
-  std::vector<LowRankChunk> chunks_, matrices_;   // all tensors; those that are multiplied
-  std::size_t whole_ = 0, left_ = 0, right_ = 0;  // floats of a body
+  std::vector<LowRankChunk> chunks_, matrices_;   // all tensors, and the compressed ones
+  std::size_t whole_ = 0, left_ = 0, right_ = 0;  // section sizes of Link::body, in floats
   std::map<PeerId, Link> links_;
   std::span<const float> shadow_;
   Buffer<float> sum_;

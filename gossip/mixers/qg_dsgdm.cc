@@ -53,7 +53,7 @@ class QgDsgdm final : public Mixer {
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
     const Affine affine = moved_by(stream, sum_.span(), add);
-    if (!(steps_.rates() > 0)) return affine;  // with a learning rate of 0 the model has no direction
+    if (!(steps_.rates() > 0)) return affine;  // the direction is undefined at a learning rate of 0
     const auto mu = static_cast<float>(setup_.momentum);
     const auto per_rate = static_cast<float>((1 - setup_.momentum) / steps_.rates());
     add_difference(stream, mu, per_rate, steps_.moved(), sum_.span(), momentum_.span());

@@ -69,10 +69,10 @@ class RelaySgd final : public Mixer {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
       Heard& heard = heard_.at(arrival.from);
       if (arrival.bytes.size() < kNumberSize)
-        return fail(Errc::corrupt, fmt::format("peer {} sent no count", arrival.from));
+        return fail(Errc::corrupt, fmt::format("peer {} sent a payload without a model count", arrival.from));
       GOSSAMER_TRY_ASSIGN(heard.count, get_number<std::uint64_t>(stream, arrival.bytes.range()));
       if (heard.count < 1 || heard.count >= members_)
-        return fail(Errc::corrupt, fmt::format("peer {} sent the sum of {} models, of {} peers", arrival.from,
+        return fail(Errc::corrupt, fmt::format("peer {} sent a sum of {} models, but there are only {} peers", arrival.from,
                                                heard.count, members_));
       GOSSAMER_TRY(
           decode_vector(stream, setup_, arrival.bytes.range().subspan(kNumberSize), heard.sum.span()));
@@ -92,7 +92,7 @@ class RelaySgd final : public Mixer {
     return Affine{};
   }
 
-  // The stored sums contain models of members that left and belong to another tree: discard them.
+  // Discards the stored sums, which belong to the old tree and include departed members.
   void view(const View& view, const Topology& graph, std::span<const PeerId>) override {
     members_ = view.members();
     listen_to(graph);
@@ -141,7 +141,7 @@ Result<std::unique_ptr<Mixer>> make_relay_sgd(const MixerSetup& setup) {
 Algorithm relay_sgd_algorithm() {
   return {.name = "relay-sgd",
           .summary =
-              "Sums of models are relayed through a tree: a uniform average, each model as old as it is far.",
+              "Relays sums of models along a tree, giving a uniform average with a delay of one round per hop.",
           .source = "Vogels et al., NeurIPS 2021",
           .shape = Shape::tree,
           .drops_late = true,

@@ -64,7 +64,7 @@ Result<std::unique_ptr<Mixer>> make_saps_psgd(const MixerSetup& setup) {
 
 Algorithm saps_psgd_algorithm() {
   return {.name = "saps-psgd",
-          .summary = "Each round, pairs of peers average the same few random elements of their models.",
+          .summary = "Pairs of peers average a shared random subset of their parameters.",
           .source = "Tang, Shi and Chu, ICDCS 2020, arXiv 2002.09692",
           .weights = Weights::symmetric,
           .keeps_mean = true,

@@ -60,7 +60,7 @@ class Sgp final : public Mixer {
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
                          std::span<std::byte> out) override {
     put_number(stream, weight_, out);
-    // theirs_ is what the receivers will decode.  This peer keeps what a rounding codec takes away.
+    // Subtract the decoded value, so that the rounding error stays with this peer and mass is conserved.
     GOSSAMER_TRY_ASSIGN(Encoded encoded, encode_vector(stream, setup_, x_.span(), 0, out.subspan(kWeightSize),
                                                        theirs_.span()));
     encoded.used += kWeightSize;
@@ -102,7 +102,7 @@ class Sgp final : public Mixer {
     return Mass{weight_, x_.span(), expected_.span()};
   }
 
-  // The sums lack the shares of members that left.  So all members restart from their models, with weight 1.
+  // Departed members take their mass with them, so all peers restart from their models with weight 1.
   void view(const View&, const Topology&, std::span<const PeerId>) override {
     started_ = false;
     weight_ = 1;
@@ -130,8 +130,8 @@ class Sgp final : public Mixer {
   }
 
   MixerSetup setup_;
-  Buffer<float> x_;         // the share of the mass
-  Buffer<float> expected_;  // the trainer's model without local steps since
+  Buffer<float> x_;         // push-sum numerator
+  Buffer<float> expected_;  // the trainer's model, excluding new local steps
   Buffer<float> theirs_;
   double weight_ = 1;
   bool started_ = false;

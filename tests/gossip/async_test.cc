@@ -28,17 +28,17 @@ INSTANTIATE_TEST_SUITE_P(Graphs, AdPsgd,
                            return name;
                          });
 
-// On bipartite and other graphs, tens of thousands of exchanges in all.
-TEST_P(AdPsgd, OnlyGradientsMoveTheMeanAndNoPeerStops) {
+// Covers bipartite and non-bipartite graphs.
+TEST_P(AdPsgd, PreservesMeanWithoutDeadlock) {
   const auto topology = graph(GetParam().family, GetParam().peers);
   Network network(*topology, {.algorithm = "ad-psgd", .dimension = 3});
   network.randomise(2);
   const Outcome outcome = run_free(network, 4000, 1e-3, std::vector<unsigned>(GetParam().peers, 1), 5);
-  EXPECT_GT(std::abs(outcome.expected[0]), 1) << "the gradients must have moved it, or nothing is shown";
+  EXPECT_GT(std::abs(outcome.expected[0]), 1) << "gradients must move the mean";
   EXPECT_LT(drift(network, outcome), 1e-4 * std::abs(outcome.expected[0]));
 }
 
-TEST_P(AdPsgd, WithoutGradientsAllAgreeOnTheMean) {
+TEST_P(AdPsgd, ConvergesToMean) {
   const auto topology = graph(GetParam().family, GetParam().peers);
   Network network(*topology, {.algorithm = "ad-psgd", .dimension = 3});
   network.randomise(3);
@@ -47,7 +47,7 @@ TEST_P(AdPsgd, WithoutGradientsAllAgreeOnTheMean) {
 }
 
 // Without overlap each exchange averages a pair, which moves no peer away from the mean.
-TEST_P(AdPsgd, WithoutGradientsNoExchangeIncreasesTheSpread) {
+TEST_P(AdPsgd, ExchangeNeverIncreasesSpread) {
   const auto topology = graph(GetParam().family, GetParam().peers);
   Network network(*topology, {.algorithm = "ad-psgd", .dimension = 20});
   network.randomise(8);
@@ -72,7 +72,7 @@ TEST_P(AdPsgd, WithoutGradientsNoExchangeIncreasesTheSpread) {
 }
 
 // A slow peer exchanges several times per publication, and its shadow moves each time.
-TEST(AdPsgdPace, ASlowPeerAnswersManyExchangesBetweenItsSteps) {
+TEST(AdPsgdPace, SlowPeerRepliesBetweenSteps) {
   const auto topology = graph("complete", 6);
   Network network(*topology, {.algorithm = "ad-psgd", .dimension = 3});
   network.randomise(4);
@@ -80,7 +80,7 @@ TEST(AdPsgdPace, ASlowPeerAnswersManyExchangesBetweenItsSteps) {
   EXPECT_LT(network.spread(outcome.expected), 1e-9);
   const EngineStats& slow = network.engine(0).stats();
   EXPECT_GT(slow.payloads_received, 10 * (slow.rounds + slow.skipped))
-      << "the slow peer should be asked far more often than it steps";
+      << "the slow peer should serve many requests per step";
 }
 
 TEST(AdPsgdPace, RoundingCodecsKeepTheMean) {
@@ -92,21 +92,21 @@ TEST(AdPsgdPace, RoundingCodecsKeepTheMean) {
   EXPECT_LT(drift(network, outcome), 1e-5);
 }
 
-TEST(AdPsgdPace, APeerFarAheadOfItsExchangesWaitsForThem) {
+TEST(AdPsgdPace, BlocksAfterMaxSkips) {
   const auto topology = graph("complete", 2);
   Network network(*topology, {.algorithm = "ad-psgd", .dimension = 1});
   Engine& fast = network.engine(0);
   network.engine(1).publish(network.model(1), 0);
   int published = 0;
   for (; fast.can_publish() && published < 100; ++published) fast.publish(network.model(0), 0);
-  EXPECT_EQ(published, 9) << "the one that asks, and eight beside it";
+  EXPECT_EQ(published, 9) << "one exchange and eight skips";
   for (int i = 0; i < 200 && !fast.can_publish(); ++i)
     for (PeerId p = 0; p < 2; ++p) ASSERT_TRUE(network.engine(p).step());
   EXPECT_TRUE(fast.can_publish());
   EXPECT_EQ(fast.stats().rounds, 1u);
 }
 
-TEST(AdPsgdPace, APeerAnswersOnlyAfterItsFirstPublication) {
+TEST(AdPsgdPace, RepliesOnlyAfterFirstPublish) {
   const auto topology = graph("complete", 2);
   Network network(*topology, {.algorithm = "ad-psgd", .dimension = 1});
   network.model(0) = {0};
@@ -127,7 +127,7 @@ TEST(AdPsgdPace, APeerAnswersOnlyAfterItsFirstPublication) {
   EXPECT_EQ(network.model(0)[0] + network.model(1)[0], 8.f);
 }
 
-// The wrong form of several implementations: when the answer comes, the average overwrites the model.
+// A common implementation bug: the reply overwrites the model with the average.
 class Overwriting final : public Mixer {
  public:
   explicit Overwriting(const MixerSetup& setup)
@@ -162,8 +162,8 @@ class Overwriting final : public Mixer {
   std::map<PeerId, std::vector<float>> asked_;
 };
 
-// Shows that the test above can fail.
-TEST(AdPsgdPace, OverwritingWithTheAverageLosesGradients) {
+// Negative control for PreservesMeanWithoutDeadlock.
+TEST(AdPsgdPace, OverwritingLosesGradients) {
   const auto topology = graph("ring", 8);
   Network network(*topology, {.dimension = 3, .make = [](const MixerSetup& setup) {
                                 return std::make_unique<Overwriting>(setup);

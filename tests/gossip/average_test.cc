@@ -1,4 +1,4 @@
-// The mean of all members' vectors: its exact value, and a new try after a member has died.
+// Tests Engine::average(): exact results, and retries after a member fails.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -43,7 +43,7 @@ std::set<PeerId> all(const Crowd& crowd) {
   return peers;
 }
 
-// Steps these peers in random order until the average has ended at all of them, at most `turns` times.
+// Steps `peers` in random order until all have finished averaging, at most `turns` times.
 void drive(Crowd& crowd, const std::set<PeerId>& peers, std::uint64_t order = 1, int turns = 400'000) {
   const std::vector<PeerId> those(peers.begin(), peers.end());
   std::mt19937_64 random(order);
@@ -59,11 +59,11 @@ void drive(Crowd& crowd, const std::set<PeerId>& peers, std::uint64_t order = 1,
 
 class AverageOf : public ::testing::TestWithParam<std::size_t> {};
 
-TEST_P(AverageOf, PeersIsExactAndTheSameAtAllOfThem) {
+TEST_P(AverageOf, IsExactOnAllPeers) {
   const std::size_t n = GetParam();
   const auto topology = n == 1 ? graph("complete", 1) : graph(n == 2 ? "complete" : "ring", n);
   for (const std::uint32_t window : {1, 2})
-    for (const std::size_t payload : {1, 40, 5000}) {  // floats of the model that is gossiped
+    for (const std::size_t payload : {1, 40, 5000}) {  // model size, which sets the payload capacity
       Crowd crowd(*topology, {.dimension = payload, .window = window});
       for (const std::size_t size : {0, 1, 5, 8, 1000, 5003}) {
         const Vectors vectors = numbers(n, size, size);
@@ -82,7 +82,7 @@ TEST_P(AverageOf, PeersIsExactAndTheSameAtAllOfThem) {
 INSTANTIATE_TEST_SUITE_P(OneToNine, AverageOf, ::testing::Range<std::size_t>(1, 10),
                          ::testing::PrintToStringParamName());
 
-TEST(Average, OfEqualVectorsIsThatVectorAndMayTakeItsPlace) {
+TEST(Average, WorksInPlace) {
   const auto topology = graph("ring", 7);
   Crowd crowd(*topology, {.dimension = 100});
   Random random(3, Purpose::test);
@@ -95,7 +95,7 @@ TEST(Average, OfEqualVectorsIsThatVectorAndMayTakeItsPlace) {
 }
 
 // Slices that come early must not occupy mailboxes that open rounds need.
-TEST(Average, BetweenRoundsChangesNoBitOfThem) {
+TEST(Average, DoesNotAffectRounds) {
   for (const char* algorithm : {"d-psgd", "choco-sgd", "all-reduce"}) {
     const auto topology = graph("one-peer-hypercube", 8);
     const CrowdOptions options{.algorithm = algorithm, .dimension = 50};
@@ -129,7 +129,7 @@ TEST(Average, BetweenRoundsChangesNoBitOfThem) {
   }
 }
 
-TEST(Average, RunsWhileAsynchronousNeighboursAreStillAnswered) {
+TEST(Average, ServesAsyncRequestsMeanwhile) {
   const auto topology = graph("ring", 6);
   Crowd crowd(*topology, {.algorithm = "ad-psgd", .dimension = 64});
   const Vectors vectors = numbers(6, 2000);
@@ -160,7 +160,7 @@ TEST(Average, RunsWhileAsynchronousNeighboursAreStillAnswered) {
 }
 
 // The survivors call average() again in the next view, while slices of the first call are still under way.
-TEST(Average, EndsWhenAMemberDiesAndCanBeCalledAgainWithoutIt) {
+TEST(Average, CanBeRetriedAfterFailure) {
   const auto topology = graph("ring", 5);
   std::set<std::size_t> ended_well;
   for (int turns = 0; turns < 1500; turns += 50) {
@@ -203,11 +203,11 @@ TEST(Average, EndsWhenAMemberDiesAndCanBeCalledAgainWithoutIt) {
       EXPECT_EQ(means[peer], mean(vectors, others)) << "killed after " << turns << " turns";
     }
   }
-  EXPECT_TRUE(ended_well.contains(0)) << "no death was in the middle";
-  EXPECT_TRUE(ended_well.contains(4)) << "no death was after the end";
+  EXPECT_TRUE(ended_well.contains(0)) << "no failure occurred during the average";
+  EXPECT_TRUE(ended_well.contains(4)) << "no failure occurred after the average";
 }
 
-TEST(Average, NamesThePeerWhoseVectorHasAnotherSize) {
+TEST(Average, RejectsSizeMismatch) {
   const auto topology = graph("ring", 3);
   Crowd crowd(*topology, {.dimension = 64});
   const Vectors vectors = numbers(3, 12);
@@ -218,7 +218,7 @@ TEST(Average, NamesThePeerWhoseVectorHasAnotherSize) {
   for (int turn = 0; turn < 100 && said.empty(); ++turn)
     for (PeerId peer = 0; peer < 3; ++peer)
       if (const auto stepped = crowd[peer].engine->step(); !stepped) said = stepped.error().message;
-  EXPECT_NE(said.find("averages a vector of another size"), std::string::npos) << said;
+  EXPECT_NE(said.find("a vector of a different size"), std::string::npos) << said;
 }
 
 }  // namespace

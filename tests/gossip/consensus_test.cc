@@ -25,7 +25,7 @@ struct Trace {
 
 class Consensus : public testing::TestWithParam<Trace> {};
 
-TEST_P(Consensus, FollowsTheTrace) {
+TEST_P(Consensus, MatchesReferenceTrace) {
   const auto ring = make_topology(family_spec("ring", 25)).value();
   Network network(*ring, {.algorithm = "choco-sgd",
                           .compression = GetParam().compression,
@@ -83,7 +83,7 @@ INSTANTIATE_TEST_SUITE_P(
     [](const auto& info) { return info.param.name; });
 
 // With a step size that is far too large, the error first falls and then grows without bound, as published.
-TEST(ConsensusDivergence, TopOnePercentWithGammaPointThreeGrows) {
+TEST(ConsensusDivergence, DivergesWithLargeStepSize) {
   const auto ring = make_topology(family_spec("ring", 25)).value();
   Network network(*ring, {.algorithm = "choco-sgd",
                           .compression = {.codec = CodecId::top_k, .ratio = .01},

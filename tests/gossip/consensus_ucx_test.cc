@@ -1,4 +1,4 @@
-// The traces of consensus_test.cc over UCX: the models have the same bits.
+// Runs the traces of consensus_test.cc over UCX and compares them bitwise with loopback.
 #include <gtest/gtest.h>
 
 #include "tests/gossip/network.h"
@@ -27,7 +27,7 @@ struct Case {
 
 class ConsensusOverUcx : public testing::TestWithParam<Case> {};
 
-TEST_P(ConsensusOverUcx, IsLoopbacksToTheBit) {
+TEST_P(ConsensusOverUcx, MatchesLoopbackBitwise) {
   if (ucx_version().empty()) GTEST_SKIP() << "this build has no UCX (libucx-dev)";
   const Case& c = GetParam();
   const auto ring = make_topology(family_spec("ring", 25)).value();

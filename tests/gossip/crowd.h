@@ -27,7 +27,7 @@ using testing::ChannelWorld;
 using testing::HookedFabric;
 using testing::Node;
 
-// A schedule without period: a new random matching in every round.
+// An aperiodic schedule with a new random matching in every round.
 class RandomMatching final : public Topology {
  public:
   explicit RandomMatching(std::size_t peers) : peers_(peers) {}
@@ -59,7 +59,7 @@ inline std::unique_ptr<Topology> graph(const std::string& family, std::size_t pe
 struct CrowdOptions {
   std::string algorithm = "d-psgd";
   std::size_t dimension = 16;
-  std::optional<Layout> layout;  // with this dimension; otherwise one flat tensor
+  std::optional<Layout> layout;  // must have `dimension` elements; defaults to one flat tensor
   std::size_t max_open_rounds = 1;
   std::uint32_t window = 2;
   std::size_t backup_workers = 0, max_lag = 0;
@@ -72,7 +72,7 @@ struct CrowdOptions {
   bool elastic = false;
   std::size_t rank = 1, power_iterations = 1;  // power-gossip
   OuterOptions outer = {};
-  // Where vectors and payloads lie: on the host, or in `memory.device`, on which each peer has a stream.
+  // Location of vectors and payloads: the host, or `memory.device` with one stream per peer.
   testing::PayloadMemory memory;
   std::function<std::unique_ptr<DeviceStream>()> make_stream;
 };
@@ -86,9 +86,9 @@ class Crowd {
     HookedFabric* hooks = nullptr;
     std::unique_ptr<Mixer> mixer;
     std::unique_ptr<Engine> engine;
-    std::vector<float> model;       // the trainer's own memory, on the host
-    Buffer<float> model_on_device;  // or there
-    std::span<float> at;            // where the model lies now
+    std::vector<float> model;       // host storage
+    Buffer<float> model_on_device;  // device storage
+    std::span<float> at;            // current location of the model
 
     std::vector<float> values() const {
       const OnHost<float> copy(stream.get(), at);

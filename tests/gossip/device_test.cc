@@ -1,5 +1,5 @@
-// Every algorithm with its vectors and payloads on a device.  The models must have the bits of the same run
-// on the host, and the CPU must not access the device's memory (guarded_stream.h).
+// Runs every algorithm in device memory. Results must be bitwise identical to the host's, and the CPU must
+// not access device memory (guarded_stream.h).
 #include <gtest/gtest.h>
 
 #include <map>
@@ -139,14 +139,14 @@ class GossipOnADevice : public ::testing::TestWithParam<Kind> {};
 INSTANTIATE_TEST_SUITE_P(Every, GossipOnADevice, ::testing::ValuesIn(kinds()),
                          [](const auto& info) { return info.param.name; });
 
-TEST_P(GossipOnADevice, HasTheBitsOfTheHost) {
+TEST_P(GossipOnADevice, MatchesHostOnEmulatedDevice) {
   CrowdOptions options = GetParam().options;
   options.memory.device = testing::fake_cuda::device();
   options.make_stream = [] { return std::make_unique<GuardedStream>(); };
   compare(GetParam(), options);
 }
 
-TEST_P(GossipOnADevice, HasTheBitsOfTheHostOnAGpu) {
+TEST_P(GossipOnADevice, MatchesHostOnGpu) {
   CrowdOptions options = GetParam().options;
   options.memory = testing::payload_memories().back();
   if (!options.memory.missing.empty()) GTEST_SKIP() << options.memory.missing;
@@ -154,8 +154,8 @@ TEST_P(GossipOnADevice, HasTheBitsOfTheHostOnAGpu) {
   compare(GetParam(), options);
 }
 
-// The table in docs/gpu.md: vectors in the memory of each GPU, the trainer's own included.
-TEST(GossipOnADevice, TakesAsMuchMemoryAsDocumented) {
+// Checks the table in docs/gpu.md: device memory in model sizes, including the model.
+TEST(GossipOnADevice, MemoryMatchesDocumentation) {
   const std::map<std::string, double> documented = {{"d_psgd", 10},
                                                     {"choco_qsgd_one_peer", 10},
                                                     {"choco_sign", 7},

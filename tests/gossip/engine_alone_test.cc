@@ -1,5 +1,4 @@
-// One engine whose neighbours are played by the test: which peers it waits for, how long, and which payloads
-// it refuses.
+// Tests one engine against scripted neighbours: waiting, timeouts and invalid payloads.
 #include <gtest/gtest.h>
 
 #include <chrono>
@@ -54,7 +53,7 @@ class EngineAlone : public ::testing::Test {
     return {};
   }
 
-  // A model of `value`s from a neighbour.
+  // Sends a model filled with `value`.
   void send(PeerId from, Round round, Phase phase = 0, float value = 1) {
     auto buffer = nodes_[from].transport->lease();
     ASSERT_TRUE(buffer);
@@ -69,7 +68,7 @@ class EngineAlone : public ::testing::Test {
     const PeerId to[] = {0};
     nodes_[from].transport->send(*buffer, header, to, true);
   }
-  // From peer 3.
+  // Sends a payload with an arbitrary header from peer 3.
   void forge(PayloadHeader header) {
     const auto buffer = nodes_[3].transport->lease();
     ASSERT_TRUE(buffer);
@@ -96,7 +95,7 @@ class EngineAlone : public ::testing::Test {
   std::vector<float> model_ = std::vector<float>(4, 0);
 };
 
-TEST_F(EngineAlone, WaitsForItsNeighboursOnly) {
+TEST_F(EngineAlone, WaitsOnlyForNeighbours) {
   engine_->publish(model_, 0);
   EXPECT_FALSE(engine_->can_publish());
   ASSERT_TRUE(turns(20));
@@ -116,7 +115,7 @@ TEST_F(EngineAlone, WaitsForItsNeighboursOnly) {
   EXPECT_FLOAT_EQ(model_[0], 3.f) << "a correction is applied once";
 }
 
-TEST_F(EngineAlone, UsesPayloadsThatCameEarly) {
+TEST_F(EngineAlone, BuffersEarlyPayloads) {
   for (Round round = 0; round < 4; ++round)
     for (PeerId from : {1u, 3u}) send(from, round, 0, static_cast<float>(round));
   ASSERT_TRUE(turns(5));
@@ -130,7 +129,7 @@ TEST_F(EngineAlone, UsesPayloadsThatCameEarly) {
   }
 }
 
-TEST_F(EngineAlone, APeerThatNeverPublishesIsNamedAtTheDeadline) {
+TEST_F(EngineAlone, TimeoutNamesSilentPeer) {
   engine_->publish(model_, 0);
   send(1, 0);
   ASSERT_TRUE(turns(5));
@@ -139,11 +138,11 @@ TEST_F(EngineAlone, APeerThatNeverPublishesIsNamedAtTheDeadline) {
   const auto late = engine_->step();
   ASSERT_FALSE(late);
   EXPECT_EQ(late.error().code, Errc::timed_out);
-  EXPECT_NE(late.error().message.find("nothing came from peer 3"), std::string::npos) << late.error().message;
+  EXPECT_NE(late.error().message.find("no payload from peer 3"), std::string::npos) << late.error().message;
   EXPECT_EQ(late.error().message.find("peer 1"), std::string::npos) << late.error().message;
 }
 
-TEST_F(EngineAlone, AStepAtTheDeadlineReportsIt) {
+TEST_F(EngineAlone, TimesOutAtDeadline) {
   engine_->publish(model_, 0);
   const Time opened = world_.clock.now();
   ASSERT_TRUE(turns(5));
@@ -153,7 +152,7 @@ TEST_F(EngineAlone, AStepAtTheDeadlineReportsIt) {
   EXPECT_EQ(late.error().code, Errc::timed_out);
 }
 
-TEST_F(EngineAlone, APeerThatGrantsNoMailboxIsNamed) {
+TEST_F(EngineAlone, TimeoutNamesPeerWithoutCredit) {
   // Peer 3's window of 8 is full when it consumes nothing; the engine then waits to send.
   for (Round round = 0; round < 9; ++round) {
     send(1, round);
@@ -171,15 +170,15 @@ TEST_F(EngineAlone, APeerThatGrantsNoMailboxIsNamed) {
   world_.clock.advance(std::chrono::seconds(6));
   const auto late = engine_->step();
   ASSERT_FALSE(late);
-  EXPECT_NE(late.error().message.find("peer 3 takes no payload"), std::string::npos) << late.error().message;
+  EXPECT_NE(late.error().message.find("peer 3 is not accepting payloads"), std::string::npos) << late.error().message;
 }
 
-TEST_F(EngineAlone, ALostPeerEndsTheRunOnlyWhenItIsAwaited) {
+TEST_F(EngineAlone, LostPeerFailsOnlyWhenNeeded) {
   const auto leave = [&](PeerId id) {
     nodes_[id].transport.reset();
     nodes_[id].fabric.reset();
   };
-  leave(2);  // no neighbour
+  leave(2);  // not a neighbour
   engine_->publish(model_, 0);
   send(1, 0);
   send(3, 0);
@@ -203,7 +202,7 @@ TEST_F(EngineAlone, ALostPeerEndsTheRunOnlyWhenItIsAwaited) {
   EXPECT_NE(lost.error().message.find("peer 3"), std::string::npos) << lost.error().message;
 }
 
-TEST_F(EngineAlone, APayloadOfAClosedRoundIsCorrupt) {
+TEST_F(EngineAlone, RejectsPayloadForClosedRound) {
   engine_->publish(model_, 0);
   send(1, 0);
   send(3, 0);
@@ -213,38 +212,38 @@ TEST_F(EngineAlone, APayloadOfAClosedRoundIsCorrupt) {
   expect_corrupt(turns(5), "peer 3");
 }
 
-TEST_F(EngineAlone, TheSamePayloadTwiceIsCorrupt) {
+TEST_F(EngineAlone, RejectsDuplicatePayload) {
   engine_->publish(model_, 0);
   send(3, 0);
   send(3, 0);
   expect_corrupt(turns(5), "peer 3");
 }
 
-TEST_F(EngineAlone, AnUnknownPhaseIsCorruptWhenItsRoundCloses) {
+TEST_F(EngineAlone, RejectsUnknownPhase) {
   engine_->publish(model_, 0);
   send(3, 0, 7);
   send(1, 0);
   ASSERT_TRUE(turns(5));
   send(3, 0);
-  expect_corrupt(turns(5), "peer 3 sent a payload of round 0 phase 7");
+  expect_corrupt(turns(5), "peer 3 sent an unexpected payload for round 0 phase 7");
 }
 
-TEST_F(EngineAlone, APayloadOfAPeerThatIsNoNeighbourIsCorruptWhenItsRoundCloses) {
-  send(2, 0);  // a peer of the run, but no neighbour
+TEST_F(EngineAlone, RejectsNonNeighbour) {
+  send(2, 0);  // a member, but not a neighbour
   engine_->publish(model_, 0);
   send(1, 0);
   send(3, 0);
   expect_corrupt(turns(5), "peer 2");
 }
 
-TEST_F(EngineAlone, APartThatTheVectorDoesNotHaveIsCorrupt) {
+TEST_F(EngineAlone, RejectsUnknownBucket) {
   engine_->publish(model_, 0);
   send(1, 0);
   forge({.count = 4, .used = 16, .bucket = 1});
-  expect_corrupt(turns(5), "peer 3 sent a payload of part 1");
+  expect_corrupt(turns(5), "peer 3 sent a payload for bucket 1");
 }
 
-TEST_F(EngineAlone, ADamagedPayloadIsCorruptAndNamed) {
+TEST_F(EngineAlone, RejectsTruncatedPayload) {
   engine_->publish(model_, 0);
   send(1, 0);
   forge({.count = 4, .used = 15});

@@ -30,8 +30,8 @@ double relative_distance(const std::vector<double>& a, const std::vector<double>
 
 class EngineGraphs : public ::testing::TestWithParam<std::string> {};
 
-// Lent payloads and mixing in place are optimisations and must not change a result.
-TEST_P(EngineGraphs, LendingAndMixingInPlaceChangeNoBit) {
+// Zero-copy payloads and in-place mixing are optimizations and must not change results.
+TEST_P(EngineGraphs, ZeroCopyInPlaceIsBitwiseIdentical) {
   constexpr std::size_t n = 8;
   constexpr Round rounds = 30;
   const auto topology = graph(GetParam(), n);
@@ -52,12 +52,12 @@ TEST_P(EngineGraphs, LendingAndMixingInPlaceChangeNoBit) {
         EXPECT_EQ(a.payloads_received, b.payloads_received);
         EXPECT_EQ(a.rounds, b.rounds);
         EXPECT_GT(lent[id].node.transport->traffic().bytes_sent, lent[id].node.fabric->traffic().bytes_sent)
-            << "nothing was lent";
+            << "zero-copy was not used";
       }
     }
 }
 
-TEST(EngineInPlace, KeepsOneVectorBesideTheModelAndNoMailboxIsWritten) {
+TEST(EngineInPlace, ZeroCopyLeavesMailboxesUntouched) {
   const auto topology = graph("ring", 4);
   Crowd crowd(*topology, {.dimension = 5000, .trainer_waits = true, .zero_copy_min_bytes = 1});
   crowd.run(20, 3);
@@ -74,7 +74,7 @@ TEST(EngineInPlace, KeepsOneVectorBesideTheModelAndNoMailboxIsWritten) {
   }
 }
 
-TEST(EngineInPlace, ANanEndsTheRunWithTheNameOfItsSender) {
+TEST(EngineInPlace, NanErrorNamesSender) {
   const auto topology = graph("ring", 3);
   Crowd crowd(*topology, {.dimension = 100, .trainer_waits = true, .zero_copy_min_bytes = 1});
   for (PeerId id = 0; id < 3; ++id) crowd.lend(id, 1);
@@ -95,7 +95,7 @@ TEST(EngineInPlace, ANanEndsTheRunWithTheNameOfItsSender) {
       << stepped.error().message;
 }
 
-TEST(EngineInPlace, APeerThatPublishesAnInfinityGetsAnError) {
+TEST(EngineInPlace, RejectsInfiniteLocalModel) {
   const auto topology = graph("ring", 3);
   for (const bool later : {false, true}) {
     Crowd crowd(*topology, {.dimension = 100, .trainer_waits = true, .zero_copy_min_bytes = 1});
@@ -116,9 +116,9 @@ TEST(EngineInPlace, APeerThatPublishesAnInfinityGetsAnError) {
 }
 
 // A mixed model lies in a send buffer, from which it is published without a copy.
-TEST(EngineInPlace, AModelIsPublishedFromWhereItWasMixed) {
+TEST(EngineInPlace, PublishesFromSendBuffer) {
   const auto topology = graph("ring", 4);
-  for (const std::size_t buffers : {2, 256}) {  // too few, and a model goes home in between
+  for (const std::size_t buffers : {2, 256}) {  // 2 forces a fallback to the trainer's memory
     Crowd crowd(*topology,
                 {.dimension = 5000, .trainer_waits = true, .zero_copy_min_bytes = 1, .send_buffers_max = buffers});
     Crowd plain(*topology, {.dimension = 5000});
@@ -138,8 +138,8 @@ TEST(EngineInPlace, AModelIsPublishedFromWhereItWasMixed) {
   }
 }
 
-// Bulk rounds compute x <- W_t x, whichever peer is fast.
-TEST_P(EngineGraphs, RoundsMultiplyByTheMixingMatrixWhicheverPeerIsAhead) {
+// Synchronous rounds compute x <- W_t x regardless of timing.
+TEST_P(EngineGraphs, MatchesMixingMatrix) {
   constexpr std::size_t n = 8, rounds = 40, d = 16;
   const auto topology = graph(GetParam(), n);
   std::vector<std::vector<float>> expected(n, std::vector<float>(d));
@@ -170,7 +170,7 @@ TEST_P(EngineGraphs, RoundsMultiplyByTheMixingMatrixWhicheverPeerIsAhead) {
 }
 
 // Also with a lossy codec and replicas.
-TEST_P(EngineGraphs, BulkRoundsAreReproducibleToTheBit) {
+TEST_P(EngineGraphs, SyncRoundsAreReproducible) {
   const auto topology = graph(GetParam(), 8);
   const CrowdOptions options{
       .algorithm = "choco-sgd", .dimension = 200, .compression = {.codec = CodecId::qsgd, .levels = 15}};
@@ -190,7 +190,7 @@ INSTANTIATE_TEST_SUITE_P(StaticAndChanging, EngineGraphs,
                          });
 
 // Each engine evaluates the schedule by itself, and partners agree.
-TEST(EngineSchedule, PartnersOfARandomMatchingAgreeInAnyOrder) {
+TEST(EngineSchedule, RandomMatchingIsConsistent) {
   constexpr std::size_t n = 10, rounds = 60;
   const auto topology = graph("random-matching", n);
   Crowd crowd(*topology, {.dimension = 1});
@@ -215,7 +215,7 @@ TEST(EngineSchedule, PartnersOfARandomMatchingAgreeInAnyOrder) {
 }
 
 // Sums of integers with weights 1/2 have no rounding errors.
-TEST(EngineMean, OfIntegersIsKeptExactly) {
+TEST(EngineMean, IsExactForIntegers) {
   const auto topology = graph("one-peer-hypercube", 8);
   Crowd crowd(*topology, {.dimension = 64});
   std::mt19937 random(3);
@@ -226,10 +226,10 @@ TEST(EngineMean, OfIntegersIsKeptExactly) {
   crowd.run(9, 1);
   EXPECT_EQ(crowd.mean(), mean);
   for (PeerId i = 1; i < 8; ++i)
-    EXPECT_EQ(crowd[i].model, crowd[0].model) << "three rounds average exactly, and nine do";
+    EXPECT_EQ(crowd[i].model, crowd[0].model) << "the average is exact after three rounds";
 }
 
-TEST(EngineMean, OfAMillionFloatsIsKeptToOneInAMillion) {
+TEST(EngineMean, IsPreservedForLargeVectors) {
   const auto topology = graph("ring", 3);
   Crowd crowd(*topology, {.dimension = 1'000'000});
   const auto mean = crowd.mean();
@@ -241,7 +241,7 @@ class EngineStale : public ::testing::TestWithParam<std::size_t> {};
 
 // Rounds overlap, but all corrections of a round sum to zero, so the mean is kept once all rounds have
 // closed.
-TEST_P(EngineStale, KeepsTheMeanWhenAllRoundsHaveClosed) {
+TEST_P(EngineStale, PreservesMean) {
   for (const char* family : {"ring", "one-peer-exponential"}) {
     const auto topology = graph(family, 8);
     Crowd crowd(*topology, {.max_open_rounds = GetParam(), .window = static_cast<std::uint32_t>(GetParam()) + 1});
@@ -269,8 +269,8 @@ TEST_P(EngineStale, KeepsTheMeanWhenAllRoundsHaveClosed) {
   }
 }
 
-// Corrections that may come s rounds late are damped by sin(pi / (2 (2s + 1))), late or not.
-TEST_P(EngineStale, GivesTheBulkCorrectionsDampedWhenNothingOverlaps) {
+// With staleness bound s, all corrections are damped by sin(pi / (2 (2s + 1))).
+TEST_P(EngineStale, DampsCorrections) {
   const auto topology = graph("ring", 6);
   Crowd stale(*topology, {.max_open_rounds = GetParam()}), sync(*topology, {});
   const double damping = std::map<std::size_t, double>{{2, 0.5}, {3, 0.309017}, {4, 0.222521}}.at(GetParam());
@@ -296,7 +296,7 @@ TEST_P(EngineStale, GivesTheBulkCorrectionsDampedWhenNothingOverlaps) {
 INSTANTIATE_TEST_SUITE_P(RoundsOpen, EngineStale, ::testing::Values(2, 3, 4),
                          ::testing::PrintToStringParamName());
 
-TEST(EngineBackup, TheOthersGoOnWithoutALatePeerButNotFurtherThanTheGap) {
+TEST(EngineBackup, SkipsStragglerUpToMaxLag) {
   const auto topology = graph("complete", 5);
   Crowd crowd(*topology, {.window = 6, .backup_workers = 1, .max_lag = 4, .trainer_waits = true});
   for (int turn = 0; turn < 100; ++turn)
@@ -311,7 +311,7 @@ TEST(EngineBackup, TheOthersGoOnWithoutALatePeerButNotFurtherThanTheGap) {
   }
   crowd.run(40, 1);
   for (PeerId id = 0; id < 4; ++id)
-    EXPECT_GE(crowd[id].engine->stats().dropped, 5u) << "those of rounds 1 to 5";
+    EXPECT_GE(crowd[id].engine->stats().dropped, 5u) << "payloads of rounds 1 to 5";
   for (PeerId id = 0; id < 5; ++id)
     for (std::size_t i = 0; i < crowd[0].model.size(); ++i)
       EXPECT_NEAR(crowd[id].at[i], crowd[0].at[i], 1e-5) << "rows sum to 1, so the peers agree";

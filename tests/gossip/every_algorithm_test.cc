@@ -1,4 +1,4 @@
-// Properties of all algorithms in the list, and of the compressing ones with every codec.
+// Properties shared by all registered algorithms.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -33,7 +33,7 @@ class EveryAlgorithm : public testing::TestWithParam<Algorithm> {};
 INSTANTIATE_TEST_SUITE_P(List, EveryAlgorithm, testing::ValuesIn(algorithms().begin(), algorithms().end()),
                          [](const auto& info) { return words(info.param.name); });
 
-TEST_P(EveryAlgorithm, ItsEntryAgreesWithItsMixer) {
+TEST_P(EveryAlgorithm, RegistryMatchesMixer) {
   const auto topology = graph_for(GetParam(), 8);
   Network network(*topology, {.algorithm = std::string(GetParam().name), .dimension = 12});
   const Mixer& mixer = network.mixer(1);
@@ -44,7 +44,7 @@ TEST_P(EveryAlgorithm, ItsEntryAgreesWithItsMixer) {
   EXPECT_FALSE(GetParam().source.empty());
 }
 
-TEST_P(EveryAlgorithm, RejectsCodecsThatItDoesNotSupport) {
+TEST_P(EveryAlgorithm, RejectsUnsupportedCodecs) {
   const auto topology = graph_for(GetParam(), 8);
   const std::string name(GetParam().name);
   EXPECT_EQ(rejection(name, *topology), "");
@@ -53,14 +53,14 @@ TEST_P(EveryAlgorithm, RejectsCodecsThatItDoesNotSupport) {
   EXPECT_EQ(rejection(name, *topology, {.codec = CodecId::bf16}).empty(), !GetParam().fp32_only);
 }
 
-TEST_P(EveryAlgorithm, RejectsOverlappingRoundsUnlessItSupportsThem) {
+TEST_P(EveryAlgorithm, ValidatesStaleness) {
   const auto topology = graph_for(GetParam(), 8);
   const std::string said =
       rejection(std::string(GetParam().name), *topology, {}, [](MixerSetup& setup) { setup.max_open_rounds = 2; });
   EXPECT_EQ(said.empty(), GetParam().rounds_overlap) << said;
 }
 
-TEST_P(EveryAlgorithm, RejectsBackupWorkersUnlessItSupportsThem) {
+TEST_P(EveryAlgorithm, ValidatesBackupWorkers) {
   const auto topology = graph_for(GetParam(), 8);
   const std::string said = rejection(std::string(GetParam().name), *topology, {},
                                    [](MixerSetup& setup) { setup.backup_workers = 1; });
@@ -73,15 +73,15 @@ std::vector<Algorithm> those(bool (*which)(const Algorithm&)) {
   return some;
 }
 
-// Exchanges of asynchronous peers are tested in async_test.cc, what replicas start from in mixers_test.cc.
+// See async_test.cc for asynchronous algorithms and mixers_test.cc for replica initialization.
 class ExactInRounds : public testing::TestWithParam<Algorithm> {};
 INSTANTIATE_TEST_SUITE_P(List, ExactInRounds, testing::ValuesIn(those([](const Algorithm& a) {
                            return !a.asynchronous && !a.lossy_codecs;
                          })),
                          [](const auto& info) { return words(info.param.name); });
 
-// Equal models keep their bits.  Push-sum divides, so it may round.
-TEST_P(ExactInRounds, LeavesEqualModelsAlone) {
+// Exact, except that push-sum's division may round.
+TEST_P(ExactInRounds, EqualModelsAreFixedPoint) {
   const auto topology = graph_for(GetParam(), 8);
   Network network(*topology, {.algorithm = std::string(GetParam().name), .dimension = 12, .shape = {3, 4}});
   for (PeerId p = 0; p < 8; ++p)
@@ -117,7 +117,7 @@ TEST_P(KeepsMeans, InEveryRound) {
 }
 
 // Different code computes the norm, depending on how the correction is applied.
-TEST_P(KeepsMeans, ReportsTheNormOfEachCorrection) {
+TEST_P(KeepsMeans, ReportsCorrectionNorm) {
   const auto topology = graph_for(GetParam(), 8);
   Network network(*topology, {.algorithm = std::string(GetParam().name), .dimension = 60, .shape = {10, 6}});
   for (int t = 0; t < 3; ++t) {
@@ -135,7 +135,7 @@ TEST_P(KeepsMeans, ReportsTheNormOfEachCorrection) {
 }
 
 // |x' - mean| <= beta |x - mean| for D-PSGD from any start.
-TEST(Mixing, EveryRoundContractsByTheSpectralNorm) {
+TEST(Mixing, ContractsBySpectralNorm) {
   for (const char* family : {"ring", "torus", "static-exponential", "hypercube", "random-regular"}) {
     const auto topology = graph(family, 16);
     const auto report = check_topology(*topology);
@@ -168,7 +168,7 @@ INSTANTIATE_TEST_SUITE_P(
                     CodecCase{"low_rank", {.codec = CodecId::low_rank, .rank = 2}, 0.1}),
     [](const auto& info) { return info.param.name; });
 
-TEST_P(DeepSqueezeCodecs, KeepsTheMeanAndBringsPeersTogether) {
+TEST_P(DeepSqueezeCodecs, PreservesMeanAndConverges) {
   for (const char* family : {"ring", "one-peer-hypercube"}) {
     const auto topology = graph(family, 8);
     Network network(*topology, {.algorithm = "deep-squeeze",
@@ -288,7 +288,7 @@ std::map<PeerId, Bases> bases_of(const Mixer& mixer) {
 }
 
 // On a ring and on a schedule.
-TEST_P(PowerGossipRanks, KeepsTheMeanAndBothEndsHoldTheSameBases) {
+TEST_P(PowerGossipRanks, PreservesMeanAndSharesBases) {
   for (const char* family : {"ring", "one-peer-hypercube"}) {
     const auto topology = graph(family, 8);
     Network network(
@@ -321,19 +321,19 @@ TEST_P(PowerGossipRanks, KeepsTheMeanAndBothEndsHoldTheSameBases) {
 
 // If the models of two peers differ by a matrix of rank 1, the second iteration finds it exactly, and weight
 // 1/2 removes it.
-TEST(PowerGossip, ADifferenceOfRankOneIsFoundByTheSecondIteration) {
+TEST(PowerGossip, RemovesRankOneDifference) {
   const auto pair = graph("complete", 2);
   Network network(*pair, {.algorithm = "power-gossip", .dimension = 30, .shape = {6, 5}});
   for (std::size_t i = 0; i < 6; ++i)
     for (std::size_t k = 0; k < 5; ++k) network.model(1)[5 * i + k] = static_cast<float>((i + 1.) * (2. - k));
   const double start = network.spread(network.mean());
   ASSERT_TRUE(network.round());
-  EXPECT_GT(network.spread(network.mean()), 1e-3 * start) << "a random direction sees a part only";
+  EXPECT_GT(network.spread(network.mean()), 1e-3 * start) << "a random direction removes only some of the difference";
   ASSERT_TRUE(network.round());
   EXPECT_LT(network.spread(network.mean()), 1e-9 * start);
 }
 
-TEST(PowerGossip, SendsOneSideOfTheMatrixInTurn) {
+TEST(PowerGossip, AlternatesFactors) {
   const auto pair = graph("complete", 2);
   Network network(*pair, {.algorithm = "power-gossip",
                           .dimension = 300 * 20,

@@ -1,4 +1,4 @@
-// Runs the peers of an asynchronous algorithm over a Network, in random order and at different paces.
+// Runs asynchronous peers in random order and at different speeds.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -13,12 +13,12 @@
 namespace gossamer::testing_support {
 
 struct Outcome {
-  std::vector<double> expected;  // what the mean must be: the start and the gradients
+  std::vector<double> expected;  // expected mean: the initial mean plus all gradients
   std::uint64_t exchanges = 0;
 };
 
-// Steps random peers.  A peer of pace k takes a local step in one of 3k turns on average: a gradient, then
-// the waiting corrections, then a publication.
+// Steps random peers. A peer with slowdown k takes a local step in one of 3k turns on average: it applies a
+// gradient and pending corrections, then publishes.
 inline Outcome run_free(Network& network, std::uint64_t exchanges_wanted, double gradient,
                         const std::vector<unsigned>& pace, std::uint64_t seed) {
   const std::size_t n = network.size();
@@ -52,7 +52,7 @@ inline Outcome run_free(Network& network, std::uint64_t exchanges_wanted, double
       for (PeerId q = 0; q < n; ++q) outcome.exchanges += network.engine(q).stats().rounds;
     }
   }
-  // No peer begins an exchange any more, and all still answer.
+  // Drain: start no new exchanges, but keep replying.
   for (int quiet = 0, turn = 0; quiet < 3 && turn < 100000; ++turn) {
     bool open = false;
     for (PeerId p = 0; p < n; ++p) {

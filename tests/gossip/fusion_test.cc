@@ -1,4 +1,4 @@
-// Which neighbouring parts are merged, against all ways to merge them.
+// Compares merge_buckets() with an exhaustive search.
 #include "gossip/fusion.h"
 
 #include <gtest/gtest.h>
@@ -14,7 +14,7 @@ namespace {
 
 using Firsts = std::vector<std::size_t>;
 
-// When the last exchange ends.  Never, if the limits forbid these exchanges.
+// Completion time of the last exchange, or the maximum value if the limits are exceeded.
 std::int64_t end_of(const Firsts& firsts, std::span<const BucketCost> parts, const ExchangeCost& cost,
                     const FusionLimits& limits) {
   std::int64_t free = 0, ended = 0;
@@ -33,7 +33,7 @@ std::int64_t end_of(const Firsts& firsts, std::span<const BucketCost> parts, con
   return firsts.size() > limits.exchanges ? std::numeric_limits<std::int64_t>::max() : ended;
 }
 
-TEST(MergeParts, IsTheBestOfAllWays) {
+TEST(MergeParts, MatchesExhaustiveSearch) {
   constexpr std::size_t kParts = 9;
   Random random(1, Purpose::test, 0, 0);
   std::size_t merged = 0, separate = 0;
@@ -46,7 +46,7 @@ TEST(MergeParts, IsTheBestOfAllWays) {
     }
     const auto draw = [&](std::uint64_t most) { return static_cast<std::int64_t>(random.below(most)); };
     const LinearTime busy{draw(300'000), draw(5'000)};
-    // In every other trial as in the paper.
+    // Even trials use the paper's cost model.
     const LinearTime late{busy.startup_ns + draw(1'000'000), busy.ps_per_byte + draw(5'000)};
     const ExchangeCost cost{busy, trial % 2 == 0 ? busy : late};
     const FusionLimits limits{3 + random.below(kParts - 2), 200'000 + random.below(300'000)};
@@ -61,7 +61,7 @@ TEST(MergeParts, IsTheBestOfAllWays) {
       fewest = end < best ? firsts.size() : std::min(fewest, firsts.size());
       best = end;
     }
-    if (best == std::numeric_limits<std::int64_t>::max()) continue;  // no way is within the limits
+    if (best == std::numeric_limits<std::int64_t>::max()) continue;  // infeasible
     const Firsts found = merge_buckets(parts, cost, limits);
     EXPECT_EQ(end_of(found, parts, cost, limits), best) << "trial " << trial;
     EXPECT_EQ(found.size(), fewest) << "trial " << trial;
@@ -72,14 +72,14 @@ TEST(MergeParts, IsTheBestOfAllWays) {
   EXPECT_GT(separate, 100u) << "or nothing is shown";
 }
 
-// A layer waits for the next one if that is final before the network would be free anyway.
-TEST(MergeParts, ExtremesOfTheNetwork) {
+// A layer is fused with the next if that is ready before the network becomes idle.
+TEST(MergeParts, HandlesExtremeCosts) {
   const std::vector<BucketCost> parts = {{3000, 1000}, {2000, 1000}, {1000, 1000}, {0, 1000}};
   const FusionLimits limits{4, 1 << 20};
   const auto merged = [&](LinearTime time) { return merge_buckets(parts, {time, time}, limits); };
-  EXPECT_EQ(merged({1'000'000, 0}), Firsts{0}) << "each exchange is dear";
-  EXPECT_EQ(merged({0, 999}), (Firsts{0, 1, 2, 3})) << "each is over just before the next layer is final";
-  EXPECT_EQ(merged({0, 100}), (Firsts{0, 1})) << "only the last one counts";
+  EXPECT_EQ(merged({1'000'000, 0}), Firsts{0}) << "high start-up cost";
+  EXPECT_EQ(merged({0, 999}), (Firsts{0, 1, 2, 3})) << "each exchange ends just before the next layer is ready";
+  EXPECT_EQ(merged({0, 100}), (Firsts{0, 1})) << "only the last exchange is exposed";
 }
 
 }  // namespace

@@ -1,5 +1,4 @@
-// Peers that take different numbers of steps.  A peer that ends early takes part in rounds until all have
-// ended.
+// Uneven inputs: a peer that finishes early keeps participating in rounds until all have finished.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -20,7 +19,7 @@ using testing_support::graph;
 struct Run {
   const char* algorithm;
   const char* family;
-  std::vector<Round> steps = {3, 17, 9, 1, 12, 30, 0, 5};  // of each peer
+  std::vector<Round> steps = {3, 17, 9, 1, 12, 30, 0, 5};  // per peer
 
   friend std::ostream& operator<<(std::ostream& out, const Run& run) {
     return out << run.algorithm << " on " << run.family;
@@ -84,12 +83,12 @@ class LastSteps : public ::testing::TestWithParam<Run> {
         models.emplace_back(crowd[peer].at.begin(), crowd[peer].at.end());
       return models;
     }
-    ADD_FAILURE() << "a peer waits for ever";
+    ADD_FAILURE() << "deadlock";
     return {};
   }
 };
 
-TEST_P(LastSteps, PeersThatEndEarlyServeTheOthersAndBitsDoNotDependOnTiming) {
+TEST_P(LastSteps, UnevenInputsAreDeterministic) {
   const auto models = run({}, 1);
   ASSERT_FALSE(models.empty());
   for (const std::uint64_t order : {2, 3, 4}) EXPECT_EQ(run({}, order), models);

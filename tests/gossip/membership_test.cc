@@ -93,7 +93,7 @@ class Cluster {
 
   void settle() {
     int steps = 0;
-    while (step(false)) ASSERT_LT(++steps, 200000) << "they do not come to an end";
+    while (step(false)) ASSERT_LT(++steps, 200000) << "the protocol does not terminate";
   }
 
  private:
@@ -188,7 +188,7 @@ void expect_agreement(Cluster& cluster, std::uint64_t seed) {
     EXPECT_EQ(common->has(id), cluster.alive(id)) << "peer " << id << ", seed " << seed;
 }
 
-TEST(Membership, ADeathLeadsToAViewFromARoundThatNoPeerHasBegun) {
+TEST(Membership, FailureInstallsViewAtUnstartedRound) {
   Cluster cluster(5, 1);
   for (auto& [id, peer] : cluster.peers()) peer.next_round = 11 + id;
   cluster.kill(3);
@@ -197,7 +197,7 @@ TEST(Membership, ADeathLeadsToAViewFromARoundThatNoPeerHasBegun) {
   EXPECT_EQ(cluster.peers().at(0).membership->view().first_round, 15u);
 }
 
-TEST(Membership, TheAggregatorChangesOnlyIfItLeaves) {
+TEST(Membership, AggregatorChangesOnlyIfItLeaves) {
   Cluster cluster(5, 1);
   const auto aggregator = [&] { return cluster.peers().begin()->second.membership->view().aggregator; };
   cluster.kill(1);
@@ -212,14 +212,14 @@ TEST(Membership, TheAggregatorChangesOnlyIfItLeaves) {
   EXPECT_EQ(aggregator(), 2u);
 }
 
-TEST(Membership, TheDeathOfTheProposerLeadsToAView) {
+TEST(Membership, SurvivesProposerFailure) {
   Cluster cluster(4, 2);
   cluster.kill(0);
   cluster.settle();
   expect_agreement(cluster, 2);
 }
 
-TEST(Membership, ANewIncarnationEntersAtARoundThatNoPeerHasBegun) {
+TEST(Membership, RejoinsAtUnstartedRound) {
   Cluster cluster(3, 3);
   for (auto& [id, peer] : cluster.peers()) peer.next_round = 7;
   cluster.kill(1);
@@ -231,7 +231,7 @@ TEST(Membership, ANewIncarnationEntersAtARoundThatNoPeerHasBegun) {
   EXPECT_EQ(cluster.peers().at(1).membership->view().incarnations[1], 2u);
 }
 
-TEST(Membership, PeersInTheSmallerHalfEnd) {
+TEST(Membership, MinorityStops) {
   Cluster cluster(4, 4);
   cluster.kill(0);
   cluster.kill(1);
@@ -242,14 +242,14 @@ TEST(Membership, PeersInTheSmallerHalfEnd) {
   EXPECT_NE(error->message.find("2 of 4 members"), std::string::npos) << error->message;
 }
 
-TEST(Membership, HalfWithTheLowestRankGoesOn) {
+TEST(Membership, HalfWithLowestRankContinues) {
   Cluster cluster(2, 5);
   cluster.kill(1);
   cluster.settle();
   expect_agreement(cluster, 5);
 }
 
-TEST(Membership, AnAsynchronousRunStopsNoPeer) {
+TEST(Membership, AsyncRunIsNeverFrozen) {
   Membership membership(
       {.self = 0, .incarnation = 1, .alive = {1, 1, 1}, .rounds_shared = false, .member = true});
   membership.died(2, 1);
@@ -280,7 +280,7 @@ TEST(Membership, MalformedMessagesAreRejected) {
 
 // A view may name a new incarnation before the control plane does.  Messages to it must wait for the control
 // plane.
-TEST(Membership, AnInvitationWaitsUntilTheNewcomerCanBeReached) {
+TEST(Membership, InvitationWaitsForAddress) {
   Membership zero({.self = 0, .incarnation = 1, .alive = {1, 1, 1}}),
       one({.self = 1, .incarnation = 1, .alive = {1, 1, 1}});
   Membership two({.self = 2, .incarnation = 2, .alive = {1, 1, 2}, .member = false});
@@ -314,9 +314,9 @@ TEST(Membership, AnInvitationWaitsUntilTheNewcomerCanBeReached) {
   EXPECT_TRUE(two.take_views().empty());
 }
 
-// Peer 1 hears of the proposer's death and becomes the next proposer.  The last messages of the dead proposer
-// arrive only then: a view that the others have installed, and a prepare for the next view.
-TEST(Membership, ALatePrepareOfADeadProposerLeavesAProposer) {
+// Peer 1 learns of the proposer's failure and takes over. Only then do the old proposer's last messages
+// arrive: a view that the others have installed, and a prepare for the next view.
+TEST(Membership, SurvivesLatePrepareFromDeadProposer) {
   constexpr PeerId kAll = 5;
   std::vector<Membership> peers;
   for (PeerId id = 0; id < kAll; ++id)
@@ -352,7 +352,7 @@ TEST(Membership, ALatePrepareOfADeadProposerLeavesAProposer) {
   collect(0);
   for (const PeerId told : {1u, 2u, 3u}) dies(0, told);
   for (const PeerId other : {2u, 3u})
-    carry(other, 1);  // they hand the view on, but its ballot is earlier than peer 1's own
+    carry(other, 1);  // they forward the view, but peer 1 has promised a later ballot
   EXPECT_EQ(peers[1].view().number, 0u);
   carry(0, 1);
   for (int i = 0; i < 4; ++i)
@@ -366,8 +366,8 @@ TEST(Membership, ALatePrepareOfADeadProposerLeavesAProposer) {
   }
 }
 
-// Deaths and returns while earlier changes are still being agreed on.  A majority is always left.  Returns
-// false if deaths during an agreement took the majority of the smaller view.
+// Injects failures and rejoins during view changes, always leaving a majority. Returns false if a view that
+// was installed meanwhile lost its quorum.
 bool survives_churn(std::uint64_t seed) {
   const auto peers = static_cast<PeerId>(3 + seed % 7);
   Cluster cluster(peers, seed);
@@ -387,7 +387,7 @@ bool survives_churn(std::uint64_t seed) {
   return true;
 }
 
-TEST(Membership, ChurnEndsInOneViewWhateverTheOrderOfMessages) {
+TEST(Membership, ChurnConvergesToOneView) {
   std::size_t lost = 0;
   for (std::uint64_t seed = 1; seed <= 1500 && !testing::Test::HasFailure(); ++seed)
     lost += !survives_churn(seed);
@@ -399,7 +399,7 @@ TEST(Membership, ChurnEndsInOneViewWhateverTheOrderOfMessages) {
 //   171453: the next proposer adopted the view of a dead proposer, and waited for the dead peer's answer.
 //   184253: a peer had promised a proposer that died, so it refused the view that all others had installed.
 //   233113: a late prepare of a dead proposer made a peer install a view, although it had promised another.
-TEST(Membership, ChurnThatOnceFailed) {
+TEST(Membership, ChurnRegressions) {
   for (const std::uint64_t seed : {171453u, 184253u, 233113u})
     EXPECT_TRUE(survives_churn(seed)) << "seed " << seed;
 }

@@ -29,7 +29,7 @@ double distance(const std::vector<double>& a, const std::vector<double>& b) {
 
 double length(const std::vector<double>& a) { return distance(a, std::vector<double>(a.size())); }
 
-TEST(Dpsgd, OneRoundIsTheMixingMatrix) {
+TEST(Dpsgd, MatchesMixingMatrix) {
   const auto ring = graph("ring", 6);
   Network network(*ring, {.algorithm = "d-psgd", .dimension = 3});
   for (PeerId i = 0; i < 6; ++i) network.model(i) = {static_cast<float>(i * i), 1, -2.f * i};
@@ -37,11 +37,11 @@ TEST(Dpsgd, OneRoundIsTheMixingMatrix) {
   for (PeerId i = 0; i < 6; ++i) {
     const auto square = [](unsigned k) { return static_cast<float>(k * k); };
     EXPECT_NEAR(network.model(i)[0], (square((i + 5) % 6) + square(i) + square((i + 1) % 6)) / 3, 1e-5);
-    EXPECT_EQ(network.model(i)[1], 1.f) << "equal models stay equal to the bit";
+    EXPECT_EQ(network.model(i)[1], 1.f) << "equal models must stay bitwise identical";
   }
 }
 
-TEST(Dpsgd, TheSecondEigenvectorShrinksByTheSecondEigenvalue) {
+TEST(Dpsgd, ContractsBySecondEigenvalue) {
   const std::size_t n = 12;
   const auto ring = graph("ring", n);
   Network network(*ring, {.algorithm = "d-psgd", .dimension = 1});
@@ -51,7 +51,7 @@ TEST(Dpsgd, TheSecondEigenvectorShrinksByTheSecondEigenvalue) {
   for (PeerId i = 0; i < n; ++i) EXPECT_NEAR(network.model(i)[0], beta * std::cos(2 * M_PI * i / n), 1e-6);
 }
 
-TEST(Dpsgd, ACompleteGraphAveragesInOneRound) {
+TEST(Dpsgd, CompleteGraphAveragesInOneRound) {
   const auto complete = graph("complete", 5);
   Network network(*complete, {.algorithm = "d-psgd", .dimension = 100});
   network.randomise(3);
@@ -108,10 +108,10 @@ TEST(Dpsgd, RoundedModelsKeepTheMean) {
   const auto mean = network.mean();
   for (int round = 0; round < 100; ++round) ASSERT_TRUE(network.round());
   EXPECT_LT(distance(network.mean(), mean) / length(mean), 1e-5);
-  EXPECT_LT(network.spread(network.mean()) / 1600, 1e-4) << "they agree up to what bf16 resolves";
+  EXPECT_LT(network.spread(network.mean()) / 1600, 1e-4) << "consensus up to bf16 precision";
 }
 
-TEST(Dpsgd, ALossyCodecIsRejectedWithTheRemedy) {
+TEST(Dpsgd, RejectsLossyCodec) {
   const auto ring = graph("ring", 4);
   const Layout layout = Layout::flat(10);
   const auto top_k = make_compressor({.codec = CodecId::top_k}).value();
@@ -162,7 +162,7 @@ INSTANTIATE_TEST_SUITE_P(Codecs, ChocoEveryCodec, testing::ValuesIn(codecs()),
 
 // Every codec keeps the mean on every kind of graph. Both ends of an edge hold equal replicas, because a
 // mismatch would be an error.
-TEST_P(ChocoEveryCodec, KeepsTheMeanAndItsReplicas) {
+TEST_P(ChocoEveryCodec, PreservesMeanAndReplicas) {
   for (const char* family : {"ring", "one-peer-hypercube", "static-exponential"}) {
     const auto topology = graph(family, 8);
     Network network(*topology, {.algorithm = "choco-sgd",
@@ -199,7 +199,7 @@ TEST_P(ChocoEveryCodec, AggregateFormKeepsTheMean) {
 }
 
 // r_i = sum_j w_ij (h_j - h_i).
-TEST(Choco, TheAggregateIsTheWeightedSumOfTheReplicas) {
+TEST(Choco, AggregateMatchesReplicas) {
   const std::size_t n = 8, d = 200;
   const auto ring = graph("ring", n);
   Network network(*ring, {.algorithm = "choco-sgd",
@@ -225,7 +225,7 @@ TEST(Choco, TheAggregateIsTheWeightedSumOfTheReplicas) {
                   2e-6);
 }
 
-TEST(Choco, TheAggregateFormIsRejectedOnAChangingGraph) {
+TEST(Choco, RejectsAggregateOnTimeVaryingGraph) {
   const auto cube = graph("one-peer-hypercube", 8);
   const Layout layout = Layout::flat(10);
   const auto none = make_compressor({}).value();
@@ -243,7 +243,7 @@ TEST(Choco, TheAggregateFormIsRejectedOnAChangingGraph) {
 // - W, and d the least share of the square that the codec keeps. With gamma = rho^2 d / (16 rho + rho^2 + 4
 // b^2 + 2 rho b^2 - 8 rho d), the squared distances to the mean and to the replicas shrink by 1 - rho^2 d /
 // 82 in every round.
-TEST(Choco, ConvergesAtLeastAsFastAsTheTheoremSays) {
+TEST(Choco, MeetsTheoreticalRate) {
   struct Case {
     CompressionOptions codec;
     double kept = 1;
@@ -270,11 +270,11 @@ TEST(Choco, ConvergesAtLeastAsFastAsTheTheoremSays) {
       ASSERT_LE(network.spread(mean), std::pow(1 - gap * gap * kept / 82, t) * start + 1e-6)
           << "round " << t << ", gamma " << gamma;
     }
-    EXPECT_LT(network.spread(mean), 0.2 * start) << "so slow that the bound says nothing";
+    EXPECT_LT(network.spread(mean), 0.2 * start) << "convergence is too slow to test the bound";
   }
 }
 
-TEST(Choco, AGammaOutOfRangeIsRejected) {
+TEST(Choco, RejectsInvalidGamma) {
   const auto ring = graph("ring", 4);
   const Layout layout = Layout::flat(10);
   const auto none = make_compressor({}).value();
@@ -289,7 +289,7 @@ TEST(Choco, AGammaOutOfRangeIsRejected) {
 
 // If all peers start from one model, replicas start there too, so the first differences are zero with every
 // codec.
-TEST(Choco, ACommonStartLeavesNothingToExchange) {
+TEST(Choco, InitializesReplicasFromCommonModel) {
   for (const ReplicaForm form : {ReplicaForm::aggregate, ReplicaForm::per_edge}) {
     const auto ring = graph("ring", 4);
     Network network(*ring, {.algorithm = "choco-sgd",
@@ -307,12 +307,12 @@ TEST(Choco, ACommonStartLeavesNothingToExchange) {
     for (PeerId i = 0; i < 4; ++i) EXPECT_EQ(network.model(i), start);
     network.model(2)[7] += 1;
     ASSERT_TRUE(network.round());
-    EXPECT_NE(network.model(1)[7], start[7]) << "and a step is seen by the neighbours at once";
+    EXPECT_NE(network.model(1)[7], start[7]) << "a local step must reach the neighbours in one round";
   }
 }
 
-// Shows that the check of replicas can fail.
-TEST(Choco, ADamagedReplicaIsFoundWithinARound) {
+// Negative control for verify_replicas.
+TEST(Choco, DetectsCorruptReplica) {
   const auto ring = graph("ring", 4);
   Network network(*ring, {.algorithm = "choco-sgd",
                           .replicas = ReplicaForm::per_edge,
@@ -353,7 +353,7 @@ TEST(Choco, ReplicasSurviveSaveAndLoad) {
   }
 }
 
-TEST(AllReduce, EveryPeerGetsTheMeanToTheSameBits) {
+TEST(AllReduce, MeanIsBitwiseIdenticalOnAllPeers) {
   for (const std::size_t n : {1, 2, 3, 5, 8})
     for (const std::size_t d : {1, 7, 64, 1000}) {
       const auto complete = graph("complete", std::max<std::size_t>(n, 1));
@@ -377,7 +377,7 @@ TEST(AllReduce, IntegersAverageExactly) {
   for (std::size_t k = 0; k < 10; ++k) EXPECT_EQ(network.model(3)[k], 6.f + 8 * k);
 }
 
-TEST(AllReduce, SendsTwiceTheVectorLessOnePart) {
+TEST(AllReduce, IsBandwidthOptimal) {
   const std::size_t n = 8, d = 8000;
   const auto complete = graph("complete", n);
   Network network(*complete, {.algorithm = "all-reduce", .dimension = d});

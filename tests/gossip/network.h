@@ -30,10 +30,10 @@ struct NetworkOptions {
   std::uint64_t seed = 1;
   std::function<std::unique_ptr<Fabric>(PeerId)> make_fabric;  // loopback when empty
   std::size_t dimension = 0;
-  std::vector<std::size_t> shape = {};  // of the one tensor; `dimension` alone when empty
+  std::vector<std::size_t> shape = {};  // tensor shape; flat if empty
   std::size_t max_open_rounds = 1;
   std::function<void(MixerSetup&)> adjust = {};                        // sets what is not listed above
-  std::function<std::unique_ptr<Mixer>(const MixerSetup&)> make = {};  // in place of `algorithm`
+  std::function<std::unique_ptr<Mixer>(const MixerSetup&)> make = {};  // overrides `algorithm`
 };
 
 // One algorithm over one topology; every model is `dimension` floats.
@@ -99,7 +99,7 @@ class Network {
   Mixer& mixer(PeerId id) { return *peers_[id]->mixer; }
   Fabric& fabric(PeerId id) { return *peers_[id]->fabric; }
 
-  // The starts of the traces in consensus_test.cc: standard normals of the standard library's generator.
+  // Initializes the models as in the reference traces of consensus_test.cc.
   void randomise_as_traced() {
     std::mt19937_64 generator(7);
     std::normal_distribution<double> normal;
@@ -156,7 +156,7 @@ class Network {
 
  private:
   struct Peer {
-    Stream stream;  // each its own, as in a process: engines may run on threads of their own
+    Stream stream;  // per peer, because engines may run on separate threads
     std::unique_ptr<Fabric> fabric;
     std::unique_ptr<Mixer> mixer;
     std::unique_ptr<Transport> transport;

@@ -31,7 +31,7 @@ void flush(Network& network) {
   }
 }
 
-TEST(AsyncServer, AnExchangeFollowsItsEquations) {
+TEST(AsyncServer, MatchesEquations) {
   const auto topology = graph("star", 3);
   Network network(*topology, server(1));
   start_alike(network, 10);
@@ -46,12 +46,12 @@ TEST(AsyncServer, AnExchangeFollowsItsEquations) {
 
   network.model(1)[0] += 6;
   network.engine(1).publish(network.model(1), 0);
-  network.model(1)[0] += 0.75f;  // a step that is taken while the exchange is under way
+  network.model(1)[0] += 0.75f;  // a local step during the exchange
   ASSERT_TRUE(network.finish());
   EXPECT_EQ(network.model(kHub)[0], 13);
   EXPECT_EQ(network.model(1)[0], 13.75f) << "the hub's model and the step that it has not seen";
 
-  network.model(2)[0] -= 3;  // of a model that is two pushes old
+  network.model(2)[0] -= 3;  // computed on a model that is two pushes stale
   network.engine(2).publish(network.model(2), 0);
   ASSERT_TRUE(network.finish());
   EXPECT_EQ(network.model(kHub)[0], 12);
@@ -59,7 +59,7 @@ TEST(AsyncServer, AnExchangeFollowsItsEquations) {
 
   network.engine(1).publish(network.model(1), 0);
   ASSERT_TRUE(network.finish());
-  EXPECT_EQ(network.model(1)[0], 12.25f) << "the step of before is pushed once, and only now";
+  EXPECT_EQ(network.model(1)[0], 12.25f) << "the concurrent step is pushed exactly once";
 
   network.model(kHub)[0] += 9;
   network.engine(kHub).publish(network.model(kHub), 0);
@@ -79,12 +79,12 @@ INSTANTIATE_TEST_SUITE_P(, AsyncServers,
                          [](const auto& info) { return "Case" + std::to_string(info.index); });
 
 // z = start + 1/n sum of all steps: each step counts once, also with slow peers.
-TEST_P(AsyncServers, TheHubsModelIsTheStartPlusEveryStepOnce) {
+TEST_P(AsyncServers, AppliesEveryStepOnce) {
   const auto topology = graph("star", GetParam().peers);
   Network network(*topology, server(3));
   start_alike(network, 1);
   const Outcome outcome = run_free(network, 3000, 1e-3, GetParam().pace, 11);
-  EXPECT_GT(std::abs(outcome.expected[0] - 1), 1) << "the steps must have moved it, or nothing is shown";
+  EXPECT_GT(std::abs(outcome.expected[0] - 1), 1) << "the steps must move the model";
   flush(network);
   for (PeerId p = 0; p < network.size(); ++p)
     for (std::size_t i = 0; i < 3; ++i)
@@ -92,8 +92,8 @@ TEST_P(AsyncServers, TheHubsModelIsTheStartPlusEveryStepOnce) {
           << "peer " << p;
 }
 
-// A push makes up for the rounding of earlier pushes.  Rounding in an answer enters no push.
-TEST(AsyncServer, ARoundingCodecLosesNoStep) {
+// Each push compensates for earlier rounding errors, and rounded replies do not affect pushes.
+TEST(AsyncServer, RoundingCodecLosesNoStep) {
   const auto topology = graph("star", 6);
   Network network(*topology, server(20, CodecId::bf16));
   start_alike(network, 1);
@@ -103,11 +103,11 @@ TEST(AsyncServer, ARoundingCodecLosesNoStep) {
     EXPECT_NEAR(network.model(kHub)[i], outcome.expected[i], 1e-4 * std::abs(outcome.expected[i]));
   for (std::size_t i = 0; i < 20; ++i)
     EXPECT_NEAR(network.model(1)[i], outcome.expected[i], std::ldexp(std::abs(outcome.expected[i]), -8))
-        << "a leaf has what bf16 left";
+        << "workers match up to bf16 precision";
 }
 
 // Peers that step equally often reach the optimum of the average loss.
-TEST(AsyncServer, TrainsToTheOptimumOfAll) {
+TEST(AsyncServer, ReachesGlobalOptimum) {
   const auto topology = graph("star", 6);
   Network network(*topology, server(4));
   start_alike(network, 0);
@@ -115,8 +115,8 @@ TEST(AsyncServer, TrainsToTheOptimumOfAll) {
   EXPECT_LT(largest_error(network), 0.05);
 }
 
-// Newcomers of an elastic run have no common start.  They take the hub's model before their first push.
-TEST(AsyncServer, ANewcomerTakesTheHubsModelFirst) {
+// Joining peers do not share an initial model, so they fetch the server's first.
+TEST(AsyncServer, JoiningPeerAdoptsServerModel) {
   const auto topology = graph("star", 3);
   Network network(*topology, server(2));
   network.model(kHub) = {5, 6};
@@ -126,7 +126,7 @@ TEST(AsyncServer, ANewcomerTakesTheHubsModelFirst) {
   for (PeerId p = 0; p < 3; ++p) EXPECT_EQ(network.model(p), (std::vector<float>{5, 6})) << "peer " << p;
 }
 
-TEST(AsyncServer, WithoutALeafTheOthersSharesGrow) {
+TEST(AsyncServer, RescalesWhenWorkerLeaves) {
   const auto topology = graph("star", 4);
   Network network(*topology, server(1));
   start_alike(network, 0);
@@ -140,7 +140,7 @@ TEST(AsyncServer, WithoutALeafTheOthersSharesGrow) {
   EXPECT_EQ(network.model(1)[0], 1);
 }
 
-TEST(AsyncServer, ACheckpointHoldsTheHubsModel) {
+TEST(AsyncServer, SavesAndLoadsState) {
   const auto topology = graph("star", 3);
   Network network(*topology, server(2)), other(*topology, server(2));
   start_alike(network, 1);
@@ -167,7 +167,7 @@ TEST(AsyncServer, UnsupportedGraphsAreRejected) {
   EXPECT_EQ(rejection("parameter-server-async", **star), "");
 }
 
-TEST(AsyncServer, NamesThePeerWhoseModelIsTheResult) {
+TEST(AsyncServer, ReportsServerRank) {
   const TopologySpec around{.peers = 4, .schedule = {{.edges = {{1, 0}, {1, 2}, {1, 3}}}}};
   const auto star = make_topology(around).value();
   Network network(*star, server(1));
@@ -175,7 +175,7 @@ TEST(AsyncServer, NamesThePeerWhoseModelIsTheResult) {
 }
 
 // The hub accepts only pushes of leaves, and a leaf only answers of the hub.
-TEST(AsyncServer, PayloadsThatAreNeitherPushNorAnswerAreErrors) {
+TEST(AsyncServer, RejectsUnexpectedPayloads) {
   const auto topology = graph("star", 3);
   Network network(*topology, server(1));
   start_alike(network, 0);

@@ -65,7 +65,7 @@ TEST(Sgp, IsPushSumWithGradientSteps) {
   }
 }
 
-TEST(Sgp, TheRatioIsTheTrueMeanWhereNeighbourAveragingIsRejected) {
+TEST(Sgp, ConvergesWithColumnStochasticWeights) {
   const auto topology = lopsided();
   EXPECT_NE(rejection("d-psgd", *topology).find("sgp"), std::string::npos);
   Network network(*topology, {.algorithm = "sgp", .dimension = 20});
@@ -82,10 +82,10 @@ TEST(Sgp, TheRatioIsTheTrueMeanWhereNeighbourAveragingIsRejected) {
     total += weight;
   }
   EXPECT_NEAR(total, 6, 1e-12);
-  EXPECT_TRUE(uneven) << "the graph should leave peers with unequal weights, or this test shows nothing";
+  EXPECT_TRUE(uneven) << "the test requires unequal weights";
 }
 
-TEST(Sgp, OnADoublyStochasticScheduleItIsDpsgd) {
+TEST(Sgp, MatchesDpsgdWhenDoublyStochastic) {
   const auto topology = graph("one-peer-exponential", 8);
   Network push(*topology, {.algorithm = "sgp", .dimension = 30}),
       plain(*topology, {.algorithm = "d-psgd", .dimension = 30});
@@ -191,7 +191,7 @@ TEST(Sgp, NoMassIsLostWhileRoundsOverlap) {
   }
   EXPECT_TRUE(something_in_flight);
   EXPECT_GT(overlapped, 100u);
-  // All peers go on to the round of the fastest one.
+  // Advance all peers to the fastest peer's round.
   Round last = 0;
   for (PeerId p = 0; p < 6; ++p) last = std::max(last, network.engine(p).next_round());
   for (int turn = 0; turn < 2000; ++turn) {
@@ -203,7 +203,7 @@ TEST(Sgp, NoMassIsLostWhileRoundsOverlap) {
   }
   ASSERT_TRUE(network.finish());
   EXPECT_NEAR(flight.weight, 0, 1e-9)
-      << "when all rounds have closed nothing is under way: the state is a checkpoint";
+      << "no mass may be in flight once all rounds have closed";
 }
 
 TEST(Sgp, RoundedPayloadsKeepTheMass) {
@@ -220,7 +220,7 @@ TEST(Sgp, RoundedPayloadsKeepTheMass) {
 }
 
 // 1/3 is not exact in float.  Products in float would add 3e-8 of the mass in every round.
-TEST(Sgp, ThirdsDoNotGrowTheMass) {
+TEST(Sgp, InexactWeightsConserveMass) {
   const auto topology = graph("ring", 9);
   Network network(*topology, {.algorithm = "sgp", .dimension = 1});
   for (PeerId p = 0; p < 9; ++p) network.model(p) = {1000.f + p};
@@ -228,7 +228,7 @@ TEST(Sgp, ThirdsDoNotGrowTheMass) {
   for (PeerId p = 0; p < 9; ++p) EXPECT_NEAR(network.model(p)[0], 1004, 0.004);
 }
 
-TEST(Sgp, ContinuesFromACheckpointToTheBit) {
+TEST(Sgp, ResumesBitwise) {
   const auto topology = lopsided();
   Network straight(*topology, {.algorithm = "sgp", .dimension = 8}),
       resumed(*topology, {.algorithm = "sgp", .dimension = 8});

@@ -1,5 +1,5 @@
-// Algorithms with compression or momentum, step by step against their papers' equations.  The equations are
-// computed here in double, with codecs of their own, on a random graph.
+// Compares algorithms step by step with their papers' equations, evaluated in fp64 with independent codecs on
+// a random graph.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -35,7 +35,7 @@ Vector top_3(const Vector& x) {
 }
 const CompressionOptions kTop3{.codec = CodecId::top_k, .ratio = 0.25};
 
-// 127 levels up to the largest element.
+// Symmetric int8 quantization.
 Vector bytes(const Vector& x) {
   double most = 0;
   for (const double value : x) most = std::max(most, std::abs(value));
@@ -52,7 +52,7 @@ Matrix each(const Codec& codec, const Matrix& x) {
   return coded;
 }
 
-// W x with the whole matrix.
+// Dense mixing matrix.
 struct Graph {
   std::unique_ptr<Topology> topology = graph("erdos-renyi", kPeers);
   Matrix w = Matrix(kPeers, Vector(kPeers));
@@ -73,7 +73,7 @@ struct Graph {
   }
 };
 
-// A network whose peers start from one model, which they know.
+// Creates a network whose peers share an initial model.
 std::unique_ptr<Network> started(const Graph& graph, NetworkOptions options) {
   options.dimension = kSize;
   auto network = std::make_unique<Network>(*graph.topology, options);
@@ -86,7 +86,7 @@ std::unique_ptr<Network> started(const Graph& graph, NetworkOptions options) {
   return network;
 }
 
-// Trains the network, and compares it with `step`, which makes the next x from the last one.
+// Trains the network and compares it with the reference update `step`.
 void compare(Network& network, const std::function<void(Matrix& x, int t)>& step) {
   Matrix x = models(network);
   for (int t = 0; t < kSteps; ++t) {
@@ -150,7 +150,7 @@ TEST(Beer, IsItsRecursion) { compare_motef("beer", 1); }
 TEST(Motef, IsItsRecursion) { compare_motef("motef", 0.3); }
 
 // Without compression and with gamma 1, BEER is gradient tracking.
-TEST(Beer, WithoutCompressionItIsGradientTracking) {
+TEST(Beer, MatchesGradientTrackingUncompressed) {
   const Graph graph;
   const auto beer = started(graph, {.algorithm = "beer"});
   const auto tracking = started(graph, {.algorithm = "gradient-tracking"});
@@ -160,7 +160,7 @@ TEST(Beer, WithoutCompressionItIsGradientTracking) {
 }
 
 // Peers with different optima and 3 of 12 elements sent: BEER reaches the common optimum, CHOCO does not.
-TEST(Beer, ReachesTheOptimumOfAllPeersWithCompression) {
+TEST(Beer, ReachesGlobalOptimum) {
   const Graph graph;
   const auto error = [&](const char* algorithm) {
     const auto network = started(graph, {.algorithm = algorithm, .compression = kTop3, .step_size = 0.2});
@@ -232,8 +232,8 @@ TEST(Moniqua, IsItsRecursion) {
   });
 }
 
-// A difference beyond the bound would be taken for another one.
-TEST(Moniqua, FindsModelsThatAreTooFarApart) {
+// A difference beyond the bound would alias to a wrong value.
+TEST(Moniqua, DetectsBoundViolation) {
   const auto pair = graph("complete", 2);
   for (const float apart : {0.9f, 1.3f, 2.3f, 4.7f, 1000.f}) {
     Network network(*pair, {.algorithm = "moniqua",
@@ -258,7 +258,7 @@ TEST(SapsPsgd, PairsAverageTheSameElements) {
   Network network(*pairs, {.algorithm = "saps-psgd",
                            .compression = {.codec = CodecId::random_k, .ratio = 0.1},
                            .dimension = 1000});
-  std::vector<std::size_t> times(1000);  // that an element was sent
+  std::vector<std::size_t> times(1000);  // how often each element was sent
   std::size_t met = 0;
   for (int t = 0; t < kSteps; ++t) {
     network.randomise(static_cast<std::uint64_t>(t));
@@ -314,7 +314,7 @@ TEST(Gosgd, IsItsRecursion) {
     a[to] += a[from];
     for (PeerId p = 0; p < kPeers; ++p) network.engine(p).apply(network.model(p));
   };
-  // A peer takes payloads only after its first publication, so the first ones are pushed together.
+  // A peer accepts payloads only after its first publish(), so all publish together first.
   for (PeerId p = 0; p < kPeers; ++p) network.engine(p).publish(network.model(p), 0);
   ASSERT_TRUE(network.finish());
   for (int turn = 0; turn < 200; ++turn)

@@ -1,4 +1,4 @@
-// Clipped gossip with peers that send wrong models.
+// Clipped gossip with Byzantine peers.
 #include <gtest/gtest.h>
 
 #include <cstring>
@@ -17,7 +17,7 @@ NetworkOptions clipped(double tau, std::size_t d) {
           }};
 }
 
-TEST(ClippedGossip, WithoutABoundItIsDpsgdAndWithABoundOfZeroNoModelMoves) {
+TEST(ClippedGossip, HandlesZeroAndInfiniteBounds) {
   const auto ring = graph("ring", 6);
   Network free(*ring, clipped(std::numeric_limits<double>::infinity(), 10)),
       plain(*ring, {.algorithm = "d-psgd", .dimension = 10}), deaf(*ring, clipped(0, 10));
@@ -29,7 +29,7 @@ TEST(ClippedGossip, WithoutABoundItIsDpsgdAndWithABoundOfZeroNoModelMoves) {
   EXPECT_EQ(models(deaf), start);
 }
 
-TEST(ClippedGossip, NoNeighbourMovesAPeerByMoreThanItsWeightTimesTheBound) {
+TEST(ClippedGossip, BoundsNeighbourInfluence) {
   const auto ring = graph("ring", 3);
   Network network(*ring, clipped(0.5, 4));
   network.model(1) = {1e6f, 0, 0, 0};
@@ -61,18 +61,18 @@ double honest_error(NetworkOptions options) {
   return most;
 }
 
-TEST(ClippedGossip, PeersThatFlipSignsHardlyMoveTheHonestOnes) {
-  EXPECT_GT(honest_error({.algorithm = "d-psgd"}), 3) << "the attack must work where nothing is clipped";
+TEST(ClippedGossip, ResistsSignFlipping) {
+  EXPECT_GT(honest_error({.algorithm = "d-psgd"}), 3) << "the attack must succeed without clipping";
   EXPECT_LT(honest_error(clipped(0.05, 0)), 0.15);
 }
 
-TEST(ClippedGossip, ABoundBelowZeroIsRejected) {
+TEST(ClippedGossip, RejectsNegativeBound) {
   for (const double tau : {-1., std::nan("")})
     EXPECT_NE(rejection("clipped-gossip", *graph("ring", 4), {}, [&](MixerSetup& setup) { setup.clip = tau; }),
               "");
 }
 
-// Sends a payload that no codec would write.
+// Injects a NaN into its payloads.
 class SendsNoNumber final : public Mixer {
  public:
   explicit SendsNoNumber(const MixerSetup& setup) : inner_(make_mixer("clipped-gossip", setup).value()) {}
@@ -100,7 +100,7 @@ class SendsNoNumber final : public Mixer {
   std::unique_ptr<Mixer> inner_;
 };
 
-TEST(ClippedGossip, PayloadsWithNanMoveNoPeer) {
+TEST(ClippedGossip, IgnoresNanPayloads) {
   const auto complete = graph("complete", 3);
   Network network(*complete, {.dimension = 2,
                               .adjust = [](MixerSetup& setup) { setup.clip = 1; },

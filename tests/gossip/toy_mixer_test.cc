@@ -81,7 +81,7 @@ NetworkOptions bubble(std::size_t dimension) {
           .make = [](const MixerSetup& setup) { return std::make_unique<Bubble>(setup); }};
 }
 
-TEST(Bubble, OneRoundIsItsEquation) {
+TEST(Bubble, MatchesEquation) {
   const auto ring = graph("ring", 4);
   Network network(*ring, bubble(1));
   const float start[] = {0, 3, 9, -6};
@@ -104,7 +104,7 @@ std::string between(const std::string& file, const std::string& first, const std
   return all.substr(begin, all.find(last, begin) - begin);
 }
 
-TEST(Bubble, ThePageQuotesWhatIsCompiled) {
+TEST(Bubble, MatchesDocumentation) {
   const char* root = std::getenv("SOURCE_ROOT");
   if (root == nullptr) GTEST_SKIP() << "SOURCE_ROOT is not set; meson test sets it";
   const std::string directory = std::string(root) + "/";
@@ -114,7 +114,7 @@ TEST(Bubble, ThePageQuotesWhatIsCompiled) {
   EXPECT_EQ(between(directory + "docs/algorithms.md", "```cpp\n", "```"), here);
 }
 
-TEST(Bubble, AgreesButNotOnTheMean) {
+TEST(Bubble, ConvergesWithoutPreservingMean) {
   const auto ring = graph("ring", 6);
   Network network(*ring, bubble(10));
   network.randomise(1);
@@ -123,7 +123,7 @@ TEST(Bubble, AgreesButNotOnTheMean) {
   EXPECT_LT(network.spread(network.mean()), 1e-6);
   double moved = 0;
   for (std::size_t i = 0; i < 10; ++i) moved = std::max(moved, std::abs(network.mean()[i] - before[i]));
-  EXPECT_GT(moved, 1e-3) << "the furthest neighbour is not mutual, so the mean is not kept; the page says so";
+  EXPECT_GT(moved, 1e-3) << "the furthest neighbour is not mutual, so the mean should drift";
 }
 
 }  // namespace

@@ -42,7 +42,7 @@ TEST(GradientTracking, IsItsRecursion) {
 }
 
 // The sum of all trackers equals the sum of all gradients in every step.
-TEST(GradientTracking, TheSumOfTheTrackersIsTheSumOfTheGradients) {
+TEST(GradientTracking, TrackersSumToGradients) {
   const auto schedule = graph("one-peer-exponential", 6);
   Network network(*schedule, {.algorithm = "gradient-tracking", .dimension = kDimension});
   network.randomise(2);
@@ -60,7 +60,7 @@ TEST(GradientTracking, TheSumOfTheTrackersIsTheSumOfTheGradients) {
 }
 
 // If peers have different optima, tracking and D2 reach the common one with a constant rate; D-PSGD does not.
-TEST(Heterogeneity, IsCancelledByTrackingAndD2AndNotByPlainGossip) {
+TEST(Heterogeneity, TrackingAndD2RemoveBias) {
   const auto ring = graph("ring", 7, WeightRule::lazy);
   const auto error = [&](const char* algorithm) {
     Network network(*ring, {.algorithm = algorithm, .dimension = kDimension});
@@ -73,7 +73,7 @@ TEST(Heterogeneity, IsCancelledByTrackingAndD2AndNotByPlainGossip) {
 }
 
 // x_{t+1} = W (2 x_t - x_{t-1} - eta_t g_t + eta_{t-1} g_{t-1}), also while the rate changes.
-TEST(D2, IsItsRecursionUnderAnyRate) {
+TEST(D2, MatchesReferenceWithLrDecay) {
   const auto ring = graph("ring", 8, WeightRule::lazy);
   Network network(*ring, {.algorithm = "d2", .dimension = kDimension});
   network.randomise(3);
@@ -93,7 +93,7 @@ TEST(D2, IsItsRecursionUnderAnyRate) {
   }
 }
 
-TEST(D2, TheFirstStepIsThatOfDpsgd) {
+TEST(D2, FirstStepMatchesDpsgd) {
   const auto ring = graph("ring", 5);
   Network d2(*ring, {.algorithm = "d2", .dimension = kDimension}),
       plain(*ring, {.algorithm = "d-psgd", .dimension = kDimension});
@@ -107,14 +107,14 @@ TEST(D2, TheFirstStepIsThatOfDpsgd) {
   EXPECT_NE(d2.model(0), plain.model(0));
 }
 
-TEST(D2, MinusAThirdIsRejectedWithTheRemedyAndDivergesWithoutTheRejection) {
+TEST(D2, RejectsUnstableSpectrum) {
   EXPECT_EQ(rejection("d2", *graph("ring", 5)), "");
   EXPECT_EQ(rejection("d2", *graph("ring", 6, WeightRule::lazy)), "");
   const std::string even = rejection("d2", *graph("ring", 6));
   EXPECT_NE(even.find("-1/3"), std::string::npos) << even;
   EXPECT_NE(even.find("lazy"), std::string::npos) << even;
   EXPECT_NE(rejection("d2", *graph("torus", 16)), "") << "a 4 x 4 torus has the eigenvalue -3/5";
-  EXPECT_NE(rejection("d2", *graph("one-peer-hypercube", 8)).find("never changes"), std::string::npos);
+  EXPECT_NE(rejection("d2", *graph("one-peer-hypercube", 8)).find("use a static graph"), std::string::npos);
 }
 
 // d = beta m + g;  x' = W (x - eta d);  m' = beta m + (1 - beta) (x - x') / eta
@@ -138,7 +138,7 @@ TEST(QuasiGlobal, IsItsRecursion) {
   }
 }
 
-TEST(QuasiGlobal, WithoutMomentumItIsDpsgd) {
+TEST(QuasiGlobal, MatchesDpsgdWithoutMomentum) {
   const auto ring = graph("ring", 6);
   Network quasi(*ring, {.algorithm = "qg-dsgdm", .dimension = kDimension, .adjust = [](MixerSetup& setup) {
                           setup.momentum = 0;
@@ -151,7 +151,7 @@ TEST(QuasiGlobal, WithoutMomentumItIsDpsgd) {
   for (PeerId p = 0; p < 6; ++p) EXPECT_EQ(quasi.model(p), plain.model(p));
 }
 
-TEST(QuasiGlobal, AWindowOfLocalStepsCountsAsOneDisplacement) {
+TEST(QuasiGlobal, AccumulatesLocalSteps) {
   // A single peer does not mix.  After two local steps its displacement per learning rate is the mean of both
   // directions.
   const auto alone = graph("complete", 1);
@@ -173,7 +173,7 @@ TEST(QuasiGlobal, AWindowOfLocalStepsCountsAsOneDisplacement) {
   }
 }
 
-TEST(QuasiGlobal, ARateOfZeroLeavesTheMomentum) {
+TEST(QuasiGlobal, ZeroLrKeepsMomentum) {
   const auto ring = graph("ring", 4);
   Network network(*ring, {.algorithm = "qg-dsgdm", .dimension = kDimension});
   network.randomise(7);
@@ -196,7 +196,7 @@ INSTANTIATE_TEST_SUITE_P(Stateful, Resumed,
                            return name;
                          });
 
-TEST_P(Resumed, ContinuesFromACheckpointToTheBit) {
+TEST_P(Resumed, ResumesBitwise) {
   const auto topology = graph(std::string(GetParam()) == "relay-sgd" ? "binary-tree" : "ring", 5);
   const NetworkOptions options{.algorithm = GetParam(), .dimension = 12, .shape = {3, 4}};
   Network straight(*topology, options), resumed(*topology, options), cut_off(*topology, options);

@@ -1,5 +1,4 @@
-// Training on quadratics f_i(x) = a_i/2 |x - c_i|^2 with plain SGD, over a Network, and the same in double
-// with the mixing matrix, to compare.
+// Helpers that train on quadratics f_i(x) = a_i/2 |x - c_i|^2 with SGD, and an fp64 reference.
 #pragma once
 
 #include <cmath>
@@ -24,7 +23,7 @@ inline std::unique_ptr<Topology> graph(const std::string& family, std::size_t pe
   return std::move(*topology);
 }
 
-// Each peer has another optimum c_i and another curvature a_i.
+// Each peer has its own optimum c_i and curvature a_i.
 inline double curvature(PeerId peer) { return 0.5 + 0.25 * (peer % 4); }
 inline double centre(PeerId peer, std::size_t i) { return std::sin(3. * peer + i) + 0.5 * peer; }
 inline double slope(PeerId peer, std::size_t i, double x) { return curvature(peer) * (x - centre(peer, i)); }

@@ -11,7 +11,7 @@ namespace {
 
 using namespace testing_support;
 
-// Edges between all pairs of peers of a tree.
+// Hop counts between all pairs of peers.
 std::vector<std::vector<int>> distances(const Topology& tree) {
   const std::size_t n = tree.peer_count();
   std::vector<std::vector<int>> distance(n, std::vector<int>(n, -1));
@@ -54,7 +54,7 @@ INSTANTIATE_TEST_SUITE_P(Families, Trees,
                          });
 
 // Constant values are averaged exactly after as many rounds as the tree's diameter, and not before.
-TEST_P(Trees, TheRelayedSumIsTheExactMeanAfterDiameterRounds) {
+TEST_P(Trees, IsExactAfterDiameterRounds) {
   const auto tree = graph(GetParam().first, GetParam().second);
   const std::size_t n = tree->peer_count(), d = 3;
   const auto distance = distances(*tree);
@@ -83,7 +83,7 @@ TEST_P(Trees, TheRelayedSumIsTheExactMeanAfterDiameterRounds) {
 
 // x_i = 1/n sum over j of the model that j published dist(i,j) - 1 rounds ago; x_i replaces models that have
 // not come yet.
-TEST_P(Trees, RelaySgdAveragesModelsAsOldAsTheirDistance) {
+TEST_P(Trees, DelaysModelsByDistance) {
   const auto tree = graph(GetParam().first, GetParam().second);
   const std::size_t n = tree->peer_count(), d = 3;
   const auto distance = distances(*tree);
@@ -107,7 +107,7 @@ TEST_P(Trees, RelaySgdAveragesModelsAsOldAsTheirDistance) {
   }
 }
 
-TEST(RelaySgd, AGraphWithACycleOrAScheduleIsRejected) {
+TEST(RelaySgd, RejectsNonTrees) {
   EXPECT_NE(rejection("relay-sgd", *graph("ring", 5)).find("binary-tree"), std::string::npos);
   EXPECT_NE(rejection("relay-sgd", *graph("one-peer-hypercube", 8)), "");
   EXPECT_EQ(rejection("relay-sgd", *graph("path", 5)), "");
@@ -139,12 +139,12 @@ TEST_P(Servers, AllPeersGetTheMean) {
           for (std::size_t i = 0; i < d; ++i) ASSERT_NEAR(network.model(p)[i], mean[i], 2e-6);
       }
       if (std::string(GetParam()) != "parameter-server-models") {
-        for (PeerId p = 1; p < n; ++p) EXPECT_EQ(network.model(p), network.model(0)) << "the same bits";
+        for (PeerId p = 1; p < n; ++p) EXPECT_EQ(network.model(p), network.model(0)) << "must be bitwise identical";
       }
     }
 }
 
-TEST(ParameterServer, TheHubExchangesWithAllLeavesAndALeafWithTheHub) {
+TEST(ParameterServer, TrafficMatchesStar) {
   const std::size_t n = 6, d = 4000;
   const auto star = graph("star", n);
   Network network(*star, {.algorithm = "parameter-server", .dimension = d});
@@ -161,7 +161,7 @@ TEST(ParameterServer, TheHubExchangesWithAllLeavesAndALeafWithTheHub) {
   EXPECT_NEAR(sent[n - 1], n - 1, 0.2);
 }
 
-TEST(ParameterServer, RoundedModelsEndWithTheSameBitsEverywhere) {
+TEST(ParameterServer, IsBitwiseIdenticalWithBf16) {
   const auto star = graph("star", 4);
   Network network(
       *star, {.algorithm = "parameter-server", .compression = {.codec = CodecId::bf16}, .dimension = 50});
@@ -170,14 +170,14 @@ TEST(ParameterServer, RoundedModelsEndWithTheSameBitsEverywhere) {
   for (PeerId p = 1; p < 4; ++p) EXPECT_EQ(network.model(p), network.model(0));
 }
 
-TEST(ParameterServer, GraphsOtherThanAStarAreRejected) {
+TEST(ParameterServer, RejectsNonStars) {
   for (const char* family : {"ring", "complete", "path"})
     EXPECT_NE(rejection("parameter-server", *graph(family, 5)).find("family: star"), std::string::npos)
         << family;
   EXPECT_NE(rejection("parameter-server", *graph("star", 4), {.codec = CodecId::top_k}), "");
 }
 
-TEST(HalvingDoubling, OtherNumbersThanPowersOfTwoAreRejected) {
+TEST(HalvingDoubling, RequiresPowerOfTwo) {
   EXPECT_NE(rejection("all-reduce-halving-doubling", *graph("complete", 6)).find("algorithm: all-reduce"),
             std::string::npos);
 }

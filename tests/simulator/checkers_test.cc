@@ -1,4 +1,4 @@
-// Every checker reports a broken promise, and so does the fabric's own accounting.
+// Verifies that every checker detects a violation of its invariant.
 #include "simulator/checkers.h"
 
 #include <gtest/gtest.h>
@@ -65,7 +65,7 @@ class BiasedOnce final : public Biased {
   float bias(const RoundInfo& info) const override { return info.round == 4 ? 1e-3f : 0; }
 };
 
-TEST(Checkers, ADifferenceThatIsNotAppliedPartsTheReplicasInThatVeryRound) {
+TEST(Checkers, DetectsDroppedDifference) {
   const auto outcome = must_simulate({.run = choco_per_edge(5), .wrap = at_peer<Forgetful>(2)});
   const auto* replica = find(outcome, "replica");
   ASSERT_TRUE(replica) << told(outcome);
@@ -74,7 +74,7 @@ TEST(Checkers, ADifferenceThatIsNotAppliedPartsTheReplicasInThatVeryRound) {
   EXPECT_TRUE(find(outcome, "mean")) << told(outcome);
 }
 
-TEST(Checkers, ADifferenceThatIsAppliedTwicePartsTheReplicasInThatVeryRound) {
+TEST(Checkers, DetectsRepeatedDifference) {
   const auto outcome = must_simulate({.run = choco_per_edge(5), .wrap = at_peer<Repeating>(2)});
   const auto* replica = find(outcome, "replica");
   ASSERT_TRUE(replica) << told(outcome);
@@ -82,7 +82,7 @@ TEST(Checkers, ADifferenceThatIsAppliedTwicePartsTheReplicasInThatVeryRound) {
 }
 
 // The network loses bytes although their notice arrives.
-TEST(Checkers, LossWithoutRepairIsSeenWithinARound) {
+TEST(Checkers, DetectsCorruptPayload) {
   SimulationSetup setup{.run = choco_per_edge(5)};
   setup.faults.broken_puts = 0.02;
   const auto outcome = must_simulate(setup);
@@ -99,8 +99,8 @@ TEST(Checkers, LossWithoutRepairIsSeenWithinARound) {
   EXPECT_EQ(rejected.violations_found, 0u) << told(rejected);
 }
 
-// The same loss, but the network claims to be reliable: the round never closes.
-TEST(Checkers, LossThatIsNotRepairedEndsTheRun) {
+// A lossy network that claims to be reliable stalls the round.
+TEST(Checkers, DetectsDeadlock) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 5, 100)};
   setup.progress_bound = std::chrono::seconds(4);
   setup.faults.loss = 0.05;
@@ -111,7 +111,7 @@ TEST(Checkers, LossThatIsNotRepairedEndsTheRun) {
   EXPECT_TRUE(find(outcome, "progress")) << told(outcome);
 }
 
-TEST(Checkers, AnAlgorithmThatMovesTheMeanIsSeen) {
+TEST(Checkers, DetectsMeanDrift) {
   const auto outcome = must_simulate({.run = small_run("d-psgd", "ring", 5), .wrap = at_peer<BiasedOnce>(3)});
   const auto* mean = find(outcome, "mean");
   ASSERT_TRUE(mean) << told(outcome);
@@ -119,7 +119,7 @@ TEST(Checkers, AnAlgorithmThatMovesTheMeanIsSeen) {
   EXPECT_EQ(outcome.violations_found, 1u) << told(outcome);
 }
 
-// Tells the checkers directly of events that never happen with a working engine.
+// Feeds the checkers events that a correct engine never produces.
 class Told : public testing::Test {
  protected:
   bool violated(const Checkers& checkers, std::string_view checker) {
@@ -134,7 +134,7 @@ class Told : public testing::Test {
   Stream stream_;
 };
 
-TEST_F(Told, APeerThatRunsAheadIsSeen) {
+TEST_F(Told, DetectsExcessStaleness) {
   for (const PeerId peer : {0u, 1u, 2u}) checkers_.begun(peer, 0);
   checkers_.begun(0, 1);
   EXPECT_FALSE(violated(checkers_, "staleness"));
@@ -142,13 +142,13 @@ TEST_F(Told, APeerThatRunsAheadIsSeen) {
   EXPECT_TRUE(violated(checkers_, "staleness"));
 }
 
-TEST_F(Told, ARoundThatIsLeftOutIsSeen) {
+TEST_F(Told, DetectsSkippedRound) {
   checkers_.begun(0, 0);
   checkers_.begun(0, 2);
   EXPECT_TRUE(violated(checkers_, "staleness"));
 }
 
-TEST_F(Told, APayloadThatIsHandedOverTwiceIsSeen) {
+TEST_F(Told, DetectsDuplicateDelivery) {
   const std::array<std::byte, 4> bytes{};
   checkers_.encoded(0, 7, {.to = {1}}, bytes);
   Arrival arrival{.from = 0, .header = {.incarnation = 1, .round = 7}, .bytes = bytes};
@@ -158,7 +158,7 @@ TEST_F(Told, APayloadThatIsHandedOverTwiceIsSeen) {
   EXPECT_TRUE(violated(checkers_, "once"));
 }
 
-TEST_F(Told, APayloadThatIsNeverHandedOverIsSeen) {
+TEST_F(Told, DetectsMissingDelivery) {
   const std::array<std::byte, 4> bytes{};
   checkers_.encoded(0, 7, {.to = {1, 2}}, bytes);
   checkers_.handed_over(1, {.from = 0, .header = {.incarnation = 1, .round = 7}, .bytes = bytes});
@@ -167,7 +167,7 @@ TEST_F(Told, APayloadThatIsNeverHandedOverIsSeen) {
   EXPECT_TRUE(violated(checkers_, "once"));
 }
 
-TEST_F(Told, ACorrectionThatIsAppliedTwiceIsSeen) {
+TEST_F(Told, DetectsRepeatedCorrection) {
   const std::array<float, 2> start{1, 2}, add{0.5f, 0}, once{1.5f, 2}, twice{2, 2};
   for (const auto* end : {&once, &twice}) {
     Checkers checkers({.peers = 1, .vector_size = 2, .topology = ring_.get(), .keeps_mean = false}, queue_);
@@ -178,7 +178,7 @@ TEST_F(Told, ACorrectionThatIsAppliedTwiceIsSeen) {
   }
 }
 
-TEST_F(Told, MassThatIsLostIsSeen) {
+TEST_F(Told, DetectsLostMass) {
   const std::array<float, 2> start{1, 2}, less{0.9f, 2};
   for (const bool weight_lost : {false, true})
     for (const bool share_lost : {false, true}) {
@@ -190,7 +190,7 @@ TEST_F(Told, MassThatIsLostIsSeen) {
     }
 }
 
-TEST_F(Told, TwoViewsOfOneNumberAreSeenUnlessOneIsOfTheDead) {
+TEST_F(Told, DetectsConflictingViews) {
   checkers_.installed(0, {1, 5, {1, 1, 0}});
   checkers_.installed(1, {1, 5, {1, 1, 0}});
   EXPECT_FALSE(violated(checkers_, "view"));
@@ -202,7 +202,7 @@ TEST_F(Told, TwoViewsOfOneNumberAreSeenUnlessOneIsOfTheDead) {
   EXPECT_TRUE(violated(checkers_, "view"));
 }
 
-TEST_F(Told, AViewThatKeepsTheDeadIsSeenAtTheEnd) {
+TEST_F(Told, DetectsDeadMemberInFinalView) {
   checkers_.died(2);
   for (const PeerId peer : {0u, 1u}) checkers_.installed(peer, {1, 5, {1, 1, 1}});
   EXPECT_FALSE(violated(checkers_, "view"));
@@ -210,7 +210,7 @@ TEST_F(Told, AViewThatKeepsTheDeadIsSeenAtTheEnd) {
   EXPECT_TRUE(violated(checkers_, "view"));
 }
 
-TEST_F(Told, AViewThatBeginsInAnotherRoundIsSeen) {
+TEST_F(Told, DetectsWrongFirstRound) {
   checkers_.begun(0, 0);
   checkers_.entered(0, {1, 1, {1, 1, 0}});
   EXPECT_FALSE(violated(checkers_, "view"));
@@ -221,7 +221,7 @@ TEST_F(Told, AViewThatBeginsInAnotherRoundIsSeen) {
 
 // In the view without the third peer the corrections of two members sum to zero.  The round in which the
 // third died is not checked.
-TEST_F(Told, TheMeanIsKeptByTheMembersOfAView) {
+TEST_F(Told, ChecksMeanPerView) {
   const std::array<float, 2> shadow{1, 2}, up{0.5f, 0}, down{-0.5f, 0}, wrong{-0.25f, 0};
   checkers_.corrected(0, 0, 1, shadow, up);
   checkers_.corrected(2, 0, 1, shadow, up);
@@ -241,14 +241,14 @@ TEST_F(Told, TheMeanIsKeptByTheMembersOfAView) {
   EXPECT_TRUE(violated(checkers_, "mean"));
 }
 
-TEST_F(Told, MemoryBeyondItsBoundIsSeen) {
+TEST_F(Told, DetectsExcessMemory) {
   checkers_.memory(1, 100, 100);
   EXPECT_FALSE(violated(checkers_, "memory"));
   checkers_.memory(1, 101, 100);
   EXPECT_TRUE(violated(checkers_, "memory"));
 }
 
-TEST_F(Told, APeerWithoutProgressIsSeenUnlessItHasLeft) {
+TEST_F(Told, DetectsStalledPeer) {
   queue_.at(queue_.now() + std::chrono::milliseconds(1500), [&] {
     checkers_.progressed(0);
     checkers_.left(1);
@@ -259,7 +259,7 @@ TEST_F(Told, APeerWithoutProgressIsSeenUnlessItHasLeft) {
   EXPECT_EQ(checkers_.violations()[0].peer, 2u);
 }
 
-TEST(Clocks, ADeadlineIsReachedWhenTheClockShowsIt) {
+TEST(Clocks, ConvertsDeadlinesUnderDrift) {
   sim::EventQueue queue;
   for (const double drift : {-1e-3, 0.0, 2e-5, 0.1}) {
     const sim::PeerClock clock(queue, std::chrono::seconds(77), drift);
@@ -271,8 +271,7 @@ TEST(Clocks, ADeadlineIsReachedWhenTheClockShowsIt) {
   }
 }
 
-// The rows have the same bits as the models of the engines.
-TEST(Consensus, RowsAreTheModelsOfTheEngine) {
+TEST(Consensus, MatchesEngineBitwise) {
   for (const auto& [family, peers] :
        {std::pair{"ring", 5}, {"one-peer-exponential", 8}, {"static-exponential", 16}}) {
     const auto topology = make_topology(family_spec(family, static_cast<std::size_t>(peers))).value();

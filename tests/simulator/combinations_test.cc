@@ -1,4 +1,4 @@
-// The table of combinations: those that it allows run under the checkers, and those that it refuses name a
+// Tests the compatibility table: supported combinations pass the checkers, and rejected ones suggest a
 // remedy.
 #include "runtime/config/combinations.h"
 
@@ -43,8 +43,8 @@ struct Allowed {
   RunConfig run;
 };
 
-// The combinations that the table allows.  Equal runs occur once, because many choices are those of the
-// preset.  Of the pairs every fourth, another one for each algorithm, or all with $GOSSAMER_COMBINATIONS.
+// Returns the distinct supported combinations. Pairs are subsampled to one in four, with an offset per
+// algorithm, unless $GOSSAMER_COMBINATIONS is set.
 std::vector<Allowed> allowed(const Algorithm& algorithm) {
   static const std::size_t kShare = std::getenv("GOSSAMER_COMBINATIONS") == nullptr ? 4 : 1;
   std::vector<Allowed> all;
@@ -59,11 +59,11 @@ std::vector<Allowed> allowed(const Algorithm& algorithm) {
   return all;
 }
 
-// Gives the run a small task, and keeps the combination.
+// Adds a small task to the configuration.
 sim::SimulationSetup small(RunConfig run) {
   run.trainer.task = {
       .kind = "quadratic", .dimension = 12, .condition = 4, .heterogeneity = 0.2, .noise = 0.05};
-  // Several parts, if the combination has parts.
+  // Use several buckets with layerwise overlap.
   run.trainer.task.tensors = 3;
   run.bucket_mib = 1e-6;
   run.trainer.batch_size = 1;
@@ -73,7 +73,7 @@ sim::SimulationSetup small(RunConfig run) {
   // DeepSqueeze compresses whole models.  In a few steps only a small step size brings the peers closer than
   // the error of a coarse codec.
   if (run.algorithm == "deep-squeeze" && run.compression.codec != CodecId::none) run.mixing.step_size = 0.05;
-  // With the preset's 0.9, gradients that come late and coarse need more steps to settle.
+  // With the preset's 0.9, delayed sparse gradients need more steps to converge.
   if (run.algorithm == "all-gather") run.mixing.momentum = 0.5;
   sim::SimulationSetup setup{.run = std::move(run)};
   setup.network.compute = {.kind = sim::Delay::Kind::uniform,
@@ -87,7 +87,7 @@ class Combinations : public testing::TestWithParam<Algorithm> {};
 INSTANTIATE_TEST_SUITE_P(, Combinations, testing::ValuesIn(algorithms().begin(), algorithms().end()),
                          testing_support::name_of_test);
 
-TEST_P(Combinations, WhatIsAllowedRunsAndTrains) {
+TEST_P(Combinations, SupportedCombinationsTrain) {
   const std::vector<Allowed> all = allowed(GetParam());
   EXPECT_GE(all.size(), 4u) << "nearly everything is refused";
   for (const auto& [what, run] : all) {
@@ -100,8 +100,8 @@ TEST_P(Combinations, WhatIsAllowedRunsAndTrains) {
   }
 }
 
-// One death and one return in every combination whose members may change. elastic_test.cc tests more of them.
-TEST_P(Combinations, WhatIsElasticGoesOnThroughADeathAndAReturn) {
+// One crash and rejoin per elastic combination; see elastic_test.cc for more.
+TEST_P(Combinations, ElasticCombinationsSurviveRestart) {
   for (const auto& [what, run] : allowed(GetParam())) {
     if (run.membership.mode != MembershipMode::elastic) continue;
     sim::SimulationSetup setup = small(run);
@@ -117,7 +117,7 @@ TEST_P(Combinations, WhatIsElasticGoesOnThroughADeathAndAReturn) {
   }
 }
 
-TEST_P(Combinations, WhatIsRejectedNamesARemedy) {
+TEST_P(Combinations, RejectionsSuggestRemedy) {
   for (const std::vector<Choice>& over : singles_and_pairs()) {
     const auto fits = combine(GetParam(), over);
     if (fits) continue;

@@ -1,5 +1,5 @@
-// Members that leave and come, in virtual time.  Real sessions see deaths and returns at any moment.  Every
-// run must complete, keep all promises of the checkers, and end about where a run without faults ends.
+// Simulates crashes and rejoins. Every run must complete, pass the checkers and reach about the same loss as
+// a fault-free run.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -94,13 +94,13 @@ std::vector<Storm> storms() {
     if (back) one.restart_after = milliseconds(*back);
     return one;
   };
-  return {{"one leaves", {crash(2, 103)}},
-          {"one leaves and comes", {crash(2, 103, 150)}},
-          {"several at once", {crash(2, 103, 150), crash(5, 103, 120), crash(6, 104)}},
-          {"the coordinator in the middle of it", {crash(3, 103, 200), crash(0, 114, 200)}},
-          {"one coordinator after the other", {crash(3, 103, 200), crash(0, 114, 200), crash(1, 126, 200)}},
-          {"a sponsor while a newcomer loads", {crash(2, 103, 60), crash(1, 164, 100), crash(0, 175, 150)}},
-          {"again and again",
+  return {{"one crash", {crash(2, 103)}},
+          {"crash and rejoin", {crash(2, 103, 150)}},
+          {"simultaneous crashes", {crash(2, 103, 150), crash(5, 103, 120), crash(6, 104)}},
+          {"proposer crashes during a view change", {crash(3, 103, 200), crash(0, 114, 200)}},
+          {"successive proposers crash", {crash(3, 103, 200), crash(0, 114, 200), crash(1, 126, 200)}},
+          {"donor crashes during state transfer", {crash(2, 103, 60), crash(1, 164, 100), crash(0, 175, 150)}},
+          {"repeated crashes",
            {crash(2, 60, 40), crash(2, 160, 40), crash(2, 260, 40), crash(4, 165, 40), crash(4, 330, 60)}}};
 }
 
@@ -118,15 +118,15 @@ SimulationSetup weather(const RunConfig& run, std::uint64_t seed) {
   return setup;
 }
 
-TEST(ElasticSimulation, EveryAlgorithmGoesOnThroughDeathsAndReturns) {
+TEST(ElasticSimulation, EveryAlgorithmSurvivesChurn) {
   for (const auto& [name, run] : cases()) {
     const auto calm = must_simulate(weather(run, 1));
     EXPECT_TRUE(calm.good()) << name << ": " << told(calm);
     EXPECT_EQ(calm.view, 0u) << name;
-    // Peers that have ended push nothing, so that one that ends late is alone.
+    // In GoSGD finished peers stop pushing, so the last peer trains alone.
     const double apart = run.algorithm == "gosgd" ? 0.15 : 0.05;
     for (const Storm& storm : storms()) {
-      SimulationSetup setup = weather(run, 1);  // the swarm plays other seeds
+      SimulationSetup setup = weather(run, 1);  // the swarm test covers other seeds
       setup.faults.crashes = storm.crashes;
       const auto outcome = must_simulate(setup);
       const std::string what = name + ", " + storm.name;
@@ -141,7 +141,7 @@ TEST(ElasticSimulation, EveryAlgorithmGoesOnThroughDeathsAndReturns) {
   }
 }
 
-TEST(ElasticSimulation, ANetworkThatLosesIsNoHindrance) {
+TEST(ElasticSimulation, SurvivesLossyNetwork) {
   for (const auto& run : {elastic("d-psgd", "ring", 8), choco_top_k("ring", 8),
                           elastic("sgp", "one-peer-exponential", 8), elastic("ad-psgd", "ring", 8)})
     for (const Storm& storm : storms()) {
@@ -155,7 +155,7 @@ TEST(ElasticSimulation, ANetworkThatLosesIsNoHindrance) {
     }
 }
 
-TEST(ElasticSimulation, TheSameSeedGivesTheSameEvents) {
+TEST(ElasticSimulation, IsDeterministic) {
   SimulationSetup setup = weather(elastic("d-psgd", "ring", 8), 1);
   setup.faults.crashes = storms().back().crashes;
   const auto first = must_simulate(setup), second = must_simulate(setup);
@@ -165,7 +165,7 @@ TEST(ElasticSimulation, TheSameSeedGivesTheSameEvents) {
   EXPECT_EQ(must_simulate(setup).trace_hash, first.trace_hash);
 }
 
-TEST(ElasticSimulation, ANewIncarnationIsAMemberAndTrainsToTheEnd) {
+TEST(ElasticSimulation, RejoinedPeerFinishesTraining) {
   SimulationSetup setup = weather(elastic("d-psgd", "ring", 6), 1);
   setup.faults.crashes = {{.peer = 2, .at = milliseconds(103), .restart_after = milliseconds(100)}};
   const auto outcome = must_simulate(setup);
@@ -178,7 +178,7 @@ TEST(ElasticSimulation, ANewIncarnationIsAMemberAndTrainsToTheEnd) {
   EXPECT_FALSE(outcome.peers[2].crashed);
 }
 
-TEST(ElasticSimulation, APeerThatReturnsDoesNotBeginTheCurveAgain) {
+TEST(ElasticSimulation, RejoinDoesNotRestartCurve) {
   SimulationSetup setup{.run = elastic("d-psgd", "ring", 8)};
   setup.faults.crashes = {{.peer = 2, .at = milliseconds(103), .restart_after = milliseconds(100)}};
   const auto outcome = must_simulate(setup);
@@ -186,8 +186,8 @@ TEST(ElasticSimulation, APeerThatReturnsDoesNotBeginTheCurveAgain) {
   EXPECT_EQ(outcome.curve.size(), 21u);
 }
 
-// A stopped process is silent.  When it wakes, it finds that the others went on without it.
-TEST(ElasticSimulation, APeerThatIsSilentForTooLongIsEvictedAndMayReturn) {
+// A frozen process misses its heartbeats and learns of its eviction when it wakes.
+TEST(ElasticSimulation, EvictedPeerCanRejoin) {
   for (const bool returns : {false, true}) {
     SimulationSetup setup = weather(elastic("d-psgd", "ring", 6, 150), 1);
     setup.run.timeouts.heartbeat = milliseconds(200);
@@ -202,7 +202,7 @@ TEST(ElasticSimulation, APeerThatIsSilentForTooLongIsEvictedAndMayReturn) {
   }
 }
 
-TEST(ElasticSimulation, TheSmallerPartEndsWithAClearError) {
+TEST(ElasticSimulation, MinorityFailsWithQuorumError) {
   SimulationSetup setup = weather(elastic("d-psgd", "ring", 8), 1);
   for (const PeerId peer : {0u, 2u, 3u, 5u, 7u})
     setup.faults.crashes.push_back({.peer = peer, .at = milliseconds(103)});
@@ -212,7 +212,7 @@ TEST(ElasticSimulation, TheSmallerPartEndsWithAClearError) {
   EXPECT_NE(outcome.error->message.find("members are left"), std::string::npos) << outcome.error->message;
 }
 
-TEST(ElasticSimulation, ReturnsNeedARunWhoseMembersMayChange) {
+TEST(ElasticSimulation, RestartRequiresElasticMode) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 6)};
   setup.faults.crashes = {{.peer = 2, .at = milliseconds(103), .restart_after = milliseconds(100)}};
   const auto rejected = sim::simulate(setup);
@@ -221,9 +221,9 @@ TEST(ElasticSimulation, ReturnsNeedARunWhoseMembersMayChange) {
       << rejected.error().message;
 }
 
-// If the model that a newcomer gets is almost finished, the newcomer has no step left.  It must publish all
-// the same, because the slow peer waits for its answer.
-TEST(ElasticSimulation, ANewcomerWithNothingLeftToTrainStillAnswers) {
+// A peer that joins near the end may have no steps left. It must still publish, because the straggler waits
+// for its reply.
+TEST(ElasticSimulation, LateJoinerStillReplies) {
   SimulationSetup setup = weather(elastic("ad-psgd", "complete", 4, 20), 1);
   setup.network.stragglers = {{.peer = 3, .factor = 4}};
   setup.faults.crashes = {{.peer = 1, .at = milliseconds(200), .restart_after = milliseconds(30)}};
@@ -245,9 +245,9 @@ SimulationSetup two_return_at_the_end(const char* algorithm, int control_ms, int
   return setup;
 }
 
-// Both newcomers enter when the others have finished.  One has nothing left to train, and had left serve()
-// without a publication.  The other still trains, and waited for its answer for ever.
-TEST(ElasticSimulation, ANewcomerWithNothingLeftToTrainAnswersALaterOne) {
+// Regression: two peers join after the others have finished. The one without steps left never published, so
+// the other waited forever for its reply.
+TEST(ElasticSimulation, LateJoinerRepliesToLaterJoiner) {
   for (const char* algorithm : {"ad-psgd", "gosgd"}) {
     const auto outcome = must_simulate(two_return_at_the_end(algorithm, 5, 18, 18));
     EXPECT_TRUE(outcome.good()) << algorithm << ": " << told(outcome);
@@ -258,9 +258,9 @@ TEST(ElasticSimulation, ANewcomerWithNothingLeftToTrainAnswersALaterOne) {
   }
 }
 
-// A view with newcomers was agreed on while the members left finish().  The newcomers then exchanged with
-// final models, which lost these corrections.
-TEST(ElasticSimulation, NoNewcomerEntersWhenTheModelsAreFinal) {
+// Regression: peers were admitted while the members were leaving finish(), and the corrections from their
+// exchanges were lost.
+TEST(ElasticSimulation, AdmitsNoPeerAfterFinish) {
   for (const char* algorithm : {"ad-psgd", "gosgd"}) {
     const auto outcome = must_simulate(two_return_at_the_end(algorithm, 8, 12, 18));
     EXPECT_TRUE(outcome.good()) << algorithm << ": " << told(outcome);
@@ -269,22 +269,22 @@ TEST(ElasticSimulation, NoNewcomerEntersWhenTheModelsAreFinal) {
 
 // A view may name a new incarnation before the control plane reports where to find it.  The invitation and
 // the transport must not use the earlier incarnation.
-TEST(ElasticSimulation, NewsOfAReturnMayComeAfterTheViewThatHasIt) {
+TEST(ElasticSimulation, ViewMayPrecedeRejoinNotification) {
   for (const char* algorithm : {"d-psgd", "ad-psgd"})
     for (std::uint64_t seed = 1; seed <= 60; ++seed) {
       SimulationSetup setup = weather(elastic(algorithm, "complete", 4), seed);
       setup.network.control =
           sim::Delay{.kind = sim::Delay::Kind::lognormal, .base = milliseconds(3), .sigma = 2};
-      setup.progress_bound = seconds(20);  // some messages take a second, and all behind them
+      setup.progress_bound = seconds(20);  // some messages take a second and delay all later ones
       setup.faults.crashes = {{.peer = 2, .at = milliseconds(103), .restart_after = milliseconds(5)}};
       const auto outcome = must_simulate(setup);
       EXPECT_TRUE(outcome.good()) << algorithm << ", seed " << seed << ": " << told(outcome);
     }
 }
 
-// While the hub is away, the leaves are neighbours.  When the hub is back, a slow leaf must still answer a
-// request from the view before.
-TEST(ElasticSimulation, AnswersAreOwedToNeighboursOfTheViewBefore) {
+// While the centre of the star is down, the other peers are neighbours. After it rejoins, a straggler must
+// still serve requests from the previous view.
+TEST(ElasticSimulation, RepliesToNeighboursOfPreviousView) {
   SimulationSetup setup = weather(elastic("ad-psgd", "star", 7), 1);
   setup.run.synchronization.local_steps = 6;
   setup.network.control = sim::Delay{.base = std::chrono::microseconds(200)};
@@ -296,7 +296,7 @@ TEST(ElasticSimulation, AnswersAreOwedToNeighboursOfTheViewBefore) {
   EXPECT_EQ(outcome.view, 2u);
 }
 
-// Keeps its state of a peer that has returned as a new incarnation.
+// Wrongly keeps the state of a peer's previous incarnation.
 class Nostalgic final : public ForwardingMixer {
  public:
   using ForwardingMixer::ForwardingMixer;
@@ -305,7 +305,7 @@ class Nostalgic final : public ForwardingMixer {
   }
 };
 
-TEST(ElasticSimulation, AReplicaThatIsNotResetForANewIncarnationIsSeen) {
+TEST(ElasticSimulation, DetectsStaleReplica) {
   SimulationSetup setup = weather(choco_top_k("ring", 6), 1);
   setup.faults.crashes = {{.peer = 2, .at = milliseconds(103), .restart_after = milliseconds(100)}};
   setup.wrap = at_peer<ForwardingMixer>(1);
@@ -327,7 +327,7 @@ class BiasedInTheSecondView final : public Biased {
   float bias(const RoundInfo& info) const override { return info.view == 1 ? 1e-3f : 0; }
 };
 
-TEST(ElasticSimulation, AMeanThatIsMovedInALaterViewIsSeen) {
+TEST(ElasticSimulation, DetectsMeanDriftInLaterView) {
   SimulationSetup setup = weather(elastic("d-psgd", "ring", 6), 1);
   setup.faults.crashes = {{.peer = 2, .at = milliseconds(103)}};
   setup.wrap = at_peer<BiasedInTheSecondView>(4);
@@ -339,7 +339,7 @@ TEST(ElasticSimulation, AMeanThatIsMovedInALaterViewIsSeen) {
 
 // The hello of a neighbour that has just died may name a mailbox that cannot be opened any more.  That must
 // not end the run.
-TEST(ElasticSimulation, TheLastMessagesOfADyingPeerHarmNoOther) {
+TEST(ElasticSimulation, IgnoresHandshakeFromDeadPeer) {
   for (std::uint64_t seed = 1; seed <= 4; ++seed) {
     SimulationSetup setup = weather(elastic("d-psgd", "random-regular", 8), seed);
     setup.faults.crashes = storms().back().crashes;

@@ -1,4 +1,4 @@
-// The network and faults files are written and read back, and errors in them are reported with their place.
+// Round trips and error locations for network and faults files.
 #include <gtest/gtest.h>
 
 #include "simulator/network_options.h"
@@ -7,7 +7,7 @@
 namespace gossamer::sim {
 namespace {
 
-TEST(Files, ANetworkReadsBackAsWritten) {
+TEST(Files, NetworkRoundTrips) {
   constexpr std::string_view kText =
       "latency: {uniform: [10 us, 50 us]}\nbandwidth: 125 MB\ncard_bandwidth: 1 GB\nin_order: "
       "false\nputs_in_flight: 3\n"
@@ -40,7 +40,7 @@ TEST(Files, ANetworkReadsBackAsWritten) {
   EXPECT_EQ(to_yaml(parse_network("", "empty").value()), to_yaml(NetworkOptions{}));
 }
 
-TEST(Files, FaultsReadBackAsWritten) {
+TEST(Files, FaultsRoundTrip) {
   constexpr std::string_view kText =
       "loss: 0.1\nduplicate: 0.2\nreorder: 0.3\nreorder_delay: 7 ms\nrefuse: 0.05\nrepair: false\n"
       "partitions: [{from: 1 s, until: 2 s, peers: [0, 2], one_way: true}]\npauses: [{peer: 1, at: 1 s, "
@@ -62,7 +62,7 @@ TEST(Files, FaultsReadBackAsWritten) {
   EXPECT_EQ(to_yaml(parse_faults("", "empty").value()), to_yaml(FaultPlan{}));
 }
 
-TEST(Files, MistakesAreSaidWithTheirPlace) {
+TEST(Files, ErrorsIncludeLocation) {
   for (const auto& [text, says] : {std::pair{"latency: {uniform: [50 us, 10 us]}", "swap"},
                                    {"latency: {normal: 1 s}", "no distribution"},
                                    {"latensy: 1 s", "latency"},
@@ -70,7 +70,7 @@ TEST(Files, MistakesAreSaidWithTheirPlace) {
                                    {"as_if: {parameters: 25 Q}", "25.6 M"},
                                    {"racks: [{peers: 3-1}]", "0-7"},
                                    {"racks: [{peers: 0-3}, {peers: [3, 4]}]", "another rack"},
-                                   {"latency: {uniform: [1 s]}", "two times"}}) {
+                                   {"latency: {uniform: [1 s]}", "two durations"}}) {
     const auto rejected = parse_network(text, "net.yaml");
     ASSERT_FALSE(rejected) << text;
     EXPECT_NE(rejected.error().message.find(says), std::string::npos) << rejected.error().message;

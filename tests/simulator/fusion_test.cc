@@ -1,4 +1,4 @@
-// bucket_mib: auto.  Merged layers change when a round ends, and not its result.
+// Tests bucket_mib: auto. Fusion affects timing but not results.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -22,9 +22,9 @@ class Fusion : public testing::TestWithParam<Algorithm> {};
 INSTANTIATE_TEST_SUITE_P(, Fusion, testing::ValuesIn(algorithms().begin(), algorithms().end()),
                          testing_support::name_of_test);
 
-TEST_P(Fusion, GivesTheBitsOfSeparateLayers) {
+TEST_P(Fusion, MatchesUnfusedBitwise) {
   const auto layerwise = layerwise_run(GetParam());
-  if (!layerwise) GTEST_SKIP() << "does not go with overlap: layerwise";
+  if (!layerwise) GTEST_SKIP() << "does not support overlap: layerwise";
   RunConfig run = *layerwise;
   run.bucket_mib = kSeparate;
   const auto separate = must_simulate({.run = run});
@@ -33,11 +33,11 @@ TEST_P(Fusion, GivesTheBitsOfSeparateLayers) {
   const auto merged = must_simulate({.run = run});
   EXPECT_TRUE(merged.good()) << told(merged);
   EXPECT_EQ(merged.models, separate.models);
-  EXPECT_EQ(merged.peers[0].rounds, separate.peers[0].rounds) << "rounds that measure do not count";
+  EXPECT_EQ(merged.peers[0].rounds, separate.peers[0].rounds) << "calibration rounds must not be counted";
   EXPECT_NE(merged.trace_hash, separate.trace_hash) << "nothing was merged";
 }
 
-TEST(FusedRun, GivesTheSameBitsWhateverIsMeasured) {
+TEST(FusedRun, IsIndependentOfCalibration) {
   RunConfig run = small_run("choco-sgd", "ring", 4);
   run.compression = {.codec = CodecId::qsgd};
   run.trainer.task.tensors = 6;
@@ -49,7 +49,7 @@ TEST(FusedRun, GivesTheSameBitsWhateverIsMeasured) {
   EXPECT_EQ(simulated.trace_hash, must_simulate({.run = run}).trace_hash);
 }
 
-TEST(FusedRun, IsRejectedWherePeersMeasureApart) {
+TEST(FusedRun, RejectsElasticAndBackupWorkers) {
   RunConfig run = small_run("d-psgd", "ring", 4);
   run.overlap = Overlap::layerwise;
   run.bucket_mib = kAuto;
@@ -66,7 +66,7 @@ TEST(FusedRun, IsRejectedWherePeersMeasureApart) {
 }
 
 // Mailboxes free their slots in order, and each round of a ring has many phases.
-TEST(Layerwise, PartsDoNotWaitForSlotsInACircle) {
+TEST(Layerwise, BucketsDoNotDeadlockOnCredits) {
   RunConfig run = small_run("all-reduce", "complete", 4, 5);
   run.trainer.task = {.kind = "quadratic", .dimension = 64, .tensors = 32};
   run.overlap = Overlap::layerwise;
@@ -88,15 +88,15 @@ double seconds_per_round(double bucket_mib, const sim::NetworkOptions& network) 
   return (must_simulate({.run = run, .network = network}).seconds - first) / 40;  // without the first rounds
 }
 
-TEST(FusedRun, HasShorterRoundsThanBothExtremes) {
+TEST(FusedRun, BeatsBothExtremes) {
   sim::NetworkOptions network;
   network.latency = {.base = std::chrono::milliseconds(2)};
   network.card_bandwidth = 400e3;
   network.per_message = std::chrono::microseconds(500);
   network.compute = {.base = std::chrono::milliseconds(60)};
   const double merged = seconds_per_round(kAuto, network);
-  EXPECT_LT(merged, 0.9 * seconds_per_round(kSeparate, network)) << "each layer by itself";
-  EXPECT_LT(merged, 0.9 * seconds_per_round(kWhole, network)) << "all at the end";
+  EXPECT_LT(merged, 0.9 * seconds_per_round(kSeparate, network)) << "one bucket per layer";
+  EXPECT_LT(merged, 0.9 * seconds_per_round(kWhole, network)) << "a single bucket";
 }
 
 }  // namespace

@@ -1,5 +1,4 @@
-// Two algorithms must end with the same models if a setting removes their difference.  Also tests how much a
-// straggler slows the others.
+// Checks that algorithms coincide in their special cases, and measures the effect of stragglers.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -62,7 +61,7 @@ Models alone(const RunConfig& run) {
 }
 
 // On a complete graph the average of the neighbours is the average of all peers, whatever the architecture.
-TEST(Identities, EveryExactAverageOfStepsIsOneBigBatch) {
+TEST(Identities, ExactAveragingMatchesLargeBatch) {
   const Models big = models(run_of("all-reduce", "complete"));
   EXPECT_GT(apart(big, alone(run_of("all-reduce"))), 0.1) << "or nothing is shown";
   for (PeerId p = 1; p < kPeers; ++p) EXPECT_EQ(big[p], big[0]);
@@ -73,7 +72,7 @@ TEST(Identities, EveryExactAverageOfStepsIsOneBigBatch) {
   EXPECT_LT(apart(models(run_of("sgp", "complete")), big), 1e-5);
 }
 
-TEST(Identities, OfDpsgd) {
+TEST(Identities, SpecialCasesMatchDpsgd) {
   const Models plain = models(run_of("d-psgd"));
   EXPECT_GT(apart(plain, alone(run_of("d-psgd"))), 0.1);
 
@@ -92,22 +91,22 @@ TEST(Identities, OfDpsgd) {
   clipped.mixing.clip = 1e30;
   EXPECT_LT(apart(models(clipped), plain), 1e-5);
 
-  RunConfig squeezed = run_of("deep-squeeze");  // nothing is dropped, so no error is remembered
+  RunConfig squeezed = run_of("deep-squeeze");  // lossless, so the residual is zero
   EXPECT_LT(apart(models(squeezed), plain), 1e-5);
 
   RunConfig push = run_of("sgp", "one-peer-exponential");  // the weights stay 1
   EXPECT_LT(apart(models(push), models(run_of("d-psgd", "one-peer-exponential"))), 1e-5);
 }
 
-TEST(Identities, TheFirstStepOfD2IsThatOfDpsgd) {
+TEST(Identities, FirstD2StepMatchesDpsgd) {
   RunConfig d2 = run_of("d2", "ring", 1), plain = run_of("d-psgd", "ring", 1);
   d2.topology.weights = plain.topology.weights = WeightRule::lazy;
   EXPECT_LT(apart(models(d2), models(plain)), 1e-6);
   d2.trainer.steps = plain.trainer.steps = 3;
-  EXPECT_GT(apart(models(d2), models(plain)), 1e-3) << "and no later one";
+  EXPECT_GT(apart(models(d2), models(plain)), 1e-3) << "later steps must differ";
 }
 
-TEST(Identities, APeerWithoutNeighboursTrainsAlone) {
+TEST(Identities, ZeroMixingMatchesLocalTraining) {
   RunConfig choco = run_of("choco-sgd");
   choco.mixing.step_size = 1e-30;
   EXPECT_LT(apart(models(choco), alone(choco)), 1e-6);
@@ -127,9 +126,8 @@ sim::SimulationOutcome with_straggler(const std::string& algorithm, double facto
   return outcome;
 }
 
-// A round trip takes as long as forty steps.  With each exchange a peer makes one step, and as many more as
-// max_skips allows.
-TEST(Straggler, HowFarAPeerOutrunsItsExchangesIsTheRunFilesChoice) {
+// A round trip takes 40 steps, and a peer takes 1 + max_skips steps per exchange.
+TEST(Straggler, MaxSkipsBoundsStepsPerExchange) {
   for (const std::uint32_t skips : {1u, 8u, 100u}) {
     sim::SimulationSetup setup{.run = run_of("ad-psgd", "ring", 180)};
     setup.run.synchronization = {.mode = Synchronization::async, .max_skips = skips};
@@ -143,8 +141,8 @@ TEST(Straggler, HowFarAPeerOutrunsItsExchangesIsTheRunFilesChoice) {
   }
 }
 
-// Before its first step, which takes a second here, the straggler cannot answer.
-TEST(Straggler, AHundredTimesAsSlowDelaysNoOtherPeerUnderAdPsgd) {
+// The straggler cannot reply before its first step, which takes one second.
+TEST(Straggler, DoesNotDelayAdPsgd) {
   const auto even = with_straggler("ad-psgd", 1, 1500), uneven = with_straggler("ad-psgd", 100, 1500),
              in_step = with_straggler("d-psgd", 100, 10);
   EXPECT_GE(uneven.peers[3].finished_s, 1500);

@@ -1,5 +1,5 @@
-// Methods that are settings of a run, each against its paper's equations in double: 60 steps of all peers on
-// quadratics.
+// Compares published methods that are expressed as configurations with their equations in fp64, over 60 steps
+// on quadratics.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -41,7 +41,7 @@ Vector64 sum(double a, const Vector64& x, double b, const Vector64& y) {
   return z;
 }
 
-// The peers' functions and mixing matrices of a run, in double.
+// fp64 reference of the peers' objectives and mixing matrices.
 class Reference {
  public:
   explicit Reference(const RunConfig& run) : topology_(make_topology(run.topology).value()) {
@@ -53,7 +53,7 @@ class Reference {
       if (p > 0) continue;
       std::vector<float> x(d), at_zero(d), g(d);
       task->loss_and_gradient(stream, x, 0, at_zero, nullptr);
-      for (std::size_t i = 0; i < d; ++i) {  // column by column of the matrix that all peers share
+      for (std::size_t i = 0; i < d; ++i) {  // recover the shared Hessian column by column
         std::fill(x.begin(), x.end(), 0.f);
         x[i] = 1;
         task->loss_and_gradient(stream, x, 0, g, nullptr);
@@ -140,7 +140,7 @@ TEST(Methods, DiLoCo) {
     x.assign(kPeers, global);
   }
   expect_equal(run, x);
-  run.topology = family_spec("ring", kPeers);  // the same by an all-reduce
+  run.topology = family_spec("ring", kPeers);  // the same method through all-reduce
   run.synchronization.average_every = 1;
   expect_equal(run, x);
 }
@@ -284,7 +284,7 @@ TEST(Methods, AdaComm) {
   expect_equal(run, x);
 }
 
-// Whose payloads each round of a peer had.
+// The senders whose payloads were mixed.
 using Heard = std::vector<std::vector<std::vector<PeerId>>>;  // by peer and round
 class Listening final : public testing_support::ForwardingMixer {
  public:
@@ -301,8 +301,7 @@ class Listening final : public testing_support::ForwardingMixer {
   std::vector<std::vector<PeerId>>& heard_;
 };
 
-// Luo et al., ASPLOS 2019: a peer averages its model with those that have come, which are all but one at
-// least.
+// Luo et al., ASPLOS 2019: a peer averages its model with those that arrive in time.
 TEST(Methods, Hop) {
   RunConfig run = run_of("complete");
   run.synchronization.backup_workers = 2;
@@ -340,8 +339,8 @@ TEST(Methods, Hop) {
   EXPECT_EQ(dropped, missed) << "each missing payload came later";
 }
 
-// Otherwise those that are served first would decide what all learn.
-TEST(Methods, HopLeavesOutNobodyIfAllAreEquallyFast) {
+// Otherwise the peers that are served first would dominate the model.
+TEST(Methods, HopDropsNothingAtEqualSpeed) {
   RunConfig run = run_of("ring");
   run.synchronization.backup_workers = 1;
   run.trainer.task.dimension = 200'000;
@@ -354,8 +353,8 @@ TEST(Methods, HopLeavesOutNobodyIfAllAreEquallyFast) {
   for (const auto& peer : outcome.peers) EXPECT_EQ(peer.dropped, 0u);
 }
 
-// Hop's skipped iterations: a peer that is always slow leaves out what it has no time for.
-TEST(Methods, HopWithAPeerThatCatchesUp) {
+// Hop's iteration skipping: a persistent straggler skips steps to catch up.
+TEST(Methods, HopStragglerCatchesUp) {
   for (const char* algorithm : {"d-psgd", "qg-dsgdm"})
     for (const Overlap overlap : {Overlap::none, Overlap::layerwise}) {
       SCOPED_TRACE(std::string(algorithm) + ", overlap: " + std::string(name(overlap)));
@@ -376,7 +375,7 @@ TEST(Methods, HopWithAPeerThatCatchesUp) {
         return outcome;
       };
       const auto even = trained_with(true, 1), waits = trained_with(false, 5), skips = trained_with(true, 5);
-      EXPECT_NEAR(even.peers[3].compute_s, 0.6, 1e-6) << "no step is left out without need";
+      EXPECT_NEAR(even.peers[3].compute_s, 0.6, 1e-6) << "no step may be skipped unnecessarily";
       EXPECT_GT(waits.seconds, 4.9 * 0.6);
       EXPECT_LT(skips.seconds, 1.7 * 0.6);
       EXPECT_GT(skips.peers[3].compute_s, 0.3) << "it trains as much as it can";
@@ -384,7 +383,7 @@ TEST(Methods, HopWithAPeerThatCatchesUp) {
 }
 
 // Chen et al. 2016: the server averages the gradients that have come, so that all peers keep one model.
-TEST(Methods, BackupWorkersOfAServer) {
+TEST(Methods, ParameterServerBackupWorkers) {
   RunConfig run = run_of("star");
   run.algorithm = "parameter-server";
   run.synchronization.backup_workers = 2;
@@ -402,8 +401,7 @@ TEST(Methods, BackupWorkersOfAServer) {
   EXPECT_LT(most.loss, 1.1 * all.loss);
 }
 
-// Lin et al., ICLR 2018, with all of its techniques: momentum correction and factor masking, local clipping,
-// and a ratio that falls.
+// Lin et al., ICLR 2018: momentum correction, factor masking, local clipping and sparsity warm-up.
 TEST(Methods, DeepGradientCompression) {
   RunConfig run = run_of("complete");
   run.algorithm = "all-gather";
@@ -438,7 +436,7 @@ TEST(Methods, DeepGradientCompression) {
   for (PeerId p = 1; p < kPeers; ++p) EXPECT_EQ(models[p], models[0]);
 }
 
-TEST(OuterOptimizer, OfRateOneWithoutMomentumIsNone) {
+TEST(OuterOptimizer, DefaultsAreIdentity) {
   RunConfig run = run_of("random-regular");
   run.synchronization.local_steps = 3;
   const auto plain = trained(run);
@@ -448,9 +446,8 @@ TEST(OuterOptimizer, OfRateOneWithoutMomentumIsNone) {
   EXPECT_NE(trained(run), plain);
 }
 
-// Overlap changes when a correction comes, not what it is: cut into parts the run has the same bits, and one
-// round late it still goes where the others go.
-TEST(OuterOptimizer, GoesWithOverlap) {
+// Layerwise overlap is bitwise identical, and delayed overlap converges to about the same model.
+TEST(OuterOptimizer, SupportsOverlap) {
   RunConfig run = run_of("random-regular");
   run.trainer.task.tensors = 4;
   run.synchronization.local_steps = 4;
@@ -467,7 +464,7 @@ TEST(OuterOptimizer, GoesWithOverlap) {
   for (std::size_t i = 0; i < there[0].size(); ++i) EXPECT_NEAR(late[0][i], there[0][i], 0.3) << i;
 }
 
-TEST(Methods, AreReadBackAsTheyWereWritten) {
+TEST(Methods, OptionsRoundTrip) {
   RunConfig run = run_of("ring");
   run.synchronization = {.backup_workers = 1,
                    .max_lag = 9,

@@ -1,5 +1,4 @@
-// Writes the options of a simulated network as files, which parse_network() and parse_faults() read back as
-// the same values.
+// Serializes simulator options to YAML for parse_network() and parse_faults().
 #pragma once
 
 #include <fmt/format.h>

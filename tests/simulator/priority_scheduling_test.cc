@@ -1,4 +1,4 @@
-// priority_scheduling.  It changes when layers are exchanged and used, and not their values.
+// Tests priority_scheduling, which affects timing but not results.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -21,9 +21,9 @@ class FirstLayers : public testing::TestWithParam<Algorithm> {};
 INSTANTIATE_TEST_SUITE_P(, FirstLayers, testing::ValuesIn(algorithms().begin(), algorithms().end()),
                          testing_support::name_of_test);
 
-TEST_P(FirstLayers, GiveTheBitsOfStepsThatWait) {
+TEST_P(FirstLayers, IsBitwiseIdentical) {
   const auto layerwise = layerwise_run(GetParam());
-  if (!layerwise) GTEST_SKIP() << "does not go with overlap: layerwise";
+  if (!layerwise) GTEST_SKIP() << "does not support overlap: layerwise";
   sim::SimulationSetup setup{.run = *layerwise};
   RunConfig& run = setup.run;
   run.bucket_mib = kSeparate;
@@ -40,7 +40,7 @@ TEST_P(FirstLayers, GiveTheBitsOfStepsThatWait) {
     EXPECT_EQ(ahead.curve[i].test_loss, waiting.curve[i].test_loss) << "point " << i;
 }
 
-TEST(FirstLayersFirst, GiveTheSameBitsOnRealThreads) {
+TEST(FirstLayersFirst, IsBitwiseIdenticalOnThreads) {
   for (const char* algorithm : {"all-reduce", "choco-sgd"}) {
     RunConfig run = small_run(algorithm, "complete", 4);
     run.trainer.task.tensors = 6;
@@ -52,8 +52,8 @@ TEST(FirstLayersFirst, GiveTheSameBitsOnRealThreads) {
   }
 }
 
-// A step without an exchange needs the whole model of the step before.
-TEST(FirstLayersFirst, GoWithLocalSteps) {
+// A step without an exchange needs the complete model from the previous step.
+TEST(FirstLayersFirst, SupportsLocalSteps) {
   RunConfig run = small_run("d-psgd", "ring", 4);
   run.trainer.task.tensors = 6;
   run.overlap = Overlap::layerwise;
@@ -64,16 +64,16 @@ TEST(FirstLayersFirst, GoWithLocalSteps) {
   EXPECT_EQ(must_simulate({.run = run}).models, waiting.models);
 }
 
-// A step computes for 30 ms, the first 10 ms of them forward, and the network needs 40 ms for its payloads.
-// At the end of the backward pass it has carried half of them, those of the last layers.  If all are awaited,
-// it rests during the forward pass.  Otherwise only the last layers, for 5 ms, cannot be computed beside it.
-TEST(FirstLayersFirst, KeepTheNetworkBusyDuringTheForwardPass) {
+// A step computes for 30 ms (10 ms forward) and transfers for 40 ms, half of which overlaps the backward
+// pass. Without priority scheduling the network is idle during the forward pass. With it, only the last
+// layers' 5 ms are exposed.
+TEST(FirstLayersFirst, OverlapsForwardPass) {
   constexpr double kTransfer = 40e-3, kForward = 10e-3;
   RunConfig run = small_run("d-psgd", "ring", 4);
   run.trainer.task = {.kind = "quadratic", .dimension = 16'000, .tensors = 16};
   run.overlap = Overlap::layerwise;
   run.bucket_mib = kSeparate;
-  run.report.interval_steps = 1000;  // a record needs the whole model
+  run.report.interval_steps = 1000;  // metrics need the complete model
   sim::NetworkOptions network;
   network.latency = {.base = std::chrono::microseconds(100)};
   network.card_bandwidth = 2 * 16'000 * sizeof(float) / kTransfer;  // to two neighbours
@@ -89,7 +89,7 @@ TEST(FirstLayersFirst, KeepTheNetworkBusyDuringTheForwardPass) {
   EXPECT_LT(seconds_per_step(true), kTransfer + 0.75 * kForward);
 }
 
-TEST(FirstLayersFirst, AreRejectedWhereTheModelMustBeWhole) {
+TEST(FirstLayersFirst, RejectsElasticAndFusion) {
   RunConfig run = small_run("d-psgd", "ring", 4);
   run.overlap = Overlap::layerwise;
   run.priority_scheduling = true;

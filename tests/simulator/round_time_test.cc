@@ -1,4 +1,4 @@
-// The round times that `topology design` computes, against those of simulated runs.
+// Compares the round times predicted by `topology design` with simulated runs.
 #include <gtest/gtest.h>
 
 #include <string>
@@ -28,7 +28,7 @@ double computed(const sim::NetworkOptions& network, const Topology& topology) {
   return round_time(times, rounds);
 }
 
-// Without the first rounds, in which the peers connect.
+// Excludes the first rounds, in which peers connect.
 double simulated(const sim::NetworkOptions& network, const std::string& algorithm,
                  const std::string& family) {
   RunConfig run = small_run(algorithm, family, kPeers, 40);
@@ -37,13 +37,12 @@ double simulated(const sim::NetworkOptions& network, const std::string& algorith
   return (must_simulate({.run = run, .network = network}).seconds - first) / 120;
 }
 
-// A sender must not wait for the acknowledgement of one round before it sends the next: that would double
-// the time of a round where latency outweighs all else.
-TEST(RoundTime, IsThatOfRunsWhereLatencyDominates) {
+// Waiting for an acknowledgement before sending the next round would double a latency-bound round time.
+TEST(RoundTime, MatchesLatencyBoundRuns) {
   sim::NetworkOptions far;
   far.latency = {.base = std::chrono::milliseconds(30)};
   far.compute = {.base = std::chrono::milliseconds(1)};
-  sim::NetworkOptions sites = far;  // two of them, with short ways inside
+  sim::NetworkOptions sites = far;  // two sites with low internal latency
   sites.latency = {.base = std::chrono::microseconds(100)};
   for (const std::vector<PeerId>& peers : {std::vector<PeerId>{0, 1, 2, 3}, std::vector<PeerId>{4, 5, 6, 7}})
     sites.racks.push_back({.peers = peers, .latency = far.latency});

@@ -19,14 +19,14 @@
 
 namespace gossamer::testing_support {
 
-// Of a suite that has each algorithm as its parameter.
+// Name generator for suites parameterized by algorithm.
 inline std::string name_of_test(const testing::TestParamInfo<Algorithm>& info) {
   std::string name(info.param.name);
   std::ranges::replace(name, '-', '_');
   return name;
 }
 
-// A quadratic with another optimum for each peer, so that a wrong exchange shows.
+// A quadratic with a different optimum per peer, so that incorrect mixing changes the result.
 inline RunConfig small_run(const std::string& algorithm, const std::string& family, std::size_t peers,
                          std::uint64_t steps = 20) {
   RunConfig run;
@@ -40,7 +40,7 @@ inline RunConfig small_run(const std::string& algorithm, const std::string& fami
   return run;
 }
 
-// A run with `overlap: layerwise` and seven layers; an error if that does not go with the algorithm.
+// A seven-layer run with `overlap: layerwise`. Fails if the algorithm does not support it.
 inline Result<RunConfig> layerwise_run(const Algorithm& algorithm) {
   const Choice layerwise{"overlap", "layerwise", {{"overlap", "layerwise"}}};
   GOSSAMER_TRY(combine(algorithm, {&layerwise, 1}));
@@ -52,7 +52,7 @@ inline Result<RunConfig> layerwise_run(const Algorithm& algorithm) {
   return run;
 }
 
-// The last models of all peers, trained by threads of this process over loopback.
+// Trains on threads over loopback and returns the final models.
 inline std::vector<std::vector<float>> train_over_loopback(RunConfig run) {
   run.transport.backend = "loopback";
   const std::size_t n = run.topology.peers;

@@ -1,5 +1,4 @@
-// Servers with a slow peer.  A synchronous server is as slow as its slowest leaf; with an asynchronous one
-// each peer has its own speed.
+// Parameter servers with a straggler, which slows a synchronous server but not an asynchronous one.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -28,8 +27,8 @@ sim::SimulationOutcome serve(const char* algorithm, double factor, PeerId slow) 
   return outcome;
 }
 
-TEST(Servers, ASlowLeafDelaysNoOtherLeafOfAnAsynchronousOne) {
-  EXPECT_GT(serve("parameter-server", 10, 3).peers[1].finished_s, 60 * 0.1) << "of a synchronous one it does";
+TEST(Servers, AsyncServerToleratesStraggler) {
+  EXPECT_GT(serve("parameter-server", 10, 3).peers[1].finished_s, 60 * 0.1) << "a synchronous server must be delayed";
   const auto even = serve("parameter-server-async", 1, 3), uneven = serve("parameter-server-async", 10, 3);
   EXPECT_GE(uneven.peers[3].finished_s, 60 * 0.1);
   for (PeerId peer = 0; peer < 8; ++peer) {
@@ -41,7 +40,7 @@ TEST(Servers, ASlowLeafDelaysNoOtherLeafOfAnAsynchronousOne) {
   EXPECT_LT(uneven.loss, uneven.curve.at(1).loss);
 }
 
-// At the hub: the pushes of other leaves between the answer that a leaf got and its next push.
+// Counts the pushes by other workers between a worker's consecutive pushes.
 class Staleness final : public testing_support::ForwardingMixer {
  public:
   Staleness(std::unique_ptr<Mixer> inner, std::map<PeerId, std::vector<std::uint64_t>>* seen)
@@ -62,7 +61,7 @@ class Staleness final : public testing_support::ForwardingMixer {
 
 // A push is as stale as the number of pushes by others during its step.  If all leaves are equally fast, that
 // is one per other leaf.  A leaf that needs ten times as long sees ten times as many.
-TEST(Servers, APushIsAsStaleAsItsLeafIsSlow) {
+TEST(Servers, StalenessGrowsWithStepTime) {
   sim::SimulationSetup setup{.run = small_run("parameter-server-async", "star", 8, 100)};
   setup.run.synchronization.mode = Synchronization::async;
   setup.network.latency = {.base = std::chrono::microseconds(100)};
@@ -79,7 +78,7 @@ TEST(Servers, APushIsAsStaleAsItsLeafIsSlow) {
   EXPECT_TRUE(outcome.good()) << told(outcome);
   for (auto& [leaf, pushes] : seen) {
     ASSERT_GE(pushes.size(), 9u) << "leaf " << leaf;
-    // Only pushes of the straggler while the others still push: they are done by its tenth step.
+    // The other workers finish by the straggler's tenth step.
     if (leaf == 3) pushes.resize(8);
     std::sort(pushes.begin(), pushes.end());
     const auto median = pushes[pushes.size() / 2];
@@ -88,15 +87,15 @@ TEST(Servers, APushIsAsStaleAsItsLeafIsSlow) {
     } else {
       EXPECT_NEAR(median, 5, 2)
           << "leaf " << leaf
-          << ": one push of each of the five others that are as fast, and seldom the straggler's";
+          << ": about one push from each of the five other fast workers";
       EXPECT_LE(pushes.back(), 20u) << "leaf " << leaf;
     }
   }
   EXPECT_EQ(seen.size(), 7u);
 }
 
-// Only the hub has the common model.  If another peer leaves, it may come back.
-TEST(Servers, AreNothingWithoutTheirHub) {
+// Only the server holds the global model; workers may fail and rejoin.
+TEST(Servers, ServerFailureEndsRun) {
   sim::SimulationSetup setup{.run = small_run("parameter-server-async", "star", 6, 60)};
   setup.run.synchronization.mode = Synchronization::async;
   setup.run.membership.mode = MembershipMode::elastic;
@@ -112,14 +111,14 @@ TEST(Servers, AreNothingWithoutTheirHub) {
   EXPECT_NE(outcome.error->message.find("peer 0 is gone, the hub"), std::string::npos)
       << outcome.error->message;
   for (PeerId leaf = 1; leaf < 6; ++leaf)
-    EXPECT_LT(outcome.peers[leaf].finished_s, 0.2) << "at once, not at a deadline";
+    EXPECT_LT(outcome.peers[leaf].finished_s, 0.2) << "must fail without waiting for a timeout";
 }
 
-// A slow hub answers while it computes.
-TEST(Servers, NorDoesASlowHub) {
+// A slow server replies while it computes.
+TEST(Servers, SlowServerDoesNotDelayWorkers) {
   const auto outcome = serve("parameter-server-async", 10, 0);
   EXPECT_GT(outcome.peers[0].finished_s, 59 * 0.1);
-  // The hub does not answer before its own first step, and leaves do not outrun their exchanges for ever.
+  // The server cannot reply before its first step, and workers block after max_skips.
   for (PeerId peer = 1; peer < 8; ++peer)
     EXPECT_LT(outcome.peers[peer].finished_s, 0.1 + 60 * 0.010 + 0.02) << "peer " << peer;
 }

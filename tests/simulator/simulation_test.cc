@@ -1,4 +1,4 @@
-// Whole runs in virtual time: the same bits as over loopback, faults that change nothing, and clear errors.
+// End-to-end simulator tests: equivalence with loopback, fault tolerance, timing and errors.
 #include "simulator/simulation.h"
 
 #include <gtest/gtest.h>
@@ -18,7 +18,7 @@ using testing_support::small_run;
 using testing_support::told;
 using testing_support::train_over_loopback;
 
-// With `overlap: layerwise`, in as many parts as the model has tensors.
+// Enables `overlap: layerwise` with one bucket per tensor.
 RunConfig bucketed(RunConfig run, std::size_t tensors = 5) {
   run.overlap = Overlap::layerwise;
   run.trainer.task.tensors = tensors;
@@ -54,8 +54,7 @@ std::vector<RunConfig> bulk_runs() {
   return runs;
 }
 
-// The simulator runs the same code as production, so not one bit differs.
-TEST(Simulation, BulkRunsGiveTheBitsOfLoopback) {
+TEST(Simulation, MatchesLoopbackBitwise) {
   for (const RunConfig& run : bulk_runs()) {
     const SimulationOutcome outcome = must_simulate({.run = run});
     EXPECT_TRUE(outcome.good()) << run.algorithm << ": " << told(outcome);
@@ -63,7 +62,7 @@ TEST(Simulation, BulkRunsGiveTheBitsOfLoopback) {
   }
 }
 
-TEST(Simulation, FaultsThatAreRepairedChangeNoBit) {
+TEST(Simulation, RecoverableFaultsDoNotChangeModels) {
   for (const RunConfig& run : bulk_runs()) {
     SimulationSetup setup{.run = run};
     const auto wanted = must_simulate(setup);
@@ -88,7 +87,7 @@ TEST(Simulation, FaultsThatAreRepairedChangeNoBit) {
 }
 
 // If every acknowledgement that frees a slot is lost, the sender must ask for it again.
-TEST(Simulation, ALostCreditIsAskedForAgain) {
+TEST(Simulation, RecoversLostCredit) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 2, 100)};
   setup.faults.loss = 0.5;
   for (setup.seed = 1; setup.seed <= 5; ++setup.seed) {
@@ -97,8 +96,8 @@ TEST(Simulation, ALostCreditIsAskedForAgain) {
   }
 }
 
-// Hellos that are repeated at a fixed pace would fill this slow card, and no payload would get through.
-TEST(Simulation, QuestionsDoNotFillASlowNetwork) {
+// Without backoff, repeated handshakes would saturate this NIC and starve the payloads.
+TEST(Simulation, RetriesDoNotSaturateSlowNetwork) {
   SimulationSetup setup{.run = small_run("parameter-server", "star", 12, 3)};
   setup.network.card_bandwidth = 10000;
   setup.network.resend_after = std::chrono::milliseconds(1);
@@ -108,7 +107,7 @@ TEST(Simulation, QuestionsDoNotFillASlowNetwork) {
   EXPECT_LT(outcome.seconds, 60);
 }
 
-TEST(Simulation, TheSameSeedGivesTheSameEvents) {
+TEST(Simulation, IsDeterministic) {
   SimulationSetup setup{.run = choco("ring", 6), .faults = rough_weather()};
   const auto first = must_simulate(setup), second = must_simulate(setup);
   EXPECT_EQ(first.trace_hash, second.trace_hash);
@@ -125,10 +124,9 @@ TEST(Simulation, CheckersDoNotChangeTheRun) {
   EXPECT_EQ(must_simulate(setup).models_hash, watched.models_hash);
 }
 
-// Only latency and computation take time.  The straggler never waits, because the payloads of the others are
-// already there.  The run therefore takes the straggler's steps, the hellos at the start and the way of the
+// The straggler never waits, so the run takes its compute time plus the latency of the handshake and of the
 // last payload.
-TEST(Simulation, TimeIsWhatTheNetworkFileSays) {
+TEST(Simulation, ModelsLatencyAndCompute) {
   SimulationSetup setup{.run = small_run("d-psgd", "complete", 3, 10)};
   setup.network.compute = {.base = std::chrono::milliseconds(10)};
   setup.network.latency = {.base = std::chrono::milliseconds(1)};
@@ -142,7 +140,7 @@ TEST(Simulation, TimeIsWhatTheNetworkFileSays) {
 
 // A payload of 4064 bytes takes 4 ms at 1 MB/s.  Two payloads of one sender share its card, but not the
 // links.  Two senders to one receiver share the receiver's card.
-TEST(Simulation, BandwidthIsServedOneAfterAnother) {
+TEST(Simulation, ModelsBandwidth) {
   SimulationSetup setup{.run = small_run("d-psgd", "complete", 3, 20)};
   setup.run.trainer.task.dimension = 1000;
   setup.network.compute = {.base = std::chrono::milliseconds(1)};
@@ -158,7 +156,7 @@ TEST(Simulation, BandwidthIsServedOneAfterAnother) {
 }
 
 // In a ring of two racks, two payloads of 4 ms leave each rack in a round, and share its uplink.
-TEST(Simulation, PeersOfARackShareItsUplink) {
+TEST(Simulation, ModelsSharedUplink) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 4, 20)};
   setup.run.trainer.task.dimension = 1000;
   setup.network.compute = {.base = std::chrono::milliseconds(1)};
@@ -170,12 +168,12 @@ TEST(Simulation, PeersOfARackShareItsUplink) {
   setup.network.card_bandwidth = 1e9;  // payloads then leave in pieces
   EXPECT_NEAR(must_simulate(setup).seconds, 20 * 0.009, 0.015);
   setup.network.racks[0].latency = sim::Delay{.base = std::chrono::milliseconds(20)};
-  EXPECT_GT(must_simulate(setup).seconds, 20 * 0.015) << "the way there and back takes 30 ms, and two rounds";
+  EXPECT_GT(must_simulate(setup).seconds, 20 * 0.015) << "a round trip takes 30 ms and covers two rounds";
 }
 
 // Rounds with two neighbours alternate with rounds with one, so the peers drift apart by a piece of a
 // payload.  A card needs 128 ms per payload, which makes 192 ms per round.
-TEST(Simulation, PayloadsOfTheOldRoundLeaveFirst) {
+TEST(Simulation, SendsOldestRoundFirst) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 8, 12), .check = false};
   setup.run.topology.schedule.push_back({.edges = {{0, 4}, {1, 5}, {2, 6}, {3, 7}}});
   setup.run.topology.weights = WeightRule::metropolis;
@@ -199,7 +197,7 @@ TEST(Simulation, BytesAreCountedAtBothEnds) {
   EXPECT_NEAR(static_cast<double>(sent), static_cast<double>(received), 4 * 2 * 64.0);
 }
 
-TEST(Simulation, ACrashEndsTheSurvivorsWithAClearError) {
+TEST(Simulation, CrashFailsSurvivors) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 4, 200)};
   setup.faults.crashes = {{.peer = 2, .at = std::chrono::milliseconds(500)}};
   const auto outcome = must_simulate(setup);
@@ -211,7 +209,7 @@ TEST(Simulation, ACrashEndsTheSurvivorsWithAClearError) {
   EXPECT_LT(outcome.seconds, 1);
 }
 
-TEST(Simulation, ACrashThatNoConnectionShowsIsFoundByItsSilence) {
+TEST(Simulation, HeartbeatDetectsSilentCrash) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 4, 200)};
   setup.run.timeouts.heartbeat = std::chrono::seconds(3);
   setup.faults.crashes = {{.peer = 2, .at = std::chrono::milliseconds(500), .noticed_after = std::nullopt}};
@@ -223,7 +221,7 @@ TEST(Simulation, ACrashThatNoConnectionShowsIsFoundByItsSilence) {
   EXPECT_LT(outcome.seconds, 7);
 }
 
-TEST(Simulation, APartitionThatHealsCostsOnlyTime) {
+TEST(Simulation, HealedPartitionOnlyDelays) {
   SimulationSetup setup{.run = choco("ring", 6)};
   const auto wanted = must_simulate(setup);
   for (const bool one_way : {false, true}) {
@@ -239,7 +237,7 @@ TEST(Simulation, APartitionThatHealsCostsOnlyTime) {
   }
 }
 
-TEST(Simulation, APausedPeerHoldsUpItsNeighboursAndNothingElse) {
+TEST(Simulation, PauseOnlyDelays) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 4)};
   const auto wanted = must_simulate(setup);
   setup.faults.pauses = {{.peer = 1, .at = std::chrono::milliseconds(45), .length = std::chrono::seconds(1)}};
@@ -249,7 +247,7 @@ TEST(Simulation, APausedPeerHoldsUpItsNeighboursAndNothingElse) {
   EXPECT_NEAR(outcome.seconds - wanted.seconds, 1, 0.02);
 }
 
-TEST(Simulation, TheCurveShowsConsensusAndLossFalling) {
+TEST(Simulation, RecordsTrainingCurve) {
   SimulationSetup setup{.run = small_run("d-psgd", "complete", 4, 100)};
   setup.run.trainer.task.heterogeneity = 0;
   const auto outcome = must_simulate(setup);
@@ -261,7 +259,7 @@ TEST(Simulation, TheCurveShowsConsensusAndLossFalling) {
   EXPECT_EQ(outcome.curve.back().step, 100u);
 }
 
-TEST(Simulation, TheCurveShowsModelsAfterTheExchangeOfTheirStep) {
+TEST(Simulation, SamplesCurveAfterExchange) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 8, 100)};
   const auto whole = must_simulate(setup);
   setup.run.trainer.steps = 50;
@@ -270,7 +268,7 @@ TEST(Simulation, TheCurveShowsModelsAfterTheExchangeOfTheirStep) {
   EXPECT_NEAR(whole.curve.at(10).consensus_distance / half.consensus_distance, 1, 1e-6);
 }
 
-TEST(Simulation, PausesAtRandomMomentsCostTheirShareOfTheTime) {
+TEST(Simulation, ModelsRandomPauses) {
   SimulationSetup setup{.run = small_run("ad-psgd", "ring", 4, 10'000), .check = false};
   setup.run.synchronization.mode = Synchronization::async;
   setup.run.synchronization.max_skips = 1'000'000;  // no peer waits for one that pauses
@@ -281,10 +279,10 @@ TEST(Simulation, PausesAtRandomMomentsCostTheirShareOfTheTime) {
     EXPECT_NEAR(peer.finished_s, 100 * 1.25, 8) << "the steps take 100 s";
     ends.insert(peer.finished_s);
   }
-  EXPECT_EQ(ends.size(), 4u) << "each has pauses of its own";
+  EXPECT_EQ(ends.size(), 4u) << "pauses must be independent";
 }
 
-// Peers whose steps take equally long ask each other at the same time.  They must not only swap their models.
+// Equally fast peers send each other requests simultaneously, and must not merely swap models.
 TEST(Simulation, AsynchronousPeersInLockstepAgree) {
   SimulationSetup setup{.run = small_run("ad-psgd", "ring", 8, 300)};
   setup.run.synchronization.mode = Synchronization::async;
@@ -297,7 +295,7 @@ TEST(Simulation, AsynchronousPeersInLockstepAgree) {
   EXPECT_LT(lockstep.consensus_distance, 1.25 * must_simulate(setup).consensus_distance);
 }
 
-TEST(Simulation, PeersThatTrainForATimeTakeAsManyStepsAsTheyCan) {
+TEST(Simulation, SupportsTimeLimit) {
   SimulationSetup setup{.run = small_run("ad-psgd", "ring", 4)};
   setup.run.synchronization.mode = Synchronization::async;
   setup.run.trainer.steps = 0;
@@ -316,7 +314,7 @@ TEST(Simulation, PeersThatTrainForATimeTakeAsManyStepsAsTheyCan) {
     EXPECT_NEAR(outcome.curve[i].seconds, 0.1 * static_cast<double>(i), 0.02) << i;
   EXPECT_NEAR(static_cast<double>(outcome.curve[10].step), (3 * 100 + 10) / 4, 3) << "on average";
   setup.run.trainer.steps = 50;
-  EXPECT_EQ(must_simulate(setup).peers[0].steps, 50u) << "the most that a peer takes";
+  EXPECT_EQ(must_simulate(setup).peers[0].steps, 50u) << "the step limit still applies";
   setup.run.synchronization.mode = Synchronization::sync;
   setup.run.algorithm = "d-psgd";
   const auto rejected = simulate(setup);
@@ -336,12 +334,12 @@ TEST(Simulation, StalenessIsBoundedOnASchedule) {
 
 // A slow peer makes every correction as late as the bound allows.  Without damping, the models of a ring
 // would oscillate without bound.
-TEST(Simulation, ModelsComeTogetherHoweverLateTheCorrectionsAre) {
+TEST(Simulation, ConvergesAtMaximumStaleness) {
   for (const char* algorithm : {"d-psgd", "sgp"})
     for (const char* family : {"ring", "complete", "star", "one-peer-hypercube"})
       for (const std::uint32_t stale : {1u, 3u, 7u}) {
         if (std::string(algorithm) == "d-psgd" && std::string(family) == "star" && stale == 7)
-          continue;  // slower than 200 steps show
+          continue;  // needs more than 200 steps
         SimulationSetup setup{.run = small_run(algorithm, family, 8, 200)};
         setup.run.trainer.task.heterogeneity = 0.3;
         setup.run.trainer.optimizer.learning_rate = 0.05;
@@ -356,7 +354,7 @@ TEST(Simulation, ModelsComeTogetherHoweverLateTheCorrectionsAre) {
 }
 
 // If gradient tracking did not wait for its exchange, it would use whichever tracker has arrived by then.
-TEST(Simulation, AStepThatNeedsTheLastExchangeDoesNotOverlapIt) {
+TEST(Simulation, RejectsDelayedGradientCorrection) {
   for (const char* algorithm : {"gradient-tracking", "qg-dsgdm"}) {
     SimulationSetup setup{.run = small_run(algorithm, "ring", 4)};
     EXPECT_TRUE(must_simulate(setup).good()) << algorithm;
@@ -367,9 +365,8 @@ TEST(Simulation, AStepThatNeedsTheLastExchangeDoesNotOverlapIt) {
   }
 }
 
-// If parts are mixed element by element or tensor by tensor, the result is that of the whole model.  They
-// only leave earlier.
-TEST(Simulation, PartsThatLeaveEarlyChangeNoBit) {
+// Bucketing does not affect element-wise or per-tensor mixing.
+TEST(Simulation, BucketingIsBitwiseIdentical) {
   for (const char* algorithm :
        {"d-psgd", "choco-sgd", "gradient-tracking", "qg-dsgdm", "relay-sgd", "parameter-server", "d2"}) {
     const std::string_view name = algorithm;
@@ -392,7 +389,7 @@ TEST(Simulation, PartsThatLeaveEarlyChangeNoBit) {
 }
 
 // All-reduce cuts each part into its own slices, so only the order of the sums differs.
-TEST(Simulation, AnAllReduceInPartsIsTheSameAverage) {
+TEST(Simulation, BucketedAllReduceMatches) {
   for (const char* algorithm : {"all-reduce", "all-reduce-halving-doubling"}) {
     RunConfig run = small_run(algorithm, "ring", 4);
     const RunConfig parted = bucketed(run);
@@ -408,8 +405,8 @@ TEST(Simulation, AnAllReduceInPartsIsTheSameAverage) {
   }
 }
 
-// If sending takes as long as the backward pass, only the sending of the last part is not hidden behind it.
-TEST(Simulation, PartsThatLeaveEarlyHideBehindTheBackwardPass) {
+// If the transfer takes as long as the backward pass, only the last bucket is exposed.
+TEST(Simulation, BucketsOverlapBackwardPass) {
   RunConfig run = bucketed(small_run("d-psgd", "ring", 4), 10);
   run.trainer.task.dimension = 10000;
   SimulationSetup setup{.run = run};
@@ -421,14 +418,13 @@ TEST(Simulation, PartsThatLeaveEarlyHideBehindTheBackwardPass) {
   setup.run.overlap = Overlap::none;
   const auto whole = must_simulate(setup);
   EXPECT_TRUE(whole.good() && parts.good()) << told(whole) << told(parts);
-  // 30 + 20 ms, and 30 + 2 ms, and what the channel adds.
+  // 30 + 20 ms and 30 + 2 ms, plus protocol overhead.
   EXPECT_NEAR(whole.seconds_per_round, 50e-3, 2e-3);
   EXPECT_NEAR(parts.seconds_per_round, 32e-3, 3e-3);
   EXPECT_EQ(whole.models, parts.models);
 }
 
-// A thousand peers with engines of their own, in seconds.
-TEST(Simulation, AThousandPeersTrain) {
+TEST(Simulation, ScalesToThousandPeers) {
   SimulationSetup setup{.run = small_run("d-psgd", "one-peer-exponential", 1024, 20)};
   setup.run.trainer.task.dimension = 4;
   const auto outcome = must_simulate(setup);
@@ -436,7 +432,7 @@ TEST(Simulation, AThousandPeersTrain) {
   EXPECT_LT(outcome.consensus_distance, 0.5);
 }
 
-TEST(Simulation, WhatTheFilesGetWrongIsSaid) {
+TEST(Simulation, RejectsUnknownRank) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 4)};
   setup.network.stragglers = {{.peer = 4, .factor = 2}};
   const auto rejected = sim::simulate(setup);

@@ -1,4 +1,4 @@
-// Mixers that make one mistake each, to test that a checker notices.
+// Deliberately faulty mixers for testing the checkers.
 #pragma once
 
 #include <functional>
@@ -49,7 +49,7 @@ class ForwardingMixer : public Mixer {
   std::unique_ptr<Mixer> inner_;
 };
 
-// Moves its own model by more than the algorithm does.
+// Adds a bias to the correction.
 class Biased : public ForwardingMixer {
  public:
   using ForwardingMixer::ForwardingMixer;
@@ -69,7 +69,7 @@ class Biased : public ForwardingMixer {
   virtual float bias(const RoundInfo& info) const = 0;
 };
 
-// For SimulationSetup::wrap: a mixer of type `Kind` at one peer, in each of its incarnations.
+// For SimulationSetup::wrap: wraps the mixer of one rank, in every incarnation.
 template <class Kind>
 std::function<std::unique_ptr<Mixer>(PeerId, std::unique_ptr<Mixer>)> at_peer(PeerId wrong) {
   return [wrong](PeerId peer, std::unique_ptr<Mixer> mixer) -> std::unique_ptr<Mixer> {

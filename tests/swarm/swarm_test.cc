@@ -63,7 +63,7 @@ class Draw {
   auto& of(const List& list) {
     return list[random_.below(std::size(list))];
   }
-  // Uniform on a logarithmic scale.
+  // Log-uniform.
   Duration time(double least_us, double most_us) {
     return from_seconds(least_us * std::pow(most_us / least_us, random_.uniform()) * 1e-6);
   }
@@ -126,7 +126,7 @@ RunConfig draw_run(Draw& draw, std::uint64_t seed) {
   run.compression.levels = static_cast<std::uint32_t>(draw.between(3, 63));
   if (draw.chance(0.5) && run.compression.codec != CodecId::low_rank) run.compression.scope = Scope::model;
   run.mixing.step_size = algorithm.lossy_codecs ? 0.05 + draw.real(0.25) : 1;
-  run.mixing.bound = 100;  // peers with optima of their own go far apart
+  run.mixing.bound = 100;  // heterogeneous peers drift far apart
   if (draw.chance(0.3)) run.mixing.replicas = "per-edge";
   if (draw.chance(0.3)) run.mixing.order = MixingOrder::combine_then_adapt;
   if (draw.chance(0.3)) run.overlap = Overlap::delayed;
@@ -183,12 +183,11 @@ void draw_network(Draw& draw, std::size_t peers, sim::SimulationSetup* setup) {
                              .length = draw.time(1000, 2000000)});
 }
 
-// Deaths, returns and silences, from a separate random sequence.  `length` is the duration of the run without
-// them.
+// Samples crashes and restarts from a separate random stream. `length` is the fault-free duration in seconds.
 void draw_churn(Draw& draw, double length, sim::SimulationSetup* setup) {
   const std::size_t peers = setup->run.topology.peers;
   const double us = 1e6 * length;
-  // A star cannot work without its hub, so the hub neither pauses nor dies.
+  // The parameter server is a single point of failure, so it never pauses or crashes.
   const bool hub = find_algorithm(setup->run.algorithm)->shape == Shape::star;
   if (hub)
     std::erase_if(setup->faults.pauses, [](const sim::PauseOptions& pause) { return pause.peer == 0; });
@@ -203,7 +202,7 @@ void draw_churn(Draw& draw, double length, sim::SimulationSetup* setup) {
   for (std::uint64_t events = draw.between(1, 8); events > 0; --events) {
     sim::CrashOptions crash{.peer = static_cast<PeerId>(draw.between(0, peers - 1)),
                             .at = from_seconds(length * draw.real(1.1))};
-    // Often shortly after another event, while peers still agree on that change.
+    // Often crash during the view change caused by the previous event.
     if (!absences.empty() && draw.chance(0.4))
       crash.at = (draw.chance(0.5) || absences.back().until == kNever ? absences.back().from
                                                                       : absences.back().until) +
@@ -296,8 +295,8 @@ void write(const sim::SimulationSetup& setup, const std::string& directory) {
       directory, setup.seed);
 }
 
-// Whether an elastic run ended early for a good reason: a view lost its majority, or all members were gone
-// while newcomers were joining.
+// Whether an elastic run stopped legitimately: it lost its quorum, or all members failed while others were
+// joining.
 bool lost_the_majority(const sim::SimulationSetup& setup, const sim::SimulationOutcome& outcome) {
   if (setup.run.membership.mode != MembershipMode::elastic || outcome.violations_found > 0 || !outcome.error)
     return false;
@@ -344,12 +343,12 @@ void one(std::uint64_t seed, Tally* tally) {
   if (seed % 8 == 0) {
     const auto again = sim::simulate(*setup);
     ASSERT_TRUE(again);
-    EXPECT_EQ(again->trace_hash, outcome->trace_hash) << "the same seed gave other events\n"
+    EXPECT_EQ(again->trace_hash, outcome->trace_hash) << "the simulation is not deterministic\n"
                                                       << describe(*setup, *outcome);
   }
 }
 
-TEST(Swarm, EveryRandomRunKeepsEveryPromise) {
+TEST(Swarm, RandomRunsSatisfyInvariants) {
   Tally tally;
   for (std::uint64_t seed = request().first; seed < request().first + request().seeds; ++seed)
     one(seed, &tally);
@@ -364,7 +363,7 @@ TEST(Swarm, EveryRandomRunKeepsEveryPromise) {
     EXPECT_LT(4 * tally.lost, tally.elastic);  // three peers lose their majority easily
   }
   for (const auto& [name, times] : tally.algorithms) fmt::print("{}: {} runs\n", name, times);
-  fmt::print("{} elastic runs went through {} views and {} returns; {} lost their majority\n", tally.elastic,
+  fmt::print("{} elastic runs had {} view changes and {} rejoins; {} lost their quorum\n", tally.elastic,
              tally.views, tally.returns, tally.lost);
 }
 
@@ -386,7 +385,7 @@ int main(int argc, char** argv) {
       argc = 0;
   }
   if (argc % 2 == 0) {
-    std::fprintf(stderr, "usage: swarm [--first SEED] [--seeds COUNT] [--write FOLDER]\n");
+    std::fprintf(stderr, "usage: swarm [--first SEED] [--seeds COUNT] [--write DIR]\n");
     return 2;
   }
   return RUN_ALL_TESTS();

@@ -60,7 +60,7 @@ enum class Shape : std::uint8_t {
   any,
   fixed,         // the same in every round
   tree,          // fixed, undirected, no cycle
-  star,          // a tree with a hub
+  star,          // a tree with a server
   power_of_two,  // any graph with 2^k peers
 };
 

@@ -33,7 +33,7 @@ void Average::begin(const View& view, std::span<const float> vector, std::span<f
   mean_ = mean;
   ring_.clear();
   for (PeerId peer = 0; peer < view.incarnations.size(); ++peer) {
-    if (peer == self_) place_ = ring_.size();
+    if (peer == self_) position_ = ring_.size();
     if (view.has(peer)) ring_.push_back(peer);
   }
   if (ring_.size() == 1) {
@@ -44,8 +44,8 @@ void Average::begin(const View& view, std::span<const float> vector, std::span<f
   GOSSAMER_CHECK(slice_max > 0, "payload capacity is below Engine::kPayloadSizeMin");
   const std::size_t stripe_max = slice_max * ring_.size();
   stripes_ = (vector.size() + stripe_max - 1) / stripe_max;
-  abreast_ = std::clamp<std::size_t>(stripes_, 1, 2);
-  stripes_ = (stripes_ + abreast_ - 1) / abreast_ * abreast_;
+  pipeline_depth_ = std::clamp<std::size_t>(stripes_, 1, 2);
+  stripes_ = (stripes_ + pipeline_depth_ - 1) / pipeline_depth_ * pipeline_depth_;
   messages_ = stripes_ * phases();
   sent_ = used_ = 0;
   timeout_ = kRequestAfter;
@@ -72,20 +72,20 @@ void Average::end(Errc outcome) {
 
 // Returns the slice that the member at `position` sends in the given message. Phase 0 carries its local
 // values, and phase p forwards the slice received in phase p - 1.
-Average::Slice Average::slice(std::size_t place, std::uint64_t message) const {
+Average::Slice Average::slice(std::size_t position, std::uint64_t message) const {
   const std::size_t n = ring_.size();
-  const std::uint64_t together = abreast_ * phases();
-  const std::size_t phase = message % together / abreast_;
-  const std::size_t stripe = message / together * abreast_ + message % abreast_;
+  const std::uint64_t together = pipeline_depth_ * phases();
+  const std::size_t phase = message % together / pipeline_depth_;
+  const std::size_t stripe = message / together * pipeline_depth_ + message % pipeline_depth_;
   const std::size_t begin = vector_.size() * stripe / stripes_;
   const std::size_t size = vector_.size() * (stripe + 1) / stripes_ - begin;
-  const std::size_t number = (place + 2 * n - phase) % n;
+  const std::size_t number = (position + 2 * n - phase) % n;
   const std::size_t first = size * number / n;
   return {static_cast<Phase>(phase), begin + first, size * (number + 1) / n - first};
 }
 
 void Average::take(const Request& request) {
-  Call& newest = asked_[request.peer];
+  Call& newest = requests_[request.peer];
   newest = std::max(newest, Call{request.view, request.round});
 }
 
@@ -140,7 +140,7 @@ Result<> Average::receive() {
 // Repeats the request to the predecessor until the first slice arrives.
 void Average::request() {
   if (used_ > 0 || !arrivals_.empty() || clock_.now() < request_due_) return;
-  transport_.request({.peer = previous(), .part = part_, .view = call_.view, .round = call_.number});
+  transport_.request({.peer = previous(), .bucket = bucket_, .view = call_.view, .round = call_.number});
   request_due_ = clock_.now() + timeout_;
   timeout_ = std::min(2 * timeout_, kRequestAfterMax);
 }
@@ -149,14 +149,14 @@ void Average::request() {
 // false if no send buffer is free.
 Result<bool> Average::use(const Arrival& arrival) {
   const std::size_t n = ring_.size();
-  const auto [phase, begin, count] = slice((place_ + n - 1) % n, used_);
+  const auto [phase, begin, count] = slice((position_ + n - 1) % n, used_);
   const bool sum = phase + 1u < n;
   if (arrival.header.phase != phase || arrival.header.count != count ||
       arrival.bytes.size() != count * (sum ? sizeof(double) : sizeof(float)))
     return fail(Errc::corrupt,
                 fmt::format("peer {} is averaging a vector of a different size; all peers must pass the same size", arrival.from));
-  const bool goes_on = phase + 1u < phases();
-  if (goes_on) {
+  const bool continues = phase + 1u < phases();
+  if (continues) {
     const auto leased = transport_.lease();
     if (!leased && leased.error().code == Errc::would_block) return false;
     if (!leased) return Failure(leased.error());
@@ -171,7 +171,7 @@ Result<bool> Average::use(const Arrival& arrival) {
   } else {
     copy(stream_, elements<float>(arrival), mean);
   }
-  if (phase + 2u >= n && goes_on) copy(stream_, mean, elements<float>(outgoing_.back(), count));
+  if (phase + 2u >= n && continues) copy(stream_, mean, elements<float>(outgoing_.back(), count));
   GOSSAMER_TRY(stream_.finish());
   return true;
 }
@@ -179,9 +179,9 @@ Result<bool> Average::use(const Arrival& arrival) {
 Result<> Average::send() {
   if (sent_ == messages_) return {};
   GOSSAMER_TRY(transport_.open(next(), false));
-  if (const auto asked = asked_.find(next()); asked == asked_.end() || asked->second != call_) return {};
+  if (const auto asked = requests_.find(next()); asked == requests_.end() || asked->second != call_) return {};
   for (; sent_ < messages_ && transport_.has_credit(next()); ++sent_) {
-    const auto [phase, begin, count] = slice(place_, sent_);
+    const auto [phase, begin, count] = slice(position_, sent_);
     if (phase == 0) {
       const auto leased = transport_.lease();
       if (!leased && leased.error().code == Errc::would_block) return {};
@@ -197,7 +197,7 @@ Result<> Average::send() {
     header.round = call_.number;
     header.count = count;
     header.used = count * (phase + 1u < ring_.size() ? sizeof(double) : sizeof(float));
-    header.bucket = part_;
+    header.bucket = bucket_;
     const PeerId to[] = {next()};
     transport_.send(outgoing_.front(), header, to, true);
     outgoing_.pop_front();

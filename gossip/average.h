@@ -29,8 +29,8 @@ namespace gossamer {
 class Average {
  public:
   // `bucket` is the ID used in payload headers. All references must outlive this object.
-  Average(PeerId self, std::uint32_t part, const Clock& clock, Transport& transport, Stream& stream)
-      : self_(self), part_(part), clock_(clock), transport_(transport), stream_(stream) {}
+  Average(PeerId self, std::uint32_t bucket, const Clock& clock, Transport& transport, Stream& stream)
+      : self_(self), bucket_(bucket), clock_(clock), transport_(transport), stream_(stream) {}
 
   // See Engine::average() and Engine::average_status().
   void begin(const View& view, std::span<const float> vector, std::span<float> mean);
@@ -57,10 +57,10 @@ class Average {
     std::size_t begin = 0, count = 0;
   };
 
-  PeerId next() const { return ring_[(place_ + 1) % ring_.size()]; }
-  PeerId previous() const { return ring_[(place_ + ring_.size() - 1) % ring_.size()]; }
+  PeerId next() const { return ring_[(position_ + 1) % ring_.size()]; }
+  PeerId previous() const { return ring_[(position_ + ring_.size() - 1) % ring_.size()]; }
   std::size_t phases() const { return 2 * (ring_.size() - 1); }
-  Slice slice(std::size_t place, std::uint64_t message) const;
+  Slice slice(std::size_t position, std::uint64_t message) const;
   Result<> receive();
   Result<> send();
   Result<bool> use(const Arrival& arrival);
@@ -68,7 +68,7 @@ class Average {
   void end(Errc outcome);
 
   PeerId self_;
-  std::uint32_t part_;
+  std::uint32_t bucket_;
   const Clock& clock_;
   Transport& transport_;
   Stream& stream_;
@@ -78,14 +78,14 @@ class Average {
   std::span<const float> vector_;
   std::span<float> mean_;
   std::vector<PeerId> ring_;
-  std::size_t place_ = 0;       // this peer's index in ring_
-  std::size_t abreast_ = 1;     // stripes in flight, to overlap transfer and summation
+  std::size_t position_ = 0;       // this peer's index in ring_
+  std::size_t pipeline_depth_ = 1;     // stripes in flight, to overlap transfer and summation
   std::size_t stripes_ = 0;     // each stripe has one slice per member
   std::uint64_t messages_ = 0;  // per link
   std::uint64_t sent_ = 0, used_ = 0;
   std::deque<Arrival> arrivals_;     // received but not yet processed
   std::deque<SendBuffer> outgoing_;  // processed but not yet forwarded
-  std::map<PeerId, Call> asked_;     // the latest call that each peer has requested
+  std::map<PeerId, Call> requests_;     // the latest call that each peer has requested
   Duration timeout_{};
   Time request_due_;
 };

@@ -12,6 +12,7 @@
 #include "kernels/vector.h"
 #include "topologies/topology_spec.h"
 #include "topologies/repair.h"
+#include "kernels/device/stream.h"
 
 namespace gossamer {
 namespace {
@@ -49,10 +50,10 @@ std::string senders(std::span<const Arrival> arrivals) {
 
 }  // namespace
 
-BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t part, std::size_t size, const Clock& clock,
+BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::size_t size, const Clock& clock,
                        const Topology& topology, Mixer& mixer, Transport& transport, Stream& stream)
     : setup_(setup),
-      part_(part),
+      bucket_(bucket),
       size_(size),
       clock_(clock),
       topology_(topology),
@@ -63,7 +64,7 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t part, std::si
   GOSSAMER_CHECK(setup.max_open_rounds >= 1, "max_open_rounds must be at least 1");
   for (std::size_t slot = setup.max_open_rounds; slot > 0; --slot) slots_.push_back(slot - 1);
   views_.push_back(with_graph(View::first(setup_.peers)));
-  if (traits_.asynchronous) askers_ = neighbours();
+  if (traits_.asynchronous) requesters_ = neighbours();
 }
 
 void BucketEngine::resume(Round next_round) {
@@ -80,7 +81,7 @@ void BucketEngine::enter(const View& view, Round first_round) {
   mixer_.view(view, graph(views_.front()), ranks);
   for (const PeerId peer : ranks)
     if (!view.has(peer)) gone_.insert(peer);
-  if (traits_.asynchronous) askers_ = neighbours();
+  if (traits_.asynchronous) requesters_ = neighbours();
 }
 
 BucketEngine::ViewGraph BucketEngine::with_graph(const View& view) const {
@@ -126,7 +127,7 @@ void BucketEngine::install(const View& next) {
   next_view();
   // Neighbours from the previous view may still be waiting for a reply.
   for (const PeerId peer : neighbours())
-    if (std::find(askers_.begin(), askers_.end(), peer) == askers_.end()) askers_.push_back(peer);
+    if (std::find(requesters_.begin(), requesters_.end(), peer) == requesters_.end()) requesters_.push_back(peer);
 }
 
 // Removes a peer that left from all open rounds and drops its payloads.
@@ -145,9 +146,9 @@ void BucketEngine::forget(PeerId peer) {
     drop_edges(peer, round.edges);
     stats_.cut_short += cut;
   }
-  for (Answer& answer : answers_) {
-    for (Pending& pending : answer.sends) std::erase(pending.what.to, peer);
-    drop_served(answer.sends);
+  for (Reply& reply : replies_) {
+    for (Pending& pending : reply.sends) std::erase(pending.what.to, peer);
+    drop_served(reply.sends);
   }
 }
 
@@ -163,14 +164,14 @@ void BucketEngine::drop_served(std::vector<Pending>& sends) {
 // Rounds can close out of order, so the limit applies to the age of the oldest open round.
 bool BucketEngine::can_publish() const {
   if (traits_.asynchronous) return skips_ < setup_.max_skips;
-  if ((view_ends() && !open_.empty()) || gap_is_full()) return false;
+  if ((view_ends() && !open_.empty()) || lag_limit_reached()) return false;
   return open_.empty() || next_round_ - open_.begin()->first < setup_.max_open_rounds;
 }
 
 void BucketEngine::publish(std::span<const float> vector, double learning_rate) {
   GOSSAMER_CHECK(can_publish(), "publish() while too many rounds are open");
   GOSSAMER_CHECK(!correction_ready(), "publish() before the last correction was applied");
-  if (traits_.asynchronous) copy(stream_, vector, sized(stream_, shadow_, size_));
+  if (traits_.asynchronous) copy(stream_, vector, sized(stream_, snapshot_, size_));
   published_ = true;
   if (traits_.asynchronous && !open_.empty()) {
     ++stats_.skipped;
@@ -211,10 +212,10 @@ void BucketEngine::publish(std::span<const float> vector, double learning_rate) 
   }
   round.info.payload_kept = round.kept.has_value();
   if (traits_.asynchronous) {
-    snapshot = shadow_.span();
+    snapshot = snapshot_.span();
   } else if (!round.kept && setup_.max_open_rounds == 1) {
-    copy(stream_, vector, sized(stream_, shadow_, size_));
-    snapshot = shadow_.span();
+    copy(stream_, vector, sized(stream_, snapshot_, size_));
+    snapshot = snapshot_.span();
   } else if (!round.kept) {
     if (!snapshots_.empty()) {
       round.snapshot = std::move(snapshots_.back());
@@ -241,8 +242,8 @@ void BucketEngine::publish(std::span<const float> vector, double learning_rate) 
     round.sends.push_back({std::move(what), std::nullopt, {}});
   }
   round.awaits = std::move(plan.await);
-  if (traits_.asynchronous) settle(round.info);
-  if (!early_.empty()) answer_early();
+  if (traits_.asynchronous) collect_result(round.info);
+  if (!early_.empty()) reply_to_early_requests();
   if (!round.kept) return;
   GOSSAMER_CHECK(round.sends.size() == 1, "payload_is_snapshot requires exactly one payload");
   Pending& payload = round.sends.front();
@@ -311,11 +312,11 @@ void BucketEngine::finish(OpenRound& round) {
 
 Result<> BucketEngine::advance() {
   if (failed_) return Failure(*failed_);
-  for (auto& answer : answers_) {
-    drop_gone(answer.sends);
-    GOSSAMER_TRY(pump_sends(answer.info, answer.sends));
+  for (auto& reply : replies_) {
+    drop_gone(reply.sends);
+    GOSSAMER_TRY(pump_sends(reply.info, reply.sends));
   }
-  std::erase_if(answers_, [](const Answer& answer) { return answer.sends.empty(); });
+  std::erase_if(replies_, [](const Reply& reply) { return reply.sends.empty(); });
   for (auto next = open_.begin(); next != open_.end();) {
     OpenRound& round = next->second;
     GOSSAMER_TRY_ASSIGN(const bool closed, advance(round));
@@ -328,14 +329,14 @@ Result<> BucketEngine::advance() {
     // Any remaining payload has an unknown phase, or a sender that is not a neighbour in this round.
     if (const auto left = waiting_.lower_bound({round.info.round, 0, 0});
         left != waiting_.end() && left->first.round == round.info.round)
-      return unawaited(left->second);
+      return unexpected_payload(left->second);
     ++stats_.rounds;
     skips_ = 0;
     if (!round.last.empty()) {
       unmixed_ = open_.extract(next++);
       continue;
     }
-    if (!traits_.asynchronous) settle(round.info);
+    if (!traits_.asynchronous) collect_result(round.info);
     finish(round);
     next = open_.erase(next);
   }
@@ -355,13 +356,13 @@ Result<> BucketEngine::take(const Arrival& arrival) {
     return {};
   }
   if (traits_.asynchronous && !awaited(key)) {
-    const auto taken = published_ ? answer(arrival) : keep(arrival);
+    const auto taken = published_ ? reply(arrival) : keep(arrival);
     transport_.release(arrival);
     return taken;
   }
   // A payload for a closed round, or a duplicate, violates the protocol.
   const bool late = arrival.header.round < next_round_ && !open_.contains(arrival.header.round);
-  if (late || !waiting_.emplace(key, arrival).second) return unawaited(arrival);
+  if (late || !waiting_.emplace(key, arrival).second) return unexpected_payload(arrival);
   return {};
 }
 
@@ -387,12 +388,12 @@ void BucketEngine::request(OpenRound& round) {
   for (const Pending& pending : round.sends) peers.insert(pending.what.to.begin(), pending.what.to.end());
   for (const PeerId peer : peers)
     if (!gone_.contains(peer))
-      transport_.request({.peer = peer, .part = part_, .view = round.info.view, .round = round.info.round});
+      transport_.request({.peer = peer, .bucket = bucket_, .view = round.info.view, .round = round.info.round});
   round.timeout = std::min(4 * round.timeout, kRequestAfterMax);
   round.request_due = clock_.now() + round.timeout;
 }
 
-Failure BucketEngine::unawaited(const Arrival& arrival) const {
+Failure BucketEngine::unexpected_payload(const Arrival& arrival) const {
   return fail(
       Errc::corrupt,
       fmt::format(
@@ -400,7 +401,7 @@ Failure BucketEngine::unawaited(const Arrival& arrival) const {
           arrival.from, arrival.header.round, arrival.header.phase, next_round_));
 }
 
-// Drops answers to peers that are gone.
+// Drops replies to peers that are gone.
 void BucketEngine::drop_gone(std::vector<Pending>& sends) {
   for (Pending& pending : sends)
     std::erase_if(pending.what.to, [&](PeerId to) { return gone_.contains(to); });
@@ -432,10 +433,10 @@ Result<> BucketEngine::encode(const RoundInfo& info, Pending& pending) {
   pending.header.kind = pending.what.kind;
   pending.header.round = info.round;
   pending.header.view = info.view;
-  pending.header.bucket = part_;
+  pending.header.bucket = bucket_;
   pending.header.count = encoded.count;
   pending.header.used = encoded.used;
-  if (traits_.asynchronous) settle(info);
+  if (traits_.asynchronous) collect_result(info);
   return {};
 }
 
@@ -476,19 +477,19 @@ Result<bool> BucketEngine::pump_arrivals(OpenRound& round) {
   std::vector<Arrival> here;
   std::vector<Await> missing;
   for (const Await& await : round.awaits) {
-    const auto came = waiting_.find({round.info.round, await.phase, await.from});
-    if (came == waiting_.end()) {
+    const auto arrived = waiting_.find({round.info.round, await.phase, await.from});
+    if (arrived == waiting_.end()) {
       missing.push_back(await);
       if (missing.size() > setup_.backup_workers) return false;
       continue;
     }
-    if (came->second.header.view != round.info.view && !traits_.asynchronous)
+    if (arrived->second.header.view != round.info.view && !traits_.asynchronous)
       return fail(Errc::corrupt,
                   fmt::format("peer {} sent a payload for round {} in view {}, but this peer is in view {}",
-                              await.from, round.info.round, came->second.header.view, round.info.view));
-    here.push_back(came->second);
+                              await.from, round.info.round, arrived->second.header.view, round.info.view));
+    here.push_back(arrived->second);
   }
-  if (!missing.empty() && !go_without(round, missing)) return false;
+  if (!missing.empty() && !skip_missing(round, missing)) return false;
   std::sort(here.begin(), here.end(), [](const Arrival& a, const Arrival& b) { return a.from < b.from; });
   if (mixes_late()) {
     for (const Arrival& arrival : here)
@@ -505,7 +506,7 @@ Result<bool> BucketEngine::pump_arrivals(OpenRound& round) {
   }
   if (!plan)
     return fail(fmt::format("round {}, payloads from {}", round.info.round, senders(here)), plan.error());
-  if (traits_.asynchronous) settle(round.info);
+  if (traits_.asynchronous) collect_result(round.info);
   for (Outgoing& what : plan->send) round.sends.push_back({std::move(what), std::nullopt, {}});
   round.awaits = std::move(plan->await);
   return true;
@@ -518,12 +519,12 @@ bool BucketEngine::mixes_late() const {
 }
 
 // Adds the mixer's result to the pending correction and, for asynchronous mixers, to the snapshot.
-void BucketEngine::settle(const RoundInfo& info) {
+void BucketEngine::collect_result(const RoundInfo& info) {
   const auto affine = mixer_.result(stream_, info, sized(stream_, add_, size_));
   if (!affine) return;
   stats_.correction_norm =
       std::sqrt(affine->squared_norm ? *affine->squared_norm : squared_norm(stream_, add_.span()));
-  if (traits_.asynchronous) affine_apply(stream_, affine->a, add_.span(), shadow_.span());
+  if (traits_.asynchronous) affine_apply(stream_, affine->a, add_.span(), snapshot_.span());
   if (!pending_) {
     a_ = affine->a;
     std::swap(add_, sum_);
@@ -559,7 +560,7 @@ std::vector<PeerId> BucketEngine::waiting_for() const {
     const auto these = waiting_for(round);
     peers.insert(peers.end(), these.begin(), these.end());
   }
-  if (gap_is_full()) peers.push_back(missing_.begin()->from);
+  if (lag_limit_reached()) peers.push_back(missing_.begin()->from);
   std::sort(peers.begin(), peers.end());
   peers.erase(std::unique(peers.begin(), peers.end()), peers.end());
   return peers;
@@ -588,10 +589,131 @@ std::string BucketEngine::describe_waiting(const OpenRound& round) const {
 Time BucketEngine::next_deadline() const {
   Time next{std::numeric_limits<std::int64_t>::max()};
   for (const auto& [number, round] : open_) {
-    next = std::min(next, round.patient_until.value_or(round.opened + setup_.round_timeout));
+    next = std::min(next, round.grace_deadline.value_or(round.opened + setup_.round_timeout));
     if (!round.unaware.empty() || !round.sends.empty()) next = std::min(next, round.request_due);
   }
   return next;
+}
+
+// Backup workers: completes a phase without its missing payloads, provided that at least one has arrived.
+//
+// Among equally fast neighbours, the same one could arrive last in every round and never contribute. Late
+// payloads therefore get a grace period of 1/8 of the time that the others took.
+bool BucketEngine::skip_missing(OpenRound& round, const std::vector<Await>& missing) {
+  if (missing.size() == round.awaits.size()) return false;
+  const Time now = clock_.now();
+  if (!round.grace_deadline) round.grace_deadline = now + (now - round.opened) / 8;
+  if (now < *round.grace_deadline) return false;
+  double rest = 1;
+  for (const Await& await : missing) {
+    missing_.insert({round.info.round, await.phase, await.from});
+    for (const Edge& edge : round.edges.in)
+      if (edge.peer == await.from) rest -= edge.weight;
+  }
+  // Rescale the remaining weights to sum to 1. If the self weight is negative, rescaling would overshoot, so
+  // the local model replaces the missing ones instead.
+  const double growth = round.edges.self_weight < 0 ? 1 : 1 / rest;
+  round.edges.self_weight *= growth;
+  for (Edge& edge : round.edges.in) edge.weight *= growth;
+  return true;
+}
+
+bool BucketEngine::lag_limit_reached() const {
+  return !missing_.empty() && next_round_ - missing_.begin()->round > setup_.max_lag;
+}
+
+// A missing payload eventually arrives unless its sender is gone. These graphs are strongly connected, so
+// even a peer that has finished training learns of the round.
+Result<> BucketEngine::check_missing() const {
+  if (setup_.elastic) return {};
+  for (const Key& key : missing_)
+    if (gone_.contains(key.from))
+      return fail(Errc::peer_gone, fmt::format("lost the connection to peer {}, which is behind in round {}",
+                                               key.from, key.round));
+  return {};
+}
+
+void BucketEngine::save_correction(Writer& to) const {
+  to.put<std::uint8_t>(pending_);
+  if (!pending_) return;
+  to.put(a_);
+  to.array(OnHost<float>(&stream_, sum_.span()).span());
+}
+
+void BucketEngine::load_correction(Reader& from) {
+  pending_ = from.get<std::uint8_t>() != 0;
+  if (!pending_) return;
+  a_ = from.get<double>();
+  std::vector<float> sum(size_);
+  from.array(std::span(sum));
+  if (sum_.size() != size_) sum_ = Buffer<float>(&stream_, size_);
+  from_host<float>(&stream_, sum, sum_.span());
+}
+
+// Mailbox slots are freed in order, so a payload for a later phase can block all others and deadlock a ring.
+// Copying it out frees its slot.
+Result<> BucketEngine::make_room() {
+  if (!has_phases_ || traits_.asynchronous) return {};
+  for (auto& [key, arrival] : waiting_) {
+    if (copies_.contains(key) || !transport_.mailbox_full(arrival.from)) continue;
+    Buffer<std::byte>& copy = copies_[key] = copy_of(arrival);
+    GOSSAMER_TRY(stream_.finish());
+    transport_.release(arrival);
+    arrival.bytes = {copy.span().data(), copy.size(), arrival.bytes.device()};
+  }
+  return {};
+}
+
+Buffer<std::byte> BucketEngine::copy_of(const Arrival& arrival) {
+  const std::span<const std::byte> from = arrival.bytes.range();
+  Buffer<std::byte> copy(&stream_, from.size());
+  if (stream_.kind() == MemoryKind::host)
+    std::ranges::copy(from, copy.span().begin());
+  else
+    static_cast<DeviceStream&>(stream_).copy(from.data(), copy.span().data(), from.size());
+  return copy;
+}
+
+void BucketEngine::release(const Arrival& arrival) {
+  if (copies_.erase({arrival.header.round, arrival.header.phase, arrival.from}) == 0)
+    transport_.release(arrival);
+}
+
+// Asynchronous peers do not share rounds, so any potential neighbour may send a request at any time.
+void BucketEngine::listen() {
+  if (!traits_.asynchronous || !published_) return;
+  for (const PeerId peer : requesters_)
+    if (!gone_.contains(peer))
+      if (const auto opened = transport_.open(peer, true); !opened) gone_.insert(peer);
+}
+
+// Passes a request to an asynchronous mixer and queues the reply.
+Result<> BucketEngine::reply(const Arrival& arrival) {
+  const RoundInfo info{
+      .round = arrival.header.round, .self = setup_.self, .peers = setup_.peers, .view = view().number};
+  auto plan = mixer_.arrived(stream_, info, {&arrival, 1});
+  GOSSAMER_TRY(stream_.finish());  // the buffer is released next
+  if (!plan) return fail(fmt::format("payload from peer {}", arrival.from), plan.error());
+  collect_result(info);
+  Reply reply{info, {}};
+  for (Outgoing& what : plan->send) reply.sends.push_back({std::move(what), std::nullopt, {}});
+  if (!reply.sends.empty()) replies_.push_back(std::move(reply));
+  return {};
+}
+
+// average() can open mailboxes before the first publish(), so requests may arrive early.
+Result<> BucketEngine::keep(const Arrival& arrival) {
+  early_.push_back({arrival, copy_of(arrival)});
+  return stream_.finish();
+}
+
+void BucketEngine::reply_to_early_requests() {
+  for (Early& early : std::exchange(early_, {})) {
+    early.arrival.bytes = {early.bytes.span().data(), early.bytes.span().size(),
+                           early.arrival.bytes.device()};
+    if (gone_.contains(early.arrival.from)) continue;
+    if (const auto replies_sent = reply(early.arrival); !replies_sent) failed_ = replies_sent.error();
+  }
 }
 
 }  // namespace gossamer

@@ -33,7 +33,7 @@ class BucketEngine {
  public:
   // `bucket` is the ID used in payload headers and `size` the number of elements. All references must outlive
   // this object.
-  BucketEngine(const EngineSetup& setup, std::uint32_t part, std::size_t size, const Clock& clock,
+  BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::size_t size, const Clock& clock,
              const Topology& topology, Mixer& mixer, Transport& transport, Stream& stream);
 
   Mixer& mixer() { return mixer_; }
@@ -73,7 +73,7 @@ class BucketEngine {
   // The time at which advance() must run even if nothing arrives.
   Time next_deadline() const;
   // Whether all replies to asynchronous requests have been sent.
-  bool answered() const { return answers_.empty(); }
+  bool replies_sent() const { return replies_.empty(); }
 
  private:
   // Time to wait for a payload before requesting it. The timeout quadruples after each request.
@@ -101,13 +101,13 @@ class BucketEngine {
     std::optional<SendBuffer> kept;  // the payload, if it serves as the snapshot
     std::vector<Arrival> last;       // payloads that apply() will mix
     Time opened;
-    std::optional<Time> patient_until;  // backup workers: end of the wait for stragglers
+    std::optional<Time> grace_deadline;  // backup workers: end of the wait for stragglers
     std::vector<PeerId>
         unaware;  // senders that learn of this round only through a request
     Duration timeout = kRequestAfter;
     Time request_due;
   };
-  struct Answer {  // reply to an asynchronous request
+  struct Reply {  // reply to an asynchronous request
     RoundInfo info;
     std::vector<Pending> sends;
   };
@@ -127,12 +127,12 @@ class BucketEngine {
   bool view_ends() const;
   void next_view();
   void forget(PeerId peer);
-  Result<> answer(const Arrival& arrival);
+  Result<> reply(const Arrival& arrival);
   Result<> keep(const Arrival& arrival);
   Buffer<std::byte> copy_of(const Arrival& arrival);
   void release(const Arrival& arrival);
-  void answer_early();
-  Failure unawaited(const Arrival& arrival) const;
+  void reply_to_early_requests();
+  Failure unexpected_payload(const Arrival& arrival) const;
   void drop_gone(std::vector<Pending>& sends);
   void drop_served(std::vector<Pending>& sends);
   Result<bool> advance(OpenRound& round);
@@ -146,10 +146,10 @@ class BucketEngine {
   void move_home(std::optional<SendBuffer> buffer);
   Result<bool> pump_sends(const RoundInfo& info, std::vector<Pending>& sends);
   Result<bool> pump_arrivals(OpenRound& round);
-  bool go_without(OpenRound& round, const std::vector<Await>& missing);
-  bool gap_is_full() const;
+  bool skip_missing(OpenRound& round, const std::vector<Await>& missing);
+  bool lag_limit_reached() const;
   Result<> check_missing() const;
-  void settle(const RoundInfo& info);
+  void collect_result(const RoundInfo& info);
   bool awaited(const Key& key) const;
   void request(OpenRound& round);
   Result<> check(const OpenRound& round) const;
@@ -157,7 +157,7 @@ class BucketEngine {
   std::vector<PeerId> waiting_for(const OpenRound& round) const;
 
   EngineSetup setup_;
-  std::uint32_t part_;
+  std::uint32_t bucket_;
   std::size_t size_;
   const Clock& clock_;
   const Topology& topology_;
@@ -174,11 +174,11 @@ class BucketEngine {
   std::map<Round, OpenRound> open_;
   std::vector<Buffer<float>> snapshots_;  // free list
   std::vector<std::size_t> slots_;        // free list
-  std::vector<Answer> answers_;
+  std::vector<Reply> replies_;
   std::vector<Early> early_;
 
   // Allocated when first used.
-  Buffer<float> shadow_;
+  Buffer<float> snapshot_;
   Buffer<float> add_;  // output of Mixer::result()
   Buffer<float> sum_;  // accumulated pending correction
   double a_ = 1;
@@ -194,7 +194,7 @@ class BucketEngine {
   bool has_phases_ = false;                  // rounds have more than one phase
   std::set<Key> missing_;           // late payloads of rounds that have already closed
   std::optional<Round> requested_;  // the latest round that a peer has requested
-  std::vector<PeerId> askers_;      // asynchronous: peers that may send questions
+  std::vector<PeerId> requesters_;      // asynchronous: peers that may send requests
   std::set<PeerId> gone_;
   EngineStats stats_;
 };

@@ -23,32 +23,32 @@ Engine::Engine(EngineSetup setup, const Clock& clock, const Topology& topology, 
              stream) {}
 
 Engine::Engine(EngineSetup setup, const Clock& clock, const Topology& topology,
-               std::span<const EngineBucket> parts, Transport& transport, Stream& stream)
+               std::span<const EngineBucket> buckets, Transport& transport, Stream& stream)
     : setup_(setup), clock_(clock), topology_(topology), transport_(transport), stream_(stream) {
-  make_parts(parts);
+  make_buckets(buckets);
   average_ = std::make_unique<Average>(setup.self, kAverageBucket, clock, transport, stream);
 }
 
-void Engine::make_parts(std::span<const EngineBucket> parts) {
-  parts_.assign(parts.begin(), parts.end());
+void Engine::make_buckets(std::span<const EngineBucket> buckets) {
+  buckets_.assign(buckets.begin(), buckets.end());
   engines_.clear();
   std::size_t end = 0;
-  for (const EngineBucket& part : parts_) {
-    GOSSAMER_CHECK(part.offset == end, "buckets must be contiguous");
-    end += part.count;
+  for (const EngineBucket& bucket : buckets_) {
+    GOSSAMER_CHECK(bucket.offset == end, "buckets must be contiguous");
+    end += bucket.count;
     engines_.push_back(std::make_unique<BucketEngine>(setup_, static_cast<std::uint32_t>(engines_.size()),
-                                                    part.count, clock_, topology_, *part.mixer, transport_,
+                                                    bucket.count, clock_, topology_, *bucket.mixer, transport_,
                                                     stream_));
   }
-  GOSSAMER_CHECK(!parts_.empty() && end == setup_.vector_size, "buckets must cover the whole vector");
+  GOSSAMER_CHECK(!buckets_.empty() && end == setup_.vector_size, "buckets must cover the whole vector");
 }
 
-void Engine::set_buckets(std::span<const EngineBucket> parts, Round next_round, const EngineStats& before) {
+void Engine::set_buckets(std::span<const EngineBucket> buckets, Round next_round, const EngineStats& before) {
   GOSSAMER_CHECK(open_rounds() == 0 && !correction_ready() && !setup_.elastic,
                  "set_buckets() requires fixed membership and no round in progress");
   before_ = before;
-  setup_.vector_size = parts.back().offset + parts.back().count;
-  make_parts(parts);
+  setup_.vector_size = buckets.back().offset + buckets.back().count;
+  make_buckets(buckets);
   resume(next_round);
 }
 
@@ -57,13 +57,13 @@ Engine::~Engine() = default;
 const MixerTraits& Engine::traits() const { return engines_.front()->traits(); }
 
 void Engine::start(std::span<const float> common) {
-  for (const EngineBucket& part : parts_) part.mixer->start(common.subspan(part.offset, part.count));
+  for (const EngineBucket& bucket : buckets_) bucket.mixer->start(common.subspan(bucket.offset, bucket.count));
 }
 
 void Engine::gradient(std::span<float> gradient, double learning_rate) {
   const RoundInfo info{.round = next_round(), .learning_rate = learning_rate};
-  for (const EngineBucket& part : parts_)
-    part.mixer->gradient(stream_, info, gradient.subspan(part.offset, part.count));
+  for (const EngineBucket& bucket : buckets_)
+    bucket.mixer->gradient(stream_, info, gradient.subspan(bucket.offset, bucket.count));
 }
 
 bool Engine::can_publish() const {
@@ -96,22 +96,22 @@ bool Engine::needs_publish() const { return engines_.front()->needs_publish(); }
 bool Engine::needs_exchange() const { return engines_.front()->needs_exchange(); }
 
 void Engine::publish(std::span<const float> vector, double learning_rate) {
-  for (std::size_t part = 0; part < parts_.size(); ++part)
-    publish(part, vector.subspan(parts_[part].offset, parts_[part].count), learning_rate);
+  for (std::size_t bucket = 0; bucket < buckets_.size(); ++bucket)
+    publish(bucket, vector.subspan(buckets_[bucket].offset, buckets_[bucket].count), learning_rate);
 }
 
-void Engine::publish(std::size_t part, std::span<const float> range, double learning_rate) {
+void Engine::publish(std::size_t bucket, std::span<const float> range, double learning_rate) {
   GOSSAMER_CHECK(!held_, "publish() while the engine is held");
-  engines_[part]->publish(range, learning_rate);
+  engines_[bucket]->publish(range, learning_rate);
 }
 
 std::size_t Engine::open_rounds() const {
-  std::size_t most = 0;
-  for (const auto& engine : engines_) most = std::max(most, engine->open_rounds());
-  return most;
+  std::size_t largest = 0;
+  for (const auto& engine : engines_) largest = std::max(largest, engine->open_rounds());
+  return largest;
 }
 
-std::size_t Engine::open_rounds(std::size_t part) const { return engines_[part]->open_rounds(); }
+std::size_t Engine::open_rounds(std::size_t bucket) const { return engines_[bucket]->open_rounds(); }
 
 bool Engine::correction_ready() const {
   return std::any_of(engines_.begin(), engines_.end(),
@@ -120,12 +120,12 @@ bool Engine::correction_ready() const {
 
 std::span<float> Engine::apply(std::span<float> vector) {
   if (engines_.size() == 1) return engines_.front()->apply(vector);
-  for (std::size_t part = 0; part < parts_.size(); ++part)
-    engines_[part]->apply(vector.subspan(parts_[part].offset, parts_[part].count));
+  for (std::size_t bucket = 0; bucket < buckets_.size(); ++bucket)
+    engines_[bucket]->apply(vector.subspan(buckets_[bucket].offset, buckets_[bucket].count));
   return vector;
 }
 
-void Engine::apply(std::size_t part, std::span<float> range) { engines_[part]->apply(range); }
+void Engine::apply(std::size_t bucket, std::span<float> range) { engines_[bucket]->apply(range); }
 
 void Engine::save_corrections(Writer& to) const {
   for (const auto& engine : engines_) engine->save_correction(to);
@@ -143,19 +143,19 @@ void Engine::average(std::span<const float> vector, std::span<float> mean) {
 std::optional<Errc> Engine::average_status() const { return average_->outcome(); }
 
 Result<> Engine::step() {
-  return catch_out_of_memory([this] { return step_parts(); });
+  return catch_out_of_memory([this] { return step_buckets(); });
 }
 
-Result<> Engine::step_parts() {
+Result<> Engine::step_buckets() {
   events_.clear();
   transport_.poll(&events_);
   for (auto& engine : engines_) engine->lost(events_.gone);
   if (!events_.faults.empty()) return Failure(events_.faults.front().error);
   for (auto& engine : engines_) engine->listen();
   for (const Request& request : events_.requests)
-    if (request.part < engines_.size()) {
-      engines_[request.part]->take(request);
-    } else if (request.part == kAverageBucket) {
+    if (request.bucket < engines_.size()) {
+      engines_[request.bucket]->take(request);
+    } else if (request.bucket == kAverageBucket) {
       average_->take(request);
     }
   for (const Arrival& arrival : events_.arrivals) {
@@ -183,7 +183,7 @@ Time Engine::next_deadline() const {
 
 bool Engine::drained() const {
   return transport_.drained() &&
-         std::all_of(engines_.begin(), engines_.end(), [](const auto& engine) { return engine->answered(); });
+         std::all_of(engines_.begin(), engines_.end(), [](const auto& engine) { return engine->replies_sent(); });
 }
 
 std::vector<PeerId> Engine::waiting_for() const {
@@ -200,8 +200,8 @@ std::vector<PeerId> Engine::waiting_for() const {
 EngineStats Engine::stats() const {
   EngineStats all = engines_.front()->stats();
   double square = all.correction_norm * all.correction_norm;
-  for (std::size_t part = 1; part < engines_.size(); ++part) {
-    const EngineStats& one = engines_[part]->stats();
+  for (std::size_t bucket = 1; bucket < engines_.size(); ++bucket) {
+    const EngineStats& one = engines_[bucket]->stats();
     all.rounds = std::min(all.rounds, one.rounds);
     all.cut_short = std::max(all.cut_short, one.cut_short);
     all.skipped = std::max(all.skipped, one.skipped);
@@ -210,8 +210,8 @@ EngineStats Engine::stats() const {
     all.payloads_received += one.payloads_received;
     square += one.correction_norm * one.correction_norm;
     for (const auto& [peer, round] : one.last_from) {
-      const auto [last, first_heard] = all.last_from.emplace(peer, round);
-      if (!first_heard) last->second = std::min(last->second, round);
+      const auto [last, inserted] = all.last_from.emplace(peer, round);
+      if (!inserted) last->second = std::min(last->second, round);
     }
   }
   if (engines_.size() > 1) all.correction_norm = std::sqrt(square);

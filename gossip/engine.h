@@ -90,14 +90,14 @@ class Engine {
   // cover the vector in order without gaps, and all use the same algorithm.
   Engine(EngineSetup setup, const Clock& clock, const Topology& topology, Mixer& mixer, Transport& transport,
          Stream& stream);
-  Engine(EngineSetup setup, const Clock& clock, const Topology& topology, std::span<const EngineBucket> parts,
+  Engine(EngineSetup setup, const Clock& clock, const Topology& topology, std::span<const EngineBucket> buckets,
          Transport& transport, Stream& stream);
   ~Engine();
   Engine(const Engine&) = delete;
   Engine& operator=(const Engine&) = delete;
 
   const MixerTraits& traits() const;
-  std::span<const EngineBucket> buckets() const { return parts_; }
+  std::span<const EngineBucket> buckets() const { return buckets_; }
 
   // Passes the initial vector, which is identical on all peers, to the mixers.
   void start(std::span<const float> common);
@@ -116,7 +116,7 @@ class Engine {
   // Replaces the buckets, starting at `next_round`. stats() continues from `before`. All peers must call this
   // after the same round and synchronize, for example with average(), before publishing again. REQUIRES: no
   // open round, no pending correction and fixed membership.
-  void set_buckets(std::span<const EngineBucket> parts, Round next_round, const EngineStats& before);
+  void set_buckets(std::span<const EngineBucket> buckets, Round next_round, const EngineStats& before);
   // Sets the first view and round of a joining peer. Call before the first publish().
   void enter(const View& view, Round first_round);
   // Applies a membership change and closes the channels to members that left. Call Transport::set_peer() for
@@ -139,11 +139,11 @@ class Engine {
   // the snapshot. REQUIRES: can_publish() and no pending correction.
   void publish(std::span<const float> vector, double learning_rate);
   // Publishes one bucket. Each round publishes every bucket once, in any order.
-  void publish(std::size_t part, std::span<const float> range, double learning_rate);
+  void publish(std::size_t bucket, std::span<const float> range, double learning_rate);
 
   // Number of rounds that are open for at least one bucket.
   std::size_t open_rounds() const;
-  std::size_t open_rounds(std::size_t part) const;
+  std::size_t open_rounds(std::size_t bucket) const;
 
   // Whether a closed round is waiting for apply().
   bool correction_ready() const;
@@ -152,7 +152,7 @@ class Engine {
   // and writable until the next publish().
   std::span<float> apply(std::span<float> vector);
   // Applies the corrections of one bucket whose rounds have closed.
-  void apply(std::size_t part, std::span<float> range);
+  void apply(std::size_t bucket, std::span<float> range);
   // Saves and restores pending corrections. REQUIRES: !EngineSetup::trainer_waits.
   void save_corrections(Writer& to) const;
   void load_corrections(Reader& from);
@@ -198,15 +198,15 @@ class Engine {
   std::optional<Round> requested_round() const;
 
  private:
-  void make_parts(std::span<const EngineBucket> parts);
-  Result<> step_parts();
+  void make_buckets(std::span<const EngineBucket> buckets);
+  Result<> step_buckets();
 
   EngineSetup setup_;
   const Clock& clock_;
   const Topology& topology_;
   Transport& transport_;
   Stream& stream_;
-  std::vector<EngineBucket> parts_;
+  std::vector<EngineBucket> buckets_;
   std::vector<std::unique_ptr<BucketEngine>> engines_;
   std::unique_ptr<Average> average_;
   EngineStats before_;  // totals before the last set_buckets()

@@ -19,19 +19,19 @@ constexpr std::int64_t kNever = std::numeric_limits<std::int64_t>::max();
 //
 // Dynamic program: free[k][i] is the earliest time at which the network is idle after sending buckets i..n-1
 // in k exchanges. An earlier time never delays a later exchange, so the substructure is optimal.
-std::vector<std::size_t> merge_by(std::int64_t deadline, std::span<const BucketCost> parts,
+std::vector<std::size_t> merge_by(std::int64_t deadline, std::span<const BucketCost> buckets,
                                   const ExchangeCost& cost, const FusionLimits& limits) {
-  const std::size_t n = parts.size(), most = std::min(limits.exchanges, n);
-  std::vector<std::vector<std::int64_t>> free(most + 1, std::vector<std::int64_t>(n + 1, kNever));
-  std::vector<std::vector<std::size_t>> next(most + 1, std::vector<std::size_t>(n + 1, n));
+  const std::size_t n = buckets.size(), max_exchanges = std::min(limits.exchanges, n);
+  std::vector<std::vector<std::int64_t>> free(max_exchanges + 1, std::vector<std::int64_t>(n + 1, kNever));
+  std::vector<std::vector<std::size_t>> next(max_exchanges + 1, std::vector<std::size_t>(n + 1, n));
   free[0][n] = 0;
-  for (std::size_t k = 1; k <= most; ++k) {
+  for (std::size_t k = 1; k <= max_exchanges; ++k) {
     for (std::size_t i = 0; i < n; ++i) {
       std::size_t bytes = 0;
       std::int64_t ready = 0;
       for (std::size_t end = i + 1; end <= n; ++end) {  // one exchange for buckets [i, end)
-        bytes += parts[end - 1].bytes;
-        ready = std::max(ready, parts[end - 1].ready_ns);
+        bytes += buckets[end - 1].bytes;
+        ready = std::max(ready, buckets[end - 1].ready_ns);
         if (bytes > limits.bytes && end > i + 1) break;
         if (free[k - 1][end] == kNever) continue;
         const std::int64_t begun = std::max(free[k - 1][end], ready), done = begun + cost.busy.of(bytes);
@@ -49,17 +49,17 @@ std::vector<std::size_t> merge_by(std::int64_t deadline, std::span<const BucketC
 
 }  // namespace
 
-std::vector<std::size_t> merge_buckets(std::span<const BucketCost> parts, const ExchangeCost& cost,
+std::vector<std::size_t> merge_buckets(std::span<const BucketCost> buckets, const ExchangeCost& cost,
                                      const FusionLimits& limits) {
-  std::vector<std::size_t> best = merge_by(kNever - 1, parts, cost, limits);
+  std::vector<std::size_t> best = merge_by(kNever - 1, buckets, cost, limits);
   GOSSAMER_CHECK(!best.empty(), "the buckets do not fit within the fusion limits");
   // Binary search for the earliest feasible deadline.
   std::int64_t early = 0, late = 0;
-  for (const BucketCost& part : parts) late = std::max(late, part.ready_ns);
-  for (const BucketCost& part : parts) late += cost.busy.of(part.bytes) + cost.total.of(part.bytes);
+  for (const BucketCost& bucket : buckets) late = std::max(late, bucket.ready_ns);
+  for (const BucketCost& bucket : buckets) late += cost.busy.of(bucket.bytes) + cost.total.of(bucket.bytes);
   while (early < late) {
     const std::int64_t middle = early + (late - early) / 2;
-    if (auto found = merge_by(middle, parts, cost, limits); found.empty()) {
+    if (auto found = merge_by(middle, buckets, cost, limits); found.empty()) {
       early = middle + 1;
     } else {
       best = std::move(found);
@@ -73,40 +73,40 @@ namespace {
 
 // A fused payload is a table followed by the buckets' payloads. Each entry holds the bucket index and the
 // header fields codec, kind, count and used.
-constexpr std::size_t kLineSize = 4 + 2 + 2 + 8 + 8;
+constexpr std::size_t kEntrySize = 4 + 2 + 2 + 8 + 8;
 
 class FusedMixer final : public Mixer {
  public:
-  explicit FusedMixer(std::vector<FusedBucket> parts) {
+  explicit FusedMixer(std::vector<FusedBucket> buckets) {
     std::size_t offset = 0;
-    for (const FusedBucket& part : parts) {
-      parts_.push_back({part.mixer, offset, part.count, {}});
-      offset += part.count;
+    for (const FusedBucket& bucket : buckets) {
+      buckets_.push_back({bucket.mixer, offset, bucket.count, {}});
+      offset += bucket.count;
     }
   }
 
-  std::string_view name() const override { return parts_.front().mixer->name(); }
+  std::string_view name() const override { return buckets_.front().mixer->name(); }
   MixerTraits traits() const override {
-    MixerTraits traits = parts_.front().mixer->traits();
+    MixerTraits traits = buckets_.front().mixer->traits();
     traits.payload_is_snapshot = traits.mixes_in_one_pass = false;
     return traits;
   }
   std::size_t payload_capacity() const override {
     std::size_t size = 0;
-    for (const Part& part : parts_) size += fused_size(part.mixer->payload_capacity());
+    for (const Member& bucket : buckets_) size += fused_size(bucket.mixer->payload_capacity());
     return size;
   }
 
   void start(std::span<const float> common) override {
-    for (const Part& part : parts_) part.mixer->start(part.of(common));
+    for (const Member& bucket : buckets_) bucket.mixer->start(bucket.of(common));
   }
   void gradient(Stream& stream, const RoundInfo& info, std::span<float> gradient) override {
-    for (const Part& part : parts_) part.mixer->gradient(stream, info, part.of(gradient));
+    for (const Member& bucket : buckets_) bucket.mixer->gradient(stream, info, bucket.of(gradient));
   }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
     std::vector<Plan> plans;
-    for (const Part& part : parts_) plans.push_back(part.mixer->begin(stream, info, part.of(shadow)));
+    for (const Member& bucket : buckets_) plans.push_back(bucket.mixer->begin(stream, info, bucket.of(snapshot)));
     return join(std::move(plans));
   }
 
@@ -114,12 +114,12 @@ class FusedMixer final : public Mixer {
                          std::span<std::byte> out) override {
     const std::vector<Piece>& pieces = pieces_[what.id];
     Writer table;
-    std::size_t at = aligned(pieces.size() * kLineSize);
+    std::size_t at = aligned(pieces.size() * kEntrySize);
     for (const Piece& piece : pieces) {
-      Mixer& mixer = *parts_[piece.part].mixer;
+      Mixer& mixer = *buckets_[piece.bucket].mixer;
       GOSSAMER_TRY_ASSIGN(const Encoded encoded,
                           mixer.encode(stream, info, piece.what, out.subspan(at, mixer.payload_capacity())));
-      table.put(static_cast<std::uint32_t>(piece.part));
+      table.put(static_cast<std::uint32_t>(piece.bucket));
       table.put(static_cast<std::uint16_t>(encoded.codec));
       table.put(piece.what.kind);
       table.put(encoded.count);
@@ -131,27 +131,27 @@ class FusedMixer final : public Mixer {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    std::vector<std::vector<Arrival>> pieces(parts_.size());
-    for (const Arrival& arrival : arrivals) GOSSAMER_TRY(take_apart(stream, arrival, &pieces));
-    std::vector<Plan> plans(parts_.size());
-    for (std::size_t i = 0; i < parts_.size(); ++i) {
-      const std::vector<Await>& awaits = parts_[i].awaits;
+    std::vector<std::vector<Arrival>> pieces(buckets_.size());
+    for (const Arrival& arrival : arrivals) GOSSAMER_TRY(split_payload(stream, arrival, &pieces));
+    std::vector<Plan> plans(buckets_.size());
+    for (std::size_t i = 0; i < buckets_.size(); ++i) {
+      const std::vector<Await>& awaits = buckets_[i].awaits;
       const auto awaited = [&](const Arrival& piece) {
         return std::ranges::find(awaits, Await{piece.from, piece.header.phase}) != awaits.end();
       };
       if (pieces[i].size() != awaits.size() || !std::ranges::all_of(pieces[i], awaited))
         return fail(Errc::corrupt, "a fused payload has a missing or unexpected bucket");
       if (awaits.empty()) continue;  // this bucket has finished its round
-      GOSSAMER_TRY_ASSIGN(plans[i], parts_[i].mixer->arrived(stream, info, pieces[i]));
+      GOSSAMER_TRY_ASSIGN(plans[i], buckets_[i].mixer->arrived(stream, info, pieces[i]));
     }
     return join(std::move(plans));
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
     Affine all{.squared_norm = 0};
-    for (const Part& part : parts_) {
-      const auto one = part.mixer->result(stream, info, part.of(add));
-      GOSSAMER_CHECK(one && (&part == &parts_.front() || one->a == all.a), "fused buckets must use the same algorithm");
+    for (const Member& bucket : buckets_) {
+      const auto one = bucket.mixer->result(stream, info, bucket.of(add));
+      GOSSAMER_CHECK(one && (&bucket == &buckets_.front() || one->a == all.a), "fused buckets must use the same algorithm");
       all.a = one->a;
       if (all.squared_norm && one->squared_norm)
         *all.squared_norm += *one->squared_norm;
@@ -162,7 +162,7 @@ class FusedMixer final : public Mixer {
   }
 
  private:
-  struct Part {
+  struct Member {
     Mixer* mixer;
     std::size_t offset, count;
     std::vector<Await> awaits;
@@ -173,7 +173,7 @@ class FusedMixer final : public Mixer {
     }
   };
   struct Piece {
-    std::size_t part;
+    std::size_t bucket;
     Outgoing what;
   };
 
@@ -181,7 +181,7 @@ class FusedMixer final : public Mixer {
   Plan join(std::vector<Plan> plans) {
     Plan all;
     pieces_.clear();
-    for (std::size_t i = 0; i < parts_.size(); ++i) {
+    for (std::size_t i = 0; i < buckets_.size(); ++i) {
       for (Outgoing& what : plans[i].send) {
         auto payload = std::ranges::find_if(all.send, [&](const Outgoing& other) {
           return other.phase == what.phase && other.to == what.to;
@@ -198,46 +198,46 @@ class FusedMixer final : public Mixer {
       }
       for (const Await& await : plans[i].await)
         if (std::ranges::find(all.await, await) == all.await.end()) all.await.push_back(await);
-      parts_[i].awaits = std::move(plans[i].await);
+      buckets_[i].awaits = std::move(plans[i].await);
     }
     return all;
   }
 
-  Result<> take_apart(Stream& stream, const Arrival& arrival, std::vector<std::vector<Arrival>>* pieces) {
-    const std::uint64_t lines = arrival.header.count;
+  Result<> split_payload(Stream& stream, const Arrival& arrival, std::vector<std::vector<Arrival>>* pieces) {
+    const std::uint64_t entries = arrival.header.count;
     const auto malformed = [&] {
       return fail(Errc::corrupt, fmt::format("peer {} sent a malformed fused payload", arrival.from));
     };
-    if (lines > parts_.size() || aligned(lines * kLineSize) > arrival.bytes.size()) return malformed();
-    const OnHost<std::byte> table(&stream, arrival.bytes.range().first(lines * kLineSize));
+    if (entries > buckets_.size() || aligned(entries * kEntrySize) > arrival.bytes.size()) return malformed();
+    const OnHost<std::byte> table(&stream, arrival.bytes.range().first(entries * kEntrySize));
     Reader reader(table.span());
-    std::size_t at = aligned(lines * kLineSize);
-    for (std::uint64_t i = 0; i < lines; ++i) {
-      const auto part = reader.get<std::uint32_t>();
+    std::size_t at = aligned(entries * kEntrySize);
+    for (std::uint64_t i = 0; i < entries; ++i) {
+      const auto bucket = reader.get<std::uint32_t>();
       Arrival piece = arrival;
       piece.header.codec = reader.get<std::uint16_t>();
       piece.header.kind = reader.get<std::uint16_t>();
       piece.header.count = reader.get<std::uint64_t>();
       piece.header.used = reader.get<std::uint64_t>();
-      if (part >= parts_.size() || at > arrival.bytes.size() || piece.header.used > arrival.bytes.size() - at)
+      if (bucket >= buckets_.size() || at > arrival.bytes.size() || piece.header.used > arrival.bytes.size() - at)
         return malformed();
       piece.bytes = arrival.bytes.subspan(at, piece.header.used);
       at += aligned(piece.header.used);
-      (*pieces)[part].push_back(std::move(piece));
+      (*pieces)[bucket].push_back(std::move(piece));
     }
     return {};
   }
 
-  std::vector<Part> parts_;
+  std::vector<Member> buckets_;
   std::vector<std::vector<Piece>> pieces_;  // indexed by Outgoing::id, for the current phase
 };
 
 }  // namespace
 
-std::size_t fused_size(std::size_t payload) { return aligned(payload) + aligned(kLineSize); }
+std::size_t fused_size(std::size_t payload) { return aligned(payload) + aligned(kEntrySize); }
 
-std::unique_ptr<Mixer> fuse(std::vector<FusedBucket> parts) {
-  return std::make_unique<FusedMixer>(std::move(parts));
+std::unique_ptr<Mixer> fuse(std::vector<FusedBucket> buckets) {
+  return std::make_unique<FusedMixer>(std::move(buckets));
 }
 
 }  // namespace gossamer

@@ -39,7 +39,7 @@ struct FusionLimits {
 // index of each group's first bucket, ascending. With busy == total this is Shi et al., "MG-WFBP: Efficient
 // Data Communication for Distributed Synchronous SGD Algorithms", INFOCOM 2019. REQUIRES: some grouping
 // satisfies `limits`.
-std::vector<std::size_t> merge_buckets(std::span<const BucketCost> parts, const ExchangeCost& cost,
+std::vector<std::size_t> merge_buckets(std::span<const BucketCost> buckets, const ExchangeCost& cost,
                                      const FusionLimits& limits);
 
 struct FusedBucket {
@@ -52,6 +52,6 @@ std::size_t fused_size(std::size_t payload);
 
 // Returns a mixer that concatenates the payloads of adjacent buckets. REQUIRES: all mixers run the same
 // synchronous algorithm, rounds do not overlap, and membership is fixed.
-std::unique_ptr<Mixer> fuse(std::vector<FusedBucket> parts);
+std::unique_ptr<Mixer> fuse(std::vector<FusedBucket> buckets);
 
 }  // namespace gossamer

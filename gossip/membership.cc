@@ -68,11 +68,11 @@ Membership::Membership(MembershipSetup setup)
       view_(View::first(setup_.alive.size())),
       before_(view_.incarnations),
       ended_(setup_.ended),
-      applied_(setup_.alive.size()) {
+      join_requests_(setup_.alive.size()) {
   GOSSAMER_CHECK(setup_.self < setup_.alive.size(), "rank out of range");
   setup_.alive[setup_.self] = setup_.incarnation;
   ended_.resize(setup_.alive.size());
-  told_ = setup_.alive;
+  reported_ = setup_.alive;
   if (!member_) view_.incarnations.assign(view_.incarnations.size(), 0);
 }
 
@@ -82,11 +82,11 @@ void Membership::died(PeerId peer, Incarnation incarnation) {
     setup_.alive[peer] = 0;
     std::erase_if(early_, [&](const Message& message) { return message.to == peer; });
   }
-  if (proposer_ == peer) hand_on();
+  if (proposer_ == peer) forward_view();
 }
 
 void Membership::returned(PeerId peer, Incarnation incarnation) {
-  told_.at(peer) = std::max(told_.at(peer), incarnation);
+  reported_.at(peer) = std::max(reported_.at(peer), incarnation);
   if (setup_.alive[peer] == incarnation)
     for (Message& message : early_)
       if (message.to == peer) messages_.push_back(std::move(message));
@@ -97,18 +97,18 @@ void Membership::returned(PeerId peer, Incarnation incarnation) {
 void Membership::learn(PeerId peer, Incarnation incarnation) {
   if (setup_.alive.at(peer) >= incarnation || ended_[peer] >= incarnation) return;
   setup_.alive[peer] = incarnation;
-  if (applying_ && !member_) send_application(peer);
+  if (join_requested_ && !member_) send_join_request(peer);
 }
 
 void Membership::request_join() {
   GOSSAMER_CHECK(!member_, "request_join() called by a member");
-  applying_ = true;
+  join_requested_ = true;
   // Any peer may become the next proposer.
   for (PeerId peer = 0; peer < setup_.alive.size(); ++peer)
-    if (peer != setup_.self && alive(peer)) send_application(peer);
+    if (peer != setup_.self && alive(peer)) send_join_request(peer);
 }
 
-void Membership::send_application(PeerId to) {
+void Membership::send_join_request(PeerId to) {
   Writer writer = begin(Kind::apply);
   writer.put(setup_.incarnation);
   send(to, writer);
@@ -120,7 +120,7 @@ bool Membership::close() {
   return true;
 }
 
-// The order of proposers: members of the previous view by rank, then newcomers by rank.
+// The order of proposers: members of the previous view by rank, then joining peers by rank.
 std::uint32_t Membership::order(PeerId peer) const {
   const bool old_member = view_.has(peer, before_[peer]);
   return old_member ? peer : static_cast<std::uint32_t>(before_.size()) + peer;
@@ -129,7 +129,7 @@ std::uint32_t Membership::order(PeerId peer) const {
 std::optional<PeerId> Membership::next_proposer() const {
   std::optional<PeerId> first;
   for (PeerId peer = 0; peer < setup_.alive.size(); ++peer)
-    if (stays(peer) && (!first || order(peer) < order(*first))) first = peer;
+    if (survives(peer) && (!first || order(peer) < order(*first))) first = peer;
   return first;
 }
 
@@ -139,14 +139,14 @@ bool Membership::proposes() const {
   if (next_proposer() == setup_.self) return true;
   if (rejected_ <= view_.number || promised_.number <= view_.number) return false;
   const PeerId to = proposer(promised_);
-  return to == setup_.self || !stays(to);
+  return to == setup_.self || !survives(to);
 }
 
 // Returns the surviving members plus, unless closed, the live peers that have asked to join.
 std::vector<Incarnation> Membership::desired() const {
   std::vector<Incarnation> incarnations(setup_.alive.size());
   for (PeerId peer = 0; peer < incarnations.size(); ++peer)
-    if (stays(peer) || (!closed_ && alive(peer) && applied_[peer] == setup_.alive[peer]))
+    if (survives(peer) || (!closed_ && alive(peer) && join_requests_[peer] == setup_.alive[peer]))
       incarnations[peer] = setup_.alive[peer];
   return incarnations;
 }
@@ -154,7 +154,7 @@ std::vector<Incarnation> Membership::desired() const {
 void Membership::advance(Round next_round) {
   if (!member_) enter();
   if (!member_ || error_) return;
-  answer_late(next_round);
+  reply_to_deferred_prepare(next_round);
   if (!proposes()) {
     proposal_.reset();
     return;
@@ -175,13 +175,13 @@ void Membership::propose(Round next_round) {
   for (PeerId peer = 0; peer < incarnations.size(); ++peer) {
     if (!view_.has(peer)) continue;
     if (!lowest) lowest = peer;
-    if (stays(peer)) {
+    if (survives(peer)) {
       ++kept;
     } else {
       lost.push_back(peer);
     }
   }
-  if (2 * kept < view_.members() || (2 * kept == view_.members() && !stays(*lowest))) {
+  if (2 * kept < view_.members() || (2 * kept == view_.members() && !survives(*lowest))) {
     error_ =
         Error{Errc::peer_gone,
               fmt::format("quorum lost: only {} of {} members are left ({} {} gone); stopping because the others may be running in a separate network partition",
@@ -206,7 +206,7 @@ void Membership::propose(Round next_round) {
 void Membership::promise(PeerId to, const Ballot& ballot, Round next_round) {
   Writer writer = begin(Kind::promise);
   put_ballot(writer, ballot);
-  // A newcomer may not have reached the first round of its first view yet.
+  // A joining peer may not have reached the first round of its first view yet.
   writer.put(std::max(next_round, view_.first_round));
   writer.put<std::uint8_t>(closed_);
   put(writer, view_);
@@ -217,18 +217,18 @@ void Membership::count_promises() {
   if (!proposal_ || proposal_->ballot != promised_) return;
   Round first = 0;
   for (PeerId peer = 0; peer < setup_.alive.size(); ++peer) {
-    if (!stays(peer)) continue;
+    if (!survives(peer)) continue;
     const auto promised = proposal_->promises.find(peer);
     if (promised == proposal_->promises.end()) return;
     first = std::max(first, promised->second);
   }
   View next{proposal_->ballot.number, setup_.rounds_shared ? first : 0, proposal_->incarnations,
             view_.aggregator};
-  const auto goes_on = [&](PeerId peer) {
+  const auto continues = [&](PeerId peer) {
     return view_.has(peer) && next.has(peer, view_.incarnations[peer]);
   };
   // terminates at this peer at the latest
-  for (PeerId peer = 0; !goes_on(next.aggregator); ++peer) next.aggregator = peer;
+  for (PeerId peer = 0; !continues(next.aggregator); ++peer) next.aggregator = peer;
   const Ballot ballot = proposal_->ballot;
   Writer writer = begin(Kind::install);
   put_ballot(writer, ballot);
@@ -257,11 +257,11 @@ void Membership::install(const View& view, const Ballot& ballot) {
   for (PeerId peer = 0; peer < view.incarnations.size(); ++peer)
     if (view.has(peer) && !view.has(peer, before_[peer])) send(peer, writer);
   proposer_ = proposer(ballot);
-  if (!stays(*proposer_)) hand_on();
+  if (!survives(*proposer_)) forward_view();
 }
 
 // Forwards the view to all members, because its proposer may have failed while broadcasting it.
-void Membership::hand_on() {
+void Membership::forward_view() {
   proposer_.reset();
   Writer writer = begin(Kind::install);
   put_ballot(writer, chosen_);
@@ -291,13 +291,13 @@ void Membership::enter() {
     std::size_t members_before = 0, living = 0, votes = 0, living_votes = 0;
     for (PeerId peer = 0; peer < view.incarnations.size(); ++peer) {
       if (!view.has(peer, invitation.before[peer])) continue;
-      const bool incarnations = setup_.alive[peer] == view.incarnations[peer];
+      const bool is_alive = setup_.alive[peer] == view.incarnations[peer];
       const auto vote = invitations_.find(peer);
       const bool voted = vote != invitations_.end() && vote->second.view == view;
       ++members_before;
-      living += incarnations;
+      living += is_alive;
       votes += voted;
-      living_votes += incarnations && voted;
+      living_votes += is_alive && voted;
     }
     if (2 * votes <= members_before && (living == 0 || living_votes < living)) continue;
     before_ = invitation.before;
@@ -307,9 +307,9 @@ void Membership::enter() {
 }
 
 // Replies to a prepare that arrived before its base view.
-void Membership::answer_late(Round next_round) {
-  if (!unanswered_ || unanswered_->second.number > view_.number + 1) return;
-  const auto [from, ballot] = *std::exchange(unanswered_, std::nullopt);
+void Membership::reply_to_deferred_prepare(Round next_round) {
+  if (!deferred_prepare_ || deferred_prepare_->second.number > view_.number + 1) return;
+  const auto [from, ballot] = *std::exchange(deferred_prepare_, std::nullopt);
   if (ballot.number <= view_.number || ballot < promised_) return;
   promised_ = ballot;
   promise(from, ballot, next_round);
@@ -338,7 +338,7 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
   if (kind == Kind::apply) {
     const auto incarnation = reader.get<Incarnation>();
     if (!reader.ok() || reader.left() > 0) return corrupt();
-    applied_[from] = std::max(applied_[from], incarnation);
+    join_requests_[from] = std::max(join_requests_[from], incarnation);
     return {};
   }
   if (kind == Kind::invite) {
@@ -365,7 +365,7 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
       // This peer may not have received the proposer's view yet, if the previous proposer failed or is slow.
       install(view, chosen);
       if (!member_ || view.number > view_.number) {
-        if (!unanswered_ || unanswered_->second < ballot) unanswered_ = {from, ballot};
+        if (!deferred_prepare_ || deferred_prepare_->second < ballot) deferred_prepare_ = {from, ballot};
         return {};
       }
       if (ballot >= promised_) promised_ = ballot;
@@ -382,11 +382,11 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
         if (!asked) return {};
         // A member has installed this view, so all members must install it before the next one.
         install(view, promised_);
-        hand_on();
+        forward_view();
         proposal_.reset();
         return {};
       }
-      // If the sender has closed, a proposal with newcomers is void; advance() makes another.
+      // If the sender has closed, a proposal with joining peers is void; advance() makes another.
       if (asked && proposal_->ballot == ballot && proposal_->incarnations == desired()) {
         proposal_->promises[from] = theirs;
         count_promises();
@@ -401,11 +401,11 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
 
 void Membership::send_to_members(const Writer& writer) {
   for (PeerId peer = 0; peer < setup_.alive.size(); ++peer)
-    if (peer != setup_.self && stays(peer)) send(peer, writer);
+    if (peer != setup_.self && survives(peer)) send(peer, writer);
 }
 
 void Membership::send(PeerId to, const Writer& writer) {
-  auto& messages = setup_.alive[to] > told_[to] ? early_ : messages_;
+  auto& messages = setup_.alive[to] > reported_[to] ? early_ : messages_;
   messages.push_back({to, {writer.view().begin(), writer.view().end()}});
 }
 
@@ -414,7 +414,7 @@ std::vector<Membership::Message> Membership::take_messages() { return std::excha
 std::vector<View> Membership::take_views() {
   const auto reported = [&](const View& view) {
     for (PeerId peer = 0; peer < view.incarnations.size(); ++peer)
-      if (view.incarnations[peer] > told_[peer]) return false;
+      if (view.incarnations[peer] > reported_[peer]) return false;
     return true;
   };
   const auto end = std::find_if(fresh_.rbegin(), fresh_.rend(), reported).base();

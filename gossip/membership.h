@@ -1,39 +1,34 @@
-// How the peers of a run agree on its members: views, installed in two phases.
+// Membership protocol: peers agree on a sequence of views in two phases, similar to Paxos.
 //
-// A Membership is told of deaths, of returns, and of messages from other Memberships.  It says which messages
-// to send. It has no clock, no thread and no connection, so the simulator runs the same code.
+// Membership is a state machine without clock, thread or connection, so the simulator runs the same code. Its
+// inputs are failures, rejoins and messages, and its outputs are messages and views.
 //
-// The proposer of a view is the living member of lowest rank that was also a member in the previous view, or
-// if there is none, the living member of lowest rank.  (A newcomer may not know yet that it is a member.)
+// The proposer is the lowest live rank that was also in the previous view, or otherwise the lowest live
+// member. (A joining peer may not yet know that it is a member.)
 //
-// 1. The proposer sends prepare(ballot, next members) to all old members that stay.  Each member stops
-//    beginning rounds and answers promise(ballot, its next round, its view).
-// 2. When all have promised, the new view begins at the largest of those rounds, which no member has begun.
-//    The proposer sends install(view) to them.  They finish the earlier rounds in the old view, without the
-//    edges to members that left.  Each old member invites the newcomers.  A newcomer enters the view when
-//    more than half of the old members, or all living ones, have invited it.
+//   - Phase 1: The proposer sends prepare(ballot) to all surviving members. Each stops starting rounds and
+//     replies with promise(ballot, next round, view).
+//   - Phase 2: Once all have promised, the proposer sends install(view). The view starts at the largest
+//     promised round. Earlier rounds finish in the old view, without the edges to departed members. Each old
+//     member invites the joining peers, which enter once a majority of the old members, or all live ones,
+//     have invited them.
 //
-// If a proposer dies, the next one follows.  Each member that got its last view from the dead proposer sends
-// that view to the others, so that all know the same members and agree on the next proposer.  The next
-// proposer needs a promise of every living member.  So if any of them has installed the dead proposer's view,
-// the next one learns of that view and hands it on before it proposes its own.
+// If a proposer fails, every member that received its view forwards it, so that all agree on the next
+// proposer. That proposer needs a promise from every live member. It therefore learns of any view that one of
+// them installed, and forwards it before proposing its own.
 //
-// A member that has promised a later ballot takes no view of an earlier one, from no sender.  Otherwise a
-// late message of a dead proposer could install a view that the living members have replaced.  If the peer
-// that it promised to dies, the member proposes itself, and installs a newer view only if an answer to its
-// own prepare names that view.
+// A member that has promised a ballot rejects views from earlier ballots; otherwise a delayed message from a
+// failed proposer could install a superseded view. If the peer that it promised fails, the member proposes,
+// and installs a newer view only if a reply to its own prepare carries that view.
 //
-// The control plane decides which peers are dead, finally and for all, and expels a peer that was wrongly
-// taken for dead.  If a network splits, at most one half goes on: a new view needs more than half of the
-// previous members, or exactly half of them with the lowest rank among them.  The other half ends with an
-// error.
+// The control plane's failure decisions are final and global, and it evicts falsely suspected peers. In a
+// network partition at most one side continues: a new view needs a majority of the previous members, or
+// exactly half including the lowest rank. The other side fails with an error.
 //
-// A rank that returns is a new incarnation.  It calls request_join() when it has a model, and only then can a view
-// include it.
+// A rank that rejoins has a new incarnation, and calls request_join() once it has a model. After close(), a
+// member's promises prevent any later view from admitting new peers.
 //
-// A member that has closed says so in its promises.  Each new view needs them all, so none has newcomers.
-//
-// Belongs to one thread.
+// Not thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -57,7 +52,7 @@ struct MembershipSetup {
   std::vector<Incarnation> alive;       // live incarnation of each rank; 0 if dead
   std::vector<Incarnation> ended = {};  // latest dead incarnation of each rank; may be empty
   bool rounds_shared = true;  // false for async algorithms, where views apply immediately
-  bool member = true;         // false: a newcomer, which has to call request_join()
+  bool member = true;         // false: a joining peer, which has to call request_join()
 };
 
 class Membership {
@@ -68,7 +63,7 @@ class Membership {
   void died(PeerId peer, Incarnation incarnation);
   void returned(PeerId peer, Incarnation incarnation);
 
-  // This newcomer has a model and asks the members to include it.
+  // This joining peer has a model and asks the members to include it.
   void request_join();
   // Stops admitting peers at the end of a run. Returns true if no later view can admit one while this peer is
   // alive. Returns false during a view change; retry after that view is installed.
@@ -115,7 +110,7 @@ class Membership {
     std::map<PeerId, Round> promises;
   };
 
-  bool stays(PeerId peer) const { return view_.has(peer) && view_.incarnations[peer] == setup_.alive[peer]; }
+  bool survives(PeerId peer) const { return view_.has(peer) && view_.incarnations[peer] == setup_.alive[peer]; }
   std::uint32_t order(PeerId peer) const;
   PeerId proposer(const Ballot& ballot) const {
     return ballot.order % static_cast<std::uint32_t>(setup_.alive.size());
@@ -129,13 +124,13 @@ class Membership {
   void count_promises();
   void install(const View& view, const Ballot& ballot);
   void enter();
-  void answer_late(Round next_round);
+  void reply_to_deferred_prepare(Round next_round);
   void installed(const View& view, const Ballot& ballot);
-  void hand_on();
+  void forward_view();
   void learn(PeerId peer, Incarnation incarnation);
   void send_to_members(const Writer& writer);
   void send(PeerId to, const Writer& writer);
-  void send_application(PeerId to);
+  void send_join_request(PeerId to);
 
   MembershipSetup setup_;
   bool member_;
@@ -151,8 +146,8 @@ class Membership {
   std::vector<Incarnation> ended_;    // latest dead incarnation of each rank
   // latest incarnation of each rank that has asked to join
   // State of a joining peer.
-  std::vector<Incarnation> applied_;
-  bool applying_ = false;
+  std::vector<Incarnation> join_requests_;
+  bool join_requested_ = false;
   struct Invitation {
     Ballot ballot;  // of the view
     View view;
@@ -160,9 +155,9 @@ class Membership {
   };
   std::map<PeerId, Invitation> invitations_;  // latest invitation from each sender
   std::optional<std::pair<PeerId, Ballot>>
-      unanswered_;  // latest prepare that arrived before its base view
+      deferred_prepare_;  // latest prepare that arrived before its base view
   std::vector<Message> messages_;
-  std::vector<Incarnation> told_;  // latest incarnation of each rank reported by the control plane
+  std::vector<Incarnation> reported_;  // latest incarnation of each rank reported by the control plane
   std::vector<Message>
       early_;            // for incarnations that the control plane cannot reach yet
   bool closed_ = false;  // this peer or a promising member has called close()

@@ -110,7 +110,7 @@ struct MixerTraits {
   bool exactly_once = false;     // payloads are differences, so none may be lost or repeated
   // The mixer sends one payload, a plain copy of the vector.  The engine then uses this payload as the
   // snapshot: it calls encode() right after begin() and keeps the payload until result() or mix()
-  // (RoundInfo::payload_kept).  This saves a copy, or two if the vector already lies in a send buffer.
+  // (RoundInfo::payload_kept).  This saves a copy, or two if the vector already is stored in a send buffer.
   bool payload_is_snapshot = false;
   bool mixes_in_one_pass = false;  // implements mix()
   bool corrects_gradient = false;  // implements gradient()
@@ -139,7 +139,7 @@ class Mixer {
   // Starts a round. `snapshot` is the published vector. It is valid and constant until this round's result(),
   // or only until encode() if the payload is kept. For asynchronous mixers it stays valid and changes with
   // every correction.
-  virtual Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) = 0;
+  virtual Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) = 0;
 
   virtual Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                                  std::span<std::byte> out) = 0;

@@ -11,11 +11,11 @@ namespace {
 class OuterOptimizer final : public Mixer {
  public:
   OuterOptimizer(std::unique_ptr<Mixer> inner, const OuterOptions& options, const MixerSetup& setup,
-                 bool vector_rests)
+                 bool trainer_waits)
       : inner_(std::move(inner)),
         options_(options),
         setup_(setup),
-        vector_rests_(vector_rests),
+        trainer_waits_(trainer_waits),
         slow_(setup.stream, setup.layout->size()),
         momentum_(setup.stream, options.momentum == 0 ? 0 : setup.layout->size()),
         sent_(setup.stream, share() == 1 ? 0 : setup.layout->size()) {}
@@ -37,11 +37,11 @@ class OuterOptimizer final : public Mixer {
     inner_->gradient(stream, info, gradient);
   }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    trained_ = to_mix_ = shadow;
-    if (!started_) copy(stream, shadow, slow_.span());  // a newcomer's first displacement is unknown
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    trained_ = to_mix_ = snapshot;
+    if (!started_) copy(stream, snapshot, slow_.span());  // a joining peer's first displacement is unknown
     if (share() != 1) {
-      blend(stream, 1 - share(), slow_.span(), share(), shadow, 1, sent_.span());
+      blend(stream, 1 - share(), slow_.span(), share(), snapshot, 1, sent_.span());
       to_mix_ = sent_.span();
     }
     return inner_->begin(stream, info, to_mix_);
@@ -60,21 +60,21 @@ class OuterOptimizer final : public Mixer {
     if (mixed->a != 0) blend(stream, mixed->a, to_mix_, 1, add, 1, add);
     const std::span<float> slow = slow_.span(), momentum = momentum_.span();
     const float beta = static_cast<float>(options_.momentum), pull = static_cast<float>(options_.pull);
-    const bool knows_start = std::exchange(started_, true);
-    const bool remembers = knows_start && !momentum.empty();
-    if (remembers) add_difference(stream, beta, pull, slow, add, momentum);
-    if (remembers && !options_.nesterov) {
+    const bool initialized = std::exchange(started_, true);
+    const bool use_momentum = initialized && !momentum.empty();
+    if (use_momentum) add_difference(stream, beta, pull, slow, add, momentum);
+    if (use_momentum && !options_.nesterov) {
       axpy(stream, -1, momentum, slow);
     } else {
       blend(stream, 1 - options_.pull, slow, options_.pull, add, 1, slow);
-      if (remembers) axpy(stream, -beta, momentum, slow);
+      if (use_momentum) axpy(stream, -beta, momentum, slow);
     }
     const double moved = squared_distance(stream, slow, trained_);
-    if (vector_rests_)
+    if (trainer_waits_)
       copy(stream, slow, add);
     else
       add_difference(stream, 0, 1, slow, trained_, add);
-    return Affine{.a = vector_rests_ ? 0. : 1., .squared_norm = moved};
+    return Affine{.a = trainer_waits_ ? 0. : 1., .squared_norm = moved};
   }
 
   void view(const View& view, const Topology& graph, std::span<const PeerId> changed) override {
@@ -94,7 +94,7 @@ class OuterOptimizer final : public Mixer {
     started_ = reader.get<std::uint8_t>() != 0;
     load_vector(setup_, reader, slow_);
     load_vector(setup_, reader, momentum_);
-    if (!reader.ok()) return fail(Errc::corrupt, "the state of the outer optimizer does not parse");
+    if (!reader.ok()) return fail(Errc::corrupt, "the checkpoint has invalid state for the outer optimizer");
     return inner_->load(reader);
   }
 
@@ -105,7 +105,7 @@ class OuterOptimizer final : public Mixer {
   std::unique_ptr<Mixer> inner_;
   const OuterOptions options_;
   const MixerSetup setup_;
-  const bool vector_rests_;
+  const bool trainer_waits_;
   Buffer<float> slow_;      // phi
   Buffer<float> momentum_;  // m
   Buffer<float> sent_;
@@ -117,8 +117,8 @@ class OuterOptimizer final : public Mixer {
 }  // namespace
 
 std::unique_ptr<Mixer> with_outer_optimizer(std::unique_ptr<Mixer> mixer, const OuterOptions& options,
-                                            const MixerSetup& setup, bool vector_rests) {
-  return std::make_unique<OuterOptimizer>(std::move(mixer), options, setup, vector_rests);
+                                            const MixerSetup& setup, bool trainer_waits) {
+  return std::make_unique<OuterOptimizer>(std::move(mixer), options, setup, trainer_waits);
 }
 
 }  // namespace gossamer

@@ -34,6 +34,6 @@ struct OuterOptions {
 // Set `trainer_waits` if the trainer does not modify its vector between publish() and apply(). phi then
 // overwrites the vector, so peers with equal phi are bitwise identical.
 std::unique_ptr<Mixer> with_outer_optimizer(std::unique_ptr<Mixer> mixer, const OuterOptions& options,
-                                            const MixerSetup& setup, bool vector_rests);
+                                            const MixerSetup& setup, bool trainer_waits);
 
 }  // namespace gossamer

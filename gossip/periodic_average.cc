@@ -33,9 +33,9 @@ class PeriodicAverage final : public Mixer {
     mixer_->gradient(stream, info, gradient);
   }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
-    return of(info).begin(stream, info, shadow);
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
+    return of(info).begin(stream, info, snapshot);
   }
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
@@ -48,7 +48,7 @@ class PeriodicAverage final : public Mixer {
     auto affine = of(info).result(stream, info, add);
     // Report the norm of the change rather than that of the new model.
     if (affine && affine->a == 0 && !affine->squared_norm)
-      affine->squared_norm = squared_distance(stream, add, shadow_);
+      affine->squared_norm = squared_distance(stream, add, snapshot_);
     return affine;
   }
 
@@ -70,7 +70,7 @@ class PeriodicAverage final : public Mixer {
 
   std::unique_ptr<Mixer> mixer_, average_;
   const std::uint32_t every_;
-  std::span<const float> shadow_;
+  std::span<const float> snapshot_;
 };
 
 }  // namespace

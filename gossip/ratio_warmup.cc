@@ -8,11 +8,11 @@ namespace gossamer {
 Result<std::unique_ptr<Compressor>> RatioWarmup::make(CompressionOptions options, std::uint32_t rounds,
                                                       const Make& make, MemoryKind memory) {
   std::unique_ptr<RatioWarmup> codec(new RatioWarmup(rounds, memory));
-  const double least = options.ratio;
+  const double smallest = options.ratio;
   double ratio = 1;
   for (std::size_t stage = 0; stage <= kStages; ++stage) {
     ratio /= 4;
-    options.ratio = stage == kStages ? least : std::max(least, ratio);
+    options.ratio = stage == kStages ? smallest : std::max(smallest, ratio);
     GOSSAMER_TRY_ASSIGN(codec->stages_[stage], make(options));
   }
   return codec;
@@ -24,9 +24,9 @@ void RatioWarmup::enter(Round round) const {
 
 namespace {
 
-class WarmingUp final : public Mixer {
+class WarmupMixer final : public Mixer {
  public:
-  WarmingUp(std::unique_ptr<Mixer> inner, const RatioWarmup& codec)
+  WarmupMixer(std::unique_ptr<Mixer> inner, const RatioWarmup& codec)
       : inner_(std::move(inner)), codec_(codec) {}
 
   std::string_view name() const override { return inner_->name(); }
@@ -38,9 +38,9 @@ class WarmingUp final : public Mixer {
   }
 
   // All buckets share the codec, so every call selects its round.
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
     codec_.enter(info.round);
-    return inner_->begin(stream, info, shadow);
+    return inner_->begin(stream, info, snapshot);
   }
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
@@ -72,7 +72,7 @@ class WarmingUp final : public Mixer {
 }  // namespace
 
 std::unique_ptr<Mixer> with_ratio_warmup(std::unique_ptr<Mixer> mixer, const RatioWarmup& codec) {
-  return std::make_unique<WarmingUp>(std::move(mixer), codec);
+  return std::make_unique<WarmupMixer>(std::move(mixer), codec);
 }
 
 }  // namespace gossamer

@@ -105,7 +105,7 @@ bool is_star(const Topology& topology) {
 
 Result<> check_shape(const Algorithm& algorithm, const MixerSetup& setup) {
   const Topology& topology = *setup.topology;
-  const bool looks_at_whole = setup.self == 0;
+  const bool checks_whole_graph = setup.self == 0;
   switch (algorithm.shape) {
     case Shape::any: return {};
     case Shape::fixed:
@@ -114,11 +114,11 @@ Result<> check_shape(const Algorithm& algorithm, const MixerSetup& setup) {
           "{} does not support the time-varying graph {}; use a static graph, or algorithm: d-psgd",
           algorithm.name, topology.name());
     case Shape::tree:
-      if (!looks_at_whole || is_tree(topology)) return {};
+      if (!checks_whole_graph || is_tree(topology)) return {};
       return reject("{} requires a tree, but the topology is {}; use family: binary-tree, path or star",
                     algorithm.name, topology.name());
     case Shape::star:
-      if (setup.peers >= 2 && (!looks_at_whole || is_star(topology))) return {};
+      if (setup.peers >= 2 && (!checks_whole_graph || is_star(topology))) return {};
       return reject(
           "{} requires a star, but the topology is {}; use family: star with at least 2 peers",
           algorithm.name, topology.name());
@@ -143,16 +143,16 @@ Result<> check_backup_workers(const Algorithm& algorithm, const MixerSetup& setu
   if (setup.self > 0) return {};  // only rank 0 checks the whole graph
   const Topology& topology = *setup.topology;
   const std::size_t rounds = std::min<std::size_t>(topology.period() ? topology.period() : 64, 64);
-  std::size_t most = 0;
+  std::size_t largest = 0;
   for (Round round = 0; round < rounds; ++round)
     for (PeerId peer = 0; peer < setup.peers; ++peer) {
-      most = std::max(most, topology.at(round, peer).in.size());
-      if (most > setup.backup_workers) return {};
+      largest = std::max(largest, topology.at(round, peer).in.size());
+      if (largest > setup.backup_workers) return {};
     }
   return reject(
       "synchronization.backup_workers: {} is too large for {}: no peer has more than {} neighbour{} in a round, and at least one payload must arrive; use {}",
-      setup.backup_workers, topology.name(), most, most == 1 ? "" : "s",
-      most > 1 ? fmt::format("at most {}", most - 1) : "a denser graph, such as family: torus");
+      setup.backup_workers, topology.name(), largest, largest == 1 ? "" : "s",
+      largest > 1 ? fmt::format("at most {}", largest - 1) : "a denser graph, such as family: torus");
 }
 
 }  // namespace

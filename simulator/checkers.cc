@@ -14,9 +14,9 @@ namespace {
 // violations stored per checker
 // Tolerances relative to the summands' norms. fp32 rounding contributes about 1e-7, a lost difference far
 // more.
-constexpr int kToldMax = 5;
+constexpr int kMaxStoredViolations = 5;
 constexpr double kMeanTolerance = 2e-6;
-constexpr double kSendWindowTolerance = 1e-5;
+constexpr double kLedgerTolerance = 1e-5;
 
 double norm(std::span<const double> x) {
   double sum = 0;
@@ -43,14 +43,14 @@ Checkers::Checkers(CheckSetup setup, const EventQueue& queue)
       progress_(setup.peers, queue.now()),
       left_(setup.peers),
       incarnations_(setup.peers, 1),
-      in_force_(setup.peers, View::first(setup.peers)),
-      newest_(in_force_),
+      active_views_(setup.peers, View::first(setup.peers)),
+      newest_(active_views_),
       recent_(setup.peers),
       joining_(setup.peers) {}
 
 void Checkers::violate(std::string_view checker, PeerId peer, Round round, std::string what) {
   ++found_;
-  if (told_[std::string(checker)]++ >= kToldMax) return;
+  if (reported_[std::string(checker)]++ >= kMaxStoredViolations) return;
   violations_.push_back(
       {std::string(checker), peer, round, seconds(queue_.now() - EventQueue::kStart), std::move(what)});
 }
@@ -64,14 +64,14 @@ void Checkers::begun(PeerId peer, Round round, const Neighbourhood* edges) {
   joining_[peer] = false;
   if (setup_.traits.asynchronous || !setup_.traits.uses_graph) return;
   auto& recent = recent_[peer];
-  Begun& now = recent.emplace_back(Begun{round, {}});
+  StartedRound& now = recent.emplace_back(StartedRound{round, {}});
   for (const Edge& edge : edges ? edges->in : setup_.topology->at(round, peer).in)
-    now.neighbours.push_back({edge.peer, in_force_[peer].incarnations[edge.peer]});
+    now.neighbours.push_back({edge.peer, active_views_[peer].incarnations[edge.peer]});
   if (recent.size() <= std::max(setup_.max_open_rounds, setup_.max_lag + 1)) return;
-  const Begun closed = std::move(recent.front());
+  const StartedRound closed = std::move(recent.front());
   recent.erase(recent.begin());
-  for (const Life& neighbour : closed.neighbours)
-    if (incarnations(neighbour) && begun_[neighbour.peer] <= closed.round)
+  for (const Process& neighbour : closed.neighbours)
+    if (is_alive(neighbour) && begun_[neighbour.peer] <= closed.round)
       violate(
           "staleness", peer, round,
           fmt::format("started round {} although peer {}, its neighbour in round {}, has started only {} rounds",
@@ -81,27 +81,27 @@ void Checkers::begun(PeerId peer, Round round, const Neighbourhood* edges) {
 void Checkers::encoded(PeerId from, Round round, const Outgoing& what, std::span<const std::byte> bytes) {
   const std::uint64_t hash = XXH3_64bits(bytes.data(), bytes.size());
   for (const PeerId to : what.to) {
-    const Key key{now(from), {to, in_force_[from].incarnations[to]}, round, what.phase};
+    const Key key{now(from), {to, active_views_[from].incarnations[to]}, round, what.phase};
     if (unwanted_.erase(key) == 0) payloads_[key].push_back(hash);
   }
 }
 
-void Checkers::went_without(PeerId to, Round round, std::size_t came, std::span<const Await> missing) {
+void Checkers::skipped_payloads(PeerId to, Round round, std::size_t arrived, std::span<const Await> missing) {
   std::size_t alive = 0;
   for (const Await& await : missing) {
-    const Life from{await.from, in_force_[to].incarnations[await.from]};
-    if (!incarnations(from)) continue;
+    const Process from{await.from, active_views_[to].incarnations[await.from]};
+    if (!is_alive(from)) continue;
     ++alive;
     const Key key{from, now(to), round, await.phase};
     if (payloads_.erase(key) == 0) unwanted_.insert(key);
   }
-  if (alive > setup_.backup_workers || (alive > 0 && came == 0))
+  if (alive > setup_.backup_workers || (alive > 0 && arrived == 0))
     violate("backup", to, round,
-            fmt::format("completed a phase with {} payloads and {} missing; at most {} may be missing", came, alive,
+            fmt::format("completed a phase with {} payloads and {} missing; at most {} may be missing", arrived, alive,
                         setup_.backup_workers));
 }
 
-void Checkers::handed_over(PeerId to, const Arrival& arrival) {
+void Checkers::delivered(PeerId to, const Arrival& arrival) {
   const Key key{
       {arrival.from, arrival.header.incarnation}, now(to), arrival.header.round, arrival.header.phase};
   const std::uint64_t hash = XXH3_64bits(arrival.bytes.data(), arrival.bytes.size());
@@ -121,36 +121,36 @@ void Checkers::handed_over(PeerId to, const Arrival& arrival) {
   if (hashes.empty()) payloads_.erase(sent);
 }
 
-void Checkers::corrected(PeerId peer, Round round, double a, std::span<const float> shadow,
+void Checkers::corrected(PeerId peer, Round round, double a, std::span<const float> snapshot,
                          std::span<const float> add, std::optional<PeerId> partner) {
   progressed(peer);
   if (setup_.traits.exchanges == Exchanges::model && a == 1 && ledgers_[peer].kept) {
-    SendWindow& send_window = ledgers_[peer];
-    for (std::size_t i = 0; i < add.size() && i < send_window.model.size(); ++i) send_window.model[i] += add[i];
-    send_window.scale += norm(add);
+    Ledger& ledger = ledgers_[peer];
+    for (std::size_t i = 0; i < add.size() && i < ledger.model.size(); ++i) ledger.model[i] += add[i];
+    ledger.scale += norm(add);
   } else {
     ledgers_[peer].kept = false;
   }
-  if (!setup_.keeps_mean || !incarnations(now(peer))) return;
-  const View& view = in_force_[peer];
+  if (!setup_.keeps_mean || !is_alive(now(peer))) return;
+  const View& view = active_views_[peer];
   if (setup_.traits.asynchronous) {
-    const Life one = now(peer);
-    if (!partner) return this->add(whole_, a, shadow, add);
-    const Life other{*partner, view.incarnations[*partner]};
-    return this->add(pairs_[{std::min(one, other), std::max(one, other)}], a, shadow, add);
+    const Process one = now(peer);
+    if (!partner) return this->add(whole_, a, snapshot, add);
+    const Process other{*partner, view.incarnations[*partner]};
+    return this->add(pairs_[{std::min(one, other), std::max(one, other)}], a, snapshot, add);
   }
   Sum& sum = rounds_[{view.number, round}];
-  this->add(sum, a, shadow, add);
+  this->add(sum, a, snapshot, add);
   sum.members = view.incarnations;
   if (++sum.peers < view.members()) return;
   check_sum(sum, 0, round);
   rounds_.erase({view.number, round});
 }
 
-void Checkers::add(Sum& sum, double a, std::span<const float> shadow, std::span<const float> add) const {
+void Checkers::add(Sum& sum, double a, std::span<const float> snapshot, std::span<const float> add) const {
   sum.sum.resize(setup_.vector_size);
-  for (std::size_t i = 0; i < add.size(); ++i) sum.sum[i] += add[i] + (a - 1) * shadow[i];
-  sum.scale += norm(shadow) + norm(add);
+  for (std::size_t i = 0; i < add.size(); ++i) sum.sum[i] += add[i] + (a - 1) * snapshot[i];
+  sum.scale += norm(snapshot) + norm(add);
 }
 
 void Checkers::check_sum(const Sum& sum, PeerId peer, Round round) {
@@ -164,11 +164,11 @@ void Checkers::check_sum(const Sum& sum, PeerId peer, Round round) {
 }
 
 void Checkers::own_replica(PeerId from, PeerId to, Round round, Phase phase, std::uint64_t hash) {
-  replicas_[{now(from), {to, in_force_[from].incarnations[to]}, round, phase}] = hash;
+  replicas_[{now(from), {to, active_views_[from].incarnations[to]}, round, phase}] = hash;
 }
 
 void Checkers::their_replica(PeerId at, PeerId of, Round round, Phase phase, std::uint64_t hash) {
-  const auto owner = replicas_.find({{of, in_force_[at].incarnations[of]}, now(at), round, phase});
+  const auto owner = replicas_.find({{of, active_views_[at].incarnations[of]}, now(at), round, phase});
   if (owner == replicas_.end()) return;  // the checker "once" reports this
   if (owner->second != hash)
     violate("replica", at, round,
@@ -188,7 +188,7 @@ void Checkers::mass_begins(PeerId peer, std::span<const float> model) {
 }
 
 void Checkers::entered(PeerId peer, const View& view) {
-  in_force_[peer] = view;
+  active_views_[peer] = view;
   if (setup_.traits.asynchronous) return;
   if (joining_[peer]) begun_[peer] = view.first_round;
   joining_[peer] = false;
@@ -200,7 +200,7 @@ void Checkers::entered(PeerId peer, const View& view) {
 
 void Checkers::died(PeerId peer) {
   left(peer);
-  const Life gone = now(peer);
+  const Process gone = now(peer);
   dead_.insert(gone);
   std::erase_if(rounds_, [&](const auto& round) { return round.second.members[peer] == gone.incarnation; });
 }
@@ -213,19 +213,19 @@ void Checkers::returned(PeerId peer, Incarnation incarnation) {
   recent_[peer].clear();
   joining_[peer] = true;
   ledgers_[peer] = {};
-  newest_[peer] = in_force_[peer] = View{.incarnations = std::vector<Incarnation>(setup_.peers)};
+  newest_[peer] = active_views_[peer] = View{.incarnations = std::vector<Incarnation>(setup_.peers)};
 }
 
 void Checkers::installed(PeerId peer, const View& view) {
   newest_[peer] = view;
   if (!view.has(peer, incarnations_[peer]))
     violate("view", peer, begun_[peer], fmt::format("installed view {} without being a member", view.number));
-  Known& known = views_[view.number];
+  KnownView& known = views_[view.number];
   if (known.by.empty()) known.view = view;
   if (known.view != view) {
     // A view that only dead peers have installed does not count.
     const auto other =
-        std::find_if(known.by.begin(), known.by.end(), [&](const Life& one) { return incarnations(one); });
+        std::find_if(known.by.begin(), known.by.end(), [&](const Process& one) { return is_alive(one); });
     if (other != known.by.end())
       violate("view", peer, begun_[peer],
               fmt::format("installed a view {} that differs from that of peer {}", view.number, other->peer));
@@ -237,7 +237,7 @@ void Checkers::installed(PeerId peer, const View& view) {
 void Checkers::check_views() {
   std::optional<PeerId> first;
   for (PeerId peer = 0; peer < setup_.peers; ++peer) {
-    if (!incarnations(now(peer))) continue;
+    if (!is_alive(now(peer))) continue;
     if (!first) first = peer;
     const View& view = newest_[peer];
     if (view != newest_[*first])
@@ -245,7 +245,7 @@ void Checkers::check_views() {
               fmt::format("finished in view {}, but peer {} finished in view {}", view.number, *first,
                           newest_[*first].number));
     for (PeerId other = 0; other < setup_.peers; ++other)
-      if (view.has(other) != incarnations(now(other)) ||
+      if (view.has(other) != is_alive(now(other)) ||
           (view.has(other) && view.incarnations[other] != incarnations_[other]))
         violate(
             "view", peer, begun_[peer],
@@ -255,21 +255,21 @@ void Checkers::check_views() {
 
 void Checkers::stepped(PeerId peer, std::span<const float> before, std::span<const float> after) {
   progressed(peer);
-  SendWindow& send_window = ledgers_[peer];
+  Ledger& ledger = ledgers_[peer];
   double moved = 0;
-  for (std::size_t i = 0; i < before.size() && i < send_window.model.size(); ++i) {
+  for (std::size_t i = 0; i < before.size() && i < ledger.model.size(); ++i) {
     const double by = static_cast<double>(after[i]) - before[i];
-    send_window.model[i] += by;
-    send_window.own[i] += by;
+    ledger.model[i] += by;
+    ledger.own[i] += by;
     moved += by * by;
   }
-  send_window.scale += std::sqrt(moved) + norm(after) * 0x1p-10;  // every addition rounds the model
+  ledger.scale += std::sqrt(moved) + norm(after) * 0x1p-10;  // every addition rounds the model
 }
 
 void Checkers::progressed(PeerId peer) { progress_[peer] = queue_.now(); }
 void Checkers::left(PeerId peer) { left_[peer] = true; }
 
-void Checkers::look_for_progress() {
+void Checkers::check_progress() {
   if (setup_.progress_bound <= Duration{}) return;
   for (PeerId peer = 0; peer < setup_.peers; ++peer) {
     if (left_[peer] || queue_.now() - progress_[peer] <= setup_.progress_bound) continue;
@@ -286,57 +286,57 @@ void Checkers::memory(PeerId peer, std::size_t bytes, std::size_t bound) {
 }
 
 void Checkers::at_rest(PeerId peer, std::span<const float> model, const std::optional<Mass>& mass) {
-  const SendWindow& send_window = ledgers_[peer];
+  const Ledger& ledger = ledgers_[peer];
   if (mass) {
     if (!(mass->weight > 0))
       violate("mass", peer, begun_[peer], fmt::format("its push-sum weight is {}", mass->weight));
     ++mass_.peers;
     weight_ += mass->weight;
     mass_.sum.resize(model.size());
-    mass_.scale += send_window.scale + norm(model);
+    mass_.scale += ledger.scale + norm(model);
     for (std::size_t i = 0; i < model.size(); ++i)
-      mass_.sum[i] += static_cast<double>(mass->x[i]) + model[i] - mass->expected[i] - send_window.own[i];
+      mass_.sum[i] += static_cast<double>(mass->x[i]) + model[i] - mass->expected[i] - ledger.own[i];
   }
-  if (!send_window.kept || setup_.traits.exchanges != Exchanges::model || send_window.model.size() != model.size())
+  if (!ledger.kept || setup_.traits.exchanges != Exchanges::model || ledger.model.size() != model.size())
     return;
-  double apart = 0;
+  double gap = 0;
   for (std::size_t i = 0; i < model.size(); ++i)
-    apart += (model[i] - send_window.model[i]) * (model[i] - send_window.model[i]);
-  if (!(std::sqrt(apart) <= kSendWindowTolerance * (send_window.scale + norm(model))))
+    gap += (model[i] - ledger.model[i]) * (model[i] - ledger.model[i]);
+  if (!(std::sqrt(gap) <= kLedgerTolerance * (ledger.scale + norm(model))))
     violate("ledger", peer, begun_[peer],
             fmt::format("the model differs by {:.3g} from the initial model plus its steps and corrections",
-                        std::sqrt(apart)));
+                        std::sqrt(gap)));
 }
 
 void Checkers::check_mass() {
   if (mass_.peers == 0) return;
   std::optional<PeerId> first;
   for (PeerId peer = 0; peer < setup_.peers; ++peer)
-    if (incarnations(now(peer)) && !first) first = peer;
-  const View& view = in_force_[*first];
+    if (is_alive(now(peer)) && !first) first = peer;
+  const View& view = active_views_[*first];
   if (mass_.peers != view.members()) return;
   for (PeerId peer = 0; peer < setup_.peers; ++peer)
-    if (view.has(peer) && (!incarnations({peer, view.incarnations[peer]}) || in_force_[peer] != view)) return;
+    if (view.has(peer) && (!is_alive({peer, view.incarnations[peer]}) || active_views_[peer] != view)) return;
   const auto members = static_cast<double>(view.members());
   if (!(std::abs(weight_ - members) <= 1e-9 * members))
     violate("mass", 0, begun_[0],
             fmt::format("the push-sum weights sum to {:.12g} with {} members", weight_, members));
-  const double apart = norm(std::span<const double>(mass_.sum));
-  if (!(apart <= kSendWindowTolerance * mass_.scale))
+  const double gap = norm(std::span<const double>(mass_.sum));
+  if (!(gap <= kLedgerTolerance * mass_.scale))
     violate("mass", 0, begun_[0],
-            fmt::format("the push-sum numerators differ by {:.3g} from the initial models plus the local steps", apart));
+            fmt::format("the push-sum numerators differ by {:.3g} from the initial models plus the local steps", gap));
 }
 
 void Checkers::ended() {
   if (setup_.keeps_mean && !whole_.sum.empty()) check_sum(whole_, 0, 0);
   for (const auto& [ends, sum] : pairs_)
-    if (incarnations(ends.first) && incarnations(ends.second)) check_sum(sum, ends.first.peer, 0);
+    if (is_alive(ends.first) && is_alive(ends.second)) check_sum(sum, ends.first.peer, 0);
   check_mass();
   check_views();
   for (const auto& [key, hashes] : payloads_)
-    if (incarnations(key.from) && incarnations(key.to))
+    if (is_alive(key.from) && is_alive(key.to))
       violate("once", key.to.peer, key.round,
-              fmt::format("a payload of peer {} (round {}, phase {}) was sent and never handed over",
+              fmt::format("a payload of peer {} (round {}, phase {}) was sent and never delivered",
                           key.from.peer, key.round, key.phase));
 }
 
@@ -361,12 +361,12 @@ class WatchedMixer final : public Mixer {
     inner_->gradient(stream, info, gradient);
   }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
     checkers_.begun(self_, info.round, info.edges);
-    if (!asynchronous_) shadows_[info.round] = shadow;
-    live_ = shadow;
-    Plan plan = inner_->begin(stream, info, shadow);
-    if (std::exchange(view_is_new_, false) && inner_->mass()) checkers_.mass_begins(self_, shadow);
+    if (!asynchronous_) snapshots_[info.round] = snapshot;
+    live_ = snapshot;
+    Plan plan = inner_->begin(stream, info, snapshot);
+    if (std::exchange(view_is_new_, false) && inner_->mass()) checkers_.mass_begins(self_, snapshot);
     if (!asynchronous_) awaits_[info.round] = plan.await;
     return plan;
   }
@@ -377,7 +377,7 @@ class WatchedMixer final : public Mixer {
     if (!encoded) return encoded;
     checkers_.encoded(self_, info.round, what, out.first(encoded->used));
     if (info.payload_kept)
-      shadows_[info.round] = {reinterpret_cast<const float*>(out.data()), shadows_[info.round].size()};
+      snapshots_[info.round] = {reinterpret_cast<const float*>(out.data()), snapshots_[info.round].size()};
     partner_ = what.to.size() == 1 ? std::optional(what.to.front()) : std::nullopt;
     for (const PeerId to : what.to)
       if (const auto replica = inner_->replica(to, Replica::own); !replica.empty())
@@ -401,10 +401,10 @@ class WatchedMixer final : public Mixer {
     const auto affine = inner_->result(stream, info, add);
     awaits_.erase(info.round);
     if (!affine) return affine;
-    const auto snapshot = shadows_.find(info.round);
-    checkers_.corrected(self_, info.round, affine->a, snapshot == shadows_.end() ? live_ : snapshot->second,
+    const auto snapshot = snapshots_.find(info.round);
+    checkers_.corrected(self_, info.round, affine->a, snapshot == snapshots_.end() ? live_ : snapshot->second,
                         add, partner_);
-    if (snapshot != shadows_.end()) shadows_.erase(snapshot);
+    if (snapshot != snapshots_.end()) snapshots_.erase(snapshot);
     return affine;
   }
 
@@ -418,7 +418,7 @@ class WatchedMixer final : public Mixer {
     for (std::size_t i = 0; i < to.size(); ++i) correction[i] = to[i] - before[i];
     checkers_.corrected(self_, info.round, 1, before, correction,
                         arrivals.size() == 1 ? std::optional(arrivals.front().from) : std::nullopt);
-    shadows_.erase(info.round);
+    snapshots_.erase(info.round);
     awaits_.erase(info.round);
     return moved;
   }
@@ -442,30 +442,30 @@ class WatchedMixer final : public Mixer {
   }
 
   void take(Round round, std::span<const Arrival> arrivals) {
-    for (const Arrival& arrival : arrivals) checkers_.handed_over(self_, arrival);
+    for (const Arrival& arrival : arrivals) checkers_.delivered(self_, arrival);
     if (asynchronous_) return;
     std::vector<Await> missing = std::exchange(awaits_[round], {});
     std::erase_if(missing, [&](const Await& await) {
       return std::ranges::any_of(arrivals, [&](const Arrival& one) { return one.from == await.from; });
     });
-    if (!missing.empty()) checkers_.went_without(self_, round, arrivals.size(), missing);
+    if (!missing.empty()) checkers_.skipped_payloads(self_, round, arrivals.size(), missing);
   }
 
   std::unique_ptr<Mixer> inner_;
   PeerId self_;
   Checkers& checkers_;
   bool asynchronous_;
-  std::map<Round, std::span<const float>> shadows_;  // of open rounds
+  std::map<Round, std::span<const float>> snapshots_;  // of open rounds
   std::map<Round, std::vector<Await>> awaits_;       // expected in the current phase
   std::span<const float> live_;
-  std::optional<PeerId> partner_;  // of the last payload encoded or handed over
+  std::optional<PeerId> partner_;  // of the last payload encoded or delivered
   bool view_is_new_ = false;
 };
 
 class WatchedOptimizer final : public Optimizer {
  public:
-  WatchedOptimizer(std::unique_ptr<Optimizer> inner, PeerId self, std::vector<WatchedPart> parts)
-      : inner_(std::move(inner)), self_(self), parts_(std::move(parts)) {}
+  WatchedOptimizer(std::unique_ptr<Optimizer> inner, PeerId self, std::vector<WatchedBucket> buckets)
+      : inner_(std::move(inner)), self_(self), buckets_(std::move(buckets)) {}
 
   void begin(double learning_rate) override { inner_->begin(learning_rate); }
 
@@ -473,13 +473,13 @@ class WatchedOptimizer final : public Optimizer {
              std::span<float> model) override {
     before_.assign(model.begin(), model.end());
     inner_->apply(stream, offset, gradient, model);
-    for (const WatchedPart& part : parts_) {
-      if (part.offset + part.count <= offset || part.offset >= offset + model.size()) continue;
-      GOSSAMER_CHECK(part.offset >= offset && part.offset + part.count <= offset + model.size(),
+    for (const WatchedBucket& bucket : buckets_) {
+      if (bucket.offset + bucket.count <= offset || bucket.offset >= offset + model.size()) continue;
+      GOSSAMER_CHECK(bucket.offset >= offset && bucket.offset + bucket.count <= offset + model.size(),
                      "an optimizer update must cover whole buckets");
-      const std::size_t at = part.offset - offset;
-      part.checkers->stepped(self_, std::span(before_).subspan(at, part.count),
-                             model.subspan(at, part.count));
+      const std::size_t at = bucket.offset - offset;
+      bucket.checkers->stepped(self_, std::span(before_).subspan(at, bucket.count),
+                             model.subspan(at, bucket.count));
     }
   }
   void save(Writer& writer) const override { inner_->save(writer); }
@@ -488,7 +488,7 @@ class WatchedOptimizer final : public Optimizer {
  private:
   std::unique_ptr<Optimizer> inner_;
   PeerId self_;
-  std::vector<WatchedPart> parts_;
+  std::vector<WatchedBucket> buckets_;
   std::vector<float> before_;
 };
 
@@ -499,8 +499,8 @@ std::unique_ptr<Mixer> watch(std::unique_ptr<Mixer> mixer, PeerId self, Checkers
 }
 
 std::unique_ptr<Optimizer> watch(std::unique_ptr<Optimizer> optimizer, PeerId self,
-                                 std::vector<WatchedPart> parts) {
-  return std::make_unique<WatchedOptimizer>(std::move(optimizer), self, std::move(parts));
+                                 std::vector<WatchedBucket> buckets) {
+  return std::make_unique<WatchedOptimizer>(std::move(optimizer), self, std::move(buckets));
 }
 
 }  // namespace gossamer::sim

@@ -69,10 +69,10 @@ class Checkers {
   // Events from the wrappers. If `edges` is null, the topology's edges are used.
   void begun(PeerId peer, Round round, const Neighbourhood* edges = nullptr);
   void encoded(PeerId from, Round round, const Outgoing& what, std::span<const std::byte> bytes);
-  void handed_over(PeerId to, const Arrival& arrival);
+  void delivered(PeerId to, const Arrival& arrival);
   // A phase completed with `arrived` payloads and without those in `missing`.
-  void went_without(PeerId to, Round round, std::size_t came, std::span<const Await> missing);
-  void corrected(PeerId peer, Round round, double a, std::span<const float> shadow,
+  void skipped_payloads(PeerId to, Round round, std::size_t arrived, std::span<const Await> missing);
+  void corrected(PeerId peer, Round round, double a, std::span<const float> snapshot,
                  std::span<const float> add,
                  std::optional<PeerId> partner = std::nullopt);  // async only
   void own_replica(PeerId from, PeerId to, Round round, Phase phase, std::uint64_t hash);
@@ -88,7 +88,7 @@ class Checkers {
   void died(PeerId peer);  // crashed or evicted
   void returned(PeerId peer, Incarnation incarnation);  // its model is unknown until started()
   void installed(PeerId peer, const View& view);
-  void look_for_progress();
+  void check_progress();
   void memory(PeerId peer, std::size_t bytes, std::size_t bound);
   // Final checks, once all peers have finished and no message is in flight.
   void at_rest(PeerId peer, std::span<const float> model, const std::optional<Mass>& mass);
@@ -101,13 +101,13 @@ class Checkers {
   std::uint64_t sums_checked() const { return sums_checked_; }
 
  private:
-  struct Life {
+  struct Process {
     PeerId peer;
     Incarnation incarnation;
-    friend auto operator<=>(const Life&, const Life&) = default;
+    friend auto operator<=>(const Process&, const Process&) = default;
   };
   struct Key {
-    Life from, to;
+    Process from, to;
     Round round;
     Phase phase;
     friend auto operator<=>(const Key&, const Key&) = default;
@@ -118,15 +118,15 @@ class Checkers {
     std::size_t peers = 0;
     std::vector<Incarnation> members;
   };
-  struct Begun {
+  struct StartedRound {
     Round round;
-    std::vector<Life> neighbours;  // in-neighbours
+    std::vector<Process> neighbours;  // in-neighbours
   };
-  struct Known {  // a view, and the incarnations that have installed it
+  struct KnownView {  // a view, and the incarnations that have installed it
     View view;
-    std::vector<Life> by;
+    std::vector<Process> by;
   };
-  struct SendWindow {
+  struct Ledger {
     std::vector<double> model;
     std::vector<double> own;  // without corrections
     double scale = 0;
@@ -135,49 +135,49 @@ class Checkers {
 
   void violate(std::string_view checker, PeerId peer, Round round, std::string what);
   void check_sum(const Sum& sum, PeerId peer, Round round);
-  void add(Sum& sum, double a, std::span<const float> shadow, std::span<const float> add) const;
-  Life now(PeerId peer) const { return {peer, incarnations_[peer]}; }
-  bool incarnations(const Life& one) const { return !dead_.contains(one); }
+  void add(Sum& sum, double a, std::span<const float> snapshot, std::span<const float> add) const;
+  Process now(PeerId peer) const { return {peer, incarnations_[peer]}; }
+  bool is_alive(const Process& one) const { return !dead_.contains(one); }
   void check_views();
   void check_mass();
 
   CheckSetup setup_;
   const EventQueue& queue_;
   std::vector<Violation> violations_;
-  std::map<std::string, int, std::less<>> told_;
+  std::map<std::string, int, std::less<>> reported_;
   std::uint64_t found_ = 0;
 
-  std::vector<Round> begun_;                            // rounds begun per peer
-  std::map<Key, std::vector<std::uint64_t>> payloads_;  // hashes of what was encoded and not yet handed over
+  std::vector<Round> begun_;                            // rounds started per peer
+  std::map<Key, std::vector<std::uint64_t>> payloads_;  // hashes of what was encoded and not yet delivered
   std::set<Key> unwanted_;                              // dropped by the receiver before being encoded
   std::map<Key, std::uint64_t> replicas_;               // hashes at the owner, not yet compared
   std::map<std::pair<std::uint32_t, Round>, Sum> rounds_;  // keyed by view number and round
-  std::map<std::pair<Life, Life>, Sum> pairs_;             // asynchronous
+  std::map<std::pair<Process, Process>, Sum> pairs_;             // asynchronous
   Sum whole_;                                              // asynchronous corrections that belong to no pair
   std::uint64_t sums_checked_ = 0;
   Sum mass_;
   double weight_ = 0;
-  std::vector<SendWindow> ledgers_;
+  std::vector<Ledger> ledgers_;
   std::vector<Time> progress_;
   std::vector<bool> left_;
 
   std::vector<Incarnation> incarnations_;
-  std::set<Life> dead_;
-  std::vector<View> in_force_;              // the view of each peer's next round
+  std::set<Process> dead_;
+  std::vector<View> active_views_;              // the view of each peer's next round
   std::vector<View> newest_;                // the last view that each peer has installed
-  std::map<std::uint32_t, Known> views_;    // by number
-  std::vector<std::vector<Begun>> recent_;  // the last rounds that each peer has begun
-  std::vector<bool> joining_;              // returned and has not begun a round yet
+  std::map<std::uint32_t, KnownView> views_;    // by number
+  std::vector<std::vector<StartedRound>> recent_;  // the last rounds that each peer has started
+  std::vector<bool> joining_;              // returned and has not started a round yet
 };
 
 // Wraps `mixer` so that its calls are reported to `checkers`.
 std::unique_ptr<Mixer> watch(std::unique_ptr<Mixer> mixer, PeerId self, Checkers& checkers);
 // Each bucket has its own checkers.
-struct WatchedPart {
+struct WatchedBucket {
   std::size_t offset = 0, count = 0;
   Checkers* checkers = nullptr;
 };
 std::unique_ptr<Optimizer> watch(std::unique_ptr<Optimizer> optimizer, PeerId self,
-                                 std::vector<WatchedPart> parts);
+                                 std::vector<WatchedBucket> buckets);
 
 }  // namespace gossamer::sim

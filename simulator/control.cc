@@ -10,7 +10,7 @@ namespace gossamer::sim {
 namespace {
 
 // Random streams distinct from those of the data plane.
-constexpr std::uint64_t kMessages = std::uint64_t{0xC3} << 32, kNews = std::uint64_t{0xC4} << 32;
+constexpr std::uint64_t kMessages = std::uint64_t{0xC3} << 32, kUpdates = std::uint64_t{0xC4} << 32;
 
 }  // namespace
 
@@ -21,10 +21,10 @@ SimControlBus::SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, 
       seed_(seed),
       wake_(std::move(wake)),
       now_(peers),
-      desks_(peers),
+      peer_states_(peers),
       random_(seed, Purpose::faults, 0, 0xC2),
       arrived_(peers) {
-  for (Desk& desk : desks_) desk.known = desk.told = now_;
+  for (PeerState& inbox : peer_states_) inbox.known = inbox.notified = now_;
 }
 
 void SimControlBus::arrive(PeerId peer, std::string address) {
@@ -35,7 +35,7 @@ void SimControlBus::arrive(PeerId peer, std::string address) {
   begun_ = true;
   for (PeerId one = 0; one < arrived_.size(); ++one) {
     addresses_[{one, 1}] = *arrived_[one];
-    queue_.at(arrival(news_wire(one, one), {}), [this, one] { wake_(one); });
+    queue_.at(arrival(update_wire(one, one), {}), [this, one] { wake_(one); });
   }
 }
 
@@ -44,13 +44,13 @@ std::optional<Roster> SimControlBus::joined(PeerId peer) {
   const bool late = !now_[peer].alive;
   if (late) {
     if (!admits(peer)) return std::nullopt;
-    let_in(peer);
+    admit(peer);
   }
   arrived_[peer].reset();
   Roster roster{.self = peer, .started = late};
   for (PeerId other = 0; other < now_.size(); ++other)
     roster.peers.push_back(
-        entry(other, desks_[peer].known[other].incarnation, desks_[peer].known[other].alive));
+        entry(other, peer_states_[peer].known[other].incarnation, peer_states_[peer].known[other].alive));
   return roster;
 }
 
@@ -71,8 +71,8 @@ SimControlBus::Wire& SimControlBus::wire(PeerId from, Incarnation incarnation, P
       .first->second;
 }
 
-SimControlBus::Wire& SimControlBus::news_wire(PeerId about, PeerId to) {
-  return news_wires_.try_emplace({about, to}, Random(seed_, Purpose::link, about, kNews + to)).first->second;
+SimControlBus::Wire& SimControlBus::update_wire(PeerId about, PeerId to) {
+  return update_wires_.try_emplace({about, to}, Random(seed_, Purpose::link, about, kUpdates + to)).first->second;
 }
 
 // Samples an arrival time that preserves FIFO order.
@@ -82,112 +82,112 @@ Time SimControlBus::arrival(Wire& wire, Duration after) {
 }
 
 void SimControlBus::died(PeerId peer, Duration noticed_after, Death::Cause how) {
-  end({peer, now_[peer].incarnation, What::died, how}, noticed_after);
+  end({peer, now_[peer].incarnation, UpdateKind::died, how}, noticed_after);
 }
 
 void SimControlBus::left(PeerId peer, bool run_ended) {
   run_ended_ |= run_ended;
-  end({peer, now_[peer].incarnation, What::left}, {});
+  end({peer, now_[peer].incarnation, UpdateKind::left}, {});
 }
 
-void SimControlBus::end(const News& news, Duration after) {
+void SimControlBus::end(const MembershipUpdate& update, Duration after) {
   if (!begun_) {  // the rank may register again
-    arrived_[news.peer].reset();
+    arrived_[update.peer].reset();
     return;
   }
-  GOSSAMER_CHECK(now_[news.peer].alive, "the incarnation has already ended");
-  now_[news.peer].alive = false;
-  now_[news.peer].left = news.what == What::left;
-  Desk& desk = desks_[news.peer];
-  desk.news.clear();
-  desk.letters.clear();
+  GOSSAMER_CHECK(now_[update.peer].alive, "the incarnation has already ended");
+  now_[update.peer].alive = false;
+  now_[update.peer].left = update.what == UpdateKind::left;
+  PeerState& inbox = peer_states_[update.peer];
+  inbox.updates.clear();
+  inbox.messages.clear();
   for (auto& [ends, wire] : wires_) {
     const auto& [from, incarnation, to] = ends;
-    if (news.what == What::died && from == news.peer && incarnation == news.incarnation)
+    if (update.what == UpdateKind::died && from == update.peer && incarnation == update.incarnation)
       wire.cut = wire.arrived + random_.below(wire.sent - wire.arrived + 1);
   }
-  announce(news, after);
+  announce(update, after);
 }
 
 bool SimControlBus::admits(PeerId peer) const {
   if (now_[peer].alive) return false;
   for (PeerId other = 0; other < now_.size(); ++other)
     if (now_[other].alive)
-      return desks_[other].told[peer].incarnation == now_[peer].incarnation &&
-             !desks_[other].told[peer].alive;
+      return peer_states_[other].notified[peer].incarnation == now_[peer].incarnation &&
+             !peer_states_[other].notified[peer].alive;
   return false;
 }
 
-void SimControlBus::let_in(PeerId peer) {
-  Desk& desk = desks_[peer];
+void SimControlBus::admit(PeerId peer) {
+  PeerState& inbox = peer_states_[peer];
   for (PeerId other = 0; other < now_.size(); ++other)
     if (now_[other].alive) {
-      desk.known = desk.told = desks_[other].told;
+      inbox.known = inbox.notified = peer_states_[other].notified;
       break;
     }
   now_[peer] = {now_[peer].incarnation + 1, true};
   addresses_[{peer, now_[peer].incarnation}] = *arrived_[peer];
-  desk.known[peer] = desk.told[peer] = now_[peer];
-  desk.news.clear();
-  desk.letters.clear();
-  desk.departed.clear();
+  inbox.known[peer] = inbox.notified[peer] = now_[peer];
+  inbox.updates.clear();
+  inbox.messages.clear();
+  inbox.departed.clear();
   queue_.trace().record({7, static_cast<std::uint64_t>(queue_.now().ns), peer, now_[peer].incarnation});
-  announce({peer, now_[peer].incarnation, What::returned}, {});
+  announce({peer, now_[peer].incarnation, UpdateKind::returned}, {});
   // Deliver the updates that the admitting peer had not yet received.
   for (PeerId other = 0; other < now_.size(); ++other) {
-    const State told = desk.told[other], now = now_[other];
-    if (other == peer || (told.incarnation == now.incarnation && told.alive == now.alive)) continue;
-    const auto later = [&](const News& news) {
-      queue_.at(arrival(news_wire(other, peer), std::chrono::milliseconds(10)),
-                [this, peer, incarnation = now_[peer].incarnation, news] {
-                  if (now_[peer].alive && now_[peer].incarnation == incarnation) tell(peer, news);
+    const State notified = inbox.notified[other], now = now_[other];
+    if (other == peer || (notified.incarnation == now.incarnation && notified.alive == now.alive)) continue;
+    const auto later = [&](const MembershipUpdate& update) {
+      queue_.at(arrival(update_wire(other, peer), std::chrono::milliseconds(10)),
+                [this, peer, incarnation = now_[peer].incarnation, update] {
+                  if (now_[peer].alive && now_[peer].incarnation == incarnation) notify(peer, update);
                 });
     };
-    const What end = now.left ? What::left : What::died;
-    if (told.alive) later({other, told.incarnation, told.incarnation == now.incarnation ? end : What::died});
-    if (now.incarnation > told.incarnation) later({other, now.incarnation, What::returned});
-    if (now.incarnation > told.incarnation && !now.alive) later({other, now.incarnation, end});
+    const UpdateKind end = now.left ? UpdateKind::left : UpdateKind::died;
+    if (notified.alive) later({other, notified.incarnation, notified.incarnation == now.incarnation ? end : UpdateKind::died});
+    if (now.incarnation > notified.incarnation) later({other, now.incarnation, UpdateKind::returned});
+    if (now.incarnation > notified.incarnation && !now.alive) later({other, now.incarnation, end});
   }
 }
 
 // Notifies each peer in order, after an independent delay.
-void SimControlBus::announce(const News& news, Duration after) {
+void SimControlBus::announce(const MembershipUpdate& update, Duration after) {
   for (PeerId to = 0; to < now_.size(); ++to) {
-    if (to == news.peer || !now_[to].alive) continue;
-    queue_.at(arrival(news_wire(news.peer, to), after), [this, to, incarnation = now_[to].incarnation, news] {
-      if (now_[to].alive && now_[to].incarnation == incarnation) tell(to, news);
+    if (to == update.peer || !now_[to].alive) continue;
+    queue_.at(arrival(update_wire(update.peer, to), after), [this, to, incarnation = now_[to].incarnation, update] {
+      if (now_[to].alive && now_[to].incarnation == incarnation) notify(to, update);
     });
   }
 }
 
-void SimControlBus::tell(PeerId to, const News& news) {
-  Desk& desk = desks_[to];
-  State& told = desk.told[news.peer];
-  const bool returned = news.what == What::returned;
-  if (news.incarnation < told.incarnation || (news.incarnation == told.incarnation && returned >= told.alive))
+void SimControlBus::notify(PeerId to, const MembershipUpdate& update) {
+  PeerState& inbox = peer_states_[to];
+  State& notified = inbox.notified[update.peer];
+  const bool returned = update.what == UpdateKind::returned;
+  if (update.incarnation < notified.incarnation || (update.incarnation == notified.incarnation && returned >= notified.alive))
     return;
-  told = {news.incarnation, returned};
+  notified = {update.incarnation, returned};
   queue_.trace().record(
-      {5, static_cast<std::uint64_t>(queue_.now().ns), to, news.peer, news.incarnation, returned});
+      {5, static_cast<std::uint64_t>(queue_.now().ns), to, update.peer, update.incarnation, returned});
   if (!returned && random_.below(2) == 0) {
-    const auto untaken = std::find_if(desk.news.begin(), desk.news.end(), [&](const News& other) {
-      return other.peer == news.peer && other.incarnation == news.incarnation && other.what == What::returned;
+    const auto untaken = std::find_if(inbox.updates.begin(), inbox.updates.end(), [&](const MembershipUpdate& other) {
+      return other.peer == update.peer && other.incarnation == update.incarnation && other.what == UpdateKind::returned;
     });
-    if (untaken != desk.news.end()) {
-      desk.news.erase(untaken);
+    if (untaken != inbox.updates.end()) {
+      inbox.updates.erase(untaken);
       return;
     }
   }
-  desk.news.push_back(news);
+  inbox.updates.push_back(update);
   wake_(to);
 }
 
 bool SimControlBus::send(PeerId from, PeerId to, std::string topic, std::string bytes) {
-  const State known = desks_[from].known[to];
+  const State known = peer_states_[from].known[to];
   if (!known.alive || !now_[from].alive) return false;
   const Incarnation incarnation = now_[from].incarnation;
   if (to == from) {
-    desks_[to].letters.push_back({{from, std::move(topic), std::move(bytes)}, incarnation});
+    peer_states_[to].messages.push_back({{from, std::move(topic), std::move(bytes)}, incarnation});
     wake_(to);
     return true;
   }
@@ -199,29 +199,29 @@ bool SimControlBus::send(PeerId from, PeerId to, std::string topic, std::string 
     if (line.cut && number >= *line.cut) return;
     if (!now_[to].alive || now_[to].incarnation != receiver) return;
     line.arrived = number + 1;
-    Desk& desk = desks_[to];
-    if (desk.known[from].incarnation > incarnation) return;
-    desk.letters.push_back({std::move(message), incarnation});
+    PeerState& inbox = peer_states_[to];
+    if (inbox.known[from].incarnation > incarnation) return;
+    inbox.messages.push_back({std::move(message), incarnation});
     wake_(to);
   });
   return true;
 }
 
 std::vector<Death> SimControlBus::take_deaths(PeerId peer) {
-  Desk& desk = desks_[peer];
+  PeerState& inbox = peer_states_[peer];
   std::vector<Death> taken;
-  std::erase_if(desk.news, [&](const News& news) {
-    State& known = desk.known[news.peer];
-    if (news.what == What::returned || known.incarnation != news.incarnation) return false;
+  std::erase_if(inbox.updates, [&](const MembershipUpdate& update) {
+    State& known = inbox.known[update.peer];
+    if (update.what == UpdateKind::returned || known.incarnation != update.incarnation) return false;
     known.alive = false;
-    if (news.what == What::left) {
-      desk.departed.push_back(news.peer);
+    if (update.what == UpdateKind::left) {
+      inbox.departed.push_back(update.peer);
     } else {
-      taken.push_back({.rank = news.peer,
+      taken.push_back({.rank = update.peer,
                        .host = "simulated",
-                       .pid = news.peer + 1,
-                       .cause = news.how,
-                       .incarnation = news.incarnation});
+                       .pid = update.peer + 1,
+                       .cause = update.how,
+                       .incarnation = update.incarnation});
     }
     return true;
   });
@@ -229,70 +229,70 @@ std::vector<Death> SimControlBus::take_deaths(PeerId peer) {
 }
 
 std::vector<Roster::Entry> SimControlBus::take_returns(PeerId peer) {
-  Desk& desk = desks_[peer];
+  PeerState& inbox = peer_states_[peer];
   std::vector<Roster::Entry> taken;
-  std::erase_if(desk.news, [&](const News& news) {
-    State& known = desk.known[news.peer];
-    if (news.what != What::returned || known.alive) return false;
-    known = {news.incarnation, true};
-    std::erase(desk.departed, news.peer);
-    taken.push_back(entry(news.peer, news.incarnation, true));
-    std::erase_if(desk.letters, [&](const Letter& letter) {
-      return letter.message.from == news.peer && letter.incarnation < news.incarnation;
+  std::erase_if(inbox.updates, [&](const MembershipUpdate& update) {
+    State& known = inbox.known[update.peer];
+    if (update.what != UpdateKind::returned || known.alive) return false;
+    known = {update.incarnation, true};
+    std::erase(inbox.departed, update.peer);
+    taken.push_back(entry(update.peer, update.incarnation, true));
+    std::erase_if(inbox.messages, [&](const Envelope& envelope) {
+      return envelope.message.from == update.peer && envelope.incarnation < update.incarnation;
     });
     return true;
   });
   return taken;
 }
 
-std::vector<PeerId> SimControlBus::departed(PeerId peer) { return desks_[peer].departed; }
+std::vector<PeerId> SimControlBus::departed(PeerId peer) { return peer_states_[peer].departed; }
 
 std::vector<Message> SimControlBus::take_messages(PeerId peer) {
-  Desk& desk = desks_[peer];
+  PeerState& inbox = peer_states_[peer];
   std::vector<Message> taken;
-  std::erase_if(desk.letters, [&](Letter& letter) {
-    if (letter.incarnation > desk.known[letter.message.from].incarnation) return false;
-    taken.push_back(std::move(letter.message));
+  std::erase_if(inbox.messages, [&](Envelope& envelope) {
+    if (envelope.incarnation > inbox.known[envelope.message.from].incarnation) return false;
+    taken.push_back(std::move(envelope.message));
     return true;
   });
   return taken;
 }
 
 bool SimControlBus::waits(PeerId peer) const {
-  const Desk& desk = desks_[peer];
-  return !desk.news.empty() ||
-         std::any_of(desk.letters.begin(), desk.letters.end(), [&](const Letter& letter) {
-           return letter.incarnation <= desk.known[letter.message.from].incarnation;
+  const PeerState& inbox = peer_states_[peer];
+  return !inbox.updates.empty() ||
+         std::any_of(inbox.messages.begin(), inbox.messages.end(), [&](const Envelope& envelope) {
+           return envelope.incarnation <= inbox.known[envelope.message.from].incarnation;
          });
 }
 
 Result<Roster> SimControl::join(std::string transport_address, const std::function<bool()>& interrupted) {
-  constexpr Duration kAgain = std::chrono::milliseconds(5);
-  board_.arrive(self_, std::move(transport_address));
-  for (Duration waited{}; waited < join_timeout_; waited += kAgain) {
-    if (auto roster = board_.joined(self_)) {
-      incarnation_ = board_.incarnation(self_);
+  constexpr Duration kRetryInterval = std::chrono::milliseconds(5);
+  bus_.arrive(self_, std::move(transport_address));
+  for (Duration waited{}; waited < join_timeout_; waited += kRetryInterval) {
+    if (auto roster = bus_.joined(self_)) {
+      incarnation_ = bus_.incarnation(self_);
       return std::move(*roster);
     }
-    if (board_.over()) return fail(Errc::finished, "all other peers have exited");
+    if (bus_.over()) return fail(Errc::finished, "all other peers have exited");
     if (interrupted()) return fail(Errc::interrupted, "interrupted while waiting for the other peers");
-    wait_(kAgain);
+    wait_(kRetryInterval);
   }
   return fail(Errc::timed_out, "rendezvous timed out; increase timeouts.join");
 }
 
 Result<> SimControl::send(PeerId to, std::string_view topic, std::string&& bytes) {
-  if (board_.send(self_, to, std::string(topic), std::move(bytes))) return {};
+  if (bus_.send(self_, to, std::string(topic), std::move(bytes))) return {};
   return fail(Errc::peer_gone, fmt::format("peer {} is gone", to));
 }
 
 Result<> SimControl::membership_status() const {
-  if (incarnation_ == 0 || (board_.alive(self_) && board_.incarnation(self_) == incarnation_)) return {};
+  if (incarnation_ == 0 || (bus_.alive(self_) && bus_.incarnation(self_) == incarnation_)) return {};
   return fail(Errc::timed_out, "this peer was evicted after a heartbeat timeout");
 }
 
 Result<> SimControl::leave(bool run_ended) {
-  if (incarnation_ != 0 && membership_status()) board_.left(self_, run_ended);
+  if (incarnation_ != 0 && membership_status()) bus_.left(self_, run_ended);
   return {};
 }
 

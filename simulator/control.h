@@ -69,27 +69,27 @@ class SimControlBus {
   bool waits(PeerId peer) const;
 
  private:
-  enum class What : std::uint8_t { died, left, returned };
+  enum class UpdateKind : std::uint8_t { died, left, returned };
   struct State {
     Incarnation incarnation = 1;
     bool alive = true;
     bool left = false;  // left gracefully
   };
-  struct News {
+  struct MembershipUpdate {
     PeerId peer;
     Incarnation incarnation;
-    What what;
+    UpdateKind what;
     Death::Cause how = Death::Cause::connection_reset;
   };
-  struct Letter {
+  struct Envelope {
     Message message;
     Incarnation incarnation;  // of its sender
   };
-  struct Desk {                // inbox of a peer's current incarnation
+  struct PeerState {                // inbox of a peer's current incarnation
     std::vector<State> known;  // as observed by the peer
-    std::vector<State> told;   // `known` plus the pending updates
-    std::vector<News> news;
-    std::deque<Letter> letters;
+    std::vector<State> notified;   // `known` plus the pending updates
+    std::vector<MembershipUpdate> updates;
+    std::deque<Envelope> messages;
     std::vector<PeerId> departed;
   };
   struct Wire {  // one direction of one pair, for one incarnation of the sender
@@ -101,24 +101,24 @@ class SimControlBus {
   };
 
   Wire& wire(PeerId from, Incarnation incarnation, PeerId to);
-  Wire& news_wire(PeerId about, PeerId to);
+  Wire& update_wire(PeerId about, PeerId to);
   Time arrival(Wire& wire, Duration after);
   // Whether the lowest live rank knows that the previous incarnation is gone.
   bool admits(PeerId peer) const;
-  void let_in(PeerId peer);
+  void admit(PeerId peer);
   Roster::Entry entry(PeerId peer, Incarnation incarnation, bool alive) const;
-  void end(const News& news, Duration after);
-  void announce(const News& news, Duration after);
-  void tell(PeerId to, const News& news);
+  void end(const MembershipUpdate& update, Duration after);
+  void announce(const MembershipUpdate& update, Duration after);
+  void notify(PeerId to, const MembershipUpdate& update);
 
   EventQueue& queue_;
   Delay delay_;
   std::uint64_t seed_;
   std::function<void(PeerId)> wake_;
   std::vector<State> now_;
-  std::vector<Desk> desks_;
+  std::vector<PeerState> peer_states_;
   std::map<std::tuple<PeerId, Incarnation, PeerId>, Wire> wires_;
-  std::map<std::pair<PeerId, PeerId>, Wire> news_wires_;  // keyed by (subject, receiver)
+  std::map<std::pair<PeerId, PeerId>, Wire> update_wires_;  // keyed by (subject, receiver)
   Random random_;
   bool begun_ = false;
   bool run_ended_ = false;
@@ -132,18 +132,18 @@ class SimControl final : public ControlPlane {
   // Suspends the peer until it is woken or the timeout expires.
   using Wait = std::function<void(Duration)>;
 
-  SimControl(SimControlBus& board, PeerId self, Duration join_timeout, Wait wait)
-      : board_(board), self_(self), join_timeout_(join_timeout), wait_(std::move(wait)) {}
+  SimControl(SimControlBus& bus, PeerId self, Duration join_timeout, Wait wait)
+      : bus_(bus), self_(self), join_timeout_(join_timeout), wait_(std::move(wait)) {}
 
   Result<Roster> join(std::string transport_address, const std::function<bool()>& interrupted) override;
   Result<> send(PeerId to, std::string_view topic, std::string&& bytes) override;
-  std::vector<Message> receive() override { return board_.take_messages(self_); }
-  std::vector<Death> deaths() override { return board_.take_deaths(self_); }
-  std::vector<Roster::Entry> rejoined() override { return board_.take_returns(self_); }
-  std::vector<PeerId> departed() const override { return board_.departed(self_); }
-  bool run_ended() const override { return board_.run_ended(); }
+  std::vector<Message> receive() override { return bus_.take_messages(self_); }
+  std::vector<Death> deaths() override { return bus_.take_deaths(self_); }
+  std::vector<Roster::Entry> rejoined() override { return bus_.take_returns(self_); }
+  std::vector<PeerId> departed() const override { return bus_.departed(self_); }
+  bool run_ended() const override { return bus_.run_ended(); }
   Result<> membership_status() const override;
-  bool has_events() const override { return board_.waits(self_) || !membership_status(); }
+  bool has_events() const override { return bus_.waits(self_) || !membership_status(); }
   int wake_fd() const override { return -1; }
   Result<> leave(Duration) override { return leave(true); }
   Result<> abort(Duration) override { return leave(false); }
@@ -151,7 +151,7 @@ class SimControl final : public ControlPlane {
  private:
   Result<> leave(bool run_ended);
 
-  SimControlBus& board_;
+  SimControlBus& bus_;
   PeerId self_;
   Incarnation incarnation_ = 0;
   Duration join_timeout_;

@@ -9,9 +9,9 @@ namespace gossamer::sim {
 namespace {
 
 // Minimum sleep, as in runtime/session/engine_driver.cc.
-constexpr Duration kSleepLeast = std::chrono::milliseconds(1);
+constexpr Duration kMinSleep = std::chrono::milliseconds(1);
 // Delay until other peers see the connections of an exited process close.
-constexpr Duration kEndNoticed = std::chrono::milliseconds(10);
+constexpr Duration kDisconnectDelay = std::chrono::milliseconds(10);
 
 }  // namespace
 
@@ -36,7 +36,7 @@ void Simulation::run(Peer& peer) {
     return;
   }
   const Time due = peer.clock->when(peer.engine->next_deadline());
-  schedule(peer, std::max(due, queue_.now() + kSleepLeast));
+  schedule(peer, std::max(due, queue_.now() + kMinSleep));
 }
 
 void Simulation::resume(Peer& peer) {
@@ -47,7 +47,7 @@ void Simulation::resume(Peer& peer) {
 // Suspends the peer until an event wakes it or virtual time reaches `until`.
 void Simulation::wait(Peer& peer, Time until) {
   peer.state = Peer::State::waits;
-  schedule(peer, std::max(until, queue_.now() + kSleepLeast));
+  schedule(peer, std::max(until, queue_.now() + kMinSleep));
   peer.fiber->pause();
 }
 
@@ -71,10 +71,10 @@ Result<> Simulation::step(Peer& peer) {
   GOSSAMER_TRY(peer.engine->step());
   if (!setup_.check) return {};
   // Buffers are not freed when neighbours leave.
-  const std::size_t links = peer.links_most = std::max(peer.links_most, network_->links(peer.id));
-  const std::size_t parts = checkers_.size();
+  const std::size_t links = peer.peak_links = std::max(peer.peak_links, network_->links(peer.id));
+  const std::size_t buckets = checkers_.size();
   const std::size_t payloads =
-      2 * window_for(run_, parts) * links + max_open_rounds(run_) * links * max_concurrent_exchanges(run_, parts) + 8;
+      2 * window_for(run_, buckets) * links + max_open_rounds(run_) * links * max_concurrent_exchanges(run_, buckets) + 8;
   checkers_.front()->memory(peer.id, network_->memory(peer.id),
                             (peer.payload_size + 63) / 64 * 64 * payloads);
   return {};
@@ -114,21 +114,21 @@ void Simulation::ended(Peer& peer, const Result<>& result) {
     peer.outcome.crashed = true;
     return;
   }
-  network_->crash(peer.id, kEndNoticed);
+  network_->crash(peer.id, kDisconnectDelay);
   for (auto& checkers : checkers_) checkers->died(peer.id);
   // An evicted peer exits when it wakes, and may be restarted.
-  if (board_->begun() && !board_->alive(peer.id) && peer.outcome.evicted) {
+  if (bus_->begun() && !bus_->alive(peer.id) && peer.outcome.evicted) {
     peer.outcome.crashed = true;
     return;
   }
-  if (board_->alive(peer.id)) board_->died(peer.id, kEndNoticed, Death::Cause::connection_reset);
+  if (bus_->alive(peer.id)) bus_->died(peer.id, kDisconnectDelay, Death::Cause::connection_reset);
   peer.outcome.error = result.error();
   if (!error_)
     error_ = Error{result.error().code, fmt::format("peer {}: {}", peer.id, result.error().message)};
 }
 
 // Whether all other peers have finished training or are gone.
-bool Simulation::trained_without(const Peer& peer) const {
+bool Simulation::others_finished(const Peer& peer) const {
   return std::all_of(peers_.begin(), peers_.end(), [&](const auto& other) {
     const bool joining = other->incarnation > 1 && !other->trains;
     return other.get() == &peer || other->finished || other->outcome.evicted || joining ||
@@ -144,14 +144,14 @@ void Simulation::crash(PeerId id, std::optional<Duration> noticed_after,
     queue_.at(queue_.now() + *restart_after, [this, id] { restart(id); });
   }
   if (peer.state == Peer::State::ended) return;
-  late_change_ |= peer.finished || trained_without(peer);
+  late_change_ |= peer.finished || others_finished(peer);
   peer.outcome.crashed = true;
   if (peer.outcome.finished_s == 0) peer.outcome.finished_s = seconds(queue_.now() - EventQueue::kStart);
   for (auto& checkers : checkers_) checkers->died(id);
   stop(peer);
   network_->crash(id, noticed_after);
-  if (!board_->begun() || board_->alive(id))
-    board_->died(id, noticed_after.value_or(run_.timeouts.heartbeat),
+  if (!bus_->begun() || bus_->alive(id))
+    bus_->died(id, noticed_after.value_or(run_.timeouts.heartbeat),
                  noticed_after ? Death::Cause::connection_reset : Death::Cause::heartbeat_timeout);
 }
 
@@ -163,24 +163,24 @@ void Simulation::pause(PeerId id, const PauseOptions& pause) {
   peer.frozen_until = std::max(peer.frozen_until, queue_.now() + pause.length);
   if (pause.length <= run_.timeouts.heartbeat) return;
   queue_.at(queue_.now() + run_.timeouts.heartbeat, [this, &peer, restart_after = pause.restart_after] {
-    if (peer.state == Peer::State::ended || !board_->begun() || !board_->alive(peer.id)) return;
-    late_change_ |= peer.finished || trained_without(peer);
-    board_->died(peer.id, {}, Death::Cause::heartbeat_timeout);
+    if (peer.state == Peer::State::ended || !bus_->begun() || !bus_->alive(peer.id)) return;
+    late_change_ |= peer.finished || others_finished(peer);
+    bus_->died(peer.id, {}, Death::Cause::heartbeat_timeout);
     peer.outcome.evicted = true;
     for (auto& checkers : checkers_) checkers->died(peer.id);
     if (!restart_after) return;
     ++restarts_;
-    queue_.at(peer.frozen_until + kEndNoticed + *restart_after, [this, id = peer.id] { restart(id); });
+    queue_.at(peer.frozen_until + kDisconnectDelay + *restart_after, [this, id = peer.id] { restart(id); });
   });
 }
 
 // Schedules the next random pause, with exponentially distributed gaps.
-void Simulation::pause_again(PeerId id, const PauseOptions& pause, Random random) {
+void Simulation::schedule_random_pause(PeerId id, const PauseOptions& pause, Random random) {
   const Time next = std::max(queue_.now(), peers_[id]->frozen_until) +
                     from_seconds(seconds(pause.every) * random.exponential());
   queue_.at(next, [this, id, &pause, random] {
     this->pause(id, pause);
-    pause_again(id, pause, random);
+    schedule_random_pause(id, pause, random);
   });
 }
 
@@ -203,11 +203,11 @@ void Simulation::restart(PeerId id) {
   }
 }
 
-void Simulation::watch_over() {
+void Simulation::run_watchdog() {
   if (busy_ == 0) return;
-  for (auto& checkers : checkers_) checkers->look_for_progress();
+  for (auto& checkers : checkers_) checkers->check_progress();
   const Time now = queue_.now();
-  if (moves()) moved_ = now;
+  if (made_progress()) moved_ = now;
   if (now - moved_ > progress_bound()) {
     if (!error_)
       error_ =
@@ -217,11 +217,11 @@ void Simulation::watch_over() {
     busy_ = 0;
     return;
   }
-  queue_.at(now + progress_bound() / 4, [this] { watch_over(); });
+  queue_.at(now + progress_bound() / 4, [this] { run_watchdog(); });
 }
 
 // Whether any peer has made progress since the last call, or progress is still possible.
-bool Simulation::moves() {
+bool Simulation::made_progress() {
   std::uint64_t work = 0;
   bool busy = restarts_ > 0 || network_->in_flight() > 0;
   for (const auto& peer : peers_) {
@@ -234,7 +234,7 @@ bool Simulation::moves() {
   return std::exchange(work_, work) != work || busy;
 }
 
-void Simulation::play() {
+void Simulation::simulate() {
   std::uint64_t number = 0xBA0000;  // distinct from the incarnation numbers, which seed the same stream
   for (const PauseOptions& one : setup_.faults.pauses) {
     ++number;
@@ -244,13 +244,13 @@ void Simulation::play() {
     }
     for (const auto& peer : peers_)
       if (one.peer.value_or(peer->id) == peer->id)
-        pause_again(peer->id, one, Random(setup_.seed, Purpose::faults, peer->id, number));
+        schedule_random_pause(peer->id, one, Random(setup_.seed, Purpose::faults, peer->id, number));
   }
   for (const CrashOptions& one : setup_.faults.crashes)
     queue_.at(EventQueue::kStart + one.at,
               [this, &one] { crash(one.peer, one.noticed_after, one.restart_after); });
   for (auto& peer : peers_) wake(peer->id);
-  watch_over();
+  run_watchdog();
   while (!queue_.empty() && busy_ > 0) {
     queue_.step();
   }

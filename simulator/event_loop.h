@@ -48,8 +48,8 @@ struct Peer {
   std::uint64_t wake_number = 0;
   Random compute;
   double factor = 1;
-  std::size_t links_most = 0;
-  std::vector<Mixer*> mixers;  // one for each part
+  std::size_t peak_links = 0;
+  std::vector<Mixer*> mixers;  // one for each bucket
   std::size_t payload_size = 0;
   PeerOutcome outcome;
 
@@ -67,8 +67,8 @@ class Simulation {
   ~Simulation();
 
   Result<> compose();
-  void play();
-  Result<SimulationOutcome> conclude();
+  void simulate();
+  Result<SimulationOutcome> collect_results();
 
   // Called by the peers' drivers and throttles.
   void wait(Peer& peer, Time until);
@@ -85,7 +85,7 @@ class Simulation {
   Result<> enlarge(const Layout& layout);
   Result<> make_checkers(const Layout& layout);
   Duration progress_bound() const;
-  std::span<const float> range(const Peer& peer, std::size_t part) const;
+  std::span<const float> range(const Peer& peer, std::size_t bucket) const;
 
   void wake(PeerId id) { schedule(*peers_[id], queue_.now()); }
   void schedule(Peer& peer, Time when);
@@ -95,13 +95,13 @@ class Simulation {
   void stop(Peer& peer);
   void crash(PeerId id, std::optional<Duration> noticed_after, std::optional<Duration> restart_after);
   void pause(PeerId id, const PauseOptions& pause);
-  void pause_again(PeerId id, const PauseOptions& pause, Random random);
+  void schedule_random_pause(PeerId id, const PauseOptions& pause, Random random);
   void restart(PeerId id);
   std::vector<const Peer*> present() const;
   bool reached_sample(const std::vector<const Peer*>& peers);
-  bool trained_without(const Peer& peer) const;
-  void watch_over();
-  bool moves();
+  bool others_finished(const Peer& peer) const;
+  void run_watchdog();
+  bool made_progress();
 
   const SimulationSetup& setup_;
   RunConfig run_;
@@ -110,13 +110,13 @@ class Simulation {
   std::unique_ptr<Topology> topology_;
   EventQueue queue_;
   std::unique_ptr<Network> network_;
-  std::unique_ptr<SimControlBus> board_;
+  std::unique_ptr<SimControlBus> bus_;
   std::vector<std::unique_ptr<Checkers>>
       checkers_;  // one per bucket; empty if checks are disabled
   std::vector<std::unique_ptr<Peer>> peers_;
   std::vector<std::unique_ptr<Peer>> past_;  // earlier incarnations, still referenced by events
   Split data_;
-  std::unique_ptr<Task> judge_;  // evaluates models without disturbing the peers' tasks
+  std::unique_ptr<Task> evaluator_;  // evaluates models without disturbing the peers' tasks
   std::vector<std::vector<std::uint32_t>> shards_;
   double enlarged_ = 1;              // simulated parameters per trained parameter
   std::uint64_t sample_every_ = 0;   // steps between curve points; 0 samples by time

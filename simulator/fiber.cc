@@ -75,15 +75,15 @@ struct Fiber::Context {
     arrived(kept, nullptr, nullptr);
   }
 
-  void leave(bool for_ever) {
+  void leave(bool final_switch) {
 #if defined(__SANITIZE_THREAD__)
     __tsan_switch_to_fiber(tsan_outside, 0);
 #endif
     void* kept = nullptr;
 #if defined(__SANITIZE_ADDRESS__)
-    __sanitizer_start_switch_fiber(for_ever ? nullptr : &kept, outside_stack, outside_size);
+    __sanitizer_start_switch_fiber(final_switch ? nullptr : &kept, outside_stack, outside_size);
 #endif
-    (void)for_ever;
+    (void)final_switch;
     ::swapcontext(&inside, &outside);
     arrived(kept, &outside_stack, &outside_size);
   }

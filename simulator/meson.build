@@ -1,9 +1,9 @@
-# What a network file says. `gossamer topology` reads it, too.
+# The network file parser, shared with `gossamer topology`.
 network_options_lib = static_library('gossamer_network_options', 'network_options.cc', include_directories: root_inc,
   dependencies: [base_dep, fmt_dep], override_options: 'optimization=1', install: true)
 network_options_dep = declare_dependency(link_with: network_options_lib, include_directories: root_inc, dependencies: base_dep)
 
-# Runs in virtual time, with the classes of production.
+# Runs the production classes in virtual time.
 simulator_lib = static_library('gossamer_simulator',
   'checkers.cc', 'consensus.cc', 'control.cc', 'fiber.cc', 'network.cc', 'event_loop.cc', 'simulation.cc',
   include_directories: root_inc,

@@ -21,7 +21,7 @@ Duration time_for(std::size_t bytes, double bandwidth) {
 
 // Bytes that a NIC sends before serving its next link.
 constexpr std::size_t kPiece = std::size_t{4} << 10;
-constexpr std::size_t kPiecesMost = 32;  // per message; larger messages use larger pieces
+constexpr std::size_t kMaxPieces = 32;  // per message; larger messages use larger pieces
 
 std::string pack(std::uint64_t a, std::uint64_t b) {
   Writer writer;
@@ -47,10 +47,10 @@ struct Network::Endpoint {
   FabricEvents events;
   Traffic traffic;
   // The NIC serves its links round-robin, one piece at a time.
-  std::map<std::uint32_t, std::deque<std::shared_ptr<Flight>>> sending;  // by link
+  std::map<std::uint32_t, std::deque<std::shared_ptr<Transfer>>> sending;  // by link
   std::deque<std::uint32_t> turns;
-  bool card_busy = false;
-  Time card_in;  // when the NIC's receive side becomes idle
+  bool nic_busy = false;
+  Time nic_receive_idle;  // when the NIC's receive side becomes idle
   std::map<std::uint64_t, std::shared_ptr<Memory>> regions;
   std::uint64_t next_region = 1;
   std::size_t memory = 0, peak_memory = 0;
@@ -58,14 +58,14 @@ struct Network::Endpoint {
   std::map<std::uint32_t, std::uint64_t> links;    // open links and their remote incarnations
   std::map<std::uint32_t, std::size_t> in_flight;  // puts per link
   std::set<std::uint32_t> down;
-  std::map<std::uint64_t, std::shared_ptr<Flight>> puts;  // in flight, in submission order
+  std::map<std::uint64_t, std::shared_ptr<Transfer>> puts;  // in flight, in submission order
   Random rejections;
 
   Endpoint(PeerId rank, std::uint64_t number, std::uint64_t seed)
       : peer(rank), incarnation(number), rejections(seed, Purpose::faults, rank, number) {}
 };
 
-struct Network::Flight {
+struct Network::Transfer {
   std::shared_ptr<Endpoint> from;
   std::shared_ptr<Endpoint> to;
   std::uint32_t link = 0;
@@ -81,7 +81,7 @@ struct Network::Flight {
   bool broken = false;
   bool over = false;                  // completed or cancelled
   std::size_t lands = 0;              // bytes written by a lost put
-  std::size_t unsent = 0, piece = 0;  // bytes not sent by the card; size of its last piece
+  std::size_t unsent = 0, piece = 0;  // bytes not sent by the NIC; size of its last piece
   Time link_free;                     // when the link has finished transmitting it
   Duration latency{}, held{};
   Duration back{};                // delay from delivery to the sender's completion
@@ -160,22 +160,22 @@ class SimLink final : public Link {
       return Errc::invalid_argument;
     if (from_->down.contains(id_)) return Errc::peer_gone;
     if (from_->in_flight[id_] >= network_.options_.puts_in_flight_max || reject()) return Errc::would_block;
-    auto flight = start(put.notification);
-    flight->is_put = true;
-    flight->token = put.token;
-    flight->size = put.size;
+    auto transfer = start(put.notification);
+    transfer->is_put = true;
+    transfer->token = put.token;
+    transfer->size = put.size;
     if (put.size > 0) {
-      flight->source = source->shared();
-      flight->target = target->memory;
-      flight->source_offset = put.source_offset;
-      flight->target_offset = put.target_offset;
-      flight->source_hash = XXH3_64bits(source->memory().data + put.source_offset, put.size);
-      ++flight->source->uses;
+      transfer->source = source->shared();
+      transfer->target = target->memory;
+      transfer->source_offset = put.source_offset;
+      transfer->target_offset = put.target_offset;
+      transfer->source_hash = XXH3_64bits(source->memory().data + put.source_offset, put.size);
+      ++transfer->source->uses;
     }
     ++from_->in_flight[id_];
     ++from_->traffic.puts_sent;
     ++network_.counts_.puts;
-    network_.launch(std::move(flight));
+    network_.launch(std::move(transfer));
     return Errc::ok;
   }
 
@@ -200,14 +200,14 @@ class SimLink final : public Link {
     return true;
   }
 
-  std::shared_ptr<Network::Flight> start(std::span<const std::byte> notification) {
-    auto flight = std::make_shared<Network::Flight>();
-    flight->from = from_;
-    flight->to = to_;
-    flight->link = id_;
-    flight->notification.assign(notification.begin(), notification.end());
+  std::shared_ptr<Network::Transfer> start(std::span<const std::byte> notification) {
+    auto transfer = std::make_shared<Network::Transfer>();
+    transfer->from = from_;
+    transfer->to = to_;
+    transfer->link = id_;
+    transfer->notification.assign(notification.begin(), notification.end());
     ++from_->traffic.notifications_sent;
-    return flight;
+    return transfer;
   }
 
   Network& network_;
@@ -329,7 +329,7 @@ Network::Path& Network::path(PeerId from, PeerId to) {
   return paths_.emplace(std::pair{from, to}, std::move(path)).first->second;
 }
 
-bool Network::parted(PeerId from, PeerId to) const {
+bool Network::partitioned(PeerId from, PeerId to) const {
   const Time now = queue_.now();
   for (const PartitionFault& cut : faults_.partitions) {
     const Duration since = now - EventQueue::kStart;
@@ -342,7 +342,7 @@ bool Network::parted(PeerId from, PeerId to) const {
 }
 
 // Returns when `bytes` sent now will have crossed both uplinks, with cut-through forwarding.
-Time Network::cross_racks(const Path& way, std::size_t bytes) {
+Time Network::cross_racks(const Path& route, std::size_t bytes) {
   Time done = queue_.now(), begun = done;
   const auto carry = [&](std::size_t rack, Time Uplink::*direction) {
     if (rack == options_.racks.size()) return;
@@ -351,8 +351,8 @@ Time Network::cross_racks(const Path& way, std::size_t bytes) {
     free = std::max(done, begun + time_for(bytes, options_.racks[rack].uplink));
     done = free;
   };
-  carry(way.up, &Uplink::up);
-  carry(way.down, &Uplink::down);
+  carry(route.up, &Uplink::up);
+  carry(route.down, &Uplink::down);
   return done;
 }
 
@@ -361,7 +361,7 @@ void Network::enlarge(double plain, double encoded) {
   encoded_ = encoded;
 }
 
-std::size_t Network::counted(const Flight& put) const {
+std::size_t Network::counted(const Transfer& put) const {
   if (put.size == 0 || (plain_ == 1 && encoded_ == 1)) return put.size;
   const auto header = load_payload_header(put.notification);
   const bool plain = !header || header->codec == static_cast<std::uint16_t>(CodecId::none);
@@ -369,75 +369,75 @@ std::size_t Network::counted(const Flight& put) const {
 }
 
 // Samples the message's faults and delays in a fixed order, then starts sending it.
-void Network::launch(std::shared_ptr<Flight> flight) {
-  Endpoint& from = *flight->from;
-  Path& way = path(from.peer, flight->to->peer);
-  Random& random = way.random;
-  const double loss = way.link.loss.value_or(faults_.loss);
-  const double bandwidth = *way.link.bandwidth;
-  const Delay& latency = *way.link.latency;
+void Network::launch(std::shared_ptr<Transfer> transfer) {
+  Endpoint& from = *transfer->from;
+  Path& route = path(from.peer, transfer->to->peer);
+  Random& random = route.random;
+  const double loss = route.link.loss.value_or(faults_.loss);
+  const double bandwidth = *route.link.bandwidth;
+  const Delay& latency = *route.link.latency;
   const auto happens = [&](double probability) { return probability > 0 && random.uniform() < probability; };
 
-  const std::size_t bytes = flight->counted = counted(*flight) + flight->notification.size();
+  const std::size_t bytes = transfer->counted = counted(*transfer) + transfer->notification.size();
   from.traffic.bytes_sent += bytes;
-  flight->lost = happens(loss) || parted(from.peer, flight->to->peer);
-  if (flight->lost) {
+  transfer->lost = happens(loss) || partitioned(from.peer, transfer->to->peer);
+  if (transfer->lost) {
     ++counts_.lost;
-    flight->lands = random.below(flight->size + 1);
+    transfer->lands = random.below(transfer->size + 1);
   }
-  flight->broken = flight->is_put && flight->size > 0 && happens(faults_.broken_puts);
-  if (flight->broken) ++counts_.broken;
+  transfer->broken = transfer->is_put && transfer->size > 0 && happens(faults_.broken_puts);
+  if (transfer->broken) ++counts_.broken;
   const bool twice = happens(faults_.duplicate);
   const bool late = happens(faults_.reorder);
 
-  way.free = std::max(queue_.now(), way.free) + time_for(bytes, bandwidth);
-  flight->link_free = way.free;
-  flight->latency = latency.draw(random);
-  flight->back = latency.draw(random);
+  route.free = std::max(queue_.now(), route.free) + time_for(bytes, bandwidth);
+  transfer->link_free = route.free;
+  transfer->latency = latency.draw(random);
+  transfer->back = latency.draw(random);
   if (late) {
     ++counts_.reordered;
-    flight->held = Duration(
+    transfer->held = Duration(
         static_cast<std::int64_t>(random.uniform() * static_cast<double>(faults_.reorder_delay.count())));
   }
-  if (twice && !flight->lost) {
+  if (twice && !transfer->lost) {
     ++counts_.duplicated;
-    flight->again = latency.draw(random);
+    transfer->again = latency.draw(random);
   }
   ++in_flight_;
-  if (flight->is_put) from.puts.emplace(flight->number = counts_.puts, flight);
+  if (transfer->is_put) from.puts.emplace(transfer->number = counts_.puts, transfer);
   if (options_.card_bandwidth <= 0 && options_.per_message == Duration{}) {
-    flight->link_free = std::max(flight->link_free, cross_racks(way, bytes));
-    return leave(flight);
+    transfer->link_free = std::max(transfer->link_free, cross_racks(route, bytes));
+    return leave(transfer);
   }
-  flight->unsent = bytes;
-  auto& waiting = from.sending[flight->link];
-  if (waiting.empty()) from.turns.push_back(flight->link);
-  waiting.push_back(flight);
-  if (!from.card_busy) send_piece(flight->from);
+  transfer->unsent = bytes;
+  auto& waiting = from.sending[transfer->link];
+  if (waiting.empty()) from.turns.push_back(transfer->link);
+  waiting.push_back(transfer);
+  if (!from.nic_busy) send_piece(transfer->from);
 }
 
 void Network::send_piece(const std::shared_ptr<Endpoint>& from) {
-  from->card_busy = !from->turns.empty();
-  if (!from->card_busy) return;
+  from->nic_busy = !from->turns.empty();
+  if (!from->nic_busy) return;
   const std::uint32_t link = from->turns.front();
   from->turns.pop_front();
-  const std::shared_ptr<Flight> flight = from->sending[link].front();
-  flight->piece = std::min(flight->unsent, std::max(kPiece, flight->counted / kPiecesMost));
-  const bool first = flight->unsent == flight->counted;
-  const Duration needed = time_for(flight->piece, options_.card_bandwidth);
+  const std::shared_ptr<Transfer> transfer = from->sending[link].front();
+  transfer->piece = std::min(transfer->unsent, std::max(kPiece, transfer->counted / kMaxPieces));
+  const bool first = transfer->unsent == transfer->counted;
+  const Duration needed = time_for(transfer->piece, options_.card_bandwidth);
   const Duration begins = first ? options_.per_message : Duration{};
-  queue_.at(queue_.now() + begins + needed, [this, from, link, flight, needed] {
-    flight->unsent -= flight->piece;
-    const Time crossed = cross_racks(path(from->peer, flight->to->peer), flight->piece);
+  queue_.at(queue_.now() + begins + needed, [this, from, link, transfer, needed] {
+    transfer->unsent -= transfer->piece;
+    const Time crossed = cross_racks(path(from->peer, transfer->to->peer), transfer->piece);
     auto& waiting = from->sending[link];
-    if (flight->unsent == 0) {
+    if (transfer->unsent == 0) {
       waiting.pop_front();
-      flight->link_free = std::max(flight->link_free, crossed);
-      leave(flight);
+      transfer->link_free = std::max(transfer->link_free, crossed);
+      leave(transfer);
     } else {
-      queue_.at(crossed + flight->latency, [this, flight, needed] {
-        Time& card = flight->to->card_in;
-        card = std::max(queue_.now(), card + needed);
+      queue_.at(crossed + transfer->latency, [this, transfer, needed] {
+        Time& nic = transfer->to->nic_receive_idle;
+        nic = std::max(queue_.now(), nic + needed);
       });
     }
     if (waiting.empty()) {
@@ -449,70 +449,70 @@ void Network::send_piece(const std::shared_ptr<Endpoint>& from) {
   });
 }
 
-// The last byte has left the sender's card.
-void Network::leave(const std::shared_ptr<Flight>& flight) {
+// The last byte has left the sender's NIC.
+void Network::leave(const std::shared_ptr<Transfer>& transfer) {
   const Time now = queue_.now();
-  Path& way = path(flight->from->peer, flight->to->peer);
-  Time arrival = std::max(now, flight->link_free) + flight->latency;
-  if (flight->held > Duration{}) {
-    arrival = arrival + flight->held;
+  Path& route = path(transfer->from->peer, transfer->to->peer);
+  Time arrival = std::max(now, transfer->link_free) + transfer->latency;
+  if (transfer->held > Duration{}) {
+    arrival = arrival + transfer->held;
   } else if (options_.in_order) {
-    arrival = std::max(arrival, way.last_arrival);
-    way.last_arrival = arrival;
+    arrival = std::max(arrival, route.last_arrival);
+    route.last_arrival = arrival;
   }
-  queue_.trace().record({1, static_cast<std::uint64_t>(now.ns), flight->from->peer, flight->to->peer,
-                         flight->counted, static_cast<std::uint64_t>(arrival.ns), flight->lost});
-  queue_.at(arrival, [this, flight] { reach(flight); });
+  queue_.trace().record({1, static_cast<std::uint64_t>(now.ns), transfer->from->peer, transfer->to->peer,
+                         transfer->counted, static_cast<std::uint64_t>(arrival.ns), transfer->lost});
+  queue_.at(arrival, [this, transfer] { reach(transfer); });
 }
 
-// The last piece reaches the receiver's card, which receives one piece after another.
-void Network::reach(const std::shared_ptr<Flight>& flight) {
-  const Duration needed = time_for(flight->piece, options_.card_bandwidth);
-  Time& card = flight->to->card_in;
-  card = std::max(queue_.now(), card + needed);
-  if (card == queue_.now()) return land(flight);
-  queue_.at(card, [this, flight] { land(flight); });
+// The last piece reaches the receiver's NIC, which receives one piece after another.
+void Network::reach(const std::shared_ptr<Transfer>& transfer) {
+  const Duration needed = time_for(transfer->piece, options_.card_bandwidth);
+  Time& nic = transfer->to->nic_receive_idle;
+  nic = std::max(queue_.now(), nic + needed);
+  if (nic == queue_.now()) return land(transfer);
+  queue_.at(nic, [this, transfer] { land(transfer); });
 }
 
-void Network::land(const std::shared_ptr<Flight>& flight) {
+void Network::land(const std::shared_ptr<Transfer>& transfer) {
   --in_flight_;
-  if (flight->over) return;
-  const bool reachable = flight->to->alive && endpoints_[flight->to->peer] == flight->to;
-  if (flight->source) {
-    const std::byte* bytes = flight->source->view.data + flight->source_offset;
-    if (XXH3_64bits(bytes, flight->size) != flight->source_hash) ++sources_disturbed_;
-    const std::size_t lands = flight->broken ? 0 : flight->lost ? flight->lands : flight->size;
-    if (reachable && !flight->target->retired)
-      std::memcpy(flight->target->view.data + flight->target_offset, bytes, lands);
+  if (transfer->over) return;
+  const bool reachable = transfer->to->alive && endpoints_[transfer->to->peer] == transfer->to;
+  if (transfer->source) {
+    const std::byte* bytes = transfer->source->view.data + transfer->source_offset;
+    if (XXH3_64bits(bytes, transfer->size) != transfer->source_hash) ++sources_modified_;
+    const std::size_t lands = transfer->broken ? 0 : transfer->lost ? transfer->lands : transfer->size;
+    if (reachable && !transfer->target->retired)
+      std::memcpy(transfer->target->view.data + transfer->target_offset, bytes, lands);
   }
-  if (!flight->lost) deliver(flight->to->peer, flight->to->incarnation, flight->notification, flight->counted);
-  if (flight->again) {
+  if (!transfer->lost) deliver(transfer->to->peer, transfer->to->incarnation, transfer->notification, transfer->counted);
+  if (transfer->again) {
     ++in_flight_;
-    queue_.at(queue_.now() + *flight->again, [this, flight] {
+    queue_.at(queue_.now() + *transfer->again, [this, transfer] {
       --in_flight_;
-      deliver(flight->to->peer, flight->to->incarnation, flight->notification, flight->notification.size());
+      deliver(transfer->to->peer, transfer->to->incarnation, transfer->notification, transfer->notification.size());
     });
   }
-  if (!flight->is_put) return;
-  queue_.at(queue_.now() + flight->back, [this, flight] {
-    if (flight->over) return;
-    end(*flight);
-    flight->from->puts.erase(flight->number);
-    wake_(flight->from->peer);
+  if (!transfer->is_put) return;
+  queue_.at(queue_.now() + transfer->back, [this, transfer] {
+    if (transfer->over) return;
+    end(*transfer);
+    transfer->from->puts.erase(transfer->number);
+    wake_(transfer->from->peer);
   });
 }
 
-void Network::end(Flight& flight) {
-  Endpoint& sender = *flight.from;
-  flight.over = true;
-  if (flight.source) --flight.source->uses;
-  --sender.in_flight[flight.link];
+void Network::end(Transfer& transfer) {
+  Endpoint& sender = *transfer.from;
+  transfer.over = true;
+  if (transfer.source) --transfer.source->uses;
+  --sender.in_flight[transfer.link];
   sender.events.ended.push_back(
-      {flight.token, sender.down.contains(flight.link) || !sender.alive ? Errc::peer_gone : Errc::ok});
+      {transfer.token, sender.down.contains(transfer.link) || !sender.alive ? Errc::peer_gone : Errc::ok});
 }
 
 void Network::abandon(Endpoint& endpoint) {
-  for (const auto& [number, flight] : std::exchange(endpoint.puts, {})) end(*flight);
+  for (const auto& [number, transfer] : std::exchange(endpoint.puts, {})) end(*transfer);
 }
 
 void Network::close() {
@@ -544,13 +544,13 @@ void Network::crash(PeerId peer, std::optional<Duration> noticed_after) {
   queue_.at(queue_.now() + *noticed_after, [this, gone = endpoints_[peer]->incarnation] {
     for (const auto& other : endpoints_) {
       if (!other || !other->alive) continue;
-      bool news = false;
+      bool changed = false;
       for (const auto& [link, to] : other->links)
         if (to == gone && other->down.insert(link).second) {
           other->events.down.push_back(link);
-          news = true;
+          changed = true;
         }
-      if (news) wake_(other->peer);
+      if (changed) wake_(other->peer);
     }
   });
 }

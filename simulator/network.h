@@ -64,13 +64,13 @@ class Network {
   // Number of puts and notifications in flight.
   std::uint64_t in_flight() const { return in_flight_; }
   // Number of source buffers modified during a put. A nonzero value indicates a transport bug.
-  std::uint64_t sources_disturbed() const { return sources_disturbed_; }
+  std::uint64_t sources_modified() const { return sources_modified_; }
 
  private:
   friend class SimFabric;
   friend class SimLink;
   struct Endpoint;
-  struct Flight;
+  struct Transfer;
 
   struct Path {  // one direction between two peers
     Random random;
@@ -83,15 +83,15 @@ class Network {
     Time up, down;
   };
   Path& path(PeerId from, PeerId to);
-  std::size_t counted(const Flight& put) const;  // size in bytes after scaling
-  bool parted(PeerId from, PeerId to) const;
-  Time cross_racks(const Path& way, std::size_t bytes);
-  void launch(std::shared_ptr<Flight> flight);
+  std::size_t counted(const Transfer& put) const;  // size in bytes after scaling
+  bool partitioned(PeerId from, PeerId to) const;
+  Time cross_racks(const Path& route, std::size_t bytes);
+  void launch(std::shared_ptr<Transfer> transfer);
   void send_piece(const std::shared_ptr<Endpoint>& from);
-  void leave(const std::shared_ptr<Flight>& flight);
-  void reach(const std::shared_ptr<Flight>& flight);
-  void land(const std::shared_ptr<Flight>& flight);
-  void end(Flight& flight);
+  void leave(const std::shared_ptr<Transfer>& transfer);
+  void reach(const std::shared_ptr<Transfer>& transfer);
+  void land(const std::shared_ptr<Transfer>& transfer);
+  void end(Transfer& transfer);
   void abandon(Endpoint& endpoint);
   void deliver(PeerId to, std::uint64_t incarnation, std::span<const std::byte> notification, std::uint64_t bytes);
 
@@ -109,7 +109,7 @@ class Network {
   NetworkCounts counts_;
   std::uint64_t incarnations_ = 0;
   std::uint64_t in_flight_ = 0;
-  std::uint64_t sources_disturbed_ = 0;
+  std::uint64_t sources_modified_ = 0;
 };
 
 }  // namespace gossamer::sim

@@ -79,7 +79,7 @@ std::vector<PeerId> read_peers(const YamlValue& value) {
     return peers;
   }
   const std::string text = value.text();
-  constexpr std::size_t kMost = 1 << 20;
+  constexpr std::size_t kMaxRange = 1 << 20;
   const char *at = text.data(), *end = at + text.size();
   for (bool more = true; more;) {
     PeerId first = 0;
@@ -89,7 +89,7 @@ std::vector<PeerId> read_peers(const YamlValue& value) {
       read = std::from_chars(read.ptr + 1, end, last);
     at = std::find_if(read.ptr, end, [](char c) { return c != ' '; });
     more = at != end && *at == ',';
-    if (read.ec != std::errc() || last < first || last - first > kMost || (at != end && !more)) {
+    if (read.ec != std::errc() || last < first || last - first > kMaxRange || (at != end && !more)) {
       value.fail(fmt::format("{} is not a valid list of ranks; expected a value such as 0-7 or [0, 1, 5]", text));
       return {};
     }

@@ -101,7 +101,7 @@ struct CrashOptions {
 
 struct FaultPlan {
   double loss = 0;       // probability per message; a lost put may write a prefix
-  double duplicate = 0;  // a notice arrives twice
+  double duplicate = 0;  // a notification arrives twice
   double reorder = 0;    // a message is held back so that later ones overtake it
   Duration reorder_delay = std::chrono::milliseconds(1);  // maximum extra delay
   // put() and notify() spuriously return would_block

@@ -18,7 +18,7 @@ namespace gossamer::sim {
 namespace {
 
 // Minimum number of test samples for evaluating a local model.
-constexpr std::uint64_t kJudgedLeast = 250;
+constexpr std::uint64_t kMinEvalSamples = 250;
 
 // Maximum sleep. Events wake a peer, so this delays only time-driven work such as stall warnings. Elastic
 // runs use the production interval, because joining peers retry at each wake-up.
@@ -95,8 +95,8 @@ double consensus(const std::vector<const Peer*>& peers, std::vector<double>* mea
   double sum = 0;
   for (const Peer* peer : peers)
     for (std::size_t i = 0; i < size; ++i) {
-      const double apart = peer->model()[i] - (*mean)[i];
-      sum += apart * apart;
+      const double gap = peer->model()[i] - (*mean)[i];
+      sum += gap * gap;
     }
   return std::sqrt(sum / static_cast<double>(peers.size()));
 }
@@ -124,7 +124,7 @@ Result<> Simulation::compose() {
         "faults: restart_after requires elastic membership; set membership.mode: elastic, or remove restart_after");
   const auto wake_up = [this](PeerId id) { wake(id); };
   network_ = std::make_unique<Network>(queue_, setup_.network, setup_.faults, n, setup_.seed, wake_up);
-  board_ = std::make_unique<SimControlBus>(queue_, setup_.network.control.value_or(setup_.network.latency), n,
+  bus_ = std::make_unique<SimControlBus>(queue_, setup_.network.control.value_or(setup_.network.latency), n,
                                          setup_.seed, wake_up);
   shards_.resize(n);
   if (needs_data(run_.trainer.task)) {
@@ -134,7 +134,7 @@ Result<> Simulation::compose() {
     }
     GOSSAMER_TRY_ASSIGN(shards_, partition(*data_.train, run_.trainer.partition, n, run_.seeds.partition));
   }
-  GOSSAMER_TRY_ASSIGN(judge_, make_task(run_.trainer.task, data_, shards_.front(), run_.trainer.batch_size, 0,
+  GOSSAMER_TRY_ASSIGN(evaluator_, make_task(run_.trainer.task, data_, shards_.front(), run_.trainer.batch_size, 0,
                                         n, run_.seeds.batches));
   for (PeerId id = 0; id < n; ++id) {
     peers_.push_back(std::make_unique<Peer>(id, 1, setup_.seed));
@@ -167,9 +167,9 @@ Result<> Simulation::begin(Peer& peer) {
                setup_.curve_points);
   if (setup_.check)
     setup.wrap_optimizer = [this, &peer](std::unique_ptr<Optimizer> optimizer) {
-      std::vector<WatchedPart> watched;
-      for (const Bucket& part : split_into_buckets(run_, peer.training->task().layout()))
-        watched.push_back({part.offset, part.layout.size(), checkers_[watched.size()].get()});
+      std::vector<WatchedBucket> watched;
+      for (const Bucket& bucket : split_into_buckets(run_, peer.training->task().layout()))
+        watched.push_back({bucket.offset, bucket.layout.size(), checkers_[watched.size()].get()});
       return watch(std::move(optimizer), peer.id, std::move(watched));
     };
   peer.training = std::make_unique<TrainingPeer>(run_, std::move(setup), *peer.clock, log_);
@@ -192,7 +192,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
                      .verify_replicas = setup_.verify_replicas};
   peer.fabric = world.fabric.get();
   world.control =
-      std::make_unique<SimControl>(*board_, peer.id, run_.timeouts.join,
+      std::make_unique<SimControl>(*bus_, peer.id, run_.timeouts.join,
                                    [this, &peer](Duration at_most) { wait(peer, queue_.now() + at_most); });
   world.make_driver = [this, &peer](const DriverSetup& setup) {
     peer.engine = &setup.engine;
@@ -202,30 +202,30 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
   };
   const bool merges = run_.overlap == Overlap::layerwise && run_.bucket_mib == 0;
   world.wrap_mixer = [this, &peer, merges](std::unique_ptr<Mixer> mixer, const Bucket& of,
-                                             std::size_t part) {
+                                             std::size_t bucket) {
     if (setup_.wrap) mixer = setup_.wrap(peer.id, std::move(mixer));
     if (merges)  // all buckets may be fused, and calibration sends fp32
       peer.payload_size += fused_size(mixer->payload_capacity()) + of.layout.size() * sizeof(float);
     else
       peer.payload_size = std::max(peer.payload_size, mixer->payload_capacity());
-    if (setup_.check) mixer = watch(std::move(mixer), peer.id, *checkers_[part]);
+    if (setup_.check) mixer = watch(std::move(mixer), peer.id, *checkers_[bucket]);
     peer.mixers.push_back(mixer.get());
     return mixer;
   };
   world.on_view = [this, &peer](const View& view) {
     if (view.number == 0) return;
-    late_change_ |= peer.finished && trained_without(peer);
+    late_change_ |= peer.finished && others_finished(peer);
     for (auto& checkers : checkers_) checkers->installed(peer.id, view);
     if (peer.incarnation == 1 || std::exchange(peer.trains, true)) return;
-    for (std::size_t part = 0; part < checkers_.size(); ++part)
-      checkers_[part]->started(peer.id, range(peer, part));
+    for (std::size_t bucket = 0; bucket < checkers_.size(); ++bucket)
+      checkers_[bucket]->started(peer.id, range(peer, bucket));
   };
   auto session = Session::join(std::move(options), std::move(layout), std::move(world));
   if (!session) {
     peer.fabric = nullptr;  // destroyed with the session
     return session;
   }
-  peer.incarnation = board_->incarnation(peer.id);
+  peer.incarnation = bus_->incarnation(peer.id);
   peer.outcome.incarnations = peer.incarnation;
   if ((*session)->joining())
     for (auto& checkers : checkers_) checkers->returned(peer.id, peer.incarnation);
@@ -260,8 +260,8 @@ Result<> Simulation::enlarge(const Layout& layout) {
   GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(exchange));
   const auto bytes_of = [&](const Layout& model) {
     double bytes = 0;
-    for (const Bucket& part : split_into_buckets(run_, model))
-      bytes += static_cast<double>(codec->capacity(part.layout));
+    for (const Bucket& bucket : split_into_buckets(run_, model))
+      bytes += static_cast<double>(codec->capacity(bucket.layout));
     return bytes / static_cast<double>(model.size());
   };
   const double large_bytes = bytes_of(large);
@@ -275,12 +275,12 @@ Result<> Simulation::enlarge(const Layout& layout) {
 Result<> Simulation::make_checkers(const Layout& layout) {
   if (!setup_.check || !checkers_.empty()) return {};
   GOSSAMER_TRY_ASSIGN(const auto compressor, compose_codec(run_));
-  for (const Bucket& part : split_into_buckets(run_, layout)) {
+  for (const Bucket& bucket : split_into_buckets(run_, layout)) {
     GOSSAMER_TRY_ASSIGN(const auto mixer,
-                        compose_mixer(run_, mixer_setup(run_, 0, *topology_, *compressor, part.layout)));
+                        compose_mixer(run_, mixer_setup(run_, 0, *topology_, *compressor, bucket.layout)));
     checkers_.push_back(std::make_unique<Checkers>(
         CheckSetup{.peers = topology_->peer_count(),
-                   .vector_size = part.layout.size(),
+                   .vector_size = bucket.layout.size(),
                    .max_open_rounds = max_open_rounds(run_),
                    .backup_workers = run_.synchronization.backup_workers,
                    .max_lag = max_lag(run_),
@@ -298,8 +298,8 @@ Duration Simulation::progress_bound() const {
   return setup_.progress_bound > Duration{} ? setup_.progress_bound : Duration(std::chrono::minutes(2));
 }
 
-std::span<const float> Simulation::range(const Peer& peer, std::size_t part) const {
-  const Bucket& one = peer.training->session()->buckets()[part];
+std::span<const float> Simulation::range(const Peer& peer, std::size_t bucket) const {
+  const Bucket& one = peer.training->session()->buckets()[bucket];
   return peer.training->local_model().subspan(one.offset, one.layout.size());
 }
 
@@ -321,23 +321,23 @@ bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
   const auto trains = [](const Peer* peer) { return peer->trains; };
   if (setup_.curve_points == 0 || !std::ranges::all_of(peers, trains)) return false;
   if (!started_) started_ = queue_.now();
-  std::uint64_t least = std::numeric_limits<std::uint64_t>::max(), sum = 0;
+  std::uint64_t smallest = std::numeric_limits<std::uint64_t>::max(), sum = 0;
   for (const Peer* peer : peers) {
-    least = std::min(least, peer->begun);
+    smallest = std::min(smallest, peer->begun);
     sum += peer->begun;
   }
   const auto points = static_cast<std::int64_t>(setup_.curve_points);
   const std::uint64_t now =
       sample_every_ > 0
-          ? least / sample_every_
+          ? smallest / sample_every_
           : static_cast<std::uint64_t>((queue_.now() - *started_) / (run_.trainer.time / points));
   if (now < samples_) return false;
   // Sample only after an exchange, because local models drift apart in between.
   const bool settled = sample_every_ == 0 || !setup_.evaluate_curve || run_.synchronization.mode != Synchronization::sync ||
-                       run_.trainer.adapt_every > 0 || least == 0 || run_.synchronization.exchanges_after(least);
+                       run_.trainer.adapt_every > 0 || smallest == 0 || run_.synchronization.exchanges_after(smallest);
   if (!settled && !std::ranges::all_of(peers, &Peer::finished)) return false;
   samples_ = now + 1;
-  sampled_ = run_.synchronization.mode == Synchronization::sync ? least : sum / peers.size();
+  sampled_ = run_.synchronization.mode == Synchronization::sync ? smallest : sum / peers.size();
   return true;
 }
 
@@ -357,22 +357,22 @@ void Simulation::sample(Peer& sampling) {
   if (!setup_.evaluate_curve) return curve_.push_back(point);
   if (sampled_ == 0) point.loss = kUnknown;
   // Evaluating all local models should cost about as much as evaluating the averaged model.
-  const std::uint64_t judged =
-      data_.test ? std::max<std::uint64_t>(data_.test->samples / peers.size(), kJudgedLeast) : 0;
+  const std::uint64_t eval_samples =
+      data_.test ? std::max<std::uint64_t>(data_.test->samples / peers.size(), kMinEvalSamples) : 0;
   for (const Peer* peer : peers) {
-    point.own_accuracy += judge_->evaluate(stream_, peer->model(), judged).accuracy * share;
+    point.own_accuracy += evaluator_->evaluate(stream_, peer->model(), eval_samples).accuracy * share;
     point.loss += peer->training->last_loss() * share;
   }
   std::vector<double> mean;
   point.consensus_distance = consensus(peers, &mean);
   const std::vector<float> model(mean.begin(), mean.end());
-  const Evaluation evaluation = judge_->evaluate(stream_, model, 0);
+  const Evaluation evaluation = evaluator_->evaluate(stream_, model, 0);
   point.test_loss = evaluation.loss;
   point.accuracy = evaluation.accuracy;
   curve_.push_back(point);
 }
 
-Result<SimulationOutcome> Simulation::conclude() {
+Result<SimulationOutcome> Simulation::collect_results() {
   SimulationOutcome outcome;
   for (auto& peer : peers_) peer->whole.clear();
   outcome.events = queue_.executed();
@@ -387,8 +387,8 @@ Result<SimulationOutcome> Simulation::conclude() {
     PeerOutcome& one = peer->outcome;
     if (const Session* session = peer->training->session()) {
       const bool here = whole && !one.crashed && !one.error;
-      for (std::size_t part = 0; here && part < checkers_.size(); ++part)
-        checkers_[part]->at_rest(peer->id, range(*peer, part), peer->mixers[part]->mass());
+      for (std::size_t bucket = 0; here && bucket < checkers_.size(); ++bucket)
+        checkers_[bucket]->at_rest(peer->id, range(*peer, bucket), peer->mixers[bucket]->mass());
       const PeerSummary words = peer->training->summary();
       one.steps = words.steps;
       one.rounds = words.rounds;
@@ -404,7 +404,7 @@ Result<SimulationOutcome> Simulation::conclude() {
       outcome.view = std::max(outcome.view, session->view());
     }
     const std::span<const float> model = peer->training->local_model();
-    const Evaluation evaluation = judge_->evaluate(stream_, model, 0);
+    const Evaluation evaluation = evaluator_->evaluate(stream_, model, 0);
     one.loss = evaluation.loss;
     one.accuracy = evaluation.accuracy;
     one.peak_memory = network_->peak_memory(peer->id);
@@ -412,7 +412,7 @@ Result<SimulationOutcome> Simulation::conclude() {
     outcome.models.emplace_back(model.begin(), model.end());
     outcome.peers.push_back(one);
   }
-  GOSSAMER_CHECK(network_->sources_disturbed() == 0,
+  GOSSAMER_CHECK(network_->sources_modified() == 0,
                  "a transport modified a buffer during a put");
   for (auto& checkers : checkers_) {
     if (whole && !late_change_) checkers->ended();
@@ -430,7 +430,7 @@ Result<SimulationOutcome> Simulation::conclude() {
   outcome.consensus_distance = consensus(peers, &mean);
   std::vector<float> result(mean.begin(), mean.end());
   if (const auto hub = peers.front()->training->session()->server()) result = outcome.models[*hub];
-  const Evaluation evaluation = judge_->evaluate(stream_, result, 0);
+  const Evaluation evaluation = evaluator_->evaluate(stream_, result, 0);
   outcome.loss = evaluation.loss;
   outcome.accuracy = evaluation.accuracy;
   return outcome;
@@ -439,8 +439,8 @@ Result<SimulationOutcome> Simulation::conclude() {
 Result<SimulationOutcome> simulate(const SimulationSetup& setup) {
   Simulation simulation(setup);
   GOSSAMER_TRY(simulation.compose());
-  simulation.play();
-  return simulation.conclude();
+  simulation.simulate();
+  return simulation.collect_results();
 }
 
 }  // namespace gossamer::sim

@@ -333,7 +333,7 @@ void Transport::request(const Request& request) {
   // The peer may have restarted since open().
   if (!peer || peer->gone || !peer->link) return;
   Writer writer = begin_notification(NotificationKind::request, setup_, peer->incarnation);
-  writer.put(request.part);
+  writer.put(request.bucket);
   writer.put(request.view);
   writer.put(request.round);
   (void)peer->link->notify(writer.view());

@@ -95,7 +95,7 @@ struct Delivery {
 // credit.
 struct Request {
   PeerId peer = 0;         // the one that is asked; in an event the one that asks
-  std::uint32_t part = 0;  // as in the header of that round's payloads, like the next two
+  std::uint32_t bucket = 0;  // as in the header of that round's payloads, like the next two
   std::uint32_t view = 0;
   Round round = 0;
 };

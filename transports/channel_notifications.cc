@@ -276,7 +276,7 @@ void Transport::on_declined(Peer& peer, Reader& reader, TransportEvents* events)
 
 void Transport::on_request(Peer& peer, Reader& reader, TransportEvents* events) {
   Request request{.peer = peer.id};
-  request.part = reader.get<std::uint32_t>();
+  request.bucket = reader.get<std::uint32_t>();
   request.view = reader.get<std::uint32_t>();
   request.round = reader.get<Round>();
   if (!reader.ok())

@@ -25,7 +25,7 @@
 namespace gossamer {
 namespace {
 
-constexpr Phase kAsk = 0, kAnswer = 1;
+constexpr Phase kRequest = 0, kReply = 1;
 // Outgoing::kind of a reply, which selects the mixing weight. Requests use kRequest.
 constexpr std::uint16_t kHalf = 1, kThird = 2;
 
@@ -34,47 +34,47 @@ class AdPsgd final : public Mixer {
   explicit AdPsgd(const MixerSetup& setup)
       : setup_(setup),
         sent_(setup.stream, setup.layout->size()),
-        theirs_(setup.stream, setup.layout->size()),
+        received_(setup.stream, setup.layout->size()),
         delta_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "ad-psgd"; }
   MixerTraits traits() const override { return {.asynchronous = true, .exactly_once = true}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
-  Plan begin(Stream&, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     const auto& neighbours = info.edges->out;
     if (neighbours.empty()) return {};
     Random random(setup_.seed, Purpose::partner, info.self, info.round);
     const PeerId partner = neighbours[random.below(neighbours.size())].peer;
     Plan plan;
-    plan.send.push_back({.id = 0, .phase = kAsk, .kind = kAsk, .to = {partner}});
-    plan.await.push_back({partner, kAnswer});
-    waits_ = true;
+    plan.send.push_back({.id = 0, .phase = kRequest, .kind = kRequest, .to = {partner}});
+    plan.await.push_back({partner, kReply});
+    awaiting_reply_ = true;
     return plan;
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing& what,
                          std::span<std::byte> out) override {
-    if (what.kind == kAsk) return encode_vector(stream, setup_, shadow_, 0, out, sent_.span());
-    const auto asked = asked_.find(what.to.front());
+    if (what.kind == kRequest) return encode_vector(stream, setup_, snapshot_, 0, out, sent_.span());
+    const auto asked = requests_.find(what.to.front());
     GOSSAMER_TRY_ASSIGN(const Encoded encoded,
-                        encode_vector(stream, setup_, shadow_, 0, out, theirs_.span()));
-    move(stream, what.kind, asked->second.span(), theirs_.span());
+                        encode_vector(stream, setup_, snapshot_, 0, out, received_.span()));
+    move(stream, what.kind, asked->second.span(), received_.span());
     free_.push_back(std::move(asked->second));
-    asked_.erase(asked);
+    requests_.erase(asked);
     return encoded;
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo&, std::span<const Arrival> arrivals) override {
     const Arrival& arrival = arrivals.front();
     if (arrival.header.kind == kHalf || arrival.header.kind == kThird) {
-      GOSSAMER_TRY(decode_vector(stream, setup_, arrival, theirs_.span()));
-      move(stream, arrival.header.kind, theirs_.span(), sent_.span());
-      waits_ = false;
+      GOSSAMER_TRY(decode_vector(stream, setup_, arrival, received_.span()));
+      move(stream, arrival.header.kind, received_.span(), sent_.span());
+      awaiting_reply_ = false;
       return Plan{};
     }
-    if (arrival.header.kind != kAsk || asked_.contains(arrival.from))
+    if (arrival.header.kind != kRequest || requests_.contains(arrival.from))
       return fail(
           Errc::corrupt,
           fmt::format("peer {} sent a duplicate request or a payload of unknown kind {}",
@@ -83,37 +83,37 @@ class AdPsgd final : public Mixer {
         free_.empty() ? Buffer<float>(setup_.stream, setup_.layout->size()) : std::move(free_.back());
     if (!free_.empty()) free_.pop_back();
     GOSSAMER_TRY(decode_vector(stream, setup_, arrival, theirs.span()));
-    asked_.emplace(arrival.from, std::move(theirs));
+    requests_.emplace(arrival.from, std::move(theirs));
     Plan plan;
-    plan.send.push_back({.id = 0, .phase = kAnswer, .kind = waits_ ? kThird : kHalf, .to = {arrival.from}});
+    plan.send.push_back({.id = 0, .phase = kReply, .kind = awaiting_reply_ ? kThird : kHalf, .to = {arrival.from}});
     return plan;
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
     if (!moved_) return std::nullopt;
     moved_ = false;
-    return moved_by(stream, delta_.span(), add);
+    return additive_correction(stream, delta_.span(), add);
   }
 
   // Discards requests from peers that left.
   void view(const View&, const Topology&, std::span<const PeerId> changed) override {
-    for (const PeerId peer : changed) asked_.erase(peer);
+    for (const PeerId peer : changed) requests_.erase(peer);
   }
 
  private:
-  void move(Stream& stream, std::uint16_t part, std::span<const float> theirs, std::span<const float> own) {
-    add_difference(stream, 0, part == kThird ? 1 / 3.f : 0.5f, theirs, own, delta_.span());
+  void move(Stream& stream, std::uint16_t kind, std::span<const float> theirs, std::span<const float> own) {
+    add_difference(stream, 0, kind == kThird ? 1 / 3.f : 0.5f, theirs, own, delta_.span());
     moved_ = true;
   }
 
   MixerSetup setup_;
-  std::span<const float> shadow_;  // changes with every correction
+  std::span<const float> snapshot_;  // changes with every correction
   Buffer<float> sent_;             // the vector sent in the open request
-  Buffer<float> theirs_, delta_;
-  std::map<PeerId, Buffer<float>> asked_;  // requests waiting for a reply
+  Buffer<float> received_, delta_;
+  std::map<PeerId, Buffer<float>> requests_;  // requests waiting for a reply
   std::vector<Buffer<float>> free_;
   bool moved_ = false;
-  bool waits_ = false;
+  bool awaiting_reply_ = false;
 };
 
 Result<std::unique_ptr<Mixer>> make_ad_psgd(const MixerSetup& setup) {

@@ -9,7 +9,7 @@
 //
 // So gamma is a distance: about how far a parameter moves towards its neighbours in one round.  A parameter
 // on which the peers agree up to gamma moves all the way.  The step sizes differ between peers, so the mean
-// of all models is not kept.
+// of all models is not preserved.
 #include <fmt/format.h>
 #include <cmath>
 
@@ -34,14 +34,14 @@ class AdaGossip final : public Mixer {
 
   void start(std::span<const float> common) override { models_.start(common); }
 
-  Plan begin(Stream&, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     return exchange_with_neighbours(*info.edges);
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
                          std::span<std::byte> out) override {
-    GOSSAMER_TRY_ASSIGN(const std::size_t used, models_.encode(stream, info, shadow_, out));
+    GOSSAMER_TRY_ASSIGN(const std::size_t used, models_.encode(stream, info, snapshot_, out));
     return Encoded{used, setup_.compressor->codec(), setup_.layout->size()};
   }
 
@@ -67,12 +67,12 @@ class AdaGossip final : public Mixer {
     rounds_ = reader.get<std::uint64_t>();
     load_vector(setup_, reader, square_);
     models_.load(reader);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the replicas of ada-gossip do not parse");
+    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for ada-gossip");
   }
 
  private:
   MixerSetup setup_;
-  std::span<const float> shadow_;
+  std::span<const float> snapshot_;
   Aggregate models_;
   Buffer<float> square_;  // v
   std::uint64_t rounds_ = 0;
@@ -81,7 +81,7 @@ class AdaGossip final : public Mixer {
 Result<std::unique_ptr<Mixer>> make_ada_gossip(const MixerSetup& setup) {
   if (!(setup.step_size > 0))
     return fail(Errc::invalid_argument,
-                fmt::format("ada-gossip needs mixing.step_size > 0, not {}", setup.step_size));
+                fmt::format("ada-gossip requires mixing.step_size > 0, got {}", setup.step_size));
   return std::make_unique<AdaGossip>(setup);
 }
 

@@ -24,7 +24,7 @@ class AllGather final : public Mixer {
  public:
   explicit AllGather(const MixerSetup& setup)
       : setup_(setup), velocity_(setup.stream, setup.momentum == 0 ? 0 : setup.layout->size()) {
-    for (auto* vector : {&waiting_, &own_, &sum_})
+    for (auto* vector : {&residual_, &own_, &sum_})
       *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
@@ -34,10 +34,10 @@ class AllGather final : public Mixer {
   }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
-  Plan begin(Stream& stream, const RoundInfo&, std::span<const float> shadow) override {
-    fresh_ = shadow;
+  Plan begin(Stream& stream, const RoundInfo&, std::span<const float> snapshot) override {
+    fresh_ = snapshot;
     if (const std::span<float> velocity = velocity_.span(); !velocity.empty()) {
-      blend(stream, setup_.momentum, velocity, 1, shadow, 1, velocity);
+      blend(stream, setup_.momentum, velocity, 1, snapshot, 1, velocity);
       fresh_ = velocity;
     }
     if (setup_.peers == 1) copy(stream, fresh_, own_.span());  // a single peer does not compress
@@ -56,9 +56,9 @@ class AllGather final : public Mixer {
                          std::span<std::byte> out) override {
     const std::uint64_t seed = mix_seed(mix_seed(setup_.seed, info.round), info.self);
     GOSSAMER_TRY_ASSIGN(const std::size_t used,
-                        setup_.compressor->encode_feedback(stream, fresh_, waiting_.span(), *setup_.layout,
+                        setup_.compressor->encode_feedback(stream, fresh_, residual_.span(), *setup_.layout,
                                                            seed, own_.span(), out));
-    if (velocity_.size() > 0 && sends_some()) stop_sent(stream);
+    if (velocity_.size() > 0 && is_sparsifying()) mask_momentum(stream);
     return Encoded{used, setup_.compressor->codec(), setup_.layout->size()};
   }
 
@@ -87,34 +87,34 @@ class AllGather final : public Mixer {
 
   void save(Writer& writer) const override {
     save_vector(setup_, writer, velocity_);
-    save_vector(setup_, writer, waiting_);
+    save_vector(setup_, writer, residual_);
   }
   Result<> load(Reader& reader) override {
     load_vector(setup_, reader, velocity_);
-    load_vector(setup_, reader, waiting_);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the memory of all-gather does not parse");
+    load_vector(setup_, reader, residual_);
+    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for all-gather");
   }
 
  private:
-  bool sends_some() const {
+  bool is_sparsifying() const {
     const CodecId codec = setup_.compressor->codec();
     return codec == CodecId::top_k || codec == CodecId::random_k || codec == CodecId::threshold;
   }
 
   // Zeroes the velocity of the elements that were sent.
-  void stop_sent(Stream& stream) {
-    const std::span<float> sent = own_.span(), velocity = velocity_.span(), part = sum_.span();
+  void mask_momentum(Stream& stream) {
+    const std::span<float> sent = own_.span(), velocity = velocity_.span(), scratch = sum_.span();
     if (stream.kind() == MemoryKind::host) {
       for (std::size_t i = 0; i < sent.size(); ++i)
         if (sent[i] != 0) velocity[i] = 0;
       return;
     }
     for (int sign = 0; sign < 2; ++sign) {  // positive elements, then negative ones
-      copy(stream, velocity, part);
-      const device::ReluBackward positive{.output = sent.data(), .grad = part.data()};
+      copy(stream, velocity, scratch);
+      const device::ReluBackward positive{.output = sent.data(), .grad = scratch.data()};
       static_cast<DeviceStream&>(stream).launch(
           device::Each<device::ReluBackward>{positive, static_cast<std::uint64_t>(sent.size())});
-      axpy(stream, -1, part, velocity);
+      axpy(stream, -1, scratch, velocity);
       scale(stream, -1, sent);
     }
   }
@@ -122,7 +122,7 @@ class AllGather final : public Mixer {
   MixerSetup setup_;
   std::span<const float> fresh_;  // u, or the gradient without momentum
   Buffer<float> velocity_;        // u
-  Buffer<float> waiting_;         // v, after encode()
+  Buffer<float> residual_;         // v, after encode()
   Buffer<float> own_;             // q of this peer, as the others decode it
   Buffer<float> sum_;
 };
@@ -130,7 +130,7 @@ class AllGather final : public Mixer {
 Result<std::unique_ptr<Mixer>> make_all_gather(const MixerSetup& setup) {
   if (!(setup.momentum >= 0 && setup.momentum < 1))
     return fail(Errc::invalid_argument,
-                fmt::format("all-gather needs 0 <= mixing.momentum < 1, not {}", setup.momentum));
+                fmt::format("all-gather requires 0 <= mixing.momentum < 1, got {}", setup.momentum));
   return std::make_unique<AllGather>(setup);
 }
 

@@ -20,8 +20,8 @@ class RingAllReduce final : public Mixer {
   MixerTraits traits() const override { return {.exchanges = Exchanges::gradient, .uses_graph = false}; }
   std::size_t payload_capacity() const override { return (slice_size_max()) * sizeof(float); }
 
-  Plan begin(Stream& stream, const RoundInfo&, std::span<const float> shadow) override {
-    copy(stream, shadow, sum_.span());
+  Plan begin(Stream& stream, const RoundInfo&, std::span<const float> snapshot) override {
+    copy(stream, snapshot, sum_.span());
     phase_ = 0;
     return plan();
   }

@@ -9,7 +9,7 @@
 //
 // That is gradient tracking over two exchanges of choco.cc.  v tracks the mean of all m, however different
 // the peers' data are.  lambda = 1 is BEER.  MoTEF averages the noise of the batches in m.  Both start with
-// v = m = g.  The authors mix x with the replicas of the round before; here, as in choco.cc, the exchange
+// v = m = g.  The authors mix x with the replicas of the previous round; here, as in choco.cc, the exchange
 // comes first.
 //
 // gradient() replaces the gradient by v, and the optimizer (plain SGD) takes the step.
@@ -48,8 +48,8 @@ class Motef final : public Mixer {
     copy(stream, tracker_.span(), gradient);
   }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     copy(stream, tracker_.span(), published_.span());
     return exchange_with_neighbours(*info.edges);
   }
@@ -57,12 +57,12 @@ class Motef final : public Mixer {
   // Payload: the model difference, the tracker difference, and the size of the former.
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
                          std::span<std::byte> out) override {
-    GOSSAMER_TRY_ASSIGN(const std::uint64_t of_model, models_.encode(stream, info, shadow_, out));
-    const std::size_t place = aligned(of_model);
-    GOSSAMER_TRY_ASSIGN(const std::size_t of_tracker,
-                        trackers_.encode(stream, info, published_.span(), out.subspan(place), 1));
-    const std::size_t end = place + of_tracker;
-    put_number(stream, of_model, out.subspan(end));
+    GOSSAMER_TRY_ASSIGN(const std::uint64_t model_bytes, models_.encode(stream, info, snapshot_, out));
+    const std::size_t position = aligned(model_bytes);
+    GOSSAMER_TRY_ASSIGN(const std::size_t tracker_bytes,
+                        trackers_.encode(stream, info, published_.span(), out.subspan(position), 1));
+    const std::size_t end = position + tracker_bytes;
+    put_number(stream, model_bytes, out.subspan(end));
     return Encoded{end + kNumberSize, setup_.compressor->codec(), 2 * setup_.layout->size()};
   }
 
@@ -73,13 +73,13 @@ class Motef final : public Mixer {
       if (bytes.size() < kNumberSize)
         return fail(Errc::corrupt, fmt::format("peer {} sent no tracker", arrival.from));
       const std::size_t end = bytes.size() - kNumberSize;
-      GOSSAMER_TRY_ASSIGN(const auto of_model, get_number<std::uint64_t>(stream, bytes.subspan(end)));
-      if (of_model > end || aligned(of_model) > end)
+      GOSSAMER_TRY_ASSIGN(const auto model_bytes, get_number<std::uint64_t>(stream, bytes.subspan(end)));
+      if (model_bytes > end || aligned(model_bytes) > end)
         return fail(Errc::corrupt, fmt::format("peer {} sent a model of {} bytes in a payload of {}",
-                                               arrival.from, of_model, end));
+                                               arrival.from, model_bytes, end));
       const double weight = weight_from(*info.edges, arrival.from);
-      GOSSAMER_TRY(models_.add(stream, weight, bytes.first(of_model)));
-      GOSSAMER_TRY(trackers_.add(stream, weight, bytes.subspan(aligned(of_model), end - aligned(of_model))));
+      GOSSAMER_TRY(models_.add(stream, weight, bytes.first(model_bytes)));
+      GOSSAMER_TRY(trackers_.add(stream, weight, bytes.subspan(aligned(model_bytes), end - aligned(model_bytes))));
     }
     return Plan{};
   }
@@ -104,14 +104,14 @@ class Motef final : public Mixer {
     models_.load(reader);
     trackers_.load(reader);
     return reader.ok() ? Result<>{}
-                       : fail(Errc::corrupt, fmt::format("the state of {} does not parse", name_));
+                       : fail(Errc::corrupt, fmt::format("the checkpoint has invalid state for {}", name_));
   }
 
  private:
   std::string_view name_;
   double lambda_;
   MixerSetup setup_;
-  std::span<const float> shadow_;
+  std::span<const float> snapshot_;
   Aggregate models_, trackers_;
   Buffer<float> tracker_;  // v
   Buffer<float> mean_;     // m
@@ -126,7 +126,7 @@ Result<std::unique_ptr<Mixer>> make_beer(const MixerSetup& setup) {
 Result<std::unique_ptr<Mixer>> make_motef(const MixerSetup& setup) {
   if (!(setup.momentum >= 0 && setup.momentum < 1))
     return fail(Errc::invalid_argument,
-                fmt::format("motef needs 0 <= mixing.momentum < 1, not {}", setup.momentum));
+                fmt::format("motef requires 0 <= mixing.momentum < 1, got {}", setup.momentum));
   return std::make_unique<Motef>("motef", 1 - setup.momentum, setup);
 }
 

@@ -16,9 +16,9 @@
 // Two forms:
 //
 // * aggregate: one own replica and one sum for all neighbours (aggregate.h).  Correct only while W never
-//   changes, so it is refused on schedules.
+//   changes, so it is rejected on schedules.
 // * per edge: a replica for each direction of each edge, touched when that edge is active.  One payload per
-//   edge.  Works on any schedule and keeps the mean exactly: one end of an edge adds gamma w (h_ji - h_ij),
+//   edge.  Works on any schedule and preserves the mean exactly: one end of an edge adds gamma w (h_ji - h_ij),
 //   the other end subtracts it.  If an edge has only one direction, its head adds gamma w h and its tail
 //   subtracts it, so W need only be doubly stochastic.
 #include <fmt/format.h>
@@ -91,7 +91,7 @@ class Choco : public Mixer {
   float gamma() const { return static_cast<float>(setup_.step_size); }
 
   MixerSetup setup_;
-  std::span<const float> shadow_;
+  std::span<const float> snapshot_;
 };
 
 class ChocoPerEdge final : public Choco {
@@ -103,8 +103,8 @@ class ChocoPerEdge final : public Choco {
     copy(setup_, common, common_.span());
   }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     clear(stream, sum_.span());
     Plan plan;
     for (const Edge& edge : info.edges->out)
@@ -115,7 +115,7 @@ class ChocoPerEdge final : public Choco {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
-    return encode_towards(stream, info, what, shadow_, replicas(what.to.front()).own.span(), out);
+    return encode_towards(stream, info, what, snapshot_, replicas(what.to.front()).own.span(), out);
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
@@ -144,7 +144,7 @@ class ChocoPerEdge final : public Choco {
     for (const Edge& edge : info.edges->out)
       if (!mirrored(edge, info.edges->in))
         axpy(stream, -gamma() * static_cast<float>(edge.weight), replicas(edge.peer).own.span(), sum_.span());
-    return moved_by(stream, sum_.span(), add);
+    return additive_correction(stream, sum_.span(), add);
   }
 
   // Replicas shared with a joining peer start at 0, because it does not know the initial model.
@@ -179,7 +179,7 @@ class ChocoPerEdge final : public Choco {
       load_vector(setup_, reader, pair.own);
       load_vector(setup_, reader, pair.theirs);
     }
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "replicas of choco-sgd do not parse");
+    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for choco-sgd");
   }
 
  private:
@@ -221,14 +221,14 @@ class ChocoAggregate final : public Choco {
   void start(std::span<const float> common) override { models_.start(common); }
 
   // Payloads carry no hash, because receivers store only the aggregate.
-  Plan begin(Stream&, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     return exchange_with_neighbours(*info.edges);
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
                          std::span<std::byte> out) override {
-    GOSSAMER_TRY_ASSIGN(const std::size_t used, models_.encode(stream, info, shadow_, out));
+    GOSSAMER_TRY_ASSIGN(const std::size_t used, models_.encode(stream, info, snapshot_, out));
     return Encoded{used, setup_.compressor->codec(), setup_.layout->size()};
   }
 
@@ -247,7 +247,7 @@ class ChocoAggregate final : public Choco {
   void save(Writer& writer) const override { models_.save(writer); }
   Result<> load(Reader& reader) override {
     models_.load(reader);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "replicas of choco-sgd do not parse");
+    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for choco-sgd");
   }
 
  private:
@@ -257,7 +257,7 @@ class ChocoAggregate final : public Choco {
 Result<std::unique_ptr<Mixer>> make_choco(const MixerSetup& setup) {
   if (!(setup.step_size > 0 && setup.step_size <= 1))
     return fail(Errc::invalid_argument,
-                fmt::format("choco-sgd needs 0 < mixing.step_size <= 1, not {}", setup.step_size));
+                fmt::format("choco-sgd requires 0 < mixing.step_size <= 1, got {}", setup.step_size));
   const bool is_static = setup.topology->period() == 1;
   if (setup.replicas == ReplicaForm::aggregate && !is_static)
     return fail(Errc::invalid_argument, fmt::format("mixing.replicas: aggregate requires a static graph, but {} is time-varying; use mixing.replicas: per-edge, or a static graph",

@@ -4,7 +4,7 @@
 //     x_i <- x_i + sum_j w_ij clip(x_j - x_i, tau),       clip(v, tau) = v min(1, tau / |v|)
 //
 // so no neighbour, whatever it sends, moves a peer by more than w_ij tau a round.  Payloads that do not
-// decode or contain NaN are ignored.  The mean is kept only while nothing is clipped.  With tau infinite this
+// decode or contain NaN are ignored.  The mean is preserved only while nothing is clipped.  With tau infinite this
 // is D-PSGD; with tau = 0 models never mix.
 #include <fmt/format.h>
 #include <cmath>
@@ -20,53 +20,53 @@ class ClippedGossip final : public Mixer {
  public:
   explicit ClippedGossip(const MixerSetup& setup)
       : setup_(setup),
-        seen_(setup.stream, setup.layout->size()),
-        theirs_(setup.stream, setup.layout->size()),
+        decoded_(setup.stream, setup.layout->size()),
+        received_(setup.stream, setup.layout->size()),
         sum_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "clipped-gossip"; }
   MixerTraits traits() const override { return {}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     clear(stream, sum_.span());
     return exchange_with_neighbours(*info.edges);
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
                          std::span<std::byte> out) override {
-    return encode_vector(stream, setup_, shadow_, 0, out, seen_.span());
+    return encode_vector(stream, setup_, snapshot_, 0, out, decoded_.span());
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
-      if (!decode_vector(stream, setup_, arrival.bytes.range(), theirs_.span())) continue;
-      const double distance = std::sqrt(squared_distance(stream, theirs_.span(), seen_.span()));
+      if (!decode_vector(stream, setup_, arrival.bytes.range(), received_.span())) continue;
+      const double distance = std::sqrt(squared_distance(stream, received_.span(), decoded_.span()));
       if (!std::isfinite(distance)) continue;
       const double clip = distance > setup_.clip ? setup_.clip / distance : 1;
-      add_difference(stream, clip * weight_from(*info.edges, arrival.from), theirs_.span(), seen_.span(),
+      add_difference(stream, clip * weight_from(*info.edges, arrival.from), received_.span(), decoded_.span(),
                      sum_.span());
     }
     return Plan{};
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    return moved_by(stream, sum_.span(), add);
+    return additive_correction(stream, sum_.span(), add);
   }
 
  private:
   MixerSetup setup_;
-  std::span<const float> shadow_;
-  Buffer<float> seen_, theirs_, sum_;
+  std::span<const float> snapshot_;
+  Buffer<float> decoded_, received_, sum_;
 };
 
 Result<std::unique_ptr<Mixer>> make_clipped_gossip(const MixerSetup& setup) {
   if (!(setup.clip >= 0))
     return fail(
         Errc::invalid_argument,
-        fmt::format("clipped-gossip needs mixing.clip >= 0 (a distance between models), not {}", setup.clip));
+        fmt::format("clipped-gossip requires mixing.clip >= 0 (a distance between models), got {}", setup.clip));
   return std::make_unique<ClippedGossip>(setup);
 }
 

@@ -33,9 +33,9 @@ Result<> check_payload(const Arrival& arrival, CodecId codec, std::uint64_t coun
 }
 
 Result<Encoded> encode_vector(Stream& stream, const MixerSetup& setup, std::span<const float> x,
-                              std::uint64_t seed, std::span<std::byte> out, std::span<float> seen) {
+                              std::uint64_t seed, std::span<std::byte> out, std::span<float> decoded) {
   GOSSAMER_TRY_ASSIGN(const std::size_t used, setup.compressor->encode(stream, x, *setup.layout, seed, out));
-  GOSSAMER_TRY(decode_vector(stream, setup, out.first(used), seen));
+  GOSSAMER_TRY(decode_vector(stream, setup, out.first(used), decoded));
   return Encoded{used, setup.compressor->codec(), setup.layout->size()};
 }
 
@@ -58,17 +58,17 @@ double weight_from(const Neighbourhood& edges, PeerId from) {
   return edge->weight;
 }
 
-void add_difference(Stream& stream, double weight, std::span<const float> theirs, std::span<const float> own,
+void add_difference(Stream& stream, double weight, std::span<const float> received, std::span<const float> own,
                     std::span<float> sum) {
-  add_difference(stream, 1, static_cast<float>(weight), theirs, own, sum);
+  add_difference(stream, 1, static_cast<float>(weight), received, own, sum);
 }
 
 Result<Plan> add_neighbours(Stream& stream, const MixerSetup& setup, const RoundInfo& info,
-                            std::span<const Arrival> arrivals, std::span<const float> seen,
-                            std::span<float> theirs, std::span<float> sum, double factor) {
+                            std::span<const Arrival> arrivals, std::span<const float> decoded,
+                            std::span<float> received, std::span<float> sum, double factor) {
   for (const Arrival& arrival : arrivals) {
-    GOSSAMER_TRY(decode_vector(stream, setup, arrival, theirs));
-    add_difference(stream, factor * weight_from(*info.edges, arrival.from), theirs, seen, sum);
+    GOSSAMER_TRY(decode_vector(stream, setup, arrival, received));
+    add_difference(stream, factor * weight_from(*info.edges, arrival.from), received, decoded, sum);
   }
   return Plan{};
 }
@@ -82,7 +82,7 @@ void copy(const MixerSetup& setup, std::span<const float> from, std::span<float>
   copy(setup.stream ? *setup.stream : host, from, to);
 }
 
-Affine moved_by(Stream& stream, std::span<const float> move, std::span<float> add) {
+Affine additive_correction(Stream& stream, std::span<const float> move, std::span<float> add) {
   return {.squared_norm = copy_and_norm(stream, move, add)};
 }
 

@@ -2,8 +2,7 @@
 //
 //     x_{t+1} = W (2 x_t - x_{t-1} - eta_t g_t + eta_{t-1} g_{t-1}),      x_1 = W (x_0 - eta_0 g_0)
 //
-// The published vector is s_t = x_t - eta_t g_t, and c_{t-1} = x_t - s_{t-1} is the correction of the round
-// before, so the bracket is z_t = s_t + c_{t-1} and
+// The published vector is s_t = x_t - eta_t g_t, and c_{t-1} = x_t - s_{t-1} is the correction of the previous round, so the bracket is z_t = s_t + c_{t-1} and
 //
 //     c_t = c_{t-1} + sum_j w_ij (z_j - z_i)
 //
@@ -28,59 +27,59 @@ class D2 final : public Mixer {
       : setup_(setup),
         correction_(setup.stream, setup.layout->size()),
         z_(setup.stream, setup.layout->size()),
-        seen_(setup.stream, setup.layout->size()),
-        theirs_(setup.stream, setup.layout->size()) {}
+        decoded_(setup.stream, setup.layout->size()),
+        received_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "d2"; }
   MixerTraits traits() const override { return {.exactly_once = true}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    const WeightedVector terms[] = {{1, shadow}, {1, correction_.span()}};
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    const WeightedVector terms[] = {{1, snapshot}, {1, correction_.span()}};
     weighted_sum(stream, terms, z_.span());
     return exchange_with_neighbours(*info.edges);
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
                          std::span<std::byte> out) override {
-    return encode_vector(stream, setup_, z_.span(), 0, out, seen_.span());
+    return encode_vector(stream, setup_, z_.span(), 0, out, decoded_.span());
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return add_neighbours(stream, setup_, info, arrivals, seen_.span(), theirs_.span(), correction_.span());
+    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), correction_.span());
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    return moved_by(stream, correction_.span(), add);
+    return additive_correction(stream, correction_.span(), add);
   }
 
   void save(Writer& writer) const override { save_vector(setup_, writer, correction_); }
   Result<> load(Reader& reader) override {
     load_vector(setup_, reader, correction_);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the correction of d2 does not parse");
+    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for d2");
   }
 
  private:
   MixerSetup setup_;
   Buffer<float> correction_;  // c
-  Buffer<float> z_, seen_, theirs_;
+  Buffer<float> z_, decoded_, received_;
 };
 
 Result<std::unique_ptr<Mixer>> make_d2(const MixerSetup& setup) {
   if (setup.self != 0)
     return std::make_unique<D2>(
         setup);  // the eigenvalue is the same for all peers, so only peer 0 computes it
-  std::optional<double> least = setup.topology->properties().lambda_min;
-  if (!least) {
+  std::optional<double> smallest = setup.topology->properties().lambda_min;
+  if (!smallest) {
     GOSSAMER_TRY_ASSIGN(const TopologyReport report, check_topology(*setup.topology));
-    least = report.lambda_min;
+    smallest = report.lambda_min;
   }
-  if (!least || !(*least > -1. / 3 + 1e-9))
+  if (!smallest || !(*smallest > -1. / 3 + 1e-9))
     return fail(Errc::invalid_argument,
                 fmt::format("d2 diverges unless the smallest eigenvalue of W is above -1/3, and that of {} "
                             "is {:.4g}; use weights: lazy, "
                             "or algorithm: gradient-tracking",
-                            setup.topology->name(), least.value_or(-1)));
+                            setup.topology->name(), smallest.value_or(-1)));
   return std::make_unique<D2>(setup);
 }
 

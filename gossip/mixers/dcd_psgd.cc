@@ -34,10 +34,10 @@ class DcdPsgd final : public Mixer {
 
   void start(std::span<const float> common) override { models_.start(common); }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     narrow(stream, 1, models_.sum(), half_.span());
-    axpy(stream, 1, shadow, half_.span());
+    axpy(stream, 1, snapshot, half_.span());
     return exchange_with_neighbours(*info.edges);
   }
 
@@ -52,19 +52,19 @@ class DcdPsgd final : public Mixer {
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    add_difference(stream, 0, 1, models_.own(), shadow_, add);
+    add_difference(stream, 0, 1, models_.own(), snapshot_, add);
     return Affine{};
   }
 
   void save(Writer& writer) const override { models_.save(writer); }
   Result<> load(Reader& reader) override {
     models_.load(reader);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the replicas of dcd-psgd do not parse");
+    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for dcd-psgd");
   }
 
  private:
   MixerSetup setup_;
-  std::span<const float> shadow_;
+  std::span<const float> snapshot_;
   Aggregate models_;
   Buffer<float> half_;
 };

@@ -11,7 +11,7 @@
 //     x_i' = s + c - eta beta m;      m' = beta m + (eta g - c) / eta
 //
 // In the absence of gradients that is x_{t+1} = W x_t + beta (x_t - x_{t-1}), which converges for every fixed
-// symmetric W.  On schedules and directed graphs the models part.
+// symmetric W.  On schedules and directed graphs the models drift apart.
 //
 // After several local steps eta g is their sum, and eta the sum of their rates.  The optimizer must be plain
 // SGD, because the momentum is here.  With momentum 0 this is D-PSGD.
@@ -20,7 +20,7 @@
 
 #include "gossip/algorithms.h"
 #include "gossip/mixers/mixers.h"
-#include "gossip/mixers/own_steps.h"
+#include "gossip/mixers/local_steps.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
@@ -29,7 +29,7 @@ namespace {
 class DecentLam final : public Mixer {
  public:
   explicit DecentLam(const MixerSetup& setup) : setup_(setup), steps_(setup) {
-    for (auto* vector : {&momentum_, &seen_, &theirs_, &sum_})
+    for (auto* vector : {&momentum_, &decoded_, &received_, &sum_})
       *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
@@ -41,8 +41,8 @@ class DecentLam final : public Mixer {
     steps_.add(stream, info.learning_rate, gradient);
   }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     clear(stream, sum_.span());
     steps_.begin(stream);
     return exchange_with_neighbours(*info.edges);
@@ -50,11 +50,11 @@ class DecentLam final : public Mixer {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
                          std::span<std::byte> out) override {
-    return encode_vector(stream, setup_, shadow_, 0, out, seen_.span());
+    return encode_vector(stream, setup_, snapshot_, 0, out, decoded_.span());
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return add_neighbours(stream, setup_, info, arrivals, seen_.span(), theirs_.span(), sum_.span());
+    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sum_.span());
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
@@ -75,21 +75,21 @@ class DecentLam final : public Mixer {
   Result<> load(Reader& reader) override {
     load_vector(setup_, reader, momentum_);
     steps_.load(reader);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the momentum of decentlam does not parse");
+    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for decentlam");
   }
 
  private:
   MixerSetup setup_;
-  std::span<const float> shadow_;
+  std::span<const float> snapshot_;
   Buffer<float> momentum_;  // m
-  OwnSteps steps_;
-  Buffer<float> seen_, theirs_, sum_;
+  LocalSteps steps_;
+  Buffer<float> decoded_, received_, sum_;
 };
 
 Result<std::unique_ptr<Mixer>> make_decentlam(const MixerSetup& setup) {
   if (!(setup.momentum >= 0 && setup.momentum < 1))
     return fail(Errc::invalid_argument,
-                fmt::format("decentlam needs 0 <= mixing.momentum < 1, not {}", setup.momentum));
+                fmt::format("decentlam requires 0 <= mixing.momentum < 1, got {}", setup.momentum));
   return std::make_unique<DecentLam>(setup);
 }
 

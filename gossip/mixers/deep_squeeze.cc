@@ -19,7 +19,7 @@ namespace {
 class DeepSqueeze final : public Mixer {
  public:
   explicit DeepSqueeze(const MixerSetup& setup) : setup_(setup) {
-    for (auto* vector : {&error_, &seen_, &theirs_, &sum_})
+    for (auto* vector : {&error_, &decoded_, &received_, &sum_})
       *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
@@ -27,8 +27,8 @@ class DeepSqueeze final : public Mixer {
   MixerTraits traits() const override { return {}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     clear(stream, sum_.span());
     return exchange_with_neighbours(*info.edges);
   }
@@ -37,38 +37,38 @@ class DeepSqueeze final : public Mixer {
                          std::span<std::byte> out) override {
     const std::uint64_t seed = mix_seed(mix_seed(setup_.seed, info.round), info.self);
     GOSSAMER_TRY_ASSIGN(const std::size_t used,
-                        setup_.compressor->encode_feedback(stream, shadow_, error_.span(), *setup_.layout,
-                                                           seed, seen_.span(), out));
+                        setup_.compressor->encode_feedback(stream, snapshot_, error_.span(), *setup_.layout,
+                                                           seed, decoded_.span(), out));
     return Encoded{used, setup_.compressor->codec(), setup_.layout->size()};
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return add_neighbours(stream, setup_, info, arrivals, seen_.span(), theirs_.span(), sum_.span(),
+    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sum_.span(),
                           setup_.step_size);
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    return moved_by(stream, sum_.span(), add);
+    return additive_correction(stream, sum_.span(), add);
   }
 
   void save(Writer& writer) const override { save_vector(setup_, writer, error_); }
   Result<> load(Reader& reader) override {
     load_vector(setup_, reader, error_);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the error of deep-squeeze does not parse");
+    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for deep-squeeze");
   }
 
  private:
   MixerSetup setup_;
-  std::span<const float> shadow_;
+  std::span<const float> snapshot_;
   Buffer<float> error_;  // e
-  Buffer<float> seen_;   // c of this peer
-  Buffer<float> theirs_, sum_;
+  Buffer<float> decoded_;   // c of this peer
+  Buffer<float> received_, sum_;
 };
 
 Result<std::unique_ptr<Mixer>> make_deep_squeeze(const MixerSetup& setup) {
   if (!(setup.step_size > 0 && setup.step_size <= 1))
     return fail(Errc::invalid_argument,
-                fmt::format("deep-squeeze needs 0 < mixing.step_size <= 1, not {}", setup.step_size));
+                fmt::format("deep-squeeze requires 0 < mixing.step_size <= 1, got {}", setup.step_size));
   return std::make_unique<DeepSqueeze>(setup);
 }
 

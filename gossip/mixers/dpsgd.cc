@@ -2,11 +2,11 @@
 //
 //     x_i <- x_i + sum_j w_ij (x_j - x_i)        over this round's neighbours j
 //
-// computed as a correction to the published snapshot, so that a gradient step taken meanwhile stays as it is.
-// With symmetric weights all corrections sum to zero, so the mean is kept.
+// computed as a correction to the published snapshot, so that a gradient step taken meanwhile is preserved.
+// With symmetric weights all corrections sum to zero, so the mean is preserved.
 //
 // With a rounding codec (fp16, bf16) the difference is taken between the rounded models of both ends,
-// Q(x_j) - Q(x_i), which keeps the mean where Q(x_j) - x_i would not.
+// Q(x_j) - Q(x_i), which preserves the mean where Q(x_j) - x_i would not.
 //
 // If rounds overlap (synchronization: stale), a correction may be s rounds late.  Then x <- x + l (x of s rounds
 // ago), with l an eigenvalue of W - I in [-2, 0], diverges unless -l < 2 sin(pi / (2 (2s + 1))) (Levin and
@@ -39,9 +39,9 @@ class Dpsgd final : public Mixer {
   }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
-  Plan begin(Stream&, const RoundInfo& info, std::span<const float> shadow) override {
+  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
     Open& open = open_[info.slot];
-    open.model = shadow;
+    open.model = snapshot;
     open.mixed = false;
     return exchange_with_neighbours(*info.edges);
   }
@@ -82,7 +82,7 @@ class Dpsgd final : public Mixer {
 
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
     Open& open = open_[info.slot];
-    if (open.mixed) return moved_by(stream, open.sum.span(), add);
+    if (open.mixed) return additive_correction(stream, open.sum.span(), add);
     clear(stream, add);  // no neighbours in this round
     return Affine{};
   }

@@ -4,7 +4,7 @@
 //     x' = sum_j w_ij y_j - eta g_i;      z_i = (1 - t/2) x_i + t/2 x'_i;      y_j <- (1 - 2/t) y_j + 2/t
 //     C(z_j)
 //
-// y_j is what all peers believe of x_j.  If C is exact, then y = x.  Otherwise the extrapolation z averages
+// y_j is the shared estimate of x_j.  If C is exact, then y = x.  Otherwise the extrapolation z averages
 // the errors of C over the rounds, so that they shrink with 1/t.  But z grows with t where a model moves, and
 // so does the error of a codec with few bits.  Use 8 bits or more.
 //
@@ -24,7 +24,7 @@ namespace {
 class EcdPsgd final : public Mixer {
  public:
   explicit EcdPsgd(const MixerSetup& setup) : setup_(setup) {
-    for (auto* vector : {&model_, &believed_, &move_, &sent_, &seen_, &theirs_})
+    for (auto* vector : {&model_, &estimate_, &move_, &sent_, &decoded_, &received_})
       *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
@@ -32,15 +32,15 @@ class EcdPsgd final : public Mixer {
   MixerTraits traits() const override { return {.exactly_once = true}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
     ++t_;
     if (t_ == 2) {  // no estimates of the neighbours yet
       clear(stream, move_.span());
-      copy(stream, shadow, model_.span());
-      copy(stream, shadow, sent_.span());
+      copy(stream, snapshot, model_.span());
+      copy(stream, snapshot, sent_.span());
     } else {
-      add_difference(stream, 0, 1, believed_.span(), model_.span(), move_.span());
-      const WeightedVector next[] = {{1, shadow}, {1, move_.span()}};
+      add_difference(stream, 0, 1, estimate_.span(), model_.span(), move_.span());
+      const WeightedVector next[] = {{1, snapshot}, {1, move_.span()}};
       weighted_sum(stream, next, sent_.span());  // x'
       const double far = static_cast<double>(t_) / 2;
       std::swap(model_, sent_);
@@ -52,39 +52,39 @@ class EcdPsgd final : public Mixer {
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
                          std::span<std::byte> out) override {
     return encode_vector(stream, setup_, sent_.span(), mix_seed(mix_seed(setup_.seed, info.round), info.self),
-                         out, seen_.span());
+                         out, decoded_.span());
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    copy(stream, seen_.span(), sent_.span());
-    GOSSAMER_TRY(add_neighbours(stream, setup_, info, arrivals, seen_.span(), theirs_.span(), sent_.span()));
+    copy(stream, decoded_.span(), sent_.span());
+    GOSSAMER_TRY(add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sent_.span()));
     const double share = 2 / static_cast<double>(t_);
-    blend(stream, 1 - share, believed_.span(), share, sent_.span(), 1, believed_.span());
+    blend(stream, 1 - share, estimate_.span(), share, sent_.span(), 1, estimate_.span());
     return Plan{};
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    return moved_by(stream, move_.span(), add);
+    return additive_correction(stream, move_.span(), add);
   }
 
   void save(Writer& writer) const override {
     writer.put(t_);
     save_vector(setup_, writer, model_);
-    save_vector(setup_, writer, believed_);
+    save_vector(setup_, writer, estimate_);
   }
   Result<> load(Reader& reader) override {
     t_ = reader.get<std::uint64_t>();
     load_vector(setup_, reader, model_);
-    load_vector(setup_, reader, believed_);
-    return reader.ok() && t_ >= 1 ? Result<>{} : fail(Errc::corrupt, "the state of ecd-psgd does not parse");
+    load_vector(setup_, reader, estimate_);
+    return reader.ok() && t_ >= 1 ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for ecd-psgd");
   }
 
  private:
   MixerSetup setup_;
   std::uint64_t t_ = 1;     // t of the last round
   Buffer<float> model_;     // x after the last round
-  Buffer<float> believed_;  // u
-  Buffer<float> move_, sent_, seen_, theirs_;
+  Buffer<float> estimate_;  // u
+  Buffer<float> move_, sent_, decoded_, received_;
 };
 
 constexpr CodecId kEcdCodecs[] = {CodecId::qsgd, CodecId::int8};

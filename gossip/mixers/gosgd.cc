@@ -3,11 +3,11 @@
 //     i sends:      a_i /= 2;      (x_i, a_i) to a random neighbour r
 //     r receives:   x_r = (a_r x_r + a_i x_i) / (a_r + a_i);      a_r += a_i
 //
-// No peer waits for an answer.  The weights a sum to the number of peers, payloads under way included, and
+// No peer waits for a reply.  The weights a sum to the number of peers, payloads in flight included, and
 // without gradients the mean of all models weighted by a never changes.  The paper sends with a probability p
 // after each step; here that is every step, or every local_steps-th.
 //
-// x_r moves by a_i / (a_r + a_i) of the difference, so a gradient step taken meanwhile stays as it is.
+// x_r moves by a_i / (a_r + a_i) of the difference, so a gradient step taken meanwhile is preserved.
 #include <fmt/format.h>
 #include <cmath>
 
@@ -25,7 +25,7 @@ class Gosgd final : public Mixer {
  public:
   explicit Gosgd(const MixerSetup& setup)
       : setup_(setup),
-        theirs_(setup.stream, setup.layout->size()),
+        received_(setup.stream, setup.layout->size()),
         delta_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "gosgd"; }
@@ -34,8 +34,8 @@ class Gosgd final : public Mixer {
     return kShareSize + setup_.compressor->capacity(*setup_.layout);
   }
 
-  Plan begin(Stream&, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     const auto& neighbours = info.edges->out;
     if (neighbours.empty()) return {};
     Random random(setup_.seed, Purpose::partner, info.self, info.round);
@@ -49,7 +49,7 @@ class Gosgd final : public Mixer {
     weight_ /= 2;
     put_number(stream, weight_, out);
     GOSSAMER_TRY_ASSIGN(Encoded encoded,
-                        encode_vector(stream, setup_, shadow_, 0, out.subspan(kShareSize), theirs_.span()));
+                        encode_vector(stream, setup_, snapshot_, 0, out.subspan(kShareSize), received_.span()));
     encoded.used += kShareSize;
     return encoded;
   }
@@ -65,31 +65,31 @@ class Gosgd final : public Mixer {
                   fmt::format("peer {} sent the weight {}, which is not between 0 and the number "
                               "of peers",
                               arrival.from, weight));
-    GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().subspan(kShareSize), theirs_.span()));
+    GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().subspan(kShareSize), received_.span()));
     weight_ += weight;
     if (!(weight > 0)) return Plan{};
-    add_difference(stream, 0, static_cast<float>(weight / weight_), theirs_.span(), shadow_, delta_.span());
+    add_difference(stream, 0, static_cast<float>(weight / weight_), received_.span(), snapshot_, delta_.span());
     moved_ = true;
     return Plan{};
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
     if (!std::exchange(moved_, false)) return std::nullopt;
-    return moved_by(stream, delta_.span(), add);
+    return additive_correction(stream, delta_.span(), add);
   }
 
   void save(Writer& writer) const override { writer.put(weight_); }
   Result<> load(Reader& reader) override {
     weight_ = reader.get<double>();
     return reader.ok() && weight_ >= 0 ? Result<>{}
-                                       : fail(Errc::corrupt, "the weight of gosgd does not parse");
+                                       : fail(Errc::corrupt, "the checkpoint has invalid state for gosgd");
   }
 
  private:
   MixerSetup setup_;
-  std::span<const float> shadow_;  // changes with every correction
+  std::span<const float> snapshot_;  // changes with every correction
   double weight_ = 1;              // a
-  Buffer<float> theirs_, delta_;
+  Buffer<float> received_, delta_;
   bool moved_ = false;
 };
 

@@ -1,12 +1,12 @@
 // GossipGraD: Daily, Vishnu, Siegel, Warfel, Amatya, "GossipGraD: Scalable Deep Learning using Gossip
 // Communication based Asynchronous Gradient Descent", 2018.
 //
-//     x_i <- x_i - eta (g_i + g_j) / 2          with another partner j in each step
+//     x_i <- x_i - eta (g_i + g_j) / 2          with a different partner j in each step
 //
 // Peers exchange updates, not models: d = s - x, the published vector minus the model before the local steps.
 // With plain SGD d is -eta g.  On other graphs x_i <- s_i + sum_j w_ij (d_j - d_i).
 //
-// Updates alone exert no force that pulls the models together, and the models part until training fails.  So
+// Updates alone exert no force that pulls the models together, and the models drift apart until training fails.  So
 // in one of kPeriods periods of the schedule the peers exchange models instead.  A period of
 // one-peer-exponential averages the models of 2^k peers exactly.
 #include <fmt/format.h>
@@ -24,7 +24,7 @@ class GossipGrad final : public Mixer {
  public:
   explicit GossipGrad(const MixerSetup& setup)
       : setup_(setup), period_(std::max<std::uint64_t>(setup.topology->period(), 1)) {
-    for (auto* vector : {&model_, &update_, &seen_, &theirs_, &sum_})
+    for (auto* vector : {&model_, &update_, &decoded_, &received_, &sum_})
       *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
@@ -32,27 +32,27 @@ class GossipGrad final : public Mixer {
   MixerTraits traits() const override { return {}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
     const bool models = rounds_++ / period_ % kPeriods == 0;
-    add_difference(stream, 0, 1, shadow, model_.span(), update_.span());
-    if (models) copy(stream, shadow, update_.span());
-    copy(stream, shadow, model_.span());
+    add_difference(stream, 0, 1, snapshot, model_.span(), update_.span());
+    if (models) copy(stream, snapshot, update_.span());
+    copy(stream, snapshot, model_.span());
     clear(stream, sum_.span());
     return exchange_with_neighbours(*info.edges);
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
                          std::span<std::byte> out) override {
-    return encode_vector(stream, setup_, update_.span(), 0, out, seen_.span());
+    return encode_vector(stream, setup_, update_.span(), 0, out, decoded_.span());
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return add_neighbours(stream, setup_, info, arrivals, seen_.span(), theirs_.span(), sum_.span());
+    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sum_.span());
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
     axpy(stream, 1, sum_.span(), model_.span());
-    return moved_by(stream, sum_.span(), add);
+    return additive_correction(stream, sum_.span(), add);
   }
 
   void save(Writer& writer) const override {
@@ -62,7 +62,7 @@ class GossipGrad final : public Mixer {
   Result<> load(Reader& reader) override {
     rounds_ = reader.get<std::uint64_t>();
     load_vector(setup_, reader, model_);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the model of gossip-grad does not parse");
+    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for gossip-grad");
   }
 
  private:
@@ -70,7 +70,7 @@ class GossipGrad final : public Mixer {
   std::uint64_t period_;
   std::uint64_t rounds_ = 0;
   Buffer<float> model_;  // x after the last round
-  Buffer<float> update_, seen_, theirs_, sum_;
+  Buffer<float> update_, decoded_, received_, sum_;
 };
 
 Result<std::unique_ptr<Mixer>> make_gossip_grad(const MixerSetup& setup) {

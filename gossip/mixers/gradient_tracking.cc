@@ -21,7 +21,7 @@ namespace {
 class GradientTracking final : public Mixer {
  public:
   explicit GradientTracking(const MixerSetup& setup) : setup_(setup) {
-    for (auto* vector : {&tracker_, &old_, &published_, &seen_x_, &seen_y_, &theirs_, &sum_})
+    for (auto* vector : {&tracker_, &old_, &published_, &decoded_x_, &decoded_y_, &received_, &sum_})
       *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
@@ -35,8 +35,8 @@ class GradientTracking final : public Mixer {
     copy(stream, tracker_.span(), gradient);
   }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     copy(stream, tracker_.span(), published_.span());
     clear(stream, sum_.span());
     return exchange_with_neighbours(*info.edges);
@@ -44,9 +44,9 @@ class GradientTracking final : public Mixer {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
                          std::span<std::byte> out) override {
-    GOSSAMER_TRY_ASSIGN(const Encoded x, encode_vector(stream, setup_, shadow_, 0, out, seen_x_.span()));
+    GOSSAMER_TRY_ASSIGN(const Encoded x, encode_vector(stream, setup_, snapshot_, 0, out, decoded_x_.span()));
     GOSSAMER_TRY_ASSIGN(const Encoded y, encode_vector(stream, setup_, published_.span(), 0,
-                                                       out.subspan(x.used), seen_y_.span()));
+                                                       out.subspan(x.used), decoded_y_.span()));
     return Encoded{x.used + y.used, x.codec, x.count + y.count};
   }
 
@@ -56,16 +56,16 @@ class GradientTracking final : public Mixer {
       const std::size_t half =
           arrival.bytes.size() / 2;  // the supported codecs have a fixed size
       const double weight = weight_from(*info.edges, arrival.from);
-      GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().first(half), theirs_.span()));
-      add_difference(stream, weight, theirs_.span(), seen_x_.span(), sum_.span());
-      GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().subspan(half), theirs_.span()));
-      add_difference(stream, weight, theirs_.span(), seen_y_.span(), tracker_.span());
+      GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().first(half), received_.span()));
+      add_difference(stream, weight, received_.span(), decoded_x_.span(), sum_.span());
+      GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().subspan(half), received_.span()));
+      add_difference(stream, weight, received_.span(), decoded_y_.span(), tracker_.span());
     }
     return Plan{};
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    return moved_by(stream, sum_.span(), add);
+    return additive_correction(stream, sum_.span(), add);
   }
 
   // Departed members take their share of sum(y) with them, so all peers reset to y = g.
@@ -81,16 +81,16 @@ class GradientTracking final : public Mixer {
   Result<> load(Reader& reader) override {
     load_vector(setup_, reader, tracker_);
     load_vector(setup_, reader, old_);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the tracker of gradient-tracking does not parse");
+    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for gradient-tracking");
   }
 
  private:
   MixerSetup setup_;
-  std::span<const float> shadow_;
+  std::span<const float> snapshot_;
   Buffer<float> tracker_;    // y
   Buffer<float> old_;        // the last gradient; zero before the first, so that y starts as g
   Buffer<float> published_;  // y at the start of the current round
-  Buffer<float> seen_x_, seen_y_, theirs_, sum_;
+  Buffer<float> decoded_x_, decoded_y_, received_, sum_;
 };
 
 Result<std::unique_ptr<Mixer>> make_gradient_tracking(const MixerSetup& setup) {

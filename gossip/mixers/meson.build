@@ -1,5 +1,4 @@
-# The one list of algorithms, in the order in which people are shown them.  NAME stands for the function NAME_algorithm(), which is in
-# NAME.cc unless a file holds several.
+# All algorithms, in display order. NAME refers to NAME_algorithm(), usually defined in NAME.cc.
 algorithms = [
   'all_reduce', 'halving_doubling', 'all_gather', 'parameter_server', 'parameter_server_models', 'parameter_server_async',
   'dpsgd', 'choco', 'deep_squeeze', 'power_gossip', 'ad_psgd', 'sgp', 'relay_sgd', 'gradient_tracking', 'd2', 'qg_dsgdm', 'clipped_gossip',

@@ -21,7 +21,7 @@ Result<> check_payload(const Arrival& arrival, CodecId codec, std::uint64_t coun
 // Encodes `x` and writes the decoded result to `decoded`. To preserve the mean, take differences to `decoded`
 // rather than `x`.
 Result<Encoded> encode_vector(Stream& stream, const MixerSetup& setup, std::span<const float> x,
-                              std::uint64_t seed, std::span<std::byte> out, std::span<float> seen);
+                              std::uint64_t seed, std::span<std::byte> out, std::span<float> decoded);
 
 // Validates and decodes a payload written by encode_vector().
 Result<> decode_vector(Stream& stream, const MixerSetup& setup, const Arrival& arrival, std::span<float> to);
@@ -33,14 +33,14 @@ Result<> decode_vector(Stream& stream, const MixerSetup& setup, std::span<const 
 double weight_from(const Neighbourhood& edges, PeerId from);
 
 // sum += weight * (theirs - own)
-void add_difference(Stream& stream, double weight, std::span<const float> theirs, std::span<const float> own,
+void add_difference(Stream& stream, double weight, std::span<const float> received, std::span<const float> own,
                     std::span<float> sum);
 
 // Computes sum += factor * sum_j w_ij (x_j - decoded) for payloads written by encode_vector(), with
 // `received` as scratch space. Returns an empty plan.
 Result<Plan> add_neighbours(Stream& stream, const MixerSetup& setup, const RoundInfo& info,
-                            std::span<const Arrival> arrivals, std::span<const float> seen,
-                            std::span<float> theirs, std::span<float> sum, double factor = 1);
+                            std::span<const Arrival> arrivals, std::span<const float> decoded,
+                            std::span<float> received, std::span<float> sum, double factor = 1);
 
 // Seeds the codec for this sender, round and payload.  Receivers need no seed.
 std::uint64_t codec_seed(const MixerSetup& setup, const RoundInfo& info, std::uint32_t payload);
@@ -84,6 +84,6 @@ void load_vector(const MixerSetup& setup, Reader& reader, Buffer<T>& vector) {
 }
 
 // Implements result() for a precomputed correction: copies it to `add` and computes its norm in one pass.
-Affine moved_by(Stream& stream, std::span<const float> move, std::span<float> add);
+Affine additive_correction(Stream& stream, std::span<const float> move, std::span<float> add);
 
 }  // namespace gossamer

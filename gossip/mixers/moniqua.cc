@@ -2,15 +2,15 @@
 //
 // If no element of x_j differs from x_i by more than theta, then i needs to know x_j only up to multiples of
 // a period B > 2 theta.  So a peer sends its model modulo B, which is small and needs few bits, and the
-// receiver takes the value that is closest to its own model:
+// receiver takes the value that is closest to its local model:
 //
 //     q_i = C(x_i mod B);      y_i = the value closest to x_i that is q_i + k B, for an integer k
 //     x_i += sum_j w_ij (y_j - y_i)
 //
 // Nothing is stored between rounds.  B = 2 theta / (1 - e) leaves room for the error of the codec, e B / 2.
 //
-// A difference beyond theta would be wrong by B without a sign of it.  So each payload carries |y_i|^2, and
-// the receiver compares it with the square of its own y_j, which has the same bits if and only if all k are
+// A difference beyond theta would be wrong by B silently.  So each payload carries |y_i|^2, and
+// the receiver compares it with the square of its own y_j, which is bitwise identical if and only if all k are
 // right. All peers use the same random numbers in a round, so that the errors of equal models cancel.
 #include <fmt/format.h>
 
@@ -29,7 +29,7 @@ class Moniqua final : public Mixer {
  public:
   explicit Moniqua(const MixerSetup& setup)
       : setup_(setup), period_(static_cast<float>(2 * setup.bound / (1 - kCodecError))) {
-    for (auto* vector : {&seen_, &theirs_, &sum_})
+    for (auto* vector : {&decoded_, &received_, &sum_})
       *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
@@ -39,20 +39,20 @@ class Moniqua final : public Mixer {
     return setup_.compressor->capacity(*setup_.layout) + kNormSize;
   }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     clear(stream, sum_.span());
     return exchange_with_neighbours(*info.edges);
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
                          std::span<std::byte> out) override {
-    copy(stream, shadow_, theirs_.span());
-    wrap_modulo(stream, period_, {}, theirs_.span());
-    GOSSAMER_TRY_ASSIGN(Encoded encoded, encode_vector(stream, setup_, theirs_.span(),
-                                                       mix_seed(setup_.seed, info.round), out, seen_.span()));
-    wrap_modulo(stream, period_, shadow_, seen_.span());
-    put_number(stream, squared_norm(stream, seen_.span()), out.subspan(encoded.used));
+    copy(stream, snapshot_, received_.span());
+    wrap_modulo(stream, period_, {}, received_.span());
+    GOSSAMER_TRY_ASSIGN(Encoded encoded, encode_vector(stream, setup_, received_.span(),
+                                                       mix_seed(setup_.seed, info.round), out, decoded_.span()));
+    wrap_modulo(stream, period_, snapshot_, decoded_.span());
+    put_number(stream, squared_norm(stream, decoded_.span()), out.subspan(encoded.used));
     encoded.used += kNormSize;
     return encoded;
   }
@@ -64,30 +64,30 @@ class Moniqua final : public Mixer {
       if (bytes.size() < kNormSize)
         return fail(Errc::corrupt, fmt::format("peer {} sent a payload without its norm", arrival.from));
       GOSSAMER_TRY_ASSIGN(const double norm, get_number<double>(stream, bytes.last(kNormSize)));
-      GOSSAMER_TRY(decode_vector(stream, setup_, bytes.first(bytes.size() - kNormSize), theirs_.span()));
-      wrap_modulo(stream, period_, shadow_, theirs_.span());
-      if (squared_norm(stream, theirs_.span()) != norm)
+      GOSSAMER_TRY(decode_vector(stream, setup_, bytes.first(bytes.size() - kNormSize), received_.span()));
+      wrap_modulo(stream, period_, snapshot_, received_.span());
+      if (squared_norm(stream, received_.span()) != norm)
         return fail(
             Errc::diverged,
             fmt::format("the models of this peer and peer {} differ by more than mixing.bound ({}) in an "
                         "element; use a larger bound, or a smaller learning rate",
                         arrival.from, setup_.bound));
-      add_difference(stream, weight_from(*info.edges, arrival.from), theirs_.span(), seen_.span(),
+      add_difference(stream, weight_from(*info.edges, arrival.from), received_.span(), decoded_.span(),
                      sum_.span());
     }
     return Plan{};
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    return moved_by(stream, sum_.span(), add);
+    return additive_correction(stream, sum_.span(), add);
   }
 
  private:
   MixerSetup setup_;
   float period_;  // B
-  std::span<const float> shadow_;
-  Buffer<float> seen_;  // y of this peer
-  Buffer<float> theirs_, sum_;
+  std::span<const float> snapshot_;
+  Buffer<float> decoded_;  // y of this peer
+  Buffer<float> received_, sum_;
 };
 
 constexpr CodecId kMoniquaCodecs[] = {CodecId::int8, CodecId::int4, CodecId::qsgd, CodecId::fp8};

@@ -1,12 +1,10 @@
 // A parameter server as two phases on a star (Li et al., OSDI 2014; synchronous):
 //
-//     phase 0: every leaf sends its vector to the hub;    hub := mean of all, its own included
-//     phase 1: the hub sends the mean to every leaf;      leaf := mean
+//     phase 0: every worker sends its vector to the server;    server := mean of all, its own included
+//     phase 1: the server sends the mean to every worker;      worker := mean
 //
-// The hub is a peer that trains like the others.  `parameter-server` averages gradients, which equals one big
-// batch under any optimizer; `parameter-server-models` averages models.  The hub sums in ascending order of
-// peers, and all peers use its result.  With `synchronization.backup_workers` the mean is that of the vectors that
-// came in time (Chen et al., "Revisiting Distributed Synchronous SGD", 2016).
+// The server is a peer that trains like the others.  `parameter-server` averages gradients, which equals large-batch training under any optimizer; `parameter-server-models` averages models.  The server sums in ascending order of
+// peers, and all peers use its result.  With `synchronization.backup_workers` the mean is that of the vectors that arrive in time (Chen et al., "Revisiting Distributed Synchronous SGD", 2016).
 #include <fmt/format.h>
 
 #include "gossip/algorithms.h"
@@ -24,7 +22,7 @@ class ParameterServer final : public Mixer {
       : setup_(setup),
         exchanges_(exchanges),
         mean_(setup.stream, setup.layout->size()),
-        theirs_(setup.stream, setup.layout->size()) {}
+        received_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override {
     return exchanges_ == Exchanges::gradient ? "parameter-server" : "parameter-server-models";
@@ -32,12 +30,12 @@ class ParameterServer final : public Mixer {
   MixerTraits traits() const override { return {.exchanges = exchanges_}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
-    copy(stream, shadow, mean_.span());
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
+    copy(stream, snapshot, mean_.span());
     Plan plan;
-    if (is_hub(info)) {
-      for (const Edge& leaf : info.edges->in) plan.await.push_back({leaf.peer, kUp});
+    if (is_server(info)) {
+      for (const Edge& worker : info.edges->in) plan.await.push_back({worker.peer, kUp});
     } else {
       const PeerId server = info.edges->out.front().peer;
       plan.send.push_back({.id = 0, .phase = kUp, .kind = 0, .to = {server}});
@@ -50,13 +48,13 @@ class ParameterServer final : public Mixer {
                          std::span<std::byte> out) override {
     // The server adopts the decoded value, so that all peers stay bitwise identical with rounding codecs.
     GOSSAMER_TRY_ASSIGN(const Encoded encoded,
-                        encode_vector(stream, setup_, mean_.span(), 0, out, theirs_.span()));
-    copy(stream, theirs_.span(), mean_.span());
+                        encode_vector(stream, setup_, mean_.span(), 0, out, received_.span()));
+    copy(stream, received_.span(), mean_.span());
     return encoded;
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    if (!is_hub(info)) {
+    if (!is_server(info)) {
       GOSSAMER_TRY(decode_vector(stream, setup_, arrivals.front(), mean_.span()));
       return Plan{};
     }
@@ -64,17 +62,17 @@ class ParameterServer final : public Mixer {
     bool own_is_in = false;
     for (const Arrival& arrival : arrivals) {
       if (!own_is_in && arrival.from > info.self) {
-        axpy(stream, 1, shadow_, mean_.span());
+        axpy(stream, 1, snapshot_, mean_.span());
         own_is_in = true;
       }
-      GOSSAMER_TRY(decode_vector(stream, setup_, arrival, theirs_.span()));
-      axpy(stream, 1, theirs_.span(), mean_.span());
+      GOSSAMER_TRY(decode_vector(stream, setup_, arrival, received_.span()));
+      axpy(stream, 1, received_.span(), mean_.span());
     }
-    if (!own_is_in) axpy(stream, 1, shadow_, mean_.span());
+    if (!own_is_in) axpy(stream, 1, snapshot_, mean_.span());
     scale(stream, 1.f / static_cast<float>(arrivals.size() + 1), mean_.span());
     Plan plan;
     plan.send.push_back({.id = 0, .phase = kDown, .kind = 0, .to = {}});
-    for (const Edge& leaf : info.edges->out) plan.send.back().to.push_back(leaf.peer);
+    for (const Edge& worker : info.edges->out) plan.send.back().to.push_back(worker.peer);
     return plan;
   }
 
@@ -82,20 +80,20 @@ class ParameterServer final : public Mixer {
     copy(stream, mean_.span(), add);
     if (exchanges_ == Exchanges::gradient) return Affine{.a = 0};
     // An additive correction preserves concurrent local steps.
-    axpy(stream, -1, shadow_, add);
+    axpy(stream, -1, snapshot_, add);
     return Affine{};
   }
 
  private:
   // With two peers, rank 0 is the server.
-  bool is_hub(const RoundInfo& info) const {
+  bool is_server(const RoundInfo& info) const {
     return info.peers > 2 ? info.edges->in.size() == info.peers - 1 : info.self == 0;
   }
 
   MixerSetup setup_;
   Exchanges exchanges_;
-  std::span<const float> shadow_;
-  Buffer<float> mean_, theirs_;
+  std::span<const float> snapshot_;
+  Buffer<float> mean_, received_;
 };
 
 Result<std::unique_ptr<Mixer>> make_parameter_server(const MixerSetup& setup) {
@@ -111,7 +109,7 @@ Result<std::unique_ptr<Mixer>> make_parameter_server_models(const MixerSetup& se
 Algorithm parameter_server_algorithm() {
   return {.name = "parameter-server",
           .summary = "A parameter server averages all gradients and broadcasts the result.",
-          .source = "Li et al., OSDI 2014 (synchronous; the hub is a peer)",
+          .source = "Li et al., OSDI 2014 (synchronous; the server is a peer)",
           .exchanges = Exchanges::gradient,
           .shape = Shape::star,
           .drops_late = true,
@@ -121,7 +119,7 @@ Algorithm parameter_server_algorithm() {
 Algorithm parameter_server_models_algorithm() {
   return {.name = "parameter-server-models",
           .summary = "A parameter server averages all models and broadcasts the result.",
-          .source = "Li et al., OSDI 2014 (synchronous; the hub is a peer)",
+          .source = "Li et al., OSDI 2014 (synchronous; the server is a peer)",
           .shape = Shape::star,
           .keeps_mean = true,
           .drops_late = true,

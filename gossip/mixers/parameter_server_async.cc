@@ -33,14 +33,14 @@ class AsyncParameterServer final : public Mixer {
  public:
   AsyncParameterServer(const MixerSetup& setup, PeerId server)
       : setup_(setup),
-        hub_(server),
+        server_(server),
         share_(1.f / static_cast<float>(setup.peers)),
         base_(setup.stream, setup.layout->size()),
-        theirs_(setup.stream, setup.layout->size()),
+        received_(setup.stream, setup.layout->size()),
         move_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "parameter-server-async"; }
-  MixerTraits traits() const override { return {.asynchronous = true, .exactly_once = true, .server = hub_}; }
+  MixerTraits traits() const override { return {.asynchronous = true, .exactly_once = true, .server = server_}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   void start(std::span<const float> common) override {
@@ -48,16 +48,16 @@ class AsyncParameterServer final : public Mixer {
     started_ = true;
   }
 
-  Plan begin(Stream& stream, const RoundInfo&, std::span<const float> shadow) override {
-    shadow_ = shadow;
-    if (!started_) start(shadow);  // a joining peer's first push is zero and fetches the server's model
+  Plan begin(Stream& stream, const RoundInfo&, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
+    if (!started_) start(snapshot);  // a joining peer's first push is zero and fetches the server's model
     Plan plan;
-    if (is_hub()) {
-      clear(stream, theirs_.span());
+    if (is_server()) {
+      clear(stream, received_.span());
       take(stream);
     } else {
-      plan.send.push_back({.id = 0, .phase = kPush, .kind = kPush, .to = {hub_}});
-      plan.await.push_back({hub_, kReply});
+      plan.send.push_back({.id = 0, .phase = kPush, .kind = kPush, .to = {server_}});
+      plan.await.push_back({server_, kReply});
     }
     return plan;
   }
@@ -65,31 +65,31 @@ class AsyncParameterServer final : public Mixer {
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing& what,
                          std::span<std::byte> out) override {
     if (what.kind == kReply) {
-      asked_.erase(what.to.front());
-      return encode_vector(stream, setup_, base_.span(), 0, out, theirs_.span());
+      requests_.erase(what.to.front());
+      return encode_vector(stream, setup_, base_.span(), 0, out, received_.span());
     }
-    add_difference(stream, 0, 1, shadow_, base_.span(), move_.span());
+    add_difference(stream, 0, 1, snapshot_, base_.span(), move_.span());
     GOSSAMER_TRY_ASSIGN(const Encoded encoded,
-                        encode_vector(stream, setup_, move_.span(), 0, out, theirs_.span()));
-    axpy(stream, 1, theirs_.span(), base_.span());
+                        encode_vector(stream, setup_, move_.span(), 0, out, received_.span()));
+    axpy(stream, 1, received_.span(), base_.span());
     return encoded;
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo&, std::span<const Arrival> arrivals) override {
     const Arrival& arrival = arrivals.front();
-    const bool expected = is_hub() ? arrival.header.kind == kPush && asked_.insert(arrival.from).second
-                                   : arrival.header.kind == kReply && arrival.from == hub_;
+    const bool expected = is_server() ? arrival.header.kind == kPush && requests_.insert(arrival.from).second
+                                   : arrival.header.kind == kReply && arrival.from == server_;
     if (!expected)
       return fail(Errc::corrupt, fmt::format("peer {} sent an unexpected payload of kind {}; expected one push per worker, or the server's reply",
                                              arrival.from, arrival.header.kind));
-    GOSSAMER_TRY(decode_vector(stream, setup_, arrival, theirs_.span()));
+    GOSSAMER_TRY(decode_vector(stream, setup_, arrival, received_.span()));
     Plan plan;
-    if (is_hub()) {
+    if (is_server()) {
       take(stream);
       plan.send.push_back({.id = 0, .phase = kReply, .kind = kReply, .to = {arrival.from}});
     } else {
-      add_difference(stream, 0, 1, theirs_.span(), base_.span(), move_.span());
-      copy(stream, theirs_.span(), base_.span());
+      add_difference(stream, 0, 1, received_.span(), base_.span(), move_.span());
+      copy(stream, received_.span(), base_.span());
       moved_ = true;
     }
     return plan;
@@ -98,13 +98,13 @@ class AsyncParameterServer final : public Mixer {
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
     if (!moved_) return std::nullopt;
     moved_ = false;
-    return moved_by(stream, move_.span(), add);
+    return additive_correction(stream, move_.span(), add);
   }
 
   // A membership change affects only the weight 1/n.
   void view(const View& view, const Topology&, std::span<const PeerId> changed) override {
     share_ = 1.f / static_cast<float>(view.members());
-    for (const PeerId peer : changed) asked_.erase(peer);
+    for (const PeerId peer : changed) requests_.erase(peer);
   }
 
   void save(Writer& writer) const override {
@@ -115,27 +115,27 @@ class AsyncParameterServer final : public Mixer {
     started_ = reader.get<std::uint8_t>() != 0;
     load_vector(setup_, reader, base_);
     return reader.ok() ? Result<>{}
-                       : fail(Errc::corrupt, "the hub's model of parameter-server-async does not parse");
+                       : fail(Errc::corrupt, "the checkpoint has invalid state for parameter-server-async");
   }
 
  private:
-  bool is_hub() const { return setup_.self == hub_; }
+  bool is_server() const { return setup_.self == server_; }
 
   // Adds a worker's push (received_) and the server's local steps to z, and moves the local model to z.
   void take(Stream& stream) {
-    add_difference(stream, 1, 1, shadow_, base_.span(), theirs_.span());
-    axpy(stream, share_, theirs_.span(), base_.span());
-    add_difference(stream, 0, 1, base_.span(), shadow_, move_.span());
+    add_difference(stream, 1, 1, snapshot_, base_.span(), received_.span());
+    axpy(stream, share_, received_.span(), base_.span());
+    add_difference(stream, 0, 1, base_.span(), snapshot_, move_.span());
     moved_ = true;
   }
 
   MixerSetup setup_;
-  PeerId hub_;
+  PeerId server_;
   float share_;                    // 1/n
-  std::span<const float> shadow_;  // changes with every correction
-  Buffer<float> base_;             // leaf: b; hub: z
-  Buffer<float> theirs_, move_;
-  std::set<PeerId> asked_;  // workers waiting for a reply
+  std::span<const float> snapshot_;  // changes with every correction
+  Buffer<float> base_;             // worker: b; server: z
+  Buffer<float> received_, move_;
+  std::set<PeerId> requests_;  // workers waiting for a reply
   bool started_ = false;
   bool moved_ = false;
 };

@@ -1,7 +1,7 @@
 // PowerGossip: Vogels, Karimireddy, Jaggi, "Practical Low-Rank Communication Compression in Decentralized
 // Deep Learning", NeurIPS 2020, arXiv 2008.01425.
 //
-// For every edge and every matrix of the model, both ends hold the same bits of an orthonormal basis b of
+// For every edge and every matrix of the model, both ends hold an identical orthonormal basis b of
 // `rank` columns.  In each iteration, an end sends its matrix times b.  From both products each end computes
 // how the difference D of the two matrices acts on b:
 //
@@ -9,12 +9,12 @@
 //     b on the right side:  q = D b,     D ~ q b^T,   next b = orthonormal(q), on the left side
 //     x_i += w_ij (approximation of x_j - x_i)
 //
-// This is a power iteration that runs while the models move.  It needs no replica, no error memory and no
-// tuning.  D is always "higher rank minus lower rank", so both ends compute the same bits of q and of the
-// next basis.  Their moves differ only in sign, which keeps the mean.
+// This is a power iteration that runs while the models move.  It needs no replica, no error feedback and no
+// tuning.  D is always "higher rank minus lower rank", so both ends compute an identical q and
+// next basis.  Their updates differ only in sign, which preserves the mean.
 //
 // With several iterations per round, each is a phase.  Tensors that are not matrices, or that have a side of
-// at most `rank`, are sent whole in phase 0.
+// at most `rank`, are sent uncompressed in phase 0.
 #include <fmt/format.h>
 #include <map>
 
@@ -61,8 +61,8 @@ class PowerGossip final : public Mixer {
   MixerTraits traits() const override { return {.exactly_once = true}; }
   std::size_t payload_capacity() const override { return (whole_ + std::max(left_, right_)) * sizeof(float); }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     clear(stream, sum_.span());
     phase_ = 0;
     return plan(*info.edges);
@@ -75,9 +75,9 @@ class PowerGossip final : public Mixer {
     if (what.phase > 0) clear(stream, whole);
     for (const LowRankChunk& chunk : chunks_)
       if (what.phase == 0 && !chunk.matrix())
-        copy(stream, shadow_.subspan(chunk.first, chunk.count), whole.subspan(chunk.at, chunk.count));
+        copy(stream, snapshot_.subspan(chunk.first, chunk.count), whole.subspan(chunk.at, chunk.count));
     // Multiply the model, including this round's corrections so far.
-    GOSSAMER_TRY(multiply(stream, matrices_, setup_.rank, link->other(), shadow_, sum_.span(), body));
+    GOSSAMER_TRY(multiply(stream, matrices_, setup_.rank, link->other(), snapshot_, sum_.span(), body));
     const std::size_t before = what.phase == 0 ? whole_ : 0, count = before + product.size();
     const std::span<float> payload(reinterpret_cast<float*>(out.data()), count);
     copy(stream, whole.first(before), payload.first(before));
@@ -112,7 +112,7 @@ class PowerGossip final : public Mixer {
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    return moved_by(stream, sum_.span(), add);
+    return additive_correction(stream, sum_.span(), add);
   }
 
   void view(const View&, const Topology&, std::span<const PeerId> changed) override {
@@ -139,13 +139,13 @@ class PowerGossip final : public Mixer {
       link.body = Buffer<float>(setup_.stream, body.size());
       from_host<float>(setup_.stream, body, link.body.span());
     }
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the bases of power-gossip do not parse");
+    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for power-gossip");
   }
 
  private:
   struct Link {
     std::uint64_t iterations = 0;
-    // The tensors that are sent whole, then the left factors of all matrices, then the right ones.  Factors
+    // The tensors that are sent uncompressed, then the left factors of all matrices, then the right ones.  Factors
     // on one side are the bases, those on the other side the products.
     Buffer<float> body;
     Side side() const { return iterations % 2 == 0 ? Side::left : Side::right; }  // of the bases
@@ -223,7 +223,7 @@ class PowerGossip final : public Mixer {
   std::vector<LowRankChunk> chunks_, matrices_;   // all tensors, and the compressed ones
   std::size_t whole_ = 0, left_ = 0, right_ = 0;  // section sizes of Link::body, in floats
   std::map<PeerId, Link> links_;
-  std::span<const float> shadow_;
+  std::span<const float> snapshot_;
   Buffer<float> sum_;
   Phase phase_ = 0;
 };
@@ -233,14 +233,14 @@ Result<std::unique_ptr<Mixer>> make_power_gossip(const MixerSetup& setup) {
     return fail(
         Errc::invalid_argument,
         fmt::format(
-            "power-gossip needs a mixing.rank and mixing.power_iterations from 1 to 64, not {} and {}",
+            "power-gossip requires a mixing.rank and mixing.power_iterations from 1 to 64, got {} and {}",
             setup.rank, setup.power_iterations));
   if (!(setup.step_size > 0 && setup.step_size <= 1))
     return fail(Errc::invalid_argument,
-                fmt::format("power-gossip needs 0 < mixing.step_size <= 1, not {}", setup.step_size));
+                fmt::format("power-gossip requires 0 < mixing.step_size <= 1, got {}", setup.step_size));
   if (setup.stream != nullptr && setup.stream->kind() != MemoryKind::host && setup.rank > 4)
     return fail(Errc::unsupported,
-                fmt::format("power-gossip on a GPU needs a mixing.rank from 1 to 4, not {}", setup.rank));
+                fmt::format("power-gossip on a GPU requires a mixing.rank from 1 to 4, got {}", setup.rank));
   return std::make_unique<PowerGossip>(setup);
 }
 

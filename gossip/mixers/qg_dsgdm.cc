@@ -13,7 +13,7 @@
 
 #include "gossip/algorithms.h"
 #include "gossip/mixers/mixers.h"
-#include "gossip/mixers/own_steps.h"
+#include "gossip/mixers/local_steps.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
@@ -22,7 +22,7 @@ namespace {
 class QgDsgdm final : public Mixer {
  public:
   explicit QgDsgdm(const MixerSetup& setup) : setup_(setup), steps_(setup) {
-    for (auto* vector : {&momentum_, &seen_, &theirs_, &sum_})
+    for (auto* vector : {&momentum_, &decoded_, &received_, &sum_})
       *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
@@ -35,8 +35,8 @@ class QgDsgdm final : public Mixer {
     steps_.add(stream, info.learning_rate, gradient);
   }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     clear(stream, sum_.span());
     steps_.begin(stream);
     return exchange_with_neighbours(*info.edges);
@@ -44,15 +44,15 @@ class QgDsgdm final : public Mixer {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
                          std::span<std::byte> out) override {
-    return encode_vector(stream, setup_, shadow_, 0, out, seen_.span());
+    return encode_vector(stream, setup_, snapshot_, 0, out, decoded_.span());
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return add_neighbours(stream, setup_, info, arrivals, seen_.span(), theirs_.span(), sum_.span());
+    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sum_.span());
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    const Affine affine = moved_by(stream, sum_.span(), add);
+    const Affine affine = additive_correction(stream, sum_.span(), add);
     if (!(steps_.rates() > 0)) return affine;  // the direction is undefined at a learning rate of 0
     const auto mu = static_cast<float>(setup_.momentum);
     const auto per_rate = static_cast<float>((1 - setup_.momentum) / steps_.rates());
@@ -68,21 +68,21 @@ class QgDsgdm final : public Mixer {
   Result<> load(Reader& reader) override {
     load_vector(setup_, reader, momentum_);
     steps_.load(reader);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the momentum of qg-dsgdm does not parse");
+    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for qg-dsgdm");
   }
 
  private:
   MixerSetup setup_;
-  std::span<const float> shadow_;
+  std::span<const float> snapshot_;
   Buffer<float> momentum_;  // m
-  OwnSteps steps_;
-  Buffer<float> seen_, theirs_, sum_;
+  LocalSteps steps_;
+  Buffer<float> decoded_, received_, sum_;
 };
 
 Result<std::unique_ptr<Mixer>> make_qg_dsgdm(const MixerSetup& setup) {
   if (!(setup.momentum >= 0 && setup.momentum < 1))
     return fail(Errc::invalid_argument,
-                fmt::format("qg-dsgdm needs 0 <= mixing.momentum < 1, not {}", setup.momentum));
+                fmt::format("qg-dsgdm requires 0 <= mixing.momentum < 1, got {}", setup.momentum));
   return std::make_unique<QgDsgdm>(setup);
 }
 

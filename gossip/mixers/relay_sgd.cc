@@ -11,7 +11,7 @@
 // as that peer is edges away.  So the average is uniform, however different the peers' data are.  If models
 // are missing, x_i takes their place.
 //
-// Both sums are over n models, so the mean is taken in double.
+// Both sums are over n models, so the mean is taken in fp64.
 #include <fmt/format.h>
 #include <map>
 
@@ -28,8 +28,8 @@ class RelaySgd final : public Mixer {
       : setup_(setup),
         members_(setup.peers),
         message_(setup.stream, setup.layout->size()),
-        seen_(setup.stream, setup.layout->size()) {
-    listen_to(*setup.topology);
+        decoded_(setup.stream, setup.layout->size()) {
+    reset_neighbours(*setup.topology);
   }
 
   std::string_view name() const override { return "relay-sgd"; }
@@ -38,8 +38,8 @@ class RelaySgd final : public Mixer {
     return kNumberSize + setup_.compressor->capacity(*setup_.layout);
   }
 
-  Plan begin(Stream&, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     Plan plan;
     for (const Edge& edge : info.edges->out)
       plan.send.push_back({.id = edge.peer, .phase = 0, .kind = 0, .to = {edge.peer}});
@@ -50,16 +50,16 @@ class RelaySgd final : public Mixer {
   // All payloads of a round are encoded before its arrivals replace the stored sums.
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing& what,
                          std::span<std::byte> out) override {
-    copy(stream, shadow_, message_.span());
+    copy(stream, snapshot_, message_.span());
     std::uint64_t count = 1;
-    for (const auto& [from, heard] : heard_) {
+    for (const auto& [from, received] : received_) {
       if (from == what.to.front()) continue;
-      axpy(stream, 1, heard.sum.span(), message_.span());
-      count += heard.count;
+      axpy(stream, 1, received.sum.span(), message_.span());
+      count += received.count;
     }
     put_number(stream, count, out);
     GOSSAMER_TRY_ASSIGN(Encoded encoded, encode_vector(stream, setup_, message_.span(), 0,
-                                                       out.subspan(kNumberSize), seen_.span()));
+                                                       out.subspan(kNumberSize), decoded_.span()));
     encoded.used += kNumberSize;
     return encoded;
   }
@@ -67,15 +67,15 @@ class RelaySgd final : public Mixer {
   Result<Plan> arrived(Stream& stream, const RoundInfo&, std::span<const Arrival> arrivals) override {
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
-      Heard& heard = heard_.at(arrival.from);
+      Received& received = received_.at(arrival.from);
       if (arrival.bytes.size() < kNumberSize)
         return fail(Errc::corrupt, fmt::format("peer {} sent a payload without a model count", arrival.from));
-      GOSSAMER_TRY_ASSIGN(heard.count, get_number<std::uint64_t>(stream, arrival.bytes.range()));
-      if (heard.count < 1 || heard.count >= members_)
+      GOSSAMER_TRY_ASSIGN(received.count, get_number<std::uint64_t>(stream, arrival.bytes.range()));
+      if (received.count < 1 || received.count >= members_)
         return fail(Errc::corrupt, fmt::format("peer {} sent a sum of {} models, but there are only {} peers", arrival.from,
-                                               heard.count, members_));
+                                               received.count, members_));
       GOSSAMER_TRY(
-          decode_vector(stream, setup_, arrival.bytes.range().subspan(kNumberSize), heard.sum.span()));
+          decode_vector(stream, setup_, arrival.bytes.range().subspan(kNumberSize), received.sum.span()));
     }
     return Plan{};
   }
@@ -83,53 +83,53 @@ class RelaySgd final : public Mixer {
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
     clear(stream, add);
     std::uint64_t count = 0;
-    for (const auto& [from, heard] : heard_) {
-      axpy(stream, 1, heard.sum.span(), add);
-      count += heard.count;
+    for (const auto& [from, received] : received_) {
+      axpy(stream, 1, received.sum.span(), add);
+      count += received.count;
     }
     const double own = static_cast<double>(count), n = static_cast<double>(members_);
-    blend(stream, 1, add, -own, shadow_, n, add);
+    blend(stream, 1, add, -own, snapshot_, n, add);
     return Affine{};
   }
 
   // Discards the stored sums, which belong to the old tree and include departed members.
   void view(const View& view, const Topology& graph, std::span<const PeerId>) override {
     members_ = view.members();
-    listen_to(graph);
+    reset_neighbours(graph);
   }
 
   void save(Writer& writer) const override {
-    for (const auto& [from, heard] : heard_) {
-      writer.put(heard.count);
-      save_vector(setup_, writer, heard.sum);
+    for (const auto& [from, received] : received_) {
+      writer.put(received.count);
+      save_vector(setup_, writer, received.sum);
     }
   }
 
   Result<> load(Reader& reader) override {
-    for (auto& [from, heard] : heard_) {
-      heard.count = reader.get<std::uint64_t>();
-      load_vector(setup_, reader, heard.sum);
+    for (auto& [from, received] : received_) {
+      received.count = reader.get<std::uint64_t>();
+      load_vector(setup_, reader, received.sum);
     }
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the sums of relay-sgd do not parse");
+    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for relay-sgd");
   }
 
  private:
-  struct Heard {
+  struct Received {
     Buffer<float> sum;        // m, the last one from this neighbour
     std::uint64_t count = 0;  // c
   };
 
-  void listen_to(const Topology& tree) {
-    heard_.clear();
+  void reset_neighbours(const Topology& tree) {
+    received_.clear();
     for (const Edge& edge : tree.at(0, setup_.self).in)
-      heard_[edge.peer].sum = Buffer<float>(setup_.stream, setup_.layout->size());
+      received_[edge.peer].sum = Buffer<float>(setup_.stream, setup_.layout->size());
   }
 
   MixerSetup setup_;
   std::size_t members_;
-  std::map<PeerId, Heard> heard_;
-  std::span<const float> shadow_;
-  Buffer<float> message_, seen_;
+  std::map<PeerId, Received> received_;
+  std::span<const float> snapshot_;
+  Buffer<float> message_, decoded_;
 };
 
 Result<std::unique_ptr<Mixer>> make_relay_sgd(const MixerSetup& setup) {

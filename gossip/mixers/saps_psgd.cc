@@ -4,7 +4,7 @@
 //     x_i <- (1 - m_t) x_i + m_t (x_i + x_j) / 2          element by element, with one partner j
 //
 // The mask m_t is drawn from a seed that all peers share, so both ends send the same elements.  No element
-// that was not sent is mixed, so nothing has to be remembered and the mean is kept.  The codec random-k is
+// that was not sent is mixed, so nothing has to be remembered and the mean is preserved.  The codec random-k is
 // the mask; its payload holds values and no positions.
 //
 // The partner is the topology's: a schedule of pairs.  On other graphs all neighbours' masked models are
@@ -20,7 +20,7 @@ namespace {
 class SapsPsgd final : public Mixer {
  public:
   explicit SapsPsgd(const MixerSetup& setup) : setup_(setup) {
-    for (auto* vector : {&seen_, &theirs_, &sum_})
+    for (auto* vector : {&decoded_, &received_, &sum_})
       *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
@@ -28,8 +28,8 @@ class SapsPsgd final : public Mixer {
   MixerTraits traits() const override { return {}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    shadow_ = shadow;
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     clear(stream, sum_.span());
     return exchange_with_neighbours(*info.edges);
   }
@@ -37,21 +37,21 @@ class SapsPsgd final : public Mixer {
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
                          std::span<std::byte> out) override {
     const std::uint64_t mask = mix_seed(setup_.seed, info.round);
-    return encode_vector(stream, setup_, shadow_, mask, out, seen_.span());
+    return encode_vector(stream, setup_, snapshot_, mask, out, decoded_.span());
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return add_neighbours(stream, setup_, info, arrivals, seen_.span(), theirs_.span(), sum_.span());
+    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sum_.span());
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    return moved_by(stream, sum_.span(), add);
+    return additive_correction(stream, sum_.span(), add);
   }
 
  private:
   MixerSetup setup_;
-  std::span<const float> shadow_;
-  Buffer<float> seen_, theirs_, sum_;
+  std::span<const float> snapshot_;
+  Buffer<float> decoded_, received_, sum_;
 };
 
 constexpr CodecId kSapsCodecs[] = {CodecId::random_k};

@@ -8,7 +8,7 @@
 //     x_i += sum of received shares,   w_i += sum of received weights;   z_i = x_i / w_i
 //
 // Only the weights of each sender must sum to 1, so edges may be one-way and peers may have different numbers
-// of receivers. Payloads under way included, the sums of all x and of all w never change.  If W is doubly
+// of receivers. Payloads in flight included, the sums of all x and of all w never change.  If W is doubly
 // stochastic, every w stays 1 and this is D-PSGD.
 //
 // The payload carries x and w unscaled, and the receiver multiplies them by p_ji, the weight of the edge.  So
@@ -19,7 +19,7 @@
 // expected.  They are added to x in full: the gradient step is taken on x, not on w z.
 //
 // w is a double, also in payloads, because with many receivers it becomes too small for 16 bits.  Products
-// are computed in double, because three times the float nearest to 1/3 is more than 1, and this error would
+// are computed in fp64, because three times the float nearest to 1/3 is more than 1, and this error would
 // add up over the rounds.
 #include <fmt/format.h>
 
@@ -38,7 +38,7 @@ class Sgp final : public Mixer {
       : setup_(setup),
         x_(setup.stream, setup.layout->size()),
         expected_(setup.stream, setup.layout->size()),
-        theirs_(setup.stream, setup.layout->size()) {}
+        received_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "sgp"; }
   MixerTraits traits() const override { return {.exactly_once = true}; }
@@ -46,14 +46,14 @@ class Sgp final : public Mixer {
     return kWeightSize + setup_.compressor->capacity(*setup_.layout);
   }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
     if (started_) {
-      add_difference(stream, 1, shadow, expected_.span(), x_.span());
+      add_difference(stream, 1, snapshot, expected_.span(), x_.span());
     } else {
-      copy(stream, shadow, x_.span());
+      copy(stream, snapshot, x_.span());
       started_ = true;
     }
-    copy(stream, shadow, expected_.span());
+    copy(stream, snapshot, expected_.span());
     return exchange_with_neighbours(*info.edges);
   }
 
@@ -62,11 +62,11 @@ class Sgp final : public Mixer {
     put_number(stream, weight_, out);
     // Subtract the decoded value, so that the rounding error stays with this peer and mass is conserved.
     GOSSAMER_TRY_ASSIGN(Encoded encoded, encode_vector(stream, setup_, x_.span(), 0, out.subspan(kWeightSize),
-                                                       theirs_.span()));
+                                                       received_.span()));
     encoded.used += kWeightSize;
     double leaving = 0;
     for (const Edge& edge : info.edges->out) leaving += edge.weight;
-    gain(stream, -leaving, theirs_.span());
+    gain(stream, -leaving, received_.span());
     weight_ -= leaving * weight_;
     return encoded;
   }
@@ -82,9 +82,9 @@ class Sgp final : public Mixer {
             Errc::corrupt,
             fmt::format("peer {} sent the push-sum weight {}, which is not between 0 and the number of peers",
                         arrival.from, weight));
-      GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().subspan(kWeightSize), theirs_.span()));
+      GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().subspan(kWeightSize), received_.span()));
       const double share = weight_from(*info.edges, arrival.from);
-      gain(stream, share, theirs_.span());
+      gain(stream, share, received_.span());
       weight_ += share * weight;
     }
     return Plan{};
@@ -120,7 +120,7 @@ class Sgp final : public Mixer {
     weight_ = reader.get<double>();
     load_vector(setup_, reader, x_);
     load_vector(setup_, reader, expected_);
-    return reader.ok() && weight_ > 0 ? Result<>{} : fail(Errc::corrupt, "the state of sgp does not parse");
+    return reader.ok() && weight_ > 0 ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for sgp");
   }
 
  private:
@@ -132,7 +132,7 @@ class Sgp final : public Mixer {
   MixerSetup setup_;
   Buffer<float> x_;         // push-sum numerator
   Buffer<float> expected_;  // the trainer's model, excluding new local steps
-  Buffer<float> theirs_;
+  Buffer<float> received_;
   double weight_ = 1;
   bool started_ = false;
 };

@@ -71,8 +71,8 @@ TEST_P(AdPsgd, ExchangeNeverIncreasesSpread) {
   EXPECT_LT(last, 1e-3 * static_cast<double>(network.size()));
 }
 
-// A slow peer exchanges several times per publication, and its shadow moves each time.
-TEST(AdPsgdPace, SlowPeerRepliesBetweenSteps) {
+// A slow peer exchanges several times per publication, and its snapshot moves each time.
+TEST(AdPsgdTiming, SlowPeerRepliesBetweenSteps) {
   const auto topology = graph("complete", 6);
   Network network(*topology, {.algorithm = "ad-psgd", .dimension = 3});
   network.randomise(4);
@@ -83,7 +83,7 @@ TEST(AdPsgdPace, SlowPeerRepliesBetweenSteps) {
       << "the slow peer should serve many requests per step";
 }
 
-TEST(AdPsgdPace, RoundingCodecsKeepTheMean) {
+TEST(AdPsgdTiming, RoundingCodecsKeepTheMean) {
   const auto topology = graph("ring", 6);
   Network network(*topology,
                   {.algorithm = "ad-psgd", .compression = {.codec = CodecId::bf16}, .dimension = 20});
@@ -92,7 +92,7 @@ TEST(AdPsgdPace, RoundingCodecsKeepTheMean) {
   EXPECT_LT(drift(network, outcome), 1e-5);
 }
 
-TEST(AdPsgdPace, BlocksAfterMaxSkips) {
+TEST(AdPsgdTiming, BlocksAfterMaxSkips) {
   const auto topology = graph("complete", 2);
   Network network(*topology, {.algorithm = "ad-psgd", .dimension = 1});
   Engine& fast = network.engine(0);
@@ -106,7 +106,7 @@ TEST(AdPsgdPace, BlocksAfterMaxSkips) {
   EXPECT_EQ(fast.stats().rounds, 1u);
 }
 
-TEST(AdPsgdPace, RepliesOnlyAfterFirstPublish) {
+TEST(AdPsgdTiming, RepliesOnlyAfterFirstPublish) {
   const auto topology = graph("complete", 2);
   Network network(*topology, {.algorithm = "ad-psgd", .dimension = 1});
   network.model(0) = {0};
@@ -135,35 +135,35 @@ class Overwriting final : public Mixer {
   std::string_view name() const override { return "overwriting"; }
   MixerTraits traits() const override { return inner_->traits(); }
   std::size_t payload_capacity() const override { return inner_->payload_capacity(); }
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    return inner_->begin(stream, info, shadow);
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    return inner_->begin(stream, info, snapshot);
   }
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
-    if (what.kind != 0) theirs_ = asked_[what.to.front()];
+    if (what.kind != 0) received_ = requests_[what.to.front()];
     return inner_->encode(stream, info, what, out);
   }
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    std::vector<float> came(d_);
-    std::memcpy(came.data(), arrivals[0].bytes.data(), d_ * sizeof(float));
-    (arrivals[0].header.kind != 0 ? theirs_ : asked_[arrivals[0].from]) = came;
+    std::vector<float> arrived(d_);
+    std::memcpy(arrived.data(), arrivals[0].bytes.data(), d_ * sizeof(float));
+    (arrivals[0].header.kind != 0 ? received_ : requests_[arrivals[0].from]) = arrived;
     return inner_->arrived(stream, info, arrivals);
   }
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
     if (!inner_->result(stream, info, add)) return std::nullopt;
-    for (std::size_t i = 0; i < d_; ++i) add[i] = 0.5f * theirs_[i];
+    for (std::size_t i = 0; i < d_; ++i) add[i] = 0.5f * received_[i];
     return Affine{.a = 0.5};
   }
 
  private:
   std::unique_ptr<Mixer> inner_;
   std::size_t d_;
-  std::vector<float> theirs_;
-  std::map<PeerId, std::vector<float>> asked_;
+  std::vector<float> received_;
+  std::map<PeerId, std::vector<float>> requests_;
 };
 
 // Negative control for PreservesMeanWithoutDeadlock.
-TEST(AdPsgdPace, OverwritingLosesGradients) {
+TEST(AdPsgdTiming, OverwritingLosesGradients) {
   const auto topology = graph("ring", 8);
   Network network(*topology, {.dimension = 3, .make = [](const MixerSetup& setup) {
                                 return std::make_unique<Overwriting>(setup);

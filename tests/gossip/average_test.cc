@@ -7,18 +7,18 @@
 #include <string>
 #include <vector>
 
-#include "tests/gossip/crowd.h"
+#include "tests/gossip/engine_group.h"
 
 namespace gossamer {
 namespace {
 
-using testing_support::Crowd;
-using testing_support::CrowdOptions;
+using testing_support::EngineGroup;
+using testing_support::EngineGroupOptions;
 using testing_support::graph;
 
 using Vectors = std::vector<std::vector<float>>;
 
-// Multiples of 1/1024 below 1024, whose sums have no rounding in double.
+// Multiples of 1/1024 below 1024, whose sums have no rounding in fp64.
 Vectors numbers(std::size_t peers, std::size_t size, std::uint64_t seed = 1) {
   std::mt19937_64 random(seed);
   Vectors vectors(peers, std::vector<float>(size));
@@ -37,22 +37,22 @@ std::vector<float> mean(const Vectors& vectors, const std::set<PeerId>& members)
   return mean;
 }
 
-std::set<PeerId> all(const Crowd& crowd) {
+std::set<PeerId> all(const EngineGroup& group) {
   std::set<PeerId> peers;
-  for (PeerId peer = 0; peer < crowd.size(); ++peer) peers.insert(peer);
+  for (PeerId peer = 0; peer < group.size(); ++peer) peers.insert(peer);
   return peers;
 }
 
 // Steps `peers` in random order until all have finished averaging, at most `turns` times.
-void drive(Crowd& crowd, const std::set<PeerId>& peers, std::uint64_t order = 1, int turns = 400'000) {
-  const std::vector<PeerId> those(peers.begin(), peers.end());
+void drive(EngineGroup& group, const std::set<PeerId>& peers, std::uint64_t order = 1, int turns = 400'000) {
+  const std::vector<PeerId> selected(peers.begin(), peers.end());
   std::mt19937_64 random(order);
   for (; turns > 0; --turns) {
-    Engine& engine = *crowd[those[random() % those.size()]].engine;
+    Engine& engine = *group[selected[random() % selected.size()]].engine;
     const auto stepped = engine.step();
     ASSERT_TRUE(stepped) << stepped.error().message;
-    crowd.clock().advance(std::chrono::microseconds(10));
-    if (std::ranges::all_of(those, [&](PeerId peer) { return crowd[peer].engine->average_status().has_value(); }))
+    group.clock().advance(std::chrono::microseconds(10));
+    if (std::ranges::all_of(selected, [&](PeerId peer) { return group[peer].engine->average_status().has_value(); }))
       return;
   }
 }
@@ -64,15 +64,15 @@ TEST_P(AverageOf, IsExactOnAllPeers) {
   const auto topology = n == 1 ? graph("complete", 1) : graph(n == 2 ? "complete" : "ring", n);
   for (const std::uint32_t window : {1, 2})
     for (const std::size_t payload : {1, 40, 5000}) {  // model size, which sets the payload capacity
-      Crowd crowd(*topology, {.dimension = payload, .window = window});
+      EngineGroup group(*topology, {.dimension = payload, .window = window});
       for (const std::size_t size : {0, 1, 5, 8, 1000, 5003}) {
         const Vectors vectors = numbers(n, size, size);
-        const std::vector<float> expected = mean(vectors, all(crowd));
+        const std::vector<float> expected = mean(vectors, all(group));
         Vectors means(n, std::vector<float>(size, -1));
-        for (PeerId peer = 0; peer < n; ++peer) crowd[peer].engine->average(vectors[peer], means[peer]);
-        drive(crowd, all(crowd), size);
+        for (PeerId peer = 0; peer < n; ++peer) group[peer].engine->average(vectors[peer], means[peer]);
+        drive(group, all(group), size);
         for (PeerId peer = 0; peer < n; ++peer) {
-          ASSERT_EQ(crowd[peer].engine->average_status(), Errc::ok)
+          ASSERT_EQ(group[peer].engine->average_status(), Errc::ok)
               << "peer " << peer << ", " << size << " numbers";
           EXPECT_EQ(means[peer], expected) << "peer " << peer << ", " << size << " numbers";
         }
@@ -84,13 +84,13 @@ INSTANTIATE_TEST_SUITE_P(OneToNine, AverageOf, ::testing::Range<std::size_t>(1, 
 
 TEST(Average, WorksInPlace) {
   const auto topology = graph("ring", 7);
-  Crowd crowd(*topology, {.dimension = 100});
+  EngineGroup group(*topology, {.dimension = 100});
   Random random(3, Purpose::test);
   std::vector<float> vector(3000);
   for (float& value : vector) value = static_cast<float>(random.normal());
   Vectors vectors(7, vector);
-  for (PeerId peer = 0; peer < 7; ++peer) crowd[peer].engine->average(vectors[peer], vectors[peer]);
-  drive(crowd, all(crowd));
+  for (PeerId peer = 0; peer < 7; ++peer) group[peer].engine->average(vectors[peer], vectors[peer]);
+  drive(group, all(group));
   for (PeerId peer = 0; peer < 7; ++peer) EXPECT_EQ(vectors[peer], vector);
 }
 
@@ -98,18 +98,18 @@ TEST(Average, WorksInPlace) {
 TEST(Average, DoesNotAffectRounds) {
   for (const char* algorithm : {"d-psgd", "choco-sgd", "all-reduce"}) {
     const auto topology = graph("one-peer-hypercube", 8);
-    const CrowdOptions options{.algorithm = algorithm, .dimension = 50};
-    Crowd crowd(*topology, options), plain(*topology, options);
+    const EngineGroupOptions options{.algorithm = algorithm, .dimension = 50};
+    EngineGroup group(*topology, options), plain(*topology, options);
     plain.run(9, 1);
     std::mt19937_64 random(5);
     Vectors means(8, std::vector<float>(50)), models;
     std::vector<int> stage(8);
     for (int turn = 0; turn < 200'000; ++turn) {
       const auto id = static_cast<PeerId>(random() % 8);
-      Crowd::Peer& peer = crowd[id];
+      EngineGroup::Peer& peer = group[id];
       Engine& engine = *peer.engine;
       if (stage[id] == 0) {
-        crowd.lend(id, 4);
+        group.advance_peer(id, 4);
         if (engine.next_round() < 4 || engine.open_rounds() > 0 || engine.correction_ready()) continue;
         engine.average(peer.at, means[id]);
         stage[id] = 1;
@@ -117,13 +117,13 @@ TEST(Average, DoesNotAffectRounds) {
         ASSERT_TRUE(engine.step());
         if (engine.average_status()) stage[id] = 2;
       } else {
-        crowd.lend(id, 9);
+        group.advance_peer(id, 9);
       }
-      crowd.clock().advance(std::chrono::microseconds(10));
+      group.clock().advance(std::chrono::microseconds(10));
     }
     for (PeerId id = 0; id < 8; ++id) {
-      EXPECT_EQ(crowd[id].engine->stats().rounds, 9u);
-      EXPECT_EQ(crowd[id].model, plain[id].model) << algorithm << ", peer " << id;
+      EXPECT_EQ(group[id].engine->stats().rounds, 9u);
+      EXPECT_EQ(group[id].model, plain[id].model) << algorithm << ", peer " << id;
       EXPECT_EQ(means[id], means[0]);
     }
   }
@@ -131,7 +131,7 @@ TEST(Average, DoesNotAffectRounds) {
 
 TEST(Average, ServesAsyncRequestsMeanwhile) {
   const auto topology = graph("ring", 6);
-  Crowd crowd(*topology, {.algorithm = "ad-psgd", .dimension = 64});
+  EngineGroup group(*topology, {.algorithm = "ad-psgd", .dimension = 64});
   const Vectors vectors = numbers(6, 2000);
   Vectors means(6, std::vector<float>(2000));
   std::mt19937_64 random(9);
@@ -139,13 +139,13 @@ TEST(Average, ServesAsyncRequestsMeanwhile) {
   std::vector<bool> begun(6);
   for (int turn = 0; turn < 100'000; ++turn) {
     const auto id = static_cast<PeerId>(random() % 6);
-    Engine& engine = *crowd[id].engine;
+    Engine& engine = *group[id].engine;
     ASSERT_TRUE(engine.step());
-    crowd.clock().advance(std::chrono::microseconds(10));
+    group.clock().advance(std::chrono::microseconds(10));
     if (published[id] < 20 + 10 * static_cast<int>(id)) {
       if (!engine.can_publish()) continue;
-      engine.apply(crowd[id].model);
-      engine.publish(crowd[id].model, 0);
+      engine.apply(group[id].model);
+      engine.publish(group[id].model, 0);
       ++published[id];
     } else if (!begun[id] && engine.open_rounds() == 0) {
       engine.average(vectors[id], means[id]);
@@ -153,72 +153,72 @@ TEST(Average, ServesAsyncRequestsMeanwhile) {
     }
   }
   for (PeerId id = 0; id < 6; ++id) {
-    ASSERT_TRUE(begun[id]) << "peer " << id << " waits for an answer";
-    EXPECT_EQ(crowd[id].engine->average_status(), Errc::ok);
-    EXPECT_EQ(means[id], mean(vectors, all(crowd)));
+    ASSERT_TRUE(begun[id]) << "peer " << id << " waits for a reply";
+    EXPECT_EQ(group[id].engine->average_status(), Errc::ok);
+    EXPECT_EQ(means[id], mean(vectors, all(group)));
   }
 }
 
-// The survivors call average() again in the next view, while slices of the first call are still under way.
+// The survivors call average() again in the next view, while slices of the first call are still in flight.
 TEST(Average, CanBeRetriedAfterFailure) {
   const auto topology = graph("ring", 5);
-  std::set<std::size_t> ended_well;
+  std::set<std::size_t> success_counts;
   for (int turns = 0; turns < 1500; turns += 50) {
-    Crowd crowd(*topology, {.dimension = 64, .elastic = true});
+    EngineGroup group(*topology, {.dimension = 64, .elastic = true});
     const Vectors vectors = numbers(5, 1000);
     Vectors means(5, std::vector<float>(1000));
-    for (PeerId peer = 0; peer < 5; ++peer) crowd[peer].engine->average(vectors[peer], means[peer]);
-    drive(crowd, all(crowd), 7, turns);
+    for (PeerId peer = 0; peer < 5; ++peer) group[peer].engine->average(vectors[peer], means[peer]);
+    drive(group, all(group), 7, turns);
     const PeerId dead = 2;
-    crowd[dead].engine.reset();
-    crowd[dead].node.transport.reset();
-    crowd[dead].node.fabric.reset();
+    group[dead].engine.reset();
+    group[dead].node.transport.reset();
+    group[dead].node.fabric.reset();
     const std::set<PeerId> others{0, 1, 3, 4};
-    drive(crowd, others, 8, 2000);
+    drive(group, others, 8, 2000);
     View view = View::first(5);
     view.number = 1;
     view.incarnations[dead] = 0;
-    std::size_t well = 0;
+    std::size_t succeeded = 0;
     std::mt19937_64 random(static_cast<std::uint64_t>(turns));
     std::vector<PeerId> order(others.begin(), others.end());
     std::ranges::shuffle(order, random);
     for (const PeerId peer : order) {
-      Engine& engine = *crowd[peer].engine;
+      Engine& engine = *group[peer].engine;
       engine.install(view);
       ASSERT_TRUE(engine.average_status());
       if (engine.average_status() == Errc::ok) {
-        ++well;
+        ++succeeded;
         EXPECT_EQ(means[peer], mean(vectors, {0, 1, 2, 3, 4}));
       } else {
         EXPECT_EQ(engine.average_status(), Errc::peer_gone);
       }
       engine.average(vectors[peer], means[peer]);
       for (int some = 0; some < 5; ++some)
-        for (const PeerId other : others) ASSERT_TRUE(crowd[other].engine->step());
+        for (const PeerId other : others) ASSERT_TRUE(group[other].engine->step());
     }
-    ended_well.insert(well);
-    drive(crowd, others, 9);
+    success_counts.insert(succeeded);
+    drive(group, others, 9);
     for (const PeerId peer : others) {
-      ASSERT_EQ(crowd[peer].engine->average_status(), Errc::ok) << "killed after " << turns << " turns";
+      ASSERT_EQ(group[peer].engine->average_status(), Errc::ok) << "killed after " << turns << " turns";
       EXPECT_EQ(means[peer], mean(vectors, others)) << "killed after " << turns << " turns";
     }
   }
-  EXPECT_TRUE(ended_well.contains(0)) << "no failure occurred during the average";
-  EXPECT_TRUE(ended_well.contains(4)) << "no failure occurred after the average";
+  EXPECT_TRUE(success_counts.contains(0)) << "no failure occurred during the average";
+  EXPECT_TRUE(success_counts.contains(4)) << "no failure occurred after the average";
 }
 
 TEST(Average, RejectsSizeMismatch) {
   const auto topology = graph("ring", 3);
-  Crowd crowd(*topology, {.dimension = 64});
+  EngineGroup group(*topology, {.dimension = 64});
   const Vectors vectors = numbers(3, 12);
   Vectors means(3, std::vector<float>(12));
-  for (PeerId peer = 0; peer < 2; ++peer) crowd[peer].engine->average(vectors[peer], means[peer]);
-  crowd[2].engine->average(std::span(vectors[2]).first(6), std::span(means[2]).first(6));
-  std::string said;
-  for (int turn = 0; turn < 100 && said.empty(); ++turn)
+  for (PeerId peer = 0; peer < 2; ++peer) group[peer].engine->average(vectors[peer], means[peer]);
+  group[2].engine->average(std::span(vectors[2]).first(6), std::span(means[2]).first(6));
+  std::string message;
+  for (int turn = 0; turn < 100 && message.empty(); ++turn)
     for (PeerId peer = 0; peer < 3; ++peer)
-      if (const auto stepped = crowd[peer].engine->step(); !stepped) said = stepped.error().message;
-  EXPECT_NE(said.find("a vector of a different size"), std::string::npos) << said;
+      if (const auto stepped = group[peer].engine->step(); !stepped) message = stepped.error().message;
+  EXPECT_NE(message.find("a vector of a different size"), std::string::npos) << message;
 }
 
 }  // namespace

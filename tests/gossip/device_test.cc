@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "kernels/cuda/cuda.h"
-#include "tests/gossip/crowd.h"
+#include "tests/gossip/engine_group.h"
 #include "tests/kernels/guarded_stream.h"
 
 namespace gossamer {
@@ -15,19 +15,19 @@ namespace {
 
 using testing::GuardedStream;
 using testing::PayloadMemory;
-using testing_support::Crowd;
-using testing_support::CrowdOptions;
+using testing_support::EngineGroup;
+using testing_support::EngineGroupOptions;
 using testing_support::graph;
 
 struct Kind {
   std::string name;
   std::string family;
-  CrowdOptions options;
+  EngineGroupOptions options;
 };
 
 void PrintTo(const Kind& kind, std::ostream* out) { *out << kind.name; }
 
-// A wide and a tall matrix, one that is sent whole, and vectors between them.
+// A wide and a tall matrix, one that is sent uncompressed, and vectors between them.
 Layout matrices() {
   Layout layout;
   layout.add("bias", {7});
@@ -92,41 +92,41 @@ struct Outcome {
   std::vector<std::vector<std::byte>> saved;
 };
 
-Outcome play(const Kind& kind, CrowdOptions options) {
+Outcome simulate(const Kind& kind, EngineGroupOptions options) {
   options.dimension = options.layout ? options.layout->size() : 3001;
   const auto topology = graph(kind.family, 4);
-  Crowd crowd(*topology, options);
+  EngineGroup group(*topology, options);
   Outcome outcome;
-  crowd.run(6, 1);
+  group.run(6, 1);
   std::vector<Buffer<float>> means;
   for (PeerId id = 0; id < 4; ++id) {
-    outcome.models.push_back(crowd[id].values());
+    outcome.models.push_back(group[id].values());
     Writer writer;
-    crowd[id].mixer->save(writer);
+    group[id].mixer->save(writer);
     outcome.saved.push_back(writer.take());
-    means.emplace_back(crowd[id].stream.get(), options.dimension);
-    crowd[id].engine->average(crowd[id].at, means.back().span());
+    means.emplace_back(group[id].stream.get(), options.dimension);
+    group[id].engine->average(group[id].at, means.back().span());
   }
   for (int turn = 0; turn < 100'000; ++turn) {
     bool done = true;
     for (PeerId id = 0; id < 4; ++id) {
-      const auto stepped = crowd[id].engine->step();
+      const auto stepped = group[id].engine->step();
       EXPECT_TRUE(stepped) << stepped.error().message;
-      done &= crowd[id].engine->average_status().has_value();
+      done &= group[id].engine->average_status().has_value();
     }
     if (done) break;
-    crowd.clock().advance(std::chrono::milliseconds(1));
+    group.clock().advance(std::chrono::milliseconds(1));
   }
   for (PeerId id = 0; id < 4; ++id) {
-    EXPECT_EQ(crowd[id].engine->average_status(), Errc::ok);
-    const OnHost<float> mean(crowd[id].stream.get(), means[id].span());
+    EXPECT_EQ(group[id].engine->average_status(), Errc::ok);
+    const OnHost<float> mean(group[id].stream.get(), means[id].span());
     outcome.means.emplace_back(mean.span().begin(), mean.span().end());
   }
   return outcome;
 }
 
-void compare(const Kind& kind, const CrowdOptions& on_device) {
-  const Outcome host = play(kind, kind.options), device = play(kind, on_device);
+void compare(const Kind& kind, const EngineGroupOptions& on_device) {
+  const Outcome host = simulate(kind, kind.options), device = simulate(kind, on_device);
   EXPECT_TRUE(device.models == host.models);
   EXPECT_TRUE(device.means == host.means);
   EXPECT_TRUE(device.saved == host.saved);
@@ -135,19 +135,19 @@ void compare(const Kind& kind, const CrowdOptions& on_device) {
   EXPECT_TRUE(std::ranges::any_of(model, [](float x) { return x != 0; }));
 }
 
-class GossipOnADevice : public ::testing::TestWithParam<Kind> {};
-INSTANTIATE_TEST_SUITE_P(Every, GossipOnADevice, ::testing::ValuesIn(kinds()),
+class GossipOnDevice : public ::testing::TestWithParam<Kind> {};
+INSTANTIATE_TEST_SUITE_P(Every, GossipOnDevice, ::testing::ValuesIn(kinds()),
                          [](const auto& info) { return info.param.name; });
 
-TEST_P(GossipOnADevice, MatchesHostOnEmulatedDevice) {
-  CrowdOptions options = GetParam().options;
+TEST_P(GossipOnDevice, MatchesHostOnEmulatedDevice) {
+  EngineGroupOptions options = GetParam().options;
   options.memory.device = testing::fake_cuda::device();
   options.make_stream = [] { return std::make_unique<GuardedStream>(); };
   compare(GetParam(), options);
 }
 
-TEST_P(GossipOnADevice, MatchesHostOnGpu) {
-  CrowdOptions options = GetParam().options;
+TEST_P(GossipOnDevice, MatchesHostOnGpu) {
+  EngineGroupOptions options = GetParam().options;
   options.memory = testing::payload_memories().back();
   if (!options.memory.missing.empty()) GTEST_SKIP() << options.memory.missing;
   options.make_stream = [] { return std::move(make_cuda_stream(0).value()); };
@@ -155,7 +155,7 @@ TEST_P(GossipOnADevice, MatchesHostOnGpu) {
 }
 
 // Checks the table in docs/gpu.md: device memory in model sizes, including the model.
-TEST(GossipOnADevice, MemoryMatchesDocumentation) {
+TEST(GossipOnDevice, MemoryMatchesDocumentation) {
   const std::map<std::string, double> documented = {{"d_psgd", 10},
                                                     {"choco_qsgd_one_peer", 10},
                                                     {"choco_sign", 7},
@@ -165,13 +165,13 @@ TEST(GossipOnADevice, MemoryMatchesDocumentation) {
   for (const Kind& kind : kinds()) {
     const auto row = documented.find(kind.name);
     if (row == documented.end()) continue;
-    CrowdOptions options = kind.options;
+    EngineGroupOptions options = kind.options;
     options.dimension = 200'000;
     options.memory.device = testing::fake_cuda::device();
     options.make_stream = [] { return std::make_unique<GuardedStream>(); };
     const auto topology = graph(kind.family, 4);
-    Crowd crowd(*topology, options);
-    crowd.run(3, 1);
+    EngineGroup group(*topology, options);
+    group.run(3, 1);
     const double vectors = static_cast<double>(testing::fake_cuda::bytes_in_use()) / 4 / 800'000;
     EXPECT_NEAR(vectors, row->second, 0.5) << kind.name;
     ++seen;

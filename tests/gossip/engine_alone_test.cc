@@ -19,7 +19,7 @@ using testing::ChannelWorld;
 using testing::Node;
 
 // The engine is peer 0 of a ring of 4.
-class EngineAlone : public ::testing::Test {
+class SingleEngine : public ::testing::Test {
  protected:
   void SetUp() override {
     mixer_ =
@@ -95,7 +95,7 @@ class EngineAlone : public ::testing::Test {
   std::vector<float> model_ = std::vector<float>(4, 0);
 };
 
-TEST_F(EngineAlone, WaitsOnlyForNeighbours) {
+TEST_F(SingleEngine, WaitsOnlyForNeighbours) {
   engine_->publish(model_, 0);
   EXPECT_FALSE(engine_->can_publish());
   ASSERT_TRUE(turns(20));
@@ -115,7 +115,7 @@ TEST_F(EngineAlone, WaitsOnlyForNeighbours) {
   EXPECT_FLOAT_EQ(model_[0], 3.f) << "a correction is applied once";
 }
 
-TEST_F(EngineAlone, BuffersEarlyPayloads) {
+TEST_F(SingleEngine, BuffersEarlyPayloads) {
   for (Round round = 0; round < 4; ++round)
     for (PeerId from : {1u, 3u}) send(from, round, 0, static_cast<float>(round));
   ASSERT_TRUE(turns(5));
@@ -129,7 +129,7 @@ TEST_F(EngineAlone, BuffersEarlyPayloads) {
   }
 }
 
-TEST_F(EngineAlone, TimeoutNamesSilentPeer) {
+TEST_F(SingleEngine, TimeoutNamesSilentPeer) {
   engine_->publish(model_, 0);
   send(1, 0);
   ASSERT_TRUE(turns(5));
@@ -142,7 +142,7 @@ TEST_F(EngineAlone, TimeoutNamesSilentPeer) {
   EXPECT_EQ(late.error().message.find("peer 1"), std::string::npos) << late.error().message;
 }
 
-TEST_F(EngineAlone, TimesOutAtDeadline) {
+TEST_F(SingleEngine, TimesOutAtDeadline) {
   engine_->publish(model_, 0);
   const Time opened = world_.clock.now();
   ASSERT_TRUE(turns(5));
@@ -152,7 +152,7 @@ TEST_F(EngineAlone, TimesOutAtDeadline) {
   EXPECT_EQ(late.error().code, Errc::timed_out);
 }
 
-TEST_F(EngineAlone, TimeoutNamesPeerWithoutCredit) {
+TEST_F(SingleEngine, TimeoutNamesPeerWithoutCredit) {
   // Peer 3's window of 8 is full when it consumes nothing; the engine then waits to send.
   for (Round round = 0; round < 9; ++round) {
     send(1, round);
@@ -173,7 +173,7 @@ TEST_F(EngineAlone, TimeoutNamesPeerWithoutCredit) {
   EXPECT_NE(late.error().message.find("peer 3 is not accepting payloads"), std::string::npos) << late.error().message;
 }
 
-TEST_F(EngineAlone, LostPeerFailsOnlyWhenNeeded) {
+TEST_F(SingleEngine, LostPeerFailsOnlyWhenNeeded) {
   const auto leave = [&](PeerId id) {
     nodes_[id].transport.reset();
     nodes_[id].fabric.reset();
@@ -202,7 +202,7 @@ TEST_F(EngineAlone, LostPeerFailsOnlyWhenNeeded) {
   EXPECT_NE(lost.error().message.find("peer 3"), std::string::npos) << lost.error().message;
 }
 
-TEST_F(EngineAlone, RejectsPayloadForClosedRound) {
+TEST_F(SingleEngine, RejectsPayloadForClosedRound) {
   engine_->publish(model_, 0);
   send(1, 0);
   send(3, 0);
@@ -212,14 +212,14 @@ TEST_F(EngineAlone, RejectsPayloadForClosedRound) {
   expect_corrupt(turns(5), "peer 3");
 }
 
-TEST_F(EngineAlone, RejectsDuplicatePayload) {
+TEST_F(SingleEngine, RejectsDuplicatePayload) {
   engine_->publish(model_, 0);
   send(3, 0);
   send(3, 0);
   expect_corrupt(turns(5), "peer 3");
 }
 
-TEST_F(EngineAlone, RejectsUnknownPhase) {
+TEST_F(SingleEngine, RejectsUnknownPhase) {
   engine_->publish(model_, 0);
   send(3, 0, 7);
   send(1, 0);
@@ -228,7 +228,7 @@ TEST_F(EngineAlone, RejectsUnknownPhase) {
   expect_corrupt(turns(5), "peer 3 sent an unexpected payload for round 0 phase 7");
 }
 
-TEST_F(EngineAlone, RejectsNonNeighbour) {
+TEST_F(SingleEngine, RejectsNonNeighbour) {
   send(2, 0);  // a member, but not a neighbour
   engine_->publish(model_, 0);
   send(1, 0);
@@ -236,14 +236,14 @@ TEST_F(EngineAlone, RejectsNonNeighbour) {
   expect_corrupt(turns(5), "peer 2");
 }
 
-TEST_F(EngineAlone, RejectsUnknownBucket) {
+TEST_F(SingleEngine, RejectsUnknownBucket) {
   engine_->publish(model_, 0);
   send(1, 0);
   forge({.count = 4, .used = 16, .bucket = 1});
   expect_corrupt(turns(5), "peer 3 sent a payload for bucket 1");
 }
 
-TEST_F(EngineAlone, RejectsTruncatedPayload) {
+TEST_F(SingleEngine, RejectsTruncatedPayload) {
   engine_->publish(model_, 0);
   send(1, 0);
   forge({.count = 4, .used = 15});

@@ -14,7 +14,7 @@ namespace {
 
 using namespace testing_support;
 
-std::string words(std::string_view name) {
+std::string test_name(std::string_view name) {
   std::string text(name);
   std::replace(text.begin(), text.end(), '-', '_');
   return text;
@@ -31,7 +31,7 @@ std::unique_ptr<Topology> graph_for(const Algorithm& algorithm, std::size_t peer
 
 class EveryAlgorithm : public testing::TestWithParam<Algorithm> {};
 INSTANTIATE_TEST_SUITE_P(List, EveryAlgorithm, testing::ValuesIn(algorithms().begin(), algorithms().end()),
-                         [](const auto& info) { return words(info.param.name); });
+                         [](const auto& info) { return test_name(info.param.name); });
 
 TEST_P(EveryAlgorithm, RegistryMatchesMixer) {
   const auto topology = graph_for(GetParam(), 8);
@@ -55,19 +55,19 @@ TEST_P(EveryAlgorithm, RejectsUnsupportedCodecs) {
 
 TEST_P(EveryAlgorithm, ValidatesStaleness) {
   const auto topology = graph_for(GetParam(), 8);
-  const std::string said =
+  const std::string message =
       rejection(std::string(GetParam().name), *topology, {}, [](MixerSetup& setup) { setup.max_open_rounds = 2; });
-  EXPECT_EQ(said.empty(), GetParam().rounds_overlap) << said;
+  EXPECT_EQ(message.empty(), GetParam().rounds_overlap) << message;
 }
 
 TEST_P(EveryAlgorithm, ValidatesBackupWorkers) {
   const auto topology = graph_for(GetParam(), 8);
-  const std::string said = rejection(std::string(GetParam().name), *topology, {},
+  const std::string message = rejection(std::string(GetParam().name), *topology, {},
                                    [](MixerSetup& setup) { setup.backup_workers = 1; });
-  EXPECT_EQ(said.empty(), GetParam().drops_late) << said;
+  EXPECT_EQ(message.empty(), GetParam().drops_late) << message;
 }
 
-std::vector<Algorithm> those(bool (*which)(const Algorithm&)) {
+std::vector<Algorithm> selected(bool (*which)(const Algorithm&)) {
   std::vector<Algorithm> some;
   std::copy_if(algorithms().begin(), algorithms().end(), std::back_inserter(some), which);
   return some;
@@ -75,10 +75,10 @@ std::vector<Algorithm> those(bool (*which)(const Algorithm&)) {
 
 // See async_test.cc for asynchronous algorithms and mixers_test.cc for replica initialization.
 class ExactInRounds : public testing::TestWithParam<Algorithm> {};
-INSTANTIATE_TEST_SUITE_P(List, ExactInRounds, testing::ValuesIn(those([](const Algorithm& a) {
+INSTANTIATE_TEST_SUITE_P(List, ExactInRounds, testing::ValuesIn(selected([](const Algorithm& a) {
                            return !a.asynchronous && !a.lossy_codecs;
                          })),
-                         [](const auto& info) { return words(info.param.name); });
+                         [](const auto& info) { return test_name(info.param.name); });
 
 // Exact, except that push-sum's division may round.
 TEST_P(ExactInRounds, EqualModelsAreFixedPoint) {
@@ -92,10 +92,10 @@ TEST_P(ExactInRounds, EqualModelsAreFixedPoint) {
 }
 
 class KeepsMeans : public testing::TestWithParam<Algorithm> {};
-INSTANTIATE_TEST_SUITE_P(List, KeepsMeans, testing::ValuesIn(those([](const Algorithm& a) {
+INSTANTIATE_TEST_SUITE_P(List, KeepsMeans, testing::ValuesIn(selected([](const Algorithm& a) {
                            return a.keeps_mean && !a.asynchronous;
                          })),
-                         [](const auto& info) { return words(info.param.name); });
+                         [](const auto& info) { return test_name(info.param.name); });
 
 // For algorithms with Algorithm::keeps_mean; async_test.cc tests the asynchronous ones.
 TEST_P(KeepsMeans, InEveryRound) {
@@ -189,12 +189,12 @@ TEST_P(DeepSqueezeCodecs, PreservesMeanAndConverges) {
 class Naive final : public Mixer {
  public:
   explicit Naive(const MixerSetup& setup)
-      : setup_(setup), theirs_(setup.layout->size()), sum_(setup.layout->size()) {}
+      : setup_(setup), received_(setup.layout->size()), sum_(setup.layout->size()) {}
   std::string_view name() const override { return "naive"; }
   MixerTraits traits() const override { return {}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
-  Plan begin(Stream&, const RoundInfo& info, std::span<const float> shadow) override {
-    model_ = shadow;
+  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
+    model_ = snapshot;
     std::fill_n(sum_.data(), sum_.size(), 0.f);
     Plan plan;
     for (const Edge& edge : info.edges->out) plan.send.push_back({.id = edge.peer, .to = {edge.peer}});
@@ -211,11 +211,11 @@ class Naive final : public Mixer {
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     auto edge = info.edges->in.begin();
     for (const Arrival& arrival : arrivals) {
-      std::fill_n(theirs_.data(), theirs_.size(), 0.f);
-      GOSSAMER_TRY(setup_.compressor->add_decoded(stream, arrival.bytes, *setup_.layout, 1, theirs_.span()));
+      std::fill_n(received_.data(), received_.size(), 0.f);
+      GOSSAMER_TRY(setup_.compressor->add_decoded(stream, arrival.bytes, *setup_.layout, 1, received_.span()));
       while (edge->peer != arrival.from) ++edge;
       for (std::size_t i = 0; i < sum_.size(); ++i)
-        sum_[i] += static_cast<float>(edge->weight) * (theirs_[i] - model_[i]);
+        sum_[i] += static_cast<float>(edge->weight) * (received_[i] - model_[i]);
     }
     return Plan{};
   }
@@ -227,7 +227,7 @@ class Naive final : public Mixer {
  private:
   MixerSetup setup_;
   std::span<const float> model_;
-  AlignedBuffer<float> theirs_, sum_;
+  AlignedBuffer<float> received_, sum_;
 };
 
 // With the same codec, naive gossip loses the mean and stalls, and CHOCO does not.
@@ -347,7 +347,7 @@ TEST(PowerGossip, AlternatesFactors) {
   before = network.fabric(0).traffic().bytes_sent;
   ASSERT_TRUE(network.round());
   const double left = static_cast<double>(network.fabric(0).traffic().bytes_sent - before);
-  EXPECT_NEAR(right, 4 * 2 * 300, 300) << "payload plus notices";
+  EXPECT_NEAR(right, 4 * 2 * 300, 300) << "payload plus notifications";
   EXPECT_NEAR(left, 4 * 2 * 20, 300);
 }
 

@@ -20,7 +20,7 @@ struct Outcome {
 // Steps random peers. A peer with slowdown k takes a local step in one of 3k turns on average: it applies a
 // gradient and pending corrections, then publishes.
 inline Outcome run_free(Network& network, std::uint64_t exchanges_wanted, double gradient,
-                        const std::vector<unsigned>& pace, std::uint64_t seed) {
+                        const std::vector<unsigned>& slowdown, std::uint64_t seed) {
   const std::size_t n = network.size();
   Random random(seed, Purpose::test);
   Outcome outcome{.expected = network.mean()};
@@ -37,7 +37,7 @@ inline Outcome run_free(Network& network, std::uint64_t exchanges_wanted, double
     const auto p = static_cast<PeerId>(random.below(n));
     peer_step(p);
     if (testing::Test::HasFatalFailure()) return outcome;
-    if (network.engine(p).can_publish() && random.below(3 * pace[p]) == 0) {
+    if (network.engine(p).can_publish() && random.below(3 * slowdown[p]) == 0) {
       auto& model = network.model(p);
       for (std::size_t i = 0; i < model.size(); ++i) {
         const float before = model[i];
@@ -62,18 +62,18 @@ inline Outcome run_free(Network& network, std::uint64_t exchanges_wanted, double
     quiet = open ? 0 : quiet + 1;
   }
   for (PeerId p = 0; p < n; ++p) {
-    EXPECT_EQ(network.engine(p).open_rounds(), 0u) << "peer " << p << " still waits for an answer";
+    EXPECT_EQ(network.engine(p).open_rounds(), 0u) << "peer " << p << " still waits for a reply";
     network.engine(p).apply(network.model(p));
   }
   return outcome;
 }
 
 inline double drift(const Network& network, const Outcome& outcome) {
-  double most = 0;
+  double largest = 0;
   const auto mean = network.mean();
   for (std::size_t i = 0; i < mean.size(); ++i)
-    most = std::max(most, std::abs(mean[i] - outcome.expected[i]));
-  return most;
+    largest = std::max(largest, std::abs(mean[i] - outcome.expected[i]));
+  return largest;
 }
 
 }  // namespace gossamer::testing_support

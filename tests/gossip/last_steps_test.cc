@@ -7,13 +7,13 @@
 #include <string>
 #include <vector>
 
-#include "tests/gossip/crowd.h"
+#include "tests/gossip/engine_group.h"
 
 namespace gossamer {
 namespace {
 
-using testing_support::Crowd;
-using testing_support::CrowdOptions;
+using testing_support::EngineGroup;
+using testing_support::EngineGroupOptions;
 using testing_support::graph;
 
 struct Run {
@@ -26,25 +26,25 @@ struct Run {
   }
 };
 
-class LastSteps : public ::testing::TestWithParam<Run> {
+class UnevenInputs : public ::testing::TestWithParam<Run> {
  protected:
   // Returns each peer's final vector.  `order` seeds the order in which peers are stepped.
-  std::vector<std::vector<float>> run(CrowdOptions options, std::uint64_t order) {
+  std::vector<std::vector<float>> run(EngineGroupOptions options, std::uint64_t order) {
     const std::vector<Round>& steps = GetParam().steps;
     const auto topology = graph(GetParam().family, steps.size());
     options.algorithm = GetParam().algorithm;
-    Crowd crowd(*topology, options);
+    EngineGroup group(*topology, options);
     const Round last = *std::ranges::max_element(steps);
-    const bool gradients = crowd[0].engine->traits().exchanges == Exchanges::gradient;
+    const bool gradients = group[0].engine->traits().exchanges == Exchanges::gradient;
     std::vector<std::vector<float>> gradient(steps.size(), std::vector<float>(options.dimension));
     std::mt19937_64 random(order);
     bool all_ended = false;
     const auto at_rest = [&](PeerId id) {
-      Engine& engine = *crowd[id].engine;
+      Engine& engine = *group[id].engine;
       return engine.next_round() >= steps[id] && engine.open_rounds() == 0 && !engine.correction_ready();
     };
     const auto resume = [&](PeerId id) {
-      Crowd::Peer& peer = crowd[id];
+      EngineGroup::Peer& peer = group[id];
       Engine& engine = *peer.engine;
       const auto stepped = engine.step();
       ASSERT_TRUE(stepped) << "peer " << id << ": " << stepped.error().message;
@@ -70,17 +70,17 @@ class LastSteps : public ::testing::TestWithParam<Run> {
       const auto id = static_cast<PeerId>(random() % steps.size());
       for (auto burst = random() % 8; burst > 0; --burst) resume(id);
       if (HasFatalFailure()) return {};
-      crowd.clock().advance(std::chrono::microseconds(100));
+      group.clock().advance(std::chrono::microseconds(100));
       bool done = true;
       all_ended = true;
       for (PeerId peer = 0; peer < steps.size(); ++peer) {
         all_ended = all_ended && at_rest(peer);
-        done = done && at_rest(peer) && crowd[peer].engine->next_round() == last;
+        done = done && at_rest(peer) && group[peer].engine->next_round() == last;
       }
       if (!done) continue;
       std::vector<std::vector<float>> models;
       for (PeerId peer = 0; peer < steps.size(); ++peer)
-        models.emplace_back(crowd[peer].at.begin(), crowd[peer].at.end());
+        models.emplace_back(group[peer].at.begin(), group[peer].at.end());
       return models;
     }
     ADD_FAILURE() << "deadlock";
@@ -88,7 +88,7 @@ class LastSteps : public ::testing::TestWithParam<Run> {
   }
 };
 
-TEST_P(LastSteps, UnevenInputsAreDeterministic) {
+TEST_P(UnevenInputs, UnevenInputsAreDeterministic) {
   const auto models = run({}, 1);
   ASSERT_FALSE(models.empty());
   for (const std::uint64_t order : {2, 3, 4}) EXPECT_EQ(run({}, order), models);
@@ -105,7 +105,7 @@ TEST_P(LastSteps, UnevenInputsAreDeterministic) {
         << "with a backup worker";
 }
 
-INSTANTIATE_TEST_SUITE_P(Runs, LastSteps,
+INSTANTIATE_TEST_SUITE_P(Runs, UnevenInputs,
                          ::testing::Values(Run{"d-psgd", "ring"}, Run{"d-psgd", "static-exponential"},
                                            Run{"d-psgd", "one-peer-hypercube"},
                                            Run{"d-psgd", "one-peer-exponential"}, Run{"choco-sgd", "ring"},

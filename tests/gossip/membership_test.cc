@@ -1,5 +1,5 @@
-// Views under deaths, returns and late messages.  Two peers never install different views with the same
-// number.  No peer begins the first round of a view before it installs the view.  All living peers end in one
+// Views under failures, rejoins and late messages.  Two peers never install different views with the same
+// number.  No peer begins the first round of a view before it installs the view.  All live peers end in one
 // view.
 #include "gossip/membership.h"
 
@@ -34,15 +34,15 @@ class Cluster {
     peers_.erase(id);
     for (auto& [edge, messages] : wires_)
       if (edge.second == id) messages.clear();
-    // Its messages may still arrive, and the others learn of the death at different times.
-    for (auto& [other, peer] : peers_) news_[other].push_back({id, incarnations_[id], false});
+    // Its messages may still arrive, and the others learn of the failure at different times.
+    for (auto& [other, peer] : peers_) updates_[other].push_back({id, incarnations_[id], false});
   }
 
   void restart(PeerId id) {
     for (auto& [edge, messages] : wires_)
       if (edge.first == id) messages.clear();
     ++incarnations_[id];
-    for (auto& [other, peer] : peers_) news_[other].push_back({id, incarnations_[id], true});
+    for (auto& [other, peer] : peers_) updates_[other].push_back({id, incarnations_[id], true});
     start(id, false);
     peers_.at(id).membership->request_join();
     collect(id);
@@ -65,7 +65,7 @@ class Cluster {
   std::map<PeerId, Peer>& peers() { return peers_; }
   Random& random() { return random_; }
 
-  bool lost_the_majority() const {
+  bool lost_quorum() const {
     return std::any_of(peers_.begin(), peers_.end(), [](const auto& peer) {
       const auto& error = peer.second.membership->error();
       return error && error->message.find("members are left") != std::string::npos;
@@ -77,16 +77,16 @@ class Cluster {
     std::vector<std::pair<PeerId, PeerId>> wires;
     for (auto& [edge, messages] : wires_)
       if (!messages.empty() && peers_.contains(edge.second)) wires.push_back(edge);
-    std::vector<PeerId> told;
-    for (auto& [id, news] : news_)
-      if (!news.empty() && peers_.contains(id)) told.push_back(id);
-    if (wires.empty() && told.empty()) return false;
+    std::vector<PeerId> notified;
+    for (auto& [id, update] : updates_)
+      if (!update.empty() && peers_.contains(id)) notified.push_back(id);
+    if (wires.empty() && notified.empty()) return false;
     if (rounds && random_.below(3) == 0) begin_rounds();
-    const std::size_t choice = random_.below(wires.size() + told.size());
+    const std::size_t choice = random_.below(wires.size() + notified.size());
     if (choice < wires.size()) {
       deliver(wires[choice]);
     } else {
-      tell(told[choice - wires.size()]);
+      notify(notified[choice - wires.size()]);
     }
     return true;
   }
@@ -97,7 +97,7 @@ class Cluster {
   }
 
  private:
-  struct News {
+  struct MembershipUpdate {
     PeerId peer;
     Incarnation incarnation;
     bool returned;
@@ -113,7 +113,7 @@ class Cluster {
     std::vector<Incarnation> alive(incarnations_.size()), ended = incarnations_;
     for (const auto& [other, peer] : peers_) alive[other] = incarnations_[other], ended[other] = 0;
     if (member) alive = incarnations_, ended = {};
-    news_[id].clear();
+    updates_[id].clear();
     peers_[id] = {
         std::make_unique<Membership>(MembershipSetup{
             .self = id, .incarnation = incarnations_[id], .alive = alive, .ended = ended, .member = member}),
@@ -130,19 +130,19 @@ class Cluster {
     const auto bytes = std::move(messages.front());
     messages.pop_front();
     Peer& peer = peers_.at(edge.second);
-    const auto heard = peer.membership->receive(edge.first, bytes, peer.next_round);
-    EXPECT_TRUE(heard) << heard.error().message;
+    const auto received = peer.membership->receive(edge.first, bytes, peer.next_round);
+    EXPECT_TRUE(received) << received.error().message;
     collect(edge.second);
   }
 
-  void tell(PeerId id) {
-    const News news = news_[id].front();
-    news_[id].pop_front();
+  void notify(PeerId id) {
+    const MembershipUpdate update = updates_[id].front();
+    updates_[id].pop_front();
     Peer& peer = peers_.at(id);
-    if (news.returned) {
-      peer.membership->returned(news.peer, news.incarnation);
+    if (update.returned) {
+      peer.membership->returned(update.peer, update.incarnation);
     } else {
-      peer.membership->died(news.peer, news.incarnation);
+      peer.membership->died(update.peer, update.incarnation);
     }
     peer.membership->advance(peer.next_round);
     collect(id);
@@ -163,7 +163,7 @@ class Cluster {
       EXPECT_TRUE(view.has(id, incarnations_[id]));
       if (!peer.admitted) peer.next_round = view.first_round;
       EXPECT_LE(peer.next_round, view.first_round)
-          << "peer " << id << " had begun a round of view " << view.number;
+          << "peer " << id << " had started a round of view " << view.number;
       peer.admitted = true;
     }
   }
@@ -172,7 +172,7 @@ class Cluster {
   Random random_;
   std::map<PeerId, Peer> peers_;
   std::map<std::pair<PeerId, PeerId>, std::deque<std::vector<std::byte>>> wires_;
-  std::map<PeerId, std::deque<News>> news_;
+  std::map<PeerId, std::deque<MembershipUpdate>> updates_;
   std::vector<Installed> installed_;
 };
 
@@ -332,12 +332,12 @@ TEST(Membership, SurvivesLatePrepareFromDeadProposer) {
     for (; !wire.empty(); wire.pop_front()) EXPECT_TRUE(peers[to].receive(from, wire.front(), 7));
     collect(to);
   };
-  const auto dies = [&](PeerId who, PeerId told) {
-    peers[told].died(who, 1);
-    peers[told].advance(7);
-    collect(told);
+  const auto dies = [&](PeerId who, PeerId notified) {
+    peers[notified].died(who, 1);
+    peers[notified].advance(7);
+    collect(notified);
   };
-  for (const PeerId told : {0u, 1u, 2u, 3u}) dies(4, told);
+  for (const PeerId notified : {0u, 1u, 2u, 3u}) dies(4, notified);
   for (const PeerId other : {1u, 2u, 3u}) carry(0, other);
   for (const PeerId other : {1u, 2u, 3u}) carry(other, 0);
   for (const PeerId other : {2u, 3u}) carry(0, other);
@@ -350,7 +350,7 @@ TEST(Membership, SurvivesLatePrepareFromDeadProposer) {
       EXPECT_TRUE(peers[0].receive(4, message.bytes, 7));
     }
   collect(0);
-  for (const PeerId told : {1u, 2u, 3u}) dies(0, told);
+  for (const PeerId notified : {1u, 2u, 3u}) dies(0, notified);
   for (const PeerId other : {2u, 3u})
     carry(other, 1);  // they forward the view, but peer 1 has promised a later ballot
   EXPECT_EQ(peers[1].view().number, 0u);
@@ -382,7 +382,7 @@ bool survives_churn(std::uint64_t seed) {
   }
   cluster.settle();
   EXPECT_FALSE(testing::Test::HasFailure()) << "seed " << seed;
-  if (cluster.lost_the_majority()) return false;
+  if (cluster.lost_quorum()) return false;
   expect_agreement(cluster, seed);
   return true;
 }
@@ -397,7 +397,7 @@ TEST(Membership, ChurnConvergesToOneView) {
 // Regressions, found with a million seeds:
 //
 //   171453: the next proposer adopted the view of a dead proposer, and waited for the dead peer's answer.
-//   184253: a peer had promised a proposer that died, so it refused the view that all others had installed.
+//   184253: a peer had promised a proposer that died, so it rejected the view that all others had installed.
 //   233113: a late prepare of a dead proposer made a peer install a view, although it had promised another.
 TEST(Membership, ChurnRegressions) {
   for (const std::uint64_t seed : {171453u, 184253u, 233113u})

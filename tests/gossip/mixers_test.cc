@@ -80,8 +80,8 @@ TEST(Dpsgd, HierarchicalGossipIsTheKroneckerMatrix) {
   GraphSpec edges;
   for (PeerId a = 0; a < n; ++a)
     for (PeerId b = a + 1; b < n; ++b) {
-      const std::size_t apart = (b / local + nodes - a / local) % nodes;
-      const bool same_or_next = apart == 0 || apart == 1 || apart == nodes - 1;
+      const std::size_t gap = (b / local + nodes - a / local) % nodes;
+      const bool same_or_next = gap == 0 || gap == 1 || gap == nodes - 1;
       if (same_or_next) edges.edges.push_back({a, b, 1. / 3 / local});
     }
   spec.schedule = {edges};
@@ -160,7 +160,7 @@ class ChocoEveryCodec : public testing::TestWithParam<CodecCase> {};
 INSTANTIATE_TEST_SUITE_P(Codecs, ChocoEveryCodec, testing::ValuesIn(codecs()),
                          [](const auto& info) { return info.param.name; });
 
-// Every codec keeps the mean on every kind of graph. Both ends of an edge hold equal replicas, because a
+// Every codec preserves the mean on every kind of graph. Both ends of an edge hold equal replicas, because a
 // mismatch would be an error.
 TEST_P(ChocoEveryCodec, PreservesMeanAndReplicas) {
   for (const char* family : {"ring", "one-peer-hypercube", "static-exponential"}) {
@@ -385,7 +385,7 @@ TEST(AllReduce, IsBandwidthOptimal) {
   const std::uint64_t before = network.fabric(0).traffic().bytes_sent;
   ASSERT_TRUE(network.round());
   const double sent = static_cast<double>(network.fabric(0).traffic().bytes_sent - before);
-  EXPECT_NEAR(sent, 2. * (n - 1) / n * d * 4, 0.06 * d * 4) << "payloads plus notices";
+  EXPECT_NEAR(sent, 2. * (n - 1) / n * d * 4, 0.06 * d * 4) << "payloads plus notifications";
 }
 
 }  // namespace

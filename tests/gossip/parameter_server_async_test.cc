@@ -9,21 +9,21 @@ namespace {
 
 using namespace testing_support;
 
-constexpr PeerId kHub = 0;
+constexpr PeerId kServer = 0;
 
 NetworkOptions server(std::size_t dimension, CodecId codec = CodecId::none) {
   return {.algorithm = "parameter-server-async", .compression = {.codec = codec}, .dimension = dimension};
 }
 
 // Gives all peers the same model, as at the start of a run.
-void start_alike(Network& network, float value) {
+void start_from(Network& network, float value) {
   for (PeerId p = 0; p < network.size(); ++p) {
     std::fill(network.model(p).begin(), network.model(p).end(), value);
     network.mixer(p).start(network.model(p));
   }
 }
 
-// Delivers all pushes to the hub, then updates all leaves.
+// Delivers all pushes to the server, then updates all workers.
 void flush(Network& network) {
   for (int i = 0; i < 3; ++i) {
     const auto done = network.round();
@@ -34,42 +34,42 @@ void flush(Network& network) {
 TEST(AsyncServer, MatchesEquations) {
   const auto topology = graph("star", 3);
   Network network(*topology, server(1));
-  start_alike(network, 10);
-  network.engine(kHub).publish(network.model(kHub), 0);
+  start_from(network, 10);
+  network.engine(kServer).publish(network.model(kServer), 0);
 
   network.model(1)[0] += 3;
   network.engine(1).publish(network.model(1), 0);
   ASSERT_TRUE(network.finish());
-  EXPECT_EQ(network.model(kHub)[0], 11) << "a third of the push";
-  EXPECT_EQ(network.model(1)[0], 11) << "the leaf has the hub's model";
+  EXPECT_EQ(network.model(kServer)[0], 11) << "a third of the push";
+  EXPECT_EQ(network.model(1)[0], 11) << "the worker has the server's model";
   EXPECT_EQ(network.model(2)[0], 10) << "and no other peer moves";
 
   network.model(1)[0] += 6;
   network.engine(1).publish(network.model(1), 0);
   network.model(1)[0] += 0.75f;  // a local step during the exchange
   ASSERT_TRUE(network.finish());
-  EXPECT_EQ(network.model(kHub)[0], 13);
-  EXPECT_EQ(network.model(1)[0], 13.75f) << "the hub's model and the step that it has not seen";
+  EXPECT_EQ(network.model(kServer)[0], 13);
+  EXPECT_EQ(network.model(1)[0], 13.75f) << "the server's model and the step that it has not seen";
 
   network.model(2)[0] -= 3;  // computed on a model that is two pushes stale
   network.engine(2).publish(network.model(2), 0);
   ASSERT_TRUE(network.finish());
-  EXPECT_EQ(network.model(kHub)[0], 12);
+  EXPECT_EQ(network.model(kServer)[0], 12);
   EXPECT_EQ(network.model(2)[0], 12);
 
   network.engine(1).publish(network.model(1), 0);
   ASSERT_TRUE(network.finish());
   EXPECT_EQ(network.model(1)[0], 12.25f) << "the concurrent step is pushed exactly once";
 
-  network.model(kHub)[0] += 9;
-  network.engine(kHub).publish(network.model(kHub), 0);
+  network.model(kServer)[0] += 9;
+  network.engine(kServer).publish(network.model(kServer), 0);
   ASSERT_TRUE(network.finish());
-  EXPECT_EQ(network.model(kHub)[0], 15.25f) << "the hub's own step counts like a leaf's";
+  EXPECT_EQ(network.model(kServer)[0], 15.25f) << "the server's own step counts like a worker's";
 }
 
 struct Star {
   std::size_t peers;
-  std::vector<unsigned> pace;
+  std::vector<unsigned> slowdown;
 };
 
 class AsyncServers : public testing::TestWithParam<Star> {};
@@ -82,8 +82,8 @@ INSTANTIATE_TEST_SUITE_P(, AsyncServers,
 TEST_P(AsyncServers, AppliesEveryStepOnce) {
   const auto topology = graph("star", GetParam().peers);
   Network network(*topology, server(3));
-  start_alike(network, 1);
-  const Outcome outcome = run_free(network, 3000, 1e-3, GetParam().pace, 11);
+  start_from(network, 1);
+  const Outcome outcome = run_free(network, 3000, 1e-3, GetParam().slowdown, 11);
   EXPECT_GT(std::abs(outcome.expected[0] - 1), 1) << "the steps must move the model";
   flush(network);
   for (PeerId p = 0; p < network.size(); ++p)
@@ -96,11 +96,11 @@ TEST_P(AsyncServers, AppliesEveryStepOnce) {
 TEST(AsyncServer, RoundingCodecLosesNoStep) {
   const auto topology = graph("star", 6);
   Network network(*topology, server(20, CodecId::bf16));
-  start_alike(network, 1);
+  start_from(network, 1);
   const Outcome outcome = run_free(network, 2000, 1e-3, std::vector<unsigned>(6, 1), 12);
   flush(network);
   for (std::size_t i = 0; i < 20; ++i)
-    EXPECT_NEAR(network.model(kHub)[i], outcome.expected[i], 1e-4 * std::abs(outcome.expected[i]));
+    EXPECT_NEAR(network.model(kServer)[i], outcome.expected[i], 1e-4 * std::abs(outcome.expected[i]));
   for (std::size_t i = 0; i < 20; ++i)
     EXPECT_NEAR(network.model(1)[i], outcome.expected[i], std::ldexp(std::abs(outcome.expected[i]), -8))
         << "workers match up to bf16 precision";
@@ -110,7 +110,7 @@ TEST(AsyncServer, RoundingCodecLosesNoStep) {
 TEST(AsyncServer, ReachesGlobalOptimum) {
   const auto topology = graph("star", 6);
   Network network(*topology, server(4));
-  start_alike(network, 0);
+  start_from(network, 0);
   train(network, 400, 0.02);
   EXPECT_LT(largest_error(network), 0.05);
 }
@@ -119,7 +119,7 @@ TEST(AsyncServer, ReachesGlobalOptimum) {
 TEST(AsyncServer, JoiningPeerAdoptsServerModel) {
   const auto topology = graph("star", 3);
   Network network(*topology, server(2));
-  network.model(kHub) = {5, 6};
+  network.model(kServer) = {5, 6};
   network.model(1) = {-50, 70};
   network.model(2) = {9, 9};
   flush(network);
@@ -129,21 +129,21 @@ TEST(AsyncServer, JoiningPeerAdoptsServerModel) {
 TEST(AsyncServer, RescalesWhenWorkerLeaves) {
   const auto topology = graph("star", 4);
   Network network(*topology, server(1));
-  start_alike(network, 0);
+  start_from(network, 0);
   flush(network);
   for (PeerId p = 0; p < 3; ++p)
     network.engine(p).install({.number = 1, .first_round = 0, .incarnations = {1, 1, 1, 0}});
   network.model(1)[0] += 3;
   network.engine(1).publish(network.model(1), 0);
   ASSERT_TRUE(network.finish());
-  EXPECT_EQ(network.model(kHub)[0], 1);
+  EXPECT_EQ(network.model(kServer)[0], 1);
   EXPECT_EQ(network.model(1)[0], 1);
 }
 
 TEST(AsyncServer, SavesAndLoadsState) {
   const auto topology = graph("star", 3);
   Network network(*topology, server(2)), other(*topology, server(2));
-  start_alike(network, 1);
+  start_from(network, 1);
   network.model(1)[0] += 3;
   flush(network);
   Writer writer;
@@ -174,31 +174,31 @@ TEST(AsyncServer, ReportsServerRank) {
   for (PeerId p = 0; p < 4; ++p) EXPECT_EQ(network.mixer(p).traits().server, 1u);
 }
 
-// The hub accepts only pushes of leaves, and a leaf only answers of the hub.
+// The server accepts only pushes of workers, and a worker only answers of the server.
 TEST(AsyncServer, RejectsUnexpectedPayloads) {
   const auto topology = graph("star", 3);
   Network network(*topology, server(1));
-  start_alike(network, 0);
+  start_from(network, 0);
   Stream stream;
   std::vector<std::byte> bytes(network.mixer(1).payload_capacity());
-  const std::vector<float> shadow = {1};
+  const std::vector<float> snapshot = {1};
   const RoundInfo info{.self = 1, .peers = 3};
-  const Plan push = network.mixer(1).begin(stream, info, shadow);
+  const Plan push = network.mixer(1).begin(stream, info, snapshot);
   ASSERT_EQ(push.send.size(), 1u);
   const auto encoded = network.mixer(1).encode(stream, info, push.send[0], bytes);
   ASSERT_TRUE(encoded);
   Arrival arrival{.from = 1, .header = {}, .bytes = std::span(bytes).first(encoded->used)};
   arrival.header.codec = static_cast<std::uint16_t>(encoded->codec);
   arrival.header.count = encoded->count;
-  network.mixer(kHub).begin(stream, {.self = kHub, .peers = 3}, shadow);
-  EXPECT_FALSE(network.mixer(2).arrived(stream, info, {&arrival, 1})) << "a push to a leaf";
+  network.mixer(kServer).begin(stream, {.self = kServer, .peers = 3}, snapshot);
+  EXPECT_FALSE(network.mixer(2).arrived(stream, info, {&arrival, 1})) << "a push to a worker";
   arrival.header.kind = 1;
-  EXPECT_FALSE(network.mixer(2).arrived(stream, info, {&arrival, 1})) << "an answer of a leaf";
-  EXPECT_FALSE(network.mixer(kHub).arrived(stream, info, {&arrival, 1})) << "an answer to the hub";
+  EXPECT_FALSE(network.mixer(2).arrived(stream, info, {&arrival, 1})) << "a reply from a worker";
+  EXPECT_FALSE(network.mixer(kServer).arrived(stream, info, {&arrival, 1})) << "a reply to the server";
   arrival.header.kind = 0;
-  EXPECT_TRUE(network.mixer(kHub).arrived(stream, info, {&arrival, 1}));
-  EXPECT_FALSE(network.mixer(kHub).arrived(stream, info, {&arrival, 1}))
-      << "a second push before the first is answered";
+  EXPECT_TRUE(network.mixer(kServer).arrived(stream, info, {&arrival, 1}));
+  EXPECT_FALSE(network.mixer(kServer).arrived(stream, info, {&arrival, 1}))
+      << "a second push before the first gets its reply";
 }
 
 }  // namespace

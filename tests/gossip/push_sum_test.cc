@@ -11,7 +11,7 @@ namespace {
 using namespace testing_support;
 
 // Directed, strongly connected, with different numbers of receivers.
-std::unique_ptr<Topology> lopsided() {
+std::unique_ptr<Topology> irregular_digraph() {
   TopologySpec spec;
   spec.peers = 6;
   spec.weights = WeightRule::uniform;
@@ -45,9 +45,9 @@ State state_of(const Mixer& mixer, std::size_t d) {
   return state;
 }
 
-// Compares x, w and z of each step with a computation in double, on a graph that is column stochastic only.
+// Compares x, w and z of each step with a computation in fp64, on a graph that is column stochastic only.
 TEST(Sgp, IsPushSumWithGradientSteps) {
-  const auto topology = lopsided();
+  const auto topology = irregular_digraph();
   const std::size_t n = 6, d = 3;
   Network network(*topology, {.algorithm = "sgp", .dimension = d});
   network.randomise(3);
@@ -55,7 +55,7 @@ TEST(Sgp, IsPushSumWithGradientSteps) {
   for (int t = 0; t < 40; ++t) {
     local_step(network, 0.05);
     ASSERT_TRUE(network.round());
-    x = plus(x, -0.05, slopes(z));
+    x = plus(x, -0.05, gradients_at(z));
     x = mix(*topology, t, x);
     w = mix(*topology, t, w);
     for (PeerId p = 0; p < n; ++p)
@@ -66,7 +66,7 @@ TEST(Sgp, IsPushSumWithGradientSteps) {
 }
 
 TEST(Sgp, ConvergesWithColumnStochasticWeights) {
-  const auto topology = lopsided();
+  const auto topology = irregular_digraph();
   EXPECT_NE(rejection("d-psgd", *topology).find("sgp"), std::string::npos);
   Network network(*topology, {.algorithm = "sgp", .dimension = 20});
   network.randomise(4);
@@ -99,7 +99,7 @@ TEST(Sgp, MatchesDpsgdWhenDoublyStochastic) {
   for (PeerId p = 0; p < 8; ++p) EXPECT_EQ(state_of(push.mixer(p), 30).weight, 1.) << "halves are exact";
 }
 
-// Counts the mass of payloads under way.
+// Counts the mass of payloads in flight.
 struct InFlight {
   double weight = 0;
   std::vector<double> x;
@@ -111,8 +111,8 @@ class Counted final : public Mixer {
   std::string_view name() const override { return inner_->name(); }
   MixerTraits traits() const override { return inner_->traits(); }
   std::size_t payload_capacity() const override { return inner_->payload_capacity(); }
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    return inner_->begin(stream, info, shadow);
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    return inner_->begin(stream, info, snapshot);
   }
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
@@ -150,7 +150,7 @@ class Counted final : public Mixer {
 // steps.
 TEST(Sgp, NoMassIsLostWhileRoundsOverlap) {
   const std::size_t d = 4;
-  const auto topology = lopsided();
+  const auto topology = irregular_digraph();
   InFlight flight{.x = std::vector<double>(d)};
   Network network(*topology, {.dimension = d, .max_open_rounds = 3, .make = [&](const MixerSetup& setup) {
                                 return std::make_unique<Counted>(make_mixer("sgp", setup).value(), &flight);
@@ -207,7 +207,7 @@ TEST(Sgp, NoMassIsLostWhileRoundsOverlap) {
 }
 
 TEST(Sgp, RoundedPayloadsKeepTheMass) {
-  const auto topology = lopsided();
+  const auto topology = irregular_digraph();
   Network network(*topology, {.algorithm = "sgp", .compression = {.codec = CodecId::bf16}, .dimension = 40});
   network.randomise(7);
   std::vector<double> before(40), after(40);
@@ -229,7 +229,7 @@ TEST(Sgp, InexactWeightsConserveMass) {
 }
 
 TEST(Sgp, ResumesBitwise) {
-  const auto topology = lopsided();
+  const auto topology = irregular_digraph();
   Network straight(*topology, {.algorithm = "sgp", .dimension = 8}),
       resumed(*topology, {.algorithm = "sgp", .dimension = 8});
   straight.randomise(8);

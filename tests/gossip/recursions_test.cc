@@ -37,11 +37,11 @@ const CompressionOptions kTop3{.codec = CodecId::top_k, .ratio = 0.25};
 
 // Symmetric int8 quantization.
 Vector bytes(const Vector& x) {
-  double most = 0;
-  for (const double value : x) most = std::max(most, std::abs(value));
+  double largest = 0;
+  for (const double value : x) largest = std::max(largest, std::abs(value));
   Vector rounded(x.size());
-  for (std::size_t i = 0; i < x.size() && most > 0; ++i)
-    rounded[i] = std::nearbyint(x[i] * 127 / most) * most / 127;
+  for (std::size_t i = 0; i < x.size() && largest > 0; ++i)
+    rounded[i] = std::nearbyint(x[i] * 127 / largest) * largest / 127;
   return rounded;
 }
 const CompressionOptions kBytes{.codec = CodecId::int8};
@@ -98,23 +98,23 @@ void compare(Network& network, const std::function<void(Matrix& x, int t)>& step
 }
 
 // x_half = W x - eta g;  x += C(x_half - x)
-TEST(DcdPsgd, IsItsRecursion) {
+TEST(DcdPsgd, MatchesReference) {
   const Graph graph;
   const auto network = started(graph, {.algorithm = "dcd-psgd", .compression = kTop3});
   compare(*network, [&](Matrix& x, int) {
-    const Matrix half = plus(graph * x, -kEta, slopes(x));
+    const Matrix half = plus(graph * x, -kEta, gradients_at(x));
     x = plus(x, 1, each(top_3, plus(half, -1, x)));
   });
 }
 
 // x' = W y - eta g;  z = (1 - t/2) x + t/2 x';  y = (1 - 2/t) y + 2/t C(z)
-TEST(EcdPsgd, IsItsRecursion) {
+TEST(EcdPsgd, MatchesReference) {
   const Graph graph;
   const auto network = started(graph, {.algorithm = "ecd-psgd", .compression = kBytes});
   Matrix y = models(*network);
   compare(*network, [&](Matrix& x, int step) {
     const double t = step + 2;
-    const Matrix next = plus(graph * y, -kEta, slopes(x));
+    const Matrix next = plus(graph * y, -kEta, gradients_at(x));
     Matrix z = x;
     for (std::size_t p = 0; p < kPeers; ++p)
       for (std::size_t i = 0; i < kSize; ++i) z[p][i] = (1 - t / 2) * x[p][i] + t / 2 * next[p][i];
@@ -136,7 +136,7 @@ void compare_motef(const char* algorithm, double lambda) {
   const Matrix zero(kPeers, Vector(kSize));
   Matrix m = zero, v = zero, h = models(*network), k = zero;
   compare(*network, [&](Matrix& x, int t) {
-    const Matrix before = m, g = slopes(x);
+    const Matrix before = m, g = gradients_at(x);
     m = t == 0 ? g : plus(plus(m, -lambda, m), lambda, g);
     v = plus(plus(v, 1, m), -1, before);
     x = plus(x, -kEta, v);
@@ -146,8 +146,8 @@ void compare_motef(const char* algorithm, double lambda) {
     v = plus(v, gamma, plus(graph * k, -1, k));
   });
 }
-TEST(Beer, IsItsRecursion) { compare_motef("beer", 1); }
-TEST(Motef, IsItsRecursion) { compare_motef("motef", 0.3); }
+TEST(Beer, MatchesReference) { compare_motef("beer", 1); }
+TEST(Motef, MatchesReference) { compare_motef("motef", 0.3); }
 
 // Without compression and with gamma 1, BEER is gradient tracking.
 TEST(Beer, MatchesGradientTrackingUncompressed) {
@@ -172,13 +172,13 @@ TEST(Beer, ReachesGlobalOptimum) {
 }
 
 // h += C(x - h);  r = W h - h;  v = beta v + (1 - beta) r^2;  x += r min(1, gamma / sqrt(v / (1 - beta^t)))
-TEST(AdaGossip, IsItsRecursion) {
+TEST(AdaGossip, MatchesReference) {
   const double gamma = 0.01, beta = 0.999;
   const Graph graph;
   const auto network = started(graph, {.algorithm = "ada-gossip", .compression = kTop3, .step_size = gamma});
   Matrix h = models(*network), v(kPeers, Vector(kSize));
   compare(*network, [&](Matrix& x, int t) {
-    x = plus(x, -kEta, slopes(x));
+    x = plus(x, -kEta, gradients_at(x));
     h = plus(h, 1, each(top_3, plus(x, -1, h)));
     const Matrix r = plus(graph * h, -1, h);
     for (std::size_t p = 0; p < kPeers; ++p)
@@ -191,14 +191,14 @@ TEST(AdaGossip, IsItsRecursion) {
 }
 
 // d = (x - W (x - eta g)) / eta;  m = beta m + d;  x -= eta m
-TEST(DecentLam, IsItsRecursion) {
+TEST(DecentLam, MatchesReference) {
   const double beta = 0.8;
   const Graph graph;
   const auto network =
       started(graph, {.algorithm = "decentlam", .adjust = [&](MixerSetup& setup) { setup.momentum = beta; }});
   Matrix m(kPeers, Vector(kSize));
   compare(*network, [&](Matrix& x, int) {
-    const Matrix mixed = graph * plus(x, -kEta, slopes(x));
+    const Matrix mixed = graph * plus(x, -kEta, gradients_at(x));
     for (std::size_t p = 0; p < kPeers; ++p)
       for (std::size_t i = 0; i < kSize; ++i) {
         m[p][i] = beta * m[p][i] + (x[p][i] - mixed[p][i]) / kEta;
@@ -208,7 +208,7 @@ TEST(DecentLam, IsItsRecursion) {
 }
 
 // y_i = C(x_i mod B) + k B, as close to x_i as possible;  at j the same y_i from x_j;  x_i += (W y)_i - y_i
-TEST(Moniqua, IsItsRecursion) {
+TEST(Moniqua, MatchesReference) {
   const double bound = 6, period = 2 * bound / (1 - 1. / 7);
   const Graph graph;
   const auto network =
@@ -219,7 +219,7 @@ TEST(Moniqua, IsItsRecursion) {
     return value - period * std::nearbyint((value - to) / period);
   };
   compare(*network, [&](Matrix& x, int) {
-    x = plus(x, -kEta, slopes(x));
+    x = plus(x, -kEta, gradients_at(x));
     Matrix small = x;
     for (Vector& one : small)
       for (double& value : one) value = closest(value, 0);
@@ -235,16 +235,16 @@ TEST(Moniqua, IsItsRecursion) {
 // A difference beyond the bound would alias to a wrong value.
 TEST(Moniqua, DetectsBoundViolation) {
   const auto pair = graph("complete", 2);
-  for (const float apart : {0.9f, 1.3f, 2.3f, 4.7f, 1000.f}) {
+  for (const float gap : {0.9f, 1.3f, 2.3f, 4.7f, 1000.f}) {
     Network network(*pair, {.algorithm = "moniqua",
                             .compression = kBytes,
                             .dimension = 1000,
                             .adjust = [](MixerSetup& setup) { setup.bound = 1; }});
     network.randomise(1);
     network.model(1) = network.model(0);
-    network.model(1)[700] += apart;
+    network.model(1)[700] += gap;
     const auto result = network.round();
-    EXPECT_EQ(result.has_value(), apart < 1) << apart;
+    EXPECT_EQ(result.has_value(), gap < 1) << gap;
     if (result) continue;
     EXPECT_EQ(result.error().code, Errc::diverged);
     EXPECT_NE(result.error().message.find("mixing.bound"), std::string::npos) << result.error().message;
@@ -289,7 +289,7 @@ TEST(SapsPsgd, PairsAverageTheSameElements) {
 }
 
 // a_i /= 2;  x_r = (a_r x_r + a_i x_i) / (a_r + a_i);  a_r += a_i
-TEST(Gosgd, IsItsRecursion) {
+TEST(Gosgd, MatchesReference) {
   const Graph graph;
   Network network(*graph.topology, {.algorithm = "gosgd", .dimension = kSize});
   network.randomise(3);
@@ -333,9 +333,9 @@ TEST(Gosgd, IsItsRecursion) {
   for (int t = 0; t < kSteps; ++t) {
     const auto p = static_cast<PeerId>(7 * t % kPeers);
     for (std::size_t i = 0; i < kSize; ++i) {
-      x[p][i] -= kEta * slope(p, i, x[p][i]);
+      x[p][i] -= kEta * gradient_at(p, i, x[p][i]);
       float& value = network.model(p)[i];
-      value -= static_cast<float>(kEta * slope(p, i, value));
+      value -= static_cast<float>(kEta * gradient_at(p, i, value));
     }
     push(p);
     if (HasFatalFailure()) return;
@@ -344,11 +344,11 @@ TEST(Gosgd, IsItsRecursion) {
 }
 
 // x -= eta W g;  in one of 8 periods x = W (x - eta g)
-TEST(GossipGrad, IsItsRecursion) {
+TEST(GossipGrad, MatchesReference) {
   const Graph graph;
   const auto network = started(graph, {.algorithm = "gossip-grad"});
   compare(*network, [&](Matrix& x, int t) {
-    const Matrix g = slopes(x);
+    const Matrix g = gradients_at(x);
     x = t % 8 == 0 ? graph * plus(x, -kEta, g) : plus(x, -kEta, graph * g);
   });
 }

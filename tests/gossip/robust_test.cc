@@ -20,13 +20,13 @@ NetworkOptions clipped(double tau, std::size_t d) {
 TEST(ClippedGossip, HandlesZeroAndInfiniteBounds) {
   const auto ring = graph("ring", 6);
   Network free(*ring, clipped(std::numeric_limits<double>::infinity(), 10)),
-      plain(*ring, {.algorithm = "d-psgd", .dimension = 10}), deaf(*ring, clipped(0, 10));
-  for (auto* network : {&free, &plain, &deaf}) network->randomise(1);
-  const Matrix start = models(deaf);
+      plain(*ring, {.algorithm = "d-psgd", .dimension = 10}), frozen(*ring, clipped(0, 10));
+  for (auto* network : {&free, &plain, &frozen}) network->randomise(1);
+  const Matrix start = models(frozen);
   for (int t = 0; t < 20; ++t)
-    for (auto* network : {&free, &plain, &deaf}) ASSERT_TRUE(network->round());
+    for (auto* network : {&free, &plain, &frozen}) ASSERT_TRUE(network->round());
   for (PeerId p = 0; p < 6; ++p) EXPECT_EQ(free.model(p), plain.model(p));
-  EXPECT_EQ(models(deaf), start);
+  EXPECT_EQ(models(frozen), start);
 }
 
 TEST(ClippedGossip, BoundsNeighbourInfluence) {
@@ -40,7 +40,7 @@ TEST(ClippedGossip, BoundsNeighbourInfluence) {
 // Two of ten peers send their models times -10.  With clipping, the honest peers agree on a model near their
 // starts.  With plain gossip they do not.
 double honest_error(NetworkOptions options) {
-  const std::size_t n = 10, liars = 2, d = 20;
+  const std::size_t n = 10, attackers = 2, d = 20;
   const auto complete = graph("complete", n);
   options.dimension = d;
   Network network(*complete, std::move(options));
@@ -48,17 +48,17 @@ double honest_error(NetworkOptions options) {
   for (PeerId p = 0; p < n; ++p)
     for (float& value : network.model(p)) value = 3 + 0.1f * value;
   std::vector<double> honest(d);
-  for (PeerId p = liars; p < n; ++p)
-    for (std::size_t i = 0; i < d; ++i) honest[i] += network.model(p)[i] / static_cast<double>(n - liars);
+  for (PeerId p = attackers; p < n; ++p)
+    for (std::size_t i = 0; i < d; ++i) honest[i] += network.model(p)[i] / static_cast<double>(n - attackers);
   for (int t = 0; t < 30; ++t) {
-    for (PeerId p = 0; p < liars; ++p)
+    for (PeerId p = 0; p < attackers; ++p)
       for (std::size_t i = 0; i < d; ++i) network.model(p)[i] = static_cast<float>(-10 * honest[i]);
     EXPECT_TRUE(network.round());
   }
-  double most = 0;
-  for (PeerId p = liars; p < n; ++p)
-    for (std::size_t i = 0; i < d; ++i) most = std::max(most, std::abs(network.model(p)[i] - honest[i]));
-  return most;
+  double largest = 0;
+  for (PeerId p = attackers; p < n; ++p)
+    for (std::size_t i = 0; i < d; ++i) largest = std::max(largest, std::abs(network.model(p)[i] - honest[i]));
+  return largest;
 }
 
 TEST(ClippedGossip, ResistsSignFlipping) {
@@ -73,14 +73,14 @@ TEST(ClippedGossip, RejectsNegativeBound) {
 }
 
 // Injects a NaN into its payloads.
-class SendsNoNumber final : public Mixer {
+class NanSender final : public Mixer {
  public:
-  explicit SendsNoNumber(const MixerSetup& setup) : inner_(make_mixer("clipped-gossip", setup).value()) {}
+  explicit NanSender(const MixerSetup& setup) : inner_(make_mixer("clipped-gossip", setup).value()) {}
   std::string_view name() const override { return "liar"; }
   MixerTraits traits() const override { return inner_->traits(); }
   std::size_t payload_capacity() const override { return inner_->payload_capacity(); }
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    return inner_->begin(stream, info, shadow);
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    return inner_->begin(stream, info, snapshot);
   }
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
@@ -105,7 +105,7 @@ TEST(ClippedGossip, IgnoresNanPayloads) {
   Network network(*complete, {.dimension = 2,
                               .adjust = [](MixerSetup& setup) { setup.clip = 1; },
                               .make = [](const MixerSetup& setup) -> std::unique_ptr<Mixer> {
-                                if (setup.self == 0) return std::make_unique<SendsNoNumber>(setup);
+                                if (setup.self == 0) return std::make_unique<NanSender>(setup);
                                 return make_mixer("clipped-gossip", setup).value();
                               }});
   network.model(1) = {0, 0};

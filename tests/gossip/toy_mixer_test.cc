@@ -22,15 +22,15 @@ using namespace testing_support;
 class Bubble final : public Mixer {
  public:
   explicit Bubble(const MixerSetup& setup)
-      : setup_(setup), theirs_(setup.layout->size()), furthest_(setup.layout->size()) {}
+      : setup_(setup), received_(setup.layout->size()), furthest_(setup.layout->size()) {}
 
   std::string_view name() const override { return "bubble"; }
   MixerTraits traits() const override { return {}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   // Which payloads to send to which neighbours, and which to await.
-  Plan begin(Stream&, const RoundInfo& info, std::span<const float> shadow) override {
-    model_ = shadow;
+  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
+    model_ = snapshot;
     std::fill_n(furthest_.data(), furthest_.size(), 0.f);
     Plan plan;
     for (const Edge& edge : info.edges->out) plan.send.push_back({.id = edge.peer, .to = {edge.peer}});
@@ -50,15 +50,15 @@ class Bubble final : public Mixer {
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     double far = 0;
     for (const Arrival& arrival : arrivals) {
-      std::fill_n(theirs_.data(), theirs_.size(), 0.f);
-      GOSSAMER_TRY(setup_.compressor->add_decoded(stream, arrival.bytes, *setup_.layout, 1, theirs_.span()));
-      const double distance = squared_distance(theirs_.span(), model_);
+      std::fill_n(received_.data(), received_.size(), 0.f);
+      GOSSAMER_TRY(setup_.compressor->add_decoded(stream, arrival.bytes, *setup_.layout, 1, received_.span()));
+      const double distance = squared_distance(received_.span(), model_);
       if (distance <= far) continue;
       far = distance;
       const auto edge = std::find_if(info.edges->in.begin(), info.edges->in.end(),
                                      [&](const Edge& e) { return e.peer == arrival.from; });
       for (std::size_t i = 0; i < furthest_.size(); ++i)
-        furthest_[i] = static_cast<float>(edge->weight) * (theirs_[i] - model_[i]);
+        furthest_[i] = static_cast<float>(edge->weight) * (received_[i] - model_[i]);
     }
     return Plan{};  // awaits nothing more: the round ends
   }
@@ -72,7 +72,7 @@ class Bubble final : public Mixer {
  private:
   MixerSetup setup_;
   std::span<const float> model_;
-  AlignedBuffer<float> theirs_, furthest_;
+  AlignedBuffer<float> received_, furthest_;
 };
 // end of quotation
 

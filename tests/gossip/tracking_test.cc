@@ -1,4 +1,4 @@
-// Compares gradient tracking, D2 and quasi-global momentum with their recursions in double.
+// Compares gradient tracking, D2 and quasi-global momentum with their recursions in fp64.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -24,14 +24,14 @@ std::vector<float> vector_of(const Mixer& mixer, std::size_t d, int which) {
 }
 
 // x' = W (x - eta y),  y' = W y + g(x') - g(x)
-TEST(GradientTracking, IsItsRecursion) {
+TEST(GradientTracking, MatchesReference) {
   const auto ring = graph("ring", 5);
   Network network(*ring, {.algorithm = "gradient-tracking", .dimension = kDimension});
   network.randomise(1);
-  Matrix x = models(network), old = slopes(x), y = old;
+  Matrix x = models(network), old = gradients_at(x), y = old;
   for (int t = 0; t < 30; ++t) {
     if (t > 0) {
-      const Matrix g = slopes(x);
+      const Matrix g = gradients_at(x);
       y = plus(plus(mix(*ring, t, y), 1, g), -1, old);
       old = g;
     }
@@ -80,7 +80,7 @@ TEST(D2, MatchesReferenceWithLrDecay) {
   Matrix x = models(network), before, step_before;
   for (int t = 0; t < 40; ++t) {
     const double rate = t < 20 ? kRate : 0.25 * kRate;
-    Matrix step = slopes(x);
+    Matrix step = gradients_at(x);
     for (auto& row : step)
       for (double& value : row) value *= rate;
     Matrix z = plus(x, -1, step);
@@ -118,7 +118,7 @@ TEST(D2, RejectsUnstableSpectrum) {
 }
 
 // d = beta m + g;  x' = W (x - eta d);  m' = beta m + (1 - beta) (x - x') / eta
-TEST(QuasiGlobal, IsItsRecursion) {
+TEST(QuasiGlobal, MatchesReference) {
   const auto schedule = graph("one-peer-hypercube", 8);
   const double beta = 0.8;
   Network network(*schedule, {.algorithm = "qg-dsgdm",
@@ -128,7 +128,7 @@ TEST(QuasiGlobal, IsItsRecursion) {
   Matrix x = models(network), m(8, std::vector<double>(kDimension));
   for (int t = 0; t < 40; ++t) {
     const double rate = t < 20 ? 0.1 : 0.03;
-    const Matrix d = plus(slopes(x), beta, m), next = mix(*schedule, t, plus(x, -rate, d));
+    const Matrix d = plus(gradients_at(x), beta, m), next = mix(*schedule, t, plus(x, -rate, d));
     for (std::size_t p = 0; p < 8; ++p)
       for (std::size_t i = 0; i < kDimension; ++i)
         m[p][i] = beta * m[p][i] + (1 - beta) * (x[p][i] - next[p][i]) / rate;
@@ -162,7 +162,7 @@ TEST(QuasiGlobal, AccumulatesLocalSteps) {
   for (int window = 0; window < 10; ++window) {
     double moved = 0;
     for (const double rate : {0.1, 0.3}) {
-      const double d = 0.5 * m + slope(0, 0, x);
+      const double d = 0.5 * m + gradient_at(0, 0, x);
       x -= rate * d;
       moved += rate * d;
       local_step(network, rate);

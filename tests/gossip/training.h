@@ -26,7 +26,7 @@ inline std::unique_ptr<Topology> graph(const std::string& family, std::size_t pe
 // Each peer has its own optimum c_i and curvature a_i.
 inline double curvature(PeerId peer) { return 0.5 + 0.25 * (peer % 4); }
 inline double centre(PeerId peer, std::size_t i) { return std::sin(3. * peer + i) + 0.5 * peer; }
-inline double slope(PeerId peer, std::size_t i, double x) { return curvature(peer) * (x - centre(peer, i)); }
+inline double gradient_at(PeerId peer, std::size_t i, double x) { return curvature(peer) * (x - centre(peer, i)); }
 
 // The minimum of the sum of all f_i.
 inline double optimum(std::size_t peers, std::size_t i) {
@@ -44,7 +44,7 @@ inline void local_step(Network& network, double rate) {
   for (PeerId p = 0; p < network.size(); ++p) {
     auto& x = network.model(p);
     std::vector<float> g(x.size());
-    for (std::size_t i = 0; i < x.size(); ++i) g[i] = static_cast<float>(slope(p, i, x[i]));
+    for (std::size_t i = 0; i < x.size(); ++i) g[i] = static_cast<float>(gradient_at(p, i, x[i]));
     network.mixer(p).gradient(
         stream,
         {.round = network.engine(p).next_round(), .self = p, .peers = network.size(), .learning_rate = rate},
@@ -73,10 +73,10 @@ inline Matrix mix(const Topology& topology, Round round, const Matrix& x) {
   return y;
 }
 
-inline Matrix slopes(const Matrix& x) {
+inline Matrix gradients_at(const Matrix& x) {
   Matrix g = x;
   for (PeerId p = 0; p < x.size(); ++p)
-    for (std::size_t i = 0; i < x[p].size(); ++i) g[p][i] = slope(p, i, x[p][i]);
+    for (std::size_t i = 0; i < x[p].size(); ++i) g[p][i] = gradient_at(p, i, x[p][i]);
   return g;
 }
 
@@ -95,18 +95,18 @@ inline Matrix models(Network& network) {
 }
 
 inline double largest_difference(const Matrix& a, const Matrix& b) {
-  double most = 0;
+  double largest = 0;
   for (std::size_t p = 0; p < a.size(); ++p)
-    for (std::size_t i = 0; i < a[p].size(); ++i) most = std::max(most, std::abs(a[p][i] - b[p][i]));
-  return most;
+    for (std::size_t i = 0; i < a[p].size(); ++i) largest = std::max(largest, std::abs(a[p][i] - b[p][i]));
+  return largest;
 }
 
 inline double largest_error(Network& network) {
-  double most = 0;
+  double largest = 0;
   for (PeerId p = 0; p < network.size(); ++p)
     for (std::size_t i = 0; i < network.model(p).size(); ++i)
-      most = std::max(most, std::abs(network.model(p)[i] - optimum(network.size(), i)));
-  return most;
+      largest = std::max(largest, std::abs(network.model(p)[i] - optimum(network.size(), i)));
+  return largest;
 }
 
 // The error text of make_mixer(), empty if it succeeds.

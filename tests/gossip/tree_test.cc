@@ -28,7 +28,7 @@ std::vector<std::vector<int>> distances(const Topology& tree) {
   return distance;
 }
 
-std::uint64_t heard_by(const Mixer& mixer, std::size_t neighbours, std::size_t d) {
+std::uint64_t received_count(const Mixer& mixer, std::size_t neighbours, std::size_t d) {
   Writer writer;
   mixer.save(writer);
   Reader reader(writer.view());
@@ -70,7 +70,7 @@ TEST_P(Trees, IsExactAfterDiameterRounds) {
     for (PeerId p = 0; p < n; ++p) {
       const auto near =
           std::count_if(distance[p].begin(), distance[p].end(), [&](int k) { return k >= 1 && k <= t; });
-      EXPECT_EQ(heard_by(network.mixer(p), tree->at(0, p).in.size(), d), static_cast<std::uint64_t>(near))
+      EXPECT_EQ(received_count(network.mixer(p), tree->at(0, p).in.size(), d), static_cast<std::uint64_t>(near))
           << "round " << t;
     }
     if (t < diameter) {
@@ -81,8 +81,7 @@ TEST_P(Trees, IsExactAfterDiameterRounds) {
     for (std::size_t i = 0; i < d; ++i) EXPECT_NEAR(network.model(p)[i], mean[i], 1e-6);
 }
 
-// x_i = 1/n sum over j of the model that j published dist(i,j) - 1 rounds ago; x_i replaces models that have
-// not come yet.
+// x_i = 1/n sum over j of the model that j published dist(i,j) - 1 rounds ago; x_i replaces models that have not arrived yet.
 TEST_P(Trees, DelaysModelsByDistance) {
   const auto tree = graph(GetParam().first, GetParam().second);
   const std::size_t n = tree->peer_count(), d = 3;
@@ -92,7 +91,7 @@ TEST_P(Trees, DelaysModelsByDistance) {
   Matrix x = models(network);
   std::vector<Matrix> published;
   for (int t = 0; t < 30; ++t) {
-    published.push_back(plus(x, -0.1, slopes(x)));
+    published.push_back(plus(x, -0.1, gradients_at(x)));
     for (std::size_t p = 0; p < n; ++p)
       for (std::size_t i = 0; i < d; ++i) {
         double sum = 0;

@@ -19,7 +19,7 @@ using testing_support::at_peer;
 using testing_support::Biased;
 using testing_support::must_simulate;
 using testing_support::small_run;
-using testing_support::told;
+using testing_support::describe;
 using testing_support::ForwardingMixer;
 
 const sim::Violation* find(const sim::SimulationOutcome& outcome, std::string_view checker) {
@@ -37,7 +37,7 @@ RunConfig choco_per_edge(std::size_t peers) {
 }
 
 // One difference is not applied, as if the network lost a payload and the transport skipped it.
-class Forgetful final : public ForwardingMixer {
+class DropsDifference final : public ForwardingMixer {
  public:
   using ForwardingMixer::ForwardingMixer;
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
@@ -48,7 +48,7 @@ class Forgetful final : public ForwardingMixer {
 };
 
 // One difference is applied twice.
-class Repeating final : public ForwardingMixer {
+class RepeatsDifference final : public ForwardingMixer {
  public:
   using ForwardingMixer::ForwardingMixer;
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
@@ -66,37 +66,37 @@ class BiasedOnce final : public Biased {
 };
 
 TEST(Checkers, DetectsDroppedDifference) {
-  const auto outcome = must_simulate({.run = choco_per_edge(5), .wrap = at_peer<Forgetful>(2)});
+  const auto outcome = must_simulate({.run = choco_per_edge(5), .wrap = at_peer<DropsDifference>(2)});
   const auto* replica = find(outcome, "replica");
-  ASSERT_TRUE(replica) << told(outcome);
+  ASSERT_TRUE(replica) << describe(outcome);
   EXPECT_EQ(replica->round, 4u);
   EXPECT_EQ(replica->peer, 2u);
-  EXPECT_TRUE(find(outcome, "mean")) << told(outcome);
+  EXPECT_TRUE(find(outcome, "mean")) << describe(outcome);
 }
 
 TEST(Checkers, DetectsRepeatedDifference) {
-  const auto outcome = must_simulate({.run = choco_per_edge(5), .wrap = at_peer<Repeating>(2)});
+  const auto outcome = must_simulate({.run = choco_per_edge(5), .wrap = at_peer<RepeatsDifference>(2)});
   const auto* replica = find(outcome, "replica");
-  ASSERT_TRUE(replica) << told(outcome);
+  ASSERT_TRUE(replica) << describe(outcome);
   EXPECT_EQ(replica->round, 4u);
 }
 
-// The network loses bytes although their notice arrives.
+// The network loses bytes although their notification arrives.
 TEST(Checkers, DetectsCorruptPayload) {
   SimulationSetup setup{.run = choco_per_edge(5)};
   setup.faults.broken_puts = 0.02;
   const auto outcome = must_simulate(setup);
   const auto* once = find(outcome, "once");
-  ASSERT_TRUE(once) << told(outcome);
+  ASSERT_TRUE(once) << describe(outcome);
   EXPECT_NE(once->what.find("not what was sent"), std::string::npos) << once->what;
   // Damaged bytes may not parse.  If they do, the replicas differ in the same round.
   const auto* replica = find(outcome, "replica");
-  EXPECT_TRUE(outcome.error || (replica && replica->round <= once->round + 1)) << told(outcome);
+  EXPECT_TRUE(outcome.error || (replica && replica->round <= once->round + 1)) << describe(outcome);
   setup.run.transport.checksum = true;
   const auto rejected = must_simulate(setup);
   ASSERT_TRUE(rejected.error);
   EXPECT_EQ(rejected.error->code, Errc::corrupt) << rejected.error->message;
-  EXPECT_EQ(rejected.violations_found, 0u) << told(rejected);
+  EXPECT_EQ(rejected.violations_found, 0u) << describe(rejected);
 }
 
 // A lossy network that claims to be reliable stalls the round.
@@ -108,19 +108,19 @@ TEST(Checkers, DetectsDeadlock) {
   const auto outcome = must_simulate(setup);
   ASSERT_TRUE(outcome.error);
   EXPECT_EQ(outcome.error->code, Errc::timed_out) << outcome.error->message;
-  EXPECT_TRUE(find(outcome, "progress")) << told(outcome);
+  EXPECT_TRUE(find(outcome, "progress")) << describe(outcome);
 }
 
 TEST(Checkers, DetectsMeanDrift) {
   const auto outcome = must_simulate({.run = small_run("d-psgd", "ring", 5), .wrap = at_peer<BiasedOnce>(3)});
   const auto* mean = find(outcome, "mean");
-  ASSERT_TRUE(mean) << told(outcome);
+  ASSERT_TRUE(mean) << describe(outcome);
   EXPECT_EQ(mean->round, 4u);
-  EXPECT_EQ(outcome.violations_found, 1u) << told(outcome);
+  EXPECT_EQ(outcome.violations_found, 1u) << describe(outcome);
 }
 
 // Feeds the checkers events that a correct engine never produces.
-class Told : public testing::Test {
+class CheckerEvents : public testing::Test {
  protected:
   bool violated(const Checkers& checkers, std::string_view checker) {
     return std::any_of(checkers.violations().begin(), checkers.violations().end(),
@@ -134,40 +134,40 @@ class Told : public testing::Test {
   Stream stream_;
 };
 
-TEST_F(Told, DetectsExcessStaleness) {
+TEST_F(CheckerEvents, DetectsExcessStaleness) {
   for (const PeerId peer : {0u, 1u, 2u}) checkers_.begun(peer, 0);
   checkers_.begun(0, 1);
   EXPECT_FALSE(violated(checkers_, "staleness"));
-  checkers_.begun(0, 2);  // its neighbours have not begun round 1
+  checkers_.begun(0, 2);  // its neighbours have not started round 1
   EXPECT_TRUE(violated(checkers_, "staleness"));
 }
 
-TEST_F(Told, DetectsSkippedRound) {
+TEST_F(CheckerEvents, DetectsSkippedRound) {
   checkers_.begun(0, 0);
   checkers_.begun(0, 2);
   EXPECT_TRUE(violated(checkers_, "staleness"));
 }
 
-TEST_F(Told, DetectsDuplicateDelivery) {
+TEST_F(CheckerEvents, DetectsDuplicateDelivery) {
   const std::array<std::byte, 4> bytes{};
   checkers_.encoded(0, 7, {.to = {1}}, bytes);
   Arrival arrival{.from = 0, .header = {.incarnation = 1, .round = 7}, .bytes = bytes};
-  checkers_.handed_over(1, arrival);
+  checkers_.delivered(1, arrival);
   EXPECT_FALSE(violated(checkers_, "once"));
-  checkers_.handed_over(1, arrival);
+  checkers_.delivered(1, arrival);
   EXPECT_TRUE(violated(checkers_, "once"));
 }
 
-TEST_F(Told, DetectsMissingDelivery) {
+TEST_F(CheckerEvents, DetectsMissingDelivery) {
   const std::array<std::byte, 4> bytes{};
   checkers_.encoded(0, 7, {.to = {1, 2}}, bytes);
-  checkers_.handed_over(1, {.from = 0, .header = {.incarnation = 1, .round = 7}, .bytes = bytes});
+  checkers_.delivered(1, {.from = 0, .header = {.incarnation = 1, .round = 7}, .bytes = bytes});
   EXPECT_FALSE(violated(checkers_, "once"));
   checkers_.ended();
   EXPECT_TRUE(violated(checkers_, "once"));
 }
 
-TEST_F(Told, DetectsRepeatedCorrection) {
+TEST_F(CheckerEvents, DetectsRepeatedCorrection) {
   const std::array<float, 2> start{1, 2}, add{0.5f, 0}, once{1.5f, 2}, twice{2, 2};
   for (const auto* end : {&once, &twice}) {
     Checkers checkers({.peers = 1, .vector_size = 2, .topology = ring_.get(), .keeps_mean = false}, queue_);
@@ -178,7 +178,7 @@ TEST_F(Told, DetectsRepeatedCorrection) {
   }
 }
 
-TEST_F(Told, DetectsLostMass) {
+TEST_F(CheckerEvents, DetectsLostMass) {
   const std::array<float, 2> start{1, 2}, less{0.9f, 2};
   for (const bool weight_lost : {false, true})
     for (const bool share_lost : {false, true}) {
@@ -190,7 +190,7 @@ TEST_F(Told, DetectsLostMass) {
     }
 }
 
-TEST_F(Told, DetectsConflictingViews) {
+TEST_F(CheckerEvents, DetectsConflictingViews) {
   checkers_.installed(0, {1, 5, {1, 1, 0}});
   checkers_.installed(1, {1, 5, {1, 1, 0}});
   EXPECT_FALSE(violated(checkers_, "view"));
@@ -202,7 +202,7 @@ TEST_F(Told, DetectsConflictingViews) {
   EXPECT_TRUE(violated(checkers_, "view"));
 }
 
-TEST_F(Told, DetectsDeadMemberInFinalView) {
+TEST_F(CheckerEvents, DetectsDeadMemberInFinalView) {
   checkers_.died(2);
   for (const PeerId peer : {0u, 1u}) checkers_.installed(peer, {1, 5, {1, 1, 1}});
   EXPECT_FALSE(violated(checkers_, "view"));
@@ -210,7 +210,7 @@ TEST_F(Told, DetectsDeadMemberInFinalView) {
   EXPECT_TRUE(violated(checkers_, "view"));
 }
 
-TEST_F(Told, DetectsWrongFirstRound) {
+TEST_F(CheckerEvents, DetectsWrongFirstRound) {
   checkers_.begun(0, 0);
   checkers_.entered(0, {1, 1, {1, 1, 0}});
   EXPECT_FALSE(violated(checkers_, "view"));
@@ -221,38 +221,38 @@ TEST_F(Told, DetectsWrongFirstRound) {
 
 // In the view without the third peer the corrections of two members sum to zero.  The round in which the
 // third died is not checked.
-TEST_F(Told, ChecksMeanPerView) {
-  const std::array<float, 2> shadow{1, 2}, up{0.5f, 0}, down{-0.5f, 0}, wrong{-0.25f, 0};
-  checkers_.corrected(0, 0, 1, shadow, up);
-  checkers_.corrected(2, 0, 1, shadow, up);
+TEST_F(CheckerEvents, ChecksMeanPerView) {
+  const std::array<float, 2> snapshot{1, 2}, up{0.5f, 0}, down{-0.5f, 0}, wrong{-0.25f, 0};
+  checkers_.corrected(0, 0, 1, snapshot, up);
+  checkers_.corrected(2, 0, 1, snapshot, up);
   checkers_.died(2);
-  checkers_.corrected(1, 0, 1, shadow, up);
+  checkers_.corrected(1, 0, 1, snapshot, up);
   for (const PeerId peer : {0u, 1u}) {
     checkers_.begun(peer, 0);
     checkers_.entered(peer, {1, 1, {1, 1, 0}});
   }
-  checkers_.corrected(0, 1, 1, shadow, up);
+  checkers_.corrected(0, 1, 1, snapshot, up);
   EXPECT_EQ(checkers_.sums_checked(), 0u);
-  checkers_.corrected(1, 1, 1, shadow, down);
+  checkers_.corrected(1, 1, 1, snapshot, down);
   EXPECT_EQ(checkers_.sums_checked(), 1u);
   EXPECT_EQ(checkers_.found(), 0u);
-  checkers_.corrected(0, 2, 1, shadow, up);
-  checkers_.corrected(1, 2, 1, shadow, wrong);
+  checkers_.corrected(0, 2, 1, snapshot, up);
+  checkers_.corrected(1, 2, 1, snapshot, wrong);
   EXPECT_TRUE(violated(checkers_, "mean"));
 }
 
-TEST_F(Told, DetectsExcessMemory) {
+TEST_F(CheckerEvents, DetectsExcessMemory) {
   checkers_.memory(1, 100, 100);
   EXPECT_FALSE(violated(checkers_, "memory"));
   checkers_.memory(1, 101, 100);
   EXPECT_TRUE(violated(checkers_, "memory"));
 }
 
-TEST_F(Told, DetectsStalledPeer) {
+TEST_F(CheckerEvents, DetectsStalledPeer) {
   queue_.at(queue_.now() + std::chrono::milliseconds(1500), [&] {
     checkers_.progressed(0);
     checkers_.left(1);
-    checkers_.look_for_progress();
+    checkers_.check_progress();
   });
   queue_.step();
   ASSERT_EQ(checkers_.violations().size(), 1u);

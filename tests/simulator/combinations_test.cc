@@ -17,7 +17,7 @@ namespace gossamer {
 namespace {
 
 using testing_support::must_simulate;
-using testing_support::told;
+using testing_support::describe;
 
 std::string label(const Algorithm& algorithm, std::span<const Choice> over) {
   std::string text(algorithm.name);
@@ -27,7 +27,7 @@ std::string label(const Algorithm& algorithm, std::span<const Choice> over) {
 
 constexpr const char* kRemedies[] = {"use ", "Use ", "drop ", "remove "};
 
-// Each choice alone, and in pairs with each choice of another knob.
+// Each choice alone, and in pairs with each choice of another option.
 std::vector<std::vector<Choice>> singles_and_pairs() {
   const std::vector<Choice> all = choices();
   std::vector<std::vector<Choice>> sets;
@@ -89,10 +89,10 @@ INSTANTIATE_TEST_SUITE_P(, Combinations, testing::ValuesIn(algorithms().begin(),
 
 TEST_P(Combinations, SupportedCombinationsTrain) {
   const std::vector<Allowed> all = allowed(GetParam());
-  EXPECT_GE(all.size(), 4u) << "nearly everything is refused";
+  EXPECT_GE(all.size(), 4u) << "nearly everything is rejected";
   for (const auto& [what, run] : all) {
     const auto outcome = must_simulate(small(run));
-    EXPECT_TRUE(outcome.good()) << what << "\n" << told(outcome);
+    EXPECT_TRUE(outcome.good()) << what << "\n" << describe(outcome);
     ASSERT_FALSE(outcome.curve.empty()) << what;
     EXPECT_LT(outcome.curve.back().loss, 0.7 * outcome.curve.at(1).loss) << what;
     EXPECT_LT(outcome.consensus_distance, 2) << what;
@@ -109,7 +109,7 @@ TEST_P(Combinations, ElasticCombinationsSurviveRestart) {
     setup.faults.crashes = {
         {.peer = 2, .at = std::chrono::milliseconds(103), .restart_after = std::chrono::milliseconds(60)}};
     const auto outcome = must_simulate(setup);
-    EXPECT_TRUE(outcome.good()) << what << "\n" << told(outcome);
+    EXPECT_TRUE(outcome.good()) << what << "\n" << describe(outcome);
     ASSERT_EQ(outcome.peers.size(), kCombinedPeers);
     EXPECT_EQ(outcome.peers[2].incarnations, 2u) << what;
     EXPECT_EQ(outcome.view, 2u) << what;
@@ -126,7 +126,7 @@ TEST_P(Combinations, RejectionsSuggestRemedy) {
     const bool remedy = std::any_of(std::begin(kRemedies), std::end(kRemedies),
                                     [&](const char* word) { return why.find(word) != std::string::npos; });
     EXPECT_TRUE(remedy) << label(GetParam(), over) << ": " << why;
-    // The run is also refused before anything starts.
+    // The run is also rejected before anything starts.
     const auto run = run_of(GetParam(), over);
     EXPECT_TRUE(!run || !sim::simulate({.run = *run})) << label(GetParam(), over);
   }

@@ -20,9 +20,9 @@ using std::chrono::seconds;
 using testing_support::at_peer;
 using testing_support::Biased;
 using testing_support::must_simulate;
-using testing_support::rough_weather;
+using testing_support::recoverable_faults;
 using testing_support::small_run;
-using testing_support::told;
+using testing_support::describe;
 using testing_support::ForwardingMixer;
 
 struct Case {
@@ -83,12 +83,12 @@ std::vector<Case> cases() {
   return all;
 }
 
-struct Storm {
+struct Scenario {
   std::string name;
   std::vector<sim::CrashOptions> crashes;
 };
 
-std::vector<Storm> storms() {
+std::vector<Scenario> scenarios() {
   const auto crash = [](PeerId peer, int at, std::optional<int> back = std::nullopt) {
     sim::CrashOptions one{.peer = peer, .at = milliseconds(at)};
     if (back) one.restart_after = milliseconds(*back);
@@ -104,7 +104,7 @@ std::vector<Storm> storms() {
            {crash(2, 60, 40), crash(2, 160, 40), crash(2, 260, 40), crash(4, 165, 40), crash(4, 330, 60)}}};
 }
 
-SimulationSetup weather(const RunConfig& run, std::uint64_t seed) {
+SimulationSetup jittery_setup(const RunConfig& run, std::uint64_t seed) {
   SimulationSetup setup{.run = run, .seed = seed};
   setup.network.latency = {
       .kind = sim::Delay::Kind::lognormal, .base = std::chrono::microseconds(500), .sigma = 1};
@@ -120,20 +120,20 @@ SimulationSetup weather(const RunConfig& run, std::uint64_t seed) {
 
 TEST(ElasticSimulation, EveryAlgorithmSurvivesChurn) {
   for (const auto& [name, run] : cases()) {
-    const auto calm = must_simulate(weather(run, 1));
-    EXPECT_TRUE(calm.good()) << name << ": " << told(calm);
-    EXPECT_EQ(calm.view, 0u) << name;
+    const auto baseline = must_simulate(jittery_setup(run, 1));
+    EXPECT_TRUE(baseline.good()) << name << ": " << describe(baseline);
+    EXPECT_EQ(baseline.view, 0u) << name;
     // In GoSGD finished peers stop pushing, so the last peer trains alone.
-    const double apart = run.algorithm == "gosgd" ? 0.15 : 0.05;
-    for (const Storm& storm : storms()) {
-      SimulationSetup setup = weather(run, 1);  // the swarm test covers other seeds
-      setup.faults.crashes = storm.crashes;
+    const double gap = run.algorithm == "gosgd" ? 0.15 : 0.05;
+    for (const Scenario& scenario : scenarios()) {
+      SimulationSetup setup = jittery_setup(run, 1);  // the swarm test covers other seeds
+      setup.faults.crashes = scenario.crashes;
       const auto outcome = must_simulate(setup);
-      const std::string what = name + ", " + storm.name;
-      EXPECT_TRUE(outcome.good()) << what << ": " << told(outcome);
+      const std::string what = name + ", " + scenario.name;
+      EXPECT_TRUE(outcome.good()) << what << ": " << describe(outcome);
       EXPECT_GT(outcome.view, 0u) << what;
-      EXPECT_LT(outcome.loss, calm.loss + 0.1 * (1 + std::abs(calm.loss))) << what;
-      EXPECT_LT(outcome.consensus_distance, 2 * calm.consensus_distance + apart) << what;
+      EXPECT_LT(outcome.loss, baseline.loss + 0.1 * (1 + std::abs(baseline.loss))) << what;
+      EXPECT_LT(outcome.consensus_distance, 2 * baseline.consensus_distance + gap) << what;
       if (sim::keeps_mean(*find_algorithm(run.algorithm), run.compression.codec)) {
         EXPECT_GT(outcome.sums_checked, 4u) << what;
       }
@@ -144,20 +144,20 @@ TEST(ElasticSimulation, EveryAlgorithmSurvivesChurn) {
 TEST(ElasticSimulation, SurvivesLossyNetwork) {
   for (const auto& run : {elastic("d-psgd", "ring", 8), choco_top_k("ring", 8),
                           elastic("sgp", "one-peer-exponential", 8), elastic("ad-psgd", "ring", 8)})
-    for (const Storm& storm : storms()) {
-      SimulationSetup setup = weather(run, 5);
-      setup.faults = rough_weather();
+    for (const Scenario& scenario : scenarios()) {
+      SimulationSetup setup = jittery_setup(run, 5);
+      setup.faults = recoverable_faults();
       setup.network.resend_after = milliseconds(20);
       setup.network.in_order = false;
-      setup.faults.crashes = storm.crashes;
+      setup.faults.crashes = scenario.crashes;
       const auto outcome = must_simulate(setup);
-      EXPECT_TRUE(outcome.good()) << run.algorithm << ", " << storm.name << ": " << told(outcome);
+      EXPECT_TRUE(outcome.good()) << run.algorithm << ", " << scenario.name << ": " << describe(outcome);
     }
 }
 
 TEST(ElasticSimulation, IsDeterministic) {
-  SimulationSetup setup = weather(elastic("d-psgd", "ring", 8), 1);
-  setup.faults.crashes = storms().back().crashes;
+  SimulationSetup setup = jittery_setup(elastic("d-psgd", "ring", 8), 1);
+  setup.faults.crashes = scenarios().back().crashes;
   const auto first = must_simulate(setup), second = must_simulate(setup);
   EXPECT_EQ(first.trace_hash, second.trace_hash);
   EXPECT_EQ(first.models_hash, second.models_hash);
@@ -166,10 +166,10 @@ TEST(ElasticSimulation, IsDeterministic) {
 }
 
 TEST(ElasticSimulation, RejoinedPeerFinishesTraining) {
-  SimulationSetup setup = weather(elastic("d-psgd", "ring", 6), 1);
+  SimulationSetup setup = jittery_setup(elastic("d-psgd", "ring", 6), 1);
   setup.faults.crashes = {{.peer = 2, .at = milliseconds(103), .restart_after = milliseconds(100)}};
   const auto outcome = must_simulate(setup);
-  EXPECT_TRUE(outcome.good()) << told(outcome);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
   EXPECT_EQ(outcome.view, 2u);
   EXPECT_EQ(outcome.peers[2].incarnations, 2u);
   EXPECT_EQ(outcome.peers[2].steps, 60u);
@@ -189,12 +189,12 @@ TEST(ElasticSimulation, RejoinDoesNotRestartCurve) {
 // A frozen process misses its heartbeats and learns of its eviction when it wakes.
 TEST(ElasticSimulation, EvictedPeerCanRejoin) {
   for (const bool returns : {false, true}) {
-    SimulationSetup setup = weather(elastic("d-psgd", "ring", 6, 150), 1);
+    SimulationSetup setup = jittery_setup(elastic("d-psgd", "ring", 6, 150), 1);
     setup.run.timeouts.heartbeat = milliseconds(200);
     setup.faults.pauses = {{.peer = 2, .at = milliseconds(103), .length = milliseconds(500)}};
     if (returns) setup.faults.pauses[0].restart_after = milliseconds(10);
     const auto outcome = must_simulate(setup);
-    EXPECT_TRUE(outcome.good()) << told(outcome);
+    EXPECT_TRUE(outcome.good()) << describe(outcome);
     EXPECT_EQ(outcome.view, returns ? 2u : 1u);
     EXPECT_EQ(outcome.peers[2].crashed, !returns);
     setup.faults.pauses[0].length = milliseconds(150);
@@ -203,7 +203,7 @@ TEST(ElasticSimulation, EvictedPeerCanRejoin) {
 }
 
 TEST(ElasticSimulation, MinorityFailsWithQuorumError) {
-  SimulationSetup setup = weather(elastic("d-psgd", "ring", 8), 1);
+  SimulationSetup setup = jittery_setup(elastic("d-psgd", "ring", 8), 1);
   for (const PeerId peer : {0u, 2u, 3u, 5u, 7u})
     setup.faults.crashes.push_back({.peer = peer, .at = milliseconds(103)});
   const auto outcome = must_simulate(setup);
@@ -224,11 +224,11 @@ TEST(ElasticSimulation, RestartRequiresElasticMode) {
 // A peer that joins near the end may have no steps left. It must still publish, because the straggler waits
 // for its reply.
 TEST(ElasticSimulation, LateJoinerStillReplies) {
-  SimulationSetup setup = weather(elastic("ad-psgd", "complete", 4, 20), 1);
+  SimulationSetup setup = jittery_setup(elastic("ad-psgd", "complete", 4, 20), 1);
   setup.network.stragglers = {{.peer = 3, .factor = 4}};
   setup.faults.crashes = {{.peer = 1, .at = milliseconds(200), .restart_after = milliseconds(30)}};
   const auto outcome = must_simulate(setup);
-  EXPECT_TRUE(outcome.good()) << told(outcome);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
   EXPECT_EQ(outcome.peers[1].incarnations, 2u);
   EXPECT_EQ(outcome.peers[1].steps, 20u);
   EXPECT_EQ(outcome.peers[1].compute_s, 0);
@@ -237,7 +237,7 @@ TEST(ElasticSimulation, LateJoinerStillReplies) {
 }
 
 SimulationSetup two_return_at_the_end(const char* algorithm, int control_ms, int first_ms, int second_ms) {
-  SimulationSetup setup = weather(elastic(algorithm, "ring", 6, 8), 1);
+  SimulationSetup setup = jittery_setup(elastic(algorithm, "ring", 6, 8), 1);
   setup.network.control = sim::Delay{.base = milliseconds(control_ms)};
   setup.network.compute = {.base = milliseconds(4)};
   setup.faults.crashes = {{.peer = 2, .at = milliseconds(first_ms), .restart_after = milliseconds(1)},
@@ -250,7 +250,7 @@ SimulationSetup two_return_at_the_end(const char* algorithm, int control_ms, int
 TEST(ElasticSimulation, LateJoinerRepliesToLaterJoiner) {
   for (const char* algorithm : {"ad-psgd", "gosgd"}) {
     const auto outcome = must_simulate(two_return_at_the_end(algorithm, 5, 18, 18));
-    EXPECT_TRUE(outcome.good()) << algorithm << ": " << told(outcome);
+    EXPECT_TRUE(outcome.good()) << algorithm << ": " << describe(outcome);
     for (const PeerId peer : {2u, 3u}) {
       EXPECT_EQ(outcome.peers[peer].incarnations, 2u) << algorithm;
       EXPECT_EQ(outcome.peers[peer].steps, 8u) << algorithm;
@@ -263,7 +263,7 @@ TEST(ElasticSimulation, LateJoinerRepliesToLaterJoiner) {
 TEST(ElasticSimulation, AdmitsNoPeerAfterFinish) {
   for (const char* algorithm : {"ad-psgd", "gosgd"}) {
     const auto outcome = must_simulate(two_return_at_the_end(algorithm, 8, 12, 18));
-    EXPECT_TRUE(outcome.good()) << algorithm << ": " << told(outcome);
+    EXPECT_TRUE(outcome.good()) << algorithm << ": " << describe(outcome);
   }
 }
 
@@ -272,32 +272,32 @@ TEST(ElasticSimulation, AdmitsNoPeerAfterFinish) {
 TEST(ElasticSimulation, ViewMayPrecedeRejoinNotification) {
   for (const char* algorithm : {"d-psgd", "ad-psgd"})
     for (std::uint64_t seed = 1; seed <= 60; ++seed) {
-      SimulationSetup setup = weather(elastic(algorithm, "complete", 4), seed);
+      SimulationSetup setup = jittery_setup(elastic(algorithm, "complete", 4), seed);
       setup.network.control =
           sim::Delay{.kind = sim::Delay::Kind::lognormal, .base = milliseconds(3), .sigma = 2};
       setup.progress_bound = seconds(20);  // some messages take a second and delay all later ones
       setup.faults.crashes = {{.peer = 2, .at = milliseconds(103), .restart_after = milliseconds(5)}};
       const auto outcome = must_simulate(setup);
-      EXPECT_TRUE(outcome.good()) << algorithm << ", seed " << seed << ": " << told(outcome);
+      EXPECT_TRUE(outcome.good()) << algorithm << ", seed " << seed << ": " << describe(outcome);
     }
 }
 
 // While the centre of the star is down, the other peers are neighbours. After it rejoins, a straggler must
 // still serve requests from the previous view.
 TEST(ElasticSimulation, RepliesToNeighboursOfPreviousView) {
-  SimulationSetup setup = weather(elastic("ad-psgd", "star", 7), 1);
+  SimulationSetup setup = jittery_setup(elastic("ad-psgd", "star", 7), 1);
   setup.run.synchronization.local_steps = 6;
   setup.network.control = sim::Delay{.base = std::chrono::microseconds(200)};
   setup.network.compute = {.base = milliseconds(8)};
   setup.network.stragglers = {{.peer = 5, .factor = 4}};
   setup.faults.crashes = {{.peer = 0, .at = milliseconds(15), .restart_after = milliseconds(90)}};
   const auto outcome = must_simulate(setup);
-  EXPECT_TRUE(outcome.good()) << told(outcome);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
   EXPECT_EQ(outcome.view, 2u);
 }
 
 // Wrongly keeps the state of a peer's previous incarnation.
-class Nostalgic final : public ForwardingMixer {
+class KeepsStaleState final : public ForwardingMixer {
  public:
   using ForwardingMixer::ForwardingMixer;
   void view(const View& view, const Topology& graph, std::span<const PeerId>) override {
@@ -306,17 +306,17 @@ class Nostalgic final : public ForwardingMixer {
 };
 
 TEST(ElasticSimulation, DetectsStaleReplica) {
-  SimulationSetup setup = weather(choco_top_k("ring", 6), 1);
+  SimulationSetup setup = jittery_setup(choco_top_k("ring", 6), 1);
   setup.faults.crashes = {{.peer = 2, .at = milliseconds(103), .restart_after = milliseconds(100)}};
   setup.wrap = at_peer<ForwardingMixer>(1);
   const auto right = must_simulate(setup);
-  EXPECT_TRUE(right.good()) << told(right);
-  setup.wrap = at_peer<Nostalgic>(1);
+  EXPECT_TRUE(right.good()) << describe(right);
+  setup.wrap = at_peer<KeepsStaleState>(1);
   const auto outcome = must_simulate(setup);
   const auto replica = std::find_if(outcome.violations.begin(), outcome.violations.end(),
                                     [](const auto& one) { return one.checker == "replica"; });
-  ASSERT_NE(replica, outcome.violations.end()) << told(outcome);
-  EXPECT_TRUE(replica->peer == 1 || replica->peer == 2) << told(outcome);
+  ASSERT_NE(replica, outcome.violations.end()) << describe(outcome);
+  EXPECT_TRUE(replica->peer == 1 || replica->peer == 2) << describe(outcome);
 }
 
 class BiasedInTheSecondView final : public Biased {
@@ -328,23 +328,23 @@ class BiasedInTheSecondView final : public Biased {
 };
 
 TEST(ElasticSimulation, DetectsMeanDriftInLaterView) {
-  SimulationSetup setup = weather(elastic("d-psgd", "ring", 6), 1);
+  SimulationSetup setup = jittery_setup(elastic("d-psgd", "ring", 6), 1);
   setup.faults.crashes = {{.peer = 2, .at = milliseconds(103)}};
   setup.wrap = at_peer<BiasedInTheSecondView>(4);
   const auto outcome = must_simulate(setup);
   EXPECT_FALSE(outcome.error);
   EXPECT_GT(outcome.violations_found, 20u);
-  for (const auto& one : outcome.violations) EXPECT_EQ(one.checker, "mean") << told(outcome);
+  for (const auto& one : outcome.violations) EXPECT_EQ(one.checker, "mean") << describe(outcome);
 }
 
 // The hello of a neighbour that has just died may name a mailbox that cannot be opened any more.  That must
 // not end the run.
 TEST(ElasticSimulation, IgnoresHandshakeFromDeadPeer) {
   for (std::uint64_t seed = 1; seed <= 4; ++seed) {
-    SimulationSetup setup = weather(elastic("d-psgd", "random-regular", 8), seed);
-    setup.faults.crashes = storms().back().crashes;
+    SimulationSetup setup = jittery_setup(elastic("d-psgd", "random-regular", 8), seed);
+    setup.faults.crashes = scenarios().back().crashes;
     const auto outcome = must_simulate(setup);
-    EXPECT_TRUE(outcome.good()) << "seed " << seed << ": " << told(outcome);
+    EXPECT_TRUE(outcome.good()) << "seed " << seed << ": " << describe(outcome);
   }
 }
 

@@ -13,7 +13,7 @@ namespace {
 using testing_support::layerwise_run;
 using testing_support::must_simulate;
 using testing_support::small_run;
-using testing_support::told;
+using testing_support::describe;
 using testing_support::train_over_loopback;
 
 constexpr double kSeparate = 1e-6, kAuto = 0, kWhole = 1024;  // bucket_mib
@@ -28,10 +28,10 @@ TEST_P(Fusion, MatchesUnfusedBitwise) {
   RunConfig run = *layerwise;
   run.bucket_mib = kSeparate;
   const auto separate = must_simulate({.run = run});
-  EXPECT_TRUE(separate.good()) << told(separate);
+  EXPECT_TRUE(separate.good()) << describe(separate);
   run.bucket_mib = kAuto;
   const auto merged = must_simulate({.run = run});
-  EXPECT_TRUE(merged.good()) << told(merged);
+  EXPECT_TRUE(merged.good()) << describe(merged);
   EXPECT_EQ(merged.models, separate.models);
   EXPECT_EQ(merged.peers[0].rounds, separate.peers[0].rounds) << "calibration rounds must not be counted";
   EXPECT_NE(merged.trace_hash, separate.trace_hash) << "nothing was merged";
@@ -44,7 +44,7 @@ TEST(FusedRun, IsIndependentOfCalibration) {
   run.overlap = Overlap::layerwise;
   run.bucket_mib = kAuto;
   const auto simulated = must_simulate({.run = run});
-  EXPECT_TRUE(simulated.good()) << told(simulated);
+  EXPECT_TRUE(simulated.good()) << describe(simulated);
   EXPECT_EQ(simulated.models, train_over_loopback(run));
   EXPECT_EQ(simulated.trace_hash, must_simulate({.run = run}).trace_hash);
 }
@@ -74,7 +74,7 @@ TEST(Layerwise, BucketsDoNotDeadlockOnCredits) {
   sim::NetworkOptions network;
   network.per_message = std::chrono::microseconds(200);
   const auto outcome = must_simulate({.run = run, .network = network});
-  EXPECT_TRUE(outcome.good()) << told(outcome);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
   EXPECT_LT(outcome.seconds, 2);
 }
 

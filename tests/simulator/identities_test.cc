@@ -14,7 +14,7 @@ namespace {
 
 using testing_support::must_simulate;
 using testing_support::small_run;
-using testing_support::told;
+using testing_support::describe;
 using Models = std::vector<std::vector<float>>;
 
 constexpr std::size_t kPeers = 8;
@@ -25,17 +25,17 @@ RunConfig run_of(const std::string& algorithm, const std::string& family = "ring
 
 Models models(const RunConfig& run) {
   const auto outcome = must_simulate({.run = run});
-  EXPECT_TRUE(outcome.good()) << run.algorithm << ": " << told(outcome);
+  EXPECT_TRUE(outcome.good()) << run.algorithm << ": " << describe(outcome);
   return outcome.models;
 }
 
-double apart(const Models& a, const Models& b) {
+double gap(const Models& a, const Models& b) {
   EXPECT_EQ(a.size(), b.size());
-  double most = 0;
+  double largest = 0;
   for (std::size_t p = 0; p < std::min(a.size(), b.size()); ++p)
     for (std::size_t i = 0; i < a[p].size(); ++i)
-      most = std::max(most, std::abs(static_cast<double>(a[p][i]) - b[p][i]));
-  return most;
+      largest = std::max(largest, std::abs(static_cast<double>(a[p][i]) - b[p][i]));
+  return largest;
 }
 
 // Each peer trains alone.
@@ -63,56 +63,56 @@ Models alone(const RunConfig& run) {
 // On a complete graph the average of the neighbours is the average of all peers, whatever the architecture.
 TEST(Identities, ExactAveragingMatchesLargeBatch) {
   const Models big = models(run_of("all-reduce", "complete"));
-  EXPECT_GT(apart(big, alone(run_of("all-reduce"))), 0.1) << "or nothing is shown";
+  EXPECT_GT(gap(big, alone(run_of("all-reduce"))), 0.1) << "the test would be vacuous";
   for (PeerId p = 1; p < kPeers; ++p) EXPECT_EQ(big[p], big[0]);
-  EXPECT_LT(apart(models(run_of("d-psgd", "complete")), big), 1e-5);
-  EXPECT_LT(apart(models(run_of("parameter-server", "star")), big), 1e-5);
-  EXPECT_LT(apart(models(run_of("parameter-server-models", "star")), big), 1e-5);
-  EXPECT_LT(apart(models(run_of("all-reduce-halving-doubling", "complete")), big), 1e-5);
-  EXPECT_LT(apart(models(run_of("sgp", "complete")), big), 1e-5);
+  EXPECT_LT(gap(models(run_of("d-psgd", "complete")), big), 1e-5);
+  EXPECT_LT(gap(models(run_of("parameter-server", "star")), big), 1e-5);
+  EXPECT_LT(gap(models(run_of("parameter-server-models", "star")), big), 1e-5);
+  EXPECT_LT(gap(models(run_of("all-reduce-halving-doubling", "complete")), big), 1e-5);
+  EXPECT_LT(gap(models(run_of("sgp", "complete")), big), 1e-5);
 }
 
 TEST(Identities, SpecialCasesMatchDpsgd) {
   const Models plain = models(run_of("d-psgd"));
-  EXPECT_GT(apart(plain, alone(run_of("d-psgd"))), 0.1);
+  EXPECT_GT(gap(plain, alone(run_of("d-psgd"))), 0.1);
 
   RunConfig choco = run_of("choco-sgd");  // equal up to the rounding of x - h
-  EXPECT_LT(apart(models(choco), plain), 1e-5);
+  EXPECT_LT(gap(models(choco), plain), 1e-5);
   for (const char* replicas : {"per-edge", "aggregate"}) {
     choco.mixing.replicas = replicas;
-    EXPECT_LT(apart(models(choco), plain), 1e-5) << replicas;
+    EXPECT_LT(gap(models(choco), plain), 1e-5) << replicas;
   }
 
   RunConfig global = run_of("qg-dsgdm");  // without momentum
   global.mixing.momentum = 0;
-  EXPECT_LT(apart(models(global), plain), 1e-5);
+  EXPECT_LT(gap(models(global), plain), 1e-5);
 
   RunConfig clipped = run_of("clipped-gossip");  // without clipping
   clipped.mixing.clip = 1e30;
-  EXPECT_LT(apart(models(clipped), plain), 1e-5);
+  EXPECT_LT(gap(models(clipped), plain), 1e-5);
 
   RunConfig squeezed = run_of("deep-squeeze");  // lossless, so the residual is zero
-  EXPECT_LT(apart(models(squeezed), plain), 1e-5);
+  EXPECT_LT(gap(models(squeezed), plain), 1e-5);
 
   RunConfig push = run_of("sgp", "one-peer-exponential");  // the weights stay 1
-  EXPECT_LT(apart(models(push), models(run_of("d-psgd", "one-peer-exponential"))), 1e-5);
+  EXPECT_LT(gap(models(push), models(run_of("d-psgd", "one-peer-exponential"))), 1e-5);
 }
 
 TEST(Identities, FirstD2StepMatchesDpsgd) {
   RunConfig d2 = run_of("d2", "ring", 1), plain = run_of("d-psgd", "ring", 1);
   d2.topology.weights = plain.topology.weights = WeightRule::lazy;
-  EXPECT_LT(apart(models(d2), models(plain)), 1e-6);
+  EXPECT_LT(gap(models(d2), models(plain)), 1e-6);
   d2.trainer.steps = plain.trainer.steps = 3;
-  EXPECT_GT(apart(models(d2), models(plain)), 1e-3) << "later steps must differ";
+  EXPECT_GT(gap(models(d2), models(plain)), 1e-3) << "later steps must differ";
 }
 
 TEST(Identities, ZeroMixingMatchesLocalTraining) {
   RunConfig choco = run_of("choco-sgd");
   choco.mixing.step_size = 1e-30;
-  EXPECT_LT(apart(models(choco), alone(choco)), 1e-6);
+  EXPECT_LT(gap(models(choco), alone(choco)), 1e-6);
   RunConfig clipped = run_of("clipped-gossip");
   clipped.mixing.clip = 0;
-  EXPECT_LT(apart(models(clipped), alone(clipped)), 1e-6);
+  EXPECT_LT(gap(models(clipped), alone(clipped)), 1e-6);
 }
 
 sim::SimulationOutcome with_straggler(const std::string& algorithm, double factor, std::uint64_t steps) {
@@ -122,7 +122,7 @@ sim::SimulationOutcome with_straggler(const std::string& algorithm, double facto
   setup.network.compute = {.base = std::chrono::milliseconds(10)};
   setup.network.stragglers = {{.peer = 3, .factor = factor}};
   auto outcome = must_simulate(setup);
-  EXPECT_TRUE(outcome.good()) << algorithm << ": " << told(outcome);
+  EXPECT_TRUE(outcome.good()) << algorithm << ": " << describe(outcome);
   return outcome;
 }
 
@@ -134,7 +134,7 @@ TEST(Straggler, MaxSkipsBoundsStepsPerExchange) {
     setup.network.latency = {.base = std::chrono::milliseconds(200)};
     setup.network.compute = {.base = std::chrono::milliseconds(10)};
     const auto outcome = must_simulate(setup);
-    EXPECT_TRUE(outcome.good()) << told(outcome);
+    EXPECT_TRUE(outcome.good()) << describe(outcome);
     const double exchanges = 180.0 / (skips + 1), floor = std::max(180 * 0.01, exchanges * 0.4);
     for (const auto& peer : outcome.peers)
       EXPECT_NEAR(peer.finished_s, floor, 0.2 * floor + 0.9) << "max_skips " << skips;

@@ -19,7 +19,7 @@ namespace {
 
 using testing_support::must_simulate;
 using testing_support::small_run;
-using testing_support::told;
+using testing_support::describe;
 using Vector64 = std::vector<double>;
 using Models64 = std::vector<Vector64>;  // by peer
 
@@ -106,21 +106,21 @@ class Reference {
 
 std::vector<std::vector<float>> trained(const RunConfig& run) {
   const auto outcome = must_simulate({.run = run});
-  EXPECT_TRUE(outcome.good()) << told(outcome);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
   return outcome.models;
 }
 
 void expect_equal(const RunConfig& run, const Models64& wanted) {
   const auto models = trained(run);
   ASSERT_EQ(models.size(), wanted.size());
-  double apart = 0, size = 0;
+  double gap = 0, size = 0;
   for (std::size_t p = 0; p < wanted.size(); ++p)
     for (std::size_t i = 0; i < wanted[p].size(); ++i) {
-      apart = std::max(apart, std::abs(models[p][i] - wanted[p][i]));
+      gap = std::max(gap, std::abs(models[p][i] - wanted[p][i]));
       size = std::max(size, std::abs(wanted[p][i]));
     }
-  EXPECT_LT(apart, 1e-5);
-  EXPECT_GT(size, 0.1) << "or nothing is shown";
+  EXPECT_LT(gap, 1e-5);
+  EXPECT_GT(size, 0.1) << "the test would be vacuous";
 }
 
 // Douillard et al. 2023: the outer optimizer is SGD with Nesterov momentum, as PyTorch computes it.
@@ -168,7 +168,7 @@ TEST(Methods, NoLoCo) {
   expect_equal(run, x);
 }
 
-// p = phi - eta (phi - theta);  q = W p;  phi' = q + mu (q - q of the round before)
+// p = phi - eta (phi - theta);  q = W p;  phi' = q + mu (q - q of the previous round)
 TEST(Methods, GASLoC) {
   RunConfig run = run_of("random-regular");
   run.synchronization.local_steps = 3;
@@ -222,7 +222,7 @@ TEST(Methods, GossipPGA) {
       x = reference.mix(x, t - 1);
   }
   expect_equal(run, x);
-  run.synchronization.average_every = 1;  // after an average, all have the same bits
+  run.synchronization.average_every = 1;  // after an average, all are bitwise identical
   const auto models = trained(run);
   for (PeerId p = 1; p < kPeers; ++p) EXPECT_EQ(models[p], models[0]);
 }
@@ -285,20 +285,20 @@ TEST(Methods, AdaComm) {
 }
 
 // The senders whose payloads were mixed.
-using Heard = std::vector<std::vector<std::vector<PeerId>>>;  // by peer and round
-class Listening final : public testing_support::ForwardingMixer {
+using Received = std::vector<std::vector<std::vector<PeerId>>>;  // by peer and round
+class RecordingMixer final : public testing_support::ForwardingMixer {
  public:
-  Listening(std::unique_ptr<Mixer> inner, std::vector<std::vector<PeerId>>& heard)
-      : ForwardingMixer(std::move(inner)), heard_(heard) {}
+  RecordingMixer(std::unique_ptr<Mixer> inner, std::vector<std::vector<PeerId>>& received)
+      : ForwardingMixer(std::move(inner)), received_(received) {}
   Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
                      std::span<const float> vector, std::span<float> to) override {
-    heard_.emplace_back();
-    for (const Arrival& arrival : arrivals) heard_.back().push_back(arrival.from);
+    received_.emplace_back();
+    for (const Arrival& arrival : arrivals) received_.back().push_back(arrival.from);
     return inner_->mix(stream, info, arrivals, vector, to);
   }
 
  private:
-  std::vector<std::vector<PeerId>>& heard_;
+  std::vector<std::vector<PeerId>>& received_;
 };
 
 // Luo et al., ASPLOS 2019: a peer averages its model with those that arrive in time.
@@ -306,16 +306,16 @@ TEST(Methods, Hop) {
   RunConfig run = run_of("complete");
   run.synchronization.backup_workers = 2;
   run.synchronization.max_lag = 3;
-  Heard heard(kPeers);
+  Received received(kPeers);
   sim::SimulationSetup setup{.run = run};
   setup.network.compute = {.kind = sim::Delay::Kind::exponential,
                            .base = std::chrono::milliseconds(5),
                            .spread = std::chrono::milliseconds(10)};
   setup.wrap = [&](PeerId peer, std::unique_ptr<Mixer> mixer) -> std::unique_ptr<Mixer> {
-    return std::make_unique<Listening>(std::move(mixer), heard[peer]);
+    return std::make_unique<RecordingMixer>(std::move(mixer), received[peer]);
   };
   const auto outcome = must_simulate(setup);
-  EXPECT_TRUE(outcome.good()) << told(outcome);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
   const Reference reference(run);
   Models64 x = reference.start();
   std::uint64_t missed = 0, dropped = 0;
@@ -323,8 +323,8 @@ TEST(Methods, Hop) {
     reference.local_step(x);
     const Models64 sent = x;
     for (PeerId p = 0; p < kPeers; ++p) {
-      ASSERT_EQ(heard[p].size(), kSteps);
-      const auto& others = heard[p][t];
+      ASSERT_EQ(received[p].size(), kSteps);
+      const auto& others = received[p][t];
       EXPECT_GE(others.size(), kPeers - 3);
       missed += kPeers - 1 - others.size();
       for (const PeerId other : others) x[p] = sum(1, x[p], 1, sent[other]);
@@ -349,7 +349,7 @@ TEST(Methods, HopDropsNothingAtEqualSpeed) {
   setup.network.compute = {.base = std::chrono::milliseconds(10)};
   setup.network.card_bandwidth = 1e7;
   const auto outcome = must_simulate(setup);
-  EXPECT_TRUE(outcome.good()) << told(outcome);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
   for (const auto& peer : outcome.peers) EXPECT_EQ(peer.dropped, 0u);
 }
 
@@ -370,7 +370,7 @@ TEST(Methods, HopStragglerCatchesUp) {
         setup.network.compute = {.base = std::chrono::milliseconds(10)};
         setup.network.stragglers = {{.peer = 3, .factor = factor}};
         auto outcome = must_simulate(setup);
-        EXPECT_TRUE(outcome.good()) << told(outcome);
+        EXPECT_TRUE(outcome.good()) << describe(outcome);
         for (const auto& peer : outcome.peers) EXPECT_EQ(peer.steps, kSteps);
         return outcome;
       };
@@ -393,12 +393,12 @@ TEST(Methods, ParameterServerBackupWorkers) {
     setup.run.synchronization.backup_workers = backup;
     return must_simulate(setup);
   };
-  const auto all = waiting(0), most = waiting(2);
-  EXPECT_TRUE(most.good()) << told(most);
-  for (PeerId p = 1; p < kPeers; ++p) EXPECT_EQ(most.models[p], most.models[0]);
-  EXPECT_GT(most.peers[0].dropped, kSteps / 2);
-  EXPECT_LT(most.seconds, 0.8 * all.seconds);
-  EXPECT_LT(most.loss, 1.1 * all.loss);
+  const auto all = waiting(0), largest = waiting(2);
+  EXPECT_TRUE(largest.good()) << describe(largest);
+  for (PeerId p = 1; p < kPeers; ++p) EXPECT_EQ(largest.models[p], largest.models[0]);
+  EXPECT_GT(largest.peers[0].dropped, kSteps / 2);
+  EXPECT_LT(largest.seconds, 0.8 * all.seconds);
+  EXPECT_LT(largest.loss, 1.1 * all.loss);
 }
 
 // Lin et al., ICLR 2018: momentum correction, factor masking, local clipping and sparsity warm-up.

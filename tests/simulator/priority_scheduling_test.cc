@@ -12,16 +12,16 @@ namespace {
 using testing_support::layerwise_run;
 using testing_support::must_simulate;
 using testing_support::small_run;
-using testing_support::told;
+using testing_support::describe;
 using testing_support::train_over_loopback;
 
 constexpr double kSeparate = 1e-6;  // bucket_mib
 
-class FirstLayers : public testing::TestWithParam<Algorithm> {};
-INSTANTIATE_TEST_SUITE_P(, FirstLayers, testing::ValuesIn(algorithms().begin(), algorithms().end()),
+class PrioritySchedulingAlgorithms : public testing::TestWithParam<Algorithm> {};
+INSTANTIATE_TEST_SUITE_P(, PrioritySchedulingAlgorithms, testing::ValuesIn(algorithms().begin(), algorithms().end()),
                          testing_support::name_of_test);
 
-TEST_P(FirstLayers, IsBitwiseIdentical) {
+TEST_P(PrioritySchedulingAlgorithms, IsBitwiseIdentical) {
   const auto layerwise = layerwise_run(GetParam());
   if (!layerwise) GTEST_SKIP() << "does not support overlap: layerwise";
   sim::SimulationSetup setup{.run = *layerwise};
@@ -30,17 +30,17 @@ TEST_P(FirstLayers, IsBitwiseIdentical) {
   setup.curve_points = 3;
   setup.network.compute = {.base = std::chrono::milliseconds(30)};
   const auto waiting = must_simulate(setup);
-  EXPECT_TRUE(waiting.good()) << told(waiting);
+  EXPECT_TRUE(waiting.good()) << describe(waiting);
   run.priority_scheduling = true;
   const auto ahead = must_simulate(setup);
-  EXPECT_TRUE(ahead.good()) << told(ahead);
+  EXPECT_TRUE(ahead.good()) << describe(ahead);
   EXPECT_EQ(ahead.models, waiting.models);
   ASSERT_EQ(ahead.curve.size(), waiting.curve.size());
   for (std::size_t i = 0; i < ahead.curve.size(); ++i)
     EXPECT_EQ(ahead.curve[i].test_loss, waiting.curve[i].test_loss) << "point " << i;
 }
 
-TEST(FirstLayersFirst, IsBitwiseIdenticalOnThreads) {
+TEST(PriorityScheduling, IsBitwiseIdenticalOnThreads) {
   for (const char* algorithm : {"all-reduce", "choco-sgd"}) {
     RunConfig run = small_run(algorithm, "complete", 4);
     run.trainer.task.tensors = 6;
@@ -53,7 +53,7 @@ TEST(FirstLayersFirst, IsBitwiseIdenticalOnThreads) {
 }
 
 // A step without an exchange needs the complete model from the previous step.
-TEST(FirstLayersFirst, SupportsLocalSteps) {
+TEST(PriorityScheduling, SupportsLocalSteps) {
   RunConfig run = small_run("d-psgd", "ring", 4);
   run.trainer.task.tensors = 6;
   run.overlap = Overlap::layerwise;
@@ -67,7 +67,7 @@ TEST(FirstLayersFirst, SupportsLocalSteps) {
 // A step computes for 30 ms (10 ms forward) and transfers for 40 ms, half of which overlaps the backward
 // pass. Without priority scheduling the network is idle during the forward pass. With it, only the last
 // layers' 5 ms are exposed.
-TEST(FirstLayersFirst, OverlapsForwardPass) {
+TEST(PriorityScheduling, OverlapsForwardPass) {
   constexpr double kTransfer = 40e-3, kForward = 10e-3;
   RunConfig run = small_run("d-psgd", "ring", 4);
   run.trainer.task = {.kind = "quadratic", .dimension = 16'000, .tensors = 16};
@@ -89,7 +89,7 @@ TEST(FirstLayersFirst, OverlapsForwardPass) {
   EXPECT_LT(seconds_per_step(true), kTransfer + 0.75 * kForward);
 }
 
-TEST(FirstLayersFirst, RejectsElasticAndFusion) {
+TEST(PriorityScheduling, RejectsElasticAndFusion) {
   RunConfig run = small_run("d-psgd", "ring", 4);
   run.overlap = Overlap::layerwise;
   run.priority_scheduling = true;

@@ -81,7 +81,7 @@ inline std::vector<std::vector<float>> train_over_loopback(RunConfig run) {
   return models;
 }
 
-inline std::string told(const sim::SimulationOutcome& outcome) {
+inline std::string describe(const sim::SimulationOutcome& outcome) {
   std::string text;
   if (outcome.error) text += outcome.error->message + "\n";
   for (const sim::Violation& violation : outcome.violations)
@@ -97,7 +97,7 @@ inline sim::SimulationOutcome must_simulate(const sim::SimulationSetup& setup) {
 }
 
 // All faults that the transport repairs.
-inline sim::FaultPlan rough_weather() {
+inline sim::FaultPlan recoverable_faults() {
   return {.loss = 0.05,
           .duplicate = 0.1,
           .reorder = 0.2,

@@ -14,7 +14,7 @@ namespace {
 
 using testing_support::must_simulate;
 using testing_support::small_run;
-using testing_support::told;
+using testing_support::describe;
 
 sim::SimulationOutcome serve(const char* algorithm, double factor, PeerId slow) {
   sim::SimulationSetup setup{.run = small_run(algorithm, "star", 8, 60)};
@@ -23,7 +23,7 @@ sim::SimulationOutcome serve(const char* algorithm, double factor, PeerId slow) 
   setup.network.compute = {.base = std::chrono::milliseconds(10)};
   setup.network.stragglers = {{.peer = slow, .factor = factor}};
   auto outcome = must_simulate(setup);
-  EXPECT_TRUE(outcome.good()) << algorithm << ": " << told(outcome);
+  EXPECT_TRUE(outcome.good()) << algorithm << ": " << describe(outcome);
   return outcome;
 }
 
@@ -44,23 +44,23 @@ TEST(Servers, AsyncServerToleratesStraggler) {
 class Staleness final : public testing_support::ForwardingMixer {
  public:
   Staleness(std::unique_ptr<Mixer> inner, std::map<PeerId, std::vector<std::uint64_t>>* seen)
-      : ForwardingMixer(std::move(inner)), seen_(*seen) {}
+      : ForwardingMixer(std::move(inner)), decoded_(*seen) {}
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     const PeerId from = arrivals.front().from;
     if (const auto last = answered_.find(from); last != answered_.end())
-      seen_[from].push_back(pushes_ - last->second);
+      decoded_[from].push_back(pushes_ - last->second);
     answered_[from] = ++pushes_;
     return inner_->arrived(stream, info, arrivals);
   }
 
  private:
-  std::map<PeerId, std::vector<std::uint64_t>>& seen_;
+  std::map<PeerId, std::vector<std::uint64_t>>& decoded_;
   std::map<PeerId, std::uint64_t> answered_;
   std::uint64_t pushes_ = 0;
 };
 
-// A push is as stale as the number of pushes by others during its step.  If all leaves are equally fast, that
-// is one per other leaf.  A leaf that needs ten times as long sees ten times as many.
+// A push is as stale as the number of pushes by others during its step.  If all workers are equally fast, that
+// is one per other worker.  A worker that needs ten times as long sees ten times as many.
 TEST(Servers, StalenessGrowsWithStepTime) {
   sim::SimulationSetup setup{.run = small_run("parameter-server-async", "star", 8, 100)};
   setup.run.synchronization.mode = Synchronization::async;
@@ -75,20 +75,20 @@ TEST(Servers, StalenessGrowsWithStepTime) {
     return std::make_unique<Staleness>(std::move(mixer), &seen);
   };
   const auto outcome = must_simulate(setup);
-  EXPECT_TRUE(outcome.good()) << told(outcome);
-  for (auto& [leaf, pushes] : seen) {
-    ASSERT_GE(pushes.size(), 9u) << "leaf " << leaf;
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
+  for (auto& [worker, pushes] : seen) {
+    ASSERT_GE(pushes.size(), 9u) << "worker " << worker;
     // The other workers finish by the straggler's tenth step.
-    if (leaf == 3) pushes.resize(8);
+    if (worker == 3) pushes.resize(8);
     std::sort(pushes.begin(), pushes.end());
     const auto median = pushes[pushes.size() / 2];
-    if (leaf == 3) {
+    if (worker == 3) {
       EXPECT_NEAR(median, 60, 8) << "ten pushes of each of the six others";
     } else {
       EXPECT_NEAR(median, 5, 2)
-          << "leaf " << leaf
+          << "worker " << worker
           << ": about one push from each of the five other fast workers";
-      EXPECT_LE(pushes.back(), 20u) << "leaf " << leaf;
+      EXPECT_LE(pushes.back(), 20u) << "worker " << worker;
     }
   }
   EXPECT_EQ(seen.size(), 7u);
@@ -102,16 +102,16 @@ TEST(Servers, ServerFailureEndsRun) {
   setup.network.compute = {.base = std::chrono::milliseconds(10)};
   setup.faults.crashes = {
       {.peer = 3, .at = std::chrono::milliseconds(103), .restart_after = std::chrono::milliseconds(50)}};
-  const auto without_a_leaf = must_simulate(setup);
-  EXPECT_TRUE(without_a_leaf.good()) << told(without_a_leaf);
+  const auto without_worker = must_simulate(setup);
+  EXPECT_TRUE(without_worker.good()) << describe(without_worker);
   setup.faults.crashes = {{.peer = 0, .at = std::chrono::milliseconds(103)}};
   const auto outcome = must_simulate(setup);
   ASSERT_TRUE(outcome.error);
   EXPECT_EQ(outcome.error->code, Errc::peer_gone);
   EXPECT_NE(outcome.error->message.find("peer 0 is gone, the hub"), std::string::npos)
       << outcome.error->message;
-  for (PeerId leaf = 1; leaf < 6; ++leaf)
-    EXPECT_LT(outcome.peers[leaf].finished_s, 0.2) << "must fail without waiting for a timeout";
+  for (PeerId worker = 1; worker < 6; ++worker)
+    EXPECT_LT(outcome.peers[worker].finished_s, 0.2) << "must fail without waiting for a timeout";
 }
 
 // A slow server replies while it computes.

@@ -13,9 +13,9 @@ namespace {
 using sim::SimulationOutcome;
 using sim::SimulationSetup;
 using testing_support::must_simulate;
-using testing_support::rough_weather;
+using testing_support::recoverable_faults;
 using testing_support::small_run;
-using testing_support::told;
+using testing_support::describe;
 using testing_support::train_over_loopback;
 
 // Enables `overlap: layerwise` with one bucket per tensor.
@@ -33,7 +33,7 @@ RunConfig choco(const std::string& family, std::size_t peers) {
   return run;
 }
 
-std::vector<RunConfig> bulk_runs() {
+std::vector<RunConfig> sync_runs() {
   std::vector<RunConfig> runs = {small_run("d-psgd", "ring", 5), small_run("d-psgd", "one-peer-exponential", 8),
                                small_run("all-reduce", "ring", 4), choco("ring", 5),
                                choco("one-peer-hypercube", 8)};
@@ -55,18 +55,18 @@ std::vector<RunConfig> bulk_runs() {
 }
 
 TEST(Simulation, MatchesLoopbackBitwise) {
-  for (const RunConfig& run : bulk_runs()) {
+  for (const RunConfig& run : sync_runs()) {
     const SimulationOutcome outcome = must_simulate({.run = run});
-    EXPECT_TRUE(outcome.good()) << run.algorithm << ": " << told(outcome);
+    EXPECT_TRUE(outcome.good()) << run.algorithm << ": " << describe(outcome);
     EXPECT_EQ(outcome.models, train_over_loopback(run)) << run.algorithm;
   }
 }
 
 TEST(Simulation, RecoverableFaultsDoNotChangeModels) {
-  for (const RunConfig& run : bulk_runs()) {
+  for (const RunConfig& run : sync_runs()) {
     SimulationSetup setup{.run = run};
     const auto wanted = must_simulate(setup);
-    setup.faults = rough_weather();
+    setup.faults = recoverable_faults();
     setup.network.in_order = false;
     setup.network.latency = {
         .kind = sim::Delay::Kind::lognormal, .base = std::chrono::milliseconds(1), .sigma = 1};
@@ -75,7 +75,7 @@ TEST(Simulation, RecoverableFaultsDoNotChangeModels) {
     setup.network.clock_offset = std::chrono::seconds(100);
     for (setup.seed = 1; setup.seed <= 3; ++setup.seed) {
       const auto outcome = must_simulate(setup);
-      EXPECT_TRUE(outcome.good()) << run.algorithm << " seed " << setup.seed << ": " << told(outcome);
+      EXPECT_TRUE(outcome.good()) << run.algorithm << " seed " << setup.seed << ": " << describe(outcome);
       EXPECT_EQ(outcome.models, wanted.models) << run.algorithm << " seed " << setup.seed;
       if (run.topology.peers == 1) continue;
       EXPECT_GT(outcome.network.lost, 0u);
@@ -92,7 +92,7 @@ TEST(Simulation, RecoversLostCredit) {
   setup.faults.loss = 0.5;
   for (setup.seed = 1; setup.seed <= 5; ++setup.seed) {
     const auto outcome = must_simulate(setup);
-    EXPECT_TRUE(outcome.good()) << "seed " << setup.seed << ": " << told(outcome);
+    EXPECT_TRUE(outcome.good()) << "seed " << setup.seed << ": " << describe(outcome);
   }
 }
 
@@ -103,12 +103,12 @@ TEST(Simulation, RetriesDoNotSaturateSlowNetwork) {
   setup.network.resend_after = std::chrono::milliseconds(1);
   setup.faults.loss = 0.2;
   const auto outcome = must_simulate(setup);
-  EXPECT_TRUE(outcome.good()) << told(outcome);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
   EXPECT_LT(outcome.seconds, 60);
 }
 
 TEST(Simulation, IsDeterministic) {
-  SimulationSetup setup{.run = choco("ring", 6), .faults = rough_weather()};
+  SimulationSetup setup{.run = choco("ring", 6), .faults = recoverable_faults()};
   const auto first = must_simulate(setup), second = must_simulate(setup);
   EXPECT_EQ(first.trace_hash, second.trace_hash);
   EXPECT_EQ(first.models_hash, second.models_hash);
@@ -118,7 +118,7 @@ TEST(Simulation, IsDeterministic) {
 }
 
 TEST(Simulation, CheckersDoNotChangeTheRun) {
-  SimulationSetup setup{.run = choco("one-peer-hypercube", 8), .faults = rough_weather()};
+  SimulationSetup setup{.run = choco("one-peer-hypercube", 8), .faults = recoverable_faults()};
   const auto watched = must_simulate(setup);
   setup.check = false;
   EXPECT_EQ(must_simulate(setup).models_hash, watched.models_hash);
@@ -138,8 +138,8 @@ TEST(Simulation, ModelsLatencyAndCompute) {
   EXPECT_NEAR(outcome.peers[0].compute_s, 0.1, 1e-9);
 }
 
-// A payload of 4064 bytes takes 4 ms at 1 MB/s.  Two payloads of one sender share its card, but not the
-// links.  Two senders to one receiver share the receiver's card.
+// A payload of 4064 bytes takes 4 ms at 1 MB/s.  Two payloads of one sender share its NIC, but not the
+// links.  Two senders to one receiver share the receiver's NIC.
 TEST(Simulation, ModelsBandwidth) {
   SimulationSetup setup{.run = small_run("d-psgd", "complete", 3, 20)};
   setup.run.trainer.task.dimension = 1000;
@@ -172,7 +172,7 @@ TEST(Simulation, ModelsSharedUplink) {
 }
 
 // Rounds with two neighbours alternate with rounds with one, so the peers drift apart by a piece of a
-// payload.  A card needs 128 ms per payload, which makes 192 ms per round.
+// payload.  A NIC needs 128 ms per payload, which makes 192 ms per round.
 TEST(Simulation, SendsOldestRoundFirst) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 8, 12), .check = false};
   setup.run.topology.schedule.push_back({.edges = {{0, 4}, {1, 5}, {2, 6}, {3, 7}}});
@@ -193,7 +193,7 @@ TEST(Simulation, BytesAreCountedAtBothEnds) {
     sent += peer.bytes_sent;
     received += peer.bytes_received;
   }
-  // A peer's last acknowledgement may be under way when its last step ends.
+  // A peer's last acknowledgement may be in flight when its last step ends.
   EXPECT_NEAR(static_cast<double>(sent), static_cast<double>(received), 4 * 2 * 64.0);
 }
 
@@ -230,7 +230,7 @@ TEST(Simulation, HealedPartitionOnlyDelays) {
                                 .peers = {0, 1, 2},
                                 .one_way = one_way}};
     const auto outcome = must_simulate(setup);
-    EXPECT_TRUE(outcome.good()) << told(outcome);
+    EXPECT_TRUE(outcome.good()) << describe(outcome);
     EXPECT_EQ(outcome.models, wanted.models);
     EXPECT_GT(outcome.seconds, 1);
     EXPECT_LT(wanted.seconds, 0.5);
@@ -242,7 +242,7 @@ TEST(Simulation, PauseOnlyDelays) {
   const auto wanted = must_simulate(setup);
   setup.faults.pauses = {{.peer = 1, .at = std::chrono::milliseconds(45), .length = std::chrono::seconds(1)}};
   const auto outcome = must_simulate(setup);
-  EXPECT_TRUE(outcome.good()) << told(outcome);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
   EXPECT_EQ(outcome.models, wanted.models);
   EXPECT_NEAR(outcome.seconds - wanted.seconds, 1, 0.02);
 }
@@ -303,7 +303,7 @@ TEST(Simulation, SupportsTimeLimit) {
   setup.run.trainer.schedule.kind = "cosine";
   setup.network.stragglers = {{.peer = 2, .factor = 10}};
   const auto outcome = must_simulate(setup);
-  EXPECT_TRUE(outcome.good()) << told(outcome);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
   for (const auto& peer : outcome.peers) {
     const bool slow = &peer == &outcome.peers[2];
     EXPECT_NEAR(static_cast<double>(peer.steps), slow ? 20 : 200, slow ? 1 : 8);
@@ -329,7 +329,7 @@ TEST(Simulation, StalenessIsBoundedOnASchedule) {
   setup.run.synchronization = {.mode = Synchronization::stale, .stale = 2};
   setup.network.stragglers = {{.peer = 5, .factor = 100}};
   const auto outcome = must_simulate(setup);
-  EXPECT_TRUE(outcome.good()) << told(outcome);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
 }
 
 // A slow peer makes every correction as late as the bound allows.  Without damping, the models of a ring
@@ -347,7 +347,7 @@ TEST(Simulation, ConvergesAtMaximumStaleness) {
         setup.network.compute = {.base = std::chrono::milliseconds(10)};
         setup.network.stragglers = {{.peer = 2, .factor = 5}};
         const auto outcome = must_simulate(setup);
-        EXPECT_TRUE(outcome.good()) << told(outcome);
+        EXPECT_TRUE(outcome.good()) << describe(outcome);
         EXPECT_LT(outcome.consensus_distance, 0.6) << algorithm << " on " << family << ", stale " << stale;
         EXPECT_LT(outcome.loss, 0.05) << algorithm << " on " << family << ", stale " << stale;
       }
@@ -377,30 +377,30 @@ TEST(Simulation, BucketingIsBitwiseIdentical) {
                             5);
     if (name == "choco-sgd") {
       run.compression = {.codec = CodecId::top_k, .ratio = 0.25};
-      run.mixing.step_size = 0.4;  // `auto` depends on the part
+      run.mixing.step_size = 0.4;  // `auto` depends on the bucket
     }
-    const RunConfig parted = bucketed(run);
-    run.trainer.task = parted.trainer.task;
-    const auto whole = must_simulate({.run = run}), parts = must_simulate({.run = parted});
-    EXPECT_TRUE(whole.good() && parts.good()) << algorithm << ": " << told(whole) << told(parts);
-    EXPECT_EQ(whole.models, parts.models) << algorithm;
-    EXPECT_GE(parts.sums_checked, whole.sums_checked) << algorithm;
+    const RunConfig layerwise = bucketed(run);
+    run.trainer.task = layerwise.trainer.task;
+    const auto whole = must_simulate({.run = run}), buckets = must_simulate({.run = layerwise});
+    EXPECT_TRUE(whole.good() && buckets.good()) << algorithm << ": " << describe(whole) << describe(buckets);
+    EXPECT_EQ(whole.models, buckets.models) << algorithm;
+    EXPECT_GE(buckets.sums_checked, whole.sums_checked) << algorithm;
   }
 }
 
-// All-reduce cuts each part into its own slices, so only the order of the sums differs.
+// All-reduce cuts each bucket into its own slices, so only the order of the sums differs.
 TEST(Simulation, BucketedAllReduceMatches) {
   for (const char* algorithm : {"all-reduce", "all-reduce-halving-doubling"}) {
     RunConfig run = small_run(algorithm, "ring", 4);
-    const RunConfig parted = bucketed(run);
-    run.trainer.task = parted.trainer.task;
-    const auto whole = must_simulate({.run = run}), parts = must_simulate({.run = parted});
-    EXPECT_TRUE(whole.good() && parts.good()) << algorithm << ": " << told(whole) << told(parts);
-    ASSERT_EQ(whole.models.size(), parts.models.size());
+    const RunConfig layerwise = bucketed(run);
+    run.trainer.task = layerwise.trainer.task;
+    const auto whole = must_simulate({.run = run}), buckets = must_simulate({.run = layerwise});
+    EXPECT_TRUE(whole.good() && buckets.good()) << algorithm << ": " << describe(whole) << describe(buckets);
+    ASSERT_EQ(whole.models.size(), buckets.models.size());
     for (std::size_t peer = 0; peer < whole.models.size(); ++peer) {
-      EXPECT_EQ(parts.models[peer], parts.models[0]) << algorithm << ", peer " << peer;
+      EXPECT_EQ(buckets.models[peer], buckets.models[0]) << algorithm << ", peer " << peer;
       for (std::size_t i = 0; i < whole.models[peer].size(); ++i)
-        EXPECT_NEAR(whole.models[peer][i], parts.models[peer][i], 1e-5) << algorithm;
+        EXPECT_NEAR(whole.models[peer][i], buckets.models[peer][i], 1e-5) << algorithm;
     }
   }
 }
@@ -414,21 +414,21 @@ TEST(Simulation, BucketsOverlapBackwardPass) {
   setup.network.compute = {.base = std::chrono::milliseconds(30)};
   setup.network.card_bandwidth =
       80e3 / 20e-3;  // both neighbours' models in 20 ms, as long as the backward pass
-  const auto parts = must_simulate(setup);
+  const auto buckets = must_simulate(setup);
   setup.run.overlap = Overlap::none;
   const auto whole = must_simulate(setup);
-  EXPECT_TRUE(whole.good() && parts.good()) << told(whole) << told(parts);
+  EXPECT_TRUE(whole.good() && buckets.good()) << describe(whole) << describe(buckets);
   // 30 + 20 ms and 30 + 2 ms, plus protocol overhead.
   EXPECT_NEAR(whole.seconds_per_round, 50e-3, 2e-3);
-  EXPECT_NEAR(parts.seconds_per_round, 32e-3, 3e-3);
-  EXPECT_EQ(whole.models, parts.models);
+  EXPECT_NEAR(buckets.seconds_per_round, 32e-3, 3e-3);
+  EXPECT_EQ(whole.models, buckets.models);
 }
 
 TEST(Simulation, ScalesToThousandPeers) {
   SimulationSetup setup{.run = small_run("d-psgd", "one-peer-exponential", 1024, 20)};
   setup.run.trainer.task.dimension = 4;
   const auto outcome = must_simulate(setup);
-  EXPECT_TRUE(outcome.good()) << told(outcome);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
   EXPECT_LT(outcome.consensus_distance, 0.5);
 }
 

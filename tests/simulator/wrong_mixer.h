@@ -20,8 +20,8 @@ class ForwardingMixer : public Mixer {
   void gradient(Stream& stream, const RoundInfo& info, std::span<float> gradient) override {
     inner_->gradient(stream, info, gradient);
   }
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> shadow) override {
-    return inner_->begin(stream, info, shadow);
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    return inner_->begin(stream, info, snapshot);
   }
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {

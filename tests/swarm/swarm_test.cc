@@ -4,10 +4,10 @@
 // bandwidths and clocks.  It also decides which kinds of faults happen, and how often.  Each kind is often
 // off, because a run then gets further with the others.  A new algorithm takes part without a change here.
 //
-// Each run must end, no checker may report a violation, and all numbers must be finite.  A bulk run must give
-// the same bits as over a network without faults.
+// Each run must end, no checker may report a violation, and all numbers must be finite.  A sync run must give
+// bitwise the same models as over a network without faults.
 //
-// If the algorithm allows elastic runs, peers die and return in half of them.  Less than half of the peers
+// If the algorithm allows elastic runs, peers crash and rejoin in half of them.  Less than half of the peers
 // are gone at a time.  A smaller view may still lose its majority while peers agree on it; the run may then
 // end with that error.
 //
@@ -56,34 +56,34 @@ class Draw {
   explicit Draw(std::uint64_t seed) : random_(seed, Purpose::swarm) {}
   std::uint64_t below(std::uint64_t bound) { return random_.below(bound); }
   bool chance(double probability) { return random_.uniform() < probability; }
-  std::uint64_t between(std::uint64_t least, std::uint64_t most) {
-    return least + random_.below(most - least + 1);
+  std::uint64_t between(std::uint64_t smallest, std::uint64_t largest) {
+    return smallest + random_.below(largest - smallest + 1);
   }
   template <class List>
   auto& of(const List& list) {
     return list[random_.below(std::size(list))];
   }
   // Log-uniform.
-  Duration time(double least_us, double most_us) {
-    return from_seconds(least_us * std::pow(most_us / least_us, random_.uniform()) * 1e-6);
+  Duration time(double min_us, double max_us) {
+    return from_seconds(min_us * std::pow(max_us / min_us, random_.uniform()) * 1e-6);
   }
-  double real(double most) { return most * random_.uniform(); }
+  double real(double largest) { return largest * random_.uniform(); }
 
  private:
   Random random_;
 };
 
-sim::Delay delay(Draw& draw, double least_us, double most_us) {
-  sim::Delay delay{.base = draw.time(least_us, most_us)};
+sim::Delay delay(Draw& draw, double min_us, double max_us) {
+  sim::Delay delay{.base = draw.time(min_us, max_us)};
   switch (draw.between(0, 3)) {
     case 0: break;
     case 1:
       delay.kind = sim::Delay::Kind::uniform;
-      delay.spread = delay.base + draw.time(least_us, most_us);
+      delay.spread = delay.base + draw.time(min_us, max_us);
       break;
     case 2:
       delay.kind = sim::Delay::Kind::exponential;
-      delay.spread = draw.time(least_us, most_us);
+      delay.spread = draw.time(min_us, max_us);
       break;
     case 3:
       delay.kind = sim::Delay::Kind::lognormal;
@@ -188,8 +188,8 @@ void draw_churn(Draw& draw, double length, sim::SimulationSetup* setup) {
   const std::size_t peers = setup->run.topology.peers;
   const double us = 1e6 * length;
   // The parameter server is a single point of failure, so it never pauses or crashes.
-  const bool hub = find_algorithm(setup->run.algorithm)->shape == Shape::star;
-  if (hub)
+  const bool server = find_algorithm(setup->run.algorithm)->shape == Shape::star;
+  if (server)
     std::erase_if(setup->faults.pauses, [](const sim::PauseOptions& pause) { return pause.peer == 0; });
   setup->run.timeouts.heartbeat = draw.time(us / 20, us);
   if (draw.chance(0.5)) setup->network.control = delay(draw, us / 1000, us / 20);
@@ -214,7 +214,7 @@ void draw_churn(Draw& draw, double length, sim::SimulationSetup* setup) {
     std::set<PeerId> at_once{crash.peer};
     for (const Absence& other : absences)
       if (other.from <= absence.until && absence.from <= other.until) at_once.insert(other.peer);
-    if (2 * at_once.size() >= peers || (hub && crash.peer == 0)) continue;
+    if (2 * at_once.size() >= peers || (server && crash.peer == 0)) continue;
     absences.push_back(absence);
     setup->faults.crashes.push_back(crash);
   }
@@ -231,24 +231,24 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
     setup.verify_replicas = draw.chance(0.3);
     // Invalid runs are drawn again.
     if (!make_topology(setup.run.topology) || !check_run(setup.run)) continue;
-    if (Draw parts(mix_seed(seed, 2)); setup.run.overlap == Overlap::none && parts.chance(0.3)) {
+    if (Draw buckets(mix_seed(seed, 2)); setup.run.overlap == Overlap::none && buckets.chance(0.3)) {
       RunConfig run = setup.run;
       run.overlap = Overlap::layerwise;
-      run.trainer.task.tensors = parts.between(1, run.trainer.task.dimension);
+      run.trainer.task.tensors = buckets.between(1, run.trainer.task.dimension);
       run.bucket_mib =
-          static_cast<double>(parts.between(1, run.trainer.task.dimension)) * sizeof(float) / (1 << 20);
-      if (parts.chance(0.3)) run.bucket_mib = 0;
-      run.priority_scheduling = parts.chance(0.5);
+          static_cast<double>(buckets.between(1, run.trainer.task.dimension)) * sizeof(float) / (1 << 20);
+      if (buckets.chance(0.3)) run.bucket_mib = 0;
+      run.priority_scheduling = buckets.chance(0.5);
       if (check_run(run)) setup.run = std::move(run);
     }
     draw_network(draw, setup.run.topology.peers, &setup);
     if (Draw churn(mix_seed(seed, 1)); find_algorithm(setup.run.algorithm)->elastic && churn.chance(0.5)) {
-      sim::SimulationSetup calm = setup;
+      sim::SimulationSetup baseline = setup;
       setup.run.membership.mode = MembershipMode::elastic;
       setup.run.timeouts.join = std::chrono::seconds(600);
       if (!check_run(setup.run)) continue;
-      calm.check = false;
-      const auto without = sim::simulate(calm);
+      baseline.check = false;
+      const auto without = sim::simulate(baseline);
       if (!without) continue;
       draw_churn(churn, std::max(without->seconds, 1e-3), &setup);
     }
@@ -283,7 +283,7 @@ std::string describe(const sim::SimulationSetup& setup, const sim::SimulationOut
   for (const sim::Violation& violation : outcome.violations)
     text += fmt::format("violation of {} at peer {}, round {}, {:.6g} s: {}\n", violation.checker,
                         violation.peer, violation.round, violation.seconds, violation.what);
-  return text + fmt::format("replay: {}swarm --first {} --seeds 1", GOSSAMER_SWARM_FOLDER, setup.seed);
+  return text + fmt::format("replay: {}swarm --first {} --seeds 1", GOSSAMER_SWARM_DIR, setup.seed);
 }
 
 void write(const sim::SimulationSetup& setup, const std::string& directory) {
@@ -297,11 +297,11 @@ void write(const sim::SimulationSetup& setup, const std::string& directory) {
 
 // Whether an elastic run stopped legitimately: it lost its quorum, or all members failed while others were
 // joining.
-bool lost_the_majority(const sim::SimulationSetup& setup, const sim::SimulationOutcome& outcome) {
+bool lost_quorum(const sim::SimulationSetup& setup, const sim::SimulationOutcome& outcome) {
   if (setup.run.membership.mode != MembershipMode::elastic || outcome.violations_found > 0 || !outcome.error)
     return false;
   // If rank 0 dies before all peers have its model, the run ends.
-  if (outcome.error->message.find("not all had begun with its model") != std::string::npos) return true;
+  if (outcome.error->message.find("not all had started with its model") != std::string::npos) return true;
   if (outcome.error->code == Errc::peer_gone &&
       outcome.error->message.find("members are left") != std::string::npos)
     return true;
@@ -311,7 +311,7 @@ bool lost_the_majority(const sim::SimulationSetup& setup, const sim::SimulationO
 }
 
 struct Tally {
-  std::uint64_t played = 0, elastic = 0, views = 0, returns = 0, lost = 0;
+  std::uint64_t simulated = 0, elastic = 0, views = 0, returns = 0, lost = 0;
   std::map<std::string, int> algorithms;
 };
 
@@ -321,23 +321,23 @@ void one(std::uint64_t seed, Tally* tally) {
   if (!request().write.empty()) write(*setup, request().write);
   const auto outcome = sim::simulate(*setup);
   ASSERT_TRUE(outcome) << "seed " << seed << ": " << outcome.error().message;
-  ++tally->played;
+  ++tally->simulated;
   ++tally->algorithms[setup->run.algorithm];
   const bool elastic = setup->run.membership.mode == MembershipMode::elastic;
   tally->elastic += elastic;
   tally->views += outcome->view;
   for (const sim::PeerOutcome& peer : outcome->peers) tally->returns += peer.incarnations - 1;
-  if (lost_the_majority(*setup, *outcome)) {
+  if (lost_quorum(*setup, *outcome)) {
     ++tally->lost;
     return;
   }
   EXPECT_TRUE(outcome->good()) << describe(*setup, *outcome);
   EXPECT_TRUE(std::isfinite(outcome->consensus_distance)) << describe(*setup, *outcome);
   if (setup->run.synchronization.mode == Synchronization::sync && setup->run.synchronization.backup_workers == 0 && !elastic) {
-    const auto calm = sim::simulate(
+    const auto baseline = sim::simulate(
         {.run = setup->run, .seed = seed, .check = false, .verify_replicas = setup->verify_replicas});
-    ASSERT_TRUE(calm);
-    EXPECT_EQ(calm->models_hash, outcome->models_hash) << "faults changed the models\n"
+    ASSERT_TRUE(baseline);
+    EXPECT_EQ(baseline->models_hash, outcome->models_hash) << "faults changed the models\n"
                                                        << describe(*setup, *outcome);
   }
   if (seed % 8 == 0) {
@@ -353,7 +353,7 @@ TEST(Swarm, RandomRunsSatisfyInvariants) {
   for (std::uint64_t seed = request().first; seed < request().first + request().seeds; ++seed)
     one(seed, &tally);
   // Most seeds must give a valid run, and every algorithm must have run.
-  EXPECT_GE(10 * tally.played, 9 * request().seeds);
+  EXPECT_GE(10 * tally.simulated, 9 * request().seeds);
   if (request().seeds >= 100) {
     for (const Algorithm& algorithm : algorithms())
       EXPECT_GT(tally.algorithms[std::string(algorithm.name)], 0) << algorithm.name;

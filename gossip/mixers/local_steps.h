@@ -10,9 +10,9 @@
 
 namespace gossamer {
 
-class OwnSteps {
+class LocalSteps {
  public:
-  explicit OwnSteps(const MixerSetup& setup)
+  explicit LocalSteps(const MixerSetup& setup)
       : setup_(setup),
         next_(setup.stream, setup.layout->size()),
         moved_(setup.stream, setup.layout->size()) {}

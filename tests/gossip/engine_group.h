@@ -39,9 +39,9 @@ class RandomMatching final : public Topology {
     std::vector<PeerId> order(peers_);
     std::iota(order.begin(), order.end(), PeerId{0});
     std::shuffle(order.begin(), order.end(), random);
-    const auto place = static_cast<std::size_t>(std::find(order.begin(), order.end(), self) - order.begin());
-    if ((place ^ 1) >= peers_) return {};
-    const std::vector<Edge> edges = {{order[place ^ 1], 0.5}};
+    const auto position = static_cast<std::size_t>(std::find(order.begin(), order.end(), self) - order.begin());
+    if ((position ^ 1) >= peers_) return {};
+    const std::vector<Edge> edges = {{order[position ^ 1], 0.5}};
     return {0.5, edges, edges};
   }
 
@@ -56,7 +56,7 @@ inline std::unique_ptr<Topology> graph(const std::string& family, std::size_t pe
   return std::move(*topology);
 }
 
-struct CrowdOptions {
+struct EngineGroupOptions {
   std::string algorithm = "d-psgd";
   std::size_t dimension = 16;
   std::optional<Layout> layout;  // must have `dimension` elements; defaults to one flat tensor
@@ -78,7 +78,7 @@ struct CrowdOptions {
 };
 
 // Peers with random models that only gossip changes.
-class Crowd {
+class EngineGroup {
  public:
   struct Peer {
     std::unique_ptr<Stream> stream;
@@ -96,7 +96,7 @@ class Crowd {
     }
   };
 
-  Crowd(const Topology& topology, const CrowdOptions& options)
+  EngineGroup(const Topology& topology, const EngineGroupOptions& options)
       : topology_(topology),
         options_(options),
         layout_(options.layout.value_or(Layout::flat(options.dimension))),
@@ -170,7 +170,7 @@ class Crowd {
   ManualClock& clock() { return world_.clock; }
 
   // Steps a peer, applies its correction, and opens its next round if that is allowed, up to `rounds` rounds.
-  void lend(PeerId id, Round rounds) {
+  void advance_peer(PeerId id, Round rounds) {
     Peer& peer = *peers_[id];
     const auto stepped = peer.engine->step();
     ASSERT_TRUE(stepped) << "peer " << id << ": " << stepped.error().message;
@@ -186,17 +186,17 @@ class Crowd {
     for (std::uint64_t turn = 0; turn < 4000 * rounds; ++turn) {
       // Several steps in a row, so that a peer can run ahead.
       const auto id = static_cast<PeerId>(random() % size());
-      for (auto burst = random() % 8; burst > 0; --burst) lend(id, rounds);
+      for (auto burst = random() % 8; burst > 0; --burst) advance_peer(id, rounds);
       if (::testing::Test::HasFatalFailure()) return ahead;
       world_.clock.advance(std::chrono::microseconds(10));
-      Round least = rounds, most = 0;
+      Round smallest = rounds, largest = 0;
       bool done = true;
       for (auto& peer : peers_) {
-        least = std::min(least, peer->engine->next_round());
-        most = std::max(most, peer->engine->next_round());
+        smallest = std::min(smallest, peer->engine->next_round());
+        largest = std::max(largest, peer->engine->next_round());
         done &= peer->engine->next_round() == rounds && peer->engine->open_rounds() == 0;
       }
-      ahead = std::max(ahead, most - least);
+      ahead = std::max(ahead, largest - smallest);
       if (done) {
         for (auto& peer : peers_) peer->at = peer->engine->apply(peer->at);
         return ahead;
@@ -216,7 +216,7 @@ class Crowd {
 
  private:
   const Topology& topology_;
-  CrowdOptions options_;
+  EngineGroupOptions options_;
   Layout layout_;
   std::unique_ptr<Compressor> compressor_;
   ChannelWorld world_;

@@ -401,10 +401,10 @@ class WatchedMixer final : public Mixer {
     const auto affine = inner_->result(stream, info, add);
     awaits_.erase(info.round);
     if (!affine) return affine;
-    const auto snapshot = snapshots_.find(info.round);
-    checkers_.corrected(self_, info.round, affine->a, snapshot == snapshots_.end() ? live_ : snapshot->second,
+    const auto found = snapshots_.find(info.round);
+    checkers_.corrected(self_, info.round, affine->a, found == snapshots_.end() ? live_ : found->second,
                         add, partner_);
-    if (snapshot != snapshots_.end()) snapshots_.erase(snapshot);
+    if (found != snapshots_.end()) snapshots_.erase(found);
     return affine;
   }
 

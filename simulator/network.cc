@@ -10,7 +10,9 @@
 #include <utility>
 
 #include "base/check.h"
+#include "base/payload.h"
 #include "base/serial.h"
+#include "kernels/compressor.h"
 
 namespace gossamer::sim {
 namespace {

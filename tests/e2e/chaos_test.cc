@@ -154,8 +154,8 @@ TEST_P(Chaos, TheLivingGoOnAtTheirPaceToTheSameLoss) {
   const double lasted = elapsed();
   ASSERT_EQ(end.code, 0) << end.err;
   EXPECT_GT(kills, duration() / 8);
-  EXPECT_EQ(end.err.find("parted"), std::string::npos) << end.err;
-  EXPECT_EQ(end.err.find("is open for"), std::string::npos) << "a round came to its deadline:\n" << end.err;
+  EXPECT_EQ(end.err.find("replica mismatch"), std::string::npos) << end.err;
+  EXPECT_EQ(end.err.find(" s (limit "), std::string::npos) << "a round came to its deadline:\n" << end.err;
   const Json all = summary(out);
   EXPECT_GE(all["peers"].size(), kPeers - kAwayMax);
   Kept sum;

@@ -149,7 +149,7 @@ TEST_P(ElasticKinds, AKilledPeerIsStartedAgainAndTheRunEndsAsWell) {
       1u)
       << end.err;
   EXPECT_EQ(count(end.err, "is gone"), 1u) << "one line, not one of each peer:\n" << end.err;
-  EXPECT_EQ(end.err.find("parted"), std::string::npos) << end.err;
+  EXPECT_EQ(end.err.find("replica mismatch"), std::string::npos) << end.err;
   // Time and counters go on over both incarnations of the peer.
   const auto all = rows(out(), 3);
   for (std::size_t i = 1; i < all.size(); ++i) {

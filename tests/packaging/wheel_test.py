@@ -1,0 +1,124 @@
+"""Builds the sdist, then installs it as a repaired wheel and in editable mode, each in a new environment.
+
+The sdist contains the last commit, not uncommitted changes.
+"""
+
+import os
+import subprocess
+import sys
+import sysconfig
+import zipfile
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+EXAMPLE = ROOT / "examples/digits/choco-sgd.yaml"
+TRAINING = """
+import gossamer, ssl, torch
+
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+def train():
+    with gossamer.join(model, optimizer, "d-psgd", out=None) as gossip:
+        torch.manual_seed(gossip.rank)
+        for step in range(5):
+            optimizer.zero_grad()
+            model(torch.randn(8, 4)).square().mean().backward()
+            optimizer.step()
+    ssl.create_default_context()  # Python's OpenSSL must coexist with the bundled one.
+    return model.weight.tolist()
+
+first, second = gossamer.launch(train, 2)
+assert first == second != model.weight.tolist()
+"""
+
+pytestmark = [
+    pytest.mark.skipif(not (ROOT / ".git").exists(), reason="building the sdist requires a Git checkout"),
+    pytest.mark.timeout(3000),  # compiles everything if ccache is cold
+]
+
+
+def run(*command, cwd):
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith(("GOSSAMER_", "PYTHON"))
+    }
+    result = subprocess.run(
+        command, cwd=cwd, env={**environment, "CCACHE_BASEDIR": str(cwd)}, capture_output=True, text=True
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+def create_venv(directory):
+    """Returns bin/ of a new environment that borrows its dependencies from the test environment."""
+    run(sys.executable, "-m", "venv", "--without-pip", directory, cwd=directory)
+    (packages,) = directory.glob("lib/*/site-packages")
+    (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
+    return directory / "bin"
+
+
+@pytest.fixture(scope="module")
+def build_flags(build_dir):
+    """Compiler options of the build under test, so that ccache can reuse its objects."""
+    options = [option for option in (build_dir / "options.txt").read_text().split() if "tests" not in option]
+    settings = ["build-dir=build/wheel", *(f"setup-args={option}" for option in options)]
+    return ["--no-build-isolation", "--no-deps", *(f"--config-settings={setting}" for setting in settings)]
+
+
+@pytest.fixture(scope="module")
+def sdist(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("sdist")
+    build = f"-Cbuild-dir={tmp_path_factory.mktemp('build')}"
+    run(sys.executable, "-m", "build", "--sdist", "--no-isolation", build, "-o", directory, cwd=ROOT)
+    run("tar", "-xf", *directory.glob("*.tar.gz"), "--strip-components=1", cwd=directory)
+    return directory
+
+
+@pytest.fixture(scope="module")
+def wheel(sdist, build_flags):
+    run(sys.executable, "-m", "pip", "wheel", *build_flags, "-w", "dist", ".", cwd=sdist)
+    run("auditwheel", "repair", "--strip", *sdist.glob("dist/*.whl"), cwd=sdist)
+    (path,) = sdist.glob("wheelhouse/*.whl")
+    return path
+
+
+@pytest.fixture(scope="module")
+def installed(wheel, tmp_path_factory):
+    scripts = create_venv(tmp_path_factory.mktemp("venv"))
+    run(scripts / "python", "-m", "pip", "install", "--no-index", wheel, cwd=scripts)
+    return scripts
+
+
+def test_wheel_contents(wheel):
+    assert "manylinux" in wheel.name
+    with zipfile.ZipFile(wheel) as archive:
+        names = archive.namelist()
+    assert {"gossamer/py.typed", "gossamer/_core.pyi"} <= set(names)
+    assert not [name for name in names if name.endswith((".a", ".h", ".pyc"))]
+    # Bundled copies would lack their RDMA plugins.
+    assert not [name for name in names if "libuc" in name or "libfabric" in name]
+
+
+def test_commands(installed, tmp_path):
+    cli = installed / "gossamer"
+    version = run(cli, "--version", cwd=tmp_path).split()[1]
+    assert "Ready" in run(cli, "doctor", cwd=tmp_path)
+    assert "exchange" in run(cli, "bench", "--help", cwd=tmp_path)
+    run(cli, "simulate", EXAMPLE, "--set", "trainer.epochs=1", cwd=tmp_path)
+    script = "import gossamer; print('version', gossamer.__version__)"
+    output = run(cli, "run", "--peers", "2", "--", installed / "python", "-c", script, cwd=tmp_path)
+    assert output.count(f"version {version}") == 2
+
+
+def test_trains_torch_model(installed, tmp_path):
+    run(installed / "python", "-c", TRAINING, cwd=tmp_path)
+
+
+def test_editable_install(sdist, build_flags, tmp_path):
+    scripts = create_venv(tmp_path)
+    run(scripts / "python", "-m", "pip", "install", *build_flags, "-e", ".", cwd=sdist)
+    location = run(scripts / "python", "-c", "import gossamer._core; print(gossamer.__file__)", cwd=tmp_path)
+    assert Path(location.strip()) == sdist / "python/gossamer/__init__.py"
+    run(scripts / "gossamer", "simulate", EXAMPLE, "--set", "trainer.epochs=1", cwd=tmp_path)

@@ -1,0 +1,32 @@
+"""Runs the code blocks of README.md and docs/, and builds the documentation site."""
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+from page_runner import run_page, skip_reasons
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def pages():
+    """Yields one case per page, and one skipped case per block that is marked as not runnable."""
+    for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]:
+        yield pytest.param(page, id=page.stem)
+        for index, reason in enumerate(skip_reasons(page.read_text())):
+            yield pytest.param(page, id=f"{page.stem}-skip{index}", marks=pytest.mark.skip(reason=reason))
+
+
+@pytest.mark.parametrize("page", list(pages()))
+def test_page(page, gossamer_cli, tmp_path, monkeypatch):
+    checkout = tmp_path / "gossamer"
+    shutil.copytree(ROOT, checkout, ignore=shutil.ignore_patterns(".git", "build*", "out", "__pycache__"))
+    (checkout / "build/release").mkdir(parents=True)
+    (checkout / "build/release/cli").symlink_to(gossamer_cli.parent)
+    monkeypatch.setenv("GOSSAMER", str(gossamer_cli))  # keeps examples/quickstart from building
+    run_page(page.read_text(), checkout)
+
+
+def test_site_builds_without_warnings(tmp_path):
+    subprocess.run(["mkdocs", "build", "--strict", "--site-dir", tmp_path], cwd=ROOT, check=True)

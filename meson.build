@@ -1,6 +1,7 @@
 # Gossamer: decentralized gossip-based training.
 #
-# Directories are listed in layer order: each may depend only on those before it. tests/layers enforces this.
+# Directories are listed in layer order: each may depend only on those before it.
+# tests/scripts/layers_test.py enforces this.
 project('gossamer', 'cpp',
   version: '0.1.0',
   license: 'Apache-2.0',

@@ -1,7 +1,9 @@
-# Functions that the project's scripts share.  They source this file after `set -euo pipefail`.
+# Helpers for the project's shell scripts. Source this file after `set -euo pipefail`.
 # shellcheck shell=bash
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+# Lets ccache share objects between checkouts.
+export CCACHE_BASEDIR=$root
 
 say() { printf '%s\n' "$*"; }
 warn() { printf 'warning: %s\n' "$*" >&2; }
@@ -12,21 +14,23 @@ die() {
   exit 1
 }
 
-# Runs the distribution's Meson with the distribution's Python, because another python3 on PATH may lack Meson.  Without
-# them, runs the Meson on PATH.
+# Runs $MESON if it is set. Otherwise prefers the distribution's Meson and Python, because another python3 on PATH
+# may lack Meson.
 run_under=()  # a wrapper such as setarch with its arguments
 meson() {
   local program=(meson)
-  if [ -x /usr/bin/meson ] && [ -x /usr/bin/python3 ] && head -n 1 /usr/bin/meson | grep -q python; then
+  if [ -n "${MESON:-}" ]; then
+    program=("$MESON")
+  elif [ -x /usr/bin/meson ] && [ -x /usr/bin/python3 ] && head -n 1 /usr/bin/meson | grep -q python; then
     program=(/usr/bin/python3 /usr/bin/meson)
   fi
   command "${run_under[@]}" "${program[@]}" "$@"
 }
 
-# supervise COMMAND...: runs the command in its own process group, and returns its exit status.  If this script is
+# supervise COMMAND...: runs the command in its own process group, and returns its exit status. If this script is
 # interrupted, the whole group gets SIGTERM, and SIGKILL ten seconds later.
 supervised=
-beat=
+progress_pid=
 supervise() {
   local status=0
   set -m
@@ -41,7 +45,7 @@ supervise() {
 # The signal handler: `trap 'interrupted 130' INT; trap 'interrupted 143' TERM HUP`.
 interrupted() {
   trap '' INT TERM HUP
-  if [ -n "$beat" ]; then kill "$beat" 2>/dev/null || true; fi
+  if [ -n "$progress_pid" ]; then kill "$progress_pid" 2>/dev/null || true; fi
   if [ -n "$supervised" ]; then
     kill -TERM -- "-$supervised" 2>/dev/null || true
     local tries=0
@@ -55,14 +59,14 @@ interrupted() {
   exit "$1"
 }
 
-# Redirects only the command.  Messages of a signal handler still go to the script's output.
-into() {
+# Redirects only the command. Messages of a signal handler still go to the script's output.
+redirect() {
   local log=$1
   shift
   "$@" >"$log" 2>&1
 }
 
-# logged LOG WHAT COMMAND...: the command's output goes to LOG.  Its last line is shown every 30 seconds, and the end of
+# logged LOG WHAT COMMAND...: the command's output goes to LOG. Its last line is shown every 30 seconds, and the end of
 # the log if the command fails.
 logged() {
   local log=$1 what=$2 status=0
@@ -75,19 +79,19 @@ logged() {
       say "  $what: $(tail -n 1 "$log" | tr '\r' '\n' | tail -n 1 | cut -c 1-100)"
     done
   ) &
-  beat=$!
-  supervise into "$log" "$@" || status=$?
-  kill "$beat" 2>/dev/null || true
-  wait "$beat" 2>/dev/null || true
-  beat=
+  progress_pid=$!
+  supervise redirect "$log" "$@" || status=$?
+  kill "$progress_pid" 2>/dev/null || true
+  wait "$progress_pid" 2>/dev/null || true
+  progress_pid=
   if [ "$status" -ne 0 ]; then
-    printf 'error: %s failed (status %s).  The end of %s:\n' "$what" "$status" "$log" >&2
+    printf 'error: %s failed (status %s). Last lines of %s:\n' "$what" "$status" "$log" >&2
     tail -n 40 "$log" | sed 's/^/  | /' >&2
   fi
   return "$status"
 }
 
-# configure DIR OPTION...: runs `meson setup` if DIR is new or the options have changed.  Meson itself notices changed
+# configure DIR OPTION...: runs `meson setup` if DIR is new or the options have changed. Meson itself notices changed
 # meson.build files.
 configure() {
   local dir=$1 options verb=()

@@ -1,210 +1,146 @@
-#!/usr/bin/python3
-"""Counts the test cases of the last `meson test` in a build directory.
+#!/usr/bin/env python3
+"""Summarizes the last `meson test` run of a build directory.
 
-    count_tests.py BUILD_DIR [--status N] [--filtered] [--reports FOLDER] [--named TEST]...
-
-A GoogleTest binary counts once per case, any other test once.  One more failure counts for each binary that crashed,
-ran out of time, left no results, or failed without naming a case.  The cases that it finished count too.
-Each process that left a sanitizer's report in FOLDER is also a failure, because a test that kills its children, or
-expects them to fail, would not notice the report.
-Prints skips with their reasons, failures with the end of their output, and as the last line
-`N passed, N failed, N skipped`.  Exits with 1 if anything failed.
+GoogleTest and pytest suites count once per case, other tests once. A suite that crashes, times out or fails
+without a failing case adds one failure, as does each sanitizer report. The last line of output is
+`N passed, N failed, N skipped`, and the exit status is 1 if anything failed.
 """
 
 import argparse
+import collections
 import json
 import re
 import sys
 import traceback
-import xml.etree.ElementTree as ElementTree
 from pathlib import Path
+from xml.etree import ElementTree
 
 TAIL_LINES = 40
 
 
-class Count:
-    def __init__(self):
+class Totals:
+    def __init__(self) -> None:
         self.passed = 0
-        self.failed = []  # (name, text)
-        self.skipped = []  # (name, reason)
+        self.failures: list[tuple[str, str]] = []
+        self.skips: dict[str, list[str]] = collections.defaultdict(list)  # suite names by reason
 
-    def fail(self, name, text):
-        self.failed.append((name, text.strip('\n')))
+    @property
+    def skipped(self) -> int:
+        return sum(map(len, self.skips.values()))
 
-    def show(self):
-        if self.skipped:
-            print('\nskipped:')
-            for name, reason in self.skipped:
-                print(f'  {name}: {reason}')
-        if self.failed:
-            print('\nfailed:')
-            for name, text in self.failed:
-                print(f'  {name}')
-                for line in text.splitlines()[-TAIL_LINES:]:
-                    print(f'    | {line}')
-        if self.skipped or self.failed:
-            print()
-        print(f'{self.passed} passed, {len(self.failed)} failed, {len(self.skipped)} skipped', flush=True)
-        return 1 if self.failed else 0
+    def fail(self, name: str, output: str) -> None:
+        self.failures.append((name, output.strip("\n")))
 
+    def skip(self, suite: str, message: str) -> None:
+        reason = re.sub(r"\A\S+:\d+(: Skipped)?$", "", message, flags=re.M)  # GoogleTest's source location
+        self.skips[" ".join(reason.split()) or "no reason given"].append(suite)
 
-def one_line(text):
-    """GoogleTest writes `file:line\\nreason`, where the reason may be empty."""
-    lines = [line.strip() for line in (text or '').splitlines() if line.strip()]
-    if lines and re.search(r':\d+(: Skipped)?$', lines[0]):
-        where = lines.pop(0)
-        return ' '.join(lines) or f'no reason given, see {where}'
-    return ' '.join(lines) or 'no reason given'
+    def print(self) -> None:
+        if self.skips:
+            print("\nskipped:")
+        for reason, suites in sorted(self.skips.items(), key=lambda item: -len(item[1])):
+            print(f"{len(suites):6}  {reason} ({', '.join(sorted(set(suites)))})")
+        for name, output in self.failures:
+            print(f"\nfailed: {name}")
+            for line in output.splitlines()[-TAIL_LINES:]:
+                print(f"  | {line}")
+        print(f"\n{self.passed} passed, {len(self.failures)} failed, {self.skipped} skipped")
 
 
-def case_output(stdout, case):
-    """The binary's output during this case."""
-    start = stdout.find(f'[ RUN      ] {case}\n')
-    if start < 0:
-        return ''
-    end = re.compile(r'^\[  (?:FAILED |     OK |SKIPPED )\] ' + re.escape(case) + r'(?![\w/]).*$', re.M).search(stdout, start)
-    return stdout[start:end.end() if end else len(stdout)]
-
-
-def count_results(count, test, root, stdout):
-    """Counts the cases in the XML file that a GoogleTest binary writes at its end.  Returns (cases, failures)."""
-    cases = failures = 0
-    for suite in root.iter('testsuite'):
-        for case in suite.iter('testcase'):
-            if case.get('status') == 'notrun':
-                continue
-            cases += 1
-            full = f"{case.get('classname')}.{case.get('name')}"
-            name = f'{test}: {full}'
-            messages = [failure.get('message') or failure.text or '' for failure in case.iter('failure')]
-            if messages:
-                failures += 1
-                count.fail(name, case_output(stdout, full) or '\n'.join(messages))
-            elif case.get('result') == 'skipped':
-                skip = case.find('skipped')
-                count.skipped.append((name, one_line(skip.get('message') if skip is not None else '')))
-            else:
-                count.passed += 1
-    return cases, failures
-
-
-def count_lines(count, test, stdout):
-    """Counts the cases in the output of a binary that did not reach its end.  Returns the case in which it died, or None."""
-    running = None
-    for line in stdout.splitlines():
-        match = re.match(r'^\[ RUN      \] (\S+)', line)
-        if match:
-            running = match.group(1)
-            continue
-        match = re.match(r'^\[  (     OK|FAILED |SKIPPED) \] (\S+?),? ', line + ' ')
-        if match and match.group(2) == running:
-            name = f'{test}: {running}'
-            if match.group(1).strip() == 'OK':
-                count.passed += 1
-            elif match.group(1) == 'SKIPPED':
-                count.skipped.append((name, one_line(case_output(stdout, running).partition('\n')[2].partition('\n[')[0])))
-            else:
-                count.fail(name, case_output(stdout, running))
-            running = None
-    return running
-
-
-def test_name(entry):
-    """Meson logs `project:suite / name`, or the name alone."""
-    return entry['name'].split(' / ')[-1]
-
-
-def how_it_ended(entry):
-    if entry['result'] == 'TIMEOUT':
-        return f"ran out of time after {entry['duration']:.0f} s"
-    status = entry['returncode']
-    return f'died of signal {-status}' if status < 0 else f'exit status {status}'
-
-
-def count_gtest(count, name, entry, results, filtered):
-    stdout = entry.get('stdout') or ''
-    output = stdout + (entry.get('stderr') or '')
-    try:
-        root = ElementTree.parse(results).getroot()
-    except (FileNotFoundError, ElementTree.ParseError):
-        died_in = count_lines(count, name, stdout)
-        where = f' in {died_in}' if died_in else ''
-        count.fail(f'{name}{where}', output + f'\n{how_it_ended(entry)}, and left no results')
-        return
-    cases, failures = count_results(count, name, root, stdout)
-    if entry['result'] != 'OK' and failures == 0:
-        count.fail(name, output + f'\n{how_it_ended(entry)}, though no case failed')
-    elif cases == 0 and not filtered:
-        count.fail(name, 'the binary ran no case at all')
-
-
-def count_other(count, name, entry):
-    output = (entry.get('stdout') or '') + (entry.get('stderr') or '')
-    if entry['result'] in ('OK', 'EXPECTEDFAIL'):
-        count.passed += 1
-    elif entry['result'] == 'SKIP':
-        lines = output.strip().splitlines()
-        count.skipped.append((name, lines[-1] if lines else 'no reason given'))
-    else:
-        count.fail(name, output + f"\n{entry['result']}: {how_it_ended(entry)}")
-
-
-def count_reports(count, folder):
-    for report in sorted(folder.glob('*')):
-        lines = report.read_text(errors='replace').splitlines()
-        if lines:
-            count.fail(f'sanitizer: {report}', '\n'.join(lines[:TAIL_LINES]))
-
-
-def count_build(build, status, filtered, named=(), reports=None):
-    count = Count()
-    known = {}
-    for test in json.loads((build / 'meson-info' / 'intro-tests.json').read_text()):
-        name = test['name']
-        if name in known and 'gtest' in (test['protocol'], known[name]['protocol']):
-            count.fail(name, 'two tests have this name, so that one would overwrite the results of the other')
-        known[name] = test
-    log = build / 'meson-logs' / 'testlog.json'
-    entries = [json.loads(line) for line in log.read_text().splitlines() if line] if log.exists() else []
-    for entry in entries:
-        name = test_name(entry)
-        test = known[name]
-        if test['protocol'] == 'gtest':
-            results = Path(test['workdir'] or build) / f'{name}.xml'
-            count_gtest(count, name, entry, results, filtered)
+def count_xml(totals: Totals, suite: str, path: Path) -> int:
+    """Counts the cases of a JUnit XML file and returns their number."""
+    cases = [case for case in ElementTree.parse(path).iter("testcase") if case.get("status") != "notrun"]
+    for case in cases:
+        if errors := [*case.iter("failure"), *case.iter("error")]:
+            output = "\n".join(error.text or error.get("message", "") for error in errors)
+            totals.fail(f"{suite}: {case.get('classname')}.{case.get('name')}", output)
+        elif (skip := case.find("skipped")) is not None:
+            totals.skip(suite, skip.get("message", ""))
         else:
-            count_other(count, name, entry)
-    ran = {test_name(entry) for entry in entries}
-    for name in named:
-        if name not in ran:
-            count.fail(name, 'this test was asked for by name and did not run: no such test, or not in the suites chosen')
-    if not count.failed:
-        if not entries:
-            count.fail('meson test', f'ran nothing (status {status})')
-        elif status != 0:
-            count.fail('meson test', f'ended with status {status}, though no test failed')
-        elif count.passed + len(count.skipped) == 0:
-            count.fail('meson test', 'no case fits the filter')
-    if reports:
-        count_reports(count, reports)
-    return count
+            totals.passed += 1
+    return len(cases)
 
 
-def main():
-    parser = argparse.ArgumentParser()
-    parser.add_argument('build', type=Path)
-    parser.add_argument('--status', type=int, default=0, help='exit status of meson test')
-    parser.add_argument('--filtered', action='store_true', help='a binary may have run no case')
-    parser.add_argument('--reports', type=Path, help='where sanitizers left what they found')
-    parser.add_argument('--named', action='append', default=[], help='a test that must have run')
-    options = parser.parse_args()
+def count_partial_output(totals: Totals, suite: str, stdout: str) -> str:
+    """Counts the cases that GoogleTest completed before a crash, and returns the name of the crash site."""
+    for section in stdout.split("[ RUN      ] ")[1:]:
+        case, _, output = section.partition("\n")
+        result = re.search(r"\[ +(OK|FAILED|SKIPPED) +\] ", output)
+        if not result:
+            return f"{suite} in {case}"
+        if result[1] == "OK":
+            totals.passed += 1
+        elif result[1] == "SKIPPED":
+            totals.skip(suite, output[: result.start()])
+        else:
+            totals.fail(f"{suite}: {case}", output)
+    return suite
+
+
+def describe_exit(entry: dict) -> str:
+    if entry["result"] == "TIMEOUT":
+        return f"timed out after {entry['duration']:.0f} s"
+    status = entry["returncode"]
+    return f"killed by signal {-status}" if status < 0 else f"exit status {status}"
+
+
+def count_suite(totals: Totals, test: dict, entry: dict, options: argparse.Namespace) -> None:
+    name = test["name"]
+    output = entry.get("stdout", "") + entry.get("stderr", "")
+    details = f"{output}\n{describe_exit(entry)}"
+    failures = len(totals.failures)
+    if test["protocol"] == "gtest" or "pytest" in test["cmd"]:
+        try:
+            if count_xml(totals, name, options.build / f"{name}.xml") == 0 and not options.filtered:
+                totals.fail(name, "no test case ran")
+        except (FileNotFoundError, ElementTree.ParseError):
+            totals.fail(count_partial_output(totals, name, output), f"{details}; no results were written")
+    elif entry["result"] == "SKIP":
+        totals.skip(name, output.strip().rpartition("\n")[2])
+        return
+    elif entry["result"] == "OK":
+        totals.passed += 1
+    if entry["result"] != "OK" and len(totals.failures) == failures:
+        totals.fail(name, details)
+
+
+def count_build(totals: Totals, options: argparse.Namespace) -> None:
+    tests = {}
+    for test in json.loads((options.build / "meson-info" / "intro-tests.json").read_text()):
+        if tests.setdefault(test["name"], test) is not test:
+            totals.fail(test["name"], "duplicate test name: one result file would overwrite the other")
+    missing = set(options.named)
+    log = options.build / "meson-logs" / "testlog.json"
+    for line in log.read_text().splitlines() if log.exists() else []:
+        entry = json.loads(line)
+        name = re.split(" / |:", entry["name"])[-1]  # Meson prefixes the project and suite
+        missing.discard(name)
+        count_suite(totals, tests[name], entry, options)
+    for name in sorted(missing):
+        totals.fail(name, "no such test in the selected suites")
+    if not totals.failures and (options.status != 0 or totals.passed + totals.skipped == 0):
+        totals.fail("meson test", f"exit status {options.status} after {totals.passed} test cases")
+    # A test that kills its child processes would not notice their sanitizer reports.
+    for report in sorted(options.reports.glob("*")) if options.reports else []:
+        if lines := report.read_text(errors="replace").splitlines():
+            totals.fail(f"sanitizer: {report}", "\n".join(lines[:TAIL_LINES]))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("build", type=Path)
+    parser.add_argument("--status", type=int, default=0, help="exit status of `meson test`")
+    parser.add_argument("--filtered", action="store_true", help="allow suites in which no case ran")
+    parser.add_argument("--reports", type=Path, help="directory of sanitizer reports")
+    parser.add_argument("--named", action="append", default=[], help="a test that must have run")
+    totals = Totals()
     try:
-        count = count_build(options.build, options.status, options.filtered, options.named, options.reports)
-    except Exception:  # the last line must be printed after any error
-        count = Count()
-        count.fail('counting the results', traceback.format_exc())
-    return count.show()
+        count_build(totals, parser.parse_args())
+    except Exception:  # The summary line must be printed in every case.
+        totals.fail("counting the results", traceback.format_exc())
+    totals.print()
+    return 1 if totals.failures else 0
 
 
-if __name__ == '__main__':
+if __name__ == "__main__":
     sys.exit(main())

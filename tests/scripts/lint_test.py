@@ -1,0 +1,39 @@
+"""Runs the formatters and static checkers over the source tree."""
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def check(*command):
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.skipif(not shutil.which("clang-format-14"), reason="clang-format 14 is not installed")
+def test_clang_format():
+    directories = [ROOT / "examples", *(path.parent for path in ROOT.glob("*/meson.build"))]
+    files = [
+        path
+        for directory in directories
+        for path in directory.rglob("*")
+        if path.suffix in (".cc", ".h", ".cu", ".cuh")
+    ]
+    assert files
+    check("clang-format-14", "--dry-run", "--Werror", *files)
+
+
+def test_ruff_check():
+    check("ruff", "check", "--no-cache")
+
+
+def test_ruff_format():
+    check("ruff", "format", "--check", "--no-cache")
+
+
+def test_mypy():
+    check("mypy")

@@ -14,9 +14,10 @@ namespace {
 
 constexpr std::uint64_t kNever = 1'000'000'000'000;  // steps
 
-// A layer for each axis.  Those that are keys come first, so that the lines of a named variant win.
-std::vector<OverrideLayer> layers_of(const SweepFile& file, const std::vector<std::size_t>& at,
-                                     const Sets& more) {
+// Returns one override layer per axis. Axes that are config keys come first, so named variants take
+// precedence.
+std::vector<OverrideLayer> override_layers(const SweepFile& file, const std::vector<std::size_t>& at,
+                                     const Overrides& extra) {
   std::vector<OverrideLayer> layers;
   for (const bool key : {true, false})
     for (std::size_t a = 0; a < at.size(); ++a) {
@@ -24,23 +25,23 @@ std::vector<OverrideLayer> layers_of(const SweepFile& file, const std::vector<st
       const Variant& variant = axis.variants[at[a]];
       if (axis.key != key || variant.sets.empty()) continue;
       layers.push_back({.origin = fmt::format("{}: {}", axis.name, variant.name), .sets = variant.sets});
-      for (auto& set : layers.back().sets) set.second = filled(set.second, file, at);
+      for (auto& set : layers.back().sets) set.second = expand_placeholders(set.second, file, at);
     }
-  if (!more.empty()) layers.push_back({.origin = "tune", .sets = more});
+  if (!extra.empty()) layers.push_back({.origin = "tune", .sets = extra});
   return layers;
 }
 
-// Another graph replaces the whole of `topology`, but the number of peers stays.
+// Overriding `topology` replaces the whole section, so the peer count has to be carried over.
 void keep_peers(std::vector<OverrideLayer>& layers, std::size_t base_peers) {
   std::string peers = std::to_string(base_peers);
   for (OverrideLayer& layer : layers) {
     std::optional<std::string> graph;
-    bool said = false;
+    bool sets_peers = false;
     for (const auto& [key, value] : layer.sets) {
-      if (key == "topology.peers") peers = value, said = true;
+      if (key == "topology.peers") peers = value, sets_peers = true;
       if (key == "topology") graph = value;
     }
-    if (!graph || said) continue;
+    if (!graph || sets_peers) continue;
     if (graph->find("file: ") == std::string::npos && graph->find("peers: ") == std::string::npos)
       layer.sets.emplace_back("topology.peers", peers);
   }
@@ -65,26 +66,26 @@ Result<RunConfig> load(const SweepFile& file, std::vector<OverrideLayer> layers)
       {.external_loop = !file.command.empty(), .layers = std::move(layers), .layers_directory = file.directory});
 }
 
-// Whether `won` has all settings of `lost`, or the whole parts of the run file that they belong to.
-bool covers(const Variant& won, const Variant& lost) {
-  return !lost.sets.empty() && std::ranges::all_of(lost.sets, [&](const auto& set) {
-    return std::ranges::any_of(won.sets, [&](const auto& whole) {
-      return (canonical_key(set.first) + ".").starts_with(canonical_key(whole.first) + ".");
+// Returns true if `winner` sets every key of `loser`, either directly or through an enclosing section.
+bool covers(const Variant& winner, const Variant& loser) {
+  return !loser.sets.empty() && std::ranges::all_of(loser.sets, [&](const auto& set) {
+    return std::ranges::any_of(winner.sets, [&](const auto& section) {
+      return (canonical_key(set.first) + ".").starts_with(canonical_key(section.first) + ".");
     });
   });
 }
 
-// See Cell::own.  A value has lost if setting it once more changes the run.
-std::string own_setting(const SweepFile& file, const Cell& cell) {
+// Computes Cell::override_note. An axis value was overridden if applying it again changes the config.
+std::string find_override(const SweepFile& file, const Cell& cell) {
   for (std::size_t a = 0; a < cell.at.size(); ++a)
     for (std::size_t b = 0; b < cell.at.size(); ++b) {
-      const Variant &lost = file.grid[a].variants[cell.at[a]], &won = file.grid[b].variants[cell.at[b]];
-      if (a == b || file.grid[a].variants.size() < 2 || !covers(won, lost)) continue;
-      Sets again = lost.sets;
-      for (auto& set : again) set.second = filled(set.second, file, cell.at);
-      const auto run = make_run(file, cell.at, cell.seed, again);
+      const Variant &loser = file.grid[a].variants[cell.at[a]], &winner = file.grid[b].variants[cell.at[b]];
+      if (a == b || file.grid[a].variants.size() < 2 || !covers(winner, loser)) continue;
+      Overrides reapplied = loser.sets;
+      for (auto& set : reapplied) set.second = expand_placeholders(set.second, file, cell.at);
+      const auto run = make_run(file, cell.at, cell.seed, reapplied);
       if (!run || to_yaml(*run) != to_yaml(cell.run))
-        return fmt::format("{} {} has its own {}", file.grid[b].name, won.name, file.grid[a].name);
+        return fmt::format("{} {} has its own {}", file.grid[b].name, winner.name, file.grid[a].name);
     }
   return "";
 }
@@ -98,41 +99,41 @@ Result<> check_tunables(const std::vector<Tunable>& tunables) {
 
 }  // namespace
 
-std::string filled(std::string text, const SweepFile& file, const std::vector<std::size_t>& at) {
+std::string expand_placeholders(std::string text, const SweepFile& file, const std::vector<std::size_t>& at) {
   for (std::size_t a = 0; a < at.size(); ++a) {
-    const std::string place = "{" + file.grid[a].name + "}";
+    const std::string placeholder = "{" + file.grid[a].name + "}";
     const std::string& name = file.grid[a].variants[at[a]].name;
-    for (std::size_t i = text.find(place); i != std::string::npos; i = text.find(place, i + name.size()))
-      text.replace(i, place.size(), name);
+    for (std::size_t i = text.find(placeholder); i != std::string::npos; i = text.find(placeholder, i + name.size()))
+      text.replace(i, placeholder.size(), name);
   }
   return text;
 }
 
-std::string words_for(const SweepFile& file, const std::vector<std::size_t>& at) {
-  std::string words;
+std::string combination_label(const SweepFile& file, const std::vector<std::size_t>& at) {
+  std::string label;
   for (std::size_t a = 0; a < at.size(); ++a)
     if (file.grid[a].variants.size() > 1)
-      words += fmt::format("{}{} {}", words.empty() ? "" : ", ", file.grid[a].name,
+      label += fmt::format("{}{} {}", label.empty() ? "" : ", ", file.grid[a].name,
                            file.grid[a].variants[at[a]].name);
-  return words.empty() ? file.name : words;
+  return label.empty() ? file.name : label;
 }
 
 Result<RunConfig> make_run(const SweepFile& file, const std::vector<std::size_t>& at, std::uint64_t seed,
-                         const Sets& more) {
-  std::vector<OverrideLayer> layers = layers_of(file, at, more);
-  const bool other_graph = std::ranges::any_of(layers, [](const OverrideLayer& layer) {
+                         const Overrides& extra) {
+  std::vector<OverrideLayer> layers = override_layers(file, at, extra);
+  const bool overrides_topology = std::ranges::any_of(layers, [](const OverrideLayer& layer) {
     return std::ranges::any_of(layer.sets, [](const auto& set) { return set.first == "topology"; });
   });
-  if (other_graph) {
+  if (overrides_topology) {
     GOSSAMER_TRY_ASSIGN(const RunConfig base, load(file, {}));
     keep_peers(layers, base.topology.peers);
   }
   GOSSAMER_TRY_ASSIGN(RunConfig run, load(file, std::move(layers)));
   run.name = file.name;
   set_seeds(file.seeds, seed, run);
-  if (file.budget.limits()) run.trainer.time = {};
+  if (file.budget.is_set()) run.trainer.time = {};
   if (file.budget.steps > 0) run.trainer.steps = file.budget.steps;
-  // What only a single run needs.
+  // Disable outputs that are only useful for a standalone run.
   if (file.simulated) {
     run.report.evaluate_every_epochs = 0;
     run.report.interval_steps = kNever;
@@ -157,24 +158,24 @@ Result<std::vector<Cell>> make_cells(const SweepFile& file) {
       Cell cell{.at = at, .seed = file.seeds.first + s};
       if (auto run = make_run(file, at, cell.seed)) {
         cell.run = *std::move(run);
-        cell.own = s > 0 ? cells.back().own : own_setting(file, cell);
+        cell.override_note = s > 0 ? cells.back().override_note : find_override(file, cell);
       } else {
-        // Only settings that do not fit together are refused.  A slip of the pen is an error.
-        for (const OverrideLayer& layer : layers_of(file, at, {})) GOSSAMER_TRY(check_values(layer));
+        // Incompatible settings only reject this cell, but an invalid value (a typo) fails the sweep.
+        for (const OverrideLayer& layer : override_layers(file, at, {})) GOSSAMER_TRY(check_values(layer));
         if (run.error().code == Errc::not_found) return Failure(run.error());
         cell.rejected = run.error().message;
       }
       cells.push_back(std::move(cell));
     }
     more = false;
-    for (std::size_t a = at.size(); a-- > 0 && !more;) {  // as an odometer
+    for (std::size_t a = at.size(); a-- > 0 && !more;) {  // advance to the next combination
       more = ++at[a] < file.grid[a].variants.size();
       if (!more) at[a] = 0;
     }
   }
   if (std::ranges::all_of(cells, [](const Cell& cell) { return !cell.rejected.empty(); }))
     return fail(Errc::invalid_argument,
-                fmt::format("no cell can run; {}: {}", words_for(file, cells[0].at), cells[0].rejected));
+                fmt::format("every cell of the sweep was rejected; {}: {}", combination_label(file, cells[0].at), cells[0].rejected));
   return cells;
 }
 

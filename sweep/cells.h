@@ -1,4 +1,4 @@
-// The cells of a sweep: each combination of the grid's values, once for each seed.
+// Expands a sweep's grid into cells: one per combination of axis values and seed.
 #pragma once
 
 #include <cstddef>
@@ -12,27 +12,29 @@
 namespace gossamer::sweep {
 
 struct Cell {
-  std::vector<std::size_t> at;  // the variant of each axis
+  std::vector<std::size_t> at;  // variant index for each axis
   std::uint64_t seed = 0;
-  RunConfig run;          // every setting
-  std::string rejected;  // why these settings do not fit together; else empty
-  std::string tuned;    // what was chosen for it, for people
-  // If a value of one axis wins over that of another: "method RelaySGD has its own topology".
-  std::string own = {};
+  RunConfig run;          // fully resolved config
+  std::string rejected;  // validation error if the settings are incompatible, otherwise empty
+  // tuned values, human-readable
+  // Set if one axis overrides another, for example "method RelaySGD has its own topology".
+  std::string tuned;
+  std::string override_note = {};
 };
 
-// Cells of one combination are neighbours, and ascend by seed.  Errors: the base or a value cannot be read,
-// or every cell is refused.
+// Returns all cells. The cells of a combination are contiguous and sorted by seed. Fails if the base config
+// or an axis value is invalid, or if every cell is rejected.
 Result<std::vector<Cell>> make_cells(const SweepFile& file);
 
-// The run of one combination.  `more` lies over its own settings.  Errors: settings that do not fit together.
+// Builds the config of one combination. `extra` takes precedence over the grid. Fails if the settings are
+// incompatible.
 Result<RunConfig> make_run(const SweepFile& file, const std::vector<std::size_t>& at, std::uint64_t seed,
-                         const Sets& more = {});
+                         const Overrides& more = {});
 
-// Replaces "{peers}" by the value that the cell has on the axis `peers`.
-std::string filled(std::string text, const SweepFile& file, const std::vector<std::size_t>& at);
+// Replaces placeholders such as "{peers}" with the cell's value on that axis.
+std::string expand_placeholders(std::string text, const SweepFile& file, const std::vector<std::size_t>& at);
 
-// "method D-PSGD, alpha 0.1"
-std::string words_for(const SweepFile& file, const std::vector<std::size_t>& at);
+// Returns a label such as "method D-PSGD, alpha 0.1".
+std::string combination_label(const SweepFile& file, const std::vector<std::size_t>& at);
 
 }  // namespace gossamer::sweep

@@ -12,21 +12,21 @@
 namespace gossamer::sweep {
 namespace {
 
-// Pixels; 96 of them are an inch, so two panels fill the text width of most papers.
-constexpr double kWidth = 236, kHeight = 160, kRow = 15, kGap = 14, kTop = 20, kBottom = 36, kLetter = 5.1,
-                 kLine = 14;
-// Panels share an x axis unless that of one is so many times as long as another's.
-constexpr double kApart = 5;
-// Mostly Okabe and Ito's; neighbours differ in lightness, too.  Further lines repeat them with dashes.  Marks
-// tell lines apart in print without colours.
+// Sizes in pixels at 96 dpi. Two panels fill the text width of a typical paper.
+constexpr double kWidth = 236, kHeight = 160, kRow = 15, kGap = 14, kTop = 20, kBottom = 36, kCharWidth = 5.1,
+                 kLineHeight = 14;
+// Panels share an x axis unless their ranges differ by more than this factor.
+constexpr double kMaxSharedAxisRatio = 5;
+// Based on the Okabe-Ito palette; adjacent colours also differ in lightness. Additional lines reuse the
+// colours with dash patterns. Markers keep lines distinguishable in greyscale.
 constexpr const char* kPalette[] = {"#0072b2", "#d55e00", "#222222", "#56b4e9",
                                     "#00875f", "#cc79a7", "#7a5bc2", "#a08a00"};
 constexpr const char* kDashes[] = {"", " stroke-dasharray=\"5 2\"", " stroke-dasharray=\"1.5 2\"",
                                    " stroke-dasharray=\"7 2 1.5 2\""};
 
 const char* colour(std::size_t line) { return kPalette[line % std::size(kPalette)]; }
-// A circle, square, triangle, diamond or cross.
-std::string mark(std::size_t line, double x, double y) {
+// Returns the SVG path of a marker: circle, square, triangle, diamond or cross.
+std::string marker_path(std::size_t line, double x, double y) {
   switch (line % 5) {
     case 0: return fmt::format("M{:.1f} {:.1f}a2.6 2.6 0 1 0 5.2 0a2.6 2.6 0 1 0 -5.2 0z", x - 2.6, y);
     case 1: return fmt::format("M{:.1f} {:.1f}h4.6v4.6h-4.6z", x - 2.3, y - 2.3);
@@ -47,7 +47,7 @@ struct Extent {
   bool empty() const { return low > high; }
 };
 
-struct Place {
+struct Viewport {
   double left, top, height;
   const Axis& x;
   const Axis& y;
@@ -55,35 +55,35 @@ struct Place {
   double at_y(double value) const { return top + (1 - std::clamp(y.position(value), -0.02, 1.02)) * height; }
 };
 
-// "alpha 0.1, peers 16, ..." in lines that fit over a panel.
-std::vector<std::string> wrapped(std::string_view title) {
-  constexpr auto kMost = static_cast<std::size_t>(kWidth / (1.1 * kLetter));
+// Wraps a title such as "alpha 0.1, peers 16" at commas to fit the panel width.
+std::vector<std::string> wrap_title(std::string_view title) {
+  constexpr auto kMaxChars = static_cast<std::size_t>(kWidth / (1.1 * kCharWidth));
   std::vector<std::string> lines;
   while (!title.empty()) {
     const std::size_t comma = title.find(", "), end = comma == title.npos ? title.size() : comma + 2;
     const std::string_view part = title.substr(0, end);
-    if (lines.empty() || display_width(lines.back()) + display_width(part) > kMost) lines.emplace_back();
+    if (lines.empty() || display_width(lines.back()) + display_width(part) > kMaxChars) lines.emplace_back();
     lines.back() += part;
     title.remove_prefix(end);
   }
   for (std::string& line : lines) {
     if (line.ends_with(' ')) line.pop_back();
-    line = clip(line, kMost);
+    line = clip(line, kMaxChars);
   }
   return lines;
 }
 
-class Drawing {
+class FigureRenderer {
  public:
-  explicit Drawing(const Figure& figure) : figure_(figure) {
+  explicit FigureRenderer(const Figure& figure) : figure_(figure) {
     const bool lines = figure.kind == Figure::Kind::lines;
     Extent xs, ys;
-    std::vector<Extent> own;  // x of each panel
+    std::vector<Extent> panel_extents;  // x range of each panel
     for (const FigurePanel& panel : figure.panels) {
-      Extent& x = own.emplace_back();
+      Extent& x = panel_extents.emplace_back();
       for (const FigureLine& line : panel.lines)
         for (const FigurePoint& point : line.points) {
-          if (!drawn(point)) continue;
+          if (!is_drawable(point)) continue;
           x.include(point.x, figure.x_log);
           ys.include(point.y, figure.y_log);
           for (const double edge : {point.low, point.high})
@@ -99,11 +99,11 @@ class Drawing {
     if (xs.empty()) xs = {1, 10};
     if (ys.empty()) ys = {1, 10};
     if (figure.y_range) ys = {figure.y_range->first, figure.y_range->second};
-    const bool apart = lines && !figure.x_log && std::ranges::any_of(own, [&](const Extent& x) {
-                         return !x.empty() && x.high * kApart < xs.high;
+    const bool separate_axes = lines && !figure.x_log && std::ranges::any_of(panel_extents, [&](const Extent& x) {
+                         return !x.empty() && x.high * kMaxSharedAxisRatio < xs.high;
                        });
-    for (const Extent& x : own) {
-      const Extent& shown = apart && !x.empty() ? x : xs;
+    for (const Extent& x : panel_extents) {
+      const Extent& shown = separate_axes && !x.empty() ? x : xs;
       x_.push_back(make_axis(lines && !figure.x_log ? std::min(0.0, shown.low) : shown.low, shown.high,
                              figure.x_unit, figure.x_log, lines ? AxisLimits::exact : AxisLimits::round, 4));
     }
@@ -117,22 +117,22 @@ class Drawing {
     }
     std::size_t longest = 0;
     for (const Tick& tick : y_.ticks) longest = std::max(longest, display_width(tick.label));
-    left_ = 24 + kLetter * static_cast<double>(longest);
-    for (const FigurePanel& panel : figure.panels) titles_ = std::max(titles_, wrapped(panel.title).size());
-    top_ = kTop + kLine * (static_cast<double>(std::max<std::size_t>(titles_, 1)) - 1);
+    left_ = 24 + kCharWidth * static_cast<double>(longest);
+    for (const FigurePanel& panel : figure.panels) titles_ = std::max(titles_, wrap_title(panel.title).size());
+    top_ = kTop + kLineHeight * (static_cast<double>(std::max<std::size_t>(titles_, 1)) - 1);
   }
 
   std::string svg() {
-    const std::size_t count = figure_.panels.size(), across = std::min(count, figure_.across);
-    const double width = static_cast<double>(across) * (left_ + kWidth + kGap);
-    // What the panels show is said once, over all of them, if each has a title of its own.
-    const double head = titles_ > 0 && figure_.kind != Figure::Kind::dots ? kLine : 0;
+    const std::size_t count = figure_.panels.size(), columns = std::min(count, figure_.columns);
+    const double width = static_cast<double>(columns) * (left_ + kWidth + kGap);
+    // If the panels have titles, print the y-axis title once above all of them.
+    const double head = titles_ > 0 && figure_.kind != Figure::Kind::dots ? kLineHeight : 0;
     if (head > 0) bold(left_, kTop - 7, with_unit(figure_.y_title, y_));
     const double below =
-        head + static_cast<double>((count + across - 1) / across) * (top_ + height_ + kBottom);
+        head + static_cast<double>((count + columns - 1) / columns) * (top_ + height_ + kBottom);
     for (std::size_t p = 0; p < count; ++p)
-      panel(p, left_ + static_cast<double>(p % across) * (left_ + kWidth + kGap),
-            head + top_ + static_cast<double>(p / across) * (top_ + height_ + kBottom));
+      panel(p, left_ + static_cast<double>(p % columns) * (left_ + kWidth + kGap),
+            head + top_ + static_cast<double>(p / columns) * (top_ + height_ + kBottom));
     const double height = below + legend(below, width);
     return fmt::format(
                "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{0:.0f}\" height=\"{1:.0f}\" viewBox=\"0 0 "
@@ -144,7 +144,7 @@ class Drawing {
   }
 
  private:
-  bool drawn(const FigurePoint& point) const {
+  bool is_drawable(const FigurePoint& point) const {
     return std::isfinite(point.x) && std::isfinite(point.y) && (!figure_.x_log || point.x > 0) &&
            (!figure_.y_log || point.y > 0);
   }
@@ -182,15 +182,15 @@ class Drawing {
         escape_html(with_unit(figure_.x_title, x)));
     if (titles_ == 0 && figure_.kind != Figure::Kind::dots)
       return bold(left, top - 7, with_unit(figure_.y_title, y_));
-    const std::vector<std::string> title = wrapped(panel.title);
+    const std::vector<std::string> title = wrap_title(panel.title);
     for (std::size_t l = 0; l < title.size(); ++l)
-      bold(left, top - 7 - kLine * static_cast<double>(title.size() - 1 - l), title[l]);
+      bold(left, top - 7 - kLineHeight * static_cast<double>(title.size() - 1 - l), title[l]);
   }
 
   void panel(std::size_t index, double left, double top) {
     const FigurePanel& panel = figure_.panels[index];
     axes(panel, x_[index], left, top);
-    const Place place{left, top, height_, x_[index], y_};
+    const Viewport viewport{left, top, height_, x_[index], y_};
     if (figure_.y_range)
       add("<clipPath id=\"panel{}\"><rect x=\"{:.1f}\" y=\"{:.1f}\" width=\"{:.1f}\" "
           "height=\"{:.1f}\"/></clipPath>"
@@ -199,52 +199,52 @@ class Drawing {
     for (std::size_t l = 0; l < panel.lines.size(); ++l) {
       std::vector<FigurePoint> points;
       std::ranges::copy_if(panel.lines[l].points, std::back_inserter(points),
-                           [&](const FigurePoint& point) { return drawn(point); });
+                           [&](const FigurePoint& point) { return is_drawable(point); });
       if (figure_.kind == Figure::Kind::lines)
-        line(points, l, place);
+        line(points, l, viewport);
       else
-        dots(points, l, panel.lines.size(), place);
+        dots(points, l, panel.lines.size(), viewport);
     }
     if (figure_.y_range) out_ += "</g>\n";
   }
 
-  void line(const std::vector<FigurePoint>& points, std::size_t l, const Place& place) {
-    std::string path, there, back;
+  void line(const std::vector<FigurePoint>& points, std::size_t l, const Viewport& viewport) {
+    std::string path, lower_edge, upper_edge;
     for (const FigurePoint& point : points) {
-      const double x = place.at_x(point.x);
-      path += fmt::format("{}{:.1f} {:.1f}", path.empty() ? "M" : "L", x, place.at_y(point.y));
+      const double x = viewport.at_x(point.x);
+      path += fmt::format("{}{:.1f} {:.1f}", path.empty() ? "M" : "L", x, viewport.at_y(point.y));
       if (!std::isfinite(point.low) || (figure_.y_log && point.low <= 0)) continue;
-      there += fmt::format("{}{:.1f} {:.1f}", there.empty() ? "M" : "L", x, place.at_y(point.low));
-      back.insert(0, fmt::format("L{:.1f} {:.1f}", x, place.at_y(point.high)));
+      lower_edge += fmt::format("{}{:.1f} {:.1f}", lower_edge.empty() ? "M" : "L", x, viewport.at_y(point.low));
+      upper_edge.insert(0, fmt::format("L{:.1f} {:.1f}", x, viewport.at_y(point.high)));
     }
-    if (!there.empty()) add("<path d=\"{}{}Z\" fill=\"{}\" fill-opacity=\".15\"/>\n", there, back, colour(l));
+    if (!lower_edge.empty()) add("<path d=\"{}{}Z\" fill=\"{}\" fill-opacity=\".15\"/>\n", lower_edge, upper_edge, colour(l));
     if (!path.empty())
       add("<path d=\"{}\" fill=\"none\" stroke=\"{}\" stroke-width=\"1.4\" stroke-linejoin=\"round\"{}/>\n",
           path, colour(l), dash(l));
-    // A few marks, which lie elsewhere on each line.
+    // Draw a few markers, staggered between lines so that they do not overlap.
     const std::size_t stride = std::max<std::size_t>(1, points.size() / 5);
     for (std::size_t i = l % stride; i < points.size(); i += stride)
       add("<path class=\"mark\" d=\"{}\" fill=\"{}\"/>\n",
-          mark(l, place.at_x(points[i].x), place.at_y(points[i].y)), colour(l));
+          marker_path(l, viewport.at_x(points[i].x), viewport.at_y(points[i].y)), colour(l));
   }
 
-  void dots(const std::vector<FigurePoint>& points, std::size_t l, std::size_t lines, const Place& place) {
-    // Dots of one row lie below each other.
-    const double apart = figure_.kind == Figure::Kind::dots
+  void dots(const std::vector<FigurePoint>& points, std::size_t l, std::size_t lines, const Viewport& viewport) {
+    // Offset the dots within a row vertically.
+    const double offset = figure_.kind == Figure::Kind::dots
                              ? height_ / static_cast<double>(std::max<std::size_t>(figure_.rows.size(), 1)) *
                                    0.6 * ((static_cast<double>(l) + 0.5) / static_cast<double>(lines) - 0.5)
                              : 0;
     for (const FigurePoint& point : points) {
-      const double x = place.at_x(point.x), y = place.at_y(point.y) + apart;
+      const double x = viewport.at_x(point.x), y = viewport.at_y(point.y) + offset;
       if (std::isfinite(point.low) && (!figure_.x_log || point.low > 0))
-        add("<path d=\"M{:.1f} {:.1f}H{:.1f}\" stroke=\"{}\" stroke-width=\"1\"/>", place.at_x(point.low), y,
-            place.at_x(point.high), colour(l));
-      add("<path class=\"mark\" d=\"{}\" fill=\"{}\">", mark(l, x, y), colour(l));
+        add("<path d=\"M{:.1f} {:.1f}H{:.1f}\" stroke=\"{}\" stroke-width=\"1\"/>", viewport.at_x(point.low), y,
+            viewport.at_x(point.high), colour(l));
+      add("<path class=\"mark\" d=\"{}\" fill=\"{}\">", marker_path(l, x, y), colour(l));
       add("<title>{}</title></path>\n", escape_html(point.name));
     }
   }
 
-  // Returns its height.
+  // Draws the legend and returns its height.
   double legend(double top, double width) {
     if (figure_.panels.empty() || figure_.panels.front().lines.size() < 2) return 0;
     double x = left_, y = top + 6;
@@ -252,33 +252,33 @@ class Drawing {
     for (std::size_t l = 0; l < lines.size(); ++l) {
       const auto empty = [&](const FigurePanel& panel) { return panel.lines[l].points.empty(); };
       if (std::ranges::all_of(figure_.panels, empty)) continue;
-      const double wide = 34 + 1.15 * kLetter * static_cast<double>(display_width(lines[l].name));
-      if (x > left_ && x + wide > width) {
+      const double entry_width = 34 + 1.15 * kCharWidth * static_cast<double>(display_width(lines[l].name));
+      if (x > left_ && x + entry_width > width) {
         x = left_;
-        y += kLine;
+        y += kLineHeight;
       }
       if (figure_.kind == Figure::Kind::lines)
         add("<path d=\"M{:.1f} {:.1f}h18\" stroke=\"{}\" stroke-width=\"1.6\"{}/>", x, y - 3, colour(l),
             dash(l));
-      add("<path class=\"mark\" d=\"{}\" fill=\"{}\"/>", mark(l, x + 9, y - 3), colour(l));
+      add("<path class=\"mark\" d=\"{}\" fill=\"{}\"/>", marker_path(l, x + 9, y - 3), colour(l));
       add("<text x=\"{:.1f}\" y=\"{:.1f}\">{}</text>\n", x + 23, y, escape_html(lines[l].name));
-      x += wide;
+      x += entry_width;
     }
     return y - top + 8;
   }
 
   const Figure& figure_;
-  std::vector<Axis> x_;  // of each panel
+  std::vector<Axis> x_;  // one per panel
   Axis y_;
-  std::size_t titles_ = 0;  // lines over a panel
+  std::size_t titles_ = 0;  // text lines in the longest panel title
   double left_ = 0, top_ = 0,
-         height_ = kHeight;  // of a panel: the room beside and over it, and its own height
+         height_ = kHeight;  // left margin, top margin and height of a panel
   std::string out_;
 };
 
 }  // namespace
 
-std::string figure_svg(const Figure& figure) { return Drawing(figure).svg(); }
+std::string figure_svg(const Figure& figure) { return FigureRenderer(figure).svg(); }
 
 std::string figure_csv(const Figure& figure) {
   const bool dots = figure.kind == Figure::Kind::dots, scatter = figure.kind == Figure::Kind::scatter;

@@ -1,5 +1,4 @@
-// Figures for papers: SVG of a fixed size with the colours and the thin lines of print, and the values that
-// they show as CSV.
+// Renders publication figures as fixed-size, print-friendly SVG, and their data as CSV.
 #pragma once
 
 #include <cstddef>
@@ -15,9 +14,9 @@ namespace gossamer::sweep {
 
 struct FigurePoint {
   double x = 0, y = 0;
-  // The interval of y; of x in a figure of rows.  Not finite: none is drawn.
+  // Confidence interval of y (of x in a dot plot). Not drawn unless finite.
   double low = std::numeric_limits<double>::quiet_NaN(), high = std::numeric_limits<double>::quiet_NaN();
-  std::string name = {};  // which one it is, where neither panel nor line says it
+  std::string name = {};  // identifies the point if its panel and line do not
 };
 
 struct FigureLine {
@@ -27,21 +26,21 @@ struct FigureLine {
 
 struct FigurePanel {
   std::string title;
-  std::vector<FigureLine> lines;  // the same names in the same order in all panels
+  std::vector<FigureLine> lines;  // all panels list the same lines in the same order
 };
 
 struct Figure {
   enum class Kind {
-    lines,    // with a band for the interval
-    dots,     // a row for each name of `rows`, which y counts from 0; whiskers for the interval
-    scatter,  // points without intervals
+    lines,    // line plot with a confidence band
+    dots,     // dot plot with error bars; y is an index into `rows`
+    scatter,  // scatter plot without intervals
   };
   Kind kind = Kind::lines;
   std::string x_title, y_title;
   Unit x_unit = Unit::number, y_unit = Unit::number;
   bool x_log = false, y_log = false;
-  std::optional<std::pair<double, double>> y_range = {};  // none: all that there is
-  std::size_t across = 3;                                 // panels in a row
+  std::optional<std::pair<double, double>> y_range = {};  // defaults to the data range
+  std::size_t columns = 3;                                 // panels per row
   std::vector<std::string> rows = {};
   std::vector<FigurePanel> panels = {};
 };

@@ -1,6 +1,7 @@
 #include "sweep/page.h"
 
 #include <fmt/format.h>
+#include <sweep_results.html.h>
 
 #include <algorithm>
 #include <cmath>
@@ -14,25 +15,23 @@
 namespace gossamer::sweep {
 namespace {
 
-constexpr std::size_t kLinesMax = 2 * kColours;  // more could not be told apart
+constexpr std::size_t kMaxLines = 2 * kColours;  // more lines would be indistinguishable
 
-std::string table(const SweepFile& file, const std::vector<Summary>& rows, bool classes) {
-  std::string out = "<div class=\"scroll\"><table><thead><tr>";
-  const SummaryTable table = summary_table(file, rows, classes);
-  for (const std::string& name : table.head)
-    out += fmt::format(
-        "<th{}>{}</th>",
-        &name - table.head.data() < static_cast<std::ptrdiff_t>(table.names) ? " class=\"t\"" : "",
-        escape_html(name));
-  out += "</tr></thead><tbody>\n";
-  for (std::size_t r = 0; r < rows.size(); ++r) {
-    out += "<tr>";
-    for (std::size_t c = 0; c < table.lines[r].size(); ++c)
-      out += fmt::format("<td{}>{}</td>", c < table.names ? " class=\"t\"" : "",
-                         table.lines[r][c] == "-" ? "\u2013" : escape_html(table.lines[r][c]));
-    out += "</tr>\n";
-  }
-  return out + "</tbody></table></div>\n";
+// Renders a row of `tag` cells. The first `text_columns` are left-aligned.
+std::string table_row(std::string_view tag, const std::vector<std::string>& cells, std::size_t text_columns) {
+  std::string out = "<tr>";
+  for (std::size_t c = 0; c < cells.size(); ++c)
+    out += fmt::format("<{0}{1}>{2}</{0}>", tag, c < text_columns ? " class=\"t\"" : "",
+                       cells[c] == "-" ? "\u2013" : escape_html(cells[c]));
+  return out + "</tr>\n";
+}
+
+std::string results_section(const SweepFile& file, const SummaryTable& table) {
+  std::string rows;
+  for (const auto& line : table.lines) rows += table_row("td", line, table.names);
+  return fmt::format(fmt::runtime(assets::kSweepResultsHtml),
+                     fmt::arg("header", table_row("th", table.head, table.names)), fmt::arg("rows", rows),
+                     fmt::arg("seeds", file.seeds.count), fmt::arg("confidence", 100 * file.compare.confidence));
 }
 
 Line edge(const FigureLine& line, double FigurePoint::*value) {
@@ -42,11 +41,11 @@ Line edge(const FigureLine& line, double FigurePoint::*value) {
   return edge;
 }
 
-// One chart for each panel, with the figures of the three x axes as its plots.
+// Renders one chart per panel, each with a plot against steps, time and bytes.
 std::string charts(const SweepFile& file, const FigureSpec& wanted, const std::vector<CellResult>& cells) {
   FigureSpec spec = wanted;
   spec.kind = "lines";
-  spec.x = {"steps", "time", "bytes"};  // in the order of kAgainst
+  spec.x = {"steps", "time", "bytes"};  // in the order of Chart::plots
   const std::vector<Figure> figures = make_figures(file, spec, cells);
   std::string out;
   for (std::size_t p = 0; p < figures[0].panels.size(); ++p) {
@@ -56,7 +55,7 @@ std::string charts(const SweepFile& file, const FigureSpec& wanted, const std::v
                 .log = figures[0].y_log};
     for (std::size_t x = 0; x < figures.size(); ++x) {
       const std::vector<FigureLine>& lines = figures[x].panels[p].lines;
-      for (std::size_t l = 0; l < std::min(lines.size(), kLinesMax); ++l) {
+      for (std::size_t l = 0; l < std::min(lines.size(), kMaxLines); ++l) {
         ChartLine line{
             .name = lines[l].name, .colour = static_cast<int>(l), .line = edge(lines[l], &FigurePoint::y)};
         if (line.line.empty()) continue;
@@ -78,34 +77,32 @@ std::string charts(const SweepFile& file, const FigureSpec& wanted, const std::v
 
 std::string sweep_page(const SweepFile& file, const std::vector<CellResult>& cells,
                        const std::vector<Summary>& rows, const std::vector<std::string>& warnings) {
-  const bool classes = has_classes(cells);
-  std::string main = "<h2>Results</h2>" + table(file, rows, classes);
-  main += fmt::format("<p class=\"note\">Means of {} seeds, and their {:g} % confidence intervals.</p>",
-                      file.seeds.count, 100 * file.compare.confidence);
+  const bool classification = is_classification(cells);
+  std::string main = results_section(file, summary_table(file, rows, classification));
   if (!file.figures.empty()) {
     const std::vector<Variant>& variants = file.grid[file.figures[0].line].variants;
     std::vector<LegendEntry> legend;
-    for (std::size_t l = 0; l < std::min(variants.size(), kLinesMax); ++l)
+    for (std::size_t l = 0; l < std::min(variants.size(), kMaxLines); ++l)
       legend.push_back({variants[l].name, static_cast<int>(l)});
     FigureSpec spec = file.figures[0];
     main += "<section class=\"cmp\">" + axis_bar(legend);
-    std::vector<std::string> measures = {"loss", "consensus_distance"};
-    if (classes) measures.insert(measures.begin(), {"accuracy", "own_accuracy"});
-    for (const std::string& y : measures) {
+    std::vector<std::string> metrics = {"loss", "consensus_distance"};
+    if (classification) metrics.insert(metrics.begin(), {"accuracy", "own_accuracy"});
+    for (const std::string& y : metrics) {
       spec.y = y;
       main += "<div class=\"charts\">" + charts(file, spec, cells) + "</div><br>\n";
     }
-    if (variants.size() > kLinesMax)
+    if (variants.size() > kMaxLines)
       main +=
-          fmt::format("<p class=\"note\">The charts show the first {} of {} values; results.csv has all.</p>",
-                      kLinesMax, variants.size());
+          fmt::format("<p class=\"note\">The charts show the first {} of {} values. See results.csv for the rest.</p>",
+                      kMaxLines, variants.size());
     main += "</section>\n";
   }
   std::string notes;
   for (const Summary& row : rows)
     if (!row.missing.empty())
       notes +=
-          fmt::format("<li>{}: {}</li>\n", escape_html(words_for(file, row.at)), escape_html(row.missing));
+          fmt::format("<li>{}: {}</li>\n", escape_html(combination_label(file, row.at)), escape_html(row.missing));
   for (const std::string& warning : warnings) notes += fmt::format("<li>{}</li>\n", escape_html(warning));
   if (!notes.empty()) main += "<h2>Notes</h2><ul>" + notes + "</ul>\n";
   return html_page(

@@ -1,4 +1,4 @@
-// The page of a sweep, like that of `gossamer report`: a table, and curves with their intervals.
+// Renders a sweep's HTML report: a summary table and curves with confidence intervals.
 #pragma once
 
 #include <string>

@@ -19,55 +19,55 @@
 namespace gossamer::sweep {
 namespace {
 
-struct Measure {
+struct Metric {
   std::string_view title;
   Unit unit = Unit::number;
   bool log = false;
-  bool more_is_better = false;
+  bool higher_is_better = false;
   Interval Summary::*summary = nullptr;
 };
 
-// In the order of kMeasures.
-const Measure& measure(std::string_view name) {
-  static constexpr Measure kAll[] = {
-      {"steps of each peer", Unit::count, false, false, &Summary::steps},
+// The table below follows the order of kMetrics.
+const Metric& metric(std::string_view name) {
+  static constexpr Metric kAll[] = {
+      {"steps per peer", Unit::count, false, false, &Summary::steps},
       {"time", Unit::seconds, false, false, &Summary::seconds},
-      {"bytes sent by each peer", Unit::bytes, false, false, &Summary::bytes},
-      {"accuracy of the mean model", Unit::fraction, false, true, &Summary::accuracy},
-      {"accuracy of the peers' own models", Unit::fraction, false, true, &Summary::own_accuracy},
-      {"test loss of the mean model", Unit::number, false, false, &Summary::loss},
+      {"bytes sent per peer", Unit::bytes, false, false, &Summary::bytes},
+      {"accuracy of the averaged model", Unit::fraction, false, true, &Summary::accuracy},
+      {"accuracy of the local models", Unit::fraction, false, true, &Summary::own_accuracy},
+      {"test loss of the averaged model", Unit::number, false, false, &Summary::loss},
       {"training loss", Unit::number, false, false, &Summary::train_loss},
       {"consensus distance", Unit::number, true, false, &Summary::consensus_distance},
-      {"difference to the value of `compare` over pairs of equal seeds", Unit::fraction, false, true,
+      {"difference from the baseline, paired by seed", Unit::fraction, false, true,
        &Summary::difference}};
-  static_assert(std::size(kAll) == std::size(kMeasures));
-  return kAll[std::ranges::find(kMeasures, name) - std::begin(kMeasures)];
+  static_assert(std::size(kAll) == std::size(kMetrics));
+  return kAll[std::ranges::find(kMetrics, name) - std::begin(kMetrics)];
 }
 
-// The difference is one of accuracies, or of losses if there are no classes.
-Measure measure_of(const TableSpec& spec, const std::vector<Summary>& rows) {
-  Measure what = measure(spec.value);
-  const auto judged = [](const Summary& row) { return std::isfinite(row.accuracy.mean); };
-  if (what.summary == &Summary::difference && std::ranges::none_of(rows, judged))
-    what.unit = Unit::number, what.more_is_better = false;
-  return what;
+// `difference` refers to accuracy for classification tasks, and to loss otherwise.
+Metric table_metric(const TableSpec& spec, const std::vector<Summary>& rows) {
+  Metric info = metric(spec.value);
+  const auto has_accuracy = [](const Summary& row) { return std::isfinite(row.accuracy.mean); };
+  if (info.summary == &Summary::difference && std::ranges::none_of(rows, has_accuracy))
+    info.unit = Unit::number, info.higher_is_better = false;
+  return info;
 }
 
-bool shows(const Shown& only, const std::vector<std::size_t>& at) {
+bool passes_filter(const AxisFilter& only, const std::vector<std::size_t>& at) {
   for (std::size_t a = 0; a < only.size(); ++a)
     if (!only[a].empty() && std::ranges::find(only[a], at[a]) == only[a].end()) return false;
   return true;
 }
 
-// The values of an axis that are shown.
-std::vector<std::size_t> values_of(const SweepFile& file, const Shown& only, std::size_t axis) {
+// Returns the values of `axis` that pass the filter.
+std::vector<std::size_t> values_of(const SweepFile& file, const AxisFilter& only, std::size_t axis) {
   if (axis < only.size() && !only[axis].empty()) return only[axis];
   std::vector<std::size_t> all(file.grid[axis].variants.size());
   std::iota(all.begin(), all.end(), std::size_t{0});
   return all;
 }
 
-// A value in a heading.  The name of the axis is left out if its values speak for themselves: "IID", but
+// Formats an axis value for a heading. Omits the axis name if the values are self-explanatory: "IID", but
 // "peers 8".
 std::string heading_of(const SweepFile& file, std::size_t axis, std::size_t value) {
   const auto needs_name = [](const Variant& variant) {
@@ -81,20 +81,20 @@ std::string heading_of(const SweepFile& file, std::size_t axis, std::size_t valu
   return vague ? fmt::format("{} {}", file.grid[axis].name, name) : name;
 }
 
-// The values of the axes that are not in `used`, in words: "IID, peers 16".
-std::string others(const SweepFile& file, const Shown& only, const std::vector<std::size_t>& at,
+// Formats the values of the axes that are not in `used`, for example "IID, peers 16".
+std::string other_axes_label(const SweepFile& file, const AxisFilter& only, const std::vector<std::size_t>& at,
                    std::initializer_list<std::size_t> used) {
-  std::string words;
+  std::string label;
   for (std::size_t a = 0; a < at.size(); ++a)
-    if (has_several(file, only, a) && std::ranges::find(used, a) == used.end())
-      words += (words.empty() ? "" : ", ") + heading_of(file, a, at[a]);
-  return words;
+    if (shows_multiple_values(file, only, a) && std::ranges::find(used, a) == used.end())
+      label += (label.empty() ? "" : ", ") + heading_of(file, a, at[a]);
+  return label;
 }
 
-// How many panels are in a row, so that each row or group of rows belongs to one value of the outer axes.
-std::size_t panels_across(const SweepFile& file, const FigureSpec& spec) {
+// Chooses the number of panels per row so that no row spans two values of an outer axis.
+std::size_t panels_per_row(const SweepFile& file, const FigureSpec& spec) {
   for (std::size_t a = file.grid.size(); a-- > 0;) {
-    if (a == spec.line || (spec.kind == "dots" && a == spec.row) || !has_several(file, spec.only, a) ||
+    if (a == spec.line || (spec.kind == "dots" && a == spec.row) || !shows_multiple_values(file, spec.only, a) ||
         (spec.kind == "scatter" && a != spec.panel))
       continue;
     const std::size_t count = values_of(file, spec.only, a).size();
@@ -103,18 +103,17 @@ std::size_t panels_across(const SweepFile& file, const FigureSpec& spec) {
   return 1;
 }
 
-// Whether one line of a panel, or one point, is so much shorter than another that a linear axis would squeeze
-// it.
+// Returns true if the x values in a panel differ so much that a linear axis would be unreadable.
 bool needs_log(const Figure& figure) {
-  constexpr double kFar = 10;
+  constexpr double kLogScaleRatio = 10;
   return std::ranges::any_of(figure.panels, [&](const FigurePanel& panel) {
-    double least = std::numeric_limits<double>::infinity(), most = 0;
+    double smallest = std::numeric_limits<double>::infinity(), largest = 0;
     for (const FigureLine& line : panel.lines)
       for (const FigurePoint& point : line.points) {
         if (figure.kind == Figure::Kind::lines && &point != &line.points.back()) continue;
-        if (point.x > 0) least = std::min(least, point.x), most = std::max(most, point.x);
+        if (point.x > 0) smallest = std::min(smallest, point.x), largest = std::max(largest, point.x);
       }
-    return most >= kFar * least;
+    return largest >= kLogScaleRatio * smallest;
   });
 }
 
@@ -125,17 +124,17 @@ FigurePoint point_of(const std::vector<const TrialPoint*>& runs, std::string_vie
     xs.push_back(value_of(*point, x));
     ys.push_back(value_of(*point, y));
   }
-  const Interval at_x = interval_of(xs, confidence), at_y = interval_of(ys, confidence);
+  const Interval at_x = confidence_interval(xs, confidence), at_y = confidence_interval(ys, confidence);
   const Interval& spread = spread_x ? at_x : at_y;
-  FigurePoint point{at_x.mean, at_y.mean, spread.mean - spread.half, spread.mean + spread.half};
-  if (measure(spread_x ? x : y).unit == Unit::fraction && std::isfinite(spread.half)) {
+  FigurePoint point{at_x.mean, at_y.mean, spread.mean - spread.half_width, spread.mean + spread.half_width};
+  if (metric(spread_x ? x : y).unit == Unit::fraction && std::isfinite(spread.half_width)) {
     point.low = std::max(point.low, 0.0);
     point.high = std::min(point.high, 1.0);
   }
   return point;
 }
 
-// Escapes what LaTeX would take for a command.
+// Escapes LaTeX special characters.
 std::string tex_text(std::string_view text) {
   std::string escaped;
   for (const char c : text) {
@@ -149,14 +148,14 @@ std::string tex_text(std::string_view text) {
 }
 
 struct Grid {
-  std::vector<std::size_t> axes;                  // whose values are across
-  std::vector<std::vector<std::size_t>> columns;  // their values, in ascending order
-  std::vector<std::size_t> names;                 // of the rows: values of their axis
-  std::vector<std::vector<const Summary*>> rows;  // by name, then by column; null: there is none
+  std::vector<std::size_t> axes;                  // column axes
+  std::vector<std::vector<std::size_t>> columns;  // axis values of each column, ascending
+  std::vector<std::size_t> names;                 // value of the row axis for each row
+  std::vector<std::vector<const Summary*>> rows;  // indexed by [row][column]; null if missing
 };
 
 Grid grid_of(const SweepFile& file, const TableSpec& spec, const std::vector<Summary>& rows) {
-  Grid grid{.axes = across(file, spec), .names = values_of(file, spec.only, spec.rows)};
+  Grid grid{.axes = column_axes(file, spec), .names = values_of(file, spec.only, spec.rows)};
   const auto column_of = [&](const Summary& row) {
     std::vector<std::size_t> column;
     for (const std::size_t axis : grid.axes) column.push_back(row.at[axis]);
@@ -164,11 +163,11 @@ Grid grid_of(const SweepFile& file, const TableSpec& spec, const std::vector<Sum
   };
   std::set<std::vector<std::size_t>> columns;
   for (const Summary& row : rows)
-    if (shows(spec.only, row.at)) columns.insert(column_of(row));
+    if (passes_filter(spec.only, row.at)) columns.insert(column_of(row));
   grid.columns.assign(columns.begin(), columns.end());
   grid.rows.assign(grid.names.size(), std::vector<const Summary*>(grid.columns.size()));
   for (const Summary& row : rows) {
-    if (!shows(spec.only, row.at)) continue;
+    if (!passes_filter(spec.only, row.at)) continue;
     const auto name = std::ranges::find(grid.names, row.at[spec.rows]) - grid.names.begin();
     const auto column = std::ranges::find(grid.columns, column_of(row)) - grid.columns.begin();
     grid.rows[static_cast<std::size_t>(name)][static_cast<std::size_t>(column)] = &row;
@@ -176,13 +175,13 @@ Grid grid_of(const SweepFile& file, const TableSpec& spec, const std::vector<Sum
   return grid;
 }
 
-// A heading over neighbouring columns.
+// A heading that spans adjacent columns.
 struct Heading {
   std::string text;
   std::size_t columns = 0;
 };
 
-// A line for each axis that is across.  Only the last one has a heading for each column.
+// Returns one header row per column axis. Only the last row has a heading for every column.
 std::vector<std::vector<Heading>> headings(const SweepFile& file, const TableSpec& spec, const Grid& grid) {
   if (grid.axes.empty()) return {{{spec.value, 1}}};
   std::vector<std::vector<Heading>> lines(grid.axes.size());
@@ -199,87 +198,86 @@ std::vector<std::vector<Heading>> headings(const SweepFile& file, const TableSpe
   return lines;
 }
 
-// Simulated times and bytes hardly differ between seeds.  Narrower intervals, as a part of the mean, are not
-// shown.
-constexpr double kLeastSpread = 0.005;
+// Simulated times and bytes barely vary between seeds. Intervals below this fraction of the mean are omitted.
+constexpr double kMinRelativeInterval = 0.005;
 
-std::string value_text(const Interval& value, const Measure& measure, std::string_view plus_minus) {
+std::string value_text(const Interval& value, const Metric& metric, std::string_view plus_minus) {
   if (!std::isfinite(value.mean)) return "";
-  if (measure.unit == Unit::bytes || measure.unit == Unit::seconds) {
-    const auto text = measure.unit == Unit::bytes ? format_bytes : format_duration;
-    const bool spread = value.half >= kLeastSpread * value.mean;
-    return text(value.mean) + (spread ? fmt::format("{}{}", plus_minus, text(value.half)) : "");
+  if (metric.unit == Unit::bytes || metric.unit == Unit::seconds) {
+    const auto text = metric.unit == Unit::bytes ? format_bytes : format_duration;
+    const bool spread = value.half_width >= kMinRelativeInterval * value.mean;
+    return text(value.mean) + (spread ? fmt::format("{}{}", plus_minus, text(value.half_width)) : "");
   }
-  const double factor = measure.unit == Unit::fraction ? 100 : 1;
-  const int digits = measure.unit == Unit::fraction ? 1 : measure.unit == Unit::count ? 0 : 3;
-  std::string text = measure.summary == &Summary::difference
+  const double factor = metric.unit == Unit::fraction ? 100 : 1;
+  const int digits = metric.unit == Unit::fraction ? 1 : metric.unit == Unit::count ? 0 : 3;
+  std::string text = metric.summary == &Summary::difference
                          ? fmt::format("{:+.{}f}", factor * value.mean, digits)
                          : fmt::format("{:.{}f}", factor * value.mean, digits);
-  if (std::isfinite(value.half)) text += fmt::format("{}{:.{}f}", plus_minus, factor * value.half, digits);
+  if (std::isfinite(value.half_width)) text += fmt::format("{}{:.{}f}", plus_minus, factor * value.half_width, digits);
   return text;
 }
 
-// The mean model hides how bad the peers' own models are.
-constexpr double kPeersApart = 0.05;
-bool peers_are_apart(const Summary& row, const Measure& what) {
-  const bool judges = what.summary == &Summary::accuracy || row.reaches_accuracy;
-  return judges && row.own_accuracy.mean < row.accuracy.mean - kPeersApart;
+// Flag a result when local accuracy trails the averaged model's by more than this.
+constexpr double kLocalAccuracyGap = 0.05;
+bool local_models_lag(const Summary& row, const Metric& info) {
+  const bool shows_accuracy = info.summary == &Summary::accuracy || row.reaches_accuracy;
+  return shows_accuracy && row.own_accuracy.mean < row.accuracy.mean - kLocalAccuracyGap;
 }
 
-// The signs at the value of a cell.
-std::string signs_of(const Summary& row, const Measure& what, bool tex) {
-  std::string signs = row.ended_early ? "*" : "";
-  if (!row.own.empty()) signs += tex ? "\\dagger" : "†";
-  if (peers_are_apart(row, what)) signs += tex ? "\\ddagger" : "‡";
-  return signs.empty() || !tex ? signs : "$^{" + signs + "}$";
+// Returns the footnote markers of a table cell.
+std::string footnote_markers(const Summary& row, const Metric& info, bool tex) {
+  std::string markers = row.ended_early ? "*" : "";
+  if (!row.override_note.empty()) markers += tex ? "\\dagger" : "†";
+  if (local_models_lag(row, info)) markers += tex ? "\\ddagger" : "‡";
+  return markers.empty() || !tex ? markers : "$^{" + markers + "}$";
 }
 
-// What a sign beside the value of some cells means.
+// A table footnote.
 struct Note {
   std::string_view sign, tex;
   std::string text;
 };
 
-// In the order of their signs; each only if a cell has it.
-std::vector<Note> notes_of(const SweepFile& file, const TableSpec& spec, const Grid& grid,
-                           const Measure& what) {
-  bool ended_early = false, unknown = false, missing = false, apart = false, unreached = false;
-  std::set<std::string> own;
+// Returns the footnotes that at least one cell refers to, in marker order.
+std::vector<Note> footnotes(const SweepFile& file, const TableSpec& spec, const Grid& grid,
+                           const Metric& info) {
+  bool ended_early = false, unknown = false, missing = false, lagging = false, unreached = false;
+  std::set<std::string> override_note;
   for (const auto& row : grid.rows)
     for (const Summary* cell : row) {
       missing |= cell == nullptr || !cell->missing.empty();
       unreached |= cell != nullptr && cell->unreached;
       if (cell == nullptr || !cell->missing.empty()) continue;
       ended_early |= cell->ended_early;
-      if (!cell->own.empty()) own.insert(cell->own);
-      apart |= peers_are_apart(*cell, what);
+      if (!cell->override_note.empty()) override_note.insert(cell->override_note);
+      lagging |= local_models_lag(*cell, info);
       unknown |=
-          spec.at && what.summary != &Summary::difference && !std::isfinite((cell->*what.summary).mean);
+          spec.at && info.summary != &Summary::difference && !std::isfinite((cell->*info.summary).mean);
     }
   std::vector<Note> notes;
   if (ended_early)
     notes.push_back(
-        {"*", "$^*$", fmt::format("ended before {}, and is shown at its end", moment_text(*spec.at))});
-  for (const std::string& one : own) notes.push_back({"†", "$^\\dagger$", one});
-  if (apart)
+        {"*", "$^*$", fmt::format("ended before {}; the final value is shown", format_milestone(*spec.at))});
+  for (const std::string& one : override_note) notes.push_back({"†", "$^\\dagger$", one});
+  if (lagging)
     notes.push_back({"‡", "$^\\ddagger$",
-                     fmt::format("the peers' own models are worse by more than {:g} points, see own_accuracy",
-                                 100 * kPeersApart)});
+                     fmt::format("local models are worse by more than {:g} points; see own_accuracy",
+                                 100 * kLocalAccuracyGap)});
   if (unreached)
-    notes.push_back({"-", "--", fmt::format("not every seed reaches {}", moment_text(*spec.at))});
+    notes.push_back({"-", "--", fmt::format("not every seed reaches {}", format_milestone(*spec.at))});
   if (unknown)
     notes.push_back(
         {"-", "--",
          fmt::format(
              "{}{}",
              file.simulated
-                 ? fmt::format("not evaluated before {}, so take more `points`", moment_text(*spec.at))
-                 : "evaluated only at the end of real runs; own_accuracy and train_loss have a curve",
-             missing ? "; or there is no result" : "")});
+                 ? fmt::format("not evaluated before {}; increase `points`", format_milestone(*spec.at))
+                 : "with engine: run, only own_accuracy and train_loss are evaluated during training",
+             missing ? " (or the run has no result)" : "")});
   return notes;
 }
 
-// Whether rsvg-convert has made a PDF; -1: there is no such program.
+// Returns 1 on success, 0 on failure, and -1 if rsvg-convert is not installed.
 int make_pdf(const std::string& svg, const std::string& pdf) {
   const auto quoted = [](const std::string& path) {
     std::string text = "'";
@@ -292,35 +290,35 @@ int make_pdf(const std::string& svg, const std::string& pdf) {
   return status == 0;
 }
 
-// As many points of each run, where `y` was evaluated.  Runs with different paces are compared at equal times
-// or bytes, not at equal steps.
-std::vector<std::vector<TrialPoint>> abreast(std::span<const CellResult> runs, const std::string& x,
+// Aligns the curves of `y` so that every run has the same number of points. Unless `x` is steps, runs of
+// different speeds are interpolated to equal values of `x`.
+std::vector<std::vector<TrialPoint>> align_curves(std::span<const CellResult> runs, const std::string& x,
                                              const std::string& y) {
-  std::vector<std::vector<TrialPoint>> whole, curves;
+  std::vector<std::vector<TrialPoint>> full_curves, curves;
   std::size_t count = std::numeric_limits<std::size_t>::max();
   for (const CellResult& run : runs) {
-    std::vector<TrialPoint>& known = whole.emplace_back();
-    std::ranges::copy_if(run.points, std::back_inserter(known),
+    std::vector<TrialPoint>& evaluated = full_curves.emplace_back();
+    std::ranges::copy_if(run.points, std::back_inserter(evaluated),
                          [&](const TrialPoint& point) { return std::isfinite(value_of(point, y)); });
-    count = std::min(count, known.size());
+    count = std::min(count, evaluated.size());
   }
   if (count == 0) return {};
   double shortest = std::numeric_limits<double>::infinity();
-  for (const std::vector<TrialPoint>& run : whole) {
+  for (const std::vector<TrialPoint>& run : full_curves) {
     curves.emplace_back(run.begin(), run.begin() + static_cast<std::ptrdiff_t>(count) - 1);
     curves.back().push_back(run.back());
     shortest = std::min(shortest, value_of(run.back(), x));
   }
   if (x == "steps") return curves;
   for (std::size_t p = 1; p < count; ++p) {
-    double mean = 0, most = 0;
+    double mean = 0, largest = 0;
     for (const auto& curve : curves) {
       mean += value_of(curve[p], x) / static_cast<double>(curves.size());
-      most = std::max(most, value_of(curve[p], x));
+      largest = std::max(largest, value_of(curve[p], x));
     }
-    if (most <= 1.001 * mean) continue;
+    if (largest <= 1.001 * mean) continue;
     for (std::size_t i = 0; i < curves.size(); ++i)
-      if (const auto point = point_at(whole[i], {x, std::min(mean, shortest)})) curves[i][p] = *point;
+      if (const auto point = point_at(full_curves[i], {x, std::min(mean, shortest)})) curves[i][p] = *point;
   }
   return curves;
 }
@@ -332,7 +330,7 @@ std::vector<Figure> make_figures(const SweepFile& file, const FigureSpec& spec,
   const bool dots = spec.kind == "dots", lines = spec.kind == "lines", scatter = spec.kind == "scatter";
   std::vector<Figure> figures;
   for (const std::string& x_name : spec.x) {
-    const Measure &x = measure(x_name), &y = measure(spec.y);
+    const Metric &x = metric(x_name), &y = metric(spec.y);
     Figure& figure = figures.emplace_back();
     figure.kind = lines ? Figure::Kind::lines : dots ? Figure::Kind::dots : Figure::Kind::scatter;
     figure.x_title = x.title;
@@ -342,7 +340,7 @@ std::vector<Figure> make_figures(const SweepFile& file, const FigureSpec& spec,
     figure.y_unit = dots ? Unit::number : y.unit;
     figure.y_log = !dots && y.log;
     figure.y_range = spec.y_range;
-    figure.across = panels_across(file, spec);
+    figure.columns = panels_per_row(file, spec);
     const std::vector<std::size_t> rows = values_of(file, spec.only, spec.row);
     if (dots)
       for (const std::size_t row : rows) figure.rows.push_back(file.grid[spec.row].variants[row].name);
@@ -352,11 +350,11 @@ std::vector<Figure> make_figures(const SweepFile& file, const FigureSpec& spec,
       bool complete = true;
       for (end = begin; end < cells.size() && cells[end].at == at; ++end)
         complete &= cells[end].missing.empty();
-      if (!shows(spec.only, at)) continue;
+      if (!passes_filter(spec.only, at)) continue;
       const std::string title = spec.panel ? heading_of(file, *spec.panel, at[*spec.panel])
                                 : scatter  ? ""
-                                : dots     ? others(file, spec.only, at, {spec.line, spec.row})
-                                           : others(file, spec.only, at, {spec.line});
+                                : dots     ? other_axes_label(file, spec.only, at, {spec.line, spec.row})
+                                           : other_axes_label(file, spec.only, at, {spec.line});
       const auto [panel, added] = panels.emplace(title, panels.size());
       if (added) {
         figure.panels.push_back({.title = title});
@@ -366,7 +364,7 @@ std::vector<Figure> make_figures(const SweepFile& file, const FigureSpec& spec,
       }
       if (!complete) continue;
       const std::size_t line = dots && spec.line == spec.row ? 0 : at[spec.line];
-      const auto curves = abreast(std::span(cells).subspan(begin, end - begin), lines ? x_name : "steps",
+      const auto curves = align_curves(std::span(cells).subspan(begin, end - begin), lines ? x_name : "steps",
                                   dots ? x_name : spec.y);
       const std::size_t points = curves.empty() ? 0 : curves.front().size();
       for (std::size_t p = lines || points == 0 ? 0 : points - 1; p < points; ++p) {
@@ -374,7 +372,7 @@ std::vector<Figure> make_figures(const SweepFile& file, const FigureSpec& spec,
         for (const auto& curve : curves) runs.push_back(&curve[p]);
         FigurePoint point = point_of(runs, x_name, spec.y, dots, file.compare.confidence);
         if (dots) point.y = static_cast<double>(std::ranges::find(rows, at[spec.row]) - rows.begin());
-        if (scatter) point.low = point.high = kUnknown, point.name = others(file, spec.only, at, {spec.line});
+        if (scatter) point.low = point.high = kUnknown, point.name = other_axes_label(file, spec.only, at, {spec.line});
         figure.panels[panel->second].lines[line].points.push_back(point);
       }
     }
@@ -388,22 +386,22 @@ std::vector<Figure> make_figures(const SweepFile& file, const FigureSpec& spec,
 
 std::string table_tex(const SweepFile& file, const TableSpec& spec, const std::vector<Summary>& rows) {
   const Grid grid = grid_of(file, spec, rows);
-  const Measure what = measure_of(spec, rows);
-  const bool has_best = what.summary != &Summary::steps;
-  // Nothing is the best that is worse than what it is compared with.
-  std::vector<double> best(grid.columns.size(), what.summary == &Summary::difference ? 0 : kUnknown);
+  const Metric info = table_metric(spec, rows);
+  const bool has_best = info.summary != &Summary::steps;
+  // A difference can only be the best if it beats the baseline.
+  std::vector<double> best(grid.columns.size(), info.summary == &Summary::difference ? 0 : kUnknown);
   for (const auto& row : grid.rows)
     for (std::size_t c = 0; c < row.size(); ++c) {
-      const double mean = row[c] ? (row[c]->*what.summary).mean : kUnknown;
-      if (std::isfinite(mean) && !(what.more_is_better ? mean <= best[c] : mean >= best[c])) best[c] = mean;
+      const double mean = row[c] ? (row[c]->*info.summary).mean : kUnknown;
+      if (std::isfinite(mean) && !(info.higher_is_better ? mean <= best[c] : mean >= best[c])) best[c] = mean;
     }
-  const bool narrow = what.unit == Unit::bytes || what.unit == Unit::seconds;
+  const bool narrow = info.unit == Unit::bytes || info.unit == Unit::seconds;
   std::string text = fmt::format(
       "% {}{}{}, mean and {:g} % confidence interval{} over {} seeds.  Needs \\usepackage{{booktabs}}.\n",
-      what.title, what.unit == Unit::fraction ? " in %" : "", spec.at ? " at " + moment_text(*spec.at) : "",
-      100 * file.compare.confidence, narrow ? fmt::format(" (if wider than {:g} %)", 100 * kLeastSpread) : "",
+      info.title, info.unit == Unit::fraction ? " in %" : "", spec.at ? " at " + format_milestone(*spec.at) : "",
+      100 * file.compare.confidence, narrow ? fmt::format(" (if wider than {:g} %)", 100 * kMinRelativeInterval) : "",
       file.seeds.count);
-  for (const Note& note : notes_of(file, spec, grid, what))
+  for (const Note& note : footnotes(file, spec, grid, info))
     text += fmt::format("% For the caption: {} {}.\n", note.tex, tex_text(note.text));
   text += fmt::format("\\begin{{tabular}}{{l{}}}\n\\toprule\n", std::string(grid.columns.size(), 'r'));
   const auto lines = headings(file, spec, grid);
@@ -423,13 +421,13 @@ std::string table_tex(const SweepFile& file, const TableSpec& spec, const std::v
   for (std::size_t r = 0; r < grid.rows.size(); ++r) {
     text += tex_text(file.grid[spec.rows].variants[grid.names[r]].name);
     for (std::size_t c = 0; c < grid.columns.size(); ++c) {
-      const Interval value = grid.rows[r][c] ? grid.rows[r][c]->*what.summary : Interval{};
-      const std::string shown = tex_text(value_text(value, what, "@"));
+      const Interval value = grid.rows[r][c] ? grid.rows[r][c]->*info.summary : Interval{};
+      const std::string shown = tex_text(value_text(value, info, "@"));
       std::string cell = shown.empty() ? "--" : shown;
       if (const std::size_t sign = cell.find('@'); sign != std::string::npos)
         cell.replace(sign, 1, " $\\pm$ ");
       text += " & " + (has_best && value.mean == best[c] ? "\\textbf{" + cell + "}" : cell);
-      if (!shown.empty()) text += signs_of(*grid.rows[r][c], what, true);
+      if (!shown.empty()) text += footnote_markers(*grid.rows[r][c], info, true);
     }
     text += " \\\\\n";
   }
@@ -438,7 +436,7 @@ std::string table_tex(const SweepFile& file, const TableSpec& spec, const std::v
 
 std::string table_text(const SweepFile& file, const TableSpec& spec, const std::vector<Summary>& rows) {
   const Grid grid = grid_of(file, spec, rows);
-  const Measure what = measure_of(spec, rows);
+  const Metric info = table_metric(spec, rows);
   std::vector<std::vector<std::string>> lines;
   for (const std::vector<Heading>& line : headings(file, spec, grid)) {
     lines.push_back({""});
@@ -451,14 +449,14 @@ std::string table_text(const SweepFile& file, const TableSpec& spec, const std::
   for (std::size_t r = 0; r < grid.rows.size(); ++r) {
     lines.push_back({file.grid[spec.rows].variants[grid.names[r]].name});
     for (const Summary* row : grid.rows[r]) {
-      const std::string shown = row ? value_text(row->*what.summary, what, " ± ") : "";
-      lines.back().push_back(shown.empty() ? "-" : shown + signs_of(*row, what, false));
+      const std::string shown = row ? value_text(row->*info.summary, info, " ± ") : "";
+      lines.back().push_back(shown.empty() ? "-" : shown + footnote_markers(*row, info, false));
     }
   }
   const std::vector<std::string> head = std::move(lines.front());
   lines.erase(lines.begin());
   std::string text = text_table(head, lines);
-  // The line below the first headings belongs below the last ones.
+  // Move the horizontal rule from below the first header row to below the last.
   const auto line_end = [&](std::size_t from) { return text.find('\n', from) + 1; };
   const std::size_t rule = line_end(0), next = line_end(rule);
   std::size_t names = next;
@@ -466,7 +464,7 @@ std::string table_text(const SweepFile& file, const TableSpec& spec, const std::
   std::rotate(text.begin() + static_cast<std::ptrdiff_t>(rule),
               text.begin() + static_cast<std::ptrdiff_t>(next),
               text.begin() + static_cast<std::ptrdiff_t>(names));
-  const std::vector<Note> notes = notes_of(file, spec, grid, what);
+  const std::vector<Note> notes = footnotes(file, spec, grid, info);
   for (const Note& note : notes)
     text += fmt::format("{}{} {}\n", &note == &notes.front() ? "\n" : "", note.sign, note.text);
   return text;
@@ -474,7 +472,7 @@ std::string table_text(const SweepFile& file, const TableSpec& spec, const std::
 
 std::string table_csv(const SweepFile& file, const TableSpec& spec, const std::vector<Summary>& rows) {
   const Grid grid = grid_of(file, spec, rows);
-  const Measure what = measure_of(spec, rows);
+  const Metric info = table_metric(spec, rows);
   std::string text = csv_field(file.grid[spec.rows].name);
   for (const std::vector<std::size_t>& column : grid.columns) {
     std::string name = grid.axes.empty() ? spec.value : "";
@@ -486,8 +484,8 @@ std::string table_csv(const SweepFile& file, const TableSpec& spec, const std::v
   for (std::size_t r = 0; r < grid.rows.size(); ++r) {
     text += csv_field(file.grid[spec.rows].variants[grid.names[r]].name);
     for (const Summary* row : grid.rows[r]) {
-      const Interval value = row ? row->*what.summary : Interval{};
-      text += fmt::format(",{},{}", csv_field(value.mean), csv_field(value.half));
+      const Interval value = row ? row->*info.summary : Interval{};
+      text += fmt::format(",{},{}", csv_field(value.mean), csv_field(value.half_width));
     }
     text += "\n";
   }
@@ -497,38 +495,38 @@ std::string table_csv(const SweepFile& file, const TableSpec& spec, const std::v
 Result<std::string> write_presentation(SweepFile file, const std::string& directory,
                                        const std::vector<CellResult>& cells,
                                        const std::vector<Summary>& rows) {
-  if (!has_classes(cells)) {  // then loss is what can be shown
+  if (!is_classification(cells)) {  // no accuracy is available, so fall back to loss
     for (FigureSpec& figure : file.figures)
       if (figure.y == "accuracy") figure.y = "loss";
     for (TableSpec& table : file.tables)
       if (table.value == "accuracy") table.value = "loss";
   }
-  std::string said;
+  std::string warning;
   const auto write = [](const std::string& path, std::string_view text) {
     return write_file_atomically(path, text);
   };
-  std::error_code ignored;  // those of another sweep file would be taken for these
+  std::error_code ignored;  // remove stale output from an earlier sweep
   for (const char* old : {"/figures", "/tables"}) std::filesystem::remove_all(directory + old, ignored);
   if (!file.figures.empty()) GOSSAMER_TRY(make_output_directory(directory + "/figures"));
   for (std::size_t f = 0; f < file.figures.size(); ++f) {
     const std::vector<Figure> figures = make_figures(file, file.figures[f], cells);
     for (std::size_t i = 0; i < figures.size(); ++i) {
       const FigureSpec& spec = file.figures[f];
-      const std::string what = spec.kind == "dots" ? spec.x[i] : spec.y + "-by-" + spec.x[i];
-      const std::string path = fmt::format("{}/figures/{}-{}", directory, f + 1, what);
+      const std::string info = spec.kind == "dots" ? spec.x[i] : spec.y + "-by-" + spec.x[i];
+      const std::string path = fmt::format("{}/figures/{}-{}", directory, f + 1, info);
       GOSSAMER_TRY(write(path + ".svg", figure_svg(figures[i])));
       GOSSAMER_TRY(write(path + ".csv", figure_csv(figures[i])));
       const int pdf = make_pdf(path + ".svg", path + ".pdf");
       if (pdf < 1)
-        said = pdf < 0 ? "no PDF of the figures, because there is no rsvg-convert (Debian: librsvg2-bin)"
-                       : fmt::format("rsvg-convert could not make a PDF of {}.svg", path);
+        warning = pdf < 0 ? "skipping PDF figures because rsvg-convert is not installed (Debian: librsvg2-bin)"
+                       : fmt::format("rsvg-convert failed to convert {}.svg to PDF", path);
     }
   }
   if (!file.tables.empty()) GOSSAMER_TRY(make_output_directory(directory + "/tables"));
   for (std::size_t t = 0; t < file.tables.size(); ++t) {
     const TableSpec& spec = file.tables[t];
-    const std::vector<Summary> shown = spec.at ? summarize(file, cut(cells, *spec.at)) : rows;
-    std::string name = spec.value + (spec.at ? "-at-" + moment_text(*spec.at) : "");
+    const std::vector<Summary> shown = spec.at ? summarize(file, results_at(cells, *spec.at)) : rows;
+    std::string name = spec.value + (spec.at ? "-at-" + format_milestone(*spec.at) : "");
     std::erase(name, '%');
     while (name.ends_with(' ')) name.pop_back();
     std::ranges::replace(name, ' ', '-');
@@ -537,7 +535,7 @@ Result<std::string> write_presentation(SweepFile file, const std::string& direct
     GOSSAMER_TRY(write(path + ".txt", table_text(file, spec, shown)));
     GOSSAMER_TRY(write(path + ".csv", table_csv(file, spec, shown)));
   }
-  return said;
+  return warning;
 }
 
 }  // namespace gossamer::sweep

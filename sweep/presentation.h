@@ -1,4 +1,4 @@
-// Figures and tables for papers, from the results of a sweep.
+// Builds publication figures and tables from sweep results.
 #pragma once
 
 #include <string>
@@ -11,19 +11,18 @@
 
 namespace gossamer::sweep {
 
-// One figure for each x axis that the specification names.  Axes of the grid that it does not use have a
-// panel for each of their values.
+// Returns one figure for each x axis in `spec`. Grid axes that `spec` does not use get one panel per value.
 std::vector<Figure> make_figures(const SweepFile& file, const FigureSpec& spec,
                                  const std::vector<CellResult>& cells);
 
-// Rows are the values of one axis, columns the combinations of others, with a line of headings for each of
-// these axes.  In LaTeX the best of a column is bold.
+// Formats a table whose rows are the values of one axis and whose columns are combinations of other axes,
+// with one header row per column axis. The LaTeX version shows the best value of each column in bold.
 std::string table_tex(const SweepFile& file, const TableSpec& spec, const std::vector<Summary>& rows);
 std::string table_text(const SweepFile& file, const TableSpec& spec, const std::vector<Summary>& rows);
 std::string table_csv(const SweepFile& file, const TableSpec& spec, const std::vector<Summary>& rows);
 
-// Writes all that the file asks for into `folder`: SVG, with rsvg-convert also PDF, and CSV; LaTeX, text and
-// CSV. Returns a sentence if there is something to say.
+// Writes the requested figures (SVG, CSV, and PDF if rsvg-convert is installed) and tables (LaTeX, text, CSV)
+// to `directory`. Returns a warning, or an empty string.
 Result<std::string> write_presentation(SweepFile file, const std::string& directory,
                                        const std::vector<CellResult>& cells,
                                        const std::vector<Summary>& rows);

@@ -40,58 +40,59 @@ std::vector<std::string> coordinates(const SweepFile& file, const std::vector<st
   return fields;
 }
 
-// Whether a model must be so good at that moment.
-bool judges(const Moment& at) { return at.measure.ends_with("accuracy") || at.measure == "loss"; }
+// Returns true if the milestone is an accuracy or a loss.
+bool is_quality_target(const Milestone& at) { return at.metric.ends_with("accuracy") || at.metric == "loss"; }
 
-double judged(const CellResult& cell, bool classes) {
+double final_score(const CellResult& cell, bool classification) {
   if (cell.points.empty()) return kUnknown;
-  return classes ? cell.points.back().accuracy : cell.points.back().loss;
+  return classification ? cell.points.back().accuracy : cell.points.back().loss;
 }
 
 // "0.123 ± 0.004"
 std::string number_text(const Interval& interval, int digits = 3) {
-  if (!std::isfinite(interval.half)) return format_number(interval.mean, digits);
-  return fmt::format("{} ± {}", format_number(interval.mean, digits), format_number(interval.half, 2));
+  if (!std::isfinite(interval.half_width)) return format_number(interval.mean, digits);
+  return fmt::format("{} ± {}", format_number(interval.mean, digits), format_number(interval.half_width, 2));
 }
 
-// In percentage points.
-std::string difference_text(const Interval& difference, bool classes) {
+// Accuracy differences are in percentage points.
+std::string difference_text(const Interval& difference, bool classification) {
   if (!std::isfinite(difference.mean)) return "-";
-  if (!classes) return number_text(difference);
+  if (!classification) return number_text(difference);
   const std::string mean = fmt::format("{:+.2f}", 100 * difference.mean);
-  return std::isfinite(difference.half) ? fmt::format("{} ± {:.2f}", mean, 100 * difference.half) : mean;
+  return std::isfinite(difference.half_width) ? fmt::format("{} ± {:.2f}", mean, 100 * difference.half_width) : mean;
 }
 
 }  // namespace
 
-// The first evaluation of real processes follows the start, of which no accuracy is known.  So an accuracy
-// that it has already counts from its own time on.
-std::optional<TrialPoint> point_at(const std::vector<TrialPoint>& points, const Moment& at) {
-  const double sign = at.measure == "loss" ? -1 : 1, amount = sign * at.amount;  // less loss is more
-  const auto value = [&](const TrialPoint& point) { return sign * value_of(point, at.measure); };
+// With engine: run, the initial model is not evaluated. If the first evaluation already meets the target,
+// there is nothing to interpolate from, so that evaluation is returned.
+std::optional<TrialPoint> point_at(const std::vector<TrialPoint>& points, const Milestone& at) {
+  // negate the loss so that higher is always better
+  const double sign = at.metric == "loss" ? -1 : 1, amount = sign * at.amount;
+  const auto value = [&](const TrialPoint& point) { return sign * value_of(point, at.metric); };
   const auto next =
       std::ranges::find_if(points, [&](const TrialPoint& point) { return value(point) >= amount; });
   if (next == points.end()) return std::nullopt;
   TrialPoint point = *next;
   const TrialPoint previous = next == points.begin() ? TrialPoint{} : *std::prev(next);
   if (value(point) == amount || !std::isfinite(value(previous))) return point;
-  const double early = (value(point) - amount) / (value(point) - value(previous));
+  const double overshoot = (value(point) - amount) / (value(point) - value(previous));
   std::vector<double> before;
-  TrialPoint::each_member(
+  TrialPoint::for_each_member(
       previous, [&](const char*, const auto& member) { before.push_back(static_cast<double>(member)); });
   auto last = before.begin();
-  TrialPoint::each_member(point, [&]<class T>(const char*, T& member) {
-    const double now = static_cast<double>(member), between = now - early * (now - *last++);
+  TrialPoint::for_each_member(point, [&]<class T>(const char*, T& member) {
+    const double now = static_cast<double>(member), between = now - overshoot * (now - *last++);
     member = static_cast<T>(std::is_integral_v<T> ? std::round(between) : between);
   });
   return point;
 }
 
-double value_of(const TrialPoint& point, std::string_view measure) {
-  const std::string_view member = measure == "steps" ? "step" : measure == "time" ? "seconds" : measure;
+double value_of(const TrialPoint& point, std::string_view metric) {
+  const std::string_view member = metric == "steps" ? "step" : metric == "time" ? "seconds" : metric;
   double value = kUnknown;
-  TrialPoint::each_member(point, [&](std::string_view name, const auto& one) {
-    if (name == member) value = static_cast<double>(one);
+  TrialPoint::for_each_member(point, [&](std::string_view name, const auto& item) {
+    if (name == member) value = static_cast<double>(item);
   });
   return value;
 }
@@ -106,11 +107,11 @@ std::string csv_field(std::string_view text) {
 std::string csv_field(double value) { return std::isfinite(value) ? fmt::format("{}", value) : ""; }
 
 std::string percent_text(const Interval& interval) {
-  if (!std::isfinite(interval.half)) return format_percent(interval.mean);
-  return fmt::format("{:.2f} ± {:.2f} %", 100 * interval.mean, 100 * interval.half);
+  if (!std::isfinite(interval.half_width)) return format_percent(interval.mean);
+  return fmt::format("{:.2f} ± {:.2f} %", 100 * interval.mean, 100 * interval.half_width);
 }
 
-bool has_classes(const std::vector<CellResult>& cells) {
+bool is_classification(const std::vector<CellResult>& cells) {
   return std::ranges::any_of(cells, [](const CellResult& cell) {
     return !cell.points.empty() && std::isfinite(cell.points.back().accuracy);
   });
@@ -121,14 +122,14 @@ void mark_unused_axes(const SweepFile& file, std::vector<CellResult>& cells) {
   const std::size_t main = main_axis(file);
   for (std::size_t axis = 0; axis < file.grid.size(); ++axis) {
     if (axis == main || file.grid[axis].variants.size() < 2) continue;
-    // By what else tells them apart.
-    std::map<std::pair<std::vector<std::size_t>, std::uint64_t>, std::vector<CellResult*>> alike;
+    // Group the cells that differ only in this axis.
+    std::map<std::pair<std::vector<std::size_t>, std::uint64_t>, std::vector<CellResult*>> groups;
     for (CellResult& cell : cells) {
       std::vector<std::size_t> at = cell.at;
       at[axis] = 0;
-      alike[{std::move(at), cell.seed}].push_back(&cell);
+      groups[{std::move(at), cell.seed}].push_back(&cell);
     }
-    for (const auto& [which, group] : alike) {
+    for (const auto& [which, group] : groups) {
       const auto same = [&first = *group.front()](const CellResult* cell) {
         return cell->missing.empty() && !cell->points.empty() && first.points.size() == cell->points.size() &&
                cell->points.back().loss == first.points.back().loss &&
@@ -137,15 +138,15 @@ void mark_unused_axes(const SweepFile& file, std::vector<CellResult>& cells) {
       };
       if (!std::ranges::all_of(group, same)) continue;
       for (CellResult* cell : group)
-        if (cell->own.empty())
-          cell->own = fmt::format("{} {} does not depend on {}", file.grid[main].name,
+        if (cell->override_note.empty())
+          cell->override_note = fmt::format("{} {} does not depend on {}", file.grid[main].name,
                                   file.grid[main].variants[cell->at[main]].name, file.grid[axis].name);
     }
   }
 }
 
 std::vector<Summary> summarize(const SweepFile& file, const std::vector<CellResult>& cells) {
-  const bool classes = has_classes(cells);
+  const bool classification = is_classification(cells);
   const auto find = [&](const std::vector<std::size_t>& at, std::uint64_t seed) {
     return std::ranges::find_if(cells,
                                 [&](const CellResult& cell) { return cell.seed == seed && cell.at == at; });
@@ -157,7 +158,7 @@ std::vector<Summary> summarize(const SweepFile& file, const std::vector<CellResu
       if (row.missing.empty()) row.missing = cells[end].missing;
       row.unreached |= cells[end].unreached;
     }
-    row.own = cells[begin].own;
+    row.override_note = cells[begin].override_note;
     if (!row.missing.empty()) continue;
     for (std::size_t i = begin; i < end; ++i) row.ended_early |= cells[i].ended_early;
     row.reaches_accuracy = cells[begin].reaches_accuracy;
@@ -165,7 +166,7 @@ std::vector<Summary> summarize(const SweepFile& file, const std::vector<CellResu
       std::vector<double> values;
       for (std::size_t i = begin; i < end; ++i)
         values.push_back(static_cast<double>(value(cells[i].points.back())));
-      return interval_of(values, file.compare.confidence);
+      return confidence_interval(values, file.compare.confidence);
     };
     row.steps = over_seeds([](const TrialPoint& point) { return point.step; });
     row.seconds = over_seeds([](const TrialPoint& point) { return point.seconds; });
@@ -178,69 +179,69 @@ std::vector<Summary> summarize(const SweepFile& file, const std::vector<CellResu
     if (file.budget.until) {
       std::vector<TrialPoint> reached;
       for (std::size_t i = begin; i < end; ++i)
-        if (const auto one = point_at(cells[i].points, *file.budget.until)) reached.push_back(*one);
+        if (const auto item = point_at(cells[i].points, *file.budget.until)) reached.push_back(*item);
       const auto when = [&](auto member) {
         std::vector<double> values;
-        for (const TrialPoint& one : reached) values.push_back(static_cast<double>(one.*member));
-        return reached.size() == end - begin ? interval_of(values, file.compare.confidence) : Interval{};
+        for (const TrialPoint& item : reached) values.push_back(static_cast<double>(item.*member));
+        return reached.size() == end - begin ? confidence_interval(values, file.compare.confidence) : Interval{};
       };
       row.until_steps = when(&TrialPoint::step);
       row.until_seconds = when(&TrialPoint::seconds);
       row.until_bytes = when(&TrialPoint::bytes);
     }
-    if (!file.compare.wanted || row.at[file.compare.axis] == file.compare.variant) continue;
+    if (!file.compare.enabled || row.at[file.compare.axis] == file.compare.variant) continue;
     std::vector<std::size_t> other = row.at;
     other[file.compare.axis] = file.compare.variant;
     std::vector<double> differences;
     for (std::size_t i = begin; i < end; ++i)
       if (const auto pair = find(other, cells[i].seed); pair != cells.end() && pair->missing.empty())
-        differences.push_back(judged(cells[i], classes) - judged(*pair, classes));
-    if (differences.size() == end - begin) row.difference = interval_of(differences, file.compare.confidence);
+        differences.push_back(final_score(cells[i], classification) - final_score(*pair, classification));
+    if (differences.size() == end - begin) row.difference = confidence_interval(differences, file.compare.confidence);
   }
   return rows;
 }
 
-std::vector<CellResult> cut(std::vector<CellResult> cells, const Moment& at) {
-  constexpr double kReached = 0.98;  // budgets of bytes and time end with a whole step near them
+std::vector<CellResult> results_at(std::vector<CellResult> cells, const Milestone& at) {
+  constexpr double kReached = 0.98;  // byte and time budgets are rounded to whole steps
   for (CellResult& cell : cells) {
-    cell.reaches_accuracy = at.measure == "accuracy";
+    cell.reaches_accuracy = at.metric == "accuracy";
     if (cell.points.empty()) continue;
     if (auto point = point_at(cell.points, at)) {
       const TrialPoint& first = cell.points.front();
-      // Models improve fastest at the beginning, so that a line from there would say too little of them.
+      // Models improve fastest early on, so interpolating from step 0 would underestimate them.
       if (first.step == 0 && point->step > 0 && cell.points.size() > 1 && point->step < cell.points[1].step &&
-          !judges(at))
+          !is_quality_target(at))
         point = TrialPoint{.step = point->step, .seconds = point->seconds, .bytes = point->bytes};
       cell.points = {*point};
-    } else if (judges(at)) {
+    } else if (is_quality_target(at)) {
       cell.unreached = cell.missing.empty();
-      if (cell.unreached) cell.missing = fmt::format("it does not reach {}", moment_text(at));
+      if (cell.unreached) cell.missing = fmt::format("did not reach {}", format_milestone(at));
     } else {
-      cell.ended_early = value_of(cell.points.back(), at.measure) < kReached * at.amount;
+      cell.ended_early = value_of(cell.points.back(), at.metric) < kReached * at.amount;
     }
   }
   return cells;
 }
 
-std::string moment_text(const Moment& at) {
-  if (at.measure == "bytes") return format_bytes(at.amount);
-  if (at.measure == "time") return format_duration(at.amount);
-  if (at.measure == "steps") return fmt::format("{:g} steps", at.amount);
-  if (at.measure == "loss") return fmt::format("loss {:g}", at.amount);
-  return fmt::format("{:g} %{}", 100 * at.amount, at.measure == "accuracy" ? "" : " of own models");
+std::string format_milestone(const Milestone& at) {
+  if (at.metric == "bytes") return format_bytes(at.amount);
+  if (at.metric == "time") return format_duration(at.amount);
+  if (at.metric == "steps") return fmt::format("{:g} steps", at.amount);
+  if (at.metric == "loss") return fmt::format("loss {:g}", at.amount);
+  return fmt::format("{:g} %{}", 100 * at.amount, at.metric == "accuracy" ? "" : " local accuracy");
 }
 
 std::string results_csv(const SweepFile& file, const std::vector<CellResult>& cells) {
   std::vector<std::string> head = axis_names(file);
   head.emplace_back("seed");
   const TrialPoint none;
-  TrialPoint::each_member(none, [&](const char* key, const auto&) { head.emplace_back(key); });
+  TrialPoint::for_each_member(none, [&](const char* key, const auto&) { head.emplace_back(key); });
   for (const char* key : {"final", "tuned", "refused"}) head.emplace_back(key);
   std::string text = csv_line(head);
   const auto line = [&](const CellResult& cell, const TrialPoint* point, bool final) {
     std::vector<std::string> fields = coordinates(file, cell.at);
     fields.push_back(std::to_string(cell.seed));
-    TrialPoint::each_member(point ? *point : none, [&](const char*, const auto& value) {
+    TrialPoint::for_each_member(point ? *point : none, [&](const char*, const auto& value) {
       fields.push_back(point ? csv_field(static_cast<double>(value)) : "");
     });
     fields.emplace_back(final ? "true" : "false");
@@ -261,7 +262,7 @@ std::string results_jsonl(const SweepFile& file, const std::vector<CellResult>& 
   const auto line = [&](const CellResult& cell, const TrialPoint* point, bool final) {
     nlohmann::ordered_json row;
     for (std::size_t a = 0; a < cell.at.size(); ++a) {
-      // Numbers stay numbers, so that a program can sort by them.
+      // Keep numeric axis values as JSON numbers so that they sort correctly.
       const std::string& name = name_of(file, cell.at, a);
       const auto value = nlohmann::ordered_json::parse(name, nullptr, false);
       if (value.is_number())
@@ -270,7 +271,7 @@ std::string results_jsonl(const SweepFile& file, const std::vector<CellResult>& 
         row[file.grid[a].name] = name;
     }
     row["seed"] = cell.seed;
-    if (point) TrialPoint::each_member(*point, [&](const char* key, const auto& value) { row[key] = value; });
+    if (point) TrialPoint::for_each_member(*point, [&](const char* key, const auto& value) { row[key] = value; });
     row["final"] = final;
     if (!cell.tuned.empty()) row["tuned"] = cell.tuned;
     if (!cell.missing.empty()) row["refused"] = cell.missing;
@@ -287,7 +288,7 @@ std::string results_jsonl(const SweepFile& file, const std::vector<CellResult>& 
 std::string summary_csv(const SweepFile& file, const std::vector<Summary>& rows) {
   std::vector<std::string> head = axis_names(file);
   head.emplace_back("seeds");
-  const std::vector<std::pair<const char*, Interval Summary::*>> measures = {
+  const std::vector<std::pair<const char*, Interval Summary::*>> metrics = {
       {"steps", &Summary::steps},
       {"seconds", &Summary::seconds},
       {"bytes", &Summary::bytes},
@@ -299,7 +300,7 @@ std::string summary_csv(const SweepFile& file, const std::vector<Summary>& rows)
       {"until_seconds", &Summary::until_seconds},
       {"until_bytes", &Summary::until_bytes},
       {"difference", &Summary::difference}};
-  for (const auto& [name, member] : measures) {
+  for (const auto& [name, member] : metrics) {
     head.emplace_back(name);
     head.push_back(fmt::format("{}_interval", name));
   }
@@ -309,9 +310,9 @@ std::string summary_csv(const SweepFile& file, const std::vector<Summary>& rows)
   for (const Summary& row : rows) {
     std::vector<std::string> fields = coordinates(file, row.at);
     fields.push_back(std::to_string(row.loss.count));
-    for (const auto& [name, member] : measures) {
+    for (const auto& [name, member] : metrics) {
       fields.push_back(csv_field((row.*member).mean));
-      fields.push_back(csv_field((row.*member).half));
+      fields.push_back(csv_field((row.*member).half_width));
     }
     fields.push_back(csv_field(row.tuned));
     fields.push_back(csv_field(row.missing));
@@ -320,25 +321,25 @@ std::string summary_csv(const SweepFile& file, const std::vector<Summary>& rows)
   return text;
 }
 
-SummaryTable summary_table(const SweepFile& file, const std::vector<Summary>& rows, bool classes) {
+SummaryTable summary_table(const SweepFile& file, const std::vector<Summary>& rows, bool classification) {
   std::vector<std::size_t> shown;
   for (std::size_t a = 0; a < file.grid.size(); ++a)
     if (file.grid[a].variants.size() > 1) shown.push_back(a);
-  const std::optional<Moment>& until = file.budget.until;
+  const std::optional<Milestone>& until = file.budget.until;
   const bool tuned = std::ranges::any_of(rows, [](const Summary& row) { return !row.tuned.empty(); });
 
   SummaryTable table;
   for (const std::size_t a : shown) table.head.push_back(file.grid[a].name);
   if (shown.empty()) table.head.emplace_back("run");
   table.names = table.head.size();
-  for (const char* name : {"mean model", "own models"})
-    if (classes) table.head.emplace_back(name);
-  if (!classes) table.head.emplace_back("loss");
-  for (const char* name : {"apart", "bytes per peer", "time"}) table.head.emplace_back(name);
+  for (const char* name : {"averaged model", "local models"})
+    if (classification) table.head.emplace_back(name);
+  if (!classification) table.head.emplace_back("loss");
+  for (const char* name : {"consensus distance", "bytes per peer", "time"}) table.head.emplace_back(name);
   if (until)
     for (const char* what : {"time", "bytes"})
-      table.head.push_back(fmt::format("{} to {}", what, moment_text(*until)));
-  if (file.compare.wanted)
+      table.head.push_back(fmt::format("{} to {}", what, format_milestone(*until)));
+  if (file.compare.enabled)
     table.head.push_back("vs " + file.grid[file.compare.axis].variants[file.compare.variant].name);
   if (tuned) table.head.emplace_back("tuned");
 
@@ -346,8 +347,8 @@ SummaryTable summary_table(const SweepFile& file, const std::vector<Summary>& ro
     std::vector<std::string>& line = table.lines.emplace_back();
     for (const std::size_t a : shown) line.push_back(name_of(file, row.at, a));
     if (shown.empty()) line.push_back(file.name);
-    if (classes) line.push_back(percent_text(row.accuracy));
-    line.push_back(classes ? percent_text(row.own_accuracy) : number_text(row.loss, 4));
+    if (classification) line.push_back(percent_text(row.accuracy));
+    line.push_back(classification ? percent_text(row.own_accuracy) : number_text(row.loss, 4));
     line.push_back(format_number(row.consensus_distance.mean, 3));
     line.push_back(format_bytes(row.bytes.mean));
     line.push_back(format_duration(row.seconds.mean));
@@ -355,20 +356,20 @@ SummaryTable summary_table(const SweepFile& file, const std::vector<Summary>& ro
       line.push_back(format_duration(row.until_seconds.mean));
       line.push_back(format_bytes(row.until_bytes.mean));
     }
-    if (file.compare.wanted) line.push_back(difference_text(row.difference, classes));
+    if (file.compare.enabled) line.push_back(difference_text(row.difference, classification));
     if (tuned) line.push_back(row.tuned);
   }
   return table;
 }
 
-std::string summary_text(const SweepFile& file, const std::vector<Summary>& rows, bool classes) {
-  const SummaryTable table = summary_table(file, rows, classes);
+std::string summary_text(const SweepFile& file, const std::vector<Summary>& rows, bool classification) {
+  const SummaryTable table = summary_table(file, rows, classification);
   std::string text = text_table(table.head, table.lines);
   bool first = true;
   for (std::size_t r = 0; r < rows.size(); ++r) {
     if (rows[r].missing.empty()) continue;
     const auto names = std::span(table.lines[r]).first(table.names);
-    text += fmt::format("{}- {}: {}\n", std::exchange(first, false) ? "\nWithout a result:\n" : "",
+    text += fmt::format("{}- {}: {}\n", std::exchange(first, false) ? "\nMissing results:\n" : "",
                         fmt::join(names, ", "), rows[r].missing);
   }
   return text;

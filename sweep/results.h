@@ -1,4 +1,4 @@
-// The results of a sweep: one row for each point of each run, and one for each combination over all seeds.
+// Sweep results: the curve of each run, and statistics over the seeds of each combination.
 #pragma once
 
 #include <cstddef>
@@ -11,77 +11,75 @@
 
 namespace gossamer::sweep {
 
-// What became of a cell.
+// The outcome of one cell.
 struct CellResult {
-  std::vector<std::size_t> at;  // the variant of each axis
+  std::vector<std::size_t> at;  // variant index for each axis
   std::uint64_t seed = 0;
-  std::string tuned;    // the settings that were chosen for it: "learning_rate 0.3"
-  std::string missing;  // why there is no result: the settings do not fit together, or the run failed
+  std::string tuned;    // tuned values, for example "learning_rate 0.3"
+  std::string missing;  // why there is no result (incompatible settings or a failed run), otherwise empty
   std::vector<TrialPoint> points;
-  bool ended_early = false;  // before the moment at which cut() was to show it
-  bool unreached = false;    // it never was as good as cut() was to show it
+  bool ended_early = false;  // ended before the milestone passed to results_at()
+  bool unreached = false;    // never reached the accuracy or loss passed to results_at()
   bool reaches_accuracy = false;
-  std::string own = {};  // as in Cell
+  std::string override_note = {};  // see Cell
 };
 
-// All seeds of a combination.  If one of them has no result, then there are no means, because those of the
-// others would flatter it.
+// Statistics over the seeds of one combination. If any seed has no result, the means are NaN, because
+// averaging only the successful seeds would be biased.
 struct Summary {
   std::vector<std::size_t> at;
   std::string tuned, missing;
   Interval steps, seconds, bytes, train_loss, loss, accuracy, own_accuracy, consensus_distance;
-  // When the budget's `until` was reached; no mean if a seed did not reach it.
+  // Cost of reaching `budget.until`. NaN unless every seed reached it.
   Interval until_steps, until_seconds, until_bytes;
-  Interval difference;            // to the variant that all are compared with, by pairs of equal seeds
-  bool ended_early = false;       // a seed did, see CellResult
-  bool unreached = false;         // likewise
-  bool reaches_accuracy = false;  // cut() has chosen the moment at which the mean model was so good
-  std::string own = {};           // as in Cell
+  Interval difference;            // from the baseline variant, paired by seed
+  bool ended_early = false;       // true if set in any seed's CellResult
+  bool unreached = false;         // true if set in any seed's CellResult
+  bool reaches_accuracy = false;  // the milestone is an accuracy of the averaged model
+  std::string override_note = {};           // see Cell
 };
 
-// The measure by which methods are judged: the accuracy of the mean model, or its loss if the task has no
-// classes.
-bool has_classes(const std::vector<CellResult>& cells);
+// Returns true for classification tasks. Methods are then compared by accuracy instead of loss.
+bool is_classification(const std::vector<CellResult>& cells);
 
-// Names the axis in `own` where all its values gave the same runs, because the method has no use for that
-// setting.
+// Sets `override_note` where all values of an axis gave identical results, which means that the method
+// ignores that setting.
 void mark_unused_axes(const SweepFile& file, std::vector<CellResult>& cells);
 
-// REQUIRES: cells of one combination are neighbours.
+// Returns one summary per combination. REQUIRES: the cells of a combination are contiguous.
 std::vector<Summary> summarize(const SweepFile& file, const std::vector<CellResult>& cells);
 
-// The runs as they were at that moment, on the straight line between the evaluations before and after it.
-// Before the first evaluation only steps, time and bytes are known.  A run that ended earlier stays whole,
-// unless it misses an accuracy: then it has no result.
-std::vector<CellResult> cut(std::vector<CellResult> cells, const Moment& at);
+// Reduces each run to its state at the milestone, interpolating linearly between evaluations. Before the
+// first evaluation only steps, time and bytes are known. A run that ended earlier is unchanged, except that
+// it has no result if the milestone is an accuracy or a loss.
+std::vector<CellResult> results_at(std::vector<CellResult> cells, const Milestone& at);
 
-// "1.00 MB", "90 %", "loss 0.3"
-std::string moment_text(const Moment& at);
+// Formats a milestone, for example "1.00 MB", "90 %" or "loss 0.3".
+std::string format_milestone(const Milestone& at);
 
 std::string results_csv(const SweepFile& file, const std::vector<CellResult>& cells);
 std::string results_jsonl(const SweepFile& file, const std::vector<CellResult>& cells);
 std::string summary_csv(const SweepFile& file, const std::vector<Summary>& rows);
-// What people read of it.  Only axes with several values are shown.
+// The human-readable summary. Axes with a single value are omitted.
 struct SummaryTable {
   std::vector<std::string> head;
-  std::vector<std::vector<std::string>> lines;  // one for each summary
-  std::size_t names = 0;                        // columns that say which combination it is
+  std::vector<std::vector<std::string>> lines;  // one per summary
+  std::size_t names = 0;                        // number of leading columns that identify the combination
 };
-SummaryTable summary_table(const SweepFile& file, const std::vector<Summary>& rows, bool classes);
-// The same for a terminal, with the reasons for what is missing.
-std::string summary_text(const SweepFile& file, const std::vector<Summary>& rows, bool classes);
+SummaryTable summary_table(const SweepFile& file, const std::vector<Summary>& rows, bool classification);
+// Formats the summary for a terminal, followed by the reasons for missing results.
+std::string summary_text(const SweepFile& file, const std::vector<Summary>& rows, bool classification);
 
-// A run at this moment, on the straight line between the evaluations before and after it.  None if it has
-// ended before.
-std::optional<TrialPoint> point_at(const std::vector<TrialPoint>& points, const Moment& at);
+// Returns the state of a run at a milestone by linear interpolation, or nullopt if it was not reached.
+std::optional<TrialPoint> point_at(const std::vector<TrialPoint>& points, const Milestone& at);
 
-// One of kMeasures but the difference, which a single run does not have.
-double value_of(const TrialPoint& point, std::string_view measure);
+// Returns one of kMetrics, except `difference`, which is undefined for a single run.
+double value_of(const TrialPoint& point, std::string_view metric);
 
-// "91.25 ± 0.40 %", or "-" if there is no mean.
+// Returns text such as "91.25 ± 0.40 %", or "-" if there is no mean.
 std::string percent_text(const Interval& interval);
 
-// A field of a CSV file.  A number that is not finite is empty.
+// Formats a CSV field. Non-finite numbers become empty fields.
 std::string csv_field(std::string_view text);
 std::string csv_field(double value);
 

@@ -5,7 +5,7 @@
 
 namespace gossamer::sweep {
 
-Interval interval_of(std::span<const double> values, double confidence) {
+Interval confidence_interval(std::span<const double> values, double confidence) {
   Interval interval{.count = values.size()};
   if (values.empty()) return interval;
   const auto count = static_cast<double>(values.size());
@@ -15,7 +15,7 @@ Interval interval_of(std::span<const double> values, double confidence) {
   double squares = 0;
   for (const double value : values) squares += (value - interval.mean) * (value - interval.mean);
   const boost::math::students_t distribution(count - 1);
-  interval.half =
+  interval.half_width =
       boost::math::quantile(distribution, (1 + confidence) / 2) * std::sqrt(squares / (count - 1) / count);
   return interval;
 }

@@ -1,4 +1,4 @@
-// `gossamer sweep`: runs every cell of a grid, and writes tables of the results.
+// Implements `gossamer sweep`: runs every cell of a grid and writes the results.
 #pragma once
 
 #include <cstddef>
@@ -10,14 +10,14 @@ namespace gossamer::sweep {
 
 struct SweepRequest {
   std::string file;
-  std::string base;      // run file that the runs start from, instead of the one that the sweep names
-  std::string out;       // folder; empty: out/<name of the file>
-  std::size_t jobs = 0;  // processes at once; 0: one for each core
-  bool force = false;    // write into a folder that holds something else
-  bool dry_run = false;  // only say what would run, and for how long
+  std::string base;      // config file that replaces the sweep file's `base`
+  std::string out;       // output directory; defaults to out/<sweep name>
+  std::size_t jobs = 0;  // concurrent trials; 0 means one per core
+  bool force = false;    // allow an output directory with unrelated contents
+  bool dry_run = false;  // only report the planned runs and their estimated duration
 };
 
-// What it found, for the terminal.  Progress goes to standard error.
+// Runs the sweep and returns a summary for the terminal. Logs progress to standard error.
 Result<std::string> run_sweep(const SweepRequest& request);
 
 }  // namespace gossamer::sweep

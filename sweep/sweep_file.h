@@ -1,4 +1,4 @@
-// The file of `gossamer sweep`: which runs to compare, and what to make of their results.
+// The sweep file, which defines the runs to compare and the figures and tables to produce.
 //
 // docs/sweep.md documents every key.
 #pragma once
@@ -17,139 +17,137 @@
 
 namespace gossamer::sweep {
 
-// Keys of run files, and their values as YAML.
-using Sets = std::vector<std::pair<std::string, std::string>>;
+// Pairs of config key and YAML value.
+using Overrides = std::vector<std::pair<std::string, std::string>>;
 
-// A key of run files, and the values to choose from.
+// A config key and its candidate values.
 struct Tunable {
   std::string key;
   std::vector<std::string> values;
 };
 
-// One value of an axis: what it changes in the run file.
+// One value of an axis, with the config overrides that it applies.
 struct Variant {
   std::string name;
-  Sets sets;
-  std::vector<Tunable> tune = {};  // beside or instead of the keys of TunePlan
+  Overrides sets;
+  std::vector<Tunable> tune = {};  // extends or overrides TunePlan::keys
 };
 
 struct GridAxis {
   std::string name;
-  bool key = false;  // a key of run files; the other axes win over it
+  bool key = false;  // the axis is a config key; axes of named variants take precedence
   std::vector<Variant> variants;
 };
 
-// The seeds that differ between the repetitions of a cell.  All cells get the same ones, so that their
-// results can be compared in pairs.
+// Which seeds vary between repetitions. All combinations use the same seeds, which allows paired comparisons.
 struct SeedPlan {
   std::size_t count = 3;
   std::uint64_t first = 1;
   std::vector<std::string> vary = {"partition", "model", "batches", "exchange", "network", "graph"};
 };
 
-// A network of the simulator.
+// A simulated network.
 struct NetworkChoice {
   sim::NetworkOptions options;
   std::optional<sim::FaultPlan> faults;
-  std::string yaml;  // which both were read from
+  std::string yaml;  // source text of `options` and `faults`
 };
 
-// When a run had that much for the first time, or so little loss: steps, time, bytes, accuracy, own_accuracy
-// or loss.
-struct Moment {
-  std::string measure;
+// The point at which a run first reaches a given value of steps, time, bytes, accuracy, own_accuracy or loss.
+struct Milestone {
+  std::string metric;
   double amount = 0;
 };
 
-// How long each run is.  The learning rate's schedule ends there.
+// The length of each run. The learning-rate schedule spans this length.
 struct Budget {
-  std::uint64_t steps = 0;           // 0: as the run file says, unless bytes or seconds are given
-  double bytes = 0;                  // sent by a peer; 0: no limit
-  double seconds = 0;                // of virtual time; 0: no limit
-  std::optional<Moment> until = {};  // results say when that was reached: an accuracy or a loss
+  std::uint64_t steps = 0;           // 0 uses the config's length, unless `bytes` or `seconds` is set
+  double bytes = 0;                  // sent per peer; 0 means no limit
+  double seconds = 0;                // simulated time; 0 means no limit
+  std::optional<Milestone> until = {};  // target accuracy or loss; the results report when it was reached
 
-  // Whether it counts instead of the run file's length.
-  bool limits() const { return steps > 0 || bytes > 0 || seconds > 0; }
+  // Returns true if the budget overrides the config's training length.
+  bool is_set() const { return steps > 0 || bytes > 0 || seconds > 0; }
 };
 
-// How settings are chosen before the runs whose results count (tuning.h).
+// The hyperparameter search that precedes the reported runs (see tuning.h).
 struct TunePlan {
   std::vector<Tunable> keys;
-  std::vector<std::size_t> per;  // the axes for whose values it is done apart
-  std::uint64_t seed = 100;      // the first of `seeds`; all others than those of the results
+  std::vector<std::size_t> per;  // axes whose values are tuned separately
+  std::uint64_t seed = 100;      // first tuning seed; tuning and reported runs never share a seed
   std::size_t seeds = 1;
-  std::size_t trials = 0;   // of each method; 0: as many as the method with the fewest combinations has
-  std::uint64_t steps = 0;  // of a trial; 0: as long as the runs
+  std::size_t trials = 0;   // per method; 0 uses the size of the smallest search space
+  std::uint64_t steps = 0;  // per trial; 0 uses the length of the reported runs
   std::size_t halving =
-      0;  // after a short training only one of so many goes on to a longer one; 0: all are as long
-  double validation = 0.2;  // the part of the training set on which settings are judged
+      0;  // reduction factor of successive halving; 0 disables it
+  double validation = 0.2;  // fraction of the training set held out for validation
 };
 
 struct Comparison {
-  std::size_t axis = 0, variant = 0;  // all others of the axis are compared with this one
-  bool wanted = false;
+  std::size_t axis = 0, variant = 0;  // the baseline for the other variants of this axis
+  bool enabled = false;
   double confidence = 0.95;
 };
 
-// What figures and tables can show of a run: a member of TrialPoint, or "time".  Only tables have the last
-// one, the difference to the value that all others are compared with.
-inline constexpr std::string_view kMeasures[] = {"steps",        "time", "bytes",      "accuracy",
+// Metrics available to figures and tables. All but the last map to members of TrialPoint. The last, the
+// difference from the baseline, is available only in tables.
+inline constexpr std::string_view kMetrics[] = {"steps",        "time", "bytes",      "accuracy",
                                                  "own_accuracy", "loss", "train_loss", "consensus_distance",
                                                  "difference"};
 
-// By axis of the grid: the values that a figure or table shows, in ascending order.  Empty: all.
-using Shown = std::vector<std::vector<std::size_t>>;
+// For each grid axis, the ascending indices of the values to show. An empty list shows all values.
+using AxisFilter = std::vector<std::vector<std::size_t>>;
 
 struct FigureSpec {
   std::string kind = "lines";                               // lines | dots | scatter
-  std::vector<std::string> x = {"steps", "time", "bytes"};  // a figure for each
+  std::vector<std::string> x = {"steps", "time", "bytes"};  // one figure per entry
   std::string y = "accuracy";
-  std::size_t line = 0;                   // the axis of the grid whose values have a colour each
-  std::size_t row = 0;                    // dots: the axis whose values have a row each
-  std::optional<std::size_t> panel = {};  // scatter: the axis whose values have a panel each
-  Shown only = {};
+  std::size_t line = 0;                   // axis that determines the colour
+  std::size_t row = 0;                    // dots only: axis that determines the row
+  std::optional<std::size_t> panel = {};  // scatter only: axis that determines the panel
+  AxisFilter only = {};
   std::string x_scale = "auto";  // auto | linear | log
   std::optional<std::pair<double, double>> y_range = {};
 };
 
 struct TableSpec {
-  std::size_t rows = 0;  // the axis whose values have a row each
+  std::size_t rows = 0;  // axis that determines the row
   std::string value = "accuracy";
-  // The axes whose values are across, from the outermost heading to the innermost; empty: all others that
-  // have several.
+  // Column axes, outermost first. Defaults to all other axes with more than one value.
   std::vector<std::size_t> columns = {};
-  Shown only = {};
-  std::optional<Moment> at = {};  // none: the end
+  AxisFilter only = {};
+  std::optional<Milestone> at = {};  // defaults to the end of the run
 };
 
 struct SweepFile {
-  std::string name, directory;          // of the file
-  std::string base;                  // path of the run file that the cells start from
-  bool simulated = true;             // else by `gossamer run`
-  std::vector<std::string> command;  // with a training loop of its own; only if not simulated
+  std::string name, directory;          // stem and parent directory of the sweep file
+  std::string base;                  // path of the base config
+  bool simulated = true;             // false launches real processes with `gossamer run`
+  std::vector<std::string> command;  // user training program; requires simulated == false
   SeedPlan seeds;
   std::vector<GridAxis> grid;
-  // Each is a value of the grid's last axis, `network`; none: the default one, and no such axis.
+  // The values of the last grid axis, `network`. If empty, there is no such axis and the default network is
+  // used.
   std::vector<NetworkChoice> networks;
   Budget budget;
-  std::size_t points = 20;  // of each curve
+  std::size_t points = 20;  // evaluations per run
   TunePlan tune;
   Comparison compare;
   std::vector<FigureSpec> figures;
   std::vector<TableSpec> tables;
 };
 
-// The axis that a sweep is about: the one that is compared, or else the one with the most values.
-// 0 if there is none.
+// Returns the axis of the baseline if there is one, otherwise the axis with the most values, or 0 for an
+// empty grid.
 std::size_t main_axis(const SweepFile& file);
 
-// Whether more than one value of an axis is shown.
-bool has_several(const SweepFile& file, const Shown& only, std::size_t axis);
-// The axes whose values are the columns of a table.
-std::vector<std::size_t> across(const SweepFile& file, const TableSpec& table);
+// Returns true if more than one value of `axis` passes the filter.
+bool shows_multiple_values(const SweepFile& file, const AxisFilter& only, std::size_t axis);
+// Returns the axes that form a table's columns.
+std::vector<std::size_t> column_axes(const SweepFile& file, const TableSpec& table);
 
-// Whether any settings are to be chosen.
-bool tunes(const SweepFile& file);
+// Returns true if the sweep tunes any setting.
+bool has_tuning(const SweepFile& file);
 
 Result<SweepFile> load_sweep_file(const std::string& path);
 Result<SweepFile> parse_sweep_file(std::string_view text, const std::string& origin);

@@ -24,7 +24,7 @@
 namespace gossamer::sweep {
 namespace {
 
-TrialResult result_of(const sim::SimulationOutcome& outcome) {
+TrialResult to_trial_result(const sim::SimulationOutcome& outcome) {
   TrialResult result;
   for (const sim::CurvePoint& point : outcome.curve)
     result.points.push_back({.step = point.step,
@@ -46,21 +46,21 @@ TrialResult result_of(const sim::SimulationOutcome& outcome) {
                  .own_accuracy = 0,
                  .consensus_distance = outcome.consensus_distance};
   const double share = 1 / static_cast<double>(outcome.peers.size());
-  std::uint64_t steps = 0, there = 0;  // of peers that have reached the end
+  std::uint64_t steps = 0, finished = 0;  // over the peers that finished
   for (const sim::PeerOutcome& peer : outcome.peers) {
-    if (!peer.crashed && !peer.evicted) steps += peer.steps, ++there;
+    if (!peer.crashed && !peer.evicted) steps += peer.steps, ++finished;
     end.bytes += static_cast<double>(peer.bytes_sent) * share;
     end.own_accuracy += peer.accuracy * share;
   }
-  end.step = steps / std::max<std::uint64_t>(there, 1);
-  // The curve may have a point after the last step, of fewer test samples.
+  end.step = steps / std::max<std::uint64_t>(finished, 1);
+  // Drop any curve point at the last step, because it was evaluated on a subset of the test set.
   while (!result.points.empty() && result.points.back().step >= end.step) result.points.pop_back();
   result.points.push_back(end);
   return result;
 }
 
-// Peers are judged less often than they report.  In between, their accuracy is on the line.
-void bridge_accuracy(std::vector<TrialPoint>& curve) {
+// Peers evaluate less often than they report, so the missing accuracies are interpolated linearly.
+void interpolate_accuracy(std::vector<TrialPoint>& curve) {
   std::optional<std::size_t> last;
   for (std::size_t i = 0; i < curve.size(); ++i) {
     if (!std::isfinite(curve[i].own_accuracy)) continue;
@@ -73,10 +73,10 @@ void bridge_accuracy(std::vector<TrialPoint>& curve) {
   }
 }
 
-// The mean over peers that are in different steps, at equal distances in time.
+// Averages the peers at `count` evenly spaced times. Used when peers are at different steps.
 std::vector<TrialPoint> curve_over_time(const ReportRun& run, std::size_t count) {
   std::map<PeerId, std::vector<TrialPoint>> curves;
-  std::map<double, double> distances;  // by time, as the recorder estimated them
+  std::map<double, double> distances;  // the aggregator's consensus distance estimates, by time
   for (const IntervalRecord& record : run.records) {
     curves[record.peer].push_back({.step = record.step,
                                    .seconds = record.seconds,
@@ -87,7 +87,7 @@ std::vector<TrialPoint> curve_over_time(const ReportRun& run, std::size_t count)
   }
   for (auto& [peer, curve] : curves) {
     std::ranges::sort(curve, {}, &TrialPoint::step);
-    bridge_accuracy(curve);
+    interpolate_accuracy(curve);
   }
   std::vector<TrialPoint> means;
   const auto share = 1 / static_cast<double>(curves.size());
@@ -95,15 +95,15 @@ std::vector<TrialPoint> curve_over_time(const ReportRun& run, std::size_t count)
     const double now = run.summary.wall_s * static_cast<double>(i) / static_cast<double>(count);
     TrialPoint& mean = means.emplace_back(
         TrialPoint{.seconds = now, .train_loss = 0, .own_accuracy = 0, .consensus_distance = kUnknown});
-    double steps = 0, judged = 0;
+    double steps = 0, evaluated = 0;
     for (const auto& [peer, curve] : curves) {
       const TrialPoint point = point_at(curve, {"time", now}).value_or(curve.back());
       steps += share * static_cast<double>(point.step);
       mean.bytes += share * point.bytes;
       mean.train_loss += share * point.train_loss;
-      if (std::isfinite(point.own_accuracy)) mean.own_accuracy += point.own_accuracy, ++judged;
+      if (std::isfinite(point.own_accuracy)) mean.own_accuracy += point.own_accuracy, ++evaluated;
     }
-    mean.own_accuracy = judged > 0 ? mean.own_accuracy / judged : kUnknown;
+    mean.own_accuracy = evaluated > 0 ? mean.own_accuracy / evaluated : kUnknown;
     mean.step = static_cast<std::uint64_t>(steps);
     if (const auto later = distances.upper_bound(now); later != distances.begin())
       mean.consensus_distance = std::prev(later)->second;
@@ -111,10 +111,10 @@ std::vector<TrialPoint> curve_over_time(const ReportRun& run, std::size_t count)
   return means;
 }
 
-// The mean over the peers, for each step that all of them have recorded.
+// Averages the peers at each step that all of them recorded.
 std::vector<TrialPoint> curve_over_steps(const ReportRun& run) {
   struct Sum {
-    std::size_t peers = 0, judged = 0;
+    std::size_t peers = 0, evaluated = 0;
     TrialPoint point{.train_loss = 0, .own_accuracy = 0, .consensus_distance = kUnknown};
   };
   std::map<std::uint64_t, Sum> sums;
@@ -126,7 +126,7 @@ std::vector<TrialPoint> curve_over_steps(const ReportRun& run) {
     sum.point.bytes += static_cast<double>(record.bytes_sent);
     sum.point.train_loss += record.loss;
     if (std::isfinite(record.consensus_distance)) sum.point.consensus_distance = record.consensus_distance;
-    if (std::isfinite(record.accuracy)) sum.point.own_accuracy += record.accuracy, ++sum.judged;
+    if (std::isfinite(record.accuracy)) sum.point.own_accuracy += record.accuracy, ++sum.evaluated;
   }
   std::vector<TrialPoint> points;
   const std::size_t peers = run.summary.peers.size();
@@ -135,18 +135,18 @@ std::vector<TrialPoint> curve_over_steps(const ReportRun& run) {
     const auto share = 1 / static_cast<double>(peers);
     for (double* value : {&sum.point.seconds, &sum.point.bytes, &sum.point.train_loss}) *value *= share;
     sum.point.own_accuracy =
-        sum.judged > 0 ? sum.point.own_accuracy / static_cast<double>(sum.judged) : kUnknown;
+        sum.evaluated > 0 ? sum.point.own_accuracy / static_cast<double>(sum.evaluated) : kUnknown;
     points.push_back(sum.point);
   }
-  bridge_accuracy(points);
+  interpolate_accuracy(points);
   return points;
 }
 
-TrialResult result_of(const ReportRun& run, const Trial& trial) {
+TrialResult to_trial_result(const ReportRun& run, const Trial& trial) {
   TrialResult result;
-  const bool abreast = trial.run.synchronization.mode != Synchronization::async;
+  const bool in_lockstep = trial.run.synchronization.mode != Synchronization::async;
   if (!run.records.empty())
-    result.points = abreast ? curve_over_steps(run) : curve_over_time(run, trial.points);
+    result.points = in_lockstep ? curve_over_steps(run) : curve_over_time(run, trial.points);
   if (result.points.empty()) result.points.emplace_back();
   TrialPoint& end = result.points.back();
   end.seconds = run.summary.wall_s;
@@ -170,28 +170,28 @@ std::string last_line(std::string text) {
   return text.substr(text.rfind('\n') + 1);
 }
 
-// `gossamer run` in a process of its own, which ends with this one.
-Result<TrialResult> run_for_real(const Trial& trial, const std::string& scratch) {
+// Runs `gossamer run` in a child process, which is terminated if this process dies.
+Result<TrialResult> run_processes(const Trial& trial, const std::string& scratch) {
   namespace fs = std::filesystem;
   std::error_code error;
   fs::create_directories(scratch, error);
   const std::string file = scratch + "/run.yaml", out = scratch + "/out", log = scratch + "/log";
   GOSSAMER_TRY(write_file_atomically(file, std::string_view(to_yaml(trial.run))));
-  std::vector<std::string> words = {fs::read_symlink("/proc/self/exe", error).parent_path() / "gossamer",
+  std::vector<std::string> command = {fs::read_symlink("/proc/self/exe", error).parent_path() / "gossamer",
                                     "run",
                                     file,
                                     "--out",
                                     out,
                                     "--force",
                                     "--quiet"};
-  if (!trial.command.empty()) words.emplace_back("--");
-  words.insert(words.end(), trial.command.begin(), trial.command.end());
+  if (!trial.command.empty()) command.emplace_back("--");
+  command.insert(command.end(), trial.command.begin(), trial.command.end());
   std::vector<char*> arguments;
-  for (std::string& word : words) arguments.push_back(word.data());
+  for (std::string& word : command) arguments.push_back(word.data());
   arguments.push_back(nullptr);
 
   const pid_t child = ::fork();
-  if (child < 0) return system_failure("cannot start", words[0], errno);
+  if (child < 0) return system_failure("cannot start", command[0], errno);
   if (child == 0) {
     ::prctl(PR_SET_PDEATHSIG, SIGTERM);
     const int to = ::open(log.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0644);
@@ -205,12 +205,12 @@ Result<TrialResult> run_for_real(const Trial& trial, const std::string& scratch)
   }
   TrialResult result;
   if (status != 0) {
-    const auto said = read_file(log);
+    const auto output = read_file(log);
     result.failed =
-        said && !said->empty() ? last_line(*said) : fmt::format("`{}` failed", fmt::join(words, " "));
+        output && !output->empty() ? last_line(*output) : fmt::format("`{}` failed", fmt::join(command, " "));
   } else {
     GOSSAMER_TRY_ASSIGN(const ReportRun run, read_output_dir(out));
-    result = result_of(run, trial);
+    result = to_trial_result(run, trial);
   }
   fs::remove_all(scratch, error);
   return result;
@@ -218,7 +218,7 @@ Result<TrialResult> run_for_real(const Trial& trial, const std::string& scratch)
 
 }  // namespace
 
-std::string id_of(const Trial& trial) {
+std::string trial_id(const Trial& trial) {
   RunConfig run = trial.run;
   run.name = "run";
   const std::string all =
@@ -242,11 +242,11 @@ Result<TrialResult> run_trial(const Trial& trial, const Split& data, const std::
                                        .curve_points = trial.points,
                                        .evaluate_curve = trial.trains,
                                        .data = data}));
-    result = result_of(outcome);
+    result = to_trial_result(outcome);
   } else {
-    GOSSAMER_TRY_ASSIGN(result, run_for_real(trial, scratch));
+    GOSSAMER_TRY_ASSIGN(result, run_processes(trial, scratch));
   }
-  result.took_s = seconds(clock.now() - begin);
+  result.elapsed_s = seconds(clock.now() - begin);
   return result;
 }
 
@@ -254,10 +254,10 @@ std::string to_json(const Trial& trial, const TrialResult& result) {
   auto points = nlohmann::ordered_json::array();
   for (const TrialPoint& point : result.points) {
     nlohmann::ordered_json one;
-    TrialPoint::each_member(point, [&](const char* key, const auto& value) { one[key] = value; });
+    TrialPoint::for_each_member(point, [&](const char* key, const auto& value) { one[key] = value; });
     points.push_back(std::move(one));
   }
-  nlohmann::ordered_json top = {{"version", 1}, {"words", trial.words}, {"took_s", result.took_s}};
+  nlohmann::ordered_json top = {{"version", 1}, {"words", trial.label}, {"took_s", result.elapsed_s}};
   if (!result.failed.empty()) top["failed"] = result.failed;
   top["points"] = std::move(points);
   top["run"] = to_yaml(trial.run);
@@ -269,12 +269,12 @@ Result<TrialResult> parse_trial_result(std::string_view json) {
   TrialResult result;
   ObjectReader read(top);
   read("failed", result.failed);
-  read("took_s", result.took_s);
+  read("took_s", result.elapsed_s);
   if (const nlohmann::json* points = read.array("points"))
     for (const nlohmann::json& one : *points) {
       TrialPoint& point = result.points.emplace_back();
       ObjectReader read_point(one);
-      TrialPoint::each_member(point, read_point);
+      TrialPoint::for_each_member(point, read_point);
       GOSSAMER_TRY(read_point.done());
     }
   GOSSAMER_TRY(read.done());

@@ -1,4 +1,4 @@
-// A trial: one training run of a sweep, and what it gave.
+// A trial is a single training run within a sweep.
 #pragma once
 
 #include <cstddef>
@@ -18,54 +18,54 @@ namespace gossamer::sweep {
 
 struct Trial {
   RunConfig run;
-  std::string words;        // which one it is, for people; empty: not worth a line
-  std::size_t points = 20;  // of the curve
-  bool trains = true;       // else only its times and bytes mean something
+  std::string label;        // shown in progress messages; empty suppresses them
+  std::size_t points = 20;  // number of evaluations
+  bool trains = true;       // false for a timing trial, whose losses and accuracies are meaningless
 
-  // Simulated in a network; or, with `simulated` off, by `gossamer run`, with these words behind "--".
+  // If true, the trial is simulated on `network`. Otherwise it runs as `gossamer run -- COMMAND`.
   bool simulated = true;
   sim::NetworkOptions network;
   std::optional<sim::FaultPlan> faults;
-  std::string network_yaml;  // which these were read from
+  std::string network_yaml;  // source text of `network` and `faults`
   std::vector<std::string> command;
 };
 
-// The state of a run after some step, as one row of results.
+// The metrics of a run at one step, which form one row of the results.
 struct TrialPoint {
   std::uint64_t step = 0;
   double seconds = 0;
-  double bytes = 0;                // sent by a peer, on average
+  double bytes = 0;                // mean bytes sent per peer
   double train_loss = kUnknown;    // mean over the peers
-  double loss = kUnknown;          // of the mean model on the test set
-  double accuracy = kUnknown;      // of the mean model
-  double own_accuracy = kUnknown;  // mean over the peers' own models
+  double loss = kUnknown;          // test loss of the averaged model
+  double accuracy = kUnknown;      // test accuracy of the averaged model
+  double own_accuracy = kUnknown;  // mean test accuracy of the local models
   double consensus_distance = kUnknown;
 
-  // Calls `use(key, member)` for each member, in the order of the columns.
-  template <class Point, class Use>
-  static void each_member(Point& point, Use&& use) {
-    use("step", point.step);
-    use("seconds", point.seconds);
-    use("bytes", point.bytes);
-    use("train_loss", point.train_loss);
-    use("loss", point.loss);
-    use("accuracy", point.accuracy);
-    use("own_accuracy", point.own_accuracy);
-    use("consensus_distance", point.consensus_distance);
+  // Calls `visit(key, member)` for each member, in column order.
+  template <class Point, class Visitor>
+  static void for_each_member(Point& point, Visitor&& visit) {
+    visit("step", point.step);
+    visit("seconds", point.seconds);
+    visit("bytes", point.bytes);
+    visit("train_loss", point.train_loss);
+    visit("loss", point.loss);
+    visit("accuracy", point.accuracy);
+    visit("own_accuracy", point.own_accuracy);
+    visit("consensus_distance", point.consensus_distance);
   }
 };
 
 struct TrialResult {
-  std::vector<TrialPoint> points;  // ascending; the last is the end of the run
-  std::string failed;              // why it did not reach its end, such as a loss that became NaN; else empty
-  double took_s = 0;               // of real time
+  std::vector<TrialPoint> points;  // sorted by step; the last point is the final result
+  std::string failed;              // error message if the run did not finish, otherwise empty
+  double elapsed_s = 0;               // wall-clock seconds
 };
 
-// Equal for trials with equal settings, whatever their words.  Names the file of the result.
-std::string id_of(const Trial& trial);
+// Returns a hash of the trial's settings, excluding its label. It names the cached result.
+std::string trial_id(const Trial& trial);
 
-// Trains.  `data` may be empty: then it is loaded.  Real processes leave their files in `scratch` meanwhile.
-// Error: the run could not begin.
+// Runs a trial, loading the dataset if `data` is empty. Real processes write temporary files to `scratch`.
+// Returns an error only if the run cannot start; see TrialResult::failed.
 Result<TrialResult> run_trial(const Trial& trial, const Split& data, const std::string& scratch);
 
 std::string to_json(const Trial& trial, const TrialResult& result);

@@ -12,7 +12,7 @@
 #include <set>
 
 #include "base/random.h"
-#include "sweep/pace.h"
+#include "sweep/timing.h"
 #include "sweep/results.h"
 #include "trainer/tasks.h"
 
@@ -21,19 +21,20 @@ namespace {
 
 constexpr double kWorst = -std::numeric_limits<double>::infinity();
 
-// The common keys, and those of the group's variants, which win.  What a variant sets is not tuned.
+// Returns the keys to tune for a combination. A variant's `tune` overrides the global one, and keys that a
+// variant sets are not tuned.
 std::vector<Tunable> keys_for(const SweepFile& file, const std::vector<std::size_t>& at) {
   std::vector<Tunable> keys = file.tune.keys;
   for (std::size_t a = 0; a < at.size(); ++a)
     for (const auto& set : file.grid[a].variants[at[a]].sets)
       std::erase_if(keys, [&](const Tunable& key) { return key.key == set.first; });
   for (std::size_t a = 0; a < at.size(); ++a)
-    for (const Tunable& own : file.grid[a].variants[at[a]].tune) {
-      const auto same = std::ranges::find(keys, own.key, &Tunable::key);
+    for (const Tunable& variant_key : file.grid[a].variants[at[a]].tune) {
+      const auto same = std::ranges::find(keys, variant_key.key, &Tunable::key);
       if (same == keys.end())
-        keys.push_back(own);
+        keys.push_back(variant_key);
       else
-        *same = own;
+        *same = variant_key;
     }
   return keys;
 }
@@ -44,8 +45,8 @@ std::size_t combinations(const std::vector<Tunable>& keys) {
   return count;
 }
 
-Sets combination(const std::vector<Tunable>& keys, std::size_t index) {
-  Sets sets;
+Overrides combination(const std::vector<Tunable>& keys, std::size_t index) {
+  Overrides sets;
   for (const Tunable& key : keys) {
     sets.emplace_back(key.key, key.values[index % key.values.size()]);
     index /= key.values.size();
@@ -53,13 +54,13 @@ Sets combination(const std::vector<Tunable>& keys, std::size_t index) {
   return sets;
 }
 
-std::string_view last_word(std::string_view key) { return key.substr(key.rfind('.') + 1); }
+std::string_view last_component(std::string_view key) { return key.substr(key.rfind('.') + 1); }
 
-std::string words_of_sets(const Sets& sets) {
-  std::string words;
+std::string format_overrides(const Overrides& sets) {
+  std::string label;
   for (const auto& [key, value] : sets)
-    words += fmt::format("{}{} {}", words.empty() ? "" : ", ", last_word(key), value);
-  return words;
+    label += fmt::format("{}{} {}", label.empty() ? "" : ", ", last_component(key), value);
+  return label;
 }
 
 std::optional<double> number_of(const std::string& text) {
@@ -92,7 +93,7 @@ Tuning::Tuning(const SweepFile& file, const std::vector<Cell>& cells) : file_(fi
   for (TunedGroup& group : groups_) {
     std::vector<std::size_t> order(combinations(group.keys));
     std::iota(order.begin(), order.end(), std::size_t{0});
-    if (order.size() > budget_) {  // those of the smallest random numbers
+    if (order.size() > budget_) {  // sample a reproducible random subset
       std::ranges::sort(order, {}, [&](std::size_t index) { return mix_seed(file.tune.seed, index); });
       order.resize(budget_);
       std::ranges::sort(order);
@@ -109,45 +110,45 @@ Tuning::Tuning(const SweepFile& file, const std::vector<Cell>& cells) : file_(fi
   }
 }
 
-std::string Tuning::words_of(const TunedGroup& group) const {
-  std::string words;
+std::string Tuning::group_label(const TunedGroup& group) const {
+  std::string label;
   for (const std::size_t axis : file_.tune.per) {
     const GridAxis& one = file_.grid[axis];
     if (one.variants.size() > 1)
-      words += fmt::format("{}{} {}", words.empty() ? "" : ", ", one.name, one.variants[group.at[axis]].name);
+      label += fmt::format("{}{} {}", label.empty() ? "" : ", ", one.name, one.variants[group.at[axis]].name);
   }
-  return words.empty() ? file_.name : words;
+  return label.empty() ? file_.name : label;
 }
 
-// The group's value of the main axis, if there are groups for each.
+// Returns the group's value on the main axis, or its full label if that axis is not tuned separately.
 std::string Tuning::method_of(const TunedGroup& group) const {
   const std::size_t main = main_axis(file_);
   if (std::ranges::count(file_.tune.per, main) == 0 || file_.grid[main].variants.size() < 2)
-    return words_of(group);
+    return group_label(group);
   return fmt::format("{} {}", file_.grid[main].name, file_.grid[main].variants[group.at[main]].name);
 }
 
-std::vector<std::string> Tuning::untried() const {
-  std::vector<std::string> sentences;
+std::vector<std::string> Tuning::sampling_warnings() const {
+  std::vector<std::string> messages;
   for (const TunedGroup& group : groups_) {
     const std::size_t all = combinations(group.keys);
-    std::string sentence =
-        fmt::format("{}: only {} of {} combinations are tried; say tune: {{trials: {}}} for all",
+    std::string message =
+        fmt::format("{}: only {} of {} combinations are tried; set tune: {{trials: {}}} to try all",
                     method_of(group), group.candidates.size(), all, all);
-    if (group.candidates.size() < all && std::ranges::find(sentences, sentence) == sentences.end())
-      sentences.push_back(std::move(sentence));
+    if (group.candidates.size() < all && std::ranges::find(messages, message) == messages.end())
+      messages.push_back(std::move(message));
   }
-  return sentences;
+  return messages;
 }
 
-std::size_t Tuning::going_on(const TunedGroup& group, std::size_t stage) const {
+std::size_t Tuning::survivor_count(const TunedGroup& group, std::size_t stage) const {
   std::size_t count = budget_;
   for (std::size_t s = 0; s < stage; ++s) count = std::max<std::size_t>(1, count / file_.tune.halving);
   return std::min(count, group.candidates.size());
 }
 
-// As the runs of their cells: on the same network if that matters, and within the same budget.
-Result<> Tuning::make_trials(Trials& trials) {
+// Tuning trials use the same budget as the reported runs, and the same network if it affects training.
+Result<> Tuning::make_trials(TrialRunner& trials) {
   std::vector<Cell> cells;
   for (const TunedGroup& group : groups_)
     for (const TunedGroup::Candidate& candidate : group.candidates)
@@ -156,18 +157,18 @@ Result<> Tuning::make_trials(Trials& trials) {
         cells.push_back(
             {.at = group.at, .seed = seed, .run = make_run(file_, group.at, seed, candidate.sets).value()});
       }
-  GOSSAMER_TRY_ASSIGN(const std::vector<CellTrial> prepared, prepare(file_, cells, trials, false));
+  GOSSAMER_TRY_ASSIGN(const std::vector<CellTrial> prepared, prepare_trials(file_, cells, trials, false));
   auto next = prepared.begin();
   for (TunedGroup& group : groups_)
     for (TunedGroup::Candidate& candidate : group.candidates) {
       candidate.trials.clear();
       for (std::size_t s = 0; candidate.failed.empty() && s < file_.tune.seeds; ++s) {
         Trial& trial = candidate.trials.emplace_back((next++)->trial);
-        trial.words = fmt::format("tuning {}: {}", words_of(group), words_of_sets(candidate.sets));
+        trial.label = fmt::format("tuning {}: {}", group_label(group), format_overrides(candidate.sets));
         trial.points = 1;
         const SynchronizationOptions& synchronization = trial.run.synchronization;
-        group.steps_least = std::max<std::uint64_t>(
-            group.steps_least, std::uint64_t{synchronization.local_steps} * std::max(1u, synchronization.average_every));
+        group.min_steps = std::max<std::uint64_t>(
+            group.min_steps, std::uint64_t{synchronization.local_steps} * std::max(1u, synchronization.average_every));
         TrainerOptions& training = trial.run.trainer;
         if (needs_data(training.task)) training.data.validation_fraction = file_.tune.validation;
         if (file_.tune.steps == 0) continue;
@@ -182,9 +183,9 @@ Trial Tuning::trial_of(const TunedGroup& group, std::size_t candidate, std::size
                        std::size_t stage) const {
   Trial trial = group.candidates[candidate].trials.at(seed);
   TrainerOptions& training = trial.run.trainer;
-  const std::uint64_t least = std::min(group.steps_least, training.steps);
+  const std::uint64_t min_steps = std::min(group.min_steps, training.steps);
   for (std::size_t s = stage + 1; s < stages_; ++s) {
-    training.steps = std::max(least, training.steps / file_.tune.halving);
+    training.steps = std::max(min_steps, training.steps / file_.tune.halving);
     training.epochs /= static_cast<double>(file_.tune.halving);
     training.time /= static_cast<std::int64_t>(file_.tune.halving);
   }
@@ -194,14 +195,14 @@ Trial Tuning::trial_of(const TunedGroup& group, std::size_t candidate, std::size
 std::vector<Trial> Tuning::trials_of(std::size_t stage) const {
   std::vector<Trial> trials;
   for (const TunedGroup& group : groups_)
-    for (std::size_t c = 0; c < going_on(group, stage); ++c)
+    for (std::size_t c = 0; c < survivor_count(group, stage); ++c)
       for (std::size_t seed = 0; seed < file_.tune.seeds; ++seed)
         if (group.candidates[c].failed.empty()) trials.push_back(trial_of(group, c, seed, stage));
   return trials;
 }
 
-void Tuning::judge(TunedGroup& group, std::size_t stage, const Trials& trials) {
-  const std::size_t count = going_on(group, stage);
+void Tuning::score_candidates(TunedGroup& group, std::size_t stage, const TrialRunner& trials) {
+  const std::size_t count = survivor_count(group, stage);
   for (std::size_t c = 0; c < count; ++c) {
     TunedGroup::Candidate& candidate = group.candidates[c];
     if (candidate.failed.empty()) candidate.score = 0;
@@ -221,21 +222,21 @@ void Tuning::judge(TunedGroup& group, std::size_t stage, const Trials& trials) {
                    [](const auto& a, const auto& b) { return a.score > b.score; });
 }
 
-Result<bool> Tuning::known(Trials& trials) {
+Result<bool> Tuning::load_cached(TrialRunner& trials) {
   GOSSAMER_TRY(make_trials(trials));
   for (std::size_t stage = 0; stage < stages_; ++stage) {
-    const std::vector<Trial> these = trials_of(stage);
-    GOSSAMER_TRY_ASSIGN(const std::vector<const Trial*> missing, trials.missing(these));
+    const std::vector<Trial> stage_trials = trials_of(stage);
+    GOSSAMER_TRY_ASSIGN(const std::vector<const Trial*> missing, trials.missing(stage_trials));
     if (!missing.empty()) return false;
-    for (TunedGroup& group : groups_) judge(group, stage, trials);
+    for (TunedGroup& group : groups_) score_candidates(group, stage, trials);
   }
   return true;
 }
 
-Result<> Tuning::run(Trials& trials) {
+Result<> Tuning::run(TrialRunner& trials) {
   for (std::size_t stage = 0; stage < stages_; ++stage) {
     GOSSAMER_TRY(trials.run(trials_of(stage)));
-    for (TunedGroup& group : groups_) judge(group, stage, trials);
+    for (TunedGroup& group : groups_) score_candidates(group, stage, trials);
   }
   return {};
 }
@@ -253,9 +254,9 @@ void Tuning::apply(std::vector<Cell>& cells) const {
     const TunedGroup* group = cell.rejected.empty() ? group_of(cell.at) : nullptr;
     if (group == nullptr) continue;
     const TunedGroup::Candidate& best = group->candidates.front();
-    cell.tuned = words_of_sets(best.sets);
+    cell.tuned = format_overrides(best.sets);
     auto run = best.score == kWorst
-                   ? Result<RunConfig>(fail(Errc::diverged, "every tuned setting failed: " + best.failed))
+                   ? Result<RunConfig>(fail(Errc::diverged, "every tuning trial failed: " + best.failed))
                    : make_run(file_, cell.at, cell.seed, best.sets);
     if (run)
       cell.run = *std::move(run);
@@ -269,16 +270,16 @@ std::vector<std::string> Tuning::warnings() const {
     std::string problem, remedy;
     std::size_t groups = 0;
   };
-  struct Method {  // all groups with one value of the main axis
-    std::string words;
+  struct Method {  // the groups that share a value of the main axis
+    std::string label;
     std::size_t groups = 0;
     std::vector<Note> notes = {};
   };
   std::vector<Method> methods;
   for (const TunedGroup& group : groups_) {
-    const std::string words = method_of(group);
-    auto method = std::ranges::find(methods, words, &Method::words);
-    if (method == methods.end()) method = methods.insert(methods.end(), {.words = words});
+    const std::string label = method_of(group);
+    auto method = std::ranges::find(methods, label, &Method::label);
+    if (method == methods.end()) method = methods.insert(methods.end(), {.label = label});
     ++method->groups;
     std::vector<Note>& notes = method->notes;
     const auto note = [&](const std::string& problem, std::string remedy) {
@@ -287,9 +288,9 @@ std::vector<std::string> Tuning::warnings() const {
       ++same->groups;
     };
     if (group.candidates.size() < budget_ && group.candidates.size() > 1)
-      note(fmt::format("only {} of {} trials, because there are no more combinations",
+      note(fmt::format("only {} of {} trials were used because the search space is too small",
                        group.candidates.size(), budget_),
-           "name more values");
+           "add more values");
     const TunedGroup::Candidate& best = group.candidates.front();
     if (best.score == kWorst) continue;
     for (std::size_t k = 0; k < group.keys.size(); ++k) {
@@ -302,17 +303,17 @@ std::vector<std::string> Tuning::warnings() const {
       if (!chosen || tried.size() < 2 || (*chosen != *tried.begin() && *chosen != *tried.rbegin())) continue;
       const bool low = *chosen == *tried.begin();
       const bool last = *chosen == (low ? *listed.begin() : *listed.rbegin());
-      note(fmt::format("the best {} is the {} that was tried, {}", best.sets[k].first,
+      note(fmt::format("the best {} is the {} value tried, {}", best.sets[k].first,
                        low ? "smallest" : "largest", best.sets[k].second),
-           last ? fmt::format("try {} ones", low ? "smaller" : "larger")
-                : fmt::format("raise `trials`, because {} ones of the list were not drawn",
+           last ? fmt::format("try {} values", low ? "smaller" : "larger")
+                : fmt::format("increase `trials`, because the {} values in the list were not sampled",
                               low ? "smaller" : "larger"));
     }
   }
   std::vector<std::string> warnings;
   for (const Method& method : methods) {
     if (method.notes.empty()) continue;
-    std::string& warning = warnings.emplace_back(method.words);
+    std::string& warning = warnings.emplace_back(method.label);
     for (const Note& note : method.notes) {
       const std::string where = note.groups == method.groups
                                     ? ""
@@ -338,7 +339,7 @@ std::string Tuning::csv() const {
       for (const std::size_t axis : file_.tune.per)
         text += csv_field(file_.grid[axis].variants[group.at[axis]].name) + ",";
       for (const std::string& key : keys) {
-        const auto set = std::ranges::find(candidate.sets, key, &Sets::value_type::first);
+        const auto set = std::ranges::find(candidate.sets, key, &Overrides::value_type::first);
         text += (set == candidate.sets.end() ? "" : csv_field(set->second)) + ",";
       }
       text += fmt::format("{},{},{},{}\n", candidate.steps, csv_field(candidate.score),

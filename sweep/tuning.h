@@ -1,5 +1,5 @@
-// Chooses settings by short trainings: as many for each method, judged on a part of the training set that
-// these trainings do not see.  The test set stays untouched.
+// Hyperparameter search with an equal number of trials per method. Candidates are scored on a validation
+// split of the training set; the test set is never used.
 #pragma once
 
 #include <cstddef>
@@ -8,60 +8,62 @@
 
 #include "base/result.h"
 #include "sweep/cells.h"
-#include "sweep/trials.h"
+#include "sweep/trial_runner.h"
 
 namespace gossamer::sweep {
 
-// Cells that get the same choice.
+// Cells that share one set of tuned values.
 struct TunedGroup {
   struct Candidate {
-    Sets sets;
-    std::uint64_t steps = 0;  // of its longest trial
-    double score = 0;         // of that: mean accuracy of the peers' own models, or minus the loss
+    Overrides sets;
+    std::uint64_t steps = 0;  // length of the candidate's longest trial
+    double score = 0;         // mean local accuracy, or negated loss, in that trial
     std::string failed;
-    std::vector<Trial> trials = {};  // one for each seed, as long as the runs
+    std::vector<Trial> trials = {};  // one full-length trial per seed
   };
-  std::vector<std::size_t> at;  // the combination that is trained
+  std::vector<std::size_t> at;  // the combination used for tuning
   std::vector<Tunable> keys;
-  std::vector<Candidate> candidates;  // the best first, once they are judged
-  std::uint64_t steps_least = 1;      // until all of them have exchanged once, exactly if they ever do
+  std::vector<Candidate> candidates;  // sorted best first after scoring
+  // steps until every candidate's first exchange, or first global average if it has one
+  std::uint64_t min_steps = 1;
 };
 
 class Tuning {
  public:
-  // Without anything to tune, the functions do nothing.  `file` outlives it.
+  // All methods are no-ops if there is nothing to tune. `file` must outlive this object.
   Tuning(const SweepFile& file, const std::vector<Cell>& cells);
 
-  // Chooses if all trials have results from earlier; returns whether that is so.
-  Result<bool> known(Trials& trials);
-  // After known(): the trials of the first stage; with `halving` later stages have fewer and longer ones.
-  std::vector<Trial> first() const { return trials_of(0); }
-  // After known(): trains, and chooses.
-  Result<> run(Trials& trials);
+  // Selects the best candidates from cached results. Returns false if any result is missing.
+  Result<bool> load_cached(TrialRunner& trials);
+  // Returns the trials of the first successive-halving stage. REQUIRES: load_cached() was called.
+  std::vector<Trial> first_stage() const { return trials_of(0); }
+  // Runs the trials and selects the best candidates. REQUIRES: load_cached() was called.
+  Result<> run(TrialRunner& trials);
 
-  // Sentences about methods of which not all combinations are tried; known before the trials.
-  std::vector<std::string> untried() const;
+  // Returns a warning for each method whose search space is only sampled. Available before run().
+  std::vector<std::string> sampling_warnings() const;
 
-  // Gives the cells the settings that were chosen for them.
+  // Applies the selected values to the cells.
   void apply(std::vector<Cell>& cells) const;
 
-  // Sentences about optima at the edge of their values, and about methods with fewer trials than others.
+  // Returns warnings about optima on the boundary of the search space, and about methods with fewer trials
+  // than others.
   std::vector<std::string> warnings() const;
-  // Every candidate, one a row.
+  // Returns a CSV table with one row per candidate.
   std::string csv() const;
 
  private:
   std::vector<Trial> trials_of(std::size_t stage) const;
-  Result<> make_trials(Trials& trials);
+  Result<> make_trials(TrialRunner& trials);
   Trial trial_of(const TunedGroup& group, std::size_t candidate, std::size_t seed, std::size_t stage) const;
-  void judge(TunedGroup& group, std::size_t stage, const Trials& trials);
-  std::size_t going_on(const TunedGroup& group, std::size_t stage) const;
-  std::string words_of(const TunedGroup& group) const;
+  void score_candidates(TunedGroup& group, std::size_t stage, const TrialRunner& trials);
+  std::size_t survivor_count(const TunedGroup& group, std::size_t stage) const;
+  std::string group_label(const TunedGroup& group) const;
   std::string method_of(const TunedGroup& group) const;
   const TunedGroup* group_of(const std::vector<std::size_t>& at) const;
 
   const SweepFile& file_;
-  std::size_t budget_ = 0;  // candidates of each group
+  std::size_t budget_ = 0;  // candidates per group
   std::size_t stages_ = 1;
   std::vector<TunedGroup> groups_;
 };

@@ -1,4 +1,5 @@
-// Circulant graphs: peer i sends to peer i + h for every hop h. Ring, static exponential, any list of hops.
+// Circulant graphs, in which peer i sends to peer i + h for every hop h: ring, static-exponential and
+// circulant.
 //
 // The Fourier vectors are eigenvectors of every circulant matrix, so each eigenvalue is a sum over the hops.
 #include <fmt/format.h>
@@ -26,15 +27,15 @@ class CirculantRule final : public GraphRule {
   void senders(PeerId self, std::vector<PeerId>* peers) const override { shifted(self, true, peers); }
   void receivers(PeerId self, std::vector<PeerId>* peers) const override { shifted(self, false, peers); }
 
-  std::optional<LaplacianEnds> laplacian() const override {
+  std::optional<LaplacianExtremes> laplacian() const override {
     if (directed_ || peers_ < 2) return std::nullopt;
-    LaplacianEnds ends{4.0 * static_cast<double>(peers_), 0};
+    LaplacianExtremes ends{4.0 * static_cast<double>(peers_), 0};
     for (std::size_t k = 1; k <= peers_ / 2; ++k) {
       const double value = symbol(k).first;
       ends.second = std::min(ends.second, value);
       ends.largest = std::max(ends.largest, value);
     }
-    if (!joined()) ends.second = 0;
+    if (!is_connected()) ends.second = 0;
     return ends;
   }
 
@@ -42,18 +43,18 @@ class CirculantRule final : public GraphRule {
     TopologyProperties properties = directed_ ? TopologyProperties{} : GraphRule::properties(w);
     properties.degree = max_degree();
     if (peers_ < 2) return properties;
-    properties.connected = joined();
+    properties.connected = is_connected();
     properties.doubly_stochastic = true;
     properties.symmetric = !directed_;
     properties.source = "closed form (Fourier vectors of a circulant matrix)";
     if (!directed_) return properties;
-    double most = 0;
+    double max_modulus = 0;
     for (std::size_t k = 1; k <= peers_ / 2; ++k) {
       const auto [real, imaginary] = symbol(k);
-      most = std::max(most, std::hypot(1 - w * real, w * imaginary));
+      max_modulus = std::max(max_modulus, std::hypot(1 - w * real, w * imaginary));
     }
-    if (!joined()) most = 1;
-    properties.beta = properties.second_modulus = most;  // circulant matrices are normal
+    if (!is_connected()) max_modulus = 1;
+    properties.beta = properties.second_modulus = max_modulus;  // circulant matrices are normal
     return properties;
   }
 
@@ -77,7 +78,7 @@ class CirculantRule final : public GraphRule {
     }
     return {real, imaginary};
   }
-  bool joined() const {
+  bool is_connected() const {
     std::size_t common = peers_;
     for (const std::size_t h : hops_) common = std::gcd(common, h);
     return common == 1;
@@ -86,8 +87,8 @@ class CirculantRule final : public GraphRule {
   std::vector<std::size_t> hops_;
 };
 
-std::unique_ptr<GraphRule> circulant(std::size_t peers, std::vector<std::size_t> hops, bool both_ways) {
-  if (both_ways) {
+std::unique_ptr<GraphRule> circulant(std::size_t peers, std::vector<std::size_t> hops, bool bidirectional) {
+  if (bidirectional) {
     const auto count = hops.size();
     for (std::size_t i = 0; i < count; ++i) hops.push_back(peers - hops[i]);
   }
@@ -99,13 +100,13 @@ std::unique_ptr<GraphRule> circulant(std::size_t peers, std::vector<std::size_t>
 Result<std::unique_ptr<Topology>> make_ring(const FamilyRequest& r) {
   std::vector<std::size_t> hops;
   if (r.peers > 1) hops = {1};
-  return weigh("ring", circulant(r.peers, hops, !r.flag("directed")), r.weights);
+  return apply_weights("ring", circulant(r.peers, hops, !r.flag("directed")), r.weights);
 }
 
 Result<std::unique_ptr<Topology>> make_static_exponential(const FamilyRequest& r) {
   std::vector<std::size_t> hops;
   for (std::size_t h = 1; h < r.peers; h *= 2) hops.push_back(h);
-  return weigh("static-exponential", circulant(r.peers, hops, r.flag("symmetric")), r.weights);
+  return apply_weights("static-exponential", circulant(r.peers, hops, r.flag("symmetric")), r.weights);
 }
 
 Result<std::unique_ptr<Topology>> make_circulant(const FamilyRequest& r) {
@@ -116,11 +117,11 @@ Result<std::unique_ptr<Topology>> make_circulant(const FamilyRequest& r) {
   for (const double h : found->second) {
     if (h >= static_cast<double>(r.peers))
       return fail(Errc::invalid_argument,
-                  fmt::format("circulant: hop {} does not exist among {} peers; hops go from 1 to {}", h,
+                  fmt::format("circulant: hop {} is out of range for {} peers; use 1 to {}", h,
                               r.peers, r.peers - 1));
     hops.push_back(static_cast<std::size_t>(h));
   }
-  return weigh("circulant", circulant(r.peers, hops, !r.flag("directed")), r.weights);
+  return apply_weights("circulant", circulant(r.peers, hops, !r.flag("directed")), r.weights);
 }
 
 constexpr auto kFlag = FamilyOption::Kind::flag;
@@ -130,7 +131,7 @@ constexpr auto kFlag = FamilyOption::Kind::flag;
 Family ring_family() {
   return {"ring",
           "peer i exchanges with i-1 and i+1; gap about 4 pi^2 / (3 n^2)",
-          {{"directed", kFlag, 0, 1, "send to i+1 only (default: both ways)"}},
+          {{"directed", kFlag, 0, 1, "send to i+1 only (default: both directions)"}},
           make_ring};
 }
 
@@ -144,8 +145,8 @@ Family static_exponential_family() {
 Family circulant_family() {
   return {"circulant",
           "peer i exchanges with i-h and i+h for every hop h; a ring is hops: [1]",
-          {{"hops", FamilyOption::Kind::counts, 1, 4294967295.0, "distances, required, for example [1, 4]"},
-           {"directed", kFlag, 0, 1, "send to i+h only (default: both ways)"}},
+          {{"hops", FamilyOption::Kind::counts, 1, 4294967295.0, "rank offsets, for example [1, 4] (required)"},
+           {"directed", kFlag, 0, 1, "send to i+h only (default: both directions)"}},
           make_circulant};
 }
 

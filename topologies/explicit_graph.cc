@@ -20,7 +20,7 @@ class StoredGraph final : public Topology {
   std::size_t peer_count() const override { return peers_.size(); }
   std::size_t period() const override { return 1; }
   Neighbourhood at(Round, PeerId self) const override {
-    GOSSAMER_CHECK(self < peers_.size(), "a topology was asked for a peer that it does not have");
+    GOSSAMER_CHECK(self < peers_.size(), "peer rank is out of range for the topology");
     return peers_[self];
   }
 
@@ -40,7 +40,7 @@ void set_weight(std::vector<Edge>* edges, PeerId peer, double weight) {
   at->weight = weight;
 }
 
-// Replaces the weights of `by_rule` by those that edges carry. A self weight that is not given makes its row
+// Overrides the weights of `by_rule` with the explicit edge weights. Unspecified self weights make their rows
 // sum to 1.
 Result<std::unique_ptr<Topology>> make_weighted(std::string name, const GraphSpec& graph, std::size_t peers,
                                                 std::unique_ptr<Topology> by_rule) {
@@ -72,8 +72,8 @@ Result<std::unique_ptr<Topology>> make_weighted(std::string name, const GraphSpe
         return fail(
             Errc::invalid_argument,
             fmt::format(
-                "{}: the weights of what peer {} receives sum to {:.6g}, more than 1, so that nothing is "
-                "left for itself; lower them, or remove them for Metropolis weights",
+                "{}: the incoming weights of peer {} sum to {:.6g}, which is more than 1; reduce them, or "
+"remove them to use Metropolis weights",
                 name, i, row));
       if (nodes[i].self_weight < kWeightTolerance) nodes[i].self_weight = std::max(0.0, nodes[i].self_weight);
     }
@@ -100,39 +100,38 @@ std::string describe(const EdgeSpec& e) {
                   : fmt::format("[{}, {}]", e.from, e.to);
 }
 
-std::optional<EdgeProblem> check_edges(const GraphSpec& graph, std::size_t peers, WeightRule weights) {
+std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, WeightRule weights) {
   std::unordered_map<std::uint64_t, std::size_t> seen;
   seen.reserve(graph.edges.size() * 2);
   for (std::size_t i = 0; i < graph.edges.size(); ++i) {
     const auto& e = graph.edges[i];
     for (const PeerId end : {e.from, e.to})
       if (end >= peers)
-        return EdgeProblem{
-            i, fmt::format("edge {} names peer {}, and peers are 0 to {}; raise peers or correct the edge",
+        return EdgeError{
+            i, fmt::format("edge {} refers to peer {}, but valid ranks are 0 to {}; increase peers or fix the edge",
                            describe(e), end, peers - 1)};
     if (e.from == e.to && !(graph.directed && weights == WeightRule::given))
-      return EdgeProblem{
-          i, fmt::format("edge {} joins a peer with itself; remove it (self weights follow from the rule; "
-                         "only directed edges with weights: explicit may give them)",
+      return EdgeError{
+          i, fmt::format("edge {} connects a peer to itself; remove it (self weights can only be set with "
+"directed: true and weights: explicit)",
                          describe(e))};
-    if (const auto [at, fresh] = seen.emplace(key(e, graph.directed), i); !fresh)
-      return EdgeProblem{i, fmt::format("edge {} repeats edge {} of the list, {}; remove one of them",
+    if (const auto [at, inserted] = seen.emplace(key(e, graph.directed), i); !inserted)
+      return EdgeError{i, fmt::format("edge {} duplicates edge {} of the list, {}; remove one of them",
                                         describe(e), at->second + 1, describe(graph.edges[at->second]))};
     if (e.weight && !(std::isfinite(*e.weight) && *e.weight > 0))
-      return EdgeProblem{
-          i, fmt::format("edge {} has a weight that is not above 0; weights are shares of a model, "
-                         "between 0 and 1",
+      return EdgeError{
+          i, fmt::format("the weight of edge {} must be positive and finite; use a mixing weight between 0 and 1",
                          describe(e))};
     if (!e.weight && weights == WeightRule::given)
-      return EdgeProblem{
-          i, fmt::format("edge {} has no weight, and weights are explicit; write [{}, {}, weight] or "
-                         "choose weights: metropolis",
+      return EdgeError{
+          i, fmt::format("edge {} has no weight, which weights: explicit requires; write [{}, {}, weight] or "
+"use weights: metropolis",
                          describe(e), e.from, e.to)};
     if (e.weight && weights != WeightRule::given && weights != WeightRule::standard &&
         weights != WeightRule::metropolis)
-      return EdgeProblem{
-          i, fmt::format("edge {} has a weight of its own, which {} weights leave no room for; remove it or "
-                         "choose weights: explicit (or metropolis, for the edges without one)",
+      return EdgeError{
+          i, fmt::format("edge {} has a weight, which weights: {} does not allow; remove it, or use "
+"weights: explicit or metropolis",
                          describe(e), name(weights))};
   }
   return std::nullopt;
@@ -140,20 +139,20 @@ std::optional<EdgeProblem> check_edges(const GraphSpec& graph, std::size_t peers
 
 Result<std::unique_ptr<Topology>> make_explicit(std::string name, const GraphSpec& graph, std::size_t peers,
                                                 WeightRule weights) {
-  GOSSAMER_TRY(check_stored(name, peers));
+  GOSSAMER_TRY(check_stored_size(name, peers));
   if (const auto problem = check_edges(graph, peers, weights))
     return fail(Errc::invalid_argument, problem->message);
   std::vector<std::pair<PeerId, PeerId>> pairs;
   pairs.reserve(graph.edges.size());
-  bool some = false;
+  bool has_weights = false;
   for (const auto& e : graph.edges) {
     if (e.from != e.to) pairs.emplace_back(e.from, e.to);
-    some |= e.weight.has_value();
+    has_weights |= e.weight.has_value();
   }
   auto rule = std::make_unique<AdjacencyRule>(peers, pairs, graph.directed);
   const WeightRule underlying = weights == WeightRule::given ? WeightRule::standard : weights;
-  GOSSAMER_TRY_ASSIGN(auto by_rule, weigh(name, std::move(rule), underlying));
-  if (!some) return by_rule;
+  GOSSAMER_TRY_ASSIGN(auto by_rule, apply_weights(name, std::move(rule), underlying));
+  if (!has_weights) return by_rule;
   return make_weighted(std::move(name), graph, peers, std::move(by_rule));
 }
 

@@ -1,4 +1,4 @@
-// Graphs that list their edges.
+// Graphs defined by an edge list.
 #pragma once
 
 #include <memory>
@@ -12,18 +12,18 @@
 
 namespace gossamer {
 
-// What is wrong with one edge of a list. File readers turn the index into a line number.
-struct EdgeProblem {
+// A validation error for one edge. File readers map the index to a line number.
+struct EdgeError {
   std::size_t index = 0;
   std::string message;
 };
 
-// The first edge that has an end out of range, repeats another, is a self loop, or has a weight that is
-// missing or not positive. Self loops are allowed only on directed edges with explicit weights, as self
-// weights.
-std::optional<EdgeProblem> check_edges(const GraphSpec& graph, std::size_t peers, WeightRule weights);
+// Returns the first edge that has an endpoint out of range, is a duplicate or a self-loop, or has a missing
+// or non-positive weight. Self-loops are allowed only in directed graphs with explicit weights, where they
+// set self weights.
+std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, WeightRule weights);
 
-// "[1, 2]" or "[1, 2, 0.25]".
+// Formats an edge as "[1, 2]" or "[1, 2, 0.25]".
 std::string describe(const EdgeSpec& edge);
 
 Result<std::unique_ptr<Topology>> make_explicit(std::string name, const GraphSpec& graph, std::size_t peers,

@@ -14,7 +14,7 @@
 namespace gossamer {
 namespace {
 
-// Runs its graphs one after another, then starts again.
+// Cycles through a list of graphs.
 class Schedule final : public Topology {
  public:
   Schedule(std::string name, std::vector<std::unique_ptr<Topology>> graphs,
@@ -30,13 +30,13 @@ class Schedule final : public Topology {
     return repeats ? ends_.back() : 0;
   }
   Neighbourhood at(Round round, PeerId self) const override {
-    const std::size_t place = round % ends_.back();
-    const auto end = std::upper_bound(ends_.begin(), ends_.end(), place);
+    const std::size_t position = round % ends_.back();
+    const auto end = std::upper_bound(ends_.begin(), ends_.end(), position);
     const auto which = static_cast<std::size_t>(end - ends_.begin());
     const std::size_t start = which == 0 ? 0 : ends_[which - 1];
-    // A graph that never repeats goes on where it was.
+    // An aperiodic graph continues from where the previous cycle stopped.
     const Round before = graphs_[which]->period() ? 0 : round / ends_.back() * (ends_[which] - start);
-    return graphs_[which]->at(before + place - start, self);
+    return graphs_[which]->at(before + position - start, self);
   }
 
  private:
@@ -46,32 +46,32 @@ class Schedule final : public Topology {
 };
 
 Result<std::unique_ptr<Topology>> make_graph(const TopologySpec& spec, const GraphSpec& graph,
-                                             std::size_t place) {
+                                             std::size_t position) {
   if (graph.matcha != 0) {
     if (!(graph.matcha > 0 && graph.matcha <= 1))
       return fail(Errc::invalid_argument,
-                  fmt::format("matcha is the share of edges that is active, above 0 and at most 1, not {}",
+                  fmt::format("matcha is the fraction of active edges and must be in (0, 1], but is {}",
                               graph.matcha));
-    GOSSAMER_TRY(needs_own_weights("matcha", spec.weights, "they suit the active edges"));
+    GOSSAMER_TRY(reject_weight_rule("matcha", spec.weights, "optimized for the active edges"));
     GraphSpec plain = graph;
     plain.matcha = 0;
-    GOSSAMER_TRY_ASSIGN(const auto all, make_graph(spec, plain, place));
-    return make_matcha(*all, graph.matcha, spec.seed, place);
+    GOSSAMER_TRY_ASSIGN(const auto all, make_graph(spec, plain, position));
+    return make_matcha(*all, graph.matcha, spec.seed, position);
   }
   if (graph.family.empty())
-    return make_explicit(spec.name.empty() ? "own graph" : spec.name, graph, spec.peers, spec.weights);
+    return make_explicit(spec.name.empty() ? "custom graph" : spec.name, graph, spec.peers, spec.weights);
   if (!graph.edges.empty())
     return fail(Errc::invalid_argument,
-                fmt::format("a graph is either a family ({}) or a list of edges; remove one", graph.family));
+                fmt::format("a graph must have either a family ({}) or an edge list, not both; remove one", graph.family));
   const Family* family = find_family(graph.family);
   if (family == nullptr) {
     std::vector<std::string> known;
     for (const auto& f : families()) known.emplace_back(f.name);
     return fail(Errc::invalid_argument,
-                fmt::format("there is no family {}; {}", graph.family, suggestion(graph.family, known)));
+                fmt::format("unknown topology family {}; {}", graph.family, suggestion(graph.family, known)));
   }
   GOSSAMER_TRY(check_options(*family, graph.options));
-  return family->make({spec.peers, &graph.options, spec.weights, spec.seed, place});
+  return family->make({spec.peers, &graph.options, spec.weights, spec.seed, position});
 }
 
 constexpr std::pair<WeightRule, std::string_view> kRules[] = {
@@ -128,9 +128,9 @@ const Family* find_family(std::string_view name) {
   return nullptr;
 }
 
-double FamilyRequest::number(std::string_view key, double otherwise) const {
+double FamilyRequest::number(std::string_view key, double fallback) const {
   const auto found = options->find(key);
-  return found == options->end() || found->second.empty() ? otherwise : found->second.front();
+  return found == options->end() || found->second.empty() ? fallback : found->second.front();
 }
 
 TopologyProperties exact_schedule_properties(const Topology& topology, std::string_view source) {
@@ -153,18 +153,18 @@ Result<> check_options(const Family& family, const FamilyOptions& options) {
       for (const auto& o : family.options) known.emplace_back(o.key);
       return fail(Errc::invalid_argument,
                   fmt::format("{} has no option {}; {}", family.name, key,
-                              known.empty() ? "it has none" : suggestion(key, known)));
+                              known.empty() ? "this family takes no options" : suggestion(key, known)));
     }
     if (values.empty() || (values.size() > 1 && option->kind != FamilyOption::Kind::counts))
       return fail(Errc::invalid_argument,
                   fmt::format("{}: {} takes one value, not {}", family.name, key, values.size()));
     for (const double v : values) {
-      const bool whole = option->kind == FamilyOption::Kind::real || v == std::floor(v);
-      if (!(v >= option->least && v <= option->most) || !whole)
+      const bool valid_type = option->kind == FamilyOption::Kind::real || v == std::floor(v);
+      if (!(v >= option->min && v <= option->max) || !valid_type)
         return fail(Errc::invalid_argument,
-                    fmt::format("{}: {} is {}, and must be a {}number from {} to {}", family.name, key, v,
-                                option->kind == FamilyOption::Kind::real ? "" : "whole ", option->least,
-                                option->most));
+                    fmt::format("{}: {} is {}, but must be {} from {} to {}", family.name, key, v,
+                                option->kind == FamilyOption::Kind::real ? "a number" : "an integer", option->min,
+                                option->max));
     }
   }
   return {};
@@ -180,15 +180,15 @@ TopologySpec family_spec(std::string family, std::size_t peers, FamilyOptions op
 }
 
 Result<std::unique_ptr<Topology>> make_topology(const TopologySpec& spec) {
-  constexpr std::size_t kMost = std::size_t{1} << 31;
-  if (spec.peers == 0 || spec.peers > kMost)
+  constexpr std::size_t kMaxPeers = std::size_t{1} << 31;
+  if (spec.peers == 0 || spec.peers > kMaxPeers)
     return fail(Errc::invalid_argument,
-                fmt::format("a topology has 1 to {} peers, not {}; set peers", kMost, spec.peers));
+                fmt::format("a topology must have 1 to {} peers, not {}; set peers", kMaxPeers, spec.peers));
   if (!spec.members.empty() && spec.members.size() != spec.peers)
-    return fail(Errc::invalid_argument, fmt::format("{} peers are named and there are {}; name all or none",
+    return fail(Errc::invalid_argument, fmt::format("the topology lists {} names for {} peers; name all or none",
                                                     spec.members.size(), spec.peers));
   if (spec.schedule.empty())
-    return fail(Errc::invalid_argument, "a topology needs a graph: a family, edges, or a schedule of them");
+    return fail(Errc::invalid_argument, "a topology needs a graph; set family, edges or schedule");
   std::vector<std::unique_ptr<Topology>> graphs;
   std::vector<std::size_t> rounds;
   for (std::size_t i = 0; i < spec.schedule.size(); ++i) {
@@ -198,25 +198,25 @@ Result<std::unique_ptr<Topology>> make_topology(const TopologySpec& spec) {
                  ? std::move(graph)
                  : Failure(fail(fmt::format("graph {} of the schedule", i + 1), graph.error()));
     const std::size_t period = (*graph)->period();
-    const std::size_t stay = spec.schedule[i].rounds == 0 ? period : spec.schedule[i].rounds;
-    if (spec.schedule.size() == 1 && (stay == period || period == 0)) return graph;
-    rounds.push_back(std::max<std::size_t>(stay, 1));
+    const std::size_t duration = spec.schedule[i].rounds == 0 ? period : spec.schedule[i].rounds;
+    if (spec.schedule.size() == 1 && (duration == period || period == 0)) return graph;
+    rounds.push_back(std::max<std::size_t>(duration, 1));
     graphs.push_back(std::move(*graph));
   }
   return std::make_unique<Schedule>(spec.name.empty() ? "schedule" : spec.name, std::move(graphs), rounds);
 }
 
 std::vector<PeerId> potential_neighbours(const Topology& topology, PeerId self) {
-  std::set<PeerId> met;
+  std::set<PeerId> neighbours;
   if (topology.period() == 0)
     for (std::size_t i = 0; i < topology.peer_count(); ++i)
-      if (i != self) met.insert(static_cast<PeerId>(i));
+      if (i != self) neighbours.insert(static_cast<PeerId>(i));
   for (Round round = 0; round < topology.period(); ++round) {
-    const auto here = topology.at(round, self);
-    for (const auto& e : here.in) met.insert(e.peer);
-    for (const auto& e : here.out) met.insert(e.peer);
+    const auto local = topology.at(round, self);
+    for (const auto& e : local.in) neighbours.insert(e.peer);
+    for (const auto& e : local.out) neighbours.insert(e.peer);
   }
-  return {met.begin(), met.end()};
+  return {neighbours.begin(), neighbours.end()};
 }
 
 }  // namespace gossamer

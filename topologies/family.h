@@ -1,7 +1,7 @@
-// The list of graph families.
+// The registry of graph families.
 //
-// To add a family, write its maker, declare it in family_list.h and list it in families.cc. The options are
-// declared once, with the family; the topology file and the command line read that declaration.
+// To add a family, write its factory, declare it in family_list.h and register it in families.cc. Both the
+// topology file parser and the CLI derive their options from the registry.
 #pragma once
 
 #include <cstddef>
@@ -22,9 +22,9 @@ struct FamilyOption {
   enum class Kind : std::uint8_t { flag, count, real, counts };
   std::string_view key;
   Kind kind = Kind::count;
-  double least = 0;
-  double most = 0;
-  std::string_view help;  // one sentence, with the default
+  double min = 0;
+  double max = 0;
+  std::string_view help;  // one line, including the default
 };
 
 struct FamilyRequest {
@@ -32,10 +32,10 @@ struct FamilyRequest {
   const FamilyOptions* options = nullptr;
   WeightRule weights = WeightRule::standard;
   std::uint64_t seed = 1;
-  std::uint64_t stream = 0;  // the place in a schedule: random graphs at two places differ
+  std::uint64_t stream = 0;  // index in the schedule, so that random graphs differ between entries
 
-  // The value of an option, or `otherwise` if it is not set.
-  double number(std::string_view key, double otherwise) const;
+  // Returns the value of an option, or `fallback` if it is not set.
+  double number(std::string_view key, double fallback) const;
   bool flag(std::string_view key) const { return number(key, 0) != 0; }
 };
 
@@ -44,14 +44,14 @@ struct Family {
   std::string_view summary;
   std::vector<FamilyOption> options;
   Result<std::unique_ptr<Topology>> (*make)(const FamilyRequest& request);
-  bool own_weights = false;  // has weights of its own instead of a rule
+  bool own_weights = false;  // the family defines its weights and accepts no WeightRule
 };
 
-// All families in the order of the documentation.
+// Returns all families in documentation order.
 std::span<const Family> families();
 const Family* find_family(std::string_view name);
 
-// Of schedules of symmetric rounds whose product over a period is J.
+// Returns the properties of a schedule of symmetric matrices whose product over one period is J.
 TopologyProperties exact_schedule_properties(const Topology& topology, std::string_view source);
 
 // Checks that every option exists and that its values have the right kind and range.

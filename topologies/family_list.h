@@ -1,4 +1,4 @@
-// The families that families.cc lists.
+// Declarations of the families registered in families.cc.
 #pragma once
 
 #include <string_view>
@@ -29,7 +29,7 @@ Family equidyn_family();
 Family epidemic_family();
 Family grid_groups_family();
 
-// Refuses a number of peers that is no power of two; `instead` is the family to recommend for such numbers.
-Result<> needs_power_of_two(std::string_view family, std::size_t peers, std::string_view instead);
+// Fails unless `peers` is a power of two. The error suggests the family `alternative`.
+Result<> require_power_of_two(std::string_view family, std::size_t peers, std::string_view alternative);
 
 }  // namespace gossamer

@@ -27,13 +27,12 @@ TopologyProperties GraphRule::properties(double edge_weight) const {
   return properties;
 }
 
-Result<> check_stored(std::string_view what, std::size_t peers) {
-  if (peers <= kStoredPeersMax) return {};
+Result<> check_stored_size(std::string_view what, std::size_t peers) {
+  if (peers <= kMaxStoredPeers) return {};
   return fail(Errc::invalid_argument,
-              fmt::format("{}: {} peers, where {} is the most of a graph whose edges are stored; number the "
-                          "peers from 0 without gaps, or take a "
-                          "family with a rule, such as ring or one-peer-exponential",
-                          what, peers, kStoredPeersMax));
+              fmt::format("{}: {} peers exceed the limit of {} for a stored graph; number the peers consecutively "
+"from 0, or use a structured family such as ring or one-peer-exponential",
+                          what, peers, kMaxStoredPeers));
 }
 
 AdjacencyRule::Rows AdjacencyRule::rows(std::size_t peers,
@@ -83,7 +82,7 @@ void AdjacencyRule::senders(PeerId self, std::vector<PeerId>* peers) const {
 
 bool AdjacencyRule::connected() const {
   const auto reaches_all = [this](const Rows& rows) {
-    return reachable(peers_, [&](PeerId at) { return rows.of(at); }) == peers_;
+    return count_reachable(peers_, [&](PeerId at) { return rows.of(at); }) == peers_;
   };
   return peers_ == 0 || (reaches_all(out_) && (!directed_ || reaches_all(in_)));
 }
@@ -100,27 +99,27 @@ class WeightedGraph final : public Topology {
   std::size_t period() const override { return 1; }
 
   Neighbourhood at(Round, PeerId self) const override {
-    GOSSAMER_CHECK(self < peer_count(), "a topology was asked for a peer that it does not have");
+    GOSSAMER_CHECK(self < peer_count(), "peer rank is out of range for the topology");
     std::vector<PeerId> peers;
     graph_->senders(self, &peers);
-    Neighbourhood here;
-    here.in.reserve(peers.size());
-    const std::size_t own = graph_->out_degree(self);
-    double taken = 0;
+    Neighbourhood local;
+    local.in.reserve(peers.size());
+    const std::size_t self_degree = graph_->out_degree(self);
+    double in_weight = 0;
     for (const PeerId peer : peers) {
-      const double w = weight(graph_->out_degree(peer), own);
-      here.in.push_back({peer, w});
-      taken += w;
+      const double w = weight(graph_->out_degree(peer), self_degree);
+      local.in.push_back({peer, w});
+      in_weight += w;
     }
-    here.self_weight = sender_decides() ? self_weight(own) : 1 - taken;
-    if (!graph_->directed() && !sender_decides()) {
-      here.out = here.in;
-      return here;
+    local.self_weight = uses_sender_degree() ? self_weight(self_degree) : 1 - in_weight;
+    if (!graph_->directed() && !uses_sender_degree()) {
+      local.out = local.in;
+      return local;
     }
     graph_->receivers(self, &peers);
-    here.out.reserve(peers.size());
-    for (const PeerId peer : peers) here.out.push_back({peer, weight(own, graph_->out_degree(peer))});
-    return here;
+    local.out.reserve(peers.size());
+    for (const PeerId peer : peers) local.out.push_back({peer, weight(self_degree, graph_->out_degree(peer))});
+    return local;
   }
 
   TopologyProperties properties() const override {
@@ -145,13 +144,13 @@ class WeightedGraph final : public Topology {
   }
 
  private:
-  // Whether weights depend on the sender alone: uniform weights do, and so do all weights of directed edges.
-  bool sender_decides() const {
+  // Returns true if weights depend only on the sender's degree, as with uniform weights and directed graphs.
+  bool uses_sender_degree() const {
     return rule_ == WeightRule::uniform ||
            (graph_->directed() && (rule_ == WeightRule::standard || rule_ == WeightRule::lazy));
   }
-  double self_weight(std::size_t own) const {
-    const double keep = 1.0 / static_cast<double>(1 + own);
+  double self_weight(std::size_t self_degree) const {
+    const double keep = 1.0 / static_cast<double>(1 + self_degree);
     return rule_ == WeightRule::lazy ? (1 + keep) / 2 : keep;
   }
   double weight(std::size_t sender_degree, std::size_t receiver_degree) const {
@@ -161,7 +160,7 @@ class WeightedGraph final : public Topology {
       case WeightRule::given: return constant_;
       default: break;
     }
-    const std::size_t degree = sender_decides() ? sender_degree : std::max(sender_degree, receiver_degree);
+    const std::size_t degree = uses_sender_degree() ? sender_degree : std::max(sender_degree, receiver_degree);
     const double w = 1.0 / static_cast<double>(1 + degree);
     return rule_ == WeightRule::lazy ? w / 2 : w;
   }
@@ -179,43 +178,43 @@ class WeightedGraph final : public Topology {
 
 }  // namespace
 
-Result<std::unique_ptr<Topology>> weigh(std::string name, std::unique_ptr<GraphRule> graph, WeightRule rule) {
+Result<std::unique_ptr<Topology>> apply_weights(std::string name, std::unique_ptr<GraphRule> graph, WeightRule rule) {
   const bool undirected_only =
       rule == WeightRule::metropolis || rule == WeightRule::max_degree || rule == WeightRule::best_constant;
   if (graph->directed() && undirected_only)
     return fail(
         Errc::invalid_argument,
-        fmt::format("{} weights need edges without direction, and {} has directed ones; use weights: uniform "
-                    "(for push-sum), or make the graph undirected",
+        fmt::format("{} weights require an undirected graph, but {} is directed; use weights: uniform "
+"(for push-sum), or make the graph undirected",
                     gossamer::name(rule), name));
   if (rule == WeightRule::given)
     return fail(
         Errc::invalid_argument,
-        fmt::format("explicit weights belong to listed edges, [from, to, weight]; {} is a family, so choose "
-                    "metropolis, uniform, lazy, max-degree or best-constant",
+        fmt::format("explicit weights require an edge list of [from, to, weight], but {} is a family; use "
+"metropolis, uniform, lazy, max-degree or best-constant",
                     name));
   double constant = 0;
   if (rule == WeightRule::max_degree) constant = 1.0 / static_cast<double>(1 + graph->max_degree());
   if (rule == WeightRule::best_constant && graph->peer_count() > 1) {
     auto ends = graph->laplacian();
     if (!ends) {
-      GOSSAMER_TRY_ASSIGN(ends, laplacian_ends(*graph));
+      GOSSAMER_TRY_ASSIGN(ends, laplacian_extremes(*graph));
     }
     if (!(ends->second > 0))
       return fail(
           Errc::invalid_argument,
-          fmt::format("best-constant weights need a connected graph, and {} is not; add edges or choose "
-                      "another rule",
+          fmt::format("best-constant weights require a connected graph, but {} is disconnected; add edges or use "
+"another rule",
                       name));
     constant = 2 / (ends->second + ends->largest);
   }
   return std::make_unique<WeightedGraph>(std::move(name), std::move(graph), rule, constant);
 }
 
-Result<> needs_own_weights(std::string_view family, WeightRule rule, std::string_view why) {
+Result<> reject_weight_rule(std::string_view family, WeightRule rule, std::string_view reason) {
   if (rule == WeightRule::standard) return {};
-  return fail(Errc::invalid_argument, fmt::format("{} brings its own weights ({}); remove weights: {}",
-                                                  family, why, gossamer::name(rule)));
+  return fail(Errc::invalid_argument, fmt::format("{} defines its own weights ({}); remove weights: {}",
+                                                  family, reason, gossamer::name(rule)));
 }
 
 }  // namespace gossamer

@@ -1,5 +1,5 @@
-// Families whose Laplacian eigenvalues are known: complete, star, path, torus and hypercube (a torus with
-// sides of 2). And grid-groups, the schedule on a torus.
+// Families with closed-form Laplacian spectra (complete, star, path, torus and hypercube), and the
+// grid-groups schedule.
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 #include <algorithm>
@@ -25,9 +25,9 @@ class CompleteRule final : public GraphRule {
     std::iota(peers->begin(), peers->begin() + self, PeerId{0});
     std::iota(peers->begin() + self, peers->end(), self + 1);
   }
-  std::optional<LaplacianEnds> laplacian() const override {
+  std::optional<LaplacianExtremes> laplacian() const override {
     if (peers_ < 2) return std::nullopt;
-    return LaplacianEnds{static_cast<double>(peers_), static_cast<double>(peers_)};
+    return LaplacianExtremes{static_cast<double>(peers_), static_cast<double>(peers_)};
   }
   TopologyProperties properties(double w) const override {
     auto properties = GraphRule::properties(w);
@@ -51,10 +51,10 @@ class StarRule final : public GraphRule {
     std::iota(peers->begin(), peers->end(), PeerId{1});
   }
   std::size_t out_degree(PeerId self) const override { return self == 0 ? peers_ - 1 : 1; }
-  std::optional<LaplacianEnds> laplacian() const override {
+  std::optional<LaplacianExtremes> laplacian() const override {
     if (peers_ < 2) return std::nullopt;
-    if (peers_ == 2) return LaplacianEnds{2, 2};
-    return LaplacianEnds{1, static_cast<double>(peers_)};
+    if (peers_ == 2) return LaplacianExtremes{2, 2};
+    return LaplacianExtremes{1, static_cast<double>(peers_)};
   }
 };
 
@@ -77,9 +77,9 @@ class PathRule final : public GraphRule {
   std::size_t out_degree(PeerId self) const override {
     return (self > 0 ? 1 : 0) + (self + 1 < peers_ ? 1 : 0);
   }
-  std::optional<LaplacianEnds> laplacian() const override {
+  std::optional<LaplacianExtremes> laplacian() const override {
     if (peers_ < 2) return std::nullopt;
-    return LaplacianEnds{half_sine(1, peers_, std::numbers::pi / 2),
+    return LaplacianExtremes{half_sine(1, peers_, std::numbers::pi / 2),
                          half_sine(peers_ - 1, peers_, std::numbers::pi / 2)};
   }
 };
@@ -99,18 +99,18 @@ class TorusRule final : public GraphRule {
     peers->clear();
     std::size_t stride = 1;
     for (auto side = shape_.rbegin(); side != shape_.rend(); ++side) {
-      const std::size_t place = self / stride % *side;
-      const std::size_t base = self - place * stride;
-      if (*side > 1) peers->push_back(static_cast<PeerId>(base + (place + 1) % *side * stride));
-      if (*side > 2) peers->push_back(static_cast<PeerId>(base + (place + *side - 1) % *side * stride));
+      const std::size_t position = self / stride % *side;
+      const std::size_t base = self - position * stride;
+      if (*side > 1) peers->push_back(static_cast<PeerId>(base + (position + 1) % *side * stride));
+      if (*side > 2) peers->push_back(static_cast<PeerId>(base + (position + *side - 1) % *side * stride));
       stride *= *side;
     }
     std::sort(peers->begin(), peers->end());
   }
-  std::optional<LaplacianEnds> laplacian() const override {
+  std::optional<LaplacianExtremes> laplacian() const override {
     if (peers_ < 2) return std::nullopt;
     // An eigenvalue of a product graph is a sum of one eigenvalue per side.
-    LaplacianEnds ends{std::numeric_limits<double>::infinity(), 0};
+    LaplacianExtremes ends{std::numeric_limits<double>::infinity(), 0};
     for (const std::size_t side : shape_) {
       if (side < 2) continue;
       const double low = side == 2 ? 2 : half_sine(1, side, std::numbers::pi);
@@ -126,18 +126,19 @@ class TorusRule final : public GraphRule {
 };
 
 Result<std::unique_ptr<Topology>> make_complete(const FamilyRequest& r) {
-  return weigh("complete", std::make_unique<CompleteRule>(r.peers), r.weights);
+  return apply_weights("complete", std::make_unique<CompleteRule>(r.peers), r.weights);
 }
 Result<std::unique_ptr<Topology>> make_star(const FamilyRequest& r) {
-  return weigh("star", std::make_unique<StarRule>(r.peers), r.weights);
+  return apply_weights("star", std::make_unique<StarRule>(r.peers), r.weights);
 }
 Result<std::unique_ptr<Topology>> make_path(const FamilyRequest& r) {
-  return weigh("path", std::make_unique<PathRule>(r.peers), r.weights);
+  return apply_weights("path", std::make_unique<PathRule>(r.peers), r.weights);
 }
 
-// The option `shape`, or the rectangle nearest to a square. `instead` is the family to recommend for primes.
+// Returns the `shape` option, defaulting to the most square rectangle. For a prime peer count, the error
+// suggests the family `alternative`.
 Result<std::vector<std::size_t>> read_shape(std::string_view family, const FamilyRequest& r,
-                                            std::string_view instead) {
+                                            std::string_view alternative) {
   std::vector<std::size_t> shape;
   if (const auto found = r.options->find("shape"); found != r.options->end()) {
     double product = 1;
@@ -147,24 +148,24 @@ Result<std::vector<std::size_t>> read_shape(std::string_view family, const Famil
     }
     if (product == static_cast<double>(r.peers)) return shape;
     return fail(Errc::invalid_argument,
-                fmt::format("{}: shape {} has {:.0f} places and there are {} peers; make them equal", family,
+                fmt::format("{}: shape {} has {:.0f} positions, but there are {} peers; change shape or peers", family,
                             fmt::join(shape, "x"), product, r.peers));
   }
   auto rows = static_cast<std::size_t>(std::sqrt(static_cast<double>(r.peers)));
   while (rows > 1 && r.peers % rows != 0) --rows;
   if (rows == 1 && r.peers > 3)
     return fail(Errc::invalid_argument,
-                fmt::format("{}: {} peers (a prime) fill no rectangle; use {} or {} peers, or family: {}",
-                            family, r.peers, r.peers - 1, r.peers + 1, instead));
+                fmt::format("{}: cannot arrange a prime number of peers ({}) in a grid; use {} or {} peers, or family: {}",
+                            family, r.peers, r.peers - 1, r.peers + 1, alternative));
   return std::vector<std::size_t>{rows, r.peers / std::max<std::size_t>(rows, 1)};
 }
 
 Result<std::unique_ptr<Topology>> make_torus(const FamilyRequest& r) {
   GOSSAMER_TRY_ASSIGN(auto shape, read_shape("torus", r, "ring"));
-  return weigh("torus", std::make_unique<TorusRule>(std::move(shape)), r.weights);
+  return apply_weights("torus", std::make_unique<TorusRule>(std::move(shape)), r.weights);
 }
 
-// Ryabinin et al., "Moshpit SGD" (NeurIPS 2021): peers are places of a grid, and round t averages along its
+// Ryabinin et al., "Moshpit SGD" (NeurIPS 2021). Peers form a d-dimensional grid, and round t averages along
 // dimension t mod d.
 class GridGroups final : public Topology {
  public:
@@ -180,17 +181,17 @@ class GridGroups final : public Topology {
   std::size_t peer_count() const override { return peers_; }
   std::size_t period() const override { return std::max<std::size_t>(lines_.size(), 1); }
   Neighbourhood at(Round round, PeerId self) const override {
-    GOSSAMER_CHECK(self < peers_, "a topology was asked for a peer that it does not have");
+    GOSSAMER_CHECK(self < peers_, "peer rank is out of range for the topology");
     if (peers_ == 1) return {};
     const Line& line = lines_[round % lines_.size()];
     const std::size_t first = self - self / line.stride % line.side * line.stride;
-    Neighbourhood here;
-    here.self_weight = 1.0 / static_cast<double>(line.side);
+    Neighbourhood local;
+    local.self_weight = 1.0 / static_cast<double>(line.side);
     for (std::size_t i = 0; i < line.side; ++i)
       if (const std::size_t peer = first + i * line.stride; peer != self)
-        here.in.push_back({static_cast<PeerId>(peer), here.self_weight});
-    here.out = here.in;
-    return here;
+        local.in.push_back({static_cast<PeerId>(peer), local.self_weight});
+    local.out = local.in;
+    return local;
   }
   TopologyProperties properties() const override {
     return exact_schedule_properties(*this, "construction (each round averages over one dimension)");
@@ -205,49 +206,49 @@ class GridGroups final : public Topology {
 };
 
 Result<std::unique_ptr<Topology>> make_grid_groups(const FamilyRequest& r) {
-  GOSSAMER_TRY(needs_own_weights("grid-groups", r.weights, "each group averages"));
+  GOSSAMER_TRY(reject_weight_rule("grid-groups", r.weights, "uniform within each group"));
   GOSSAMER_TRY_ASSIGN(auto shape, read_shape("grid-groups", r, "base"));
   return std::make_unique<GridGroups>(std::move(shape));
 }
 
 Result<std::unique_ptr<Topology>> make_hypercube(const FamilyRequest& r) {
-  GOSSAMER_TRY(needs_power_of_two("hypercube", r.peers, "static-exponential"));
+  GOSSAMER_TRY(require_power_of_two("hypercube", r.peers, "static-exponential"));
   const auto bits = static_cast<std::size_t>(std::countr_zero(r.peers));
-  return weigh("hypercube", std::make_unique<TorusRule>(std::vector<std::size_t>(bits, 2)), r.weights);
+  return apply_weights("hypercube", std::make_unique<TorusRule>(std::vector<std::size_t>(bits, 2)), r.weights);
 }
 
 }  // namespace
 
-Result<> needs_power_of_two(std::string_view family, std::size_t peers, std::string_view instead) {
+Result<> require_power_of_two(std::string_view family, std::size_t peers, std::string_view alternative) {
   if (std::has_single_bit(peers)) return {};
   return fail(Errc::invalid_argument,
-              fmt::format("{} needs a power of two and there are {} peers; use {} or {} peers, or family: {}",
-                          family, peers, std::bit_floor(peers), std::bit_ceil(peers), instead));
+              fmt::format("{} needs a power of two, but there are {} peers; use {} or {} peers, or family: {}",
+                          family, peers, std::bit_floor(peers), std::bit_ceil(peers), alternative));
 }
 
 Family complete_family() {
   return {"complete", "every peer exchanges with all others; averages in one round", {}, make_complete};
 }
 Family star_family() { return {"star", "peer 0 exchanges with all others; gap 1/n", {}, make_star}; }
-Family path_family() { return {"path", "a ring that is cut open; gap about pi^2 / (3 n^2)", {}, make_path}; }
+Family path_family() { return {"path", "a ring with one edge removed; gap about pi^2 / (3 n^2)", {}, make_path}; }
 Family torus_family() {
   return {"torus",
           "a grid that wraps around; degree 4 when two-dimensional",
           {{"shape", FamilyOption::Kind::counts, 1, 4294967295.0,
-            "sides, for example [4, 8] (default: the rectangle nearest to a square)"}},
+            "side lengths, for example [4, 8] (default: the most square rectangle)"}},
           make_torus};
 }
 Family grid_groups_family() {
   return {"grid-groups",
-          "round t: peers on one line of a grid average, along dimension t mod d; exact after d rounds",
+          "round t averages along dimension t mod d of a grid; exact after d rounds",
           {{"shape", FamilyOption::Kind::counts, 1, 4294967295.0,
-            "sides, for example [4, 4, 4] (default: the rectangle nearest to a square)"}},
+            "side lengths, for example [4, 4, 4] (default: the most square rectangle)"}},
           make_grid_groups,
           true};
 }
 Family hypercube_family() {
   return {"hypercube",
-          "peers whose numbers differ in one bit; degree log2 n, gap 2/(log2 n + 1)",
+          "connects ranks that differ in one bit; degree log2 n, gap 2/(log2 n + 1)",
           {},
           make_hypercube};
 }

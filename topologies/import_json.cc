@@ -16,25 +16,25 @@ namespace {
 
 using Json = nlohmann::json;
 
-// A JSON document and the places where the entries of its lists begin.
+// A JSON document with the byte offsets of its list entries.
 struct Located {
   Json json;
-  std::unordered_map<std::string, std::vector<std::size_t>> entries;  // key of the top object -> offsets
+  std::unordered_map<std::string, std::vector<std::size_t>> entries;  // offsets by top-level key
 };
 
-constexpr int kDeepest = 64;
+constexpr int kMaxDepth = 64;
 
 Result<Located> parse(std::string_view text, const std::string& origin) {
   Located out;
   std::istringstream stream{std::string(text)};
-  const auto reached = [&stream] {  // how far the parser has read
+  const auto reached = [&stream] {  // the parser's current offset
     return static_cast<std::size_t>(stream.rdbuf()->pubseekoff(0, std::ios::cur, std::ios::in));
   };
   std::string key;
   bool too_deep = false;
   try {
     out.json = Json::parse(stream, [&](int depth, Json::parse_event_t event, Json& parsed) {
-      too_deep |= depth > kDeepest;
+      too_deep |= depth > kMaxDepth;
       if (event == Json::parse_event_t::key && depth == 1) key = parsed.get<std::string>();
       if (event == Json::parse_event_t::object_start && depth == 2) out.entries[key].push_back(reached() - 1);
       return !too_deep;
@@ -46,16 +46,16 @@ Result<Located> parse(std::string_view text, const std::string& origin) {
       if (const auto colon = cause.find(": ", from); colon != std::string::npos)
         cause = cause.substr(colon + 2);
     return fail(Errc::invalid_argument,
-                fmt::format("{}: not JSON: {}; write it with networkx.node_link_data and json.dump",
+                fmt::format("{}: invalid JSON: {}; write the file with networkx.node_link_data and json.dump",
                             position(origin, text, offset > 0 ? offset - 1 : 0), cause));
   }
   if (too_deep)
     return fail(Errc::invalid_argument,
-                fmt::format("{}: nested more than {} deep, which no graph needs", origin, kDeepest));
+                fmt::format("{}: JSON nesting exceeds {} levels; check that this is a node-link file", origin, kMaxDepth));
   return out;
 }
 
-// Ids of networkx are numbers, strings or tuples, which JSON stores as lists.
+// networkx ids are numbers, strings or tuples (stored as JSON lists).
 std::string id_text(const Json& id) {
   return id.is_string() ? id.get<std::string>() : id.dump(-1, ' ', false, Json::error_handler_t::replace);
 }
@@ -65,67 +65,67 @@ std::string id_text(const Json& id) {
 Result<TopologySpec> import_node_link(std::string_view text, const std::string& origin) {
   GOSSAMER_TRY_ASSIGN(const Located located, parse(text, origin));
   const Json& json = located.json;
-  const auto wrong = [&](const std::string& why) {
-    return fail(Errc::invalid_argument, fmt::format("{}: {}", origin, why));
+  const auto invalid = [&](const std::string& reason) {
+    return fail(Errc::invalid_argument, fmt::format("{}: {}", origin, reason));
   };
   if (!json.is_object())
-    return wrong("the top is not an object; node-link JSON is {\"nodes\": [...], \"links\": [...]}");
+    return invalid("the document is not an object; expected {\"nodes\": [...], \"links\": [...]}");
   const bool has_links = json.contains("links"), has_edges = json.contains("edges");
   if (!json.contains("nodes") || !json["nodes"].is_array())
-    return wrong("\"nodes\" is missing or no list; node-link JSON has one");
+    return invalid("\"nodes\" is missing or not a list");
   if (has_links == has_edges)
-    return wrong(has_links ? "both \"links\" and \"edges\" are there; keep one"
-                           : "neither \"links\" nor \"edges\" is there; add one");
+    return invalid(has_links ? "the document has both \"links\" and \"edges\"; remove one"
+                           : "the document has neither \"links\" nor \"edges\"; add one");
   const std::string list = has_links ? "links" : "edges";
-  if (!json[list].is_array()) return wrong(fmt::format("\"{}\" is no list", list));
+  if (!json[list].is_array()) return invalid(fmt::format("\"{}\" is not a list", list));
   for (const auto* key : {"directed", "multigraph"})
     if (json.contains(key) && !json[key].is_boolean())
-      return wrong(fmt::format("\"{}\" is neither true nor false", key));
+      return invalid(fmt::format("\"{}\" must be true or false", key));
   if (json.value("multigraph", false) && json[list].size() > 0)
     for (const auto& edge : json[list])
       if (edge.is_object() && edge.contains("key") && edge["key"] != 0)
-        return wrong("the multigraph has parallel edges; convert it with networkx.Graph(G)");
+        return invalid("the multigraph has parallel edges; convert it with networkx.Graph(G)");
 
   const auto at = [&](const std::string& key, std::size_t index) {
     const auto found = located.entries.find(key);
     return found != located.entries.end() && index < found->second.size() ? found->second[index] : 0;
   };
-  const auto wrong_at = [&](const std::string& key, std::size_t index, const std::string& why) {
+  const auto invalid_at = [&](const std::string& key, std::size_t index, const std::string& reason) {
     return fail(Errc::invalid_argument,
-                fmt::format("{}: {}[{}]: {}", position(origin, text, at(key, index)), key, index, why));
+                fmt::format("{}: {}[{}]: {}", position(origin, text, at(key, index)), key, index, reason));
   };
   std::vector<std::string> ids;
   for (std::size_t i = 0; i < json["nodes"].size(); ++i) {
     const Json& node = json["nodes"][i];
     if (!node.is_object() || !node.contains("id") || node["id"].is_null())
-      return wrong_at("nodes", i, "a node is an object with an \"id\"");
+      return invalid_at("nodes", i, "expected an object with an \"id\"");
     ids.push_back(id_text(node["id"]));
   }
   TopologySpec spec;
   spec.peers = ids.size();
-  auto numbers = number_peers(ids, &spec.members);
-  if (!numbers) return fail(origin, numbers.error());
+  auto ranks = assign_ranks(ids, &spec.members);
+  if (!ranks) return fail(origin, ranks.error());
   std::unordered_map<std::string_view, PeerId> peer;
-  for (std::size_t i = 0; i < ids.size(); ++i) peer.emplace(ids[i], (*numbers)[i]);
+  for (std::size_t i = 0; i < ids.size(); ++i) peer.emplace(ids[i], (*ranks)[i]);
   spec.schedule.resize(1);
   spec.schedule[0].directed = json.value("directed", false);
   std::vector<std::size_t> offsets;
   for (std::size_t i = 0; i < json[list].size(); ++i) {
     const Json& edge = json[list][i];
     if (!edge.is_object() || !edge.contains("source") || !edge.contains("target"))
-      return wrong_at(list, i, "an edge is an object with \"source\" and \"target\"");
+      return invalid_at(list, i, "expected an object with \"source\" and \"target\"");
     PeerId ends[2];
     for (const int side : {0, 1}) {
       const std::string id = id_text(edge[side == 0 ? "source" : "target"]);
       const auto found = peer.find(id);
       if (found == peer.end())
-        return wrong_at(list, i,
+        return invalid_at(list, i,
                         fmt::format("no node has the id {}; add it to \"nodes\" or correct the edge", id));
       ends[side] = found->second;
     }
     EdgeSpec entry{ends[0], ends[1], std::nullopt};
     if (edge.contains("weight") && !edge["weight"].is_null()) {
-      if (!edge["weight"].is_number()) return wrong_at(list, i, "\"weight\" is not a number");
+      if (!edge["weight"].is_number()) return invalid_at(list, i, "\"weight\" is not a number");
       entry.weight = edge["weight"].get<double>();
     }
     spec.schedule[0].edges.push_back(entry);

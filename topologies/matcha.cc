@@ -18,7 +18,7 @@ namespace {
 using Dense = Eigen::MatrixXd;
 using Pairs = std::vector<std::pair<PeerId, PeerId>>;
 
-// Misra and Gries 1992: one matching more than the largest degree is enough.
+// Edge colouring (Misra and Gries 1992), which needs at most max degree + 1 matchings.
 std::vector<Pairs> decompose(std::size_t peers, const Pairs& edges) {
   using Graph = boost::adjacency_list<boost::vecS, boost::vecS, boost::undirectedS, boost::no_property,
                                       boost::property<boost::edge_color_t, std::size_t>>;
@@ -41,12 +41,12 @@ void add_laplacian(const Pairs& matching, double weight, Dense* sum) {
   }
 }
 
-// All peers compute the plan by themselves and must get the same numbers, also on another processor.
+// Each peer computes the plan independently. Rounding removes differences between processors.
 double rounded(double value) { return std::round(value * 1e6) / 1e6; }
 
-// Maximizes the second smallest eigenvalue of the mean Laplacian (a concave function) by Frank-Wolfe: each
-// step moves towards the matchings that raise it most. Its smooth form counts near eigenvalues, too, because
-// the gradient of a multiple eigenvalue depends on the choice of the vectors.
+// Maximizes the algebraic connectivity of the expected Laplacian, a concave function, with the Frank-Wolfe
+// method. The objective is smoothed over nearby eigenvalues because it is not differentiable at a repeated
+// eigenvalue.
 std::vector<double> activation(const std::vector<Pairs>& matchings, std::size_t peers, double budget) {
   const auto m = matchings.size(), n = peers;
   std::vector<double> active(m, budget), best = active, gain(m);
@@ -87,26 +87,25 @@ std::vector<double> activation(const std::vector<Pairs>& matchings, std::size_t 
 
 Result<MatchaPlan> plan_matcha(const Topology& graph, double budget) {
   const std::size_t n = graph.peer_count();
-  if (n > kMatchaPeersMax)
-    return fail(Errc::invalid_argument, fmt::format("matcha plans at most {} peers, not {}; use family: "
-                                                    "random-matching, which needs no plan",
-                                                    kMatchaPeersMax, n));
+  if (n > kMaxMatchaPeers)
+    return fail(Errc::invalid_argument, fmt::format("matcha supports at most {} peers, but there are {}; use family: random-matching instead",
+                                                    kMaxMatchaPeers, n));
   Pairs edges;
   for (PeerId i = 0; i < n; ++i) {
-    const Neighbourhood here = graph.at(0, i);
-    const bool both = std::equal(here.in.begin(), here.in.end(), here.out.begin(), here.out.end(),
+    const Neighbourhood local = graph.at(0, i);
+    const bool both = std::equal(local.in.begin(), local.in.end(), local.out.begin(), local.out.end(),
                                  [](const Edge& a, const Edge& b) { return a.peer == b.peer; });
     if (graph.period() != 1 || !both)
       return fail(Errc::invalid_argument,
-                  fmt::format("matcha needs a static graph with undirected edges, and {} is none; use for "
-                              "instance family: random-regular",
+                  fmt::format("matcha requires a static undirected graph, but {} is directed or time-varying; use a "
+"family such as random-regular",
                               graph.name()));
-    for (const Edge& edge : here.out)
+    for (const Edge& edge : local.out)
       if (edge.peer > i) edges.emplace_back(i, edge.peer);
   }
   if (!AdjacencyRule(n, edges, false).connected())
     return fail(Errc::invalid_argument,
-                fmt::format("matcha needs a connected graph, and {} is not; add edges", graph.name()));
+                fmt::format("matcha requires a connected graph, but {} is disconnected; add edges", graph.name()));
   MatchaPlan plan;
   if (n == 1) return plan;
   plan.matchings = decompose(n, edges);
@@ -153,19 +152,19 @@ class Matcha final : public Topology {
   std::size_t peer_count() const override { return partner_.size(); }
   std::size_t period() const override { return partner_.size() > 1 ? 0 : 1; }
   Neighbourhood at(Round round, PeerId self) const override {
-    GOSSAMER_CHECK(self < partner_.size(), "a topology was asked for a peer that it does not have");
+    GOSSAMER_CHECK(self < partner_.size(), "peer rank is out of range for the topology");
     Random random(seed_, Purpose::topology, mix_seed(stream_, 0x6d6174636861), round);
-    Neighbourhood here;
+    Neighbourhood local;
     for (std::size_t j = 0; j < plan_.active.size(); ++j)
       if (random.uniform() < plan_.active[j] && partner_[self][j] != kNone)
-        here.in.push_back({partner_[self][j], plan_.weight});
-    std::sort(here.in.begin(), here.in.end(), [](const Edge& a, const Edge& b) { return a.peer < b.peer; });
-    here.self_weight = 1 - static_cast<double>(here.in.size()) * plan_.weight;
-    here.out = here.in;
-    return here;
+        local.in.push_back({partner_[self][j], plan_.weight});
+    std::sort(local.in.begin(), local.in.end(), [](const Edge& a, const Edge& b) { return a.peer < b.peer; });
+    local.self_weight = 1 - static_cast<double>(local.in.size()) * plan_.weight;
+    local.out = local.in;
+    return local;
   }
   TopologyProperties properties() const override {
-    return {.connected = true, .doubly_stochastic = true, .symmetric = true};  // in the long run
+    return {.connected = true, .doubly_stochastic = true, .symmetric = true};  // connected in the long run
   }
 
  private:
@@ -173,7 +172,7 @@ class Matcha final : public Topology {
   std::string name_;
   MatchaPlan plan_;
   std::uint64_t seed_, stream_;
-  std::vector<std::vector<PeerId>> partner_;  // by peer and matching
+  std::vector<std::vector<PeerId>> partner_;  // indexed by [peer][matching]
 };
 
 }  // namespace

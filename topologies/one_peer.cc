@@ -26,7 +26,7 @@ class OnePeerExponential final : public Topology {
   std::size_t period() const override { return std::max<std::size_t>(hops_, 1); }
 
   Neighbourhood at(Round round, PeerId self) const override {
-    GOSSAMER_CHECK(self < peers_, "a topology was asked for a peer that it does not have");
+    GOSSAMER_CHECK(self < peers_, "peer rank is out of range for the topology");
     if (hops_ == 0) return {};
     const std::size_t hop = std::size_t{1} << (round % hops_);
     return {0.5,
@@ -49,15 +49,15 @@ class OnePeerExponential final : public Topology {
     }
     // A round with hop h scales the k-th Fourier vector by |cos(pi k h / n)|. The factors multiply over a
     // period.
-    double most = 0;
+    double max_modulus = 0;
     for (std::size_t k = 1; k <= peers_ / 2; ++k) {
       double product = 1;
       for (std::size_t l = 0; l < hops_; ++l)
         product *= std::abs(std::cos(std::numbers::pi * static_cast<double>((k << l) % peers_) /
                                      static_cast<double>(peers_)));
-      most = std::max(most, product);
+      max_modulus = std::max(max_modulus, product);
     }
-    properties.beta = properties.second_modulus = most;
+    properties.beta = properties.second_modulus = max_modulus;
     return properties;
   }
 
@@ -74,7 +74,7 @@ class OnePeerHypercube final : public Topology {
   std::size_t period() const override { return std::max<std::size_t>(bits_, 1); }
 
   Neighbourhood at(Round round, PeerId self) const override {
-    GOSSAMER_CHECK(self < peers_, "a topology was asked for a peer that it does not have");
+    GOSSAMER_CHECK(self < peers_, "peer rank is out of range for the topology");
     if (bits_ == 0) return {};
     const auto partner = static_cast<PeerId>(self ^ (std::size_t{1} << (round % bits_)));
     return {0.5, {{partner, 0.5}}, {{partner, 0.5}}};
@@ -88,7 +88,7 @@ class OnePeerHypercube final : public Topology {
     properties.beta = properties.second_modulus = 0;
     properties.exact_after = bits_;
     if (bits_ == 1) properties.lambda_min = 0;
-    properties.source = "closed form (each round averages over one bit of the peer's number)";
+    properties.source = "closed form (each round averages over one bit of the rank)";
     return properties;
   }
 
@@ -98,19 +98,19 @@ class OnePeerHypercube final : public Topology {
 };
 
 Result<std::unique_ptr<Topology>> make_exponential(const FamilyRequest& r) {
-  GOSSAMER_TRY(needs_own_weights("one-peer-exponential",
+  GOSSAMER_TRY(reject_weight_rule("one-peer-exponential",
                                  r.weights == WeightRule::uniform ? WeightRule::standard : r.weights,
-                                 "one half for itself, one half for what comes"));
+                                 "1/2 each for the local and the received model"));
   return std::make_unique<OnePeerExponential>(r.peers);
 }
 
 Result<std::unique_ptr<Topology>> make_one_peer_hypercube(const FamilyRequest& r) {
-  GOSSAMER_TRY(needs_power_of_two("one-peer-hypercube", r.peers, "base"));
+  GOSSAMER_TRY(require_power_of_two("one-peer-hypercube", r.peers, "base"));
   // For pairs, all these rules give the weight 1/2.
   const bool same = r.weights == WeightRule::uniform || r.weights == WeightRule::metropolis ||
                     r.weights == WeightRule::max_degree || r.weights == WeightRule::best_constant;
-  GOSSAMER_TRY(needs_own_weights("one-peer-hypercube", same ? WeightRule::standard : r.weights,
-                                 "one half for itself, one half for the partner"));
+  GOSSAMER_TRY(reject_weight_rule("one-peer-hypercube", same ? WeightRule::standard : r.weights,
+                                 "1/2 each for the local and the received model"));
   return std::make_unique<OnePeerHypercube>(r.peers);
 }
 

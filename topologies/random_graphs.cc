@@ -1,8 +1,7 @@
-// Random families (d-regular, Erdos-Renyi, small world) and the binary tree.
+// Static random families (d-regular, Erdos-Renyi, small world) and the binary tree.
 //
-// A random graph is a pure function of (seed, place in the schedule, peers, options). If a draw is not
-// connected, the next attempt of the same seed follows. After kAttempts draws the family is refused, because
-// peers without a path between them cannot agree.
+// A random graph is a pure function of (seed, schedule index, peers, options). A disconnected graph cannot
+// reach consensus, so it is resampled up to kAttempts times.
 #include <fmt/format.h>
 #include <algorithm>
 #include <cmath>
@@ -21,26 +20,26 @@ using Pairs = std::vector<std::pair<PeerId, PeerId>>;
 
 std::uint64_t key(PeerId a, PeerId b) { return std::uint64_t{std::min(a, b)} << 32 | std::max(a, b); }
 
-// The first draw that is connected. `draw` returns no edges if an attempt fails.
+// Returns the first connected sample. `draw` returns no edges if an attempt fails.
 template <class Draw>
 Result<std::unique_ptr<Topology>> first_connected(const char* family, const FamilyRequest& r, Draw draw,
                                                   const std::string& remedy) {
-  GOSSAMER_TRY(check_stored(family, r.peers));
-  if (r.peers == 1) return weigh(family, std::make_unique<AdjacencyRule>(1, Pairs{}, false), r.weights);
+  GOSSAMER_TRY(check_stored_size(family, r.peers));
+  if (r.peers == 1) return apply_weights(family, std::make_unique<AdjacencyRule>(1, Pairs{}, false), r.weights);
   for (std::uint64_t attempt = 0; attempt < kAttempts; ++attempt) {
     Random random(r.seed, Purpose::topology, r.stream, attempt);
     const Pairs edges = draw(random);
     if (edges.size() + 1 < r.peers) continue;
     auto graph = std::make_unique<AdjacencyRule>(r.peers, edges, false);
-    if (graph->connected()) return weigh(family, std::move(graph), r.weights);
+    if (graph->connected()) return apply_weights(family, std::move(graph), r.weights);
   }
   return fail(Errc::invalid_argument,
-              fmt::format("{}: none of {} draws from seed {} is connected with {} peers; {}", family,
+              fmt::format("{}: found no connected graph in {} attempts with seed {} and {} peers; {}", family,
                           kAttempts, r.seed, r.peers, remedy));
 }
 
-// Gives every peer `degree` stubs (ends of edges) and pairs the stubs at random. Then self loops and repeated
-// edges swap ends with random good edges.
+// Configuration model: gives every peer `degree` half-edges and pairs them at random, then removes self-loops
+// and duplicates by edge swaps.
 Pairs regular_graph(std::size_t n, std::size_t degree, Random& random) {
   std::vector<PeerId> stubs;
   stubs.reserve(n * degree);
@@ -92,14 +91,14 @@ Result<std::unique_ptr<Topology>> make_regular(const FamilyRequest& r) {
   const auto degree = static_cast<std::size_t>(r.number("degree", r.peers % 2 == 0 ? 3 : 4));
   if (r.peers > 1 && degree >= r.peers)
     return fail(Errc::invalid_argument,
-                fmt::format("random-regular: degree {} is too large for {} peers; at most {}", degree,
+                fmt::format("random-regular: degree {} is too large for {} peers; use at most {}", degree,
                             r.peers, r.peers - 1));
   if (r.peers * degree % 2 != 0 && r.peers > 1)
     return fail(
         Errc::invalid_argument,
-        fmt::format("random-regular: {} peers of degree {} would need half an edge; make one of them even",
+        fmt::format("random-regular: the product of peers ({}) and degree ({}) must be even; change one of them",
                     r.peers, degree));
-  // For a dense graph the missing edges are drawn instead, because swaps need room for new edges.
+  // For dense graphs, sample the complement, because edge swaps would rarely succeed.
   const std::size_t missing = r.peers - 1 - std::min(degree, r.peers - 1);
   return first_connected(
       "random-regular", r,
@@ -108,7 +107,7 @@ Result<std::unique_ptr<Topology>> make_regular(const FamilyRequest& r) {
         const auto gaps = regular_graph(r.peers, missing, random);
         return gaps.size() == r.peers * missing / 2 ? complement(r.peers, gaps) : Pairs{};
       },
-      "raise degree (3 and more is almost always connected)");
+      "increase degree (3 or more is almost always connected)");
 }
 
 Result<std::unique_ptr<Topology>> make_erdos_renyi(const FamilyRequest& r) {
@@ -118,8 +117,8 @@ Result<std::unique_ptr<Topology>> make_erdos_renyi(const FamilyRequest& r) {
   return first_connected(
       "erdos-renyi", r,
       [&](Random& random) {
-        // Jumps over the pairs that are no edges, by geometric distances, so that the work is proportional to
-        // the edges.
+        // Skip non-edges with geometrically distributed jumps, so that the cost is proportional to the edge
+        // count.
         Pairs edges;
         if (p >= 1) return complement(r.peers, edges);
         if (p <= 0) return edges;
@@ -140,20 +139,20 @@ Result<std::unique_ptr<Topology>> make_erdos_renyi(const FamilyRequest& r) {
           jump = std::floor(std::log(1 - random.uniform()) * scale) + 1;
         }
       },
-      fmt::format("raise probability (connected from about ln n / n = {:.3g} on)", threshold));
+      fmt::format("increase probability (the connectivity threshold is ln n / n = {:.3g})", threshold));
 }
 
-// Watts and Strogatz 1998: a ring in which every peer is joined to its k nearest. Then the far end of each
-// edge moves with probability p.
+// Watts and Strogatz 1998. Connects each peer to its k nearest ring neighbours, then rewires each edge with
+// probability p.
 Result<std::unique_ptr<Topology>> make_small_world(const FamilyRequest& r) {
   const auto k = static_cast<std::size_t>(r.number("nearest", r.peers > 4 ? 4 : 2));
   const double p = r.number("rewire", 0.3);
   if (k % 2 != 0)
     return fail(Errc::invalid_argument,
-                fmt::format("small-world: nearest must be even (as many on each side), not {}", k));
+                fmt::format("small-world: nearest must be even, but is {}", k));
   if (k >= r.peers && r.peers > 2)
     return fail(Errc::invalid_argument,
-                fmt::format("small-world: nearest = {} is too large for {} peers; at most {}", k, r.peers,
+                fmt::format("small-world: nearest = {} is too large for {} peers; use at most {}", k, r.peers,
                             (r.peers - 1) / 2 * 2));
   return first_connected(
       "small-world", r,
@@ -179,7 +178,7 @@ Result<std::unique_ptr<Topology>> make_small_world(const FamilyRequest& r) {
         }
         return edges;
       },
-      "raise nearest or lower rewire");
+      "increase nearest or decrease rewire");
 }
 
 class TreeRule final : public GraphRule {
@@ -204,7 +203,7 @@ class TreeRule final : public GraphRule {
 };
 
 Result<std::unique_ptr<Topology>> make_tree(const FamilyRequest& r) {
-  return weigh("binary-tree", std::make_unique<TreeRule>(r.peers), r.weights);
+  return apply_weights("binary-tree", std::make_unique<TreeRule>(r.peers), r.weights);
 }
 
 constexpr auto kCount = FamilyOption::Kind::count;
@@ -216,20 +215,20 @@ Family random_regular_family() {
   return {
       "random-regular",
       "a random graph in which all peers have the same degree; an expander",
-      {{"degree", kCount, 1, 1e6, "neighbours of every peer (default: 3, or 4 for an odd number of peers)"}},
+      {{"degree", kCount, 1, 1e6, "neighbours per peer (default: 3, or 4 for an odd number of peers)"}},
       make_regular};
 }
 Family erdos_renyi_family() {
   return {"erdos-renyi",
-          "every pair is an edge with the same probability",
-          {{"probability", kReal, 0, 1, "of an edge (default: 2 ln n / n)"}},
+          "connects each pair of peers independently with a fixed probability",
+          {{"probability", kReal, 0, 1, "edge probability (default: 2 ln n / n)"}},
           make_erdos_renyi};
 }
 Family small_world_family() {
   return {"small-world",
-          "a ring of near neighbours with some edges rewired at random",
+          "a ring lattice with some edges rewired at random",
           {{"nearest", kCount, 2, 1e6, "ring neighbours before rewiring, even (default: 4)"},
-           {"rewire", kReal, 0, 1, "probability that an edge moves (default: 0.3)"}},
+           {"rewire", kReal, 0, 1, "rewiring probability (default: 0.3)"}},
           make_small_world};
 }
 Family binary_tree_family() {

@@ -17,23 +17,23 @@ using Sparse = Eigen::SparseMatrix<double>;
 using Vector = Eigen::VectorXd;
 
 constexpr std::size_t kLanczosSteps = 240;
-constexpr double kEnough =
-    0.02;  // residual / gap that counts as converged; the value's error is about its square
-constexpr std::size_t kFillPerRow = 60;  // a factor with more entries per row than this is not built
+constexpr double kConvergenceRatio =
+    0.02;  // threshold on residual / gap; the eigenvalue error is about its square
+constexpr std::size_t kFillPerRow = 60;  // maximum mean non-zeros per row of the Cholesky factor
 
 Eigen::Map<const Vector> view(std::span<const double> x) {
   return {x.data(), static_cast<Eigen::Index>(x.size())};
 }
 Eigen::Map<Vector> view(std::span<double> x) { return {x.data(), static_cast<Eigen::Index>(x.size())}; }
 
-// Tells how many entries the factor will have, before the factor is computed.
+// Exposes the factor's fill-in after symbolic analysis, before numeric factorization.
 class Cholesky : public Eigen::SimplicialLDLT<Sparse> {
  public:
   Eigen::Index fill() const { return m_matrix.nonZeros(); }
 };
 
-// Lanczos on the inverse of (shift - A), with the known eigenvector projected out. The largest value belongs
-// to the eigenvalue of A that is nearest to `shift`. Empty if the factor would be too large.
+// Runs Lanczos on (shift - A)^-1 with the known eigenvector projected out. The largest Ritz value corresponds
+// to the eigenvalue of A nearest to `shift`. Returns nullopt if the factor would be too large.
 std::optional<RitzValues> nearest_below(const Sparse& a, double shift, const Vector& v) {
   const auto n = a.rows();
   Sparse shifted = -a;
@@ -57,10 +57,10 @@ std::optional<RitzValues> nearest_below(const Sparse& a, double shift, const Vec
 
 }  // namespace
 
-RitzValues lanczos(std::size_t n, const Operator& apply, std::size_t steps_max,
-                   const std::function<bool(const RitzValues&)>& enough) {
-  // The three-term recurrence without reorthogonalization. Converged values may appear twice, which does no
-  // harm at the ends of the spectrum, and the residual estimate stays right (Paige 1980).
+RitzValues lanczos(std::size_t n, const Operator& apply, std::size_t max_steps,
+                   const std::function<bool(const RitzValues&)>& converged) {
+  // Three-term recurrence without reorthogonalization. Converged values may be duplicated, but the extreme
+  // values and their residual estimates remain valid (Paige 1980).
   Vector q = Vector::Zero(static_cast<Eigen::Index>(n)), before = q, next = q;
   Random random(0x6c616e63, Purpose::topology);
   for (auto& x : q) x = random.uniform() - 0.5;
@@ -68,8 +68,8 @@ RitzValues lanczos(std::size_t n, const Operator& apply, std::size_t steps_max,
   std::vector<double> diagonal, off;
   RitzValues ritz;
   double beta = 0, scale = 0;
-  steps_max = std::min(steps_max, 2 * n);
-  for (std::size_t step = 1; step <= steps_max; ++step) {
+  max_steps = std::min(max_steps, 2 * n);
+  for (std::size_t step = 1; step <= max_steps; ++step) {
     apply({q.data(), n}, {next.data(), n});
     const double alpha = q.dot(next);
     next -= alpha * q + beta * before;
@@ -77,7 +77,7 @@ RitzValues lanczos(std::size_t n, const Operator& apply, std::size_t steps_max,
     beta = next.norm();
     scale = std::max({scale, std::abs(alpha), beta});
     const bool exhausted = !(beta > 1e-14 * scale) || scale == 0;
-    if (exhausted || step == steps_max || step % 20 == 0) {
+    if (exhausted || step == max_steps || step % 20 == 0) {
       const auto size = static_cast<Eigen::Index>(step);
       Eigen::SelfAdjointEigenSolver<Eigen::MatrixXd> small;
       const Vector d = Eigen::Map<const Vector>(diagonal.data(), size);
@@ -91,7 +91,7 @@ RitzValues lanczos(std::size_t n, const Operator& apply, std::size_t steps_max,
       ritz.largest_residual = exhausted ? 0 : std::abs(beta * small.eigenvectors()(size - 1, size - 1));
       const bool small_residuals =
           ritz.largest_residual <= 1e-10 * std::abs(ritz.largest) && ritz.smallest_residual <= 1e-4 * scale;
-      if (exhausted || (enough ? enough(ritz) : small_residuals)) return ritz;
+      if (exhausted || (converged ? converged(ritz) : small_residuals)) return ritz;
     }
     off.push_back(beta);
     before = q;
@@ -107,7 +107,7 @@ Result<ExtremeValues> extreme_values(std::size_t n, const std::vector<SparseEntr
   ExtremeValues values;
   try {
     if (n <= kMaxDensePeers) {
-      // Moves the known eigenvalue below all others, where it is left out.
+      // Shift the known eigenvalue below all others so that it can be skipped.
       Eigen::MatrixXd a = Eigen::MatrixXd::Zero(size, size);
       for (const auto& e : entries) a(e.row, e.column) += e.value;
       const double bound = a.cwiseAbs().rowwise().sum().maxCoeff();
@@ -131,7 +131,7 @@ Result<ExtremeValues> extreme_values(std::size_t n, const std::vector<SparseEntr
     Sparse a(size, size);
     a.setFromTriplets(triplets.begin(), triplets.end());
     triplets = {};
-    // Moves the known eigenvalue to 0, between the two ends that are wanted.
+    // Deflate the known eigenvalue to 0, between the two extremes.
     const auto ritz = lanczos(
         n,
         [&](std::span<const double> x, std::span<double> y) {
@@ -140,7 +140,7 @@ Result<ExtremeValues> extreme_values(std::size_t n, const std::vector<SparseEntr
         },
         kLanczosSteps,
         [&](const RitzValues& r) {
-          return r.largest_residual <= kEnough / 4 * (known - r.largest) &&
+          return r.largest_residual <= kConvergenceRatio / 4 * (known - r.largest) &&
                  r.smallest_residual <= 1e-3 * std::max(std::abs(known), std::abs(r.smallest));
         });
     values.largest = ritz.largest;
@@ -149,13 +149,13 @@ Result<ExtremeValues> extreme_values(std::size_t n, const std::vector<SparseEntr
     values.smallest_residual = ritz.smallest_residual;
     values.method = fmt::format("Lanczos, {} steps", ritz.steps);
     const double gap = known - ritz.largest;
-    if (ritz.largest_residual <= kEnough * gap) return values;
-    // The shift is above the known value, so that the matrix is positive definite, and closer to it than any
-    // gap.
+    if (ritz.largest_residual <= kConvergenceRatio * gap) return values;
+    // Shift just above the known eigenvalue: enough to make the matrix positive definite, but by less than
+    // any gap.
     const double shift = known + 1e-9 * std::max(1.0, std::abs(known));
     const auto inverse = nearest_below(a, shift, v);
     if (!inverse) {
-      values.method += " (not converged; its Cholesky factor would be too large for shift-invert)";
+      values.method += " (not converged; the Cholesky factor is too large for shift-invert)";
       return values;
     }
     values.largest = shift - 1 / inverse->largest;
@@ -164,7 +164,7 @@ Result<ExtremeValues> extreme_values(std::size_t n, const std::vector<SparseEntr
     values.method = fmt::format("shift-invert Lanczos on a sparse Cholesky factor, {} steps", inverse->steps);
     return values;
   } catch (const std::exception& error) {
-    return fail(Errc::internal, fmt::format("eigenvalues of a matrix of {} rows: {}", n, error.what()));
+    return fail(Errc::internal, fmt::format("cannot compute the eigenvalues of a matrix with {} rows: {}", n, error.what()));
   }
 }
 
@@ -184,10 +184,10 @@ double second_modulus_dense(std::size_t n, const std::vector<double>& row_major)
     if (std::abs(solver.eigenvalues()(static_cast<Eigen::Index>(i)) - 1.0) <
         std::abs(solver.eigenvalues()(static_cast<Eigen::Index>(first)) - 1.0))
       first = i;
-  double most = 0;
+  double max_modulus = 0;
   for (std::size_t i = 0; i < n; ++i)
-    if (i != first) most = std::max(most, std::abs(solver.eigenvalues()(static_cast<Eigen::Index>(i))));
-  return most;
+    if (i != first) max_modulus = std::max(max_modulus, std::abs(solver.eigenvalues()(static_cast<Eigen::Index>(i))));
+  return max_modulus;
 }
 
 double beta_dense(std::size_t n, const std::vector<double>& row_major) {
@@ -198,7 +198,7 @@ double beta_dense(std::size_t n, const std::vector<double>& row_major) {
   return std::sqrt(std::max(0.0, solver.eigenvalues()(size - 1)));
 }
 
-Result<LaplacianEnds> laplacian_ends(const GraphRule& graph) {
+Result<LaplacianExtremes> laplacian_extremes(const GraphRule& graph) {
   const std::size_t n = graph.peer_count();
   // The matrix is -L, so that the known eigenvalue 0 is the largest.
   std::vector<SparseEntry> entries;
@@ -215,12 +215,12 @@ Result<LaplacianEnds> laplacian_ends(const GraphRule& graph) {
     return fail(
         Errc::unsupported,
         fmt::format(
-            "the Laplacian eigenvalues that best-constant weights need are known only to {:.1e} ({}); "
-            "choose metropolis weights",
+            "the Laplacian eigenvalues for best-constant weights did not converge (residual {:.1e}, {}); "
+"use weights: metropolis",
             residual, values.method));
-  // A second eigenvalue below rounding errors is 0, because the graph is not connected.
+  // A second eigenvalue within rounding error of 0 means that the graph is disconnected.
   const double second = -values.largest;
-  return LaplacianEnds{second > 1e-12 ? second : 0, -values.smallest};
+  return LaplacianExtremes{second > 1e-12 ? second : 0, -values.smallest};
 }
 
 }  // namespace gossamer

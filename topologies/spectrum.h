@@ -1,12 +1,11 @@
-// Extreme eigenvalues of large sparse matrices, with residuals that bound the errors.
+// Computes extreme eigenvalues of large sparse matrices, with residuals as error bounds.
 //
-// No method suits every graph. Plain Lanczos converges in tens of steps for an expander, but never for a
-// large ring, because the gap of a ring is tiny (1.3e-9 for 100,000 peers). Shift-invert with a sparse
-// Cholesky factor finds the gap of a ring at once, but the factor of an expander would fill the memory.
+// No single method suits every graph. Lanczos converges in tens of steps for an expander, but stalls on a
+// large ring, whose gap is tiny (1.3e-9 for 100,000 peers). Shift-invert with a sparse Cholesky factor solves
+// a ring quickly, but the factor of an expander does not fit in memory.
 //
-// So small matrices are solved densely, and large ones by Lanczos. If Lanczos does not converge, shift-invert
-// follows, provided that its factor stays sparse. If neither works, the result is the value of Lanczos with
-// its residual.
+// Small matrices therefore use a dense solver and large ones use Lanczos, falling back to shift-invert if the
+// factor is sparse enough. If neither converges, the Lanczos estimate is returned with its residual.
 #pragma once
 
 #include <cstddef>
@@ -28,16 +27,15 @@ struct SparseEntry {
 };
 
 struct ExtremeValues {
-  double largest = 0;  // without the known one
+  double largest = 0;  // excluding the known eigenvalue
   double smallest = 0;
   double largest_residual = 0;  // ||A x - lambda x||: an eigenvalue lies within this distance
   double smallest_residual = 0;
   std::string method;
 };
 
-// The largest and the smallest eigenvalue of the symmetric n x n matrix `entries` (both triangles), without
-// the eigenvalue `known`, whose unit eigenvector is `vector`. REQUIRES: n >= 2; known is the largest
-// eigenvalue.
+// Returns the extreme eigenvalues of the symmetric n x n matrix `entries` (both triangles), excluding the
+// eigenvalue `known` with unit eigenvector `vector`. REQUIRES: n >= 2, and `known` is the largest eigenvalue.
 Result<ExtremeValues> extreme_values(std::size_t n, const std::vector<SparseEntry>& entries, double known,
                                      std::span<const double> vector);
 
@@ -50,20 +48,19 @@ struct RitzValues {
   double smallest_residual = 0;
   std::size_t steps = 0;
 };
-// The largest and the smallest eigenvalue of `apply`, by Lanczos. Stops after `steps_max` steps, or as soon
-// as `enough` returns true, which is called every 20 steps. Without `enough`, both residuals must be small
-// against the values.
-RitzValues lanczos(std::size_t n, const Operator& apply, std::size_t steps_max,
-                   const std::function<bool(const RitzValues&)>& enough = {});
+// Estimates the extreme eigenvalues of `apply` with at most `max_steps` Lanczos iterations. `converged` is
+// checked every 20 steps; by default it requires small relative residuals.
+RitzValues lanczos(std::size_t n, const Operator& apply, std::size_t max_steps,
+                   const std::function<bool(const RitzValues&)>& converged = {});
 
-// Up to so many peers matrices are dense.
+// The largest peer count for which dense methods are used.
 inline constexpr std::size_t kMaxDensePeers = 320;
 
-// The largest |eigenvalue| of an n x n matrix, without one eigenvalue 1. Dense, so for small n only.
+// Returns the largest eigenvalue modulus of a dense n x n matrix, excluding one eigenvalue 1. Costs O(n^3).
 double second_modulus_dense(std::size_t n, const std::vector<double>& row_major);
-// ||P - J||_2, where P is the matrix and J the matrix of all 1/n. Dense, so for small n only.
+// Returns ||P - J||_2 for a dense matrix P, where all entries of J are 1/n. Costs O(n^3).
 double beta_dense(std::size_t n, const std::vector<double>& row_major);
 
-Result<LaplacianEnds> laplacian_ends(const GraphRule& graph);
+Result<LaplacianExtremes> laplacian_extremes(const GraphRule& graph);
 
 }  // namespace gossamer

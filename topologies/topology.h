@@ -1,12 +1,13 @@
-// Which peers exchange in which round, and with which weights.
+// A Topology defines which peers communicate in each round, and their mixing weights.
 //
-// A Topology is a schedule of graphs: a pure function of the round. Every peer evaluates it by itself, and
-// all get the same answer, because the answer depends only on the construction (family, peers, seed).
+// It is a pure function of the round and its construction arguments (family, peers, seed), so every peer
+// evaluates it locally without coordination.
 //
-// W[i][j] is the weight that peer i gives to the payload of peer j. For averaging algorithms, rows of W sum
-// to 1 (row stochastic); for push-sum, columns do (column stochastic). If W is symmetric, both do.
+// W[i][j] is the weight that peer i gives to the payload of peer j. Averaging algorithms need rows that sum
+// to 1 (row stochastic), and push-sum needs columns that do (column stochastic). A symmetric W has both
+// properties.
 //
-// Immutable after construction and therefore thread safe.
+// Topologies are immutable and therefore thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -25,7 +26,7 @@ struct Edge {
   friend bool operator==(const Edge&, const Edge&) = default;
 };
 
-// One peer's edges in one round, each list in ascending order of peer and without the peer itself.
+// One peer's edges in one round. Both lists are sorted by rank and exclude the peer itself.
 struct Neighbourhood {
   double self_weight = 1;
   std::vector<Edge> in;   // peers that send to this peer; weight W[self][peer]
@@ -33,22 +34,22 @@ struct Neighbourhood {
   friend bool operator==(const Neighbourhood&, const Neighbourhood&) = default;
 };
 
-// Sums of weights may differ from 1 by this much.
+// Tolerance for row and column sums of W.
 inline constexpr double kWeightTolerance = 1e-9;
 
-// What is known about a family without computation; check_topology() computes absent values. P is the product
-// of the matrices of one period, J the matrix of all 1/n.
+// Properties known in closed form; check_topology() computes the rest. P is the product of the matrices over
+// one period, and J is the averaging matrix with all entries 1/n.
 struct TopologyProperties {
-  std::optional<std::size_t> degree;  // of every peer in every round
-  std::optional<bool> bipartite;      // of the union over the period
+  std::optional<std::size_t> degree;  // set if equal for all peers and rounds
+  std::optional<bool> bipartite;      // refers to the union of all rounds
   std::optional<bool> connected;
   std::optional<bool> doubly_stochastic;
   std::optional<bool> symmetric;
   std::optional<double> beta;              // ||P - J||_2
   std::optional<double> second_modulus;    // second largest |eigenvalue| of P
-  std::optional<double> lambda_min;        // of a static symmetric W
+  std::optional<double> lambda_min;        // smallest eigenvalue of a static symmetric W
   std::optional<std::size_t> exact_after;  // rounds until the product is J
-  std::string source;                      // where the numbers come from, in words
+  std::string source;                      // human-readable derivation of these values
 };
 
 class Topology {
@@ -58,11 +59,12 @@ class Topology {
   virtual std::string_view name() const = 0;
   virtual std::size_t peer_count() const = 0;
 
-  // The number of rounds after which the graphs repeat: 1 for a static graph, 0 if they never repeat.
+  // Returns the number of rounds after which the schedule repeats: 1 for a static graph, 0 if it is
+  // aperiodic.
   virtual std::size_t period() const = 0;
 
-  // The edges of `self`. Families with a rule take time proportional to the degree, not to the number of
-  // peers. REQUIRES: self < peer_count().
+  // Returns the edges of `self` in `round`. Structured families take O(degree) time. REQUIRES: self <
+  // peer_count().
   virtual Neighbourhood at(Round round, PeerId self) const = 0;
 
   virtual TopologyProperties properties() const { return {}; }

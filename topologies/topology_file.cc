@@ -16,14 +16,14 @@
 namespace gossamer {
 namespace {
 
-constexpr std::uint64_t kMostPeers = std::uint64_t{1} << 31;
+constexpr std::uint64_t kMaxPeers = std::uint64_t{1} << 31;
 constexpr std::array kWeights = {WeightRule::standard,   WeightRule::metropolis, WeightRule::uniform,
                                  WeightRule::max_degree, WeightRule::lazy,       WeightRule::best_constant,
                                  WeightRule::given};
 
 void read_peers(const YamlValue& value, TopologySpec* spec) {
   if (!value.is_list()) {
-    spec->peers = value.count({.min = 1, .max = kMostPeers});
+    spec->peers = value.count({.min = 1, .max = kMaxPeers});
     return;
   }
   for (const auto& item : value.items()) {
@@ -38,16 +38,16 @@ void read_peers(const YamlValue& value, TopologySpec* spec) {
     }
     if (peer.name.empty()) peer.name = fmt::format("peer-{}", spec->members.size());
     if (std::all_of(peer.name.begin(), peer.name.end(), [](unsigned char c) { return std::isdigit(c); }))
-      item.fail("a peer's name must not be a number, which edges take for a position; add a letter");
+      item.fail("a numeric peer name would be confused with a rank; add a letter");
     for (const auto& other : spec->members)
       if (other.name == peer.name) item.fail(fmt::format("two peers are named {}; rename one", peer.name));
     spec->members.push_back(std::move(peer));
   }
-  if (spec->members.empty()) value.fail("the list of peers is empty; name at least one");
+  if (spec->members.empty()) value.fail("the list of peers is empty; add at least one");
   spec->peers = spec->members.size();
 }
 
-PeerId read_end(const YamlValue& value, const TopologySpec& spec) {
+PeerId read_endpoint(const YamlValue& value, const TopologySpec& spec) {
   if (!spec.members.empty() && value.is_scalar()) {
     const std::string text = value.text();
     for (std::size_t i = 0; i < spec.members.size(); ++i)
@@ -55,16 +55,16 @@ PeerId read_end(const YamlValue& value, const TopologySpec& spec) {
     if (!std::all_of(text.begin(), text.end(), [](unsigned char c) { return std::isdigit(c); })) {
       std::vector<std::string> names;
       for (const auto& member : spec.members) names.push_back(member.name);
-      value.fail(fmt::format("there is no peer {}; {}", text, suggestion(text, names)));
+      value.fail(fmt::format("unknown peer {}; {}", text, suggestion(text, names)));
       return 0;
     }
   }
-  return static_cast<PeerId>(value.count({.min = 0, .max = kMostPeers - 1}));
+  return static_cast<PeerId>(value.count({.min = 0, .max = kMaxPeers - 1}));
 }
 
 void read_edges(const YamlValue& list, const TopologySpec& spec, GraphSpec* graph) {
   if (!list.is_list()) {
-    list.fail("edges is a list of [from, to] or [from, to, weight], for example [[0, 1], [1, 2]]");
+    list.fail("expected a list of [from, to] or [from, to, weight], for example [[0, 1], [1, 2]]");
     return;
   }
   const auto items = list.items();
@@ -72,10 +72,10 @@ void read_edges(const YamlValue& list, const TopologySpec& spec, GraphSpec* grap
   for (const auto& item : items) {
     const auto parts = item.is_list() ? item.items() : std::vector<YamlValue>{};
     if (parts.size() != 2 && parts.size() != 3) {
-      item.fail("an edge is [from, to] or [from, to, weight]");
+      item.fail("expected [from, to] or [from, to, weight]");
       return;
     }
-    EdgeSpec edge{read_end(parts[0], spec), read_end(parts[1], spec), std::nullopt};
+    EdgeSpec edge{read_endpoint(parts[0], spec), read_endpoint(parts[1], spec), std::nullopt};
     if (parts.size() == 3) edge.weight = parts[2].number();
     graph->edges.push_back(edge);
   }
@@ -91,7 +91,7 @@ void read_family(const YamlMap& map, GraphSpec* graph) {
   if (family == nullptr) {
     std::vector<std::string> names;
     for (const auto& f : families()) names.emplace_back(f.name);
-    value.fail(fmt::format("there is no family {}; {}", graph->family, suggestion(graph->family, names)));
+    value.fail(fmt::format("unknown topology family {}; {}", graph->family, suggestion(graph->family, names)));
     return;
   }
   using Kind = FamilyOption::Kind;
@@ -99,9 +99,9 @@ void read_family(const YamlMap& map, GraphSpec* graph) {
     const YamlValue given = map.find(option.key);
     if (!given.present()) continue;
     auto& values = graph->options[std::string(option.key)];
-    const NumberRange range{.min = option.least, .max = option.most};
-    const CountRange counts{static_cast<std::uint64_t>(option.least),
-                            static_cast<std::uint64_t>(option.most)};
+    const NumberRange range{.min = option.min, .max = option.max};
+    const CountRange counts{static_cast<std::uint64_t>(option.min),
+                            static_cast<std::uint64_t>(option.max)};
     switch (option.kind) {
       case Kind::flag: values = {given.boolean() ? 1.0 : 0.0}; break;
       case Kind::count: values = {static_cast<double>(given.count(counts))}; break;
@@ -117,8 +117,8 @@ void read_family(const YamlMap& map, GraphSpec* graph) {
                                     [&](const auto& o) { return o.key == option.key; });
       if (own != family->options.end()) continue;
       map.inapplicable(option.key, "family",
-                       fmt::format("{} is an option of {}, and {} has {}; remove it", option.key, other.name,
-                                   family->name, family->options.empty() ? "none" : "others"));
+                       fmt::format("{} is an option of {}, not of {}; remove it", option.key, other.name,
+                                   family->name));
     }
 }
 
@@ -127,7 +127,7 @@ GraphSpec read_graph(const YamlMap& map, const TopologySpec& spec, bool in_sched
   GraphSpec graph;
   if (map.has("family")) {
     read_family(map, &graph);
-    map.inapplicable("edges", "family", "a graph is either a family or a list of edges; remove one");
+    map.inapplicable("edges", "family", "a graph must have either a family or an edge list, not both; remove one");
   } else if (map.has("edges")) {
     graph.directed = map.boolean("directed", false);
     read_edges(map.find("edges"), spec, &graph);
@@ -195,8 +195,8 @@ TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
     for (const auto* key : {"name", "graph", "schedule", "family", "edges", "matcha", "weights", "seed"})
       map.inapplicable(
           key, "file",
-          fmt::format("{} belongs into the file that is named; remove one of the two (on the command "
-                      "line, --set topology='{{family: ..., peers: ...}}' replaces both)",
+          fmt::format("{} cannot be combined with a topology file; remove one of them (on the command "
+"line, --set topology='{{family: ..., peers: ...}}' replaces both)",
                       key));
     const YamlValue value = map.find("file"), peers = map.find("peers");
     auto loaded = load_topology((std::filesystem::path(directory) / value.text()).string());
@@ -204,13 +204,13 @@ TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
       value.fail(loaded.error().message, loaded.error().code);
       return spec;
     }
-    // As in inapplicable(): a flag that names another file switches off the run file's number of peers.
+    // A file set by a higher-precedence layer, such as a flag, overrides the config's peer count.
     const bool counts = peers.present() && peers.layer() >= value.layer();
-    if (const std::uint64_t count = counts ? peers.count({.min = 1, .max = kMostPeers}) : loaded->peers;
+    if (const std::uint64_t count = counts ? peers.count({.min = 1, .max = kMaxPeers}) : loaded->peers;
         count != loaded->peers)
       peers.fail(
-          fmt::format("{} peers are asked for, but the topology file {} has {}; leave the number out, "
-                      "or name a file for {} peers",
+          fmt::format("{} peers were requested, but the topology file {} has {}; omit the peer count, "
+"or use a file with {} peers",
                       count, value.text(), loaded->peers, count));
     return *std::move(loaded);
   }
@@ -218,26 +218,26 @@ TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
   read_peers(map.require("peers"), &spec);
   spec.seed = map.count("seed", 1);
   if (const YamlValue weights = map.find("weights"); weights.present()) {
-    std::vector<std::string_view> words;
-    for (const auto rule : kWeights) words.push_back(name(rule));
-    if (const std::size_t index = weights.choice(words); index < kWeights.size())
+    std::vector<std::string_view> names;
+    for (const auto rule : kWeights) names.push_back(name(rule));
+    if (const std::size_t index = weights.choice(names); index < kWeights.size())
       spec.weights = kWeights[index];
   }
   const int forms = map.has("graph") + map.has("schedule") + (map.has("family") || map.has("edges"));
   if (forms != 1) {
-    map.fail(forms == 0 ? "no graph is given; add graph: {family: ring}, edges, or a schedule"
-                        : "graph, schedule, and family or edges beside them exclude each other; keep one");
+    map.fail(forms == 0 ? "no graph is specified; add graph: {family: ring}, edges or a schedule"
+                        : "graph, schedule and a top-level family or edges are mutually exclusive; keep one");
     return spec;
   }
   if (map.has("schedule")) {
     for (const auto& item : map.maps("schedule")) spec.schedule.push_back(read_graph(item, spec, true));
     if (spec.schedule.empty())
-      map.find("schedule").fail("a schedule is a list of graphs; it must not be empty");
+      map.find("schedule").fail("the schedule is empty; list at least one graph");
   } else {
     spec.schedule.push_back(read_graph(map.has("graph") ? map.map("graph") : map, spec, false));
   }
-  // Checks what concerns the whole topology: shapes, stochastic weights, connectivity of random families. If
-  // an error was recorded before, that error is reported.
+  // Validate the topology as a whole: shape, stochasticity and connectivity of random families. Earlier
+  // errors take precedence.
   if (const auto made = make_topology(spec); !made) map.fail(made.error().message);
   return spec;
 }
@@ -263,8 +263,8 @@ Result<TopologySpec> load_topology(const std::string& path) {
   if (import == nullptr)
     return fail(
         Errc::invalid_argument,
-        fmt::format("{}: the extension {} names no format that is read here; write a .yaml file, or with "
-                    "networkx a .json file (node_link_data) or an .edges file (write_edgelist)",
+        fmt::format("{}: unsupported topology file extension {}; use .yaml, .json (networkx.node_link_data) "
+"or .edges (networkx.write_edgelist)",
                     path, extension.empty() ? "(none)" : extension));
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path));
   return import(text, path);

@@ -13,20 +13,19 @@ namespace gossamer {
 
 class YamlMap;
 
-// Reads a file in the format of its extension: .yaml or .yml; .json (networkx node-link, edges under "links"
-// or "edges"); .edges (DecentralizePy: the number of peers, then "u v" per line). make_topology() accepts
-// every result.
+// Loads and validates a topology. The extension selects the format: .yaml or .yml, .json (networkx node-link)
+// or .edges (edge list).
 Result<TopologySpec> load_topology(const std::string& path);
 
-// Reads the mapping of a topology file, or the same mapping under `topology:` of a run file. There, {file:
-// ring.yaml} may name a topology file instead, relative to `folder`. Errors are recorded in the map's
-// document. Use the result only if the document's finish() returns no error.
+// Reads the root mapping of a topology file, or the `topology` section of a config file. {file: PATH} loads
+// another file relative to `directory`. Errors are recorded in the map's document, so the result is valid
+// only if the document's finish() succeeds.
 TopologySpec read_topology(const YamlMap& map, const std::string& directory);
 
-// The spec as YAML, from which load_topology() reads an equal spec. Fails if make_topology() fails.
+// Serializes `spec` as YAML that load_topology() reads back unchanged. Fails if the spec is invalid.
 Result<std::string> to_yaml(const TopologySpec& spec);
 
-// The importers, from text; `origin` is the file's name for messages.
+// Parsers for the individual formats. `origin` is the file name used in error messages.
 Result<TopologySpec> parse_topology_yaml(std::string_view text, const std::string& origin,
                                          const std::string& directory);
 Result<TopologySpec> import_node_link(std::string_view text, const std::string& origin);

@@ -1,5 +1,5 @@
-// The content of a topology file as plain data: the peers, the graph or schedule of graphs, and the rule for
-// weights. load_topology() reads it, make_topology() makes a Topology from it, to_yaml() writes it.
+// The contents of a topology file as plain data: peers, graphs and weight rule. See load_topology(),
+// make_topology() and to_yaml().
 #pragma once
 
 #include <cstddef>
@@ -21,10 +21,10 @@ namespace gossamer {
 enum class WeightRule : std::uint8_t {
   standard,       // metropolis for undirected edges, uniform for directed ones
   metropolis,     // 1 / (1 + max(d_i, d_j)): symmetric and doubly stochastic; needs undirected edges
-  uniform,        // each sender shares evenly among itself and its receivers: columns sum to 1
+  uniform,        // 1 / (1 + out-degree of the sender): column stochastic
   max_degree,     // 1 / (1 + largest degree of the graph): the same for every edge; needs undirected edges
   lazy,           // (I + W) / 2 of the standard rule: no eigenvalue below 0
-  best_constant,  // I - a L (L: Laplacian), a mixes fastest; self weights may be <= 0; needs undirected edges
+  best_constant,  // I - a L for the Laplacian L and the optimal a; self weights may be <= 0; undirected only
   given,          // "explicit" in files: the third entry of every edge
 };
 
@@ -45,39 +45,39 @@ struct EdgeSpec {
   friend bool operator==(const EdgeSpec&, const EdgeSpec&) = default;
 };
 
-// The options of a family by key, each a list of numbers: {0} or {1} for a flag, one number for a count or a
-// probability, several for a shape or hops. family.h declares the keys of each family.
+// A family's options, each stored as a list of numbers: {0} or {1} for a flag, one element for a scalar, and
+// several for a shape or hops. Family::options declares the valid keys.
 using FamilyOptions = std::map<std::string, std::vector<double>, std::less<>>;
 
-// One graph, or one family that is itself a schedule.
+// One entry of a schedule: an edge list or a family, which may itself be time-varying.
 struct GraphSpec {
-  std::string family;  // empty: `edges` are meant
+  std::string family;  // empty if the graph is given by `edges`
   FamilyOptions options;
   std::vector<EdgeSpec> edges;
-  bool directed = false;   // of `edges`
-  std::size_t rounds = 0;  // of this graph in a schedule; 0: the graph's own period
-  double matcha = 0;       // the share of the edges that is active in a round, see matcha.h; 0: all, always
+  bool directed = false;   // applies to `edges`
+  std::size_t rounds = 0;  // duration in a schedule; 0 means the graph's period
+  double matcha = 0;       // fraction of edges active per round (see matcha.h); 0 disables MATCHA
   friend bool operator==(const GraphSpec&, const GraphSpec&) = default;
 };
 
 struct TopologySpec {
-  std::string name;  // for people; empty takes the family's
+  std::string name;  // display name; defaults to the family
   std::size_t peers = 0;
   std::vector<PeerSpec> members;    // empty, or one per peer
   std::vector<GraphSpec> schedule;  // repeated in this order; usually one graph
   WeightRule weights = WeightRule::standard;
-  std::uint64_t seed = 1;  // of the random families; gives the same graph on every machine
+  std::uint64_t seed = 1;  // for random families; reproducible across machines
   friend bool operator==(const TopologySpec&, const TopologySpec&) = default;
 };
 
-// A spec of one family; options as in GraphSpec.
+// Returns a spec that consists of a single family.
 TopologySpec family_spec(std::string family, std::size_t peers, FamilyOptions options = {});
 
-// Errors: invalid_argument with cause and remedy, for example for too few peers for the family, an edge to a
-// missing peer, weights that are not stochastic, or a random graph that is not connected.
+// Builds a topology. Returns Errc::invalid_argument for an invalid spec, such as an unsupported peer count,
+// an endpoint out of range, non-stochastic weights or a disconnected random graph.
 Result<std::unique_ptr<Topology>> make_topology(const TopologySpec& spec);
 
-// All peers that `self` sends to or receives from in any round, ascending. For a schedule without period
+// Returns the sorted ranks that `self` sends to or receives from in any round. For an aperiodic schedule,
 // these are all other peers.
 std::vector<PeerId> potential_neighbours(const Topology& topology, PeerId self);
 

@@ -1,4 +1,4 @@
-// A folder with a small run file, and sweeps over it.
+// Test fixture: a temporary directory with a small base config.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -25,7 +25,7 @@ class SweepFiles : public testing::Test {
   void write(const std::string& name, const std::string& text) { std::ofstream(directory_ / name) << text; }
   std::string read(const std::string& name) {
     std::ifstream file(directory_ / name);
-    EXPECT_TRUE(file) << "there is no " << name;
+    EXPECT_TRUE(file) << "missing file " << name;
     std::stringstream text;
     text << file.rdbuf();
     return text.str();

@@ -1,4 +1,4 @@
-// Figures, tables and the page.
+// Tests figures, tables and the HTML report.
 #include "sweep/presentation.h"
 
 #include <gtest/gtest.h>
@@ -51,56 +51,56 @@ class Presentation : public testing::Test {
   std::vector<Summary> rows_;
 };
 
-TEST_F(Presentation, ATableMayShowAnEarlierMoment) {
+TEST_F(Presentation, InterpolatesTableAtMilestone) {
   const TableSpec plain{.rows = 0, .columns = {1}};
-  const auto at = [&](const Moment& moment) { return summarize(file_, cut(cells_, moment)); };
-  // Half way between steps 10 and 20 the accuracy is half way between -1/10 and -1/20 below its limit.
+  const auto at = [&](const Milestone& milestone) { return summarize(file_, results_at(cells_, milestone)); };
+  // At step 15 the accuracy is below its limit by the mean of 1/10 and 1/20.
   EXPECT_NEAR(at({"bytes", 1.5e6})[0].accuracy.mean, 0.815 - 0.075, 1e-12);
   EXPECT_NEAR(at({"time", 1.5})[0].steps.mean, 15, 1e-12);
-  EXPECT_NEAR(at({"steps", 400})[0].accuracy.mean, 0.815 - 0.05, 1e-12) << "the end, if a run ended earlier";
+  EXPECT_NEAR(at({"steps", 400})[0].accuracy.mean, 0.815 - 0.05, 1e-12) << "a shorter run reports its final value";
   EXPECT_NEAR(at({"accuracy", 0.84})[2].seconds.mean, 1.5, 1e-12) << "the mean of 1.6 and 1.4";
-  EXPECT_NE(at({"accuracy", 0.84})[0].missing, "") << "A never gets there";
+  EXPECT_NE(at({"accuracy", 0.84})[0].missing, "") << "A never reaches the target";
   TableSpec until = plain;
-  until.at = Moment{"accuracy", 0.84};
+  until.at = Milestone{"accuracy", 0.84};
   const std::string text = table_text(file_, until, at(*until.at));
   EXPECT_NE(text.find("- not every seed reaches 84 %"), std::string::npos) << text;
-  EXPECT_NEAR(at({"accuracy", 0.7})[0].steps.mean, 10, 1e-12) << "no accuracy of the start is known";
+  EXPECT_NEAR(at({"accuracy", 0.7})[0].steps.mean, 10, 1e-12) << "the initial accuracy is unknown";
   EXPECT_EQ(count(table_csv(file_, plain, at({"accuracy", 0.84})), "A & B,,,,"), 1u);
 }
 
-TEST_F(Presentation, ATableShowsNoLaterEvaluationThanItsMoment) {
-  const TableSpec spec{.rows = 0, .columns = {1}, .at = Moment{"bytes", 5e5}};
-  const auto rows = summarize(file_, cut(cells_, *spec.at));
+TEST_F(Presentation, OmitsMetricsBeforeFirstEvaluation) {
+  const TableSpec spec{.rows = 0, .columns = {1}, .at = Milestone{"bytes", 5e5}};
+  const auto rows = summarize(file_, results_at(cells_, *spec.at));
   EXPECT_TRUE(std::isnan(rows[0].accuracy.mean)) << "the first evaluation was at 1 MB";
-  EXPECT_NEAR(rows[0].steps.mean, 5, 1e-12) << "but steps begin with 0";
+  EXPECT_NEAR(rows[0].steps.mean, 5, 1e-12) << "steps are interpolated from 0";
   const std::string text = table_text(file_, spec, rows);
   EXPECT_NE(text.find("\n- not evaluated before 500 kB"), std::string::npos) << text;
-  EXPECT_NEAR(summarize(file_, cut(cells_, {"bytes", 1e6}))[0].accuracy.mean, 0.815 - 0.1, 1e-12);
+  EXPECT_NEAR(summarize(file_, results_at(cells_, {"bytes", 1e6}))[0].accuracy.mean, 0.815 - 0.1, 1e-12);
   for (CellResult& cell : cells_)
     if (!cell.points.empty()) cell.points.insert(cell.points.begin(), TrialPoint{.accuracy = 0.1});
-  const auto started = summarize(file_, cut(cells_, *spec.at));
-  EXPECT_TRUE(std::isnan(started[0].accuracy.mean)) << "the start tells nothing of the models after it";
+  const auto started = summarize(file_, results_at(cells_, *spec.at));
+  EXPECT_TRUE(std::isnan(started[0].accuracy.mean)) << "accuracy must not be interpolated from step 0";
   EXPECT_NEAR(started[0].steps.mean, 5, 1e-12);
 }
 
-TEST_F(Presentation, ARunThatEndedBeforeTheMomentHasAMark) {
+TEST_F(Presentation, MarksRunsThatEndedEarly) {
   for (CellResult& cell : cells_)
     if (cell.at[0] == 1)
       for (TrialPoint& point : cell.points) point.bytes /= 10;
-  const TableSpec spec{.rows = 0, .columns = {1}, .at = Moment{"bytes", 2e6}};
-  const auto rows = summarize(file_, cut(cells_, *spec.at));
+  const TableSpec spec{.rows = 0, .columns = {1}, .at = Milestone{"bytes", 2e6}};
+  const auto rows = summarize(file_, results_at(cells_, *spec.at));
   const std::string text = table_text(file_, spec, rows), tex = table_tex(file_, spec, rows);
   EXPECT_EQ(text,
             "method          IID      skewed\n"
             "------  -----------  ----------\n"
             "A & B    76.5 ± 6.4  76.5 ± 6.4\n"
             "C       86.5 ± 6.4*           -\n"
-            "\n* ended before 2.00 MB, and is shown at its end\n");
+            "\n* ended before 2.00 MB; the final value is shown\n");
   EXPECT_NE(tex.find("\nC & \\textbf{86.5 $\\pm$ 6.4}$^{*}$ & --"), std::string::npos) << tex;
   EXPECT_NE(tex.find("\n% For the caption: $^*$ ended before 2.00 MB"), std::string::npos) << tex;
 }
 
-TEST_F(Presentation, TimesHaveIntervalsUnlessTheyAreNarrow) {
+TEST_F(Presentation, OmitsNarrowTimeIntervals) {
   const TableSpec spec{.rows = 0, .value = "time", .only = {{0}, {0}}};
   EXPECT_NE(table_text(file_, spec, rows_).find("\nA & B   2.00 s\n"), std::string::npos)
       << table_text(file_, spec, rows_);
@@ -122,13 +122,13 @@ TEST_F(Presentation, CurvesAreMeansWithIntervals) {
   EXPECT_EQ(lines[1].points[1].x, 20);
   EXPECT_NEAR(lines[1].points[1].y, 0.915 - 0.05, 1e-12);
   EXPECT_NEAR(lines[1].points[1].high - lines[1].points[1].y, 12.7062 * 0.005, 1e-5)
-      << "t of one degree of freedom";
-  EXPECT_TRUE(figures[0].panels[1].lines[1].points.empty()) << "it has failed";
+      << "t quantile for one degree of freedom";
+  EXPECT_TRUE(figures[0].panels[1].lines[1].points.empty()) << "the run failed";
   EXPECT_EQ(figures[1].panels[0].lines[1].points[1].x, 20e5);
 
   const std::string svg = figure_svg(figures[0]);
   EXPECT_NE(svg.find("A &amp; B"), std::string::npos);
-  EXPECT_EQ(count(svg, "fill-opacity"), 3u) << "a band for each line that there is";
+  EXPECT_EQ(count(svg, "fill-opacity"), 3u) << "one band per non-empty line";
   EXPECT_EQ(count(svg, "nan"), 0u);
   EXPECT_EQ(count(figure_csv(figures[0]), "\n"), 1 + 3 * 2u);
   const auto close = make_figures(file_, {.x = {"steps"}, .y_range = {{0.9, 1.0}}}, cells_);
@@ -136,19 +136,19 @@ TEST_F(Presentation, CurvesAreMeansWithIntervals) {
   EXPECT_EQ(figure_svg(close[0]).find(">80</text>"), std::string::npos);
 }
 
-TEST_F(Presentation, PanelsHaveAnAxisOfTheirOwnIfOneIsFarLonger) {
+TEST_F(Presentation, SeparatesAxesWithDifferentRanges) {
   for (CellResult& cell : cells_)
     if (cell.at[1] == 1)
       for (TrialPoint& point : cell.points) point.seconds *= 1000;
   const auto figures = make_figures(file_, {.x = {"steps", "time"}}, cells_);
-  const auto ticks = [](const std::string& svg, const char* words) { return count(svg, words); };
+  const auto ticks = [](const std::string& svg, const char* text) { return count(svg, text); };
   EXPECT_EQ(ticks(figure_svg(figures[0]), ">20</text>"), 2u) << figure_svg(figures[0]);
   const std::string svg = figure_svg(figures[1]);
   EXPECT_EQ(ticks(svg, ">time (s)</text>"), 1u) << svg;
   EXPECT_EQ(ticks(svg, ">time (min)</text>"), 1u) << svg;
 }
 
-TEST_F(Presentation, LinesOfVeryDifferentLengthHaveALogarithmicAxis) {
+TEST_F(Presentation, UsesLogScaleForWideRanges) {
   for (CellResult& cell : cells_)
     if (cell.at[0] == 1)
       for (TrialPoint& point : cell.points) point.bytes /= 100;
@@ -160,10 +160,10 @@ TEST_F(Presentation, LinesOfVeryDifferentLengthHaveALogarithmicAxis) {
   EXPECT_TRUE(log({.x = {"steps"}, .x_scale = "log"}));
   const std::string svg = figure_svg(make_figures(file_, {.x = {"bytes"}}, cells_)[0]);
   EXPECT_EQ(count(svg, "nan") + count(svg, "inf"), 0u) << svg;
-  EXPECT_NE(svg.find(">0.1</text>"), std::string::npos) << "of 2 MB\n" << svg;
+  EXPECT_NE(svg.find(">0.1</text>"), std::string::npos) << "the axis ends at 2 MB\n" << svg;
 }
 
-// The results of further axes, which change nothing.
+// Adds an axis that has no effect on the results.
 void add_axis(SweepFile* file, std::vector<CellResult>* cells, std::size_t values) {
   GridAxis& axis = file->grid.emplace_back(GridAxis{.name = "axis" + std::to_string(file->grid.size())});
   for (std::size_t v = 0; v < values; ++v) axis.variants.push_back({.name = std::to_string(v)});
@@ -174,27 +174,27 @@ void add_axis(SweepFile* file, std::vector<CellResult>* cells, std::size_t value
   *cells = std::move(all);
 }
 
-TEST_F(Presentation, RowsOfPanelsBelongToValuesOfTheOuterAxes) {
-  const auto across = [&] { return make_figures(file_, {.x = {"steps"}}, cells_)[0].across; };
-  EXPECT_EQ(across(), 2u);
+TEST_F(Presentation, AlignsPanelRowsWithOuterAxes) {
+  const auto columns = [&] { return make_figures(file_, {.x = {"steps"}}, cells_)[0].columns; };
+  EXPECT_EQ(columns(), 2u);
   add_axis(&file_, &cells_, 2);
   const Figure figure = make_figures(file_, {.x = {"steps"}}, cells_)[0];
   ASSERT_EQ(figure.panels.size(), 4u);
-  EXPECT_EQ(figure.across, 2u) << "and not three and one";
+  EXPECT_EQ(figure.columns, 2u) << "four panels form a 2 x 2 grid";
   add_axis(&file_, &cells_, 3);
-  EXPECT_EQ(across(), 3u);
+  EXPECT_EQ(columns(), 3u);
   add_axis(&file_, &cells_, 4);
-  EXPECT_EQ(across(), 2u);
+  EXPECT_EQ(columns(), 2u);
 }
 
-TEST_F(Presentation, LinesHaveMarksForPrintWithoutColours) {
+TEST_F(Presentation, DrawsMarkers) {
   const std::string svg = figure_svg(make_figures(file_, {.x = {"steps"}}, cells_)[0]);
   EXPECT_EQ(count(svg, "class=\"mark\""), 3 * 2 + 2u) << "each point, and two in the legend";
-  EXPECT_EQ(count(svg, "a2.6 2.6"), 2 * (2 * 2 + 1u)) << "circles for the first method alone";
+  EXPECT_EQ(count(svg, "a2.6 2.6"), 2 * (2 * 2 + 1u)) << "only the first method uses circles";
 }
 
-TEST_F(Presentation, ATableMayShowDifferences) {
-  file_.compare = {.axis = 0, .variant = 0, .wanted = true};
+TEST_F(Presentation, ShowsDifferenceFromBaseline) {
+  file_.compare = {.axis = 0, .variant = 0, .enabled = true};
   const TableSpec spec{.rows = 0, .value = "difference"};
   const auto better = summarize(file_, cells_);
   EXPECT_NE(table_tex(file_, spec, better).find("\nC & \\textbf{+10.0 $\\pm$ 0.0} & --"), std::string::npos)
@@ -204,9 +204,9 @@ TEST_F(Presentation, ATableMayShowDifferences) {
   EXPECT_NE(worse.find("\nA \\& B & -10.0 $\\pm$ 0.0 & --"), std::string::npos) << worse;
 }
 
-TEST_F(Presentation, AMethodWithItsOwnSettingHasAMark) {
+TEST_F(Presentation, MarksOverriddenAxes) {
   for (CellResult& cell : cells_)
-    if (cell.at[0] == 0) cell.own = "method A & B has its own data";
+    if (cell.at[0] == 0) cell.override_note = "method A & B has its own data";
   const auto rows = summarize(file_, cells_);
   const std::string text = table_text(file_, {}, rows), tex = table_tex(file_, {}, rows);
   EXPECT_NE(text.find("A & B   76.5 ± 6.4†  76.5 ± 6.4†\n"), std::string::npos) << text;
@@ -215,20 +215,20 @@ TEST_F(Presentation, AMethodWithItsOwnSettingHasAMark) {
   EXPECT_NE(tex.find("% For the caption: $^\\dagger$ method A \\& B has"), std::string::npos) << tex;
 }
 
-TEST_F(Presentation, AMeanModelThatHidesBadPeersHasAMark) {
+TEST_F(Presentation, MarksPoorLocalModels) {
   for (CellResult& cell : cells_)
     if (!cell.points.empty()) cell.points.back().own_accuracy = cell.at[0] == 0 ? 0.5 : 0.86;
   const auto rows = summarize(file_, cells_);
   const std::string text = table_text(file_, {}, rows), tex = table_tex(file_, {}, rows);
   EXPECT_NE(text.find("A & B   76.5 ± 6.4‡"), std::string::npos) << text;
   EXPECT_EQ(text.find("86.5 ± 6.4‡"), std::string::npos) << text;
-  EXPECT_NE(text.find("\n‡ the peers' own models are worse by more than 5 points"), std::string::npos)
+  EXPECT_NE(text.find("\n‡ local models are worse by more than 5 points"), std::string::npos)
       << text;
   EXPECT_NE(tex.find("$^{\\ddagger}$"), std::string::npos) << tex;
 }
 
-// The second run is twice as fast, so that equal points of the two are not at equal times.
-TEST_F(Presentation, CurvesOverTimeAreMeansAtEqualTimes) {
+// The second run is twice as fast, so points with the same index are at different times.
+TEST_F(Presentation, AveragesCurvesAtEqualTimes) {
   std::vector<CellResult> cells = {{.at = {0, 0}, .seed = 1}, {.at = {0, 0}, .seed = 2}};
   for (std::uint64_t i = 0; i <= 4; ++i) {
     const auto progress = static_cast<double>(i);
@@ -239,7 +239,7 @@ TEST_F(Presentation, CurvesOverTimeAreMeansAtEqualTimes) {
   const auto& points = figure.panels[0].lines[0].points;
   ASSERT_EQ(points.size(), 5u);
   for (const FigurePoint& point : points) EXPECT_NEAR(point.y, (0.1 + 0.2) * point.x / 2, 1e-12) << point.x;
-  EXPECT_EQ(points.back().x, 4) << "then the faster run ended";
+  EXPECT_EQ(points.back().x, 4) << "the curve ends with the faster run";
   const auto steps = make_figures(file_, {.x = {"steps"}}, cells).at(0);
   EXPECT_NEAR(steps.panels[0].lines[0].points.back().y, 0.8, 1e-12);
 }
@@ -251,26 +251,26 @@ TEST_F(Presentation, LongTitlesAreWrapped) {
   const std::string svg = figure_svg(make_figures(file_, {.x = {"steps"}}, cells_)[0]);
   EXPECT_NE(svg.find(">a long name of a distribution of data,</text>"), std::string::npos) << svg;
   EXPECT_EQ(count(svg, ">100 Mbit/s</text>"), 1u) << svg;
-  EXPECT_EQ(count(svg, ">accuracy of the mean model (%)</text>"), 1u) << "once for all panels\n" << svg;
+  EXPECT_EQ(count(svg, ">accuracy of the averaged model (%)</text>"), 1u) << "once for all panels\n" << svg;
 }
 
-TEST_F(Presentation, PointsHaveTheirNames) {
+TEST_F(Presentation, LabelsScatterPoints) {
   const auto figures = make_figures(file_, {.kind = "scatter", .x = {"bytes"}}, cells_);
   const std::string csv = figure_csv(figures[0]);
   EXPECT_NE(csv.find("\nskewed,A & B,2"), std::string::npos) << csv;
   EXPECT_EQ(count(figure_svg(figures[0]), "<title>IID</title>"), 2u);
 }
 
-TEST_F(Presentation, PointsMayHaveAPanelForEachValueOfAnAxis) {
+TEST_F(Presentation, SplitsScatterIntoPanels) {
   const auto figures = make_figures(file_, {.kind = "scatter", .x = {"bytes"}, .panel = 1}, cells_);
   ASSERT_EQ(figures[0].panels.size(), 2u);
-  EXPECT_EQ(figures[0].across, 2u);
+  EXPECT_EQ(figures[0].columns, 2u);
   EXPECT_EQ(figures[0].panels[0].title, "IID");
   EXPECT_EQ(figures[0].panels[0].lines[1].points.size(), 1u);
   EXPECT_EQ(figures[0].panels[1].title, "skewed");
 }
 
-TEST_F(Presentation, DotsHaveARowForEachValue) {
+TEST_F(Presentation, DrawsOneDotRowPerValue) {
   const auto figures = make_figures(file_, {.kind = "dots", .x = {"accuracy"}, .line = 1, .row = 0}, cells_);
   ASSERT_EQ(figures.size(), 1u);
   EXPECT_EQ(figures[0].rows, std::vector<std::string>({"A & B", "C"}));
@@ -280,7 +280,7 @@ TEST_F(Presentation, DotsHaveARowForEachValue) {
       << "three results, and two in the legend";
 }
 
-TEST_F(Presentation, TheBestOfAColumnIsBold) {
+TEST_F(Presentation, HighlightsBestValueInColumn) {
   const std::string tex = table_tex(file_, {}, rows_);
   EXPECT_NE(tex.find("method & IID & skewed \\\\"), std::string::npos) << tex;
   EXPECT_NE(tex.find("A \\& B & 76.5 $\\pm$ 6.4 & \\textbf{76.5 $\\pm$ 6.4} \\\\"), std::string::npos) << tex;
@@ -288,7 +288,7 @@ TEST_F(Presentation, TheBestOfAColumnIsBold) {
   EXPECT_EQ(count(table_csv(file_, {}, rows_), "\n"), 3u);
 }
 
-// The results of a second axis, of which the second value is better by 1 %.
+// Adds a `peers` axis whose second value is one percentage point more accurate.
 void add_peers(SweepFile* file, std::vector<CellResult>* cells) {
   file->grid.push_back({"peers", false, {{"8", {}}, {"16", {}}}});
   std::vector<CellResult> all;
@@ -302,7 +302,7 @@ void add_peers(SweepFile* file, std::vector<CellResult>* cells) {
   *cells = std::move(all);
 }
 
-TEST_F(Presentation, SeveralAxesAcrossHaveGroupsOfColumns) {
+TEST_F(Presentation, GroupsColumnsByAxis) {
   add_peers(&file_, &cells_);
   rows_ = summarize(file_, cells_);
   const std::string tex = table_tex(file_, {.columns = {2, 1}}, rows_);
@@ -325,8 +325,8 @@ TEST_F(Presentation, SeveralAxesAcrossHaveGroupsOfColumns) {
   EXPECT_NE(csv.find("\"IID, peers 16\",\"IID, peers 16 interval\""), std::string::npos) << csv;
 }
 
-TEST_F(Presentation, OnlyWhatIsAskedForIsShown) {
-  const Shown skewed{{}, {1}}, first{{0}, {}};
+TEST_F(Presentation, AppliesAxisFilter) {
+  const AxisFilter skewed{{}, {1}}, first{{0}, {}};
   const auto figures = make_figures(file_, {.x = {"steps"}, .only = skewed}, cells_);
   ASSERT_EQ(figures[0].panels.size(), 1u);
   EXPECT_EQ(figures[0].panels[0].title, "") << "one kind of data needs no title";
@@ -339,11 +339,11 @@ TEST_F(Presentation, OnlyWhatIsAskedForIsShown) {
   EXPECT_EQ(count(table_csv(file_, {.only = first}, rows_), "\n"), 2u);
 }
 
-TEST_F(Presentation, ThePageHasChartsAndReasons) {
+TEST_F(Presentation, ReportContainsChartsAndErrors) {
   file_.figures = {{}};
   const std::string page = sweep_page(file_, cells_, rows_, {"<script>"});
   EXPECT_NE(page.find("method C, data skewed: diverged"), std::string::npos);
-  EXPECT_EQ(count(page, "<figure"), 2 * 4u) << "four measures for each kind of data";
+  EXPECT_EQ(count(page, "<figure"), 2 * 4u) << "four metrics for each kind of data";
   EXPECT_NE(page.find("&lt;script&gt;"), std::string::npos);
 }
 

@@ -1,4 +1,4 @@
-// Statistics and tables.
+// Tests sweep statistics and result tables.
 #include "sweep/results.h"
 
 #include <gtest/gtest.h>
@@ -8,15 +8,15 @@
 namespace gossamer::sweep {
 namespace {
 
-TEST(Interval, IsThatOfStudentsTDistribution) {
+TEST(Interval, MatchesStudentT) {
   const double values[] = {1, 2, 3};
-  const Interval interval = interval_of(values, 0.95);
+  const Interval interval = confidence_interval(values, 0.95);
   EXPECT_DOUBLE_EQ(interval.mean, 2);
-  EXPECT_NEAR(interval.half, 4.302653 / std::sqrt(3), 1e-5);  // t of 2 degrees of freedom
-  EXPECT_NEAR(interval_of(values, 0.5).half, 0.816497 / std::sqrt(3), 1e-5);
-  EXPECT_TRUE(std::isnan(interval_of(std::span(values, 1), 0.95).half))
-      << "one value tells nothing of the spread";
-  EXPECT_TRUE(std::isnan(interval_of({}, 0.95).mean));
+  EXPECT_NEAR(interval.half_width, 4.302653 / std::sqrt(3), 1e-5);  // 2 degrees of freedom
+  EXPECT_NEAR(confidence_interval(values, 0.5).half_width, 0.816497 / std::sqrt(3), 1e-5);
+  EXPECT_TRUE(std::isnan(confidence_interval(std::span(values, 1), 0.95).half_width))
+      << "a single value has no interval";
+  EXPECT_TRUE(std::isnan(confidence_interval({}, 0.95).mean));
 }
 
 class Tables : public testing::Test {
@@ -25,7 +25,7 @@ class Tables : public testing::Test {
     file_.name = "small";
     file_.grid = {{"method", false, {{"A", {}}, {"B, C", {}}}}};
     file_.seeds.count = 2;
-    file_.compare = {.axis = 0, .variant = 0, .wanted = true};
+    file_.compare = {.axis = 0, .variant = 0, .enabled = true};
   }
   static CellResult cell(std::size_t variant, std::uint64_t seed, double accuracy) {
     return {.at = {variant},
@@ -36,17 +36,17 @@ class Tables : public testing::Test {
   SweepFile file_;
 };
 
-TEST_F(Tables, DifferencesAreThoseOfPairs) {
+TEST_F(Tables, PairsDifferencesBySeed) {
   const auto rows = summarize(file_, {cell(0, 1, 0.5), cell(0, 2, 0.9), cell(1, 1, 0.6), cell(1, 2, 1.0)});
   ASSERT_EQ(rows.size(), 2u);
   EXPECT_NEAR(rows[1].accuracy.mean, 0.8, 1e-12);
-  EXPECT_GT(rows[1].accuracy.half, 1) << "two seeds that differ a lot";
+  EXPECT_GT(rows[1].accuracy.half_width, 1) << "the seeds differ widely";
   EXPECT_NEAR(rows[1].difference.mean, 0.1, 1e-12);
-  EXPECT_LT(rows[1].difference.half, 1e-9) << "the pairs differ by the same";
+  EXPECT_LT(rows[1].difference.half_width, 1e-9) << "both pairs have the same difference";
   EXPECT_EQ(rows[0].difference.count, 0u);
 }
 
-TEST_F(Tables, ACombinationWithAFailedSeedHasNoMean) {
+TEST_F(Tables, FailedSeedSuppressesMean) {
   CellResult failed = cell(1, 2, 0.9);
   failed.missing = "the loss is nan";
   const auto rows = summarize(file_, {cell(0, 1, 0.5), cell(0, 2, 0.9), cell(1, 1, 0.6), failed});
@@ -55,27 +55,27 @@ TEST_F(Tables, ACombinationWithAFailedSeedHasNoMean) {
   EXPECT_NE(text.find("- B, C: the loss is nan"), std::string::npos) << text;
 }
 
-TEST_F(Tables, SayWhenAnAccuracyWasReached) {
-  file_.budget.until = Moment{"accuracy", 0.55};
+TEST_F(Tables, ReportsTimeToAccuracy) {
+  file_.budget.until = Milestone{"accuracy", 0.55};
   const auto rows = summarize(file_, {cell(0, 1, 0.6), cell(0, 2, 0.9), cell(1, 1, 0.6), cell(1, 2, 0.5)});
-  // On the line between the evaluations: 0.1 at step 5, and 0.6 or 0.9 at step 10.
-  EXPECT_NEAR(rows[0].until_steps.mean, (9.5 + 7.8125) / 2, 0.5) << "whole steps";
-  EXPECT_TRUE(std::isnan(rows[1].until_steps.mean)) << "one seed has not reached it";
+  // Interpolated between 0.1 at step 5 and either 0.6 or 0.9 at step 10.
+  EXPECT_NEAR(rows[0].until_steps.mean, (9.5 + 7.8125) / 2, 0.5) << "steps are rounded";
+  EXPECT_TRUE(std::isnan(rows[1].until_steps.mean)) << "one seed missed the target";
   EXPECT_NE(summary_text(file_, rows, true).find("time to 55 %"), std::string::npos);
 }
 
-TEST_F(Tables, SayWhenALossWasReached) {
-  file_.budget.until = Moment{"loss", 0.5};
+TEST_F(Tables, ReportsTimeToLoss) {
+  file_.budget.until = Milestone{"loss", 0.5};
   std::vector<CellResult> cells = {cell(0, 1, 0.6), cell(1, 1, 0.6)};
   for (CellResult& one : cells) one.points[0].loss = 1, one.points[1].loss = one.at[0] == 0 ? 0.375 : 0.75;
   const auto rows = summarize(file_, cells);
   EXPECT_EQ(rows[0].until_steps.mean, 9) << "four fifths of the way from step 5 to step 10";
-  EXPECT_TRUE(std::isnan(rows[1].until_steps.mean)) << "its loss stays above";
+  EXPECT_TRUE(std::isnan(rows[1].until_steps.mean)) << "the loss stays above the target";
   EXPECT_NE(summary_text(file_, rows, true).find("time to loss 0.5"), std::string::npos);
-  EXPECT_NE(cut(cells, *file_.budget.until)[1].missing, "");
+  EXPECT_NE(results_at(cells, *file_.budget.until)[1].missing, "");
 }
 
-TEST_F(Tables, HaveARowForEachPoint) {
+TEST_F(Tables, WritesOneRowPerPoint) {
   CellResult rejected{.at = {1}, .seed = 1, .missing = "needs a \"tree\""};
   const std::vector<CellResult> cells = {cell(0, 1, 0.5), rejected};
   EXPECT_EQ(results_csv(file_, cells),

@@ -1,4 +1,4 @@
-// The run files of examples/survey: each runs, and the sweep over all of them refuses none.
+// Checks that every config in examples/survey trains, and that the survey sweeps are valid.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -33,7 +33,7 @@ class Survey : public testing::TestWithParam<std::string> {};
 INSTANTIATE_TEST_SUITE_P(Every, Survey, testing::ValuesIn(methods()),
                          [](const auto& info) { return info.param; });
 
-TEST_P(Survey, TrainsAsItsAlgorithmPromises) {
+TEST_P(Survey, TrainsWithoutInvariantViolations) {
   std::string name = GetParam();
   std::ranges::replace(name, '_', '-');
   const auto run = load_run_config(kDirectory + name + ".yaml", {.sets = {{"trainer.steps", "12"}}});
@@ -42,16 +42,16 @@ TEST_P(Survey, TrainsAsItsAlgorithmPromises) {
   ASSERT_TRUE(outcome) << outcome.error().message;
   EXPECT_FALSE(outcome->error) << outcome->error->message;
   EXPECT_TRUE(outcome->good()) << outcome->violations.front().what;
-  EXPECT_LT(outcome->loss, 2.3) << "a tenth of the samples is right by chance";
+  EXPECT_LT(outcome->loss, 2.3) << "random guessing has a loss of ln 10";
 }
 
-TEST(SurveySweep, RejectsNone) {
+TEST(SurveySweep, AcceptsAllCells) {
   for (const char* name : {"all.yaml", "skewed.yaml"}) {
     const auto file = sweep::load_sweep_file(kDirectory + name);
     ASSERT_TRUE(file) << file.error().message;
     const auto cells = sweep::make_cells(*file);
     ASSERT_TRUE(cells) << cells.error().message;
-    for (const sweep::Cell& cell : *cells) EXPECT_EQ(cell.rejected, "") << sweep::words_for(*file, cell.at);
+    for (const sweep::Cell& cell : *cells) EXPECT_EQ(cell.rejected, "") << sweep::combination_label(*file, cell.at);
   }
 }
 

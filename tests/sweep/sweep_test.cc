@@ -1,4 +1,4 @@
-// Whole sweeps, of runs that take milliseconds.
+// End-to-end tests of small sweeps.
 #include "sweep/sweep.h"
 
 #include <algorithm>
@@ -13,10 +13,10 @@ class Sweep : public SweepFiles {
  protected:
   std::string run(const std::string& text, bool dry_run = false) {
     write("small.yaml", "base: base.yaml\n" + text);
-    const auto said =
+    const auto output =
         run_sweep({.file = directory_ / "small.yaml", .out = directory_ / "out", .jobs = 2, .dry_run = dry_run});
-    EXPECT_TRUE(said) << said.error().message;
-    return said.value_or("");
+    EXPECT_TRUE(output) << output.error().message;
+    return output.value_or("");
   }
   std::size_t lines(const std::string& name) {
     const std::string text = read(name);
@@ -31,16 +31,16 @@ constexpr const char* kMethods =
     "           relay: {algorithm: relay-sgd}}\n"
     "compare: {to: exact}\n";
 
-TEST_F(Sweep, LeavesTablesAndNamesWhatItRejected) {
-  const std::string said = run(kMethods);
-  EXPECT_NE(said.find("vs exact"), std::string::npos) << said;
-  EXPECT_NE(said.find("- relay: "), std::string::npos) << said;
+TEST_F(Sweep, WritesResultsAndListsRejections) {
+  const std::string output = run(kMethods);
+  EXPECT_NE(output.find("vs exact"), std::string::npos) << output;
+  EXPECT_NE(output.find("- relay: "), std::string::npos) << output;
   EXPECT_EQ(lines("out/results.csv"), 1 + 2 * 2 * 5 + 2u) << read("out/results.csv");
   EXPECT_EQ(lines("out/results.jsonl"), 2 * 2 * 5 + 2u);
   EXPECT_EQ(lines("out/summary.csv"), 4u) << read("out/summary.csv");
 }
 
-TEST_F(Sweep, MarksAMethodWithoutUseForASetting) {
+TEST_F(Sweep, MarksIgnoredSetting) {
   run("grid:\n  method: {plain: {}, choco: {algorithm: choco-sgd, compression: {codec: sign}}}\n"
       "  mixing.step_size: [0.1, 0.2]\nseeds: 1\ntables: [{value: loss}]\n");
   const std::string table = read("out/tables/1-loss.txt");
@@ -48,40 +48,40 @@ TEST_F(Sweep, MarksAMethodWithoutUseForASetting) {
   EXPECT_EQ(table.find("choco does not"), std::string::npos) << table;
 }
 
-TEST_F(Sweep, KeepsOutOfDirectoriesOfOthers) {
+TEST_F(Sweep, ProtectsUnrelatedOutputDirectory) {
   std::filesystem::create_directory(directory_ / "out");
   write("out/results.csv", "mine");
   write("small.yaml", "base: base.yaml\nseeds: 1\npoints: 2\n");
   SweepRequest request{.file = directory_ / "small.yaml", .out = directory_ / "out", .jobs = 2};
   for (const bool dry_run : {true, false}) {
     request.dry_run = dry_run;
-    const auto said = run_sweep(request);
-    ASSERT_FALSE(said);
-    EXPECT_NE(said.error().message.find("--force"), std::string::npos) << said.error().message;
+    const auto output = run_sweep(request);
+    ASSERT_FALSE(output);
+    EXPECT_NE(output.error().message.find("--force"), std::string::npos) << output.error().message;
     EXPECT_EQ(read("out/results.csv"), "mine");
   }
   request.force = true;
-  const auto said = run_sweep(request);
-  ASSERT_TRUE(said) << said.error().message;
+  const auto output = run_sweep(request);
+  ASSERT_TRUE(output) << output.error().message;
   EXPECT_EQ(lines("out/results.csv"), 4u);
 }
 
-TEST_F(Sweep, GoesOnWhereItStopped) {
-  EXPECT_NE(run(kMethods, true).find("6 cells, 2 refused; 4 runs to do"), std::string::npos);
+TEST_F(Sweep, ResumesFromCache) {
+  EXPECT_NE(run(kMethods, true).find("6 cells, 2 rejected; 4 runs to do"), std::string::npos);
   run(kMethods);
   const std::string before = read("out/results.csv");
   EXPECT_NE(run(kMethods, true).find("0 runs to do"), std::string::npos);
-  // As if it had been killed before the last run had ended.
+  // Simulate an interrupted sweep by deleting one result.
   for (const auto& file : std::filesystem::directory_iterator(directory_ / "out/trials"))
     if (read("out/trials/" + file.path().filename().string()).find("gossip, seed 2") != std::string::npos)
       std::filesystem::remove(file);
   EXPECT_NE(run(kMethods, true).find("1 runs to do"), std::string::npos);
   run(kMethods);
-  EXPECT_EQ(read("out/results.csv"), before) << "the same seeds give the same bits";
+  EXPECT_EQ(read("out/results.csv"), before) << "results must be bitwise reproducible";
 }
 
-TEST_F(Sweep, ADryRunNamesWhatWouldMakeTheComparisonUnfair) {
-  const std::string said =
+TEST_F(Sweep, DryRunWarnsAboutUnfairComparisons) {
+  const std::string output =
       run("seeds: {count: 1, vary: [batches]}\n"
           "grid:\n"
           "  method: {plain: {}, relay: {algorithm: relay-sgd, topology: {family: binary-tree},\n"
@@ -89,15 +89,15 @@ TEST_F(Sweep, ADryRunNamesWhatWouldMakeTheComparisonUnfair) {
           "  topology: {ring: {family: ring}, cube: {family: hypercube}}\n"
           "tune: {learning_rate: [0.05, 0.1]}\n",
           true);
-  EXPECT_NE(said.find("\nwarning: method relay has its own topology, so"), std::string::npos) << said;
-  EXPECT_NE(said.find("\nwarning: method relay: only 2 of 4 combinations are tried; say tune: {trials: 4}"),
+  EXPECT_NE(output.find("\nwarning: method relay has its own topology, so"), std::string::npos) << output;
+  EXPECT_NE(output.find("\nwarning: method relay: only 2 of 4 combinations are tried; set tune: {trials: 4}"),
             std::string::npos)
-      << said;
+      << output;
 }
 
-TEST_F(Sweep, ARunThatDivergesIsAResult) {
-  const std::string said = run("seeds: 1\ngrid: {learning_rate: [0.1, 1e30]}\n");
-  EXPECT_NE(said.find("- 1e30: peer "), std::string::npos) << said;
+TEST_F(Sweep, CachesDivergedRun) {
+  const std::string output = run("seeds: 1\ngrid: {learning_rate: [0.1, 1e30]}\n");
+  EXPECT_NE(output.find("- 1e30: peer "), std::string::npos) << output;
   EXPECT_NE(run("seeds: 1\ngrid: {learning_rate: [0.1, 1e30]}\n", true).find("0 runs to do"),
             std::string::npos);
 }

@@ -1,4 +1,4 @@
-// One sample of every family whose rounds repeat, for a given number of peers.
+// Sample specs of every periodic family for a given peer count.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -14,7 +14,7 @@
 namespace gossamer {
 
 struct Sample {
-  std::string what;
+  std::string label;
   TopologySpec spec;
 };
 
@@ -23,8 +23,8 @@ inline std::vector<Sample> all_families(std::size_t n, bool with_weights = true)
   const auto add = [&](const std::string& family, FamilyOptions options = {}) {
     samples.push_back({family + " " + std::to_string(n), family_spec(family, n, std::move(options))});
     for (const auto& [key, values] : samples.back().spec.schedule[0].options) {
-      samples.back().what += " " + key;
-      for (const double v : values) samples.back().what += " " + std::to_string(v);
+      samples.back().label += " " + key;
+      for (const double v : values) samples.back().label += " " + std::to_string(v);
     }
   };
   add("ring");
@@ -39,7 +39,7 @@ inline std::vector<Sample> all_families(std::size_t n, bool with_weights = true)
   if (n > 2) add("base", {{"k", {2}}});
   if (n > 4) add("base", {{"k", {4}}});
   add("binary-tree");
-  // The groups of a long side are complete graphs.
+  // Keep the sides short, because each group is a complete graph.
   if (n % 1000 == 0)
     add("grid-groups", {{"shape", {10, 10, 10, static_cast<double>(n / 1000)}}});
   else if (n % 2 == 0 && n < 1000)
@@ -59,7 +59,7 @@ inline std::vector<Sample> all_families(std::size_t n, bool with_weights = true)
          {WeightRule::lazy, WeightRule::uniform, WeightRule::max_degree, WeightRule::best_constant}) {
       auto sample = samples[i];
       sample.spec.weights = rule;
-      sample.what += " " + std::string(name(rule));
+      sample.label += " " + std::string(name(rule));
       // These two rules need undirected edges.
       if ((rule == WeightRule::max_degree || rule == WeightRule::best_constant) &&
           !make_topology(sample.spec))

@@ -1,4 +1,4 @@
-// A topology that counts the calls of at() and the edges that it returned.
+// A Topology wrapper that counts calls to at() and the edges returned.
 #pragma once
 
 #include <cstddef>
@@ -10,21 +10,21 @@
 
 namespace gossamer {
 
-class Counting final : public Topology {
+class CountingTopology final : public Topology {
  public:
-  explicit Counting(std::unique_ptr<Topology> inner) : inner_(std::move(inner)) {}
+  explicit CountingTopology(std::unique_ptr<Topology> inner) : inner_(std::move(inner)) {}
   std::string_view name() const override { return inner_->name(); }
   std::size_t peer_count() const override { return inner_->peer_count(); }
   std::size_t period() const override { return inner_->period(); }
   Neighbourhood at(Round round, PeerId self) const override {
-    ++asked;
-    auto here = inner_->at(round, self);
-    edges += here.in.size();
-    return here;
+    ++calls;
+    auto local = inner_->at(round, self);
+    edges += local.in.size();
+    return local;
   }
   TopologyProperties properties() const override { return inner_->properties(); }
 
-  mutable std::size_t asked = 0, edges = 0;
+  mutable std::size_t calls = 0, edges = 0;
 
  private:
   std::unique_ptr<Topology> inner_;

@@ -1,4 +1,4 @@
-// Round times on published networks, and designs for networks with slow parts.
+// Tests round times against published values, and topology design on networks with bottlenecks.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -10,8 +10,8 @@
 namespace gossamer {
 namespace {
 
-// Distances in km between the sites of two networks in Marfoq et al. 2020 (their files gaia.gml and
-// amazon_us.gml), from each site to those after it.
+// Upper triangles of the distance matrices, in km, of two networks from Marfoq et al. 2020 (gaia.gml and
+// amazon_us.gml).
 const std::vector<std::vector<double>> kGaia = {
     {3561, 3617, 5684, 6775, 11032, 11332, 15737, 15551, 13113, 7501},
     {825, 8111, 9097, 8621, 9370, 13931, 12161, 13727, 10079},
@@ -58,7 +58,7 @@ NetworkTimes flat(std::size_t peers, double compute) {
   return times;
 }
 
-// A ResNet-18 of 44,961,717 bit on links of 1 Gbit/s, behind cards of 10 Gbit/s.
+// The paper's setting: a 44,961,717-bit ResNet-18, 1 Gbit/s links and 10 Gbit/s NICs.
 NetworkTimes published(const std::vector<std::vector<double>>& km) {
   constexpr double kBits = 44'961'717;
   const std::size_t n = km.size() + 1;
@@ -78,7 +78,7 @@ double milliseconds_of(const std::vector<Candidate>& found, const std::string& n
   return 0;
 }
 
-TEST(RoundTime, IsThePublishedOneOnGaiaAndNorthAmerica) {
+TEST(RoundTime, MatchesPublishedValues) {
   const struct {
     const std::vector<std::vector<double>>& km;
     double star, tree, ring;
@@ -88,16 +88,16 @@ TEST(RoundTime, IsThePublishedOneOnGaiaAndNorthAmerica) {
     const auto star = make_topology(family_spec("star", times.peers));
     ASSERT_TRUE(star);
     const std::vector<MixingMatrix> rounds{read_matrix(**star, 0)};
-    // A server sends its answer only after all models have come, so the way counts twice.
+    // A server replies only after it has received all models, so the transfer counts twice.
     EXPECT_NEAR(2e3 * round_time(times, rounds) - 25.4, network.star, 0.5);
     const auto found = design_topology(times, 0.05);
     ASSERT_TRUE(found) << found.error().message;
-    EXPECT_NEAR(milliseconds_of(*found, "shortest tree"), network.tree, 0.5);
+    EXPECT_NEAR(milliseconds_of(*found, "minimum spanning tree"), network.tree, 0.5);
     EXPECT_NEAR(milliseconds_of(*found, "ring, directed"), network.ring, 0.5);
   }
 }
 
-TEST(RoundTime, OfAScheduleIsTheMeanOfItsRoundsIfNothingOverlaps) {
+TEST(RoundTime, AccountsForSharedResources) {
   NetworkTimes times = flat(8, 1);
   times.card = 0.5;
   const auto cube = make_topology(family_spec("one-peer-hypercube", 8));
@@ -109,23 +109,23 @@ TEST(RoundTime, OfAScheduleIsTheMeanOfItsRoundsIfNothingOverlaps) {
   times.uplink = {1, 1};
   for (PeerId i = 4; i < 8; ++i) times.rack[i] = 1;
   EXPECT_NEAR(round_time(times, rounds), (1.5 + 1.5 + 5) / 3, 1e-12);
-  // Even where no peer waits for the next payload, the uplink carries one after another.
+  // The uplink limits throughput even if no peer waits for the next payload.
   const auto ring = make_topology(family_spec("ring", 8, {{"directed", {1}}}));
   ASSERT_TRUE(ring);
   EXPECT_NEAR(round_time(times, std::vector{read_matrix(**ring, 0)}), (6 * 1.5 + 2 * 2) / 8, 1e-12);
   times.uplink = {4, 4};
   EXPECT_NEAR(round_time(times, std::vector{read_matrix(**ring, 0)}), 4, 1e-12);
-  // A slow peer waits for no other, and sets the pace of all.
+  // A straggler never waits, and determines the round time.
   times.uplink = {0, 0};
   times.compute[5] = 3;
   EXPECT_NEAR(round_time(times, rounds), 3, 1e-12);
 }
 
-TEST(Design, OfTwoRacksMixesMostlyInsideOfThem) {
+TEST(Design, PrefersIntraRackRounds) {
   NetworkTimes times = flat(16, 5e-3);
   times.card = 1e-3;
   times.uplink = {20e-3, 20e-3};
-  for (PeerId i = 0; i < 16; ++i) times.rack[i] = i % 2;  // the ranks do not show the racks
+  for (PeerId i = 0; i < 16; ++i) times.rack[i] = i % 2;  // racks are not contiguous in rank
   const auto found = design_topology(times, 0.05);
   ASSERT_TRUE(found) << found.error().message;
   const Candidate& best = found->front();
@@ -141,7 +141,7 @@ TEST(Design, OfTwoRacksMixesMostlyInsideOfThem) {
   EXPECT_EQ(*again, best.spec);
 }
 
-TEST(Design, FindsTheGroupsOfANetworkWithoutRacks) {
+TEST(Design, InfersGroupsFromLatencies) {
   // Three sites of four peers, 30 ms from each other.
   NetworkTimes times = flat(12, 5e-3);
   for (std::size_t i = 0; i < 12; ++i)
@@ -151,7 +151,7 @@ TEST(Design, FindsTheGroupsOfANetworkWithoutRacks) {
   EXPECT_NE(found->front().name.find("inside"), std::string::npos) << found->front().name;
 }
 
-TEST(Design, OfAnEvenNetworkNeedsNoGroups) {
+TEST(Design, FindsNoGroupsInUniformNetwork) {
   NetworkTimes times = flat(16, 5e-3);
   times.card = 5e-3;
   const auto found = design_topology(times, 0.05);

@@ -1,4 +1,4 @@
-// docs/topologies.md names every family, option, weight rule and key of a report.
+// Checks that docs/topologies.md covers every family, option, weight rule and report key.
 #include <gtest/gtest.h>
 
 #include <fstream>
@@ -19,7 +19,7 @@ std::string page() {
   return text.str();
 }
 
-TEST(TopologyPage, NamesEveryFamilyOptionWeightRuleAndReportKey) {
+TEST(TopologyPage, IsComplete) {
   const std::string text = page();
   const auto has = [&](std::string_view word) {
     return text.find('`' + std::string(word) + '`') != std::string::npos;

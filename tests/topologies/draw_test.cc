@@ -1,4 +1,4 @@
-// Pictures of topologies.
+// Tests SVG rendering of topologies.
 #include "topologies/analysis/draw.h"
 
 #include <gtest/gtest.h>
@@ -11,9 +11,9 @@
 namespace gossamer {
 namespace {
 
-std::size_t count(const std::string& text, std::string_view what) {
+std::size_t count(const std::string& text, std::string_view label) {
   std::size_t found = 0;
-  for (std::size_t at = text.find(what); at != std::string::npos; at = text.find(what, at + 1)) ++found;
+  for (std::size_t at = text.find(label); at != std::string::npos; at = text.find(label, at + 1)) ++found;
   return found;
 }
 
@@ -23,10 +23,10 @@ std::string draw(const TopologySpec& spec, const DrawOptions& options = {}) {
   return draw_svg(**t, options);
 }
 
-TEST(Draw, IsWellFormedForEveryFamilyAndShowsEveryPeerInEveryRound) {
+TEST(Draw, RendersEveryFamily) {
   for (const std::size_t n : {1, 2, 3, 5, 8, 16, 30, 64})
-    for (const auto& [what, spec] : all_families(n, false)) {
-      SCOPED_TRACE(what);
+    for (const auto& [label, spec] : all_families(n, false)) {
+      SCOPED_TRACE(label);
       const auto t = make_topology(spec);
       ASSERT_TRUE(t);
       const std::string svg = draw_svg(**t);
@@ -41,20 +41,20 @@ TEST(Draw, IsWellFormedForEveryFamilyAndShowsEveryPeerInEveryRound) {
     }
 }
 
-TEST(Layout, KeepsPeersInsideAndApart) {
+TEST(Layout, KeepsPeersInBoundsWithoutOverlap) {
   for (const std::size_t n : {2, 4, 7, 8, 16, 31, 32, 64, 128})
-    for (const auto& [what, spec] : all_families(n, false)) {
-      SCOPED_TRACE(what);
+    for (const auto& [label, spec] : all_families(n, false)) {
+      SCOPED_TRACE(label);
       const auto t = make_topology(spec);
       ASSERT_TRUE(t);
-      const auto places = layout_peers(**t);
-      ASSERT_EQ(places.size(), n);
+      const auto positions = layout_peers(**t);
+      ASSERT_EQ(positions.size(), n);
       double nearest = 1;
       for (std::size_t i = 0; i < n; ++i) {
-        ASSERT_TRUE(places[i].x >= -1e-9 && places[i].x <= 1 + 1e-9 && places[i].y >= -1e-9 &&
-                    places[i].y <= 1 + 1e-9);
+        ASSERT_TRUE(positions[i].x >= -1e-9 && positions[i].x <= 1 + 1e-9 && positions[i].y >= -1e-9 &&
+                    positions[i].y <= 1 + 1e-9);
         for (std::size_t j = 0; j < i; ++j)
-          nearest = std::min(nearest, std::hypot(places[i].x - places[j].x, places[i].y - places[j].y));
+          nearest = std::min(nearest, std::hypot(positions[i].x - positions[j].x, positions[i].y - positions[j].y));
       }
       EXPECT_GT(nearest, 0.12 / static_cast<double>(n));
     }
@@ -63,7 +63,7 @@ TEST(Layout, KeepsPeersInsideAndApart) {
 TEST(Draw, ShowsDirectionAndWeight) {
   const std::string one_way = draw(family_spec("static-exponential", 8));
   const std::string both_ways = draw(family_spec("ring", 8));
-  // Hops 1 and 2 are arrows; hop 4 of 8 is an undirected line. The legend has one arrow more.
+  // Hops 1 and 2 are arrows, and hop 4 of 8 is an undirected line. The legend adds one arrow.
   EXPECT_EQ(count(one_way, "marker-end"), 8u * 2 + 1);
   EXPECT_EQ(count(one_way, "class=\"edge\""), 8u * 2 + 4 + 1);
   EXPECT_EQ(count(both_ways, "marker-end"), 0u);
@@ -78,7 +78,7 @@ TEST(Draw, ShowsDirectionAndWeight) {
   EXPECT_NE(weighted.find("weight 0.1"), std::string::npos);
 }
 
-TEST(Draw, ShowsAScheduleRoundByRoundUpToALimit) {
+TEST(Draw, LimitsRoundCount) {
   const std::string all = draw(family_spec("one-peer-hypercube", 16));
   EXPECT_EQ(count(all, ">round "), 4u);
   const std::string some = draw(family_spec("one-peer-hypercube", 16), {.max_rounds = 2});
@@ -86,7 +86,7 @@ TEST(Draw, ShowsAScheduleRoundByRoundUpToALimit) {
   EXPECT_NE(some.find("the first 2 are shown"), std::string::npos);
 }
 
-TEST(Draw, ShowsEachDifferentRoundOnceWithItsCount) {
+TEST(Draw, MergesIdenticalRounds) {
   TopologySpec spec;
   spec.peers = 4;
   for (int round = 0; round < 24; ++round) spec.schedule.push_back({.edges = {{0, 1, 0.5}, {2, 3, 0.5}}});
@@ -94,24 +94,24 @@ TEST(Draw, ShowsEachDifferentRoundOnceWithItsCount) {
   const std::string svg = draw(spec);
   EXPECT_EQ(count(svg, ">round "), 2u);
   EXPECT_NE(svg.find(">round 0, 24 times<"), std::string::npos) << svg;
-  EXPECT_NE(svg.find(">round 24<"), std::string::npos) << "the one that connects the halves\n" << svg;
+  EXPECT_NE(svg.find(">round 24<"), std::string::npos) << "the round that connects the two halves\n" << svg;
   EXPECT_NE(svg.find("repeats after 25 rounds (2 different)"), std::string::npos) << svg;
 }
 
-TEST(Draw, EscapesWhatPeopleWrite) {
+TEST(Draw, EscapesLabels) {
   const std::string svg =
       draw(family_spec("ring", 3), {.title = "<script>&\"\x01", .labels = {"<a>", "b&c", "d"}});
   EXPECT_EQ(test::find_xml_error(svg), "");
-  EXPECT_NE(svg.find("<title>&lt;script&gt;&amp;&quot;</title>"), std::string::npos) << svg;
+  EXPECT_NE(svg.find("<title>&lt;script&gt;&amp;&quot;\uFFFD</title>"), std::string::npos) << svg;
 }
 
-TEST(Draw, IsTheSamePictureForTheSameGraphAndFollowsTheReadersColours) {
+TEST(Draw, IsDeterministicAndSupportsDarkMode) {
   const auto spec = family_spec("random-regular", 40);
   EXPECT_EQ(draw(spec), draw(spec));
   EXPECT_NE(draw(spec).find("prefers-color-scheme: dark"), std::string::npos);
 }
 
-TEST(Draw, SaysThatATopologyIsTooLargeToSee) {
+TEST(Draw, ShowsPlaceholderForLargeGraphs) {
   const std::string svg = draw(family_spec("ring", 100'000));
   EXPECT_NE(svg.find("too many to draw"), std::string::npos);
   EXPECT_LT(svg.size(), 5000u);

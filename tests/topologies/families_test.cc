@@ -1,4 +1,4 @@
-// What every family promises, for every size.
+// Tests the invariants of every graph family across peer counts.
 #include <gtest/gtest.h>
 
 #include <cmath>
@@ -13,9 +13,9 @@ namespace {
 
 class EveryFamily : public ::testing::TestWithParam<std::size_t> {};
 
-TEST_P(EveryFamily, HasRowsOrColumnsThatSumToOneAndListsInOrder) {
-  for (const auto& [what, spec] : all_families(GetParam())) {
-    SCOPED_TRACE(what);
+TEST_P(EveryFamily, IsStochasticWithSortedEdges) {
+  for (const auto& [label, spec] : all_families(GetParam())) {
+    SCOPED_TRACE(label);
     const auto topology = make_topology(spec);
     ASSERT_TRUE(topology) << topology.error().message;
     const Topology& t = **topology;
@@ -27,10 +27,10 @@ TEST_P(EveryFamily, HasRowsOrColumnsThatSumToOneAndListsInOrder) {
       std::vector<double> column(n, 0);
       double worst_row = 0;
       for (PeerId i = 0; i < n; ++i) {
-        const auto here = t.at(r, i);
-        double row = here.self_weight;
-        column[i] += here.self_weight;
-        for (const auto* list : {&here.in, &here.out})
+        const auto local = t.at(r, i);
+        double row = local.self_weight;
+        column[i] += local.self_weight;
+        for (const auto* list : {&local.in, &local.out})
           for (std::size_t e = 0; e < list->size(); ++e) {
             ASSERT_NE((*list)[e].peer, i) << "a peer is its own neighbour";
             ASSERT_LT((*list)[e].peer, n);
@@ -39,13 +39,13 @@ TEST_P(EveryFamily, HasRowsOrColumnsThatSumToOneAndListsInOrder) {
             }
             ASSERT_GT((*list)[e].weight, 0);
           }
-        for (const auto& e : here.in) row += e.weight, column[e.peer] += e.weight;
+        for (const auto& e : local.in) row += e.weight, column[e.peer] += e.weight;
         worst_row = std::max(worst_row, std::abs(row - 1));
         if (spec.weights != WeightRule::best_constant) {
-          ASSERT_GT(here.self_weight, 0) << "round " << r << " peer " << i;
+          ASSERT_GT(local.self_weight, 0) << "round " << r << " peer " << i;
         }
         if (properties.degree) {
-          ASSERT_EQ(here.out.size(), *properties.degree);
+          ASSERT_EQ(local.out.size(), *properties.degree);
         }
       }
       double worst_column = 0;
@@ -58,27 +58,27 @@ TEST_P(EveryFamily, HasRowsOrColumnsThatSumToOneAndListsInOrder) {
   }
 }
 
-TEST_P(EveryFamily, HasInListsThatMirrorTheOutLists) {
-  for (const auto& [what, spec] : all_families(GetParam())) {
-    SCOPED_TRACE(what);
+TEST_P(EveryFamily, HasConsistentInAndOutEdges) {
+  for (const auto& [label, spec] : all_families(GetParam())) {
+    SCOPED_TRACE(label);
     const auto t = make_topology(spec);
     ASSERT_TRUE(t) << t.error().message;
     for (Round r = 0; r < (*t)->period(); ++r) {
       std::map<std::pair<PeerId, PeerId>, double> sent, received;  // (from, to)
       for (PeerId i = 0; i < (*t)->peer_count(); ++i) {
-        const auto here = (*t)->at(r, i);
-        for (const auto& e : here.out) sent[{i, e.peer}] = e.weight;
-        for (const auto& e : here.in) received[{e.peer, i}] = e.weight;
+        const auto local = (*t)->at(r, i);
+        for (const auto& e : local.out) sent[{i, e.peer}] = e.weight;
+        for (const auto& e : local.in) received[{e.peer, i}] = e.weight;
       }
       ASSERT_EQ(sent, received) << "round " << r;
     }
   }
 }
 
-TEST_P(EveryFamily, RepeatsAfterItsPeriodAndIsTheSameForEveryPeer) {
-  for (const auto& [what, spec] : all_families(GetParam(), false)) {
-    SCOPED_TRACE(what);
-    // Two peers build the topology independently and ask for its rounds in opposite orders.
+TEST_P(EveryFamily, IsPeriodicAndDeterministic) {
+  for (const auto& [label, spec] : all_families(GetParam(), false)) {
+    SCOPED_TRACE(label);
+    // Build the topology twice and query its rounds in opposite orders.
     const auto mine = make_topology(spec), theirs = make_topology(spec);
     ASSERT_TRUE(mine && theirs);
     const auto n = static_cast<PeerId>((*mine)->peer_count());
@@ -88,17 +88,17 @@ TEST_P(EveryFamily, RepeatsAfterItsPeriodAndIsTheSameForEveryPeer) {
       for (PeerId i = n; i-- > 0;) backwards[r * n + i] = (*theirs)->at(r, i);
     for (Round r = 0; r < period; ++r)
       for (PeerId i = 0; i < n; ++i) {
-        const auto here = (*mine)->at(r, i);
-        ASSERT_EQ(here, backwards[r * n + i]);
-        ASSERT_EQ(here, (*mine)->at(r + period, i));
-        ASSERT_EQ(here, (*mine)->at(r + 7 * period, i));
+        const auto local = (*mine)->at(r, i);
+        ASSERT_EQ(local, backwards[r * n + i]);
+        ASSERT_EQ(local, (*mine)->at(r + period, i));
+        ASSERT_EQ(local, (*mine)->at(r + 7 * period, i));
       }
   }
 }
 
 TEST_P(EveryFamily, IsConnectedOverItsPeriod) {
-  for (const auto& [what, spec] : all_families(GetParam(), false)) {
-    SCOPED_TRACE(what);
+  for (const auto& [label, spec] : all_families(GetParam(), false)) {
+    SCOPED_TRACE(label);
     const auto t = make_topology(spec);
     ASSERT_TRUE(t);
     const auto report = check_topology(**t, {.use_theory = false});
@@ -108,9 +108,9 @@ TEST_P(EveryFamily, IsConnectedOverItsPeriod) {
   }
 }
 
-TEST_P(EveryFamily, HasTheoryThatAgreesWithComputation) {
-  for (const auto& [what, spec] : all_families(GetParam())) {
-    SCOPED_TRACE(what);
+TEST_P(EveryFamily, ClosedFormMatchesComputation) {
+  for (const auto& [label, spec] : all_families(GetParam())) {
+    SCOPED_TRACE(label);
     const auto t = make_topology(spec);
     ASSERT_TRUE(t);
     const auto theory = check_topology(**t), computed = check_topology(**t, {.use_theory = false});
@@ -135,7 +135,7 @@ INSTANTIATE_TEST_SUITE_P(Sizes, EveryFamily,
                          ::testing::Values(1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12, 15, 16, 17, 24, 25, 31, 32, 33,
                                            36));
 
-TEST(OnePeerHypercube, PairsUpAllPeersInEveryRound) {
+TEST(OnePeerHypercube, IsPerfectMatching) {
   for (const std::size_t n : {2, 4, 8, 16, 64, 256}) {
     const auto t = make_topology(family_spec("one-peer-hypercube", n));
     ASSERT_TRUE(t);
@@ -150,7 +150,7 @@ TEST(OnePeerHypercube, PairsUpAllPeersInEveryRound) {
   }
 }
 
-TEST(BaseGraph, WithOneNeighbourIsAMatchingInEveryRound) {
+TEST(BaseGraph, DegreeOneIsMatching) {
   for (std::size_t n = 2; n <= 48; ++n) {
     const auto t = make_topology(family_spec("base", n));
     ASSERT_TRUE(t);
@@ -165,7 +165,7 @@ TEST(BaseGraph, WithOneNeighbourIsAMatchingInEveryRound) {
   }
 }
 
-TEST(RandomFamilies, DependOnTheSeedAndOnThePlaceInASchedule) {
+TEST(RandomFamilies, DependOnSeedAndScheduleIndex) {
   for (const char* family : {"random-regular", "erdos-renyi", "small-world"}) {
     SCOPED_TRACE(family);
     auto spec = family_spec(family, 64);
@@ -184,8 +184,8 @@ TEST(RandomFamilies, DependOnTheSeedAndOnThePlaceInASchedule) {
   }
 }
 
-// These numbers must never change: peers of one run may have different builds, and must draw the same graph.
-TEST(RandomFamilies, DrawTheSameGraphInEveryVersion) {
+// These values must never change, because peers with different builds must generate the same graph.
+TEST(RandomFamilies, AreStableAcrossVersions) {
   const auto regular = make_topology(family_spec("random-regular", 10));
   const auto erdos = make_topology(family_spec("erdos-renyi", 10));
   const auto small = make_topology(family_spec("small-world", 10));
@@ -200,7 +200,7 @@ TEST(RandomFamilies, DrawTheSameGraphInEveryVersion) {
   EXPECT_EQ(neighbours(**small, 0), (std::vector<PeerId>{2, 3, 9}));
 }
 
-TEST(RandomRegular, HasTheDegreeThatWasAskedForDenseOrSparse) {
+TEST(RandomRegular, HasRequestedDegree) {
   for (std::size_t n = 4; n <= 20; ++n)
     for (std::size_t d = 3; d < n; ++d) {
       if (n * d % 2 != 0) continue;
@@ -221,7 +221,7 @@ TEST(ErdosRenyi, HasTheExpectedNumberOfEdges) {
   EXPECT_NEAR(edges, pairs * p, 4 * deviation);
 }
 
-TEST(SmallWorld, KeepsItsEdgesAndIsARingLatticeWithoutRewiring) {
+TEST(SmallWorld, RewiresRingLattice) {
   const auto lattice = make_topology(family_spec("small-world", 30, {{"rewire", {0}}, {"nearest", {4}}}));
   const auto circulant = make_topology(family_spec("circulant", 30, {{"hops", {1, 2}}}));
   const auto rewired = make_topology(family_spec("small-world", 30, {{"rewire", {1}}, {"nearest", {4}}}));
@@ -234,7 +234,7 @@ TEST(SmallWorld, KeepsItsEdgesAndIsARingLatticeWithoutRewiring) {
   EXPECT_EQ(edges, 30u * 4);
 }
 
-TEST(PotentialNeighbours, AreTheUnionOverThePeriodInBothDirections) {
+TEST(PotentialNeighbours, CoverPeriodInBothDirections) {
   const auto exponential = make_topology(family_spec("one-peer-exponential", 8));
   ASSERT_TRUE(exponential);
   EXPECT_EQ(potential_neighbours(**exponential, 0), (std::vector<PeerId>{1, 2, 4, 6, 7}));
@@ -250,7 +250,7 @@ TEST(PotentialNeighbours, AreTheUnionOverThePeriodInBothDirections) {
   EXPECT_TRUE(potential_neighbours(**alone, 0).empty());
 }
 
-TEST(Schedule, RunsItsGraphsOneAfterAnother) {
+TEST(Schedule, CyclesThroughGraphs) {
   TopologySpec spec = family_spec("one-peer-hypercube", 8);  // three rounds
   spec.schedule.push_back({.family = "ring", .rounds = 2});
   spec.schedule.push_back({.family = "", .edges = {{0, 1, {}}, {2, 3, {}}, {4, 5, {}}, {6, 7, {}}}});
@@ -271,12 +271,12 @@ TEST(Schedule, RunsItsGraphsOneAfterAnother) {
 }
 
 struct Rejected {
-  const char* why;
+  const char* reason;
   TopologySpec spec;
-  const char* says;
+  const char* expected;
 };
 
-TEST(MakeTopology, RejectsWhatMakesNoSenseWithCauseAndRemedy) {
+TEST(MakeTopology, RejectsInvalidSpecs) {
   const auto weighted = [](TopologySpec spec, WeightRule rule) {
     spec.weights = rule;
     return spec;
@@ -293,30 +293,30 @@ TEST(MakeTopology, RejectsWhatMakesNoSenseWithCauseAndRemedy) {
       {"unknown family", family_spec("rign", 4), "did you mean `ring`?"},
       {"unknown option", family_spec("random-regular", 8, {{"degre", {3}}}), "degree"},
       {"option of another family", family_spec("ring", 8, {{"shape", {2, 4}}}), "no option shape"},
-      {"fractional count", family_spec("base", 8, {{"k", {1.5}}}), "whole number"},
+      {"fractional count", family_spec("base", 8, {{"k", {1.5}}}), "an integer"},
       {"probability above 1", family_spec("erdos-renyi", 8, {{"probability", {1.5}}}), "from 0 to 1"},
       {"NaN", family_spec("erdos-renyi", 8, {{"probability", {std::nan("")}}}), "from 0 to 1"},
       {"cube of 6", family_spec("hypercube", 6), "4 or 8 peers"},
       {"one-peer cube of 6", family_spec("one-peer-hypercube", 6), "family: base"},
       {"torus of 7", family_spec("torus", 7), "ring"},
-      {"torus of another size", family_spec("torus", 8, {{"shape", {3, 3}}}), "9 places"},
-      {"half an edge", family_spec("random-regular", 9, {{"degree", {3}}}), "half an edge"},
+      {"torus of another size", family_spec("torus", 8, {{"shape", {3, 3}}}), "9 positions"},
+      {"odd degree sum", family_spec("random-regular", 9, {{"degree", {3}}}), "must be even"},
       {"degree too large", family_spec("random-regular", 4, {{"degree", {4}}}), "at most 3"},
-      {"never connected", family_spec("random-regular", 8, {{"degree", {1}}}), "raise degree"},
-      {"sparse", family_spec("erdos-renyi", 100, {{"probability", {0.005}}}), "raise probability"},
+      {"never connected", family_spec("random-regular", 8, {{"degree", {1}}}), "increase degree"},
+      {"sparse", family_spec("erdos-renyi", 100, {{"probability", {0.005}}}), "increase probability"},
       {"odd nearest", family_spec("small-world", 10, {{"nearest", {3}}}), "even"},
       {"hop too far", family_spec("circulant", 4, {{"hops", {4}}}), "1 to 3"},
       {"no hops", family_spec("circulant", 4), "needs hops"},
       {"k too large", family_spec("base", 3, {{"k", {3}}}), "at most 2"},
-      {"metropolis on directed", weighted(family_spec("static-exponential", 8), WeightRule::metropolis),
+      {"metropolis on directed edges", weighted(family_spec("static-exponential", 8), WeightRule::metropolis),
        "direction"},
       {"own weights", weighted(family_spec("base", 8), WeightRule::lazy), "own weights"},
-      {"explicit family", weighted(family_spec("ring", 8), WeightRule::given), "listed edges"},
-      {"out of range", edges(3, {{0, 3, {}}}), "peers are 0 to 2"},
+      {"explicit family", weighted(family_spec("ring", 8), WeightRule::given), "edge list"},
+      {"out of range", edges(3, {{0, 3, {}}}), "valid ranks are 0 to 2"},
       {"self loop", edges(3, {{1, 1, {}}}), "itself"},
-      {"repeated", edges(3, {{0, 1, {}}, {1, 0, {}}}), "repeats edge 1"},
-      {"negative weight", weighted(edges(2, {{0, 1, -0.5}}), WeightRule::given), "not above 0"},
-      {"infinite weight", weighted(edges(2, {{0, 1, INFINITY}}), WeightRule::given), "not above 0"},
+      {"repeated", edges(3, {{0, 1, {}}, {1, 0, {}}}), "duplicates edge 1"},
+      {"negative weight", weighted(edges(2, {{0, 1, -0.5}}), WeightRule::given), "positive and finite"},
+      {"infinite weight", weighted(edges(2, {{0, 1, INFINITY}}), WeightRule::given), "positive and finite"},
       {"missing weight", weighted(edges(2, {{0, 1, {}}}), WeightRule::given), "has no weight"},
       {"sum above 1", weighted(edges(3, {{0, 1, 0.7}, {1, 2, 0.7}}), WeightRule::given), "more than 1"},
       {"weight under another rule", weighted(edges(2, {{0, 1, 0.5}}), WeightRule::lazy), "explicit"},
@@ -333,13 +333,13 @@ TEST(MakeTopology, RejectsWhatMakesNoSenseWithCauseAndRemedy) {
   };
   for (const auto& c : cases) {
     const auto t = make_topology(c.spec);
-    ASSERT_FALSE(t) << c.why;
-    EXPECT_EQ(t.error().code, Errc::invalid_argument) << c.why;
-    EXPECT_NE(t.error().message.find(c.says), std::string::npos) << c.why << ": " << t.error().message;
+    ASSERT_FALSE(t) << c.reason;
+    EXPECT_EQ(t.error().code, Errc::invalid_argument) << c.reason;
+    EXPECT_NE(t.error().message.find(c.expected), std::string::npos) << c.reason << ": " << t.error().message;
   }
 }
 
-TEST(ExplicitWeights, AreTakenAsWrittenAndTheRestFollowsTheRule) {
+TEST(ExplicitWeights, OverrideWeightRule) {
   TopologySpec spec;
   spec.peers = 4;
   spec.weights = WeightRule::metropolis;
@@ -352,7 +352,7 @@ TEST(ExplicitWeights, AreTakenAsWrittenAndTheRestFollowsTheRule) {
   EXPECT_NEAR(one.self_weight, 1 - 1.0 / 3 - 0.25, 1e-15);
 }
 
-TEST(ExplicitWeights, MayGiveSelfWeightsOnDirectedEdges) {
+TEST(ExplicitWeights, AllowDirectedSelfWeights) {
   // Column stochastic: peer 0 keeps 0.4 and sends 0.6; peer 1 keeps 0.5 and sends 0.5.
   TopologySpec spec;
   spec.peers = 2;

@@ -1,4 +1,4 @@
-// Topology files: what they mean, which errors they give and where, and that a written file can be read.
+// Tests topology file parsing, error reporting and serialization.
 #include "topologies/topology_file.h"
 
 #include <gtest/gtest.h>
@@ -18,7 +18,7 @@ namespace {
 
 Result<TopologySpec> yaml(std::string_view text) { return parse_topology_yaml(text, "t.yaml", "."); }
 
-TopologySpec good(const Result<TopologySpec>& spec) {
+TopologySpec expect_ok(const Result<TopologySpec>& spec) {
   EXPECT_TRUE(spec) << (spec ? "" : spec.error().message);
   return spec.value_or(TopologySpec{});
 }
@@ -50,7 +50,7 @@ class Directory {
 
 TEST(TopologyYaml, ReadsEdgesWithAndWithoutWeights) {
   const auto spec =
-      good(yaml("peers: 4\n"
+      expect_ok(yaml("peers: 4\n"
                 "graph: {edges: [[0, 1], [1, 2, 0.25], [2, 3], [3, 0]]}\n"
                 "weights: metropolis\n"
                 "seed: 7\n"));
@@ -62,18 +62,18 @@ TEST(TopologyYaml, ReadsEdgesWithAndWithoutWeights) {
             (std::vector<EdgeSpec>{{0, 1, {}}, {1, 2, 0.25}, {2, 3, {}}, {3, 0, {}}}));
 }
 
-TEST(TopologyYaml, ReadsAFamilyNestedOrFlat) {
-  const auto nested = good(yaml("peers: 32\ngraph: {family: torus, shape: [4, 8]}\nweights: lazy"));
-  const auto flat = good(yaml("{family: torus, peers: 32, shape: [4, 8], weights: lazy}"));
+TEST(TopologyYaml, ReadsNestedAndFlatFamily) {
+  const auto nested = expect_ok(yaml("peers: 32\ngraph: {family: torus, shape: [4, 8]}\nweights: lazy"));
+  const auto flat = expect_ok(yaml("{family: torus, peers: 32, shape: [4, 8], weights: lazy}"));
   EXPECT_EQ(nested, flat);
   EXPECT_EQ(flat.schedule[0].options.at("shape"), (std::vector<double>{4, 8}));
-  const auto flags = good(yaml("{family: static-exponential, peers: 8, symmetric: true}"));
+  const auto flags = expect_ok(yaml("{family: static-exponential, peers: 8, symmetric: true}"));
   EXPECT_EQ(flags.schedule[0].options.at("symmetric"), (std::vector<double>{1}));
 }
 
-TEST(TopologyYaml, ReadsNamedPeersAndEdgesBetweenNames) {
+TEST(TopologyYaml, ReadsNamedPeers) {
   const auto spec =
-      good(yaml("peers:\n"
+      expect_ok(yaml("peers:\n"
                 "  - {name: anna, host: node01, port: 7001}\n"
                 "  - {name: ben, host: node02}\n"
                 "  - carl\n"
@@ -85,7 +85,7 @@ TEST(TopologyYaml, ReadsNamedPeersAndEdgesBetweenNames) {
 
 TEST(TopologyYaml, ReadsSchedulesOfGraphsAndFamilies) {
   const auto spec =
-      good(yaml("peers: 4\n"
+      expect_ok(yaml("peers: 4\n"
                 "schedule:\n"
                 "  - {family: one-peer-hypercube}\n"
                 "  - {edges: [[0, 1], [2, 3]], rounds: 3}\n"
@@ -98,7 +98,7 @@ TEST(TopologyYaml, ReadsSchedulesOfGraphsAndFamilies) {
   EXPECT_EQ((*t)->period(), 7u);
 }
 
-TEST(TopologyYaml, StandsUnderAKeyOfARunConfigAndMayNameAnotherFile) {
+TEST(TopologyYaml, ReadsConfigSectionOrReferencedFile) {
   const Directory directory;
   directory.write("ring.yaml", "peers: 6\nfamily: ring\n");
   const auto parse = [&](std::string text) -> Result<TopologySpec> {
@@ -108,9 +108,9 @@ TEST(TopologyYaml, StandsUnderAKeyOfARunConfigAndMayNameAnotherFile) {
     GOSSAMER_TRY(document->finish());
     return spec;
   };
-  EXPECT_EQ(good(parse("topology: {family: one-peer-hypercube, peers: 8}")).schedule[0].family,
+  EXPECT_EQ(expect_ok(parse("topology: {family: one-peer-hypercube, peers: 8}")).schedule[0].family,
             "one-peer-hypercube");
-  EXPECT_EQ(good(parse("topology: {file: ring.yaml}")).peers, 6u);
+  EXPECT_EQ(expect_ok(parse("topology: {file: ring.yaml}")).peers, 6u);
   const auto missing = parse("topology:\n  file: absent.yaml");
   ASSERT_FALSE(missing);
   EXPECT_TRUE(missing.error().message.starts_with("run.yaml:2:")) << missing.error().message;
@@ -119,7 +119,7 @@ TEST(TopologyYaml, StandsUnderAKeyOfARunConfigAndMayNameAnotherFile) {
   EXPECT_NE(both.error().message.find("remove one"), std::string::npos) << both.error().message;
 }
 
-TEST(TopologyYaml, ANumberOfPeersBesideAFileMustBeTheFiles) {
+TEST(TopologyYaml, RejectsPeerCountMismatch) {
   const Directory directory;
   directory.write("ring.yaml", "peers: 6\nfamily: ring\n");
   const auto parse = [&](const std::string& text, const char* peers, std::uint32_t layer) {
@@ -133,21 +133,21 @@ TEST(TopologyYaml, ANumberOfPeersBesideAFileMustBeTheFiles) {
   EXPECT_EQ(parse("{file: ring.yaml}", "6", 2), "6");
   const std::string other = parse("{file: ring.yaml}", "4", 2);
   EXPECT_TRUE(other.starts_with("--peers 4: ")) << other;
-  EXPECT_NE(other.find("4 peers are asked for, but the topology file ring.yaml has 6"), std::string::npos)
+  EXPECT_NE(other.find("4 peers were requested, but the topology file ring.yaml has 6"), std::string::npos)
       << other;
 }
 
-TEST(TopologyYaml, NamesLineColumnCauseAndRemedy) {
+TEST(TopologyYaml, ReportsErrorLocations) {
   struct Case {
     const char* text;
-    const char* place;
-    const char* says;
+    const char* position;
+    const char* expected;
   };
   const Case cases[] = {
-      {"peers: 4\ngraph:\n  edges:\n    - [0, 1]\n    - [1, 4]\n", "t.yaml:5:", "peers are 0 to 3"},
-      {"peers: 4\ngraph:\n  edges:\n    - [0, 1]\n    - [1, 0]\n", "t.yaml:5:", "repeats edge 1"},
+      {"peers: 4\ngraph:\n  edges:\n    - [0, 1]\n    - [1, 4]\n", "t.yaml:5:", "valid ranks are 0 to 3"},
+      {"peers: 4\ngraph:\n  edges:\n    - [0, 1]\n    - [1, 0]\n", "t.yaml:5:", "duplicates edge 1"},
       {"peers: 4\ngraph:\n  edges:\n    - [2, 2]\n", "t.yaml:4:", "itself"},
-      {"peers: 4\ngraph: {edges: [[0, 1, -1]]}\nweights: explicit\n", "t.yaml:2:", "not above 0"},
+      {"peers: 4\ngraph: {edges: [[0, 1, -1]]}\nweights: explicit\n", "t.yaml:2:", "positive and finite"},
       {"peers: 4\ngraph: {edges: [[0, 1]]}\nweights: explicit\n", "t.yaml:2:", "has no weight"},
       {"peers: 4\ngraph: {edges: [[0]]}\n", "t.yaml:2:", "[from, to]"},
       {"peers: 4\ngraph: {edges: 3}\n", "t.yaml:2:", "list of [from, to]"},
@@ -167,8 +167,8 @@ TEST(TopologyYaml, NamesLineColumnCauseAndRemedy) {
       {"peers: [a, a]\nfamily: ring\n", "t.yaml:1:", "two peers"},
       {"peers: [a, \"7\"]\nfamily: ring\n", "t.yaml:1:", "add a letter"},
       {"peers: [anna, ben]\nedges: [[anna, bem]]\n", "t.yaml:2:", "ben"},
-      {"peers: 4\n", "t.yaml:1:", "no graph is given"},
-      {"peers: 4\nfamily: ring\nschedule: [{family: star}]\n", "t.yaml:1:", "exclude each other"},
+      {"peers: 4\n", "t.yaml:1:", "no graph is specified"},
+      {"peers: 4\nfamily: ring\nschedule: [{family: star}]\n", "t.yaml:1:", "mutually exclusive"},
       {"peers: 4\nschedule: []\n", "t.yaml:2:", "empty"},
       {"peers: 4\nschedule: [{}]\n", "t.yaml:2:", "family or edges"},
       {"peers: 6\nfamily: hypercube\n", "t.yaml:", "4 or 8"},
@@ -182,12 +182,12 @@ TEST(TopologyYaml, NamesLineColumnCauseAndRemedy) {
     const auto spec = yaml(c.text);
     ASSERT_FALSE(spec) << c.text;
     EXPECT_EQ(spec.error().code, Errc::invalid_argument) << c.text;
-    EXPECT_TRUE(spec.error().message.starts_with(c.place)) << c.text << "\n" << spec.error().message;
-    EXPECT_NE(spec.error().message.find(c.says), std::string::npos) << c.text << "\n" << spec.error().message;
+    EXPECT_TRUE(spec.error().message.starts_with(c.position)) << c.text << "\n" << spec.error().message;
+    EXPECT_NE(spec.error().message.find(c.expected), std::string::npos) << c.text << "\n" << spec.error().message;
   }
 }
 
-TEST(TopologyYaml, ReadsBackWhatItWrites) {
+TEST(TopologyYaml, RoundTrips) {
   std::vector<TopologySpec> specs;
   for (const auto& sample : all_families(16)) specs.push_back(sample.spec);
   TopologySpec edges;
@@ -212,13 +212,13 @@ TEST(TopologyYaml, ReadsBackWhatItWrites) {
   }
 }
 
-TEST(TopologyYaml, WritesNothingThatWouldNotRead) {
+TEST(TopologyYaml, DoesNotWriteInvalidSpec) {
   EXPECT_FALSE(to_yaml(family_spec("hypercube", 6)));
   EXPECT_FALSE(to_yaml(TopologySpec{}));
 }
 
-TEST(NodeLink, ImportsTheDavisWomenWithBothSpellingsAndTheirGap) {
-  const auto spec = good(load_topology(data("davis.json")));
+TEST(NodeLink, ReadsLinksAndEdgesKeys) {
+  const auto spec = expect_ok(load_topology(data("davis.json")));
   EXPECT_EQ(spec.peers, 32u);
   EXPECT_EQ(spec.schedule[0].edges.size(), 89u);
   EXPECT_EQ(spec.members.front().name, "Evelyn Jefferson");
@@ -228,69 +228,69 @@ TEST(NodeLink, ImportsTheDavisWomenWithBothSpellingsAndTheirGap) {
   ASSERT_TRUE(report);
   EXPECT_EQ(report->degree_max, 14u);
   EXPECT_TRUE(report->bipartite);
-  EXPECT_NEAR(report->spectral_gap, .0821, 5e-5);  // Metropolis; CHOCO-SGD's social network
-  // This file has "edges" instead of "links". It holds a random 3-regular graph of networkx (seed 1) with a
-  // known gap.
-  EXPECT_NEAR(gap(good(load_topology(data("regular-3-32.json")))), .069, 5.1e-4);
+  // the CHOCO-SGD paper's social network
+  // This file uses "edges" instead of "links". It holds a random 3-regular graph from networkx (seed 1).
+  EXPECT_NEAR(report->spectral_gap, .0821, 5e-5);
+  EXPECT_NEAR(gap(expect_ok(load_topology(data("regular-3-32.json")))), .069, 5.1e-4);
 }
 
 TEST(EdgeList, ImportsDecentralizePyAndNetworkxForms) {
-  EXPECT_NEAR(gap(good(load_topology(data("regular-4-16.edges")))), .278,
+  EXPECT_NEAR(gap(expect_ok(load_topology(data("regular-4-16.edges")))), .278,
               5.1e-4);  // every edge in both directions
-  EXPECT_NEAR(gap(good(load_topology(data("small-world-32.edges")))), .120,
-              5.1e-4);  // "u v {}", no first line
-  const auto weighted = good(import_edge_list("3\n# a comment\n0 1 0.25\n\n1 2 0.5 # another\n", "w.edges"));
+  EXPECT_NEAR(gap(expect_ok(load_topology(data("small-world-32.edges")))), .120,
+              5.1e-4);  // "u v {}" without a header
+  const auto weighted = expect_ok(import_edge_list("3\n# a comment\n0 1 0.25\n\n1 2 0.5 # another\n", "w.edges"));
   EXPECT_EQ(weighted.weights, WeightRule::given);
   EXPECT_EQ(weighted.schedule[0].edges, (std::vector<EdgeSpec>{{0, 1, 0.25}, {1, 2, 0.5}}));
-  EXPECT_EQ(good(import_edge_list("0 1\r\n1 2\r\n", "crlf.edges")).peers, 3u);
-  EXPECT_EQ(good(import_edge_list("1\n", "one.edges")).peers, 1u);
+  EXPECT_EQ(expect_ok(import_edge_list("0 1\r\n1 2\r\n", "crlf.edges")).peers, 3u);
+  EXPECT_EQ(expect_ok(import_edge_list("1\n", "one.edges")).peers, 1u);
 }
 
-struct Bad {
+struct InvalidInput {
   const char* text;
-  const char* place;
-  const char* says;
+  const char* position;
+  const char* expected;
 };
 
-void rejects(Result<TopologySpec> (*import)(std::string_view, const std::string&), const Bad& bad) {
+void rejects(Result<TopologySpec> (*import)(std::string_view, const std::string&), const InvalidInput& bad) {
   const auto spec = import(bad.text, "f");
   ASSERT_FALSE(spec) << bad.text;
   EXPECT_EQ(spec.error().code, Errc::invalid_argument);
-  EXPECT_TRUE(spec.error().message.starts_with(bad.place)) << bad.text << "\n" << spec.error().message;
-  EXPECT_NE(spec.error().message.find(bad.says), std::string::npos) << bad.text << "\n"
+  EXPECT_TRUE(spec.error().message.starts_with(bad.position)) << bad.text << "\n" << spec.error().message;
+  EXPECT_NE(spec.error().message.find(bad.expected), std::string::npos) << bad.text << "\n"
                                                                     << spec.error().message;
 }
 
-TEST(EdgeList, RejectsMalformedLinesWithTheirPlace) {
-  const Bad cases[] = {
+TEST(EdgeList, RejectsMalformedLines) {
+  const InvalidInput cases[] = {
       {"", "f:", "no nodes"},
       {"# nothing\n", "f:", "no nodes"},
-      {"3\n0 1\n1 x\n", "f:3:3:", "not a peer's number"},
-      {"3\n0 1\n1 3\n", "f:3:1:", "peers are 0 to 2"},
+      {"3\n0 1\n1 x\n", "f:3:3:", "not a valid rank"},
+      {"3\n0 1\n1 3\n", "f:3:1:", "valid ranks are 0 to 2"},
       {"3\n0 1\n1 1\n", "f:3:1:", "itself"},
-      {"3\n0 1\n0 1\n", "f:3:1:", "repeats"},
-      {"3\n0 1 2 3\n", "f:2:1:", "a line is"},
-      {"3\n0\n", "f:2:1:", "a line is"},
+      {"3\n0 1\n0 1\n", "f:3:1:", "duplicates"},
+      {"3\n0 1 2 3\n", "f:2:1:", "expected \"u v\""},
+      {"3\n0\n", "f:2:1:", "expected \"u v\""},
       {"0\n", "f:1:1:", "at least 1"},
-      {"-1 2\n", "f:1:1:", "not a peer's number"},
-      {"0 1 heavy\n", "f:1:5:", "not a weight"},
+      {"-1 2\n", "f:1:1:", "not a valid rank"},
+      {"0 1 heavy\n", "f:1:5:", "not a valid weight"},
       {"0 1 0.7\n1 2 0.7\n", "f:", "more than 1"},
-      {"0 1 0.5\n1 0 0.25\n", "f:2:1:", "other direction"},
-      {"0 99999999999\n", "f:1:3:", "not a peer's number"},
-      {"0 959075021\n", "f:", "is the most"},
-      {"0 1 nan\n", "f:1:1:", "not above 0"},
+      {"0 1 0.5\n1 0 0.25\n", "f:2:1:", "opposite direction"},
+      {"0 99999999999\n", "f:1:3:", "not a valid rank"},
+      {"0 959075021\n", "f:", "exceed the limit"},
+      {"0 1 nan\n", "f:1:1:", "positive and finite"},
   };
   for (const auto& bad : cases) rejects(import_edge_list, bad);
 }
 
-TEST(NodeLink, RejectsMalformedDocumentsWithTheirPlace) {
-  const Bad cases[] = {
-      {"", "f:1:1:", "not JSON"},
-      {"{\n  \"nodes\": [}\n", "f:2:13:", "not JSON"},
+TEST(NodeLink, RejectsMalformedDocuments) {
+  const InvalidInput cases[] = {
+      {"", "f:1:1:", "invalid JSON"},
+      {"{\n  \"nodes\": [}\n", "f:2:13:", "invalid JSON"},
       {"[]", "f:", "not an object"},
       {"{\"nodes\": [{\"id\": 0}]}", "f:", "neither"},
       {"{\"nodes\": [{\"id\": 0}], \"links\": [], \"edges\": []}", "f:", "both"},
-      {"{\"nodes\": 3, \"links\": []}", "f:", "no list"},
+      {"{\"nodes\": 3, \"links\": []}", "f:", "not a list"},
       {"{\"nodes\": [], \"links\": []}", "f:", "no nodes"},
       {"{\"nodes\": [{\"id\": 0}, {}], \"links\": []}", "f:1:23:", "\"id\""},
       {"{\"nodes\": [{\"id\": \"a\"}, {\"id\": \"a\"}], \"links\": []}", "f:", "twice"},
@@ -305,8 +305,8 @@ TEST(NodeLink, RejectsMalformedDocumentsWithTheirPlace) {
        "f:2:12:", "not a number"},
       {"{\"nodes\": [{\"id\": 0}, {\"id\": 1}],\n \"links\": [{\"source\": 0, \"target\": 1, \"weight\": "
        "4}]}",
-       "f:", "drop them"},
-      {"{\"directed\": 3, \"nodes\": [], \"links\": []}", "f:", "not a boolean"},
+       "f:", "remove them"},
+      {"{\"directed\": 3, \"nodes\": [], \"links\": []}", "f:", "must be true or false"},
   };
   for (const auto& bad : cases) rejects(import_node_link, bad);
   const std::string deep = std::string(100'000, '[') + std::string(100'000, ']');
@@ -315,8 +315,8 @@ TEST(NodeLink, RejectsMalformedDocumentsWithTheirPlace) {
       import_node_link(std::string("{\"nodes\": [{\"id\": \"\xff\xfe\"}], \"links\": []}"), "utf8.json"));
 }
 
-TEST(Import, TakesWeightsAsMixingWeights) {
-  const auto spec = good(import_node_link(
+TEST(Import, ReadsMixingWeights) {
+  const auto spec = expect_ok(import_node_link(
       R"({"directed": true, "nodes": [{"id": "b"}, {"id": "a"}], "links": [
           {"source": "a", "target": "b", "weight": 0.5}, {"source": "b", "target": "a", "weight": 0.5}]})",
       "w.json"));
@@ -326,13 +326,14 @@ TEST(Import, TakesWeightsAsMixingWeights) {
   EXPECT_NEAR(gap(spec), 1, 1e-12);
 }
 
-// Changes, deletes and repeats random bytes. The result must be a topology or an error, never a crash.
-TEST(Import, SurvivesRandomDamage) {
+// Mutates, deletes and duplicates random bytes. Importing must return a topology or an error, and never
+// crash.
+TEST(Import, SurvivesCorruptInput) {
   using Import = Result<TopologySpec> (*)(std::string_view, const std::string&);
   const Import parse = [](std::string_view text, const std::string& origin) {
     return parse_topology_yaml(text, origin, ".");
   };
-  const auto spec = to_yaml(good(load_topology(data("davis.json"))));
+  const auto spec = to_yaml(expect_ok(load_topology(data("davis.json"))));
   ASSERT_TRUE(spec);
   std::size_t rejected = 0;
   for (const auto& [name, import] : {std::pair<std::string, Import>{"davis.json", import_node_link},
@@ -365,9 +366,9 @@ TEST(Import, SurvivesRandomDamage) {
   EXPECT_GT(rejected, 600u);
 }
 
-TEST(LoadTopology, ChoosesByExtensionAndRejectsOthers) {
+TEST(LoadTopology, SelectsFormatByExtension) {
   const Directory directory;
-  EXPECT_EQ(good(load_topology(directory.write("a.YML", "{peers: 3, family: ring}"))).peers, 3u);
+  EXPECT_EQ(expect_ok(load_topology(directory.write("a.YML", "{peers: 3, family: ring}"))).peers, 3u);
   for (const auto& name : {"a.txt", "a.graphml", "noextension"}) {
     const auto spec = load_topology(directory.write(name, "3\n"));
     ASSERT_FALSE(spec);

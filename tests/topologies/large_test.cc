@@ -1,5 +1,4 @@
-// 100,000 peers: every family can be built and checked. The edges of one peer take time in proportion to its
-// degree, not to the number of peers.
+// Checks that every family scales to 100,000 peers, and that querying a peer costs O(degree).
 #include <gtest/gtest.h>
 
 #include <chrono>
@@ -14,36 +13,36 @@ namespace {
 
 constexpr std::size_t kMany = 100'000;
 
-TEST(AHundredThousandPeers, AreCheckedWithOneLookAtEachPeerAndRound) {
+TEST(LargeTopology, CheckQueriesEachPeerOncePerRound) {
   for (const std::size_t n : {kMany, std::size_t{1} << 17})
-    for (const auto& [what, spec] : all_families(n, false)) {
+    for (const auto& [label, spec] : all_families(n, false)) {
       const auto& family = spec.schedule[0].family;
       // Only families that need a power of two are checked with the second size.
       if (n != kMany && family != "hypercube" && family != "one-peer-hypercube") continue;
-      SCOPED_TRACE(what);
+      SCOPED_TRACE(label);
       const auto begin = std::chrono::steady_clock::now();
       auto made = make_topology(spec);
       ASSERT_TRUE(made) << made.error().message;
-      const Counting t(std::move(*made));
+      const CountingTopology t(std::move(*made));
       const auto report = check_topology(t);
       ASSERT_TRUE(report) << report.error().message;
-      const double took = std::chrono::duration<double>(std::chrono::steady_clock::now() - begin).count();
-      std::printf("%-45s gap %-12.6g %6.2f s  %s\n", what.c_str(), report->spectral_gap, took,
+      const double elapsed = std::chrono::duration<double>(std::chrono::steady_clock::now() - begin).count();
+      std::printf("%-45s gap %-12.6g %6.2f s  %s\n", label.c_str(), report->spectral_gap, elapsed,
                   report->method.c_str());
-      EXPECT_LE(t.asked, n * t.period() + 2);
+      EXPECT_LE(t.calls, n * t.period() + 2);
       EXPECT_TRUE(report->connected && report->row_stochastic && report->column_stochastic);
       EXPECT_GT(report->spectral_gap, 0);
       EXPECT_LT(report->residual, 1e-2);
     }
 }
 
-TEST(AHundredThousandPeers, OfACompleteGraphAreCheckedFromItsClosedForm) {
+TEST(LargeTopology, CompleteGraphUsesClosedForm) {
   auto made = make_topology(family_spec("complete", kMany));
   ASSERT_TRUE(made);
-  const Counting t(std::move(*made));
+  const CountingTopology t(std::move(*made));
   const auto report = check_topology(t);
   ASSERT_TRUE(report) << report.error().message;
-  EXPECT_LE(t.asked, 4u);
+  EXPECT_LE(t.calls, 4u);
   EXPECT_EQ(report->degree_max, kMany - 1);
   EXPECT_EQ(report->beta, 0);
   EXPECT_EQ(report->rounds_to_consensus, 1u);
@@ -52,7 +51,7 @@ TEST(AHundredThousandPeers, OfACompleteGraphAreCheckedFromItsClosedForm) {
   EXPECT_EQ(rejected.error().code, Errc::unsupported);
 }
 
-TEST(AHundredThousandPeers, ReachTheAsymptoticGaps) {
+TEST(LargeTopology, GapsMatchAsymptotics) {
   const auto n = static_cast<double>(kMany);
   const auto gap = [](const char* family) {
     const auto t = make_topology(family_spec(family, kMany));
@@ -66,8 +65,8 @@ TEST(AHundredThousandPeers, ReachTheAsymptoticGaps) {
   EXPECT_NEAR(gap("static-exponential"), 2.0 / 18, 1e-12);
 }
 
-// Families with a rule store no edges, so a billion peers cost no more than ten.
-TEST(ABillionPeers, AreAnsweredByRule) {
+// Structured families store no edges, so their cost does not depend on the peer count.
+TEST(HugeTopology, ComputesEdgesOnDemand) {
   const std::size_t n = std::size_t{1} << 30;
   for (const char* family : {"ring", "path", "star", "torus", "hypercube", "static-exponential",
                              "one-peer-exponential", "one-peer-hypercube", "base", "binary-tree"}) {
@@ -75,14 +74,15 @@ TEST(ABillionPeers, AreAnsweredByRule) {
     const auto t = make_topology(family_spec(family, n));
     ASSERT_TRUE(t) << t.error().message;
     const auto self = static_cast<PeerId>(n / 3);
-    const auto here = (*t)->at(5, self);
-    ASSERT_FALSE(here.in.empty());
-    ASSERT_LE(here.in.size(), 30u);
-    if (std::string_view(family) == "star") continue;  // the neighbour is the hub, whose list has all peers
-    // The neighbour has the same edge with the same weight.
-    const auto there = (*t)->at(5, here.in[0].peer);
+    const auto local = (*t)->at(5, self);
+    ASSERT_FALSE(local.in.empty());
+    ASSERT_LE(local.in.size(), 30u);
+    // the centre's edge list would hold all peers
+    // The neighbour must report the same edge with the same weight.
+    if (std::string_view(family) == "star") continue;
+    const auto remote = (*t)->at(5, local.in[0].peer);
     bool found = false;
-    for (const auto& e : there.out) found |= e.peer == self && e.weight == here.in[0].weight;
+    for (const auto& e : remote.out) found |= e.peer == self && e.weight == local.in[0].weight;
     EXPECT_TRUE(found);
   }
 }

@@ -1,5 +1,5 @@
 # Tests of topologies.
-test('topologies', executable('topologies_test', 'design_test.cc', 'families_test.cc', 'fresh_graphs_test.cc',
+test('topologies', executable('topologies_test', 'design_test.cc', 'families_test.cc', 'random_schedules_test.cc',
   'prediction_test.cc', 'spectrum_test.cc', 'repair_test.cc',
   dependencies: [topologies_dep, gtest_dep]), protocol: 'gtest')
 test('topology-files', executable('topology_files_test', 'docs_test.cc', 'draw_test.cc', 'file_test.cc',

@@ -1,4 +1,4 @@
-// The prediction of training from W alone: published values, and a simulation of its model.
+// Tests predict_mixing() against published values and a direct simulation.
 #include <gtest/gtest.h>
 
 #include <cmath>
@@ -18,8 +18,8 @@ MixingPrediction predict(const TopologySpec& spec, double eta) {
   return *report->prediction;
 }
 
-// Vogels et al. write g for (1 - eta)^2.
-TEST(EffectiveNeighbours, AreThePublishedOnes) {
+// The decay parameter gamma of Vogels et al. is (1 - eta)^2.
+TEST(EffectiveNeighbours, MatchPublishedValues) {
   const struct {
     TopologySpec spec;
     double at_9, at_99;
@@ -41,7 +41,7 @@ TEST(EffectiveNeighbours, AreThePublishedOnes) {
 }
 
 // All peers minimize x^2/2 with noisy gradients.
-TEST(ExpectedConsensus, IsThatOfASimulation) {
+TEST(ExpectedConsensus, MatchesSimulation) {
   constexpr std::size_t kPeers = 16, kValues = 200;
   constexpr double kEta = 0.1;
   for (const auto* family : {"ring", "one-peer-hypercube", "random-matching", "grid-groups"}) {
@@ -54,10 +54,10 @@ TEST(ExpectedConsensus, IsThatOfASimulation) {
     for (Round r = 0; r < kRounds; ++r) {
       for (auto& value : x) value -= kEta * (value + random.normal());
       for (PeerId i = 0; i < kPeers; ++i) {
-        const Neighbourhood here = (*t)->at(r, i);
+        const Neighbourhood local = (*t)->at(r, i);
         for (std::size_t k = 0; k < kValues; ++k) {
-          y[i * kValues + k] = here.self_weight * x[i * kValues + k];
-          for (const Edge& e : here.in) y[i * kValues + k] += e.weight * x[e.peer * kValues + k];
+          y[i * kValues + k] = local.self_weight * x[i * kValues + k];
+          for (const Edge& e : local.in) y[i * kValues + k] += e.weight * x[e.peer * kValues + k];
         }
       }
       std::swap(x, y);
@@ -72,8 +72,8 @@ TEST(ExpectedConsensus, IsThatOfASimulation) {
   }
 }
 
-TEST(Prediction, OfManyPeersIsAnEstimateThatFitsTheExactValue) {
-  // A hypercube has the eigenvalue 1 - 2k/(d + 1) as often as there are ways to choose k of d bits.
+TEST(Prediction, EstimateMatchesExactValue) {
+  // The d-dimensional hypercube has the eigenvalue 1 - 2k/(d + 1) with multiplicity C(d, k).
   constexpr int kBits = 10;
   const double eta = 0.05, keep = (1 - eta) * (1 - eta);
   double sum = 0, ways = 1;

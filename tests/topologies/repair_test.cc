@@ -1,4 +1,4 @@
-// Every family with some peers absent.
+// Tests topology repair for every family.
 #include "topologies/repair.h"
 
 #include <gtest/gtest.h>
@@ -18,13 +18,13 @@ namespace {
 // W of one round: (receiver, sender) -> weight, with the self weights.
 using Matrix = std::map<std::pair<PeerId, PeerId>, double>;
 
-// Fails if a list is not in order, or if the two ends of an edge have weights with different bits.
+// Reads W, checking that edge lists are sorted and that both endpoints report bitwise identical weights.
 Matrix matrix(const Topology& t, Round round) {
   Matrix received, sent;
   for (PeerId i = 0; i < t.peer_count(); ++i) {
-    const auto here = t.at(round, i);
-    received[{i, i}] = sent[{i, i}] = here.self_weight;
-    for (const auto* list : {&here.in, &here.out})
+    const auto local = t.at(round, i);
+    received[{i, i}] = sent[{i, i}] = local.self_weight;
+    for (const auto* list : {&local.in, &local.out})
       for (std::size_t e = 0; e < list->size(); ++e) {
         EXPECT_NE((*list)[e].peer, i) << "a peer is its own neighbour";
         EXPECT_GT((*list)[e].weight, 0);
@@ -32,15 +32,15 @@ Matrix matrix(const Topology& t, Round round) {
           EXPECT_LT((*list)[e - 1].peer, (*list)[e].peer) << "not ascending";
         }
       }
-    for (const auto& e : here.in) received[{i, e.peer}] = e.weight;
-    for (const auto& e : here.out) sent[{e.peer, i}] = e.weight;
+    for (const auto& e : local.in) received[{i, e.peer}] = e.weight;
+    for (const auto& e : local.out) sent[{e.peer, i}] = e.weight;
   }
   EXPECT_EQ(received, sent) << "round " << round;
   return received;
 }
 
 struct Shape {
-  double row = 0, column = 0;  // largest distance of a sum from 1
+  double row = 0, column = 0;  // largest deviation of a sum from 1
   bool symmetric = true;
 };
 
@@ -58,73 +58,73 @@ Shape shape(const Matrix& w, std::size_t peers) {
   return shape;
 }
 
-// Whether the first present peer reaches all others over the union of rounds, forwards and backwards.
-bool in_touch(const std::set<std::pair<PeerId, PeerId>>& edges, const std::vector<bool>& absent) {
+// Returns true if the live peers are strongly connected in the union of all rounds.
+bool is_connected(const std::set<std::pair<PeerId, PeerId>>& edges, const std::vector<bool>& absent) {
   const auto first = static_cast<PeerId>(std::find(absent.begin(), absent.end(), false) - absent.begin());
-  const auto living = static_cast<std::size_t>(std::count(absent.begin(), absent.end(), false));
+  const auto live = static_cast<std::size_t>(std::count(absent.begin(), absent.end(), false));
   for (const bool forwards : {true, false}) {
     std::vector<std::vector<PeerId>> next(absent.size());
     for (const auto& e : edges) next[forwards ? e.second : e.first].push_back(forwards ? e.first : e.second);
-    std::set<PeerId> met{first};
+    std::set<PeerId> visited{first};
     std::vector<PeerId> to_visit{first};
     while (!to_visit.empty()) {
       const PeerId i = to_visit.back();
       to_visit.pop_back();
       for (const PeerId j : next[i])
-        if (met.insert(j).second) to_visit.push_back(j);
+        if (visited.insert(j).second) to_visit.push_back(j);
     }
-    if (met.size() != living) return false;
+    if (visited.size() != live) return false;
   }
   return true;
 }
 
-struct Left {
-  std::size_t edges = 0;  // of all rounds; each direction counts
+struct RepairStats {
+  std::size_t edges = 0;  // directed edges over all rounds
   std::size_t base_edges = 0;
   bool connected = false;  // over the period
   bool base_connected = false;
 };
 
-// Checks the promises that hold for every topology and every set of absent peers.
-Left check(const Topology& base, const std::vector<bool>& absent) {
+// Checks the invariants that hold for every topology and every set of absent peers.
+RepairStats check(const Topology& base, const std::vector<bool>& absent) {
   const auto t = repair_topology(base, absent);
   const std::size_t n = base.peer_count();
   EXPECT_EQ(t->peer_count(), n);
   EXPECT_EQ(t->period(), base.period());
-  Left left;
-  std::set<std::pair<PeerId, PeerId>> met, base_met;
+  RepairStats repaired;
+  std::set<std::pair<PeerId, PeerId>> visited, base_visited;
   std::vector<std::set<PeerId>> neighbours(n);
   const auto properties = t->properties();
   for (Round r = 0; r < base.period(); ++r) {
     const Matrix before = matrix(base, r), after = matrix(*t, r);
     for (const auto& [at, weight] : before)
-      if (at.first != at.second) base_met.insert(at), ++left.base_edges;
+      if (at.first != at.second) base_visited.insert(at), ++repaired.base_edges;
     for (const auto& [at, weight] : after) {
       if (at.first == at.second) continue;
       EXPECT_FALSE(absent[at.first] || absent[at.second]) << at.second << " to " << at.first;
       const auto old = before.find(at);
       if (old != before.end()) {
-        EXPECT_GE(weight, old->second) << "an edge between living peers lost weight";
+        EXPECT_GE(weight, old->second) << "an edge between live peers lost weight";
       }
       neighbours[at.first].insert(at.second);
       neighbours[at.second].insert(at.first);
-      met.insert(at);
-      ++left.edges;
+      visited.insert(at);
+      ++repaired.edges;
     }
     for (const auto& [at, weight] : before)
       if (!absent[at.first] && !absent[at.second]) {
-        EXPECT_TRUE(after.contains(at)) << "an edge between living peers is gone";
+        EXPECT_TRUE(after.contains(at)) << "an edge between live peers was removed";
       }
     for (PeerId i = 0; i < n; ++i) {
-      const auto here = t->at(r, i);
-      EXPECT_EQ(here, t->at(r + base.period(), i));
+      const auto local = t->at(r, i);
+      EXPECT_EQ(local, t->at(r + base.period(), i));
       if (absent[i]) {
-        EXPECT_EQ(here, Neighbourhood{});
+        EXPECT_EQ(local, Neighbourhood{});
         continue;
       }
-      EXPECT_GE(here.self_weight, base.at(r, i).self_weight);
-      if (here.in.empty() && here.out.empty()) {
-        EXPECT_EQ(here.self_weight, 1);
+      EXPECT_GE(local.self_weight, base.at(r, i).self_weight);
+      if (local.in.empty() && local.out.empty()) {
+        EXPECT_EQ(local.self_weight, 1);
       }
     }
     const Shape was = shape(before, n), is = shape(after, n);
@@ -147,9 +147,9 @@ Left check(const Topology& base, const std::vector<bool>& absent) {
   for (PeerId i = 0; i < n; ++i) {
     EXPECT_EQ(potential_neighbours(*t, i), std::vector<PeerId>(neighbours[i].begin(), neighbours[i].end()));
   }
-  left.connected = in_touch(met, absent);
-  left.base_connected = in_touch(base_met, std::vector<bool>(n, false));
-  return left;
+  repaired.connected = is_connected(visited, absent);
+  repaired.base_connected = is_connected(base_visited, std::vector<bool>(n, false));
+  return repaired;
 }
 
 std::vector<bool> absent_of(std::size_t n, std::initializer_list<PeerId> ranks) {
@@ -158,7 +158,7 @@ std::vector<bool> absent_of(std::size_t n, std::initializer_list<PeerId> ranks) 
   return absent;
 }
 
-// `count` random peers are absent.
+// Marks `count` random peers as absent.
 std::vector<bool> some_absent(std::size_t n, std::size_t count, Random* random) {
   std::vector<bool> absent(n, false);
   while (count > 0) {
@@ -170,7 +170,7 @@ std::vector<bool> some_absent(std::size_t n, std::size_t count, Random* random) 
   return absent;
 }
 
-// Absent are 1, n/3, 2n/3, n-2 and n-1 random peers, three successive ranks, and rank 0.
+// Returns sets of absent peers: 1, n/3, 2n/3, n-2 and n-1 random peers, three consecutive ranks, and rank 0.
 std::vector<std::vector<bool>> cases(std::size_t n, std::uint64_t stream) {
   Random random(1, Purpose::test, n, stream);
   std::vector<std::vector<bool>> all;
@@ -192,11 +192,11 @@ std::string ranks(const std::vector<bool>& absent) {
   return text;
 }
 
-class Without : public ::testing::TestWithParam<std::size_t> {};
+class RepairEveryFamily : public ::testing::TestWithParam<std::size_t> {};
 
-TEST_P(Without, EqualsTheBaseBitForBitIfNoPeerIsAbsent) {
-  for (const auto& [what, spec] : all_families(GetParam())) {
-    SCOPED_TRACE(what);
+TEST_P(RepairEveryFamily, IsIdentityWithoutAbsentPeers) {
+  for (const auto& [label, spec] : all_families(GetParam())) {
+    SCOPED_TRACE(label);
     const auto base = make_topology(spec);
     ASSERT_TRUE(base) << base.error().message;
     const auto t = repair_topology(**base, std::vector<bool>(GetParam(), false));
@@ -207,7 +207,7 @@ TEST_P(Without, EqualsTheBaseBitForBitIfNoPeerIsAbsent) {
   }
 }
 
-TEST_P(Without, AbsentPeersMatricesStayStochasticAndStaticGraphsConnected) {
+TEST_P(RepairEveryFamily, PreservesStochasticityAndConnectivity) {
   std::uint64_t stream = 0;
   auto samples = all_families(GetParam());
   if (GetParam() > 4) {
@@ -217,38 +217,38 @@ TEST_P(Without, AbsentPeersMatricesStayStochasticAndStaticGraphsConnected) {
     samples.push_back({"circulant directed 2 3",
                        family_spec("circulant", GetParam(), {{"hops", {2, 3}}, {"directed", {1}}})});
   }
-  for (const auto& [what, spec] : samples) {
+  for (const auto& [label, spec] : samples) {
     const auto base = make_topology(spec);
     ASSERT_TRUE(base) << base.error().message;
     for (const auto& absent : cases(GetParam(), ++stream)) {
-      SCOPED_TRACE(what + " " + ranks(absent));
-      const Left left = check(**base, absent);
+      SCOPED_TRACE(label + " " + ranks(absent));
+      const RepairStats repaired = check(**base, absent);
       if ((*base)->period() == 1) {
-        EXPECT_TRUE(left.connected || !left.base_connected);
+        EXPECT_TRUE(repaired.connected || !repaired.base_connected);
       }
-      // Repair must not add many edges: a gap gets fewer than two new edges for each one that it had.
-      EXPECT_LE(left.edges, 2 * left.base_edges);
+      // The graph must stay sparse: each removed edge is replaced by fewer than two new ones.
+      EXPECT_LE(repaired.edges, 2 * repaired.base_edges);
     }
   }
 }
 
-INSTANTIATE_TEST_SUITE_P(Sizes, Without, ::testing::Values(2, 3, 4, 5, 8, 9, 12, 16, 23));
+INSTANTIATE_TEST_SUITE_P(Sizes, RepairEveryFamily, ::testing::Values(2, 3, 4, 5, 8, 9, 12, 16, 23));
 
-// Expects `left` to be `small`, with the ranks of the present peers in ascending order.
-void expect_equal_up_to_ranks(const Topology& left, const std::vector<bool>& absent, const Topology& small) {
-  std::vector<PeerId> living;
+// Expects `repaired` to equal `small` after renumbering the live peers in ascending order.
+void expect_equal_up_to_ranks(const Topology& repaired, const std::vector<bool>& absent, const Topology& small) {
+  std::vector<PeerId> live;
   for (PeerId r = 0; r < absent.size(); ++r)
-    if (!absent[r]) living.push_back(r);
-  ASSERT_EQ(living.size(), small.peer_count());
-  for (PeerId i = 0; i < living.size(); ++i) {
+    if (!absent[r]) live.push_back(r);
+  ASSERT_EQ(live.size(), small.peer_count());
+  for (PeerId i = 0; i < live.size(); ++i) {
     auto expected = small.at(0, i);
     for (auto* list : {&expected.in, &expected.out})
-      for (auto& e : *list) e.peer = living[e.peer];
-    EXPECT_EQ(left.at(0, living[i]), expected) << "rank " << living[i];
+      for (auto& e : *list) e.peer = live[e.peer];
+    EXPECT_EQ(repaired.at(0, live[i]), expected) << "rank " << live[i];
   }
 }
 
-TEST(ARing, StaysARingWithItsWeights) {
+TEST(Repair, PreservesRing) {
   for (const bool directed : {false, true}) {
     const FamilyOptions options{{"directed", {directed ? 1.0 : 0.0}}};
     const auto base = make_topology(family_spec("ring", 12, options));
@@ -256,15 +256,15 @@ TEST(ARing, StaysARingWithItsWeights) {
     for (const auto& absent : {absent_of(12, {2}), absent_of(12, {0, 11}), absent_of(12, {3, 4, 5}),
                                absent_of(12, {1, 4, 5, 9}), absent_of(12, {0, 1, 2, 4, 5, 6, 8, 9, 10})}) {
       SCOPED_TRACE(ranks(absent));
-      const auto living = static_cast<std::size_t>(std::count(absent.begin(), absent.end(), false));
-      const auto small = make_topology(family_spec("ring", living, options));
+      const auto live = static_cast<std::size_t>(std::count(absent.begin(), absent.end(), false));
+      const auto small = make_topology(family_spec("ring", live, options));
       ASSERT_TRUE(small);
       expect_equal_up_to_ranks(*repair_topology(**base, absent), absent, **small);
     }
   }
 }
 
-TEST(ARing, OfWhichTwoAreLeftJoinsThemOverBothSides) {
+TEST(Repair, MergesParallelEdges) {
   const auto base = make_topology(family_spec("ring", 6));
   ASSERT_TRUE(base);
   const auto t = repair_topology(**base, absent_of(6, {0, 2, 3, 5}));
@@ -275,7 +275,7 @@ TEST(ARing, OfWhichTwoAreLeftJoinsThemOverBothSides) {
   EXPECT_EQ(last->at(0, 4), Neighbourhood{});
 }
 
-TEST(ATree, StaysATree) {
+TEST(Repair, PreservesTree) {
   for (const char* family : {"binary-tree", "path", "star"})
     for (const std::size_t n : {2, 3, 7, 15, 20}) {
       const auto base = make_topology(family_spec(family, n));
@@ -283,19 +283,19 @@ TEST(ATree, StaysATree) {
       for (std::uint64_t stream = 0; stream < 4; ++stream)
         for (const auto& absent : cases(n, stream)) {
           SCOPED_TRACE(std::string(family) + " " + ranks(absent));
-          const Left left = check(**base, absent);
-          const auto living = static_cast<std::size_t>(std::count(absent.begin(), absent.end(), false));
-          EXPECT_TRUE(left.connected);
-          EXPECT_EQ(left.edges, 2 * (living - 1));
+          const RepairStats repaired = check(**base, absent);
+          const auto live = static_cast<std::size_t>(std::count(absent.begin(), absent.end(), false));
+          EXPECT_TRUE(repaired.connected);
+          EXPECT_EQ(repaired.edges, 2 * (live - 1));
         }
     }
 }
 
-TEST(AStar, ThatLostItsHubBecomesAPath) {
+TEST(Repair, StarWithoutCentreBecomesPath) {
   const auto base = make_topology(family_spec("star", 6));
   ASSERT_TRUE(base);
   const auto t = repair_topology(**base, absent_of(6, {0}));
-  const double half = 1.0 / 6 / 2;  // an inner peer of the path splits its weight with the hub
+  const double half = 1.0 / 6 / 2;  // an inner peer splits its former edge weight in two
   EXPECT_EQ(t->at(0, 1).in, (std::vector<Edge>{{2, half}}));
   EXPECT_EQ(t->at(0, 3).in, (std::vector<Edge>{{2, half}, {4, half}}));
   EXPECT_EQ(t->at(0, 5).in, (std::vector<Edge>{{4, half}}));
@@ -303,7 +303,7 @@ TEST(AStar, ThatLostItsHubBecomesAPath) {
   EXPECT_NEAR(t->at(0, 5).self_weight, 1 - half, 1e-15);
 }
 
-TEST(OnePeerExponential, PassesOnWhatWentThroughTheAbsent) {
+TEST(OnePeerExponential, BypassesAbsentPeers) {
   const auto base = make_topology(family_spec("one-peer-exponential", 8));
   ASSERT_TRUE(base);
   const auto t = repair_topology(**base, absent_of(8, {3, 4}));
@@ -314,7 +314,7 @@ TEST(OnePeerExponential, PassesOnWhatWentThroughTheAbsent) {
   EXPECT_EQ(t->at(2, 1), (Neighbourhood{0.5, {{5, 0.5}}, {{5, 0.5}}}));
 }
 
-TEST(OnePeerHypercube, HoldsTogetherWithoutAnyThreeOfSixteen) {
+TEST(OnePeerHypercube, ToleratesThreeOfSixteenAbsent) {
   const auto base = make_topology(family_spec("one-peer-hypercube", 16));
   ASSERT_TRUE(base);
   for (PeerId a = 0; a < 16; ++a)
@@ -328,8 +328,8 @@ TEST(OnePeerHypercube, HoldsTogetherWithoutAnyThreeOfSixteen) {
   EXPECT_TRUE(potential_neighbours(*alone, 0).empty());
 }
 
-// Of random directed graphs only the columns, or only the rows, sum to 1.
-TEST(DirectedGraphs, KeepTheSumsThatTheyHaveAndStayStronglyConnected) {
+// These random directed graphs are either column stochastic or row stochastic, but not both.
+TEST(Repair, PreservesDirectedInvariants) {
   for (const bool columns : {true, false})
     for (std::uint64_t stream = 0; stream < 40; ++stream) {
       Random random(2, Purpose::test, columns, stream);
@@ -353,29 +353,29 @@ TEST(DirectedGraphs, KeepTheSumsThatTheyHaveAndStayStronglyConnected) {
       ASSERT_TRUE(base) << base.error().message;
       for (const auto& absent : cases(n, stream)) {
         SCOPED_TRACE(std::to_string(stream) + (columns ? " columns " : " rows ") + ranks(absent));
-        const Left left = check(**base, absent);
-        ASSERT_TRUE(left.base_connected);
-        EXPECT_TRUE(left.connected);
+        const RepairStats repaired = check(**base, absent);
+        ASSERT_TRUE(repaired.base_connected);
+        EXPECT_TRUE(repaired.connected);
       }
     }
 }
 
-TEST(APeer, AsksForItselfAndForTheGapsBesideItOnly) {
+TEST(Repair, QueriesOnlyAdjacentGaps) {
   constexpr std::size_t kMany = 1'000'000;
   auto made = make_topology(family_spec("ring", kMany));
   ASSERT_TRUE(made);
-  const Counting base(std::move(*made));
+  const CountingTopology base(std::move(*made));
   std::vector<bool> absent(kMany, false);
   for (PeerId r = 500; r < 510; ++r) absent[r] = true;
   for (PeerId r = 1000; r < kMany; r += 2) absent[r] = true;
   const auto t = repair_topology(base, absent);
-  base.asked = 0;
-  const auto here = t->at(0, 510);
-  EXPECT_EQ(here.in, ((std::vector<Edge>{{499, 1.0 / 3}, {511, 1.0 / 3}})));
-  EXPECT_EQ(base.asked, 11u);
+  base.calls = 0;
+  const auto local = t->at(0, 510);
+  EXPECT_EQ(local.in, ((std::vector<Edge>{{499, 1.0 / 3}, {511, 1.0 / 3}})));
+  EXPECT_EQ(base.calls, 11u);
 }
 
-TEST(TheName, SaysWhichPeersAreAbsent) {
+TEST(Repair, NameListsAbsentPeers) {
   const auto base = make_topology(family_spec("ring", 8));
   ASSERT_TRUE(base);
   EXPECT_EQ(repair_topology(**base, absent_of(8, {2}))->name(), "ring of 8 without 2");

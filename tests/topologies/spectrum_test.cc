@@ -1,7 +1,6 @@
-// Mixing rates, compared with formulas, with tables of known values, and with the effect of mixing on
-// vectors.
+// Tests mixing rates against closed forms, reference tables and the effect of mixing on vectors.
 //
-// The tables were computed without this code: by dense eigenvalues of matrices built from their definitions.
+// The tables were computed independently, from dense eigendecompositions of the defining matrices.
 #include "topologies/spectrum.h"
 
 #include <gtest/gtest.h>
@@ -38,7 +37,7 @@ double gap(const TopologySpec& spec) { return computed(spec).spectral_gap; }
 
 FamilyOptions shape(std::vector<double> sides) { return {{"shape", std::move(sides)}}; }
 
-TEST(Gap, FollowsTheFormulaOfItsFamily) {
+TEST(Gap, MatchesClosedForms) {
   for (const double n : {4., 5., 8., 9., 16., 25., 32., 64.}) {
     const auto peers = static_cast<std::size_t>(n);
     const auto spec = [&](const char* family, FamilyOptions o = {}) {
@@ -70,9 +69,8 @@ TEST(Gap, FollowsTheFormulaOfItsFamily) {
   }
 }
 
-// The lazy ring of the literature has the weights 1/2, 1/4, 1/4. `lazy` gives 2/3, 1/6, 1/6, which is (I +
-// W)/2 of thirds.
-TEST(Gap, OfTheRingWithHalvesAndQuarters) {
+// The lazy ring in the literature has weights 1/2, 1/4, 1/4, whereas the `lazy` rule gives 2/3, 1/6, 1/6.
+TEST(Gap, LazyRing) {
   for (const auto& [n, value] :
        {std::pair{4, .5}, {8, .1464}, {16, .0381}, {32, .0096}, {64, .0024}, {128, .0006}}) {
     TopologySpec spec;
@@ -92,7 +90,7 @@ struct Row {
   FamilyOptions torus_shape;
 };
 
-TEST(Gap, MatchesTheTableOfComputedValues) {
+TEST(Gap, MatchesReferenceTable) {
   const Row rows[] = {
       {4, .6667, .1953, .25, .6667, .6667, 1.0, .1953, shape({2, 2})},
       {8, .1953, .0507, .125, .5, .5, .5, .0541, shape({2, 4})},
@@ -116,16 +114,16 @@ TEST(Gap, MatchesTheTableOfComputedValues) {
   }
 }
 
-TEST(Gap, OfTheRingWithTheBestConstantWeight) {
+TEST(Gap, BestConstantRing) {
   for (const auto& [n, value] : {std::pair{8, .2555}, {16, .0733}, {32, .0190}, {64, .0048}})
     EXPECT_NEAR(gap(with(WeightRule::best_constant, family_spec("ring", static_cast<std::size_t>(n)))), value,
                 5.1e-5)
         << n;
 }
 
-// The table has samples of another generator (networkx, seed 1), so exact values cannot agree. The mean of
-// our samples must lie near the table's value.
-TEST(Gap, OfRandomFamiliesLiesInTheRangeOfOtherGeneratorsSamples) {
+// The reference values come from a different generator (networkx, seed 1), so the mean of our samples can
+// only match them approximately.
+TEST(Gap, RandomFamiliesResembleNetworkx) {
   struct Sample {
     std::size_t n;
     double three, four, small;
@@ -146,7 +144,7 @@ TEST(Gap, OfRandomFamiliesLiesInTheRangeOfOtherGeneratorsSamples) {
       small += draw("small-world", {{"nearest", {4}}, {"rewire", {.3}}});
     }
     const double wide =
-        s.n <= 32 ? 1.8 : 1.45;  // six networkx samples of a small world of 32 lie in .070 to .120
+        s.n <= 32 ? 1.8 : 1.45;  // six 32-node networkx small worlds ranged from .070 to .120
     EXPECT_GT(three, s.three / wide);
     EXPECT_LT(three, s.three * wide);
     EXPECT_GT(four, s.four / wide);
@@ -156,8 +154,8 @@ TEST(Gap, OfRandomFamiliesLiesInTheRangeOfOtherGeneratorsSamples) {
   }
 }
 
-// Friedman: random d-regular graphs come near the Ramanujan bound (d - 2 sqrt(d-1)) / (d+1).
-TEST(Gap, OfLargeRandomRegularGraphsIsNearTheRamanujanBound) {
+// By Friedman's theorem, random d-regular graphs approach the Ramanujan bound (d - 2 sqrt(d-1)) / (d+1).
+TEST(Gap, RandomRegularApproachesRamanujanBound) {
   for (const double d : {3., 4., 6.}) {
     const double bound = (d - 2 * std::sqrt(d - 1)) / (d + 1);
     const double found = gap(family_spec("random-regular", 4000, {{"degree", {d}}}));
@@ -166,7 +164,7 @@ TEST(Gap, OfLargeRandomRegularGraphsIsNearTheRamanujanBound) {
   }
 }
 
-TEST(Gap, GrowsWithTheRewiringOfASmallWorld) {
+TEST(Gap, GrowsWithRewiring) {
   double before = 0;
   for (const double p : {0., .05, .3, .9}) {
     const double now = gap(family_spec("small-world", 200, {{"rewire", {p}}}));
@@ -175,7 +173,7 @@ TEST(Gap, GrowsWithTheRewiringOfASmallWorld) {
   }
 }
 
-TEST(OnePeerExponential, IsExactForPowersOfTwoFromAnyRoundOn) {
+TEST(OnePeerExponential, IsExactForPowersOfTwo) {
   for (std::size_t n = 2; n <= 64; n *= 2) {
     const auto t = make_topology(family_spec("one-peer-exponential", n));
     ASSERT_TRUE(t);
@@ -186,8 +184,8 @@ TEST(OnePeerExponential, IsExactForPowersOfTwoFromAnyRoundOn) {
       x[n / 3] = static_cast<double>(n);
       for (Round r = start; r < start + (*t)->period(); ++r) {
         for (PeerId i = 0; i < n; ++i) {
-          const auto here = (*t)->at(r, i);
-          y[i] = here.self_weight * x[i] + here.in[0].weight * x[here.in[0].peer];
+          const auto local = (*t)->at(r, i);
+          y[i] = local.self_weight * x[i] + local.in[0].weight * x[local.in[0].peer];
         }
         std::swap(x, y);
       }
@@ -196,7 +194,7 @@ TEST(OnePeerExponential, IsExactForPowersOfTwoFromAnyRoundOn) {
   }
 }
 
-TEST(OnePeerExponential, LeavesTheKnownErrorForOtherSizes) {
+TEST(OnePeerExponential, HasKnownErrorForOtherSizes) {
   for (const auto& [n, error] :
        {std::pair{6, .217}, {10, .192}, {12, .209}, {20, .190}, {24, .207}, {25, .192}}) {
     const auto spec = family_spec("one-peer-exponential", static_cast<std::size_t>(n));
@@ -217,7 +215,7 @@ std::size_t base_rounds(std::size_t n, double k) {
   return report.period;
 }
 
-TEST(BaseGraph, TakesTheTabulatedRounds) {
+TEST(BaseGraph, MatchesReferencePeriods) {
   const std::pair<std::size_t, std::size_t> base2[] = {
       {2, 1},  {3, 3},  {4, 2},  {5, 5},  {6, 4},   {7, 5},  {8, 3},  {9, 7},  {10, 6},
       {11, 7}, {12, 5}, {13, 7}, {14, 6}, {15, 7},  {16, 4}, {17, 9}, {18, 8}, {20, 7},
@@ -230,7 +228,7 @@ TEST(BaseGraph, TakesTheTabulatedRounds) {
   EXPECT_EQ(base_rounds(25, 4), 2u);
 }
 
-TEST(BaseGraph, IsExactForEverySizeWithinTheBoundOfThePaper) {
+TEST(BaseGraph, IsExactWithinPublishedBound) {
   for (std::size_t n = 2; n <= 64; ++n)
     for (double k = 1; k <= 4 && k < static_cast<double>(n); ++k)
       EXPECT_LE(static_cast<double>(base_rounds(n, k)),
@@ -238,13 +236,13 @@ TEST(BaseGraph, IsExactForEverySizeWithinTheBoundOfThePaper) {
           << n << " " << k;
 }
 
-// One round of mixing applied to a vector, in doubles.
+// Applies one round of mixing to a vector in double precision.
 std::vector<double> mix(const Topology& t, Round round, const std::vector<double>& x) {
   std::vector<double> y(x.size());
   for (PeerId i = 0; i < x.size(); ++i) {
-    const auto here = t.at(round, i);
-    y[i] = here.self_weight * x[i];
-    for (const auto& e : here.in) y[i] += e.weight * x[e.peer];
+    const auto local = t.at(round, i);
+    y[i] = local.self_weight * x[i];
+    for (const auto& e : local.in) y[i] += e.weight * x[e.peer];
   }
   return y;
 }
@@ -256,11 +254,11 @@ double spread(const std::vector<double>& x) {
   return std::sqrt(sum);
 }
 
-TEST(Mixing, KeepsTheMeanAndShrinksTheSpreadByBetaAtLeast) {
+TEST(Mixing, PreservesMeanAndContractsByBeta) {
   for (const std::size_t n : {5, 8, 16, 24})
-    for (const auto& [what, spec] : all_families(n)) {
+    for (const auto& [label, spec] : all_families(n)) {
       if (spec.weights == WeightRule::uniform) continue;
-      SCOPED_TRACE(what);
+      SCOPED_TRACE(label);
       const auto t = make_topology(spec);
       ASSERT_TRUE(t);
       const double beta = check_topology(**t)->beta;
@@ -274,7 +272,7 @@ TEST(Mixing, KeepsTheMeanAndShrinksTheSpreadByBetaAtLeast) {
     }
 }
 
-TEST(Mixing, ShrinksTheCosineVectorOfARingByExactlyBeta) {
+TEST(Mixing, SlowestRingModeContractsByBeta) {
   for (const std::size_t n : {5, 8, 25, 100}) {
     const auto t = make_topology(family_spec("ring", n));
     ASSERT_TRUE(t);
@@ -299,7 +297,7 @@ TEST(Check, CountsBytesByDegree) {
   EXPECT_EQ(c->bytes_per_peer_per_round, 4000);
 }
 
-TEST(Check, FindsADisconnectedGraphOfAnySize) {
+TEST(Check, DetectsDisconnectedGraph) {
   for (const std::size_t n : {6, 1000}) {
     TopologySpec spec;
     spec.peers = n;
@@ -313,7 +311,7 @@ TEST(Check, FindsADisconnectedGraphOfAnySize) {
   }
 }
 
-TEST(Check, FindsDirectedGraphsThatReachButDoNotReturn) {
+TEST(Check, RequiresStrongConnectivity) {
   TopologySpec spec;
   spec.peers = 3;
   spec.schedule.push_back({.edges = {{0, 1, {}}, {1, 2, {}}}, .directed = true});
@@ -322,7 +320,7 @@ TEST(Check, FindsDirectedGraphsThatReachButDoNotReturn) {
   EXPECT_TRUE(computed(spec).connected);
 }
 
-class Contradicting final : public Topology {
+class InconsistentTopology final : public Topology {
  public:
   std::string_view name() const override { return "contradicting"; }
   std::size_t peer_count() const override { return 3; }
@@ -332,14 +330,14 @@ class Contradicting final : public Topology {
   }
 };
 
-TEST(Check, RejectsATopologyWhoseEndsDisagree) {
-  const auto report = check_topology(Contradicting());
+TEST(Check, RejectsInconsistentEdges) {
+  const auto report = check_topology(InconsistentTopology());
   ASSERT_FALSE(report);
   EXPECT_EQ(report.error().code, Errc::invalid_argument);
 }
 
-// Each of the methods (dense, Lanczos, shift-invert) against a value that is known.
-TEST(Spectrum, AgreesBetweenDenseLanczosAndShiftInvert) {
+// Checks each eigensolver against a known value.
+TEST(Spectrum, SolversMatchKnownValues) {
   // The gap of a ring of 2,000 peers is 3.3e-6, too small for plain Lanczos.
   const auto ring = computed(family_spec("ring", 2000));
   EXPECT_NEAR(ring.spectral_gap / (2. / 3 * (1 - std::cos(2 * pi / 2000))), 1, 1e-6);
@@ -358,7 +356,7 @@ TEST(Spectrum, AgreesBetweenDenseLanczosAndShiftInvert) {
   EXPECT_NEAR(walk.spectral_gap / computed(family_spec("path", 1500)).spectral_gap, 1, 0.01);
 }
 
-TEST(Spectrum, LanczosFindsTheEndsOfADiagonalMatrix) {
+TEST(Spectrum, LanczosFindsExtremeEigenvalues) {
   const std::size_t n = 500;
   const auto ritz = lanczos(
       n,
@@ -372,7 +370,7 @@ TEST(Spectrum, LanczosFindsTheEndsOfADiagonalMatrix) {
   EXPECT_LT(ritz.largest_residual, 1e-9);
 }
 
-TEST(Report, IsJsonWithEveryKeyAndText) {
+TEST(Report, FormatsJsonAndText) {
   const auto t = make_topology(family_spec("ring", 6));
   ASSERT_TRUE(t);
   const auto report = check_topology(**t);
@@ -387,13 +385,13 @@ TEST(Report, IsJsonWithEveryKeyAndText) {
   EXPECT_NE(text.find("exact average after         never"), std::string::npos) << text;
 }
 
-TEST(Report, WarnsOfADifferenceThatNeverShrinks) {
-  // No peer keeps anything of its own model, so the two halves of an even ring swap forever.
+TEST(Report, WarnsAboutZeroGap) {
+  // With zero self weights, the even and odd peers of a ring swap values forever.
   TopologySpec swapping;
   swapping.peers = 4;
   swapping.weights = WeightRule::given;
   swapping.schedule.push_back({.edges = {{0, 1, .5}, {1, 2, .5}, {2, 3, .5}, {3, 0, .5}}});
-  const std::string warning = "never shrinks";
+  const std::string warning = "never reach consensus";
   EXPECT_NE(to_text(computed(swapping)).find(warning), std::string::npos);
   EXPECT_EQ(to_text(computed(family_spec("ring", 4))).find(warning), std::string::npos);
 }

@@ -1,4 +1,4 @@
-// A small, strict reader of XML elements, written apart from the code it checks.
+// A small, strict XML well-formedness checker that is independent of the code under test.
 #pragma once
 
 #include <cctype>
@@ -8,7 +8,7 @@
 
 namespace gossamer::test {
 
-// Empty when `text` is exactly one well-formed element, otherwise what is wrong.
+// Returns an empty string if `text` is exactly one well-formed element, and an error message otherwise.
 inline std::string find_xml_error(std::string_view text) {
   std::vector<std::string> open;
   bool closed = false;
@@ -20,7 +20,7 @@ inline std::string find_xml_error(std::string_view text) {
       ++i;
     return std::string(text.substr(from, i - from));
   };
-  const auto entities_fine = [](std::string_view s) {
+  const auto has_valid_entities = [](std::string_view s) {
     for (std::size_t at = s.find('&'); at != std::string_view::npos; at = s.find('&', at + 1)) {
       bool known = false;
       for (const std::string_view entity : {"&amp;", "&lt;", "&gt;", "&quot;", "&#39;"})
@@ -35,7 +35,7 @@ inline std::string find_xml_error(std::string_view text) {
       const std::string_view inner = text.substr(i, end - i);
       if (open.empty() && inner.find_first_not_of(" \n") != std::string_view::npos)
         return "text outside the element: " + std::string(inner.substr(0, 40));
-      if (!entities_fine(inner) || inner.find('>') != std::string_view::npos)
+      if (!has_valid_entities(inner) || inner.find('>') != std::string_view::npos)
         return "bad text: " + std::string(inner);
       i = end;
       continue;
@@ -44,17 +44,17 @@ inline std::string find_xml_error(std::string_view text) {
     ++i;
     if (i < text.size() && text[i] == '/') {
       ++i;
-      const std::string ended = name();
-      if (open.empty() || open.back() != ended) return "unexpected </" + ended + ">";
-      if (i >= text.size() || text[i] != '>') return "bad end of " + ended;
+      const std::string closing_tag = name();
+      if (open.empty() || open.back() != closing_tag) return "unexpected </" + closing_tag + ">";
+      if (i >= text.size() || text[i] != '>') return "malformed closing tag of " + closing_tag;
       ++i;
       open.pop_back();
       closed = open.empty();
       continue;
     }
-    const std::string begun = name();
-    if (begun.empty()) return "an element without a name";
-    open.push_back(begun);
+    const std::string opening_tag = name();
+    if (opening_tag.empty()) return "an element without a name";
+    open.push_back(opening_tag);
     std::vector<std::string> attributes;
     for (;;) {
       const std::size_t before = i;
@@ -70,16 +70,16 @@ inline std::string find_xml_error(std::string_view text) {
         break;
       }
       const std::string attribute = name();
-      if (attribute.empty() || before == i) return "bad attribute in " + begun;
+      if (attribute.empty() || before == i) return "bad attribute in " + opening_tag;
       for (const std::string& other : attributes)
-        if (other == attribute) return attribute + " occurs twice in " + begun;
+        if (other == attribute) return attribute + " occurs twice in " + opening_tag;
       attributes.push_back(attribute);
       if (!text.substr(i).starts_with("=\"")) return attribute + " without a quoted value";
       i += 2;
       const std::size_t end = text.find('"', i);
-      if (end == std::string_view::npos) return "an open quote in " + begun;
+      if (end == std::string_view::npos) return "unterminated quote in " + opening_tag;
       const std::string_view value = text.substr(i, end - i);
-      if (!entities_fine(value) || value.find_first_of("<>") != std::string_view::npos)
+      if (!has_valid_entities(value) || value.find_first_of("<>") != std::string_view::npos)
         return "bad value of " + attribute;
       i = end + 1;
     }
@@ -87,7 +87,7 @@ inline std::string find_xml_error(std::string_view text) {
   return closed ? "" : "an element is not closed";
 }
 
-// Every outermost svg element of a page.
+// Returns the outermost svg elements of an HTML page.
 inline std::vector<std::string_view> extract_svgs(std::string_view page) {
   std::vector<std::string_view> out;
   std::size_t at = page.find("<body");

@@ -14,7 +14,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kMostEdges = 40'000'000;
+constexpr std::size_t kMaxEdges = 40'000'000;
 
 struct Rounds {
   std::size_t peers = 0;
@@ -56,17 +56,17 @@ double norm(const std::vector<double>& x) {
   return std::sqrt(std::inner_product(x.begin(), x.end(), x.begin(), 0.0));
 }
 
-bool is_bipartite(const std::vector<std::vector<PeerId>>& both) {
-  std::vector<char> colour(both.size(), 2);
+bool is_bipartite(const std::vector<std::vector<PeerId>>& adjacency) {
+  std::vector<char> colour(adjacency.size(), 2);
   std::vector<PeerId> stack;
-  for (PeerId from = 0; from < both.size(); ++from) {
+  for (PeerId from = 0; from < adjacency.size(); ++from) {
     if (colour[from] != 2) continue;
     colour[from] = 0;
     stack.push_back(from);
     while (!stack.empty()) {
       const PeerId at = stack.back();
       stack.pop_back();
-      for (const PeerId next : both[at]) {
+      for (const PeerId next : adjacency[at]) {
         if (colour[next] == colour[at]) return false;
         if (colour[next] != 2) continue;
         colour[next] = static_cast<char>(1 - colour[at]);
@@ -84,20 +84,20 @@ void sort_unique(std::vector<std::vector<PeerId>>* lists) {
   }
 }
 
-class Check {
+class TopologyChecker {
  public:
-  Check(const Topology& topology, const CheckOptions& options)
+  TopologyChecker(const Topology& topology, const CheckOptions& options)
       : topology_(topology), options_(options), n_(topology.peer_count()) {}
 
   Result<TopologyReport> run() {
     report_.name = std::string(topology_.name());
     report_.peers = n_;
     report_.period = topology_.period();
-    // Without a period, the window is twice the number of rounds in which a fast schedule reaches all peers.
+    // For aperiodic schedules, analyse twice as many rounds as a fast schedule needs to reach all peers.
     report_.window = report_.period != 0 ? report_.period : 2 * (std::bit_width(n_) + 1);
     properties_ = topology_.properties();
     const bool too_many =
-        properties_.degree && *properties_.degree > kMostEdges / n_ / std::max<std::size_t>(report_.window, 1);
+        properties_.degree && *properties_.degree > kMaxEdges / n_ / std::max<std::size_t>(report_.window, 1);
     const bool known =
         properties_.beta && properties_.symmetric && properties_.bipartite && properties_.connected && properties_.doubly_stochastic;
     if (!options_.use_theory) properties_ = {};
@@ -107,14 +107,14 @@ class Check {
       return too_large();
     } else {
       GOSSAMER_TRY(read_rounds());
-      structure();
+      analyse_structure();
     }
     if (n_ == 1) {
       report_.rounds_to_consensus = 0;
       report_.lambda_min.reset();
       report_.method = "one peer";
     } else {
-      GOSSAMER_TRY(spectrum());
+      GOSSAMER_TRY(analyse_spectrum());
     }
     const bool doubly = report_.row_stochastic && report_.column_stochastic;
     if (doubly && n_ > 1 && !rounds_.matrices.empty())
@@ -128,9 +128,9 @@ class Check {
  private:
   Failure too_large() const {
     return fail(Errc::unsupported,
-                fmt::format("{} with {} peers has more than {} edges in {} rounds, too many to check "
-                            "one by one; check a smaller one of its kind",
-                            report_.name, n_, kMostEdges, report_.window));
+                fmt::format("{} with {} peers is too large to analyse (more than {} edges in {} rounds); "
+"check it with fewer peers",
+                            report_.name, n_, kMaxEdges, report_.window));
   }
 
   void structure_from_theory() {
@@ -140,13 +140,13 @@ class Check {
     report_.row_stochastic = report_.column_stochastic = *properties_.doubly_stochastic;
     report_.connected = *properties_.connected;
     report_.bipartite = *properties_.bipartite;
-    bytes(static_cast<double>(*properties_.degree), *properties_.degree);
+    set_traffic(static_cast<double>(*properties_.degree), *properties_.degree);
   }
 
-  void bytes(double mean_degree, std::size_t most) {
+  void set_traffic(double mean_degree, std::size_t maximum) {
     const double payload = 4.0 * static_cast<double>(options_.parameters);
     report_.bytes_per_peer_per_round = payload * mean_degree;
-    report_.busiest_bytes_per_round = payload * static_cast<double>(most);
+    report_.busiest_bytes_per_round = payload * static_cast<double>(maximum);
   }
 
   Result<> read_rounds() {
@@ -156,15 +156,15 @@ class Check {
       MixingMatrix m;
       m.self.reserve(n_);
       for (PeerId i = 0; i < n_; ++i) {
-        const auto here = topology_.at(r, i);
-        m.self.push_back(here.self_weight);
-        m.entry.insert(m.entry.end(), here.in.begin(), here.in.end());
+        const auto local = topology_.at(r, i);
+        m.self.push_back(local.self_weight);
+        m.entry.insert(m.entry.end(), local.in.begin(), local.in.end());
         m.start.push_back(m.entry.size());
-        if (m.entry.size() + edges > kMostEdges) return too_large();
-        most_out_ = std::max(most_out_, here.out.size());
-        least_out_ = std::min(least_out_, here.out.size());
-        out_edges_ += here.out.size();
-        out_weight_ += std::accumulate(here.out.begin(), here.out.end(), 0.0,
+        if (m.entry.size() + edges > kMaxEdges) return too_large();
+        max_out_degree_ = std::max(max_out_degree_, local.out.size());
+        min_out_degree_ = std::min(min_out_degree_, local.out.size());
+        out_edges_ += local.out.size();
+        out_weight_ += std::accumulate(local.out.begin(), local.out.end(), 0.0,
                                        [](double sum, const Edge& e) { return sum + e.weight; });
       }
       edges += m.entry.size();
@@ -175,18 +175,18 @@ class Check {
       for (const auto& e : m.entry) in_weight += e.weight;
     if (edges != out_edges_ || std::abs(in_weight - out_weight_) > kWeightTolerance * static_cast<double>(edges + 1))
       return fail(Errc::invalid_argument,
-                  fmt::format("{} contradicts itself: peers receive over {} edges and send over {}",
+                  fmt::format("{} is inconsistent: its {} incoming edges do not match its {} outgoing edges",
                               report_.name, edges, out_edges_));
     return {};
   }
 
-  void structure() {
-    report_.degree_min = least_out_;
-    report_.degree_max = most_out_;
-    bytes(static_cast<double>(out_edges_) / static_cast<double>(n_ * report_.window), most_out_);
+  void analyse_structure() {
+    report_.degree_min = min_out_degree_;
+    report_.degree_max = max_out_degree_;
+    set_traffic(static_cast<double>(out_edges_) / static_cast<double>(n_ * report_.window), max_out_degree_);
     report_.self_weight_min = 1;
     report_.symmetric = report_.row_stochastic = report_.column_stochastic = true;
-    std::vector<std::vector<PeerId>> out(n_), in(n_), both(n_);
+    std::vector<std::vector<PeerId>> out(n_), in(n_), adjacency(n_);
     std::vector<double> column(n_);
     for (const auto& m : rounds_.matrices) {
       std::copy(m.self.begin(), m.self.end(), column.begin());
@@ -214,21 +214,21 @@ class Check {
     sort_unique(&out);
     std::size_t edges = 0;
     for (PeerId i = 0; i < n_; ++i) {
-      std::set_union(in[i].begin(), in[i].end(), out[i].begin(), out[i].end(), std::back_inserter(both[i]));
-      edges += both[i].size();
+      std::set_union(in[i].begin(), in[i].end(), out[i].begin(), out[i].end(), std::back_inserter(adjacency[i]));
+      edges += adjacency[i].size();
     }
     const auto reaches_all = [this](const std::vector<std::vector<PeerId>>& next) {
-      return reachable(n_, [&](PeerId at) { return std::span(next[at]); }) == n_;
+      return count_reachable(n_, [&](PeerId at) { return std::span(next[at]); }) == n_;
     };
-    // Rounds that never repeat are connected in the long run, even if those of the window are not.
+    // An aperiodic schedule can be connected in the long run even if the window is not.
     report_.connected = (report_.period == 0 && topology_.properties().connected.value_or(false)) ||
                         (reaches_all(out) && (in == out || reaches_all(in)));
-    report_.bipartite = is_bipartite(both);
-    both_ = in == out;
-    report_.tree = report_.period == 1 && both_ && report_.connected && edges == 2 * (n_ - 1);
+    report_.bipartite = is_bipartite(adjacency);
+    undirected_ = in == out;
+    report_.tree = report_.period == 1 && undirected_ && report_.connected && edges == 2 * (n_ - 1);
   }
 
-  Result<> spectrum() {
+  Result<> analyse_spectrum() {
     if (properties_.beta && properties_.second_modulus) {
       report_.beta = *properties_.beta;
       report_.second_eigenvalue_modulus = *properties_.second_modulus;
@@ -238,14 +238,14 @@ class Check {
       return {};
     }
     find_exact_round();
-    if (report_.window == 1 && report_.period == 1 && both_) {
-      if (const auto scale = balance(); !scale.empty()) return reversible(scale);
+    if (report_.window == 1 && report_.period == 1 && undirected_) {
+      if (const auto scale = symmetrizing_scale(); !scale.empty()) return reversible_spectrum(scale);
     }
-    return general();
+    return general_spectrum();
   }
 
-  // Finds the first round after which two random vectors have become constant. If the product is not J,
-  // almost no vector becomes constant, so that two random ones are a sufficient test.
+  // Finds the first round after which two random vectors are constant. Unless the product is J, this happens
+  // with probability zero, so two vectors are a sufficient test.
   void find_exact_round() {
     if (!report_.column_stochastic || !report_.row_stochastic) return;
     Random random(0x65786163, Purpose::topology);
@@ -254,9 +254,9 @@ class Check {
     remove_mean(&a);
     remove_mean(&b);
     const auto largest = [](const std::vector<double>& x) {
-      double most = 0;
-      for (const double value : x) most = std::max(most, std::abs(value));
-      return most;
+      double maximum = 0;
+      for (const double value : x) maximum = std::max(maximum, std::abs(value));
+      return maximum;
     };
     for (std::size_t r = 0; r < rounds_.matrices.size(); ++r) {
       rounds_.matrices[r].apply(a, &y);
@@ -270,10 +270,10 @@ class Check {
     }
   }
 
-  // Finds a vector pi with W_ij pi_j = W_ji pi_i, and returns its square roots, which make W similar to a
-  // symmetric matrix. Symmetric weights have such a vector, and so have uniform weights on undirected graphs.
-  // Empty if there is none.
-  std::vector<double> balance() const {
+  // Solves the detailed balance equations W_ij pi_j = W_ji pi_i and returns sqrt(pi), which symmetrizes W by
+  // a similarity transform. A solution exists for symmetric weights and for uniform weights on undirected
+  // graphs. Returns an empty vector otherwise.
+  std::vector<double> symmetrizing_scale() const {
     const MixingMatrix& m = rounds_.matrices.front();
     std::vector<double> pi(n_, report_.symmetric ? 1 : 0);
     const auto weight = [&](PeerId i, PeerId j) {
@@ -290,11 +290,11 @@ class Check {
         stack.pop_back();
         for (std::size_t e = m.start[i]; e < m.start[i + 1]; ++e) {
           const PeerId j = m.entry[e].peer;
-          const double there = pi[i] * weight(j, i) / m.entry[e].weight;
+          const double expected = pi[i] * weight(j, i) / m.entry[e].weight;
           if (pi[j] == 0) {
-            pi[j] = there;
+            pi[j] = expected;
             stack.push_back(j);
-          } else if (std::abs(pi[j] - there) > kWeightTolerance * pi[j]) {
+          } else if (std::abs(pi[j] - expected) > kWeightTolerance * pi[j]) {
             return {};
           }
         }
@@ -305,7 +305,7 @@ class Check {
     return pi;
   }
 
-  Result<> reversible(const std::vector<double>& scale) {
+  Result<> reversible_spectrum(const std::vector<double>& scale) {
     const MixingMatrix& m = rounds_.matrices.front();
     std::vector<SparseEntry> entries;
     entries.reserve(m.entry.size() + n_);
@@ -332,7 +332,7 @@ class Check {
     return {};
   }
 
-  // ||P - J||_2 is the root of the largest eigenvalue of (P - J)^T (P - J).
+  // ||P - J||_2 is the square root of the largest eigenvalue of (P - J)^T (P - J).
   Result<> beta_by_lanczos() {
     std::vector<double> work(n_);
     const auto ritz = lanczos(
@@ -355,22 +355,22 @@ class Check {
     return {};
   }
 
-  Result<> general() {
+  Result<> general_spectrum() {
     if (n_ <= kMaxDensePeers) {
       const auto p = rounds_.dense();
       report_.beta = report_.rounds_to_consensus ? 0 : beta_dense(n_, p);
       report_.second_eigenvalue_modulus = report_.rounds_to_consensus ? 0 : second_modulus_dense(n_, p);
-      report_.method = report_.rounds_to_consensus ? "two random vectors became constant"
+      report_.method = report_.rounds_to_consensus ? "exact consensus on two random vectors"
                                                    : "dense eigenvalues of the product";
       return {};
     }
     if (report_.rounds_to_consensus) {
-      report_.method = "two random vectors became constant";
+      report_.method = "exact consensus on two random vectors";
       return {};
     }
     GOSSAMER_TRY(beta_by_lanczos());
-    // The modulus is the rate at which a vector of sum 0 shrinks, because such a vector has no share of the
-    // eigenvalue 1. P keeps the sum if its columns sum to 1; the transpose of P does if its rows sum to 1.
+    // Power iteration on a zero-sum vector, which has no component along the eigenvalue 1. P preserves the
+    // sum if it is column stochastic, and its transpose does if P is row stochastic.
     Random random(0x6d6f6475, Purpose::topology);
     std::vector<double> x(n_);
     for (auto& value : x) value = random.uniform() - 0.5;
@@ -390,8 +390,8 @@ class Check {
       log_norm += std::log(size);
       logs.push_back(log_norm);
     }
-    // In the second half of the steps, faster modes have vanished. If the two halves of that half have the
-    // same rate, the iteration has converged.
+    // Measure the rate over the second half of the iterations, when faster modes have decayed. The difference
+    // between the third and fourth quarters estimates the error.
     const auto rate = [&](std::size_t from, std::size_t to) {
       return to > from ? std::exp((logs[to] - logs[from]) / static_cast<double>(to - from)) : 0.0;
     };
@@ -409,15 +409,15 @@ class Check {
   TopologyProperties properties_;
   TopologyReport report_;
   Rounds rounds_;
-  bool both_ = true;  // the union is undirected
-  std::size_t least_out_ = static_cast<std::size_t>(-1), most_out_ = 0, out_edges_ = 0;
+  bool undirected_ = true;  // the union of all rounds is undirected
+  std::size_t min_out_degree_ = static_cast<std::size_t>(-1), max_out_degree_ = 0, out_edges_ = 0;
   double out_weight_ = 0;
 };
 
 }  // namespace
 
 Result<TopologyReport> check_topology(const Topology& topology, const CheckOptions& options) {
-  return Check(topology, options).run();
+  return TopologyChecker(topology, options).run();
 }
 
 }  // namespace gossamer

@@ -1,14 +1,15 @@
-// A TopologyReport as JSON and as text.
+// Formats a TopologyReport as JSON or text.
 #include <fmt/format.h>
 #include <cmath>
 #include <nlohmann/json.hpp>
 
+#include "base/text.h"
 #include "topologies/analysis/check.h"
 
 namespace gossamer {
 
 std::string to_json(const TopologyReport& r) {
-  // Infinities and NaN have no JSON.
+  // JSON cannot represent infinity or NaN.
   const auto number = [](double value) {
     return std::isfinite(value) ? nlohmann::ordered_json(value) : nullptr;
   };
@@ -47,15 +48,6 @@ std::string to_json(const TopologyReport& r) {
   return json.dump(2, ' ', false, nlohmann::ordered_json::error_handler_t::replace) + "\n";
 }
 
-namespace {
-std::string human_bytes(double bytes) {
-  constexpr const char* kUnits[] = {"B", "kB", "MB", "GB", "TB"};
-  std::size_t unit = 0;
-  for (; bytes >= 1000 && unit < 4; ++unit) bytes /= 1000;
-  return fmt::format("{:.4g} {}", bytes, kUnits[unit]);
-}
-}  // namespace
-
 std::string to_text(const TopologyReport& r) {
   const auto yes = [](bool value) { return value ? "yes" : "no"; };
   std::string text;
@@ -65,7 +57,7 @@ std::string to_text(const TopologyReport& r) {
   line("topology", r.name);
   line("peers", fmt::format("{}", r.peers));
   line("period",
-       r.period == 0 ? fmt::format("none ({} rounds looked at)", r.window) : fmt::format("{}", r.period));
+       r.period == 0 ? fmt::format("none ({} rounds analysed)", r.window) : fmt::format("{}", r.period));
   line("degree", r.degree_min == r.degree_max ? fmt::format("{}", r.degree_min)
                                               : fmt::format("{} to {}", r.degree_min, r.degree_max));
   line("symmetric", yes(r.symmetric));
@@ -81,7 +73,7 @@ std::string to_text(const TopologyReport& r) {
            "{:.6g}{}", r.spectral_gap,
            r.window > 1 ? fmt::format(" over {} rounds, {:.6g} per round", r.window, r.per_round_gap) : ""));
   if (r.spectral_gap < 1e-12)
-    line("", "some difference between peers never shrinks; join all peers, or use weights: lazy");
+    line("", "the peers never reach consensus; connect the graph, or use weights: lazy");
   line("smallest eigenvalue", r.lambda_min ? fmt::format("{:.6g}", *r.lambda_min) : "-");
   line("exact average after",
        r.rounds_to_consensus ? fmt::format("{} rounds", *r.rounds_to_consensus) : "never");
@@ -91,8 +83,8 @@ std::string to_text(const TopologyReport& r) {
          fmt::format("{:.4g} x eta sigma sqrt(D)", r.prediction->expected_consensus));
     line("effective neighbours", fmt::format("{:.4g}", r.prediction->effective_neighbours));
   }
-  line("sent per peer and round", fmt::format("{} (busiest {})", human_bytes(r.bytes_per_peer_per_round),
-                                              human_bytes(r.busiest_bytes_per_round)));
+  line("sent per peer per round", fmt::format("{} (busiest {})", format_bytes(r.bytes_per_peer_per_round),
+                                              format_bytes(r.busiest_bytes_per_round)));
   line("method", r.residual > 0 ? fmt::format("{}, residual {:.1e}", r.method, r.residual) : r.method);
   return text;
 }

@@ -10,7 +10,7 @@
 
 namespace gossamer {
 
-double NetworkTimes::alone(PeerId i, PeerId j) const {
+double NetworkTimes::transfer_time(PeerId i, PeerId j) const {
   double busy = std::max(card, link[i * peers + j]);
   if (rack[i] != rack[j])
     for (const std::size_t r : {rack[i], rack[j]})
@@ -20,7 +20,7 @@ double NetworkTimes::alone(PeerId i, PeerId j) const {
 
 namespace {
 
-// When each peer begins the next round, from when it began this one.
+// Max-plus recurrence that maps the peers' start times in one round to those in the next.
 class Recurrence {
  public:
   Recurrence(const NetworkTimes& times, const MixingMatrix& w) {
@@ -59,7 +59,7 @@ class Recurrence {
     for (const Wait& wait : waits_) next[wait.to] = std::max(next[wait.to], (*begin)[wait.from] + wait.time);
     *begin = std::move(next);
   }
-  // How long each link, card and uplink carries payloads of this round, in each direction.
+  // Returns the busy time in this round of each link, NIC and uplink, per direction.
   const std::vector<double>& busy() const { return busy_; }
 
  private:
@@ -73,8 +73,8 @@ class Recurrence {
 
 }  // namespace
 
-// Karp 1978, with one period as the step. The longest ways of k steps that end at a peer are when it begins
-// step k.
+// Karp's maximum cycle mean algorithm (1978), treating one period as one step. The longest k-step walk that
+// ends at a peer is the time at which that peer starts step k.
 double round_time(const NetworkTimes& times, std::span<const MixingMatrix> rounds) {
   std::vector<Recurrence> recurrences;
   for (const MixingMatrix& w : rounds) recurrences.emplace_back(times, w);
@@ -84,7 +84,7 @@ double round_time(const NetworkTimes& times, std::span<const MixingMatrix> round
     begin.push_back(begin.back());
     for (const Recurrence& round : recurrences) round.apply(&begin.back());
   }
-  // Peers that wait for no other still share the network, which carries one payload after another.
+  // Shared resources bound the throughput even when no peer waits for another.
   double longest = 0;
   for (std::size_t i = 0; i < recurrences.front().busy().size(); ++i) {
     double busy = 0;
@@ -92,10 +92,10 @@ double round_time(const NetworkTimes& times, std::span<const MixingMatrix> round
     longest = std::max(longest, busy);
   }
   for (std::size_t peer = 0; peer < n; ++peer) {
-    double least = std::numeric_limits<double>::infinity();
+    double min_mean = std::numeric_limits<double>::infinity();
     for (std::size_t k = 0; k < n; ++k)
-      least = std::min(least, (begin[n][peer] - begin[k][peer]) / static_cast<double>(n - k));
-    longest = std::max(longest, least);
+      min_mean = std::min(min_mean, (begin[n][peer] - begin[k][peer]) / static_cast<double>(n - k));
+    longest = std::max(longest, min_mean);
   }
   return longest / static_cast<double>(rounds.size());
 }
@@ -104,7 +104,7 @@ namespace {
 
 using Peers = std::vector<PeerId>;
 
-constexpr std::size_t kWindow = 64;  // rounds of a schedule that never repeats
+constexpr std::size_t kWindow = 64;  // rounds sampled from an aperiodic schedule
 
 std::vector<MixingMatrix> all_rounds(const Topology& topology) {
   std::vector<MixingMatrix> rounds;
@@ -113,60 +113,59 @@ std::vector<MixingMatrix> all_rounds(const Topology& topology) {
   return rounds;
 }
 
-// A short way through all peers and back: from each one to the nearest that is left, then improved by turning
-// parts of the way around (2-opt).
+// Builds a travelling-salesman tour with the nearest-neighbour heuristic, then improves it with 2-opt.
 Peers tour_from(const NetworkTimes& times, PeerId start) {
-  Peers way{start}, left(times.peers);
-  std::iota(left.begin(), left.end(), PeerId{0});
-  left.erase(left.begin() + start);
-  const auto cost = [&](PeerId a, PeerId b) { return times.alone(a, b) + times.alone(b, a); };
-  while (!left.empty()) {
-    const auto next = std::min_element(left.begin(), left.end(), [&](PeerId a, PeerId b) {
-      return cost(way.back(), a) < cost(way.back(), b);
+  Peers path{start}, unvisited(times.peers);
+  std::iota(unvisited.begin(), unvisited.end(), PeerId{0});
+  unvisited.erase(unvisited.begin() + start);
+  const auto cost = [&](PeerId a, PeerId b) { return times.transfer_time(a, b) + times.transfer_time(b, a); };
+  while (!unvisited.empty()) {
+    const auto next = std::min_element(unvisited.begin(), unvisited.end(), [&](PeerId a, PeerId b) {
+      return cost(path.back(), a) < cost(path.back(), b);
     });
-    way.push_back(*next);
-    left.erase(next);
+    path.push_back(*next);
+    unvisited.erase(next);
   }
-  const std::size_t n = way.size();
+  const std::size_t n = path.size();
   for (bool better = true; better;) {
     better = false;
     for (std::size_t i = 0; i + 2 < n; ++i)
       for (std::size_t j = i + 2; j < n - (i == 0); ++j) {
-        const PeerId a = way[i], b = way[i + 1], c = way[j], d = way[(j + 1) % n];
+        const PeerId a = path[i], b = path[i + 1], c = path[j], d = path[(j + 1) % n];
         if (cost(a, c) + cost(b, d) >= cost(a, b) + cost(c, d) - 1e-12) continue;
-        std::reverse(way.begin() + static_cast<std::ptrdiff_t>(i) + 1,
-                     way.begin() + static_cast<std::ptrdiff_t>(j) + 1);
+        std::reverse(path.begin() + static_cast<std::ptrdiff_t>(i) + 1,
+                     path.begin() + static_cast<std::ptrdiff_t>(j) + 1);
         better = true;
       }
   }
-  return way;
+  return path;
 }
 
-// The shortest of some tours. It begins at peer 0.
+// Returns the shortest tour over several starting points, rotated to begin at peer 0.
 Peers tour(const NetworkTimes& times) {
   constexpr std::size_t kStarts = 24;
   Peers best;
   double shortest = std::numeric_limits<double>::infinity();
   for (std::size_t start = 0; start < std::min(times.peers, kStarts); ++start) {
-    Peers way = tour_from(times, static_cast<PeerId>(start));
+    Peers path = tour_from(times, static_cast<PeerId>(start));
     double length = 0;
-    for (std::size_t i = 0; i < way.size(); ++i) length += times.alone(way[i], way[(i + 1) % way.size()]);
+    for (std::size_t i = 0; i < path.size(); ++i) length += times.transfer_time(path[i], path[(i + 1) % path.size()]);
     if (length >= shortest * (1 - 1e-9)) continue;
     shortest = length;
-    std::rotate(way.begin(), std::find(way.begin(), way.end(), PeerId{0}), way.end());
-    best = std::move(way);
+    std::rotate(path.begin(), std::find(path.begin(), path.end(), PeerId{0}), path.end());
+    best = std::move(path);
   }
   return best;
 }
 
-// The edges of the shortest tree (Prim).
-std::vector<EdgeSpec> shortest_tree(const NetworkTimes& times) {
+// Prim's algorithm.
+std::vector<EdgeSpec> minimum_spanning_tree(const NetworkTimes& times) {
   std::vector<EdgeSpec> edges;
   Peers nearest(times.peers, 0);
   std::vector<char> inside(times.peers, 0);
   inside[0] = 1;
   const auto cost = [&](PeerId peer) {
-    return times.alone(peer, nearest[peer]) + times.alone(nearest[peer], peer);
+    return times.transfer_time(peer, nearest[peer]) + times.transfer_time(nearest[peer], peer);
   };
   for (std::size_t i = 1; i < times.peers; ++i) {
     PeerId next = 0;
@@ -175,25 +174,24 @@ std::vector<EdgeSpec> shortest_tree(const NetworkTimes& times) {
     inside[next] = 1;
     edges.push_back({nearest[next], next, std::nullopt});
     for (PeerId peer = 1; peer < times.peers; ++peer)
-      if (times.alone(peer, next) < times.alone(peer, nearest[peer])) nearest[peer] = next;
+      if (times.transfer_time(peer, next) < times.transfer_time(peer, nearest[peer])) nearest[peer] = next;
   }
   return edges;
 }
 
-// Peers that are near each other: those of a rack, or without racks the parts that remain of the shortest
-// tree without its long edges.
+// Groups peers by rack. Without racks, clusters them by cutting the long edges of the minimum spanning tree.
 std::vector<Peers> find_groups(const NetworkTimes& times) {
   std::vector<std::size_t> group = times.rack;
   if (std::all_of(group.begin(), group.end(), [&](std::size_t r) { return r == group[0]; })) {
-    auto edges = shortest_tree(times);
-    const auto length = [&](const EdgeSpec& e) { return times.alone(e.from, e.to); };
+    auto edges = minimum_spanning_tree(times);
+    const auto length = [&](const EdgeSpec& e) { return times.transfer_time(e.from, e.to); };
     std::sort(edges.begin(), edges.end(),
               [&](const auto& a, const auto& b) { return length(a) < length(b); });
     std::size_t kept = edges.size();
-    double widest = 2;  // a smaller step makes no groups
+    double largest_ratio = 2;  // minimum ratio of edge lengths that separates groups
     for (std::size_t i = 1; i < edges.size(); ++i)
-      if (length(edges[i]) > widest * length(edges[i - 1]))
-        widest = length(edges[kept = i]) / length(edges[i - 1]);
+      if (length(edges[i]) > largest_ratio * length(edges[i - 1]))
+        largest_ratio = length(edges[kept = i]) / length(edges[i - 1]);
     std::iota(group.begin(), group.end(), std::size_t{0});
     for (std::size_t i = 0; i < kept; ++i) {
       const std::size_t from = group[edges[i].from], to = group[edges[i].to];
@@ -211,54 +209,54 @@ std::vector<Peers> find_groups(const NetworkTimes& times) {
   return groups;
 }
 
-GraphSpec graph_of(const Topology& topology, Round round, const Peers& places) {
+GraphSpec graph_of(const Topology& topology, Round round, const Peers& positions) {
   GraphSpec graph;
   for (PeerId i = 0; i < topology.peer_count(); ++i)
     graph.directed |= topology.at(round, i).in != topology.at(round, i).out;
   for (PeerId i = 0; i < topology.peer_count(); ++i)
     for (const Edge& edge : topology.at(round, i).out)
-      if (graph.directed || edge.peer > i) graph.edges.push_back({places[i], places[edge.peer], edge.weight});
+      if (graph.directed || edge.peer > i) graph.edges.push_back({positions[i], positions[edge.peer], edge.weight});
   return graph;
 }
 
-// `family` with peer places[i] as its peer i.
-Result<TopologySpec> placed(const TopologySpec& family, const Topology& topology, const Peers& places) {
-  if (std::is_sorted(places.begin(), places.end())) return family;
+// Relabels `family` so that its peer i becomes rank positions[i].
+Result<TopologySpec> relabel(const TopologySpec& family, const Topology& topology, const Peers& positions) {
+  if (std::is_sorted(positions.begin(), positions.end())) return family;
   if (topology.period() == 0)
-    return fail(Errc::unsupported, "a schedule that never repeats cannot be listed");
+    return fail(Errc::unsupported, "an aperiodic schedule cannot be converted to an edge list");
   TopologySpec spec;
-  spec.peers = places.size();
+  spec.peers = positions.size();
   spec.weights = WeightRule::given;
-  for (Round r = 0; r < topology.period(); ++r) spec.schedule.push_back(graph_of(topology, r, places));
+  for (Round r = 0; r < topology.period(); ++r) spec.schedule.push_back(graph_of(topology, r, positions));
   return spec;
 }
 
-// `inside` rounds in which all groups mix by themselves, then one in which the first `pairs` peers of two
-// groups exchange, and so on through a schedule of the groups.
-TopologySpec in_groups(const std::vector<Peers>& groups, std::size_t inside, std::size_t pairs) {
+// Builds a schedule that alternates `inside` intra-group rounds with one inter-group round, in which the
+// first `pairs` peers of matched groups exchange. Both levels follow Base-2 graphs.
+TopologySpec hierarchical_schedule(const std::vector<Peers>& groups, std::size_t inside, std::size_t pairs) {
   TopologySpec spec;
   spec.weights = WeightRule::given;
-  std::vector<std::unique_ptr<Topology>> own;
+  std::vector<std::unique_ptr<Topology>> intra_group;
   for (const Peers& group : groups) {
     spec.peers += group.size();
-    own.push_back(*make_topology(family_spec("base", group.size())));
+    intra_group.push_back(*make_topology(family_spec("base", group.size())));
   }
-  const auto between = *make_topology(family_spec("base", groups.size()));
+  const auto inter_group = *make_topology(family_spec("base", groups.size()));
   Round mixed = 0;
   const auto mix = [&](GraphSpec graph) {
     std::vector<char> busy(spec.peers, 0);
     for (const EdgeSpec& e : graph.edges) busy[e.from] = busy[e.to] = 1;
     for (std::size_t g = 0; g < groups.size(); ++g)
-      for (const EdgeSpec& e : graph_of(*own[g], mixed % own[g]->period(), groups[g]).edges)
+      for (const EdgeSpec& e : graph_of(*intra_group[g], mixed % intra_group[g]->period(), groups[g]).edges)
         if (!busy[e.from] && !busy[e.to]) graph.edges.push_back(e);
     ++mixed;
     spec.schedule.push_back(std::move(graph));
   };
-  for (Round r = 0; r < between->period(); ++r) {
+  for (Round r = 0; r < inter_group->period(); ++r) {
     for (std::size_t i = 0; i < inside; ++i) mix({});
     GraphSpec across;
     for (PeerId g = 0; g < groups.size(); ++g)
-      for (const Edge& edge : between->at(r, g).out)
+      for (const Edge& edge : inter_group->at(r, g).out)
         for (std::size_t i = 0;
              edge.peer > g && i < std::min({pairs, groups[g].size(), groups[edge.peer].size()}); ++i)
           across.edges.push_back({groups[g][i], groups[edge.peer][i], edge.weight});
@@ -267,30 +265,30 @@ TopologySpec in_groups(const std::vector<Peers>& groups, std::size_t inside, std
   return spec;
 }
 
-bool same(std::span<const MixingMatrix> a, std::span<const MixingMatrix> b) {
-  constexpr double kNear = 1e-9;
+bool same_schedule(std::span<const MixingMatrix> a, std::span<const MixingMatrix> b) {
+  constexpr double kTolerance = 1e-9;
   return std::equal(a.begin(), a.end(), b.begin(), b.end(), [](const MixingMatrix& x, const MixingMatrix& y) {
     return x.start == y.start &&
            std::equal(x.entry.begin(), x.entry.end(), y.entry.begin(), [](const Edge& e, const Edge& f) {
-             return e.peer == f.peer && std::abs(e.weight - f.weight) < kNear;
+             return e.peer == f.peer && std::abs(e.weight - f.weight) < kTolerance;
            });
   });
 }
 
-class Design {
+class TopologySearch {
  public:
-  explicit Design(const NetworkTimes& times) : times_(times) {}
+  explicit TopologySearch(const NetworkTimes& times) : times_(times) {}
 
   std::vector<Candidate> candidates(double eta) {
     families();
     schedules();
     double fastest = std::numeric_limits<double>::infinity();
-    for (const Found& one : found_) fastest = std::min(fastest, one.candidate.round_time);
+    for (const Entry& entry : entries_) fastest = std::min(fastest, entry.candidate.round_time);
     std::vector<Candidate> all;
-    for (Found& one : found_) {
-      Candidate& candidate = one.candidate;
+    for (Entry& entry : entries_) {
+      Candidate& candidate = entry.candidate;
       const double step = 1 - std::pow(1 - eta, candidate.round_time / fastest);
-      candidate.prediction = predict_mixing(one.rounds, std::min(step, 0.999));
+      candidate.prediction = predict_mixing(entry.rounds, std::min(step, 0.999));
       const double keep = (1 - step) * (1 - step);
       candidate.noise = step * step / (1 - keep) / candidate.prediction.effective_neighbours;
       all.push_back(std::move(candidate));
@@ -300,32 +298,32 @@ class Design {
   }
 
  private:
-  struct Found {
+  struct Entry {
     Candidate candidate;
     std::vector<MixingMatrix> rounds;
   };
 
   void add(std::string name, const TopologySpec& spec, bool searched = false) {
     const auto topology = make_topology(spec);
-    if (!topology) return;  // the family does not exist for this number of peers
+    if (!topology) return;  // the family does not support this peer count
     auto rounds = all_rounds(**topology);
     for (const MixingMatrix& w : rounds)
       if (*std::min_element(w.self.begin(), w.self.end()) < 0) return;
-    if (std::any_of(found_.begin(), found_.end(), [&](const Found& one) { return same(one.rounds, rounds); }))
+    if (std::any_of(entries_.begin(), entries_.end(), [&](const Entry& entry) { return same_schedule(entry.rounds, rounds); }))
       return;
     Candidate candidate{.name = std::move(name),
                         .spec = spec,
                         .searched = searched,
                         .round_time = round_time(times_, rounds)};
     candidate.spec.name = candidate.name;
-    found_.push_back({std::move(candidate), std::move(rounds)});
+    entries_.push_back({std::move(candidate), std::move(rounds)});
   }
 
   void families() {
-    const Peers places = tour(times_);
+    const Peers positions = tour(times_);
     const auto try_one = [&](std::string name, TopologySpec spec) {
       if (const auto topology = make_topology(spec))
-        if (const auto here = placed(spec, **topology, places)) add(std::move(name), *here);
+        if (const auto embedded = relabel(spec, **topology, positions)) add(std::move(name), *embedded);
     };
     for (const Family& family : gossamer::families()) {
       const std::string name(family.name);
@@ -341,31 +339,31 @@ class Design {
     }
     TopologySpec tree;
     tree.peers = times_.peers;
-    tree.schedule = {{.edges = shortest_tree(times_)}};
-    add("shortest tree", tree);
+    tree.schedule = {{.edges = minimum_spanning_tree(times_)}};
+    add("minimum spanning tree", tree);
   }
 
   void schedules() {
     const std::vector<Peers> groups = find_groups(times_);
-    std::size_t most = 0;
-    for (const Peers& group : groups) most = std::max(most, group.size());
-    if (groups.size() < 2 || most < 2) return;
+    std::size_t largest_group = 0;
+    for (const Peers& group : groups) largest_group = std::max(largest_group, group.size());
+    if (groups.size() < 2 || largest_group < 2) return;
     for (const std::size_t inside : {1, 2, 3, 4, 6, 8, 12, 16, 24, 32})
-      for (std::size_t pairs = most; pairs > 0; pairs /= 2)
+      for (std::size_t pairs = largest_group; pairs > 0; pairs /= 2)
         add(fmt::format("{} {} inside, 1 across with {} {}", inside, inside == 1 ? "round" : "rounds", pairs,
                         pairs == 1 ? "pair" : "pairs"),
-            in_groups(groups, inside, pairs), true);
+            hierarchical_schedule(groups, inside, pairs), true);
   }
 
   const NetworkTimes& times_;
-  std::vector<Found> found_;
+  std::vector<Entry> entries_;
 };
 
 }  // namespace
 
 Result<std::vector<Candidate>> design_topology(const NetworkTimes& times, double eta) {
-  if (times.peers < 2) return fail(Errc::invalid_argument, "a design needs at least 2 peers; raise --peers");
-  return Design(times).candidates(eta);
+  if (times.peers < 2) return fail(Errc::invalid_argument, "topology design requires at least 2 peers; increase --peers");
+  return TopologySearch(times).candidates(eta);
 }
 
 }  // namespace gossamer

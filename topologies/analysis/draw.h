@@ -1,8 +1,8 @@
-// A picture of a topology, as SVG that stands alone or inside an HTML page.
+// Renders a topology as SVG, for use as a file or inline in HTML.
 //
-// The family decides where peers lie: on a circle, on a grid, in layers, or as a projected cube. Other graphs
-// are laid out by simulated springs with a fixed seed, so that the same graph gives the same picture. A
-// schedule is one small picture for each different round. Colours follow the reader's light or dark setting.
+// The family determines the layout: circle, grid, tree or projected hypercube. Other graphs use a
+// deterministic force-directed layout. A schedule gets one panel per distinct round. Colours follow the
+// viewer's light or dark mode.
 #pragma once
 
 #include <cstddef>
@@ -19,39 +19,40 @@ struct DrawOptions {
     std::vector<PeerId> peers;
     std::string label;
   };
-  std::string title;                // empty: the topology's name and the number of peers
-  std::vector<std::string> labels;  // of the peers; empty: their numbers
-  std::size_t max_rounds = 12;      // of a schedule; equal rounds count once
+  std::string title;                // defaults to the topology's name and peer count
+  std::vector<std::string> labels;  // one per peer; defaults to the ranks
+  std::size_t max_rounds = 12;      // maximum number of distinct rounds to draw
   bool legend = true;
-  std::vector<Group> groups;  // peers that lie together in a frame, such as those of a rack
-  // Between all pairs of peers, at [i * peers + j]; near peers then lie near each other, as on a map.
+  // peers to enclose in a box, such as a rack
+  // Optional pairwise distances at [i * peers + j], which the layout then approximates.
+  std::vector<Group> groups;
   std::vector<double> distances;
 };
 
-// If there are more peers than this, or twenty times as many edges in round 0, draw_svg() draws only a card
-// with the number of peers.
+// draw_svg() renders a placeholder for more peers than this, or for more than 20 times as many edges in round
+// 0.
 inline constexpr std::size_t kMaxDrawnPeers = 2000;
 
 std::string draw_svg(const Topology& topology, const DrawOptions& options = {});
 
-// Where draw_svg() puts the peers, in the unit square.
+// The position of a peer in the unit square.
 struct Position {
   double x = 0;
   double y = 0;
 };
 std::vector<Position> layout_peers(const Topology& topology);
-// REQUIRES: `distances` is a symmetric peers x peers matrix.
+// Places peers so as to approximate `distances`, which must be a symmetric peers x peers matrix.
 std::vector<Position> layout_map(std::size_t peers, const std::vector<double>& distances);
-// A group of peers and where its frame lies. The last one may hold peers of no group, without a label.
+// A group of peers and its bounding box.
 struct Area {
   DrawOptions::Group group;
   Position corner;
   double width = 0, height = 0;
 };
-// REQUIRES: a peer is in one group at most.
+// Lays out disjoint groups side by side. Ungrouped peers go into a final, unlabelled area.
 std::vector<Area> layout_groups(std::size_t peers, const std::vector<DrawOptions::Group>& groups,
-                                std::vector<Position>* places);
-// Whether layout_peers() puts the peers of this family on a circle.
+                                std::vector<Position>* positions);
+// Returns true if layout_peers() arranges this family on a circle.
 bool uses_circular_layout(std::string_view family);
 
 }  // namespace gossamer

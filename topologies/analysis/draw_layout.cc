@@ -1,4 +1,4 @@
-// The positions of the peers in a picture.
+// Graph layouts for draw_svg().
 #include <Eigen/Eigenvalues>
 #include <algorithm>
 #include <bit>
@@ -33,32 +33,32 @@ Adjacency union_of_rounds(const Topology& t) {
 Position on_circle(double turn) { return {std::sin(2 * pi * turn), -std::cos(2 * pi * turn)}; }
 
 std::vector<Position> circle(std::size_t n) {
-  std::vector<Position> places(n);
+  std::vector<Position> positions(n);
   for (std::size_t i = 0; i < n && n > 1; ++i)
-    places[i] = on_circle(static_cast<double>(i) / static_cast<double>(n));
-  return places;
+    positions[i] = on_circle(static_cast<double>(i) / static_cast<double>(n));
+  return positions;
 }
 
 std::vector<Position> star(std::size_t n) {
-  std::vector<Position> places(n);
+  std::vector<Position> positions(n);
   for (std::size_t i = 1; i < n; ++i)
-    places[i] = on_circle(static_cast<double>(i - 1) / static_cast<double>(n - 1));
-  return places;
+    positions[i] = on_circle(static_cast<double>(i - 1) / static_cast<double>(n - 1));
+  return positions;
 }
 
-// A grid, row by row. If `turning`, every second row runs backwards, as a path does.
-std::vector<Position> grid(std::size_t n, std::size_t columns, bool turning) {
-  std::vector<Position> places(n);
+// Row-major grid. With `serpentine`, every other row runs backwards, which suits a path.
+std::vector<Position> grid(std::size_t n, std::size_t columns, bool serpentine) {
+  std::vector<Position> positions(n);
   for (std::size_t i = 0; i < n; ++i) {
     const std::size_t row = i / columns, column = i % columns;
-    places[i] = {static_cast<double>(turning && row % 2 == 1 ? columns - 1 - column : column),
+    positions[i] = {static_cast<double>(serpentine && row % 2 == 1 ? columns - 1 - column : column),
                  static_cast<double>(row)};
   }
-  return places;
+  return positions;
 }
 
-// The row length of a torus. Peers are numbered row by row, so in the first row each peer is a neighbour of
-// the next number.
+// Infers the row length of a torus: ranks are row-major, so consecutive ranks are adjacent until the first
+// row ends.
 std::size_t torus_columns(const Adjacency& adjacency) {
   std::size_t i = 0;
   while (i + 1 < adjacency.size() &&
@@ -67,32 +67,32 @@ std::size_t torus_columns(const Adjacency& adjacency) {
   return i + 1;
 }
 
-// An oblique projection of the hypercube: each bit moves a vertex in a direction of its own. Of several skews
-// and lengths, the one wins that keeps the two nearest vertices farthest apart, relative to the whole.
+// Oblique projection of a hypercube, with one direction per bit. Picks the skew and scale that maximize the
+// minimum vertex distance relative to the diameter.
 std::vector<Position> cube(std::size_t n) {
   const int bits = std::countr_zero(n);
   std::vector<Position> best;
   double widest = -1;
   for (const double shrink : {0.0, 0.06, 0.12, 0.2, 0.3, 0.45})
     for (const double skew : {0.0, 0.05, 0.1, 0.16}) {
-      std::vector<Position> places(n);
+      std::vector<Position> positions(n);
       for (std::size_t i = 0; i < n; ++i)
         for (int b = 0; b < bits; ++b) {
           if ((i >> b & 1) == 0) continue;
           const double angle = pi * (b + skew * b * b / bits) / bits, length = 1 / (1 + shrink * b);
-          places[i].x += length * std::cos(angle);
-          places[i].y -= length * std::sin(angle);
+          positions[i].x += length * std::cos(angle);
+          positions[i].y -= length * std::sin(angle);
         }
-      double apart = 1e300, whole = 0;
+      double distance = 1e300, diameter = 0;
       for (std::size_t i = 0; i < n; ++i)
         for (std::size_t j = 0; j < i; ++j) {
-          const double d = std::hypot(places[i].x - places[j].x, places[i].y - places[j].y);
-          apart = std::min(apart, d);
-          whole = std::max(whole, d);
+          const double d = std::hypot(positions[i].x - positions[j].x, positions[i].y - positions[j].y);
+          distance = std::min(distance, d);
+          diameter = std::max(diameter, d);
         }
-      if (apart / whole <= widest) continue;
-      widest = apart / whole;
-      best = std::move(places);
+      if (distance / diameter <= widest) continue;
+      widest = distance / diameter;
+      best = std::move(positions);
     }
   return best;
 }
@@ -101,7 +101,7 @@ std::vector<Position> cube(std::size_t n) {
 // children.
 std::vector<Position> layers(const Adjacency& adjacency, PeerId root) {
   const std::size_t n = adjacency.size();
-  std::vector<Position> places(n);
+  std::vector<Position> positions(n);
   double next_leaf = 0;
   struct Frame {
     PeerId peer, parent;
@@ -119,24 +119,24 @@ std::vector<Position> layers(const Adjacency& adjacency, PeerId root) {
     }
     const bool leaf = adjacency[f.peer].size() == (f.peer == root ? 0u : 1u);
     const double x = leaf ? next_leaf++ : (f.first + f.last) / 2;
-    places[f.peer] = {x, f.depth};
+    positions[f.peer] = {x, f.depth};
     stack.pop_back();
     if (stack.empty()) break;
     Frame& parent = stack.back();
     if (parent.first < 0 ||
-        (parent.peer == root && places[parent.peer].y == 0 && parent.last == 0 && parent.first == 0))
+        (parent.peer == root && positions[parent.peer].y == 0 && parent.last == 0 && parent.first == 0))
       parent.first = x;
     parent.last = x;
   }
-  return places;
+  return positions;
 }
 
-// Fruchterman and Reingold 1991: edges pull, all pairs of peers push, and the steps get smaller.
-std::vector<Position> springs(const Adjacency& adjacency) {
+// Force-directed layout (Fruchterman and Reingold 1991).
+std::vector<Position> force_directed(const Adjacency& adjacency) {
   const std::size_t n = adjacency.size();
-  auto places = circle(n);
+  auto positions = circle(n);
   Random random(0x64726177, Purpose::topology, n);
-  for (auto& p : places) p.x += 0.4 * (random.uniform() - 0.5), p.y += 0.4 * (random.uniform() - 0.5);
+  for (auto& p : positions) p.x += 0.4 * (random.uniform() - 0.5), p.y += 0.4 * (random.uniform() - 0.5);
   const double ideal = 2 / std::sqrt(static_cast<double>(n));
   const int steps = n <= 200 ? 300 : n <= 700 ? 80 : 25;
   std::vector<Position> force(n);
@@ -145,52 +145,49 @@ std::vector<Position> springs(const Adjacency& adjacency) {
     for (auto& f : force) f = {};
     for (std::size_t i = 0; i < n; ++i)
       for (std::size_t j = i + 1; j < n; ++j) {
-        const double dx = places[i].x - places[j].x, dy = places[i].y - places[j].y;
+        const double dx = positions[i].x - positions[j].x, dy = positions[i].y - positions[j].y;
         const double push = ideal * ideal / (dx * dx + dy * dy + 1e-6);
         force[i].x += dx * push, force[i].y += dy * push;
         force[j].x -= dx * push, force[j].y -= dy * push;
       }
     for (std::size_t i = 0; i < n; ++i) {
       for (const PeerId j : adjacency[i]) {
-        const double dx = places[i].x - places[j].x, dy = places[i].y - places[j].y;
+        const double dx = positions[i].x - positions[j].x, dy = positions[i].y - positions[j].y;
         const double pull = std::sqrt(dx * dx + dy * dy) / ideal;
         force[i].x -= dx * pull, force[i].y -= dy * pull;
       }
-      // A weak pull towards the middle keeps unconnected parts together.
-      force[i].x -= 0.3 * places[i].x, force[i].y -= 0.3 * places[i].y;
+      // Weak gravity keeps disconnected components in view.
+      force[i].x -= 0.3 * positions[i].x, force[i].y -= 0.3 * positions[i].y;
     }
     for (std::size_t i = 0; i < n; ++i) {
       const double size = std::hypot(force[i].x, force[i].y);
       const double move = size > 0 ? std::min(size, heat) / size : 0;
-      places[i].x += force[i].x * move, places[i].y += force[i].y * move;
+      positions[i].x += force[i].x * move, positions[i].y += force[i].y * move;
     }
   }
-  return places;
+  return positions;
 }
 
 bool is_tree(const Adjacency& adjacency) {
   std::size_t ends = 0;
   for (const auto& list : adjacency) ends += list.size();
   if (ends != 2 * (adjacency.size() - 1)) return false;
-  return reachable(adjacency.size(), [&](PeerId at) { return std::span(adjacency[at]); }) == adjacency.size();
+  return count_reachable(adjacency.size(), [&](PeerId at) { return std::span(adjacency[at]); }) == adjacency.size();
 }
 
-// Centres the positions in the unit square. Both axes have the same scale, unless the picture would then be
-// very flat or very narrow.
-void fit(std::vector<Position>* places) {
+// Centres the positions in the unit square, preserving the aspect ratio unless it is extreme.
+void fit(std::vector<Position>* positions) {
   double left = 1e300, right = -1e300, top = 1e300, bottom = -1e300;
-  for (const auto& p : *places) {
+  for (const auto& p : *positions) {
     left = std::min(left, p.x), right = std::max(right, p.x);
     top = std::min(top, p.y), bottom = std::max(bottom, p.y);
   }
-  double wide = right - left, high = bottom - top;
-  const double most = std::max({wide, high, 1e-9});
-  wide = std::max(wide, 0.6 * most), high = std::max(high, 0.6 * most);
-  const bool flat_x = right - left < 0.6 * most && right > left,
-             flat_y = bottom - top < 0.6 * most && bottom > top;
-  const double sx = (flat_x ? 0.6 / (right - left) : 1 / most),
-               sy = (flat_y ? 0.6 / (bottom - top) : 1 / most);
-  for (auto& p : *places) p = {0.5 + (p.x - (left + right) / 2) * sx, 0.5 + (p.y - (top + bottom) / 2) * sy};
+  const double extent = std::max({right - left, bottom - top, 1e-9});
+  const bool flat_x = right - left < 0.6 * extent && right > left,
+             flat_y = bottom - top < 0.6 * extent && bottom > top;
+  const double sx = (flat_x ? 0.6 / (right - left) : 1 / extent),
+               sy = (flat_y ? 0.6 / (bottom - top) : 1 / extent);
+  for (auto& p : *positions) p = {0.5 + (p.x - (left + right) / 2) * sx, 0.5 + (p.y - (top + bottom) / 2) * sy};
 }
 
 }  // namespace
@@ -201,40 +198,39 @@ bool uses_circular_layout(std::string_view family) {
   return std::find(std::begin(kCircles), std::end(kCircles), family) != std::end(kCircles);
 }
 
-// Classical scaling (Torgerson 1952): the two directions in which the positions behind the distances differ
-// most.
+// Classical multidimensional scaling (Torgerson 1952) to two dimensions.
 std::vector<Position> layout_map(std::size_t peers, const std::vector<double>& distances) {
   const auto n = static_cast<Eigen::Index>(peers);
   const Eigen::Map<const Eigen::MatrixXd> given(distances.data(), n, n);
   const Eigen::MatrixXd centre =
       Eigen::MatrixXd::Identity(n, n) - Eigen::MatrixXd::Constant(n, n, 1.0 / static_cast<double>(n));
   const Eigen::SelfAdjointEigenSolver<Eigen::MatrixXd> solved(-0.5 * centre * given.cwiseAbs2() * centre);
-  std::vector<Position> places(peers);
+  std::vector<Position> positions(peers);
   for (Eigen::Index i = 0; i < n && n > 1; ++i)
-    places[static_cast<std::size_t>(i)] = {
+    positions[static_cast<std::size_t>(i)] = {
         solved.eigenvectors()(i, n - 1) * std::sqrt(std::max(0.0, solved.eigenvalues()[n - 1])),
         solved.eigenvectors()(i, n - 2) * std::sqrt(std::max(0.0, solved.eigenvalues()[n - 2]))};
-  fit(&places);
-  // Peers of one site would cover each other.
-  const double least = 0.5 / std::sqrt(static_cast<double>(peers));
+  fit(&positions);
+  // Push co-located peers apart so that they do not overlap.
+  const double min_distance = 0.5 / std::sqrt(static_cast<double>(peers));
   for (int step = 0; step < 100; ++step)
     for (std::size_t i = 0; i < peers; ++i)
       for (std::size_t j = 0; j < i; ++j) {
-        const double dx = places[i].x - places[j].x, dy = places[i].y - places[j].y,
-                     apart = std::hypot(dx, dy);
-        if (apart >= least) continue;
-        const Position away = apart > 1e-6 ? Position{dx / apart, dy / apart}
+        const double dx = positions[i].x - positions[j].x, dy = positions[i].y - positions[j].y,
+                     distance = std::hypot(dx, dy);
+        if (distance >= min_distance) continue;
+        const Position away = distance > 1e-6 ? Position{dx / distance, dy / distance}
                                            : on_circle(static_cast<double>(i) / static_cast<double>(peers));
-        const double push = (least - apart) / 2;
-        places[i].x += away.x * push, places[i].y += away.y * push;
-        places[j].x -= away.x * push, places[j].y -= away.y * push;
+        const double push = (min_distance - distance) / 2;
+        positions[i].x += away.x * push, positions[i].y += away.y * push;
+        positions[j].x -= away.x * push, positions[j].y -= away.y * push;
       }
-  fit(&places);
-  return places;
+  fit(&positions);
+  return positions;
 }
 
 std::vector<Area> layout_groups(std::size_t peers, const std::vector<DrawOptions::Group>& groups,
-                                std::vector<Position>* places) {
+                                std::vector<Position>* positions) {
   std::vector<Area> areas;
   std::vector<char> placed(peers, 0);
   for (const auto& group : groups) {
@@ -247,7 +243,7 @@ std::vector<Area> layout_groups(std::size_t peers, const std::vector<DrawOptions
   if (!rest.peers.empty()) areas.push_back({.group = rest});
   const auto columns = static_cast<std::size_t>(std::ceil(std::sqrt(static_cast<double>(areas.size()))));
   const std::size_t rows = (areas.size() + columns - 1) / columns;
-  places->resize(peers);
+  positions->resize(peers);
   for (std::size_t i = 0; i < areas.size(); ++i) {
     Area& area = areas[i];
     constexpr double kGap = 0.12;
@@ -257,7 +253,7 @@ std::vector<Area> layout_groups(std::size_t peers, const std::vector<DrawOptions
                    static_cast<double>(i / columns) * (area.height + kGap)};
     const auto inside = circle(area.group.peers.size());
     for (std::size_t k = 0; k < inside.size(); ++k)
-      (*places)[area.group.peers[k]] = {area.corner.x + area.width * (0.5 + 0.36 * inside[k].x),
+      (*positions)[area.group.peers[k]] = {area.corner.x + area.width * (0.5 + 0.36 * inside[k].x),
                                         area.corner.y + area.height * (0.5 + 0.36 * inside[k].y)};
   }
   return areas;
@@ -266,28 +262,28 @@ std::vector<Area> layout_groups(std::size_t peers, const std::vector<DrawOptions
 std::vector<Position> layout_peers(const Topology& topology) {
   const std::size_t n = topology.peer_count();
   const std::string_view name = topology.name();
-  std::vector<Position> places;
+  std::vector<Position> positions;
   if (n <= 2 || uses_circular_layout(name)) {
-    places = circle(n);
+    positions = circle(n);
   } else if (name == "star") {
-    places = star(n);
+    positions = star(n);
   } else if (name == "path") {
-    places =
+    positions =
         grid(n, n <= 6 ? n : static_cast<std::size_t>(std::ceil(std::sqrt(static_cast<double>(n)))), true);
   } else if ((name == "hypercube" || name == "one-peer-hypercube") && n <= 256) {
-    places = cube(n);
+    positions = cube(n);
   } else {
     const auto adjacency = union_of_rounds(topology);
     if (name == "torus") {
-      places = grid(n, torus_columns(adjacency), false);
+      positions = grid(n, torus_columns(adjacency), false);
     } else if (is_tree(adjacency)) {
-      places = layers(adjacency, 0);
+      positions = layers(adjacency, 0);
     } else {
-      places = springs(adjacency);
+      positions = force_directed(adjacency);
     }
   }
-  fit(&places);
-  return places;
+  fit(&positions);
+  return positions;
 }
 
 }  // namespace gossamer

@@ -10,20 +10,19 @@
 namespace gossamer {
 
 Result<std::string> to_npy(const Topology& topology, std::size_t rounds) {
-  static_assert(std::endian::native == std::endian::little, "the header says <f8");
-  constexpr double kMost = 1 << 30;
+  static_assert(std::endian::native == std::endian::little, "the .npy header declares little-endian data");
+  constexpr double kMaxBytes = 1 << 30;
   const std::size_t n = topology.peer_count();
-  if (8.0 * static_cast<double>(rounds) * static_cast<double>(n) * static_cast<double>(n) > kMost)
+  if (8.0 * static_cast<double>(rounds) * static_cast<double>(n) * static_cast<double>(n) > kMaxBytes)
     return fail(
         Errc::invalid_argument,
-        fmt::format("{} matrices of {} x {} numbers take more than 1 GiB; lower --rounds, or write the "
-                    "edges alone, as .json",
+        fmt::format("{} matrices of size {} x {} exceed 1 GiB; reduce --rounds, or export the edges as .json",
                     rounds, n, n));
   // numpy.lib.format, version 1.0: the data begins at a multiple of 64 bytes.
   std::string header =
       fmt::format("{{'descr': '<f8', 'fortran_order': False, 'shape': ({}, {}, {}), }}", rounds, n, n);
-  constexpr std::size_t kBefore = 10;
-  header.resize((kBefore + header.size() + 1 + 63) / 64 * 64 - kBefore - 1, ' ');
+  constexpr std::size_t kPreambleBytes = 10;
+  header.resize((kPreambleBytes + header.size() + 1 + 63) / 64 * 64 - kPreambleBytes - 1, ' ');
   header += '\n';
   std::string file("\x93NUMPY\x01\x00", 8);
   file += static_cast<char>(header.size() & 0xff);
@@ -51,8 +50,8 @@ std::string to_node_link(const Topology& topology, std::size_t rounds,
   bool directed = false;
   for (Round round = 0; round < rounds && !directed; ++round)
     for (PeerId i = 0; i < n && !directed; ++i) {
-      const Neighbourhood here = topology.at(round, i);
-      directed = here.in != here.out;
+      const Neighbourhood local = topology.at(round, i);
+      directed = local.in != local.out;
     }
   nlohmann::ordered_json json;
   json["directed"] = directed;

@@ -1,4 +1,4 @@
-// A topology for other programs.
+// Exports topologies to NumPy and networkx.
 #pragma once
 
 #include <cstddef>
@@ -10,14 +10,12 @@
 
 namespace gossamer {
 
-// The mixing matrices as a file that numpy.load() reads: float64, shape (rounds, peers, peers), and
-// W[round, i, j] is the weight that peer i gives to the model of peer j. Errors: invalid_argument if it would
-// be larger than 1 GiB.
+// Returns the mixing matrices in .npy format, as float64 with shape (rounds, peers, peers). W[round, i, j] is
+// the weight that peer i gives to peer j. Returns Errc::invalid_argument above 1 GiB.
 Result<std::string> to_npy(const Topology& topology, std::size_t rounds);
 
-// The edges as JSON that networkx.node_link_graph() reads. An edge leads from the sender to the receiver. If
-// there are several rounds, it is a multigraph, and the key of an edge is its round. `names` of the peers may
-// be empty.
+// Returns JSON for networkx.node_link_graph(). Edges point from sender to receiver. Several rounds produce a
+// multigraph whose edge keys are the rounds. If `names` is empty, nodes are identified by rank.
 std::string to_node_link(const Topology& topology, std::size_t rounds, const std::vector<std::string>& names);
 
 }  // namespace gossamer

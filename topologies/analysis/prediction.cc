@@ -11,9 +11,9 @@ namespace gossamer {
 MixingMatrix read_matrix(const Topology& topology, Round round) {
   MixingMatrix matrix;
   for (PeerId i = 0; i < topology.peer_count(); ++i) {
-    const Neighbourhood here = topology.at(round, i);
-    matrix.self.push_back(here.self_weight);
-    matrix.entry.insert(matrix.entry.end(), here.in.begin(), here.in.end());
+    const Neighbourhood local = topology.at(round, i);
+    matrix.self.push_back(local.self_weight);
+    matrix.entry.insert(matrix.entry.end(), local.in.begin(), local.in.end());
     matrix.start.push_back(matrix.entry.size());
   }
   return matrix;
@@ -21,11 +21,11 @@ MixingMatrix read_matrix(const Topology& topology, Round round) {
 
 namespace {
 
-// Vectors whose sum is 0, side by side: those of row i are the values of peer i.
+// A batch of zero-sum probe vectors, stored with one row per peer.
 class Probes {
  public:
-  // Up to kDense peers these are the columns of I - J, so that squares() is exactly ||P - J||_F^2. For more
-  // peers they are random, and squares() has that mean.
+  // Up to kMaxDensePeers peers, the probes are the columns of I - J, so squares() equals ||P - J||_F^2. Above
+  // that they are random, and squares() is an unbiased estimate.
   explicit Probes(std::size_t peers)
       : count_(peers <= kMaxDensePeers ? peers : std::max<std::size_t>(2, 8192 / peers)) {
     const auto n = static_cast<double>(peers);
@@ -70,8 +70,8 @@ class Probes {
 
 }  // namespace
 
-// Noise of t rounds ago has shrunk by (1 - eta)^(t-1) and gone through the product P_t of t matrices, so that
-// its share in the mean square distance is (1 - eta)^(2(t-1)) ||P_t - J||_F^2 / n.
+// Noise injected t rounds ago has decayed by (1 - eta)^(t-1) and passed through the product P_t of t
+// matrices. It contributes (1 - eta)^(2(t-1)) ||P_t - J||_F^2 / n to the mean squared distance.
 MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta) {
   const std::size_t peers = rounds.front().self.size();
   const auto n = static_cast<double>(peers);
@@ -86,7 +86,7 @@ MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta
     edges += w.entry.size() + peers;
   }
   const Probes fresh(peers);
-  // The mean over all rounds in which the noise may arise, or over some if there is too much to compute.
+  // Average over all starting rounds, or over a subset if that is too expensive.
   const double work = static_cast<double>(edges / rounds.size() * fresh.count()) / (1 - keep) * 20;
   const auto affordable = static_cast<std::size_t>(std::max(1.0, 1e9 / work));
   const std::size_t starts = std::min(rounds.size(), affordable);

@@ -1,7 +1,7 @@
-// What a schedule of mixing matrices does to training, from the matrices alone.
+// Predicts the effect of a topology on training from its mixing matrices.
 //
-// The model behind it: all peers take steps of size eta towards the same minimum, with independent noise, and
-// average after each step. Vogels, Hendrikx and Jaggi, "Beyond spectral gap" (NeurIPS 2022).
+// The model assumes that all peers take steps of size eta towards the same minimum, with independent gradient
+// noise, and mix after each step. See Vogels, Hendrikx and Jaggi, "Beyond spectral gap" (NeurIPS 2022).
 #pragma once
 
 #include <cstddef>
@@ -12,10 +12,10 @@
 
 namespace gossamer {
 
-// One round's W, rows sorted by peer.
+// One round's W in compressed sparse row format, with each row sorted by peer.
 struct MixingMatrix {
   std::vector<std::size_t> start{0};
-  std::vector<Edge> entry;  // without the diagonal
+  std::vector<Edge> entry;  // off-diagonal entries
   std::vector<double> self;
 
   void apply(const std::vector<double>& x, std::vector<double>* y) const {
@@ -37,17 +37,17 @@ struct MixingMatrix {
 MixingMatrix read_matrix(const Topology& topology, Round round);
 
 struct MixingPrediction {
-  // The squared distance of random models to their mean after a round, relative to that before it.
+  // Factor by which one round shrinks the squared consensus distance of random models.
   double consensus_factor = 0;
-  // The distance of a peer's model to the mean model, in units of eta sigma sqrt(D): sigma is the deviation
-  // of one gradient's value, D the number of parameters.
+  // Steady-state distance between a local model and the averaged model, in units of eta sigma sqrt(D), where
+  // sigma is the standard deviation of a gradient element and D is the parameter count.
   double expected_consensus = 0;
-  // With averaging among so many peers in every round, a model would have as little noise.
+  // Size of a fully connected group that would achieve the same variance reduction.
   double effective_neighbours = 1;
 };
 
-// `rounds` repeat. For more than kDense peers the result is an estimate, to about 1 %. REQUIRES: at least 2
-// peers; rows and columns of all matrices sum to 1; 0 < eta < 1.
+// Treats `rounds` as one period. Above kMaxDensePeers peers, the result is a stochastic estimate with an
+// error of about 1 %. REQUIRES: at least 2 peers, doubly stochastic matrices, and 0 < eta < 1.
 MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta);
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-// Schedules that never repeat: random matching, random groups, random ring, epidemic, EquiDyn and MATCHA.
+// Tests aperiodic schedules: random matching, random groups, random ring, epidemic, EquiDyn and MATCHA.
 #include <gtest/gtest.h>
 
 #include <cmath>
@@ -8,7 +8,7 @@
 #include "base/random.h"
 #include "topologies/analysis/check.h"
 #include "topologies/matcha.h"
-#include "topologies/random_order.h"
+#include "topologies/random_permutation.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
@@ -20,7 +20,7 @@ std::unique_ptr<Topology> make(const std::string& family, std::size_t n, FamilyO
   return std::move(*made);
 }
 
-std::vector<std::unique_ptr<Topology>> all_fresh(std::size_t n) {
+std::vector<std::unique_ptr<Topology>> all_random_schedules(std::size_t n) {
   std::vector<std::unique_ptr<Topology>> all;
   for (const auto* family : {"random-matching", "random-groups", "random-ring", "equidyn", "epidemic"})
     all.push_back(make(family, n));
@@ -31,23 +31,23 @@ std::vector<std::unique_ptr<Topology>> all_fresh(std::size_t n) {
   return all;
 }
 
-TEST(RandomOrder, IsABijectionAndItsInverse) {
+TEST(RandomPermutation, IsInvertible) {
   for (const std::size_t n : {1, 2, 3, 5, 8, 17, 1000}) {
-    const RandomOrder order(n, Random(7, Purpose::test, n));
-    std::set<std::size_t> places;
+    const RandomPermutation order(n, Random(7, Purpose::test, n));
+    std::set<std::size_t> positions;
     for (std::size_t item = 0; item < n; ++item) {
-      const std::size_t place = order.place_of(item);
-      ASSERT_LT(place, n);
-      ASSERT_EQ(order.item_at(place), item);
-      places.insert(place);
+      const std::size_t position = order.position_of(item);
+      ASSERT_LT(position, n);
+      ASSERT_EQ(order.item_at(position), item);
+      positions.insert(position);
     }
-    EXPECT_EQ(places.size(), n);
+    EXPECT_EQ(positions.size(), n);
   }
 }
 
-TEST(FreshGraphs, AreDoublyStochasticMirroredAndNewInEveryRound) {
+TEST(RandomSchedule, AreDoublyStochasticAndAperiodic) {
   for (const std::size_t n : {2, 3, 4, 7, 16, 33})
-    for (const auto& t : all_fresh(n)) {
+    for (const auto& t : all_random_schedules(n)) {
       SCOPED_TRACE(std::string(t->name()) + " " + std::to_string(n));
       EXPECT_EQ(t->period(), 0u);
       std::set<std::vector<std::pair<PeerId, PeerId>>> graphs;
@@ -55,11 +55,11 @@ TEST(FreshGraphs, AreDoublyStochasticMirroredAndNewInEveryRound) {
         std::map<std::pair<PeerId, PeerId>, double> sent, received;
         std::vector<double> column(n, 0);
         for (PeerId i = 0; i < n; ++i) {
-          const Neighbourhood here = t->at(r, i);
-          double row = here.self_weight;
-          column[i] += here.self_weight;
-          for (const Edge& e : here.out) sent[{i, e.peer}] = e.weight;
-          for (const Edge& e : here.in) {
+          const Neighbourhood local = t->at(r, i);
+          double row = local.self_weight;
+          column[i] += local.self_weight;
+          for (const Edge& e : local.out) sent[{i, e.peer}] = e.weight;
+          for (const Edge& e : local.in) {
             received[{e.peer, i}] = e.weight;
             row += e.weight;
             column[e.peer] += e.weight;
@@ -79,24 +79,24 @@ TEST(FreshGraphs, AreDoublyStochasticMirroredAndNewInEveryRound) {
     }
 }
 
-TEST(RandomMatching, MeetsEveryPeerEquallyOftenAndLetsAnOddOneRest) {
+TEST(RandomMatching, SamplesPartnersUniformly) {
   for (const std::size_t n : {4, 5, 8, 11}) {
     const auto t = make("random-matching", n);
     constexpr int kRounds = 40'000;
-    std::map<std::size_t, int> met;  // by partner; n: none
+    std::map<std::size_t, int> visited;  // indexed by partner; n means unmatched
     for (Round r = 0; r < kRounds; ++r) {
-      const Neighbourhood here = t->at(r, 1);
-      ASSERT_EQ(here, t->at(r, 1));
-      ++met[here.in.empty() ? n : here.in[0].peer];
+      const Neighbourhood local = t->at(r, 1);
+      ASSERT_EQ(local, t->at(r, 1));
+      ++visited[local.in.empty() ? n : local.in[0].peer];
     }
     const std::size_t choices = n % 2 == 0 ? n - 1 : n;
-    EXPECT_EQ(met.size(), choices);
+    EXPECT_EQ(visited.size(), choices);
     const double expected = static_cast<double>(kRounds) / static_cast<double>(choices);
-    for (const auto& [partner, count] : met) EXPECT_NEAR(count, expected, 5 * std::sqrt(expected)) << partner;
+    for (const auto& [partner, count] : visited) EXPECT_NEAR(count, expected, 5 * std::sqrt(expected)) << partner;
   }
 }
 
-TEST(RandomGroups, AverageInGroupsThatNoOtherPeerBelongsTo) {
+TEST(RandomGroups, PartitionPeers) {
   for (const std::size_t n : {6, 8, 14, 33})
     for (const std::size_t size : {2, 3, 4, 5}) {
       SCOPED_TRACE(std::to_string(n) + " peers in groups of " + std::to_string(size));
@@ -105,16 +105,16 @@ TEST(RandomGroups, AverageInGroupsThatNoOtherPeerBelongsTo) {
       for (Round r = 0; r < 50; ++r) {
         std::map<std::set<PeerId>, std::size_t> groups;
         for (PeerId i = 0; i < n; ++i) {
-          const Neighbourhood here = t->at(r, i);
+          const Neighbourhood local = t->at(r, i);
           std::set<PeerId> group{i};
-          for (const Edge& e : here.in) group.insert(e.peer);
-          EXPECT_DOUBLE_EQ(here.self_weight, 1 / static_cast<double>(group.size()));
-          for (const Edge& e : here.in) EXPECT_DOUBLE_EQ(e.weight, here.self_weight);
+          for (const Edge& e : local.in) group.insert(e.peer);
+          EXPECT_DOUBLE_EQ(local.self_weight, 1 / static_cast<double>(group.size()));
+          for (const Edge& e : local.in) EXPECT_DOUBLE_EQ(e.weight, local.self_weight);
           ++groups[group];
         }
         EXPECT_EQ(groups.size(), (n + size - 1) / size);
         for (const auto& [group, members] : groups) {
-          EXPECT_EQ(group.size(), members) << "all of a group name the same group";
+          EXPECT_EQ(group.size(), members) << "members must agree on their group";
           EXPECT_LE(group.size(), size);
           EXPECT_GE(group.size() + 1, n / groups.size()) << "sizes differ by one at most";
           seen.insert(group);
@@ -130,8 +130,7 @@ TEST(RandomGroups, AverageInGroupsThatNoOtherPeerBelongsTo) {
   EXPECT_NE(large.error().message.find("too large for 4 peers"), std::string::npos);
 }
 
-// Follows one random vector through many rounds, and returns the mean factor of its squared distance to the
-// mean.
+// Returns the mean factor by which one round shrinks the squared consensus distance of a random vector.
 double measured_factor(const Topology& t, int rounds) {
   const std::size_t n = t.peer_count();
   Random random(5, Purpose::test);
@@ -142,9 +141,9 @@ double measured_factor(const Topology& t, int rounds) {
     for (auto& value : x) mean += (value = random.normal()) / static_cast<double>(n);
     for (std::size_t i = 0; i < n; ++i) before += (x[i] - mean) * (x[i] - mean);
     for (PeerId i = 0; i < n; ++i) {
-      const Neighbourhood here = t.at(r, i);
-      y[i] = here.self_weight * x[i];
-      for (const Edge& e : here.in) y[i] += e.weight * x[e.peer];
+      const Neighbourhood local = t.at(r, i);
+      y[i] = local.self_weight * x[i];
+      for (const Edge& e : local.in) y[i] += e.weight * x[e.peer];
       after += (y[i] - mean) * (y[i] - mean);
     }
     sum += after / before;
@@ -152,7 +151,7 @@ double measured_factor(const Topology& t, int rounds) {
   return sum / rounds;
 }
 
-TEST(FreshGraphs, ShrinkTheSquaredDistanceByThePublishedFactors) {
+TEST(RandomSchedule, MatchPublishedConsensusFactors) {
   for (const std::size_t size : {8, 32}) {
     const auto n = static_cast<double>(size);
     const std::map<std::string, double> published = {
@@ -175,7 +174,7 @@ TEST(FreshGraphs, ShrinkTheSquaredDistanceByThePublishedFactors) {
   EXPECT_NEAR(check_topology(*make("random-ring", 32))->prediction->consensus_factor, .3118, 5e-5);
 }
 
-TEST(Schedule, GoesOnWithAGraphThatNeverRepeats) {
+TEST(Schedule, AdvancesAperiodicGraph) {
   TopologySpec spec = family_spec("random-matching", 16);
   spec.schedule[0].rounds = 2;
   spec.schedule.push_back(family_spec("complete", 16).schedule[0]);
@@ -190,7 +189,7 @@ TEST(Schedule, GoesOnWithAGraphThatNeverRepeats) {
   }
 }
 
-TEST(Matcha, WithTheWholeBudgetIsTheGraphWithItsBestConstantWeight) {
+TEST(Matcha, FullBudgetEqualsBestConstant) {
   for (const auto* family : {"ring", "star", "path", "hypercube"}) {
     auto best = family_spec(family, 8);
     const auto plan = plan_matcha(**make_topology(best), 1);
@@ -204,7 +203,7 @@ TEST(Matcha, WithTheWholeBudgetIsTheGraphWithItsBestConstantWeight) {
   }
 }
 
-TEST(Matcha, SpendsItsBudgetWhereItHoldsTheGraphTogether) {
+TEST(Matcha, PrioritizesBridgeEdge) {
   // Two cliques of four and one edge between them.
   auto spec = family_spec("", 8);
   for (const PeerId first : {0u, 4u})
@@ -232,13 +231,13 @@ TEST(Matcha, SpendsItsBudgetWhereItHoldsTheGraphTogether) {
   const auto t = make_topology(spec);
   ASSERT_TRUE(t);
   EXPECT_LE(measured_factor(**t, 5000), plan->rho + 0.01);
-  std::size_t meetings = 0;
+  std::size_t activations = 0;
   for (Round r = 0; r < 1000; ++r)
-    for (const Edge& e : (*t)->at(r, 3).in) meetings += e.peer == 4;
-  EXPECT_GT(meetings, 900u);
+    for (const Edge& e : (*t)->at(r, 3).in) activations += e.peer == 4;
+  EXPECT_GT(activations, 900u);
 }
 
-TEST(Matcha, RejectsWhatItCannotDivide) {
+TEST(Matcha, RejectsUnsupportedGraphs) {
   auto spec = family_spec("static-exponential", 8);
   spec.schedule[0].matcha = 0.5;
   EXPECT_NE(make_topology(spec).error().message.find("undirected"), std::string::npos);

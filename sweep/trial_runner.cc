@@ -1,4 +1,4 @@
-#include "sweep/trials.h"
+#include "sweep/trial_runner.h"
 
 #include <fmt/format.h>
 #include <signal.h>
@@ -19,21 +19,21 @@
 namespace gossamer::sweep {
 namespace {
 
-constexpr std::size_t kDataSetsKept = 2;
+constexpr std::size_t kMaxCachedDatasets = 2;
 
-std::string how_it_ended(const Trial& trial, const TrialResult& result) {
+std::string describe_outcome(const Trial& trial, const TrialResult& result) {
   if (!result.failed.empty()) return ": failed: " + result.failed;
   if (!trial.trains) return "";
   const TrialPoint& end = result.points.back();
   if (!std::isfinite(end.accuracy)) return ": loss " + format_number(end.loss);
-  const std::string mean = format_percent(end.accuracy), own = format_percent(end.own_accuracy);
-  return own == mean ? ": " + mean : fmt::format(": {}, own models {}", mean, own);
+  const std::string mean = format_percent(end.accuracy), local = format_percent(end.own_accuracy);
+  return local == mean ? ": " + mean : fmt::format(": {}, local models {}", mean, local);
 }
 
 constexpr double kParts = 20;
 
-// So many of the twenty parts of a trial.
-Trial resume_point_of(const Trial& trial, std::size_t parts) {
+// Returns a trial shortened to `parts` / kParts of its length.
+Trial shortened_trial(const Trial& trial, std::size_t parts) {
   Trial first = trial;
   first.points = std::max<std::size_t>(1, trial.points * parts / static_cast<std::size_t>(kParts));
   TrainerOptions& training = first.run.trainer;
@@ -47,14 +47,14 @@ Trial resume_point_of(const Trial& trial, std::size_t parts) {
 
 }  // namespace
 
-Trials::Trials(std::string directory, std::size_t jobs, std::function<void(const std::string&)> say)
-    : directory_(std::move(directory)), jobs_(std::max<std::size_t>(jobs, 1)), say_(std::move(say)) {}
+TrialRunner::TrialRunner(std::string directory, std::size_t jobs, std::function<void(const std::string&)> log)
+    : directory_(std::move(directory)), jobs_(std::max<std::size_t>(jobs, 1)), log_(std::move(log)) {}
 
-Result<std::vector<const Trial*>> Trials::missing(const std::vector<Trial>& trials) {
+Result<std::vector<const Trial*>> TrialRunner::missing(const std::vector<Trial>& trials) {
   std::vector<const Trial*> missing;
   std::set<std::string> seen;
   for (const Trial& trial : trials) {
-    const std::string id = id_of(trial);
+    const std::string id = trial_id(trial);
     if (results_.contains(id) || !seen.insert(id).second) continue;
     std::error_code error;
     if (!std::filesystem::exists(file_of(id), error)) {
@@ -63,27 +63,27 @@ Result<std::vector<const Trial*>> Trials::missing(const std::vector<Trial>& tria
     }
     GOSSAMER_TRY_ASSIGN(const std::string text, read_file(file_of(id)));
     auto result = parse_trial_result(text);
-    if (!result) return fail(file_of(id) + " is damaged; remove it", result.error());
+    if (!result) return fail(file_of(id) + " is corrupt; delete it to rerun the trial", result.error());
     results_[id] = *std::move(result);
   }
   return missing;
 }
 
-Result<Split> Trials::data_for(const Trial& trial) {
+Result<Split> TrialRunner::data_for(const Trial& trial) {
   const DataOptions& options = trial.run.trainer.data;
   const std::uint64_t seed = trial.run.seeds.split;
   if (!trial.simulated || !needs_data(trial.run.trainer.task)) return Split{};
   for (const Loaded& one : loaded_)
     if (one.seed == seed && one.options == options) return one.data;
-  if (loaded_.size() == kDataSetsKept) loaded_.erase(loaded_.begin());
+  if (loaded_.size() == kMaxCachedDatasets) loaded_.erase(loaded_.begin());
   GOSSAMER_TRY_ASSIGN(Split data, load_data(options, seed));
   loaded_.push_back({options, seed, data});
   return data;
 }
 
-void Trials::work(const Trial& trial, const std::string& id, const Split& data) const {
+void TrialRunner::run_in_child(const Trial& trial, const std::string& id, const Split& data) const {
   auto result = run_trial(trial, data, directory_ + "/" + id);
-  // Settings that the run itself refuses, such as too many peers for the data, are a result, too.
+  // Start-up errors, such as too many peers for the dataset, are also cached as results.
   if (!result) result = TrialResult{.failed = result.error().message};
   const auto written = write_file_atomically(file_of(id), std::string_view(to_json(trial, *result)));
   if (!written) fmt::print(stderr, "gossamer: {}\n", written.error().message);
@@ -91,23 +91,23 @@ void Trials::work(const Trial& trial, const std::string& id, const Split& data) 
   ::_exit(written ? 0 : 1);
 }
 
-Result<> Trials::collect(const Trial& trial, const std::string& id, int status) {
+Result<> TrialRunner::collect(const Trial& trial, const std::string& id, int status) {
   if (status != 0) {
     results_[id] = {.failed = WIFSIGNALED(status)
-                                  ? fmt::format("its process was ended by signal {}", WTERMSIG(status))
-                                  : "its result could not be written"};
+                                  ? fmt::format("the trial was killed by signal {}", WTERMSIG(status))
+                                  : "the trial could not write its result"};
     return {};
   }
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(file_of(id)));
   GOSSAMER_TRY_ASSIGN(results_[id], parse_trial_result(text));
-  // Real processes may fail for reasons of the moment, so the next sweep tries again.
+  // Real processes can fail transiently, so let the next sweep retry them.
   std::error_code ignored;
   if (!trial.simulated && !results_[id].failed.empty()) std::filesystem::remove(file_of(id), ignored);
   return {};
 }
 
-Result<> Trials::run(const std::vector<Trial>& trials) {
-  GOSSAMER_TRY_ASSIGN(const std::vector<const Trial*> todo, missing(trials));
+Result<> TrialRunner::run(const std::vector<Trial>& trials) {
+  GOSSAMER_TRY_ASSIGN(const std::vector<const Trial*> pending, missing(trials));
   struct Job {
     const Trial* trial;
     std::string id;
@@ -115,27 +115,27 @@ Result<> Trials::run(const std::vector<Trial>& trials) {
   std::map<pid_t, Job> running;
   const SteadyClock clock;
   const Time begin = clock.now();
-  std::size_t started = 0, ended = 0;
+  std::size_t started = 0, finished = 0;
   Result<> done;
-  while (!running.empty() || (done && started < todo.size())) {
-    if (done && started < todo.size() && running.size() < jobs_) {
-      const Trial& trial = *todo[started++];
+  while (!running.empty() || (done && started < pending.size())) {
+    if (done && started < pending.size() && running.size() < jobs_) {
+      const Trial& trial = *pending[started++];
       const auto data = data_for(trial);
       if (!data) {
         done = Failure(data.error());
         continue;
       }
-      const std::string id = id_of(trial);
+      const std::string id = trial_id(trial);
       std::fflush(nullptr);
       const pid_t parent = ::getpid(), child = ::fork();
       if (child < 0) {
-        done = system_failure("cannot start a process for", trial.words, errno);
+        done = system_failure("cannot start a process for", trial.label, errno);
         continue;
       }
       if (child == 0) {
         ::prctl(PR_SET_PDEATHSIG, SIGKILL);
-        if (::getppid() != parent) ::_exit(1);  // it has ended before prctl()
-        work(trial, id, *data);
+        if (::getppid() != parent) ::_exit(1);  // the parent died before prctl()
+        run_in_child(trial, id, *data);
       }
       running[child] = {&trial, id};
       continue;
@@ -146,44 +146,44 @@ Result<> Trials::run(const std::vector<Trial>& trials) {
     if (job == running.end()) continue;
     const auto [trial, id] = job->second;
     running.erase(job);
-    ++ended;
+    ++finished;
     if (const auto collected = collect(*trial, id, status); !collected) {
       done = collected;
       continue;
     }
-    if (trial->words.empty()) continue;
-    const double left =
-        seconds(clock.now() - begin) / static_cast<double>(ended) * static_cast<double>(todo.size() - ended);
-    say_(fmt::format("{}/{} {}{}{}", ended, todo.size(), trial->words, how_it_ended(*trial, results_[id]),
-                     ended < todo.size() ? fmt::format("; {} left", format_duration(left)) : ""));
+    if (trial->label.empty()) continue;
+    const double remaining =
+        seconds(clock.now() - begin) / static_cast<double>(finished) * static_cast<double>(pending.size() - finished);
+    log_(fmt::format("{}/{} {}{}{}", finished, pending.size(), trial->label, describe_outcome(*trial, results_[id]),
+                     finished < pending.size() ? fmt::format("; {} left", format_duration(remaining)) : ""));
   }
   return done;
 }
 
-Result<double> Trials::estimate(const std::vector<Trial>& trials) {
-  GOSSAMER_TRY_ASSIGN(const std::vector<const Trial*> todo, missing(trials));
-  if (todo.empty()) return 0;
+Result<double> TrialRunner::estimate(const std::vector<Trial>& trials) {
+  GOSSAMER_TRY_ASSIGN(const std::vector<const Trial*> pending, missing(trials));
+  if (pending.empty()) return 0;
   double sum = 0;
   std::size_t count = 0;
   for (const Trial& trial : trials)
-    if (const auto result = results_.find(id_of(trial)); result != results_.end())
-      sum += result->second.took_s, ++count;
-  if (count == 0 && !todo.front()->command.empty()) return kUnknown;
+    if (const auto result = results_.find(trial_id(trial)); result != results_.end())
+      sum += result->second.elapsed_s, ++count;
+  if (count == 0 && !pending.front()->command.empty()) return kUnknown;
   if (count == 0) {
-    std::vector<Trial> shorter;  // in pairs
-    const std::size_t probes = std::min(todo.size(), 2 * jobs_);
-    const auto probed = [&](std::size_t i) -> const Trial& { return *todo[i * todo.size() / probes]; };
+    std::vector<Trial> shorter;  // two lengths per probe, to separate out the start-up cost
+    const std::size_t probes = std::min(pending.size(), 2 * jobs_);
+    const auto probed = [&](std::size_t i) -> const Trial& { return *pending[i * pending.size() / probes]; };
     for (std::size_t i = 0; i < probes; ++i)
-      for (const std::size_t parts : {1, 2}) shorter.push_back(resume_point_of(probed(i), parts));
-    Trials quiet(directory_, jobs_, [](const std::string&) {});
+      for (const std::size_t parts : {1, 2}) shorter.push_back(shortened_trial(probed(i), parts));
+    TrialRunner quiet(directory_, jobs_, [](const std::string&) {});
     GOSSAMER_TRY(quiet.run(shorter));
     for (std::size_t i = 0; i < probes; ++i, ++count) {
-      const double one = quiet[shorter[2 * i]].took_s, two = quiet[shorter[2 * i + 1]].took_s;
+      const double one = quiet[shorter[2 * i]].elapsed_s, two = quiet[shorter[2 * i + 1]].elapsed_s;
       sum += one + std::max(two - one, 0.0) * (kParts - 1);
     }
   }
-  const auto left = static_cast<double>(todo.size());
-  return sum / static_cast<double>(count) * left / std::min(static_cast<double>(jobs_), left);
+  const auto remaining = static_cast<double>(pending.size());
+  return sum / static_cast<double>(count) * remaining / std::min(static_cast<double>(jobs_), remaining);
 }
 
 }  // namespace gossamer::sweep

@@ -1,7 +1,6 @@
-// A random order of the numbers 0 .. n-1, of which a single place is computed without all the others.
+// A pseudorandom permutation of 0 .. n-1 that can be evaluated and inverted in O(1) time and memory.
 //
-// It is a Feistel network: each step changes one half of a number's bits by a function of the other half, so
-// each step undoes itself. Numbers outside of 0 .. n-1 go through the network again.
+// It is a Feistel network with cycle walking: results outside the range are fed through the network again.
 #pragma once
 
 #include <array>
@@ -13,25 +12,25 @@
 
 namespace gossamer {
 
-class RandomOrder {
+class RandomPermutation {
  public:
   // REQUIRES: count > 0.
-  RandomOrder(std::size_t count, Random random) : count_(count) {
+  RandomPermutation(std::size_t count, Random random) : count_(count) {
     const int bits = std::max(2, static_cast<int>(std::bit_width(count - 1)));
     low_bits_ = bits / 2;
     high_bits_ = bits - low_bits_;
     for (auto& key : keys_) key = random.bits64();
   }
 
-  std::size_t place_of(std::size_t item) const {
+  std::size_t position_of(std::size_t item) const {
     std::uint64_t at = item;
     do {
       for (std::size_t i = 0; i < keys_.size(); ++i) at = step(i, at);
     } while (at >= count_);
     return at;
   }
-  std::size_t item_at(std::size_t place) const {
-    std::uint64_t at = place;
+  std::size_t item_at(std::size_t position) const {
+    std::uint64_t at = position;
     do {
       for (std::size_t i = keys_.size(); i-- > 0;) at = step(i, at);
     } while (at >= count_);
@@ -54,7 +53,7 @@ class RandomOrder {
 
   std::size_t count_;
   int low_bits_, high_bits_;
-  // With half as many steps, the pairs of 5 or 6 peers were not equally frequent.
+  // 12 Feistel rounds gave measurably non-uniform pairings for 5 or 6 peers.
   std::array<std::uint64_t, 24> keys_;
 };
 

@@ -1,0 +1,203 @@
+// Aperiodic schedules that sample a new graph in every round: random matching, random groups, random ring,
+// epidemic and EquiDyn.
+//
+// Each graph is a pure function of (seed, schedule index, round). A peer computes its edges without building
+// the whole graph.
+#include <fmt/format.h>
+#include <algorithm>
+#include <bit>
+
+#include "base/check.h"
+#include "base/random.h"
+#include "topologies/family_list.h"
+#include "topologies/graph_rule.h"
+#include "topologies/random_permutation.h"
+
+namespace gossamer {
+namespace {
+
+struct Shape {
+  std::size_t peers = 0;
+  std::size_t fanout = 0;  // epidemic only
+  std::size_t groups = 0;  // random-matching and random-groups only
+};
+
+Neighbourhood undirected_edges(std::vector<std::size_t> peers, double weight) {
+  std::sort(peers.begin(), peers.end());
+  Neighbourhood local;
+  local.self_weight = 1 - static_cast<double>(peers.size()) * weight;
+  for (const std::size_t peer : peers) local.in.push_back({static_cast<PeerId>(peer), weight});
+  local.out = local.in;
+  return local;
+}
+
+// Luo et al., "Prague" (ASPLOS 2020). Splits a random permutation into groups whose sizes differ by at most
+// one, and averages within each. Groups of two form a random matching, which leaves one peer idle if n is
+// odd.
+Neighbourhood random_groups(const Shape& shape, Random random, std::size_t self) {
+  const RandomPermutation order(shape.peers, random);
+  const std::size_t position = order.position_of(self), group = position * shape.groups / shape.peers;
+  const auto first = [&](std::size_t of) { return (of * shape.peers + shape.groups - 1) / shape.groups; };
+  std::vector<std::size_t> others;
+  for (std::size_t at = first(group); at < first(group + 1); ++at)
+    if (at != position) others.push_back(order.item_at(at));
+  const double weight = 1 / static_cast<double>(others.size() + 1);
+  return undirected_edges(std::move(others), weight);
+}
+
+Neighbourhood random_ring(const Shape& shape, Random random, std::size_t self) {
+  if (shape.peers == 2) return undirected_edges({1 - self}, 0.5);
+  const RandomPermutation order(shape.peers, random);
+  const std::size_t position = order.position_of(self);
+  return undirected_edges(
+      {order.item_at((position + 1) % shape.peers), order.item_at((position + shape.peers - 1) % shape.peers)},
+      1.0 / 3);
+}
+
+// de Vos et al., "Epidemic Learning" (NeurIPS 2023). In this variant in-degree equals out-degree, which
+// preserves the mean.
+Neighbourhood epidemic(const Shape& shape, Random random, std::size_t self) {
+  const RandomPermutation order(shape.peers, random);
+  const std::size_t position = order.position_of(self);
+  const double weight = 1.0 / static_cast<double>(shape.fanout + 1);
+  Neighbourhood local;
+  local.self_weight = weight;
+  for (std::size_t hop = 1; hop <= shape.fanout; ++hop) {
+    const auto item = [&](std::size_t at) { return static_cast<PeerId>(order.item_at(at % shape.peers)); };
+    local.in.push_back({item(position + shape.peers - hop), weight});
+    local.out.push_back({item(position + hop), weight});
+  }
+  for (auto* list : {&local.in, &local.out})
+    std::sort(list->begin(), list->end(), [](const Edge& a, const Edge& b) { return a.peer < b.peer; });
+  return local;
+}
+
+// Song et al., "Communication-Efficient Topologies for Decentralized Learning with O(1) Consensus Rate"
+// (NeurIPS 2022), with the step 1/2: W = I/2 + A/2, A = I/n + (n-1)/n P, P a random shift or matching.
+double equidyn_weight(const Shape& shape) {
+  return static_cast<double>(shape.peers - 1) / static_cast<double>(2 * shape.peers);
+}
+
+Neighbourhood equidyn_directed(const Shape& shape, Random random, std::size_t self) {
+  const std::size_t hop = 1 + random.below(shape.peers - 1);
+  const double weight = equidyn_weight(shape);
+  return {1 - weight,
+          {{static_cast<PeerId>((self + shape.peers - hop) % shape.peers), weight}},
+          {{static_cast<PeerId>((self + hop) % shape.peers), weight}}};
+}
+
+// Starting at a random rank, pairs each unmatched peer with the one `hop` positions ahead. In effect,
+// consecutive blocks of `hop` peers are paired.
+Neighbourhood equidyn(const Shape& shape, Random random, std::size_t self) {
+  const std::size_t n = shape.peers, draw = 1 + random.below(n - 1), hop = std::min(draw, n - draw);
+  const std::size_t start = random.below(n), position = (self + n - start) % n;
+  const bool second = position / hop % 2 == 1;
+  if (!second && position + hop >= n) return {};
+  return undirected_edges({(start + (second ? position - hop : position + hop)) % n}, equidyn_weight(shape));
+}
+
+class RandomSchedule final : public Topology {
+ public:
+  using Rule = Neighbourhood (*)(const Shape& shape, Random random, std::size_t self);
+
+  RandomSchedule(std::string_view name, const FamilyRequest& r, Shape shape, Rule rule, TopologyProperties properties)
+      : name_(name), seed_(r.seed), stream_(r.stream), shape_(shape), rule_(rule), properties_(std::move(properties)) {
+    properties_.connected = properties_.doubly_stochastic = true;  // connected in the long run
+  }
+
+  std::string_view name() const override { return name_; }
+  std::size_t peer_count() const override { return shape_.peers; }
+  std::size_t period() const override { return shape_.peers > 1 ? 0 : 1; }
+  Neighbourhood at(Round round, PeerId self) const override {
+    GOSSAMER_CHECK(self < shape_.peers, "peer rank is out of range for the topology");
+    if (shape_.peers == 1) return {};
+    // The constant separates this random stream from the static families' (stream, attempt).
+    return rule_(shape_, Random(seed_, Purpose::topology, mix_seed(stream_, 0x6672657368), round), self);
+  }
+  TopologyProperties properties() const override { return properties_; }
+
+ private:
+  std::string_view name_;
+  std::uint64_t seed_, stream_;
+  Shape shape_;
+  Rule rule_;
+  TopologyProperties properties_;
+};
+
+Result<std::unique_ptr<Topology>> make_random_schedule(std::string_view name, const FamilyRequest& r, RandomSchedule::Rule rule,
+                                        Shape shape, TopologyProperties properties) {
+  GOSSAMER_TRY(reject_weight_rule(name, r.weights, "equal on all edges"));
+  return std::make_unique<RandomSchedule>(name, r, shape, rule, std::move(properties));
+}
+
+Result<std::unique_ptr<Topology>> make_groups(std::string_view name, const FamilyRequest& r,
+                                              std::size_t size) {
+  if (size > r.peers && r.peers > 1)
+    return fail(Errc::invalid_argument,
+                fmt::format("{}: group size {} is too large for {} peers; reduce size", name, size, r.peers));
+  TopologyProperties properties{.symmetric = true};
+  if (r.peers % size == 0) properties.degree = size - 1;
+  return make_random_schedule(name, r, random_groups, {.peers = r.peers, .groups = (r.peers + size - 1) / size}, properties);
+}
+Result<std::unique_ptr<Topology>> make_random_matching(const FamilyRequest& r) {
+  return make_groups("random-matching", r, 2);
+}
+Result<std::unique_ptr<Topology>> make_random_groups(const FamilyRequest& r) {
+  const double fallback = static_cast<double>(std::min<std::size_t>(r.peers, 4));
+  return make_groups("random-groups", r, static_cast<std::size_t>(r.number("size", fallback)));
+}
+Result<std::unique_ptr<Topology>> make_random_ring(const FamilyRequest& r) {
+  return make_random_schedule("random-ring", r, random_ring, {r.peers},
+               {.degree = std::min<std::size_t>(r.peers - 1, 2), .symmetric = true});
+}
+Result<std::unique_ptr<Topology>> make_epidemic(const FamilyRequest& r) {
+  const auto fallback = static_cast<double>(std::bit_width(r.peers - 1));
+  const auto fanout = static_cast<std::size_t>(r.number("fanout", fallback));
+  if (fanout >= r.peers && r.peers > 1)
+    return fail(Errc::invalid_argument,
+                fmt::format("epidemic: fanout {} is too large for {} peers; use at most {}", fanout, r.peers,
+                            r.peers - 1));
+  return make_random_schedule("epidemic", r, epidemic, {r.peers, fanout}, {.degree = fanout});
+}
+Result<std::unique_ptr<Topology>> make_equidyn(const FamilyRequest& r) {
+  if (!r.flag("directed")) return make_random_schedule("equidyn", r, equidyn, {r.peers}, {.symmetric = true});
+  return make_random_schedule("equidyn", r, equidyn_directed, {r.peers}, {.degree = std::min<std::size_t>(r.peers - 1, 1)});
+}
+
+}  // namespace
+
+Family random_matching_family() {
+  return {"random-matching",
+          "new random pairs in every round; one peer is idle if n is odd",
+          {},
+          make_random_matching,
+          true};
+}
+Family random_groups_family() {
+  return {"random-groups",
+          "averages within new random groups in every round",
+          {{"size", FamilyOption::Kind::count, 2, 1e6, "peers per group (default: 4)"}},
+          make_random_groups,
+          true};
+}
+Family random_ring_family() {
+  return {"random-ring", "a new random ring in every round, with weights 1/3", {}, make_random_ring, true};
+}
+Family epidemic_family() {
+  return {"epidemic",
+          "each peer sends to and receives from `fanout` new random peers in every round; directed",
+          {{"fanout", FamilyOption::Kind::count, 1, 1e6,
+            "out-degree (default: log2 n, rounded up)"}},
+          make_epidemic,
+          true};
+}
+Family equidyn_family() {
+  return {"equidyn",
+          "pairs peers at a random offset in every round; the consensus rate is independent of n",
+          {{"directed", FamilyOption::Kind::flag, 0, 1,
+            "every peer sends to the peer at the random offset (default: symmetric pairs)"}},
+          make_equidyn,
+          true};
+}
+
+}  // namespace gossamer

@@ -1,7 +1,7 @@
-"""Hosts of a cluster on one machine, with real Slurm and real ssh between them.
+"""Emulates the hosts of a cluster on one machine.
 
-A host is a set of namespaces with a name, network cards, processes, shared memory and /etc/hosts of its own.  All hosts share the
-file system, as the homes of a cluster do.  What runs on a host ends with it.
+Each host is a set of Linux namespaces with its own hostname, network interfaces, processes, /dev/shm and
+/etc/hosts. All hosts share the file system. Destroying a host kills its processes.
 """
 
 import os
@@ -11,56 +11,56 @@ import subprocess
 import time
 from pathlib import Path
 
-import cases
+import pytest
 
 PREFIX = f'gsc-{os.getpid()}'
 
 
-def need(*programs):
-    """Skips the test if this machine lacks one of the programs; each is named with its Debian package."""
+def require(*programs):
+    """Skips the test unless all programs, given as (name, Debian package), are installed."""
     for program, package in programs:
         if not shutil.which(program, path=f'{os.environ["PATH"]}:/usr/sbin:/sbin'):
-            raise cases.Skip(f'no {program} (Debian: {package})')
+            pytest.skip(f'{program} is not installed (Debian: {package})')
 
 
-def run(*words, **options):
-    return subprocess.run(words, check=True, capture_output=True, text=True, **options).stdout
+def run(*args, **options):
+    return subprocess.run(args, check=True, capture_output=True, text=True, **options).stdout
 
 
-def until(done, what, seconds=20):
-    """Waits for something that another process does."""
-    end = time.monotonic() + seconds
-    while not done():
-        assert time.monotonic() < end, f'after {seconds} s still waiting for {what}'
+def wait_until(condition, description, seconds=60):
+    """Polls `condition` until it is true, and fails the test on timeout."""
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, f'timed out after {seconds} s waiting for {description}'
         time.sleep(.05)
 
 
 class Host:
-    """Its first process ends with this program, and takes all others with it."""
+    """An emulated host. Its init process exits with the test process, which kills everything on the host."""
 
-    def __init__(self, name, space, folder):
+    def __init__(self, name, namespace, directory):
         self.name = name
-        script = (f'hostname {name}; mount --bind {folder}/hosts /etc/hosts; mount --bind /dev/null /etc/resolv.conf; '
+        script = (f'hostname {name}; mount --bind {directory}/hosts /etc/hosts; mount --bind /dev/null /etc/resolv.conf; '
                   'mount -t tmpfs tmpfs /dev/shm; mkdir -p /run/sshd; echo ready; cat')
-        self.keeper = subprocess.Popen(['ip', 'netns', 'exec', space, 'unshare', '--mount', '--uts', '--ipc', '--pid', '--fork',
+        self.init_process = subprocess.Popen(['ip', 'netns', 'exec', namespace, 'unshare', '--mount', '--uts', '--ipc', '--pid', '--fork',
                                         '--mount-proc', '--kill-child', 'bash', '-c', f'{script}; exit'],
                                        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        assert self.keeper.stdout.readline() == 'ready\n', f'cannot make the host {name}'
-        self.first = int(Path(f'/proc/{self.keeper.pid}/task/{self.keeper.pid}/children').read_text())
+        assert self.init_process.stdout.readline() == 'ready\n', f'cannot create host {name}'
+        self.first = int(Path(f'/proc/{self.init_process.pid}/task/{self.init_process.pid}/children').read_text())
 
-    def words(self, command):
+    def args(self, command):
         return ['nsenter', '--target', str(self.first), '--mount', '--uts', '--ipc', '--net', '--pid', 'env', '-C', os.getcwd(),
                 *command]
 
     def start(self, *command, **options):
-        return subprocess.Popen(self.words(command), **options)
+        return subprocess.Popen(self.args(command), **options)
 
     def run(self, *command, **options):
-        return run(*self.words(command), **options)
+        return run(*self.args(command), **options)
 
     def processes(self, text):
-        """The command lines on this host that hold the text."""
-        found = subprocess.run(self.words(['pgrep', '--full', '--list-full', text]), capture_output=True, text=True).stdout
+        """Returns the PID and command line of each process that matches the pattern."""
+        found = subprocess.run(self.args(['pgrep', '--full', '--list-full', text]), capture_output=True, text=True).stdout
         return [line for line in found.splitlines() if 'pgrep' not in line]
 
 
@@ -71,51 +71,51 @@ class Cluster:
         cluster.hosts[0].run('ping', '-c1', 'n2')
     """
 
-    def __init__(self, count, folder, networks=1):
-        self.count, self.folder, self.networks, self.hosts = count, Path(folder), networks, []
+    def __init__(self, count, directory, networks=1):
+        self.count, self.directory, self.networks, self.hosts = count, Path(directory), networks, []
 
     def __enter__(self):
         if os.geteuid() != 0:
-            raise cases.Skip('needs root for network namespaces')
-        need(('ip', 'iproute2'))
+            pytest.skip('needs root for network namespaces')
+        require(('ip', 'iproute2'))
         self.close()
         lines = [f'10.80.0.{i + 1} n{i + 1}' for i in range(self.count)]
-        (self.folder / 'hosts').write_text('\n'.join(['127.0.0.1 localhost', *lines, '']))
+        (self.directory / 'hosts').write_text('\n'.join(['127.0.0.1 localhost', *lines, '']))
         try:
             run('ip', 'netns', 'add', f'{PREFIX}-hub')
             for network in range(self.networks):
                 run('ip', '-n', f'{PREFIX}-hub', 'link', 'add', f'br{network}', 'type', 'bridge')
                 run('ip', '-n', f'{PREFIX}-hub', 'link', 'set', f'br{network}', 'up')
             for i in range(self.count):
-                space = f'{PREFIX}-n{i + 1}'
-                run('ip', 'netns', 'add', space)
-                run('ip', '-n', space, 'link', 'set', 'lo', 'up')
+                namespace = f'{PREFIX}-n{i + 1}'
+                run('ip', 'netns', 'add', namespace)
+                run('ip', '-n', namespace, 'link', 'set', 'lo', 'up')
                 for network in range(self.networks):
-                    card, port = f'eth{network}', f'port{i}-{network}'
-                    run('ip', 'link', 'add', card, 'netns', space, 'type', 'veth', 'peer', 'name', port, 'netns', f'{PREFIX}-hub')
+                    interface, port = f'eth{network}', f'port{i}-{network}'
+                    run('ip', 'link', 'add', interface, 'netns', namespace, 'type', 'veth', 'peer', 'name', port, 'netns', f'{PREFIX}-hub')
                     run('ip', '-n', f'{PREFIX}-hub', 'link', 'set', port, 'master', f'br{network}', 'up')
-                    run('ip', '-n', space, 'addr', 'add', f'10.{80 + network}.0.{i + 1}/24', 'dev', card)
-                    run('ip', '-n', space, 'link', 'set', card, 'up')
-                self.hosts.append(Host(f'n{i + 1}', space, self.folder))
-        except subprocess.CalledProcessError as problem:
+                    run('ip', '-n', namespace, 'addr', 'add', f'10.{80 + network}.0.{i + 1}/24', 'dev', interface)
+                    run('ip', '-n', namespace, 'link', 'set', interface, 'up')
+                self.hosts.append(Host(f'n{i + 1}', namespace, self.directory))
+        except subprocess.CalledProcessError as error:
             self.close()
-            raise cases.Skip(f'this machine allows no network namespaces: {problem.stderr.strip()}') from None
+            pytest.skip(f'cannot create network namespaces: {error.stderr.strip()}')
         return self
 
     def __exit__(self, *_):
         self.close()
 
-    def cut(self, host, state='down', networks=None):
-        """Pulls the cables of a host, or plugs them in again (state='up')."""
+    def set_links(self, host, state='down', networks=None):
+        """Disconnects a host from the given networks (default: all), or reconnects it with state='up'."""
         for network in networks or range(self.networks):
             run('ip', '-n', f'{PREFIX}-hub', 'link', 'set', f'port{host}-{network}', state)
 
     def close(self):
         for host in self.hosts:
-            host.keeper.kill()
-            host.keeper.wait()
+            host.init_process.kill()
+            host.init_process.wait()
         self.hosts = []
-        for space in run('ip', 'netns').split():
-            owner = re.fullmatch(r'gsc-(\d+)-\w+', space)
-            if owner and (space.startswith(PREFIX) or not Path(f'/proc/{owner[1]}').exists()):
-                run('ip', 'netns', 'del', space)
+        for namespace in run('ip', 'netns').split():
+            owner = re.fullmatch(r'gsc-(\d+)-\w+', namespace)
+            if owner and (namespace.startswith(PREFIX) or not Path(f'/proc/{owner[1]}').exists()):
+                run('ip', 'netns', 'del', namespace)

@@ -1,255 +1,246 @@
-#!/usr/bin/env python3
-"""Runs of `gossamer peer` under real launchers, on several hosts.  Each ends with the model of a run on one machine, to the bit.
-
-    launchers_test.py GOSSAMER [--gtest_output=xml:FILE] [PART_OF_A_NAME...]
-"""
+"""Runs `gossamer peer` under real launchers. The model must be bitwise identical to a single-host run."""
 
 import json
 import re
 import subprocess
 import sys
-from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / 'python'))
+import pytest
+from hosts import require, wait_until
+from runs import GOSSAMER, assert_reference_model, cluster, wait_for, peer, slurm, ssh, start
 
-import cases  # noqa: E402
-from hosts import need, until  # noqa: E402
-from runs import GOSSAMER, check, cluster, end, peer, slurm, ssh, start  # noqa: E402
+pytestmark = pytest.mark.full
 
 
-def by_hand(out, *more, host='n1'):
-    """Four peers on two hosts, which meet at this name or address."""
-    peers = [start(*peer(out, '--rank', rank, '--peers', 4, '--rendezvous', f'{host}:7000', *more), host=rank // 2)
+def run_manually(out, *extra, host='n1'):
+    """Starts four peers on two hosts without a launcher, with the rendezvous at `host`."""
+    peers = [start(*peer(out, '--rank', rank, '--peers', 4, '--rendezvous', f'{host}:7000', *extra), host=rank // 2)
              for rank in range(4)]
-    for each in peers:
-        end(each)
-    check(out)
+    for item in peers:
+        wait_for(item)
+    assert_reference_model(out)
 
 
-def sent(card):
-    """Bytes, by the first host."""
-    return int(cluster().hosts[0].run('cat', f'/sys/class/net/{card}/statistics/tx_bytes'))
+def tx_bytes(interface):
+    """Returns the bytes that the first host has sent on an interface."""
+    return int(cluster().hosts[0].run('cat', f'/sys/class/net/{interface}/statistics/tx_bytes'))
 
 
-def test_models_do_not_go_over_the_control_plane():
-    """Neither at the start, which is the same everywhere, nor at the end."""
-    before = sent('eth0')
-    words = '--set', 'trainer={task: quadratic, dimension: 1000000, steps: 1}', '--set', 'transport.interface=eth1', '--out', 'million'
-    peers = [start(GOSSAMER, 'peer', 'run.yaml', '--quiet', '--rank', rank, '--peers', 2, '--rendezvous', 'n1:7000', *words, host=rank)
+def test_models_bypass_control_plane():
+    """Neither the initial nor the final model may be sent over the control network."""
+    before = tx_bytes('eth0')
+    args = '--set', 'trainer={task: quadratic, dimension: 1000000, steps: 1}', '--set', 'transport.interface=eth1', '--out', 'million'
+    peers = [start(GOSSAMER, 'peer', 'run.yaml', '--quiet', '--rank', rank, '--peers', 2, '--rendezvous', 'n1:7000', *args, host=rank)
              for rank in range(2)]
-    for each in peers:
-        end(each)
-    assert (cluster().folder / 'million/model-1.safetensors').stat().st_size > 4e6
-    assert sent('eth0') - before < 1e6
+    for item in peers:
+        wait_for(item)
+    assert (cluster().directory / 'million/model-1.safetensors').stat().st_size > 4e6
+    assert tx_bytes('eth0') - before < 1e6
 
 
 def test_control_and_data_on_different_networks():
-    before = sent('eth0'), sent('eth1')
-    by_hand('networks', '--set', 'transport.interface=10.81.0.0/16')
-    control, data = sent('eth0') - before[0], sent('eth1') - before[1]
+    before = tx_bytes('eth0'), tx_bytes('eth1')
+    run_manually('networks', '--set', 'transport.interface=10.81.0.0/16')
+    control, data = tx_bytes('eth0') - before[0], tx_bytes('eth1') - before[1]
     assert 0 < control < data / 4, (control, data)
-    # Both on the second one, where a name leads to the first.
-    before = sent('eth0')
-    by_hand('second', '--set', 'transport.interface=eth1', '--set', 'control.interface=eth1', host='10.81.0.1')
-    assert sent('eth0') - before < 1000, 'a few bytes of ARP at most'
+    # Move both planes to eth1, although the host names resolve to eth0.
+    before = tx_bytes('eth0')
+    run_manually('second', '--set', 'transport.interface=eth1', '--set', 'control.interface=eth1', host='10.81.0.1')
+    assert tx_bytes('eth0') - before < 1000, 'a few bytes of ARP at most'
 
 
-def test_a_name_that_resolves_late():
-    """As the name of a pod does, also for the pod itself."""
-    names = cluster().folder / 'hosts'
+def test_late_dns_resolution():
+    """A Kubernetes pod's name may not resolve at start-up, even inside that pod."""
+    names = cluster().directory / 'hosts'
     peers = [start(*peer('late', '--rank', rank, '--peers', 4, '--rendezvous', 'train-0:7000'), host=rank % 2) for rank in range(4)]
-    until(lambda: all(host.processes('train-0:7000') for host in cluster().hosts[:2]), 'the peers')
+    wait_until(lambda: all(host.processes('train-0:7000') for host in cluster().hosts[:2]), 'the peers')
     with names.open('a') as file:
         file.write('10.80.0.1 train-0\n')
-    for each in peers:
-        end(each)
-    check('late')
+    for item in peers:
+        wait_for(item)
+    assert_reference_model('late')
 
 
-def test_two_steps_of_srun_at_once():
-    """Of one job and one run file: each has a rendezvous and a folder of its own."""
+def test_concurrent_srun_steps():
+    """Two steps of one job must get separate rendezvous ports and output directories."""
     step = f'srun --overlap -n 4 {GOSSAMER} peer run.yaml --quiet & '
-    said = end(start('salloc', '-N', '3', '-n', '4', 'sh', '-c', f'{step} first=$!; {step} wait $! && wait $first',
-                     **slurm().variables))
-    job = re.search(r'job allocation (\d+)', said)[1]
-    check(f'out/run-{job}.0')
-    check(f'out/run-{job}.1')
+    output = wait_for(start('salloc', '-N', '3', '-n', '4', 'sh', '-c', f'{step} first=$!; {step} wait $! && wait $first',
+                     **slurm().env))
+    job = re.search(r'job allocation (\d+)', output)[1]
+    assert_reference_model(f'out/run-{job}.0')
+    assert_reference_model(f'out/run-{job}.1')
 
 
-def test_a_task_of_srun_with_another_setting_ends_all():
-    said = end(start('srun', '-N', '2', '-n', '4', 'sh', '-c', f'{GOSSAMER} peer run.yaml --set trainer.steps=$((40 + SLURM_PROCID / 3)); '
-                     'echo "ended with $?"', **slurm().variables))
-    assert said.count('its trainer.steps is 41, that of the peer at the rendezvous is 40') >= 4, said
-    assert said.count('ended with 9') == 4, said
+def test_config_mismatch_fails_all_tasks():
+    output = wait_for(start('srun', '-N', '2', '-n', '4', 'sh', '-c', f'{GOSSAMER} peer run.yaml --set trainer.steps=$((40 + SLURM_PROCID / 3)); '
+                     'echo "ended with $?"', **slurm().env))
+    assert output.count('its trainer.steps is 41, that of the peer at the rendezvous is 40') >= 4, output
+    assert output.count('ended with 9') == 4, output
 
 
 class Job:
-    """A batch job with this run file, which is slow until it is interrupted.  Slurm starts it again at once."""
+    """A self-requeueing batch job. Its first attempt is throttled so that a test can interrupt it."""
 
     def __init__(self, name, settings=''):
-        script = cluster().folder / f'{name}.sh'
+        script = cluster().directory / f'{name}.sh'
         script.write_text(f'''#!/bin/sh
             [ "$SLURM_RESTART_COUNT" ] || export GOSSAMER_TRAINER_MIN_STEP_TIME=100ms
             srun {GOSSAMER} peer run.yaml {settings}
             status=$?
             if [ $status -gt 128 ]; then scontrol requeue "$SLURM_JOB_ID"; fi
             exit $status''')
-        self.log = cluster().folder / f'{name}.log'
-        self.number = slurm().run('sbatch', '--parsable', '--requeue', '--open-mode=append', '-N', '2', '-n', '4', '-o', str(self.log),
-                                  '-D', str(cluster().folder), str(script)).strip()
-        self.out = f'out/run-{self.number}.0'
-        self.folder = cluster().folder / self.out
+        self.log = cluster().directory / f'{name}.log'
+        self.id = slurm().run('sbatch', '--parsable', '--requeue', '--open-mode=append', '-N', '2', '-n', '4', '-o', str(self.log),
+                                  '-D', str(cluster().directory), str(script)).strip()
+        self.out = f'out/run-{self.id}.0'
+        self.directory = cluster().directory / self.out
 
-    def reaches(self, file):
-        until(lambda: (self.folder / file).exists() and (self.folder / file).stat().st_size > 0, file)
+    def wait_for_file(self, file):
+        wait_until(lambda: (self.directory / file).exists() and (self.directory / file).stat().st_size > 0, file)
 
-    def goes_on(self):
-        """Waits for the end of the second start, which begins after a step of the first, and ends as an unbroken run."""
-        until(lambda: 'PENDING' in slurm().run('squeue', '--noheader', '--format=%T', '-j', self.number), 'the job to be queued', 40)
-        # Slurm would start it after two minutes.  A node refuses a job that starts in the second in which it ended.
-        slurm().run('scontrol', 'update', f'jobid={self.number}', 'starttime=now+2')
+    def wait_for_resume(self):
+        """Checks that the requeued job resumes and matches an uninterrupted run. Returns the resume step."""
+        wait_until(lambda: 'PENDING' in slurm().run('squeue', '--noheader', '--format=%T', '-j', self.id), 'the job to be queued', 40)
+        # Skip Slurm's two-minute requeue delay. A node rejects a job that restarts within the same second.
+        slurm().run('scontrol', 'update', f'jobid={self.id}', 'starttime=now+2')
         try:
-            until((self.folder / 'model.safetensors').exists, f'the model of {self.out}', 40)
-            check(self.out)
-        except AssertionError as problem:
-            state = slurm().run('sh', '-c', f'scontrol show job {self.number} 2>&1; tail -n 20 {slurm().folder}/slurmctld.log', check=False)
-            raise AssertionError(f'{problem}\n{self.log.read_text()}{state}') from None
-        said = self.log.read_text()
-        assert said.count('gossamer: asked to stop') <= 1, said
-        steps = re.findall(r'goes on after step (\d+) of 40', said)
-        assert len(steps) == 1 and 0 < int(steps[0]) < 40, said
-        assert [folder.name for folder in self.folder.parent.glob(f'*-{self.number}*')] == [self.folder.name]
+            wait_until((self.directory / 'model.safetensors').exists, f'the model of {self.out}', 40)
+            assert_reference_model(self.out)
+        except AssertionError as error:
+            state = slurm().run('sh', '-c', f'scontrol show job {self.id} 2>&1; tail -n 20 {slurm().directory}/slurmctld.log', check=False)
+            raise AssertionError(f'{error}\n{self.log.read_text()}{state}') from None
+        output = self.log.read_text()
+        assert output.count('gossamer: asked to stop') <= 1, output
+        steps = re.findall(r'goes on after step (\d+) of 40', output)
+        assert len(steps) == 1 and 0 < int(steps[0]) < 40, output
+        assert [directory.name for directory in self.directory.parent.glob(f'*-{self.id}*')] == [self.directory.name]
         return int(steps[0])
 
 
-def test_a_requeued_job_goes_on():
-    """Slurm ends it by SIGTERM, upon which all peers save."""
+def test_requeued_job_resumes():
+    """Requeueing sends SIGTERM, which makes all peers write a checkpoint."""
     job = Job('requeued')
-    job.reaches('peer-3.jsonl')
-    slurm().run('scontrol', 'requeue', job.number)
-    job.goes_on()
+    job.wait_for_file('peer-3.jsonl')
+    slurm().run('scontrol', 'requeue', job.id)
+    job.wait_for_resume()
 
 
-def test_a_job_whose_time_ends_goes_on():
-    """With `sbatch --signal=USR1@60` this signal comes 60 s before."""
+def test_job_resumes_after_time_limit():
+    """Emulates `sbatch --signal=USR1@60`, which signals the job before its time limit."""
     job = Job('timely')
-    job.reaches('peer-3.jsonl')
-    slurm().run('scancel', '--signal=USR1', job.number)
-    job.goes_on()
+    job.wait_for_file('peer-3.jsonl')
+    slurm().run('scancel', '--signal=USR1', job.id)
+    job.wait_for_resume()
 
 
-def test_peers_that_slurm_kills_go_on_from_the_last_checkpoint():
+def test_killed_job_resumes_from_checkpoint():
     job = Job('killed', '--set checkpoint.every="5 steps"')
-    job.reaches('checkpoints/10/manifest.json')
-    slurm().run('scancel', '--signal=KILL', f'{job.number}.0')
-    assert job.goes_on() % 5 == 0
+    job.wait_for_file('checkpoints/10/manifest.json')
+    slurm().run('scancel', '--signal=KILL', f'{job.id}.0')
+    assert job.wait_for_resume() % 5 == 0
 
 
-def test_a_killed_peer_returns_by_a_new_step():
-    words = [word for value in ('membership.mode=elastic', 'trainer.min_step_time=50ms', 'trainer.steps=200', 'name=elastic')
-             for word in ('--set', value)]
-    run = start('srun', '-N', '3', '-n', '4', GOSSAMER, 'peer', 'run.yaml', *words, **slurm().variables)
+def test_killed_peer_rejoins_in_new_step():
+    args = [arg for value in ('membership.mode=elastic', 'trainer.min_step_time=50ms', 'trainer.steps=200', 'name=elastic')
+             for arg in ('--set', value)]
+    run = start('srun', '-N', '3', '-n', '4', GOSSAMER, 'peer', 'run.yaml', *args, **slurm().env)
     text = ''
-    while 'step' not in text:  # the status line: the run has begun
+    while 'step' not in text:  # the status line shows that training has started
         text += run.stdout.readline()
     job, address = re.search(r'output in out/elastic-(\d+)\.0', text)[1], re.search(r'collecting 4 peers at (\S+)', text)[1]
     victim = cluster().hosts[2].processes('peer run.yaml')[0].split()[0]
     cluster().hosts[2].run('kill', '-KILL', victim)
-    again = start('srun', '--jobid', job, '--overlap', '-n', '1', '-w', 'n2', GOSSAMER, 'peer', 'run.yaml', *words, '--rank', '3',
-                  '--peers', '4', '--rendezvous', address, **slurm().variables)
-    page = json.loads((cluster().folder / f'out/elastic-{job}.0/watch.json').read_text())['address']
+    again = start('srun', '--jobid', job, '--overlap', '-n', '1', '-w', 'n2', GOSSAMER, 'peer', 'run.yaml', *args, '--rank', '3',
+                  '--peers', '4', '--rendezvous', address, **slurm().env)
+    page = json.loads((cluster().directory / f'out/elastic-{job}.0/watch.json').read_text())['address']
     read = f'import urllib.request; print(urllib.request.urlopen("http://{page}/metrics").read())'
-    until(lambda: 'peer="3",host="n2"' in start(sys.executable, '-c', read).communicate()[0], 'the metrics to name the new host')
-    end(again)
+    wait_until(lambda: 'peer="3",host="n2"' in start(sys.executable, '-c', read).communicate()[0], 'the metrics to name the new host')
+    wait_for(again)
     text += run.communicate(timeout=60)[0]
     assert 'peer 3 is back' in text, text
-    assert (cluster().folder / f'out/elastic-{job}.0/model-3.safetensors').exists(), text
+    assert (cluster().directory / f'out/elastic-{job}.0/model-3.safetensors').exists(), text
 
 
-def test_scancel_ends_every_peer():
-    run = start('srun', '-N', '3', '-n', '4', *peer('cancelled', '--set', 'trainer.min_step_time=1s'), **slurm().variables)
-    until((cluster().folder / 'cancelled' / 'peer-3.jsonl').exists, 'the first rows')
+def test_scancel_stops_all_peers():
+    run = start('srun', '-N', '3', '-n', '4', *peer('cancelled', '--set', 'trainer.min_step_time=1s'), **slurm().env)
+    wait_until((cluster().directory / 'cancelled' / 'peer-3.jsonl').exists, 'the first metrics')
     slurm().run('scancel', '--user=root')
     run.communicate(timeout=60)
-    until(lambda: not any(host.processes('cancelled') for host in cluster().hosts), 'the peers to end')
+    wait_until(lambda: not any(host.processes('cancelled') for host in cluster().hosts), 'the peers to exit')
 
 
 def test_srun_with_task_0_on_any_host():
-    (cluster().folder / 'order').write_text('n3\nn1\nn3\nn2\n')
-    end(start('srun', '-n', '4', '--distribution=arbitrary', *peer('arbitrary'), SLURM_HOSTFILE='order', **slurm().variables))
-    check('arbitrary')
-    end(start('srun', '-n', '1', '-w', 'n3', *peer('mixed'), ':', '-n', '3', '-w', 'n1', *peer('mixed'), **slurm().variables))
-    check('mixed')
+    (cluster().directory / 'order').write_text('n3\nn1\nn3\nn2\n')
+    wait_for(start('srun', '-n', '4', '--distribution=arbitrary', *peer('arbitrary'), SLURM_HOSTFILE='order', **slurm().env))
+    assert_reference_model('arbitrary')
+    wait_for(start('srun', '-n', '1', '-w', 'n3', *peer('mixed'), ':', '-n', '3', '-w', 'n1', *peer('mixed'), **slurm().env))
+    assert_reference_model('mixed')
 
 
 def test_mpirun_on_one_host_and_on_two():
-    need(('mpirun', 'openmpi-bin'))
-    words = ['mpirun', '--allow-run-as-root', '--oversubscribe', '--mca', 'plm_rsh_agent', ssh().command, '-n', '4']
-    end(start(*words, *peer('mpirun-1')))
-    check('mpirun-1')
-    end(start(*words, '-H', 'n2:3,n3:1', *peer('mpirun-2')))
-    check('mpirun-2')
-    # As an Open MPI with a PMIx of its own, which no other program can load.
-    end(start(*words, '-H', 'n1:1,n3:3', 'env', '-u', 'PMIX_RANK', *peer('mpirun-3')))
-    check('mpirun-3')
+    require(('mpirun', 'openmpi-bin'))
+    args = ['mpirun', '--allow-run-as-root', '--oversubscribe', '--mca', 'plm_rsh_agent', ssh().command, '-n', '4']
+    wait_for(start(*args, *peer('mpirun-1')))
+    assert_reference_model('mpirun-1')
+    wait_for(start(*args, '-H', 'n2:3,n3:1', *peer('mpirun-2')))
+    assert_reference_model('mpirun-2')
+    # Emulate an Open MPI whose bundled PMIx cannot be loaded by other programs.
+    wait_for(start(*args, '-H', 'n1:1,n3:3', 'env', '-u', 'PMIX_RANK', *peer('mpirun-3')))
+    assert_reference_model('mpirun-3')
 
 
-def test_a_signal_to_mpirun_saves_the_run():
-    """Open MPI's library starts threads in each peer before it trains."""
-    need(('mpirun', 'openmpi-bin'))
+def test_signal_to_mpirun_checkpoints():
+    """Signal handling must work although Open MPI starts threads in each peer before training."""
+    require(('mpirun', 'openmpi-bin'))
     run = start('mpirun', '--allow-run-as-root', '--mca', 'plm_rsh_agent', ssh().command, '-n', '4', '-H', 'n1:2,n2:2',
                 *peer('stopped', '--set', 'trainer.min_step_time=100ms'))
-    out = cluster().folder / 'stopped'
-    until(lambda: (out / 'peer-3.jsonl').exists() and (out / 'peer-3.jsonl').stat().st_size > 0, 'the first rows')
+    out = cluster().directory / 'stopped'
+    wait_until(lambda: (out / 'peer-3.jsonl').exists() and (out / 'peer-3.jsonl').stat().st_size > 0, 'the first metrics')
     cluster().hosts[0].run('pkill', '-USR1', 'mpirun')
-    said = run.communicate(timeout=60)[0]
-    assert run.returncode == 130, f'ended with {run.returncode}:\n{said}'
-    assert list(out.glob('checkpoints/*/manifest.json')), said
-    end(start('mpirun', '--allow-run-as-root', '--mca', 'plm_rsh_agent', ssh().command, '-n', '4', '-H', 'n1:2,n2:2',
+    output = run.communicate(timeout=60)[0]
+    assert run.returncode == 130, f'exited with {run.returncode}:\n{output}'
+    assert list(out.glob('checkpoints/*/manifest.json')), output
+    wait_for(start('mpirun', '--allow-run-as-root', '--mca', 'plm_rsh_agent', ssh().command, '-n', '4', '-H', 'n1:2,n2:2',
               GOSSAMER, 'peer', 'stopped', '--resume', '--quiet', '--set', 'trainer.min_step_time=0s'))
-    check('stopped')
+    assert_reference_model('stopped')
 
 
-def test_mpiexec_of_mpich():
-    need(('mpiexec.hydra', 'mpich'))
-    words = ['mpiexec.hydra', '-launcher-exec', cluster().folder / 'ssh-program', '-n', '4']
-    (cluster().folder / 'ssh-program').write_text(f'#!/bin/sh\nexec {ssh().command} "$@"\n')
-    (cluster().folder / 'ssh-program').chmod(0o755)
-    end(start(*words, *peer('hydra-1')))
-    check('hydra-1')
-    end(start(*words, '-hosts', 'n2:3,n3:1', *peer('hydra-2')))
-    check('hydra-2')
+def test_mpich_mpiexec():
+    require(('mpiexec.hydra', 'mpich'))
+    args = ['mpiexec.hydra', '-launcher-exec', cluster().directory / 'ssh-program', '-n', '4']
+    (cluster().directory / 'ssh-program').write_text(f'#!/bin/sh\nexec {ssh().command} "$@"\n')
+    (cluster().directory / 'ssh-program').chmod(0o755)
+    wait_for(start(*args, *peer('hydra-1')))
+    assert_reference_model('hydra-1')
+    wait_for(start(*args, '-hosts', 'n2:3,n3:1', *peer('hydra-2')))
+    assert_reference_model('hydra-2')
 
 
 def torchrun():
     if subprocess.run([sys.executable, '-c', 'import torch.distributed.run'], stderr=subprocess.DEVNULL).returncode != 0:
-        raise cases.Skip('no torch: tests/python/environment installs it')
+        pytest.skip('PyTorch is not installed')
     return [sys.executable, '-m', 'torch.distributed.run', '--no-python']
 
 
-def on_nodes(count, *words):
-    """What torchrun's agents on so many hosts say, each started with these words."""
-    nodes = [start(*torchrun(), '--nnodes', count, *(word.replace('NODE', str(node)) for word in words), host=node)
+def on_nodes(count, *args):
+    """Runs a torchrun agent on each of `count` hosts and returns their outputs."""
+    nodes = [start(*torchrun(), '--nnodes', count, *(arg.replace('NODE', str(node)) for arg in args), host=node)
              for node in range(count)]
-    return [end(node) for node in nodes]
+    return [wait_for(node) for node in nodes]
 
 
 def test_torchrun_on_two_nodes():
     on_nodes(2, '--node-rank', 'NODE', '--master-addr', 'n1', '--master-port', '29500', '--nproc-per-node', '2',
              *peer('torchrun-2'))
-    check('torchrun-2')
+    assert_reference_model('torchrun-2')
 
 
-def test_torchrun_starts_all_again():
-    """The store keeps the rendezvous of the first attempt, in which one peer fails while the others wait for it."""
+def test_torchrun_restart():
+    """The restart must ignore the stale rendezvous that the failed first attempt left in the store."""
     script = '''
         if [ $RANK = 3 ] && [ ! -e failed ]; then sleep 1; touch failed; exit 9; fi
         exec "$@"'''
     on_nodes(2, '--rdzv-backend', 'c10d', '--rdzv-endpoint', 'n1:29400', '--max-restarts', '1', '--nproc-per-node', '2',
              'sh', '-c', script, 'sh', *peer('again', '--force'))
-    assert (cluster().folder / 'failed').exists()
-    check('again')
-
-
-if __name__ == '__main__':
-    cases.main(dict(globals()))
+    assert (cluster().directory / 'failed').exists()
+    assert_reference_model('again')

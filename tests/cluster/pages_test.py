@@ -1,10 +1,7 @@
-#!/usr/bin/env python3
-"""Runs the commands and files of docs/clusters.md as they stand there, on hosts of these names, and that of docs/gpu.md.
+"""Runs the commands in docs/clusters.md, and the multi-host example in docs/gpu.md, on emulated hosts.
 
-    pages_test.py GOSSAMER [--gtest_output=xml:FILE] [PART_OF_A_NAME...]
-
-Each `##` section is a test.  A command ends with the host on which it starts if that is not n1, as in `# on n2`; those of one block then run
-at the same time.  tests/docs/run_pages.py skips these blocks.
+Commands run on n1 unless they end with a comment such as `# on n2`, in which case the lines of the block
+run concurrently. The ordinary documentation tests skip these blocks.
 """
 
 import functools
@@ -17,13 +14,16 @@ import sys
 import tempfile
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path += [str(ROOT / 'tests' / folder) for folder in ('python', 'docs')]
+import pytest
+from hosts import require, wait_until
+from runs import GOSSAMER, RUN, cluster, wait_for, slurm, ssh, start
 
-import cases  # noqa: E402
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.append(str(ROOT / 'tests' / 'docs'))
+
 import run_pages  # noqa: E402
-from hosts import need, until  # noqa: E402
-from runs import GOSSAMER, RUN, cluster, end, slurm, ssh, start  # noqa: E402
+
+pytestmark = pytest.mark.full
 
 TRAIN = '''
 import gossamer, numpy
@@ -41,16 +41,16 @@ GPU_PAGE = (ROOT / 'docs' / 'gpu.md').read_text()
 
 @functools.cache
 def prepare():
-    """The page's run file has eight peers."""
-    folder = cluster().folder
-    (folder / 'run.yaml').write_text(RUN.replace('peers: 4', 'peers: 8'))
-    (folder / 'train.py').write_text(TRAIN)
-    return {'PATH': f'{Path(GOSSAMER).parent}:{ROOT}/build/python/bin:{os.environ["PATH"]}', 'GOSSAMER_SSH': ssh().command,
+    """Writes the files that the page refers to, and returns the environment for its commands."""
+    directory = cluster().directory
+    (directory / 'run.yaml').write_text(RUN.replace('peers: 4', 'peers: 8'))
+    (directory / 'train.py').write_text(TRAIN)
+    return {'PATH': f'{Path(GOSSAMER).parent}:{os.environ["PATH"]}', 'GOSSAMER_SSH': ssh().command,
             'OMPI_MCA_plm_rsh_agent': ssh().command, 'OMPI_ALLOW_RUN_AS_ROOT': 1, 'OMPI_ALLOW_RUN_AS_ROOT_CONFIRM': 1}
 
 
 def blocks(title):
-    """Language, text and mark of each block in the section of that title."""
+    """Yields the language, text and `not run` annotation of each code block in a section."""
     begin = PAGE.index(f'\n## {title}\n') if title else 0
     section = PAGE[begin:PAGE.find('\n## ', begin + 1)]
     for block in run_pages.BLOCK.finditer(section):
@@ -59,29 +59,28 @@ def blocks(title):
             yield block[1], block[2], mark and mark[1]
 
 
-def run(title, **variables):
-    """Runs the section, and returns what its last command has said."""
-    said = ''
-    variables = prepare() | variables
+def run(title, **env):
+    """Runs a section and returns the output of its last command."""
+    output = ''
+    env = prepare() | env
     for language, text, mark in blocks(title):
         if language == 'text':
-            run_pages.compare(text, said)
+            run_pages.compare(text, output)
         elif text.startswith('#!') or language == 'yaml':
-            (cluster().folder / re.search('# (.*)', text)[1]).write_text(text)
+            (cluster().directory / re.search('# (.*)', text)[1]).write_text(text)
         elif 'pages_test.py' in mark:
             lines = [text + '# on n1', text + '# on n2'] if 'on each host' in mark else text.splitlines()
             hosts = [re.search(r'# on n(\d)$', line) for line in lines]
             if not any(hosts):
                 lines, hosts = [text], [None]
-            running = [start('bash', '-euo', 'pipefail', '-c', line, host=int(host[1]) - 1 if host else 0, **variables)
+            running = [start('bash', '-euo', 'pipefail', '-c', line, host=int(host[1]) - 1 if host else 0, **env)
                        for line, host in zip(lines, hosts)]
-            said = ''.join(end(each) for each in running)
-    return said
+            output = ''.join(wait_for(item) for item in running)
+    return output
 
 
-def test_beginning():
-    if not (ROOT / 'build' / 'python' / 'complete').exists():
-        raise cases.Skip('no torch: tests/python/environment installs it')
+def test_introduction():
+    pytest.importorskip('numpy')
     run('')
 
 
@@ -90,126 +89,122 @@ def test_ssh():
 
 
 def test_slurm():
-    job = re.search(r'Submitted batch job (\d+)', run('Slurm', GOSSAMER_TRAINER_MIN_STEP_TIME='50ms', **slurm().variables))[1]
-    out = cluster().folder / f'out/run-{job}.0'
+    job = re.search(r'Submitted batch job (\d+)', run('Slurm', GOSSAMER_TRAINER_MIN_STEP_TIME='50ms', **slurm().env))[1]
+    out = cluster().directory / f'out/run-{job}.0'
 
     def state():
         return slurm().run('squeue', '--noheader', '--format=%T', '-j', job, check=False).strip()
 
-    def trains():
+    def has_metrics():
         file = out / 'peer-7.jsonl'
         return file.exists() and file.stat().st_size > 0
-    until(trains, 'the first rows')
+    wait_until(has_metrics, 'the first metrics')
     slurm().run('scancel', '--signal=USR1', job)
-    until(lambda: state() == 'PENDING', 'the job to be queued again')
-    log = cluster().folder / f'slurm-{job}.out'
+    wait_until(lambda: state() == 'PENDING', 'the job to be queued again')
+    log = cluster().directory / f'slurm-{job}.out'
 
-    def went_on():
+    def resume_count():
         return len(re.findall(r'goes on after step [1-9]\d* of', log.read_text()))
     slurm().run('scontrol', 'update', f'jobid={job}', 'starttime=now+2')
-    until(went_on, 'the second start')
+    wait_until(resume_count, 'the second start')
     victim = cluster().hosts[1].processes('gossamer peer run.yaml')[-1].split()[0]
     cluster().hosts[1].run('kill', '-KILL', victim)
-    until(lambda: state() == 'PENDING', 'the job to be queued again after the loss of a peer')
+    wait_until(lambda: state() == 'PENDING', 'the job to be queued again after the loss of a peer')
     assert re.findall(r'(.*)gossamer: peer \d on n2 \(pid \d+\) is gone', log.read_text()) == ['[peer 0] '], log.read_text()
     assert re.search(r'gossamer: `gossamer peer out/run-\d+.0 --resume` goes on after step', log.read_text()), log.read_text()
     slurm().run('scontrol', 'update', f'jobid={job}', 'starttime=now+2')
-    until((out / 'model.safetensors').exists, 'the model', 60)
-    assert went_on() == 2, log.read_text()
-    until(lambda: not state(), 'the end of the job')
+    wait_until((out / 'model.safetensors').exists, 'the model', 60)
+    assert resume_count() == 2, log.read_text()
+    wait_until(lambda: not state(), 'the end of the job')
     [again] = [text for _, text, _ in blocks('Slurm') if 'peer out/run-1234.0 --resume' in text]
-    said = end(start('bash', '-c', again.replace('1234', job), **slurm().variables, **prepare()))
-    assert 'goes on after step' in said, said
+    output = wait_for(start('bash', '-c', again.replace('1234', job), **slurm().env, **prepare()))
+    assert 'goes on after step' in output, output
 
 
-def test_which_ends_start_a_job_again():
-    """With an srun that ends like this, and a scontrol that writes down its words."""
+def test_requeue_exit_codes():
+    """Runs the job script with a fake srun that exits with a given status, and a fake scontrol."""
     [script] = [text for _, text, _ in blocks('Slurm') if text.startswith('#!')]
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         for name, text in (('srun', 'exit $STATUS'), ('scontrol', 'echo "$@"')):
-            Path(folder, name).write_text(f'#!/bin/sh\n{text}\n')
-            Path(folder, name).chmod(0o755)
+            Path(directory, name).write_text(f'#!/bin/sh\n{text}\n')
+            Path(directory, name).chmod(0o755)
 
-        def end_of(status):
-            ended = subprocess.run(['bash', '-c', script], cwd=folder, text=True, stdout=subprocess.PIPE,
-                                   env={'PATH': f'{folder}:{os.environ["PATH"]}', 'STATUS': str(status), 'SLURM_JOB_ID': '7'})
-            return ended.returncode, ended.stdout
-        for status in 0, 1, 2, 4, 9, 10, 11:  # the same would come again
-            assert end_of(status) == (status, ''), status
-        for status in 5, 6, 130, 137, 138:  # 138: SIGUSR1 came while Python imported its modules
-            assert end_of(status) == (status, 'requeue 7\n'), status
-        summary = Path(folder, 'out', 'run-7.0', 'summary.json')
+        def run_script(status):
+            result = subprocess.run(['bash', '-c', script], cwd=directory, text=True, stdout=subprocess.PIPE,
+                                   env={'PATH': f'{directory}:{os.environ["PATH"]}', 'STATUS': str(status), 'SLURM_JOB_ID': '7'})
+            return result.returncode, result.stdout
+        for status in 0, 1, 2, 4, 9, 10, 11:  # a retry would give the same result
+            assert run_script(status) == (status, ''), status
+        for status in 5, 6, 130, 137, 138:  # 138: SIGUSR1 arrived before the handler was installed
+            assert run_script(status) == (status, 'requeue 7\n'), status
+        summary = Path(directory, 'out', 'run-7.0', 'summary.json')
         summary.parent.mkdir(parents=True)
         summary.touch()
-        assert end_of(137) == (0, ''), 'an elastic run has ended well without a peer that was killed'
+        assert run_script(137) == (0, ''), 'an elastic run finished despite a killed peer'
 
 
-def test_scancel_ends_the_job_for_good():
+def test_scancel_does_not_requeue():
     [script] = [text for _, text, _ in blocks('Slurm') if text.startswith('#!')]
-    (cluster().folder / 'job.sh').write_text(script)
-    job = re.search(r'\d+', end(start('sbatch', 'job.sh', GOSSAMER_TRAINER_MIN_STEP_TIME='1s', **slurm().variables, **prepare())))[0]
-    until((cluster().folder / f'out/run-{job}.0/peer-7.jsonl').exists, 'the peers')
+    (cluster().directory / 'job.sh').write_text(script)
+    job = re.search(r'\d+', wait_for(start('sbatch', 'job.sh', GOSSAMER_TRAINER_MIN_STEP_TIME='1s', **slurm().env, **prepare())))[0]
+    wait_until((cluster().directory / f'out/run-{job}.0/peer-7.jsonl').exists, 'the peers')
     slurm().run('scancel', job)
-    until(lambda: not any(host.processes('gossamer peer') for host in cluster().hosts), 'the peers to end')
-    until(lambda: 'COMPLETING' not in slurm().run('scontrol', 'show', 'job', job), 'the job to end')
+    wait_until(lambda: not any(host.processes('gossamer peer') for host in cluster().hosts), 'the peers to exit')
+    wait_until(lambda: 'COMPLETING' not in slurm().run('scontrol', 'show', 'job', job), 'the job to exit')
     assert 'JobState=CANCELLED' in slurm().run('scontrol', 'show', 'job', job), slurm().run('scontrol', 'show', 'job', job)
 
 
 def test_mpi():
-    need(('mpirun', 'openmpi-bin'))
+    require(('mpirun', 'openmpi-bin'))
     run('MPI')
 
 
 def test_torchrun():
     if not shutil.which('torchrun', path=prepare()['PATH']):
-        raise cases.Skip('no torch: tests/python/environment installs it')
+        pytest.skip('PyTorch is not installed')
     run('torchrun')
 
 
-def test_by_hand():
-    run('By hand')
+def test_manual_launch():
+    run('Manual launch')
 
 
 def test_kubernetes():
-    """The container of each pod, with the name and the variable that the job gives it."""
+    """Emulates each pod with the command, DNS name and environment that the Job specifies."""
     [[_, text, _]] = blocks('Kubernetes')
-    command = [word.strip(' "') for word in re.search(r'command: \[(.*)\]', text)[1].split(',')]
-    key = cluster().folder / 'secret'
+    command = [arg.strip(' "') for arg in re.search(r'command: \[(.*)\]', text)[1].split(',')]
+    key = cluster().directory / 'secret'
     subprocess.run(f'umask 077; openssl rand -hex 32 > {shlex.quote(str(key))}', shell=True, check=True)
     pods = [start(*command, host=rank % 3, GOSSAMER_RANK=rank, GOSSAMER_KEY_FILE=key, **prepare()) for rank in range(4)]
-    with (cluster().folder / 'hosts').open('a') as names:
+    with (cluster().directory / 'hosts').open('a') as names:
         names.write('10.80.0.1 train-0.train\n')
     for pod in pods:
-        end(pod)
-    assert (cluster().folder / 'out/train/model.safetensors').exists()
+        wait_for(pod)
+    assert (cluster().directory / 'out/train/model.safetensors').exists()
 
 
 def test_nodes_as_peers():
     if not shutil.which('torchrun', path=prepare()['PATH']):
-        raise cases.Skip('no torch: tests/python/environment installs it')
+        pytest.skip('PyTorch is not installed')
     [script] = [block[2] for block in run_pages.BLOCK.finditer(GPU_PAGE) if block[2].startswith('# nodes.py')]
     [command] = re.findall(r'^gossamer run --hosts .*', GPU_PAGE, re.M)
-    (cluster().folder / 'nodes.py').write_text(script)
-    said = end(start('sh', '-c', command, **prepare()))
+    (cluster().directory / 'nodes.py').write_text(script)
+    output = wait_for(start('sh', '-c', command, **prepare()))
     for rank in range(4):
-        assert f'process {rank} of 4, node {rank // 2} of 2: loss' in said, said
-    (cluster().folder / 'dies.py').write_text(script.replace('    loss.backward()', '    loss.backward()\n    if step == 50 and gossip.rank == 3: '
+        assert f'process {rank} of 4, node {rank // 2} of 2: loss' in output, output
+    (cluster().directory / 'dies.py').write_text(script.replace('    loss.backward()', '    loss.backward()\n    if step == 50 and gossip.rank == 3: '
                                                              'import os; os.kill(os.getpid(), 9)'))
-    said = end(start('sh', '-c', command.replace('nodes.py', 'dies.py'), **prepare()), 5)
-    assert 'peer 3 (n2) was killed by signal 9' in said.splitlines()[-1], said
+    output = wait_for(start('sh', '-c', command.replace('nodes.py', 'dies.py'), **prepare()), 5)
+    assert 'peer 3 (n2) was killed by signal 9' in output.splitlines()[-1], output
 
 
 def test_several_networks():
     run('Several networks')
 
 
-def test_the_messages_of_the_table_are_those_of_the_program():
+def test_troubleshooting_quotes_real_messages():
     program = Path(GOSSAMER).read_bytes()
-    messages = re.findall(r'^\|[^|`]*`([^`]+)`', PAGE[PAGE.index('\n## If it does not work'):], re.M)
+    messages = re.findall(r'^\|[^|`]*`([^`]+)`', PAGE[PAGE.index('\n## Troubleshooting'):], re.M)
     assert len(messages) > 5
     for message in messages:
         assert message.encode() in program, message
-
-
-if __name__ == '__main__':
-    cases.main(dict(globals()))

@@ -1,10 +1,9 @@
-"""What the tests of this folder share: one cluster, and runs on it that end with the model of a run on one machine, to the bit."""
+"""Helpers that run commands on an emulated cluster, which is shared by the tests of one module."""
 
-import atexit
+import contextlib
 import functools
 import os
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
@@ -14,7 +13,7 @@ from ssh import Ssh
 
 ROOT = Path(__file__).resolve().parents[2]
 
-GOSSAMER = os.path.abspath(sys.argv.pop(1))  # the first argument of each test
+GOSSAMER = os.environ['COMMAND_UNDER_TEST']
 RUN = f'''algorithm: d-psgd
 topology: {{family: ring, peers: 4}}
 trainer:
@@ -25,22 +24,22 @@ trainer:
 '''
 
 
+_cleanup = contextlib.ExitStack()
+
+
 @functools.cache
 def cluster():
-    """Three hosts, for all tests of this file."""
-    folder = tempfile.TemporaryDirectory(prefix='gossamer-cluster-')
-    hosts = Cluster(3, folder.name, networks=2)
-    hosts.__enter__()
-    atexit.register(lambda: (hosts.close(), folder.cleanup()))
-    (hosts.folder / 'run.yaml').write_text(RUN)
+    """Returns the current module's three-host cluster, creating it on first use."""
+    directory = _cleanup.enter_context(tempfile.TemporaryDirectory(prefix='gossamer-cluster-'))
+    hosts = _cleanup.enter_context(Cluster(3, directory, networks=2))
+    _cleanup.callback(os.chdir, os.getcwd())
+    (hosts.directory / 'run.yaml').write_text(RUN)
     return hosts
 
 
 @functools.cache
 def slurm():
-    running = Slurm(cluster())
-    running.__enter__()
-    return running
+    return _cleanup.enter_context(Slurm(cluster()))
 
 
 @functools.cache
@@ -50,29 +49,36 @@ def ssh():
 
 @functools.cache
 def expected():
-    """The model of the same file on one machine."""
-    out = cluster().folder / 'expected'
-    subprocess.run([GOSSAMER, 'run', str(cluster().folder / 'run.yaml'), '--quiet', '--out', str(out)], check=True)
+    """Returns the reference model from a single-host run."""
+    out = cluster().directory / 'expected'
+    subprocess.run([GOSSAMER, 'run', str(cluster().directory / 'run.yaml'), '--quiet', '--out', str(out)], check=True)
     return (out / 'model.safetensors').read_bytes()
 
 
-def start(*command, host=0, **variables):
-    """Starts a command on a host, in the folder that all hosts share."""
-    os.chdir(cluster().folder)
-    settings = [f'{name}={value}' for name, value in variables.items()]
+def shut_down():
+    """Destroys the cluster, if one was created."""
+    for cached in (cluster, slurm, ssh, expected):
+        cached.cache_clear()
+    _cleanup.close()
+
+
+def start(*command, host=0, **env):
+    """Starts a command on a host, in the shared directory."""
+    os.chdir(cluster().directory)
+    settings = [f'{name}={value}' for name, value in env.items()]
     return cluster().hosts[host].start('env', *settings, *map(str, command), text=True, stdout=subprocess.PIPE,
                                        stderr=subprocess.STDOUT)
 
 
-def end(process, status=0):
+def wait_for(process, status=0):
     output = process.communicate(timeout=100)[0]
-    assert process.returncode == status, f'{process.args} ended with {process.returncode}:\n{output}'
+    assert process.returncode == status, f'{process.args} exited with {process.returncode}:\n{output}'
     return output
 
 
-def check(out):
-    assert (cluster().folder / out / 'model.safetensors').read_bytes() == expected(), f'{out} has another model'
+def assert_reference_model(out):
+    assert (cluster().directory / out / 'model.safetensors').read_bytes() == expected(), f'{out} differs from the single-host model'
 
 
-def peer(out, *more):
-    return [GOSSAMER, 'peer', 'run.yaml', '--quiet', '--out', out, *more]
+def peer(out, *extra):
+    return [GOSSAMER, 'peer', 'run.yaml', '--quiet', '--out', out, *extra]

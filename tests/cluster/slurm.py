@@ -1,23 +1,23 @@
-"""A real Slurm on the hosts of hosts.py."""
+"""Runs Slurm on the emulated hosts."""
 
 import os
 import shutil
 import subprocess
 
-from hosts import need, until
+from hosts import require, wait_until
 
 CONFIGURATION = '''ClusterName=test
 SlurmctldHost=n1
 AuthType=auth/munge
-AuthInfo=socket={folder}/munge/socket
+AuthInfo=socket={directory}/munge/socket
 SlurmUser=root
 SlurmdUser=root
-StateSaveLocation={folder}/state
-SlurmdSpoolDir={folder}/spool.%n
-SlurmctldPidFile={folder}/slurmctld.pid
-SlurmdPidFile={folder}/slurmd.%n.pid
-SlurmctldLogFile={folder}/slurmctld.log
-SlurmdLogFile={folder}/slurmd.%n.log
+StateSaveLocation={directory}/state
+SlurmdSpoolDir={directory}/spool.%n
+SlurmctldPidFile={directory}/slurmctld.pid
+SlurmdPidFile={directory}/slurmd.%n.pid
+SlurmctldLogFile={directory}/slurmctld.log
+SlurmdLogFile={directory}/slurmd.%n.log
 ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
 JobAcctGatherType=jobacct_gather/none
@@ -37,45 +37,45 @@ PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 
 
 class Slurm:
-    """Slurm's commands run on its first host: slurm.run('srun', '-n', '2', 'hostname')."""
+    """A Slurm cluster. Client commands run on the first host: slurm.run('srun', '-n', '2', 'hostname')."""
 
     def __init__(self, cluster):
-        need(('slurmctld', 'slurm-wlm'), ('munged', 'munge'))
-        self.cluster, self.folder = cluster, cluster.folder / 'slurm'
-        self.variables = {'SLURM_CONF': str(self.folder / 'slurm.conf')}
+        require(('slurmctld', 'slurm-wlm'), ('munged', 'munge'))
+        self.cluster, self.directory = cluster, cluster.directory / 'slurm'
+        self.env = {'SLURM_CONF': str(self.directory / 'slurm.conf')}
         self.daemons = []
 
     def __enter__(self):
-        munge = self.folder / 'munge'
-        for folder in (self.folder, munge, self.folder / 'state'):
-            folder.mkdir()
-            folder.chmod(0o755)
-        (self.folder / 'slurm.conf').write_text(CONFIGURATION.format(folder=self.folder, nodes=len(self.cluster.hosts)))
-        (self.folder / 'cgroup.conf').write_text('CgroupPlugin=cgroup/v1\n')  # else slurmd looks for it
+        munge = self.directory / 'munge'
+        for directory in (self.directory, munge, self.directory / 'state'):
+            directory.mkdir()
+            directory.chmod(0o755)
+        (self.directory / 'slurm.conf').write_text(CONFIGURATION.format(directory=self.directory, nodes=len(self.cluster.hosts)))
+        (self.directory / 'cgroup.conf').write_text('CgroupPlugin=cgroup/v1\n')  # required by slurmd
         (munge / 'key').write_bytes(b'a key for tests only' * 4)
         (munge / 'key').chmod(0o600)
         first = self.cluster.hosts[0]
         files = {'socket': 'socket', 'key-file': 'key', 'pid-file': 'pid', 'log-file': 'log', 'seed-file': 'seed'}
         self._start(first, 'munged', '--foreground', '--force', *(f'--{option}={munge}/{file}' for option, file in files.items()))
-        until((munge / 'socket').exists, 'munged')
+        wait_until((munge / 'socket').exists, 'munged')
         self._start(first, 'slurmctld', '-D')
         for host in self.cluster.hosts:
             self._start(host, 'slurmd', '-D', '-N', host.name)
-        until(lambda: 'idle\n' == self.run('sinfo', '--noheader', '--format=%t', check=False), 'the nodes of Slurm')
+        wait_until(lambda: 'idle\n' == self.run('sinfo', '--noheader', '--format=%t', check=False), 'the Slurm nodes')
         return self
 
-    def _start(self, host, program, *words):
+    def _start(self, host, program, *args):
         path = shutil.which(program, path=f'{os.environ["PATH"]}:/usr/sbin')
-        log = open(self.folder / f'{program}.{host.name}.err', 'w')
-        self.daemons.append(host.start(*self.words(path, *words), stdout=subprocess.DEVNULL, stderr=log))
+        log = open(self.directory / f'{program}.{host.name}.err', 'w')
+        self.daemons.append(host.start(*self.args(path, *args), stdout=subprocess.DEVNULL, stderr=log))
 
-    def words(self, *command):
-        return ['env', *(f'{name}={value}' for name, value in self.variables.items()), *command]
+    def args(self, *command):
+        return ['env', *(f'{name}={value}' for name, value in self.env.items()), *command]
 
     def run(self, *command, check=True):
-        ended = subprocess.run(self.cluster.hosts[0].words(self.words(*command)), capture_output=True, text=True)
-        assert ended.returncode == 0 or not check, f'{command} ended with {ended.returncode}:\n{ended.stdout}{ended.stderr}'
-        return ended.stdout
+        result = subprocess.run(self.cluster.hosts[0].args(self.args(*command)), capture_output=True, text=True)
+        assert result.returncode == 0 or not check, f'{command} exited with {result.returncode}:\n{result.stdout}{result.stderr}'
+        return result.stdout
 
     def __exit__(self, *_):
         for daemon in reversed(self.daemons):

@@ -1,4 +1,4 @@
-# The reference: every step averages the gradients of all peers exactly, as data-parallel training usually does.
+# Baseline: averages the gradients of all peers in every step, like DDP.
 algorithm: all-reduce
 topology: {family: complete, peers: 8}
 trainer:

@@ -1,5 +1,5 @@
-# CHOCO-SGD (Koloskova et al. 2019, arXiv 1902.00340): peers exchange 4-bit differences instead of models, each round
-# with another neighbour.
+# CHOCO-SGD (Koloskova et al. 2019, arXiv 1902.00340): peers exchange 4-bit model differences, with a
+# different neighbour in each round.
 algorithm: choco-sgd
 topology: {family: one-peer-hypercube, peers: 8}
 synchronization: {mode: sync, local_steps: 1}

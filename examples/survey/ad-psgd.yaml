@@ -1,3 +1,3 @@
-# AD-PSGD (Lian et al., ICML 2018): peers average in pairs at any time, without common rounds.
+# AD-PSGD (Lian et al., ICML 2018): asynchronous pairwise averaging without global rounds.
 base: task.yaml
 algorithm: ad-psgd

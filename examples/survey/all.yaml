@@ -1,4 +1,4 @@
-# Every method of the survey, each with the learning rate that suits it best: docs/survey.md.
+# Compares every method in the survey, each with a tuned learning rate. See docs/survey.md.
 base: task.yaml          # --base fashion.yaml: Fashion-MNIST
 budget: {steps: 600}
 points: 10
@@ -44,7 +44,7 @@ grid:
     DecentLaM: decentlam.yaml
     GossipGraD: gossipgrad.yaml
     ClippedGossip: clipped-gossip.yaml
-    # compression of models
+    # model compression
     CHOCO-SGD: choco-sgd.yaml
     AdaGossip: ada-gossip.yaml
     DCD-PSGD: dcd-psgd.yaml
@@ -55,7 +55,7 @@ grid:
     SAPS-PSGD: saps-psgd.yaml
     BEER: beer.yaml
     MoTEF: motef.yaml
-    # compression of gradients
+    # gradient compression
     QSGD: qsgd.yaml
     TernGrad: terngrad.yaml
     Natural compression: natural-compression.yaml
@@ -63,7 +63,7 @@ grid:
     Top-k SGD: top-k-sgd.yaml
     DGC: dgc.yaml
     PowerSGD: powersgd.yaml
-    # communication beside computation
+    # overlap
     WFBP: wfbp.yaml
     MG-WFBP: mg-wfbp.yaml
     P3: p3.yaml

@@ -1,3 +1,3 @@
-# D2 (Tang et al., ICML 2018): its result does not depend on how the data differ.
+# D2 (Tang et al., ICML 2018): corrects for data heterogeneity.
 base: task.yaml
 algorithm: d2

@@ -1,3 +1,3 @@
-# DecentLaM (Yuan et al., ICCV 2021): the momentum comes after the mixing.
+# DecentLaM (Yuan et al., ICCV 2021): applies momentum after mixing.
 base: task.yaml
 algorithm: decentlam

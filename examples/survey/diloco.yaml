@@ -1,4 +1,5 @@
-# DiLoCo (Douillard et al. 2023, arXiv 2311.08105): an outer optimizer with Nesterov momentum between rare averages.
+# DiLoCo (Douillard et al. 2023, arXiv 2311.08105): infrequent global averages with a Nesterov outer
+# optimizer.
 base: task.yaml
 algorithm: d-psgd
 synchronization: {local_steps: 20, average_every: 1}

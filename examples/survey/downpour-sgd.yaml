@@ -1,3 +1,3 @@
-# Downpour SGD (Dean et al., NeurIPS 2012): peers exchange with a server whenever they like.
+# Downpour SGD (Dean et al., NeurIPS 2012): an asynchronous parameter server.
 base: task.yaml
 algorithm: parameter-server-async

@@ -1,4 +1,5 @@
-# EF-signSGD (Karimireddy et al., ICML 2019): signs of gradients, with error memory; 1-bit SGD (Seide et al. 2014).
+# EF-signSGD (Karimireddy et al., ICML 2019): gradient signs with error feedback. See also 1-bit SGD (Seide et
+# al. 2014).
 base: task.yaml
 algorithm: all-gather
 compression: {codec: sign}

@@ -1,6 +1,5 @@
-# Elastic averaging (Zhang, Choromanska and LeCun, NeurIPS 2015): peers and a centre pull each other. The centre is the
-# hub of a star, and trains
-# as well.
+# Elastic averaging (Zhang, Choromanska and LeCun, NeurIPS 2015): local models are coupled to a centre model.
+# Here it is the centre of a star, which also trains.
 base: task.yaml
 algorithm: d-psgd
 topology: {family: star}

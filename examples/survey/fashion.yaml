@@ -1,4 +1,4 @@
-# Fashion-MNIST, as Debian's package dataset-fashion-mnist installs it.
+# Fashion-MNIST, from the Debian package dataset-fashion-mnist.
 base: task.yaml
 topology: {peers: 16}
 trainer:

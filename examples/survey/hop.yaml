@@ -1,4 +1,5 @@
-# Hop (Luo et al., ASPLOS 2019): a peer goes on without its last neighbour, which may lag by four rounds.
+# Hop (Luo et al., ASPLOS 2019): a peer proceeds without its slowest neighbour, which may lag by up to four
+# rounds.
 base: task.yaml
 algorithm: d-psgd
 topology: {family: torus}

@@ -1,4 +1,4 @@
-# MG-WFBP (Shi et al., INFOCOM 2019): layers are merged by what an exchange costs, so that a step ends earliest.
+# MG-WFBP (Shi et al., INFOCOM 2019): merges layers into buckets, using a cost model to minimize step time.
 base: task.yaml
 algorithm: all-reduce
 overlap: layerwise

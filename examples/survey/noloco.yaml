@@ -1,4 +1,4 @@
-# NoLoCo (Kolehmainen et al. 2025, arXiv 2506.10911): DiLoCo without any common average, by random pairs.
+# NoLoCo (Kolehmainen et al. 2025, arXiv 2506.10911): DiLoCo with random pairs instead of a global average.
 base: task.yaml
 algorithm: d-psgd
 topology: {family: random-matching}

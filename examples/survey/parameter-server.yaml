@@ -1,3 +1,3 @@
-# Bulk-synchronous SGD through a server (Li et al., OSDI 2014). The hub trains as well.
+# Synchronous SGD with a parameter server (Li et al., OSDI 2014). The server also trains.
 base: task.yaml
 algorithm: parameter-server

@@ -1,4 +1,4 @@
-# QSGD (Alistarh et al., NeurIPS 2017): gradients of 4 bits.
+# QSGD (Alistarh et al., NeurIPS 2017): 4-bit gradient quantization.
 base: task.yaml
 algorithm: all-gather
 compression: {codec: qsgd, bits: 4}

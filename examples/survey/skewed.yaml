@@ -1,4 +1,4 @@
-# Methods for skewed data, in the order of what Vogels et al. (RelaySGD, NeurIPS 2021) have published: docs/survey.md.
+# Reproduces the ranking on non-IID data from Vogels et al. (RelaySGD, NeurIPS 2021). See docs/survey.md.
 base: task.yaml
 budget: {steps: 400}
 points: 4

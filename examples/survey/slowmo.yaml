@@ -1,4 +1,4 @@
-# SlowMo (Wang et al., ICLR 2020): a slow momentum over the averages of local SGD.
+# SlowMo (Wang et al., ICLR 2020): outer momentum on top of local SGD.
 base: task.yaml
 algorithm: d-psgd
 synchronization: {local_steps: 8, average_every: 1}

@@ -1,5 +1,5 @@
-# Stale-synchronous parallel (Ho et al., NeurIPS 2013): no peer is more than two rounds ahead. Without a server, so on a
-# complete graph.
+# Stale-synchronous parallel (Ho et al., NeurIPS 2013): staleness is bounded by two rounds. A complete graph
+# replaces the parameter server.
 base: task.yaml
 algorithm: d-psgd
 topology: {family: complete}

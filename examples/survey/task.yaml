@@ -1,4 +1,4 @@
-# What all methods of this folder train.
+# The training task shared by all configs in this directory.
 topology: {peers: 8}
 trainer:
   task: mlp

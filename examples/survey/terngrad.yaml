@@ -1,4 +1,4 @@
-# TernGrad (Wen et al., NeurIPS 2017): gradients of three values.
+# TernGrad (Wen et al., NeurIPS 2017): ternary gradient quantization.
 base: task.yaml
 algorithm: all-gather
 compression: {codec: terngrad}

@@ -1,4 +1,5 @@
-# Top-k SGD (Aji and Heafield 2017; Stich et al., NeurIPS 2018): the largest hundredth of each gradient.
+# Top-k SGD (Aji and Heafield 2017; Stich et al., NeurIPS 2018): sends the largest 1 % of the gradient
+# elements.
 base: task.yaml
 algorithm: all-gather
 compression: {codec: top-k, ratio: 0.01}

@@ -1,4 +1,5 @@
-# Wait-free backpropagation (Zhang et al., ATC 2017): gradients of a layer leave while those below it are computed.
+# Wait-free backpropagation (Zhang et al., ATC 2017): sends each layer's gradients while the backward pass
+# continues.
 base: task.yaml
 algorithm: all-reduce
 overlap: layerwise

@@ -28,7 +28,7 @@ namespace {
 
 using ofi::Owned;
 using Clock = std::chrono::steady_clock;
-constexpr std::size_t kWindow = 16;  // sends and receives under way
+constexpr std::size_t kWindow = 16;  // sends and receives in flight
 constexpr std::chrono::seconds kTimeout{30};
 
 // One endpoint, one buffer, one peer.
@@ -39,9 +39,9 @@ class BareEndpoint {
         offer_, ofi::choose({.provider = wire.bare_provider, .interface = wire.fabric.ofi.interface}));
     fi_info* info = offer_.info.get();
     if (size_max > info->ep_attr->max_msg_size)
-      return fail(Errc::unsupported, "one message of " + wire.bare_provider + " carries " +
+      return fail(Errc::unsupported, "provider " + wire.bare_provider + " limits messages to " +
                                          std::to_string(info->ep_attr->max_msg_size) +
-                                         " bytes, too few for a bare loop of " + std::to_string(size_max));
+                                         " bytes, but the libfabric baseline needs " + std::to_string(size_max));
     const auto check = [](const char* what, long error) -> Result<> {
       if (error == 0) return {};
       return fail(Errc::io, ofi::say(what, error));
@@ -63,7 +63,7 @@ class BareEndpoint {
     attributes.wait_obj = can_sleep ? FI_WAIT_FD : FI_WAIT_NONE;
     const int opened = fi_cq_open(domain, &attributes, &queue, nullptr);
     if (opened != 0 && can_sleep)
-      return fail(Errc::unsupported, wire.bare_provider + " has no queue that one can sleep on");
+      return fail(Errc::unsupported, wire.bare_provider + " does not support FI_WAIT_FD");
     GOSSAMER_TRY(check("fi_cq_open", opened));
     queue_.reset(queue);
     fid_ep* endpoint = nullptr;
@@ -74,7 +74,7 @@ class BareEndpoint {
     GOSSAMER_TRY(check("fi_enable", fi_enable(endpoint)));
     size_ = std::max<std::size_t>(size_max, 4096);
     void* memory = ::mmap(nullptr, size_, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-    if (memory == MAP_FAILED) return fail(Errc::io, "no memory for a buffer");
+    if (memory == MAP_FAILED) return fail(Errc::io, "cannot allocate the benchmark buffer");
     memory_ = static_cast<std::byte*>(memory);
     std::memset(memory_, 3, size_);
     fid_mr* registered = nullptr;
@@ -129,7 +129,7 @@ class BareEndpoint {
     const ssize_t read = fi_cq_read(queue_.get(), entries.data(), entries.size());
     if (read == -FI_EAGAIN) return {};
     if (read < 0)
-      return fail(Errc::io, ofi::say("the other side of the bare loop has gone, fi_cq_read", read));
+      return fail(Errc::io, ofi::say("the libfabric baseline failed in fi_cq_read", read));
     for (ssize_t i = 0; i < read; ++i)
       ++((entries[static_cast<std::size_t>(i)].flags & FI_RECV) != 0 ? received : sent);
     return {};
@@ -142,12 +142,12 @@ class BareEndpoint {
       if (polls % 4096 != 0) continue;
       if (talk != nullptr && talk->has_news()) return fail(Errc::peer_gone, "");
       if (talk == nullptr && Clock::now() > deadline)
-        return fail(Errc::timed_out, "the bare libfabric loop stands still");
+        return fail(Errc::timed_out, "the libfabric baseline timed out");
     }
     return {};
   }
 
-  std::size_t sent = 0, received = 0;  // operations that have ended
+  std::size_t sent = 0, received = 0;  // completed operations
 
  private:
   void* descriptor() const {
@@ -161,7 +161,7 @@ class BareEndpoint {
       const ssize_t status = call();
       if (status == 0) return {};
       if (status != -FI_EAGAIN || Clock::now() > deadline)
-        return fail(Errc::io, ofi::say("the bare libfabric loop", status));
+        return fail(Errc::io, ofi::say("the libfabric baseline cannot post an operation", status));
       GOSSAMER_TRY(progress());
     }
   }
@@ -181,7 +181,7 @@ class BareEndpoint {
   std::size_t turn_ = 0;
 };
 
-// An order to the other side: kind, size and number of messages.
+// Formats a command for the server: kind, message size and message count.
 std::string order(char kind, Amount amount) {
   return std::string(1, kind) + std::to_string(amount.size) + " " + std::to_string(amount.count);
 }
@@ -222,8 +222,9 @@ class BareMeasurement final : public Measurement {
 
  private:
   Result<> begin(const std::string& text) {
-    if (!other_->talk().send(text)) return fail(Errc::peer_gone, "the other side of the bare loop has gone");
-    return other_->talk().receive().map([](const std::string&) {});  // its receives are posted
+    if (!other_->talk().send(text)) return fail(Errc::peer_gone, "the libfabric baseline server has exited");
+    // wait until the server has posted its receives
+    return other_->talk().receive().map([](const std::string&) {});
   }
 
   Result<double> push(Amount amount) {
@@ -254,7 +255,7 @@ Result<> serve_bare_libfabric(const Wire& wire, bool can_sleep, std::size_t size
   GOSSAMER_TRY(bare.open(wire, can_sleep, size_max));
   GOSSAMER_TRY(bare.meet(talk));
   for (;;) {
-    // libfabric makes progress only when polled, so poll while no order has come.
+    // libfabric only makes progress when polled, so poll while waiting for a command.
     while (!talk.has_news()) GOSSAMER_TRY(bare.progress());
     const auto text = talk.receive();
     if (!text) return {};

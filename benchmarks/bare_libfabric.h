@@ -1,4 +1,4 @@
-// A loop over libfabric without Gossamer's transport, for comparison.
+// Baseline that calls libfabric directly, without Gossamer's transport layer.
 #pragma once
 
 #include <cstddef>
@@ -9,11 +9,11 @@
 
 namespace gossamer::bench {
 
-// The other side of measure_bare_libfabric(). `can_sleep` is the same at both sides, and `descriptor` is the
-// socket between them.
+// Server side of measure_bare_libfabric(). `can_sleep` must match the client; `descriptor` is the control
+// socket.
 Result<> serve_bare_libfabric(const Wire& wire, bool can_sleep, std::size_t size_max, int descriptor);
 
-// The address at which libfabric's own programs reach this machine over this wire, such as "127.0.0.1".
+// The local IP address to pass to libfabric's tools for this transport, such as "127.0.0.1".
 std::string bare_address(const Wire& wire);
 
 }  // namespace gossamer::bench

@@ -1,4 +1,4 @@
-// Stands in for bare_libfabric.cc where libfabric was not found at build time.
+// Replaces bare_libfabric.cc in builds without the libfabric headers.
 #include <memory>
 #include <string>
 

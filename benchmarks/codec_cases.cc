@@ -36,7 +36,7 @@ void add_codec_cases(const std::string& name, std::shared_ptr<const Compressor> 
   const bool factors = options.codec == CodecId::low_rank;
   const std::size_t n = vectors.x.size();
   const auto layout = std::make_shared<Layout>(Layout::flat(n));
-  // Each product of a low-rank codec reads the matrix once, or twice if it is a difference.
+  // Each low-rank matrix product reads the matrix once, or twice when encoding a difference.
   const double passes = factors ? 2 + 2 * options.power_iterations : 1;
   if (factors) {  // one matrix, as square as the vector allows
     const auto side = std::max<std::size_t>(1, static_cast<std::size_t>(std::sqrt(static_cast<double>(n))));

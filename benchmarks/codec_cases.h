@@ -1,4 +1,4 @@
-// What `gossamer bench kernels` measures of every codec, on the host and on a device.
+// Codec cases of `gossamer bench kernels`, shared by the host and device benchmarks.
 #pragma once
 
 #include <cstddef>
@@ -16,17 +16,17 @@ namespace gossamer {
 
 struct KernelCase {
   std::string name;
-  double bytes = 0;            // of vectors, per element
-  bool hardly_writes = false;  // its limit is a read instead of a copy
+  double bytes = 0;            // vector memory traffic per element
+  bool hardly_writes = false;  // compare with read bandwidth instead of copy bandwidth
   std::function<Result<>()> run;
-  // The payload that `run` reads or writes, and how many times its bytes cross the memory.
+  // Size of the payload that `run` reads or writes, and the number of passes over it.
   std::shared_ptr<const std::size_t> payload = {};
   double payload_times = 0;
-  std::function<Result<>()> prepare = {};  // makes the payload of a decoder
-  // A function that does the same.
+  std::function<Result<>()> prepare = {};  // encodes the input of a decoder
+  // An equivalent implementation to compare with.
   std::string peer = {};
   std::function<Result<>()> run_peer = {};
-  bool peer_threads = false;  // the peer uses the stream
+  bool peer_threads = false;  // the baseline runs on the stream's threads
 
   double bytes_of(std::size_t elements) const {
     return bytes * static_cast<double>(elements) +
@@ -34,7 +34,7 @@ struct KernelCase {
   }
 };
 
-// Vectors of the same length. The first three are nearly normally distributed.
+// Vectors of equal length. x, y and z are approximately normally distributed.
 struct KernelVectors {
   std::span<float> x, y, z, out;
   std::span<float> aside = {};  // on the host only
@@ -48,13 +48,13 @@ struct NamedCodec {
 };
 std::vector<NamedCodec> measured_codecs();
 
-// Adds the rows of one codec, which works on the memory of `stream`.
+// Appends the cases for one codec. `vectors` must be in the memory of `stream`.
 void add_codec_cases(const std::string& name, std::shared_ptr<const Compressor> codec,
                      const CompressionOptions& options, Stream& stream, const KernelVectors& vectors,
                      std::vector<KernelCase>* cases);
 
-// Nearly normally distributed numbers: sums of four uniform ones. They are made quickly, and only their
-// spread matters here.
+// Fills `x` with approximately standard normal values, each the sum of four uniform samples. This is fast,
+// and only the spread matters here.
 void fill_normal(std::span<float> x, std::uint64_t seed);
 
 }  // namespace gossamer

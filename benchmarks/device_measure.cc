@@ -24,7 +24,7 @@ void add_device_vectors(DeviceStream& stream, const KernelVectors& v, std::vecto
     weighted_sum(stream, terms, v.out);
     return stream.finish();
   });
-  add("mix of 3 and norm of the move", 16, [=, &stream] {
+  add("mix of 3 with update norm", 16, [=, &stream] {
     const WeightedVector others[] = {{0.25f, v.y}, {0.25f, v.z}};
     return mix(stream, others, v.x, v.out).map([](const auto&) {});
   });

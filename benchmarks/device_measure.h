@@ -1,8 +1,7 @@
-// Times each codec and fused pass on a device beside a copy on that device at the same moment.
+// Benchmarks each codec and fused kernel on a device, relative to a device-to-device copy.
 //
-// The time is that of the whole call, including launches and the wait for its end. Each repetition times the
-// copy and then the kernel. The ratio is the median over these pairs, with bytes counted as in
-// kernels_measure.h.
+// Times include kernel launches and synchronization. Each repetition times the copy and then the kernel, and
+// the ratio is the median over these pairs. Bytes are counted as in kernels_measure.h.
 #pragma once
 
 #include <functional>
@@ -17,16 +16,15 @@ namespace gossamer {
 
 struct DeviceBench {
   std::vector<std::size_t> elements = {
-      25'000'000, 268'435'456};  // a model that fits the L2 cache of none, and one of 1 GiB
+      25'000'000, 268'435'456};  // larger than an L2 cache, and 1 GiB
   std::size_t repetitions = 9;
-  std::string only;  // only rows whose name contains this
-  // Called for each row that could not be measured; the others still are. If null, the first failure ends
-  // the measurement.
+  std::string only;  // substring filter for row names
+  // Called for each row that fails. If null, the first failure aborts the benchmark.
   std::function<void(const std::string& name, std::size_t elements, const Error& why)> failed = {};
 };
 
-// Calls `row` after each measurement, with 0 as its `threads` and "device copy" as its limit. Errors: those
-// of the device.
+// Calls `row` after each measurement, with `threads` set to 0 and `limit` set to "device copy". Errors: any
+// device error.
 Result<> measure_device(DeviceStream& stream, const DeviceBench& bench,
                         const std::function<void(const KernelRow&)>& row);
 

@@ -1,9 +1,8 @@
-// The gloo reference of `gossamer bench exchange`: all-reduce of the model by gloo's ring and bcube
-// algorithms.
+// Gloo baseline for `gossamer bench exchange`: all-reduces the model with the ring and bcube algorithms.
 //
-//   exchange_gloo PEERS PARAMETERS WARMUP ROUNDS
+//     exchange_gloo PEERS PARAMETERS WARMUP ROUNDS
 //
-// Starts its processes itself, and prints the seconds per round of the slowest one.
+// Forks the processes and prints the slowest one's seconds per round.
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -43,7 +42,7 @@ void peer(int rank, int peers, std::size_t count, int warm_up, int rounds, const
   gloo::rendezvous::FileStore store(directory);
   auto context = std::make_shared<gloo::rendezvous::Context>(rank, peers);
   context->connectFullMesh(store, device);
-  // So small that repeated sums do not overflow.
+  // Small values, so that repeated sums do not overflow.
   std::vector<float> model(count, 1e-30f * static_cast<float>(rank + 1));
   std::uint32_t tag = 0;
   for (const auto& [name, algorithm] :
@@ -66,7 +65,7 @@ void peer(int rank, int peers, std::size_t count, int warm_up, int rounds, const
 
 int main(int argc, char** argv) {
   if (argc != 5) {
-    std::fprintf(stderr, "exchange_gloo PEERS PARAMETERS WARMUP ROUNDS\n");
+    std::fprintf(stderr, "usage: exchange_gloo PEERS PARAMETERS WARMUP ROUNDS\n");
     return 2;
   }
   const int peers = std::atoi(argv[1]), warm_up = std::atoi(argv[3]), rounds = std::atoi(argv[4]);

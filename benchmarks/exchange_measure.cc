@@ -25,15 +25,14 @@ namespace {
 using Seconds = std::chrono::duration<double>;
 
 constexpr int kDeadline_s = 120;
-constexpr std::size_t kValues = 7;  // a model repeats so many values
+constexpr std::size_t kValues = 7;  // period of the model's values
 
-// Element i of the first model of `peer`. Every 7th element is equal, so that the expected result is quickly
-// computed.
+// Element i of a peer's initial model. The values are periodic, so the expected result is cheap to compute.
 float first_value(std::size_t peer, std::size_t i) {
   return static_cast<float>(peer) + 0.25f * static_cast<float>(i % kValues);
 }
 
-// The first elements of every peer's model after `rounds` rounds, by the definition of the algorithm.
+// The expected first kValues elements of each peer's model after `rounds` rounds.
 std::vector<std::vector<float>> expected(const Topology& topology, std::size_t rounds) {
   std::vector<std::vector<float>> x(topology.peer_count(), std::vector<float>(kValues));
   for (std::size_t peer = 0; peer < x.size(); ++peer)
@@ -84,7 +83,7 @@ Result<> exchange_models(const Exchange& exchange, PeerId self, const std::strin
   const auto values = expected(*topology, kExchangeWarmUp + exchange.rounds)[self];
   for (std::size_t i = 0; i < model.size(); ++i)
     if (model[i] != values[i % kValues])
-      return fail(Errc::io, fmt::format("peer {}: element {} is {}, and should be {}", self, i, model[i],
+      return fail(Errc::io, fmt::format("peer {}: element {} is {}, expected {}", self, i, model[i],
                                         values[i % kValues]));
   talk.send(fmt::format("{}", seconds));
   GOSSAMER_TRY(session->finish(model, 0));
@@ -104,10 +103,10 @@ Result<double> measure_exchange(const Exchange& exchange) {
                                                exchange.spin_us, exchange.transport)));
     sides.push_back(std::move(side));
   }
-  // A process that fails writes the reason to standard error; here only its end is seen.
+  // A failing process prints its own error; the parent only sees the socket close.
   const auto hear = [&](std::size_t rank) -> Result<std::string> {
     auto text = sides[rank]->talk().receive();
-    if (!text) return fail(fmt::format("process {} of the exchange", rank), text.error());
+    if (!text) return fail(fmt::format("benchmark peer {}", rank), text.error());
     return text;
   };
   for (std::size_t rank = 0; rank < exchange.peers; ++rank)
@@ -128,19 +127,19 @@ Result<> serve_exchange(const std::string& what) {
   Exchange exchange;
   if (!(words >> rank >> port >> exchange.peers >> exchange.parameters >> exchange.rounds >> exchange.copy >>
         exchange.spin_us >> exchange.transport))
-    return fail(Errc::invalid_argument, "bench exchange --serve: it is started by the bench itself");
+    return fail(Errc::invalid_argument, "bench exchange --serve is for internal use");
   Talk talk(0);
   return exchange_models(exchange, static_cast<PeerId>(rank), fmt::format("127.0.0.1:{}", port), talk);
 }
 
-// The references are built beside this program, and are not installed.
+// The baseline programs exist only in the build tree.
 Result<std::map<std::string, double>> measure_reference(const std::string& name, const Exchange& exchange) {
   std::error_code error;
   const auto directory = std::filesystem::read_symlink("/proc/self/exe", error).parent_path();
   const std::string program = (directory.parent_path() / "benchmarks" / ("exchange_" + name)).string();
   if (!std::filesystem::exists(program, error))
     return fail(Errc::unsupported,
-                fmt::format("{} is not in this build (`tools/setup bench` installs what it needs)", name));
+                fmt::format("the {} baseline is not in this build; install its dependencies with `tools/setup bench` and rebuild", name));
   std::vector<std::string> words;
   if (name == "mpi")
     words = {"mpirun", "--allow-run-as-root", "--oversubscribe", "-np", std::to_string(exchange.peers)};
@@ -158,7 +157,7 @@ Result<std::map<std::string, double>> measure_reference(const std::string& name,
       seconds[line.substr(0, colon)] = std::strtod(line.c_str() + colon + 2, nullptr);
   }
   if (seconds.empty())
-    return fail(Errc::io, fmt::format("{} printed something unexpected: {}", program, said));
+    return fail(Errc::io, fmt::format("unexpected output from {}: {}", program, said));
   return seconds;
 }
 

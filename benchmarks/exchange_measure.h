@@ -1,7 +1,7 @@
-// What `gossamer bench exchange` measures: Gossamer, the references, and the limit of the memory.
+// Measurements for `gossamer bench exchange`: Gossamer, the baselines and memory bandwidth.
 //
-// Each measurement starts new processes, which first make a few rounds that do not count. The time runs from
-// the moment when all are ready until the last one has done its rounds.
+// Each measurement starts new processes and runs warm-up rounds. Timing starts when all processes are ready
+// and stops when the slowest one finishes.
 #pragma once
 
 #include <cstddef>
@@ -17,24 +17,24 @@ struct Exchange {
   std::size_t peers = 4;
   std::size_t rounds = 10;
   std::string transport = "ucx";
-  bool copy = false;        // copy large payloads too, instead of lending them
+  bool copy = false;        // disable zero-copy
   std::size_t spin_us = 0;  // how long a waiting peer polls before it sleeps
 };
 inline constexpr std::size_t kExchangeWarmUp = 3;  // rounds
 
-// Seconds per round of D-PSGD on a ring of Sessions: snapshot, exchange, mixing, apply. Errors: io if the
-// models are not, to the bit, those that the algorithm defines.
+// Seconds per round of D-PSGD on a ring, including snapshot, exchange, mixing and apply. Fails if the result
+// is not bitwise identical to a direct evaluation of the algorithm.
 Result<double> measure_exchange(const Exchange& exchange);
 
-// One of the processes of measure_exchange(). `what` is the text after `gossamer bench exchange --serve`,
-// and standard input is the socket.
+// Runs one peer for measure_exchange(). `what` is the argument of `--serve`; standard input is the control
+// socket.
 Result<> serve_exchange(const std::string& what);
 
-// Seconds per round of each method that a reference program ("gloo", "mpi") measures. Errors: unsupported if
-// this build or machine has no such program.
+// Seconds per round for each method of a baseline program ("gloo" or "mpi"). Errors: unsupported if the
+// program is unavailable.
 Result<std::map<std::string, double>> measure_reference(const std::string& name, const Exchange& exchange);
 
-// Bytes per second, read and written, when all cores copy past the caches at once.
+// Memory bandwidth in bytes per second, reads plus writes, of a parallel non-temporal copy.
 double copy_bandwidth(const Exchange& exchange);
 
 }  // namespace gossamer::bench

@@ -1,9 +1,9 @@
-// The MPI reference of `gossamer bench exchange`: an all-reduce of the model, and a ring as written by hand,
-// with non-blocking messages to and from both neighbours and then the average in place.
+// MPI baselines for `gossamer bench exchange`: an all-reduce, and ring gossip with non-blocking messages and
+// in-place averaging.
 //
-//   mpirun -np PEERS exchange_mpi PEERS PARAMETERS WARMUP ROUNDS
+//     mpirun -np PEERS exchange_mpi PEERS PARAMETERS WARMUP ROUNDS
 //
-// Prints the seconds per round of the slowest process.
+// Prints the slowest process's seconds per round.
 #include <mpi.h>
 
 #include <cstddef>
@@ -39,12 +39,12 @@ int main(int argc, char** argv) {
   MPI_Comm_rank(MPI_COMM_WORLD, &rank);
   MPI_Comm_size(MPI_COMM_WORLD, &peers);
   if (argc != 5 || peers != std::atoi(argv[1])) {
-    std::fprintf(stderr, "mpirun -np PEERS exchange_mpi PEERS PARAMETERS WARMUP ROUNDS\n");
+    std::fprintf(stderr, "usage: mpirun -np PEERS exchange_mpi PEERS PARAMETERS WARMUP ROUNDS\n");
     MPI_Abort(MPI_COMM_WORLD, 2);
   }
   const auto count = static_cast<std::size_t>(std::atoll(argv[2]));
   const int warm_up = std::atoi(argv[3]), rounds = std::atoi(argv[4]), size = static_cast<int>(count);
-  // So small that repeated sums do not overflow.
+  // Small values, so that repeated sums do not overflow.
   std::vector<float> model(count, 1e-30f * static_cast<float>(rank + 1)), left(count), right(count);
 
   const double reduced = seconds_of(warm_up, rounds, [&] {

@@ -1,4 +1,4 @@
-// What the commands of `gossamer bench` share.
+// Helpers shared by the `gossamer bench` commands.
 #pragma once
 
 #include <fmt/format.h>
@@ -26,7 +26,7 @@ inline int reject(const Error& error) {
   return exit_code(error.code);
 }
 
-// Replaces the line on the terminal that tells how far a measurement is.
+// Overwrites the progress line on standard error.
 inline void show_progress(const std::string& text) { fmt::print(stderr, "\r{:40}\r{}", "", text); }
 
 }  // namespace gossamer::bench

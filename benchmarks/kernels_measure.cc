@@ -24,7 +24,7 @@ namespace {
 
 struct Time {
   double clock = 0;
-  double processor = 0;  // of all threads, divided by their number
+  double processor = 0;  // CPU seconds per thread
 };
 
 double now(clockid_t clock) {
@@ -40,11 +40,11 @@ Result<Time> time_of(std::size_t threads, std::size_t times, const std::function
               (now(CLOCK_PROCESS_CPUTIME_ID) - processor) / static_cast<double>(times * threads)};
 }
 
-// Whether no other program used the processors.
+// True if the measurement was not significantly preempted.
 bool undisturbed(const Time& time) { return time.processor >= 0.93 * time.clock; }
 
 Result<> must(bool done) {
-  return done ? Result<>() : fail(Errc::internal, "a kernel of the benchmark has a wrong result");
+  return done ? Result<>() : fail(Errc::internal, "a benchmarked kernel returned a wrong result");
 }
 
 class HostBench {
@@ -63,7 +63,7 @@ class HostBench {
   bool asked_for(const std::string& name) const {
     return bench_.only.empty() || name.find(bench_.only) != std::string::npos;
   }
-  // Calls pass(begin, count) for parts of the vectors, on the threads of the stream.
+  // Calls pass(begin, count) for chunks of the vectors, on the stream's threads.
   template <class Pass>
   void bucketed(Stream& stream, const Pass& pass) const {
     parallel_for(stream, n_, 16384,
@@ -74,7 +74,7 @@ class HostBench {
   Result<std::vector<bench::TorchTime>> measure_torch(Stream& stream, std::size_t threads, TorchFound* torch);
   Result<KernelRow> measure(const KernelCase& one, Stream& stream, std::size_t threads);
 
-  std::size_t kept() const { return std::max<std::size_t>(1, n_ / 100); }  // by top-k
+  std::size_t kept() const { return std::max<std::size_t>(1, n_ / 100); }  // k of top-k
 
   const KernelBench& bench_;
   std::size_t n_;
@@ -98,8 +98,8 @@ void HostBench::add_vectors(Stream& stream) {
     std::memcpy(v_.out.data(), v_.x.data(), 4 * n_);
     return {};
   };
-  // The limit of mixing: its four streams of memory, without arithmetic.
-  add("roof of mixing: 3 read, 1 written", 16, [&]() -> Result<> {
+  // Upper bound for mixing: the same four memory streams without arithmetic.
+  add("mixing roofline: 3 reads, 1 write", 16, [&]() -> Result<> {
     bucketed(stream, [&](std::uint64_t at, std::uint64_t count) {
       bench::merge_memory(v_.x.data() + at, v_.y.data() + at, v_.z.data() + at, v_.out.data() + at, count);
     });
@@ -120,12 +120,12 @@ void HostBench::add_vectors(Stream& stream) {
     });
     return {};
   };
-  add("mix of 3 and norm of the move", 16, [&] {
+  add("mix of 3 with update norm", 16, [&] {
     const WeightedVector others[] = {{0.25f, v_.y}, {0.25f, v_.z}};
     return must(mix(stream, others, v_.x, v_.out).has_value());
   });
   add("copy and norm", 8, [&] { return must(copy_and_norm(stream, v_.x, v_.out) > 0); });
-  add("mix of 2 mailboxes minus own", 16, [&]() -> Result<> {
+  add("mix of 2 payloads minus local", 16, [&]() -> Result<> {
     GOSSAMER_TRY_ASSIGN(const auto none, make_compressor({.codec = CodecId::none}, bench_.kernels));
     const WeightedPayload payloads[] = {{std::as_bytes(v_.y), 0.25f}, {std::as_bytes(v_.z), 0.25f}};
     return none->decode(stream, payloads, Layout::flat(n_),
@@ -134,7 +134,7 @@ void HostBench::add_vectors(Stream& stream) {
   add("distance", 8, [&] { return must(squared_distance(stream, v_.x, v_.y) > 0); }).hardly_writes = true;
 }
 
-// Top-k by the standard library.
+// Top-k baseline using the standard library.
 Result<> HostBench::select_by_sorting() const {
   for (std::size_t i = 0; i < n_; ++i) v_.aside[i] = std::abs(v_.x[i]);
   const auto last = v_.aside.begin() + static_cast<std::ptrdiff_t>(kept() - 1);
@@ -149,8 +149,8 @@ Result<> HostBench::select_by_sorting() const {
   return must(found == kept());
 }
 
-// Measures torch if it has an operator for a row that is asked for. Errors: internal if torch.topk finds
-// other elements than Gossamer's top-k.
+// Measures PyTorch if any selected row has an equivalent operator. Errors: internal if torch.topk disagrees
+// with Gossamer's top-k.
 Result<std::vector<bench::TorchTime>> HostBench::measure_torch(Stream& stream, std::size_t threads,
                                                                TorchFound* torch) {
   const auto names = {"encode top-k 1 %", "encode bf16", "encode int8", "encode qsgd 8 bits", "mix of 3"};
@@ -176,7 +176,7 @@ Result<std::vector<bench::TorchTime>> HostBench::measure_torch(Stream& stream, s
     if (value != 0) least = std::min(least, std::abs(value));
   if (least != measured->least_kept)
     return fail(Errc::internal,
-                fmt::format("the least of the {} largest magnitudes is {}, and torch.topk says {}", kept(),
+                fmt::format("top-k mismatch for k={}: the smallest selected magnitude is {}, but torch.topk returns {}", kept(),
                             least, measured->least_kept));
   return std::move(measured->times);
 }
@@ -199,12 +199,12 @@ Result<KernelRow> HostBench::measure(const KernelCase& one, Stream& stream, std:
     GOSSAMER_TRY(one.prepare());
     std::ranges::fill(v_.out, 0.0f);
   }
-  GOSSAMER_TRY(one.run());  // warms up
+  GOSSAMER_TRY(one.run());  // warm-up
   KernelRow result{.name = one.name, .elements = n_, .threads = threads, .bytes = one.bytes_of(n_)};
   result.limit = one.hardly_writes ? "read" : "copy";
   result.peer = one.peer;
   const double limit_bytes = (one.hardly_writes ? 4.0 : 8.0) * static_cast<double>(n_);
-  // A small vector is processed several times per measurement, because reading the clock takes time, too.
+  // Repeat small vectors to amortize the cost of reading the clock.
   const std::size_t times = std::max<std::size_t>(1, 4'000'000 / n_);
   std::vector<std::pair<Time, Time>> pairs, clean;  // limit, kernel
   for (std::size_t r = 0; r < 8 * bench_.repetitions && clean.size() < bench_.repetitions; ++r) {
@@ -221,7 +221,7 @@ Result<KernelRow> HostBench::measure(const KernelCase& one, Stream& stream, std:
   }
   result.set_times(seconds, limits, limit_bytes);
   if (!one.run_peer) return result;
-  // A function that uses one thread is timed with one thread.
+  // Do not divide the CPU time of a single-threaded baseline.
   std::vector<double> peers;
   for (std::size_t r = 0; r < 3; ++r) {
     GOSSAMER_TRY_ASSIGN(const Time time, time_of(one.peer_threads ? threads : 1, 1, one.run_peer));
@@ -278,7 +278,7 @@ void KernelRow::set_times(const std::vector<double>& kernel, const std::vector<d
 Result<TorchFound> measure_kernels(const KernelBench& bench,
                                    const std::function<void(const KernelRow&)>& row) {
   TorchFound torch;
-  if (bench.torch.empty()) torch.skipped = "not asked for";
+  if (bench.torch.empty()) torch.skipped = "disabled by --torch";
   for (const std::size_t elements : bench.elements) {
     HostBench one(bench, elements);
     for (const std::size_t threads : bench.threads) GOSSAMER_TRY(one.run(threads, row, &torch));

@@ -1,13 +1,11 @@
-// Times each codec and fused pass beside the limit of the memory at the same moment, and beside the functions
-// that it replaces.
+// Benchmarks each codec and fused kernel against memory bandwidth and against an unfused baseline.
 //
-// Machines are noisy. Each repetition therefore measures the limit and then the kernel, and the ratio is the
-// median over these pairs. A repetition counts only if no other program used the processors, which its
-// processor time shows. If too few repetitions count, the row is marked as busy and has processor time
-// divided by the threads.
+// To cancel noise, each repetition measures memory bandwidth and then the kernel, and the ratio is the median
+// over these pairs. A repetition is discarded if its CPU time shows that it was preempted. If too few remain,
+// the row is marked as busy and reports CPU time per thread instead of wall time.
 //
-// The limit is a copy past the caches (8 bytes per element), or a read (4 bytes) for passes that hardly
-// write. Each byte of input and output counts once.
+// The bandwidth limit is a non-temporal copy (8 bytes per element), or a read (4 bytes) for read-bound
+// kernels. Each input and output byte counts once.
 #pragma once
 
 #include <cstddef>
@@ -24,18 +22,18 @@ struct KernelRow {
   std::string name;
   std::size_t elements = 0;
   std::size_t threads = 0;
-  bool busy = false;   // processor time; see above
+  bool busy = false;   // times are CPU times; see above
   double seconds = 0;  // median
   double best_seconds = 0;
-  double bytes = 0;                   // counted
+  double bytes = 0;                   // memory traffic per call
   std::string limit;                  // "copy" or "read"
-  double limit_bytes_per_second = 0;  // of that limit, median of the same repetitions
-  double ratio = 0;                   // to the limit, median of pairs
-  std::string peer;                   // what it is compared with; empty: nothing
+  double limit_bytes_per_second = 0;  // median over the same repetitions
+  double ratio = 0;                   // kernel bandwidth / limit, median over pairs
+  std::string peer;                   // name of the baseline; empty if there is none
   double peer_seconds = 0;
-  double gain = 0;  // peer_seconds / seconds
+  double gain = 0;  // baseline_seconds / seconds
 
-  // Sets what follows from the seconds of the kernel and those of its limit, measured in pairs.
+  // Computes the timing fields from paired kernel and limit times, in seconds.
   void set_times(const std::vector<double>& kernel, const std::vector<double>& limits, double limit_bytes);
 };
 
@@ -43,16 +41,17 @@ struct KernelBench {
   std::vector<std::size_t> elements = {1'000'000, 25'000'000, 100'000'000};
   std::vector<std::size_t> threads = {1, 2};
   std::size_t repetitions = 9;
-  std::string only;                  // only rows whose name contains this
-  const Kernels* kernels = nullptr;  // null: the best
-  std::string torch = "python3";     // the Python that has torch; empty: without torch
+  std::string only;                  // substring filter for row names
+  const Kernels* kernels = nullptr;  // null selects the fastest implementation
+  std::string torch = "python3";     // Python interpreter with PyTorch; empty skips PyTorch
 };
 
-// Calls `row` after each measurement, and again for each torch function that does the same. Returns the
-// version of torch, or why it was not measured. Errors: internal if torch gets another result.
+// The PyTorch version, or the reason why PyTorch was skipped.
 struct TorchFound {
   std::string version, skipped;
 };
+// Calls `row` after each measurement, and again for each equivalent PyTorch operator. Errors: internal if
+// PyTorch computes a different result.
 Result<TorchFound> measure_kernels(const KernelBench& bench,
                                    const std::function<void(const KernelRow&)>& row);
 

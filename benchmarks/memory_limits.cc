@@ -1,6 +1,6 @@
 #include "benchmarks/memory_limits.h"
 
-// Highway compiles the loops for every kind of processor and chooses at run time.
+// Highway compiles the loops for each SIMD target and dispatches at run time.
 #undef HWY_TARGET_INCLUDE
 #define HWY_TARGET_INCLUDE "benchmarks/memory_limits.cc"
 #include <hwy/cache_control.h>
@@ -28,7 +28,7 @@ HWY_INLINE std::uint32_t word_at(const float* from) {
   return word;
 }
 
-// Writes whole cache lines past the caches: `lanes(i)` gives a vector of elements, `word(i)` one element.
+// Fills `to` with non-temporal stores. `lanes(i)` returns a SIMD vector, and `word(i)` a single element.
 template <class Lanes, class Word>
 HWY_INLINE void stream(float* to, std::size_t count, const Lanes& lanes, const Word& word) {
   const auto each = [&](std::size_t begin, std::size_t end) {
@@ -70,7 +70,7 @@ void merge(const float* x, const float* y, const float* z, float* to, std::size_
   stream(
       to, count,
       [=](std::size_t i) HWY_ATTR {
-        // Without prefetching, the processor loses a stream for some positions of the vectors.
+        // The hardware prefetcher misses one of the streams for some input alignments.
         for (const float* vector : {x, y, z})
           __builtin_prefetch(
               reinterpret_cast<const void*>(reinterpret_cast<std::uintptr_t>(vector + i) + 1024), 0, 2);

@@ -1,14 +1,14 @@
-// Loops that only move memory. Their speed is the limit for passes over vectors.
+// Memory bandwidth loops, which give an upper bound for the vector kernels.
 //
-// The loops share no code with the kernels, so a change there does not move the limit. Each reads its
-// vectors once and writes past the caches. The vectors are the widest that the processor has.
+// They share no code with the kernels, so a kernel change cannot move the bound. Each loop reads its inputs
+// once and uses non-temporal stores with the widest available SIMD instructions. Counts are in floats.
 #pragma once
 
 #include <cstddef>
 
 namespace gossamer::bench {
 
-// With AVX-512 whole cache lines are written at once, as in a compiled STREAM.
+// With AVX-512, each store writes a whole cache line, as in the STREAM benchmark.
 void copy_memory(const float* from, float* to, std::size_t count);
 
 // The result depends on all words, so that the compiler keeps the reads.

@@ -28,7 +28,7 @@ int spawn(const std::vector<std::string>& words, const std::vector<std::string>&
   std::vector<char*> arguments, variables;
   for (const std::string& word : words) arguments.push_back(const_cast<char*>(word.c_str()));
   arguments.push_back(nullptr);
-  // Of two variables with the same name the first one counts.
+  // The first definition of a variable takes precedence.
   for (const std::string& variable : environment) variables.push_back(const_cast<char*>(variable.c_str()));
   for (char** variable = environ; *variable != nullptr; ++variable) variables.push_back(*variable);
   variables.push_back(nullptr);
@@ -57,10 +57,10 @@ bool Talk::send(const std::string& text) {
 Result<std::string> Talk::receive() {
   pollfd one{descriptor_, POLLIN, 0};
   if (::poll(&one, 1, kTimeoutMs) == 0)
-    return fail(Errc::timed_out, "the other side of the measurement says nothing");
+    return fail(Errc::timed_out, "timed out waiting for the other benchmark process");
   std::string text(kTextMax, '\0');
   const ssize_t got = ::recv(descriptor_, text.data(), text.size(), 0);
-  if (got <= 0) return fail(Errc::peer_gone, "the other side of the measurement has ended");
+  if (got <= 0) return fail(Errc::peer_gone, "the other benchmark process has exited");
   text.resize(static_cast<std::size_t>(got));
   return text;
 }
@@ -73,7 +73,7 @@ bool Talk::has_news() const {
 Result<std::unique_ptr<OtherSide>> OtherSide::make() {
   int ends[2];
   if (::socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, ends) != 0)
-    return fail(Errc::io, std::string("cannot make a socket: ") + std::strerror(errno));
+    return fail(Errc::io, std::string("cannot create a socket: ") + std::strerror(errno));
   std::unique_ptr<OtherSide> side(new OtherSide(ends[0]));
   side->theirs_ = FileDescriptor(ends[1]);
   return side;
@@ -84,8 +84,8 @@ Result<std::unique_ptr<OtherSide>> OtherSide::process(const std::string& command
   if (const int error = spawn({"/proc/self/exe", "bench", command, "--serve", what}, {},
                               side->theirs_.number(), -1, &side->process_);
       error != 0)
-    return fail(Errc::io, std::string("cannot start a second process: ") + std::strerror(error));
-  side->theirs_.close();  // so that the end of the process is seen
+    return fail(Errc::io, std::string("cannot start the benchmark server: ") + std::strerror(error));
+  side->theirs_.close();  // so that the child's exit closes the socket
   return side;
 }
 
@@ -96,7 +96,7 @@ Result<std::unique_ptr<OtherSide>> OtherSide::thread(std::function<void(int)> wo
 }
 
 OtherSide::~OtherSide() {
-  own_.close();  // the other side ends when this closes
+  own_.close();  // signals the server to exit
   if (thread_.joinable()) thread_.join();
   if (process_ <= 0) return;
   for (int i = 0; i < 200; ++i) {
@@ -113,7 +113,7 @@ Result<Program> Program::start(const std::vector<std::string>& words,
   program.name_ = words.front();
   int ends[2];
   if (::pipe2(ends, O_CLOEXEC) != 0)
-    return fail(Errc::io, std::string("cannot make a pipe: ") + std::strerror(errno));
+    return fail(Errc::io, std::string("cannot create a pipe: ") + std::strerror(errno));
   program.out_ = FileDescriptor(ends[0]);
   const FileDescriptor theirs(ends[1]);
   if (const int error = spawn(words, environment, -1, theirs.number(), &program.process_); error != 0) {
@@ -132,7 +132,7 @@ Result<std::string> Program::output(int deadline_s) {
             .count();
     pollfd one{out_.number(), POLLIN, 0};
     if (left <= 0 || ::poll(&one, 1, static_cast<int>(left)) == 0)
-      return fail(Errc::timed_out, name_ + " does not end");
+      return fail(Errc::timed_out, name_ + " timed out");
     std::array<char, 4096> space;
     const ssize_t got = ::read(out_.number(), space.data(), space.size());
     if (got <= 0) break;

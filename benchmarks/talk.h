@@ -1,4 +1,4 @@
-// Texts over a socket between the two sides of a measurement, and ways to start the other side.
+// Helper processes for benchmarks, and the control socket used to coordinate with them.
 #pragma once
 
 #include <sys/types.h>
@@ -19,22 +19,22 @@ class Talk {
  public:
   explicit Talk(int descriptor) : descriptor_(descriptor) {}
 
-  bool send(const std::string& text);  // not empty, and at most 64 KiB
-  // Errors: timed_out after 20 s; peer_gone if the other side has ended.
+  bool send(const std::string& text);  // 1 byte to 64 KiB
+  // Errors: timed_out after 20 s; peer_gone if the other end has closed.
   Result<std::string> receive();
-  // Whether a text has arrived, or the other side has ended.
+  // True if a message is pending or the other end has closed.
   bool has_news() const;
 
  private:
   int descriptor_;
 };
 
-// The other side of a measurement. The destructor ends it and waits for its end.
+// The server process or thread of a benchmark. The destructor stops it and waits for it.
 class OtherSide {
  public:
   // Starts this program again, as `gossamer bench COMMAND --serve WHAT`.
   static Result<std::unique_ptr<OtherSide>> process(const std::string& command, const std::string& what);
-  // Starts a thread that calls `work` with the descriptor of its end.
+  // Starts a thread that calls `work` with its end of the control socket.
   static Result<std::unique_ptr<OtherSide>> thread(std::function<void(int)> work);
   ~OtherSide();
 
@@ -53,12 +53,11 @@ class OtherSide {
 // A running program. The destructor kills it.
 class Program {
  public:
-  // `environment` holds "NAME=value" in addition to the variables of this process. Errors: unsupported if
-  // the program is not installed; io.
+  // `environment` holds additional "NAME=value" entries. Errors: unsupported if the program is not installed;
+  // io.
   static Result<Program> start(const std::vector<std::string>& words,
                                const std::vector<std::string>& environment = {});
-  // Waits for the end of the program and returns its standard output. Errors: timed_out; io, with the
-  // output, if it fails.
+  // Waits for the program to exit and returns its standard output. Errors: timed_out; io if it fails.
   Result<std::string> output(int deadline_s);
   ~Program();
   Program(Program&& other) noexcept

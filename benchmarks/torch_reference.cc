@@ -17,7 +17,6 @@ namespace {
 
 constexpr int kDeadline_s = 300;
 
-// Each line of the answer has a kind and its fields, separated by tabs.
 constexpr const char* kScript = R"python(
 import sys, time
 try:
@@ -65,11 +64,11 @@ std::vector<std::string> fields(const std::string& line) {
   return all;
 }
 
-// The vector as an unnamed file in memory.
+// Copies the vector into a memfd.
 Result<FileDescriptor> file_of(std::span<const float> x) {
   FileDescriptor file(::memfd_create("gossamer-bench", MFD_CLOEXEC));
   const auto failed = [] {
-    return fail(Errc::io, fmt::format("cannot make a file in memory: {}", std::strerror(errno)));
+    return fail(Errc::io, fmt::format("cannot create an in-memory file: {}", std::strerror(errno)));
   };
   if (!file) return failed();
   const auto bytes = std::as_bytes(x);
@@ -100,7 +99,7 @@ Result<TorchTimes> measure_torch(const TorchRun& run) {
     };
     if (is("absent", 2))
       return fail(Errc::unsupported,
-                  fmt::format("{} has no torch ({}): pip install torch, or name another Python", run.python,
+                  fmt::format("{} cannot import torch ({}); run `pip install torch`, or select another interpreter with --torch", run.python,
                               words_of[1]));
     if (is("version", 2)) found.version = words_of[1];
     if (is("least", 2)) found.least_kept = std::strtof(words_of[1].c_str(), nullptr);
@@ -108,7 +107,7 @@ Result<TorchTimes> measure_torch(const TorchRun& run) {
       found.times.push_back({words_of[1], words_of[2], std::strtod(words_of[3].c_str(), nullptr)});
   }
   if (found.version.empty() || found.times.empty())
-    return fail(Errc::io, fmt::format("{} printed something unexpected: {}", run.python, said));
+    return fail(Errc::io, fmt::format("unexpected output from {}: {}", run.python, said));
   return found;
 }
 

@@ -22,25 +22,25 @@ namespace {
 
 using Clock = std::chrono::steady_clock;
 constexpr std::chrono::seconds kTimeout{30};
-constexpr int kLooksAtTalk = 4096;  // polls between two looks at the talk, or the clock
-constexpr int kPatientPolls = 256;  // without news; after that a side yields, because both may share one core
+constexpr int kLooksAtTalk = 4096;  // polls between checks of the control socket or the clock
+constexpr int kPatientPolls = 256;  // idle polls before yielding, in case both sides share a core
 
-// Prefixes of the name of a wire, for the other side, if memory of a device is measured.
+// Name prefixes that tell the server to use device memory.
 const std::string kDirect = "cuda:", kStaged = "cuda-staged:";
 
-constexpr int kNapMs = 100;  // at the most, of a side that sleeps
+constexpr int kNapMs = 100;  // maximum sleep
 constexpr std::chrono::milliseconds kFallAsleep{2};
-// Round trips before a measurement: two sides that started on one core have moved to one each by then.
+// Warm-up time, which also lets the scheduler move the two sides to separate cores.
 constexpr std::chrono::milliseconds kSettle{300};
-constexpr std::size_t kPerSample = 16;  // round trips: to look at the clock takes a good part of one
+constexpr std::size_t kPerSample = 16;  // round trips per sample, to amortize reading the clock
 
-// rest: sleep instead of spinning while nothing arrives; wake: answer when this order is seen.
+// set_sleeping: sleep instead of spinning while idle. wake: reply with the time of receipt.
 enum class Do : std::uint64_t { answer = 1, take = 2, finish = 3, rest = 4, wake = 5 };
 
 struct Order {
   Do what = Do::take;
-  std::uint64_t value = 0;  // answer: the size of the answer; finish: how many puts there were; rest: 0 to
-                            // end it; wake: the time
+  // echo: reply size; finish: number of puts; set_sleeping: 0 or 1; wake: time in nanoseconds.
+  std::uint64_t value = 0;
 };
 static_assert(sizeof(Order) == 16);
 
@@ -74,8 +74,8 @@ Result<Path> meet(Fabric& fabric, const std::string& introduction) {
   return path;
 }
 
-// Memory of the fabric's device, if it has one. Memory of the host is written to, because its pages come
-// with the first write.
+// Allocates device memory if the fabric has a device. Host memory is touched to avoid page faults during the
+// measurement.
 Result<std::unique_ptr<Region>> allocate(Fabric& fabric, std::size_t size, int value) {
   if (fabric.device() != nullptr) return fabric.allocate_device(size);
   GOSSAMER_TRY_ASSIGN(auto region, fabric.allocate(size));
@@ -83,7 +83,7 @@ Result<std::unique_ptr<Region>> allocate(Fabric& fabric, std::size_t size, int v
   return region;
 }
 
-// This clock is the same in all processes of this machine.
+// This clock is the same in all processes of this host.
 std::uint64_t nanoseconds() {
   return static_cast<std::uint64_t>(
       std::chrono::duration_cast<std::chrono::nanoseconds>(Clock::now().time_since_epoch()).count());
@@ -95,13 +95,13 @@ Result<> put_patiently(Fabric& fabric, FabricEvents& events, Link& link, const P
   if (status == Errc::ok) return {};
   for (const auto deadline = Clock::now() + kTimeout;; status = link.put(put)) {
     if (status == Errc::ok) return {};
-    if (status != Errc::would_block) return fail(status, "a put was refused: " + std::string(name(status)));
+    if (status != Errc::would_block) return fail(status, "put failed: " + std::string(name(status)));
     fabric.poll(&events);
-    if (Clock::now() > deadline) return fail(Errc::timed_out, "the queue stays full");
+    if (Clock::now() > deadline) return fail(Errc::timed_out, "timed out waiting for space in the send queue");
   }
 }
 
-// The side that answers.
+// Responds to the client's commands.
 class Server {
  public:
   Server(FabricOptions options, std::size_t links, std::size_t size_max, int descriptor)
@@ -146,16 +146,16 @@ class Server {
     std::unique_ptr<Region> region;
     Path path;
     FabricEvents events;
-    std::vector<Notification> notifications;  // being served
+    std::vector<Notification> notifications;  // being processed
     std::uint64_t taken = 0, expected = 0;
     ~One() {
       path.target.reset();
       path.link.reset();
-      fabric.reset();  // ends what may be under way from the region
+      fabric.reset();  // completes in-flight puts before the region is freed
     }
   };
 
-  // Returns when one of them may have news.
+  // Sleeps until any of the fabrics may have an event.
   static void nap(const std::vector<std::unique_ptr<One>>& all) {
     std::vector<pollfd> descriptors;
     bool sleeps = true;
@@ -171,7 +171,7 @@ class Server {
     one.events.clear();
     for (const Notification& notification : one.notifications) {
       Order order;
-      if (notification.size != sizeof order) return fail(Errc::corrupt, "a notice that is no order");
+      if (notification.size != sizeof order) return fail(Errc::corrupt, "received a malformed benchmark command");
       std::memcpy(&order, notification.data.data(), sizeof order);
       if (order.what == Do::take) ++one.taken;
       if (order.what == Do::rest) rests_ = order.value != 0;
@@ -269,7 +269,7 @@ class OurMeasurement final : public FabricMeasurement {
       Order seen;
       std::memcpy(&seen, events_.notifications.front().data.data(), sizeof seen);
       if (seen.what != Do::wake || seen.value < start)
-        return fail(Errc::internal, "the clocks of two processes differ");
+        return fail(Errc::internal, "the client and server clocks disagree");
       times.push_back(static_cast<double>(seen.value - start) / 1000);
       events_.clear();
     }
@@ -278,8 +278,8 @@ class OurMeasurement final : public FabricMeasurement {
   }
 
   Result<double> idle(double seconds) override {
-    // A connection opens when it first carries something. That must not count as waiting: libfabric's first
-    // connection takes 17 MB and 10 ms of a core.
+    // Connections open on first use, which must not count as idle time: libfabric's first connection costs 17
+    // MB and 10 ms of CPU time.
     GOSSAMER_TRY(push({0, paths_.size()}));
     GOSSAMER_TRY(rest(true));
     (void)::poll(nullptr, 0, kNapMs);  // until the connections are idle
@@ -288,7 +288,7 @@ class OurMeasurement final : public FabricMeasurement {
                                                        std::chrono::duration<double>(seconds));
     for (auto now = start; now < end; now = Clock::now()) {
       fabric_->poll(&events_);
-      if (!events_.down.empty()) return fail(Errc::peer_gone, "the other side of the measurement has gone");
+      if (!events_.down.empty()) return fail(Errc::peer_gone, "the benchmark server has disconnected");
       events_.clear();
       pollfd one{fabric_->wait_fd(), POLLIN, 0};
       const auto left = std::chrono::ceil<std::chrono::milliseconds>(end - now).count();
@@ -332,10 +332,10 @@ class OurMeasurement final : public FabricMeasurement {
       fabric_->poll(&events_);
       if (done()) return {};
       cpu_relax();
-      if (!events_.down.empty()) return fail(Errc::peer_gone, "the other side of the measurement has gone");
+      if (!events_.down.empty()) return fail(Errc::peer_gone, "the benchmark server has disconnected");
       if (polls % kPatientPolls == 0) ::sched_yield();
       if (polls % kLooksAtTalk == 0 && Clock::now() > deadline)
-        return fail(Errc::timed_out, "nothing comes any more");
+        return fail(Errc::timed_out, "timed out waiting for the benchmark server");
     }
   }
 
@@ -387,13 +387,13 @@ std::vector<Wire> all_wires(const Device& device) {
     } else if (wire.fabric.kind == "libfabric") {
       wire.fabric.ofi.provider = wire.bare_provider = row.transport;
       wire.fabric.ofi.interface = row.network;
-      wire.fabric.ofi.map_neighbours = wire.bare_provider == "shm";  // else the wire would not be measured
+      wire.fabric.ofi.map_neighbours = wire.bare_provider == "shm";  // or the provider would be bypassed
     }
     wire.served_as = wire.name;
     if (!device.memory) continue;
     wire.served_as = (device.is_direct() ? kDirect : kStaged) + wire.name;
     wire.fabric.ucx.device = wire.fabric.ofi.device = wire.fabric.loopback.device = device;
-    wire.bare_provider.clear();  // the bare loop supports only the host's memory
+    wire.bare_provider.clear();  // the libfabric baseline supports only host memory
     if (wire.ucx_tls.empty()) continue;
     wire.ucx_tls += ",cuda_copy,cuda_ipc";
     if (device.is_direct()) wire.fabric.ucx.tls = wire.ucx_tls;
@@ -409,7 +409,7 @@ Result<std::unique_ptr<FabricMeasurement>> measure_fabric(const Wire& wire, std:
 Result<> serve(const std::string& what) {
   const std::size_t first = what.find(' '), second = what.find(' ', first + 1);
   if (second == std::string::npos)
-    return fail(Errc::invalid_argument, "bench transport --serve: it is started by the bench itself");
+    return fail(Errc::invalid_argument, "bench transport --serve is for internal use");
   std::string name = what.substr(0, first);
   Device device;
   for (const auto& [memory, path] :
@@ -426,7 +426,7 @@ Result<> serve(const std::string& what) {
     if (bare && "bare:" + wire.name == name) return serve_bare_libfabric(wire, number != 0, size_max, 0);
     if (wire.name == name) return Server(wire.fabric, number, size_max, 0).run();
   }
-  return fail(Errc::invalid_argument, "bench transport --serve: no wire `" + name + "`");
+  return fail(Errc::invalid_argument, "bench transport --serve: unknown transport `" + name + "`");
 }
 
 }  // namespace gossamer::bench

@@ -1,8 +1,8 @@
-// What `gossamer bench transport` measures of Gossamer's fabrics, and of libfabric without them.
+// Measurements for `gossamer bench transport`: Gossamer's fabrics and a plain libfabric baseline.
 //
-// A measurement has two sides, which exchange their addresses over a socket. Each side is a process,
-// or over the loopback transport a thread. Both spin while they wait, so that the transport is measured and
-// not the scheduler. Only wakes() and idle() let them sleep.
+// A client and a server exchange addresses over a control socket. The server is a separate process, or a
+// thread for the loopback backend. Both busy-poll to exclude scheduler latency, except in wake_latency() and
+// idle().
 #pragma once
 
 #include <cstddef>
@@ -15,34 +15,34 @@
 
 namespace gossamer::bench {
 
-// A way to move bytes between two sides, and the options of both.
+// A transport configuration to benchmark.
 struct Wire {
   std::string name;           // "ucx-shm"
-  FabricOptions fabric;       // without the loopback's hub
-  std::string ucx_tls;        // UCX_TLS of ucx_perftest; empty: not measured
-  std::string ucx_devices;    // its UCX_NET_DEVICES; empty: UCX's choice
-  std::string bare_provider;  // of the bare libfabric loop; empty: not measured
-  std::string served_as;      // the name for the other side, with the kind of memory
+  FabricOptions fabric;       // `hub` is set per measurement
+  std::string ucx_tls;        // UCX_TLS for ucx_perftest; empty skips it
+  std::string ucx_devices;    // UCX_NET_DEVICES for ucx_perftest; may be empty
+  std::string bare_provider;  // provider for the libfabric baseline; empty skips it
+  std::string served_as;      // name passed to the server, including the memory kind
 };
-// All wires, between memory of `device` or, if there is none, of the host.
+// All configurations, using memory on `device` or, by default, host memory.
 std::vector<Wire> all_wires(const Device& device = {});
 
 struct Amount {
-  std::size_t size = 0;   // of one put
-  std::size_t count = 0;  // of puts, or of round trips
+  std::size_t size = 0;   // bytes per put
+  std::size_t count = 0;  // number of puts or round trips
 };
 
-// The side that measures. The other side serves until this object is destroyed.
+// The client side of a benchmark. The server runs until this object is destroyed.
 class Measurement {
  public:
   virtual ~Measurement() = default;
-  // Microseconds of half a round trip, median.
+  // Median one-way latency (half a round trip), in microseconds.
   virtual Result<double> latency(Amount amount) = 0;
-  // Bytes per second over all links, until the other side has all of it.
+  // Aggregate bandwidth over all links, in bytes per second, timed until the server has received everything.
   virtual Result<double> bandwidth(Amount amount) = 0;
 };
 
-// Microseconds from put() at this side until poll() returns the notice at the other side, which was asleep.
+// Microseconds from put() until poll() returns the notification on a sleeping receiver.
 struct Wakes {
   double median = 0, p99 = 0;
 };
@@ -50,24 +50,22 @@ struct Wakes {
 class FabricMeasurement : public Measurement {
  public:
   virtual Result<Wakes> wakes(std::size_t count) = 0;
-  // The share of one core that this process uses while all links are open and nothing arrives.
+  // CPU usage, as a fraction of one core, while all links are open and idle.
   virtual Result<double> idle(double seconds) = 0;
 };
 
-// Gossamer's own fabric, with `links` fabrics on the other side.
+// Benchmarks a Gossamer fabric against a server with `links` fabrics.
 Result<std::unique_ptr<FabricMeasurement>> measure_fabric(const Wire& wire, std::size_t links,
                                                           std::size_t size_max);
 
-// How the bare libfabric loop moves bytes: by messages, by one-sided writes (bandwidth only), or by messages
-// with a completion queue on which a process can sleep. Gossamer's fabric has such a queue, which makes
-// every message slower. Errors: unsupported if the provider has no such queue, or the sizes are too large
-// for it.
+// Mode of the libfabric baseline: messages, one-sided writes (bandwidth only), or messages with a waitable
+// completion queue. Gossamer uses a waitable queue, which adds latency to every message. Errors: unsupported
+// if the provider lacks such a queue or the size exceeds its limit.
 enum class Bare { send, write, send_with_descriptor };
 Result<std::unique_ptr<Measurement>> measure_bare_libfabric(const Wire& wire, Bare kind,
                                                             std::size_t size_max);
 
-// The other side, as a process. `what` is the text after `gossamer bench transport --serve`, and standard
-// input is the socket.
+// Runs the server process. `what` is the argument of `--serve`; standard input is the control socket.
 Result<> serve(const std::string& what);
 
 }  // namespace gossamer::bench

@@ -25,8 +25,8 @@ Result<std::string> free_port() {
   return reserve_port().map([](const ReservedPort& port) { return std::to_string(port.number); });
 }
 
-// Runs a server, and clients until one finds the server listening. Returns the numbers with which words
-// begin, from the last line of the client's output that has at least `least` of them.
+// Starts a server and retries the client until it connects. Returns the numeric fields of the client's last
+// output line that has at least `min_count` of them.
 Result<std::vector<double>> last_numbers(const std::vector<std::string>& server_words,
                                          const std::vector<std::string>& words,
                                          const std::vector<std::string>& environment, std::size_t least) {
@@ -34,14 +34,14 @@ Result<std::vector<double>> last_numbers(const std::vector<std::string>& server_
   if (!started && started.error().code == Errc::unsupported)
     return fail(
         Errc::unsupported,
-        words.front() + " is not installed (Debian: ucx-utils and libfabric-bin have the references)");
+        words.front() + " is not installed (Debian packages: ucx-utils, libfabric-bin)");
   GOSSAMER_TRY_ASSIGN(const Program server, std::move(started));
   for (int attempt = 0;; ++attempt) {
     pollfd none{-1, 0, 0};
-    (void)::poll(&none, 1, 100);  // until the server listens
+    (void)::poll(&none, 1, 100);  // give the server time to listen
     GOSSAMER_TRY_ASSIGN(Program client, Program::start(words, environment));
     const auto text = client.output(kDeadline_s);
-    if (!text && text.error().code == Errc::io && attempt < 20) continue;  // refused: it does not listen yet
+    if (!text && text.error().code == Errc::io && attempt < 20) continue;  // not listening yet
     if (!text) return fail(text.error().code, text.error().message);
     std::istringstream lines(*text);
     std::vector<double> all;
@@ -57,12 +57,12 @@ Result<std::vector<double>> last_numbers(const std::vector<std::string>& server_
       }
       if (numbers.size() >= least) all = std::move(numbers);
     }
-    if (all.empty()) return fail(Errc::io, words.front() + " printed something unexpected: " + *text);
+    if (all.empty()) return fail(Errc::io, words.front() + " produced unexpected output: " + *text);
     return all;
   }
 }
 
-// Bytes per second of copy(), which copies `amount.size` bytes; median of `amount.count`.
+// Median bandwidth of copy(), which copies `workload.size` bytes, in bytes per second.
 template <class Copy>
 Result<double> copy_bandwidth(Amount amount, Copy&& copy) {
   std::vector<double> times;
@@ -83,7 +83,7 @@ double memcpy_bandwidth(Amount amount) {
   std::vector<std::byte> from(amount.size, std::byte{1}), to(amount.size, std::byte{2});
   return *copy_bandwidth(amount, [&]() -> Result<> {
     std::memcpy(to.data(), from.data(), amount.size);
-    asm volatile("" : : "r"(to.data()) : "memory");  // the copy has to be made
+    asm volatile("" : : "r"(to.data()) : "memory");  // prevents dead-store elimination
     return {};
   });
 }
@@ -101,7 +101,7 @@ Result<double> device_copy_bandwidth(DeviceMemory& device, Amount amount) {
 Result<double> ucx_perftest(const Wire& wire, const std::string& test, Amount amount) {
   const bool cuda = wire.fabric.ucx.device.memory != nullptr;
   if (cuda && !ucx_knows_cuda())
-    return fail(Errc::unsupported, "ucx_perftest -m cuda: this UCX knows no CUDA memory (`gossamer doctor`)");
+    return fail(Errc::unsupported, "ucx_perftest -m cuda: this UCX does not support CUDA memory; see `gossamer doctor`");
   GOSSAMER_TRY_ASSIGN(const std::string port, free_port());
   std::vector<std::string> environment = {"UCX_TLS=" + wire.ucx_tls, "UCX_LOG_LEVEL=fatal"};
   if (!wire.ucx_devices.empty()) environment.push_back("UCX_NET_DEVICES=" + wire.ucx_devices);
@@ -116,7 +116,7 @@ Result<double> ucx_perftest(const Wire& wire, const std::string& test, Amount am
   // With -f the last line holds: iterations, the 50th percentile, average and overall time, average and
   // overall MB/s, ...
   const auto numbers = last_numbers(server, client, environment, 6);
-  // ucx_perftest may have been built without CUDA, although its library was not.
+  // ucx_perftest may lack CUDA support even if the library has it.
   if (!numbers && cuda) return fail(Errc::unsupported, "ucx_perftest -m cuda: " + numbers.error().message);
   GOSSAMER_TRY_ASSIGN(const auto all, numbers);
   return test.ends_with("_lat") ? all[1] : all[5] * (1 << 20);
@@ -137,7 +137,7 @@ Result<double> fi_pingpong(const Wire& wire, Amount amount) {
   std::vector<std::string> server = words, client = words;
   server.insert(server.end(), {"-B", port});
   client.insert(client.end(), {"-P", port, bare_address(wire)});
-  // bytes, sent, answered, total, time, MB/s, microseconds of one way, ...
+  // Columns: bytes, sent, acknowledged, total, time, MB/s, one-way microseconds, ...
   GOSSAMER_TRY_ASSIGN(const auto all, last_numbers(server, client, {}, 7));
   return all[6];
 }

@@ -1,4 +1,4 @@
-// The references of `gossamer bench transport`, apart from the bare libfabric loop.
+// Baselines for `gossamer bench transport`: memory copies and the libraries' own benchmark tools.
 #pragma once
 
 #include <cstddef>
@@ -9,20 +9,18 @@
 
 namespace gossamer::bench {
 
-// Bytes per second of a copy of `amount.size` bytes, median of `amount.count`.
+// Bandwidth of memcpy in bytes per second; the median of `workload.count` copies of `workload.size` bytes.
 double memcpy_bandwidth(Amount amount);
 
-// The same by the driver, from one part of the device's memory to another.
+// The same for device-to-device copies.
 Result<double> device_copy_bandwidth(DeviceMemory& device, Amount amount);
 
-// Runs a test of ucx_perftest, such as "ucp_put_bw" or "tag_lat", between two processes. The connections of
-// "tag_bw -e" also report the death of a peer. If the wire is between CUDA memory, so is the test. Returns
-// bytes per second, or microseconds (median). Errors: unsupported if ucx_perftest is not installed;
-// timed_out; io.
+// Runs a ucx_perftest test such as "ucp_put_bw" or "tag_lat", in CUDA memory if `transport` has a device. The
+// suffix " -e" enables peer failure detection. Returns bytes per second, or the median latency in
+// microseconds. Errors: unsupported if ucx_perftest is not installed; timed_out; io.
 Result<double> ucx_perftest(const Wire& wire, const std::string& test, Amount amount);
 
-// Runs libfabric's own ping-pong between two processes: microseconds of half a round trip, mean. Errors: as
-// above.
+// Runs fi_pingpong and returns the mean one-way latency in microseconds. Errors: as above.
 Result<double> fi_pingpong(const Wire& wire, Amount amount);
 
 }  // namespace gossamer::bench

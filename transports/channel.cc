@@ -15,7 +15,8 @@
 namespace gossamer {
 namespace {
 
-// To a peer that may have been busy when it answered the first hello, each before a payload.
+// The handshake overestimates the round-trip time if the peer was busy. In that case the first kPings
+// payloads are each preceded by a ping.
 constexpr Sequence kPings = 8;
 
 bool lies_in(const std::byte* memory, std::size_t size, const std::byte* at) {
@@ -37,7 +38,7 @@ Result<std::uint32_t> payload_checksum(PayloadBytes<const std::byte> bytes) {
   if (bytes.device() == nullptr) return never_none(XXH3_64bits(bytes.data(), bytes.size()));
   constexpr std::size_t kPiece = std::size_t{1} << 20;
   const std::unique_ptr<XXH3_state_t, decltype(&XXH3_freeState)> state(XXH3_createState(), &XXH3_freeState);
-  GOSSAMER_CHECK(state && XXH3_64bits_reset(state.get()) == XXH_OK, "no memory for a checksum");
+  GOSSAMER_CHECK(state && XXH3_64bits_reset(state.get()) == XXH_OK, "cannot allocate the checksum state");
   std::vector<std::byte> piece(std::min(kPiece, bytes.size()));
   for (std::size_t at = 0; at < bytes.size(); at += piece.size()) {
     const std::size_t size = std::min(piece.size(), bytes.size() - at);
@@ -53,8 +54,8 @@ Transport::Transport(TransportSetup setup, Fabric& fabric, const Clock& clock)
   GOSSAMER_CHECK(setup_.self < setup_.peers, "rank out of range");
 }
 
-// A region must not be destroyed while a put names it. Destroying the links ends their puts; poll until all
-// ends have arrived.
+// A region must outlive the puts that read from it. Destroying the links aborts their puts; poll until all
+// completions have arrived.
 Transport::~Transport() {
   for (auto& [id, peer] : peers_) {
     peer->target.reset();
@@ -69,15 +70,13 @@ Transport::~Transport() {
     fabric_.poll(&fabric_events_);
     for (const Ended& ended : fabric_events_.ended) puts_.erase(ended.token);
   }
-  // If the fabric has not ended a put, it may still read the buffer: leak the buffer instead of freeing it.
+  // The fabric may still read the buffer of an incomplete put, so leak it instead of freeing it.
   for (const auto& [token, put] : puts_) (void)buffers_[put.buffer]->region.release();
 }
 
 Result<> Transport::check_memory() const {
   if (setup_.memory == MemoryKind::host || fabric_.device() != nullptr) return {};
-  return fail(Errc::unsupported, fmt::format("payloads in memory of a device: the {} fabric has no device; "
-                                             "make it with one (transports/device_memory.h), "
-                                             "or keep payloads in the host's memory (TransportSetup::memory)",
+  return fail(Errc::unsupported, fmt::format("cannot keep payloads in device memory: the {} fabric has no device; create it with a Device, or set TransportSetup::memory to host memory",
                                              fabric_.name()));
 }
 
@@ -99,7 +98,7 @@ Transport::Peer* Transport::find(PeerId peer) const {
 Result<> Transport::set_peer(PeerId peer, std::string address, Incarnation incarnation) {
   if (peer >= setup_.peers || peer == setup_.self)
     return fail(Errc::invalid_argument,
-                fmt::format("peer {} is not one of the other {} peers", peer, setup_.peers));
+                fmt::format("invalid remote rank {}: it must differ from the local rank and be less than {}", peer, setup_.peers));
   bool receive = false;
   if (const Peer* known = find(peer)) {
     if (incarnation < known->incarnation || (incarnation == known->incarnation && !known->gone)) return {};
@@ -132,9 +131,9 @@ void Transport::drop_peer(PeerId id) {
 
 Result<> Transport::open(PeerId id, bool receive) {
   Peer* const found = find(id);
-  if (!found) return fail(Errc::invalid_argument, fmt::format("peer {} is unknown: set_peer() first", id));
+  if (!found) return fail(Errc::invalid_argument, fmt::format("peer {} is unknown; call set_peer() first", id));
   Peer& peer = *found;
-  if (peer.gone) return fail(Errc::peer_gone, fmt::format("peer {} is gone", id));
+  if (peer.gone) return fail(Errc::peer_gone, fmt::format("lost the connection to peer {}", id));
   GOSSAMER_TRY(check_memory());
   if (!peer.link) {
     GOSSAMER_TRY_ASSIGN(peer.link, fabric_.connect(peer.address));
@@ -156,7 +155,7 @@ bool Transport::has_credit(PeerId to) const {
   if (found == peers_.end()) return false;
   const Peer& peer = *found->second;
   if (peer.gone || !peer.target || peer.sent >= peer.consumed_there + peer.slots) return false;
-  // On an unreliable fabric a repeated put may still be under way; it would overwrite the next payload of its
+  // On an unreliable fabric, a retransmission that is still in flight would overwrite the next payload in its
   // slot.
   return reliable_ || peer.unacked.empty() || peer.sent < peer.unacked.front().sequence - 1 + peer.slots;
 }
@@ -171,8 +170,8 @@ bool Transport::busy(PeerId to) const {
   return peer && on_the_way(*peer) >= peer->keep_busy;
 }
 
-// A put ends one round trip after its last byte has left.  If it took hardly longer, the way was idle for
-// part of that time.  If it took much longer, it waited for others.
+// Adapts the pipeline depth. A put completes one round trip after its last byte is sent. If it took little
+// more than a round trip, the link was partly idle; if it took much longer, it was queued behind other puts.
 void Transport::learn(Peer& peer, Duration took) {
   const Duration trip = peer.round_trip.value_or(Duration{});
   if (took < 2 * trip && peer.keep_busy < kKeepBusyMost && on_the_way(peer) >= peer.keep_busy)
@@ -181,8 +180,8 @@ void Transport::learn(Peer& peer, Duration took) {
     --peer.keep_busy;
 }
 
-// True if an acknowledgement may be lost: everything sent has arrived, but no slot is free or a buffer is
-// still lent. Then pump() sends a probe.
+// True if an acknowledgement may have been lost: all payloads were delivered, but there is no credit or a
+// zero-copy buffer is still pinned.
 bool Transport::starved(const Peer& peer) const {
   return !reliable_ && peer.sent > 0 && peer.unacked.empty() &&
          (peer.sent >= peer.consumed_there + peer.slots || !peer.lent.empty());
@@ -207,9 +206,9 @@ void Transport::give_back(SendBuffer buffer) { unpin(buffer.index); }
 
 void Transport::unpin(std::uint32_t index) {
   Buffer& buffer = *buffers_[index];
-  GOSSAMER_CHECK(buffer.pins > 0, "send buffer given back twice");
+  GOSSAMER_CHECK(buffer.pins > 0, "send buffer returned twice");
   if (--buffer.pins > 0) return;
-  // A receiver that still reads this memory has mapped it, so the mapping keeps the bytes.
+  // Safe even if a receiver is still reading, because its mapping keeps the memory alive.
   if (std::exchange(buffer.tainted, false)) buffer.region.reset();
   free_buffers_.push_back(index);
 }
@@ -247,7 +246,7 @@ Result<std::uint32_t> Transport::checksum_of(std::uint32_t buffer, std::size_t s
   return payload_checksum(bytes_of(*buffers_[buffer]->region).first(size));
 }
 
-// Starts the put of an unacknowledged payload. False if it could not start; pump() tries again.
+// Starts the put for an unacknowledged payload. Returns false on failure; pump() retries.
 bool Transport::put(Peer& peer, Unacked& sent) {
   if (setup_.checksum && sent.header.checksum == 0) {
     const auto checksum = checksum_of(sent.buffer, sent.header.used);
@@ -291,18 +290,17 @@ bool Transport::put(Peer& peer, Unacked& sent) {
   sent.sent = clock_.now();
   ++sent.attempts;
   ++buffers_[sent.buffer]->pins;
-  // On a reliable fabric a payload is never put twice.
+  // A reliable fabric needs no retransmissions.
   if (reliable_) release_retained(sent);
   return true;
 }
 
-// Until when the put has to wait for the oldest one, unless that ends earlier. A network card shares its
-// bandwidth among connections. A payload of the next round would delay an unfinished payload of this round,
-// and so the peer that waits for it. Rounds would drift apart and take up to twice as long.
+// Returns the time until which a put is held back while the oldest put is still in flight. A NIC shares its
+// bandwidth among connections, so a payload of the next round would slow down an unfinished payload of the
+// current round and delay its receiver. Peers would drift apart, and rounds would take up to twice as long.
 //
-// A put ends one round trip after its last byte has left. If the round trip is a large part of the transfer,
-// waiting for the end costs more than it gains. A peer that is stopped never ends its put, so each put is
-// waited for only once.
+// A put completes one round trip after its last byte is sent, so waiting does not pay off when the round trip
+// dominates the transfer time. A put to a stopped peer never completes, so each put is waited for only once.
 Time Transport::may_overtake(const Unacked& sent) const {
   const PutInFlight& oldest = puts_.begin()->second;
   if (oldest.size == 0 || oldest.overtaken || oldest.round >= sent.header.round) return Time{};
@@ -312,8 +310,8 @@ Time Transport::may_overtake(const Unacked& sent) const {
   return sent.ready + 8 * ahead;
 }
 
-// The payload cannot be read from this peer's device. Reports the fault once; pump() tries again, so the
-// channel goes on if the device recovers.
+// Reports once that a payload cannot be read from the local device. pump() retries, so the channel resumes if
+// the device recovers.
 bool Transport::report_unreadable(Peer& peer, Unacked& sent, std::string_view why) {
   sent.sent = clock_.now();
   ++sent.attempts;
@@ -355,7 +353,7 @@ void Transport::release(const Arrival& arrival) {
   if (Borrowed* const from = held->second.from) {
     --from->held;
     unmap_spare(*peer);
-    // All reads of the payload must happen before the sender learns that it may write there again.
+    // All reads of the payload must finish before the sender may reuse the buffer.
     std::atomic_thread_fence(std::memory_order_release);
   }
   while (!peer->held.empty() && peer->held.begin()->second.released) {
@@ -379,7 +377,7 @@ void Transport::say_hello(Peer& peer) {
   writer.put<std::uint32_t>(peer.mailbox ? setup_.window : 0);
   writer.put<std::uint64_t>(peer.mailbox ? slot_size(setup_) : 0);
   write_region(writer, peer.mailbox ? peer.mailbox->remote() : RemoteRegion{});
-  GOSSAMER_CHECK(writer.view().size() <= kNotificationSizeMax, "hello longer than a notice");
+  GOSSAMER_CHECK(writer.view().size() <= kNotificationSizeMax, "hello exceeds the maximum notification size");
   if (peer.link->notify(writer.view()) == Errc::ok) {
     peer.hello_due = false;
     peer.hello_sent = clock_.now();
@@ -387,7 +385,7 @@ void Transport::say_hello(Peer& peer) {
   }
 }
 
-// `time` is that of the peer that asks.  A ping may be lost.
+// Sends a best-effort ping or reply. `time` is in nanoseconds on the initiator's clock.
 void Transport::ping(Peer& peer, std::int64_t time, bool answer) {
   Writer writer = begin_notification(NotificationKind::ping, setup_, peer.incarnation);
   writer.put(time);
@@ -402,8 +400,8 @@ void Transport::acknowledge(Peer& peer) {
   if (peer.link->notify(writer.view()) == Errc::ok) peer.ack_due = false;
 }
 
-// At most half of the send buffers are lent, so that slow readers cannot block sends to other peers. The rest
-// is for copies, which end soon.
+// Zero-copy may pin at most half of the send buffers, so that slow readers cannot block sends to other peers.
+// The other half is reserved for copies, which complete quickly.
 bool Transport::lends(const Peer& peer, const Buffer& buffer, std::size_t size) const {
   return setup_.memory == MemoryKind::host && size >= setup_.zero_copy_min_bytes && size > 0 && !peer.declines &&
          peer.target->mapped() && (buffer.lent > 0 || lent_buffers_ < setup_.send_buffers_max / 2);
@@ -421,7 +419,7 @@ void Transport::take_back(std::uint32_t index) {
   unpin(index);
 }
 
-// Takes back the buffers of all payloads that the peer has released.
+// Unpins the zero-copy buffers of all payloads that the peer has released.
 void Transport::take_back(Peer& peer, Sequence consumed) {
   for (; !peer.lent.empty() && peer.lent.front().first <= consumed; peer.lent.pop_front())
     take_back(peer.lent.front().second);
@@ -434,19 +432,17 @@ Traffic Transport::traffic() const {
   return traffic;
 }
 
-// How long to wait before something is repeated. The interval doubles each time, because repetitions and
-// their acknowledgements alone could fill a slow link.
+// Exponential backoff, because retransmissions and their acknowledgements alone could saturate a slow link.
 Duration Transport::retry_interval(unsigned repeated) const {
   constexpr Duration kMost = std::chrono::seconds(10);
   return std::min(setup_.resend_after * (1 << std::min(repeated, 16u)), std::max(kMost, setup_.resend_after));
 }
 
-// Sends everything that is due to a peer: hello, acknowledgement, payloads, probe.
+// Sends all pending messages to a peer: hello, acknowledgement, payloads and probe.
 void Transport::pump(Peer& peer) {
   if (!peer.link || peer.gone) return;
   const Time now = clock_.now();
-  // A hello is repeated until the peer confirms it. The fabric may lose it, or the peer may not know this
-  // peer yet when the first hello arrives.
+  // Retransmit the hello until it is confirmed. It may be lost, or arrive before the peer's set_peer() call.
   if (!peer.hello_known && peer.hello_sent && now - *peer.hello_sent >= retry_interval(peer.hellos)) {
     peer.hello_due = true;
     ++peer.hellos;
@@ -464,8 +460,8 @@ void Transport::pump(Peer& peer) {
     if (!sent.sent || now - *sent.sent >= retry_interval(sent.attempts - 1))
       if (!put(peer, sent)) break;
   }
-  // The probe repeats the newest payload's notice. The peer already has that payload, so it answers with an
-  // acknowledgement.
+  // The probe repeats the header of the latest payload. The peer detects the duplicate and acknowledges it
+  // again.
   if (starved(peer) && now - peer.probed >= retry_interval(peer.probes)) {
     std::array<std::byte, kPayloadHeaderSize> notification;
     store(peer.newest, notification);
@@ -483,7 +479,7 @@ void Transport::poll(TransportEvents* events) {
   fabric_.poll(&fabric_events_);
   for (const Ended& ended : fabric_events_.ended) {
     const auto found = puts_.find(ended.token);
-    if (found == puts_.end()) continue;  // started by an earlier Transport of this fabric
+    if (found == puts_.end()) continue;  // started by an earlier Transport on this fabric
     const PutInFlight put = found->second;
     puts_.erase(found);
     unpin(put.buffer);
@@ -518,8 +514,7 @@ void Transport::end_sends(Peer& peer, std::vector<Delivery>* deliveries) {
     if (sent.sequence > peer.received_there) deliveries->push_back({peer.id, sent.sequence, Errc::peer_gone});
   }
   peer.unacked.clear();
-  // The process may be alive and still reading the lent buffers, although the link is broken or the peer was
-  // dropped.
+  // The peer's process may still be reading its zero-copy buffers, even though it is disconnected.
   for (const auto& [sequence, buffer] : peer.lent) {
     buffers_[buffer]->tainted = true;
     take_back(buffer);

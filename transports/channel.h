@@ -1,27 +1,26 @@
-// Payloads between peers, delivered exactly once and in order, over any Fabric.
+// Exactly-once, in-order payload delivery between peers, over any Fabric.
 //
-// A Transport has one channel per direction and peer. The receiver grants each sender a mailbox of `window`
-// slots, and a sender may have that many payloads waiting there. A slot is free again when the receiver
-// releases the arrival. Without a free slot the sender has no credit (has_credit) and must not send.
+// Flow control is credit-based. A Transport has one channel per peer and direction. The receiver allocates a
+// mailbox of `window` slots for each sender. Each payload occupies one slot until the receiver releases it. A
+// sender without a free slot has no credit (see has_credit()) and must not send.
 //
-// Large payloads to a neighbour, a peer on the same machine (Target::mapped), are lent instead of copied:
-// they stay in the send buffer, the neighbour reads them there, and only a notice travels. One buffer serves
-// all its receivers and is free again when each has released the payload. If a receiver disconnects without
-// releasing it, the receiver may still be reading: that memory is never written again, and the buffer gets
-// new memory.
+// Large payloads for a peer on the same host (Target::mapped()) use zero-copy: only a notification is sent,
+// and the receiver reads the payload directly from the send buffer. All receivers share one buffer, which is
+// reused after each of them has released the payload. A receiver that disconnects without releasing may still
+// be reading, so the sender replaces that buffer's memory instead of overwriting it.
 //
-// If TransportSetup::memory is a device, mailboxes and send buffers are memory of the fabric's device.
-// Payloads then go from device to device (docs/transports.md) and are never lent. The caller orders the
-// device's work: writes to a buffer end before send(); reads of an arrival start after poll() and end before
-// release(). Peers that use host memory and peers that use device memory understand each other.
+// If TransportSetup::memory is MemoryKind::cuda, mailboxes and send buffers are allocated on the fabric's
+// device, and zero-copy is not used (see docs/transports.md). The caller synchronizes the device: writes to a
+// buffer must finish before send(), and reads of an arrival must happen between poll() and release(). Peers
+// that use host memory interoperate with peers that use device memory.
 //
-// The messages are described in gossip/PROTOCOL.md. Every message is validated before it is used. A message
-// that breaks the protocol is dropped and reported as a Fault that names the peer; the channel stays open.
+// gossip/PROTOCOL.md specifies the messages. Every message is validated before use. An invalid message is
+// dropped and reported as a Fault; the channel stays open.
 //
-// On an unreliable fabric (FabricLimits::reliable is false), payloads that are not acknowledged in time are
-// sent again. Repeated and reordered payloads are dropped and sorted here.
+// On an unreliable fabric (see FabricLimits::reliable), the sender retransmits unacknowledged payloads, and
+// the receiver discards duplicates and restores the order.
 //
-// No call blocks. A Transport belongs to the thread of its fabric.
+// All calls are non-blocking. Use a Transport only on the thread that polls its fabric.
 #pragma once
 
 #include <cstddef>
@@ -53,31 +52,29 @@ struct TransportSetup {
   PeerId self = 0;
   std::size_t peers = 0;
   Incarnation incarnation = 1;
-  std::uint64_t run = 0;             // the same for all peers of a run; peers with another number are refused
-  std::size_t payload_size_max = 0;  // bytes of the largest payload of this run
-  std::uint32_t window = 2;          // slots that each sender gets in its mailbox here, 1..64
+  std::uint64_t run = 0;             // run ID; peers with a different ID are rejected
+  std::size_t payload_size_max = 0;  // size of the largest payload, in bytes
+  std::uint32_t window = 2;          // mailbox slots per sender, 1 to 64
   std::size_t send_buffers_max = 256;
-  // Payloads of at least this size are lent to neighbours; smaller ones are copied. kZeroCopyDisabled: copy all.
+  // Minimum payload size for zero-copy transfers to local peers. kZeroCopyDisabled copies all payloads.
   std::size_t zero_copy_min_bytes = std::size_t{64} << 10;
-  // How long to wait for an acknowledgement on an unreliable fabric, and for the answer to a hello on any
-  // fabric.
+  // Initial retransmission timeout. Applies to hellos on every fabric, and to payloads on unreliable fabrics.
   Duration resend_after = std::chrono::milliseconds(200);
-  // Computes and compares an XXH3 of every payload. Payloads in device memory are copied to the host for
-  // this.
+  // Verifies every payload with an XXH3 checksum. Device payloads are copied to the host for hashing.
   bool checksum = false;
-  // Where mailboxes and send buffers lie. cuda: on the fabric's device; without one, open() and lease() fail.
-  // Each mailbox then takes device memory for `window` payloads as soon as it is opened.
+  // Location of mailboxes and send buffers. MemoryKind::cuda requires a fabric with a device, and allocates
+  // device memory for `window` payloads as soon as a mailbox is opened.
   MemoryKind memory = MemoryKind::host;
 };
 
-// Memory to encode a payload into. The Transport owns it; pass it to send() or give_back().
+// A buffer to encode a payload into, owned by the Transport. Pass it to send() or return_buffer().
 struct SendBuffer {
   std::uint32_t index = 0;
-  PayloadBytes<std::byte> bytes;  // payload_size_max
+  PayloadBytes<std::byte> bytes;  // payload_size_max bytes
 };
 
-// A received payload. `bytes` stays valid and unchanged until release(), even if its sender is dropped, dies
-// or restarts. Until then it occupies a slot of the sender's credit or, if it was lent, the sender's buffer.
+// A received payload. `bytes` stays valid and unchanged until release(), even if the sender is dropped, dies
+// or restarts. Until then it uses one of the sender's credits and, with zero-copy, pins its send buffer.
 struct Arrival {
   PeerId from = 0;
   PayloadHeader header;
@@ -88,20 +85,20 @@ struct Arrival {
 struct Delivery {
   PeerId to = 0;
   Sequence sequence = 0;
-  Errc status = Errc::ok;  // ok: the payload has arrived; peer_gone: it may or may not have
+  Errc status = Errc::ok;  // ok: delivered; peer_gone: delivery is unknown
 };
 
-// Asks a peer to take part in a round. Needed if no payload tells the peer that the round is open. Takes no
-// credit.
+// Asks a peer to participate in a round, when no payload informs it that the round has started. Does not
+// consume a credit.
 struct Request {
-  PeerId peer = 0;         // the one that is asked; in an event the one that asks
-  std::uint32_t bucket = 0;  // as in the header of that round's payloads, like the next two
+  PeerId peer = 0;         // the recipient when sending, the sender in TransportEvents
+  std::uint32_t bucket = 0;  // this field and the next two match the round's PayloadHeader
   std::uint32_t view = 0;
   Round round = 0;
 };
 
 struct Fault {
-  // This peer itself if the message does not name its sender, or if this peer's own device has failed.
+  // The peer at fault. The local rank if the sender is unknown or the local device failed.
   PeerId peer = 0;
   Error error;
 };
@@ -110,10 +107,10 @@ struct TransportEvents {
   std::vector<Arrival> arrivals;
   std::vector<Delivery> deliveries;
   std::vector<Request> requests;
-  std::vector<PeerId> gone;  // the fabric lost the link to this peer; reported once per incarnation
-  // A new incarnation of this peer has said hello; reported once. set_peer() accepts it.
+  std::vector<PeerId> gone;  // Peers whose link failed, reported once per incarnation.
+  // Peers that sent a hello with a newer incarnation, reported once. Call set_peer() to accept them.
   std::vector<PeerId> restarted;
-  std::vector<Fault> faults;  // protocol violations of peers, and failures of this peer's device
+  std::vector<Fault> faults;  // protocol violations and local device errors
 
   void clear() {
     arrivals.clear();
@@ -133,59 +130,58 @@ class Transport {
   Transport(const Transport&) = delete;
   Transport& operator=(const Transport&) = delete;
 
-  // Sets the address of a peer. A larger incarnation replaces the earlier one with all its state; a smaller
-  // one is outdated and ignored.
+  // Registers a peer's fabric address. A newer incarnation replaces all state of the previous one; an older
+  // one is ignored. Errors: invalid_argument if `peer` is out of range or the local rank.
   Result<> set_peer(PeerId peer, std::string address, Incarnation incarnation);
   // Drops a peer and its channels. The next poll() reports its unfinished sends as peer_gone.
   void drop_peer(PeerId peer);
 
-  // Connects to a peer; `receive` also grants it a mailbox here. May be called again. Sending is possible
-  // once the peer has granted a mailbox in turn (has_credit).
-  // Errors: invalid_argument before set_peer(); peer_gone; unsupported if `memory` is a device's and the
-  // fabric has none; errors of the fabric.
+  // Connects to a peer and, if `receive` is set, allocates a mailbox for it. Idempotent. Sending becomes
+  // possible once the peer has granted a mailbox in return (see has_credit()).
+  // Errors: invalid_argument before set_peer(); peer_gone; unsupported if device memory was requested but the
+  // fabric has no device; any fabric error.
   Result<> open(PeerId peer, bool receive);
 
   bool has_credit(PeerId to) const;
 
-  // So many payloads are on the way to this peer that another one would only wait behind them.
+  // True if the link to this peer is saturated, so that another payload would only be queued.
   bool busy(PeerId to) const;
 
-  // Returns a buffer to encode into. Errors: would_block if all buffers are in use; unsupported as in open();
-  // errors of the fabric.
+  // Takes a send buffer from the pool. Errors: would_block if all buffers are in use; unsupported as in
+  // open(); any fabric error.
   Result<SendBuffer> lease();
   void give_back(SendBuffer buffer);
 
-  // Sends the first header.used bytes of the buffer to each peer in `to`. Do not write to the buffer
-  // afterwards. The caller sets codec, phase, kind, round, view, count and used of the header; the Transport
-  // sets the rest.
-  // If `last` is true, the buffer returns to the pool once all its sends have ended and all borrowers have
-  // released it. If `last` is false, call send() again, or give_back().
-  // REQUIRES: has_credit() of each receiver.
+  // Sends the first header.used bytes of the buffer to each peer in `to`. Do not modify the buffer
+  // afterwards. The caller sets the header's codec, phase, kind, round, view, count and used fields; the
+  // Transport sets the rest.
+  // If `last` is true, the buffer returns to the pool once all sends have completed and all zero-copy
+  // receivers have released it. Otherwise call send() again, or return_buffer().
+  // REQUIRES: has_credit() is true for each receiver.
   void send(const SendBuffer& buffer, const PayloadHeader& header, std::span<const PeerId> to, bool last);
 
-  // All slots that this peer has granted to `from` are occupied.  They are free again in their order.
+  // True if all mailbox slots for `from` are occupied. Slots are freed in sequence order.
   bool mailbox_full(PeerId from) const;
 
-  // A request may be lost, and is lost before open(): repeat it until the peer answers.
+  // Sends a request on a best-effort basis; it is dropped before open(). Retry until the peer responds.
   void request(const Request& request);
 
-  // Gives the slot or the lent buffer of an arrival back to its sender.
+  // Returns the arrival's credit, and any zero-copy buffer, to its sender.
   void release(const Arrival& arrival);
 
-  // Makes progress on all channels, and appends what happened to `events`.
+  // Drives all channels and appends new events to `events`.
   void poll(TransportEvents* events);
 
-  // True if all sent payloads have been acknowledged, and all acknowledgements of received ones have been
-  // sent.
+  // True if every sent payload has been acknowledged and no acknowledgement is waiting to be sent.
   bool drained() const;
 
-  // When to call poll() next, even if the fabric's descriptor does not become readable.
+  // The time by which poll() must be called, even if the fabric's descriptor does not become readable.
   Time next_deadline() const;
 
   std::size_t payload_size_max() const { return setup_.payload_size_max; }
-  // The fabric's traffic. Lent payloads count as if they had been sent.
+  // The fabric's traffic counters, plus zero-copy payloads.
   Traffic traffic() const;
-  // By receiver: bytes of the payloads that were handed to send(), without headers.
+  // Payload bytes passed to send() for each receiver, excluding headers.
   const std::map<PeerId, std::uint64_t>& sent_to() const { return sent_to_; }
 
  private:
@@ -200,13 +196,12 @@ class Transport {
     std::uint64_t generation = 0;
     Sequence sequence = 0;
     std::uint32_t buffer = 0;
-    std::size_t size = 0;  // 0: lent, which keeps no network busy
+    std::size_t size = 0;  // bytes; 0 for zero-copy, which uses no network bandwidth
     Round round = 0;
-    Time ready;              // when it was handed to send()
-    bool overtaken = false;  // a payload of a later round has waited for it long enough
+    Time ready;              // time of the send() call
+    bool overtaken = false;  // a payload of a later round has stopped waiting for this put
   };
-  // The mailbox of a dropped peer and the memory that the peer lent, kept while arrivals in them are
-  // unreleased.
+  // The mailbox and mapped buffers of a dropped peer, kept until their arrivals are released.
   struct Retired {
     std::unique_ptr<Region> mailbox;
     std::map<std::string, Borrowed> borrowed;
@@ -268,8 +263,8 @@ class Transport {
   std::uint64_t bytes_lent_ = 0, bytes_borrowed_ = 0;
   std::map<PeerId, std::uint64_t> sent_to_;
   std::vector<Retired> retired_;
-  std::vector<Delivery> dropped_;  // of dropped peers, reported by the next poll()
-  std::vector<Fault> own_faults_;  // of this peer's device, reported by the next poll()
+  std::vector<Delivery> dropped_;  // sends to dropped peers, reported by the next poll()
+  std::vector<Fault> own_faults_;  // local device errors, reported by the next poll()
   FabricEvents fabric_events_;
 };
 

@@ -1,4 +1,4 @@
-// Handles incoming notices. This is the only place that validates them; all other code may trust the values.
+// The receive path of Transport. All validation of incoming notifications happens in this file.
 #include <fmt/format.h>
 #include <algorithm>
 #include <cstddef>
@@ -9,7 +9,7 @@
 
 namespace gossamer {
 
-// Reports a notice that breaks the protocol. `peer` is the sender that the notice names.
+// Reports a protocol violation. `peer` is the sender claimed by the notification.
 void Transport::fault(PeerId peer, Errc code, std::string text, TransportEvents* events) const {
   events->faults.push_back({peer < setup_.peers ? peer : setup_.self, {code, std::move(text)}});
 }
@@ -40,20 +40,20 @@ void Transport::on_notification(std::span<const std::byte> notification, Transpo
   Prefix prefix{.sender = reader.get<PeerId>()};
   if (!reader.ok() || magic != kControlMagic)
     return fault(setup_.self, Errc::corrupt,
-                 fmt::format("a notice of {} bytes that is not Gossamer's", notification.size()), events);
+                 fmt::format("received a notification of {} bytes without a valid Gossamer header", notification.size()), events);
   if (version != kWireVersion)
     return fault(
         prefix.sender, Errc::version,
-        fmt::format("a notice of wire version {}; this peer speaks {}: start all peers from one build",
+        fmt::format("received a notification with wire version {}, expected {}; run the same Gossamer version on all peers",
                     version, kWireVersion),
         events);
   prefix.incarnation = reader.get<Incarnation>();
   prefix.to = reader.get<Incarnation>();
   if (!reader.ok())
     return fault(prefix.sender, Errc::corrupt,
-                 fmt::format("peer {} sent a notice that does not parse", prefix.sender), events);
-  // Only a hello may come from another incarnation. After the link was lost, all sends have been reported as
-  // peer_gone.
+                 fmt::format("peer {} sent a malformed notification", prefix.sender), events);
+  // Only a hello may come from another incarnation. Messages from a lost peer are ignored, because all sends
+  // to it were already reported as peer_gone.
   Peer* const peer = find(prefix.sender);
   const bool current =
       peer && !peer->gone && prefix.incarnation == peer->incarnation && prefix.to == setup_.incarnation;
@@ -73,7 +73,7 @@ void Transport::on_notification(std::span<const std::byte> notification, Transpo
       if (current) on_ping(*peer, reader, events);
       return;
   }
-  fault(prefix.sender, Errc::corrupt, fmt::format("a notice of unknown kind {}", static_cast<int>(kind)),
+  fault(prefix.sender, Errc::corrupt, fmt::format("received a notification of unknown kind {}", static_cast<int>(kind)),
         events);
 }
 
@@ -81,8 +81,8 @@ void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* 
   const auto run = reader.get<std::uint64_t>();
   const auto payload_size_max = reader.get<std::uint64_t>();
   const auto flags = reader.get<std::uint32_t>();
-  const bool has_ours = flags & 1;       // the peer has opened this peer's mailbox
-  const bool knows_we_know = flags & 2;  // the peer has this peer's hello
+  const bool has_ours = flags & 1;       // the peer has opened our mailbox
+  const bool knows_we_know = flags & 2;  // the peer needs no reply
   const auto slots = reader.get<std::uint32_t>();
   const auto size = reader.get<std::uint64_t>();
   const RemoteRegion region = read_region(reader);
@@ -91,24 +91,23 @@ void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* 
     this->fault(prefix.sender, code, std::move(text), events);
   };
   if (!reader.ok() || slots > 64 || (slots > 0 && (size == 0 || size > region.size / slots)))
-    return fault(Errc::corrupt, fmt::format("peer {} sent a hello that does not parse", prefix.sender));
-  if (!peer) return;  // unknown until set_peer(); the peer repeats its hello
+    return fault(Errc::corrupt, fmt::format("peer {} sent a malformed hello", prefix.sender));
+  if (!peer) return;  // unknown until set_peer(); the peer will retransmit
   if (run != setup_.run)
     return fault(
         Errc::version,
-        fmt::format("peer {} belongs to another run; start all peers with the same run file", peer->id));
+        fmt::format("peer {} belongs to another run; start all peers with the same config file", peer->id));
   if (payload_size_max != setup_.payload_size_max)
     return fault(
         Errc::version,
-        fmt::format("peer {} has payloads of up to {} bytes, this peer of {}: its model has another size",
+        fmt::format("peer {} has a maximum payload size of {} bytes, but this peer has {}; check that all peers use the same model size",
                     peer->id, payload_size_max, setup_.payload_size_max));
   if (slots > 0 && size < payload_size_max)
-    return fault(Errc::corrupt, fmt::format("peer {} grants slots of {} bytes for payloads of up to {}",
+    return fault(Errc::corrupt, fmt::format("peer {} granted mailbox slots of {} bytes, but payloads need up to {} bytes",
                                             peer->id, size, payload_size_max));
   if (prefix.incarnation < peer->incarnation || (prefix.to != 0 && prefix.to != setup_.incarnation)) return;
   if (prefix.incarnation > peer->incarnation) {
-    // The peer has restarted. Its new address comes from outside, by set_peer(); until then its messages are
-    // ignored.
+    // The peer has restarted. Ignore its messages until set_peer() provides its new address.
     if (!peer->gone) lose(*peer, events);
     if (prefix.incarnation > std::exchange(peer->announced, std::max(peer->announced, prefix.incarnation)))
       events->restarted.push_back(peer->id);
@@ -124,7 +123,7 @@ void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* 
     if (!target && target.error().code == Errc::peer_gone) return lose(*peer, events);
     if (!target)
       return fault(target.error().code,
-                   fmt::format("mailbox of peer {}: {}", peer->id, target.error().message));
+                   fmt::format("cannot open the mailbox of peer {}: {}", peer->id, target.error().message));
     peer->target = std::move(*target);
     peer->slots = slots;
     peer->slot_size = size;
@@ -134,8 +133,7 @@ void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* 
     peer->awake = peer->greeted;
   }
   peer->greeted = true;
-  // The peer has the present hello if it has opened the mailbox that the hello grants, or if the hello grants
-  // none.
+  // Our current hello is confirmed if the peer has opened its mailbox, or if it grants no mailbox.
   if (has_ours || !peer->mailbox) peer->hello_known = true;
   if (!knows_we_know) peer->hello_due = true;
   pump(*peer);
@@ -146,10 +144,10 @@ void Transport::on_ack(Peer& peer, Reader& reader, TransportEvents* events) {
   const auto consumed = reader.get<Sequence>();
   if (!reader.ok())
     return fault(peer.id, Errc::corrupt,
-                 fmt::format("peer {} sent an acknowledgement that does not parse", peer.id), events);
+                 fmt::format("peer {} sent a malformed acknowledgement", peer.id), events);
   if (received > peer.sent || consumed > received)
     return fault(peer.id, Errc::corrupt,
-                 fmt::format("peer {} acknowledges payload {} of {}", peer.id, received, peer.sent), events);
+                 fmt::format("peer {} sent an invalid acknowledgement for payload {} (last sent: {})", peer.id, received, peer.sent), events);
   peer.probed = clock_.now();
   peer.probes = 0;
   peer.consumed_there = std::max(peer.consumed_there, consumed);
@@ -162,21 +160,21 @@ void Transport::on_ack(Peer& peer, Reader& reader, TransportEvents* events) {
 // Checks a payload's header. Returns the sender if the payload is new and within its credit, else null.
 Transport::Peer* Transport::check_payload(const PayloadHeader& header, TransportEvents* events) {
   Peer* peer = find(header.sender);
-  // from another incarnation
+  // Ignore unknown peers, lost peers and other incarnations.
   if (!peer || peer->gone || header.incarnation != peer->incarnation) return nullptr;
   const auto fault = [&](std::string text) {
     this->fault(header.sender, Errc::corrupt, std::move(text), events);
   };
   if (!peer->mailbox) {
-    fault(fmt::format("peer {} sent a payload and was granted no mailbox", header.sender));
+    fault(fmt::format("peer {} sent a payload, but has no mailbox on this peer", header.sender));
   } else if (header.used > setup_.payload_size_max) {
-    fault(fmt::format("peer {} sent a payload of {} bytes; {} is the most", header.sender, header.used,
+    fault(fmt::format("peer {} sent a payload of {} bytes, but the maximum is {}", header.sender, header.used,
                       setup_.payload_size_max));
   } else if (header.sequence > peer->consumed + setup_.window || header.sequence == 0) {
-    fault(fmt::format("peer {} sent payload {} without credit (at most {})", header.sender, header.sequence,
+    fault(fmt::format("peer {} sent payload {} without credit (the window ends at payload {})", header.sender, header.sequence,
                       peer->consumed + setup_.window));
   } else if (header.sequence <= peer->received || peer->early.contains(header.sequence)) {
-    peer->ack_due = true;  // repeated: the acknowledgement was lost or is late
+    peer->ack_due = true;  // duplicate: the acknowledgement was lost or is late
   } else {
     return peer;
   }
@@ -192,21 +190,20 @@ void Transport::on_lent(const Prefix& prefix, Reader& reader, TransportEvents* e
   const RemoteRegion region = read_region(reader);
   if (!reader.ok() || reader.left() != 0 || !header || header->sender != prefix.sender ||
       header->incarnation != prefix.incarnation)
-    return fault(fmt::format("peer {} lends a payload in a notice that does not parse", prefix.sender));
-  if (prefix.to != setup_.incarnation) return;  // meant for another incarnation of this peer
-  // All peers have send buffers of the same size, and payloads start at the alignment of a vector. Payloads
-  // without bytes are never lent.
+    return fault(fmt::format("peer {} sent a malformed zero-copy notification", prefix.sender));
+  if (prefix.to != setup_.incarnation) return;  // addressed to another incarnation
+  // All peers use the same send buffer size. A zero-copy payload is aligned and never empty.
   if (header->used == 0 || region.size != slot_size(setup_) || offset % alignof(std::max_align_t) != 0 ||
       offset > region.size || header->used > region.size - offset)
-    return fault(fmt::format("peer {} lends {} bytes at {} of memory of {} bytes; send buffers have {}",
+    return fault(fmt::format("peer {} sent an invalid zero-copy payload: {} bytes at offset {} in a buffer of {} bytes (send buffers have {} bytes)",
                              prefix.sender, header->used, offset, region.size, slot_size(setup_)));
   Peer* const peer = check_payload(*header, events);
   if (!peer) return;
   Error error;
   Borrowed* const from = borrow(*peer, region, &error);
   if (!from) {
-    // peer_gone: the peer has died, or has withdrawn this memory after it dropped this peer. On other errors,
-    // ask for a copy.
+    // peer_gone means that the sender died, or dropped us and freed the buffer. For other errors, request a
+    // copy.
     if (error.code != Errc::peer_gone) peer->declined.insert(header->sequence);
     return pump(*peer);
   }
@@ -218,7 +215,7 @@ void Transport::on_lent(const Prefix& prefix, Reader& reader, TransportEvents* e
 
 Transport::Borrowed* Transport::borrow(Peer& peer, const RemoteRegion& region, Error* error) {
   if (setup_.memory != MemoryKind::host) {
-    *error = {Errc::unsupported, "payloads are wanted in memory of a device"};
+    *error = {Errc::unsupported, "zero-copy is not supported with device memory"};
     return nullptr;
   }
   if (const auto known = peer.borrowed.find(region.key); known != peer.borrowed.end()) return &known->second;
@@ -239,8 +236,8 @@ Transport::Borrowed* Transport::borrow(Peer& peer, const RemoteRegion& region, E
   return &made;
 }
 
-// A sender uses about as many buffers as it may have payloads under way. Memory that was not used for longer
-// may no longer belong to the sender; unmap it.
+// Evicts the least recently used mappings. A sender cycles through about `window` buffers, so older mappings
+// may refer to memory that it has freed.
 void Transport::unmap_spare(Peer& peer) {
   while (peer.borrowed.size() > 2 * setup_.window + 2) {
     auto oldest = peer.borrowed.end();
@@ -253,12 +250,12 @@ void Transport::unmap_spare(Peer& peer) {
   }
 }
 
-// The peer cannot map lent payloads: send this one, and all later ones, as copies.
+// The peer cannot map our send buffers, so copy this payload and all later ones.
 void Transport::on_declined(Peer& peer, Reader& reader, TransportEvents* events) {
   const auto sequence = reader.get<Sequence>();
   if (!reader.ok() || sequence == 0 || sequence > peer.sent)
     return fault(peer.id, Errc::corrupt,
-                 fmt::format("peer {} declines payload {} of {}", peer.id, sequence, peer.sent), events);
+                 fmt::format("peer {} declined payload {}, which was never sent (last sent: {})", peer.id, sequence, peer.sent), events);
   peer.declines = true;
   for (Unacked& sent : peer.unacked) {
     if (!sent.lent || sent.sequence <= peer.received_there) continue;
@@ -266,7 +263,7 @@ void Transport::on_declined(Peer& peer, Reader& reader, TransportEvents* events)
     if (sent.sent) bytes_lent_ -= sent.header.used;
     sent.sent.reset();
     if (!std::exchange(sent.retained, true)) ++buffers_[sent.buffer]->pins;
-    // Still lent: the peer cannot have released a payload that it has not acknowledged.
+    // The entry exists, because an unacknowledged payload cannot have been released.
     const auto lent = std::ranges::find(peer.lent, sent.sequence, &std::pair<Sequence, std::uint32_t>::first);
     take_back(lent->second);
     peer.lent.erase(lent);
@@ -280,7 +277,7 @@ void Transport::on_request(Peer& peer, Reader& reader, TransportEvents* events) 
   request.view = reader.get<std::uint32_t>();
   request.round = reader.get<Round>();
   if (!reader.ok())
-    return fault(peer.id, Errc::corrupt, fmt::format("peer {} sent a request that does not parse", peer.id),
+    return fault(peer.id, Errc::corrupt, fmt::format("peer {} sent a malformed request", peer.id),
                  events);
   events->requests.push_back(request);
 }
@@ -289,7 +286,7 @@ void Transport::on_ping(Peer& peer, Reader& reader, TransportEvents* events) {
   const auto time = reader.get<std::int64_t>();
   const auto answer = reader.get<std::uint32_t>();
   if (!reader.ok())
-    return fault(peer.id, Errc::corrupt, fmt::format("peer {} sent a ping that does not parse", peer.id),
+    return fault(peer.id, Errc::corrupt, fmt::format("peer {} sent a malformed ping", peer.id),
                  events);
   if (answer == 0) return ping(peer, time, true);
   const Time now = clock_.now();
@@ -307,8 +304,8 @@ void Transport::arrive(Peer& peer, const StoredPayload& payload, TransportEvents
 void Transport::deliver(Peer& peer, const StoredPayload& payload, TransportEvents* events) {
   const PayloadHeader& header = payload.header;
   peer.received = header.sequence;
-  // On a reliable fabric release() acknowledges soon enough. On an unreliable one, acknowledge at once, or
-  // the sender repeats the payload while it is being read.
+  // On a reliable fabric, the acknowledgement can wait until release(). On an unreliable one it cannot, or
+  // the sender would retransmit the payload while it is being read.
   if (!reliable_) peer.ack_due = true;
   peer.held.emplace(header.sequence, payload);
   Arrival arrival{peer.id, header, {}};
@@ -328,15 +325,15 @@ std::optional<Fault> Transport::checksum_fault(const Arrival& arrival) const {
   if (!setup_.checksum && header.checksum == 0) return std::nullopt;
   const auto fault = [&](PeerId blamed, Errc code, std::string_view what) {
     return Fault{blamed,
-                 {code, fmt::format("payload {} of peer {} {}", header.sequence, arrival.from, what)}};
+                 {code, fmt::format("payload {} from peer {} {}", header.sequence, arrival.from, what)}};
   };
   if (header.checksum == 0)
     return fault(arrival.from, Errc::corrupt,
-                 "arrived without a checksum; all peers of a run have the same setting");
+                 "arrived without a checksum; use the same checksum setting on all peers");
   const auto checksum = payload_checksum(arrival.bytes);
   if (!checksum)
-    return fault(setup_.self, checksum.error().code, "cannot be checked: " + checksum.error().message);
-  if (*checksum != header.checksum) return fault(arrival.from, Errc::corrupt, "arrived damaged (checksum)");
+    return fault(setup_.self, checksum.error().code, "cannot be verified: " + checksum.error().message);
+  if (*checksum != header.checksum) return fault(arrival.from, Errc::corrupt, "is corrupt (checksum mismatch)");
   return std::nullopt;
 }
 

@@ -1,4 +1,4 @@
-// Implements DeviceMemory by CUDA's driver.
+// Implements DeviceMemory with the CUDA driver API.
 #include <dlfcn.h>
 
 #include <string>
@@ -27,8 +27,7 @@ inline constexpr int kFlushCurrentContext = 0;  // CU_FLUSH_GPU_DIRECT_RDMA_WRIT
 inline constexpr int kFlushToOwner = 100;       // CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TO_OWNER
 inline const Stream kStreamPerThread = reinterpret_cast<Stream>(2);  // CU_STREAM_PER_THREAD
 
-// The functions: the name in the API, the symbol in the library (cuda.h renames functions that have a second
-// version), and the parameters.
+// Each entry gives the API name, the exported symbol (cuda.h maps some names to _v2) and the parameters.
 #define GOSSAMER_CUDA_FUNCTIONS(FUNCTION)                                                                 \
   FUNCTION(cuInit, "cuInit", (unsigned flags))                                                            \
   FUNCTION(cuGetErrorString, "cuGetErrorString", (Status, const char** text))                             \
@@ -96,10 +95,10 @@ class CudaMemory final : public DeviceMemory {
 
   Result<> open(int device) {
     device_ = device;
-    GOSSAMER_TRY(must(driver_.cuDeviceGet(&handle_, device), "choosing the device"));
+    GOSSAMER_TRY(must(driver_.cuDeviceGet(&handle_, device), "selecting the device"));
     char text[256] = {};
     if (driver_.cuDeviceGetName(text, sizeof text - 1, handle_) == kSuccess) name_ = text;
-    GOSSAMER_TRY(must(driver_.cuDevicePrimaryCtxRetain(&context_, handle_), "taking its primary context"));
+    GOSSAMER_TRY(must(driver_.cuDevicePrimaryCtxRetain(&context_, handle_), "retaining the primary context"));
     int ordering = 0;
     const bool known = driver_.cuDeviceGetAttribute(&ordering, kWritesOrdering, handle_) == kSuccess;
     flushes_ = known && ordering < kOrderedForOwner && driver_.cuFlushGPUDirectRDMAWrites != nullptr;
@@ -111,14 +110,13 @@ class CudaMemory final : public DeviceMemory {
 
   Result<std::byte*> allocate(std::size_t size) override {
     const Current current(driver_, context_);
-    GOSSAMER_TRY(must(current.status, "making its context current"));
+    GOSSAMER_TRY(must(current.status, "activating the context"));
     Address address = 0;
     GOSSAMER_TRY(must(driver_.cuMemAlloc(&address, size), "allocating " + std::to_string(size) + " bytes"));
-    // Without this attribute a copy may return before it is done, and a network adapter would send the old
-    // bytes.
+    // Without this attribute a copy may return early, and the NIC would send stale data.
     const unsigned yes = 1;
     auto done =
-        must(driver_.cuPointerSetAttribute(&yes, kSyncMemops, address), "ordering its memory with adapters");
+        must(driver_.cuPointerSetAttribute(&yes, kSyncMemops, address), "enabling synchronous memory operations");
     if (done) done = must(driver_.cuMemsetD8Async(address, 0, size, kStreamPerThread), "clearing memory");
     if (done) done = must(driver_.cuStreamSynchronize(kStreamPerThread), "clearing memory");
     if (done) return reinterpret_cast<std::byte*>(address);
@@ -131,11 +129,11 @@ class CudaMemory final : public DeviceMemory {
     if (current.status == kSuccess) (void)driver_.cuMemFree(reinterpret_cast<Address>(memory));
   }
 
-  // Host and devices share one address space (UVA), so the driver finds out which side is which.
+  // With unified virtual addressing, the driver infers the direction of the copy.
   Result<> copy(const std::byte* from, std::byte* to, std::size_t size) override {
     if (size == 0) return {};
     const Current current(driver_, context_);
-    GOSSAMER_TRY(must(current.status, "making its context current"));
+    GOSSAMER_TRY(must(current.status, "activating the context"));
     GOSSAMER_TRY(must(driver_.cuMemcpyAsync(reinterpret_cast<Address>(to), reinterpret_cast<Address>(from),
                                             size, kStreamPerThread),
                       "copying " + std::to_string(size) + " bytes"));
@@ -145,9 +143,9 @@ class CudaMemory final : public DeviceMemory {
   Result<> settle() override {
     if (!flushes_) return {};
     const Current current(driver_, context_);
-    GOSSAMER_TRY(must(current.status, "making its context current"));
+    GOSSAMER_TRY(must(current.status, "activating the context"));
     return must(driver_.cuFlushGPUDirectRDMAWrites(kFlushCurrentContext, kFlushToOwner),
-                "waiting for what adapters have written");
+                "flushing GPUDirect RDMA writes");
   }
 
  private:
@@ -193,13 +191,13 @@ Result<std::shared_ptr<DeviceMemory>> make_cuda_memory(const CudaMemoryOptions& 
   GOSSAMER_TRY_ASSIGN(const Driver driver, load(options.driver));
   int count = 0;
   if (const Status status = driver.cuInit(0); status != kSuccess)
-    return fail(Errc::unsupported, "the CUDA driver does not start: " + driver.say(status) +
-                                       " (nvidia-smi, CUDA_VISIBLE_DEVICES)");
+    return fail(Errc::unsupported, "cannot initialize the CUDA driver: " + driver.say(status) +
+                                       "; check nvidia-smi and CUDA_VISIBLE_DEVICES");
   if (driver.cuDeviceGetCount(&count) != kSuccess || count == 0)
-    return fail(Errc::unsupported, "the CUDA driver has no device (nvidia-smi, CUDA_VISIBLE_DEVICES)");
+    return fail(Errc::unsupported, "no CUDA device found; check nvidia-smi and CUDA_VISIBLE_DEVICES");
   if (options.device < 0 || options.device >= count)
     return fail(Errc::invalid_argument, "CUDA device " + std::to_string(options.device) +
-                                            ": there are devices 0 .. " + std::to_string(count - 1));
+                                            " does not exist; valid indices are 0 to " + std::to_string(count - 1));
   auto memory = std::make_shared<CudaMemory>(driver);
   GOSSAMER_TRY(memory->open(options.device));
   return memory;

@@ -1,8 +1,7 @@
-// Memory of a GPU, as fabrics use it: allocate, release, and copy.
+// The GPU memory operations that fabrics need: allocate, release and copy.
 //
-// No code in transports/ dereferences a pointer to such memory; the CPU moves bytes only by copy(). So any
-// class that implements this interface can be a device. The tests have one whose memory causes a segmentation
-// fault if it is accessed directly.
+// Code in transports/ never dereferences a device pointer; the CPU accesses device memory only through
+// copy(). The tests enforce this with a fake device whose memory faults on direct access.
 #pragma once
 
 #include <cstddef>
@@ -16,37 +15,36 @@
 
 namespace gossamer {
 
-// One device. Thread safe.
+// One device. Thread-safe.
 class DeviceMemory {
  public:
   virtual ~DeviceMemory() = default;
 
-  // The number of the device within this process, and a readable name: "NVIDIA H100 PCIe (device 0)".
+  // The device index in this process, and a display name such as "NVIDIA H100 PCIe (device 0)".
   virtual int device() const = 0;
   virtual std::string name() const = 0;
 
-  // Allocates zeroed memory. Errors: io if the device has not enough memory.
+  // Allocates `size` zeroed bytes. Errors: io if the device is out of memory.
   virtual Result<std::byte*> allocate(std::size_t size) = 0;
   virtual void release(std::byte* memory) = 0;
 
-  // Copies between host and device memory in any combination, and returns when the bytes have arrived. Device
-  // work that writes to `from` must have ended before. Errors: io.
+  // Synchronously copies `size` bytes between any combination of host and device memory. Device work that
+  // writes to `from` must have finished. Errors: io.
   virtual Result<> copy(const std::byte* from, std::byte* to, std::size_t size) = 0;
 
-  // Makes earlier writes of network adapters into the device's memory visible to device work that starts
-  // afterwards. Errors: io.
+  // Makes completed RDMA writes visible to subsequent device work. Errors: io.
   virtual Result<> settle() = 0;
 };
 
 // How bytes move between device memory and the network.
 enum class DevicePath : std::uint8_t {
-  // The fabric's library accesses device memory itself. If it cannot, making the fabric fails with a reason.
+  // The network library accesses device memory directly. Creating the fabric fails if it cannot.
   direct,
   // Copied through host memory at both ends. Works with every fabric, at the cost of two more copies.
   staged,
 };
 
-// The device of a fabric, in the options that the fabric is made with.
+// Fabric option that selects a device.
 struct Device {
   std::shared_ptr<DeviceMemory> memory;  // null: host memory only
   DevicePath path = DevicePath::direct;
@@ -54,8 +52,8 @@ struct Device {
   bool is_direct() const { return memory && path == DevicePath::direct; }
 };
 
-// Copies bytes of a region in or out. `device` is null for host memory. If the copy fails, returns false and
-// sets `why_not`.
+// Copies `size` bytes to or from a region. `device` is null for host memory. On failure, returns false and
+// sets `error`.
 inline bool copy_bytes(DeviceMemory* device, const std::byte* from, std::byte* to, std::size_t size,
                        std::string* why_not) {
   if (device == nullptr) {
@@ -74,9 +72,8 @@ struct CudaMemoryOptions {
   std::string driver = "libcuda.so.1";
 };
 
-// Memory of a CUDA device, in the device's primary context, which the CUDA runtime and kernels/cuda use too.
-// Errors: unsupported if there is no driver or no device (the message has the remedy); invalid_argument if no
-// device has this number.
+// Opens a CUDA device in its primary context, which the CUDA runtime and kernels/cuda also use. Errors:
+// unsupported if there is no driver or no device; invalid_argument if the device index is out of range.
 Result<std::shared_ptr<DeviceMemory>> make_cuda_memory(const CudaMemoryOptions& options = {});
 
 }  // namespace gossamer

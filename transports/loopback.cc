@@ -21,8 +21,8 @@ namespace gossamer {
 namespace {
 
 constexpr std::string_view kAddressPrefix = "loopback:";
-// The limit of notices per link that the receiver has not polled. At the limit, put() and notify() return
-// would_block, and the sender is woken when the receiver has polled.
+// Maximum number of unread notifications per link. Beyond it, put() and notify() return would_block, and the
+// receiver's next poll wakes the sender.
 constexpr std::size_t kNotificationsQueuedMax = 1024;
 
 // Registered memory, as senders see it. Senders copy under the shared lock. The owner takes the exclusive
@@ -31,11 +31,11 @@ struct SharedRegion {
   std::shared_mutex mutex;
   bool retired = false;  // guarded by mutex
   MemoryView memory;
-  // The bytes of `memory`, if the fabric allocated them; mappings keep them alive.
+  // Backs `memory` if the fabric allocated it. Mappings keep it alive.
   AlignedBuffer<std::byte> owned;
   std::shared_ptr<DeviceMemory> device;  // null for host memory
   bool owns_device_memory = false;
-  std::size_t puts_named = 0;  // puts under way from it; used by the owner's thread only
+  std::size_t puts_named = 0;  // puts in flight from it; used by the owner's thread only
 
   SharedRegion() = default;
   SharedRegion(const SharedRegion&) = delete;
@@ -60,12 +60,12 @@ struct Endpoint;
 struct SharedLink {
   std::uint32_t id = 0;
   std::weak_ptr<Endpoint> sender;
-  std::size_t queued = 0;  // notices in the receiver's inbox; guarded by the receiver's mutex
+  std::size_t queued = 0;  // notifications in the receiver's inbox; guarded by the receiver's mutex
   bool starved = false;    // the sender found the inbox full; guarded by the receiver's mutex
   std::atomic<bool> peer_gone{false};
   // Used by the sender's thread only.
-  std::size_t puts = 0;     // puts whose Ended poll() has not returned
-  std::size_t targets = 0;  // targets of this link that exist
+  std::size_t puts = 0;     // puts that poll() has not reported as complete
+  std::size_t targets = 0;  // number of open targets
 };
 
 struct Arrived {
@@ -73,11 +73,11 @@ struct Arrived {
       : notification(notification), bytes(bytes), link(std::move(link)) {}
 
   Notification notification;
-  std::uint64_t bytes;  // of the notice and its put
+  std::uint64_t bytes;  // notification plus put data
   std::shared_ptr<SharedLink> link;
 };
 
-// The part of a fabric that other threads access. No thread ever locks two endpoints at once.
+// The part of a fabric that other threads access. No thread ever locks two endpoints at the same time.
 struct Endpoint {
   std::uint64_t id = 0;
   int event = -1;
@@ -119,7 +119,7 @@ std::string pack_key(std::uint64_t endpoint, std::uint64_t region) {
 struct Pending {
   Ended ended;
   std::shared_ptr<SharedLink> link;
-  std::shared_ptr<SharedRegion> source;  // null for a put without bytes
+  std::shared_ptr<SharedRegion> source;  // null for a zero-length put
 };
 
 // Shared by a fabric and its links and regions; used by one thread only.
@@ -131,7 +131,7 @@ struct Local {
   Traffic traffic;
   std::uint32_t next_link = 0;
   std::uint64_t next_region = 0;
-  std::string device_trouble;  // the last error of a copy from or to the device
+  std::string device_trouble;  // the last device copy error
 };
 
 class LoopbackRegion final : public Region {
@@ -143,7 +143,7 @@ class LoopbackRegion final : public Region {
   }
 
   ~LoopbackRegion() override {
-    GOSSAMER_CHECK(shared_->puts_named == 0, "a region was destroyed while a put under way still names it");
+    GOSSAMER_CHECK(shared_->puts_named == 0, "region destroyed while a put from it is in flight");
     {
       const std::lock_guard lock(local_->endpoint->mutex);
       local_->endpoint->regions.erase(id_);
@@ -206,9 +206,9 @@ class LoopbackLink final : public Link {
   Result<std::unique_ptr<Mapping>> map(const RemoteRegion& remote) override {
     GOSSAMER_TRY_ASSIGN(auto region, find(remote));
     if (region->device)
-      return fail(Errc::unsupported, "memory of a device is not mapped: the CPU may not read it");
+      return fail(Errc::unsupported, "cannot map the region: it is device memory");
     if (region->owned.size() == 0)
-      return fail(Errc::unsupported, "memory of a caller is not mapped: it may go at any time");
+      return fail(Errc::unsupported, "cannot map the region: it is caller-owned memory");
     return std::make_unique<LoopbackMapping>(std::move(region));
   }
 
@@ -261,21 +261,21 @@ class LoopbackLink final : public Link {
 
  private:
   Result<std::shared_ptr<SharedRegion>> find(const RemoteRegion& remote) {
-    if (down()) return fail(Errc::peer_gone, "cannot open a region: the peer has gone");
+    if (down()) return fail(Errc::peer_gone, "cannot open the region: the peer has disconnected");
     Reader reader(remote.key);
     const auto endpoint = reader.get<std::uint64_t>();
     const auto id = reader.get<std::uint64_t>();
     if (!reader.ok() || reader.left() != 0)
-      return fail(Errc::corrupt, "the region's key is not a loopback key");
+      return fail(Errc::corrupt, "the region key is malformed");
     if (endpoint != peer_->id)
       return fail(Errc::corrupt,
-                  "the region's key belongs to another fabric, or to an earlier start of this peer");
+                  "the region key belongs to another fabric or to an earlier incarnation of the peer");
     const std::lock_guard lock(peer_->mutex);
     const auto found = peer_->regions.find(id);
     if (found == peer_->regions.end())
-      return fail(Errc::corrupt, "the region's key names no region of this peer");
+      return fail(Errc::corrupt, "the region key refers to an unknown region");
     if (found->second->memory.size != remote.size)
-      return fail(Errc::corrupt, "the region's key and its size do not belong together");
+      return fail(Errc::corrupt, "the region key does not match the region's size");
     return found->second;
   }
 
@@ -359,9 +359,9 @@ class LoopbackFabric final : public Fabric {
 
   std::string_view name() const override { return "loopback"; }
   std::string description() const override {
-    std::string text = "loopback: copies between the peers of this process";
-    if (const auto& device = local_->options.device.memory) text += ", and to and from " + device->name();
-    if (!local_->device_trouble.empty()) text += " (which failed: " + local_->device_trouble + ")";
+    std::string text = "loopback (in-process copies)";
+    if (const auto& device = local_->options.device.memory) text += " with device memory on " + device->name();
+    if (!local_->device_trouble.empty()) text += " (last device error: " + local_->device_trouble + ")";
     return text;
   }
   FabricLimits limits() const override {
@@ -415,7 +415,7 @@ class LoopbackFabric final : public Fabric {
     std::uint64_t id = 0;
     const auto [end, error] = std::from_chars(digits.data(), last, id);
     if (!address.starts_with(kAddressPrefix) || error != std::errc() || end != last)
-      return fail(Errc::corrupt, "not the address of a loopback fabric");
+      return fail(Errc::corrupt, "not a valid loopback peer address");
     std::shared_ptr<Endpoint> peer;
     {
       const std::lock_guard lock(hub_->directory_->mutex);
@@ -492,14 +492,14 @@ class LoopbackFabric final : public Fabric {
  private:
   std::shared_ptr<LoopbackHub> hub_;
   std::shared_ptr<Local> local_ = std::make_shared<Local>();
-  std::vector<Arrived> arrived_;  // a member only to keep its capacity
+  std::vector<Arrived> arrived_;  // a member, to avoid reallocation in every poll
   std::vector<std::shared_ptr<SharedLink>> starved_;
 };
 
 Result<std::unique_ptr<Fabric>> make_loopback(std::shared_ptr<LoopbackHub> hub, LoopbackOptions options) {
   GOSSAMER_CHECK(hub != nullptr, "a loopback fabric needs a hub");
   if (options.puts_in_flight_max == 0)
-    return fail(Errc::invalid_argument, "a loopback fabric whose queues hold nothing can send nothing");
+    return fail(Errc::invalid_argument, "a loopback fabric requires puts_in_flight_max to be at least 1");
   const int event = ::eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
   if (event < 0)
     return fail(Errc::io,

@@ -1,8 +1,7 @@
-// The bytes of a payload, in host memory or in memory of a device.
+// A non-owning view of a payload in host or device memory.
 //
-// Bytes in host memory behave like a std::span and convert to one. The CPU must not access bytes of a device:
-// data(), begin() and the conversion to std::span then abort with a message. Use address() and device() to
-// pass the bytes to kernels and to DeviceMemory::copy().
+// A view of host memory behaves like a std::span and converts to one. For device memory, data(), begin() and
+// the conversion abort; use address() and device() to pass it to kernels or DeviceMemory::copy().
 #pragma once
 
 #include <concepts>
@@ -36,8 +35,8 @@ class PayloadBytes {
   std::size_t size() const { return size_; }
   bool empty() const { return size_ == 0; }
   DeviceMemory* device() const { return device_; }
-  Byte* address() const { return address_; }  // on the host or on the device
-  // The same bytes for functions with a Stream, which must be one of that memory.
+  Byte* address() const { return address_; }  // host or device pointer
+  // An unchecked span, for kernels that run on a Stream of the matching memory kind.
   std::span<Byte> range() const { return {address_, size_}; }
   PayloadBytes first(std::size_t count) const { return {address_, count, device_}; }
   PayloadBytes subspan(std::size_t offset) const { return {address_ + offset, size_ - offset, device_}; }
@@ -48,7 +47,7 @@ class PayloadBytes {
   // REQUIRES: host memory.
   Byte* data() const {
     GOSSAMER_CHECK(device_ == nullptr,
-                   "a payload in memory of a device is not for the CPU: copy it by its DeviceMemory");
+                   "cannot access a device payload from the CPU; use DeviceMemory::copy()");
     return address_;
   }
   Byte* begin() const { return data(); }

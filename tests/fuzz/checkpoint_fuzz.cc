@@ -1,4 +1,4 @@
-// libFuzzer: safetensors files.  All tensors of an accepted file lie in it, and fill it.
+// Fuzzes the safetensors parser. The tensors of an accepted file must exactly cover its data section.
 #include <cstdint>
 #include <cstdlib>
 #include <string_view>

@@ -1,7 +1,7 @@
-// libFuzzer: bytes that arrive on a control connection, and the records and summaries in its messages.
+// Fuzzes control-plane framing and the metrics messages.
 //
-// Input: one byte that selects frames, a record, a pulse or a summary, then its bytes.  What is accepted must
-// be accepted again after packing.
+// Input: one byte that selects frames, a record, a status report or a summary, followed by the data. Accepted
+// messages must survive a round trip.
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -47,7 +47,7 @@ void frames(const std::string& bytes) {
     Owner owner;
     const auto link = std::make_shared<control::Link>(std::move(socket), owner, control::kBodyLimit);
     link->start();
-    // The socket takes all bytes at once.  Only then is the other side closed.
+    // The input fits in the socket buffer, so it can be written before the reader runs.
     require(::send(ends[1], bytes.data(), bytes.size(), MSG_DONTWAIT | MSG_NOSIGNAL) ==
                 static_cast<ssize_t>(bytes.size()) ||
             bytes.empty());
@@ -64,7 +64,7 @@ void frames(const std::string& bytes) {
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   if (size < 1 || size > 64'000) return 0;
-  // A separate copy, so that AddressSanitizer notices a read past its end.
+  // A separate copy, so that AddressSanitizer detects a read past its end.
   const std::string bytes(reinterpret_cast<const char*>(data) + 1, size - 1);
   if (data[0] == 4) {
     const auto status_report = messages::unpack_status_report(bytes);

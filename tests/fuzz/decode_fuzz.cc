@@ -1,9 +1,8 @@
-// libFuzzer: payloads of a hostile peer, for every decoder.
+// Fuzzes every codec's decoder.
 //
-// Input: byte 0 selects codec and scope, and whether an honest payload is changed.  Byte 1 selects the
-// layout, and whether the payload gets the right length, because any other length is refused first.  The rest
-// is the payload, or the changes.  A refused payload must leave the target unchanged, and an accepted one
-// finite numbers.
+// Input: byte 0 selects the codec, the scope, and whether to mutate a valid payload. Byte 1 selects the
+// layout and whether to resize the payload so that it passes the length check. The rest is the payload or the
+// mutations. A rejected payload must leave the target unchanged; an accepted one must produce finite values.
 #include <algorithm>
 #include <cstdint>
 #include <cstdlib>
@@ -55,14 +54,14 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
       layout.add("", {count});
   }
 
-  // A separate copy, so that AddressSanitizer notices a read past its end.
+  // A separate copy, so that AddressSanitizer detects a read past its end.
   std::vector<std::byte> payload(size - 2);
   if (size > 2) std::memcpy(payload.data(), data + 2, size - 2);
   if ((data[1] & 1) != 0) payload.resize((*codec)->capacity(layout));
 
   Stream stream;
-  // Random bytes seldom get past the header, so half of the inputs change an honest payload.  Of three bytes,
-  // two give the place and one the new value.
+  // Random bytes rarely pass the header check, so half of the inputs mutate a valid payload. Each mutation is
+  // a two-byte offset and a one-byte value.
   if ((data[0] & 0x80) != 0) {
     std::vector<float> x(layout.size());
     for (std::size_t i = 0; i < x.size(); ++i)

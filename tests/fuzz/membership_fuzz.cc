@@ -1,8 +1,8 @@
-// libFuzzer: messages about views that are changed, repeated, late, invented or from the wrong sender, while
-// members die and return.
+// Fuzzes the membership protocol with mutated, duplicated, delayed and forged messages while peers fail and
+// rejoin.
 //
-// Input: instructions of one byte, each with its arguments.  A view must contain its peer, the numbers of
-// views must grow, and an error must have a message.
+// Input: one-byte opcodes, each followed by its arguments. A view must contain its peer, view numbers must
+// increase, and every error must have a message.
 #include <algorithm>
 #include <cstdint>
 #include <cstdlib>
@@ -59,7 +59,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   };
   while (input.ok() && input.left() > 0) {
     const auto op = input.get<std::uint8_t>();
-    // The control plane knows the sender, and no peer gets its own messages or the news of its own death.
+    // The control plane authenticates senders, and never delivers a peer's own messages or failure to it.
     const PeerId self = (op >> 4) % kPeers, other = (self + 1 + (op >> 6) % (kPeers - 1)) % kPeers;
     switch (op & 7) {
       case 0:  // a message arrives; in case 1 it may arrive again
@@ -72,7 +72,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         settle(message.to);
         break;
       }
-      case 2: {  // a changed message, or another sender
+      case 2: {  // a mutated message or a wrong sender
         if (in_flight.empty()) break;
         Message message = in_flight[input.get<std::uint8_t>() % in_flight.size()];
         const auto where = input.get<std::uint8_t>(), what = input.get<std::uint8_t>();
@@ -83,7 +83,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         settle(self);
         break;
       }
-      case 3: {  // an invented message
+      case 3: {  // a forged message
         const auto bytes = input.bytes(std::min<std::size_t>(input.left(), input.get<std::uint8_t>()));
         const std::vector<std::byte> copy(bytes.begin(), bytes.end());
         const auto heard = peers[self].receive(other, copy, next[self]);

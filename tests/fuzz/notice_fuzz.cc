@@ -1,10 +1,8 @@
-// libFuzzer: notices of a hostile peer to a Transport, while the Transport sends payloads, releases them and
-// drops peers.
+// Fuzzes the notifications that a Transport receives while it sends payloads, releases them and drops peers.
 //
-// Input: short instructions (see LLVMFuzzerTestOneInput).  Notices are plain bytes, or bytes after a valid
-// beginning, because the search would not find magic numbers.  Arrivals must be readable and not too long,
-// and no more of them unreleased than the window allows.  Every payload must end once, and no put may exceed
-// the memory that the peer granted.
+// Input: opcodes with arguments (see LLVMFuzzerTestOneInput). Most opcodes add a valid prefix, because the
+// fuzzer would not find the magic numbers. Arrivals must be readable and within the size and window limits,
+// each send must be reported once, and puts must stay inside the granted mailbox.
 #include <algorithm>
 #include <array>
 #include <cstdint>
@@ -43,7 +41,7 @@ class StubRegion final : public Region {
   MemoryKind kind_;
 };
 
-// A device whose memory is that of the host.  Only copy() relies on that.
+// A device backed by host memory.
 class StubDevice final : public DeviceMemory {
  public:
   int device() const override { return 0; }
@@ -193,7 +191,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   }
   struct Held {
     Arrival arrival;
-    int incarnation;  // counts set_peer() and drop_peer() of its sender
+    int incarnation;  // counts set_peer() calls for the sender
   };
   std::vector<Held> held;
   int incarnation[3] = {};
@@ -246,7 +244,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         writer.put(peer);
         writer.put<Incarnation>(incarnations[peer] + ((op >> 4) & 1));
         writer.put<Incarnation>(1);
-        if ((op & 15) == 1 && (op & 32) != 0) {  // of the right run and size
+        if ((op & 15) == 1 && (op & 32) != 0) {  // with a valid run ID and size
           writer.put<std::uint64_t>(7);
           writer.put<std::uint64_t>(kPayload);
         }
@@ -288,7 +286,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         break;
       }
       case 13:
-      case 14: {  // 13: a lent payload, in a valid or invalid region; 14: declines or requests one
+      case 14: {  // 13: a zero-copy payload in a valid or invalid region; 14: a decline or a request
         const bool lent = (op & 15) == 13;
         Writer writer;
         writer.put<std::uint32_t>(0x43535347);
@@ -341,7 +339,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         if (!stub.links.empty()) stub.down.push_back(*stub.links.begin());
         break;
       case 11:
-      case 12:  // leaves, or comes back
+      case 12:  // the peer leaves or rejoins
         poll();
         if ((op & 15) == 11) transport.drop_peer(peer);
         poll();

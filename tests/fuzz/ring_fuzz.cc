@@ -1,12 +1,10 @@
-// libFuzzer: another process writes anything into the memory that it shares with a fabric: its ring, and the
-// words of the reception.
+// Fuzzes the memory that ShmTransport shares with other processes: a ring and the ring registry.
 //
-// Input: steps, each an opcode (one byte, modulo 4) and its arguments.
-//   0  writes a message as a ring's writer would: kind, notice size (2), body size (2), region, offset (8),
-//      size (8)
-//   1  writes bytes anywhere in the ring: where (4), how many, the bytes
-//   2  writes a word of the reception: where, the word (8)
-//   3  polls the fabric
+// Input: one-byte opcodes (modulo 4), each followed by its arguments, with sizes in bytes:
+// - 0 writes a message: kind, notification size (2), body size (2), region, offset (8), size (8)
+// - 1 overwrites part of the ring: offset (4), length, data
+// - 2 writes a registry entry: index, value (8)
+// - 3 polls the transport
 #include <algorithm>
 #include <cstdint>
 #include <cstdlib>
@@ -33,7 +31,7 @@ T must(Result<T> result) {
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   const auto victim = must(ShmTransport::make(1));
-  // A separate allocation, so that AddressSanitizer notices a write past its end.
+  // A separate allocation, so that AddressSanitizer detects a write past its end.
   const auto region = std::make_unique<std::byte[]>(kRegion);
   victim->add_region(5, {region.get(), kRegion, MemoryKind::host});
 

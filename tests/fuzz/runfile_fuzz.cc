@@ -1,4 +1,4 @@
-// libFuzzer: run files.  An accepted file is written out in full, and must be read as the same run again.
+// Fuzzes the config parser. An accepted config must survive a round trip through to_yaml().
 #include <cstdint>
 #include <cstdlib>
 #include <string_view>

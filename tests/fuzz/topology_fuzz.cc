@@ -1,5 +1,5 @@
-// libFuzzer: topology files.  The first byte selects the format.  An accepted file becomes a Topology, whose
-// first rounds are computed.  It is also written and read again.
+// Fuzzes the topology parsers; the first byte selects the format. An accepted file must yield valid edges and
+// parse again after serialization.
 #include <cstdint>
 #include <cstdlib>
 #include <string>

@@ -1,10 +1,10 @@
-// libFuzzer: addresses of fabrics and keys of regions, which peers get from each other.
+// Fuzzes fabric addresses and region keys. Accepted values must survive a round trip.
 //
-// Input: one byte of flags, then bytes.  An accepted address or key must pack into the same bytes again.
-//   1  the bytes are the key of a region, not an address
-//   2  the key names the fabric that it is checked against
-//   4  the right checksum is appended, because the search would not find it
-//   8  a fabric connects to a neighbour whose address is changed by the bytes (exclusive or)
+// Input: one byte of flags, followed by the data. Flags:
+// - 1: parse a region key instead of an address
+// - 2: check the key against its own nonce
+// - 4: append a valid checksum, which the fuzzer would not find
+// - 8: connect to a local peer whose shared-memory address is XORed with the input
 #include <xxhash.h>
 
 #include <algorithm>
@@ -31,7 +31,7 @@ T must(Result<T> result) {
   return std::move(*result);
 }
 
-// Connects a fabric to another one whose address for neighbours was changed.
+// Connects to a local peer through a mutated shared-memory address.
 void meet(wire::Address address) {
   const auto victim = must(ShmTransport::make(1)), other = must(ShmTransport::make(2));
   std::string theirs = other->address();
@@ -66,7 +66,7 @@ void meet(wire::Address address) {
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   if (size < 1) return 0;
-  // A separate copy, so that AddressSanitizer notices a read past its end.
+  // A separate copy, so that AddressSanitizer detects a read past its end.
   std::string bytes(reinterpret_cast<const char*>(data) + 1, size - 1);
   if ((data[0] & 4) != 0) {
     const std::uint64_t checksum = XXH3_64bits(bytes.data(), bytes.size());
@@ -84,7 +84,6 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   }
   const auto key = wire::unpack_region_key(bytes);
   require(!key || wire::pack(*key) == bytes);
-  // With flag 2 the key names the fabric that it is checked against.
   const std::uint64_t nonce = key && (data[0] & 2) != 0 ? key->nonce : 1;
   const RemoteRegion region{bytes, key ? key->address : 0, key ? key->size : 0};
   const auto checked = wire::check_key(region, nonce);

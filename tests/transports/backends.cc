@@ -1,4 +1,4 @@
-// The fabrics that the conformance suites run over, one line for each.
+// The backend configurations covered by the conformance suites.
 #include "tests/transports/fabric_harness.h"
 #include "tests/transports/fake_cuda.h"
 #include "tests/transports/faulty.h"
@@ -61,7 +61,7 @@ class OfiWorld final : public World {
   OfiOptions options_;
 };
 
-// libfabric does not report that the fabric of an address is gone.
+// libfabric does not detect a connection attempt to a destroyed fabric.
 Backend ofi(std::string name, OfiOptions options) {
   Backend backend{std::move(name), [options] { return std::make_unique<OfiWorld>(options); }, "", false,
                   options.device.memory};
@@ -84,7 +84,7 @@ std::vector<Backend> all_backends() {
       ucx("ucx_tcp_rendezvous", {.tls = "tcp,self", .interface = "lo", .settings = {{"RNDV_THRESH", "8K"}}},
           true),
       ucx("ucx_shared_memory", {.tls = "posix,sysv,self"}, false),
-      // As if neighbours could not map each other's memory.
+      // As if local peers could not map each other's memory.
       ucx("ucx_shared_memory_by_messages", {.tls = "posix,sysv,self", .map_neighbours = false}, false),
       ucx("ucx_rc", {.tls = "rc_v,self", .wire_up_timeout = std::chrono::seconds(2) * kSlowness}, true),
       ucx("ucx_ud", {.tls = "ud_v,self"}, true),
@@ -99,7 +99,7 @@ std::vector<Backend> all_backends() {
 std::vector<Backend> device_backends() {
   const auto fake = fake_cuda::device();
   const Device staged{fake, DevicePath::staged};
-  // For the variants on a real GPU; `missing` tells what the machine or the library lacks.
+  // These variants need a real GPU.
   const auto real = make_cuda_memory();
   const auto with_gpu = [&](Backend backend) {
     if (!real) backend.missing = real.error().message;

@@ -1,4 +1,4 @@
-// Channels over any backend, with all peers on one thread and the machine's clock.
+// Fixture for channels over any backend, with all peers on one thread and a real clock.
 #pragma once
 
 #include "tests/transports/channel_fixture.h"
@@ -14,7 +14,7 @@ class ChannelBackendsFixture : public ::testing::TestWithParam<Backend> {
   }
   void TearDown() override {
     world_.reset();
-    EXPECT_EQ(fake_cuda::bytes_in_use(), in_use_) << "memory of the device was not given back";
+    EXPECT_EQ(fake_cuda::bytes_in_use(), in_use_) << "device memory leaked";
   }
 
   // Payloads are in memory of the backend's device, if it has one.
@@ -37,8 +37,7 @@ class ChannelBackendsFixture : public ::testing::TestWithParam<Backend> {
     return node;
   }
 
-  // Polls until done() returns true. Sleeps in between as a peer does: on the descriptors, at most until the
-  // next deadline.
+  // Polls until done() returns true. Like a real peer, waits on the descriptors until the next deadline.
   bool until(const std::vector<Node*>& nodes, const std::function<bool()>& done,
              Duration timeout = 2 * kTimeout) {
     const Time deadline = clock_.now() + timeout;
@@ -61,7 +60,7 @@ class ChannelBackendsFixture : public ::testing::TestWithParam<Backend> {
     }
     return true;
   }
-  // Polls long enough to notice an event that must not happen.
+  // Polls briefly before a check that an event did not happen.
   void wait(const std::vector<Node*>& nodes) {
     (void)until(
         nodes, [] { return false; }, std::chrono::milliseconds(20));

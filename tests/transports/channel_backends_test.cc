@@ -1,4 +1,4 @@
-// The promises of channels over every backend of this build, in host memory and in device memory.
+// Channel conformance tests for every backend, in host and device memory.
 #include <array>
 #include <atomic>
 #include <random>
@@ -11,7 +11,7 @@ namespace {
 
 class ChannelBackends : public ChannelBackendsFixture {
  protected:
-  // Sends payloads of random sizes in both directions at once, until all are acknowledged.
+  // Sends payloads of random sizes in both directions concurrently, until all are acknowledged.
   void stream(Node (&nodes)[2], std::uint64_t payloads, std::size_t size_max) {
     std::uint64_t sent[2] = {}, came[2] = {}, delivered[2] = {};
     std::mt19937 random(3);
@@ -37,13 +37,13 @@ class ChannelBackends : public ChannelBackendsFixture {
           return delivered[0] == payloads && delivered[1] == payloads && nodes[0].transport->drained() &&
                  nodes[1].transport->drained();
         }))
-        << "came: " << came[0] << " and " << came[1];
+        << "received: " << came[0] << " and " << came[1];
     EXPECT_EQ(came[0], payloads);
     EXPECT_EQ(came[1], payloads);
   }
 };
 
-TEST_P(ChannelBackends, DeliverPayloadsInOrderInBothDirections) {
+TEST_P(ChannelBackends, DeliversInOrderInBothDirections) {
   constexpr std::size_t kSizeMax = 300'000;  // large enough for a rendezvous
   Node nodes[2] = {make(setup(0, kSizeMax)), make(setup(1, kSizeMax))};
   ChannelWorld::introduce_both(nodes[0], nodes[1]);
@@ -51,8 +51,8 @@ TEST_P(ChannelBackends, DeliverPayloadsInOrderInBothDirections) {
   stream(nodes, 300, kSizeMax);
 }
 
-// On an unreliable fabric, puts and notices may be lost, repeated, reordered, delayed or refused.
-TEST_P(ChannelBackends, RepeatLostPayloads) {
+// On an unreliable fabric, puts and notifications may be lost, repeated, reordered, delayed or rejected.
+TEST_P(ChannelBackends, RetransmitsLostPayloads) {
   constexpr std::size_t kSizeMax = 30'000;
   FaultyFabric* faulty[2] = {};
   Node nodes[2];
@@ -80,7 +80,7 @@ TEST_P(ChannelBackends, RepeatLostPayloads) {
     EXPECT_TRUE(faulty[id]->counts().dropped > 0 && faulty[id]->counts().duplicated > 0);
 }
 
-TEST_P(ChannelBackends, GrantTheWindowAsCreditAndReturnSlotsInOrder) {
+TEST_P(ChannelBackends, ReturnsCreditsInOrder) {
   Node a = make(setup(0, 5000)), b = make(setup(1, 5000));
   connect(a, b);
   for (std::uint64_t i = 1; i <= 3; ++i) {
@@ -93,20 +93,20 @@ TEST_P(ChannelBackends, GrantTheWindowAsCreditAndReturnSlotsInOrder) {
   b.transport->release(arrivals[2]);
   b.transport->release(arrivals[1]);
   wait({&a, &b});
-  EXPECT_FALSE(a.transport->has_credit(1)) << "the slots are free only after that of payload 1";
+  EXPECT_FALSE(a.transport->has_credit(1)) << "credits return only after payload 1 is released";
   EXPECT_EQ(first_difference(arrivals[0].bytes, 1), 4999u);
   b.transport->release(arrivals[0]);
   EXPECT_TRUE(until({&a, &b}, [&] { return a.transport->has_credit(1) && a.events.deliveries.size() == 3; }));
 }
 
-TEST_P(ChannelBackends, ReturnABufferSentToManyPeersOnce) {
+TEST_P(ChannelBackends, ReturnsMulticastBufferOnce) {
   constexpr std::size_t kPeers = 4;
   const std::array<PeerId, 3> others{1, 2, 3};
   std::vector<Node> nodes;
   for (PeerId id = 0; id < kPeers; ++id) {
     TransportSetup one = setup(id, 70'000, kPeers);
     one.send_buffers_max = 1;
-    one.zero_copy_min_bytes = kZeroCopyDisabled;  // a lent buffer would return only after the release
+    one.zero_copy_min_bytes = kZeroCopyDisabled;  // zero-copy would pin the buffer until release
     nodes.push_back(make(one));
   }
   std::vector<Node*> all;
@@ -147,8 +147,8 @@ TEST_P(ChannelBackends, ReturnABufferSentToManyPeersOnce) {
   }
 }
 
-// The peer shuts down while payloads to it are under way; each of them ends once.
-TEST_P(ChannelBackends, EndUnfinishedSendsToAPeerThatLeft) {
+// The peer shuts down with payloads in flight; each must be reported once.
+TEST_P(ChannelBackends, FailsPendingSendsWhenPeerLeaves) {
   Node a = make(setup(0, 100'000)), b = make(setup(1, 100'000));
   ChannelWorld::introduce_both(a, b);
   ASSERT_TRUE(a.transport->open(1, false));
@@ -163,7 +163,7 @@ TEST_P(ChannelBackends, EndUnfinishedSendsToAPeerThatLeft) {
   for (const Delivery& delivery : a.events.deliveries) EXPECT_EQ(delivery.status, Errc::peer_gone);
 }
 
-TEST_P(ChannelBackends, KeepUnreleasedArrivalsIfTheSenderIsDroppedAndDies) {
+TEST_P(ChannelBackends, KeepsArrivalsAfterSenderDies) {
   Node a = make(setup(0, 100'000)), b = make(setup(1, 100'000));
   connect(a, b);
   b.send(1, 100'000, 0);
@@ -183,7 +183,7 @@ TEST_P(ChannelBackends, KeepUnreleasedArrivalsIfTheSenderIsDroppedAndDies) {
   a.transport->release(arrivals[0]);
 }
 
-TEST_P(ChannelBackends, StartANewIncarnationWithSequenceOne) {
+TEST_P(ChannelBackends, RestartsSequenceForNewIncarnation) {
   Node a = make(setup(0, 50'000)), b = make(setup(1, 50'000));
   connect(a, b);
   b.send(1, 40'000, 0);
@@ -192,7 +192,7 @@ TEST_P(ChannelBackends, StartANewIncarnationWithSequenceOne) {
   a.events.clear();
   TransportSetup again = setup(1, 50'000);
   again.incarnation = 5;
-  // Node a answers no hello of an unknown address, so hellos have to be repeated quickly.
+  // Node a ignores hellos until it knows the new address, so retransmit quickly.
   again.resend_after = std::chrono::milliseconds(20);
   Node second = make(again);
   ChannelWorld::introduce(second, a);
@@ -214,12 +214,12 @@ TEST_P(ChannelBackends, StartANewIncarnationWithSequenceOne) {
   a.transport->release(old);
 }
 
-TEST_P(ChannelBackends, MayBeDestroyedWithPayloadsInFlight) {
+TEST_P(ChannelBackends, DestroysWithPayloadsInFlight) {
   Node a = make(setup(0, 200'000)), b = make(setup(1, 200'000));
   connect(a, b);
   for (std::uint64_t i = 1; i <= 3; ++i) a.send(i, 200'000, 1);
   std::atomic<bool> ended{false};
-  std::thread other([&] {  // some fabrics need the receiver's polls to end a put
+  std::thread other([&] {  // some fabrics complete a put only when the receiver polls
     while (!ended) b.poll();
   });
   a.transport.reset();
@@ -227,7 +227,7 @@ TEST_P(ChannelBackends, MayBeDestroyedWithPayloadsInFlight) {
   other.join();
   FabricEvents left;
   a.fabric->poll(&left);
-  EXPECT_TRUE(left.ended.empty()) << "the Transport was destroyed before its puts ended";
+  EXPECT_TRUE(left.ended.empty()) << "the Transport was destroyed before its puts completed";
 }
 
 constexpr auto kName = [](const auto& info) { return info.param.name; };

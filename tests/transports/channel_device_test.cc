@@ -15,7 +15,7 @@ class ChannelDevice : public ChannelBackendsFixture {
   bool is_fake() const { return GetParam().device == fake_cuda::device(); }
 };
 
-TEST_P(ChannelDevice, PayloadsAreNeverLent) {
+TEST_P(ChannelDevice, NeverUsesZeroCopy) {
   Node a = make(in(MemoryKind::cuda, 0, 100'000)), b = make(in(MemoryKind::cuda, 1, 100'000));
   connect(a, b);
   for (const std::size_t size : {19, 20, 5'000, 100'000}) exchange(a, b, size, size);
@@ -23,7 +23,7 @@ TEST_P(ChannelDevice, PayloadsAreNeverLent) {
   EXPECT_GT(a.fabric->traffic().bytes_sent, 105'039u);
 }
 
-TEST_P(ChannelDevice, ExchangesPayloadsWithPeersThatUseHostMemory) {
+TEST_P(ChannelDevice, InteroperatesWithHostMemory) {
   Node host = make(in(MemoryKind::host, 0, 100'000)), device = make(in(MemoryKind::cuda, 1, 100'000));
   connect(host, device);
   for (const std::size_t size : {0, 1, 19, 500, 5'000, 100'000}) {
@@ -34,12 +34,12 @@ TEST_P(ChannelDevice, ExchangesPayloadsWithPeersThatUseHostMemory) {
   }
   for (Node* node : {&host, &device})
     EXPECT_EQ(node->transport->traffic().bytes_sent, node->fabric->traffic().bytes_sent)
-        << "nothing was lent";
+        << "zero-copy must not be used";
 }
 
-// The fault is reported once. When the device works again, the channel goes on.
-TEST_P(ChannelDevice, AReadErrorIsReportedOnceAndThePayloadArrivesLater) {
-  if (!is_fake()) GTEST_SKIP() << "a GPU cannot be made to fail";
+// The fault is reported once, and the channel resumes when the device recovers.
+TEST_P(ChannelDevice, RecoversFromReadError) {
+  if (!is_fake()) GTEST_SKIP() << "cannot inject faults into a real GPU";
   for (const bool checksum : {false, true}) {
     SCOPED_TRACE(checksum);
     TransportSetup one = in(MemoryKind::cuda, 0, 50'000);
@@ -83,7 +83,7 @@ INSTANTIATE_TEST_SUITE_P(OnDevice, ChannelDevice, ::testing::ValuesIn(device_bac
 
 class ChannelWithoutDevice : public ChannelBackendsFixture {};
 
-TEST_P(ChannelWithoutDevice, RejectsDeviceMemoryWithTheReason) {
+TEST_P(ChannelWithoutDevice, RejectsDeviceMemory) {
   TransportSetup wrong = setup(0, 100);
   wrong.memory = MemoryKind::cuda;
   Node a = make(wrong), b = make(setup(1, 100));
@@ -95,7 +95,7 @@ TEST_P(ChannelWithoutDevice, RejectsDeviceMemoryWithTheReason) {
     ASSERT_FALSE(opened);
     for (const Error& error : {leased.error(), opened.error()}) {
       EXPECT_EQ(error.code, Errc::unsupported);
-      for (const char* words : {"has no device", "make it with one", "host's memory"})
+      for (const char* words : {"has no device", "create it with a Device", "host memory"})
         EXPECT_NE(error.message.find(words), std::string::npos) << error.message;
     }
   }
@@ -109,7 +109,7 @@ class DeviceLoopback : public ::testing::Test {
 };
 
 // The payload's slot is free again, and later payloads arrive.
-TEST_F(DeviceLoopback, AFailedChecksumIsAFaultOfTheReceiversDevice) {
+TEST_F(DeviceLoopback, ReportsDeviceErrorDuringChecksum) {
   TransportSetup setup = ChannelWorld::setup(0);
   setup.checksum = true;
   setup.window = 1;
@@ -132,17 +132,15 @@ TEST_F(DeviceLoopback, AFailedChecksumIsAFaultOfTheReceiversDevice) {
   EXPECT_EQ(b.events.faults[0].peer, 1u);
   EXPECT_EQ(b.events.faults[0].error.code, Errc::io);
   EXPECT_EQ(b.events.faults[0].error.message,
-            "payload 1 of peer 0 cannot be checked: CUDA device 0, copying 100 bytes: unspecified launch "
-            "failure (719)");
+            "payload 1 from peer 0 cannot be verified: CUDA device 0, copying 100 bytes: unspecified launch failure (719)");
   ASSERT_TRUE(world_.until({&a, &b}, [&] { return a.transport->has_credit(1); }));
   a.send(2, 100, 1);
   ASSERT_TRUE(world_.until({&a, &b}, [&] { return b.events.arrivals.size() == 1; }));
   EXPECT_EQ(first_difference(b.events.arrivals[0].bytes, 2), 100u);
 }
 
-TEST_F(DeviceLoopback, ChecksumsEqualThoseOfHostMemory) {
-  // The payload is copied for the checksum in several pieces. The other peer uses host memory, so it would
-  // notice a difference.
+TEST_F(DeviceLoopback, ChecksumMatchesHost) {
+  // Large enough to be hashed in several chunks. The other peer hashes host memory in one call.
   constexpr std::size_t kSize = 2'500'001;
   TransportSetup setup = ChannelWorld::setup(0);
   setup.checksum = true;
@@ -164,7 +162,7 @@ TEST_F(DeviceLoopback, ChecksumsEqualThoseOfHostMemory) {
   EXPECT_EQ(first_difference(device.events.arrivals.at(0).bytes, 2), kSize);
 }
 
-TEST_F(DeviceLoopback, ALentPayloadIsDeclinedAndSentAsACopy) {
+TEST_F(DeviceLoopback, DeclinesZeroCopyPayload) {
   Node victim = world_.make(ChannelWorld::setup(1));
   Puppet p(0, world_.hub);
   must(victim.transport->set_peer(0, p.fabric->address(), 1));
@@ -176,7 +174,7 @@ TEST_F(DeviceLoopback, ALentPayloadIsDeclinedAndSentAsACopy) {
   const auto region = p.fabric->allocate(128).value();
   p.say(p.lent(1, 100, 0, region->remote()));
   victim.poll();
-  EXPECT_TRUE(victim.events.arrivals.empty()) << "the lent payload is in host memory";
+  EXPECT_TRUE(victim.events.arrivals.empty()) << "the zero-copy payload is in host memory";
   EXPECT_TRUE(victim.events.faults.empty());
   p.poll();
   EXPECT_EQ(
@@ -189,7 +187,7 @@ TEST_F(DeviceLoopback, ALentPayloadIsDeclinedAndSentAsACopy) {
 
 using DeviceDeathTest = DeviceLoopback;
 
-TEST_F(DeviceDeathTest, UsingDeviceBytesAsHostMemoryAbortsWithAMessage) {
+TEST_F(DeviceDeathTest, AbortsOnHostAccess) {
   Node a = world_.make(ChannelWorld::setup(0)), b = world_.make(ChannelWorld::setup(1));
   ChannelWorld::introduce_both(a, b);
   world_.connect(a, b);
@@ -199,7 +197,7 @@ TEST_F(DeviceDeathTest, UsingDeviceBytesAsHostMemoryAbortsWithAMessage) {
   ASSERT_TRUE(buffer);
   const Arrival arrival = b.events.arrivals[0];
   EXPECT_EQ(arrival.bytes.size(), 100u) << "the size may be read";
-  const char* const words = "memory of a device is not for the CPU";
+  const char* const words = "cannot access a device payload from the CPU";
   EXPECT_DEATH((void)arrival.bytes.data(), words);
   EXPECT_DEATH((void)arrival.bytes[3], words);
   EXPECT_DEATH((void)std::span<const std::byte>(arrival.bytes.subspan(5)), words);

@@ -1,5 +1,5 @@
-// Shared by the tests of channels: peers on one thread with a manual clock, a fabric with hooks, and a Puppet
-// that sends raw notices.
+// Channel test helpers: single-threaded peers with a manual clock, a fabric with hooks, and a RawPeer that
+// sends arbitrary notifications.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -57,11 +57,11 @@ class HookedFabric final : public ForwardingFabric {
   }
 };
 
-// The memory that the payloads of a test lie in.
+// The location of a test's payloads.
 struct PayloadMemory {
   std::string name;
   std::shared_ptr<DeviceMemory> device;  // null: host memory
-  std::string missing;                   // why it is not available here; empty if it is
+  std::string missing;                   // skip reason; empty if available
 };
 inline std::vector<PayloadMemory> payload_memories() {
   const auto gpu = make_cuda_memory();
@@ -102,7 +102,7 @@ inline std::uint32_t magic_of(const Notification& notification) {
   return magic;
 }
 inline bool is_payload(const Notification& notification) { return magic_of(notification) == kPayloadMagic; }
-// The kind of a control notice follows magic and version.
+// The kind of a control notification follows magic and version.
 inline bool is_control(const Notification& notification, std::uint16_t kind) {
   std::uint16_t found = 0;
   if (is_payload(notification) || notification.size < 8) return false;
@@ -140,7 +140,7 @@ class ChannelWorld {
 
   explicit ChannelWorld(const PayloadMemory& memory = {}) { loopback.device.memory = memory.device; }
 
-  // Makes a node whose payloads lie in the memory of this ChannelWorld.
+  // Creates a node that uses this ChannelWorld's memory kind.
   Node make(TransportSetup setup, const Wrap& wrap = {}) {
     Node node;
     node.id = setup.self;
@@ -154,7 +154,7 @@ class ChannelWorld {
     return {.self = self, .peers = peers, .run = 7, .payload_size_max = 100};
   }
 
-  // Tells node `of` the address of `other`.
+  // Registers the address of `other` with node `of`.
   static void introduce(Node& of, const Node& other, Incarnation incarnation = 1) {
     const auto set = of.transport->set_peer(other.id, other.fabric->address(), incarnation);
     ASSERT_TRUE(set) << set.error().message;
@@ -171,7 +171,7 @@ class ChannelWorld {
         << "no mailbox was granted";
   }
 
-  // Polls all nodes in turns, one millisecond apart, until done() returns true.
+  // Polls all nodes, advancing the clock by 1 ms per iteration, until done() returns true.
   bool until(std::vector<Node*> nodes, const std::function<bool()>& done, int turns = 20000) {
     for (; turns > 0; --turns) {
       if (done()) return true;
@@ -204,7 +204,7 @@ class ChannelFixture : public ::testing::TestWithParam<PayloadMemory> {
   INSTANTIATE_TEST_SUITE_P(In, Suite, ::testing::ValuesIn(payload_memories()), \
                            [](const auto& info) { return info.param.name; })
 
-// A peer without a Transport. It sends the notices that the test chooses, valid or not.
+// A peer without a Transport. It sends the notifications that the test chooses, valid or not.
 struct Puppet {
   PeerId id;
   Incarnation incarnation = 1;

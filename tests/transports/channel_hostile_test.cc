@@ -1,5 +1,5 @@
-// Channels with a peer that breaks the protocol. After each test, payloads of an honest peer must still
-// arrive.
+// Tests channels against protocol violations. After each test, traffic with a well-behaved peer must still
+// work.
 #include <limits>
 #include <random>
 
@@ -12,7 +12,7 @@ class ChannelHostile : public ChannelFixture {
  protected:
   static TransportSetup three(PeerId self) { return ChannelWorld::setup(self, 3); }
 
-  // Peer 0 is the victim, peer 1 the puppet, and peer 2 an honest peer.
+  // Peer 0 is the victim, peer 1 is the attacker, and peer 2 is well-behaved.
   void SetUp() override {
     ChannelFixture::SetUp();
     if (IsSkipped()) return;
@@ -26,7 +26,7 @@ class ChannelHostile : public ChannelFixture {
     if (!HasFatalFailure() && !IsSkipped()) expect_served();
   }
 
-  // Checks that payloads to and from the honest peer arrive.
+  // Checks that payloads to and from the well-behaved peer arrive.
   void expect_served() {
     for (int i = 0; i < 5; ++i) {
       victim_.events.clear();
@@ -47,7 +47,7 @@ class ChannelHostile : public ChannelFixture {
     }
   }
 
-  // Sends a notice from the puppet to the victim, and returns the victim's faults.
+  // Sends a notification from the attacker and returns the victim's faults.
   const std::vector<Fault>& send_from_puppet(std::span<const std::byte> notification) {
     victim_.events.clear();
     puppet_.say(notification);
@@ -63,7 +63,7 @@ class ChannelHostile : public ChannelFixture {
     EXPECT_NE(faults[0].error.message.find(word), std::string::npos) << faults[0].error.message;
     EXPECT_TRUE(victim_.events.arrivals.empty());
   }
-  // Opens both directions between victim and puppet, and opens the puppet's mailbox at the victim.
+  // Completes the handshake between the victim and the attacker in both directions.
   void open_both_directions() {
     must(victim_.transport->open(1, true));
     send_from_puppet(puppet_.hello());
@@ -85,46 +85,46 @@ class ChannelHostile : public ChannelFixture {
 };
 IN_EVERY_MEMORY(ChannelHostile);
 
-TEST_P(ChannelHostile, InvalidHellosAreFaultsWithAReason) {
+TEST_P(ChannelHostile, RejectsInvalidHello) {
   expect_fault(puppet_.hello({.run = 8}), Errc::version, "another run");
-  expect_fault(puppet_.hello({.payload_size_max = 101}), Errc::version, "another size");
+  expect_fault(puppet_.hello({.payload_size_max = 101}), Errc::version, "same model size");
   expect_fault(puppet_.hello({.version = 2}), Errc::version, "wire version 2");
-  expect_fault(puppet_.hello({.slots = 65}), Errc::corrupt, "does not parse");
-  expect_fault(puppet_.hello({.slot_size = 0}), Errc::corrupt, "does not parse");
-  expect_fault(puppet_.hello({.slot_size = 1024}), Errc::corrupt, "does not parse");
-  expect_fault(puppet_.hello({.slot_size = ~std::uint64_t{0}}), Errc::corrupt, "does not parse");
+  expect_fault(puppet_.hello({.slots = 65}), Errc::corrupt, "malformed");
+  expect_fault(puppet_.hello({.slot_size = 0}), Errc::corrupt, "malformed");
+  expect_fault(puppet_.hello({.slot_size = 1024}), Errc::corrupt, "malformed");
+  expect_fault(puppet_.hello({.slot_size = ~std::uint64_t{0}}), Errc::corrupt, "malformed");
   EXPECT_FALSE(victim_.transport->has_credit(1));
 }
 
 // Otherwise payloads would overlap or exceed the mailbox.
-TEST_P(ChannelHostile, SlotsSmallerThanAPayloadAreRejected) {
+TEST_P(ChannelHostile, RejectsUndersizedSlots) {
   expect_fault(puppet_.hello({.slot_size = 99}), Errc::corrupt, "slots of 99 bytes");
   EXPECT_FALSE(victim_.transport->has_credit(1));
   send_from_puppet(puppet_.hello({.slot_size = 100}));
   EXPECT_TRUE(victim_.transport->has_credit(1));
 }
 
-TEST_P(ChannelHostile, BytesWithoutASenderAreReportedWithoutNamingAPeer) {
+TEST_P(ChannelHostile, AttributesAnonymousFaultsToSelf) {
   const auto hello = puppet_.hello();
   for (const std::size_t size : {1u, 4u, 8u, 11u})
-    expect_fault(std::span(hello).first(size), Errc::corrupt, "invalid magic number", 0);
-  expect_fault(std::span(hello).first(30), Errc::corrupt, "does not parse", 1);
+    expect_fault(std::span(hello).first(size), Errc::corrupt, "without a valid Gossamer header", 0);
+  expect_fault(std::span(hello).first(30), Errc::corrupt, "malformed", 1);
   expect_fault(cut(puppet_.payload(1), 63), Errc::corrupt, "payload header", 0);
   puppet_.id = 77;
-  expect_fault(cut(puppet_.hello(), 30), Errc::corrupt, "does not parse", 0);
+  expect_fault(cut(puppet_.hello(), 30), Errc::corrupt, "malformed", 0);
   Writer unknown = puppet_.prefix(9);
   puppet_.id = 1;
   expect_fault(unknown.view(), Errc::corrupt, "unknown kind 9", 0);
   expect_fault(puppet_.prefix(9).view(), Errc::corrupt, "unknown kind 9", 1);
 }
 
-TEST_P(ChannelHostile, AcknowledgingAnUnsentPayloadIsAFault) {
+TEST_P(ChannelHostile, RejectsAckForUnsentPayload) {
   open_both_directions();
-  expect_fault(puppet_.ack(1, 0), Errc::corrupt, "acknowledges payload 1 of 0");
+  expect_fault(puppet_.ack(1, 0), Errc::corrupt, "acknowledgement for payload 1 (last sent: 0)");
   victim_.send(1, 10, 1);
-  expect_fault(puppet_.ack(0, 1), Errc::corrupt, "acknowledges");
-  expect_fault(puppet_.ack(~Sequence{0}, 0), Errc::corrupt, "acknowledges");
-  expect_fault(cut(puppet_.ack(1, 1), 35), Errc::corrupt, "does not parse");
+  expect_fault(puppet_.ack(0, 1), Errc::corrupt, "invalid acknowledgement");
+  expect_fault(puppet_.ack(~Sequence{0}, 0), Errc::corrupt, "invalid acknowledgement");
+  expect_fault(cut(puppet_.ack(1, 1), 35), Errc::corrupt, "malformed");
   EXPECT_TRUE(victim_.events.deliveries.empty());
   EXPECT_TRUE(send_from_puppet(puppet_.ack(1, 1)).empty());
   EXPECT_EQ(victim_.events.deliveries.size(), 1u);
@@ -133,10 +133,10 @@ TEST_P(ChannelHostile, AcknowledgingAnUnsentPayloadIsAFault) {
   EXPECT_TRUE(victim_.events.deliveries.empty());
 }
 
-TEST_P(ChannelHostile, APingThatIsCutIsAFaultAndAnAnswerToNoneIsIgnored) {
+TEST_P(ChannelHostile, RejectsTruncatedPingAndIgnoresBogusReply) {
   open_both_directions();
   Writer ping = puppet_.prefix(6);
-  expect_fault(ping.view(), Errc::corrupt, "a ping that does not parse");
+  expect_fault(ping.view(), Errc::corrupt, "malformed ping");
   for (const std::int64_t time : {std::numeric_limits<std::int64_t>::min(), std::int64_t{-1},
                                   std::numeric_limits<std::int64_t>::max()}) {
     Writer answer = puppet_.prefix(6);
@@ -146,23 +146,23 @@ TEST_P(ChannelHostile, APingThatIsCutIsAFaultAndAnAnswerToNoneIsIgnored) {
   }
 }
 
-TEST_P(ChannelHostile, ARequestThatIsCutIsAFault) {
+TEST_P(ChannelHostile, RejectsTruncatedRequest) {
   open_both_directions();
-  expect_fault(puppet_.prefix(5).view(), Errc::corrupt, "a request that does not parse");
+  expect_fault(puppet_.prefix(5).view(), Errc::corrupt, "malformed request");
 }
 
-TEST_P(ChannelHostile, PayloadsThatAreTooLargeOrWithoutCreditAreFaults) {
+TEST_P(ChannelHostile, EnforcesSizeAndCreditLimits) {
   expect_fault(puppet_.payload(1), Errc::corrupt, "no mailbox");
   open_both_directions();
   expect_fault(puppet_.payload(0), Errc::corrupt, "without credit");
   expect_fault(puppet_.payload(3), Errc::corrupt, "without credit");
   expect_fault(puppet_.payload(~Sequence{0}), Errc::corrupt, "without credit");
-  expect_fault(puppet_.payload(1, 101), Errc::corrupt, "100 is the most");
-  expect_fault(puppet_.payload(1, ~std::uint64_t{0}), Errc::corrupt, "100 is the most");
+  expect_fault(puppet_.payload(1, 101), Errc::corrupt, "the maximum is 100");
+  expect_fault(puppet_.payload(1, ~std::uint64_t{0}), Errc::corrupt, "the maximum is 100");
   auto wrong_version = puppet_.payload(1);
   wrong_version[4] = std::byte{9};
   expect_fault(wrong_version, Errc::version, "peer 1", 0);
-  // Payloads arrive in order and once, even if their notices are repeated.
+  // Payloads arrive in order and once, even if their notifications are repeated.
   EXPECT_TRUE(send_from_puppet(puppet_.payload(2)).empty());
   EXPECT_TRUE(victim_.events.arrivals.empty()) << "2 before 1";
   EXPECT_TRUE(send_from_puppet(puppet_.payload(2)).empty());
@@ -179,7 +179,7 @@ TEST_P(ChannelHostile, PayloadsThatAreTooLargeOrWithoutCreditAreFaults) {
   EXPECT_EQ(victim_.events.arrivals.size(), 1u);
 }
 
-TEST_P(ChannelHostile, MessagesOfAnotherIncarnationAreIgnored) {
+TEST_P(ChannelHostile, IgnoresOtherIncarnations) {
   open_both_directions();
   victim_.send(1, 10, 1);
   puppet_.incarnation = 2;
@@ -196,8 +196,8 @@ TEST_P(ChannelHostile, MessagesOfAnotherIncarnationAreIgnored) {
   EXPECT_EQ(victim_.events.deliveries.size(), 1u);
 }
 
-// A hello that asks for an answer gets one hello, and an answer gets none.
-TEST_P(ChannelHostile, EachHelloGetsAtMostOneAnswer) {
+// A hello that requests a reply gets one; a reply does not.
+TEST_P(ChannelHostile, RepliesToHelloAtMostOnce) {
   open_both_directions();
   puppet_.poll();
   Puppet::Hello ask;
@@ -220,8 +220,8 @@ TEST_P(ChannelHostile, EachHelloGetsAtMostOneAnswer) {
   EXPECT_TRUE(victim_.events.faults.empty());
 }
 
-// Sends valid notices with changed bits or bytes, truncated or extended ones, and random bytes.
-TEST_P(ChannelHostile, MutatedNotificationsDisturbNoOtherPeer) {
+// Sends valid notifications with changed bits or bytes, truncated or extended ones, and random bytes.
+TEST_P(ChannelHostile, IsolatesMutatedNotifications) {
   std::mt19937_64 random(42);
   Sequence sent = 0;
   std::size_t faults = 0, arrivals = 0;
@@ -265,8 +265,7 @@ TEST_P(ChannelHostile, MutatedNotificationsDisturbNoOtherPeer) {
     }
     world_.clock.advance(std::chrono::milliseconds(7));
     if (!victim_.events.gone.empty()) {
-      // A mutated notice contained a larger incarnation. Set the puppet's address again, as the control plane
-      // would.
+      // A mutation raised the incarnation. Register the attacker again, as the control plane would.
       restarts.push_back(static_cast<std::size_t>(i));
       victim_.transport->drop_peer(1);
       must(victim_.transport->set_peer(1, puppet_.fabric->address(), 1));
@@ -275,7 +274,7 @@ TEST_P(ChannelHostile, MutatedNotificationsDisturbNoOtherPeer) {
     if (i % 1000 == 0) expect_served();
   }
   EXPECT_GT(faults, 1000u);
-  EXPECT_GT(arrivals, 10u) << "no mutated notice passed the checks";
+  EXPECT_GT(arrivals, 10u) << "no mutated notification passed the checks";
   EXPECT_GT(restarts.size(), 10u);
 }
 
@@ -283,7 +282,7 @@ class ChannelChecksum : public ::testing::TestWithParam<std::tuple<bool, Payload
 class ChannelChecksums : public ChannelFixture {};
 IN_EVERY_MEMORY(ChannelChecksums);
 
-TEST_P(ChannelChecksum, DetectsAFlippedBitIfItIsOn) {
+TEST_P(ChannelChecksum, DetectsBitFlipWhenEnabled) {
   const auto& [on, memory] = GetParam();
   if (!memory.missing.empty()) GTEST_SKIP() << memory.missing;
   ChannelWorld world(memory);
@@ -300,7 +299,7 @@ TEST_P(ChannelChecksum, DetectsAFlippedBitIfItIsOn) {
   ChannelWorld::introduce_both(a, b);
   world.connect(a, b);
   ASSERT_EQ(hooks->allocated.size(), 1u);  // the mailbox
-  // Flips a bit of byte 99 in slot 0, after the bytes have arrived and before the Transport reads them.
+  // Flip a bit in slot 0 after the data arrives but before the Transport reads it.
   hooks->after_poll = [&](FabricEvents* events) {
     for (const Notification& notification : events->notifications)
       if (is_payload(notification)) {
@@ -324,10 +323,10 @@ TEST_P(ChannelChecksum, DetectsAFlippedBitIfItIsOn) {
   ASSERT_EQ(b.events.faults.size(), 1u);
   EXPECT_EQ(b.events.faults[0].peer, 0u);
   EXPECT_EQ(b.events.faults[0].error.code, Errc::corrupt);
-  EXPECT_NE(b.events.faults[0].error.message.find("payload 1 of peer 0 arrived damaged"), std::string::npos);
+  EXPECT_NE(b.events.faults[0].error.message.find("payload 1 from peer 0 is corrupt"), std::string::npos);
   ASSERT_EQ(b.events.arrivals.size(), 1u) << "only the next payload is delivered";
   EXPECT_EQ(b.events.arrivals[0].header.sequence, 2u);
-  EXPECT_TRUE(a.transport->has_credit(1)) << "the slot of the damaged payload is free again";
+  EXPECT_TRUE(a.transport->has_credit(1)) << "the slot of the corrupt payload is free again";
 }
 
 INSTANTIATE_TEST_SUITE_P(OnAndOff, ChannelChecksum,
@@ -337,7 +336,7 @@ INSTANTIATE_TEST_SUITE_P(OnAndOff, ChannelChecksum,
                                   std::get<1>(info.param).name;
                          });
 
-TEST_P(ChannelChecksums, AreRequiredFromAllPeersIfTheyAreOn) {
+TEST_P(ChannelChecksums, RejectsMissingChecksum) {
   TransportSetup setup = ChannelWorld::setup(0);
   setup.checksum = true;
   Node victim = world_.make(setup);

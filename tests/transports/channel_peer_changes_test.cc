@@ -34,7 +34,7 @@ IN_EVERY_MEMORY(ChannelPeerChanges);
 IN_EVERY_MEMORY(ChannelReconnect);
 IN_EVERY_MEMORY(ChannelEnd);
 
-TEST_P(ChannelPeerChanges, UnfinishedSendsToADeadPeerEndOnce) {
+TEST_P(ChannelPeerChanges, FailsPendingSendsToDeadPeerOnce) {
   a_.send(1, 10, 1);
   world_.settle({&a_, &b_});  // on a reliable fabric b acknowledges only with the release
   b_.transport->release(b_.events.arrivals.at(0));
@@ -60,7 +60,7 @@ TEST_P(ChannelPeerChanges, UnfinishedSendsToADeadPeerEndOnce) {
 }
 
 // A peer may restart or leave between open() and request().
-TEST_P(ChannelPeerChanges, ARequestToAPeerWithoutALinkIsLost) {
+TEST_P(ChannelPeerChanges, DropsRequestWithoutLink) {
   const Node again = restart(2);
   must(a_.transport->set_peer(1, again.fabric->address(), 2));
   a_.transport->request({.peer = 1});
@@ -72,7 +72,7 @@ TEST_P(ChannelPeerChanges, ARequestToAPeerWithoutALinkIsLost) {
 }
 
 // An earlier Transport on the same fabric may have started the put.
-TEST_P(ChannelEnd, TheEndOfAnUnknownPutIsIgnored) {
+TEST_P(ChannelEnd, IgnoresUnknownCompletion) {
   Node a = world_.make(ChannelWorld::setup(0), [](std::unique_ptr<Fabric> inner) {
     auto hooks = std::make_unique<HookedFabric>(std::move(inner));
     hooks->after_poll = [](FabricEvents* events) { events->ended.push_back({99, Errc::ok}); };
@@ -83,7 +83,7 @@ TEST_P(ChannelEnd, TheEndOfAnUnknownPutIsIgnored) {
 }
 
 // The link goes down before the acknowledgement arrives.
-TEST_P(ChannelEnd, ALateAcknowledgementReportsNoSecondEnd) {
+TEST_P(ChannelEnd, IgnoresLateAck) {
   Node a = world_.make(ChannelWorld::setup(0));
   Puppet p(1, world_.hub);
   must(a.transport->set_peer(1, p.fabric->address(), 1));
@@ -94,7 +94,7 @@ TEST_P(ChannelEnd, ALateAcknowledgementReportsNoSecondEnd) {
   ASSERT_TRUE(a.transport->has_credit(1));
   a.send(1, 10, 1);
   a.poll();
-  // A second link of the puppet sends the late acknowledgement.
+  // A second RawPeer with the same rank sends the late acknowledgement.
   Puppet later(1, world_.hub);
   later.reach(a);
   p.link.reset();
@@ -106,10 +106,10 @@ TEST_P(ChannelEnd, ALateAcknowledgementReportsNoSecondEnd) {
   EXPECT_EQ(a.events.deliveries[0].status, Errc::peer_gone);
   later.say(later.ack(1, 1));
   a.poll();
-  EXPECT_EQ(a.events.deliveries.size(), 1u) << "the same payload ended twice";
+  EXPECT_EQ(a.events.deliveries.size(), 1u) << "the same payload was reported twice";
 }
 
-TEST_P(ChannelPeerChanges, DroppingAPeerEndsSendsToItAtTheNextPoll) {
+TEST_P(ChannelPeerChanges, DropPeerFailsPendingSends) {
   a_.send(1, 10, 1);
   a_.send(2, 10, 1);
   a_.transport->drop_peer(1);
@@ -130,7 +130,7 @@ TEST_P(ChannelPeerChanges, DroppingAPeerEndsSendsToItAtTheNextPoll) {
   for (const SendBuffer& buffer : all) a_.transport->give_back(buffer);
 }
 
-TEST_P(ChannelPeerChanges, ArrivalsStayValidUntilReleasedEvenIfTheSenderIsDropped) {
+TEST_P(ChannelPeerChanges, KeepsArrivalsAfterDropPeer) {
   b_.send(1, 100, 0);
   b_.send(2, 100, 0);
   ASSERT_TRUE(world_.until({&a_, &b_}, [&] { return a_.events.arrivals.size() == 2; }));
@@ -142,7 +142,7 @@ TEST_P(ChannelPeerChanges, ArrivalsStayValidUntilReleasedEvenIfTheSenderIsDroppe
   a_.transport->release(a_.events.arrivals[0]);
 }
 
-TEST_P(ChannelPeerChanges, ANewIncarnationStartsWithSequenceOne) {
+TEST_P(ChannelPeerChanges, RestartsSequenceForNewIncarnation) {
   b_.send(1, 50, 0);
   a_.send(1, 50, 1);
   ASSERT_TRUE(world_.until({&a_, &b_},
@@ -184,7 +184,7 @@ TEST_P(ChannelPeerChanges, ANewIncarnationStartsWithSequenceOne) {
   EXPECT_TRUE(world_.until({&a_, &second}, [&] { return second.events.deliveries.size() == 1; }));
 }
 
-TEST_P(ChannelPeerChanges, AnEarlierIncarnationIsIgnored) {
+TEST_P(ChannelPeerChanges, IgnoresOlderIncarnation) {
   Node second = restart(5);
   ChannelWorld::introduce(a_, second, 5);
   ASSERT_TRUE(second.transport->open(0, true));
@@ -200,7 +200,7 @@ TEST_P(ChannelPeerChanges, AnEarlierIncarnationIsIgnored) {
   EXPECT_FALSE(a_.transport->open(1, true)) << "an earlier incarnation was accepted";
 }
 
-TEST_P(ChannelPeerChanges, AHelloOfAnEarlierIncarnationIsIgnored) {
+TEST_P(ChannelPeerChanges, IgnoresHelloFromOlderIncarnation) {
   Node second = restart(5);
   ChannelWorld::introduce(a_, second, 5);
   ASSERT_TRUE(a_.transport->open(1, true));
@@ -216,8 +216,8 @@ TEST_P(ChannelPeerChanges, AHelloOfAnEarlierIncarnationIsIgnored) {
   EXPECT_FALSE(a_.transport->has_credit(1));
 }
 
-// A put of the dropped channel ends after set_peer() was called again with the same incarnation.
-TEST_P(ChannelReconnect, TheEndOfAnOldPutDoesNotEndANewOne) {
+// A put on the dropped channel completes after set_peer() is called again with the same incarnation.
+TEST_P(ChannelReconnect, IgnoresStaleCompletion) {
   HookedFabric* hooks = nullptr;
   Node a = world_.make(ChannelWorld::setup(0), [&](std::unique_ptr<Fabric> inner) {
     auto made = std::make_unique<HookedFabric>(std::move(inner));
@@ -253,12 +253,12 @@ TEST_P(ChannelReconnect, TheEndOfAnOldPutDoesNotEndANewOne) {
     withheld.erase(withheld.begin());
     hooks->after_poll = [](FabricEvents*) {};
   };
-  a.poll();  // the end of the old put
+  a.poll();  // completes the old put
   world_.clock.advance(std::chrono::seconds(10));
   const auto puts = a.fabric->traffic().puts_sent;
   a.poll();
   EXPECT_EQ(a.fabric->traffic().puts_sent, puts)
-      << "the payload was put again while its first put is under way";
+      << "retransmitted while the first put was in flight";
   hooks->after_poll = [&](FabricEvents* events) {
     events->ended.insert(events->ended.end(), withheld.begin(), withheld.end());
     withheld.clear();
@@ -267,7 +267,7 @@ TEST_P(ChannelReconnect, TheEndOfAnOldPutDoesNotEndANewOne) {
   hooks->after_poll = {};
 }
 
-TEST_P(ChannelEnd, TheDestructorWaitsForPutsInFlight) {
+TEST_P(ChannelEnd, DestructorWaitsForPuts) {
   Node b = world_.make(ChannelWorld::setup(1));
   Node a = world_.make(ChannelWorld::setup(0));
   ChannelWorld::introduce_both(a, b);
@@ -277,11 +277,11 @@ TEST_P(ChannelEnd, TheDestructorWaitsForPutsInFlight) {
   a.transport.reset();
   FabricEvents left;
   a.fabric->poll(&left);
-  EXPECT_TRUE(left.ended.empty()) << "the Transport was destroyed before its puts ended";
+  EXPECT_TRUE(left.ended.empty()) << "the Transport was destroyed before its puts completed";
 }
 
-// A simulated clock does not advance in a destructor, and this fabric does not end the put.
-TEST_P(ChannelEnd, TheDestructorReturnsEvenIfAPutNeverEnds) {
+// A manual clock does not advance in the destructor, so it must keep polling for a delayed completion.
+TEST_P(ChannelEnd, DestructorPollsWithFrozenClock) {
   HookedFabric* hooks = nullptr;
   Node b = world_.make(ChannelWorld::setup(1));
   Node a = world_.make(ChannelWorld::setup(0), [&](std::unique_ptr<Fabric> inner) {
@@ -304,7 +304,7 @@ TEST_P(ChannelEnd, TheDestructorReturnsEvenIfAPutNeverEnds) {
   };
   a.send(1, 1, 1);
   a.transport.reset();
-  EXPECT_EQ(polls, 200'000) << "the destructor did not wait for the end of the put";
+  EXPECT_EQ(polls, 200'000) << "the destructor did not wait for the completion";
 }
 
 }  // namespace

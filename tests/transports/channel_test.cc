@@ -1,5 +1,4 @@
-// Channels between honest peers, over reliable and unreliable fabrics: order, exactly-once delivery, credits,
-// buffers.
+// Tests ordering, exactly-once delivery, credits and buffers, over reliable and unreliable fabrics.
 #include <algorithm>
 #include <array>
 #include <limits>
@@ -27,11 +26,11 @@ struct Sink {
     }
     node.events.arrivals.clear();
     most_held = std::max(most_held, held.size());
-    // Check the bytes only before the release, to find slots that were overwritten too early.
+    // Verify the data just before the release, to catch slots that were overwritten too early.
     while (!held.empty() && random() % release_one_in == 0) {
       const std::size_t at = random() % held.size();
       EXPECT_EQ(first_difference(held[at].bytes, held[at].header.round), held[at].bytes.size())
-          << "damaged payload " << held[at].header.round;
+          << "corrupt payload " << held[at].header.round;
       node.transport->release(held[at]);
       held.erase(held.begin() + static_cast<std::ptrdiff_t>(at));
     }
@@ -51,7 +50,7 @@ struct StreamCase {
 
 class ChannelStream : public ::testing::TestWithParam<std::tuple<StreamCase, PayloadMemory>> {};
 
-// Sends in both directions at once, so that faults affect acknowledgements and payloads.
+// Sends in both directions concurrently, so that faults affect acknowledgements and payloads.
 TEST_P(ChannelStream, DeliversEachPayloadOnceAndInOrder) {
   const auto& [c, memory] = GetParam();
   if (!memory.missing.empty()) GTEST_SKIP() << memory.missing;
@@ -107,7 +106,7 @@ TEST_P(ChannelStream, DeliversEachPayloadOnceAndInOrder) {
       EXPECT_TRUE(nodes[id].events.gone.empty());
       EXPECT_EQ(nodes[id].transport->traffic().bytes_sent > nodes[id].fabric->traffic().bytes_sent,
                 c.lent && !memory.device)
-          << "payloads are lent only in host memory";
+          << "zero-copy requires host memory";
     }
     const FaultCounts met = faulty[0]->counts();
     EXPECT_EQ(met.dropped > 0, c.faults.drop_put > 0 || c.faults.drop_notification > 0);
@@ -122,7 +121,7 @@ INSTANTIATE_TEST_SUITE_P(
     Faults, ChannelStream,
     ::testing::Combine(
         ::testing::Values(StreamCase{"none", {}, 10000, 4, false}, StreamCase{"one_slot", {}, 1000, 1, true},
-                          StreamCase{"refuse", {.reject = .3}},
+                          StreamCase{"reject", {.reject = .3}},
                           StreamCase{"delay", {.delay_ended = .2, .delay_notification = .3, .reorder = .5}},
                           StreamCase{"drop", {.drop_put = .05, .drop_notification = .05}},
                           StreamCase{"drop_one_slot", {.drop_put = .1, .drop_notification = .1}, 500, 1},
@@ -170,7 +169,7 @@ IN_EVERY_MEMORY(ChannelTime);
 IN_EVERY_MEMORY(ChannelBuffers);
 IN_EVERY_MEMORY(ChannelBasics);
 
-TEST_P(ChannelCredits, EqualTheWindowAndReturnWithEachRelease) {
+TEST_P(ChannelCredits, MatchWindowAndReturnOnRelease) {
   Node a = world_.make(ChannelWorld::setup(0)), b = world_.make(ChannelWorld::setup(1));
   EXPECT_FALSE(a.transport->has_credit(1)) << "the peer is unknown";
   ChannelWorld::introduce_both(a, b);
@@ -184,7 +183,7 @@ TEST_P(ChannelCredits, EqualTheWindowAndReturnWithEachRelease) {
   world_.settle({&a, &b}, 500);
   ASSERT_EQ(b.events.arrivals.size(), 2u);
   EXPECT_FALSE(a.transport->has_credit(1)) << "a slot is free only after the release";
-  // If payload 2 is released first, its slot is free only after that of payload 1.
+  // Releasing payload 2 first returns no credit until payload 1 is released.
   b.transport->release(b.events.arrivals[1]);
   world_.settle({&a, &b});
   EXPECT_FALSE(a.transport->has_credit(1));
@@ -199,7 +198,7 @@ TEST_P(ChannelCredits, EqualTheWindowAndReturnWithEachRelease) {
 }
 
 // The acknowledgement that frees the last slot is lost, and no repeated payload causes another one.
-TEST_P(ChannelCredits, ReturnEvenIfTheLastAcknowledgementIsLost) {
+TEST_P(ChannelCredits, RecoverFromLostAck) {
   HookedFabric* hooks = nullptr;
   const auto unreliable = [&](std::unique_ptr<Fabric> inner) {
     auto made = std::make_unique<HookedFabric>(std::move(inner));
@@ -229,11 +228,11 @@ TEST_P(ChannelCredits, ReturnEvenIfTheLastAcknowledgementIsLost) {
       << "the sender has to wake up for a probe";
   EXPECT_TRUE(world_.until(
       {&a, &b}, [&] { return a.transport->has_credit(1); }, 1000));
-  EXPECT_EQ(b.events.arrivals.size(), 1u) << "a probe delivers no payload twice";
+  EXPECT_EQ(b.events.arrivals.size(), 1u) << "a probe must not deliver a duplicate";
 }
 
-// The slot is free again, but a repeated put to it has not ended.
-TEST_P(ChannelCredits, ReturnOnlyAfterARepeatedPutHasEnded) {
+// The slot was released, but a retransmission to it is still in flight.
+TEST_P(ChannelCredits, WaitForRetransmission) {
   HookedFabric* hooks = nullptr;
   const auto unreliable = [&](std::unique_ptr<Fabric> inner) {
     auto made = std::make_unique<HookedFabric>(std::move(inner));
@@ -255,7 +254,7 @@ TEST_P(ChannelCredits, ReturnOnlyAfterARepeatedPutHasEnded) {
     withheld.insert(withheld.end(), events->ended.begin(), events->ended.end());
     events->ended.clear();
   };
-  a.poll();  // puts the payload again
+  a.poll();  // retransmits the payload
   a.poll();
   ASSERT_EQ(withheld.size(), 1u);
   ASSERT_TRUE(world_.until({&b}, [&] { return !b.events.arrivals.empty(); }));
@@ -272,7 +271,7 @@ TEST_P(ChannelCredits, ReturnOnlyAfterARepeatedPutHasEnded) {
 }
 
 // Time zero must not mean "never", because a manual clock starts at zero.
-TEST_P(ChannelTime, TimeZeroIsAValidTime) {
+TEST_P(ChannelTime, HandlesTimeZero) {
   TransportSetup setup = ChannelWorld::setup(0);
   Node b = world_.make(ChannelWorld::setup(1));
   HookedFabric* hooks = nullptr;
@@ -298,13 +297,13 @@ TEST_P(ChannelTime, TimeZeroIsAValidTime) {
   const auto puts = a.fabric->traffic().puts_sent;
   hooks->after_poll = [](FabricEvents* events) { events->notifications.clear(); };
   for (int i = 0; i < 10; ++i) a.poll();
-  EXPECT_EQ(a.fabric->traffic().puts_sent, puts) << "the payload was put again too early";
+  EXPECT_EQ(a.fabric->traffic().puts_sent, puts) << "retransmitted too early";
   world_.clock.advance(setup.resend_after);
   a.poll();
   EXPECT_EQ(a.fabric->traffic().puts_sent, puts + 1);
 }
 
-TEST_P(ChannelTime, AHelloSentAtTimeZeroIsRepeated) {
+TEST_P(ChannelTime, RetransmitsHelloSentAtTimeZero) {
   Node a = world_.make(ChannelWorld::setup(0)), b = world_.make(ChannelWorld::setup(1));
   ChannelWorld::introduce(a, b);
   ASSERT_TRUE(a.transport->open(1, true));
@@ -314,7 +313,7 @@ TEST_P(ChannelTime, AHelloSentAtTimeZeroIsRepeated) {
       {&a, &b}, [&] { return b.transport->has_credit(0); }, 1000));
 }
 
-TEST(ChannelTime, AnIdleTransportHasNoDeadline) {
+TEST(ChannelTime, HasNoDeadlineWhenIdle) {
   constexpr std::int64_t never = std::numeric_limits<std::int64_t>::max();
   ChannelWorld world;
   Node a = world.make(ChannelWorld::setup(0)), b = world.make(ChannelWorld::setup(1));
@@ -326,7 +325,7 @@ TEST(ChannelTime, AnIdleTransportHasNoDeadline) {
   EXPECT_LE(a.transport->next_deadline(), world.clock.now() + std::chrono::milliseconds(200));
   ASSERT_TRUE(b.transport->open(0, true));
   world.settle({&a, &b}, 1000);
-  EXPECT_EQ(a.transport->next_deadline().ns, never) << "both peers have all information";
+  EXPECT_EQ(a.transport->next_deadline().ns, never) << "the handshake is complete";
   a.send(1, 50, 1);
   world.settle({&a, &b});
   b.transport->release(b.events.arrivals[0]);
@@ -335,7 +334,7 @@ TEST(ChannelTime, AnIdleTransportHasNoDeadline) {
   EXPECT_EQ(b.transport->next_deadline().ns, never);
 }
 
-TEST(ChannelBuffers, ABufferSentToManyPeersReturnsOnce) {
+TEST(ChannelBuffers, ReturnsMulticastBufferOnce) {
   constexpr std::size_t n = 6;
   ChannelWorld world;
   std::vector<Node> nodes;
@@ -387,7 +386,7 @@ TEST(ChannelBuffers, ABufferSentToManyPeersReturnsOnce) {
   }
 }
 
-TEST_P(ChannelBuffers, LeaseReturnsWouldBlockIfAllAreInUse) {
+TEST_P(ChannelBuffers, LeaseWouldBlockWhenExhausted) {
   TransportSetup setup = ChannelWorld::setup(0);
   setup.send_buffers_max = 3;
   Node a = world_.make(setup);
@@ -404,10 +403,10 @@ TEST_P(ChannelBuffers, LeaseReturnsWouldBlockIfAllAreInUse) {
   a.transport->give_back(leased[1]);
   EXPECT_TRUE(a.transport->lease());
   a.transport->give_back(leased[0]);
-  EXPECT_DEATH(a.transport->give_back(leased[0]), "given back twice");
+  EXPECT_DEATH(a.transport->give_back(leased[0]), "returned twice");
 }
 
-TEST_P(ChannelBasics, IsDrainedOnlyIfAllPayloadsAreAcknowledged) {
+TEST_P(ChannelBasics, DrainsOnlyAfterAcks) {
   Node a = world_.make(ChannelWorld::setup(0)), b = world_.make(ChannelWorld::setup(1));
   EXPECT_TRUE(a.transport->drained());
   ChannelWorld::introduce_both(a, b);
@@ -417,7 +416,7 @@ TEST_P(ChannelBasics, IsDrainedOnlyIfAllPayloadsAreAcknowledged) {
   a.send(1, 10, 1);
   EXPECT_FALSE(a.transport->drained());
   a.poll();
-  EXPECT_FALSE(a.transport->drained()) << "the put has ended, but the peer has not acknowledged it";
+  EXPECT_FALSE(a.transport->drained()) << "the put has completed, but is not acknowledged";
   world_.settle({&a, &b});
   ASSERT_EQ(b.events.arrivals.size(), 1u);
   b.transport->release(b.events.arrivals[0]);
@@ -428,8 +427,8 @@ TEST_P(ChannelBasics, IsDrainedOnlyIfAllPayloadsAreAcknowledged) {
   EXPECT_EQ(a.events.deliveries[0].status, Errc::ok);
 }
 
-// Otherwise models of 2^k floats would lie a multiple of 256 MiB apart, which makes mixing slow
-// (docs/measurements.md).
+// Otherwise models of 2^k floats could be a multiple of 256 MiB apart, which slows down mixing (see
+// docs/measurements.md).
 TEST(ChannelBasics, LargeSlotsAreAnOddMultipleOf8KiB) {
   for (const std::size_t payload : {std::size_t{1} << 20, std::size_t{1} << 22, (std::size_t{1} << 22) + 8,
                                     (std::size_t{1} << 22) - 8192}) {
@@ -445,11 +444,11 @@ TEST(ChannelBasics, LargeSlotsAreAnOddMultipleOf8KiB) {
     puppet.poll();
     EXPECT_GE(puppet.slot_size, payload);
     EXPECT_LE(puppet.slot_size, payload + 16384);
-    EXPECT_EQ(puppet.slot_size % 16384, 8192u);  // so a multiple of 2^k bytes needs many slots
+    EXPECT_EQ(puppet.slot_size % 16384, 8192u);
   }
 }
 
-TEST(ChannelBasics, TwoHundredPeersConnectOnlyWhenNeeded) {
+TEST(ChannelBasics, ConnectsLazilyAmong200Peers) {
   constexpr std::size_t n = 200;
   ChannelWorld world;
   std::vector<Node> nodes;

@@ -1,4 +1,4 @@
-// Lent payloads: they stay in the sender's memory, which must not change while a receiver may read it.
+// Tests zero-copy payloads. The send buffer must not change while a receiver may read it.
 #include <algorithm>
 #include <array>
 #include <vector>
@@ -18,8 +18,8 @@ bool lies_in(std::span<const std::byte> bytes, MemoryView memory) {
   return bytes.data() >= memory.data && bytes.data() + bytes.size() <= memory.data + memory.size;
 }
 
-// A fabric that counts the mappings of its links. If `blind`, its links map nothing, although neighbours can
-// still map its mailboxes.
+// A fabric that counts its mappings. With `cannot_map`, Link::map() fails, but peers can still map its
+// mailboxes.
 class MappingFabric final : public ForwardingFabric {
  public:
   MappingFabric(std::unique_ptr<Fabric> inner, bool blind, std::size_t* mapped = nullptr)
@@ -68,7 +68,7 @@ class MappingFabric final : public ForwardingFabric {
 
 class ChannelLend : public ::testing::Test {
  protected:
-  // Makes a node with a HookedFabric.
+  // Creates a node with a HookedFabric.
   Node hooked(PeerId id, HookedFabric** hooks, TransportSetup setup) {
     setup.self = id;
     return world_.make(setup, [hooks](std::unique_ptr<Fabric> inner) {
@@ -81,7 +81,7 @@ class ChannelLend : public ::testing::Test {
   ChannelWorld world_;
 };
 
-TEST_F(ChannelLend, ALargePayloadIsReadInTheSendersBuffer) {
+TEST_F(ChannelLend, ReadsLargePayloadInPlace) {
   HookedFabric* hooks = nullptr;
   Node a = hooked(0, &hooks, lending(0)), b = world_.make(lending(1));
   ChannelWorld::introduce_both(a, b);
@@ -96,11 +96,11 @@ TEST_F(ChannelLend, ALargePayloadIsReadInTheSendersBuffer) {
   EXPECT_EQ(first_difference(b.events.arrivals[0].bytes, 1), 100u);
   EXPECT_EQ(first_difference(b.events.arrivals[1].bytes, 2), 19u);
   const auto notifications = a.fabric->traffic().bytes_sent - before - 19;
-  EXPECT_EQ(a.transport->traffic().bytes_sent - before, notifications + 119) << "lent bytes count as sent";
+  EXPECT_EQ(a.transport->traffic().bytes_sent - before, notifications + 119) << "zero-copy bytes count as sent";
   EXPECT_EQ(b.transport->traffic().bytes_received - b.fabric->traffic().bytes_received, 100u);
 }
 
-TEST_F(ChannelLend, ABufferLentToManyPeersReturnsAfterTheLastRelease) {
+TEST_F(ChannelLend, ReturnsBufferAfterLastRelease) {
   constexpr std::size_t n = 4;
   HookedFabric* hooks = nullptr;
   std::vector<Node> nodes;
@@ -144,7 +144,7 @@ TEST_F(ChannelLend, ABufferLentToManyPeersReturnsAfterTheLastRelease) {
   EXPECT_EQ(hooks->allocated.size(), 2u);
 }
 
-TEST_F(ChannelLend, ALentPayloadStaysReadableAfterItsSenderDies) {
+TEST_F(ChannelLend, PayloadOutlivesSender) {
   Node a = world_.make(lending(0)), b = world_.make(lending(1));
   ChannelWorld::introduce_both(a, b);
   world_.connect(a, b);
@@ -159,7 +159,7 @@ TEST_F(ChannelLend, ALentPayloadStaysReadableAfterItsSenderDies) {
   b.transport->drop_peer(0);
   b.transport->release(arrivals[1]);
   EXPECT_EQ(first_difference(arrivals[0].bytes, 1), 100u) << "only the other payload was released";
-  // The sender restarts, and lends payloads with the same sequence numbers.
+  // The sender restarts and reuses the same sequence numbers.
   TransportSetup setup = lending(0);
   setup.incarnation = 2;
   Node second = world_.make(setup);
@@ -179,7 +179,7 @@ TEST_F(ChannelLend, ALentPayloadStaysReadableAfterItsSenderDies) {
 }
 
 // The sender has dropped the receiver, and the receiver does not know.
-TEST_F(ChannelLend, ADroppedReceiverCanStillReadALentPayload) {
+TEST_F(ChannelLend, DroppedReceiverCanStillRead) {
   HookedFabric* hooks = nullptr;
   TransportSetup setup = lending(0);
   setup.send_buffers_max = 4;
@@ -205,7 +205,7 @@ TEST_F(ChannelLend, ADroppedReceiverCanStillReadALentPayload) {
   b.transport->release(b.events.arrivals[0]);
 }
 
-TEST_F(ChannelLend, AReceiverThatCannotMapGetsCopies) {
+TEST_F(ChannelLend, FallsBackToCopy) {
   for (const bool reliable : {true, false}) {
     SCOPED_TRACE(reliable);
     HookedFabric* hooks = nullptr;
@@ -235,7 +235,7 @@ TEST_F(ChannelLend, AReceiverThatCannotMapGetsCopies) {
     }));
     EXPECT_TRUE(a.events.faults.empty() && b.events.faults.empty());
     EXPECT_TRUE(world_.until({&a, &b}, [&] { return a.transport->drained() && b.transport->drained(); }));
-    EXPECT_EQ(a.transport->traffic().bytes_sent, a.fabric->traffic().bytes_sent) << "no bytes count as lent";
+    EXPECT_EQ(a.transport->traffic().bytes_sent, a.fabric->traffic().bytes_sent) << "no bytes count as zero-copy";
     EXPECT_GT(a.transport->traffic().bytes_sent, before + 20 * 50);
     // All buffers have returned.
     for (std::size_t i = 0; i < TransportSetup{}.send_buffers_max; ++i)
@@ -244,7 +244,7 @@ TEST_F(ChannelLend, AReceiverThatCannotMapGetsCopies) {
 }
 
 // Peer 1 releases nothing; peer 2 still gets its payloads.
-TEST_F(ChannelLend, ASlowReaderDoesNotBlockOtherReceivers) {
+TEST_F(ChannelLend, SlowReaderDoesNotBlockOthers) {
   TransportSetup setup = lending(0, 3);
   setup.window = 8;
   setup.send_buffers_max = 4;
@@ -259,7 +259,7 @@ TEST_F(ChannelLend, ASlowReaderDoesNotBlockOtherReceivers) {
   }
   std::uint64_t number = 0;
   for (; a.transport->has_credit(1); world_.settle({&a, &slow}, 2)) a.send(++number, 100, 1);
-  EXPECT_EQ(number, 8u) << "the window limits lent payloads too";
+  EXPECT_EQ(number, 8u) << "the window also limits zero-copy payloads";
   for (std::uint64_t i = 0; i < 50; ++i) {
     ASSERT_TRUE(a.transport->has_credit(2));
     a.send(100 + i, 100, 2);
@@ -275,7 +275,7 @@ TEST_F(ChannelLend, ASlowReaderDoesNotBlockOtherReceivers) {
 }
 
 // Otherwise a sender that replaces its buffers would fill this peer's address space with unused memory.
-TEST_F(ChannelLend, UnusedBuffersAreUnmapped) {
+TEST_F(ChannelLend, UnmapsUnusedBuffers) {
   std::size_t mapped = 0;
   Node b = world_.make(lending(1), [&](std::unique_ptr<Fabric> inner) {
     return std::make_unique<MappingFabric>(std::move(inner), false, &mapped);
@@ -315,8 +315,8 @@ TEST_F(ChannelLend, UnusedBuffersAreUnmapped) {
   EXPECT_EQ(mapped, 0u);
 }
 
-// The acknowledgement that frees the lent buffer is lost.
-TEST_F(ChannelLend, ABufferReturnsEvenIfTheAcknowledgementIsLost) {
+// The acknowledgement that frees the zero-copy buffer is lost.
+TEST_F(ChannelLend, RecoversFromLostAck) {
   HookedFabric* hooks = nullptr;
   TransportSetup setup = lending(0);
   setup.window = 4;
@@ -347,7 +347,7 @@ TEST_F(ChannelLend, ABufferReturnsEvenIfTheAcknowledgementIsLost) {
   };
   EXPECT_FALSE(both());
   EXPECT_TRUE(world_.until({&a, &b}, both, 1000));
-  EXPECT_EQ(b.events.arrivals.size(), 1u) << "a probe delivers no payload twice";
+  EXPECT_EQ(b.events.arrivals.size(), 1u) << "a probe must not deliver a duplicate";
 }
 
 class ChannelLendHostile : public ChannelLend {
@@ -377,33 +377,33 @@ class ChannelLendHostile : public ChannelLend {
   std::unique_ptr<Region> region_;
 };
 
-TEST_F(ChannelLendHostile, AnInvalidNotificationIsAFault) {
+TEST_F(ChannelLendHostile, RejectsInvalidNotification) {
   const RemoteRegion good = region_->remote();
   RemoteRegion large = good;
   large.size = std::uint64_t{1} << 40;
   expect_fault(puppet_.lent(1, 100, 0, large), "send buffers have 128");
-  expect_fault(puppet_.lent(1, 100, 64, good), "lends 100 bytes at 64");
+  expect_fault(puppet_.lent(1, 100, 64, good), "100 bytes at offset 64");
   expect_fault(puppet_.lent(1, 100, ~std::uint64_t{0} - 15, good), "send buffers have 128");
-  expect_fault(puppet_.lent(1, 50, 3, good), "lends 50 bytes at 3");
-  expect_fault(puppet_.lent(1, 101, 0, good), "100 is the most");
-  expect_fault(puppet_.lent(1, 0, 128, good), "lends 0 bytes at 128");
+  expect_fault(puppet_.lent(1, 50, 3, good), "50 bytes at offset 3");
+  expect_fault(puppet_.lent(1, 101, 0, good), "the maximum is 100");
+  expect_fault(puppet_.lent(1, 0, 128, good), ": 0 bytes at offset 128");
   expect_fault(puppet_.lent(3, 100, 0, good), "without credit");
   expect_fault(puppet_.lent(0, 100, 0, good), "without credit");
   const auto whole = puppet_.lent(1, 100, 0, good);
   for (const std::size_t size : {std::size_t{20}, std::size_t{83}, std::size_t{90}, whole.size() - 1})
-    expect_fault(cut(whole, size), "does not parse");
+    expect_fault(cut(whole, size), "malformed");
   auto longer = whole;
   longer.push_back(std::byte{0});
-  expect_fault(longer, "does not parse");
+  expect_fault(longer, "malformed");
   puppet_.say(whole);
   victim_.poll();
-  EXPECT_EQ(victim_.events.arrivals.size(), 1u) << "the unchanged notice is valid";
+  EXPECT_EQ(victim_.events.arrivals.size(), 1u) << "the unchanged notification is valid";
 }
 
-TEST_F(ChannelLendHostile, UnknownMemoryIsDeclinedAndNeverRead) {
-  RemoteRegion other = puppet_.fabric->allocate(128).value()->remote();  // destroyed at once
+TEST_F(ChannelLendHostile, DeclinesUnknownRegion) {
+  RemoteRegion other = puppet_.fabric->allocate(128).value()->remote();  // destroyed immediately
   puppet_.say(puppet_.lent(1, 100, 0, other));
-  other.key = "no key of anybody";
+  other.key = "an invalid key";
   puppet_.say(puppet_.lent(2, 100, 0, other));
   victim_.poll();
   EXPECT_TRUE(victim_.events.arrivals.empty());
@@ -419,11 +419,11 @@ TEST_F(ChannelLendHostile, UnknownMemoryIsDeclinedAndNeverRead) {
   EXPECT_EQ(victim_.events.arrivals.size(), 2u);
 }
 
-TEST_F(ChannelLendHostile, DecliningAnUnsentPayloadIsAFault) {
+TEST_F(ChannelLendHostile, RejectsDeclineOfUnsentPayload) {
   Writer writer = puppet_.prefix(4);
   writer.put<Sequence>(5);
-  expect_fault(writer.view(), "declines payload 5 of 0");
-  expect_fault(puppet_.prefix(4).view(), "declines payload 0");
+  expect_fault(writer.view(), "declined payload 5, which was never sent (last sent: 0)");
+  expect_fault(puppet_.prefix(4).view(), "declined payload 0");
 }
 
 }  // namespace

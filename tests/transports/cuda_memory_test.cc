@@ -1,4 +1,4 @@
-// Memory of a CUDA device: of a GPU if there is one, and always of the fake driver (fake_cuda.h).
+// Tests DeviceMemory with the fake CUDA driver and, if present, a real GPU.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -26,7 +26,7 @@ class CudaMemory : public ::testing::TestWithParam<bool> {
   std::shared_ptr<DeviceMemory> device_;
 };
 
-TEST_P(CudaMemory, IsZeroedAndCanBeCopiedInBothDirections) {
+TEST_P(CudaMemory, AllocatesZeroedAndCopies) {
   auto memory = device_->allocate(kSize);
   ASSERT_TRUE(memory) << memory.error().message;
   std::vector<std::byte> bytes(kSize, std::byte{1});
@@ -43,7 +43,7 @@ TEST_P(CudaMemory, IsZeroedAndCanBeCopiedInBothDirections) {
   device_->release(*memory);
 }
 
-TEST_P(CudaMemory, CanBeCopiedBetweenAllocations) {
+TEST_P(CudaMemory, CopiesBetweenAllocations) {
   auto first = device_->allocate(kSize), second = device_->allocate(kSize);
   ASSERT_TRUE(first && second);
   std::vector<std::byte> bytes(kSize);
@@ -57,7 +57,7 @@ TEST_P(CudaMemory, CanBeCopiedBetweenAllocations) {
   device_->release(*second);
 }
 
-TEST_P(CudaMemory, MayBeUsedByManyThreads) {
+TEST_P(CudaMemory, IsThreadSafe) {
   std::vector<std::thread> threads;
   for (std::uint64_t t = 0; t < 4; ++t)
     threads.emplace_back([&, t] {
@@ -75,7 +75,7 @@ TEST_P(CudaMemory, MayBeUsedByManyThreads) {
   for (std::thread& thread : threads) thread.join();
 }
 
-TEST_P(CudaMemory, TooMuchIsRejectedWithTheReason) {
+TEST_P(CudaMemory, ReportsOutOfMemory) {
   const auto memory = device_->allocate(std::size_t{1} << 50);
   ASSERT_FALSE(memory);
   EXPECT_EQ(memory.error().code, Errc::io);
@@ -85,11 +85,11 @@ TEST_P(CudaMemory, TooMuchIsRejectedWithTheReason) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Of, CudaMemory, ::testing::Bool(),
-                         [](const auto& info) { return info.param ? "a_GPU" : "a_driver_without_GPU"; });
+                         [](const auto& info) { return info.param ? "GPU" : "fake_driver"; });
 
 using FakeCudaDeathTest = ::testing::Test;
 
-TEST(FakeCudaDeathTest, DirectAccessToItsMemoryCrashes) {
+TEST(FakeCudaDeathTest, FaultsOnHostAccess) {
   GTEST_FLAG_SET(death_test_style, "threadsafe");
   const auto device = fake_cuda::device();
   // Restore the default action, because libraries and sanitizers install handlers of their own.
@@ -111,7 +111,7 @@ TEST(FakeCudaDeathTest, DirectAccessToItsMemoryCrashes) {
       "");
 }
 
-TEST(FakeCuda, ContextsAndMemoryAreGivenBack) {
+TEST(FakeCuda, ReleasesContextsAndMemory) {
   const std::size_t before = fake_cuda::bytes_in_use();
   {
     const auto device = make_cuda_memory({.driver = fake_cuda::driver()}).value();
@@ -130,13 +130,13 @@ TEST(FakeCuda, ContextsAndMemoryAreGivenBack) {
   EXPECT_EQ(fake_cuda::contexts(), 0) << "a context was left current";
 }
 
-TEST(FakeCuda, SettleFlushesTheWritesOfAdapters) {
+TEST(FakeCuda, FlushesRemoteWrites) {
   const int before = fake_cuda::flushes();
   ASSERT_TRUE(fake_cuda::device()->settle());
   EXPECT_EQ(fake_cuda::flushes(), before + 1);
 }
 
-TEST(NoCuda, IsReportedWithTheRemedy) {
+TEST(NoCuda, ReportsCauseAndRemedy) {
   const auto none = make_cuda_memory({.driver = "libcuda_that_is_nowhere.so"});
   ASSERT_FALSE(none);
   EXPECT_EQ(none.error().code, Errc::unsupported);

@@ -64,7 +64,7 @@ class Child {
     return true;
   }
   bool send(const std::string& text) { return write_message(in_, text); }
-  // Reads the next message. False: none came in time, or the process has closed its output.
+  // Reads the next message. Returns false on timeout or end of file.
   bool receive(std::string* text, std::chrono::milliseconds timeout = kTimeout) {
     pollfd descriptor{out_, POLLIN, 0};
     return ::poll(&descriptor, 1, static_cast<int>(timeout.count())) == 1 && read_message(out_, text);
@@ -77,11 +77,11 @@ class Child {
     ::waitpid(pid_, nullptr, 0);
     pid_ = -1;
   }
-  // Closes the input of the process, so that it ends.
+  // Closes the child's standard input, which makes it exit.
   void close_input() {
     if (in_ >= 0) ::close(std::exchange(in_, -1));
   }
-  // Ends the process as close_input() does. Returns its exit status, or minus the signal that killed it.
+  // Calls close_input() and waits. Returns the exit status, or the negated signal number.
   int finish() {
     close_input();
     int status = 0;

@@ -44,7 +44,7 @@ class FabricDevice : public FabricFixture {
   }
 };
 
-TEST_P(FabricDevice, PutsGoBetweenHostAndDeviceMemory) {
+TEST_P(FabricDevice, PutsBetweenHostAndDevice) {
   Side sender = make_side(), receiver = make_side();
   EXPECT_TRUE(sender.fabric->limits().device_memory);
   EXPECT_NE(sender.fabric->description().find(GetParam().device->name()), std::string::npos)
@@ -64,7 +64,7 @@ TEST_P(FabricDevice, PutsGoBetweenHostAndDeviceMemory) {
   }
 }
 
-TEST_P(FabricDevice, DeviceMemoryIsNeverMapped) {
+TEST_P(FabricDevice, NeverMapsDeviceMemory) {
   Side owner = make_side(), reader = make_side();
   const auto region = allocate(owner, 100'000);
   const auto sink = allocate_host(owner, 10), source = allocate_host(reader, 10);
@@ -75,7 +75,7 @@ TEST_P(FabricDevice, DeviceMemoryIsNeverMapped) {
   EXPECT_EQ(mapping.error().code, Errc::unsupported);
 }
 
-TEST_P(FabricDevice, FreesItsDeviceMemory) {
+TEST_P(FabricDevice, FreesDeviceMemory) {
   if (!is_fake()) GTEST_SKIP() << "other processes use the GPU's memory, too";
   const std::size_t before = fake_cuda::bytes_in_use();
   {
@@ -89,8 +89,8 @@ TEST_P(FabricDevice, FreesItsDeviceMemory) {
   EXPECT_EQ(fake_cuda::contexts(), 0);
 }
 
-TEST_P(FabricDevice, AReadErrorIsReturnedAndNothingIsStarted) {
-  if (!is_fake()) GTEST_SKIP() << "a GPU cannot be made to fail";
+TEST_P(FabricDevice, ReadErrorSendsNothing) {
+  if (!is_fake()) GTEST_SKIP() << "cannot inject faults into a real GPU";
   Side sender = make_side(), receiver = make_side();
   const auto link = connect(sender, receiver);
   const auto sink = allocate_host(receiver, 100'000);
@@ -113,8 +113,8 @@ TEST_P(FabricDevice, AReadErrorIsReturnedAndNothingIsStarted) {
   }
 }
 
-TEST_P(FabricDevice, AWriteErrorBreaksTheLink) {
-  if (!is_fake()) GTEST_SKIP() << "a GPU cannot be made to fail";
+TEST_P(FabricDevice, WriteErrorBreaksLink) {
+  if (!is_fake()) GTEST_SKIP() << "cannot inject faults into a real GPU";
   for (const std::size_t size : {std::size_t{100}, std::size_t{100'000}}) {
     Side sender = make_side(), receiver = make_side();
     const auto link = connect(sender, receiver);
@@ -143,7 +143,7 @@ INSTANTIATE_TEST_SUITE_P(OnDevice, FabricDevice, ::testing::ValuesIn(device_back
 
 class FabricWithoutDevice : public FabricFixture {};
 
-TEST_P(FabricWithoutDevice, RejectsDeviceMemoryWithTheReason) {
+TEST_P(FabricWithoutDevice, RejectsDeviceMemory) {
   const Side side = make_side();
   EXPECT_FALSE(side.fabric->limits().device_memory);
   const auto allocated = side.fabric->allocate_device(100);
@@ -160,21 +160,21 @@ TEST_P(FabricWithoutDevice, RejectsDeviceMemoryWithTheReason) {
 INSTANTIATE_TEST_SUITE_P(Over, FabricWithoutDevice, ::testing::ValuesIn(all_backends()),
                          [](const auto& info) { return info.param.name; });
 
-// If the library does not support device memory, making the fabric fails, not the first put.
-TEST(DirectDevice, IsRejectedByAUcxWithoutCuda) {
-  if (ucx_version().empty()) GTEST_SKIP() << "this build has no UCX";
-  if (ucx_knows_cuda()) GTEST_SKIP() << "this UCX knows CUDA memory";
+// Missing device support must be reported when the fabric is created, not on the first put.
+TEST(DirectDevice, RejectedByUcxWithoutCuda) {
+  if (ucx_version().empty()) GTEST_SKIP() << "UCX is unavailable";
+  if (ucx_knows_cuda()) GTEST_SKIP() << "this UCX supports CUDA memory";
   const auto fabric =
       make_ucx({.tls = "tcp,self", .interface = "lo", .device = {fake_cuda::device(), DevicePath::direct}});
   ASSERT_FALSE(fabric);
   EXPECT_EQ(fabric.error().code, Errc::unsupported);
-  for (const char* word : {"UCX 1.", "knows no CUDA memory", "--with-cuda", "ucx-cuda", "staged"})
+  for (const char* word : {"UCX 1.", "does not support CUDA memory", "--with-cuda", "ucx-cuda", "staged"})
     EXPECT_NE(fabric.error().message.find(word), std::string::npos) << fabric.error().message;
 }
 
-TEST(DirectDevice, IsRejectedByALibfabricWithoutCuda) {
-  if (ofi_version().empty()) GTEST_SKIP() << "this build has no libfabric";
-  if (make_cuda_memory()) GTEST_SKIP() << "there is a GPU, and its libfabric may know it";
+TEST(DirectDevice, RejectedByLibfabricWithoutCuda) {
+  if (ofi_version().empty()) GTEST_SKIP() << "libfabric is unavailable";
+  if (make_cuda_memory()) GTEST_SKIP() << "libfabric may support this host's GPU";
   for (const char* provider : {"", "tcp", "shm"}) {
     const auto fabric = make_ofi({.provider = provider, .device = {fake_cuda::device(), DevicePath::direct}});
     ASSERT_FALSE(fabric) << provider << ": " << (*fabric)->description();

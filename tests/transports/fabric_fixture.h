@@ -97,7 +97,7 @@ class FabricFixture : public ::testing::TestWithParam<Backend> {
     return std::move(*target);
   }
 
-  // Repeats a put until the queue has room. Polls the receiver too, because some fabrics need that.
+  // Retries a put until the queue has room. Also polls the receiver, which some fabrics require.
   static Errc put_patiently(Link& link, const Put& put, std::vector<Side*> sides) {
     Errc status = Errc::would_block;
     (void)wait_until(std::move(sides), [&] {

@@ -1,4 +1,4 @@
-// Shared by the tests of fabrics: making fabrics, waiting for events, and test data.
+// Fabric test helpers: backend factories, polling loops and test data.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -18,7 +18,7 @@
 
 namespace gossamer::testing {
 
-// Makes fabrics that can reach each other.
+// Creates fabrics that can reach each other.
 class World {
  public:
   virtual ~World() = default;
@@ -28,9 +28,9 @@ class World {
 struct Backend {
   std::string name;
   std::function<std::unique_ptr<World>()> world;
-  std::string missing;  // why it cannot be tested here; empty if it can
-  // False if connecting to the address of a destroyed fabric looks like connecting to a slow peer (UCX over
-  // shared memory).
+  std::string missing;  // skip reason; empty if available
+  // False if a destroyed fabric is indistinguishable from a slow one when connecting (UCX over shared
+  // memory).
   bool sees_connect_failures = true;
   std::shared_ptr<DeviceMemory> device;  // the device whose memory is tested; null: host memory
 };
@@ -42,7 +42,7 @@ std::vector<Backend> all_backends();
 // GPU.
 std::vector<Backend> device_backends();
 
-// $TEST_TIMEOUT_SCALE is the factor by which everything is slower (under a sanitizer, in an emulated machine).
+// Multiplier for all timeouts, for sanitizers and emulated machines.
 inline const int kSlowness = [] {
   const char* factor = std::getenv("TEST_TIMEOUT_SCALE");
   return factor ? std::max(1, std::atoi(factor)) : 1;
@@ -57,7 +57,8 @@ struct Side {
   void poll() { fabric->poll(&events); }
 };
 
-// Polls the sides until done() returns true, at most for `patience`. Sleeps on their descriptors in between.
+// Polls the fabrics until done() returns true, waiting on their descriptors in between. Returns false on
+// timeout.
 inline bool wait_until(std::vector<Side*> sides, const std::function<bool()>& done,
                        std::chrono::nanoseconds timeout = kTimeout) {
   const auto deadline = std::chrono::steady_clock::now() + timeout;

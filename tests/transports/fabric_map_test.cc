@@ -1,4 +1,4 @@
-// Mapping a neighbour's memory (Link::map), over every backend. Backends that cannot map must say so.
+// Tests Link::map() on every backend. Backends without mapping must return `unsupported`.
 #include <gtest/gtest.h>
 
 #include <optional>
@@ -10,7 +10,7 @@ namespace {
 
 class FabricMapPromise : public FabricFixture {
  protected:
-  // Sends a notice, so that both sides are connected.
+  // Sends a notification, so that both sides are connected.
   static void greet(Link& link, Side& to, Side& from) {
     ASSERT_TRUE(wait_until({&to, &from}, [&, said = false]() mutable {
       if (!said) said = link.notify(as_notification(std::uint64_t{7})) == Errc::ok;
@@ -33,7 +33,7 @@ class FabricMapPromise : public FabricFixture {
   }
 };
 
-TEST_P(FabricMapPromise, BytesWrittenBeforeANotificationAreVisibleWhenItArrives) {
+TEST_P(FabricMapPromise, WritesAreVisibleAfterNotification) {
   Side owner = make_side(), reader = make_side();
   constexpr std::size_t kSize = 300'001;
   auto region = allocate(owner, kSize);
@@ -41,7 +41,7 @@ TEST_P(FabricMapPromise, BytesWrittenBeforeANotificationAreVisibleWhenItArrives)
   greet(*to_reader, reader, owner);
   greet(*to_owner, owner, reader);
   const auto mapping = map(*to_owner, *region);
-  if (!mapping) GTEST_SKIP() << "this backend maps no memory";
+  if (!mapping) GTEST_SKIP() << "this backend cannot map memory";
   ASSERT_EQ(mapping->bytes().size(), kSize);
   for (std::uint64_t round = 1; round <= 200; ++round) {
     const std::size_t size = round % 10 == 0 ? kSize : round * 7;
@@ -60,14 +60,14 @@ TEST_P(FabricMapPromise, BytesWrittenBeforeANotificationAreVisibleWhenItArrives)
   }
 }
 
-TEST_P(FabricMapPromise, AMappingOutlivesRegionLinkAndBothFabrics) {
+TEST_P(FabricMapPromise, MappingOutlivesFabrics) {
   std::optional<Side> owner = make_side(), reader = make_side();
   auto region = allocate(*owner, 100'000);
   fill(region->memory().bytes(), 9);
   auto to_owner = connect(*reader, *owner);
   greet(*to_owner, *owner, *reader);
   const auto mapping = map(*to_owner, *region);
-  if (!mapping) GTEST_SKIP() << "this backend maps no memory";
+  if (!mapping) GTEST_SKIP() << "this backend cannot map memory";
   const RemoteRegion remote = region->remote();
   region.reset();
   EXPECT_EQ(first_difference(mapping->bytes(), 9), 100'000u);
@@ -83,7 +83,7 @@ TEST_P(FabricMapPromise, AMappingOutlivesRegionLinkAndBothFabrics) {
   EXPECT_EQ(first_difference(mapping->bytes(), 9), 100'000u);
 }
 
-TEST_P(FabricMapPromise, OnlyMemoryAllocatedByThisPeerIsMapped) {
+TEST_P(FabricMapPromise, MapsOnlyPeerAllocations) {
   Side owner = make_side(), reader = make_side(), third = make_side();
   auto region = allocate(owner, 10'000), of_third = allocate(third, 10'000);
   auto to_owner = connect(reader, owner);
@@ -99,7 +99,7 @@ TEST_P(FabricMapPromise, OnlyMemoryAllocatedByThisPeerIsMapped) {
     EXPECT_TRUE(mapping.error().code == Errc::corrupt || mapping.error().code == Errc::unsupported)
         << mapping.error().message;
   }
-  // Memory of the caller is not mapped, because the caller may free it at any time.
+  // Caller-owned memory is not mapped, because the caller may free it at any time.
   std::vector<std::byte> mine(10'000);
   auto of_caller = owner.fabric->add_region({mine.data(), mine.size()});
   ASSERT_TRUE(of_caller);

@@ -1,4 +1,4 @@
-// The promises of transports/fabric.h about peers that connect, sleep and leave, over every backend.
+// Fabric conformance tests for connecting, sleeping and disconnecting, on every backend.
 #include <gtest/gtest.h>
 
 #include <atomic>
@@ -11,7 +11,7 @@ namespace {
 
 class FabricPeers : public FabricFixture {};
 
-TEST_P(FabricPeers, PutsInFlightEndWhenThePeerLeaves) {
+TEST_P(FabricPeers, CompletesPutsWhenPeerLeaves) {
   Side sender = make_side(), receiver = make_side();
   constexpr std::size_t kSize = 400'000;
   auto source = allocate(sender, kSize);
@@ -22,8 +22,7 @@ TEST_P(FabricPeers, PutsInFlightEndWhenThePeerLeaves) {
   ASSERT_EQ(
       link->put({.source = source.get(), .size = kSize, .target = target.get(), .notification = as_notification(first)}),
       Errc::ok);
-  // The receiver says goodbye only to peers that it knows. Otherwise the sender would notice only the end of
-  // its process.
+  // Connect first, because the receiver only sends a bye message to peers that it knows.
   ASSERT_TRUE(wait_until({&sender, &receiver}, [&] {
     return sender.events.ended.size() == 1 && receiver.events.notifications.size() == 1;
   }));
@@ -41,8 +40,8 @@ TEST_P(FabricPeers, PutsInFlightEndWhenThePeerLeaves) {
   receiver.fabric.reset();
   EXPECT_TRUE(wait_until(
       {&sender}, [&] { return sender.events.ended.size() == started && !sender.events.down.empty(); }))
-      << started - sender.events.ended.size() << " puts never ended, down: " << sender.events.down.size();
-  EXPECT_EQ(sender.events.down, std::vector{link->id()}) << "named once";
+      << started - sender.events.ended.size() << " puts never completed, down: " << sender.events.down.size();
+  EXPECT_EQ(sender.events.down, std::vector{link->id()}) << "reported once";
   for (const Ended& end : sender.events.ended)
     EXPECT_TRUE(end.status == Errc::ok || end.status == Errc::peer_gone);
   EXPECT_EQ(link->put({.source = source.get(), .size = 1, .target = target.get()}), Errc::peer_gone);
@@ -50,11 +49,11 @@ TEST_P(FabricPeers, PutsInFlightEndWhenThePeerLeaves) {
   EXPECT_EQ(link->open({}).error().code, Errc::peer_gone);
   (void)wait_until(
       {&sender}, [] { return false; }, std::chrono::milliseconds(30));
-  EXPECT_EQ(sender.events.ended.size(), started) << "each put ends once";
+  EXPECT_EQ(sender.events.ended.size(), started) << "each put completes once";
   EXPECT_EQ(sender.events.down.size(), 1u);
 }
 
-TEST_P(FabricPeers, LosingOnePeerDoesNotDisturbAnother) {
+TEST_P(FabricPeers, IsolatesPeerFailure) {
   Side sender = make_side(), doomed = make_side(), stable = make_side();
   constexpr std::size_t kSize = 100'000;
   auto source = allocate(sender, kSize);
@@ -87,13 +86,13 @@ TEST_P(FabricPeers, LosingOnePeerDoesNotDisturbAnother) {
                             {&sender, &stable}),
               Errc::ok);
   }
-  // The notice may arrive before the sender's put has ended.
+  // The notification may arrive before the put completes.
   EXPECT_TRUE(wait_until({&sender, &stable},
                          [&] {
                            return stable.events.notifications.size() == 20 && !sender.events.down.empty() &&
                                   sender.events.ended.size() == 20 + doomed_puts;
                          }))
-      << sender.events.ended.size() << " of 20 and " << doomed_puts << " puts ended";
+      << sender.events.ended.size() << " of 20 + " << doomed_puts << " puts completed";
   EXPECT_EQ(sender.events.down, std::vector{doomed_link->id()});
   EXPECT_EQ(first_wrong(*stable_sink, 0, kSize, 9), kSize);
   EXPECT_EQ(std::count_if(sender.events.ended.begin(), sender.events.ended.end(),
@@ -101,7 +100,7 @@ TEST_P(FabricPeers, LosingOnePeerDoesNotDisturbAnother) {
             20);
 }
 
-TEST_P(FabricPeers, APutToADestroyedRegionBreaksTheLink) {
+TEST_P(FabricPeers, PutToDestroyedRegionBreaksLink) {
   Side sender = make_side(), receiver = make_side();
   auto source = allocate(sender, 100);
   auto sink = allocate(receiver, 100);
@@ -114,7 +113,7 @@ TEST_P(FabricPeers, APutToADestroyedRegionBreaksTheLink) {
   EXPECT_TRUE(receiver.events.notifications.empty());
 }
 
-TEST_P(FabricPeers, APeerThatReturnsIsReachedAgain) {
+TEST_P(FabricPeers, ReconnectsToRestartedPeer) {
   Side sender = make_side();
   auto source = allocate(sender, 5000);
   fill_region(*source, 0, 5000, 4);
@@ -201,7 +200,7 @@ TEST_P(FabricPeers, ManyPeersExchangePuts) {
   }
 }
 
-TEST_P(FabricPeers, PutsOfADestroyedLinkEnd) {
+TEST_P(FabricPeers, CompletesPutsOfDestroyedLink) {
   Side sender = make_side(), receiver = make_side();
   auto source = allocate(sender, 400'000);
   auto sink = allocate(receiver, 400'000);
@@ -216,7 +215,7 @@ TEST_P(FabricPeers, PutsOfADestroyedLinkEnd) {
   EXPECT_TRUE(sender.events.down.empty()) << "the owner destroyed the link itself";
 }
 
-TEST_P(FabricPeers, AFabricMayGoBeforeWhatWasMadeFromIt) {
+TEST_P(FabricPeers, LinksAndRegionsMayOutliveFabric) {
   Side sender = make_side(), receiver = make_side();
   auto source = allocate(sender, 100'000);
   auto sink = allocate(receiver, 100'000);
@@ -234,9 +233,8 @@ TEST_P(FabricPeers, AFabricMayGoBeforeWhatWasMadeFromIt) {
   source.reset();
 }
 
-// The host may find all messages of the guest at once, including its goodbye. It must not connect back to the
-// guest then.
-TEST_P(FabricPeers, OneMayComeAndGoWhileTheOtherSeldomLooks) {
+// The receiver may see all of a peer's messages, including its bye, in one poll. It must not connect back.
+TEST_P(FabricPeers, HandlesConnectAndLeaveBetweenPolls) {
   for (const int seldom : {1, 4, 16}) {
     Side host = make_side(), guest = make_side();
     auto back = connect(host, guest), there = connect(guest, host);
@@ -257,8 +255,8 @@ TEST_P(FabricPeers, OneMayComeAndGoWhileTheOtherSeldomLooks) {
   }
 }
 
-// Each fabric has a thread that sleeps without a short timeout, which could hide a lost wake-up.
-TEST_P(FabricPeers, NoWakeUpIsLostInTenThousandRounds) {
+// Both threads sleep with a long timeout, because a short one could hide a lost wake-up.
+TEST_P(FabricPeers, LosesNoWakeUps) {
   const std::uint64_t kRounds = 10'000 / static_cast<std::uint64_t>(kSlowness);
   Side sides[2] = {make_side(), make_side()};
   std::atomic<std::uint64_t> slept{0};
@@ -287,7 +285,7 @@ TEST_P(FabricPeers, NoWakeUpIsLostInTenThousandRounds) {
       if (::poll(&descriptor, 1, 5000 * kSlowness) == 0) lost = true;
       slept.fetch_add(1, std::memory_order_relaxed);
     }
-    // The last answer must leave before the polls end.
+    // Keep polling until the other thread has received the last reply.
     (void)wait_until(
         {&me}, [] { return false; }, std::chrono::milliseconds(20));
   };
@@ -295,11 +293,11 @@ TEST_P(FabricPeers, NoWakeUpIsLostInTenThousandRounds) {
   std::thread other([&] { play(sides[1], std::move(back), false); });
   play(sides[0], std::move(there), true);
   other.join();
-  EXPECT_FALSE(lost) << "a peer slept for seconds although a notice had arrived";
+  EXPECT_FALSE(lost) << "a peer slept for seconds although a notification had arrived";
   EXPECT_GT(slept.load(), 0u) << "no peer ever slept, so nothing was tested";
 }
 
-TEST_P(FabricPeers, AnIdleFabricSleeps) {
+TEST_P(FabricPeers, SleepsWhenIdle) {
   Side sides[2] = {make_side(), make_side()};
   auto link = connect(sides[0], sides[1]);
   ASSERT_EQ(link->notify(as_notification(std::uint64_t{1})), Errc::ok);
@@ -321,7 +319,7 @@ TEST_P(FabricPeers, AnIdleFabricSleeps) {
   EXPECT_LT(wakes, 50) << "the idle fabrics kept their thread busy";
 }
 
-TEST_P(FabricPeers, TwoThreadsMoveDataThroughSleepingReceivers) {
+TEST_P(FabricPeers, TransfersBetweenSleepingThreads) {
   constexpr std::size_t kSize = 70'000;
   constexpr std::uint64_t kPuts = 300;
   Side sender = make_side(), receiver = make_side();

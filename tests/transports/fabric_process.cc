@@ -1,13 +1,13 @@
-// One peer in a process of its own, for fabric_processes_test and fabric_wireup_test.
+// A peer in a separate process, for the multi-process fabric tests.
 //
 // Usage: fabric_process KIND TRANSPORT NETWORK MAPS ROLE
 //
-// The first four arguments are those of Wire. Standard input and output are pipes to the test; every message
-// on them is a length (u32) followed by that many bytes. The roles:
-// - sink: sends its address and its region's key, and reads the address of the test. Then it answers each put
-//   with a notice, "<number> good" or "<number> bad", until standard input is closed.
-// - hammer: sends the same, and reads the address and the region of a sink. It sends puts of all sizes for
-//   two seconds, eight at a time. Its last message is "ok NUMBER BYTES" or an error.
+// The first four arguments are the fields of TransportCase. Standard input and output carry length-prefixed
+// (u32) messages. Every role first writes its address and region. Roles:
+// - sink: reads the sender's address, then answers each put with "<number> good" or "<number> bad" until
+//   standard input closes.
+// - stress: reads a sink's address and region, and sends puts of varying sizes for two seconds, eight at a
+//   time. Writes "ok NUMBER BYTES" or an error.
 // - mesh: connects to many peers, some of which are killed; see Mesh.
 // - stuck: like sink, but stops polling after the first put.
 #include <poll.h>
@@ -95,14 +95,14 @@ std::string hammer(Fabric& fabric) {
   send_address_and_region(fabric, **region);
   std::string address;
   RemoteRegion remote;
-  if (!read_address_and_region(&address, &remote)) return "nobody to send to";
+  if (!read_address_and_region(&address, &remote)) return "did not receive the sink's address";
   auto link = fabric.connect(address);
   if (!link) return link.error().message;
   auto target = (*link)->open(remote);
   if (!target) return target.error().message;
   std::vector<std::size_t> free_slots;
   for (std::size_t i = 0; i < kSlots; ++i) free_slots.push_back(i);
-  // The slot of each put by its number. It is free when the put has ended and its answer has arrived.
+  // Maps put numbers to slots. A slot is free once the put has completed and its reply has arrived.
   std::map<std::uint64_t, std::size_t> in_flight;
   std::map<std::uint64_t, int> halves;
   std::uint64_t number = 0, bytes = 0;
@@ -117,7 +117,7 @@ std::string hammer(Fabric& fabric) {
   std::string wrong;
   while (wrong.empty()) {
     const auto elapsed = std::chrono::steady_clock::now() - start;
-    if (elapsed > 2 * kTimeout) return std::to_string(in_flight.size()) + " puts have not come back in time";
+    if (elapsed > 2 * kTimeout) return std::to_string(in_flight.size()) + " puts timed out";
     const bool over = elapsed > std::chrono::seconds(2);
     if (over && in_flight.empty()) break;
     while (!over && !free_slots.empty()) {
@@ -137,14 +137,14 @@ std::string hammer(Fabric& fabric) {
         --number;
         break;
       }
-      if (status != Errc::ok) return "a put was refused: " + std::string(name(status));
+      if (status != Errc::ok) return "put failed: " + std::string(name(status));
       free_slots.pop_back();
       in_flight[number] = slot;
       bytes += size;
     }
     fabric.poll(&events);
     for (const Ended& end : events.ended) {
-      if (end.status != Errc::ok) wrong = "a put ended with " + std::string(name(end.status));
+      if (end.status != Errc::ok) wrong = "a put completed with " + std::string(name(end.status));
       half(end.token);
     }
     for (const Notification& notification : events.notifications) {
@@ -163,7 +163,7 @@ std::string hammer(Fabric& fabric) {
 }
 
 // Sends its address and its region's key. Then it reads the number of other peers, and the address and region
-// of each. It connects to all of them and puts into each region at once.
+// of each. It connects to all of them and puts into each region immediately.
 //
 // Each further message is "NUMBER PEERS", where PEERS has a 0 or a 1 for each peer, in their order. The
 // process then sends NUMBER to the peers with a 1, and answers "ok" as soon as it has received NUMBER from
@@ -206,7 +206,7 @@ class Mesh {
       if (text.size() != space + 1 + peers.size()) return 5;
       for (std::size_t i = 0; i < peers.size(); ++i) peers[i].asked = text[space + 1 + i] == '1' ? number : 0;
     }
-    fabric_.reset();  // before its regions, because some puts may never end
+    fabric_.reset();  // before its regions, because some puts may never complete
     for (Peer& peer : peers) peer.target.reset();
     return 0;
   }
@@ -230,7 +230,7 @@ class Mesh {
       const Errc status = peer.link->notify(as_notification(peer.asked));
       if (status == Errc::would_block) continue;
       if (status != Errc::ok)
-        write_message(STDOUT_FILENO, "a living peer is not reached: " + std::string(name(status)));
+        write_message(STDOUT_FILENO, "cannot reach a live peer: " + std::string(name(status)));
       wanted_ = {peer.asked, wanted_.first == peer.asked ? wanted_.second + 1 : 1};
       peer.asked = 0;
     }
@@ -243,7 +243,7 @@ class Mesh {
   std::unique_ptr<Fabric> fabric_;
   FabricEvents events_;
   std::map<std::uint64_t, std::size_t> received_;
-  std::pair<std::uint64_t, std::size_t> wanted_;  // a number, and how many peers send it
+  std::pair<std::uint64_t, std::size_t> wanted_;  // the expected number, and how many peers send it
 };
 
 }  // namespace
@@ -251,7 +251,7 @@ class Mesh {
 
 int main(int argc, char** argv) {
   if (argc != 6) return 64;
-  // End the process even if the test was killed.
+  // Exit even if the test was killed.
   ::alarm(static_cast<unsigned>(60 * gossamer::testing::kSlowness));
   auto fabric = gossamer::testing::make_fabric(
       {.name = "", .kind = argv[1], .transport = argv[2], .network = argv[3], .maps = *argv[4] != '\0'});
@@ -260,7 +260,7 @@ int main(int argc, char** argv) {
     return 1;
   }
   if (std::strcmp(argv[5], "mesh") == 0) return gossamer::testing::Mesh(std::move(*fabric)).run();
-  if (std::strcmp(argv[5], "hammer") == 0) {
+  if (std::strcmp(argv[5], "stress") == 0) {
     const std::string result = gossamer::testing::hammer(**fabric);
     gossamer::testing::write_message(STDOUT_FILENO, result);
     return result.starts_with("ok") ? 0 : 1;

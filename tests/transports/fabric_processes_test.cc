@@ -1,4 +1,4 @@
-// Fabrics between processes: puts arrive undamaged, and a killed peer blocks no other.
+// Multi-process fabric tests: data integrity and isolation from killed peers.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -84,7 +84,7 @@ class FabricProcesses : public ::testing::TestWithParam<Wire> {
   std::unique_ptr<Region> source_;
 };
 
-TEST_P(FabricProcesses, PutsArriveUndamaged) {
+TEST_P(FabricProcesses, DeliversPutsIntact) {
   Child child(GetParam(), "sink");
   const Path path = reach(child);
   std::uint64_t number = 1;
@@ -97,7 +97,7 @@ TEST_P(FabricProcesses, PutsArriveUndamaged) {
   EXPECT_TRUE(wait_until({&me_}, [&] { return !me_.events.down.empty(); }));
 }
 
-TEST_P(FabricProcesses, AKilledPeerDisturbsNoOther) {
+TEST_P(FabricProcesses, IsolatesKilledPeer) {
   Child doomed(GetParam(), "sink"), stable(GetParam(), "sink");
   Path to_doomed = reach(doomed);
   const Path to_stable = reach(stable);
@@ -105,14 +105,14 @@ TEST_P(FabricProcesses, AKilledPeerDisturbsNoOther) {
   ASSERT_NO_FATAL_FAILURE(exchange(to_stable, 2, 100'000));
   doomed.kill();
 
-  // Send more puts than any queue holds. Each must be refused or must end.
+  // Send more puts than any queue holds. Each must be rejected or complete.
   std::size_t accepted = 0;
   for (std::uint64_t i = 0; i < 1000; ++i)
     if (put(to_doomed, 10'000 + i, 100'000) == Errc::ok) ++accepted;
   EXPECT_LE(accepted, me_.fabric->limits().puts_in_flight_max);
   EXPECT_TRUE(
       wait_until({&me_}, [&] { return !me_.events.down.empty() && me_.events.ended.size() == accepted; }))
-      << me_.events.ended.size() << " of " << accepted << " ended";
+      << me_.events.ended.size() << " of " << accepted << " completed";
   EXPECT_EQ(me_.events.down, std::vector{to_doomed.link->id()});
   EXPECT_EQ(put(to_doomed, 99, 10), Errc::peer_gone);
   std::size_t ended = me_.events.ended.size();
@@ -126,7 +126,7 @@ TEST_P(FabricProcesses, AKilledPeerDisturbsNoOther) {
               std::to_string(i) + " good");
     me_.events.notifications.clear();
   }
-  // After the link is destroyed, every put must have ended.
+  // Destroying the link must complete every put.
   to_doomed.close();
   for (int i = 0; i < 100; ++i) me_.poll();
   ended += static_cast<std::size_t>(std::count_if(me_.events.ended.begin(), me_.events.ended.end(),
@@ -136,7 +136,7 @@ TEST_P(FabricProcesses, AKilledPeerDisturbsNoOther) {
   tear_down_in_time();
 }
 
-TEST_P(FabricProcesses, NeighboursRemoveTheSharedMemoryFilesOfAKilledPeer) {
+TEST_P(FabricProcesses, RemovesShmFilesOfKilledPeer) {
   Child child(GetParam(), "sink");
   const Path path = reach(child);
   ASSERT_NO_FATAL_FAILURE(exchange(path, 1, 100'000));
@@ -151,7 +151,7 @@ TEST_P(FabricProcesses, NeighboursRemoveTheSharedMemoryFilesOfAKilledPeer) {
   EXPECT_EQ(kept(), 0);
 }
 
-TEST_P(FabricProcesses, APeerKilledDuringAPutBlocksNoOtherPeer) {
+TEST_P(FabricProcesses, CompletesPutsToPeerKilledMidTransfer) {
   Child child(GetParam(), "stuck");
   Path path = reach(child);
   ASSERT_NO_FATAL_FAILURE(exchange(path, 1, 1000));
@@ -170,7 +170,7 @@ TEST_P(FabricProcesses, APeerKilledDuringAPutBlocksNoOtherPeer) {
   tear_down_in_time();
 }
 
-TEST_P(FabricProcesses, ARestartedPeerIsReachedByItsNewAddress) {
+TEST_P(FabricProcesses, ReconnectsToRestartedPeer) {
   for (int round = 0; round < 3; ++round) {
     Child child(GetParam(), "sink");
     const Path path = reach(child);

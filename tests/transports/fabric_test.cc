@@ -18,7 +18,7 @@ class FabricPromise : public FabricFixture {
                std::uint64_t number);
 };
 
-// Sends `puts` puts of all sizes through a few slots, which are reused again and again.
+// Sends `puts` puts of varying sizes through a small set of reused slots.
 void FabricPromise::hammer(std::uint64_t puts, std::uint64_t seed) {
   Side sender = make_side(), receiver = make_side();
   constexpr std::size_t kSlots = 16, kSlotSize = 64 << 10;
@@ -30,7 +30,7 @@ void FabricPromise::hammer(std::uint64_t puts, std::uint64_t seed) {
   struct Label {
     std::uint64_t number, slot, size;
   };
-  // A slot is free when its put has ended and the receiver has checked its bytes.
+  // A slot is free once its put has completed and the receiver has verified the data.
   std::vector<std::size_t> free_slots(kSlots);
   std::iota(free_slots.begin(), free_slots.end(), 0);
   std::array<int, kSlots> half_done{};
@@ -79,7 +79,7 @@ void FabricPromise::hammer(std::uint64_t puts, std::uint64_t seed) {
     }
     return seen == puts && ended == puts;
   });
-  EXPECT_TRUE(finished) << "sent " << sent << ", ended " << ended << ", seen " << seen;
+  EXPECT_TRUE(finished) << "sent " << sent << ", completed " << ended << ", seen " << seen;
 }
 
 // Sends one put, and checks that it writes all of its bytes and no others.
@@ -104,14 +104,14 @@ void FabricPromise::one_put(Side& sender, Side& receiver, const Region& source, 
   EXPECT_EQ(from_notification<std::uint64_t>(receiver.events.notifications[0]), number);
   EXPECT_EQ(sender.events.ended[0].token, number);
   EXPECT_EQ(first_wrong(sink, to, size, number), size) << size;
-  EXPECT_EQ(read(sink, to + size, 1), before) << "a byte behind the put changed, size " << size;
+  EXPECT_EQ(read(sink, to + size, 1), before) << "wrote past the end of the put, size " << size;
   receiver.events.clear();
   sender.events.clear();
 }
 
-TEST_P(FabricPromise, BytesAreVisibleWhenTheirNotificationArrives) { hammer(10'000, 1); }
+TEST_P(FabricPromise, DataIsVisibleAfterNotification) { hammer(10'000, 1); }
 
-TEST_P(FabricPromise, PutsOf0BytesTo64MiBArriveAtUnalignedOffsets) {
+TEST_P(FabricPromise, DeliversUnalignedPutsUpTo64MiB) {
   Side sender = make_side(), receiver = make_side();
   constexpr std::size_t kLargest = 64 << 20;
   auto source = allocate(sender, kLargest + 16);
@@ -128,7 +128,7 @@ TEST_P(FabricPromise, PutsOf0BytesTo64MiBArriveAtUnalignedOffsets) {
   }
 }
 
-TEST_P(FabricPromise, MemoryOfTheCallerWorksLikeAllocatedMemory) {
+TEST_P(FabricPromise, SupportsCallerOwnedMemory) {
   Side sender = make_side(), receiver = make_side();
   constexpr std::size_t kSize = 300'000;
   Own mine(kSize), theirs(kSize);
@@ -161,7 +161,7 @@ TEST_P(FabricPromise, AllocatedMemoryIsZeroed) {
   }
 }
 
-TEST_P(FabricPromise, EachBareNotificationArrivesOnce) {
+TEST_P(FabricPromise, DeliversEachNotificationOnce) {
   Side sender = make_side(), receiver = make_side();
   auto link = connect(sender, receiver);
   constexpr std::size_t kCount = 3'000;
@@ -180,7 +180,7 @@ TEST_P(FabricPromise, EachBareNotificationArrivesOnce) {
       std::size_t number = kCount;
       std::memcpy(&number, notification.data.data(), 8);
       if (number >= kCount || notification.size != 8 + number % (kNotificationSizeMax - 7)) {
-        ADD_FAILURE() << "a notice of " << notification.size << " bytes says it is " << number;
+        ADD_FAILURE() << "a notification of " << notification.size << " bytes has number " << number;
         continue;
       }
       ++times[number];
@@ -190,10 +190,10 @@ TEST_P(FabricPromise, EachBareNotificationArrivesOnce) {
     return seen == kCount;
   }));
   EXPECT_TRUE(std::all_of(times.begin(), times.end(), [](int n) { return n == 1; }));
-  EXPECT_TRUE(sender.events.ended.empty()) << "no Ended follows a bare notice";
+  EXPECT_TRUE(sender.events.ended.empty()) << "notify() must not produce a Completion";
 }
 
-TEST_P(FabricPromise, AFullQueueRejectsAndThenRecovers) {
+TEST_P(FabricPromise, RecoversFromFullQueue) {
   Side sender = make_side(), receiver = make_side();
   const std::size_t limit = sender.fabric->limits().puts_in_flight_max;
   ASSERT_GT(limit, 0u);
@@ -229,7 +229,7 @@ TEST_P(FabricPromise, AFullQueueRejectsAndThenRecovers) {
   }));
 }
 
-TEST_P(FabricPromise, PutsOutsideTheirRegionsAreRejected) {
+TEST_P(FabricPromise, RejectsOutOfBoundsPuts) {
   Side sender = make_side(), receiver = make_side();
   auto source = allocate(sender, 1000);
   auto sink = allocate(receiver, 1000);
@@ -260,7 +260,7 @@ TEST_P(FabricPromise, PutsOutsideTheirRegionsAreRejected) {
   }));
 }
 
-TEST_P(FabricPromise, TheKeyOfAnEarlierFabricIsRejected) {
+TEST_P(FabricPromise, RejectsStaleOrCorruptKeys) {
   Side sender = make_side(), first = make_side();
   auto old_region = allocate(first, 100);
   const RemoteRegion old_key = old_region->remote();
@@ -282,7 +282,7 @@ TEST_P(FabricPromise, TheKeyOfAnEarlierFabricIsRejected) {
   EXPECT_TRUE(link->open(region->remote()));
 }
 
-TEST_P(FabricPromise, InvalidAddressesAreRejected) {
+TEST_P(FabricPromise, RejectsInvalidAddresses) {
   Side side = make_side();
   for (const std::string address :
        {"", "loopback:", "loopback:7x", "nonsense", "loopback:99999999999999999999999"}) {
@@ -295,11 +295,11 @@ TEST_P(FabricPromise, InvalidAddressesAreRejected) {
 // Longer tests, which run in the suite `long`.
 class FabricAtLength : public FabricPromise {};
 
-TEST_P(FabricAtLength, BytesOfAHundredThousandPutsAreVisibleWhenTheirNotificationArrives) {
+TEST_P(FabricAtLength, Delivers100kPuts) {
   for (std::uint64_t seed = 2; seed < 12; ++seed) hammer(10'000, seed);
 }
 
-TEST_P(FabricAtLength, AGibibyteArrives) {
+TEST_P(FabricAtLength, Delivers1GiBPut) {
   Side sender = make_side(), receiver = make_side();
   constexpr std::size_t kSize = (1 << 30) + 5;
   ASSERT_GE(sender.fabric->limits().put_size_max, kSize);

@@ -1,5 +1,4 @@
-// Processes die while they connect to others, again and again. The others must go on communicating and shut
-// down normally.
+// Kills processes while they are connecting. The survivors must keep communicating and shut down cleanly.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -57,7 +56,7 @@ class FabricWireUp : public ::testing::TestWithParam<Wire> {
         if (!peers[i].alive) continue;
         std::string answer;
         ASSERT_TRUE(peers[i].child->receive(&answer))
-            << "peer " << i << " does not receive from all living peers";
+            << "peer " << i << " did not receive from all live peers";
         ASSERT_EQ(answer, "ok");
       }
     }
@@ -102,10 +101,10 @@ class FabricWireUp : public ::testing::TestWithParam<Wire> {
 };
 
 // Fewer rounds for libfabric, because it takes 0.4 s to start.
-TEST_P(FabricWireUp, PeersGoOnIfOthersDieWhileConnecting) { repeat(GetParam().kind == "libfabric" ? 2 : 8); }
+TEST_P(FabricWireUp, SurvivesKillsDuringConnect) { repeat(GetParam().kind == "libfabric" ? 2 : 8); }
 
 using FabricWireUpChaos = FabricWireUp;
-TEST_P(FabricWireUpChaos, PeersGoOnIfOthersDieWhileConnecting) {
+TEST_P(FabricWireUpChaos, SurvivesKillsDuringConnect) {
   repeat(GetParam().kind == "libfabric" ? 60 : 400);
 }
 

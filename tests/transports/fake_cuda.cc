@@ -13,7 +13,7 @@ F* function(const char* name) {
   GOSSAMER_CHECK(library != nullptr,
                  "the fake CUDA driver is not built: ninja tests/transports/libfake_cuda_driver.so");
   auto* const found = reinterpret_cast<F*>(::dlsym(library, name));
-  GOSSAMER_CHECK(found != nullptr, "the fake CUDA driver is another one");
+  GOSSAMER_CHECK(found != nullptr, "the fake CUDA driver is missing a symbol; rebuild it");
   return found;
 }
 

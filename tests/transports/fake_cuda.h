@@ -1,5 +1,4 @@
-// A CUDA device without a GPU, by the driver in fake_cuda_driver.cc. Direct access to its memory is a
-// segmentation fault.
+// A fake CUDA device backed by fake_cuda_driver.cc. Its memory faults on direct access.
 #pragma once
 
 #include <cstddef>
@@ -18,10 +17,10 @@ std::shared_ptr<DeviceMemory> device();
 void fail_after(int copies);
 int flushes();
 std::size_t bytes_in_use();
-bool owns(const void* data, std::size_t size);  // whether this is memory of the device
+bool owns(const void* data, std::size_t size);  // whether this is device memory
 int contexts();                                 // contexts that are current on this thread
 
-// A kernel runs during the lifetime of this object: the CPU may then access the device's memory.
+// Emulates a running kernel: the CPU may access device memory while this object exists.
 struct KernelRuns {
   KernelRuns();
   ~KernelRuns();

@@ -2,7 +2,7 @@
 // `gossamer doctor` use.
 //
 // Device memory is mapped twice. Access through the addresses that the driver returns is a segmentation
-// fault, as for a GPU. Copies use the second mapping. Like a real driver, it refuses calls without a current
+// fault, as for a GPU. Copies use the second mapping. Like a real driver, it rejects calls without a current
 // context and copies outside of an allocation. Contexts must be released as often as they were retained.
 #include <sys/mman.h>
 #include <unistd.h>
@@ -89,7 +89,7 @@ std::size_t fake_cuda_bytes_in_use() {
   const std::lock_guard lock(gpu.mutex);
   return gpu.in_use;
 }
-// More kernels run, or fewer.  While any does, the addresses that the driver has returned can be accessed.
+// Adjusts the number of running kernels. Device addresses are accessible while it is positive.
 void fake_cuda_running(int more) {
   const std::lock_guard lock(gpu.mutex);
   const bool ran = gpu.running > 0;
@@ -131,7 +131,7 @@ CUresult cuDeviceGet(CUdevice* device, int number) {
   return result(number == 0 ? kSuccess : kInvalidValue);
 }
 CUresult cuDeviceGetName(char* name, int size, CUdevice) {
-  std::strncpy(name, "no GPU at all", static_cast<std::size_t>(size));
+  std::strncpy(name, "Fake GPU", static_cast<std::size_t>(size));
   return result(kSuccess);
 }
 CUresult cuDeviceGetPCIBusId(char* bus, int size, CUdevice) {

@@ -12,8 +12,8 @@
 namespace gossamer {
 namespace {
 
-// Sent instead of the notice of a put that was cut.
-constexpr std::string_view kCutMarker = "gossamer/faulty: this put was cut";
+// Replaces the notification of a truncated put.
+constexpr std::string_view kCutMarker = "gossamer/faulty: truncated put";
 
 bool is_cut_marker(const Notification& notification) {
   return notification.size == kCutMarker.size() &&
@@ -69,7 +69,7 @@ struct FaultyFabric::State {
   Random random;
   FaultCounts counts;
   bool silent = false;
-  bool rejected = false;  // a call was refused since the last poll
+  bool rejected = false;  // a call was rejected since the last poll
 
   std::uint64_t next_token = 0;
   std::unordered_map<std::uint64_t, InFlight> in_flight;  // by the token passed to the inner fabric
@@ -101,13 +101,13 @@ class FaultyLink final : public Link {
   }
 
   Result<std::unique_ptr<Target>> open(const RemoteRegion& region) override {
-    if (is_down()) return fail(Errc::peer_gone, "cannot open a region: the peer has gone");
+    if (is_down()) return fail(Errc::peer_gone, "cannot open the region: the peer has disconnected");
     GOSSAMER_TRY_ASSIGN(auto target, inner_->open(region));
     return std::make_unique<FaultyTarget>(std::move(target));
   }
 
   Result<std::unique_ptr<Mapping>> map(const RemoteRegion& region) override {
-    if (is_down()) return fail(Errc::peer_gone, "cannot map a region: the peer has gone");
+    if (is_down()) return fail(Errc::peer_gone, "cannot map the region: the peer has disconnected");
     return inner_->map(region);
   }
 
@@ -130,7 +130,7 @@ class FaultyLink final : public Link {
 
   std::uint32_t id() const override { return inner_->id(); }
 
-  // Sends what has waited, as much as the inner fabric accepts. Later polls send the rest.
+  // Sends as many queued operations as the inner fabric accepts. Later polls send the rest.
   void release() {
     std::size_t done = 0;
     for (; done < waiting_.size(); ++done) {
@@ -157,7 +157,7 @@ class FaultyLink final : public Link {
   bool is_down() const { return !state_->inner || state_->down.contains(inner_->id()); }
 
   bool reject() {
-    // While earlier puts wait, later ones are refused too, so that resume() keeps the order of each link.
+    // While earlier puts wait, later ones are rejected too, so that resume() keeps the order of each link.
     const bool full = waiting_.size() >= limit_ || (!state_->silent && !waiting_.empty());
     if (!full && !state_->chance(state_->options.reject)) return false;
     if (!full) ++state_->counts.rejected;
@@ -213,7 +213,7 @@ class FaultyLink final : public Link {
 
 FaultyFabric::FaultyFabric(std::unique_ptr<Fabric> inner, const FaultOptions& options)
     : state_(std::make_shared<State>(std::move(inner), options)) {
-  GOSSAMER_CHECK(state_->inner != nullptr, "a faulty fabric needs a fabric");
+  GOSSAMER_CHECK(state_->inner != nullptr, "FaultyFabric requires an inner fabric");
 }
 
 FaultyFabric::~FaultyFabric() { state_->inner.reset(); }
@@ -230,7 +230,7 @@ const FaultCounts& FaultyFabric::counts() const { return state_->counts; }
 
 std::string_view FaultyFabric::name() const { return "faulty"; }
 
-std::string FaultyFabric::description() const { return "faults over " + state_->inner->description(); }
+std::string FaultyFabric::description() const { return "fault injection over " + state_->inner->description(); }
 
 FabricLimits FaultyFabric::limits() const {
   FabricLimits limits = state_->inner->limits();
@@ -267,7 +267,7 @@ void FaultyFabric::poll(FabricEvents* events) {
   // New events are queued behind the delayed ones.
   for (const Ended& ended : state.raw.ended) {
     const auto found = state.in_flight.find(ended.token);
-    GOSSAMER_CHECK(found != state.in_flight.end(), "the inner fabric ended a put that was never started");
+    GOSSAMER_CHECK(found != state.in_flight.end(), "the inner fabric completed an unknown put");
     state.end({found->second.token, found->second.cut ? Errc::peer_gone : ended.status});
     state.in_flight.erase(found);
   }

@@ -1,12 +1,9 @@
-// A fabric that adds faults to any other fabric, for tests.
+// A Fabric decorator that injects network and peer faults.
 //
-// It does to the traffic what bad networks and dying peers do. Every decision is a pure function of the seed
-// and the order of calls, so a failing test can be repeated by its seed. Delays are counted in calls of
-// poll(), never in time.
+// Faults are a deterministic function of the seed and the call order, so failures are reproducible. Delays
+// are measured in poll() calls rather than time.
 //
-// One side or both sides of a connection may be decorated. For cut_put the receiver must be decorated too.
-//
-// A FaultyFabric and all objects made from it belong to one thread, the thread that polls.
+// Either or both sides of a connection may be decorated; truncate_put requires both. Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -16,27 +13,27 @@
 
 namespace gossamer {
 
-// Probabilities lie in 0..1 and are drawn for each event independently.
+// Probabilities are in [0, 1] and are sampled independently for each event.
 struct FaultOptions {
   std::uint64_t seed = 1;
 
   // Faults that a reliable fabric may have.
   double reject = 0;        // put() and notify() return would_block although there is room
-  double delay_ended = 0;   // an Ended is returned some polls late
-  double delay_notification = 0;  // a notice is returned some polls late, after newer ones
+  double delay_ended = 0;   // a Completion is returned some polls late
+  double delay_notification = 0;  // a notification is returned some polls late, after newer ones
   unsigned delay_polls_max = 8;
-  double reorder = 0;  // the notices of one poll are returned in random order
-  // A put breaks off: only its first bytes arrive, no notice comes, the put ends with peer_gone, and its link
-  // goes down. A marker travels instead of the notice, and the receiver's FaultyFabric removes it.
+  double reorder = 0;  // shuffles the notifications of one poll
+  // Only a prefix of the data arrives, the put completes with peer_gone, and the link goes down. The
+  // notification is replaced by a marker, which the receiving FaultyFabric discards.
   double cut_put = 0;
 
   // Faults that only an unreliable fabric may have. With any of them, limits().reliable is false.
-  double drop_put = 0;          // neither bytes nor notice arrive, although the put ends with ok
-  double drop_notification = 0;       // a bare notice is lost
-  double duplicate_notification = 0;  // a notice is returned twice, the second time some polls later
+  double drop_put = 0;          // nothing arrives, although the put completes with ok
+  double drop_notification = 0;       // a standalone notification is lost
+  double duplicate_notification = 0;  // a notification is returned twice, the second time some polls later
 };
 
-// How often each fault occurred, so that a test can check that it met the fault.
+// Number of injected faults, so that tests can verify their coverage.
 struct FaultCounts {
   std::uint64_t rejected = 0;
   std::uint64_t delayed = 0;
@@ -51,14 +48,14 @@ class FaultyFabric final : public Fabric {
   FaultyFabric(std::unique_ptr<Fabric> inner, const FaultOptions& options);
   ~FaultyFabric() override;
 
-  // Stops all traffic in both directions, as if the process were stopped or its cable pulled. Puts and
-  // notices are accepted up to the usual limits, and wait.
+  // Pauses traffic in both directions, as if the process were stopped. Puts and notifications are queued up
+  // to the usual limits.
   void go_silent();
-  // Ends the silence; the traffic that waited goes on.
+  // Resumes traffic after pause().
   void resume();
   // Takes a link down, as if its connection had been reset.
   void take_down(std::uint32_t link);
-  // Changes the faults, and continues the stream of random numbers.
+  // Changes the fault probabilities without reseeding.
   void set_options(const FaultOptions& options);
 
   const FaultCounts& counts() const;

@@ -1,4 +1,4 @@
-// Checks that each fault of transports/faulty.h occurs as documented, and that a seed repeats it.
+// Checks that FaultyFabric injects each fault as documented, and reproducibly.
 #include "tests/transports/faulty.h"
 
 #include <gtest/gtest.h>
@@ -67,14 +67,14 @@ struct Pair {
   std::unique_ptr<Target> target;
 };
 
-TEST(Faulty, ARejectedPutStartsNothingAndMayBeRepeated) {
+TEST(Faulty, RejectedPutCanBeRetried) {
   Pair pair({.reject = 0.5});
   EXPECT_TRUE(pair.sender->limits().reliable);
   int rejected = 0;
   for (std::uint64_t i = 0; i < 40; ++i) {
     while (pair.put(i) == Errc::would_block) {
       ++rejected;
-      EXPECT_FALSE(pair.sender->arm()) << "a sender whose put was refused must not sleep";
+      EXPECT_FALSE(pair.sender->arm()) << "a sender whose put was rejected must not sleep";
     }
     pair.settle();
   }
@@ -84,7 +84,7 @@ TEST(Faulty, ARejectedPutStartsNothingAndMayBeRepeated) {
   EXPECT_EQ(pair.to.events.notifications.size(), 40u);
 }
 
-TEST(Faulty, DelayedAndShuffledNotificationsArriveAfterTheirBytes) {
+TEST(Faulty, ReorderedNotificationsFollowTheirData) {
   Pair pair({.delay_ended = 0.5}, {.delay_notification = 0.5, .reorder = 0.5});
   EXPECT_TRUE(pair.receiver->limits().reliable);
   for (std::uint64_t i = 0; i < 60; ++i) {
@@ -107,7 +107,7 @@ TEST(Faulty, DelayedAndShuffledNotificationsArriveAfterTheirBytes) {
   EXPECT_GT(pair.receiver->counts().reordered, 0u);
 }
 
-TEST(Faulty, DroppedPutsWriteNothingAndStillEnd) {
+TEST(Faulty, DroppedPutsStillComplete) {
   Pair pair({.drop_put = 0.5});
   EXPECT_FALSE(pair.sender->limits().reliable);
   for (std::uint64_t i = 0; i < 60; ++i) {
@@ -136,7 +136,7 @@ TEST(Faulty, DuplicatedNotificationsArriveExactlyTwice) {
   EXPECT_GT(twice, 5u);
 }
 
-TEST(Faulty, ACutPutArrivesInPartWithoutNotificationAndBreaksTheLink) {
+TEST(Faulty, TruncatedPutBreaksLink) {
   Pair pair({.cut_put = 1});
   ASSERT_EQ(pair.put(3), Errc::ok);
   EXPECT_EQ(pair.put(4), Errc::peer_gone);
@@ -153,7 +153,7 @@ TEST(Faulty, ACutPutArrivesInPartWithoutNotificationAndBreaksTheLink) {
                           [](std::byte b) { return b == std::byte{0}; }));
 }
 
-TEST(Faulty, ALinkTakenDownIsReportedOnceAndRejectsPuts) {
+TEST(Faulty, ReportsLinkDownOnce) {
   Pair pair({});
   pair.sender->take_down(pair.link->id());
   EXPECT_FALSE(pair.sender->arm());
@@ -166,14 +166,14 @@ TEST(Faulty, ALinkTakenDownIsReportedOnceAndRejectsPuts) {
   EXPECT_EQ(pair.link->open(pair.sink->remote()).error().code, Errc::peer_gone);
 }
 
-TEST(Faulty, SilenceDelaysBothDirectionsAndLosesNothing) {
+TEST(Faulty, PauseLosesNothing) {
   Pair pair({});
   auto back = std::move(*pair.receiver->connect(pair.sender->address()));
   pair.sender->go_silent();
   std::uint64_t taken = 0;
   while (taken < kSlots && pair.put(taken) == Errc::ok) ++taken;
   EXPECT_EQ(taken, pair.sender->limits().puts_in_flight_max);
-  EXPECT_EQ(pair.link->notify({}), Errc::would_block) << "the queue is bounded during silence, too";
+  EXPECT_EQ(pair.link->notify({}), Errc::would_block) << "the queue is also bounded while paused";
   ASSERT_EQ(back->notify(as_notification(std::uint64_t{7})), Errc::ok);
   pair.settle();
   EXPECT_TRUE(pair.from.events.empty());
@@ -186,7 +186,7 @@ TEST(Faulty, SilenceDelaysBothDirectionsAndLosesNothing) {
   for (std::uint64_t i = 0; i < taken; ++i) EXPECT_TRUE(pair.landed(i));
 }
 
-TEST(Faulty, PutsThatWaitInSilenceEndWhenTheirLinkIsDestroyed) {
+TEST(Faulty, DestroyingLinkCompletesPausedPuts) {
   Pair pair({});
   pair.sender->go_silent();
   ASSERT_EQ(pair.put(1), Errc::ok);
@@ -199,7 +199,7 @@ TEST(Faulty, PutsThatWaitInSilenceEndWhenTheirLinkIsDestroyed) {
   EXPECT_TRUE(pair.to.events.notifications.empty());
 }
 
-TEST(Faulty, ASeedRepeatsEveryFault) {
+TEST(Faulty, IsDeterministic) {
   const auto run = [](std::uint64_t seed) {
     Pair pair({.seed = seed, .reject = 0.2, .delay_ended = 0.3, .drop_put = 0.2},
               {.seed = seed + 1, .delay_notification = 0.3, .reorder = 0.3, .duplicate_notification = 0.2});

@@ -1,4 +1,4 @@
-// The files that libfabric's shm leaves in /dev/shm.
+// Tests specific to the libfabric backend.
 #include "transports/libfabric/ofi.h"
 
 #include <gtest/gtest.h>
@@ -28,11 +28,11 @@ std::set<std::string> own_segments() {
 
 Result<std::unique_ptr<Fabric>> make_shm() { return make_ofi({.provider = "shm"}); }
 
-TEST(OfiShm, StartsAfterAKilledProcessWithTheSameId) {
+TEST(OfiShm, RemovesStaleFilesAfterPidReuse) {
   auto first = make_shm();
   if (!first) GTEST_SKIP() << first.error().message;
   const std::set<std::string> names = own_segments();
-  if (names.empty()) GTEST_SKIP() << "this libfabric does not name files of shm after the process";
+  if (names.empty()) GTEST_SKIP() << "this libfabric does not name shm files by PID";
   ASSERT_EQ(names.size(), 1u);
   const std::string name = *names.begin(), stem = name.substr(0, name.rfind(':') + 1);
   const int count = std::stoi(name.substr(stem.size()));

@@ -1,4 +1,4 @@
-// Rings between processes of one machine. Neither a killed nor a hostile process may harm the other side.
+// Tests the shared-memory ring, including killed and malicious peers.
 #include "transports/common/ring.h"
 
 #include <gtest/gtest.h>
@@ -68,7 +68,7 @@ class Ring : public ::testing::Test {
   std::unique_ptr<ring::Reader> reader_;
 };
 
-TEST_F(Ring, ReturnsMessagesInOrderOverManyLaps) {
+TEST_F(Ring, PreservesOrderAcrossWraparound) {
   std::uint64_t written = 0, read_ = 0;
   for (std::mt19937_64 random(1); read_ < 20 * ring::kSlots;) {
     for (std::uint64_t i = random() % (ring::kSlots + 1); i > 0 && write(*writer_, written) == Errc::ok; --i)
@@ -86,21 +86,21 @@ TEST_F(Ring, ReturnsMessagesInOrderOverManyLaps) {
   }
 }
 
-TEST_F(Ring, RejectsMessagesWhileItIsFullAndAsksTheReaderToRing) {
+TEST_F(Ring, RequestsWakeUpWhenFull) {
   std::uint64_t written = 0;
   while (write(*writer_, written) == Errc::ok) ++written;
   EXPECT_EQ(written, ring::kSlots);
   EXPECT_EQ(read(*reader_, 0), Errc::ok);
   EXPECT_EQ(writer_->room(), Errc::would_block) << "the reader has not published its count yet";
   EXPECT_TRUE(reader_->give_room(false)) << "the writer waits";
-  EXPECT_FALSE(reader_->give_room(true)) << "told once";
+  EXPECT_FALSE(reader_->give_room(true)) << "reported once";
   EXPECT_EQ(write(*writer_, written++), Errc::ok);
   EXPECT_EQ(writer_->room(), Errc::would_block);
   for (std::uint64_t number = 1; number < written; ++number) ASSERT_EQ(read(*reader_, number), Errc::ok);
 }
 
 // Simulates a writer that is killed before it stores the sequence.
-TEST_F(Ring, AnUnfinishedMessageIsNeverRead) {
+TEST_F(Ring, HidesPartialMessage) {
   for (std::uint64_t number = 0; number < 2 * ring::kSlots; ++number) {
     ring::Slot& next = layout().slots[number % ring::kSlots];
     next.message = {.notification_size = 1, .body_size = 2, .region = 3, .offset = 4, .size = 5};
@@ -113,7 +113,7 @@ TEST_F(Ring, AnUnfinishedMessageIsNeverRead) {
   }
 }
 
-TEST_F(Ring, AnUnexpectedSequenceIsCorrupt) {
+TEST_F(Ring, RejectsUnexpectedSequence) {
   for (std::uint64_t number = 0; number < ring::kSlots + 5; ++number) {
     ASSERT_EQ(write(*writer_, number), Errc::ok);
     ASSERT_EQ(read(*reader_, number), Errc::ok);
@@ -130,7 +130,7 @@ TEST_F(Ring, AnUnexpectedSequenceIsCorrupt) {
   }
 }
 
-TEST_F(Ring, InvalidSizesAreCorrupt) {
+TEST_F(Ring, RejectsInvalidSizes) {
   const auto look = [&](std::uint16_t notification, std::uint32_t body) {
     layout().slots[0].message = {.notification_size = notification, .body_size = body};
     layout().slots[0].sequence = 1;
@@ -151,7 +151,7 @@ TEST_F(Ring, InvalidSizesAreCorrupt) {
   EXPECT_EQ(look(1, 0xffffffff), Errc::corrupt) << "the sum wraps around";
 }
 
-TEST_F(Ring, AnImpossibleCountOfTheReaderIsCorrupt) {
+TEST_F(Ring, RejectsInvalidReadCount) {
   for (std::uint64_t number = 0; number < ring::kSlots; ++number)
     ASSERT_EQ(write(*writer_, number), Errc::ok);
   for (const std::uint64_t lie : {ring::kSlots + 1, ~std::size_t{0}}) {
@@ -166,7 +166,7 @@ TEST_F(Ring, AnImpossibleCountOfTheReaderIsCorrupt) {
 }
 
 // Overwrites the ring with random values. The reader must never return bytes outside of it.
-TEST_F(Ring, NoContentsMakeTheReaderLeaveTheRing) {
+TEST_F(Ring, NeverReadsOutOfBounds) {
   std::mt19937_64 random(7);
   std::uint64_t written = 0, reads = 0;
   std::size_t corrupt = 0;
@@ -228,7 +228,7 @@ TEST_F(Ring, LosesNoMessageBetweenTwoThreads) {
 }
 
 // The writer is killed at a random instruction. All messages in the ring must be complete and in order.
-TEST_F(Ring, AKilledWriterLeavesOnlyWholeMessages) {
+TEST_F(Ring, KilledWriterLeavesCompleteMessages) {
   const std::size_t rounds = 40;
   std::mt19937_64 random(std::random_device{}());
   std::uint64_t all = 0;
@@ -264,7 +264,7 @@ TEST_F(Ring, AKilledWriterLeavesOnlyWholeMessages) {
   EXPECT_GT(all, rounds);
 }
 
-TEST_F(Ring, FillsUpAfterItsReaderWasKilled) {
+TEST_F(Ring, FillsUpAfterReaderIsKilled) {
   const pid_t child = ::fork();
   if (child == 0) {
     ::alarm(60);

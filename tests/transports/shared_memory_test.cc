@@ -1,4 +1,4 @@
-// Memory shared between processes: both sides see all writes, and wrong handles do no harm.
+// Tests SharedMemory: visibility of writes, lifetime and handle validation.
 #include "transports/common/shared_memory.h"
 
 #include <fcntl.h>
@@ -41,7 +41,7 @@ std::size_t descriptors() {
   return static_cast<std::size_t>(std::distance(begin(all), end(all)));
 }
 
-// Makes a correct handle for any file descriptor of this process.
+// Creates a correct handle for any file descriptor of this process.
 SharedHandle handle_of(int descriptor) {
   struct stat about {};
   EXPECT_EQ(::fstat(descriptor, &about), 0);
@@ -96,15 +96,15 @@ TEST(SharedMemory, UnsharedMemoryIsZeroedAndHasNoHandle) {
   EXPECT_EQ(moved.bytes().back(), std::byte{7});
 }
 
-TEST(SharedMemory, TooMuchUnsharedMemoryIsRejectedWithTheReason) {
+TEST(SharedMemory, RejectsOversizedUnsharedAllocation) {
   EXPECT_EQ(SharedMemory::create_unshared(0).error().code, Errc::invalid_argument);
   const auto memory = SharedMemory::create_unshared(std::size_t{1} << 62);
   ASSERT_FALSE(memory);
   EXPECT_EQ(memory.error().code, Errc::io);
-  EXPECT_NE(memory.error().message.find("limits that matter"), std::string::npos) << memory.error().message;
+  EXPECT_NE(memory.error().message.find("check free memory"), std::string::npos) << memory.error().message;
 }
 
-TEST(SharedMemory, IsZeroedAndBothSidesSeeWhatTheOtherWrites) {
+TEST(SharedMemory, IsZeroedAndShared) {
   const SharedMemory mine = create();
   ASSERT_EQ(mine.bytes().size(), kSize);
   EXPECT_TRUE(std::ranges::all_of(mine.bytes(), [](std::byte byte) { return byte == std::byte{0}; }));
@@ -118,7 +118,7 @@ TEST(SharedMemory, IsZeroedAndBothSidesSeeWhatTheOtherWrites) {
   EXPECT_EQ(yours->bytes()[0], std::byte{2});
 }
 
-TEST(SharedMemory, StaysValidWhenItsOwnerDies) {
+TEST(SharedMemory, OutlivesOwner) {
   Owner owner;
   const auto memory = SharedMemory::open(owner.handle);
   ASSERT_TRUE(memory) << memory.error().message;
@@ -128,13 +128,13 @@ TEST(SharedMemory, StaysValidWhenItsOwnerDies) {
   EXPECT_EQ(memory->bytes()[0], std::byte{7});
 }
 
-TEST(SharedMemory, OfADeadProcessCannotBeOpened) {
+TEST(SharedMemory, RejectsDeadOwner) {
   Owner owner;
   owner.kill();
   EXPECT_EQ(rejected(owner.handle), Errc::peer_gone);
 }
 
-TEST(SharedMemory, CannotBeOpenedOnceClosedEvenIfItsDescriptorIsReused) {
+TEST(SharedMemory, RejectsReusedDescriptor) {
   const SharedHandle handle = create().handle();
   EXPECT_EQ(rejected(handle), Errc::peer_gone);
   const SharedMemory other = create();  // reuses the descriptor
@@ -142,7 +142,7 @@ TEST(SharedMemory, CannotBeOpenedOnceClosedEvenIfItsDescriptorIsReused) {
   EXPECT_EQ(rejected(handle), Errc::corrupt);
 }
 
-TEST(SharedMemory, IsNotOpenedWithAWrongHandle) {
+TEST(SharedMemory, RejectsInvalidHandle) {
   const SharedMemory memory = create();
   for (const std::uint64_t size : {std::uint64_t{0}, std::uint64_t{kSize - 1}, std::uint64_t{kSize + 1},
                                    std::uint64_t{1} << 40, std::numeric_limits<std::uint64_t>::max()}) {
@@ -164,7 +164,7 @@ TEST(SharedMemory, IsNotOpenedWithAWrongHandle) {
   EXPECT_EQ(rejected(lie), Errc::peer_gone);
 }
 
-TEST(SharedMemory, AFileThatMayShrinkIsRejected) {
+TEST(SharedMemory, RejectsUnsealedFile) {
   const int file = ::memfd_create("shrinks", MFD_CLOEXEC | MFD_ALLOW_SEALING);
   ASSERT_EQ(::ftruncate(file, kSize), 0);
   EXPECT_EQ(rejected(handle_of(file)), Errc::corrupt);
@@ -173,7 +173,7 @@ TEST(SharedMemory, AFileThatMayShrinkIsRejected) {
   EXPECT_NE(::ftruncate(static_cast<int>(sealed.handle().descriptor), 1), 0);
 }
 
-TEST(SharedMemory, OtherFilesAreRejectedWithoutOpeningThem) {
+TEST(SharedMemory, RejectsOtherFileTypes) {
   int ends[2];
   ASSERT_EQ(::pipe2(ends, O_CLOEXEC), 0);
   SharedHandle handle = handle_of(ends[1]);
@@ -187,7 +187,7 @@ TEST(SharedMemory, OtherFilesAreRejectedWithoutOpeningThem) {
   ::close(file);
 }
 
-TEST(SharedMemory, OfAnotherUserCannotBeOpened) {
+TEST(SharedMemory, RejectsOtherUser) {
   if (::geteuid() != 0) GTEST_SKIP() << "only root can become another user";
   const SharedMemory memory = create();
   const pid_t child = ::fork();
@@ -201,13 +201,13 @@ TEST(SharedMemory, OfAnotherUserCannotBeOpened) {
   EXPECT_EQ(status, 0);
 }
 
-TEST(SharedMemory, TooMuchMemoryIsAnErrorAndNotACrash) {
+TEST(SharedMemory, RejectsInvalidSize) {
   for (const std::size_t size :
        {std::size_t{0}, std::size_t{1} << 62, std::numeric_limits<std::size_t>::max()})
     EXPECT_FALSE(SharedMemory::create(size)) << size;
 }
 
-TEST(SharedMemory, LeavesNoDescriptorBehind) {
+TEST(SharedMemory, LeaksNoDescriptors) {
   const std::size_t before = descriptors();
   {
     const SharedMemory memory = create();

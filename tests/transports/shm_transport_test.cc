@@ -1,4 +1,4 @@
-// Neighbours: connecting, death, hostile processes, and wake-ups.
+// Tests ShmTransport: connections, peer failure, malicious peers and wake-ups.
 #include "transports/common/shm_transport.h"
 
 #include <gtest/gtest.h>
@@ -49,7 +49,7 @@ bool wait_for(std::vector<Peer*> peers, const std::function<bool()>& done) {
   return false;
 }
 
-// A hostile process that has a ring to the victim and writes anything into it.
+// A malicious peer that writes arbitrary data into its ring to the victim.
 class Hostile {
  public:
   explicit Hostile(const Peer& victim, std::uint64_t nonce = 666, std::uint64_t to = 0) {
@@ -83,7 +83,7 @@ class Hostile {
   std::unique_ptr<ring::Writer> writer_;
 };
 
-TEST(ShmTransport, ConnectWithoutALibraryAndSayGoodbye) {
+TEST(ShmTransport, ConnectsAndShutsDown) {
   Peer a(1), b(2);
   const auto link = a.all->connect(b.address());
   ASSERT_TRUE(link);
@@ -96,10 +96,10 @@ TEST(ShmTransport, ConnectWithoutALibraryAndSayGoodbye) {
   EXPECT_EQ(a.events.down, std::vector{link->id});
   EXPECT_EQ(a.all->notify(link, as_notification(word)), Errc::peer_gone);
   for (int i = 0; i < 1000; ++i) a.poll();
-  EXPECT_EQ(a.events.down.size(), 1u) << "told once";
+  EXPECT_EQ(a.events.down.size(), 1u) << "reported once";
 }
 
-TEST(ShmTransport, ConnectOnlyOnTheSameMachineAndAsTheSameUser) {
+TEST(ShmTransport, RequiresSameHostAndUser) {
   Peer a(1), b(2);
   wire::Address elsewhere = b.address();
   ++elsewhere.machine;
@@ -116,7 +116,7 @@ TEST(ShmTransport, ConnectOnlyOnTheSameMachineAndAsTheSameUser) {
   EXPECT_TRUE(a.all->connect(b.address()));
 }
 
-TEST(ShmTransport, NotificationsOfSixtyNeighboursAllArrive) {
+TEST(ShmTransport, ReceivesFrom60Peers) {
   constexpr std::uint64_t kPeers = 60;
   Peer hub(1);
   std::vector<std::unique_ptr<Peer>> peers;
@@ -141,7 +141,7 @@ TEST(ShmTransport, NotificationsOfSixtyNeighboursAllArrive) {
   }
 }
 
-TEST(ShmTransport, NotificationsOfADeadNeighbourArriveBeforeItsLinkGoesDown) {
+TEST(ShmTransport, DrainsRingOfDeadPeer) {
   for (int round = 0; round < 10; ++round) {
     Peer me(1);
     int to_child[2], from_child[2];
@@ -159,7 +159,7 @@ TEST(ShmTransport, NotificationsOfADeadNeighbourArriveBeforeItsLinkGoesDown) {
       if (!read_message(to_child[0], &go)) ::_exit(2);
       for (std::uint64_t number = 0; number < 100; ++number)
         if (other.all->notify(link, as_notification(number)) != Errc::ok) ::_exit(3);
-      write_message(from_child[1], "said");
+      write_message(from_child[1], "sent");
       for (;;) ::pause();
     }
     ASSERT_GT(child, 0);
@@ -172,13 +172,13 @@ TEST(ShmTransport, NotificationsOfADeadNeighbourArriveBeforeItsLinkGoesDown) {
     ASSERT_TRUE(read_message(from_child[0], &said));
     ::kill(child, SIGKILL);
     ::waitpid(child, nullptr, 0);
-    (void)me.all->arm();  // the next poll checks all neighbours, also the dead one
+    (void)me.all->arm();  // the next poll checks all local peers, also the dead one
     std::size_t notifications_before_down = 0;
     ASSERT_TRUE(wait_for({&me}, [&] {
       if (me.events.down.empty()) notifications_before_down = me.events.notifications.size();
       return !me.events.down.empty();
     }));
-    EXPECT_EQ(me.events.notifications.size(), 100u) << notifications_before_down << " came in polls before it";
+    EXPECT_EQ(me.events.notifications.size(), 100u) << notifications_before_down << " arrived in earlier polls";
     for (std::uint64_t number = 0; number < me.events.notifications.size(); ++number)
       EXPECT_EQ(from_notification<std::uint64_t>(me.events.notifications[number]), number);
     EXPECT_EQ(me.events.down, std::vector{link->id});
@@ -189,7 +189,7 @@ TEST(ShmTransport, NotificationsOfADeadNeighbourArriveBeforeItsLinkGoesDown) {
   }
 }
 
-TEST(ShmTransport, ASleepingSenderIsWokenWhenAFullRingHasRoom) {
+TEST(ShmTransport, WakesSenderWhenRingHasSpace) {
   Peer a(1), b(2);
   const auto link = a.all->connect(b.address());
   ASSERT_TRUE(link);
@@ -205,14 +205,14 @@ TEST(ShmTransport, ASleepingSenderIsWokenWhenAFullRingHasRoom) {
   a.poll();
   EXPECT_EQ(a.all->notify(link, as_notification(sent)), Errc::ok);
 
-  // If the ring gets room after would_block but before arm(), arm() notices it.
+  // arm() must detect space that was freed after would_block.
   while (a.all->notify(link, as_notification(sent)) == Errc::ok) ++sent;
   b.poll();
   a.poll();
   EXPECT_FALSE(a.all->arm());
 }
 
-TEST(ShmTransport, PutsArriveNoLaterThanTheirNotification) {
+TEST(ShmTransport, DataIsVisibleAfterNotification) {
   Peer a(1), b(2);
   const auto link = a.all->connect(b.address());
   ASSERT_TRUE(link);
@@ -240,7 +240,7 @@ TEST(ShmTransport, PutsArriveNoLaterThanTheirNotification) {
   EXPECT_EQ(a.all->traffic().bytes_sent, b.all->traffic().bytes_received);
 }
 
-TEST(ShmTransport, ACorruptRingBreaksOnlyItsOwnLink) {
+TEST(ShmTransport, IsolatesCorruptRing) {
   Peer victim(1), friendly(2);
   const auto link = friendly.all->connect(victim.address());
   ASSERT_TRUE(link);
@@ -260,7 +260,7 @@ TEST(ShmTransport, ACorruptRingBreaksOnlyItsOwnLink) {
   EXPECT_TRUE(wait_for({&victim}, [&] { return victim.events.notifications.size() == 2; }));
 }
 
-TEST(ShmTransport, AMessageOutsideARegionIsRejected) {
+TEST(ShmTransport, RejectsOutOfBoundsMessage) {
   using wire::Kind;
   for (const ring::Message lie :
        {ring::Message{.kind = Kind::put, .body_size = 8, .region = 4, .offset = 0, .size = 8},
@@ -286,8 +286,8 @@ TEST(ShmTransport, AMessageOutsideARegionIsRejected) {
   }
 }
 
-// Writes words into the reception that name no ring, or a ring for another fabric.
-TEST(ShmTransport, InvalidAnnouncementsInTheRegistryAreIgnored) {
+// Writes registry entries that refer to no ring, or to a ring for another fabric.
+TEST(ShmTransport, IgnoresInvalidAnnouncements) {
   Peer victim(1);
   Hostile other(victim, 666, 99);  // a ring for another fabric
   ASSERT_TRUE(other.knock());
@@ -312,7 +312,7 @@ TEST(ShmTransport, InvalidAnnouncementsInTheRegistryAreIgnored) {
   EXPECT_EQ(liar.verdict(), ring::Verdict::taken) << "the corrected ring is accepted";
 }
 
-TEST(ShmTransport, AReaderWithAnImpossibleCountBreaksItsLink) {
+TEST(ShmTransport, InvalidReadCountBreaksLink) {
   Peer a(1), b(2);
   const auto link = a.all->connect(b.address());
   ASSERT_TRUE(link);
@@ -326,7 +326,7 @@ TEST(ShmTransport, AReaderWithAnImpossibleCountBreaksItsLink) {
 
 // A thread overwrites the ring while it is read. Not under ThreadSanitizer, because this race is intended.
 #ifndef __SANITIZE_THREAD__
-TEST(ShmTransport, ARingThatChangesWhileItIsReadDoesNoHarm) {
+TEST(ShmTransport, ToleratesConcurrentCorruption) {
   Peer victim(1);
   std::vector<std::byte> memory(1000);
   victim.all->add_region(5, {memory.data(), memory.size(), MemoryKind::host});

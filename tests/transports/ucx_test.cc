@@ -1,4 +1,4 @@
-// Tests for UCX only: regions of neighbours that cannot be mapped, and wrong keys.
+// Tests specific to the UCX backend.
 #include "transports/ucx/ucx.h"
 
 #include <gtest/gtest.h>
@@ -54,14 +54,14 @@ struct Pair {
   }
 };
 
-TEST(Ucx, MemoryOfANeighbourIsMapped) {
+TEST(Ucx, MapsLocalPeerMemory) {
   Pair pair;
   pair.exchange(pair.sink->remote());
-  EXPECT_EQ(pair.sender.fabric->description().find("not everywhere"), std::string::npos);
+  EXPECT_EQ(pair.sender.fabric->description().find("last mapping error"), std::string::npos);
 }
 
 // The key has a valid checksum, which does not protect against a hostile peer.
-TEST(Ucx, ARegionWithAWrongHandleIsReachedByMessages) {
+TEST(Ucx, FallsBackToMessagesOnInvalidHandle) {
   using Lie = std::function<void(SharedHandle&)>;
   for (const Lie& lie :
        {Lie([](SharedHandle& handle) { handle.process = 1; }),
@@ -76,12 +76,12 @@ TEST(Ucx, ARegionWithAWrongHandleIsReachedByMessages) {
     lie(key->memory);
     region.key = pack(*key);
     pair.exchange(region);
-    EXPECT_NE(pair.sender.fabric->description().find("not everywhere: "), std::string::npos)
+    EXPECT_NE(pair.sender.fabric->description().find("last mapping error: "), std::string::npos)
         << pair.sender.fabric->description();
   }
 }
 
-TEST(Ucx, ARegionWithAWrongSizeIsReachedByMessages) {
+TEST(Ucx, FallsBackToMessagesOnInvalidSize) {
   Pair pair;
   RemoteRegion region = pair.sink->remote();
   auto key = wire::unpack_region_key(region.key);
@@ -92,7 +92,7 @@ TEST(Ucx, ARegionWithAWrongSizeIsReachedByMessages) {
 }
 
 // Each put needs a rendezvous, which waits until the receiver polls.
-TEST(Ucx, ManyLargePutsByMessagesOverSharedMemoryAllArrive) {
+TEST(Ucx, DeliversManyRendezvousPuts) {
   Pair pair({.tls = "posix,sysv,self", .map_neighbours = false});
   auto target = std::move(*pair.link->open(pair.sink->remote()));
   fill(pair.source->memory().bytes(), 1);
@@ -112,15 +112,15 @@ TEST(Ucx, ManyLargePutsByMessagesOverSharedMemoryAllArrive) {
   EXPECT_EQ(first_difference(pair.sink->memory().bytes(), 1), kSize);
 }
 
-// UCX ignores the transports of a list that it does not find, even if only `self` is left.
-TEST(Ucx, TransportsThatReachNoOtherProcessAreRejected) {
+// UCX silently ignores unavailable transports, even if only `self` remains.
+TEST(Ucx, RejectsSelfOnlyTransports) {
   const auto fabric = make_ucx({.tls = "tcp,self", .interface = "nosuchdevice0"});
   ASSERT_FALSE(fabric);
   EXPECT_EQ(fabric.error().code, Errc::unsupported);
   EXPECT_NE(fabric.error().message.find("nosuchdevice0"), std::string::npos) << fabric.error().message;
 }
 
-TEST(Ucx, AKeyHasAtMost256Bytes) {
+TEST(Ucx, KeyFitsIn256Bytes) {
   Pair pair;
   EXPECT_LE(pair.sink->remote().key.size(), 256u);
 }

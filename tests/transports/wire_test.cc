@@ -1,5 +1,4 @@
-// Addresses of fabrics: incompatible and damaged ones are refused with the reason. Also networks, doorbells
-// and waiters.
+// Tests fabric addresses, network selection, Doorbell and Waiter.
 #include "transports/common/wire.h"
 
 #include <gtest/gtest.h>
@@ -26,7 +25,7 @@ wire::Address some_address() {
           .endpoint = "worker"};
 }
 
-TEST(WireAddress, SurvivesPackingAndUnpacking) {
+TEST(WireAddress, RoundTrips) {
   const wire::Address address = some_address();
   const auto back = wire::unpack(wire::pack(address));
   ASSERT_TRUE(back) << back.error().message;
@@ -37,7 +36,7 @@ TEST(WireAddress, SurvivesPackingAndUnpacking) {
   EXPECT_EQ(back->endpoint, "worker");
 }
 
-TEST(WireAddress, IsCorruptIfAnyByteIsChangedOrMissing) {
+TEST(WireAddress, DetectsCorruption) {
   const std::string good = wire::pack(some_address());
   for (std::size_t i = 0; i < good.size(); ++i) {
     std::string bent = good;
@@ -45,12 +44,12 @@ TEST(WireAddress, IsCorruptIfAnyByteIsChangedOrMissing) {
     const auto rejected = wire::unpack(bent);
     ASSERT_FALSE(rejected) << "byte " << i;
     EXPECT_EQ(rejected.error().code, Errc::corrupt);
-    EXPECT_FALSE(wire::unpack(std::string_view(good).substr(0, i))) << "cut to " << i;
+    EXPECT_FALSE(wire::unpack(std::string_view(good).substr(0, i))) << "truncated to " << i;
   }
   EXPECT_FALSE(wire::unpack(good + "x"));
 }
 
-TEST(WireAddress, AnotherProtocolIdIsRejectedWithTheReason) {
+TEST(WireAddress, RejectsOtherProtocolId) {
   const auto rejected = wire::check_reachable(
       some_address(), "libfabric 1.17 tcp;ofi_rxm, protocol 11.1, messages of 8760 bytes");
   ASSERT_FALSE(rejected);
@@ -60,7 +59,7 @@ TEST(WireAddress, AnotherProtocolIdIsRejectedWithTheReason) {
   EXPECT_TRUE(wire::check_reachable(some_address(), "UCX 1.13"));
 }
 
-TEST(WireAddress, TheLoopbackOfAnotherMachineIsRejectedWithTheReason) {
+TEST(WireAddress, RejectsLoopbackOfOtherHost) {
   wire::Address address = some_address();
   address.network = wire::this_network();
   EXPECT_TRUE(wire::check_reachable(address, address.protocol_id));
@@ -72,7 +71,7 @@ TEST(WireAddress, TheLoopbackOfAnotherMachineIsRejectedWithTheReason) {
 }
 
 // Fabrics of two libraries, and of two providers of the same library.
-TEST(WireAddress, IncompatibleFabricsReportAVersionError) {
+TEST(WireAddress, RejectsIncompatibleBackends) {
   auto shm = make_ofi({.provider = "shm"}), tcp = make_ofi({.provider = "tcp", .interface = "lo"});
   if (!shm || !tcp) GTEST_SKIP() << (shm ? tcp : shm).error().message;
   const auto other_provider = (*tcp)->connect((*shm)->address());
@@ -87,7 +86,7 @@ TEST(WireAddress, IncompatibleFabricsReportAVersionError) {
   EXPECT_FALSE((*ucx)->connect((*tcp)->address()));
 }
 
-TEST(WireAddress, OnlyLoopbackAddressesAreMarkedAsLoopback) {
+TEST(WireAddress, MarksOnlyLoopbackAddresses) {
   const auto network_of = [](const Fabric& fabric) { return wire::unpack(fabric.address())->network; };
   std::string far;
   for (const NetworkAddress& address : network_addresses())
@@ -95,13 +94,13 @@ TEST(WireAddress, OnlyLoopbackAddressesAreMarkedAsLoopback) {
       far = address.interface;
   if (auto fabric = make_ofi({.provider = "tcp", .interface = "lo"})) {
     EXPECT_EQ(network_of(**fabric), wire::this_network());
-    EXPECT_NE((*fabric)->description().find("loopback: this machine only"), std::string::npos)
+    EXPECT_NE((*fabric)->description().find("loopback: this host only"), std::string::npos)
         << (*fabric)->description();
   }
   if (auto fabric = make_ucx({.tls = "tcp,self", .interface = "127.0.0.0/8"})) {
     EXPECT_EQ(network_of(**fabric), wire::this_network());
   }
-  if (far.empty()) GTEST_SKIP() << "this machine has no network but its loopback";
+  if (far.empty()) GTEST_SKIP() << "this host has only a loopback interface";
   if (auto fabric = make_ofi({.provider = "tcp", .interface = far})) {
     EXPECT_EQ(network_of(**fabric), 0u);
   }
@@ -110,7 +109,7 @@ TEST(WireAddress, OnlyLoopbackAddressesAreMarkedAsLoopback) {
   }
 }
 
-TEST(Networks, AreNamedByInterfaceAddressOrSubnet) {
+TEST(Networks, MatchByInterfaceAddressOrSubnet) {
   const NetworkAddress four{.interface = "eth0", .text = "10.1.2.3"},
       six{.interface = "ib0", .text = "fd00::2"};
   for (const char* wanted :
@@ -131,7 +130,7 @@ TEST(Networks, AreNamedByInterfaceAddressOrSubnet) {
   EXPECT_EQ(host_of("mlx5_0:1"), "");
 }
 
-TEST(Networks, AMissingNetworkIsRejectedWithTheReason) {
+TEST(Networks, RejectsUnknownNetwork) {
   for (const auto& fabric : {make_ofi({.provider = "tcp", .interface = "203.0.113.0/24"}),
                              make_ucx({.interface = "203.0.113.0/24"})}) {
     ASSERT_FALSE(fabric);
@@ -141,7 +140,7 @@ TEST(Networks, AMissingNetworkIsRejectedWithTheReason) {
   }
 }
 
-TEST(Doorbell, WakesOnlyASleepingOwnerAndOnlyOnce) {
+TEST(Doorbell, WakesSleepingOwnerOnce) {
   auto bell = Doorbell::make();
   ASSERT_TRUE(bell) << bell.error().message;
   auto remote = RemoteDoorbell::open(bell->handle());
@@ -165,7 +164,7 @@ TEST(Doorbell, WakesOnlyASleepingOwnerAndOnlyOnce) {
   EXPECT_FALSE(rung());
 }
 
-TEST(Doorbell, AWrongHandleIsRejected) {
+TEST(Doorbell, RejectsInvalidHandle) {
   auto bell = Doorbell::make();
   ASSERT_TRUE(bell);
   DoorbellHandle handle = bell->handle();
@@ -195,7 +194,7 @@ struct Sleeper {
   }
 };
 
-TEST(Waiter, ReportsTheEndOfAProcessOnce) {
+TEST(Waiter, ReportsProcessExitOnce) {
   Sleeper sleeper;
   auto waiter = Waiter::make();
   ASSERT_TRUE(waiter);
@@ -210,10 +209,10 @@ TEST(Waiter, ReportsTheEndOfAProcessOnce) {
   EXPECT_EQ(::poll(&one, 1, 5000), 1);
   EXPECT_EQ(waiter->ended(), std::vector<std::uint64_t>{42});
   EXPECT_TRUE(waiter->ended().empty());
-  EXPECT_FALSE(waiter->watch(process, 43)) << "it is gone";
+  EXPECT_FALSE(waiter->watch(process, 43)) << "the process has exited";
 }
 
-TEST(Waiter, ALaterProcessWithTheSameIdIsNotWatched) {
+TEST(Waiter, DetectsPidReuse) {
   Sleeper sleeper;
   auto waiter = Waiter::make();
   ASSERT_TRUE(waiter);

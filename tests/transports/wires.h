@@ -1,4 +1,4 @@
-// The transports between two processes of this machine that the tests use.
+// Transport configurations for the multi-process tests.
 #pragma once
 
 #include <memory>
@@ -15,9 +15,9 @@ namespace gossamer::testing {
 struct Wire {
   std::string name;
   std::string kind;  // ucx or libfabric
-  // For UCX its transports and devices, for libfabric its provider and interface.
+  // UCX transports and devices, or libfabric provider and interface.
   std::string transport, network;
-  bool maps = true;  // map the memory of neighbours instead of using messages
+  bool maps = true;  // map the memory of local peers instead of using messages
 };
 
 inline Result<std::unique_ptr<Fabric>> make_fabric(const Wire& wire) {
@@ -30,21 +30,21 @@ inline Result<std::unique_ptr<Fabric>> make_fabric(const Wire& wire) {
                    .abandon_polls = 20});
 }
 
-// All transports between two processes of this machine, including those that this build or machine lacks.
+// All configurations, including those that are unavailable on this host.
 inline std::vector<Wire> all_wires() {
   return {{"tcp", "ucx", "tcp,self", "lo"},
           {"shared_memory", "ucx", "posix,sysv,self", ""},
           {"shared_memory_by_messages", "ucx", "posix,sysv,self", "", false},
-          {"own_choice", "ucx", "", ""},
+          {"default", "ucx", "", ""},
           {"rc", "ucx", "rc_v,self", ""},
           {"libfabric_tcp", "libfabric", "tcp", "lo", false},
           {"libfabric_shm", "libfabric", "shm", ""},
           {"libfabric_shm_not_mapped", "libfabric", "shm", "", false},
-          {"libfabric_own_choice", "libfabric", "", ""},
+          {"libfabric_default", "libfabric", "", ""},
           {"libfabric_verbs", "libfabric", "verbs;ofi_rxm", "", false}};
 }
 
-// Why a transport cannot be tested here; empty if it can.
+// Returns the reason to skip a configuration, or an empty string.
 inline std::string missing(const Wire& wire) {
   const auto probe = make_fabric(wire);
   return !probe && probe.error().code == Errc::unsupported ? probe.error().message : "";

@@ -1,14 +1,14 @@
-// Implements Fabric for the backends that connect processes, UCX and libfabric. Private to these backends.
+// The Fabric implementation shared by the UCX and libfabric backends. Internal.
 //
-// CoreFabric checks each request, and then sends through the library (the Core) or, to processes on the same
-// machine, through shared memory (Neighbours, see neighbours.h).
+// CoreFabric validates each request and routes it either through the network library (the Core) or, for peers
+// on the same host, through shared memory (see shm_transport.h).
 //
-// A Core defines these types, and the functions that are used below:
-// - RegionState and LinkState, see core_state.h
-// - RemoteState: describes a region on a peer.
+// A Core provides the member functions used below, and these types:
+// - RegionState and LinkState: see core_state.h.
+// - RemoteState: a region on a remote peer.
 //
-// Fabric, links, targets and regions share the Core, so they may be destroyed in any order. shutdown() ends
-// all communication; afterwards no code of the library runs.
+// The fabric and its links, targets and regions share ownership of the Core, so they may outlive each other.
+// Core::shutdown() stops all communication; the library makes no progress afterwards.
 #pragma once
 
 #include <algorithm>
@@ -46,7 +46,7 @@ class CoreFabric final : public Fabric {
       if (shared_.neighbours && !state_->device) shared_.neighbours->add_region(state_->id, state_->memory);
     }
     ~OwnRegion() override {
-      GOSSAMER_CHECK(state_->puts_named == 0, "a region was destroyed while a put under way still names it");
+      GOSSAMER_CHECK(state_->puts_named == 0, "region destroyed while a put from it is in flight");
       if (shared_.neighbours) shared_.neighbours->remove_region(state_->id);
       shared_.core->retire(state_);
     }
@@ -75,7 +75,7 @@ class CoreFabric final : public Fabric {
 
   class OwnLink;
 
-  // A region of a peer, which is either mapped or reached through the library.
+  // A peer's region, either mapped into this process or accessed through the library.
   class OwnTarget final : public Target {
    public:
     OwnTarget(OwnLink& link, const wire::RegionKey& key, SharedMemory mapped,
@@ -99,11 +99,11 @@ class CoreFabric final : public Fabric {
     std::optional<RemoteState> by_library_;  // set if the region is not mapped
   };
 
-  // A link to a neighbour uses its ring, and the library only for memory that cannot be mapped. All other
-  // links use the library alone.
+  // A link to a local peer uses its ring, and falls back to the library only for memory that cannot be
+  // mapped. All other links use only the library.
   class OwnLink final : public Link {
    public:
-    // `neighbour` is null, or `library` is null until it is needed.
+    // Exactly one of `shm_link` and `library` is set. A local link connects through the library on demand.
     OwnLink(Shared shared, wire::Address address, std::shared_ptr<ShmTransport::LinkState> neighbour,
             std::shared_ptr<LinkState> library)
         : shared_(std::move(shared)),
@@ -117,7 +117,7 @@ class CoreFabric final : public Fabric {
     }
 
     Result<std::unique_ptr<Target>> open(const RemoteRegion& remote) override {
-      const auto gone = [] { return fail(Errc::peer_gone, "cannot open a region: the peer has gone"); };
+      const auto gone = [] { return fail(Errc::peer_gone, "cannot open the region: the peer has disconnected"); };
       if (down()) return gone();
       GOSSAMER_TRY_ASSIGN(const wire::RegionKey key, wire::check_key(remote, address_.nonce));
       if (neighbour_ && key.memory.size != 0)
@@ -131,14 +131,14 @@ class CoreFabric final : public Fabric {
     }
 
     Result<std::unique_ptr<Mapping>> map(const RemoteRegion& remote) override {
-      if (down()) return fail(Errc::peer_gone, "cannot map a region: the peer has gone");
+      if (down()) return fail(Errc::peer_gone, "cannot map the region: the peer has disconnected");
       GOSSAMER_TRY_ASSIGN(const wire::RegionKey key, wire::check_key(remote, address_.nonce));
       if (!neighbour_)
         return fail(Errc::unsupported,
-                    "this peer's memory is not mapped: it is on another machine, or another user's process");
+                    "cannot map the region: the peer runs on another host or as another user");
       if (key.memory.size == 0)
-        return fail(Errc::unsupported, "this peer's memory is not mapped: it is its caller's or a device's");
-      if (key.memory.size != key.size) return fail(Errc::corrupt, "the region's handle is not of its size");
+        return fail(Errc::unsupported, "cannot map the region: it is caller-owned or device memory");
+      if (key.memory.size != key.size) return fail(Errc::corrupt, "the region size does not match its shared-memory handle");
       GOSSAMER_TRY_ASSIGN(SharedMemory memory, SharedMemory::open(key.memory, SharedMemory::Access::read));
       return std::make_unique<OwnMapping>(std::move(memory));
     }
@@ -173,7 +173,7 @@ class CoreFabric final : public Fabric {
 
     bool down() const { return neighbour_ ? neighbour_->down : library_->down; }
 
-    // Casts the source or target of a put to this fabric's own type. False if another fabric made it.
+    // Downcasts the source or target of a put. Returns false if it belongs to another backend.
     template <class Kind, class Interface>
     static bool is_own(const Interface* given, const Kind** own) {
       if (given == nullptr) return true;
@@ -186,14 +186,14 @@ class CoreFabric final : public Fabric {
     wire::Address address_;
     std::shared_ptr<ShmTransport::LinkState> neighbour_;
     std::shared_ptr<LinkState> library_;
-    std::size_t targets_ = 0;  // targets of this link that exist
+    std::size_t targets_ = 0;  // number of open targets
   };
 
  public:
   static Result<std::unique_ptr<Fabric>> make(std::shared_ptr<Core> core) {
     if (core->options().puts_in_flight_max == 0)
       return fail(Errc::invalid_argument, "a " + std::string(Core::kName) +
-                                              " fabric that may have nothing in flight can send nothing");
+                                              " fabric requires puts_in_flight_max to be at least 1");
     std::shared_ptr<ShmTransport> neighbours;
     if (core->maps_neighbours()) {
       auto made = ShmTransport::make(core->nonce(), core->options().puts_in_flight_max);
@@ -214,15 +214,14 @@ class CoreFabric final : public Fabric {
   std::string description() const override {
     std::string text = core_->description();
     if (!neighbours_) return text;
-    // The first clause says what is in use.
+    // The text before the first semicolon summarizes the transports in use.
     if (neighbours_->traffic().notifications_sent > 0)
       text = (core_->traffic().notifications_sent > 0 ? "shared memory and " : "shared memory; ") + text;
     text +=
-        "; on one machine a put is a copy into mapped memory, and its notice goes through a ring in shared "
-        "memory";
+        "; peers on the same host use mapped memory and shared-memory rings";
     if (!neighbours_->device_trouble().empty())
-      text += " (memory of the device failed: " + neighbours_->device_trouble() + ")";
-    if (!neighbours_->why_not().empty()) text += " (not everywhere: " + neighbours_->why_not() + ")";
+      text += " (last device error: " + neighbours_->device_trouble() + ")";
+    if (!neighbours_->why_not().empty()) text += " (last mapping error: " + neighbours_->why_not() + ")";
     return text;
   }
   FabricLimits limits() const override {
@@ -273,17 +272,16 @@ class CoreFabric final : public Fabric {
   void poll(FabricEvents* events) override {
     if (neighbours_) {
       neighbours_->poll(events);
-      // If a neighbour is gone, its library connection ends as well, because the library may not notice by
-      // itself.
+      // Close the library connections of departed local peers, because the library may not detect their exit.
       for (const auto& [nonce, died] : neighbours_->left()) core_->left(nonce, died);
-      // Polling the library costs more than polling all rings. While no peer is connected through it, poll it
-      // rarely: only to find new connections.
+      // Polling the library costs more than polling all rings. While it has no connections, poll it only
+      // occasionally to accept new ones.
       if (!std::exchange(armed_, false) && !core_->busy() && ++polls_ % kPollsPerLibrary != 0) return;
     }
     const auto known = static_cast<std::ptrdiff_t>(events->down.size());
     core_->poll(events);
     if (!neighbours_) return;
-    // Neighbours reports the links to neighbours as down, each once.
+    // ShmTransport reports failed local links itself, so remove them here to avoid duplicates.
     events->down.erase(std::remove_if(events->down.begin() + known, events->down.end(),
                                       [&](std::uint32_t link) { return neighbours_->lose_link(link); }),
                        events->down.end());
@@ -310,7 +308,7 @@ class CoreFabric final : public Fabric {
 
   std::shared_ptr<Core> core_;
   std::shared_ptr<ShmTransport> neighbours_;
-  std::uint32_t next_link_ = 0;  // ids below those of Neighbours
+  std::uint32_t next_link_ = 0;  // ShmTransport uses the upper half of the ID range
   unsigned polls_ = 0;
   bool armed_ = false;
 };

@@ -1,5 +1,4 @@
-// State that the backends between processes, UCX and libfabric, have in common. Private to them; see
-// core_fabric.h.
+// State shared by the UCX and libfabric backends. Internal; see core_fabric.h.
 #pragma once
 
 #include <cstddef>
@@ -18,19 +17,18 @@
 
 namespace gossamer {
 
-// The limit of bare notices per link that the library has not sent. At the limit, notify() returns
-// would_block.
+// Maximum number of unsent standalone notifications per link. Beyond it, notify() returns would_block.
 inline constexpr std::size_t kNotificationsInFlightMax = 256;
-// Polls between two checks for ended processes, if the caller never sleeps.
+// Interval, in polls, between checks for exited processes when the caller never sleeps.
 inline constexpr unsigned kPollsPerProcessCheck = 256;
 
-// This end of a link. Links to the same fabric share its Endpoint, the connection.
+// The local end of a link. Links to the same fabric share one Endpoint (connection).
 template <class Endpoint>
 struct LinkTo {
   std::uint32_t id = 0;
   std::shared_ptr<Endpoint> endpoint;  // null if the peer could not be reached
-  std::size_t puts = 0;                // accepted puts whose Ended poll() has not returned
-  std::size_t notifications = 0;             // bare notices that have not left the library
+  std::size_t puts = 0;                // accepted puts that poll() has not reported as complete
+  std::size_t notifications = 0;             // standalone notifications not yet sent
   bool down = false;
   bool reported_down = false;
 };
@@ -47,9 +45,9 @@ struct RegionMemory {
   std::uint64_t id = 0;
   MemoryView memory;
   std::shared_ptr<DeviceMemory> device;  // null for host memory
-  SharedMemory shared;                   // the bytes of `memory`, if the fabric allocated them on the host
-  bool allocated = false;                // the fabric allocated `memory`, not its caller
-  std::size_t puts_named = 0;            // puts from it whose Ended poll() has not returned
+  SharedMemory shared;                   // backs `memory` if the fabric allocated it on the host
+  bool allocated = false;                // `memory` is owned by the fabric rather than the caller
+  std::size_t puts_named = 0;            // puts from this region that poll() has not reported as complete
 };
 
 // Events that poll() has not returned yet.
@@ -84,7 +82,7 @@ struct News {
     forget_puts();
   }
 
-  // Drops the ends of puts, so that their source regions may be destroyed.
+  // Discards pending completions, so that their source regions may be destroyed.
   void forget_puts() {
     for (const EndedPut& put : ended)
       if (put.source) --put.source->puts_named;
@@ -92,7 +90,7 @@ struct News {
   }
 };
 
-// The base of both cores.
+// Base class of ucx::Core and ofi::Core.
 template <class Endpoint, class Region, class Options>
 class CoreState {
  public:
@@ -100,15 +98,15 @@ class CoreState {
   using RegionState = Region;
 
   const Options& options() const { return options_; }
-  // True if processes on this machine are reached through shared memory, without the library.
+  // True if processes on this host are reached through shared memory, without the library.
   bool maps_neighbours() const { return machine_ != 0 && options_.map_neighbours; }
   std::uint64_t nonce() const { return nonce_; }
   const Traffic& traffic() const { return traffic_; }
   int wait_fd() const { return waiter_.fd(); }
-  // Makes this descriptor wake sleepers on wait_fd(), too.
+  // Adds a descriptor to the set that wakes wait_fd().
   Result<> watch(int descriptor) { return waiter_.watch(descriptor); }
 
-  // A key for peers that do not write into the region through the library.
+  // Returns a region key without RMA information.
   wire::RegionKey key(const Region& region) const {
     return {.nonce = nonce_,
             .region = region.id,
@@ -120,8 +118,7 @@ class CoreState {
  protected:
   explicit CoreState(Options options) : options_(std::move(options)) {}
 
-  // Returns a region that the library does not know yet. If `memory` has a size and no address, it is
-  // allocated.
+  // Creates a region that is not yet registered with the library. Allocates it if `memory.data` is null.
   Result<std::shared_ptr<Region>> new_region(MemoryView memory) {
     auto region = std::make_shared<Region>();
     region->id = next_region_++;
@@ -139,7 +136,7 @@ class CoreState {
     return region;
   }
 
-  // Returns a link over this connection. Without one, the link is down.
+  // Creates a link over `endpoint`. The link starts as down if `endpoint` is null or has failed.
   std::shared_ptr<LinkState> new_link(std::uint32_t id, std::shared_ptr<Endpoint> endpoint) {
     auto link = std::make_shared<LinkState>();
     link->id = id;
@@ -149,7 +146,8 @@ class CoreState {
     return link;
   }
 
-  // Marks a connection as failed and its links as down, and returns it. Null if there is none to this fabric.
+  // Removes and returns the connection to fabric `nonce`, and marks its links as down. Returns null if there
+  // is no such connection.
   std::shared_ptr<Endpoint> remove_endpoint(std::uint64_t nonce) {
     const auto found = endpoints_.extract(nonce);
     if (!found) return nullptr;
@@ -165,24 +163,24 @@ class CoreState {
   std::string device_text() const {
     const Device& device = options_.device;
     if (!device.memory) return {};
-    return "; memory of " + device.memory->name() +
-           (device.is_direct() ? " directly" : " through the host's") +
-           (device_trouble_.empty() ? "" : " (which failed: " + device_trouble_ + ")");
+    return "; device memory on " + device.memory->name() +
+           (device.is_direct() ? " (direct)" : " (staged through host memory)") +
+           (device_trouble_.empty() ? "" : " (last device error: " + device_trouble_ + ")");
   }
 
   const Options options_;
-  std::uint64_t nonce_ = 0;    // names this fabric
+  std::uint64_t nonce_ = 0;    // random ID of this fabric
   std::uint64_t machine_ = 0;  // as in wire::Address
   Waiter waiter_;
-  bool slept_ = false;  // has slept, or prepared to, since the last poll
+  bool slept_ = false;  // arm() has succeeded since the last poll
   unsigned polls_ = 0;
   std::unordered_map<std::uint64_t, std::shared_ptr<Region>> regions_;      // by id
   std::unordered_map<std::uint64_t, std::shared_ptr<Endpoint>> endpoints_;  // by nonce
   std::unordered_map<std::uint32_t, std::shared_ptr<LinkState>> links_;     // by id
   News<LinkState, Region> news_;
   Traffic traffic_;
-  std::uint64_t rejected_ = 0;   // received messages that were invalid, or named an unknown region
-  std::string device_trouble_;  // the last error of a copy from or to the device
+  std::uint64_t rejected_ = 0;   // received messages that were invalid or addressed an unknown region
+  std::string device_trouble_;  // the last device copy error
   std::uint64_t next_region_ = 1;
 };
 

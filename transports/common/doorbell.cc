@@ -19,8 +19,8 @@ Result<Doorbell> Doorbell::make() {
   GOSSAMER_TRY_ASSIGN(bell.memory_, SharedMemory::create(sizeof(std::uint32_t)));
   int ends[2] = {-1, -1};
   if (::pipe2(ends, O_CLOEXEC | O_NONBLOCK) != 0)
-    return fail(Errc::io, std::string("cannot make a doorbell: ") + std::strerror(errno) +
-                              " (the limit that matters: ulimit -n)");
+    return fail(Errc::io, std::string("cannot create a wake-up pipe: ") + std::strerror(errno) +
+                              "; check the open-file limit (ulimit -n)");
   bell.read_ = FileDescriptor(ends[0]);
   bell.write_ = FileDescriptor(ends[1]);
   return bell;
@@ -32,7 +32,8 @@ void Doorbell::awake() {
   std::array<char, 64> rings;
   bool any = false;
   while (::read(read_.number(), rings.data(), rings.size()) > 0) any = true;
-  // The announced byte may still be missing. Read it later, or it would end every future sleep at once.
+  // The wake-up byte may not have been written yet. Drain it later, or every future sleep would return
+  // immediately.
   owed_ = !any;
 }
 
@@ -46,7 +47,7 @@ Result<RemoteDoorbell> RemoteDoorbell::open(const DoorbellHandle& handle) {
   RemoteDoorbell bell;
   GOSSAMER_TRY_ASSIGN(bell.memory_, SharedMemory::open(handle.word));
   if (bell.memory_.bytes().size() < sizeof(std::uint32_t))
-    return fail(Errc::corrupt, "the doorbell of a neighbour has no word");
+    return fail(Errc::corrupt, "the doorbell memory of a local peer is too small");
   const std::string path =
       "/proc/" + std::to_string(handle.word.process) + "/fd/" + std::to_string(handle.descriptor);
   struct stat about {};
@@ -56,23 +57,23 @@ Result<RemoteDoorbell> RemoteDoorbell::open(const DoorbellHandle& handle) {
   };
   if (::stat(path.c_str(), &about) != 0 || !is_meant())
     return fail(Errc::peer_gone,
-                "cannot open the doorbell " + path + " of a neighbour: it has died or closed it");
+                "cannot open the wake-up pipe " + path + ": the local peer has exited or closed it");
   // Open the pipe for reading too, so that ringing for a dead process does not raise SIGPIPE.
   bell.pipe_ = FileDescriptor(::open(path.c_str(), O_RDWR | O_CLOEXEC | O_NONBLOCK));
   if (!bell.pipe_ || ::fstat(bell.pipe_.number(), &about) != 0 || !is_meant())
-    return fail(Errc::io, "cannot open the doorbell " + path + " of a neighbour: " + std::strerror(errno));
+    return fail(Errc::io, "cannot open the wake-up pipe " + path + " of a local peer: " + std::strerror(errno));
   return bell;
 }
 
 void RemoteDoorbell::ring() {
-  // The shared memory is written before the word is read.
+  // Order the caller's writes to shared memory before the read of the state word.
   std::atomic_thread_fence(std::memory_order_seq_cst);
   std::uint32_t sleeping = Doorbell::kSleeping;
   if (word().load(std::memory_order_relaxed) != sleeping ||
       !word().compare_exchange_strong(sleeping, Doorbell::kAwake))
     return;
   const char ring = 1;
-  // A write to a full pipe may fail, because a full pipe wakes the owner as well.
+  // Failure is harmless, because a full pipe also wakes the owner.
   [[maybe_unused]] const auto written = ::write(pipe_.number(), &ring, 1);
 }
 

@@ -1,8 +1,8 @@
-// Wakes a sleeping process after a change of shared memory, because writing to memory wakes no process.
+// Wakes a sleeping process after a write to shared memory.
 //
-// The owner announces that it will sleep, checks for news once more, and sleeps on the descriptor. A process
-// that has written to the shared memory rings afterwards. ring() reads one shared word, and makes a system
-// call only if the owner sleeps. Before the owner takes its memory away, it marks the doorbell as closed.
+// The owner calls will_sleep(), checks for events once more, and then waits on fd(). A writer calls ring()
+// after updating the shared memory. ring() reads one shared word, and makes a system call only if the owner
+// is asleep. The owner calls close() before it frees its memory.
 #pragma once
 
 #include <atomic>
@@ -17,10 +17,10 @@ namespace gossamer {
 
 struct DoorbellHandle {
   SharedHandle word;
-  std::uint64_t descriptor = 0;  // the pipe's write end in the same process
+  std::uint64_t descriptor = 0;  // write end of the pipe in the owner's process
   std::uint64_t device = 0, inode = 0;
 };
-static_assert(std::has_unique_object_representations_v<DoorbellHandle>, "no padding: it is sent as it is");
+static_assert(std::has_unique_object_representations_v<DoorbellHandle>, "wire structs must have no padding");
 
 class Doorbell {
  public:

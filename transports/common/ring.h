@@ -1,16 +1,16 @@
-// A message queue in memory that two processes of one machine share: one writes, the other one reads. Neither
-// takes a lock, and either may be killed at any instruction.
+// A lock-free single-producer, single-consumer queue in shared memory. Either process may be killed at any
+// instruction.
 //
-// Each slot holds one message and the message's number, which starts at 1. The writer stores the number last
-// (release). The reader looks only at the next slot, and reads it once the expected number is there. So a
-// message that the writer had not finished when it died is never seen. The writer looks at the reader's count
-// only if all slots seem taken. A message therefore moves one cache line between two processors.
+// Each slot holds one message and its sequence number, starting at 1. The writer stores the sequence number
+// last, with release semantics, and the reader waits for it in the next slot. A partially written message is
+// therefore never visible. The writer loads the reader's count only when the ring appears full, so a small
+// message moves a single cache line between cores.
 //
-// Neither side trusts the other. A ring is corrupt if a slot has an unexpected number, if sizes do not fit,
-// or if the reader's count exceeds the writer's. The side that detects this breaks the link. The other
-// process may change the memory at any time, so each field is copied once and then checked.
+// Neither side trusts the other. A ring is corrupt if a slot has an unexpected sequence number or invalid
+// sizes, or if the reader's count exceeds the writer's; the side that detects this closes the link. The other
+// process may modify the memory at any time, so each field is copied once and then validated.
 //
-// A Writer and a Reader each belong to one thread.
+// Writer and Reader are not thread-safe.
 #pragma once
 
 #include <array>
@@ -30,25 +30,25 @@
 namespace gossamer::ring {
 
 inline constexpr std::size_t kSlots = 128;
-inline constexpr std::size_t kBytesMax = 536;  // notice and body of one message together
+inline constexpr std::size_t kBytesMax = 536;  // maximum size of notification plus body
 static_assert((kSlots & (kSlots - 1)) == 0 && kBytesMax >= kNotificationSizeMax);
 
 struct Message {
   wire::Kind kind = wire::Kind::notification;
   std::uint16_t notification_size = 0;
-  std::uint32_t body_size = 0;  // bytes for a region; they follow the notice
+  std::uint32_t body_size = 0;  // inline put data, stored after the notification
   std::uint64_t region = 0;
   std::uint64_t offset = 0;
   std::uint64_t size = 0;
 };
 static_assert(sizeof(Message) == 32 && std::has_unique_object_representations_v<Message>);
 
-// Names the writer and the receiver. Written before the receiver learns of the ring.
+// Identifies the writer and the reader. Written before the ring is announced.
 struct RingHeader {
   std::uint64_t magic = kMagic;
   std::uint64_t from = 0, to = 0;  // nonces of the fabrics
-  wire::Process process;           // the writer's
-  DoorbellHandle bell;             // the writer's
+  wire::Process process;           // the writer's process
+  DoorbellHandle bell;             // the writer's doorbell
 
   static constexpr std::uint64_t kMagic = 0x3147'4e49'5246'5347;  // "GSFRING1"
 };
@@ -63,7 +63,7 @@ struct alignas(64) Slot {
 };
 static_assert(sizeof(Slot) == 576);
 
-// Fields that are written by different sides, or at different times, lie in different cache lines.
+// Fields with different writers or update frequencies use separate cache lines, to avoid false sharing.
 struct Layout {
   RingHeader introduction;
   alignas(64) std::atomic<std::uint32_t> wants_room;  // set by the writer, cleared by the reader
@@ -76,27 +76,29 @@ inline constexpr std::size_t kSize = sizeof(Layout);
 
 class Writer {
  public:
-  // Starts a ring in zeroed memory: `kSize` bytes, page-aligned, not yet shared. The memory must outlive the
-  // Writer.
+  // Initializes a ring in `kSize` bytes of zeroed, page-aligned memory that is not yet shared. The memory
+  // must outlive the Writer.
   Writer(std::span<std::byte> memory, const RingHeader& introduction)
       : layout_(reinterpret_cast<Layout*>(memory.data())) {
-    GOSSAMER_CHECK(memory.size() >= kSize, "a ring needs all of its memory");
+    GOSSAMER_CHECK(memory.size() >= kSize, "memory is too small for a ring");
     std::memcpy(&layout_->introduction, &introduction, sizeof introduction);
   }
 
-  // ok: write() may be called.
-  // would_block: all slots are taken; the reader rings the writer's doorbell when one is free.
-  // corrupt: the reader has written an impossible count.
+  // Returns:
+  // - ok: write() may be called.
+  // - would_block: the ring is full; the reader rings the writer's doorbell when it frees a slot.
+  // - corrupt: the reader has published an invalid count.
   Errc room() { return written_ - taken_ < kSlots ? Errc::ok : look_for_room(); }
-  // REQUIRES: room() returned ok; notice and body have the sizes in `message` and fit into kBytesMax. Ring
-  // the reader's doorbell afterwards, because the reader may sleep.
+  // Appends a message. The caller must ring the reader's doorbell afterwards.
+  // REQUIRES: check_space() returned ok; `notification` and `body` match the sizes in `message` and fit in
+  // kBytesMax.
   void write(const Message& message, std::span<const std::byte> notification, std::span<const std::byte> body) {
     Slot& slot = layout_->slots[written_ % kSlots];
     slot.message = message;
     std::byte* const to = slot.bytes.data();
     if (!notification.empty()) std::memcpy(to, notification.data(), notification.size());
     if (!body.empty()) std::memcpy(to + notification.size(), body.data(), body.size());
-    // Not sequentially consistent: the reader spins on this cache line and has to see the change at once.
+    // A release store suffices, and reaches the spinning reader sooner than a sequentially consistent one.
     slot.sequence.store(++written_, std::memory_order_release);
   }
 
@@ -106,8 +108,8 @@ class Writer {
  private:
   Errc look_for_room() {
     if (const Errc status = look(); status != Errc::would_block) return status;
-    // The store and the second look are sequentially consistent: either the reader sees that the writer
-    // waits, or the writer sees the new room.
+    // The store and the reload are sequentially consistent, so either the reader sees the flag or the writer
+    // sees the free slot.
     layout_->wants_room.store(1);
     return look();
   }
@@ -126,7 +128,7 @@ class Reader {
  public:
   explicit Reader(std::span<std::byte> memory) : layout_(reinterpret_cast<Layout*>(memory.data())) {}
 
-  // Returns an unchecked copy.
+  // Returns an unvalidated copy.
   RingHeader introduction() const {
     RingHeader copy;
     std::memcpy(&copy, &layout_->introduction, sizeof copy);
@@ -136,12 +138,13 @@ class Reader {
   Verdict verdict() const { return layout_->verdict.load(); }
   void judge(Verdict verdict) { layout_->verdict.store(verdict); }
 
-  // True if look() would not return would_block.
+  // True if peek() would not return would_block.
   bool pending() const { return slot().sequence.load() != last_lap(); }
-  // ok: the next message. `bytes` is its notice followed by its body, in shared memory: copy it once, then
-  // check the copy.
-  // would_block: there is no message.
-  // corrupt: see above; permanent.
+  // Reads the next message without consuming it. Returns:
+  // - ok: `bytes` is the notification followed by the body. It points into shared memory, so copy it before
+  //   validating it.
+  // - would_block: the ring is empty.
+  // - corrupt: the ring must not be used again.
   Errc look(Message* message, std::span<const std::byte>* bytes) const {
     const Slot& next = slot();
     const std::uint64_t sequence = next.sequence.load(std::memory_order_acquire);
@@ -154,12 +157,12 @@ class Reader {
     *bytes = std::span(next.bytes).first(message->notification_size + message->body_size);
     return Errc::ok;
   }
-  // Call this after copying the message.
+  // Consumes the message returned by peek().
   void done() { ++read_; }
 
-  // Publishes how many messages have been read. True: the writer waits for room, so ring its doorbell.
-  // With `surely` false, a writer that starts to wait at this moment may be missed; the next call with
-  // `surely` true finds it.
+  // Publishes the read count. Returns true if the writer is waiting for space; the caller must then ring its
+  // doorbell. Without `fence`, a writer that starts waiting concurrently may be missed until the next fenced
+  // call.
   bool give_room(bool surely) {
     layout_->taken.store(read_, std::memory_order_release);
     if (surely) std::atomic_thread_fence(std::memory_order_seq_cst);

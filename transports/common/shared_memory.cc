@@ -20,14 +20,14 @@ Failure cannot(const std::string& what, int error) {
   const std::string text = what + ": " + std::strerror(error);
   switch (error) {
     case ENOENT:
-    case ESRCH: return fail(Errc::peer_gone, text + " (its owner has died or closed it)");
+    case ESRCH: return fail(Errc::peer_gone, text + " (its owner has exited or closed it)");
     case EACCES:
     case EPERM:
       return fail(Errc::unsupported,
-                  text + " (the owner is another user's process, or /proc hides it: hidepid)");
+                  text + " (its owner runs as another user, or /proc is mounted with hidepid)");
     default:
       return fail(Errc::io,
-                  text + " (limits that matter: free memory, the memory limit of this container, ulimit -n)");
+                  text + "; check free memory, the container's memory limit and ulimit -n");
   }
 }
 
@@ -54,7 +54,7 @@ void SharedMemory::stop_sharing() {
   descriptor_.close();
 }
 
-// `what` begins the message of an error.
+// `what` is the prefix for error messages.
 Result<SharedMemory> SharedMemory::map(std::size_t size, int access, int flags, int file,
                                        const std::string& what) {
   void* const data = ::mmap(nullptr, size, access, flags, file, 0);
@@ -72,8 +72,8 @@ Result<SharedMemory> SharedMemory::create(std::size_t size) {
   const std::string what = "cannot create " + std::to_string(size) + " bytes of shared memory";
   FileDescriptor file(::memfd_create("gossamer", MFD_CLOEXEC | MFD_ALLOW_SEALING));
   if (file.number() < 0) return cannot(what, errno);
-  // Not fallocate(): that takes page after page until the kernel kills a process, while these calls fail at
-  // once.
+  // Avoid fallocate(): for an excessive size it commits pages until the OOM killer runs, whereas these calls
+  // fail immediately.
   struct stat about {};
   if (::ftruncate(file.number(), static_cast<off_t>(size)) != 0 ||
       ::fcntl(file.number(), F_ADD_SEALS, kSeals) != 0 || ::fstat(file.number(), &about) != 0)
@@ -97,7 +97,7 @@ Result<SharedHandle> SharedMemory::find(std::uint64_t process, std::uint64_t des
   const std::string path = path_of(process, descriptor);
   struct stat about {};
   if (::stat(path.c_str(), &about) != 0) return cannot("cannot find the shared memory " + path, errno);
-  if (!S_ISREG(about.st_mode) || about.st_size < 0) return fail(Errc::corrupt, path + " is no shared memory");
+  if (!S_ISREG(about.st_mode) || about.st_size < 0) return fail(Errc::corrupt, path + " is not a shared-memory file");
   return SharedHandle{process, descriptor, about.st_dev, about.st_ino,
                       static_cast<std::uint64_t>(about.st_size)};
 }
@@ -106,7 +106,7 @@ Result<SharedMemory> SharedMemory::open(const SharedHandle& handle, Access acces
   const bool writes = access == Access::read_write;
   const std::string path = path_of(handle.process, handle.descriptor);
   const std::string what = "cannot map the shared memory " + path;
-  const auto corrupt = [&] { return fail(Errc::corrupt, what + ": it is not the memory that was meant"); };
+  const auto corrupt = [&] { return fail(Errc::corrupt, what + ": the file does not match its handle"); };
   if (handle.size == 0 || handle.size > std::numeric_limits<std::size_t>::max()) return corrupt();
   // Check before opening, because opening a device or a pipe can have side effects.
   struct stat about {};

@@ -1,12 +1,11 @@
-// Memory that processes of one machine share. The memory is an anonymous file of its owner, which other
-// processes open through /proc. The file has no name, so nothing is left behind. The memory lives until its
-// last mapping is gone, even if its owner dies earlier.
+// Memory shared between processes on one host. It is backed by a memfd, which other processes open through
+// /proc, so a crash leaves no files behind. The memory lives until it is last unmapped, even if its owner
+// exits.
 //
-// A handle is plain data that travels in messages, and open() does not trust it. The file must be the one
-// that the handle describes, of the given size, and sealed against shrinking. Reading past the end of a
-// mapped file would kill the reader (SIGBUS).
+// Handles are sent in messages and are untrusted. open() verifies the file's identity and size, and that it
+// is sealed against shrinking, because reading past the end of a mapped file raises SIGBUS.
 //
-// Not thread-safe. Two objects may map the same memory, even within one process.
+// Not thread-safe. Several objects may map the same memory, even within one process.
 #pragma once
 
 #include <cstddef>
@@ -22,12 +21,12 @@
 namespace gossamer {
 
 struct SharedHandle {
-  std::uint64_t process = 0;  // id of the owner in its PID namespace
+  std::uint64_t process = 0;  // the owner's PID
   std::uint64_t descriptor = 0;
   std::uint64_t device = 0, inode = 0;
   std::uint64_t size = 0;  // 0: no memory
 };
-static_assert(std::has_unique_object_representations_v<SharedHandle>, "no padding: it is sent as it is");
+static_assert(std::has_unique_object_representations_v<SharedHandle>, "wire structs must have no padding");
 
 class SharedMemory {
  public:
@@ -40,12 +39,12 @@ class SharedMemory {
     return *this;
   }
 
-  // Allocates zeroed memory; the kernel provides pages when they are first written. Errors: invalid_argument
-  // for size 0; io if the machine has not enough memory (the message names the relevant limits).
+  // Allocates `size` zeroed bytes; pages are committed on first write. Errors: invalid_argument for size 0;
+  // io if memory or file descriptors are exhausted.
   static Result<SharedMemory> create(std::size_t size);
 
-  // Like create(), but private to this process: handle() is empty. The kernel usually gives such memory large
-  // pages. Shared memory gets them only if /sys/kernel/mm/transparent_hugepage/shmem_enabled allows it.
+  // Like create(), but private to this process, so handle() is empty. Private memory usually gets transparent
+  // huge pages; shared memory only does if /sys/kernel/mm/transparent_hugepage/shmem_enabled allows it.
   static Result<SharedMemory> create_unshared(std::size_t size);
 
   enum class Access { read_write, read };
@@ -57,12 +56,11 @@ class SharedMemory {
   // describe such memory; io.
   static Result<SharedMemory> open(const SharedHandle& handle, Access access = Access::read_write);
 
-  // Makes a handle from a process and its descriptor alone. Check the contents to find out what the memory
-  // is. Errors: as for open().
+  // Builds a handle from a PID and a file descriptor. The caller must validate the contents. Errors: see
+  // open().
   static Result<SharedHandle> find(std::uint64_t process, std::uint64_t descriptor);
 
-  // Closes the file, so that no process can open the memory any more. Existing mappings stay valid, also this
-  // one.
+  // Closes the file, so that further open() calls fail. Existing mappings stay valid.
   void withdraw() { descriptor_.close(); }
 
   // Replaces bytes() by private memory at the same address, so that late writes do no harm. Other processes
@@ -70,7 +68,7 @@ class SharedMemory {
   void stop_sharing();
 
   std::span<std::byte> bytes() const { return {data_, size_}; }
-  // For open() in another process. Valid while the creator lives and keeps this object.
+  // The handle to pass to open(). Valid for the lifetime of the object returned by create().
   const SharedHandle& handle() const { return handle_; }
 
  private:

@@ -1,4 +1,3 @@
-// Puts and notices between neighbours: the part of Neighbours that runs for every put.
 #include <algorithm>
 #include <array>
 #include <cstring>
@@ -32,8 +31,7 @@ Errc ShmTransport::put(const std::shared_ptr<LinkState>& link, const Put& put, c
                         .offset = put.target_offset,
                         .size = put.size};
   std::array<std::byte, ring::kBytesMax> staged;
-  // A small put travels in the ring together with its notice, although a copy to its target is possible. The
-  // copy would touch more cache lines that one processor has to fetch from the other.
+  // Inline small puts in the ring. Copying them to the target would move more cache lines between cores.
   if (put.size <= ring::kBytesMax - put.notification.size()) {
     message.body_size = static_cast<std::uint32_t>(put.size);
     if (device != nullptr && put.size > 0) {
@@ -74,8 +72,8 @@ void ShmTransport::hand_out(FabricEvents* events) {
 
 // --- Receiving.
 
-// Finds out for certain whether the writer sleeps until its ring has room. That check is expensive, so
-// read_ring() skips it; it runs when the ring is empty or before this fabric sleeps.
+// Wakes the writer if it is waiting for space. The reliable check needs an expensive fence, so read_ring()
+// defers it until the ring is empty or this fabric is about to sleep.
 void ShmTransport::settle_room(Neighbour& neighbour) {
   if (std::exchange(neighbour.settle_room_due, false) && neighbour.in && neighbour.in->give_room(true))
     neighbour.bell->ring();
@@ -96,7 +94,7 @@ void ShmTransport::read_ring(Neighbour& neighbour, FabricEvents* events) {
   if (!neighbour.active) mark_active(neighbour);
 }
 
-// Returns the target of the message's bytes; null if it is not inside a region.
+// Returns the destination address of a message, or null if the range is outside every region.
 std::byte* ShmTransport::reached(const ring::Message& message) {
   if (message.region != last_region_.first) {
     const auto found = regions_.find(message.region);
@@ -108,7 +106,7 @@ std::byte* ShmTransport::reached(const ring::Message& message) {
   return inside ? memory.data + message.offset : nullptr;
 }
 
-// Returns false if the message is invalid or names an unknown region.
+// Returns false if the message is invalid or addresses an unknown region.
 bool ShmTransport::deliver(const ring::Message& message, std::span<const std::byte> bytes,
                          FabricEvents* events) {
   const auto notification = bytes.first(message.notification_size), body = bytes.subspan(message.notification_size);
@@ -134,8 +132,8 @@ bool ShmTransport::deliver(const ring::Message& message, std::span<const std::by
   return true;
 }
 
-// Stops reading from a neighbour that broke the rules. The verdict tells the neighbour that its link is
-// broken. If its ring is corrupt, this fabric stops writing to it as well.
+// Stops reading from a peer after a protocol violation, and reports this through the ring's status. If the
+// ring is corrupt, also stops writing to that peer.
 void ShmTransport::reject(Neighbour& neighbour, ring::Verdict verdict) {
   ++rejected_;
   neighbour.in->judge(verdict);

@@ -1,4 +1,4 @@
-// The page in which neighbours announce their rings to a fabric; see neighbours.h.
+// The shared page in which local peers announce their rings to a fabric; see shm_transport.h.
 #pragma once
 
 #include <array>
@@ -9,7 +9,7 @@
 
 namespace gossamer {
 
-// Shared memory, zeroed at first. Any process of the same user may write any word at any time.
+// Zero-initialized and untrusted: any process of the same user may write to it at any time.
 struct RegistryLayout {
   static constexpr std::size_t kPlaces = 500;
 
@@ -19,7 +19,7 @@ struct RegistryLayout {
   static std::uint64_t process(std::uint64_t word) { return word >> 32; }
   static std::uint64_t descriptor(std::uint64_t word) { return word & 0xffffffff; }
 
-  // Called by a neighbour to announce a ring. False if all places are taken.
+  // Called by a sender to announce its ring. Returns false if the registry is full.
   bool knock(std::uint64_t process, std::uint64_t descriptor) {
     const std::uint64_t word = process << 32 | descriptor;
     for (std::atomic<std::uint64_t>& place : places) {

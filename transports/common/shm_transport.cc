@@ -1,4 +1,3 @@
-// How neighbours connect, leave and die. The messages between them are in neighbours_messages.cc.
 #include "transports/common/shm_transport.h"
 
 #include <poll.h>
@@ -12,8 +11,8 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kChecksPerPoll = 1;  // neighbours checked in one poll, besides the recently active ones
-constexpr int kSettleRounds = 200;         // of a millisecond each, to deliver the last messages in close()
+constexpr std::size_t kChecksPerPoll = 1;  // in addition to the recently active peers
+constexpr int kSettleRounds = 200;         // 1 ms each
 
 }  // namespace
 
@@ -22,7 +21,7 @@ Result<std::shared_ptr<ShmTransport>> ShmTransport::make(std::uint64_t nonce, st
   made->machine_ = wire::this_machine();
   made->user_ = wire::this_user();
   if (made->machine_ == 0 || made->user_ == 0)
-    return fail(Errc::unsupported, "other processes of this machine may not look into this one's memory");
+    return fail(Errc::unsupported, "shared memory is unavailable: other processes cannot access this process through /proc");
   GOSSAMER_TRY_ASSIGN(made->bell_, Doorbell::make());
   GOSSAMER_TRY_ASSIGN(made->registry_, SharedMemory::create(sizeof(RegistryLayout)));
   GOSSAMER_TRY_ASSIGN(made->waiter_, Waiter::make());
@@ -65,7 +64,7 @@ std::shared_ptr<ShmTransport::LinkState> ShmTransport::connect(const wire::Addre
   return link;
 }
 
-// Returns the neighbour, connecting to it if it is new. Null if it is dead or cannot be reached.
+// Returns the local peer, connecting to it if it is new. Null if it is dead or cannot be reached.
 std::shared_ptr<ShmTransport::Neighbour> ShmTransport::meet(std::uint64_t nonce, const wire::Process& process,
                                                         const DoorbellHandle& bell) {
   if (const auto known = neighbours_.find(nonce); known != neighbours_.end()) return known->second;
@@ -83,13 +82,13 @@ std::shared_ptr<ShmTransport::Neighbour> ShmTransport::meet(std::uint64_t nonce,
   return neighbour;
 }
 
-// Creates the ring to a neighbour and announces it in the neighbour's reception. False if that fails.
+// Creates the ring to a local peer and announces it in the local peer's ring registry. False if that fails.
 bool ShmTransport::announce_ring(const SharedHandle& there, Neighbour& neighbour) {
   const auto cannot = [&](std::string why) {
     why_not_ = std::move(why);
     return false;
   };
-  if (there.size < sizeof(RegistryLayout)) return cannot("a neighbour's reception is too small");
+  if (there.size < sizeof(RegistryLayout)) return cannot("the ring registry of a local peer is too small");
   auto theirs = SharedMemory::open(there);
   if (!theirs) return cannot(theirs.error().message);
   auto memory = SharedMemory::create(ring::kSize);
@@ -103,7 +102,7 @@ bool ShmTransport::announce_ring(const SharedHandle& there, Neighbour& neighbour
   const SharedHandle& handle = neighbour.out_memory.handle();
   if (!reinterpret_cast<RegistryLayout*>(theirs->bytes().data())->knock(handle.process, handle.descriptor)) {
     neighbour.out.reset();
-    return cannot("a neighbour has not looked at its reception for so long that it is full");
+    return cannot("the ring registry of a local peer is full; the peer has stopped polling");
   }
   neighbour.bell->ring();
   return true;
@@ -114,7 +113,7 @@ void ShmTransport::open_announced_rings() {
     if (!open_ring(RegistryLayout::process(word), RegistryLayout::descriptor(word))) ++rejected_;
 }
 
-// Opens a ring that was announced in the reception. A ring that is not valid is ignored without an answer.
+// Opens an announced ring. Returns false, without notifying the sender, if it is invalid.
 bool ShmTransport::open_ring(std::uint64_t process, std::uint64_t descriptor) {
   const auto handle = SharedMemory::find(process, descriptor);
   if (!handle || handle->size != ring::kSize) return false;
@@ -141,7 +140,7 @@ bool ShmTransport::open_ring(std::uint64_t process, std::uint64_t descriptor) {
 
 SharedMemory ShmTransport::map(const wire::RegionKey& key) {
   auto mapped = key.memory.size == key.size ? SharedMemory::open(key.memory)
-                                            : fail(Errc::corrupt, "its handle is not of its size");
+                                            : fail(Errc::corrupt, "the region size does not match its shared-memory handle");
   if (mapped) return std::move(*mapped);
   why_not_ = mapped.error().message;
   return {};
@@ -165,7 +164,7 @@ bool ShmTransport::lose_link(std::uint32_t id) {
   return found != links_.end();
 }
 
-// Marks a neighbour as recently active, so that every poll reads its ring.
+// Marks a local peer as recently active, so that every poll reads its ring.
 void ShmTransport::mark_active(Neighbour& neighbour) {
   Neighbour*& place = active_[next_active_++ % active_.size()];
   if (place != nullptr) place->active = false;
@@ -173,7 +172,7 @@ void ShmTransport::mark_active(Neighbour& neighbour) {
   neighbour.active = true;
 }
 
-// Drops the ring to a neighbour, and reports all links to it as down.
+// Drops the ring to a local peer, and reports all links to it as down.
 void ShmTransport::drop_ring(Neighbour& neighbour) {
   neighbour.out.reset();
   neighbour.out_memory = {};
@@ -181,7 +180,7 @@ void ShmTransport::drop_ring(Neighbour& neighbour) {
     if (link->endpoint.get() == &neighbour) lose(*link);
 }
 
-// Handles a neighbour that has left or died.
+// Handles a local peer that has left or died.
 void ShmTransport::lose(Neighbour& neighbour, bool died, FabricEvents* events) {
   if (std::exchange(neighbour.gone, true)) return;
   any_gone_ = true;
@@ -202,8 +201,8 @@ void ShmTransport::sweep() {
 }
 
 void ShmTransport::check(Neighbour& neighbour, FabricEvents* events) {
-  // Read the doorbell before the ring: a neighbour that has closed its doorbell writes no more, so the ring
-  // is then complete.
+  // Check the doorbell first: a peer stops writing before it closes the doorbell, so draining afterwards
+  // misses no message.
   const bool closed = neighbour.bell->closed();
   drain(neighbour, events);
   if (closed) return lose(neighbour, false, events);
@@ -219,7 +218,7 @@ void ShmTransport::check(Neighbour& neighbour, FabricEvents* events) {
   drop_ring(neighbour);
 }
 
-// True if this fabric must not go to sleep because of this neighbour.
+// True if this peer has an event that must be handled before sleeping.
 bool ShmTransport::has_news(Neighbour& neighbour) {
   if (neighbour.starved && room(neighbour) != Errc::would_block) {
     neighbour.starved = false;
@@ -263,12 +262,12 @@ bool ShmTransport::arm() {
   return !news;
 }
 
-// slept_ stays set: the next poll() checks all neighbours, as after a sleep.
+// slept_ stays set: the next poll() checks all local peers, as after a sleep.
 void ShmTransport::disarm() {
   if (std::exchange(asleep_, false)) bell_.awake();
 }
 
-// True if no neighbour still has to open a ring with messages in it. Also drops neighbours that are gone.
+// True if every non-empty outgoing ring has been opened by its reader. Also removes departed peers.
 bool ShmTransport::all_taken() {
   FabricEvents ignored;
   if (registry().knocked()) open_announced_rings();
@@ -289,8 +288,7 @@ void ShmTransport::close() {
     (void)::poll(&none, 1, 1);
   }
   bell_.close();
-  // A neighbour that announces a ring at this moment either sees the closed doorbell, or is found by the next
-  // call.
+  // A peer that announces a ring concurrently either sees the closed doorbell or is found by the call below.
   std::atomic_thread_fence(std::memory_order_seq_cst);
   open_announced_rings();
   for (const auto& neighbour : all_) neighbour->bell->ring();

@@ -1,24 +1,22 @@
-// Communication between fabrics on one machine through shared memory, without the library of their backend.
-// Private to the backends between processes; see core_fabric.h.
+// Shared-memory communication between fabrics on one host, bypassing the network library. Internal; see
+// core_fabric.h.
 //
-// A put into memory that the neighbour allocated is a copy by the sender's thread. Its notice goes through a
-// ring (ring.h), together with the bytes of small puts. Puts into memory that cannot be mapped (the caller's,
-// a device's) go through the library; they are not ordered with other puts.
+// The sender's thread copies a put directly into the receiver's mapped region. The notification, and the data
+// of a small put, go through a ring (ring.h). Puts into memory that cannot be mapped (caller-owned or device
+// memory) use the library, and are not ordered with other puts.
 //
-// There is one ring for each direction between two fabrics, however many links they have. The sender owns it,
-// so it can write before the receiver has opened the ring. A fabric needs ring memory only for neighbours
-// that it sends to.
+// Two fabrics use one ring per direction, regardless of the number of links. The sender owns the ring, so it
+// can write before the receiver has opened it, and rings are only allocated where there is traffic.
 //
-// The address of a fabric names its doorbell and its reception, a page in shared memory. A sender announces
-// its ring there: one compare-and-swap stores its process id and the ring's descriptor in a free word, so
-// that a sender that dies cannot leave half an announcement. The receiver opens the announced ring and
-// validates everything in it.
+// A fabric's address contains handles to its doorbell and its ring registry (shm_registry.h). A sender
+// announces a ring by storing its PID and file descriptor in the registry with one compare-and-swap, so a
+// crash cannot leave a partial entry. The receiver opens and validates the ring.
 //
-// A neighbour that leaves closes its doorbell. If a neighbour dies, the kernel reports it (a pidfd). In both
-// cases the messages left in its ring are delivered first.
+// A peer closes its doorbell on graceful shutdown; a crash is detected through a pidfd. In both cases the
+// messages remaining in its ring are delivered first.
 //
-// poll() reads the recently active rings and checks a few other neighbours in turn, so its cost does not grow
-// with their number. After a sleep it checks all.
+// poll() reads the recently active rings and checks the others round-robin, so its cost is independent of the
+// number of peers. After a sleep it checks all of them.
 #pragma once
 
 #include <array>
@@ -45,7 +43,7 @@ struct RegistryLayout;
 
 class ShmTransport {
  public:
-  // Another fabric on this machine, with the rings to it and from it.
+  // Another fabric on this host, with the rings to it and from it.
   struct Neighbour;
   using LinkState = LinkTo<Neighbour>;
 
@@ -57,27 +55,27 @@ class ShmTransport {
 
     SharedMemory out_memory;
     std::optional<ring::Writer> out;
-    bool taken = false;    // the neighbour has mapped `out_memory`
+    bool taken = false;    // the local peer has mapped `out_memory`
     bool starved = false;  // a caller got would_block for this ring
 
     SharedMemory in_memory;
     std::optional<ring::Reader> in;
-    // settle_room() still has to find out whether the writer sleeps until there is room.
+    // wake_blocked_writer() has not run since the last read.
     bool settle_room_due = false;
   };
 
-  // For the fabric with this nonce. Errors: io; unsupported if other processes may not access this one's
-  // memory.
+  // Creates the transport for fabric `nonce`. Errors: io; unsupported if other processes cannot access this
+  // process's memory.
   static Result<std::shared_ptr<ShmTransport>> make(std::uint64_t nonce, std::size_t puts_in_flight_max = 64);
   ~ShmTransport() { close(); }
 
-  // For wire::Address::neighbours.
+  // The value of wire::Address::shm_address.
   std::string address() const;
 
   // Returns null if that fabric has to be reached through the library.
   std::shared_ptr<LinkState> connect(const wire::Address& address);
   void forget(const std::shared_ptr<LinkState>& link);
-  // Marks a link as down after its library connection broke. False if this is not a link to a neighbour.
+  // Marks a link as down after its library connection broke. False if this is not a link to a local peer.
   bool lose_link(std::uint32_t id);
 
   // Host memory only.
@@ -87,8 +85,8 @@ class ShmTransport {
     last_region_ = {};
   }
 
-  // `to` is the neighbour's region, mapped; empty for a put without bytes. `device` owns `data`; null for
-  // host memory. The caller has checked all bounds.
+  // `to` is the mapped target region, and may be empty for an empty put. `device` owns `data`, or is null for
+  // host memory. REQUIRES: the caller has checked all bounds.
   Errc put(const std::shared_ptr<LinkState>& link, const Put& put, const std::byte* data,
            DeviceMemory* device, std::uint64_t region, std::span<std::byte> to);
   Errc notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification);
@@ -97,22 +95,22 @@ class ShmTransport {
   bool arm();
   void disarm();
   int fd() const { return waiter_.fd(); }
-  // Waits for accepted messages to be taken, for a limited time, and then tells the neighbours.
+  // Waits up to 200 ms for peers to open rings with unread messages, then notifies them of the shutdown.
   void close();
 
-  // The neighbours that have left or died since the last call of left().
+  // A local peer that has shut down or crashed. take_departures() returns each one once.
   struct Gone {
     std::uint64_t nonce = 0;
-    bool died = false;  // its process ended without closing the fabric
+    bool died = false;  // its process exited without closing the fabric
   };
   std::vector<Gone> left() { return std::exchange(left_, {}); }
 
   const Traffic& traffic() const { return traffic_; }
-  // The last error of mapping a neighbour's memory.
+  // The last error from mapping a local peer's memory.
   const std::string& why_not() const { return why_not_; }
-  // The last error of a copy from or to the device.
+  // The last device copy error.
   const std::string& device_trouble() const { return device_trouble_; }
-  // Maps a region of a neighbour; empty if that fails.
+  // Maps a local peer's region. The result is empty on failure.
   SharedMemory map(const wire::RegionKey& key);
 
  private:
@@ -132,7 +130,7 @@ class ShmTransport {
                                   const DoorbellHandle& bell);
 
   void settle_room(Neighbour& neighbour);
-  // Delivers the messages in the neighbour's ring.
+  // Delivers the messages in the local peer's ring.
   void drain(Neighbour& neighbour, FabricEvents* events) {
     if (!neighbour.in) return;
     if (neighbour.in->pending()) {
@@ -165,12 +163,12 @@ class ShmTransport {
   SharedMemory registry_;
   Waiter waiter_;
   bool asleep_ = false;  // asleep, or going to sleep
-  bool slept_ = false;   // has slept, or prepared to, since the last poll
+  bool slept_ = false;   // arm() was called since the last poll
   unsigned polls_ = 0;
   std::string why_not_, device_trouble_;
 
   std::unordered_map<std::uint64_t, std::shared_ptr<Neighbour>> neighbours_;  // by nonce
-  std::vector<std::shared_ptr<Neighbour>> all_;  // the same neighbours, to check them in turn
+  std::vector<std::shared_ptr<Neighbour>> all_;  // the same peers, for round-robin polling
   std::array<Neighbour*, 8> active_{};           // the recently active ones
   std::size_t next_active_ = 0, next_ = 0;
   bool any_gone_ = false;
@@ -183,8 +181,8 @@ class ShmTransport {
   std::vector<std::uint32_t> down_;
   std::vector<Gone> left_;
   Traffic traffic_;
-  std::uint64_t rejected_ = 0;  // messages that were invalid, or named an unknown region
-  // The upper half of the ids; the library uses the lower half.
+  std::uint64_t rejected_ = 0;  // messages that were invalid or addressed an unknown region
+  // Link IDs use the upper half of the range; the network library uses the lower half.
   std::uint32_t next_link_ = std::uint32_t{1} << 31;
 };
 

@@ -29,14 +29,14 @@ Result<Waiter> Waiter::make() {
   waiter.timer_ = FileDescriptor(::timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC));
   if (!waiter.all_ || !waiter.processes_ || !waiter.timer_ || !add(waiter.all_, waiter.timer_.number()) ||
       !add(waiter.all_, waiter.processes_.number()))
-    return fail(Errc::io, std::string("cannot make a fabric's descriptor for waiting: ") +
-                              std::strerror(errno) + " (the limit that matters: ulimit -n)");
+    return fail(Errc::io, std::string("cannot create the fabric's epoll descriptor: ") +
+                              std::strerror(errno) + "; check the open-file limit (ulimit -n)");
   return waiter;
 }
 
 Result<> Waiter::watch(int descriptor) {
   if (add(all_, descriptor)) return {};
-  return fail(Errc::io, std::string("cannot wait for a fabric's descriptor: ") + std::strerror(errno));
+  return fail(Errc::io, std::string("cannot add a descriptor to the fabric's epoll set: ") + std::strerror(errno));
 }
 
 void Waiter::unwatch(int descriptor) { (void)::epoll_ctl(all_.number(), EPOLL_CTL_DEL, descriptor, nullptr); }

@@ -1,6 +1,5 @@
-// One descriptor for a fabric to sleep on. The descriptor becomes readable when one of the fabric's own
-// descriptors is readable, when a timeout ends, or when a watched process ends. Belongs to the fabric's
-// thread.
+// Combines a fabric's wake-up sources into one file descriptor. It becomes readable when a watched descriptor
+// is readable, a timer expires or a watched process exits. Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -23,14 +22,15 @@ class Waiter {
   Result<> watch(int descriptor);
   void unwatch(int descriptor);
 
-  // Sets the timeout, counted from now; 0 turns it off. Cheap if it was off and stays off.
+  // Sets the timer to less than one second from now; 0 disables it. Makes no system call if it stays
+  // disabled.
   void wake_after(long nanoseconds);
 
-  // Watches a process under a name that the caller chooses. False: the process has already ended. If a
-  // process cannot be watched, it counts as alive.
+  // Watches a process under a caller-chosen ID. Returns false if it has already exited. A process that cannot
+  // be watched is assumed to be alive.
   bool watch(const wire::Process& process, std::uint64_t name);
   void forget(std::uint64_t name);
-  // Returns the names of processes that have ended, each once. Costs a system call if any process is watched.
+  // Returns the IDs of exited processes, each once. Creates a system call if any process is watched.
   std::vector<std::uint64_t> ended();
 
  private:

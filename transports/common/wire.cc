@@ -56,7 +56,7 @@ std::string pack(const Address& address) {
 Result<Address> unpack(std::string_view bytes) {
   Reader reader(bytes);
   if (reader.get<std::uint64_t>() != kAddressMagic)
-    return fail(Errc::corrupt, "not the address of a fabric between processes");
+    return fail(Errc::corrupt, "not a valid UCX or libfabric peer address");
   Address address;
   for (std::uint64_t* field :
        {&address.nonce, &address.machine, &address.network, &address.process.id, &address.process.started})
@@ -64,23 +64,21 @@ Result<Address> unpack(std::string_view bytes) {
   address.protocol_id = reader.text();
   address.endpoint = reader.text();
   address.neighbours = reader.text();
-  // The libraries do not validate their addresses, so a damaged address must not reach them.
+  // The libraries do not validate their addresses, so a corrupt address must not reach them.
   if (!sealed(reader, bytes) || address.endpoint.empty() || address.endpoint.size() > kEndpointAddressMax ||
       address.protocol_id.size() > kProtocolIdMax || address.neighbours.size() > kNeighboursMax)
-    return fail(Errc::corrupt, "the address of a fabric was cut or changed on its way");
+    return fail(Errc::corrupt, "the peer's fabric address is truncated or corrupt");
   return address;
 }
 
 Result<> check_reachable(const Address& address, std::string_view own) {
   if (address.protocol_id != own)
     return fail(Errc::version,
-                "that peer's fabric is `" + address.protocol_id + "`, this peer's is `" + std::string(own) +
-                    "`: every peer of a run needs the same transport (kind, provider) and library version");
+                "the remote peer uses `" + address.protocol_id + "`, but this peer uses `" + std::string(own) +
+                    "`; all peers need the same transport.backend, transport.provider and library version");
   if (address.network != 0 && address.network != this_network())
     return fail(Errc::invalid_argument,
-                "that peer advertises a loopback address, and it is on another machine: name a network that "
-                "both have "
-                "(transport.interface)");
+                "a peer on another host advertises a loopback address; set transport.interface to a network that both hosts share");
   return {};
 }
 
@@ -101,12 +99,12 @@ std::optional<RegionKey> unpack_region_key(std::string_view bytes) {
 
 Result<RegionKey> check_key(const RemoteRegion& region, std::uint64_t nonce) {
   const auto key = unpack_region_key(region.key);
-  if (!key) return fail(Errc::corrupt, "the region's key is not the key of a fabric between processes");
+  if (!key) return fail(Errc::corrupt, "the region key is malformed");
   if (key->nonce != nonce)
     return fail(Errc::corrupt,
-                "the region's key belongs to another fabric, or to an earlier start of this peer");
+                "the region key belongs to another fabric or to an earlier incarnation of the peer");
   if (key->address != region.address || key->size != region.size)
-    return fail(Errc::corrupt, "the region's key and its size do not belong together");
+    return fail(Errc::corrupt, "the region key does not match the region's address or size");
   return *key;
 }
 
@@ -139,17 +137,17 @@ std::uint64_t this_user() {
     return 0;
   for (int i = 0; i < 3; ++i) {
     if (users[i] != users[0] || groups[i] != groups[0])
-      return 0;  // The process is changing its user, so its access rights are uncertain.
+      return 0;  // mixed IDs make the access rights uncertain
     user += std::to_string(users[i]) + ' ' + std::to_string(groups[i]) + ' ';
   }
   return identity({"/proc/self/ns/user"}, user);
 }
 std::uint64_t this_network() { return identity({"/proc/self/ns/net"}); }
 
-// In clock ticks since the boot. The start time is the 22nd field; the count starts behind the process name,
-// which may contain anything.
+// The start time is field 22 of /proc/PID/stat, in clock ticks since boot. Count fields from the end of the
+// process name, which may contain any character.
 std::uint64_t start_of(std::uint64_t process) {
-  // The file is missing if the process has ended. read_file() returns an error then, while a stream would
+  // The file disappears when the process exits. read_file() then returns an error, whereas a stream would
   // throw.
   const std::string text = read_file("/proc/" + std::to_string(process) + "/stat", 4096).value_or("");
   std::size_t at = text.rfind(')');

@@ -1,11 +1,10 @@
-// The messages between fabrics that connect processes (UCX, libfabric). Private to these backends.
+// Wire format of the UCX and libfabric backends. Internal.
 //
-// Every message is a Header, followed by `notification_size` bytes of notice and, if a put travels as a message, by
-// the put's bytes. A fabric names itself by its nonce, a random number. Messages for an earlier fabric of a
-// restarted peer therefore do not match the new one.
+// A message consists of a Header, the notification, and any inline put data. Each fabric is identified by a
+// random nonce, so a restarted peer rejects messages addressed to its previous fabric.
 //
-// Addresses and keys travel through the control plane and in notices. Their checksums detect accidental
-// damage, not malice.
+// Addresses and region keys are exchanged through the control plane and in notifications. Their checksums
+// detect accidental corruption but do not authenticate them.
 #pragma once
 
 #include <cstddef>
@@ -26,13 +25,13 @@ namespace gossamer::wire {
 inline constexpr std::uint32_t kMagic = 0x32465347;  // "GSF2"; the digit is the version
 
 enum class Kind : std::uint16_t {
-  put = 1,      // bytes for a region, and a notice
-  notification = 2,   // a notice alone
+  put = 1,      // data for a region, and a notification
+  notification = 2,   // a notification without data
   hello = 3,    // the sender has connected; the body starts with its address, `size` bytes long
-  rejected = 4,  // the sender has no memory as named by a put: the link is broken
+  rejected = 4,  // a put addressed an unknown region; the link is broken
   bye = 5,      // the sender is being destroyed
-  landed = 6,   // a notice; the sender has already written its `size` bytes into the region
-  part = 7,     // bytes for a region; more parts or the final `put` follow
+  landed = 6,   // a notification; the sender has already written its `size` bytes into the region
+  part = 7,     // part of a put; more fragments or the final `put` follow
 };
 
 struct Header {
@@ -44,13 +43,13 @@ struct Header {
   std::uint64_t region = 0;
   std::uint64_t offset = 0;
   std::uint64_t size = 0;
-  // Number of this message from this sender to this receiver, from 1; 0: not numbered.
+  // Sequence number per sender and receiver, starting at 1; 0 if unused.
   std::uint64_t sequence = 0;
 };
 static_assert(sizeof(Header) == 56 && std::is_trivially_copyable_v<Header>);
 static_assert(std::has_unique_object_representations_v<Header>, "no padding");
 
-// A process of this machine. The start time tells it from a later process with the same id. 0: unknown.
+// A process on this host. The start time guards against PID reuse. Fields are 0 if unknown.
 struct Process {
   std::uint64_t id = 0;
   std::uint64_t started = 0;
@@ -61,23 +60,22 @@ struct Process {
 // The contents of Fabric::address().
 struct Address {
   std::uint64_t nonce = 0;
-  std::uint64_t machine = 0;  // equal for processes that can share memory; 0: unknown, or sharing is off
-  // Set if `endpoint` is a loopback address: names the network namespace in which it is valid. 0: valid
-  // everywhere.
+  std::uint64_t machine = 0;  // see this_machine(); 0 if unknown or shared memory is disabled
+  // If `endpoint` is a loopback address, the network namespace in which it is valid; otherwise 0.
   std::uint64_t network = 0;
   Process process;
-  // Fabrics can communicate if their dialects are equal. Readable, for error messages: "UCX 1.13".
+  // Fabrics can communicate only if their protocol IDs match. Human-readable, for example "UCX 1.13".
   std::string protocol_id;
-  std::string endpoint;  // the library's own address
-  // For processes on the same machine, see neighbours.h. Empty: they use the library, too.
+  std::string endpoint;  // the network library's address
+  // See shm_transport.h. If empty, local peers also use the network library.
   std::string neighbours;
 };
 
 std::string pack(const Address& address);
 Result<Address> unpack(std::string_view bytes);
 
-// Checks that a fabric with dialect `own` can reach this address. Errors: version if the dialects differ;
-// invalid_argument for a loopback address of another machine.
+// Checks that a fabric with protocol ID `own` can connect to this address. Errors: version if the IDs differ;
+// invalid_argument for a loopback address on another host.
 Result<> check_reachable(const Address& address, std::string_view own);
 
 struct RegionKey {
@@ -85,33 +83,33 @@ struct RegionKey {
   std::uint64_t region = 0;
   std::uint64_t address = 0;  // compared with the RemoteRegion that carries the key
   std::uint64_t size = 0;
-  // For one-sided writes by the library. `rma` is 0 if the region has to be reached by messages.
+  // Parameters for one-sided writes. `rma` is 0 if the region only accepts messages.
   std::uint64_t rma = 0;
   std::uint64_t rma_key = 0;
   std::uint64_t rma_base = 0;
   SharedHandle memory;  // for peers that map the region; size 0 if it cannot be mapped
 };
-static_assert(std::has_unique_object_representations_v<RegionKey>, "no padding: it is sent as it is");
+static_assert(std::has_unique_object_representations_v<RegionKey>, "wire structs must have no padding");
 
 std::string pack(const RegionKey& key);
 std::optional<RegionKey> unpack_region_key(std::string_view bytes);
 
-// Unpacks the key of a region and checks that the fabric `nonce` made it. Errors: corrupt.
+// Unpacks a region key and checks that fabric `nonce` created it. Errors: corrupt.
 Result<RegionKey> check_key(const RemoteRegion& region, std::uint64_t nonce);
 
-// Identifies the processes that can share memory: the same boot of this machine, IPC namespace and PID
-// namespace. 0: unknown.
+// A hash of the boot ID and the IPC and PID namespaces; 0 if unknown. Processes with the same value can share
+// memory.
 std::uint64_t this_machine();
 // Identifies the network namespace.
 std::uint64_t this_network();
-// Identifies the processes that may open this process's files in /proc, and the reverse: the same user,
-// groups and user namespace. 0: none may.
+// A hash of the user, group and user namespace. Processes with the same value can open each other's files in
+// /proc. 0 if no process can.
 std::uint64_t this_user();
 Process this_process();
-// The start time of a process on this machine; 0 if it does not exist or is hidden.
+// The start time of a process on this host; 0 if it does not exist or is hidden.
 std::uint64_t start_of(std::uint64_t process);
-// Returns a descriptor that becomes readable when the process ends, or none if it cannot be watched. Sets
-// `gone` if the process has already ended.
+// Returns a pidfd that becomes readable when the process exits, or an invalid descriptor if it cannot be
+// watched. Sets `gone` if the process has already exited.
 FileDescriptor watch_process(const Process& process, bool* gone);
 
 // A random number, never 0.

@@ -9,12 +9,11 @@ Result<std::unique_ptr<Fabric>> make_fabric(const FabricOptions& options) {
     if (!options.hub)
       return fail(
           Errc::invalid_argument,
-          "the loopback fabric joins threads of one process and needs their hub; peers that are processes "
-          "use `ucx` or `libfabric`");
+          "the loopback backend only connects threads that share a LoopbackHub; use `ucx` or `libfabric` between processes");
     return make_loopback(options.hub, options.loopback);
   }
   return fail(Errc::invalid_argument,
-              "there is no fabric `" + options.kind + "`; there are `ucx`, `libfabric` and `loopback`");
+              "unknown transport backend `" + options.kind + "`; choose `ucx`, `libfabric` or `loopback`");
 }
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-// Makes a fabric by the name of its backend.
+// Creates a fabric by backend name.
 #pragma once
 
 #include <memory>
@@ -20,7 +20,7 @@ struct FabricOptions {
   std::shared_ptr<LoopbackHub> hub;  // required if kind is "loopback"; shared by all peers of the process
 };
 
-// Errors: invalid_argument if the kind does not exist; unsupported if this build or machine lacks it.
+// Errors: invalid_argument for an unknown backend; unsupported if the build or the host lacks it.
 Result<std::unique_ptr<Fabric>> make_fabric(const FabricOptions& options);
 
 }  // namespace gossamer

@@ -1,25 +1,23 @@
-// A fabric over libfabric (OFI): verbs, EFA, Slingshot, Omni-Path, TCP, shared memory, and whatever else its
-// providers support.
+// The libfabric (OFI) backend: verbs, EFA, Slingshot, Omni-Path, TCP and shared memory.
 //
-// A fabric has one reliable-datagram endpoint. How a put travels depends on what the provider offers, never
-// on its name:
-// - A large put into memory from allocate() is a one-sided write, followed by a message with the notice. If
-//   the provider orders messages behind writes (FI_ORDER_SAW), the message is sent at once, otherwise after
-//   the write has been delivered.
-// - A small put is one message that carries its bytes.
-// - A put into memory of the caller is a series of such messages: if the caller frees the memory, a write
-//   into it could not be recalled. The same holds for providers without one-sided writes.
-// - On one machine, neighbours map memory from allocate(). A put is then a copy by the sender's thread, and
-//   its notice goes through a ring in shared memory (neighbours.h).
+// The protocol for a put depends on the provider's capabilities, not on its name:
+// - A large put into memory from allocate() is a one-sided write followed by a notification message. The
+//   message is sent immediately if the provider orders sends after writes (FI_ORDER_SAW), and otherwise after
+//   the write is delivered.
+// - A small put is a single message with inline data.
+// - A put into caller-owned memory is fragmented into messages, because a write could not be cancelled when
+//   the caller frees the memory. So are all puts on providers without one-sided writes.
+// - Peers on the same host bypass libfabric; see transports/common/shm_transport.h.
 //
-// An Ended with ok means that the source may be written again, not that the peer has seen the notice.
+// A successful Completion means that the source may be reused, not that the peer has seen the notification.
 //
-// If a peer on this machine dies, the kernel reports it (a pidfd), and its links go down. If a peer on
-// another machine dies, libfabric reports at most that puts under way have failed. To give up a peer, destroy
-// its link; its puts then end with peer_gone. Messages are numbered: if one was lost, the next one to arrive
-// breaks the link. A fabric that is destroyed says goodbye to its peers, so that their links go down at once.
+// The death of a local peer is detected through a pidfd. For a remote peer, libfabric at most reports that
+// in-flight puts have failed; destroy the link to complete its puts with peer_gone. Messages carry sequence
+// numbers, and a gap takes the link down. Destroying a fabric notifies its peers, so their links go down
+// immediately.
 //
-// One fabric is one domain with one endpoint. A process may have several fabrics on different threads.
+// Each fabric owns one domain and one reliable-datagram endpoint. A process may use several fabrics on
+// different threads.
 #pragma once
 
 #include <cstddef>
@@ -39,33 +37,30 @@ struct OfiOptions {
   // provider's first network that is not a loopback, if there is one.
   std::string interface;
 
-  // The limit of unfinished puts per link, whose Ended poll() has not returned. At the limit, put() returns
-  // would_block.
+  // Maximum number of incomplete puts per link. Beyond it, put() returns would_block.
   std::size_t puts_in_flight_max = 64;
-  // False: never map memory of neighbours on this machine; reach it through libfabric, as if it could not be
-  // mapped.
+  // If false, peers on the same host also communicate through libfabric.
   bool map_neighbours = true;
   // The device for allocate_device(). With DevicePath::direct, a provider is chosen that supports its memory
   // (FI_HMEM), and large puts are one-sided writes from device to device. If there is no such provider,
   // make_ofi() fails.
   Device device;
-  // How many calls of poll() to wait for the puts of a lost peer or a destroyed link before they are reported
-  // as peer_gone.
+  // Number of poll() calls after which the puts of a lost peer or destroyed link complete with peer_gone.
   std::size_t abandon_polls = 100;
 };
 
-// Errors: unsupported if this build has no libfabric, or no provider fits (the message lists the providers);
-// invalid_argument if the provider does not have this interface.
+// Errors: unsupported if libfabric is unavailable or has no suitable provider; invalid_argument if the
+// provider does not support the interface.
 Result<std::unique_ptr<Fabric>> make_ofi(const OfiOptions& options = {});
 
-// For example "1.17"; empty if this build has no libfabric.
+// For example "1.17"; empty if libfabric is unavailable.
 std::string ofi_version();
 
-// The providers of this machine that a fabric can use, each with its networks: "tcp;ofi_rxm (eth0, lo)".
+// The usable providers on this host and their networks, for example "tcp;ofi_rxm (eth0, lo)".
 std::vector<std::string> ofi_providers();
 
-// The names of the providers that claim to support device memory (FI_HMEM). Whether they support the device
-// of this machine shows only when its memory is registered.
+// The providers that advertise device memory support (FI_HMEM). Registration may still fail for a particular
+// device.
 std::vector<std::string> ofi_device_providers();
 
 }  // namespace gossamer

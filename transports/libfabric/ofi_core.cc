@@ -19,18 +19,17 @@ namespace {
 
 // Receive buffers; further messages wait in the provider or at the sender.
 constexpr std::size_t kReceives = 128;
-constexpr std::size_t kBodyMax = 8 << 10;  // less than providers send eagerly
+constexpr std::size_t kBodyMax = 8 << 10;  // below the providers' eager threshold
 constexpr std::size_t kNameMax = 512;
-// Destroyed regions that stay registered for a while, so that a late write does no harm. If the provider
-// refused the write, it would break more than this link (libfabric 1.17: tcp resets the connection, shm
-// stops).
+// Number of destroyed regions that stay registered, so that late writes are harmless. A rejected write would
+// affect more than one link: in libfabric 1.17, tcp resets the connection and shm hangs.
 constexpr std::size_t kRetired = 256, kRetiredPinned = 8;
-constexpr int kSettleRounds = 50, kSettleMs = 4;  // to finish messages at shutdown
-constexpr long kNapMinNs = 50'000;  // the length of a short sleep; doubled while nothing happens
+constexpr int kSettleRounds = 50, kSettleMs = 4;  // bound the flush at shutdown
+constexpr long kNapMinNs = 50'000;  // initial sleep; doubles while idle
 constexpr long kNapMaxNs = 10'000'000;
 constexpr unsigned kEmptyWakesMax = 64, kShortNapsMax = 256;
 constexpr long kNapMaxUnwatchedNs = 5'000'000;
-constexpr long kNapMaxPollingNs = 1'000'000;  // if arrivals are only found by polling
+constexpr long kNapMaxPollingNs = 1'000'000;  // for providers that must be polled
 
 }  // namespace
 
@@ -50,60 +49,60 @@ Result<> Core::open() {
   fi_info* info = offer_.info.get();
   const std::string provider = info->fabric_attr->prov_name;
   const auto cannot = [&](const char* what, long error) {
-    return fail(Errc::unsupported, say("libfabric's provider " + provider + " cannot open " + what, error));
+    return fail(Errc::unsupported, say("libfabric provider " + provider + " failed in " + what, error));
   };
   const auto own = [](auto& owned, auto* raw) { owned.reset(raw); };
   fid_fabric* fabric = nullptr;
   if (const int error = fi_fabric(info->fabric_attr, &fabric, nullptr); error != 0)
-    return cannot("its fabric", error);
+    return cannot("fi_fabric", error);
   own(domain_->fabric, fabric);
   fid_domain* domain = nullptr;
   if (const int error = fi_domain(fabric, info, &domain, nullptr); error != 0)
-    return cannot("its domain", error);
+    return cannot("fi_domain", error);
   own(domain_->domain, domain);
   fid_av* addresses = nullptr;
   fi_av_attr table{};
   table.type = info->domain_attr->av_type == FI_AV_MAP ? FI_AV_MAP : FI_AV_TABLE;
   if (const int error = fi_av_open(domain, &table, &addresses, nullptr); error != 0)
-    return cannot("an address table", error);
+    return cannot("fi_av_open", error);
   own(addresses_, addresses);
   GOSSAMER_TRY_ASSIGN(waiter_, Waiter::make());
   GOSSAMER_TRY(open_queue());
 
   fid_ep* endpoint = nullptr;
   if (const int error = fi_endpoint(domain, info, &endpoint, nullptr); error != 0)
-    return cannot("an endpoint", error);
+    return cannot("fi_endpoint", error);
   own(endpoint_, endpoint);
   if (const int error = fi_ep_bind(endpoint, &addresses->fid, 0); error != 0)
-    return cannot("an endpoint with addresses", error);
+    return cannot("fi_ep_bind (address vector)", error);
   if (const int error = fi_ep_bind(endpoint, &completions_->fid, FI_TRANSMIT | FI_RECV); error != 0)
-    return cannot("an endpoint with a queue", error);
+    return cannot("fi_ep_bind (completion queue)", error);
   const auto ask_name = [&]() -> Result<std::string> {
     std::array<char, kNameMax> name{};
     std::size_t size = name.size();
     if (const int error = fi_getname(&endpoint->fid, name.data(), &size); error != 0 || size > name.size())
-      return cannot("an endpoint that knows its address", error);
+      return cannot("fi_getname", error);
     return std::string(name.data(), size);
   };
-  // The shm address of an endpoint contains the process id. A file of this name was left by a killed process
-  // that had the same id. libfabric would take it for a live endpoint, because this process is alive.
+  // An shm address contains the PID, so an existing file with this name was left by a killed process with the
+  // same PID. libfabric would mistake it for a live endpoint.
   if (offer_.this_machine_only)
     if (const auto name = ask_name()) remove_leftovers(*name);
   if (const int error = fi_enable(endpoint); error != 0)
     return fail(Errc::unsupported,
-                say("libfabric's provider " + provider + " cannot enable an endpoint", error) +
-                    " (limits that matter: ulimit -l, ulimit -n; over Soft-RoCE set FI_UNIVERSE_SIZE=16)");
+                say("libfabric provider " + provider + " cannot enable an endpoint", error) +
+                    "; check ulimit -l and ulimit -n, and set FI_UNIVERSE_SIZE=16 for Soft-RoCE");
   GOSSAMER_TRY_ASSIGN(own_name_, ask_name());
 
-  // Messages within the provider's inject size complete at once. Use that size as the limit if it leaves room
-  // for bytes of a put.
+  // Messages up to the provider's inject size complete immediately, so use it as the limit if it leaves room
+  // for data.
   const std::size_t least = sizeof(wire::Header) + kNotificationSizeMax;
   body_max_ = info->tx_attr->inject_size >= 2 * least ? std::min(info->tx_attr->inject_size - least, kBodyMax)
                                                       : kBodyMax;
   body_max_ = std::min(body_max_, std::max(info->ep_attr->max_msg_size, least) - least);
   if (body_max_ == 0)
-    return fail(Errc::unsupported, "libfabric's provider " + provider + " carries messages of " +
-                                       std::to_string(info->ep_attr->max_msg_size) + " bytes only");
+    return fail(Errc::unsupported, "libfabric provider " + provider + " limits messages to " +
+                                       std::to_string(info->ep_attr->max_msg_size) + " bytes, which is too small; choose another transport.provider");
   chunk_ = info->ep_attr->max_msg_size;
   protocol_id_ = "libfabric " + ofi_version() + " " + provider + ", protocol " +
              std::to_string(info->ep_attr->protocol) + "." + std::to_string(info->ep_attr->protocol_version) +
@@ -125,7 +124,7 @@ Result<> Core::open() {
 }
 
 // Opens the completion queue, with a descriptor that reports arrivals if the provider has one. Otherwise
-// neighbours ring a doorbell, and arm() uses short sleeps.
+// local peers ring a doorbell, and arm() uses short sleeps.
 Result<> Core::open_queue() {
   fi_cq_attr attributes{};
   attributes.format = FI_CQ_FORMAT_MSG;
@@ -142,7 +141,7 @@ Result<> Core::open_queue() {
   completions_.reset(queue);
   if (can_wait_) {
     if (const int failed = fi_control(&queue->fid, FI_GETWAIT, &queue_fd_); failed != 0 || queue_fd_ < 0)
-      return fail(Errc::unsupported, say("libfabric has no descriptor to wait on", failed));
+      return fail(Errc::unsupported, say("libfabric cannot provide a wait descriptor", failed));
     return waiter_.watch(queue_fd_);
   }
   GOSSAMER_TRY_ASSIGN(bell_, Doorbell::make());
@@ -165,8 +164,7 @@ Result<> Core::post_all_receives() {
   return {};
 }
 
-// Registers memory with the provider. Returns null if the provider does not need that for memory that only
-// its owner accesses.
+// Registers memory with the provider. Returns null for local-only access that needs no registration.
 Result<Owned<fid_mr>> Core::register_memory(MemoryView memory, std::uint64_t access) {
   const int mode = offer_.info->domain_attr->mr_mode;
   const bool of_device = memory.kind != MemoryKind::host;
@@ -190,9 +188,9 @@ Result<Owned<fid_mr>> Core::register_memory(MemoryView memory, std::uint64_t acc
   }
   if (error == 0) return owned;
   return fail(Errc::io, say("libfabric cannot register " + std::to_string(memory.size) + " bytes" +
-                                (of_device ? " of a device" : ""),
+                                (of_device ? " of device memory" : ""),
                             error) +
-                            " (limits that matter: free memory, ulimit -l)");
+                            "; check free memory and the locked-memory limit (ulimit -l)");
 }
 
 // Registers some device memory as a test: a provider may claim support (FI_HMEM) although this libfabric was
@@ -205,11 +203,9 @@ Result<> Core::expect_device() {
       register_memory({memory, kSize, MemoryKind::cuda}, FI_SEND | FI_WRITE | FI_REMOTE_WRITE);
   device.release(memory);
   if (registered) return {};
-  return fail(Errc::unsupported, registered.error().message + ": this libfabric does not take memory of " +
+  return fail(Errc::unsupported, registered.error().message + "; this libfabric does not support " +
                                      device.name() +
-                                     " (take one that was configured --with-cuda; for InfiniBand load "
-                                     "nvidia-peermem; or move bytes through "
-                                     "host memory, DevicePath::staged)");
+                                     "; install a build configured --with-cuda (and load nvidia-peermem for InfiniBand), or set transport.gpu_memory to staged");
 }
 
 Result<std::shared_ptr<RegionState>> Core::map(MemoryView memory) {
@@ -231,8 +227,7 @@ void Core::retire(const std::shared_ptr<RegionState>& region) {
   regions_.erase(region->id);
   if (!open_ || !region->writable) return;
   const bool pinned = (offer_.info->domain_attr->mr_mode & FI_MR_ALLOCATED) != 0 || region->device;
-  // If the provider does not pin the pages, free them now. Neighbours that still read lent payloads keep
-  // their mapping.
+  // Free the pages now unless the provider pins them. Zero-copy readers keep their own mappings.
   if (!pinned) region->shared.stop_sharing();
   retired_.push_back(region);
   if (retired_.size() > (pinned ? kRetiredPinned : kRetired)) retired_.pop_front();
@@ -272,14 +267,14 @@ std::string Core::description() const {
   std::string text =
       protocol_id_ + ", domain " + (info.domain_attr->name != nullptr ? info.domain_attr->name : "?");
   if (!own_network_.empty())
-    text += "; advertises " + own_network_ + (offer_.loopback ? " (loopback: this machine only)" : "");
-  text += offer_.writes ? "; a large put is a one-sided write, its notice a message " : "; a put is messages";
-  if (offer_.writes) text += offer_.ordered ? "ordered behind it" : "once it is delivered";
-  if (!unreached_.empty()) text += " (not everywhere: " + unreached_ + ")";
+    text += "; advertises " + own_network_ + (offer_.loopback ? " (loopback: this host only)" : "");
+  text += offer_.writes ? "; large puts use one-sided writes, with the notification sent " : "; puts use messages";
+  if (offer_.writes) text += offer_.ordered ? "immediately" : "after delivery";
+  if (!unreached_.empty()) text += " (last connection error: " + unreached_ + ")";
   text += device_text();
-  text += can_wait_                  ? "; sleeps on the provider's descriptor"
-          : offer_.this_machine_only ? "; sleeps until a neighbour rings"
-                                     : "; sleeps for a millisecond at most";
+  text += can_wait_                  ? "; waits on the provider's descriptor"
+          : offer_.this_machine_only ? "; waits on a doorbell"
+                                     : "; polls at least once per millisecond";
   return text;
 }
 
@@ -316,9 +311,9 @@ bool Core::arm() {
     fid* queue = &completions_->fid;
     if (fi_trywait(domain_->fabric.get(), &queue, 1) != FI_SUCCESS) return false;
   }
-  // A descriptor may stay readable although there is nothing to read (libfabric 1.17's net). Then it is not
-  // watched until something has arrived, and short sleeps replace it. They stay short at first, because a
-  // large transfer causes many wake-ups before it is complete.
+  // Some descriptors stay readable with nothing to read (the net provider in libfabric 1.17). Replace such a
+  // descriptor with short sleeps until the next event. Delay the backoff, because a large transfer also
+  // causes many empty wake-ups.
   const bool unwatched = empty_wakes_ >= kEmptyWakesMax;
   if (unwatched) watch_queue_fd(false);
   const bool must_poll = !can_wait_ && !offer_.this_machine_only;
@@ -337,7 +332,7 @@ void Core::watch_queue_fd(bool watched) {
   if (!watched) {
     waiter_.unwatch(queue_fd_);
   } else if (!waiter_.watch(queue_fd_)) {
-    ignores_queue_fd_ = true;  // go on with short sleeps
+    ignores_queue_fd_ = true;  // keep using short sleeps
   }
 }
 
@@ -345,12 +340,12 @@ void Core::shutdown() {
   if (!open_) return;
   std::vector<std::shared_ptr<Endpoint>> all;
   for (const auto& [nonce, endpoint] : endpoints_) all.push_back(endpoint);
-  (void)progress();  // handle goodbyes that arrived since the last poll
+  (void)progress();  // handle bye messages received since the last poll
   check_processes();
   for (const auto& endpoint : all)
     if (!endpoint->failed) send_control(wire::Kind::bye, endpoint, 0);
   if (bell_) bell_->close();
-  // Send all accepted messages before closing the connections, as far as the peers receive them.
+  // Flush accepted messages, for a bounded time, before closing the connections.
   for (int round = 0; round < kSettleRounds; ++round) {
     (void)progress();
     pump();

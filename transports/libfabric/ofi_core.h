@@ -1,7 +1,6 @@
-// The core of a libfabric fabric: domain, endpoint, connections and messages under way. Private to the
-// libfabric backend.
+// State of a libfabric fabric: domain, endpoint, connections and in-flight messages. Internal.
 //
-// core_fabric.h explains the lifetime of a Core. libfabric runs no callbacks: everything happens in calls of
+// See core_fabric.h for the lifetime of a Core. libfabric has no callbacks; completions are handled in
 // poll(), arm() and shutdown().
 #pragma once
 
@@ -61,52 +60,52 @@ struct Endpoint {
   bool takes_writes = true;
   std::optional<RemoteDoorbell> bell;  // set if the provider cannot wake a sleeping peer
   bool failed = false;
-  std::uint64_t sent = 0, received = 0;  // the numbers of the last messages
+  std::uint64_t sent = 0, received = 0;  // last sequence numbers
   std::deque<Outgoing*> queue;           // messages that libfabric has not fully accepted, in order
 };
 
 using LinkState = LinkTo<Endpoint>;
 
-// The context of an operation; libfabric returns it when the operation has ended.
+// Per-operation context, which libfabric returns in the completion.
 struct Operation {
-  fi_context2 context{};  // must come first; libfabric uses it until the operation ends
+  fi_context2 context{};  // must be first; owned by libfabric until completion
   enum class Type { receive, message, write } type = Type::receive;
   std::byte* bytes = nullptr;
   void* descriptor = nullptr;
   Outgoing* of = nullptr;
 };
-static_assert(std::is_standard_layout_v<Operation>, "libfabric's context is its first bytes");
+static_assert(std::is_standard_layout_v<Operation>, "fi_context2 must be at offset 0");
 
-// A message, and the writes or parts that have to be sent before it.
+// A message, together with the writes or fragments that precede it.
 struct Outgoing {
   wire::Header header;
-  Operation message;  // its bytes are the header, the notice and the last bytes of a put
+  Operation message;  // holds the header, the notification and the tail of the data
   std::size_t message_size = 0;
   bool message_posted = false;
   std::shared_ptr<Endpoint> endpoint;
-  std::shared_ptr<LinkState> link;  // null for messages of the backend itself
+  std::shared_ptr<LinkState> link;  // null for control messages
   std::shared_ptr<RegionState> source;
   std::uint64_t token = 0;
 
-  // The bytes to send before the message: by one-sided writes to `remote_key`, or as parts.
+  // Data to send before the message, as one-sided writes to `remote_key` or as fragments.
   const std::byte* data = nullptr;
   std::size_t size = 0, posted = 0;
   std::unique_ptr<std::byte[]> staged;  // a host copy of `data`, if the bytes come from a device
   bool by_writes = false;
   std::uint64_t remote_address = 0, remote_key = 0;
-  Outgoing* whole = nullptr;  // the put that this part belongs to
+  Outgoing* whole = nullptr;  // the put that this fragment belongs to
 
-  std::size_t in_flight = 0;  // its operations and parts that have not ended
+  std::size_t in_flight = 0;  // incomplete operations and fragments
   Errc status = Errc::ok;
   bool queued = false;
-  bool given_up = false;  // its Ended was reported although libfabric has not finished it
+  bool given_up = false;  // reported as complete although libfabric still holds it
   bool is_put() const {
     return link && (header.kind == wire::Kind::put || header.kind == wire::Kind::landed);
   }
 };
 
-// Removes the file of a killed process's endpoint. libfabric's shm keeps an endpoint's memory in /dev/shm, in
-// a file named after its address. Does nothing for the names of other providers.
+// Removes the /dev/shm file that the shm provider created for a killed process's endpoint. Does nothing for
+// addresses of other providers.
 void remove_leftovers(const std::string& name);
 
 class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
@@ -131,24 +130,24 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
 
   void poll(FabricEvents* events);
   bool arm();
-  // True if libfabric has connections or events, so that poll() is needed in every round.
+  // True if there are connections or events, so that poll() must not be skipped.
   bool busy() const {
     return !endpoints_.empty() || !closing_.empty() || in_flight_ > given_up_ || !unposted_.empty() ||
            !news_.empty();
   }
   // Called when a peer is reached without libfabric.
   void reached_without_library(const wire::Address& address);
-  // Called when Neighbours has found that a peer has left or died.
+  // Called when ShmTransport detects that a peer has shut down or crashed.
   void left(std::uint64_t nonce, bool died);
   void shutdown();
 
   const std::string& protocol_id() const { return protocol_id_; }
-  // `neighbours` as in wire::Address.
+  // `shm_address` is stored in wire::Address.
   std::string address(std::string neighbours = {}) const;
   std::string description() const;
 
  private:
-  // Puts that may still end by themselves; after `polls_left` polls they are given up.
+  // Puts that are abandoned unless they complete within `polls_left` polls.
   struct Closing {
     std::shared_ptr<Endpoint> endpoint;  // set: all puts to this endpoint
     std::shared_ptr<LinkState> link;     // set: the puts of this link
@@ -214,13 +213,13 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   int queue_fd_ = -1;
   unsigned empty_wakes_ = 0;       // wake-ups in a row without an event, see arm()
   bool ignores_queue_fd_ = false;  // queue_fd_ is not watched, see arm()
-  std::optional<Doorbell> bell_;   // set if it has none
+  std::optional<Doorbell> bell_;   // set if the completion queue has no descriptor
   long nap_ns_ = 0;
   std::string own_name_;      // libfabric's address of the endpoint
   std::string own_network_;   // the endpoint's IP address
-  std::string unreached_;     // the last error of connecting to a neighbour
-  std::size_t body_max_ = 0;  // the most bytes of a put in one message
-  std::size_t chunk_ = 0;     // the most bytes in one write
+  std::string unreached_;     // the last error from connecting to a local peer
+  std::size_t body_max_ = 0;  // maximum inline data per message, in bytes
+  std::size_t chunk_ = 0;     // maximum bytes per write
 
   std::unique_ptr<std::byte[]> receive_memory_;
   std::vector<std::unique_ptr<Operation>> receives_;
@@ -234,10 +233,10 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   std::vector<Outgoing*> spare_;
   std::vector<std::unique_ptr<Operation>> writes_;
   std::vector<Operation*> spare_writes_;
-  std::size_t parts_ = 0;      // parts under way
+  std::size_t parts_ = 0;      // fragments in flight
   std::size_t queued_ = 0;     // messages in the queues of all endpoints
-  std::size_t in_flight_ = 0;  // operations that libfabric has not finished, without receives
-  std::size_t given_up_ = 0;   // those of them that were given up
+  std::size_t in_flight_ = 0;  // incomplete operations, excluding receives
+  std::size_t given_up_ = 0;   // the subset of in_flight_ that was abandoned
 
   std::deque<std::shared_ptr<RegionState>> retired_;  // destroyed regions that late writes may still reach
   std::unordered_map<std::uint64_t, std::shared_ptr<Endpoint>> lost_;  // endpoints that have failed, by nonce

@@ -1,4 +1,4 @@
-// How ofi::Core connects to other fabrics, how connections break, and how their unfinished messages end.
+// Connection management of ofi::Core: setup, failure handling and cancellation of in-flight messages.
 #include <rdma/fi_errno.h>
 #include <sys/mman.h>
 
@@ -71,7 +71,6 @@ void Core::send_control(wire::Kind kind, const std::shared_ptr<Endpoint>& endpoi
   (void)send(prepare(endpoint, {.kind = kind, .region = value}, {}));
 }
 
-// Handles a hello.
 void Core::receive_hello(const wire::Header& header, std::span<const std::byte> body) {
   const auto address =
       wire::unpack({reinterpret_cast<const char*>(body.data()), static_cast<std::size_t>(header.size)});
@@ -90,7 +89,7 @@ void Core::receive_hello(const wire::Header& header, std::span<const std::byte> 
   if (endpoint) endpoint->received = header.sequence;
 }
 
-// Marks a connection as failed. Its unfinished puts may end by themselves during the next `polls` polls.
+// Marks a connection as failed. Its puts are abandoned unless they complete within `polls` polls.
 void Core::fail_endpoint(std::uint64_t nonce, std::size_t polls) {
   const std::shared_ptr<Endpoint> endpoint = remove_endpoint(nonce);
   if (!endpoint) return;
@@ -117,8 +116,7 @@ void Core::abort(const Closing& closing) {
     if (!outgoing->endpoint || outgoing->given_up) continue;
     if (closing.endpoint ? outgoing->endpoint != closing.endpoint : outgoing->link != closing.link) continue;
     if (outgoing->queued) {
-      // The message was never passed to libfabric, so it has no number yet, and the receiver does not miss
-      // it.
+      // The message was never posted and has no sequence number, so dropping it leaves no gap.
       auto& queue = outgoing->endpoint->queue;
       queue.erase(std::ranges::find(queue, outgoing.get()));
       --queued_;

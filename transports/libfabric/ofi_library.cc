@@ -1,5 +1,5 @@
-// The exported functions of libfabric; its others are inline.  Each loads the library at the first call,
-// because a machine without libfabric can still use UCX.
+// The exported functions of libfabric; its others are inline. Each loads the library at the first call,
+// because a host without libfabric can still use UCX.
 #include <dlfcn.h>
 #include <rdma/fabric.h>
 #include <rdma/fi_errno.h>

@@ -1,4 +1,4 @@
-// Sending and receiving messages and writes: the part of ofi::Core that runs for every put.
+// The data path of ofi::Core.
 #include <rdma/fi_errno.h>
 #include <rdma/fi_rma.h>
 
@@ -14,8 +14,8 @@ namespace gossamer::ofi {
 namespace {
 
 constexpr std::size_t kSlabMessages = 16;
-constexpr std::size_t kPartsMax = 64;  // parts of all puts that may be under way together
-// Limit for reads of the completion queue in one poll(), so that poll() always returns.
+constexpr std::size_t kPartsMax = 64;  // in flight across all puts
+// Bounds the completion queue reads per poll(), so that poll() always returns.
 constexpr int kProgressMax = 64;
 constexpr std::size_t kCompletions = 16;  // completions in one read
 
@@ -96,8 +96,8 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
   return send(outgoing);
 }
 
-// Copies the bytes of a small put into its message, and prepares those of a large one to be written or sent
-// in parts. False if they cannot be copied from the device.
+// Copies a small put into its message, or prepares a large one for writes or fragmentation. Returns false if
+// the device copy fails.
 bool Core::take_bytes(Outgoing& outgoing, const Put& put) {
   DeviceMemory* const device = outgoing.source->device.get();
   const std::byte* const data = outgoing.source->memory.data + put.source_offset;
@@ -166,14 +166,14 @@ void Core::pump(Endpoint& endpoint) {
   }
 }
 
-// Passes as much of a put to libfabric as it accepts. posted: everything is passed on, or only the message is
-// left and has to wait until the writes are delivered.
+// Posts as much of a put as libfabric accepts. Returns Step::posted if everything was posted, or if only the
+// notification remains and must wait for the writes to be delivered.
 Core::Step Core::advance(Outgoing& outgoing) {
   if (is_closed(*outgoing.endpoint)) return Step::broken;
   if (outgoing.posted < outgoing.size) {
     const Step step = outgoing.by_writes ? post_writes(outgoing) : post_parts(outgoing);
     if (step != Step::posted) return step;
-    if (outgoing.by_writes && !offer_.ordered) return Step::posted;  // settle() sends the message
+    if (outgoing.by_writes && !offer_.ordered) return Step::posted;  // try_complete() sends the message
   }
   return post_message(outgoing);
 }
@@ -220,7 +220,7 @@ Core::Step Core::post_writes(Outgoing& outgoing) {
   return Step::posted;
 }
 
-// Sends the bytes in parts. The last bytes go into the message itself.
+// Posts the data as fragments. The tail goes into the final message.
 Core::Step Core::post_parts(Outgoing& outgoing) {
   while (outgoing.size - outgoing.posted > body_max_) {
     if (parts_ >= kPartsMax) return Step::held;
@@ -265,13 +265,13 @@ Core::Step Core::post_message(Outgoing& outgoing) {
   return step;
 }
 
-// Called when an operation of `outgoing` has ended. Ends the whole message if that was the last one.
+// Completes `outgoing` if none of its operations is still in flight.
 void Core::settle(Outgoing& outgoing) {
   if (outgoing.in_flight > 0 || outgoing.queued) return;
   if (outgoing.status != Errc::ok || outgoing.endpoint->failed || outgoing.message_posted)
     return end(outgoing, outgoing.message_posted ? outgoing.status : Errc::peer_gone);
   if (outgoing.posted == outgoing.size && outgoing.by_writes)
-    (void)send(&outgoing);  // the writes are delivered: send the notice
+    (void)send(&outgoing);  // the writes are delivered: send the notification
 }
 
 void Core::end(Outgoing& outgoing, Errc status) {
@@ -311,7 +311,7 @@ bool Core::post_receive(Operation& operation) {
                  operation.descriptor, FI_ADDR_UNSPEC, &operation.context) == 0;
 }
 
-// Handles completions. Returns how many operations have ended.
+// Handles completions and returns their number.
 int Core::progress() {
   int count = 0;
   for (int round = 0; round < kProgressMax; ++round) {
@@ -369,12 +369,12 @@ void Core::received(Operation& operation, std::size_t size) {
     return;
   }
   if (header.kind == wire::Kind::rejected)
-    return fail_endpoint(header.region, options_.abandon_polls);  // `region` names the fabric that refused
+    // `region` holds the nonce of the rejecting fabric
+    return fail_endpoint(header.region, options_.abandon_polls);
   if (header.to != nonce_) return reject(header);
   if (header.kind == wire::Kind::hello) return receive_hello(header, body);
   const auto from = endpoints_.find(header.from);
-  // If the number is not the next one, a message was lost: the connection broke and came back, and the sender
-  // does not know.
+  // A sequence gap means that the provider reconnected and lost a message without notifying the sender.
   if (from == endpoints_.end() || header.sequence != from->second->received + 1) return reject(header);
   from->second->received = header.sequence;
   deliver(header, notification, body);
@@ -422,9 +422,8 @@ void Core::deliver(const wire::Header& header, std::span<const std::byte> notifi
   traffic_.bytes_received += header.size + notification.size();
 }
 
-// Tells the sender that its link is broken. If the put were dropped silently, the promise to deliver each put
-// once would be broken. The answer contains the nonce that the sender used, which may be that of an earlier
-// fabric.
+// Takes the sender's link down, because silently dropping a put would violate exactly-once delivery. The
+// reply echoes the nonce that the sender used, which may belong to an earlier fabric.
 void Core::reject(const wire::Header& header) {
   ++rejected_;
   if (const auto found = endpoints_.find(header.from); found != endpoints_.end())
@@ -432,7 +431,7 @@ void Core::reject(const wire::Header& header) {
   const auto lost = lost_.find(header.from);
   if (lost == lost_.end() || is_closed(*lost->second)) return;
   Outgoing* outgoing = prepare(lost->second, {.kind = wire::Kind::rejected, .region = header.to}, {});
-  if (post_message(*outgoing) != Step::posted) recycle(outgoing);  // the next message is refused again
+  if (post_message(*outgoing) != Step::posted) recycle(outgoing);  // retried on the next message
 }
 
 }  // namespace gossamer::ofi

@@ -63,8 +63,8 @@ NetworkAddress network_of(const fi_info& info) {
   return address;
 }
 
-// True if the setting `wanted` names this network. A verbs domain has the name of its adapter, "mlx5_0", and
-// the address of an interface, "ib0"; either may be given.
+// True if `wanted` selects this network. A verbs domain matches by adapter ("mlx5_0") or by interface
+// ("ib0").
 bool fits(const fi_info& info, const std::string& wanted, const std::vector<NetworkAddress>& interfaces) {
   NetworkAddress address = network_of(info);
   if (address_matches(wanted, address)) return true;
@@ -76,7 +76,7 @@ bool fits(const fi_info& info, const std::string& wanted, const std::vector<Netw
   });
 }
 
-// Chooses the best entry of a list that fits `wanted`, or null.
+// Returns the best entry that matches `wanted`, or null.
 const fi_info* pick(const fi_info* all, const std::string& wanted) {
   const auto interfaces = network_addresses();
   const fi_info* best = nullptr;
@@ -129,7 +129,7 @@ Result<Offer> choose(const OfiOptions& options) {
     if (best == nullptr) continue;
     Offer offer;
     offer.info = Info(fi_dupinfo(best));
-    if (!offer.info) return fail(Errc::io, "libfabric cannot copy a description: out of memory");
+    if (!offer.info) return fail(Errc::io, "fi_dupinfo failed: out of memory");
     offer.info->tx_attr->op_flags = 0;  // set for each operation instead
     offer.writes = wish.writes;
     offer.ordered = wish.ordered;
@@ -143,19 +143,17 @@ Result<Offer> choose(const OfiOptions& options) {
                                (options.provider.empty() ? "" : " `" + options.provider + "`");
   if (!any && !without_device.empty())
     return fail(Errc::unsupported,
-                has_none + " that takes memory of devices (FI_HMEM) here; without it there are: " +
+                has_none + " that supports device memory (FI_HMEM): found only " +
                     fmt::format("{}", fmt::join(without_device, ", ")) +
-                    " (take a libfabric that was configured --with-cuda and a provider such as verbs, efa or "
-                    "cxi; or move bytes "
-                    "through host memory, DevicePath::staged)");
-  const std::string there_are = "; here are: " + fmt::format("{}", fmt::join(ofi_providers(), ", "));
+                    "; install a libfabric configured --with-cuda with the verbs, efa or cxi provider, or set transport.gpu_memory to staged");
+  const std::string there_are = "; available providers: " + fmt::format("{}", fmt::join(ofi_providers(), ", "));
   if (any)
     return fail(Errc::invalid_argument,
-                "libfabric" + (options.provider.empty() ? "" : "'s provider " + options.provider) +
+                "libfabric" + (options.provider.empty() ? "" : " provider " + options.provider) +
                     " has no network `" + options.interface + "` (transport.interface)" + there_are);
   return fail(Errc::unsupported,
-              has_none + " that offers reliable datagrams in order on this machine" + there_are +
-                  " (`fi_info -l` lists what it was built with; verbs needs an RDMA device and rdma-core)");
+              has_none + " that supports ordered reliable datagrams on this host" + there_are +
+                  " (`fi_info -l` lists the built-in providers; verbs needs an RDMA device and rdma-core)");
 }
 
 }  // namespace gossamer::ofi

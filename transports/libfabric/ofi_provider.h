@@ -1,4 +1,4 @@
-// Chooses libfabric's provider for a fabric, and finds out what it offers. Private to the libfabric backend.
+// Selects a libfabric provider and queries its capabilities. Internal.
 #pragma once
 
 #include <rdma/fabric.h>
@@ -28,13 +28,13 @@ struct Offer {
   bool writes = false;   // the provider has one-sided writes
   bool ordered = false;  // a message arrives after all writes that were posted before it
   bool this_machine_only = false;
-  bool loopback = false;  // its address is valid on this machine only
+  bool loopback = false;  // its address is valid on this host only
 };
 
 // Errors: as for make_ofi().
 Result<Offer> choose(const OfiOptions& options);
 
-// Formats an error of libfabric: "cannot open the domain: Invalid argument (22)".
+// Formats a libfabric error code as "<what>: Invalid argument (22)".
 std::string say(const std::string& what, long error);
 
 }  // namespace gossamer::ofi

@@ -20,18 +20,14 @@ bool knows_cuda(ucp_context_h context) {
 
 Result<> expect_cuda(ucp_context_h context, const std::string& tls) {
   if (knows_cuda(context)) return {};
-  const std::string what = "UCX " + ucx_version() + " knows no CUDA memory";
+  const std::string what = "UCX " + ucx_version() + " does not support CUDA memory";
   if (ucx_knows_cuda("all"))
     return fail(Errc::unsupported,
-                what + " by the transports '" + tls +
+                what + " with transports '" + tls +
                     "', but would with more of them: add cuda_copy, and cuda_ipc for one machine's "
                     "GPUs, to transport.ucx_tls or UCX_TLS");
   return fail(Errc::unsupported, what +
-                                     " here: take a UCX that was configured --with-cuda (some distributions "
-                                     "have its part for it in a package of "
-                                     "its own, ucx-cuda), and check that the driver is there (nvidia-smi); "
-                                     "or move bytes through host memory "
-                                     "(DevicePath::staged)");
+                                     " on this host: install a UCX configured --with-cuda (package ucx-cuda in some distributions) and check the driver with nvidia-smi, or set transport.gpu_memory to staged");
 }
 
 }  // namespace ucx

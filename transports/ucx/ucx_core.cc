@@ -26,24 +26,23 @@ namespace {
 
 constexpr const char* kNever = "1000000s";
 constexpr const char* kQueueElementSize = "1024";
-// Limit for the calls of UCX's progress in one poll(), so that poll() always returns.
+// Bounds the ucp_worker_progress() calls per poll(), so that poll() always returns.
 constexpr int kProgressMax = 256;
-constexpr int kSettleRounds = 200;  // of at most a millisecond each, to finish messages at shutdown
+constexpr int kSettleRounds = 200;  // up to 1 ms each; bounds the flush at shutdown
 constexpr int kRestRounds = 20;
-// The length of sleeps while messages wait; doubled while nothing happens.
+// Sleep duration while messages are queued; doubles while idle.
 constexpr long kStarvedSleepMinNs = 100'000;
 constexpr long kStarvedSleepMaxNs = 10'000'000;
 
 std::string say(ucs_status_t status) { return ucs_status_string(status); }
 
-// Where UCX finds no room for the memory that it shares, it says only that it lacks resources.
+// UCX reports a full /dev/shm only as a generic lack of resources, so add a hint.
 const char* lack_of_shared_memory() {
   constexpr std::uint64_t kEnough = std::uint64_t{16} << 20;
   struct statvfs about {};
   if (::statvfs("/dev/shm", &about) == 0 && std::uint64_t{about.f_bavail} * about.f_frsize >= kEnough)
     return "";
-  return "; /dev/shm has too little room: remove what ended programs have left there, or start the container "
-         "with --shm-size=1g";
+  return "; /dev/shm is almost full: remove stale files, or start the container with --shm-size=1g";
 }
 
 std::string setting(const std::string& config, std::string_view name) {
@@ -54,8 +53,8 @@ std::string setting(const std::string& config, std::string_view name) {
   return config.substr(from, config.find('\n', from) - from);
 }
 
-// True if the transports that UCX has chosen reach another process. For "rc,self" on a machine without an
-// RDMA device, UCX silently takes only self. UCX prints "#      resource 1  :  md 1  dev 1  flags -- tcp/lo".
+// True if the transports that UCX has chosen reach another process. For "rc,self" on a host without an RDMA
+// device, UCX silently takes only self. UCX prints "#      resource 1  :  md 1  dev 1  flags -- tcp/lo".
 bool reaches_others(ucp_context_h context) {
   const std::string info = printed([&](FILE* to) { ucp_context_print_info(context, to); });
   bool any = false;
@@ -70,9 +69,8 @@ bool reaches_others(ucp_context_h context) {
 
 }  // namespace
 
-// Dead peers are ordinary here and are reported by return values. UCX prints errors and warnings about them,
-// and about missing hardware, to standard output. Therefore UCX's log is turned off, unless UCX_LOG_LEVEL
-// asks for another level than its default. The level applies to UCX in the whole process.
+// UCX logs dead peers and missing hardware to standard output. Both are expected conditions that Gossamer
+// reports itself. The log level is process-wide.
 void silence_log() {
 #ifdef GOSSAMER_UCX_HAS_LOG_LEVEL
   std::array<char, 32> level{};
@@ -89,15 +87,15 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   ucp_config_t* raw_config = nullptr;
   if (const ucs_status_t status = ucp_config_read(nullptr, nullptr, &raw_config); status != UCS_OK)
     return fail(Errc::invalid_argument,
-                "UCX cannot read its settings (UCX_* in the environment): " + say(status));
+                "invalid UCX_* environment variable: " + say(status));
   const Config config(raw_config);
-  // Without this setting, connecting to a machine that is switched off blocks for minutes. UCX 1.13 needs the
-  // first name; 1.22 refuses it and needs the second.
+  // Without this setting, connecting to a host that is switched off blocks for minutes. UCX 1.13 needs the
+  // first name; 1.22 rejects it and needs the second.
   for (const char* name : {"CONN_NB", "TCP_CONN_NB"}) (void)ucp_config_modify(config.get(), name, "y");
-  // Use UCX's older generation of protocols, the default of 1.13. With the newer one, the default of 1.22, no
-  // message over TCP is sent at once, and so no hello.
+  // Select the v1 protocols, the default in UCX 1.13. With v2, the default in 1.22, TCP sends never complete
+  // immediately, which the hello requires.
   (void)ucp_config_modify(config.get(), "PROTO_ENABLE", "n");
-  // Segments of System V are open to the user's group, which could write into a peer.
+  // System V segments are writable by the user's group, which could then modify a peer's memory.
   if (std::getenv("UCX_TLS") == nullptr) (void)ucp_config_modify(config.get(), "TLS", "^sysv");
   std::vector<std::pair<std::string, std::string>> settings = options.settings;
   if (!options.tls.empty()) settings.emplace_back("TLS", options.tls);
@@ -105,8 +103,8 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
     const std::vector<std::string> interfaces = interfaces_of(options.interface);
     if (interfaces.empty())
       return fail(Errc::invalid_argument,
-                  "no interface of this machine has an address in `" + options.interface +
-                      "` (transport.interface); `ip -brief address` lists what there is");
+                  "no network interface has an address in `" + options.interface +
+                      "` (transport.interface); list the interfaces with `ip -brief address`");
     settings.emplace_back("NET_DEVICES", fmt::format("{}", fmt::join(interfaces, ",")));
   }
   // No wire-up before the first message, see Endpoint. Has an effect in UCX 1.11 and later.
@@ -115,19 +113,19 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
     if (const ucs_status_t status = ucp_config_modify(config.get(), key.c_str(), value.c_str());
         status != UCS_OK)
       return fail(Errc::invalid_argument,
-                  "UCX refuses its setting UCX_" + key + "=" + value + ": " + say(status));
-  // An element of a neighbour's queue must hold any message without a body, see Endpoint.
+                  "invalid UCX setting UCX_" + key + "=" + value + ": " + say(status));
+  // A shared-memory queue element must fit any message without a body; see Endpoint.
   (void)ucp_config_modify(config.get(), "MM_FIFO_ELEM_SIZE", kQueueElementSize);
   const std::string in_force =
       printed([&](FILE* to) { ucp_config_print(config.get(), to, nullptr, UCS_CONFIG_PRINT_CONFIG); });
   core->tls_ = setting(in_force, "TLS");
-  // During a wire-up, wire_up_timeout decides instead of UCX's timeout, see Endpoint.
+  // wire_up_timeout replaces the UCX timeout; see Endpoint.
   if (may_wire_up(core->tls_) &&
       std::ranges::none_of(settings, [](const auto& one) { return one.first == "UD_TIMEOUT"; }))
     (void)ucp_config_modify(config.get(), "UD_TIMEOUT", kNever);
-  // Over TCP, the handshake of a rendezvous waits behind the bytes that go the other way. Two peers that send
-  // at the same time would take turns. A round takes 1.07 s in this way, and 0.83 s if both send at once
-  // (docs/measurements.md).
+  // Over TCP, a rendezvous handshake queues behind data flowing in the opposite direction, which serializes
+  // two peers that send to each other. A round took 1.07 s with rendezvous and 0.83 s without (see
+  // docs/measurements.md).
   const std::string rendezvous = setting(in_force, "RNDV_THRESH");
   // The defaults of 1.13 and of 1.22.
   const bool own_choice = rendezvous == "auto" || rendezvous == "intra:auto,inter:auto";
@@ -142,37 +140,37 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   params.features = UCP_FEATURE_AM | UCP_FEATURE_WAKEUP;
   ucp_context_h context = nullptr;
   if (const ucs_status_t status = ucp_init(&params, config.get(), &context); status != UCS_OK)
-    return fail(Errc::unsupported, "UCX finds nothing to communicate with for the transports '" + core->tls_ +
-                                       "' on the devices '" + core->devices_ + "': " + say(status) +
-                                       " (`ucx_info -d` lists what this machine has)");
+    return fail(Errc::unsupported, "cannot initialize UCX with transports '" + core->tls_ +
+                                       "' on devices '" + core->devices_ + "': " + say(status) +
+                                       "; list the available transports with `ucx_info -d`");
   core->context_ = std::make_shared<Context>(context);
   if (core->tls_ != "self" && !reaches_others(context))
     return fail(
         Errc::unsupported,
-        "UCX reaches no other process by the transports '" + core->tls_ + "' on the devices '" +
+        "UCX cannot reach other processes with transports '" + core->tls_ + "' on devices '" +
             core->devices_ +
-            "' (`ucx_info -d` lists what this machine has; rc, ud and dc need an RDMA device and rdma-core)");
+            "'; list the available transports with `ucx_info -d` (rc, ud and dc need an RDMA device and rdma-core)");
   if (options.device.is_direct()) GOSSAMER_TRY(expect_cuda(context, core->tls_));
 
   ucp_worker_params_t worker_params{};
   worker_params.field_mask = UCP_WORKER_PARAM_FIELD_THREAD_MODE;
-  // The trainer's thread and the engine's thread take turns.
+  // The trainer and engine threads both use the worker, but never concurrently.
   worker_params.thread_mode = UCS_THREAD_MODE_SERIALIZED;
   if (const ucs_status_t status = ucp_worker_create(context, &worker_params, &core->worker_);
       status != UCS_OK)
-    return fail(Errc::unsupported, "UCX cannot use the transports '" + core->tls_ + "': " + say(status) +
+    return fail(Errc::unsupported, "cannot create a UCX worker for transports '" + core->tls_ + "': " + say(status) +
                                        lack_of_shared_memory());
   ucp_worker_attr_t attributes{};
   attributes.field_mask = UCP_WORKER_ATTR_FIELD_MAX_AM_HEADER;
   if (const ucs_status_t status = ucp_worker_query(core->worker_, &attributes); status != UCS_OK)
-    return fail(Errc::internal, "UCX cannot say what its worker can do: " + say(status));
+    return fail(Errc::internal, "cannot query the UCX worker: " + say(status));
   if (attributes.max_am_header < sizeof(Header) + kNotificationSizeMax)
-    return fail(Errc::unsupported, "the transports '" + core->tls_ + "' carry message headers of " +
-                                       std::to_string(attributes.max_am_header) + " bytes only; " +
-                                       std::to_string(sizeof(Header) + kNotificationSizeMax) + " are needed");
+    return fail(Errc::unsupported, "UCX transports '" + core->tls_ + "' limit message headers to " +
+                                       std::to_string(attributes.max_am_header) + " bytes, but " +
+                                       std::to_string(sizeof(Header) + kNotificationSizeMax) + " are required; change transport.ucx_tls");
   if (const ucs_status_t status = ucp_worker_get_efd(core->worker_, &core->worker_fd_); status != UCS_OK)
     return fail(Errc::unsupported,
-                "the transports '" + core->tls_ + "' cannot wake a sleeping process: " + say(status));
+                "UCX transports '" + core->tls_ + "' do not support wake-up events: " + say(status));
   GOSSAMER_TRY_ASSIGN(core->waiter_, Waiter::make());
   GOSSAMER_TRY(core->waiter_.watch(core->worker_fd_));
   core->device_timer_ = FileDescriptor(::timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC));
@@ -185,7 +183,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   handler.cb = &Core::on_message;
   handler.arg = core.get();
   if (const ucs_status_t status = ucp_worker_set_am_recv_handler(core->worker_, &handler); status != UCS_OK)
-    return fail(Errc::unsupported, "UCX refuses active messages: " + say(status));
+    return fail(Errc::unsupported, "cannot register the UCX active-message handler: " + say(status));
 
   core->nonce_ = wire::new_nonce();
   if (core->shared_memory_) core->machine_ = wire::this_machine();
@@ -209,7 +207,7 @@ std::string Core::address(std::string neighbours) const {
                       .neighbours = std::move(neighbours)});
 }
 
-// How the connected peers are reached: " over rc_mlx5/mlx5_0:1, tcp/eth0".
+// Summarizes the transports in use, for example " over rc_mlx5/mlx5_0:1, tcp/eth0".
 std::string Core::taken() const {
   std::set<std::string> ways;
   for (const auto& [nonce, endpoint] : endpoints_) {
@@ -222,10 +220,10 @@ std::string Core::taken() const {
 
 std::string Core::description() const {
   std::string text = "UCX " + ucx_version() + taken() + "; transports " + tls_ + ", devices " + devices_ +
-                     (loopback_only_ ? " (loopback: this machine only)" : "") + "; advertises " +
-                     advertised(devices_) + "; a put is an active message" + device_text();
+                     (loopback_only_ ? " (loopback: this host only)" : "") + "; advertises " +
+                     advertised(devices_) + "; puts use active messages" + device_text();
   for (const auto& [nonce, endpoint] : endpoints_) {
-    text += (endpoint->tells_failures ? "; lanes (failures are seen):" : "; lanes (failures are not seen):") +
+    text += (endpoint->tells_failures ? "; lanes (with failure detection):" : "; lanes (without failure detection):") +
             lanes(endpoint->handle);
     break;  // one endpoint as an example
   }
@@ -246,8 +244,8 @@ Result<std::shared_ptr<RegionState>> Core::map(MemoryView memory) {
         status != UCS_OK) {
       region->handle = nullptr;
       return fail(Errc::io, "UCX cannot register " + std::to_string(memory.size) + " bytes" +
-                                (region->device ? " of a device: " : ": ") + say(status) +
-                                " (limits that matter: free memory, ulimit -l)");
+                                (region->device ? " of device memory: " : ": ") + say(status) +
+                                "; check free memory and the locked-memory limit (ulimit -l)");
     }
   }
   regions_.emplace(region->id, region);
@@ -262,7 +260,7 @@ void Core::retire(const std::shared_ptr<RegionState>& region) {
 void Core::forget(const std::shared_ptr<LinkState>& link) {
   links_.erase(link->id);
   link->down = link->reported_down = true;
-  // If UCX ends all puts by itself, there is no need to wait for them.
+  // The puts need a timeout only if UCX will not complete them itself.
   if (worker_ != nullptr && link->puts > 0 &&
       (!link->endpoint->ends_by_itself() || !link->endpoint->is_open()))
     closing_.push_back({link, options_.abandon_polls});
@@ -274,7 +272,7 @@ void Core::abort(Which&& which) {
     if (!outgoing->link || outgoing->kind() == Kind::notification || outgoing->given_up || !which(*outgoing->link))
       continue;
     outgoing->given_up = true;
-    if (std::exchange(outgoing->waits_for_room, false)) --waiting_for_room_;  // not waited for any more
+    if (std::exchange(outgoing->waits_for_room, false)) --waiting_for_room_;
     if (!outgoing->is_put()) continue;
     news_.ended.push_back({{outgoing->token, Errc::peer_gone}, outgoing->link, outgoing->source});
   }
@@ -341,7 +339,7 @@ void Core::poll(FabricEvents* events) {
   for (int i = 0; i < kProgressMax && ucp_worker_progress(worker_) != 0; ++i) {
     starved_sleep_ns_ = 0;
     if (!news_.empty())
-      break;  // return the events at once: over TCP, UCX needs a system call to find that there are no more
+      break;  // over TCP, checking for more events costs a system call
   }
   if (std::exchange(slept_, false) || ++polls_ % kPollsPerProcessCheck == 0) {
     for (const std::uint64_t nonce : waiter_.ended()) fail_endpoint(nonce);
@@ -366,7 +364,7 @@ bool Core::arm() {
   return true;
 }
 
-// Runs UCX's progress until done() returns true. False: it did not within `rounds`.
+// Drives UCX until done() returns true. Returns false after `rounds` waits of up to 1 ms.
 template <class Done>
 bool Core::settle(int rounds, Done&& done) {
   for (int round = 0;; ++round) {
@@ -381,7 +379,7 @@ bool Core::settle(int rounds, Done&& done) {
   }
 }
 
-// True if no message waits for room in a neighbour's queue: UCX refuses to arm while one does.
+// True if no message is waiting for shared-memory queue space, in which case UCX cannot be armed.
 bool Core::at_rest() { return ucp_worker_arm(worker_) == UCS_OK; }
 
 bool Core::any_wiring() const {
@@ -390,20 +388,20 @@ bool Core::any_wiring() const {
 
 void Core::shutdown() {
   if (worker_ == nullptr) return;
-  // Handle goodbyes that arrived since the last poll, and wait for connections that are still opening. A
-  // neighbour's very recent hello may be missed, because UCX checks an interface without connections only
-  // when UCX's own thread has woken. That neighbour learns of the shutdown when this process ends.
+  // Handle pending bye messages and wait for connections that are still opening. A very recent hello from a
+  // local peer may be missed, because UCX polls an unconnected interface only after its async thread wakes.
+  // That peer detects the shutdown when this process exits.
   (void)settle(kSettleRounds, [&] {
     sweep_failures();
     advance_connections();
     return all_sent() && !any_wiring();
   });
-  // The copies are there because each of these calls may find a failure and remove its endpoint.
+  // Iterate over copies, because each call may detect a failure and remove its endpoint.
   for (const auto& [nonce, endpoint] : std::unordered_map(endpoints_))
     if (!endpoint->tells_failures || (endpoint->wires_up && endpoint->is_open()))
       send_control(Kind::bye, *endpoint, 0);
 
-  // Send all accepted messages before closing the connections, as far as the peers receive them.
+  // Flush accepted messages, for a bounded time, before closing the connections.
   const auto flush = [&](ucp_ep_h endpoint) {
     ucp_request_param_t params{};
     void* request = ucp_ep_flush_nbx(endpoint, &params);
@@ -428,7 +426,7 @@ void Core::shutdown() {
   for (void* request : requests_) ucp_request_free(request);
   requests_.clear();
   if (rests) {
-    // Destroy the worker at once. If UCX made more progress, it would answer wire-up requests on new
+    // Destroy the worker immediately. If UCX made more progress, it would answer wire-up requests on new
     // endpoints, and these replies would wait for a connection (see Endpoint).
     ucp_worker_destroy(worker_);
   } else {

@@ -1,9 +1,9 @@
-// The core of a UCX fabric: context, worker, endpoints and messages under way. Private to the UCX backend.
+// State of a UCX fabric: context, worker, endpoints and in-flight messages. Internal.
 //
-// core_fabric.h explains the lifetime of a Core. A region is unmapped when its RegionState is destroyed: when
-// neither its Region nor a message under way uses it any more.
+// See core_fabric.h for the lifetime of a Core. A region stays mapped until neither its Region nor an
+// in-flight message refers to it.
 //
-// UCX runs callbacks only inside its progress function, that is in poll() and shutdown(), on the fabric's
+// UCX runs callbacks only from ucp_worker_progress(), that is, in poll() and shutdown() on the fabric's
 // thread.
 #pragma once
 
@@ -36,7 +36,7 @@ struct Context {
   Context& operator=(const Context&) = delete;
 
   const ucp_context_h handle;
-  bool abandoned = false;  // one of its workers cannot be destroyed, so UCX keeps the context
+  bool abandoned = false;  // a worker was leaked, so the context must be leaked too
 };
 
 struct ConfigDeleter {
@@ -61,10 +61,10 @@ std::string printed(Print&& print) {
 class Core;
 struct Outgoing;
 
-// Turns UCX's log off, unless UCX_LOG_LEVEL asks for another level than its default.
+// Disables UCX logging unless UCX_LOG_LEVEL is set to a non-default level.
 void silence_log();
 
-// Checks that the context supports memory of a CUDA device. Errors: unsupported, with the remedy.
+// Checks that the context supports CUDA memory. Errors: unsupported.
 Result<> expect_cuda(ucp_context_h context, const std::string& tls);
 
 struct RegionState : RegionMemory {
@@ -77,37 +77,34 @@ struct RegionState : RegionMemory {
   bool retired = false;  // its Region is gone
 };
 
-// A message that waits until its connection is open, or until a neighbour's queue has room.
+// A message that waits until its connection is open, or until a local peer's queue has room.
 struct Held {
   Outgoing* outgoing = nullptr;
   const void* data = nullptr;
   std::size_t size = 0;
 };
 
-// The connection to one other fabric. Links to the same fabric share it. The connection stays open when the
-// links are gone, because closing it would also close the other fabric's connection to this one.
+// The connection to another fabric, shared by all links to it. It outlives the links, because closing it
+// would also close the reverse connection. The hello handshake works around three UCX defects:
 //
-// Over TCP, UCX connects two endpoints when the first message is sent (the wire-up). The other side answers
-// on a socket of its own. If this process dies before that socket is connected, UCX aborts the other process:
-// it finds a wire-up reply among the requests of a broken connection (1.13 with assertions, as Debian builds
-// it: ucp_request.c, "got REP message"). Therefore both sides first send a hello that UCX must send at once
-// or not at all, so that it starts no wire-up. A hello leaves when the sender's socket is connected. A side
-// that has sent and received a hello knows that both sockets are connected, so no reply ever has to wait.
+// TCP: UCX starts its wire-up with the first message, and the peer replies on a separate socket. If this
+// process dies before that socket connects, UCX aborts the peer (1.13 with assertions, as in Debian:
+// ucp_request.c, "got REP message"). Both sides therefore first send a hello with forced immediate
+// completion, which starts no wire-up and succeeds only once the sender's socket is connected. After a side
+// has sent and received a hello, both sockets are connected and no reply is ever queued.
 //
-// Over an RDMA device every first message starts a wire-up, whose requests and replies are datagrams (UCX's
-// ud). If an endpoint fails or is closed while one of them waits, UCX aborts this process (1.13.1, "got REQ
-// message"). Therefore nothing is sent after a hello until the other side's hello has arrived. On this side
-// the wire-up is over when that hello has arrived and UCX has sent this side's hello. The second may never
-// happen, if the peer has died since its hello. During a wire-up UD_TIMEOUT keeps UCX from declaring the peer
-// dead, and UcxOptions::wire_up_timeout decides instead. An endpoint that fails during its wire-up is never
-// closed: it is left to UCX, and at shutdown its worker is left too.
+// RDMA: any first message starts a wire-up over the ud transport. If the endpoint fails or is closed while a
+// wire-up message is queued, UCX aborts this process (1.13.1, "got REQ message"). Nothing else is therefore
+// sent until the peer's hello arrives. The wire-up is complete when our hello has also been sent, which may
+// never happen if the peer dies. A large UD_TIMEOUT stops UCX from failing the endpoint, and
+// UcxOptions::wire_up_timeout applies instead. An endpoint that fails during wire-up is never closed, and its
+// worker is leaked at shutdown.
 //
-// Over shared memory a sender claims a place in the receiver's queue and then fills it. If it dies in
-// between, the receiver waits for ever and receives nothing more from any peer (UCX's mm transports).
-// Messages without a body are therefore sent `direct`: they fit into the queue itself, and UCX sends them at
-// once or not at all. This keeps the dangerous time below a microsecond; otherwise UCX would map the
-// receiver's buffers in between. Messages that do not fit are held here. This starts no wire-up either, and
-// UCX holds no messages for dead peers.
+// Shared memory: a sender reserves an element in the receiver's queue and then fills it. If it dies in
+// between, the receiver never receives from any peer again. Messages without a body are therefore sent
+// `direct`: inline in the queue element, with forced immediate completion. This avoids mapping the receiver's
+// buffers in between and keeps the window below a microsecond. When the queue is full, messages are held
+// here, so UCX starts no wire-up and queues nothing for dead peers.
 struct Endpoint {
   Core* core = nullptr;
   ucp_ep_h handle = nullptr;
@@ -118,21 +115,22 @@ struct Endpoint {
   bool wires_up = false;        // the hello starts a wire-up
   bool broken = false;          // UCX has reported a failure
   unsigned wire_up_ticks = 0;
-  // An empty message is sent over a device now and then, because the adapter reports a dead peer only when
-  // something is sent. One at a time.
+  // The NIC only detects a dead peer while sending, so RDMA endpoints send periodic keepalives, one at a
+  // time.
   std::shared_ptr<bool> ping_in_flight = std::make_shared<bool>(false);
-  bool hello_sent = false;  // this side's hello has left or, if it starts a wire-up, was passed to UCX
-  std::shared_ptr<bool> hello_in_flight = std::make_shared<bool>(false);  // UCX holds this side's hello
-  bool hello_received = false;  // the other side's hello has arrived
+  bool hello_sent = false;  // our hello was sent or, if it starts a wire-up, posted
+  // our hello is posted but incomplete
+  std::shared_ptr<bool> hello_in_flight = std::make_shared<bool>(false);
+  bool hello_received = false;  // the peer's hello has arrived
   bool direct = false;          // over shared memory, see above
   unsigned attempts = 0;        // failed attempts to send the hello
-  std::uint64_t splits = 0;     // number of puts that were sent in parts
+  std::uint64_t splits = 0;     // number of fragmented puts
   bool used = false;            // messages were sent or are held
   std::vector<Held> held;
 
   bool is_open() const { return !opens_by_hello || (hello_sent && (hello_received || !tells_failures)); }
-  // True if UCX ends all sends by itself when the peer is gone. Over a device it does so only after the
-  // adapter has reported the failure.
+  // True if UCX promptly fails all sends to a dead peer. Over RDMA it waits for the NIC to report the
+  // failure.
   bool ends_by_itself() const { return tells_failures && !wires_up; }
   bool is_wiring() const { return wires_up && !broken && (!hello_received || *hello_in_flight); }
 };
@@ -144,28 +142,28 @@ struct RemoteState {
   std::uint64_t region = 0;
 };
 
-// A message that UCX may still hold. Its message must stay here until UCX's callback.
+// An outgoing message. It must stay valid until UCX invokes the send callback.
 struct Outgoing {
   Core* core = nullptr;
-  std::shared_ptr<LinkState> link;  // null for messages of the backend itself
+  std::shared_ptr<LinkState> link;  // null for control messages
   std::shared_ptr<RegionState> source;
-  // What UCX sends: the header, with the notice behind it.
+  // The active-message header: a Header followed by the notification.
   struct Message {
     Header header;
     std::array<std::byte, kNotificationSizeMax> notification;
   } message;
   Kind kind() const { return message.header.kind; }
   bool is_put() const { return kind() == Kind::put; }
-  // A large put over TCP is sent in parts, followed by the put itself with the last bytes. The put has ended
-  // when all these messages have. `whole` is the put that this part belongs to.
+  // Over TCP, a large put is sent as fragments followed by a final message with the tail, and completes when
+  // all of them do. For a fragment, `parent` is the put that it belongs to.
   Outgoing* whole = nullptr;
-  std::size_t in_flight = 0;  // messages of a split put that UCX has not finished
+  std::size_t in_flight = 0;  // incomplete messages of a fragmented put
   Errc status = Errc::ok;
-  ucs_memory_type_t memory_type = UCS_MEMORY_TYPE_HOST;  // of the bytes to send
+  ucs_memory_type_t memory_type = UCS_MEMORY_TYPE_HOST;  // location of the data
   std::unique_ptr<std::byte[]> staged;  // a host copy of the bytes, if they come from a device
-  std::shared_ptr<bool> is_in_flight;   // set to false when the message has ended
+  std::shared_ptr<bool> is_in_flight;   // cleared on completion
   bool waits_for_room = false;          // counted in waiting_for_room_
-  bool given_up = false;                // its Ended was reported although UCX has not finished it
+  bool given_up = false;                // reported as complete although UCX still holds it
   std::uint64_t token = 0;
 };
 static_assert(sizeof(Outgoing::Message) == sizeof(Header) + kNotificationSizeMax, "no padding");
@@ -191,21 +189,21 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
 
   void poll(FabricEvents* events);
   bool arm();
-  // True if UCX has connections or events, so that poll() is needed in every round.
+  // True if there are connections or events, so that poll() must not be skipped.
   bool busy() const {
     return !endpoints_.empty() || !failed_.empty() || !closing_.empty() || !requests_.empty() ||
            !incoming_.empty() || !news_.empty();
   }
   // Called when a peer is reached without UCX.
   void reached_without_library(const wire::Address&) {}
-  // Called when Neighbours has found that a peer has left or died.
+  // Called when ShmTransport detects that a peer has shut down or crashed.
   void left(std::uint64_t nonce, bool /*died*/) {
     if (worker_ != nullptr) fail_endpoint(nonce);
   }
   void shutdown();
 
   std::string protocol_id() const { return ucx::protocol_id(); }
-  // `neighbours` as in wire::Address.
+  // `shm_address` is stored in wire::Address.
   std::string address(std::string neighbours = {}) const;
   std::string description() const;
 
@@ -214,14 +212,14 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   struct Incoming {
     Core* core = nullptr;
     std::shared_ptr<RegionState> region;
-    // Used if the target is memory of the caller, or of a device that UCX cannot access.
+    // Used if the target is caller-owned memory, or device memory that UCX cannot access.
     std::unique_ptr<std::byte[]> bounce;
     std::uint64_t offset = 0, size = 0;
     std::uint64_t sender = 0;
     Notification notification;
   };
 
-  // The parts received of a peer's latest split put.
+  // Counts the fragments received for a peer's latest fragmented put.
   struct ReceivedParts {
     std::uint64_t put = 0, parts = 0;
   };
@@ -287,8 +285,8 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   int worker_fd_ = -1;  // owned by the worker
   long starved_sleep_ns_ = 0;
   bool shared_memory_ = false;
-  bool splits_ = false;         // sends large puts in parts instead of by rendezvous
-  bool loopback_only_ = false;  // its addresses are valid on this machine only
+  bool splits_ = false;         // fragments large puts instead of using rendezvous
+  bool loopback_only_ = false;  // its addresses are valid on this host only
   std::string tls_, devices_;
 
   std::vector<std::shared_ptr<Endpoint>> failed_;  // waiting to be closed
@@ -301,18 +299,18 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   std::size_t device_endpoints_ = 0;            // the number of endpoints_ that use an RDMA device
   FileDescriptor device_timer_;                 // a timer that ticks while there are such endpoints
   struct Rejection {
-    std::uint64_t from = 0, to = 0;  // sender and receiver named by the refused message
+    std::uint64_t from = 0, to = 0;  // sender and receiver of the rejected message
   };
   std::vector<Rejection> rejections_;                                    // to be sent after UCX's callbacks
   std::unordered_map<std::uint64_t, ReceivedParts> received_parts_;  // by nonce
   std::vector<Closing> closing_;
   std::vector<void*> requests_;  // UCX requests to close or flush endpoints
 
-  std::vector<std::unique_ptr<Outgoing>> outgoing_;  // all messages; those not in spare_ are under way
+  std::vector<std::unique_ptr<Outgoing>> outgoing_;  // all messages; those not in spare_ are in flight
   std::vector<Outgoing*> spare_;
   std::unordered_map<Incoming*, std::unique_ptr<Incoming>> incoming_;
 
-  std::size_t waiting_for_room_ = 0;  // messages that wait for room in a neighbour's queue
+  std::size_t waiting_for_room_ = 0;  // messages that wait for room in a local peer's queue
 };
 
 }  // namespace gossamer::ucx

@@ -1,4 +1,4 @@
-// How ucx::Core connects to other fabrics; see Endpoint for the reasons.
+// Connection management of ucx::Core. See Endpoint for the rationale.
 #include <sys/timerfd.h>
 #include <unistd.h>
 
@@ -11,8 +11,8 @@
 namespace gossamer::ucx {
 namespace {
 
-constexpr unsigned kDirectAttempts = 100;  // to send the first hello to a neighbour at once
-constexpr unsigned kTicks = 8;             // ticks of the timer within wire_up_timeout
+constexpr unsigned kDirectAttempts = 100;  // attempts to send the hello to a local peer inline
+constexpr unsigned kTicks = 8;             // timer ticks per wire_up_timeout
 
 bool has_any(const std::string& lanes, std::initializer_list<std::string_view> transports) {
   return std::ranges::any_of(transports,
@@ -54,7 +54,7 @@ Result<std::shared_ptr<LinkState>> Core::connect(const Address& address, std::ui
   if (worker_ == nullptr) return fail(Errc::peer_gone, "this fabric has been shut down");
   if (address.machine != machine_ && needs_shared_memory(tls_))
     return fail(Errc::unsupported,
-                "that peer shares no memory with this one, as in another container, and the transports '" +
+                "cannot share memory with the peer (is it in another container?), but UCX transports '" +
                     tls_ + "' need it: set transport.ucx_tls to tcp,self at all peers");
   const auto known = endpoints_.find(address.nonce);
   return new_link(id, known != endpoints_.end() ? known->second : reach(address));
@@ -65,9 +65,9 @@ std::shared_ptr<Endpoint> Core::reach(const Address& address) {
   endpoint->core = this;
   endpoint->nonce = address.nonce;
   // UCX's shared memory does not support endpoints with failure reports. If they were requested, UCX would
-  // silently use a slower transport between two processes of one machine.
+  // silently use a slower transport between two processes of one host.
   const bool neighbour = machine_ != 0 && address.machine == machine_;
-  // Over shared memory UCX does not notice that a process dies, but the kernel reports it.
+  // UCX does not detect a dead peer over shared memory, so watch its process instead.
   if (neighbour && !waiter_.watch(address.process, address.nonce)) return nullptr;
   if (!create_endpoint(address, endpoint.get(), !neighbour) &&
       (neighbour || !create_endpoint(address, endpoint.get(), false)))
@@ -91,8 +91,8 @@ std::shared_ptr<Endpoint> Core::reach(const Address& address) {
 void Core::send_hello(Endpoint& endpoint) {
   std::string address = this->address();
   const Header header{.kind = Kind::hello, .to = endpoint.nonce, .from = nonce_, .size = address.size()};
-  // Pad the hello to the length of the longest message without a body: if UCX can send this one at once, it
-  // can send all of them.
+  // Pad the hello to the length of the longest message without a body: if UCX can send this one immediately,
+  // it can send all of them.
   address.resize(std::max(address.size(), kNotificationSizeMax));
   if (endpoint.wires_up) {
     Outgoing* hello = prepare(header, {});
@@ -107,10 +107,10 @@ void Core::send_hello(Endpoint& endpoint) {
     params.op_attr_mask = UCP_OP_ATTR_FLAG_FORCE_IMM_CMPL;
     const bool sent = ucp_am_send_nbx(endpoint.handle, kMessageId, &header, sizeof header, address.data(),
                                       address.size(), &params) == nullptr;
-    // Not connected yet, or the neighbour's queue is full: try again later. If the connection fails, UCX
+    // Not connected yet, or the local peer's queue is full: try again later. If the connection fails, UCX
     // calls on_error().
     if (!sent && (!endpoint.direct || ++endpoint.attempts < kDirectAttempts)) return;
-    if (!sent) {  // This UCX may have shorter queue elements. Then leave all messages to UCX.
+    if (!sent) {  // this UCX may have smaller queue elements, so let it queue the messages
       endpoint.direct = false;
       send_control(Kind::hello, endpoint, 0);
     }
@@ -175,7 +175,7 @@ void Core::check_devices() {
     if (endpoint->is_wiring()) {
       if ((endpoint->wire_up_ticks += static_cast<unsigned>(ticks)) > kTicks) fail_endpoint(endpoint->nonce);
     } else if (endpoint->is_open() && !endpoint->failed && !*endpoint->ping_in_flight) {
-      // An empty hello only makes the adapter send something.
+      // An empty hello serves as the keepalive.
       Outgoing* const ping = prepare({.kind = Kind::hello, .to = endpoint->nonce}, {});
       *endpoint->ping_in_flight = true;
       ping->is_in_flight = endpoint->ping_in_flight;
@@ -184,7 +184,7 @@ void Core::check_devices() {
   }
 }
 
-// Stops the timer with the last such endpoint, because its ticks would wake an idle fabric.
+// Stops the timer when the last RDMA endpoint is removed, so that it does not wake an idle fabric.
 void Core::remove_device_endpoint() {
   constexpr itimerspec kNoTicks{};
   if (--device_endpoints_ == 0) (void)::timerfd_settime(device_timer_.number(), 0, &kNoTicks, nullptr);

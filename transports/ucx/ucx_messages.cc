@@ -1,4 +1,4 @@
-// Sending and receiving messages: the part of ucx::Core that runs for every put.
+// The data path of ucx::Core.
 #include <algorithm>
 #include <cstring>
 #include <new>
@@ -10,8 +10,8 @@
 namespace gossamer::ucx {
 namespace {
 
-// The bytes of a put that fit into one TCP segment of UCX, together with all headers and a notice. A segment
-// has 64 KiB unless UCX_TCP_RX_SEG_SIZE is set.
+// Put data that fits in one UCX TCP segment alongside the headers and a notification. A segment is 64 KiB
+// unless UCX_TCP_RX_SEG_SIZE is set.
 constexpr std::size_t kPart = (64 << 10) - 1024;
 static_assert(sizeof(Header) + kNotificationSizeMax + 256 <= 1024);
 
@@ -67,7 +67,7 @@ Errc Core::send_now(Outgoing* outgoing, ucp_ep_h endpoint, const void* data, std
     params.cb.send = &Core::on_sent;
     params.user_data = outgoing;
     params.memory_type = outgoing->memory_type;
-    // Lets the receiver refuse the message even if it has no link to this fabric.
+    // Lets the receiver reject the message even if it has no link to this fabric.
     params.flags = UCP_AM_SEND_FLAG_REPLY;
   }
   void* request = ucp_am_send_nbx(endpoint, kMessageId, &outgoing->message,
@@ -119,9 +119,8 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
   if (status != Errc::ok) {
     // Nothing was started.
   } else if (splits_ && put.size > kPart) {
-    // UCX assembles a message of several segments at the receiver before it is copied. A message of one
-    // segment is copied directly from the socket's buffer, while the bytes are still in the cache. A put has
-    // at most 2^16 parts.
+    // UCX reassembles multi-segment messages in a temporary buffer, whereas a single segment is copied
+    // directly while it is still in the cache. A put has at most 2^16 fragments.
     const std::size_t part = std::max(kPart, put.size / 60'000);
     status = send_parts(outgoing, data, part);
   } else {
@@ -138,8 +137,8 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
   return Errc::ok;
 }
 
-// Returns where UCX reads the bytes of a put: in device memory if UCX supports it, else in a host copy. Null
-// if the copy failed.
+// Returns the address for UCX to read: the device memory itself, or a staged host copy. Returns null if the
+// copy fails.
 const std::byte* Core::take_from_device(Outgoing* outgoing, const std::byte* data, std::size_t size) {
   if (options_.device.is_direct()) {
     outgoing->memory_type = UCS_MEMORY_TYPE_CUDA;
@@ -151,8 +150,8 @@ const std::byte* Core::take_from_device(Outgoing* outgoing, const std::byte* dat
   return copied ? outgoing->staged.get() : nullptr;
 }
 
-// ok: all parts were started, or some and the link has failed; an Ended follows. On other results nothing was
-// started.
+// Returns ok if at least one fragment was posted; a Completion then follows, even if the link fails. Any
+// other result means that nothing was sent.
 Errc Core::send_parts(Outgoing* whole, const std::byte* data, std::size_t part) {
   const std::shared_ptr<LinkState> link = whole->link;
   Header& last = whole->message.header;
@@ -251,7 +250,7 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
     ++core.rejected_;
     return UCS_OK;
   }
-  if (header.kind == Kind::rejected) {  // `region` names the fabric that refused
+  if (header.kind == Kind::rejected) {  // `region` holds the nonce of the rejecting fabric
     core.fail_endpoint(header.region);
     return UCS_OK;
   }
@@ -267,7 +266,7 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
               {header.from, std::string(static_cast<const char*>(data), header.size)});
         return UCS_OK;
       case Kind::bye:
-        // The peer may have said hello and goodbye since the last poll.
+        // The peer may have sent both hello and bye since the last poll.
         std::erase_if(core.received_hellos_,
                       [&](const ReceivedHello& hello) { return hello.from == header.from; });
         core.fail_endpoint(header.from);
@@ -282,8 +281,7 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
   return UCS_OK;
 }
 
-// Tells the sender that its link is broken. If the put were dropped silently, the promise to deliver each put
-// once would be broken.
+// Takes the sender's link down, because silently dropping a put would violate exactly-once delivery.
 ucs_status_t Core::reject(const Header& header, const ucp_am_recv_param_t& param) {
   ++rejected_;
   if ((param.recv_attr & UCP_AM_RECV_ATTR_FIELD_REPLY_EP) != 0) {
@@ -317,7 +315,7 @@ ucs_status_t Core::receive_put(const Header& header, std::span<const std::byte> 
     }
     return UCS_OK;
   }
-  if (header.kind == Kind::part) return reject(header, param);  // parts are always sent eagerly
+  if (header.kind == Kind::part) return reject(header, param);  // fragments are always sent eagerly
 
   auto owned = std::make_unique<Incoming>();
   Incoming* incoming = owned.get();
@@ -356,8 +354,8 @@ void Core::receive_part(const Header& header) {
   traffic_.bytes_received += header.size;
 }
 
-// Checks that all parts of a split put have arrived before its last message. UCX keeps the messages of an
-// endpoint in order, so this only fails if UCX breaks that promise.
+// Checks that all fragments of a put arrived before its final message. This only fails if UCX violates its
+// per-endpoint ordering guarantee.
 bool Core::is_whole(const Header& header) const {
   if (header.kind == Kind::part || header.sequence == 0) return true;
   const auto so_far = received_parts_.find(header.from);
@@ -384,7 +382,7 @@ void Core::received(Incoming& incoming, ucs_status_t status) {
   if (landed) {
     deliver(incoming.notification.bytes(), incoming.size);
   } else {
-    // The sender believes that the put has arrived, so its link must be broken.
+    // The sender considers the put delivered, so take its link down.
     ++rejected_;
     rejections_.push_back({incoming.sender, nonce_});
   }

@@ -1,4 +1,4 @@
-// Replaces ucx.cc if UCX was not found at build time.
+// Replaces the UCX backend in builds without the UCX headers.
 #include "transports/ucx/ucx.h"
 
 namespace gossamer {

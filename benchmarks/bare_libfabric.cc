@@ -34,17 +34,17 @@ constexpr std::chrono::seconds kTimeout{30};
 // One endpoint, one buffer, one peer.
 class BareEndpoint {
  public:
-  Result<> open(const Wire& wire, bool can_sleep, std::size_t size_max) {
+  Result<> open(const TransportConfig& transport, bool can_sleep, std::size_t size_max) {
     GOSSAMER_TRY_ASSIGN(
-        offer_, ofi::choose({.provider = wire.bare_provider, .interface = wire.fabric.ofi.interface}));
-    fi_info* info = offer_.info.get();
+        provider_, ofi::select_provider({.provider = transport.bare_provider, .interface = transport.fabric.ofi.interface}));
+    fi_info* info = provider_.info.get();
     if (size_max > info->ep_attr->max_msg_size)
-      return fail(Errc::unsupported, "provider " + wire.bare_provider + " limits messages to " +
+      return fail(Errc::unsupported, "provider " + transport.bare_provider + " limits messages to " +
                                          std::to_string(info->ep_attr->max_msg_size) +
                                          " bytes, but the libfabric baseline needs " + std::to_string(size_max));
     const auto check = [](const char* what, long error) -> Result<> {
       if (error == 0) return {};
-      return fail(Errc::io, ofi::say(what, error));
+      return fail(Errc::io, ofi::format_error(what, error));
     };
     fid_fabric* fabric = nullptr;
     GOSSAMER_TRY(check("fi_fabric", fi_fabric(info->fabric_attr, &fabric, nullptr)));
@@ -63,7 +63,7 @@ class BareEndpoint {
     attributes.wait_obj = can_sleep ? FI_WAIT_FD : FI_WAIT_NONE;
     const int opened = fi_cq_open(domain, &attributes, &queue, nullptr);
     if (opened != 0 && can_sleep)
-      return fail(Errc::unsupported, wire.bare_provider + " does not support FI_WAIT_FD");
+      return fail(Errc::unsupported, transport.bare_provider + " does not support FI_WAIT_FD");
     GOSSAMER_TRY(check("fi_cq_open", opened));
     queue_.reset(queue);
     fid_ep* endpoint = nullptr;
@@ -90,18 +90,18 @@ class BareEndpoint {
     if (memory_ != nullptr) ::munmap(memory_, size_);
   }
 
-  Result<> meet(Talk& talk) {
+  Result<> connect_peer(ControlSocket& control) {
     std::array<char, 512> own{};
     std::size_t size = own.size();
     if (const int error = fi_getname(&endpoint_->fid, own.data(), &size); error != 0)
-      return fail(Errc::io, ofi::say("fi_getname", error));
+      return fail(Errc::io, ofi::format_error("fi_getname", error));
     Writer writer;
     writer.text({own.data(), size});
     writer.put<std::uint64_t>(fi_mr_key(registered_.get()));
-    const bool by_address = (offer_.info->domain_attr->mr_mode & FI_MR_VIRT_ADDR) != 0;
+    const bool by_address = (provider_.info->domain_attr->mr_mode & FI_MR_VIRT_ADDR) != 0;
     writer.put<std::uint64_t>(by_address ? reinterpret_cast<std::uintptr_t>(memory_) : 0);
-    talk.send(writer.string());
-    GOSSAMER_TRY_ASSIGN(const std::string text, talk.receive());
+    control.send(writer.string());
+    GOSSAMER_TRY_ASSIGN(const std::string text, control.receive());
     Reader reader(text);
     const std::string name = reader.text();
     key_ = reader.get<std::uint64_t>();
@@ -129,19 +129,19 @@ class BareEndpoint {
     const ssize_t read = fi_cq_read(queue_.get(), entries.data(), entries.size());
     if (read == -FI_EAGAIN) return {};
     if (read < 0)
-      return fail(Errc::io, ofi::say("the libfabric baseline failed in fi_cq_read", read));
+      return fail(Errc::io, ofi::format_error("the libfabric baseline failed in fi_cq_read", read));
     for (ssize_t i = 0; i < read; ++i)
       ++((entries[static_cast<std::size_t>(i)].flags & FI_RECV) != 0 ? received : sent);
     return {};
   }
   template <class Done>
-  Result<> wait(Done&& done, const Talk* talk = nullptr) {
+  Result<> wait(Done&& done, const ControlSocket* control = nullptr) {
     const auto deadline = Clock::now() + kTimeout;
     for (unsigned polls = 1; !done(); ++polls) {
       GOSSAMER_TRY(progress());
       if (polls % 4096 != 0) continue;
-      if (talk != nullptr && talk->has_news()) return fail(Errc::peer_gone, "");
-      if (talk == nullptr && Clock::now() > deadline)
+      if (control != nullptr && control->readable()) return fail(Errc::peer_gone, "");
+      if (control == nullptr && Clock::now() > deadline)
         return fail(Errc::timed_out, "the libfabric baseline timed out");
     }
     return {};
@@ -151,7 +151,7 @@ class BareEndpoint {
 
  private:
   void* descriptor() const {
-    return (offer_.info->domain_attr->mr_mode & FI_MR_LOCAL) != 0 ? fi_mr_desc(registered_.get()) : nullptr;
+    return (provider_.info->domain_attr->mr_mode & FI_MR_LOCAL) != 0 ? fi_mr_desc(registered_.get()) : nullptr;
   }
   void* next() { return &contexts_[turn_ = (turn_ + 1) % contexts_.size()]; }
   template <class Call>
@@ -161,12 +161,12 @@ class BareEndpoint {
       const ssize_t status = call();
       if (status == 0) return {};
       if (status != -FI_EAGAIN || Clock::now() > deadline)
-        return fail(Errc::io, ofi::say("the libfabric baseline cannot post an operation", status));
+        return fail(Errc::io, ofi::format_error("the libfabric baseline cannot post an operation", status));
       GOSSAMER_TRY(progress());
     }
   }
 
-  ofi::Offer offer_;
+  ofi::Provider provider_;
   Owned<fid_fabric> fabric_;
   Owned<fid_domain> domain_;
   Owned<fid_av> addresses_;
@@ -182,96 +182,96 @@ class BareEndpoint {
 };
 
 // Formats a command for the server: kind, message size and message count.
-std::string order(char kind, Amount amount) {
-  return std::string(1, kind) + std::to_string(amount.size) + " " + std::to_string(amount.count);
+std::string command(char kind, Workload workload) {
+  return std::string(1, kind) + std::to_string(workload.size) + " " + std::to_string(workload.count);
 }
 
 class BareMeasurement final : public Measurement {
  public:
-  static Result<std::unique_ptr<Measurement>> make(const Wire& wire, Bare kind, std::size_t size_max) {
+  static Result<std::unique_ptr<Measurement>> make(const TransportConfig& transport, Bare kind, std::size_t size_max) {
     auto measurement = std::make_unique<BareMeasurement>();
     measurement->writes_ = kind == Bare::write;
     const bool can_sleep = kind == Bare::send_with_descriptor;
-    GOSSAMER_TRY(measurement->bare_.open(wire, can_sleep, size_max));
-    GOSSAMER_TRY_ASSIGN(measurement->other_,
-                        OtherSide::process("transport", "bare:" + wire.name + (can_sleep ? " 1 " : " 0 ") +
+    GOSSAMER_TRY(measurement->bare_.open(transport, can_sleep, size_max));
+    GOSSAMER_TRY_ASSIGN(measurement->server_,
+                        ServerHandle::process("transport", "bare:" + transport.name + (can_sleep ? " 1 " : " 0 ") +
                                                             std::to_string(size_max)));
-    GOSSAMER_TRY(measurement->bare_.meet(measurement->other_->talk()));
+    GOSSAMER_TRY(measurement->bare_.connect_peer(measurement->server_->control()));
     return measurement;
   }
 
-  Result<double> latency(Amount amount) override {
-    const std::size_t rounds = amount.count + amount.count / 8 + 1;
-    GOSSAMER_TRY(begin(order('l', {amount.size, rounds})));
+  Result<double> latency(Workload workload) override {
+    const std::size_t rounds = workload.count + workload.count / 8 + 1;
+    GOSSAMER_TRY(begin(command('l', {workload.size, rounds})));
     std::vector<double> times;
     for (std::size_t i = 0; i < rounds; ++i) {
       const std::size_t before = bare_.received;
-      GOSSAMER_TRY(bare_.receive(amount.size));
+      GOSSAMER_TRY(bare_.receive(workload.size));
       const auto start = Clock::now();
-      GOSSAMER_TRY(bare_.send(amount.size));
+      GOSSAMER_TRY(bare_.send(workload.size));
       GOSSAMER_TRY(bare_.wait([&] { return bare_.received > before; }));
       times.push_back(std::chrono::duration<double, std::micro>(Clock::now() - start).count() / 2);
     }
     return median(times);
   }
 
-  Result<double> bandwidth(Amount amount) override {
-    GOSSAMER_TRY(push({amount.size, std::max<std::size_t>(1, amount.count / 8)}).map([](double) {}));
-    return push(amount);
+  Result<double> bandwidth(Workload workload) override {
+    GOSSAMER_TRY(push({workload.size, std::max<std::size_t>(1, workload.count / 8)}).map([](double) {}));
+    return push(workload);
   }
 
  private:
   Result<> begin(const std::string& text) {
-    if (!other_->talk().send(text)) return fail(Errc::peer_gone, "the libfabric baseline server has exited");
+    if (!server_->control().send(text)) return fail(Errc::peer_gone, "the libfabric baseline server has exited");
     // wait until the server has posted its receives
-    return other_->talk().receive().map([](const std::string&) {});
+    return server_->control().receive().map([](const std::string&) {});
   }
 
-  Result<double> push(Amount amount) {
-    GOSSAMER_TRY(begin(order(writes_ ? 'w' : 's', amount)));
+  Result<double> push(Workload workload) {
+    GOSSAMER_TRY(begin(command(writes_ ? 'w' : 's', workload)));
     const std::size_t received = bare_.received, sent = bare_.sent;
     GOSSAMER_TRY(bare_.receive(1));
     const auto start = Clock::now();
-    for (std::size_t i = 0; i < amount.count; ++i) {
+    for (std::size_t i = 0; i < workload.count; ++i) {
       GOSSAMER_TRY(bare_.wait([&] { return i < kWindow + bare_.sent - sent; }));
-      GOSSAMER_TRY(writes_ ? bare_.write(amount.size) : bare_.send(amount.size));
+      GOSSAMER_TRY(writes_ ? bare_.write(workload.size) : bare_.send(workload.size));
     }
     if (writes_) GOSSAMER_TRY(bare_.send(1));
     GOSSAMER_TRY(bare_.wait([&] { return bare_.received > received; }));
-    return static_cast<double>(amount.size) * static_cast<double>(amount.count) /
+    return static_cast<double>(workload.size) * static_cast<double>(workload.count) /
            std::chrono::duration<double>(Clock::now() - start).count();
   }
 
   bool writes_ = false;
-  std::unique_ptr<OtherSide> other_;
+  std::unique_ptr<ServerHandle> server_;
   BareEndpoint bare_;
 };
 
 }  // namespace
 
-Result<> serve_bare_libfabric(const Wire& wire, bool can_sleep, std::size_t size_max, int descriptor) {
+Result<> serve_bare_libfabric(const TransportConfig& transport, bool can_sleep, std::size_t size_max, int descriptor) {
   BareEndpoint bare;
-  Talk talk(descriptor);
-  GOSSAMER_TRY(bare.open(wire, can_sleep, size_max));
-  GOSSAMER_TRY(bare.meet(talk));
+  ControlSocket control(descriptor);
+  GOSSAMER_TRY(bare.open(transport, can_sleep, size_max));
+  GOSSAMER_TRY(bare.connect_peer(control));
   for (;;) {
     // libfabric only makes progress when polled, so poll while waiting for a command.
-    while (!talk.has_news()) GOSSAMER_TRY(bare.progress());
-    const auto text = talk.receive();
+    while (!control.readable()) GOSSAMER_TRY(bare.progress());
+    const auto text = control.receive();
     if (!text) return {};
     const std::size_t size = std::strtoull(text->c_str() + 1, nullptr, 10);
     const std::size_t count = std::strtoull(text->c_str() + text->find(' '), nullptr, 10);
     const char kind = (*text)[0];
-    const std::size_t before = bare.received, comes = kind == 'w' ? 1 : count;
+    const std::size_t before = bare.received, expected = kind == 'w' ? 1 : count;
     std::size_t posted = 0;
-    while (posted < std::min(comes, kind == 's' ? kWindow : 1)) {
+    while (posted < std::min(expected, kind == 's' ? kWindow : 1)) {
       GOSSAMER_TRY(bare.receive(kind == 'w' ? 1 : size));
       ++posted;
     }
-    talk.send("go");
-    for (std::size_t i = 1; i <= comes; ++i) {
-      if (!bare.wait([&] { return bare.received >= before + i; }, &talk)) return {};
-      if (posted < comes) {
+    control.send("go");
+    for (std::size_t i = 1; i <= expected; ++i) {
+      if (!bare.wait([&] { return bare.received >= before + i; }, &control)) return {};
+      if (posted < expected) {
         GOSSAMER_TRY(bare.receive(size));
         ++posted;
       }
@@ -281,18 +281,18 @@ Result<> serve_bare_libfabric(const Wire& wire, bool can_sleep, std::size_t size
   }
 }
 
-std::string bare_address(const Wire& wire) {
+std::string bare_address(const TransportConfig& transport) {
   constexpr const char* kOwn = "127.0.0.1";
-  const auto offer = ofi::choose({.provider = wire.bare_provider, .interface = wire.fabric.ofi.interface});
-  if (!offer || offer->info->src_addr == nullptr) return kOwn;
-  const auto format = offer->info->addr_format;
+  const auto selected = ofi::select_provider({.provider = transport.bare_provider, .interface = transport.fabric.ofi.interface});
+  if (!selected || selected->info->src_addr == nullptr) return kOwn;
+  const auto format = selected->info->addr_format;
   if (format != FI_SOCKADDR_IN && format != FI_SOCKADDR_IN6 && format != FI_SOCKADDR) return kOwn;
-  return network_address(static_cast<const sockaddr*>(offer->info->src_addr)).text;
+  return network_address(static_cast<const sockaddr*>(selected->info->src_addr)).text;
 }
 
-Result<std::unique_ptr<Measurement>> measure_bare_libfabric(const Wire& wire, Bare kind,
+Result<std::unique_ptr<Measurement>> measure_bare_libfabric(const TransportConfig& transport, Bare kind,
                                                             std::size_t size_max) {
-  return BareMeasurement::make(wire, kind, size_max);
+  return BareMeasurement::make(transport, kind, size_max);
 }
 
 }  // namespace gossamer::bench

@@ -52,15 +52,15 @@ void add_codec_cases(const std::string& name, std::shared_ptr<const Compressor> 
   };
   cases->push_back({.name = "encode " + name,
                     .bytes = random ? 0 : 4 * passes,
-                    .hardly_writes = sparse || factors || options.codec == CodecId::sign,
+                    .read_bound = sparse || factors || options.codec == CodecId::sign,
                     .run = encode,
                     .payload = used,
-                    .payload_times = random ? 2.0 : 1.0});
+                    .payload_passes = random ? 2.0 : 1.0});
 
   const auto add_decoder = [&](const std::string& what, std::size_t payloads) {
     cases->push_back({.name = what + name,
                       .bytes = sparse ? 0.0 : 8.0,
-                      .hardly_writes = sparse,
+                      .read_bound = sparse,
                       .run = [=, &stream]() -> Result<> {
                         const std::span<const std::byte> bytes = vectors.payload.first(*used);
                         const WeightedPayload all[] = {{bytes, 1e-3f}, {bytes, 2e-3f}, {bytes, 3e-3f}};
@@ -68,7 +68,7 @@ void add_codec_cases(const std::string& name, std::shared_ptr<const Compressor> 
                                              {.target = DecodeTo::add, .out = vectors.out});
                       },
                       .payload = used,
-                      .payload_times = static_cast<double>(sparse ? 3 : payloads),
+                      .payload_passes = static_cast<double>(sparse ? 3 : payloads),
                       .prepare = encode});
   };
   add_decoder("decode and add ", 1);
@@ -76,28 +76,28 @@ void add_codec_cases(const std::string& name, std::shared_ptr<const Compressor> 
 
   // The target alternates between two vectors, because a replica that reached its target would leave no
   // difference.
-  const auto turn = std::make_shared<std::size_t>(0);
-  const auto target = [=] { return ++*turn % 2 == 0 ? vectors.x : vectors.z; };
+  const auto calls = std::make_shared<std::size_t>(0);
+  const auto target = [=] { return ++*calls % 2 == 0 ? vectors.x : vectors.z; };
   KernelCase choco{.name = "choco " + name,
                    .bytes = random    ? 0.0
                             : sparse  ? 8.0
                             : factors ? 8 * passes + 8
                                       : 12.0,
-                   .hardly_writes = sparse || factors,
+                   .read_bound = sparse || factors,
                    .run = [=, &stream]() -> Result<> {
                      GOSSAMER_TRY_ASSIGN(*used, codec->encode_difference(stream, target(), vectors.y, *layout,
                                                                          1, vectors.payload));
                      return {};
                    },
                    .payload = used,
-                   .payload_times = random ? 4.0 : 1.0};
-  if (!vectors.aside.empty() && !sparse && !factors) {
-    choco.peer = "difference, encode, add decoded";
-    choco.peer_threads = true;
-    choco.run_peer = [=, &stream]() -> Result<> {
+                   .payload_passes = random ? 4.0 : 1.0};
+  if (!vectors.scratch.empty() && !sparse && !factors) {
+    choco.baseline = "difference, encode, add decoded";
+    choco.baseline_threaded = true;
+    choco.run_baseline = [=, &stream]() -> Result<> {
       const WeightedVector terms[] = {{1, target()}, {-1, vectors.y}};
-      weighted_sum(stream, terms, vectors.aside);
-      GOSSAMER_TRY_ASSIGN(*used, codec->encode(stream, vectors.aside, *layout, 1, vectors.payload));
+      weighted_sum(stream, terms, vectors.scratch);
+      GOSSAMER_TRY_ASSIGN(*used, codec->encode(stream, vectors.scratch, *layout, 1, vectors.payload));
       return codec->add_decoded(stream, vectors.payload.first(*used), *layout, 1, vectors.y);
     };
   }

@@ -17,27 +17,27 @@ namespace gossamer {
 struct KernelCase {
   std::string name;
   double bytes = 0;            // vector memory traffic per element
-  bool hardly_writes = false;  // compare with read bandwidth instead of copy bandwidth
+  bool read_bound = false;  // compare with read bandwidth instead of copy bandwidth
   std::function<Result<>()> run;
   // Size of the payload that `run` reads or writes, and the number of passes over it.
   std::shared_ptr<const std::size_t> payload = {};
-  double payload_times = 0;
+  double payload_passes = 0;
   std::function<Result<>()> prepare = {};  // encodes the input of a decoder
   // An equivalent implementation to compare with.
-  std::string peer = {};
-  std::function<Result<>()> run_peer = {};
-  bool peer_threads = false;  // the baseline runs on the stream's threads
+  std::string baseline = {};
+  std::function<Result<>()> run_baseline = {};
+  bool baseline_threaded = false;  // the baseline runs on the stream's threads
 
   double bytes_of(std::size_t elements) const {
     return bytes * static_cast<double>(elements) +
-           (payload ? payload_times * static_cast<double>(*payload) : 0);
+           (payload ? payload_passes * static_cast<double>(*payload) : 0);
   }
 };
 
 // Vectors of equal length. x, y and z are approximately normally distributed.
 struct KernelVectors {
   std::span<float> x, y, z, out;
-  std::span<float> aside = {};  // on the host only
+  std::span<float> scratch = {};  // on the host only
   std::span<std::byte> payload;
   static std::size_t payload_capacity(std::size_t elements) { return 4 * elements + elements / 32 + 4096; }
 };

@@ -32,7 +32,7 @@ void add_device_vectors(DeviceStream& stream, const KernelVectors& v, std::vecto
   add("distance", 8, [=, &stream] { return squared_distance(stream, v.x, v.y).map([](double) {}); });
 }
 
-Result<KernelRow> measure_case(DeviceStream& stream, const KernelVectors& v, const KernelCase& one,
+Result<KernelRow> measure_case(DeviceStream& stream, const KernelVectors& v, const KernelCase& entry,
                                std::size_t repetitions) {
   const auto seconds_of = [&](const std::function<Result<>()>& work) -> Result<double> {
     Result<> done;
@@ -40,20 +40,20 @@ Result<KernelRow> measure_case(DeviceStream& stream, const KernelVectors& v, con
     GOSSAMER_TRY(done);
     return seconds;
   };
-  if (one.prepare) GOSSAMER_TRY(one.prepare());
-  GOSSAMER_TRY(one.run());
+  if (entry.prepare) GOSSAMER_TRY(entry.prepare());
+  GOSSAMER_TRY(entry.run());
   std::vector<double> limits, seconds;
   for (std::size_t r = 0; r < repetitions; ++r) {
-    GOSSAMER_TRY_ASSIGN(const double of_limit, seconds_of([&] {
+    GOSSAMER_TRY_ASSIGN(const double limit_seconds, seconds_of([&] {
                           copy(stream, v.x, v.out);
                           return stream.finish();
                         }));
-    GOSSAMER_TRY_ASSIGN(const double of_kernel, seconds_of(one.run));
-    limits.push_back(of_limit);
-    seconds.push_back(of_kernel);
+    GOSSAMER_TRY_ASSIGN(const double kernel_seconds, seconds_of(entry.run));
+    limits.push_back(limit_seconds);
+    seconds.push_back(kernel_seconds);
   }
   const std::size_t n = v.x.size();
-  KernelRow row{.name = one.name, .elements = n, .bytes = one.bytes_of(n), .limit = "device copy"};
+  KernelRow row{.name = entry.name, .elements = n, .bytes = entry.bytes_of(n), .limit = "device copy"};
   row.set_times(seconds, limits, 8.0 * static_cast<double>(n));
   return row;
 }
@@ -85,13 +85,13 @@ Result<> measure_device(DeviceStream& stream, const DeviceBench& bench,
       GOSSAMER_TRY_ASSIGN(auto codec, make_device_compressor(named.options));
       add_codec_cases(named.name, std::move(codec), named.options, stream, v, &cases);
     }
-    for (const KernelCase& one : cases) {
-      if (one.name.find(bench.only) == std::string::npos) continue;
-      const auto measured = measure_case(stream, v, one, bench.repetitions);
+    for (const KernelCase& entry : cases) {
+      if (entry.name.find(bench.only) == std::string::npos) continue;
+      const auto measured = measure_case(stream, v, entry, bench.repetitions);
       if (measured) {
         row(*measured);
       } else if (bench.failed) {
-        bench.failed(one.name, elements, measured.error());
+        bench.failed(entry.name, elements, measured.error());
       } else {
         return Failure(measured.error());
       }

@@ -20,7 +20,7 @@ struct DeviceBench {
   std::size_t repetitions = 9;
   std::string only;  // substring filter for row names
   // Called for each row that fails. If null, the first failure aborts the benchmark.
-  std::function<void(const std::string& name, std::size_t elements, const Error& why)> failed = {};
+  std::function<void(const std::string& name, std::size_t elements, const Error& cause)> failed = {};
 };
 
 // Calls `row` after each measurement, with `threads` set to 0 and `limit` set to "device copy". Errors: any

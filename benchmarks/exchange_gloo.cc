@@ -49,8 +49,8 @@ void peer(int rank, int peers, std::size_t count, int warm_up, int rounds, const
        {std::pair{"ring", Options::Algorithm::RING}, std::pair{"bcube", Options::Algorithm::BCUBE}}) {
     std::fill(model.begin(), model.end(), 1e-30f * static_cast<float>(rank + 1));
     for (int i = 0; i < warm_up; ++i) all_reduce(context, algorithm, model.data(), count, ++tag);
-    float together = 0;
-    all_reduce(context, algorithm, &together, 1, ++tag);
+    float barrier = 0;
+    all_reduce(context, algorithm, &barrier, 1, ++tag);
     const auto start = std::chrono::steady_clock::now();
     for (int i = 0; i < rounds; ++i) all_reduce(context, algorithm, model.data(), count, ++tag);
     auto longest = static_cast<float>(

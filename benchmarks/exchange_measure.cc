@@ -24,11 +24,11 @@ namespace {
 
 using Seconds = std::chrono::duration<double>;
 
-constexpr int kDeadline_s = 120;
+constexpr int kTimeoutSeconds = 120;
 constexpr std::size_t kValues = 7;  // period of the model's values
 
 // Element i of a peer's initial model. The values are periodic, so the expected result is cheap to compute.
-float first_value(std::size_t peer, std::size_t i) {
+float initial_value(std::size_t peer, std::size_t i) {
   return static_cast<float>(peer) + 0.25f * static_cast<float>(i % kValues);
 }
 
@@ -36,7 +36,7 @@ float first_value(std::size_t peer, std::size_t i) {
 std::vector<std::vector<float>> expected(const Topology& topology, std::size_t rounds) {
   std::vector<std::vector<float>> x(topology.peer_count(), std::vector<float>(kValues));
   for (std::size_t peer = 0; peer < x.size(); ++peer)
-    for (std::size_t i = 0; i < kValues; ++i) x[peer][i] = first_value(peer, i);
+    for (std::size_t i = 0; i < kValues; ++i) x[peer][i] = initial_value(peer, i);
   for (Round round = 0; round < rounds; ++round) {
     const auto before = x;
     for (PeerId peer = 0; peer < x.size(); ++peer)
@@ -55,7 +55,7 @@ std::vector<std::vector<float>> expected(const Topology& topology, std::size_t r
 }
 
 // One peer, which exchanges its model but does not train.
-Result<> exchange_models(const Exchange& exchange, PeerId self, const std::string& rendezvous, Talk& talk) {
+Result<> exchange_models(const Exchange& exchange, PeerId self, const std::string& rendezvous, ControlSocket& control) {
   SessionOptions options{.rank = self, .rendezvous = rendezvous, .moves_model = true};
   options.exchange.topology = family_spec("ring", exchange.peers);
   options.exchange.transport.backend = exchange.transport;
@@ -65,7 +65,7 @@ Result<> exchange_models(const Exchange& exchange, PeerId self, const std::strin
   AlignedBuffer<float> memory(exchange.parameters);
   GOSSAMER_TRY(session->start(memory.span()));
   std::span<float> model = memory.span();
-  for (std::size_t i = 0; i < model.size(); ++i) model[i] = first_value(self, i);
+  for (std::size_t i = 0; i < model.size(); ++i) model[i] = initial_value(self, i);
   const auto rounds = [&](std::size_t count) -> Result<> {
     for (std::size_t round = 0; round < count; ++round) {
       GOSSAMER_TRY_ASSIGN(const Vector mixed, session->exchange(model, 0));
@@ -74,8 +74,8 @@ Result<> exchange_models(const Exchange& exchange, PeerId self, const std::strin
     return {};
   };
   GOSSAMER_TRY(rounds(kExchangeWarmUp));
-  talk.send("ready");
-  GOSSAMER_TRY(talk.receive().map([](const std::string&) {}));
+  control.send("ready");
+  GOSSAMER_TRY(control.receive().map([](const std::string&) {}));
   const auto start = std::chrono::steady_clock::now();
   GOSSAMER_TRY(rounds(exchange.rounds));
   const double seconds = Seconds(std::chrono::steady_clock::now() - start).count();
@@ -85,7 +85,7 @@ Result<> exchange_models(const Exchange& exchange, PeerId self, const std::strin
     if (model[i] != values[i % kValues])
       return fail(Errc::io, fmt::format("peer {}: element {} is {}, expected {}", self, i, model[i],
                                         values[i % kValues]));
-  talk.send(fmt::format("{}", seconds));
+  control.send(fmt::format("{}", seconds));
   GOSSAMER_TRY(session->finish(model, 0));
   return session->leave();
 }
@@ -94,42 +94,42 @@ Result<> exchange_models(const Exchange& exchange, PeerId self, const std::strin
 
 Result<double> measure_exchange(const Exchange& exchange) {
   GOSSAMER_TRY_ASSIGN(const ReservedPort port, reserve_port());
-  std::vector<std::unique_ptr<OtherSide>> sides;
+  std::vector<std::unique_ptr<ServerHandle>> sides;
   for (std::size_t rank = 0; rank < exchange.peers; ++rank) {
     GOSSAMER_TRY_ASSIGN(
-        auto side, OtherSide::process(
+        auto side, ServerHandle::process(
                        "exchange", fmt::format("{} {} {} {} {} {} {} {}", rank, port.number, exchange.peers,
                                                exchange.parameters, exchange.rounds, int{exchange.copy},
                                                exchange.spin_us, exchange.transport)));
     sides.push_back(std::move(side));
   }
   // A failing process prints its own error; the parent only sees the socket close.
-  const auto hear = [&](std::size_t rank) -> Result<std::string> {
-    auto text = sides[rank]->talk().receive();
+  const auto receive_from = [&](std::size_t rank) -> Result<std::string> {
+    auto text = sides[rank]->control().receive();
     if (!text) return fail(fmt::format("benchmark peer {}", rank), text.error());
     return text;
   };
   for (std::size_t rank = 0; rank < exchange.peers; ++rank)
-    GOSSAMER_TRY(hear(rank).map([](const std::string&) {}));
-  for (const auto& side : sides) side->talk().send("go");
+    GOSSAMER_TRY(receive_from(rank).map([](const std::string&) {}));
+  for (const auto& side : sides) side->control().send("go");
   double longest = 0;
   for (std::size_t rank = 0; rank < exchange.peers; ++rank) {
-    GOSSAMER_TRY_ASSIGN(const std::string seconds, hear(rank));
+    GOSSAMER_TRY_ASSIGN(const std::string seconds, receive_from(rank));
     longest = std::max(longest, std::strtod(seconds.c_str(), nullptr));
   }
   return longest / static_cast<double>(exchange.rounds);
 }
 
 Result<> serve_exchange(const std::string& what) {
-  std::istringstream words(what);
+  std::istringstream args(what);
   std::size_t rank = 0;
   unsigned port = 0;
   Exchange exchange;
-  if (!(words >> rank >> port >> exchange.peers >> exchange.parameters >> exchange.rounds >> exchange.copy >>
+  if (!(args >> rank >> port >> exchange.peers >> exchange.parameters >> exchange.rounds >> exchange.copy >>
         exchange.spin_us >> exchange.transport))
     return fail(Errc::invalid_argument, "bench exchange --serve is for internal use");
-  Talk talk(0);
-  return exchange_models(exchange, static_cast<PeerId>(rank), fmt::format("127.0.0.1:{}", port), talk);
+  ControlSocket control(0);
+  return exchange_models(exchange, static_cast<PeerId>(rank), fmt::format("127.0.0.1:{}", port), control);
 }
 
 // The baseline programs exist only in the build tree.
@@ -140,16 +140,16 @@ Result<std::map<std::string, double>> measure_reference(const std::string& name,
   if (!std::filesystem::exists(program, error))
     return fail(Errc::unsupported,
                 fmt::format("the {} baseline is not in this build; install its dependencies with `tools/setup bench` and rebuild", name));
-  std::vector<std::string> words;
+  std::vector<std::string> args;
   if (name == "mpi")
-    words = {"mpirun", "--allow-run-as-root", "--oversubscribe", "-np", std::to_string(exchange.peers)};
-  words.push_back(program);
+    args = {"mpirun", "--allow-run-as-root", "--oversubscribe", "-np", std::to_string(exchange.peers)};
+  args.push_back(program);
   for (const std::size_t number : {exchange.peers, exchange.parameters, kExchangeWarmUp, exchange.rounds})
-    words.push_back(std::to_string(number));
-  GOSSAMER_TRY_ASSIGN(Program running, Program::start(words));
-  GOSSAMER_TRY_ASSIGN(const std::string said, running.output(kDeadline_s));
+    args.push_back(std::to_string(number));
+  GOSSAMER_TRY_ASSIGN(Program running, Program::start(args));
+  GOSSAMER_TRY_ASSIGN(const std::string output, running.output(kTimeoutSeconds));
   std::map<std::string, double> seconds;
-  std::istringstream lines(said);
+  std::istringstream lines(output);
   std::string line;
   while (std::getline(lines, line)) {
     const std::size_t colon = line.find(": ");
@@ -157,7 +157,7 @@ Result<std::map<std::string, double>> measure_reference(const std::string& name,
       seconds[line.substr(0, colon)] = std::strtod(line.c_str() + colon + 2, nullptr);
   }
   if (seconds.empty())
-    return fail(Errc::io, fmt::format("unexpected output from {}: {}", program, said));
+    return fail(Errc::io, fmt::format("unexpected output from {}: {}", program, output));
   return seconds;
 }
 

@@ -21,7 +21,7 @@ inline double median(std::vector<double> values) {
 }
 
 // Prints the error and returns the exit code of the program.
-inline int reject(const Error& error) {
+inline int report_error(const Error& error) {
   fmt::print(stderr, "gossamer: {}\n", error.message);
   return exit_code(error.code);
 }

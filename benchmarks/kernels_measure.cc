@@ -24,7 +24,7 @@ namespace {
 
 struct Time {
   double clock = 0;
-  double processor = 0;  // CPU seconds per thread
+  double cpu = 0;  // CPU seconds per thread
 };
 
 double now(clockid_t clock) {
@@ -34,16 +34,16 @@ double now(clockid_t clock) {
 }
 
 Result<Time> time_of(std::size_t threads, std::size_t times, const std::function<Result<>()>& work) {
-  const double processor = now(CLOCK_PROCESS_CPUTIME_ID), clock = now(CLOCK_MONOTONIC);
+  const double cpu = now(CLOCK_PROCESS_CPUTIME_ID), clock = now(CLOCK_MONOTONIC);
   for (std::size_t t = 0; t < times; ++t) GOSSAMER_TRY(work());
   return Time{(now(CLOCK_MONOTONIC) - clock) / static_cast<double>(times),
-              (now(CLOCK_PROCESS_CPUTIME_ID) - processor) / static_cast<double>(times * threads)};
+              (now(CLOCK_PROCESS_CPUTIME_ID) - cpu) / static_cast<double>(times * threads)};
 }
 
 // True if the measurement was not significantly preempted.
-bool undisturbed(const Time& time) { return time.processor >= 0.93 * time.clock; }
+bool undisturbed(const Time& time) { return time.cpu >= 0.93 * time.clock; }
 
-Result<> must(bool done) {
+Result<> check(bool done) {
   return done ? Result<>() : fail(Errc::internal, "a benchmarked kernel returned a wrong result");
 }
 
@@ -57,22 +57,22 @@ class HostBench {
           memory_[3].span(), memory_[4].span(), payload_.span()};
   }
 
-  Result<> run(std::size_t threads, const std::function<void(const KernelRow&)>& row, TorchFound* torch);
+  Result<> run(std::size_t threads, const std::function<void(const KernelRow&)>& row, TorchStatus* torch);
 
  private:
-  bool asked_for(const std::string& name) const {
+  bool selected(const std::string& name) const {
     return bench_.only.empty() || name.find(bench_.only) != std::string::npos;
   }
   // Calls pass(begin, count) for chunks of the vectors, on the stream's threads.
   template <class Pass>
-  void bucketed(Stream& stream, const Pass& pass) const {
+  void for_each_chunk(Stream& stream, const Pass& pass) const {
     parallel_for(stream, n_, 16384,
                  [&](std::uint64_t begin, std::uint64_t end) { pass(begin, end - begin); });
   }
   void add_vectors(Stream& stream);
   Result<> select_by_sorting() const;
-  Result<std::vector<bench::TorchTime>> measure_torch(Stream& stream, std::size_t threads, TorchFound* torch);
-  Result<KernelRow> measure(const KernelCase& one, Stream& stream, std::size_t threads);
+  Result<std::vector<bench::TorchTime>> measure_torch(Stream& stream, std::size_t threads, TorchStatus* torch);
+  Result<KernelRow> measure(const KernelCase& entry, Stream& stream, std::size_t threads);
 
   std::size_t kept() const { return std::max<std::size_t>(1, n_ / 100); }  // k of top-k
 
@@ -93,14 +93,14 @@ void HostBench::add_vectors(Stream& stream) {
     copy(stream, v_.x, v_.out);
     return {};
   });
-  snapshot.peer = "std::memcpy";
-  snapshot.run_peer = [&]() -> Result<> {
+  snapshot.baseline = "std::memcpy";
+  snapshot.run_baseline = [&]() -> Result<> {
     std::memcpy(v_.out.data(), v_.x.data(), 4 * n_);
     return {};
   };
   // Upper bound for mixing: the same four memory streams without arithmetic.
   add("mixing roofline: 3 reads, 1 write", 16, [&]() -> Result<> {
-    bucketed(stream, [&](std::uint64_t at, std::uint64_t count) {
+    for_each_chunk(stream, [&](std::uint64_t at, std::uint64_t count) {
       bench::merge_memory(v_.x.data() + at, v_.y.data() + at, v_.z.data() + at, v_.out.data() + at, count);
     });
     return {};
@@ -110,10 +110,10 @@ void HostBench::add_vectors(Stream& stream) {
     weighted_sum(stream, terms, v_.out);
     return {};
   });
-  mixing.peer = "scale and 2 axpy";
-  mixing.peer_threads = true;
-  mixing.run_peer = [&]() -> Result<> {
-    bucketed(stream, [&](std::uint64_t at, std::uint64_t count) {
+  mixing.baseline = "scale and 2 axpy";
+  mixing.baseline_threaded = true;
+  mixing.run_baseline = [&]() -> Result<> {
+    for_each_chunk(stream, [&](std::uint64_t at, std::uint64_t count) {
       for (std::uint64_t i = at; i < at + count; ++i) v_.out[i] = 0.5f * v_.x[i];
       axpy(0.25f, v_.y.subspan(at, count), v_.out.subspan(at, count));
       axpy(0.25f, v_.z.subspan(at, count), v_.out.subspan(at, count));
@@ -122,23 +122,23 @@ void HostBench::add_vectors(Stream& stream) {
   };
   add("mix of 3 with update norm", 16, [&] {
     const WeightedVector others[] = {{0.25f, v_.y}, {0.25f, v_.z}};
-    return must(mix(stream, others, v_.x, v_.out).has_value());
+    return check(mix(stream, others, v_.x, v_.out).has_value());
   });
-  add("copy and norm", 8, [&] { return must(copy_and_norm(stream, v_.x, v_.out) > 0); });
+  add("copy and norm", 8, [&] { return check(copy_and_norm(stream, v_.x, v_.out) > 0); });
   add("mix of 2 payloads minus local", 16, [&]() -> Result<> {
     GOSSAMER_TRY_ASSIGN(const auto none, make_compressor({.codec = CodecId::none}, bench_.kernels));
     const WeightedPayload payloads[] = {{std::as_bytes(v_.y), 0.25f}, {std::as_bytes(v_.z), 0.25f}};
     return none->decode(stream, payloads, Layout::flat(n_),
                         {.target = DecodeTo::difference, .out = v_.out, .local = v_.x});
   });
-  add("distance", 8, [&] { return must(squared_distance(stream, v_.x, v_.y) > 0); }).hardly_writes = true;
+  add("distance", 8, [&] { return check(squared_distance(stream, v_.x, v_.y) > 0); }).read_bound = true;
 }
 
 // Top-k baseline using the standard library.
 Result<> HostBench::select_by_sorting() const {
-  for (std::size_t i = 0; i < n_; ++i) v_.aside[i] = std::abs(v_.x[i]);
-  const auto last = v_.aside.begin() + static_cast<std::ptrdiff_t>(kept() - 1);
-  std::nth_element(v_.aside.begin(), last, v_.aside.end(), std::greater<>());
+  for (std::size_t i = 0; i < n_; ++i) v_.scratch[i] = std::abs(v_.x[i]);
+  const auto last = v_.scratch.begin() + static_cast<std::ptrdiff_t>(kept() - 1);
+  std::nth_element(v_.scratch.begin(), last, v_.scratch.end(), std::greater<>());
   std::size_t found = 0;
   for (std::size_t i = 0; i < n_ && found < kept(); ++i)
     if (std::abs(v_.x[i]) >= *last) {
@@ -146,15 +146,15 @@ Result<> HostBench::select_by_sorting() const {
       v_.out[(2 * found + 1) % n_] = v_.x[i];
       ++found;
     }
-  return must(found == kept());
+  return check(found == kept());
 }
 
 // Measures PyTorch if any selected row has an equivalent operator. Errors: internal if torch.topk disagrees
 // with Gossamer's top-k.
 Result<std::vector<bench::TorchTime>> HostBench::measure_torch(Stream& stream, std::size_t threads,
-                                                               TorchFound* torch) {
+                                                               TorchStatus* torch) {
   const auto names = {"encode top-k 1 %", "encode bf16", "encode int8", "encode qsgd 8 bits", "mix of 3"};
-  if (!torch->skipped.empty() || std::ranges::none_of(names, [&](auto name) { return asked_for(name); }))
+  if (!torch->skipped.empty() || std::ranges::none_of(names, [&](auto name) { return selected(name); }))
     return {};
   auto measured =
       bench::measure_torch({.python = bench_.torch, .x = v_.x, .kept = kept(), .threads = threads});
@@ -169,71 +169,71 @@ Result<std::vector<bench::TorchTime>> HostBench::measure_torch(Stream& stream, s
   GOSSAMER_TRY_ASSIGN(const auto top,
                       make_compressor({.codec = CodecId::top_k, .ratio = 0.01}, bench_.kernels));
   GOSSAMER_TRY_ASSIGN(const std::size_t used, top->encode(stream, v_.x, layout, 1, v_.payload));
-  const WeightedPayload one{v_.payload.first(used)};
-  GOSSAMER_TRY(top->decode(stream, {&one, 1}, layout, {.target = DecodeTo::assign, .out = v_.aside}));
-  float least = std::numeric_limits<float>::infinity();
-  for (const float value : v_.aside)
-    if (value != 0) least = std::min(least, std::abs(value));
-  if (least != measured->least_kept)
+  const WeightedPayload entry{v_.payload.first(used)};
+  GOSSAMER_TRY(top->decode(stream, {&entry, 1}, layout, {.target = DecodeTo::assign, .out = v_.scratch}));
+  float smallest = std::numeric_limits<float>::infinity();
+  for (const float value : v_.scratch)
+    if (value != 0) smallest = std::min(smallest, std::abs(value));
+  if (smallest != measured->smallest_kept)
     return fail(Errc::internal,
                 fmt::format("top-k mismatch for k={}: the smallest selected magnitude is {}, but torch.topk returns {}", kept(),
-                            least, measured->least_kept));
+                            smallest, measured->smallest_kept));
   return std::move(measured->times);
 }
 
-Result<KernelRow> HostBench::measure(const KernelCase& one, Stream& stream, std::size_t threads) {
+Result<KernelRow> HostBench::measure(const KernelCase& entry, Stream& stream, std::size_t threads) {
   const std::function<Result<>()> limit_copy = [&]() -> Result<> {
-    bucketed(stream, [&](std::uint64_t at, std::uint64_t count) {
+    for_each_chunk(stream, [&](std::uint64_t at, std::uint64_t count) {
       bench::copy_memory(v_.x.data() + at, v_.out.data() + at, count);
     });
     return {};
   };
   const std::function<Result<>()> limit_read = [&]() -> Result<> {
     std::atomic<unsigned> found = 0;
-    bucketed(stream, [&](std::uint64_t at, std::uint64_t count) {
+    for_each_chunk(stream, [&](std::uint64_t at, std::uint64_t count) {
       found |= bench::read_memory(v_.x.data() + at, count);
     });
-    return must(found != 0);
+    return check(found != 0);
   };
-  if (one.prepare) {
-    GOSSAMER_TRY(one.prepare());
+  if (entry.prepare) {
+    GOSSAMER_TRY(entry.prepare());
     std::ranges::fill(v_.out, 0.0f);
   }
-  GOSSAMER_TRY(one.run());  // warm-up
-  KernelRow result{.name = one.name, .elements = n_, .threads = threads, .bytes = one.bytes_of(n_)};
-  result.limit = one.hardly_writes ? "read" : "copy";
-  result.peer = one.peer;
-  const double limit_bytes = (one.hardly_writes ? 4.0 : 8.0) * static_cast<double>(n_);
+  GOSSAMER_TRY(entry.run());  // warm-up
+  KernelRow result{.name = entry.name, .elements = n_, .threads = threads, .bytes = entry.bytes_of(n_)};
+  result.limit = entry.read_bound ? "read" : "copy";
+  result.baseline = entry.baseline;
+  const double limit_bytes = (entry.read_bound ? 4.0 : 8.0) * static_cast<double>(n_);
   // Repeat small vectors to amortize the cost of reading the clock.
   const std::size_t times = std::max<std::size_t>(1, 4'000'000 / n_);
   std::vector<std::pair<Time, Time>> pairs, clean;  // limit, kernel
   for (std::size_t r = 0; r < 8 * bench_.repetitions && clean.size() < bench_.repetitions; ++r) {
     GOSSAMER_TRY_ASSIGN(const Time limit,
-                        time_of(threads, times, one.hardly_writes ? limit_read : limit_copy));
-    GOSSAMER_TRY_ASSIGN(const Time kernel, time_of(threads, times, one.run));
+                        time_of(threads, times, entry.read_bound ? limit_read : limit_copy));
+    GOSSAMER_TRY_ASSIGN(const Time kernel, time_of(threads, times, entry.run));
     (undisturbed(limit) && undisturbed(kernel) ? clean : pairs).emplace_back(limit, kernel);
   }
   result.busy = clean.size() < std::min<std::size_t>(3, bench_.repetitions);
   std::vector<double> seconds, limits;
   for (const auto& [limit, kernel] : result.busy ? pairs : clean) {
-    seconds.push_back(result.busy ? kernel.processor : kernel.clock);
-    limits.push_back(result.busy ? limit.processor : limit.clock);
+    seconds.push_back(result.busy ? kernel.cpu : kernel.clock);
+    limits.push_back(result.busy ? limit.cpu : limit.clock);
   }
   result.set_times(seconds, limits, limit_bytes);
-  if (!one.run_peer) return result;
+  if (!entry.run_baseline) return result;
   // Do not divide the CPU time of a single-threaded baseline.
-  std::vector<double> peers;
+  std::vector<double> baseline_times;
   for (std::size_t r = 0; r < 3; ++r) {
-    GOSSAMER_TRY_ASSIGN(const Time time, time_of(one.peer_threads ? threads : 1, 1, one.run_peer));
-    peers.push_back(time.processor);
+    GOSSAMER_TRY_ASSIGN(const Time time, time_of(entry.baseline_threaded ? threads : 1, 1, entry.run_baseline));
+    baseline_times.push_back(time.cpu);
   }
-  result.peer_seconds = bench::median(peers);
-  result.gain = result.peer_seconds / result.seconds;
+  result.baseline_seconds = bench::median(baseline_times);
+  result.speedup = result.baseline_seconds / result.seconds;
   return result;
 }
 
 Result<> HostBench::run(std::size_t threads, const std::function<void(const KernelRow&)>& row,
-                        TorchFound* torch) {
+                        TorchStatus* torch) {
   const std::unique_ptr<Stream> stream =
       threads == 1 ? std::make_unique<Stream>() : std::make_unique<ThreadedStream>(threads);
   cases_.clear();
@@ -243,19 +243,19 @@ Result<> HostBench::run(std::size_t threads, const std::function<void(const Kern
     add_codec_cases(named.name, std::move(codec), named.options, *stream, v_, &cases_);
     if (named.options.codec != CodecId::top_k) continue;
     KernelCase& encode = *std::ranges::find(cases_, std::string("encode ") + named.name, &KernelCase::name);
-    encode.peer = "copy, std::nth_element, collect";
-    encode.run_peer = [this] { return select_by_sorting(); };
+    encode.baseline = "copy, std::nth_element, collect";
+    encode.run_baseline = [this] { return select_by_sorting(); };
   }
-  GOSSAMER_TRY_ASSIGN(const auto beside, measure_torch(*stream, threads, torch));
-  for (const KernelCase& one : cases_) {
-    if (!asked_for(one.name)) continue;
-    GOSSAMER_TRY_ASSIGN(KernelRow result, measure(one, *stream, threads));
+  GOSSAMER_TRY_ASSIGN(const auto torch_times, measure_torch(*stream, threads, torch));
+  for (const KernelCase& entry : cases_) {
+    if (!selected(entry.name)) continue;
+    GOSSAMER_TRY_ASSIGN(KernelRow result, measure(entry, *stream, threads));
     row(result);
-    for (const bench::TorchTime& time : beside) {
-      if (time.row != one.name) continue;
-      result.peer = time.what;
-      result.peer_seconds = time.seconds;
-      result.gain = time.seconds / result.seconds;
+    for (const bench::TorchTime& time : torch_times) {
+      if (time.row != entry.name) continue;
+      result.baseline = time.what;
+      result.baseline_seconds = time.seconds;
+      result.speedup = time.seconds / result.seconds;
       row(result);
     }
   }
@@ -275,13 +275,13 @@ void KernelRow::set_times(const std::vector<double>& kernel, const std::vector<d
   ratio = bench::median(ratios);
 }
 
-Result<TorchFound> measure_kernels(const KernelBench& bench,
+Result<TorchStatus> measure_kernels(const KernelBench& bench,
                                    const std::function<void(const KernelRow&)>& row) {
-  TorchFound torch;
+  TorchStatus torch;
   if (bench.torch.empty()) torch.skipped = "disabled by --torch";
   for (const std::size_t elements : bench.elements) {
-    HostBench one(bench, elements);
-    for (const std::size_t threads : bench.threads) GOSSAMER_TRY(one.run(threads, row, &torch));
+    HostBench entry(bench, elements);
+    for (const std::size_t threads : bench.threads) GOSSAMER_TRY(entry.run(threads, row, &torch));
   }
   return torch;
 }

@@ -29,9 +29,9 @@ struct KernelRow {
   std::string limit;                  // "copy" or "read"
   double limit_bytes_per_second = 0;  // median over the same repetitions
   double ratio = 0;                   // kernel bandwidth / limit, median over pairs
-  std::string peer;                   // name of the baseline; empty if there is none
-  double peer_seconds = 0;
-  double gain = 0;  // baseline_seconds / seconds
+  std::string baseline;                   // name of the baseline; empty if there is none
+  double baseline_seconds = 0;
+  double speedup = 0;  // baseline_seconds / seconds
 
   // Computes the timing fields from paired kernel and limit times, in seconds.
   void set_times(const std::vector<double>& kernel, const std::vector<double>& limits, double limit_bytes);
@@ -47,12 +47,12 @@ struct KernelBench {
 };
 
 // The PyTorch version, or the reason why PyTorch was skipped.
-struct TorchFound {
+struct TorchStatus {
   std::string version, skipped;
 };
 // Calls `row` after each measurement, and again for each equivalent PyTorch operator. Errors: internal if
 // PyTorch computes a different result.
-Result<TorchFound> measure_kernels(const KernelBench& bench,
+Result<TorchStatus> measure_kernels(const KernelBench& bench,
                                    const std::function<void(const KernelRow&)>& row);
 
 }  // namespace gossamer

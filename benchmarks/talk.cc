@@ -23,10 +23,10 @@ constexpr int kTimeoutMs = 20'000;
 constexpr std::size_t kTextMax = 64 << 10;
 
 // Returns 0 or errno. `in` and `out` become standard input and output of the child.
-int spawn(const std::vector<std::string>& words, const std::vector<std::string>& environment, int in, int out,
+int spawn(const std::vector<std::string>& args, const std::vector<std::string>& environment, int in, int out,
           pid_t* process) {
   std::vector<char*> arguments, variables;
-  for (const std::string& word : words) arguments.push_back(const_cast<char*>(word.c_str()));
+  for (const std::string& word : args) arguments.push_back(const_cast<char*>(word.c_str()));
   arguments.push_back(nullptr);
   // The first definition of a variable takes precedence.
   for (const std::string& variable : environment) variables.push_back(const_cast<char*>(variable.c_str()));
@@ -37,7 +37,7 @@ int spawn(const std::vector<std::string>& words, const std::vector<std::string>&
   if (in >= 0) posix_spawn_file_actions_adddup2(&actions, in, STDIN_FILENO);
   if (out >= 0) posix_spawn_file_actions_adddup2(&actions, out, STDOUT_FILENO);
   const int error =
-      ::posix_spawnp(process, words.front().c_str(), &actions, nullptr, arguments.data(), variables.data());
+      ::posix_spawnp(process, args.front().c_str(), &actions, nullptr, arguments.data(), variables.data());
   posix_spawn_file_actions_destroy(&actions);
   return error;
 }
@@ -50,11 +50,11 @@ void end(pid_t process) {
 
 }  // namespace
 
-bool Talk::send(const std::string& text) {
+bool ControlSocket::send(const std::string& text) {
   return ::send(descriptor_, text.data(), text.size(), MSG_NOSIGNAL) == static_cast<ssize_t>(text.size());
 }
 
-Result<std::string> Talk::receive() {
+Result<std::string> ControlSocket::receive() {
   pollfd one{descriptor_, POLLIN, 0};
   if (::poll(&one, 1, kTimeoutMs) == 0)
     return fail(Errc::timed_out, "timed out waiting for the other benchmark process");
@@ -65,38 +65,38 @@ Result<std::string> Talk::receive() {
   return text;
 }
 
-bool Talk::has_news() const {
+bool ControlSocket::readable() const {
   pollfd one{descriptor_, POLLIN, 0};
   return ::poll(&one, 1, 0) > 0;
 }
 
-Result<std::unique_ptr<OtherSide>> OtherSide::make() {
+Result<std::unique_ptr<ServerHandle>> ServerHandle::make() {
   int ends[2];
   if (::socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, ends) != 0)
     return fail(Errc::io, std::string("cannot create a socket: ") + std::strerror(errno));
-  std::unique_ptr<OtherSide> side(new OtherSide(ends[0]));
-  side->theirs_ = FileDescriptor(ends[1]);
+  std::unique_ptr<ServerHandle> side(new ServerHandle(ends[0]));
+  side->server_end_ = FileDescriptor(ends[1]);
   return side;
 }
 
-Result<std::unique_ptr<OtherSide>> OtherSide::process(const std::string& command, const std::string& what) {
+Result<std::unique_ptr<ServerHandle>> ServerHandle::process(const std::string& command, const std::string& what) {
   GOSSAMER_TRY_ASSIGN(auto side, make());
   if (const int error = spawn({"/proc/self/exe", "bench", command, "--serve", what}, {},
-                              side->theirs_.number(), -1, &side->process_);
+                              side->server_end_.number(), -1, &side->process_);
       error != 0)
     return fail(Errc::io, std::string("cannot start the benchmark server: ") + std::strerror(error));
-  side->theirs_.close();  // so that the child's exit closes the socket
+  side->server_end_.close();  // so that the child's exit closes the socket
   return side;
 }
 
-Result<std::unique_ptr<OtherSide>> OtherSide::thread(std::function<void(int)> work) {
+Result<std::unique_ptr<ServerHandle>> ServerHandle::thread(std::function<void(int)> work) {
   GOSSAMER_TRY_ASSIGN(auto side, make());
-  side->thread_ = std::thread(std::move(work), side->theirs_.number());
+  side->thread_ = std::thread(std::move(work), side->server_end_.number());
   return side;
 }
 
-OtherSide::~OtherSide() {
-  own_.close();  // signals the server to exit
+ServerHandle::~ServerHandle() {
+  client_end_.close();  // signals the server to exit
   if (thread_.joinable()) thread_.join();
   if (process_ <= 0) return;
   for (int i = 0; i < 200; ++i) {
@@ -107,25 +107,25 @@ OtherSide::~OtherSide() {
   end(process_);
 }
 
-Result<Program> Program::start(const std::vector<std::string>& words,
+Result<Program> Program::start(const std::vector<std::string>& args,
                                const std::vector<std::string>& environment) {
   Program program;
-  program.name_ = words.front();
+  program.name_ = args.front();
   int ends[2];
   if (::pipe2(ends, O_CLOEXEC) != 0)
     return fail(Errc::io, std::string("cannot create a pipe: ") + std::strerror(errno));
   program.out_ = FileDescriptor(ends[0]);
-  const FileDescriptor theirs(ends[1]);
-  if (const int error = spawn(words, environment, -1, theirs.number(), &program.process_); error != 0) {
+  const FileDescriptor write_end(ends[1]);
+  if (const int error = spawn(args, environment, -1, write_end.number(), &program.process_); error != 0) {
     program.process_ = -1;
     return fail(Errc::unsupported, program.name_ + ": " + std::strerror(error));
   }
   return program;
 }
 
-Result<std::string> Program::output(int deadline_s) {
+Result<std::string> Program::output(int timeout_seconds) {
   std::string text;
-  const auto deadline = std::chrono::steady_clock::now() + std::chrono::seconds(deadline_s);
+  const auto deadline = std::chrono::steady_clock::now() + std::chrono::seconds(timeout_seconds);
   for (;;) {
     const auto left =
         std::chrono::duration_cast<std::chrono::milliseconds>(deadline - std::chrono::steady_clock::now())

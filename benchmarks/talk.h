@@ -15,37 +15,37 @@
 
 namespace gossamer::bench {
 
-class Talk {
+class ControlSocket {
  public:
-  explicit Talk(int descriptor) : descriptor_(descriptor) {}
+  explicit ControlSocket(int descriptor) : descriptor_(descriptor) {}
 
   bool send(const std::string& text);  // 1 byte to 64 KiB
   // Errors: timed_out after 20 s; peer_gone if the other end has closed.
   Result<std::string> receive();
   // True if a message is pending or the other end has closed.
-  bool has_news() const;
+  bool readable() const;
 
  private:
   int descriptor_;
 };
 
 // The server process or thread of a benchmark. The destructor stops it and waits for it.
-class OtherSide {
+class ServerHandle {
  public:
   // Starts this program again, as `gossamer bench COMMAND --serve WHAT`.
-  static Result<std::unique_ptr<OtherSide>> process(const std::string& command, const std::string& what);
+  static Result<std::unique_ptr<ServerHandle>> process(const std::string& command, const std::string& what);
   // Starts a thread that calls `work` with its end of the control socket.
-  static Result<std::unique_ptr<OtherSide>> thread(std::function<void(int)> work);
-  ~OtherSide();
+  static Result<std::unique_ptr<ServerHandle>> thread(std::function<void(int)> work);
+  ~ServerHandle();
 
-  Talk& talk() { return talk_; }
+  ControlSocket& control() { return control_; }
 
  private:
-  explicit OtherSide(int own) : own_(own), talk_(own) {}
-  static Result<std::unique_ptr<OtherSide>> make();
+  explicit ServerHandle(int own) : client_end_(own), control_(own) {}
+  static Result<std::unique_ptr<ServerHandle>> make();
 
-  FileDescriptor own_, theirs_;
-  Talk talk_;
+  FileDescriptor client_end_, server_end_;
+  ControlSocket control_;
   pid_t process_ = -1;
   std::thread thread_;
 };
@@ -55,10 +55,10 @@ class Program {
  public:
   // `environment` holds additional "NAME=value" entries. Errors: unsupported if the program is not installed;
   // io.
-  static Result<Program> start(const std::vector<std::string>& words,
+  static Result<Program> start(const std::vector<std::string>& args,
                                const std::vector<std::string>& environment = {});
   // Waits for the program to exit and returns its standard output. Errors: timed_out; io if it fails.
-  Result<std::string> output(int deadline_s);
+  Result<std::string> output(int timeout_seconds);
   ~Program();
   Program(Program&& other) noexcept
       : process_(std::exchange(other.process_, -1)),

@@ -15,7 +15,7 @@
 namespace gossamer::bench {
 namespace {
 
-constexpr int kDeadline_s = 300;
+constexpr int kTimeoutSeconds = 300;
 
 constexpr const char* kScript = R"python(
 import sys, time
@@ -84,30 +84,30 @@ Result<FileDescriptor> file_of(std::span<const float> x) {
 
 Result<TorchTimes> measure_torch(const TorchRun& run) {
   GOSSAMER_TRY_ASSIGN(const FileDescriptor file, file_of(run.x));
-  std::vector<std::string> words = {run.python, "-c", kScript,
+  std::vector<std::string> args = {run.python, "-c", kScript,
                                     fmt::format("/proc/{}/fd/{}", ::getpid(), file.number())};
   for (const std::size_t number : {run.x.size(), run.kept, run.threads, run.repetitions})
-    words.push_back(std::to_string(number));
-  GOSSAMER_TRY_ASSIGN(Program running, Program::start(words));
-  GOSSAMER_TRY_ASSIGN(const std::string said, running.output(kDeadline_s));
+    args.push_back(std::to_string(number));
+  GOSSAMER_TRY_ASSIGN(Program running, Program::start(args));
+  GOSSAMER_TRY_ASSIGN(const std::string output, running.output(kTimeoutSeconds));
   TorchTimes found;
-  std::istringstream lines(said);
+  std::istringstream lines(output);
   for (std::string line; std::getline(lines, line);) {
-    const std::vector<std::string> words_of = fields(line);
+    const std::vector<std::string> columns = fields(line);
     const auto is = [&](const char* kind, std::size_t size) {
-      return words_of.size() == size && words_of[0] == kind;
+      return columns.size() == size && columns[0] == kind;
     };
     if (is("absent", 2))
       return fail(Errc::unsupported,
                   fmt::format("{} cannot import torch ({}); run `pip install torch`, or select another interpreter with --torch", run.python,
-                              words_of[1]));
-    if (is("version", 2)) found.version = words_of[1];
-    if (is("least", 2)) found.least_kept = std::strtof(words_of[1].c_str(), nullptr);
+                              columns[1]));
+    if (is("version", 2)) found.version = columns[1];
+    if (is("least", 2)) found.smallest_kept = std::strtof(columns[1].c_str(), nullptr);
     if (is("time", 4))
-      found.times.push_back({words_of[1], words_of[2], std::strtod(words_of[3].c_str(), nullptr)});
+      found.times.push_back({columns[1], columns[2], std::strtod(columns[3].c_str(), nullptr)});
   }
   if (found.version.empty() || found.times.empty())
-    return fail(Errc::io, fmt::format("unexpected output from {}: {}", run.python, said));
+    return fail(Errc::io, fmt::format("unexpected output from {}: {}", run.python, output));
   return found;
 }
 

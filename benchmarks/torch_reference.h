@@ -28,7 +28,7 @@ struct TorchTime {
 struct TorchTimes {
   std::string version;
   std::vector<TorchTime> times;
-  float least_kept = 0;  // the smallest magnitude that torch.topk returns
+  float smallest_kept = 0;  // the smallest magnitude that torch.topk returns
 };
 
 // Errors: unsupported if the interpreter or PyTorch is missing; io; timed_out.

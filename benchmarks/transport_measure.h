@@ -16,18 +16,18 @@
 namespace gossamer::bench {
 
 // A transport configuration to benchmark.
-struct Wire {
+struct TransportConfig {
   std::string name;           // "ucx-shm"
   FabricOptions fabric;       // `hub` is set per measurement
   std::string ucx_tls;        // UCX_TLS for ucx_perftest; empty skips it
   std::string ucx_devices;    // UCX_NET_DEVICES for ucx_perftest; may be empty
   std::string bare_provider;  // provider for the libfabric baseline; empty skips it
-  std::string served_as;      // name passed to the server, including the memory kind
+  std::string server_name;      // name passed to the server, including the memory kind
 };
 // All configurations, using memory on `device` or, by default, host memory.
-std::vector<Wire> all_wires(const Device& device = {});
+std::vector<TransportConfig> all_transports(const Device& device = {});
 
-struct Amount {
+struct Workload {
   std::size_t size = 0;   // bytes per put
   std::size_t count = 0;  // number of puts or round trips
 };
@@ -37,32 +37,32 @@ class Measurement {
  public:
   virtual ~Measurement() = default;
   // Median one-way latency (half a round trip), in microseconds.
-  virtual Result<double> latency(Amount amount) = 0;
+  virtual Result<double> latency(Workload workload) = 0;
   // Aggregate bandwidth over all links, in bytes per second, timed until the server has received everything.
-  virtual Result<double> bandwidth(Amount amount) = 0;
+  virtual Result<double> bandwidth(Workload workload) = 0;
 };
 
 // Microseconds from put() until poll() returns the notification on a sleeping receiver.
-struct Wakes {
+struct WakeLatency {
   double median = 0, p99 = 0;
 };
 
 class FabricMeasurement : public Measurement {
  public:
-  virtual Result<Wakes> wakes(std::size_t count) = 0;
+  virtual Result<WakeLatency> wake_latency(std::size_t count) = 0;
   // CPU usage, as a fraction of one core, while all links are open and idle.
   virtual Result<double> idle(double seconds) = 0;
 };
 
 // Benchmarks a Gossamer fabric against a server with `links` fabrics.
-Result<std::unique_ptr<FabricMeasurement>> measure_fabric(const Wire& wire, std::size_t links,
+Result<std::unique_ptr<FabricMeasurement>> measure_fabric(const TransportConfig& transport, std::size_t links,
                                                           std::size_t size_max);
 
 // Mode of the libfabric baseline: messages, one-sided writes (bandwidth only), or messages with a waitable
 // completion queue. Gossamer uses a waitable queue, which adds latency to every message. Errors: unsupported
 // if the provider lacks such a queue or the size exceeds its limit.
 enum class Bare { send, write, send_with_descriptor };
-Result<std::unique_ptr<Measurement>> measure_bare_libfabric(const Wire& wire, Bare kind,
+Result<std::unique_ptr<Measurement>> measure_bare_libfabric(const TransportConfig& transport, Bare kind,
                                                             std::size_t size_max);
 
 // Runs the server process. `what` is the argument of `--serve`; standard input is the control socket.

@@ -80,7 +80,7 @@ std::set<std::string> ucx_transports() {
 #ifdef GOSSAMER_HAVE_UCX
 Finding find_ucx() {
   const auto transports = ucx_transports();
-  const bool knows_cuda = ucx_knows_cuda();
+  const bool knows_cuda = ucx_supports_cuda();
   Finding finding{
       .name = "UCX",
       .detail = fmt::format("{}, memory of the host{}", ucp_get_version_string(),

@@ -144,15 +144,15 @@ class Bench {
 int bench_exchange(Flags& flags) {
   if (!flags.serve.empty()) {
     const auto served = bench::serve_exchange(flags.serve);
-    return served ? 0 : bench::reject(served.error());
+    return served ? 0 : bench::report_error(served.error());
   }
   const auto parameters = count_of(flags.parameters);
   if (!parameters)
-    return bench::reject({Errc::invalid_argument,
+    return bench::report_error({Errc::invalid_argument,
                           "--parameters " + flags.parameters + ": a number from 1 to 4G, as 25M or 65536"});
   flags.exchange.parameters = *parameters;
   Bench bench(flags);
-  if (const auto done = bench.run(); !done) return bench::reject(done.error());
+  if (const auto done = bench.run(); !done) return bench::report_error(done.error());
   fmt::print("{}", flags.json ? bench.json() : bench.text());
   return 0;
 }

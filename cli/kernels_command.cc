@@ -33,16 +33,16 @@ nlohmann::ordered_json to_json(const KernelRow& row) {
                                 {"limit_bytes_per_second", row.limit_bytes_per_second},
                                 {"ratio", row.ratio},
                                 {"machine_was_busy", row.busy}};
-  if (!row.peer.empty()) {
-    one["peer"] = row.peer;
-    one["peer_seconds"] = row.peer_seconds;
-    one["gain"] = row.gain;
+  if (!row.baseline.empty()) {
+    one["peer"] = row.baseline;
+    one["peer_seconds"] = row.baseline_seconds;
+    one["gain"] = row.speedup;
   }
   return one;
 }
 
 void print(const KernelRow& row) {
-  const std::string peer = row.peer.empty() ? "" : fmt::format("{:.1f} x {}", row.gain, row.peer);
+  const std::string peer = row.baseline.empty() ? "" : fmt::format("{:.1f} x {}", row.speedup, row.baseline);
   fmt::print("{:<34} {:>6.4g} M {:>2} {:>9.3f} ms {:>7.1f} GB/s  {:>5.2f}{} of {} {:.1f} GB/s  {}\n",
              row.name, static_cast<double>(row.elements) / 1e6, row.threads, row.seconds * 1e3,
              row.bytes / row.seconds / 1e9, row.ratio, row.busy ? "*" : " ", row.limit,
@@ -73,7 +73,7 @@ int run(Options options) {
       names += fmt::format("{}{}", names.empty() ? "" : ", ", kernels->name);
     }
     if (options.bench.kernels == nullptr)
-      return bench::reject(
+      return bench::report_error(
           {Errc::invalid_argument, fmt::format("--implementation {}: this processor has {}; a GPU is cuda",
                                                options.implementation, names)});
   }
@@ -87,10 +87,10 @@ int run(Options options) {
       print(row);
   };
   if (!options.json) fmt::print("implementation: {}\n", only_gpu ? "cuda" : options.bench.kernels->name);
-  TorchFound torch{.version = "", .skipped = "its rows are those of the processor"};
+  TorchStatus torch{.version = "", .skipped = "its rows are those of the processor"};
   if (!only_gpu) {
     auto measured = measure_kernels(options.bench, show);
-    if (!measured) return bench::reject(measured.error());
+    if (!measured) return bench::report_error(measured.error());
     torch = std::move(*measured);
   }
   // The GPU is measured if it was asked for, or if no implementation was named.
@@ -98,7 +98,7 @@ int run(Options options) {
       fail(Errc::unsupported, fmt::format("--implementation {} was asked for", options.implementation));
   if (only_gpu || options.implementation.empty()) gpu = measure_gpu(options, show);
   if (only_gpu && !gpu)
-    return bench::reject({gpu.error().code, "--implementation cuda: " + gpu.error().message});
+    return bench::report_error({gpu.error().code, "--implementation cuda: " + gpu.error().message});
   if (options.json) {
     nlohmann::ordered_json all{{"implementation", only_gpu ? "cuda" : options.bench.kernels->name},
                                {"rows", rows}};

@@ -20,9 +20,9 @@
 namespace gossamer {
 namespace {
 
-using bench::Amount;
+using bench::Workload;
 using bench::median;
-using bench::Wire;
+using bench::TransportConfig;
 
 struct Flags {
   std::vector<std::string> wires;
@@ -53,7 +53,7 @@ struct Row {
 constexpr const char *kMemcpy = "memcpy", *kDeviceCopy = "device copy";
 
 // Enough puts to move `volume` bytes, but 4 to 4000.
-Amount amount_for(std::size_t size, std::size_t volume) {
+Workload amount_for(std::size_t size, std::size_t volume) {
   const std::size_t count = volume / std::max<std::size_t>(size, 1);
   return {size, std::clamp<std::size_t>(count, 4, 4000)};
 }
@@ -87,15 +87,15 @@ class Bench {
       if (!memory) return fail("--memory cuda", memory.error());
       device_ = {std::move(*memory), flags_.staged ? DevicePath::staged : DevicePath::direct};
     }
-    std::vector<Wire> wires = bench::all_wires(device_);
+    std::vector<TransportConfig> wires = bench::all_transports(device_);
     for (const std::string& name : flags_.wires)
-      if (std::ranges::find(wires, name, &Wire::name) == wires.end())
+      if (std::ranges::find(wires, name, &TransportConfig::name) == wires.end())
         return fail(Errc::invalid_argument,
                     "--wires " + name + ": there is no such wire; there are " + names(wires));
-    std::erase_if(wires, [&](const Wire& wire) {
+    std::erase_if(wires, [&](const TransportConfig& wire) {
       return !flags_.wires.empty() && std::ranges::find(flags_.wires, wire.name) == flags_.wires.end();
     });
-    for (const Wire& wire : wires)
+    for (const TransportConfig& wire : wires)
       for (std::size_t i = 0; i < flags_.repeat; ++i) {
         note(fmt::format("{}: {} of {}", wire.name, i + 1, flags_.repeat));
         const auto done = once(wire);
@@ -157,9 +157,9 @@ class Bench {
 
  private:
   std::string path() const { return device_.is_direct() ? "direct" : "staged"; }
-  static std::string names(const std::vector<Wire>& wires) {
+  static std::string names(const std::vector<TransportConfig>& wires) {
     std::string text;
-    for (const Wire& wire : wires) text += (text.empty() ? "" : ", ") + wire.name;
+    for (const TransportConfig& wire : wires) text += (text.empty() ? "" : ", ") + wire.name;
     return text;
   }
   static std::string figure(const Row& row, double value) {
@@ -183,10 +183,10 @@ class Bench {
   }
 
   // Measures the rows `wake` and `idle`.
-  Result<> sleep(const Wire& wire) {
+  Result<> sleep(const TransportConfig& wire) {
     if (flags_.wakes > 0) {
       GOSSAMER_TRY_ASSIGN(auto ours, bench::measure_fabric(wire, 1, 8));
-      GOSSAMER_TRY_ASSIGN(const bench::Wakes wakes, ours->wakes(flags_.wakes));
+      GOSSAMER_TRY_ASSIGN(const bench::WakeLatency wakes, ours->wake_latency(flags_.wakes));
       Row& line = row(wire.name, "wake", 0, 1);
       line.ours.push_back(wakes.median);
       line.p99.push_back(wakes.p99);
@@ -200,7 +200,7 @@ class Bench {
     return {};
   }
 
-  Result<> once(const Wire& wire) {
+  Result<> once(const TransportConfig& wire) {
     for (const std::uint64_t size : flags_.latency_sizes) {
       GOSSAMER_TRY_ASSIGN(auto ours, bench::measure_fabric(wire, 1, size));
       GOSSAMER_TRY_ASSIGN(const double figure, ours->latency({size, flags_.round_trips}));
@@ -222,8 +222,8 @@ class Bench {
     return device_.memory ? Result<>() : sleep(wire);  // notices are in the host's memory
   }
 
-  Result<> others(const Wire& wire, Amount amount, bool latency, Row* line) {
-    const Amount some{amount.size, std::min<std::size_t>(amount.count, 50)};
+  Result<> others(const TransportConfig& wire, Workload amount, bool latency, Row* line) {
+    const Workload some{amount.size, std::min<std::size_t>(amount.count, 50)};
     if (!latency && device_.memory) {
       GOSSAMER_TRY_ASSIGN(const double figure, bench::device_copy_bandwidth(*device_.memory, some));
       line->others[kDeviceCopy].push_back(figure);
@@ -284,10 +284,10 @@ class Bench {
 int bench_transport(const Flags& flags) {
   if (!flags.serve.empty()) {
     const auto served = bench::serve(flags.serve);
-    return served ? 0 : bench::reject(served.error());
+    return served ? 0 : bench::report_error(served.error());
   }
   Bench bench(flags);
-  if (const auto done = bench.run(); !done) return bench::reject(done.error());
+  if (const auto done = bench.run(); !done) return bench::report_error(done.error());
   fmt::print("{}", flags.json ? bench.json() : bench.text());
   return 0;
 }

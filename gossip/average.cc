@@ -64,7 +64,7 @@ void Average::members_changed() {
 
 void Average::end(Errc outcome) {
   for (const Arrival& arrival : arrivals_) transport_.release(arrival);
-  for (const SendBuffer& buffer : outgoing_) transport_.give_back(buffer);
+  for (const SendBuffer& buffer : outgoing_) transport_.return_buffer(buffer);
   arrivals_.clear();
   outgoing_.clear();
   outcome_ = outcome;

@@ -156,7 +156,7 @@ void BucketEngine::forget(PeerId peer) {
 void BucketEngine::drop_served(std::vector<Pending>& sends) {
   std::erase_if(sends, [&](const Pending& pending) {
     if (!pending.what.to.empty()) return false;
-    if (pending.buffer && !pending.kept) transport_.give_back(*pending.buffer);
+    if (pending.buffer && !pending.kept) transport_.return_buffer(*pending.buffer);
     return true;
   });
 }
@@ -295,7 +295,7 @@ std::span<float> BucketEngine::elsewhere(std::span<float> vector, std::optional<
 }
 
 void BucketEngine::move_home(std::optional<SendBuffer> buffer) {
-  if (home_) transport_.give_back(*home_);
+  if (home_) transport_.return_buffer(*home_);
   home_ = buffer;
   home_shown_ = false;
 }
@@ -307,7 +307,7 @@ void BucketEngine::finish(OpenRound& round) {
   slots_.push_back(round.info.slot);
   if (round.snapshot.size() > 0) snapshots_.push_back(std::move(round.snapshot));
   const auto kept = std::exchange(round.kept, std::nullopt);
-  if (kept && !(home_ && home_->index == kept->index)) transport_.give_back(*kept);
+  if (kept && !(home_ && home_->index == kept->index)) transport_.return_buffer(*kept);
 }
 
 Result<> BucketEngine::advance() {
@@ -458,7 +458,7 @@ Result<bool> BucketEngine::pump_sends(const RoundInfo& info, std::vector<Pending
       }
       pending.buffer = *buffer;
       if (auto encoded = encode(info, pending); !encoded) {
-        transport_.give_back(*std::exchange(pending.buffer, std::nullopt));
+        transport_.return_buffer(*std::exchange(pending.buffer, std::nullopt));
         return Failure(encoded.error());
       }
     }

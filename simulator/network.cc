@@ -267,7 +267,7 @@ class SimFabric final : public Fabric {
 
   void poll(FabricEvents* events) override {
     FabricEvents& mine = self_->events;
-    for (const Ended& ended : mine.ended) events->ended.push_back(ended);
+    for (const Completion& completion : mine.completions) events->completions.push_back(completion);
     for (const Notification& notification : mine.notifications) events->notifications.push_back(notification);
     for (const std::uint32_t down : mine.down) events->down.push_back(down);
     mine.clear();
@@ -509,7 +509,7 @@ void Network::end(Transfer& transfer) {
   transfer.over = true;
   if (transfer.source) --transfer.source->uses;
   --sender.in_flight[transfer.link];
-  sender.events.ended.push_back(
+  sender.events.completions.push_back(
       {transfer.token, sender.down.contains(transfer.link) || !sender.alive ? Errc::peer_gone : Errc::ok});
 }
 

@@ -19,33 +19,33 @@ namespace {
 // payloads are each preceded by a ping.
 constexpr Sequence kPings = 8;
 
-bool lies_in(const std::byte* memory, std::size_t size, const std::byte* at) {
+bool contains_address(const std::byte* memory, std::size_t size, const std::byte* at) {
   return !std::less<>{}(at, memory) && std::less<>{}(at, memory + size);
 }
 
-bool lies_in(const std::unique_ptr<Region>& mailbox, const auto& borrowed, const std::byte* at) {
-  return (mailbox && lies_in(mailbox->memory().data, mailbox->memory().size, at)) ||
-         std::any_of(borrowed.begin(), borrowed.end(), [at](const auto& one) {
-           const std::span<const std::byte> memory = one.second.mapping->bytes();
-           return lies_in(memory.data(), memory.size(), at);
+bool contains_address(const std::unique_ptr<Region>& mailbox, const auto& mapped_buffers, const std::byte* at) {
+  return (mailbox && contains_address(mailbox->memory().data, mailbox->memory().size, at)) ||
+         std::any_of(mapped_buffers.begin(), mapped_buffers.end(), [at](const auto& item) {
+           const std::span<const std::byte> memory = item.second.mapping->bytes();
+           return contains_address(memory.data(), memory.size(), at);
          });
 }
 
 }  // namespace
 
 Result<std::uint32_t> payload_checksum(PayloadBytes<const std::byte> bytes) {
-  const auto never_none = [](XXH64_hash_t hash) { return std::max(static_cast<std::uint32_t>(hash), 1u); };
-  if (bytes.device() == nullptr) return never_none(XXH3_64bits(bytes.data(), bytes.size()));
-  constexpr std::size_t kPiece = std::size_t{1} << 20;
+  const auto nonzero = [](XXH64_hash_t hash) { return std::max(static_cast<std::uint32_t>(hash), 1u); };
+  if (bytes.device() == nullptr) return nonzero(XXH3_64bits(bytes.data(), bytes.size()));
+  constexpr std::size_t kChunkSize = std::size_t{1} << 20;
   const std::unique_ptr<XXH3_state_t, decltype(&XXH3_freeState)> state(XXH3_createState(), &XXH3_freeState);
   GOSSAMER_CHECK(state && XXH3_64bits_reset(state.get()) == XXH_OK, "cannot allocate the checksum state");
-  std::vector<std::byte> piece(std::min(kPiece, bytes.size()));
-  for (std::size_t at = 0; at < bytes.size(); at += piece.size()) {
-    const std::size_t size = std::min(piece.size(), bytes.size() - at);
-    GOSSAMER_TRY(bytes.device()->copy(bytes.address() + at, piece.data(), size));
-    (void)XXH3_64bits_update(state.get(), piece.data(), size);
+  std::vector<std::byte> chunk(std::min(kChunkSize, bytes.size()));
+  for (std::size_t at = 0; at < bytes.size(); at += chunk.size()) {
+    const std::size_t size = std::min(chunk.size(), bytes.size() - at);
+    GOSSAMER_TRY(bytes.device()->copy(bytes.address() + at, chunk.data(), size));
+    (void)XXH3_64bits_update(state.get(), chunk.data(), size);
   }
-  return never_none(XXH3_64bits_digest(state.get()));
+  return nonzero(XXH3_64bits_digest(state.get()));
 }
 
 Transport::Transport(TransportSetup setup, Fabric& fabric, const Clock& clock)
@@ -68,7 +68,7 @@ Transport::~Transport() {
     if (now - start >= std::chrono::seconds(2) || (now == start && polls == 1'000'000)) break;
     fabric_events_.clear();
     fabric_.poll(&fabric_events_);
-    for (const Ended& ended : fabric_events_.ended) puts_.erase(ended.token);
+    for (const Completion& completion : fabric_events_.completions) puts_.erase(completion.token);
   }
   // The fabric may still read the buffer of an incomplete put, so leak it instead of freeing it.
   for (const auto& [token, put] : puts_) (void)buffers_[put.buffer]->region.release();
@@ -119,10 +119,10 @@ void Transport::drop_peer(PeerId id) {
   const auto found = peers_.find(id);
   if (found == peers_.end()) return;
   Peer& peer = *found->second;
-  end_sends(peer, &dropped_);
+  fail_sends(peer, &dropped_);
   const auto read = static_cast<std::size_t>(std::count_if(
       peer.held.begin(), peer.held.end(), [](const auto& arrival) { return !arrival.second.released; }));
-  if (read > 0) retired_.push_back({std::move(peer.mailbox), std::move(peer.borrowed), read});
+  if (read > 0) retired_.push_back({std::move(peer.mailbox), std::move(peer.mapped_buffers), read});
   if (peer.link) links_.erase(peer.link->id());
   peer.target.reset();
   peer.link.reset();
@@ -144,9 +144,9 @@ Result<> Transport::open(PeerId id, bool receive) {
   if (peer.receive && !peer.mailbox) {
     GOSSAMER_TRY_ASSIGN(peer.mailbox, allocate(slot_size(setup_) * setup_.window));
     peer.hello_due = true;
-    peer.hello_known = false;
+    peer.hello_confirmed = false;
   }
-  pump(peer);
+  send_pending(peer);
   return {};
 }
 
@@ -154,37 +154,37 @@ bool Transport::has_credit(PeerId to) const {
   const auto found = peers_.find(to);
   if (found == peers_.end()) return false;
   const Peer& peer = *found->second;
-  if (peer.gone || !peer.target || peer.sent >= peer.consumed_there + peer.slots) return false;
+  if (peer.gone || !peer.target || peer.sent >= peer.remote_consumed + peer.slots) return false;
   // On an unreliable fabric, a retransmission that is still in flight would overwrite the next payload in its
   // slot.
   return reliable_ || peer.unacked.empty() || peer.sent < peer.unacked.front().sequence - 1 + peer.slots;
 }
 
-std::size_t Transport::on_the_way(const Peer& peer) {
+std::size_t Transport::count_in_flight(const Peer& peer) {
   return static_cast<std::size_t>(std::ranges::count_if(
-      peer.unacked, [](const Unacked& sent) { return !sent.lent && (sent.in_flight || sent.retained); }));
+      peer.unacked, [](const Unacked& sent) { return !sent.zero_copy && (sent.in_flight || sent.retained); }));
 }
 
 bool Transport::busy(PeerId to) const {
   const Peer* const peer = find(to);
-  return peer && on_the_way(*peer) >= peer->keep_busy;
+  return peer && count_in_flight(*peer) >= peer->pipeline_depth;
 }
 
 // Adapts the pipeline depth. A put completes one round trip after its last byte is sent. If it took little
 // more than a round trip, the link was partly idle; if it took much longer, it was queued behind other puts.
-void Transport::learn(Peer& peer, Duration took) {
+void Transport::update_pipeline_depth(Peer& peer, Duration elapsed) {
   const Duration trip = peer.round_trip.value_or(Duration{});
-  if (took < 2 * trip && peer.keep_busy < kKeepBusyMost && on_the_way(peer) >= peer.keep_busy)
-    ++peer.keep_busy;
-  else if (took > 4 * trip && peer.keep_busy > kKeepBusyLeast)
-    --peer.keep_busy;
+  if (elapsed < 2 * trip && peer.pipeline_depth < kMaxPipelineDepth && count_in_flight(peer) >= peer.pipeline_depth)
+    ++peer.pipeline_depth;
+  else if (elapsed > 4 * trip && peer.pipeline_depth > kMinPipelineDepth)
+    --peer.pipeline_depth;
 }
 
 // True if an acknowledgement may have been lost: all payloads were delivered, but there is no credit or a
 // zero-copy buffer is still pinned.
-bool Transport::starved(const Peer& peer) const {
+bool Transport::needs_probe(const Peer& peer) const {
   return !reliable_ && peer.sent > 0 && peer.unacked.empty() &&
-         (peer.sent >= peer.consumed_there + peer.slots || !peer.lent.empty());
+         (peer.sent >= peer.remote_consumed + peer.slots || !peer.zero_copy_sends.empty());
 }
 
 Result<SendBuffer> Transport::lease() {
@@ -202,7 +202,7 @@ Result<SendBuffer> Transport::lease() {
   return SendBuffer{index, bytes_of(*buffers_[index]->region).first(setup_.payload_size_max)};
 }
 
-void Transport::give_back(SendBuffer buffer) { unpin(buffer.index); }
+void Transport::return_buffer(SendBuffer buffer) { unpin(buffer.index); }
 
 void Transport::unpin(std::uint32_t index) {
   Buffer& buffer = *buffers_[index];
@@ -226,15 +226,15 @@ void Transport::send(const SendBuffer& buffer, const PayloadHeader& header, std:
     GOSSAMER_CHECK(has_credit(id), "send without credit");
     Peer& peer = *find(id);
     full.sequence = ++peer.sent;
-    if (full.sequence <= kPings && !peer.awake) ping(peer, clock_.now().ns, false);
+    if (full.sequence <= kPings && !peer.round_trip_valid) ping(peer, clock_.now().ns, false);
     sent_to_[id] += header.used;
     peer.newest = full;
-    const bool lent = lends(peer, *buffers_[buffer.index], header.used);
-    if (lent) lend(peer, full.sequence, buffer.index);
+    const bool zero_copy = can_zero_copy(peer, *buffers_[buffer.index], header.used);
+    if (zero_copy) pin_zero_copy(peer, full.sequence, buffer.index);
     peer.unacked.push_back({.sequence = full.sequence,
                             .header = full,
                             .buffer = buffer.index,
-                            .lent = lent,
+                            .zero_copy = zero_copy,
                             .ready = clock_.now()});
     ++buffers_[buffer.index]->pins;
     put(peer, peer.unacked.back());
@@ -246,7 +246,7 @@ Result<std::uint32_t> Transport::checksum_of(std::uint32_t buffer, std::size_t s
   return payload_checksum(bytes_of(*buffers_[buffer]->region).first(size));
 }
 
-// Starts the put for an unacknowledged payload. Returns false on failure; pump() retries.
+// Starts the put for an unacknowledged payload. Returns false on failure; send_pending() retries.
 bool Transport::put(Peer& peer, Unacked& sent) {
   if (setup_.checksum && sent.header.checksum == 0) {
     const auto checksum = checksum_of(sent.buffer, sent.header.used);
@@ -262,23 +262,23 @@ bool Transport::put(Peer& peer, Unacked& sent) {
               .target_offset = (sent.sequence - 1) % peer.slots * peer.slot_size,
               .notification = header,
               .token = next_token_};
-  Writer lent;
-  if (sent.lent) {
-    lent = begin_notification(NotificationKind::lent, setup_, peer.incarnation);
-    lent.bytes(header);
-    lent.put<std::uint64_t>(0);  // offset in the region
-    write_region(lent, request.source->remote());
-    request = {.notification = lent.view(), .token = next_token_};
+  Writer zero_copy;
+  if (sent.zero_copy) {
+    zero_copy = begin_notification(NotificationKind::zero_copy, setup_, peer.incarnation);
+    zero_copy.bytes(header);
+    zero_copy.put<std::uint64_t>(0);  // offset in the region
+    write_region(zero_copy, request.source->remote());
+    request = {.notification = zero_copy.view(), .token = next_token_};
   }
   if (request.size > 0 && !puts_.empty()) {
-    const Time from = may_overtake(sent);
+    const Time from = earliest_start(sent);
     if (clock_.now() < from) return false;
     puts_.begin()->second.overtaken |= from > Time{};
   }
   const Errc status = peer.link->put(request);
   if (status == Errc::io) return report_unreadable(peer, sent, fabric_.description());
   if (status != Errc::ok) return false;  // would_block is retried; a lost link is reported by the fabric
-  if (sent.lent) bytes_lent_ += sent.header.used;
+  if (sent.zero_copy) zero_copy_bytes_sent_ += sent.header.used;
   puts_[next_token_++] = {.peer = peer.id,
                           .generation = peer.generation,
                           .sequence = sent.sequence,
@@ -301,7 +301,7 @@ bool Transport::put(Peer& peer, Unacked& sent) {
 //
 // A put completes one round trip after its last byte is sent, so waiting does not pay off when the round trip
 // dominates the transfer time. A put to a stopped peer never completes, so each put is waited for only once.
-Time Transport::may_overtake(const Unacked& sent) const {
+Time Transport::earliest_start(const Unacked& sent) const {
   const PutInFlight& oldest = puts_.begin()->second;
   if (oldest.size == 0 || oldest.overtaken || oldest.round >= sent.header.round) return Time{};
   const Duration ahead = sent.ready - oldest.ready;
@@ -310,15 +310,15 @@ Time Transport::may_overtake(const Unacked& sent) const {
   return sent.ready + 8 * ahead;
 }
 
-// Reports once that a payload cannot be read from the local device. pump() retries, so the channel resumes if
+// Reports once that a payload cannot be read from the local device. send_pending() retries, so the channel resumes if
 // the device recovers.
-bool Transport::report_unreadable(Peer& peer, Unacked& sent, std::string_view why) {
+bool Transport::report_unreadable(Peer& peer, Unacked& sent, std::string_view cause) {
   sent.sent = clock_.now();
   ++sent.attempts;
   if (!std::exchange(sent.unreadable, true))
-    own_faults_.push_back({setup_.self,
+    device_faults_.push_back({setup_.self,
                            {Errc::io, fmt::format("payload {} to peer {} cannot be read from the device: {}",
-                                                  sent.sequence, peer.id, why)}});
+                                                  sent.sequence, peer.id, cause)}});
   return false;
 }
 
@@ -339,10 +339,10 @@ void Transport::request(const Request& request) {
 
 void Transport::release(const Arrival& arrival) {
   Peer* peer = find(arrival.from);
-  if (!peer || !lies_in(peer->mailbox, peer->borrowed, arrival.bytes.address())) {
+  if (!peer || !contains_address(peer->mailbox, peer->mapped_buffers, arrival.bytes.address())) {
     // The peer was dropped or has restarted since the payload arrived.
-    const auto retired = std::find_if(retired_.begin(), retired_.end(), [&](const Retired& one) {
-      return lies_in(one.mailbox, one.borrowed, arrival.bytes.address());
+    const auto retired = std::find_if(retired_.begin(), retired_.end(), [&](const Retired& item) {
+      return contains_address(item.mailbox, item.mapped_buffers, arrival.bytes.address());
     });
     if (retired != retired_.end() && --retired->held == 0) retired_.erase(retired);
     return;
@@ -350,9 +350,9 @@ void Transport::release(const Arrival& arrival) {
   const auto held = peer->held.find(arrival.header.sequence);
   GOSSAMER_CHECK(held != peer->held.end() && !held->second.released, "arrival released twice");
   held->second.released = true;
-  if (Borrowed* const from = held->second.from) {
+  if (MappedBuffer* const from = held->second.from) {
     --from->held;
-    unmap_spare(*peer);
+    evict_mappings(*peer);
     // All reads of the payload must finish before the sender may reuse the buffer.
     std::atomic_thread_fence(std::memory_order_release);
   }
@@ -361,7 +361,7 @@ void Transport::release(const Arrival& arrival) {
     peer->held.erase(peer->held.begin());
     peer->ack_due = true;
   }
-  pump(*peer);
+  send_pending(*peer);
 }
 
 bool Transport::mailbox_full(PeerId from) const {
@@ -369,11 +369,11 @@ bool Transport::mailbox_full(PeerId from) const {
   return peer && peer->received >= peer->consumed + setup_.window;
 }
 
-void Transport::say_hello(Peer& peer) {
+void Transport::send_hello(Peer& peer) {
   Writer writer = begin_notification(NotificationKind::hello, setup_, peer.incarnation);
   writer.put(setup_.run);
   writer.put<std::uint64_t>(setup_.payload_size_max);
-  writer.put<std::uint32_t>((peer.target ? 1u : 0u) | (peer.hello_known ? 2u : 0u));
+  writer.put<std::uint32_t>((peer.target ? 1u : 0u) | (peer.hello_confirmed ? 2u : 0u));
   writer.put<std::uint32_t>(peer.mailbox ? setup_.window : 0);
   writer.put<std::uint64_t>(peer.mailbox ? slot_size(setup_) : 0);
   write_region(writer, peer.mailbox ? peer.mailbox->remote() : RemoteRegion{});
@@ -386,10 +386,10 @@ void Transport::say_hello(Peer& peer) {
 }
 
 // Sends a best-effort ping or reply. `time` is in nanoseconds on the initiator's clock.
-void Transport::ping(Peer& peer, std::int64_t time, bool answer) {
+void Transport::ping(Peer& peer, std::int64_t time, bool is_reply) {
   Writer writer = begin_notification(NotificationKind::ping, setup_, peer.incarnation);
   writer.put(time);
-  writer.put<std::uint32_t>(answer);
+  writer.put<std::uint32_t>(is_reply);
   if (peer.link) (void)peer.link->notify(writer.view());
 }
 
@@ -402,52 +402,52 @@ void Transport::acknowledge(Peer& peer) {
 
 // Zero-copy may pin at most half of the send buffers, so that slow readers cannot block sends to other peers.
 // The other half is reserved for copies, which complete quickly.
-bool Transport::lends(const Peer& peer, const Buffer& buffer, std::size_t size) const {
-  return setup_.memory == MemoryKind::host && size >= setup_.zero_copy_min_bytes && size > 0 && !peer.declines &&
-         peer.target->mapped() && (buffer.lent > 0 || lent_buffers_ < setup_.send_buffers_max / 2);
+bool Transport::can_zero_copy(const Peer& peer, const Buffer& buffer, std::size_t size) const {
+  return setup_.memory == MemoryKind::host && size >= setup_.zero_copy_min_bytes && size > 0 && !peer.copy_only &&
+         peer.target->mapped() && (buffer.zero_copy_readers > 0 || zero_copy_buffers_ < setup_.send_buffers_max / 2);
 }
 
-void Transport::lend(Peer& peer, Sequence sequence, std::uint32_t index) {
+void Transport::pin_zero_copy(Peer& peer, Sequence sequence, std::uint32_t index) {
   Buffer& buffer = *buffers_[index];
   ++buffer.pins;
-  if (buffer.lent++ == 0) ++lent_buffers_;
-  peer.lent.emplace_back(sequence, index);
+  if (buffer.zero_copy_readers++ == 0) ++zero_copy_buffers_;
+  peer.zero_copy_sends.emplace_back(sequence, index);
 }
 
-void Transport::take_back(std::uint32_t index) {
-  if (--buffers_[index]->lent == 0) --lent_buffers_;
+void Transport::unpin_zero_copy(std::uint32_t index) {
+  if (--buffers_[index]->zero_copy_readers == 0) --zero_copy_buffers_;
   unpin(index);
 }
 
 // Unpins the zero-copy buffers of all payloads that the peer has released.
-void Transport::take_back(Peer& peer, Sequence consumed) {
-  for (; !peer.lent.empty() && peer.lent.front().first <= consumed; peer.lent.pop_front())
-    take_back(peer.lent.front().second);
+void Transport::unpin_zero_copy(Peer& peer, Sequence consumed) {
+  for (; !peer.zero_copy_sends.empty() && peer.zero_copy_sends.front().first <= consumed; peer.zero_copy_sends.pop_front())
+    unpin_zero_copy(peer.zero_copy_sends.front().second);
 }
 
 Traffic Transport::traffic() const {
   Traffic traffic = fabric_.traffic();
-  traffic.bytes_sent += bytes_lent_;
-  traffic.bytes_received += bytes_borrowed_;
+  traffic.bytes_sent += zero_copy_bytes_sent_;
+  traffic.bytes_received += zero_copy_bytes_received_;
   return traffic;
 }
 
 // Exponential backoff, because retransmissions and their acknowledgements alone could saturate a slow link.
 Duration Transport::retry_interval(unsigned repeated) const {
-  constexpr Duration kMost = std::chrono::seconds(10);
-  return std::min(setup_.resend_after * (1 << std::min(repeated, 16u)), std::max(kMost, setup_.resend_after));
+  constexpr Duration kMaxInterval = std::chrono::seconds(10);
+  return std::min(setup_.resend_after * (1 << std::min(repeated, 16u)), std::max(kMaxInterval, setup_.resend_after));
 }
 
 // Sends all pending messages to a peer: hello, acknowledgement, payloads and probe.
-void Transport::pump(Peer& peer) {
+void Transport::send_pending(Peer& peer) {
   if (!peer.link || peer.gone) return;
   const Time now = clock_.now();
   // Retransmit the hello until it is confirmed. It may be lost, or arrive before the peer's set_peer() call.
-  if (!peer.hello_known && peer.hello_sent && now - *peer.hello_sent >= retry_interval(peer.hellos)) {
+  if (!peer.hello_confirmed && peer.hello_sent && now - *peer.hello_sent >= retry_interval(peer.hellos)) {
     peer.hello_due = true;
     ++peer.hellos;
   }
-  if (peer.hello_due) say_hello(peer);
+  if (peer.hello_due) send_hello(peer);
   if (peer.ack_due) acknowledge(peer);
   while (!peer.declined.empty()) {
     Writer writer = begin_notification(NotificationKind::declined, setup_, peer.incarnation);
@@ -462,7 +462,7 @@ void Transport::pump(Peer& peer) {
   }
   // The probe repeats the header of the latest payload. The peer detects the duplicate and acknowledges it
   // again.
-  if (starved(peer) && now - peer.probed >= retry_interval(peer.probes)) {
+  if (needs_probe(peer) && now - peer.probed >= retry_interval(peer.probes)) {
     std::array<std::byte, kPayloadHeaderSize> notification;
     store(peer.newest, notification);
     if (peer.link->notify(notification) == Errc::ok) {
@@ -477,15 +477,15 @@ void Transport::poll(TransportEvents* events) {
   dropped_.clear();
   fabric_events_.clear();
   fabric_.poll(&fabric_events_);
-  for (const Ended& ended : fabric_events_.ended) {
-    const auto found = puts_.find(ended.token);
+  for (const Completion& completion : fabric_events_.completions) {
+    const auto found = puts_.find(completion.token);
     if (found == puts_.end()) continue;  // started by an earlier Transport on this fabric
     const PutInFlight put = found->second;
     puts_.erase(found);
     unpin(put.buffer);
     Peer* peer = find(put.peer);
     if (!peer || peer->generation != put.generation) continue;  // the peer was dropped
-    if (put.size > 0) learn(*peer, clock_.now() - put.ready);
+    if (put.size > 0) update_pipeline_depth(*peer, clock_.now() - put.ready);
     for (Unacked& sent : peer->unacked)
       if (sent.sequence == put.sequence) sent.in_flight = false;
     drop_acknowledged(*peer);
@@ -493,39 +493,39 @@ void Transport::poll(TransportEvents* events) {
   for (const Notification& notification : fabric_events_.notifications) on_notification(notification.bytes(), events);
   for (const std::uint32_t link : fabric_events_.down)
     if (const auto found = links_.find(link); found != links_.end())
-      if (Peer* peer = find(found->second)) lose(*peer, events);
-  for (auto& [id, peer] : peers_) pump(*peer);
-  events->faults.insert(events->faults.end(), own_faults_.begin(), own_faults_.end());
-  own_faults_.clear();
+      if (Peer* peer = find(found->second)) mark_lost(*peer, events);
+  for (auto& [id, peer] : peers_) send_pending(*peer);
+  events->faults.insert(events->faults.end(), device_faults_.begin(), device_faults_.end());
+  device_faults_.clear();
 }
 
 void Transport::drop_acknowledged(Peer& peer) {
   std::erase_if(peer.unacked, [&](Unacked& sent) {
-    if (sent.sequence > peer.received_there) return false;
+    if (sent.sequence > peer.remote_received) return false;
     release_retained(sent);
     return !sent.in_flight;
   });
 }
 
 // Reports all unacknowledged payloads as peer_gone.
-void Transport::end_sends(Peer& peer, std::vector<Delivery>* deliveries) {
+void Transport::fail_sends(Peer& peer, std::vector<Delivery>* deliveries) {
   for (Unacked& sent : peer.unacked) {
     release_retained(sent);
-    if (sent.sequence > peer.received_there) deliveries->push_back({peer.id, sent.sequence, Errc::peer_gone});
+    if (sent.sequence > peer.remote_received) deliveries->push_back({peer.id, sent.sequence, Errc::peer_gone});
   }
   peer.unacked.clear();
   // The peer's process may still be reading its zero-copy buffers, even though it is disconnected.
-  for (const auto& [sequence, buffer] : peer.lent) {
+  for (const auto& [sequence, buffer] : peer.zero_copy_sends) {
     buffers_[buffer]->tainted = true;
-    take_back(buffer);
+    unpin_zero_copy(buffer);
   }
-  peer.lent.clear();
+  peer.zero_copy_sends.clear();
 }
 
 bool Transport::drained() const {
   for (const auto& [id, peer] : peers_) {
     if (peer->gone || !peer->link) continue;
-    if (peer->received_there < peer->sent || peer->ack_due || peer->hello_due) return false;
+    if (peer->remote_received < peer->sent || peer->ack_due || peer->hello_due) return false;
     if (!peer->unacked.empty()) return false;
   }
   return true;
@@ -536,7 +536,7 @@ Time Transport::next_deadline() const {
   for (const auto& [id, peer] : peers_) {
     if (peer->gone || !peer->link) continue;
     if (peer->hello_due) next = std::min(next, clock_.now() + std::chrono::milliseconds(1));
-    if (!peer->hello_known && peer->hello_sent)
+    if (!peer->hello_confirmed && peer->hello_sent)
       next = std::min(next, *peer->hello_sent + retry_interval(peer->hellos));
     if (peer->ack_due || !peer->declined.empty())
       next = std::min(next, clock_.now() + std::chrono::milliseconds(1));
@@ -545,12 +545,12 @@ Time Transport::next_deadline() const {
       Time due = clock_.now() + std::chrono::milliseconds(1);
       if (sent.sent) {
         due = *sent.sent + retry_interval(sent.attempts - 1);
-      } else if (!sent.lent && !puts_.empty()) {
-        due = std::max(due, may_overtake(sent));
+      } else if (!sent.zero_copy && !puts_.empty()) {
+        due = std::max(due, earliest_start(sent));
       }
       next = std::min(next, due);
     }
-    if (starved(*peer)) next = std::min(next, peer->probed + retry_interval(peer->probes));
+    if (needs_probe(*peer)) next = std::min(next, peer->probed + retry_interval(peer->probes));
   }
   return next;
 }

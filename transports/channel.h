@@ -150,7 +150,7 @@ class Transport {
   // Takes a send buffer from the pool. Errors: would_block if all buffers are in use; unsupported as in
   // open(); any fabric error.
   Result<SendBuffer> lease();
-  void give_back(SendBuffer buffer);
+  void return_buffer(SendBuffer buffer);
 
   // Sends the first header.used bytes of the buffer to each peer in `to`. Do not modify the buffer
   // afterwards. The caller sets the header's codec, phase, kind, round, view, count and used fields; the
@@ -189,7 +189,7 @@ class Transport {
   struct Peer;
   struct Buffer;
   struct Unacked;
-  struct Borrowed;
+  struct MappedBuffer;
   struct StoredPayload;
   struct PutInFlight {
     PeerId peer = 0;
@@ -204,7 +204,7 @@ class Transport {
   // The mailbox and mapped buffers of a dropped peer, kept until their arrivals are released.
   struct Retired {
     std::unique_ptr<Region> mailbox;
-    std::map<std::string, Borrowed> borrowed;
+    std::map<std::string, MappedBuffer> mapped_buffers;
     std::size_t held = 0;
   };
 
@@ -212,24 +212,24 @@ class Transport {
   Result<std::unique_ptr<Region>> allocate(std::size_t size);
   PayloadBytes<std::byte> bytes_of(const Region& region) const;
   Peer* find(PeerId peer) const;
-  void say_hello(Peer& peer);
+  void send_hello(Peer& peer);
   void acknowledge(Peer& peer);
-  static std::size_t on_the_way(const Peer& peer);
-  static void learn(Peer& peer, Duration took);
-  void end_sends(Peer& peer, std::vector<Delivery>* deliveries);
+  static std::size_t count_in_flight(const Peer& peer);
+  static void update_pipeline_depth(Peer& peer, Duration elapsed);
+  void fail_sends(Peer& peer, std::vector<Delivery>* deliveries);
   bool put(Peer& peer, Unacked& sent);
-  Time may_overtake(const Unacked& sent) const;
-  bool report_unreadable(Peer& peer, Unacked& sent, std::string_view why);
+  Time earliest_start(const Unacked& sent) const;
+  bool report_unreadable(Peer& peer, Unacked& sent, std::string_view cause);
   Result<std::uint32_t> checksum_of(std::uint32_t buffer, std::size_t size) const;
-  bool lends(const Peer& peer, const Buffer& buffer, std::size_t size) const;
-  void lend(Peer& peer, Sequence sequence, std::uint32_t buffer);
-  void take_back(Peer& peer, Sequence consumed);
-  void take_back(std::uint32_t buffer);
-  Borrowed* borrow(Peer& peer, const RemoteRegion& region, Error* error);
-  void unmap_spare(Peer& peer);
+  bool can_zero_copy(const Peer& peer, const Buffer& buffer, std::size_t size) const;
+  void pin_zero_copy(Peer& peer, Sequence sequence, std::uint32_t buffer);
+  void unpin_zero_copy(Peer& peer, Sequence consumed);
+  void unpin_zero_copy(std::uint32_t buffer);
+  MappedBuffer* map_buffer(Peer& peer, const RemoteRegion& region, Error* error);
+  void evict_mappings(Peer& peer);
   Duration retry_interval(unsigned repeated) const;
-  void pump(Peer& peer);
-  bool starved(const Peer& peer) const;
+  void send_pending(Peer& peer);
+  bool needs_probe(const Peer& peer) const;
   void unpin(std::uint32_t buffer);
   void release_retained(Unacked& sent);
   void drop_acknowledged(Peer& peer);
@@ -237,16 +237,16 @@ class Transport {
   void on_notification(std::span<const std::byte> notification, TransportEvents* events);
   void on_hello(const Prefix& prefix, Reader& reader, TransportEvents* events);
   void on_ack(Peer& peer, Reader& reader, TransportEvents* events);
-  void on_lent(const Prefix& prefix, Reader& reader, TransportEvents* events);
+  void on_zero_copy(const Prefix& prefix, Reader& reader, TransportEvents* events);
   void on_declined(Peer& peer, Reader& reader, TransportEvents* events);
   void on_request(Peer& peer, Reader& reader, TransportEvents* events);
-  void ping(Peer& peer, std::int64_t time, bool answer);
+  void ping(Peer& peer, std::int64_t time, bool is_reply);
   void on_ping(Peer& peer, Reader& reader, TransportEvents* events);
   Peer* check_payload(const PayloadHeader& header, TransportEvents* events);
   void arrive(Peer& peer, const StoredPayload& payload, TransportEvents* events);
   void deliver(Peer& peer, const StoredPayload& payload, TransportEvents* events);
   std::optional<Fault> checksum_fault(const Arrival& arrival) const;
-  void lose(Peer& peer, TransportEvents* events);
+  void mark_lost(Peer& peer, TransportEvents* events);
 
   TransportSetup setup_;
   Fabric& fabric_;
@@ -259,12 +259,12 @@ class Transport {
   std::map<std::uint64_t, PutInFlight> puts_;  // by token
   std::uint64_t next_token_ = 1;
   std::uint64_t next_generation_ = 1;
-  std::size_t lent_buffers_ = 0;
-  std::uint64_t bytes_lent_ = 0, bytes_borrowed_ = 0;
+  std::size_t zero_copy_buffers_ = 0;
+  std::uint64_t zero_copy_bytes_sent_ = 0, zero_copy_bytes_received_ = 0;
   std::map<PeerId, std::uint64_t> sent_to_;
   std::vector<Retired> retired_;
   std::vector<Delivery> dropped_;  // sends to dropped peers, reported by the next poll()
-  std::vector<Fault> own_faults_;  // local device errors, reported by the next poll()
+  std::vector<Fault> device_faults_;  // local device errors, reported by the next poll()
   FabricEvents fabric_events_;
 };
 

@@ -14,13 +14,13 @@ void Transport::fault(PeerId peer, Errc code, std::string text, TransportEvents*
   events->faults.push_back({peer < setup_.peers ? peer : setup_.self, {code, std::move(text)}});
 }
 
-void Transport::lose(Peer& peer, TransportEvents* events) {
+void Transport::mark_lost(Peer& peer, TransportEvents* events) {
   if (peer.gone) return;
   peer.gone = true;
-  end_sends(peer, &events->deliveries);
-  for (const auto& [sequence, payload] : peer.early)
+  fail_sends(peer, &events->deliveries);
+  for (const auto& [sequence, payload] : peer.out_of_order)
     if (payload.from) --payload.from->held;
-  peer.early.clear();
+  peer.out_of_order.clear();
   events->gone.push_back(peer.id);
 }
 
@@ -59,7 +59,7 @@ void Transport::on_notification(std::span<const std::byte> notification, Transpo
       peer && !peer->gone && prefix.incarnation == peer->incarnation && prefix.to == setup_.incarnation;
   switch (kind) {
     case NotificationKind::hello: return on_hello(prefix, reader, events);
-    case NotificationKind::lent: return on_lent(prefix, reader, events);
+    case NotificationKind::zero_copy: return on_zero_copy(prefix, reader, events);
     case NotificationKind::ack:
       if (current) on_ack(*peer, reader, events);
       return;
@@ -81,8 +81,8 @@ void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* 
   const auto run = reader.get<std::uint64_t>();
   const auto payload_size_max = reader.get<std::uint64_t>();
   const auto flags = reader.get<std::uint32_t>();
-  const bool has_ours = flags & 1;       // the peer has opened our mailbox
-  const bool knows_we_know = flags & 2;  // the peer needs no reply
+  const bool opened_our_mailbox = flags & 1;       // the peer has opened our mailbox
+  const bool handshake_done = flags & 2;  // the peer needs no reply
   const auto slots = reader.get<std::uint32_t>();
   const auto size = reader.get<std::uint64_t>();
   const RemoteRegion region = read_region(reader);
@@ -108,7 +108,7 @@ void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* 
   if (prefix.incarnation < peer->incarnation || (prefix.to != 0 && prefix.to != setup_.incarnation)) return;
   if (prefix.incarnation > peer->incarnation) {
     // The peer has restarted. Ignore its messages until set_peer() provides its new address.
-    if (!peer->gone) lose(*peer, events);
+    if (!peer->gone) mark_lost(*peer, events);
     if (prefix.incarnation > std::exchange(peer->announced, std::max(peer->announced, prefix.incarnation)))
       events->restarted.push_back(peer->id);
     return;
@@ -120,7 +120,7 @@ void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* 
   if (slots > 0 && !peer->target) {
     auto target = peer->link->open(region);
     // The peer has died since it sent this hello.
-    if (!target && target.error().code == Errc::peer_gone) return lose(*peer, events);
+    if (!target && target.error().code == Errc::peer_gone) return mark_lost(*peer, events);
     if (!target)
       return fault(target.error().code,
                    fmt::format("cannot open the mailbox of peer {}: {}", peer->id, target.error().message));
@@ -128,15 +128,15 @@ void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* 
     peer->slots = slots;
     peer->slot_size = size;
   }
-  if (has_ours && !peer->hello_known && peer->hellos == 0 && peer->granted) {
-    peer->answered(clock_.now() - *peer->granted);
-    peer->awake = peer->greeted;
+  if (opened_our_mailbox && !peer->hello_confirmed && peer->hellos == 0 && peer->granted) {
+    peer->record_round_trip(clock_.now() - *peer->granted);
+    peer->round_trip_valid = peer->hello_received;
   }
-  peer->greeted = true;
+  peer->hello_received = true;
   // Our current hello is confirmed if the peer has opened its mailbox, or if it grants no mailbox.
-  if (has_ours || !peer->mailbox) peer->hello_known = true;
-  if (!knows_we_know) peer->hello_due = true;
-  pump(*peer);
+  if (opened_our_mailbox || !peer->mailbox) peer->hello_confirmed = true;
+  if (!handshake_done) peer->hello_due = true;
+  send_pending(*peer);
 }
 
 void Transport::on_ack(Peer& peer, Reader& reader, TransportEvents* events) {
@@ -150,10 +150,10 @@ void Transport::on_ack(Peer& peer, Reader& reader, TransportEvents* events) {
                  fmt::format("peer {} sent an invalid acknowledgement for payload {} (last sent: {})", peer.id, received, peer.sent), events);
   peer.probed = clock_.now();
   peer.probes = 0;
-  peer.consumed_there = std::max(peer.consumed_there, consumed);
-  take_back(peer, peer.consumed_there);
-  while (peer.received_there < received)
-    events->deliveries.push_back({peer.id, ++peer.received_there, Errc::ok});
+  peer.remote_consumed = std::max(peer.remote_consumed, consumed);
+  unpin_zero_copy(peer, peer.remote_consumed);
+  while (peer.remote_received < received)
+    events->deliveries.push_back({peer.id, ++peer.remote_received, Errc::ok});
   drop_acknowledged(peer);
 }
 
@@ -173,7 +173,7 @@ Transport::Peer* Transport::check_payload(const PayloadHeader& header, Transport
   } else if (header.sequence > peer->consumed + setup_.window || header.sequence == 0) {
     fault(fmt::format("peer {} sent payload {} without credit (the window ends at payload {})", header.sender, header.sequence,
                       peer->consumed + setup_.window));
-  } else if (header.sequence <= peer->received || peer->early.contains(header.sequence)) {
+  } else if (header.sequence <= peer->received || peer->out_of_order.contains(header.sequence)) {
     peer->ack_due = true;  // duplicate: the acknowledgement was lost or is late
   } else {
     return peer;
@@ -181,7 +181,7 @@ Transport::Peer* Transport::check_payload(const PayloadHeader& header, Transport
   return nullptr;
 }
 
-void Transport::on_lent(const Prefix& prefix, Reader& reader, TransportEvents* events) {
+void Transport::on_zero_copy(const Prefix& prefix, Reader& reader, TransportEvents* events) {
   const auto fault = [&](std::string text) {
     this->fault(prefix.sender, Errc::corrupt, std::move(text), events);
   };
@@ -200,25 +200,25 @@ void Transport::on_lent(const Prefix& prefix, Reader& reader, TransportEvents* e
   Peer* const peer = check_payload(*header, events);
   if (!peer) return;
   Error error;
-  Borrowed* const from = borrow(*peer, region, &error);
+  MappedBuffer* const from = map_buffer(*peer, region, &error);
   if (!from) {
     // peer_gone means that the sender died, or dropped us and freed the buffer. For other errors, request a
     // copy.
     if (error.code != Errc::peer_gone) peer->declined.insert(header->sequence);
-    return pump(*peer);
+    return send_pending(*peer);
   }
   ++from->held;
-  from->used = ++peer->borrows;
-  bytes_borrowed_ += header->used;
+  from->used = ++peer->lru_clock;
+  zero_copy_bytes_received_ += header->used;
   arrive(*peer, {.header = *header, .from = from, .offset = static_cast<std::size_t>(offset)}, events);
 }
 
-Transport::Borrowed* Transport::borrow(Peer& peer, const RemoteRegion& region, Error* error) {
+Transport::MappedBuffer* Transport::map_buffer(Peer& peer, const RemoteRegion& region, Error* error) {
   if (setup_.memory != MemoryKind::host) {
     *error = {Errc::unsupported, "zero-copy is not supported with device memory"};
     return nullptr;
   }
-  if (const auto known = peer.borrowed.find(region.key); known != peer.borrowed.end()) return &known->second;
+  if (const auto known = peer.mapped_buffers.find(region.key); known != peer.mapped_buffers.end()) return &known->second;
   if (!peer.link) {
     if (const auto opened = open(peer.id, false); !opened) {
       *error = opened.error();
@@ -230,23 +230,23 @@ Transport::Borrowed* Transport::borrow(Peer& peer, const RemoteRegion& region, E
     *error = mapping.error();
     return nullptr;
   }
-  Borrowed& made = peer.borrowed[region.key];
-  made.mapping = std::move(*mapping);
-  unmap_spare(peer);
-  return &made;
+  MappedBuffer& buffer = peer.mapped_buffers[region.key];
+  buffer.mapping = std::move(*mapping);
+  evict_mappings(peer);
+  return &buffer;
 }
 
 // Evicts the least recently used mappings. A sender cycles through about `window` buffers, so older mappings
 // may refer to memory that it has freed.
-void Transport::unmap_spare(Peer& peer) {
-  while (peer.borrowed.size() > 2 * setup_.window + 2) {
-    auto oldest = peer.borrowed.end();
-    for (auto one = peer.borrowed.begin(); one != peer.borrowed.end(); ++one)
-      if (one->second.held == 0 && one->second.used > 0 &&
-          (oldest == peer.borrowed.end() || one->second.used < oldest->second.used))
-        oldest = one;
-    if (oldest == peer.borrowed.end()) return;
-    peer.borrowed.erase(oldest);
+void Transport::evict_mappings(Peer& peer) {
+  while (peer.mapped_buffers.size() > 2 * setup_.window + 2) {
+    auto oldest = peer.mapped_buffers.end();
+    for (auto item = peer.mapped_buffers.begin(); item != peer.mapped_buffers.end(); ++item)
+      if (item->second.held == 0 && item->second.used > 0 &&
+          (oldest == peer.mapped_buffers.end() || item->second.used < oldest->second.used))
+        oldest = item;
+    if (oldest == peer.mapped_buffers.end()) return;
+    peer.mapped_buffers.erase(oldest);
   }
 }
 
@@ -256,19 +256,19 @@ void Transport::on_declined(Peer& peer, Reader& reader, TransportEvents* events)
   if (!reader.ok() || sequence == 0 || sequence > peer.sent)
     return fault(peer.id, Errc::corrupt,
                  fmt::format("peer {} declined payload {}, which was never sent (last sent: {})", peer.id, sequence, peer.sent), events);
-  peer.declines = true;
+  peer.copy_only = true;
   for (Unacked& sent : peer.unacked) {
-    if (!sent.lent || sent.sequence <= peer.received_there) continue;
-    sent.lent = false;
-    if (sent.sent) bytes_lent_ -= sent.header.used;
+    if (!sent.zero_copy || sent.sequence <= peer.remote_received) continue;
+    sent.zero_copy = false;
+    if (sent.sent) zero_copy_bytes_sent_ -= sent.header.used;
     sent.sent.reset();
     if (!std::exchange(sent.retained, true)) ++buffers_[sent.buffer]->pins;
     // The entry exists, because an unacknowledged payload cannot have been released.
-    const auto lent = std::ranges::find(peer.lent, sent.sequence, &std::pair<Sequence, std::uint32_t>::first);
-    take_back(lent->second);
-    peer.lent.erase(lent);
+    const auto zero_copy = std::ranges::find(peer.zero_copy_sends, sent.sequence, &std::pair<Sequence, std::uint32_t>::first);
+    unpin_zero_copy(zero_copy->second);
+    peer.zero_copy_sends.erase(zero_copy);
   }
-  pump(peer);
+  send_pending(peer);
 }
 
 void Transport::on_request(Peer& peer, Reader& reader, TransportEvents* events) {
@@ -284,20 +284,20 @@ void Transport::on_request(Peer& peer, Reader& reader, TransportEvents* events) 
 
 void Transport::on_ping(Peer& peer, Reader& reader, TransportEvents* events) {
   const auto time = reader.get<std::int64_t>();
-  const auto answer = reader.get<std::uint32_t>();
+  const auto is_reply = reader.get<std::uint32_t>();
   if (!reader.ok())
     return fault(peer.id, Errc::corrupt, fmt::format("peer {} sent a malformed ping", peer.id),
                  events);
-  if (answer == 0) return ping(peer, time, true);
+  if (is_reply == 0) return ping(peer, time, true);
   const Time now = clock_.now();
   if (time < 0 || time > now.ns) return;
-  peer.answered(Duration(now.ns - time));
+  peer.record_round_trip(Duration(now.ns - time));
 }
 
 void Transport::arrive(Peer& peer, const StoredPayload& payload, TransportEvents* events) {
-  peer.early.emplace(payload.header.sequence, payload);
-  for (auto next = peer.early.begin(); next != peer.early.end() && next->first == peer.received + 1;
-       next = peer.early.erase(next))
+  peer.out_of_order.emplace(payload.header.sequence, payload);
+  for (auto next = peer.out_of_order.begin(); next != peer.out_of_order.end() && next->first == peer.received + 1;
+       next = peer.out_of_order.erase(next))
     deliver(peer, next->second, events);
 }
 

@@ -18,7 +18,7 @@ namespace gossamer {
 
 // The layout of control notifications is in gossip/PROTOCOL.md.
 inline constexpr std::uint32_t kControlMagic = 0x43535347;  // "GSSC"
-enum class NotificationKind : std::uint16_t { hello = 1, ack = 2, lent = 3, declined = 4, request = 5, ping = 6 };
+enum class NotificationKind : std::uint16_t { hello = 1, ack = 2, zero_copy = 3, declined = 4, request = 5, ping = 6 };
 
 inline Writer begin_notification(NotificationKind kind, const TransportSetup& setup, Incarnation to) {
   Writer writer;
@@ -69,7 +69,7 @@ struct Transport::Buffer {
   std::unique_ptr<Region> region;
   // Reference count: the caller of lease(), unacknowledged payloads, puts in flight and zero-copy receivers.
   std::uint32_t pins = 0;
-  std::uint32_t lent = 0;  // receivers that read it in place
+  std::uint32_t zero_copy_readers = 0;  // receivers that read it in place
   // A receiver disconnected without releasing the buffer and may still read it, so it must not be reused.
   bool tainted = false;
 };
@@ -79,7 +79,7 @@ struct Transport::Unacked {
   Sequence sequence = 0;
   PayloadHeader header;
   std::uint32_t buffer = 0;
-  bool lent = false;  // the receiver reads the send buffer in place
+  bool zero_copy = false;  // the receiver reads the send buffer in place
   // Pins the buffer for a future put. A put in flight holds its own pin.
   bool retained = true;
   bool in_flight = false;
@@ -90,7 +90,7 @@ struct Transport::Unacked {
 };
 
 // A local peer's send buffer, mapped for zero-copy reads.
-struct Transport::Borrowed {
+struct Transport::MappedBuffer {
   std::unique_ptr<Mapping> mapping;
   std::size_t held = 0;    // unreleased payloads in this buffer
   std::uint64_t used = 0;  // logical time of the last use, for LRU eviction
@@ -99,14 +99,14 @@ struct Transport::Borrowed {
 // A received payload, stored in the sender's buffer or in a mailbox slot.
 struct Transport::StoredPayload {
   PayloadHeader header;
-  Borrowed* from = nullptr;  // null: in the mailbox
+  MappedBuffer* from = nullptr;  // null: in the mailbox
   std::size_t offset = 0;
   bool released = false;
 };
 
 // Bounds on the number of in-flight payloads that saturate a link; see Transport::busy(). The minimum is two,
 // so that the next payload is sent while the previous completion is pending.
-inline constexpr std::size_t kKeepBusyLeast = 2, kKeepBusyMost = 64;
+inline constexpr std::size_t kMinPipelineDepth = 2, kMaxPipelineDepth = 64;
 
 struct Transport::Peer {
   PeerId id = 0;
@@ -123,13 +123,13 @@ struct Transport::Peer {
   std::uint64_t slot_size = 0;
   std::uint32_t slots = 0;
   Sequence sent = 0;
-  Sequence consumed_there = 0;  // the peer has released all payloads up to this one
-  Sequence received_there = 0;  // the peer has received all payloads up to this one
+  Sequence remote_consumed = 0;  // the peer has released all payloads up to this one
+  Sequence remote_received = 0;  // the peer has received all payloads up to this one
   std::deque<Unacked> unacked;  // sorted by sequence number
   // Unreleased zero-copy payloads and their buffer indices, sorted by sequence number.
-  std::deque<std::pair<Sequence, std::uint32_t>> lent;
-  bool declines = false;  // the peer cannot map our memory
-  std::size_t keep_busy = kKeepBusyMost;
+  std::deque<std::pair<Sequence, std::uint32_t>> zero_copy_sends;
+  bool copy_only = false;  // the peer cannot map our memory
+  std::size_t pipeline_depth = kMaxPipelineDepth;
   PayloadHeader newest;  // header of the last payload sent; see needs_probe()
   unsigned probes = 0;   // unanswered probes
   Time probed;           // time of the last acknowledgement or probe; used on unreliable fabrics
@@ -139,23 +139,23 @@ struct Transport::Peer {
   std::unique_ptr<Region> mailbox;
   Sequence received = 0;                     // all payloads up to this one have been returned by poll()
   Sequence consumed = 0;                     // all payloads up to this one have been released
-  std::map<Sequence, StoredPayload> early;   // waiting for an earlier payload
+  std::map<Sequence, StoredPayload> out_of_order;   // waiting for an earlier payload
   std::map<Sequence, StoredPayload> held;    // returned by poll(), not yet counted in `consumed`
-  std::map<std::string, Borrowed> borrowed;  // by the region's key
-  std::uint64_t borrows = 0;
+  std::map<std::string, MappedBuffer> mapped_buffers;  // by the region's key
+  std::uint64_t lru_clock = 0;
   std::set<Sequence> declined;  // unmappable zero-copy payloads, not yet reported to the sender
   bool ack_due = false;
 
   bool hello_due = false;
-  bool hello_known = false;  // the peer has confirmed our current hello
+  bool hello_confirmed = false;  // the peer has confirmed our current hello
   std::optional<Time> hello_sent;
   unsigned hellos = 0;          // retransmissions so far
   std::optional<Time> granted;  // when the first hello with a mailbox was sent
-  bool awake = false;           // the peer was already polling when it answered that hello
-  bool greeted = false;         // at least one hello has arrived
+  bool round_trip_valid = false;           // the peer was already polling when it answered that hello
+  bool hello_received = false;         // at least one hello has arrived
 
   std::optional<Duration> round_trip;  // minimum over the handshake and all pings
-  void answered(Duration took) { round_trip = std::min(round_trip.value_or(took), took); }
+  void record_round_trip(Duration elapsed) { round_trip = std::min(round_trip.value_or(elapsed), elapsed); }
 };
 
 }  // namespace gossamer

@@ -53,7 +53,7 @@ struct Driver {
   // Null in drivers before CUDA 11.3.
   Status (*cuFlushGPUDirectRDMAWrites)(int target, int scope) = nullptr;
 
-  std::string say(Status status) const {
+  std::string format_status(Status status) const {
     const char* text = nullptr;
     const bool known = cuGetErrorString(status, &text) == kSuccess && text != nullptr;
     return (known ? text : "error") + std::string(" (") + std::to_string(status) + ")";
@@ -67,16 +67,16 @@ namespace {
 using namespace cuda_driver;
 
 // Makes a context current on the calling thread, for the lifetime of this object.
-class Current {
+class ContextGuard {
  public:
-  Current(const Driver& driver, Context context)
+  ContextGuard(const Driver& driver, Context context)
       : driver_(driver), status(driver.cuCtxPushCurrent(context)) {}
-  ~Current() {
-    Context was = nullptr;
-    if (status == kSuccess) (void)driver_.cuCtxPopCurrent(&was);
+  ~ContextGuard() {
+    Context previous = nullptr;
+    if (status == kSuccess) (void)driver_.cuCtxPopCurrent(&previous);
   }
-  Current(const Current&) = delete;
-  Current& operator=(const Current&) = delete;
+  ContextGuard(const ContextGuard&) = delete;
+  ContextGuard& operator=(const ContextGuard&) = delete;
 
  private:
   const Driver& driver_;
@@ -95,10 +95,10 @@ class CudaMemory final : public DeviceMemory {
 
   Result<> open(int device) {
     device_ = device;
-    GOSSAMER_TRY(must(driver_.cuDeviceGet(&handle_, device), "selecting the device"));
+    GOSSAMER_TRY(check(driver_.cuDeviceGet(&handle_, device), "selecting the device"));
     char text[256] = {};
     if (driver_.cuDeviceGetName(text, sizeof text - 1, handle_) == kSuccess) name_ = text;
-    GOSSAMER_TRY(must(driver_.cuDevicePrimaryCtxRetain(&context_, handle_), "retaining the primary context"));
+    GOSSAMER_TRY(check(driver_.cuDevicePrimaryCtxRetain(&context_, handle_), "retaining the primary context"));
     int ordering = 0;
     const bool known = driver_.cuDeviceGetAttribute(&ordering, kWritesOrdering, handle_) == kSuccess;
     flushes_ = known && ordering < kOrderedForOwner && driver_.cuFlushGPUDirectRDMAWrites != nullptr;
@@ -109,50 +109,50 @@ class CudaMemory final : public DeviceMemory {
   std::string name() const override { return name_ + " (device " + std::to_string(device_) + ")"; }
 
   Result<std::byte*> allocate(std::size_t size) override {
-    const Current current(driver_, context_);
-    GOSSAMER_TRY(must(current.status, "activating the context"));
+    const ContextGuard current(driver_, context_);
+    GOSSAMER_TRY(check(current.status, "activating the context"));
     Address address = 0;
-    GOSSAMER_TRY(must(driver_.cuMemAlloc(&address, size), "allocating " + std::to_string(size) + " bytes"));
+    GOSSAMER_TRY(check(driver_.cuMemAlloc(&address, size), "allocating " + std::to_string(size) + " bytes"));
     // Without this attribute a copy may return early, and the NIC would send stale data.
-    const unsigned yes = 1;
+    const unsigned enable = 1;
     auto done =
-        must(driver_.cuPointerSetAttribute(&yes, kSyncMemops, address), "enabling synchronous memory operations");
-    if (done) done = must(driver_.cuMemsetD8Async(address, 0, size, kStreamPerThread), "clearing memory");
-    if (done) done = must(driver_.cuStreamSynchronize(kStreamPerThread), "clearing memory");
+        check(driver_.cuPointerSetAttribute(&enable, kSyncMemops, address), "enabling synchronous memory operations");
+    if (done) done = check(driver_.cuMemsetD8Async(address, 0, size, kStreamPerThread), "clearing memory");
+    if (done) done = check(driver_.cuStreamSynchronize(kStreamPerThread), "clearing memory");
     if (done) return reinterpret_cast<std::byte*>(address);
     (void)driver_.cuMemFree(address);
     return Failure(done.error());
   }
 
   void release(std::byte* memory) override {
-    const Current current(driver_, context_);
+    const ContextGuard current(driver_, context_);
     if (current.status == kSuccess) (void)driver_.cuMemFree(reinterpret_cast<Address>(memory));
   }
 
   // With unified virtual addressing, the driver infers the direction of the copy.
   Result<> copy(const std::byte* from, std::byte* to, std::size_t size) override {
     if (size == 0) return {};
-    const Current current(driver_, context_);
-    GOSSAMER_TRY(must(current.status, "activating the context"));
-    GOSSAMER_TRY(must(driver_.cuMemcpyAsync(reinterpret_cast<Address>(to), reinterpret_cast<Address>(from),
+    const ContextGuard current(driver_, context_);
+    GOSSAMER_TRY(check(current.status, "activating the context"));
+    GOSSAMER_TRY(check(driver_.cuMemcpyAsync(reinterpret_cast<Address>(to), reinterpret_cast<Address>(from),
                                             size, kStreamPerThread),
                       "copying " + std::to_string(size) + " bytes"));
-    return must(driver_.cuStreamSynchronize(kStreamPerThread), "copying " + std::to_string(size) + " bytes");
+    return check(driver_.cuStreamSynchronize(kStreamPerThread), "copying " + std::to_string(size) + " bytes");
   }
 
-  Result<> settle() override {
+  Result<> flush_remote_writes() override {
     if (!flushes_) return {};
-    const Current current(driver_, context_);
-    GOSSAMER_TRY(must(current.status, "activating the context"));
-    return must(driver_.cuFlushGPUDirectRDMAWrites(kFlushCurrentContext, kFlushToOwner),
+    const ContextGuard current(driver_, context_);
+    GOSSAMER_TRY(check(current.status, "activating the context"));
+    return check(driver_.cuFlushGPUDirectRDMAWrites(kFlushCurrentContext, kFlushToOwner),
                 "flushing GPUDirect RDMA writes");
   }
 
  private:
-  Result<> must(Status status, const std::string& doing) const {
+  Result<> check(Status status, const std::string& action) const {
     if (status == kSuccess) return {};
     return fail(Errc::io,
-                "CUDA device " + std::to_string(device_) + ", " + doing + ": " + driver_.say(status));
+                "CUDA device " + std::to_string(device_) + ", " + action + ": " + driver_.format_status(status));
   }
 
   const Driver driver_;
@@ -191,7 +191,7 @@ Result<std::shared_ptr<DeviceMemory>> make_cuda_memory(const CudaMemoryOptions& 
   GOSSAMER_TRY_ASSIGN(const Driver driver, load(options.driver));
   int count = 0;
   if (const Status status = driver.cuInit(0); status != kSuccess)
-    return fail(Errc::unsupported, "cannot initialize the CUDA driver: " + driver.say(status) +
+    return fail(Errc::unsupported, "cannot initialize the CUDA driver: " + driver.format_status(status) +
                                        "; check nvidia-smi and CUDA_VISIBLE_DEVICES");
   if (driver.cuDeviceGetCount(&count) != kSuccess || count == 0)
     return fail(Errc::unsupported, "no CUDA device found; check nvidia-smi and CUDA_VISIBLE_DEVICES");

@@ -33,7 +33,7 @@ class DeviceMemory {
   virtual Result<> copy(const std::byte* from, std::byte* to, std::size_t size) = 0;
 
   // Makes completed RDMA writes visible to subsequent device work. Errors: io.
-  virtual Result<> settle() = 0;
+  virtual Result<> flush_remote_writes() = 0;
 };
 
 // How bytes move between device memory and the network.
@@ -55,13 +55,13 @@ struct Device {
 // Copies `size` bytes to or from a region. `device` is null for host memory. On failure, returns false and
 // sets `error`.
 inline bool copy_bytes(DeviceMemory* device, const std::byte* from, std::byte* to, std::size_t size,
-                       std::string* why_not) {
+                       std::string* error) {
   if (device == nullptr) {
     if (size > 0) std::memcpy(to, from, size);
     return true;
   }
   const auto copied = device->copy(from, to, size);
-  if (!copied) *why_not = copied.error().message;
+  if (!copied) *error = copied.error().message;
   return copied.has_value();
 }
 

@@ -124,7 +124,7 @@ inline Result<std::unique_ptr<Mapping>> Link::map(const RemoteRegion&) {
 // Reports that a put has finished and its source may be reused. With status ok, the data has reached the peer
 // or will do so before the notification, as far as the fabric can tell. With peer_gone or timed_out, delivery
 // is unknown.
-struct Ended {
+struct Completion {
   std::uint64_t token = 0;
   Errc status = Errc::ok;
 };
@@ -141,13 +141,13 @@ struct Notification {
 };
 
 struct FabricEvents {
-  std::vector<Ended> ended;
+  std::vector<Completion> completions;
   std::vector<Notification> notifications;
   std::vector<std::uint32_t> down;  // IDs of failed links, each reported once
 
-  bool empty() const { return ended.empty() && notifications.empty() && down.empty(); }
+  bool empty() const { return completions.empty() && notifications.empty() && down.empty(); }
   void clear() {
-    ended.clear();
+    completions.clear();
     notifications.clear();
     down.clear();
   }

@@ -35,7 +35,7 @@ struct SharedRegion {
   AlignedBuffer<std::byte> owned;
   std::shared_ptr<DeviceMemory> device;  // null for host memory
   bool owns_device_memory = false;
-  std::size_t puts_named = 0;  // puts in flight from it; used by the owner's thread only
+  std::size_t pending_puts = 0;  // puts in flight from it; used by the owner's thread only
 
   SharedRegion() = default;
   SharedRegion(const SharedRegion&) = delete;
@@ -61,15 +61,15 @@ struct SharedLink {
   std::uint32_t id = 0;
   std::weak_ptr<Endpoint> sender;
   std::size_t queued = 0;  // notifications in the receiver's inbox; guarded by the receiver's mutex
-  bool starved = false;    // the sender found the inbox full; guarded by the receiver's mutex
+  bool blocked = false;    // the sender found the inbox full; guarded by the receiver's mutex
   std::atomic<bool> peer_gone{false};
   // Used by the sender's thread only.
   std::size_t puts = 0;     // puts that poll() has not reported as complete
   std::size_t targets = 0;  // number of open targets
 };
 
-struct Arrived {
-  Arrived(std::span<const std::byte> notification, std::uint64_t bytes, std::shared_ptr<SharedLink> link)
+struct InboxEntry {
+  InboxEntry(std::span<const std::byte> notification, std::uint64_t bytes, std::shared_ptr<SharedLink> link)
       : notification(notification), bytes(bytes), link(std::move(link)) {}
 
   Notification notification;
@@ -84,9 +84,9 @@ struct Endpoint {
 
   std::mutex mutex;  // guards everything below
   bool open = true;
-  bool attention = false;  // a link has gone down, or a full inbox has room again
+  bool state_changed = false;  // a link has gone down, or a full inbox has room again
   bool armed = false;      // the owner sleeps on `event`, or will sleep soon
-  std::vector<Arrived> inbox;
+  std::vector<InboxEntry> inbox;
   std::vector<std::shared_ptr<SharedLink>> incoming;
   std::unordered_map<std::uint64_t, std::shared_ptr<SharedRegion>> regions;
 
@@ -102,9 +102,9 @@ struct Endpoint {
     }
   }
 
-  void call_attention() {
+  void notify_state_change() {
     const std::lock_guard lock(mutex);
-    attention = true;
+    state_changed = true;
     signal_locked();
   }
 };
@@ -117,7 +117,7 @@ std::string pack_key(std::uint64_t endpoint, std::uint64_t region) {
 }
 
 struct Pending {
-  Ended ended;
+  Completion completion;
   std::shared_ptr<SharedLink> link;
   std::shared_ptr<SharedRegion> source;  // null for a zero-length put
 };
@@ -126,12 +126,12 @@ struct Pending {
 struct Local {
   std::shared_ptr<Endpoint> endpoint;
   LoopbackOptions options;
-  std::vector<Pending> ended;
+  std::vector<Pending> completions;
   std::vector<std::shared_ptr<SharedLink>> watched;  // links that are not yet reported as down
   Traffic traffic;
   std::uint32_t next_link = 0;
   std::uint64_t next_region = 0;
-  std::string device_trouble;  // the last device copy error
+  std::string device_error;  // the last device copy error
 };
 
 class LoopbackRegion final : public Region {
@@ -143,7 +143,7 @@ class LoopbackRegion final : public Region {
   }
 
   ~LoopbackRegion() override {
-    GOSSAMER_CHECK(shared_->puts_named == 0, "region destroyed while a put from it is in flight");
+    GOSSAMER_CHECK(shared_->pending_puts == 0, "region destroyed while a put from it is in flight");
     {
       const std::lock_guard lock(local_->endpoint->mutex);
       local_->endpoint->regions.erase(id_);
@@ -234,17 +234,17 @@ class LoopbackLink final : public Link {
         status = Errc::peer_gone;  // a network adapter would also break the link after an access error
       } else if (device == nullptr) {
         std::memmove(to, from, put.size);
-      } else if (!copy_bytes(device, from, to, put.size, &local_->device_trouble)) {
+      } else if (!copy_bytes(device, from, to, put.size, &local_->device_error)) {
         return Errc::io;
       }
     }
     if (status == Errc::ok) status = deliver(put.notification, put.size);
-    if (status != Errc::ok) break_down();
+    if (status != Errc::ok) mark_down();
 
     ++shared_->puts;
-    if (source) ++source->shared()->puts_named;
+    if (source) ++source->shared()->pending_puts;
     local_->traffic.count(put);
-    local_->ended.push_back({{put.token, status}, shared_, source ? source->shared() : nullptr});
+    local_->completions.push_back({{put.token, status}, shared_, source ? source->shared() : nullptr});
     return Errc::ok;
   }
 
@@ -281,15 +281,15 @@ class LoopbackLink final : public Link {
 
   bool down() const { return shared_->peer_gone.load(std::memory_order_acquire); }
 
-  void break_down() {
-    if (!shared_->peer_gone.exchange(true, std::memory_order_acq_rel)) local_->endpoint->call_attention();
+  void mark_down() {
+    if (!shared_->peer_gone.exchange(true, std::memory_order_acq_rel)) local_->endpoint->notify_state_change();
   }
 
   Errc inbox_has_room() {
     const std::lock_guard lock(peer_->mutex);
     if (!peer_->open) return Errc::peer_gone;
     if (shared_->queued < kNotificationsQueuedMax) return Errc::ok;
-    shared_->starved = true;
+    shared_->blocked = true;
     return Errc::would_block;
   }
 
@@ -339,7 +339,7 @@ class LoopbackFabric final : public Fabric {
       directory.endpoints.erase(local_->endpoint->id);
     }
     std::vector<std::shared_ptr<SharedLink>> incoming;
-    std::vector<Arrived> unread;
+    std::vector<InboxEntry> unread;
     {
       const std::lock_guard lock(local_->endpoint->mutex);
       local_->endpoint->open = false;
@@ -348,20 +348,20 @@ class LoopbackFabric final : public Fabric {
     }
     for (const auto& link : incoming) {
       link->peer_gone.store(true, std::memory_order_release);
-      if (const auto sender = link->sender.lock()) sender->call_attention();
+      if (const auto sender = link->sender.lock()) sender->notify_state_change();
     }
     // Links may outlive this object, but must not send any more.
     for (const auto& link : local_->watched) link->peer_gone.store(true, std::memory_order_release);
-    for (const Pending& pending : local_->ended)
-      if (pending.source) --pending.source->puts_named;
-    local_->ended.clear();
+    for (const Pending& pending : local_->completions)
+      if (pending.source) --pending.source->pending_puts;
+    local_->completions.clear();
   }
 
   std::string_view name() const override { return "loopback"; }
   std::string description() const override {
     std::string text = "loopback (in-process copies)";
     if (const auto& device = local_->options.device.memory) text += " with device memory on " + device->name();
-    if (!local_->device_trouble.empty()) text += " (last device error: " + local_->device_trouble + ")";
+    if (!local_->device_error.empty()) text += " (last device error: " + local_->device_error + ")";
     return text;
   }
   FabricLimits limits() const override {
@@ -435,39 +435,39 @@ class LoopbackFabric final : public Fabric {
     if (!reachable) {
       peer.reset();
       shared->peer_gone.store(true, std::memory_order_release);
-      local_->endpoint->call_attention();
+      local_->endpoint->notify_state_change();
     }
     return std::make_unique<LoopbackLink>(local_, std::move(peer), std::move(shared));
   }
 
   void poll(FabricEvents* events) override {
-    bool attention = false;
-    starved_.clear();
+    bool state_changed = false;
+    blocked_.clear();
     {
       const std::lock_guard lock(local_->endpoint->mutex);
       arrived_.swap(local_->endpoint->inbox);
-      attention = std::exchange(local_->endpoint->attention, false);
-      for (const Arrived& arrived : arrived_) {
+      state_changed = std::exchange(local_->endpoint->state_changed, false);
+      for (const InboxEntry& arrived : arrived_) {
         --arrived.link->queued;
-        if (std::exchange(arrived.link->starved, false)) starved_.push_back(arrived.link);
+        if (std::exchange(arrived.link->blocked, false)) blocked_.push_back(arrived.link);
       }
     }
-    for (const auto& link : starved_)
-      if (const auto sender = link->sender.lock()) sender->call_attention();
-    for (Arrived& arrived : arrived_) {
+    for (const auto& link : blocked_)
+      if (const auto sender = link->sender.lock()) sender->notify_state_change();
+    for (InboxEntry& arrived : arrived_) {
       local_->traffic.bytes_received += arrived.bytes;
       events->notifications.push_back(arrived.notification);
     }
     arrived_.clear();
 
-    for (const Pending& pending : local_->ended) {
+    for (const Pending& pending : local_->completions) {
       --pending.link->puts;
-      if (pending.source) --pending.source->puts_named;
-      events->ended.push_back(pending.ended);
+      if (pending.source) --pending.source->pending_puts;
+      events->completions.push_back(pending.completion);
     }
-    local_->ended.clear();
+    local_->completions.clear();
 
-    if (!attention) return;
+    if (!state_changed) return;
     std::erase_if(local_->watched, [&](const std::shared_ptr<SharedLink>& link) {
       if (!link->peer_gone.load(std::memory_order_acquire)) return false;
       events->down.push_back(link->id);
@@ -478,10 +478,10 @@ class LoopbackFabric final : public Fabric {
   int wait_fd() const override { return local_->endpoint->event; }
 
   bool arm() override {
-    if (!local_->ended.empty()) return false;
+    if (!local_->completions.empty()) return false;
     Endpoint& self = *local_->endpoint;
     const std::lock_guard lock(self.mutex);
-    if (!self.inbox.empty() || self.attention) return false;
+    if (!self.inbox.empty() || self.state_changed) return false;
     std::uint64_t count = 0;
     while (::read(self.event, &count, sizeof count) < 0 && errno == EINTR) {
     }
@@ -492,8 +492,8 @@ class LoopbackFabric final : public Fabric {
  private:
   std::shared_ptr<LoopbackHub> hub_;
   std::shared_ptr<Local> local_ = std::make_shared<Local>();
-  std::vector<Arrived> arrived_;  // a member, to avoid reallocation in every poll
-  std::vector<std::shared_ptr<SharedLink>> starved_;
+  std::vector<InboxEntry> arrived_;  // a member, to avoid reallocation in every poll
+  std::vector<std::shared_ptr<SharedLink>> blocked_;
 };
 
 Result<std::unique_ptr<Fabric>> make_loopback(std::shared_ptr<LoopbackHub> hub, LoopbackOptions options) {

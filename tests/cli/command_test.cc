@@ -190,7 +190,7 @@ TEST_F(Command, DoctorShowsTheGpuOfAPeerAndWhatItLacks) {
   EXPECT_EQ(findings["CUDA driver"]["detail"], "CUDA 12.4");
   EXPECT_EQ(findings["GPUs"]["state"], "found");
   const std::string gpu = findings["GPUs"]["items"].at(0);
-  EXPECT_TRUE(gpu.starts_with("GPU 0, no GPU at all, at 0000:1b:00.0")) << gpu;
+  EXPECT_TRUE(gpu.starts_with("GPU 0, Fake GPU, at 0000:1b:00.0")) << gpu;
   if (findings["GPUs"]["remedy"] == "") {
     EXPECT_TRUE(gpu.ends_with(", with mlx5_0 on its PCI switch")) << gpu;
   }

@@ -73,7 +73,7 @@ def test_reports_full_shared_memory():
     finally:
         host.run('mount', '-o', 'remount,size=1g', '/dev/shm')
     assert set(codes) <= {7, 11}, (codes, outputs)
-    assert all('/dev/shm has too little room' in text for text in outputs), outputs
+    assert all('/dev/shm is almost full' in text for text in outputs), outputs
 
 
 def test_selects_fastest_network():

@@ -115,7 +115,7 @@ TEST(BenchKernels, FailWhereTorchFindsSomethingElse) {
   Scratch scratch;
   const Ended run = gossamer(kernels_beside(python_that_is(scratch, "0.001")), scratch);
   EXPECT_NE(run.code, 0);
-  EXPECT_NE(run.err.find("torch.topk says"), std::string::npos) << run.err;
+  EXPECT_NE(run.err.find("torch.topk returns"), std::string::npos) << run.err;
 }
 
 TEST(BenchKernels, SayWhyTorchIsNotBesideThem) {
@@ -135,7 +135,7 @@ TEST(BenchTransport, SaysWhatItWouldTakeToMeasureMemoryOfAGpu) {
   EXPECT_EQ(run.code, 7) << run.out;
   EXPECT_NE(run.err.find("--memory cuda: "), std::string::npos) << run.err;
   EXPECT_TRUE(run.err.find("install the NVIDIA driver") != std::string::npos ||
-              run.err.find("nvidia-smi, CUDA_VISIBLE_DEVICES") != std::string::npos)
+              run.err.find("CUDA_VISIBLE_DEVICES") != std::string::npos)
       << run.err;
   words = kQuick;
   words.emplace_back("--staged");
@@ -158,7 +158,7 @@ TEST(BenchTransport, MeasuresMemoryOfADevice) {
   ASSERT_EQ(run.code, 0) << run.err;
   const auto report = nlohmann::json::parse(run.out);
   EXPECT_EQ(report["memory"], "cuda");
-  EXPECT_EQ(report["device"], "no GPU at all (device 0)");
+  EXPECT_EQ(report["device"], "Fake GPU (device 0)");
   EXPECT_EQ(report["path"], "staged");
   std::map<std::string, int> rows;
   for (const auto& row : report["rows"]) {

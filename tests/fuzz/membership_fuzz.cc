@@ -44,7 +44,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   std::vector<std::uint32_t> number(kPeers);
   bool joining = (mode & 2) != 0;  // peer 3, until it is in a view
   for (PeerId self = 0; self < kPeers; ++self) number[self] = peers[self].view().number;
-  const auto settle = [&](PeerId self) {
+  const auto check_outputs = [&](PeerId self) {
     for (auto& message : peers[self].take_messages()) {
       require(message.to < kPeers && message.to != self);
       if (in_flight.size() < 64) in_flight.push_back({self, message.to, std::move(message.bytes)});
@@ -69,7 +69,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         const Message message = in_flight[at];
         if ((op & 7) == 0) in_flight.erase(in_flight.begin() + static_cast<std::ptrdiff_t>(at));
         (void)peers[message.to].receive(message.from, message.bytes, next[message.to]).has_value();
-        settle(message.to);
+        check_outputs(message.to);
         break;
       }
       case 2: {  // a mutated message or a wrong sender
@@ -78,34 +78,34 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         const auto where = input.get<std::uint8_t>(), what = input.get<std::uint8_t>();
         if (!message.bytes.empty())
           message.bytes[where % message.bytes.size()] = static_cast<std::byte>(what);
-        const auto heard = peers[self].receive(other, message.bytes, next[self]);
-        if (!heard) require(!heard.error().message.empty());
-        settle(self);
+        const auto result = peers[self].receive(other, message.bytes, next[self]);
+        if (!result) require(!result.error().message.empty());
+        check_outputs(self);
         break;
       }
       case 3: {  // a forged message
         const auto bytes = input.bytes(std::min<std::size_t>(input.left(), input.get<std::uint8_t>()));
         const std::vector<std::byte> copy(bytes.begin(), bytes.end());
-        const auto heard = peers[self].receive(other, copy, next[self]);
-        if (!heard) require(!heard.error().message.empty());
-        settle(self);
+        const auto result = peers[self].receive(other, copy, next[self]);
+        if (!result) require(!result.error().message.empty());
+        check_outputs(self);
         break;
       }
       case 4:
         peers[self].died(other, incarnations[other]);
-        settle(self);
+        check_outputs(self);
         break;
       case 5:
         peers[self].returned(other, ++incarnations[other]);
-        settle(self);
+        check_outputs(self);
         break;
       case 6:
         peers[self].advance(next[self] += (op >> 7));
-        settle(self);
+        check_outputs(self);
         break;
       default:
         if (self == 3 && joining) peers[self].request_join();
-        settle(self);
+        check_outputs(self);
     }
   }
   return 0;

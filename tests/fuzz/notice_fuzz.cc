@@ -52,7 +52,7 @@ class StubDevice final : public DeviceMemory {
     if (size > 0) std::memcpy(to, from, size);
     return {};
   }
-  Result<> settle() override { return {}; }
+  Result<> flush_remote_writes() override { return {}; }
 };
 
 class StubTarget final : public Target {
@@ -142,7 +142,7 @@ class StubFabric final : public Fabric {
   }
   void poll(FabricEvents* events) override {
     if (stub_.end_puts) {
-      for (const std::uint64_t token : stub_.in_flight) events->ended.push_back({token, Errc::ok});
+      for (const std::uint64_t token : stub_.in_flight) events->completions.push_back({token, Errc::ok});
       stub_.in_flight.clear();
     }
     for (const auto& bytes : stub_.notifications) {
@@ -195,22 +195,22 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   };
   std::vector<Held> held;
   int incarnation[3] = {};
-  std::map<PeerId, std::set<Sequence>> ended;
+  std::map<PeerId, std::set<Sequence>> completed;
   TransportEvents events;
   const auto poll = [&] {
     events.clear();
     transport.poll(&events);
     for (const Delivery& delivery : events.deliveries)
       // Deliveries to a dropped incarnation are reported before those to the next one.
-      require(ended[delivery.to].insert(delivery.sequence).second);
+      require(completed[delivery.to].insert(delivery.sequence).second);
     for (const Arrival& arrival : events.arrivals) {
       require(arrival.from == 1 || arrival.from == 2);
       require(arrival.bytes.size() <= kPayload && arrival.bytes.size() == arrival.header.used);
       require((arrival.bytes.device() != nullptr) == on_device);
       std::array<std::byte, kPayload> bytes;
-      std::string why_not;
+      std::string error;
       require(copy_bytes(arrival.bytes.device(), arrival.bytes.address(), bytes.data(), arrival.bytes.size(),
-                         &why_not));
+                         &error));
       std::uint8_t sum = 0;
       for (const std::byte byte : std::span(bytes).first(arrival.bytes.size()))
         sum = static_cast<std::uint8_t>(sum + static_cast<std::uint8_t>(byte));
@@ -287,15 +287,15 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
       }
       case 13:
       case 14: {  // 13: a zero-copy payload in a valid or invalid region; 14: a decline or a request
-        const bool lent = (op & 15) == 13;
+        const bool zero_copy = (op & 15) == 13;
         Writer writer;
         writer.put<std::uint32_t>(0x43535347);
         writer.put(kWireVersion);
-        writer.put<std::uint16_t>(lent ? 3 : 4 + ((op >> 4) & 1));
+        writer.put<std::uint16_t>(zero_copy ? 3 : 4 + ((op >> 4) & 1));
         writer.put(peer);
         writer.put(incarnations[peer]);
         writer.put<Incarnation>(1);
-        if (lent) {
+        if (zero_copy) {
           PayloadHeader header;
           header.sender = peer;
           header.incarnation = incarnations[peer];
@@ -346,7 +346,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         if (transport.set_peer(peer, "stub", ++incarnations[peer])) {
           ++incarnation[peer];
           poll();
-          ended[peer].clear();
+          completed[peer].clear();
           (void)transport.open(peer, true);
         }
         break;

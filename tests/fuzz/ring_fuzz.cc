@@ -49,21 +49,21 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   SharedMemory memory = must(SharedMemory::create(ring::kSize));
   ring::Writer writer(memory.bytes(),
                       {.from = 2, .to = 1, .process = wire::this_process(), .bell = bell.handle()});
-  if (!registry.knock(memory.handle().process, memory.handle().descriptor)) std::abort();
+  if (!registry.announce(memory.handle().process, memory.handle().descriptor)) std::abort();
 
   FabricEvents events;
-  std::size_t handed_out = 0;
+  std::size_t delivered = 0;
   const auto poll = [&] {
     victim->poll(&events);
     for (const Notification& notification : events.notifications)
       if (notification.size > kNotificationSizeMax) std::abort();
-    handed_out += events.notifications.size();
-    if (!events.ended.empty() || !events.down.empty()) std::abort();  // it has no links
+    delivered += events.notifications.size();
+    if (!events.completions.empty() || !events.down.empty()) std::abort();  // it has no links
     events.clear();
   };
   Reader input(std::as_bytes(std::span(data, size)));
-  bool lied = false;
-  std::size_t said = 0;
+  bool corrupted = false;
+  std::size_t written = 0;
   while (input.ok() && input.left() > 0) {
     switch (input.get<std::uint8_t>() % 4) {
       case 0: {
@@ -75,11 +75,11 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         message.region = input.get<std::uint8_t>();
         message.offset = input.get<std::uint64_t>();
         message.size = input.get<std::uint64_t>();
-        if (!input.ok() || writer.room() != Errc::ok) break;
+        if (!input.ok() || writer.check_space() != Errc::ok) break;
         const std::vector<std::byte> bytes(message.notification_size + message.body_size, std::byte{0xab});
         writer.write(message, std::span(bytes).first(message.notification_size),
                      std::span(bytes).subspan(message.notification_size));
-        ++said;
+        ++written;
         break;
       }
       case 1: {
@@ -87,12 +87,12 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         const std::size_t count = std::min<std::size_t>(input.get<std::uint8_t>(), ring::kSize - at);
         const auto bytes = input.bytes(count);
         std::copy(bytes.begin(), bytes.end(), memory.bytes().begin() + static_cast<std::ptrdiff_t>(at));
-        lied = true;
+        corrupted = true;
         break;
       }
       case 2: {
-        auto& place = registry.places[input.get<std::uint8_t>() % registry.places.size()];
-        place = input.get<std::uint64_t>();
+        auto& entry = registry.entries[input.get<std::uint8_t>() % registry.entries.size()];
+        entry = input.get<std::uint64_t>();
         registry.bell = 1;
         break;
       }
@@ -100,7 +100,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     }
   }
   poll();
-  if (!lied && handed_out > said) std::abort();
+  if (!corrupted && delivered > written) std::abort();
   victim->remove_region(5);
   victim->close();
   return 0;

@@ -32,10 +32,10 @@ T must(Result<T> result) {
 }
 
 // Connects to a local peer through a mutated shared-memory address.
-void meet(wire::Address address) {
+void connect_peers(wire::Address address) {
   const auto victim = must(ShmTransport::make(1)), other = must(ShmTransport::make(2));
   std::string theirs = other->address();
-  const std::string& change = address.neighbours;
+  const std::string& change = address.shm_address;
   const bool honest =
       std::ranges::all_of(change.substr(0, theirs.size()), [](char byte) { return byte == 0; });
   for (std::size_t i = 0; i < std::min(change.size(), theirs.size()); ++i)
@@ -43,13 +43,13 @@ void meet(wire::Address address) {
   address.nonce = 2;
   address.machine = wire::this_machine();
   address.process = wire::this_process();
-  address.neighbours = theirs;
+  address.shm_address = theirs;
   const auto link = victim->connect(must(wire::unpack(wire::pack(address))));
   FabricEvents events;
   if (link && victim->notify(link, std::as_bytes(std::span("here", 4))) == Errc::ok) {
     other->poll(&events);
     require(events.notifications.size() == (honest ? 1 : events.notifications.size()) && events.notifications.size() <= 1 &&
-            events.ended.empty());
+            events.completions.empty());
     events.clear();
   } else {
     require(!honest);
@@ -79,7 +79,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     if (!address) return 0;
     if (const auto reachable = wire::check_reachable(*address, "UCX 1.13"); !reachable)
       require(!reachable.error().message.empty());
-    if ((data[0] & 8) != 0) meet(std::move(*address));
+    if ((data[0] & 8) != 0) connect_peers(std::move(*address));
     return 0;
   }
   const auto key = wire::unpack_region_key(bytes);

@@ -44,7 +44,7 @@ class GuardedStream final : public DeviceStream {
   // A kernel of another library.
   void run(std::function<void()> kernel) {
     add([kernel = std::move(kernel)] {
-      const fake_cuda::KernelRuns access;
+      const fake_cuda::KernelScope access;
       kernel();
     });
   }

@@ -69,7 +69,7 @@ class Process:
 def pound(places, program, kind, transport, interface):
     """Sends puts of all sizes from the second place to the first, which checks and answers each.  Returns "ok NUMBER BYTES" or an error."""
     sink = Process(places[0], program, kind, transport, interface, "sink")
-    hammer = Process(places[1], program, kind, transport, interface, "hammer")
+    hammer = Process(places[1], program, kind, transport, interface, "stress")
     try:
         who = [sink.read() for _ in range(4)]
         sink.write([hammer.read() for _ in range(4)][0])

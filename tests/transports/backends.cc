@@ -85,14 +85,14 @@ std::vector<Backend> all_backends() {
           true),
       ucx("ucx_shared_memory", {.tls = "posix,sysv,self"}, false),
       // As if local peers could not map each other's memory.
-      ucx("ucx_shared_memory_by_messages", {.tls = "posix,sysv,self", .map_neighbours = false}, false),
-      ucx("ucx_rc", {.tls = "rc_v,self", .wire_up_timeout = std::chrono::seconds(2) * kSlowness}, true),
+      ucx("ucx_shared_memory_by_messages", {.tls = "posix,sysv,self", .use_shared_memory = false}, false),
+      ucx("ucx_rc", {.tls = "rc_v,self", .wire_up_timeout = std::chrono::seconds(2) * kTimeoutScale}, true),
       ucx("ucx_ud", {.tls = "ud_v,self"}, true),
-      ofi("libfabric_tcp", {.provider = "tcp", .interface = "lo", .map_neighbours = false}),
+      ofi("libfabric_tcp", {.provider = "tcp", .interface = "lo", .use_shared_memory = false}),
       ofi("libfabric_tcp_mapped", {.provider = "tcp", .interface = "lo"}),
       ofi("libfabric_shm", {.provider = "shm"}),
-      ofi("libfabric_shm_not_mapped", {.provider = "shm", .map_neighbours = false}),
-      ofi("libfabric_verbs", {.provider = "verbs;ofi_rxm", .map_neighbours = false}),
+      ofi("libfabric_shm_not_mapped", {.provider = "shm", .use_shared_memory = false}),
+      ofi("libfabric_verbs", {.provider = "verbs;ofi_rxm", .use_shared_memory = false}),
   };
 }
 
@@ -116,16 +116,16 @@ std::vector<Backend> device_backends() {
           true),
       ucx("ucx_shared_memory_staged", {.tls = "posix,sysv,self", .device = staged}, false),
       ofi("libfabric_tcp_staged",
-          {.provider = "tcp", .interface = "lo", .map_neighbours = false, .device = staged}),
+          {.provider = "tcp", .interface = "lo", .use_shared_memory = false, .device = staged}),
       ofi("libfabric_shm_staged", {.provider = "shm", .device = staged}),
-      ofi("libfabric_verbs_staged", {.provider = "verbs;ofi_rxm", .map_neighbours = false, .device = staged}),
+      ofi("libfabric_verbs_staged", {.provider = "verbs;ofi_rxm", .use_shared_memory = false, .device = staged}),
       with_gpu({"loopback_GPU", [direct] { return std::make_unique<LoopbackWorld>(direct); }, "", true,
                 direct.memory}),
       with_gpu(ucx("ucx_tcp_GPU", {.tls = "tcp,cuda_copy,self", .interface = "lo", .device = direct}, true)),
       with_gpu(ucx("ucx_shared_memory_GPU", {.tls = "posix,sysv,cuda_copy,cuda_ipc,self", .device = direct},
                    false)),
       with_gpu(ucx("ucx_rc_GPU", {.tls = "rc,cuda_copy,self", .device = direct}, true)),
-      with_gpu(ofi("libfabric_GPU", {.map_neighbours = false, .device = direct})),
+      with_gpu(ofi("libfabric_GPU", {.use_shared_memory = false, .device = direct})),
   };
 }
 

@@ -13,7 +13,7 @@ class ChannelBackends : public ChannelBackendsFixture {
  protected:
   // Sends payloads of random sizes in both directions concurrently, until all are acknowledged.
   void stream(Node (&nodes)[2], std::uint64_t payloads, std::size_t size_max) {
-    std::uint64_t sent[2] = {}, came[2] = {}, delivered[2] = {};
+    std::uint64_t sent[2] = {}, received[2] = {}, delivered[2] = {};
     std::mt19937 random(3);
     EXPECT_TRUE(until(
         {&nodes[0], &nodes[1]},
@@ -23,10 +23,10 @@ class ChannelBackends : public ChannelBackendsFixture {
             while (sent[id] < payloads && node.transport->has_credit(1 - id))
               node.send(++sent[id], random() % 10 == 0 ? size_max - random() % 100 : random() % 3000, 1 - id);
             for (const Arrival& arrival : node.events.arrivals) {
-              EXPECT_EQ(arrival.header.sequence, ++came[id]);
+              EXPECT_EQ(arrival.header.sequence, ++received[id]);
               EXPECT_EQ(arrival.bytes.device(), GetParam().device.get())
                   << "the payload is not in the backend's memory";
-              EXPECT_EQ(first_difference(arrival.bytes, came[id]), arrival.bytes.size());
+              EXPECT_EQ(first_difference(arrival.bytes, received[id]), arrival.bytes.size());
               node.transport->release(arrival);
             }
             for (const Delivery& delivery : node.events.deliveries)
@@ -37,9 +37,9 @@ class ChannelBackends : public ChannelBackendsFixture {
           return delivered[0] == payloads && delivered[1] == payloads && nodes[0].transport->drained() &&
                  nodes[1].transport->drained();
         }))
-        << "received: " << came[0] << " and " << came[1];
-    EXPECT_EQ(came[0], payloads);
-    EXPECT_EQ(came[1], payloads);
+        << "received: " << received[0] << " and " << received[1];
+    EXPECT_EQ(received[0], payloads);
+    EXPECT_EQ(received[1], payloads);
   }
 };
 
@@ -61,7 +61,7 @@ TEST_P(ChannelBackends, RetransmitsLostPayloads) {
     lossy.resend_after = std::chrono::milliseconds(5);
     const FaultOptions faults{.seed = 20 + id,
                               .reject = .1,
-                              .delay_ended = .1,
+                              .delay_completion = .1,
                               .delay_notification = .1,
                               .reorder = .3,
                               .drop_put = .05,
@@ -218,16 +218,16 @@ TEST_P(ChannelBackends, DestroysWithPayloadsInFlight) {
   Node a = make(setup(0, 200'000)), b = make(setup(1, 200'000));
   connect(a, b);
   for (std::uint64_t i = 1; i <= 3; ++i) a.send(i, 200'000, 1);
-  std::atomic<bool> ended{false};
+  std::atomic<bool> completed{false};
   std::thread other([&] {  // some fabrics complete a put only when the receiver polls
-    while (!ended) b.poll();
+    while (!completed) b.poll();
   });
   a.transport.reset();
-  ended = true;
+  completed = true;
   other.join();
   FabricEvents left;
   a.fabric->poll(&left);
-  EXPECT_TRUE(left.ended.empty()) << "the Transport was destroyed before its puts completed";
+  EXPECT_TRUE(left.completions.empty()) << "the Transport was destroyed before its puts completed";
 }
 
 constexpr auto kName = [](const auto& info) { return info.param.name; };

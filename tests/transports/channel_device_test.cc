@@ -57,16 +57,16 @@ TEST_P(ChannelDevice, RecoversFromReadError) {
     header.used = 50'000;
     const PeerId to = 1;
     {
-      const fake_cuda::Broken broken;
+      const fake_cuda::FailingCopies broken;
       a.transport->send(*buffer, header, {&to, 1}, true);
       wait({&a, &b});
     }
     ASSERT_EQ(a.events.faults.size(), 1u);
     EXPECT_EQ(a.events.faults[0].peer, 0u) << "the sender's device has failed";
     EXPECT_EQ(a.events.faults[0].error.code, Errc::io);
-    for (const char* words :
+    for (const char* expected :
          {"payload 1 to peer 1 cannot be read from the device", "unspecified launch failure"})
-      EXPECT_NE(a.events.faults[0].error.message.find(words), std::string::npos)
+      EXPECT_NE(a.events.faults[0].error.message.find(expected), std::string::npos)
           << a.events.faults[0].error.message;
     EXPECT_TRUE(b.events.arrivals.empty() && a.events.deliveries.empty());
     ASSERT_TRUE(until({&a, &b}, [&] { return !b.events.arrivals.empty(); }));
@@ -95,8 +95,8 @@ TEST_P(ChannelWithoutDevice, RejectsDeviceMemory) {
     ASSERT_FALSE(opened);
     for (const Error& error : {leased.error(), opened.error()}) {
       EXPECT_EQ(error.code, Errc::unsupported);
-      for (const char* words : {"has no device", "create it with a Device", "host memory"})
-        EXPECT_NE(error.message.find(words), std::string::npos) << error.message;
+      for (const char* expected : {"has no device", "create it with a Device", "host memory"})
+        EXPECT_NE(error.message.find(expected), std::string::npos) << error.message;
     }
   }
 }
@@ -164,22 +164,22 @@ TEST_F(DeviceLoopback, ChecksumMatchesHost) {
 
 TEST_F(DeviceLoopback, DeclinesZeroCopyPayload) {
   Node victim = world_.make(ChannelWorld::setup(1));
-  Puppet p(0, world_.hub);
+  RawPeer p(0, world_.hub);
   must(victim.transport->set_peer(0, p.fabric->address(), 1));
   must(victim.transport->open(0, true));
-  p.reach(victim);
-  p.say(p.hello());
+  p.connect_to(victim);
+  p.notify(p.hello());
   victim.poll();
   p.poll();
   const auto region = p.fabric->allocate(128).value();
-  p.say(p.lent(1, 100, 0, region->remote()));
+  p.notify(p.zero_copy(1, 100, 0, region->remote()));
   victim.poll();
   EXPECT_TRUE(victim.events.arrivals.empty()) << "the zero-copy payload is in host memory";
   EXPECT_TRUE(victim.events.faults.empty());
   p.poll();
   EXPECT_EQ(
       std::ranges::count_if(p.events.notifications, [](const Notification& notification) { return is_control(notification, 4); }), 1);
-  p.say(p.payload(1, 10));
+  p.notify(p.payload(1, 10));
   victim.poll();
   ASSERT_EQ(victim.events.arrivals.size(), 1u);
   EXPECT_EQ(victim.events.arrivals[0].bytes.device(), fake_cuda::device().get());
@@ -197,11 +197,11 @@ TEST_F(DeviceDeathTest, AbortsOnHostAccess) {
   ASSERT_TRUE(buffer);
   const Arrival arrival = b.events.arrivals[0];
   EXPECT_EQ(arrival.bytes.size(), 100u) << "the size may be read";
-  const char* const words = "cannot access a device payload from the CPU";
-  EXPECT_DEATH((void)arrival.bytes.data(), words);
-  EXPECT_DEATH((void)arrival.bytes[3], words);
-  EXPECT_DEATH((void)std::span<const std::byte>(arrival.bytes.subspan(5)), words);
-  EXPECT_DEATH(std::ranges::fill(buffer->bytes, std::byte{0}), words);
+  const char* const expected = "cannot access a device payload from the CPU";
+  EXPECT_DEATH((void)arrival.bytes.data(), expected);
+  EXPECT_DEATH((void)arrival.bytes[3], expected);
+  EXPECT_DEATH((void)std::span<const std::byte>(arrival.bytes.subspan(5)), expected);
+  EXPECT_DEATH(std::ranges::fill(buffer->bytes, std::byte{0}), expected);
 }
 
 }  // namespace

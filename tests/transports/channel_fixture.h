@@ -40,10 +40,10 @@ class HookedFabric final : public ForwardingFabric {
     return limits;
   }
   Result<std::unique_ptr<Region>> allocate(std::size_t size) override {
-    return noted(ForwardingFabric::allocate(size));
+    return record(ForwardingFabric::allocate(size));
   }
   Result<std::unique_ptr<Region>> allocate_device(std::size_t size) override {
-    return noted(ForwardingFabric::allocate_device(size));
+    return record(ForwardingFabric::allocate_device(size));
   }
   void poll(FabricEvents* events) override {
     ForwardingFabric::poll(events);
@@ -51,7 +51,7 @@ class HookedFabric final : public ForwardingFabric {
   }
 
  private:
-  Result<std::unique_ptr<Region>> noted(Result<std::unique_ptr<Region>> region) {
+  Result<std::unique_ptr<Region>> record(Result<std::unique_ptr<Region>> region) {
     if (region) allocated.push_back((*region)->memory());
     return region;
   }
@@ -74,15 +74,15 @@ inline std::vector<PayloadMemory> payload_memories() {
 template <class Byte>
 std::vector<std::byte> copied(PayloadBytes<Byte> bytes) {
   std::vector<std::byte> copy(bytes.size());
-  std::string why_not;
-  EXPECT_TRUE(copy_bytes(bytes.device(), bytes.address(), copy.data(), copy.size(), &why_not)) << why_not;
+  std::string error;
+  EXPECT_TRUE(copy_bytes(bytes.device(), bytes.address(), copy.data(), copy.size(), &error)) << error;
   return copy;
 }
 inline void fill(PayloadBytes<std::byte> to, std::uint64_t seed) {
   std::vector<std::byte> bytes(to.size());
   fill(std::span(bytes), seed);
-  std::string why_not;
-  ASSERT_TRUE(copy_bytes(to.device(), bytes.data(), to.address(), bytes.size(), &why_not)) << why_not;
+  std::string error;
+  ASSERT_TRUE(copy_bytes(to.device(), bytes.data(), to.address(), bytes.size(), &error)) << error;
 }
 template <class Byte>
 std::size_t first_difference(PayloadBytes<Byte> in, std::uint64_t seed) {
@@ -91,7 +91,7 @@ std::size_t first_difference(PayloadBytes<Byte> in, std::uint64_t seed) {
 
 inline void must(const Result<>& result) { ASSERT_TRUE(result) << result.error().message; }
 
-inline std::vector<std::byte> cut(std::vector<std::byte> notification, std::size_t size) {
+inline std::vector<std::byte> truncated(std::vector<std::byte> notification, std::size_t size) {
   notification.resize(size);
   return notification;
 }
@@ -205,7 +205,7 @@ class ChannelFixture : public ::testing::TestWithParam<PayloadMemory> {
                            [](const auto& info) { return info.param.name; })
 
 // A peer without a Transport. It sends the notifications that the test chooses, valid or not.
-struct Puppet {
+struct RawPeer {
   PeerId id;
   Incarnation incarnation = 1;
   Incarnation to = 1;
@@ -219,12 +219,12 @@ struct Puppet {
   std::uint32_t slots = 0;
   std::uint64_t slot_size = 0;
 
-  Puppet(PeerId rank, const std::shared_ptr<LoopbackHub>& hub)
+  RawPeer(PeerId rank, const std::shared_ptr<LoopbackHub>& hub)
       : id(rank), fabric(make_loopback(hub).value()) {
     mailbox = fabric->allocate(1024).value();
     source = fabric->allocate(1024).value();
   }
-  void reach(const Node& victim) { link = fabric->connect(victim.fabric->address()).value(); }
+  void connect_to(const Node& victim) { link = fabric->connect(victim.fabric->address()).value(); }
 
   Writer prefix(std::uint16_t kind, std::uint16_t version = kWireVersion) const {
     Writer writer;
@@ -277,7 +277,7 @@ struct Puppet {
     store(header, std::span<std::byte, kPayloadHeaderSize>(bytes.data(), kPayloadHeaderSize));
     return bytes;
   }
-  std::vector<std::byte> lent(Sequence sequence, std::uint64_t used, std::uint64_t offset,
+  std::vector<std::byte> zero_copy(Sequence sequence, std::uint64_t used, std::uint64_t offset,
                               const RemoteRegion& region) const {
     Writer writer = prefix(3);
     writer.bytes(payload(sequence, used));
@@ -287,7 +287,7 @@ struct Puppet {
     writer.text(region.key);
     return writer.take();
   }
-  void say(std::span<const std::byte> notification) {
+  void notify(std::span<const std::byte> notification) {
     ASSERT_EQ(link->notify(notification), Errc::ok);
     poll();
   }

@@ -16,18 +16,18 @@ class ChannelHostile : public ChannelFixture {
   void SetUp() override {
     ChannelFixture::SetUp();
     if (IsSkipped()) return;
-    must(victim_.transport->set_peer(1, puppet_.fabric->address(), 1));
-    puppet_.reach(victim_);
+    must(victim_.transport->set_peer(1, attacker_.fabric->address(), 1));
+    attacker_.connect_to(victim_);
     ChannelWorld::introduce_both(victim_, good_);
     world_.connect(victim_, good_);
     world_.connect(good_, victim_);
   }
   void TearDown() override {
-    if (!HasFatalFailure() && !IsSkipped()) expect_served();
+    if (!HasFatalFailure() && !IsSkipped()) expect_good_peer_works();
   }
 
   // Checks that payloads to and from the well-behaved peer arrive.
-  void expect_served() {
+  void expect_good_peer_works() {
     for (int i = 0; i < 5; ++i) {
       victim_.events.clear();
       good_.events.clear();
@@ -48,37 +48,37 @@ class ChannelHostile : public ChannelFixture {
   }
 
   // Sends a notification from the attacker and returns the victim's faults.
-  const std::vector<Fault>& send_from_puppet(std::span<const std::byte> notification) {
+  const std::vector<Fault>& inject(std::span<const std::byte> notification) {
     victim_.events.clear();
-    puppet_.say(notification);
+    attacker_.notify(notification);
     victim_.poll();
-    puppet_.poll();
+    attacker_.poll();
     return victim_.events.faults;
   }
-  void expect_fault(std::span<const std::byte> notification, Errc code, const std::string& word, PeerId names = 1) {
-    const auto& faults = send_from_puppet(notification);
+  void expect_fault(std::span<const std::byte> notification, Errc code, const std::string& word, PeerId expected_peer = 1) {
+    const auto& faults = inject(notification);
     ASSERT_EQ(faults.size(), 1u) << word;
     EXPECT_EQ(faults[0].error.code, code) << faults[0].error.message;
-    EXPECT_EQ(faults[0].peer, names) << faults[0].error.message;
+    EXPECT_EQ(faults[0].peer, expected_peer) << faults[0].error.message;
     EXPECT_NE(faults[0].error.message.find(word), std::string::npos) << faults[0].error.message;
     EXPECT_TRUE(victim_.events.arrivals.empty());
   }
   // Completes the handshake between the victim and the attacker in both directions.
   void open_both_directions() {
     must(victim_.transport->open(1, true));
-    send_from_puppet(puppet_.hello());
+    inject(attacker_.hello());
     ASSERT_TRUE(victim_.transport->has_credit(1));
     world_.clock.advance(std::chrono::milliseconds(250));
     victim_.poll();
-    puppet_.poll();
-    ASSERT_EQ(puppet_.slots, 2u);
-    puppet_.target = puppet_.link->open(puppet_.granted).value();
-    auto known = Puppet::Hello{};
+    attacker_.poll();
+    ASSERT_EQ(attacker_.slots, 2u);
+    attacker_.target = attacker_.link->open(attacker_.granted).value();
+    auto known = RawPeer::Hello{};
     known.flags = 3;
-    send_from_puppet(puppet_.hello(known));
+    inject(attacker_.hello(known));
   }
 
-  Puppet puppet_{1, world_.hub};
+  RawPeer attacker_{1, world_.hub};
   Node victim_ = world_.make(three(0));
   Node good_ = world_.make(three(2));
   std::uint64_t served_ = 0;
@@ -86,136 +86,136 @@ class ChannelHostile : public ChannelFixture {
 IN_EVERY_MEMORY(ChannelHostile);
 
 TEST_P(ChannelHostile, RejectsInvalidHello) {
-  expect_fault(puppet_.hello({.run = 8}), Errc::version, "another run");
-  expect_fault(puppet_.hello({.payload_size_max = 101}), Errc::version, "same model size");
-  expect_fault(puppet_.hello({.version = 2}), Errc::version, "wire version 2");
-  expect_fault(puppet_.hello({.slots = 65}), Errc::corrupt, "malformed");
-  expect_fault(puppet_.hello({.slot_size = 0}), Errc::corrupt, "malformed");
-  expect_fault(puppet_.hello({.slot_size = 1024}), Errc::corrupt, "malformed");
-  expect_fault(puppet_.hello({.slot_size = ~std::uint64_t{0}}), Errc::corrupt, "malformed");
+  expect_fault(attacker_.hello({.run = 8}), Errc::version, "another run");
+  expect_fault(attacker_.hello({.payload_size_max = 101}), Errc::version, "same model size");
+  expect_fault(attacker_.hello({.version = 2}), Errc::version, "wire version 2");
+  expect_fault(attacker_.hello({.slots = 65}), Errc::corrupt, "malformed");
+  expect_fault(attacker_.hello({.slot_size = 0}), Errc::corrupt, "malformed");
+  expect_fault(attacker_.hello({.slot_size = 1024}), Errc::corrupt, "malformed");
+  expect_fault(attacker_.hello({.slot_size = ~std::uint64_t{0}}), Errc::corrupt, "malformed");
   EXPECT_FALSE(victim_.transport->has_credit(1));
 }
 
 // Otherwise payloads would overlap or exceed the mailbox.
 TEST_P(ChannelHostile, RejectsUndersizedSlots) {
-  expect_fault(puppet_.hello({.slot_size = 99}), Errc::corrupt, "slots of 99 bytes");
+  expect_fault(attacker_.hello({.slot_size = 99}), Errc::corrupt, "slots of 99 bytes");
   EXPECT_FALSE(victim_.transport->has_credit(1));
-  send_from_puppet(puppet_.hello({.slot_size = 100}));
+  inject(attacker_.hello({.slot_size = 100}));
   EXPECT_TRUE(victim_.transport->has_credit(1));
 }
 
 TEST_P(ChannelHostile, AttributesAnonymousFaultsToSelf) {
-  const auto hello = puppet_.hello();
+  const auto hello = attacker_.hello();
   for (const std::size_t size : {1u, 4u, 8u, 11u})
     expect_fault(std::span(hello).first(size), Errc::corrupt, "without a valid Gossamer header", 0);
   expect_fault(std::span(hello).first(30), Errc::corrupt, "malformed", 1);
-  expect_fault(cut(puppet_.payload(1), 63), Errc::corrupt, "payload header", 0);
-  puppet_.id = 77;
-  expect_fault(cut(puppet_.hello(), 30), Errc::corrupt, "malformed", 0);
-  Writer unknown = puppet_.prefix(9);
-  puppet_.id = 1;
+  expect_fault(truncated(attacker_.payload(1), 63), Errc::corrupt, "payload header", 0);
+  attacker_.id = 77;
+  expect_fault(truncated(attacker_.hello(), 30), Errc::corrupt, "malformed", 0);
+  Writer unknown = attacker_.prefix(9);
+  attacker_.id = 1;
   expect_fault(unknown.view(), Errc::corrupt, "unknown kind 9", 0);
-  expect_fault(puppet_.prefix(9).view(), Errc::corrupt, "unknown kind 9", 1);
+  expect_fault(attacker_.prefix(9).view(), Errc::corrupt, "unknown kind 9", 1);
 }
 
 TEST_P(ChannelHostile, RejectsAckForUnsentPayload) {
   open_both_directions();
-  expect_fault(puppet_.ack(1, 0), Errc::corrupt, "acknowledgement for payload 1 (last sent: 0)");
+  expect_fault(attacker_.ack(1, 0), Errc::corrupt, "acknowledgement for payload 1 (last sent: 0)");
   victim_.send(1, 10, 1);
-  expect_fault(puppet_.ack(0, 1), Errc::corrupt, "invalid acknowledgement");
-  expect_fault(puppet_.ack(~Sequence{0}, 0), Errc::corrupt, "invalid acknowledgement");
-  expect_fault(cut(puppet_.ack(1, 1), 35), Errc::corrupt, "malformed");
+  expect_fault(attacker_.ack(0, 1), Errc::corrupt, "invalid acknowledgement");
+  expect_fault(attacker_.ack(~Sequence{0}, 0), Errc::corrupt, "invalid acknowledgement");
+  expect_fault(truncated(attacker_.ack(1, 1), 35), Errc::corrupt, "malformed");
   EXPECT_TRUE(victim_.events.deliveries.empty());
-  EXPECT_TRUE(send_from_puppet(puppet_.ack(1, 1)).empty());
+  EXPECT_TRUE(inject(attacker_.ack(1, 1)).empty());
   EXPECT_EQ(victim_.events.deliveries.size(), 1u);
-  EXPECT_TRUE(send_from_puppet(puppet_.ack(1, 1)).empty());
-  EXPECT_TRUE(send_from_puppet(puppet_.ack(0, 0)).empty()) << "an older acknowledgement may come late";
+  EXPECT_TRUE(inject(attacker_.ack(1, 1)).empty());
+  EXPECT_TRUE(inject(attacker_.ack(0, 0)).empty()) << "an older acknowledgement may come late";
   EXPECT_TRUE(victim_.events.deliveries.empty());
 }
 
 TEST_P(ChannelHostile, RejectsTruncatedPingAndIgnoresBogusReply) {
   open_both_directions();
-  Writer ping = puppet_.prefix(6);
+  Writer ping = attacker_.prefix(6);
   expect_fault(ping.view(), Errc::corrupt, "malformed ping");
   for (const std::int64_t time : {std::numeric_limits<std::int64_t>::min(), std::int64_t{-1},
                                   std::numeric_limits<std::int64_t>::max()}) {
-    Writer answer = puppet_.prefix(6);
+    Writer answer = attacker_.prefix(6);
     answer.put(time);
     answer.put<std::uint32_t>(1);
-    EXPECT_TRUE(send_from_puppet(answer.view()).empty());
+    EXPECT_TRUE(inject(answer.view()).empty());
   }
 }
 
 TEST_P(ChannelHostile, RejectsTruncatedRequest) {
   open_both_directions();
-  expect_fault(puppet_.prefix(5).view(), Errc::corrupt, "malformed request");
+  expect_fault(attacker_.prefix(5).view(), Errc::corrupt, "malformed request");
 }
 
 TEST_P(ChannelHostile, EnforcesSizeAndCreditLimits) {
-  expect_fault(puppet_.payload(1), Errc::corrupt, "no mailbox");
+  expect_fault(attacker_.payload(1), Errc::corrupt, "no mailbox");
   open_both_directions();
-  expect_fault(puppet_.payload(0), Errc::corrupt, "without credit");
-  expect_fault(puppet_.payload(3), Errc::corrupt, "without credit");
-  expect_fault(puppet_.payload(~Sequence{0}), Errc::corrupt, "without credit");
-  expect_fault(puppet_.payload(1, 101), Errc::corrupt, "the maximum is 100");
-  expect_fault(puppet_.payload(1, ~std::uint64_t{0}), Errc::corrupt, "the maximum is 100");
-  auto wrong_version = puppet_.payload(1);
+  expect_fault(attacker_.payload(0), Errc::corrupt, "without credit");
+  expect_fault(attacker_.payload(3), Errc::corrupt, "without credit");
+  expect_fault(attacker_.payload(~Sequence{0}), Errc::corrupt, "without credit");
+  expect_fault(attacker_.payload(1, 101), Errc::corrupt, "the maximum is 100");
+  expect_fault(attacker_.payload(1, ~std::uint64_t{0}), Errc::corrupt, "the maximum is 100");
+  auto wrong_version = attacker_.payload(1);
   wrong_version[4] = std::byte{9};
   expect_fault(wrong_version, Errc::version, "peer 1", 0);
   // Payloads arrive in order and once, even if their notifications are repeated.
-  EXPECT_TRUE(send_from_puppet(puppet_.payload(2)).empty());
+  EXPECT_TRUE(inject(attacker_.payload(2)).empty());
   EXPECT_TRUE(victim_.events.arrivals.empty()) << "2 before 1";
-  EXPECT_TRUE(send_from_puppet(puppet_.payload(2)).empty());
-  EXPECT_TRUE(send_from_puppet(puppet_.payload(1)).empty());
+  EXPECT_TRUE(inject(attacker_.payload(2)).empty());
+  EXPECT_TRUE(inject(attacker_.payload(1)).empty());
   ASSERT_EQ(victim_.events.arrivals.size(), 2u);
   const auto arrivals = victim_.events.arrivals;
-  EXPECT_TRUE(send_from_puppet(puppet_.payload(1)).empty());
-  EXPECT_TRUE(send_from_puppet(puppet_.payload(2)).empty());
+  EXPECT_TRUE(inject(attacker_.payload(1)).empty());
+  EXPECT_TRUE(inject(attacker_.payload(2)).empty());
   EXPECT_TRUE(victim_.events.arrivals.empty());
-  expect_fault(puppet_.payload(3), Errc::corrupt, "without credit");
+  expect_fault(attacker_.payload(3), Errc::corrupt, "without credit");
   victim_.transport->release(arrivals[0]);
   EXPECT_DEATH(victim_.transport->release(arrivals[0]), "released twice");
-  EXPECT_TRUE(send_from_puppet(puppet_.payload(3)).empty());
+  EXPECT_TRUE(inject(attacker_.payload(3)).empty());
   EXPECT_EQ(victim_.events.arrivals.size(), 1u);
 }
 
 TEST_P(ChannelHostile, IgnoresOtherIncarnations) {
   open_both_directions();
   victim_.send(1, 10, 1);
-  puppet_.incarnation = 2;
-  EXPECT_TRUE(send_from_puppet(puppet_.payload(1)).empty());
+  attacker_.incarnation = 2;
+  EXPECT_TRUE(inject(attacker_.payload(1)).empty());
   EXPECT_TRUE(victim_.events.arrivals.empty());
-  EXPECT_TRUE(send_from_puppet(puppet_.ack(1, 1)).empty());
+  EXPECT_TRUE(inject(attacker_.ack(1, 1)).empty());
   EXPECT_TRUE(victim_.events.deliveries.empty());
-  puppet_.incarnation = 1;
-  puppet_.to = 9;  // meant for another incarnation of the victim
-  EXPECT_TRUE(send_from_puppet(puppet_.ack(1, 1)).empty());
+  attacker_.incarnation = 1;
+  attacker_.to = 9;  // meant for another incarnation of the victim
+  EXPECT_TRUE(inject(attacker_.ack(1, 1)).empty());
   EXPECT_TRUE(victim_.events.deliveries.empty());
-  puppet_.to = 1;
-  EXPECT_TRUE(send_from_puppet(puppet_.ack(1, 1)).empty());
+  attacker_.to = 1;
+  EXPECT_TRUE(inject(attacker_.ack(1, 1)).empty());
   EXPECT_EQ(victim_.events.deliveries.size(), 1u);
 }
 
 // A hello that requests a reply gets one; a reply does not.
 TEST_P(ChannelHostile, RepliesToHelloAtMostOnce) {
   open_both_directions();
-  puppet_.poll();
-  Puppet::Hello ask;
+  attacker_.poll();
+  RawPeer::Hello ask;
   ask.flags = 1;
   int answers = 0;
   for (int i = 0; i < 500; ++i) {
-    send_from_puppet(puppet_.hello(ask));
+    inject(attacker_.hello(ask));
     victim_.poll();
-    puppet_.poll();
+    attacker_.poll();
     answers += static_cast<int>(
-        std::count_if(puppet_.events.notifications.begin(), puppet_.events.notifications.end(), is_hello));
+        std::count_if(attacker_.events.notifications.begin(), attacker_.events.notifications.end(), is_hello));
   }
   EXPECT_LE(answers, 500);
   ask.flags = 3;
   for (int i = 0; i < 500; ++i) {
-    send_from_puppet(puppet_.hello(ask));
-    puppet_.poll();
-    EXPECT_EQ(std::count_if(puppet_.events.notifications.begin(), puppet_.events.notifications.end(), is_hello), 0);
+    inject(attacker_.hello(ask));
+    attacker_.poll();
+    EXPECT_EQ(std::count_if(attacker_.events.notifications.begin(), attacker_.events.notifications.end(), is_hello), 0);
   }
   EXPECT_TRUE(victim_.events.faults.empty());
 }
@@ -230,10 +230,10 @@ TEST_P(ChannelHostile, IsolatesMutatedNotifications) {
   for (int i = 0; i < 30000; ++i) {
     std::vector<std::byte> notification;
     switch (random() % 4) {
-      case 0: notification = puppet_.hello(); break;
-      case 1: notification = puppet_.ack(random() % 4, random() % 4); break;
+      case 0: notification = attacker_.hello(); break;
+      case 1: notification = attacker_.ack(random() % 4, random() % 4); break;
       case 2:
-        notification = puppet_.payload(random() % 6, random() % 110, static_cast<std::uint32_t>(random() % 2));
+        notification = attacker_.payload(random() % 6, random() % 110, static_cast<std::uint32_t>(random() % 2));
         break;
       default:
         notification.resize(random() % (kNotificationSizeMax + 1));
@@ -247,7 +247,7 @@ TEST_P(ChannelHostile, IsolatesMutatedNotifications) {
         default: notification.resize(std::min<std::size_t>(kNotificationSizeMax, random() % 2 ? at : notification.size() + at));
       }
     }
-    faults += send_from_puppet(notification).size();
+    faults += inject(notification).size();
     for (const Fault& fault : victim_.events.faults) {
       EXPECT_LT(fault.peer, 3u);
       EXPECT_FALSE(fault.error.message.empty());
@@ -268,10 +268,10 @@ TEST_P(ChannelHostile, IsolatesMutatedNotifications) {
       // A mutation raised the incarnation. Register the attacker again, as the control plane would.
       restarts.push_back(static_cast<std::size_t>(i));
       victim_.transport->drop_peer(1);
-      must(victim_.transport->set_peer(1, puppet_.fabric->address(), 1));
+      must(victim_.transport->set_peer(1, attacker_.fabric->address(), 1));
       must(victim_.transport->open(1, true));
     }
-    if (i % 1000 == 0) expect_served();
+    if (i % 1000 == 0) expect_good_peer_works();
   }
   EXPECT_GT(faults, 1000u);
   EXPECT_GT(arrivals, 10u) << "no mutated notification passed the checks";
@@ -305,8 +305,8 @@ TEST_P(ChannelChecksum, DetectsBitFlipWhenEnabled) {
       if (is_payload(notification)) {
         const PayloadBytes<std::byte> one(hooks->allocated[0].data + 99, 1, hooks->device());
         std::byte flipped = copied(one)[0] ^ std::byte{1};
-        std::string why_not;
-        EXPECT_TRUE(copy_bytes(one.device(), &flipped, one.address(), 1, &why_not)) << why_not;
+        std::string error;
+        EXPECT_TRUE(copy_bytes(one.device(), &flipped, one.address(), 1, &error)) << error;
       }
     hooks->after_poll = {};
   };
@@ -340,11 +340,11 @@ TEST_P(ChannelChecksums, RejectsMissingChecksum) {
   TransportSetup setup = ChannelWorld::setup(0);
   setup.checksum = true;
   Node victim = world_.make(setup);
-  Node unsure = world_.make(ChannelWorld::setup(1));
-  ChannelWorld::introduce_both(victim, unsure);
-  world_.connect(unsure, victim);
-  unsure.send(1, 10, 0);
-  world_.settle({&victim, &unsure});
+  Node unchecked = world_.make(ChannelWorld::setup(1));
+  ChannelWorld::introduce_both(victim, unchecked);
+  world_.connect(unchecked, victim);
+  unchecked.send(1, 10, 0);
+  world_.settle({&victim, &unchecked});
   ASSERT_EQ(victim.events.faults.size(), 1u);
   EXPECT_NE(victim.events.faults[0].error.message.find("without a checksum"), std::string::npos);
   EXPECT_TRUE(victim.events.arrivals.empty());

@@ -29,10 +29,10 @@ class ChannelPeerChanges : public ChannelFixture {
   Node b_ = world_.make(ChannelWorld::setup(1));
 };
 class ChannelReconnect : public ChannelFixture {};
-class ChannelEnd : public ChannelFixture {};
+class ChannelCompletion : public ChannelFixture {};
 IN_EVERY_MEMORY(ChannelPeerChanges);
 IN_EVERY_MEMORY(ChannelReconnect);
-IN_EVERY_MEMORY(ChannelEnd);
+IN_EVERY_MEMORY(ChannelCompletion);
 
 TEST_P(ChannelPeerChanges, FailsPendingSendsToDeadPeerOnce) {
   a_.send(1, 10, 1);
@@ -72,10 +72,10 @@ TEST_P(ChannelPeerChanges, DropsRequestWithoutLink) {
 }
 
 // An earlier Transport on the same fabric may have started the put.
-TEST_P(ChannelEnd, IgnoresUnknownCompletion) {
+TEST_P(ChannelCompletion, IgnoresUnknownCompletion) {
   Node a = world_.make(ChannelWorld::setup(0), [](std::unique_ptr<Fabric> inner) {
     auto hooks = std::make_unique<HookedFabric>(std::move(inner));
-    hooks->after_poll = [](FabricEvents* events) { events->ended.push_back({99, Errc::ok}); };
+    hooks->after_poll = [](FabricEvents* events) { events->completions.push_back({99, Errc::ok}); };
     return hooks;
   });
   a.poll();
@@ -83,20 +83,20 @@ TEST_P(ChannelEnd, IgnoresUnknownCompletion) {
 }
 
 // The link goes down before the acknowledgement arrives.
-TEST_P(ChannelEnd, IgnoresLateAck) {
+TEST_P(ChannelCompletion, IgnoresLateAck) {
   Node a = world_.make(ChannelWorld::setup(0));
-  Puppet p(1, world_.hub);
+  RawPeer p(1, world_.hub);
   must(a.transport->set_peer(1, p.fabric->address(), 1));
   must(a.transport->open(1, false));
-  p.reach(a);
-  p.say(p.hello());
+  p.connect_to(a);
+  p.notify(p.hello());
   a.poll();
   ASSERT_TRUE(a.transport->has_credit(1));
   a.send(1, 10, 1);
   a.poll();
   // A second RawPeer with the same rank sends the late acknowledgement.
-  Puppet later(1, world_.hub);
-  later.reach(a);
+  RawPeer later(1, world_.hub);
+  later.connect_to(a);
   p.link.reset();
   p.source.reset();
   p.mailbox.reset();
@@ -104,7 +104,7 @@ TEST_P(ChannelEnd, IgnoresLateAck) {
   a.poll();
   ASSERT_EQ(a.events.deliveries.size(), 1u);
   EXPECT_EQ(a.events.deliveries[0].status, Errc::peer_gone);
-  later.say(later.ack(1, 1));
+  later.notify(later.ack(1, 1));
   a.poll();
   EXPECT_EQ(a.events.deliveries.size(), 1u) << "the same payload was reported twice";
 }
@@ -127,7 +127,7 @@ TEST_P(ChannelPeerChanges, DropPeerFailsPendingSends) {
     ASSERT_TRUE(buffer) << i;
     all.push_back(*buffer);
   }
-  for (const SendBuffer& buffer : all) a_.transport->give_back(buffer);
+  for (const SendBuffer& buffer : all) a_.transport->return_buffer(buffer);
 }
 
 TEST_P(ChannelPeerChanges, KeepsArrivalsAfterDropPeer) {
@@ -225,31 +225,31 @@ TEST_P(ChannelReconnect, IgnoresStaleCompletion) {
     hooks = made.get();
     return made;
   });
-  Puppet p(1, world_.hub);
-  const auto meet = [&] {
+  RawPeer p(1, world_.hub);
+  const auto connect_peers = [&] {
     must(a.transport->set_peer(1, p.fabric->address(), 1));
     must(a.transport->open(1, false));
-    p.reach(a);
-    p.say(p.hello());
+    p.connect_to(a);
+    p.notify(p.hello());
     a.poll();
     ASSERT_TRUE(a.transport->has_credit(1));
   };
-  meet();
-  std::vector<Ended> withheld;
+  connect_peers();
+  std::vector<Completion> withheld;
   hooks->after_poll = [&](FabricEvents* events) {
-    withheld.insert(withheld.end(), events->ended.begin(), events->ended.end());
-    events->ended.clear();
+    withheld.insert(withheld.end(), events->completions.begin(), events->completions.end());
+    events->completions.clear();
   };
   a.send(1, 10, 1);
   a.poll();
   ASSERT_EQ(withheld.size(), 1u);
   a.transport->drop_peer(1);
-  meet();
+  connect_peers();
   a.send(2, 10, 1);
   a.poll();
   ASSERT_EQ(withheld.size(), 2u);
   hooks->after_poll = [&](FabricEvents* events) {
-    if (!withheld.empty()) events->ended.push_back(withheld.front());
+    if (!withheld.empty()) events->completions.push_back(withheld.front());
     withheld.erase(withheld.begin());
     hooks->after_poll = [](FabricEvents*) {};
   };
@@ -260,14 +260,14 @@ TEST_P(ChannelReconnect, IgnoresStaleCompletion) {
   EXPECT_EQ(a.fabric->traffic().puts_sent, puts)
       << "retransmitted while the first put was in flight";
   hooks->after_poll = [&](FabricEvents* events) {
-    events->ended.insert(events->ended.end(), withheld.begin(), withheld.end());
+    events->completions.insert(events->completions.end(), withheld.begin(), withheld.end());
     withheld.clear();
   };
   a.poll();
   hooks->after_poll = {};
 }
 
-TEST_P(ChannelEnd, DestructorWaitsForPuts) {
+TEST_P(ChannelCompletion, DestructorWaitsForPuts) {
   Node b = world_.make(ChannelWorld::setup(1));
   Node a = world_.make(ChannelWorld::setup(0));
   ChannelWorld::introduce_both(a, b);
@@ -277,11 +277,11 @@ TEST_P(ChannelEnd, DestructorWaitsForPuts) {
   a.transport.reset();
   FabricEvents left;
   a.fabric->poll(&left);
-  EXPECT_TRUE(left.ended.empty()) << "the Transport was destroyed before its puts completed";
+  EXPECT_TRUE(left.completions.empty()) << "the Transport was destroyed before its puts completed";
 }
 
 // A manual clock does not advance in the destructor, so it must keep polling for a delayed completion.
-TEST_P(ChannelEnd, DestructorPollsWithFrozenClock) {
+TEST_P(ChannelCompletion, DestructorPollsWithFrozenClock) {
   HookedFabric* hooks = nullptr;
   Node b = world_.make(ChannelWorld::setup(1));
   Node a = world_.make(ChannelWorld::setup(0), [&](std::unique_ptr<Fabric> inner) {
@@ -291,16 +291,16 @@ TEST_P(ChannelEnd, DestructorPollsWithFrozenClock) {
   });
   ChannelWorld::introduce_both(a, b);
   world_.connect(a, b);
-  std::vector<Ended> withheld;
+  std::vector<Completion> withheld;
   hooks->after_poll = [&](FabricEvents* events) {
-    withheld.insert(withheld.end(), events->ended.begin(), events->ended.end());
-    events->ended.clear();
+    withheld.insert(withheld.end(), events->completions.begin(), events->completions.end());
+    events->completions.clear();
   };
   int polls = 0;
   hooks->after_poll = [&](FabricEvents* events) {
-    withheld.insert(withheld.end(), events->ended.begin(), events->ended.end());
-    events->ended.clear();
-    if (++polls == 200'000) events->ended = std::move(withheld);
+    withheld.insert(withheld.end(), events->completions.begin(), events->completions.end());
+    events->completions.clear();
+    if (++polls == 200'000) events->completions = std::move(withheld);
   };
   a.send(1, 1, 1);
   a.transport.reset();

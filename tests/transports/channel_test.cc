@@ -15,7 +15,7 @@ namespace {
 struct Sink {
   std::uint64_t next = 1;
   std::vector<Arrival> held;
-  std::size_t most_held = 0;
+  std::size_t max_held = 0;
 
   void take(Node& node, std::mt19937& random, unsigned release_one_in) {
     for (const Arrival& arrival : node.events.arrivals) {
@@ -25,7 +25,7 @@ struct Sink {
       ++next;
     }
     node.events.arrivals.clear();
-    most_held = std::max(most_held, held.size());
+    max_held = std::max(max_held, held.size());
     // Verify the data just before the release, to catch slots that were overwritten too early.
     while (!held.empty() && random() % release_one_in == 0) {
       const std::size_t at = random() % held.size();
@@ -43,7 +43,7 @@ struct StreamCase {
   std::uint64_t payloads = 2000;
   std::uint32_t window = 4;
   bool checksum = false;
-  bool lent = false;
+  bool zero_copy = false;
 
   friend void PrintTo(const StreamCase& c, std::ostream* out) { *out << c.name; }
 };
@@ -63,7 +63,7 @@ TEST_P(ChannelStream, DeliversEachPayloadOnceAndInOrder) {
       TransportSetup setup = ChannelWorld::setup(id);
       setup.window = c.window;
       setup.checksum = c.checksum;
-      setup.zero_copy_min_bytes = c.lent ? 20 : kZeroCopyDisabled;
+      setup.zero_copy_min_bytes = c.zero_copy ? 20 : kZeroCopyDisabled;
       setup.send_buffers_max = 16;  // few, so that each is reused often
       setup.resend_after = std::chrono::milliseconds(5);
       FaultOptions faults = c.faults;
@@ -101,19 +101,19 @@ TEST_P(ChannelStream, DeliversEachPayloadOnceAndInOrder) {
                             [&] { return nodes[0].transport->drained() && nodes[1].transport->drained(); }));
     for (PeerId id : {0u, 1u}) {
       EXPECT_EQ(sinks[id].next, c.payloads + 1);
-      EXPECT_LE(sinks[id].most_held, c.window) << "more unreleased payloads than the window allows";
+      EXPECT_LE(sinks[id].max_held, c.window) << "more unreleased payloads than the window allows";
       EXPECT_TRUE(nodes[id].events.faults.empty()) << nodes[id].events.faults.front().error.message;
       EXPECT_TRUE(nodes[id].events.gone.empty());
       EXPECT_EQ(nodes[id].transport->traffic().bytes_sent > nodes[id].fabric->traffic().bytes_sent,
-                c.lent && !memory.device)
+                c.zero_copy && !memory.device)
           << "zero-copy requires host memory";
     }
-    const FaultCounts met = faulty[0]->counts();
-    EXPECT_EQ(met.dropped > 0, c.faults.drop_put > 0 || c.faults.drop_notification > 0);
-    EXPECT_EQ(met.duplicated > 0, c.faults.duplicate_notification > 0);
-    EXPECT_EQ(met.rejected > 0, c.faults.reject > 0);
-    EXPECT_EQ(met.delayed > 0, c.faults.delay_notification > 0 || c.faults.delay_ended > 0);
-    EXPECT_EQ(met.reordered > 0, c.faults.reorder > 0);
+    const FaultCounts counts = faulty[0]->counts();
+    EXPECT_EQ(counts.dropped > 0, c.faults.drop_put > 0 || c.faults.drop_notification > 0);
+    EXPECT_EQ(counts.duplicated > 0, c.faults.duplicate_notification > 0);
+    EXPECT_EQ(counts.rejected > 0, c.faults.reject > 0);
+    EXPECT_EQ(counts.delayed > 0, c.faults.delay_notification > 0 || c.faults.delay_completion > 0);
+    EXPECT_EQ(counts.reordered > 0, c.faults.reorder > 0);
   }
 }
 
@@ -122,13 +122,13 @@ INSTANTIATE_TEST_SUITE_P(
     ::testing::Combine(
         ::testing::Values(StreamCase{"none", {}, 10000, 4, false}, StreamCase{"one_slot", {}, 1000, 1, true},
                           StreamCase{"reject", {.reject = .3}},
-                          StreamCase{"delay", {.delay_ended = .2, .delay_notification = .3, .reorder = .5}},
+                          StreamCase{"delay", {.delay_completion = .2, .delay_notification = .3, .reorder = .5}},
                           StreamCase{"drop", {.drop_put = .05, .drop_notification = .05}},
                           StreamCase{"drop_one_slot", {.drop_put = .1, .drop_notification = .1}, 500, 1},
                           StreamCase{"duplicate", {.duplicate_notification = .2}},
                           StreamCase{"everything",
                                      {.reject = .1,
-                                      .delay_ended = .1,
+                                      .delay_completion = .1,
                                       .delay_notification = .1,
                                       .reorder = .3,
                                       .drop_put = .03,
@@ -137,17 +137,17 @@ INSTANTIATE_TEST_SUITE_P(
                                      2000,
                                      8,
                                      true},
-                          StreamCase{"lent", {}, 10000, 4, true, true},
-                          StreamCase{"lent_one_slot", {}, 1000, 1, false, true},
-                          StreamCase{"lent_delay",
-                                     {.delay_ended = .2, .delay_notification = .3, .reorder = .5},
+                          StreamCase{"zero_copy", {}, 10000, 4, true, true},
+                          StreamCase{"zero_copy_one_slot", {}, 1000, 1, false, true},
+                          StreamCase{"zero_copy_delay",
+                                     {.delay_completion = .2, .delay_notification = .3, .reorder = .5},
                                      2000,
                                      4,
                                      false,
                                      true},
-                          StreamCase{"lent_everything",
+                          StreamCase{"zero_copy_everything",
                                      {.reject = .1,
-                                      .delay_ended = .1,
+                                      .delay_completion = .1,
                                       .delay_notification = .1,
                                       .reorder = .3,
                                       .drop_put = .03,
@@ -249,10 +249,10 @@ TEST_P(ChannelCredits, WaitForRetransmission) {
   a.send(1, 10, 1);
   a.poll();
   world_.clock.advance(std::chrono::milliseconds(250));
-  std::vector<Ended> withheld;
+  std::vector<Completion> withheld;
   hooks->after_poll = [&](FabricEvents* events) {
-    withheld.insert(withheld.end(), events->ended.begin(), events->ended.end());
-    events->ended.clear();
+    withheld.insert(withheld.end(), events->completions.begin(), events->completions.end());
+    events->completions.clear();
   };
   a.poll();  // retransmits the payload
   a.poll();
@@ -263,7 +263,7 @@ TEST_P(ChannelCredits, WaitForRetransmission) {
   world_.settle({&a, &b});
   EXPECT_FALSE(a.transport->has_credit(1)) << "the repeated put could overwrite payload 2";
   hooks->after_poll = [&](FabricEvents* events) {
-    events->ended.insert(events->ended.end(), withheld.begin(), withheld.end());
+    events->completions.insert(events->completions.end(), withheld.begin(), withheld.end());
     withheld.clear();
   };
   a.poll();
@@ -361,7 +361,7 @@ TEST(ChannelBuffers, ReturnsMulticastBufferOnce) {
       }
       const auto second = nodes[0].transport->lease();
       EXPECT_FALSE(second) << "the buffer is in the pool twice";
-      nodes[0].transport->give_back(*buffer);
+      nodes[0].transport->return_buffer(*buffer);
       return std::all_of(others.begin(), others.end(),
                          [&](PeerId id) { return nodes[0].transport->has_credit(id); });
     }));
@@ -400,10 +400,10 @@ TEST_P(ChannelBuffers, LeaseWouldBlockWhenExhausted) {
   const auto none = a.transport->lease();
   ASSERT_FALSE(none);
   EXPECT_EQ(none.error().code, Errc::would_block);
-  a.transport->give_back(leased[1]);
+  a.transport->return_buffer(leased[1]);
   EXPECT_TRUE(a.transport->lease());
-  a.transport->give_back(leased[0]);
-  EXPECT_DEATH(a.transport->give_back(leased[0]), "returned twice");
+  a.transport->return_buffer(leased[0]);
+  EXPECT_DEATH(a.transport->return_buffer(leased[0]), "returned twice");
 }
 
 TEST_P(ChannelBasics, DrainsOnlyAfterAcks) {
@@ -436,15 +436,15 @@ TEST(ChannelBasics, LargeSlotsAreAnOddMultipleOf8KiB) {
     TransportSetup setup = ChannelWorld::setup(0);
     setup.payload_size_max = payload;
     Node node = world.make(setup);
-    Puppet puppet(1, world.hub);
-    must(node.transport->set_peer(1, puppet.fabric->address(), 1));
-    puppet.reach(node);
+    RawPeer raw_peer(1, world.hub);
+    must(node.transport->set_peer(1, raw_peer.fabric->address(), 1));
+    raw_peer.connect_to(node);
     must(node.transport->open(1, true));
     node.poll();
-    puppet.poll();
-    EXPECT_GE(puppet.slot_size, payload);
-    EXPECT_LE(puppet.slot_size, payload + 16384);
-    EXPECT_EQ(puppet.slot_size % 16384, 8192u);
+    raw_peer.poll();
+    EXPECT_GE(raw_peer.slot_size, payload);
+    EXPECT_LE(raw_peer.slot_size, payload + 16384);
+    EXPECT_EQ(raw_peer.slot_size % 16384, 8192u);
   }
 }
 

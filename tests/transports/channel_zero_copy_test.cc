@@ -8,13 +8,13 @@
 namespace gossamer::testing {
 namespace {
 
-TransportSetup lending(PeerId self, std::size_t peers = 2) {
+TransportSetup zero_copy_setup(PeerId self, std::size_t peers = 2) {
   TransportSetup setup = ChannelWorld::setup(self, peers);
   setup.zero_copy_min_bytes = 20;
   return setup;
 }
 
-bool lies_in(std::span<const std::byte> bytes, MemoryView memory) {
+bool contains_address(std::span<const std::byte> bytes, MemoryView memory) {
   return bytes.data() >= memory.data && bytes.data() + bytes.size() <= memory.data + memory.size;
 }
 
@@ -22,11 +22,11 @@ bool lies_in(std::span<const std::byte> bytes, MemoryView memory) {
 // mailboxes.
 class MappingFabric final : public ForwardingFabric {
  public:
-  MappingFabric(std::unique_ptr<Fabric> inner, bool blind, std::size_t* mapped = nullptr)
-      : ForwardingFabric(std::move(inner)), blind_(blind), mapped_(mapped) {}
+  MappingFabric(std::unique_ptr<Fabric> inner, bool cannot_map, std::size_t* mapped = nullptr)
+      : ForwardingFabric(std::move(inner)), cannot_map_(cannot_map), mapped_(mapped) {}
   Result<std::unique_ptr<Link>> connect(std::string_view address) override {
     GOSSAMER_TRY_ASSIGN(auto link, ForwardingFabric::connect(address));
-    return std::make_unique<MappingLink>(std::move(link), blind_, mapped_);
+    return std::make_unique<MappingLink>(std::move(link), cannot_map_, mapped_);
   }
 
  private:
@@ -44,11 +44,11 @@ class MappingFabric final : public ForwardingFabric {
   };
   class MappingLink final : public Link {
    public:
-    MappingLink(std::unique_ptr<Link> inner, bool blind, std::size_t* mapped)
-        : inner_(std::move(inner)), blind_(blind), mapped_(mapped) {}
+    MappingLink(std::unique_ptr<Link> inner, bool cannot_map, std::size_t* mapped)
+        : inner_(std::move(inner)), cannot_map_(cannot_map), mapped_(mapped) {}
     Result<std::unique_ptr<Target>> open(const RemoteRegion& region) override { return inner_->open(region); }
     Result<std::unique_ptr<Mapping>> map(const RemoteRegion& region) override {
-      if (blind_) return Link::map(region);
+      if (cannot_map_) return Link::map(region);
       GOSSAMER_TRY_ASSIGN(auto mapping, inner_->map(region));
       return std::make_unique<Counted>(std::move(mapping), mapped_);
     }
@@ -58,15 +58,15 @@ class MappingFabric final : public ForwardingFabric {
 
    private:
     std::unique_ptr<Link> inner_;
-    bool blind_;
+    bool cannot_map_;
     std::size_t* mapped_;
   };
 
-  bool blind_;
+  bool cannot_map_;
   std::size_t* mapped_;
 };
 
-class ChannelLend : public ::testing::Test {
+class ChannelZeroCopy : public ::testing::Test {
  protected:
   // Creates a node with a HookedFabric.
   Node hooked(PeerId id, HookedFabric** hooks, TransportSetup setup) {
@@ -81,9 +81,9 @@ class ChannelLend : public ::testing::Test {
   ChannelWorld world_;
 };
 
-TEST_F(ChannelLend, ReadsLargePayloadInPlace) {
+TEST_F(ChannelZeroCopy, ReadsLargePayloadInPlace) {
   HookedFabric* hooks = nullptr;
-  Node a = hooked(0, &hooks, lending(0)), b = world_.make(lending(1));
+  Node a = hooked(0, &hooks, zero_copy_setup(0)), b = world_.make(zero_copy_setup(1));
   ChannelWorld::introduce_both(a, b);
   world_.connect(a, b);
   const auto before = a.fabric->traffic().bytes_sent;
@@ -91,8 +91,8 @@ TEST_F(ChannelLend, ReadsLargePayloadInPlace) {
   a.send(2, 19, 1);
   ASSERT_TRUE(world_.until({&a, &b}, [&] { return b.events.arrivals.size() == 2; }));
   EXPECT_EQ(hooks->allocated.size(), 2u) << "each payload has a buffer";
-  EXPECT_TRUE(lies_in(b.events.arrivals[0].bytes, hooks->allocated[0]));
-  EXPECT_FALSE(lies_in(b.events.arrivals[1].bytes, hooks->allocated[1])) << "small payloads are copied";
+  EXPECT_TRUE(contains_address(b.events.arrivals[0].bytes, hooks->allocated[0]));
+  EXPECT_FALSE(contains_address(b.events.arrivals[1].bytes, hooks->allocated[1])) << "small payloads are copied";
   EXPECT_EQ(first_difference(b.events.arrivals[0].bytes, 1), 100u);
   EXPECT_EQ(first_difference(b.events.arrivals[1].bytes, 2), 19u);
   const auto notifications = a.fabric->traffic().bytes_sent - before - 19;
@@ -100,14 +100,14 @@ TEST_F(ChannelLend, ReadsLargePayloadInPlace) {
   EXPECT_EQ(b.transport->traffic().bytes_received - b.fabric->traffic().bytes_received, 100u);
 }
 
-TEST_F(ChannelLend, ReturnsBufferAfterLastRelease) {
+TEST_F(ChannelZeroCopy, ReturnsBufferAfterLastRelease) {
   constexpr std::size_t n = 4;
   HookedFabric* hooks = nullptr;
   std::vector<Node> nodes;
-  TransportSetup setup = lending(0, n);
+  TransportSetup setup = zero_copy_setup(0, n);
   setup.send_buffers_max = 2;
   nodes.push_back(hooked(0, &hooks, setup));
-  for (PeerId id = 1; id < n; ++id) nodes.push_back(world_.make(lending(id, n)));
+  for (PeerId id = 1; id < n; ++id) nodes.push_back(world_.make(zero_copy_setup(id, n)));
   const std::array<PeerId, 3> others{1, 2, 3};
   std::vector<Node*> all;
   for (Node& node : nodes) all.push_back(&node);
@@ -120,7 +120,7 @@ TEST_F(ChannelLend, ReturnsBufferAfterLastRelease) {
     world_.settle(all, 3);
     for (const PeerId id : others) {
       ASSERT_EQ(nodes[id].events.arrivals.size(), 1u);
-      EXPECT_TRUE(lies_in(nodes[id].events.arrivals[0].bytes, hooks->allocated[0]))
+      EXPECT_TRUE(contains_address(nodes[id].events.arrivals[0].bytes, hooks->allocated[0]))
           << "all receivers read the same memory";
     }
     for (std::size_t i = 0; i < others.size(); ++i) {
@@ -129,7 +129,7 @@ TEST_F(ChannelLend, ReturnsBufferAfterLastRelease) {
       ASSERT_TRUE(buffer);
       EXPECT_NE(buffer->bytes.data(), hooks->allocated[0].data);
       std::ranges::fill(buffer->bytes, std::byte{0});
-      nodes[0].transport->give_back(*buffer);
+      nodes[0].transport->return_buffer(*buffer);
       Node& reader = nodes[others[(i + round) % 3]];
       EXPECT_EQ(first_difference(reader.events.arrivals[0].bytes, round), 100u);
       reader.transport->release(reader.events.arrivals[0]);
@@ -139,13 +139,13 @@ TEST_F(ChannelLend, ReturnsBufferAfterLastRelease) {
     const auto again = nodes[0].transport->lease();
     ASSERT_TRUE(again);
     EXPECT_EQ(again->bytes.data(), hooks->allocated[0].data) << "all receivers have released it";
-    nodes[0].transport->give_back(*again);
+    nodes[0].transport->return_buffer(*again);
   }
   EXPECT_EQ(hooks->allocated.size(), 2u);
 }
 
-TEST_F(ChannelLend, PayloadOutlivesSender) {
-  Node a = world_.make(lending(0)), b = world_.make(lending(1));
+TEST_F(ChannelZeroCopy, PayloadOutlivesSender) {
+  Node a = world_.make(zero_copy_setup(0)), b = world_.make(zero_copy_setup(1));
   ChannelWorld::introduce_both(a, b);
   world_.connect(a, b);
   a.send(1, 100, 1);
@@ -160,7 +160,7 @@ TEST_F(ChannelLend, PayloadOutlivesSender) {
   b.transport->release(arrivals[1]);
   EXPECT_EQ(first_difference(arrivals[0].bytes, 1), 100u) << "only the other payload was released";
   // The sender restarts and reuses the same sequence numbers.
-  TransportSetup setup = lending(0);
+  TransportSetup setup = zero_copy_setup(0);
   setup.incarnation = 2;
   Node second = world_.make(setup);
   ChannelWorld::introduce(second, b);
@@ -179,11 +179,11 @@ TEST_F(ChannelLend, PayloadOutlivesSender) {
 }
 
 // The sender has dropped the receiver, and the receiver does not know.
-TEST_F(ChannelLend, DroppedReceiverCanStillRead) {
+TEST_F(ChannelZeroCopy, DroppedReceiverCanStillRead) {
   HookedFabric* hooks = nullptr;
-  TransportSetup setup = lending(0);
+  TransportSetup setup = zero_copy_setup(0);
   setup.send_buffers_max = 4;
-  Node a = hooked(0, &hooks, setup), b = world_.make(lending(1));
+  Node a = hooked(0, &hooks, setup), b = world_.make(zero_copy_setup(1));
   ChannelWorld::introduce_both(a, b);
   world_.connect(a, b);
   a.send(1, 100, 1);
@@ -205,33 +205,33 @@ TEST_F(ChannelLend, DroppedReceiverCanStillRead) {
   b.transport->release(b.events.arrivals[0]);
 }
 
-TEST_F(ChannelLend, FallsBackToCopy) {
+TEST_F(ChannelZeroCopy, FallsBackToCopy) {
   for (const bool reliable : {true, false}) {
     SCOPED_TRACE(reliable);
     HookedFabric* hooks = nullptr;
-    Node a = hooked(0, &hooks, lending(0));
+    Node a = hooked(0, &hooks, zero_copy_setup(0));
     hooks->reliable = reliable;
-    Node b = world_.make(lending(1), [](std::unique_ptr<Fabric> inner) {
+    Node b = world_.make(zero_copy_setup(1), [](std::unique_ptr<Fabric> inner) {
       return std::make_unique<MappingFabric>(std::move(inner), true);
     });
     ChannelWorld::introduce_both(a, b);
     world_.connect(a, b);
     const auto before = a.transport->traffic().bytes_sent;
-    std::uint64_t sent = 0, came = 0, told = 0;
+    std::uint64_t sent = 0, received = 0, delivered = 0;
     ASSERT_TRUE(world_.until({&a, &b}, [&] {
       while (sent < 20 && a.transport->has_credit(1)) {
         ++sent;
         a.send(sent, 50 + sent, 1);
       }
       for (const Arrival& arrival : b.events.arrivals) {
-        EXPECT_EQ(arrival.header.sequence, ++came);
-        EXPECT_EQ(first_difference(arrival.bytes, came), 50 + came);
+        EXPECT_EQ(arrival.header.sequence, ++received);
+        EXPECT_EQ(first_difference(arrival.bytes, received), 50 + received);
         b.transport->release(arrival);
       }
       b.events.arrivals.clear();
-      for (const Delivery& delivery : a.events.deliveries) EXPECT_EQ(delivery.sequence, ++told);
+      for (const Delivery& delivery : a.events.deliveries) EXPECT_EQ(delivery.sequence, ++delivered);
       a.events.deliveries.clear();
-      return told == 20;
+      return delivered == 20;
     }));
     EXPECT_TRUE(a.events.faults.empty() && b.events.faults.empty());
     EXPECT_TRUE(world_.until({&a, &b}, [&] { return a.transport->drained() && b.transport->drained(); }));
@@ -244,8 +244,8 @@ TEST_F(ChannelLend, FallsBackToCopy) {
 }
 
 // Peer 1 releases nothing; peer 2 still gets its payloads.
-TEST_F(ChannelLend, SlowReaderDoesNotBlockOthers) {
-  TransportSetup setup = lending(0, 3);
+TEST_F(ChannelZeroCopy, SlowReaderDoesNotBlockOthers) {
+  TransportSetup setup = zero_copy_setup(0, 3);
   setup.window = 8;
   setup.send_buffers_max = 4;
   Node a = world_.make(setup);
@@ -275,26 +275,26 @@ TEST_F(ChannelLend, SlowReaderDoesNotBlockOthers) {
 }
 
 // Otherwise a sender that replaces its buffers would fill this peer's address space with unused memory.
-TEST_F(ChannelLend, UnmapsUnusedBuffers) {
+TEST_F(ChannelZeroCopy, UnmapsUnusedBuffers) {
   std::size_t mapped = 0;
-  Node b = world_.make(lending(1), [&](std::unique_ptr<Fabric> inner) {
+  Node b = world_.make(zero_copy_setup(1), [&](std::unique_ptr<Fabric> inner) {
     return std::make_unique<MappingFabric>(std::move(inner), false, &mapped);
   });
-  Puppet p(0, world_.hub);
+  RawPeer p(0, world_.hub);
   must(b.transport->set_peer(0, p.fabric->address(), 1));
   must(b.transport->open(0, true));
-  p.reach(b);
-  p.say(p.hello());
+  p.connect_to(b);
+  p.notify(p.hello());
   b.poll();
   p.poll();
   const auto once = p.fabric->allocate(128).value();
   fill(once->memory().bytes(), 99);
-  std::size_t most = 0;
+  std::size_t max_mapped = 0;
   for (Sequence s = 1; s <= 60; s += 2) {
     auto region = p.fabric->allocate(128).value();
     fill(region->memory().bytes(), s);
-    p.say(p.lent(s, 100, 0, region->remote()));
-    p.say(p.lent(s + 1, 80, 16, once->remote()));
+    p.notify(p.zero_copy(s, 100, 0, region->remote()));
+    p.notify(p.zero_copy(s + 1, 80, 16, once->remote()));
     b.poll();
     region.reset();  // the memory stays valid while it is mapped
     ASSERT_EQ(b.events.arrivals.size(), 2u) << s;
@@ -305,20 +305,20 @@ TEST_F(ChannelLend, UnmapsUnusedBuffers) {
       b.transport->release(arrival);
     }
     b.events.arrivals.clear();
-    most = std::max(most, mapped);
+    max_mapped = std::max(max_mapped, mapped);
     p.poll();
   }
   EXPECT_TRUE(b.events.faults.empty());
-  EXPECT_GT(most, 2u) << "regions that are used again stay mapped";
-  EXPECT_LE(most, 2 * TransportSetup{}.window + 3);
+  EXPECT_GT(max_mapped, 2u) << "regions that are used again stay mapped";
+  EXPECT_LE(max_mapped, 2 * TransportSetup{}.window + 3);
   b.transport->drop_peer(0);
   EXPECT_EQ(mapped, 0u);
 }
 
 // The acknowledgement that frees the zero-copy buffer is lost.
-TEST_F(ChannelLend, RecoversFromLostAck) {
+TEST_F(ChannelZeroCopy, RecoversFromLostAck) {
   HookedFabric* hooks = nullptr;
-  TransportSetup setup = lending(0);
+  TransportSetup setup = zero_copy_setup(0);
   setup.window = 4;
   setup.send_buffers_max = 2;
   Node a = hooked(0, &hooks, setup);
@@ -341,8 +341,8 @@ TEST_F(ChannelLend, RecoversFromLostAck) {
   const auto both = [&] {
     const auto first = a.transport->lease();
     const auto second = a.transport->lease();
-    if (first) a.transport->give_back(*first);
-    if (second) a.transport->give_back(*second);
+    if (first) a.transport->return_buffer(*first);
+    if (second) a.transport->return_buffer(*second);
     return first && second;
   };
   EXPECT_FALSE(both());
@@ -350,19 +350,19 @@ TEST_F(ChannelLend, RecoversFromLostAck) {
   EXPECT_EQ(b.events.arrivals.size(), 1u) << "a probe must not deliver a duplicate";
 }
 
-class ChannelLendHostile : public ChannelLend {
+class ChannelZeroCopyHostile : public ChannelZeroCopy {
  protected:
   void SetUp() override {
-    must(victim_.transport->set_peer(0, puppet_.fabric->address(), 1));
+    must(victim_.transport->set_peer(0, attacker_.fabric->address(), 1));
     must(victim_.transport->open(0, true));
-    puppet_.reach(victim_);
-    puppet_.say(puppet_.hello());
+    attacker_.connect_to(victim_);
+    attacker_.notify(attacker_.hello());
     victim_.poll();
-    puppet_.poll();
-    region_ = puppet_.fabric->allocate(128).value();
+    attacker_.poll();
+    region_ = attacker_.fabric->allocate(128).value();
   }
   void expect_fault(std::span<const std::byte> notification, std::string_view text) {
-    puppet_.say(notification);
+    attacker_.notify(notification);
     victim_.poll();
     EXPECT_TRUE(victim_.events.arrivals.empty());
     ASSERT_EQ(victim_.events.faults.size(), 1u) << text;
@@ -372,58 +372,58 @@ class ChannelLendHostile : public ChannelLend {
     victim_.events.clear();
   }
 
-  Node victim_ = world_.make(lending(1));
-  Puppet puppet_{0, world_.hub};
+  Node victim_ = world_.make(zero_copy_setup(1));
+  RawPeer attacker_{0, world_.hub};
   std::unique_ptr<Region> region_;
 };
 
-TEST_F(ChannelLendHostile, RejectsInvalidNotification) {
+TEST_F(ChannelZeroCopyHostile, RejectsInvalidNotification) {
   const RemoteRegion good = region_->remote();
   RemoteRegion large = good;
   large.size = std::uint64_t{1} << 40;
-  expect_fault(puppet_.lent(1, 100, 0, large), "send buffers have 128");
-  expect_fault(puppet_.lent(1, 100, 64, good), "100 bytes at offset 64");
-  expect_fault(puppet_.lent(1, 100, ~std::uint64_t{0} - 15, good), "send buffers have 128");
-  expect_fault(puppet_.lent(1, 50, 3, good), "50 bytes at offset 3");
-  expect_fault(puppet_.lent(1, 101, 0, good), "the maximum is 100");
-  expect_fault(puppet_.lent(1, 0, 128, good), ": 0 bytes at offset 128");
-  expect_fault(puppet_.lent(3, 100, 0, good), "without credit");
-  expect_fault(puppet_.lent(0, 100, 0, good), "without credit");
-  const auto whole = puppet_.lent(1, 100, 0, good);
+  expect_fault(attacker_.zero_copy(1, 100, 0, large), "send buffers have 128");
+  expect_fault(attacker_.zero_copy(1, 100, 64, good), "100 bytes at offset 64");
+  expect_fault(attacker_.zero_copy(1, 100, ~std::uint64_t{0} - 15, good), "send buffers have 128");
+  expect_fault(attacker_.zero_copy(1, 50, 3, good), "50 bytes at offset 3");
+  expect_fault(attacker_.zero_copy(1, 101, 0, good), "the maximum is 100");
+  expect_fault(attacker_.zero_copy(1, 0, 128, good), ": 0 bytes at offset 128");
+  expect_fault(attacker_.zero_copy(3, 100, 0, good), "without credit");
+  expect_fault(attacker_.zero_copy(0, 100, 0, good), "without credit");
+  const auto whole = attacker_.zero_copy(1, 100, 0, good);
   for (const std::size_t size : {std::size_t{20}, std::size_t{83}, std::size_t{90}, whole.size() - 1})
-    expect_fault(cut(whole, size), "malformed");
+    expect_fault(truncated(whole, size), "malformed");
   auto longer = whole;
   longer.push_back(std::byte{0});
   expect_fault(longer, "malformed");
-  puppet_.say(whole);
+  attacker_.notify(whole);
   victim_.poll();
   EXPECT_EQ(victim_.events.arrivals.size(), 1u) << "the unchanged notification is valid";
 }
 
-TEST_F(ChannelLendHostile, DeclinesUnknownRegion) {
-  RemoteRegion other = puppet_.fabric->allocate(128).value()->remote();  // destroyed immediately
-  puppet_.say(puppet_.lent(1, 100, 0, other));
+TEST_F(ChannelZeroCopyHostile, DeclinesUnknownRegion) {
+  RemoteRegion other = attacker_.fabric->allocate(128).value()->remote();  // destroyed immediately
+  attacker_.notify(attacker_.zero_copy(1, 100, 0, other));
   other.key = "an invalid key";
-  puppet_.say(puppet_.lent(2, 100, 0, other));
+  attacker_.notify(attacker_.zero_copy(2, 100, 0, other));
   victim_.poll();
   EXPECT_TRUE(victim_.events.arrivals.empty());
   EXPECT_TRUE(victim_.events.faults.empty());
-  puppet_.poll();
+  attacker_.poll();
   std::size_t declined = 0;
-  for (const Notification& notification : puppet_.events.notifications) declined += is_control(notification, 4);
+  for (const Notification& notification : attacker_.events.notifications) declined += is_control(notification, 4);
   EXPECT_EQ(declined, 2u);
   // A declined payload may still arrive as a copy.
-  puppet_.say(puppet_.payload(1, 10));
-  puppet_.say(puppet_.payload(2, 10));
+  attacker_.notify(attacker_.payload(1, 10));
+  attacker_.notify(attacker_.payload(2, 10));
   victim_.poll();
   EXPECT_EQ(victim_.events.arrivals.size(), 2u);
 }
 
-TEST_F(ChannelLendHostile, RejectsDeclineOfUnsentPayload) {
-  Writer writer = puppet_.prefix(4);
+TEST_F(ChannelZeroCopyHostile, RejectsDeclineOfUnsentPayload) {
+  Writer writer = attacker_.prefix(4);
   writer.put<Sequence>(5);
   expect_fault(writer.view(), "declined payload 5, which was never sent (last sent: 0)");
-  expect_fault(puppet_.prefix(4).view(), "declined payload 0");
+  expect_fault(attacker_.prefix(4).view(), "declined payload 0");
 }
 
 }  // namespace

@@ -38,7 +38,7 @@ TEST_P(CudaMemory, AllocatesZeroedAndCopies) {
   ASSERT_TRUE(device_->copy(*memory, back.data(), kSize));
   bytes[0] = std::byte{0};
   EXPECT_EQ(back, bytes);
-  EXPECT_TRUE(device_->settle());
+  EXPECT_TRUE(device_->flush_remote_writes());
   EXPECT_TRUE(device_->copy(nullptr, nullptr, 0)) << "copying no bytes succeeds";
   device_->release(*memory);
 }
@@ -120,7 +120,7 @@ TEST(FakeCuda, ReleasesContextsAndMemory) {
     EXPECT_GT(fake_cuda::bytes_in_use(), before);
     std::byte byte{};
     EXPECT_FALSE(device->copy(*memory + 4999, &byte, 2)) << "the copy exceeds the allocation";
-    const fake_cuda::Broken broken;
+    const fake_cuda::FailingCopies broken;
     const auto copied = device->copy(*memory, &byte, 1);
     ASSERT_FALSE(copied);
     EXPECT_EQ(copied.error().message, "CUDA device 0, copying 1 bytes: unspecified launch failure (719)");
@@ -132,7 +132,7 @@ TEST(FakeCuda, ReleasesContextsAndMemory) {
 
 TEST(FakeCuda, FlushesRemoteWrites) {
   const int before = fake_cuda::flushes();
-  ASSERT_TRUE(fake_cuda::device()->settle());
+  ASSERT_TRUE(fake_cuda::device()->flush_remote_writes());
   EXPECT_EQ(fake_cuda::flushes(), before + 1);
 }
 

@@ -24,7 +24,7 @@ namespace gossamer::testing {
 // The destructor kills the process.
 class Child {
  public:
-  Child(const Wire& wire, const char* role) {
+  Child(const TransportCase& config, const char* role) {
     int to_child[2], from_child[2];
     if (::pipe2(to_child, O_CLOEXEC) != 0 || ::pipe2(from_child, O_CLOEXEC) != 0) return;
     posix_spawn_file_actions_t actions;
@@ -32,10 +32,10 @@ class Child {
     posix_spawn_file_actions_adddup2(&actions, to_child[0], STDIN_FILENO);
     posix_spawn_file_actions_adddup2(&actions, from_child[1], STDOUT_FILENO);
     const char* arguments[] = {FABRIC_PROCESS,
-                               wire.kind.c_str(),
-                               wire.transport.c_str(),
-                               wire.network.c_str(),
-                               wire.maps ? "maps" : "",
+                               config.kind.c_str(),
+                               config.transport.c_str(),
+                               config.network.c_str(),
+                               config.maps ? "maps" : "",
                                role,
                                nullptr};
     if (::posix_spawn(&pid_, FABRIC_PROCESS, &actions, nullptr, const_cast<char**>(arguments), environ) != 0)

@@ -25,7 +25,7 @@ class FabricDevice : public FabricFixture {
     const std::size_t size = source.memory().size;
     fill_region(source, 0, size, number);
     const auto target = open(link, sink.remote());
-    ASSERT_EQ(put_patiently(link,
+    ASSERT_EQ(put_with_retry(link,
                             {.source = &source,
                              .size = size,
                              .target = target.get(),
@@ -34,11 +34,11 @@ class FabricDevice : public FabricFixture {
                             {&sender, &receiver}),
               Errc::ok);
     ASSERT_TRUE(wait_until({&sender, &receiver}, [&] {
-      return !receiver.events.notifications.empty() && !sender.events.ended.empty();
+      return !receiver.events.notifications.empty() && !sender.events.completions.empty();
     })) << size;
     EXPECT_EQ(from_notification<std::uint64_t>(receiver.events.notifications[0]), number);
-    EXPECT_EQ(sender.events.ended[0].status, Errc::ok);
-    EXPECT_EQ(first_wrong(sink, 0, size, number), size) << size;
+    EXPECT_EQ(sender.events.completions[0].status, Errc::ok);
+    EXPECT_EQ(first_mismatch(sink, 0, size, number), size) << size;
     sender.events.clear();
     receiver.events.clear();
   }
@@ -101,7 +101,7 @@ TEST_P(FabricDevice, ReadErrorSendsNothing) {
     const Put put{
         .source = source.get(), .size = size, .target = target.get(), .notification = as_notification(size), .token = 1};
     {
-      const fake_cuda::Broken broken;
+      const fake_cuda::FailingCopies broken;
       EXPECT_EQ(link->put(put), Errc::io);
     }
     EXPECT_NE(sender.fabric->description().find("unspecified launch failure"), std::string::npos)
@@ -121,7 +121,7 @@ TEST_P(FabricDevice, WriteErrorBreaksLink) {
     const auto source = allocate_host(sender, size), sink = allocate(receiver, size);
     exchange(sender, receiver, *link, *source, *sink, 1);
     const auto target = open(*link, sink->remote());
-    const fake_cuda::Broken broken;
+    const fake_cuda::FailingCopies broken;
     const Errc status = link->put({.source = source.get(),
                                    .size = size,
                                    .target = target.get(),
@@ -130,7 +130,7 @@ TEST_P(FabricDevice, WriteErrorBreaksLink) {
     if (status == Errc::io) continue;  // here the sender copies the bytes, so put() returns the error
     ASSERT_EQ(status, Errc::ok);
     EXPECT_TRUE(wait_until({&sender, &receiver}, [&] {
-      return !sender.events.down.empty() && !sender.events.ended.empty();
+      return !sender.events.down.empty() && !sender.events.completions.empty();
     })) << size;
     EXPECT_TRUE(receiver.events.notifications.empty());
     EXPECT_NE(receiver.fabric->description().find("unspecified launch failure"), std::string::npos)
@@ -163,7 +163,7 @@ INSTANTIATE_TEST_SUITE_P(Over, FabricWithoutDevice, ::testing::ValuesIn(all_back
 // Missing device support must be reported when the fabric is created, not on the first put.
 TEST(DirectDevice, RejectedByUcxWithoutCuda) {
   if (ucx_version().empty()) GTEST_SKIP() << "UCX is unavailable";
-  if (ucx_knows_cuda()) GTEST_SKIP() << "this UCX supports CUDA memory";
+  if (ucx_supports_cuda()) GTEST_SKIP() << "this UCX supports CUDA memory";
   const auto fabric =
       make_ucx({.tls = "tcp,self", .interface = "lo", .device = {fake_cuda::device(), DevicePath::direct}});
   ASSERT_FALSE(fabric);

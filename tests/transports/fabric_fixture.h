@@ -35,34 +35,34 @@ class FabricFixture : public ::testing::TestWithParam<Backend> {
   static void write(const Region& region, std::size_t offset, std::span<const std::byte> bytes) {
     const MemoryView memory = region.memory();
     ASSERT_TRUE(offset <= memory.size && bytes.size() <= memory.size - offset);
-    std::string why_not;
-    ASSERT_TRUE(copy_bytes(device_of(memory), bytes.data(), memory.data + offset, bytes.size(), &why_not))
-        << why_not;
+    std::string error;
+    ASSERT_TRUE(copy_bytes(device_of(memory), bytes.data(), memory.data + offset, bytes.size(), &error))
+        << error;
   }
   static std::vector<std::byte> read(const Region& region, std::size_t offset, std::size_t size) {
     const MemoryView memory = region.memory();
     std::vector<std::byte> bytes(size);
-    std::string why_not;
+    std::string error;
     const bool inside = offset <= memory.size && size <= memory.size - offset;
-    EXPECT_TRUE(inside && copy_bytes(device_of(memory), memory.data + offset, bytes.data(), size, &why_not))
-        << why_not;
+    EXPECT_TRUE(inside && copy_bytes(device_of(memory), memory.data + offset, bytes.data(), size, &error))
+        << error;
     return bytes;
   }
   // Memory that belongs to the test, for Fabric::add_region().
-  class Own {
+  class CallerMemory {
    public:
-    explicit Own(std::size_t size) : size_(size) {
+    explicit CallerMemory(std::size_t size) : size_(size) {
       if (DeviceMemory* const device = GetParam().device.get()) {
         device_memory_ = device->allocate(size).value();
       } else {
         host_.resize(size);
       }
     }
-    ~Own() {
+    ~CallerMemory() {
       if (device_memory_ != nullptr) GetParam().device->release(device_memory_);
     }
-    Own(const Own&) = delete;
-    Own& operator=(const Own&) = delete;
+    CallerMemory(const CallerMemory&) = delete;
+    CallerMemory& operator=(const CallerMemory&) = delete;
     MemoryView view() {
       if (device_memory_ != nullptr) return {device_memory_, size_, MemoryKind::cuda};
       return {host_.data(), size_};
@@ -81,7 +81,7 @@ class FabricFixture : public ::testing::TestWithParam<Backend> {
     fill(bytes, seed);
     write(region, offset, bytes);
   }
-  static std::size_t first_wrong(const Region& region, std::size_t offset, std::size_t size,
+  static std::size_t first_mismatch(const Region& region, std::size_t offset, std::size_t size,
                                  std::uint64_t seed) {
     if (region.memory().kind == MemoryKind::host)
       return first_difference(region.memory().bytes().subspan(offset, size), seed);
@@ -98,7 +98,7 @@ class FabricFixture : public ::testing::TestWithParam<Backend> {
   }
 
   // Retries a put until the queue has room. Also polls the receiver, which some fabrics require.
-  static Errc put_patiently(Link& link, const Put& put, std::vector<Side*> sides) {
+  static Errc put_with_retry(Link& link, const Put& put, std::vector<Side*> sides) {
     Errc status = Errc::would_block;
     (void)wait_until(std::move(sides), [&] {
       status = link.put(put);

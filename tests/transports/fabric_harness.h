@@ -43,11 +43,11 @@ std::vector<Backend> all_backends();
 std::vector<Backend> device_backends();
 
 // Multiplier for all timeouts, for sanitizers and emulated machines.
-inline const int kSlowness = [] {
+inline const int kTimeoutScale = [] {
   const char* factor = std::getenv("TEST_TIMEOUT_SCALE");
   return factor ? std::max(1, std::atoi(factor)) : 1;
 }();
-inline const std::chrono::seconds kTimeout = std::chrono::seconds(10) * kSlowness;
+inline const std::chrono::seconds kTimeout = std::chrono::seconds(10) * kTimeoutScale;
 
 // A fabric with all events that it has returned.
 struct Side {

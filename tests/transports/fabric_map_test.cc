@@ -8,12 +8,12 @@
 namespace gossamer::testing {
 namespace {
 
-class FabricMapPromise : public FabricFixture {
+class FabricMap : public FabricFixture {
  protected:
   // Sends a notification, so that both sides are connected.
-  static void greet(Link& link, Side& to, Side& from) {
-    ASSERT_TRUE(wait_until({&to, &from}, [&, said = false]() mutable {
-      if (!said) said = link.notify(as_notification(std::uint64_t{7})) == Errc::ok;
+  static void handshake(Link& link, Side& to, Side& from) {
+    ASSERT_TRUE(wait_until({&to, &from}, [&, sent_ok = false]() mutable {
+      if (!sent_ok) sent_ok = link.notify(as_notification(std::uint64_t{7})) == Errc::ok;
       return !to.events.notifications.empty();
     }));
     to.events.clear();
@@ -33,13 +33,13 @@ class FabricMapPromise : public FabricFixture {
   }
 };
 
-TEST_P(FabricMapPromise, WritesAreVisibleAfterNotification) {
+TEST_P(FabricMap, WritesAreVisibleAfterNotification) {
   Side owner = make_side(), reader = make_side();
   constexpr std::size_t kSize = 300'001;
   auto region = allocate(owner, kSize);
   auto to_reader = connect(owner, reader), to_owner = connect(reader, owner);
-  greet(*to_reader, reader, owner);
-  greet(*to_owner, owner, reader);
+  handshake(*to_reader, reader, owner);
+  handshake(*to_owner, owner, reader);
   const auto mapping = map(*to_owner, *region);
   if (!mapping) GTEST_SKIP() << "this backend cannot map memory";
   ASSERT_EQ(mapping->bytes().size(), kSize);
@@ -60,12 +60,12 @@ TEST_P(FabricMapPromise, WritesAreVisibleAfterNotification) {
   }
 }
 
-TEST_P(FabricMapPromise, MappingOutlivesFabrics) {
+TEST_P(FabricMap, MappingOutlivesFabrics) {
   std::optional<Side> owner = make_side(), reader = make_side();
   auto region = allocate(*owner, 100'000);
   fill(region->memory().bytes(), 9);
   auto to_owner = connect(*reader, *owner);
-  greet(*to_owner, *owner, *reader);
+  handshake(*to_owner, *owner, *reader);
   const auto mapping = map(*to_owner, *region);
   if (!mapping) GTEST_SKIP() << "this backend cannot map memory";
   const RemoteRegion remote = region->remote();
@@ -83,17 +83,17 @@ TEST_P(FabricMapPromise, MappingOutlivesFabrics) {
   EXPECT_EQ(first_difference(mapping->bytes(), 9), 100'000u);
 }
 
-TEST_P(FabricMapPromise, MapsOnlyPeerAllocations) {
+TEST_P(FabricMap, MapsOnlyPeerAllocations) {
   Side owner = make_side(), reader = make_side(), third = make_side();
   auto region = allocate(owner, 10'000), of_third = allocate(third, 10'000);
   auto to_owner = connect(reader, owner);
-  greet(*to_owner, owner, reader);
+  handshake(*to_owner, owner, reader);
   const RemoteRegion good = region->remote();
-  RemoteRegion large = good, cut = good, garbage = good;
+  RemoteRegion large = good, truncated = good, garbage = good;
   large.size += 4096;
-  cut.key.pop_back();
+  truncated.key.pop_back();
   garbage.key.assign(40, 'x');
-  for (const RemoteRegion& wrong : {large, cut, garbage, of_third->remote(), RemoteRegion{}}) {
+  for (const RemoteRegion& wrong : {large, truncated, garbage, of_third->remote(), RemoteRegion{}}) {
     const auto mapping = to_owner->map(wrong);
     ASSERT_FALSE(mapping);
     EXPECT_TRUE(mapping.error().code == Errc::corrupt || mapping.error().code == Errc::unsupported)
@@ -108,7 +108,7 @@ TEST_P(FabricMapPromise, MapsOnlyPeerAllocations) {
   EXPECT_EQ(mapping.error().code, Errc::unsupported);
 }
 
-INSTANTIATE_TEST_SUITE_P(Every, FabricMapPromise, ::testing::ValuesIn(all_backends()),
+INSTANTIATE_TEST_SUITE_P(Every, FabricMap, ::testing::ValuesIn(all_backends()),
                          [](const auto& info) { return info.param.name; });
 
 }  // namespace

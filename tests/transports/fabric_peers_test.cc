@@ -24,7 +24,7 @@ TEST_P(FabricPeers, CompletesPutsWhenPeerLeaves) {
       Errc::ok);
   // Connect first, because the receiver only sends a bye message to peers that it knows.
   ASSERT_TRUE(wait_until({&sender, &receiver}, [&] {
-    return sender.events.ended.size() == 1 && receiver.events.notifications.size() == 1;
+    return sender.events.completions.size() == 1 && receiver.events.notifications.size() == 1;
   }));
   std::uint64_t started = 1;
   for (int i = 0; i < 8; ++i) {
@@ -39,17 +39,17 @@ TEST_P(FabricPeers, CompletesPutsWhenPeerLeaves) {
   sink.reset();
   receiver.fabric.reset();
   EXPECT_TRUE(wait_until(
-      {&sender}, [&] { return sender.events.ended.size() == started && !sender.events.down.empty(); }))
-      << started - sender.events.ended.size() << " puts never completed, down: " << sender.events.down.size();
+      {&sender}, [&] { return sender.events.completions.size() == started && !sender.events.down.empty(); }))
+      << started - sender.events.completions.size() << " puts never completed, down: " << sender.events.down.size();
   EXPECT_EQ(sender.events.down, std::vector{link->id()}) << "reported once";
-  for (const Ended& end : sender.events.ended)
+  for (const Completion& end : sender.events.completions)
     EXPECT_TRUE(end.status == Errc::ok || end.status == Errc::peer_gone);
   EXPECT_EQ(link->put({.source = source.get(), .size = 1, .target = target.get()}), Errc::peer_gone);
   EXPECT_EQ(link->notify({}), Errc::peer_gone);
   EXPECT_EQ(link->open({}).error().code, Errc::peer_gone);
   (void)wait_until(
       {&sender}, [] { return false; }, std::chrono::milliseconds(30));
-  EXPECT_EQ(sender.events.ended.size(), started) << "each put completes once";
+  EXPECT_EQ(sender.events.completions.size(), started) << "each put completes once";
   EXPECT_EQ(sender.events.down.size(), 1u);
 }
 
@@ -77,7 +77,7 @@ TEST_P(FabricPeers, IsolatesPeerFailure) {
     const Errc status = doomed_link->put(
         {.source = source.get(), .size = kSize, .target = doomed_target.get(), .token = 1000 + i});
     if (status == Errc::ok) ++doomed_puts;
-    ASSERT_EQ(put_patiently(*stable_link,
+    ASSERT_EQ(put_with_retry(*stable_link,
                             {.source = source.get(),
                              .size = kSize,
                              .target = stable_target.get(),
@@ -90,13 +90,13 @@ TEST_P(FabricPeers, IsolatesPeerFailure) {
   EXPECT_TRUE(wait_until({&sender, &stable},
                          [&] {
                            return stable.events.notifications.size() == 20 && !sender.events.down.empty() &&
-                                  sender.events.ended.size() == 20 + doomed_puts;
+                                  sender.events.completions.size() == 20 + doomed_puts;
                          }))
-      << sender.events.ended.size() << " of 20 + " << doomed_puts << " puts completed";
+      << sender.events.completions.size() << " of 20 + " << doomed_puts << " puts completed";
   EXPECT_EQ(sender.events.down, std::vector{doomed_link->id()});
-  EXPECT_EQ(first_wrong(*stable_sink, 0, kSize, 9), kSize);
-  EXPECT_EQ(std::count_if(sender.events.ended.begin(), sender.events.ended.end(),
-                          [](const Ended& end) { return end.token <= 20 && end.status == Errc::ok; }),
+  EXPECT_EQ(first_mismatch(*stable_sink, 0, kSize, 9), kSize);
+  EXPECT_EQ(std::count_if(sender.events.completions.begin(), sender.events.completions.end(),
+                          [](const Completion& end) { return end.token <= 20 && end.status == Errc::ok; }),
             20);
 }
 
@@ -109,7 +109,7 @@ TEST_P(FabricPeers, PutToDestroyedRegionBreaksLink) {
   sink.reset();
   ASSERT_EQ(link->put({.source = source.get(), .size = 100, .target = target.get(), .token = 7}), Errc::ok);
   EXPECT_TRUE(wait_until({&sender, &receiver},
-                         [&] { return !sender.events.down.empty() && !sender.events.ended.empty(); }));
+                         [&] { return !sender.events.down.empty() && !sender.events.completions.empty(); }));
   EXPECT_TRUE(receiver.events.notifications.empty());
 }
 
@@ -129,8 +129,8 @@ TEST_P(FabricPeers, ReconnectsToRestartedPeer) {
         link->put({.source = source.get(), .size = 5000, .target = target.get(), .notification = as_notification(round)}),
         Errc::ok);
     ASSERT_TRUE(wait_until({&sender, &receiver},
-                           [&] { return !receiver.events.notifications.empty() && !sender.events.ended.empty(); }));
-    EXPECT_EQ(first_wrong(*sink, 0, 5000, 4), 5000u);
+                           [&] { return !receiver.events.notifications.empty() && !sender.events.completions.empty(); }));
+    EXPECT_EQ(first_mismatch(*sink, 0, 5000, 4), 5000u);
     sender.events.clear();
     sink.reset();
     receiver.fabric.reset();
@@ -183,13 +183,13 @@ TEST_P(FabricPeers, ManyPeersExchangePuts) {
       }
   EXPECT_TRUE(wait_until(sides, [&] {
     return std::all_of(sides.begin(), sides.end(), [](const Side* side) {
-      return side->events.notifications.size() == kPeers - 1 && side->events.ended.size() == kPeers - 1;
+      return side->events.notifications.size() == kPeers - 1 && side->events.completions.size() == kPeers - 1;
     });
   }));
   for (std::size_t to = 0; to < kPeers; ++to)
     for (std::size_t from = 0; from < kPeers; ++from)
       if (from != to) {
-        EXPECT_EQ(first_wrong(*members[to].sink, from * 9000, 9000, from), 9000u);
+        EXPECT_EQ(first_mismatch(*members[to].sink, from * 9000, 9000, from), 9000u);
       }
   for (Member& member : members) {
     const Traffic traffic = member.side.fabric->traffic();
@@ -211,7 +211,7 @@ TEST_P(FabricPeers, CompletesPutsOfDestroyedLink) {
               Errc::ok);
   target.reset();
   link.reset();
-  EXPECT_TRUE(wait_until({&sender, &receiver}, [&] { return sender.events.ended.size() == 4; }));
+  EXPECT_TRUE(wait_until({&sender, &receiver}, [&] { return sender.events.completions.size() == 4; }));
   EXPECT_TRUE(sender.events.down.empty()) << "the owner destroyed the link itself";
 }
 
@@ -235,43 +235,43 @@ TEST_P(FabricPeers, LinksAndRegionsMayOutliveFabric) {
 
 // The receiver may see all of a peer's messages, including its bye, in one poll. It must not connect back.
 TEST_P(FabricPeers, HandlesConnectAndLeaveBetweenPolls) {
-  for (const int seldom : {1, 4, 16}) {
-    Side host = make_side(), guest = make_side();
-    auto back = connect(host, guest), there = connect(guest, host);
-    const Put put{.notification = as_notification(seldom)};
-    ASSERT_EQ(put_patiently(*there, put, {&guest, &host}), Errc::ok);
-    int looks = 0;
-    EXPECT_TRUE(wait_until({&guest}, [&] {
-      if (++looks % seldom == 0) host.poll();
-      return !guest.events.ended.empty();
+  for (const int poll_interval : {1, 4, 16}) {
+    Side host = make_side(), visitor = make_side();
+    auto back = connect(host, visitor), forward = connect(visitor, host);
+    const Put put{.notification = as_notification(poll_interval)};
+    ASSERT_EQ(put_with_retry(*forward, put, {&visitor, &host}), Errc::ok);
+    int polls = 0;
+    EXPECT_TRUE(wait_until({&visitor}, [&] {
+      if (++polls % poll_interval == 0) host.poll();
+      return !visitor.events.completions.empty();
     }));
-    there.reset();
-    guest.fabric.reset();
+    forward.reset();
+    visitor.fabric.reset();
     (void)wait_until(
-        {&host}, [&] { return !host.events.down.empty(); }, std::chrono::milliseconds(100) * kSlowness);
+        {&host}, [&] { return !host.events.down.empty(); }, std::chrono::milliseconds(100) * kTimeoutScale);
     EXPECT_LE(host.events.notifications.size(), 1u);
     EXPECT_LE(host.events.down.size(), 1u);
-    EXPECT_TRUE(host.events.ended.empty());
+    EXPECT_TRUE(host.events.completions.empty());
   }
 }
 
 // Both threads sleep with a long timeout, because a short one could hide a lost wake-up.
 TEST_P(FabricPeers, LosesNoWakeUps) {
-  const std::uint64_t kRounds = 10'000 / static_cast<std::uint64_t>(kSlowness);
+  const std::uint64_t kRounds = 10'000 / static_cast<std::uint64_t>(kTimeoutScale);
   Side sides[2] = {make_side(), make_side()};
   std::atomic<std::uint64_t> slept{0};
   std::atomic<bool> lost{false};
-  const auto play = [&](Side& me, std::unique_ptr<Link> link, bool serves) {
+  const auto ping_pong = [&](Side& me, std::unique_ptr<Link> link, bool initiates) {
     std::uint64_t next = 0;
-    if (serves) {
+    if (initiates) {
       EXPECT_EQ(link->notify(as_notification(next)), Errc::ok);
     }
     while (next < kRounds && !lost) {
       me.poll();
       for (const Notification& notification : me.events.notifications) {
         EXPECT_EQ(from_notification<std::uint64_t>(notification), next);
-        if (!serves || next + 1 < kRounds) {
-          const std::uint64_t answer = serves ? next + 1 : next;
+        if (!initiates || next + 1 < kRounds) {
+          const std::uint64_t answer = initiates ? next + 1 : next;
           EXPECT_EQ(link->notify(as_notification(answer)), Errc::ok);
         }
         ++next;
@@ -282,16 +282,16 @@ TEST_P(FabricPeers, LosesNoWakeUps) {
       }
       if (!me.fabric->arm()) continue;
       pollfd descriptor{me.fabric->wait_fd(), POLLIN, 0};
-      if (::poll(&descriptor, 1, 5000 * kSlowness) == 0) lost = true;
+      if (::poll(&descriptor, 1, 5000 * kTimeoutScale) == 0) lost = true;
       slept.fetch_add(1, std::memory_order_relaxed);
     }
     // Keep polling until the other thread has received the last reply.
     (void)wait_until(
         {&me}, [] { return false; }, std::chrono::milliseconds(20));
   };
-  auto there = connect(sides[0], sides[1]), back = connect(sides[1], sides[0]);
-  std::thread other([&] { play(sides[1], std::move(back), false); });
-  play(sides[0], std::move(there), true);
+  auto forward = connect(sides[0], sides[1]), back = connect(sides[1], sides[0]);
+  std::thread other([&] { ping_pong(sides[1], std::move(back), false); });
+  ping_pong(sides[0], std::move(forward), true);
   other.join();
   EXPECT_FALSE(lost) << "a peer slept for seconds although a notification had arrived";
   EXPECT_GT(slept.load(), 0u) << "no peer ever slept, so nothing was tested";
@@ -333,7 +333,7 @@ TEST_P(FabricPeers, TransfersBetweenSleepingThreads) {
     EXPECT_TRUE(wait_until({&receiver}, [&] {
       for (const Notification& notification : receiver.events.notifications) {
         EXPECT_EQ(from_notification<std::uint64_t>(notification), seen);
-        EXPECT_EQ(first_wrong(*sink, 0, kSize, seen), kSize) << "put " << seen;
+        EXPECT_EQ(first_mismatch(*sink, 0, kSize, seen), kSize) << "put " << seen;
         EXPECT_EQ(back->notify(as_notification(seen)), Errc::ok);
         ++seen;
       }
@@ -349,7 +349,7 @@ TEST_P(FabricPeers, TransfersBetweenSleepingThreads) {
         link->put({.source = source.get(), .size = kSize, .target = target.get(), .notification = as_notification(i)}),
         Errc::ok);
     ASSERT_TRUE(wait_until({&sender}, [&] {
-      return !sender.events.ended.empty() && !sender.events.notifications.empty();
+      return !sender.events.completions.empty() && !sender.events.notifications.empty();
     })) << i;
     sender.events.clear();
   }

@@ -88,7 +88,7 @@ bool read_address_and_region(std::string* address, RemoteRegion* remote) {
   return true;
 }
 
-std::string hammer(Fabric& fabric) {
+std::string stress(Fabric& fabric) {
   constexpr std::size_t kSlots = 8, kSlot = kRegionSize / kSlots;
   auto region = fabric.allocate(kRegionSize);
   if (!region) return region.error().message;
@@ -104,12 +104,12 @@ std::string hammer(Fabric& fabric) {
   for (std::size_t i = 0; i < kSlots; ++i) free_slots.push_back(i);
   // Maps put numbers to slots. A slot is free once the put has completed and its reply has arrived.
   std::map<std::uint64_t, std::size_t> in_flight;
-  std::map<std::uint64_t, int> halves;
+  std::map<std::uint64_t, int> event_counts;
   std::uint64_t number = 0, bytes = 0;
   FabricEvents events;
-  const auto half = [&](std::uint64_t which) {
-    if (++halves[which] < 2) return;
-    halves.erase(which);
+  const auto count_event = [&](std::uint64_t which) {
+    if (++event_counts[which] < 2) return;
+    event_counts.erase(which);
     free_slots.push_back(in_flight.at(which));
     in_flight.erase(which);
   };
@@ -143,14 +143,14 @@ std::string hammer(Fabric& fabric) {
       bytes += size;
     }
     fabric.poll(&events);
-    for (const Ended& end : events.ended) {
+    for (const Completion& end : events.completions) {
       if (end.status != Errc::ok) wrong = "a put completed with " + std::string(name(end.status));
-      half(end.token);
+      count_event(end.token);
     }
     for (const Notification& notification : events.notifications) {
       const std::string verdict(reinterpret_cast<const char*>(notification.data.data()), notification.size);
       if (!verdict.ends_with(" good")) wrong = verdict;
-      half(std::stoull(verdict));
+      count_event(std::stoull(verdict));
     }
     if (!events.down.empty()) wrong = "the link went down";
     const bool idle = events.empty();
@@ -252,7 +252,7 @@ class Mesh {
 int main(int argc, char** argv) {
   if (argc != 6) return 64;
   // Exit even if the test was killed.
-  ::alarm(static_cast<unsigned>(60 * gossamer::testing::kSlowness));
+  ::alarm(static_cast<unsigned>(60 * gossamer::testing::kTimeoutScale));
   auto fabric = gossamer::testing::make_fabric(
       {.name = "", .kind = argv[1], .transport = argv[2], .network = argv[3], .maps = *argv[4] != '\0'});
   if (!fabric) {
@@ -261,7 +261,7 @@ int main(int argc, char** argv) {
   }
   if (std::strcmp(argv[5], "mesh") == 0) return gossamer::testing::Mesh(std::move(*fabric)).run();
   if (std::strcmp(argv[5], "stress") == 0) {
-    const std::string result = gossamer::testing::hammer(**fabric);
+    const std::string result = gossamer::testing::stress(**fabric);
     gossamer::testing::write_message(STDOUT_FILENO, result);
     return result.starts_with("ok") ? 0 : 1;
   }

@@ -10,7 +10,7 @@
 namespace gossamer::testing {
 namespace {
 
-class FabricProcesses : public ::testing::TestWithParam<Wire> {
+class FabricProcesses : public ::testing::TestWithParam<TransportCase> {
  protected:
   struct Label {
     std::uint64_t number, size, offset;
@@ -38,7 +38,7 @@ class FabricProcesses : public ::testing::TestWithParam<Wire> {
       link.reset();
     }
   };
-  Path reach(Child& child) {
+  Path connect_to(Child& child) {
     std::string address;
     RemoteRegion region;
     EXPECT_TRUE(child.hello(&address, &region)) << "the other process did not start";
@@ -66,7 +66,7 @@ class FabricProcesses : public ::testing::TestWithParam<Wire> {
   void exchange(const Path& path, std::uint64_t number, std::size_t size) {
     fill(source_->memory().bytes().first(size), number);
     ASSERT_EQ(put(path, number, size), Errc::ok);
-    ASSERT_TRUE(wait_until({&me_}, [&] { return !me_.events.notifications.empty() && !me_.events.ended.empty(); }));
+    ASSERT_TRUE(wait_until({&me_}, [&] { return !me_.events.notifications.empty() && !me_.events.completions.empty(); }));
     const auto bytes = me_.events.notifications[0].bytes();
     EXPECT_EQ(std::string(reinterpret_cast<const char*>(bytes.data()), bytes.size()),
               std::to_string(number) + " good");
@@ -77,7 +77,7 @@ class FabricProcesses : public ::testing::TestWithParam<Wire> {
   void tear_down_in_time() {
     const auto start = std::chrono::steady_clock::now();
     me_.fabric.reset();
-    EXPECT_LT(std::chrono::steady_clock::now() - start, std::chrono::seconds(5) * kSlowness);
+    EXPECT_LT(std::chrono::steady_clock::now() - start, std::chrono::seconds(5) * kTimeoutScale);
   }
 
   Side me_;
@@ -86,7 +86,7 @@ class FabricProcesses : public ::testing::TestWithParam<Wire> {
 
 TEST_P(FabricProcesses, DeliversPutsIntact) {
   Child child(GetParam(), "sink");
-  const Path path = reach(child);
+  const Path path = connect_to(child);
   std::uint64_t number = 1;
   for (const std::size_t size : {0, 1, 100, 8'000, 9'001, 65'536, 1'000'003, 8 << 20})
     ASSERT_NO_FATAL_FAILURE(exchange(path, number++, size)) << size;
@@ -99,8 +99,8 @@ TEST_P(FabricProcesses, DeliversPutsIntact) {
 
 TEST_P(FabricProcesses, IsolatesKilledPeer) {
   Child doomed(GetParam(), "sink"), stable(GetParam(), "sink");
-  Path to_doomed = reach(doomed);
-  const Path to_stable = reach(stable);
+  Path to_doomed = connect_to(doomed);
+  const Path to_stable = connect_to(stable);
   ASSERT_NO_FATAL_FAILURE(exchange(to_doomed, 1, 100'000));
   ASSERT_NO_FATAL_FAILURE(exchange(to_stable, 2, 100'000));
   doomed.kill();
@@ -111,12 +111,12 @@ TEST_P(FabricProcesses, IsolatesKilledPeer) {
     if (put(to_doomed, 10'000 + i, 100'000) == Errc::ok) ++accepted;
   EXPECT_LE(accepted, me_.fabric->limits().puts_in_flight_max);
   EXPECT_TRUE(
-      wait_until({&me_}, [&] { return !me_.events.down.empty() && me_.events.ended.size() == accepted; }))
-      << me_.events.ended.size() << " of " << accepted << " completed";
+      wait_until({&me_}, [&] { return !me_.events.down.empty() && me_.events.completions.size() == accepted; }))
+      << me_.events.completions.size() << " of " << accepted << " completed";
   EXPECT_EQ(me_.events.down, std::vector{to_doomed.link->id()});
   EXPECT_EQ(put(to_doomed, 99, 10), Errc::peer_gone);
-  std::size_t ended = me_.events.ended.size();
-  me_.events.ended.clear();
+  std::size_t completed = me_.events.completions.size();
+  me_.events.completions.clear();
   for (std::uint64_t i = 100; i < 110; ++i) {
     fill(source_->memory().bytes().first(50'000), i);
     ASSERT_EQ(put(to_stable, i, 50'000), Errc::ok);
@@ -129,16 +129,16 @@ TEST_P(FabricProcesses, IsolatesKilledPeer) {
   // Destroying the link must complete every put.
   to_doomed.close();
   for (int i = 0; i < 100; ++i) me_.poll();
-  ended += static_cast<std::size_t>(std::count_if(me_.events.ended.begin(), me_.events.ended.end(),
-                                                  [](const Ended& end) { return end.token >= 10'000; }));
-  EXPECT_EQ(ended, accepted);
+  completed += static_cast<std::size_t>(std::count_if(me_.events.completions.begin(), me_.events.completions.end(),
+                                                  [](const Completion& end) { return end.token >= 10'000; }));
+  EXPECT_EQ(completed, accepted);
   EXPECT_EQ(stable.finish(), 0);
   tear_down_in_time();
 }
 
 TEST_P(FabricProcesses, RemovesShmFilesOfKilledPeer) {
   Child child(GetParam(), "sink");
-  const Path path = reach(child);
+  const Path path = connect_to(child);
   ASSERT_NO_FATAL_FAILURE(exchange(path, 1, 100'000));
   // libfabric's shm names its files in this way; other transports have no files there.
   const auto kept = [prefix = std::to_string(child.number()) + ':'] {
@@ -153,7 +153,7 @@ TEST_P(FabricProcesses, RemovesShmFilesOfKilledPeer) {
 
 TEST_P(FabricProcesses, CompletesPutsToPeerKilledMidTransfer) {
   Child child(GetParam(), "stuck");
-  Path path = reach(child);
+  Path path = connect_to(child);
   ASSERT_NO_FATAL_FAILURE(exchange(path, 1, 1000));
   // The receiver does not poll, so puts that need it cannot finish.
   std::size_t accepted = 0;
@@ -163,17 +163,17 @@ TEST_P(FabricProcesses, CompletesPutsToPeerKilledMidTransfer) {
   for (int i = 0; i < 20; ++i) me_.poll();
   child.kill();
   (void)wait_until(
-      {&me_}, [&] { return me_.events.ended.size() == accepted; }, std::chrono::milliseconds(300));
+      {&me_}, [&] { return me_.events.completions.size() == accepted; }, std::chrono::milliseconds(300));
   path.close();
   for (int i = 0; i < 100; ++i) me_.poll();
-  EXPECT_TRUE(wait_until({&me_}, [&] { return me_.events.ended.size() == accepted; }));
+  EXPECT_TRUE(wait_until({&me_}, [&] { return me_.events.completions.size() == accepted; }));
   tear_down_in_time();
 }
 
 TEST_P(FabricProcesses, ReconnectsToRestartedPeer) {
   for (int round = 0; round < 3; ++round) {
     Child child(GetParam(), "sink");
-    const Path path = reach(child);
+    const Path path = connect_to(child);
     ASSERT_NO_FATAL_FAILURE(exchange(path, static_cast<std::uint64_t>(round), 20'000));
     child.kill();
     EXPECT_TRUE(wait_until({&me_}, [&] { return !me_.events.down.empty(); }));
@@ -181,7 +181,7 @@ TEST_P(FabricProcesses, ReconnectsToRestartedPeer) {
   }
 }
 
-INSTANTIATE_TEST_SUITE_P(Over, FabricProcesses, ::testing::ValuesIn(all_wires()),
+INSTANTIATE_TEST_SUITE_P(Over, FabricProcesses, ::testing::ValuesIn(all_transport_cases()),
                          [](const auto& info) { return info.param.name; });
 
 }  // namespace

@@ -10,16 +10,16 @@
 namespace gossamer::testing {
 namespace {
 
-class FabricPromise : public FabricFixture {
+class FabricConformance : public FabricFixture {
  protected:
-  void hammer(std::uint64_t puts, std::uint64_t seed);
+  void stress(std::uint64_t puts, std::uint64_t seed);
   void one_put(Side& sender, Side& receiver, const Region& source, const Region& sink, Link& link,
                const Target& target, std::size_t from, std::size_t to, std::size_t size,
                std::uint64_t number);
 };
 
 // Sends `puts` puts of varying sizes through a small set of reused slots.
-void FabricPromise::hammer(std::uint64_t puts, std::uint64_t seed) {
+void FabricConformance::stress(std::uint64_t puts, std::uint64_t seed) {
   Side sender = make_side(), receiver = make_side();
   constexpr std::size_t kSlots = 16, kSlotSize = 64 << 10;
   auto source = allocate(sender, kSlots * kSlotSize);
@@ -33,27 +33,27 @@ void FabricPromise::hammer(std::uint64_t puts, std::uint64_t seed) {
   // A slot is free once its put has completed and the receiver has verified the data.
   std::vector<std::size_t> free_slots(kSlots);
   std::iota(free_slots.begin(), free_slots.end(), 0);
-  std::array<int, kSlots> half_done{};
-  const auto half = [&](std::size_t slot) {
-    if (++half_done[slot] == 2) {
-      half_done[slot] = 0;
+  std::array<int, kSlots> slot_events{};
+  const auto count_event = [&](std::size_t slot) {
+    if (++slot_events[slot] == 2) {
+      slot_events[slot] = 0;
       free_slots.push_back(slot);
     }
   };
   Random random(seed, Purpose::test);
-  std::uint64_t sent = 0, seen = 0, ended = 0;
+  std::uint64_t sent = 0, seen = 0, completed = 0;
   const bool finished = wait_until({&sender, &receiver}, [&] {
     for (const Notification& notification : receiver.events.notifications) {
       const auto label = from_notification<Label>(notification);
-      if (first_wrong(*sink, label.slot * kSlotSize, label.size, label.number) != label.size)
+      if (first_mismatch(*sink, label.slot * kSlotSize, label.size, label.number) != label.size)
         ADD_FAILURE() << "put " << label.number;
       ++seen;
-      half(label.slot);
+      count_event(label.slot);
     }
-    for (const Ended& end : sender.events.ended) {
+    for (const Completion& end : sender.events.completions) {
       EXPECT_EQ(end.status, Errc::ok);
-      ++ended;
-      half(end.token);
+      ++completed;
+      count_event(end.token);
     }
     receiver.events.clear();
     sender.events.clear();
@@ -77,18 +77,18 @@ void FabricPromise::hammer(std::uint64_t puts, std::uint64_t seed) {
       free_slots.pop_back();
       ++sent;
     }
-    return seen == puts && ended == puts;
+    return seen == puts && completed == puts;
   });
-  EXPECT_TRUE(finished) << "sent " << sent << ", completed " << ended << ", seen " << seen;
+  EXPECT_TRUE(finished) << "sent " << sent << ", completed " << completed << ", seen " << seen;
 }
 
 // Sends one put, and checks that it writes all of its bytes and no others.
-void FabricPromise::one_put(Side& sender, Side& receiver, const Region& source, const Region& sink,
+void FabricConformance::one_put(Side& sender, Side& receiver, const Region& source, const Region& sink,
                             Link& link, const Target& target, std::size_t from, std::size_t to,
                             std::size_t size, std::uint64_t number) {
   fill_region(source, from, size, number);
   const auto before = read(sink, to + size, 1);
-  ASSERT_EQ(put_patiently(link,
+  ASSERT_EQ(put_with_retry(link,
                           {.source = &source,
                            .source_offset = from,
                            .size = size,
@@ -99,19 +99,19 @@ void FabricPromise::one_put(Side& sender, Side& receiver, const Region& source, 
                           {&sender, &receiver}),
             Errc::ok);
   ASSERT_TRUE(wait_until({&sender, &receiver}, [&] {
-    return !receiver.events.notifications.empty() && !sender.events.ended.empty();
+    return !receiver.events.notifications.empty() && !sender.events.completions.empty();
   })) << size;
   EXPECT_EQ(from_notification<std::uint64_t>(receiver.events.notifications[0]), number);
-  EXPECT_EQ(sender.events.ended[0].token, number);
-  EXPECT_EQ(first_wrong(sink, to, size, number), size) << size;
+  EXPECT_EQ(sender.events.completions[0].token, number);
+  EXPECT_EQ(first_mismatch(sink, to, size, number), size) << size;
   EXPECT_EQ(read(sink, to + size, 1), before) << "wrote past the end of the put, size " << size;
   receiver.events.clear();
   sender.events.clear();
 }
 
-TEST_P(FabricPromise, DataIsVisibleAfterNotification) { hammer(10'000, 1); }
+TEST_P(FabricConformance, DataIsVisibleAfterNotification) { stress(10'000, 1); }
 
-TEST_P(FabricPromise, DeliversUnalignedPutsUpTo64MiB) {
+TEST_P(FabricConformance, DeliversUnalignedPutsUpTo64MiB) {
   Side sender = make_side(), receiver = make_side();
   constexpr std::size_t kLargest = 64 << 20;
   auto source = allocate(sender, kLargest + 16);
@@ -128,10 +128,10 @@ TEST_P(FabricPromise, DeliversUnalignedPutsUpTo64MiB) {
   }
 }
 
-TEST_P(FabricPromise, SupportsCallerOwnedMemory) {
+TEST_P(FabricConformance, SupportsCallerOwnedMemory) {
   Side sender = make_side(), receiver = make_side();
   constexpr std::size_t kSize = 300'000;
-  Own mine(kSize), theirs(kSize);
+  CallerMemory mine(kSize), theirs(kSize);
   auto source = sender.fabric->add_region(mine.view());
   auto sink = receiver.fabric->add_region(theirs.view());
   ASSERT_TRUE(source && sink);
@@ -146,11 +146,11 @@ TEST_P(FabricPromise, SupportsCallerOwnedMemory) {
                        .token = 1}),
             Errc::ok);
   ASSERT_TRUE(wait_until({&sender, &receiver},
-                         [&] { return !receiver.events.notifications.empty() && !sender.events.ended.empty(); }));
-  EXPECT_EQ(first_wrong(**sink, 0, kSize, 5), kSize);
+                         [&] { return !receiver.events.notifications.empty() && !sender.events.completions.empty(); }));
+  EXPECT_EQ(first_mismatch(**sink, 0, kSize, 5), kSize);
 }
 
-TEST_P(FabricPromise, AllocatedMemoryIsZeroed) {
+TEST_P(FabricConformance, AllocatedMemoryIsZeroed) {
   Side side = make_side();
   for (const std::size_t size : {1, 4096, 100'000}) {
     auto region = allocate(side, size);
@@ -161,7 +161,7 @@ TEST_P(FabricPromise, AllocatedMemoryIsZeroed) {
   }
 }
 
-TEST_P(FabricPromise, DeliversEachNotificationOnce) {
+TEST_P(FabricConformance, DeliversEachNotificationOnce) {
   Side sender = make_side(), receiver = make_side();
   auto link = connect(sender, receiver);
   constexpr std::size_t kCount = 3'000;
@@ -190,10 +190,10 @@ TEST_P(FabricPromise, DeliversEachNotificationOnce) {
     return seen == kCount;
   }));
   EXPECT_TRUE(std::all_of(times.begin(), times.end(), [](int n) { return n == 1; }));
-  EXPECT_TRUE(sender.events.ended.empty()) << "notify() must not produce a Completion";
+  EXPECT_TRUE(sender.events.completions.empty()) << "notify() must not produce a Completion";
 }
 
-TEST_P(FabricPromise, RecoversFromFullQueue) {
+TEST_P(FabricConformance, RecoversFromFullQueue) {
   Side sender = make_side(), receiver = make_side();
   const std::size_t limit = sender.fabric->limits().puts_in_flight_max;
   ASSERT_GT(limit, 0u);
@@ -220,16 +220,16 @@ TEST_P(FabricPromise, RecoversFromFullQueue) {
   EXPECT_GE(started, 1u);
   EXPECT_EQ(start(), Errc::would_block) << "still full";
   EXPECT_TRUE(wait_until({&sender, &receiver}, [&] {
-    return sender.events.ended.size() == started && receiver.events.notifications.size() == started;
+    return sender.events.completions.size() == started && receiver.events.notifications.size() == started;
   }));
   EXPECT_EQ(start(), Errc::ok) << "the queue has drained";
   ++started;
   EXPECT_TRUE(wait_until({&sender, &receiver}, [&] {
-    return sender.events.ended.size() == started && receiver.events.notifications.size() == started;
+    return sender.events.completions.size() == started && receiver.events.notifications.size() == started;
   }));
 }
 
-TEST_P(FabricPromise, RejectsOutOfBoundsPuts) {
+TEST_P(FabricConformance, RejectsOutOfBoundsPuts) {
   Side sender = make_side(), receiver = make_side();
   auto source = allocate(sender, 1000);
   auto sink = allocate(receiver, 1000);
@@ -256,11 +256,11 @@ TEST_P(FabricPromise, RejectsOutOfBoundsPuts) {
   EXPECT_EQ(link->notify(long_notification), Errc::invalid_argument);
   EXPECT_EQ(put(0, 1000, 0), Errc::ok) << "a valid put still works";
   EXPECT_TRUE(wait_until({&sender, &receiver}, [&] {
-    return sender.events.ended.size() == 1 && receiver.events.notifications.size() == 1;
+    return sender.events.completions.size() == 1 && receiver.events.notifications.size() == 1;
   }));
 }
 
-TEST_P(FabricPromise, RejectsStaleOrCorruptKeys) {
+TEST_P(FabricConformance, RejectsStaleOrCorruptKeys) {
   Side sender = make_side(), first = make_side();
   auto old_region = allocate(first, 100);
   const RemoteRegion old_key = old_region->remote();
@@ -276,13 +276,13 @@ TEST_P(FabricPromise, RejectsStaleOrCorruptKeys) {
   RemoteRegion larger = region->remote();
   larger.size += 1;
   EXPECT_EQ(link->open(larger).error().code, Errc::corrupt) << "the key belongs to another size";
-  RemoteRegion bent = region->remote();
-  bent.key[bent.key.size() / 2] ^= 1;
-  EXPECT_EQ(link->open(bent).error().code, Errc::corrupt);
+  RemoteRegion corrupted = region->remote();
+  corrupted.key[corrupted.key.size() / 2] ^= 1;
+  EXPECT_EQ(link->open(corrupted).error().code, Errc::corrupt);
   EXPECT_TRUE(link->open(region->remote()));
 }
 
-TEST_P(FabricPromise, RejectsInvalidAddresses) {
+TEST_P(FabricConformance, RejectsInvalidAddresses) {
   Side side = make_side();
   for (const std::string address :
        {"", "loopback:", "loopback:7x", "nonsense", "loopback:99999999999999999999999"}) {
@@ -293,13 +293,13 @@ TEST_P(FabricPromise, RejectsInvalidAddresses) {
 }
 
 // Longer tests, which run in the suite `long`.
-class FabricAtLength : public FabricPromise {};
+class FabricLong : public FabricConformance {};
 
-TEST_P(FabricAtLength, Delivers100kPuts) {
-  for (std::uint64_t seed = 2; seed < 12; ++seed) hammer(10'000, seed);
+TEST_P(FabricLong, Delivers100kPuts) {
+  for (std::uint64_t seed = 2; seed < 12; ++seed) stress(10'000, seed);
 }
 
-TEST_P(FabricAtLength, Delivers1GiBPut) {
+TEST_P(FabricLong, Delivers1GiBPut) {
   Side sender = make_side(), receiver = make_side();
   constexpr std::size_t kSize = (1 << 30) + 5;
   ASSERT_GE(sender.fabric->limits().put_size_max, kSize);
@@ -310,11 +310,11 @@ TEST_P(FabricAtLength, Delivers1GiBPut) {
   one_put(sender, receiver, *source, *sink, *link, *target, 3, 5, kSize, 1);
 }
 
-INSTANTIATE_TEST_SUITE_P(Over, FabricAtLength, ::testing::ValuesIn(all_backends()),
+INSTANTIATE_TEST_SUITE_P(Over, FabricLong, ::testing::ValuesIn(all_backends()),
                          [](const auto& info) { return info.param.name; });
-INSTANTIATE_TEST_SUITE_P(Over, FabricPromise, ::testing::ValuesIn(all_backends()),
+INSTANTIATE_TEST_SUITE_P(Over, FabricConformance, ::testing::ValuesIn(all_backends()),
                          [](const auto& info) { return info.param.name; });
-INSTANTIATE_TEST_SUITE_P(OnDevice, FabricPromise, ::testing::ValuesIn(device_backends()),
+INSTANTIATE_TEST_SUITE_P(OnDevice, FabricConformance, ::testing::ValuesIn(device_backends()),
                          [](const auto& info) { return info.param.name; });
 
 }  // namespace

@@ -13,7 +13,7 @@ namespace {
 
 constexpr std::size_t kPeers = 6;
 
-class FabricWireUp : public ::testing::TestWithParam<Wire> {
+class FabricWireUp : public ::testing::TestWithParam<TransportCase> {
  protected:
   void SetUp() override {
     if (const std::string reason = missing(GetParam()); !reason.empty()) GTEST_SKIP() << reason;
@@ -50,7 +50,7 @@ class FabricWireUp : public ::testing::TestWithParam<Wire> {
     for (std::uint64_t number = 1; number <= 2; ++number) {
       for (std::size_t i = 0; i < kPeers; ++i)
         if (peers[i].alive) {
-          ASSERT_TRUE(peers[i].child->send(std::to_string(number) + ' ' + living(peers, i)));
+          ASSERT_TRUE(peers[i].child->send(std::to_string(number) + ' ' + alive_mask(peers, i)));
         }
       for (std::size_t i = 0; i < kPeers; ++i) {
         if (!peers[i].alive) continue;
@@ -81,21 +81,21 @@ class FabricWireUp : public ::testing::TestWithParam<Wire> {
  private:
   static void introduce(std::vector<Peer>& peers, std::size_t to) {
     Child& child = *peers[to].child;
-    bool told = child.send(std::to_string(kPeers - 1));
+    bool delivered = child.send(std::to_string(kPeers - 1));
     for (std::size_t i = 0; i < kPeers; ++i) {
       if (i == to) continue;
       const RemoteRegion& region = peers[i].region;
-      told = told && child.send(peers[i].address) && child.send(region.key) &&
+      delivered = delivered && child.send(peers[i].address) && child.send(region.key) &&
              child.send(std::string(reinterpret_cast<const char*>(&region.address), 8)) &&
              child.send(std::string(reinterpret_cast<const char*>(&region.size), 8));
     }
-    EXPECT_TRUE(told);
+    EXPECT_TRUE(delivered);
   }
 
-  static std::string living(const std::vector<Peer>& peers, std::size_t but) {
+  static std::string alive_mask(const std::vector<Peer>& peers, std::size_t excluded) {
     std::string text;
     for (std::size_t i = 0; i < kPeers; ++i)
-      if (i != but) text += peers[i].alive ? '1' : '0';
+      if (i != excluded) text += peers[i].alive ? '1' : '0';
     return text;
   }
 };
@@ -111,11 +111,11 @@ TEST_P(FabricWireUpChaos, SurvivesKillsDuringConnect) {
 // libfabric's shm is tested only with mapped memory, so that its own queues are not used. If a process is
 // killed while it holds the lock of its queue, the next sender hangs inside libfabric (1.17;
 // docs/transports.md).
-const auto kWires = ::testing::Values(
-    Wire{"tcp", "ucx", "tcp,self", "lo"}, Wire{"shared_memory", "ucx", "posix,sysv,self", ""},
-    Wire{"libfabric_tcp", "libfabric", "tcp", "lo", false}, Wire{"libfabric_shm", "libfabric", "shm", ""});
-INSTANTIATE_TEST_SUITE_P(Over, FabricWireUp, kWires, [](const auto& info) { return info.param.name; });
-INSTANTIATE_TEST_SUITE_P(Over, FabricWireUpChaos, kWires, [](const auto& info) { return info.param.name; });
+const auto kTransports = ::testing::Values(
+    TransportCase{"tcp", "ucx", "tcp,self", "lo"}, TransportCase{"shared_memory", "ucx", "posix,sysv,self", ""},
+    TransportCase{"libfabric_tcp", "libfabric", "tcp", "lo", false}, TransportCase{"libfabric_shm", "libfabric", "shm", ""});
+INSTANTIATE_TEST_SUITE_P(Over, FabricWireUp, kTransports, [](const auto& info) { return info.param.name; });
+INSTANTIATE_TEST_SUITE_P(Over, FabricWireUpChaos, kTransports, [](const auto& info) { return info.param.name; });
 
 }  // namespace
 }  // namespace gossamer::testing

@@ -27,8 +27,8 @@ std::shared_ptr<DeviceMemory> device() {
 }
 
 void fail_after(int copies) { function<void(int)>("fake_cuda_fail_after")(copies); }
-KernelRuns::KernelRuns() { function<void(int)>("fake_cuda_running")(1); }
-KernelRuns::~KernelRuns() { function<void(int)>("fake_cuda_running")(-1); }
+KernelScope::KernelScope() { function<void(int)>("fake_cuda_running")(1); }
+KernelScope::~KernelScope() { function<void(int)>("fake_cuda_running")(-1); }
 int flushes() { return function<int()>("fake_cuda_flushes")(); }
 std::size_t bytes_in_use() { return function<std::size_t()>("fake_cuda_bytes_in_use")(); }
 bool owns(const void* data, std::size_t size) {

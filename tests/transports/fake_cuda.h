@@ -21,15 +21,15 @@ bool owns(const void* data, std::size_t size);  // whether this is device memory
 int contexts();                                 // contexts that are current on this thread
 
 // Emulates a running kernel: the CPU may access device memory while this object exists.
-struct KernelRuns {
-  KernelRuns();
-  ~KernelRuns();
+struct KernelScope {
+  KernelScope();
+  ~KernelScope();
 };
 
 // All copies fail during the lifetime of this object.
-struct Broken {
-  Broken() { fail_after(0); }
-  ~Broken() { fail_after(-1); }
+struct FailingCopies {
+  FailingCopies() { fail_after(0); }
+  ~FailingCopies() { fail_after(-1); }
 };
 
 }  // namespace gossamer::testing::fake_cuda

@@ -71,11 +71,11 @@ struct Gpu {
 };
 
 Gpu gpu;
-int context_is_here;
+int primary_context;
 thread_local std::vector<CUcontext> contexts;
 
 bool has_context() {
-  return !contexts.empty() && contexts.back() == reinterpret_cast<CUcontext>(&context_is_here);
+  return !contexts.empty() && contexts.back() == reinterpret_cast<CUcontext>(&primary_context);
 }
 
 }  // namespace
@@ -147,7 +147,7 @@ CUresult cuDeviceGetAttribute(int* value, CUdevice_attribute, CUdevice) {
 CUresult cuDevicePrimaryCtxRetain(CUcontext* context, CUdevice) {
   const std::lock_guard lock(gpu.mutex);
   ++gpu.retained;
-  *context = reinterpret_cast<CUcontext>(&context_is_here);
+  *context = reinterpret_cast<CUcontext>(&primary_context);
   return result(kSuccess);
 }
 CUresult cuDevicePrimaryCtxRelease_v2(CUdevice) {
@@ -175,11 +175,11 @@ CUresult cuMemAlloc_v2(CUdeviceptr* address, std::size_t size) {
   const int file = ::memfd_create("fake_cuda", MFD_CLOEXEC);
   if (file < 0 || ::ftruncate(file, static_cast<off_t>(mapped)) != 0) return result(kOutOfMemory);
   void* const shadow = ::mmap(nullptr, mapped, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
-  void* const handed_out = ::mmap(nullptr, mapped, PROT_NONE, MAP_SHARED, file, 0);
+  void* const exposed = ::mmap(nullptr, mapped, PROT_NONE, MAP_SHARED, file, 0);
   ::close(file);
-  if (shadow == MAP_FAILED || handed_out == MAP_FAILED) return result(kOutOfMemory);
+  if (shadow == MAP_FAILED || exposed == MAP_FAILED) return result(kOutOfMemory);
   std::memset(shadow, 0xCD, size);  // new memory is not zeroed
-  *address = reinterpret_cast<CUdeviceptr>(handed_out);
+  *address = reinterpret_cast<CUdeviceptr>(exposed);
   gpu.allocations[*address] = {size, mapped, static_cast<std::byte*>(shadow)};
   gpu.in_use += mapped;
   return result(kSuccess);

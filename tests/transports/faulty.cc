@@ -13,11 +13,11 @@ namespace gossamer {
 namespace {
 
 // Replaces the notification of a truncated put.
-constexpr std::string_view kCutMarker = "gossamer/faulty: truncated put";
+constexpr std::string_view kTruncationMarker = "gossamer/faulty: truncated put";
 
-bool is_cut_marker(const Notification& notification) {
-  return notification.size == kCutMarker.size() &&
-         std::equal(kCutMarker.begin(), kCutMarker.end(), notification.data.begin(),
+bool is_truncation_marker(const Notification& notification) {
+  return notification.size == kTruncationMarker.size() &&
+         std::equal(kTruncationMarker.begin(), kTruncationMarker.end(), notification.data.begin(),
                     [](char a, std::byte b) { return static_cast<std::byte>(a) == b; });
 }
 
@@ -37,28 +37,28 @@ struct FaultyFabric::State {
       : inner(std::move(fabric)), options(faults), random(faults.seed, Purpose::faults) {}
 
   bool chance(double probability) { return probability > 0 && random.uniform() < probability; }
-  unsigned some_polls() {
+  unsigned random_delay() {
     return 1 + static_cast<unsigned>(random.below(std::max(1u, options.delay_polls_max)));
   }
 
   template <class T>
-  struct Late {
+  struct Delayed {
     unsigned polls = 0;
     T event;
   };
   struct InFlight {
     std::uint64_t token = 0;
     std::uint32_t link = 0;
-    bool cut = false;
+    bool truncated = false;
   };
 
-  void end(Ended ended) {
+  void end(Completion completion) {
     unsigned polls = 0;
-    if (chance(options.delay_ended)) {
+    if (chance(options.delay_completion)) {
       ++counts.delayed;
-      polls = some_polls();
+      polls = random_delay();
     }
-    ended_late.push_back({polls, ended});
+    delayed_completions.push_back({polls, completion});
   }
   void break_link(std::uint32_t link) {
     if (down.insert(link).second) down_events.push_back(link);
@@ -68,7 +68,7 @@ struct FaultyFabric::State {
   FaultOptions options;
   Random random;
   FaultCounts counts;
-  bool silent = false;
+  bool paused = false;
   bool rejected = false;  // a call was rejected since the last poll
 
   std::uint64_t next_token = 0;
@@ -77,8 +77,8 @@ struct FaultyFabric::State {
   std::unordered_map<std::uint32_t, FaultyLink*> links;
 
   FabricEvents raw;
-  std::vector<Late<Ended>> ended_late;
-  std::vector<Late<Notification>> notifications_late;
+  std::vector<Delayed<Completion>> delayed_completions;
+  std::vector<Delayed<Notification>> delayed_notifications;
   std::vector<std::uint32_t> down_events;
 };
 
@@ -116,7 +116,7 @@ class FaultyLink final : public Link {
     if ((put.target && !target) || !within_bounds(put)) return Errc::invalid_argument;
     if (is_down()) return Errc::peer_gone;
     if (reject()) return Errc::would_block;
-    if (state_->silent) return wait(put, target);
+    if (state_->paused) return wait(put, target);
     return start(put, target ? target->inner.get() : nullptr);
   }
 
@@ -124,7 +124,7 @@ class FaultyLink final : public Link {
     if (notification.size() > kNotificationSizeMax) return Errc::invalid_argument;
     if (is_down()) return Errc::peer_gone;
     if (reject()) return Errc::would_block;
-    if (state_->silent) return wait(Put{.notification = notification}, nullptr, false);
+    if (state_->paused) return wait(Put{.notification = notification}, nullptr, false);
     return start_notification(notification);
   }
 
@@ -158,7 +158,7 @@ class FaultyLink final : public Link {
 
   bool reject() {
     // While earlier puts wait, later ones are rejected too, so that resume() keeps the order of each link.
-    const bool full = waiting_.size() >= limit_ || (!state_->silent && !waiting_.empty());
+    const bool full = waiting_.size() >= limit_ || (!state_->paused && !waiting_.empty());
     if (!full && !state_->chance(state_->options.reject)) return false;
     if (!full) ++state_->counts.rejected;
     state_->rejected = true;
@@ -178,18 +178,18 @@ class FaultyLink final : public Link {
       return Errc::ok;
     }
     FaultyFabric::State::InFlight in_flight{put.token, inner_->id(), false};
-    if (put.size > 0 && state_->chance(state_->options.cut_put)) {
-      in_flight.cut = true;
+    if (put.size > 0 && state_->chance(state_->options.truncate_put)) {
+      in_flight.truncated = true;
       put.size = state_->random.below(put.size);
-      put.notification = std::as_bytes(std::span(kCutMarker.data(), kCutMarker.size()));
+      put.notification = std::as_bytes(std::span(kTruncationMarker.data(), kTruncationMarker.size()));
     }
     put.token = state_->next_token++;
     put.target = target;
     const Errc status = inner_->put(put);
     if (status != Errc::ok) return status;
     state_->in_flight.emplace(put.token, in_flight);
-    if (in_flight.cut) {
-      ++state_->counts.cut;
+    if (in_flight.truncated) {
+      ++state_->counts.truncated;
       state_->break_link(inner_->id());
     }
     return Errc::ok;
@@ -218,9 +218,9 @@ FaultyFabric::FaultyFabric(std::unique_ptr<Fabric> inner, const FaultOptions& op
 
 FaultyFabric::~FaultyFabric() { state_->inner.reset(); }
 
-void FaultyFabric::go_silent() { state_->silent = true; }
+void FaultyFabric::pause() { state_->paused = true; }
 
-void FaultyFabric::resume() { state_->silent = false; }
+void FaultyFabric::resume() { state_->paused = false; }
 
 void FaultyFabric::take_down(std::uint32_t link) { state_->break_link(link); }
 
@@ -265,31 +265,31 @@ void FaultyFabric::poll(FabricEvents* events) {
   state.rejected = false;
 
   // New events are queued behind the delayed ones.
-  for (const Ended& ended : state.raw.ended) {
-    const auto found = state.in_flight.find(ended.token);
+  for (const Completion& completion : state.raw.completions) {
+    const auto found = state.in_flight.find(completion.token);
     GOSSAMER_CHECK(found != state.in_flight.end(), "the inner fabric completed an unknown put");
-    state.end({found->second.token, found->second.cut ? Errc::peer_gone : ended.status});
+    state.end({found->second.token, found->second.truncated ? Errc::peer_gone : completion.status});
     state.in_flight.erase(found);
   }
   for (const Notification& notification : state.raw.notifications) {
-    if (is_cut_marker(notification)) continue;
+    if (is_truncation_marker(notification)) continue;
     unsigned polls = 0;
     if (state.chance(state.options.delay_notification)) {
       ++state.counts.delayed;
-      polls = state.some_polls();
+      polls = state.random_delay();
     }
-    state.notifications_late.push_back({polls, notification});
+    state.delayed_notifications.push_back({polls, notification});
     if (state.chance(state.options.duplicate_notification)) {
       ++state.counts.duplicated;
-      state.notifications_late.push_back({state.some_polls(), notification});
+      state.delayed_notifications.push_back({state.random_delay(), notification});
     }
   }
   for (const std::uint32_t link : state.raw.down) state.break_link(link);
-  if (state.silent) return;
+  if (state.paused) return;
 
   for (const auto& [id, link] : state.links) link->release();
   const std::size_t first = events->notifications.size();
-  const auto hand_out = [](auto& late, auto& to) {
+  const auto flush_events = [](auto& late, auto& to) {
     std::erase_if(late, [&](auto& one) {
       if (one.polls > 0) {
         --one.polls;
@@ -299,8 +299,8 @@ void FaultyFabric::poll(FabricEvents* events) {
       return true;
     });
   };
-  hand_out(state.ended_late, events->ended);
-  hand_out(state.notifications_late, events->notifications);
+  flush_events(state.delayed_completions, events->completions);
+  flush_events(state.delayed_notifications, events->notifications);
   if (events->notifications.size() - first > 1 && state.chance(state.options.reorder)) {
     ++state.counts.reordered;
     std::span<Notification> batch(events->notifications.data() + first, events->notifications.size() - first);
@@ -314,9 +314,9 @@ int FaultyFabric::wait_fd() const { return state_->inner->wait_fd(); }
 
 bool FaultyFabric::arm() {
   State& state = *state_;
-  if (!state.silent) {
+  if (!state.paused) {
     // Delays are counted in polls, so the caller must keep polling.
-    if (state.rejected || !state.ended_late.empty() || !state.notifications_late.empty() ||
+    if (state.rejected || !state.delayed_completions.empty() || !state.delayed_notifications.empty() ||
         !state.down_events.empty())
       return false;
     for (const auto& [id, link] : state.links)

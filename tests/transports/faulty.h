@@ -19,13 +19,13 @@ struct FaultOptions {
 
   // Faults that a reliable fabric may have.
   double reject = 0;        // put() and notify() return would_block although there is room
-  double delay_ended = 0;   // a Completion is returned some polls late
+  double delay_completion = 0;   // a Completion is returned some polls late
   double delay_notification = 0;  // a notification is returned some polls late, after newer ones
   unsigned delay_polls_max = 8;
   double reorder = 0;  // shuffles the notifications of one poll
   // Only a prefix of the data arrives, the put completes with peer_gone, and the link goes down. The
   // notification is replaced by a marker, which the receiving FaultyFabric discards.
-  double cut_put = 0;
+  double truncate_put = 0;
 
   // Faults that only an unreliable fabric may have. With any of them, limits().reliable is false.
   double drop_put = 0;          // nothing arrives, although the put completes with ok
@@ -38,7 +38,7 @@ struct FaultCounts {
   std::uint64_t rejected = 0;
   std::uint64_t delayed = 0;
   std::uint64_t reordered = 0;
-  std::uint64_t cut = 0;
+  std::uint64_t truncated = 0;
   std::uint64_t dropped = 0;
   std::uint64_t duplicated = 0;
 };
@@ -50,7 +50,7 @@ class FaultyFabric final : public Fabric {
 
   // Pauses traffic in both directions, as if the process were stopped. Puts and notifications are queued up
   // to the usual limits.
-  void go_silent();
+  void pause();
   // Resumes traffic after pause().
   void resume();
   // Takes a link down, as if its connection had been reset.

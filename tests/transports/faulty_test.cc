@@ -80,12 +80,12 @@ TEST(Faulty, RejectedPutCanBeRetried) {
   }
   EXPECT_GT(rejected, 10);
   EXPECT_EQ(pair.sender->counts().rejected, static_cast<std::uint64_t>(rejected));
-  EXPECT_EQ(pair.from.events.ended.size(), 40u);
+  EXPECT_EQ(pair.from.events.completions.size(), 40u);
   EXPECT_EQ(pair.to.events.notifications.size(), 40u);
 }
 
 TEST(Faulty, ReorderedNotificationsFollowTheirData) {
-  Pair pair({.delay_ended = 0.5}, {.delay_notification = 0.5, .reorder = 0.5});
+  Pair pair({.delay_completion = 0.5}, {.delay_notification = 0.5, .reorder = 0.5});
   EXPECT_TRUE(pair.receiver->limits().reliable);
   for (std::uint64_t i = 0; i < 60; ++i) {
     ASSERT_EQ(pair.put(i), Errc::ok);
@@ -101,7 +101,7 @@ TEST(Faulty, ReorderedNotificationsFollowTheirData) {
     EXPECT_EQ(times, 1);
     EXPECT_TRUE(pair.landed(number));
   }
-  EXPECT_EQ(pair.from.events.ended.size(), 60u);
+  EXPECT_EQ(pair.from.events.completions.size(), 60u);
   EXPECT_GT(pair.sender->counts().delayed, 0u);
   EXPECT_GT(pair.receiver->counts().delayed, 0u);
   EXPECT_GT(pair.receiver->counts().reordered, 0u);
@@ -118,7 +118,7 @@ TEST(Faulty, DroppedPutsStillComplete) {
   EXPECT_GT(pair.sender->counts().dropped, 10u);
   EXPECT_EQ(notifications.size() + pair.sender->counts().dropped, 60u);
   for (std::uint64_t i = 0; i < 60; ++i) EXPECT_EQ(pair.landed(i), notifications.contains(i)) << i;
-  EXPECT_EQ(pair.from.events.ended.size(), 60u);
+  EXPECT_EQ(pair.from.events.completions.size(), 60u);
 }
 
 TEST(Faulty, DuplicatedNotificationsArriveExactlyTwice) {
@@ -137,13 +137,13 @@ TEST(Faulty, DuplicatedNotificationsArriveExactlyTwice) {
 }
 
 TEST(Faulty, TruncatedPutBreaksLink) {
-  Pair pair({.cut_put = 1});
+  Pair pair({.truncate_put = 1});
   ASSERT_EQ(pair.put(3), Errc::ok);
   EXPECT_EQ(pair.put(4), Errc::peer_gone);
   pair.settle();
-  ASSERT_EQ(pair.from.events.ended.size(), 1u);
-  EXPECT_EQ(pair.from.events.ended[0].status, Errc::peer_gone);
-  EXPECT_EQ(pair.from.events.ended[0].token, 3u);
+  ASSERT_EQ(pair.from.events.completions.size(), 1u);
+  EXPECT_EQ(pair.from.events.completions[0].status, Errc::peer_gone);
+  EXPECT_EQ(pair.from.events.completions[0].token, 3u);
   EXPECT_EQ(pair.from.events.down, std::vector{pair.link->id()});
   EXPECT_TRUE(pair.to.events.notifications.empty());
   const auto slot = pair.sink->memory().bytes().subspan(3 * kSlotSize, kSlotSize);
@@ -169,7 +169,7 @@ TEST(Faulty, ReportsLinkDownOnce) {
 TEST(Faulty, PauseLosesNothing) {
   Pair pair({});
   auto back = std::move(*pair.receiver->connect(pair.sender->address()));
-  pair.sender->go_silent();
+  pair.sender->pause();
   std::uint64_t taken = 0;
   while (taken < kSlots && pair.put(taken) == Errc::ok) ++taken;
   EXPECT_EQ(taken, pair.sender->limits().puts_in_flight_max);
@@ -181,38 +181,38 @@ TEST(Faulty, PauseLosesNothing) {
   pair.sender->resume();
   pair.settle();
   EXPECT_EQ(pair.from.events.notifications.size(), 1u);
-  EXPECT_EQ(pair.from.events.ended.size(), taken);
+  EXPECT_EQ(pair.from.events.completions.size(), taken);
   EXPECT_EQ(pair.notifications().size(), taken);
   for (std::uint64_t i = 0; i < taken; ++i) EXPECT_TRUE(pair.landed(i));
 }
 
 TEST(Faulty, DestroyingLinkCompletesPausedPuts) {
   Pair pair({});
-  pair.sender->go_silent();
+  pair.sender->pause();
   ASSERT_EQ(pair.put(1), Errc::ok);
   pair.target.reset();
   pair.link.reset();
   pair.sender->resume();
   pair.settle();
-  ASSERT_EQ(pair.from.events.ended.size(), 1u);
-  EXPECT_EQ(pair.from.events.ended[0].status, Errc::peer_gone);
+  ASSERT_EQ(pair.from.events.completions.size(), 1u);
+  EXPECT_EQ(pair.from.events.completions[0].status, Errc::peer_gone);
   EXPECT_TRUE(pair.to.events.notifications.empty());
 }
 
 TEST(Faulty, IsDeterministic) {
   const auto run = [](std::uint64_t seed) {
-    Pair pair({.seed = seed, .reject = 0.2, .delay_ended = 0.3, .drop_put = 0.2},
+    Pair pair({.seed = seed, .reject = 0.2, .delay_completion = 0.3, .drop_put = 0.2},
               {.seed = seed + 1, .delay_notification = 0.3, .reorder = 0.3, .duplicate_notification = 0.2});
-    std::vector<std::uint64_t> story;
+    std::vector<std::uint64_t> trace;
     for (std::uint64_t i = 0; i < 60; ++i) {
-      story.push_back(static_cast<std::uint64_t>(pair.put(i)));
+      trace.push_back(static_cast<std::uint64_t>(pair.put(i)));
       pair.from.poll();
       pair.to.poll();
     }
     pair.settle();
-    for (const Notification& notification : pair.to.events.notifications) story.push_back(from_notification<std::uint64_t>(notification));
-    for (const Ended& ended : pair.from.events.ended) story.push_back(ended.token);
-    return story;
+    for (const Notification& notification : pair.to.events.notifications) trace.push_back(from_notification<std::uint64_t>(notification));
+    for (const Completion& completion : pair.from.events.completions) trace.push_back(completion.token);
+    return trace;
   };
   EXPECT_EQ(run(5), run(5));
   EXPECT_NE(run(5), run(6));

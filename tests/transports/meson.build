@@ -14,9 +14,9 @@ test('wire', executable('wire_test', 'wire_test.cc', dependencies: [transports_d
 fabric_test = executable('fabric_test', 'fabric_test.cc', 'fabric_device_test.cc', 'fabric_map_test.cc', 'faulty_test.cc',
   link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
 test('fabrics', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
-  args: '--gtest_filter=-OnDevice/*:*/FabricAtLength.*')
+  args: '--gtest_filter=-OnDevice/*:*/FabricLong.*')
 test('fabrics at length', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 900, suite: 'long', depends: fake_cuda_driver,
-  args: '--gtest_filter=*/FabricAtLength.*')
+  args: '--gtest_filter=*/FabricLong.*')
 test('fabrics on devices', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=OnDevice/*')
 fabric_peers_test = executable('fabric_peers_test', 'fabric_peers_test.cc',

@@ -37,7 +37,7 @@ class Ring : public ::testing::Test {
 
   // Writes message `number`; its sizes and bytes are derived from the number.
   static Errc write(ring::Writer& writer, std::uint64_t number) {
-    if (const Errc status = writer.room(); status != Errc::ok) return status;
+    if (const Errc status = writer.check_space(); status != Errc::ok) return status;
     std::array<std::byte, ring::kBytesMax> bytes;
     const std::size_t notification = notification_size(number), body = body_size(number);
     fill(std::span(bytes).first(notification + body), number);
@@ -54,12 +54,12 @@ class Ring : public ::testing::Test {
   static Errc read(ring::Reader& reader, std::uint64_t number) {
     ring::Message message;
     std::span<const std::byte> bytes;
-    if (const Errc status = reader.look(&message, &bytes); status != Errc::ok) return status;
+    if (const Errc status = reader.peek(&message, &bytes); status != Errc::ok) return status;
     const bool good = message.kind == wire::Kind::put && message.notification_size == notification_size(number) &&
                       message.body_size == body_size(number) && message.region == number &&
                       message.offset == ~number && message.size == number + 1 &&
                       first_difference(bytes, number) == notification_size(number) + body_size(number);
-    reader.done();
+    reader.pop();
     return good ? Errc::ok : Errc::internal;
   }
 
@@ -78,7 +78,7 @@ TEST_F(Ring, PreservesOrderAcrossWraparound) {
       ASSERT_EQ(read(*reader_, read_), Errc::ok) << read_;
       ++read_;
     }
-    (void)reader_->give_room(true);
+    (void)reader_->publish_read_count(true);
     ASSERT_EQ(reader_->pending(), read_ < written);
     if (read_ == written) {
       ASSERT_EQ(read(*reader_, read_), Errc::would_block);
@@ -91,11 +91,11 @@ TEST_F(Ring, RequestsWakeUpWhenFull) {
   while (write(*writer_, written) == Errc::ok) ++written;
   EXPECT_EQ(written, ring::kSlots);
   EXPECT_EQ(read(*reader_, 0), Errc::ok);
-  EXPECT_EQ(writer_->room(), Errc::would_block) << "the reader has not published its count yet";
-  EXPECT_TRUE(reader_->give_room(false)) << "the writer waits";
-  EXPECT_FALSE(reader_->give_room(true)) << "reported once";
+  EXPECT_EQ(writer_->check_space(), Errc::would_block) << "the reader has not published its count yet";
+  EXPECT_TRUE(reader_->publish_read_count(false)) << "the writer waits";
+  EXPECT_FALSE(reader_->publish_read_count(true)) << "reported once";
   EXPECT_EQ(write(*writer_, written++), Errc::ok);
-  EXPECT_EQ(writer_->room(), Errc::would_block);
+  EXPECT_EQ(writer_->check_space(), Errc::would_block);
   for (std::uint64_t number = 1; number < written; ++number) ASSERT_EQ(read(*reader_, number), Errc::ok);
 }
 
@@ -109,7 +109,7 @@ TEST_F(Ring, HidesPartialMessage) {
     ASSERT_EQ(read(*reader_, number), Errc::would_block);
     ASSERT_EQ(write(*writer_, number), Errc::ok);
     ASSERT_EQ(read(*reader_, number), Errc::ok);
-    (void)reader_->give_room(false);
+    (void)reader_->publish_read_count(false);
   }
 }
 
@@ -117,52 +117,52 @@ TEST_F(Ring, RejectsUnexpectedSequence) {
   for (std::uint64_t number = 0; number < ring::kSlots + 5; ++number) {
     ASSERT_EQ(write(*writer_, number), Errc::ok);
     ASSERT_EQ(read(*reader_, number), Errc::ok);
-    (void)reader_->give_room(false);
+    (void)reader_->publish_read_count(false);
   }
   const std::uint64_t next = ring::kSlots + 6, last = 6;
   std::atomic<std::uint64_t>& sequence = layout().slots[5].sequence;
   EXPECT_EQ(sequence.load(), last);
-  for (const std::uint64_t lie :
+  for (const std::uint64_t invalid :
        {std::uint64_t{0}, last - 1, last + 1, next - 1, next + 1, next + ring::kSlots, ~std::uint64_t{0}}) {
-    sequence = lie;
-    EXPECT_TRUE(reader_->pending()) << lie;
-    EXPECT_EQ(read(*reader_, 0), Errc::corrupt) << lie;
+    sequence = invalid;
+    EXPECT_TRUE(reader_->pending()) << invalid;
+    EXPECT_EQ(read(*reader_, 0), Errc::corrupt) << invalid;
   }
 }
 
 TEST_F(Ring, RejectsInvalidSizes) {
-  const auto look = [&](std::uint16_t notification, std::uint32_t body) {
+  const auto peek = [&](std::uint16_t notification, std::uint32_t body) {
     layout().slots[0].message = {.notification_size = notification, .body_size = body};
     layout().slots[0].sequence = 1;
     ring::Message message;
     std::span<const std::byte> bytes;
-    const Errc status = reader_->look(&message, &bytes);
+    const Errc status = reader_->peek(&message, &bytes);
     if (status == Errc::ok) {
       EXPECT_EQ(bytes.size(), std::size_t{notification} + body);
     }
     return status;
   };
-  EXPECT_EQ(look(kNotificationSizeMax, ring::kBytesMax - kNotificationSizeMax), Errc::ok);
-  EXPECT_EQ(look(0, ring::kBytesMax), Errc::ok);
-  EXPECT_EQ(look(kNotificationSizeMax + 1, 0), Errc::corrupt);
-  EXPECT_EQ(look(0xffff, 0), Errc::corrupt);
-  EXPECT_EQ(look(0, ring::kBytesMax + 1), Errc::corrupt);
-  EXPECT_EQ(look(1, ring::kBytesMax), Errc::corrupt);
-  EXPECT_EQ(look(1, 0xffffffff), Errc::corrupt) << "the sum wraps around";
+  EXPECT_EQ(peek(kNotificationSizeMax, ring::kBytesMax - kNotificationSizeMax), Errc::ok);
+  EXPECT_EQ(peek(0, ring::kBytesMax), Errc::ok);
+  EXPECT_EQ(peek(kNotificationSizeMax + 1, 0), Errc::corrupt);
+  EXPECT_EQ(peek(0xffff, 0), Errc::corrupt);
+  EXPECT_EQ(peek(0, ring::kBytesMax + 1), Errc::corrupt);
+  EXPECT_EQ(peek(1, ring::kBytesMax), Errc::corrupt);
+  EXPECT_EQ(peek(1, 0xffffffff), Errc::corrupt) << "the sum wraps around";
 }
 
 TEST_F(Ring, RejectsInvalidReadCount) {
   for (std::uint64_t number = 0; number < ring::kSlots; ++number)
     ASSERT_EQ(write(*writer_, number), Errc::ok);
-  for (const std::uint64_t lie : {ring::kSlots + 1, ~std::size_t{0}}) {
-    layout().taken = lie;
-    EXPECT_EQ(writer_->room(), Errc::corrupt) << lie;
+  for (const std::uint64_t invalid : {ring::kSlots + 1, ~std::size_t{0}}) {
+    layout().read_count = invalid;
+    EXPECT_EQ(writer_->check_space(), Errc::corrupt) << invalid;
   }
-  layout().taken = 10;
-  EXPECT_EQ(writer_->room(), Errc::ok);
+  layout().read_count = 10;
+  EXPECT_EQ(writer_->check_space(), Errc::ok);
   for (std::uint64_t number = 0; number < 10; ++number) ASSERT_EQ(write(*writer_, number), Errc::ok);
-  layout().taken = 9;
-  EXPECT_EQ(writer_->room(), Errc::corrupt) << "the count must not go down";
+  layout().read_count = 9;
+  EXPECT_EQ(writer_->check_space(), Errc::corrupt) << "the count must not go down";
 }
 
 // Overwrites the ring with random values. The reader must never return bytes outside of it.
@@ -178,11 +178,11 @@ TEST_F(Ring, NeverReadsOutOfBounds) {
     const std::size_t at = random() % 4 != 0 ? next + random() % 5 * 8
                                              : offsetof(ring::Layout, slots) +
                                                    random() % (ring::kSlots * sizeof(ring::Slot) / 8) * 8;
-    const std::uint64_t lie = random() % 3 == 0 ? random() : written + random() % 4;
-    std::memcpy(memory_.bytes().data() + at, &lie, 8);
+    const std::uint64_t invalid = random() % 3 == 0 ? random() : written + random() % 4;
+    std::memcpy(memory_.bytes().data() + at, &invalid, 8);
     ring::Message message;
     std::span<const std::byte> bytes;
-    const Errc status = reader_->look(&message, &bytes);
+    const Errc status = reader_->peek(&message, &bytes);
     if (status == Errc::ok) {
       ASSERT_LE(bytes.size(), ring::kBytesMax);
       ASSERT_GE(bytes.data(), memory_.bytes().data());
@@ -190,16 +190,16 @@ TEST_F(Ring, NeverReadsOutOfBounds) {
     }
     corrupt += status == Errc::corrupt;
     if (status == Errc::would_block) continue;
-    reader_->done();  // continue after a corrupt message, although users of a ring stop there
+    reader_->pop();  // continue after a corrupt message, although users of a ring stop there
     ++reads;
-    (void)reader_->give_room(true);
+    (void)reader_->publish_read_count(true);
   }
   EXPECT_GT(corrupt, 1000u);
   EXPECT_GT(reads - corrupt, 100u);
 }
 
 TEST_F(Ring, LosesNoMessageBetweenTwoThreads) {
-  const std::uint64_t count = 100'000 / static_cast<std::uint64_t>(kSlowness);
+  const std::uint64_t count = 100'000 / static_cast<std::uint64_t>(kTimeoutScale);
   std::thread other([&] {
     for (std::uint64_t number = 0; number < count;) {
       const Errc status = write(*writer_, number);
@@ -215,12 +215,12 @@ TEST_F(Ring, LosesNoMessageBetweenTwoThreads) {
   for (std::uint64_t number = 0; number < count;) {
     const Errc status = read(*reader_, number);
     if (status == Errc::would_block) {
-      if (reader_->give_room(true)) ++asked;
+      if (reader_->publish_read_count(true)) ++asked;
       std::this_thread::yield();
       continue;
     }
     if (status != Errc::ok) ADD_FAILURE() << "message " << number << " is not what was written";
-    if (++number % 7 == 0 && reader_->give_room(false)) ++asked;
+    if (++number % 7 == 0 && reader_->publish_read_count(false)) ++asked;
   }
   other.join();
   EXPECT_FALSE(reader_->pending());
@@ -249,8 +249,8 @@ TEST_F(Ring, KilledWriterLeavesCompleteMessages) {
     const auto drain = [&] {
       Errc status = Errc::ok;
       while ((status = read(reader, number)) == Errc::ok)
-        if (++number % 16 == 0) (void)reader.give_room(false);
-      (void)reader.give_room(true);
+        if (++number % 16 == 0) (void)reader.publish_read_count(false);
+      (void)reader.publish_read_count(true);
       return status;
     };
     while (std::chrono::steady_clock::now() < until)
@@ -270,7 +270,7 @@ TEST_F(Ring, FillsUpAfterReaderIsKilled) {
     ::alarm(60);
     for (std::uint64_t number = 0;;) {
       if (read(*reader_, number) == Errc::ok) ++number;
-      (void)reader_->give_room(false);
+      (void)reader_->publish_read_count(false);
     }
   }
   ASSERT_GT(child, 0);

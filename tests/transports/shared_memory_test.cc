@@ -43,10 +43,10 @@ std::size_t descriptors() {
 
 // Creates a correct handle for any file descriptor of this process.
 SharedHandle handle_of(int descriptor) {
-  struct stat about {};
-  EXPECT_EQ(::fstat(descriptor, &about), 0);
-  return {static_cast<std::uint64_t>(::getpid()), static_cast<std::uint64_t>(descriptor), about.st_dev,
-          about.st_ino, static_cast<std::uint64_t>(about.st_size)};
+  struct stat file_stat {};
+  EXPECT_EQ(::fstat(descriptor, &file_stat), 0);
+  return {static_cast<std::uint64_t>(::getpid()), static_cast<std::uint64_t>(descriptor), file_stat.st_dev,
+          file_stat.st_ino, static_cast<std::uint64_t>(file_stat.st_size)};
 }
 
 // A process that allocates shared memory, sends its handle, and then waits to be killed.
@@ -146,22 +146,22 @@ TEST(SharedMemory, RejectsInvalidHandle) {
   const SharedMemory memory = create();
   for (const std::uint64_t size : {std::uint64_t{0}, std::uint64_t{kSize - 1}, std::uint64_t{kSize + 1},
                                    std::uint64_t{1} << 40, std::numeric_limits<std::uint64_t>::max()}) {
-    SharedHandle lie = memory.handle();
-    lie.size = size;
-    EXPECT_EQ(rejected(lie), Errc::corrupt) << size;
+    SharedHandle invalid = memory.handle();
+    invalid.size = size;
+    EXPECT_EQ(rejected(invalid), Errc::corrupt) << size;
   }
-  SharedHandle lie = memory.handle();
-  ++lie.inode;
-  EXPECT_EQ(rejected(lie), Errc::corrupt);
-  lie = memory.handle();
-  ++lie.device;
-  EXPECT_EQ(rejected(lie), Errc::corrupt);
-  lie = memory.handle();
-  lie.process = std::numeric_limits<std::uint64_t>::max();
-  EXPECT_EQ(rejected(lie), Errc::peer_gone);
-  lie = memory.handle();
-  lie.descriptor = std::numeric_limits<std::uint64_t>::max();
-  EXPECT_EQ(rejected(lie), Errc::peer_gone);
+  SharedHandle invalid = memory.handle();
+  ++invalid.inode;
+  EXPECT_EQ(rejected(invalid), Errc::corrupt);
+  invalid = memory.handle();
+  ++invalid.device;
+  EXPECT_EQ(rejected(invalid), Errc::corrupt);
+  invalid = memory.handle();
+  invalid.process = std::numeric_limits<std::uint64_t>::max();
+  EXPECT_EQ(rejected(invalid), Errc::peer_gone);
+  invalid = memory.handle();
+  invalid.descriptor = std::numeric_limits<std::uint64_t>::max();
+  EXPECT_EQ(rejected(invalid), Errc::peer_gone);
 }
 
 TEST(SharedMemory, RejectsUnsealedFile) {
@@ -213,9 +213,9 @@ TEST(SharedMemory, LeaksNoDescriptors) {
     const SharedMemory memory = create();
     const auto opened = SharedMemory::open(memory.handle());
     EXPECT_EQ(descriptors(), before + 1) << "a mapping needs no descriptor";
-    SharedHandle lie = memory.handle();
-    ++lie.size;
-    (void)rejected(lie);
+    SharedHandle invalid = memory.handle();
+    ++invalid.size;
+    (void)rejected(invalid);
     SharedMemory moved = create();
     moved = create();
     EXPECT_EQ(moved.bytes().size(), kSize);

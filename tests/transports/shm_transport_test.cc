@@ -31,7 +31,7 @@ struct Peer {
             .process = wire::this_process(),
             .protocol_id = "none",
             .endpoint = "none",
-            .neighbours = all->address()};
+            .shm_address = all->address()};
   }
   void poll() { all->poll(&events); }
 
@@ -70,11 +70,11 @@ class Hostile {
     registry_ = std::move(*SharedMemory::open(handle));
     EXPECT_GE(registry_.bytes().size(), sizeof(RegistryLayout));
   }
-  bool knock() { return registry().knock(memory_.handle().process, memory_.handle().descriptor); }
+  bool announce() { return registry().announce(memory_.handle().process, memory_.handle().descriptor); }
   RegistryLayout& registry() { return *reinterpret_cast<RegistryLayout*>(registry_.bytes().data()); }
   ring::Layout& layout() { return *reinterpret_cast<ring::Layout*>(memory_.bytes().data()); }
   ring::Writer& writer() { return *writer_; }
-  ring::Verdict verdict() { return writer_->verdict(); }
+  ring::ReaderStatus reader_status() { return writer_->reader_status(); }
   std::span<std::byte> memory() { return memory_.bytes(); }
 
  private:
@@ -105,14 +105,14 @@ TEST(ShmTransport, RequiresSameHostAndUser) {
   ++elsewhere.machine;
   EXPECT_FALSE(a.all->connect(elsewhere));
   wire::Address silent = b.address();
-  silent.neighbours.clear();
+  silent.shm_address.clear();
   EXPECT_FALSE(a.all->connect(silent));
   wire::Address other_user = b.address();
-  other_user.neighbours[0] ^= 1;
+  other_user.shm_address[0] ^= 1;
   EXPECT_FALSE(a.all->connect(other_user));
-  wire::Address cut = b.address();
-  cut.neighbours.pop_back();
-  EXPECT_FALSE(a.all->connect(cut));
+  wire::Address truncated = b.address();
+  truncated.shm_address.pop_back();
+  EXPECT_FALSE(a.all->connect(truncated));
   EXPECT_TRUE(a.all->connect(b.address()));
 }
 
@@ -128,15 +128,15 @@ TEST(ShmTransport, ReceivesFrom60Peers) {
   }
   std::mt19937_64 random(3);
   for (std::uint64_t round = 0; round < 300; ++round) {
-    std::vector<std::uint64_t> speakers;
+    std::vector<std::uint64_t> senders;
     for (std::uint64_t i = 0; i < kPeers; ++i)
-      if (round == 0 || random() % 9 == 0) speakers.push_back(i);
-    for (const std::uint64_t i : speakers) ASSERT_EQ(peers[i]->all->notify(links[i], as_notification(i)), Errc::ok);
-    ASSERT_TRUE(wait_for({&hub}, [&] { return hub.events.notifications.size() == speakers.size(); })) << round;
-    std::vector<std::uint64_t> heard;
-    for (const Notification& notification : hub.events.notifications) heard.push_back(from_notification<std::uint64_t>(notification));
-    std::ranges::sort(heard);
-    EXPECT_EQ(heard, speakers);
+      if (round == 0 || random() % 9 == 0) senders.push_back(i);
+    for (const std::uint64_t i : senders) ASSERT_EQ(peers[i]->all->notify(links[i], as_notification(i)), Errc::ok);
+    ASSERT_TRUE(wait_for({&hub}, [&] { return hub.events.notifications.size() == senders.size(); })) << round;
+    std::vector<std::uint64_t> received;
+    for (const Notification& notification : hub.events.notifications) received.push_back(from_notification<std::uint64_t>(notification));
+    std::ranges::sort(received);
+    EXPECT_EQ(received, senders);
     hub.events.clear();
   }
 }
@@ -163,13 +163,13 @@ TEST(ShmTransport, DrainsRingOfDeadPeer) {
       for (;;) ::pause();
     }
     ASSERT_GT(child, 0);
-    std::string theirs, said;
+    std::string theirs, sent_ok;
     ASSERT_TRUE(read_message(from_child[0], &theirs));
     const auto link = me.all->connect(*wire::unpack(theirs));
     ASSERT_TRUE(link);
     me.poll();  // opens the ring
     write_message(to_child[1], "go");
-    ASSERT_TRUE(read_message(from_child[0], &said));
+    ASSERT_TRUE(read_message(from_child[0], &sent_ok));
     ::kill(child, SIGKILL);
     ::waitpid(child, nullptr, 0);
     (void)me.all->arm();  // the next poll checks all local peers, also the dead one
@@ -227,11 +227,11 @@ TEST(ShmTransport, DataIsVisibleAfterNotification) {
     ASSERT_EQ(a.all->put(link, {.size = size, .notification = as_notification(label), .token = ++token}, from.data(),
                          nullptr, 9, to),
               Errc::ok);
-    ASSERT_TRUE(wait_for({&a, &b}, [&] { return !b.events.notifications.empty() && !a.events.ended.empty(); }))
+    ASSERT_TRUE(wait_for({&a, &b}, [&] { return !b.events.notifications.empty() && !a.events.completions.empty(); }))
         << size;
     EXPECT_EQ(from_notification<std::uint64_t>(b.events.notifications[0]), label);
-    EXPECT_EQ(a.events.ended[0].token, token);
-    EXPECT_EQ(a.events.ended[0].status, Errc::ok);
+    EXPECT_EQ(a.events.completions[0].token, token);
+    EXPECT_EQ(a.events.completions[0].status, Errc::ok);
     EXPECT_EQ(first_difference(std::span(to).first(size), 5), size);
     EXPECT_EQ(to[size], std::byte{0});
     a.events.clear();
@@ -244,16 +244,16 @@ TEST(ShmTransport, IsolatesCorruptRing) {
   Peer victim(1), friendly(2);
   const auto link = friendly.all->connect(victim.address());
   ASSERT_TRUE(link);
-  Hostile liar(victim);
-  ASSERT_TRUE(liar.knock());
+  Hostile attacker(victim);
+  ASSERT_TRUE(attacker.announce());
   const std::uint64_t word = 1;
-  liar.writer().write({.notification_size = 8}, as_notification(word), {});
+  attacker.writer().write({.notification_size = 8}, as_notification(word), {});
   victim.poll();
   EXPECT_EQ(victim.events.notifications.size(), 1u) << "the ring is still valid";
-  EXPECT_EQ(liar.verdict(), ring::Verdict::taken);
-  liar.layout().slots[1].sequence = 12345;
-  ASSERT_TRUE(wait_for({&victim}, [&] { return liar.verdict() == ring::Verdict::corrupt; }));
-  liar.layout().slots[1].sequence = 2;  // correct again, but too late
+  EXPECT_EQ(attacker.reader_status(), ring::ReaderStatus::accepted);
+  attacker.layout().slots[1].sequence = 12345;
+  ASSERT_TRUE(wait_for({&victim}, [&] { return attacker.reader_status() == ring::ReaderStatus::corrupt; }));
+  attacker.layout().slots[1].sequence = 2;  // correct again, but too late
   for (int i = 0; i < 100; ++i) victim.poll();
   EXPECT_EQ(victim.events.notifications.size(), 1u);
   ASSERT_EQ(friendly.all->notify(link, as_notification(word)), Errc::ok);
@@ -262,25 +262,25 @@ TEST(ShmTransport, IsolatesCorruptRing) {
 
 TEST(ShmTransport, RejectsOutOfBoundsMessage) {
   using wire::Kind;
-  for (const ring::Message lie :
+  for (const ring::Message invalid :
        {ring::Message{.kind = Kind::put, .body_size = 8, .region = 4, .offset = 0, .size = 8},
         ring::Message{.kind = Kind::put, .body_size = 8, .region = 5, .offset = 93, .size = 8},
         ring::Message{.kind = Kind::put, .body_size = 8, .region = 5, .offset = ~0ull - 3, .size = 8},
         ring::Message{.kind = Kind::put, .body_size = 8, .region = 5, .offset = 0, .size = 9},
-        ring::Message{.kind = Kind::part, .body_size = 101, .region = 5, .offset = 0, .size = 101},
-        ring::Message{.kind = Kind::landed, .region = 5, .offset = 100, .size = 1},
-        ring::Message{.kind = Kind::landed, .body_size = 1, .region = 5, .offset = 0, .size = 1},
+        ring::Message{.kind = Kind::fragment, .body_size = 101, .region = 5, .offset = 0, .size = 101},
+        ring::Message{.kind = Kind::written, .region = 5, .offset = 100, .size = 1},
+        ring::Message{.kind = Kind::written, .body_size = 1, .region = 5, .offset = 0, .size = 1},
         ring::Message{.kind = Kind::notification, .body_size = 8}, ring::Message{.kind = Kind::hello},
         ring::Message{.kind = static_cast<Kind>(999)}}) {
     Peer victim(1);
     std::vector<std::byte> memory(100);
     victim.all->add_region(5, {memory.data(), memory.size(), MemoryKind::host});
-    Hostile liar(victim);
-    ASSERT_TRUE(liar.knock());
-    std::vector<std::byte> body(lie.body_size, std::byte{0xee});
-    liar.writer().write(lie, {}, body);
+    Hostile attacker(victim);
+    ASSERT_TRUE(attacker.announce());
+    std::vector<std::byte> body(invalid.body_size, std::byte{0xee});
+    attacker.writer().write(invalid, {}, body);
     victim.poll();
-    EXPECT_EQ(liar.verdict(), ring::Verdict::rejected) << static_cast<int>(lie.kind) << " at " << lie.offset;
+    EXPECT_EQ(attacker.reader_status(), ring::ReaderStatus::rejected) << static_cast<int>(invalid.kind) << " at " << invalid.offset;
     EXPECT_TRUE(victim.events.empty());
     EXPECT_TRUE(std::ranges::all_of(memory, [](std::byte b) { return b == std::byte{0}; }));
   }
@@ -290,26 +290,26 @@ TEST(ShmTransport, RejectsOutOfBoundsMessage) {
 TEST(ShmTransport, IgnoresInvalidAnnouncements) {
   Peer victim(1);
   Hostile other(victim, 666, 99);  // a ring for another fabric
-  ASSERT_TRUE(other.knock());
+  ASSERT_TRUE(other.announce());
   std::mt19937_64 random(5);
   const auto me = static_cast<std::uint64_t>(::getpid());
   for (int round = 0; round < 20; ++round) {
     for (std::size_t i = 0; i < 20; ++i)
-      other.registry().places[i] = random() % 2 == 0 ? random() : me << 32 | random() % 40;
+      other.registry().entries[i] = random() % 2 == 0 ? random() : me << 32 | random() % 40;
     other.registry().bell = 1;
     victim.poll();
   }
-  EXPECT_EQ(other.verdict(), ring::Verdict::none);
+  EXPECT_EQ(other.reader_status(), ring::ReaderStatus::none);
   EXPECT_TRUE(victim.events.empty());
-  Hostile liar(victim);
-  liar.layout().introduction.magic ^= 1;
-  ASSERT_TRUE(liar.knock());
+  Hostile attacker(victim);
+  attacker.layout().header.magic ^= 1;
+  ASSERT_TRUE(attacker.announce());
   victim.poll();
-  EXPECT_EQ(liar.verdict(), ring::Verdict::none);
-  liar.layout().introduction.magic ^= 1;
-  ASSERT_TRUE(liar.knock());
+  EXPECT_EQ(attacker.reader_status(), ring::ReaderStatus::none);
+  attacker.layout().header.magic ^= 1;
+  ASSERT_TRUE(attacker.announce());
   victim.poll();
-  EXPECT_EQ(liar.verdict(), ring::Verdict::taken) << "the corrected ring is accepted";
+  EXPECT_EQ(attacker.reader_status(), ring::ReaderStatus::accepted) << "the corrected ring is accepted";
 }
 
 TEST(ShmTransport, InvalidReadCountBreaksLink) {
@@ -318,7 +318,7 @@ TEST(ShmTransport, InvalidReadCountBreaksLink) {
   ASSERT_TRUE(link);
   std::uint64_t sent = 0;
   while (a.all->notify(link, as_notification(sent)) == Errc::ok) ++sent;
-  reinterpret_cast<ring::Layout*>(link->endpoint->out_memory.bytes().data())->taken = ~std::uint64_t{0};
+  reinterpret_cast<ring::Layout*>(link->endpoint->out_memory.bytes().data())->read_count = ~std::uint64_t{0};
   EXPECT_EQ(a.all->notify(link, as_notification(sent)), Errc::peer_gone);
   a.poll();
   EXPECT_EQ(a.events.down, std::vector{link->id});
@@ -331,20 +331,20 @@ TEST(ShmTransport, ToleratesConcurrentCorruption) {
   std::vector<std::byte> memory(1000);
   victim.all->add_region(5, {memory.data(), memory.size(), MemoryKind::host});
   for (int round = 0; round < 30; ++round) {
-    Hostile liar(victim, 1000 + static_cast<std::uint64_t>(round));
-    ASSERT_TRUE(liar.knock());
+    Hostile attacker(victim, 1000 + static_cast<std::uint64_t>(round));
+    ASSERT_TRUE(attacker.announce());
     std::atomic<bool> stop{false};
     std::thread scribbler([&] {
       std::mt19937_64 random(static_cast<std::uint64_t>(round));
       while (!stop) {
-        ring::Slot& slot = liar.layout().slots[random() % 4];
+        ring::Slot& slot = attacker.layout().slots[random() % 4];
         const std::uint64_t what = random();
         volatile auto* const fields = reinterpret_cast<volatile std::uint64_t*>(&slot.message);
         fields[what % 4] = what % 3 == 0 ? what : what % 600;
       }
     });
     for (std::uint64_t i = 0; i < 50; ++i) {
-      liar.writer().write({.kind = wire::Kind::put,
+      attacker.writer().write({.kind = wire::Kind::put,
                            .notification_size = 8,
                            .body_size = 100,
                            .region = 5,

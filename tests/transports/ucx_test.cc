@@ -43,10 +43,10 @@ struct Pair {
           Errc::ok);
       ASSERT_TRUE(
           wait_until({&sender, &receiver},
-                     [&] { return !receiver.events.notifications.empty() && !sender.events.ended.empty(); }))
+                     [&] { return !receiver.events.notifications.empty() && !sender.events.completions.empty(); }))
           << size << " bytes did not arrive";
       EXPECT_EQ(from_notification<std::uint64_t>(receiver.events.notifications[0]), number);
-      EXPECT_EQ(sender.events.ended[0].status, Errc::ok);
+      EXPECT_EQ(sender.events.completions[0].status, Errc::ok);
       EXPECT_EQ(first_difference(sink->memory().bytes().first(size), number), size);
       sender.events.clear();
       receiver.events.clear();
@@ -62,18 +62,18 @@ TEST(Ucx, MapsLocalPeerMemory) {
 
 // The key has a valid checksum, which does not protect against a hostile peer.
 TEST(Ucx, FallsBackToMessagesOnInvalidHandle) {
-  using Lie = std::function<void(SharedHandle&)>;
-  for (const Lie& lie :
-       {Lie([](SharedHandle& handle) { handle.process = 1; }),
-        Lie([](SharedHandle& handle) { handle.descriptor = 0; }),
-        Lie([](SharedHandle& handle) { ++handle.inode; }), Lie([](SharedHandle& handle) { ++handle.device; }),
-        Lie([](SharedHandle& handle) { handle.size *= 2; }),
-        Lie([](SharedHandle& handle) { handle.size = 1; })}) {
+  using Mutation = std::function<void(SharedHandle&)>;
+  for (const Mutation& invalid :
+       {Mutation([](SharedHandle& handle) { handle.process = 1; }),
+        Mutation([](SharedHandle& handle) { handle.descriptor = 0; }),
+        Mutation([](SharedHandle& handle) { ++handle.inode; }), Mutation([](SharedHandle& handle) { ++handle.device; }),
+        Mutation([](SharedHandle& handle) { handle.size *= 2; }),
+        Mutation([](SharedHandle& handle) { handle.size = 1; })}) {
     Pair pair;
     RemoteRegion region = pair.sink->remote();
     auto key = wire::unpack_region_key(region.key);
     ASSERT_TRUE(key);
-    lie(key->memory);
+    invalid(key->memory);
     region.key = pack(*key);
     pair.exchange(region);
     EXPECT_NE(pair.sender.fabric->description().find("last mapping error: "), std::string::npos)
@@ -93,7 +93,7 @@ TEST(Ucx, FallsBackToMessagesOnInvalidSize) {
 
 // Each put needs a rendezvous, which waits until the receiver polls.
 TEST(Ucx, DeliversManyRendezvousPuts) {
-  Pair pair({.tls = "posix,sysv,self", .map_neighbours = false});
+  Pair pair({.tls = "posix,sysv,self", .use_shared_memory = false});
   auto target = std::move(*pair.link->open(pair.sink->remote()));
   fill(pair.source->memory().bytes(), 1);
   const std::size_t puts = pair.sender.fabric->limits().puts_in_flight_max;
@@ -107,7 +107,7 @@ TEST(Ucx, DeliversManyRendezvousPuts) {
   EXPECT_EQ(pair.link->put({.source = pair.source.get(), .size = kSize, .target = target.get()}),
             Errc::would_block);
   EXPECT_TRUE(wait_until({&pair.sender, &pair.receiver}, [&] {
-    return pair.receiver.events.notifications.size() == puts && pair.sender.events.ended.size() == puts;
+    return pair.receiver.events.notifications.size() == puts && pair.sender.events.completions.size() == puts;
   }));
   EXPECT_EQ(first_difference(pair.sink->memory().bytes(), 1), kSize);
 }

@@ -39,9 +39,9 @@ TEST(WireAddress, RoundTrips) {
 TEST(WireAddress, DetectsCorruption) {
   const std::string good = wire::pack(some_address());
   for (std::size_t i = 0; i < good.size(); ++i) {
-    std::string bent = good;
-    bent[i] ^= 4;
-    const auto rejected = wire::unpack(bent);
+    std::string corrupted = good;
+    corrupted[i] ^= 4;
+    const auto rejected = wire::unpack(corrupted);
     ASSERT_FALSE(rejected) << "byte " << i;
     EXPECT_EQ(rejected.error().code, Errc::corrupt);
     EXPECT_FALSE(wire::unpack(std::string_view(good).substr(0, i))) << "truncated to " << i;
@@ -200,15 +200,15 @@ TEST(Waiter, ReportsProcessExitOnce) {
   ASSERT_TRUE(waiter);
   // The same values as this_process() returns in the child.
   wire::Process process{static_cast<std::uint64_t>(sleeper.id), 0};
-  process.started = wire::start_of(process.id);
+  process.started = wire::start_time(process.id);
   ASSERT_NE(process.started, 0u);
   ASSERT_TRUE(waiter->watch(process, 42));
-  EXPECT_TRUE(waiter->ended().empty());
+  EXPECT_TRUE(waiter->take_exited().empty());
   sleeper.end();
   pollfd one{waiter->fd(), POLLIN, 0};
   EXPECT_EQ(::poll(&one, 1, 5000), 1);
-  EXPECT_EQ(waiter->ended(), std::vector<std::uint64_t>{42});
-  EXPECT_TRUE(waiter->ended().empty());
+  EXPECT_EQ(waiter->take_exited(), std::vector<std::uint64_t>{42});
+  EXPECT_TRUE(waiter->take_exited().empty());
   EXPECT_FALSE(waiter->watch(process, 43)) << "the process has exited";
 }
 
@@ -217,8 +217,8 @@ TEST(Waiter, DetectsPidReuse) {
   auto waiter = Waiter::make();
   ASSERT_TRUE(waiter);
   const auto id = static_cast<std::uint64_t>(sleeper.id);
-  EXPECT_FALSE(waiter->watch({id, wire::start_of(id) - 1}, 1));
-  EXPECT_TRUE(waiter->watch({id, wire::start_of(id)}, 2));
+  EXPECT_FALSE(waiter->watch({id, wire::start_time(id) - 1}, 1));
+  EXPECT_TRUE(waiter->watch({id, wire::start_time(id)}, 2));
 }
 
 }  // namespace

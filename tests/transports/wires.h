@@ -12,7 +12,7 @@
 
 namespace gossamer::testing {
 
-struct Wire {
+struct TransportCase {
   std::string name;
   std::string kind;  // ucx or libfabric
   // UCX transports and devices, or libfabric provider and interface.
@@ -20,18 +20,18 @@ struct Wire {
   bool maps = true;  // map the memory of local peers instead of using messages
 };
 
-inline Result<std::unique_ptr<Fabric>> make_fabric(const Wire& wire) {
-  if (wire.kind == "ucx")
+inline Result<std::unique_ptr<Fabric>> make_fabric(const TransportCase& config) {
+  if (config.kind == "ucx")
     return make_ucx(
-        {.tls = wire.transport, .interface = wire.network, .map_neighbours = wire.maps, .abandon_polls = 20});
-  return make_ofi({.provider = wire.transport,
-                   .interface = wire.network,
-                   .map_neighbours = wire.maps,
+        {.tls = config.transport, .interface = config.network, .use_shared_memory = config.maps, .abandon_polls = 20});
+  return make_ofi({.provider = config.transport,
+                   .interface = config.network,
+                   .use_shared_memory = config.maps,
                    .abandon_polls = 20});
 }
 
 // All configurations, including those that are unavailable on this host.
-inline std::vector<Wire> all_wires() {
+inline std::vector<TransportCase> all_transport_cases() {
   return {{"tcp", "ucx", "tcp,self", "lo"},
           {"shared_memory", "ucx", "posix,sysv,self", ""},
           {"shared_memory_by_messages", "ucx", "posix,sysv,self", "", false},
@@ -45,11 +45,11 @@ inline std::vector<Wire> all_wires() {
 }
 
 // Returns the reason to skip a configuration, or an empty string.
-inline std::string missing(const Wire& wire) {
-  const auto probe = make_fabric(wire);
+inline std::string missing(const TransportCase& config) {
+  const auto probe = make_fabric(config);
   return !probe && probe.error().code == Errc::unsupported ? probe.error().message : "";
 }
 
-inline void PrintTo(const Wire& wire, std::ostream* out) { *out << wire.name; }
+inline void PrintTo(const TransportCase& config, std::ostream* out) { *out << config.name; }
 
 }  // namespace gossamer::testing

@@ -268,7 +268,7 @@ def main():
         case("device", "says what it is", versions)
         case("device", "ibv_rc_pingpong", pair, "ibv_rc_pingpong", ["ibv_rc_pingpong", "-d", "rxe0", "-g", "1", "-n", "50"],
              ["ibv_rc_pingpong", "-d", "rxe0", "-g", "1", "-n", "50", ADDRESS])
-    for wire in OVER_RDMA if wanted("hammer") else ():
+    for wire in OVER_RDMA if wanted("stress") else ():
         case("puts of all sizes between two processes", wire, hammer, wire)
     for method in DIGITS if wanted("training") else ():
         results = {}

@@ -36,18 +36,18 @@ class CoreFabric final : public Fabric {
   // Shared by a fabric and its regions and links.
   struct Shared {
     std::shared_ptr<Core> core;
-    std::shared_ptr<ShmTransport> neighbours;  // null if all puts go through the library
+    std::shared_ptr<ShmTransport> shm;  // null if all puts go through the library
   };
 
-  class OwnRegion final : public Region {
+  class CoreRegion final : public Region {
    public:
-    OwnRegion(Shared shared, std::shared_ptr<RegionState> state)
+    CoreRegion(Shared shared, std::shared_ptr<RegionState> state)
         : shared_(std::move(shared)), state_(std::move(state)) {
-      if (shared_.neighbours && !state_->device) shared_.neighbours->add_region(state_->id, state_->memory);
+      if (shared_.shm && !state_->device) shared_.shm->add_region(state_->id, state_->memory);
     }
-    ~OwnRegion() override {
-      GOSSAMER_CHECK(state_->puts_named == 0, "region destroyed while a put from it is in flight");
-      if (shared_.neighbours) shared_.neighbours->remove_region(state_->id);
+    ~CoreRegion() override {
+      GOSSAMER_CHECK(state_->pending_puts == 0, "region destroyed while a put from it is in flight");
+      if (shared_.shm) shared_.shm->remove_region(state_->id);
       shared_.core->retire(state_);
     }
 
@@ -64,55 +64,55 @@ class CoreFabric final : public Fabric {
     std::shared_ptr<RegionState> state_;
   };
 
-  class OwnMapping final : public Mapping {
+  class CoreMapping final : public Mapping {
    public:
-    explicit OwnMapping(SharedMemory memory) : memory_(std::move(memory)) {}
+    explicit CoreMapping(SharedMemory memory) : memory_(std::move(memory)) {}
     std::span<const std::byte> bytes() const override { return memory_.bytes(); }
 
    private:
     SharedMemory memory_;
   };
 
-  class OwnLink;
+  class CoreLink;
 
   // A peer's region, either mapped into this process or accessed through the library.
-  class OwnTarget final : public Target {
+  class CoreTarget final : public Target {
    public:
-    OwnTarget(OwnLink& link, const wire::RegionKey& key, SharedMemory mapped,
-              std::optional<RemoteState> by_library)
-        : link_(link), key_(key), mapped_(std::move(mapped)), by_library_(std::move(by_library)) {
+    CoreTarget(CoreLink& link, const wire::RegionKey& key, SharedMemory mapped,
+              std::optional<RemoteState> remote_state)
+        : link_(link), key_(key), mapped_(std::move(mapped)), remote_state_(std::move(remote_state)) {
       ++link_.targets_;
     }
-    ~OwnTarget() override { --link_.targets_; }
+    ~CoreTarget() override { --link_.targets_; }
 
     std::uint64_t size() const override { return key_.size; }
-    bool mapped() const override { return !by_library_; }
-    const OwnLink* link() const { return &link_; }
+    bool mapped() const override { return !remote_state_; }
+    const CoreLink* link() const { return &link_; }
     std::uint64_t region() const { return key_.region; }
     std::span<std::byte> bytes() const { return mapped_.bytes(); }
-    const RemoteState* by_library() const { return by_library_ ? &*by_library_ : nullptr; }
+    const RemoteState* remote_state() const { return remote_state_ ? &*remote_state_ : nullptr; }
 
    private:
-    OwnLink& link_;
+    CoreLink& link_;
     wire::RegionKey key_;
     SharedMemory mapped_;
-    std::optional<RemoteState> by_library_;  // set if the region is not mapped
+    std::optional<RemoteState> remote_state_;  // set if the region is not mapped
   };
 
   // A link to a local peer uses its ring, and falls back to the library only for memory that cannot be
   // mapped. All other links use only the library.
-  class OwnLink final : public Link {
+  class CoreLink final : public Link {
    public:
     // Exactly one of `shm_link` and `library` is set. A local link connects through the library on demand.
-    OwnLink(Shared shared, wire::Address address, std::shared_ptr<ShmTransport::LinkState> neighbour,
+    CoreLink(Shared shared, wire::Address address, std::shared_ptr<ShmTransport::LinkState> shm_link,
             std::shared_ptr<LinkState> library)
         : shared_(std::move(shared)),
           address_(std::move(address)),
-          neighbour_(std::move(neighbour)),
+          shm_link_(std::move(shm_link)),
           library_(std::move(library)) {}
-    ~OwnLink() override {
+    ~CoreLink() override {
       GOSSAMER_CHECK(targets_ == 0, "a link was destroyed before its targets");
-      if (neighbour_) shared_.neighbours->forget(neighbour_);
+      if (shm_link_) shared_.shm->forget(shm_link_);
       if (library_) shared_.core->forget(library_);
     }
 
@@ -120,71 +120,71 @@ class CoreFabric final : public Fabric {
       const auto gone = [] { return fail(Errc::peer_gone, "cannot open the region: the peer has disconnected"); };
       if (down()) return gone();
       GOSSAMER_TRY_ASSIGN(const wire::RegionKey key, wire::check_key(remote, address_.nonce));
-      if (neighbour_ && key.memory.size != 0)
-        if (SharedMemory mapped = shared_.neighbours->map(key); !mapped.bytes().empty())
-          return std::make_unique<OwnTarget>(*this, key, std::move(mapped), std::nullopt);
+      if (shm_link_ && key.memory.size != 0)
+        if (SharedMemory mapped = shared_.shm->map(key); !mapped.bytes().empty())
+          return std::make_unique<CoreTarget>(*this, key, std::move(mapped), std::nullopt);
       if (!library_) {
         GOSSAMER_TRY_ASSIGN(library_, shared_.core->connect(address_, id()));
       }
       if (library_->down) return gone();
-      return std::make_unique<OwnTarget>(*this, key, SharedMemory(), shared_.core->reach(*library_, key));
+      return std::make_unique<CoreTarget>(*this, key, SharedMemory(), shared_.core->open_remote(*library_, key));
     }
 
     Result<std::unique_ptr<Mapping>> map(const RemoteRegion& remote) override {
       if (down()) return fail(Errc::peer_gone, "cannot map the region: the peer has disconnected");
       GOSSAMER_TRY_ASSIGN(const wire::RegionKey key, wire::check_key(remote, address_.nonce));
-      if (!neighbour_)
+      if (!shm_link_)
         return fail(Errc::unsupported,
                     "cannot map the region: the peer runs on another host or as another user");
       if (key.memory.size == 0)
         return fail(Errc::unsupported, "cannot map the region: it is caller-owned or device memory");
       if (key.memory.size != key.size) return fail(Errc::corrupt, "the region size does not match its shared-memory handle");
       GOSSAMER_TRY_ASSIGN(SharedMemory memory, SharedMemory::open(key.memory, SharedMemory::Access::read));
-      return std::make_unique<OwnMapping>(std::move(memory));
+      return std::make_unique<CoreMapping>(std::move(memory));
     }
 
     Errc put(const Put& put) override {
-      const OwnRegion* source = nullptr;
-      const OwnTarget* target = nullptr;
-      if (!is_own(put.source, &source) || !is_own(put.target, &target) ||
+      const CoreRegion* source = nullptr;
+      const CoreTarget* target = nullptr;
+      if (!downcast(put.source, &source) || !downcast(put.target, &target) ||
           (source && source->core() != shared_.core.get()) || (target && target->link() != this) ||
           !within_bounds(put))
         return Errc::invalid_argument;
-      if (!neighbour_ || (put.size > 0 && !target->mapped()))
+      if (!shm_link_ || (put.size > 0 && !target->mapped()))
         return down() ? Errc::peer_gone
                       : shared_.core->put(library_, put, source ? source->state() : nullptr,
-                                          target ? target->by_library() : nullptr);
-      return shared_.neighbours->put(
-          neighbour_, put, put.size > 0 ? source->state()->memory.data + put.source_offset : nullptr,
+                                          target ? target->remote_state() : nullptr);
+      return shared_.shm->put(
+          shm_link_, put, put.size > 0 ? source->state()->memory.data + put.source_offset : nullptr,
           source ? source->state()->device.get() : nullptr, target ? target->region() : 0,
           target ? target->bytes() : std::span<std::byte>());
     }
 
     Errc notify(std::span<const std::byte> notification) override {
       if (notification.size() > kNotificationSizeMax) return Errc::invalid_argument;
-      return neighbour_ ? shared_.neighbours->notify(neighbour_, notification)
+      return shm_link_ ? shared_.shm->notify(shm_link_, notification)
                         : shared_.core->notify(library_, notification);
     }
 
-    std::uint32_t id() const override { return neighbour_ ? neighbour_->id : library_->id; }
+    std::uint32_t id() const override { return shm_link_ ? shm_link_->id : library_->id; }
 
    private:
-    friend class OwnTarget;
+    friend class CoreTarget;
 
-    bool down() const { return neighbour_ ? neighbour_->down : library_->down; }
+    bool down() const { return shm_link_ ? shm_link_->down : library_->down; }
 
     // Downcasts the source or target of a put. Returns false if it belongs to another backend.
     template <class Kind, class Interface>
-    static bool is_own(const Interface* given, const Kind** own) {
+    static bool downcast(const Interface* given, const Kind** result) {
       if (given == nullptr) return true;
       if (typeid(*given) != typeid(Kind)) return false;
-      *own = static_cast<const Kind*>(given);
+      *result = static_cast<const Kind*>(given);
       return true;
     }
 
     Shared shared_;
     wire::Address address_;
-    std::shared_ptr<ShmTransport::LinkState> neighbour_;
+    std::shared_ptr<ShmTransport::LinkState> shm_link_;
     std::shared_ptr<LinkState> library_;
     std::size_t targets_ = 0;  // number of open targets
   };
@@ -194,34 +194,34 @@ class CoreFabric final : public Fabric {
     if (core->options().puts_in_flight_max == 0)
       return fail(Errc::invalid_argument, "a " + std::string(Core::kName) +
                                               " fabric requires puts_in_flight_max to be at least 1");
-    std::shared_ptr<ShmTransport> neighbours;
-    if (core->maps_neighbours()) {
+    std::shared_ptr<ShmTransport> shm;
+    if (core->uses_shared_memory()) {
       auto made = ShmTransport::make(core->nonce(), core->options().puts_in_flight_max);
       if (!made && made.error().code != Errc::unsupported) return Failure(made.error());
       if (made) {
-        neighbours = std::move(*made);
-        GOSSAMER_TRY(core->watch(neighbours->fd()));
+        shm = std::move(*made);
+        GOSSAMER_TRY(core->watch(shm->fd()));
       }
     }
-    return std::unique_ptr<Fabric>(new CoreFabric(std::move(core), std::move(neighbours)));
+    return std::unique_ptr<Fabric>(new CoreFabric(std::move(core), std::move(shm)));
   }
   ~CoreFabric() override {
-    if (neighbours_) neighbours_->close();
+    if (shm_) shm_->close();
     core_->shutdown();
   }
 
   std::string_view name() const override { return Core::kName; }
   std::string description() const override {
     std::string text = core_->description();
-    if (!neighbours_) return text;
+    if (!shm_) return text;
     // The text before the first semicolon summarizes the transports in use.
-    if (neighbours_->traffic().notifications_sent > 0)
+    if (shm_->traffic().notifications_sent > 0)
       text = (core_->traffic().notifications_sent > 0 ? "shared memory and " : "shared memory; ") + text;
     text +=
         "; peers on the same host use mapped memory and shared-memory rings";
-    if (!neighbours_->device_trouble().empty())
-      text += " (last device error: " + neighbours_->device_trouble() + ")";
-    if (!neighbours_->why_not().empty()) text += " (last mapping error: " + neighbours_->why_not() + ")";
+    if (!shm_->device_error().empty())
+      text += " (last device error: " + shm_->device_error() + ")";
+    if (!shm_->mapping_error().empty()) text += " (last mapping error: " + shm_->mapping_error() + ")";
     return text;
   }
   FabricLimits limits() const override {
@@ -231,18 +231,18 @@ class CoreFabric final : public Fabric {
             .reliable = true};
   }
   Traffic traffic() const override {
-    Traffic all = core_->traffic();
-    if (!neighbours_) return all;
-    const Traffic& more = neighbours_->traffic();
-    all.bytes_sent += more.bytes_sent;
-    all.bytes_received += more.bytes_received;
-    all.puts_sent += more.puts_sent;
-    all.notifications_sent += more.notifications_sent;
-    return all;
+    Traffic total = core_->traffic();
+    if (!shm_) return total;
+    const Traffic& local = shm_->traffic();
+    total.bytes_sent += local.bytes_sent;
+    total.bytes_received += local.bytes_received;
+    total.puts_sent += local.puts_sent;
+    total.notifications_sent += local.notifications_sent;
+    return total;
   }
   DeviceMemory* device() const override { return core_->options().device.memory.get(); }
   std::string address() const override {
-    return core_->address(neighbours_ ? neighbours_->address() : std::string());
+    return core_->address(shm_ ? shm_->address() : std::string());
   }
 
   Result<std::unique_ptr<Region>> allocate(std::size_t size) override {
@@ -260,54 +260,54 @@ class CoreFabric final : public Fabric {
   Result<std::unique_ptr<Link>> connect(std::string_view bytes) override {
     GOSSAMER_TRY_ASSIGN(const wire::Address address, wire::unpack(bytes));
     GOSSAMER_TRY(wire::check_reachable(address, core_->protocol_id()));
-    if (neighbours_)
-      if (auto state = neighbours_->connect(address)) {
-        core_->reached_without_library(address);
-        return std::make_unique<OwnLink>(shared(), address, std::move(state), nullptr);
+    if (shm_)
+      if (auto state = shm_->connect(address)) {
+        core_->on_shm_connect(address);
+        return std::make_unique<CoreLink>(shared(), address, std::move(state), nullptr);
       }
     GOSSAMER_TRY_ASSIGN(auto state, core_->connect(address, next_link_++));
-    return std::make_unique<OwnLink>(shared(), address, nullptr, std::move(state));
+    return std::make_unique<CoreLink>(shared(), address, nullptr, std::move(state));
   }
 
   void poll(FabricEvents* events) override {
-    if (neighbours_) {
-      neighbours_->poll(events);
+    if (shm_) {
+      shm_->poll(events);
       // Close the library connections of departed local peers, because the library may not detect their exit.
-      for (const auto& [nonce, died] : neighbours_->left()) core_->left(nonce, died);
+      for (const auto& [nonce, died] : shm_->take_departures()) core_->on_peer_left(nonce, died);
       // Polling the library costs more than polling all rings. While it has no connections, poll it only
       // occasionally to accept new ones.
       if (!std::exchange(armed_, false) && !core_->busy() && ++polls_ % kPollsPerLibrary != 0) return;
     }
     const auto known = static_cast<std::ptrdiff_t>(events->down.size());
     core_->poll(events);
-    if (!neighbours_) return;
+    if (!shm_) return;
     // ShmTransport reports failed local links itself, so remove them here to avoid duplicates.
     events->down.erase(std::remove_if(events->down.begin() + known, events->down.end(),
-                                      [&](std::uint32_t link) { return neighbours_->lose_link(link); }),
+                                      [&](std::uint32_t link) { return shm_->lose_link(link); }),
                        events->down.end());
   }
   int wait_fd() const override { return core_->wait_fd(); }
   bool arm() override {
     armed_ = true;
-    if (neighbours_ && !neighbours_->arm()) return false;
+    if (shm_ && !shm_->arm()) return false;
     if (core_->arm()) return true;
-    if (neighbours_) neighbours_->disarm();
+    if (shm_) shm_->disarm();
     return false;
   }
 
  private:
   static constexpr unsigned kPollsPerLibrary = 256;
 
-  CoreFabric(std::shared_ptr<Core> core, std::shared_ptr<ShmTransport> neighbours)
-      : core_(std::move(core)), neighbours_(std::move(neighbours)) {}
+  CoreFabric(std::shared_ptr<Core> core, std::shared_ptr<ShmTransport> shm)
+      : core_(std::move(core)), shm_(std::move(shm)) {}
   Result<std::unique_ptr<Region>> new_region(MemoryView memory) {
     GOSSAMER_TRY_ASSIGN(auto state, core_->map(memory));
-    return std::make_unique<OwnRegion>(shared(), std::move(state));
+    return std::make_unique<CoreRegion>(shared(), std::move(state));
   }
-  Shared shared() const { return {core_, neighbours_}; }
+  Shared shared() const { return {core_, shm_}; }
 
   std::shared_ptr<Core> core_;
-  std::shared_ptr<ShmTransport> neighbours_;
+  std::shared_ptr<ShmTransport> shm_;
   std::uint32_t next_link_ = 0;  // ShmTransport uses the upper half of the ID range
   unsigned polls_ = 0;
   bool armed_ = false;

@@ -47,46 +47,46 @@ struct RegionMemory {
   std::shared_ptr<DeviceMemory> device;  // null for host memory
   SharedMemory shared;                   // backs `memory` if the fabric allocated it on the host
   bool allocated = false;                // `memory` is owned by the fabric rather than the caller
-  std::size_t puts_named = 0;            // puts from this region that poll() has not reported as complete
+  std::size_t pending_puts = 0;            // puts from this region that poll() has not reported as complete
 };
 
 // Events that poll() has not returned yet.
 template <class LinkState, class RegionState>
-struct News {
-  struct EndedPut {
-    Ended ended;
+struct PendingEvents {
+  struct CompletedPut {
+    Completion completion;
     std::shared_ptr<LinkState> link;
     std::shared_ptr<RegionState> source;
   };
-  std::vector<EndedPut> ended;
+  std::vector<CompletedPut> completions;
   std::vector<Notification> notifications;
   std::vector<std::uint32_t> down;
 
-  bool empty() const { return ended.empty() && notifications.empty() && down.empty(); }
+  bool empty() const { return completions.empty() && notifications.empty() && down.empty(); }
 
   // Marks a link as down and reports it once.
-  void lose(LinkState& link) {
+  void mark_lost(LinkState& link) {
     link.down = true;
     if (!std::exchange(link.reported_down, true)) down.push_back(link.id);
   }
 
-  void hand_out(FabricEvents* events) {
-    for (const EndedPut& put : ended) {
+  void flush_events(FabricEvents* events) {
+    for (const CompletedPut& put : completions) {
       --put.link->puts;
-      events->ended.push_back(put.ended);
+      events->completions.push_back(put.completion);
     }
     events->notifications.insert(events->notifications.end(), notifications.begin(), notifications.end());
     events->down.insert(events->down.end(), down.begin(), down.end());
     notifications.clear();
     down.clear();
-    forget_puts();
+    discard_completions();
   }
 
   // Discards pending completions, so that their source regions may be destroyed.
-  void forget_puts() {
-    for (const EndedPut& put : ended)
-      if (put.source) --put.source->puts_named;
-    ended.clear();
+  void discard_completions() {
+    for (const CompletedPut& put : completions)
+      if (put.source) --put.source->pending_puts;
+    completions.clear();
   }
 };
 
@@ -99,7 +99,7 @@ class CoreState {
 
   const Options& options() const { return options_; }
   // True if processes on this host are reached through shared memory, without the library.
-  bool maps_neighbours() const { return machine_ != 0 && options_.map_neighbours; }
+  bool uses_shared_memory() const { return machine_ != 0 && options_.use_shared_memory; }
   std::uint64_t nonce() const { return nonce_; }
   const Traffic& traffic() const { return traffic_; }
   int wait_fd() const { return waiter_.fd(); }
@@ -128,7 +128,7 @@ class CoreState {
     if (region->device) {
       GOSSAMER_TRY_ASSIGN(region->memory.data, region->device->allocate(memory.size));
     } else {
-      GOSSAMER_TRY_ASSIGN(region->shared, maps_neighbours() ? SharedMemory::create(memory.size)
+      GOSSAMER_TRY_ASSIGN(region->shared, uses_shared_memory() ? SharedMemory::create(memory.size)
                                                             : SharedMemory::create_unshared(memory.size));
       region->memory.data = region->shared.bytes().data();
     }
@@ -142,7 +142,7 @@ class CoreState {
     link->id = id;
     link->endpoint = std::move(endpoint);
     links_.emplace(id, link);
-    if (!link->endpoint || link->endpoint->failed) news_.lose(*link);
+    if (!link->endpoint || link->endpoint->failed) pending_.mark_lost(*link);
     return link;
   }
 
@@ -155,7 +155,7 @@ class CoreState {
     endpoint->failed = true;
     waiter_.forget(nonce);
     for (const auto& [id, link] : links_)
-      if (link->endpoint == endpoint) news_.lose(*link);
+      if (link->endpoint == endpoint) pending_.mark_lost(*link);
     return endpoint;
   }
 
@@ -165,7 +165,7 @@ class CoreState {
     if (!device.memory) return {};
     return "; device memory on " + device.memory->name() +
            (device.is_direct() ? " (direct)" : " (staged through host memory)") +
-           (device_trouble_.empty() ? "" : " (last device error: " + device_trouble_ + ")");
+           (device_error_.empty() ? "" : " (last device error: " + device_error_ + ")");
   }
 
   const Options options_;
@@ -177,10 +177,10 @@ class CoreState {
   std::unordered_map<std::uint64_t, std::shared_ptr<Region>> regions_;      // by id
   std::unordered_map<std::uint64_t, std::shared_ptr<Endpoint>> endpoints_;  // by nonce
   std::unordered_map<std::uint32_t, std::shared_ptr<LinkState>> links_;     // by id
-  News<LinkState, Region> news_;
+  PendingEvents<LinkState, Region> pending_;
   Traffic traffic_;
   std::uint64_t rejected_ = 0;   // received messages that were invalid or addressed an unknown region
-  std::string device_trouble_;  // the last device copy error
+  std::string device_error_;  // the last device copy error
   std::uint64_t next_region_ = 1;
 };
 

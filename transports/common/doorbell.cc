@@ -28,19 +28,19 @@ Result<Doorbell> Doorbell::make() {
 
 void Doorbell::awake() {
   const bool rung = word().exchange(kAwake) == kAwake;
-  if (!rung && !owed_) return;
+  if (!rung && !byte_pending_) return;
   std::array<char, 64> rings;
   bool any = false;
   while (::read(read_.number(), rings.data(), rings.size()) > 0) any = true;
   // The wake-up byte may not have been written yet. Drain it later, or every future sleep would return
   // immediately.
-  owed_ = !any;
+  byte_pending_ = !any;
 }
 
 DoorbellHandle Doorbell::handle() const {
-  struct stat about {};
-  if (::fstat(write_.number(), &about) != 0) return {};
-  return {memory_.handle(), static_cast<std::uint64_t>(write_.number()), about.st_dev, about.st_ino};
+  struct stat file_stat {};
+  if (::fstat(write_.number(), &file_stat) != 0) return {};
+  return {memory_.handle(), static_cast<std::uint64_t>(write_.number()), file_stat.st_dev, file_stat.st_ino};
 }
 
 Result<RemoteDoorbell> RemoteDoorbell::open(const DoorbellHandle& handle) {
@@ -50,17 +50,17 @@ Result<RemoteDoorbell> RemoteDoorbell::open(const DoorbellHandle& handle) {
     return fail(Errc::corrupt, "the doorbell memory of a local peer is too small");
   const std::string path =
       "/proc/" + std::to_string(handle.word.process) + "/fd/" + std::to_string(handle.descriptor);
-  struct stat about {};
+  struct stat file_stat {};
   // Check before opening, because opening a device can have side effects.
-  const auto is_meant = [&] {
-    return S_ISFIFO(about.st_mode) && about.st_dev == handle.device && about.st_ino == handle.inode;
+  const auto matches_handle = [&] {
+    return S_ISFIFO(file_stat.st_mode) && file_stat.st_dev == handle.device && file_stat.st_ino == handle.inode;
   };
-  if (::stat(path.c_str(), &about) != 0 || !is_meant())
+  if (::stat(path.c_str(), &file_stat) != 0 || !matches_handle())
     return fail(Errc::peer_gone,
                 "cannot open the wake-up pipe " + path + ": the local peer has exited or closed it");
   // Open the pipe for reading too, so that ringing for a dead process does not raise SIGPIPE.
   bell.pipe_ = FileDescriptor(::open(path.c_str(), O_RDWR | O_CLOEXEC | O_NONBLOCK));
-  if (!bell.pipe_ || ::fstat(bell.pipe_.number(), &about) != 0 || !is_meant())
+  if (!bell.pipe_ || ::fstat(bell.pipe_.number(), &file_stat) != 0 || !matches_handle())
     return fail(Errc::io, "cannot open the wake-up pipe " + path + " of a local peer: " + std::strerror(errno));
   return bell;
 }

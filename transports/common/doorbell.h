@@ -41,7 +41,7 @@ class Doorbell {
 
   SharedMemory memory_;
   FileDescriptor read_, write_;
-  bool owed_ = false;  // a wake-up byte was announced but is not in the pipe yet
+  bool byte_pending_ = false;  // a wake-up byte was announced but is not in the pipe yet
 };
 
 // The doorbell of another process.

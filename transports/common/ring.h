@@ -54,7 +54,7 @@ struct RingHeader {
 };
 static_assert(std::has_unique_object_representations_v<RingHeader>);
 
-enum class Verdict : std::uint32_t { none, taken, rejected, corrupt };
+enum class ReaderStatus : std::uint32_t { none, accepted, rejected, corrupt };
 
 struct alignas(64) Slot {
   std::atomic<std::uint64_t> sequence;
@@ -65,30 +65,30 @@ static_assert(sizeof(Slot) == 576);
 
 // Fields with different writers or update frequencies use separate cache lines, to avoid false sharing.
 struct Layout {
-  RingHeader introduction;
-  alignas(64) std::atomic<std::uint32_t> wants_room;  // set by the writer, cleared by the reader
-  alignas(64) std::atomic<std::uint64_t> taken;       // written by the reader: messages that it has read
-  alignas(64) std::atomic<Verdict> verdict;           // written by the reader
+  RingHeader header;
+  alignas(64) std::atomic<std::uint32_t> writer_waiting;  // set by the writer, cleared by the reader
+  alignas(64) std::atomic<std::uint64_t> read_count;       // written by the reader: messages that it has read
+  alignas(64) std::atomic<ReaderStatus> reader_status;           // written by the reader
   std::array<Slot, kSlots> slots;
 };
-static_assert(std::atomic<std::uint64_t>::is_always_lock_free && std::atomic<Verdict>::is_always_lock_free);
+static_assert(std::atomic<std::uint64_t>::is_always_lock_free && std::atomic<ReaderStatus>::is_always_lock_free);
 inline constexpr std::size_t kSize = sizeof(Layout);
 
 class Writer {
  public:
   // Initializes a ring in `kSize` bytes of zeroed, page-aligned memory that is not yet shared. The memory
   // must outlive the Writer.
-  Writer(std::span<std::byte> memory, const RingHeader& introduction)
+  Writer(std::span<std::byte> memory, const RingHeader& header)
       : layout_(reinterpret_cast<Layout*>(memory.data())) {
     GOSSAMER_CHECK(memory.size() >= kSize, "memory is too small for a ring");
-    std::memcpy(&layout_->introduction, &introduction, sizeof introduction);
+    std::memcpy(&layout_->header, &header, sizeof header);
   }
 
   // Returns:
   // - ok: write() may be called.
   // - would_block: the ring is full; the reader rings the writer's doorbell when it frees a slot.
   // - corrupt: the reader has published an invalid count.
-  Errc room() { return written_ - taken_ < kSlots ? Errc::ok : look_for_room(); }
+  Errc check_space() { return written_ - read_count_ < kSlots ? Errc::ok : request_space(); }
   // Appends a message. The caller must ring the reader's doorbell afterwards.
   // REQUIRES: check_space() returned ok; `notification` and `body` match the sizes in `message` and fit in
   // kBytesMax.
@@ -103,25 +103,25 @@ class Writer {
   }
 
   std::uint64_t written() const { return written_; }
-  Verdict verdict() const { return layout_->verdict.load(); }
+  ReaderStatus reader_status() const { return layout_->reader_status.load(); }
 
  private:
-  Errc look_for_room() {
-    if (const Errc status = look(); status != Errc::would_block) return status;
+  Errc request_space() {
+    if (const Errc status = reload_read_count(); status != Errc::would_block) return status;
     // The store and the reload are sequentially consistent, so either the reader sees the flag or the writer
     // sees the free slot.
-    layout_->wants_room.store(1);
-    return look();
+    layout_->writer_waiting.store(1);
+    return reload_read_count();
   }
-  Errc look() {
-    const std::uint64_t taken = layout_->taken.load();
-    if (taken < taken_ || taken > written_) return Errc::corrupt;
-    taken_ = taken;
-    return written_ - taken_ < kSlots ? Errc::ok : Errc::would_block;
+  Errc reload_read_count() {
+    const std::uint64_t read_count = layout_->read_count.load();
+    if (read_count < read_count_ || read_count > written_) return Errc::corrupt;
+    read_count_ = read_count;
+    return written_ - read_count_ < kSlots ? Errc::ok : Errc::would_block;
   }
 
   Layout* layout_;
-  std::uint64_t written_ = 0, taken_ = 0;
+  std::uint64_t written_ = 0, read_count_ = 0;
 };
 
 class Reader {
@@ -129,26 +129,26 @@ class Reader {
   explicit Reader(std::span<std::byte> memory) : layout_(reinterpret_cast<Layout*>(memory.data())) {}
 
   // Returns an unvalidated copy.
-  RingHeader introduction() const {
+  RingHeader header() const {
     RingHeader copy;
-    std::memcpy(&copy, &layout_->introduction, sizeof copy);
+    std::memcpy(&copy, &layout_->header, sizeof copy);
     read_once();
     return copy;
   }
-  Verdict verdict() const { return layout_->verdict.load(); }
-  void judge(Verdict verdict) { layout_->verdict.store(verdict); }
+  ReaderStatus reader_status() const { return layout_->reader_status.load(); }
+  void set_reader_status(ReaderStatus reader_status) { layout_->reader_status.store(reader_status); }
 
   // True if peek() would not return would_block.
-  bool pending() const { return slot().sequence.load() != last_lap(); }
+  bool pending() const { return slot().sequence.load() != previous_sequence(); }
   // Reads the next message without consuming it. Returns:
   // - ok: `bytes` is the notification followed by the body. It points into shared memory, so copy it before
   //   validating it.
   // - would_block: the ring is empty.
   // - corrupt: the ring must not be used again.
-  Errc look(Message* message, std::span<const std::byte>* bytes) const {
+  Errc peek(Message* message, std::span<const std::byte>* bytes) const {
     const Slot& next = slot();
     const std::uint64_t sequence = next.sequence.load(std::memory_order_acquire);
-    if (sequence == last_lap()) return Errc::would_block;
+    if (sequence == previous_sequence()) return Errc::would_block;
     if (sequence != read_ + 1) return Errc::corrupt;
     *message = next.message;
     read_once();
@@ -158,22 +158,22 @@ class Reader {
     return Errc::ok;
   }
   // Consumes the message returned by peek().
-  void done() { ++read_; }
+  void pop() { ++read_; }
 
   // Publishes the read count. Returns true if the writer is waiting for space; the caller must then ring its
   // doorbell. Without `fence`, a writer that starts waiting concurrently may be missed until the next fenced
   // call.
-  bool give_room(bool surely) {
-    layout_->taken.store(read_, std::memory_order_release);
-    if (surely) std::atomic_thread_fence(std::memory_order_seq_cst);
-    return layout_->wants_room.load(std::memory_order_relaxed) != 0 && layout_->wants_room.exchange(0) != 0;
+  bool publish_read_count(bool fence) {
+    layout_->read_count.store(read_, std::memory_order_release);
+    if (fence) std::atomic_thread_fence(std::memory_order_seq_cst);
+    return layout_->writer_waiting.load(std::memory_order_relaxed) != 0 && layout_->writer_waiting.exchange(0) != 0;
   }
 
  private:
   // Keeps the compiler from reading the same shared memory again after this point.
   static void read_once() { std::atomic_signal_fence(std::memory_order_seq_cst); }
   const Slot& slot() const { return layout_->slots[read_ % kSlots]; }
-  std::uint64_t last_lap() const { return read_ < kSlots ? 0 : read_ + 1 - kSlots; }
+  std::uint64_t previous_sequence() const { return read_ < kSlots ? 0 : read_ + 1 - kSlots; }
 
   Layout* layout_;
   std::uint64_t read_ = 0;

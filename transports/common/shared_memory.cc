@@ -16,7 +16,7 @@ namespace {
 
 constexpr int kSeals = F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL;
 
-Failure cannot(const std::string& what, int error) {
+Failure system_failure(const std::string& what, int error) {
   const std::string text = what + ": " + std::strerror(error);
   switch (error) {
     case ENOENT:
@@ -58,7 +58,7 @@ void SharedMemory::stop_sharing() {
 Result<SharedMemory> SharedMemory::map(std::size_t size, int access, int flags, int file,
                                        const std::string& what) {
   void* const data = ::mmap(nullptr, size, access, flags, file, 0);
-  if (data == MAP_FAILED) return cannot(what, errno);
+  if (data == MAP_FAILED) return system_failure(what, errno);
   prefer_huge_pages(data, size);
   SharedMemory memory;
   memory.data_ = static_cast<std::byte*>(data);
@@ -71,18 +71,18 @@ Result<SharedMemory> SharedMemory::create(std::size_t size) {
     return fail(Errc::invalid_argument, "cannot share " + std::to_string(size) + " bytes of memory");
   const std::string what = "cannot create " + std::to_string(size) + " bytes of shared memory";
   FileDescriptor file(::memfd_create("gossamer", MFD_CLOEXEC | MFD_ALLOW_SEALING));
-  if (file.number() < 0) return cannot(what, errno);
+  if (file.number() < 0) return system_failure(what, errno);
   // Avoid fallocate(): for an excessive size it commits pages until the OOM killer runs, whereas these calls
   // fail immediately.
-  struct stat about {};
+  struct stat file_stat {};
   if (::ftruncate(file.number(), static_cast<off_t>(size)) != 0 ||
-      ::fcntl(file.number(), F_ADD_SEALS, kSeals) != 0 || ::fstat(file.number(), &about) != 0)
-    return cannot(what, errno);
+      ::fcntl(file.number(), F_ADD_SEALS, kSeals) != 0 || ::fstat(file.number(), &file_stat) != 0)
+    return system_failure(what, errno);
   GOSSAMER_TRY_ASSIGN(SharedMemory memory,
                       map(size, PROT_READ | PROT_WRITE, MAP_SHARED, file.number(), what));
   memory.descriptor_ = std::move(file);
   memory.handle_ = {static_cast<std::uint64_t>(::getpid()),
-                    static_cast<std::uint64_t>(memory.descriptor_.number()), about.st_dev, about.st_ino,
+                    static_cast<std::uint64_t>(memory.descriptor_.number()), file_stat.st_dev, file_stat.st_ino,
                     size};
   return memory;
 }
@@ -95,11 +95,11 @@ Result<SharedMemory> SharedMemory::create_unshared(std::size_t size) {
 
 Result<SharedHandle> SharedMemory::find(std::uint64_t process, std::uint64_t descriptor) {
   const std::string path = path_of(process, descriptor);
-  struct stat about {};
-  if (::stat(path.c_str(), &about) != 0) return cannot("cannot find the shared memory " + path, errno);
-  if (!S_ISREG(about.st_mode) || about.st_size < 0) return fail(Errc::corrupt, path + " is not a shared-memory file");
-  return SharedHandle{process, descriptor, about.st_dev, about.st_ino,
-                      static_cast<std::uint64_t>(about.st_size)};
+  struct stat file_stat {};
+  if (::stat(path.c_str(), &file_stat) != 0) return system_failure("cannot find the shared memory " + path, errno);
+  if (!S_ISREG(file_stat.st_mode) || file_stat.st_size < 0) return fail(Errc::corrupt, path + " is not a shared-memory file");
+  return SharedHandle{process, descriptor, file_stat.st_dev, file_stat.st_ino,
+                      static_cast<std::uint64_t>(file_stat.st_size)};
 }
 
 Result<SharedMemory> SharedMemory::open(const SharedHandle& handle, Access access) {
@@ -109,14 +109,14 @@ Result<SharedMemory> SharedMemory::open(const SharedHandle& handle, Access acces
   const auto corrupt = [&] { return fail(Errc::corrupt, what + ": the file does not match its handle"); };
   if (handle.size == 0 || handle.size > std::numeric_limits<std::size_t>::max()) return corrupt();
   // Check before opening, because opening a device or a pipe can have side effects.
-  struct stat about {};
-  if (::stat(path.c_str(), &about) != 0) return cannot(what, errno);
-  if (!same_file(about, handle)) return corrupt();
+  struct stat file_stat {};
+  if (::stat(path.c_str(), &file_stat) != 0) return system_failure(what, errno);
+  if (!same_file(file_stat, handle)) return corrupt();
   FileDescriptor file(::open(path.c_str(), (writes ? O_RDWR : O_RDONLY) | O_CLOEXEC | O_NONBLOCK | O_NOCTTY));
-  if (file.number() < 0) return cannot(what, errno);
-  if (::fstat(file.number(), &about) != 0) return cannot(what, errno);
+  if (file.number() < 0) return system_failure(what, errno);
+  if (::fstat(file.number(), &file_stat) != 0) return system_failure(what, errno);
   const int seals = ::fcntl(file.number(), F_GET_SEALS);
-  if (!same_file(about, handle) || seals < 0 || (seals & F_SEAL_SHRINK) == 0) return corrupt();
+  if (!same_file(file_stat, handle) || seals < 0 || (seals & F_SEAL_SHRINK) == 0) return corrupt();
   GOSSAMER_TRY_ASSIGN(SharedMemory memory,
                       map(static_cast<std::size_t>(handle.size), writes ? PROT_READ | PROT_WRITE : PROT_READ,
                           MAP_SHARED, file.number(), what));

@@ -61,7 +61,7 @@ class SharedMemory {
   static Result<SharedHandle> find(std::uint64_t process, std::uint64_t descriptor);
 
   // Closes the file, so that further open() calls fail. Existing mappings stay valid.
-  void withdraw() { descriptor_.close(); }
+  void close_file() { descriptor_.close(); }
 
   // Replaces bytes() by private memory at the same address, so that late writes do no harm. Other processes
   // keep their mappings with the old contents, but no process can open the memory any more.

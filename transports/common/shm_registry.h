@@ -11,20 +11,20 @@ namespace gossamer {
 
 // Zero-initialized and untrusted: any process of the same user may write to it at any time.
 struct RegistryLayout {
-  static constexpr std::size_t kPlaces = 500;
+  static constexpr std::size_t kCapacity = 500;
 
   alignas(64) std::atomic<std::uint32_t> bell;  // a ring was announced since the last take_all()
-  alignas(64) std::array<std::atomic<std::uint64_t>, kPlaces> places;
+  alignas(64) std::array<std::atomic<std::uint64_t>, kCapacity> entries;
 
   static std::uint64_t process(std::uint64_t word) { return word >> 32; }
   static std::uint64_t descriptor(std::uint64_t word) { return word & 0xffffffff; }
 
   // Called by a sender to announce its ring. Returns false if the registry is full.
-  bool knock(std::uint64_t process, std::uint64_t descriptor) {
+  bool announce(std::uint64_t process, std::uint64_t descriptor) {
     const std::uint64_t word = process << 32 | descriptor;
-    for (std::atomic<std::uint64_t>& place : places) {
+    for (std::atomic<std::uint64_t>& entry : entries) {
       std::uint64_t free = 0;
-      if (!place.compare_exchange_strong(free, word)) continue;
+      if (!entry.compare_exchange_strong(free, word)) continue;
       bell.store(1);
       return true;
     }
@@ -32,12 +32,12 @@ struct RegistryLayout {
   }
 
   // Called by the owner of the page.
-  bool knocked() const { return bell.load() != 0; }
+  bool has_announcements() const { return bell.load() != 0; }
   std::vector<std::uint64_t> take_all() {
     std::vector<std::uint64_t> words;
     bell.store(0);
-    for (std::atomic<std::uint64_t>& place : places)
-      if (place.load() != 0) words.push_back(place.exchange(0));
+    for (std::atomic<std::uint64_t>& entry : entries)
+      if (entry.load() != 0) words.push_back(entry.exchange(0));
     return words;
   }
 };

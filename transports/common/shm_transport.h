@@ -44,10 +44,10 @@ struct RegistryLayout;
 class ShmTransport {
  public:
   // Another fabric on this host, with the rings to it and from it.
-  struct Neighbour;
-  using LinkState = LinkTo<Neighbour>;
+  struct LocalPeer;
+  using LinkState = LinkTo<LocalPeer>;
 
-  struct Neighbour {
+  struct LocalPeer {
     std::uint64_t nonce = 0;
     std::optional<RemoteDoorbell> bell;
     bool gone = false;
@@ -55,13 +55,13 @@ class ShmTransport {
 
     SharedMemory out_memory;
     std::optional<ring::Writer> out;
-    bool taken = false;    // the local peer has mapped `out_memory`
-    bool starved = false;  // a caller got would_block for this ring
+    bool ring_accepted = false;    // the local peer has mapped `out_memory`
+    bool blocked = false;  // a caller got would_block for this ring
 
     SharedMemory in_memory;
     std::optional<ring::Reader> in;
     // wake_blocked_writer() has not run since the last read.
-    bool settle_room_due = false;
+    bool wake_check_due = false;
   };
 
   // Creates the transport for fabric `nonce`. Errors: io; unsupported if other processes cannot access this
@@ -99,23 +99,23 @@ class ShmTransport {
   void close();
 
   // A local peer that has shut down or crashed. take_departures() returns each one once.
-  struct Gone {
+  struct Departure {
     std::uint64_t nonce = 0;
     bool died = false;  // its process exited without closing the fabric
   };
-  std::vector<Gone> left() { return std::exchange(left_, {}); }
+  std::vector<Departure> take_departures() { return std::exchange(departures_, {}); }
 
   const Traffic& traffic() const { return traffic_; }
   // The last error from mapping a local peer's memory.
-  const std::string& why_not() const { return why_not_; }
+  const std::string& mapping_error() const { return mapping_error_; }
   // The last device copy error.
-  const std::string& device_trouble() const { return device_trouble_; }
+  const std::string& device_error() const { return device_error_; }
   // Maps a local peer's region. The result is empty on failure.
   SharedMemory map(const wire::RegionKey& key);
 
  private:
-  struct EndedPut {
-    Ended ended;
+  struct CompletedPut {
+    Completion completion;
     LinkState* link = nullptr;  // null if the link was destroyed
   };
 
@@ -123,37 +123,37 @@ class ShmTransport {
       : nonce_(nonce), puts_in_flight_max_(puts_in_flight_max) {}
 
   RegistryLayout& registry() const;
-  bool announce_ring(const SharedHandle& there, Neighbour& neighbour);
+  bool announce_ring(const SharedHandle& registry_handle, LocalPeer& peer);
   void open_announced_rings();
   bool open_ring(std::uint64_t process, std::uint64_t descriptor);
-  std::shared_ptr<Neighbour> meet(std::uint64_t nonce, const wire::Process& process,
+  std::shared_ptr<LocalPeer> find_or_add_peer(std::uint64_t nonce, const wire::Process& process,
                                   const DoorbellHandle& bell);
 
-  void settle_room(Neighbour& neighbour);
+  void wake_blocked_writer(LocalPeer& peer);
   // Delivers the messages in the local peer's ring.
-  void drain(Neighbour& neighbour, FabricEvents* events) {
-    if (!neighbour.in) return;
-    if (neighbour.in->pending()) {
-      read_ring(neighbour, events);
-    } else if (neighbour.settle_room_due) {
-      settle_room(neighbour);
+  void drain(LocalPeer& peer, FabricEvents* events) {
+    if (!peer.in) return;
+    if (peer.in->pending()) {
+      read_ring(peer, events);
+    } else if (peer.wake_check_due) {
+      wake_blocked_writer(peer);
     }
   }
-  void read_ring(Neighbour& neighbour, FabricEvents* events);
+  void read_ring(LocalPeer& peer, FabricEvents* events);
   bool deliver(const ring::Message& message, std::span<const std::byte> bytes, FabricEvents* events);
-  std::byte* reached(const ring::Message& message);
-  void reject(Neighbour& neighbour, ring::Verdict verdict);
-  void check(Neighbour& neighbour, FabricEvents* events);
-  bool has_news(Neighbour& neighbour);
-  void lose(Neighbour& neighbour, bool died, FabricEvents* events);
-  void lose(LinkState& link);
-  void drop_ring(Neighbour& neighbour);
-  void mark_active(Neighbour& neighbour);
-  void sweep();
+  std::byte* destination(const ring::Message& message);
+  void reject(LocalPeer& peer, ring::ReaderStatus reader_status);
+  void check(LocalPeer& peer, FabricEvents* events);
+  bool has_events(LocalPeer& peer);
+  void mark_lost(LocalPeer& peer, bool died, FabricEvents* events);
+  void mark_lost(LinkState& link);
+  void drop_ring(LocalPeer& peer);
+  void mark_active(LocalPeer& peer);
+  void remove_departed();
 
-  Errc room(Neighbour& neighbour);
-  void hand_out(FabricEvents* events);
-  bool all_taken();
+  Errc check_space(LocalPeer& peer);
+  void flush_events(FabricEvents* events);
+  bool all_rings_accepted();
 
   std::uint64_t nonce_;
   std::size_t puts_in_flight_max_;
@@ -165,11 +165,11 @@ class ShmTransport {
   bool asleep_ = false;  // asleep, or going to sleep
   bool slept_ = false;   // arm() was called since the last poll
   unsigned polls_ = 0;
-  std::string why_not_, device_trouble_;
+  std::string mapping_error_, device_error_;
 
-  std::unordered_map<std::uint64_t, std::shared_ptr<Neighbour>> neighbours_;  // by nonce
-  std::vector<std::shared_ptr<Neighbour>> all_;  // the same peers, for round-robin polling
-  std::array<Neighbour*, 8> active_{};           // the recently active ones
+  std::unordered_map<std::uint64_t, std::shared_ptr<LocalPeer>> peers_;  // by nonce
+  std::vector<std::shared_ptr<LocalPeer>> poll_order_;  // the same peers, for round-robin polling
+  std::array<LocalPeer*, 8> active_{};           // the recently active ones
   std::size_t next_active_ = 0, next_ = 0;
   bool any_gone_ = false;
 
@@ -177,9 +177,9 @@ class ShmTransport {
   std::pair<std::uint64_t, MemoryView> last_region_;  // cache of the region used last; id 0: none
   std::unordered_map<std::uint32_t, std::shared_ptr<LinkState>> links_;
   // Events that poll() has not returned yet.
-  std::vector<EndedPut> ended_;
+  std::vector<CompletedPut> completions_;
   std::vector<std::uint32_t> down_;
-  std::vector<Gone> left_;
+  std::vector<Departure> departures_;
   Traffic traffic_;
   std::uint64_t rejected_ = 0;  // messages that were invalid or addressed an unknown region
   // Link IDs use the upper half of the range; the network library uses the lower half.

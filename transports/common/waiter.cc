@@ -13,10 +13,10 @@
 namespace gossamer {
 namespace {
 
-bool add(const FileDescriptor& to, int descriptor, std::uint64_t name = 0) {
+bool add(const FileDescriptor& to, int descriptor, std::uint64_t id = 0) {
   epoll_event event{};
   event.events = EPOLLIN;
-  event.data.u64 = name;
+  event.data.u64 = id;
   return ::epoll_ctl(to.number(), EPOLL_CTL_ADD, descriptor, &event) == 0;
 }
 
@@ -24,22 +24,22 @@ bool add(const FileDescriptor& to, int descriptor, std::uint64_t name = 0) {
 
 Result<Waiter> Waiter::make() {
   Waiter waiter;
-  waiter.all_ = FileDescriptor(::epoll_create1(EPOLL_CLOEXEC));
+  waiter.epoll_ = FileDescriptor(::epoll_create1(EPOLL_CLOEXEC));
   waiter.processes_ = FileDescriptor(::epoll_create1(EPOLL_CLOEXEC));
   waiter.timer_ = FileDescriptor(::timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC));
-  if (!waiter.all_ || !waiter.processes_ || !waiter.timer_ || !add(waiter.all_, waiter.timer_.number()) ||
-      !add(waiter.all_, waiter.processes_.number()))
+  if (!waiter.epoll_ || !waiter.processes_ || !waiter.timer_ || !add(waiter.epoll_, waiter.timer_.number()) ||
+      !add(waiter.epoll_, waiter.processes_.number()))
     return fail(Errc::io, std::string("cannot create the fabric's epoll descriptor: ") +
                               std::strerror(errno) + "; check the open-file limit (ulimit -n)");
   return waiter;
 }
 
 Result<> Waiter::watch(int descriptor) {
-  if (add(all_, descriptor)) return {};
+  if (add(epoll_, descriptor)) return {};
   return fail(Errc::io, std::string("cannot add a descriptor to the fabric's epoll set: ") + std::strerror(errno));
 }
 
-void Waiter::unwatch(int descriptor) { (void)::epoll_ctl(all_.number(), EPOLL_CTL_DEL, descriptor, nullptr); }
+void Waiter::unwatch(int descriptor) { (void)::epoll_ctl(epoll_.number(), EPOLL_CTL_DEL, descriptor, nullptr); }
 
 void Waiter::wake_after(long nanoseconds) {
   if (timer_set_) {
@@ -53,26 +53,26 @@ void Waiter::wake_after(long nanoseconds) {
   timer_set_ = nanoseconds > 0;
 }
 
-bool Waiter::watch(const wire::Process& process, std::uint64_t name) {
+bool Waiter::watch(const wire::Process& process, std::uint64_t id) {
   if (process == wire::this_process()) return true;
   bool gone = false;
   FileDescriptor descriptor = wire::watch_process(process, &gone);
   if (gone) return false;
-  if (descriptor && add(processes_, descriptor.number(), name)) watched_[name] = std::move(descriptor);
+  if (descriptor && add(processes_, descriptor.number(), id)) watched_[id] = std::move(descriptor);
   return true;
 }
 
-void Waiter::forget(std::uint64_t name) { watched_.erase(name); }
+void Waiter::forget(std::uint64_t id) { watched_.erase(id); }
 
-std::vector<std::uint64_t> Waiter::ended() {
-  std::vector<std::uint64_t> names;
-  if (watched_.empty()) return names;
+std::vector<std::uint64_t> Waiter::take_exited() {
+  std::vector<std::uint64_t> ids;
+  if (watched_.empty()) return ids;
   std::array<epoll_event, 16> events{};
   const int count = ::epoll_wait(processes_.number(), events.data(), static_cast<int>(events.size()), 0);
   for (int i = 0; i < count; ++i)
     if (watched_.erase(events[static_cast<std::size_t>(i)].data.u64) != 0)
-      names.push_back(events[static_cast<std::size_t>(i)].data.u64);
-  return names;
+      ids.push_back(events[static_cast<std::size_t>(i)].data.u64);
+  return ids;
 }
 
 }  // namespace gossamer

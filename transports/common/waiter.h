@@ -16,7 +16,7 @@ class Waiter {
  public:
   static Result<Waiter> make();
 
-  int fd() const { return all_.number(); }
+  int fd() const { return epoll_.number(); }
 
   // Watches a descriptor until unwatch() or until it is closed.
   Result<> watch(int descriptor);
@@ -28,13 +28,13 @@ class Waiter {
 
   // Watches a process under a caller-chosen ID. Returns false if it has already exited. A process that cannot
   // be watched is assumed to be alive.
-  bool watch(const wire::Process& process, std::uint64_t name);
-  void forget(std::uint64_t name);
+  bool watch(const wire::Process& process, std::uint64_t id);
+  void forget(std::uint64_t id);
   // Returns the IDs of exited processes, each once. Creates a system call if any process is watched.
-  std::vector<std::uint64_t> ended();
+  std::vector<std::uint64_t> take_exited();
 
  private:
-  FileDescriptor all_, timer_, processes_;
+  FileDescriptor epoll_, timer_, processes_;
   bool timer_set_ = false;
   std::unordered_map<std::uint64_t, FileDescriptor> watched_;
 };

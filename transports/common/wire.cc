@@ -24,16 +24,16 @@ namespace {
 constexpr std::uint64_t kAddressMagic = 0x3352444441465347;  // "GSFADDR3"
 constexpr std::size_t kEndpointAddressMax = 64 << 10;
 constexpr std::size_t kProtocolIdMax = 256;
-constexpr std::size_t kNeighboursMax = 256;
+constexpr std::size_t kShmAddressMax = 256;
 
-std::string seal(Writer writer) {
+std::string append_checksum(Writer writer) {
   const std::uint64_t checksum = XXH3_64bits(writer.view().data(), writer.view().size());
   writer.put(checksum);
   return writer.string();
 }
 
 // Reads the checksum at the end of `bytes` and compares it.
-bool sealed(Reader& reader, std::string_view bytes) {
+bool verify_checksum(Reader& reader, std::string_view bytes) {
   const auto checksum = reader.get<std::uint64_t>();
   return reader.ok() && reader.left() == 0 &&
          checksum == XXH3_64bits(bytes.data(), bytes.size() - sizeof checksum);
@@ -49,8 +49,8 @@ std::string pack(const Address& address) {
     writer.put(field);
   writer.text(address.protocol_id);
   writer.text(address.endpoint);
-  writer.text(address.neighbours);
-  return seal(std::move(writer));
+  writer.text(address.shm_address);
+  return append_checksum(std::move(writer));
 }
 
 Result<Address> unpack(std::string_view bytes) {
@@ -63,10 +63,10 @@ Result<Address> unpack(std::string_view bytes) {
     *field = reader.get<std::uint64_t>();
   address.protocol_id = reader.text();
   address.endpoint = reader.text();
-  address.neighbours = reader.text();
+  address.shm_address = reader.text();
   // The libraries do not validate their addresses, so a corrupt address must not reach them.
-  if (!sealed(reader, bytes) || address.endpoint.empty() || address.endpoint.size() > kEndpointAddressMax ||
-      address.protocol_id.size() > kProtocolIdMax || address.neighbours.size() > kNeighboursMax)
+  if (!verify_checksum(reader, bytes) || address.endpoint.empty() || address.endpoint.size() > kEndpointAddressMax ||
+      address.protocol_id.size() > kProtocolIdMax || address.shm_address.size() > kShmAddressMax)
     return fail(Errc::corrupt, "the peer's fabric address is truncated or corrupt");
   return address;
 }
@@ -85,13 +85,13 @@ Result<> check_reachable(const Address& address, std::string_view own) {
 std::string pack(const RegionKey& key) {
   Writer writer;
   writer.bytes(std::as_bytes(std::span(&key, 1)));
-  return seal(std::move(writer));
+  return append_checksum(std::move(writer));
 }
 
 std::optional<RegionKey> unpack_region_key(std::string_view bytes) {
   Reader reader(bytes);
   const auto from = reader.bytes(sizeof(RegionKey));
-  if (!sealed(reader, bytes)) return std::nullopt;
+  if (!verify_checksum(reader, bytes)) return std::nullopt;
   RegionKey key;
   std::memcpy(&key, from.data(), sizeof key);
   return key;
@@ -146,7 +146,7 @@ std::uint64_t this_network() { return identity({"/proc/self/ns/net"}); }
 
 // The start time is field 22 of /proc/PID/stat, in clock ticks since boot. Count fields from the end of the
 // process name, which may contain any character.
-std::uint64_t start_of(std::uint64_t process) {
+std::uint64_t start_time(std::uint64_t process) {
   // The file disappears when the process exits. read_file() then returns an error, whereas a stream would
   // throw.
   const std::string text = read_file("/proc/" + std::to_string(process) + "/stat", 4096).value_or("");
@@ -157,7 +157,7 @@ std::uint64_t start_of(std::uint64_t process) {
 
 Process this_process() {
   const auto id = static_cast<std::uint64_t>(::getpid());
-  return {id, start_of(id)};
+  return {id, start_time(id)};
 }
 
 FileDescriptor watch_process(const Process& process, bool* gone) {
@@ -165,7 +165,7 @@ FileDescriptor watch_process(const Process& process, bool* gone) {
   if (process.id == 0 || process.started == 0) return {};
   FileDescriptor watch(static_cast<int>(::syscall(SYS_pidfd_open, static_cast<pid_t>(process.id), 0)));
   // Read the start time after opening the descriptor, so that both belong to the same process.
-  *gone = watch ? start_of(process.id) != process.started : errno == ESRCH;
+  *gone = watch ? start_time(process.id) != process.started : errno == ESRCH;
   return *gone ? FileDescriptor() : std::move(watch);
 }
 

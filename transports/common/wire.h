@@ -30,8 +30,8 @@ enum class Kind : std::uint16_t {
   hello = 3,    // the sender has connected; the body starts with its address, `size` bytes long
   rejected = 4,  // a put addressed an unknown region; the link is broken
   bye = 5,      // the sender is being destroyed
-  landed = 6,   // a notification; the sender has already written its `size` bytes into the region
-  part = 7,     // part of a put; more fragments or the final `put` follow
+  written = 6,   // a notification; the sender has already written its `size` bytes into the region
+  fragment = 7,     // part of a put; more fragments or the final `put` follow
 };
 
 struct Header {
@@ -68,7 +68,7 @@ struct Address {
   std::string protocol_id;
   std::string endpoint;  // the network library's address
   // See shm_transport.h. If empty, local peers also use the network library.
-  std::string neighbours;
+  std::string shm_address;
 };
 
 std::string pack(const Address& address);
@@ -107,7 +107,7 @@ std::uint64_t this_network();
 std::uint64_t this_user();
 Process this_process();
 // The start time of a process on this host; 0 if it does not exist or is hidden.
-std::uint64_t start_of(std::uint64_t process);
+std::uint64_t start_time(std::uint64_t process);
 // Returns a pidfd that becomes readable when the process exits, or an invalid descriptor if it cannot be
 // watched. Sets `gone` if the process has already exited.
 FileDescriptor watch_process(const Process& process, bool* gone);

@@ -40,7 +40,7 @@ struct OfiOptions {
   // Maximum number of incomplete puts per link. Beyond it, put() returns would_block.
   std::size_t puts_in_flight_max = 64;
   // If false, peers on the same host also communicate through libfabric.
-  bool map_neighbours = true;
+  bool use_shared_memory = true;
   // The device for allocate_device(). With DevicePath::direct, a provider is chosen that supports its memory
   // (FI_HMEM), and large puts are one-sided writes from device to device. If there is no such provider,
   // make_ofi() fails.

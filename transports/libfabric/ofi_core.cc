@@ -24,99 +24,99 @@ constexpr std::size_t kNameMax = 512;
 // Number of destroyed regions that stay registered, so that late writes are harmless. A rejected write would
 // affect more than one link: in libfabric 1.17, tcp resets the connection and shm hangs.
 constexpr std::size_t kRetired = 256, kRetiredPinned = 8;
-constexpr int kSettleRounds = 50, kSettleMs = 4;  // bound the flush at shutdown
-constexpr long kNapMinNs = 50'000;  // initial sleep; doubles while idle
-constexpr long kNapMaxNs = 10'000'000;
-constexpr unsigned kEmptyWakesMax = 64, kShortNapsMax = 256;
-constexpr long kNapMaxUnwatchedNs = 5'000'000;
-constexpr long kNapMaxPollingNs = 1'000'000;  // for providers that must be polled
+constexpr int kFlushRounds = 50, kFlushIntervalMs = 4;  // bound the flush at shutdown
+constexpr long kSleepMinNs = 50'000;  // initial sleep; doubles while idle
+constexpr long kSleepMaxNs = 10'000'000;
+constexpr unsigned kEmptyWakesMax = 64, kShortSleepsMax = 256;
+constexpr long kSleepMaxUnwatchedNs = 5'000'000;
+constexpr long kSleepMaxPollingNs = 1'000'000;  // for providers that must be polled
 
 }  // namespace
 
-Core::Core(OfiOptions options, Offer offer)
-    : CoreState(std::move(options)), offer_(std::move(offer)), domain_(std::make_shared<Domain>()) {}
+Core::Core(OfiOptions options, Provider selected)
+    : CoreState(std::move(options)), provider_(std::move(selected)), domain_(std::make_shared<Domain>()) {}
 
 Core::~Core() { shutdown(); }
 
 Result<std::shared_ptr<Core>> Core::make(const OfiOptions& options) {
-  GOSSAMER_TRY_ASSIGN(Offer offer, choose(options));
-  std::shared_ptr<Core> core(new Core(options, std::move(offer)));
+  GOSSAMER_TRY_ASSIGN(Provider selected, select_provider(options));
+  std::shared_ptr<Core> core(new Core(options, std::move(selected)));
   GOSSAMER_TRY(core->open());
   return core;
 }
 
 Result<> Core::open() {
-  fi_info* info = offer_.info.get();
+  fi_info* info = provider_.info.get();
   const std::string provider = info->fabric_attr->prov_name;
-  const auto cannot = [&](const char* what, long error) {
-    return fail(Errc::unsupported, say("libfabric provider " + provider + " failed in " + what, error));
+  const auto open_error = [&](const char* what, long error) {
+    return fail(Errc::unsupported, format_error("libfabric provider " + provider + " failed in " + what, error));
   };
   const auto own = [](auto& owned, auto* raw) { owned.reset(raw); };
   fid_fabric* fabric = nullptr;
   if (const int error = fi_fabric(info->fabric_attr, &fabric, nullptr); error != 0)
-    return cannot("fi_fabric", error);
+    return open_error("fi_fabric", error);
   own(domain_->fabric, fabric);
   fid_domain* domain = nullptr;
   if (const int error = fi_domain(fabric, info, &domain, nullptr); error != 0)
-    return cannot("fi_domain", error);
+    return open_error("fi_domain", error);
   own(domain_->domain, domain);
   fid_av* addresses = nullptr;
   fi_av_attr table{};
   table.type = info->domain_attr->av_type == FI_AV_MAP ? FI_AV_MAP : FI_AV_TABLE;
   if (const int error = fi_av_open(domain, &table, &addresses, nullptr); error != 0)
-    return cannot("fi_av_open", error);
+    return open_error("fi_av_open", error);
   own(addresses_, addresses);
   GOSSAMER_TRY_ASSIGN(waiter_, Waiter::make());
   GOSSAMER_TRY(open_queue());
 
   fid_ep* endpoint = nullptr;
   if (const int error = fi_endpoint(domain, info, &endpoint, nullptr); error != 0)
-    return cannot("fi_endpoint", error);
+    return open_error("fi_endpoint", error);
   own(endpoint_, endpoint);
   if (const int error = fi_ep_bind(endpoint, &addresses->fid, 0); error != 0)
-    return cannot("fi_ep_bind (address vector)", error);
+    return open_error("fi_ep_bind (address vector)", error);
   if (const int error = fi_ep_bind(endpoint, &completions_->fid, FI_TRANSMIT | FI_RECV); error != 0)
-    return cannot("fi_ep_bind (completion queue)", error);
-  const auto ask_name = [&]() -> Result<std::string> {
+    return open_error("fi_ep_bind (completion queue)", error);
+  const auto query_name = [&]() -> Result<std::string> {
     std::array<char, kNameMax> name{};
     std::size_t size = name.size();
     if (const int error = fi_getname(&endpoint->fid, name.data(), &size); error != 0 || size > name.size())
-      return cannot("fi_getname", error);
+      return open_error("fi_getname", error);
     return std::string(name.data(), size);
   };
   // An shm address contains the PID, so an existing file with this name was left by a killed process with the
   // same PID. libfabric would mistake it for a live endpoint.
-  if (offer_.this_machine_only)
-    if (const auto name = ask_name()) remove_leftovers(*name);
+  if (provider_.local_only)
+    if (const auto name = query_name()) remove_stale_shm_file(*name);
   if (const int error = fi_enable(endpoint); error != 0)
     return fail(Errc::unsupported,
-                say("libfabric provider " + provider + " cannot enable an endpoint", error) +
+                format_error("libfabric provider " + provider + " cannot enable an endpoint", error) +
                     "; check ulimit -l and ulimit -n, and set FI_UNIVERSE_SIZE=16 for Soft-RoCE");
-  GOSSAMER_TRY_ASSIGN(own_name_, ask_name());
+  GOSSAMER_TRY_ASSIGN(own_name_, query_name());
 
   // Messages up to the provider's inject size complete immediately, so use it as the limit if it leaves room
   // for data.
-  const std::size_t least = sizeof(wire::Header) + kNotificationSizeMax;
-  body_max_ = info->tx_attr->inject_size >= 2 * least ? std::min(info->tx_attr->inject_size - least, kBodyMax)
+  const std::size_t overhead = sizeof(wire::Header) + kNotificationSizeMax;
+  body_max_ = info->tx_attr->inject_size >= 2 * overhead ? std::min(info->tx_attr->inject_size - overhead, kBodyMax)
                                                       : kBodyMax;
-  body_max_ = std::min(body_max_, std::max(info->ep_attr->max_msg_size, least) - least);
+  body_max_ = std::min(body_max_, std::max(info->ep_attr->max_msg_size, overhead) - overhead);
   if (body_max_ == 0)
     return fail(Errc::unsupported, "libfabric provider " + provider + " limits messages to " +
                                        std::to_string(info->ep_attr->max_msg_size) + " bytes, which is too small; choose another transport.provider");
   chunk_ = info->ep_attr->max_msg_size;
   protocol_id_ = "libfabric " + ofi_version() + " " + provider + ", protocol " +
              std::to_string(info->ep_attr->protocol) + "." + std::to_string(info->ep_attr->protocol_version) +
-             ", messages of " + std::to_string(least + body_max_) + " bytes";
+             ", messages of " + std::to_string(overhead + body_max_) + " bytes";
   if (info->addr_format == FI_SOCKADDR_IN || info->addr_format == FI_SOCKADDR_IN6 ||
       info->addr_format == FI_SOCKADDR) {
     sockaddr_storage where{};
     std::memcpy(&where, own_name_.data(), std::min(own_name_.size(), sizeof where));
     const NetworkAddress network = network_address(reinterpret_cast<const sockaddr*>(&where));
     own_network_ = network.text;
-    offer_.loopback = network.loopback;
+    provider_.loopback = network.loopback;
   }
   GOSSAMER_TRY(post_all_receives());
-  if (options_.device.is_direct()) GOSSAMER_TRY(expect_device());
+  if (options_.device.is_direct()) GOSSAMER_TRY(check_device_support());
   nonce_ = wire::new_nonce();
   machine_ = wire::this_machine();
   open_ = true;
@@ -128,7 +128,7 @@ Result<> Core::open() {
 Result<> Core::open_queue() {
   fi_cq_attr attributes{};
   attributes.format = FI_CQ_FORMAT_MSG;
-  attributes.size = offer_.info->tx_attr->size + std::max(offer_.info->rx_attr->size, kReceives);
+  attributes.size = provider_.info->tx_attr->size + std::max(provider_.info->rx_attr->size, kReceives);
   attributes.wait_obj = FI_WAIT_FD;
   fid_cq* queue = nullptr;
   int error = fi_cq_open(domain_->domain.get(), &attributes, &queue, nullptr);
@@ -137,11 +137,11 @@ Result<> Core::open_queue() {
     attributes.wait_obj = FI_WAIT_NONE;
     error = fi_cq_open(domain_->domain.get(), &attributes, &queue, nullptr);
   }
-  if (error != 0) return fail(Errc::unsupported, say("libfabric cannot open a completion queue", error));
+  if (error != 0) return fail(Errc::unsupported, format_error("libfabric cannot open a completion queue", error));
   completions_.reset(queue);
   if (can_wait_) {
     if (const int failed = fi_control(&queue->fid, FI_GETWAIT, &queue_fd_); failed != 0 || queue_fd_ < 0)
-      return fail(Errc::unsupported, say("libfabric cannot provide a wait descriptor", failed));
+      return fail(Errc::unsupported, format_error("libfabric cannot provide a wait descriptor", failed));
     return waiter_.watch(queue_fd_);
   }
   GOSSAMER_TRY_ASSIGN(bell_, Doorbell::make());
@@ -149,7 +149,7 @@ Result<> Core::open_queue() {
 }
 
 Result<> Core::post_all_receives() {
-  const std::size_t count = std::min(kReceives, std::max<std::size_t>(offer_.info->rx_attr->size, 1));
+  const std::size_t count = std::min(kReceives, std::max<std::size_t>(provider_.info->rx_attr->size, 1));
   const std::size_t size = sizeof(wire::Header) + kNotificationSizeMax + body_max_;
   receive_memory_.reset(new std::byte[count * size]);
   GOSSAMER_TRY_ASSIGN(receive_memory_registered_,
@@ -166,9 +166,9 @@ Result<> Core::post_all_receives() {
 
 // Registers memory with the provider. Returns null for local-only access that needs no registration.
 Result<Owned<fid_mr>> Core::register_memory(MemoryView memory, std::uint64_t access) {
-  const int mode = offer_.info->domain_attr->mr_mode;
-  const bool of_device = memory.kind != MemoryKind::host;
-  if ((access & FI_REMOTE_WRITE) == 0 && (mode & FI_MR_LOCAL) == 0 && !of_device) return Owned<fid_mr>();
+  const int mode = provider_.info->domain_attr->mr_mode;
+  const bool on_device = memory.kind != MemoryKind::host;
+  if ((access & FI_REMOTE_WRITE) == 0 && (mode & FI_MR_LOCAL) == 0 && !on_device) return Owned<fid_mr>();
   fid_mr* registered = nullptr;
   const iovec bytes{memory.data, memory.size};
   fi_mr_attr attributes{};
@@ -176,7 +176,7 @@ Result<Owned<fid_mr>> Core::register_memory(MemoryView memory, std::uint64_t acc
   attributes.iov_count = 1;
   attributes.access = access;
   attributes.requested_key = next_region_++;
-  if (of_device) {
+  if (on_device) {
     attributes.iface = FI_HMEM_CUDA;
     attributes.device.cuda = options_.device.memory->device();
   }
@@ -187,15 +187,15 @@ Result<Owned<fid_mr>> Core::register_memory(MemoryView memory, std::uint64_t acc
     if (error == 0) error = fi_mr_enable(registered);
   }
   if (error == 0) return owned;
-  return fail(Errc::io, say("libfabric cannot register " + std::to_string(memory.size) + " bytes" +
-                                (of_device ? " of device memory" : ""),
+  return fail(Errc::io, format_error("libfabric cannot register " + std::to_string(memory.size) + " bytes" +
+                                (on_device ? " of device memory" : ""),
                             error) +
                             "; check free memory and the locked-memory limit (ulimit -l)");
 }
 
 // Registers some device memory as a test: a provider may claim support (FI_HMEM) although this libfabric was
 // not built for this kind of device.
-Result<> Core::expect_device() {
+Result<> Core::check_device_support() {
   DeviceMemory& device = *options_.device.memory;
   constexpr std::size_t kSize = 4096;
   GOSSAMER_TRY_ASSIGN(std::byte* const memory, device.allocate(kSize));
@@ -213,7 +213,7 @@ Result<std::shared_ptr<RegionState>> Core::map(MemoryView memory) {
   GOSSAMER_TRY_ASSIGN(auto region, new_region(memory));
   region->domain = domain_;
   const bool direct = !region->device || options_.device.is_direct();
-  region->writable = region->allocated && offer_.writes && direct;
+  region->writable = region->allocated && provider_.writes && direct;
   if (region->memory.size > 0 && direct) {
     GOSSAMER_TRY_ASSIGN(
         region->registered,
@@ -226,7 +226,7 @@ Result<std::shared_ptr<RegionState>> Core::map(MemoryView memory) {
 void Core::retire(const std::shared_ptr<RegionState>& region) {
   regions_.erase(region->id);
   if (!open_ || !region->writable) return;
-  const bool pinned = (offer_.info->domain_attr->mr_mode & FI_MR_ALLOCATED) != 0 || region->device;
+  const bool pinned = (provider_.info->domain_attr->mr_mode & FI_MR_ALLOCATED) != 0 || region->device;
   // Free the pages now unless the provider pins them. Zero-copy readers keep their own mappings.
   if (!pinned) region->shared.stop_sharing();
   retired_.push_back(region);
@@ -238,12 +238,12 @@ wire::RegionKey Core::key(const RegionState& region) const {
   if (region.writable && region.registered) {
     key.rma = 1;
     key.rma_key = fi_mr_key(region.registered.get());
-    if ((offer_.info->domain_attr->mr_mode & FI_MR_VIRT_ADDR) != 0) key.rma_base = key.address;
+    if ((provider_.info->domain_attr->mr_mode & FI_MR_VIRT_ADDR) != 0) key.rma_base = key.address;
   }
   return key;
 }
 
-std::string Core::address(std::string neighbours) const {
+std::string Core::address(std::string shm_address) const {
   if (!open_) return {};
   Writer endpoint;
   endpoint.text(own_name_);
@@ -255,31 +255,31 @@ std::string Core::address(std::string neighbours) const {
   const auto bytes = endpoint.view();
   return wire::pack({.nonce = nonce_,
                      .machine = machine_,
-                     .network = offer_.loopback ? wire::this_network() : 0,
+                     .network = provider_.loopback ? wire::this_network() : 0,
                      .process = wire::this_process(),
                      .protocol_id = protocol_id_,
                      .endpoint = {reinterpret_cast<const char*>(bytes.data()), bytes.size()},
-                     .neighbours = std::move(neighbours)});
+                     .shm_address = std::move(shm_address)});
 }
 
 std::string Core::description() const {
-  const fi_info& info = *offer_.info;
+  const fi_info& info = *provider_.info;
   std::string text =
       protocol_id_ + ", domain " + (info.domain_attr->name != nullptr ? info.domain_attr->name : "?");
   if (!own_network_.empty())
-    text += "; advertises " + own_network_ + (offer_.loopback ? " (loopback: this host only)" : "");
-  text += offer_.writes ? "; large puts use one-sided writes, with the notification sent " : "; puts use messages";
-  if (offer_.writes) text += offer_.ordered ? "immediately" : "after delivery";
-  if (!unreached_.empty()) text += " (last connection error: " + unreached_ + ")";
+    text += "; advertises " + own_network_ + (provider_.loopback ? " (loopback: this host only)" : "");
+  text += provider_.writes ? "; large puts use one-sided writes, with the notification sent " : "; puts use messages";
+  if (provider_.writes) text += provider_.ordered ? "immediately" : "after delivery";
+  if (!connect_error_.empty()) text += " (last connection error: " + connect_error_ + ")";
   text += device_text();
   text += can_wait_                  ? "; waits on the provider's descriptor"
-          : offer_.this_machine_only ? "; waits on a doorbell"
+          : provider_.local_only ? "; waits on a doorbell"
                                      : "; polls at least once per millisecond";
   return text;
 }
 
-bool Core::starved() const {
-  return queued_ > 0 || !closing_.empty() || !unposted_.empty() || (!can_wait_ && in_flight_ > given_up_);
+bool Core::has_blocked_work() const {
+  return queued_ > 0 || !closing_.empty() || !unposted_.empty() || (!can_wait_ && in_flight_ > abandoned_);
 }
 
 void Core::poll(FabricEvents* events) {
@@ -287,23 +287,23 @@ void Core::poll(FabricEvents* events) {
   const bool slept = std::exchange(slept_, false);
   if (slept && bell_) bell_->awake();
   if (progress() > 0) {
-    nap_ns_ = 0;
+    sleep_ns_ = 0;
     empty_wakes_ = 0;
     watch_queue_fd(true);
   } else if (slept && can_wait_) {
     ++empty_wakes_;
   }
   if (slept || ++polls_ % kPollsPerProcessCheck == 0) check_processes();
-  pump();
+  post_queued();
   sweep_closing();
-  news_.hand_out(events);
+  pending_.flush_events(events);
 }
 
 bool Core::arm() {
-  if (!open_ || !news_.empty()) return false;
+  if (!open_ || !pending_.empty()) return false;
   if (bell_) {
     bell_->will_sleep();
-    if (progress() > 0 || !news_.empty()) {  // something arrived before will_sleep()
+    if (progress() > 0 || !pending_.empty()) {  // something arrived before will_sleep()
       bell_->awake();
       return false;
     }
@@ -316,12 +316,12 @@ bool Core::arm() {
   // causes many empty wake-ups.
   const bool unwatched = empty_wakes_ >= kEmptyWakesMax;
   if (unwatched) watch_queue_fd(false);
-  const bool must_poll = !can_wait_ && !offer_.this_machine_only;
-  const bool naps = unwatched || must_poll || starved();
-  const bool grows = !unwatched || empty_wakes_ >= kEmptyWakesMax + kShortNapsMax;
-  const long longest = unwatched ? kNapMaxUnwatchedNs : must_poll ? kNapMaxPollingNs : kNapMaxNs;
-  if (naps) nap_ns_ = std::clamp(grows ? 2 * nap_ns_ : kNapMinNs, kNapMinNs, longest);
-  waiter_.wake_after(naps ? nap_ns_ : 0);
+  const bool must_poll = !can_wait_ && !provider_.local_only;
+  const bool timed_sleep = unwatched || must_poll || has_blocked_work();
+  const bool grows = !unwatched || empty_wakes_ >= kEmptyWakesMax + kShortSleepsMax;
+  const long longest = unwatched ? kSleepMaxUnwatchedNs : must_poll ? kSleepMaxPollingNs : kSleepMaxNs;
+  if (timed_sleep) sleep_ns_ = std::clamp(grows ? 2 * sleep_ns_ : kSleepMinNs, kSleepMinNs, longest);
+  waiter_.wake_after(timed_sleep ? sleep_ns_ : 0);
   slept_ = true;
   return true;
 }
@@ -346,14 +346,14 @@ void Core::shutdown() {
     if (!endpoint->failed) send_control(wire::Kind::bye, endpoint, 0);
   if (bell_) bell_->close();
   // Flush accepted messages, for a bounded time, before closing the connections.
-  for (int round = 0; round < kSettleRounds; ++round) {
+  for (int round = 0; round < kFlushRounds; ++round) {
     (void)progress();
-    pump();
+    post_queued();
     check_processes();
     sweep_closing();
-    if (queued_ == 0 && in_flight_ <= given_up_) break;
+    if (queued_ == 0 && in_flight_ <= abandoned_) break;
     pollfd none{-1, 0, 0};
-    (void)::poll(&none, 1, kSettleMs);
+    (void)::poll(&none, 1, kFlushIntervalMs);
   }
   open_ = false;
   const auto deregister = [&] {
@@ -365,16 +365,16 @@ void Core::shutdown() {
     for (Slab& slab : slabs_) slab.registered.reset();
   };
   // Registrations that are bound to the endpoint are closed before it, all others after it.
-  if ((offer_.info->domain_attr->mr_mode & FI_MR_ENDPOINT) != 0) deregister();
+  if ((provider_.info->domain_attr->mr_mode & FI_MR_ENDPOINT) != 0) deregister();
   endpoint_.reset();
   deregister();
   completions_.reset();
   addresses_.reset();
 
   for (const auto& [id, link] : links_) link->down = true;
-  news_.forget_puts();
+  pending_.discard_completions();
   for (const auto& outgoing : outgoing_)
-    if (outgoing->source && outgoing->is_put() && !outgoing->given_up) --outgoing->source->puts_named;
+    if (outgoing->source && outgoing->is_put() && !outgoing->abandoned) --outgoing->source->pending_puts;
   closing_.clear();
   links_.clear();
   endpoints_.clear();

@@ -56,8 +56,8 @@ struct Endpoint {
   std::uint64_t nonce = 0;
   std::string name;  // the peer's address in libfabric
   fi_addr_t address = FI_ADDR_UNSPEC;
-  bool neighbour = false;
-  bool takes_writes = true;
+  bool is_local = false;
+  bool accepts_writes = true;
   std::optional<RemoteDoorbell> bell;  // set if the provider cannot wake a sleeping peer
   bool failed = false;
   std::uint64_t sent = 0, received = 0;  // last sequence numbers
@@ -72,7 +72,7 @@ struct Operation {
   enum class Type { receive, message, write } type = Type::receive;
   std::byte* bytes = nullptr;
   void* descriptor = nullptr;
-  Outgoing* of = nullptr;
+  Outgoing* owner = nullptr;
 };
 static_assert(std::is_standard_layout_v<Operation>, "fi_context2 must be at offset 0");
 
@@ -93,20 +93,20 @@ struct Outgoing {
   std::unique_ptr<std::byte[]> staged;  // a host copy of `data`, if the bytes come from a device
   bool by_writes = false;
   std::uint64_t remote_address = 0, remote_key = 0;
-  Outgoing* whole = nullptr;  // the put that this fragment belongs to
+  Outgoing* parent = nullptr;  // the put that this fragment belongs to
 
   std::size_t in_flight = 0;  // incomplete operations and fragments
   Errc status = Errc::ok;
   bool queued = false;
-  bool given_up = false;  // reported as complete although libfabric still holds it
+  bool abandoned = false;  // reported as complete although libfabric still holds it
   bool is_put() const {
-    return link && (header.kind == wire::Kind::put || header.kind == wire::Kind::landed);
+    return link && (header.kind == wire::Kind::put || header.kind == wire::Kind::written);
   }
 };
 
 // Removes the /dev/shm file that the shm provider created for a killed process's endpoint. Does nothing for
 // addresses of other providers.
-void remove_leftovers(const std::string& name);
+void remove_stale_shm_file(const std::string& name);
 
 class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
  public:
@@ -122,7 +122,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
 
   Result<std::shared_ptr<LinkState>> connect(const wire::Address& address, std::uint32_t id);
   void forget(const std::shared_ptr<LinkState>& link);
-  RemoteState reach(const LinkState& link, const wire::RegionKey& key);
+  RemoteState open_remote(const LinkState& link, const wire::RegionKey& key);
 
   Errc put(const std::shared_ptr<LinkState>& link, const Put& put, const std::shared_ptr<RegionState>& source,
            const RemoteState* remote);
@@ -132,18 +132,18 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   bool arm();
   // True if there are connections or events, so that poll() must not be skipped.
   bool busy() const {
-    return !endpoints_.empty() || !closing_.empty() || in_flight_ > given_up_ || !unposted_.empty() ||
-           !news_.empty();
+    return !endpoints_.empty() || !closing_.empty() || in_flight_ > abandoned_ || !unposted_.empty() ||
+           !pending_.empty();
   }
   // Called when a peer is reached without libfabric.
-  void reached_without_library(const wire::Address& address);
+  void on_shm_connect(const wire::Address& address);
   // Called when ShmTransport detects that a peer has shut down or crashed.
-  void left(std::uint64_t nonce, bool died);
+  void on_peer_left(std::uint64_t nonce, bool died);
   void shutdown();
 
   const std::string& protocol_id() const { return protocol_id_; }
   // `shm_address` is stored in wire::Address.
-  std::string address(std::string neighbours = {}) const;
+  std::string address(std::string shm_address = {}) const;
   std::string description() const;
 
  private:
@@ -154,19 +154,19 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
     std::size_t polls_left = 0;
   };
 
-  Core(OfiOptions options, Offer offer);
+  Core(OfiOptions options, Provider selected);
 
   // ofi_core.cc
   Result<> open();
   Result<> open_queue();
   Result<> post_all_receives();
   Result<Owned<fid_mr>> register_memory(MemoryView memory, std::uint64_t access);
-  Result<> expect_device();
-  bool starved() const;
+  Result<> check_device_support();
+  bool has_blocked_work() const;
   void watch_queue_fd(bool watched);
 
   // ofi_endpoints.cc
-  std::shared_ptr<Endpoint> reach(const wire::Address& address);
+  std::shared_ptr<Endpoint> open_endpoint(const wire::Address& address);
   void send_control(wire::Kind kind, const std::shared_ptr<Endpoint>& endpoint, std::uint64_t value);
   void receive_hello(const wire::Header& header, std::span<const std::byte> body);
   void fail_endpoint(std::uint64_t nonce, std::size_t polls);
@@ -176,14 +176,14 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
 
   // ofi_messages.cc
   int progress();
-  void ended(Operation& operation, bool good);
+  void on_completion(Operation& operation, bool succeeded);
   void received(Operation& operation, std::size_t size);
   void deliver(const wire::Header& header, std::span<const std::byte> notification,
                std::span<const std::byte> body);
   bool post_receive(Operation& operation);
-  bool reaches(const wire::Header& header, std::uint64_t size) const;
+  bool in_bounds(const wire::Header& header, std::uint64_t size) const;
   void reject(const wire::Header& header);
-  bool take_bytes(Outgoing& outgoing, const Put& put);
+  bool load_data(Outgoing& outgoing, const Put& put);
 
   Outgoing* prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,
                     std::span<const std::byte> notification);
@@ -193,15 +193,15 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   Step advance(Outgoing& outgoing);
   static bool is_closed(const Endpoint& endpoint);
   Step post_writes(Outgoing& outgoing);
-  Step post_parts(Outgoing& outgoing);
+  Step post_fragments(Outgoing& outgoing);
   Step post_message(Outgoing& outgoing);
-  Step after(ssize_t returned, Outgoing& outgoing);
-  void pump();
-  void pump(Endpoint& endpoint);
-  void settle(Outgoing& outgoing);
-  void end(Outgoing& outgoing, Errc status);
+  Step record_post(ssize_t returned, Outgoing& outgoing);
+  void post_queued();
+  void post_queued(Endpoint& endpoint);
+  void try_complete(Outgoing& outgoing);
+  void complete(Outgoing& outgoing, Errc status);
 
-  Offer offer_;
+  Provider provider_;
   std::string protocol_id_;
   std::shared_ptr<Domain> domain_;
   Owned<fid_av> addresses_;
@@ -214,10 +214,10 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   unsigned empty_wakes_ = 0;       // wake-ups in a row without an event, see arm()
   bool ignores_queue_fd_ = false;  // queue_fd_ is not watched, see arm()
   std::optional<Doorbell> bell_;   // set if the completion queue has no descriptor
-  long nap_ns_ = 0;
+  long sleep_ns_ = 0;
   std::string own_name_;      // libfabric's address of the endpoint
   std::string own_network_;   // the endpoint's IP address
-  std::string unreached_;     // the last error from connecting to a local peer
+  std::string connect_error_;     // the last error from connecting to a local peer
   std::size_t body_max_ = 0;  // maximum inline data per message, in bytes
   std::size_t chunk_ = 0;     // maximum bytes per write
 
@@ -233,10 +233,10 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   std::vector<Outgoing*> spare_;
   std::vector<std::unique_ptr<Operation>> writes_;
   std::vector<Operation*> spare_writes_;
-  std::size_t parts_ = 0;      // fragments in flight
+  std::size_t fragments_ = 0;      // fragments in flight
   std::size_t queued_ = 0;     // messages in the queues of all endpoints
   std::size_t in_flight_ = 0;  // incomplete operations, excluding receives
-  std::size_t given_up_ = 0;   // the subset of in_flight_ that was abandoned
+  std::size_t abandoned_ = 0;   // the subset of in_flight_ that was abandoned
 
   std::deque<std::shared_ptr<RegionState>> retired_;  // destroyed regions that late writes may still reach
   std::unordered_map<std::uint64_t, std::shared_ptr<Endpoint>> lost_;  // endpoints that have failed, by nonce

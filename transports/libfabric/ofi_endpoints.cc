@@ -11,7 +11,7 @@
 
 namespace gossamer::ofi {
 
-void remove_leftovers(const std::string& name) {
+void remove_stale_shm_file(const std::string& name) {
   constexpr std::string_view kScheme = "fi_shm://";
   if (name.starts_with(kScheme))
     (void)::shm_unlink(("/" + std::string(name.c_str() + kScheme.size())).c_str());
@@ -20,36 +20,36 @@ void remove_leftovers(const std::string& name) {
 Result<std::shared_ptr<LinkState>> Core::connect(const wire::Address& address, std::uint32_t id) {
   if (!open_) return fail(Errc::peer_gone, "this fabric has been shut down");
   const auto known = endpoints_.find(address.nonce);
-  return new_link(id, known != endpoints_.end() ? known->second : reach(address));
+  return new_link(id, known != endpoints_.end() ? known->second : open_endpoint(address));
 }
 
 // Connects to a peer. Returns null if it has died, or its address is not valid for the provider.
-std::shared_ptr<Endpoint> Core::reach(const wire::Address& address) {
+std::shared_ptr<Endpoint> Core::open_endpoint(const wire::Address& address) {
   const auto* text = reinterpret_cast<const std::byte*>(address.endpoint.data());
   Reader reader(std::span(text, address.endpoint.size()));
   std::string name = reader.text();
   DoorbellHandle bell;
-  const bool rings = reader.get<std::uint8_t>() != 0;
-  if (rings) reader.array(std::span(&bell, 1));
+  const bool has_doorbell = reader.get<std::uint8_t>() != 0;
+  if (has_doorbell) reader.array(std::span(&bell, 1));
   // The provider does not validate a name and assumes that it is as long as its own.
-  const bool is_text = offer_.info->addr_format == FI_ADDR_STR;
+  const bool is_text = provider_.info->addr_format == FI_ADDR_STR;
   if (!reader.ok() || name.empty() || (is_text ? name.back() != '\0' : name.size() != own_name_.size()))
     return nullptr;
   auto endpoint = std::make_shared<Endpoint>();
   endpoint->nonce = address.nonce;
-  endpoint->neighbour = machine_ != 0 && address.machine == machine_;
-  if (endpoint->neighbour && !waiter_.watch(address.process, address.nonce)) return nullptr;
-  if (endpoint->neighbour && rings && bell_) {
+  endpoint->is_local = machine_ != 0 && address.machine == machine_;
+  if (endpoint->is_local && !waiter_.watch(address.process, address.nonce)) return nullptr;
+  if (endpoint->is_local && has_doorbell && bell_) {
     auto opened = RemoteDoorbell::open(bell);
     if (!opened) {
-      unreached_ = opened.error().message;
+      connect_error_ = opened.error().message;
       return nullptr;
     }
     endpoint->bell = std::move(*opened);
   }
   // libfabric's shm (1.17) may write to memory that a peer in the same process has already freed. Send such
   // peers messages only; the doorbell shows when they are closed.
-  endpoint->takes_writes = !offer_.this_machine_only || address.process != wire::this_process();
+  endpoint->accepts_writes = !provider_.local_only || address.process != wire::this_process();
   if (fi_av_insert(addresses_.get(), name.data(), 1, &endpoint->address, 0, nullptr) != 1) return nullptr;
   endpoint->name = std::move(name);
   endpoints_.emplace(address.nonce, endpoint);
@@ -63,8 +63,8 @@ std::shared_ptr<Endpoint> Core::reach(const wire::Address& address) {
   return endpoint;
 }
 
-RemoteState Core::reach(const LinkState& link, const wire::RegionKey& key) {
-  return {key.region, key.rma != 0 && link.endpoint->takes_writes, key.rma_key, key.rma_base};
+RemoteState Core::open_remote(const LinkState& link, const wire::RegionKey& key) {
+  return {key.region, key.rma != 0 && link.endpoint->accepts_writes, key.rma_key, key.rma_base};
 }
 
 void Core::send_control(wire::Kind kind, const std::shared_ptr<Endpoint>& endpoint, std::uint64_t value) {
@@ -85,7 +85,7 @@ void Core::receive_hello(const wire::Header& header, std::span<const std::byte> 
     fail_endpoint(address->nonce, options_.abandon_polls);
     found = endpoints_.end();
   }
-  const std::shared_ptr<Endpoint> endpoint = found != endpoints_.end() ? found->second : reach(*address);
+  const std::shared_ptr<Endpoint> endpoint = found != endpoints_.end() ? found->second : open_endpoint(*address);
   if (endpoint) endpoint->received = header.sequence;
 }
 
@@ -99,7 +99,7 @@ void Core::fail_endpoint(std::uint64_t nonce, std::size_t polls) {
   for (Outgoing* outgoing : queue) {
     outgoing->queued = false;
     outgoing->status = Errc::peer_gone;
-    settle(*outgoing);
+    try_complete(*outgoing);
   }
   closing_.push_back({endpoint, nullptr, polls});
 }
@@ -113,7 +113,7 @@ void Core::forget(const std::shared_ptr<LinkState>& link) {
 
 void Core::abort(const Closing& closing) {
   for (const auto& outgoing : outgoing_) {
-    if (!outgoing->endpoint || outgoing->given_up) continue;
+    if (!outgoing->endpoint || outgoing->abandoned) continue;
     if (closing.endpoint ? outgoing->endpoint != closing.endpoint : outgoing->link != closing.link) continue;
     if (outgoing->queued) {
       // The message was never posted and has no sequence number, so dropping it leaves no gap.
@@ -122,14 +122,14 @@ void Core::abort(const Closing& closing) {
       --queued_;
       outgoing->queued = false;
       outgoing->status = Errc::peer_gone;
-      settle(*outgoing);
+      try_complete(*outgoing);
       if (!outgoing->endpoint) continue;
     }
-    outgoing->given_up = true;
+    outgoing->abandoned = true;
     outgoing->status = Errc::peer_gone;
-    given_up_ += outgoing->in_flight;
+    abandoned_ += outgoing->in_flight;
     if (outgoing->is_put())
-      news_.ended.push_back({{outgoing->token, Errc::peer_gone}, outgoing->link, outgoing->source});
+      pending_.completions.push_back({{outgoing->token, Errc::peer_gone}, outgoing->link, outgoing->source});
   }
 }
 
@@ -145,22 +145,22 @@ void Core::sweep_closing() {
   });
 }
 
-void Core::reached_without_library(const wire::Address& address) {
-  if (!offer_.this_machine_only) return;
+void Core::on_shm_connect(const wire::Address& address) {
+  if (!provider_.local_only) return;
   Reader reader(address.endpoint);
   if (std::string name = reader.text(); reader.ok()) shm_names_.emplace(address.nonce, std::move(name));
 }
 
-void Core::left(std::uint64_t nonce, bool died) {
+void Core::on_peer_left(std::uint64_t nonce, bool died) {
   if (!open_) return;
-  if (const auto known = shm_names_.extract(nonce); known && died) remove_leftovers(known.mapped());
+  if (const auto known = shm_names_.extract(nonce); known && died) remove_stale_shm_file(known.mapped());
   fail_endpoint(nonce, options_.abandon_polls);
 }
 
 void Core::check_processes() {
-  for (const std::uint64_t nonce : waiter_.ended()) {
+  for (const std::uint64_t nonce : waiter_.take_exited()) {
     if (const auto found = endpoints_.find(nonce); found != endpoints_.end())
-      remove_leftovers(found->second->name);
+      remove_stale_shm_file(found->second->name);
     fail_endpoint(nonce, 0);
   }
 }

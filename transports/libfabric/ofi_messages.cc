@@ -14,7 +14,7 @@ namespace gossamer::ofi {
 namespace {
 
 constexpr std::size_t kSlabMessages = 16;
-constexpr std::size_t kPartsMax = 64;  // in flight across all puts
+constexpr std::size_t kFragmentsMax = 64;  // in flight across all puts
 // Bounds the completion queue reads per poll(), so that poll() always returns.
 constexpr int kProgressMax = 64;
 constexpr std::size_t kCompletions = 16;  // completions in one read
@@ -33,7 +33,7 @@ Outgoing* Core::prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,
     for (std::size_t i = 0; i < kSlabMessages; ++i) {
       Outgoing* outgoing = outgoing_.emplace_back(std::make_unique<Outgoing>()).get();
       outgoing->message.type = Operation::Type::message;
-      outgoing->message.of = outgoing;
+      outgoing->message.owner = outgoing;
       outgoing->message.bytes = slab.memory.get() + i * size;
       outgoing->message.descriptor = slab.registered ? fi_mr_desc(slab.registered.get()) : nullptr;
       spare_.push_back(outgoing);
@@ -56,11 +56,11 @@ void Core::recycle(Outgoing* outgoing) {
   outgoing->endpoint.reset();
   outgoing->link.reset();
   outgoing->source.reset();
-  outgoing->message_posted = outgoing->by_writes = outgoing->queued = outgoing->given_up = false;
+  outgoing->message_posted = outgoing->by_writes = outgoing->queued = outgoing->abandoned = false;
   outgoing->data = nullptr;
   outgoing->staged.reset();
   outgoing->size = outgoing->posted = 0;
-  outgoing->whole = nullptr;
+  outgoing->parent = nullptr;
   outgoing->status = Errc::ok;
   spare_.push_back(outgoing);
 }
@@ -71,9 +71,9 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
   if (link->puts >= options_.puts_in_flight_max) return Errc::would_block;
   const bool small = put.size <= body_max_;
   const bool direct = !source || !source->device || options_.device.is_direct();
-  const bool by_writes = !small && offer_.writes && remote->writable && direct;
+  const bool by_writes = !small && provider_.writes && remote->writable && direct;
   Outgoing* outgoing = prepare(link->endpoint,
-                               {.kind = by_writes ? wire::Kind::landed : wire::Kind::put,
+                               {.kind = by_writes ? wire::Kind::written : wire::Kind::put,
                                 .region = remote != nullptr ? remote->region : 0,
                                 .offset = put.target_offset,
                                 .size = put.size},
@@ -82,7 +82,7 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
   outgoing->source = source;
   outgoing->token = put.token;
   outgoing->by_writes = by_writes;
-  if (put.size > 0 && !take_bytes(*outgoing, put)) {
+  if (put.size > 0 && !load_data(*outgoing, put)) {
     recycle(outgoing);
     return Errc::io;
   }
@@ -91,27 +91,27 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
     outgoing->remote_key = remote->key;
   }
   ++link->puts;
-  if (source) ++source->puts_named;
+  if (source) ++source->pending_puts;
   traffic_.count(put);
   return send(outgoing);
 }
 
 // Copies a small put into its message, or prepares a large one for writes or fragmentation. Returns false if
 // the device copy fails.
-bool Core::take_bytes(Outgoing& outgoing, const Put& put) {
+bool Core::load_data(Outgoing& outgoing, const Put& put) {
   DeviceMemory* const device = outgoing.source->device.get();
   const std::byte* const data = outgoing.source->memory.data + put.source_offset;
   if (outgoing.header.kind == wire::Kind::put && put.size <= body_max_) {
     std::byte* const to = outgoing.message.bytes + outgoing.message_size;
     outgoing.message_size += put.size;
-    return copy_bytes(device, data, to, put.size, &device_trouble_);
+    return copy_bytes(device, data, to, put.size, &device_error_);
   }
   outgoing.data = data;
   outgoing.size = put.size;
   if (device == nullptr || outgoing.by_writes) return true;
   outgoing.staged.reset(new std::byte[put.size]);
   outgoing.data = outgoing.staged.get();
-  return copy_bytes(device, data, outgoing.staged.get(), put.size, &device_trouble_);
+  return copy_bytes(device, data, outgoing.staged.get(), put.size, &device_error_);
 }
 
 Errc Core::notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification) {
@@ -134,7 +134,7 @@ Errc Core::send(Outgoing* outgoing) {
     if (step == Step::posted) return Errc::ok;
     if (step == Step::broken) {
       outgoing->status = Errc::peer_gone;
-      settle(*outgoing);
+      try_complete(*outgoing);
       fail_endpoint(kept->nonce, options_.abandon_polls);
       return Errc::ok;
     }
@@ -145,16 +145,16 @@ Errc Core::send(Outgoing* outgoing) {
   return Errc::ok;
 }
 
-void Core::pump() {
+void Core::post_queued() {
   std::erase_if(unposted_, [&](Operation* operation) { return post_receive(*operation); });
   if (queued_ == 0) return;
   std::vector<std::shared_ptr<Endpoint>> waiting;  // a copy, because sending may remove endpoints
   for (const auto& [nonce, endpoint] : endpoints_)
     if (!endpoint->queue.empty()) waiting.push_back(endpoint);
-  for (const auto& endpoint : waiting) pump(*endpoint);
+  for (const auto& endpoint : waiting) post_queued(*endpoint);
 }
 
-void Core::pump(Endpoint& endpoint) {
+void Core::post_queued(Endpoint& endpoint) {
   while (!endpoint.failed && !endpoint.queue.empty()) {
     Outgoing& outgoing = *endpoint.queue.front();
     const Step step = advance(outgoing);
@@ -171,9 +171,9 @@ void Core::pump(Endpoint& endpoint) {
 Core::Step Core::advance(Outgoing& outgoing) {
   if (is_closed(*outgoing.endpoint)) return Step::broken;
   if (outgoing.posted < outgoing.size) {
-    const Step step = outgoing.by_writes ? post_writes(outgoing) : post_parts(outgoing);
+    const Step step = outgoing.by_writes ? post_writes(outgoing) : post_fragments(outgoing);
     if (step != Step::posted) return step;
-    if (outgoing.by_writes && !offer_.ordered) return Step::posted;  // try_complete() sends the message
+    if (outgoing.by_writes && !provider_.ordered) return Step::posted;  // try_complete() sends the message
   }
   return post_message(outgoing);
 }
@@ -182,7 +182,7 @@ Core::Step Core::advance(Outgoing& outgoing) {
 // in the same process.
 bool Core::is_closed(const Endpoint& endpoint) { return endpoint.bell && endpoint.bell->closed(); }
 
-Core::Step Core::after(ssize_t returned, Outgoing& outgoing) {
+Core::Step Core::record_post(ssize_t returned, Outgoing& outgoing) {
   if (returned == 0) {
     ++outgoing.in_flight;
     ++in_flight_;
@@ -210,10 +210,10 @@ Core::Step Core::post_writes(Outgoing& outgoing) {
     message.rma_iov = &to;
     message.rma_iov_count = 1;
     message.context = &write.context;
-    const std::uint64_t flags = FI_COMPLETION | (offer_.ordered ? 0 : FI_DELIVERY_COMPLETE);
-    const Step step = after(fi_writemsg(endpoint_.get(), &message, flags), outgoing);
+    const std::uint64_t flags = FI_COMPLETION | (provider_.ordered ? 0 : FI_DELIVERY_COMPLETE);
+    const Step step = record_post(fi_writemsg(endpoint_.get(), &message, flags), outgoing);
     if (step != Step::posted) return step;
-    write.of = &outgoing;
+    write.owner = &outgoing;
     spare_writes_.pop_back();
     outgoing.posted += size;
   }
@@ -221,25 +221,25 @@ Core::Step Core::post_writes(Outgoing& outgoing) {
 }
 
 // Posts the data as fragments. The tail goes into the final message.
-Core::Step Core::post_parts(Outgoing& outgoing) {
+Core::Step Core::post_fragments(Outgoing& outgoing) {
   while (outgoing.size - outgoing.posted > body_max_) {
-    if (parts_ >= kPartsMax) return Step::held;
+    if (fragments_ >= kFragmentsMax) return Step::held;
     wire::Header header = outgoing.header;
-    header.kind = wire::Kind::part;
+    header.kind = wire::Kind::fragment;
     header.offset += outgoing.posted;
     header.size = body_max_;
-    Outgoing* part = prepare(outgoing.endpoint, header, {});
-    std::memcpy(part->message.bytes + part->message_size, outgoing.data + outgoing.posted, body_max_);
-    part->message_size += body_max_;
-    part->source = outgoing.source;
-    const Step step = post_message(*part);
+    Outgoing* fragment = prepare(outgoing.endpoint, header, {});
+    std::memcpy(fragment->message.bytes + fragment->message_size, outgoing.data + outgoing.posted, body_max_);
+    fragment->message_size += body_max_;
+    fragment->source = outgoing.source;
+    const Step step = post_message(*fragment);
     if (step != Step::posted) {
-      recycle(part);
+      recycle(fragment);
       return step;
     }
-    part->whole = &outgoing;
+    fragment->parent = &outgoing;
     ++outgoing.in_flight;
-    ++parts_;
+    ++fragments_;
     outgoing.posted += body_max_;
   }
   const std::size_t last = outgoing.size - outgoing.posted;
@@ -255,7 +255,7 @@ Core::Step Core::post_message(Outgoing& outgoing) {
   Endpoint& endpoint = *outgoing.endpoint;
   outgoing.header.sequence = endpoint.sent + 1;
   std::memcpy(outgoing.message.bytes, &outgoing.header, sizeof outgoing.header);
-  const Step step = after(fi_send(endpoint_.get(), outgoing.message.bytes, outgoing.message_size,
+  const Step step = record_post(fi_send(endpoint_.get(), outgoing.message.bytes, outgoing.message_size,
                                   outgoing.message.descriptor, endpoint.address, &outgoing.message.context),
                           outgoing);
   if (step != Step::posted) return step;
@@ -266,42 +266,42 @@ Core::Step Core::post_message(Outgoing& outgoing) {
 }
 
 // Completes `outgoing` if none of its operations is still in flight.
-void Core::settle(Outgoing& outgoing) {
+void Core::try_complete(Outgoing& outgoing) {
   if (outgoing.in_flight > 0 || outgoing.queued) return;
   if (outgoing.status != Errc::ok || outgoing.endpoint->failed || outgoing.message_posted)
-    return end(outgoing, outgoing.message_posted ? outgoing.status : Errc::peer_gone);
+    return complete(outgoing, outgoing.message_posted ? outgoing.status : Errc::peer_gone);
   if (outgoing.posted == outgoing.size && outgoing.by_writes)
     (void)send(&outgoing);  // the writes are delivered: send the notification
 }
 
-void Core::end(Outgoing& outgoing, Errc status) {
-  if (outgoing.is_put() && !outgoing.given_up)
-    news_.ended.push_back({{outgoing.token, status}, outgoing.link, outgoing.source});
+void Core::complete(Outgoing& outgoing, Errc status) {
+  if (outgoing.is_put() && !outgoing.abandoned)
+    pending_.completions.push_back({{outgoing.token, status}, outgoing.link, outgoing.source});
   if (outgoing.link && outgoing.header.kind == wire::Kind::notification) --outgoing.link->notifications;
-  Outgoing* const whole = outgoing.whole;
+  Outgoing* const parent = outgoing.parent;
   recycle(&outgoing);
-  if (whole == nullptr) return;
-  --parts_;
-  --whole->in_flight;
-  if (whole->given_up) --given_up_;
-  if (status != Errc::ok) whole->status = status;
-  settle(*whole);
+  if (parent == nullptr) return;
+  --fragments_;
+  --parent->in_flight;
+  if (parent->abandoned) --abandoned_;
+  if (status != Errc::ok) parent->status = status;
+  try_complete(*parent);
 }
 
-void Core::ended(Operation& operation, bool good) {
-  Outgoing& outgoing = *operation.of;
+void Core::on_completion(Operation& operation, bool succeeded) {
+  Outgoing& outgoing = *operation.owner;
   --in_flight_;
   --outgoing.in_flight;
-  if (outgoing.given_up) --given_up_;
+  if (outgoing.abandoned) --abandoned_;
   if (operation.type == Operation::Type::write) spare_writes_.push_back(&operation);
-  if (!good) {
+  if (!succeeded) {
     outgoing.status = Errc::peer_gone;
     const std::uint64_t nonce = outgoing.endpoint->nonce;
     const auto found = endpoints_.find(nonce);
     if (found != endpoints_.end() && found->second == outgoing.endpoint)
       fail_endpoint(nonce, options_.abandon_polls);
   }
-  settle(outgoing);
+  try_complete(outgoing);
 }
 
 // --- Receiving.
@@ -324,7 +324,7 @@ int Core::progress() {
       if (error.op_context == nullptr) continue;
       auto& operation = *static_cast<Operation*>(error.op_context);
       if (operation.type != Operation::Type::receive) {
-        ended(operation, false);
+        on_completion(operation, false);
       } else if (error.err != FI_ECANCELED) {  // for example a message that is too long
         ++rejected_;
         if (!post_receive(operation)) unposted_.push_back(&operation);
@@ -339,7 +339,7 @@ int Core::progress() {
         received(operation, entries[static_cast<std::size_t>(i)].len);
         if (!post_receive(operation)) unposted_.push_back(&operation);
       } else {
-        ended(operation, true);
+        on_completion(operation, true);
       }
     }
     if (static_cast<std::size_t>(read) < entries.size()) break;
@@ -363,7 +363,7 @@ void Core::received(Operation& operation, std::size_t size) {
   const std::span notification(operation.bytes + sizeof header, header.notification_size);
   const std::span body(notification.data() + notification.size(), rest - notification.size());
   const bool has_body =
-      header.kind == wire::Kind::put || header.kind == wire::Kind::part || header.kind == wire::Kind::hello;
+      header.kind == wire::Kind::put || header.kind == wire::Kind::fragment || header.kind == wire::Kind::hello;
   if (has_body ? header.size != body.size() : !body.empty()) {
     ++rejected_;
     return;
@@ -380,7 +380,7 @@ void Core::received(Operation& operation, std::size_t size) {
   deliver(header, notification, body);
 }
 
-bool Core::reaches(const wire::Header& header, std::uint64_t size) const {
+bool Core::in_bounds(const wire::Header& header, std::uint64_t size) const {
   const auto region = regions_.find(header.region);
   return region != regions_.end() && header.offset <= region->second->memory.size &&
          size <= region->second->memory.size - header.offset;
@@ -391,25 +391,25 @@ void Core::deliver(const wire::Header& header, std::span<const std::byte> notifi
   switch (header.kind) {
     case wire::Kind::bye: return fail_endpoint(header.from, options_.abandon_polls);
     case wire::Kind::notification: break;
-    case wire::Kind::landed:
-      if (!reaches(header, header.size)) return reject(header);
+    case wire::Kind::written:
+      if (!in_bounds(header, header.size)) return reject(header);
       if (DeviceMemory* const device = regions_.at(header.region)->device.get(); device != nullptr) {
-        if (const auto settled = device->settle(); !settled) {
-          device_trouble_ = settled.error().message;
+        if (const auto settled = device->flush_remote_writes(); !settled) {
+          device_error_ = settled.error().message;
           return reject(header);
         }
       }
       break;
     case wire::Kind::put:
-    case wire::Kind::part:
+    case wire::Kind::fragment:
       if (!body.empty()) {
-        if (!reaches(header, body.size())) return reject(header);
+        if (!in_bounds(header, body.size())) return reject(header);
         const RegionState& region = *regions_.at(header.region);
         if (!copy_bytes(region.device.get(), body.data(), region.memory.data + header.offset, body.size(),
-                        &device_trouble_))
+                        &device_error_))
           return reject(header);
       }
-      if (header.kind == wire::Kind::part) {
+      if (header.kind == wire::Kind::fragment) {
         traffic_.bytes_received += body.size();
         return;
       }
@@ -418,7 +418,7 @@ void Core::deliver(const wire::Header& header, std::span<const std::byte> notifi
       ++rejected_;  // an unknown kind
       return;
   }
-  news_.notifications.emplace_back(notification);
+  pending_.notifications.emplace_back(notification);
   traffic_.bytes_received += header.size + notification.size();
 }
 

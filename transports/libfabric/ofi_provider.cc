@@ -24,27 +24,27 @@ constexpr std::uint64_t kMessagesInOrder = FI_ORDER_SAS;
 constexpr std::uint64_t kMessagesBehindWrites = FI_ORDER_SAS | FI_ORDER_SAW;
 
 // The features to ask a provider for.
-struct Wish {
+struct Features {
   bool writes = true, ordered = true;
   bool device = false;  // support for device memory
-  std::uint64_t further_capabilities = 0;
+  std::uint64_t extra_capabilities = 0;
 };
 
-Info ask(const std::string& provider, const Wish& wish) {
+Info query_providers(const std::string& provider, const Features& features) {
   const Info hints(fi_allocinfo());
   if (!hints) return nullptr;
-  hints->caps = FI_MSG | (wish.writes ? FI_RMA : 0) | (wish.device ? FI_HMEM : 0) | wish.further_capabilities;
+  hints->caps = FI_MSG | (features.writes ? FI_RMA : 0) | (features.device ? FI_HMEM : 0) | features.extra_capabilities;
   hints->mode = FI_CONTEXT | FI_CONTEXT2;
   hints->ep_attr->type = FI_EP_RDM;
   hints->domain_attr->threading = FI_THREAD_DOMAIN;
   hints->domain_attr->resource_mgmt = FI_RM_ENABLED;
   hints->domain_attr->mr_mode =
       FI_MR_LOCAL | FI_MR_VIRT_ADDR | FI_MR_ALLOCATED | FI_MR_PROV_KEY | FI_MR_ENDPOINT;
-  if (wish.device) hints->domain_attr->mr_mode |= FI_MR_HMEM;
+  if (features.device) hints->domain_attr->mr_mode |= FI_MR_HMEM;
   hints->tx_attr->msg_order = hints->rx_attr->msg_order =
-      wish.ordered ? kMessagesBehindWrites : kMessagesInOrder;
+      features.ordered ? kMessagesBehindWrites : kMessagesInOrder;
   // Without this order the sender has to know when a write was delivered.
-  if (wish.writes && !wish.ordered) hints->tx_attr->op_flags = FI_DELIVERY_COMPLETE;
+  if (features.writes && !features.ordered) hints->tx_attr->op_flags = FI_DELIVERY_COMPLETE;
   // Freed together with the hints.
   if (!provider.empty()) hints->fabric_attr->prov_name = ::strdup(provider.c_str());
   fi_info* found = nullptr;
@@ -65,7 +65,7 @@ NetworkAddress network_of(const fi_info& info) {
 
 // True if `wanted` selects this network. A verbs domain matches by adapter ("mlx5_0") or by interface
 // ("ib0").
-bool fits(const fi_info& info, const std::string& wanted, const std::vector<NetworkAddress>& interfaces) {
+bool matches_network(const fi_info& info, const std::string& wanted, const std::vector<NetworkAddress>& interfaces) {
   NetworkAddress address = network_of(info);
   if (address_matches(wanted, address)) return true;
   if (info.nic != nullptr && info.nic->device_attr != nullptr && info.nic->device_attr->name != nullptr &&
@@ -80,7 +80,7 @@ bool fits(const fi_info& info, const std::string& wanted, const std::vector<Netw
 const fi_info* pick(const fi_info* all, const std::string& wanted) {
   const auto interfaces = network_addresses();
   const fi_info* best = nullptr;
-  const auto worth = [](const fi_info& info) {
+  const auto score = [](const fi_info& info) {
     const NetworkAddress address = network_of(info);
     return (address.loopback ? 0 : 2) + (address.link_local ? 0 : 1);
   };
@@ -88,13 +88,13 @@ const fi_info* pick(const fi_info* all, const std::string& wanted) {
     // libfabric lists its preferred provider first; compare only the networks of that provider.
     if (best != nullptr && std::strcmp(best->fabric_attr->prov_name, info->fabric_attr->prov_name) != 0)
       continue;
-    if (!wanted.empty() && !fits(*info, wanted, interfaces)) continue;
-    if (best == nullptr || worth(*info) > worth(*best)) best = info;
+    if (!wanted.empty() && !matches_network(*info, wanted, interfaces)) continue;
+    if (best == nullptr || score(*info) > score(*best)) best = info;
   }
   return best;
 }
 
-constexpr Wish kWishes[] = {{true, true}, {true, false}, {false, false}};
+constexpr Features kFeatureSets[] = {{true, true}, {true, false}, {false, false}};
 
 std::set<std::string> names_of(const fi_info* all) {
   std::set<std::string> names;
@@ -105,54 +105,54 @@ std::set<std::string> names_of(const fi_info* all) {
 
 }  // namespace
 
-std::string say(const std::string& what, long error) {
+std::string format_error(const std::string& what, long error) {
   return what + ": " + fi_strerror(static_cast<int>(std::labs(error))) + " (" +
          std::to_string(std::labs(error)) + ")";
 }
 
-Result<Offer> choose(const OfiOptions& options) {
+Result<Provider> select_provider(const OfiOptions& options) {
   if (fi_version() == 0)
     return fail(Errc::unsupported,
                 "this machine has no libfabric (libfabric.so.1): install libfabric1 (Debian, Ubuntu) or "
                 "libfabric (Fedora, RHEL)");
   bool any = false;
   std::set<std::string> without_device;
-  for (Wish wish : kWishes) {
+  for (Features features : kFeatureSets) {
     if (options.device.is_direct()) {
-      if (without_device.empty()) without_device = names_of(ask(options.provider, wish).get());
-      if (!wish.writes) break;  // without one-sided writes, device memory would have to be copied
-      wish.device = true;
+      if (without_device.empty()) without_device = names_of(query_providers(options.provider, features).get());
+      if (!features.writes) break;  // without one-sided writes, device memory would have to be copied
+      features.device = true;
     }
-    const Info all = ask(options.provider, wish);
+    const Info all = query_providers(options.provider, features);
     any = any || all;
     const fi_info* best = pick(all.get(), options.interface);
     if (best == nullptr) continue;
-    Offer offer;
-    offer.info = Info(fi_dupinfo(best));
-    if (!offer.info) return fail(Errc::io, "fi_dupinfo failed: out of memory");
-    offer.info->tx_attr->op_flags = 0;  // set for each operation instead
-    offer.writes = wish.writes;
-    offer.ordered = wish.ordered;
-    const Info far =
-        ask(best->fabric_attr->prov_name, {wish.writes, wish.ordered, wish.device, FI_REMOTE_COMM});
-    offer.this_machine_only = !far;
-    offer.loopback = network_of(*best).loopback;
-    return offer;
+    Provider selected;
+    selected.info = Info(fi_dupinfo(best));
+    if (!selected.info) return fail(Errc::io, "fi_dupinfo failed: out of memory");
+    selected.info->tx_attr->op_flags = 0;  // set for each operation instead
+    selected.writes = features.writes;
+    selected.ordered = features.ordered;
+    const Info remote =
+        query_providers(best->fabric_attr->prov_name, {features.writes, features.ordered, features.device, FI_REMOTE_COMM});
+    selected.local_only = !remote;
+    selected.loopback = network_of(*best).loopback;
+    return selected;
   }
-  const std::string has_none = "libfabric " + ofi_version() + " has no provider" +
+  const std::string no_provider = "libfabric " + ofi_version() + " has no provider" +
                                (options.provider.empty() ? "" : " `" + options.provider + "`");
   if (!any && !without_device.empty())
     return fail(Errc::unsupported,
-                has_none + " that supports device memory (FI_HMEM): found only " +
+                no_provider + " that supports device memory (FI_HMEM): found only " +
                     fmt::format("{}", fmt::join(without_device, ", ")) +
                     "; install a libfabric configured --with-cuda with the verbs, efa or cxi provider, or set transport.gpu_memory to staged");
-  const std::string there_are = "; available providers: " + fmt::format("{}", fmt::join(ofi_providers(), ", "));
+  const std::string available = "; available providers: " + fmt::format("{}", fmt::join(ofi_providers(), ", "));
   if (any)
     return fail(Errc::invalid_argument,
                 "libfabric" + (options.provider.empty() ? "" : " provider " + options.provider) +
-                    " has no network `" + options.interface + "` (transport.interface)" + there_are);
+                    " has no network `" + options.interface + "` (transport.interface)" + available);
   return fail(Errc::unsupported,
-              has_none + " that supports ordered reliable datagrams on this host" + there_are +
+              no_provider + " that supports ordered reliable datagrams on this host" + available +
                   " (`fi_info -l` lists the built-in providers; verbs needs an RDMA device and rdma-core)");
 }
 
@@ -169,8 +169,8 @@ std::string ofi_version() {
 std::vector<std::string> ofi_providers() {
   // Providers in libfabric's order of preference, each with its networks.
   std::vector<std::pair<std::string, std::vector<std::string>>> found;
-  for (const auto& wish : ofi::kWishes) {
-    const ofi::Info all = ofi::ask({}, wish);
+  for (const auto& features : ofi::kFeatureSets) {
+    const ofi::Info all = ofi::query_providers({}, features);
     for (const fi_info* info = all.get(); info != nullptr; info = info->next) {
       const std::string provider = info->fabric_attr->prov_name;
       const std::string network = info->domain_attr->name != nullptr ? info->domain_attr->name : "?";
@@ -187,10 +187,10 @@ std::vector<std::string> ofi_providers() {
 
 std::vector<std::string> ofi_device_providers() {
   std::set<std::string> names;
-  for (ofi::Wish wish : ofi::kWishes) {
-    wish.device = true;
-    if (!wish.writes) continue;
-    names.merge(ofi::names_of(ofi::ask({}, wish).get()));
+  for (ofi::Features features : ofi::kFeatureSets) {
+    features.device = true;
+    if (!features.writes) continue;
+    names.merge(ofi::names_of(ofi::query_providers({}, features).get()));
   }
   return {names.begin(), names.end()};
 }

@@ -23,18 +23,18 @@ struct CloseFid {
 template <class Fid>
 using Owned = std::unique_ptr<Fid, CloseFid<Fid>>;
 
-struct Offer {
+struct Provider {
   Info info;
   bool writes = false;   // the provider has one-sided writes
   bool ordered = false;  // a message arrives after all writes that were posted before it
-  bool this_machine_only = false;
+  bool local_only = false;
   bool loopback = false;  // its address is valid on this host only
 };
 
 // Errors: as for make_ofi().
-Result<Offer> choose(const OfiOptions& options);
+Result<Provider> select_provider(const OfiOptions& options);
 
 // Formats a libfabric error code as "<what>: Invalid argument (22)".
-std::string say(const std::string& what, long error);
+std::string format_error(const std::string& what, long error);
 
 }  // namespace gossamer::ofi

@@ -9,7 +9,7 @@ namespace gossamer {
 namespace ucx {
 namespace {
 
-bool knows_cuda(ucp_context_h context) {
+bool supports_cuda(ucp_context_h context) {
   ucp_context_attr_t attributes{};
   attributes.field_mask = UCP_ATTR_FIELD_MEMORY_TYPES;
   return ucp_context_query(context, &attributes) == UCS_OK &&
@@ -18,14 +18,13 @@ bool knows_cuda(ucp_context_h context) {
 
 }  // namespace
 
-Result<> expect_cuda(ucp_context_h context, const std::string& tls) {
-  if (knows_cuda(context)) return {};
+Result<> check_cuda_support(ucp_context_h context, const std::string& tls) {
+  if (supports_cuda(context)) return {};
   const std::string what = "UCX " + ucx_version() + " does not support CUDA memory";
-  if (ucx_knows_cuda("all"))
+  if (ucx_supports_cuda("all"))
     return fail(Errc::unsupported,
                 what + " with transports '" + tls +
-                    "', but would with more of them: add cuda_copy, and cuda_ipc for one machine's "
-                    "GPUs, to transport.ucx_tls or UCX_TLS");
+                    "': add cuda_copy (and cuda_ipc for GPUs on one host) to transport.ucx_tls or UCX_TLS");
   return fail(Errc::unsupported, what +
                                      " on this host: install a UCX configured --with-cuda (package ucx-cuda in some distributions) and check the driver with nvidia-smi, or set transport.gpu_memory to staged");
 }
@@ -39,7 +38,7 @@ Result<std::unique_ptr<Fabric>> make_ucx(const UcxOptions& options) {
 
 std::string ucx_version() { return ucp_get_version_string(); }
 
-bool ucx_knows_cuda(const std::string& tls) {
+bool ucx_supports_cuda(const std::string& tls) {
   ucx::silence_log();
   ucp_config_t* raw = nullptr;
   if (ucp_config_read(nullptr, nullptr, &raw) != UCS_OK) return false;
@@ -50,7 +49,7 @@ bool ucx_knows_cuda(const std::string& tls) {
   params.features = UCP_FEATURE_AM;
   ucp_context_h handle = nullptr;
   if (ucp_init(&params, config.get(), &handle) != UCS_OK) return false;
-  return ucx::knows_cuda(ucx::Context(handle).handle);
+  return ucx::supports_cuda(ucx::Context(handle).handle);
 }
 
 }  // namespace gossamer

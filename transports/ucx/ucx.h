@@ -48,7 +48,7 @@ struct UcxOptions {
   // more latency but pins more memory on both sides.
   std::size_t puts_in_flight_max = 64;
   // If false, peers on the same host also communicate through UCX.
-  bool map_neighbours = true;
+  bool use_shared_memory = true;
   // The device for allocate_device(). With DevicePath::direct, UCX accesses its memory itself (cuda_copy,
   // cuda_ipc, GPUDirect). make_ucx() fails if this UCX or the chosen transports do not support that.
   Device device;
@@ -67,6 +67,6 @@ Result<std::unique_ptr<Fabric>> make_ucx(const UcxOptions& options = {});
 std::string ucx_version();
 
 // True if UCX supports CUDA memory on this host, which requires a driver. See UcxOptions for `tls`.
-bool ucx_knows_cuda(const std::string& tls = {});
+bool ucx_supports_cuda(const std::string& tls = {});
 
 }  // namespace gossamer

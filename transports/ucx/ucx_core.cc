@@ -28,19 +28,19 @@ constexpr const char* kNever = "1000000s";
 constexpr const char* kQueueElementSize = "1024";
 // Bounds the ucp_worker_progress() calls per poll(), so that poll() always returns.
 constexpr int kProgressMax = 256;
-constexpr int kSettleRounds = 200;  // up to 1 ms each; bounds the flush at shutdown
-constexpr int kRestRounds = 20;
+constexpr int kFlushRounds = 200;  // up to 1 ms each; bounds the flush at shutdown
+constexpr int kQuiesceRounds = 20;
 // Sleep duration while messages are queued; doubles while idle.
-constexpr long kStarvedSleepMinNs = 100'000;
-constexpr long kStarvedSleepMaxNs = 10'000'000;
+constexpr long kBlockedSleepMinNs = 100'000;
+constexpr long kBlockedSleepMaxNs = 10'000'000;
 
-std::string say(ucs_status_t status) { return ucs_status_string(status); }
+std::string status_text(ucs_status_t status) { return ucs_status_string(status); }
 
 // UCX reports a full /dev/shm only as a generic lack of resources, so add a hint.
-const char* lack_of_shared_memory() {
+const char* shared_memory_hint() {
   constexpr std::uint64_t kEnough = std::uint64_t{16} << 20;
-  struct statvfs about {};
-  if (::statvfs("/dev/shm", &about) == 0 && std::uint64_t{about.f_bavail} * about.f_frsize >= kEnough)
+  struct statvfs file_stat {};
+  if (::statvfs("/dev/shm", &file_stat) == 0 && std::uint64_t{file_stat.f_bavail} * file_stat.f_frsize >= kEnough)
     return "";
   return "; /dev/shm is almost full: remove stale files, or start the container with --shm-size=1g";
 }
@@ -56,7 +56,7 @@ std::string setting(const std::string& config, std::string_view name) {
 // True if the transports that UCX has chosen reach another process. For "rc,self" on a host without an RDMA
 // device, UCX silently takes only self. UCX prints "#      resource 1  :  md 1  dev 1  flags -- tcp/lo".
 bool reaches_others(ucp_context_h context) {
-  const std::string info = printed([&](FILE* to) { ucp_context_print_info(context, to); });
+  const std::string info = capture_output([&](FILE* to) { ucp_context_print_info(context, to); });
   bool any = false;
   for (std::size_t at = info.find(" resource "); at != std::string::npos;
        at = info.find(" resource ", at + 1)) {
@@ -87,7 +87,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   ucp_config_t* raw_config = nullptr;
   if (const ucs_status_t status = ucp_config_read(nullptr, nullptr, &raw_config); status != UCS_OK)
     return fail(Errc::invalid_argument,
-                "invalid UCX_* environment variable: " + say(status));
+                "invalid UCX_* environment variable: " + status_text(status));
   const Config config(raw_config);
   // Without this setting, connecting to a host that is switched off blocks for minutes. UCX 1.13 needs the
   // first name; 1.22 rejects it and needs the second.
@@ -113,12 +113,12 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
     if (const ucs_status_t status = ucp_config_modify(config.get(), key.c_str(), value.c_str());
         status != UCS_OK)
       return fail(Errc::invalid_argument,
-                  "invalid UCX setting UCX_" + key + "=" + value + ": " + say(status));
+                  "invalid UCX setting UCX_" + key + "=" + value + ": " + status_text(status));
   // A shared-memory queue element must fit any message without a body; see Endpoint.
   (void)ucp_config_modify(config.get(), "MM_FIFO_ELEM_SIZE", kQueueElementSize);
-  const std::string in_force =
-      printed([&](FILE* to) { ucp_config_print(config.get(), to, nullptr, UCS_CONFIG_PRINT_CONFIG); });
-  core->tls_ = setting(in_force, "TLS");
+  const std::string effective =
+      capture_output([&](FILE* to) { ucp_config_print(config.get(), to, nullptr, UCS_CONFIG_PRINT_CONFIG); });
+  core->tls_ = setting(effective, "TLS");
   // wire_up_timeout replaces the UCX timeout; see Endpoint.
   if (may_wire_up(core->tls_) &&
       std::ranges::none_of(settings, [](const auto& one) { return one.first == "UD_TIMEOUT"; }))
@@ -126,12 +126,12 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   // Over TCP, a rendezvous handshake queues behind data flowing in the opposite direction, which serializes
   // two peers that send to each other. A round took 1.07 s with rendezvous and 0.83 s without (see
   // docs/measurements.md).
-  const std::string rendezvous = setting(in_force, "RNDV_THRESH");
+  const std::string rendezvous = setting(effective, "RNDV_THRESH");
   // The defaults of 1.13 and of 1.22.
-  const bool own_choice = rendezvous == "auto" || rendezvous == "intra:auto,inter:auto";
-  core->splits_ = rendezvous == "inf" || (own_choice && !may_use_rdma(core->tls_));
-  if (core->splits_) (void)ucp_config_modify(config.get(), "RNDV_THRESH", "inf");
-  core->devices_ = setting(in_force, "NET_DEVICES");
+  const bool is_default = rendezvous == "auto" || rendezvous == "intra:auto,inter:auto";
+  core->fragment_puts_ = rendezvous == "inf" || (is_default && !may_use_rdma(core->tls_));
+  if (core->fragment_puts_) (void)ucp_config_modify(config.get(), "RNDV_THRESH", "inf");
+  core->devices_ = setting(effective, "NET_DEVICES");
   core->shared_memory_ = allows_shared_memory(core->tls_);
   core->loopback_only_ = are_loopback(core->devices_);
 
@@ -141,7 +141,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   ucp_context_h context = nullptr;
   if (const ucs_status_t status = ucp_init(&params, config.get(), &context); status != UCS_OK)
     return fail(Errc::unsupported, "cannot initialize UCX with transports '" + core->tls_ +
-                                       "' on devices '" + core->devices_ + "': " + say(status) +
+                                       "' on devices '" + core->devices_ + "': " + status_text(status) +
                                        "; list the available transports with `ucx_info -d`");
   core->context_ = std::make_shared<Context>(context);
   if (core->tls_ != "self" && !reaches_others(context))
@@ -150,7 +150,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
         "UCX cannot reach other processes with transports '" + core->tls_ + "' on devices '" +
             core->devices_ +
             "'; list the available transports with `ucx_info -d` (rc, ud and dc need an RDMA device and rdma-core)");
-  if (options.device.is_direct()) GOSSAMER_TRY(expect_cuda(context, core->tls_));
+  if (options.device.is_direct()) GOSSAMER_TRY(check_cuda_support(context, core->tls_));
 
   ucp_worker_params_t worker_params{};
   worker_params.field_mask = UCP_WORKER_PARAM_FIELD_THREAD_MODE;
@@ -158,23 +158,23 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   worker_params.thread_mode = UCS_THREAD_MODE_SERIALIZED;
   if (const ucs_status_t status = ucp_worker_create(context, &worker_params, &core->worker_);
       status != UCS_OK)
-    return fail(Errc::unsupported, "cannot create a UCX worker for transports '" + core->tls_ + "': " + say(status) +
-                                       lack_of_shared_memory());
+    return fail(Errc::unsupported, "cannot create a UCX worker for transports '" + core->tls_ + "': " + status_text(status) +
+                                       shared_memory_hint());
   ucp_worker_attr_t attributes{};
   attributes.field_mask = UCP_WORKER_ATTR_FIELD_MAX_AM_HEADER;
   if (const ucs_status_t status = ucp_worker_query(core->worker_, &attributes); status != UCS_OK)
-    return fail(Errc::internal, "cannot query the UCX worker: " + say(status));
+    return fail(Errc::internal, "cannot query the UCX worker: " + status_text(status));
   if (attributes.max_am_header < sizeof(Header) + kNotificationSizeMax)
     return fail(Errc::unsupported, "UCX transports '" + core->tls_ + "' limit message headers to " +
                                        std::to_string(attributes.max_am_header) + " bytes, but " +
                                        std::to_string(sizeof(Header) + kNotificationSizeMax) + " are required; change transport.ucx_tls");
   if (const ucs_status_t status = ucp_worker_get_efd(core->worker_, &core->worker_fd_); status != UCS_OK)
     return fail(Errc::unsupported,
-                "UCX transports '" + core->tls_ + "' do not support wake-up events: " + say(status));
+                "UCX transports '" + core->tls_ + "' do not support wake-up events: " + status_text(status));
   GOSSAMER_TRY_ASSIGN(core->waiter_, Waiter::make());
   GOSSAMER_TRY(core->waiter_.watch(core->worker_fd_));
-  core->device_timer_ = FileDescriptor(::timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC));
-  GOSSAMER_TRY(core->waiter_.watch(core->device_timer_.number()));
+  core->rdma_timer_ = FileDescriptor(::timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC));
+  GOSSAMER_TRY(core->waiter_.watch(core->rdma_timer_.number()));
 
   ucp_am_handler_param_t handler{};
   handler.field_mask =
@@ -183,7 +183,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   handler.cb = &Core::on_message;
   handler.arg = core.get();
   if (const ucs_status_t status = ucp_worker_set_am_recv_handler(core->worker_, &handler); status != UCS_OK)
-    return fail(Errc::unsupported, "cannot register the UCX active-message handler: " + say(status));
+    return fail(Errc::unsupported, "cannot register the UCX active-message handler: " + status_text(status));
 
   core->nonce_ = wire::new_nonce();
   if (core->shared_memory_) core->machine_ = wire::this_machine();
@@ -192,7 +192,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
 
 Core::~Core() { shutdown(); }
 
-std::string Core::address(std::string neighbours) const {
+std::string Core::address(std::string shm_address) const {
   ucp_address_t* worker = nullptr;
   std::size_t size = 0;
   if (worker_ == nullptr || ucp_worker_get_address(worker_, &worker, &size) != UCS_OK) return {};
@@ -204,26 +204,26 @@ std::string Core::address(std::string neighbours) const {
                       .process = machine_ != 0 ? wire::this_process() : wire::Process{},
                       .protocol_id = protocol_id(),
                       .endpoint = bytes,
-                      .neighbours = std::move(neighbours)});
+                      .shm_address = std::move(shm_address)});
 }
 
 // Summarizes the transports in use, for example " over rc_mlx5/mlx5_0:1, tcp/eth0".
-std::string Core::taken() const {
-  std::set<std::string> ways;
+std::string Core::transport_summary() const {
+  std::set<std::string> lane_names;
   for (const auto& [nonce, endpoint] : endpoints_) {
-    std::istringstream words(endpoint->direct ? "" : lanes(endpoint->handle));
-    for (std::string word; words >> word;)
-      if (word.find('/') != std::string::npos) ways.insert(word.substr(0, word.rfind('.')));
+    std::istringstream tokens(endpoint->direct ? "" : lanes(endpoint->handle));
+    for (std::string token; tokens >> token;)
+      if (token.find('/') != std::string::npos) lane_names.insert(token.substr(0, token.rfind('.')));
   }
-  return ways.empty() ? "" : fmt::format(" over {}", fmt::join(ways, ", "));
+  return lane_names.empty() ? "" : fmt::format(" over {}", fmt::join(lane_names, ", "));
 }
 
 std::string Core::description() const {
-  std::string text = "UCX " + ucx_version() + taken() + "; transports " + tls_ + ", devices " + devices_ +
+  std::string text = "UCX " + ucx_version() + transport_summary() + "; transports " + tls_ + ", devices " + devices_ +
                      (loopback_only_ ? " (loopback: this host only)" : "") + "; advertises " +
                      advertised(devices_) + "; puts use active messages" + device_text();
   for (const auto& [nonce, endpoint] : endpoints_) {
-    text += (endpoint->tells_failures ? "; lanes (with failure detection):" : "; lanes (without failure detection):") +
+    text += (endpoint->detects_failures ? "; lanes (with failure detection):" : "; lanes (without failure detection):") +
             lanes(endpoint->handle);
     break;  // one endpoint as an example
   }
@@ -244,7 +244,7 @@ Result<std::shared_ptr<RegionState>> Core::map(MemoryView memory) {
         status != UCS_OK) {
       region->handle = nullptr;
       return fail(Errc::io, "UCX cannot register " + std::to_string(memory.size) + " bytes" +
-                                (region->device ? " of device memory: " : ": ") + say(status) +
+                                (region->device ? " of device memory: " : ": ") + status_text(status) +
                                 "; check free memory and the locked-memory limit (ulimit -l)");
     }
   }
@@ -262,31 +262,31 @@ void Core::forget(const std::shared_ptr<LinkState>& link) {
   link->down = link->reported_down = true;
   // The puts need a timeout only if UCX will not complete them itself.
   if (worker_ != nullptr && link->puts > 0 &&
-      (!link->endpoint->ends_by_itself() || !link->endpoint->is_open()))
+      (!link->endpoint->fails_pending_sends() || !link->endpoint->is_open()))
     closing_.push_back({link, options_.abandon_polls});
 }
 
-template <class Which>
-void Core::abort(Which&& which) {
+template <class Predicate>
+void Core::abort(Predicate&& matches) {
   for (const auto& outgoing : outgoing_) {
-    if (!outgoing->link || outgoing->kind() == Kind::notification || outgoing->given_up || !which(*outgoing->link))
+    if (!outgoing->link || outgoing->kind() == Kind::notification || outgoing->abandoned || !matches(*outgoing->link))
       continue;
-    outgoing->given_up = true;
+    outgoing->abandoned = true;
     if (std::exchange(outgoing->waits_for_room, false)) --waiting_for_room_;
     if (!outgoing->is_put()) continue;
-    news_.ended.push_back({{outgoing->token, Errc::peer_gone}, outgoing->link, outgoing->source});
+    pending_.completions.push_back({{outgoing->token, Errc::peer_gone}, outgoing->link, outgoing->source});
   }
 }
 
 void Core::fail_endpoint(std::uint64_t nonce) {
   const std::shared_ptr<Endpoint> endpoint = remove_endpoint(nonce);
   if (!endpoint) return;
-  received_parts_.erase(nonce);
+  received_fragments_.erase(nonce);
   failed_.push_back(endpoint);
-  if (endpoint->opens_by_hello && !endpoint->hello_sent) --unsent_hellos_;
-  if (endpoint->wires_up) remove_device_endpoint();
-  end_held(*endpoint, nullptr);
-  if (!endpoint->tells_failures) abort([&](const LinkState& link) { return link.endpoint == endpoint; });
+  if (endpoint->needs_handshake && !endpoint->hello_sent) --unsent_hellos_;
+  if (endpoint->wires_up) remove_rdma_endpoint();
+  fail_held(*endpoint, nullptr);
+  if (!endpoint->detects_failures) abort([&](const LinkState& link) { return link.endpoint == endpoint; });
 }
 
 void Core::broken(Endpoint& endpoint) {
@@ -294,7 +294,7 @@ void Core::broken(Endpoint& endpoint) {
   endpoint.broken = true;
 }
 
-void Core::close_by_force(ucp_ep_h endpoint) {
+void Core::force_close(ucp_ep_h endpoint) {
   ucp_request_param_t params{};
   params.op_attr_mask = UCP_OP_ATTR_FIELD_FLAGS;
   params.flags = UCP_EP_CLOSE_FLAG_FORCE;
@@ -314,8 +314,8 @@ void Core::sweep_failures() {
   // An endpoint without failure reports cannot be closed if its peer is gone; UCX destroys it with the
   // worker. An endpoint in its wire-up is never closed, see Endpoint.
   std::erase_if(failed_, [&](const std::shared_ptr<Endpoint>& endpoint) {
-    if (!endpoint->tells_failures || endpoint->handle == nullptr || endpoint->is_wiring()) return false;
-    close_by_force(std::exchange(endpoint->handle, nullptr));
+    if (!endpoint->detects_failures || endpoint->handle == nullptr || endpoint->is_wiring()) return false;
+    force_close(std::exchange(endpoint->handle, nullptr));
     return true;
   });
 }
@@ -327,8 +327,8 @@ void Core::sweep_closing() {
       --closing.polls_left;
       return false;
     }
-    end_held(*closing.link->endpoint, closing.link.get());
-    if (!closing.link->endpoint->ends_by_itself())
+    fail_held(*closing.link->endpoint, closing.link.get());
+    if (!closing.link->endpoint->fails_pending_sends())
       abort([&](const LinkState& link) { return &link == closing.link.get(); });
     return true;
   });
@@ -337,36 +337,36 @@ void Core::sweep_closing() {
 void Core::poll(FabricEvents* events) {
   if (worker_ == nullptr) return;
   for (int i = 0; i < kProgressMax && ucp_worker_progress(worker_) != 0; ++i) {
-    starved_sleep_ns_ = 0;
-    if (!news_.empty())
+    blocked_sleep_ns_ = 0;
+    if (!pending_.empty())
       break;  // over TCP, checking for more events costs a system call
   }
   if (std::exchange(slept_, false) || ++polls_ % kPollsPerProcessCheck == 0) {
-    for (const std::uint64_t nonce : waiter_.ended()) fail_endpoint(nonce);
-    if (device_endpoints_ > 0) check_devices();
+    for (const std::uint64_t nonce : waiter_.take_exited()) fail_endpoint(nonce);
+    if (rdma_endpoints_ > 0) check_rdma_endpoints();
   }
   sweep_failures();
   advance_connections();
   sweep_closing();
   sweep_requests();
-  news_.hand_out(events);
+  pending_.flush_events(events);
 }
 
 bool Core::arm() {
-  if (worker_ == nullptr || !news_.empty()) return false;
+  if (worker_ == nullptr || !pending_.empty()) return false;
   if (ucp_worker_arm(worker_) != UCS_OK) return false;
   // Over shared memory, UCX's descriptor does not report that a full queue has room again, because the
   // receiver does not know that the sender sleeps. While messages wait, sleeps are therefore short.
-  const bool starved = waiting_for_room_ > 0 || unsent_hellos_ > 0;
-  if (starved) starved_sleep_ns_ = std::clamp(2 * starved_sleep_ns_, kStarvedSleepMinNs, kStarvedSleepMaxNs);
-  waiter_.wake_after(starved ? starved_sleep_ns_ : 0);
+  const bool blocked = waiting_for_room_ > 0 || unsent_hellos_ > 0;
+  if (blocked) blocked_sleep_ns_ = std::clamp(2 * blocked_sleep_ns_, kBlockedSleepMinNs, kBlockedSleepMaxNs);
+  waiter_.wake_after(blocked ? blocked_sleep_ns_ : 0);
   slept_ = true;
   return true;
 }
 
 // Drives UCX until done() returns true. Returns false after `rounds` waits of up to 1 ms.
 template <class Done>
-bool Core::settle(int rounds, Done&& done) {
+bool Core::progress_until(int rounds, Done&& done) {
   for (int round = 0;; ++round) {
     for (int i = 0; i < kProgressMax && ucp_worker_progress(worker_) != 0; ++i) {
     }
@@ -380,7 +380,7 @@ bool Core::settle(int rounds, Done&& done) {
 }
 
 // True if no message is waiting for shared-memory queue space, in which case UCX cannot be armed.
-bool Core::at_rest() { return ucp_worker_arm(worker_) == UCS_OK; }
+bool Core::is_quiescent() { return ucp_worker_arm(worker_) == UCS_OK; }
 
 bool Core::any_wiring() const {
   return std::ranges::any_of(endpoints_, [](const auto& one) { return one.second->is_wiring(); });
@@ -391,14 +391,14 @@ void Core::shutdown() {
   // Handle pending bye messages and wait for connections that are still opening. A very recent hello from a
   // local peer may be missed, because UCX polls an unconnected interface only after its async thread wakes.
   // That peer detects the shutdown when this process exits.
-  (void)settle(kSettleRounds, [&] {
+  (void)progress_until(kFlushRounds, [&] {
     sweep_failures();
     advance_connections();
     return all_sent() && !any_wiring();
   });
   // Iterate over copies, because each call may detect a failure and remove its endpoint.
   for (const auto& [nonce, endpoint] : std::unordered_map(endpoints_))
-    if (!endpoint->tells_failures || (endpoint->wires_up && endpoint->is_open()))
+    if (!endpoint->detects_failures || (endpoint->wires_up && endpoint->is_open()))
       send_control(Kind::bye, *endpoint, 0);
 
   // Flush accepted messages, for a bounded time, before closing the connections.
@@ -409,23 +409,23 @@ void Core::shutdown() {
   };
   for (const auto& [nonce, endpoint] : std::unordered_map(endpoints_))
     if (!endpoint->failed && endpoint->is_open() && endpoint->used) flush(endpoint->handle);
-  (void)settle(kSettleRounds, [&] {
+  (void)progress_until(kFlushRounds, [&] {
     advance_connections();
     return requests_.empty() && all_sent();
   });
   sweep_failures();
-  bool rests = settle(kRestRounds, [&] { return at_rest(); });
+  bool quiescent = progress_until(kQuiesceRounds, [&] { return is_quiescent(); });
   for (const auto& [nonce, endpoint] : std::unordered_map(endpoints_)) {
     if (endpoint->is_wiring()) {
-      rests = false;
-    } else if (endpoint->tells_failures && !endpoint->failed) {
-      close_by_force(std::exchange(endpoint->handle, nullptr));
+      quiescent = false;
+    } else if (endpoint->detects_failures && !endpoint->failed) {
+      force_close(std::exchange(endpoint->handle, nullptr));
     }
   }
-  for (const auto& endpoint : failed_) rests = rests && !endpoint->is_wiring();
+  for (const auto& endpoint : failed_) quiescent = quiescent && !endpoint->is_wiring();
   for (void* request : requests_) ucp_request_free(request);
   requests_.clear();
-  if (rests) {
+  if (quiescent) {
     // Destroy the worker immediately. If UCX made more progress, it would answer wire-up requests on new
     // endpoints, and these replies would wait for a connection (see Endpoint).
     ucp_worker_destroy(worker_);
@@ -442,7 +442,7 @@ void Core::shutdown() {
 
   for (const auto& [id, link] : links_) link->down = true;
   abort([](const LinkState&) { return true; });
-  news_.forget_puts();
+  pending_.discard_completions();
   outgoing_.clear();
   spare_.clear();
   incoming_.clear();

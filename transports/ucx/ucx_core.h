@@ -46,7 +46,7 @@ using Config = std::unique_ptr<ucp_config_t, ConfigDeleter>;
 
 // Returns the text that UCX prints into a FILE*.
 template <class Print>
-std::string printed(Print&& print) {
+std::string capture_output(Print&& print) {
   char* text = nullptr;
   std::size_t size = 0;
   FILE* stream = ::open_memstream(&text, &size);
@@ -65,7 +65,7 @@ struct Outgoing;
 void silence_log();
 
 // Checks that the context supports CUDA memory. Errors: unsupported.
-Result<> expect_cuda(ucp_context_h context, const std::string& tls);
+Result<> check_cuda_support(ucp_context_h context, const std::string& tls);
 
 struct RegionState : RegionMemory {
   ~RegionState() {
@@ -109,9 +109,9 @@ struct Endpoint {
   Core* core = nullptr;
   ucp_ep_h handle = nullptr;
   std::uint64_t nonce = 0;
-  bool tells_failures = false;  // UCX reports failures of the peer
+  bool detects_failures = false;  // UCX reports failures of the peer
   bool failed = false;
-  bool opens_by_hello = false;  // see above
+  bool needs_handshake = false;  // see above
   bool wires_up = false;        // the hello starts a wire-up
   bool broken = false;          // UCX has reported a failure
   unsigned wire_up_ticks = 0;
@@ -124,14 +124,14 @@ struct Endpoint {
   bool hello_received = false;  // the peer's hello has arrived
   bool direct = false;          // over shared memory, see above
   unsigned attempts = 0;        // failed attempts to send the hello
-  std::uint64_t splits = 0;     // number of fragmented puts
+  std::uint64_t fragmented_puts = 0;     // number of fragmented puts
   bool used = false;            // messages were sent or are held
   std::vector<Held> held;
 
-  bool is_open() const { return !opens_by_hello || (hello_sent && (hello_received || !tells_failures)); }
+  bool is_open() const { return !needs_handshake || (hello_sent && (hello_received || !detects_failures)); }
   // True if UCX promptly fails all sends to a dead peer. Over RDMA it waits for the NIC to report the
   // failure.
-  bool ends_by_itself() const { return tells_failures && !wires_up; }
+  bool fails_pending_sends() const { return detects_failures && !wires_up; }
   bool is_wiring() const { return wires_up && !broken && (!hello_received || *hello_in_flight); }
 };
 
@@ -156,14 +156,14 @@ struct Outgoing {
   bool is_put() const { return kind() == Kind::put; }
   // Over TCP, a large put is sent as fragments followed by a final message with the tail, and completes when
   // all of them do. For a fragment, `parent` is the put that it belongs to.
-  Outgoing* whole = nullptr;
+  Outgoing* parent = nullptr;
   std::size_t in_flight = 0;  // incomplete messages of a fragmented put
   Errc status = Errc::ok;
   ucs_memory_type_t memory_type = UCS_MEMORY_TYPE_HOST;  // location of the data
   std::unique_ptr<std::byte[]> staged;  // a host copy of the bytes, if they come from a device
   std::shared_ptr<bool> is_in_flight;   // cleared on completion
   bool waits_for_room = false;          // counted in waiting_for_room_
-  bool given_up = false;                // reported as complete although UCX still holds it
+  bool abandoned = false;                // reported as complete although UCX still holds it
   std::uint64_t token = 0;
 };
 static_assert(sizeof(Outgoing::Message) == sizeof(Header) + kNotificationSizeMax, "no padding");
@@ -181,7 +181,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
 
   Result<std::shared_ptr<LinkState>> connect(const Address& address, std::uint32_t id);
   void forget(const std::shared_ptr<LinkState>& link);
-  RemoteState reach(const LinkState&, const RegionKey& key) { return {key.region}; }
+  RemoteState open_remote(const LinkState&, const RegionKey& key) { return {key.region}; }
 
   Errc put(const std::shared_ptr<LinkState>& link, const Put& put, const std::shared_ptr<RegionState>& source,
            const RemoteState* remote);
@@ -192,19 +192,19 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   // True if there are connections or events, so that poll() must not be skipped.
   bool busy() const {
     return !endpoints_.empty() || !failed_.empty() || !closing_.empty() || !requests_.empty() ||
-           !incoming_.empty() || !news_.empty();
+           !incoming_.empty() || !pending_.empty();
   }
   // Called when a peer is reached without UCX.
-  void reached_without_library(const wire::Address&) {}
+  void on_shm_connect(const wire::Address&) {}
   // Called when ShmTransport detects that a peer has shut down or crashed.
-  void left(std::uint64_t nonce, bool /*died*/) {
+  void on_peer_left(std::uint64_t nonce, bool /*died*/) {
     if (worker_ != nullptr) fail_endpoint(nonce);
   }
   void shutdown();
 
   std::string protocol_id() const { return ucx::protocol_id(); }
   // `shm_address` is stored in wire::Address.
-  std::string address(std::string neighbours = {}) const;
+  std::string address(std::string shm_address = {}) const;
   std::string description() const;
 
  private:
@@ -220,8 +220,8 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   };
 
   // Counts the fragments received for a peer's latest fragmented put.
-  struct ReceivedParts {
-    std::uint64_t put = 0, parts = 0;
+  struct ReceivedFragments {
+    std::uint64_t put = 0, fragments = 0;
   };
 
   struct Closing {
@@ -239,53 +239,53 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
 
   ucs_status_t receive_put(const Header& header, std::span<const std::byte> notification, void* data,
                            std::size_t size, const ucp_am_recv_param_t& param);
-  void receive_part(const Header& header);
-  bool is_whole(const Header& header) const;
+  void receive_fragment(const Header& header);
+  bool has_all_fragments(const Header& header) const;
   bool all_sent() const;
-  void add_device_endpoint();
-  void check_devices();
-  void remove_device_endpoint();
+  void add_rdma_endpoint();
+  void check_rdma_endpoints();
+  void remove_rdma_endpoint();
   ucs_status_t reject(const Header& header, const ucp_am_recv_param_t& param);
   void received(Incoming& incoming, ucs_status_t status);
   void deliver(std::span<const std::byte> notification, std::uint64_t put_size);
 
   Outgoing* prepare(Header header, std::span<const std::byte> notification);
-  const std::byte* take_from_device(Outgoing* outgoing, const std::byte* data, std::size_t size);
-  Errc send_parts(Outgoing* whole, const std::byte* data, std::size_t part);
+  const std::byte* device_source(Outgoing* outgoing, const std::byte* data, std::size_t size);
+  Errc send_fragments(Outgoing* parent, const std::byte* data, std::size_t fragment);
   Errc send(Outgoing* outgoing, Endpoint& endpoint, const void* data, std::size_t size);
   Errc send_now(Outgoing* outgoing, ucp_ep_h endpoint, const void* data, std::size_t size, bool direct);
-  void send_own(Kind kind, ucp_ep_h endpoint, std::uint64_t to, std::uint64_t value);
+  void send_reply(Kind kind, ucp_ep_h endpoint, std::uint64_t to, std::uint64_t value);
   void send_control(Kind kind, Endpoint& endpoint, std::uint64_t value);
   void sent(Outgoing* outgoing, Errc status);
   void recycle(Outgoing* outgoing);
 
   static std::string lanes(ucp_ep_h endpoint);
-  std::string taken() const;
-  std::shared_ptr<Endpoint> reach(const Address& address);
-  bool create_endpoint(const Address& address, Endpoint* endpoint, bool tells_failures);
+  std::string transport_summary() const;
+  std::shared_ptr<Endpoint> open_endpoint(const Address& address);
+  bool create_endpoint(const Address& address, Endpoint* endpoint, bool detects_failures);
   void send_hello(Endpoint& endpoint);
   void advance_connections();
   void send_held(Endpoint& endpoint);
-  void end_held(Endpoint& endpoint, const LinkState* link);
+  void fail_held(Endpoint& endpoint, const LinkState* link);
   void fail_endpoint(std::uint64_t nonce);
   void broken(Endpoint& endpoint);
-  template <class Which>
-  void abort(Which&& which);
-  void close_by_force(ucp_ep_h endpoint);
+  template <class Predicate>
+  void abort(Predicate&& matches);
+  void force_close(ucp_ep_h endpoint);
   void sweep_requests();
   void sweep_failures();
   void sweep_closing();
   template <class Done>
-  bool settle(int rounds, Done&& done);
-  bool at_rest();
+  bool progress_until(int rounds, Done&& done);
+  bool is_quiescent();
   bool any_wiring() const;
 
   std::shared_ptr<Context> context_;
   ucp_worker_h worker_ = nullptr;
   int worker_fd_ = -1;  // owned by the worker
-  long starved_sleep_ns_ = 0;
+  long blocked_sleep_ns_ = 0;
   bool shared_memory_ = false;
-  bool splits_ = false;         // fragments large puts instead of using rendezvous
+  bool fragment_puts_ = false;         // fragments large puts instead of using rendezvous
   bool loopback_only_ = false;  // its addresses are valid on this host only
   std::string tls_, devices_;
 
@@ -296,13 +296,13 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   };
   std::vector<ReceivedHello> received_hellos_;  // received hellos; handled after UCX's callbacks
   std::size_t unsent_hellos_ = 0;               // endpoints whose hello was not sent
-  std::size_t device_endpoints_ = 0;            // the number of endpoints_ that use an RDMA device
-  FileDescriptor device_timer_;                 // a timer that ticks while there are such endpoints
+  std::size_t rdma_endpoints_ = 0;            // the number of endpoints_ that use an RDMA device
+  FileDescriptor rdma_timer_;                 // a timer that ticks while there are such endpoints
   struct Rejection {
     std::uint64_t from = 0, to = 0;  // sender and receiver of the rejected message
   };
   std::vector<Rejection> rejections_;                                    // to be sent after UCX's callbacks
-  std::unordered_map<std::uint64_t, ReceivedParts> received_parts_;  // by nonce
+  std::unordered_map<std::uint64_t, ReceivedFragments> received_fragments_;  // by nonce
   std::vector<Closing> closing_;
   std::vector<void*> requests_;  // UCX requests to close or flush endpoints
 

@@ -24,7 +24,7 @@ bool has_any(const std::string& lanes, std::initializer_list<std::string_view> t
 // The UCX lanes of an endpoint, as text: " tcp/lo.0 (am am_bw#0)". UCX prints "#  lane[0]:  1:tcp/lo.0 md[1]
 // -> md[1]/tcp/sysdev[255] am am_bw#0".
 std::string Core::lanes(ucp_ep_h endpoint) {
-  const std::string info = printed([&](FILE* to) { ucp_ep_print_info(endpoint, to); });
+  const std::string info = capture_output([&](FILE* to) { ucp_ep_print_info(endpoint, to); });
   std::string text;
   for (std::size_t at = info.find("lane["); at != std::string::npos; at = info.find("lane[", at + 1)) {
     const std::string line = info.substr(at, info.find('\n', at) - at);
@@ -36,17 +36,17 @@ std::string Core::lanes(ucp_ep_h endpoint) {
   return text;
 }
 
-bool Core::create_endpoint(const Address& address, Endpoint* endpoint, bool tells_failures) {
+bool Core::create_endpoint(const Address& address, Endpoint* endpoint, bool detects_failures) {
   ucp_ep_params_t params{};
   params.field_mask = UCP_EP_PARAM_FIELD_REMOTE_ADDRESS | UCP_EP_PARAM_FIELD_ERR_HANDLING_MODE;
   params.address = reinterpret_cast<const ucp_address_t*>(address.endpoint.data());
-  params.err_mode = tells_failures ? UCP_ERR_HANDLING_MODE_PEER : UCP_ERR_HANDLING_MODE_NONE;
-  if (tells_failures) {
+  params.err_mode = detects_failures ? UCP_ERR_HANDLING_MODE_PEER : UCP_ERR_HANDLING_MODE_NONE;
+  if (detects_failures) {
     params.field_mask |= UCP_EP_PARAM_FIELD_ERR_HANDLER;
     params.err_handler.cb = &Core::on_error;
     params.err_handler.arg = endpoint;
   }
-  endpoint->tells_failures = tells_failures;
+  endpoint->detects_failures = detects_failures;
   return ucp_ep_create(worker_, &params, &endpoint->handle) == UCS_OK;
 }
 
@@ -55,31 +55,31 @@ Result<std::shared_ptr<LinkState>> Core::connect(const Address& address, std::ui
   if (address.machine != machine_ && needs_shared_memory(tls_))
     return fail(Errc::unsupported,
                 "cannot share memory with the peer (is it in another container?), but UCX transports '" +
-                    tls_ + "' need it: set transport.ucx_tls to tcp,self at all peers");
+                    tls_ + "' require it; set transport.ucx_tls to tcp,self on all peers");
   const auto known = endpoints_.find(address.nonce);
-  return new_link(id, known != endpoints_.end() ? known->second : reach(address));
+  return new_link(id, known != endpoints_.end() ? known->second : open_endpoint(address));
 }
 
-std::shared_ptr<Endpoint> Core::reach(const Address& address) {
+std::shared_ptr<Endpoint> Core::open_endpoint(const Address& address) {
   auto endpoint = std::make_shared<Endpoint>();
   endpoint->core = this;
   endpoint->nonce = address.nonce;
   // UCX's shared memory does not support endpoints with failure reports. If they were requested, UCX would
   // silently use a slower transport between two processes of one host.
-  const bool neighbour = machine_ != 0 && address.machine == machine_;
+  const bool is_local = machine_ != 0 && address.machine == machine_;
   // UCX does not detect a dead peer over shared memory, so watch its process instead.
-  if (neighbour && !waiter_.watch(address.process, address.nonce)) return nullptr;
-  if (!create_endpoint(address, endpoint.get(), !neighbour) &&
-      (neighbour || !create_endpoint(address, endpoint.get(), false)))
+  if (is_local && !waiter_.watch(address.process, address.nonce)) return nullptr;
+  if (!create_endpoint(address, endpoint.get(), !is_local) &&
+      (is_local || !create_endpoint(address, endpoint.get(), false)))
     return nullptr;
   endpoints_.emplace(address.nonce, endpoint);
-  endpoint->direct = !endpoint->tells_failures && neighbour;
-  const std::string ways = endpoint->direct ? std::string() : lanes(endpoint->handle);
-  const bool over_tcp = has_any(ways, {" tcp/"});
-  endpoint->wires_up = !over_tcp && endpoint->tells_failures && has_any(ways, {" rc_", " dc_"});
-  endpoint->opens_by_hello = endpoint->direct || over_tcp || endpoint->wires_up;
-  if (endpoint->wires_up) add_device_endpoint();
-  if (endpoint->opens_by_hello) {
+  endpoint->direct = !endpoint->detects_failures && is_local;
+  const std::string lane_names = endpoint->direct ? std::string() : lanes(endpoint->handle);
+  const bool over_tcp = has_any(lane_names, {" tcp/"});
+  endpoint->wires_up = !over_tcp && endpoint->detects_failures && has_any(lane_names, {" rc_", " dc_"});
+  endpoint->needs_handshake = endpoint->direct || over_tcp || endpoint->wires_up;
+  if (endpoint->wires_up) add_rdma_endpoint();
+  if (endpoint->needs_handshake) {
     ++unsent_hellos_;
     send_hello(*endpoint);
   } else {
@@ -129,12 +129,12 @@ void Core::advance_connections() {
     }
     auto found = endpoints_.find(address->nonce);
     // The peer has connected again, so its old connection is broken, although UCX has not reported it yet.
-    if (found != endpoints_.end() && found->second->hello_received && found->second->tells_failures) {
+    if (found != endpoints_.end() && found->second->hello_received && found->second->detects_failures) {
       fail_endpoint(address->nonce);
       found = endpoints_.end();
     }
-    const std::shared_ptr<Endpoint> endpoint = found != endpoints_.end() ? found->second : reach(*address);
-    if (!endpoint || !endpoint->opens_by_hello || std::exchange(endpoint->hello_received, true)) continue;
+    const std::shared_ptr<Endpoint> endpoint = found != endpoints_.end() ? found->second : open_endpoint(*address);
+    if (!endpoint || !endpoint->needs_handshake || std::exchange(endpoint->hello_received, true)) continue;
     if (endpoint->is_open()) send_held(*endpoint);
   }
   for (const Rejection& rejection : std::exchange(rejections_, {}))
@@ -143,11 +143,11 @@ void Core::advance_connections() {
   if (unsent_hellos_ == 0 && waiting_for_room_ == 0) return;
   std::vector<std::shared_ptr<Endpoint>> waiting;  // a copy, because sending may remove endpoints
   for (const auto& [nonce, endpoint] : endpoints_)
-    if ((endpoint->opens_by_hello && !endpoint->hello_sent) || !endpoint->held.empty())
+    if ((endpoint->needs_handshake && !endpoint->hello_sent) || !endpoint->held.empty())
       waiting.push_back(endpoint);
   for (const auto& endpoint : waiting) {
     if (endpoint->failed) continue;
-    if (endpoint->opens_by_hello && !endpoint->hello_sent) {
+    if (endpoint->needs_handshake && !endpoint->hello_sent) {
       send_hello(*endpoint);
     } else if (endpoint->is_open()) {
       send_held(*endpoint);
@@ -155,19 +155,19 @@ void Core::advance_connections() {
   }
 }
 
-void Core::add_device_endpoint() {
-  if (device_endpoints_++ > 0) return;
+void Core::add_rdma_endpoint() {
+  if (rdma_endpoints_++ > 0) return;
   const auto timeout =
       std::chrono::duration_cast<std::chrono::nanoseconds>(options_.wire_up_timeout).count();
   const long tick = std::max<long>(timeout / kTicks, 1);
   itimerspec ticks{};
   ticks.it_value = ticks.it_interval = {.tv_sec = tick / 1'000'000'000, .tv_nsec = tick % 1'000'000'000};
-  (void)::timerfd_settime(device_timer_.number(), 0, &ticks, nullptr);
+  (void)::timerfd_settime(rdma_timer_.number(), 0, &ticks, nullptr);
 }
 
-void Core::check_devices() {
+void Core::check_rdma_endpoints() {
   std::uint64_t ticks = 0;
-  if (::read(device_timer_.number(), &ticks, sizeof ticks) != sizeof ticks) return;
+  if (::read(rdma_timer_.number(), &ticks, sizeof ticks) != sizeof ticks) return;
   std::vector<std::shared_ptr<Endpoint>> all;  // a copy, because sending may remove endpoints
   for (const auto& [nonce, endpoint] : endpoints_)
     if (endpoint->wires_up) all.push_back(endpoint);
@@ -185,9 +185,9 @@ void Core::check_devices() {
 }
 
 // Stops the timer when the last RDMA endpoint is removed, so that it does not wake an idle fabric.
-void Core::remove_device_endpoint() {
+void Core::remove_rdma_endpoint() {
   constexpr itimerspec kNoTicks{};
-  if (--device_endpoints_ == 0) (void)::timerfd_settime(device_timer_.number(), 0, &kNoTicks, nullptr);
+  if (--rdma_endpoints_ == 0) (void)::timerfd_settime(rdma_timer_.number(), 0, &kNoTicks, nullptr);
 }
 
 bool Core::all_sent() const {
@@ -212,7 +212,7 @@ void Core::send_held(Endpoint& endpoint) {
 }
 
 // Reports the held messages as peer_gone: the puts of one link, or all messages if `link` is null.
-void Core::end_held(Endpoint& endpoint, const LinkState* link) {
+void Core::fail_held(Endpoint& endpoint, const LinkState* link) {
   std::erase_if(endpoint.held, [&](const Held& held) {
     if (link != nullptr && (held.outgoing->link.get() != link || held.outgoing->kind() == Kind::notification))
       return false;

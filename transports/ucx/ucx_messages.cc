@@ -12,7 +12,7 @@ namespace {
 
 // Put data that fits in one UCX TCP segment alongside the headers and a notification. A segment is 64 KiB
 // unless UCX_TCP_RX_SEG_SIZE is set.
-constexpr std::size_t kPart = (64 << 10) - 1024;
+constexpr std::size_t kFragmentSize = (64 << 10) - 1024;
 static_assert(sizeof(Header) + kNotificationSizeMax + 256 <= 1024);
 
 }  // namespace
@@ -34,8 +34,8 @@ Outgoing* Core::prepare(Header header, std::span<const std::byte> notification) 
 void Core::recycle(Outgoing* outgoing) {
   outgoing->link.reset();
   outgoing->source.reset();
-  outgoing->given_up = false;
-  outgoing->whole = nullptr;
+  outgoing->abandoned = false;
+  outgoing->parent = nullptr;
   outgoing->memory_type = UCS_MEMORY_TYPE_HOST;
   outgoing->staged.reset();
   if (const auto flag = std::exchange(outgoing->is_in_flight, nullptr)) *flag = false;
@@ -53,7 +53,7 @@ Errc Core::send(Outgoing* outgoing, Endpoint& endpoint, const void* data, std::s
     if (status != Errc::would_block || !direct) return status;
   }
   endpoint.held.push_back({outgoing, data, size});
-  if (!endpoint.tells_failures && !std::exchange(outgoing->waits_for_room, true)) ++waiting_for_room_;
+  if (!endpoint.detects_failures && !std::exchange(outgoing->waits_for_room, true)) ++waiting_for_room_;
   return Errc::ok;
 }
 
@@ -78,14 +78,14 @@ Errc Core::send_now(Outgoing* outgoing, ucp_ep_h endpoint, const void* data, std
   }
   if (request == nullptr) {
     sent(outgoing, Errc::ok);  // UCX calls no callback in this case
-  } else if (outgoing->link && !outgoing->link->endpoint->tells_failures &&
+  } else if (outgoing->link && !outgoing->link->endpoint->detects_failures &&
              !std::exchange(outgoing->waits_for_room, true)) {
     ++waiting_for_room_;
   }
   return Errc::ok;
 }
 
-void Core::send_own(Kind kind, ucp_ep_h endpoint, std::uint64_t to, std::uint64_t value) {
+void Core::send_reply(Kind kind, ucp_ep_h endpoint, std::uint64_t to, std::uint64_t value) {
   Outgoing* outgoing = prepare({.kind = kind, .to = to, .region = value}, {});
   if (send_now(outgoing, endpoint, nullptr, 0, false) != Errc::ok) recycle(outgoing);
 }
@@ -109,26 +109,26 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
   outgoing->source = source;
   outgoing->token = put.token;
   ++link->puts;
-  if (source) ++source->puts_named;
+  if (source) ++source->pending_puts;
   const std::byte* data = put.size > 0 ? source->memory.data + put.source_offset : nullptr;
   Errc status = Errc::ok;
   if (data != nullptr && source->device) {
-    data = take_from_device(outgoing, data, put.size);
+    data = device_source(outgoing, data, put.size);
     if (data == nullptr) status = Errc::io;
   }
   if (status != Errc::ok) {
     // Nothing was started.
-  } else if (splits_ && put.size > kPart) {
+  } else if (fragment_puts_ && put.size > kFragmentSize) {
     // UCX reassembles multi-segment messages in a temporary buffer, whereas a single segment is copied
     // directly while it is still in the cache. A put has at most 2^16 fragments.
-    const std::size_t part = std::max(kPart, put.size / 60'000);
-    status = send_parts(outgoing, data, part);
+    const std::size_t fragment = std::max(kFragmentSize, put.size / 60'000);
+    status = send_fragments(outgoing, data, fragment);
   } else {
     status = send(outgoing, *link->endpoint, data, put.size);
   }
   if (status != Errc::ok) {
     --link->puts;
-    if (source) --source->puts_named;
+    if (source) --source->pending_puts;
     recycle(outgoing);
     if (status == Errc::peer_gone) fail_endpoint(link->endpoint->nonce);
     return status;
@@ -139,50 +139,50 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
 
 // Returns the address for UCX to read: the device memory itself, or a staged host copy. Returns null if the
 // copy fails.
-const std::byte* Core::take_from_device(Outgoing* outgoing, const std::byte* data, std::size_t size) {
+const std::byte* Core::device_source(Outgoing* outgoing, const std::byte* data, std::size_t size) {
   if (options_.device.is_direct()) {
     outgoing->memory_type = UCS_MEMORY_TYPE_CUDA;
     return data;
   }
   outgoing->staged.reset(new std::byte[size]);
   const bool copied =
-      copy_bytes(options_.device.memory.get(), data, outgoing->staged.get(), size, &device_trouble_);
+      copy_bytes(options_.device.memory.get(), data, outgoing->staged.get(), size, &device_error_);
   return copied ? outgoing->staged.get() : nullptr;
 }
 
 // Returns ok if at least one fragment was posted; a Completion then follows, even if the link fails. Any
 // other result means that nothing was sent.
-Errc Core::send_parts(Outgoing* whole, const std::byte* data, std::size_t part) {
-  const std::shared_ptr<LinkState> link = whole->link;
-  Header& last = whole->message.header;
-  const std::uint64_t number = ++link->endpoint->splits << 16;
-  whole->in_flight = 1;
+Errc Core::send_fragments(Outgoing* parent, const std::byte* data, std::size_t fragment) {
+  const std::shared_ptr<LinkState> link = parent->link;
+  Header& last = parent->message.header;
+  const std::uint64_t number = ++link->endpoint->fragmented_puts << 16;
+  parent->in_flight = 1;
   std::size_t at = 0;
-  for (; last.size - at > part; at += part) {
+  for (; last.size - at > fragment; at += fragment) {
     Header header = last;
-    header.kind = Kind::part;
+    header.kind = Kind::fragment;
     header.offset += at;
-    header.size = part;
+    header.size = fragment;
     header.sequence = number;
     Outgoing* outgoing = prepare(header, {});
     outgoing->link = link;
-    outgoing->whole = whole;
-    outgoing->memory_type = whole->memory_type;
-    ++whole->in_flight;
-    const Errc status = send(outgoing, *link->endpoint, data + at, part);
+    outgoing->parent = parent;
+    outgoing->memory_type = parent->memory_type;
+    ++parent->in_flight;
+    const Errc status = send(outgoing, *link->endpoint, data + at, fragment);
     if (status == Errc::ok) continue;
     recycle(outgoing);
     if (at == 0) return status;
-    --whole->in_flight;
-    sent(whole, Errc::peer_gone);
+    --parent->in_flight;
+    sent(parent, Errc::peer_gone);
     fail_endpoint(link->endpoint->nonce);
     return Errc::ok;
   }
   last.offset += at;
   last.size -= at;
-  last.sequence = number | (at / part);
-  if (send(whole, *link->endpoint, data + at, last.size) != Errc::ok) {
-    sent(whole, Errc::peer_gone);
+  last.sequence = number | (at / fragment);
+  if (send(parent, *link->endpoint, data + at, last.size) != Errc::ok) {
+    sent(parent, Errc::peer_gone);
     fail_endpoint(link->endpoint->nonce);
   }
   return Errc::ok;
@@ -211,15 +211,15 @@ void Core::on_sent(void* request, ucs_status_t status, void* user_data) {
 }
 
 void Core::sent(Outgoing* outgoing, Errc status) {
-  if (Outgoing* const whole = outgoing->whole; whole != nullptr) {
+  if (Outgoing* const parent = outgoing->parent; parent != nullptr) {
     recycle(outgoing);
-    return sent(whole, status);
+    return sent(parent, status);
   }
   if (status != Errc::ok) outgoing->status = status;
   if (outgoing->in_flight > 0 && --outgoing->in_flight > 0) return;
   status = outgoing->status;
-  if (outgoing->is_put() && !outgoing->given_up)
-    news_.ended.push_back({{outgoing->token, status}, outgoing->link, outgoing->source});
+  if (outgoing->is_put() && !outgoing->abandoned)
+    pending_.completions.push_back({{outgoing->token, status}, outgoing->link, outgoing->source});
   if (outgoing->kind() == Kind::notification) --outgoing->link->notifications;
   recycle(outgoing);
 }
@@ -230,7 +230,7 @@ void Core::on_error(void* arg, ucp_ep_h, ucs_status_t) {
 }
 
 void Core::deliver(std::span<const std::byte> notification, std::uint64_t put_size) {
-  news_.notifications.emplace_back(notification);
+  pending_.notifications.emplace_back(notification);
   traffic_.bytes_received += put_size + notification.size();
 }
 
@@ -246,7 +246,7 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
   const std::span notification(static_cast<const std::byte*>(message) + sizeof header,
                          message_size - sizeof header);
   if (header.magic != wire::kMagic || header.notification_size != notification.size() || notification.size() > kNotificationSizeMax ||
-      (header.kind != Kind::put && header.kind != Kind::part && header.kind != Kind::hello && size != 0)) {
+      (header.kind != Kind::put && header.kind != Kind::fragment && header.kind != Kind::hello && size != 0)) {
     ++core.rejected_;
     return UCS_OK;
   }
@@ -258,7 +258,7 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
     if (header.to != core.nonce_) return core.reject(header, *param);
     switch (header.kind) {
       case Kind::put:
-      case Kind::part: return core.receive_put(header, notification, data, size, *param);
+      case Kind::fragment: return core.receive_put(header, notification, data, size, *param);
       case Kind::notification: core.deliver(notification, 0); return UCS_OK;
       case Kind::hello:
         if (size > 0 && header.size <= size && (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) == 0)
@@ -271,7 +271,7 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
                       [&](const ReceivedHello& hello) { return hello.from == header.from; });
         core.fail_endpoint(header.from);
         return UCS_OK;
-      case Kind::landed:  // sent by libfabric fabrics and in rings only
+      case Kind::written:  // sent by libfabric fabrics and in rings only
       case Kind::rejected: break;
     }
   } catch (const std::bad_alloc&) {
@@ -285,7 +285,7 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
 ucs_status_t Core::reject(const Header& header, const ucp_am_recv_param_t& param) {
   ++rejected_;
   if ((param.recv_attr & UCP_AM_RECV_ATTR_FIELD_REPLY_EP) != 0) {
-    send_own(Kind::rejected, param.reply_ep, header.from, header.to);
+    send_reply(Kind::rejected, param.reply_ep, header.from, header.to);
   } else {
     rejections_.push_back({header.from, header.to});
   }
@@ -294,7 +294,7 @@ ucs_status_t Core::reject(const Header& header, const ucp_am_recv_param_t& param
 
 ucs_status_t Core::receive_put(const Header& header, std::span<const std::byte> notification, void* data,
                                std::size_t size, const ucp_am_recv_param_t& param) {
-  if (header.size != size || !is_whole(header)) return reject(header, param);
+  if (header.size != size || !has_all_fragments(header)) return reject(header, param);
   if (size == 0) {
     deliver(notification, 0);
     return UCS_OK;
@@ -306,16 +306,16 @@ ucs_status_t Core::receive_put(const Header& header, std::span<const std::byte> 
     return reject(header, param);
   std::byte* to = region->memory.data + header.offset;
   if ((param.recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) == 0) {
-    if (!copy_bytes(region->device.get(), static_cast<const std::byte*>(data), to, size, &device_trouble_))
+    if (!copy_bytes(region->device.get(), static_cast<const std::byte*>(data), to, size, &device_error_))
       return reject(header, param);
-    if (header.kind == Kind::part) {
-      receive_part(header);
+    if (header.kind == Kind::fragment) {
+      receive_fragment(header);
     } else {
       deliver(notification, size);
     }
     return UCS_OK;
   }
-  if (header.kind == Kind::part) return reject(header, param);  // fragments are always sent eagerly
+  if (header.kind == Kind::fragment) return reject(header, param);  // fragments are always sent eagerly
 
   auto owned = std::make_unique<Incoming>();
   Incoming* incoming = owned.get();
@@ -347,19 +347,19 @@ ucs_status_t Core::receive_put(const Header& header, std::span<const std::byte> 
   return UCS_INPROGRESS;  // UCX owns the descriptor after ucp_am_recv_data_nbx()
 }
 
-void Core::receive_part(const Header& header) {
-  ReceivedParts& so_far = received_parts_[header.from];
-  if (so_far.put != header.sequence) so_far = {header.sequence, 0};
-  ++so_far.parts;
+void Core::receive_fragment(const Header& header) {
+  ReceivedFragments& count = received_fragments_[header.from];
+  if (count.put != header.sequence) count = {header.sequence, 0};
+  ++count.fragments;
   traffic_.bytes_received += header.size;
 }
 
 // Checks that all fragments of a put arrived before its final message. This only fails if UCX violates its
 // per-endpoint ordering guarantee.
-bool Core::is_whole(const Header& header) const {
-  if (header.kind == Kind::part || header.sequence == 0) return true;
-  const auto so_far = received_parts_.find(header.from);
-  return so_far != received_parts_.end() && (so_far->second.put | so_far->second.parts) == header.sequence;
+bool Core::has_all_fragments(const Header& header) const {
+  if (header.kind == Kind::fragment || header.sequence == 0) return true;
+  const auto count = received_fragments_.find(header.from);
+  return count != received_fragments_.end() && (count->second.put | count->second.fragments) == header.sequence;
 }
 
 void Core::on_received(void* request, ucs_status_t status, std::size_t, void* user_data) {
@@ -370,16 +370,16 @@ void Core::on_received(void* request, ucs_status_t status, std::size_t, void* us
 
 void Core::received(Incoming& incoming, ucs_status_t status) {
   const RegionState& region = *incoming.region;
-  bool landed = status == UCS_OK && !region.retired;
-  if (landed && incoming.bounce) {
-    landed = copy_bytes(region.device.get(), incoming.bounce.get(), region.memory.data + incoming.offset,
-                        incoming.size, &device_trouble_);
-  } else if (landed && region.device) {
-    const auto settled = region.device->settle();
-    if (!settled) device_trouble_ = settled.error().message;
-    landed = settled.has_value();
+  bool written = status == UCS_OK && !region.retired;
+  if (written && incoming.bounce) {
+    written = copy_bytes(region.device.get(), incoming.bounce.get(), region.memory.data + incoming.offset,
+                        incoming.size, &device_error_);
+  } else if (written && region.device) {
+    const auto settled = region.device->flush_remote_writes();
+    if (!settled) device_error_ = settled.error().message;
+    written = settled.has_value();
   }
-  if (landed) {
+  if (written) {
     deliver(incoming.notification.bytes(), incoming.size);
   } else {
     // The sender considers the put delivered, so take its link down.

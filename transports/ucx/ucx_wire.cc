@@ -17,7 +17,7 @@ std::string protocol_id() {
 namespace {
 
 // True if a value of UCX_TLS names one of these transports, or excludes others ("^tcp").
-bool names_one_of(std::string_view tls, std::initializer_list<std::string_view> transports) {
+bool selects_any(std::string_view tls, std::initializer_list<std::string_view> transports) {
   if (tls.starts_with('^')) return true;
   while (!tls.empty()) {
     const std::size_t comma = tls.find(',');
@@ -34,29 +34,29 @@ bool names_one_of(std::string_view tls, std::initializer_list<std::string_view> 
 }  // namespace
 
 bool allows_shared_memory(std::string_view tls) {
-  return names_one_of(tls, {"all", "sm", "shm", "mm", "posix", "sysv", "xpmem"});
+  return selects_any(tls, {"all", "sm", "shm", "mm", "posix", "sysv", "xpmem"});
 }
 
 bool may_use_rdma(std::string_view tls) {
   std::error_code error;
-  return names_one_of(tls, {"all", "ib", "rc", "rc_v", "rc_x", "rc_verbs", "rc_mlx5", "dc", "dc_x", "dc_mlx5",
+  return selects_any(tls, {"all", "ib", "rc", "rc_v", "rc_x", "rc_verbs", "rc_mlx5", "dc", "dc_x", "dc_mlx5",
                             "ud", "ud_v", "ud_x", "ud_verbs", "ud_mlx5"}) &&
          !std::filesystem::is_empty("/sys/class/infiniband", error) && !error;
 }
 
 bool needs_shared_memory(std::string_view tls) {
-  return allows_shared_memory(tls) && !names_one_of(tls, {"all", "tcp"}) && !may_use_rdma(tls);
+  return allows_shared_memory(tls) && !selects_any(tls, {"all", "tcp"}) && !may_use_rdma(tls);
 }
 
 bool may_wire_up(std::string_view tls) {
-  return may_use_rdma(tls) && names_one_of(tls, {"all", "ib", "rc", "rc_v", "rc_x", "rc_verbs", "rc_mlx5",
+  return may_use_rdma(tls) && selects_any(tls, {"all", "ib", "rc", "rc_v", "rc_x", "rc_verbs", "rc_mlx5",
                                                  "dc", "dc_x", "dc_mlx5"});
 }
 
 bool are_loopback(std::string_view devices) {
   bool any = false;
   for (const NetworkAddress& address : network_addresses()) {
-    if (!names_one_of(devices, {address.interface})) continue;
+    if (!selects_any(devices, {address.interface})) continue;
     if (!address.loopback) return false;
     any = true;
   }
@@ -68,8 +68,8 @@ bool are_loopback(std::string_view devices) {
 std::string advertised(std::string_view devices) {
   std::string text;
   for (const NetworkAddress& address : network_addresses()) {
-    const bool meant = devices == "all" ? !address.loopback : names_one_of(devices, {address.interface});
-    if (meant && !address.link_local)
+    const bool selected = devices == "all" ? !address.loopback : selects_any(devices, {address.interface});
+    if (selected && !address.link_local)
       text += (text.empty() ? "" : ", ") + address.interface + " " + address.text;
   }
   return text.empty() ? "no IP address" : text;

@@ -17,8 +17,8 @@
 #include <vector>
 
 #include "base/serial.h"
-#include "benchmarks/figures.h"
-#include "benchmarks/talk.h"
+#include "benchmarks/common.h"
+#include "benchmarks/process.h"
 #include "benchmarks/transport_measure.h"
 #include "base/interfaces.h"
 #include "transports/libfabric/ofi_provider.h"

@@ -13,9 +13,9 @@
 #include "base/memory.h"
 #include "base/reserved_port.h"
 #include "kernels/parallel.h"
-#include "benchmarks/figures.h"
+#include "benchmarks/common.h"
 #include "benchmarks/memory_limits.h"
-#include "benchmarks/talk.h"
+#include "benchmarks/process.h"
 #include "runtime/session/session.h"
 #include "topologies/topology_spec.h"
 

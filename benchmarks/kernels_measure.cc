@@ -15,7 +15,7 @@
 #include "kernels/parallel.h"
 #include "kernels/vector.h"
 #include "benchmarks/codec_cases.h"
-#include "benchmarks/figures.h"
+#include "benchmarks/common.h"
 #include "benchmarks/memory_limits.h"
 #include "benchmarks/torch_reference.h"
 

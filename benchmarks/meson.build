@@ -1,5 +1,5 @@
 # `gossamer bench`: nothing else depends on it.
-bench_sources = ['codec_cases.cc', 'device_measure.cc', 'exchange_measure.cc', 'kernels_measure.cc', 'memory_limits.cc', 'talk.cc', 'torch_reference.cc',
+bench_sources = ['codec_cases.cc', 'device_measure.cc', 'exchange_measure.cc', 'kernels_measure.cc', 'memory_limits.cc', 'process.cc', 'torch_reference.cc',
   'transport_measure.cc', 'transport_references.cc']
 bench_sources += libfabric_dep.found() ? 'bare_libfabric.cc' : 'bare_libfabric_stub.cc'
 benchmarks_lib = static_library('gossamer_benchmarks', bench_sources, include_directories: root_inc,

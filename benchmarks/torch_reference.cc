@@ -10,7 +10,7 @@
 #include <sstream>
 
 #include "base/file_descriptor.h"
-#include "benchmarks/talk.h"
+#include "benchmarks/process.h"
 
 namespace gossamer::bench {
 namespace {

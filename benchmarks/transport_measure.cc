@@ -15,7 +15,7 @@
 #include "base/relax.h"
 #include "base/serial.h"
 #include "benchmarks/bare_libfabric.h"
-#include "benchmarks/talk.h"
+#include "benchmarks/process.h"
 
 namespace gossamer::bench {
 namespace {

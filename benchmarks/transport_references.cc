@@ -12,8 +12,8 @@
 
 #include "base/reserved_port.h"
 #include "benchmarks/bare_libfabric.h"
-#include "benchmarks/figures.h"
-#include "benchmarks/talk.h"
+#include "benchmarks/common.h"
+#include "benchmarks/process.h"
 
 namespace gossamer::bench {
 namespace {

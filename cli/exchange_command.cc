@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "benchmarks/exchange_measure.h"
-#include "benchmarks/figures.h"
+#include "benchmarks/common.h"
 #include "runtime/report/table.h"
 
 namespace gossamer {

@@ -8,7 +8,7 @@
 
 #include "kernels/cuda/cuda.h"
 #include "benchmarks/device_measure.h"
-#include "benchmarks/figures.h"
+#include "benchmarks/common.h"
 #include "benchmarks/kernels_measure.h"
 
 namespace gossamer {

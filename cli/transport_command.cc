@@ -12,7 +12,7 @@
 #include <string>
 #include <vector>
 
-#include "benchmarks/figures.h"
+#include "benchmarks/common.h"
 #include "benchmarks/transport_measure.h"
 #include "benchmarks/transport_references.h"
 #include "runtime/report/table.h"

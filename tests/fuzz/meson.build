@@ -4,9 +4,9 @@ fuzz_deps = {
   'control': [control_dep, boost_dep, protobuf_dep],
   'decode': [kernels_dep],
   'membership': [gossip_dep],
-  'notice': [transports_dep],
+  'notification': [transports_dep],
   'ring': [transports_dep],
-  'runfile': [config_dep],
+  'config': [config_dep],
   'topology': [topologies_dep],
   'wire': [transports_dep, xxhash_dep],
 }

@@ -15,7 +15,7 @@
 
 #include "tests/transports/fabric_harness.h"
 #include "tests/transports/pipe_messages.h"
-#include "tests/transports/wires.h"
+#include "tests/transports/transport_cases.h"
 
 extern char** environ;
 

@@ -6,11 +6,11 @@ fabric_backends = static_library('fabric_backends', 'backends.cc', 'fake_cuda.cc
   cpp_args: '-DFAKE_CUDA_DRIVER="@0@"'.format(fake_cuda_driver.full_path()), dependencies: [transports_dep, gtest_dep])
 test('cuda memory', executable('cuda_memory_test', 'cuda_memory_test.cc', link_with: fabric_backends,
   dependencies: [transports_dep, gtest_dep]), protocol: 'gtest', depends: fake_cuda_driver)
-test('shared memory', executable('shared_memory_test', 'shared_memory_test.cc',
+test('shared memory', executable('shared_memory_test', 'common/shared_memory_test.cc',
   dependencies: [transports_dep, gtest_dep]), protocol: 'gtest')
-test('ring', executable('ring_test', 'ring_test.cc', 'shm_transport_test.cc', dependencies: [transports_dep, gtest_dep]),
+test('ring', executable('ring_test', 'common/ring_test.cc', 'common/shm_transport_test.cc', dependencies: [transports_dep, gtest_dep]),
   protocol: 'gtest', timeout: 120)
-test('wire', executable('wire_test', 'wire_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest')
+test('wire', executable('wire_test', 'common/wire_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest')
 fabric_test = executable('fabric_test', 'fabric_test.cc', 'fabric_device_test.cc', 'fabric_map_test.cc', 'faulty_test.cc',
   link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
 test('fabrics', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
@@ -37,10 +37,10 @@ fabric_processes_test = executable('fabric_processes_test', 'fabric_processes_te
   dependencies: [transports_dep, gtest_dep])
 test('fabric processes', fabric_processes_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fabric_process)
 if ucx_dep.found()
-  test('ucx', executable('ucx_test', 'ucx_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest', env: through_fabrics)
+  test('ucx', executable('ucx_test', 'ucx/ucx_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest', env: through_fabrics)
 endif
 if libfabric_dep.found()
-  test('libfabric', executable('ofi_test', 'ofi_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest', env: through_fabrics)
+  test('libfabric', executable('ofi_test', 'libfabric/ofi_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest', env: through_fabrics)
 endif
 channel_test = executable('channel_test', 'channel_test.cc', 'channel_peer_changes_test.cc', 'channel_hostile_test.cc',
   'channel_backends_test.cc', 'channel_device_test.cc', 'channel_zero_copy_test.cc', link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])

@@ -1,4 +1,4 @@
-#include "benchmarks/talk.h"
+#include "benchmarks/process.h"
 
 #include <fcntl.h>
 #include <poll.h>

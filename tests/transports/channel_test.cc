@@ -52,7 +52,8 @@ class ChannelStream : public ::testing::TestWithParam<std::tuple<StreamCase, Pay
 
 // Sends in both directions concurrently, so that faults affect acknowledgements and payloads.
 TEST_P(ChannelStream, DeliversEachPayloadOnceAndInOrder) {
-  const auto& [c, memory] = GetParam();
+  const StreamCase& c = std::get<0>(GetParam());
+  const PayloadMemory& memory = std::get<1>(GetParam());
   if (!memory.missing.empty()) GTEST_SKIP() << memory.missing;
   for (const std::uint64_t seed : {1u, 2u, 3u}) {
     SCOPED_TRACE("seed " + std::to_string(seed));

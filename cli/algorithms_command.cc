@@ -21,23 +21,23 @@ namespace {
 
 using Names = std::vector<std::string>;
 
-// Why the algorithm does not go with each of `all`; empty where it does.
+// Returns the reason why `algorithm` rejects each choice, or "" for supported choices.
 Names rejections(const Algorithm& algorithm, const std::vector<Choice>& all) {
-  Names why;
+  Names errors;
   for (const Choice& choice : all) {
     const auto fits = combine(algorithm, {&choice, 1});
-    why.push_back(fits ? "" : fits.error().message);
+    errors.push_back(fits ? "" : fits.error().message);
   }
-  return why;
+  return errors;
 }
 
-// What an algorithm is and needs, each fact with its heading.
-std::vector<std::pair<std::string, std::string>> facts(const Algorithm& algorithm) {
+// Returns the algorithm's properties and requirements as (heading, text) pairs.
+std::vector<std::pair<std::string, std::string>> properties(const Algorithm& algorithm) {
   constexpr std::string_view kWeights[] = {
-      "any", "what each peer keeps and gives away sums to 1", "rows and columns sum to 1",
-      "rows and columns sum to 1, and both directions of an edge weigh the same"};
-  constexpr std::string_view kShapes[] = {"any", "the same in every round", "a tree", "a star",
-                                          "any, of a power of two of peers"};
+      "any", "column stochastic", "doubly stochastic",
+      "doubly stochastic and symmetric"};
+  constexpr std::string_view kShapes[] = {"any", "static", "a tree", "a star",
+                                          "any; the number of peers must be a power of two"};
   const Preset* preset = find_preset(algorithm.name);
   return {{"summary", std::string(algorithm.summary)},
           {"source", std::string(algorithm.source)},
@@ -45,19 +45,19 @@ std::vector<std::pair<std::string, std::string>> facts(const Algorithm& algorith
           {"weights", std::string(kWeights[static_cast<std::size_t>(algorithm.weights)])},
           {"graph", std::string(kShapes[static_cast<std::size_t>(algorithm.shape)])},
           {"optimizer", algorithm.own_momentum ? "sgd without momentum" : "any"},
-          {"preset", preset ? std::string(preset->why) : "the simplest graph that it can work with"}};
+          {"preset", preset ? std::string(preset->rationale) : "the simplest supported graph"}};
 }
 
-// All algorithms with all choices.
+// The compatibility matrix of algorithms and choices.
 struct Grid {
   std::vector<Choice> columns = choices();
-  std::vector<Names> why;  // by algorithm and choice
+  std::vector<Names> errors;  // indexed by [algorithm][choice]
 
   Grid() {
-    for (const Algorithm& algorithm : algorithms()) why.push_back(rejections(algorithm, columns));
+    for (const Algorithm& algorithm : algorithms()) errors.push_back(rejections(algorithm, columns));
   }
 
-  // A table for each knob: its head, and then a row for each algorithm.
+  // Returns one table per setting: a header row, then one row per algorithm.
   std::vector<std::vector<Names>> tables() const {
     std::vector<std::vector<Names>> all;
     for (std::size_t column = 0; column < columns.size(); ++column) {
@@ -66,8 +66,8 @@ struct Grid {
         for (const Algorithm& algorithm : algorithms()) all.back().push_back({std::string(algorithm.name)});
       }
       all.back()[0].emplace_back(columns[column].value);
-      for (std::size_t row = 0; row < why.size(); ++row)
-        all.back()[row + 1].emplace_back(why[row][column].empty() ? "yes" : "-");
+      for (std::size_t row = 0; row < errors.size(); ++row)
+        all.back()[row + 1].emplace_back(errors[row][column].empty() ? "yes" : "-");
     }
     return all;
   }
@@ -79,17 +79,17 @@ std::string to_text() {
     text += fmt::format("{}\n    {}\n    {}\n", algorithm.name, algorithm.summary, algorithm.source);
   for (const std::vector<Names>& table : Grid().tables())
     text += "\n" + text_table(table.front(), {table.begin() + 1, table.end()});
-  return text + "\nWhy not: gossamer algorithms NAME\n";
+  return text + "\nFor details on unsupported settings, run: gossamer algorithms NAME\n";
 }
 
 std::string to_text(const Algorithm& algorithm) {
   std::string text = fmt::format("{}\n", algorithm.name);
-  for (const auto& [head, fact] : facts(algorithm)) text += fmt::format("  {:<10} {}\n", head, fact);
+  for (const auto& [head, value] : properties(algorithm)) text += fmt::format("  {:<10} {}\n", head, value);
   const std::vector<Choice> all = choices();
-  const Names why = rejections(algorithm, all);
+  const Names errors = rejections(algorithm, all);
   for (std::size_t i = 0; i < all.size(); ++i) {
     if (i == 0 || all[i].knob != all[i - 1].knob) text += fmt::format("\n{}\n", all[i].knob);
-    text += fmt::format("  {:<17}  {}\n", all[i].value, why[i].empty() ? "yes" : "no: " + why[i]);
+    text += fmt::format("  {:<17}  {}\n", all[i].value, errors[i].empty() ? "yes" : "no: " + errors[i]);
   }
   return text;
 }
@@ -97,30 +97,30 @@ std::string to_text(const Algorithm& algorithm) {
 nlohmann::ordered_json to_json(const Algorithm& algorithm) {
   nlohmann::ordered_json one;
   one["name"] = algorithm.name;
-  for (const auto& [head, fact] : facts(algorithm)) one[head] = fact;
+  for (const auto& [head, value] : properties(algorithm)) one[head] = value;
   one["asynchronous"] = algorithm.asynchronous;
   one["keeps_mean"] = algorithm.keeps_mean;
   one["combines"] = nlohmann::ordered_json::array();
   const std::vector<Choice> all = choices();
-  const Names why = rejections(algorithm, all);
+  const Names errors = rejections(algorithm, all);
   for (std::size_t i = 0; i < all.size(); ++i) {
     nlohmann::ordered_json settings;
     for (const Choice::Setting& setting : all[i].settings) settings[std::string(setting.key)] = setting.value;
     nlohmann::ordered_json cell = {
-        {"knob", all[i].knob}, {"value", all[i].value}, {"settings", settings}, {"yes", why[i].empty()}};
-    if (!why[i].empty()) cell["why"] = why[i];
+        {"knob", all[i].knob}, {"value", all[i].value}, {"settings", settings}, {"yes", errors[i].empty()}};
+    if (!errors[i].empty()) cell["why"] = errors[i];
     one["combines"].push_back(std::move(cell));
   }
   return one;
 }
 
-// The sentence with "it" instead of the name, so that one sentence can stand for several algorithms.
-std::string about_it(const std::string& sentence, std::string_view name) {
+// Replaces the algorithm's name with a placeholder, so that identical messages can share a table row.
+std::string replace_name(const std::string& message, std::string_view name) {
   const std::regex whole_word(fmt::format("(^|[^A-Za-z0-9-]){}(?![A-Za-z0-9-])", name));
-  return std::regex_replace(sentence, whole_word, "$1it");
+  return std::regex_replace(message, whole_word, "$1NAME");
 }
 
-// For docs/algorithms.md, between the two comments that a test looks for.
+// Generates the tables in docs/algorithms.md. A test finds them by the enclosing HTML comments.
 std::string to_markdown() {
   const Grid grid;
   std::string text = "<!-- combinations: written by `gossamer algorithms --markdown` -->\n";
@@ -132,21 +132,21 @@ std::string to_markdown() {
                           fmt::join(table[row].begin() + 1, table[row].end(), " | "));
     text += "\n\n";
   }
-  text += "| | algorithms | why not |\n|---|---|---|\n";
+  text += "| setting | algorithms | reason |\n|---|---|---|\n";
   for (std::size_t column = 0; column < grid.columns.size(); ++column) {
-    std::vector<std::pair<std::string, std::string>> reasons;  // sentence, algorithms
-    for (std::size_t row = 0; row < grid.why.size(); ++row) {
-      if (grid.why[row][column].empty()) continue;
-      const std::string name(algorithms()[row].name), sentence = about_it(grid.why[row][column], name);
-      const auto same = std::ranges::find(reasons, sentence, &std::pair<std::string, std::string>::first);
+    std::vector<std::pair<std::string, std::string>> reasons;  // (message, algorithm names)
+    for (std::size_t row = 0; row < grid.errors.size(); ++row) {
+      if (grid.errors[row][column].empty()) continue;
+      const std::string name(algorithms()[row].name), message = replace_name(grid.errors[row][column], name);
+      const auto same = std::ranges::find(reasons, message, &std::pair<std::string, std::string>::first);
       if (same == reasons.end())
-        reasons.emplace_back(sentence, name);
+        reasons.emplace_back(message, name);
       else
         same->second += ", " + name;
     }
-    for (const auto& [sentence, names] : reasons)
+    for (const auto& [message, names] : reasons)
       text += fmt::format("| {}: {} | {} | {} |\n", grid.columns[column].knob, grid.columns[column].value,
-                          names, sentence);
+                          names, message);
   }
   return text + "<!-- end of combinations -->\n";
 }
@@ -160,17 +160,17 @@ Command algorithms_command() {
   };
   const auto flags = std::make_shared<Flags>();
   const auto run = [flags] {
-    const auto rejected = [](const std::string& why) {
-      return reject("gossamer algorithms", {Errc::invalid_argument, why});
+    const auto rejected = [](const std::string& message) {
+      return reject("gossamer algorithms", {Errc::invalid_argument, message});
     };
     const Algorithm* one = find_algorithm(flags->name);
     if (!flags->name.empty() && !one) {
       Names known;
       for (const Algorithm& algorithm : algorithms()) known.emplace_back(algorithm.name);
       return rejected(
-          fmt::format("there is no algorithm {}; {}", flags->name, suggestion(flags->name, known)));
+          fmt::format("unknown algorithm {}; {}", flags->name, suggestion(flags->name, known)));
     }
-    if (one && flags->markdown) return rejected("--markdown is about all algorithms; leave the name away");
+    if (one && flags->markdown) return rejected("--markdown covers all algorithms; omit the name");
     if (flags->json) {
       nlohmann::ordered_json all = nlohmann::ordered_json::array();
       if (!one)
@@ -183,13 +183,13 @@ Command algorithms_command() {
   };
   return {
       .name = "algorithms",
-      .help = "The algorithms, and which settings go with which of them",
+      .help = "List the algorithms and the settings that they support",
       .arguments = {{"NAME", &flags->name,
-                     "Only this one: what it needs, and why it does not go with what it does not go with"},
-                    {"--json", &flags->json, "For programs"},
+                     "Show one algorithm's requirements and why it rejects certain settings"},
+                    {"--json", &flags->json, "Print JSON"},
                     {.name = "--markdown",
                      .value = &flags->markdown,
-                     .help = "The tables of docs/algorithms.md, of all algorithms",
+                     .help = "Print the compatibility tables as Markdown",
                      .excludes = "--json"}},
       .run = run};
 }

@@ -1,4 +1,4 @@
-// `gossamer bench`: measures parts of Gossamer on this machine, beside other programs that do the same.
+// `gossamer bench`: benchmarks Gossamer's components against reference implementations.
 #pragma once
 
 #include <string>
@@ -9,21 +9,21 @@
 
 namespace gossamer {
 
-// The subcommands, each defined in the file of that name.
+// Each subcommand is defined in the file of the same name.
 Command exchange_command();
 Command kernels_command();
 Command transport_command();
 
-// An option with a number from `least` to `most`, or with a list of such numbers.
+// Returns an option that takes a number, or a list of numbers, in [min, max].
 template <class Value>
-Argument number(std::string name, Value* value, std::string help, std::string type, double least,
-                double most) {
+Argument number(std::string name, Value* value, std::string help, std::string type, double min,
+                double max) {
   return {.name = std::move(name),
           .value = value,
           .help = std::move(help),
           .type = std::move(type),
-          .least = least,
-          .most = most,
+          .min = min,
+          .max = max,
           .list = !std::is_arithmetic_v<Value>};
 }
 

@@ -19,53 +19,53 @@
 namespace gossamer {
 namespace {
 
-// Each returns false where `word` is no such value.
-bool convert(const Argument& argument, const std::string& word, std::string* value) {
-  *value = word;
-  if (word.empty())  // which would mean the same as no such argument
-    throw CLI::ValidationError(argument.name, "is empty; has the shell the variable that you mean?");
-  if (argument.words.empty() || std::ranges::find(argument.words, word) != argument.words.end()) return true;
-  throw CLI::ValidationError(argument.name, word + " is not known here; " + suggestion(word, argument.words));
+// The convert() overloads return false if `arg` cannot be parsed.
+bool convert(const Argument& argument, const std::string& arg, std::string* value) {
+  *value = arg;
+  if (arg.empty())  // an empty value would be treated as absent
+    throw CLI::ValidationError(argument.name, "must not be empty; check for an unset shell variable");
+  if (argument.choices.empty() || std::ranges::find(argument.choices, arg) != argument.choices.end()) return true;
+  throw CLI::ValidationError(argument.name, arg + " is not a valid choice; " + suggestion(arg, argument.choices));
 }
 
 template <class Number>
-bool convert(const Argument& argument, const std::string& word, Number* value) {
-  const char* const end = word.data() + word.size();
-  const auto [stop, error] = std::from_chars(word.data(), end, *value);
+bool convert(const Argument& argument, const std::string& arg, Number* value) {
+  const char* const end = arg.data() + arg.size();
+  const auto [stop, error] = std::from_chars(arg.data(), end, *value);
   if (error != std::errc() || stop != end) return false;
   const auto number = static_cast<double>(*value);
-  if (number >= argument.least && number <= argument.most) return true;
+  if (number >= argument.min && number <= argument.max) return true;
   throw CLI::ValidationError(
-      argument.name, std::isinf(argument.most)
-                         ? fmt::format("{} is below {}", word, argument.least)
-                         : fmt::format("{} is not from {} to {}", word, argument.least, argument.most));
+      argument.name, std::isinf(argument.max)
+                         ? fmt::format("{} is less than the minimum of {}", arg, argument.min)
+                         : fmt::format("{} is outside the range [{}, {}]", arg, argument.min, argument.max));
 }
 
-bool convert(const Argument& argument, const std::string& word,
+bool convert(const Argument& argument, const std::string& arg,
              std::pair<std::string, std::string>* setting) {
-  const std::size_t equals = word.find('=');
+  const std::size_t equals = arg.find('=');
   if (equals == std::string::npos || equals == 0)
     throw CLI::ValidationError(
-        fmt::format("{} {}", argument.name, word),
-        fmt::format("a key and a value are needed; write for instance {} trainer.epochs=3", argument.name));
-  *setting = {word.substr(0, equals), word.substr(equals + 1)};
+        fmt::format("{} {}", argument.name, arg),
+        fmt::format("expected KEY=VALUE, e.g. {} trainer.epochs=3", argument.name));
+  *setting = {arg.substr(0, equals), arg.substr(equals + 1)};
   return true;
 }
 
-bool convert(const Argument& argument, const std::string& word, std::optional<std::size_t>* value) {
-  return convert(argument, word, &value->emplace());
+bool convert(const Argument& argument, const std::string& arg, std::optional<std::size_t>* value) {
+  return convert(argument, arg, &value->emplace());
 }
 
 template <class Value>
-bool store(const Argument& argument, const std::vector<std::string>& words, Value* value) {
-  return convert(argument, words.back(), value);
+bool store(const Argument& argument, const std::vector<std::string>& args, Value* value) {
+  return convert(argument, args.back(), value);
 }
 
 template <class Value>
-bool store(const Argument& argument, const std::vector<std::string>& words, std::vector<Value>* values) {
-  values->resize(words.size());
-  for (std::size_t i = 0; i < words.size(); ++i)
-    if (!convert(argument, words[i], &(*values)[i])) return false;
+bool store(const Argument& argument, const std::vector<std::string>& args, std::vector<Value>* values) {
+  values->resize(args.size());
+  for (std::size_t i = 0; i < args.size(); ++i)
+    if (!convert(argument, args[i], &(*values)[i])) return false;
   return true;
 }
 
@@ -79,8 +79,8 @@ bool is_vector(const void*) { return false; }
 
 // `argument` must outlive `app`.
 void add(CLI::App* app, const Argument& argument) {
-  const CLI::callback_t take = [&argument](const CLI::results_t& words) {
-    return std::visit([&](auto* value) { return store(argument, words, value); }, argument.value);
+  const CLI::callback_t take = [&argument](const CLI::results_t& args) {
+    return std::visit([&](auto* value) { return store(argument, args, value); }, argument.value);
   };
   CLI::Option* option = nullptr;
   if (std::holds_alternative<bool*>(argument.value)) {
@@ -113,85 +113,84 @@ void describe(CLI::App* app, const Command& command) {
   }
 }
 
-// The flags or the commands that are valid where an unknown word was found.
-std::vector<std::string> known_words(const CLI::App& command, bool flags) {
-  std::vector<std::string> words;
+// Returns the flags or subcommands of `command`, as candidates for a spelling suggestion.
+std::vector<std::string> known_names(const CLI::App& command, bool flags) {
+  std::vector<std::string> args;
   if (flags) {
     for (const CLI::Option* option : command.get_options())
-      for (const std::string& name : option->get_lnames()) words.push_back("--" + name);
+      for (const std::string& name : option->get_lnames()) args.push_back("--" + name);
   } else {
     for (const CLI::App* sub : command.get_subcommands([](const CLI::App*) { return true; }))
-      words.push_back(sub->get_name());
+      args.push_back(sub->get_name());
   }
-  return words;
+  return args;
 }
 
-int explain(const CLI::App& app, const CLI::ParseError& error, bool takes_rest) {
-  // The unknown word belongs to the innermost subcommand that was recognised.
+int report_usage_error(const CLI::App& app, const CLI::ParseError& error, bool takes_rest) {
+  // An unknown argument belongs to the innermost recognized subcommand.
   const CLI::App* command = &app;
   std::string name = app.get_name();
   while (!command->get_subcommands().empty()) {
     command = command->get_subcommands().front();
     name += " " + command->get_name();
   }
-  std::string words = error.what();
+  std::string message = error.what();
   if (const auto rest = app.remaining(true); !rest.empty()) {
-    const std::string word = rest.front().substr(0, rest.front().find('='));
-    const bool flag = word.starts_with("-");
-    const auto known = known_words(*command, flag);
-    words = fmt::format("unknown {} {}", flag ? "flag" : known.empty() ? "argument" : "command", word);
-    if (!known.empty()) words += "; " + suggestion(word, known);
-    if (takes_rest && !flag) words += "; the command of the peers comes after --, as in: -- python train.py";
+    const std::string arg = rest.front().substr(0, rest.front().find('='));
+    const bool flag = arg.starts_with("-");
+    const auto known = known_names(*command, flag);
+    message = fmt::format("unknown {} {}", flag ? "flag" : known.empty() ? "argument" : "command", arg);
+    if (!known.empty()) message += "; " + suggestion(arg, known);
+    if (takes_rest && !flag) message += "; put the command to launch after --, e.g. -- python train.py";
   }
-  fmt::print(stderr, "{}: {}\n{:{}}see: {} --help\n", name, words, "", name.size() + 2, name);
+  fmt::print(stderr, "{}: {}\n{:{}}see: {} --help\n", name, message, "", name.size() + 2, name);
   return exit_code(Errc::invalid_argument);
 }
 
-// Replaces this process by the program that has the command.  Returns only if that fails.
-int become(const Command& command, std::vector<std::string> words) {
-  std::error_code none;
-  const auto directory = std::filesystem::read_symlink("/proc/self/exe", none).parent_path();
+// Executes the program that implements `command`. Returns only on failure.
+int exec_program(const Command& command, std::vector<std::string> args) {
+  std::error_code ignored;
+  const auto directory = std::filesystem::read_symlink("/proc/self/exe", ignored).parent_path();
   const std::string path = directory / command.program;
   std::string name = "gossamer";
   std::vector<char*> arguments = {name.data()};
-  for (std::string& word : words) arguments.push_back(word.data());
+  for (std::string& arg : args) arguments.push_back(arg.data());
   arguments.push_back(nullptr);
   ::execv(path.c_str(), arguments.data());
   fmt::print(stderr,
-             "gossamer: `{}` is a part that a first build leaves out ({}: {}); build everything with\n"
-             "          meson compile -C {}\n",
+             "gossamer: the `{}` command has not been built ({}: {}); build it with\n          meson compile -C {}\n",
              command.name, path, std::strerror(errno), directory.parent_path().string());
   return exit_code(Errc::unsupported);
 }
 
 }  // namespace
 
-int run_command_line(const Command& program, std::vector<std::string> words) {
+int run_command_line(const Command& program, std::vector<std::string> args) {
   bool takes_rest = false;
   for (const Command& command : program.commands) {
-    if (words.empty() || words[0] != command.name) continue;
-    if (!command.program.empty()) return become(command, std::move(words));
-    const auto dashes = std::ranges::find(words, "--");
-    takes_rest = command.rest != nullptr && dashes == words.end();
-    if (command.rest == nullptr || dashes == words.end()) continue;
-    command.rest->assign(dashes + 1, words.end());
-    words.erase(dashes, words.end());
+    if (args.empty() || args[0] != command.name) continue;
+    if (!command.program.empty()) return exec_program(command, std::move(args));
+    const auto dashes = std::ranges::find(args, "--");
+    takes_rest = command.rest != nullptr && dashes == args.end();
+    if (command.rest == nullptr || dashes == args.end()) continue;
+    command.rest->assign(dashes + 1, args.end());
+    args.erase(dashes, args.end());
     if (command.rest->empty())
       return reject(
           program.name + " " + command.name,
-          {Errc::invalid_argument, "there is no command after --; write for instance -- python train.py"});
+          {Errc::invalid_argument, "expected a command after --, e.g. -- python train.py"});
   }
   CLI::App app{program.help, program.name};
   if (!program.version.empty()) app.set_version_flag("--version", program.version);
-  app.set_help_all_flag("--help-all", "The help of all commands");
+  app.set_help_all_flag("--help-all", "Print the help of all commands");
   describe(&app, program);
   try {
-    std::ranges::reverse(words);  // as CLI11 wants them
-    app.parse(std::move(words));
-  } catch (const CLI::Success& wanted) {  // --help, --help-all, --version
-    return app.exit(wanted);
+    std::ranges::reverse(args);  // CLI11 expects reverse order
+    app.parse(std::move(args));
+  } catch (const CLI::Success& success) {  // --help, --help-all, --version
+    return app.exit(success);
   } catch (const CLI::ParseError& error) {
-    return explain(app, error, takes_rest);
+    return report_usage_error(app, error, takes_rest);
   }
   const Command* command = &program;
   for (const CLI::App* at = &app; !at->get_subcommands().empty();) {
@@ -207,11 +206,11 @@ int reject(std::string_view command, const Error& error) {
 }
 
 int run_program(const Command& program, int argc, char** argv) {
-  // A file opened as descriptor 0, 1 or 2 would be taken for a standard stream.
+  // Occupy descriptors 0 to 2, or a file opened later would be mistaken for a standard stream.
   for (int number = 0; number <= 2; ++number)
     if (::fcntl(number, F_GETFD) < 0 && ::open("/dev/null", number == 0 ? O_RDONLY : O_WRONLY) < 0)
       return exit_code(Errc::io);
-  // Peers are started from /proc/self/exe, and would be `exe` in lists of processes.
+  // Peers are started from /proc/self/exe and would otherwise appear as `exe` in ps.
   ::prctl(PR_SET_NAME, "gossamer");
   return run_command_line(program, {argv + std::min(argc, 1), argv + argc});
 }

@@ -1,7 +1,7 @@
-// A command line as data: commands, their arguments, and where each value goes.
+// A declarative description of commands and their arguments.
 //
-// CLI11 reads the words and writes the help.  Only command_line.cc includes it, because its templates take a
-// compiler longer than the rest of a command.
+// CLI11 does the parsing and formats the help. Only command_line.cc includes it, because it is slow to
+// compile.
 #pragma once
 
 #include <cstddef>
@@ -18,44 +18,44 @@
 
 namespace gossamer {
 
-// A flag (of a bool), an option (its name begins with a dash) or a positional argument.
+// A boolean flag, an option (the name starts with a dash) or a positional argument.
 struct Argument {
   std::string name;  // "--json", "-o,--out", "FILE"
   std::variant<bool*, std::string*, std::size_t*, double*, std::optional<std::size_t>*,
                std::vector<std::string>*, std::vector<std::size_t>*, std::vector<double>*,
-               std::vector<std::pair<std::string, std::string>>*>  // the last: KEY=VALUE
+               std::vector<std::pair<std::string, std::string>>*>  // pairs are parsed from KEY=VALUE
       value;
-  std::string help;       // empty: the argument is not in the help
-  std::string type = "";  // stands for the value in the help: "N"
+  std::string help;       // empty hides the argument
+  std::string type = "";  // placeholder in the help, e.g. "N"
   bool required = false;
-  double least = 0, most = std::numeric_limits<double>::infinity();  // of a number
-  std::vector<std::string> words = {};                               // the only ones permitted; empty: any
-  // An option with several values: a list also takes them in one go, as in "--sizes 8,64" and "--sizes 8 64".
-  // Otherwise each value has the option's name before it.
+  double min = 0, max = std::numeric_limits<double>::infinity();  // valid range for numbers
+  std::vector<std::string> choices = {};                               // allowed values; empty allows any
+  // Lets a multi-valued option accept "--sizes 8,64" and "--sizes 8 64". Otherwise the option must be
+  // repeated.
   bool list = false;
-  std::string needs = "", excludes = "";  // another argument that must, or must not, be there as well
+  std::string needs = "", excludes = "";  // name of a required or conflicting argument
 };
 
 struct Command {
   std::string name;
-  std::string help;  // empty: the command is not in the help
+  std::string help;  // empty hides the command
   std::vector<Argument> arguments = {};
-  std::function<int()> run = {};  // returns the exit code; empty: one of `commands` must be named
+  std::function<int()> run = {};  // returns the exit code; if empty, a subcommand is required
   std::vector<Command> commands = {};
-  std::string footer = "";   // below the help
-  std::string version = "";  // of a program: what --version prints
-  std::string program = "";  // the executable beside this one that has this command; empty: this one
-  std::vector<std::string>* rest = nullptr;  // gets the words after "--": a command of the user's
+  std::string footer = "";   // printed below the help
+  std::string version = "";  // output of --version; top-level command only
+  std::string program = "";  // if set, the sibling executable that implements the command
+  std::vector<std::string>* rest = nullptr;  // receives the arguments after "--"
 };
 
-// Runs the command that `words` (those after the program's name) ask for, and returns the exit code.  An
-// error on the command line is printed with the nearest known word.
-int run_command_line(const Command& program, std::vector<std::string> words);
+// Parses `args` (without the program name), runs the selected command and returns its exit code. Usage errors
+// are printed with a spelling suggestion.
+int run_command_line(const Command& program, std::vector<std::string> args);
 
-// The same as the whole of a program: what main() returns.
+// The body of main(): initializes the process and calls run_command_line().
 int run_program(const Command& program, int argc, char** argv);
 
-// Prints the error after the name of the command, and returns the exit code that stands for it.
+// Prints "<command>: <message>" to stderr and returns the error's exit code.
 int reject(std::string_view command, const Error& error);
 
 }  // namespace gossamer

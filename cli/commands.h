@@ -1,4 +1,4 @@
-// The commands, each from the file that is named after it.
+// The subcommands of `gossamer`. Each is defined in the file of the same name.
 #pragma once
 
 #include "cli/command_line.h"

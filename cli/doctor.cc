@@ -27,7 +27,7 @@ std::string_view state_name(const Finding& finding) {
   return kNames[static_cast<std::size_t>(finding.state)];
 }
 
-std::string size_words(std::uint64_t bytes) {
+std::string format_size(std::uint64_t bytes) {
   if (bytes >= std::uint64_t{1} << 30)
     return fmt::format("{:.1f} GiB", static_cast<double>(bytes) / (1 << 30));
   return fmt::format("{:.1f} MiB", static_cast<double>(bytes) / (1 << 20));
@@ -41,11 +41,11 @@ Finding find_kernel() {
 
 Finding find_cores() {
   Finding finding{.name = "cores", .detail = fmt::format("{} usable", usable_cores())};
-  // Version 2 control groups: "max 100000", or the microseconds of CPU time per period.
+  // cgroup v2 format: "<quota> <period>" in microseconds; the quota is "max" if unlimited.
   if (const auto quota = read_file("/sys/fs/cgroup/cpu.max", 256)) {
     double time = 0, period = 0;
     if (std::sscanf(quota->c_str(), "%lf %lf", &time, &period) == 2 && period > 0)
-      finding.items.push_back(fmt::format("control group allows {:g}", time / period));
+      finding.items.push_back(fmt::format("cgroup limit {:g}", time / period));
   }
   return finding;
 }
@@ -54,13 +54,12 @@ Finding find_locked_memory() {
   rlimit limit{};
   ::getrlimit(RLIMIT_MEMLOCK, &limit);
   if (limit.rlim_cur == RLIM_INFINITY) return {.name = "memlock", .detail = "unlimited"};
-  if (limit.rlim_cur >= 1 << 30) return {.name = "memlock", .detail = size_words(limit.rlim_cur)};
+  if (limit.rlim_cur >= 1 << 30) return {.name = "memlock", .detail = format_size(limit.rlim_cur)};
   return {.name = "memlock",
           .state = State::missing,
-          .detail = size_words(limit.rlim_cur),
+          .detail = format_size(limit.rlim_cur),
           .remedy =
-              "RDMA registers models in locked memory: `ulimit -l unlimited`, or memlock in "
-              "/etc/security/limits.conf"};
+              "RDMA needs locked memory: run `ulimit -l unlimited`, or set memlock in /etc/security/limits.conf"};
 }
 
 Finding find_open_files() {
@@ -72,7 +71,7 @@ Finding find_open_files() {
   return {.name = "open files",
           .state = State::problem,
           .detail = detail,
-          .remedy = "every neighbour takes some: `ulimit -n 4096`"};
+          .remedy = "each neighbour needs several file descriptors: run `ulimit -n 4096`"};
 }
 
 Finding find_shared_memory() {
@@ -81,16 +80,15 @@ Finding find_shared_memory() {
     return {.name = "shared memory",
             .state = State::problem,
             .detail = "no /dev/shm",
-            .remedy = "mount a tmpfs there; without it peers of one machine talk through TCP"};
+            .remedy = "mount a tmpfs at /dev/shm; without it, peers on the same host fall back to TCP"};
   const std::uint64_t free = std::uint64_t{about.f_bavail} * about.f_frsize;
-  const std::string detail = fmt::format("{} free in /dev/shm", size_words(free));
+  const std::string detail = fmt::format("{} free in /dev/shm", format_size(free));
   if (free >= 64 << 20) return {.name = "shared memory", .detail = detail};
   return {.name = "shared memory",
           .state = State::problem,
           .detail = detail,
           .remedy =
-              "peers of one machine exchange through it; remove what ended programs have left there; in a "
-              "container: --shm-size=1g"};
+              "peers on the same host communicate through /dev/shm; delete stale files there, or start the container with --shm-size=1g"};
 }
 
 Finding find_interfaces() {
@@ -107,15 +105,15 @@ Finding find_interfaces() {
     finding.items.push_back(fmt::format("{} ({})", interface, addresses));
   if (!others) {
     finding.state = State::missing;
-    finding.remedy = "only this machine can be reached; peers on others need a network interface that is up";
+    finding.remedy = "only loopback is up; multi-host runs need another network interface";
   }
   return finding;
 }
 
-// The libraries that the build was made with; the machine may have others.
+// Reports the library versions at build time, which may differ from the installed ones.
 Finding find_build() {
   Finding finding{.name = "build", .items = {GOSSAMER_BUILT_WITH}};
-  if (finding.items.empty()) finding.detail = "without any optional library";
+  if (finding.items.empty()) finding.detail = "no optional libraries";
   return finding;
 }
 
@@ -128,8 +126,7 @@ Finding find_rdma() {
             .state = State::missing,
             .detail = "0",
             .remedy =
-                "for InfiniBand or RoCE: install rdma-core and the driver of the adapter; in a "
-                "container, pass /dev/infiniband"};
+                "for InfiniBand or RoCE, install rdma-core and the adapter's driver; in a container, pass /dev/infiniband"};
   return {.name = "RDMA devices", .detail = std::to_string(devices.size()), .items = devices};
 }
 
@@ -175,7 +172,7 @@ std::string to_text(const Diagnosis& diagnosis) {
   }
   text += diagnosis.ready
               ? "\nReady: peers on this machine can reach each other.\n"
-              : "\nNot ready: no transport joins peers on this machine; see what is marked `problem`.\n";
+              : "\nNot ready: no usable transport on this machine; see the entries marked `problem`.\n";
   return text;
 }
 
@@ -190,7 +187,7 @@ std::string to_json(const Diagnosis& diagnosis) {
   }
   const nlohmann::ordered_json all = {
       {"version", gossamer_version()}, {"ready", diagnosis.ready}, {"findings", std::move(findings)}};
-  // Names of devices may be invalid UTF-8, which must not throw.
+  // Device names may be invalid UTF-8, which must not throw.
   return all.dump(2, ' ', false, nlohmann::ordered_json::error_handler_t::replace) + "\n";
 }
 

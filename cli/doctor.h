@@ -1,4 +1,4 @@
-// `gossamer doctor`: what this build and this machine have for a run, what is missing, and how to get it.
+// `gossamer doctor`: checks the build and the machine, and explains how to fix what is missing.
 #pragma once
 
 #include <cstdint>
@@ -17,8 +17,8 @@ struct LaunchRequest;
 struct Finding {
   enum class State {
     found,
-    missing,  // a run works without it
-    problem,  // a run will fail or be slow
+    missing,  // optional; training works without it
+    problem,  // training will fail or be slow
   };
   std::string name;
   State state = State::found;
@@ -28,44 +28,43 @@ struct Finding {
 };
 
 struct Gpu {
-  std::string name;                // as CUDA calls it
+  std::string name;                // as reported by CUDA
   std::string bus;                 // "0000:1b:00.0"
-  std::vector<std::string> cards;  // the nearest network cards
-  std::string nearness;            // "on its PCI switch"
+  std::vector<std::string> nics;  // the closest NICs
+  std::string nic_location;            // location of those NICs, e.g. "on its PCI switch"
 };
 
 struct Diagnosis {
   std::vector<Finding> findings;
-  bool ready = false;  // peers on this machine can reach each other with what was found
+  bool ready = false;  // at least one transport works between local processes
 };
 
-// Loads the libraries that it examines into this process.  Starts no other process.
+// Runs all checks. Loads the examined libraries into this process, but starts no subprocess.
 Diagnosis diagnose();
 
 Finding find_rdma();
-// Its parts that load libraries, in doctor_libraries.cc.
+// Checks that load libraries (doctor_libraries.cc).
 Finding find_ucx();
 Finding find_libfabric();
 Finding find_cuda_driver(std::vector<Gpu>* gpus);
 Finding find_cuda_toolkit();
 Finding find_nccl();
 
-// Its parts about GPUs, in doctor_gpus.cc.
-// NVIDIA's GPUs on the PCI bus with their nearest network cards, whether CUDA is there or not.  `stored` is a
-// file that `lstopo` wrote; empty: this machine.  Nothing if there is no hwloc.
-std::optional<std::vector<Gpu>> gpus_on_bus(const std::string& stored = "");
-// `visible` are those that CUDA shows to this process, in its order.
+// Lists the NVIDIA GPUs on the PCI bus with their closest NICs. Does not need CUDA. `lstopo_xml` is the path
+// of a saved machine topology, or empty for this machine. Returns nullopt if hwloc is unavailable.
+std::optional<std::vector<Gpu>> gpus_on_bus(const std::string& lstopo_xml = "");
+// `visible` lists the GPUs that CUDA reports to this process, in CUDA's order.
 Finding describe_gpus(std::vector<Gpu> visible, const std::optional<std::vector<Gpu>>& on_bus,
                       std::size_t local_rank);
 
-// `gossamer doctor --hosts`: what would keep a run on these hosts from starting, or make it slow.  Prints a
-// row for each host and a line for each problem, and returns the exit code.
+// `gossamer doctor --hosts`: checks for problems that would prevent or slow down a run on `hosts`. Prints one
+// row per host and one line per problem. Returns the exit code.
 int examine_hosts(const std::string& hosts, const std::vector<std::pair<std::string, std::string>>& settings);
 
-// Its parts on each host: the answers to an Order.  `control` is the address of the control plane, which may
-// be empty, and `port` is free.
-std::string examine_host(const LaunchRequest& order, std::string control, std::uint16_t port);
-Result<std::string> reach_hosts(const LaunchRequest& order);
+// The remote side of examine_hosts(); both return a JSON reply. `control` is the control plane address (empty
+// selects one), and `port` is a free port.
+std::string examine_host(const LaunchRequest& request, std::string control, std::uint16_t port);
+Result<std::string> reach_hosts(const LaunchRequest& request);
 
 std::string to_text(const Diagnosis& diagnosis);
 std::string to_json(const Diagnosis& diagnosis);  // ends with a newline

@@ -27,8 +27,8 @@ std::string interface_of(const std::string& address) {
   return address;
 }
 
-// What the host itself finds wrong.
-std::vector<std::string> problems_of(const LaunchRequest& order) {
+// Returns the problems that this host can detect without contacting others.
+std::vector<std::string> local_problems(const LaunchRequest& request) {
   std::vector<std::string> problems;
   const Diagnosis diagnosis = diagnose();
   const auto rdma = std::ranges::find(diagnosis.findings, "RDMA devices", &Finding::name);
@@ -36,56 +36,57 @@ std::vector<std::string> problems_of(const LaunchRequest& order) {
     if (finding.state == Finding::State::problem ||
         (finding.name == "memlock" && finding.state != Finding::State::found && !rdma->items.empty()))
       problems.push_back(fmt::format("{}: {}; {}", finding.name, finding.detail, finding.remedy));
-  if (const auto good = check_interface(order.data_network); !good) problems.push_back(good.error().message);
+  if (const auto good = check_interface(request.data_network); !good) problems.push_back(good.error().message);
   return problems;
 }
 
-// What concerns only other launchers than `gossamer run --hosts`, which passes the key on.
-std::string note_of(const LaunchRequest& order) {
-  if (order.key.empty()) return "";
-  ::setenv("GOSSAMER_KEY_FILE", order.key_file.c_str(), 1);  // and no other
+// Returns a note if this host lacks the shared key. That is not an error, because `gossamer run --hosts`
+// forwards the key.
+std::string key_note(const LaunchRequest& request) {
+  if (request.key.empty()) return "";
+  ::setenv("GOSSAMER_KEY_FILE", request.key_file.c_str(), 1);  // check only this file
   const auto key = load_key();
-  if (key && key->secret == order.key) return "";
-  return fmt::format("{}; `gossamer run --hosts` passes the key on, other ways to start need a copy of {}",
-                     key ? order.key_file + " is another key than here" : key.error().message,
-                     order.key_file);
+  if (key && key->secret == request.key) return "";
+  return fmt::format("{}; `gossamer run --hosts` forwards the key, but other launchers need a copy of {}",
+                     key ? request.key_file + " differs from the local key" : key.error().message,
+                     request.key_file);
 }
 
 }  // namespace
 
-std::string examine_host(const LaunchRequest& order, std::string control, std::uint16_t port) {
-  if (control.empty()) control = source_address_for(order.host);  // where a run on these hosts would meet
+std::string examine_host(const LaunchRequest& request, std::string control, std::uint16_t port) {
+  if (control.empty()) control = source_address_for(request.host);  // the rendezvous address of a run
   if (control.empty() || !loopback_host(control + ":1").empty())
     control = advertised_address("").value_or("127.0.0.1");
   const Finding rdma = find_rdma();
-  std::string data = host_of(order.data_network);
-  // As Session::join() chooses.  The library chooses among RDMA devices, so the control plane's network
-  // stands for them.
-  if (order.data_network.empty()) data = rdma.items.empty() ? fastest_interface(control) : control;
+  std::string data = host_of(request.data_network);
+  // Mirrors the choice in Session::join(). The transport library selects RDMA devices itself, so in that case
+  // the control plane's network is tested instead.
+  if (request.data_network.empty()) data = rdma.items.empty() ? fastest_interface(control) : control;
   for (const NetworkAddress& each : network_addresses())
     if (each.interface == data && !each.link_local) data = each.text;
   std::vector<std::string> addresses = {control};
   if (!data.empty() && data != control) addresses.push_back(data);
-  const Json answer = {
+  const Json reply = {
       {"control", interface_of(control)},
-      {"data", data.empty() ? order.data_network : interface_of(data)},
+      {"data", data.empty() ? request.data_network : interface_of(data)},
       {"devices", rdma.items.empty() ? "none" : fmt::format("{}", fmt::join(rdma.items, " "))},
       {"addresses", addresses},
       {"port", port},
       {"time", static_cast<double>(std::time(nullptr))},
-      {"problems", problems_of(order)},
-      {"note", note_of(order)}};
-  return answer.dump(-1, ' ', false, Json::error_handler_t::replace);
+      {"problems", local_problems(request)},
+      {"note", key_note(request)}};
+  return reply.dump(-1, ' ', false, Json::error_handler_t::replace);
 }
 
-Result<std::string> reach_hosts(const LaunchRequest& order) {
-  const std::vector<Destination>& own = order.addresses[order.self];
+Result<std::string> reach_hosts(const LaunchRequest& request) {
+  const std::vector<Destination>& own = request.addresses[request.self];
   GOSSAMER_TRY_ASSIGN(const ProbeListener probe_listener, ProbeListener::open("", own.front().port));
   std::vector<Destination> others;
-  for (std::size_t i = 0; i < order.addresses.size(); ++i)
-    if (i != order.self) others.insert(others.end(), order.addresses[i].begin(), order.addresses[i].end());
+  for (std::size_t i = 0; i < request.addresses.size(); ++i)
+    if (i != request.self) others.insert(others.end(), request.addresses[i].begin(), request.addresses[i].end());
   const std::vector<std::string> problems = unreachable(others, "");
-  probe_listener.wait_for((order.addresses.size() - 1) * own.size(), kReachTimeout);
+  probe_listener.wait_for((request.addresses.size() - 1) * own.size(), kReachTimeout);
   return Json(problems).dump(-1, ' ', false, Json::error_handler_t::replace);
 }
 
@@ -93,7 +94,7 @@ int examine_hosts(const std::string& text, const std::vector<std::pair<std::stri
   std::optional<std::size_t> peers;
   auto hosts = parse_hosts(text, &peers);
   if (!hosts) return reject("gossamer doctor", hosts.error());
-  share_peers(*hosts, hosts->size());  // merges repeated names
+  distribute_peers(*hosts, hosts->size());  // merges repeated names
   Overrides overrides{.sets = {{"trainer.task", "quadratic"}}};  // needs no data
   overrides.sets.insert(overrides.sets.end(), settings.begin(), settings.end());
   const auto run = parse_run_config("", "", overrides);
@@ -102,51 +103,51 @@ int examine_hosts(const std::string& text, const std::vector<std::pair<std::stri
 
   std::vector<std::string> problems, notes;
   if (!key) problems.push_back(key.error().message);
-  LaunchRequest order{.what = LaunchRequest::What::examine,
+  LaunchRequest request{.kind = LaunchRequest::Kind::examine,
               .network = run->control_interface,
               .data_network = run->transport.interface};
-  if (key) order.key = key->secret, order.key_file = key->file;
+  if (key) request.key = key->secret, request.key_file = key->file;
   const double before = static_cast<double>(std::time(nullptr));
-  const auto answers = ask_hosts(*hosts, order);
-  if (const auto& first = answers.front(); !first && first.error().code == Errc::interrupted)
+  const auto replies = query_hosts(*hosts, request);
+  if (const auto& first = replies.front(); !first && first.error().code == Errc::interrupted)
     return reject("gossamer doctor", first.error());
   const double after = static_cast<double>(std::time(nullptr));
 
   std::vector<std::vector<std::string>> rows;
-  std::vector<Host> there;
-  order.what = LaunchRequest::What::reach;
+  std::vector<Host> responding;
+  request.kind = LaunchRequest::Kind::reach;
   for (std::size_t i = 0; i < hosts->size(); ++i) {
     const std::string& name = (*hosts)[i].name;
-    const Json answer = answers[i] ? Json::parse(*answers[i], nullptr, false) : Json();
-    if (!answer.is_object()) {
-      problems.push_back(answers[i] ? fmt::format("{} has answered: {}", name, *answers[i])
-                                    : answers[i].error().message);
+    const Json reply = replies[i] ? Json::parse(*replies[i], nullptr, false) : Json();
+    if (!reply.is_object()) {
+      problems.push_back(replies[i] ? fmt::format("unexpected reply from {}: {}", name, *replies[i])
+                                    : replies[i].error().message);
       continue;
     }
-    rows.push_back({name, answer["control"], answer["data"], answer["devices"]});
-    there.push_back((*hosts)[i]);
-    std::vector<Destination>& destinations = order.addresses.emplace_back();
-    for (const std::string address : answer["addresses"])
-      destinations.push_back({name, address, answer["port"]});
-    for (const std::string problem : answer["problems"]) problems.push_back(name + ": " + problem);
-    if (const std::string note = answer["note"]; !note.empty()) notes.push_back(name + ": " + note);
-    const double time = answer["time"], skew = time < before ? time - before : std::max(0.0, time - after);
+    rows.push_back({name, reply["control"], reply["data"], reply["devices"]});
+    responding.push_back((*hosts)[i]);
+    std::vector<Destination>& destinations = request.addresses.emplace_back();
+    for (const std::string address : reply["addresses"])
+      destinations.push_back({name, address, reply["port"]});
+    for (const std::string problem : reply["problems"]) problems.push_back(name + ": " + problem);
+    if (const std::string note = reply["note"]; !note.empty()) notes.push_back(name + ": " + note);
+    const double time = reply["time"], skew = time < before ? time - before : std::max(0.0, time - after);
     if (std::string problem = check_clock_skew(name, from_seconds(skew)); !problem.empty())
       problems.push_back(std::move(problem));
   }
-  if (there.size() > 1) {
-    const auto reached = ask_hosts(there, order);
-    for (std::size_t i = 0; i < there.size(); ++i) {
-      const Json answer = reached[i] ? Json::parse(*reached[i], nullptr, false) : Json();
-      if (!answer.is_array()) problems.push_back(reached[i] ? *reached[i] : reached[i].error().message);
-      for (const auto& problem : answer) problems.push_back(there[i].name + " " + problem.get<std::string>());
+  if (responding.size() > 1) {
+    const auto reached = query_hosts(responding, request);
+    for (std::size_t i = 0; i < responding.size(); ++i) {
+      const Json reply = reached[i] ? Json::parse(*reached[i], nullptr, false) : Json();
+      if (!reply.is_array()) problems.push_back(reached[i] ? *reached[i] : reached[i].error().message);
+      for (const auto& problem : reply) problems.push_back(responding[i].name + " " + problem.get<std::string>());
     }
   }
   if (!rows.empty()) fmt::print("{}\n", text_table({"host", "control", "data", "RDMA devices"}, rows));
   for (const auto& lines : {problems, notes})
     for (const std::string& line : lines) fmt::print("{}\n", line);
   if (problems.empty())
-    fmt::print("Ready: a run on {} can start.\n", there.size() == 1 ? "this host" : "these hosts");
+    fmt::print("Ready: a run on {} can start.\n", responding.size() == 1 ? "this host" : "these hosts");
   return problems.empty() ? 0 : exit_code(Errc::unsupported);
 }
 

@@ -25,7 +25,7 @@ namespace {
 
 using State = Finding::State;
 
-// A function of the first of these libraries that is there, or null.  This build links none of them.
+// Looks up `name` in the first of `libraries` that can be loaded. Returns null if there is none.
 template <class F>
 F* function_of(std::initializer_list<const char*> libraries, const char* name) {
   for (const char* library : libraries)
@@ -80,24 +80,22 @@ std::set<std::string> ucx_transports() {
 #ifdef GOSSAMER_HAVE_UCX
 Finding find_ucx() {
   const auto transports = ucx_transports();
-  const bool knows_cuda = ucx_supports_cuda();
+  const bool supports_cuda = ucx_supports_cuda();
   Finding finding{
       .name = "UCX",
-      .detail = fmt::format("{}, memory of the host{}", ucp_get_version_string(),
-                            knows_cuda ? " and of CUDA devices" : ""),
+      .detail = fmt::format("{}, host memory{}", ucp_get_version_string(),
+                            supports_cuda ? " and CUDA memory" : ""),
       .items = {transports.begin(), transports.end()},
   };
-  if (!knows_cuda && make_cuda_memory())
+  if (!supports_cuda && make_cuda_memory())
     finding.remedy =
-        "for puts from and to GPU memory: a UCX that was configured --with-cuda (a package of its own in "
-        "some distributions, ucx-cuda), and cuda_copy in UCX_TLS where that is set";
+        "for direct GPU transfers, install a UCX built --with-cuda (package ucx-cuda in some distributions) and, if UCX_TLS is set, add cuda_copy to it";
   const bool reaches_others = std::any_of(transports.begin(), transports.end(),
                                           [](const std::string& name) { return !name.starts_with("self"); });
   if (!reaches_others) {
     finding.state = State::problem;
     finding.remedy =
-        "no transport reaches another process; check UCX_TLS and UCX_NET_DEVICES, and that /dev/shm or a "
-        "network interface is there";
+        "no inter-process transport is available; check UCX_TLS and UCX_NET_DEVICES, and that /dev/shm or a network interface exists";
   }
   return finding;
 }
@@ -105,7 +103,7 @@ Finding find_ucx() {
 Finding find_ucx() {
   return {.name = "UCX",
           .state = State::problem,
-          .detail = "this build has none",
+          .detail = "not included in this build",
           .remedy = "install libucx-dev (1.13 or later) and build with -Ducx=enabled"};
 }
 #endif
@@ -115,28 +113,26 @@ Finding find_libfabric() {
     return {
         .name = "libfabric",
         .state = State::missing,
-        .detail = "not on this machine, or not in this build",
+        .detail = "not installed, or not included in this build",
         .remedy =
-            "for fabrics that UCX does not serve: install libfabric1; build with -Dlibfabric=enabled, which "
-            "needs libfabric-dev (1.17 or later)"};
+            "for fabrics that UCX does not support, install libfabric1 and build with -Dlibfabric=enabled, which needs libfabric-dev (1.17 or later)"};
   Finding finding{
-      .name = "libfabric", .detail = ofi_version() + ", memory of the host", .items = ofi_providers()};
-  // Whether a provider takes such memory depends on the build of libfabric, and shows only when memory is
-  // registered.
+      .name = "libfabric", .detail = ofi_version() + ", host memory", .items = ofi_providers()};
+  // GPU memory support depends on how libfabric was built, and only registering memory reveals it.
   if (const auto device = make_cuda_memory()) {
     const auto direct = make_ofi({.device = {*device, DevicePath::direct}});
     if (direct)
-      finding.detail += " and of CUDA devices";
+      finding.detail += " and CUDA memory";
     else
-      finding.remedy = "for puts from and to GPU memory: " + direct.error().message;
+      finding.remedy = "direct GPU transfers are unavailable: " + direct.error().message;
   } else if (const auto offering = ofi_device_providers(); !offering.empty()) {
     finding.detail +=
-        fmt::format(" ({} would take that of devices: there is none to try)", fmt::join(offering, ", "));
+        fmt::format(" (GPU memory support reported by {}; not tested: no GPU found)", fmt::join(offering, ", "));
   }
   if (finding.items.empty()) {
     finding.state = State::problem;
     finding.remedy =
-        "no provider of it carries reliable datagrams here; `fi_info -l` lists what it was built with";
+        "no provider supports reliable datagrams (FI_EP_RDM) on this machine; `fi_info -l` lists the providers";
   }
   return finding;
 }
@@ -154,7 +150,7 @@ Finding find_cuda_driver(std::vector<Gpu>* gpus) {
         .name = "CUDA driver",
         .state = State::missing,
         .detail = "no libcuda.so.1",
-        .remedy = "for GPUs: install the NVIDIA driver; in a container, start it with the GPUs (--gpus all)"};
+        .remedy = "to use GPUs, install the NVIDIA driver; start containers with --gpus all"};
   int version = 0, devices = 0;
   get_version(&version);
   const std::string cuda = fmt::format("CUDA {}.{}", version / 1000, version % 1000 / 10);
@@ -168,7 +164,7 @@ Finding find_cuda_driver(std::vector<Gpu>* gpus) {
     char name[256] = {}, bus[64] = {};
     if (get_name(name, sizeof name, device) != 0 || get_bus(bus, sizeof bus, device) != 0) continue;
     std::ranges::transform(bus, bus, [](unsigned char c) { return static_cast<char>(std::tolower(c)); });
-    gpus->push_back({.name = name, .bus = bus, .cards = {}, .nearness = {}});
+    gpus->push_back({.name = name, .bus = bus, .nics = {}, .nic_location = {}});
   }
   return {.name = "CUDA driver", .detail = cuda};
 }
@@ -193,7 +189,7 @@ Finding find_cuda_toolkit() {
     return {.name = "CUDA toolkit",
             .state = State::missing,
             .detail = "neither libcudart nor /usr/local/cuda/bin/nvcc",
-            .remedy = "for GPU kernels: install the CUDA toolkit (12 or later)"};
+            .remedy = "to build the GPU kernels, install the CUDA toolkit (12 or later)"};
   return finding;
 }
 
@@ -204,15 +200,15 @@ Finding find_nccl() {
     return {.name = "NCCL",
             .state = State::missing,
             .detail = "no libnccl.so.2",
-            .remedy = "for several GPUs in a node: install libnccl2; PyTorch for CUDA brings its own"};
-  // The encoding of the number changed with 2.9.
+            .remedy = "for multi-GPU nodes, install libnccl2; CUDA builds of PyTorch include it"};
+  // The version encoding changed in NCCL 2.9.
   const int major = version < 10000 ? 1000 : 10000;
   Finding finding{
       .name = "NCCL",
       .detail = fmt::format("{}.{}.{}", version / major, version / 100 % (major / 100), version % 100)};
   if (version < 21400) {
     finding.state = State::missing;
-    finding.remedy = "it cannot end a collective after a failure: install 2.14 or later";
+    finding.remedy = "this version cannot abort a collective after a failure; install 2.14 or later";
   }
   return finding;
 }

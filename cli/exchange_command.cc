@@ -24,7 +24,7 @@ using bench::median;
 struct Flags {
   bench::Exchange exchange;
   std::string parameters = "25M";
-  std::size_t turns = 7;
+  std::size_t trials = 7;
   bool json = false;
   std::string serve;
 };
@@ -44,7 +44,7 @@ std::optional<std::size_t> count_of(const std::string& text) {
   return static_cast<std::size_t>(number * factor);
 }
 
-// All times are seconds per round, one for each turn.
+// All timings are in seconds per round, one per trial.
 class Bench {
  public:
   explicit Bench(const Flags& flags) : flags_(flags) {}
@@ -52,9 +52,9 @@ class Bench {
   Result<> run() {
     const bench::Exchange& exchange = flags_.exchange;
     std::map<std::string, bool> absent;
-    for (std::size_t turn = 0; turn < flags_.turns; ++turn) {
-      note(fmt::format("turn {} of {}", turn + 1, flags_.turns));
-      floor_.push_back(bytes() / bench::copy_bandwidth(exchange));
+    for (std::size_t trial = 0; trial < flags_.trials; ++trial) {
+      note(fmt::format("trial {} of {}", trial + 1, flags_.trials));
+      lower_bound_.push_back(bytes() / bench::copy_bandwidth(exchange));
       GOSSAMER_TRY_ASSIGN(const double seconds, bench::measure_exchange(exchange));
       ours_.push_back(seconds);
       for (const std::string reference : {"gloo", "mpi"}) {
@@ -65,7 +65,7 @@ class Bench {
           missing_.push_back(measured.error().message);
           continue;
         }
-        if (!measured) return fail("the reference " + reference, measured.error());
+        if (!measured) return fail("reference benchmark " + reference, measured.error());
         for (const auto& [what, time] : *measured) others_[what].push_back(time);
       }
     }
@@ -73,7 +73,7 @@ class Bench {
     return {};
   }
 
-  // The bytes that cross memory: each peer reads its own and its neighbours' models, and writes one.
+  // Minimum memory traffic per round: each peer reads its own and its neighbours' models, and writes one.
   double bytes() const {
     const std::size_t neighbours = std::min<std::size_t>(2, flags_.exchange.peers - 1);
     return static_cast<double>(flags_.exchange.peers * (neighbours + 2) * sizeof(float)) *
@@ -82,22 +82,22 @@ class Bench {
 
   std::string text() const {
     const bench::Exchange& exchange = flags_.exchange;
-    std::string text = fmt::format("{} floats, {} peers on a ring, {} turns of {} rounds; medians\n",
-                                   exchange.parameters, exchange.peers, flags_.turns, exchange.rounds);
+    std::string text = fmt::format("{} floats, {} peers on a ring, medians of {} trials of {} rounds\n",
+                                   exchange.parameters, exchange.peers, flags_.trials, exchange.rounds);
     std::vector<std::vector<std::string>> lines;
     const auto line = [&](const std::string& name, const std::vector<double>& times,
                           const std::string& gain) {
       const double seconds = median(times);
       const std::string time =
           seconds < 1e-3 ? fmt::format("{:.1f} us", 1e6 * seconds) : fmt::format("{:.2f} ms", 1e3 * seconds);
-      lines.push_back({name, time, fmt::format("{:.2f}", over(times, floor_)), gain});
+      lines.push_back({name, time, fmt::format("{:.2f}", median_ratio(times, lower_bound_)), gain});
     };
     line("gossamer", ours_, "");
-    for (const auto& [what, times] : others_) line(what, times, fmt::format("{:.2f}", over(times, ours_)));
-    text += text_table({"what", "a round", "of the floor", "of gossamer"}, lines);
+    for (const auto& [what, times] : others_) line(what, times, fmt::format("{:.2f}", median_ratio(times, ours_)));
+    text += text_table({"implementation", "time per round", "vs lower bound", "vs gossamer"}, lines);
     text +=
-        fmt::format("floor: {:.2f} GB at {:.1f} GB/s (a copy past the caches by all cores) take {:.2f} ms\n",
-                    bytes() / 1e9, bytes() / median(floor_) / 1e9, 1e3 * median(floor_));
+        fmt::format("lower bound: {:.2f} GB at {:.1f} GB/s (non-temporal copy on all cores) takes {:.2f} ms\n",
+                    bytes() / 1e9, bytes() / median(lower_bound_) / 1e9, 1e3 * median(lower_bound_));
     for (const std::string& one : missing_) text += "not measured: " + one + "\n";
     return text;
   }
@@ -108,25 +108,25 @@ class Bench {
         {"parameters", exchange.parameters},
         {"peers", exchange.peers},
         {"rounds", exchange.rounds},
-        {"turns", flags_.turns},
+        {"turns", flags_.trials},
         {"transport", exchange.transport},
         {"copy", exchange.copy},
         {"spin_us", exchange.spin_us},
-        {"floor", {{"bytes", bytes()}, {"seconds", median(floor_)}, {"runs", floor_}}},
-        {"gossamer", {{"seconds", median(ours_)}, {"runs", ours_}, {"of_floor", over(ours_, floor_)}}}};
+        {"floor", {{"bytes", bytes()}, {"seconds", median(lower_bound_)}, {"runs", lower_bound_}}},
+        {"gossamer", {{"seconds", median(ours_)}, {"runs", ours_}, {"of_floor", median_ratio(ours_, lower_bound_)}}}};
     all["others"] = nlohmann::ordered_json::object();
     for (const auto& [what, times] : others_)
       all["others"][what] = {{"seconds", median(times)},
                              {"runs", times},
-                             {"of_floor", over(times, floor_)},
-                             {"of_gossamer", over(times, ours_)}};
+                             {"of_floor", median_ratio(times, lower_bound_)},
+                             {"of_gossamer", median_ratio(times, ours_)}};
     all["not_measured"] = missing_;
     return all.dump(2) + "\n";
   }
 
  private:
-  // The median over all turns of a / b.
-  static double over(const std::vector<double>& a, const std::vector<double>& b) {
+  // Returns the median of a[i] / b[i].
+  static double median_ratio(const std::vector<double>& a, const std::vector<double>& b) {
     std::vector<double> ratios;
     for (std::size_t i = 0; i < std::min(a.size(), b.size()); ++i) ratios.push_back(a[i] / b[i]);
     return median(std::move(ratios));
@@ -136,7 +136,7 @@ class Bench {
   }
 
   const Flags& flags_;
-  std::vector<double> ours_, floor_;
+  std::vector<double> ours_, lower_bound_;
   std::map<std::string, std::vector<double>> others_;
   std::vector<std::string> missing_;
 };
@@ -149,7 +149,7 @@ int bench_exchange(Flags& flags) {
   const auto parameters = count_of(flags.parameters);
   if (!parameters)
     return bench::report_error({Errc::invalid_argument,
-                          "--parameters " + flags.parameters + ": a number from 1 to 4G, as 25M or 65536"});
+                          "--parameters " + flags.parameters + ": expected a number from 1 to 4G, e.g. 25M or 65536"});
   flags.exchange.parameters = *parameters;
   Bench bench(flags);
   if (const auto done = bench.run(); !done) return bench::report_error(done.error());
@@ -164,23 +164,22 @@ Command exchange_command() {
   bench::Exchange& exchange = flags->exchange;
   return {.name = "exchange",
           .help =
-              "A model between the neighbours of a ring of processes, beside the all-reduce of gloo and Open "
-              "MPI and a ring by MPI",
-          .arguments = {{"--parameters", &flags->parameters, "Floats of the model, as 25M", "N"},
-                        number("--peers", &exchange.peers, "Processes", "N", 2, 64),
-                        number("--rounds", &exchange.rounds, "Of one measurement", "N", 1, 50),
-                        number("--turns", &flags->turns, "Measurements of each, in turn; medians are shown",
+              "Benchmark a model exchange on a ring against gloo and Open MPI all-reduce and an MPI ring",
+          .arguments = {{"--parameters", &flags->parameters, "Number of float32 parameters, e.g. 25M", "N"},
+                        number("--peers", &exchange.peers, "Number of processes", "N", 2, 64),
+                        number("--rounds", &exchange.rounds, "Rounds per trial", "N", 1, 50),
+                        number("--turns", &flags->trials, "Number of interleaved trials; medians are reported",
                                "N", 1, 1000),
                         {.name = "--transport",
                          .value = &exchange.transport,
                          .help = "ucx or libfabric",
                          .type = "KIND",
-                         .words = {"ucx", "libfabric"}},
-                        {"--copy", &exchange.copy, "Copy large payloads, which are read in place otherwise"},
+                         .choices = {"ucx", "libfabric"}},
+                        {"--copy", &exchange.copy, "Disable zero-copy transfers of large payloads"},
                         {"--spin", &exchange.spin_us,
-                         "How long a peer that waits looks for news before it sleeps", "MICROSECONDS"},
-                        {"--json", &flags->json, "All figures, for programs"},
-                        {"--serve", &flags->serve, ""}},  // one of the processes, started by the bench
+                         "Time that a waiting peer polls before it sleeps", "MICROSECONDS"},
+                        {"--json", &flags->json, "Print all measurements as JSON"},
+                        {"--serve", &flags->serve, ""}},  // internal: run as a worker process
           .run = [flags] { return bench_exchange(*flags); }};
 }
 

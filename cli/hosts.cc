@@ -23,13 +23,13 @@
 namespace gossamer {
 namespace {
 
-// So long a host may take to answer, and ssh to connect.
-constexpr Duration kAnswerDeadline = std::chrono::seconds(30);
+// Includes the time that ssh needs to connect.
+constexpr Duration kReplyTimeout = std::chrono::seconds(30);
 constexpr const char* kSsh =
     "-T -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=5 -o ServerAliveCountMax=3";
 
-// Variables of a login or a machine.  All others are the same on each host.
-bool of_this_host(std::string_view name) {
+// Whether a variable is specific to a login session or machine. All others are forwarded to each host.
+bool is_host_specific(std::string_view name) {
   constexpr std::string_view kNames[] = {"HOME",   "USER", "LOGNAME",  "SHELL", "MAIL",    "PWD",
                                          "OLDPWD", "_",    "HOSTNAME", "SHLVL", "DISPLAY", "XDG_RUNTIME_DIR"};
   return std::ranges::find(kNames, name) != std::end(kNames) || name.starts_with("SSH_") ||
@@ -41,25 +41,25 @@ bool is_this_host(const std::string& name) {
   return addresses && std::ranges::all_of(*addresses, control::is_local);
 }
 
-std::string in_quotes(std::string_view word) {
+std::string shell_quote(std::string_view word) {
   std::string text = "'";
   for (const char letter : word) text += letter == '\'' ? std::string("'\\''") : std::string(1, letter);
   return text + "'";
 }
 
-std::string own_path() {
+std::string executable_path() {
   std::error_code error;
   return std::filesystem::read_symlink("/proc/self/exe", error).string();
 }
 
-// What starts `gossamer host` on each host, with that host's order as its standard input.
-LaunchOptions connections(const std::vector<Host>& hosts, const std::vector<LaunchRequest>& orders) {
-  ::signal(SIGPIPE, SIG_IGN);  // a host may be gone when it is told something
+// Returns options that start `gossamer host` on each host, with its request on stdin.
+LaunchOptions connections(const std::vector<Host>& hosts, const std::vector<LaunchRequest>& requests) {
+  ::signal(SIGPIPE, SIG_IGN);  // a host may disconnect before a write
   const Environment environment = process_environment();
-  std::string here = in_quotes(own_path()) + " host", there = here;
-  // Its libraries may be where only this variable says.
+  std::string local_command = shell_quote(executable_path()) + " host", remote_command = local_command;
+  // The remote executable may need this variable to find its libraries.
   if (const std::string_view libraries = value_of(environment, "LD_LIBRARY_PATH"); !libraries.empty())
-    there = "env LD_LIBRARY_PATH=" + in_quotes(libraries) + " " + there;
+    remote_command = "env LD_LIBRARY_PATH=" + shell_quote(libraries) + " " + remote_command;
   const std::string_view chosen = value_of(environment, "GOSSAMER_SSH");
   const std::string ssh = fmt::format("exec {} {} \"$@\"", chosen.empty() ? "ssh" : chosen, kSsh);
 
@@ -68,11 +68,11 @@ LaunchOptions connections(const std::vector<Host>& hosts, const std::vector<Laun
   options.name = "sh";
   for (std::size_t i = 0; i < hosts.size(); ++i) {
     const std::string& name = hosts[i].name;
-    options.hosts.push_back({name, pack(orders[i])});
+    options.hosts.push_back({name, pack(requests[i])});
     if (is_this_host(name))
-      options.arguments.push_back({"-c", "exec " + here});
+      options.arguments.push_back({"-c", "exec " + local_command});
     else
-      options.arguments.push_back({"-c", ssh, "ssh", name, there});
+      options.arguments.push_back({"-c", ssh, "ssh", name, remote_command});
   }
   for (const auto& [name, value] : environment) options.environment.push_back(name + "=" + value);
   return options;
@@ -97,29 +97,29 @@ void merge_repeated_names(std::vector<Host>& hosts) {
   merge_hosts(hosts, [&](std::size_t i) { return hosts[i].name; });
 }
 
-// Why a host has not answered.
-Error why_silent(const std::string& host, const ChildEnd& end) {
-  const std::string line = end.last_line.substr(0, end.last_line.find('\r'));  // ssh writes for a terminal
+// Explains why a host did not reply.
+Error connection_error(const std::string& host, const ExitStatus& end) {
+  const std::string line = end.last_line.substr(0, end.last_line.find('\r'));  // ssh ends lines with CRLF
   if (end.killed || end.signal != 0)
     return {Errc::timed_out,
-            fmt::format("{} has not answered within {:g} s", host, seconds(kAnswerDeadline))};
-  if (line.find(": exec: ") != line.npos)  // says the shell here
+            fmt::format("{} did not reply within {:g} s; check that it is reachable and not overloaded", host, seconds(kReplyTimeout))};
+  if (line.find(": exec: ") != line.npos)  // an error from the local shell
     return {Errc::unsupported,
             fmt::format(
-                "cannot start ssh here ({}); install openssh-client, or name another program in GOSSAMER_SSH",
+                "cannot start ssh ({}); install openssh-client, or set GOSSAMER_SSH to another program",
                 line)};
   if (end.code == 126 || end.code == 127)
     return {Errc::unsupported,
             fmt::format(
-                "{} cannot start gossamer ({}); install the same version there as {}, or share its folder",
-                host, line, own_path())};
-  // An older version does not know the command, and ends with the way to its help.
+                "{} cannot start gossamer ({}); install the same version there at {}, or use a shared file system",
+                host, line, executable_path())};
+  // Versions without the `host` command print a hint about --help.
   if (end.code == exit_code(Errc::version) || line.find("--help") != line.npos)
     return {Errc::version, fmt::format("{}: {}; install the same version on all hosts", host, line)};
   if (end.code == 255)
     return {
         Errc::unsupported,
-        fmt::format("cannot reach {} ({}); `ssh {} true` has to work without a question", host, line, host)};
+        fmt::format("cannot reach {} ({}); `ssh {} true` must work without a prompt", host, line, host)};
   return {end.code == exit_code(Errc::not_found) ? Errc::not_found : Errc::unsupported,
           fmt::format("{}: {}", host, line)};
 }
@@ -139,46 +139,46 @@ Result<std::vector<Host>> parse_hosts(const std::string& text, std::optional<std
     std::ranges::move(expand_hosts(std::string_view(line).substr(0, line.find('#'))),
                       std::back_inserter(entries));
   for (const std::string& entry : entries) {
-    std::istringstream words(entry);
-    std::string name, more, number;
-    if (!(words >> name)) continue;
+    std::istringstream fields(entry);
+    std::string name, extra, number;
+    if (!(fields >> name)) continue;
     const std::size_t colon = name.rfind(':');
-    // An address of IP version 6 has more colons, or a bracket before the last one.
+    // An IPv6 address has several colons, so it needs brackets to take a slot count.
     if (colon != name.npos && (name.find(':') == colon || name[colon - 1] == ']')) {
       number = name.substr(colon + 1);
       name.erase(colon);
     }
     if (name.starts_with('[') && name.ends_with(']')) name = name.substr(1, name.size() - 2);
-    bool wrong = false;
-    while (words >> more) {
-      if (more.starts_with("slots="))
-        number = more.substr(6);
-      else  // other words of Open MPI's hostfiles
-        wrong = wrong || more.find('=') == more.npos;
+    bool invalid = false;
+    while (fields >> extra) {
+      if (extra.starts_with("slots="))
+        number = extra.substr(6);
+      else  // ignore other key=value fields of Open MPI hostfiles
+        invalid = invalid || extra.find('=') == extra.npos;
     }
     Host host{name, 0};
     const char* const end = number.data() + number.size();
-    wrong = wrong || (!number.empty() && (std::from_chars(number.data(), end, host.peers).ptr != end ||
+    invalid = invalid || (!number.empty() && (std::from_chars(number.data(), end, host.peers).ptr != end ||
                                           host.peers == 0 || host.peers > 100'000));
-    if (wrong || name.empty() || name.starts_with('-') || name.find_first_of("[]") != name.npos)
+    if (invalid || name.empty() || name.starts_with('-') || name.find_first_of("[]") != name.npos)
       return fail(
           Errc::invalid_argument,
-          fmt::format("--hosts: `{}` is no host; write for instance n1:4 for four peers on n1", entry));
+          fmt::format("--hosts: invalid entry `{}`; expected HOST or HOST:PEERS, e.g. n1:4", entry));
     hosts.push_back(std::move(host));
   }
   if (hosts.empty())
-    return fail(Errc::invalid_argument, fmt::format("--hosts: there is no host in `{}`", text));
+    return fail(Errc::invalid_argument, fmt::format("--hosts: no hosts found in `{}`", text));
   std::size_t sum = 0;
   for (const Host& host : hosts) {
     if ((host.peers == 0) != (hosts.front().peers == 0))
       return fail(Errc::invalid_argument,
-                  fmt::format("--hosts: give a number of peers to all hosts, or to none; {} has {}",
+                  fmt::format("--hosts: specify a peer count for all hosts or for none; {} has {}",
                               host.name, host.peers == 0 ? "none" : "one"));
     sum += host.peers;
   }
   if (sum > 0 && peers->value_or(sum) != sum)
     return fail(Errc::invalid_argument,
-                fmt::format("--hosts has {} peers and --peers {}; leave one out", sum, **peers));
+                fmt::format("--hosts specifies {} peers but --peers is {}; remove one of them", sum, **peers));
   if (sum > 0) {
     *peers = sum;
     merge_repeated_names(hosts);
@@ -186,22 +186,22 @@ Result<std::vector<Host>> parse_hosts(const std::string& text, std::optional<std
   return hosts;
 }
 
-Result<std::vector<Host>> hosts_of_run(const std::string& out, std::optional<std::size_t>* peers) {
+Result<std::vector<Host>> load_hosts(const std::string& out, std::optional<std::size_t>* peers) {
   const std::string file = fmt::format("{}/{}", out, kHostsFile);
   std::error_code error;
   if (!std::filesystem::exists(file, error)) return std::vector<Host>();
   std::optional<std::size_t> before;
   GOSSAMER_TRY_ASSIGN(auto hosts, parse_hosts(file, &before));
   if (!*peers) *peers = before;
-  if (*peers != before)  // --peers: they share the new number
+  if (*peers != before)  // --peers changed the total, so redistribute it
     for (Host& host : hosts) host.peers = 0;
   return hosts;
 }
 
-Result<> remember_hosts(const std::string& out, const std::vector<Host>& hosts) {
+Result<> save_hosts(const std::string& out, const std::vector<Host>& hosts) {
   const std::string file = fmt::format("{}/{}", out, kHostsFile);
   std::error_code error;
-  if (hosts.empty()) std::filesystem::remove(file, error);  // of an earlier run
+  if (hosts.empty()) std::filesystem::remove(file, error);  // left by an earlier run
   if (hosts.empty()) return {};
   std::string text;
   for (const Host& host : hosts)
@@ -210,10 +210,10 @@ Result<> remember_hosts(const std::string& out, const std::vector<Host>& hosts) 
   return write_file_atomically(file, std::string_view(text));
 }
 
-void share_peers(std::vector<Host>& hosts, std::size_t peers) {
+void distribute_peers(std::vector<Host>& hosts, std::size_t peers) {
   if (hosts.front().peers > 0) return;
-  const std::size_t each = peers / hosts.size(), more = peers % hosts.size();
-  for (std::size_t i = 0; i < hosts.size(); ++i) hosts[i].peers = each + (i < more ? 1 : 0);
+  const std::size_t each = peers / hosts.size(), extra = peers % hosts.size();
+  for (std::size_t i = 0; i < hosts.size(); ++i) hosts[i].peers = each + (i < extra ? 1 : 0);
   std::erase_if(hosts, [](const Host& host) { return host.peers == 0; });
   merge_repeated_names(hosts);
 }
@@ -230,41 +230,41 @@ std::string to_text(const std::vector<Host>& hosts) {
   return text;
 }
 
-std::vector<Result<std::string>> ask_hosts(const std::vector<Host>& hosts, LaunchRequest order) {
+std::vector<Result<std::string>> query_hosts(const std::vector<Host>& hosts, LaunchRequest request) {
   std::error_code error;
-  order.directory = std::filesystem::current_path(error);
-  std::vector<LaunchRequest> orders;
+  request.directory = std::filesystem::current_path(error);
+  std::vector<LaunchRequest> requests;
   for (const Host& host : hosts) {
-    order.self = orders.size();
-    order.by_ssh = !is_this_host(host.name);
-    order.host = host.name;
-    orders.push_back(order);
+    request.self = requests.size();
+    request.by_ssh = !is_this_host(host.name);
+    request.host = host.name;
+    requests.push_back(request);
   }
-  LaunchOptions options = connections(hosts, orders);
-  const FileDescriptor nowhere(::open("/dev/null", O_WRONLY | O_CLOEXEC));
-  options.error_descriptor = nowhere.number();
-  options.first = 1;  // child 0 would have this process's standard output
+  LaunchOptions options = connections(hosts, requests);
+  const FileDescriptor null_device(::open("/dev/null", O_WRONLY | O_CLOEXEC));
+  options.error_descriptor = null_device.number();
+  options.first_rank = 1;  // rank 0 would inherit stdout, which carries the reply
   options.independent = true;
-  options.deadline = kAnswerDeadline;
-  options.stop_deadline = std::chrono::seconds(1);
+  options.timeout = kReplyTimeout;
+  options.stop_timeout = std::chrono::seconds(1);
   const auto report = launch(options, SteadyClock());
-  std::vector<Result<std::string>> answers;
+  std::vector<Result<std::string>> replies;
   for (std::size_t i = 0; i < hosts.size(); ++i) {
     if (!report)
-      answers.push_back(Failure(report.error()));
+      replies.push_back(Failure(report.error()));
     else if (report->exit_code == exit_code(Errc::interrupted))
-      answers.push_back(fail(Errc::interrupted, report->message));
-    else if (report->ends[i].well())
-      answers.push_back(report->ends[i].last_line);
+      replies.push_back(fail(Errc::interrupted, report->message));
+    else if (report->statuses[i].succeeded())
+      replies.push_back(report->statuses[i].last_line);
     else
-      answers.push_back(Failure(why_silent(hosts[i].name, report->ends[i])));
+      replies.push_back(Failure(connection_error(hosts[i].name, report->statuses[i])));
   }
-  return answers;
+  return replies;
 }
 
 std::string RendezvousPoint::address() const { return control::format_host_port(host, port); }
 
-Result<RendezvousPoint> meet_on(std::vector<Host>& hosts, const std::string& network) {
+Result<RendezvousPoint> choose_rendezvous(std::vector<Host>& hosts, const std::string& network) {
   if (hosts.empty()) {
     RendezvousPoint point{"127.0.0.1"};
     for (std::uint16_t* number : {&point.port, &point.master_port}) {
@@ -274,19 +274,19 @@ Result<RendezvousPoint> meet_on(std::vector<Host>& hosts, const std::string& net
     }
     return point;
   }
-  const auto answers = ask_hosts(hosts, {.what = LaunchRequest::What::look, .network = network});
+  const auto replies = query_hosts(hosts, {.kind = LaunchRequest::Kind::probe, .network = network});
   std::string problems;
   Errc code = Errc::ok;
-  for (const auto& answer : answers) {
-    if (answer) continue;
-    if (answer.error().code == Errc::interrupted) return Failure(answer.error());
-    problems += (problems.empty() ? "" : "\n          ") + answer.error().message;
-    if (code == Errc::ok) code = answer.error().code;
+  for (const auto& reply : replies) {
+    if (reply) continue;
+    if (reply.error().code == Errc::interrupted) return Failure(reply.error());
+    problems += (problems.empty() ? "" : "\n          ") + reply.error().message;
+    if (code == Errc::ok) code = reply.error().code;
   }
   if (!problems.empty()) return fail(code, problems);
   std::vector<ProbeReply> probes;
   for (std::size_t i = 0; i < hosts.size(); ++i) {
-    auto probed = parse_probe_reply(*answers[i]);
+    auto probed = parse_probe_reply(*replies[i]);
     if (!probed) return fail(probed.error().code, fmt::format("{}: {}", hosts[i].name, probed.error().message));
     probes.push_back(*std::move(probed));
   }
@@ -308,7 +308,7 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
   if (hosts.empty()) {
     std::optional<FileInMemory> file;
     if (!run_config.empty()) {
-      GOSSAMER_TRY_ASSIGN(file, give_run_config(run_config, &options.arguments));
+      GOSSAMER_TRY_ASSIGN(file, attach_run_config(run_config, &options.arguments));
     }
     // User programs get torchrun's thread count instead of a share of the cores.
     const auto cores = options.torchrun.enabled() ? std::nullopt : std::optional(usable_cores());
@@ -319,35 +319,36 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
   auto key = load_or_create_key();
   if (!key && hosts.size() > 1) return Failure(key.error());
   std::error_code error;
-  LaunchRequest order{.what = LaunchRequest::What::launch,
+  LaunchRequest request{.kind = LaunchRequest::Kind::launch,
               .directory = std::filesystem::current_path(error),
               .key = key ? key->secret : "",
               .run_config = std::move(run_config),
               .executable = options.executable,
               .name = options.name,
               .variables = options.environment,
-              .foreign = options.foreign,
+              .user_program = options.user_program,
               .elastic = options.elastic,
               .restarts = options.restarts,
               .restart_after_s = seconds(options.restart_after),
-              .stop_deadline_s = seconds(options.stop_deadline),
+              .stop_timeout_s = seconds(options.stop_timeout),
               .torchrun = options.torchrun};
-  order.torchrun.num_nodes = hosts.size();
+  request.torchrun.num_nodes = hosts.size();
   for (const auto& [name, value] : environment)
-    if (!of_this_host(name)) order.environment.emplace(name, value);
-  std::vector<LaunchRequest> orders;
+    if (!is_host_specific(name)) request.environment.emplace(name, value);
+  std::vector<LaunchRequest> requests;
   for (const Host& host : hosts) {
-    const auto begin = options.arguments.begin() + static_cast<std::ptrdiff_t>(order.first);
-    order.arguments.assign(begin, begin + static_cast<std::ptrdiff_t>(host.peers));
-    if (hosts.size() > 1) order.host = host.name;
-    order.torchrun.node_rank = orders.size();
-    orders.push_back(order);
-    order.first += host.peers;
+    const auto begin = options.arguments.begin() + static_cast<std::ptrdiff_t>(request.first_rank);
+    request.arguments.assign(begin, begin + static_cast<std::ptrdiff_t>(host.peers));
+    if (hosts.size() > 1) request.host = host.name;
+    request.torchrun.node_rank = requests.size();
+    requests.push_back(request);
+    request.first_rank += host.peers;
   }
-  LaunchOptions all = connections(hosts, orders);
-  all.foreign = options.foreign;
+  LaunchOptions all = connections(hosts, requests);
+  all.user_program = options.user_program;
   all.elastic = options.elastic;
-  all.stop_deadline = options.stop_deadline + std::chrono::seconds(5);  // the launchers there need theirs
+  // Remote launchers must time out first.
+  all.stop_timeout = options.stop_timeout + std::chrono::seconds(5);
   return launch(all, clock);
 }
 

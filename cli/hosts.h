@@ -1,8 +1,8 @@
-// Runs on several hosts without a scheduler: `gossamer run --hosts n1:4,n2:4`.
+// Multi-host runs without a scheduler: `gossamer run --hosts n1:4,n2:4`.
 //
-// For each host, one ssh starts `gossamer host` there, which does what an Order says: it describes the host,
-// or launches its peers (launch.h) with the folder, the environment and the key of this process.  An Order
-// goes through standard input (order.h), so that nothing of it is on a command line.  This host needs no ssh.
+// The launcher starts `gossamer host` on each host, over ssh unless it is the local one, and sends it a
+// LaunchRequest. The request either probes the host or starts its peers with this process's working
+// directory, environment and key. It is sent over stdin, so that secrets never appear on a command line.
 #pragma once
 
 #include <optional>
@@ -18,23 +18,25 @@
 namespace gossamer {
 
 struct Host {
-  std::string name;       // as ssh knows it, also user@name
-  std::size_t peers = 0;  // 0: its share
+  std::string name;       // ssh destination: host or user@host
+  std::size_t peers = 0;  // 0 until distribute_peers() assigns a count
 };
 
-// "n1:4,n2:4", or a file with one host a line: "n1", "n1:4" or "n1 slots=4".  `peers` is the number that the
-// command line asks for, if any; it gets that of the hosts, if they have numbers.
+// Parses "n1:4,n2:4", or the path of a hostfile with lines such as "n1", "n1:4" or "n1 slots=4". `peers`
+// holds the value of --peers, if any. If the hosts have slot counts, it is checked against their sum and set
+// to it.
 Result<std::vector<Host>> parse_hosts(const std::string& text, std::optional<std::size_t>* peers);
-// A run that goes on uses the hosts that it had, unless the command names others.  They are in its folder.
-Result<std::vector<Host>> hosts_of_run(const std::string& out, std::optional<std::size_t>* peers);
-Result<> remember_hosts(const std::string& out, const std::vector<Host>& hosts);
-// Gives the peers to hosts that do not say how many they have.  Hosts without a peer are left out.
-void share_peers(std::vector<Host>& hosts, std::size_t peers);
+// Load and save the host list in the output directory `out`, so that --resume can reuse it.
+Result<std::vector<Host>> load_hosts(const std::string& out, std::optional<std::size_t>* peers);
+Result<> save_hosts(const std::string& out, const std::vector<Host>& hosts);
+// Distributes `peers` evenly over entries that have no slot count, so a host that is listed twice gets two
+// shares. Drops hosts without peers and merges repeated ones.
+void distribute_peers(std::vector<Host>& hosts, std::size_t peers);
 
-// Gives the order to all hosts at the same time.  Each answer is one line, or an error that names the host.
-std::vector<Result<std::string>> ask_hosts(const std::vector<Host>& hosts, LaunchRequest order);
+// Sends `request` to all hosts in parallel. Each result is a one-line reply or an error that names the host.
+std::vector<Result<std::string>> query_hosts(const std::vector<Host>& hosts, LaunchRequest request);
 
-// " on n1 (0 to 3), n2 (4 to 7)"; empty without hosts.
+// Formats the rank ranges, e.g. " on n1 (0 to 3), n2 (4 to 7)". Returns "" for an empty list.
 std::string to_text(const std::vector<Host>& hosts);
 
 struct RendezvousPoint {
@@ -47,11 +49,10 @@ struct RendezvousPoint {
 };
 // Probes `hosts` (empty: this machine) and chooses the rendezvous on the first one. Entries that turn out to
 // be the same machine are merged. The error lists every host that is unreachable or cannot run the job.
-Result<RendezvousPoint> meet_on(std::vector<Host>& hosts, const std::string& network);
+Result<RendezvousPoint> choose_rendezvous(std::vector<Host>& hosts, const std::string& network);
 
-// launch() on these hosts; without hosts, on this machine.  The peers get `environment`, as
-// child_environment() filters it, and `options.environment`.  Peers of the built-in training get `run_config`,
-// a text.
+// Runs launch() on `hosts`, or locally if there are none. Peers receive `environment` (filtered by
+// child_environment()) and `options.environment`. `run_config` is the YAML config for the built-in trainer.
 Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions options,
                                const Environment& environment, std::string run_config = "");
 

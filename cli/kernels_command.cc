@@ -74,7 +74,7 @@ int run(Options options) {
     }
     if (options.bench.kernels == nullptr)
       return bench::report_error(
-          {Errc::invalid_argument, fmt::format("--implementation {}: this processor has {}; a GPU is cuda",
+          {Errc::invalid_argument, fmt::format("--implementation {}: not available; this CPU supports {}; use cuda for a GPU",
                                                options.implementation, names)});
   }
   nlohmann::ordered_json rows = nlohmann::ordered_json::array();
@@ -87,15 +87,15 @@ int run(Options options) {
       print(row);
   };
   if (!options.json) fmt::print("implementation: {}\n", only_gpu ? "cuda" : options.bench.kernels->name);
-  TorchStatus torch{.version = "", .skipped = "its rows are those of the processor"};
+  TorchStatus torch{.version = "", .skipped = "torch is only measured on the CPU"};
   if (!only_gpu) {
     auto measured = measure_kernels(options.bench, show);
     if (!measured) return bench::report_error(measured.error());
     torch = std::move(*measured);
   }
-  // The GPU is measured if it was asked for, or if no implementation was named.
+  // The GPU is measured by default and with --implementation cuda.
   Result<std::string> gpu =
-      fail(Errc::unsupported, fmt::format("--implementation {} was asked for", options.implementation));
+      fail(Errc::unsupported, fmt::format("--implementation {} was selected", options.implementation));
   if (only_gpu || options.implementation.empty()) gpu = measure_gpu(options, show);
   if (only_gpu && !gpu)
     return bench::report_error({gpu.error().code, "--implementation cuda: " + gpu.error().message});
@@ -108,11 +108,11 @@ int run(Options options) {
     fmt::print("{}\n", all.dump(2));
     return 0;
   }
-  if (busy) fmt::print("* the machine was busy: processor time, not that of the clock\n");
-  if (!torch.version.empty()) fmt::print("torch: {}, which finds the same k-th magnitude\n", torch.version);
-  if (!torch.skipped.empty()) fmt::print("torch's rows skipped: {}\n", torch.skipped);
+  if (busy) fmt::print("* the machine was busy, so this is CPU time instead of wall-clock time\n");
+  if (!torch.version.empty()) fmt::print("torch: {} (top-k thresholds match)\n", torch.version);
+  if (!torch.skipped.empty()) fmt::print("torch rows skipped: {}\n", torch.skipped);
   if (gpu)
-    fmt::print("rows of 0 threads: {}\n", *gpu);
+    fmt::print("GPU (rows with 0 threads): {}\n", *gpu);
   else
     fmt::print("GPU rows skipped: {}\n", gpu.error().message);
   return 0;
@@ -125,20 +125,20 @@ Command kernels_command() {
   KernelBench& bench = options->bench;
   return {
       .name = "kernels",
-      .help = "Codecs and passes over vectors, beside a copy or a read of the same moment",
+      .help = "Benchmark codecs and vector kernels against memory bandwidth",
       .arguments = {number("--millions", &options->millions,
-                           "Lengths of the vectors, in millions of floats; default 1 25 100", "N", 1e-6, 1e5),
-                    number("--threads", &bench.threads, "Numbers of threads; default 1 2", "N", 1, 1024),
+                           "Vector sizes in millions of floats; default 1 25 100", "N", 1e-6, 1e5),
+                    number("--threads", &bench.threads, "Thread counts; default 1 2", "N", 1, 1024),
                     number("--repetitions", &bench.repetitions,
-                           "Measurements of which the median is given; default 9", "N", 1, 10000),
-                    {"--only", &bench.only, "Only rows whose name contains this"},
+                           "Number of measurements; the median is reported; default 9", "N", 1, 10000),
+                    {"--only", &bench.only, "Run only the kernels whose name contains this text"},
                     {"--implementation", &options->implementation,
-                     "Which implementation, instead of the best one and the GPU: scalar, AVX2, ..., cuda",
+                     "One of scalar, AVX2, ..., cuda; default: the best CPU implementation and the GPU",
                      "NAME"},
                     {"--torch", &bench.torch,
-                     "The Python whose torch is measured beside ours; default python3, and nothing for \"\"",
+                     "Python interpreter for the comparison with torch; default python3",
                      "PROGRAM"},
-                    {"--json", &options->json, "As JSON"}},
+                    {"--json", &options->json, "Print JSON"}},
       .run = [options] { return gossamer::run(*options); }};
 }
 

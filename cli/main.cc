@@ -21,38 +21,38 @@ namespace {
 Command run() {
   const auto flags = std::make_shared<RunArguments>();
   return {.name = "run",
-          .help = "Start all peers of a run, here or on --hosts: the built-in training, or any command",
+          .help = "Launch the built-in trainer or any command on all peers, locally or on --hosts",
           .arguments = with_overrides(
               flags->overrides,
-              {{"FILE", &flags->file, "The run file; a command can do without"},
-               {"--hosts", &flags->hosts, "Start the peers on these hosts by ssh, as many as the numbers say",
+              {{"FILE", &flags->file, "YAML config file; optional with a command"},
+               {"--hosts", &flags->hosts, "Start the peers over ssh: HOST:PEERS entries, or a hostfile",
                 "N1:4,N2:4|FILE"},
-               {"--out", &flags->out, "Output folder; default out/<name>-<time>", "DIR"},
-               {"--force", &flags->force, "Write into an output folder that is not empty"},
+               {"--out", &flags->out, "Output directory; default out/<name>-<time>", "DIR"},
+               {"--force", &flags->force, "Allow a non-empty output directory"},
                {"--resume", &flags->resume,
-                "Go on from the newest checkpoint in the output folder, if there is one"},
-               {"--quiet", &flags->quiet, "Only warnings and errors, no status line"},
-               {"--verbose", &flags->verbose, "Also what helps to find a problem"}}),
+                "Resume from the latest checkpoint in the output directory, if any"},
+               {"--quiet", &flags->quiet, "Print only warnings and errors"},
+               {"--verbose", &flags->verbose, "Print debug messages"}}),
           .run = [flags] { return run_command(*flags, run_peer); },
-          .footer = "What follows -- is the command of each peer: gossamer run --peers 4 -- python train.py",
+          .footer = "Each peer runs the command after --, with the same environment variables as under torchrun:\n  gossamer run --peers 4 -- python train.py",
           .rest = &flags->command};
 }
 
 Command peer() {
   const auto flags = std::make_shared<PeerArguments>();
   return {.name = "peer",
-          .help = "Be one peer of a run; srun, mpirun and torchrun are understood",
+          .help = "Run one peer of the built-in trainer, e.g. under srun, mpirun or torchrun",
           .arguments = with_overrides(
               flags->overrides,
-              {{"FILE", &flags->file, "The run file", "", true},
-               {"--rank", &flags->rank, "Which peer this is, from 0, or its name in the topology file", "N"},
-               {"--rendezvous", &flags->rendezvous, "Where rank 0 listens and all others call", "HOST:PORT"},
-               {"--out", &flags->out, "Output folder; default out/<name>-<job or time>", "DIR"},
-               {"--force", &flags->force, "Write into an output folder that is not empty"},
+              {{"FILE", &flags->file, "YAML config file", "", true},
+               {"--rank", &flags->rank, "Zero-based rank, or the peer's name in the topology file", "N"},
+               {"--rendezvous", &flags->rendezvous, "Address on which rank 0 listens", "HOST:PORT"},
+               {"--out", &flags->out, "Output directory; default out/<name>-<job or time>", "DIR"},
+               {"--force", &flags->force, "Allow a non-empty output directory"},
                {"--resume", &flags->resume,
-                "Go on from the newest checkpoint in the output folder, if there is one"},
-               {"--quiet", &flags->quiet, "Only warnings and errors, no status line"},
-               {"--verbose", &flags->verbose, "Also what helps to find a problem"}}),
+                "Resume from the latest checkpoint in the output directory, if any"},
+               {"--quiet", &flags->quiet, "Print only warnings and errors"},
+               {"--verbose", &flags->verbose, "Print debug messages"}}),
           .run = [flags] { return peer_command(*flags, run_peer); }};
 }
 
@@ -65,14 +65,14 @@ Command doctor() {
   const auto flags = std::make_shared<Flags>();
   return {
       .name = "doctor",
-      .help = "What this build and this machine have for a run, and what is missing",
-      .arguments = {{"--hosts", &flags->hosts, "Whether a run could start on these hosts", "N1,N2|FILE"},
+      .help = "Check this build and machine for missing dependencies",
+      .arguments = {{"--hosts", &flags->hosts, "Check whether a run can start on these hosts", "N1,N2|FILE"},
                     {.name = "--set",
                      .value = &flags->sets,
-                     .help = "A setting of that run, as transport.interface=eth1",
+                     .help = "Config value to check with, e.g. transport.interface=eth1",
                      .type = "KEY=VALUE",
                      .needs = "--hosts"},
-                    {.name = "--json", .value = &flags->json, .help = "For programs", .excludes = "--hosts"}},
+                    {.name = "--json", .value = &flags->json, .help = "Print JSON", .excludes = "--hosts"}},
       .run = [flags] {
         if (!flags->hosts.empty()) return examine_hosts(flags->hosts, flags->sets);
         const Diagnosis diagnosis = diagnose();
@@ -82,7 +82,7 @@ Command doctor() {
 }
 
 Command keys() {
-  return {.name = "keys", .help = "The presets of the algorithms, and every key of run files", .run = [] {
+  return {.name = "keys", .help = "List all config keys and algorithm presets", .run = [] {
             fmt::print("{}", options_as_markdown());
             return 0;
           }};
@@ -95,7 +95,7 @@ Command keys() {
 
 int main(int argc, char** argv) {
   using namespace gossamer;
-  const std::string tools = "gossamer-tools";  // bench/tools_main.cc
+  const std::string tools = "gossamer-tools";  // see tools_main.cc
   return run_program(
       {.name = "gossamer",
        .help = "Decentralized gossip-based training",
@@ -108,10 +108,10 @@ int main(int argc, char** argv) {
             algorithms_command(),
             keys(),
             doctor(),
-            {.name = "simulate", .help = "Run all peers in virtual time on one thread", .program = tools},
-            {.name = "sweep", .help = "Run a grid of settings and seeds, and compare", .program = tools},
+            {.name = "simulate", .help = "Simulate a run in virtual time", .program = tools},
+            {.name = "sweep", .help = "Run a grid of settings and seeds, and compare the results", .program = tools},
             {.name = "host", .help = "", .run = host_command},
-            {.name = "bench", .help = "How fast the parts are on this machine", .program = tools}},
+            {.name = "bench", .help = "Benchmark kernels, transports and model exchange", .program = tools}},
        .version = fmt::format("gossamer {}", gossamer_version())},
       argc, argv);
 }

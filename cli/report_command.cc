@@ -18,8 +18,8 @@
 namespace gossamer {
 namespace {
 
-// Runs whose folders have the same name get the paths as they were given.
-void tell_apart(std::vector<ReportRun>& runs, const std::vector<std::string>& directories) {
+// Labels runs by path if their directory names collide.
+void disambiguate_names(std::vector<ReportRun>& runs, const std::vector<std::string>& directories) {
   std::multiset<std::string> names;
   for (const ReportRun& run : runs) names.insert(run.name);
   for (std::size_t i = 0; i < runs.size(); ++i)
@@ -28,40 +28,40 @@ void tell_apart(std::vector<ReportRun>& runs, const std::vector<std::string>& di
 
 }  // namespace
 
-Result<ReportAnswer> make_report(const ReportRequest& request) {
+Result<ReportOutput> make_report(const ReportRequest& request) {
   std::vector<std::string> directories;
   for (const std::string& directory : request.directories) {
     std::error_code ignored;
     if (std::filesystem::exists(directory + "/summary.csv", ignored) &&
         std::filesystem::exists(directory + "/trials", ignored))
       return fail(Errc::invalid_argument,
-                  fmt::format("{0} has the results of a sweep; their page is {0}/report.html", directory));
+                  fmt::format("{0} contains a sweep; its report is {0}/report.html", directory));
     GOSSAMER_TRY_ASSIGN(const std::vector<std::string> found, find_output_dirs(directory));
     for (const std::string& one : found)
       if (std::find(directories.begin(), directories.end(), one) == directories.end()) directories.push_back(one);
   }
-  if (directories.empty()) return fail(Errc::invalid_argument, "name at least one folder of a run");
+  if (directories.empty()) return fail(Errc::invalid_argument, "specify at least one output directory");
   ReportInput input;
   for (const std::string& directory : directories) {
     GOSSAMER_TRY_ASSIGN(ReportRun run, read_output_dir(directory));
     input.runs.push_back(std::move(run));
   }
-  tell_apart(input.runs, directories);
+  disambiguate_names(input.runs, directories);
   input.title = !request.title.empty()   ? request.title
                 : input.runs.size() == 1 ? input.runs[0].name
                                          : fmt::format("Comparison of {} runs", input.runs.size());
   std::vector<std::pair<std::string, RunSummary>> summaries;
   for (const ReportRun& run : input.runs) summaries.emplace_back(run.name, run.summary);
 
-  ReportAnswer answer;
-  answer.page = !request.output.empty() ? request.output
+  ReportOutput report;
+  report.page = !request.output.empty() ? request.output
                 : request.directories.size() == 1
                     ? (std::filesystem::path(request.directories[0]) / "report.html").string()
                     : "report.html";
-  answer.table = comparison_text(summaries);
-  answer.json = to_json(summaries);
-  GOSSAMER_TRY(write_file_atomically(answer.page, report_html(input)));
-  return answer;
+  report.table = comparison_text(summaries);
+  report.json = to_json(summaries);
+  GOSSAMER_TRY(write_file_atomically(report.page, report_html(input)));
+  return report;
 }
 
 Command report_command() {
@@ -73,20 +73,20 @@ Command report_command() {
   ReportRequest& request = flags->request;
   return {
       .name = "report",
-      .help = "Compare runs: a table here, and a page with charts",
-      .arguments = {{"DIR", &request.directories, "Folders that `gossamer run` wrote, or folders of such folders",
+      .help = "Compare runs in a table and an HTML report",
+      .arguments = {{"DIR", &request.directories, "Output directories of `gossamer run`, or their parent directories",
                      "", true},
                     {"-o,--output", &request.output,
-                     "The page to write; default report.html in DIR, or here when there are several", "FILE"},
-                    {"--title", &request.title, "Headline of the page"},
+                     "HTML file to write; default DIR/report.html, or ./report.html for several directories", "FILE"},
+                    {"--title", &request.title, "Title of the report"},
                     {"--json", &flags->json, "Print the summaries as JSON instead of a table"}},
       .run = [flags] {
-        const auto answer = make_report(flags->request);
-        if (!answer) return reject("gossamer report", answer.error());
+        const auto report = make_report(flags->request);
+        if (!report) return reject("gossamer report", report.error());
         if (flags->json)
-          fmt::print("{}", answer->json);
+          fmt::print("{}", report->json);
         else
-          fmt::print("{}\nwrote {}\n", answer->table, answer->page);
+          fmt::print("{}\nwrote {}\n", report->table, report->page);
         return 0;
       }};
 }

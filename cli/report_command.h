@@ -1,4 +1,4 @@
-// `gossamer report DIR... [-o report.html]`: compares runs that have ended, as a table and as one page.
+// `gossamer report DIR... [-o report.html]`: compares finished runs in a table and an HTML report.
 #pragma once
 
 #include <string>
@@ -9,17 +9,18 @@
 namespace gossamer {
 
 struct ReportRequest {
-  std::vector<std::string> directories;  // of runs, or folders of such folders
-  std::string output;                // empty: report.html in the only folder, or here when there are several
-  std::string title;                 // empty: the name of the only run, or "Comparison of n runs"
+  std::vector<std::string> directories;  // output directories or their parents
+  // Defaults to report.html in the given directory, or in the current one if several are given.
+  std::string output;
+  std::string title;                 // default: the run's name, or "Comparison of N runs"
 };
 
-struct ReportAnswer {
-  std::string table;  // for a terminal
-  std::string json;   // for programs: name and summary of each run
-  std::string page;   // the path of the page that was written
+struct ReportOutput {
+  std::string table;  // plain text
+  std::string json;   // name and summary of each run
+  std::string page;   // path of the HTML report
 };
 
-Result<ReportAnswer> make_report(const ReportRequest& request);
+Result<ReportOutput> make_report(const ReportRequest& request);
 
 }  // namespace gossamer

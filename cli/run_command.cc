@@ -23,12 +23,12 @@
 namespace gossamer {
 namespace {
 
-void warn_of_misspelt(const Environment& environment) {
+void warn_about_misspelled_variables(const Environment& environment) {
   for (const std::string& warning : misspelled_variables(environment))
     fmt::print(stderr, "gossamer: {}\n", warning);
 }
 
-// One thread per peer.  The first peer that fails stops the others.
+// Runs one thread per peer. The first failure stops the other peers.
 int run_in_threads(const RunArguments& arguments, const RunConfig& run, const std::string& out,
                    const std::string& rendezvous, LogLevel log, const PeerMain& peer_main) {
   StopSignals signals;
@@ -38,7 +38,7 @@ int run_in_threads(const RunArguments& arguments, const RunConfig& run, const st
     return prepare_directory(lock, run, arguments.resume, arguments.force);
   };
   std::mutex mutex;
-  std::vector<std::pair<std::size_t, Error>> failed;  // in the order in which they ended
+  std::vector<std::pair<std::size_t, Error>> failed;  // in order of failure
   std::vector<std::thread> threads;
   for (std::size_t rank = 0; rank < peers; ++rank) {
     threads.emplace_back([&, rank] {
@@ -59,7 +59,7 @@ int run_in_threads(const RunArguments& arguments, const RunConfig& run, const st
   }
   for (std::thread& thread : threads) thread.join();
   if (failed.empty()) return 0;
-  // A peer that was stopped, or noticed the loss of another, is not the cause.
+  // Report the root cause, not a peer that was stopped or lost another peer.
   const auto cause = std::find_if(failed.begin(), failed.end(), [](const auto& failure) {
     const Errc code = failure.second.code;
     return code != Errc::interrupted && !is_secondary_failure(code);
@@ -69,18 +69,19 @@ int run_in_threads(const RunArguments& arguments, const RunConfig& run, const st
   return exit_code(signals.interrupted() ? Errc::interrupted : error.code);
 }
 
-// The file in a run's folder has every choice written out, so another algorithm brings no codec of its own.
-void tell_what_stays(const RunConfig& run, const Overrides& overrides) {
+// run.yaml lists every setting explicitly, so changing the algorithm on resume does not apply its preset
+// codec.
+void warn_about_retained_codec(const RunConfig& run, const Overrides& overrides) {
   const auto sets = [&](std::string_view section) {
     return std::ranges::any_of(overrides.sets,
                                [&](const auto& set) { return set.first.starts_with(section); });
   };
   if (sets("algorithm") && !sets("compression"))
-    fmt::print(stderr, "gossamer: {} goes on with the run's compression.codec: {}; --set changes it\n",
+    fmt::print(stderr, "gossamer: resuming with {} and the saved compression.codec: {}; use --set to change it\n",
                run.algorithm, name(run.compression.codec));
 }
 
-// The folder of a run may stand for its run file, if the run is to go on.
+// With --resume, an output directory can be given instead of the config file.
 bool resume_in_directory(std::string* file, std::string* out) {
   std::error_code error;
   if (!std::filesystem::is_directory(*file, error)) return false;
@@ -92,7 +93,7 @@ bool resume_in_directory(std::string* file, std::string* out) {
 Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
   const Environment environment = process_environment();
   GOSSAMER_TRY_ASSIGN(const LogLevel log, log_level(arguments.quiet, arguments.verbose, environment));
-  warn_of_misspelt(environment);
+  warn_about_misspelled_variables(environment);
   std::vector<Host> hosts;
   if (!arguments.hosts.empty()) {
     GOSSAMER_TRY_ASSIGN(hosts, parse_hosts(arguments.hosts, &arguments.overrides.peers));
@@ -100,23 +101,22 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
     for (const auto& [key, value] : arguments.overrides.sets)
       if (key == "topology.peers" && peers && value != std::to_string(*peers))
         return fail(Errc::invalid_argument,
-                    fmt::format("there are {} peers by --hosts or --peers, but {} by --set {}; leave one out",
+                    fmt::format("--hosts or --peers specifies {} peers, which conflicts with {} from --set {}; remove one of them",
                                 *peers, value, key));
   }
   if (!arguments.command.empty()) {
     if (arguments.resume)
       return fail(
           Errc::invalid_argument,
-          "--resume belongs to the built-in training; without it, the same command goes on if the program "
-          "calls gossip.resume()");
+          "--resume only applies to the built-in trainer; call gossip.resume() in your script and rerun the same command");
     return start_command(arguments, environment, std::move(hosts));
   }
   const bool in_directory = arguments.resume && resume_in_directory(&arguments.file, &arguments.out);
   if (arguments.file.empty())
-    return fail(Errc::invalid_argument, "FILE is missing; name a run file, or a command after --");
+    return fail(Errc::invalid_argument, "FILE is missing; specify a config file, or a command after --");
   const bool same_hosts = arguments.resume && hosts.empty() && !arguments.out.empty();
   if (same_hosts) {
-    GOSSAMER_TRY_ASSIGN(hosts, hosts_of_run(arguments.out, &arguments.overrides.peers));
+    GOSSAMER_TRY_ASSIGN(hosts, load_hosts(arguments.out, &arguments.overrides.peers));
   }
   GOSSAMER_TRY_ASSIGN(RunConfig run, load_run_config(arguments.file, arguments.overrides));
   const std::uint32_t per_node = run.local_world_size;
@@ -125,57 +125,55 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
       if (host.peers % per_node != 0)
         return fail(
             Errc::invalid_argument,
-            fmt::format("--hosts gives {} processes to {}, and node.local_world_size is {}; give each host a "
-                        "multiple of that",
+            fmt::format("--hosts assigns {} processes to {}; the count must be a multiple of node.local_world_size ({})",
                         host.peers, host.name, per_node));
     arguments.overrides.peers = *arguments.overrides.peers / per_node;
     GOSSAMER_TRY_ASSIGN(run, load_run_config(arguments.file, arguments.overrides));
   }
   if (arguments.resume && arguments.out.empty())
     return fail(Errc::invalid_argument,
-                "which run goes on is not known; name its folder with --out, or instead of the run file");
+                "--resume needs an output directory; pass it with --out or instead of the config file");
   GOSSAMER_TRY(check_run(run));
-  if (in_directory) tell_what_stays(run, arguments.overrides);
+  if (in_directory) warn_about_retained_codec(run, arguments.overrides);
   GOSSAMER_TRY(check_dashboard_setting(run.report.watch));
   const std::size_t peers = run.topology.peers, processes = peers * run.local_world_size;
   if (hosts.empty() && run.trainer.device == "cuda") GOSSAMER_TRY(training_gpus());
   if (!hosts.empty()) {
     if (hosts.front().peers == 0) {
-      share_peers(hosts, peers);
-      for (Host& host : hosts) host.peers *= per_node;  // a node is on one host
+      distribute_peers(hosts, peers);
+      for (Host& host : hosts) host.peers *= per_node;  // a node group cannot span hosts
     }
     if (run.transport.backend == "loopback")
       return fail(Errc::invalid_argument,
-                  "the loopback transport joins the threads of one process; with "
-                  "--hosts use --transport ucx (or libfabric)");
+                  "the loopback transport only works within one process; with --hosts, use --transport ucx (or libfabric)");
   }
-  auto meeting = meet_on(hosts, run.control_interface);
-  if (!meeting && same_hosts && !hosts.empty())
-    meeting.error().message +=
-        "\n          The run had these hosts; --hosts names others, as in --hosts n1:4,n2:4";
-  if (!meeting) return Failure(meeting.error());
-  const std::string rendezvous = meeting->address();
+  auto rendezvous_point = choose_rendezvous(hosts, run.control_interface);
+  if (!rendezvous_point && same_hosts && !hosts.empty())
+    rendezvous_point.error().message +=
+        "\n          These hosts come from the saved run; to use others, pass e.g. --hosts n1:4,n2:4";
+  if (!rendezvous_point) return Failure(rendezvous_point.error());
+  const std::string rendezvous = rendezvous_point->address();
 
   std::string out = arguments.out;
   if (out.empty()) {
     GOSSAMER_TRY_ASSIGN(out, make_new_directory(run.name, ""));
   }
-  {  // the recorder does it again, but here a refusal comes before the start of the peers
+  {  // The metrics aggregator repeats this; doing it here reports errors before any peer starts.
     GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(out));
-    if (arguments.resume)  // keeps its run file until all peers agree that it can go on
+    if (arguments.resume)  // keeps run.yaml until all peers have accepted the checkpoint
       GOSSAMER_TRY(prepare_to_resume(lock, arguments.force));
     else
       GOSSAMER_TRY(prepare_directory(lock, run, false, arguments.force));
-    GOSSAMER_TRY(remember_hosts(out, hosts));
+    GOSSAMER_TRY(save_hosts(out, hosts));
   }
 
   if (!arguments.quiet)
     fmt::print(stderr, "gossamer: {} peer{}{}{}{}, {}, transport {}; output in {}\n", peers,
                peers == 1 ? "" : "s",
                processes == peers ? "" : fmt::format(" of {} processes", run.local_world_size), to_text(hosts),
-               same_hosts && !hosts.empty() ? " as before (--hosts names others)" : "", run.algorithm,
+               same_hosts && !hosts.empty() ? " as before (override with --hosts)" : "", run.algorithm,
                run.transport.backend, out);
-  const auto ended = [&](int code) {
+  const auto finish = [&](int code) {
     std::error_code error;
     const std::string page = out + "/report.html";
     if (code == 0 && !arguments.quiet && std::filesystem::exists(page, error))
@@ -184,33 +182,33 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
     return code;
   };
   if (run.transport.backend == "loopback")
-    return ended(run_in_threads(arguments, run, out, rendezvous, log, peer_main));
+    return finish(run_in_threads(arguments, run, out, rendezvous, log, peer_main));
 
   LaunchOptions options;
   for (std::size_t rank = 0; rank < processes; ++rank) {
-    auto& words = options.arguments.emplace_back(
+    auto& args = options.arguments.emplace_back(
         std::vector<std::string>{"peer", "--rank", std::to_string(rank), "--peers", std::to_string(peers),
                                  "--rendezvous", rendezvous, "--out", out});
-    if (arguments.force) words.push_back("--force");
-    if (arguments.resume) words.push_back("--resume");
-    if (arguments.quiet) words.push_back("--quiet");
-    if (arguments.verbose) words.push_back("--verbose");
+    if (arguments.force) args.push_back("--force");
+    if (arguments.resume) args.push_back("--resume");
+    if (arguments.quiet) args.push_back("--quiet");
+    if (arguments.verbose) args.push_back("--verbose");
   }
   options.elastic = run.membership.mode == MembershipMode::elastic;
   options.restarts = run.membership.restarts;
   options.restart_after = run.membership.restart_after;
-  options.stop_deadline = run.timeouts.stop;
+  options.stop_timeout = run.timeouts.stop;
 
-  GOSSAMER_TRY_ASSIGN(const LaunchReport end, launch_on(hosts, options, environment, to_yaml(run)));
-  if (!end.message.empty()) fmt::print(stderr, "gossamer: {}\n", end.message);
-  return ended(end.exit_code);
+  GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on(hosts, options, environment, to_yaml(run)));
+  if (!report.message.empty()) fmt::print(stderr, "gossamer: {}\n", report.message);
+  return finish(report.exit_code);
 }
 
-Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess& process) {
+Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess& process) {
   const Environment environment = process_environment();
   GOSSAMER_TRY_ASSIGN(process.log, log_level(arguments.quiet, arguments.verbose, environment));
   process.status_line = !arguments.quiet;
-  warn_of_misspelt(environment);
+  warn_about_misspelled_variables(environment);
   const bool in_directory = arguments.resume && resume_in_directory(&arguments.file, &arguments.out);
   GOSSAMER_TRY_ASSIGN(process.run, load_run_config(arguments.file, arguments.overrides));
   GOSSAMER_TRY_ASSIGN(const LaunchFlags topology, launch_flags_from_topology(process.run.topology, arguments.rank));
@@ -219,11 +217,11 @@ Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess
     return peers ? std::optional(*peers * per_node) : std::nullopt;
   };
   const LaunchFlags flags{topology.rank, processes_of(arguments.overrides.peers), arguments.rendezvous};
-  LaunchFlags otherwise = topology;
-  otherwise.peers = processes_of(topology.peers);
-  GOSSAMER_TRY_ASSIGN(process.launch, detect_launch_info(flags, environment, otherwise));
+  LaunchFlags defaults = topology;
+  defaults.peers = processes_of(topology.peers);
+  GOSSAMER_TRY_ASSIGN(process.launch, detect_launch_info(flags, environment, defaults));
   GOSSAMER_TRY(check_run(process.run));
-  if (in_directory && process.launch.rank == 0) tell_what_stays(process.run, arguments.overrides);
+  if (in_directory && process.launch.rank == 0) warn_about_retained_codec(process.run, arguments.overrides);
   GOSSAMER_TRY(check_dashboard_setting(process.run.report.watch));
   GOSSAMER_TRY(find_rendezvous(process.launch, environment, process.run.control_interface,
                                process.run.timeouts.join, {}));
@@ -231,32 +229,30 @@ Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess
     return fail(
         Errc::invalid_argument,
         fmt::format(
-            "the topology has {} peers{}, but this process is one of {} ({}); start as many as the topology "
-            "has, or set topology.peers",
+            "the topology has {} peers{}, but the world size is {} (from {}); start a matching number of processes, or set topology.peers",
             process.run.topology.peers, per_node > 1 ? fmt::format(" of {} processes", per_node) : "",
             process.launch.peers, process.launch.source));
   process.resume = arguments.resume || process.launch.requeued;
-  const std::string former =
+  const std::string previous_out =
       arguments.out.empty() ? fmt::format("out/{}-{}", process.run.name, process.launch.job) : arguments.out;
-  if (process.launch.requeued && std::filesystem::exists(former + "/" + kSummaryFile)) {
-    // In an elastic run, a peer that died makes a job fail whose run has ended well.
-    if (process.launch.rank == 0) fmt::print(stderr, "gossamer: the run in {} has ended already\n", former);
+  if (process.launch.requeued && std::filesystem::exists(previous_out + "/" + kSummaryFile)) {
+    // Slurm may requeue a successful elastic run, because one dead peer fails the job.
+    if (process.launch.rank == 0) fmt::print(stderr, "gossamer: the run in {} has already finished\n", previous_out);
     return {};
   }
   if (process.run.transport.backend == "loopback" && process.launch.peers > 1)
     return fail(Errc::invalid_argument,
-                "the loopback transport joins the threads of one process; use `gossamer run`, or "
-                "transport.backend: ucx (or libfabric)");
+                "the loopback transport only works within one process; use `gossamer run`, or transport.backend: ucx (or libfabric)");
   process.out = arguments.out;
   if (!process.out.empty()) {
     GOSSAMER_TRY(make_output_directory(process.out));
   } else {
     if (process.resume && process.launch.job.empty())
       return fail(Errc::invalid_argument,
-                  "which run goes on is not known; name its folder with --out, or instead of the run file");
+                  "--resume needs an output directory; pass it with --out or instead of the config file");
     process.choose_out = [&]() -> Result<std::string> {
-      if (process.resume) {  // a job of Slurm that starts again has the same number
-        process.out = former;
+      if (process.resume) {  // a requeued Slurm job keeps its ID
+        process.out = previous_out;
       } else {
         GOSSAMER_TRY_ASSIGN(process.out, make_new_directory(process.run.name, process.launch.job));
       }
@@ -264,7 +260,7 @@ Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess
       return process.out;
     };
   }
-  // Called by the first recorder alone: a peer that returns finds the files of its own run.
+  // Only the initial metrics aggregator calls this, because a rejoining peer finds the directory in use.
   process.prepare_out = [&](const DirectoryLock& lock) {
     return prepare_directory(lock, process.run, process.resume, arguments.force);
   };
@@ -273,39 +269,39 @@ Result<> be_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess
   return peer_main(process);
 }
 
-// After an error that came before the training: the others would wait for this peer.
-void tell_others(const PeerArguments& arguments, const PeerProcess& process, const Error& why) {
+// Reports a start-up error to the other peers, which would otherwise wait until the join timeout.
+void report_startup_failure(const PeerArguments& arguments, const PeerProcess& process, const Error& error) {
   const Environment environment = process_environment();
-  LaunchInfo place = process.launch;
-  if (place.rendezvous.empty()) {
+  LaunchInfo info = process.launch;
+  if (info.rendezvous.empty()) {
     auto topology = launch_flags_from_topology(process.run.topology, arguments.rank);
     if (!topology) return;
-    if (process.run.name.empty()) topology->peers.reset();  // the run file was not read
+    if (process.run.name.empty()) topology->peers.reset();  // the config failed to load
     const LaunchFlags flags{topology->rank, arguments.overrides.peers, arguments.rendezvous};
     auto found = detect_launch_info(flags, environment, *topology);
     if (!found) return;
-    place = std::move(*found);
+    info = std::move(*found);
     constexpr Duration kTimeout = std::chrono::seconds(10);
-    if (!find_rendezvous(place, environment, process.run.control_interface, kTimeout, {})) return;
+    if (!find_rendezvous(info, environment, process.run.control_interface, kTimeout, {})) return;
   }
-  Log log(fmt::format("peer {}", place.rank), process.log);
-  SessionOptions options = session_options_for(place);
+  Log log(fmt::format("peer {}", info.rank), process.log);
+  SessionOptions options = session_options_for(info);
   options.log = &log;
   options.exchange = process.run;
-  options.exchange.topology.peers = place.peers;
-  Session::decline(options, why);
+  options.exchange.topology.peers = info.peers;
+  Session::decline(options, error);
 }
 
 }  // namespace
 
 std::string resume_hint(std::string_view command, const std::string& out, int code) {
-  constexpr Errc kFromOutside[] = {Errc::peer_gone, Errc::timed_out, Errc::io, Errc::interrupted};
-  if (std::ranges::none_of(kFromOutside, [&](Errc each) { return exit_code(each) == code; })) return "";
+  constexpr Errc kRecoverable[] = {Errc::peer_gone, Errc::timed_out, Errc::io, Errc::interrupted};
+  if (std::ranges::none_of(kRecoverable, [&](Errc each) { return exit_code(each) == code; })) return "";
   Log silent = Log::silent();
   const auto checkpoints = find_checkpoints(out, silent);
   if (checkpoints.empty()) return "";
-  return fmt::format("gossamer: `gossamer {} {} --resume` goes on after step {}{}\n", command, out,
-                     checkpoints.front().step, command == "peer" ? ", started by the same launcher" : "");
+  return fmt::format("gossamer: run `gossamer {} {} --resume` to resume from step {}{}\n", command, out,
+                     checkpoints.front().step, command == "peer" ? " (use the same launcher)" : "");
 }
 
 std::size_t usable_cores() {
@@ -316,17 +312,17 @@ std::size_t usable_cores() {
 
 std::vector<Argument> with_overrides(Overrides& overrides, std::vector<Argument> others) {
   others.push_back({"--set", &overrides.sets,
-                    "Put a value over the run file's, as in --set trainer.epochs=3; may be repeated",
+                    "Override a config value, e.g. --set trainer.epochs=3; may be repeated",
                     "KEY=VALUE"});
-  others.push_back({"--peers", &overrides.peers, "How many peers take part, instead of topology.peers", "N"});
+  others.push_back({"--peers", &overrides.peers, "Number of peers; overrides topology.peers", "N"});
   others.push_back(
-      {"--transport", &overrides.transport, "Same as --set transport.backend=KIND", "loopback|ucx|libfabric"});
+      {"--transport", &overrides.transport, "Same as --set transport.backend=...", "loopback|ucx|libfabric"});
   return others;
 }
 
 Result<LogLevel> log_level(bool quiet, bool verbose, const Environment& environment) {
   if (quiet && verbose)
-    return fail(Errc::invalid_argument, "--quiet and --verbose contradict each other; keep one");
+    return fail(Errc::invalid_argument, "--quiet and --verbose are mutually exclusive");
   if (quiet) return LogLevel::warn;
   if (verbose) return LogLevel::debug;
   return log_level(environment);
@@ -339,28 +335,27 @@ int run_command(const RunArguments& arguments, const PeerMain& peer_main) {
 
 int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
   PeerProcess process;
-  bool trains = false;
-  const auto done = be_peer(
+  bool started = false;
+  const auto done = start_peer(
       arguments,
       [&](const PeerProcess& ready) {
-        trains = true;
+        started = true;
         return peer_main(ready);
       },
       process);
   if (done) return 0;
-  if (!trains) tell_others(arguments, process, done.error());
-  // `gossamer run` gives its peers this variable, names them in the output, and says how the run goes on.
+  if (!started) report_startup_failure(arguments, process, done.error());
+  // Under `gossamer run`, which sets this variable, the launcher adds the rank prefix and the resume hint.
   if (process.launch.source.empty() || process_environment().contains("GOSSAMER_RANK"))
     return reject("gossamer", done.error());
-  // All were asked to stop, or have lost the same peer, so rank 0 says it for all in the output that a
-  // launcher has gathered.
+  // Other launchers merge the output of all ranks, so only rank 0 prints an error that all of them share.
   const Errc code = done.error().code;
   const bool lost = (code == Errc::peer_gone || code == Errc::aborted) &&
                     process.run.membership.mode == MembershipMode::fixed &&
                     !done.error().message.starts_with("peer 0 ");
-  const bool known = trains && (lost || code == Errc::interrupted) && process.launch.source != "flags" &&
+  const bool reported_by_rank0 = started && (lost || code == Errc::interrupted) && process.launch.source != "flags" &&
                      process.launch.rank != 0;
-  if (known) return exit_code(code);
+  if (reported_by_rank0) return exit_code(code);
   const int status = reject(fmt::format("[peer {}] gossamer", process.launch.rank), done.error());
   if (process.launch.rank == 0) fmt::print(stderr, "{}", resume_hint("peer", process.out, status));
   return status;

@@ -1,4 +1,4 @@
-// What `gossamer run` and `gossamer peer` do between the command line and the peers.
+// Implementation of `gossamer run` and `gossamer peer`.
 #pragma once
 
 #include <atomic>
@@ -23,17 +23,17 @@ class DirectoryLock;
 class LoopbackHub;
 struct Host;
 
-// `others`, and then --set, --peers and --transport, which change the run file and fill `overrides`.
+// Appends --set, --peers and --transport, which store into `overrides`, to `others`.
 std::vector<Argument> with_overrides(Overrides& overrides, std::vector<Argument> others);
 
 struct RunArguments {
-  std::string file;                  // may be empty if there is a command
-  std::vector<std::string> command;  // of each peer; empty: the built-in training
+  std::string file;                  // config file; optional with a command
+  std::vector<std::string> command;  // empty selects the built-in trainer
   std::string hosts;                 // see parse_hosts(); empty: this machine
   Overrides overrides;
   std::string out;      // empty: out/<name>-<time>
-  bool force = false;   // write into a folder that holds something
-  bool resume = false;  // go on from the checkpoints in that folder
+  bool force = false;   // allow a non-empty output directory
+  bool resume = false;  // resume from the checkpoints in `out`
   bool quiet = false;
   bool verbose = false;
 };
@@ -41,58 +41,57 @@ struct RunArguments {
 struct PeerArguments {
   std::string file;
   Overrides overrides;
-  std::string rank;  // or the peer's name in the topology file
+  std::string rank;  // a number, or a peer name from the topology file
   std::string rendezvous;
-  std::string out;      // empty: out/<name>-<job or time>, as rank 0 chooses it
-  bool force = false;   // write into a folder that holds something
-  bool resume = false;  // go on from the checkpoints in that folder
+  std::string out;      // empty: rank 0 chooses out/<name>-<job or time>
+  bool force = false;   // allow a non-empty output directory
+  bool resume = false;  // resume from the checkpoints in `out`
   bool quiet = false;
   bool verbose = false;
 };
 
-// What a peer is started with.
+// The inputs of one peer process, or thread with the loopback transport.
 struct PeerProcess {
-  LaunchInfo launch;      // among all processes
-  RunConfig run;      // run.topology.peers * run.node_processes == place.peers
-  std::string out;  // an existing folder; empty: rank 0 chooses it
+  LaunchInfo launch;      // counts processes, not node groups
+  RunConfig run;      // topology.peers * local_world_size == launch.peers
+  std::string out;  // an existing directory; empty: rank 0 chooses it
   std::function<Result<>(const DirectoryLock&)> prepare_out;  // see TrainingSetup
   std::function<Result<std::string>()> choose_out;
   bool resume = false;
   LogLevel log = LogLevel::info;
-  std::shared_ptr<LoopbackHub> hub;         // transport loopback: where the peers of this process meet
-  const std::atomic<bool>* stop = nullptr;  // becomes true when this process is asked to end
-  bool status_line = true;                  // rank 0 tells a person on standard output how far the run is
+  std::shared_ptr<LoopbackHub> hub;         // connects the threads of a loopback run
+  const std::atomic<bool>* stop = nullptr;  // set when a stop is requested
+  bool status_line = true;                  // rank 0 prints progress to stdout
 };
 
 using PeerMain = std::function<Result<>(const PeerProcess&)>;
 
-// Trains.  Returns when the run has ended for this peer; the recorder has then written the run's folder.
-// Errors: peer_gone naming the peer that died, timed_out naming the peers that are missing, diverged,
-// interrupted, ...
+// Runs the built-in trainer. On success, the metrics aggregator has written the results. Errors include
+// peer_gone and timed_out (both name the peers), diverged and interrupted.
 Result<> run_peer(const PeerProcess& process);
 
-// The GPUs that this process sees, for trainer.device: cuda.  At least one, or an error with the remedy.
+// Returns the visible GPUs for `trainer.device: cuda`. Fails if there are none.
 Result<std::vector<CudaDevice>> training_gpus();
 
-// Both print errors to standard error and return the exit code of the command.
+// Both print errors to stderr and return the exit code.
 //
-// run_command() starts a process for each peer (runtime/launcher/launch.h), and each calls `peer_main`.  Over the
-// loopback transport, which joins the threads of one process, it calls `peer_main` on one thread per peer.
+// run_command() starts one process per peer, each of which calls `peer_main`. With the loopback transport it
+// starts one thread per peer instead.
 int run_command(const RunArguments& arguments, const PeerMain& peer_main);
 int peer_command(const PeerArguments& arguments, const PeerMain& peer_main);
 
-// What run_command() does if there is a command: starts it as the peers, which join the run by the GOSSAMER_*
-// variables that they find.  Returns the exit code.
+// Launches the user's command once per peer and returns the exit code. The peers get their rank and settings
+// from environment variables.
 Result<int> start_command(RunArguments arguments, Environment environment, std::vector<Host> hosts);
 
-// For people: how a run goes on that has ended with this code, as "`gossamer run out/x --resume` goes on
-// after step 300".  Empty if it has no checkpoint, or if the same would happen again.
+// Returns a line that tells the user how to resume after exit code `code`. Returns "" if there is no
+// checkpoint, or if resuming would hit the same error.
 std::string resume_hint(std::string_view command, const std::string& out, int code);
 
-// The cores that this process may use; 0 if the kernel does not say.
+// Returns the size of this process's CPU affinity mask, or 0 if it is unknown.
 std::size_t usable_cores();
 
-// The level that --quiet and --verbose ask for, else GOSSAMER_LOG (debug, info, warn, error, off), else info.
+// Returns the level selected by --quiet or --verbose, else by GOSSAMER_LOG, else info.
 Result<LogLevel> log_level(bool quiet, bool verbose, const Environment& environment);
 
 }  // namespace gossamer

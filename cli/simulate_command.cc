@@ -38,7 +38,7 @@ struct Flags {
   std::size_t dimension = 1;
 };
 
-// The command that repeats this simulation.
+// Returns the command line that reproduces this simulation.
 std::string replay(const Flags& flags) {
   std::string text = "gossamer simulate " + flags.run;
   if (!flags.network.empty()) text += " --network " + flags.network;
@@ -51,7 +51,7 @@ std::string replay(const Flags& flags) {
 
 std::string hex(std::uint64_t hash) { return fmt::format("{:016x}", hash); }
 
-// The JSON library writes numbers that are not finite as null.
+// Non-finite numbers are written as null.
 std::string to_json(const Flags& flags, const RunConfig& run, const sim::SimulationOutcome& outcome) {
   const sim::NetworkCounts& network = outcome.network;
   auto curve = nlohmann::ordered_json::array(), per_peer = curve, violations = curve;
@@ -122,9 +122,9 @@ std::string to_text(const Flags& flags, const RunConfig& run, const sim::Simulat
     sent += static_cast<double>(peer.bytes_sent) / static_cast<double>(outcome.peers.size());
   std::string text = fmt::format(
       "{} with {} peers, seed {}: {:.6g} s of virtual time, {:.4g} s per round, {:.0f} bytes sent per peer\n"
-      "mean model: loss {:.6g}, accuracy {:.4g}; consensus distance {:.4g}\n"
-      "network: {} puts, {} notices; {} lost, {} duplicated, {} reordered, {} refused\n"
-      "{} events, trace {}, models {}\n\n",
+"averaged model: loss {:.6g}, accuracy {:.4g}; consensus distance {:.4g}\n"
+"network: {} puts, {} notifications; {} lost, {} duplicated, {} reordered, {} rejected\n"
+"{} events, trace {}, models {}\n\n",
       run.algorithm, outcome.peers.size(), run.seeds.network, outcome.seconds, outcome.seconds_per_round,
       sent, outcome.loss, outcome.accuracy, outcome.consensus_distance, outcome.network.puts,
       outcome.network.notifications, outcome.network.lost, outcome.network.duplicated, outcome.network.reordered,
@@ -132,7 +132,7 @@ std::string to_text(const Flags& flags, const RunConfig& run, const sim::Simulat
   if (outcome.view > 0) {
     const auto alive = std::count_if(outcome.peers.begin(), outcome.peers.end(),
                                      [](const auto& peer) { return !peer.crashed && !peer.error; });
-    text += fmt::format("members changed in {} views; {} of {} peers are there at the end\n\n", outcome.view,
+    text += fmt::format("{} membership changes; {} of {} peers alive at the end\n\n", outcome.view,
                         alive, outcome.peers.size());
   }
   std::vector<std::vector<std::string>> rows;
@@ -152,9 +152,9 @@ std::string to_text(const Flags& flags, const RunConfig& run, const sim::Simulat
   rows.clear();
   for (std::size_t id = 0; id < outcome.peers.size() && id < kPeersShown; ++id) {
     const sim::PeerOutcome& peer = outcome.peers[id];
-    const double pace = peer.finished_s > 0 ? static_cast<double>(peer.steps) / peer.finished_s : 0;
+    const double steps_per_second = peer.finished_s > 0 ? static_cast<double>(peer.steps) / peer.finished_s : 0;
     rows.push_back({std::to_string(id), std::to_string(peer.steps), std::to_string(peer.rounds),
-                    fmt::format("{:.4g}", pace), fmt::format("{:.4g}", peer.compute_s),
+                    fmt::format("{:.4g}", steps_per_second), fmt::format("{:.4g}", peer.compute_s),
                     fmt::format("{:.4g}", peer.wait_s), fmt::format("{}", peer.bytes_sent),
                     fmt::format("{:.6g}", peer.loss), fmt::format("{:.4g}", peer.accuracy)});
   }
@@ -183,12 +183,12 @@ Result<int> consensus(const Flags& flags, const RunConfig& run) {
                                                               .dimension = flags.dimension,
                                                               .rounds = flags.rounds,
                                                               .seed = run.seeds.network}));
-  const double took = seconds(clock.now() - begin);
+  const double elapsed = seconds(clock.now() - begin);
   if (flags.json) {
     const nlohmann::ordered_json top = {
         {"topology", topology->name()},     {"peers", topology->peer_count()}, {"dimension", flags.dimension},
         {"rounds", flags.rounds},           {"seed", run.seeds.network},       {"distance", outcome.distance},
-        {"mean_drift", outcome.mean_drift}, {"payloads", outcome.payloads},    {"real_seconds", took}};
+        {"mean_drift", outcome.mean_drift}, {"payloads", outcome.payloads},    {"real_seconds", elapsed}};
     fmt::print("{}\n", top.dump(2));
     return 0;
   }
@@ -196,9 +196,9 @@ Result<int> consensus(const Flags& flags, const RunConfig& run) {
   for (std::size_t round = 0; round < outcome.distance.size(); ++round)
     rows.push_back({std::to_string(round), fmt::format("{:.6g}", outcome.distance[round])});
   fmt::print(
-      "{}\n{} of {} peers, {} numbers each: the mean moved by {:.3g}; {} payloads; {:.3g} s of real time\n",
+      "{}\n{} of {} peers, dimension {}: mean drift {:.3g}; {} payloads; {:.3g} s of wall-clock time\n",
       text_table({"after round", "consensus distance"}, rows), topology->name(), topology->peer_count(),
-      flags.dimension, outcome.mean_drift, outcome.payloads, took);
+      flags.dimension, outcome.mean_drift, outcome.payloads, elapsed);
   return 0;
 }
 
@@ -231,31 +231,31 @@ Result<int> simulate(const Flags& flags) {
 Command simulate_command() {
   const auto flags = std::make_shared<Flags>();
   return {.name = "simulate",
-          .help = "Run all peers in virtual time on one thread, over a network as you describe it",
+          .help = "Simulate a run in virtual time, on one thread, over a modelled network",
           .arguments = with_overrides(
               flags->overrides,
-              {{"RUN_FILE", &flags->run, "The run file", "", true},
+              {{"CONFIG", &flags->run, "YAML config file", "", true},
                {"--network", &flags->network,
-                "Latency, bandwidth, computing times, stragglers, clocks (YAML)", "FILE"},
+                "Network model: latency, bandwidth, compute times, stragglers, clocks (YAML)", "FILE"},
                {"--faults", &flags->faults,
-                "Loss, duplicates, reordering, partitions, pauses, crashes (YAML)", "FILE"},
-               {"--seed", &flags->seed, "Of training, network and faults, as --set seed=S", "S"},
-               {"--out", &flags->out, "Output folder, as `gossamer run` leaves it; default none", "DIR"},
-               {"--force", &flags->force, "Write into an output folder that is not empty"},
+                "Faults to inject: loss, duplicates, reordering, partitions, pauses, crashes (YAML)", "FILE"},
+               {"--seed", &flags->seed, "Seed for training, network and faults; same as --set seed=S", "S"},
+               {"--out", &flags->out, "Write an output directory like that of `gossamer run`", "DIR"},
+               {"--force", &flags->force, "Allow a non-empty output directory"},
                {"--json", &flags->json, "Print everything as JSON"},
-               {"--no-checks", &flags->no_checks, "Without the checkers, which take time and memory"},
+               {"--no-checks", &flags->no_checks, "Skip the invariant checks to save time and memory"},
                {"--consensus", &flags->consensus,
-                "Averaging alone, without engines: for a million peers. Uses only the file's topology"},
+                "Simulate only averaging on the config's topology; scales to a million peers"},
                {.name = "--rounds",
                 .value = &flags->rounds,
-                .help = "With --consensus: how many; default 20",
+                .help = "With --consensus: number of rounds; default 20",
                 .type = "N",
                 .needs = "--consensus"},
                {.name = "--dimension",
                 .value = &flags->dimension,
-                .help = "With --consensus: numbers per peer; default 1",
+                .help = "With --consensus: vector size per peer; default 1",
                 .type = "N",
-                .least = 1,
+                .min = 1,
                 .needs = "--consensus"}}),
           .run = [flags] {
             const auto done = simulate(*flags);

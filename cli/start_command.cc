@@ -1,4 +1,4 @@
-// `gossamer run [FILE] -- COMMAND`: any program as the peers of a run.
+// `gossamer run [FILE] -- COMMAND`: launches a user program as the peers of a run.
 #include <fmt/format.h>
 #include <unistd.h>
 
@@ -13,36 +13,36 @@
 namespace gossamer {
 namespace {
 
-// The path of a program as a shell finds it.
-Result<std::string> find_program(const std::string& word, std::string_view path) {
-  if (word.find('/') != std::string::npos) return word;
+// Searches PATH like a shell.
+Result<std::string> find_program(const std::string& name, std::string_view path) {
+  if (name.find('/') != std::string::npos) return name;
   if (path.empty()) path = "/bin:/usr/bin";
   for (std::size_t end = 0; end != path.npos; path.remove_prefix(std::min(end + 1, path.size()))) {
     end = path.find(':');
-    const std::string directory(path.substr(0, end)), file = (directory.empty() ? "." : directory) + "/" + word;
+    const std::string directory(path.substr(0, end)), file = (directory.empty() ? "." : directory) + "/" + name;
     std::error_code error;
     if (::access(file.c_str(), X_OK) == 0 && std::filesystem::is_regular_file(file, error)) return file;
   }
   std::error_code error;
-  return fail(Errc::not_found, fmt::format("there is no program {} in the folders of PATH; {}", word,
-                                           std::filesystem::exists(word, error)
-                                               ? fmt::format("write ./{} for the file in this folder", word)
-                                               : "check its spelling, or write its path"));
+  return fail(Errc::not_found, fmt::format("program {} not found in PATH; {}", name,
+                                           std::filesystem::exists(name, error)
+                                               ? fmt::format("use ./{} for the file in the current directory", name)
+                                               : "check the spelling, or give the full path"));
 }
 
-// Whether --set may give `key` to a command.
+// Checks that `key` can be passed to a user program with --set.
 Result<> check_key(const std::string& key) {
-  const auto reject = [&](std::string_view why) {
-    return fail(Errc::invalid_argument, fmt::format("--set {}: {}", key, why));
+  const auto reject = [&](std::string_view reason) {
+    return fail(Errc::invalid_argument, fmt::format("--set {}: {}", key, reason));
   };
   const std::vector<std::string> keys = run_config_keys();
   if (key.starts_with("trainer"))
-    return reject("belongs to the built-in training; a command has a training loop of its own");
+    return reject("only applies to the built-in trainer; configure training in your script");
   if (std::ranges::find(keys, key) != keys.end()) return {};
   const auto inside =
       std::ranges::find_if(keys, [&](const std::string& each) { return each.starts_with(key + "."); });
   if (inside != keys.end())
-    return reject(fmt::format("is a section; a command takes single keys, as in --set {}=...", *inside));
+    return reject(fmt::format("is a section; with a command, set individual keys, e.g. --set {}=...", *inside));
   return reject("unknown key; " + suggestion(key, keys));
 }
 
@@ -66,23 +66,23 @@ Result<> export_overrides(Overrides& overrides, Environment& environment) {
   return {};
 }
 
-// What the launcher itself has to know.  A value of any other key may make sense only beside those that the
-// command chooses.
+// Applies only the overrides that the launcher needs. The others may be valid only in combination with the
+// program's own arguments.
 Result<RunConfig> load_for_launcher(const RunArguments& arguments, const Environment& environment) {
   Overrides overrides{.sets = {{"trainer.task", "quadratic"}},  // needs no data
                       .peers = arguments.overrides.peers,
                       .transport = arguments.overrides.transport,
                       .environment = Environment()};
-  const auto counts = [](std::string_view key) {
+  const auto needed_by_launcher = [](std::string_view key) {
     return key.starts_with("membership.") || key == "topology.peers" || key == "topology.file" ||
            key == "transport.backend" || key == "control.interface" || key == "timeouts.stop";
   };
   for (const std::string& key : environment_keys())
     if (const auto found = environment.find(env_var_name(key));
-        found != environment.end() && counts(canonical_key(expand_shorthand(key, found->second))))
+        found != environment.end() && needed_by_launcher(canonical_key(expand_shorthand(key, found->second))))
       overrides.environment->insert(*found);
   for (const auto& set : arguments.overrides.sets)
-    if (counts(set.first)) overrides.sets.push_back(set);
+    if (needed_by_launcher(set.first)) overrides.sets.push_back(set);
   return arguments.file.empty() ? parse_run_config("", "", overrides)
                                 : load_run_config(arguments.file, overrides);
 }
@@ -95,17 +95,16 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
   GOSSAMER_TRY_ASSIGN(const RunConfig run, load_for_launcher(arguments, environment));
   if (run.transport.backend == "loopback")
     return fail(Errc::invalid_argument,
-                "the loopback transport joins the threads of one process, but each peer of a command is a "
-                "process; use --transport ucx (or libfabric)");
+                "the loopback transport only works within one process, but a command runs one process per peer; use --transport ucx (or libfabric)");
   if (arguments.file.empty() && !overrides.peers && !environment.contains(env_var_name("topology.peers")) &&
       !environment.contains(env_var_name("topology.file")))
     return fail(Errc::invalid_argument,
-                "how many peers there are is not known; use --peers, or name a run file before --");
+                "the number of peers is not set; use --peers, or specify a config file before --");
   const std::size_t peers = run.topology.peers;
   GOSSAMER_TRY_ASSIGN(const std::string program,
                       find_program(arguments.command.front(), value_of(environment, "PATH")));
-  if (!hosts.empty()) share_peers(hosts, peers);
-  GOSSAMER_TRY_ASSIGN(const RendezvousPoint meeting, meet_on(hosts, run.control_interface));
+  if (!hosts.empty()) distribute_peers(hosts, peers);
+  GOSSAMER_TRY_ASSIGN(const RendezvousPoint rendezvous_point, choose_rendezvous(hosts, run.control_interface));
 
   if (arguments.quiet) environment["GOSSAMER_LOG"] = "warn";
   if (arguments.verbose) environment["GOSSAMER_LOG"] = "debug";
@@ -114,28 +113,28 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
   options.executable = program;
   options.name = arguments.command.front();
   options.arguments.assign(peers, {arguments.command.begin() + 1, arguments.command.end()});
-  const auto tell = [&](std::string_view name, std::string_view value) {
+  const auto export_variable = [&](std::string_view name, std::string_view value) {
     options.environment.push_back(fmt::format("{}={}", name, value));
   };
   for (const auto& [name, value] : environment)
     if (name.starts_with("GOSSAMER_") &&
         std::ranges::find(kReservedVariables, name) == std::end(kReservedVariables))
-      tell(name, value);
-  tell("GOSSAMER_PEERS", std::to_string(peers));
-  tell("GOSSAMER_RENDEZVOUS", meeting.address());
-  if (!arguments.file.empty()) tell("GOSSAMER_RUN", std::filesystem::absolute(arguments.file).string());
-  if (!arguments.out.empty()) tell("GOSSAMER_OUT", std::filesystem::absolute(arguments.out).string());
-  if (arguments.force) tell("GOSSAMER_FORCE", "1");
-  options.foreign = true;
-  options.torchrun = {.world_size = peers, .master_addr = meeting.host, .master_port = meeting.master_port};
+      export_variable(name, value);
+  export_variable("GOSSAMER_PEERS", std::to_string(peers));
+  export_variable("GOSSAMER_RENDEZVOUS", rendezvous_point.address());
+  if (!arguments.file.empty()) export_variable("GOSSAMER_RUN", std::filesystem::absolute(arguments.file).string());
+  if (!arguments.out.empty()) export_variable("GOSSAMER_OUT", std::filesystem::absolute(arguments.out).string());
+  if (arguments.force) export_variable("GOSSAMER_FORCE", "1");
+  options.user_program = true;
+  options.torchrun = {.world_size = peers, .master_addr = rendezvous_point.host, .master_port = rendezvous_point.master_port};
   options.elastic = run.membership.mode == MembershipMode::elastic;
   options.restarts = run.membership.restarts;
   options.restart_after = run.membership.restart_after;
-  options.stop_deadline = run.timeouts.stop;
+  options.stop_timeout = run.timeouts.stop;
 
-  GOSSAMER_TRY_ASSIGN(const LaunchReport end, launch_on(hosts, options, environment));
-  if (!end.message.empty()) fmt::print(stderr, "gossamer: {}\n", end.message);
-  return end.exit_code;
+  GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on(hosts, options, environment));
+  if (!report.message.empty()) fmt::print(stderr, "gossamer: {}\n", report.message);
+  return report.exit_code;
 }
 
 }  // namespace gossamer

@@ -11,19 +11,19 @@ Command sweep_command() {
   const auto request = std::make_shared<sweep::SweepRequest>();
   return {.name = "sweep",
           .help = "Run a grid of settings and seeds, and compare the results",
-          .arguments = {{"SWEEP_FILE", &request->file, "What to compare (docs/sweep.md)", "", true},
+          .arguments = {{"SWEEP_FILE", &request->file, "YAML sweep definition (see docs/sweep.md)", "", true},
                         {"--base", &request->base,
-                         "The run file that all runs start from, instead of the sweep's `base`", "FILE"},
+                         "Config file that all runs start from; overrides the sweep's `base`", "FILE"},
                         {"--out", &request->out,
-                         "Output folder; default out/<name>. The same again goes on there", "DIR"},
+                         "Output directory; default out/<name>. Rerun the command to resume", "DIR"},
                         {.name = "--jobs",
                          .value = &request->jobs,
-                         .help = "Runs at the same time; default one for each core",
+                         .help = "Number of parallel runs; default one per core",
                          .type = "N",
-                         .least = 1},
-                        {"--force", &request->force, "Write into a folder that holds something else"},
+                         .min = 1},
+                        {"--force", &request->force, "Allow an output directory that contains other files"},
                         {"--dry-run", &request->dry_run,
-                         "Only say what would run, how long, and what is refused"}},
+                         "List the planned runs, estimated time and invalid combinations, then exit"}},
           .run = [request] {
             const auto found = sweep::run_sweep(*request);
             if (!found) return reject("gossamer sweep", found.error());

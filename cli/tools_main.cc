@@ -1,5 +1,5 @@
-// `gossamer-tools`: the commands of `gossamer` that a first run does not need. They are a program of their
-// own, so that the first build is quick.
+// `gossamer-tools`: the commands that training does not need. A separate executable keeps the minimal build
+// fast.
 #include "cli/bench_command.h"
 #include "cli/command_line.h"
 #include "cli/commands.h"
@@ -7,10 +7,10 @@
 int main(int argc, char** argv) {
   using namespace gossamer;
   const Command bench{.name = "bench",
-                      .help = "How fast the parts are on this machine",
+                      .help = "Benchmark kernels, transports and model exchange",
                       .commands = {kernels_command(), transport_command(), exchange_command()}};
   return run_program({.name = "gossamer",
-                      .help = "The simulator and the benchmarks",
+                      .help = "Simulator, sweeps and benchmarks",
                       .commands = {simulate_command(), sweep_command(), bench}},
                      argc, argv);
 }

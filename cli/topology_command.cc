@@ -42,7 +42,7 @@ Result<> write(const std::string& path, std::string_view text) {
 
 int end(const Result<>& result) { return result ? 0 : reject("gossamer", result.error()); }
 
-// "4x8", "4,8" or "3".
+// Parses "4x8", "4,8" or "3".
 Result<std::vector<double>> numbers(const std::string& key, const std::string& text) {
   std::vector<double> values;
   for (std::size_t start = 0; start <= text.size();) {
@@ -51,7 +51,7 @@ Result<std::vector<double>> numbers(const std::string& key, const std::string& t
     const auto [end, error] = std::from_chars(text.data() + start, text.data() + stop, value);
     if (error != std::errc() || end != text.data() + stop)
       return fail(Errc::invalid_argument,
-                  fmt::format("--{} {}: not a number; write for instance 3, 0.5 or 4x8", key, text));
+                  fmt::format("--{} {}: not a number; expected e.g. 3, 0.5 or 4x8", key, text));
     values.push_back(value);
     start = stop + 1;
   }
@@ -63,7 +63,7 @@ struct Make {
   std::size_t peers = 0;
   std::size_t seed = 1;
   double matcha = 0;
-  std::map<std::string, std::string> options;  // by key, as typed
+  std::map<std::string, std::string> options;  // unparsed values by key
   std::map<std::string, bool> flags;
 };
 
@@ -94,18 +94,18 @@ Result<> make(const Make& m) {
 Command make() {
   const auto m = std::make_shared<Make>();
   Command command{.name = "make",
-                  .help = "Write a topology file of a family",
-                  .arguments = {{"FAMILY", &m->family, "Which family; listed below", "", true},
-                                {"--peers", &m->peers, "How many peers take part", "N", true},
-                                {"-o,--out", &m->out, "The file to write; default standard output", "FILE"},
+                  .help = "Generate a topology file from a graph family",
+                  .arguments = {{"FAMILY", &m->family, "Graph family (listed below)", "", true},
+                                {"--peers", &m->peers, "Number of peers", "N", true},
+                                {"-o,--out", &m->out, "Output file; default standard output", "FILE"},
                                 {"--weights", &m->weights,
                                  "Mixing weights; default metropolis, or uniform on directed edges", "RULE"},
-                                {"--seed", &m->seed, "Of the random families; default 1", "N"},
+                                {"--seed", &m->seed, "Seed for random families; default 1", "N"},
                                 {"--matcha", &m->matcha,
-                                 "MATCHA: only this share of the edges is active in a round", "SHARE"}},
+                                 "MATCHA: fraction of the edges that is active in each round", "SHARE"}},
                   .run = [m] { return end(make(*m)); }};
-  // The options of all families.  make_topology() refuses those of another family.
-  std::map<std::string_view, std::pair<FamilyOption::Kind, std::string>> options;  // by key, with their help
+  // Accept the options of all families. make_topology() rejects those that do not apply.
+  std::map<std::string_view, std::pair<FamilyOption::Kind, std::string>> options;  // key -> (kind, help)
   command.footer = "Families:\n";
   for (const auto& family : families()) {
     command.footer += fmt::format("  {:<21} {}\n", family.name, family.summary);
@@ -136,7 +136,7 @@ struct Check {
   double eta = CheckOptions{}.eta;
 };
 
-// Whether a run of `algorithm` on this topology starts: its preset decides everything else.
+// Checks whether `algorithm`, with its preset settings, supports the topology.
 Result<> fits(const Algorithm& algorithm, const TopologySpec& topology) {
   RunConfig run;
   run.algorithm = algorithm.name;
@@ -156,7 +156,7 @@ Result<> check(const Check& c) {
   for (const Algorithm& algorithm : algorithms()) {
     const auto fit = fits(algorithm, spec);
     const std::string reason = fit ? "" : fit.error().message;
-    text += fmt::format("{:<28}{}\n", algorithm.name, fit ? "fits" : "does not fit: " + reason);
+    text += fmt::format("{:<28}{}\n", algorithm.name, fit ? "supported" : "unsupported: " + reason);
     json["algorithms"][std::string(algorithm.name)] = {{"fits", fit.has_value()}, {"reason", reason}};
   }
   constexpr auto replace = nlohmann::ordered_json::error_handler_t::replace;
@@ -168,17 +168,17 @@ Command check() {
   const auto c = std::make_shared<Check>();
   return {
       .name = "check",
-      .help = "Say how fast a topology mixes, what it costs and which algorithms it suits",
+      .help = "Report a topology's mixing rate, communication cost and compatible algorithms",
       .arguments = {{"FILE", &c->file, kFile, "", true},
-                    {"--json", &c->json, "For programs"},
-                    {"--parameters", &c->parameters, "Of the model, for the bytes; default 1000000", "N"},
+                    {"--json", &c->json, "Print JSON"},
+                    {"--parameters", &c->parameters, "Model size for the traffic estimate; default 1000000", "N"},
                     {.name = "--eta",
                      .value = &c->eta,
-                     .help = "Learning rate times curvature, for the prediction of training; default 0.01",
+                     .help = "Learning rate times curvature, for the convergence prediction; default 0.01",
                      .type = "X",
-                     .least = 1e-4,
-                     .most = 0.9},
-                    {"--compute", &c->compute, "Compute everything, also where a family has a closed form"}},
+                     .min = 1e-4,
+                     .max = 0.9},
+                    {"--compute", &c->compute, "Compute all values numerically, even if a closed form is known"}},
       .run = [c] { return end(check(*c)); }};
 }
 
@@ -194,8 +194,7 @@ Result<> draw(const Draw& d) {
     return fail(
         Errc::invalid_argument,
         fmt::format(
-            "{}: {} peers are too many to see in a picture (at most {}); `gossamer topology check` describes "
-            "them in numbers",
+            "{}: cannot draw {} peers (the limit is {}); use `gossamer topology check` instead",
             d.file, topology->peer_count(), kMaxDrawnPeers));
   DrawOptions options;
   options.title = d.title;
@@ -216,17 +215,17 @@ Command draw() {
       .name = "draw",
       .help = "Draw a topology as SVG",
       .arguments = {{"FILE", &d->file, kFile, "", true},
-                    {"-o,--out", &d->out, "The file to write; - is standard output", "FILE", true},
-                    {"--title", &d->title, "Default: the topology's name and the number of peers"},
+                    {"-o,--out", &d->out, "Output file, or - for standard output", "FILE", true},
+                    {"--title", &d->title, "Title; default: the topology's name and the number of peers"},
                     {"--network", &d->network,
-                     "Draw the racks of this network behind the graph, in the format of `gossamer simulate`",
+                     "Network file (see `gossamer simulate`) whose racks are drawn behind the graph",
                      "FILE"},
                     {.name = "--rounds",
                      .value = &d->rounds,
-                     .help = "How many rounds of a schedule to draw; default 12",
+                     .help = "Number of rounds of a schedule to draw; default 12",
                      .type = "N",
-                     .least = 1,
-                     .most = 100}},
+                     .min = 1,
+                     .max = 100}},
       .run = [d] { return end(draw(*d)); }};
 }
 
@@ -238,8 +237,8 @@ struct Export {
 Result<> export_file(const Export& e) {
   GOSSAMER_TRY_ASSIGN(const TopologySpec spec, load(e.file));
   GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(spec));
-  constexpr std::size_t kOfEndless = 100;
-  const std::size_t period = topology->period() ? topology->period() : kOfEndless;
+  constexpr std::size_t kAperiodicRounds = 100;
+  const std::size_t period = topology->period() ? topology->period() : kAperiodicRounds;
   const std::size_t rounds = e.rounds ? e.rounds : period;
   if (e.out.ends_with(".npy")) {
     GOSSAMER_TRY_ASSIGN(const std::string matrices, to_npy(*topology, rounds));
@@ -247,8 +246,7 @@ Result<> export_file(const Export& e) {
   }
   if (!e.out.ends_with(".json"))
     return fail(Errc::invalid_argument,
-                fmt::format("--out {}: write matrices for numpy.load() as .npy, or edges for "
-                            "networkx.node_link_graph() as .json",
+                fmt::format("--out {}: unsupported extension; use .npy for numpy.load() or .json for networkx.node_link_graph()",
                             e.out));
   std::vector<std::string> names;
   for (const auto& member : spec.members) names.push_back(member.name);
@@ -260,13 +258,13 @@ Command export_command() {
   return {.name = "export",
           .help = "Write the mixing matrices for numpy (.npy) or the edges for networkx (.json)",
           .arguments = {{"FILE", &e->file, kFile, "", true},
-                        {"-o,--out", &e->out, "The file to write; its extension is the format", "FILE", true},
+                        {"-o,--out", &e->out, "Output file; the extension selects the format", "FILE", true},
                         {.name = "--rounds",
                          .value = &e->rounds,
-                         .help = "How many rounds; default a period, or 100 if the graphs never repeat",
+                         .help = "Number of rounds; default one period, or 100 for aperiodic schedules",
                          .type = "N",
-                         .least = 1,
-                         .most = 1e6}},
+                         .min = 1,
+                         .max = 1e6}},
           .run = [e] { return end(export_file(*e)); }};
 }
 

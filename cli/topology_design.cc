@@ -1,4 +1,4 @@
-// `gossamer topology design`: the network file of the simulator becomes the times of a round.
+// `gossamer topology design`: ranks topologies by round times derived from a simulator network file.
 #include <fmt/format.h>
 
 #include <memory>
@@ -22,23 +22,23 @@ namespace {
 struct Design {
   std::string network, compute, out, picture;
   std::size_t peers = 0, shown = 12;
-  std::size_t parameters = 0;  // 0: as the network file says
+  std::size_t parameters = 0;  // 0: use the network file's value
   double eta = CheckOptions{}.eta;
   bool json = false;
 };
 
 NetworkTimes times_of(const sim::NetworkOptions& network, std::size_t peers, double payload) {
-  const auto carry = [&](double bandwidth) { return bandwidth > 0 ? payload / bandwidth : 0; };
-  NetworkTimes times{.peers = peers, .card = carry(network.card_bandwidth)};
+  const auto transfer_time = [&](double bandwidth) { return bandwidth > 0 ? payload / bandwidth : 0; };
+  NetworkTimes times{.peers = peers, .nic = transfer_time(network.card_bandwidth)};
   times.compute.assign(peers, seconds(network.compute.mean()));
   for (const auto& straggler : network.stragglers) times.compute[straggler.peer] *= straggler.factor;
-  for (const auto& rack : network.racks) times.uplink.push_back(carry(rack.uplink));
+  for (const auto& rack : network.racks) times.uplink.push_back(transfer_time(rack.uplink));
   for (PeerId i = 0; i < peers; ++i) times.rack.push_back(network.rack_of(i));
   for (PeerId i = 0; i < peers; ++i)
     for (PeerId j = 0; j < peers; ++j) {
       const sim::LinkOptions link = network.link(i, j);
       times.latency.push_back(seconds(link.latency->mean()));
-      times.link.push_back(carry(*link.bandwidth));
+      times.link.push_back(transfer_time(*link.bandwidth));
     }
   return times;
 }
@@ -50,9 +50,9 @@ Result<> design(const Design& d) {
     network.compute = given.compute;
   }
   GOSSAMER_TRY(sim::validate(network, {}, d.peers));
-  const std::size_t said =
+  const std::size_t default_parameters =
       network.parameters > 0 ? static_cast<std::size_t>(network.parameters) : CheckOptions{}.parameters;
-  const double payload = 4.0 * static_cast<double>(d.parameters > 0 ? d.parameters : said);
+  const double payload = 4.0 * static_cast<double>(d.parameters > 0 ? d.parameters : default_parameters);
   GOSSAMER_TRY_ASSIGN(const auto found, design_topology(times_of(network, d.peers, payload), d.eta));
   const Candidate& best = found.front();
   if (!d.out.empty()) {
@@ -78,7 +78,7 @@ Result<> design(const Design& d) {
     return {};
   }
   std::vector<std::vector<std::string>> rows;
-  // The searched schedules resemble each other, so half of the lines are for the families.
+  // Searched schedules are similar to each other, so reserve half of the rows for standard families.
   std::size_t searched = 0;
   for (const Candidate& one : found) {
     searched += one.searched;
@@ -102,7 +102,7 @@ Result<> design(const Design& d) {
 void draw_on(const sim::NetworkOptions& network, std::size_t peers, DrawOptions* options) {
   for (const sim::RackOptions& rack : network.racks) {
     const std::string rate =
-        rack.uplink > 0 ? fmt::format("{:.4g} Mbit/s", rack.uplink * 8e-6) : "without limit";
+        rack.uplink > 0 ? fmt::format("{:.4g} Mbit/s", rack.uplink * 8e-6) : "unlimited";
     options->groups.push_back({rack.peers, "uplink " + rate});
   }
   if (!network.racks.empty() || network.links.empty()) return;
@@ -119,37 +119,36 @@ Command topology_design_command() {
       .name = "design",
       .help = "Find a topology for a network: graph, schedule and weights",
       .arguments =
-          {{"--network", &d->network, "The network, in the format of `gossamer simulate`", "FILE", true},
+          {{"--network", &d->network, "Network file in the format of `gossamer simulate`", "FILE", true},
            {.name = "--peers",
             .value = &d->peers,
-            .help = "How many peers take part",
+            .help = "Number of peers",
             .type = "N",
             .required = true,
-            .least = 2,
-            .most = 320},
+            .min = 2,
+            .max = 320},
            {"--parameters", &d->parameters,
-            "Of the model, which decides the size of a payload; default that of the network file's `as_if`, "
-            "or 1000000",
+            "Model size, which determines the payload size; default: `as_if` in the network file, or 1000000",
             "N"},
            {"--compute", &d->compute,
-            "The time of a local step, as in 25 ms; default that of the network file", "TIME"},
+            "Duration of a local step, e.g. 25 ms; default: from the network file", "TIME"},
            {.name = "--eta",
             .value = &d->eta,
             .help = "Learning rate times curvature, for the candidate with the fastest rounds; default 0.01",
             .type = "X",
-            .least = 1e-4,
-            .most = 0.9},
-           {"-o,--out", &d->out, "Where to write the best candidate as a topology file", "FILE"},
-           {"--draw", &d->picture, "Where to draw it, with the racks of the network, as SVG", "FILE"},
+            .min = 1e-4,
+            .max = 0.9},
+           {"-o,--out", &d->out, "Write the best candidate to this topology file", "FILE"},
+           {"--draw", &d->picture, "Draw the best candidate and the network's racks to this SVG file", "FILE"},
            {.name = "--show",
             .value = &d->shown,
-            .help = "How many candidates to list; default 12",
+            .help = "Number of candidates to list; default 12",
             .type = "N",
-            .least = 1},
-           {"--json", &d->json, "All candidates, for programs"}},
+            .min = 1},
+           {"--json", &d->json, "Print all candidates as JSON"}},
       .run = [d] {
-        const auto ended = design(*d);
-        return ended ? 0 : reject("gossamer", ended.error());
+        const auto result = design(*d);
+        return result ? 0 : reject("gossamer", result.error());
       }};
 }
 

@@ -1,4 +1,4 @@
-// `gossamer topology design`, and what other topology commands show of a network.
+// `gossamer topology design`, and drawing of topologies on a network model.
 #pragma once
 
 #include <cstddef>
@@ -11,7 +11,7 @@ namespace gossamer {
 
 Command topology_design_command();
 
-// Draws the racks of the network behind the graph. Without racks, peers lie by the latency between them.
+// Adds the network's racks to the drawing. Without racks, peers are laid out by pairwise latency.
 void draw_on(const sim::NetworkOptions& network, std::size_t peers, DrawOptions* options);
 
 }  // namespace gossamer

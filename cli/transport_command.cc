@@ -40,25 +40,25 @@ struct Flags {
   std::string serve;
 };
 
-// One line of the table: `repeat` measurements of Gossamer and the others in turn.
+// One table row: `repeat` interleaved measurements of Gossamer and the references.
 struct Row {
   std::string wire, what;  // latency, bandwidth, wake, idle
   std::size_t size = 0, links = 1;
   std::vector<double> ours;
-  std::vector<double> p99;  // `wake` only: of each measurement; `ours` has the medians
+  std::vector<double> p99;  // `wake` rows only; `ours` holds the corresponding medians
   std::map<std::string, std::vector<double>> others;
 };
 
-// Copies, shown for scale: they do not connect two processes.
+// Local copies are shown for scale and excluded from the ratio.
 constexpr const char *kMemcpy = "memcpy", *kDeviceCopy = "device copy";
 
-// Enough puts to move `volume` bytes, but 4 to 4000.
+// Returns enough puts to transfer `volume` bytes, clamped to [4, 4000].
 Workload amount_for(std::size_t size, std::size_t volume) {
   const std::size_t count = volume / std::max<std::size_t>(size, 1);
   return {size, std::clamp<std::size_t>(count, 4, 4000)};
 }
 
-// The median over all pairs of Gossamer's figure divided by the best of the others.
+// Returns the median ratio of Gossamer's result to the best reference in the same repetition.
 std::optional<double> ratio(const Row& row) {
   std::vector<double> ratios;
   for (std::size_t i = 0; i < row.ours.size(); ++i) {
@@ -81,7 +81,7 @@ class Bench {
 
   Result<> run() {
     if (flags_.staged && flags_.memory == "host")
-      return fail(Errc::invalid_argument, "--staged is about memory of a device: give --memory cuda, too");
+      return fail(Errc::invalid_argument, "--staged only applies to GPU memory; add --memory cuda");
     if (flags_.memory == "cuda") {
       auto memory = make_cuda_memory();
       if (!memory) return fail("--memory cuda", memory.error());
@@ -91,7 +91,7 @@ class Bench {
     for (const std::string& name : flags_.wires)
       if (std::ranges::find(wires, name, &TransportConfig::name) == wires.end())
         return fail(Errc::invalid_argument,
-                    "--wires " + name + ": there is no such wire; there are " + names(wires));
+                    "--wires " + name + ": unknown transport; choose from " + names(wires));
     std::erase_if(wires, [&](const TransportConfig& wire) {
       return !flags_.wires.empty() && std::ranges::find(flags_.wires, wire.name) == flags_.wires.end();
     });
@@ -101,7 +101,7 @@ class Bench {
         const auto done = once(wire);
         if (!done && done.error().code == Errc::unsupported) {
           missing_.push_back(wire.name + ": " + done.error().message +
-                             (device_.is_direct() ? " (here: --staged)" : ""));
+                             (device_.is_direct() ? " (try --staged)" : ""));
           break;
         }
         GOSSAMER_TRY(done);
@@ -125,7 +125,7 @@ class Bench {
     }
     std::string text =
         device_.memory ? "from " + device_.memory->name() + " to itself, " + path() + "\n" : "";
-    text += text_table({"wire", "what", "size", "links", "gossamer", "ratio to the best", "others"}, lines);
+    text += text_table({"transport", "metric", "size", "links", "gossamer", "ratio to the best", "others"}, lines);
     for (const std::string& line : missing_) text += "not measured: " + line + "\n";
     return text;
   }
@@ -219,7 +219,7 @@ class Bench {
         line.ours.push_back(figure);
         if (links == 1) GOSSAMER_TRY(others(wire, amount_for(size, flags_.volume), false, &line));
       }
-    return device_.memory ? Result<>() : sleep(wire);  // notices are in the host's memory
+    return device_.memory ? Result<>() : sleep(wire);  // notifications always use host memory
   }
 
   Result<> others(const TransportConfig& wire, Workload amount, bool latency, Row* line) {
@@ -233,14 +233,15 @@ class Bench {
     for (const std::string test : {"put", "am", "tag", "tag -e"}) {
       if (wire.ucx_tls.empty() || !has_perftest_) break;
       const bool tcp = wire.ucx_tls.starts_with("tcp");
-      // Connections of "tag -e" notice the death of a peer, as Gossamer's do. Over shared memory UCX cannot.
-      const bool notifications = test == "tag -e";
-      if (notifications && (latency || !tcp)) continue;
-      // UCX emulates these puts by small fragments. At 64 MB they reach 20 MB/s, so the test would take
+      // "tag -e" enables peer failure detection, as Gossamer does. UCX does not support it over shared
+      // memory.
+      const bool detects_failure = test == "tag -e";
+      if (detects_failure && (latency || !tcp)) continue;
+      // Over TCP, UCX emulates puts with small fragments. At 64 MB they reach 20 MB/s, so the test would take
       // minutes.
       if (test == "put" && !latency && tcp && amount.size > (1 << 20)) continue;
       const std::string name =
-          notifications ? "tag_bw -e" : (test == "tag" ? "" : "ucp_") + test + (latency ? "_lat" : "_bw");
+          detects_failure ? "tag_bw -e" : (test == "tag" ? "" : "ucp_") + test + (latency ? "_lat" : "_bw");
       GOSSAMER_TRY_ASSIGN(has_perftest_, add(line, name, bench::ucx_perftest(wire, name, amount)));
     }
     if (wire.bare_provider.empty()) return {};
@@ -260,8 +261,8 @@ class Bench {
     return {};
   }
 
-  // Adds the figure of a reference to the line. If the reference is not there, returns false, and the report
-  // gives the reason once.
+  // Adds a reference measurement to the row. If the reference is unavailable, records the reason once and
+  // returns false.
   Result<bool> add(Row* line, const std::string& name, const Result<double>& figure) {
     if (!figure && figure.error().code == Errc::unsupported) {
       const std::string& reason = figure.error().message;
@@ -299,40 +300,36 @@ Command transport_command() {
   return {
       .name = "transport",
       .help =
-          "Puts between two processes, beside ucx_perftest, fi_pingpong, a bare libfabric loop and memcpy on "
-          "the same wires",
+          "Benchmark puts between two processes against ucx_perftest, fi_pingpong, raw libfabric and memcpy",
       .arguments =
           {{.name = "--wires",
             .value = &flags->wires,
-            .help = "Only these: loopback, ucx-shm, ucx-tcp, libfabric-shm, libfabric-tcp; with an "
-                    "RDMA device ucx-rc, libfabric-verbs",
+            .help = "Transports to measure: loopback, ucx-shm, ucx-tcp, libfabric-shm, libfabric-tcp; with an RDMA device also ucx-rc, libfabric-verbs",
             .type = "WIRES",
             .list = true},
-           number("--sizes", &flags->sizes, "Bytes per put whose bandwidth is measured", "BYTES", 1, 1 << 30),
-           number("--latency-sizes", &flags->latency_sizes, "Bytes per put whose latency is measured",
+           number("--sizes", &flags->sizes, "Put sizes for the bandwidth test", "BYTES", 1, 1 << 30),
+           number("--latency-sizes", &flags->latency_sizes, "Put sizes for the latency test",
                   "BYTES", 1, 1 << 20),
            number("--links", &flags->links,
-                  "How many links share a wire, beside one alone (puts up to 8 MiB)", "N", 1, 1e4),
-           number("--repeat", &flags->repeat, "Paired measurements; medians are shown", "N", 1, 1e4),
-           number("--round-trips", &flags->round_trips, "Of one measurement of latency", "N", 1, 1e6),
-           number("--volume", &flags->volume, "Bytes that one measurement of bandwidth moves", "BYTES", 1,
+                  "Number of concurrent links in the multi-link test (puts up to 8 MiB)", "N", 1, 1e4),
+           number("--repeat", &flags->repeat, "Number of paired measurements; medians are reported", "N", 1, 1e4),
+           number("--round-trips", &flags->round_trips, "Round trips per latency measurement", "N", 1, 1e6),
+           number("--volume", &flags->volume, "Bytes transferred per bandwidth measurement", "BYTES", 1,
                   1e12),
            number("--wakes", &flags->wakes,
-                  "How often one measurement wakes a side that sleeps; 0 leaves it out", "N", 0, 1e5),
+                  "Wake-ups per wake-up latency measurement; 0 skips the test", "N", 0, 1e5),
            number("--idle-seconds", &flags->idle_seconds,
-                  "How long a fabric waits for nothing while its use of the processor is measured; 0 leaves "
-                  "it out",
+                  "Duration of the idle CPU usage test; 0 skips it",
                   "S", 0, 600),
            {.name = "--memory",
             .value = &flags->memory,
-            .help = "Where puts come from and go to: host, or cuda (the first device, both sides)",
+            .help = "Source and destination memory: host, or cuda (device 0 on both sides)",
             .type = "KIND",
-            .words = {"host", "cuda"}},
+            .choices = {"host", "cuda"}},
            {"--staged", &flags->staged,
-            "With --memory cuda: through the host's memory at both ends, also where the wire's "
-            "library knows the device's"},
-           {"--json", &flags->json, "All figures, for programs"},
-           {"--serve", &flags->serve, ""}},  // the other side, started by the bench
+            "With --memory cuda: stage through host memory even if the transport supports GPU memory"},
+           {"--json", &flags->json, "Print all measurements as JSON"},
+           {"--serve", &flags->serve, ""}},  // internal: run as the remote side
       .run = [flags] { return bench_transport(*flags); }};
 }
 

@@ -30,8 +30,8 @@ namespace {
 
 using Json = nlohmann::json;
 
-constexpr Duration kAnswer = std::chrono::seconds(5);
-// How long a run may have no recorder: until its death is noticed, and another peer has taken over.
+constexpr Duration kConnectTimeout = std::chrono::seconds(5);
+// Long enough for the peers to detect a dead metrics aggregator and replace it.
 constexpr Duration kTimeout = std::chrono::seconds(30);
 constexpr std::size_t kEventsShown = 4;
 
@@ -40,15 +40,15 @@ double number(const Json& object, const char* key) {
   return value.is_number() ? value.get<double>() : kUnknown;
 }
 
-std::string joined(const Json& peers, std::size_t most) {
+std::string joined(const Json& peers, std::size_t limit) {
   std::vector<std::string> names;
   for (const Json& peer : peers) names.push_back(peer.dump());
-  const bool more = names.size() > most;
-  names.resize(std::min(names.size(), most));
+  const bool more = names.size() > limit;
+  names.resize(std::min(names.size(), limit));
   return fmt::format("{}{}", fmt::join(names, ", "), more ? ", ..." : "");
 }
 
-// The greatest value is the highest block.
+// Scales the values to their range, logarithmically if they span more than a factor of 50.
 std::string sparkline(const std::vector<double>& values) {
   constexpr std::string_view kBlocks[] = {"▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"};
   if (values.empty()) return "";
@@ -62,15 +62,15 @@ std::string sparkline(const std::vector<double>& values) {
   return line;
 }
 
-// How a run has ended well.
-std::string end_words(const std::string& text, double loss, double accuracy, const std::string& report) {
+// Formats the result of a successful run.
+std::string format_result(const std::string& text, double loss, double accuracy, const std::string& report) {
   return fmt::format("{}{}{}{}", text, std::isnan(loss) ? "" : ", loss " + format_number(loss),
                      std::isnan(accuracy) ? "" : ", accuracy " + format_percent(accuracy),
                      report.empty() ? "" : "\nreport: " + report);
 }
 
-// A run as the events of its page tell it (runtime/dashboard/live_text.h).
-class Watched {
+// The state of a run, built from the dashboard's event stream.
+class RunState {
  public:
   void take(const EventClient::Event& event) {
     if (event.name == "run") run_ = Json::parse(event.data);
@@ -79,13 +79,13 @@ class Watched {
   }
   bool known() const { return !run_.is_null() && !now_.is_null(); }
   bool ended() const { return known() && !now_.at("end").get<std::string>().empty(); }
-  bool ended_well() const { return now_.contains("result"); }
+  bool succeeded() const { return now_.contains("result"); }
 
   std::string end() const {
     const std::string text = now_.at("end");
-    if (!ended_well()) return "the run has ended before its time: " + text;
+    if (!succeeded()) return "the run ended early: " + text;
     const Json& result = now_.at("result");
-    return end_words(text, number(result, "loss"), number(result, "accuracy"), result.at("report"));
+    return format_result(text, number(result, "loss"), number(result, "accuracy"), result.at("report"));
   }
 
   Status status() const {
@@ -97,15 +97,15 @@ class Watched {
             .elapsed_s = number(now_, "seconds")};
   }
 
-  // What has happened since the last call.
-  std::vector<std::string> news() {
+  // Returns the log lines added since the previous call.
+  std::vector<std::string> new_log_lines() {
     std::vector<std::string> lines;
     for (const Json& event : log_)
-      if (const std::string line = line_of(event); told_.insert(line).second) lines.push_back(line);
+      if (const std::string line = line_of(event); printed_.insert(line).second) lines.push_back(line);
     return lines;
   }
 
-  // At most `height` lines of at most `width` characters.  `page` is its address for browsers.
+  // Renders at most `height` lines of at most `width` characters. `page` is the dashboard URL.
   std::vector<std::string> screen(const std::string& page, std::size_t width, std::size_t height) const;
 
  private:
@@ -113,20 +113,20 @@ class Watched {
     return fmt::format("{:>12}  {}", format_duration(std::round(number(event, "seconds"))),
                        event.at("text").get<std::string>());
   }
-  std::string doing(const Json& peer) const {
+  std::string format_state(const Json& peer) const {
     const std::string state = peer.at("state");
     if (state == "waiting")
-      return fmt::format("waits {:.0f} s for {}", number(peer, "waiting_s"),
-                         peer.at("waiting_for").empty() ? "the others" : joined(peer.at("waiting_for"), 3));
-    return state == "silent" ? fmt::format("silent for {:.0f} s", number(peer, "heard_s")) : state;
+      return fmt::format("waiting {:.0f} s for {}", number(peer, "waiting_s"),
+                         peer.at("waiting_for").empty() ? "other peers" : joined(peer.at("waiting_for"), 3));
+    return state == "silent" ? fmt::format("no report for {:.0f} s", number(peer, "heard_s")) : state;
   }
 
   Json run_, now_;
   Json log_ = Json::array();
-  std::set<std::string> told_;
+  std::set<std::string> printed_;
 };
 
-std::vector<std::string> Watched::screen(const std::string& page, std::size_t width,
+std::vector<std::string> RunState::screen(const std::string& page, std::size_t width,
                                          std::size_t height) const {
   std::vector<std::string> lines = {
       fmt::format("{}: {} on {}, {} peer{}", run_.at("name").get<std::string>(),
@@ -138,36 +138,36 @@ std::vector<std::string> Watched::screen(const std::string& page, std::size_t wi
   if (losses.size() > 1) lines.push_back("loss " + sparkline(losses));
   if (const std::string stalled = now_.at("stalled"); !stalled.empty()) lines.push_back(stalled);
   if (const double behind = number(now_, "behind_s"); behind > 0)
-    lines.push_back(fmt::format("peer {}, the recorder, has been in one step for {:.0f} s",
+    lines.push_back(fmt::format("peer {} (metrics aggregator) has been in the same step for {:.0f} s",
                                 run_.at("recorder").dump(), behind));
   lines.emplace_back();
 
   const std::size_t events = std::min(log_.size(), kEventsShown);
   const std::size_t taken = lines.size() + 3 + (events > 0 ? events + 1 : 0);
-  const std::size_t room = std::max<std::size_t>(height > taken ? height - taken : 0, 1);
-  // If there is no room for all: first the peers that a person should look at.
+  const std::size_t max_rows = std::max<std::size_t>(height > taken ? height - taken : 0, 1);
+  // If not all peers fit, show those that need attention first.
   constexpr std::string_view kOrder[] = {"gone",     "silent",  "waiting", "unheard",
                                          "training", "stopped", "finished"};
   std::vector<std::pair<std::size_t, std::size_t>> order;
   const Json& peers = now_.at("peers");
   for (std::size_t peer = 0; peer < peers.size(); ++peer) {
     const std::string state = peers[peer].at("state");
-    order.emplace_back(peers.size() <= room ? 0 : std::ranges::find(kOrder, state) - std::begin(kOrder),
+    order.emplace_back(peers.size() <= max_rows ? 0 : std::ranges::find(kOrder, state) - std::begin(kOrder),
                        peer);
   }
   std::ranges::sort(order);
   std::vector<std::vector<std::string>> rows;
-  for (const auto& [worth, peer] : order) {
-    if (rows.size() == room) break;
+  for (const auto& [priority, peer] : order) {
+    if (rows.size() == max_rows) break;
     const Json& one = peers[peer];
-    rows.push_back({std::to_string(peer), one.at("host"), doing(one), one.at("step").dump(),
+    rows.push_back({std::to_string(peer), one.at("host"), format_state(one), one.at("step").dump(),
                     format_number(number(one, "loss")), format_duration(number(one, "step_s")),
                     format_percent(number(one, "waiting_share")),
                     format_bytes(number(one, "bytes_per_s")) + "/s",
                     format_bytes(number(one, "bytes_sent"))});
   }
   std::string table =
-      text_table({"peer", "host", "state", "step", "loss", "step time", "waiting", "sends", "sent"}, rows);
+      text_table({"peer", "host", "state", "step", "loss", "step time", "waiting", "send rate", "sent"}, rows);
   for (std::size_t begin = 0; begin < table.size(); begin = table.find('\n', begin) + 1)
     lines.push_back(table.substr(begin, table.find('\n', begin) - begin));
   if (rows.size() < peers.size()) lines.push_back(fmt::format("and {} more", peers.size() - rows.size()));
@@ -175,7 +175,7 @@ std::vector<std::string> Watched::screen(const std::string& page, std::size_t wi
   for (std::size_t i = log_.size() - events; i < log_.size(); ++i) lines.push_back(line_of(log_[i]));
   lines.resize(std::min(lines.size(), height));
   for (std::string& line : lines) {
-    // Names and errors come from elsewhere: an escape sequence in them must not reach the terminal.
+    // Names and errors are untrusted, so keep escape sequences away from the terminal.
     std::ranges::replace_if(
         line, [](char c) { return static_cast<unsigned char>(c) < 0x20 || c == 0x7f; }, '?');
     line = clip(line, width);
@@ -183,10 +183,10 @@ std::vector<std::string> Watched::screen(const std::string& page, std::size_t wi
   return lines;
 }
 
-// Rewrites its lines in place.
+// Redraws the display in place.
 class Screen {
  public:
-  void show(const Watched& run, const std::string& page) {
+  void show(const RunState& run, const std::string& page) {
     winsize size = {};
     const bool known = ::ioctl(STDOUT_FILENO, TIOCGWINSZ, &size) == 0 && size.ws_col > 0 && size.ws_row > 0;
     const std::vector<std::string> lines =
@@ -202,62 +202,61 @@ class Screen {
   std::size_t shown_ = 0;
 };
 
-// Whether the program that reads the output has ended, as head does after some lines.
-bool unread() {
+// Whether the reader of stdout has exited, as in `gossamer watch | head`.
+bool stdout_closed() {
   pollfd output{STDOUT_FILENO, 0, 0};
   return ::poll(&output, 1, 0) == 1 && (output.revents & POLLERR) != 0;
 }
 
-// How the run in a folder has ended; empty if that is not known.
-Result<std::string> end_in(const std::string& directory) {
-  std::error_code none;
+// Returns the result of the finished run in `directory`, or "" if there is none.
+Result<std::string> finished_result(const std::string& directory) {
+  std::error_code ignored;
   const std::string path = directory + "/" + kSummaryFile;
-  const auto written = std::filesystem::last_write_time(path, none);
-  // A run that goes on after its end has both files.  The time of a missing file is the least.
-  if (written <= std::filesystem::last_write_time(directory + "/" + kWatchFile, none)) return "";
+  const auto written = std::filesystem::last_write_time(path, ignored);
+  // A resumed run has both files, so compare their times. A missing file has the minimum time.
+  if (written <= std::filesystem::last_write_time(directory + "/" + kWatchFile, ignored)) return "";
   GOSSAMER_TRY_ASSIGN(const RunSummary summary, read_summary(path));
-  return end_words("the run has ended after " + format_duration(summary.wall_s), summary.mean_model_loss,
+  return format_result("the run finished after " + format_duration(summary.wall_s), summary.mean_model_loss,
                    summary.mean_model_accuracy, directory + "/report.html");
 }
 
-// Where the run can be watched now.
-Result<std::string> place_of(const std::string& target) {
-  std::error_code none;
-  if (!std::filesystem::is_directory(target, none)) {
+// Returns the current dashboard address for `target`.
+Result<std::string> dashboard_address_of(const std::string& target) {
+  std::error_code ignored;
+  if (!std::filesystem::is_directory(target, ignored)) {
     if (target.find(':') != std::string::npos) return target;
     return fail(Errc::not_found,
-                fmt::format("there is no folder {}; name that of a run, or HOST:PORT", target));
+                fmt::format("directory {} does not exist; specify an output directory or HOST:PORT", target));
   }
-  const auto place = read_dashboard_address(target);
+  const auto dashboard = read_dashboard_address(target);
   if (const auto runs = find_output_dirs(target);
-      !place && !is_in_use(target) && runs && runs->front() == target)
+      !dashboard && !is_in_use(target) && runs && runs->front() == target)
     return fail(
         Errc::peer_gone,
-        fmt::format("the run in {0} has ended before its time; `gossamer report {0}` shows how far it "
-                    "came",
+        fmt::format("the run in {0} ended early; `gossamer report {0}` shows the partial results",
                     target));
-  if (!place) return fail(Errc::not_found, fmt::format("no run that can be watched writes into {}", target));
-  if (!place->loopback || place->host == control::machine_name()) return place->address;
+  if (!dashboard) return fail(Errc::not_found, fmt::format("no active run with a dashboard found in {}", target));
+  if (!dashboard->loopback || dashboard->host == control::machine_name()) return dashboard->address;
   if (!is_in_use(target))
-    return fail(Errc::peer_gone, fmt::format("the run in {} has ended without a word; it was recorded on {}",
-                                             target, place->host));
-  const std::string port = place->address.substr(place->address.rfind(':') + 1);
+    return fail(Errc::peer_gone, fmt::format("the run in {} terminated unexpectedly; its dashboard was on {}",
+                                             target, dashboard->host));
+  const std::string port = dashboard->address.substr(dashboard->address.rfind(':') + 1);
   return fail(
       Errc::unsupported,
-      fmt::format("the run is watched on {0}; run this command there, or open a tunnel and name its end:\n"
-                  "    ssh -N -L {1}:{2} {0} & gossamer watch 127.0.0.1:{1}",
-                  place->host, port, place->address));
+      fmt::format("the dashboard only listens on localhost of {0}; run this command there, or use an ssh tunnel:\n"
+"  ssh -N -L {1}:{2} {0} & gossamer watch 127.0.0.1:{1}",
+                  dashboard->host, port, dashboard->address));
 }
 
-// A page that other machines can reach wants a token, which is added to its address.
+// A dashboard on a public address requires a token, which is then appended to the URL in `page`.
 Result<EventClient> connect(const std::string& address, std::string* page) {
-  auto client = EventClient::open(address, "", kAnswer);
+  auto client = EventClient::open(address, "", kConnectTimeout);
   if (client || client.error().code != Errc::version) return client;
   GOSSAMER_TRY_ASSIGN(const std::string token, dashboard_token());
   *page += "?token=" + token;
-  auto known = EventClient::open(address, token, kAnswer);
+  auto known = EventClient::open(address, token, kConnectTimeout);
   if (!known && known.error().code == Errc::version)
-    return fail(Errc::version, fmt::format("{} shows runs of another key than yours", address));
+    return fail(Errc::version, fmt::format("{} rejected the access token; set GOSSAMER_KEY_FILE to the key of that run", address));
   return known;
 }
 
@@ -266,52 +265,51 @@ Result<int> watch(const std::string& target) {
   StatusLine status(StatusLine::Mode::lines, [](std::string_view text) { fmt::print("{}", text); }, {});
   const SteadyClock clock;
   Screen screen;
-  Watched run;
-  std::string told;  // where the page is
-  Time answered = clock.now();
+  RunState run;
+  std::string printed_url;
+  Time last_event = clock.now();
   for (bool rejected = false;;) {
-    GOSSAMER_TRY_ASSIGN(const std::string end, end_in(target));
+    GOSSAMER_TRY_ASSIGN(const std::string end, finished_result(target));
     if (!end.empty()) {
       fmt::print("{}\n", end);
       return 0;
     }
-    GOSSAMER_TRY_ASSIGN(const std::string address, place_of(target));
+    GOSSAMER_TRY_ASSIGN(const std::string address, dashboard_address_of(target));
     std::string page = "http://" + address + "/";
     auto client = connect(address, &page);
     if (!client && client.error().code != Errc::peer_gone) return Failure(client.error());
-    if (client && !terminal && page != told) {
-      fmt::print("{}\n", told = page);
+    if (client && !terminal && page != printed_url) {
+      fmt::print("{}\n", printed_url = page);
       std::fflush(stdout);
     }
     while (client) {
-      if (unread()) return 0;
+      if (stdout_closed()) return 0;
       const auto event = client->next(kTimeout);
       if (!event) break;
-      answered = clock.now();
+      last_event = clock.now();
       if (!*event) continue;
       run.take(**event);
       if (!run.known() || (*event)->name != "now") continue;
       if (terminal) {
         screen.show(run, page);
       } else {
-        for (const std::string& line : run.news()) fmt::print("{}\n", line);
+        for (const std::string& line : run.new_log_lines()) fmt::print("{}\n", line);
         status.update(run.status(), clock.now());
         std::fflush(stdout);
       }
       if (!run.ended()) continue;
       fmt::print("{}\n", run.end());
-      return run.ended_well() ? 0 : exit_code(Errc::peer_gone);
+      return run.succeeded() ? 0 : exit_code(Errc::peer_gone);
     }
-    // The run may have ended just now, so its folder is looked at again.  One that was watched may get
-    // another recorder.
+    // Retry: the run may have just finished, or another peer may take over as metrics aggregator.
     if (!run.known() && !client && std::exchange(rejected, true))
       return address == target
-                 ? fail(Errc::not_found, fmt::format("there is no run: {}; if it has ended, name its folder",
+                 ? fail(Errc::not_found, fmt::format("no run found: {}; if it has finished, specify its output directory",
                                                      client.error().message))
-                 : fail(Errc::peer_gone, fmt::format("the run in {} has ended without a word: {}", target,
+                 : fail(Errc::peer_gone, fmt::format("the run in {} terminated unexpectedly: {}", target,
                                                      client.error().message));
-    if (clock.now() - answered > kTimeout)
-      return fail(Errc::peer_gone, client ? "the recorder has ended without a word" : client.error().message);
+    if (clock.now() - last_event > kTimeout)
+      return fail(Errc::peer_gone, client ? "the dashboard stopped responding" : client.error().message);
     std::this_thread::sleep_for(std::chrono::milliseconds(500));
   }
 }
@@ -321,8 +319,8 @@ Result<int> watch(const std::string& target) {
 Command watch_command() {
   const auto target = std::make_shared<std::string>();
   return {.name = "watch",
-          .help = "Show a run while it trains, in this terminal",
-          .arguments = {{"RUN", target.get(), "The run's output folder, or HOST:PORT of its page", "", true}},
+          .help = "Monitor a running job in the terminal",
+          .arguments = {{"RUN", target.get(), "Output directory of the run, or HOST:PORT of its dashboard", "", true}},
           .run = [target] {
             const auto code = watch(*target);
             return code ? *code : reject("gossamer watch", code.error());

@@ -1,5 +1,5 @@
-// Checks before any process starts whether algorithm, topology, codec, synchronization and overlap fit together.
-// A refusal names the reason and the nearest choice that works.
+// Checks, before any process starts, that the algorithm, topology, codec, synchronization and overlap
+// settings are compatible. Errors give the reason and the closest supported alternative.
 #pragma once
 
 #include "base/result.h"
@@ -7,14 +7,14 @@
 
 namespace gossamer {
 
-// Touches no data file.  Errors: invalid_argument, unsupported; they begin with the run's name.
+// Does not read data files. Errors (invalid_argument, unsupported) are prefixed with the run's name.
 Result<> check_run(const RunConfig& run);
-// The same without that name: the sentence alone.
+// Like check_run(), but without the prefix.
 Result<> check_compatibility(const RunConfig& run);
-// What a session needs of it.
+// The subset of the checks that applies to a Session.
 Result<> check_exchange(const ExchangeOptions& options);
 
-// Whether each process of a node can exchange a slice of the vector by itself.
+// Checks that each process of a node group can exchange its slice of the model independently.
 Result<> check_slices(const ExchangeOptions& options);
 
 }  // namespace gossamer

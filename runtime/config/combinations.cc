@@ -8,8 +8,8 @@
 namespace gossamer {
 
 std::vector<Choice> choices() {
-  // A directed graph in which some peers have more senders than receivers: its columns sum to 1, its rows do
-  // not.
+  // A directed graph with unequal in- and out-degrees. Its weights are column stochastic but not row
+  // stochastic.
   constexpr std::string_view kUneven =
       "[[0, 1], [1, 2], [2, 3], [3, 4], [4, 5], [5, 6], [6, 7], [7, 0], [0, 4]]";
   std::vector<Choice> all = {
@@ -23,7 +23,7 @@ std::vector<Choice> choices() {
       {"overlap", "none", {{"overlap", "none"}}},
       {"overlap", "delayed", {{"overlap", "delayed"}}},
       {"overlap", "layerwise", {{"overlap", "layerwise"}}},
-      {"overlap", "first layers first", {{"overlap", "layerwise"}, {"priority_scheduling", "true"}}},
+      {"overlap", "priority", {{"overlap", "layerwise"}, {"priority_scheduling", "true"}}},
       {"membership", "fixed", {{"membership.mode", "fixed"}}},
       {"membership", "elastic", {{"membership.mode", "elastic"}}},
   };
@@ -50,17 +50,17 @@ std::string written(const Choice& choice) {
   return text;
 }
 
-Result<RunConfig> run_of(const Algorithm& algorithm, std::span<const Choice> over) {
+Result<RunConfig> run_of(const Algorithm& algorithm, std::span<const Choice> selected) {
   Overrides overrides{.sets = {}, .peers = kCombinedPeers, .environment = Environment{}};
-  for (const Choice& choice : over)
+  for (const Choice& choice : selected)
     for (const Choice::Setting& setting : choice.settings)
       overrides.sets.emplace_back(setting.key, setting.value);
   return parse_run_config(fmt::format("algorithm: {}\ntrainer: {{task: quadratic}}\n", algorithm.name),
                         std::string(algorithm.name), overrides);
 }
 
-Result<> combine(const Algorithm& algorithm, std::span<const Choice> over) {
-  GOSSAMER_TRY_ASSIGN(const RunConfig run, run_of(algorithm, over));
+Result<> combine(const Algorithm& algorithm, std::span<const Choice> selected) {
+  GOSSAMER_TRY_ASSIGN(const RunConfig run, run_of(algorithm, selected));
   return check_compatibility(run);
 }
 

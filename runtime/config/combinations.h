@@ -1,7 +1,8 @@
-// Every algorithm with every value of the settings that are independent of it.
+// Enumerates combinations of algorithms and algorithm-independent settings, for `gossamer algorithms` and
+// tests.
 //
-// A combination is a run file: the algorithm's preset with one or more choices written over it.
-// check_parts() decides whether the run makes sense.
+// A combination is the algorithm's preset, overridden by one or more choices. check_compatibility() decides
+// whether it is supported.
 #pragma once
 
 #include <cstddef>
@@ -16,31 +17,31 @@
 
 namespace gossamer {
 
-// One value of one knob, as a run file writes it.
+// One value of a setting, and the config keys that select it.
 struct Choice {
   struct Setting {
     std::string_view key;  // "synchronization.mode"
     std::string_view value;
   };
   std::string_view knob;   // "synchronization"
-  std::string_view value;  // "bulk": the title of its column
+  std::string_view value;  // column title, e.g. "sync"
   std::vector<Setting> settings;
 };
 
-// The number of peers in every combination.  All algorithms support it.
+// The number of peers in every combination. All algorithms support it.
 constexpr std::size_t kCombinedPeers = 8;
 
-// In the order of the table, all values of a knob one after another.
+// Returns all choices in table order, grouped by `knob`.
 std::vector<Choice> choices();
 
-// "synchronization.mode: bulk", joined by commas.
+// Formats the settings as a comma-separated list, e.g. "synchronization.mode: sync".
 std::string written(const Choice& choice);
 
-// The preset of `algorithm`, of kCombinedPeers peers, with `over` written over it; where two set the same key
-// the later one wins. Reads neither files nor environment.
-Result<RunConfig> run_of(const Algorithm& algorithm, std::span<const Choice> over);
+// Returns the preset of `algorithm` for kCombinedPeers peers with `selected` applied in order. Reads neither
+// files nor the environment.
+Result<RunConfig> run_of(const Algorithm& algorithm, std::span<const Choice> selected);
 
-// Whether that run makes sense.  Errors: why it does not, and the nearest choice that does.
-Result<> combine(const Algorithm& algorithm, std::span<const Choice> over);
+// Checks whether the combination is supported. Errors are those of check_compatibility().
+Result<> combine(const Algorithm& algorithm, std::span<const Choice> selected);
 
 }  // namespace gossamer

@@ -11,8 +11,8 @@
 namespace gossamer {
 namespace {
 
-// A step size of scale * delta^power, where delta is the codec's contraction.  The numbers come from the
-// experiment in docs/algorithms.md#the-step-size.
+// The step size is scale * delta^power, where delta is the codec's contraction factor. The constants come
+// from the step size experiment in docs/algorithms.md.
 struct StepRule {
   double scale = 1;
   double power = 0;
@@ -20,16 +20,16 @@ struct StepRule {
 struct StepRules {
   StepRule choco_sgd;
   StepRule deep_squeeze;  // smaller, because it compresses models, not differences
-  StepRule beer;          // and motef: smaller for coarse codes, because trackers are noisier than models
+  StepRule beer;          // also motef; smaller for coarse codecs, as trackers are noisier than models
 };
-constexpr double kAdaDistance = 0.03;  // ada-gossip's step size is a distance: this, times choco-sgd's
+constexpr double kAdaDistance = 0.03;  // scales choco-sgd's step size to ada-gossip's, which is a distance
 
 StepRules step_rules(const CompressionOptions& codec) {
   switch (codec.codec) {
     case CodecId::top_k: return {{1, 0.6}, {1, 0.8}, {1, 0.6}};
     case CodecId::random_k: return {{1, 1}, {1, 1.4}, {1, 1}};
     case CodecId::low_rank: return {{1, 0.8}, {1, 0.9}, {1, 0.8}};
-    // The contraction of sign is far below what the codec usually does, and threshold has none.
+    // The contraction bound of sign is far too pessimistic, and threshold has none.
     case CodecId::sign: return {{0.5, 0}, {0.2, 0}, {0.5, 0}};
     case CodecId::threshold: return {};
     default: break;
@@ -45,27 +45,27 @@ std::size_t max_open_rounds(const ExchangeOptions& options) {
 }
 
 std::size_t max_lag(const ExchangeOptions& options) {
-  // A round that is still open may end without a payload when the next one begins.
+  // A round that is still in flight may complete without a payload when the next one starts.
   return options.synchronization.backup_workers == 0
              ? 0
              : std::max<std::size_t>(options.synchronization.max_lag, max_open_rounds(options) - 1);
 }
 
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout) {
-  constexpr std::size_t kPartsMax = 32;    // a channel has at most 64 slots, and a part may need two
-  constexpr std::size_t kMergedMost = 64;  // several are merged
+  constexpr std::size_t kMaxBuckets = 32;    // a channel has at most 64 slots, and a bucket may need two
+  constexpr std::size_t kMaxAutoBuckets = 64;  // before automatic merging
   if (options.overlap != Overlap::layerwise) return split_layout(layout, layout.size(), 1);
-  if (options.bucket_mib == 0) return split_layout(layout, 1, kMergedMost);
-  return split_layout(layout, static_cast<std::size_t>(options.bucket_mib * (1 << 20) / sizeof(float)), kPartsMax);
+  if (options.bucket_mib == 0) return split_layout(layout, 1, kMaxAutoBuckets);
+  return split_layout(layout, static_cast<std::size_t>(options.bucket_mib * (1 << 20) / sizeof(float)), kMaxBuckets);
 }
 
-std::size_t max_concurrent_exchanges(const ExchangeOptions& options, std::size_t parts) {
-  constexpr std::size_t kMerged = 16;  // each takes memory of the transport
-  return options.overlap == Overlap::layerwise && options.bucket_mib == 0 ? kMerged : parts;
+std::size_t max_concurrent_exchanges(const ExchangeOptions& options, std::size_t buckets) {
+  constexpr std::size_t kMaxAutoExchanges = 16;  // each exchange needs transport buffers
+  return options.overlap == Overlap::layerwise && options.bucket_mib == 0 ? kMaxAutoExchanges : buckets;
 }
 
-std::uint32_t window_for(const ExchangeOptions& options, std::size_t parts) {
-  const std::size_t payloads = (2 + max_lag(options)) * max_concurrent_exchanges(options, parts);
+std::uint32_t window_for(const ExchangeOptions& options, std::size_t buckets) {
+  const std::size_t payloads = (2 + max_lag(options)) * max_concurrent_exchanges(options, buckets);
   return static_cast<std::uint32_t>(std::clamp<std::size_t>(payloads, 2, 64));
 }
 
@@ -78,18 +78,18 @@ double step_size(const ExchangeOptions& options, const Compressor& compressor, c
   const std::string& algorithm = options.algorithm;
   if (algorithm == "deep-squeeze") return apply(rules.deep_squeeze);
   double choco = apply(rules.choco_sgd);
-  // Momentum adds up the errors of the last rounds, and those of this codec do not fall with the differences.
+  // Momentum accumulates past compression errors, and those of sign do not shrink with the differences.
   if (options.compression.codec == CodecId::sign) choco *= 1 - options.outer.momentum;
   if (algorithm == "choco-sgd") return choco;
   if (algorithm == "beer" || algorithm == "motef") return apply(rules.beer);
   if (algorithm == "ada-gossip") return kAdaDistance * choco;
-  // It has no step size, and diverges as well if a payload's error exceeds what it carries.
+  // DCD-PSGD has no step size, but it also diverges if the compression error exceeds the signal.
   if (algorithm == "dcd-psgd") return choco > 0 ? 1 : 0;
   return 1;
 }
 
 MixerSetup mixer_setup(const ExchangeOptions& options, PeerId self, const Topology& topology,
-                       const Compressor& compressor, const Layout& layout, std::size_t part) {
+                       const Compressor& compressor, const Layout& layout, std::size_t bucket) {
   const MixingOptions& mixing = options.mixing;
   const std::uint64_t seed = options.seeds.exchange;
   return {.self = self,
@@ -110,7 +110,7 @@ MixerSetup mixer_setup(const ExchangeOptions& options, PeerId self, const Topolo
           .bound = mixing.bound,
           .rank = mixing.rank,
           .power_iterations = mixing.power_iterations,
-          .seed = part == 0 ? seed : mix_seed(seed, part)};
+          .seed = bucket == 0 ? seed : mix_seed(seed, bucket)};
 }
 
 Result<std::unique_ptr<Compressor>> compose_codec(const ExchangeOptions& options, bool device) {
@@ -123,18 +123,18 @@ Result<std::unique_ptr<Compressor>> compose_codec(const ExchangeOptions& options
 }
 
 Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, const MixerSetup& setup) {
-  const bool vector_rests =
+  const bool model_is_stable =
       options.overlap != Overlap::delayed && options.mixing.order == MixingOrder::adapt_then_combine;
   GOSSAMER_TRY_ASSIGN(auto mixer, make_mixer(options.algorithm, setup));
   if (const auto* const codec = dynamic_cast<const RatioWarmup*>(setup.compressor))
     mixer = with_ratio_warmup(std::move(mixer), *codec);
   const std::uint32_t every = options.synchronization.average_every;
   if (every == 0)
-    return options.outer.active() ? with_outer_optimizer(std::move(mixer), options.outer, setup, vector_rests)
+    return options.outer.active() ? with_outer_optimizer(std::move(mixer), options.outer, setup, model_is_stable)
                                   : std::move(mixer);
   GOSSAMER_TRY_ASSIGN(auto average, find_algorithm("all-reduce")->make(setup));
-  if (options.outer.active() || !vector_rests)
-    average = with_outer_optimizer(std::move(average), options.outer, setup, vector_rests);
+  if (options.outer.active() || !model_is_stable)
+    average = with_outer_optimizer(std::move(average), options.outer, setup, model_is_stable);
   return with_periodic_average(std::move(mixer), std::move(average), every);
 }
 

@@ -1,4 +1,4 @@
-// The engine's settings that follow from the exchange options of a run.  Pure functions.
+// Pure functions that derive the engine's components and parameters from ExchangeOptions.
 #pragma once
 
 #include <cstddef>
@@ -12,42 +12,43 @@
 
 namespace gossamer {
 
-// Rounds that a peer may have open at once.
+// The maximum number of rounds that a peer has in flight.
 std::size_t max_open_rounds(const ExchangeOptions& options);
 
-// Rounds that a neighbour may lag whose vectors come too late; 0 without backup workers.
+// The number of rounds by which a skipped neighbour may lag; 0 without backup workers.
 std::size_t max_lag(const ExchangeOptions& options);
 
-// The parts in which a vector of this layout is exchanged: several under `overlap: layerwise`, else one.
+// Splits the model into the buckets that are exchanged: several with `overlap: layerwise`, otherwise one.
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout);
 
-// How many exchanges are under way at once, at most, if the vector has so many parts.
-std::size_t max_concurrent_exchanges(const ExchangeOptions& options, std::size_t parts);
+// The maximum number of bucket exchanges in flight.
+std::size_t max_concurrent_exchanges(const ExchangeOptions& options, std::size_t buckets);
 
-// Slots of a channel that carries so many parts.  Each part needs one for the payload that is awaited and one
-// for the next, or parts would wait for each other's slots in a circle; with backup workers one more for each
-// round that the receiver may lag.
-std::uint32_t window_for(const ExchangeOptions& options, std::size_t parts);
+// The number of slots per channel. Each bucket needs one for the current payload and one for the next, or
+// buckets could deadlock on each other's slots. Backup workers add one per round of lag.
+std::uint32_t window_for(const ExchangeOptions& options, std::size_t buckets);
 
-// `mixing.step_size`, or what `auto` means for this algorithm, codec and layout: the larger the share of a
-// difference that a payload is sure to carry, the larger the step.  0 where no step size converges.
+// Returns `mixing.step_size`, resolving `auto` from the codec's contraction factor: more accurate codecs
+// allow larger steps. Returns 0 if no step size converges.
 double step_size(const ExchangeOptions& options, const Compressor& compressor, const Layout& layout);
 
-// A peer's mixer, of the whole vector or of one part of it.  The references outlive the mixer made from it.
+// Returns the mixer parameters for the whole model or one bucket. The referenced objects must outlive the
+// mixer.
 MixerSetup mixer_setup(const ExchangeOptions& options, PeerId self, const Topology& topology,
-                       const Compressor& compressor, const Layout& layout, std::size_t part = 0);
+                       const Compressor& compressor, const Layout& layout, std::size_t bucket = 0);
 
-// The codec, for vectors on the host, or where `device` is true on a GPU.  Errors: as make_compressor().
+// Creates the codec for host memory or, if `device` is true, GPU memory. Errors: see make_compressor().
 Result<std::unique_ptr<Compressor>> compose_codec(const ExchangeOptions& options, bool device = false);
 
-// The mixer with all that the options put around it.  Errors: as make_mixer().
+// Creates the mixer and its wrappers (compression warm-up, outer optimizer, periodic averaging). Errors: see
+// make_mixer().
 Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, const MixerSetup& setup);
 
-// `lr_scale: auto`, for Adam and its kin: a peer's second moment holds the noise of its own small batch, so
-// the mean of n peers' steps is up to sqrt(n) times too short.
+// Resolves `lr_scale: auto` for Adam-style optimizers. A peer's second moment includes the noise of its small
+// local batch, so the average of n peers' updates is up to sqrt(n) times too small.
 double lr_scale(const ExchangeOptions& options, std::size_t peers);
 
-// What the gradient of a peer that holds `own_samples` of `all_samples` is multiplied by.
+// The gradient multiplier under `mixing.weigh_by_samples` for a peer with `own_samples` of `all_samples`.
 double gradient_scale(const ExchangeOptions& options, std::uint64_t own_samples, std::uint64_t all_samples,
                       std::size_t peers);
 

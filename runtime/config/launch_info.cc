@@ -21,10 +21,10 @@ struct LauncherVariables {
   std::string_view name;
   std::string_view rank;
   std::string_view peers;
-  std::string_view on_host;  // how many of them are on this machine
+  std::string_view on_host;  // local world size
 };
-// Slurm comes last: a job that srun or sbatch started may start an mpirun or torchrun of its own inside.  Its
-// number of tasks is that of the step, because a batch script has all other variables too, and is no peer.
+// Slurm comes last, because mpirun or torchrun may run inside a Slurm job. It is detected by the step's task
+// count, because the batch script, which is not a peer, has all the other variables too.
 constexpr LauncherVariables kLaunchers[] = {
     {"Open MPI", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE"},
     {"PMI", "PMI_RANK", "PMI_SIZE", "MPI_LOCALNRANKS"},
@@ -37,42 +37,42 @@ bool parse(std::string_view text, std::size_t* value) {
   return error == std::errc() && end == text.data() + text.size();
 }
 
-// A port for a job.  Kernels do not give these to outgoing connections.
+// Maps a job ID to a port below the ephemeral range.
 std::size_t port_of(std::size_t job) { return 20000 + job % 10000; }
 std::size_t port_of(std::string_view job) { return port_of(std::hash<std::string_view>()(job)); }
 
-// srun --mpi=pmi2 sets PMI's variables, too, and speaks another PMI.
-bool of_slurm(const LauncherVariables& launcher, const Environment& environment) {
+// srun --mpi=pmi2 also sets the PMI variables, but uses a different protocol version.
+bool is_slurm(const LauncherVariables& launcher, const Environment& environment) {
   return launcher.name == "Slurm" || (launcher.name == "PMI" && environment.contains("PMI_JOBID") &&
                                       environment.contains("SLURM_STEP_NUM_TASKS"));
 }
 
-void ask_slurm(const Environment& environment, LaunchInfo& place) {
+void read_slurm_environment(const Environment& environment, LaunchInfo& info) {
   std::size_t job = 0, step = 0;
   if (!parse(value_of(environment, "SLURM_JOB_ID"), &job) ||
       !parse(value_of(environment, "SLURM_STEP_ID"), &step))
     return;
-  if (place.source == "Slurm") {
-    place.job = fmt::format("{}.{}", job, step);
-    place.requeued = environment.contains("SLURM_RESTART_COUNT");
+  if (info.source == "Slurm") {
+    info.job = fmt::format("{}.{}", job, step);
+    info.requeued = environment.contains("SLURM_RESTART_COUNT");
   }
-  if (!place.rendezvous.empty()) return;
-  // The name of a job's only node may be known to Slurm alone.
+  if (!info.rendezvous.empty()) return;
+  // The node name of a single-node job may not resolve outside Slurm.
   const auto hosts = value_of(environment, "SLURM_STEP_NUM_NODES") == "1"
                          ? std::vector<std::string>{"127.0.0.1"}
                          : expand_hosts(value_of(environment, "SLURM_STEP_NODELIST"));
-  // Near jobs and steps, which may share a node, get ports far from each other (the golden ratio).
-  if (!hosts.empty()) place.rendezvous = control::format_host_port(hosts.front(), port_of(job * 6181 + step));
-  // With --distribution=arbitrary and in heterogeneous jobs, task 0 is on any node of the list.
-  place.first_on_host = value_of(environment, "SLURM_LOCALID") == "0";
+  // Fibonacci hashing spreads the ports of consecutive jobs, which may share a node.
+  if (!hosts.empty()) info.rendezvous = control::format_host_port(hosts.front(), port_of(job * 6181 + step));
+  // With --distribution=arbitrary and in heterogeneous jobs, task 0 can be on any node.
+  info.first_on_host = value_of(environment, "SLURM_LOCALID") == "0";
 }
 
-// Fills in what a launcher says of the place where its processes meet.
-void ask_launcher(const LauncherVariables& launcher, const Environment& environment, LaunchInfo& place) {
-  if (of_slurm(launcher, environment)) return ask_slurm(environment, place);
-  if (!place.rendezvous.empty()) return;
+// Derives the rendezvous address or store from the launcher's variables.
+void read_launcher_environment(const LauncherVariables& launcher, const Environment& environment, LaunchInfo& info) {
+  if (is_slurm(launcher, environment)) return read_slurm_environment(environment, info);
+  if (!info.rendezvous.empty()) return;
   const std::string_view peers = value_of(environment, launcher.peers);
-  place.one_host = value_of(environment, launcher.on_host) == peers;
+  info.one_host = value_of(environment, launcher.on_host) == peers;
   const std::string_view job = value_of(environment, "PMIX_NAMESPACE");
   const std::string_view host = value_of(environment, "MASTER_ADDR");
   std::size_t port = 0;
@@ -80,24 +80,24 @@ void ask_launcher(const LauncherVariables& launcher, const Environment& environm
                                  ? control::format_host_port(host, port)
                                  : "";
   if (launcher.name == "Open MPI" && !job.empty()) {
-    if (place.one_host)
-      place.rendezvous = control::format_host_port("127.0.0.1", port_of(job));
+    if (info.one_host)
+      info.rendezvous = control::format_host_port("127.0.0.1", port_of(job));
     else
-      place.store = {LauncherStore::Kind::pmix, ""};
+      info.store = {LauncherStore::Kind::pmix, ""};
   } else if (launcher.name == "PMI" && environment.contains("PMI_FD")) {
-    place.store = {LauncherStore::Kind::pmi, std::string(value_of(environment, "PMI_FD"))};
+    info.store = {LauncherStore::Kind::pmi, std::string(value_of(environment, "PMI_FD"))};
   } else if (launcher.name == "torchrun" && value_of(environment, "TORCHELASTIC_USE_AGENT_STORE") == "True") {
-    place.store = {LauncherStore::Kind::torchrun, master};
+    info.store = {LauncherStore::Kind::torchrun, master};
   } else {
-    place.rendezvous = master;
+    info.rendezvous = master;
   }
 }
 
-// "n[07-08,12]-ib"
+// Expands one entry such as "n[07-08,12]-ib".
 void expand_host(const std::string& host, std::vector<std::string>* hosts) {
   constexpr std::size_t kHostsMax = 100'000;
   const std::size_t open = host.find('['), close = host.find(']', std::min(open, host.size()));
-  // An address of IP version 6 has brackets, too.
+  // IPv6 addresses also use brackets.
   if (close == host.npos || host.find_first_not_of("0123456789,-", open + 1) != close) {
     hosts->push_back(host);
     return;
@@ -116,7 +116,8 @@ void expand_host(const std::string& host, std::vector<std::string>* hosts) {
   }
 }
 
-// Open MPI without PMIx: the host of mpirun, from "1753743360.0;tcp://192.0.2.2,10.0.0.2:57329;...".
+// Fallback for Open MPI without PMIx: extracts mpirun's host from
+// "1753743360.0;tcp://192.0.2.2,10.0.0.2:57329;...".
 std::string host_of_mpirun(std::string_view uri) {
   constexpr std::string_view kScheme = ";tcp://";
   const std::size_t begin = uri.find(kScheme);
@@ -163,20 +164,20 @@ std::optional<LocalPosition> local_position(const Environment& environment) {
   return {};
 }
 
-void set_local_position(const Environment& environment, const std::vector<std::string>& hosts, LaunchInfo& place) {
-  if (place.peers == 1 || place.one_host || !loopback_host(place.rendezvous).empty()) {
-    place.local_rank = place.rank;
-    place.local_world_size = place.peers;
-  } else if (hosts.size() == place.peers && !hosts[place.rank].empty()) {
-    place.local_rank = std::count(hosts.begin(), hosts.begin() + place.rank, hosts[place.rank]);
-    place.local_world_size = std::ranges::count(hosts, hosts[place.rank]);
+void set_local_position(const Environment& environment, const std::vector<std::string>& hosts, LaunchInfo& info) {
+  if (info.peers == 1 || info.one_host || !loopback_host(info.rendezvous).empty()) {
+    info.local_rank = info.rank;
+    info.local_world_size = info.peers;
+  } else if (hosts.size() == info.peers && !hosts[info.rank].empty()) {
+    info.local_rank = std::count(hosts.begin(), hosts.begin() + info.rank, hosts[info.rank]);
+    info.local_world_size = std::ranges::count(hosts, hosts[info.rank]);
   } else {
-    place.local_rank_known = false;
+    info.local_rank_known = false;
   }
   if (const auto local = local_position(environment)) {
-    place.local_rank = local->rank;
-    place.local_world_size = std::max(local->size.value_or(place.local_world_size), local->rank + 1);
-    place.local_rank_known = true;
+    info.local_rank = local->rank;
+    info.local_world_size = std::max(local->size.value_or(info.local_world_size), local->rank + 1);
+    info.local_rank_known = true;
   }
 }
 
@@ -197,26 +198,26 @@ std::vector<std::string> expand_hosts(std::string_view list) {
 Result<> check_rendezvous(const std::string& address) {
   const std::size_t colon = address.rfind(':');
   std::size_t port = 0;
-  const bool form =
+  const bool well_formed =
       colon != std::string::npos && colon > 0 && parse(std::string_view(address).substr(colon + 1), &port);
-  const std::string_view host = form ? std::string_view(address).substr(0, colon) : std::string_view();
+  const std::string_view host = well_formed ? std::string_view(address).substr(0, colon) : std::string_view();
   const bool bare_v6 =
       host.find(':') != std::string_view::npos && (host.front() != '[' || host.back() != ']');
-  if (!form || port == 0 || port > 65535 || bare_v6)
+  if (!well_formed || port == 0 || port > 65535 || bare_v6)
     return fail(
         Errc::invalid_argument,
         fmt::format(
-            "`{}` is not a place to meet; write host:port (or [v6 address]:port) with a port in [1, 65535]",
+            "invalid rendezvous address `{}`; expected host:port or [IPv6]:port with a port in [1, 65535]",
             address));
   return {};
 }
 
 Result<LaunchFlags> launch_flags_from_topology(const TopologySpec& topology, const std::string& rank) {
-  LaunchFlags place{.peers = topology.peers};
+  LaunchFlags info{.peers = topology.peers};
   if (!topology.members.empty() && topology.members.front().port != 0)
-    place.rendezvous = fmt::format("{}:{}", topology.members.front().host, topology.members.front().port);
-  for (const PeerSpec& peer : topology.members) place.hosts.push_back(peer.host);
-  if (rank.empty()) return place;
+    info.rendezvous = fmt::format("{}:{}", topology.members.front().host, topology.members.front().port);
+  for (const PeerSpec& peer : topology.members) info.hosts.push_back(peer.host);
+  if (rank.empty()) return info;
   std::vector<std::string> names;
   for (const PeerSpec& peer : topology.members) names.push_back(peer.name);
   const auto named = std::ranges::find(names, rank);
@@ -225,16 +226,16 @@ Result<LaunchFlags> launch_flags_from_topology(const TopologySpec& topology, con
     return fail(Errc::invalid_argument,
                 fmt::format("--rank {} is neither a number nor the name of a peer in the topology{}", rank,
                             names.empty() ? "" : "; " + suggestion(rank, names)));
-  place.rank = number;
-  return place;
+  info.rank = number;
+  return info;
 }
 
 Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environment& environment,
-                         const LaunchFlags& otherwise) {
-  LaunchInfo place;
+                         const LaunchFlags& defaults) {
+  LaunchInfo info;
   std::optional<std::size_t> rank = flags.rank, peers = flags.peers;
-  place.rendezvous = flags.rendezvous;
-  place.source = "flags";
+  info.rendezvous = flags.rendezvous;
+  info.source = "flags";
 
   const auto from_variable = [&](std::optional<std::size_t>* value, std::string_view name,
                                  std::string_view source) -> Result<> {
@@ -242,64 +243,61 @@ Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environmen
     if (*value || text.empty()) return {};
     if (!parse(text, &value->emplace()))
       return fail(Errc::invalid_argument,
-                  fmt::format("environment variable {}: `{}` is not a whole number", name, text));
-    place.source = source;
+                  fmt::format("environment variable {}: `{}` is not a non-negative integer", name, text));
+    info.source = source;
     return {};
   };
   GOSSAMER_TRY(from_variable(&rank, "GOSSAMER_RANK", "environment"));
   GOSSAMER_TRY(from_variable(&peers, "GOSSAMER_PEERS", "environment"));
-  if (place.rendezvous.empty()) place.rendezvous = value_of(environment, "GOSSAMER_RENDEZVOUS");
+  if (info.rendezvous.empty()) info.rendezvous = value_of(environment, "GOSSAMER_RENDEZVOUS");
 
   const auto launcher = std::ranges::find_if(kLaunchers, [&](const LauncherVariables& candidate) {
     // Both must be set, because a login shell may have some of a launcher's variables.
     return !value_of(environment, candidate.rank).empty() && !value_of(environment, candidate.peers).empty();
   });
   if (launcher != std::end(kLaunchers)) {
-    const std::string_view name = of_slurm(*launcher, environment) ? "Slurm" : launcher->name;
+    const std::string_view name = is_slurm(*launcher, environment) ? "Slurm" : launcher->name;
     GOSSAMER_TRY(from_variable(&rank, launcher->rank, name));
     GOSSAMER_TRY(from_variable(&peers, launcher->peers, name));
   }
-  // A rendezvous without a rank is a mistake, so that process is not alone.
-  if (otherwise.alone && !rank && !peers && place.rendezvous.empty()) return LaunchInfo{.source = "alone"};
+  // A rendezvous without a rank is an error, not a single-peer run.
+  if (defaults.alone && !rank && !peers && info.rendezvous.empty()) return LaunchInfo{.source = "alone"};
   if (launcher != std::end(kLaunchers)) {
-    ask_launcher(*launcher, environment, place);
-    // A peer with a rank of its own may replace one of another launch.
-    if (place.source != "flags" && place.source != "environment")
-      place.launch = fmt::format("{} {}", place.source,
-                                 place.job.empty() ? value_of(environment, "PMIX_NAMESPACE") : place.job);
+    read_launcher_environment(*launcher, environment, info);
+    // A peer with an explicit rank gets no launch ID, so that it can replace a peer of another launch.
+    if (info.source != "flags" && info.source != "environment")
+      info.launch = fmt::format("{} {}", info.source,
+                                 info.job.empty() ? value_of(environment, "PMIX_NAMESPACE") : info.job);
   }
 
-  if (!peers) peers = otherwise.peers;
-  if (place.rendezvous.empty()) place.rendezvous = otherwise.rendezvous;
+  if (!peers) peers = defaults.peers;
+  if (info.rendezvous.empty()) info.rendezvous = defaults.rendezvous;
 
   if (!rank)
     return fail(Errc::invalid_argument,
-                "which peer this is is not known; use --rank, set GOSSAMER_RANK, or start under srun, mpirun "
-                "or torchrun, also inside of a batch script "
-                "(`gossamer run` starts all peers of a run on this machine)");
+                "the rank is not set; use --rank, set GOSSAMER_RANK, or launch with srun (also inside a batch script), mpirun or torchrun; to start all peers on this machine, use `gossamer run`");
   if (!peers)
     return fail(Errc::invalid_argument,
-                "how many peers there are is not known; use --peers or set GOSSAMER_PEERS");
+                "the number of peers is not set; use --peers or set GOSSAMER_PEERS");
   if (*peers == 0 || *peers > 1'000'000)
     return fail(Errc::invalid_argument,
-                fmt::format("{} peers make no run; there must be 1 to 1000000", *peers));
+                fmt::format("invalid number of peers {}; expected 1 to 1000000", *peers));
   if (*rank >= *peers)
     return fail(Errc::invalid_argument,
-                fmt::format("rank {} does not exist among {} peers; ranks run from 0 to {}", *rank, *peers,
+                fmt::format("rank {} is out of range for {} peers; expected 0 to {}", *rank, *peers,
                             *peers - 1));
-  if (place.rendezvous.empty()) {
-    if (*peers > 1 && place.store.kind == LauncherStore::Kind::none)
+  if (info.rendezvous.empty()) {
+    if (*peers > 1 && info.store.kind == LauncherStore::Kind::none)
       return fail(
           Errc::invalid_argument,
-          "where the peers meet is not known; set GOSSAMER_RENDEZVOUS to host:port (the host of rank 0 "
-          "and any free port), or give peer 0 a host and a port in the topology file");
+          "the rendezvous address is not set; set GOSSAMER_RENDEZVOUS to host:port (the host of rank 0 and any free port), or give peer 0 a host and a port in the topology file");
   } else {
-    GOSSAMER_TRY(check_rendezvous(place.rendezvous));
+    GOSSAMER_TRY(check_rendezvous(info.rendezvous));
   }
-  place.rank = static_cast<PeerId>(*rank);
-  place.peers = *peers;
-  set_local_position(environment, otherwise.hosts, place);
-  return place;
+  info.rank = static_cast<PeerId>(*rank);
+  info.peers = *peers;
+  set_local_position(environment, defaults.hosts, info);
+  return info;
 }
 
 std::optional<std::size_t> local_rank(const Environment& environment) {
@@ -307,33 +305,33 @@ std::optional<std::size_t> local_rank(const Environment& environment) {
   return local ? std::optional(local->rank) : std::nullopt;
 }
 
-Result<> find_rendezvous(LaunchInfo& place, const Environment& environment, const std::string& network,
-                         Duration deadline, const std::function<bool()>& interrupted) {
-  if (!place.rendezvous.empty() || place.peers == 1) return {};
-  std::string own;
-  if (place.rank == 0) {
+Result<> find_rendezvous(LaunchInfo& info, const Environment& environment, const std::string& network,
+                         Duration timeout, const std::function<bool()>& interrupted) {
+  if (!info.rendezvous.empty() || info.peers == 1) return {};
+  std::string advertised;
+  if (info.rank == 0) {
     GOSSAMER_TRY_ASSIGN(ReservedPort port, reserve_port());
     std::string host = "127.0.0.1";
     if (const std::string_view known = value_of(environment, "MASTER_ADDR");
-        !place.one_host && network.empty() && place.store.kind == LauncherStore::Kind::torchrun) {
+        !info.one_host && network.empty() && info.store.kind == LauncherStore::Kind::torchrun) {
       host = known;
-    } else if (!place.one_host) {
+    } else if (!info.one_host) {
       const std::string interface = host_of(network);
       GOSSAMER_TRY_ASSIGN(host, advertised_address(interface.empty() ? network : interface));
     }
-    own = control::format_host_port(host, port.number);
-    place.port = std::make_shared<const ReservedPort>(std::move(port));
+    advertised = control::format_host_port(host, port.number);
+    info.port = std::make_shared<const ReservedPort>(std::move(port));
   }
-  auto met = exchange_rendezvous_address(place.store, place.rank, own, deadline, interrupted);
-  if (met) {
-    place.rendezvous = std::move(*met);
+  auto exchanged = exchange_rendezvous_address(info.store, info.rank, advertised, timeout, interrupted);
+  if (exchanged) {
+    info.rendezvous = std::move(*exchanged);
     return {};
   }
   const std::string host = host_of_mpirun(value_of(environment, "OMPI_MCA_orte_hnp_uri"));
-  if (met.error().code != Errc::unsupported || host.empty()) return Failure(met.error());
+  if (exchanged.error().code != Errc::unsupported || host.empty()) return Failure(exchanged.error());
   const std::string_view job = value_of(environment, "PMIX_NAMESPACE");
-  place.rendezvous = control::format_host_port(host, port_of(job));
-  place.first_on_host = value_of(environment, "OMPI_COMM_WORLD_LOCAL_RANK") == "0";
+  info.rendezvous = control::format_host_port(host, port_of(job));
+  info.first_on_host = value_of(environment, "OMPI_COMM_WORLD_LOCAL_RANK") == "0";
   return {};
 }
 

@@ -1,5 +1,5 @@
-// Rank, number of peers and rendezvous of this process: from flags, or from the environment that a launcher
-// (Gossamer's own, Slurm, Open MPI, PMI, torchrun) has set.
+// Determines this process's rank, world size and rendezvous address from flags or from the environment of a
+// launcher (gossamer run, Slurm, Open MPI, PMI, torchrun).
 #pragma once
 
 #include <cstddef>
@@ -22,8 +22,8 @@ namespace gossamer {
 struct LaunchInfo {
   PeerId rank = 0;
   std::size_t peers = 1;
-  std::string rendezvous;  // host:port where rank 0 listens and all others connect; empty: `store` tells
-  std::string source;      // for people: "flags", "Slurm", "alone", ...
+  std::string rendezvous;  // host:port on which rank 0 listens; if empty, it is exchanged through `store`
+  std::string source;      // origin of the values: "flags", "Slurm", "alone", ...
 
   // Position among the processes of this host, from the launcher, a loopback rendezvous or the hosts in the
   // topology file. If none of them applies, the values are 0 and 1 and `local_rank_known` is false.
@@ -31,48 +31,49 @@ struct LaunchInfo {
   std::size_t local_world_size = 1;
   bool local_rank_known = true;
 
-  // What the launcher says besides.
+  // Additional information from the launcher.
   LauncherStore store;
   bool one_host = false;       // all peers are on this machine
-  bool first_on_host = false;  // the rendezvous may be the host of another rank; see ControlOptions
-  std::string job;             // Slurm's number of this step, "1234.0"
+  bool first_on_host = false;  // rank 0 may not be on the rendezvous host; see ControlOptions
+  std::string job;             // Slurm job and step ID, e.g. "1234.0"
   std::string launch;          // see ControlOptions
-  bool requeued = false;       // Slurm starts this job again
+  bool requeued = false;       // Slurm restarted this job
 
-  std::shared_ptr<const ReservedPort> port;  // of the rendezvous, until the peer listens there
+  std::shared_ptr<const ReservedPort> port;  // reserves the rendezvous port until rank 0 listens
 };
 
 struct LaunchFlags {
   std::optional<std::size_t> rank;
   std::optional<std::size_t> peers;
   std::string rendezvous;
-  bool alone = false;  // in `otherwise`: a process that was told nothing is the only peer of its run
+  bool alone = false;  // as a default: run as a single peer if no launcher is detected
   std::vector<std::string> hosts = {};  // host of each rank, if a topology file lists them
 };
 
-// What a topology says of the peer that `rank` names, by number or by name; empty: of any peer.
+// Extracts the launch settings from a topology. `rank` is a number, a peer name, or empty to leave the rank
+// unset.
 Result<LaunchFlags> launch_flags_from_topology(const TopologySpec& topology, const std::string& rank);
 
-// Flags come before GOSSAMER_RANK, GOSSAMER_PEERS and GOSSAMER_RENDEZVOUS, and these before a launcher's
-// variables, for each of the three values.  Errors: invalid_argument for a missing or contradictory value.
-// `otherwise` has what the topology file says; it counts if nothing else does.
+// Takes each of rank, world size and rendezvous from the first source that provides it: `flags`;
+// GOSSAMER_RANK, GOSSAMER_PEERS and GOSSAMER_RENDEZVOUS; the launcher's variables; `defaults`. Fails with
+// invalid_argument if a value is missing or inconsistent.
 Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environment& environment,
-                         const LaunchFlags& otherwise = {});
+                         const LaunchFlags& defaults = {});
 
-// The number of this process among those that its launcher started on this host, if one says it.  A peer uses
-// the GPU with this number, modulo the number of GPUs that are visible to it.
+// Returns the local rank that a launcher has set, if any. For callers that have no LaunchInfo.
 std::optional<std::size_t> local_rank(const Environment& environment);
 
-// Fills in the rendezvous if only the launcher's store can tell it.  Rank 0 then chooses a free port of
-// `network` (an interface, subnet or address; empty: the one by which its host is known).  Waits for rank 0.
-Result<> find_rendezvous(LaunchInfo& place, const Environment& environment, const std::string& network,
-                         Duration deadline, const std::function<bool()>& interrupted);
+// If `info.rendezvous` is empty, exchanges it through the launcher's store. Rank 0 picks a free port on
+// `network` (an interface, subnet or address; empty selects the host's primary address), and other ranks wait
+// for it.
+Result<> find_rendezvous(LaunchInfo& info, const Environment& environment, const std::string& network,
+                         Duration timeout, const std::function<bool()>& interrupted);
 
-// "host:port" or "[v6 address]:port" with a port in 1 .. 65535.
+// Checks for "host:port" or "[IPv6]:port" with a port in [1, 65535].
 Result<> check_rendezvous(const std::string& address);
 
-// The hosts of a list as Slurm writes it: "n[07-08,12],login1" gives n07, n08, n12 and login1.  What is no
-// such list stays as it is.
+// Expands a Slurm host list: "n[07-08,12],login1" gives n07, n08, n12 and login1. Entries without a valid
+// range are returned unchanged.
 std::vector<std::string> expand_hosts(std::string_view list);
 
 }  // namespace gossamer

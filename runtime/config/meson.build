@@ -1,4 +1,4 @@
-# The options of a run: plain structs, and the run file that fills them.
+# Configuration structs, and their YAML parser and validation.
 config_lib = static_library('gossamer_config',
   'aliases.cc', 'check_run.cc', 'combinations.cc', 'composition.cc', 'option_list.cc', 'options.cc', 'launch_info.cc', 'presets.cc', 'reference.cc',
   'run_config.cc',

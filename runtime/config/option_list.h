@@ -1,7 +1,7 @@
-// The options of a run file, each described once.
+// The registry of config options.
 //
-// Reader, writer, reference page, environment variables and programs that offer the options in another form
-// go through this list.  A new option is a field of a struct and one line in options_of().
+// The parser, the YAML writer, the reference page and the environment variables are all derived from this
+// list. To add an option, add a struct field and one entry in options_of().
 #pragma once
 
 #include <functional>
@@ -14,48 +14,48 @@
 
 namespace gossamer {
 
-// The folders to which relative paths refer.
+// Base directories for relative paths.
 struct Paths {
   std::string data_directory;         // GOSSAMER_DATA, or empty
-  std::string layers_directory = {};  // of Overrides::layers
-  bool check = false;              // files must exist
+  std::string layers_directory = {};  // for values from Overrides::layers
+  bool check = false;              // require files to exist
 
-  // The absolute path for a value of the file, of a variable or of a flag.
+  // Returns `value` as an absolute path. Errors are recorded in its document.
   std::string resolve(const YamlValue& value) const;
-  // Where a relative path of that value starts; empty: the current folder.
+  // Returns the directory that `value` is relative to; empty means the working directory.
   std::string directory_of(const YamlValue& value) const;
 };
 
-// A field of a run, as text.
+// Parses and formats one field of a RunConfig.
 struct OptionValue {
-  std::string type;                                         // "in (0, 1]", for people
+  std::string type;                                         // for the reference, e.g. "in (0, 1]"
   std::function<void(const YamlValue&, const Paths&)> set;  // REQUIRES: the value is present
-  std::function<std::string()> text;                        // as YAML; empty where there is nothing to write
+  std::function<std::string()> text;                        // returns YAML, or "" to omit the key
 };
 
 struct Option {
   std::string key;    // "trainer.optimizer.momentum"
-  OptionValue value;  // set and text are empty for the parts of `topology`, which is read as a whole
+  OptionValue value;  // `set` and `text` are empty for topology keys, which read_topology() parses
   std::string_view help;
-  // The option means something only where another one has a value of this list.
-  struct With {
+  // Restricts the option to configs in which `key` has one of `values`.
+  struct Condition {
     std::string_view key;
     std::string_view values;  // "top-k, random-k"
-    bool plain = false;       // so plain that the reference does not say it
-  } with = {};
-  std::string_view standard = {};  // "required", or what the reference has instead of the default value
+    bool hidden = false;       // omit the condition from the reference
+  } condition = {};
+  std::string_view default_text = {};  // "required", or a description of the default
 };
 
-// In the order in which they are written.  The options refer to `run` and must not outlive it.
+// Returns all options in output order. They refer to `run` and must not outlive it.
 std::vector<Option> options_of(RunConfig& run);
 
-// The option whose value makes `option` meaningless, or null.  REQUIRES: both are of `all`.
+// Returns the option whose value makes `option` inapplicable, or null. REQUIRES: `option` is in `all`.
 const Option* ruled_out_by(const Option& option, const std::vector<Option>& all);
 
-// Whether each value can be read by itself, whatever the others are.  Topologies are not built.
+// Validates each value in isolation. Does not build topologies.
 Result<> check_values(const OverrideLayer& layer);
 
-// Presets and keys as docs/run-file.md lists them.
+// Returns the preset and key reference of docs/configuration.md.
 std::string options_as_markdown();
 
 }  // namespace gossamer

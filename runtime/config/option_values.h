@@ -1,4 +1,4 @@
-// The kinds of values that options have: how each is read, written and described.  For option_list.cc alone.
+// Parsers, formatters and type descriptions for option values. Internal to option_list.cc.
 #pragma once
 
 #include <fmt/format.h>
@@ -19,7 +19,7 @@
 
 namespace gossamer::option_values {
 
-// ---- Kinds of values
+// Generic value types.
 
 inline OptionValue flag(bool& field) {
   return {"true, false", [&field](const YamlValue& value, const Paths&) { field = value.boolean(); },
@@ -29,7 +29,7 @@ inline OptionValue flag(bool& field) {
 template <class T>
 OptionValue count(T& field, CountRange range = {}) {
   return {
-      range.min == 0 && range.max >= 0xffffffff ? "whole number" : format_range(range),
+      range.min == 0 && range.max >= 0xffffffff ? "integer" : format_range(range),
       [&field, range](const YamlValue& value, const Paths&) { field = static_cast<T>(value.count(range)); },
       [&field] { return fmt::format("{}", field); }};
 }
@@ -70,58 +70,58 @@ OptionValue list(std::vector<T>& field, std::string type) {
           [&field] { return fmt::format("[{}]", fmt::join(field, ", ")); }};
 }
 
-// One of several words, each of which stands for a value of T.
+// One of several names, each mapped to a value of T.
 template <class T>
-OptionValue word(T& field, std::vector<std::pair<std::string_view, T>> words) {
+OptionValue choice(T& field, std::vector<std::pair<std::string_view, T>> choices) {
   std::vector<std::string_view> names;
-  for (const auto& each : words) names.push_back(each.first);
+  for (const auto& each : choices) names.push_back(each.first);
   return {fmt::format("{}", fmt::join(names, ", ")),
-          [&field, names, words](const YamlValue& value, const Paths&) {
+          [&field, names, choices](const YamlValue& value, const Paths&) {
             const std::size_t index = value.choice(names);
-            if (index < words.size()) field = words[index].second;
+            if (index < choices.size()) field = choices[index].second;
           },
-          [&field, words] {
-            const auto known = std::find_if(words.begin(), words.end(),
+          [&field, choices] {
+            const auto known = std::find_if(choices.begin(), choices.end(),
                                             [&](const auto& each) { return each.second == field; });
-            return known == words.end() ? std::string() : yaml_text(known->first);
+            return known == choices.end() ? std::string() : yaml_text(known->first);
           }};
 }
 
-inline OptionValue word(std::string& field, std::initializer_list<std::string_view> names) {
-  std::vector<std::pair<std::string_view, std::string>> words;
-  for (const std::string_view name : names) words.emplace_back(name, name);
-  return word(field, std::move(words));
+inline OptionValue choice(std::string& field, std::initializer_list<std::string_view> names) {
+  std::vector<std::pair<std::string_view, std::string>> choices;
+  for (const std::string_view name : names) choices.emplace_back(name, name);
+  return choice(field, std::move(choices));
 }
 
-// Every value that the enum has a name for, in the order of their numbers.
+// Any enumerator for which name() is defined, in numeric order.
 template <class E>
-OptionValue word(E& field) {
-  std::vector<std::pair<std::string_view, E>> words;
+OptionValue choice(E& field) {
+  std::vector<std::pair<std::string_view, E>> choices;
   for (std::underlying_type_t<E> number = 0; number < 32; ++number)
-    if (const E value{number}; name(value) != "unknown") words.emplace_back(name(value), value);
-  return word(field, std::move(words));
+    if (const E value{number}; name(value) != "unknown") choices.emplace_back(name(value), value);
+  return choice(field, std::move(choices));
 }
 
-// ---- Values with a reading of their own
+// Value types of individual options.
 
 inline OptionValue algorithm(std::string& field) {
-  std::vector<std::pair<std::string_view, std::string>> words;
-  for (const Algorithm& each : algorithms()) words.emplace_back(each.name, each.name);
-  OptionValue value = word(field, std::move(words));
-  value.type = "a name of `gossamer algorithms`";
+  std::vector<std::pair<std::string_view, std::string>> choices;
+  for (const Algorithm& each : algorithms()) choices.emplace_back(each.name, each.name);
+  OptionValue value = choice(field, std::move(choices));
+  value.type = "see `gossamer algorithms`";
   return value;
 }
 
-// Levels that fill 2, 4 or 8 bits are written as bits, others as levels.
+// Level counts that exactly fill 2, 4 or 8 bits are written as `bits`, others as `levels`.
 inline bool fills_bits(std::uint32_t levels) { return levels == 1 || levels == 7 || levels == 127; }
 
 inline OptionValue bits(std::uint32_t& levels) {
   return {"2, 4, 8",
           [&levels](const YamlValue& value, const Paths&) {
-            // A refused value reads as 0.
+            // count() returns 0 for an invalid value.
             const std::uint64_t bits = std::max<std::uint64_t>(value.count({.min = 2, .max = 8}), 2);
             if (!std::has_single_bit(bits))
-              value.fail("must be 2, 4 or 8, which fill a byte; levels says any precision up to 8 bits");
+              value.fail("must be 2, 4 or 8; use `levels` for other precisions up to 8 bits");
             levels = (std::uint32_t{1} << (bits - 1)) - 1;
           },
           [&levels] { return fills_bits(levels) ? fmt::format("{}", std::bit_width(levels) + 1) : ""; }};
@@ -133,7 +133,7 @@ inline OptionValue levels(std::uint32_t& field) {
   return value;
 }
 
-// Written only where it differs from the seed that sets all.
+// Omitted from the output if it equals the top-level seed.
 inline OptionValue seed(std::uint64_t& field, const std::uint64_t& all) {
   OptionValue value = count(field);
   value.text = [&field, &all] { return field == all ? "" : fmt::format("{}", field); };
@@ -164,7 +164,7 @@ inline OptionValue checkpoint_interval(CheckpointOptions& options) {
             const std::uint64_t steps = std::strtoull(text.c_str(), &rest, 10);
             while (*rest == ' ') ++rest;
             if (rest == std::string_view("steps") || rest == std::string_view("step")) {
-              if (steps == 0) value.fail("must be at least 1 step; write never for no checkpoints");
+              if (steps == 0) value.fail("must be at least 1 step; use `never` to disable checkpoints");
               options.every_steps = steps;
             } else {
               options.every = value.duration({.min = 0, .max = 31'536'000, .exclusive_min = true});
@@ -177,8 +177,8 @@ inline OptionValue checkpoint_interval(CheckpointOptions& options) {
 }
 
 template <class T>
-OptionValue of_slow_peer(OptionValue value, const T& slow) {
-  return {value.type, value.set, [&slow, text = value.text] { return slow.factor > 1 ? text() : ""; }};
+OptionValue straggler_value(OptionValue value, const T& straggler) {
+  return {value.type, value.set, [&straggler, text = value.text] { return straggler.factor > 1 ? text() : ""; }};
 }
 
 }  // namespace gossamer::option_values

@@ -8,9 +8,9 @@ namespace gossamer {
 namespace {
 
 template <class E, std::size_t N>
-std::string_view word_of(E value, const std::string_view (&words)[N]) {
+std::string_view enum_name(E value, const std::string_view (&choices)[N]) {
   const auto index = static_cast<std::size_t>(value);
-  return index < N ? words[index] : "unknown";
+  return index < N ? choices[index] : "unknown";
 }
 
 }  // namespace
@@ -27,14 +27,14 @@ std::uint64_t SynchronizationOptions::step_of(std::uint64_t exchange) const {
   return exchange + (before / mixing_steps + 1) * (local_steps - 1);
 }
 
-std::string_view name(Synchronization mode) { return word_of(mode, {"sync", "stale", "async"}); }
-std::string_view name(Overlap overlap) { return word_of(overlap, {"none", "delayed", "layerwise"}); }
-std::string_view name(MembershipMode mode) { return word_of(mode, {"fixed", "elastic"}); }
+std::string_view name(Synchronization mode) { return enum_name(mode, {"sync", "stale", "async"}); }
+std::string_view name(Overlap overlap) { return enum_name(overlap, {"none", "delayed", "layerwise"}); }
+std::string_view name(MembershipMode mode) { return enum_name(mode, {"fixed", "elastic"}); }
 std::string_view name(MixingOrder order) {
-  return word_of(order, {"adapt-then-combine", "combine-then-adapt"});
+  return enum_name(order, {"adapt-then-combine", "combine-then-adapt"});
 }
 std::string_view name(CodecId codec) { return codec_name(codec); }
-std::string_view name(Norm norm) { return word_of(norm, {"max", "two"}); }
-std::string_view name(Scope scope) { return word_of(scope, {"tensor", "model"}); }
+std::string_view name(Norm norm) { return enum_name(norm, {"max", "two"}); }
+std::string_view name(Scope scope) { return enum_name(scope, {"tensor", "model"}); }
 
 }  // namespace gossamer

@@ -1,5 +1,5 @@
-// What an algorithm's name alone stands for: a complete choice of topology, synchronization and compression.  A run
-// file overrides any part of it.
+// Each algorithm's default topology, synchronization mode and compression. A config file can override any of
+// them.
 #pragma once
 
 #include <span>
@@ -15,18 +15,18 @@ struct ExchangeOptions;
 
 struct Preset {
   std::string_view algorithm;
-  std::string_view family;  // of the graph
-  std::string_view why;     // one sentence, for people
+  std::string_view family;  // graph family
+  std::string_view rationale;     // one-sentence rationale, shown in the reference
   CompressionOptions compression = {};
   WeightRule weights = WeightRule::standard;
 };
 
-// For the algorithms with a better default than the simplest graph that they support.
+// Lists the algorithms that have a better default than the simplest supported graph.
 std::span<const Preset> presets();
 const Preset* find_preset(std::string_view algorithm);
 
-// REQUIRES: `options` has its defaults.  An algorithm without a preset gets the simplest graph that it can
-// work with.
+// An algorithm without a preset gets the simplest graph that it supports. REQUIRES: `options` is
+// default-initialized.
 void apply_preset(const Algorithm& algorithm, ExchangeOptions& options);
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-// The presets and the keys of run files as docs/run-file.md lists them.
+// Generates the preset and key reference of docs/configuration.md.
 #include <fmt/format.h>
 
 #include <bit>
@@ -9,24 +9,24 @@
 namespace gossamer {
 namespace {
 
-// What the page says about a section beside its keys.
-std::string_view about(std::string_view section) {
+// Returns the introductory paragraph of a section.
+std::string_view section_intro(std::string_view section) {
   if (section == "seeds")
-    return "Each source of randomness has a seed of its own, so that an experiment can vary one of them.\n\n";
+    return "Each source of randomness has its own seed, so that experiments can vary them independently.\n\n";
   if (section == "topology")
     return "[Topologies](topologies.md) describes families, their options, weights, schedules and files.\n\n";
   if (section == "trainer")
     return "[Tasks and data](tasks-and-data.md) describes tasks, formats and partitions.\n\n";
-  return section == "timeouts" ? "Nothing waits without one.\n\n" : "";
+  return section == "timeouts" ? "Durations need a unit, e.g. `500 ms`, `10 s` or `2 min`.\n\n" : "";
 }
 
-// "top-k, random-k: " where the option belongs to these codecs only.
-std::string owners(const Option& option) {
-  return option.with.key.empty() || option.with.plain ? "" : fmt::format("{}: ", option.with.values);
+// Returns a prefix such as "top-k, random-k: " for a conditional option.
+std::string condition_prefix(const Option& option) {
+  return option.condition.key.empty() || option.condition.hidden ? "" : fmt::format("{}: ", option.condition.values);
 }
 
-std::string standard(const Option& option) {
-  if (!option.standard.empty() || !option.value.text) return std::string(option.standard);
+std::string default_text(const Option& option) {
+  if (!option.default_text.empty() || !option.value.text) return std::string(option.default_text);
   return option.value.text();
 }
 
@@ -36,8 +36,7 @@ std::string options_as_markdown() {
   RunConfig run;
   const std::vector<Option> options = options_of(run);
   std::string text =
-      "<!-- keys: written by `gossamer keys` -->\n## Presets\n\n"
-      "| algorithm | topology | codec | why |\n|---|---|---|---|\n";
+      "<!-- keys: written by `gossamer keys` -->\n## Presets\n\n| algorithm | topology | codec | rationale |\n|---|---|---|---|\n";
   for (const Preset& preset : presets())
     text += fmt::format(
         "| `{}` | {}{} | {} | {} |\n", preset.algorithm, preset.family,
@@ -45,21 +44,20 @@ std::string options_as_markdown() {
         preset.compression.codec == CodecId::qsgd
             ? fmt::format("qsgd, {} bits", std::bit_width(preset.compression.levels) + 1)
             : std::string(name(preset.compression.codec)),
-        preset.why);
+        preset.rationale);
   text +=
-      "\nEach has 4 peers. `ad-psgd`, `gosgd` and `parameter-server-async` are `synchronization: async`, the "
-      "others `sync`.\n\n## Keys\n\n### The run\n";
-  const std::string head = "\n| key | value | default | meaning and reason |\n|---|---|---|---|\n";
+      "\nAll presets use 4 peers. `ad-psgd`, `gosgd` and `parameter-server-async` use `synchronization.mode: async`, and the others use `sync`.\n\n## Keys\n\n### Top-level keys\n";
+  const std::string head = "\n| key | type | default | description |\n|---|---|---|---|\n";
   text += head;
   std::string section;
   for (const Option& option : options) {
     if (const std::size_t dot = option.key.find('.');
         dot != std::string::npos && option.key.substr(0, dot) != section) {
       section = option.key.substr(0, dot);
-      text += fmt::format("\n### `{}`\n\n{}", section, about(section)) + head.substr(1);
+      text += fmt::format("\n### `{}`\n\n{}", section, section_intro(section)) + head.substr(1);
     }
-    text += fmt::format("| `{}` | {} | {} | {}{} |\n", option.key, option.value.type, standard(option),
-                        owners(option), option.help);
+    text += fmt::format("| `{}` | {} | {} | {}{} |\n", option.key, option.value.type, default_text(option),
+                        condition_prefix(option), option.help);
   }
   return text + "\n<!-- end of keys -->\n";
 }

@@ -22,7 +22,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::size_t kFileMax = 16u << 20;
-// Each of them says which graph it is.
+// Mutually exclusive ways to specify the graph.
 constexpr const char* kGraphKeys[] = {"file", "family", "edges", "graph", "schedule"};
 
 // Layers of YamlDocument::set.
@@ -43,16 +43,16 @@ YamlValue value_at(const YamlMap& top, std::string_view key) {
   return map_at(top, section_of(key)).find(leaf_of(key));
 }
 
-// What the file leaves open about the graph comes from the preset.
+// Fills in unspecified topology keys from the preset.
 void complete_topology(YamlDocument& document, const RunConfig& preset) {
   const std::string origin = fmt::format("the preset of {}", preset.algorithm);
   const YamlValue topology = document.root().find("topology");
-  if (topology.present() && !topology.is_map()) return;  // which is an error that reading it will tell
+  if (topology.present() && !topology.is_map()) return;  // read_topology() reports this
   const auto absent = [&](std::initializer_list<const char*> keys) {
     return std::none_of(keys.begin(), keys.end(),
                         [&](const char* key) { return topology.present() && topology.map().has(key); });
   };
-  // Neither can fail: `topology` is a mapping or will be one.
+  // The set() calls cannot fail, because `topology` is a mapping or absent.
   const bool needs_graph = absent({"file", "family", "edges", "graph", "schedule"});
   const bool needs_peers = absent({"file", "peers"});
   if (needs_graph)
@@ -66,20 +66,20 @@ void complete_topology(YamlDocument& document, const RunConfig& preset) {
     (void)document.set("topology.weights", std::string(name(preset.topology.weights)), origin, kFromPreset);
 }
 
-// `value` is there, but the option means nothing beside what `owner` says.
-void reject(const YamlValue& value, const Option& option, const Option& owner, const YamlValue& owning) {
-  const std::string word = owner.value.text();
-  // A flag that switches the codec also switches off the file's settings of the other codec.
-  if (word.empty() || (owning.present() && value.layer() < owning.layer())) return;
+// Reports that `option` is set although the value of `owner` makes it inapplicable.
+void reject(const YamlValue& value, const Option& option, const Option& owner, const YamlValue& owner_node) {
+  const std::string owner_value = owner.value.text();
+  // If a higher layer switches e.g. the codec, options of the previous codec are silently ignored.
+  if (owner_value.empty() || (owner_node.present() && value.layer() < owner_node.layer())) return;
   const std::string_view key =
       section_of(owner.key) == section_of(option.key) ? leaf_of(owner.key) : owner.key;
   std::string remedy = "remove it";
-  if (owner.key == option.with.key) {
-    remedy += fmt::format(", or set {}: {}", key, option.with.values);
+  if (owner.key == option.condition.key) {
+    remedy += fmt::format(", or set {}: {}", key, option.condition.values);
     if (const std::size_t last = remedy.rfind(", "); last > remedy.find(": "))
       remedy.replace(last, 2, " or ");
   }
-  value.fail(fmt::format("means nothing with {}: {}; {}", key, word, remedy));
+  value.fail(fmt::format("does not apply to {}: {}; {}", key, owner_value, remedy));
 }
 
 void read_options(const YamlMap& top, const Paths& paths, const std::vector<Option>& options) {
@@ -92,27 +92,27 @@ void read_options(const YamlMap& top, const Paths& paths, const std::vector<Opti
       reject(value, option, *owner, value_at(top, owner->key));
     else if (value.present())
       option.value.set(value, paths);
-    else if (option.standard == "required" && owner == nullptr)
+    else if (option.default_text == "required" && owner == nullptr)
       section.require(leaf_of(option.key));
   }
 }
 
-// Two keys for one number: the one from the higher layer counts.
+// `bits` and `levels` set the same field; the higher layer wins.
 void read_precision(const YamlMap& compression, const Paths& paths, const Option& bits_option) {
   const YamlValue bits = compression.find("bits"), levels = compression.find("levels");
   if (!bits.present() || !levels.present() || bits.layer() < levels.layer()) return;
   if (bits.layer() == levels.layer())
-    bits.fail("says the same as levels (levels = 2^(bits-1) - 1); keep one of them");
+    bits.fail("conflicts with levels (levels = 2^(bits-1) - 1); set only one of them");
   bits_option.value.set(bits, paths);
 }
 
-// What no option can tell by itself.
-void check_together(const YamlMap& top, const RunConfig& run, bool external_loop) {
+// Validation beyond the type and range of individual options.
+void check_constraints(const YamlMap& top, const RunConfig& run, bool external_loop) {
   if (top.has("name") && (run.name.empty() || run.name.find('/') != std::string::npos))
-    top.find("name").fail("is part of a folder's name; write a word without /");
+    top.find("name").fail("is used as a directory name, so it must not be empty or contain /");
 
   if (const YamlValue base = top.find("base"); base.layer() != kFromPreset)
-    base.fail("belongs into a run file, because it comes before all that the file says");
+    base.fail("can only be set in a config file");
 
   const TrainerOptions& trainer = run.trainer;
   const auto check = [&](std::string_view section, const Result<>& valid) {
@@ -122,7 +122,7 @@ void check_together(const YamlMap& top, const RunConfig& run, bool external_loop
     check("trainer", validate(trainer.task));
   else if (!external_loop)
     top.map("trainer").find("task").fail(
-        "own stands for the training loop of a program; start it with `gossamer run FILE -- PROGRAM`");
+        "`own` requires a program with a training loop; use `gossamer run FILE -- PROGRAM`");
   check("trainer.data", validate(trainer.data));
   check("trainer.partition", validate(trainer.partition));
   check("trainer.optimizer", validate(trainer.optimizer));
@@ -131,7 +131,7 @@ void check_together(const YamlMap& top, const RunConfig& run, bool external_loop
     const YamlMap slow = map.map("straggler");
     slow.require("factor");
     if (const YamlValue peer = slow.require("peer"); trainer.straggler.peer >= run.topology.peers)
-      peer.fail(fmt::format("there is no peer {} among {}; ranks begin at 0", trainer.straggler.peer,
+      peer.fail(fmt::format("rank {} is out of range for {} peers; ranks start at 0", trainer.straggler.peer,
                             run.topology.peers));
   }
 
@@ -139,19 +139,18 @@ void check_together(const YamlMap& top, const RunConfig& run, bool external_loop
   const YamlMap map = top.map("timeouts");
   if (timeouts.heartbeat < 3 * timeouts.heartbeat_interval)
     map.find(map.has("heartbeat") ? "heartbeat" : "heartbeat_interval")
-        .fail(fmt::format("peers with a heartbeat every {} would count as dead after {}; make silence at "
-                          "least three times the heartbeat",
+        .fail(fmt::format("the heartbeat interval ({}) is too long for the timeout ({}); set timeouts.heartbeat to at least 3 times timeouts.heartbeat_interval",
                           yaml_duration(timeouts.heartbeat_interval), yaml_duration(timeouts.heartbeat)));
 }
 
-// Errors are left in the document.
+// Errors are recorded in `document`.
 RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop) {
   RunConfig run;
   const std::vector<Option> options = options_of(run);
   const auto option = [&](std::string_view key) -> const Option& {
     return *std::find_if(options.begin(), options.end(), [&](const Option& each) { return each.key == key; });
   };
-  // Of several lengths, that of the higher layer counts.
+  // `epochs` from a higher layer overrides `steps` and `time`.
   const YamlValue epochs = value_at(document.root(), "trainer.epochs");
   for (const auto& [other, none] : {std::pair("trainer.steps", "0"), std::pair("trainer.time", "0 s")})
     if (const YamlValue length = value_at(document.root(), other);
@@ -169,7 +168,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop) {
   read_options(top, paths, options);
   if (run.compression.codec == CodecId::qsgd)
     read_precision(top.map("compression"), paths, option("compression.bits"));
-  check_together(top, run, external_loop);
+  check_constraints(top, run, external_loop);
   return run;
 }
 
@@ -181,17 +180,16 @@ std::string indented(std::string_view lines) {
   return text;
 }
 
-// Adds what the file's base says, and the base of that.  Another graph or codec replaces the whole of the
-// base's, because their options would not fit, but the number of peers stays.  So does another length of the
-// run.
+// Merges the chain of `base` files. A file that selects a graph, codec or run length replaces all related
+// keys of its bases, which would no longer apply. The number of peers is still inherited.
 Result<> add_bases(std::string_view text, const std::string& origin, YamlDocument& document) {
-  constexpr int kMost = 8;
+  constexpr int kMaxDepth = 8;
   const YamlValue first = document.root().find("base");
   constexpr std::string_view kLengths[] = {"trainer.steps", "trainer.epochs", "trainer.time"};
   bool has_codec = false, has_graph = false, has_peers = false, has_length = false;
   std::string content(text), from = origin;
   for (int count = 0; first.present(); ++count) {
-    // Not `document`, in which layers may replace what is looked at here.
+    // Parse each file separately, because `document` already contains merged values.
     GOSSAMER_TRY_ASSIGN(const YamlDocument file, YamlDocument::parse(content, from));
     const YamlMap topology = file.root().map("topology");
     if (const YamlValue peers = topology.find("peers"); has_graph && !has_peers && peers.present())
@@ -206,24 +204,24 @@ Result<> add_bases(std::string_view text, const std::string& origin, YamlDocumen
     const std::string next = file.root().text("base", "");
     if (next.empty()) break;
     from = (std::filesystem::path(from).parent_path() / next).lexically_normal().string();
-    auto base = count < kMost ? read_file(from, kFileMax)
-                              : fail(Errc::invalid_argument, "is the first of a circle; end it");
+    auto base = count < kMaxDepth ? read_file(from, kFileMax)
+                              : fail(Errc::invalid_argument, "base files are circular or nested more than 8 levels deep");
     if (!base) {
       first.fail(base.error().message, base.error().code);
       return {};
     }
     content = *std::move(base);
-    std::vector<std::string_view> whole;
-    if (has_codec) whole.emplace_back("compression");
-    if (has_graph) whole.emplace_back("topology");
-    if (has_length) whole.insert(whole.end(), std::begin(kLengths), std::end(kLengths));
-    GOSSAMER_TRY(document.add_base(content, from, whole));
+    std::vector<std::string_view> replaced;
+    if (has_codec) replaced.emplace_back("compression");
+    if (has_graph) replaced.emplace_back("topology");
+    if (has_length) replaced.insert(replaced.end(), std::begin(kLengths), std::end(kLengths));
+    GOSSAMER_TRY(document.add_base(content, from, replaced));
   }
   return {};
 }
 
-// A value that comes over those of the file.  Another graph takes the place of the one that there was.
-Result<> put(YamlDocument& document, const std::string& section_or_key, const std::string& value,
+// Applies one override. Selecting a graph removes the graph of lower layers.
+Result<> apply_override(YamlDocument& document, const std::string& section_or_key, const std::string& value,
              std::string origin, std::uint32_t layer) {
   const std::string key = expand_shorthand(section_or_key, value);
   if (section_of(key) == "topology" && std::ranges::find(kGraphKeys, leaf_of(key)) != std::end(kGraphKeys))
@@ -255,18 +253,18 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
           return each == key || each.starts_with(key + ".");
         }))
       return fail(Errc::invalid_argument,
-                  fmt::format("{0}={1}: belongs into a section, as in {2}={{'{0}': {1}}}", key, value,
+                  fmt::format("{0}={1}: this key belongs in a section; use {2}={{'{0}': {1}}}", key, value,
                               section_of(*inside)));
     GOSSAMER_TRY(document.set(key, expand_argument(key, value), fmt::format("{}={}", key, value), kFromProgram));
   }
   const Environment environment = overrides.environment ? *overrides.environment : process_environment();
   for (const std::string& key : environment_keys())
     if (const auto found = environment.find(env_var_name(key)); found != environment.end())
-      GOSSAMER_TRY(put(document, key, found->second,
+      GOSSAMER_TRY(apply_override(document, key, found->second,
                        fmt::format("environment variable {}={}", found->first, found->second),
                        kFromEnvironment));
   for (const auto& [key, value] : overrides.sets)
-    GOSSAMER_TRY(put(document, key, value, fmt::format("--set {}={}", key, value), kFromFlags));
+    GOSSAMER_TRY(apply_override(document, key, value, fmt::format("--set {}={}", key, value), kFromFlags));
   if (!overrides.transport.empty())
     GOSSAMER_TRY(document.set("transport.backend", overrides.transport,
                               fmt::format("--transport {}", overrides.transport), kFromFlags));
@@ -288,7 +286,7 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
   return run;
 }
 
-// Makes all keys inside of a value known.
+// Marks all nested keys as known.
 void accept(const YamlValue& value) {
   if (value.is_map())
     for (const std::string& key : value.map().keys()) accept(value.map().find(key));
@@ -300,26 +298,25 @@ void accept(const YamlValue& value) {
 
 std::string Paths::directory_of(const YamlValue& value) const {
   if (value.layer() == kFromPreset) return std::filesystem::path(value.origin()).parent_path().string();
-  return value.layer() > kFromFlags ? layers_directory : "";  // flags and variables: the current folder
+  return value.layer() > kFromFlags ? layers_directory : "";  // flags and variables: working directory
 }
 
 std::string Paths::resolve(const YamlValue& value) const {
   namespace fs = std::filesystem;
   const std::string text = value.text();
   if (text.empty()) {
-    value.fail("is empty; write the path of a file");
+    value.fail("is empty; expected a file path");
     return {};
   }
   std::error_code error;
-  const fs::path beside = fs::path(directory_of(value)) / text;
-  fs::path path = beside;
-  if (!fs::exists(beside, error) && !data_directory.empty() && fs::exists(fs::path(data_directory) / text, error))
+  const fs::path relative = fs::path(directory_of(value)) / text;
+  fs::path path = relative;
+  if (!fs::exists(relative, error) && !data_directory.empty() && fs::exists(fs::path(data_directory) / text, error))
     path = fs::path(data_directory) / text;
   path = fs::absolute(path, error).lexically_normal();
   if (check && !fs::is_regular_file(path, error))
     value.fail(fmt::format(
-                   "there is no file {}; check the path (a relative one in a run file is relative to the run "
-                   "file's folder, else to the folder in GOSSAMER_DATA)",
+                   "file not found: {}; relative paths in a config file are looked up in its directory, then in GOSSAMER_DATA",
                    path.string()),
                Errc::not_found);
   return path.string();
@@ -348,7 +345,7 @@ Result<> check_values(const OverrideLayer& layer) {
     if (option.key != "topology.family" || find_family(value.text()) != nullptr) continue;
     std::vector<std::string> names;
     for (const Family& family : families()) names.emplace_back(family.name);
-    value.fail(fmt::format("there is no family {}; {}", value.text(), suggestion(value.text(), names)));
+    value.fail(fmt::format("unknown family {}; {}", value.text(), suggestion(value.text(), names)));
   }
   return document.finish();
 }
@@ -358,9 +355,9 @@ Result<ExchangeOptions> parse_exchange_options(std::string_view yaml) {
   GOSSAMER_TRY_ASSIGN(YamlDocument document, YamlDocument::parse(yaml, origin, &kConfigAliases));
   for (const char* section : {"trainer", "report", "name"})
     if (const YamlValue value = document.root().find(section); value.present())
-      value.fail("belongs to runs of the gossamer command; here the caller has the training loop");
+      value.fail("only applies to the built-in trainer; remove it");
   if (const YamlValue value = value_at(document.root(), "mixing.weigh_by_samples"); value.present())
-    value.fail("scales gradients by a peer's share of the data; here the caller does that");
+    value.fail("only applies to the built-in trainer; scale the gradients in your training loop instead");
   GOSSAMER_TRY(document.set("trainer.task", "own", origin, kFromPreset));
   std::ranges::for_each(document.deprecations(), print_deprecation);
   const RunConfig run = read(document, {}, true);
@@ -370,16 +367,16 @@ Result<ExchangeOptions> parse_exchange_options(std::string_view yaml) {
 
 std::string to_yaml(const RunConfig& run) {
   const auto graph = to_yaml(run.topology);
-  GOSSAMER_CHECK(graph, "the topology of a run was checked when its file was read");
+  GOSSAMER_CHECK(graph, "the config contains an invalid topology");
   std::string topology = "topology:\n" + indented(*graph);
-  RunConfig copy = run;  // options refer to fields that may change
+  RunConfig copy = run;  // options_of() needs a mutable config
   const std::vector<Option> options = options_of(copy);
   std::string text;
   const auto line = [&](std::string_view key, std::string_view value) {
     const auto depth = std::count(key.begin(), key.end(), '.');
     text += fmt::format("{:{}}{}:{}{}\n", "", 2 * depth, leaf_of(key), value.empty() ? "" : " ", value);
   };
-  std::string last;  // the section of the last line, as "trainer.optimizer."
+  std::string last;  // section of the previous line, e.g. "trainer.optimizer."
   for (const Option& option : options) {
     const std::string_view section = section_of(option.key);
     if (section == "topology") text += std::exchange(topology, "");
@@ -426,7 +423,7 @@ std::vector<std::string> misspelled_variables(const Environment& environment) {
   for (const std::string& key : keys) variables.push_back(env_var_name(key));
   std::vector<std::string> found;
   for (const auto& entry : environment) {
-    const std::string& variable = entry.first;  // clang 14 lets no lambda capture a structured binding.
+    const std::string& variable = entry.first;  // clang 14 cannot capture structured bindings
     if (!variable.starts_with("GOSSAMER_") ||
         std::find(variables.begin(), variables.end(), variable) != variables.end())
       continue;
@@ -435,11 +432,11 @@ std::vector<std::string> misspelled_variables(const Environment& environment) {
       return !section.empty() && variable.starts_with(env_var_name(section) + "_");
     });
     const std::string near = nearest(variable, variables);
-    const bool slip = !near.empty() && edit_distance(variable, near) <= 1;
-    if (slip || in_section)
+    const bool typo = !near.empty() && edit_distance(variable, near) <= 1;
+    if (typo || in_section)
       found.push_back(fmt::format(
-          "environment variable {} stands for no key of the run file and is ignored; {}", variable,
-          slip ? fmt::format("did you mean `{}`?", near) : "`gossamer keys` lists the keys"));
+          "ignoring environment variable {}, which matches no config key; {}", variable,
+          typo ? fmt::format("did you mean `{}`?", near) : "`gossamer keys` lists the keys"));
   }
   return found;
 }

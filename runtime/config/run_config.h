@@ -1,8 +1,7 @@
-// The run file: everything that one run is, in YAML.
+// Loads and writes the YAML configuration of a run. docs/configuration.md lists the keys.
 //
-// Keys, defaults and reasons are documented in docs/run-file.md.  Precedence: --set flag > GOSSAMER_*
-// environment > a program's arguments > file > preset of the algorithm > default.  An unknown key is an error
-// that names the nearest known one, with line and column.
+// Precedence: --set flags > GOSSAMER_* variables > program arguments > file > algorithm preset > default. An
+// unknown key is an error that gives its line and column and suggests the closest valid key.
 #pragma once
 
 #include <cstdint>
@@ -25,20 +24,20 @@
 namespace gossamer {
 
 struct TrainerOptions {
-  TaskOptions task;  // which model and loss
+  TaskOptions task;  // model and loss
   DataOptions data;
   PartitionOptions partition;
   OptimizerOptions optimizer;
   ScheduleOptions schedule;
   std::size_t batch_size = 32;
   double epochs = 10;
-  std::uint64_t steps = 0;        // instead of epochs, when not 0
-  Duration time{};                // asynchronous: a peer takes no step after it; then epochs do not count
-  std::uint64_t adapt_every = 0;  // steps after which the loss decides on synchronization.local_steps; 0: never
-  bool catch_up = false;          // a peer that lags leaves out gradients until it has caught up
+  std::uint64_t steps = 0;        // overrides `epochs` if non-zero
+  Duration time{};                // async mode: time limit that overrides `epochs` if non-zero
+  std::uint64_t adapt_every = 0;  // AdaComm: steps between updates of local_steps; 0 disables it
+  bool catch_up = false;          // a lagging peer skips gradient computation until it catches up
   std::string device = "cpu";     // cpu | cuda
-  // For experiments with slow peers: a step takes at least `pace` (0: as fast as it can be), and at one peer
-  // `factor` times as long as it would.
+  // For straggler experiments: every step takes at least `min_step_time`, and one peer is `factor` times
+  // slower.
   Duration min_step_time{};
   struct Straggler {
     PeerId peer = 0;
@@ -47,82 +46,80 @@ struct TrainerOptions {
 };
 
 struct ReportOptions {
-  std::uint64_t interval_steps = 0;  // between two records of one peer; 0: a hundredth of the run
-  double evaluate_every_epochs = 1;  // test loss and accuracy of each peer's own model; 0 never
+  std::uint64_t interval_steps = 0;  // steps between metrics records; 0: 1% of the run
+  double evaluate_every_epochs = 1;  // test-set evaluation of the local model; 0 disables it
   bool save_models = true;
-  std::string watch;  // where the run can be watched: a port, or address:port; off; empty: any free port
+  std::string watch;  // dashboard: a port, address:port or "off"; empty picks a free port
 };
 
-// When the peers save what they need to go on later.
+// The checkpoint schedule.
 struct CheckpointOptions {
-  Duration every = std::chrono::minutes(10);  // 0: not after a time
-  std::uint64_t every_steps = 0;              // 0: not after a number of steps
-  std::uint32_t keep = 2;                     // the newest ones
+  Duration every = std::chrono::minutes(10);  // 0 disables time-based checkpoints
+  std::uint64_t every_steps = 0;              // 0 disables step-based checkpoints
+  std::uint32_t keep = 2;                     // number of recent checkpoints to keep
 
   bool enabled() const { return every > Duration::zero() || every_steps > 0; }
 };
 
 struct RunConfig : ExchangeOptions {
-  std::string name;                // of the file, without folder and extension
-  std::size_t local_world_size = 1;  // that are one peer together (runtime/node/node_session.h)
+  std::string name;                // defaults to the config file's stem
+  std::size_t local_world_size = 1;  // processes that act as one peer (runtime/node)
   TrainerOptions trainer;
   CheckpointOptions checkpoint;
   ReportOptions report;
 };
 
-// Values that lie over the file's, and over those of earlier layers: if a layer names another codec, then
-// what lies below it about the old one does not count.
+// Values that override the file and earlier layers. If a layer selects a different codec, for example, lower
+// layers' options for the previous codec are ignored.
 struct OverrideLayer {
   std::string origin;  // for error messages
   std::vector<std::pair<std::string, std::string>> sets;
 };
 
-// What comes before the file's own values.
+// Values that take precedence over the config file.
 struct Overrides {
   std::vector<std::pair<std::string, std::string>> sets;  // --set trainer.epochs=3
   std::optional<std::size_t> peers;                       // --peers
   std::string transport = {};                             // --transport
-  std::optional<Environment> environment;                 // empty: this process's own
-  // Of a program that has a training loop of its own: what it says comes after the environment, which its
-  // user can change without the program.  Then the file's trainer counts for nothing.
+  std::optional<Environment> environment;                 // defaults to the process environment
+  // (key, YAML value) pairs from a user program, such as Python keyword arguments. The environment overrides
+  // them, so that users can change settings without editing the program.
   std::vector<std::pair<std::string, std::string>> arguments = {};
-  bool external_loop = false;
-  std::vector<OverrideLayer> layers = {};  // after all others
-  std::string layers_directory = {};          // to which relative paths in `layers` refer
+  bool external_loop = false;  // a user program trains, so the `trainer` section is ignored
+  std::vector<OverrideLayer> layers = {};  // highest precedence
+  std::string layers_directory = {};          // base of relative paths in `layers`
   // Receives a warning for each deprecated key or value. By default, warnings go to stderr.
   std::function<void(const std::string&)> on_deprecation = {};
 };
 
-// Reads, applies the algorithm's preset, then the environment, then `overrides`, and checks every value's
-// range. Relative paths are relative to the file's folder; those of flags and variables to the current one.
-// Errors: invalid_argument ("file:line:column: key: cause; remedy"), not_found and io for the file itself and
-// for data and topology files that it names.
+// Loads a config file, applies the preset, environment and `overrides`, and validates all values. Paths in
+// the file are relative to its directory; paths in flags and variables are relative to the working directory.
+// Errors: invalid_argument ("file:line:column: key: cause; remedy"); not_found or io for the file and the
+// data and topology files that it refers to.
 Result<RunConfig> load_run_config(const std::string& path, const Overrides& overrides = {});
-// The same for a text; `origin` stands for the file's path.  Data files need not exist.
+// Like load_run_config(), but parses `text` as if it were the file `origin`. Data files need not exist.
 Result<RunConfig> parse_run_config(std::string_view text, const std::string& origin,
                                const Overrides& overrides = {});
 
-// How peers exchange models, for programs with a training loop of their own: the keys of a run file, except
-// `name`, `trainer` and `report`.  An algorithm's name alone is a complete choice.  Relative paths are
-// relative to the current folder.
+// Parses communication options for a program with its own training loop. Accepts all config keys except
+// `name`, `trainer` and `report`; `algorithm` alone is sufficient. Paths are relative to the working
+// directory.
 Result<ExchangeOptions> parse_exchange_options(std::string_view yaml);
 
-// The resolved run as YAML, every key written out that means something for this run; load_run_config() of it
-// gives the same run.
+// Returns the resolved config with every applicable key. Loading the result gives the same config.
 std::string to_yaml(const RunConfig& run);
 
-// Every key that a run file may hold, as "trainer.optimizer.momentum"; those of list items are not among
-// them.
+// Returns all config keys as dotted paths, e.g. "trainer.optimizer.momentum", except keys inside list items.
 std::vector<std::string> run_config_keys();
 
 // All keys that environment variables can set, including shorthands and deprecated names.
 std::vector<std::string> environment_keys();
 
-// The environment variable that stands for a key: "trainer.batch_size" is GOSSAMER_TRAINER_BATCH_SIZE.
+// Returns the environment variable for a key, e.g. GOSSAMER_TRAINER_BATCH_SIZE for "trainer.batch_size".
 std::string env_var_name(std::string_view key);
 
-// A warning for each variable that begins with GOSSAMER_ and looks like a misspelt key.  Other variables may
-// belong to other programs.
+// Returns a warning for each GOSSAMER_* variable that looks like a misspelled key. Other unknown variables
+// are ignored, because other programs may use them.
 std::vector<std::string> misspelled_variables(const Environment& environment);
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-// How the command ends.  Documented in docs/commands.md; scripts depend on the numbers.
+// Exit codes of the CLI. They are documented in docs/commands.md, and scripts depend on them.
 #pragma once
 
 #include <iterator>
@@ -31,29 +31,29 @@ inline int exit_code(Errc code) {
   return 1;
 }
 
-// Whether a peer that ends like this has only noticed the end of another.
+// Whether the error is typically a consequence of another peer's failure.
 inline bool is_secondary_failure(Errc code) {
   return code == Errc::peer_gone || code == Errc::timed_out || code == Errc::aborted;
 }
 
-// What such a number means, for people.
+// Returns a human-readable description of an exit code.
 inline std::string_view describe_exit_code(int code) {
-  constexpr std::string_view kWords[] = {
-      "ended well",
-      "an error inside of the program",
-      "a file, flag or environment variable asks for something that makes no sense",
-      "an input is missing or damaged",
-      "the operating system refused (disk, permission, limits)",
+  constexpr std::string_view kDescriptions[] = {
+      "success",
+      "internal error",
+      "invalid config file, flag or environment variable",
+      "an input is missing or corrupt",
+      "operating system error (disk, permissions, limits)",
       "a peer was lost",
-      "a deadline passed",
-      "this build or this machine lacks what the run needs",
+      "a timeout expired",
+      "not supported by this build or machine",
       "a network address is already in use",
-      "peers have different versions, run files or keys",
+      "peers have different versions, configs or keys",
       "training diverged: a value became NaN or infinite",
-      "another peer ended with an error of its own, which that peer names"};
-  if (code >= 0 && code < static_cast<int>(std::size(kWords))) return kWords[code];
+      "aborted by another peer; see that peer's error"};
+  if (code >= 0 && code < static_cast<int>(std::size(kDescriptions))) return kDescriptions[code];
   if (code == 126) return "the program could not be started";
-  return code == 130 ? "stopped by a signal" : "an exit code that is not one of Gossamer's";
+  return code == 130 ? "stopped by a signal" : "unknown exit code";
 }
 
 }  // namespace gossamer

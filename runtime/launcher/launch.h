@@ -1,20 +1,18 @@
-// Starts the peers of a run as processes of this machine and waits until all have ended.
+// Starts the peers of a run as child processes and supervises them until all have exited.
 //
-//   - If the launcher dies, the kernel kills the children, so none outlives it.
-//   - SIGINT, SIGTERM and SIGHUP are passed on: to foreign programs as they are, else as SIGTERM.  Children
-//     that have not ended after `stop_deadline` are killed, and a second signal kills at once.
-//   - If a child fails, the launcher stops the others in the same way.  A peer that failed may need longer to
-//     end than those that heard of it: if one of these ends first, the others have some seconds.
-//   - In an elastic run a child that was killed is started again, unless its exit code says that the run
-//     cannot go on: bad input, another version, divergence, or too few peers left.  When one child has ended
-//     well, the others have two seconds to end.
-//   - Processes that a child leaves behind in its process group are killed with it.
+// - If the launcher dies, the kernel kills its children.
+// - SIGINT, SIGTERM and SIGHUP are forwarded: unchanged to user programs, otherwise as SIGTERM. Children are
+//   killed after `stop_timeout`, or immediately on a second signal.
+// - If a child fails, the others are stopped in the same way. If that child only reacted to another's
+//   failure, the stop is delayed by a few seconds, so that the root cause can still be reported.
+// - In an elastic run, a failed child is restarted unless its exit code is fatal: invalid input, version
+//   mismatch, divergence or too few peers. Once one child succeeds, the others have two seconds to exit.
+// - When a child exits, the rest of its process group is killed.
 //
-// Each child finds its number in GOSSAMER_RANK, and that among the children of this launcher in
-// GOSSAMER_LOCAL_RANK.  Child 0's standard output is the launcher's own.  All other output goes line by line
-// to the launcher's standard error, with "[peer 3] " before each line that does not name its peer.
+// Rank 0 inherits stdout. All other output is forwarded line by line to stderr, with a prefix such as "[peer
+// 3] " unless the line already has one. See peer_environment.h for the children's environment.
 //
-// If the peers are on several hosts (hosts.h), each child is the connection to a launcher there.
+// In a multi-host run (cli/hosts.h), each child is the connection to a remote launcher.
 #pragma once
 
 #include <chrono>
@@ -29,16 +27,16 @@
 
 namespace gossamer {
 
-// A launcher on another host, which this one reaches by a program such as ssh.  It reads `order` from its
-// standard input, and then a byte for each signal.  Zeros in between say that this launcher is alive.
+// A remote launcher, reached through a program such as ssh. It reads `request` from stdin, followed by one
+// byte per forwarded signal. Zero bytes are heartbeats.
 struct HostLink {
   std::string name;
-  std::string order;
+  std::string request;
 };
 
-// How a launcher on another host ends: with the exit code of the peer that failed first, or this plus the
-// number of the signal that killed that peer.  Its last line is this character and the message.  The
-// character alone answers a byte, so a host that does not answer is known.
+// A remote launcher exits with the code of the first failed peer, or with kSignalCode plus the signal that
+// killed it. Its last line is kReportMark followed by the failure message. It acknowledges each signal or
+// heartbeat with a line that contains only kReportMark.
 inline constexpr int kSignalCode = 128;
 inline constexpr char kReportMark = '\x1e';
 
@@ -53,50 +51,48 @@ struct TorchrunJob {
 };
 
 struct LaunchOptions {
-  std::string executable = "/proc/self/exe";  // a path
-  std::string name = "gossamer";              // what the program is told to be called
-  bool foreign = false;  // a user's program: of its exit codes only 5, 6 and 11 have Gossamer's meaning
-  std::vector<std::vector<std::string>> arguments;    // per child, without the program's name
-  std::vector<std::string> environment;               // "NAME=value", all that the children get
-  Duration stop_deadline = std::chrono::seconds(30);  // see TimeoutOptions
+  std::string executable = "/proc/self/exe";  // PATH is not searched
+  std::string name = "gossamer";              // argv[0]
+  bool user_program = false;  // if set, only exit codes 5, 6 and 11 have Gossamer's meaning
+  std::vector<std::vector<std::string>> arguments;    // per child, without argv[0]
+  std::vector<std::string> environment;               // "NAME=value"; nothing is inherited
+  Duration stop_timeout = std::chrono::seconds(30);  // see TimeoutOptions
   bool elastic = false;
-  std::uint32_t restarts = 0;  // elastic: how often each child is started again
+  std::uint32_t restarts = 0;  // elastic: maximum restarts per child
   Duration restart_after = std::chrono::seconds(1);
-  bool independent = false;          // the end of a child concerns no other
-  std::optional<Duration> deadline;  // after which the children are stopped
-  int error_descriptor = 2;          // where the children's lines go
-  std::size_t first = 0;             // the rank of child 0
-  std::vector<HostLink> hosts;       // what the children stand for; empty: for peers
-  std::string host;                  // of the children, for messages; empty: the run has no other
-  int owner = -1;                    // the other end: where a HostLink's bytes come from
+  bool independent = false;          // a child's exit does not affect the others
+  std::optional<Duration> timeout;  // stop the children after this time
+  int error_descriptor = 2;          // receives the children's output
+  std::size_t first_rank = 0;             // the rank of child 0
+  std::vector<HostLink> hosts;       // one per child; empty if the children are peers
+  std::string host;                  // this host's name in messages; empty in single-host runs
+  int parent_fd = -1;                    // remote launcher: receives the HostLink's signals
   TorchrunJob torchrun;
 };
 
-struct ChildEnd {
-  int code = 0;         // exit code, when signal is 0
-  int signal = 0;       // that ended it
-  bool killed = false;  // by the launcher, after the deadline
-  // If it was killed otherwise: how many processes of this machine Linux has killed for lack of memory since
-  // the launcher began.
-  std::uint64_t memory_kills = 0;
-  std::string last_line;       // of its standard error
-  std::uint32_t restarts = 0;  // of this child; all else here is about its last start
+struct ExitStatus {
+  int code = 0;         // valid if `signal` is 0
+  int signal = 0;       // terminating signal
+  bool killed = false;  // by the launcher
+  // After any other SIGKILL: the number of OOM kills on this machine since the launcher started.
+  std::uint64_t oom_kills = 0;
+  std::string last_line;       // of its output
+  std::uint32_t restarts = 0;  // the other fields describe the last attempt
 
-  bool well() const { return code == 0 && signal == 0; }
+  bool succeeded() const { return code == 0 && signal == 0; }
 };
 
 struct LaunchReport {
-  std::vector<ChildEnd> ends;
-  // The child that failed first.  Children that only noticed the end of another (exit code 5, 6 or 11) come
-  // after those that failed by themselves.  Empty if an elastic run ended well.
+  std::vector<ExitStatus> statuses;
+  // The first child that failed. Root causes take precedence over secondary failures (exit codes 5, 6 and
+  // 11). Empty if the run succeeded, even if an elastic run lost peers.
   std::optional<std::size_t> failed;
-  int exit_code = 0;    // for the launcher to end with
-  std::string message;  // which peer failed and why; empty when all ended well
+  int exit_code = 0;    // the launcher's exit code
+  std::string message;  // which peer failed and why; empty if all succeeded
 };
 
-// Returns when all children have ended.  The calling thread must live as long as the process, because the
-// kernel kills the children when that thread ends.  Errors: io or unsupported if a child cannot be started;
-// then those that were started are killed.
+// Blocks until all children have exited. The kernel kills them if the calling thread exits. Fails with io or
+// unsupported if a child cannot be started, after killing the others.
 Result<LaunchReport> launch(const LaunchOptions& options, const Clock& clock);
 
 }  // namespace gossamer

@@ -16,13 +16,13 @@ namespace gossamer {
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(Destination, name, address, port)
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(TorchrunJob, world_size, node_rank, num_nodes, master_addr, master_port)
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(ProbeReply, address, rendezvous_port, master_port, machine_id)
-NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(LaunchRequest, what, directory, environment, key, self, by_ssh, network, data_network,
+NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(LaunchRequest, kind, directory, environment, key, self, by_ssh, network, data_network,
                                    key_file, addresses, run_config, executable, name, arguments, variables,
-                                   first, host, foreign, elastic, restarts, restart_after_s, stop_deadline_s, torchrun)
+                                   first_rank, host, user_program, elastic, restarts, restart_after_s, stop_timeout_s, torchrun)
 
 namespace {
 
-constexpr std::size_t kHeaderMax = 200, kOrderMax = std::size_t{1} << 30;
+constexpr std::size_t kMaxHeaderBytes = 200, kMaxRequestBytes = std::size_t{1} << 30;
 
 Result<> read_exactly(int descriptor, char* to, std::size_t size) {
   while (size > 0) {
@@ -30,7 +30,7 @@ Result<> read_exactly(int descriptor, char* to, std::size_t size) {
     if (got < 0 && errno == EINTR) continue;
     if (got <= 0)
       return fail(Errc::invalid_argument,
-                  "no order on standard input: `gossamer run --hosts` starts this command");
+                  "expected a launch request on standard input; this command is internal to `gossamer run --hosts`");
     to += got;
     size -= static_cast<std::size_t>(got);
   }
@@ -42,16 +42,16 @@ Result<> read_exactly(int descriptor, char* to, std::size_t size) {
 Result<FileInMemory> FileInMemory::make(std::string_view bytes) {
   FileDescriptor file(::memfd_create("gossamer", MFD_CLOEXEC));
   if (!file || ::fchmod(file.number(), 0600) != 0)
-    return system_failure("cannot make a file in", "memory", errno);
-  GOSSAMER_TRY(write_all(file.number(), bytes, "a file in memory"));
+    return system_failure("cannot create a file in", "memory", errno);
+  GOSSAMER_TRY(write_all(file.number(), bytes, "an in-memory file"));
   return FileInMemory(std::move(file));
 }
 
 std::string FileInMemory::path() const { return fmt::format("/proc/{}/fd/{}", ::getpid(), file_.number()); }
 
-Result<FileInMemory> give_run_config(std::string_view text, std::vector<std::vector<std::string>>* arguments) {
+Result<FileInMemory> attach_run_config(std::string_view text, std::vector<std::vector<std::string>>* arguments) {
   GOSSAMER_TRY_ASSIGN(FileInMemory file, FileInMemory::make(text));
-  for (std::vector<std::string>& words : *arguments) words.insert(words.begin() + 1, file.path());
+  for (std::vector<std::string>& args : *arguments) args.insert(args.begin() + 1, file.path());
   return file;
 }
 
@@ -68,26 +68,26 @@ Result<ProbeReply> parse_probe_reply(const std::string& line) {
   }
 }
 
-std::string pack(const LaunchRequest& order) {
-  const auto bytes = nlohmann::json::to_msgpack(order);  // text may be of any encoding
+std::string pack(const LaunchRequest& request) {
+  const auto bytes = nlohmann::json::to_msgpack(request);  // unlike JSON, allows invalid UTF-8
   return fmt::format("{} {}\n{}", gossamer_version(), bytes.size(),
                      std::string_view(reinterpret_cast<const char*>(bytes.data()), bytes.size()));
 }
 
 Result<LaunchRequest> read_launch_request(int descriptor) {
   std::string header;
-  for (char next = 0; next != '\n' && header.size() < kHeaderMax; header += next)
+  for (char next = 0; next != '\n' && header.size() < kMaxHeaderBytes; header += next)
     GOSSAMER_TRY(read_exactly(descriptor, &next, 1));
   const std::size_t space = header.find(' ');
   const std::string version = header.substr(0, space);
   if (version != gossamer_version())
-    return fail(Errc::version, fmt::format("this is gossamer {}, not {}", gossamer_version(), version));
+    return fail(Errc::version, fmt::format("found gossamer {}, expected {}", gossamer_version(), version));
   const std::size_t size = space == header.npos ? 0 : std::strtoull(header.c_str() + space, nullptr, 10);
-  if (size > kOrderMax) return fail(Errc::corrupt, "the order on standard input is too long");
+  if (size > kMaxRequestBytes) return fail(Errc::corrupt, "the launch request on standard input is too large");
   std::string bytes(size, '\0');
   GOSSAMER_TRY(read_exactly(descriptor, bytes.data(), size));
   const auto parsed = nlohmann::json::from_msgpack(bytes, true, false);
-  if (parsed.is_discarded()) return fail(Errc::corrupt, "the order on standard input does not parse");
+  if (parsed.is_discarded()) return fail(Errc::corrupt, "the launch request on standard input is malformed");
   return parsed.get<LaunchRequest>();
 }
 

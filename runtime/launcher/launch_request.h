@@ -1,5 +1,5 @@
-// What `gossamer run --hosts` and `gossamer doctor --hosts` tell `gossamer host`, which they start on each
-// host.
+// The protocol between `gossamer run --hosts` or `gossamer doctor --hosts` and the `gossamer host` process
+// that they start on each host.
 #pragma once
 
 #include <cstdint>
@@ -17,30 +17,30 @@
 namespace gossamer {
 
 struct LaunchRequest {
-  enum class What : std::uint8_t { look, examine, reach, launch };
-  What what = What::look;
+  enum class Kind : std::uint8_t { probe, examine, reach, launch };
+  Kind kind = Kind::probe;
   std::string directory;
   Environment environment;
   std::string key;
-  std::size_t self = 0;  // which of the hosts this is
-  bool by_ssh = false;   // it is another one than that of the command
+  std::size_t self = 0;  // index of the receiving host
+  bool by_ssh = false;   // the receiver is a remote host
 
-  // Look, for a run, and examine, for `gossamer doctor`.
-  std::string network;                              // of the control plane; empty: the one that ssh uses
+  // For probe (before a run) and examine (`gossamer doctor`).
+  std::string network;                              // control plane; empty: the network of the ssh connection
   std::string data_network;                         // empty: any
-  std::string key_file;                             // that has the key
-  std::vector<std::vector<Destination>> addresses;  // reach: in each network, of each host
+  std::string key_file;                             // path of the shared key
+  std::vector<std::vector<Destination>> addresses;  // for reach: indexed by [host][network]
 
-  // Launch: see LaunchOptions.
-  std::string run_config;  // its text, for peers of the built-in training
+  // For launch; see LaunchOptions.
+  std::string run_config;  // YAML for the built-in trainer
   std::string executable, name;
   std::vector<std::vector<std::string>> arguments;
   std::vector<std::string> variables;
-  std::size_t first = 0;
+  std::size_t first_rank = 0;
   std::string host;
-  bool foreign = false, elastic = false;
+  bool user_program = false, elastic = false;
   std::uint32_t restarts = 0;
-  double restart_after_s = 1, stop_deadline_s = 30;
+  double restart_after_s = 1, stop_timeout_s = 30;
   TorchrunJob torchrun;
 };
 
@@ -55,7 +55,7 @@ struct ProbeReply {
 std::string format_probe_reply(const ProbeReply& reply);
 Result<ProbeReply> parse_probe_reply(const std::string& line);
 
-// A file that only memory holds, and that other processes of the user can open while this object exists.
+// A memfd that other processes of the same user can open by path while this object exists.
 class FileInMemory {
  public:
   static Result<FileInMemory> make(std::string_view bytes);
@@ -66,13 +66,13 @@ class FileInMemory {
   FileDescriptor file_;
 };
 
-// The peers with these arguments, which begin with `peer`, get this run file.  No folder holds it, because
-// two runs that begin at the same time in the same folder would read each other's.
-Result<FileInMemory> give_run_config(std::string_view text, std::vector<std::vector<std::string>>* arguments);
+// Stores the config `text` in memory and inserts its path into each argument list, after `peer`. A file in
+// the output directory could be overwritten by a concurrent launch.
+Result<FileInMemory> attach_run_config(std::string_view text, std::vector<std::vector<std::string>>* arguments);
 
-// As bytes, which begin with this program's version.
-std::string pack(const LaunchRequest& order);
-// Reads no byte more than pack() has written.  Error: version.
+// Serializes a request, prefixed with the Gossamer version.
+std::string pack(const LaunchRequest& request);
+// Reads exactly one request written by pack(). Fails with `version` if the sender has a different version.
 Result<LaunchRequest> read_launch_request(int descriptor);
 
 }  // namespace gossamer

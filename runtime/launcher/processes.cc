@@ -15,11 +15,11 @@ namespace gossamer {
 bool is_paused(pid_t pid) {
   const auto stat = read_file(fmt::format("/proc/{}/stat", pid), 4096);
   if (!stat) return false;
-  const std::size_t name_end = stat->rfind(')');  // the name may hold anything
+  const std::size_t name_end = stat->rfind(')');  // the process name may contain ')'
   return name_end != std::string::npos && stat->compare(name_end, 3, ") T") == 0;
 }
 
-std::uint64_t killed_for_memory() {
+std::uint64_t oom_kill_count() {
   constexpr std::string_view kKey = "\noom_kill ";
   const auto counts = read_file("/proc/vmstat", std::size_t{1} << 20);
   const std::size_t at = counts ? counts->find(kKey) : std::string::npos;

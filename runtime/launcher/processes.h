@@ -1,4 +1,4 @@
-// What Linux tells of the processes on this machine.
+// Process and machine information from /proc.
 #pragma once
 
 #include <sys/types.h>
@@ -8,12 +8,11 @@
 
 namespace gossamer {
 
-// Stopped by SIGSTOP or a similar signal.
+// Whether the process is suspended by SIGSTOP or a similar signal.
 bool is_paused(pid_t pid);
 
-// How many processes Linux has killed since it started, because the machine or their container had no memory
-// left; 0 if it does not say.
-std::uint64_t killed_for_memory();
+// Returns the number of OOM kills since boot, including those in containers, or 0 if it is unknown.
+std::uint64_t oom_kill_count();
 
 // Identifies the running kernel and the container (PID and network namespace). Empty if /proc is unavailable.
 std::string machine_id();

@@ -29,7 +29,7 @@ class SignalReader {
   int take();
   int last() const { return last_; }  // most recently consumed signal
   int descriptor() const { return descriptor_.number(); }
-  // instead of restoring the previous handlers
+  // Makes the destructor ignore the signals instead of restoring the previous handlers.
   void ignore_after_destruction();
   const sigset_t& previous_mask() const { return previous_mask_; }
   bool handles(int signal) const { return sigismember(&handled_, signal) == 1; }

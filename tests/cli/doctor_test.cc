@@ -36,13 +36,13 @@ class DoctorOfGpus : public ::testing::Test {
 };
 
 TEST_F(DoctorOfGpus, EachOfADgxHasACardOnItsSwitch) {
-  std::vector<std::string> cards;
+  std::vector<std::string> nics;
   for (const Gpu& gpu : machine("dgx-h100")) {
-    ASSERT_EQ(gpu.cards.size(), 1u) << gpu.bus;
-    EXPECT_EQ(gpu.nearness, "on its PCI switch") << gpu.bus;
-    cards.push_back(gpu.cards.front());
+    ASSERT_EQ(gpu.nics.size(), 1u) << gpu.bus;
+    EXPECT_EQ(gpu.nic_location, "on its PCI switch") << gpu.bus;
+    nics.push_back(gpu.nics.front());
   }
-  EXPECT_THAT(cards,
+  EXPECT_THAT(nics,
               ElementsAre("mlx5_0", "mlx5_3", "mlx5_4", "mlx5_5", "mlx5_6", "mlx5_9", "mlx5_10", "mlx5_11"));
 }
 
@@ -50,9 +50,9 @@ TEST_F(DoctorOfGpus, TheNearestCardMayBeOnAnotherSocket) {
   const std::vector<Gpu> gpus = machine("sl390s");
   ASSERT_EQ(gpus.size(), 3u);
   EXPECT_EQ(gpus[0].bus, "0000:06:00.0");
-  EXPECT_EQ(gpus[0].nearness, "on its PCI root");
-  for (const Gpu& gpu : gpus) EXPECT_THAT(gpu.cards, ElementsAre("mlx4_0")) << "it is the only RDMA device";
-  EXPECT_EQ(gpus[1].nearness, "on another socket");
+  EXPECT_EQ(gpus[0].nic_location, "on its PCI root");
+  for (const Gpu& gpu : gpus) EXPECT_THAT(gpu.nics, ElementsAre("mlx4_0")) << "it is the only RDMA device";
+  EXPECT_EQ(gpus[1].nic_location, "on another socket");
 
   const Finding finding = describe_gpus(visible({gpus[0].bus, gpus[1].bus}), gpus, 0);
   EXPECT_EQ(finding.state, Finding::State::found);
@@ -62,7 +62,7 @@ TEST_F(DoctorOfGpus, TheNearestCardMayBeOnAnotherSocket) {
 TEST_F(DoctorOfGpus, WithoutRdmaAnEthernetInterfaceIsTheCard) {
   const std::vector<Gpu> gpus = machine("one-gpu");
   ASSERT_EQ(gpus.size(), 1u);
-  EXPECT_THAT(gpus[0].cards, ElementsAre("eth0"));
+  EXPECT_THAT(gpus[0].nics, ElementsAre("eth0"));
   EXPECT_THAT(machine("no-gpu"), IsEmpty());
 }
 

@@ -15,7 +15,7 @@ namespace {
 std::string hosts_in(const std::string& text, std::optional<std::size_t> peers = {}, std::size_t all = 0) {
   auto hosts = parse_hosts(text, &peers);
   if (!hosts) return hosts.error().message;
-  share_peers(*hosts, peers.value_or(all));
+  distribute_peers(*hosts, peers.value_or(all));
   std::string said;
   for (const Host& host : *hosts)
     said += (said.empty() ? "" : ", ") + host.name + " " + std::to_string(host.peers);
@@ -56,32 +56,32 @@ TEST(Hosts, AMistakeIsExplained) {
 TEST(Hosts, AreThoseOfTheRunThatGoesOn) {
   const test::TempDir directory;
   const auto again = [&](std::optional<std::size_t> peers) {
-    auto hosts = hosts_of_run(directory.path(), &peers);
+    auto hosts = load_hosts(directory.path(), &peers);
     if (!hosts) return hosts.error().message;
-    if (!hosts->empty()) share_peers(*hosts, *peers);
+    if (!hosts->empty()) distribute_peers(*hosts, *peers);
     return to_text(*hosts);
   };
   EXPECT_EQ(again({}), "");
-  ASSERT_TRUE(remember_hosts(directory.path(), {{"n1", 3}, {"fe80::1", 1}}));
+  ASSERT_TRUE(save_hosts(directory.path(), {{"n1", 3}, {"fe80::1", 1}}));
   EXPECT_EQ(again({}), " on n1 (0 to 2), fe80::1 (3)");
   EXPECT_EQ(again(2), " on n1 (0), fe80::1 (1)") << "--peers";
-  ASSERT_TRUE(remember_hosts(directory.path(), {}));
+  ASSERT_TRUE(save_hosts(directory.path(), {}));
   EXPECT_EQ(again({}), "") << "a run without hosts follows";
 }
 
 TEST(Orders, ArriveAsTheyWere) {
-  const LaunchRequest order{.what = LaunchRequest::What::launch,
+  const LaunchRequest request{.kind = LaunchRequest::Kind::launch,
                     .environment = {{"NAME", "not UTF-8: \xff\n"}},
                     .arguments = {{"a", ""}, {"b"}},
-                    .first = 7,
+                    .first_rank = 7,
                     .elastic = true};
   int ends[2];
   ASSERT_EQ(::pipe(ends), 0);
-  ASSERT_TRUE(write_all(ends[1], pack(order) + "next", "pipe"));
+  ASSERT_TRUE(write_all(ends[1], pack(request) + "next", "pipe"));
   const auto read = read_launch_request(ends[0]);
   ASSERT_TRUE(read) << read.error().message;
-  EXPECT_EQ(pack(*read), pack(order));
-  EXPECT_EQ(read->environment, order.environment);
+  EXPECT_EQ(pack(*read), pack(request));
+  EXPECT_EQ(read->environment, request.environment);
   char rest[8];
   EXPECT_EQ(::read(ends[0], rest, sizeof rest), 4) << "what follows is left alone";
   ASSERT_TRUE(write_all(ends[1], "0.0.1 5\n", "pipe"));

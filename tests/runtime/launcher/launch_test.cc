@@ -58,13 +58,13 @@ class Launch : public testing::Test {
     for (std::string& script : scripts) options.arguments.push_back({"-c", std::move(script)});
     options.environment = {"PATH=/usr/bin:/bin", "FOLDER=" + directory_};
     options.error_descriptor = lines_.number();
-    options.stop_deadline = std::chrono::seconds(5);
+    options.stop_timeout = std::chrono::seconds(5);
     return options;
   }
 
-  LaunchReport run(std::vector<std::string> scripts, Duration stop_deadline = std::chrono::seconds(5)) const {
+  LaunchReport run(std::vector<std::string> scripts, Duration stop_timeout = std::chrono::seconds(5)) const {
     LaunchOptions options = shells(std::move(scripts));
-    options.stop_deadline = stop_deadline;
+    options.stop_timeout = stop_timeout;
     auto report = launch(options, clock_);
     EXPECT_TRUE(report) << report.error().message;
     return report.value_or(LaunchReport{});
@@ -127,7 +127,7 @@ TEST_F(Launch, ChildrenThatEndWellAreASuccess) {
   EXPECT_EQ(report.exit_code, 0);
   EXPECT_EQ(report.message, "");
   EXPECT_FALSE(report.failed);
-  EXPECT_EQ(report.ends.size(), 3u);
+  EXPECT_EQ(report.statuses.size(), 3u);
 }
 
 TEST_F(Launch, TheChildThatFailedIsNamedWithItsReasonAndTheOthersAreStopped) {
@@ -139,15 +139,15 @@ TEST_F(Launch, TheChildThatFailedIsNamedWithItsReasonAndTheOthersAreStopped) {
   EXPECT_EQ(report.exit_code, 3);
   EXPECT_EQ(report.message,
             "peer 1 ended with exit code 3: an input is missing or damaged; its last line: no such data");
-  EXPECT_EQ(report.ends[0].signal, SIGTERM);
-  EXPECT_EQ(report.ends[2].signal, SIGTERM);
+  EXPECT_EQ(report.statuses[0].signal, SIGTERM);
+  EXPECT_EQ(report.statuses[2].signal, SIGTERM);
 }
 
 TEST_F(Launch, AChildKilledByASignalIsNamedWithTheSignal) {
   const auto report = run({"exec sleep 30", "kill -9 $$"});
   EXPECT_EQ(report.exit_code, 5);
   EXPECT_EQ(report.message, "peer 1 was killed by signal 9 (Killed)");
-  EXPECT_FALSE(report.ends[1].killed) << "it was not the launcher that killed it";
+  EXPECT_FALSE(report.statuses[1].killed) << "it was not the launcher that killed it";
 }
 
 TEST_F(Launch, APeerThatOnlyNoticedTheLossIsNotToBlame) {
@@ -173,7 +173,7 @@ TEST_F(Launch, AForeignProgramThatFailedMayEndAfterThoseThatNoticedTheLoss) {
       {"echo peer 1 is gone >&2; exit 5",
        "while ! grep -q gone $FOLDER/lines; do sleep 0.02; done; sleep 0.3; echo 'ValueError: x' >&2; exit 1",
        "exec sleep 30"});
-  options.foreign = true;
+  options.user_program = true;
   const Time begin = clock_.now();
   const auto report = launch(options, clock_);
   ASSERT_TRUE(report);
@@ -186,7 +186,7 @@ TEST_F(Launch, AForeignProgramThatFailsWhenAskedIsMoreToBlameThanThoseThatNotice
   LaunchOptions options =
       shells({"while [ ! -s $FOLDER/ready ]; do sleep 0.02; done; exit 5",
               "trap 'exit 1' TERM; echo 1 . > $FOLDER/ready; while :; do sleep 0.05; done"});
-  options.foreign = true;
+  options.user_program = true;
   const auto report = launch(options, clock_);
   ASSERT_TRUE(report);
   EXPECT_EQ(report->message, "peer 1 ended with exit code 1");
@@ -199,7 +199,7 @@ TEST_F(Launch, AChildThatIgnoresTheRequestIsKilledAfterTheDeadline) {
                           std::chrono::milliseconds(300));
   EXPECT_GE(seconds(clock_.now() - begin), 0.3);
   EXPECT_LT(seconds(clock_.now() - begin), 4);
-  EXPECT_TRUE(report.ends[0].killed);
+  EXPECT_TRUE(report.statuses[0].killed);
   EXPECT_EQ(report.exit_code, 2);
   EXPECT_NE(report.message.find("1 of 2 peers did not end within 0.3 s of being asked and were killed"),
             std::string::npos)
@@ -225,7 +225,7 @@ TEST_F(Launch, ManyLinesArriveComplete) {
   const std::string text = lines();
   EXPECT_EQ(std::count(text.begin(), text.end(), '\n'), 5000);
   EXPECT_NE(text.find("[peer 0] line 4999\n"), std::string::npos);
-  EXPECT_EQ(report.ends[0].last_line, "line 4999");
+  EXPECT_EQ(report.statuses[0].last_line, "line 4999");
 }
 
 TEST_F(Launch, ChildrenGetTheGivenEnvironmentAndNoInput) {
@@ -267,8 +267,8 @@ TEST_F(Launch, AnElasticRunStartsItsChildrenAgainAsOftenAsAllowedAndEndsWithTheF
   EXPECT_EQ(starts(0), 1);
   EXPECT_EQ(starts(1), 3);
   EXPECT_EQ(starts(2), 1) << "who ends well is done";
-  EXPECT_EQ(report.ends[1].restarts, 2u);
-  EXPECT_EQ(report.ends[1].code, 4);
+  EXPECT_EQ(report.statuses[1].restarts, 2u);
+  EXPECT_EQ(report.statuses[1].code, 4);
   EXPECT_EQ(report.message,
             "peer 1 ended with exit code 4: the operating system refused (disk, permission, limits); its "
             "last line: out of luck (started again 2 times)");
@@ -284,8 +284,8 @@ TEST_F(Launch, AChildThatEndsWellAfterARestartIsASuccess) {
       {until("starts-1", 2) + "exit 0", "[ $(wc -l < $FOLDER/starts-1) -ge 2 ] || kill -9 $$"}, 5);
   EXPECT_EQ(report.exit_code, 0);
   EXPECT_EQ(report.message, "");
-  EXPECT_EQ(report.ends[1].restarts, 1u);
-  EXPECT_TRUE(report.ends[1].well());
+  EXPECT_EQ(report.statuses[1].restarts, 1u);
+  EXPECT_TRUE(report.statuses[1].succeeded());
   EXPECT_EQ(starts(1), 2);
 }
 
@@ -306,7 +306,7 @@ TEST_F(Launch, AChildThatSaysThatTheRunCannotGoOnStopsAll) {
     EXPECT_EQ(*report.failed, 1u) << code;
     EXPECT_EQ(report.exit_code, code);
     EXPECT_NE(report.message.find("its last line: too few"), std::string::npos) << report.message;
-    EXPECT_EQ(report.ends[0].signal, SIGTERM);
+    EXPECT_EQ(report.statuses[0].signal, SIGTERM);
     EXPECT_EQ(starts(1), 1) << code;
     std::filesystem::remove(directory_ + "/starts-0");
     std::filesystem::remove(directory_ + "/starts-1");
@@ -332,7 +332,7 @@ TEST_F(Launch, WhenChild0HasEndedWellNoChildIsStartedAgainAndTheRestHaveTwoSecon
   EXPECT_LT(seconds(clock_.now() - begin), 5);
   EXPECT_EQ(report.exit_code, 0);
   EXPECT_EQ(starts(1), 1);
-  EXPECT_EQ(report.ends[2].signal, SIGTERM);
+  EXPECT_EQ(report.statuses[2].signal, SIGTERM);
 }
 
 TEST_F(Launch, APlainRunStartsNoChildAgain) {
@@ -351,13 +351,13 @@ class LaunchProcess : public Launch {
     if (launcher_ > 0) ::kill(launcher_, SIGKILL);
     Launch::TearDown();
   }
-  void start(std::vector<std::string> scripts, Duration stop_deadline,
+  void start(std::vector<std::string> scripts, Duration stop_timeout,
              std::optional<Duration> restart_after = {}) {
     launcher_ = ::fork();
     ASSERT_GE(launcher_, 0);
     if (launcher_ == 0) {
       LaunchOptions options = shells(std::move(scripts));
-      options.stop_deadline = stop_deadline;
+      options.stop_timeout = stop_timeout;
       options.elastic = restart_after.has_value();
       options.restarts = 5;
       options.restart_after = restart_after.value_or(Duration::zero());
@@ -384,9 +384,9 @@ TEST_F(Launch, AHostGetsItsOrderAndThenAByteForEachSignal) {
   EXPECT_EQ(report->exit_code, 5);
   EXPECT_EQ(report->message, "lost the connection to n2; its last line: the last words");
   EXPECT_EQ(lines(), "[n2] the last words\n");
-  std::ifstream order(directory_ + "/order"), bytes(directory_ + "/bytes");
+  std::ifstream request(directory_ + "/order"), bytes(directory_ + "/bytes");
   std::string text;
-  EXPECT_TRUE(std::getline(order, text) && text == "do this") << text;
+  EXPECT_TRUE(std::getline(request, text) && text == "do this") << text;
   int alive = -1, signal = -1;
   EXPECT_TRUE(bytes >> alive >> signal && alive == 0 && signal == SIGTERM) << alive << " " << signal;
 }
@@ -396,7 +396,7 @@ TEST_F(Launch, OnATerminalPythonWritesWholeLinesByItself) {
   ASSERT_TRUE(terminal && before);
   const std::string tell = "echo unbuffered: $PYTHONUNBUFFERED. >&2";
   LaunchOptions options = shells({tell, tell});
-  options.foreign = true;
+  options.user_program = true;
   ::dup2(terminal.number(), STDOUT_FILENO);
   const auto report = launch(options, clock_);
   ::dup2(before.number(), STDOUT_FILENO);
@@ -424,8 +424,8 @@ TEST_F(Launch, WithoutTheLauncherOnAnotherHostThePeersAreAskedToEnd) {
   LaunchOptions options =
       shells({"trap 'echo $GOSSAMER_RANK . > $FOLDER/asked; exit 0' TERM; echo 1 . > $FOLDER/a; "
               "while :; do sleep 0.02; done"});
-  options.owner = read_end.number();
-  options.first = 6;
+  options.parent_fd = read_end.number();
+  options.first_rank = 6;
   std::thread leaves([&] {
     EXPECT_TRUE(eventually([&] { return number("a") > 0; }));
     write_end.close();

@@ -23,6 +23,7 @@ subdir('vm')
 pytest_suites = {
   'scripts': {'args': ['scripts']},
   'dashboard-e2e': {'args': ['runtime/dashboard']},
+  'torchrun-environment': {'args': ['e2e'], 'suite': 'e2e'},
 }
 if build_binding
   subdir('python')

@@ -49,10 +49,10 @@ void add_run(RunConfig& run, Options& options) {
   options.add("overlap", choice(run.overlap),
          "overlap of communication and computation. `delayed` applies each result one exchange late; `layerwise` sends each bucket during the backward pass, as soon as its gradients are ready; `none` blocks");
   options.add("bucket_mib", number_or_auto(run.bucket_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
-         "minimum bucket size in MiB. Tensors are not split, there are at most 32 buckets, and all buffers have the size of the largest. Small buckets are sent earlier, large ones have less overhead; `auto` [tunes the size](algorithms.md) in the first rounds",
+         "minimum bucket size in MiB. Tensors are not split, there are at most 32 buckets, and all buffers have the size of the largest. Small buckets are sent earlier, large ones have less overhead; `auto` [tunes the size](algorithms.md#tensor-fusion) in the first rounds",
          {"overlap", "layerwise"});
   options.add("priority_scheduling", flag(run.priority_scheduling),
-         "send queued buckets of the first layers first, and [start the next forward pass](algorithms.md) as soon as they are exchanged",
+         "send queued buckets of the first layers first, and [start the next forward pass](algorithms.md#priority-scheduling) as soon as they are exchanged",
          {"overlap", "layerwise"});
   const auto add_seed = [&](std::string key, std::uint64_t& field, std::string_view help) {
     options.add(std::move(key), seed(field, seeds.exchange), help, {}, "`seed`");
@@ -107,13 +107,13 @@ void add_exchange(RunConfig& run, Options& options) {
          "`sync` waits for the current round's neighbours (there is no global barrier) and is bitwise reproducible; `stale` allows bounded staleness; `async` only waits when an exchange exceeds `max_skips`");
   options.add(
       "synchronization.stale", count(synchronization.stale, kUpToMillion),
-      "number of rounds by which a neighbour may lag. Larger values reduce the mixing step of `d-psgd` ([details](algorithms.md))",
+      "number of rounds by which a neighbour may lag. Larger values reduce the mixing step of `d-psgd` ([details](algorithms.md#implementation-notes))",
       {"synchronization.mode", "stale"});
   options.add("synchronization.max_skips", count(synchronization.max_skips, kUpToMillion),
          "number of consecutive exchanges that a peer may skip while the previous one is in flight. This bounds staleness and keeps peers mixing on slow networks; the default hides most round trips",
          {"synchronization.mode", "async"});
   options.add("synchronization.backup_workers", count(synchronization.backup_workers, {.min = 0, .max = 1'000'000}),
-         "number of neighbours that a round does not wait for; it always waits for at least one. Late payloads are dropped, so transient stragglers do not delay other peers ([details](algorithms.md))");
+         "number of neighbours that a round does not wait for; it always waits for at least one. Late payloads are dropped, so transient stragglers do not delay other peers ([details](algorithms.md#backup-workers))");
   options.add(
       "synchronization.max_lag", count(synchronization.max_lag, {.min = 1, .max = 62}),
       "with `backup_workers`: number of rounds by which a neighbour may lag before peers wait for it. Each round adds one model-sized receive buffer per neighbour");
@@ -125,7 +125,7 @@ void add_exchange(RunConfig& run, Options& options) {
          "exchange after every step up to this one, then apply `local_steps`. Post-local SGD switches at the first learning-rate decay");
   options.add(
       "synchronization.average_every", count(synchronization.average_every, {.min = 0, .max = 1'000'000}),
-      "replace every Nth round with an exact, uncompressed global average (Gossip-PGA); 0 disables it ([details](algorithms.md))");
+      "replace every Nth round with an exact, uncompressed global average (Gossip-PGA); 0 disables it ([details](algorithms.md#local-steps-and-exact-averages))");
 
   options.add("compression.codec", choice(codec.codec),
          "payload encoding (see [compression](compression.md))");
@@ -165,7 +165,7 @@ void add_exchange(RunConfig& run, Options& options) {
 
   options.add(
       "mixing.step_size", number_or_auto(mixing.step_size, kPositiveFraction),
-      "choco-sgd, deep-squeeze, beer, motef, ada-gossip: consensus step size (gamma in the papers); `auto` derives it from the codec ([details](algorithms.md)). A value that is too large diverges, often only after hundreds of rounds");
+      "choco-sgd, deep-squeeze, beer, motef, ada-gossip: consensus step size (gamma in the papers); `auto` derives it from the codec ([details](algorithms.md#the-step-size)). A value that is too large diverges, often only after hundreds of rounds");
   options.add("mixing.order", choice(mixing.order), "whether the optimizer step (adapt) comes before or after mixing (combine)");
   options.add("mixing.weigh_by_samples", flag(mixing.weigh_by_samples), "weight each peer's gradient by its share of the samples");
   options.add("mixing.replicas", choice(mixing.replicas, {"auto", "per-edge", "aggregate"}),
@@ -305,7 +305,7 @@ void add_trainer(TrainerOptions& trainer, Options& options) {
   options.add("trainer.optimizer.epsilon", number(optimizer.epsilon, kPositive), "added to the denominator for numerical stability",
          kAdamw);
   options.add("trainer.optimizer.lr_scale", number_or_auto(optimizer.lr_scale, kPositive),
-         "learning-rate multiplier that compensates for the small per-peer batch ([details](algorithms.md)); `auto` is sqrt(peers) if models are exchanged and 1 if gradients are",
+         "learning-rate multiplier that compensates for the small per-peer batch ([details](algorithms.md#adam)); `auto` is sqrt(peers) if models are exchanged and 1 if gradients are",
          kAdamw);
 
   options.add("trainer.schedule.kind", choice(schedule.kind, {"constant", "step", "cosine"}),
@@ -373,7 +373,7 @@ void add_process(RunConfig& run, Options& options) {
 
   options.add(
       "membership.mode", choice(membership.mode),
-      "`fixed`: a peer failure ends the run (exit code 5). `elastic`: the other peers continue, and a restarted peer rejoins ([details](algorithms.md))");
+      "`fixed`: a peer failure ends the run (exit code 5). `elastic`: the other peers continue, and a restarted peer rejoins ([details](algorithms.md#elastic-membership))");
   options.add("membership.restarts", count(membership.restarts, {.min = 0, .max = 1'000'000}),
          "maximum number of times that `gossamer run` restarts each peer", kElastic);
   options.add("membership.restart_after", duration(membership.restart_after, {.min = 0, .max = 86'400}),

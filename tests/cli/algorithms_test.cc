@@ -1,4 +1,4 @@
-// `gossamer algorithms`: its text, its JSON, and its table in docs/algorithms.md.
+// Tests the text, JSON and Markdown output of `gossamer algorithms`.
 #include <gtest/gtest.h>
 #include <sys/wait.h>
 
@@ -13,32 +13,32 @@
 namespace gossamer {
 namespace {
 
-struct Ended {
+struct ProcessResult {
   int code = -1;
   std::string output;  // standard output and standard error
 };
 
 std::string binary() {
   const char* path = std::getenv("COMMAND_UNDER_TEST");
-  EXPECT_NE(path, nullptr) << "meson test passes the path of the command";
+  EXPECT_NE(path, nullptr) << "COMMAND_UNDER_TEST is not set; run this test through Meson";
   return path ? path : "";
 }
 
-Ended algorithms_command(const std::string& arguments) {
-  Ended ended;
+ProcessResult algorithms_command(const std::string& arguments) {
+  ProcessResult result;
   std::FILE* pipe = ::popen(("'" + binary() + "' algorithms " + arguments + " 2>&1").c_str(), "r");
-  if (pipe == nullptr) return ended;
+  if (pipe == nullptr) return result;
   char piece[4096];
   for (std::size_t got; (got = std::fread(piece, 1, sizeof piece, pipe)) > 0;)
-    ended.output.append(piece, got);
+    result.output.append(piece, got);
   const int status = ::pclose(pipe);
-  ended.code = WIFEXITED(status) ? WEXITSTATUS(status) : -1;
-  return ended;
+  result.code = WIFEXITED(status) ? WEXITSTATUS(status) : -1;
+  return result;
 }
 
-TEST(Algorithms, TheTableOfThePageIsWhatTheCodeSays) {
+TEST(Algorithms, DocumentedTableIsCurrent) {
   const char* root = std::getenv("SOURCE_ROOT");
-  ASSERT_NE(root, nullptr) << "meson test passes the root of the sources";
+  ASSERT_NE(root, nullptr) << "SOURCE_ROOT must point to the source tree";
   const std::string path = std::string(root) + "/docs/algorithms.md";
   const auto page = read_file(path);
   ASSERT_TRUE(page) << page.error().message;
@@ -46,7 +46,7 @@ TEST(Algorithms, TheTableOfThePageIsWhatTheCodeSays) {
   const std::size_t from = page->find(begin), to = page->find(end);
   ASSERT_NE(from, std::string::npos);
   ASSERT_NE(to, std::string::npos);
-  const Ended now = algorithms_command("--markdown");
+  const ProcessResult now = algorithms_command("--markdown");
   ASSERT_EQ(now.code, 0) << now.output;
   EXPECT_TRUE(page->substr(from, to + end.size() - from) == now.output)
       << "the table is out of date; refresh it with\n"
@@ -54,10 +54,10 @@ TEST(Algorithms, TheTableOfThePageIsWhatTheCodeSays) {
       << "/r /tmp/table' -e '/^" << begin << "/,/^<!-- end of combinations/d' '" << path << "'";
 }
 
-TEST(Algorithms, ProgramsGetEveryCellWithItsReason) {
-  const Ended answer = algorithms_command("--json");
-  ASSERT_EQ(answer.code, 0) << answer.output;
-  const auto json = nlohmann::json::parse(answer.output);
+TEST(Algorithms, JsonListsEveryCombination) {
+  const ProcessResult report = algorithms_command("--json");
+  ASSERT_EQ(report.code, 0) << report.output;
+  const auto json = nlohmann::json::parse(report.output);
   ASSERT_EQ(json.size(), algorithms().size());
   const auto all = choices();
   for (std::size_t i = 0; i < json.size(); ++i) {
@@ -78,14 +78,14 @@ TEST(Algorithms, ProgramsGetEveryCellWithItsReason) {
   EXPECT_EQ(one["name"], "d2");
 }
 
-TEST(Algorithms, PeopleGetTheListTheGridAndTheReasons) {
+TEST(Algorithms, TextListsAlgorithmsAndReasons) {
   const std::string all = algorithms_command("").output;
   for (const Algorithm& algorithm : algorithms()) {
     EXPECT_NE(
         all.find("\n    " + std::string(algorithm.summary) + "\n    " + std::string(algorithm.source) + "\n"),
         std::string::npos)
         << algorithm.name;
-    const Ended one = algorithms_command(std::string(algorithm.name));
+    const ProcessResult one = algorithms_command(std::string(algorithm.name));
     EXPECT_EQ(one.code, 0);
     for (const Choice& choice : choices()) {
       const auto fits = combine(algorithm, {&choice, 1});
@@ -95,8 +95,8 @@ TEST(Algorithms, PeopleGetTheListTheGridAndTheReasons) {
   }
 }
 
-TEST(Algorithms, WhatDoesNotExistSuggestsTheNearest) {
-  const Ended unknown = algorithms_command("chocho-sgd");
+TEST(Algorithms, RejectsInvalidArguments) {
+  const ProcessResult unknown = algorithms_command("chocho-sgd");
   EXPECT_EQ(unknown.code, 2);
   EXPECT_NE(unknown.output.find("did you mean `choco-sgd`?"), std::string::npos) << unknown.output;
   EXPECT_EQ(algorithms_command("d2 --markdown").code, 2);

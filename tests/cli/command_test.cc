@@ -1,5 +1,4 @@
-// The built command as a user meets it, the functions behind `run` and `peer`, and the pages that describe
-// them.
+// Tests the CLI executable, run_command(), and the consistency of the CLI documentation.
 #include <fmt/format.h>
 #include <gtest/gtest.h>
 #include <sys/wait.h>
@@ -51,10 +50,10 @@ class Command : public testing::Test {
     int code = -1;
     std::string output;  // standard output and standard error
   };
-  // Runs the command through a shell; `environment` is "NAME=value ..." of plain words.
+  // Runs the CLI through a shell. `environment` is an unquoted "NAME=value ..." prefix.
   Outcome gossamer(const std::string& arguments, const std::string& environment = "") const {
     const std::string binary = variable("COMMAND_UNDER_TEST");
-    EXPECT_NE(binary, "") << "meson test passes the path of the command";
+    EXPECT_NE(binary, "") << "COMMAND_UNDER_TEST is not set; run this test through Meson";
     Outcome outcome;
     std::FILE* pipe = ::popen(
         ("cd '" + directory_ + "' && " + environment + " '" + binary + "' " + arguments + " 2>&1").c_str(), "r");
@@ -76,13 +75,13 @@ class Command : public testing::Test {
   std::string directory_, file_;
 };
 
-TEST_F(Command, TellsItsVersionAndItsHelp) {
+TEST_F(Command, PrintsVersionAndHelp) {
   EXPECT_EQ(gossamer("--version").output, "gossamer " + std::string(gossamer_version()) + "\n");
   expect("--help", 0, "doctor");
   expect("run --help", 0, "--set");
 }
 
-TEST_F(Command, APartThatWasNotBuiltIsNamedWithItsRemedy) {
+TEST_F(Command, ExplainsMissingToolsExecutable) {
   std::filesystem::copy_file(variable("COMMAND_UNDER_TEST"), directory_ + "/gossamer");
   const std::string alone = "/dev/null; ./gossamer simulate small.yaml";
   const Outcome outcome = gossamer("--version > " + alone);
@@ -90,52 +89,52 @@ TEST_F(Command, APartThatWasNotBuiltIsNamedWithItsRemedy) {
   EXPECT_NE(outcome.output.find("meson compile -C"), std::string::npos) << outcome.output;
 }
 
-TEST_F(Command, WhatIsUnknownOnTheCommandLineSuggestsTheNearest) {
+TEST_F(Command, ReportsUsageErrors) {
   expect("run small.yaml --pers 3", 2, "unknown flag --pers; did you mean `--peers`?");
   expect("peer small.yaml --rendevous=a:1", 2, "unknown flag --rendevous; did you mean `--rendezvous`?");
   expect("docter", 2, "unknown command docter; did you mean `doctor`?");
   expect("", 2, "see: gossamer --help");
   expect("run", 2, "FILE");
-  expect("run small.yaml --set epochs", 2, "--set epochs: a key and a value are needed");
+  expect("run small.yaml --set epochs", 2, "--set epochs: expected KEY=VALUE");
   expect("run small.yaml --peers many", 2, "--peers");
-  expect("run small.yaml --hosts ''", 2, "--hosts: is empty");
+  expect("run small.yaml --hosts ''", 2, "--hosts: must not be empty");
 }
 
-TEST_F(Command, BadRunFilesAndVariablesEndWithTheDocumentedCode) {
+TEST_F(Command, RejectsInvalidConfigAndVariables) {
   expect("run none.yaml", 3, "cannot read none.yaml: no such file or directory");
   expect("run small.yaml --set trainer.epocs=3", 2,
          "--set trainer.epocs=3: trainer.epocs: unknown key; did you mean `epochs`?");
   expect("run small.yaml --set trainer.epocs=3", 2, "did you mean `GOSSAMER_SEED`?", "GOSSAMER_SED=3");
   expect("run small.yaml", 2, "GOSSAMER_LOG: unknown log level `loud`", "GOSSAMER_LOG=loud");
-  expect("run small.yaml --quiet --verbose", 2, "contradict");
+  expect("run small.yaml --quiet --verbose", 2, "mutually exclusive");
   ASSERT_TRUE(write_file_atomically(directory_ + "/bad.yaml", std::string_view("trainer:\n  task: mpl\n")));
   expect("run bad.yaml", 2, "bad.yaml:2:9: trainer.task: unknown value `mpl`; did you mean `mlp`?");
 }
 
-TEST_F(Command, ACommandForPeersIsRejectedWithTheRemedy) {
-  expect("run --", 2, "there is no command after --");
+TEST_F(Command, RejectsInvalidUserCommand) {
+  expect("run --", 2, "expected a command after --");
   expect("run --peers 2 sh train.sh", 2,
-         "unknown argument train.sh; the command of the peers comes after --");
-  expect("run -- sh", 2, "how many peers there are is not known; use --peers, or name a run file");
+         "unknown argument train.sh; put the command to launch after --");
+  expect("run -- sh", 2, "the number of peers is not set; use --peers, or specify a config file");
   expect("run none.yaml -- sh", 3, "cannot read none.yaml");
   expect("run small.yaml -- sh", 2, "use --transport ucx");
-  expect("run --peers 2 -- pyton", 3, "there is no program pyton in the folders of PATH; check its spelling");
-  expect("run --peers 2 -- small.yaml", 3, "write ./small.yaml for the file in this folder");
+  expect("run --peers 2 -- pyton", 3, "program pyton not found in PATH; check the spelling");
+  expect("run --peers 2 -- small.yaml", 3, "use ./small.yaml for the file in the current directory");
   expect("run --peers 2 -- ./small.yaml", 4, "permission denied");
   expect("run --peers 2 --set algoritm=d-psgd -- sh", 2, "unknown key; did you mean `algorithm`?");
-  expect("run --peers 2 --set timeouts={} -- sh", 2, "is a section; a command takes single keys");
-  expect("run --peers 2 --set trainer.epochs=3 -- sh", 2, "has a training loop of its own");
+  expect("run --peers 2 --set timeouts={} -- sh", 2, "is a section; with a command, set individual keys");
+  expect("run --peers 2 --set trainer.epochs=3 -- sh", 2, "only applies to the built-in trainer");
 }
 
-TEST_F(Command, APeerNeedsToKnowItsPlace) {
+TEST_F(Command, PeerRequiresLaunchInfo) {
   expect("peer small.yaml", 2, "use --rank, set GOSSAMER_RANK");
-  expect("peer small.yaml --rank 0 --peers 3 --rendezvous nowhere", 2, "is not a place to meet");
-  // Until the join deadline it would tell the others, if there were some.
+  expect("peer small.yaml --rank 0 --peers 3 --rendezvous nowhere", 2, "invalid rendezvous address");
+  // The peer tries to report its error to the others until the join timeout.
   expect("peer small.yaml --rank 0 --peers 3 --rendezvous 127.0.0.1:7 --set timeouts.join=0.1s", 2,
-         "joins the threads of one process");
+         "only works within one process");
 }
 
-TEST_F(Command, ADirectoryThatHoldsSomethingIsRejected) {
+TEST_F(Command, RejectsNonEmptyOutputDirectory) {
   std::filesystem::create_directory(directory_ + "/out");
   ASSERT_TRUE(write_file_atomically(directory_ + "/out/notes", std::string_view("mine")));
   expect("run small.yaml --out out", 2,
@@ -144,23 +143,23 @@ TEST_F(Command, ADirectoryThatHoldsSomethingIsRejected) {
   ASSERT_TRUE(write_file_atomically(directory_ + "/out/peer-9.jsonl", std::string_view("old")));
   const auto lock = DirectoryLock::take(directory_ + "/out");
   ASSERT_TRUE(lock && prepare_output(*lock, true));
-  EXPECT_TRUE(std::filesystem::exists(directory_ + "/out/notes")) << "not a run's";
-  EXPECT_FALSE(std::filesystem::exists(directory_ + "/out/peer-9.jsonl")) << "of an earlier run";
+  EXPECT_TRUE(std::filesystem::exists(directory_ + "/out/notes")) << "user files must be kept";
+  EXPECT_FALSE(std::filesystem::exists(directory_ + "/out/peer-9.jsonl")) << "old results must be removed";
   EXPECT_EQ(DirectoryLock::take(file_).error().code, Errc::invalid_argument);
 }
 
-TEST_F(Command, ADirectoryOfRunsIsNoRunToWatch) {
+TEST_F(Command, WatchRejectsParentDirectory) {
   std::filesystem::create_directories(directory_ + "/all/one");
   ASSERT_TRUE(write_file_atomically(directory_ + "/all/one/peer-0.jsonl", std::string_view("")));
-  expect("watch all/one", 5, "has ended before its time");
-  expect("watch all", 3, "no run that can be watched");
+  expect("watch all/one", 5, "ended early");
+  expect("watch all", 3, "no active run with a dashboard");
 }
 
-TEST_F(Command, DoctorSpeaksToPeopleAndToPrograms) {
+TEST_F(Command, DoctorPrintsTextAndJson) {
   const Outcome text = gossamer("doctor"), json = gossamer("doctor --json");
   EXPECT_NE(text.output.find("cores"), std::string::npos) << text.output;
   if (!ucx_version().empty() || !ofi_version().empty()) {
-    EXPECT_NE(text.output.find("memory of the host"), std::string::npos) << text.output;
+    EXPECT_NE(text.output.find("host memory"), std::string::npos) << text.output;
   }
   const auto all = nlohmann::json::parse(json.output, nullptr, false);
   ASSERT_FALSE(all.is_discarded()) << json.output;
@@ -176,8 +175,8 @@ TEST_F(Command, DoctorSpeaksToPeopleAndToPrograms) {
     EXPECT_TRUE(names.contains(name)) << name;
 }
 
-// With a stand-in for the CUDA driver, on a stored machine.
-TEST_F(Command, DoctorShowsTheGpuOfAPeerAndWhatItLacks) {
+// Uses a fake CUDA driver and a saved machine topology.
+TEST_F(Command, DoctorReportsGpus) {
   std::filesystem::create_symlink(FAKE_CUDA_DRIVER, directory_ + "/libcuda.so.1");
   const Outcome json =
       gossamer("doctor --json",
@@ -195,10 +194,10 @@ TEST_F(Command, DoctorShowsTheGpuOfAPeerAndWhatItLacks) {
     EXPECT_TRUE(gpu.ends_with(", with mlx5_0 on its PCI switch")) << gpu;
   }
   const std::string ucx = findings["UCX"]["detail"];
-  EXPECT_TRUE(ucx.ends_with("of CUDA devices") || findings["UCX"]["remedy"] != "") << ucx;
+  EXPECT_TRUE(ucx.ends_with("and CUDA memory") || findings["UCX"]["remedy"] != "") << ucx;
 }
 
-// ---- run_command over loopback, with the test's own peers
+// Tests run_command() over loopback with an injected peer function.
 
 class RunCommand : public Command {
  protected:
@@ -212,32 +211,32 @@ class RunCommand : public Command {
   }
 };
 
-TEST_F(RunCommand, StartsEveryPeerOnceAndLeavesTheResolvedRun) {
+TEST_F(RunCommand, StartsEachPeerAndSavesConfig) {
   std::mutex mutex;
   std::set<PeerId> ranks;
   std::set<const void*> hubs;
   const int code = run_command(arguments("a"), [&](const PeerProcess& process) -> Result<> {
     const std::lock_guard lock(mutex);
-    EXPECT_EQ(process.place.peers, 3u);
+    EXPECT_EQ(process.launch.peers, 3u);
     EXPECT_EQ(process.run.trainer.steps, 2u);
-    EXPECT_TRUE(check_rendezvous(process.place.rendezvous));
-    EXPECT_TRUE(ranks.insert(process.place.rank).second);
+    EXPECT_TRUE(check_rendezvous(process.launch.rendezvous));
+    EXPECT_TRUE(ranks.insert(process.launch.rank).second);
     hubs.insert(process.hub.get());
     return {};
   });
   EXPECT_EQ(code, 0);
   EXPECT_EQ(ranks, (std::set<PeerId>{0, 1, 2}));
-  EXPECT_EQ(hubs.size(), 1u) << "all meet at one hub";
+  EXPECT_EQ(hubs.size(), 1u) << "all peers must share one hub";
   EXPECT_FALSE(hubs.contains(nullptr));
   const auto resolved = load_run_config(directory_ + "/a/run.yaml", {.environment = Environment{}});
   ASSERT_TRUE(resolved) << resolved.error().message;
-  EXPECT_EQ(resolved->name, "small") << "the name is that of the first file";
+  EXPECT_EQ(resolved->name, "small") << "the name comes from the original file";
   EXPECT_EQ(resolved->topology.peers, 3u);
 }
 
-TEST_F(RunCommand, APeerThatFailsStopsTheOthersAndGivesTheExitCode) {
+TEST_F(RunCommand, FailedPeerStopsOthersAndSetsExitCode) {
   const int code = run_command(arguments("b"), [&](const PeerProcess& process) -> Result<> {
-    if (process.place.rank == 1) return fail(Errc::diverged, "the loss became infinite");
+    if (process.launch.rank == 1) return fail(Errc::diverged, "the loss became infinite");
     for (int i = 0; i < 1000 && !process.stop->load(); ++i)
       std::this_thread::sleep_for(std::chrono::milliseconds(5));
     EXPECT_TRUE(process.stop->load());
@@ -246,11 +245,11 @@ TEST_F(RunCommand, APeerThatFailsStopsTheOthersAndGivesTheExitCode) {
   EXPECT_EQ(code, 10);
 }
 
-// ---- the pages
+// Returns the contents of a documentation page.
 
 std::string page(const char* name) {
   const auto text = read_file(variable("SOURCE_ROOT") + "/docs/" + name);
-  EXPECT_TRUE(text) << "meson test passes the root of the sources";
+  EXPECT_TRUE(text) << "SOURCE_ROOT must point to the source tree";
   return text.value_or("");
 }
 
@@ -273,7 +272,7 @@ TEST_F(Command, EveryCommandAndFlagIsDocumented) {
   EXPECT_TRUE(commands.contains("run") && commands.contains("peer") && commands.contains("doctor")) << help;
 }
 
-TEST(Pages, EveryExitCodeIsDocumentedInTheWordsOfTheCommand) {
+TEST(Docs, ListExitCodesAndVariables) {
   const std::string text = page("commands.md");
   std::set<int> codes = {126};
   for (int code = 0; code <= static_cast<int>(Errc::internal); ++code)
@@ -286,13 +285,12 @@ TEST(Pages, EveryExitCodeIsDocumentedInTheWordsOfTheCommand) {
     EXPECT_NE(text.find("`" + std::string(reserved) + "`"), std::string::npos) << reserved;
 }
 
-TEST(Pages, TheKeysOfTheRunConfigPageAreThoseOfTheCode) {
+TEST(Docs, KeyReferenceIsCurrent) {
   EXPECT_NE(page("run-file.md").find(options_as_markdown()), std::string::npos)
-      << "the tables are out of date; write the output of `gossamer keys` between the two comments "
-         "`keys` of docs/run-file.md";
+      << "the key reference is out of date; replace it with the output of `gossamer keys`";
 }
 
-TEST(Pages, TheExampleOfTheRunConfigPageIsARun) {
+TEST(Docs, ExampleConfigIsValid) {
   const std::string text = page("run-file.md");
   const std::size_t begin = text.find("```yaml\n"), end = text.find("```", begin + 8);
   ASSERT_NE(end, std::string::npos);

@@ -1,4 +1,4 @@
-// What `gossamer doctor` says of the GPUs of stored machines (machines/README.md).
+// Tests the GPU report of `gossamer doctor` on saved machine topologies (see machines/README.md).
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -16,7 +16,7 @@ using ::testing::ElementsAre;
 using ::testing::HasSubstr;
 using ::testing::IsEmpty;
 
-class DoctorOfGpus : public ::testing::Test {
+class DoctorGpus : public ::testing::Test {
  protected:
   void SetUp() override {
     if (!gpus_on_bus()) GTEST_SKIP() << "needs hwloc: tools/setup run installs libhwloc-dev";
@@ -27,7 +27,7 @@ class DoctorOfGpus : public ::testing::Test {
     EXPECT_TRUE(gpus) << name << " does not load";
     return gpus.value_or(std::vector<Gpu>{});
   }
-  // As CUDA shows them: some of a machine, in any order, without places.
+  // Returns GPUs as CUDA reports them, without NIC information.
   static std::vector<Gpu> visible(const std::vector<std::string>& buses) {
     std::vector<Gpu> gpus;
     for (const std::string& bus : buses) gpus.push_back({"H100", bus, {}, {}});
@@ -35,7 +35,7 @@ class DoctorOfGpus : public ::testing::Test {
   }
 };
 
-TEST_F(DoctorOfGpus, EachOfADgxHasACardOnItsSwitch) {
+TEST_F(DoctorGpus, FindsNicOnSamePciSwitch) {
   std::vector<std::string> nics;
   for (const Gpu& gpu : machine("dgx-h100")) {
     ASSERT_EQ(gpu.nics.size(), 1u) << gpu.bus;
@@ -46,7 +46,7 @@ TEST_F(DoctorOfGpus, EachOfADgxHasACardOnItsSwitch) {
               ElementsAre("mlx5_0", "mlx5_3", "mlx5_4", "mlx5_5", "mlx5_6", "mlx5_9", "mlx5_10", "mlx5_11"));
 }
 
-TEST_F(DoctorOfGpus, TheNearestCardMayBeOnAnotherSocket) {
+TEST_F(DoctorGpus, WarnsAboutNicOnOtherSocket) {
   const std::vector<Gpu> gpus = machine("sl390s");
   ASSERT_EQ(gpus.size(), 3u);
   EXPECT_EQ(gpus[0].bus, "0000:06:00.0");
@@ -59,14 +59,14 @@ TEST_F(DoctorOfGpus, TheNearestCardMayBeOnAnotherSocket) {
   EXPECT_THAT(finding.remedy, HasSubstr("CUDA_VISIBLE_DEVICES"));
 }
 
-TEST_F(DoctorOfGpus, WithoutRdmaAnEthernetInterfaceIsTheCard) {
+TEST_F(DoctorGpus, FallsBackToEthernet) {
   const std::vector<Gpu> gpus = machine("one-gpu");
   ASSERT_EQ(gpus.size(), 1u);
   EXPECT_THAT(gpus[0].nics, ElementsAre("eth0"));
   EXPECT_THAT(machine("no-gpu"), IsEmpty());
 }
 
-TEST_F(DoctorOfGpus, APeerUsesTheVisibleOneOfItsLocalRank) {
+TEST_F(DoctorGpus, SelectsGpuByLocalRank) {
   const std::vector<Gpu> all = machine("dgx-h100");
   // CUDA_VISIBLE_DEVICES=7,0
   const Finding finding = describe_gpus(visible({"0000:df:00.0", "0000:1b:00.0"}), all, 3);
@@ -76,7 +76,7 @@ TEST_F(DoctorOfGpus, APeerUsesTheVisibleOneOfItsLocalRank) {
   EXPECT_EQ(finding.remedy, "");
 }
 
-TEST_F(DoctorOfGpus, ThoseWithoutADriverAreNamedWithTheRemedy) {
+TEST_F(DoctorGpus, ReportsMissingDriver) {
   const Finding finding = describe_gpus({}, machine("one-gpu"), 0);
   EXPECT_EQ(finding.state, Finding::State::missing);
   EXPECT_THAT(finding.detail, HasSubstr("1 on the PCI bus"));
@@ -85,7 +85,7 @@ TEST_F(DoctorOfGpus, ThoseWithoutADriverAreNamedWithTheRemedy) {
   EXPECT_EQ(describe_gpus({}, machine("no-gpu"), 0).detail, "0");
 }
 
-TEST(DoctorWithoutHwloc, SaysHowToSeeTheCards) {
+TEST(DoctorWithoutHwloc, SuggestsInstallingHwloc) {
   const Finding finding = describe_gpus({{"H100", "0000:1b:00.0", {}, {}}}, std::nullopt, 0);
   EXPECT_THAT(finding.items, ElementsAre("GPU 0, H100, at 0000:1b:00.0"));
   EXPECT_THAT(finding.remedy, HasSubstr("libhwloc-dev"));

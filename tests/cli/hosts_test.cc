@@ -11,18 +11,18 @@
 namespace gossamer {
 namespace {
 
-// "n1 4, n2 4"
+// Returns the hosts and their peer counts ("n1 4, n2 4"), or the error message.
 std::string hosts_in(const std::string& text, std::optional<std::size_t> peers = {}, std::size_t all = 0) {
   auto hosts = parse_hosts(text, &peers);
   if (!hosts) return hosts.error().message;
   distribute_peers(*hosts, peers.value_or(all));
-  std::string said;
+  std::string reported;
   for (const Host& host : *hosts)
-    said += (said.empty() ? "" : ", ") + host.name + " " + std::to_string(host.peers);
-  return said;
+    reported += (reported.empty() ? "" : ", ") + host.name + " " + std::to_string(host.peers);
+  return reported;
 }
 
-TEST(Hosts, AreNamedOnTheCommandLine) {
+TEST(Hosts, ParsesList) {
   EXPECT_EQ(hosts_in("n1:4,me@n2:2"), "n1 4, me@n2 2");
   EXPECT_EQ(hosts_in("10.0.0.1:1,[fe80::1]:3"), "10.0.0.1 1, fe80::1 3");
   EXPECT_EQ(hosts_in("n1,n2,fe80::1", {}, 8), "n1 3, n2 3, fe80::1 2");
@@ -30,7 +30,7 @@ TEST(Hosts, AreNamedOnTheCommandLine) {
   EXPECT_EQ(hosts_in("n1,n2,n3", 2), "n1 1, n2 1") << "no more hosts than peers";
 }
 
-TEST(Hosts, AreReadFromAFile) {
+TEST(Hosts, ParsesHostfile) {
   const test::TempDir directory;
   const std::string file = directory / "machines";
   ASSERT_TRUE(write_file_atomically(
@@ -44,16 +44,16 @@ TEST(Hosts, MergesRepeatedNames) {
   EXPECT_EQ(hosts_in("n1:1,n2:2,n1:3"), "n1 4, n2 2");
 }
 
-TEST(Hosts, AMistakeIsExplained) {
+TEST(Hosts, RejectsInvalidEntries) {
   for (const char* wrong :
        {"n1:0", "n1:four", "-oProxyCommand=touch", ":4", "n1:4000000", "n[2-1]", "n[1", "n1 2"})
-    EXPECT_THAT(hosts_in(wrong), testing::HasSubstr("is no host; write for instance n1:4")) << wrong;
-  EXPECT_THAT(hosts_in(","), testing::HasSubstr("there is no host in `,`"));
-  EXPECT_THAT(hosts_in("n1:4,n2"), testing::HasSubstr("to all hosts, or to none; n2 has none"));
-  EXPECT_THAT(hosts_in("n1:4,n2:4", 6), testing::HasSubstr("--hosts has 8 peers and --peers 6"));
+    EXPECT_THAT(hosts_in(wrong), testing::HasSubstr("expected HOST or HOST:PEERS, e.g. n1:4")) << wrong;
+  EXPECT_THAT(hosts_in(","), testing::HasSubstr("no hosts found in `,`"));
+  EXPECT_THAT(hosts_in("n1:4,n2"), testing::HasSubstr("for all hosts or for none; n2 has none"));
+  EXPECT_THAT(hosts_in("n1:4,n2:4", 6), testing::HasSubstr("--hosts specifies 8 peers but --peers is 6"));
 }
 
-TEST(Hosts, AreThoseOfTheRunThatGoesOn) {
+TEST(Hosts, AreRestoredOnResume) {
   const test::TempDir directory;
   const auto again = [&](std::optional<std::size_t> peers) {
     auto hosts = load_hosts(directory.path(), &peers);
@@ -66,10 +66,10 @@ TEST(Hosts, AreThoseOfTheRunThatGoesOn) {
   EXPECT_EQ(again({}), " on n1 (0 to 2), fe80::1 (3)");
   EXPECT_EQ(again(2), " on n1 (0), fe80::1 (1)") << "--peers";
   ASSERT_TRUE(save_hosts(directory.path(), {}));
-  EXPECT_EQ(again({}), "") << "a run without hosts follows";
+  EXPECT_EQ(again({}), "") << "a local run clears the saved hosts";
 }
 
-TEST(Orders, ArriveAsTheyWere) {
+TEST(LaunchRequest, RoundTrips) {
   const LaunchRequest request{.kind = LaunchRequest::Kind::launch,
                     .environment = {{"NAME", "not UTF-8: \xff\n"}},
                     .arguments = {{"a", ""}, {"b"}},
@@ -83,11 +83,11 @@ TEST(Orders, ArriveAsTheyWere) {
   EXPECT_EQ(pack(*read), pack(request));
   EXPECT_EQ(read->environment, request.environment);
   char rest[8];
-  EXPECT_EQ(::read(ends[0], rest, sizeof rest), 4) << "what follows is left alone";
+  EXPECT_EQ(::read(ends[0], rest, sizeof rest), 4) << "trailing bytes must not be consumed";
   ASSERT_TRUE(write_all(ends[1], "0.0.1 5\n", "pipe"));
   EXPECT_EQ(read_launch_request(ends[0]).error().code, Errc::version);
   ::close(ends[1]);
-  EXPECT_FALSE(read_launch_request(ends[0])) << "nothing comes any more";
+  EXPECT_FALSE(read_launch_request(ends[0])) << "end of input";
   ::close(ends[0]);
 }
 

@@ -21,7 +21,7 @@ using test::sample_run;
 using test::TempDir;
 using testing::HasSubstr;
 
-void leave(const ReportRun& run, const std::string& directory) {
+void write_run(const ReportRun& run, const std::string& directory) {
   std::filesystem::create_directories(directory);
   ASSERT_TRUE(write_summary(directory + "/summary.json", run.summary));
   for (const PeerSummary& peer : run.summary.peers) {
@@ -39,41 +39,41 @@ void leave(const ReportRun& run, const std::string& directory) {
   put(directory + "/peer-0.log", "not records\n");
 }
 
-TEST(ReportCommand, ReadsWhatRunsLeaveBehind) {
+TEST(ReportCommand, ReadsOutputDirectories) {
   const TempDir dir;
-  leave(sample_run("", 3, 20), dir / "dense");
-  leave(sample_run("", 3, 20, 0.01), dir / "sparse");
+  write_run(sample_run("", 3, 20), dir / "dense");
+  write_run(sample_run("", 3, 20, 0.01), dir / "sparse");
   const auto run = read_output_dir(dir / "sparse/");
   ASSERT_TRUE(run) << run.error().message;
   EXPECT_EQ(run->records.size(), 60u);
   EXPECT_EQ(run->run_yaml, "algorithm: d-psgd\n");
 
-  const auto answer = make_report({.directories = {dir / "dense", dir / "sparse"}, .output = dir / "out.html"});
-  ASSERT_TRUE(answer) << answer.error().message;
-  EXPECT_THAT(answer->table, HasSubstr("\ndense"));
-  EXPECT_THAT(answer->table, HasSubstr("10.0 kB         1.00 %"));
-  EXPECT_THAT(answer->json, HasSubstr("\"name\": \"sparse\""));
+  const auto report = make_report({.directories = {dir / "dense", dir / "sparse"}, .output = dir / "out.html"});
+  ASSERT_TRUE(report) << report.error().message;
+  EXPECT_THAT(report->table, HasSubstr("\ndense"));
+  EXPECT_THAT(report->table, HasSubstr("10.0 kB         1.00 %"));
+  EXPECT_THAT(report->json, HasSubstr("\"name\": \"sparse\""));
   const std::string page = contents(dir / "out.html");
   EXPECT_THAT(page, HasSubstr("<title>Comparison of 2 runs</title>"));
   EXPECT_THAT(page, HasSubstr("data:image/svg+xml;base64,"));
   EXPECT_THAT(page, HasSubstr("data-name=\"sparse\""));
 }
 
-TEST(ReportCommand, ADirectoryOfRunsStandsForThem) {
+TEST(ReportCommand, ExpandsParentDirectory) {
   const TempDir dir;
-  leave(sample_run("", 1, 5), dir / "b");
-  leave(sample_run("", 1, 5), dir / "a");
-  const auto answer = make_report({.directories = {dir.path()}});
-  ASSERT_TRUE(answer) << answer.error().message;
-  EXPECT_EQ(answer->page, dir / "report.html");
-  EXPECT_LT(answer->table.find("\na "), answer->table.find("\nb "));
-  leave(sample_run("", 1, 5), dir / "b/a");
+  write_run(sample_run("", 1, 5), dir / "b");
+  write_run(sample_run("", 1, 5), dir / "a");
+  const auto report = make_report({.directories = {dir.path()}});
+  ASSERT_TRUE(report) << report.error().message;
+  EXPECT_EQ(report->page, dir / "report.html");
+  EXPECT_LT(report->table.find("\na "), report->table.find("\nb "));
+  write_run(sample_run("", 1, 5), dir / "b/a");
   const auto twice = make_report({.directories = {dir / "a", dir / "b/a", dir / "a"}, .output = dir / "r.html"});
   ASSERT_TRUE(twice);
   EXPECT_THAT(twice->table, HasSubstr("/a "));
 }
 
-TEST(ReportCommand, SaysWhatIsMissing) {
+TEST(ReportCommand, ReportsMissingFiles) {
   const TempDir dir;
   EXPECT_EQ(make_report({.directories = {dir / "no"}}).error().code, Errc::not_found);
   EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message,
@@ -85,45 +85,45 @@ TEST(ReportCommand, SaysWhatIsMissing) {
   EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message, HasSubstr("summary.json: "));
 }
 
-TEST(ReportCommand, ARunWithoutASummaryIsShownAsFarAsItCame) {
+TEST(ReportCommand, ShowsUnfinishedRun) {
   const TempDir dir;
-  leave(sample_run("", 2, 5), dir / "ended");
-  leave(sample_run("", 2, 5), dir / "stopped");
+  write_run(sample_run("", 2, 5), dir / "ended");
+  write_run(sample_run("", 2, 5), dir / "stopped");
   std::filesystem::remove(dir / "stopped/summary.json");
   put(dir / "stopped/run.yaml", "algorithm: choco-sgd\ntopology: {family: ring, peers: 2}\n");
-  const auto answer = make_report({.directories = {dir.path()}});
-  ASSERT_TRUE(answer) << answer.error().message;
-  EXPECT_THAT(answer->table,
+  const auto report = make_report({.directories = {dir.path()}});
+  ASSERT_TRUE(report) << report.error().message;
+  EXPECT_THAT(report->table,
               testing::ContainsRegex("\nstopped, not ended +- +90.00 % +0.2 +- +5.00 kB +- +5.01 s"));
-  EXPECT_EQ(answer->table.find("ended, not ended"), std::string::npos);
-  const std::string page = contents(answer->page);
+  EXPECT_EQ(report->table.find("ended, not ended"), std::string::npos);
+  const std::string page = contents(report->page);
   EXPECT_THAT(page, HasSubstr("stopped, not ended"));
   EXPECT_THAT(page, HasSubstr("choco-sgd"));
-  const auto json = nlohmann::json::parse(answer->json);
+  const auto json = nlohmann::json::parse(report->json);
   EXPECT_FALSE(json[0]["summary"].contains("ended"));
   EXPECT_EQ(json[1]["summary"]["ended"], false);
   EXPECT_EQ(json[1]["summary"]["peers"][1]["steps"], 50);
 }
 
-TEST(ReportCommand, SetsHowTheProcessEnds) {
+TEST(ReportCommand, SetsExitCode) {
   const TempDir dir;
-  leave(sample_run("", 1, 5), dir / "a");
-  const auto run = [](std::vector<std::string> words) {
+  write_run(sample_run("", 1, 5), dir / "a");
+  const auto run = [](std::vector<std::string> args) {
     testing::internal::CaptureStdout();
     testing::internal::CaptureStderr();
     const int code =
-        run_command_line({.name = "gossamer", .help = "", .commands = {report_command()}}, words);
+        run_command_line({.name = "gossamer", .help = "", .commands = {report_command()}}, args);
     return std::tuple(code, testing::internal::GetCapturedStdout(), testing::internal::GetCapturedStderr());
   };
   const auto [good, out, quiet] = run({"report", dir / "a", "-o", dir / "x.html"});
   EXPECT_EQ(good, 0);
   EXPECT_THAT(out, HasSubstr("wrote " + (dir / "x.html")));
   EXPECT_EQ(quiet, "");
-  const auto [bad, nothing, why] = run({"report", dir / "b"});
+  const auto [bad, nothing, error] = run({"report", dir / "b"});
   EXPECT_EQ(bad, 3);
   EXPECT_EQ(nothing, "");
-  EXPECT_THAT(why, HasSubstr("gossamer report: "));
-  const auto [json, object, silence] = run({"report", "--json", dir / "a", "--output", dir / "x.html"});
+  EXPECT_THAT(error, HasSubstr("gossamer report: "));
+  const auto [json, object, json_stderr] = run({"report", "--json", dir / "a", "--output", dir / "x.html"});
   EXPECT_EQ(json, 0);
   EXPECT_THAT(object, testing::StartsWith("[\n"));
 }

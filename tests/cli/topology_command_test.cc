@@ -1,4 +1,4 @@
-// `gossamer topology make|check|draw|design`, through the same parser as the command.
+// Tests the `gossamer topology` subcommands through the real argument parser.
 #include <gtest/gtest.h>
 #include <unistd.h>
 
@@ -33,13 +33,13 @@ class TopologyCommand : public ::testing::Test {
     return text.str();
   }
 
-  // Returns the exit code; what was printed is in out_ and err_.
-  int run(std::vector<std::string> words) {
-    words.insert(words.begin(), "topology");
+  // Returns the exit code and captures the output in out_ and err_.
+  int run(std::vector<std::string> args) {
+    args.insert(args.begin(), "topology");
     ::testing::internal::CaptureStdout();
     ::testing::internal::CaptureStderr();
     const int code =
-        run_command_line({.name = "gossamer", .help = "", .commands = {topology_command()}}, words);
+        run_command_line({.name = "gossamer", .help = "", .commands = {topology_command()}}, args);
     std::fflush(stdout);
     out_ = ::testing::internal::GetCapturedStdout();
     err_ = ::testing::internal::GetCapturedStderr();
@@ -50,7 +50,7 @@ class TopologyCommand : public ::testing::Test {
   std::string out_, err_;
 };
 
-TEST_F(TopologyCommand, MakesAFileThatCheckReads) {
+TEST_F(TopologyCommand, MakeOutputPassesCheck) {
   ASSERT_EQ(
       run({"make", "torus", "--peers", "32", "--shape", "4x8", "--weights", "lazy", "-o", path("t.yaml")}), 0)
       << err_;
@@ -68,7 +68,7 @@ TEST_F(TopologyCommand, MakesAFileThatCheckReads) {
   EXPECT_NE(out_.find("dense"), std::string::npos) << out_;
 }
 
-TEST_F(TopologyCommand, ChecksSayOfEveryAlgorithmWhatARunOnThatTopologySays) {
+TEST_F(TopologyCommand, CheckAgreesWithRunValidation) {
   const std::map<std::string, std::string> files = {
       {"ring", "{peers: 8, family: ring}"},
       {"lazy", "{peers: 8, family: ring, weights: lazy}"},
@@ -85,23 +85,23 @@ TEST_F(TopologyCommand, ChecksSayOfEveryAlgorithmWhatARunOnThatTopologySays) {
     const std::string file = path(name + ".yaml");
     std::ofstream(file) << text;
     ASSERT_EQ(run({"check", file, "--json"}), 0) << err_;
-    const auto said = nlohmann::json::parse(out_)["algorithms"];
-    EXPECT_EQ(said.size(), algorithms().size());
+    const auto reported = nlohmann::json::parse(out_)["algorithms"];
+    EXPECT_EQ(reported.size(), algorithms().size());
     for (const Algorithm& algorithm : algorithms()) {
       const std::string word(algorithm.name);
       const auto run_config = parse_run_config("{algorithm: " + word + ", trainer: {task: quadratic}}", "run",
                                            {.sets = {{"topology.file", file}}, .environment = Environment{}});
       ASSERT_TRUE(run_config) << run_config.error().message;
       const auto starts = check_compatibility(*run_config);
-      EXPECT_EQ(said[word]["fits"], starts.has_value()) << word << " on " << name;
-      EXPECT_EQ(said[word]["reason"], starts ? "" : starts.error().message) << word << " on " << name;
+      EXPECT_EQ(reported[word]["fits"], starts.has_value()) << word << " on " << name;
+      EXPECT_EQ(reported[word]["reason"], starts ? "" : starts.error().message) << word << " on " << name;
       accepted[word] += starts.has_value();
     }
   }
-  for (const auto& [word, count] : accepted) EXPECT_GT(count, 0u) << word << " fits no topology";
+  for (const auto& [word, count] : accepted) EXPECT_GT(count, 0u) << word << " supports none of the topologies";
 }
 
-TEST_F(TopologyCommand, MakesEveryKindOfOptionAndWritesToStandardOutput) {
+TEST_F(TopologyCommand, MakeAcceptsAllOptionTypes) {
   ASSERT_EQ(run({"make", "static-exponential", "--peers", "8", "--symmetric"}), 0) << err_;
   EXPECT_EQ(out_, "peers: 8\ngraph: {family: static-exponential, symmetric: true}\nseed: 1\n");
   ASSERT_EQ(run({"make", "circulant", "--peers", "9", "--hops", "1,3", "--seed", "5"}), 0) << err_;
@@ -110,7 +110,7 @@ TEST_F(TopologyCommand, MakesEveryKindOfOptionAndWritesToStandardOutput) {
   EXPECT_NE(out_.find("probability: 0.5"), std::string::npos);
 }
 
-TEST_F(TopologyCommand, DrawsAndLeavesNoHalfFile) {
+TEST_F(TopologyCommand, DrawLeavesNoPartialFiles) {
   ASSERT_EQ(run({"make", "ring", "--peers", "5", "-o", path("r.yaml")}), 0);
   ASSERT_EQ(run({"draw", path("r.yaml"), "-o", path("r.svg"), "--title", "five"}), 0) << err_;
   EXPECT_TRUE(read("r.svg").starts_with("<svg"));
@@ -125,24 +125,24 @@ TEST_F(TopologyCommand, DrawsAndLeavesNoHalfFile) {
   EXPECT_EQ(files, 3u) << "a temporary file was left behind";
 }
 
-TEST_F(TopologyCommand, DesignsForANetworkAndDrawsItsRacks) {
+TEST_F(TopologyCommand, DesignsAndDrawsForNetwork) {
   std::ofstream(path("net.yaml"))
       << "card_bandwidth: 1 Gbit/s\nracks: [{peers: 0-3, uplink: 50 Mbit/s}, {peers: "
          "4-7, uplink: 50 Mbit/s}]\n";
   const std::vector<std::string> design = {"design", "--network", path("net.yaml"), "--peers", "8"};
-  auto words = design;
+  auto args = design;
   for (const std::string& word :
        {std::string("-o"), path("best.yaml"), std::string("--draw"), path("best.svg")})
-    words.push_back(word);
-  ASSERT_EQ(run(words), 0) << err_;
+    args.push_back(word);
+  ASSERT_EQ(run(args), 0) << err_;
   EXPECT_NE(out_.find("one-peer-hypercube"), std::string::npos) << out_;
   const auto best = load_topology(path("best.yaml"));
   ASSERT_TRUE(best) << best.error().message;
   EXPECT_NE(best->name.find("inside"), std::string::npos) << best->name;
   EXPECT_NE(read("best.svg").find("uplink 50 Mbit/s"), std::string::npos);
-  words = design;
-  words.push_back("--json");
-  ASSERT_EQ(run(words), 0) << err_;
+  args = design;
+  args.push_back("--json");
+  ASSERT_EQ(run(args), 0) << err_;
   const auto all = nlohmann::json::parse(out_);
   EXPECT_EQ(all[0]["name"], best->name);
   EXPECT_EQ(all[0]["relative_time"], 1);
@@ -150,13 +150,13 @@ TEST_F(TopologyCommand, DesignsForANetworkAndDrawsItsRacks) {
   ASSERT_EQ(run({"draw", path("best.yaml"), "-o", path("again.svg"), "--network", path("net.yaml")}), 0)
       << err_;
   EXPECT_EQ(read("again.svg"), read("best.svg"));
-  words = design;
-  words.back() = "6";
-  EXPECT_EQ(run(words), 2);
+  args = design;
+  args.back() = "6";
+  EXPECT_EQ(run(args), 2);
   EXPECT_NE(err_.find("peer 6"), std::string::npos) << err_;
 }
 
-TEST_F(TopologyCommand, RejectsWithTheDocumentedExitCodeAndARemedy) {
+TEST_F(TopologyCommand, RejectsInvalidInput) {
   EXPECT_EQ(run({"make", "hypercube", "--peers", "6", "-o", path("x.yaml")}), 2);
   EXPECT_NE(err_.find("4 or 8"), std::string::npos) << err_;
   EXPECT_FALSE(std::filesystem::exists(path("x.yaml")));

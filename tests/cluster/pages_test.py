@@ -111,7 +111,7 @@ def test_slurm():
     cluster().hosts[1].run('kill', '-KILL', victim)
     wait_until(lambda: state() == 'PENDING', 'the job to be queued again after the loss of a peer')
     assert re.findall(r'(.*)gossamer: peer \d on n2 \(pid \d+\) is gone', log.read_text()) == ['[peer 0] '], log.read_text()
-    assert re.search(r'gossamer: `gossamer peer out/run-\d+.0 --resume` goes on after step', log.read_text()), log.read_text()
+    assert re.search(r'gossamer: run `gossamer peer out/run-\d+.0 --resume` to resume from step', log.read_text()), log.read_text()
     slurm().run('scontrol', 'update', f'jobid={job}', 'starttime=now+2')
     wait_until((out / 'model.safetensors').exists, 'the model', 60)
     assert resume_count() == 2, log.read_text()

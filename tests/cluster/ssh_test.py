@@ -54,7 +54,7 @@ def test_forwards_directory_environment_and_key():
     assert reports == [f"{rank} of 4 on n{2 + rank // 2}: it's \n mine, 5, 3 threads, key right\n" for rank in range(4)], reports
     lines = output.splitlines()
     assert 'on standard output' in lines and '[peer 3] the batch is empty' in lines, output
-    assert lines[-1] == 'gossamer: peer 3 (n3) ended with exit code 77; its last line: the batch is empty', output
+    assert lines[-1] == 'gossamer: peer 3 (n3) exited with code 77; last output: the batch is empty', output
 
 
 def test_ipv6_only_network():
@@ -79,7 +79,7 @@ def test_reports_failing_peer():
     for _ in range(3):
         output = wait_for(start(GOSSAMER, 'run', 'failing', '--resume', '--set', 'trainer.hidden=[32]', '--quiet', GOSSAMER_SSH=ssh().command), 2)
         last = output.splitlines()[-1]
-        assert 'ended with exit code 2' in last and 'this is another model' in last, output
+        assert 'exited with code 2' in last and 'this is another model' in last, output
 
 
 def test_no_shared_file_system():
@@ -126,12 +126,12 @@ def test_signal_during_startup():
     wait_until(lambda: cluster().hosts[0].processes('^sleep 2'), 'the ssh probe of n2')
     signal_launcher('early', 'TERM')
     output = wait_for(process, 130)
-    assert 'stopped by a signal' in output and 'has not answered' not in output and not (cluster().directory / 'early').exists(), output
+    assert 'stopped by a signal' in output and 'did not reply' not in output and not (cluster().directory / 'early').exists(), output
 
 
 def test_rejects_conflicting_peer_counts():
     output = wait_for(run('never', 'n1:2,n2:1', '--set', 'topology.peers=4'), 2)
-    assert 'there are 3 peers by --hosts or --peers, but 4 by --set topology.peers' in output, output
+    assert '--hosts or --peers specifies 3 peers, which conflicts with 4 from --set topology.peers' in output, output
 
 
 def test_peers_exit_with_launcher():
@@ -150,7 +150,7 @@ def test_reports_killed_peer():
     cause, remedy = output.splitlines()[-2:]
     assert cause.startswith('gossamer: peer 3 (n3) was killed by signal 9 (Killed)'), output
     assert output.count('peer 3 on n3') == 1, f'exactly one peer must report the failure:\n{output}'
-    assert re.fullmatch(r'gossamer: `gossamer run victim --resume` goes on after step \d+', remedy), output
+    assert re.fullmatch(r'gossamer: run `gossamer run victim --resume` to resume from step \d+', remedy), output
     assert not processes('gossamer peer .*--out victim')
 
 
@@ -173,7 +173,7 @@ def test_frozen_host():
     assert len(remote) == 2, remote
     cluster().hosts[2].run('kill', '-STOP', *remote)
     output = wait_for(process, 5)
-    assert 'gossamer: lost the connection to n3, so processes of the run may be left there\n' in output and 'were killed' not in output, output
+    assert 'gossamer: lost the connection to n3; its peers may still be running\n' in output and 'were killed' not in output, output
     cluster().hosts[2].run('sh', '-c', f'kill -CONT {" ".join(remote)} || true')  # they may already have exited
     wait_until(lambda: not processes('gossamer peer .*--out frozen'), 'its processes to exit')
 
@@ -183,7 +183,7 @@ def test_elastic_run_restarts_peer():
     victim = cluster().hosts[2].processes('gossamer peer .*--out elastic')[0].split()[0]
     cluster().hosts[2].run('kill', '-KILL', victim)
     output = wait_for(process)
-    assert 'peer 3 (n3) was killed by signal 9 (Killed); it is started again' in output and 'peer 3 is back' in output, output
+    assert 'peer 3 (n3) was killed by signal 9 (Killed); restarting it' in output and 'peer 3 is back' in output, output
 
 
 def test_elastic_run_survives_host_loss():
@@ -195,7 +195,7 @@ def test_elastic_run_survives_host_loss():
     [remote] = cluster().hosts[2].processes('gossamer host$')
     cluster().hosts[2].run('kill', '-KILL', remote.split()[0])
     output = wait_for(process)
-    assert 'the run goes on without that host, if enough peers are left' in output and (cluster().directory / 'less/model.safetensors').exists(), output
+    assert 'continuing without that host if enough peers remain' in output and (cluster().directory / 'less/model.safetensors').exists(), output
 
 
 def test_lost_ssh_connection():
@@ -217,10 +217,10 @@ def test_resume_without_lost_host():
     cluster().set_links(2)
     try:
         cause, remedy = wait_for(process, 5).splitlines()[-2:]
-        assert cause == 'gossamer: lost the connection to n3, so processes of the run may be left there', cause
-        assert remedy.startswith('gossamer: `gossamer run lost --resume` goes on after step '), remedy
+        assert cause == 'gossamer: lost the connection to n3; its peers may still be running', cause
+        assert remedy.startswith('gossamer: run `gossamer run lost --resume` to resume from step '), remedy
         output = wait_for(start(GOSSAMER, 'run', 'lost', '--resume', GOSSAMER_SSH=ssh().command), 7)
-        assert 'cannot reach n3 (' in output and '--hosts names others' in output, output
+        assert 'cannot reach n3 (' in output and 'to use others, pass e.g. --hosts' in output, output
         wait_for(start(GOSSAMER, 'run', 'lost', '--resume', '--hosts', 'n1:2,n2:2', GOSSAMER_SSH=ssh().command))
         assert_reference_model('lost')
     finally:
@@ -237,7 +237,7 @@ def test_data_network_failure():
     finally:
         cluster().set_links(2, 'up', networks=[1])
     assert process.returncode in (5, 6) and 'all peers have waited for each other for' in output, output
-    assert re.search(r'\ngossamer: `gossamer run apart --resume` goes on after step \d+\n$', output), output
+    assert re.search(r'\ngossamer: run `gossamer run apart --resume` to resume from step \d+\n$', output), output
 
 
 def test_full_disk_on_one_host():
@@ -276,14 +276,14 @@ def test_rejects_unusable_host():
         assert not (cluster().directory / 'never').exists()
         for item in args:
             assert item in output, f'{item} is not in:\n{output}'
-    assert_rejected('n1:1,n4:1', 'cannot reach n4 (', '`ssh n4 true` has to work without a question')
+    assert_rejected('n1:1,n4:1', 'cannot reach n4 (', '`ssh n4 true` must work without a prompt')
     assert_rejected('n1:1,10.80.0.9:1,n5:1', 'cannot reach 10.80.0.9 (', 'cannot reach n5 (')
     output = wait_for(start(GOSSAMER, 'run', '--hosts', 'n2:1', 'run.yaml', GOSSAMER_SSH='no-such-ssh -v'), 7)
-    assert 'cannot start ssh here (' in output and 'no-such-ssh: not found' in output, output
+    assert 'cannot start ssh (' in output and 'no-such-ssh: not found' in output, output
     program, other = Path(GOSSAMER), cluster().directory / 'other'
     other.mkdir()
     with mounted(other, program.parent):
-        assert_rejected('n1:1,n3:1', 'n3 cannot start gossamer (', f'install the same version there as {program}')
+        assert_rejected('n1:1,n3:1', 'n3 cannot start gossamer (', f'install the same version there at {program}')
     other = other / 'program'
     other.write_text('#!/bin/sh\necho "gossamer: unknown command host" >&2\necho "see: gossamer --help" >&2\nexit 2')
     other.chmod(0o755)

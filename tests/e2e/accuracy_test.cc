@@ -1,5 +1,5 @@
-// Gossip learns as much as all-reduce, even if it sends only a few per cent of the bytes.  Measured by the
-// mean model of 8 peers on the digits.
+// Checks that gossip matches the accuracy of all-reduce, even with strong compression. Evaluates the averaged
+// model of 8 peers on the digits dataset.
 #include <gtest/gtest.h>
 
 #include "tests/e2e/command.h"
@@ -10,7 +10,7 @@ namespace {
 struct Method {
   const char* label;
   const char* example;
-  Words sets;
+  Args sets;
 };
 
 const Method kAllReduce = {"all-reduce", "all-reduce", {}};
@@ -23,42 +23,42 @@ const std::vector<Method> kGossip = {
     {"choco-sgd, qsgd 4 bits", "choco-sgd", {}},
 };
 
-// The accuracy of the mean model, averaged over the seeds.  Loopback is enough, because every transport gives
-// the same bits.
+// Returns the mean accuracy over the seeds, in percent. Loopback suffices, because all transports give
+// bitwise identical results.
 double accuracy(const Method& method, int seeds, int epochs) {
   const Scratch scratch;
   double sum = 0;
   for (int seed = 1; seed <= seeds; ++seed) {
     const std::string out = scratch / std::to_string(seed);
-    Words sets = {"transport={backend: loopback}",     "topology={family: ring, peers: 8}",
+    Args sets = {"transport={backend: loopback}",     "topology={family: ring, peers: 8}",
                   "trainer.schedule.kind=cosine",   "trainer.epochs=" + std::to_string(epochs),
                   "report.evaluate_every_epochs=0", "seed=" + std::to_string(seed)};
     if (method.example == kAllReduce.example) sets[1] = "topology={family: complete, peers: 8}";
     sets.insert(sets.end(), method.sets.begin(), method.sets.end());
-    const Ended run = gossamer(digits(method.example, out, sets), scratch);
+    const ProcessResult run = gossamer(digits(method.example, out, sets), scratch);
     EXPECT_EQ(run.code, 0) << run.err;
     sum += summary(out)["mean_model"]["accuracy"].get<double>();
   }
   return 100 * sum / seeds;
 }
 
-// In the suite `long`.
-TEST(AccuracyOfFiveSeeds, IsThatOfAllReduceTo0Point7Points) {
-  const double yardstick = accuracy(kAllReduce, 5, 100);
-  RecordProperty("all-reduce", std::to_string(yardstick));
-  EXPECT_GE(yardstick, 96.5);
+// Part of the `long` suite.
+TEST(AccuracyOfFiveSeeds, MatchesAllReduce) {
+  const double baseline = accuracy(kAllReduce, 5, 100);
+  RecordProperty("all-reduce", std::to_string(baseline));
+  EXPECT_GE(baseline, 96.5);
   for (const Method& method : kGossip) {
     const double mean = accuracy(method, 5, 100);
     RecordProperty(method.label, std::to_string(mean));
     EXPECT_GE(mean, 96.5) << method.label;
-    EXPECT_GE(mean, yardstick - 0.7) << method.label;
+    EXPECT_GE(mean, baseline - 0.7) << method.label;
   }
 }
 
-TEST(Accuracy, OfOneSeedIsNearAllReduce) {
-  const double yardstick = accuracy(kAllReduce, 1, 50);
-  EXPECT_GE(yardstick, 95);
-  for (const Method& method : kGossip) EXPECT_GE(accuracy(method, 1, 50), yardstick - 2.5) << method.label;
+TEST(Accuracy, IsCloseToAllReduce) {
+  const double baseline = accuracy(kAllReduce, 1, 50);
+  EXPECT_GE(baseline, 95);
+  for (const Method& method : kGossip) EXPECT_GE(accuracy(method, 1, 50), baseline - 2.5) << method.label;
 }
 
 }  // namespace

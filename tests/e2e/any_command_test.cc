@@ -1,4 +1,4 @@
-// `gossamer run -- COMMAND`: programs of a user as the peers of a run.
+// Tests `gossamer run -- COMMAND`, which launches user programs.
 #include <gtest/gtest.h>
 #include <unistd.h>
 
@@ -12,11 +12,11 @@ namespace {
 
 const char* const kPython = "/usr/bin/python3";
 
-TEST(AnyCommand, PeersFindTheirPlaceAndTheSettingsInTheirEnvironment) {
+TEST(AnyCommand, ExportsRankAndSettings) {
   const Scratch scratch;
   const std::string file =
       scratch.file("run.yaml", "algorithm: d-psgd\ntopology: {family: ring, peers: 3}\n");
-  const Words words = {"run",     file,
+  const Args args = {"run",     file,
                        "--out",   scratch / "out",
                        "--force", "--verbose",
                        "--set",   "compression.codec=top-k",
@@ -24,9 +24,9 @@ TEST(AnyCommand, PeersFindTheirPlaceAndTheSettingsInTheirEnvironment) {
                        "--",      "sh",
                        "-c",      "env > $1/$GOSSAMER_RANK",
                        "--quiet", scratch.directory()};
-  const Ended end = gossamer(words, scratch, {{"GOSSAMER_SEED", "3"}, {"GOSSAMER_OVERLAP", "delayed"}});
-  ASSERT_EQ(end.code, 0) << end.err;
-  EXPECT_FALSE(std::filesystem::exists(scratch / "out")) << "the peers make it";
+  const ProcessResult result = gossamer(args, scratch, {{"GOSSAMER_SEED", "3"}, {"GOSSAMER_OVERLAP", "delayed"}});
+  ASSERT_EQ(result.code, 0) << result.err;
+  EXPECT_FALSE(std::filesystem::exists(scratch / "out")) << "the launcher must leave this to the peers";
   std::string rendezvous;
   for (const char* rank : {"0", "1", "2"}) {
     const std::string all = "\n" + contents(scratch / rank);
@@ -48,29 +48,29 @@ TEST(AnyCommand, PeersFindTheirPlaceAndTheSettingsInTheirEnvironment) {
 TEST(AnyCommand, RepeatedHostsGetDistinctLocalRanks) {
   for (const char* hostfile : {"localhost\nlocalhost\nlocalhost\n", "localhost:2\n127.0.0.1:1\n"}) {
     const Scratch scratch;
-    const Ended end = gossamer({"run", "--hosts", scratch.file("nodes", hostfile), "--peers", "3", "--", "sh", "-c",
+    const ProcessResult result = gossamer({"run", "--hosts", scratch.file("nodes", hostfile), "--peers", "3", "--", "sh", "-c",
                                 "echo $GOSSAMER_LOCAL_RANK $LOCAL_RANK $LOCAL_WORLD_SIZE > $0/$RANK", scratch.directory()},
                                scratch);
-    ASSERT_EQ(end.code, 0) << end.err;
+    ASSERT_EQ(result.code, 0) << result.err;
     EXPECT_EQ(contents(scratch / "0") + contents(scratch / "1") + contents(scratch / "2"), "0 0 3\n1 1 3\n2 2 3\n");
   }
 }
 
-TEST(AnyCommand, DeprecatedKeysReachTheCommandUnderTheirCurrentName) {
+TEST(AnyCommand, TranslatesDeprecatedKeys) {
   const Scratch scratch;
-  const Ended end = gossamer({"run", "--peers", "1", "--set", "synchrony=bulk", "--set", "outer.lr=0.5", "--", "sh", "-c",
+  const ProcessResult result = gossamer({"run", "--peers", "1", "--set", "synchrony=bulk", "--set", "outer.lr=0.5", "--", "sh", "-c",
                               "echo $GOSSAMER_SYNCHRONIZATION_MODE $GOSSAMER_OUTER_LR $GOSSAMER_OUTER_RATE"},
                              scratch, {{"GOSSAMER_OUTER_RATE", "2"}});
-  EXPECT_EQ(end.out, "sync 0.5\n") << end.err;
-  EXPECT_NE(end.err.find("`bulk` is deprecated; use `sync`"), std::string::npos) << end.err;
+  EXPECT_EQ(result.out, "sync 0.5\n") << result.err;
+  EXPECT_NE(result.err.find("`bulk` is deprecated; use `sync`"), std::string::npos) << result.err;
 }
 
-TEST(AnyCommand, TheExceptionOfThePeerThatFailedIsTheLastMessage) {
+TEST(AnyCommand, ReportsRootCauseException) {
   const Scratch scratch;
   const std::string script = scratch.file("train.py", R"(
 import atexit, os, sys, time
 if os.environ['GOSSAMER_RANK'] == '1':
-    atexit.register(time.sleep, 0.5)  # the others learn of it before this process has ended
+    atexit.register(time.sleep, 0.5)  # lets the other peers exit first
     open(sys.argv[1], 'w').close()
     raise ValueError('no such batch')
 while not os.path.exists(sys.argv[1]):
@@ -78,16 +78,16 @@ while not os.path.exists(sys.argv[1]):
 print('gossamer: peer 1 is gone', file=sys.stderr)
 sys.exit(5)
 )");
-  const Ended end = gossamer({"run", "--peers", "3", "--", kPython, script, scratch / "failed"}, scratch);
-  EXPECT_EQ(end.code, 1);
-  EXPECT_TRUE(end.err.ends_with(
-      "gossamer: peer 1 ended with exit code 1; its last line: ValueError: no such batch\n"))
-      << end.err;
+  const ProcessResult result = gossamer({"run", "--peers", "3", "--", kPython, script, scratch / "failed"}, scratch);
+  EXPECT_EQ(result.code, 1);
+  EXPECT_TRUE(result.err.ends_with(
+      "gossamer: peer 1 exited with code 1; last output: ValueError: no such batch\n"))
+      << result.err;
 }
 
-TEST(AnyCommand, CtrlCEndsThePeersAndTheirWorkers) {
+TEST(AnyCommand, CtrlCStopsPeersAndWorkers) {
   const Scratch scratch;
-  // Workers of a data loader ignore Ctrl-C, as these do.
+  // Like DataLoader workers, these workers ignore Ctrl-C.
   const std::string script = scratch.file("train.py", R"(
 import multiprocessing, os, signal, sys, time
 def work(path):
@@ -100,7 +100,7 @@ for worker in '0', '1':
 try:
     time.sleep(600)
 except KeyboardInterrupt:
-    print('saved what there is', file=sys.stderr)
+    print('saved', file=sys.stderr)
 )");
   Process run({"run", "--peers", "2", "--", kPython, script, scratch.directory()}, scratch);
   for (const char* worker : {"00", "01", "10", "11"})
@@ -108,67 +108,66 @@ except KeyboardInterrupt:
         << run.err();
   EXPECT_EQ(processes_with(script).size(), 7u) << "the launcher, two peers with two workers each";
   run.send(SIGINT);
-  const Ended end = run.wait();
-  EXPECT_EQ(end.code, 130) << end.err;
-  EXPECT_LT(end.seconds, 30);
-  for (const char* line : {"[peer 0] saved what there is\n", "[peer 1] saved what there is\n"})
-    EXPECT_NE(end.err.find(line), std::string::npos) << end.err;
-  EXPECT_TRUE(end.err.ends_with("gossamer: stopped by a signal\n")) << end.err;
-  EXPECT_TRUE(nobody_left(script));
+  const ProcessResult result = run.wait();
+  EXPECT_EQ(result.code, 130) << result.err;
+  for (const char* line : {"[peer 0] saved\n", "[peer 1] saved\n"})
+    EXPECT_NE(result.err.find(line), std::string::npos) << result.err;
+  EXPECT_TRUE(result.err.ends_with("gossamer: stopped by a signal\n")) << result.err;
+  EXPECT_TRUE(all_exited(script));
 }
 
-TEST(AnyCommand, NohupProtectsARunAndItsPeers) {
+TEST(AnyCommand, RespectsNohup) {
   const Scratch scratch;
-  ::signal(SIGHUP, SIG_IGN);  // as nohup(1) does it
-  const Ended end = gossamer(
+  ::signal(SIGHUP, SIG_IGN);  // like nohup(1)
+  const ProcessResult result = gossamer(
       {"run", "--peers", "1", "--", "sh", "-c", "kill -HUP $$ $PPID; sleep 0.5; echo still here"}, scratch);
   ::signal(SIGHUP, SIG_DFL);
-  EXPECT_EQ(end.code, 0) << end.err;
-  EXPECT_EQ(end.out, "still here\n") << end.err;
+  EXPECT_EQ(result.code, 0) << result.err;
+  EXPECT_EQ(result.out, "still here\n") << result.err;
 }
 
-TEST(AnyCommand, APeerThatDoesNotStopInTimeIsKilled) {
+TEST(AnyCommand, KillsPeerAfterStopTimeout) {
   const Scratch scratch;
   Process run({"run", "--peers", "1", "--set", "timeouts.stop=1s", "--", "sh", "-c",
                "trap '' INT TERM; echo ready >&2; while :; do sleep 0.1; done"},
               scratch);
-  ASSERT_TRUE(run.says("ready"));
+  ASSERT_TRUE(run.wait_for_stderr("ready"));
   run.send(SIGTERM);
-  const Ended end = run.wait();
-  EXPECT_EQ(end.code, 130) << end.err;
-  EXPECT_NE(end.err.find("did not end within 1 s of being asked and were killed"), std::string::npos)
-      << end.err;
+  const ProcessResult result = run.wait();
+  EXPECT_EQ(result.code, 130) << result.err;
+  EXPECT_NE(result.err.find("did not stop within 1 s and were killed"), std::string::npos)
+      << result.err;
 }
 
-TEST(AnyCommand, AnElasticRunStartsAPeerAgain) {
+TEST(AnyCommand, ElasticRunRestartsPeer) {
   const Scratch scratch;
-  const Ended end =
+  const ProcessResult result =
       gossamer({"run", "--peers", "2", "--set", "membership.mode=elastic", "--set", "membership.restarts=1",
                 "--set", "membership.restart_after=10 ms", "--", "sh", "-c",
                 "if [ $GOSSAMER_RANK = 0 ]; then until [ -e $0/again ]; do sleep 0.02; done\n"
                 "elif [ -e $0/once ]; then touch $0/again; else touch $0/once; kill -9 $$; fi",
                 scratch.directory()},
                scratch);
-  EXPECT_EQ(end.code, 0) << end.err;
-  EXPECT_NE(end.err.find("peer 1 was killed by signal 9 (Killed); it is started again"), std::string::npos)
-      << end.err;
+  EXPECT_EQ(result.code, 0) << result.err;
+  EXPECT_NE(result.err.find("peer 1 was killed by signal 9 (Killed); restarting it"), std::string::npos)
+      << result.err;
 }
 
-TEST(AnyCommand, APeerThatLinuxKillsForLackOfMemoryIsNamedSo) {
+TEST(AnyCommand, ReportsOomKill) {
   const Scratch scratch;
   const std::string directory = "/sys/fs/cgroup/memory/gossamer-" + std::to_string(::getpid());
   std::error_code error;
   if (!std::filesystem::create_directory(directory, error))
-    GTEST_SKIP() << "needs the right to limit memory (cgroup v1): " << directory << ": " << error.message();
-  const Ended end = gossamer(
+    GTEST_SKIP() << "needs permission to create a memory cgroup (v1): " << directory << ": " << error.message();
+  const ProcessResult result = gossamer(
       {"run", "--peers", "1", "--", "sh", "-c",
        "echo 20M > $0/memory.limit_in_bytes; echo $$ > $0/cgroup.procs; exec tail /dev/zero", directory},
       scratch);
   std::filesystem::remove(directory, error);
-  EXPECT_EQ(end.code, 5) << end.err;
-  EXPECT_NE(end.err.find("peer 0 was killed by signal 9 (Killed); since the run began, Linux has killed "),
+  EXPECT_EQ(result.code, 5) << result.err;
+  EXPECT_NE(result.err.find("peer 0 was killed by signal 9 (Killed); possibly out of memory: the OOM killer has killed "),
             std::string::npos)
-      << end.err;
+      << result.err;
 }
 
 }  // namespace

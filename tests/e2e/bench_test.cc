@@ -1,5 +1,4 @@
-// `gossamer bench` measures what it says.  Only two wires are measured, because a busy machine needs long for
-// sides that spin.
+// Tests `gossamer bench`. Covers only two transports, because busy-polling is slow on a loaded machine.
 #include <gtest/gtest.h>
 
 #include <cstdlib>
@@ -13,14 +12,14 @@
 namespace gossamer::e2e {
 namespace {
 
-const Words kQuick = {"bench",   "transport", "--repeat", "1", "--round-trips",  "20", "--latency-sizes", "8",
+const Args kQuick = {"bench",   "transport", "--repeat", "1", "--round-trips",  "20", "--latency-sizes", "8",
                       "--links", "2",         "--wakes",  "5", "--idle-seconds", "0.2"};
 
-TEST(BenchTransport, MeasuresAWireAndComparesIt) {
+TEST(BenchTransport, MeasuresAgainstReferences) {
   Scratch scratch;
-  Words words = kQuick;
-  words.insert(words.end(), {"--sizes", "1048576", "--json", "--wires", "loopback,libfabric-shm"});
-  const Ended run = gossamer(words, scratch);
+  Args args = kQuick;
+  args.insert(args.end(), {"--sizes", "1048576", "--json", "--wires", "loopback,libfabric-shm"});
+  const ProcessResult run = gossamer(args, scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   const auto report = nlohmann::json::parse(run.out);
   std::set<std::string> wires;
@@ -40,7 +39,7 @@ TEST(BenchTransport, MeasuresAWireAndComparesIt) {
     }
     if (row["what"] == "idle") {
       idle.insert({row["wire"].get<std::string>(), row["links"].get<int>()});
-      EXPECT_LT(row["median"].get<double>(), 0.5) << "whoever waits, spins: " << row.dump();
+      EXPECT_LT(row["median"].get<double>(), 0.5) << "an idle fabric must not spin: " << row.dump();
     }
     if (row["wire"] == "libfabric-shm" && row["what"] == "latency") {
       EXPECT_GT(row["ratio"].get<double>(), 0);
@@ -51,10 +50,10 @@ TEST(BenchTransport, MeasuresAWireAndComparesIt) {
   EXPECT_GE(wires.size() + report["not_measured"].size(), 2u) << run.out;
 }
 
-// A small exchange, because its speed does not matter here.  The bench itself checks the models.
-TEST(BenchExchange, MeasuresOursBesideWhatThisBuildCanCompareItWith) {
+// Speed is irrelevant here, so the model is small. The benchmark verifies the exchanged models itself.
+TEST(BenchExchange, MeasuresAgainstAvailableReferences) {
   Scratch scratch;
-  const Ended run = gossamer(
+  const ProcessResult run = gossamer(
       {"bench", "exchange", "--parameters", "50k", "--rounds", "3", "--turns", "1", "--json"}, scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   const auto report = nlohmann::json::parse(run.out);
@@ -67,15 +66,15 @@ TEST(BenchExchange, MeasuresOursBesideWhatThisBuildCanCompareItWith) {
   EXPECT_EQ(report["others"].empty(), report["not_measured"].size() == 2) << run.out;
 }
 
-TEST(BenchExchange, RejectsANumberThatIsNone) {
+TEST(BenchExchange, RejectsInvalidParameterCount) {
   Scratch scratch;
-  const Ended run = gossamer({"bench", "exchange", "--parameters", "many"}, scratch);
+  const ProcessResult run = gossamer({"bench", "exchange", "--parameters", "many"}, scratch);
   EXPECT_EQ(run.code, 2);
   EXPECT_NE(run.err.find("--parameters many"), std::string::npos) << run.err;
 }
 
-// Stands in for a Python with torch.  It sorts, and its result is wrong by `off`.
-std::string python_that_is(const Scratch& scratch, const std::string& off) {
+// Writes a fake torch reference that finds the top-k threshold by sorting and adds `off` to it.
+std::string fake_torch(const Scratch& scratch, const std::string& off) {
   const std::string path = scratch.file("python",
                                         "#!/usr/bin/env python3\nimport array, sys\n"
                                         "x = array.array('f', open(sys.argv[3], 'rb').read())\n"
@@ -90,70 +89,70 @@ std::string python_that_is(const Scratch& scratch, const std::string& off) {
   return path;
 }
 
-Words kernels_beside(const std::string& python) {
+Args kernels_args(const std::string& python) {
   return {"bench",  "kernels", "--millions",       "0.01",   "--threads", "1",       "--repetitions", "1",
           "--only", "top-k",   "--implementation", "scalar", "--json",    "--torch", python};
 }
 
-TEST(BenchKernels, StandsBesideTorchAndFindsTheSame) {
+TEST(BenchKernels, ComparesWithTorch) {
   Scratch scratch;
-  const Ended run = gossamer(kernels_beside(python_that_is(scratch, "0.0")), scratch);
+  const ProcessResult run = gossamer(kernels_args(fake_torch(scratch, "0.0")), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   const auto report = nlohmann::json::parse(run.out);
   EXPECT_EQ(report["torch"], "none");
-  bool beside = false;
+  bool compared = false;
   for (const auto& row : report["rows"])
     if (row["name"] == "encode top-k 1 %" && row["peer"] == "a sort") {
-      beside = true;
+      compared = true;
       EXPECT_EQ(row["peer_seconds"], 0.25);
       EXPECT_NEAR(row["gain"].get<double>(), 0.25 / row["seconds"].get<double>(), 1e-6);
     }
-  EXPECT_TRUE(beside) << run.out;
+  EXPECT_TRUE(compared) << run.out;
 }
 
-TEST(BenchKernels, FailWhereTorchFindsSomethingElse) {
+TEST(BenchKernels, FailsIfTorchDisagrees) {
   Scratch scratch;
-  const Ended run = gossamer(kernels_beside(python_that_is(scratch, "0.001")), scratch);
+  const ProcessResult run = gossamer(kernels_args(fake_torch(scratch, "0.001")), scratch);
   EXPECT_NE(run.code, 0);
   EXPECT_NE(run.err.find("torch.topk returns"), std::string::npos) << run.err;
 }
 
-TEST(BenchKernels, SayWhyTorchIsNotBesideThem) {
+TEST(BenchKernels, ExplainsSkippedTorch) {
   Scratch scratch;
-  const Ended run = gossamer(kernels_beside("/nowhere/python"), scratch);
+  const ProcessResult run = gossamer(kernels_args("/nowhere/python"), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   EXPECT_NE(nlohmann::json::parse(run.out)["torch_skipped"].get<std::string>().find("/nowhere/python"),
             std::string::npos);
 }
 
-// If the machine has a GPU, it is hidden.
-TEST(BenchTransport, SaysWhatItWouldTakeToMeasureMemoryOfAGpu) {
+// Hides any GPU that the machine has.
+TEST(BenchTransport, ExplainsMissingGpu) {
   Scratch scratch;
-  Words words = kQuick;
-  words.insert(words.end(), {"--wires", "loopback", "--memory", "cuda"});
-  const Ended run = gossamer(words, scratch, {{"CUDA_VISIBLE_DEVICES", "-1"}});
+  Args args = kQuick;
+  args.insert(args.end(), {"--wires", "loopback", "--memory", "cuda"});
+  const ProcessResult run = gossamer(args, scratch, {{"CUDA_VISIBLE_DEVICES", "-1"}});
   EXPECT_EQ(run.code, 7) << run.out;
   EXPECT_NE(run.err.find("--memory cuda: "), std::string::npos) << run.err;
   EXPECT_TRUE(run.err.find("install the NVIDIA driver") != std::string::npos ||
               run.err.find("CUDA_VISIBLE_DEVICES") != std::string::npos)
       << run.err;
-  words = kQuick;
-  words.emplace_back("--staged");
-  const Ended without = gossamer(words, scratch);
+  args = kQuick;
+  args.emplace_back("--staged");
+  const ProcessResult without = gossamer(args, scratch);
   EXPECT_EQ(without.code, 2);
   EXPECT_NE(without.err.find("--memory cuda"), std::string::npos) << without.err;
 }
 
-// Uses a stand-in for the CUDA driver, which needs no GPU.  Its memory crashes a process that touches it, so
-// the bytes went from device to device.
-TEST(BenchTransport, MeasuresMemoryOfADevice) {
+// Uses a fake CUDA driver whose memory faults on host access, so success shows that only device copies
+// touched it.
+TEST(BenchTransport, MeasuresDeviceMemory) {
   Scratch scratch;
   std::filesystem::create_symlink(FAKE_CUDA_DRIVER, scratch / "libcuda.so.1");
   const char* const path = std::getenv("LD_LIBRARY_PATH");
-  Words words = kQuick;
-  words.insert(words.end(), {"--sizes", "1048576", "--json", "--wires", "loopback,libfabric-shm", "--memory",
+  Args args = kQuick;
+  args.insert(args.end(), {"--sizes", "1048576", "--json", "--wires", "loopback,libfabric-shm", "--memory",
                              "cuda", "--staged"});
-  const Ended run = gossamer(words, scratch,
+  const ProcessResult run = gossamer(args, scratch,
                              {{"LD_LIBRARY_PATH", scratch.directory() + (path ? std::string(":") + path : "")}});
   ASSERT_EQ(run.code, 0) << run.err;
   const auto report = nlohmann::json::parse(run.out);
@@ -172,13 +171,13 @@ TEST(BenchTransport, MeasuresMemoryOfADevice) {
   EXPECT_GE(rows.size() + report["not_measured"].size(), 2u) << run.out;
 }
 
-TEST(BenchTransport, RejectsAWireThatDoesNotExist) {
+TEST(BenchTransport, RejectsUnknownTransport) {
   Scratch scratch;
-  Words words = kQuick;
-  words.insert(words.end(), {"--wires", "pigeon"});
-  const Ended run = gossamer(words, scratch);
+  Args args = kQuick;
+  args.insert(args.end(), {"--wires", "pigeon"});
+  const ProcessResult run = gossamer(args, scratch);
   EXPECT_EQ(run.code, 2);
-  EXPECT_NE(run.err.find("there are loopback, ucx-shm, ucx-tcp"), std::string::npos) << run.err;
+  EXPECT_NE(run.err.find("choose from loopback, ucx-shm, ucx-tcp"), std::string::npos) << run.err;
 }
 
 }  // namespace

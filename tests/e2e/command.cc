@@ -47,14 +47,14 @@ std::vector<std::string> environment_with(const Process::Variables& variables) {
   return environment;
 }
 
-std::vector<char*> pointers(std::vector<std::string>& words) {
+std::vector<char*> pointers(std::vector<std::string>& args) {
   std::vector<char*> result;
-  for (std::string& word : words) result.push_back(word.data());
+  for (std::string& word : args) result.push_back(word.data());
   result.push_back(nullptr);
   return result;
 }
 
-// The inodes of a process's sockets, by which /proc/net/tcp names them.
+// Returns the inodes of a process's sockets, which identify them in /proc/net/tcp.
 std::set<std::string> sockets_of(pid_t pid) {
   std::set<std::string> inodes;
   std::error_code error;
@@ -70,7 +70,7 @@ std::set<std::string> sockets_of(pid_t pid) {
 Scratch::Scratch() {
   std::string name = (fs::temp_directory_path() / "gossamer-e2e-XXXXXX").string();
   if (::mkdtemp(name.data()) == nullptr) {
-    ADD_FAILURE() << "no temporary folder";
+    ADD_FAILURE() << "cannot create a temporary directory";
     std::abort();
   }
   directory_ = name;
@@ -86,19 +86,19 @@ std::string Scratch::file(const std::string& name, const std::string& text) cons
   return *this / name;
 }
 
-Process::Process(const Words& arguments, const Scratch& directory, const Variables& variables)
-    : begun_(std::chrono::steady_clock::now()) {
+Process::Process(const Args& arguments, const Scratch& directory, const Variables& variables)
+    : started_(std::chrono::steady_clock::now()) {
   static int count = 0;
   const std::string base = directory / ("printed-" + std::to_string(count++));
   directory_ = directory.directory();
   out_ = base + ".out";
   err_ = base + ".err";
-  std::vector<std::string> words = {variable("COMMAND_UNDER_TEST")};
-  EXPECT_NE(words[0], "") << "meson test passes the path of the command";
-  words.insert(words.end(), arguments.begin(), arguments.end());
+  std::vector<std::string> args = {variable("COMMAND_UNDER_TEST")};
+  EXPECT_NE(args[0], "") << "COMMAND_UNDER_TEST is not set; run this test through Meson";
+  args.insert(args.end(), arguments.begin(), arguments.end());
   std::vector<std::string> environment = environment_with(variables);
-  const auto argv = pointers(words), envp = pointers(environment);
-  const int nothing = ::open("/dev/null", O_RDONLY | O_CLOEXEC);
+  const auto argv = pointers(args), envp = pointers(environment);
+  const int null_input = ::open("/dev/null", O_RDONLY | O_CLOEXEC);
   const int out = ::open(out_.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
   const int err = ::open(err_.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
   const char* const where = directory.directory().c_str();
@@ -106,12 +106,12 @@ Process::Process(const Words& arguments, const Scratch& directory, const Variabl
   if (pid_ == 0) {
     ::setpgid(0, 0);  // a terminal's Ctrl-C reaches only the test, which decides what to kill
     ::prctl(PR_SET_PDEATHSIG, SIGKILL);
-    if (::chdir(where) != 0 || ::dup2(nothing, 0) < 0 || ::dup2(out, 1) < 0 || ::dup2(err, 2) < 0)
+    if (::chdir(where) != 0 || ::dup2(null_input, 0) < 0 || ::dup2(out, 1) < 0 || ::dup2(err, 2) < 0)
       ::_exit(125);
     ::execve(argv[0], argv.data(), envp.data());
     ::_exit(125);
   }
-  for (const int descriptor : {nothing, out, err}) ::close(descriptor);
+  for (const int descriptor : {null_input, out, err}) ::close(descriptor);
 }
 
 Process::~Process() {
@@ -124,60 +124,60 @@ void Process::send(int signal) const { EXPECT_EQ(::kill(pid_, signal), 0); }
 
 std::string Process::err() const { return text_of(err_); }
 
-bool Process::says(const std::string& text, Duration timeout) const {
+bool Process::wait_for_stderr(const std::string& text, Duration timeout) const {
   return eventually(timeout, [&] { return err().find(text) != std::string::npos; });
 }
 
-Ended Process::wait(Duration timeout) {
-  Ended ended;
+ProcessResult Process::wait(Duration timeout) {
+  ProcessResult result;
   int status = 0;
   const bool in_time = eventually(timeout, [&] { return ::waitpid(pid_, &status, WNOHANG) == pid_; });
   std::string where;
   if (!in_time) {
-    where = whereabouts(directory_);
-    ended.late = true;
+    where = thread_dump(directory_);
+    result.timed_out = true;
     ::kill(pid_, SIGKILL);
     ::waitpid(pid_, &status, 0);
   }
   pid_ = -1;
-  ended.seconds = std::chrono::duration<double>(std::chrono::steady_clock::now() - begun_).count();
-  ended.code = WIFEXITED(status) ? WEXITSTATUS(status) : -1;
-  ended.signal = WIFSIGNALED(status) ? WTERMSIG(status) : 0;
-  ended.out = text_of(out_);
-  ended.err = text_of(err_);
-  EXPECT_FALSE(ended.late) << "still running after " << seconds(timeout) << " s; it had said:\n"
-                           << ended.err << "\nwhere it and its peers were:\n"
+  result.seconds = std::chrono::duration<double>(std::chrono::steady_clock::now() - started_).count();
+  result.code = WIFEXITED(status) ? WEXITSTATUS(status) : -1;
+  result.signal = WIFSIGNALED(status) ? WTERMSIG(status) : 0;
+  result.out = text_of(out_);
+  result.err = text_of(err_);
+  EXPECT_FALSE(result.timed_out) << "still running after " << seconds(timeout) << " s; stderr:\n"
+                           << result.err << "\nthread states:\n"
                            << where;
-  return ended;
+  return result;
 }
 
-Ended gossamer(const Words& arguments, const Scratch& directory, const Process::Variables& variables) {
+ProcessResult gossamer(const Args& arguments, const Scratch& directory, const Process::Variables& variables) {
   return Process(arguments, directory, variables).wait();
 }
 
-Words run_of(const std::string& file, const std::string& out, const Words& sets) {
-  Words words = {"run", file, "--quiet", "--out", out, "--set", "timeouts.join=30 s"};
+Args run_args(const std::string& file, const std::string& out, const Args& sets) {
+  Args args = {"run", file, "--quiet", "--out", out, "--set", "timeouts.join=30 s"};
   for (const std::string& set : sets) {
-    words.push_back("--set");
-    words.push_back(set);
+    args.push_back("--set");
+    args.push_back(set);
   }
-  return words;
+  return args;
 }
 
-Words digits(const std::string& algorithm, const std::string& out, const Words& sets) {
-  return run_of(source_root() + "/examples/digits/" + algorithm + ".yaml", out, sets);
+Args digits(const std::string& algorithm, const std::string& out, const Args& sets) {
+  return run_args(source_root() + "/examples/digits/" + algorithm + ".yaml", out, sets);
 }
 
 std::string source_root() { return variable("SOURCE_ROOT"); }
 
 std::string contents(const std::string& path) {
-  EXPECT_TRUE(fs::is_regular_file(path)) << path << " is not there";
+  EXPECT_TRUE(fs::is_regular_file(path)) << path << " does not exist";
   return text_of(path);
 }
 
 Json summary(const std::string& out) {
   Json json = Json::parse(contents(out + "/summary.json"), nullptr, false);
-  EXPECT_FALSE(json.is_discarded()) << out << "/summary.json does not parse";
+  EXPECT_FALSE(json.is_discarded()) << out << "/summary.json is not valid JSON";
   return json;
 }
 
@@ -213,9 +213,9 @@ std::vector<pid_t> processes_with(const std::string& text) {
 
 pid_t peer_process(const std::string& out, std::size_t rank) {
   using namespace std::string_literals;
-  const std::string words = "\0--rank\0"s + std::to_string(rank) + "\0"s;
+  const std::string args = "\0--rank\0"s + std::to_string(rank) + "\0"s;
   for (const pid_t pid : processes_with(out))
-    if (text_of("/proc/" + std::to_string(pid) + "/cmdline").find(words) != std::string::npos) return pid;
+    if (text_of("/proc/" + std::to_string(pid) + "/cmdline").find(args) != std::string::npos) return pid;
   return 0;
 }
 
@@ -225,9 +225,9 @@ std::set<std::string> listening(const std::string& text) {
   for (const char* table : {"/proc/net/tcp", "/proc/net/tcp6"}) {
     std::ifstream lines(table);
     for (std::string line; std::getline(lines, line);) {
-      std::istringstream words(line);
+      std::istringstream fields(line);
       std::string number, local, remote, state, queues, timer, retransmits, user, timeout, inode;
-      words >> number >> local >> remote >> state >> queues >> timer >> retransmits >> user >> timeout >>
+      fields >> number >> local >> remote >> state >> queues >> timer >> retransmits >> user >> timeout >>
           inode;
       if (state == "0A" && inodes.contains(inode)) addresses.insert(local);
     }
@@ -235,7 +235,7 @@ std::set<std::string> listening(const std::string& text) {
   return addresses;
 }
 
-bool nobody_left(const std::string& text, Duration timeout) {
+bool all_exited(const std::string& text, Duration timeout) {
   return eventually(timeout, [&] { return processes_with(text).empty(); });
 }
 
@@ -248,7 +248,7 @@ Port::Port(bool listens) {
   }
 }
 
-std::string whereabouts(const std::string& text) {
+std::string thread_dump(const std::string& text) {
   const auto line = [](const fs::path& file) {
     std::string content = text_of(file);
     return content.substr(0, content.find('\n'));
@@ -268,13 +268,13 @@ std::string whereabouts(const std::string& text) {
              line(thread.path() / "wchan") + ", system call " + line(thread.path() / "syscall") + "\n";
     }
   }
-  return all.empty() ? "there are no such processes" : all;
+  return all.empty() ? "no matching processes" : all;
 }
 
-bool eventually(Duration timeout, const std::function<bool()>& holds) {
+bool eventually(Duration timeout, const std::function<bool()>& condition) {
   const auto until = std::chrono::steady_clock::now() + timeout;
   for (;;) {
-    if (holds()) return true;
+    if (condition()) return true;
     if (std::chrono::steady_clock::now() > until) return false;
     std::this_thread::sleep_for(std::chrono::milliseconds(10));
   }

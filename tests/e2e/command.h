@@ -1,4 +1,4 @@
-// The built `gossamer` as a user starts it: its processes, their output and their files.
+// Helpers that run the `gossamer` executable and inspect its processes, output and files.
 #pragma once
 
 #include <sys/types.h>
@@ -18,17 +18,17 @@
 
 namespace gossamer::e2e {
 
-using Words = std::vector<std::string>;
+using Args = std::vector<std::string>;
 using Json = nlohmann::json;
 
-// Longer than anything here takes on a busy machine, so a test that waits this long hangs. $TEST_TIMEOUT_SCALE
-// multiplies it for slow builds (sanitizers).
+// A wait that exceeds this is treated as a hang, even on a loaded machine. $TEST_TIMEOUT_SCALE multiplies it
+// for slow builds such as sanitizers.
 inline const Duration kTimeout = std::chrono::seconds(60) * [] {
   const char* factor = std::getenv("TEST_TIMEOUT_SCALE");
   return factor ? std::max(1, std::atoi(factor)) : 1;
 }();
 
-// A folder for this test alone, removed at its end.
+// A temporary directory that is removed on destruction.
 class Scratch {
  public:
   Scratch();
@@ -44,57 +44,55 @@ class Scratch {
   std::string directory_;
 };
 
-struct Ended {
-  int code = -1;  // exit code; -1 if a signal ended it
+struct ProcessResult {
+  int code = -1;  // -1 if terminated by a signal
   int signal = 0;
-  bool late = false;  // was killed after `patience`
+  bool timed_out = false;  // killed by wait()
   std::string out, err;
   double seconds = 0;
 };
 
-// One process of the command.  The destructor kills it.
+// A running `gossamer` process. The destructor kills it.
 class Process {
  public:
   using Variables = std::map<std::string, std::string>;
 
-  // Its output goes to files in `folder`.  Of this environment's GOSSAMER_* variables it gets only
+  // Runs in `directory` and writes its output to files there. Inherits no GOSSAMER_* variables except
   // GOSSAMER_DATA.
-  Process(const Words& arguments, const Scratch& directory, const Variables& variables = {});
+  Process(const Args& arguments, const Scratch& directory, const Variables& variables = {});
   ~Process();
   Process(const Process&) = delete;
   Process& operator=(const Process&) = delete;
 
   pid_t pid() const { return pid_; }
   void send(int signal) const;
-  // Waits until standard error holds `text`.
-  bool says(const std::string& text, Duration timeout = kTimeout) const;
+  // Waits until stderr contains `text`. Returns false on timeout.
+  bool wait_for_stderr(const std::string& text, Duration timeout = kTimeout) const;
   std::string err() const;
-  Ended wait(Duration timeout = kTimeout);
+  ProcessResult wait(Duration timeout = kTimeout);
 
  private:
   pid_t pid_ = -1;
   std::string directory_, out_, err_;
-  std::chrono::steady_clock::time_point begun_;
+  std::chrono::steady_clock::time_point started_;
 };
 
-Ended gossamer(const Words& arguments, const Scratch& directory, const Process::Variables& variables = {});
+ProcessResult gossamer(const Args& arguments, const Scratch& directory, const Process::Variables& variables = {});
 
-// `run` of an example on the digits, with --quiet, --out <out> and --set for each of `sets`.  Here and below
-// peers have 30 s to join unless `sets` say otherwise.  So a run names the missing peers before the test
-// gives up.
-Words digits(const std::string& algorithm, const std::string& out, const Words& sets = {});
-// `run FILE --quiet --out OUT` with --set for each of `sets`.
-Words run_of(const std::string& file, const std::string& out, const Words& sets = {});
+// Returns run_args() for the digits example of `algorithm`.
+Args digits(const std::string& algorithm, const std::string& out, const Args& sets = {});
+// Returns `run FILE --quiet --out OUT` with a --set for each of `sets`. The join timeout defaults to 30 s, so
+// that a run reports missing peers before the test times out.
+Args run_args(const std::string& file, const std::string& out, const Args& sets = {});
 
 std::string source_root();
 std::string contents(const std::string& path);  // fails the test if the file cannot be read
 Json summary(const std::string& out);
 std::vector<Json> rows(const std::string& out, std::size_t peer);
-// The sorted names of the entries of a folder; empty if the folder does not exist.
+// Returns the sorted entries of a directory, or nothing if it does not exist.
 std::vector<std::string> names_in(const std::string& directory);
 
-// A port of the loopback interface, reserved while this object exists.  A peer may listen there; with
-// `listens` this process does.
+// Reserves a loopback port for a peer to listen on. With `listens`, this process occupies the port instead.
 class Port {
  public:
   explicit Port(bool listens = false);
@@ -107,17 +105,16 @@ class Port {
 
 // Running processes whose command line contains `text`, except this one and zombies.
 std::vector<pid_t> processes_with(const std::string& text);
-// The peer of that rank among them; 0 if there is none.
+// Returns the PID of `rank` in the run that writes to `out`, or 0.
 pid_t peer_process(const std::string& out, std::size_t rank);
-// The local addresses and ports, in hexadecimal, on which those processes listen: "0100007F:1F90".
+// Returns the listening sockets of processes_with(text) in /proc/net/tcp format, e.g. "0100007F:1F90".
 std::set<std::string> listening(const std::string& text);
-// Waits until no command line of a process contains `text`.
-bool nobody_left(const std::string& text, Duration timeout = std::chrono::seconds(10));
+// Waits until processes_with(text) is empty.
+bool all_exited(const std::string& text, Duration timeout = std::chrono::seconds(10));
 
-// What each thread of the processes with `text` on their command line is doing, for the message of a test
-// that waited in vain.
-std::string whereabouts(const std::string& text);
+// Describes the threads of processes_with(text), to diagnose a timeout.
+std::string thread_dump(const std::string& text);
 
-bool eventually(Duration timeout, const std::function<bool()>& holds);
+bool eventually(Duration timeout, const std::function<bool()>& condition);
 
 }  // namespace gossamer::e2e

@@ -1,6 +1,5 @@
-// Runs every algorithm in the list of algorithms as processes.  A bulk run depends only on its run file, so
-// it must end with the same bits as in the simulator.  There, checkers watch every exchange.  An asynchronous
-// run must keep what its algorithm promises to keep.
+// Runs every algorithm with real processes. Synchronous runs must be bitwise identical to the simulator,
+// which checks every exchange. Asynchronous runs must preserve their algorithm's invariant.
 #include <gtest/gtest.h>
 #include <xxhash.h>
 
@@ -17,15 +16,15 @@ namespace {
 
 constexpr std::size_t kPeers = 4;  // in every preset
 
-// Each peer has another optimum, so that a wrong exchange shows.
+// Each peer has a different optimum, so an incorrect exchange changes the result.
 constexpr const char* kSmall =
     "trainer: {task: quadratic, dimension: 24, condition: 4, heterogeneity: 0.3, noise: 0.05, batch_size: 1, "
     "steps: 60,\n"
     "          optimizer: {learning_rate: 0.1}}\n"
     "report: {interval_steps: 5}\n";
 
-// The optima are so far away, and the steps so small, that gradients do not depend on the model.  Whichever
-// models are averaged, their mean therefore moves by the same steps, about one per coordinate and step.
+// With distant optima and a tiny learning rate, gradients are effectively constant. The averaged model then
+// moves by about 1 per coordinate and step, regardless of the mixing order.
 constexpr const char* kFlat =
     "trainer: {task: quadratic, dimension: 24, condition: 4, heterogeneity: 1000000, batch_size: 1, steps: "
     "40,\n"
@@ -59,7 +58,7 @@ std::string hash_of_models(const std::string& out) {
 
 struct Method {
   std::string label;
-  Words sets;
+  Args sets;
 };
 void PrintTo(const Method& method, std::ostream* out) { *out << method.label; }
 
@@ -77,7 +76,7 @@ std::vector<Method> presets(bool asynchronous) {
   return all;
 }
 
-std::vector<Method> sync() {
+std::vector<Method> sync_methods() {
   std::vector<Method> all = presets(false);
   const std::vector<Method> more = {
       {"choco_per_edge_on_a_schedule",
@@ -98,38 +97,38 @@ std::vector<Method> sync() {
 class Algorithms : public testing::TestWithParam<Method> {
  protected:
   std::string out(const std::string& name = "out") const { return scratch_ / name; }
-  // The results are in out(name).
-  Ended run(const char* task, const Words& sets, const std::string& name = "out") {
-    const Ended end = gossamer(run_of(scratch_.file(name + ".yaml", task), out(name), sets), scratch_);
-    EXPECT_EQ(end.code, 0) << end.err;
-    return end;
+  // Writes the results to out(name).
+  ProcessResult run(const char* task, const Args& sets, const std::string& name = "out") {
+    const ProcessResult result = gossamer(run_args(scratch_.file(name + ".yaml", task), out(name), sets), scratch_);
+    EXPECT_EQ(result.code, 0) << result.err;
+    return result;
   }
-  Json simulate(const char* task, const Words& sets) {
-    Words words = {"simulate", scratch_.file("simulated.yaml", task), "--json"};
+  Json simulate(const char* task, const Args& sets) {
+    Args args = {"simulate", scratch_.file("simulated.yaml", task), "--json"};
     for (const std::string& set : sets) {
-      words.push_back("--set");
-      words.push_back(set);
+      args.push_back("--set");
+      args.push_back(set);
     }
-    const Ended end = gossamer(words, scratch_);
-    EXPECT_EQ(end.code, 0) << end.out << end.err;
-    return Json::parse(end.out, nullptr, false);
+    const ProcessResult result = gossamer(args, scratch_);
+    EXPECT_EQ(result.code, 0) << result.out << result.err;
+    return Json::parse(result.out, nullptr, false);
   }
-  void expect_trained(double apart = 0.5, const std::string& name = "out") {
+  void expect_trained(double max_distance = 0.5, const std::string& name = "out") {
     const Json all = summary(out(name));
     EXPECT_EQ(all["peers"].size(), kPeers);
     EXPECT_LT(all["mean_model"]["loss"].get<double>(),
               0.3 * rows(out(name), 0).front()["loss"].get<double>());
-    EXPECT_LT(all["consensus_distance"].get<double>(), apart);
+    EXPECT_LT(all["consensus_distance"].get<double>(), max_distance);
   }
 
   Scratch scratch_;
 };
 
-class BulkAlgorithms : public Algorithms {};
-INSTANTIATE_TEST_SUITE_P(, BulkAlgorithms, testing::ValuesIn(sync()),
+class SyncAlgorithms : public Algorithms {};
+INSTANTIATE_TEST_SUITE_P(, SyncAlgorithms, testing::ValuesIn(sync_methods()),
                          [](const auto& info) { return info.param.label; });
 
-TEST_P(BulkAlgorithms, EndAsProcessesWithTheBitsOfTheSimulator) {
+TEST_P(SyncAlgorithms, MatchSimulatorBitwise) {
   const Json simulated = simulate(kSmall, GetParam().sets);
   ASSERT_TRUE(simulated["good"]);
   run(kSmall, GetParam().sets);
@@ -137,18 +136,18 @@ TEST_P(BulkAlgorithms, EndAsProcessesWithTheBitsOfTheSimulator) {
   expect_trained();
 }
 
-// Models that must be equal elsewhere must not be equal by chance, or because nothing was compared.
-TEST_F(Algorithms, OfAnotherSeedEndWithOtherBits) {
-  const Words sets = {"algorithm=d-psgd"};
+// Guards against a hash comparison that always succeeds.
+TEST_F(Algorithms, DependOnSeed) {
+  const Args sets = {"algorithm=d-psgd"};
   EXPECT_NE(simulate(kSmall, sets)["models"], simulate(kSmall, {"algorithm=d-psgd", "seed=2"})["models"]);
   run(kSmall, {"algorithm=d-psgd", "seed=2", "transport={backend: loopback}"});
   EXPECT_NE(hash_of_models(out()), simulate(kSmall, sets)["models"].get<std::string>());
 }
 
-// No two peers are in step: steps are paced, and one peer is slow.
-const Words kUneven = {"trainer.min_step_time=2 ms", "trainer.straggler={peer: 2, factor: 5}"};
+// Desynchronizes the peers with throttled steps and one straggler.
+const Args kUneven = {"trainer.min_step_time=2 ms", "trainer.straggler={peer: 2, factor: 5}"};
 
-std::vector<Method> free_running() {
+std::vector<Method> async_methods() {
   std::vector<Method> all = presets(true);
   all.push_back({"d_psgd_stale", {"algorithm=d-psgd", "synchronization={mode: stale, stale: 3}"}});
   all.push_back({"sgp_stale", {"algorithm=sgp", "synchronization={mode: stale, stale: 3}"}});
@@ -156,21 +155,21 @@ std::vector<Method> free_running() {
   return all;
 }
 
-class FreeRunningAlgorithms : public Algorithms {};
-INSTANTIATE_TEST_SUITE_P(, FreeRunningAlgorithms, testing::ValuesIn(free_running()),
+class AsyncAlgorithms : public Algorithms {};
+INSTANTIATE_TEST_SUITE_P(, AsyncAlgorithms, testing::ValuesIn(async_methods()),
                          [](const auto& info) { return info.param.label; });
 
-TEST_P(FreeRunningAlgorithms, Train) {
+TEST_P(AsyncAlgorithms, Train) {
   run(kSmall, GetParam().sets);
-  // With gosgd a slow peer gathers weight, because it sends little, and others hardly move it.
+  // In GoSGD a straggler sends rarely and accumulates weight, so other peers barely move it.
   expect_trained(GetParam().label == "gosgd" ? 1.5 : 0.5);
 }
 
-TEST_P(FreeRunningAlgorithms, MoveTheMeanByTheirStepsAlone) {
+TEST_P(AsyncAlgorithms, PreserveModelAverage) {
   if (GetParam().label == "sgp_stale")
-    GTEST_SKIP() << "its models are ratios; what it keeps are the sums, which the simulator checks";
-  if (GetParam().label == "gosgd") GTEST_SKIP() << "it keeps the mean of models weighted by its weights";
-  static std::vector<float> exact;  // the result of exact averages, which lose nothing
+    GTEST_SKIP() << "push-sum preserves sums, not the average of the ratios; the simulator checks those";
+  if (GetParam().label == "gosgd") GTEST_SKIP() << "GoSGD preserves a weighted average";
+  static std::vector<float> exact;  // the all-reduce result
   if (exact.empty()) {
     run(kFlat, {"algorithm=all-reduce", "transport={backend: loopback}"}, "exact");
     exact = model(out("exact") + "/model.safetensors");
@@ -185,7 +184,7 @@ TEST_P(FreeRunningAlgorithms, MoveTheMeanByTheirStepsAlone) {
     moved = std::max(moved, std::abs(static_cast<double>(exact[i])));
     EXPECT_NEAR(mean[i], exact[i], 0.01) << "coordinate " << i;
   }
-  EXPECT_GT(moved, 10) << "or nothing is shown";
+  EXPECT_GT(moved, 10) << "the model must move for the comparison to be meaningful";
 }
 
 }  // namespace

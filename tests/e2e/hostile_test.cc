@@ -1,5 +1,4 @@
-// Thousands of connections from a process without the key, during a run of four peers: GOSSAMER_HOSTILE of
-// them (default 3000).
+// Attacks a four-peer run with thousands of unauthenticated connections. The test parameter is their number.
 #include <arpa/inet.h>
 #include <gtest/gtest.h>
 #include <netinet/in.h>
@@ -16,7 +15,7 @@
 namespace gossamer::e2e {
 namespace {
 
-// The first message of a peer with this key, as a listener on the network could have recorded it.
+// Returns the TLS ClientHello of a peer with `key`, as an eavesdropper could record it.
 std::string first_message(const std::string& key) {
   control::Tls tls(key);
   SSL* const ssl = ::SSL_new(tls.context().native_handle());
@@ -30,7 +29,7 @@ std::string first_message(const std::string& key) {
   return message;
 }
 
-// Opens connections of all kinds, and keeps the latest ones open.
+// Opens idle, malformed and replayed connections, and keeps the most recent ones open.
 class Attacker {
  public:
   Attacker(const std::set<std::string>& addresses, const std::string& key) : recorded_(first_message(key)) {
@@ -45,7 +44,7 @@ class Attacker {
   bool connect(int number) {
     const int fd = ::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
     open_.push_back(fd);
-    // One address has too few ports for all connections of a minute.
+    // Vary the source address, because a single one would run out of ephemeral ports.
     sockaddr_in from{}, to{};
     from.sin_family = to.sin_family = AF_INET;
     from.sin_addr.s_addr = htonl(INADDR_LOOPBACK + 1 + static_cast<unsigned>(number) % 250);
@@ -56,7 +55,7 @@ class Attacker {
       return false;
     const std::string bytes = hostile();
     (void)!::send(fd, bytes.data(), bytes.size(), MSG_NOSIGNAL);
-    // A slow one says a little more each time.
+    // Trickle a byte into a random open connection, as in a slowloris attack.
     const std::size_t slow = random_() % open_.size();
     (void)!::send(open_[slow], "\x01", 1, MSG_NOSIGNAL | MSG_DONTWAIT);
     if (open_.size() > 300) close_oldest();
@@ -89,7 +88,7 @@ class Attacker {
   std::minstd_rand random_{1};
 };
 
-// The most memory that a process has used so far, in KiB.
+// Returns the peak resident memory of a process in KiB.
 long peak(pid_t pid) {
   std::ifstream status("/proc/" + std::to_string(pid) + "/status");
   for (std::string word; status >> word;)
@@ -99,10 +98,10 @@ long peak(pid_t pid) {
 
 class Hostile : public testing::TestWithParam<int> {};
 
-TEST_P(Hostile, ConnectionsChangeNothing) {
+TEST_P(Hostile, ConnectionsDoNotAffectTraining) {
   const Scratch scratch;
   const std::string key(64, 'a');
-  // 500 connections in a second are fewer than two busy cores take.
+  // Sizes the run for 500 connections per second, which even two loaded cores exceed.
   const std::string file = scratch.file("run.yaml",
                                         "topology: {family: ring, peers: 4}\n"
                                         "trainer: {task: quadratic, dimension: 1000, steps: " +
@@ -113,12 +112,12 @@ TEST_P(Hostile, ConnectionsChangeNothing) {
       bytes += contents(scratch / out + "/model-" + std::to_string(peer) + ".safetensors");
     return bytes;
   };
-  ASSERT_EQ(gossamer(run_of(file, scratch / "calm", {"transport={backend: loopback}"}), scratch).code, 0);
+  ASSERT_EQ(gossamer(run_args(file, scratch / "baseline", {"transport={backend: loopback}"}), scratch).code, 0);
 
   const std::string key_file = scratch.file("key", key);
   std::filesystem::permissions(key_file, std::filesystem::perms::owner_read);
   const std::string out = scratch / "attacked";
-  Process run(run_of(file, out, {"trainer.min_step_time=10 ms", "report.interval_steps=1"}), scratch,
+  Process run(run_args(file, out, {"trainer.min_step_time=10 ms", "report.interval_steps=1"}), scratch,
               {{"GOSSAMER_KEY_FILE", key_file}});
   ASSERT_TRUE(eventually(kTimeout, [&] {
     const auto names = names_in(out);
@@ -136,12 +135,12 @@ TEST_P(Hostile, ConnectionsChangeNothing) {
     std::cout << "peer " << rank << " needed " << more << " KiB more\n";
     EXPECT_LT(more, 64 << 10);
   }
-  const Ended end = run.wait(kTimeout * 10);
-  EXPECT_EQ(end.code, 0) << end.err;
-  EXPECT_EQ(end.err.find("is gone"), std::string::npos) << end.err;
-  std::cout << end.err.size() << " bytes of log in " << end.seconds << " s\n";
-  EXPECT_LT(end.err.size(), 40'000 * (1 + end.seconds / 60)) << end.err.substr(0, 10'000);
-  EXPECT_TRUE(models("attacked") == models("calm"));
+  const ProcessResult result = run.wait(kTimeout * 10);
+  EXPECT_EQ(result.code, 0) << result.err;
+  EXPECT_EQ(result.err.find("is gone"), std::string::npos) << result.err;
+  std::cout << result.err.size() << " bytes of log in " << result.seconds << " s\n";
+  EXPECT_LT(result.err.size(), 40'000 * (1 + result.seconds / 60)) << result.err.substr(0, 10'000);
+  EXPECT_TRUE(models("attacked") == models("baseline"));
 }
 
 INSTANTIATE_TEST_SUITE_P(, Hostile, testing::Values(3000, 100'000),

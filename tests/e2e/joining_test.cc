@@ -1,4 +1,5 @@
-// Peers that are started one by one, as srun does: which may join, and the errors of those that may not.
+// Tests the rendezvous of individually started peers, as under srun. Where a failure must be reported without
+// waiting, the join timeout is far longer than the test's own.
 #include <gtest/gtest.h>
 #include <sched.h>
 #include <sys/resource.h>
@@ -15,17 +16,17 @@ namespace {
 
 class Joining : public testing::Test {
  protected:
-  Words peer(int rank, const std::string& rendezvous, const Words& sets = {}) const {
-    Words words = {"peer",         file_,      "--rank", std::to_string(rank), "--peers",  "4",
+  Args peer(int rank, const std::string& rendezvous, const Args& sets = {}) const {
+    Args args = {"peer",         file_,      "--rank", std::to_string(rank), "--peers",  "4",
                    "--rendezvous", rendezvous, "--out",  scratch_ / "out",     "--verbose"};
     for (const std::string& set : sets) {
-      words.push_back("--set");
-      words.push_back(set);
+      args.push_back("--set");
+      args.push_back(set);
     }
-    return words;
+    return args;
   }
-  std::unique_ptr<Process> start(const Words& words) const {
-    return std::make_unique<Process>(words, scratch_);
+  std::unique_ptr<Process> start(const Args& args) const {
+    return std::make_unique<Process>(args, scratch_);
   }
 
   Scratch scratch_;
@@ -35,20 +36,20 @@ class Joining : public testing::Test {
                                     "timeouts: {join: 3 s}\n");
 };
 
-TEST_F(Joining, FourPeersStartedByHandMakeOneRun) {
+TEST_F(Joining, ManuallyStartedPeersFormRun) {
   const Port port(false);
   std::vector<std::unique_ptr<Process>> peers;
   for (int rank = 3; rank >= 0; --rank)
     peers.push_back(start(peer(rank, port.address(), {"timeouts.join=30 s"})));
   for (auto& process : peers) {
-    const Ended end = process->wait();
-    EXPECT_EQ(end.code, 0) << end.err;
+    const ProcessResult result = process->wait();
+    EXPECT_EQ(result.code, 0) << result.err;
   }
   EXPECT_EQ(summary(scratch_ / "out")["peers"].size(), 4u);
 }
 
-// The topology file says how many peers there are, their names, and where they meet.
-TEST_F(Joining, PeersWithNamesNeedNoOtherFlagAndWriteOverNoOtherRun) {
+// The topology provides the world size, the peer names and the rendezvous address.
+TEST_F(Joining, NamedPeersUseTopologyAndKeepExistingOutput) {
   const Port port(false);
   const std::string file = scratch_.file(
       "named.yaml",
@@ -59,93 +60,92 @@ TEST_F(Joining, PeersWithNamesNeedNoOtherFlagAndWriteOverNoOtherRun) {
     std::vector<std::unique_ptr<Process>> peers;
     for (const char* name : {"carl", "anna", "ben"})
       peers.push_back(start({"peer", file, "--rank", name, "--out", scratch_ / "named"}));
-    std::vector<Ended> ends;
-    for (auto& process : peers) ends.push_back(process->wait());
-    return ends;
+    std::vector<ProcessResult> results;
+    for (auto& process : peers) results.push_back(process->wait());
+    return results;
   };
-  for (const Ended& end : run()) EXPECT_EQ(end.code, 0) << end.err;
+  for (const ProcessResult& result : run()) EXPECT_EQ(result.code, 0) << result.err;
   EXPECT_EQ(summary(scratch_ / "named")["peers"].size(), 3u);
   EXPECT_NE(contents(scratch_ / "named/run.yaml").find("name: ben"), std::string::npos);
-  for (const Ended& end : run()) {
-    EXPECT_NE(end.code, 0);
-    EXPECT_NE(end.err.find("is not empty"), std::string::npos) << end.err;
+  for (const ProcessResult& result : run()) {
+    EXPECT_NE(result.code, 0);
+    EXPECT_NE(result.err.find("is not empty"), std::string::npos) << result.err;
   }
-  const Ended unknown = start({"peer", file, "--rank", "bem"})->wait();
+  const ProcessResult unknown = start({"peer", file, "--rank", "bem"})->wait();
   EXPECT_NE(unknown.err.find("did you mean `ben`?"), std::string::npos) << unknown.err;
 }
 
-// As containers of one pod: they have a loopback interface in common, but no memory.
-TEST_F(Joining, PeersThatShareNoMemoryNeedATransport) {
+// Like containers that share a network namespace but no IPC namespace.
+TEST_F(Joining, PeersWithoutSharedMemoryNeedTcp) {
   const Port port(false);
-  const Words sets = {"topology={family: ring, peers: 2}"};
-  const auto run = [&](const Words& more) {
-    Words words = sets;
-    words.insert(words.end(), more.begin(), more.end());
-    std::vector<Ended> ends;
+  const Args sets = {"topology={family: ring, peers: 2}"};
+  const auto run = [&](const Args& more) {
+    Args args = sets;
+    args.insert(args.end(), more.begin(), more.end());
+    std::vector<ProcessResult> results;
     std::vector<std::unique_ptr<Process>> peers;
     for (int rank = 0; rank < 2; ++rank) {
-      if (::unshare(CLONE_NEWIPC) != 0) return ends;
-      Words all = peer(rank, port.address(), words);
+      if (::unshare(CLONE_NEWIPC) != 0) return results;
+      Args all = peer(rank, port.address(), args);
       all[5] = "2";
       all.push_back("--force");
       peers.push_back(start(all));
     }
-    for (auto& process : peers) ends.push_back(process->wait());
-    return ends;
+    for (auto& process : peers) results.push_back(process->wait());
+    return results;
   };
-  const std::vector<Ended> rejected = run({});
-  if (rejected.empty()) GTEST_SKIP() << "needs the right to make namespaces (root)";
+  const std::vector<ProcessResult> rejected = run({});
+  if (rejected.empty()) GTEST_SKIP() << "needs permission to create namespaces (root)";
   EXPECT_NE((rejected[0].err + rejected[1].err).find("set transport.ucx_tls to tcp,self"), std::string::npos)
       << rejected[0].err << rejected[1].err;
-  for (const Ended& end : run({"transport.ucx_tls=tcp,self"})) EXPECT_EQ(end.code, 0) << end.err;
+  for (const ProcessResult& result : run({"transport.ucx_tls=tcp,self"})) EXPECT_EQ(result.code, 0) << result.err;
 }
 
-TEST_F(Joining, AMissingRankIsNamedWhenTheDeadlinePasses) {
+TEST_F(Joining, TimeoutNamesMissingRank) {
   const Port port(false);
   std::vector<std::unique_ptr<Process>> peers;
   for (const int rank : {0, 1, 3}) peers.push_back(start(peer(rank, port.address())));
   for (auto& process : peers) {
-    const Ended end = process->wait();
-    EXPECT_EQ(end.code, 6) << end.err;
-    // Peers that give up at the same deadline may be missing in each other's lists.
+    const ProcessResult result = process->wait();
+    EXPECT_EQ(result.code, 6) << result.err;
+    // Peers that time out simultaneously may also list each other as missing.
     EXPECT_TRUE(std::regex_search(
-        end.err, std::regex("gossamer: not all peers came within .*missing: ranks? ([^;]*2|1-3)")))
-        << end.err;
-    EXPECT_LT(end.seconds, 20);
+        result.err, std::regex("gossamer: not all peers came within .*missing: ranks? ([^;]*2|1-3)")))
+        << result.err;
   }
-  EXPECT_EQ(names_in(scratch_ / "out"), std::vector<std::string>{}) << "no run, no files";
+  EXPECT_EQ(names_in(scratch_ / "out"), std::vector<std::string>{}) << "a failed rendezvous must not write files";
 }
 
-TEST_F(Joining, ATakenRankIsRejected) {
+TEST_F(Joining, RejectsDuplicateRank) {
   const Port port(false);
   const auto coordinator = start(peer(0, port.address()));
   const auto first = start(peer(1, port.address()));
-  ASSERT_TRUE(coordinator->says("rank 1 (host ")) << coordinator->err();
-  const Ended second = start(peer(1, port.address()))->wait();
+  ASSERT_TRUE(coordinator->wait_for_stderr("rank 1 (host ")) << coordinator->err();
+  const ProcessResult second = start(peer(1, port.address()))->wait();
   EXPECT_EQ(second.code, 2) << second.err;
   EXPECT_NE(second.err.find("rank 1"), std::string::npos) << second.err;
   EXPECT_NE(second.err.find("taken"), std::string::npos) << second.err;
 }
 
-TEST_F(Joining, AnotherRunConfigIsRejected) {
+TEST_F(Joining, RejectsConfigMismatch) {
   const Port port(false);
   const auto coordinator = start(peer(0, port.address()));
-  ASSERT_TRUE(coordinator->says("collecting")) << coordinator->err();
-  const Ended other = start(peer(1, port.address(), {"trainer.steps=21"}))->wait();
+  ASSERT_TRUE(coordinator->wait_for_stderr("collecting")) << coordinator->err();
+  const ProcessResult other = start(peer(1, port.address(), {"trainer.steps=21"}))->wait();
   EXPECT_EQ(other.code, 9) << other.err;
   EXPECT_NE(other.err.find("its trainer.steps is 21, that of the peer at the rendezvous is 20"),
             std::string::npos)
       << other.err;
-  // It has come, so it is not missing.
-  const Ended end = coordinator->wait();
-  EXPECT_NE(end.err.find("1 of 4 peers came; missing: ranks 2 and 3; refused: rank 1 (host "),
+  // The rejected peer is not listed as missing.
+  const ProcessResult result = coordinator->wait();
+  EXPECT_NE(result.err.find("1 of 4 peers came; missing: ranks 2 and 3; refused: rank 1 (host "),
             std::string::npos)
-      << end.err;
+      << result.err;
 }
 
-// In each run, one peer fails before it knows the others.
-TEST_F(Joining, TheOthersHearAtOnceWhyAPeerFails) {
-  const std::map<int, std::pair<Words, std::string>> failing = {
+// In each case, one peer fails before the rendezvous.
+TEST_F(Joining, PropagatesStartupFailure) {
+  const std::map<int, std::pair<Args, std::string>> failing = {
       {0,
        {{"trainer={task: logistic, data: {format: idx, images: /nowhere, labels: /nowhere}}"}, "/nowhere"}},
       {2, {{"transport.interface=eht0"}, "no network interface, device or address matches eht0"}},
@@ -155,45 +155,44 @@ TEST_F(Joining, TheOthersHearAtOnceWhyAPeerFails) {
     std::vector<std::unique_ptr<Process>> peers;
     for (int each = 0; each < 4; ++each)
       peers.push_back(
-          start(peer(each, port.address(), each == rank ? mistake.first : Words{"timeouts.join=50 s"})));
+          start(peer(each, port.address(), each == rank ? mistake.first : Args{"timeouts.join=60 min"})));
     for (int each = 0; each < 4; ++each) {
-      const Ended end = peers[each]->wait();
-      EXPECT_LT(end.seconds, 20) << end.err;
-      EXPECT_NE(end.err.find(mistake.second), std::string::npos) << end.err;
+      const ProcessResult result = peers[each]->wait();
+      EXPECT_NE(result.err.find(mistake.second), std::string::npos) << result.err;
       if (each == rank) continue;
-      EXPECT_EQ(end.code, 11) << end.err;
-      EXPECT_TRUE(std::regex_search(end.err, std::regex("gossamer: peer " + std::to_string(rank) +
+      EXPECT_EQ(result.code, 11) << result.err;
+      EXPECT_TRUE(std::regex_search(result.err, std::regex("gossamer: peer " + std::to_string(rank) +
                                                         " \\(host .*\\) failed before it joined: ")))
-          << end.err;
+          << result.err;
     }
   }
 }
 
 // Peer 0 needs about 90 open files here.
-TEST_F(Joining, ASmallSoftLimitOfOpenFilesIsRaised) {
+TEST_F(Joining, RaisesSoftOpenFileLimit) {
   rlimit before{};
   ASSERT_EQ(::getrlimit(RLIMIT_NOFILE, &before), 0);
   const rlimit small{60, before.rlim_max};
   ASSERT_EQ(::setrlimit(RLIMIT_NOFILE, &small), 0);
-  const Ended end =
-      gossamer(run_of(file_, scratch_ / "out", {"topology.peers=16", "timeouts.join=50 s"}), scratch_);
+  const ProcessResult result =
+      gossamer(run_args(file_, scratch_ / "out", {"topology.peers=16", "timeouts.join=60 min"}), scratch_);
   ASSERT_EQ(::setrlimit(RLIMIT_NOFILE, &before), 0);
-  EXPECT_EQ(end.code, 0) << end.err;
+  EXPECT_EQ(result.code, 0) << result.err;
 }
 
-// Module systems set such variables for every program.
-TEST_F(Joining, VariablesThatAreNoKeysEndNoRun) {
-  const Ended end = gossamer(run_of(file_, scratch_ / "out"), scratch_,
+// Environment modules set such variables for every package.
+TEST_F(Joining, IgnoresUnrelatedVariables) {
+  const ProcessResult result = gossamer(run_args(file_, scratch_ / "out"), scratch_,
                              {{"GOSSAMER_HOME", "/opt"},
                               {"GOSSAMER_ROOT", "/opt"},
                               {"GOSSAMER_DIR", "/opt"},
                               {"GOSSAMER_VERSION", "1"}});
-  EXPECT_EQ(end.code, 0) << end.err;
-  EXPECT_EQ(end.err.find("GOSSAMER_"), std::string::npos) << end.err;
+  EXPECT_EQ(result.code, 0) << result.err;
+  EXPECT_EQ(result.err.find("GOSSAMER_"), std::string::npos) << result.err;
 }
 
-// By content: hosts may keep their data where they like.
-TEST_F(Joining, PeersWithOtherDataAreRejectedAndThoseWithTheSameAreNot) {
+// Hosts may store the same dataset under different paths.
+TEST_F(Joining, ComparesDatasetsByContent) {
   write_two_classes(scratch_, 400, 100);
   for (const char* directory : {"/same", "/other"})
     std::filesystem::create_directory(scratch_.directory() + directory);
@@ -211,47 +210,46 @@ TEST_F(Joining, PeersWithOtherDataAreRejectedAndThoseWithTheSameAreNot) {
     std::vector<std::unique_ptr<Process>> peers;
     for (const int rank : {0, 1}) {
       const std::string from = rank == 0 ? scratch_.directory() : directory;
-      Words words = peer(rank, port.address(),
+      Args args = peer(rank, port.address(),
                          {"trainer={task: logistic, steps: 20, data: {format: idx, images: " + from +
                           "/train.images, labels: " + from + "/train.labels}}"});
-      *(std::ranges::find(words, "--peers") + 1) = "2";
-      peers.push_back(start(words));
+      *(std::ranges::find(args, "--peers") + 1) = "2";
+      peers.push_back(start(args));
     }
     peers[0]->wait();
     return peers[1]->wait();
   };
   EXPECT_EQ(run(scratch_ / "same").code, 0);
   std::filesystem::remove_all(scratch_ / "out");
-  const Ended other = run(scratch_ / "other");
+  const ProcessResult other = run(scratch_ / "other");
   EXPECT_EQ(other.code, 9);
   EXPECT_NE(other.err.find("it differs from the peer at the rendezvous in its data: "), std::string::npos)
       << other.err;
 }
 
-// By a program that says nothing, and by a run with other settings.
-TEST_F(Joining, APortInUseIsSaidSo) {
+// The port is held by an unresponsive program, or by a run with a different config.
+TEST_F(Joining, ReportsPortInUse) {
   const Port silent(true), port(false);
-  const auto other = start(peer(0, port.address(), {"timeouts.join=50 s"}));
-  ASSERT_TRUE(other->says("collecting")) << other->err();
+  const auto other = start(peer(0, port.address(), {"timeouts.join=60 min"}));
+  ASSERT_TRUE(other->wait_for_stderr("collecting")) << other->err();
   for (const Port* taken : {&silent, &port}) {
-    const Ended end = start(peer(0, taken->address(), {"timeouts.join=50 s", "trainer.steps=21"}))->wait();
-    EXPECT_EQ(end.code, 8) << end.err;
-    EXPECT_NE(end.err.find("port " + std::to_string(taken->number()) +
+    const ProcessResult result = start(peer(0, taken->address(), {"timeouts.join=60 min", "trainer.steps=21"}))->wait();
+    EXPECT_EQ(result.code, 8) << result.err;
+    EXPECT_NE(result.err.find("port " + std::to_string(taken->number()) +
                            " of this host is in use by another program"),
               std::string::npos)
-        << end.err;
-    EXPECT_LT(end.seconds, 20);
+        << result.err;
   }
 }
 
-// As one of four tasks of `srun`.  Those that a person starts go on waiting for the right one.
-TEST_F(Joining, AmongPeersOfALauncherOneWithAnotherRunConfigEndsAll) {
+// Under a launcher, no replacement will arrive. Manually started peers would keep waiting for one.
+TEST_F(Joining, ConfigMismatchUnderLauncherFailsAllPeers) {
   const Port port(false);
   std::vector<std::unique_ptr<Process>> peers;
   for (int rank = 0; rank < 4; ++rank) {
     const std::string steps = rank == 2 ? "trainer.steps=21" : "trainer.steps=20";
     peers.push_back(std::make_unique<Process>(
-        Words{"peer", file_, "--set", steps, "--set", "timeouts.join=50 s"}, scratch_,
+        Args{"peer", file_, "--set", steps, "--set", "timeouts.join=60 min"}, scratch_,
         Process::Variables{{"GOSSAMER_RENDEZVOUS", port.address()},
                            {"SLURM_PROCID", std::to_string(rank)},
                            {"SLURM_STEP_NUM_TASKS", "4"},
@@ -259,18 +257,17 @@ TEST_F(Joining, AmongPeersOfALauncherOneWithAnotherRunConfigEndsAll) {
                            {"SLURM_STEP_ID", "0"}}));
   }
   for (auto& process : peers) {
-    const Ended end = process->wait();
-    EXPECT_EQ(end.code, 9) << end.err;
-    EXPECT_NE(end.err.find("rank 2 (host "), std::string::npos) << end.err;
-    EXPECT_NE(end.err.find("its trainer.steps is 21, that of the peer at the rendezvous is 20"),
+    const ProcessResult result = process->wait();
+    EXPECT_EQ(result.code, 9) << result.err;
+    EXPECT_NE(result.err.find("rank 2 (host "), std::string::npos) << result.err;
+    EXPECT_NE(result.err.find("its trainer.steps is 21, that of the peer at the rendezvous is 20"),
               std::string::npos)
-        << end.err;
-    EXPECT_LT(end.seconds, 20);
+        << result.err;
   }
 }
 
-// The address is no loopback address, so the peers may be on several hosts.
-TEST_F(Joining, OnlyRank0MakesAKeyAndTheOthersWaitForIt) {
+// A non-loopback rendezvous address implies a multi-host run, which needs a key.
+TEST_F(Joining, OtherRanksWaitForKeyOfRank0) {
   const Port port(false);
   const std::string home = scratch_ / "home", directory = home + "/.config/gossamer";
   const auto begin = [&] {
@@ -278,7 +275,7 @@ TEST_F(Joining, OnlyRank0MakesAKeyAndTheOthersWaitForIt) {
         peer(1, "0.0.0.0:" + std::to_string(port.number()), {"timeouts.join=1 s"}), scratch_,
         Process::Variables{{"HOME", home}, {"XDG_CONFIG_HOME", ""}});
   };
-  const Ended without = begin()->wait();
+  const ProcessResult without = begin()->wait();
   EXPECT_EQ(without.code, 3) << without.err;
   EXPECT_NE(without.err.find("there is no key at " + directory + "/key: copy it from the host of rank 0"),
             std::string::npos)
@@ -293,12 +290,12 @@ TEST_F(Joining, OnlyRank0MakesAKeyAndTheOthersWaitForIt) {
   EXPECT_NE(late->wait().err.find("found no run at"), std::string::npos) << late->err();
 }
 
-TEST_F(Joining, AsManyPeersAsTheTopologyHasOrNone) {
-  const Ended end = gossamer({"peer", file_, "--rank", "0", "--rendezvous", "127.0.0.1:1"}, scratch_,
+TEST_F(Joining, RejectsWorldSizeMismatch) {
+  const ProcessResult result = gossamer({"peer", file_, "--rank", "0", "--rendezvous", "127.0.0.1:1"}, scratch_,
                              {{"GOSSAMER_PEERS", "3"}});
-  EXPECT_EQ(end.code, 2) << end.err;
-  EXPECT_NE(end.err.find("the topology has 4 peers, but this process is one of 3"), std::string::npos)
-      << end.err;
+  EXPECT_EQ(result.code, 2) << result.err;
+  EXPECT_NE(result.err.find("the topology has 4 peers, but the world size is 3"), std::string::npos)
+      << result.err;
 }
 
 }  // namespace

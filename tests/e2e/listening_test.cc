@@ -1,4 +1,4 @@
-// Other machines cannot reach a run on one machine.
+// Checks that a single-host run is not reachable from other machines.
 #include <gtest/gtest.h>
 #include <unistd.h>
 
@@ -16,16 +16,16 @@ namespace {
 
 namespace fs = std::filesystem;
 
-// The segments of System V that the processes of the run have made.
+// Counts the System V shared memory segments that the run's processes created.
 std::size_t segments(const std::string& out) {
   const std::vector<pid_t> peers = processes_with(out);
   std::size_t made = 0;
   std::ifstream lines("/proc/sysvipc/shm");
   for (std::string line; std::getline(lines, line);) {
-    std::istringstream words(line);
+    std::istringstream fields(line);
     std::string key, id, permissions, size;
     pid_t creator = 0;
-    words >> key >> id >> permissions >> size >> creator;
+    fields >> key >> id >> permissions >> size >> creator;
     made += std::count(peers.begin(), peers.end(), creator);
   }
   return made;
@@ -33,7 +33,7 @@ std::size_t segments(const std::string& out) {
 
 class Listening : public testing::TestWithParam<const char*> {
  protected:
-  // Starts eight peers, and returns when all train.
+  // Starts eight peers and waits until they are training.
   void start() {
     run_.emplace(digits("choco-sgd", out_,
                         {"trainer.steps=10000000", "report.interval_steps=1",
@@ -44,7 +44,7 @@ class Listening : public testing::TestWithParam<const char*> {
                              std::error_code error;
                              return fs::file_size(out_ + "/peer-7.jsonl", error) > 0 && !error;
                            }))
-        << run_->err() << whereabouts(out_);
+        << run_->err() << thread_dump(out_);
   }
   void stop() {
     run_->send(SIGINT);
@@ -56,17 +56,17 @@ class Listening : public testing::TestWithParam<const char*> {
   std::optional<Process> run_;
 };
 
-TEST_P(Listening, ARunOnOneMachineListensOnItsLoopbackInterfaceOnly) {
+TEST_P(Listening, LocalRunUsesOnlyLoopback) {
   start();
   const std::set<std::string> addresses = listening(out_);
-  EXPECT_FALSE(addresses.empty()) << "the control plane listens somewhere";
+  EXPECT_FALSE(addresses.empty()) << "expected at least the control plane's sockets";
   const std::set<std::string> loopback = {"0100007F", "00000000000000000000000001000000",
                                           "0000000000000000FFFF00000100007F"};
   for (const std::string& address : addresses)
     EXPECT_TRUE(loopback.contains(address.substr(0, address.find(':')))) << address;
-  EXPECT_EQ(segments(out_), 0u) << "users of the same group could write into them";
+  EXPECT_EQ(segments(out_), 0u) << "such segments would be group-writable";
   if (GetParam() == std::string("{backend: ucx}")) {
-    EXPECT_EQ(addresses.size(), 9u) << "only the control plane of each peer listens, and the page";
+    EXPECT_EQ(addresses.size(), 9u) << "expected one control socket per peer, plus the dashboard";
   }
   stop();
 }
@@ -81,8 +81,8 @@ std::vector<const char*> transports() {
 }
 INSTANTIATE_TEST_SUITE_P(Transports, Listening, testing::ValuesIn(transports()));
 
-// `ps` and `pgrep` show the name in this file.
-TEST(Processes, APeerIsCalledGossamer) {
+// `ps` and `pgrep` read the name from /proc/PID/comm.
+TEST(Processes, PeerIsNamedGossamer) {
   const Scratch scratch;
   Process run(digits("d-psgd", scratch / "out", {"trainer.steps=10000000"}), scratch);
   pid_t peer = 0;

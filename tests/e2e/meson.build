@@ -1,15 +1,15 @@
-# Runs of the built command with real processes over every transport: output, files and exit codes.
+# End-to-end tests that run the CLI with real processes.
 e2e_command = static_library('e2e_command', 'command.cc', 'synthetic.cc', dependencies: [json_dep.as_system(), base_dep, gtest_dep])
 e2e_env = environment({'COMMAND_UNDER_TEST': gossamer_exe.full_path(), 'SOURCE_ROOT': meson.project_source_root(),
            'OPENBLAS_NUM_THREADS': '1'})
 e2e_env.append('ASAN_OPTIONS', 'fast_unwind_on_malloc=0')
 foreach name, file : {
-    'e2e same bits': 'reproducibility_test.cc',
+    'e2e reproducibility': 'reproducibility_test.cc',
     'e2e modes': 'modes_test.cc',
-    'e2e what is left': 'output_files_test.cc',
-    'e2e refusals': 'validation_test.cc',
+    'e2e output files': 'output_files_test.cc',
+    'e2e validation': 'validation_test.cc',
     'e2e joining': 'joining_test.cc',
-    'e2e endings': 'termination_test.cc',
+    'e2e termination': 'termination_test.cc',
     'e2e any command': 'any_command_test.cc',
     'e2e waiting': 'waiting_test.cc',
     'e2e listening': 'listening_test.cc',
@@ -23,10 +23,10 @@ test('e2e bench', executable('bench_test', 'bench_test.cc', link_with: e2e_comma
   cpp_args: '-DFAKE_CUDA_DRIVER="@0@"'.format(fake_cuda_driver.full_path()), dependencies: [json_dep.as_system(), base_dep, gtest_dep]),
   protocol: 'gtest', env: e2e_env, depends: [gossamer_exe, gossamer_tools_exe, fake_cuda_driver], timeout: 180, suite: 'e2e')
 
-# Includes the list of algorithms.
+# Links gossip for the algorithm registry.
 every_algorithm_test = executable('every_algorithm_test', 'every_algorithm_test.cc', link_with: e2e_command,
   dependencies: [json_dep.as_system(), gossip_dep, xxhash_dep, base_dep, gtest_dep])
-foreach name, filter : {'e2e every algorithm': '*BulkAlgorithms.*:Algorithms.*', 'e2e every algorithm out of step': '*FreeRunningAlgorithms.*'}
+foreach name, filter : {'e2e every algorithm': '*SyncAlgorithms.*:Algorithms.*', 'e2e async algorithms': '*AsyncAlgorithms.*'}
   test(name, every_algorithm_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: 'e2e', args: '--gtest_filter=' + filter)
 endforeach
 
@@ -39,9 +39,9 @@ many_kills.set('GOSSAMER_KILLS', '300')
 test('chaos of checkpoints', resume_test, protocol: 'gtest', env: many_kills, depends: gossamer_exe, timeout: 1800, is_parallel: false,
   suite: ['e2e', 'chaos'], args: '--gtest_filter=*KilledAtRandomMoments*')
 
-# These tests mostly sleep, so three parts run at once.
+# These tests mostly sleep, so they run as three parallel groups.
 elastic_test = executable('elastic_test', 'elastic_test.cc', link_with: e2e_command, dependencies: [json_dep.as_system(), base_dep, gtest_dep])
-foreach name, filter : {'e2e elastic': 'Elastic.*:ElasticCheckpoints.*', 'e2e elastic gathering': 'Gathering.*', 'e2e elastic kinds': '*ElasticKinds.*'}
+foreach name, filter : {'e2e elastic': 'Elastic.*:ElasticCheckpoints.*', 'e2e aggregator failover': 'AggregatorFailover.*', 'e2e elastic kinds': '*ElasticKinds.*'}
   test(name, elastic_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: 'e2e', args: '--gtest_filter=' + filter)
 endforeach
 
@@ -65,7 +65,7 @@ test('e2e accuracy', accuracy_test, protocol: 'gtest', env: e2e_env, depends: go
 test('e2e accuracy of five seeds', accuracy_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 900,
   suite: ['e2e', 'long'], args: '--gtest_filter=AccuracyOfFiveSeeds.*')
 
-# The command with a device that only its own kernels can access, instead of CUDA (tests/kernels/guarded_stream.h).
+# The CLI with CUDA replaced by a guarded device that faults on host access (tests/kernels/guarded_stream.h).
 gossamer_guarded = executable('gossamer_guarded', '../../cli/main.cc', '../kernels/guarded_cuda.cc', '../transports/fake_cuda.cc',
   include_directories: root_inc, cpp_args: '-DFAKE_CUDA_DRIVER="@0@"'.format(libcuda.full_path()), link_with: emulated_device,
   dependencies: [commands_dep, cli11_dep.as_system(), gtest_dep], override_options: 'optimization=1', export_dynamic: true)

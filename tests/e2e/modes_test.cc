@@ -1,5 +1,5 @@
-// Settings of a run file that the examples do not use, with real processes.  The run trains, and a bulk run
-// always gives the same bits.
+// Tests settings that the examples do not cover. Each run must learn, and synchronous runs must be bitwise
+// identical between processes and threads.
 #include <gtest/gtest.h>
 
 #include <cstdlib>
@@ -13,22 +13,22 @@ namespace {
 struct Mode {
   const char* label;
   const char* example;
-  Words sets;
-  double accuracy;  // the least accuracy of the mean model after 10 epochs; chance is 0.1
+  Args sets;
+  double accuracy;  // minimum for the averaged model; chance is 0.1
 };
 
 void PrintTo(const Mode& mode, std::ostream* out) { *out << mode.label; }
 
 class Modes : public testing::TestWithParam<Mode> {};
 
-TEST_P(Modes, TrainAsProcessesAndGiveTheSameBitsAsThreads) {
+TEST_P(Modes, TrainIdenticallyAsProcessesAndThreads) {
   const Scratch scratch;
   std::string models[2];
   for (const char* kind : {"ucx", "loopback"}) {
     const std::string out = scratch / kind;
-    Words sets = GetParam().sets;
+    Args sets = GetParam().sets;
     sets.push_back("transport.backend=" + std::string(kind));
-    const Ended run = gossamer(digits(GetParam().example, out, sets), scratch);
+    const ProcessResult run = gossamer(digits(GetParam().example, out, sets), scratch);
     ASSERT_EQ(run.code, 0) << run.err;
     EXPECT_GE(summary(out)["mean_model"]["accuracy"].get<double>(), GetParam().accuracy);
     (models[0].empty() ? models[0] : models[1]) = contents(out + "/model.safetensors");
@@ -64,7 +64,7 @@ INSTANTIATE_TEST_SUITE_P(
         Mode{"checksums", "d-psgd", {"transport.checksum=true"}, 0.9}),
     [](const auto& info) { return info.param.label; });
 
-TEST(Tasks, PeersThatTrainForATimeDoNotWaitForASlowOne) {
+TEST(Tasks, TimedRunDoesNotWaitForStraggler) {
   const Scratch scratch;
   const std::string file = scratch.file("timed.yaml",
                                         "algorithm: ad-psgd\n"
@@ -72,23 +72,23 @@ TEST(Tasks, PeersThatTrainForATimeDoNotWaitForASlowOne) {
                                         "trainer: {task: quadratic, dimension: 50, time: 2 s, min_step_time: 10 ms,\n"
                                         "          straggler: {peer: 2, factor: 20}}\n");
   const std::string out = scratch / "out";
-  const Ended run = gossamer(run_of(file, out), scratch);
+  const ProcessResult run = gossamer(run_args(file, out), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
-  const Json ended = summary(out);
-  EXPECT_GE(ended["wall_s"].get<double>(), 2);
-  for (const Json& peer : ended["peers"])
+  const Json totals = summary(out);
+  EXPECT_GE(totals["wall_s"].get<double>(), 2);
+  for (const Json& peer : totals["peers"])
     if (peer["peer"] != 2) {
-      EXPECT_GT(peer["steps"], 4 * ended["peers"][2]["steps"].get<int>()) << ended;
+      EXPECT_GT(peer["steps"], 4 * totals["peers"][2]["steps"].get<int>()) << totals;
     }
-  // Nor do its rows.
+  // The metrics records also continue past the straggler's last step.
   std::istringstream rows(contents(out + "/peer-0.jsonl"));
   Json last;
   for (std::string line; std::getline(rows, line);) last = Json::parse(line);
-  EXPECT_EQ(last["step"], ended["peers"][0]["steps"]) << last;
+  EXPECT_EQ(last["step"], totals["peers"][0]["steps"]) << last;
   EXPECT_TRUE(last["consensus_distance"].is_number()) << last;
 }
 
-TEST(Tasks, ASweepComparesRealAsynchronousRunsAtEqualTimes) {
+TEST(Tasks, SweepSamplesAsyncRunByTime) {
   const Scratch scratch;
   scratch.file(
       "base.yaml",
@@ -97,7 +97,7 @@ TEST(Tasks, ASweepComparesRealAsynchronousRunsAtEqualTimes) {
       "trainer: {task: quadratic, dimension: 50, steps: 60, min_step_time: 10 ms, straggler: {peer: 2, factor: 4}}\n");
   const std::string file = scratch.file("real.yaml", "base: base.yaml\nengine: run\nseeds: 1\npoints: 8\n");
   const std::string out = scratch / "out";
-  const Ended sweep = gossamer({"sweep", file, "--out", out}, scratch);
+  const ProcessResult sweep = gossamer({"sweep", file, "--out", out}, scratch);
   ASSERT_EQ(sweep.code, 0) << sweep.err;
   std::istringstream rows(contents(out + "/results.jsonl"));
   double before = 0;
@@ -110,12 +110,11 @@ TEST(Tasks, ASweepComparesRealAsynchronousRunsAtEqualTimes) {
   ASSERT_EQ(points.size(), 8u);
   EXPECT_GE(before, 60 * 0.04) << "the run ends with its slowest peer";
   EXPECT_EQ(points[7]["step"], 60);
-  EXPECT_GT(points[3]["step"], 35) << "two of three peers had done all of them";
+  EXPECT_GT(points[3]["step"], 35) << "two of the three peers have already finished";
 }
 
-// Gossip must keep the mean: if each peer has another quadratic, the mean model reaches the optimum of their
-// mean.
-TEST(Tasks, PeersWithDifferentQuadraticsAgreeOnTheCommonOptimum) {
+// Gossip preserves the average, so the averaged model reaches the optimum of the mean objective.
+TEST(Tasks, HeterogeneousPeersReachCommonOptimum) {
   const Scratch scratch;
   const std::string file =
       scratch.file("quadratic.yaml",
@@ -125,13 +124,13 @@ TEST(Tasks, PeersWithDifferentQuadraticsAgreeOnTheCommonOptimum) {
                    "          optimizer: {learning_rate: 0.1},\n"
                    "          schedule: {kind: cosine}}\n");
   const std::string early = scratch / "early", late = scratch / "late";
-  ASSERT_EQ(gossamer(run_of(file, early, {"trainer.steps=1"}), scratch).code, 0);
-  const Ended run = gossamer(run_of(file, late), scratch);
+  ASSERT_EQ(gossamer(run_args(file, early, {"trainer.steps=1"}), scratch).code, 0);
+  const ProcessResult run = gossamer(run_args(file, late), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   const Json before = summary(early), after = summary(late);
   EXPECT_LT(after["mean_model"]["loss"].get<double>(), before["mean_model"]["loss"].get<double>());
   EXPECT_LT(after["consensus_distance"].get<double>(), 0.05);
-  // For the common loss, no peer's own model is better than the mean model.
+  // On the global objective, every local model is close to the averaged model.
   for (const Json& peer : after["peers"])
     EXPECT_NEAR(peer["loss"].get<double>(), after["mean_model"]["loss"].get<double>(), 1e-2);
 }
@@ -147,7 +146,7 @@ TEST(Tasks, LogisticRegressionOnHeartDisease) {
                    "topology: {family: ring, peers: 8}\n"
                    "trainer: {task: logistic, data: {format: libsvm, file: heart_scale},\n"
                    "          batch_size: 8, epochs: 30, optimizer: {learning_rate: 0.1}}\n");
-  const Ended run = gossamer(run_of(file, scratch / "out"), scratch);
+  const ProcessResult run = gossamer(run_args(file, scratch / "out"), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   EXPECT_GE(summary(scratch / "out")["mean_model"]["accuracy"].get<double>(), 0.7);
 }

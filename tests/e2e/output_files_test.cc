@@ -1,4 +1,4 @@
-// A run leaves the files that docs/report.md lists, and sends as many bytes as the formats predict.
+// Checks that a run writes the files listed in docs/report.md, and that its traffic matches the wire formats.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -11,7 +11,7 @@
 namespace gossamer::e2e {
 namespace {
 
-// Elements of the tensors of the digits' perceptron: 64 -> 128 -> 64 -> 10, weights and biases.
+// Tensor sizes (weights and biases) of the digits MLP: 64 -> 128 -> 64 -> 10.
 const std::vector<std::size_t> kTensors = {64 * 128, 128, 128 * 64, 64, 64 * 10, 10};
 constexpr double kParameters = 17226;
 constexpr double kHeader = 64;
@@ -19,10 +19,10 @@ constexpr double kHeader = 64;
 struct Traffic {
   const char* label;
   const char* example;
-  Words sets;
-  double payloads;       // that a peer sends per round
-  double payload;        // bytes of one, without its header; mean over peers
-  std::size_t partners;  // that it ever sends to
+  Args sets;
+  double payloads;       // sent per peer and round
+  double payload;        // mean size in bytes, without the header
+  std::size_t partners;  // distinct receivers per peer
   std::size_t rounds;
 };
 
@@ -50,12 +50,12 @@ double top_1_percent() {
 
 class Bytes : public testing::TestWithParam<Traffic> {};
 
-TEST_P(Bytes, AreThoseOfTheWireFormatAtEveryCounter) {
+TEST_P(Bytes, MatchWireFormat) {
   const Traffic& expected = GetParam();
   const Scratch scratch;
-  Words sets = {"trainer.steps=40", "report.evaluate_every_epochs=0"};
+  Args sets = {"trainer.steps=40", "report.evaluate_every_epochs=0"};
   sets.insert(sets.end(), expected.sets.begin(), expected.sets.end());
-  const Ended run = gossamer(digits(expected.example, scratch / "out", sets), scratch);
+  const ProcessResult run = gossamer(digits(expected.example, scratch / "out", sets), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   const Json all = summary(scratch / "out");
   ASSERT_EQ(all["parameters"], kParameters);
@@ -77,15 +77,15 @@ TEST_P(Bytes, AreThoseOfTheWireFormatAtEveryCounter) {
   }
   const double per_peer = all["bytes_sent_per_peer"];
   EXPECT_EQ(per_peer, sum / 8);
-  // Between payloads there are acknowledgements (36 bytes, at most two per payload) and a few hellos, which
-  // hold the key of a mailbox.  A large payload is lent to the neighbour, and the message says where it is.
+  // The overhead consists of acknowledgements (36 bytes, at most two per payload), a few handshakes with
+  // mailbox keys, and a descriptor for each large zero-copy payload.
   const double where = expected.payload < (64 << 10) ? 0 : 200;
   const double payloads = rounds * expected.payloads;
   const double exact = payloads * (expected.payload + kHeader);
   EXPECT_GE(per_peer, exact);
   EXPECT_LE(per_peer, exact + payloads * (2 * 36 + where) + static_cast<double>(expected.partners) * 8 * 512);
-  // Nothing is lost.  Only bytes that were under way at the end are not counted as received.
-  // (A peer may hear the first notice of what follows the training.)
+  // The totals differ only by messages in flight at the end, and by early notifications from the phase after
+  // training.
   EXPECT_LE(received, sum + 8 * 512);
   EXPECT_GE(received, sum - 8 * static_cast<double>(expected.partners) * 3 * 512);
 }
@@ -105,11 +105,11 @@ INSTANTIATE_TEST_SUITE_P(
                             40}),
     [](const auto& info) { return info.param.label; });
 
-class Left : public testing::Test {
+class OutputFiles : public testing::Test {
  protected:
   static void SetUpTestSuite() {
     scratch_ = new Scratch;
-    const Ended run =
+    const ProcessResult run =
         gossamer(digits("choco-sgd", out(), {"trainer.steps=10", "report.interval_steps=2"}), *scratch_);
     ASSERT_EQ(run.code, 0) << run.err;
   }
@@ -118,9 +118,9 @@ class Left : public testing::Test {
   static Scratch* scratch_;
 };
 
-Scratch* Left::scratch_ = nullptr;
+Scratch* OutputFiles::scratch_ = nullptr;
 
-TEST_F(Left, IsEveryFileThatThePageNamesAndNothingElse) {
+TEST_F(OutputFiles, AreComplete) {
   std::vector<std::string> expected = {"model.safetensors", "report.html", "run.yaml", "summary.json",
                                        "topology.svg"};
   for (int peer = 0; peer < 8; ++peer) {
@@ -132,7 +132,7 @@ TEST_F(Left, IsEveryFileThatThePageNamesAndNothingElse) {
   EXPECT_NE(contents(out() + "/topology.svg").find("</svg>"), std::string::npos);
 }
 
-TEST_F(Left, RowsCountUpAndHoldEveryKeyOfThePage) {
+TEST_F(OutputFiles, RecordsAreMonotonicAndDocumented) {
   const std::string page = contents(source_root() + "/docs/report.md");
   for (std::size_t peer = 0; peer < 8; ++peer) {
     const auto all = rows(out(), peer);
@@ -153,21 +153,21 @@ TEST_F(Left, RowsCountUpAndHoldEveryKeyOfThePage) {
   }
 }
 
-TEST(RowsOfALongRun, ComeSoon) {
+TEST(MetricsRecords, AreDenserAtStart) {
   const Scratch scratch;
   const std::string file =
       scratch.file("run.yaml", "trainer: {task: quadratic, steps: 5000}\ntopology: {peers: 2}\n");
-  const Ended run = gossamer(run_of(file, scratch / "out", {"transport={backend: loopback}"}), scratch);
+  const ProcessResult run = gossamer(run_args(file, scratch / "out", {"transport={backend: loopback}"}), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   std::vector<std::uint64_t> steps;
   for (const Json& row : rows(scratch / "out", 0)) steps.push_back(row["step"]);
   EXPECT_EQ(steps.front(), 10u);
-  EXPECT_EQ(steps.back() - steps[steps.size() - 2], 50u) << "a hundredth of the run";
+  EXPECT_EQ(steps.back() - steps[steps.size() - 2], 50u) << "1% of the run";
   EXPECT_LT(steps.size(), 150u);
 }
 
-// This reader of the format (8 bytes length, a JSON header, then float32) shares no code with the sources.
-TEST_F(Left, MeanModelIsTheMeanOfThePeersModels) {
+// Uses an independent safetensors reader: an 8-byte length, a JSON header, then float32 data.
+TEST_F(OutputFiles, AveragedModelIsMeanOfLocalModels) {
   const auto load = [](const std::string& path, Json* header) {
     const std::string bytes = contents(path);
     std::uint64_t size = 0;
@@ -201,11 +201,10 @@ TEST_F(Left, MeanModelIsTheMeanOfThePeersModels) {
   for (std::size_t i = 0; i < sum.size(); ++i) ASSERT_EQ(mean[i], static_cast<float>(sum[i] / 8));
 }
 
-TEST_F(Left, PageLoadsNothingFromAnywhere) {
+TEST_F(OutputFiles, ReportIsSelfContained) {
   const std::string page = contents(out() + "/report.html");
   EXPECT_NE(page.find("</html>"), std::string::npos);
-  // Everything that makes a browser load something: attributes, style sheets, scripts.  Names of XML
-  // namespaces do not.
+  // Matches attributes, CSS and scripts that load external resources, but not XML namespace URLs.
   const std::regex fetch(
       R"((src|href|srcset|poster|action|data)\s*=\s*["']?\s*(https?:)?//|url\(\s*["']?(https?:)?//|@import|fetch\(|XMLHttpRequest|<link|<iframe)",
       std::regex::icase);
@@ -213,16 +212,16 @@ TEST_F(Left, PageLoadsNothingFromAnywhere) {
   EXPECT_FALSE(std::regex_search(page, match, fetch)) << match.str();
 }
 
-TEST_F(Left, ReportCommandReadsTheDirectory) {
-  const Ended report = gossamer({"report", out(), "--json", "-o", *scratch_ / "again.html"}, *scratch_);
+TEST_F(OutputFiles, ReportCommandReadsTheDirectory) {
+  const ProcessResult report = gossamer({"report", out(), "--json", "-o", *scratch_ / "again.html"}, *scratch_);
   ASSERT_EQ(report.code, 0) << report.err;
   const Json list = Json::parse(report.out, nullptr, false);
   ASSERT_TRUE(list.is_array()) << report.out;
   EXPECT_EQ(list[0]["summary"], summary(out()));
 }
 
-TEST_F(Left, RunConfigGivesTheSameModelAgain) {
-  const Ended run = gossamer(run_of(out() + "/run.yaml", *scratch_ / "again"), *scratch_);
+TEST_F(OutputFiles, SavedConfigReproducesModel) {
+  const ProcessResult run = gossamer(run_args(out() + "/run.yaml", *scratch_ / "again"), *scratch_);
   ASSERT_EQ(run.code, 0) << run.err;
   EXPECT_TRUE(contents(out() + "/model.safetensors") == contents(*scratch_ / "again" + "/model.safetensors"));
   EXPECT_EQ(contents(out() + "/run.yaml"), contents(*scratch_ / "again" + "/run.yaml"));

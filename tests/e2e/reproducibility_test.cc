@@ -1,4 +1,4 @@
-// A bulk run depends only on its run file: transport and timing change no bit of its models.
+// Checks that synchronous runs are bitwise identical, regardless of transport and timing.
 #include <gtest/gtest.h>
 
 #include "tests/e2e/command.h"
@@ -6,25 +6,25 @@
 namespace gossamer::e2e {
 namespace {
 
-const Words kShort = {"trainer.epochs=2", "report.interval_steps=5", "report.evaluate_every_epochs=0"};
+const Args kShort = {"trainer.epochs=2", "report.interval_steps=5", "report.evaluate_every_epochs=0"};
 
 struct Method {
   const char* label;
   const char* example;
-  Words sets;
+  Args sets;
 };
 
 void PrintTo(const Method& method, std::ostream* out) { *out << method.label; }
 
-class SameBits : public testing::TestWithParam<Method> {
+class Reproducibility : public testing::TestWithParam<Method> {
  protected:
-  // The bytes of the mean model and of all peers' models.
-  std::string models(const std::string& name, Words more) {
-    Words sets = kShort;
+  // Runs the example and returns the bytes of the averaged model and all local models.
+  std::string models(const std::string& name, Args more) {
+    Args sets = kShort;
     sets.insert(sets.end(), GetParam().sets.begin(), GetParam().sets.end());
     sets.insert(sets.end(), more.begin(), more.end());
     const std::string out = scratch_ / name;
-    const Ended run = gossamer(digits(GetParam().example, out, sets), scratch_);
+    const ProcessResult run = gossamer(digits(GetParam().example, out, sets), scratch_);
     EXPECT_EQ(run.code, 0) << run.err;
     std::string bytes = contents(out + "/model.safetensors");
     for (int peer = 0; peer < 8; ++peer)
@@ -35,24 +35,24 @@ class SameBits : public testing::TestWithParam<Method> {
   Scratch scratch_;
 };
 
-TEST_P(SameBits, OverEveryWireAndInEveryRunOfASeed) {
+TEST_P(Reproducibility, HoldsAcrossTransportsAndRepeats) {
   const std::string loopback = models("loopback", {"transport={backend: loopback}"});
   ASSERT_GT(loopback.size(), 9u * 17226 * 4);
-  EXPECT_TRUE(models("tcp", {"transport.ucx_tls=tcp,self"}) == loopback) << "UCX over TCP gives another model";
+  EXPECT_TRUE(models("tcp", {"transport.ucx_tls=tcp,self"}) == loopback) << "UCX over TCP";
   EXPECT_TRUE(models("shared", {"transport.ucx_tls=sm,self"}) == loopback)
-      << "UCX over shared memory gives another model";
+      << "UCX over shared memory";
   EXPECT_TRUE(models("copied", {"transport={backend: ucx, ucx_tls: \"sm,self\", zero_copy: false}"}) == loopback)
-      << "with nothing lent";
+      << "without zero-copy";
   EXPECT_TRUE(models("spinning", {"transport={backend: ucx, ucx_tls: \"sm,self\", spin: 50 us}"}) == loopback)
       << "with peers that spin before they sleep";
-  EXPECT_TRUE(models("again", {"transport.ucx_tls=sm,self"}) == loopback) << "two runs of one seed differ";
+  EXPECT_TRUE(models("again", {"transport.ucx_tls=sm,self"}) == loopback) << "two runs with the same seed differ";
   EXPECT_FALSE(models("other", {"transport={backend: loopback}", "seed=2"}) == loopback)
-      << "the seed does nothing";
+      << "the seed has no effect";
 }
 
-class SameBitsOverLibfabric : public SameBits {};
+class LibfabricReproducibility : public Reproducibility {};
 
-TEST_P(SameBitsOverLibfabric, AsOverTheLoopback) {
+TEST_P(LibfabricReproducibility, MatchesLoopback) {
   const std::string loopback = models("loopback", {"transport={backend: loopback}"});
   EXPECT_TRUE(models("tcp", {"transport={backend: libfabric, provider: tcp, interface: lo}"}) == loopback)
       << "over TCP";
@@ -61,14 +61,14 @@ TEST_P(SameBitsOverLibfabric, AsOverTheLoopback) {
 }
 
 #ifdef GOSSAMER_HAVE_LIBFABRIC
-INSTANTIATE_TEST_SUITE_P(Methods, SameBitsOverLibfabric, testing::Values(Method{"d_psgd_ring", "d-psgd", {}}),
+INSTANTIATE_TEST_SUITE_P(Methods, LibfabricReproducibility, testing::Values(Method{"d_psgd_ring", "d-psgd", {}}),
                          [](const auto& info) { return info.param.label; });
 #else
-GTEST_ALLOW_UNINSTANTIATED_PARAMETERIZED_TEST(SameBitsOverLibfabric);
+GTEST_ALLOW_UNINSTANTIATED_PARAMETERIZED_TEST(LibfabricReproducibility);
 #endif
 
 INSTANTIATE_TEST_SUITE_P(
-    Methods, SameBits,
+    Methods, Reproducibility,
     testing::Values(Method{"all_reduce", "all-reduce", {}}, Method{"d_psgd_ring", "d-psgd", {}},
                     Method{"choco_qsgd_hypercube", "choco-sgd", {}},
                     Method{"choco_top_k_ring_aggregate",

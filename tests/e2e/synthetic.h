@@ -1,5 +1,5 @@
-// Data of two classes with noisy labels.  The best loss is not zero, so a run that loses accuracy by a
-// disturbance shows it.
+// A two-class dataset with noisy labels. Its optimal loss is non-zero, so losses can be compared with a
+// relative tolerance.
 #pragma once
 
 #include <cstddef>
@@ -8,8 +8,8 @@
 
 namespace gossamer::e2e {
 
-// Writes train.images, train.labels, test.images and test.labels (idx) to the folder.  A sample has 20
-// features, and a logistic model of them draws its label.  The bytes are always the same.
+// Writes train.images, train.labels, test.images and test.labels in IDX format. Each sample has 20 features
+// and a label drawn from a logistic model. The output is deterministic.
 void write_two_classes(const Scratch& directory, std::size_t train, std::size_t test);
 
 }  // namespace gossamer::e2e

@@ -1,5 +1,5 @@
-// Bad input gives one clear sentence with the place and the documented exit code.  No process and no
-// unfinished file remains.
+// Invalid input must give a one-line error with its location and the documented exit code, and leave no
+// processes or partial files.
 #include <gtest/gtest.h>
 #include <sched.h>
 #include <sys/mount.h>
@@ -18,25 +18,25 @@ struct Bad {
   const char* label;
   std::string text;  // of run.yaml
   int code;
-  std::vector<std::string> says;  // all of these, on one line
+  std::vector<std::string> fragments;  // substrings of the error message
 };
 
 void PrintTo(const Bad& bad, std::ostream* out) { *out << bad.label; }
 
 class Rejected : public testing::TestWithParam<Bad> {};
 
-TEST_P(Rejected, BeforeAnythingStarts) {
+TEST_P(Rejected, BeforeLaunch) {
   const Scratch scratch;
   const std::string file = scratch.file("run.yaml", GetParam().text);
   scratch.file("split.edges", "0 1\n2 3\n");
   scratch.file("triangle.edges", "0 1\n1 2\n2 0\n");
-  const Ended run = gossamer(run_of(file, scratch / "out"), scratch);
+  const ProcessResult run = gossamer(run_args(file, scratch / "out"), scratch);
   EXPECT_EQ(run.code, GetParam().code) << run.err;
   EXPECT_EQ(std::count(run.err.begin(), run.err.end(), '\n'), 1) << run.err;
-  for (const std::string& part : GetParam().says)
+  for (const std::string& part : GetParam().fragments)
     EXPECT_NE(run.err.find(part), std::string::npos) << "no `" << part << "` in: " << run.err;
   EXPECT_EQ(run.out, "");
-  EXPECT_EQ(names_in(scratch / "out"), std::vector<std::string>{}) << "nothing was to be written";
+  EXPECT_EQ(names_in(scratch / "out"), std::vector<std::string>{}) << "no files may be written";
   EXPECT_TRUE(processes_with(scratch.directory()).empty());
 }
 
@@ -54,7 +54,7 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{"a_gpu_for_the_quadratic",
             "trainer: {task: quadratic, device: cuda}\n",
             2,
-            {"run.yaml:1:", "trainer.device: means nothing with task: quadratic"}},
+            {"run.yaml:1:", "trainer.device: does not apply to task: quadratic"}},
         Bad{"disconnected_graph",
             "topology: {peers: 4, edges: [[0, 1], [2, 3]]}\n" + kQuadratic,
             2,
@@ -88,7 +88,7 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{"slow_peer_that_does_not_exist",
             "topology: {family: ring, peers: 4}\ntrainer: {task: quadratic, straggler: {peer: 4, factor: 2}}\n",
             2,
-            {"run.yaml:2:", "no peer 4"}},
+            {"run.yaml:2:", "rank 4 is out of range"}},
         Bad{"missing_data",
             "trainer:\n  task: logistic\n  data: {format: libsvm, file: nowhere}\n",
             3,
@@ -96,32 +96,32 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{"missing_topology_file", "topology: {file: nowhere.edges}\n" + kQuadratic, 3, {"nowhere.edges"}}),
     [](const auto& info) { return info.param.label; });
 
-TEST(Imports, EdgeListIsTheTopologyOfARun) {
+TEST(Imports, TrainsOnEdgeList) {
   const Scratch scratch;
   scratch.file("triangle.edges", "0 1\n1 2\n2 0\n");
   const std::string file = scratch.file("run.yaml", "topology: {file: triangle.edges}\n" + kQuadratic);
-  const Ended run = gossamer(run_of(file, scratch / "out"), scratch);
+  const ProcessResult run = gossamer(run_args(file, scratch / "out"), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   EXPECT_EQ(summary(scratch / "out")["peers"].size(), 3u);
   EXPECT_EQ(summary(scratch / "out")["peers"][2]["rounds"], 3);
 }
 
-TEST(DamagedData, IsNamedAndNothingIsTrained) {
+TEST(CorruptData, IsReportedBeforeTraining) {
   const Scratch scratch;
   const std::string data = source_root() + "/examples/data/";
   const std::string images = contents(data + "digits-images.idx3.gz");
-  const std::string cut = scratch.file("cut.gz", images.substr(0, images.size() / 2));
-  const Ended run = gossamer(digits("d-psgd", scratch / "out", {"trainer.data.images=" + cut}), scratch);
+  const std::string truncated = scratch.file("cut.gz", images.substr(0, images.size() / 2));
+  const ProcessResult run = gossamer(digits("d-psgd", scratch / "out", {"trainer.data.images=" + truncated}), scratch);
   EXPECT_EQ(run.code, 3) << run.err;
-  EXPECT_NE(run.err.find(cut), std::string::npos) << run.err;
+  EXPECT_NE(run.err.find(truncated), std::string::npos) << run.err;
   const auto left = names_in(scratch / "out");
   EXPECT_EQ(std::count(left.begin(), left.end(), "summary.json"), 0);
-  EXPECT_TRUE(nobody_left(scratch.directory()));
+  EXPECT_TRUE(all_exited(scratch.directory()));
 }
 
-TEST(Gpu, ThatIsMissingIsSaidBeforeAnythingStarts) {
+TEST(Gpu, MissingGpuIsReportedBeforeLaunch) {
   const Scratch scratch;
-  const Ended run = gossamer(digits("d-psgd", scratch / "out", {"trainer.device=cuda"}), scratch,
+  const ProcessResult run = gossamer(digits("d-psgd", scratch / "out", {"trainer.device=cuda"}), scratch,
                              {{"CUDA_VISIBLE_DEVICES", ""}});
   EXPECT_EQ(run.code, 7) << run.err;
   for (const char* part : {"no CUDA", "trainer.device: cpu"})
@@ -130,37 +130,37 @@ TEST(Gpu, ThatIsMissingIsSaidBeforeAnythingStarts) {
   EXPECT_EQ(names_in(scratch / "out"), std::vector<std::string>{});
 }
 
-TEST(OutputDirectory, BelowAFileCannotBeMade) {
+TEST(OutputDirectory, RejectsPathBelowFile) {
   const Scratch scratch;
   const std::string file = scratch.file("run.yaml", kQuadratic);
-  const Ended run = gossamer(run_of(file, file + "/out"), scratch);
+  const ProcessResult run = gossamer(run_args(file, file + "/out"), scratch);
   EXPECT_EQ(run.code, 4) << run.err;
   EXPECT_NE(run.err.find(file + "/out"), std::string::npos) << run.err;
   EXPECT_EQ(std::count(run.err.begin(), run.err.end(), '\n'), 1) << run.err;
 }
 
-TEST(OutputDirectory, WithSomethingInItIsLeftAlone) {
+TEST(OutputDirectory, RejectsNonEmptyDirectory) {
   const Scratch scratch;
   const std::string file = scratch.file("run.yaml", kQuadratic);
-  const Ended run = gossamer(run_of(file, scratch.directory()), scratch);
+  const ProcessResult run = gossamer(run_args(file, scratch.directory()), scratch);
   EXPECT_EQ(run.code, 2) << run.err;
   EXPECT_NE(run.err.find("--force"), std::string::npos) << run.err;
   EXPECT_EQ(contents(file), kQuadratic);
 }
 
-// A disk that has room for two models, and one that has not even room for the result.
+// One disk has space for two models, the other not even for the averaged model.
 class FullDisk : public testing::TestWithParam<std::pair<const char*, int>> {};
 
-TEST_P(FullDisk, HasTheResultIfThereIsRoomAndNeverHalfAFile) {
+TEST_P(FullDisk, PrioritizesResultAndLeavesNoPartialFiles) {
   const auto& [size, code] = GetParam();
   const Scratch scratch;
   const std::string disk = scratch / "disk";
   ASSERT_EQ(::mkdir(disk.c_str(), 0700), 0);
-  // The mount is in a namespace of this process, so that it disappears with the process.
+  // A private mount namespace makes the mount disappear with this process.
   if (::unshare(CLONE_NEWNS) != 0 || ::mount("none", "/", nullptr, MS_REC | MS_PRIVATE, nullptr) != 0 ||
       ::mount("tmpfs", disk.c_str(), "tmpfs", 0, size) != 0)
-    GTEST_SKIP() << "needs the right to mount a small disk (root)";
-  const Ended run = gossamer(digits("d-psgd", disk + "/out", {"trainer.epochs=2"}), scratch);
+    GTEST_SKIP() << "needs permission to mount a tmpfs (root)";
+  const ProcessResult run = gossamer(digits("d-psgd", disk + "/out", {"trainer.epochs=2"}), scratch);
   EXPECT_EQ(run.code, code) << run.err;
   EXPECT_NE(run.err.find("the disk is full"), std::string::npos) << run.err;
   EXPECT_EQ(std::filesystem::exists(disk + "/out/model.safetensors"), code == 0);
@@ -177,7 +177,7 @@ TEST_P(FullDisk, HasTheResultIfThereIsRoomAndNeverHalfAFile) {
     }
   }
   EXPECT_EQ(::umount(disk.c_str()), 0);
-  EXPECT_TRUE(nobody_left(scratch.directory()));
+  EXPECT_TRUE(all_exited(scratch.directory()));
 }
 
 INSTANTIATE_TEST_SUITE_P(, FullDisk, testing::Values(std::pair("size=192k", 0), std::pair("size=72k", 4)),

@@ -1,4 +1,4 @@
-// A peer that waits for a slow neighbour sleeps.
+// Checks that peers sleep instead of spinning while they wait for a straggler.
 #include <gtest/gtest.h>
 #include <unistd.h>
 
@@ -12,8 +12,8 @@
 namespace gossamer::e2e {
 namespace {
 
-// Seconds of processor time that a process has used.
-double processor_seconds(pid_t pid) {
+// Returns the CPU time that a process has used, in seconds.
+double cpu_seconds(pid_t pid) {
   std::ifstream file("/proc/" + std::to_string(pid) + "/stat");
   std::string text((std::istreambuf_iterator<char>(file)), {});
   std::istringstream rest(text.substr(text.rfind(')') + 2));
@@ -24,20 +24,20 @@ double processor_seconds(pid_t pid) {
   return (user + system) / static_cast<double>(::sysconf(_SC_CLK_TCK));
 }
 
-struct Wire {
+struct Variant {
   const char* label;
-  Words sets;
+  Args sets;
 };
 
-void PrintTo(const Wire& wire, std::ostream* out) { *out << wire.label; }
+void PrintTo(const Variant& variant, std::ostream* out) { *out << variant.label; }
 
-class Waiting : public testing::TestWithParam<Wire> {};
+class Waiting : public testing::TestWithParam<Variant> {};
 
-TEST_P(Waiting, ForAStragglerTakesLessThanATenthOfACore) {
+TEST_P(Waiting, UsesUnderTenPercentCpu) {
   const Scratch scratch;
   const std::string out = scratch / "out";
-  // Seven peers wait for nine tenths of the time.
-  Words sets = {"trainer.min_step_time=50 ms", "trainer.straggler={peer: 3, factor: 10}", "trainer.steps=100000",
+  // Seven peers wait 90% of the time.
+  Args sets = {"trainer.min_step_time=50 ms", "trainer.straggler={peer: 3, factor: 10}", "trainer.steps=100000",
                 "report.interval_steps=1", "report.evaluate_every_epochs=0"};
   sets.insert(sets.end(), GetParam().sets.begin(), GetParam().sets.end());
   Process run(digits("d-psgd", out, sets), scratch);
@@ -46,37 +46,37 @@ TEST_P(Waiting, ForAStragglerTakesLessThanATenthOfACore) {
                            std::ifstream rows(out + "/peer-7.jsonl");
                            return rows.peek() != std::ifstream::traits_type::eof();
                          }))
-      << run.err() << whereabouts(out);
+      << run.err() << thread_dump(out);
   std::vector<pid_t> peers;
   for (std::size_t rank = 0; rank < 8; ++rank) peers.push_back(peer_process(out, rank));
   std::vector<double> used;
-  for (const pid_t pid : peers) used.push_back(-processor_seconds(pid));
-  const auto begun = std::chrono::steady_clock::now();
+  for (const pid_t pid : peers) used.push_back(-cpu_seconds(pid));
+  const auto started = std::chrono::steady_clock::now();
   std::this_thread::sleep_for(std::chrono::seconds(2));
-  for (std::size_t rank = 0; rank < 8; ++rank) used[rank] += processor_seconds(peers[rank]);
-  const double seconds = std::chrono::duration<double>(std::chrono::steady_clock::now() - begun).count();
-  double most = 0;
+  for (std::size_t rank = 0; rank < 8; ++rank) used[rank] += cpu_seconds(peers[rank]);
+  const double seconds = std::chrono::duration<double>(std::chrono::steady_clock::now() - started).count();
+  double peak = 0;
   for (std::size_t rank = 0; rank < 8; ++rank) {
     EXPECT_LT(used[rank] / seconds, 0.1) << "peer " << rank << " over " << GetParam().label;
-    most = std::max(most, used[rank] / seconds);
+    peak = std::max(peak, used[rank] / seconds);
   }
-  RecordProperty("share_of_a_core_at_most", std::to_string(most));
-  std::cout << "a waiting peer used at most " << 100 * most << " % of a core\n";
+  RecordProperty("share_of_a_core_at_most", std::to_string(peak));
+  std::cout << "a waiting peer used at most " << 100 * peak << " % of a core\n";
   run.send(SIGINT);
   EXPECT_EQ(run.wait().code, 130);
 }
 
 INSTANTIATE_TEST_SUITE_P(, Waiting,
-                         testing::Values(Wire{"shared_memory", {}}, Wire{"tcp", {"transport.ucx_tls=tcp,self"}},
-                                         Wire{"spinning_first", {"transport.spin=50 us"}},
-                                         Wire{"delayed", {"overlap=delayed"}},
-                                         Wire{"stale", {"synchronization={mode: stale, stale: 2}"}}),
+                         testing::Values(Variant{"shared_memory", {}}, Variant{"tcp", {"transport.ucx_tls=tcp,self"}},
+                                         Variant{"spinning_first", {"transport.spin=50 us"}},
+                                         Variant{"delayed", {"overlap=delayed"}},
+                                         Variant{"stale", {"synchronization={mode: stale, stale: 2}"}}),
                          [](const auto& info) { return info.param.label; });
 
-// The straggler is slow by the given factor, and the summary shows that its neighbours wait.
-TEST(Straggler, IsSlowByTheFactorAndTheOthersWait) {
+// The summary must show the straggler's slowdown and its neighbours' waiting time.
+TEST(Straggler, DelaysItsNeighbours) {
   const Scratch scratch;
-  const Ended run = gossamer(digits("d-psgd", scratch / "out",
+  const ProcessResult run = gossamer(digits("d-psgd", scratch / "out",
                                     {"trainer.min_step_time=10 ms", "trainer.straggler={peer: 3, factor: 10}",
                                      "trainer.steps=20", "transport={backend: loopback}"}),
                              scratch);

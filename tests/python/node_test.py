@@ -282,7 +282,7 @@ for step in range(100000):
 
 def test_refusals():
     def process(node):
-        for settings, *words in [({'algorithm': 'clipped-gossip'}, 'norm of whole models', 'd-psgd'),
+        for settings, *words in [({'algorithm': 'clipped-gossip'}, 'norm of the whole model', 'd-psgd'),
                                  ({'algorithm': 'power-gossip'}, 'whole matrices', 'choco-sgd'),
                                  ({'algorithm': 'd-psgd', 'membership': {'mode': 'elastic'}}, 'mode: fixed'),
                                  ({'algorithm': 'all-reduce', 'overlap': 'layerwise'}, 'overlap: delayed')]:

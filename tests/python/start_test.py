@@ -158,7 +158,7 @@ print(f'peer {session.rank} ends at {model[0]:.0f}', flush=True)
         sets = ['membership=elastic', 'deadlines.silence=1 s', 'deadlines.heartbeat=200 ms']
         output = run([GOSSAMER, 'run', '--peers', '3', *(word for each in sets for word in ('--set', each)), '--',
                       sys.executable, str(script)], folder)
-        assert 'joins the run again' in output, output
+        assert 'rejoining the run' in output, output
         # The neighbour may have gone on since it sent its model.
         assert len(re.findall(r'peer \d ends at (?:300|29\d)', output)) == 3, output
 

@@ -15,5 +15,5 @@ test('engine driver', executable('engine_driver_test', 'session/engine_driver_te
 jitter_test = executable('jitter_test', 'session/jitter_test.cc', dependencies: [runtime_dep, gtest_dep])
 test('jitter', jitter_test, protocol: 'gtest', timeout: 120, args: '--gtest_filter=-LongJitter.*')
 test('jitter of a hundred thousand', jitter_test, protocol: 'gtest', timeout: 900, suite: 'long', args: '--gtest_filter=LongJitter.*')
-test('place', executable('place_test', 'config/launch_info_test.cc', dependencies: [config_dep, gtest_dep]), protocol: 'gtest')
-test('run_file', executable('run_file_test', 'config/aliases_test.cc', 'config/base_test.cc', 'config/run_config_test.cc', 'config/written_run_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')
+test('launch_info', executable('launch_info_test', 'config/launch_info_test.cc', dependencies: [config_dep, gtest_dep]), protocol: 'gtest')
+test('config', executable('config_test', 'config/aliases_test.cc', 'config/base_test.cc', 'config/run_config_test.cc', 'config/round_trip_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')

@@ -98,7 +98,7 @@ TEST(PriorityScheduling, RejectsElasticAndFusion) {
   elastic.membership.mode = MembershipMode::elastic;
   merged.bucket_mib = 0;
   EXPECT_NE(check_run(elastic).error().message.find("use membership.mode: fixed"), std::string::npos);
-  EXPECT_NE(check_run(merged).error().message.find("use a number of MiB"), std::string::npos);
+  EXPECT_NE(check_run(merged).error().message.find("use a fixed bucket size"), std::string::npos);
 }
 
 }  // namespace

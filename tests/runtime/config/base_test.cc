@@ -1,4 +1,4 @@
-// Run files that name another one as their base.
+// Tests config inheritance through the `base` key.
 #include <gtest/gtest.h>
 
 #include "base/file.h"
@@ -8,9 +8,9 @@
 namespace gossamer {
 namespace {
 
-class BaseOfARunConfig : public testing::Test {
+class ConfigInheritance : public testing::Test {
  protected:
-  // The last of the files; each names the one before as its base.
+  // Writes `files` so that each inherits from the previous one, and loads the last.
   Result<RunConfig> load(const std::vector<std::string>& files, Overrides overrides = {}) {
     std::string base, path;
     for (std::size_t i = 0; i < files.size(); ++i) {
@@ -30,7 +30,7 @@ constexpr const char* kTask =
     "compression: {codec: qsgd, bits: 8}\n"
     "trainer: {task: quadratic, steps: 7, optimizer: {learning_rate: 0.3, momentum: 0.9}}\n";
 
-TEST_F(BaseOfARunConfig, CountsWhereTheFileSaysNothing) {
+TEST_F(ConfigInheritance, InheritsUnsetKeys) {
   const auto run = load({kTask, "trainer: {steps: 9}", "trainer: {optimizer: {momentum: 0.5}}"});
   ASSERT_TRUE(run) << run.error().message;
   EXPECT_EQ(run->name, "2");
@@ -40,21 +40,21 @@ TEST_F(BaseOfARunConfig, CountsWhereTheFileSaysNothing) {
   EXPECT_EQ(run->trainer.optimizer.momentum, 0.5);
 }
 
-TEST_F(BaseOfARunConfig, AnotherGraphOrCodecReplacesTheSectionButNotTheNumberOfPeers) {
+TEST_F(ConfigInheritance, GraphOrCodecReplacesSectionExceptPeers) {
   const auto run = load({kTask, "topology: {peers: 9}",
                          "algorithm: choco-sgd\ntopology: {family: torus, shape: [3, 3]}\n"
                          "compression: {codec: top-k, ratio: 0.5}"});
   ASSERT_TRUE(run) << run.error().message;
   EXPECT_EQ(run->topology.peers, 9u);
   EXPECT_EQ(run->compression.codec, CodecId::top_k);
-  // Flags come after all files.
+  // Flags override all files.
   const auto flagged =
       load({kTask, "topology: {family: ring}"}, {.sets = {{"topology", "{family: star}"}}, .peers = 5});
   ASSERT_TRUE(flagged) << flagged.error().message;
   EXPECT_EQ(flagged->topology.peers, 5u);
 }
 
-TEST_F(BaseOfARunConfig, AnotherLengthOfTheRunReplacesIt) {
+TEST_F(ConfigInheritance, RunLengthReplacesInheritedLength) {
   const auto steps = load({"trainer: {task: quadratic, epochs: 3}", "trainer: {steps: 9}"});
   ASSERT_TRUE(steps) << steps.error().message;
   EXPECT_EQ(steps->trainer.steps, 9u);
@@ -64,19 +64,19 @@ TEST_F(BaseOfARunConfig, AnotherLengthOfTheRunReplacesIt) {
   EXPECT_EQ(epochs->trainer.epochs, 2);
 }
 
-TEST_F(BaseOfARunConfig, ErrorsNameTheFileThatHasThem) {
+TEST_F(ConfigInheritance, ErrorsNameSourceFile) {
   const auto wrong = load({"trainer: {task: quadratic, stebs: 3}", "algorithm: d-psgd"});
   ASSERT_FALSE(wrong);
   EXPECT_NE(wrong.error().message.find("0.yaml:1:"), std::string::npos) << wrong.error().message;
   const auto absent = load({"base: none.yaml"});
   ASSERT_FALSE(absent);
   EXPECT_NE(absent.error().message.find("0.yaml:1:7: base: "), std::string::npos) << absent.error().message;
-  const auto circle = load({"base: 0.yaml"});
-  ASSERT_FALSE(circle);
-  EXPECT_NE(circle.error().message.find("circle"), std::string::npos) << circle.error().message;
+  const auto circular = load({"base: 0.yaml"});
+  ASSERT_FALSE(circular);
+  EXPECT_NE(circular.error().message.find("circular"), std::string::npos) << circular.error().message;
   const auto flag = load({kTask}, {.sets = {{"base", "other.yaml"}}});
   ASSERT_FALSE(flag);
-  EXPECT_NE(flag.error().message.find("belongs into a run file"), std::string::npos) << flag.error().message;
+  EXPECT_NE(flag.error().message.find("can only be set in a config file"), std::string::npos) << flag.error().message;
 }
 
 }  // namespace

@@ -10,63 +10,63 @@ namespace gossamer {
 namespace {
 
 std::string rejection(const LaunchFlags& flags, const Environment& environment) {
-  const auto place = detect_launch_info(flags, environment);
-  return place ? "no error" : place.error().message;
+  const auto info = detect_launch_info(flags, environment);
+  return info ? "no error" : info.error().message;
 }
 
-TEST(Place, FlagsWinOverTheEnvironmentAndThatOverTheLauncher) {
+TEST(LaunchInfo, AppliesPrecedence) {
   const Environment slurm = {{"SLURM_PROCID", "3"},
                              {"SLURM_STEP_NUM_TASKS", "8"},
                              {"SLURM_JOB_ID", "1000"},
                              {"SLURM_STEP_ID", "2"},
                              {"SLURM_JOB_NODELIST", "node[01-09],other"},
                              {"SLURM_STEP_NODELIST", "node[07-09],other"}};
-  auto place = detect_launch_info({}, slurm);
-  ASSERT_TRUE(place) << place.error().message;
-  EXPECT_EQ(place->rank, 3u);
-  EXPECT_EQ(place->peers, 8u);
-  EXPECT_EQ(place->rendezvous, "node07:21002");
-  EXPECT_EQ(place->source, "Slurm");
-  EXPECT_EQ(place->launch, "Slurm 1000.2");
+  auto info = detect_launch_info({}, slurm);
+  ASSERT_TRUE(info) << info.error().message;
+  EXPECT_EQ(info->rank, 3u);
+  EXPECT_EQ(info->peers, 8u);
+  EXPECT_EQ(info->rendezvous, "node07:21002");
+  EXPECT_EQ(info->source, "Slurm");
+  EXPECT_EQ(info->launch, "Slurm 1000.2");
 
   Environment own = slurm;
   own["GOSSAMER_RANK"] = "1";
   own["GOSSAMER_RENDEZVOUS"] = "[::1]:5000";
-  place = detect_launch_info({}, own);
-  ASSERT_TRUE(place) << place.error().message;
-  EXPECT_EQ(place->rank, 1u);
-  EXPECT_EQ(place->peers, 8u);
-  EXPECT_EQ(place->rendezvous, "[::1]:5000");
+  info = detect_launch_info({}, own);
+  ASSERT_TRUE(info) << info.error().message;
+  EXPECT_EQ(info->rank, 1u);
+  EXPECT_EQ(info->peers, 8u);
+  EXPECT_EQ(info->rendezvous, "[::1]:5000");
 
-  place = detect_launch_info({.rank = 2, .peers = 4, .rendezvous = "a:1"}, own);
-  ASSERT_TRUE(place) << place.error().message;
-  EXPECT_EQ(place->rank, 2u);
-  EXPECT_EQ(place->peers, 4u);
-  EXPECT_EQ(place->rendezvous, "a:1");
-  EXPECT_EQ(place->source, "flags");
-  EXPECT_EQ(place->launch, "") << "a peer that may replace one of another launch";
+  info = detect_launch_info({.rank = 2, .peers = 4, .rendezvous = "a:1"}, own);
+  ASSERT_TRUE(info) << info.error().message;
+  EXPECT_EQ(info->rank, 2u);
+  EXPECT_EQ(info->peers, 4u);
+  EXPECT_EQ(info->rendezvous, "a:1");
+  EXPECT_EQ(info->source, "flags");
+  EXPECT_EQ(info->launch, "") << "a peer with an explicit rank has no launch ID";
 }
 
-TEST(Place, AnMpirunInsideASlurmJobIsTheNearerLauncher) {
-  const auto place = detect_launch_info({}, {{"SLURM_PROCID", "0"},
+TEST(LaunchInfo, PrefersMpirunInsideSlurm) {
+  const auto info = detect_launch_info({}, {{"SLURM_PROCID", "0"},
                                      {"SLURM_STEP_NUM_TASKS", "1"},
                                      {"OMPI_COMM_WORLD_RANK", "2"},
                                      {"OMPI_COMM_WORLD_SIZE", "4"},
                                      {"MASTER_ADDR", "head"},
                                      {"MASTER_PORT", "29500"}});
-  ASSERT_TRUE(place) << place.error().message;
-  EXPECT_EQ(place->rank, 2u);
-  EXPECT_EQ(place->peers, 4u);
-  EXPECT_EQ(place->rendezvous, "head:29500");
-  EXPECT_EQ(place->source, "Open MPI");
+  ASSERT_TRUE(info) << info.error().message;
+  EXPECT_EQ(info->rank, 2u);
+  EXPECT_EQ(info->peers, 4u);
+  EXPECT_EQ(info->rendezvous, "head:29500");
+  EXPECT_EQ(info->source, "Open MPI");
 }
 
-TEST(Place, PeersOfALauncherOnOneHostMeetAtItsLoopbackInterface) {
+TEST(LaunchInfo, SingleHostUsesLoopback) {
   Environment slurm = {{"SLURM_PROCID", "1"},  {"SLURM_STEP_NUM_TASKS", "2"}, {"SLURM_JOB_ID", "7"},
                        {"SLURM_STEP_ID", "0"}, {"SLURM_STEP_NODELIST", "n1"}, {"SLURM_STEP_NUM_NODES", "1"}};
-  auto place = detect_launch_info({}, slurm);
-  ASSERT_TRUE(place) << place.error().message;
-  EXPECT_EQ(place->rendezvous, "127.0.0.1:23267");
+  auto info = detect_launch_info({}, slurm);
+  ASSERT_TRUE(info) << info.error().message;
+  EXPECT_EQ(info->rendezvous, "127.0.0.1:23267");
   slurm["SLURM_STEP_NUM_NODES"] = "2";
   EXPECT_EQ(detect_launch_info({}, slurm)->rendezvous, "n1:23267");
 
@@ -74,38 +74,38 @@ TEST(Place, PeersOfALauncherOnOneHostMeetAtItsLoopbackInterface) {
                               {"OMPI_COMM_WORLD_SIZE", "4"},
                               {"OMPI_COMM_WORLD_LOCAL_SIZE", "4"},
                               {"PMIX_NAMESPACE", "1234"}};
-  place = detect_launch_info({}, mpirun);
-  ASSERT_TRUE(place) << place.error().message;
-  EXPECT_EQ(place->rendezvous.substr(0, 11), "127.0.0.1:2");
+  info = detect_launch_info({}, mpirun);
+  ASSERT_TRUE(info) << info.error().message;
+  EXPECT_EQ(info->rendezvous.substr(0, 11), "127.0.0.1:2");
 }
 
-TEST(Place, StepsOfSlurmNeverMeetEachOther) {
+TEST(LaunchInfo, SlurmStepsGetDistinctPorts) {
   Environment slurm = {{"SLURM_PROCID", "0"}, {"SLURM_STEP_NUM_TASKS", "2"}, {"SLURM_STEP_NODELIST", "n1"}};
-  std::set<std::string> places;
+  std::set<std::string> addresses;
   for (int job = 4000; job < 4020; ++job)
     for (int step = 0; step < 50; ++step) {
       slurm["SLURM_JOB_ID"] = std::to_string(job);
       slurm["SLURM_STEP_ID"] = std::to_string(step);
-      const auto place = detect_launch_info({}, slurm);
-      ASSERT_TRUE(place) << place.error().message;
-      places.insert(place->rendezvous);
-      EXPECT_EQ(place->job, std::to_string(job) + "." + std::to_string(step));
+      const auto info = detect_launch_info({}, slurm);
+      ASSERT_TRUE(info) << info.error().message;
+      addresses.insert(info->rendezvous);
+      EXPECT_EQ(info->job, std::to_string(job) + "." + std::to_string(step));
     }
-  EXPECT_EQ(places.size(), 1000u);
+  EXPECT_EQ(addresses.size(), 1000u);
 }
 
-TEST(Place, ABatchScriptOfSlurmIsNoPeer) {
+TEST(LaunchInfo, IgnoresSlurmBatchScript) {
   EXPECT_NE(rejection({}, {{"SLURM_PROCID", "0"}, {"SLURM_NTASKS", "8"}, {"SLURM_JOB_ID", "1"}})
-                .find("inside of a batch script"),
+                .find("inside a batch script"),
             std::string::npos);
 }
 
-TEST(Place, WhereOnlyTheLaunchersStoreKnowsTheRendezvousItIsNamed) {
+TEST(LaunchInfo, DetectsLauncherStore) {
   const auto store = [](const Environment& environment) {
-    const auto place = detect_launch_info({}, environment);
-    EXPECT_TRUE(place) << place.error().message;
-    EXPECT_EQ(place->rendezvous, "");
-    return place->store;
+    const auto info = detect_launch_info({}, environment);
+    EXPECT_TRUE(info) << info.error().message;
+    EXPECT_EQ(info->rendezvous, "");
+    return info->store;
   };
   const LauncherStore mpirun = store({{"OMPI_COMM_WORLD_RANK", "1"},
                                       {"OMPI_COMM_WORLD_SIZE", "4"},
@@ -122,10 +122,10 @@ TEST(Place, WhereOnlyTheLaunchersStoreKnowsTheRendezvousItIsNamed) {
                           {"TORCHELASTIC_USE_AGENT_STORE", "True"}};
   EXPECT_EQ(store(torchrun).kind, LauncherStore::Kind::torchrun);
   EXPECT_EQ(store(torchrun).address, "head:29500");
-  // Nothing listens there, as with Kubeflow's variables.
+  // Without an agent store, as under Kubeflow, MASTER_PORT is free for the rendezvous.
   torchrun.erase("TORCHELASTIC_USE_AGENT_STORE");
   EXPECT_EQ(detect_launch_info({}, torchrun)->rendezvous, "head:29500");
-  // srun --mpi=pmi2 speaks another protocol.
+  // srun --mpi=pmi2 uses a different protocol.
   const auto srun = detect_launch_info({}, {{"PMI_RANK", "1"},
                                     {"PMI_SIZE", "4"},
                                     {"PMI_FD", "6"},
@@ -139,25 +139,25 @@ TEST(Place, WhereOnlyTheLaunchersStoreKnowsTheRendezvousItIsNamed) {
   EXPECT_EQ(srun->rendezvous.substr(0, 4), "n1:2");
 }
 
-TEST(Place, WhatIsMissingOrContradictoryIsNamedWithTheRemedy) {
+TEST(LaunchInfo, RejectsMissingOrInvalidValues) {
   EXPECT_NE(rejection({}, {}).find("use --rank, set GOSSAMER_RANK"), std::string::npos);
   EXPECT_NE(rejection({.rank = 0}, {}).find("use --peers or set GOSSAMER_PEERS"), std::string::npos);
   EXPECT_NE(rejection({.rank = 0, .peers = 2}, {}).find("set GOSSAMER_RENDEZVOUS to host:port"),
             std::string::npos);
-  EXPECT_EQ(rejection({.rank = 0, .peers = 1}, {}), "no error") << "one peer meets nobody";
+  EXPECT_EQ(rejection({.rank = 0, .peers = 1}, {}), "no error") << "a single peer needs no rendezvous";
   EXPECT_EQ(rejection({.rank = 4, .peers = 4, .rendezvous = "a:1"}, {}),
-            "rank 4 does not exist among 4 peers; ranks run from 0 to 3");
+            "rank 4 is out of range for 4 peers; expected 0 to 3");
   EXPECT_EQ(rejection({}, {{"GOSSAMER_RANK", "x"}}),
-            "environment variable GOSSAMER_RANK: `x` is not a whole number");
+            "environment variable GOSSAMER_RANK: `x` is not a non-negative integer");
   for (const char* bad : {"host", "host:", ":5", "host:0", "host:65536", "host:5x", "::1:5000"})
-    EXPECT_NE(rejection({.rank = 0, .peers = 2, .rendezvous = bad}, {}).find("is not a place to meet"),
+    EXPECT_NE(rejection({.rank = 0, .peers = 2, .rendezvous = bad}, {}).find("invalid rendezvous address"),
               std::string::npos)
         << bad;
   for (const char* good : {"host:1", "10.0.0.1:65535", "[fe80::1]:5"})
     EXPECT_EQ(rejection({.rank = 0, .peers = 2, .rendezvous = good}, {}), "no error") << good;
 }
 
-TEST(Place, KnowsItsNumberOnItsMachineFromTheNearestLauncher) {
+TEST(LaunchInfo, LocalRankComesFromInnermostLauncher) {
   Environment variables = {{"SLURM_PROCID", "5"},
                            {"SLURM_STEP_NUM_TASKS", "8"},
                            {"SLURM_LOCALID", "1"},
@@ -170,7 +170,7 @@ TEST(Place, KnowsItsNumberOnItsMachineFromTheNearestLauncher) {
   EXPECT_EQ(local_rank({}), std::nullopt);
 }
 
-TEST(Place, DetectsLocalWorldSize) {
+TEST(LaunchInfo, DetectsLocalWorldSize) {
   const auto local = [](const Environment& environment, const char* rendezvous = "a:1",
                         std::vector<std::string> hosts = {}) {
     const LaunchInfo info =
@@ -189,18 +189,18 @@ TEST(Place, DetectsLocalWorldSize) {
   EXPECT_EQ(local({}), "0/1?");
 }
 
-TEST(Place, AProcessThatWasToldNothingIsAloneIfTheCallerPermitsIt) {
-  const auto place = detect_launch_info({}, {{"SLURM_NTASKS", "4"}, {"MASTER_ADDR", "head"}}, {.alone = true});
-  ASSERT_TRUE(place) << place.error().message;
-  EXPECT_EQ(place->rank, 0u);
-  EXPECT_EQ(place->peers, 1u);
-  EXPECT_EQ(place->source, "alone");
+TEST(LaunchInfo, FallsBackToSinglePeer) {
+  const auto info = detect_launch_info({}, {{"SLURM_NTASKS", "4"}, {"MASTER_ADDR", "head"}}, {.alone = true});
+  ASSERT_TRUE(info) << info.error().message;
+  EXPECT_EQ(info->rank, 0u);
+  EXPECT_EQ(info->peers, 1u);
+  EXPECT_EQ(info->source, "alone");
   for (const Environment& half :
        {Environment{{"GOSSAMER_PEERS", "4"}}, Environment{{"GOSSAMER_RENDEZVOUS", "a:1"}}})
     EXPECT_FALSE(detect_launch_info({}, half, {.alone = true})) << half.begin()->first;
 }
 
-TEST(Place, HostsOfASlurmList) {
+TEST(LaunchInfo, ExpandsSlurmHostList) {
   using Names = std::vector<std::string>;
   EXPECT_EQ(expand_hosts("node1,node2"), Names({"node1", "node2"}));
   EXPECT_EQ(expand_hosts("node[08-10,12],login1"), Names({"node08", "node09", "node10", "node12", "login1"}));
@@ -209,7 +209,7 @@ TEST(Place, HostsOfASlurmList) {
   EXPECT_EQ(expand_hosts(""), Names());
 }
 
-TEST(Environment, ChildrenDoNotSeeTheKeysThatTheLauncherHasResolved) {
+TEST(Environment, HidesConfigVariablesFromChildren) {
   const auto child = child_environment(
       {{"GOSSAMER_TRAINER_EPOCHS", "3"}, {"GOSSAMER_RANK", "1"}, {"GOSSAMER_LOG", "debug"}, {"PATH", "/bin"}},
       8, 4);
@@ -220,9 +220,9 @@ TEST(Environment, ChildrenDoNotSeeTheKeysThatTheLauncherHasResolved) {
   EXPECT_TRUE(has("GOSSAMER_LOG=debug"));
   EXPECT_TRUE(has("OPENBLAS_NUM_THREADS=2"));
   EXPECT_EQ(child.size(), 4u);
-  const auto told = child_environment({{"OPENBLAS_NUM_THREADS", "7"}}, 8, 100);
-  EXPECT_NE(std::find(told.begin(), told.end(), "OPENBLAS_NUM_THREADS=7"), told.end());
-  EXPECT_NE(std::find(told.begin(), told.end(), "OMP_NUM_THREADS=1"), told.end());
+  const auto preset = child_environment({{"OPENBLAS_NUM_THREADS", "7"}}, 8, 100);
+  EXPECT_NE(std::find(preset.begin(), preset.end(), "OPENBLAS_NUM_THREADS=7"), preset.end());
+  EXPECT_NE(std::find(preset.begin(), preset.end(), "OMP_NUM_THREADS=1"), preset.end());
 }
 
 }  // namespace

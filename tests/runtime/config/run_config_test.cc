@@ -21,7 +21,7 @@ constexpr std::string_view kSmall = "trainer: {task: quadratic}\n";
 Overrides no_environment() { return {.environment = Environment{}}; }
 
 RunConfig parsed(std::string_view text, const Overrides& overrides = no_environment()) {
-  auto run = parse_run_config(text, "folder/ring.yaml", overrides);
+  auto run = parse_run_config(text, "configs/ring.yaml", overrides);
   EXPECT_TRUE(run) << run.error().message;
   return run.value_or(RunConfig{});
 }
@@ -33,7 +33,7 @@ std::string rejection(std::string_view text, const Overrides& overrides = no_env
   return run.error().message;
 }
 
-TEST(RunConfig, ReadsTheWholeShape) {
+TEST(RunConfig, ParsesAllSections) {
   const RunConfig run = parsed(R"(
 algorithm: choco-sgd
 topology: {family: one-peer-hypercube, peers: 8}
@@ -66,8 +66,8 @@ seed: 18446744073709551615
   EXPECT_EQ(run.mixing.step_size, 0.25);
   EXPECT_EQ(run.overlap, Overlap::delayed);
   EXPECT_EQ(run.trainer.task.hidden, (std::vector<std::size_t>{128, 64}));
-  EXPECT_EQ(run.trainer.data.images, (std::filesystem::current_path() / "folder/a.gz").string())
-      << "relative to the run file";
+  EXPECT_EQ(run.trainer.data.images, (std::filesystem::current_path() / "configs/a.gz").string())
+      << "relative to the config file";
   EXPECT_EQ(run.trainer.data.labels, "/b.gz");
   EXPECT_EQ(run.trainer.data.test_fraction, 0.25);
   EXPECT_EQ(run.trainer.partition.alpha, 0.1);
@@ -81,16 +81,16 @@ seed: 18446744073709551615
   EXPECT_TRUE(run.seeds == Seeds(18446744073709551615u));
 }
 
-TEST(RunConfig, OneSeedSetsAllAndAnySingleOneHasAKeyOfItsOwn) {
+TEST(RunConfig, IndividualSeedsOverrideGlobalSeed) {
   EXPECT_TRUE(parsed(kSmall).seeds == Seeds(1));
   EXPECT_TRUE(parsed("seed: 7\n" + std::string(kSmall)).seeds == Seeds(7));
-  Seeds wanted(7);
-  wanted.model = 8;
-  wanted.exchange = 9;
-  EXPECT_TRUE(parsed("seed: 7\nseeds: {model: 8, exchange: 9}\n" + std::string(kSmall)).seeds == wanted);
+  Seeds expected(7);
+  expected.model = 8;
+  expected.exchange = 9;
+  EXPECT_TRUE(parsed("seed: 7\nseeds: {model: 8, exchange: 9}\n" + std::string(kSmall)).seeds == expected);
 }
 
-TEST(RunConfig, AnAlgorithmWithoutAPresetGetsTheSimplestGraphThatItCanWorkWith) {
+TEST(RunConfig, DefaultsToSimplestGraphWithoutPreset) {
   for (const auto& [shape, family] :
        {std::pair{Shape::any, "ring"}, {Shape::tree, "binary-tree"}, {Shape::star, "star"}}) {
     RunConfig run;
@@ -100,7 +100,7 @@ TEST(RunConfig, AnAlgorithmWithoutAPresetGetsTheSimplestGraphThatItCanWorkWith) 
   }
 }
 
-TEST(RunConfig, AnAlgorithmsNameIsACompleteChoice) {
+TEST(RunConfig, EveryPresetIsValid) {
   for (const Algorithm& algorithm : algorithms()) {
     const RunConfig run = parsed("algorithm: " + std::string(algorithm.name) + "\n" + std::string(kSmall));
     EXPECT_EQ(run.algorithm, algorithm.name);
@@ -116,19 +116,19 @@ TEST(RunConfig, AnAlgorithmsNameIsACompleteChoice) {
   EXPECT_EQ(parsed("algorithm: d-psgd\n" + std::string(kSmall)).compression.codec, CodecId::none);
 }
 
-TEST(RunConfig, TheStepSizeFollowsTheCodecUnlessTheFileSaysOne) {
+TEST(RunConfig, DerivesStepSizeFromCodec) {
   const auto step = [](std::string_view algorithm, std::string_view more) {
     const RunConfig run = parsed(fmt::format("algorithm: {}\n{}\n{}", algorithm, more, kSmall));
     return step_size(run, *make_compressor(run.compression).value(), Layout::flat(10'000));
   };
   EXPECT_EQ(step("choco-sgd", "mixing: {step_size: 0.3}"), 0.3);
-  EXPECT_EQ(step("choco-sgd", "compression: {codec: none}"), 1) << "nothing is lost: D-PSGD";
+  EXPECT_EQ(step("choco-sgd", "compression: {codec: none}"), 1) << "a lossless codec gives D-PSGD";
   EXPECT_EQ(step("power-gossip", ""), 1);
   EXPECT_GT(step("choco-sgd", "mixing: {step_size: auto}"), 0.7) << "4 bits";
   EXPECT_NEAR(step("choco-sgd", "compression: {codec: top-k, ratio: 0.01}"), 0.063, 0.001);
   EXPECT_NEAR(step("choco-sgd", "compression: {codec: random-k, ratio: 0.01}"), 0.01, 0.001);
   EXPECT_LT(step("deep-squeeze", "compression: {codec: top-k, ratio: 0.01}"), 0.03);
-  // The replicas of such a run move away from their models, whatever the step size.
+  // With this codec, the replicas diverge for every step size.
   const auto fits = check_run(
       parsed("algorithm: choco-sgd\ncompression: {codec: random-k, unbiased: true}\n" + std::string(kSmall)));
   ASSERT_FALSE(fits);
@@ -136,8 +136,8 @@ TEST(RunConfig, TheStepSizeFollowsTheCodecUnlessTheFileSaysOne) {
       << fits.error().message;
 }
 
-// The error would speak of lazy weights, which the run file does not have.
-TEST(RunConfig, APresetsWeightsAreNotForFamiliesThatBringTheirs) {
+// Otherwise the error would mention lazy weights, which the user never set.
+TEST(RunConfig, PresetWeightsSkipFamiliesWithOwnWeights) {
   const RunConfig changing =
       parsed("algorithm: d2\ntopology: {family: one-peer-hypercube, peers: 8}\n" + std::string(kSmall));
   EXPECT_EQ(changing.topology.weights, WeightRule::standard);
@@ -149,18 +149,18 @@ TEST(RunConfig, APresetsWeightsAreNotForFamiliesThatBringTheirs) {
       WeightRule::lazy);
 }
 
-TEST(RunConfig, AnyPartOfAPresetIsOverridden) {
+TEST(RunConfig, FileOverridesPreset) {
   const RunConfig run =
       parsed("algorithm: choco-sgd\ncompression: {codec: top-k, ratio: 0.05}\ntopology: {peers: 6}\n" +
              std::string(kSmall));
   EXPECT_EQ(run.compression.codec, CodecId::top_k);
   EXPECT_EQ(run.compression.ratio, 0.05);
-  EXPECT_EQ(run.compression.levels, 7u) << "what the file does not say stays";
+  EXPECT_EQ(run.compression.levels, 7u) << "unset keys keep the preset's value";
   EXPECT_EQ(run.topology.schedule[0].family, "ring");
   EXPECT_EQ(run.topology.peers, 6u);
 }
 
-TEST(RunConfig, FlagWinsOverEnvironmentOverFileOverPresetOverDefault) {
+TEST(RunConfig, AppliesPrecedence) {
   const std::string preset = "algorithm: choco-sgd\n" + std::string(kSmall);
   const std::string file = preset + "compression: {codec: sign}\n";
   Overrides overrides{.environment = Environment{{"HOME", "/"}, {"GOSSAMER_LOG", "debug"}}};
@@ -176,52 +176,52 @@ TEST(RunConfig, FlagWinsOverEnvironmentOverFileOverPresetOverDefault) {
   EXPECT_EQ(parsed(file, overrides).topology.peers, 5u);
   overrides = no_environment();
   overrides.sets = {{"algorithm", "d-psgd"}};
-  EXPECT_EQ(codec(preset), CodecId::none) << "the preset is that of the final algorithm";
+  EXPECT_EQ(codec(preset), CodecId::none) << "the preset follows the overridden algorithm";
 }
 
-TEST(RunConfig, AFlagThatSwitchesTheCodecSwitchesOffTheFilesSettingsOfTheOther) {
+TEST(RunConfig, CodecOverrideDropsOldCodecOptions) {
   Overrides overrides = no_environment();
   const std::string file = "compression: {codec: qsgd, bits: 2}\n" + std::string(kSmall);
   overrides.sets = {{"compression.codec", "top-k"}, {"compression.ratio", "0.5"}};
   EXPECT_EQ(parsed(file, overrides).compression.ratio, 0.5);
   overrides.sets = {{"compression.codec", "top-k"}, {"compression.bits", "2"}};
   EXPECT_EQ(rejection(file, overrides),
-            "--set compression.bits=2: compression.bits: means nothing with codec: top-k; remove it, or set "
+            "--set compression.bits=2: compression.bits: does not apply to codec: top-k; remove it, or set "
             "codec: qsgd");
 }
 
-TEST(RunConfig, OfEpochsAndStepsTheOneOfTheHigherLayerIsTheLength) {
+TEST(RunConfig, HigherLayerSetsRunLength) {
   Overrides overrides = no_environment();
   overrides.sets = {{"trainer.epochs", "3"}};
   EXPECT_EQ(parsed("trainer: {task: quadratic, steps: 600}\n", overrides).trainer.steps, 0u);
-  // Files that runs have written have all lengths.
+  // A saved run.yaml contains steps, epochs and time.
   const std::string written = to_yaml(parsed("trainer: {task: quadratic, epochs: 2}\n", no_environment()));
   EXPECT_EQ(parsed(written, overrides).trainer.epochs, 3);
   EXPECT_EQ(rejection("trainer: {task: quadratic, steps: 600, epochs: 3}\n", no_environment()),
-            "run.yaml:1:48: trainer.epochs: means nothing with steps: 600; remove it, or set steps: 0");
+            "run.yaml:1:48: trainer.epochs: does not apply to steps: 600; remove it, or set steps: 0");
 }
 
-TEST(RunConfig, AnotherGraphTakesThePlaceOfTheOneInTheFile) {
+TEST(RunConfig, GraphOverrideReplacesGraph) {
   Overrides overrides = no_environment();
   const std::string written = to_yaml(parsed("trainer: {task: quadratic, steps: 6}\n", overrides));
   overrides.sets = {{"topology", "complete"}};
   EXPECT_NE(to_yaml(parsed(written, overrides)).find("family: complete"), std::string::npos);
 }
 
-TEST(RunConfig, AVariableMayStandForASection) {
+TEST(RunConfig, AcceptsShorthandVariable) {
   const Overrides overrides{.environment = Environment{{"GOSSAMER_COMPRESSION", "sign"}}};
   const RunConfig run = parsed("algorithm: choco-sgd\ntrainer: {task: quadratic, steps: 6}\n", overrides);
   EXPECT_EQ(run.compression.codec, CodecId::sign);
 }
 
-TEST(RunConfig, AVariableIsReadLikeItsKey) {
+TEST(RunConfig, ValidatesVariables) {
   Overrides overrides{.environment = Environment{{"GOSSAMER_TRAINER_EPOCHS", "-3"}}};
   EXPECT_EQ(rejection(kSmall, overrides),
             "environment variable GOSSAMER_TRAINER_EPOCHS=-3: trainer.epochs: -3 is out of range; it must be "
             "greater than 0");
 }
 
-TEST(RunConfig, AVariableThatIsNoKeyEndsNoRunAndIsNamedOnlyIfItLooksLikeOne) {
+TEST(RunConfig, WarnsOnlyAboutLikelyTypos) {
   Environment environment;
   for (const std::string_view variable : kReservedVariables) environment[std::string(variable)] = "x";
   environment["GOSSAMER_HOME"] = "/opt/gossamer";
@@ -233,18 +233,15 @@ TEST(RunConfig, AVariableThatIsNoKeyEndsNoRunAndIsNamedOnlyIfItLooksLikeOne) {
   EXPECT_EQ(
       misspelled_variables(environment),
       (std::vector<std::string>{
-          "environment variable GOSSAMER_SEDE stands for no key of the run file and is ignored; did you "
-          "mean `GOSSAMER_SEED`?",
-          "environment variable GOSSAMER_TRAINER_EPOCH stands for no key of the run file and is ignored; "
-          "did you mean `GOSSAMER_TRAINER_EPOCHS`?",
-          "environment variable GOSSAMER_TRAINER_LEARNING_RATE stands for no key of the run file and is "
-          "ignored; `gossamer keys` lists the keys"}));
+          "ignoring environment variable GOSSAMER_SEDE, which matches no config key; did you mean `GOSSAMER_SEED`?",
+          "ignoring environment variable GOSSAMER_TRAINER_EPOCH, which matches no config key; did you mean `GOSSAMER_TRAINER_EPOCHS`?",
+          "ignoring environment variable GOSSAMER_TRAINER_LEARNING_RATE, which matches no config key; `gossamer keys` lists the keys"}));
   EXPECT_EQ(rejection(kSmall, {.environment = environment}), "no error");
 }
 
-TEST(RunConfig, VariablesStandForOneKeyEach) {
+TEST(RunConfig, VariableNamesAreUnique) {
   std::set<std::string> variables(std::begin(kReservedVariables), std::end(kReservedVariables));
-  const auto keys = run_config_keys();
+  const auto keys = environment_keys();
   EXPECT_GT(keys.size(), 50u);
   for (const std::string& key : keys) EXPECT_TRUE(variables.insert(env_var_name(key)).second) << key;
   EXPECT_EQ(env_var_name("trainer.batch_size"), "GOSSAMER_TRAINER_BATCH_SIZE");
@@ -257,15 +254,15 @@ struct Bad {
 
 class BadRunConfig : public testing::TestWithParam<Bad> {};
 
-TEST_P(BadRunConfig, IsRejectedWithPlaceCauseAndRemedy) {
-  std::string wanted = GetParam().message;
-  if (const auto at = wanted.find("{algorithms}"); at != std::string::npos) {
+TEST_P(BadRunConfig, IsRejected) {
+  std::string expected = GetParam().message;
+  if (const auto at = expected.find("{algorithms}"); at != std::string::npos) {
     std::string names;
     for (const Algorithm& algorithm : algorithms())
       names += (names.empty() ? "" : ", ") + std::string(algorithm.name);
-    wanted.replace(at, std::string("{algorithms}").size(), names);
+    expected.replace(at, std::string("{algorithms}").size(), names);
   }
-  EXPECT_EQ(rejection(std::string(GetParam().text) + "\n"), wanted);
+  EXPECT_EQ(rejection(std::string(GetParam().text) + "\n"), expected);
 }
 
 #define QUADRATIC "trainer: {task: quadratic}\n"
@@ -273,7 +270,7 @@ INSTANTIATE_TEST_SUITE_P(
     All, BadRunConfig,
     testing::Values(
         Bad{"trainer: {task: quadratic, data: {format: csv, file: a}}",
-            "run.yaml:1:43: trainer.data.format: means nothing with trainer.task: quadratic; remove it, or "
+            "run.yaml:1:43: trainer.data.format: does not apply to trainer.task: quadratic; remove it, or "
             "set "
             "trainer.task: linear, logistic or mlp"},
         Bad{QUADRATIC "algoritm: d-psgd", "run.yaml:2:1: algoritm: unknown key; did you mean `algorithm`?"},
@@ -287,28 +284,26 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{QUADRATIC "compression: {codec: qsgd, bits: 17}",
             "run.yaml:2:34: compression.bits: 17 is out of range; it must be in [2, 8]"},
         Bad{QUADRATIC "compression: {codec: qsgd, bits: 5}",
-            "run.yaml:2:34: compression.bits: must be 2, 4 or 8, which fill a byte; levels says any "
-            "precision up to 8 bits"},
+            "run.yaml:2:34: compression.bits: must be 2, 4 or 8; use `levels` for other precisions up to 8 bits"},
         Bad{QUADRATIC "compression: {codec: int8, scales: single}",
-            "run.yaml:2:36: compression.scales: means nothing with codec: int8; remove it, or set codec: "
+            "run.yaml:2:36: compression.scales: does not apply to codec: int8; remove it, or set codec: "
             "qsgd or sign"},
         Bad{QUADRATIC "compression: {codec: sign, norm: two}",
-            "run.yaml:2:34: compression.norm: means nothing with codec: sign; remove it, or set codec: qsgd"},
+            "run.yaml:2:34: compression.norm: does not apply to codec: sign; remove it, or set codec: qsgd"},
         Bad{QUADRATIC "compression: {codec: qsgd, bits: 4, levels: 15}",
-            "run.yaml:2:34: compression.bits: says the same as levels (levels = 2^(bits-1) - 1); keep one of "
-            "them"},
+            "run.yaml:2:34: compression.bits: conflicts with levels (levels = 2^(bits-1) - 1); set only one of them"},
         Bad{QUADRATIC "compression: {codec: top-k, bits: 4}",
-            "run.yaml:2:35: compression.bits: means nothing with codec: top-k; remove it, or set codec: "
+            "run.yaml:2:35: compression.bits: does not apply to codec: top-k; remove it, or set codec: "
             "qsgd"},
         Bad{QUADRATIC "synchronization: {local_steps: 0}",
-            "run.yaml:2:26: synchronization.local_steps: 0 is out of range; it must be in [1, 1000000]"},
+            "run.yaml:2:32: synchronization.local_steps: 0 is out of range; it must be in [1, 1000000]"},
         Bad{QUADRATIC "synchronization: {max_skips: 2}",
-            "run.yaml:2:24: synchronization.max_skips: means nothing with mode: sync; remove it, or set mode: "
+            "run.yaml:2:30: synchronization.max_skips: does not apply to mode: sync; remove it, or set mode: "
             "async"},
         Bad{QUADRATIC "synchronization: {mode: async, max_skips: 0}",
-            "run.yaml:2:37: synchronization.max_skips: 0 is out of range; it must be in [1, 1000000]"},
+            "run.yaml:2:43: synchronization.max_skips: 0 is out of range; it must be in [1, 1000000]"},
         Bad{QUADRATIC "synchronization: {stale: 2}",
-            "run.yaml:2:20: synchronization.stale: means nothing with mode: sync; remove it, or set mode: stale"},
+            "run.yaml:2:26: synchronization.stale: does not apply to mode: sync; remove it, or set mode: stale"},
         Bad{QUADRATIC "mixing: {step_size: 1.5}",
             "run.yaml:2:21: mixing.step_size: 1.5 is out of range; it must be in (0, 1]"},
         Bad{QUADRATIC "overlap: delay",
@@ -316,27 +311,25 @@ INSTANTIATE_TEST_SUITE_P(
             "delayed, "
             "layerwise"},
         Bad{QUADRATIC "bucket_mib: 4",
-            "run.yaml:2:13: bucket_mib: means nothing with overlap: none; remove it, or set overlap: "
+            "run.yaml:2:13: bucket_mib: does not apply to overlap: none; remove it, or set overlap: "
             "layerwise"},
         Bad{QUADRATIC "timeouts: {heartbeat_interval: 10 s, heartbeat: 11 s}",
-            "run.yaml:2:39: timeouts.heartbeat: peers with a heartbeat every 10 s would count as dead after "
-            "11 s; make silence at least three times the heartbeat"},
-        Bad{QUADRATIC "name: a/b", "run.yaml:2:7: name: is part of a folder's name; write a word without /"},
+            "run.yaml:2:49: timeouts.heartbeat: the heartbeat interval (10 s) is too long for the timeout (11 s); set timeouts.heartbeat to at least 3 times timeouts.heartbeat_interval"},
+        Bad{QUADRATIC "name: a/b", "run.yaml:2:7: name: is used as a directory name, so it must not be empty or contain /"},
         Bad{QUADRATIC "transport: {backend: ucx, provider: tcp}",
-            "run.yaml:2:34: transport.provider: means nothing with backend: ucx; remove it, or set kind: "
-            "libfabric"},
+            "run.yaml:2:37: transport.provider: does not apply to backend: ucx; remove it, or set backend: libfabric"},
         Bad{QUADRATIC "transport: {backend: loopback, ucx_tls: tcp}",
-            "run.yaml:2:34: transport.ucx_tls: means nothing with backend: loopback; remove it, or set backend: ucx"},
+            "run.yaml:2:41: transport.ucx_tls: does not apply to backend: loopback; remove it, or set backend: ucx"},
         Bad{"trainer: {task: mlp}", "run.yaml:1:10: trainer.data.format: required key is missing"},
         Bad{"trainer: {task: mlp, data: {format: idx, images: a}}",
             "run.yaml:1:28: trainer.data.labels: required key is missing"},
         Bad{"trainer: {task: mlp, data: {format: csv, file: a, images: b}}",
-            "run.yaml:1:59: trainer.data.images: means nothing with format: csv; remove it, or set format: "
+            "run.yaml:1:59: trainer.data.images: does not apply to format: csv; remove it, or set format: "
             "idx"},
         Bad{"trainer: {task: quadratic, hidden: [3]}",
-            "run.yaml:1:36: trainer.hidden: means nothing with task: quadratic; remove it, or set task: mlp"},
+            "run.yaml:1:36: trainer.hidden: does not apply to task: quadratic; remove it, or set task: mlp"},
         Bad{"trainer: {task: quadratic, optimizer: {name: adamw, momentum: 0.9}}",
-            "run.yaml:1:63: trainer.optimizer.momentum: means nothing with name: adamw; remove it, or set "
+            "run.yaml:1:63: trainer.optimizer.momentum: does not apply to name: adamw; remove it, or set "
             "name: sgd"},
         Bad{"trainer: {task: quadratic, optimizer: {nesterov: true}}",
             "run.yaml:1:39: trainer.optimizer: nesterov needs momentum; set momentum (0.9, say) or leave "
@@ -351,13 +344,13 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{QUADRATIC "topology: ring",
             "run.yaml:2:11: topology: got a single value, expected a mapping such as {key: value}"}));
 
-TEST(RunConfig, AMisspeltFamilyIsRejectedWithItsLine) {
+TEST(RunConfig, RejectsMisspelledFamily) {
   const std::string message = rejection("topology: {family: rng, peers: 4}\n" + std::string(kSmall));
   EXPECT_EQ(message.rfind("run.yaml:1:", 0), 0u) << message;
   EXPECT_NE(message.find("ring"), std::string::npos) << message;
 }
 
-TEST(RunConfig, FilesThatAreNotThereAreNamedWithTheLineThatNamesThem) {
+TEST(RunConfig, ReportsMissingFiles) {
   std::string directory = (std::filesystem::temp_directory_path() / "gossamer-run-XXXXXX").string();
   ASSERT_NE(::mkdtemp(directory.data()), nullptr);
   const std::string path = directory + "/run.yaml";
@@ -366,7 +359,7 @@ TEST(RunConfig, FilesThatAreNotThereAreNamedWithTheLineThatNamesThem) {
   const auto missing = load_run_config(path, no_environment());
   ASSERT_FALSE(missing);
   EXPECT_EQ(missing.error().message.rfind(
-                path + ":2:29: trainer.data.file: there is no file " + directory + "/x.csv", 0),
+                path + ":2:29: trainer.data.file: file not found: " + directory + "/x.csv", 0),
             0u)
       << missing.error().message;
   std::filesystem::create_directory(directory + "/data");

@@ -196,13 +196,13 @@ def test_without_a_run_the_command_says_so():
     with tempfile.TemporaryDirectory() as folder:
         os.mkdir(f'{folder}/killed')
         Path(folder, 'killed', 'watch.json').write_text(json.dumps({'host': socket.gethostname(), 'address': '127.0.0.1:1'}))
-        for target, words in ((folder, 'no run that can be watched writes into'), (f'{folder}/x', 'there is no folder'),
-                              ('127.0.0.1:1', 'there is no run: 127.0.0.1:1 does not answer'), (f'{folder}/killed', 'has ended without a word')):
+        for target, words in ((folder, 'no active run with a dashboard found in'), (f'{folder}/x', 'does not exist; specify an output directory'),
+                              ('127.0.0.1:1', 'no run found: 127.0.0.1:1 does not answer'), (f'{folder}/killed', 'terminated unexpectedly')):
             ended = subprocess.run([GOSSAMER, 'watch', target], capture_output=True, text=True, timeout=TEST_TIMEOUT_SCALE)
             assert ended.returncode != 0 and words in ended.stderr, ended
         # Its page is on another host, as far as the run lives.
         Path(folder, 'killed', 'watch.json').write_text(json.dumps({'host': 'n9', 'address': '127.0.0.1:1'}))
-        for status, words in ((5, 'has ended without a word'), (7, 'the run is watched on n9')):
+        for status, words in ((5, 'terminated unexpectedly'), (7, 'only listens on localhost of n9')):
             ended = subprocess.run([GOSSAMER, 'watch', f'{folder}/killed'], capture_output=True, text=True, timeout=TEST_TIMEOUT_SCALE)
             assert ended.returncode == status and words in ended.stderr, ended
             lock = Path(folder, 'killed', '.lock').open('w')
@@ -243,7 +243,7 @@ def test_others_see_the_page_only_with_the_key():
             assert 'step' in shown[0].stdout, shown[0]
             first = shown[0].stdout.splitlines()[0]
             assert urllib.request.urlopen(first, timeout=TEST_TIMEOUT_SCALE).status == 200 and '?token=' in first, first
-            assert shown[1].returncode == 9 and 'another key' in shown[1].stderr, shown[1]
+            assert shown[1].returncode == 9 and 'rejected the access token' in shown[1].stderr, shown[1]
 
 
 def test_a_page_gets_out_of_the_way():

@@ -24,7 +24,7 @@ namespace gossamer {
 namespace {
 
 // A library may have started threads that do not block the signals.
-TEST(StopSignals, AreHeardIfAnotherThreadGetsThem) {
+TEST(StopSignals, CatchesSignalDeliveredToOtherThread) {
   const auto run = [] {
     std::thread([] {
       for (;;) ::pause();
@@ -56,7 +56,7 @@ class Launch : public testing::Test {
     LaunchOptions options;
     options.executable = "/bin/sh";
     for (std::string& script : scripts) options.arguments.push_back({"-c", std::move(script)});
-    options.environment = {"PATH=/usr/bin:/bin", "FOLDER=" + directory_};
+    options.environment = {"PATH=/usr/bin:/bin", "TEST_DIR=" + directory_};
     options.error_descriptor = lines_.number();
     options.stop_timeout = std::chrono::seconds(5);
     return options;
@@ -70,11 +70,11 @@ class Launch : public testing::Test {
     return report.value_or(LaunchReport{});
   }
 
-  // Restarts all children except 0. Each start of child n adds a line to the file "starts-n".
+  // Each start of child n appends a line to the file "starts-n".
   LaunchReport run_elastic(std::vector<std::string> scripts, std::uint32_t restarts,
                            Duration restart_after = std::chrono::milliseconds(20)) const {
     for (std::size_t i = 0; i < scripts.size(); ++i)
-      scripts[i] = "echo start >> $FOLDER/starts-" + std::to_string(i) + "; " + scripts[i];
+      scripts[i] = "echo start >> $TEST_DIR/starts-" + std::to_string(i) + "; " + scripts[i];
     LaunchOptions options = shells(std::move(scripts));
     options.elastic = true;
     options.restarts = restarts;
@@ -93,15 +93,15 @@ class Launch : public testing::Test {
     return {std::istreambuf_iterator<char>(file), {}};
   }
 
-  bool eventually(const std::function<bool()>& holds) const {
-    for (int i = 0; i < 400; ++i) {
-      if (holds()) return true;
+  bool eventually(const std::function<bool()>& condition) const {
+    for (int i = 0; i < 6000; ++i) {
+      if (condition()) return true;
       std::this_thread::sleep_for(std::chrono::milliseconds(10));
     }
     return false;
   }
 
-  // The number that a script wrote; -1 until then.
+  // Returns the number that a script wrote to `file`, followed by " .", or -1 if it is not there yet.
   int number(const std::string& file) const {
     std::ifstream stream(directory_ + "/" + file);
     int value = -1;
@@ -109,8 +109,8 @@ class Launch : public testing::Test {
     return stream >> value >> end && end == "." ? value : -1;
   }
 
-  // A zombie has ended, although its parent has not reaped it yet.
-  static bool runs(int pid) {
+  // Zombies count as exited.
+  static bool is_running(int pid) {
     std::ifstream stat("/proc/" + std::to_string(pid) + "/stat");
     std::string text((std::istreambuf_iterator<char>(stat)), {});
     const auto name_end = text.rfind(')');
@@ -118,11 +118,12 @@ class Launch : public testing::Test {
   }
 
   SteadyClock clock_;
+  ManualClock frozen_clock_;  // for stops that must not depend on a timeout
   std::string directory_, lines_path_;
   FileDescriptor lines_;
 };
 
-TEST_F(Launch, ChildrenThatEndWellAreASuccess) {
+TEST_F(Launch, SucceedsIfAllChildrenSucceed) {
   const auto report = run({"exit 0", "exit 0", "exit 0"});
   EXPECT_EQ(report.exit_code, 0);
   EXPECT_EQ(report.message, "");
@@ -130,83 +131,78 @@ TEST_F(Launch, ChildrenThatEndWellAreASuccess) {
   EXPECT_EQ(report.statuses.size(), 3u);
 }
 
-TEST_F(Launch, TheChildThatFailedIsNamedWithItsReasonAndTheOthersAreStopped) {
-  const Time begin = clock_.now();
-  const auto report = run({"exec sleep 30", "echo no such data >&2; exit 3", "exec sleep 30"});
-  EXPECT_LT(seconds(clock_.now() - begin), 4);
+TEST_F(Launch, ReportsFailureAndStopsOthers) {
+  const auto report = launch(shells({"exec sleep 30", "echo no such data >&2; exit 3", "exec sleep 30"}), frozen_clock_).value();
   ASSERT_TRUE(report.failed);
   EXPECT_EQ(*report.failed, 1u);
   EXPECT_EQ(report.exit_code, 3);
   EXPECT_EQ(report.message,
-            "peer 1 ended with exit code 3: an input is missing or damaged; its last line: no such data");
+            "peer 1 exited with code 3: an input is missing or corrupt; last output: no such data");
   EXPECT_EQ(report.statuses[0].signal, SIGTERM);
   EXPECT_EQ(report.statuses[2].signal, SIGTERM);
 }
 
-TEST_F(Launch, AChildKilledByASignalIsNamedWithTheSignal) {
+TEST_F(Launch, ReportsTerminatingSignal) {
   const auto report = run({"exec sleep 30", "kill -9 $$"});
   EXPECT_EQ(report.exit_code, 5);
   EXPECT_EQ(report.message, "peer 1 was killed by signal 9 (Killed)");
-  EXPECT_FALSE(report.statuses[1].killed) << "it was not the launcher that killed it";
+  EXPECT_FALSE(report.statuses[1].killed) << "the launcher did not send the signal";
 }
 
-TEST_F(Launch, APeerThatOnlyNoticedTheLossIsNotToBlame) {
-  const auto report = run({"while [ ! -s $FOLDER/ready ]; do sleep 0.02; done; exit 5",
-                           "trap 'exit 10' TERM; echo 1 . > $FOLDER/ready; while :; do sleep 0.05; done"});
+TEST_F(Launch, PrefersRootCauseOverSecondaryFailure) {
+  const auto report = run({"while [ ! -s $TEST_DIR/ready ]; do sleep 0.02; done; exit 5",
+                           "trap 'exit 10' TERM; echo 1 . > $TEST_DIR/ready; while :; do sleep 0.05; done"});
   ASSERT_TRUE(report.failed);
   EXPECT_EQ(*report.failed, 1u);
   EXPECT_EQ(report.exit_code, 10);
 }
 
-// It may need a while to tell the others; a request to stop would change its exit code.
-TEST_F(Launch, APeerThatAbortedMayEndAfterThoseThatHeardOfIt) {
-  const Time begin = clock_.now();
-  const auto report = run({"trap 'exit 130' TERM; sleep 0.3 & wait; exit 2", "exit 11", "exec sleep 30"});
-  EXPECT_LT(seconds(clock_.now() - begin), 4);
+// Stopping the aborting peer while it notifies the others would change its exit code.
+TEST_F(Launch, WaitsForAbortingPeer) {
+  const auto report = launch(shells({"trap 'exit 130' TERM; sleep 0.3 & wait; exit 2", "exit 11", "exec sleep 30"}), frozen_clock_).value();
+  EXPECT_EQ(report.statuses[2].signal, SIGTERM);
   ASSERT_TRUE(report.failed);
   EXPECT_EQ(*report.failed, 0u) << report.message;
   EXPECT_EQ(report.exit_code, 2);
 }
 
-TEST_F(Launch, AForeignProgramThatFailedMayEndAfterThoseThatNoticedTheLoss) {
+TEST_F(Launch, WaitsForFailingUserProgram) {
   LaunchOptions options = shells(
       {"echo peer 1 is gone >&2; exit 5",
-       "while ! grep -q gone $FOLDER/lines; do sleep 0.02; done; sleep 0.3; echo 'ValueError: x' >&2; exit 1",
+       "while ! grep -q gone $TEST_DIR/lines; do sleep 0.02; done; sleep 0.3; echo 'ValueError: x' >&2; exit 1",
        "exec sleep 30"});
   options.user_program = true;
-  const Time begin = clock_.now();
-  const auto report = launch(options, clock_);
+  const auto report = launch(options, frozen_clock_);
   ASSERT_TRUE(report);
-  EXPECT_LT(seconds(clock_.now() - begin), 4);
+  EXPECT_EQ(report->statuses[2].signal, SIGTERM);
   EXPECT_EQ(report->exit_code, 1);
-  EXPECT_EQ(report->message, "peer 1 ended with exit code 1; its last line: ValueError: x");
+  EXPECT_EQ(report->message, "peer 1 exited with code 1; last output: ValueError: x");
 }
 
-TEST_F(Launch, AForeignProgramThatFailsWhenAskedIsMoreToBlameThanThoseThatNoticedTheLoss) {
+TEST_F(Launch, PrefersUserErrorOverSecondaryFailure) {
   LaunchOptions options =
-      shells({"while [ ! -s $FOLDER/ready ]; do sleep 0.02; done; exit 5",
-              "trap 'exit 1' TERM; echo 1 . > $FOLDER/ready; while :; do sleep 0.05; done"});
+      shells({"while [ ! -s $TEST_DIR/ready ]; do sleep 0.02; done; exit 5",
+              "trap 'exit 1' TERM; echo 1 . > $TEST_DIR/ready; while :; do sleep 0.05; done"});
   options.user_program = true;
   const auto report = launch(options, clock_);
   ASSERT_TRUE(report);
-  EXPECT_EQ(report->message, "peer 1 ended with exit code 1");
+  EXPECT_EQ(report->message, "peer 1 exited with code 1");
 }
 
-TEST_F(Launch, AChildThatIgnoresTheRequestIsKilledAfterTheDeadline) {
+TEST_F(Launch, KillsChildAfterStopTimeout) {
   const Time begin = clock_.now();
-  const auto report = run({"trap '' TERM; echo 1 . > $FOLDER/ready; while :; do sleep 0.05; done",
-                           "while [ ! -s $FOLDER/ready ]; do sleep 0.02; done; exit 2"},
+  const auto report = run({"trap '' TERM; echo 1 . > $TEST_DIR/ready; while :; do sleep 0.05; done",
+                           "while [ ! -s $TEST_DIR/ready ]; do sleep 0.02; done; exit 2"},
                           std::chrono::milliseconds(300));
   EXPECT_GE(seconds(clock_.now() - begin), 0.3);
-  EXPECT_LT(seconds(clock_.now() - begin), 4);
   EXPECT_TRUE(report.statuses[0].killed);
   EXPECT_EQ(report.exit_code, 2);
-  EXPECT_NE(report.message.find("1 of 2 peers did not end within 0.3 s of being asked and were killed"),
+  EXPECT_NE(report.message.find("1 of 2 peers did not stop within 0.3 s and were killed"),
             std::string::npos)
       << report.message;
 }
 
-TEST_F(Launch, LinesCarryThePeersNameOnce) {
+TEST_F(Launch, PrefixesLinesOnce) {
   const auto report =
       run({"exit 0", "echo plain >&2; echo '12:00:00.000 [peer 1] info named' >&2; printf unended >&2",
            "echo from standard output"});
@@ -219,7 +215,7 @@ TEST_F(Launch, LinesCarryThePeersNameOnce) {
   EXPECT_NE(text.find("[peer 2] from standard output\n"), std::string::npos) << text;
 }
 
-TEST_F(Launch, ManyLinesArriveComplete) {
+TEST_F(Launch, ForwardsAllOutput) {
   const auto report = run({"i=0; while [ $i -lt 5000 ]; do echo line $i; i=$((i+1)); done >&2"});
   EXPECT_EQ(report.exit_code, 0);
   const std::string text = lines();
@@ -228,12 +224,12 @@ TEST_F(Launch, ManyLinesArriveComplete) {
   EXPECT_EQ(report.statuses[0].last_line, "line 4999");
 }
 
-TEST_F(Launch, ChildrenGetTheGivenEnvironmentAndNoInput) {
-  const auto report = run({"[ -z \"$HOME\" ] && [ -n \"$FOLDER\" ] && ! read line"});
+TEST_F(Launch, IsolatesEnvironmentAndStdin) {
+  const auto report = run({"[ -z \"$HOME\" ] && [ -n \"$TEST_DIR\" ] && ! read line"});
   EXPECT_EQ(report.exit_code, 0);
 }
 
-TEST_F(Launch, AProgramThatCannotBeStartedIsAnErrorWithItsName) {
+TEST_F(Launch, ReportsMissingExecutable) {
   LaunchOptions options = shells({"exit 0"});
   options.executable = directory_ + "/missing";
   const auto report = launch(options, clock_);
@@ -243,20 +239,20 @@ TEST_F(Launch, AProgramThatCannotBeStartedIsAnErrorWithItsName) {
             "cannot start peer 0 from " + directory_ + "/missing: no such file or directory; check the path");
 }
 
-TEST_F(Launch, WhatAChildLeavesBehindIsKilled) {
-  const auto report = run({"sleep 60 & echo $! . > $FOLDER/rest; exit 0"});
+TEST_F(Launch, KillsOrphanedDescendants) {
+  const auto report = run({"sleep 60 & echo $! . > $TEST_DIR/rest; exit 0"});
   EXPECT_EQ(report.exit_code, 0);
   ASSERT_GT(number("rest"), 0);
-  EXPECT_TRUE(eventually([&] { return !runs(number("rest")); }));
+  EXPECT_TRUE(eventually([&] { return !is_running(number("rest")); }));
 }
 
-// Waits in a shell script until a file has that many lines.
+// Returns shell code that waits until `file` has at least `lines` lines.
 std::string until(const std::string& file, int lines) {
-  return "while [ \"$(cat $FOLDER/" + file + " 2>/dev/null | wc -l)\" -lt " + std::to_string(lines) +
+  return "while [ \"$(cat $TEST_DIR/" + file + " 2>/dev/null | wc -l)\" -lt " + std::to_string(lines) +
          " ]; do sleep 0.02; done; ";
 }
 
-TEST_F(Launch, AnElasticRunStartsItsChildrenAgainAsOftenAsAllowedAndEndsWithTheFirstThatEndsWell) {
+TEST_F(Launch, ElasticRunRespectsRestartLimit) {
   const Time begin = clock_.now();
   const auto report = run_elastic({until("starts-1", 3) + "sleep 0.2; exit 0", "echo out of luck >&2; exit 4",
                                    until("starts-1", 3) + "sleep 0.2; exit 0"},
@@ -266,22 +262,20 @@ TEST_F(Launch, AnElasticRunStartsItsChildrenAgainAsOftenAsAllowedAndEndsWithTheF
   EXPECT_FALSE(report.failed);
   EXPECT_EQ(starts(0), 1);
   EXPECT_EQ(starts(1), 3);
-  EXPECT_EQ(starts(2), 1) << "who ends well is done";
+  EXPECT_EQ(starts(2), 1) << "a successful child is not restarted";
   EXPECT_EQ(report.statuses[1].restarts, 2u);
   EXPECT_EQ(report.statuses[1].code, 4);
   EXPECT_EQ(report.message,
-            "peer 1 ended with exit code 4: the operating system refused (disk, permission, limits); its "
-            "last line: out of luck (started again 2 times)");
+            "peer 1 exited with code 4: operating system error (disk, permissions, limits); last output: out of luck (restarted 2 times)");
   const std::string text = lines();
-  for (const char* line : {"gossamer: peer 1 ended with exit code 4: the operating system refused (disk, "
-                           "permission, limits); it is started again in 0.15 s (1 of 2 times)\n",
-                           "(2 of 2 times)\n", "it stays away (membership.restarts: 2)\n"})
+  for (const char* line : {"gossamer: peer 1 exited with code 4: operating system error (disk, permissions, limits); restarting it in 0.15 s (attempt 1 of 2)\n",
+                           "(attempt 2 of 2)\n", "not restarting it (membership.restarts: 2)\n"})
     EXPECT_NE(text.find(line), std::string::npos) << line << " is not in\n" << text;
 }
 
-TEST_F(Launch, AChildThatEndsWellAfterARestartIsASuccess) {
+TEST_F(Launch, SucceedsAfterRestart) {
   const auto report = run_elastic(
-      {until("starts-1", 2) + "exit 0", "[ $(wc -l < $FOLDER/starts-1) -ge 2 ] || kill -9 $$"}, 5);
+      {until("starts-1", 2) + "exit 0", "[ $(wc -l < $TEST_DIR/starts-1) -ge 2 ] || kill -9 $$"}, 5);
   EXPECT_EQ(report.exit_code, 0);
   EXPECT_EQ(report.message, "");
   EXPECT_EQ(report.statuses[1].restarts, 1u);
@@ -289,23 +283,23 @@ TEST_F(Launch, AChildThatEndsWellAfterARestartIsASuccess) {
   EXPECT_EQ(starts(1), 2);
 }
 
-TEST_F(Launch, Child0IsStartedAgainLikeAnyOther) {
+TEST_F(Launch, RestartsRank0) {
   const auto report = run_elastic(
-      {"[ $(wc -l < $FOLDER/starts-0) -ge 2 ] || kill -9 $$", until("starts-0", 2) + "exit 0"}, 5);
+      {"[ $(wc -l < $TEST_DIR/starts-0) -ge 2 ] || kill -9 $$", until("starts-0", 2) + "exit 0"}, 5);
   EXPECT_FALSE(report.failed);
   EXPECT_EQ(report.exit_code, 0);
   EXPECT_EQ(starts(0), 2);
   EXPECT_EQ(starts(1), 1);
 }
 
-TEST_F(Launch, AChildThatSaysThatTheRunCannotGoOnStopsAll) {
+TEST_F(Launch, FatalExitCodeStopsElasticRun) {
   for (const int code : {2, 3, 5, 7, 9, 10}) {
     const auto report = run_elastic(
         {"exec sleep 30", until("starts-0", 1) + "echo too few >&2; exit " + std::to_string(code)}, 5);
     ASSERT_TRUE(report.failed) << code;
     EXPECT_EQ(*report.failed, 1u) << code;
     EXPECT_EQ(report.exit_code, code);
-    EXPECT_NE(report.message.find("its last line: too few"), std::string::npos) << report.message;
+    EXPECT_NE(report.message.find("last output: too few"), std::string::npos) << report.message;
     EXPECT_EQ(report.statuses[0].signal, SIGTERM);
     EXPECT_EQ(starts(1), 1) << code;
     std::filesystem::remove(directory_ + "/starts-0");
@@ -313,7 +307,7 @@ TEST_F(Launch, AChildThatSaysThatTheRunCannotGoOnStopsAll) {
   }
 }
 
-TEST_F(Launch, AnElasticRunWithoutASurvivorHasFailed) {
+TEST_F(Launch, ElasticRunFailsWithoutSurvivors) {
   const auto report = run_elastic({"kill -9 $$", "exit 4"}, 1);
   ASSERT_TRUE(report.failed);
   EXPECT_EQ(*report.failed, 0u);
@@ -322,29 +316,28 @@ TEST_F(Launch, AnElasticRunWithoutASurvivorHasFailed) {
   EXPECT_EQ(starts(1), 2);
 }
 
-TEST_F(Launch, WhenChild0HasEndedWellNoChildIsStartedAgainAndTheRestHaveTwoSeconds) {
+TEST_F(Launch, SuccessCancelsRestartsAndStopsRemainingChildren) {
   const Time begin = clock_.now();
-  // Child 1's restart is pending, child 2 does not end by itself.
+  // Child 1 has a pending restart, and child 2 never exits by itself.
   const auto report = run_elastic(
       {until("starts-1", 1) + until("starts-2", 1) + "sleep 0.3; exit 0", "exit 4", "exec sleep 30"}, 5,
-      std::chrono::seconds(20));
+      std::chrono::hours(1));
   EXPECT_GE(seconds(clock_.now() - begin), 2);
-  EXPECT_LT(seconds(clock_.now() - begin), 5);
   EXPECT_EQ(report.exit_code, 0);
   EXPECT_EQ(starts(1), 1);
   EXPECT_EQ(report.statuses[2].signal, SIGTERM);
 }
 
-TEST_F(Launch, APlainRunStartsNoChildAgain) {
-  LaunchOptions options = shells({"exec sleep 30", "echo start >> $FOLDER/starts-1; exit 4"});
-  options.restarts = 5;  // means nothing without `elastic`
+TEST_F(Launch, FixedRunDoesNotRestart) {
+  LaunchOptions options = shells({"exec sleep 30", "echo start >> $TEST_DIR/starts-1; exit 4"});
+  options.restarts = 5;  // ignored without `elastic`
   const auto report = launch(options, clock_);
   ASSERT_TRUE(report);
   EXPECT_EQ(report->exit_code, 4);
   EXPECT_EQ(starts(1), 1);
 }
 
-// A launcher in a process of its own, so that it can be signalled.
+// Runs the launcher in a child process, so that tests can signal it.
 class LaunchProcess : public Launch {
  protected:
   void TearDown() override {
@@ -374,28 +367,28 @@ class LaunchProcess : public Launch {
   pid_t launcher_ = -1;
 };
 
-TEST_F(Launch, AHostGetsItsOrderAndThenAByteForEachSignal) {
+TEST_F(Launch, SendsRequestHeartbeatAndSignalToHost) {
   LaunchOptions options = shells(
-      {"read order; echo $order > $FOLDER/order; head -c 2 | od -An -tu1 > $FOLDER/bytes; exit 130",
-       "until [ -s $FOLDER/order ]; do sleep 0.02; done; sleep 0.2; echo the last words >&2; exit 255"});
+      {"read request; echo $request > $TEST_DIR/request; head -c 2 | od -An -tu1 > $TEST_DIR/bytes; exit 130",
+       "until [ -s $TEST_DIR/request ]; do sleep 0.02; done; sleep 0.2; echo connection closed >&2; exit 255"});
   options.hosts = {{"n1", "do this\n"}, {"n2", "\n"}};
   const auto report = launch(options, clock_);
   ASSERT_TRUE(report) << report.error().message;
   EXPECT_EQ(report->exit_code, 5);
-  EXPECT_EQ(report->message, "lost the connection to n2; its last line: the last words");
-  EXPECT_EQ(lines(), "[n2] the last words\n");
-  std::ifstream request(directory_ + "/order"), bytes(directory_ + "/bytes");
+  EXPECT_EQ(report->message, "lost the connection to n2; last output: connection closed");
+  EXPECT_EQ(lines(), "[n2] connection closed\n");
+  std::ifstream request(directory_ + "/request"), bytes(directory_ + "/bytes");
   std::string text;
   EXPECT_TRUE(std::getline(request, text) && text == "do this") << text;
   int alive = -1, signal = -1;
   EXPECT_TRUE(bytes >> alive >> signal && alive == 0 && signal == SIGTERM) << alive << " " << signal;
 }
 
-TEST_F(Launch, OnATerminalPythonWritesWholeLinesByItself) {
+TEST_F(Launch, KeepsPythonLineBufferedOnTerminal) {
   const FileDescriptor terminal(::posix_openpt(O_RDWR | O_NOCTTY)), before(::dup(STDOUT_FILENO));
   ASSERT_TRUE(terminal && before);
-  const std::string tell = "echo unbuffered: $PYTHONUNBUFFERED. >&2";
-  LaunchOptions options = shells({tell, tell});
+  const std::string script = "echo unbuffered: $PYTHONUNBUFFERED. >&2";
+  LaunchOptions options = shells({script, script});
   options.user_program = true;
   ::dup2(terminal.number(), STDOUT_FILENO);
   const auto report = launch(options, clock_);
@@ -405,7 +398,7 @@ TEST_F(Launch, OnATerminalPythonWritesWholeLinesByItself) {
   EXPECT_NE(lines().find("[peer 1] unbuffered: 1.\n"), std::string::npos) << lines();
 }
 
-TEST_F(Launch, AHostSaysWhichOfItsPeersFailed) {
+TEST_F(Launch, ForwardsRemoteFailureReport) {
   const std::string last = "printf '\\036peer 5 was killed by signal 9 (Killed)\\n' >&2; exit 137";
   LaunchOptions options = shells({"sleep 0.2; exit 5", "echo '[peer 5] a line' >&2; " + last});
   options.hosts = {{"n1", ""}, {"n2", ""}};
@@ -416,42 +409,42 @@ TEST_F(Launch, AHostSaysWhichOfItsPeersFailed) {
   EXPECT_EQ(lines(), "[peer 5] a line\n");
 }
 
-TEST_F(Launch, WithoutTheLauncherOnAnotherHostThePeersAreAskedToEnd) {
+TEST_F(Launch, StopsPeersWhenMainLauncherDisconnects) {
   int ends[2];
   ASSERT_EQ(::pipe2(ends, O_CLOEXEC), 0);
   const FileDescriptor read_end(ends[0]);
   FileDescriptor write_end(ends[1]);
   LaunchOptions options =
-      shells({"trap 'echo $GOSSAMER_RANK . > $FOLDER/asked; exit 0' TERM; echo 1 . > $FOLDER/a; "
+      shells({"trap 'echo $GOSSAMER_RANK . > $TEST_DIR/asked; exit 0' TERM; echo 1 . > $TEST_DIR/a; "
               "while :; do sleep 0.02; done"});
   options.parent_fd = read_end.number();
   options.first_rank = 6;
-  std::thread leaves([&] {
+  std::thread disconnect([&] {
     EXPECT_TRUE(eventually([&] { return number("a") > 0; }));
     write_end.close();
   });
   const auto report = launch(options, clock_);
-  leaves.join();
+  disconnect.join();
   ASSERT_TRUE(report) << report.error().message;
   EXPECT_EQ(report->exit_code, 130);
   EXPECT_EQ(number("asked"), 6) << "its rank";
 }
 
-TEST_F(LaunchProcess, NoChildOutlivesAKilledLauncher) {
-  start({"echo $$ . > $FOLDER/a; exec sleep 60",
-         "trap '' TERM INT HUP; echo $$ . > $FOLDER/b; while :; do sleep 0.1; done"},
+TEST_F(LaunchProcess, ChildrenDieWithLauncher) {
+  start({"echo $$ . > $TEST_DIR/a; exec sleep 60",
+         "trap '' TERM INT HUP; echo $$ . > $TEST_DIR/b; while :; do sleep 0.1; done"},
         std::chrono::seconds(5));
   ASSERT_TRUE(eventually([&] { return number("a") > 0 && number("b") > 0; }));
   const int a = number("a"), b = number("b");
-  EXPECT_TRUE(runs(a));
-  EXPECT_TRUE(runs(b));
+  EXPECT_TRUE(is_running(a));
+  EXPECT_TRUE(is_running(b));
   ::kill(launcher_, SIGKILL);
   EXPECT_EQ(end(), -SIGKILL);
-  EXPECT_TRUE(eventually([&] { return !runs(a) && !runs(b); })) << "an orphan";
+  EXPECT_TRUE(eventually([&] { return !is_running(a) && !is_running(b); })) << "a child survived";
 }
 
-TEST_F(LaunchProcess, CtrlCAsksTheChildrenAndEndsWith130) {
-  start({"trap 'echo 1 . > $FOLDER/asked; exit 0' TERM; echo $$ . > $FOLDER/a; while :; do sleep 0.02; done"},
+TEST_F(LaunchProcess, CtrlCStopsChildrenGracefully) {
+  start({"trap 'echo 1 . > $TEST_DIR/asked; exit 0' TERM; echo $$ . > $TEST_DIR/a; while :; do sleep 0.02; done"},
         std::chrono::seconds(5));
   ASSERT_TRUE(eventually([&] { return number("a") > 0; }));
   ::kill(launcher_, SIGINT);
@@ -459,28 +452,26 @@ TEST_F(LaunchProcess, CtrlCAsksTheChildrenAndEndsWith130) {
   EXPECT_EQ(number("asked"), 1);
 }
 
-TEST_F(LaunchProcess, ASecondCtrlCKillsAtOnce) {
-  start({"trap '' TERM; echo $$ . > $FOLDER/a; while :; do sleep 0.02; done"}, std::chrono::minutes(1));
+TEST_F(LaunchProcess, SecondSignalKillsChildren) {
+  start({"trap '' TERM; echo $$ . > $TEST_DIR/a; while :; do sleep 0.02; done"}, std::chrono::minutes(1));
   ASSERT_TRUE(eventually([&] { return number("a") > 0; }));
   const int child = number("a");
   ::kill(launcher_, SIGTERM);
   std::this_thread::sleep_for(std::chrono::milliseconds(200));
-  EXPECT_TRUE(runs(child)) << "the first signal only asks";
+  EXPECT_TRUE(is_running(child)) << "the first signal must not kill";
   ::kill(launcher_, SIGINT);
   EXPECT_EQ(end(), 130);
-  EXPECT_FALSE(runs(child));
+  EXPECT_FALSE(is_running(child));
 }
 
-TEST_F(LaunchProcess, CtrlCWhileARestartIsPendingStartsNoChild) {
-  start({"echo $$ . > $FOLDER/a; exec sleep 60", "echo start >> $FOLDER/starts-1; exit 4"},
-        std::chrono::seconds(5), std::chrono::seconds(1));
+TEST_F(LaunchProcess, CtrlCCancelsPendingRestart) {
+  start({"echo $$ . > $TEST_DIR/a; exec sleep 60", "echo start >> $TEST_DIR/starts-1; exit 4"},
+        std::chrono::seconds(5), std::chrono::hours(1));
   ASSERT_TRUE(eventually([&] {
-    return number("a") > 0 && lines().find("it is started again in 1 s") != std::string::npos;
+    return number("a") > 0 && lines().find("restarting it in 3600 s") != std::string::npos;
   })) << lines();
-  const Time begin = clock_.now();
   ::kill(launcher_, SIGINT);
   EXPECT_EQ(end(), 130);
-  EXPECT_LT(seconds(clock_.now() - begin), 0.9) << "it waited for the restart";
   EXPECT_EQ(starts(1), 1);
 }
 

@@ -585,7 +585,7 @@ TEST(ExchangeOptions, AreTheWordsOfRunFilesWithoutTheTrainer) {
   EXPECT_EQ(options->topology.peers, 4u);
   const auto rejected = parse_exchange_options("trainer: {steps: 3}\n");
   ASSERT_FALSE(rejected);
-  EXPECT_NE(rejected.error().message.find("the caller has the training loop"), std::string::npos)
+  EXPECT_NE(rejected.error().message.find("only applies to the built-in trainer"), std::string::npos)
       << rejected.error().message;
 }
 

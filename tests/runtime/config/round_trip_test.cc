@@ -1,4 +1,4 @@
-// A run file that is written from a run reads back as the same run.
+// Checks that to_yaml() and parse_run_config() round-trip.
 #include <gtest/gtest.h>
 
 #include <type_traits>
@@ -11,7 +11,7 @@
 namespace gossamer {
 namespace {
 
-// A run with every choice drawn at random.
+// Returns a config with random values.
 RunConfig random_run(std::uint64_t seed) {
   Random random(seed, Purpose::test);
   const auto pick = [&](auto... values) {
@@ -19,7 +19,7 @@ RunConfig random_run(std::uint64_t seed) {
     const T all[] = {values...};
     return all[random.below(sizeof...(values))];
   };
-  const auto real = [&](double most) { return most * (1e-9 + random.uniform()); };
+  const auto real = [&](double max) { return max * (1e-9 + random.uniform()); };
   RunConfig run;
   run.name = pick("a", "true", "x y", "7");
   run.algorithm = pick("all-reduce", "d-psgd", "choco-sgd");
@@ -143,7 +143,7 @@ RunConfig random_run(std::uint64_t seed) {
   return run;
 }
 
-// Compares every field. A comparison of to_yaml() would miss a field that to_yaml() forgets.
+// Compares field by field, because comparing the YAML would miss fields that to_yaml() omits.
 void expect_same(const RunConfig& a, const RunConfig& b) {
   EXPECT_EQ(a.name, b.name);
   EXPECT_EQ(a.algorithm, b.algorithm);
@@ -232,7 +232,7 @@ void expect_same(const RunConfig& a, const RunConfig& b) {
   EXPECT_EQ(a.report.save_models, b.report.save_models);
 }
 
-TEST(RunConfig, WhatIsWrittenReadsBackAsTheSameRun) {
+TEST(RunConfig, RoundTripsThroughYaml) {
   for (std::uint64_t seed = 0; seed < 300 && !testing::Test::HasFailure(); ++seed) {
     const RunConfig run = random_run(seed);
     const std::string text = to_yaml(run);

@@ -26,7 +26,7 @@ dependencies:
   - libprotobuf
   - nlohmann_json
   - openssl
-  - spdlog
+  - spdlog>=1.15
   - ucx
   - xxhash
   - yaml-cpp

@@ -29,19 +29,19 @@ class Log {
 
   template <class... A>
   void debug(fmt::format_string<A...> text, A&&... a) {
-    log(LogLevel::debug, text, a...);
+    log(LogLevel::debug, text, std::forward<A>(a)...);
   }
   template <class... A>
   void info(fmt::format_string<A...> text, A&&... a) {
-    log(LogLevel::info, text, a...);
+    log(LogLevel::info, text, std::forward<A>(a)...);
   }
   template <class... A>
   void warn(fmt::format_string<A...> text, A&&... a) {
-    log(LogLevel::warn, text, a...);
+    log(LogLevel::warn, text, std::forward<A>(a)...);
   }
   template <class... A>
   void error(fmt::format_string<A...> text, A&&... a) {
-    log(LogLevel::error, text, a...);
+    log(LogLevel::error, text, std::forward<A>(a)...);
   }
 
   // Returns the number of warnings and errors so far, including those below the minimum level.
@@ -50,9 +50,9 @@ class Log {
 
  private:
   template <class... A>
-  void log(LogLevel level, fmt::string_view text, const A&... a) {
+  void log(LogLevel level, fmt::format_string<A...> text, A&&... a) {
     if (level >= LogLevel::warn) problems_.fetch_add(1, std::memory_order_relaxed);
-    if (enabled(level)) write(level, fmt::vformat(text, fmt::make_format_args(a...)));
+    if (enabled(level)) write(level, fmt::format(text, std::forward<A>(a)...));
   }
   void write(LogLevel level, const std::string& line);
 

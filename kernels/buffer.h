@@ -1,4 +1,4 @@
-// Memory that a stream works on: the host's, or that of the stream's device.
+// Buffers in host or device memory, depending on the stream.
 #pragma once
 
 #include <algorithm>
@@ -24,7 +24,7 @@ class DeviceOutOfMemory : public std::bad_alloc {
   std::shared_ptr<const std::string> why_;
 };
 
-// Makes an error of a std::bad_alloc.
+// Invokes `call`, which must return a Result, and converts std::bad_alloc into an Errc::unsupported error.
 template <class Call>
 auto catch_out_of_memory(const Call& call) -> decltype(call()) {
   try {
@@ -34,8 +34,8 @@ auto catch_out_of_memory(const Call& call) -> decltype(call()) {
   }
 }
 
-// Owns `count` zeroed elements; movable, not copyable.  The stream outlives it; null is the host.  Throws
-// std::bad_alloc like any allocation; for a device it is a DeviceIsFull.
+// A move-only buffer of `count` zero-initialized elements. The stream must outlive the buffer; a null stream
+// selects host memory. Throws std::bad_alloc (DeviceOutOfMemory on a device) if allocation fails.
 template <class T>
 class Buffer {
  public:
@@ -78,18 +78,18 @@ class Buffer {
   std::span<T> span_;
 };
 
-// to = from, which lies in host memory and may be reused at once.
+// Copies host data into the stream's memory. `from` may be reused as soon as the call returns.
 template <class T>
 void from_host(Stream* stream, std::span<const T> from, std::span<T> to) {
-  GOSSAMER_CHECK(from.size() == to.size(), "vectors of one length");
+  GOSSAMER_CHECK(from.size() == to.size(), "vector sizes must match");
   if (stream == nullptr || stream->kind() == MemoryKind::host)
     std::copy(from.begin(), from.end(), to.begin());
   else
     static_cast<DeviceStream*>(stream)->upload(from.data(), to.data(), to.size_bytes());
 }
 
-// A vector that the CPU can read: the given one, or a copy of it if it lies on a device.  If the device
-// fails, the copy is undefined, and the stream's next finish() returns the error.
+// A host-readable view of a vector. Device data is copied to the host. After a device error the contents are
+// undefined, and the stream's next finish() returns the error.
 template <class T>
 class OnHost {
  public:

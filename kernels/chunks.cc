@@ -56,7 +56,7 @@ Failure cannot_encode(std::string_view codec, const EncodeInput& input, const La
   if (most == kInfinityBits)
     return fail(Errc::diverged,
                 fmt::format("{}: {} is NaN or infinite", codec, describe_element(layout, worst)));
-  return fail(Errc::diverged, fmt::format("{}: values too large to encode, the largest of them {} at {}",
+  return fail(Errc::diverged, fmt::format("{}: values are too large to encode; the largest is {} at {}",
                                           codec, float_of(most), describe_element(layout, worst)));
 }
 

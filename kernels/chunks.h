@@ -1,8 +1,9 @@
-// The chunk table: which ranges of a vector are compressed separately, and where their tiles and codes lie.
+// A chunk is a range of a vector that is compressed independently. ChunkTable holds the tile and code offsets
+// of all chunks.
 //
-// With Scope::tensor every tensor that has elements is a chunk; with Scope::model the whole vector is one
-// chunk.  Tiles are numbered across all chunks, so work is divided by tiles and not by tensors.  One loop, or
-// one launch, then handles many small tensors.
+// With Scope::tensor, each non-empty tensor is a chunk; with Scope::model, the whole vector is one chunk.
+// Tiles are numbered across all chunks and work is partitioned by tile, so a single loop or kernel launch can
+// process many small tensors.
 #pragma once
 
 #include <algorithm>
@@ -19,8 +20,8 @@
 
 namespace gossamer {
 
-// Calls visit(chunk, first unit within it, units) for each piece of a chunk in units begin .. end-1.  Units
-// (tiles or elements) are numbered across all chunks; `first` is the number of a chunk's first unit.
+// Calls visit(chunk, offset within the chunk, count) for each chunk that intersects [begin, end). Positions
+// are global tile or element indices; `first` selects the member that holds a chunk's start in that unit.
 template <class AnyChunk, class Visit>
 void for_parts(const std::vector<AnyChunk>& chunks, std::uint64_t AnyChunk::*first, std::uint64_t begin,
                std::uint64_t end, const Visit& visit) {
@@ -41,8 +42,8 @@ class ChunkTable {
 
   const std::vector<Chunk>& chunks() const { return chunks_; }
   std::uint64_t tiles() const { return tiles_; }
-  std::uint64_t parts() const { return parts_; }          // of kSumChunk elements
-  std::size_t code_bytes() const { return code_bytes_; }  // of all chunks
+  std::uint64_t parts() const { return parts_; }          // number of kSumChunk-element blocks
+  std::size_t code_bytes() const { return code_bytes_; }  // total over all chunks
   std::uint64_t hash() const { return hash_; }
 
  private:
@@ -52,12 +53,12 @@ class ChunkTable {
   std::uint64_t hash_ = 0;
 };
 
-// "element 3 of tensor 'bias'"
+// Describes an element for error messages, for example "element 3 of tensor 'bias'".
 std::string describe_element(const Layout& layout, std::size_t element);
 
-// The error when elements begin .. end-1 cannot be encoded.  The text names an element that is NaN or
-// infinite, else the largest one.  The encoder may have updated parts of the memory, but not at the element
-// that caused the error.
+// Builds the error for a range [begin, end) that cannot be encoded. Reports a non-finite element if there is
+// one, and otherwise the largest. The encoder may have partially updated `input.memory`, but not at the
+// offending element.
 Failure cannot_encode(std::string_view codec, const EncodeInput& input, const Layout& layout,
                       std::size_t begin, std::size_t end);
 

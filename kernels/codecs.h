@@ -1,4 +1,4 @@
-// The factories of all codecs. make_compressor() checks the options and then calls one of them.
+// Internal codec factories. make_compressor() validates the options before calling them.
 #pragma once
 
 #include "kernels/compressor.h"
@@ -6,16 +6,16 @@
 
 namespace gossamer {
 
-// Codecs that send a code for every element: all but those below.
+// Dense codecs, which encode every element: casts, quantizers and sign.
 std::unique_ptr<Compressor> make_tile_codec(const CompressionOptions& options, const Kernels& kernels);
 
-// top-k, threshold and random-k.
+// Sparse codecs: top-k, threshold and random-k.
 std::unique_ptr<Compressor> make_sparse_codec(const CompressionOptions& options, const Kernels& kernels);
 
 inline constexpr std::uint32_t kRankMax = 4, kPowerIterationsMax = 8;
 std::unique_ptr<Compressor> make_low_rank_codec(const CompressionOptions& options, const Kernels& kernels);
 
-// How many of `count` > 0 elements top-k and random-k keep: max(1, floor(ratio * count)), in fp64.
+// Returns k for top-k and random-k: max(1, floor(ratio * count)), computed in fp64. REQUIRES: count > 0.
 std::size_t kept(double ratio, std::size_t count);
 
 }  // namespace gossamer

@@ -1,9 +1,8 @@
-// What each code is, element by element: the definition that all implementations follow to the bit.
+// Element-wise definition of each quantized format (Code). All implementations must match it bitwise.
 //
-// All arithmetic is float32 or integer, with one rounding per operation.  Compile with -ffp-contract=off
-// (nvcc: -fmad=false), because fused operations round differently.  If a code has a scale and the scale is
-// valid, every bit pattern of the code decodes to a finite number.  Decoders therefore check scales, but not
-// codes.
+// All arithmetic is float32 or integer, with one rounding per operation. Compile with -ffp-contract=off
+// (nvcc: -fmad=false), because fused operations round differently. In a scaled format with a valid scale,
+// every bit pattern decodes to a finite number, so decoders only need to validate the scales.
 #pragma once
 
 #include <bit>
@@ -18,53 +17,52 @@ GOSSAMER_HD inline std::uint32_t float_bits(float x) { return std::bit_cast<std:
 GOSSAMER_HD inline float float_of(std::uint32_t bits) { return std::bit_cast<float>(bits); }
 GOSSAMER_HD inline std::uint32_t magnitude_bits(float x) { return float_bits(x) & 0x7fffffffu; }
 
-// Tiles whose measure (norm, mean or maximum) is below 2^-80 = 8.3e-25 are sent as zeros.  This keeps every
-// reciprocal within float32.  It also keeps decoded values out of the denormal range, which some processors
-// are set to treat as zero.
+// Tiles whose measure (norm, mean or maximum) is below 2^-80 = 8.3e-25 are encoded as zeros. This keeps
+// reciprocals within float32 range and avoids decoding to denormals, which a CPU may flush to zero.
 inline constexpr float kTiniestScale = 0x1p-80f;
-// Codes with a scale refuse elements of this magnitude or more, so that every decoded value is finite.
+// Scaled formats reject elements of at least this magnitude, which keeps all decoded values finite.
 inline constexpr float kTooLarge = 0x1p120f;
 inline constexpr std::uint32_t kTooLargeBits = 0x7b800000u;
 inline constexpr std::uint32_t kInfinityBits = 0x7f800000u;
-// Magnitudes from here on round to an infinite bfloat16.
+// Smallest magnitude that rounds to infinity in bfloat16.
 inline constexpr std::uint32_t kTooLargeBf16Bits = 0x7f7f8000u;
 
-// The first magnitude, as bits, that a code cannot encode.
+// Returns the bit pattern of the smallest magnitude that `code` cannot encode.
 GOSSAMER_HD inline std::uint32_t rejected_bits(Code code) {
   return code == Code::f32 ? kInfinityBits : code == Code::bf16 ? kTooLargeBf16Bits : kTooLargeBits;
 }
 
-// The largest valid scale: no encoder writes a larger one, and no code times it is infinite.  Decoded halves
-// are below 2^17, e4m3 codes at most 480 and integers at most 128.
+// Returns the largest valid scale. Encoders never exceed it, and scaling any code by it stays finite: decoded
+// magnitudes are below 2^17 for fp16, at most 480 for e4m3 and at most 128 for integers.
 GOSSAMER_HD inline float largest_scale(Code code) {
   return code == Code::f16 ? 0x1p110f : code == Code::e4m3 ? 0x1p112f : kTooLarge;
 }
 
-// Not negative, not NaN, not too large.
+// Returns false for negative, NaN and oversized scales.
 GOSSAMER_HD inline bool valid_scale(Code code, float scale) {
   return scale >= 0 && scale <= largest_scale(code);
 }
 
-// 1 if x < 0, else 0, also for -0.  Compares bits, so that processors which treat denormals as zero give the
-// same result.
+// Returns 1 if x < 0 and 0 otherwise (including -0). Compares bit patterns so that the result does not depend
+// on the denormals-are-zero mode.
 GOSSAMER_HD inline std::uint32_t is_negative(float x) { return float_bits(x) > 0x80000000u ? 1 : 0; }
 
-// Element i of what is encoded.  `memory` is not read for plain.
+// Returns element i of the vector to encode. `memory` is unused for EncodeOf::plain.
 GOSSAMER_HD inline float source_of(EncodeOf source, const float* x, const float* memory, std::uint64_t i) {
   return source == EncodeOf::plain        ? x[i]
          : source == EncodeOf::difference ? x[i] - memory[i]
                                           : x[i] + memory[i];
 }
 
-// ---- Scale and factor of a tile, computed from its measure (its largest magnitude, norm or mean).
+// Per-tile scaling, derived from the tile's measure: its maximum magnitude, norm or mean magnitude.
 
 struct Scaling {
-  float scale = 0;   // sent
-  float factor = 0;  // x * factor is rounded to a code
+  float scale = 0;   // dequantization scale, stored in the payload
+  float factor = 0;  // quantization multiplier: code = round(x * factor)
 };
 
-// Both are zero if the measure is below kTiniestScale.  For stochastic codes the factor 1 - 2^-22 keeps the
-// largest element from being rounded up past level s.
+// Returns zeros if the measure is below kMinScale. For stochastic formats, the factor 1 - 2^-22 prevents the
+// largest element from rounding up beyond level s.
 GOSSAMER_HD inline Scaling scaling_of(const Quantizer& how, float measure) {
   if (measure < kTiniestScale) return {0.0f, 0.0f};
   switch (how.code) {
@@ -84,7 +82,7 @@ GOSSAMER_HD inline Scaling scaling_of(const Quantizer& how, float measure) {
       return {measure / how.divisor, top / measure};
     }
     case Code::sign: return {measure, 1.0f};
-    case Code::natural:  // the power of two above the measure
+    case Code::natural:  // the next power of two above the measure
       return {float_of((((float_bits(measure) >> 23) + 1u) << 23)), 1.0f};
   }
   return {};
@@ -100,13 +98,14 @@ GOSSAMER_HD inline std::uint32_t to_bf16(float x) {
 // Rounds to nearest even.  REQUIRES: |v| < 2^15.
 GOSSAMER_HD inline std::uint32_t to_half(float v) {
   const std::uint32_t magnitude = magnitude_bits(v);
-  // Below 2^-14 halves are multiples of 2^-24, the spacing of floats in [0.5, 1): the addition rounds.
+  // Below 2^-14, fp16 values are multiples of 2^-24. That is the float32 spacing in [0.5, 1), so adding 0.5
+  // performs the rounding.
   const std::uint32_t small = float_bits(float_of(magnitude) + 0.5f) - 0x3f000000u;
   const std::uint32_t normal = (magnitude - (112u << 23) + 0xfffu + ((magnitude >> 13) & 1u)) >> 13;
   return ((float_bits(v) >> 16) & 0x8000u) | (magnitude < 0x38800000u ? small : normal);
 }
 
-// Exponent 31 stands for finite numbers up to 2^17, not for infinity and NaN.
+// Unlike in IEEE fp16, exponent 31 decodes to finite values below 2^17 instead of infinity or NaN.
 GOSSAMER_HD inline float from_half(std::uint32_t h) {
   const std::uint32_t magnitude = (h & 0x7fffu) << 13;
   const float small = float_of(magnitude + (113u << 23)) - 0x1p-14f;
@@ -114,17 +113,18 @@ GOSSAMER_HD inline float from_half(std::uint32_t h) {
   return float_of(float_bits(magnitude < (1u << 23) ? small : normal) | (h & 0x8000u) << 16);
 }
 
-// Rounds to nearest even.  Magnitudes above 448 become 448.
+// Rounds to nearest even and saturates at 448.
 GOSSAMER_HD inline std::uint32_t to_e4m3(float v) {
   const std::uint32_t bits = magnitude_bits(v);
   const std::uint32_t magnitude = bits < 0x43e00000u ? bits : 0x43e00000u;
-  // Below 2^-6 codes are multiples of 2^-9, the spacing of floats in [2^14, 2^15): the addition rounds.
+  // Below 2^-6, e4m3 values are multiples of 2^-9. That is the float32 spacing in [2^14, 2^15), so adding
+  // 2^14 performs the rounding.
   const std::uint32_t small = float_bits(float_of(magnitude) + 16384.0f) - 0x46800000u;
   const std::uint32_t normal = (magnitude - (120u << 23) + 0x7ffffu + ((magnitude >> 20) & 1u)) >> 20;
   return ((float_bits(v) >> 24) & 0x80u) | (magnitude < 0x3c800000u ? small : normal);
 }
 
-// Code 0x7f stands for 480, not for NaN.
+// Code 0x7f decodes to 480 instead of NaN.
 GOSSAMER_HD inline float from_e4m3(std::uint32_t code) {
   const std::uint32_t magnitude = (code & 0x7fu) << 20;
   const float small = float_of(magnitude + (121u << 23)) - 0x1p-6f;
@@ -134,15 +134,15 @@ GOSSAMER_HD inline float from_e4m3(std::uint32_t code) {
 
 // Rounds to nearest even.  REQUIRES: |v| < 2^22.
 GOSSAMER_HD inline std::int32_t to_nearest(float v) {
-  // The spacing of floats in [2^23, 2^24) is 1: the addition rounds.
+  // The float32 spacing in [2^23, 2^24) is 1, so the addition performs the rounding.
   return static_cast<std::int32_t>(float_bits(v + 0x1.8p23f)) - 0x4b400000;
 }
 
-// Stochastic rounding in fixed point; v counts in units of 2^-16 of a level. to_fixed() rounds v to an
-// integer. to_stochastic() adds 16 random bits to it and drops the lower 16 bits, which gives v / 2^16 levels
-// on average.  REQUIRES: |v| <= 127 * 2^16 < 2^23.
+// Fixed-point stochastic rounding, with v in units of 2^-16 levels. to_fixed() rounds v to an integer.
+// to_stochastic() adds 16 random bits and discards the low 16 bits, so its expected value is v / 2^16.
+// REQUIRES: |v| <= 127 * 2^16 < 2^23.
 GOSSAMER_HD inline std::int32_t to_fixed(float v) {
-  // to_nearest() takes only |v| < 2^22, so the magnitude is rounded and the sign put back.
+  // to_nearest() requires |v| < 2^22, so round the magnitude and then restore the sign.
   const std::uint32_t magnitude = float_bits(float_of(magnitude_bits(v)) + 0x1p23f) - 0x4b000000u;
   const auto fixed = static_cast<std::int32_t>(magnitude);
   return float_bits(v) >> 31 != 0 ? -fixed : fixed;
@@ -151,9 +151,9 @@ GOSSAMER_HD inline std::int32_t to_stochastic(float v, std::uint32_t r16) {
   return (to_fixed(v) + static_cast<std::int32_t>(r16)) >> 16;
 }
 
-// Random bits are added to the mantissa, so that the probability of a carry into the exponent is that of
-// rounding up.  Code 0 stands for zero, 1 + d for scale * 2^-d, and bit 7 is the sign.  Elements more than
-// 126 powers of two below the scale become zero.
+// Natural compression (Horvath et al. 2019). Adding random bits to the mantissa carries into the exponent
+// with the required probability of rounding up. Code 0 is zero, code 1 + d is scale * 2^-d, and bit 7 is the
+// sign. Values below scale * 2^-126 are flushed to zero.
 GOSSAMER_HD inline std::uint32_t to_natural(float x, float scale, std::uint32_t r16) {
   const std::uint32_t exponent = (magnitude_bits(x) + (r16 << 7)) >> 23;
   const std::uint32_t below = (float_bits(scale) >> 23) - exponent;
@@ -167,7 +167,7 @@ GOSSAMER_HD inline float from_natural(std::uint32_t code, float scale) {
   return float_of((zero ? 0u : bits - below) | (code & 0x80u) << 24);
 }
 
-// The code of x, in the low code_bits() bits.  `r16` holds 16 random bits if draws_numbers(code).
+// Encodes x into the low code_bits() bits. `r16` must hold 16 random bits if uses_rng(code).
 GOSSAMER_HD inline std::uint32_t encode_element(Code code, float x, const Scaling& by, std::uint32_t r16) {
   switch (code) {
     case Code::f32: return float_bits(x);
@@ -185,7 +185,7 @@ GOSSAMER_HD inline std::uint32_t encode_element(Code code, float x, const Scalin
   return 0;
 }
 
-// The value of a code.  `code` is zero-extended.
+// Decodes one zero-extended code.
 GOSSAMER_HD inline float decode_element(Code how, std::uint32_t code, float scale) {
   switch (how) {
     case Code::f32: return float_of(code);

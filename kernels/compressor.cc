@@ -13,24 +13,24 @@ namespace gossamer {
 Result<std::size_t> Compressor::encode_from(Stream& stream, const EncodeInput& input, const Layout& layout,
                                             std::uint64_t seed, std::span<std::byte> encoded) const {
   const auto fits = [&](auto vector, bool used) { return vector.size() == (used ? layout.size() : 0); };
-  GOSSAMER_CHECK(stream.kind() == memory(), "the stream is of another device than the codec");
-  GOSSAMER_CHECK(fits(input.x, true), "the vector is not that of the layout");
-  GOSSAMER_CHECK(fits(input.memory, input.source != EncodeOf::plain), "replica or error: another length");
-  GOSSAMER_CHECK(fits(input.seen, input.source == EncodeOf::feedback), "seen: another length");
+  GOSSAMER_CHECK(stream.kind() == memory(), "the stream and the codec must use the same device");
+  GOSSAMER_CHECK(fits(input.x, true), "the input size must match the layout");
+  GOSSAMER_CHECK(fits(input.memory, input.source != EncodeOf::plain), "wrong replica or residual size");
+  GOSSAMER_CHECK(fits(input.seen, input.source == EncodeOf::feedback), "wrong size of `reconstructed`");
   return encode_vector(stream, input, layout, seed, encoded);
 }
 
 Result<> Compressor::decode(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
                             const DecodeInto& into) const {
   const auto fits = [&](auto vector, bool used) { return vector.size() == (used ? layout.size() : 0); };
-  GOSSAMER_CHECK(stream.kind() == memory(), "the stream is of another device than the codec");
-  GOSSAMER_CHECK(fits(into.out, into.target != DecodeTo::wide), "the vector is not that of the layout");
+  GOSSAMER_CHECK(stream.kind() == memory(), "the stream and the codec must use the same device");
+  GOSSAMER_CHECK(fits(into.out, into.target != DecodeTo::wide), "the output size must match the layout");
   GOSSAMER_CHECK(fits(into.local, into.target == DecodeTo::difference || into.target == DecodeTo::replica),
-                 "own: another length");
-  GOSSAMER_CHECK(fits(into.sum, into.target == DecodeTo::replica), "sum: another length");
-  GOSSAMER_CHECK(fits(into.wide, into.target == DecodeTo::wide), "wide: another length");
+                 "wrong size of `local`");
+  GOSSAMER_CHECK(fits(into.sum, into.target == DecodeTo::replica), "wrong size of `sum`");
+  GOSSAMER_CHECK(fits(into.wide, into.target == DecodeTo::wide), "wrong size of `wide`");
   GOSSAMER_CHECK(payloads.size() == 1 || (into.target != DecodeTo::replica && into.target != DecodeTo::wide),
-                 "one payload at a time");
+                 "this target requires exactly one payload");
   return decode_payloads(stream, payloads, layout, into);
 }
 
@@ -54,22 +54,21 @@ Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& op
                 fmt::format("compression.ratio is {}; it must be above 0 and at most 1", options.ratio));
   if (codec == CodecId::qsgd && (options.levels < 1 || options.levels > 127))
     return fail(Errc::invalid_argument,
-                fmt::format("compression.levels is {}; it must be 1 .. 127", options.levels));
+                fmt::format("compression.levels is {}; it must be in [1, 127]", options.levels));
   const bool can_be_unbiased = codec == CodecId::none || codec == CodecId::random_k ||
                                codec == CodecId::qsgd || codec == CodecId::terngrad;
   if (options.unbiased && !can_be_unbiased)
     return fail(Errc::invalid_argument,
-                "compression.unbiased is true, but this codec has no such choice; random-k, qsgd and "
-                "terngrad have it");
+                "compression.unbiased is supported only by random-k, qsgd and terngrad");
   if (options.one_scale && codec != CodecId::qsgd && codec != CodecId::sign)
-    return fail(Errc::invalid_argument, "compression.scales: single is a choice of qsgd and sign");
+    return fail(Errc::invalid_argument, "compression.scales: single is supported only by qsgd and sign");
 
   if (codec == CodecId::threshold && !(options.threshold >= 0x1p-80 && options.threshold <= 0x1p120))
     return fail(Errc::invalid_argument,
-                fmt::format("compression.threshold is {}; it must be 2^-80 .. 2^120", options.threshold));
+                fmt::format("compression.threshold is {}; it must be in [2^-80, 2^120]", options.threshold));
   const bool keeps_some = sparse || codec == CodecId::threshold;
   if (!keeps_some && options.values != CodecId::none)
-    return fail(Errc::invalid_argument, "compression.values belongs to top-k, threshold and random-k");
+    return fail(Errc::invalid_argument, "compression.values is supported only by top-k, threshold and random-k");
   switch (options.values) {
     case CodecId::none:
     case CodecId::fp16:
@@ -87,13 +86,13 @@ Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& op
     if (scope == Scope::model)
       return fail(
           Errc::invalid_argument,
-          "compression.scope is model, but low-rank factors the matrices of the model; it must be tensor");
+          "compression.scope must be tensor for low-rank, which factorizes each matrix separately");
     if (options.rank < 1 || options.rank > kRankMax)
       return fail(Errc::invalid_argument,
-                  fmt::format("compression.rank is {}; it must be 1 .. {}", options.rank, kRankMax));
+                  fmt::format("compression.rank is {}; it must be in [1, {}]", options.rank, kRankMax));
     if (options.power_iterations > kPowerIterationsMax)
       return fail(Errc::invalid_argument,
-                  fmt::format("compression.power_iterations is {}; it must be 0 .. {}",
+                  fmt::format("compression.power_iterations is {}; it must be in [0, {}]",
                               options.power_iterations, kPowerIterationsMax));
   }
 

@@ -1,15 +1,15 @@
-// Turns a vector of floats into fewer bytes, and adds those bytes back onto a vector.
+// Codec interface: compresses a float vector into a payload, and decodes payloads into vectors.
 //
-// A Compressor keeps no state between calls.  Mixers compensate for what compression loses.
+// A Compressor is stateless. Mixers own any state needed to compensate for the compression error.
 //
-// The capacity depends only on the layout; encode() returns the size used.  The same input and seed give the
-// same bytes on every machine and device.  Decoders do not trust payloads: they check every length, index and
-// scale against the layout, and write only inside the target.
+// The maximum payload size depends only on the layout, and encode() returns the actual size. The same input
+// and seed produce identical bytes on every host and device. Decoders treat payloads as untrusted: they
+// validate every length, index and scale, and never write outside the output.
 //
-// Scope: with `tensor` each tensor of the layout is compressed by itself (own scale, own k).  With `model`
-// the whole vector is compressed as one; low-rank refuses this, because its matrices are the tensors.
+// Scope::tensor compresses each tensor independently, with its own scales and k. Scope::model compresses the
+// vector as a whole, and is not supported by low-rank, which needs the tensor shapes.
 //
-// Immutable after construction and therefore thread safe.
+// Immutable after construction and therefore thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -25,7 +25,7 @@
 
 namespace gossamer {
 
-// Sent with every payload.  Values are part of the wire format; never reuse one.
+// Identifies the codec of a payload. These values are part of the wire format and must never be reused.
 enum class CodecId : std::uint16_t {
   none = 1,
   fp16 = 2,
@@ -46,9 +46,9 @@ enum class CodecId : std::uint16_t {
 enum class Scope : std::uint8_t { tensor, model };
 
 struct CodecTraits {
-  bool seeded = false;    // uses the seed; otherwise deterministic
+  bool seeded = false;    // the output depends on the seed
   bool unbiased = false;  // E Q(x) = x
-  bool linear = false;    // payloads of the same seed can be added without decoding
+  bool linear = false;    // payloads with the same seed can be summed without decoding
 };
 
 // A payload and its weight in a sum.
@@ -57,23 +57,22 @@ struct WeightedPayload {
   float weight = 1;
 };
 
-// Where decode() writes.  What each target computes from the decoded payloads q_j is defined in
-// kernels/tiles.h.
+// Operands of decode(). See DecodeTo in kernels/tiles.h for the operation that each target performs.
 struct DecodeInto {
   DecodeTo target = DecodeTo::add;
-  std::span<float> out = {};        // all targets but wide
-  std::span<const float> local = {};  // difference, follow
-  std::span<float> sum = {};        // follow
-  std::span<double> wide = {};      // wide
+  std::span<float> out = {};        // used by all targets except wide
+  std::span<const float> local = {};  // used by difference and replica
+  std::span<float> sum = {};        // used by replica
+  std::span<double> wide = {};      // used by wide
   double wide_weight = 1;
 };
 
-// What encode_from() reads and updates.
+// Operands of encode_from(). See EncodeOf in kernels/tiles.h.
 struct EncodeInput {
   EncodeOf source = EncodeOf::plain;
   std::span<const float> x = {};
-  std::span<float> memory = {};  // difference: the replica; feedback: the error
-  std::span<float> seen = {};    // feedback: receives what receivers decode
+  std::span<float> memory = {};  // the replica (difference) or the residual (feedback); updated in place
+  std::span<float> seen = {};    // feedback only: receives the decoded payload
 };
 
 class Compressor {
@@ -84,47 +83,47 @@ class Compressor {
   virtual CodecId codec() const = 0;
   virtual CodecTraits traits() const = 0;
 
-  // The most bytes that encoding can use for a vector of this layout.
+  // Returns the maximum payload size in bytes for this layout.
   virtual std::size_t capacity(const Layout& layout) const = 0;
 
-  // The d in E|x - Q(x)|^2 <= (1 - d) |x|^2 for every vector of this layout, 0 < d <= 1.  It is 0 if there is
-  // no such bound, as for unbiased codecs whose variance exceeds |x|^2.
+  // Returns the contraction factor d in (0, 1], such that E|x - Q(x)|^2 <= (1 - d) |x|^2 for every x with
+  // this layout. Returns 0 if there is no such bound, as for unbiased codecs whose variance exceeds |x|^2.
   virtual double contraction(const Layout& layout) const = 0;
 
-  // encoded = Q(x); returns the bytes used.  `seed` is the only source of randomness.
-  // Errors: diverged if x has a NaN, an infinity or a number too large for the codec; `encoded` is then
-  // useless.  Of random-k only the elements that it sends are checked.
+  // Writes Q(x) to `encoded` and returns its size in bytes. `seed` is the only source of randomness.
+  // Errors: diverged if x contains NaN, infinity or a value too large for the codec; `encoded` is then
+  // unspecified. random-k checks only the selected elements.
   // REQUIRES: x.size() == layout.size(), encoded.size() >= capacity(layout).
   Result<std::size_t> encode(Stream& stream, std::span<const float> x, const Layout& layout,
                              std::uint64_t seed, std::span<std::byte> encoded) const {
     return encode_from(stream, {EncodeOf::plain, x}, layout, seed, encoded);
   }
 
-  // Encodes d = x - replica and then does replica += decoded(d), in one pass.  The arithmetic is that of
-  // add_decoded() with scale 1, so a receiver with the same replica gets the same bits.  After an error the
-  // replica may be updated in part, but no element has become NaN or infinite.
+  // Encodes d = x - replica and updates replica += Q(d) in one pass. The update matches add_decoded() with
+  // scale 1, so the receiver's replica stays bitwise identical. On error the replica may be partially
+  // updated, but no element becomes non-finite.
   Result<std::size_t> encode_difference(Stream& stream, std::span<const float> x, std::span<float> replica,
                                         const Layout& layout, std::uint64_t seed,
                                         std::span<std::byte> encoded) const {
     return encode_from(stream, {EncodeOf::difference, x, replica}, layout, seed, encoded);
   }
 
-  // Error feedback: encodes v = x + error; then error = v - decoded(v), and seen = decoded(v).
+  // Error feedback: encodes v = x + residual, then sets residual = v - Q(v) and reconstructed = Q(v).
   Result<std::size_t> encode_feedback(Stream& stream, std::span<const float> x, std::span<float> error,
                                       const Layout& layout, std::uint64_t seed, std::span<float> seen,
                                       std::span<std::byte> encoded) const {
     return encode_from(stream, {EncodeOf::feedback, x, error, seen}, layout, seed, encoded);
   }
 
-  // The function behind these three.
+  // General form of encode(), encode_difference() and encode_feedback().
   Result<std::size_t> encode_from(Stream& stream, const EncodeInput& input, const Layout& layout,
                                   std::uint64_t seed, std::span<std::byte> encoded) const;
 
-  // Decodes payloads into the vectors of `into`, in one pass if the codec can.
-  // Errors: corrupt if a payload is refused.  Targets add, follow and wide are then untouched; `out` of
-  // assign and difference is useless.
-  // REQUIRES: the vectors that the target uses have layout.size() elements, and the others none; follow and
-  // wide take one payload.
+  // Decodes payloads into the vectors of `into`, in a single pass where the codec supports it.
+  // Errors: corrupt if a payload is invalid. The outputs are then unchanged for add, replica and wide, and
+  // unspecified for assign and difference.
+  // REQUIRES: the vectors used by the target have layout.size() elements and the others are empty; replica
+  // and wide take exactly one payload.
   Result<> decode(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
                   const DecodeInto& into) const;
 
@@ -136,7 +135,7 @@ class Compressor {
   }
 
  private:
-  // The codec.  The arguments are checked, except for the size of `encoded`.
+  // Implemented by each codec. All arguments except the size of `encoded` have already been validated.
   virtual MemoryKind memory() const { return MemoryKind::host; }
   virtual Result<std::size_t> encode_vector(Stream& stream, const EncodeInput& input, const Layout& layout,
                                             std::uint64_t seed, std::span<std::byte> encoded) const = 0;
@@ -144,25 +143,25 @@ class Compressor {
                                    const Layout& layout, const DecodeInto& into) const = 0;
 };
 
-// What a run file says about compression.
+// The `compression` section of the config file.
 struct CompressionOptions {
   CodecId codec = CodecId::none;
   Scope scope = Scope::tensor;
-  double ratio = 0.01;                 // top-k, random-k: fraction of the elements that is kept, at least one
-  double threshold = 1e-3;             // threshold: the smallest magnitude that is sent
-  CodecId values = CodecId::none;      // top-k, threshold, random-k: codec of the kept values
-  std::uint32_t levels = 7;            // qsgd: s, 1 .. 127; codes have 2 bits for 1, 4 up to 7, else 8
-  Norm norm = Norm::max;               // qsgd: the norm that the levels divide
-  bool one_scale = false;              // qsgd, sign: one scale per tensor or model, not per 256 elements
-  std::uint32_t rank = 2;              // low-rank: columns of each factor, 1 .. 4
-  std::uint32_t power_iterations = 1;  // low-rank: refinements, 0 .. 8; each reads the matrix twice
-  bool unbiased = false;               // random-k, qsgd, terngrad: E Q(x) = x instead of a contraction
+  double ratio = 0.01;                 // top-k, random-k: fraction of elements to keep (at least one)
+  double threshold = 1e-3;             // threshold: minimum magnitude to keep
+  CodecId values = CodecId::none;      // top-k, threshold, random-k: codec for the kept values
+  std::uint32_t levels = 7;            // qsgd: s in [1, 127]; uses 2 bits if s = 1, 4 if s <= 7, else 8
+  Norm norm = Norm::max;               // qsgd: norm used for normalization
+  bool one_scale = false;              // qsgd, sign: one scale per chunk instead of per tile
+  std::uint32_t rank = 2;              // low-rank: approximation rank in [1, 4]
+  std::uint32_t power_iterations = 1;  // low-rank: in [0, 8]; each iteration reads the matrix twice
+  bool unbiased = false;               // random-k, qsgd, terngrad: unbiased instead of contractive
 };
 
 struct Kernels;
 
-// `kernels` are the inner loops to use; null means best_kernels().  They must outlive the codec and do not
-// affect the result.  Errors: invalid_argument with the key and the permitted range.
+// Creates a host codec. `kernels` selects the implementation (null: best_kernels()); it must outlive the
+// codec and does not affect the results. Errors: invalid_argument for invalid options.
 Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& options,
                                                     const Kernels* kernels = nullptr);
 

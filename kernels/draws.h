@@ -1,16 +1,14 @@
-// The random numbers of the kernels: the counter of Philox4x32-7 for each of them.
+// Assignment of Philox4x32-7 counters to the random numbers used by the kernels.
 //
-//   key      the 64 bits of mix_seed(seed, Purpose::codec)
+//   key      mix_seed(seed, Purpose::codec)
 //   counter  {low 32 bits of index, high 32 bits of index, block, use}
 //
-// `block` is the position of the tensor in the layout (0 for a whole model), and `use` is the purpose of the
-// numbers.  `index` depends only on the element's position in its block.  An element takes 16 bits, so one
-// call serves 8 elements:
+// `block` is the tensor index in the layout (0 for Scope::model), and `use` is a DrawUse. `index` depends
+// only on the element's position within the block.
 //
-//    tiles of 256 elements; call t (0..31) of tile T has index 32 T + t; the low halves of its four words
-//    belong to elements 4t .. 4t+3 of the tile, the high halves to elements 128+4t .. 128+4t+3.
-//
-// So each lane of a warp has two aligned groups of four floats.
+// Each element needs 16 bits, so one call covers 8 elements. Call t (0 to 31) of the 256-element tile T has
+// index 32 T + t. The low halves of its four words go to elements [4t, 4t+4) of the tile, and the high halves
+// to [128+4t, 128+4t+4). Each GPU lane therefore handles two aligned groups of four floats.
 #pragma once
 
 #include <array>
@@ -22,13 +20,13 @@
 
 namespace gossamer {
 
-// Part of the wire format, because receivers of random-k draw the sender's numbers again; never reuse a
-// value.
+// These values are part of the wire format, because random-k receivers regenerate the sender's random
+// numbers. Never reuse one.
 enum class DrawUse : std::uint32_t { rounding = 1, rotation = 2, strata = 3, sketch = 4, low_rank = 5 };
 
 inline constexpr std::size_t kDrawTile = 256;
 
-// The key of one encoding.
+// Derives the Philox key from the seed of an encode call.
 inline std::uint64_t draw_key(std::uint64_t seed) {
   return mix_seed(seed, static_cast<std::uint64_t>(Purpose::codec));
 }

@@ -1,16 +1,15 @@
-// Low-rank factors: products of a matrix and a few columns, defined to the bit.
+// Bitwise reproducible definitions of the matrix products used in low-rank factorization.
 //
-// M is a matrix in row-major order; the columns of a factor are stored one after the other.  Products are
-// float32, with one rounding per operation and none fused.  They are added in an order that SIMD lanes and a
-// warp can follow:
+// The matrix M is row-major and the factors are column-major. Products use float32 without fused operations,
+// in a summation order that both SIMD code and GPU warps can follow:
 //
-//    M b     per row: kSumChunk elements at a time are summed by 32 lanes and folded (kernels/reduce.h);
-//            these sums are added to 0 in ascending order
-//    M^T a   per column: kFactorRows rows at a time are added to 0 in ascending order, and so are these sums
-//    a b^T   ((a_0 b_0) + a_1 b_1) + ...
+//   M b     each block of kSumChunk columns is reduced over 32 lanes (kernels/reduce.h), and the block
+//           sums are accumulated in order, starting from 0
+//   M^T a   each block of kFactorRows rows is summed in order, starting from 0, and so are the block sums
+//   a b^T   ((a_0 b_0) + a_1 b_1) + ...
 //
-// Factors are made orthonormal by their Gram matrix (CholeskyQR), in double and in the order of
-// kernels/reduce.h.  This is done twice, because once is inaccurate for badly conditioned columns.
+// Factors are orthonormalized with CholeskyQR in fp64, using the order in kernels/reduce.h. It is applied
+// twice, because a single pass is inaccurate for ill-conditioned columns.
 #pragma once
 
 #include <cmath>
@@ -25,40 +24,40 @@ namespace gossamer {
 
 inline constexpr std::size_t kFactorRows = 64;
 
-// A tensor and its place in a body: the floats of a low-rank payload (kernels/low_rank_payload.h) or others
-// like them.
+// Location of a tensor in the model vector and in a body, which is a float array with the layout of a
+// low-rank payload after its header (kernels/low_rank_payload.h).
 struct LowRankChunk {
-  std::size_t first = 0;              // element
-  std::size_t count = 0;              // elements, at least one
-  std::size_t rows = 0, columns = 0;  // 0 if its elements are sent
-  std::size_t at = 0;                 // offset of its elements or left factor in the body, in floats
-  std::size_t right = 0;              // likewise of its right factor
-  std::uint32_t number = 0;           // position of the tensor in the layout, for the random numbers
+  std::size_t first = 0;              // offset in the vector
+  std::size_t count = 0;              // number of elements, at least 1
+  std::size_t rows = 0, columns = 0;  // 0 if the tensor is not factorized
+  std::size_t at = 0;                 // body offset of the raw elements or left factor, in floats
+  std::size_t right = 0;              // body offset of the right factor
+  std::uint32_t number = 0;           // tensor index in the layout; selects the random stream
 
   GOSSAMER_HD bool matrix() const { return rows != 0; }
-  // A power iteration begins with random columns on the shorter side, because they then capture more of the
+  // Power iteration starts with a random factor along the shorter dimension, which captures more of the
   // matrix.
   bool tall() const { return rows >= columns; }
 };
 
-// A range of the payload behind its header, and the largest magnitude that is valid there, as bits.
+// A range of a body, with the bit pattern of the largest magnitude allowed in it.
 struct LowRankPart {
-  std::size_t at = 0, count = 0;  // floats
-  std::size_t element = 0;        // position in the vector, if the range is no factor
+  std::size_t at = 0, count = 0;  // in floats
+  std::size_t element = 0;        // offset in the vector, unless the range is a factor
   std::uint32_t largest = 0;
   bool factor = false;
 };
 
-// Some rows of a matrix x, x - y or x + y, as `source` says.
+// A block of the matrix x, x - y or x + y, depending on `source`.
 struct MatrixRows {
   EncodeOf source = EncodeOf::plain;
   const float* x = nullptr;
   const float* y = nullptr;  // null for plain
-  std::size_t stride = 0;    // elements from one row to the next
+  std::size_t stride = 0;    // row stride in elements
   std::size_t rows = 0, columns = 0;
 };
 
-// The columns of a factor; they begin `stride` elements apart.
+// A column-major factor with a column stride of `stride` elements.
 struct FactorView {
   const float* data = nullptr;
   std::size_t stride = 0;
@@ -68,15 +67,16 @@ struct FactorOut {
   std::size_t stride = 0;
 };
 
-// A column of smaller squared length counts as zero, because it may consist of rounding errors of denormals.
+// A column with a smaller squared norm is treated as zero, because it may be just denormal rounding error.
 inline constexpr double kShortestColumn = 0x1p-200;
-// A column depends on those before it if at most this share of its squared length is left beside them.  Such
-// a remainder is no more than the rounding of float32.
+// A column is treated as linearly dependent if at most this fraction of its squared norm is orthogonal to the
+// preceding columns. Such a remainder is within float32 rounding error.
 inline constexpr double kDependentColumn = 0x1p-42;
 
-// Computes the upper triangular matrix that makes columns orthonormal, from their Gram matrix.  Columns that
-// are zero or depend on those before them become zeros; their diagonal elements of `gram` are then 0.  Only
-// the upper triangle of `gram` (row-major) is read, and it is overwritten.  False if a column is not finite.
+// Computes the upper triangular inverse Cholesky factor of a Gram matrix; multiplying by it orthonormalizes
+// the columns. Zero and linearly dependent columns are mapped to zero, and their diagonal entries in `gram`
+// are set to 0. Reads and overwrites only the upper triangle of the row-major `gram`. Returns false if a
+// column is not finite.
 GOSSAMER_HD inline bool whiten(double* gram, std::size_t rank, double* inverse) {
   for (std::size_t i = 0; i < rank * rank; ++i) inverse[i] = 0;
   for (std::size_t k = 0; k < rank; ++k) {
@@ -107,8 +107,8 @@ GOSSAMER_HD inline bool whiten(double* gram, std::size_t rank, double* inverse) 
   return true;
 }
 
-// Multiplies one row of the columns by `inverse`, in place.  The last column comes first, because each column
-// needs the old values of those before it.
+// Multiplies one row of a factor by `inverse` in place. Iterates backwards, because each column depends on
+// the old values of the preceding ones.
 GOSSAMER_HD inline void rotate_row(float* columns, std::size_t stride, std::size_t rank,
                                    const double* inverse) {
   for (std::size_t k = rank; k-- > 0;) {
@@ -119,9 +119,9 @@ GOSSAMER_HD inline void rotate_row(float* columns, std::size_t stride, std::size
   }
 }
 
-// Element `e` of the random columns that begin a power iteration; `e` counts through all columns.  The
-// element is an odd multiple of 2^-16 in (-1, 1), made of 16 random bits.  These come from word e mod 4 of
-// index e/8 (kernels/draws.h): its low half if e mod 8 < 4, else its high half.
+// initial_value() returns element `e` of the flattened random factor that starts a power iteration: an odd
+// multiple of 2^-16 in (-1, 1). Its 16 random bits come from word e mod 4 of Philox index e / 8
+// (kernels/draws.h), using the low half if e mod 8 < 4 and the high half otherwise.
 GOSSAMER_HD inline Philox4 first_guess_words(const CodecDraws& draws, std::uint32_t chunk, std::uint64_t e) {
   return draws.words(DrawUse::low_rank, chunk, e / 8);
 }

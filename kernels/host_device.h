@@ -1,4 +1,4 @@
-// Macros for functions that are compiled for host and GPU from one source, so that both compute the same.
+// Macros for code that is compiled for both the host and the GPU.
 #pragma once
 
 #if defined(__CUDACC__)

@@ -1,8 +1,9 @@
-// The inner loops, as tables of functions: a scalar reference, and SIMD for the processor this runs on.
+// Dispatch tables for the inner loops: a scalar reference, and SIMD versions selected at run time.
 //
-// All implementations compute the same bits from the same arguments; they differ only in speed.  Each
-// function is single-threaded and works on the range that it is given; kernels/parallel.h cuts a vector into
-// such ranges.
+// All implementations produce bitwise identical results. Each function is single-threaded; use
+// kernels/parallel.h to split a vector across threads.
+//
+// Magnitudes are passed as float32 bit patterns, in which NaN compares greater than infinity.
 #pragma once
 
 #include <cstddef>
@@ -19,23 +20,21 @@ struct WeightedVector {
   std::span<const float> x;
 };
 
-// What Kernels::sum adds up: x y, (x - y)^2 or |x - y|.
+// The terms that Kernels::sum reduces: x y, (x - y)^2 or |x - y|.
 enum class SumOf : std::uint8_t { products, squared_differences, magnitudes };
 
 struct Kernels {
   const char* name = "";
 
-  // False if an element cannot be encoded (kernels/codes.h).  The output is then useless, but the memory
-  // holds no NaN or infinity that it did not hold before.
+  // Returns false if an element cannot be encoded (kernels/codes.h). The output is then unspecified, but no
+  // new non-finite value is written to the replica or residual.
   bool (*encode)(const EncodeTiles&) = nullptr;
-  // For assign and difference, returns the largest magnitude of `out` as bits (NaN is above infinity).  For
-  // other targets returns 0.
+  // Returns the largest magnitude in `out` for assign and difference, and 0 for other targets.
   std::uint32_t (*decode)(const DecodeTiles&) = nullptr;
 
-  // The largest magnitude of x - y, as bits (NaN is above infinity); y may be null.
+  // Returns the largest magnitude in x - y, or in x if y is null.
   std::uint32_t (*largest)(const float* x, const float* y, std::size_t count) = nullptr;
-  // The largest magnitude among codes that are floats (f32, bf16), as bits of a float32.  `codes` may be
-  // unaligned.
+  // Returns the largest magnitude in an f32 or bf16 payload. `codes` may be unaligned.
   std::uint32_t (*largest_coded)(Code code, const std::byte* codes, std::size_t count) = nullptr;
   // The sum of at most kSumChunk terms, in the order of kernels/reduce.h.  For magnitudes `y` may be null.
   double (*sum)(SumOf terms, const float* x, const float* y, std::size_t count) = nullptr;
@@ -47,9 +46,9 @@ struct Kernels {
   void (*weighted_sum)(std::span<const WeightedVector> terms, std::size_t first, float* out,
                        std::size_t count, bool streaming) = nullptr;
 
-  // Passes that also sum squares (kernels/vector.h).  They set sums[c] to the sum over the c-th kSumChunk
-  // elements, in the order of kernels/reduce.h.  It is finite exactly if these elements are.  For mix(), `x`
-  // and `out` point to element `first`, and the vectors of `others` to element 0.
+  // Fused operations that also compute a squared norm (see kernels/vector.h). sums[c] receives the sum over
+  // the c-th block of kSumChunk elements (kernels/reduce.h), and is finite if and only if those elements are.
+  // For mix(), `x` and `out` point to element `first`, whereas `others` start at element 0.
   void (*mix)(std::span<const WeightedVector> others, std::size_t first, const float* x, float* out,
               std::size_t count, bool streaming, double* sums) = nullptr;
   void (*copy_and_norm)(const float* from, float* to, std::size_t count, bool streaming,
@@ -57,9 +56,9 @@ struct Kernels {
   void (*narrow)(double a, const double* x, float* to, std::size_t count, bool streaming,
                  double* sums) = nullptr;
 
-  // Finds the elements of x - y (of x if y is null) whose magnitude, as bits, is at least `least`.  Writes
-  // their indices and values in ascending order, and returns how many there are.
-  // REQUIRES: count < 2^32, least <= 2^31, and room for count + 2 indices and values.
+  // Finds the elements of x - y (x if y is null) with a magnitude of at least `min_bits`. Writes their
+  // indices and values in index order and returns their number.
+  // REQUIRES: count < 2^32, min_bits <= 2^31, and both outputs have space for count + 2 entries.
   std::size_t (*find)(const float* x, const float* y, std::size_t count, std::uint32_t least,
                       std::uint32_t* indices, float* values) = nullptr;
 
@@ -77,10 +76,10 @@ struct Kernels {
 // The scalar reference, which defines all results.
 const Kernels& scalar_kernels();
 
-// The fastest implementation for this processor: SIMD from AVX2 on, else the scalar one.
+// Returns the fastest implementation for this CPU: SIMD with AVX2 or later, and otherwise scalar.
 const Kernels& best_kernels();
 
-// All implementations that this processor can run, the scalar one first: for tests and benchmarks.
+// Returns all implementations that this CPU supports, starting with the scalar one. For tests and benchmarks.
 std::span<const Kernels* const> all_kernels();
 
 }  // namespace gossamer

@@ -10,8 +10,8 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kPanel = 512;      // columns whose sums stay in the first-level cache
-constexpr std::size_t kExpanded = 2048;  // elements of a product that are computed at a time
+constexpr std::size_t kPanel = 512;      // columns per panel, sized so that their sums fit in L1
+constexpr std::size_t kExpanded = 2048;  // elements reconstructed per block
 
 constexpr std::size_t ceil_div(std::size_t all, std::size_t each) { return (all + each - 1) / each; }
 
@@ -26,7 +26,7 @@ MatrixRows rows_of(const MatrixOf& m, std::size_t row, std::size_t rows, std::si
 void multiply(Stream& stream, const Kernels& kernels, const MatrixOf& m, std::span<const float> right,
               std::size_t rank, std::span<float> left) {
   GOSSAMER_CHECK(right.size() == rank * m.columns && left.size() == rank * m.rows,
-                 "factors of another matrix");
+                 "factor shapes must match the matrix");
   parallel_for(stream, m.rows, ceil_div(kElementsOfPart, std::max<std::size_t>(m.columns, 1)),
                [&](std::uint64_t begin, std::uint64_t end) {
                  kernels.times(rows_of(m, begin, end - begin, 0, m.columns), {right.data(), m.columns}, rank,
@@ -37,7 +37,7 @@ void multiply(Stream& stream, const Kernels& kernels, const MatrixOf& m, std::sp
 void multiply_transposed(Stream& stream, const Kernels& kernels, const MatrixOf& m,
                          std::span<const float> left, std::size_t rank, std::span<float> right) {
   GOSSAMER_CHECK(right.size() == rank * m.columns && left.size() == rank * m.rows,
-                 "factors of another matrix");
+                 "factor shapes must match the matrix");
   std::fill(right.begin(), right.end(), 0.0f);
   const std::size_t blocks = ceil_div(m.rows, kFactorRows), panels = ceil_div(m.columns, kPanel);
   const auto of_block = [&](std::size_t block, std::size_t panel, FactorOut to) {
@@ -63,8 +63,7 @@ void multiply_transposed(Stream& stream, const Kernels& kernels, const MatrixOf&
                  });
     return;
   }
-  // There are too few panels for all threads, so blocks of rows are multiplied in parallel.  Their sums are
-  // then added in order.
+  // There are too few panels to occupy all threads, so parallelize over row blocks and then reduce in order.
   std::vector<float> sums(blocks * rank * m.columns);
   parallel_for(
       stream, blocks, ceil_div(kElementsOfPart, kFactorRows * m.columns),
@@ -80,7 +79,7 @@ void multiply_transposed(Stream& stream, const Kernels& kernels, const MatrixOf&
 
 std::optional<std::uint64_t> orthonormalise(Stream& stream, const Kernels& kernels, std::span<float> columns,
                                             std::size_t rank) {
-  GOSSAMER_CHECK(rank >= 1 && rank <= 64 && columns.size() % rank == 0, "1 to 64 columns of one length");
+  GOSSAMER_CHECK(rank >= 1 && rank <= 64 && columns.size() % rank == 0, "expected 1 to 64 columns of equal length");
   const std::size_t height = columns.size() / rank, parts = ceil_div(height, kSumChunk);
   std::vector<double> gram(rank * rank), inverse(rank * rank), sums(rank * rank * parts);
   for (int turn = 0; turn < 2; ++turn) {
@@ -120,7 +119,7 @@ void expand(const Kernels& kernels, const float* left, const float* right, std::
 void add_product(Stream& stream, const Kernels& kernels, float weight, std::span<const float> left,
                  std::span<const float> right, std::size_t rank, std::span<float> sum) {
   const std::size_t rows = left.size() / rank, columns = right.size() / rank;
-  GOSSAMER_CHECK(sum.size() == rows * columns, "factors of another matrix");
+  GOSSAMER_CHECK(sum.size() == rows * columns, "factor shapes must match the matrix");
   parallel_for(stream, sum.size(), kElementsOfPart, [&](std::uint64_t begin, std::uint64_t end) {
     float values[kExpanded];
     for (std::uint64_t at = begin; at < end; at += kExpanded) {

@@ -1,12 +1,11 @@
-// The linear algebra of low-rank approximation, for matrices in flat vectors.  The functions are the steps of
-// a power iteration:
+// Linear algebra for low-rank approximation of matrices stored in flat vectors. One power iteration is:
 //
-//     multiply             left  = M right
-//     orthonormalise       left  = an orthonormal basis of the span of its columns
-//     multiply_transposed  right = M^T left             M ~ left right^T
+//   multiply             left = M right
+//   orthonormalise       left = an orthonormal basis of its column space
+//   multiply_transposed  right = M^T left, so that M ~ left right^T
 //
-// Results are reproducible to the bit, whatever the processor and the number of threads (kernels/factors.h).
-// The columns of a factor are stored one after the other: `left` has rank * rows elements.
+// Results are bitwise identical for any CPU and thread count (kernels/factors.h). Factors are column-major:
+// `left` has rank * rows elements and `right` has rank * columns.
 #pragma once
 
 #include <cstddef>
@@ -22,7 +21,7 @@
 
 namespace gossamer {
 
-// A row-major matrix without gaps: x, x - y or x + y, as `source` says.
+// A contiguous row-major matrix equal to x, x - y or x + y, depending on `source`.
 struct MatrixOf {
   EncodeOf source = EncodeOf::plain;
   const float* x = nullptr;
@@ -35,9 +34,9 @@ void multiply(Stream& stream, const Kernels& kernels, const MatrixOf& m, std::sp
 void multiply_transposed(Stream& stream, const Kernels& kernels, const MatrixOf& m,
                          std::span<const float> left, std::size_t rank, std::span<float> right);
 
-// Makes the columns orthonormal.  Columns that are shorter than 2^-100, or that depend on columns before them
-// up to the rounding of float32, become zeros.  Returns a bit mask of the columns that became zeros, or
-// nothing if a column is not finite.
+// Orthonormalizes the columns in place. Columns with a norm below 2^-100, or that are linearly dependent
+// within float32 precision, are zeroed. Returns a bit mask of the zeroed columns, or nullopt if a column is
+// not finite.
 // REQUIRES: rank <= 64.
 std::optional<std::uint64_t> orthonormalise(Stream& stream, const Kernels& kernels, std::span<float> columns,
                                             std::size_t rank);
@@ -46,27 +45,26 @@ std::optional<std::uint64_t> orthonormalise(Stream& stream, const Kernels& kerne
 void add_product(Stream& stream, const Kernels& kernels, float weight, std::span<const float> left,
                  std::span<const float> right, std::size_t rank, std::span<float> sum);
 
-// The same steps for all matrices of a vector at once.  They work where the stream does; on a device, a few
-// launches do all matrices.  `body` holds the factors of each matrix where its chunk says.  Errors: those of
-// the device.  REQUIRES: on a device, rank <= 4.
+// The following batched versions process all matrices of a vector on the stream's device, in a fixed number
+// of launches. `body` holds the factors at the offsets given by each chunk. They return any device error.
+// REQUIRES: rank <= 4 on a GPU.
 enum class Side : bool { left, right };
 
-// The factors on this side = the products of x + y with those on the other side.  All chunks are matrices.
+// Computes the factors on `side` by multiplying x + y with the opposite factors. All chunks must be matrices.
 Result<> multiply(Stream& stream, std::span<const LowRankChunk> matrices, std::size_t rank, Side side,
                   std::span<const float> x, std::span<const float> y, std::span<float> body);
 
-// sum += weight * left right^T for matrices, and weight * their elements for other chunks.  The chunks cover
-// `sum` without gaps.
+// Adds weight * left right^T to `sum` for each matrix, and weight * the raw elements for other chunks. The
+// chunks must cover all of `sum`.
 Result<> add_body(Stream& stream, std::span<const LowRankChunk> chunks, std::size_t rank, float weight,
                   std::span<const float> body, std::span<float> sum);
 
-// Returns the bit mask of each matrix.  Waits for the device.  Errors: also diverged, if a column is not
-// finite.
+// Synchronizes the stream and returns each matrix's mask of zeroed columns. Fails with diverged if a column
+// is not finite.
 Result<std::vector<std::uint64_t>> orthonormalise(Stream& stream, std::span<const LowRankChunk> matrices,
                                                   std::size_t rank, Side side, std::span<float> body);
 
-// Writes elements begin .. begin+out.size()-1 of the flat matrix left right^T.  Columns of `left` have `rows`
-// elements, those of `right` have `columns`.
+// Writes elements [begin, begin + out.size()) of the flattened `rows` x `columns` matrix left right^T.
 void expand(const Kernels& kernels, const float* left, const float* right, std::size_t rows,
             std::size_t columns, std::size_t rank, std::size_t begin, std::span<float> out);
 

@@ -1,11 +1,10 @@
-// The low-rank codec: sends a matrix as the product of a few columns and a few rows (PowerSGD: Vogels,
+// Low-rank codec, which approximates each matrix by the product of two thin factors (PowerSGD: Vogels,
 // Karimireddy, Jaggi, NeurIPS 2019, arXiv 1905.13727).
 //
-// PowerSGD begins each power iteration with the result of the previous step.  A Compressor keeps no state, so
-// this codec begins with columns drawn from the seed and iterates `power_iterations` times.  A payload is
-// therefore a function of vector and seed: one codec serves any number of edges, and checkpoints and new
-// members need no extra state.  The contraction holds for every single payload, whatever was sent before
-// (docs/compression.md).
+// PowerSGD warm-starts from the previous step's factors. A Compressor is stateless, so this codec starts from
+// a seeded random factor and runs `power_iterations` iterations instead. The payload then depends only on the
+// vector and the seed: one instance can serve any number of edges, checkpoints and joining peers need no
+// codec state, and the contraction bound holds regardless of earlier payloads (docs/compression.md).
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -24,9 +23,9 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kExpanded = 2048;  // elements at a time; they stay in the first-level cache
+constexpr std::size_t kExpanded = 2048;  // elements reconstructed per block, sized to fit in L1
 
-// The floats of a payload behind its header, aligned.
+// An aligned copy of the floats that follow the payload header.
 using Body = std::vector<float>;
 
 struct WeightedBody {
@@ -44,7 +43,8 @@ class LowRankCodec final : public Compressor {
   CodecTraits traits() const override { return {.seeded = true}; }
   std::size_t capacity(const Layout& layout) const override { return format_.size_of(format_.table(layout)); }
 
-  // Random columns capture rank/side of a matrix on average, and no power iteration makes it less.
+  // A random factor captures rank / min(rows, columns) of the squared norm in expectation, and power
+  // iteration never reduces that.
   double contraction(const Layout& layout) const override {
     double least = 1;
     for (const LowRankTable table = format_.table(layout); const LowRankChunk& chunk : table.chunks())
@@ -61,7 +61,7 @@ class LowRankCodec final : public Compressor {
   Result<> decode_payloads(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
                            const DecodeInto& into) const override {
     const LowRankTable table = format_.table(layout);
-    // Each payload is copied, then checked and used, because the sender may still be writing to it.
+    // Copy each payload before validating it, because the sender could still modify the original.
     std::vector<Body> bodies(payloads.size());
     std::vector<WeightedBody> weighted;
     for (std::size_t p = 0; p < payloads.size(); ++p) {
@@ -74,7 +74,7 @@ class LowRankCodec final : public Compressor {
 
   bool factor(Stream& stream, const MatrixOf& m, const LowRankChunk& chunk, std::uint64_t seed,
               Body* body) const;
-  // to = x, x - memory or x + memory, as `source` says.
+  // to = x, x - memory or x + memory, depending on `source`.
   void make(EncodeOf source, const float* x, const float* memory, std::size_t count, float* to) const;
   void expand(const LowRankChunk& chunk, const float* body, std::size_t first, std::span<float> to) const;
   void add(Stream& stream, std::span<const WeightedBody> bodies, const LowRankTable& table,
@@ -96,7 +96,7 @@ void LowRankCodec::make(EncodeOf source, const float* x, const float* memory, st
   kernels_.weighted_sum(std::span(terms).first(source == EncodeOf::plain ? 1 : 2), 0, to, count, false);
 }
 
-// False when a column is not finite.
+// Returns false if a column is not finite.
 bool LowRankCodec::factor(Stream& stream, const MatrixOf& m, const LowRankChunk& chunk, std::uint64_t seed,
                           Body* body) const {
   const std::span<float> left(body->data() + chunk.at, format_.rank * m.rows),
@@ -124,7 +124,7 @@ Result<std::size_t> LowRankCodec::encode_vector(Stream& stream, const EncodeInpu
                                                 std::span<std::byte> encoded) const {
   const LowRankTable table = format_.table(layout);
   const std::size_t size = format_.size_of(table);
-  GOSSAMER_CHECK(encoded.size() >= size, "less room than capacity()");
+  GOSSAMER_CHECK(encoded.size() >= size, "the output buffer is smaller than capacity()");
 
   Body body(table.floats());
   for (const LowRankChunk& chunk : table.chunks()) {
@@ -150,7 +150,7 @@ Result<std::size_t> LowRankCodec::encode_vector(Stream& stream, const EncodeInpu
   return size;
 }
 
-// Writes elements of a chunk from `first` on, as receivers decode them.
+// Reconstructs the elements of a chunk, starting at `first`.
 void LowRankCodec::expand(const LowRankChunk& chunk, const float* body, std::size_t first,
                           std::span<float> to) const {
   if (chunk.matrix())
@@ -175,7 +175,7 @@ void LowRankCodec::keep_error(Stream& stream, const Body& body, const LowRankTab
   });
 }
 
-// Decodes bodies like payloads of plain floats.  Factors are multiplied out piece by piece for that.
+// Reconstructs the matrices block by block and passes each block to the fp32 decode kernel.
 void LowRankCodec::add(Stream& stream, std::span<const WeightedBody> bodies, const LowRankTable& table,
                        const Layout& layout, const DecodeInto& into) const {
   const bool streaming = (into.target == DecodeTo::assign || into.target == DecodeTo::difference) &&

@@ -63,9 +63,9 @@ Failure LowRankPayload::bad_value(const Layout& layout, const LowRankChunk& chun
   const std::string where = describe_element(layout, chunk.first);
   if (!part.factor)
     return fail(Errc::corrupt,
-                fmt::format("low-rank payload, tensor of {}: a value is NaN or infinite", where));
+                fmt::format("low-rank payload, block at {}: a value is NaN or infinite", where));
   return fail(Errc::corrupt,
-              fmt::format("low-rank payload, factors of the tensor of {}: {} where magnitudes are at most {}",
+              fmt::format("low-rank payload, factors at {}: value {} is out of range; magnitudes must be at most {}",
                           where, value, float_of(part.largest)));
 }
 

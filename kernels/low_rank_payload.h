@@ -1,13 +1,11 @@
-// The layout of low-rank payloads, and the error for a refused one.
+// Wire format of low-rank payloads, shared by the host and device codecs.
 //
-//     payload = header, then for each tensor with elements, in float32:
-//               a matrix        rank columns of the left factor (`rows` floats each),
-//                               then rank columns of the right factor (`columns` floats each)
-//               anything else   its elements
+//   payload = header, followed by float32 data for each non-empty tensor:
+//     matrix        left factor [rank, rows], then right factor [rank, columns]
+//     other tensor  raw elements
 //
-// A tensor with two or more dimensions is a matrix: its first dimension is the rows, all others are the
-// columns.  If the factors would not be smaller than the matrix, its elements are sent instead.  Shared by
-// host and device codecs (kernels/device/).
+// A tensor with two or more dimensions is viewed as a matrix of shape [shape[0], -1]. It is sent uncompressed
+// if its factors would not be smaller.
 #pragma once
 
 #include <cstddef>
@@ -22,13 +20,13 @@
 
 namespace gossamer {
 
-// The counterpart of ChunkTable (kernels/chunks.h), with tensors as matrices.
+// Low-rank counterpart of ChunkTable (kernels/chunks.h).
 class LowRankTable {
  public:
   LowRankTable(const Layout& layout, std::size_t rank);
 
   const std::vector<LowRankChunk>& chunks() const { return chunks_; }
-  std::size_t floats() const { return floats_; }  // in the payload behind its header
+  std::size_t floats() const { return floats_; }  // number of floats after the header
   std::uint64_t hash() const { return hash_; }
 
  private:
@@ -37,12 +35,12 @@ class LowRankTable {
   std::uint64_t hash_ = 0;
 };
 
-// The largest magnitudes that factors may hold, so that no product of theirs is infinite.  The first limit is
-// for the orthonormal factor (left of a tall matrix, else right), the second for the other factor.
+// Magnitude limits that keep the product of two factors finite. The first applies to the orthonormal factor
+// (left for a tall matrix, otherwise right), and the second to the other factor.
 inline constexpr float kOrthonormalMax = 2.0f;
 inline constexpr float kFactorMax = 0x1p120f;
 
-// The ranges of a chunk in the payload: two factors, or its elements.
+// Returns a chunk's ranges in the payload: either two factors or its raw elements.
 std::vector<LowRankPart> parts_of(const LowRankChunk& chunk, std::size_t rank);
 
 struct LowRankPayload {

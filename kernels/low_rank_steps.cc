@@ -1,4 +1,4 @@
-// The steps of kernels/low_rank.h for all matrices of a vector at once.
+// Batched operations declared in kernels/low_rank.h.
 #include "base/check.h"
 #include "kernels/device/codec.h"
 #include "kernels/device/low_rank.h"
@@ -11,17 +11,17 @@ namespace {
 using device::kRankOfDevice;
 using device::Scratch;
 
-// The factor of a matrix on one side.
+// Returns the left or right factor of a matrix.
 template <class Float>
 std::span<Float> factor_of(const LowRankChunk& matrix, std::size_t rank, Side side, std::span<Float> body) {
   return side == Side::left ? body.subspan(matrix.at, rank * matrix.rows)
                             : body.subspan(matrix.right, rank * matrix.columns);
 }
 
-// Null for the host.
+// Returns null for a host stream.
 DeviceStream* low_rank_device(Stream& stream, std::size_t rank) {
   if (stream.kind() == MemoryKind::host) return nullptr;
-  GOSSAMER_CHECK(rank <= kRankOfDevice, "too many columns for a device");
+  GOSSAMER_CHECK(rank <= kRankOfDevice, "the rank exceeds the maximum supported on a device");
   return &device::stream_of(stream);
 }
 
@@ -85,7 +85,7 @@ Result<std::vector<std::uint64_t>> orthonormalise_there(DeviceStream& stream,
   std::vector<double> inverses(kInverse * matrices.size());
   stream.download(arrays.inverses, inverses.data(), inverses.size() * sizeof(double));
   GOSSAMER_TRY_ASSIGN(const device::Status status, device::status_of(stream, arrays.status));
-  if (status.rejected != 0) return fail(Errc::diverged, "a column is not finite");
+  if (status.rejected != 0) return fail(Errc::diverged, "a low-rank factor is not finite");
   std::vector<std::uint64_t> vanished(matrices.size());
   for (std::size_t m = 0; m < matrices.size(); ++m)
     for (unsigned k = 0; k < rank; ++k)
@@ -138,7 +138,7 @@ Result<std::vector<std::uint64_t>> orthonormalise(Stream& stream, std::span<cons
   std::vector<std::uint64_t> vanished;
   for (const LowRankChunk& matrix : matrices) {
     const auto one = orthonormalise(stream, best_kernels(), factor_of(matrix, rank, side, body), rank);
-    if (!one) return fail(Errc::diverged, "a column is not finite");
+    if (!one) return fail(Errc::diverged, "a low-rank factor is not finite");
     vanished.push_back(*one);
   }
   return vanished;

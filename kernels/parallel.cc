@@ -11,8 +11,8 @@ namespace gossamer {
 struct ThreadedStream::State {
   std::mutex mutex;
   std::condition_variable begin, end;
-  std::uint64_t batch = 0;  // number of run() calls, so that a thread takes part in each at most once
-  std::size_t working = 0;  // threads that have not finished this batch, the caller not counted
+  std::uint64_t batch = 0;  // number of run() calls; each worker joins a batch only once
+  std::size_t working = 0;  // pool threads that have not finished the current batch
   bool stopping = false;
 
   Part part = nullptr;

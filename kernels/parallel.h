@@ -1,7 +1,7 @@
-// Cuts work into ranges for streams that can run several at once, and provides such a stream for the host.
+// Parallel loops on host streams.
 //
-// A plain Stream runs everything on the caller's thread.  Only a ThreadedStream starts threads, when it is
-// constructed.  Results do not depend on the number of threads.
+// A plain Stream runs on the calling thread, whereas a ThreadedStream starts a thread pool on construction.
+// Results do not depend on the number of threads.
 #pragma once
 
 #include <algorithm>
@@ -12,19 +12,19 @@
 
 namespace gossamer {
 
-// A call that reads and writes at least this many bytes writes its result past the caches, because it would
-// leave them before the next read.
+// Operations that touch at least this many bytes use non-temporal stores, because their output would be
+// evicted from the cache before it is read.
 inline constexpr std::size_t kStreamingBytes = std::size_t{32} << 20;
 
-// The smallest piece of work for a thread, in floats that are read once.
+// Minimum number of elements per parallel task.
 inline constexpr std::uint64_t kElementsOfPart = 16384;
 
-// Calls body(begin, end) for ranges that together cover 0 .. count-1.  Each has at least `least` elements,
-// unless `count` itself is smaller.
+// Partitions [0, count) into ranges and calls body(begin, end) for each. Every range has at least
+// `grain_size` elements, unless `count` is smaller than that.
 template <class Body>
 void parallel_for(Stream& stream, std::uint64_t count, std::uint64_t least, const Body& body) {
   const std::uint64_t width = stream.width();
-  // More ranges than threads, because threads are not equally fast.
+  // Use more ranges than threads for load balancing.
   const std::uint64_t parts =
       width <= 1 ? 1 : std::clamp<std::uint64_t>(count / std::max<std::uint64_t>(least, 1), 1, 8 * width);
   if (count == 0) return;
@@ -45,8 +45,7 @@ void parallel_for(Stream& stream, std::uint64_t count, std::uint64_t least, cons
       &context);
 }
 
-// A host stream with `threads` threads, one of which is the caller of run().  Serves one caller at a time;
-// idle threads sleep.
+// A host stream with `threads` threads, including the caller of run(). Idle threads sleep. Not thread-safe.
 class ThreadedStream final : public Stream {
  public:
   explicit ThreadedStream(std::size_t threads);

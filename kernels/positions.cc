@@ -17,60 +17,60 @@ constexpr std::size_t blocks(std::size_t n, std::size_t block) {
 
 const char* read_bitmap(std::span<const std::byte> from, std::size_t n, std::size_t k,
                         std::vector<std::uint64_t>* indices) {
-  if (from.size() != blocks(n, 8)) return "the bitmap has another length";
+  if (from.size() != blocks(n, 8)) return "the bitmap has the wrong length";
   for (std::size_t byte = 0; byte < from.size(); ++byte)
     for (auto bits = std::to_integer<std::uint32_t>(from[byte]); bits != 0; bits &= bits - 1) {
       const std::size_t index = 8 * byte + static_cast<std::size_t>(std::countr_zero(bits));
-      if (index >= n) return "an index is past the end";
-      if (indices->size() == k) return "the bitmap holds another number of elements";
+      if (index >= n) return "an index is out of range";
+      if (indices->size() == k) return "the bitmap has the wrong number of elements";
       indices->push_back(index);
     }
-  return indices->size() == k ? nullptr : "the bitmap holds another number of elements";
+  return indices->size() == k ? nullptr : "the bitmap has the wrong number of elements";
 }
 
 const char* read_bytes(std::span<const std::byte> from, std::size_t n, std::size_t k,
                        std::vector<std::uint64_t>* indices) {
   const std::size_t counts = blocks(n, kBytesBlock);
-  if (from.size() < counts) return "the counts are cut off";
+  if (from.size() < counts) return "the counts are truncated";
   std::size_t at = counts;
   for (std::size_t b = 0; b < counts; ++b) {
     const auto count = std::to_integer<std::size_t>(from[b]);
     const std::size_t written = count == 255 ? 256 : count;
-    if (from.size() - at < written) return "the offsets are cut off";
+    if (from.size() - at < written) return "the offsets are truncated";
     std::uint32_t least = 0;
     for (std::size_t j = 0; j < written; ++j) {
       const auto offset = std::to_integer<std::uint32_t>(from[at + j]);
       if (j == 255 && offset == 0) break;
-      if (offset < least) return "the indices do not ascend";
-      if (b * kBytesBlock + offset >= n) return "an index is past the end";
-      if (indices->size() == k) return "the counts are of another number of elements";
+      if (offset < least) return "the indices are not strictly increasing";
+      if (b * kBytesBlock + offset >= n) return "an index is out of range";
+      if (indices->size() == k) return "the counts sum to the wrong number of elements";
       indices->push_back(b * kBytesBlock + offset);
       least = offset + 1;
     }
     at += written;
   }
-  if (indices->size() != k) return "the counts are of another number of elements";
-  return at == from.size() ? nullptr : "there are more offsets than the counts say";
+  if (indices->size() != k) return "the counts sum to the wrong number of elements";
+  return at == from.size() ? nullptr : "unexpected bytes after the last offset";
 }
 
 const char* read_words(std::span<const std::byte> from, std::size_t n, std::size_t k,
                        std::vector<std::uint64_t>* indices) {
   const std::size_t counts = blocks(n, kWordsBlock);
-  if (from.size() != 4 * counts + 2 * k) return "the positions have another length";
+  if (from.size() != 4 * counts + 2 * k) return "the index data has the wrong length";
   const std::byte* offset = from.data() + 4 * counts;
   for (std::size_t b = 0; b < counts; ++b) {
     const std::size_t count = load<std::uint32_t>(from.data() + 4 * b);
-    if (count > k - indices->size()) return "the counts are of another number of elements";
+    if (count > k - indices->size()) return "the counts sum to the wrong number of elements";
     std::uint32_t least = 0;
     for (std::size_t j = 0; j < count; ++j, offset += 2) {
       const std::uint32_t at = load<std::uint16_t>(offset);
-      if (at < least) return "the indices do not ascend";
-      if (b * kWordsBlock + at >= n) return "an index is past the end";
+      if (at < least) return "the indices are not strictly increasing";
+      if (b * kWordsBlock + at >= n) return "an index is out of range";
       indices->push_back(b * kWordsBlock + at);
       least = at + 1;
     }
   }
-  return indices->size() == k ? nullptr : "the counts are of another number of elements";
+  return indices->size() == k ? nullptr : "the counts sum to the wrong number of elements";
 }
 
 }  // namespace
@@ -102,9 +102,8 @@ std::size_t write_positions(std::span<const std::uint64_t> indices, std::size_t 
       const std::size_t counts = blocks(n, kBytesBlock);
       std::memset(to, 0, counts);
       std::byte* offset = to + counts;
-      // Most blocks have few elements, and the processor cannot predict where one ends.  So the common case
-      // has no branch per block; it is the one without blocks of 255 or 256 elements.  A block has that many
-      // exactly if an index and the 254th after it share it.
+      // Block boundaries are unpredictable, so use a branch-free loop unless some block has 255 or more
+      // elements. That is the case if and only if entries j and j + 254 share a block.
       std::uint32_t full = 0;
       for (std::size_t j = 0; j + 254 < k; ++j)
         full |= indices[j] / kBytesBlock == indices[j + 254] / kBytesBlock ? 1 : 0;

@@ -1,13 +1,14 @@
-// The positions of a sparse payload: which k of n elements it holds.
+// Index encoding for sparse payloads with k of n elements.
 //
-// The encoding depends only on n and k, and is the one of fewest bytes:
+// The smallest of three formats is chosen, based only on n and k:
 //
-//     bitmap   one bit per element                                         for k from about n/8 on
-//     bytes    a count per 256 elements, and one byte for each offset      for k between these
-//     words    a u32 count per 65,536 elements, and a u16 for each offset  for k below about n/256
+//   bitmap  one bit per element                                        k above about n/8
+//   bytes   a u8 count per 256 elements, and a u8 offset per index     k in between
+//   words   a u32 count per 65,536 elements, and a u16 offset each     k below about n/256
 //
-// Positions ascend.  In `bytes` a count of 255 stands for 255 or 256 elements, and 256 offsets follow.  If
-// there are only 255 elements, the last offset is 0, which does not ascend and therefore is no element.
+// Indices are strictly increasing. In `bytes`, a count of 255 means 255 or 256 elements and always has 256
+// offsets. With 255 elements the last offset is a padding 0, which is recognizable because it is out of
+// order.
 #pragma once
 
 #include <cstddef>
@@ -21,14 +22,14 @@ enum class PositionForm : std::uint8_t { bitmap, bytes, words };
 
 PositionForm position_form(std::size_t n, std::size_t k);
 
-// The most bytes that k positions out of n take.
+// Returns the maximum encoded size in bytes of k indices in [0, n).
 std::size_t positions_capacity(std::size_t n, std::size_t k);
 
-// Writes k = indices.size() ascending positions below n, and returns the bytes used.
+// Encodes strictly increasing indices in [0, n) and returns the size in bytes.
 std::size_t write_positions(std::span<const std::uint64_t> indices, std::size_t n, std::byte* to);
 
-// Reads k positions from untrusted bytes.  Returns null on success; `indices` then ascend and are below n.
-// Otherwise returns the reason why these bytes cannot be k positions out of n.
+// Decodes k indices from untrusted bytes. On success, returns null and guarantees that `indices` is strictly
+// increasing and in [0, n). Otherwise returns an error message.
 const char* read_positions(std::span<const std::byte> from, std::size_t n, std::size_t k,
                            std::vector<std::uint64_t>* indices);
 

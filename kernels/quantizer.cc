@@ -8,15 +8,14 @@
 namespace gossamer {
 namespace {
 
-// The omega in E|x - Q(x)|^2 <= omega |x|^2, if n elements are rounded at random to s levels up to the
-// largest one.  In the worst case all other elements are the same share a of the largest, and each errs by a
-// (u - a), with u = 1/s.  That share is a = (sqrt(1 + (n-1) u^2) - 1) / ((n-1) u).
+// Returns omega in E|x - Q(x)|^2 <= omega |x|^2 for stochastic rounding of n elements to s levels of the max
+// norm. In the worst case, all other elements are the same fraction a of the largest, and each has variance a
+// (u - a) with u = 1/s. The maximum is at a = (sqrt(1 + (n-1) u^2) - 1) / ((n-1) u).
 double variance_of_max_norm(double n, double s) { return (std::sqrt(1 + (n - 1) / (s * s)) - 1) / 2; }
 
-// The same for levels up to the 2-norm (Alistarh et al., QSGD, lemma 3.1).
+// The corresponding bound for the 2-norm (Alistarh et al., QSGD, lemma 3.1).
 double variance_of_two_norm(double n, double s) { return std::min(n / (s * s), std::sqrt(n) / s); }
 
-// How many elements share a scale.
 double elements_per_scale(const TileOptions& options, std::size_t count) {
   return static_cast<double>(options.one_scale ? count : std::min(count, kTile));
 }
@@ -51,7 +50,7 @@ TileOptions tile_options(const CompressionOptions& options) {
     case CodecId::terngrad: stochastic(1); break;
     case CodecId::sign: all.how.code = Code::sign; break;
     case CodecId::natural: all.how.code = Code::natural; break;
-    default: GOSSAMER_CHECK(options.codec == CodecId::none, "no codec of tiles"); break;
+    default: GOSSAMER_CHECK(options.codec == CodecId::none, "expected a dense codec"); break;
   }
   return all;
 }
@@ -68,12 +67,11 @@ double contraction_of(const TileOptions& options, std::size_t count) {
   const auto rounded = [n](double levels) { return 1 / (1 + (n - 1) / (4 * levels * levels)) * (1 - 1e-6); };
   switch (options.how.code) {
     case Code::f32: return 1;
-    case Code::bf16:  // 8 significant bits: an element errs by at most 2^-8 of itself
+    case Code::bf16:  // 8 significant bits: the relative error is at most 2^-8
       return 1 - 0x1p-16;
-    case Code::f16:  // 11 bits; elements too small for them err by at most 2^-25
-                     // if the largest element is 2^14
+    case Code::f16:  // 11 significant bits; subnormal error is at most 2^-25 for a maximum of 2^14
       return 1 - 0x1p-22 - n * 0x1p-78;
-    case Code::e4m3:  // 4 bits; the smallest elements err by at most 2^-10 if the largest is 448
+    case Code::e4m3:  // 4 significant bits; subnormal error is at most 2^-10 for a maximum of 448
       return 1 - 0x1.01p-8 - n * 0x1p-37;
     case Code::nearest8:  // worst case: all elements but the largest are half a level
       return rounded(127);
@@ -84,8 +82,8 @@ double contraction_of(const TileOptions& options, std::size_t count) {
       const double omega = variance(options, count);
       return (needs_division(options, count) ? 1 / (1 + omega) : 1 - omega) - 1e-6;
     }
-    case Code::sign:  // |x|_1^2 / (n |x|_2^2) of the worst vector, which has a single element that is not 0;
-                      // for normally distributed elements it would be near 2/pi
+    // |x|_1^2 / (n |x|_2^2) for the worst case, a one-hot vector; about 2/pi for Gaussian data
+    case Code::sign:
       return 1 / n - (n == 1 ? 1e-6 : 0);
     case Code::natural: return 7.0 / 8 - 1e-4;
   }

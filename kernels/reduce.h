@@ -1,15 +1,15 @@
-// Sums in one fixed order.
+// Deterministic summation.
 //
-// The result of a sum of floats depends on the order of the additions.  Sums in fp64 use the order below,
-// because any number of SIMD lanes, or a warp, can follow it to the bit:
+// Floating-point addition is not associative. All fp64 reductions use the following order, which SIMD code of
+// any width and GPU warps can reproduce bitwise:
 //
-//    - terms and sums are fp64; fp32 inputs are converted first;
-//    - the vector is cut into chunks of 4096 elements; inside a chunk, lane l (of 32) adds elements l, l+32,
-//      l+64, ... in ascending order;
-//    - the 32 lanes are folded as a tree: l += l+16 for l < 16, then 8, 4, 2, 1;
-//    - the chunk sums are added the same way: chunk c goes to lane c % 32 in ascending order, then the tree.
+// - Inputs are converted to fp64.
+// - The vector is split into chunks of 4096 elements. Within a chunk, lane l (of 32) sums elements l, l+32,
+//   l+64, ... in order.
+// - The lanes are reduced as a tree: lane l += lane l+w for l < w, with w = 16, 8, 4, 2, 1.
+// - The chunk sums are reduced in the same way, with chunk c assigned to lane c % 32.
 //
-// These chunks are unrelated to those of kernels/chunks.h.
+// These chunks are unrelated to those in kernels/chunks.h.
 #pragma once
 
 #include <algorithm>

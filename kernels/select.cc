@@ -1,6 +1,6 @@
-// A sample of the vector gives a threshold that slightly more than k elements should reach.  One pass over
-// the vector finds these elements, and the k largest are chosen among them.  If the sample misled (too few or
-// far too many elements found), three counting passes find the k-th magnitude.
+// Top-k first estimates, from a sample, a threshold that slightly more than k elements should reach. One pass
+// collects these candidates, and the k largest are selected among them. If the estimate yields too few or far
+// too many candidates, it falls back to a three-pass radix select.
 #include "kernels/select.h"
 
 #include <algorithm>
@@ -18,9 +18,9 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kBlock = 4096;  // elements whose mask stays in the first-level cache
+constexpr std::size_t kBlock = 4096;  // elements per block, sized to fit in L1
 constexpr std::uint64_t kElementsOfSearch = 1 << 16;
-constexpr std::size_t kRun = 8;  // neighbours that are sampled together, because they share a cache line
+constexpr std::size_t kRun = 8;  // consecutive elements sampled together, to make use of the cache line
 
 struct Vector {
   const float* x;
@@ -29,7 +29,7 @@ struct Vector {
   float operator[](std::size_t i) const { return y == nullptr ? x[i] : x[i] - y[i]; }
 };
 
-// The elements found in one part of the vector.  Indices count from `begin`.
+// Candidates from one range of the vector. Indices are relative to `begin`.
 struct Found {
   std::uint64_t begin = 0;
   std::vector<std::uint32_t> indices;
@@ -46,14 +46,14 @@ struct Found {
   }
 };
 
-// Memory that a selection leaves on its stream for the next one.
+// Scratch memory cached on the stream between calls.
 struct Scratch {
   std::vector<float> sample;
   std::vector<Found> found;
   std::vector<std::uint32_t> members;
 };
 
-// Appends those of the elements first .. first+count-1 whose magnitude is `least` or more.
+// Appends the elements in [first, first + count) with a magnitude of at least `min_bits`.
 void find(const Kernels& kernels, const Vector& v, std::size_t first, std::size_t count, std::uint32_t least,
           Found* found) {
   found->reserve(count + 2);
@@ -64,11 +64,11 @@ void find(const Kernels& kernels, const Vector& v, std::size_t first, std::size_
   found->count += more;
 }
 
-// Searches the whole vector part by part.  Returns nothing if more than `most` elements are found.
+// Collects candidates from the whole vector. Returns nullopt if there are more than `max_count`.
 std::optional<std::span<const Found>> find_all(Stream& stream, const Kernels& kernels, const Vector& v,
                                                std::uint32_t least, std::size_t most, Scratch* scratch) {
-  // The vector is cut into parts even without threads, because the results of a part then stay small.  Larger
-  // ones would grow into new pages, which the system has to clear first.
+  // Split the vector even when single-threaded. This keeps each result buffer small, whereas growing a large
+  // buffer would incur page faults.
   const std::uint64_t parts =
       std::min<std::uint64_t>(std::max<std::uint64_t>(8 * stream.width(), v.count >> 20),
                               (v.count + kElementsOfSearch - 1) / kElementsOfSearch);
@@ -99,13 +99,13 @@ std::size_t count_of(std::span<const Found> found) {
 }
 
 struct Cut {
-  std::uint32_t magnitude = 0;  // the k-th largest, as bits
-  std::size_t equal = 0;        // how many elements of exactly this magnitude are among the k
+  std::uint32_t magnitude = 0;  // bit pattern of the k-th largest magnitude
+  std::size_t equal = 0;        // number of selected elements with exactly this magnitude
 };
 
-// Finds the k-th largest magnitude in lists of values.  A histogram of the leading bits of magnitude - least
-// gives its bin, and the values of that bin are sorted in part.
-// REQUIRES: at least k values, none below `least`.
+// Finds the k-th largest magnitude across `lists`. A histogram of the leading bits of magnitude - min_bits
+// locates its bin, which is then partially sorted.
+// REQUIRES: at least k values, none below `min_bits`.
 Cut cut_among(std::span<const std::span<const float>> lists, std::size_t k, std::uint32_t least,
               std::vector<std::uint32_t>* scratch) {
   constexpr std::size_t kBins = 2048;
@@ -119,7 +119,7 @@ Cut cut_among(std::span<const std::span<const float>> lists, std::size_t k, std:
   std::size_t bin = kBins - 1, rank = k;
   while (histogram[bin] < rank) rank -= histogram[bin--];
   std::vector<std::uint32_t>& members = *scratch;
-  members.resize(histogram[bin] + 1);  // one more, because each value is written before its bin is checked
+  members.resize(histogram[bin] + 1);  // one extra slot for the branch-free write below
   std::size_t count = 0;
   for (const auto list : lists)
     for (const float value : list) {
@@ -135,10 +135,9 @@ Cut cut_among(std::span<const std::span<const float>> lists, std::size_t k, std:
   return {cut, rank - above};
 }
 
-// A magnitude that probably slightly more than k elements reach, taken from runs of neighbours all over the
-// vector.
+// Estimates a magnitude that slightly more than k elements reach, from short runs sampled across the vector.
 std::uint32_t sampled_threshold(const Vector& v, std::size_t k, Scratch* scratch) {
-  // Of the sample, 64 elements or more should be among the k largest.
+  // Size the sample so that it is expected to contain at least 64 of the top k elements.
   const std::size_t wanted = std::max<std::size_t>(
       std::min<std::size_t>(65536, v.count / 16),
       static_cast<std::size_t>(64.0 * static_cast<double>(v.count) / static_cast<double>(k)));
@@ -146,7 +145,7 @@ std::uint32_t sampled_threshold(const Vector& v, std::size_t k, Scratch* scratch
   std::vector<float>& sample = scratch->sample;
   sample.resize(runs * kRun);
   for (std::size_t r = 0; r < runs; ++r) {
-    // The place within the stride varies, so that no periodic pattern of the vector distorts the sample.
+    // Jitter the position within the stride so that periodic data does not bias the sample.
     const std::size_t at =
         r * stride + static_cast<std::size_t>((r * 0x9E3779B97F4A7C15u >> 32) * (stride - kRun + 1) >> 32);
     for (std::size_t i = 0; i < kRun; ++i) sample[r * kRun + i] = v[at + i];
@@ -160,7 +159,7 @@ std::uint32_t sampled_threshold(const Vector& v, std::size_t k, Scratch* scratch
       .magnitude;
 }
 
-// Finds the k-th largest magnitude of the whole vector by counting its upper 11, then 10, then 10 bits.
+// Finds the k-th largest magnitude by radix select with digits of 11, 10 and 10 bits.
 Cut cut_by_counting(Stream& stream, const Vector& v, std::size_t k) {
   struct Digit {
     int shift;
@@ -168,7 +167,7 @@ Cut cut_by_counting(Stream& stream, const Vector& v, std::size_t k) {
   };
   constexpr std::array<Digit, 3> kDigits = {{{20, 2048}, {10, 1024}, {0, 1024}}};
   std::uint32_t prefix = 0,
-                known = 0;  // bits of the k-th largest magnitude, and their mask
+                known = 0;  // the bits determined so far, and their mask
   std::size_t rank = k;
   for (const Digit& digit : kDigits) {
     std::vector<std::atomic<std::size_t>> histogram(digit.bins);
@@ -187,8 +186,8 @@ Cut cut_by_counting(Stream& stream, const Vector& v, std::size_t k) {
   return {prefix, rank};
 }
 
-// Copies the elements above the cut and, while *equal > 0, those equal to it.  Stops after `most` elements
-// and returns how many were copied.
+// Copies the elements above the cutoff, plus up to *equal ties. Stops after `max_count` elements and returns
+// the number copied.
 std::size_t keep(const Found& found, std::uint32_t cut, std::size_t* equal, std::size_t most,
                  std::uint64_t* indices, float* values) {
   std::size_t at = 0;
@@ -262,7 +261,7 @@ bool select_largest(Stream& stream, const Kernels& kernels, const float* x, cons
   selection->indices.resize(k);
   selection->values.resize(k);
 
-  // A sample pays only if both the sample and k are small compared with the vector.
+  // Sampling is worthwhile only if both the sample and k are small relative to the vector.
   const double share = static_cast<double>(k) / static_cast<double>(count);
   if (count >= (1 << 18) && share <= 0.125 && 64 / share <= static_cast<double>(count) / 16) {
     Scratch& scratch = stream.scratch<Scratch>();

@@ -1,7 +1,7 @@
-// The elements of largest magnitude, or those above a threshold.
+// Top-k and threshold selection by magnitude.
 //
-// The result is exact: of equal magnitudes the lowest index comes first.  It depends neither on the number of
-// threads nor on the sample that speeds up the search.
+// Selection is exact, and ties go to the lowest index. The result does not depend on the number of threads or
+// on the sampling used to speed up the search.
 #pragma once
 
 #include <cstdint>
@@ -12,18 +12,19 @@
 
 namespace gossamer {
 
-// Elements of a vector, by ascending index.
+// Selected elements, sorted by index.
 struct Selection {
   std::vector<std::uint64_t> indices;
   std::vector<float> values;
 };
 
-// Selects the k elements of x - y (of x if y is null) with the largest magnitudes, or all if k >= count.
-// False if an element is NaN or infinite.
+// Selects the k largest-magnitude elements of x - y (x if y is null), or all elements if k >= count. Returns
+// false if any element is non-finite.
 [[nodiscard]] bool select_largest(Stream& stream, const Kernels& kernels, const float* x, const float* y,
                                   std::size_t count, std::size_t k, Selection* selection);
 
-// Selects the elements whose magnitude, as bits, is `least` or more.  False if an element is NaN or infinite.
+// Selects the elements whose magnitude, as a float32 bit pattern, is at least `min_bits`. Returns false if
+// any element is non-finite.
 [[nodiscard]] bool select_at_least(Stream& stream, const Kernels& kernels, const float* x, const float* y,
                                    std::size_t count, std::uint32_t least, Selection* selection);
 

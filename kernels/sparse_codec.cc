@@ -1,4 +1,4 @@
-// Codecs that send only some elements: the k largest, those above a threshold, or k drawn from the seed.
+// Sparse codecs: top-k, threshold and random-k.
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -21,7 +21,7 @@
 namespace gossamer {
 namespace {
 
-// Calls visit(j, index) for each drawn group, with ascending j.
+// Calls visit(j, index) for each sampled group, in order of j.
 template <class Visit>
 void for_each_drawn(std::uint64_t seed, std::uint32_t chunk, const Groups& groups, Visit visit) {
   const Strata strata(draw_key(seed), chunk, groups.count, groups.drawn);
@@ -32,8 +32,8 @@ void for_each_drawn(std::uint64_t seed, std::uint32_t chunk, const Groups& group
   }
 }
 
-// Calls add(target[element], value) for each element that was sent of a chunk.  Elements are distinct, so
-// threads do not collide.  Each lies in its own cache line, which is therefore prefetched.
+// Calls add(target[element], value) for each selected element of a chunk. Indices are distinct, so threads do
+// not race. Each access usually misses the cache and is therefore prefetched.
 template <class T, class Add>
 void scatter(Stream& stream, const Chunk& chunk, std::span<const std::uint64_t> indices,
              std::span<const float> values, std::span<T> target, const Add& add) {
@@ -47,7 +47,7 @@ void scatter(Stream& stream, const Chunk& chunk, std::span<const std::uint64_t> 
   });
 }
 
-// Memory that encoding leaves on its stream for the next call.
+// Scratch memory cached on the stream between calls.
 struct EncodeScratch {
   Selection selection;
   std::vector<float> sent;
@@ -61,7 +61,7 @@ class SparseCodec final : public Compressor {
   std::string_view name() const override { return codec_name(options_.codec); }
   CodecId codec() const override { return options_.codec; }
   CodecTraits traits() const override {
-    // Linear: payloads with the same seed hold the same elements, so their values can be added.
+    // random-k is linear: payloads with the same seed have the same indices, so their values can be summed.
     const bool random = drawn(), floats = options_.values == CodecId::none;
     return {.seeded = random || draws_numbers(values_.how.code),
             .unbiased = random && options_.unbiased && (floats || options_.values == CodecId::natural),
@@ -70,7 +70,7 @@ class SparseCodec final : public Compressor {
 
   std::size_t capacity(const Layout& layout) const override { return format_.capacity(layout); }
 
-  // The loss in the codes of the values comes on top of the loss of the elements that are not sent.
+  // Combines the sparsification error with the quantization error of the values.
   double contraction(const Layout& layout) const override {
     if (options_.codec == CodecId::threshold) return 0;
     const ChunkTable chunks = format_.table(layout);
@@ -105,7 +105,7 @@ class SparseCodec final : public Compressor {
   void decode_values(const std::byte* from, std::span<float> values) const;
   const char* reject_values(const std::byte* from, std::size_t k) const;
 
-  // Reads all chunks of a payload into memory that the sender cannot change.
+  // Validates a payload and decodes all of its chunks into private memory that the sender cannot modify.
   Result<std::vector<Selection>> read(std::span<const std::byte> encoded, const Layout& layout,
                                       const ChunkTable& chunks) const;
 
@@ -181,7 +181,7 @@ const char* SparseCodec::reject_values(const std::byte* from, std::size_t k) con
   return finite ? nullptr : "a value is NaN or infinite";
 }
 
-// Feedback in steps, because only a few elements are encoded, while the error changes everywhere.
+// Error feedback is not fused, because the residual changes everywhere while only a few elements are encoded.
 Result<std::size_t> SparseCodec::encode_with_error(Stream& stream, const EncodeInput& input,
                                                    const Layout& layout, std::uint64_t seed,
                                                    std::span<std::byte> encoded) const {
@@ -194,11 +194,12 @@ Result<std::size_t> SparseCodec::encode_with_error(Stream& stream, const EncodeI
   return used;
 }
 
-// For a difference, d is computed during the search, and the replica is written only where elements are sent.
+// For EncodeOf::difference, x - replica is computed during selection, and only the selected elements of the
+// replica are updated.
 Result<std::size_t> SparseCodec::encode_vector(Stream& stream, const EncodeInput& input, const Layout& layout,
                                                std::uint64_t seed, std::span<std::byte> encoded) const {
   if (input.source == EncodeOf::feedback) return encode_with_error(stream, input, layout, seed, encoded);
-  GOSSAMER_CHECK(encoded.size() >= capacity(layout), "less room than capacity()");
+  GOSSAMER_CHECK(encoded.size() >= capacity(layout), "the output buffer is smaller than capacity()");
   const ChunkTable chunks = format_.table(layout);
   std::size_t used = kCodecHeaderSize;
   auto& [selection, sent] = stream.scratch<EncodeScratch>();
@@ -235,8 +236,7 @@ Result<std::vector<Selection>> SparseCodec::read(std::span<const std::byte> enco
     return fail(
         Errc::corrupt,
         fmt::format(
-            "{} payload of {} bytes where this model and these options take {} to {}: does the sender run "
-            "another run file?",
+            "{} payload has {} bytes, expected {} to {}; check that all peers use the same config",
             name(), encoded.size(), kCodecHeaderSize, capacity(layout)));
   GOSSAMER_TRY(check_header(name(), encoded, format_.header(layout, chunks)));
   const auto seed = load<std::uint64_t>(encoded.data() + offsetof(CodecHeader, seed));
@@ -254,26 +254,26 @@ Result<std::vector<Selection>> SparseCodec::read(std::span<const std::byte> enco
       draw(chunk, seed, &selection.indices);
       k = selection.indices.size();
     } else {
-      if (left < 16) return reject("it is cut off");
+      if (left < 16) return reject("the block is truncated");
       const auto sent = load<std::uint64_t>(encoded.data() + at),
                  positions = load<std::uint64_t>(encoded.data() + at + 8);
       if (options_.codec == CodecId::top_k ? sent != kept(options_.ratio, chunk.count) : sent > chunk.count)
-        return reject("the sender kept another number of elements");
+        return reject("wrong number of elements");
       k = sent;
-      if (positions > left - 16 || padded(positions, 8) > left - 16) return reject("it is cut off");
+      if (positions > left - 16 || padded(positions, 8) > left - 16) return reject("the block is truncated");
       if (const char* const why =
               read_positions(encoded.subspan(at + 16, positions), chunk.count, k, &selection.indices))
         return reject(why);
       at += 16 + padded(positions, 8);
     }
-    if (format_.value_bytes(k) > encoded.size() - at) return reject("it is cut off");
+    if (format_.value_bytes(k) > encoded.size() - at) return reject("the block is truncated");
     if (const char* const why = reject_values(encoded.data() + at, k)) return reject(why);
     selection.values.resize(k);
     decode_values(encoded.data() + at, selection.values);
     at += format_.value_bytes(k);
   }
   if (at != encoded.size())
-    return fail(Errc::corrupt, fmt::format("{} payload with {} bytes too many", name(), encoded.size() - at));
+    return fail(Errc::corrupt, fmt::format("{} payload has {} unexpected trailing bytes", name(), encoded.size() - at));
   return all;
 }
 

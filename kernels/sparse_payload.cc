@@ -16,8 +16,8 @@ std::size_t SparsePayload::capacity(const Layout& layout) const {
       const std::size_t k = kept(options.ratio, chunk.count);
       size += 16 + padded(positions_capacity(chunk.count, k), 8) + value_bytes(k);
     } else {
-      // The vector decides how many elements `threshold` keeps, so this is the upper bound.  Positions take
-      // at most a bitmap, or fewer bytes in the form `bytes` plus one for every 255 elements.
+      // For `threshold`, k depends on the data, so assume the worst case. The indices take at most the size
+      // of a bitmap, plus one padding byte per 255 elements in the `bytes` format.
       size += 16 + padded(chunk.count / 8 + chunk.count / 2040 + 2, 8) + value_bytes(chunk.count);
     }
   }

@@ -1,13 +1,12 @@
-// The layout of payloads of codecs that send only some elements.  Shared by host and device codecs.
+// Wire format of sparse payloads, shared by the host and device codecs.
 //
-//     payload = header, a block for each chunk
-//     block   = u64 k, u64 p, p bytes of positions (kernels/positions.h), zeros, values    top-k, threshold
-//             | values                                                                     random-k
-//     values  = scales, zeros, codes: the k elements as one chunk of kernels/tiles.h
+//   payload = header, one block per chunk
+//   block   = u64 k, u64 p, p bytes of indices (kernels/positions.h), padding, values    top-k, threshold
+//           | values                                                                     random-k
+//   values  = scales, padding, codes: the k values encoded as one chunk (kernels/tiles.h)
 //
-// Zeros pad to a multiple of 8 bytes.  Values are floats unless a code was chosen for them.  The number of
-// elements that are sent of a chunk depends only on the layout; with `threshold` it depends on the vector.
-// Immutable, thread safe.
+// Padding is zeros up to a multiple of 8 bytes. Values are fp32 unless compression.values is set. For
+// `threshold`, k depends on the data; otherwise it depends only on the layout. Immutable and thread-safe.
 #pragma once
 
 #include <algorithm>
@@ -22,9 +21,9 @@
 
 namespace gossamer {
 
-// random-k cuts a chunk into `count` groups of `size` elements and draws `drawn` of them.
+// random-k splits a chunk into `count` groups of `size` elements and samples `drawn` of them.
 struct Groups {
-  std::size_t size = 1;  // elements; the last group of a chunk may be shorter and counts as padded with zeros
+  std::size_t size = 1;  // the last group of a chunk is implicitly zero-padded
   std::size_t count = 0;
   std::size_t drawn = 0;
 
@@ -33,8 +32,8 @@ struct Groups {
 };
 
 inline Groups groups_of(double ratio, std::size_t elements) {
-  constexpr std::size_t kGroup = 8;          // floats of a 32-byte sector
-  constexpr std::size_t kGroupedFrom = 512;  // whole groups are drawn if at least this many elements are kept
+  constexpr std::size_t kGroup = 8;          // floats per 32-byte memory sector
+  constexpr std::size_t kGroupedFrom = 512;  // minimum k for sampling groups instead of single elements
   const std::size_t k = kept(ratio, elements);
   if (k < kGroupedFrom) return {1, elements, k};
   const std::size_t count = (elements + kGroup - 1) / kGroup;
@@ -59,7 +58,7 @@ struct SparsePayload {
   }
   std::size_t capacity(const Layout& layout) const;
 
-  // The header without `used` and `seed`.
+  // Returns the header with `used` and `seed` unset.
   CodecHeader header(const Layout& layout, const ChunkTable& chunks) const {
     return {.codec = static_cast<std::uint16_t>(options.codec),
             .code = static_cast<std::uint8_t>(values.how.code),

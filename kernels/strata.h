@@ -1,14 +1,13 @@
-// Which elements random-k draws.  Each one is a pure function of seed, chunk and its number among those
-// drawn.
+// Stratified sampling for random-k. The j-th index is a pure function of the seed, the chunk and j.
 //
-// The chunk is cut into aligned groups.  A group has 8 elements (a sector of memory) if at least 512 are
-// kept, else one element.  The groups are cut into as many strata as groups are to be drawn; the first strata
-// may be one group longer.  One group is drawn in each stratum, and then all drawn positions are rotated by
-// one offset, modulo the number of groups.
+// A chunk is split into aligned groups of 8 elements (one memory sector) if k >= 512, and otherwise into
+// single elements. The groups are partitioned into one stratum per sample; leading strata may have one extra
+// group. One group is sampled from each stratum, and all results are shifted cyclically by a common random
+// offset.
 //
-// Strata make the groups distinct at O(1) each.  The rotation gives each group the same probability, so the
-// error is that of draws without replacement.  With p the share of groups drawn,
-// E |x - Q(x)|^2 = (1 - p) |x|^2.  If values are divided by p to make E Q(x) = x, it is (1/p - 1) |x|^2.
+// Stratification yields distinct groups in O(1) each. The shift gives all groups the same probability p, so
+// the error equals that of sampling without replacement: E |x - Q(x)|^2 = (1 - p) |x|^2. If values are
+// divided by p for unbiasedness, the error is (1/p - 1) |x|^2.
 #pragma once
 
 #include <cstddef>
@@ -26,7 +25,8 @@ GOSSAMER_HD inline std::uint64_t multiply_high(std::uint64_t a, std::uint64_t b)
   return a1 * b1 + (middle >> 32) + (low >> 32);
 }
 
-// `drawn` distinct indices below `count`.  They ascend with j, except where the rotation wraps around.
+// Generates `drawn` distinct indices in [0, count). They increase with j, except where the shift wraps
+// around.
 class Strata {
  public:
   Strata(std::uint64_t key, std::uint32_t chunk, std::uint64_t count, std::uint64_t drawn)
@@ -43,8 +43,8 @@ class Strata {
   // The index drawn in stratum j.  `word` must be words(j / 4)[j % 4].
   GOSSAMER_HD std::uint64_t index(std::uint64_t j, std::uint32_t word) const {
     const std::uint64_t size = length_ + (j < longer_ ? 1 : 0);
-    // 32 random bits reach every index of strata of up to 2^32.  In longer strata they reach only some, which
-    // the rotation compensates.
+    // 32 random bits cover strata of up to 2^32 groups. For larger strata, the random shift still makes all
+    // indices equally likely.
     const std::uint64_t at =
         offset_ + j * length_ + (j < longer_ ? j : longer_) + multiply_high(std::uint64_t{word} << 32, size);
     return at < count_ ? at : at - count_;

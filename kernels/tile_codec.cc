@@ -1,8 +1,7 @@
-// Codecs that send a code for every element: casts, quantizers and signs, all made of the tiles of
-// kernels/tiles.h.
+// Dense codecs (casts, quantizers and sign), built on the tiles in kernels/tiles.h.
 //
-// Before a payload is used, its length, header and scales are checked.  Codes need no check, because every
-// bit pattern is a number (kernels/codes.h); codes that are floats themselves are the exception.
+// The decoder validates the length, header and scales before using a payload. Values need validation only for
+// fp32 and bf16, because all other codes decode to finite numbers (kernels/codes.h).
 #include <algorithm>
 #include <atomic>
 #include <cmath>
@@ -22,7 +21,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::uint64_t kTilesOfPart = 64;  // the smallest piece of work for a thread: 16,384 elements
+constexpr std::uint64_t kTilesOfPart = 64;  // minimum per parallel task: 16,384 elements
 
 class TileCodec final : public Compressor {
  public:
@@ -43,7 +42,7 @@ class TileCodec final : public Compressor {
   std::size_t capacity(const Layout& layout) const override { return format_.size_of(format_.table(layout)); }
 
   double contraction(const Layout& layout) const override {
-    // The worst chunk counts, because the whole norm of a vector may lie in it.
+    // Use the worst chunk, because a vector may be concentrated in it.
     double least = 1;
     const ChunkTable chunks = format_.table(layout);
     for (const Chunk& chunk : chunks.chunks())
@@ -58,8 +57,8 @@ class TileCodec final : public Compressor {
   Result<> decode_payloads(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
                            const DecodeInto& into) const override {
     const ChunkTable chunks = format_.table(layout);
-    // Payloads of floats may contain NaN or infinity.  If the target is overwritten, the result shows them,
-    // so that the payloads need not be read twice.
+    // Unscaled payloads may contain NaN or infinity. If the output is overwritten anyway, check the result
+    // instead, which saves a pass over the payloads.
     const bool floats = !has_scale(how_.code);
     const bool seen_after =
         floats && (into.target == DecodeTo::assign || into.target == DecodeTo::difference);
@@ -98,7 +97,7 @@ class TileCodec final : public Compressor {
     return {};
   }
 
-  // Where the scale of a tile lies; null if the code has none.
+  // Returns the address of a tile's scale, or null for unscaled formats.
   template <class Byte>
   Byte* scale_of(Byte* payload, const ChunkTable& chunks, const Chunk& chunk, std::uint64_t tile) const {
     return has_scale(how_.code) ? payload + format_.scale_at(chunks, chunk, tile) : nullptr;
@@ -115,7 +114,8 @@ class TileCodec final : public Compressor {
   const Kernels& kernels_;
 };
 
-// The measure of a whole chunk.  If an element is NaN, infinite or too large, its magnitude is returned.
+// Returns the norm, maximum or mean magnitude of a whole chunk. If an element is non-finite or too large,
+// returns its magnitude instead.
 float TileCodec::measure(Stream& stream, const EncodeInput& input, const Chunk& chunk) const {
   const std::size_t parts = (chunk.count + kSumChunk - 1) / kSumChunk;
   std::vector<double> sums(parts);
@@ -147,7 +147,7 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
                                              std::uint64_t seed, std::span<std::byte> encoded) const {
   const ChunkTable chunks = format_.table(layout);
   const std::size_t size = format_.size_of(chunks);
-  GOSSAMER_CHECK(encoded.size() >= size, "less room than capacity()");
+  GOSSAMER_CHECK(encoded.size() >= size, "the output buffer is smaller than capacity()");
   std::byte* const codes = encoded.data() + format_.codes_at(chunks);
   const std::uint64_t key = draw_key(seed);
   const auto rejected = [&] { return cannot_encode(name(), input, layout, 0, layout.size()); };
@@ -203,7 +203,7 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
   return size;
 }
 
-// Checks everything but the floats of a payload of floats.
+// Validates the length, header and scales, but not the values.
 Result<> TileCodec::check(std::span<const std::byte> encoded, const Layout& layout,
                           const ChunkTable& chunks) const {
   const CodecHeader expected = format_.header(layout, chunks);

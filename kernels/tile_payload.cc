@@ -21,7 +21,7 @@ CodecHeader TilePayload::header(const Layout& layout, const ChunkTable& chunks) 
 }
 
 Failure TilePayload::bad_scale(std::size_t index, float scale) const {
-  return fail(Errc::corrupt, fmt::format("{} payload: scale {} is {}; it must be 0 .. {}", codec_name(codec),
+  return fail(Errc::corrupt, fmt::format("{} payload: scale {} is {}; it must be in [0, {}]", codec_name(codec),
                                          index, scale, largest_scale(code())));
 }
 

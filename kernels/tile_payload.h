@@ -1,11 +1,11 @@
-// The layout of payloads of codecs that send a code for every element, and the errors for refused ones.
+// Wire format of dense payloads, shared by the host and device codecs.
 //
-//     payload = header, scales (one float32 per tile, or per chunk), padded to 64 bytes, codes
+//   payload = header, scales (one float32 per tile or per chunk) padded to 64 bytes, codes
 //
-// bf16 has no scales.  `none` has no header either: it is plain floats, so that a mailbox can be read as a
+// bf16 has no scales. `none` has no header either, so a receive buffer can be used directly as a float
 // vector.
 //
-// Shared by the host codecs and the device codecs (kernels/device/).  Immutable, thread safe.
+// Immutable and thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -30,13 +30,13 @@ struct TilePayload {
   bool has_header() const { return code() != Code::f32; }
 
   ChunkTable table(const Layout& layout) const {
-    // Without scales elements do not depend on each other, so that one chunk is enough.
+    // Unscaled formats encode elements independently, so a single chunk suffices.
     return ChunkTable(layout, has_scale(code()) ? scope : Scope::model, code());
   }
   std::size_t scales_of(const ChunkTable& chunks) const {
     return !has_scale(code()) ? 0 : options.one_scale ? chunks.chunks().size() : chunks.tiles();
   }
-  // Byte offsets in the payload: of the scale of a tile, and of the codes of all chunks.
+  // Byte offsets of a tile's scale and of the code section.
   std::size_t scale_at(const ChunkTable& chunks, const Chunk& chunk, std::uint64_t tile) const {
     const std::size_t index = options.one_scale ? static_cast<std::size_t>(&chunk - chunks.chunks().data())
                                                 : chunk.first_tile + tile;
@@ -46,7 +46,7 @@ struct TilePayload {
     return has_header() ? kCodecHeaderSize + padded(4 * scales_of(chunks), 64) : 0;
   }
   std::size_t size_of(const ChunkTable& chunks) const {
-    // Plain floats are not padded.
+    // fp32 payloads are not padded.
     if (code() == Code::f32) return chunks.chunks().empty() ? 0 : 4 * chunks.chunks().front().count;
     return codes_at(chunks) + chunks.code_bytes();
   }
@@ -56,7 +56,7 @@ struct TilePayload {
   Failure not_a_number() const;
 };
 
-// The arguments of Kernels::decode for elements at .. at+count-1, whose codes are in `from`.
+// Builds the Kernels::decode arguments for elements [at, at + count), whose codes are in `from`.
 DecodeTiles tiles_into(const DecodeInto& into, std::size_t at, std::size_t count, const Quantizer& how,
                        std::span<const CodedTiles> from, bool streaming);
 

@@ -20,21 +20,21 @@ bool overlap(std::span<const float> a, std::span<const float> b) {
   return !a.empty() && !b.empty() && a.data() < b.data() + b.size() && b.data() < a.data() + a.size();
 }
 
-// Null for the host.
+// Returns null for a host stream.
 DeviceStream* device_of(Stream& stream) {
   return stream.kind() == MemoryKind::host ? nullptr : static_cast<DeviceStream*>(&stream);
 }
 
 double sum_or_nan(const Result<double>& sum) { return sum ? *sum : std::numeric_limits<double>::quiet_NaN(); }
 
-// Calls done(begin, end) for ranges of a vector.
+// Calls body(begin, end) on ranges that partition a vector.
 template <class Done>
 void elementwise(Stream& stream, std::size_t size, const Done& done) {
   parallel_for(stream, size, kElementsOfPart, done);
 }
 
-// Runs pass(at, count, sums) over a vector and adds up the sums in the order of kernels/reduce.h.  `pass`
-// writes one sum for each kSumChunk elements from `at` on.
+// Runs pass(offset, count, sums) over a vector and reduces the results (kernels/reduce.h). `pass` writes one
+// partial sum per kSumChunk elements.
 template <class Pass>
 double sum_of_pass(Stream& stream, std::size_t size, const Pass& pass) {
   std::vector<double> sums((size + kSumChunk - 1) / kSumChunk);
@@ -46,7 +46,7 @@ double sum_of_pass(Stream& stream, std::size_t size, const Pass& pass) {
 }
 
 double sum(Stream& stream, SumOf terms, std::span<const float> x, std::span<const float> y) {
-  GOSSAMER_CHECK(x.size() == y.size(), "vectors of one length");
+  GOSSAMER_CHECK(x.size() == y.size(), "vector sizes must match");
   const Kernels& kernels = best_kernels();
   return sum_of_pass(stream, x.size(), [&](std::size_t at, std::size_t count, double* sums) {
     for (std::size_t i = 0; i < count; i += kSumChunk)
@@ -58,7 +58,7 @@ double sum(Stream& stream, SumOf terms, std::span<const float> x, std::span<cons
 
 void copy(Stream& stream, std::span<const float> from, std::span<float> to) {
   if (DeviceStream* const device = device_of(stream)) return copy(*device, from, to);
-  GOSSAMER_CHECK(from.size() == to.size(), "vectors of one length");
+  GOSSAMER_CHECK(from.size() == to.size(), "vector sizes must match");
   const bool streaming = 2 * from.size_bytes() >= kStreamingBytes && !overlap(from, to);
   if (overlap(from, to)) return best_kernels().copy(from.data(), to.data(), from.size(), false);
   parallel_for(stream, from.size(), kElementsOfPart, [&](std::uint64_t begin, std::uint64_t end) {
@@ -74,7 +74,7 @@ void copy(std::span<const float> from, std::span<float> to) {
 double copy_and_norm(Stream& stream, std::span<const float> from, std::span<float> to) {
   if (DeviceStream* const device = device_of(stream)) return sum_or_nan(copy_and_norm(*device, from, to));
   GOSSAMER_CHECK(from.size() == to.size() && !overlap(from, to),
-                 "vectors of one length, apart from each other");
+                 "vectors must have the same size and must not overlap");
   const bool streaming = 2 * from.size_bytes() >= kStreamingBytes;
   return sum_of_pass(stream, from.size(), [&](std::size_t at, std::size_t count, double* sums) {
     best_kernels().copy_and_norm(from.data() + at, to.data() + at, count, streaming, sums);
@@ -83,7 +83,7 @@ double copy_and_norm(Stream& stream, std::span<const float> from, std::span<floa
 
 double narrow(Stream& stream, double a, std::span<const double> x, std::span<float> to) {
   if (DeviceStream* const device = device_of(stream)) return sum_or_nan(narrow(*device, a, x, to));
-  GOSSAMER_CHECK(x.size() == to.size(), "vectors of one length");
+  GOSSAMER_CHECK(x.size() == to.size(), "vector sizes must match");
   const bool streaming = 3 * to.size_bytes() >= kStreamingBytes;
   return sum_of_pass(stream, to.size(), [&](std::size_t at, std::size_t count, double* sums) {
     best_kernels().narrow(a, x.data() + at, to.data() + at, count, streaming, sums);
@@ -103,7 +103,7 @@ void scale(Stream& stream, float a, std::span<float> y) {
 
 void axpy(Stream& stream, float a, std::span<const float> x, std::span<float> y) {
   if (DeviceStream* const device = device_of(stream)) return axpy(*device, a, x, y);
-  GOSSAMER_CHECK(x.size() == y.size(), "vectors of one length");
+  GOSSAMER_CHECK(x.size() == y.size(), "vector sizes must match");
   elementwise(stream, y.size(), [&](std::size_t begin, std::size_t end) {
     best_kernels().axpy(a, &x[begin], &y[begin], end - begin);
   });
@@ -112,7 +112,7 @@ void axpy(Stream& stream, float a, std::span<const float> x, std::span<float> y)
 void add_difference(Stream& stream, float a, float w, std::span<const float> x, std::span<const float> y,
                     std::span<float> out) {
   if (DeviceStream* const device = device_of(stream)) return add_difference(*device, a, w, x, y, out);
-  GOSSAMER_CHECK(x.size() == out.size() && y.size() == out.size(), "vectors of one length");
+  GOSSAMER_CHECK(x.size() == out.size() && y.size() == out.size(), "vector sizes must match");
   elementwise(stream, out.size(), [&](std::size_t begin, std::size_t end) {
     if (a == 0) {
       for (std::size_t i = begin; i < end; ++i) out[i] = w * (x[i] - y[i]);
@@ -125,7 +125,7 @@ void add_difference(Stream& stream, float a, float w, std::span<const float> x, 
 void blend(Stream& stream, double a, std::span<const float> x, double b, std::span<const float> y,
            double divisor, std::span<float> out) {
   if (DeviceStream* const device = device_of(stream)) return blend(*device, a, x, b, y, divisor, out);
-  GOSSAMER_CHECK(x.size() == out.size() && y.size() == out.size(), "vectors of one length");
+  GOSSAMER_CHECK(x.size() == out.size() && y.size() == out.size(), "vector sizes must match");
   elementwise(stream, out.size(), [&](std::size_t begin, std::size_t end) {
     for (std::size_t i = begin; i < end; ++i)
       out[i] = static_cast<float>((a * static_cast<double>(x[i]) + b * static_cast<double>(y[i])) / divisor);
@@ -134,7 +134,7 @@ void blend(Stream& stream, double a, std::span<const float> x, double b, std::sp
 
 void widen(Stream& stream, std::span<const double> x, std::span<const float> y, std::span<double> out) {
   if (DeviceStream* const device = device_of(stream)) return widen(*device, x, y, out);
-  GOSSAMER_CHECK((x.empty() || x.size() == out.size()) && y.size() == out.size(), "vectors of one length");
+  GOSSAMER_CHECK((x.empty() || x.size() == out.size()) && y.size() == out.size(), "vector sizes must match");
   elementwise(stream, out.size(), [&](std::size_t begin, std::size_t end) {
     if (x.empty()) {
       for (std::size_t i = begin; i < end; ++i) out[i] = y[i];
@@ -146,7 +146,7 @@ void widen(Stream& stream, std::span<const double> x, std::span<const float> y, 
 
 void wrap_modulo(Stream& stream, float period, std::span<const float> near, std::span<float> x) {
   if (DeviceStream* const device = device_of(stream)) return wrap_modulo(*device, period, near, x);
-  GOSSAMER_CHECK(near.empty() || near.size() == x.size(), "vectors of one length");
+  GOSSAMER_CHECK(near.empty() || near.size() == x.size(), "vector sizes must match");
   const device::WrapModulo step{period, near.empty() ? nullptr : near.data(), x.data()};
   elementwise(stream, x.size(), [&](std::size_t begin, std::size_t end) {
     for (std::size_t i = begin; i < end; ++i) step(i);
@@ -157,7 +157,7 @@ void clip_by_rms(Stream& stream, float keep, float correct, float most, std::spa
                    std::span<float> x) {
   if (DeviceStream* const device = device_of(stream))
     return clip_by_rms(*device, keep, correct, most, square, x);
-  GOSSAMER_CHECK(square.size() == x.size(), "vectors of one length");
+  GOSSAMER_CHECK(square.size() == x.size(), "vector sizes must match");
   const device::ClipByRms step{keep, correct, most, square.data(), x.data()};
   elementwise(stream, x.size(), [&](std::size_t begin, std::size_t end) {
     for (std::size_t i = begin; i < end; ++i) step(i);
@@ -167,7 +167,7 @@ void clip_by_rms(Stream& stream, float keep, float correct, float most, std::spa
 void scale(float a, std::span<float> y) { best_kernels().scale(a, y.data(), y.size()); }
 
 void axpy(float a, std::span<const float> x, std::span<float> y) {
-  GOSSAMER_CHECK(x.size() == y.size(), "vectors of one length");
+  GOSSAMER_CHECK(x.size() == y.size(), "vector sizes must match");
   best_kernels().axpy(a, x.data(), y.data(), y.size());
 }
 
@@ -175,7 +175,7 @@ void weighted_sum(Stream& stream, std::span<const WeightedVector> terms, std::sp
   if (DeviceStream* const device = device_of(stream)) return weighted_sum(*device, terms, out);
   bool in_place = false;
   for (const WeightedVector& term : terms) {
-    GOSSAMER_CHECK(term.x.size() == out.size(), "vectors of one length");
+    GOSSAMER_CHECK(term.x.size() == out.size(), "vector sizes must match");
     in_place = in_place || overlap(term.x, out);
   }
   const bool streaming = !in_place && (terms.size() + 1) * out.size_bytes() >= kStreamingBytes;
@@ -197,16 +197,16 @@ std::optional<double> mix(Stream& stream, std::span<const WeightedVector> others
   }
   const bool in_place = x.data() == out.data();
   GOSSAMER_CHECK(x.size() == out.size() && (in_place || !overlap(x, out)),
-                 "a vector is mixed in place or into another one");
+                 "the output must be the input itself or a disjoint vector of the same size");
   for (const WeightedVector& other : others) {
-    GOSSAMER_CHECK(other.x.size() == x.size(), "vectors of one length");
-    GOSSAMER_CHECK(!overlap(other.x, out), "a vector is not mixed with itself");
+    GOSSAMER_CHECK(other.x.size() == x.size(), "vector sizes must match");
+    GOSSAMER_CHECK(!overlap(other.x, out), "the output must not overlap a neighbour's vector");
   }
   const bool streaming = !in_place && (others.size() + 2) * out.size_bytes() >= kStreamingBytes;
   const double moved = sum_of_pass(stream, x.size(), [&](std::size_t at, std::size_t count, double* sums) {
     best_kernels().mix(others, at, x.data() + at, out.data() + at, count, streaming, sums);
   });
-  // Squares of floats cannot overflow a double, so a sum that is not finite means that an element is not.
+  // Squares of floats cannot overflow fp64, so a non-finite sum implies a non-finite element.
   if (!std::isfinite(moved)) return std::nullopt;
   return moved;
 }
@@ -242,10 +242,10 @@ bool all_finite(Stream& stream, std::span<const float> x) {
   return all_finite(x);
 }
 
-// A row of out.size() elements at a time, each row turned by a random number of buckets.
+// Processes x in rows of out.size() elements, each cyclically shifted by a random number of buckets.
 void sketch(std::span<const float> x, std::uint64_t seed, std::span<double> out) {
-  GOSSAMER_CHECK(!out.empty() && out.size() <= kSketchBucketsMax, "1 .. 32768 buckets");
-  constexpr std::size_t kWord = 32;  // each element's sign is a bit
+  GOSSAMER_CHECK(!out.empty() && out.size() <= kSketchBucketsMax, "the sketch size must be in [1, 32768]");
+  constexpr std::size_t kWord = 32;  // one random sign bit per element
   constexpr auto kBits = [] {
     std::array<std::uint32_t, kWord> bits{};
     for (std::size_t i = 0; i < kWord; ++i) bits[i] = 1u << i;

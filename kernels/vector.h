@@ -1,15 +1,14 @@
-// The arithmetic that mixers and trainers do on flat vectors.
+// Arithmetic on flat vectors, used by mixers and trainers.
 //
-// Results are reproducible to the bit: elementwise loops round each operation once, in the order written
-// here, and sums have the fixed order of kernels/reduce.h.  Neither the processor nor the number of threads
-// changes them.  All vectors of a call must have the same length (checked).  Outputs must not overlap inputs
-// unless a comment allows it.
+// Results are bitwise identical for any CPU, GPU and thread count: element-wise operations round once per
+// operation in the documented order, and reductions follow kernels/reduce.h. All vectors in a call must have
+// the same size. Outputs must not overlap inputs unless stated otherwise.
 //
-// Functions with a Stream work where the stream does.  On the host they use its threads (kernels/parallel.h).
-// On a device, all spans are device memory; the bits are the same.  A sum waits for the device; if the device
-// fails, the sum is NaN, and the stream's finish() returns the error.  The others run on the caller's thread.
+// Overloads with a Stream run on its threads (kernels/parallel.h) or its device; the others run on the
+// calling thread. With a device stream, all spans must be in device memory and reductions synchronize. After
+// a device error, reductions return NaN and the stream's finish() returns the error.
 //
-// Pure functions; thread safe as far as their arguments are.
+// There is no global state, so concurrent calls are safe if their arguments are distinct.
 #pragma once
 
 #include <cstdint>
@@ -21,11 +20,11 @@
 
 namespace gossamer {
 
-// to = from.  They may overlap.
+// to = from. The vectors may overlap on the host.
 void copy(std::span<const float> from, std::span<float> to);
 void copy(Stream& stream, std::span<const float> from, std::span<float> to);
 
-// to = from.  Returns |from|^2 from the same pass, with the bits of squared_norm().
+// to = from. Returns squared_norm(from), computed in the same pass.
 double copy_and_norm(Stream& stream, std::span<const float> from, std::span<float> to);
 
 // to = a x, multiplied in double and rounded once.  Returns |to|^2.
@@ -53,31 +52,32 @@ void blend(Stream& stream, double a, std::span<const float> x, double b, std::sp
 // out = x + y in fp64, or y if x is empty.  `out` may be x.
 void widen(Stream& stream, std::span<const double> x, std::span<const float> y, std::span<double> out);
 
-// x = x - period * round((x - near) / period), which is the number closest to `near` that is a whole number
-// of periods away from x.  near = 0 if it is empty.
+// x = x - period * round((x - near) / period): the value congruent to x modulo `period` that is closest to
+// `near`. An empty `near` means 0.
 void wrap_modulo(Stream& stream, float period, std::span<const float> near, std::span<float> x);
 
-// Updates a running mean of x^2, and shortens the elements of x that are large for it:
+// Updates an exponential moving average of x^2 and scales down the elements whose RMS exceeds `max_rms`:
 //
-//     square = (keep * square) + ((1 - keep) * x^2);      x = x * min(1, most / sqrt(correct * square))
+//   square = (beta * square) + ((1 - beta) * x^2)
+//   x = x * min(1, max_rms / sqrt(bias_correction * square))
 //
-// `correct` makes up for a mean that began at 0: 1 / (1 - keep^times).
+// As in Adam, `bias_correction` is 1 / (1 - beta^t) for update t.
 void clip_by_rms(Stream& stream, float keep, float correct, float most, std::span<float> square,
                    std::span<float> x);
 
-// out = ((w0 * x0) + w1 * x1) + ... in fp32, in the order given; zeros if there are no terms.  `out` may be
-// one of the inputs, so that a model is mixed in place.  Otherwise a large result is written past the caches.
+// out = ((w0 * x0) + w1 * x1) + ... in fp32, or zeros if there are no terms. `out` may alias an input for
+// in-place mixing. Otherwise, large outputs use non-temporal stores.
 void weighted_sum(std::span<const WeightedVector> terms, std::span<float> out);
 void weighted_sum(Stream& stream, std::span<const WeightedVector> terms, std::span<float> out);
 
-// out = x + d with d = ((w0 (x0 - x)) + w1 (x1 - x)) + ..., in one pass.  The bits are those of
-// Compressor::decode() with target `difference` and the vectors as payloads, followed by axpy(1, d, x).
-// `out` may be x; otherwise a large result is written past the caches.  Returns |d|^2, as squared_norm()
-// would.  Returns nothing if an element of d is NaN or infinite; `out` is then useless.
+// out = x + d with d = ((w0 (x0 - x)) + w1 (x1 - x)) + ..., in one pass. Bitwise identical to
+// Compressor::decode() with target `difference` followed by axpy(1, d, x). `out` may alias x; otherwise,
+// large outputs use non-temporal stores. Returns squared_norm(d), or nullopt if d is not finite, in which
+// case `out` is unspecified.
 std::optional<double> mix(Stream& stream, std::span<const WeightedVector> others, std::span<const float> x,
                           std::span<float> out);
 
-// Sums in fp64.
+// Reductions, accumulated in fp64.
 double dot(std::span<const float> x, std::span<const float> y);
 double squared_norm(std::span<const float> x);
 double squared_norm(Stream& stream, std::span<const float> x);
@@ -90,13 +90,12 @@ bool all_finite(Stream& stream, std::span<const float> x);
 
 inline constexpr std::size_t kSketchBucketsMax = 32768;
 
-// A count-sketch: out = S x, where S is a random matrix made from the seed, with one entry of +-1 in each
-// column.
+// Count sketch: out = S x, where S is a seeded random matrix with a single +-1 entry per column.
 //
-// The sketch is linear in x, and E |S x|^2 = |x|^2 over seeds, with variance at most 2 |x|^4 / out.size().
-// So peers that use the same seed can estimate their distance |x - y|^2 as |S x - S y|^2, and exchange only
-// out.size() numbers.  All machines compute the same bits.
-// REQUIRES: 1 <= out.size() <= kSketchBucketsMax
+// The sketch is linear, and |S x|^2 is an unbiased estimate of |x|^2 with variance at most 2 |x|^4 /
+// out.size(). Peers that share a seed can therefore estimate |x - y|^2 as |S x - S y|^2 by exchanging only
+// out.size() values.
+// REQUIRES: 1 <= out.size() <= kSketchBucketsMax.
 void sketch(std::span<const float> x, std::uint64_t seed, std::span<double> out);
 
 }  // namespace gossamer

@@ -8,8 +8,7 @@ Result<> check_size(std::string_view codec, std::size_t size, std::size_t expect
   if (size == expected) return {};
   return fail(
       Errc::corrupt,
-      fmt::format("{} payload of {} bytes where this model and these options take {}: does the sender run "
-                  "another run file?",
+      fmt::format("{} payload has {} bytes, expected {}; check that all peers use the same config",
                   codec, size, expected));
 }
 
@@ -23,15 +22,15 @@ Result<> check_header(std::string_view codec, std::span<const std::byte> payload
 Result<> check_header(std::string_view codec, const CodecHeader& head, std::size_t payload_size,
                       const CodecHeader& expected) {
   if (head.magic != kCodecMagic)
-    return fail(Errc::corrupt, fmt::format("{} payload does not begin with the header of a codec", codec));
+    return fail(Errc::corrupt, fmt::format("{} payload does not start with a valid codec header", codec));
   if (head.version != kCodecVersion)
     return fail(Errc::version,
-                fmt::format("{} payload of version {}; this peer speaks {}: start all peers from one build",
+                fmt::format("{} payload has format version {}, expected {}; install the same Gossamer release on all hosts",
                             codec, head.version, kCodecVersion));
   const auto differs = [&](std::string_view what, auto theirs, auto ours) {
     return fail(
         Errc::corrupt,
-        fmt::format("{} payload with {} {} where this peer has {}: does the sender run another run file?",
+        fmt::format("{} payload has {} {}, expected {}; check that all peers use the same config",
                     codec, what, theirs, ours));
   };
   if (head.codec != expected.codec) return differs("codec", head.codec, expected.codec);
@@ -44,10 +43,10 @@ Result<> check_header(std::string_view codec, const CodecHeader& head, std::size
   if (std::memcmp(&head.parameter, &expected.parameter, sizeof head.parameter) != 0)
     return differs("parameter", head.parameter, expected.parameter);
   if (head.layout != expected.layout || head.chunks != expected.chunks)
-    return fail(Errc::corrupt, fmt::format("{} payload of a model with other tensors", codec));
+    return fail(Errc::corrupt, fmt::format("{} payload has a different tensor layout; check that all peers use the same model", codec));
   if (head.reserved != 0 || head.used != payload_size)
     return fail(Errc::corrupt,
-                fmt::format("{} payload of {} bytes whose header says {}", codec, payload_size, head.used));
+                fmt::format("{} payload has an invalid header: received {} bytes, header declares {}", codec, payload_size, head.used));
   return {};
 }
 

@@ -1,4 +1,4 @@
-// The checks that every decoder makes first: length and header of a payload.
+// Validation of payload length and header, shared by all decoders.
 #pragma once
 
 #include <cstddef>
@@ -10,10 +10,12 @@
 
 namespace gossamer {
 
-// Errors: corrupt, or version if the sender's build uses another version of the format.
+// Errors: corrupt if the sizes differ.
 Result<> check_size(std::string_view codec, std::size_t size, std::size_t expected);
-// Compares the header of a payload (of at least kCodecHeaderSize bytes) with the one that this peer would
-// have written.  The seed may differ; `used` must be the size of the payload.
+// Compares a payload's header with the expected one. The seed is ignored, and `used` must equal the payload
+// size.
+// Errors: version if the format version differs; otherwise corrupt.
+// REQUIRES: the payload has at least kCodecHeaderSize bytes.
 Result<> check_header(std::string_view codec, std::span<const std::byte> payload,
                       const CodecHeader& expected);
 Result<> check_header(std::string_view codec, const CodecHeader& head, std::size_t payload_size,

@@ -13,7 +13,7 @@ Batches::Batches(std::vector<std::uint32_t> shard, std::size_t batch_size, PeerI
       peer_(peer),
       seed_(seed),
       order_(shard_.size()) {
-  GOSSAMER_CHECK(batch_size_ > 0, "a shard holds samples, and so does a batch");
+  GOSSAMER_CHECK(batch_size_ > 0, "the shard and the batch must not be empty");
   shuffle(0);
 }
 

@@ -1,10 +1,9 @@
-// The samples in the batch of each step. Internal to trainer/.
+// Mini-batch sampler. Internal to trainer/.
 //
-// Each epoch permutes the shard by (seed, peer, epoch) and cuts it into whole batches. Samples after the last
-// whole batch are left out of the epoch; the next permutation leaves out others. If the shard is smaller than
-// a batch, every batch is the whole shard.
+// Each epoch shuffles the shard based on (seed, peer, epoch) and drops the last incomplete batch, like
+// drop_last=True in PyTorch. If the shard is smaller than the batch size, every batch is the whole shard.
 //
-// Belongs to one thread.
+// Not thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -21,8 +20,8 @@ class Batches {
   // REQUIRES: the shard is not empty, and batch_size > 0.
   Batches(std::vector<std::uint32_t> shard, std::size_t batch_size, PeerId peer, std::uint64_t seed);
 
-  // The samples of this step: a pure function of `step`, valid until the next call. If steps come in order,
-  // each epoch costs one shuffle and no allocation.
+  // Returns the sample indices for `step`, valid until the next call. The result does not depend on earlier
+  // calls. Sequential access shuffles once per epoch and does not allocate.
   std::span<const std::uint32_t> at(std::uint64_t step);
 
   std::size_t batch_size() const { return batch_size_; }
@@ -36,7 +35,7 @@ class Batches {
   std::size_t batch_size_;
   PeerId peer_;
   std::uint64_t seed_;
-  std::vector<std::uint32_t> order_;  // of epoch_
+  std::vector<std::uint32_t> order_;  // permutation for epoch_
   std::uint64_t epoch_ = 0;
 };
 

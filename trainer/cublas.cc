@@ -8,8 +8,8 @@
 
 namespace gossamer {
 
-// Declared without cuBLAS's headers. tests/trainer/fake_cublas.cc compares them with the real ones, if those
-// are installed.
+// Declared here to avoid a build dependency on cuBLAS. tests/trainer/fake_cublas.cc checks the signatures
+// against the real headers if they are installed.
 struct Cublas::Functions {
   const char* (*status_name)(int status);
   int (*create)(void** handle);
@@ -24,15 +24,14 @@ struct Cublas::Functions {
 namespace {
 
 constexpr int kFloat32 =
-    0;  // CUBLAS_DEFAULT_MATH: no TF32, so that the loss is that of the CPU within rounding
+    0;  // CUBLAS_DEFAULT_MATH: no TF32, so results match the CPU up to rounding
 
-// A matrix as cuBLAS takes it: its columns lie `column` elements apart, and each is contiguous.
+// Transpose flag and leading dimension (`column`) of a column-major cuBLAS operand.
 struct ByColumns {
   int transposed, column;
 };
 
-// `contiguous` is the number of columns of the row-major matrix. The distance of rows that do not exist may
-// be too small for cuBLAS.
+// The stride of a dimension of size 1 can be below the minimum leading dimension of cuBLAS, so clamp it.
 ByColumns by_columns(const StridedMatrix& matrix, std::size_t rows, std::size_t columns) {
   const bool plain = matrix.column == 1;
   return {plain ? 0 : 1,
@@ -53,10 +52,9 @@ Result<std::unique_ptr<Cublas>> Cublas::load(DeviceStream& stream, const std::st
     if (why.empty()) why = ::dlerror();
   }
   constexpr const char* kRemedy =
-      "install cuBLAS (it comes with the CUDA toolkit) or name its folder in LD_LIBRARY_PATH, or train on "
-      "the CPU "
-      "with trainer.device: cpu";
-  if (!loaded) return fail(Errc::unsupported, fmt::format("no cuBLAS ({}): {}", why, kRemedy));
+      "install cuBLAS (part of the CUDA toolkit), add its directory to LD_LIBRARY_PATH, "
+"or set trainer.device: cpu";
+  if (!loaded) return fail(Errc::unsupported, fmt::format("cannot load cuBLAS ({}): {}", why, kRemedy));
   auto functions = std::make_unique<Functions>();
   const auto find = [&](auto& function, const char* name) {
     function = reinterpret_cast<std::decay_t<decltype(function)>>(::dlsym(loaded, name));
@@ -69,17 +67,17 @@ Result<std::unique_ptr<Cublas>> Cublas::load(DeviceStream& stream, const std::st
   find(functions->set_stream, "cublasSetStream_v2");
   find(functions->set_math_mode, "cublasSetMathMode");
   find(functions->sgemm, "cublasSgemm_v2");
-  if (!why.empty()) return fail(Errc::unsupported, fmt::format("this cuBLAS has no {}: {}", why, kRemedy));
+  if (!why.empty()) return fail(Errc::unsupported, fmt::format("cuBLAS is missing the symbol {}: {}", why, kRemedy));
 
   std::unique_ptr<Cublas> made(new Cublas(stream, std::move(functions)));
   stream.call([&](void* cuda_stream) -> Result<> {
     const Functions& call = *made->functions_;
-    auto done = made->check(call.create(&made->handle_), "starting");
-    if (done) done = made->check(call.set_stream(made->handle_, cuda_stream), "choosing its stream");
-    if (done) done = made->check(call.set_math_mode(made->handle_, kFloat32), "choosing float32");
+    auto done = made->check(call.create(&made->handle_), "creating a handle");
+    if (done) done = made->check(call.set_stream(made->handle_, cuda_stream), "setting the stream");
+    if (done) done = made->check(call.set_math_mode(made->handle_, kFloat32), "setting the math mode");
     if (done) return {};
     return fail(Errc::unsupported,
-                fmt::format("{}; the driver may be older than this cuBLAS, or the GPU's memory full: {}",
+                fmt::format("{}; the driver may be too old for this cuBLAS, or the GPU may be out of memory: {}",
                             done.error().message, kRemedy));
   });
   GOSSAMER_TRY(stream.finish());
@@ -90,10 +88,10 @@ Cublas::Cublas(DeviceStream& stream, std::unique_ptr<const Functions> functions)
     : stream_(stream), functions_(std::move(functions)) {}
 
 Cublas::~Cublas() {
-  if (handle_) stream_.call([&](void*) { return check(functions_->destroy(handle_), "ending"); });
+  if (handle_) stream_.call([&](void*) { return check(functions_->destroy(handle_), "destroying the handle"); });
 }
 
-// Row-major matrices are the transposed ones of cuBLAS, so it computes c^T = b^T a^T.
+// cuBLAS is column-major, so compute c^T = b^T a^T.
 void Cublas::multiply(std::size_t rows, std::size_t columns, std::size_t depth, StridedMatrix a,
                       StridedMatrix b, float keep, float* c) {
   const ByColumns left = by_columns(b, depth, columns), right = by_columns(a, rows, depth);

@@ -1,8 +1,8 @@
-// Matrix products on a GPU, by cuBLAS. Internal to trainer/.
+// cuBLAS wrapper for GPU matrix multiplication. Internal to trainer/.
 //
-// The library is loaded when a run needs it, so that Gossamer can be built and started without it.
+// The library is loaded on demand, so Gossamer builds and runs without it.
 //
-// Belongs to the caller of its stream.
+// Not thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -18,16 +18,16 @@ namespace gossamer {
 
 class Cublas {
  public:
-  // `library` is a name or path for dlopen(); empty: the newest version that is installed. The stream
-  // outlives this object. Errors: unsupported if there is no such library, or if it cannot use the device.
+  // `library` is a name or path for dlopen(); if empty, the newest installed version is used. The stream must
+  // outlive this object. Errors: unsupported if the library is missing or cannot use the device.
   static Result<std::unique_ptr<Cublas>> load(DeviceStream& stream, const std::string& library = "");
   ~Cublas();
   Cublas(const Cublas&) = delete;
   Cublas& operator=(const Cublas&) = delete;
 
-  // c = a b + keep c in float32, where a is rows x depth and b is depth x columns. With keep = 0, c need not
-  // be initialized. If the product fails, so does the stream's finish(). REQUIRES: of the two strides of a,
-  // one is 1, and likewise of b; c is row-major without gaps.
+  // c = a b + beta c in float32, with shapes a [rows, depth] and b [depth, columns]. If beta is 0, c may be
+  // uninitialized. Errors are reported by the stream's finish().
+  // REQUIRES: a and b each have one unit stride, and c is contiguous and row-major.
   void multiply(std::size_t rows, std::size_t columns, std::size_t depth, StridedMatrix a, StridedMatrix b,
                 float keep, float* c);
 

@@ -21,7 +21,7 @@ Result<RawDataset> read_files(const DataOptions& o, bool test) {
   return o.format == "csv" ? read_csv(file, o) : read_libsvm(file, o);
 }
 
-// Turns labels into classes, with one numbering for both halves, or into targets.
+// Converts raw labels to regression targets, or to class indices that are consistent across both sets.
 Result<> finish(RawDataset& train, RawDataset* test, bool regression) {
   std::map<double, std::int32_t> classes;
   for (RawDataset* raw : {&train, test}) {
@@ -36,13 +36,12 @@ Result<> finish(RawDataset& train, RawDataset* test, bool regression) {
   if (regression) return {};
   if (classes.size() < 2)
     return fail(Errc::corrupt,
-                fmt::format("{}: every label is {}; a classification set needs two classes or more",
+                fmt::format("{}: every label is {}; classification requires at least two classes",
                             train.data.name, classes.begin()->first));
   constexpr std::size_t kClassesMax = 65536;
   if (classes.size() > kClassesMax)
     return fail(Errc::corrupt,
-                fmt::format("{}: {} different labels; if they are values to predict and not classes, set "
-                            "regression: true",
+                fmt::format("{}: found {} distinct labels, too many for classification; for regression, set regression: true",
                             train.data.name, classes.size()));
   std::int32_t next = 0;
   std::vector<double> values;
@@ -60,7 +59,7 @@ Result<> finish(RawDataset& train, RawDataset* test, bool regression) {
   return {};
 }
 
-// Divides the features by the largest absolute value of both halves.
+// Divides all features by the largest magnitude in either set.
 void scale_by_largest(Dataset& train, Dataset* test) {
   double largest = 0;
   for (Dataset* half : {&train, test})
@@ -99,10 +98,10 @@ Dataset subset(const Dataset& all, const std::vector<std::uint32_t>& rows) {
 
 Failure invalid(std::string message) { return fail(Errc::invalid_argument, std::move(message)); }
 
-// The training set and the test set.
+// Loads the training and test sets.
 Result<Split> load_halves(const DataOptions& options, std::uint64_t seed) {
   if (options.format.empty())
-    return invalid("no data set is named; set data.format (idx, csv or libsvm) and its files");
+    return invalid("no dataset specified; set data.format (idx, csv or libsvm) and the data files");
   const bool automatic = options.scale == 0 && options.format != "libsvm";
   GOSSAMER_TRY_ASSIGN(RawDataset train, read_files(options, false));
   if (options.test_file.empty() && options.test_images.empty()) {
@@ -115,8 +114,7 @@ Result<Split> load_halves(const DataOptions& options, std::uint64_t seed) {
     train.data.features = test.data.features = std::max(train.data.features, test.data.features);
   if (train.data.features != test.data.features)
     return fail(Errc::corrupt,
-                fmt::format("{} has {} features and {} has {}; the test set must have those of the "
-                            "training set",
+                fmt::format("{} has {} features but {} has {}; the training and test sets must match",
                             train.data.name, train.data.features, test.data.name, test.data.features));
   GOSSAMER_TRY(finish(train, &test, options.regression));
   if (automatic) scale_by_largest(train.data, &test.data);
@@ -138,7 +136,7 @@ void Dataset::gather(std::size_t i, float* to) const {
 Result<> validate(const DataOptions& o) {
   if (o.format.empty()) return {};
   if (o.format != "idx" && o.format != "csv" && o.format != "libsvm")
-    return invalid(fmt::format("data format '{}' is not known; known are idx, csv, libsvm", o.format));
+    return invalid(fmt::format("unknown data format '{}'; choose one of: idx, csv, libsvm", o.format));
   const bool idx = o.format == "idx";
   if (idx && (o.images.empty() || o.labels.empty()))
     return invalid("data format idx needs two files: images and labels");
@@ -148,22 +146,22 @@ Result<> validate(const DataOptions& o) {
   if (!idx && o.file.empty()) return invalid(fmt::format("data format {} needs a file", o.format));
   if (!idx && !(o.images + o.labels + o.test_images + o.test_labels).empty())
     return invalid(
-        fmt::format("data format {} reads file (and test_file); images and labels belong to idx", o.format));
+        fmt::format("data format {} reads file (and test_file); images and labels apply only to idx", o.format));
   if (o.test_images.empty() != o.test_labels.empty())
-    return invalid("test_images and test_labels go together; one of them is missing");
+    return invalid("test_images and test_labels must be specified together");
   if (!(o.test_fraction > 0 && o.test_fraction < 1))
     return invalid(
-        fmt::format("test_fraction is {}; it must be between 0 and 1 (0.2, say)", o.test_fraction));
+        fmt::format("test_fraction is {}; it must be between 0 and 1", o.test_fraction));
   if (!(o.validation_fraction >= 0 && o.validation_fraction < 1))
     return invalid(fmt::format("validation_fraction is {}; it must be at least 0 and less than 1",
                                o.validation_fraction));
   if (!std::isfinite(o.scale))
     return invalid(fmt::format("scale is {}; it must be a finite number", o.scale));
   if (o.label_column != "first" && o.label_column != "last")
-    return invalid(fmt::format("label_column '{}' is not known; known are first, last", o.label_column));
+    return invalid(fmt::format("unknown label_column '{}'; choose one of: first, last", o.label_column));
   if (o.separator != "tab" &&
       (o.separator.size() != 1 || o.separator.find_first_of("+-.0123456789eE\r\n") == 0))
-    return invalid(fmt::format("separator '{}' must be one character that is no part of a number, or 'tab'",
+    return invalid(fmt::format("separator '{}' must be 'tab' or one character that cannot appear in a number",
                                o.separator));
   if (o.features > std::numeric_limits<std::uint32_t>::max()) return invalid("features must be below 2^32");
   return {};
@@ -178,7 +176,7 @@ Result<Split> load_data(const DataOptions& options, std::uint64_t seed) {
 
 Result<Split> split(const Dataset& all, double test_fraction, std::uint64_t seed) {
   if (!(test_fraction > 0 && test_fraction < 1))
-    return invalid(fmt::format("test_fraction is {}; it must be between 0 and 1 (0.2, say)", test_fraction));
+    return invalid(fmt::format("test_fraction is {}; it must be between 0 and 1", test_fraction));
   std::vector<std::vector<std::uint32_t>> by_class(std::max<std::size_t>(all.classes, 1));
   for (std::size_t i = 0; i < all.samples; ++i)
     by_class[all.classes == 0 ? 0 : static_cast<std::size_t>(all.labels[i])].push_back(
@@ -188,7 +186,7 @@ Result<Split> split(const Dataset& all, double test_fraction, std::uint64_t seed
     auto& rows = by_class[c];
     Random(seed, Purpose::split, 0, c).shuffle(rows);
     auto off = static_cast<std::size_t>(std::llround(test_fraction * static_cast<double>(rows.size())));
-    // A class of two or more samples is in both halves.
+    // Keep every class with at least two samples in both sets.
     if (rows.size() >= 2) off = std::clamp<std::size_t>(off, 1, rows.size() - 1);
     test.insert(test.end(), rows.begin(), rows.begin() + static_cast<std::ptrdiff_t>(off));
     train.insert(train.end(), rows.begin() + static_cast<std::ptrdiff_t>(off), rows.end());
@@ -196,8 +194,8 @@ Result<Split> split(const Dataset& all, double test_fraction, std::uint64_t seed
   if (train.empty() || test.empty())
     return fail(
         Errc::invalid_argument,
-        fmt::format("{}: {} samples cannot be split into a training and a test set by test_fraction {}; name "
-                    "test files, or use more samples",
+        fmt::format("{}: {} samples cannot be split into training and test sets with test_fraction {}; "
+"specify test files or use more samples",
                     all.name, all.samples, test_fraction));
   Random order(seed, Purpose::split, 1);
   order.shuffle(train);

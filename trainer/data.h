@@ -1,10 +1,9 @@
-// Data sets: samples and labels in memory, and the options for their files and for dividing them.
+// In-memory datasets, and options for loading, splitting and partitioning them.
 //
-// A Dataset is immutable once loaded and may be shared between threads. Loading is a pure function of the
-// files and the seed. So all peers get the same samples in the same order, and the same training and test
-// halves.
+// A loaded Dataset is immutable and may be shared between threads. Loading depends only on the files and the
+// seed, so all peers get the same sample order and the same train/test split.
 //
-// docs/tasks-and-data.md describes the formats and every option.
+// See docs/tasks-and-data.md for the file formats and options.
 #pragma once
 
 #include <cstddef>
@@ -24,18 +23,18 @@ struct Dataset {
   std::size_t features = 0;
   std::uint32_t classes = 0;  // 0: regression
 
-  // Dense samples, row-major, samples * features; empty when the set is sparse.
+  // Dense data with shape [samples, features], row-major. Empty for a sparse dataset.
   std::vector<float> x;
 
-  // Sparse samples (compressed rows): the entries of row i are row_begin[i] .. row_begin[i+1]-1, columns
-  // ascending from 0.  Empty when the set is dense.
+  // Sparse data in CSR format: row i has entries [row_begin[i], row_begin[i+1]), sorted by zero-based column.
+  // Empty for a dense dataset.
   std::vector<std::uint64_t> row_begin;
   std::vector<std::uint32_t> column;
   std::vector<float> value;
 
   std::vector<std::int32_t> labels;  // 0 .. classes-1; empty for regression
-  std::vector<double> label_values;  // the file's label of each class, ascending; for example -1 and +1
-  std::vector<float> targets;        // regression; empty for classes
+  std::vector<double> label_values;  // original label of each class, sorted; for example -1 and +1
+  std::vector<float> targets;        // empty for classification
 
   bool sparse() const { return !row_begin.empty(); }
 
@@ -44,60 +43,58 @@ struct Dataset {
 };
 
 struct DataOptions {
-  std::string format;  // idx | csv | libsvm; empty: no data, the task makes its own (quadratic)
+  std::string format;  // idx | csv | libsvm; empty for a synthetic task (quadratic)
 
   // Every file may be gzipped (name.gz).
   std::string file;            // csv, libsvm
-  std::string images, labels;  // idx: the samples and their labels
-  // A separate test set. Without one, `test_fraction` of every class is split off.
+  std::string images, labels;  // idx
+  // Optional test set. If absent, `test_fraction` of each class is held out.
   std::string test_file;
   std::string test_images, test_labels;
   double test_fraction = 0.2;  // in (0, 1)
-  // To choose settings without looking at the test set: this part of every class of the training set is split
-  // off and takes the place of the test set. In [0, 1); 0: nothing.
+  // Fraction of each training class, in [0, 1), that is held out and replaces the test set, for tuning.
   double validation_fraction = 0;
 
-  // Every feature is multiplied by `scale`. If it is 0, idx and csv features are divided by the largest
-  // absolute value of both halves (16 for digits, 255 for MNIST), so that they lie in [-1, 1]. libsvm
-  // features then keep the file's values.
+  // Multiplier for all features. If 0, idx and csv features are normalized to [-1, 1] by the largest
+  // magnitude in the training and test sets (16 for digits, 255 for MNIST), and libsvm features are left
+  // unchanged.
   double scale = 0;
-  bool regression = false;  // labels are numbers to predict, not classes
+  bool regression = false;  // labels are regression targets instead of classes
 
   std::string label_column = "last";  // csv: first | last
-  bool header = false;                // csv: the first line names the columns
-  std::string separator = ",";        // csv: one character; "tab" for a tabulator
+  bool header = false;                // csv: the first line is a header
+  std::string separator = ",";        // csv: a single character, or "tab"
 
-  std::size_t features = 0;  // libsvm: columns; 0 takes the largest index of the training and test files
+  std::size_t features = 0;  // libsvm: number of features; 0 uses the largest index in any file
 
   friend bool operator==(const DataOptions&, const DataOptions&) = default;
 };
 
-// Checks the options; reads no file.
+// Validates the options without reading any file.
 Result<> validate(const DataOptions& options);
 
-// The halves are shared pointers, so that all tasks of one process (the simulator's peers) use the same
-// memory.
+// A train/test split. The datasets are shared so that simulated peers in one process need only one copy.
 struct Split {
   std::shared_ptr<const Dataset> train;
   std::shared_ptr<const Dataset> test;
 };
 
-// Equal for equal samples, labels and halves, wherever their files lie.
+// Hashes the samples, labels and split, independently of file paths.
 std::uint64_t hash_of(const Split& data);
 
-// Reads the files. If there is no separate test set, split() makes one.
+// Loads the dataset. Calls split() if no test set is specified.
 Result<Split> load_data(const DataOptions& options, std::uint64_t seed);
 
-// Shuffles with `seed` and moves `test_fraction` of every class, rounded to whole samples, to the test half.
-// A class of two or more samples is in both halves.
+// Stratified random split: moves `test_fraction` of each class, rounded to the nearest sample, to the test
+// set. Every class with at least two samples appears in both sets.
 Result<Split> split(const Dataset& all, double test_fraction, std::uint64_t seed);
 
 // How the training samples are divided among the peers (trainer/partition.h).
 struct PartitionOptions {
   std::string scheme = "iid";   // iid | by-label | dirichlet
   double alpha = 0.5;           // dirichlet: concentration; large is near iid, small is skewed
-  std::size_t shards = 2;       // by-label: pieces of the label-sorted set that each peer gets
-  std::size_t min_samples = 1;  // the fewest samples of a peer
+  std::size_t shards = 2;       // by-label: number of label-sorted shards per peer
+  std::size_t min_samples = 1;  // minimum number of samples per peer
 };
 
 }  // namespace gossamer

@@ -23,7 +23,7 @@ Failure corrupt(const std::string& path, fmt::format_string<A...> text, A&&... a
 
 // ---- IDX ----
 
-// A value that is stored with its highest byte first.
+// Loads a big-endian value.
 template <class T>
 T big_endian(const char* from) {
   char bytes[sizeof(T)];
@@ -36,7 +36,7 @@ T big_endian(const char* from) {
 struct IdxType {
   unsigned char code;
   std::size_t size;
-  bool whole;  // holds whole numbers
+  bool whole;
   double (*value)(const char* from);
 };
 
@@ -53,8 +53,8 @@ struct Idx {
   std::string bytes;
   IdxType type{};
   std::size_t count = 0;     // the first dimension
-  std::size_t per_item = 1;  // the product of the others
-  std::size_t start = 0;     // of the values in `bytes`
+  std::size_t per_item = 1;  // product of the remaining dimensions
+  std::size_t start = 0;     // byte offset of the values
 
   double at(std::size_t i) const { return type.value(bytes.data() + start + i * type.size); }
 };
@@ -65,7 +65,7 @@ Result<Idx> read_idx_file(const std::string& path) {
   GOSSAMER_TRY_ASSIGN(idx.bytes, read_whole_file(path));
   const std::string& b = idx.bytes;
   if (b.size() < 4)
-    return corrupt(path, "the file has {} bytes, too few for an IDX header; it is incomplete, fetch it again",
+    return corrupt(path, "the file has {} bytes, too few for an IDX header; download it again",
                    b.size());
   const auto code = static_cast<unsigned char>(b[2]);
   const auto type = std::find_if(std::begin(kIdxTypes), std::end(kIdxTypes),
@@ -73,26 +73,25 @@ Result<Idx> read_idx_file(const std::string& path) {
   if (b[0] != 0 || b[1] != 0 || type == std::end(kIdxTypes))
     return corrupt(
         path,
-        "the magic number is {:02x} {:02x} {:02x} {:02x}; an IDX file starts with 00 00, a type of 08, 09 "
-        "or 0b to 0e, and the number of dimensions: this is another format",
+        "not an IDX file: the magic number is {:02x} {:02x} {:02x} {:02x}; expected 00 00, "
+"a type (08, 09 or 0b to 0e) and the number of dimensions",
         static_cast<unsigned char>(b[0]), static_cast<unsigned char>(b[1]), code,
         static_cast<unsigned char>(b[3]));
   idx.type = *type;
   const std::size_t dimensions = static_cast<unsigned char>(b[3]);
   if (dimensions == 0)
-    return corrupt(path, "the header names no dimensions; an IDX file of samples has at least one");
+    return corrupt(path, "the header declares no dimensions; at least one is required");
   idx.start = 4 + 4 * dimensions;
   if (b.size() < idx.start)
-    return corrupt(path, "the file ends inside the header ({} of {} bytes); it is incomplete, fetch it again",
+    return corrupt(path, "the header is truncated ({} of {} bytes); download the file again",
                    b.size(), idx.start);
   const std::size_t held = (b.size() - idx.start) / idx.type.size;
   idx.count = big_endian<std::uint32_t>(b.data() + 4);
-  if (idx.count == 0) return corrupt(path, "the header promises 0 samples; there is nothing to learn from");
+  if (idx.count == 0) return corrupt(path, "the header declares 0 samples");
   for (std::size_t d = 1; d < dimensions; ++d) {
     const std::size_t extent = big_endian<std::uint32_t>(b.data() + 4 + 4 * d);
     if (extent == 0) return corrupt(path, "dimension {} is 0; every dimension must be at least 1", d + 1);
-    // Prevents an overflow of the product. A product that is cut off here does not match the file's size
-    // below.
+    // Saturate to prevent overflow. A saturated product fails the size check below.
     idx.per_item = extent > std::numeric_limits<std::uint32_t>::max() / idx.per_item
                        ? std::numeric_limits<std::uint32_t>::max()
                        : idx.per_item * extent;
@@ -100,14 +99,14 @@ Result<Idx> read_idx_file(const std::string& path) {
   if (held != idx.count * idx.per_item || held * idx.type.size != b.size() - idx.start)
     return corrupt(
         path,
-        "the header promises {} values ({} items of {}), {} bytes; after it the file has {} bytes; it is {}",
+        "the header declares {} values ({} items of {}) in {} bytes, but {} bytes follow it; the file is {}",
         idx.count * idx.per_item, idx.count, idx.per_item, idx.count * idx.per_item * idx.type.size,
         b.size() - idx.start,
-        held < idx.count * idx.per_item ? "incomplete, fetch it again" : "not the file its header describes");
+        held < idx.count * idx.per_item ? "incomplete, download it again" : "too long or its header is corrupt");
   return idx;
 }
 
-// ---- text ----
+// ---- Text formats ----
 
 std::string_view trimmed(std::string_view s) {
   const auto blank = [](char c) { return c == ' ' || c == '\t' || c == '\r'; };
@@ -118,7 +117,7 @@ std::string_view trimmed(std::string_view s) {
 
 double factor(const DataOptions& options) { return options.scale == 0 ? 1 : options.scale; }
 
-// Whether a number is still finite as float32, which features and targets become.
+// Returns whether a value is finite in float32, the storage type of features and targets.
 bool fits(double value) { return std::fabs(value) <= static_cast<double>(std::numeric_limits<float>::max()); }
 
 // Parses all of `s` as a finite float32 number, which may begin with a plus sign.
@@ -130,17 +129,17 @@ std::optional<double> number(std::string_view s) {
   return value;
 }
 
-// The text of a cell, shortened for a message.
+// Quotes and truncates a field for an error message.
 std::string quoted(std::string_view s) {
   std::string out = "'";
   for (const char c : s.substr(0, 24)) out += static_cast<unsigned char>(c) < 32 || c == 127 ? '?' : c;
   return out + (s.size() > 24 ? "...'" : "'");
 }
 
-// A class label is a whole number that a double represents exactly.
+// Class labels must be integers that are exactly representable as a double.
 bool whole(double label) { return std::trunc(label) == label && std::fabs(label) <= 0x1p53; }
 
-// Lines without their ends, numbered from 1.
+// Iterates over lines, stripping line terminators. Line numbers start at 1.
 class Lines {
  public:
   explicit Lines(std::string_view text) : rest_(text) {}
@@ -168,7 +167,7 @@ Result<std::string> read_whole_file(const std::string& path) {
   if (!file) {
     const int why = errno;
     return fail(why == ENOENT || why == ENOTDIR ? Errc::not_found : Errc::io,
-                fmt::format("{}: {}; check the path (relative paths start at the run file's folder)", path,
+                fmt::format("{}: {}; check the path (relative paths are resolved against the config file's directory)", path,
                             std::strerror(why)));
   }
   gzbuffer(file.get(), 1 << 17);
@@ -181,12 +180,10 @@ Result<std::string> read_whole_file(const std::string& path) {
     if (code == Z_BUF_ERROR)
       return Error{
           Errc::corrupt,
-          fmt::format("{}: the gzip stream ends early, after {} bytes of data; the file is incomplete, fetch "
-                      "it again",
+          fmt::format("{}: the gzip stream is truncated after {} bytes of data; download the file again",
                       path, bytes.size())};
     return Error{Errc::corrupt,
-                 fmt::format("{}: gzip error after {} bytes of data: {}; the file is damaged, fetch it "
-                             "again",
+                 fmt::format("{}: gzip error after {} bytes of data: {}; the file is corrupt, download it again",
                              path, bytes.size(), text)};
   };
   constexpr std::size_t kChunk = 1 << 17;
@@ -195,12 +192,12 @@ Result<std::string> read_whole_file(const std::string& path) {
     bytes.resize(had + kChunk);
     const int got = gzread(file.get(), bytes.data() + had, kChunk);
     bytes.resize(had + static_cast<std::size_t>(got > 0 ? got : 0));
-    // A truncated stream gives the bytes that it has, and Z_BUF_ERROR.
+    // For a truncated stream, zlib returns the available data and sets Z_BUF_ERROR.
     if (auto error = gzip_error()) return Failure(std::move(*error));
     if (got <= 0) break;
   }
   if (path.ends_with(".gz") && !bytes.empty() && gzdirect(file.get()))
-    return corrupt(path, "the name ends in .gz but the file is not gzipped; rename it, or fetch it again");
+    return corrupt(path, "the name ends in .gz but the file is not gzipped; rename it or download it again");
   if (bytes.empty()) return corrupt(path, "the file is empty");
   return bytes;
 }
@@ -210,16 +207,16 @@ Result<RawDataset> read_idx(const std::string& images, const std::string& labels
   GOSSAMER_TRY_ASSIGN(const Idx x, read_idx_file(images));
   GOSSAMER_TRY_ASSIGN(const Idx y, read_idx_file(labels));
   if (y.per_item != 1)
-    return corrupt(labels, "{} values per item; labels have one. Are the images and labels files exchanged?",
+    return corrupt(labels, "found {} values per item, expected one label; check whether images and labels are swapped",
                    y.per_item);
   if (!y.type.whole && !options.regression)
     return corrupt(
         labels,
-        "the labels are of type {:02x} (floating point); classes are whole numbers. Set regression: "
-        "true if they are values to predict",
+        "the labels have type {:02x} (floating point), but class labels must be integers; "
+"for regression, set regression: true",
         y.type.code);
   if (x.count != y.count)
-    return corrupt(labels, "{} labels for the {} samples of {}; the two files do not belong together",
+    return corrupt(labels, "found {} labels for the {} samples of {}; use files from the same dataset",
                    y.count, x.count, images);
   const double scale = factor(options);
   RawDataset raw;
@@ -230,7 +227,7 @@ Result<RawDataset> read_idx(const std::string& images, const std::string& labels
   for (std::size_t i = 0; i < raw.data.x.size(); ++i) {
     const double value = x.at(i);
     if (!fits(value) || !fits(value * scale))
-      return corrupt(images, "value {} of sample {} is {}; times scale {} it is not a finite float32 number",
+      return corrupt(images, "value {} of sample {} is {}, which is not a finite float32 number after scaling by {}",
                      i % x.per_item + 1, i / x.per_item + 1, value, scale);
     raw.data.x[i] = static_cast<float>(value * scale);
   }
@@ -265,7 +262,7 @@ Result<RawDataset> read_csv(const std::string& path, const DataOptions& options)
         return corrupt(path, "line {}, column {}: {} is not a finite float32 number{}", lines.number(),
                        cells.size() + 1, quoted(cell),
                        raw.data.samples == 0 && lines.number() == 1 && !options.header
-                           ? "; if this line names the columns, set header: true"
+                           ? "; if this line is a header, set header: true"
                            : "");
       cells.push_back(*value);
       if (end == std::string_view::npos) break;
@@ -277,8 +274,8 @@ Result<RawDataset> read_csv(const std::string& path, const DataOptions& options)
       if (columns < 2)
         return corrupt(
             path,
-            "line {} has one column; a sample is at least one feature and a label. Is the separator "
-            "really {}?",
+            "line {} has one column, but a label and at least one feature are required; "
+"check that the separator is {}",
             lines.number(), quoted(options.separator));
     }
     if (cells.size() != columns)
@@ -288,20 +285,19 @@ Result<RawDataset> read_csv(const std::string& path, const DataOptions& options)
     if (!options.regression && !whole(cells[label_at]))
       return corrupt(
           path,
-          "line {}, column {}: the label {} is not a whole number; set regression: true if it is a "
-          "value to predict, or check label_column",
+          "line {}, column {}: the label {} is not an integer; check label_column or set regression: true",
           lines.number(), label_at + 1, cells[label_at]);
     for (std::size_t i = 0; i < columns; ++i) {
       if (i == label_at) continue;
       if (!fits(cells[i] * scale))
-        return corrupt(path, "line {}, column {}: {} times scale {} is beyond float32; lower the scale",
+        return corrupt(path, "line {}, column {}: {} times scale {} overflows float32; lower the scale",
                        lines.number(), i + 1, cells[i], scale);
       raw.data.x.push_back(static_cast<float>(cells[i] * scale));
     }
     raw.labels.push_back(cells[label_at]);
     ++raw.data.samples;
   }
-  if (raw.data.samples == 0) return corrupt(path, "no line holds a sample");
+  if (raw.data.samples == 0) return corrupt(path, "the file contains no samples");
   raw.data.features = columns - 1;
   return raw;
 }
@@ -312,8 +308,8 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
   RawDataset raw;
   raw.data.name = path;
   raw.data.row_begin.push_back(0);
-  // The largest index decides the size of the model, so a damaged index could take all memory. Larger indices
-  // are read if options.features is set.
+  // The largest index determines the model size, so a corrupt index could exhaust memory. Setting
+  // options.features lifts this limit.
   constexpr std::uint32_t kIndexGuessMax = 1u << 28;
   std::size_t largest = 0;
   Lines lines(text);
@@ -330,13 +326,12 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
     const auto label = number(label_text);
     if (!label)
       return corrupt(path,
-                     "line {}: the label {} is not a finite float32 number; a line is 'label index:value "
-                     "index:value ...'",
+                     "line {}: the label {} is not a finite float32 number; expected 'label index:value index:value ...'",
                      lines.number(), quoted(label_text));
     if (!options.regression && !whole(*label))
       return corrupt(
           path,
-          "line {}: the label {} is not a whole number; set regression: true if it is a value to predict",
+          "line {}: the label {} is not an integer; for regression, set regression: true",
           lines.number(), *label);
     std::size_t last = 0;
     while (!rest.empty()) {
@@ -347,24 +342,23 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
       const auto [stop, error] = std::from_chars(pair.data(), end, index);
       const auto value = colon == std::string_view::npos ? std::nullopt : number(pair.substr(colon + 1));
       if (error != std::errc() || stop != end || !value)
-        return corrupt(path, "line {}: {} is not 'index:value' with a whole index and a finite value",
+        return corrupt(path, "line {}: {} is not 'index:value' with an integer index and a finite value",
                        lines.number(), quoted(pair));
       if (index <= last)
         return corrupt(
             path,
-            "line {}: index {} follows index {}; indices start at 1 and ascend within a line. Sort the "
-            "line's entries",
+            "line {}: index {} follows index {}; indices must start at 1 and increase within a line",
             lines.number(), index, last);
       if (options.features == 0 && index > kIndexGuessMax)
         return corrupt(
-            path, "line {}: index {} makes a model of that many weights; set data.features if that is meant",
+            path, "line {}: index {} implies a very large model; set data.features if this is intended",
             lines.number(), index);
       if (options.features != 0 && index > options.features)
         return corrupt(path,
-                       "line {}: index {} is larger than features ({}); raise data.features, or leave it out",
+                       "line {}: index {} is larger than features ({}); increase or remove data.features",
                        lines.number(), index, options.features);
       if (!fits(*value * scale))
-        return corrupt(path, "line {}: {} times scale {} is beyond float32; lower the scale", lines.number(),
+        return corrupt(path, "line {}: {} times scale {} overflows float32; lower the scale", lines.number(),
                        quoted(pair), scale);
       last = index;
       raw.data.column.push_back(index - 1);
@@ -375,10 +369,10 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
     raw.labels.push_back(*label);
     ++raw.data.samples;
   }
-  if (raw.data.samples == 0) return corrupt(path, "no line holds a sample");
+  if (raw.data.samples == 0) return corrupt(path, "the file contains no samples");
   raw.data.features = options.features != 0 ? options.features : largest;
   if (raw.data.features == 0)
-    return corrupt(path, "no line has a feature; a line is 'label index:value index:value ...'");
+    return corrupt(path, "the file contains no features; expected lines such as 'label index:value index:value ...'");
   return raw;
 }
 

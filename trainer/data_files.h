@@ -1,6 +1,6 @@
-// The file formats of load_data(): IDX, CSV, LIBSVM, each plain or gzipped. Internal to trainer/.
+// Readers for IDX, CSV and LIBSVM files, optionally gzipped. Internal to trainer/.
 //
-// A malformed file gives Errc::corrupt and a sentence with the file, the place, the cause and the remedy.
+// A malformed file yields Errc::corrupt, with a message that includes the path, position, cause and remedy.
 #pragma once
 
 #include <string>
@@ -11,17 +11,17 @@
 
 namespace gossamer {
 
-// The content of a file: features in `data`, labels as the file's numbers.
+// Features and unprocessed labels as read from a file.
 struct RawDataset {
   Dataset data;
-  std::vector<double> labels;  // one per sample; whole numbers unless DataOptions::regression
+  std::vector<double> labels;  // one per sample; integers unless DataOptions::regression is set
 };
 
-// The whole file, decompressed if it is gzipped.
+// Reads a file, decompressing it if it is gzipped.
 Result<std::string> read_whole_file(const std::string& path);
 
-// The readers use `scale` (0: values as they are), `regression` and the options of their format. They ignore
-// the paths in `options`.
+// The readers use `scale` (0: no scaling), `regression` and their format-specific options. They ignore the
+// paths in `options`.
 Result<RawDataset> read_idx(const std::string& images, const std::string& labels, const DataOptions& options);
 Result<RawDataset> read_csv(const std::string& path, const DataOptions& options);
 // If options.features is 0, data.features is the largest index of this file.

@@ -1,4 +1,4 @@
-// Networks on a GPU: matrix products by cuBLAS, all else by the kernels of kernels/device/training_kernels.h.
+// GPU implementation of Network, using cuBLAS and kernels/device/training_kernels.h.
 #include <algorithm>
 #include <limits>
 
@@ -10,7 +10,7 @@
 namespace gossamer {
 namespace {
 
-// A copy of a data set in the memory of the GPU, so that a step uploads only the numbers of its samples.
+// A copy of a dataset in GPU memory, so that each step uploads only sample indices.
 struct DeviceDataset {
   DeviceDataset(DeviceStream& stream, const Dataset& from)
       : x(copy(stream, from.x)),
@@ -121,7 +121,7 @@ class DeviceNetwork final : public Network {
     return total;
   }
 
-  // Waits for the GPU.
+  // Synchronizes the stream.
   double penalty_of(std::span<const float> weight) override {
     return 0.5 * l2_ * squared_norm(static_cast<Stream&>(stream_), weight);
   }
@@ -153,9 +153,9 @@ class DeviceNetwork final : public Network {
   std::unique_ptr<Cublas> cublas_;
   DeviceDataset train_, test_;
   std::vector<Layer> layers_;
-  Buffer<std::uint32_t> rows_;  // samples_
+  Buffer<std::uint32_t> rows_;  // device copy of samples_
   Buffer<float> input_;         // rows x features
-  Buffer<float> ones_;          // for sums over the rows
+  Buffer<float> ones_;          // for summing over the batch with a matrix product
   Buffer<device::RowLoss> losses_;
   std::vector<device::RowLoss> losses_on_host_;
 };

@@ -1,4 +1,4 @@
-// Loss functions, and helpers of the tasks that learn from data. Internal to trainer/.
+// Loss functions and factories for dataset-based tasks. Internal to trainer/.
 #pragma once
 
 #include <cstddef>
@@ -14,29 +14,29 @@
 
 namespace gossamer {
 
-// Sums over the rows of a batch.
+// Totals over a batch.
 struct BatchLoss {
   double loss = 0;
-  std::uint64_t right = 0;  // rows with the right class
+  std::uint64_t right = 0;  // number of correctly classified samples
 };
 
-// `scores` has rows x outputs elements, row-major. If `slope` is not null, it receives scale * d loss / d
-// score; it may be the memory of `scores`.
+// In the following functions, `scores` has shape [rows, outputs]. If `grad` is not null, it receives scale *
+// d loss / d score. It may alias `scores`.
 
 // Softmax cross-entropy.
 BatchLoss softmax_loss(std::size_t rows, std::size_t classes, const float* scores, const std::int32_t* labels,
                        float scale, float* grad);
-// Logistic loss of one score per row: positive scores mean label 1, negative ones label 0.
+// Binary logistic loss with one score per row. A positive score predicts label 1.
 BatchLoss logistic_loss(std::size_t rows, const float* scores, const std::int32_t* labels, float scale,
                         float* grad);
-// Half the squared error of one score per row; `right` stays 0.
+// Half the squared error, with one score per row. `correct` is always 0.
 BatchLoss squared_loss(std::size_t rows, const float* scores, const float* targets, float scale,
                        float* grad);
 
 // l2/2 * |weights|^2.
 double penalty(double l2, std::span<const float> weights);
 
-// The arguments of make_task(), already checked.
+// The validated arguments of make_task().
 struct TaskArguments {
   TaskOptions options;
   Split data;
@@ -46,7 +46,7 @@ struct TaskArguments {
   std::uint64_t seed;
 };
 
-// linear, logistic, mlp; on the CPU and on the GPU of `stream`
+// Creates a linear, logistic or mlp task on the CPU, or on the GPU of `stream`.
 std::unique_ptr<Task> make_network(TaskArguments parts);
 Result<std::unique_ptr<Task>> make_network(TaskArguments parts, DeviceStream& stream);
 

@@ -2,8 +2,8 @@
 
 #include <algorithm>
 
-// The tile below is an array of vectors, which needs a fixed vector length. SVE has none, but every machine
-// with SVE has NEON.
+// The micro-kernel uses arrays of vectors, which SVE's sizeless types do not allow. SVE CPUs use NEON
+// instead.
 #define HWY_DISABLED_TARGETS (HWY_SVE | HWY_SVE2 | HWY_SVE_256 | HWY_SVE2_128)
 
 // Highway compiles the rest of this file once for every instruction set.
@@ -18,7 +18,8 @@ namespace HWY_NAMESPACE {
 
 namespace hn = hwy::HWY_NAMESPACE;
 
-// A tile of c, `Rows` high and `Vectors` vectors wide, stays in registers while k runs.
+// Micro-kernel: keeps a tile of c (`Rows` rows by `Vectors` SIMD vectors) in registers during the loop over
+// k.
 template <std::size_t Rows, std::size_t Vectors, class D>
 HWY_INLINE void tile(D d, std::size_t depth, StridedMatrix a, const float* b, std::size_t b_row, float* c,
                      std::size_t c_row) {
@@ -31,7 +32,7 @@ HWY_INLINE void tile(D d, std::size_t depth, StridedMatrix a, const float* b, st
     for (std::size_t j = 0; j < Vectors; ++j) right[j] = hn::LoadU(d, b + k * b_row + j * lanes);
     for (std::size_t i = 0; i < Rows; ++i) {
       const auto left = hn::Set(d, a.data[i * a.row + k * a.column]);
-      // Mul and Add instead of MulAdd, so that every machine rounds alike (multiply.h).
+      // Avoid MulAdd so that rounding is identical on all CPUs.
       for (std::size_t j = 0; j < Vectors; ++j) sum[i][j] = hn::Add(sum[i][j], hn::Mul(left, right[j]));
     }
   }
@@ -48,8 +49,8 @@ struct Product {
   std::size_t c_row;
 };
 
-// Computes as many strips of `Vectors` vectors as fit from column j on, and returns the first column that is
-// left. Columns are the outer loop, so that a strip of b stays in the first-level cache for all rows.
+// Computes all full strips of `Vectors` SIMD vectors starting at column j, and returns the first remaining
+// column. Columns are the outer loop, so that a strip of b stays in L1 for all rows.
 template <std::size_t Vectors, class D>
 HWY_INLINE std::size_t strips(D d, const Product& p, std::size_t j) {
   const std::size_t width = Vectors * hn::Lanes(d);
@@ -90,7 +91,7 @@ void multiply_add(std::size_t rows, std::size_t columns, std::size_t depth, Stri
 }
 
 void transpose(std::size_t rows, std::size_t columns, const float* from, float* to) {
-  constexpr std::size_t kBlock = 16;  // 16 x 16 floats of both sides fit the first-level cache
+  constexpr std::size_t kBlock = 16;  // a 16 x 16 block of both matrices fits in L1
   for (std::size_t i0 = 0; i0 < rows; i0 += kBlock)
     for (std::size_t j0 = 0; j0 < columns; j0 += kBlock)
       for (std::size_t i = i0; i < std::min(i0 + kBlock, rows); ++i)

@@ -1,11 +1,11 @@
-// The matrix product of the tasks: c += a * b, on one thread, in float32.
+// Deterministic single-threaded float32 matrix multiplication: c += a * b.
 //
-// Every element of c is one sum in ascending k; each multiplication and each addition is rounded. So the
-// result has the same bits for every vector width, matrix size and position, and peers on different machines
-// compute the same gradients. A BLAS does not promise that, and for small layers its packing and threads cost
-// more than they save.
+// Each output element is accumulated in order of k without fused operations. Results are therefore bitwise
+// identical for any SIMD width, matrix size and position, and peers on different hosts compute the same
+// gradients. BLAS libraries do not guarantee this, and their packing and threading overhead does not pay off
+// for small layers.
 //
-// Thread safe. REQUIRES: c overlaps neither a nor b.
+// Thread-safe. REQUIRES: c overlaps neither a nor b.
 #pragma once
 
 #include <cstddef>
@@ -19,11 +19,11 @@ struct StridedMatrix {
 };
 
 // c(i, j) += sum over k of a(i, k) * b(k, j), for i < rows, j < columns, k < depth.
-// b and c are row-major with rows of b_row and c_row elements.
+// b and c are row-major with row strides b_row and c_row.
 void multiply_add(std::size_t rows, std::size_t columns, std::size_t depth, StridedMatrix a, const float* b,
                   std::size_t b_row, float* c, std::size_t c_row);
 
-// to(j, i) = from(i, j). `from` is rows x columns; both matrices are row-major without gaps.
+// to(j, i) = from(i, j). `from` has shape [rows, columns]; both matrices are contiguous and row-major.
 void transpose(std::size_t rows, std::size_t columns, const float* from, float* to);
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-// Networks on the CPU, and what they share with those on a GPU.
+// The Network base class and its CPU implementation.
 #include "trainer/network.h"
 
 #include <fmt/format.h>
@@ -13,7 +13,7 @@
 namespace gossamer {
 
 namespace {
-constexpr std::size_t kEvaluationRows = 256;  // of the test set at a time
+constexpr std::size_t kEvaluationRows = 256;  // evaluation batch size
 }
 
 Network::Network(TaskArguments parts, MemoryKind memory)
@@ -40,14 +40,15 @@ Network::Network(TaskArguments parts, MemoryKind memory)
 }
 
 void Network::initialise(std::uint64_t seed, std::span<float> model) const {
-  GOSSAMER_CHECK(model.size() == layout_.size(), "the model has the size of the layout");
+  GOSSAMER_CHECK(model.size() == layout_.size(), "the model size must match the layout");
   std::fill(model.begin(), model.end(), 0.0f);
   for (std::size_t l = 0; l < shapes_.size(); ++l) {
     const Shape& layer = shapes_[l];
     Random random(seed, Purpose::initial_model, l);
     if (torch_) {
       const double bound = 1 / std::sqrt(static_cast<double>(layer.in));
-      for (float& w : model.subspan(layer.weight, (layer.in + 1) * layer.out))  // the bias follows
+      // weight and bias are adjacent
+      for (float& w : model.subspan(layer.weight, (layer.in + 1) * layer.out))
         w = static_cast<float>(bound * (2 * random.uniform() - 1));
     }
     if (torch_ || !mlp_) continue;
@@ -60,7 +61,7 @@ void Network::initialise(std::uint64_t seed, std::span<float> model) const {
 double Network::loss_and_gradient(Stream& stream, std::span<const float> model, std::uint64_t step,
                                   std::span<float> gradient, StepObserver* observer) {
   check_call(stream, model);
-  GOSSAMER_CHECK(gradient.size() == layout_.size(), "the gradient has the size of the layout");
+  GOSSAMER_CHECK(gradient.size() == layout_.size(), "the gradient size must match the layout");
   const auto batch = batches_.at(step);
   const std::size_t rows = batch.size();
   std::copy(batch.begin(), batch.end(), samples_.begin());
@@ -84,7 +85,7 @@ double Network::loss_and_gradient(Stream& stream, std::span<const float> model, 
     observer->ready(layer.bias, layer.out);
     observer->ready(layer.weight, layer.out * layer.in);
   }
-  // Last, because a GPU is waited for.
+  // Read the loss last, because doing so synchronizes with the GPU.
   return lost(rows).loss / static_cast<double>(rows) + penalties;
 }
 
@@ -98,7 +99,7 @@ Evaluation Network::evaluate(Stream& stream, std::span<const float> model, std::
   BatchLoss total;
   for (std::size_t begin = 0; begin < count; begin += kEvaluationRows) {
     const std::size_t rows = std::min(kEvaluationRows, count - begin);
-    // Evenly spaced samples, so that a file sorted by class gives a fair choice.
+    // Use evenly spaced samples, which remain representative if the file is sorted by class.
     for (std::size_t r = 0; r < rows; ++r)
       samples_[r] = static_cast<std::uint32_t>((begin + r) * test.samples / count);
     fetch(test, rows);
@@ -115,8 +116,8 @@ Evaluation Network::evaluate(Stream& stream, std::span<const float> model, std::
 }
 
 void Network::check_call(const Stream& stream, std::span<const float> model) const {
-  GOSSAMER_CHECK(stream.kind() == memory_, "a task works where it was made to");
-  GOSSAMER_CHECK(model.size() == layout_.size(), "the model has the size of the layout");
+  GOSSAMER_CHECK(stream.kind() == memory_, "the stream must use the task's device");
+  GOSSAMER_CHECK(model.size() == layout_.size(), "the model size must match the layout");
 }
 
 namespace {
@@ -141,7 +142,7 @@ class HostNetwork final : public Network {
     AlignedBuffer<float> grad;       // batch x out, d loss / d (output before ReLU)
   };
 
-  // A single layer reads sparse samples as they are; mlp needs them in input_.
+  // Single-layer models read sparse samples directly; the MLP densifies them into input_.
   bool stays_sparse(const Dataset& data) const { return data.sparse() && !mlp_; }
 
   void prepare(std::size_t l, std::span<const float> model) override {
@@ -162,7 +163,7 @@ class HostNetwork final : public Network {
     for (std::size_t r = 0; r < rows; ++r) data.gather(samples_[r], input_.data() + r * data.features);
   }
 
-  // Dense and sparse samples are summed in the same order, so that both give the same bits.
+  // Dense and sparse inputs use the same summation order, so their results are bitwise identical.
   void forward(std::size_t l, const Dataset& data, std::span<const float> model, std::size_t rows) override {
     Layer& layer = layers_[l];
     float* to = layer.output.data();
@@ -178,7 +179,7 @@ class HostNetwork final : public Network {
                    to, layer.out);
     if (l + 1 == layers_.size()) return;
     for (std::size_t i = 0; i < rows * layer.out; ++i)
-      to[i] = to[i] < 0 ? 0 : to[i];  // keeps NaN, so that it shows in the loss
+      to[i] = to[i] < 0 ? 0 : to[i];  // propagates NaN to the loss
   }
 
   void lose(const Dataset& from, std::size_t rows, float scale) override {

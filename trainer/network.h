@@ -1,5 +1,5 @@
-// What networks have in common, wherever they compute: dense layers with ReLU between them (mlp), or a single
-// layer (least squares and logistic regression). Internal to trainer/.
+// Device-independent base class for the MLP (dense layers with ReLU) and for single-layer models (linear and
+// logistic regression). Internal to trainer/.
 #pragma once
 
 #include <cstdint>
@@ -33,19 +33,19 @@ class Network : public Task {
 
   Network(TaskArguments parts, MemoryKind memory);
 
-  // Fetches the samples in samples_[0, rows), the input of the first layer.
+  // Gathers samples_[0, rows) as the input of the first layer.
   virtual void fetch(const Dataset& data, std::size_t rows) = 0;
-  // Before the calls below, once for each model.
+  // Precomputes data for layer l. Called once per set of weights, before forward().
   virtual void prepare(std::size_t /*l*/, std::span<const float> /*model*/) {}
-  // Computes the output of layer l from that of the layer below. The last output are the scores.
+  // Forward pass of layer l. The last layer outputs the scores (logits).
   virtual void forward(std::size_t l, const Dataset& data, std::span<const float> model,
                        std::size_t rows) = 0;
-  // Computes their loss, and `scale` times its slope if that is not 0.
+  // Computes the loss and, unless `scale` is 0, its gradient with respect to the scores times `scale`.
   virtual void lose(const Dataset& data, std::size_t rows, float scale) = 0;
-  // Computes the gradient of layer l and the slope of the layer below from the slope of layer l.
+  // Backward pass of layer l: computes the gradients of its parameters and of its input.
   virtual void backward(std::size_t l, std::size_t rows, std::span<const float> model,
                         std::span<float> gradient) = 0;
-  // The result of lose().
+  // Returns the result of compute_loss().
   virtual BatchLoss lost(std::size_t rows) = 0;
   virtual double penalty_of(std::span<const float> weight) = 0;
 
@@ -55,12 +55,12 @@ class Network : public Task {
 
   const std::string name_;
   const bool mlp_;
-  const bool torch_;  // begins as torch.nn.Linear does
+  const bool torch_;  // use the initialization of torch.nn.Linear
   const double l2_;
   const Split data_;
   std::vector<Shape> shapes_;
-  std::size_t rows_max_ = 0;            // of forward()
-  std::vector<std::uint32_t> samples_;  // the sample of each row
+  std::size_t rows_max_ = 0;            // maximum batch size of forward()
+  std::vector<std::uint32_t> samples_;  // sample index of each row
 
  private:
   void check_call(const Stream& stream, std::span<const float> model) const;

@@ -12,13 +12,13 @@
 namespace gossamer {
 namespace {
 
-// Identifies the optimizer in a checkpoint, so that no optimizer reads the state of another one.
+// Tags the serialized state so that loading it into a different optimizer fails.
 enum class StateKind : std::uint32_t { sgd = 1, adamw = 2 };
 
-// What both optimizers have: buffers with one element per parameter, and the number of steps.
+// Base class that owns the per-parameter state buffers and the step count.
 class Buffered : public Optimizer {
  public:
-  // The kind, the number of parameters, the number of steps, then the buffers.
+  // Format: optimizer tag, parameter count, step count, buffers.
   void save(Writer& writer) const final {
     writer.put(kind_);
     writer.put<std::uint64_t>(count_);
@@ -30,23 +30,22 @@ class Buffered : public Optimizer {
     const auto kind = reader.get<StateKind>();
     const auto count = reader.get<std::uint64_t>();
     const auto steps = reader.get<std::uint64_t>();
-    const Failure early = fail(Errc::corrupt, "optimizer state ends early; the checkpoint is incomplete");
+    const Failure early = fail(Errc::corrupt, "the optimizer state is truncated; the checkpoint is incomplete");
     if (!reader.ok()) return early;
     if (kind != kind_)
       return fail(Errc::invalid_argument,
-                  "the checkpoint was written by another optimizer; set trainer.optimizer to that one, or "
-                  "start afresh");
+                  "the checkpoint was written by a different optimizer; restore the original "
+"trainer.optimizer or start a new run");
     if (count != count_)
       return fail(Errc::invalid_argument,
-                  fmt::format("the checkpoint's optimizer has {} parameters and the model {}; "
-                              "the run file describes another model",
+                  fmt::format("the checkpoint's optimizer has {} parameters but the model has {}; use the original model config",
                               count, count_));
     std::vector<AlignedBuffer<float>> buffers;
     for (const auto& buffer : buffers_) reader.array(buffers.emplace_back(buffer.size()).span());
     if (!reader.ok() && kind_ == StateKind::sgd)
       return fail(Errc::invalid_argument,
-                  "the checkpoint's momentum buffer does not fit: momentum was switched on or "
-                  "off since it was written, or the file is incomplete");
+                  "the checkpoint's momentum buffer has the wrong size: momentum was enabled or "
+"disabled since it was written, or the file is incomplete");
     if (!reader.ok()) return early;
     for (std::size_t i = 0; i < buffers.size(); ++i)
       from_host<float>(stream_, buffers[i].span(), buffers_[i].span());
@@ -64,9 +63,9 @@ class Buffered : public Optimizer {
   void each(Stream& stream, std::size_t offset, std::span<const float> gradient, std::span<float> model,
             const Step step) const {
     GOSSAMER_CHECK(stream.kind() == (stream_ ? stream_->kind() : MemoryKind::host),
-                   "an optimizer works where its buffers lie");
+                   "the stream must use the optimizer's device");
     GOSSAMER_CHECK(gradient.size() == model.size() && offset <= count_ && model.size() <= count_ - offset,
-                   "gradient and model are the same range of the optimizer's parameters");
+                   "gradient and model must cover the same valid parameter range");
     if (stream.kind() == MemoryKind::host)
       for (std::size_t i = 0; i < model.size(); ++i) step(i);
     else
@@ -157,7 +156,7 @@ Result<> validate(const OptimizerOptions& o) {
   // Comparisons are written so that NaN fails them.
   if (o.name != "sgd" && o.name != "adamw")
     return fail(Errc::invalid_argument,
-                fmt::format("optimizer '{}' is not known; known are sgd, adamw", o.name));
+                fmt::format("unknown optimizer '{}'; choose one of: sgd, adamw", o.name));
   if (!(o.learning_rate > 0) || std::isinf(o.learning_rate))
     return out_of_range("learning_rate", o.learning_rate, "finite and above 0");
   if (!(o.weight_decay >= 0) || std::isinf(o.weight_decay))
@@ -167,11 +166,11 @@ Result<> validate(const OptimizerOptions& o) {
   if (o.name == "sgd") {
     if (o.nesterov && o.momentum == 0)
       return fail(Errc::invalid_argument,
-                  "nesterov needs momentum; set momentum (0.9, say) or leave nesterov off");
+                  "nesterov requires momentum; set momentum (for example, 0.9) or disable nesterov");
     return {};
   }
   if (o.momentum != 0 || o.nesterov)
-    return fail(Errc::invalid_argument, "momentum and nesterov belong to sgd; adamw's momentum is beta1");
+    return fail(Errc::invalid_argument, "momentum and nesterov apply only to sgd; use beta1 for adamw");
   if (!(o.beta1 >= 0 && o.beta1 < 1)) return out_of_range("beta1", o.beta1, "in [0, 1)");
   if (!(o.beta2 >= 0 && o.beta2 < 1)) return out_of_range("beta2", o.beta2, "in [0, 1)");
   if (!(o.lr_scale >= 0) || std::isinf(o.lr_scale))
@@ -183,7 +182,7 @@ Result<> validate(const OptimizerOptions& o) {
 Result<> validate(const ScheduleOptions& s) {
   if (s.kind != "constant" && s.kind != "step" && s.kind != "cosine")
     return fail(Errc::invalid_argument,
-                fmt::format("schedule '{}' is not known; known are constant, step, cosine", s.kind));
+                fmt::format("unknown schedule '{}'; choose one of: constant, step, cosine", s.kind));
   if (!(s.warmup_epochs >= 0) || std::isinf(s.warmup_epochs))
     return out_of_range("warmup_epochs", s.warmup_epochs, "finite and at least 0");
   if (!(s.warmup_start >= 0 && s.warmup_start <= 1))
@@ -193,12 +192,12 @@ Result<> validate(const ScheduleOptions& s) {
     return out_of_range("final_fraction", s.final_fraction, "in [0, 1]");
   if (s.kind == "step" && s.milestones.empty())
     return fail(Errc::invalid_argument,
-                "schedule 'step' needs milestones: the epochs at which the rate falls");
+                "schedule 'step' requires milestones, the epochs at which the learning rate decays");
   for (std::size_t i = 0; i < s.milestones.size(); ++i)
     if (!(s.milestones[i] > (i == 0 ? 0 : s.milestones[i - 1])))
       return fail(
           Errc::invalid_argument,
-          fmt::format("milestone {} is {}; milestones must be above 0 and ascend", i + 1, s.milestones[i]));
+          fmt::format("milestone {} is {}; milestones must be positive and strictly increasing", i + 1, s.milestones[i]));
   return {};
 }
 

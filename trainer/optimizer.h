@@ -1,6 +1,6 @@
-// Optimizers, which turn gradients into steps of the model, and schedules of the learning rate.
+// Optimizers and learning-rate schedules.
 //
-// Belongs to one thread.
+// Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -19,14 +19,14 @@ class Optimizer {
  public:
   virtual ~Optimizer() = default;
 
-  // Begins a step with this learning rate.
+  // Starts a step with the given learning rate.
   virtual void begin(double learning_rate) = 0;
-  // model -= learning_rate * direction(gradient, model), for a range of the parameters that begins at
-  // `offset`. In each step, every parameter is applied once; the ranges may come in any order.
+  // Updates the parameter range that starts at `offset`; `gradient` and `model` cover only that range. Each
+  // parameter must be updated exactly once per step, in any order.
   virtual void apply(Stream& stream, std::size_t offset, std::span<const float> gradient,
                      std::span<float> model) = 0;
 
-  // The state that a restart needs (momentum buffers, step count).
+  // Serialize and restore the optimizer state (momentum buffers and step count).
   virtual void save(Writer& writer) const = 0;
   virtual Result<> load(Reader& reader) = 0;
 };
@@ -36,15 +36,14 @@ struct OptimizerOptions {
   double learning_rate = 0.1;  // the peak of the schedule
   double momentum = 0;         // sgd: heavy ball; 0 is plain SGD
   bool nesterov = false;
-  double clip = 0;          // the most that a gradient's norm may be; 0: any.  The caller's business
+  double clip = 0;          // maximum gradient norm, enforced by the caller; 0 disables clipping
   double weight_decay = 0;  // sgd: added to the gradient (L2); adamw: decoupled (Loshchilov and Hutter 2019)
   double beta1 = 0.9, beta2 = 0.999, epsilon = 1e-8;  // adamw
-  // adamw: steps are so many times as long, for gradients of a smaller batch than the model sees.  0: 1, or
-  // what the run chooses.
+  // adamw: learning-rate multiplier that compensates for the small local batch. 0: automatic, or else 1.
   double lr_scale = 0;
 };
 
-// Works on `stream`, which outlives it; null is the host.
+// Creates an optimizer whose state is on the device of `stream` (null: the host). The stream must outlive it.
 Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& options,
                                                   std::size_t parameter_count, Stream* stream = nullptr);
 
@@ -53,16 +52,16 @@ struct ScheduleOptions {
   std::string kind = "constant";  // constant | step | cosine
   double warmup_epochs = 0;       // linear from warmup_start * peak to the peak
   double warmup_start = 0.1;
-  std::vector<double> milestones;  // step: epochs at which the rate is multiplied by `factor`
+  std::vector<double> milestones;  // step: epochs at which the learning rate is multiplied by `factor`
   double factor = 0.1;
-  double final_fraction = 0;  // cosine: where it ends, as a fraction of the peak
+  double final_fraction = 0;  // cosine: final learning rate as a fraction of the peak
 };
 
-// Checks the range of every option. make_optimizer() calls the first one itself.
+// Validate the options. make_optimizer() does this automatically for OptimizerOptions.
 Result<> validate(const OptimizerOptions& options);
 Result<> validate(const ScheduleOptions& schedule);
 
-// `epoch` is fractional: step / steps_per_epoch.  `epochs` is the length of the run.
+// Returns the learning rate at the fractional `epoch` (step / steps_per_epoch) of a run with `epochs` epochs.
 double learning_rate_at(const ScheduleOptions& schedule, double peak, double epoch, double epochs);
 
 }  // namespace gossamer

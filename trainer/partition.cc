@@ -12,7 +12,7 @@ namespace {
 
 using Shards = std::vector<std::vector<std::uint32_t>>;
 
-// Cuts `all` into `parts` nearly equal pieces and appends piece k.
+// Splits `all` into `parts` nearly equal pieces and appends piece k to `to`.
 void append_part(const std::vector<std::uint32_t>& all, std::size_t k, std::size_t parts,
                  std::vector<std::uint32_t>& to) {
   const auto at = [&](std::size_t i) {
@@ -80,7 +80,7 @@ Result<> validate(const PartitionOptions& o) {
   if (o.scheme != "iid" && o.scheme != "by-label" && o.scheme != "dirichlet")
     return fail(
         Errc::invalid_argument,
-        fmt::format("partition scheme '{}' is not known; known are iid, by-label, dirichlet", o.scheme));
+        fmt::format("unknown partition scheme '{}'; choose one of: iid, by-label, dirichlet", o.scheme));
   if (!(o.alpha > 0) || std::isinf(o.alpha))
     return fail(Errc::invalid_argument, fmt::format("alpha is {}; it must be finite and above 0", o.alpha));
   if (o.shards == 0) return fail(Errc::invalid_argument, "shards is 0; every peer needs at least one");
@@ -102,13 +102,13 @@ Result<Shards> partition(const Dataset& data, const PartitionOptions& options, s
             data.samples, peers, options.min_samples));
   if (options.scheme != "iid" && data.classes == 0)
     return fail(Errc::invalid_argument,
-                fmt::format("partition scheme {} divides by class, and {} has none; use iid", options.scheme,
+                fmt::format("partition scheme {} requires class labels, but {} is a regression dataset; use iid", options.scheme,
                             data.name));
   if (options.scheme == "by-label" && options.shards > data.samples / peers)
     return fail(
         Errc::invalid_argument,
         fmt::format(
-            "{} peers with {} shards each make more pieces than the {} training samples; lower shards", peers,
+            "{} peers with {} shards each need more than the {} training samples available; lower shards", peers,
             options.shards, data.samples));
 
   Random random(seed, Purpose::partition);

@@ -1,7 +1,7 @@
-// Divides the training samples among the peers.
+// Partitions the training set across peers.
 //
-// Every sample belongs to exactly one peer. A partition is a pure function of its arguments, so every peer
-// computes the whole partition and takes its own shard.
+// Every sample is assigned to exactly one peer. The result is deterministic, so each peer computes the full
+// partition locally and keeps its own shard.
 #pragma once
 
 #include <cstddef>
@@ -13,19 +13,19 @@
 
 namespace gossamer {
 
-// Checks the range of the options; needs no data.
+// Validates the options that do not depend on the data.
 Result<> validate(const PartitionOptions& options);
 
-// The sample indices of each peer, ascending.
+// Returns the sorted sample indices of each peer.
 //
-//   iid        a shuffled set cut into pieces whose sizes differ by at most one
-//   by-label   the set sorted by label (shuffled within a label), cut into peers * shards pieces, which are
-//              dealt at random (McMahan et al. 2017): each peer sees about `shards` classes
-//   dirichlet  each class is divided by proportions drawn from Dirichlet(alpha) (Hsu et al. 2019)
+//   iid        shuffles the data and splits it into shards whose sizes differ by at most one
+//   by-label   sorts by label (shuffled within a label), splits into peers * shards pieces and assigns
+//              them randomly, so each peer sees about `shards` classes (McMahan et al. 2017)
+//   dirichlet  splits each class by proportions drawn from Dirichlet(alpha) (Hsu et al. 2019)
 //
-// Every peer gets at least min_samples samples: while a peer has fewer, the peer with the most samples gives
-// it one. Errors: invalid_argument if there are fewer than peers * min_samples samples, or if the scheme
-// needs classes and the set has none.
+// Samples are then moved from the largest shard until every peer has at least min_samples.
+// Errors: invalid_argument if there are fewer than peers * min_samples samples, or if a class-based scheme is
+// used with a regression dataset.
 Result<std::vector<std::vector<std::uint32_t>>> partition(const Dataset& data,
                                                           const PartitionOptions& options, std::size_t peers,
                                                           std::uint64_t seed);

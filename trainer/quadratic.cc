@@ -15,7 +15,7 @@
 namespace gossamer {
 namespace {
 
-// Each use of random numbers has a key of its own.
+// Selects an independent random stream.
 enum class Draw : std::uint64_t { reflection = 1, shared_centre = 2, own_centre = 3, noise = 4 };
 
 Random draws(std::uint64_t seed, Draw draw, std::uint64_t a = 0, std::uint64_t b = 0) {
@@ -72,17 +72,17 @@ class Quadratic final : public QuadraticTask {
   std::span<const float> local_optimum() const override { return own_rounded_; }
 
   void initialise(std::uint64_t, std::span<float> model) const override {
-    GOSSAMER_CHECK(model.size() == layout_.size(), "the model has the size of the layout");
+    GOSSAMER_CHECK(model.size() == layout_.size(), "the model size must match the layout");
     std::fill(model.begin(), model.end(), 0.0f);
   }
 
-  // The noise of a batch is a random linear term in f_i, so the gradient stays that of the loss.
+  // Gradient noise is modelled as a random linear term in f_i, so the gradient is consistent with the loss.
   double loss_and_gradient(Stream& stream, std::span<const float> model, std::uint64_t step,
                            std::span<float> gradient, StepObserver* observer) override {
     check_call(stream, model);
     if (observer != nullptr)
       for (const Tensor& tensor : layout_.tensors()) observer->needs(tensor.offset, tensor.count);
-    GOSSAMER_CHECK(gradient.size() == layout_.size(), "the gradient has the size of the layout");
+    GOSSAMER_CHECK(gradient.size() == layout_.size(), "the gradient size must match the layout");
     double loss = value(model, own_);  // leaves A (x - c) in scratch_
     if (noise_ == 0) {
       for (std::size_t k = 0; k < gradient.size(); ++k) gradient[k] = static_cast<float>(scratch_[k]);
@@ -100,7 +100,7 @@ class Quadratic final : public QuadraticTask {
     return loss;
   }
 
-  // The loss is the average function minus its minimum. There is no test set, so `samples` is 0.
+  // Reports the suboptimality of the global objective. There is no test set, so `samples` is 0.
   Evaluation evaluate(Stream& stream, std::span<const float> model, std::uint64_t) override {
     check_call(stream, model);
     return {value(model, mean_), std::numeric_limits<double>::quiet_NaN(), 0};
@@ -108,8 +108,8 @@ class Quadratic final : public QuadraticTask {
 
  private:
   void check_call(const Stream& stream, std::span<const float> model) const {
-    GOSSAMER_CHECK(stream.kind() == MemoryKind::host, "this task works on host memory");
-    GOSSAMER_CHECK(model.size() == layout_.size(), "the model has the size of the layout");
+    GOSSAMER_CHECK(stream.kind() == MemoryKind::host, "the quadratic task requires a host stream");
+    GOSSAMER_CHECK(model.size() == layout_.size(), "the model size must match the layout");
   }
 
   void reflect() {
@@ -118,7 +118,7 @@ class Quadratic final : public QuadraticTask {
     for (std::size_t k = 0; k < scratch_.size(); ++k) scratch_[k] -= 2 * along * reflection_[k];
   }
 
-  // 1/2 (x - c)^T A (x - c), with A (x - c) in scratch_.
+  // Returns 1/2 (x - c)^T A (x - c) and stores A (x - c) in scratch_.
   double value(std::span<const float> x, const std::vector<double>& centre) {
     for (std::size_t k = 0; k < x.size(); ++k) scratch_[k] = static_cast<double>(x[k]) - centre[k];
     reflect();
@@ -133,7 +133,7 @@ class Quadratic final : public QuadraticTask {
 
   std::size_t batch_size_;
   std::uint64_t steps_per_epoch_;
-  double noise_;  // of a batch
+  double noise_;  // standard deviation per batch
   PeerId peer_;
   std::uint64_t seed_;
   Layout layout_;
@@ -147,7 +147,7 @@ Result<std::unique_ptr<QuadraticTask>> make_quadratic(const TaskOptions& options
                                                       PeerId peer, std::size_t peers, std::uint64_t seed) {
   GOSSAMER_TRY(validate(options));
   if (batch_size == 0) return fail(Errc::invalid_argument, "batch_size is 0; it must be at least 1");
-  GOSSAMER_CHECK(peer < peers, "the peer is one of the peers");
+  GOSSAMER_CHECK(peer < peers, "rank out of range");
   return std::make_unique<Quadratic>(options, batch_size, peer, peers, seed);
 }
 

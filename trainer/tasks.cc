@@ -11,11 +11,11 @@ namespace {
 
 Failure invalid_task(std::string message) { return fail(Errc::invalid_argument, std::move(message)); }
 
-// Checks that the task can learn from this data.
+// Checks that the dataset is compatible with the task.
 Result<> check_data(const TaskOptions& options, const Split& data) {
   if (!data.train || !data.test)
     return invalid_task(fmt::format(
-        "task {} learns from data, and none is named; set data.format and its files", options.kind));
+        "task {} requires a dataset; set data.format and the data files", options.kind));
   const Dataset &train = *data.train, &test = *data.test;
   if (train.features != test.features || train.classes != test.classes)
     return invalid_task(
@@ -24,13 +24,13 @@ Result<> check_data(const TaskOptions& options, const Split& data) {
     return invalid_task(fmt::format("{} has no samples", train.name));
   if (options.kind == "linear" && train.classes != 0)
     return invalid_task(
-        fmt::format("task linear predicts values, and {} has classes; set data.regression: true, or use "
-                    "logistic or mlp",
+        fmt::format("task linear is a regression task, but {} has class labels; set data.regression: true, "
+"or use logistic or mlp",
                     train.name));
   if (options.kind != "linear" && train.classes == 0)
     return invalid_task(
-        fmt::format("task {} tells classes apart, and {} has values to predict; use linear, or set "
-                    "data.regression: false",
+        fmt::format("task {} is a classification task, but {} has regression targets; use linear, or set "
+"data.regression: false",
                     options.kind, train.name));
   return {};
 }
@@ -40,23 +40,23 @@ Result<> check_data(const TaskOptions& options, const Split& data) {
 Result<> validate(const TaskOptions& o) {
   if (o.kind != "quadratic" && o.kind != "linear" && o.kind != "logistic" && o.kind != "mlp")
     return invalid_task(
-        fmt::format("task '{}' is not known; known are quadratic, linear, logistic, mlp", o.kind));
+        fmt::format("unknown task '{}'; choose one of: quadratic, linear, logistic, mlp", o.kind));
   if (!(o.l2 >= 0) || std::isinf(o.l2))
     return invalid_task(fmt::format("l2 is {}; it must be finite and at least 0", o.l2));
-  constexpr std::size_t kWidthMax = 1 << 20;  // a larger width is surely a mistake
+  constexpr std::size_t kWidthMax = 1 << 20;  // sanity limit
   for (const std::size_t width : o.hidden)
     if (width == 0 || width > kWidthMax)
       return invalid_task(
-          fmt::format("a hidden layer of width {}; widths go from 1 to {}", width, kWidthMax));
+          fmt::format("invalid hidden layer width {}; it must be in [1, {}]", width, kWidthMax));
   if (o.init != "he" && o.init != "torch")
-    return invalid_task(fmt::format("init '{}' is not known; known are he, torch", o.init));
+    return invalid_task(fmt::format("unknown init '{}'; choose one of: he, torch", o.init));
   if (o.dimension == 0) return invalid_task("dimension is 0; it must be at least 1");
   if (o.tensors == 0 || o.tensors > o.dimension)
     return invalid_task(
-        fmt::format("tensors is {}; it must be in [1, {}], the dimension", o.tensors, o.dimension));
+        fmt::format("tensors is {}; it must be between 1 and the dimension ({})", o.tensors, o.dimension));
   if (!(o.condition >= 1) || std::isinf(o.condition))
     return invalid_task(fmt::format(
-        "condition is {}; the largest eigenvalue over the smallest is finite and at least 1", o.condition));
+        "condition is {}; it must be finite and at least 1", o.condition));
   if (!(o.heterogeneity >= 0) || std::isinf(o.heterogeneity))
     return invalid_task(
         fmt::format("heterogeneity is {}; it must be finite and at least 0", o.heterogeneity));
@@ -74,14 +74,14 @@ Result<std::unique_ptr<Task>> make_task(const TaskOptions& options, const Split&
   GOSSAMER_TRY(validate(options));
   if (device && !needs_data(options))
     return fail(Errc::unsupported,
-                fmt::format("task {} is computed by the CPU; set trainer.device: cpu", options.kind));
+                fmt::format("task {} runs only on the CPU; set trainer.device: cpu", options.kind));
   if (!needs_data(options)) return make_quadratic(options, batch_size, peer, peers, seed);
   if (batch_size == 0) return invalid_task("batch_size is 0; it must be at least 1");
-  GOSSAMER_CHECK(peer < peers, "the peer is one of the peers");
+  GOSSAMER_CHECK(peer < peers, "rank out of range");
   GOSSAMER_TRY(check_data(options, data));
   if (shard.empty()) return invalid_task(fmt::format("peer {} has no samples", peer));
   for (const std::uint32_t i : shard)
-    GOSSAMER_CHECK(i < data.train->samples, "a shard holds indices of training samples");
+    GOSSAMER_CHECK(i < data.train->samples, "sample index out of range");
   TaskArguments parts{options, data, std::move(shard), batch_size, peer, seed};
   if (device) return make_network(std::move(parts), *device);
   return make_network(std::move(parts));

@@ -30,44 +30,44 @@ struct TaskOptions {
 
   std::vector<std::size_t> hidden = {128, 64};  // mlp: widths of the hidden layers
 
-  // linear, logistic, mlp: where training begins.
-  // he     mlp: normal weights of variance 2 / inputs (He et al. 2015), biases 0; the others, convex: 0
-  // torch  uniform in +-1 / sqrt(inputs), weights and biases: torch.nn.Linear's default
+  // Weight initialization for linear, logistic and mlp:
+  //   he     mlp: normal weights with variance 2 / fan_in (He et al. 2015) and zero biases; others: zeros
+  //   torch  weights and biases uniform in +-1 / sqrt(fan_in), as in torch.nn.Linear
   std::string init = "he";
 
   std::size_t dimension = 100;  // quadratic: length of x
-  std::size_t tensors = 1;      // quadratic: number of tensors, of about equal size, that form x
-  double condition = 10;        // quadratic: A's eigenvalues run from 1/condition to 1, evenly in log scale
+  std::size_t tensors = 1;      // quadratic: number of roughly equal tensors that x is split into
+  double condition = 10;        // quadratic: A's eigenvalues are log-spaced in [1/condition, 1]
   double heterogeneity = 1;     // quadratic: standard deviation of c_i between peers; 0: all are equal
   double noise = 0;             // quadratic: standard deviation of one sample's gradient, per coordinate
-  std::uint64_t steps_per_epoch = 100;  // quadratic: steps that count as an epoch
+  std::uint64_t steps_per_epoch = 100;  // quadratic: nominal epoch length
 };
 
-// Checks the range of the options; needs no data.
+// Validates the options that do not depend on the data.
 Result<> validate(const TaskOptions& options);
 
-// Whether this kind of task reads a data set.
+// Returns whether the task requires a dataset.
 bool needs_data(const TaskOptions& options);
 
-// Makes the task of one peer.
+// Creates the task for one peer.
 //
-// `shard` holds the indices of the peer's samples in *data.train (trainer/partition.h), each once. If
-// needs_data() is false, `data` and `shard` are ignored. If the shard is smaller than batch_size, every batch
-// is the whole shard. `peer` and `seed` decide the order of the batches. With a `device`, which outlives the
-// task, models and gradients lie in its memory, and so do copies of the data. Errors: unsupported if the
-// device cannot compute the task.
+// `shard` holds the distinct indices of the peer's samples in *data.train (trainer/partition.h). `data` and
+// `shard` are ignored unless needs_data(). If the shard is smaller than batch_size, every batch is the whole
+// shard. `peer` and `seed` determine the batch order. If `device` is set, it must outlive the task; the
+// dataset is copied to it, and models and gradients must be in its memory.
+// Errors: invalid_argument for invalid options or data; unsupported if the task cannot run on the device.
 Result<std::unique_ptr<Task>> make_task(const TaskOptions& options, const Split& data,
                                         std::vector<std::uint32_t> shard, std::size_t batch_size, PeerId peer,
                                         std::size_t peers, std::uint64_t seed,
                                         DeviceStream* device = nullptr);
 
-// The quadratic task, whose optimum is known. evaluate() gives the average function minus its minimum, so 0
-// is perfect.
+// A synthetic task with a known optimum. evaluate() returns the suboptimality f(x) - f*, where f is the
+// average of all peers' objectives.
 class QuadraticTask : public Task {
  public:
-  // argmin of the average of all peers' functions.
+  // Minimizer of the global objective.
   virtual std::span<const float> optimum() const = 0;
-  // argmin of this peer's own function, c_i.
+  // Minimizer of this peer's local objective, c_i.
   virtual std::span<const float> local_optimum() const = 0;
 };
 

@@ -18,7 +18,7 @@ Trainer::Trainer(Task& task, Optimizer& optimizer, OptimizerOptions options, Sch
       stream_(stream),
       model_(model),
       gradient_(&stream, task.layout().size()) {
-  GOSSAMER_CHECK(model.size() == task.layout().size(), "the model has the size of the task's layout");
+  GOSSAMER_CHECK(model.size() == task.layout().size(), "the model size must match the layout");
 }
 
 double Trainer::compute_gradient(StepObserver* observer) {
@@ -37,7 +37,7 @@ void Trainer::apply_gradient() {
 }
 
 void Trainer::apply_gradient(std::size_t offset, std::size_t count) {
-  GOSSAMER_CHECK(pending_, "a gradient is computed before it is applied");
+  GOSSAMER_CHECK(pending_, "compute_gradient() must be called first");
   if (applied_ == 0 && !ahead_) optimizer_.begin(learning_rate());
   optimizer_.apply(stream_, offset, gradient_.span().subspan(offset, count), model_.subspan(offset, count));
   applied_ += count;
@@ -47,14 +47,14 @@ void Trainer::apply_gradient(std::size_t offset, std::size_t count) {
 }
 
 void Trainer::defer_update() {
-  GOSSAMER_CHECK(pending_ && applied_ == 0, "a gradient waits to be applied");
+  GOSSAMER_CHECK(pending_ && applied_ == 0, "defer_update() requires an unapplied gradient");
   optimizer_.begin(learning_rate());
   ahead_ = true;
   ++step_;
 }
 
 void Trainer::finish_step() {
-  GOSSAMER_CHECK(pending_ && applied_ == model_.size(), "every element of a gradient is applied once");
+  GOSSAMER_CHECK(pending_ && applied_ == model_.size(), "every gradient element must be applied exactly once");
   ++step_;
   pending_ = false;
   applied_ = 0;
@@ -66,14 +66,14 @@ double Trainer::learning_rate() const {
 }
 
 void Trainer::save(Writer& writer) const {
-  GOSSAMER_CHECK(can_save(), "a trainer is saved between two steps");
+  GOSSAMER_CHECK(can_save(), "cannot save during an update");
   writer.put(step_);
   optimizer_.save(writer);
 }
 
 Result<> Trainer::load(Reader& reader) {
   const auto step = reader.get<std::uint64_t>();
-  if (!reader.ok()) return fail(Errc::corrupt, "trainer state ends early; the checkpoint is incomplete");
+  if (!reader.ok()) return fail(Errc::corrupt, "the trainer state is truncated; the checkpoint is incomplete");
   GOSSAMER_TRY(optimizer_.load(reader));
   step_ = step;
   pending_ = false;

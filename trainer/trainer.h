@@ -1,9 +1,9 @@
-// Local training: moves one flat model vector step by step.
+// Local training steps on a flat model vector.
 //
-// The caller may change the gradient before the optimizer uses it, and the model between two steps. A Trainer
-// itself does not communicate.
+// A Trainer does not communicate. The caller may modify the gradient before the optimizer step, and the model
+// between steps.
 //
-// Belongs to one thread.
+// Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -18,43 +18,42 @@ namespace gossamer {
 
 class Trainer {
  public:
-  // All references and the memory of `model` (task.layout().size() floats) must outlive the Trainer. `epochs`
-  // is the length of the run, for the learning-rate schedule. All trainers of a run get the same
-  // `steps_per_epoch`, so that they have the same learning rate at the same step. 0 takes the task's own
-  // value, which depends on its shard.
+  // All references and `model` (task.layout().size() floats) must outlive the Trainer. `epochs` is the length
+  // of the learning-rate schedule. Pass the same `steps_per_epoch` on all peers to keep their learning rates
+  // equal; 0 uses the task's value, which depends on the shard size.
   Trainer(Task& task, Optimizer& optimizer, OptimizerOptions options, ScheduleOptions schedule, double epochs,
           Stream& stream, std::span<float> model, double steps_per_epoch = 0);
 
-  // The first half of a step: returns the loss of the model and leaves its gradient in gradient().
+  // Runs the forward and backward passes. Returns the loss and stores the gradient in gradient().
   double compute_gradient(StepObserver* observer = nullptr);
-  // Instead of the first half: a step with a gradient of zero.
+  // Alternative to compute_gradient() that starts a step with a zero gradient.
   void zero_gradient();
-  // Between the halves, the caller may replace the gradient, for example by an average.
+  // May be modified before apply_gradient(), for example to average it across peers.
   std::span<float> gradient() { return gradient_.span(); }
-  // The second half: the optimizer moves the model. REQUIRES: compute_gradient() was called.
+  // Runs the optimizer and finishes the step. REQUIRES: compute_gradient() or zero_gradient() was called.
   void apply_gradient();
-  // The second half range by range, each as soon as its gradient is final (StepObserver). When all ranges are
-  // applied, finish_step() ends the step.
+  // Runs the optimizer on one range as soon as its gradient is final (StepObserver::ready). Call
+  // finish_step() after the last range.
   void apply_gradient(std::size_t offset, std::size_t count);
   void finish_step();
-  // Ends the step before any range is applied. That is left to the forward pass of the next step, which
-  // applies each range before it is needed (StepObserver).
+  // Finishes the step without updating the model. The caller must then apply each range during the next
+  // forward pass, before it is read (StepObserver::needs).
   void defer_update();
 
   std::span<float> model() { return model_; }
-  // Continues with a model at another place in memory. REQUIRES: no step is open.
+  // Switches to a different model buffer. REQUIRES: no step is in progress.
   void set_model(std::span<float> model) { model_ = model; }
-  std::uint64_t steps() const { return step_; }  // finished
-  double learning_rate() const;                  // of the current or the next step
-  // Another length of the run, if it was not known before.
+  std::uint64_t steps() const { return step_; }  // number of completed steps
+  double learning_rate() const;  // for the current or next step
+  // Updates the schedule length, for runs whose length is not known in advance.
   void set_epochs(double epochs) { epochs_ = epochs; }
 
-  // Continues at this step: a peer that joins late begins at the step of the others.
+  // Sets the step count, for example so that a late-joining peer matches the others.
   void set_step(std::uint64_t step) { step_ = step; }
 
   // Saves and loads the step count and the optimizer's state, but not the model. REQUIRES: can_save().
   void save(Writer& writer) const;
-  // A gradient that was computed, but not applied, has changed nothing yet.
+  // False while an update is partially applied or deferred. Computing a gradient alone changes no state.
   bool can_save() const { return applied_ == 0 && !ahead_; }
   Result<> load(Reader& reader);
 
@@ -69,9 +68,9 @@ class Trainer {
   std::span<float> model_;
   Buffer<float> gradient_;
   std::uint64_t step_ = 0;
-  bool pending_ = false;     // a gradient waits to be applied
-  std::size_t applied_ = 0;  // elements of the gradient that are applied
-  bool ahead_ = false;       // that gradient is the last step's
+  bool pending_ = false;     // a gradient has been computed but not yet applied
+  std::size_t applied_ = 0;  // number of gradient elements applied so far
+  bool ahead_ = false;       // the pending gradient belongs to the previous step
 };
 
 }  // namespace gossamer

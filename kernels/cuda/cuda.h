@@ -1,12 +1,11 @@
-// CUDA devices, and streams on them for the codecs and vector functions of kernels/device/.
+// CUDA device discovery, and CUDA streams for the codecs and vector operations in kernels/device/.
 //
-//     auto stream = make_cuda_stream(0);
-//     if (!stream) return Failure(stream.error());                       // says why there is none
-//     auto codec = make_device_compressor({.codec = CodecId::qsgd});
-//     auto used = (*codec)->encode(**stream, x, layout, seed, payload);  // x and payload: device memory
+//   auto stream = make_cuda_stream(0);
+//   if (!stream) return Failure(stream.error());
+//   auto codec = make_device_compressor({.codec = CodecId::qsgd});
+//   auto size = (*codec)->encode(**stream, x, layout, seed, payload);  // x and payload: device memory
 //
-// In a build without CUDA both functions return an error that says so.  They are thread safe; a stream
-// belongs to one caller.
+// Both functions are thread-safe, but a stream is not. In a build without CUDA they return Errc::unsupported.
 #pragma once
 
 #include <cstddef>
@@ -25,8 +24,7 @@ struct CudaDevice {
   int major = 0, minor = 0;  // compute capability
 };
 
-// At least one device.  Errors: unsupported, with what is missing: the toolkit at build time, the driver or a
-// device.
+// Returns a non-empty list of devices. Errors: unsupported if CUDA support, the driver or a GPU is missing.
 Result<std::vector<CudaDevice>> cuda_devices();
 
 // Errors: unsupported; invalid_argument if there is no such device.

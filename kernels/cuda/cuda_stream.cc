@@ -33,7 +33,7 @@ class CudaStream final : public DeviceStream {
     note(cudaEventCreateWithFlags(&mark_, cudaEventDisableTiming), "creating an event");
     note(cudaEventCreate(&begin_), "creating an event");
     note(cudaEventCreate(&end_), "creating an event");
-    note(cudaMallocHost(reinterpret_cast<void**>(&staging_), kStaging), "allocating memory to copy from");
+    note(cudaMallocHost(reinterpret_cast<void**>(&staging_), kStaging), "allocating the pinned staging buffer");
     return verdict();
   }
 
@@ -59,8 +59,8 @@ class CudaStream final : public DeviceStream {
   void upload(const void* host, void* device, std::size_t size) override {
     const Here here(this);
     if (size == 0) return;
-    // Copies go through page-locked memory of this stream.  With pageable memory CUDA may read the caller's
-    // bytes after the call has returned, or wait for the stream first.
+    // Stage the copy through pinned memory. With pageable memory, CUDA may either synchronize the stream or
+    // read the caller's buffer after this call returns.
     if (size > kStaging - staged_) synchronize();
     const bool stages = size <= kStaging;
     std::byte* const from = staging_ + staged_;
@@ -87,8 +87,7 @@ class CudaStream final : public DeviceStream {
     if (size > 0) note(cudaMemsetAsync(device, 0, size, stream_), "clearing memory");
   }
 
-  // Small pieces are kept for reuse, because the whole device waits when the driver allocates or frees
-  // memory.
+  // Small allocations are cached, because cudaMalloc and cudaFree synchronize the whole device.
   Result<std::byte*> allocate(std::size_t size) override {
     const Here here(this);
     size = size <= kSmall ? std::bit_ceil(std::max<std::size_t>(size, 4096)) : size;
@@ -101,9 +100,9 @@ class CudaStream final : public DeviceStream {
     void* memory = nullptr;
     if (const cudaError_t error = cudaMalloc(&memory, size); error == cudaErrorMemoryAllocation) {
       (void)cudaGetLastError();
-      return fail(Errc::unsupported, "CUDA: no " + std::to_string(size) +
+      return fail(Errc::unsupported, "CUDA: failed to allocate " + std::to_string(size) +
                                          " bytes of device memory: " + cudaGetErrorString(error));
-    } else if (error != cudaSuccess) {  // most likely an error of earlier work
+    } else if (error != cudaSuccess) {  // probably an asynchronous error from earlier work
       note(error, "allocating memory");
       return Failure(verdict().error());
     }
@@ -114,14 +113,14 @@ class CudaStream final : public DeviceStream {
     if (const auto small = small_.find(memory); small != small_.end())
       return spare_[small->second].push_back(memory);
     const Here here(this);
-    note(cudaFree(memory), "releasing memory");  // waits for all work
+    note(cudaFree(memory), "releasing memory");  // synchronizes the device
   }
 
   Result<std::byte*> scratch(std::size_t size, unsigned slot) override {
     Scratch& local = scratch_[slot];
     if (size <= local.size && local.memory != nullptr) return local.memory;
     if (local.memory != nullptr) release(std::exchange(local.memory, nullptr));
-    // A quarter more, so that small increases need no new memory.
+    // Over-allocate by 25% so that slightly larger requests do not reallocate.
     GOSSAMER_TRY_ASSIGN(local.memory, allocate(size + size / 4));
     local.size = size + size / 4;
     return local.memory;
@@ -140,7 +139,8 @@ class CudaStream final : public DeviceStream {
   }
 
  private:
-  // Makes the stream's device the current one of this thread, and restores the caller's device at the end.
+  // Makes the stream's device current for the calling thread, and restores the previous device on
+  // destruction.
   class Here {
    public:
     explicit Here(CudaStream* of) {
@@ -149,7 +149,7 @@ class CudaStream final : public DeviceStream {
       if (error == cudaSuccess && current != of->device_ &&
           (error = cudaSetDevice(of->device_)) == cudaSuccess)
         before_ = current;
-      of->note(error, "choosing the device");
+      of->note(error, "selecting the device");
     }
     ~Here() {
       if (before_ >= 0) cudaSetDevice(before_);
@@ -168,13 +168,13 @@ class CudaStream final : public DeviceStream {
   }
 
   void synchronize() {
-    note(cudaStreamSynchronize(stream_), "waiting for work");
+    note(cudaStreamSynchronize(stream_), "synchronizing the stream");
     staged_ = 0;
   }
 
   void note(cudaError_t error, const char* doing) {
     if (error == cudaSuccess) return;
-    (void)cudaGetLastError();  // clears it, so that other code of this thread does not find it
+    (void)cudaGetLastError();  // reset the error so that other CUDA users on this thread do not see it
     if (error_ != cudaSuccess) return;
     error_ = error;
     doing_ = doing;
@@ -194,18 +194,18 @@ class CudaStream final : public DeviceStream {
   cudaEvent_t mark_ = nullptr;  // for order()
   cudaEvent_t begin_ = nullptr, end_ = nullptr;
   static constexpr std::size_t kStaging = std::size_t{1} << 20, kStagingStep = 64;
-  std::byte* staging_ = nullptr;  // what upload() copies from
-  std::size_t staged_ = 0;        // bytes of it that are in use since the last synchronize()
+  std::byte* staging_ = nullptr;  // pinned buffer for upload()
+  std::size_t staged_ = 0;        // bytes of staging_ used since the last synchronize()
   struct Scratch {
     std::byte* memory = nullptr;
     std::size_t size = 0;
   } scratch_[kSlots];
   static constexpr std::size_t kSmall = std::size_t{1} << 20;
-  std::map<std::byte*, std::size_t> small_;               // all small pieces, and their sizes
-  std::map<std::size_t, std::vector<std::byte*>> spare_;  // unused small pieces, by size
-  cudaError_t error_ = cudaSuccess;                       // the first one
+  std::map<std::byte*, std::size_t> small_;               // size of every small allocation
+  std::map<std::size_t, std::vector<std::byte*>> spare_;  // free small allocations by size
+  cudaError_t error_ = cudaSuccess;                       // first CUDA error
   const char* doing_ = "";
-  Result<> called_;  // the first error of call()
+  Result<> called_;  // first error returned within call()
 };
 
 }  // namespace
@@ -217,7 +217,7 @@ Result<std::vector<CudaDevice>> cuda_devices() {
     return fail(Errc::unsupported, std::string("no CUDA device: ") + cudaGetErrorString(error));
   }
   if (count == 0)
-    return fail(Errc::unsupported, "no CUDA device: the driver has none (nvidia-smi, CUDA_VISIBLE_DEVICES)");
+    return fail(Errc::unsupported, "no CUDA device found; check nvidia-smi and CUDA_VISIBLE_DEVICES");
   std::vector<CudaDevice> devices;
   for (int d = 0; d < count; ++d) {
     cudaDeviceProp properties{};
@@ -232,7 +232,7 @@ Result<std::unique_ptr<DeviceStream>> make_cuda_stream(int device) {
   GOSSAMER_TRY_ASSIGN(const std::vector<CudaDevice> devices, cuda_devices());
   if (device < 0 || static_cast<std::size_t>(device) >= devices.size())
     return fail(Errc::invalid_argument, "CUDA device " + std::to_string(device) +
-                                            ": there are devices 0 .. " + std::to_string(devices.size() - 1));
+                                            " does not exist; valid indices are 0 to " + std::to_string(devices.size() - 1));
   auto stream = std::make_unique<CudaStream>(device);
   GOSSAMER_TRY(stream->open());
   return stream;

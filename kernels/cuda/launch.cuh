@@ -1,4 +1,4 @@
-// Runs a kernel of kernels/device/ on a CUDA device, with 32 threads for each warp of the kernel.
+// Launches a kernel from kernels/device/ on a CUDA device, with 32 threads per logical warp.
 #pragma once
 
 #include <cuda_runtime_api.h>
@@ -10,7 +10,7 @@
 namespace gossamer::cuda {
 
 inline constexpr unsigned kThreads = 256;
-inline constexpr std::uint64_t kBlocksMax = 0x7fffffff;  // the limit of a grid in x
+inline constexpr std::uint64_t kBlocksMax = 0x7fffffff;  // maximum gridDim.x
 
 template <class Kernel>
 __global__ void __launch_bounds__(kThreads) run(const __grid_constant__ Kernel kernel) {
@@ -33,7 +33,7 @@ cudaError_t start(cudaStream_t stream, const Kernel& kernel) {
   return cudaLaunchKernelEx(&how, run<Kernel>, kernel);
 }
 
-// These have a kernel for each code.  They are in files of their own, so that nvcc compiles them in parallel.
+// These instantiate one kernel per Code. They are defined in separate files so that they compile in parallel.
 cudaError_t start(cudaStream_t stream, const device::EncodeWork& work);
 cudaError_t start(cudaStream_t stream, const device::DecodeWork& work);
 

@@ -1,5 +1,5 @@
-// Launches all kinds of work.  Errors are returned and not read from cudaGetLastError(), which may hold an
-// error of another library.
+// Launches any device::Work. Returns the launch status directly, because cudaGetLastError() may hold an error
+// from another library.
 #pragma once
 
 #include <cuda_runtime_api.h>

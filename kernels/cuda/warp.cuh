@@ -1,4 +1,4 @@
-// The Warp of a GPU.  Its interface is described in kernels/device/warp.h.
+// CUDA implementation of the Warp interface (kernels/device/warp.h).
 #pragma once
 
 #include <cstdint>
@@ -38,7 +38,7 @@ class Warp {
     return most;
 #endif
   }
-  // Both lanes of a pair add, each its own value first.  The bits are the same, because a + b is b + a.
+  // Butterfly reduction. Addition is commutative, so all lanes get a bitwise identical result.
   template <class F>
   __device__ auto sum(F f) -> decltype(f(0u)) {
     auto total = f(lane());

@@ -1,4 +1,4 @@
-// What all device codecs share.
+// Base class and helpers for device codecs.
 #pragma once
 
 #include <algorithm>
@@ -13,7 +13,7 @@
 
 namespace gossamer::device {
 
-// The functions that touch no element are those of the host's codec with the same options.
+// Delegates metadata queries to a host codec with the same options.
 class DeviceCodec : public Compressor {
  public:
   std::string_view name() const final { return host_->name(); }
@@ -25,8 +25,8 @@ class DeviceCodec : public Compressor {
  protected:
   explicit DeviceCodec(std::unique_ptr<Compressor> host) : host_(std::move(host)) {}
 
-  // The errors for data that the device has refused.  The data is copied to the host and tried there, so that
-  // both report the same.
+  // Build the error for data that a kernel rejected. They repeat the operation on a host copy of the data, so
+  // that host and device codecs report the same message.
   Failure rejected_vector(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
                          std::uint64_t seed) const;
   Failure rejected_payload(DeviceStream& stream, std::span<const WeightedPayload> payloads,
@@ -38,8 +38,8 @@ class DeviceCodec : public Compressor {
   const std::unique_ptr<Compressor> host_;
 };
 
-// The factories behind make_device_compressor(), which checks the options.  `host` is the host's codec with
-// the same options.
+// Factories used by make_device_compressor(), which validates the options. `host` is the equivalent host
+// codec.
 std::unique_ptr<Compressor> make_tile_codec(const CompressionOptions& options,
                                             std::unique_ptr<Compressor> host);
 std::unique_ptr<Compressor> make_sparse_codec(const CompressionOptions& options,
@@ -50,12 +50,12 @@ std::unique_ptr<Compressor> make_low_rank_codec(const CompressionOptions& option
 // REQUIRES: stream.kind() == MemoryKind::cuda.
 inline DeviceStream& stream_of(Stream& stream) { return static_cast<DeviceStream&>(stream); }
 
-// The chunk table whose entries are in `there`.
+// Returns a view of `chunks`, whose entries have been uploaded to `device_ptr`.
 inline Chunks on_device(const ChunkTable& chunks, const Chunk* there) {
   return {there, static_cast<std::uint32_t>(chunks.chunks().size()), chunks.tiles(), chunks.parts()};
 }
 
-// Waits for the device and returns what the kernels reported in `there`.
+// Synchronizes the stream and returns the status that the kernels wrote to `device_ptr`.
 inline Result<Status> status_of(DeviceStream& stream, const Status* there) {
   Status status;
   stream.download(there, &status, sizeof status);
@@ -63,8 +63,8 @@ inline Result<Status> status_of(DeviceStream& stream, const Status* there) {
   return status;
 }
 
-// Launches `work` for up to kPayloadsOfPass payloads at a time.  from(p) is the address of payload p on the
-// device.  Without payloads there is one launch, in which assign and difference write zeros.
+// Launches `work` on batches of up to kPayloadsPerPass payloads. from(p) is the device address of payload p.
+// Launches once even if there are no payloads, so that assign and difference write zeros.
 template <class Work, class From>
 void launch_passes(DeviceStream& stream, Work work, const DecodeInto& into,
                    std::span<const WeightedPayload> payloads, const From& from) {

@@ -20,7 +20,7 @@ Failure DeviceCodec::rejected_vector(DeviceStream& stream, const EncodeInput& in
   const auto used = host_->encode_from(here, {input.source, x, memory, seen}, layout, seed, encoded);
   if (!used) return Failure(used.error());
   return fail(Errc::diverged,
-              fmt::format("{}: the device found what it cannot encode, which is no longer there", name()));
+              fmt::format("{}: the input contained a non-finite or oversized value and changed during encoding", name()));
 }
 
 Failure DeviceCodec::rejected_payload(DeviceStream& stream, std::span<const WeightedPayload> payloads,
@@ -34,7 +34,7 @@ Failure DeviceCodec::rejected_payload(DeviceStream& stream, std::span<const Weig
     if (const auto done = host_->add_decoded(here, bytes, layout, 0, aside); !done)
       return Failure(done.error());
   }
-  return fail(Errc::corrupt, fmt::format("{} payload: it changed while it was read", name()));
+  return fail(Errc::corrupt, fmt::format("{} payload was modified during decoding", name()));
 }
 
 }  // namespace device

@@ -1,8 +1,8 @@
-// The codecs of kernels/compressor.h for vectors and payloads in device memory.
+// Codecs for vectors and payloads in device memory.
 //
-// The interface and the bytes are those of the host's codecs, but every span is device memory and the stream
-// must be a DeviceStream (checked).  Most calls wait for the device once.  Sparse codecs wait up to three
-// times, because the host needs sizes that only the device knows.
+// The interface (kernels/compressor.h) and the payload format are the same as on the host, but all spans
+// refer to device memory and the stream must be a DeviceStream. Most calls synchronize once. Sparse codecs
+// synchronize up to three times, because the host needs sizes that are computed on the device.
 #pragma once
 
 #include <memory>
@@ -11,7 +11,7 @@
 
 namespace gossamer {
 
-// Errors: invalid_argument, as make_compressor().
+// Errors: invalid_argument, as for make_compressor().
 Result<std::unique_ptr<Compressor>> make_device_compressor(const CompressionOptions& options);
 
 }  // namespace gossamer

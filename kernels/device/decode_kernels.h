@@ -1,4 +1,4 @@
-// Decoding on a device: several payloads in one pass, and the checks before it.
+// Device kernels that validate dense payloads and decode several of them in one pass.
 #pragma once
 
 #include <cstddef>
@@ -9,7 +9,7 @@
 
 namespace gossamer::device {
 
-// DecodeInto (kernels/compressor.h) for device kernels, with the weights of the payloads of one pass.
+// Device-side form of DecodeInto (kernels/compressor.h), with the payload weights for one pass.
 struct DecodePass {
   DecodeTo target = DecodeTo::add;
   const float* local = nullptr;
@@ -17,19 +17,18 @@ struct DecodePass {
   float* sum = nullptr;
   double* wide = nullptr;
   double wide_weight = 1;
-  bool goes_on = false;  // an earlier pass has begun the sum in `out`
+  bool goes_on = false;  // `out` holds the partial sum from an earlier pass
   unsigned payloads = 0;
   float weights[kPayloadsOfPass] = {};
 
   GOSSAMER_HD bool uses_own() const { return target == DecodeTo::difference || target == DecodeTo::replica; }
   GOSSAMER_HD bool begins_with_out() const { return target == DecodeTo::add || goes_on; }
 
-  // The term that payload p adds to an element of `out` for add, assign and difference. q is its decoded
-  // value.
+  // Returns the contribution of payload p, with decoded value q, for targets add, assign and difference.
   GOSSAMER_HD float term(unsigned p, float q, float own_one) const {
     return weights[p] * (target == DecodeTo::difference ? q - own_one : q);
   }
-  // Target follow, which takes one payload.
+  // Applies DecodeTo::replica to one element.
   GOSSAMER_HD void update_replica(float q, float own_one, float* out_one, float* sum_one) const {
     *out_one += q;
     *sum_one += weights[0] * (*out_one - own_one);
@@ -54,7 +53,7 @@ struct Decode {
 
   GOSSAMER_HD std::uint64_t warps() const { return ceil_div(work.chunks.tiles, kTilesOfWarp); }
 
-  // Writes nothing if a payload was refused.
+  // Writes nothing if a payload failed validation.
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     const bool rejected =
@@ -76,14 +75,14 @@ struct Decode {
  private:
   struct Place {
     std::uint64_t first, count;
-    std::uint64_t codes, scale;  // offsets in a payload
+    std::uint64_t codes, scale;  // byte offsets in a payload
   };
 
   GOSSAMER_HD float scale_of(unsigned payload, const Place& at) const {
     return has_scale(kCode) ? load_any<float>(work.from[payload] + at.scale) : 1.0f;
   }
 
-  // The codes of the elements that a lane owns in a whole tile.
+  // Loads the eight codes that belong to `lane` in a full tile.
   GOSSAMER_HD static EightCodes get(const std::byte* tile, unsigned lane) {
     constexpr std::uint32_t kMask = kBits == 32 ? ~0u : (1u << kBits % 32) - 1;
     EightCodes c;
@@ -155,7 +154,7 @@ struct Decode {
     report_not_a_number(warp, most);
   }
 
-  // Reports a NaN or an infinity in the result, if the codec sends plain floats.
+  // Flags a non-finite result. Only needed for the unscaled formats (fp32 and bf16).
   template <class Warp>
   GOSSAMER_HD void report_not_a_number(Warp& warp, std::uint32_t most) const {
     if constexpr (!has_scale(kCode))
@@ -204,15 +203,15 @@ struct Decode {
   }
 };
 
-// Checks all of a payload but its length: the header, the scales, and values that are floats.
+// Validates the header, scales and floating-point values of a payload. The host validates the length.
 struct Check {
   const std::byte* payload = nullptr;
   CodecHeader expected;
   bool has_header = true;
   Code code = Code::f32;
-  std::uint64_t scales = 0;  // how many there are
+  std::uint64_t scales = 0;  // number of scales
   std::uint64_t scales_at = kCodecHeaderSize;
-  std::uint64_t values = 0;  // how many floats (Code::f32, Code::bf16) are checked
+  std::uint64_t values = 0;  // number of fp32 or bf16 values to check
   std::uint64_t values_at = 0;
   Status* status = nullptr;
 

@@ -1,4 +1,4 @@
-// What the low-rank codec and the steps of kernels/low_rank.h share on a device.
+// Device helpers shared by the low-rank codec and the batched operations in kernels/low_rank.h.
 #pragma once
 
 #include <cstdint>
@@ -27,7 +27,7 @@ struct MatrixList {
   }
 };
 
-// Factors that are made orthonormal in the same launch.
+// Factors that are orthonormalized in the same launch.
 struct FactorList {
   std::vector<DeviceFactor> table;
   std::uint64_t parts = 0;
@@ -48,7 +48,8 @@ inline void multiply_transposed(DeviceStream& stream, const Matrices& matrices, 
   stream.launch(FoldBlocks{matrices, rank, sums, body});
 }
 
-// `grams` has room for kPairs numbers per part, `inverses` for kRankOfDevice squared per factor.
+// Scratch sizes: `grams` needs kPairs values per block of kSumChunk rows, and `inverses` needs
+// kMaxDeviceRank^2 values per factor.
 inline void orthonormalise(DeviceStream& stream, const Factors& factors, unsigned rank, float* body,
                            double* grams, double* inverses, Status* status) {
   for (int turn = 0; turn < 2; ++turn) {

@@ -1,6 +1,6 @@
-// The low-rank codec on a device.
+// Device implementation of the low-rank codec.
 //
-// The sequence of steps does not depend on the data, so a call launches all of them and waits once.
+// The launch sequence does not depend on the data, so each call synchronizes only once, at the end.
 #include <algorithm>
 
 #include "base/check.h"
@@ -16,7 +16,7 @@ namespace {
 
 static_assert(kRankOfDevice == kRankMax);
 
-// The device memory for the bodies of payloads.
+// Device scratch memory for payload bodies (see low_rank_kernels.h).
 struct Bodies {
   Bodies(Scratch& all, const LowRankTable& table, const Layout& layout, std::size_t rank, std::size_t count)
       : status(all.zeros<Status>(1)), floats(all.take<float>(count * table.floats())) {
@@ -32,7 +32,7 @@ struct Bodies {
   Slices slices;
 };
 
-// The device memory for power iterations.
+// Device scratch memory for power iteration.
 struct Factoring {
   Factoring(Scratch& all, const LowRankTable& table, std::size_t rank) {
     MatrixList of_tall, of_wide;
@@ -49,11 +49,11 @@ struct Factoring {
     longer = of_longer.on_device(all);
     shorter = of_shorter.on_device(all);
     sums = all.take<float>(blocks);
-    grams = all.take<double>(kPairs * longer.parts);  // the shorter sides have no more parts
+    grams = all.take<double>(kPairs * longer.parts);  // also large enough for the shorter factors
     inverses = all.take<double>(kRankOfDevice * kRankOfDevice * longer.count);
   }
   Matrices tall, wide;
-  Factors longer, shorter;  // on the longer and the shorter sides of the matrices
+  Factors longer, shorter;  // factors along the longer and shorter dimension of each matrix
   float* sums;
   double* grams;
   double* inverses;
@@ -76,9 +76,9 @@ class LowRankCodec final : public DeviceCodec {
   const unsigned rank_;
 };
 
-// Runs the steps of the host's codec for all matrices at once.  Each step computes the factors on the longer
-// sides of all matrices, or those on the shorter sides.  For that, tall matrices are multiplied as they are
-// when wide ones are transposed, and the other way round.
+// Batched version of the host codec's power iteration. Steps alternate between computing the longer and the
+// shorter factor of every matrix, so a step that multiplies tall matrices directly uses the transpose of wide
+// matrices, and vice versa.
 void LowRankCodec::factor(DeviceStream& stream, const Vector& v, const Factoring& with, const Bodies& body,
                           std::uint64_t seed) const {
   if (with.longer.count == 0) return;
@@ -100,7 +100,7 @@ Result<std::size_t> LowRankCodec::encode_vector(Stream& any, const EncodeInput& 
   DeviceStream& stream = stream_of(any);
   const LowRankTable table = format_.table(layout);
   const std::size_t size = format_.size_of(table);
-  GOSSAMER_CHECK(encoded.size() >= size, "less room than capacity()");
+  GOSSAMER_CHECK(encoded.size() >= size, "the output buffer is smaller than capacity()");
 
   const CodecHeader head = format_.header(layout, table);
   stream.upload(&head, encoded.data(), sizeof head);
@@ -148,7 +148,7 @@ Result<> LowRankCodec::decode_payloads(Stream& any, std::span<const WeightedPayl
     GOSSAMER_TRY(check_size(name(), payloads[p].encoded.size(), expected.used));
     stream.launch(
         Check{.payload = payloads[p].encoded.data(), .expected = expected, .status = bodies.status});
-    // Without `writes`, MoveBody only reads the payload.
+    // The const_cast is safe: CopyBody only reads the payload unless `writes` is set.
     stream.launch(MoveBody{.parts = bodies.parts,
                            .body = bodies.floats + p * table.floats(),
                            .payload = const_cast<std::byte*>(payloads[p].encoded.data()),

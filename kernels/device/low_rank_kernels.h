@@ -1,8 +1,8 @@
-// Low-rank factors on a device: the products of kernels/factors.h, in the same order.
+// Device kernels for low-rank factorization, using the summation order defined in kernels/factors.h.
 //
-// One launch handles all matrices of a model.  A *body* holds the floats of a payload behind its header,
-// aligned.  Encoding computes the factors in a body and then copies it to the payload.  Decoding first checks
-// a payload and copies it into a body.
+// Each launch processes all matrices of a model. A *body* is an aligned copy of the floats that follow the
+// payload header. The encoder computes the factors in a body and copies it to the payload; the decoder
+// validates the payload while copying it into a body.
 #pragma once
 
 #include <cstddef>
@@ -17,15 +17,16 @@
 namespace gossamer::device {
 
 inline constexpr unsigned kRankOfDevice = 4;
-inline constexpr unsigned kPairs = kRankOfDevice * (kRankOfDevice + 1) / 2;  // of columns in a Gram matrix
+// distinct entries of a Gram matrix
+inline constexpr unsigned kPairs = kRankOfDevice * (kRankOfDevice + 1) / 2;
 inline constexpr std::uint64_t kFloatsOfWarp = 4 * kTile;
 
-// A matrix in the list that a launch multiplies.
+// One matrix of a batched multiplication. The first_* indices are global across the batch.
 struct DeviceMatrix : LowRankChunk {
-  std::uint64_t first_row = 0;    // number of its first row, counted through all matrices of the list
-  std::uint64_t first_tile = 0;   // its first tile of kFactorRows rows by 32 columns, counted likewise
-  std::uint64_t first_group = 0;  // its first group of 32 columns, counted likewise
-  std::uint64_t sums = 0;  // offset of its sums, ordered by block of rows, column of the factor, column
+  std::uint64_t first_row = 0;
+  std::uint64_t first_tile = 0;   // in tiles of kFactorRows rows by 32 columns
+  std::uint64_t first_group = 0;  // in groups of 32 columns
+  std::uint64_t sums = 0;  // offset of its partial sums, with shape [row blocks, rank, columns]
 };
 struct Matrices {
   const DeviceMatrix* table = nullptr;
@@ -33,11 +34,11 @@ struct Matrices {
   std::uint64_t rows = 0, tiles = 0, groups = 0;
 };
 
-// A factor in the list that a launch makes orthonormal.
+// One factor of a batched orthonormalization.
 struct DeviceFactor {
   std::uint64_t at = 0, height = 0;
-  std::uint64_t first_part = 0;  // its first part of kSumChunk rows, counted through all factors of the list
-  std::uint32_t number = 0;      // position of the tensor in the layout
+  std::uint64_t first_part = 0;  // global index of its first block of kSumChunk rows
+  std::uint32_t number = 0;      // tensor index in the layout
 };
 struct Factors {
   const DeviceFactor* table = nullptr;
@@ -45,7 +46,7 @@ struct Factors {
   std::uint64_t parts = 0;
 };
 
-// The ranges and the chunks of a body.
+// Device-side tables of a body's ranges (Parts) and tensors (Slices).
 struct Parts {
   const LowRankPart* table = nullptr;
   std::uint32_t count = 0;
@@ -57,7 +58,7 @@ struct Slices {
   std::uint64_t elements = 0;
 };
 
-// Draws the random columns that a power iteration begins with.
+// Fills factors with the random starting point of the power iteration.
 struct FirstGuess {
   Factors factors;
   unsigned rank = 0;
@@ -81,7 +82,7 @@ struct FirstGuess {
   }
 };
 
-// left = M right.  A warp computes one row.
+// Computes left = M right, one row per warp.
 struct Times {
   Matrices matrices;
   unsigned rank = 0;
@@ -123,8 +124,7 @@ struct Times {
   }
 };
 
-// Computes what each block of kFactorRows rows adds to right = M^T left.  A warp has 32 columns, a lane one
-// of them.
+// Computes the partial sums of right = M^T left for each block of kFactorRows rows, one column per lane.
 struct TransposedTimes {
   Matrices matrices;
   unsigned rank = 0;
@@ -160,7 +160,7 @@ struct TransposedTimes {
   }
 };
 
-// Adds up the blocks of TransposedTimes.  A lane has one column.
+// Reduces the partial sums from TransposedMatMul, one column per lane.
 struct FoldBlocks {
   Matrices matrices;
   unsigned rank = 0;
@@ -188,12 +188,12 @@ struct FoldBlocks {
   }
 };
 
-// Sums of products of columns for the Gram matrices, for kSumChunk rows at a time.
+// Computes partial Gram matrices for each block of kSumChunk rows.
 struct Gram {
   Factors factors;
   unsigned rank = 0;
   const float* body = nullptr;
-  double* parts = nullptr;  // kPairs for each part
+  double* parts = nullptr;  // kPairs values per block
 
   GOSSAMER_HD std::uint64_t warps() const { return factors.parts; }
 
@@ -220,12 +220,12 @@ struct Gram {
   }
 };
 
-// Computes the matrices that make the columns of each factor orthonormal.
+// Computes the inverse Cholesky factor of each Gram matrix.
 struct Whiten {
   Factors factors;
   unsigned rank = 0;
   const double* parts = nullptr;
-  double* inverses = nullptr;  // kRankOfDevice squared for each factor
+  double* inverses = nullptr;  // kMaxDeviceRank^2 values per factor
   Status* status = nullptr;
 
   GOSSAMER_HD std::uint64_t warps() const { return factors.count; }
@@ -250,7 +250,7 @@ struct Whiten {
   }
 };
 
-// Multiplies the factors by the matrices of Whiten.
+// Orthonormalizes each factor by multiplying it with the result of Whiten.
 struct Rotate {
   Factors factors;
   unsigned rank = 0;
@@ -272,14 +272,14 @@ struct Rotate {
   }
 };
 
-// Copies the body to the payload or, without `writes`, the payload to the body.  Checks each number on the
-// way.  Elements that belong to no factor are read from the vector and go to both.
+// Copies between a body and a payload, range-checking every value. When encoding, tensors that are not
+// factorized are read from the input vector and written to both.
 struct MoveBody {
   Parts parts;
-  bool writes = false;  // to the payload
+  bool writes = false;  // true: body to payload; false: payload to body
   Vector v;
   float* body = nullptr;
-  std::byte* payload = nullptr;  // only read without `writes`
+  std::byte* payload = nullptr;
   Status* status = nullptr;
 
   GOSSAMER_HD std::uint64_t warps() const { return ceil_div(parts.floats, kFloatsOfWarp); }
@@ -307,12 +307,12 @@ struct MoveBody {
   }
 };
 
-// Decodes bodies into the targets of DecodeTo, or updates the memory after encoding.  Writes nothing if
-// anything was refused.
+// Reconstructs vectors from bodies, either to decode them or to update the replica or residual after
+// encoding. Writes nothing if validation failed.
 struct Expand {
   Slices slices;
   unsigned rank = 0;
-  bool keeps_error = false;  // v = own + out; out = v - decoded; sum = decoded; for one body
+  bool keeps_error = false;  // one body only: v = local + out; out = v - decoded; sum = decoded
   DecodePass into;
   const float* from[kPayloadsOfPass] = {};  // the bodies
   const Status* status = nullptr;
@@ -334,8 +334,8 @@ struct Expand {
   }
 
  private:
-  // Offsets of an element's factors in the body.  If elements are sent, `left` is the element and `rows` is
-  // 0.
+  // Offsets of an element's factor entries in the body. For a tensor that is not factorized, `rows` is 0 and
+  // `left` is the offset of the element itself.
   struct Place {
     std::uint64_t left, right, rows, columns;
   };

@@ -1,5 +1,5 @@
-// Memory access of a lane in a device kernel: 16 bytes at once if the address is aligned, else in smaller
-// steps.  On the host, where tests run the kernels, everything is a copy of bytes.
+// Vectorized loads and stores for device kernels: up to 16 bytes per access, with a fallback for unaligned
+// addresses. Host emulation always uses the fallback.
 #pragma once
 
 #include <cstddef>
@@ -19,8 +19,7 @@ struct alignas(4 * kCount) Words {
   std::uint32_t v[kCount];
 };
 
-// The elements of a whole tile that lane t of a warp owns: 4t .. 4t+3 and 128+4t .. 128+4t+3
-// (kernels/draws.h).
+// The elements of a full tile that belong to lane t: [4t, 4t+4) and [128+4t, 128+4t+4). See kernels/draws.h.
 struct Eight {
   float v[8];
 };
@@ -32,7 +31,7 @@ GOSSAMER_HD inline bool aligned(const void* at, std::uintptr_t to) {
   return (reinterpret_cast<std::uintptr_t>(at) & (to - 1)) == 0;
 }
 
-// Loads from any address.  Word is an integer, a float or Words.
+// Loads from a possibly unaligned address. Word is an integer type, float or Words.
 template <class Word>
 GOSSAMER_HD Word load_any(const std::byte* from) {
 #if defined(__CUDA_ARCH__)
@@ -54,14 +53,14 @@ GOSSAMER_HD void store_any(const Word& word, std::byte* to) {
   std::memcpy(to, &word, sizeof word);
 }
 
-// The magnitude of code i, as bits of a float32.  The codes are floats: Code::f32 or Code::bf16.
+// Returns the magnitude of value i as a float32 bit pattern. REQUIRES: `code` is f32 or bf16.
 GOSSAMER_HD inline std::uint32_t coded_magnitude(Code code, const std::byte* codes, std::uint64_t i) {
   const std::uint32_t bits = code == Code::f32 ? load_any<std::uint32_t>(codes + 4 * i)
                                                : std::uint32_t{load_any<std::uint16_t>(codes + 2 * i)} << 16;
   return bits & 0x7fffffffu;
 }
 
-// Loads four neighbouring floats.  `from` is aligned for a float.
+// Loads four consecutive floats. `from` only needs float alignment.
 GOSSAMER_HD inline Four load_four(const float* from) {
 #if defined(__CUDA_ARCH__)
   if (aligned(from, 16)) return *reinterpret_cast<const Four*>(from);

@@ -1,8 +1,7 @@
-// Reads the positions of kernels/positions.h from untrusted bytes on a device.
+// Device kernels that decode sparse indices (kernels/positions.h) from untrusted payloads.
 //
-// Work is divided by rows of the vector's chunks.  Nothing is read outside the positions and nothing is
-// written outside the selection, whatever the bytes say and even if they change meanwhile.  Positions that do
-// not fit set Status::refused.
+// Each warp processes one row (kernels/device/rows.h). All reads and writes stay in bounds even if the
+// payload is malformed or modified concurrently. Invalid indices set Status::rejected.
 #pragma once
 
 #include <cstddef>
@@ -14,17 +13,17 @@
 
 namespace gossamer::device {
 
-// The beginning of a chunk's block: k, the size of the positions in bytes, and the offset of the block.
+// Header of a chunk's payload block: k, the size of the index data in bytes, and the block's byte offset.
 struct Front {
   std::uint64_t k = 0, positions = 0, head = 0;
 };
-// Reads the fronts of all blocks.  One lane goes from block to block.
+// Reads all block headers sequentially on one lane.
 struct ReadFronts {
   const std::byte* payload = nullptr;
   std::uint64_t size = 0;
   Code code = Code::f32;
   Chunks chunks;
-  Front* fronts = nullptr;  // fronts of blocks past the end of the payload are not written
+  Front* fronts = nullptr;  // entries for blocks beyond the end of the payload are left unchanged
 
   GOSSAMER_HD std::uint64_t warps() const { return 1; }
 
@@ -45,11 +44,11 @@ struct ReadFronts {
   }
 };
 
-// The positions of all chunks of a payload, for the kernels below.
+// The encoded indices of all chunks of a payload.
 struct Positions {
-  Chunks chunks;  // of the vector
+  Chunks chunks;  // chunks of the dense vector
   const SparseChunk* sparse = nullptr;
-  const Chunk* selections = nullptr;  // of each chunk
+  const Chunk* selections = nullptr;  // one per chunk
   const std::byte* payload = nullptr;
   Status* status = nullptr;
 
@@ -59,12 +58,12 @@ struct Positions {
   }
 };
 
-// Counts the positions of each row, in Counts::a.  In a bitmap it counts elements.  In `words` it counts the
-// elements of a block of 65,536 in the first row of that block.  In `bytes` the first round counts bytes of
-// offsets.  The second round needs those of the rows before, and counts elements.
+// Counts the indices in each row into Counts::a. For `words`, the count of a 65,536-element block is assigned
+// to the block's first row. `bytes` needs two passes: the first counts offset bytes, and the second uses
+// their prefix sums to count elements.
 struct CountPositions {
   Positions from;
-  Rows written;  // for the second round: the counts of the first
+  Rows written;  // second pass only: the counts from the first pass
   bool second = false;
   Counts* rows = nullptr;
 
@@ -113,7 +112,7 @@ struct CountPositions {
   }
 };
 
-// Checks that there are as many elements and bytes as the payload says.
+// Verifies that the element and byte counts match the block header.
 struct CheckPositions {
   Positions from;
   Rows elements, written;
@@ -131,7 +130,7 @@ struct CheckPositions {
   }
 };
 
-// Writes the indices of all positions to the selection.
+// Decodes all indices into `indices`.
 struct ReadPositions {
   Positions from;
   Rows elements, written;
@@ -154,7 +153,7 @@ struct ReadPositions {
   }
 
  private:
-  // Sets index j of the chunk's selection to element `at`, if both are in range.
+  // Stores `at` as index j of the chunk's selection, or flags the payload if either is out of range.
   GOSSAMER_HD void put(const Row& row, std::uint64_t j, std::uint64_t at) const {
     if (j < from.selections[row.chunk].count && at < from.chunks.table[row.chunk].count)
       indices[from.selections[row.chunk].first + j] = at;
@@ -200,7 +199,7 @@ struct ReadPositions {
           }
           const auto offset = static_cast<std::uint32_t>(all[at + j]);
           if (j > 0 && offset <= static_cast<std::uint32_t>(all[at + j - 1]))
-            from.status->rejected = 1;  // they do not ascend
+            from.status->rejected = 1;  // not strictly increasing
           put(row, before + j, block * 256 + offset);
         }
       });
@@ -229,7 +228,7 @@ struct ReadPositions {
   }
 };
 
-// Checks the scales of all chunks, or their values if these are floats.
+// Validates the scales of all chunks or, for unscaled formats, the values.
 struct CheckValues {
   Chunks chunks;  // the selections
   Code code = Code::f32;

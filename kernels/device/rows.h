@@ -1,5 +1,5 @@
-// Rows of a chunk table, and prefix sums over them.  The sums tell each warp where to write, so that no warp
-// has to wait for another one.
+// Partitions chunks into fixed-size rows and computes prefix sums of per-row counts. The prefix sums give
+// each warp its output offset without inter-warp synchronization.
 #pragma once
 
 #include <bit>
@@ -29,8 +29,8 @@ GOSSAMER_HD inline unsigned lowest_bit(std::uint32_t bits) {
 // kSumChunk elements of a chunk; the last row of a chunk may be shorter.
 struct Row {
   std::uint32_t chunk;
-  std::uint64_t at;     // position of its first element in the chunk
-  std::uint64_t first;  // position of its first element in the vector
+  std::uint64_t at;     // offset within the chunk
+  std::uint64_t first;  // offset within the vector
   std::uint64_t count;
 };
 
@@ -41,13 +41,13 @@ GOSSAMER_HD inline Row row_at(const Chunks& chunks, std::uint64_t index) {
   return {c, at, chunk.first + at, smaller(chunk.count - at, kSumChunk)};
 }
 
-// Two counts of a row.  Each kernel defines what they count.
+// Two per-row counters whose meaning depends on the kernel.
 struct Counts {
   std::uint64_t a = 0, b = 0;
 };
 
-// The counts of all rows, and their sums over groups of kRowsOfGroup rows, which SumGroups (below) computes.
-// With the groups, a prefix sum reads only a small part of the counts.
+// Rows holds the per-row counts and their totals per group of kRowsPerGroup rows (see SumGroups), so that a
+// prefix sum needs to read only a few entries.
 inline constexpr std::uint64_t kRowsOfGroup = 1024;
 struct Rows {
   Counts* rows = nullptr;
@@ -73,7 +73,7 @@ GOSSAMER_HD Counts sum_of(Warp& warp, const Counts* counts, std::uint64_t begin,
   return all;
 }
 
-// The sum of the counts of rows begin .. end-1.
+// Sums the counts of rows [begin, end).
 template <class Warp>
 GOSSAMER_HD Counts counts_between(Warp& warp, const Rows& of, std::uint64_t begin, std::uint64_t end) {
   const std::uint64_t first_group = ceil_div(begin, kRowsOfGroup), last_group = end / kRowsOfGroup;
@@ -84,13 +84,13 @@ GOSSAMER_HD Counts counts_between(Warp& warp, const Rows& of, std::uint64_t begi
   return {front.a + middle.a + back.a, front.b + middle.b + back.b};
 }
 
-// The sum of the counts of all rows of a chunk.
+// Sums the counts of all rows in a chunk.
 template <class Warp>
 GOSSAMER_HD Counts counts_of(Warp& warp, const Rows& of, const Chunk& chunk) {
   return counts_between(warp, of, chunk.first_part, chunk.first_part + ceil_div(chunk.count, kSumChunk));
 }
 
-// Computes these sums for all chunks.
+// Computes the total counts of each chunk.
 struct SumRows {
   Chunks chunks;
   Rows rows;
@@ -105,7 +105,7 @@ struct SumRows {
   }
 };
 
-// Adds up the counts of each group of rows.
+// Computes the total counts of each group of rows.
 struct SumGroups {
   Rows of;
 

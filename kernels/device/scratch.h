@@ -1,4 +1,4 @@
-// Divides the scratch memory of a stream into arrays.
+// Bump allocator for a stream's scratch memory.
 #pragma once
 
 #include <cstddef>
@@ -35,8 +35,8 @@ class Scratch {
     return array;
   }
 
-  // Returns make(scratch), which takes arrays from the scratch memory in this slot of the stream.  Calls
-  // make() twice: first to count the bytes.
+  // Returns make(scratch), where `make` allocates arrays from the given scratch slot. `make` is called twice;
+  // the first call only measures the required size.
   template <class Make>
   static auto arrays(DeviceStream& stream, const Make& make, unsigned slot = 0)
       -> Result<std::invoke_result_t<Make, Scratch&>> {
@@ -50,7 +50,7 @@ class Scratch {
   explicit Scratch(DeviceStream& stream) : stream_(stream) {}
 
   DeviceStream& stream_;
-  std::byte* base_ = nullptr;  // null while the bytes are counted
+  std::byte* base_ = nullptr;  // null during the sizing pass
   std::size_t used_ = 0;
 };
 

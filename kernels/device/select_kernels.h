@@ -1,17 +1,17 @@
-// Selects the k largest elements of each chunk, or those above a threshold, on a device (kernels/select.h).
+// Device kernels for top-k and threshold selection. See kernels/select.h for the host version.
 //
-// A warp handles a row, which is kSumChunk elements of a chunk.  The kernels run in this order:
+// Each warp processes one row (kSumChunk elements of a chunk). The kernels run in this order:
 //
-//    Sample, SetThreshold     take a threshold from a sample; slightly more than k elements should reach it
-//    MakeBitmap               marks the elements that reach it, in one pass over the vector
-//    PrepareDigits            goes on with all elements of a chunk if its sample misled
-//    CountDigits, PickDigit   find the k-th magnitude among the marked elements, in three rounds
-//    CountRows, SumRows       count the elements of each row and each chunk that may be kept
-//    WriteKept                writes these elements; the counts of the rows before say where
+//   Sample, SetThreshold    estimate a threshold that slightly more than k elements should reach
+//   MakeBitmap              marks those elements as candidates, in one pass over the vector
+//   PrepareDigits           falls back to all elements if there are fewer than k candidates
+//   CountDigits, PickDigit  radix-select the k-th largest magnitude in three rounds
+//   CountRows, SumRows      count the qualifying elements per row and per chunk
+//   WriteKept               compacts the selected elements using prefix sums of those counts
 //
-// After MakeBitmap, the vector is read only where a bit is set.  Indices ascend, and of equal magnitudes the
-// first ones are kept, in whatever order warps run.  If the sample misled or the chunk is too small for one,
-// every bit is set.
+// After MakeBitmap, only candidates are read. All elements are candidates if the estimate was too high or the
+// chunk is too small to sample. The output is sorted by index and ties go to the lowest index, regardless of
+// warp scheduling.
 #pragma once
 
 #include <bit>
@@ -25,36 +25,36 @@
 
 namespace gossamer::device {
 
-inline constexpr unsigned kSampleBins = 4096;  // for the upper 12 bits of a magnitude
+inline constexpr unsigned kSampleBins = 4096;  // indexed by the top 12 bits of the magnitude
 inline constexpr unsigned kDigitBins = 2048;
-inline constexpr std::uint64_t kRun = 8;  // neighbours that are sampled together: a sector of memory
+inline constexpr std::uint64_t kRun = 8;  // consecutive elements per sample run: one 32-byte sector
 inline constexpr unsigned kWordsOfRow = kSumChunk / 32;
 
-// The state of the selection in one chunk.
+// Selection state of one chunk. Magnitudes are float32 bit patterns.
 struct Choice {
-  std::uint64_t keep = 0;         // how many elements are wanted
-  std::uint64_t sampled = 0;      // runs in the sample; 0 if there is none
-  std::uint64_t stride = 0;       // from one run to the next
-  std::uint64_t sample_rank = 0;  // rank of the sample's element that becomes the threshold
-  std::uint32_t sample = 0;       // which histogram of samples belongs to the chunk
-  std::uint32_t counted = 0;      // 1: the k-th magnitude is searched; 0: all that reach `least` are kept
-  std::uint32_t least = 0;        // the threshold: only elements of this magnitude or more are candidates
-  std::uint32_t most = 0;         // the largest magnitude
-  std::uint64_t found = 0;        // how many elements reach `least`
-  std::uint64_t rank = 0;         // of the k-th magnitude among those that begin with `prefix`
-  std::uint32_t prefix = 0;       // the known upper digits of the k-th magnitude - least
+  std::uint64_t keep = 0;         // k
+  std::uint64_t sampled = 0;      // number of sample runs; 0 disables sampling
+  std::uint64_t stride = 0;       // distance between runs, in elements
+  std::uint64_t sample_rank = 0;  // rank of the sampled element that determines the threshold
+  std::uint32_t sample = 0;       // index of the chunk's sample histogram
+  std::uint32_t counted = 0;      // 1: radix-select the k-th magnitude; 0: keep all candidates
+  std::uint32_t least = 0;        // minimum magnitude of a candidate
+  std::uint32_t most = 0;         // maximum magnitude in the chunk
+  std::uint64_t found = 0;        // number of candidates
+  std::uint64_t rank = 0;         // remaining rank among the candidates that match `prefix`
+  std::uint32_t prefix = 0;       // leading digits of (k-th magnitude - min_bits) found so far
   std::uint32_t cut = 0;          // elements above this magnitude are kept
-  std::uint64_t equal = 0;        // and so many of those that are equal to it
+  std::uint64_t equal = 0;        // number of elements equal to `cutoff` to keep
 };
 
-// Makes histograms of the samples.  Every 8 lanes read one run of neighbours.
+// Builds a histogram of sampled magnitudes. Each group of 8 lanes reads one run.
 struct Sample {
   Vector v;
   Chunks chunks;
   const Choice* choices = nullptr;
-  std::uint64_t runs = 0;                  // the most runs of any chunk
+  std::uint64_t runs = 0;                  // maximum number of runs per chunk
   std::uint64_t* bins = nullptr;           // kSampleBins for each sampled chunk
-  const std::uint32_t* sampled = nullptr;  // which chunks are sampled
+  const std::uint32_t* sampled = nullptr;  // indices of the sampled chunks
   std::uint32_t sampled_count = 0;
 
   GOSSAMER_HD std::uint64_t warps_of_chunk() const { return ceil_div(runs, kLanes / kRun); }
@@ -68,7 +68,7 @@ struct Sample {
     warp.each([&](unsigned lane) {
       const std::uint64_t run = first_run + lane / kRun;
       if (run >= choice.sampled) return;
-      // The place within the stride varies, so that no periodic pattern of the vector distorts the sample.
+      // Jitter the position within the stride so that periodic data does not bias the sample.
       const std::uint64_t at =
           run * choice.stride + ((run * 0x9E3779B97F4A7C15u >> 32) * (choice.stride - kRun + 1) >> 32);
       const std::uint32_t m = magnitude_bits(v[chunks.table[c].first + at + lane % kRun]);
@@ -77,15 +77,15 @@ struct Sample {
   }
 };
 
-// Finds the bin that holds the element of rank `*rank`, counted from the top and from 1.  `*rank` becomes the
-// rank within that bin.
+// Returns the bin that contains the `*rank`-th largest element (one-based), and updates `*rank` to the rank
+// within that bin.
 // REQUIRES: `count` is a multiple of 32.
 template <class Warp>
 GOSSAMER_HD std::uint32_t bin_of_rank(Warp& warp, const std::uint64_t* bins, std::uint32_t count,
                                       std::uint64_t* rank) {
   typename Warp::template PerLane<std::uint64_t> sums;
   const std::uint32_t each = count / kLanes;
-  warp.each([&](unsigned lane) {  // lane 0 has the topmost bins
+  warp.each([&](unsigned lane) {  // lane 0 sums the highest bins
     std::uint64_t sum = 0;
     GOSSAMER_UNROLL_BY(8)
     for (std::uint32_t b = 0; b < each; ++b) sum += bins[count - 1 - lane * each - b];
@@ -104,7 +104,7 @@ GOSSAMER_HD std::uint32_t bin_of_rank(Warp& warp, const std::uint64_t* bins, std
   return top;
 }
 
-// Sets the threshold of each sampled chunk to the lower end of the bin that holds `sample_rank`.
+// Sets each sampled chunk's threshold to the lower edge of the bin that contains `sample_rank`.
 struct SetThreshold {
   const std::uint64_t* bins = nullptr;
   const std::uint32_t* sampled = nullptr;
@@ -122,13 +122,13 @@ struct SetThreshold {
   }
 };
 
-// Makes the bitmap of elements that reach the threshold.  With `again` it handles only chunks whose sample
-// misled, and sets all their bits.
+// Builds the candidate bitmap. With `fallback`, it only processes chunks that have too few candidates, and
+// marks all of their elements.
 struct MakeBitmap {
   Vector v;
   Chunks chunks;
   bool again = false;
-  std::uint32_t* bitmap = nullptr;  // kWordsOfRow for each row
+  std::uint32_t* bitmap = nullptr;  // kWordsPerRow words per row
   Choice* choices = nullptr;
 
   GOSSAMER_HD std::uint64_t warps() const { return chunks.parts; }
@@ -137,7 +137,7 @@ struct MakeBitmap {
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     const Row row = row_at(chunks, index);
     Choice& choice = choices[row.chunk];
-    // All warps see the same `found`, because a launch with `again` does not change it.
+    // The fallback launch does not modify `found`, so all warps see the same value.
     if (again && !(choice.counted != 0 && choice.least != 0 && choice.found < choice.keep)) return;
     const std::uint32_t least = again ? 0 : choice.least;
     typename Warp::template PerLane<Eight> values;
@@ -177,7 +177,7 @@ struct MakeBitmap {
   }
 };
 
-// Prepares the search for the k-th magnitude.  Chunks whose sample misled go on with all elements.
+// Initializes the radix select, resetting the threshold of chunks that have too few candidates.
 struct PrepareDigits {
   Choice* choices = nullptr;
   std::uint32_t count = 0;
@@ -196,10 +196,11 @@ struct PrepareDigits {
   }
 };
 
-// The digits of magnitude - least have 11 bits each, from the highest bit that is used.
+// Bit range [shift, upper) of one radix digit of (magnitude - min_bits). Digits are 11 bits wide, starting at
+// the most significant bit in use.
 struct Digit {
-  std::uint32_t upper = 0;  // the lowest bit above the digit
-  std::uint32_t shift = 0;  // the lowest bit of the digit
+  std::uint32_t upper = 0;
+  std::uint32_t shift = 0;
 };
 GOSSAMER_HD inline Digit digit_of(const Choice& choice, unsigned round) {
   std::uint32_t width = 0;
@@ -213,15 +214,14 @@ GOSSAMER_HD inline std::uint32_t shifted(std::uint32_t value, std::uint32_t by) 
   return by >= 32 ? 0 : value >> by;
 }
 
-// Calls visit(i) for each set bit of a row's bitmap; i is the position of the element in the row.  Each lane
-// has its own words.
+// Calls visit(i) for each set bit i in this lane's words of a row bitmap.
 template <class Visit>
 GOSSAMER_HD void for_bits(const std::uint32_t* words, unsigned lane, Visit visit) {
   for (unsigned word = lane; word < kWordsOfRow; word += kLanes)
     for (std::uint32_t bits = words[word]; bits != 0; bits &= bits - 1) visit(word * 32 + lowest_bit(bits));
 }
 
-// Counts the next digit of all candidates that begin with `prefix`.
+// Builds a histogram of the next digit of all candidates that match `prefix`.
 struct CountDigits {
   Vector v;
   Chunks chunks;
@@ -240,8 +240,7 @@ struct CountDigits {
     const Digit digit = digit_of(choice, round);
     std::uint64_t* const local = bins + std::uint64_t{row.chunk} * kDigitBins;
     warp.each([&](unsigned lane) {
-      // Equal digits that follow each other are added at once.  Otherwise lanes would queue for one bin if
-      // all elements are equal.
+      // Batch runs of equal digits into one atomic add, to limit contention when many elements are equal.
       std::uint32_t last = 0;
       std::uint64_t run = 0;
       for_bits(bitmap + index * kWordsOfRow, lane, [&](unsigned i) {
@@ -288,7 +287,7 @@ struct PickDigit {
   }
 };
 
-// Counts the elements of each row that are above the cut (Counts::a) or equal to it (Counts::b).
+// Counts the elements in each row that are above the cutoff (Counts::a) or equal to it (Counts::b).
 struct CountRows {
   Vector v;
   Chunks chunks;
@@ -318,15 +317,15 @@ struct CountRows {
   }
 };
 
-// Writes the elements that are kept.  The selections of all chunks follow each other.
+// Writes the selected indices and values, concatenated over all chunks.
 struct WriteKept {
   Vector v;
   Chunks chunks;
   Rows rows;
   const std::uint32_t* bitmap = nullptr;
   const Choice* choices = nullptr;
-  const Chunk* selections = nullptr;  // of each chunk: where it begins in the arrays below
-  std::uint64_t* indices = nullptr;   // within the chunk
+  const Chunk* selections = nullptr;  // each chunk's range in the output arrays
+  std::uint64_t* indices = nullptr;   // relative to the chunk
   float* values = nullptr;
   Status* status = nullptr;
 
@@ -337,10 +336,10 @@ struct WriteKept {
     const Row row = row_at(chunks, index);
     const Choice& choice = choices[row.chunk];
     const Counts before = counts_between(warp, rows, chunks.table[row.chunk].first_part, index);
-    std::uint64_t ties = before.b < choice.equal ? before.b : choice.equal;  // kept by the rows before
+    std::uint64_t ties = before.b < choice.equal ? before.b : choice.equal;  // ties kept by earlier rows
     std::uint64_t at = selections[row.chunk].first + before.a + ties;
     for (unsigned first = 0; first < kWordsOfRow; first += kLanes) {
-      // Each lane has a word of 32 elements; lanes and bits ascend.
+      // Each lane handles one 32-element bitmap word, in index order.
       typename Warp::template PerLane<std::uint32_t> above, equal;
       warp.each([&](unsigned lane) {
         above[lane] = 0;
@@ -355,7 +354,7 @@ struct WriteKept {
       std::uint32_t all_equal = 0, all_kept = 0;
       auto equal_before = warp.before([&](unsigned lane) { return count_bits(equal[lane]); }, &all_equal);
       warp.each([&](unsigned lane) {
-        // Keeps the first of the word's equal elements, as many as the chunk may still keep.
+        // Keep the lowest-indexed ties, up to the chunk's remaining quota.
         const std::uint64_t gone = ties + equal_before[lane];
         const std::uint64_t left = gone < choice.equal ? choice.equal - gone : 0;
         std::uint32_t bits = equal[lane];

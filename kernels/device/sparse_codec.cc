@@ -1,7 +1,7 @@
-// Codecs that send only some elements, on a device.
+// Device implementation of the sparse codecs.
 //
-// Only the device knows how many elements a threshold keeps, and how many bytes their positions take.  The
-// host waits for both before it places the blocks in the payload.
+// The number of elements above a threshold and the size of their encoded indices are computed on the device,
+// so the host must synchronize before it can lay out the payload.
 #include <algorithm>
 #include <cmath>
 
@@ -19,7 +19,7 @@ namespace {
 
 constexpr auto kBytesForm = static_cast<std::uint32_t>(PositionForm::bytes);
 
-// The selections of all chunks, as the device's kernels read them.
+// Tables that describe the selected elements of every chunk to the kernels.
 struct Selections {
   std::vector<Chunk> table;
   std::vector<SparseChunk> sparse;
@@ -45,7 +45,7 @@ struct Selections {
     }
   }
 
-  // Places the block of chunk c at this offset of the payload, and returns its end.
+  // Places the block of chunk c at byte offset `at` and returns its end offset.
   std::size_t place(const SparsePayload& format, std::size_t c, std::size_t at) {
     sparse[c].head = at;
     if (!format.drawn()) at += 16 + padded(sparse[c].positions, 8);
@@ -53,7 +53,7 @@ struct Selections {
     table[c].codes = at + format.scale_bytes(table[c].count);
     return at + format.value_bytes(table[c].count);
   }
-  // Places all blocks one after the other, and returns the size of the payload.
+  // Places all blocks consecutively and returns the payload size.
   std::size_t place(const SparsePayload& format) {
     std::size_t at = kCodecHeaderSize;
     for (std::size_t c = 0; c < table.size(); ++c) at = place(format, c, at);
@@ -61,7 +61,7 @@ struct Selections {
   }
 
  private:
-  // The size of the positions, without the zeros that follow 255 elements in a block of 256.
+  // Returns the size of the index data, excluding the padding byte of blocks with exactly 255 elements.
   static std::size_t bytes_of_positions(std::size_t n, std::size_t k) {
     switch (position_form(n, k)) {
       case PositionForm::bitmap: return ceil_div(n, 8);
@@ -76,7 +76,7 @@ Rows take_rows(Scratch& all, std::uint64_t count) {
   return {all.take<Counts>(count), all.take<Counts>(ceil_div(count, kRowsOfGroup)), count};
 }
 
-// The device memory of all selections.
+// Device scratch memory for the selections.
 struct SelectionArrays {
   SelectionArrays(Scratch& all, const Selections& of, const std::vector<Drawing>& drawn)
       : indices(all.take<std::uint64_t>(of.count)),
@@ -88,18 +88,18 @@ struct SelectionArrays {
   std::uint64_t* indices;
   float* values;
   Chunk* table;
-  Chunks chunks;  // the same with its sizes
+  Chunks chunks;  // view of `table`
   SparseChunk* sparse;
   Drawing* draws;
 };
 
-// The result of a search for the elements that are kept.
+// Result of a top-k or threshold search.
 struct Found {
   Chunks vector;
   const Choice* choices = nullptr;
   const std::uint32_t* bitmap = nullptr;
   Rows rows;
-  std::vector<std::uint64_t> kept;  // how many elements of each chunk
+  std::vector<std::uint64_t> kept;  // number of selected elements per chunk
 };
 
 class SparseCodec final : public DeviceCodec {
@@ -122,7 +122,7 @@ class SparseCodec final : public DeviceCodec {
                                               const Layout& layout, const ChunkTable& chunks, Chunks* vector,
                                               std::vector<std::uint64_t>* seeds) const;
 
-  // The work that decodes the values of a payload's selections.
+  // Returns the work item that decodes a payload's values.
   DecodeWork decode_values(const std::byte* payload, const Chunks& chosen, float* values,
                            Status* status) const {
     return {.how = format_.values.how,
@@ -135,8 +135,8 @@ class SparseCodec final : public DeviceCodec {
   const SparsePayload format_;
 };
 
-// What to search for in a chunk.  A sample pays only in large chunks, and only if it is small compared with
-// the chunk.
+// Returns a chunk's initial selection state. Sampling is worthwhile only if the chunk is large, and much
+// larger than the sample.
 Choice SparseCodec::choice_of(const Chunk& chunk) const {
   if (format_.options.codec == CodecId::threshold) {
     const std::uint32_t least = float_bits(static_cast<float>(format_.options.threshold));
@@ -158,10 +158,10 @@ Choice SparseCodec::choice_of(const Chunk& chunk) const {
   return choice;
 }
 
-// Finds the elements that top-k or threshold keeps (kernels/device/select_kernels.h).
+// Runs top-k or threshold selection (kernels/device/select_kernels.h).
 Result<Found> SparseCodec::search(DeviceStream& stream, const Vector& v, const ChunkTable& chunks) const {
   std::vector<Choice> choices;
-  std::vector<std::uint32_t> sampled;  // the chunks that are sampled
+  std::vector<std::uint32_t> sampled;  // indices of the sampled chunks
   std::uint64_t runs = 0;
   bool counted = false;
   for (const Chunk& chunk : chunks.chunks()) {
@@ -216,7 +216,7 @@ Result<Found> SparseCodec::search(DeviceStream& stream, const Vector& v, const C
     for (const Choice& choice : choices) found.kept.push_back(choice.keep);
     return found;
   }
-  // Only the device knows how many elements reach the threshold.
+  // Read back the number of elements that reach the threshold.
   stream.launch(SumRows{vector, arrays.rows, arrays.sums});
   std::vector<Counts> sums(count);
   stream.download(arrays.sums, sums.data(), sums.size() * sizeof(Counts));
@@ -252,12 +252,12 @@ Result<std::size_t> SparseCodec::encode_vector(Stream& any, const EncodeInput& i
                                                std::uint64_t seed, std::span<std::byte> encoded) const {
   DeviceStream& stream = stream_of(any);
   if (input.source == EncodeOf::feedback) return encode_with_error(stream, input, layout, seed, encoded);
-  GOSSAMER_CHECK(encoded.size() >= capacity(layout), "less room than capacity()");
+  GOSSAMER_CHECK(encoded.size() >= capacity(layout), "the output buffer is smaller than capacity()");
   const ChunkTable chunks = format_.table(layout);
   const Vector v{input.source, input.x.data(), input.memory.data()};
   const bool updates = input.source == EncodeOf::difference;
 
-  // Which elements are kept, and how many bytes their positions take.
+  // Select the elements and compute the size of their encoded indices.
   Found found;
   if (format_.drawn()) {
     for (const Chunk& chunk : chunks.chunks())
@@ -301,7 +301,7 @@ Result<std::size_t> SparseCodec::encode_vector(Stream& any, const EncodeInput& i
     }
   }
 
-  // The payload.
+  // Write the payload.
   const std::size_t used = selections.place(format_);
   CodecHeader head = format_.header(layout, chunks);
   head.used = used;
@@ -334,13 +334,13 @@ Result<std::size_t> SparseCodec::encode_vector(Stream& any, const EncodeInput& i
   return used;
 }
 
-// Places the blocks of a payload where their fronts say.  False if the fronts cannot be those of a payload of
-// this size; the rules are those of the host's codec.
+// Lays out the blocks of a payload from their headers. Returns false if the headers are inconsistent with the
+// payload size, using the same rules as the host codec.
 bool place_as_told(const SparsePayload& format, const std::vector<Front>& fronts, std::size_t size,
                    Selections* selections) {
   std::size_t at = kCodecHeaderSize;
   for (std::size_t c = 0; c < fronts.size(); ++c) {
-    SparseChunk& one = selections->sparse[c];  // its `positions` are the fewest bytes
+    SparseChunk& one = selections->sparse[c];  // `positions` initially holds the minimum size
     const std::uint64_t positions = fronts[c].positions;
     if (size - at < 16 || fronts[c].head != at) return false;
     const std::size_t left = size - at - 16;
@@ -354,8 +354,8 @@ bool place_as_told(const SparsePayload& format, const std::vector<Front>& fronts
   return at == size;
 }
 
-// Reads the headers of all payloads and the fronts of their blocks.  Returns no selections if a payload is
-// refused.  `vector` becomes the chunk table on the device.
+// Reads the payload and block headers of all payloads, and stores the device-side chunk table in `vector`.
+// Returns an empty list if any payload is invalid.
 Result<std::vector<Selections>> SparseCodec::read_fronts(DeviceStream& stream,
                                                          std::span<const WeightedPayload> payloads,
                                                          const Layout& layout, const ChunkTable& chunks,
@@ -418,10 +418,10 @@ Result<> SparseCodec::decode_payloads(Stream& any, std::span<const WeightedPaylo
                       read_fronts(stream, payloads, layout, chunks, &vector, &seeds));
   if (selections.size() != payloads.size()) return rejected_payload(stream, payloads, layout);
 
-  // Check all payloads before anything is written.
+  // Validate all payloads before modifying the output.
   struct Arrays {
     Status* status;
-    float* q;  // one decoded payload, with every element of the vector
+    float* q;  // dense expansion of one payload
     std::vector<SelectionArrays> of;
     Rows written, elements;
   };

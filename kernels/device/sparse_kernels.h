@@ -1,10 +1,9 @@
-// Writes and reads positions and values of sparse payloads on a device.
+// Device kernels that write and apply sparse payloads.
 //
-// The selections of all chunks follow each other: indices within their chunk, and values.  A second chunk
-// table describes them, with one entry for each chunk of the vector.  An entry says where its selection
-// begins
-// (`first`), how many elements it has, and where its scales and codes lie in the payload.  With it the
-// kernels for tiles can encode and decode the values.
+// The selected indices (relative to their chunk) and values are concatenated over all chunks. A second chunk
+// table, called the selections, describes these arrays: each entry holds the start and length of a chunk's
+// selection and the payload offsets of its scales and codes. This lets the dense tile kernels encode and
+// decode the values.
 #pragma once
 
 #include <cstddef>
@@ -19,17 +18,17 @@
 
 namespace gossamer::device {
 
-// More about a chunk, for its selection.
+// Per-chunk metadata that accompanies a selection.
 struct SparseChunk {
-  std::uint64_t first = 0;      // element of the vector
-  std::uint64_t count = 0;      // elements of the chunk
-  std::uint64_t head = 0;       // offset of its block in the payload
-  std::uint64_t positions = 0;  // bytes that its positions take
+  std::uint64_t first = 0;      // offset of the chunk in the vector
+  std::uint64_t count = 0;      // number of elements in the chunk
+  std::uint64_t head = 0;       // byte offset of its payload block
+  std::uint64_t positions = 0;  // size of its index data in bytes
   std::uint32_t form = 0;       // PositionForm
 };
 
-// The first of the ascending indices[0 .. end) that is `least` or more.  It must be among the last `reach` of
-// them.
+// Returns the position of the first entry >= `key` in the sorted range indices[0, end). Searches only the
+// last `window` entries.
 GOSSAMER_HD inline std::uint64_t lower_bound(const std::uint64_t* indices, std::uint64_t end,
                                              std::uint64_t reach, std::uint64_t least) {
   std::uint64_t low = end > reach ? end - reach : 0, high = end;
@@ -43,8 +42,8 @@ GOSSAMER_HD inline std::uint64_t lower_bound(const std::uint64_t* indices, std::
   return low;
 }
 
-// Whether element j of a selection of k is the last in a block of 256 of which exactly 255 are kept.  Its
-// offset is followed by a zero (kernels/positions.h).
+// Returns whether entry j of k is the last one in a 256-element block that has exactly 255 entries. Such an
+// entry is followed by a zero padding byte (kernels/positions.h).
 GOSSAMER_HD inline bool ends_255(const std::uint64_t* indices, std::uint64_t j, std::uint64_t k) {
   const std::uint64_t block = indices[j] / 256;
   if (j < 254 || (j + 1 < k && indices[j + 1] / 256 == block) || indices[j - 254] / 256 != block)
@@ -52,7 +51,7 @@ GOSSAMER_HD inline bool ends_255(const std::uint64_t* indices, std::uint64_t j, 
   return j == 254 || indices[j - 255] / 256 != block;
 }
 
-// Counts these zeros in each row of a selection.
+// Counts these padding bytes in each row of a selection.
 struct CountExtraZeros {
   Chunks chunks;  // the selections
   const SparseChunk* sparse = nullptr;
@@ -75,7 +74,7 @@ struct CountExtraZeros {
   }
 };
 
-// Writes k and the size of the positions of each chunk.
+// Writes each chunk's block header: k and the size of the index data.
 struct WriteFronts {
   Chunks chunks;  // the selections
   const SparseChunk* sparse = nullptr;
@@ -94,8 +93,8 @@ struct WriteFronts {
   }
 };
 
-// Writes the positions of each chunk.
-// REQUIRES: the bytes are zero before.
+// Encodes the indices of each chunk.
+// REQUIRES: the destination is zero-filled.
 struct WritePositions {
   Chunks chunks;  // the selections
   const SparseChunk* sparse = nullptr;
@@ -115,7 +114,7 @@ struct WritePositions {
     if (chunk.form == static_cast<std::uint32_t>(PositionForm::bitmap)) {
       warp.each([&](unsigned lane) {
         for (std::uint64_t i = lane; i < row.count; i += kLanes) {
-          // Sets the bit in an aligned word; the bytes around it keep their values.
+          // Atomics need an aligned word; the OR leaves its other bytes unchanged.
           std::byte* const byte = to + chosen[row.at + i] / 8;
           const auto off = static_cast<unsigned>(reinterpret_cast<std::uintptr_t>(byte) & 3u);
           Warp::set_bits(reinterpret_cast<std::uint32_t*>(byte - off),
@@ -159,14 +158,14 @@ struct WritePositions {
   }
 };
 
-// What random-k draws in one chunk.
+// Sampling parameters of random-k for one chunk.
 struct Drawing {
   Strata strata;
-  std::uint64_t group = 1;  // elements in a group
-  float factor = 1;         // of the values
+  std::uint64_t group = 1;  // elements per group
+  float factor = 1;         // multiplier for the values
 };
 
-// random-k: computes which elements are drawn and, if `x` is given, their values.
+// Generates the random-k indices and, unless `v.x` is null, gathers their values.
 struct Draw {
   Vector v;
   Chunks chunks;  // the selections
@@ -199,7 +198,7 @@ struct Draw {
   }
 };
 
-// What Scatter does with a value q: out += weight q, out = q, or wide += wide_weight q.
+// Operation that Scatter applies for a value q: out += weight q, out = q, or wide += wide_weight q.
 enum class ScatterTo : std::uint8_t { add, put, wide };
 
 struct Scatter {
@@ -225,7 +224,7 @@ struct Scatter {
       GOSSAMER_UNROLL_BY(4)
       for (std::uint64_t i = lane; i < row.count; i += kLanes) {
         const std::uint64_t at = indices[row.first + i], e = chunk.first + at;
-        if (at >= chunk.count) continue;  // past the end of the chunk, in the last group of random-k
+        if (at >= chunk.count) continue;  // padding in the last random-k group
         const float q = values[row.first + i];
         if (target == ScatterTo::add)
           out[e] += weight * q;
@@ -238,7 +237,7 @@ struct Scatter {
   }
 };
 
-// sum += weight * (of - own): the second step of the targets follow and difference.
+// sum += weight * (x - local): the second step of the replica and difference targets.
 struct AddDistance {
   float* sum = nullptr;
   const float* of = nullptr;

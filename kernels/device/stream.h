@@ -1,10 +1,10 @@
-// A stream of work on a GPU, for the device codecs.
+// GPU stream interface used by the device codecs. Create one with make_cuda_stream() (kernels/cuda/cuda.h).
 //
-// Work runs in the order of the calls and is complete when finish() returns.  Addresses are those of the
-// device; only upload() and download() take host memory.  If a call that returns nothing fails, the next
-// finish() returns the error.  make_cuda_stream() (kernels/cuda/cuda.h) opens a stream on a CUDA device.
+// Work executes asynchronously in call order and is complete when finish() returns. All pointers refer to
+// device memory, except the `host` arguments of upload() and download(). Errors in methods that return void
+// are reported by the next finish().
 //
-// Belongs to one caller at a time.
+// Not thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -20,40 +20,41 @@ namespace gossamer {
 class DeviceStream : public Stream {
  public:
   MemoryKind kind() const override { return MemoryKind::cuda; }
-  // Errors: unsupported or internal, with the message of the device.  The stream is then unusable.
+  // Errors: unsupported or internal, with the driver's message. The stream is unusable after an error.
   Result<> finish() override = 0;
 
-  // Orders this stream and one of another library, a cudaStream_t on the same device; null is CUDA's default
-  // stream.  Work enqueued here from now on begins after all that `other` has now.
+  // Makes future work on this stream wait for all work currently enqueued on `other`, which is a cudaStream_t
+  // on the same device (null: the default stream).
   virtual void wait_for_stream(void* other) = 0;
-  // Work enqueued in `other` from now on begins after all that this stream has now.
+  // Makes future work on `other` wait for all work currently enqueued on this stream.
   virtual void signal_stream(void* other) = 0;
 
-  // Calls functions of another CUDA library, with this stream's device as the current one of the thread.
-  // `stream` is the cudaStream_t.  If they fail, so does finish().
+  // Invokes a callback with the underlying cudaStream_t while this stream's device is current, for calling
+  // other CUDA libraries. An error from the callback is reported by finish().
   virtual void call(const std::function<Result<>(void* stream)>& functions) = 0;
 
   virtual void launch(const device::Work& work) = 0;
   // `host` may be reused as soon as the call returns.
   virtual void upload(const void* host, void* device, std::size_t size) = 0;
   virtual void download(const void* device, void* host, std::size_t size) = 0;  // complete after finish()
-  virtual void copy(const void* from, void* to, std::size_t size) = 0;          // on the device; no overlap
-  virtual void clear(void* device, std::size_t size) = 0;                       // with zeros
+  // device to device; no overlap
+  virtual void copy(const void* from, void* to, std::size_t size) = 0;
+  virtual void clear(void* device, std::size_t size) = 0;                       // fills with zeros
 
-  // Device memory, aligned to 256 bytes.  Errors: unsupported if there is not enough.
+  // Allocates device memory aligned to 256 bytes. Errors: unsupported if out of memory.
   virtual Result<std::byte*> allocate(std::size_t size) = 0;
   virtual void release(std::byte* memory) = 0;
 
-  // At least `size` bytes for one call of a codec.  The next call with this slot may get the same memory.
-  // Errors: as allocate().
+  // scratch() returns at least `size` bytes that remain valid until the next call with the same slot. Errors:
+  // as for allocate().
   static constexpr unsigned kSlots = 2;
   virtual Result<std::byte*> scratch(std::size_t size, unsigned slot = 0) = 0;
 
-  // How long the device takes for the work that `work` launches, in seconds.
+  // Returns the device time in seconds of the work enqueued by `work`.
   virtual Result<double> seconds_of(const std::function<void()>& work) = 0;
 };
 
-// Owns device memory.  Must be destroyed before its stream, and after the work on its memory is complete.
+// RAII device allocation. Destroy it after all work that uses it has completed, and before its stream.
 template <class T>
 class DeviceBuffer {
  public:

@@ -1,4 +1,4 @@
-// Codecs that send a code for every element, on a device.
+// Device implementation of the dense codecs.
 #include "base/check.h"
 #include "kernels/device/codec.h"
 #include "kernels/draws.h"
@@ -18,7 +18,7 @@ class TileCodec final : public DeviceCodec {
   Result<> decode_payloads(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
                            const DecodeInto& into) const override;
 
-  // The chunk table, with the places of codes and scales in the payload.
+  // Returns the chunk table with the payload offsets of codes and scales filled in.
   std::vector<Chunk> placed(const ChunkTable& chunks) const {
     std::vector<Chunk> table;
     for (const Chunk& chunk : chunks.chunks()) {
@@ -42,7 +42,7 @@ Result<std::size_t> TileCodec::encode_vector(Stream& any, const EncodeInput& inp
   DeviceStream& stream = stream_of(any);
   const ChunkTable chunks = format_.table(layout);
   const std::size_t size = format_.size_of(chunks);
-  GOSSAMER_CHECK(encoded.size() >= size, "less room than capacity()");
+  GOSSAMER_CHECK(encoded.size() >= size, "the output buffer is smaller than capacity()");
 
   if (format_.has_header()) {
     const CodecHeader head = format_.header(layout, chunks);
@@ -101,7 +101,7 @@ Result<std::size_t> TileCodec::encode_vector(Stream& any, const EncodeInput& inp
   return size;
 }
 
-// Checks the length of a payload, and launches the check of its contents.
+// Validates the payload length and launches a kernel to validate the contents.
 Result<> TileCodec::check(DeviceStream& stream, const WeightedPayload& payload, const Layout& layout,
                           const ChunkTable& chunks, bool values, Status* status) const {
   const CodecHeader expected = format_.header(layout, chunks);
@@ -131,13 +131,13 @@ Result<> TileCodec::decode_payloads(Stream& any, std::span<const WeightedPayload
                         return Arrays{all.zeros<Status>(1), all.copy(table)};
                       }));
 
-  // Payloads of floats may contain NaN or infinity.  If the target is overwritten, the result shows them, so
-  // that the payloads need not be read twice.
+  // Unscaled payloads may contain NaN or infinity. If the output is overwritten anyway, check the result
+  // instead, which saves a pass over the payloads.
   const bool floats = !has_scale(how_.code);
   const bool seen_after = floats && (into.target == DecodeTo::assign || into.target == DecodeTo::difference);
   for (const WeightedPayload& payload : payloads)
     GOSSAMER_TRY(check(stream, payload, layout, chunks, floats && !seen_after, arrays.status));
-  if (floats && !seen_after) {  // an invalid payload must be found before the first write
+  if (floats && !seen_after) {  // validate before modifying the output
     GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
     if (status.rejected != 0 || status.not_a_number != 0) return rejected_payload(stream, payloads, layout);
   }
@@ -149,7 +149,7 @@ Result<> TileCodec::decode_payloads(Stream& any, std::span<const WeightedPayload
   launch_passes(stream, work, into, payloads, [&](std::size_t p) { return payloads[p].encoded.data(); });
   GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
   if (status.rejected != 0 || status.bad_scale != 0) return rejected_payload(stream, payloads, layout);
-  if (seen_after && status.not_a_number != 0) {  // either a payload has it, or only the sum is infinite
+  if (seen_after && status.not_a_number != 0) {  // distinguish a non-finite payload from overflow of the sum
     stream.clear(arrays.status, sizeof status);
     for (const WeightedPayload& payload : payloads)
       GOSSAMER_TRY(check(stream, payload, layout, chunks, true, arrays.status));

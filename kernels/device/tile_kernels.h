@@ -1,12 +1,9 @@
-// Encodes tiles on a device; a warp handles one tile at a time.
+// Device kernels for dense encoding. Each warp (kernels/device/warp.h) processes one tile at a time.
 //
-// The arithmetic of each element is that of kernels/codes.h, so the bytes are those of the scalar reference.
-// The kernels only divide the work between lanes.  In a whole tile lane t owns elements 4t .. 4t+3 and 128+4t
-// .. 128+4t+3: one Philox call serves them, and their codes are written as whole words.  For measures that
-// are sums, lane l adds elements l, l+32, ..., which is the order of kernels/reduce.h.  The short tile at the
-// end of a chunk is written byte by byte.
-//
-// Kernels are written for a Warp (kernels/device/warp.h).
+// The element-wise arithmetic comes from kernels/codes.h, so the output matches the scalar reference bitwise.
+// In a full tile, lane t handles elements [4t, 4t+4) and [128+4t, 128+4t+4), which share one Philox call and
+// are stored as whole words. In reductions, lane l sums elements l, l+32, ... as kernels/reduce.h requires.
+// The partial tile at the end of a chunk is written byte by byte.
 #pragma once
 
 #include <cmath>
@@ -29,17 +26,17 @@ struct Chunks {
   std::uint64_t parts = 0;
 };
 
-// What the kernels of one call report.  The status is cleared before the first one.
+// Error flags shared by the kernels of one call. Zeroed before the first launch.
 struct Status {
   std::uint32_t rejected = 0;       // an element cannot be encoded, or a payload is invalid
   std::uint32_t not_a_number = 0;  // a decoded value is NaN or infinite
-  std::uint64_t bad_scale = 0;  // the complement of the lowest index of an invalid scale; 0 if there is none
+  std::uint64_t bad_scale = 0;  // bitwise NOT of the first invalid scale's index, or 0 if all are valid
 };
 
 GOSSAMER_HD inline std::uint64_t smaller(std::uint64_t a, std::uint64_t b) { return a < b ? a : b; }
 GOSSAMER_HD inline std::uint32_t larger(std::uint32_t a, std::uint32_t b) { return a > b ? a : b; }
 
-// The last entry of a table whose `begin` is at most `at`; earlier entries with the same `begin` are empty.
+// Returns the index of the last entry whose `begin` is at most `at`, which skips empty entries.
 template <class Entry>
 GOSSAMER_HD std::uint32_t entry_at(const Entry* table, std::uint32_t count, std::uint64_t at,
                                    std::uint64_t Entry::*begin) {
@@ -51,7 +48,7 @@ GOSSAMER_HD std::uint32_t entry_at(const Entry* table, std::uint32_t count, std:
   return low;
 }
 
-// x, x - memory or x + memory, as `source` says.
+// A lazily evaluated x, x - memory or x + memory, depending on `source`.
 struct Vector {
   EncodeOf source = EncodeOf::plain;
   const float* x = nullptr;
@@ -59,19 +56,19 @@ struct Vector {
   GOSSAMER_HD float operator[](std::uint64_t i) const { return source_of(source, x, memory, i); }
 };
 
-// The new value of the memory after v was encoded and decoded as q.
+// Returns the updated replica or residual, given that v was quantized to q.
 GOSSAMER_HD inline float remembered(EncodeOf source, float v, float memory, float q) {
   return source == EncodeOf::difference ? memory + q : v - q;
 }
 
 inline constexpr std::uint64_t kTilesOfWarp = 4;  // consecutive tiles
-inline constexpr unsigned kPayloadsOfPass = 16;   // payloads that are added in one pass
+inline constexpr unsigned kPayloadsOfPass = 16;   // maximum number of payloads summed per pass
 
 GOSSAMER_HD inline std::uint64_t ceil_div(std::uint64_t all, std::uint64_t each) {
   return (all + each - 1) / each;
 }
 
-// Calls visit(number of the chunk, tile within it, elements from this tile on) for each tile of warp `index`.
+// Calls visit(chunk index, tile index within the chunk, remaining elements) for each tile of warp `index`.
 template <class Visit>
 GOSSAMER_HD void for_tiles_of_warp(const Chunks& chunks, std::uint64_t index, const Visit& visit) {
   const std::uint64_t begin = index * kTilesOfWarp, end = smaller(begin + kTilesOfWarp, chunks.tiles);
@@ -83,7 +80,7 @@ GOSSAMER_HD void for_tiles_of_warp(const Chunks& chunks, std::uint64_t index, co
   }
 }
 
-// The largest magnitude, as bits.  A NaN is above infinity.
+// Returns the bit pattern of the largest magnitude. NaN compares greater than infinity.
 GOSSAMER_HD inline std::uint32_t largest_bits(const Eight& values) {
   std::uint32_t largest = 0;
   GOSSAMER_UNROLL
@@ -93,13 +90,13 @@ GOSSAMER_HD inline std::uint32_t largest_bits(const Eight& values) {
 
 struct EncodeWork {
   Quantizer how;
-  Vector v;                 // all vectors from their first element
-  float* memory = nullptr;  // that of `v`, which is updated
+  Vector v;                 // all pointers refer to element 0
+  float* memory = nullptr;  // writable alias of v.memory
   float* seen = nullptr;
   std::byte* payload = nullptr;
   Chunks chunks;
-  const float* measures = nullptr;  // one for each chunk; null if each tile has its own
-  bool padded = true;               // pad the codes of a chunk with zeros to 8 bytes
+  const float* measures = nullptr;  // one per chunk, or null for per-tile scales
+  bool padded = true;               // zero-pad each chunk's codes to a multiple of 8 bytes
   std::uint64_t key = 0;
   Status* status = nullptr;
 };
@@ -114,7 +111,7 @@ struct Encode {
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    // Set by Measure, before any memory was updated, or by another tile.
+    // Stop if ChunkScale (which runs before `memory` is modified) or another tile has flagged an error.
     if (warp.ballot([&](unsigned) { return work.status->rejected != 0; }) != 0) return;
     for_tiles_of_warp(work.chunks, index, [&](std::uint32_t c, std::uint64_t tile, std::uint64_t left) {
       const Chunk& chunk = work.chunks.table[c];
@@ -150,8 +147,8 @@ struct Encode {
     Quantizer how;
   };
 
-  // Computes and writes the scale of a tile with the largest magnitude `most`.  False if the tile cannot be
-  // encoded.
+  // Computes and stores the scale of a tile whose largest magnitude is `max_bits`. Returns false if the tile
+  // cannot be encoded.
   template <class Warp>
   GOSSAMER_HD bool scale(Warp& warp, const Place& at, std::uint32_t most, Scaling* by) const {
     bool fits = most < rejected_bits(kCode);
@@ -281,7 +278,7 @@ struct Encode {
     }
   }
 
-  // One-bit codes: lane l has elements l, l + 32, ..., so that a ballot is a word of the tile.
+  // For 1-bit codes, lane l handles elements l, l + 32, ..., so each ballot yields one output word.
   template <class Warp>
   GOSSAMER_HD void one_bit_tile(Warp& warp, const Place& at) const {
     typename Warp::template PerLane<Eight> values;
@@ -303,7 +300,8 @@ struct Encode {
     }
   }
 
-  // The short tile at the end of a chunk, with `count` elements.  Each byte is written by a single lane.
+  // Encodes the partial tile of `count` elements at the end of a chunk. Each byte is written by a single
+  // lane.
   template <class Warp>
   GOSSAMER_HD void short_tile(Warp& warp, const Place& at, std::uint64_t count) const {
     const std::uint32_t most = warp.max([&](unsigned lane) {

@@ -1,7 +1,7 @@
-// The arithmetic of training besides matrix products: optimizers, activations and losses.
+// Optimizer, activation and loss kernels, shared by the host and the device.
 //
-// Host and device compile it from this one source.  The optimizers have the same bits on both.  The losses
-// agree within rounding, because exp() and log() are those of the machine.
+// Optimizer results are bitwise identical on both. Losses agree only up to rounding, because exp() and log()
+// are platform-specific.
 #pragma once
 
 #include <cmath>
@@ -26,8 +26,8 @@ struct Each {
   }
 };
 
-// v = momentum v + d with d = g + decay x; x -= rate v, or rate (d + momentum v) with `nesterov`.  Without
-// momentum v is null, and x -= rate d.
+// SGD update: d = g + decay x; v = momentum v + d; x -= lr v, or x -= lr (d + momentum v) with `nesterov`.
+// Without momentum, v is null and x -= lr d.
 struct SgdStep {
   float rate = 0, decay = 0, momentum = 0;
   bool nesterov = false;
@@ -45,10 +45,10 @@ struct SgdStep {
   }
 };
 
-// m and v are running means of g and g^2.
+// AdamW update. m and v are exponential moving averages of g and g^2.
 struct AdamwStep {
   float beta1 = 0, beta2 = 0, epsilon = 0;
-  float keep = 1, rate = 0, correct = 1;  // of this step
+  float keep = 1, rate = 0, correct = 1;  // recomputed every step
   const float* g = nullptr;
   float* x = nullptr;
   float* m = nullptr;
@@ -61,7 +61,7 @@ struct AdamwStep {
   }
 };
 
-// y = y + bias for each row of `width` elements, then 0 for negative values if `rectifies`.  Keeps NaN.
+// Adds `bias` to each row of `width` elements and optionally applies ReLU. Propagates NaN.
 struct AddBias {
   const float* bias = nullptr;
   std::uint64_t width = 1;
@@ -74,7 +74,7 @@ struct AddBias {
   }
 };
 
-// The slope before a rectifier with this output.
+// Zeroes the gradient wherever the ReLU output is not positive.
 struct ReluBackward {
   const float* output = nullptr;
   float* grad = nullptr;
@@ -82,11 +82,11 @@ struct ReluBackward {
   GOSSAMER_HD void operator()(std::uint64_t i) const { grad[i] = output[i] > 0 ? grad[i] : 0; }
 };
 
-// Copies samples of a data set, dense or sparse, to the rows of a matrix.
+// Gathers samples of a dense or sparse dataset into the rows of a dense matrix.
 struct GatherRows {
-  const std::uint32_t* samples = nullptr;  // of each row
+  const std::uint32_t* samples = nullptr;  // sample index of each row
   std::uint64_t rows = 0, features = 0;
-  const float* x = nullptr;  // dense: features elements for each sample; else null
+  const float* x = nullptr;  // dense data [samples, features], or null if sparse
   const std::uint64_t* row_begin = nullptr;
   const std::uint32_t* column = nullptr;
   const float* value = nullptr;
@@ -112,11 +112,11 @@ struct GatherRows {
 
 struct RowLoss {
   double loss = 0;
-  std::uint32_t right = 0;  // 1 if the largest score is that of the label
+  std::uint32_t right = 0;  // 1 if the predicted class equals the label
 };
 
-// Each takes the scores of one row, and writes scale * d loss / d score to `slope`, which may be the memory
-// of the scores.  Null: no slope is wanted.
+// The following functions compute the loss of one row and write scale * d loss / d score to `grad`, which may
+// alias the scores or be null.
 
 // Softmax cross-entropy.
 GOSSAMER_HD inline RowLoss softmax_row(std::size_t classes, const float* scores, std::int32_t label,
@@ -140,7 +140,7 @@ GOSSAMER_HD inline RowLoss softmax_row(std::size_t classes, const float* scores,
           best == static_cast<std::size_t>(label)};
 }
 
-// Logistic loss of one score: a positive one means label 1, a negative one label 0.
+// Binary logistic loss. A positive score predicts label 1, and a negative score label 0.
 GOSSAMER_HD inline RowLoss logistic_row(float score, std::int32_t label, float scale, float* grad) {
   const double sign = label == 1 ? 1 : -1, margin = sign * static_cast<double>(score);
   const double e = std::exp(-std::fabs(margin));  // never overflows
@@ -157,14 +157,14 @@ GOSSAMER_HD inline RowLoss squared_row(float score, float target, float scale, f
 
 enum class LossKind : std::uint8_t { softmax, logistic, squared };
 
-// The loss of each row.
+// Computes the loss and its gradient for each row of a batch.
 struct LoseRows {
   LossKind kind = LossKind::softmax;
   std::uint64_t rows = 0, outputs = 1;
   const float* scores = nullptr;
-  const std::uint32_t* samples = nullptr;  // of each row
-  const std::int32_t* labels = nullptr;    // of all samples; squared: null
-  const float* targets = nullptr;          // squared
+  const std::uint32_t* samples = nullptr;  // sample index of each row
+  const std::int32_t* labels = nullptr;    // indexed by sample; null for squared loss
+  const float* targets = nullptr;          // indexed by sample; squared loss only
   float scale = 1;
   float* grad = nullptr;  // may be null
   RowLoss* losses = nullptr;

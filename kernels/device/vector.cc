@@ -13,11 +13,11 @@ using device::Terms;
 
 struct Total {
   double sum = 0;
-  std::uint32_t most = 0;  // the largest magnitude of x, as bits
+  std::uint32_t most = 0;  // bit pattern of the largest magnitude in x
 };
 
-// Calls launch(chunks, parts, most) for a vector that is one chunk, and adds up the sums that it writes to
-// `parts`.  `launch` may also set `most` to the largest magnitude.
+// Reduces a vector as a single chunk. launch(chunks, parts, max_bits) must write partial sums to `parts`, and
+// may write the largest magnitude to `max_bits`.
 template <class Launch>
 Result<Total> total_of(DeviceStream& stream, std::size_t size, const Launch& launch) {
   if (size == 0) return Total{};
@@ -41,14 +41,14 @@ Result<Total> total_of(DeviceStream& stream, std::size_t size, const Launch& lau
 }
 
 Result<Total> total(DeviceStream& stream, Terms terms, std::span<const float> x, std::span<const float> y) {
-  GOSSAMER_CHECK(x.size() == y.size(), "vectors of one length");
+  GOSSAMER_CHECK(x.size() == y.size(), "vector sizes must match");
   return total_of(stream, x.size(), [&](const device::Chunks& chunks, double* parts, std::uint32_t* most) {
     stream.launch(device::Sum{
         .terms = terms, .x = x.data(), .y = y.data(), .chunks = chunks, .parts = parts, .most = most});
   });
 }
 
-// The sum of the squares that a pass writes to its `parts`.
+// Launches `pass` and reduces the partial sums of squares that it writes to `pass.parts`.
 template <class Pass>
 Result<double> squares_of(DeviceStream& stream, Pass pass) {
   GOSSAMER_TRY_ASSIGN(const Total result,
@@ -67,30 +67,30 @@ Result<double> sum(DeviceStream& stream, Terms terms, std::span<const float> x, 
 }  // namespace
 
 void copy(DeviceStream& stream, std::span<const float> from, std::span<float> to) {
-  GOSSAMER_CHECK(from.size() == to.size(), "vectors of one length");
+  GOSSAMER_CHECK(from.size() == to.size(), "vector sizes must match");
   if (!from.empty()) stream.copy(from.data(), to.data(), from.size_bytes());
 }
 
 Result<double> copy_and_norm(DeviceStream& stream, std::span<const float> from, std::span<float> to) {
-  GOSSAMER_CHECK(from.size() == to.size(), "vectors of one length");
+  GOSSAMER_CHECK(from.size() == to.size(), "vector sizes must match");
   return squares_of(stream,
                     device::CopyAndSquare<float>{.from = from.data(), .to = to.data(), .count = to.size()});
 }
 
 Result<double> narrow(DeviceStream& stream, double a, std::span<const double> x, std::span<float> to) {
-  GOSSAMER_CHECK(x.size() == to.size(), "vectors of one length");
+  GOSSAMER_CHECK(x.size() == to.size(), "vector sizes must match");
   return squares_of(
       stream, device::CopyAndSquare<double>{.a = a, .from = x.data(), .to = to.data(), .count = to.size()});
 }
 
 Result<std::optional<double>> mix(DeviceStream& stream, std::span<const WeightedVector> others,
                                   std::span<const float> x, std::span<float> out) {
-  GOSSAMER_CHECK(x.size() == out.size(), "vectors of one length");
-  GOSSAMER_CHECK(others.size() <= device::kTermsMax, "at most 128 others");
+  GOSSAMER_CHECK(x.size() == out.size(), "vector sizes must match");
+  GOSSAMER_CHECK(others.size() <= device::kTermsMax, "at most 128 vectors can be mixed on a device");
   device::Mix work{
       .x = x.data(), .out = out.data(), .count = out.size(), .others = static_cast<unsigned>(others.size())};
   for (std::size_t t = 0; t < others.size(); ++t) {
-    GOSSAMER_CHECK(others[t].x.size() == out.size(), "vectors of one length");
+    GOSSAMER_CHECK(others[t].x.size() == out.size(), "vector sizes must match");
     work.from[t] = others[t].x.data();
     work.weights[t] = others[t].weight;
   }
@@ -100,11 +100,11 @@ Result<std::optional<double>> mix(DeviceStream& stream, std::span<const Weighted
 }
 
 void weighted_sum(DeviceStream& stream, std::span<const WeightedVector> terms, std::span<float> out) {
-  GOSSAMER_CHECK(terms.size() <= device::kTermsMax, "at most 128 terms");
+  GOSSAMER_CHECK(terms.size() <= device::kTermsMax, "at most 128 vectors can be summed on a device");
   device::WeightedSum work{
       .out = out.data(), .count = out.size(), .terms = static_cast<unsigned>(terms.size())};
   for (std::size_t t = 0; t < terms.size(); ++t) {
-    GOSSAMER_CHECK(terms[t].x.size() == out.size(), "vectors of one length");
+    GOSSAMER_CHECK(terms[t].x.size() == out.size(), "vector sizes must match");
     work.x[t] = terms[t].x.data();
     work.weights[t] = terms[t].weight;
   }
@@ -118,24 +118,24 @@ void axpy(DeviceStream& stream, float a, std::span<const float> x, std::span<flo
 
 void add_difference(DeviceStream& stream, float a, float w, std::span<const float> x,
                     std::span<const float> y, std::span<float> out) {
-  GOSSAMER_CHECK(x.size() == out.size() && y.size() == out.size(), "vectors of one length");
+  GOSSAMER_CHECK(x.size() == out.size() && y.size() == out.size(), "vector sizes must match");
   if (!out.empty()) stream.launch(device::AddDifference{a, w, x.data(), y.data(), out.data(), out.size()});
 }
 
 void blend(DeviceStream& stream, double a, std::span<const float> x, double b, std::span<const float> y,
            double divisor, std::span<float> out) {
-  GOSSAMER_CHECK(x.size() == out.size() && y.size() == out.size(), "vectors of one length");
+  GOSSAMER_CHECK(x.size() == out.size() && y.size() == out.size(), "vector sizes must match");
   if (!out.empty()) stream.launch(device::Blend{a, b, divisor, x.data(), y.data(), out.data(), out.size()});
 }
 
 void widen(DeviceStream& stream, std::span<const double> x, std::span<const float> y, std::span<double> out) {
-  GOSSAMER_CHECK((x.empty() || x.size() == out.size()) && y.size() == out.size(), "vectors of one length");
+  GOSSAMER_CHECK((x.empty() || x.size() == out.size()) && y.size() == out.size(), "vector sizes must match");
   if (!out.empty())
     stream.launch(device::Widen{x.empty() ? nullptr : x.data(), y.data(), out.data(), out.size()});
 }
 
 void wrap_modulo(DeviceStream& stream, float period, std::span<const float> near, std::span<float> x) {
-  GOSSAMER_CHECK(near.empty() || near.size() == x.size(), "vectors of one length");
+  GOSSAMER_CHECK(near.empty() || near.size() == x.size(), "vector sizes must match");
   if (!x.empty())
     stream.launch(device::Each<device::WrapModulo>{
         {period, near.empty() ? nullptr : near.data(), x.data()}, x.size()});
@@ -143,7 +143,7 @@ void wrap_modulo(DeviceStream& stream, float period, std::span<const float> near
 
 void clip_by_rms(DeviceStream& stream, float keep, float correct, float most, std::span<float> square,
                    std::span<float> x) {
-  GOSSAMER_CHECK(square.size() == x.size(), "vectors of one length");
+  GOSSAMER_CHECK(square.size() == x.size(), "vector sizes must match");
   if (!x.empty())
     stream.launch(
         device::Each<device::ClipByRms>{{keep, correct, most, square.data(), x.data()}, x.size()});

@@ -1,6 +1,6 @@
-// The functions of kernels/vector.h for vectors in device memory, with the same bits.
+// Device versions of the operations in kernels/vector.h, with bitwise identical results.
 //
-// Functions that return nothing do not wait for the device; all others do.  Errors: those of
+// Functions that return void are asynchronous. The others synchronize the stream and return any error from
 // DeviceStream::finish().
 #pragma once
 
@@ -29,10 +29,10 @@ void clip_by_rms(DeviceStream& stream, float keep, float correct, float most, st
 // REQUIRES: at most 128 terms.
 void weighted_sum(DeviceStream& stream, std::span<const WeightedVector> terms, std::span<float> out);
 
-// These passes also return a norm, with the bits of the host's functions.
+// These also return the squared norm of the output.
 Result<double> copy_and_norm(DeviceStream& stream, std::span<const float> from, std::span<float> to);
 Result<double> narrow(DeviceStream& stream, double a, std::span<const double> x, std::span<float> to);
-// REQUIRES: at most 128 others.
+// REQUIRES: others.size() <= 128.
 Result<std::optional<double>> mix(DeviceStream& stream, std::span<const WeightedVector> others,
                                   std::span<const float> x, std::span<float> out);
 

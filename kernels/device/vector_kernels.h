@@ -1,4 +1,4 @@
-// Operations on flat vectors on a device: mixing, sums and measures.
+// Device kernels for element-wise operations, mixing and reductions on flat vectors.
 #pragma once
 
 #include <cmath>
@@ -12,7 +12,7 @@ namespace gossamer::device {
 
 inline constexpr unsigned kTermsMax = 128;
 
-// out = ((w0 x0) + w1 x1) + ...; `out` may be one of the x.
+// out = ((w0 x0) + w1 x1) + ...; `out` may alias an input.
 struct WeightedSum {
   float* out = nullptr;
   std::uint64_t count = 0;
@@ -53,7 +53,7 @@ struct WeightedSum {
   }
 };
 
-// Calls done(i) for the elements i < count that belong to warp `index` of a kernel with elementwise_warps().
+// elementwise() calls body(i) for each element of warp `index`, in a kernel with elementwise_warps() warps.
 inline constexpr std::uint64_t kElementsOfWarp = 32 * kLanes;
 GOSSAMER_HD inline std::uint64_t elementwise_warps(std::uint64_t count) {
   return ceil_div(count, kElementsOfWarp);
@@ -122,8 +122,7 @@ struct Widen {
   }
 };
 
-// x -= period * round((x - near) / period): the number closest to `near` that is whole periods away from x.
-// near = 0 if it is null.
+// x -= period * round((x - near) / period): the value congruent to x that is closest to `near` (null: 0).
 struct WrapModulo {
   float period = 1;
   const float* near = nullptr;
@@ -135,7 +134,7 @@ struct WrapModulo {
   }
 };
 
-// square = (keep square) + ((1 - keep) x^2);  x *= min(1, most / sqrt(correct square)).
+// square = (beta square) + ((1 - beta) x^2); x *= min(1, max_rms / sqrt(bias_correction square)).
 struct ClipByRms {
   float keep = 0, correct = 1, most = 1;
   float* square = nullptr;
@@ -149,10 +148,9 @@ struct ClipByRms {
   }
 };
 
-// Runs part `index` of a pass over `count` elements, and sets parts[index] to the sum of its squares, in the
-// order of kernels/reduce.h.  A part has kSumChunk elements.  load(i) reads element i.  done(i, loaded)
-// writes it and returns the value to be squared.  Each lane loads several elements before it writes the
-// first, because it would otherwise wait for each load.
+// Processes block `index` (kSumChunk elements) and stores its sum of squares in parts[index], using the order
+// in kernels/reduce.h. load(i) reads element i; body(i, loaded) writes it and returns the value to square.
+// Each lane issues several loads before the first store to hide memory latency.
 template <class Warp, class Load, class Done>
 GOSSAMER_HD void squares_of_part(Warp& warp, std::uint64_t index, std::uint64_t count, double* parts,
                                  const Load& load, const Done& done) {
@@ -180,7 +178,7 @@ GOSSAMER_HD void squares_of_part(Warp& warp, std::uint64_t index, std::uint64_t 
   warp.once([&] { parts[index] = sum; });
 }
 
-// out = x + d with d = ((w0 (x0 - x)) + w1 (x1 - x)) + ..., and the sums of the squares of d; `out` may be x.
+// out = x + d with d = ((w0 (x0 - x)) + w1 (x1 - x)) + ...; also sums the squares of d. `out` may alias x.
 struct Mix {
   const float* x = nullptr;
   float* out = nullptr;
@@ -237,11 +235,11 @@ struct CopyAndSquare {
   }
 };
 
-// What Sum adds up; v is x, x - y or x + y, as `source` says.
+// The terms that Sum reduces. Magnitudes and squares refer to v = x, x - y or x + y, depending on `source`.
 enum class Terms : std::uint8_t { none, products, squared_differences, magnitudes, squares };
 
-// For each part of kSumChunk elements of each chunk, the sum of its terms in the order of kernels/reduce.h.
-// Also the largest magnitude of v in each chunk.
+// Computes a partial sum per block of kSumChunk elements, using the order in kernels/reduce.h, and the
+// largest magnitude of v per chunk.
 struct Sum {
   Terms terms = Terms::products;
   EncodeOf source = EncodeOf::plain;
@@ -249,7 +247,7 @@ struct Sum {
   const float* y = nullptr;  // may be null if neither `terms` nor `source` needs it
   Chunks chunks;
   double* parts = nullptr;
-  std::uint32_t* most = nullptr;  // for each chunk, 0 before the launch; null if not needed
+  std::uint32_t* most = nullptr;  // optional output per chunk; must be zero-initialized
 
   GOSSAMER_HD std::uint64_t warps() const { return chunks.parts; }
 
@@ -292,7 +290,7 @@ struct Sum {
   }
 };
 
-// Adds up the parts of each chunk.
+// Reduces the partial sums of each chunk.
 struct Fold {
   Chunks chunks;
   const double* parts = nullptr;
@@ -314,7 +312,7 @@ struct Fold {
   }
 };
 
-// Computes the single scale of each chunk, and the measure for encoding its tiles.
+// Computes the measure and scale of each chunk when its tiles share a single scale.
 struct Measure {
   Quantizer how;
   Chunks chunks;

@@ -1,4 +1,4 @@
-// All work that can be launched on a device, and the kernels that do it.
+// The variant of all launchable work items, and their mapping to kernels.
 #pragma once
 
 #include <cstdint>
@@ -19,7 +19,7 @@ using Work = std::variant<
     // Tiles and vectors.
     EncodeWork, DecodeWork, Check, WeightedSum, Mix, CopyAndSquare<float>, CopyAndSquare<double>, Sum, Fold,
     Measure, AddDifference, Blend, Widen, Each<WrapModulo>, Each<ClipByRms>,
-    // Selection of elements.
+    // Top-k and threshold selection.
     Sample, SetThreshold, MakeBitmap, PrepareDigits, CountDigits, PickDigit, CountRows, WriteKept,
     // Writing sparse payloads.
     SumGroups, CountExtraZeros, SumRows, WriteFronts, WritePositions, Draw, Scatter, AddDistance,
@@ -30,7 +30,8 @@ using Work = std::variant<
     // Training.
     Each<SgdStep>, Each<AdamwStep>, Each<AddBias>, Each<ReluBackward>, GatherRows, LoseRows>;
 
-// Calls run(kernel) with the kernel that does the work: a template instance for its code, or the work itself.
+// Calls run(kernel), where the kernel is the specialization for the work's Code, or else the work item
+// itself.
 template <class Run>
 void with_kernel(const EncodeWork& work, Run run) {
   with_code(work.how.code, [&](auto code) { run(Encode<decltype(code)::value>{work}); });

@@ -1,4 +1,4 @@
-// The scalar reference: every loop is written like its definition.
+// Scalar reference kernels, written as direct translations of their definitions.
 #include <algorithm>
 #include <cmath>
 #include <cstring>
@@ -43,7 +43,7 @@ std::uint32_t largest(const float* x, const float* y, std::size_t count) {
   return most;
 }
 
-// Adds |v| / 256 in 32 lanes of float32 and folds them as a tree.  The division keeps the sums finite.
+// Sums |v| / 256 in 32 float32 lanes, followed by a tree reduction. Dividing first prevents overflow.
 float mean_magnitude(const float* v, std::size_t count) {
   float lanes[kSumLanes] = {};
   for (std::size_t i = 0; i < count; ++i) lanes[i % kSumLanes] += std::abs(v[i]) * 0x1p-8f;
@@ -191,7 +191,7 @@ void weighted_sum(std::span<const WeightedVector> terms, std::size_t first, floa
   }
 }
 
-// Calls move(i) for each element and adds up the squares of the results.
+// Calls body(i) for each element and sums the squares of the results per block.
 template <class Move>
 void squares_of(std::size_t count, double* sums, Move move) {
   for (std::size_t at = 0; at < count; at += kSumChunk)

@@ -1,12 +1,12 @@
-// Single tiles by the scalar reference.  SIMD uses them for the short tile at the end of a chunk.
+// Scalar single-tile kernels. The SIMD code uses them for the partial tile at the end of a chunk.
 #pragma once
 
 #include "kernels/tiles.h"
 
 namespace gossamer::scalar {
 
-// These functions handle the tile of `job` that begins at element `first` and has `count` elements.  `codes`
-// is where the codes of this tile go.
+// Encode or decode the tile of `job` that covers elements [first, first + count). `codes` is that tile's
+// output.
 bool encode_tile(const EncodeTiles& job, std::size_t first, std::size_t count, std::byte* codes);
 std::uint32_t decode_tile(const DecodeTiles& job, std::size_t first, std::size_t count);
 

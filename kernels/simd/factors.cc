@@ -1,5 +1,5 @@
-// Part of kernels/simd/kernels.cc: products of low-rank factors.  Each pass handles as many columns of a
-// factor as have room for their sums in registers.  Later passes find the matrix in the first-level cache.
+// SIMD products of low-rank factors; included by kernels/simd/kernels.cc. Each pass processes as many factor
+// columns as there are accumulator registers for, and later passes read the matrix from L1.
 
 template <EncodeOf kSource>
 HWY_INLINE VF elements(const float* x, const float* y, std::size_t at) {
@@ -14,7 +14,7 @@ HWY_INLINE float element(const float* x, const float* y, std::size_t at) {
   return x[at] + y[at];
 }
 
-// The products of rows row .. row+kRows-1 and columns first .. first+kColumns-1 of `right`.
+// Multiplies rows [row, row + kRows) by columns [first, first + kColumns) of `right`.
 template <EncodeOf kSource, std::size_t kRows, std::size_t kColumns>
 HWY_INLINE void times_rows(const MatrixRows& m, std::size_t row, FactorView right, std::size_t first,
                            FactorOut left) {
@@ -45,7 +45,7 @@ HWY_INLINE void times_rows(const MatrixRows& m, std::size_t row, FactorView righ
         }
       }
     if (i <
-        end) {  // the last elements are padded with zeros: sums begin at +0, so adding zeros changes no bit
+        end) {  // zero-pad the tail; the sums start at +0, so adding zeros is exact
       alignas(64) float tails[kRows][kSumLanes] = {};
       for (std::size_t r = 0; r < kRows; ++r)
         for (std::size_t l = 0; i + l < end; ++l) tails[r][l] = element<kSource>(x[r], y[r], i + l);
@@ -75,7 +75,7 @@ HWY_INLINE void times_all(const MatrixRows& m, std::size_t row, FactorView right
   if (k < rank) times_rows<kSource, kRows, 1>(m, row, right, k, left);
 }
 
-// Handles two rows at a time if there are registers for the sums of both.
+// Processes two rows at a time if there are enough registers.
 template <EncodeOf kSource>
 void times_of(const MatrixRows& m, FactorView right, std::size_t rank, FactorOut left) {
   std::size_t row = 0;
@@ -151,7 +151,7 @@ void transposed_times(const MatrixRows& m, FactorView left, std::size_t rank, Fa
   }
 }
 
-// Adds the products of columns first .. first+kColumns-1 to `out`, which holds those of the columns before.
+// Accumulates the outer products of columns [first, first + kColumns) in `out`, overwriting it if first is 0.
 template <std::size_t kColumns>
 HWY_INLINE void add_outer(FactorView left, FactorView right, std::size_t first, float* out,
                           std::size_t count) {

@@ -1,5 +1,5 @@
-// The SIMD kernels for each target, and the choice between them.  Highway compiles this file once for each
-// target; factors.cc, vectors.cc and tiles.cc are parts of it.
+// SIMD kernels and run-time dispatch. Highway compiles this file, which includes factors.cc, vectors.cc and
+// tiles.cc, once per target.
 #undef HWY_TARGET_INCLUDE
 #define HWY_TARGET_INCLUDE "kernels/simd/kernels.cc"
 #include <hwy/cache_control.h>
@@ -23,8 +23,8 @@ HWY_BEFORE_NAMESPACE();
 namespace gossamer::simd {
 namespace HWY_NAMESPACE {
 
-// Below AVX2 a vector has fewer than 8 floats, and a mask of them fills no byte.  Such processors use the
-// scalar reference.
+// The kernels need at least 8 float lanes so that a mask fills a byte. Other targets use the scalar
+// reference.
 #if HWY_TARGET == HWY_AVX2 || HWY_TARGET == HWY_AVX3 || HWY_TARGET == HWY_AVX3_DL
 
 namespace hn = hwy::HWY_NAMESPACE;
@@ -40,8 +40,8 @@ using VI = hn::Vec<I>;
 using VQ = hn::Vec<Q>;
 
 constexpr std::size_t kLanes = HWY_LANES(float);    // 8 or 16
-constexpr std::size_t kParts = kSumLanes / kLanes;  // vectors that hold the 32 lanes of a sum
-constexpr std::size_t kLine = 64 / sizeof(float);   // floats of a cache line
+constexpr std::size_t kParts = kSumLanes / kLanes;  // vectors per 32-lane accumulator
+constexpr std::size_t kLine = 64 / sizeof(float);   // floats per cache line
 
 HWY_INLINE VF load(const float* from) { return hn::LoadU(F(), from); }
 HWY_INLINE void store(VF v, float* to) { hn::StoreU(v, F(), to); }
@@ -62,7 +62,7 @@ HWY_INLINE VU sign_bits(VF v) { return hn::And(bits_of(v), set(0x80000000u)); }
 // REQUIRES: a < 2^31 and b < 2^31.
 HWY_INLINE auto below(VU a, std::uint32_t b) { return hn::RebindMask(U(), hn::Lt(ints(a), ints(set(b)))); }
 
-// Folds the lanes as a tree (kernels/reduce.h): adds lane l + half to lane l until one lane is left.
+// Tree reduction across lanes (kernels/reduce.h): repeatedly adds the upper half to the lower half.
 template <class Lanes>
 HWY_INLINE float folded(Lanes lanes, hn::Vec<Lanes> v) {
   if constexpr (hn::MaxLanes(Lanes()) == 1) {
@@ -78,10 +78,9 @@ HWY_INLINE float folded(VF (&parts)[kParts]) {
   return folded(F(), parts[0]);
 }
 
-// Prefetches kCount floats 1 KiB after `at`, whether or not they exist.  Without this, a pass with several
-// inputs and arithmetic between them requests fewer cache lines than memory could deliver.  The floats go to
-// the second-level cache, because the first one has few places for lines on their way, and the pass needs
-// those itself.
+// Prefetches kCount floats 1 KiB ahead of `at`; the address need not be valid. Without this, loops with
+// several inputs do not saturate memory bandwidth. Prefetches into L2, because the loop's own loads need the
+// few L1 fill buffers.
 template <std::size_t kCount>
 HWY_INLINE void fetch_ahead(const float* at) {
   constexpr std::uintptr_t kAhead = 1024, kLine = 64;
@@ -91,15 +90,15 @@ HWY_INLINE void fetch_ahead(const float* at) {
                        2);
 }
 
-// Whether to write past the caches: only if `to` begins a cache line, because a line that is streamed in part
-// is read first.
+// Returns whether to use non-temporal stores. `to` must be cache-line aligned, because a partial line would
+// have to be read first.
 inline bool whole_lines(bool streaming, const void* to) {
   return streaming && reinterpret_cast<std::uintptr_t>(to) % 64 == 0;
 }
 
 #include "kernels/simd/factors.cc"
 #include "kernels/simd/vectors.cc"
-// What follows needs the sums of both.
+// Depends on the reductions defined in the two files above.
 #include "kernels/simd/tiles.cc"
 
 Kernels target_kernels() {
@@ -136,7 +135,7 @@ HWY_AFTER_NAMESPACE();
 namespace gossamer {
 namespace simd {
 HWY_EXPORT(target_kernels);
-// The kernels of the target that Highway has chosen: the best one, except inside all_kernels().
+// Returns the kernels for Highway's current target, which is the best one except within all_kernels().
 Kernels chosen() { return HWY_DYNAMIC_DISPATCH(target_kernels)(); }
 }  // namespace simd
 
@@ -147,7 +146,7 @@ const Kernels& best_kernels() {
 
 std::span<const Kernels* const> all_kernels() {
   static const std::vector<Kernels> kAll = [] {
-    best_kernels();  // first, because the calls below override Highway's choice
+    best_kernels();  // initialize it before the loop overrides Highway's target
     std::vector<Kernels> all;
     for (const auto target : hwy::SupportedAndGeneratedTargets()) {
       hwy::SetSupportedTargetsForTest(target);

@@ -1,8 +1,8 @@
-// Part of kernels/simd/kernels.cc: tiles, with the arithmetic of kernels/codes.h written for vectors.  Read
-// that file first; it explains each step.
+// SIMD tile encoding and decoding; included by kernels/simd/kernels.cc. This vectorizes kernels/codes.h,
+// which explains the arithmetic.
 //
-// A full tile is computed, measured, encoded and decoded again while its 256 elements are in the first-level
-// cache.  The short tile at the end of a chunk goes through the scalar reference.
+// All stages process a 256-element tile while it is in L1. The partial tile at the end of a chunk uses the
+// scalar reference.
 
 // ---- Random numbers: Philox4x32-7, with one counter in each 64-bit lane (8 or 4 per vector).
 
@@ -20,8 +20,8 @@ class Draws {
     order_ = hn::Load(Q(), order);
   }
 
-  // Computes the parts of the first two rounds that are the same for all 32 counters of a tile.  They come
-  // from the upper half of the counter, the chunk and the use.
+  // Precomputes the terms of the first two rounds that all 32 counters of a tile share, namely those derived
+  // from the high half of the index and from the chunk.
   HWY_INLINE void begin(std::uint64_t tile) {
     const std::uint64_t index = tile * (kTile / 8);
     const std::uint32_t c0 =
@@ -30,9 +30,8 @@ class Draws {
     counter_ = hn::Add(order_, hn::Set(Q(), index));
   }
 
-  // Writes the random words of this tile.  The lower half of words[i] is for element i, the upper half for
-  // element 128 + i.  Each round waits for the one before it, so as many calls are interleaved as there are
-  // registers for.
+  // Generates the tile's random words. The low half of words[i] is for element i, and the high half for
+  // element 128 + i. Rounds form a dependency chain, so several independent counters are interleaved.
   HWY_INLINE void words(std::uint32_t (&words)[kTile / 2]) const {
     constexpr std::size_t kSide = kLanes == 16 ? 4 : 2;
     const Q q;
@@ -59,8 +58,8 @@ class Draws {
           c1[s] = p1;
           c3[s] = p0;
         }
-      // The random words are the low halves of the lanes.  They are put together first in pairs, then in
-      // fours.
+      // The results are in the low half of each 64-bit lane. Interleave them into pairs and then groups of
+      // four.
       for (std::size_t s = 0; s < kSide; ++s) {
         const VQ a = pair(c0[s], c1[s]), b = pair(c2[s], c3[s]);
         hn::Store(hn::BitCast(U(), hn::InterleaveLower(q, a, b)), U(), words + 4 * t + s * 2 * kLanes);
@@ -73,8 +72,8 @@ class Draws {
  private:
   static constexpr std::uint32_t kM0 = 0xD2511F53u, kM1 = 0xCD9E8D57u;
   static HWY_INLINE VQ mul(VQ a, VQ b) { return hn::MulEven(hn::BitCast(U(), a), hn::BitCast(U(), b)); }
-  // Moves the high halves to the low ones; the high halves are unspecified afterwards.  This is a shuffle,
-  // because a processor has more units that shuffle than units that shift.
+  // Moves the high half of each lane to the low half, leaving the high half unspecified. Uses a shuffle to
+  // avoid competing for the shift units.
   static HWY_INLINE VQ high(VQ v) { return hn::BitCast(Q(), hn::DupOdd(hn::BitCast(U(), v))); }
   static HWY_INLINE VQ pair(VQ low, VQ upper) {
 #if HWY_TARGET == HWY_AVX2
@@ -89,10 +88,10 @@ class Draws {
   VQ order_, counter_;
 };
 
-// ---- Codes in lanes
+// ---- Vectorized encoding and decoding
 
-// Rounds to nearest even. hn::NearestInt() needs four more operations, for values that do not fit an int;
-// here all values fit.
+// Rounds to nearest even. Avoids the four extra instructions of hn::NearestInt(), which handle an overflow
+// that cannot occur here.
 HWY_INLINE VI to_ints(VF v) {
 #if HWY_TARGET == HWY_AVX2
   return VI{_mm256_cvtps_epi32(v.raw)};
@@ -101,7 +100,7 @@ HWY_INLINE VI to_ints(VF v) {
 #endif
 }
 
-// The byte in each lane of encode_lanes() at which the code begins.
+// Returns the byte offset of the code within each lane produced by encode_lanes().
 constexpr int code_byte(Code code) { return is_stochastic(code) ? 2 : 0; }
 
 template <Code kCode>
@@ -129,7 +128,7 @@ HWY_INLINE VU encode_lanes(VF x, VF factor, VU scale, VU r16) {
   }
 }
 
-// Decodes elements i .. i+kLanes-1 of a tile.  `scale` is the scale in all lanes.
+// Decodes elements [i, i + kLanes) of a tile. `scale` is broadcast to all lanes.
 template <Code kCode>
 HWY_INLINE VF decode_lanes(const std::byte* tile, std::size_t i, VF scale) {
   const auto* bytes = reinterpret_cast<const std::uint8_t*>(tile);
@@ -183,7 +182,7 @@ HWY_INLINE VF decode_lanes(const std::byte* tile, std::size_t i, VF scale) {
   }
 }
 
-// ---- Measures
+// ---- Tile statistics
 
 HWY_INLINE std::uint32_t largest_of(const float* v) {
   VI most[4] = {hn::Zero(I()), hn::Zero(I()), hn::Zero(I()), hn::Zero(I())};
@@ -205,7 +204,7 @@ HWY_INLINE float mean_magnitude(const float* v) {
   return folded(sum);
 }
 
-// ---- One full tile
+// ---- Full tiles
 
 template <Code kCode>
 HWY_INLINE void put_halves(VF x, VF factor, std::uint16_t* to) {
@@ -238,8 +237,7 @@ HWY_INLINE void put_bytes(const VU (&a)[2], const VU (&b)[2], std::uint8_t* to_a
   put_bytes<kByte>(b[0], to_b);
   put_bytes<kByte>(b[1], to_b + kLanes);
 #else
-  // First each block of 16 bytes collects 4 bytes of every vector, then these groups of 4 are ordered by
-  // vector.
+  // Gather 4 bytes from each vector into every 128-bit block, then permute the groups into vector order.
   const __m512i bytes = _mm512_set1_epi32(kByte | (4 + kByte) << 8 | (8 + kByte) << 16 | (12 + kByte) << 24);
   const __m512i blocks = _mm512_setr_epi32(0, 4, 8, 12, 1, 5, 9, 13, 2, 6, 10, 14, 3, 7, 11, 15);
   __m512i all = _mm512_shuffle_epi8(a[0].raw, bytes);
@@ -261,7 +259,7 @@ HWY_INLINE void write_codes(Draws& draws, std::uint64_t tile, const float* v, co
   } else if constexpr (kCode == Code::sign) {
     const VI zero = hn::Zero(I());
     for (std::size_t i = 0; i < kTile; i += kLanes) {
-      const VU flipped = hn::Xor(bits_of(load(v + i)), set(0x80000000u));  // above 0 exactly if x < 0
+      const VU flipped = hn::Xor(bits_of(load(v + i)), set(0x80000000u));  // positive iff x < 0
       hn::StoreMaskBits(I(), hn::Gt(ints(flipped), zero), bytes + i / 8);
     }
   } else if constexpr (code_bits(kCode) == 16) {
@@ -312,7 +310,7 @@ HWY_INLINE void write_codes(Draws& draws, std::uint64_t tile, const float* v, co
   }
 }
 
-// Copies whole cache lines past the caches.
+// Copies whole cache lines with non-temporal stores.
 HWY_INLINE void stream_lines(const std::byte* from, std::byte* to, std::size_t size) {
   const HWY_FULL(std::uint8_t) d;
   for (std::size_t i = 0; i < size; i += hn::Lanes(d))
@@ -326,7 +324,7 @@ bool encode_with(const EncodeTiles& job) {
   const std::size_t full = job.count / kTile;
   const bool own_scale = has_scale(kCode) && job.scales != nullptr;
   Quantizer how = job.how;
-  how.code = kCode;  // now a constant for the compiler
+  how.code = kCode;  // enables constant folding
   Draws draws(job.key, job.chunk);
   Scaling by = scaling_of(how, job.measure);
   const bool streaming = kStride % 64 == 0 && whole_lines(job.streaming, job.codes);
@@ -337,7 +335,7 @@ bool encode_with(const EncodeTiles& job) {
     const float* v = job.x + t * kTile;
     float* const memory = job.memory == nullptr ? nullptr : job.memory + t * kTile;
     if (memory != nullptr)
-      fetch_ahead<kTile>(v);  // only x, because prefetching both inputs costs more than it gains
+      fetch_ahead<kTile>(v);  // prefetching `memory` as well is slower
     if (job.source == EncodeOf::difference) {
       for (std::size_t i = 0; i < kTile; i += kLanes) store(hn::Sub(load(v + i), load(memory + i)), made + i);
       v = made;
@@ -383,12 +381,12 @@ bool encode_with(const EncodeTiles& job) {
   return scalar::encode_tile(job, full * kTile, job.count - full * kTile, job.codes + full * kStride);
 }
 
-// Adds several payloads up in one tile. kGroup vectors are handled together, so that weights and scales are
-// loaded once for them.
+// Accumulates several payloads into one tile, kGroup vectors at a time to amortize the loads of weights and
+// scales.
 template <Code kCode, DecodeTo kTarget>
 HWY_INLINE VI add_tile(const DecodeTiles& job, std::size_t t, bool streaming, VI most) {
   constexpr std::size_t kGroup = 4, kStride = tile_stride(kCode, kTile);
-  constexpr bool kPrefetches = !has_scale(kCode);  // floats need little arithmetic, so memory is the limit
+  constexpr bool kPrefetches = !has_scale(kCode);  // unscaled formats are memory-bound
   float* const out = job.out + t * kTile;
   for (std::size_t i = 0; i < kTile; i += kGroup * kLanes) {
     if constexpr (kPrefetches && kTarget == DecodeTo::difference)

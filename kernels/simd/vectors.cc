@@ -1,13 +1,13 @@
-// Part of kernels/simd/kernels.cc: flat vectors.  Results that will not be read soon are written past the
-// caches, because a plain store first reads the line that it overwrites.
+// SIMD operations on flat vectors; included by kernels/simd/kernels.cc. Outputs that will not be read soon
+// use non-temporal stores, which avoid reading the destination cache line.
 
-// How many elements lie between `to` and the next beginning of a cache line, at most `count`.
+// Returns the number of elements from `to` to the next cache-line boundary, capped at `count`.
 HWY_INLINE std::size_t before_line(const float* to, std::size_t count) {
   const std::size_t past = reinterpret_cast<std::uintptr_t>(to) / sizeof(float) % kLine;
   return std::min(count, past == 0 ? 0 : kLine - past);
 }
 
-// Calls lanes(i) for whole vectors and one(i) for the elements that remain.
+// Calls lanes(i) for each full SIMD vector and scalar_op(i) for each remaining element.
 template <class Lanes, class One>
 HWY_INLINE void over(std::size_t begin, std::size_t count, const Lanes& lanes, const One& one) {
   std::size_t i = begin;
@@ -24,7 +24,7 @@ void copy(const float* from, float* to, std::size_t count, bool streaming) {
   }
   const std::size_t head = before_line(to, count), half = (count - head) / (2 * kLine) * kLine;
   for (std::size_t i = 0; i < head; ++i) to[i] = from[i];
-  // Copies in two places at once, so that the end of a page in one place does not delay the other.
+  // Interleave two streams so that a stall at a page boundary in one does not block the other.
   const auto line = [=](std::size_t i) HWY_ATTR {
     for (std::size_t j = 0; j < kLine; j += kLanes) hn::Stream(load(from + i + j), F(), to + i + j);
   };
@@ -50,8 +50,8 @@ void axpy(float a, const float* x, float* y, std::size_t count) {
       [=](std::size_t i) { y[i] += a * x[i]; });
 }
 
-// Adds up all terms for the four vectors at i, in the order of the terms. kTerms is their number, or 0 if the
-// compiler does not know it.
+// Sums all terms, in order, for four SIMD vectors starting at i. kTerms is the number of terms, or 0 if it is
+// not known at compile time.
 template <std::size_t kTerms>
 HWY_INLINE void sum_terms(std::span<const WeightedVector> terms, const VF* weights, const float* const* x,
                           std::size_t i, VF (&sum)[4]) {
@@ -110,12 +110,12 @@ void weighted_sum(std::span<const WeightedVector> terms, std::size_t first, floa
   }
 }
 
-// Runs a pass over at most kSumChunk elements and returns the sum of its squares, in the order of
-// kernels/reduce.h.  lanes(i, v) handles kSummed elements from i on and sets v to the values to be squared.
-// one(i) handles one element and returns its value.
+// squares_of() processes up to kSumChunk elements and returns a sum of squares (kernels/reduce.h). lanes(i,
+// v) processes kSummed elements starting at i and stores the values to square in v. scalar_op(i) processes
+// one element and returns its value.
 //
-// With AVX-512 a step covers the 32 lanes of the sum twice.  Memory is faster if 256 bytes of one input are
-// requested before those of the next input.
+// With AVX-512, each iteration covers the 32 accumulator lanes twice, because memory throughput is higher
+// when 256 consecutive bytes are loaded per input.
 constexpr std::size_t kSummedVectors = 4, kSummed = kSummedVectors * kLanes;
 static_assert(kSummed % kSumLanes == 0);
 
@@ -146,7 +146,7 @@ HWY_INLINE double squares_of(std::size_t count, const Lanes& lanes, const One& o
   return fold_lanes(all);
 }
 
-// Sets each of `sums` to chunk(at, count) of its kSumChunk elements.
+// Stores chunk(offset, count) in `sums` for each block of kSumChunk elements.
 template <class OfChunk>
 HWY_INLINE void sums_of_chunks(std::size_t count, double* sums, const OfChunk& chunk) {
   for (std::size_t at = 0; at < count; at += kSumChunk) *sums++ = chunk(at, std::min(kSumChunk, count - at));
@@ -297,7 +297,7 @@ std::uint32_t largest_coded(Code code, const std::byte* codes, std::size_t count
   return found;
 }
 
-// The sum has 32 lanes of doubles; lane l adds elements l, l + 32, ...
+// Uses 32 fp64 accumulator lanes; lane l sums elements l, l + 32, ...
 template <SumOf kTerms>
 HWY_INLINE double sum_of(const float* x, const float* y, std::size_t count) {
   constexpr std::size_t kDoubles = kLanes / 2, kSums = kSumLanes / kDoubles;
@@ -346,7 +346,7 @@ double sum(SumOf terms, const float* x, const float* y, std::size_t count) {
   return 0;
 }
 
-// One bit for each lane, the lowest for lane 0.
+// Converts a mask to one bit per lane, with lane 0 in the least significant bit.
 HWY_INLINE std::uint64_t bits_of(hn::Mask<I> mask) {
 #if HWY_TARGET == HWY_AVX2
   return hn::detail::BitsFromMask(mask);
@@ -355,8 +355,8 @@ HWY_INLINE std::uint64_t bits_of(hn::Mask<I> mask) {
 #endif
 }
 
-// Most groups of 64 elements have no hit or one, which a processor cannot predict.  So the first two places
-// are written without a branch, whether or not there are hits.
+// Most groups of 64 elements have zero or one match, which is unpredictable. To avoid a branch, the first two
+// output slots are written unconditionally.
 template <bool kDifference>
 HWY_INLINE std::size_t find_in(const float* x, const float* y, std::size_t count, std::uint32_t least,
                                std::uint32_t* indices, float* values) {

@@ -17,11 +17,11 @@ namespace gossamer {
 
 class DeviceOutOfMemory : public std::bad_alloc {
  public:
-  explicit DeviceOutOfMemory(std::string why) : why_(std::make_shared<const std::string>(std::move(why))) {}
-  const char* what() const noexcept override { return why_->c_str(); }
+  explicit DeviceOutOfMemory(std::string reason) : reason_(std::make_shared<const std::string>(std::move(reason))) {}
+  const char* what() const noexcept override { return reason_->c_str(); }
 
  private:
-  std::shared_ptr<const std::string> why_;
+  std::shared_ptr<const std::string> reason_;
 };
 
 // Invokes `call`, which must return a Result, and converts std::bad_alloc into an Errc::unsupported error.
@@ -29,8 +29,8 @@ template <class Call>
 auto catch_out_of_memory(const Call& call) -> decltype(call()) {
   try {
     return call();
-  } catch (const std::bad_alloc& shortage) {
-    return fail(Errc::unsupported, shortage.what());
+  } catch (const std::bad_alloc& error) {
+    return fail(Errc::unsupported, error.what());
   }
 }
 

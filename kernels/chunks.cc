@@ -42,22 +42,22 @@ std::string describe_element(const Layout& layout, std::size_t element) {
   return fmt::format("element {}", element);
 }
 
-Failure cannot_encode(std::string_view codec, const EncodeInput& input, const Layout& layout,
+Failure encode_error(std::string_view codec, const EncodeInput& input, const Layout& layout,
                       std::size_t begin, std::size_t end) {
   std::size_t worst = begin;
-  std::uint32_t most = 0;
+  std::uint32_t max_bits = 0;
   for (std::size_t i = begin; i < end; ++i) {
     const float v = source_of(input.source, input.x.data(), input.memory.data(), i);
-    if (const std::uint32_t m = std::min(magnitude_bits(v), kInfinityBits); m > most) {
-      most = m;
+    if (const std::uint32_t m = std::min(magnitude_bits(v), kInfinityBits); m > max_bits) {
+      max_bits = m;
       worst = i;
     }
   }
-  if (most == kInfinityBits)
+  if (max_bits == kInfinityBits)
     return fail(Errc::diverged,
                 fmt::format("{}: {} is NaN or infinite", codec, describe_element(layout, worst)));
   return fail(Errc::diverged, fmt::format("{}: values are too large to encode; the largest is {} at {}",
-                                          codec, float_of(most), describe_element(layout, worst)));
+                                          codec, float_of(max_bits), describe_element(layout, worst)));
 }
 
 }  // namespace gossamer

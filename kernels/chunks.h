@@ -23,12 +23,12 @@ namespace gossamer {
 // Calls visit(chunk, offset within the chunk, count) for each chunk that intersects [begin, end). Positions
 // are global tile or element indices; `first` selects the member that holds a chunk's start in that unit.
 template <class AnyChunk, class Visit>
-void for_parts(const std::vector<AnyChunk>& chunks, std::uint64_t AnyChunk::*first, std::uint64_t begin,
+void for_each_chunk_range(const std::vector<AnyChunk>& chunks, std::uint64_t AnyChunk::*first, std::uint64_t begin,
                std::uint64_t end, const Visit& visit) {
-  const auto behind =
+  const auto after =
       std::upper_bound(chunks.begin(), chunks.end(), begin,
                        [first](std::uint64_t at, const AnyChunk& chunk) { return at < chunk.*first; });
-  for (auto next = static_cast<std::size_t>(behind - chunks.begin()); begin < end; ++next) {
+  for (auto next = static_cast<std::size_t>(after - chunks.begin()); begin < end; ++next) {
     const AnyChunk& chunk = chunks[next - 1];
     const std::uint64_t until = next == chunks.size() ? end : std::min(end, chunks[next].*first);
     visit(chunk, begin - chunk.*first, until - begin);
@@ -59,7 +59,7 @@ std::string describe_element(const Layout& layout, std::size_t element);
 // Builds the error for a range [begin, end) that cannot be encoded. Reports a non-finite element if there is
 // one, and otherwise the largest. The encoder may have partially updated `input.memory`, but not at the
 // offending element.
-Failure cannot_encode(std::string_view codec, const EncodeInput& input, const Layout& layout,
+Failure encode_error(std::string_view codec, const EncodeInput& input, const Layout& layout,
                       std::size_t begin, std::size_t end);
 
 }  // namespace gossamer

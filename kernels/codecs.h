@@ -16,6 +16,6 @@ inline constexpr std::uint32_t kRankMax = 4, kPowerIterationsMax = 8;
 std::unique_ptr<Compressor> make_low_rank_codec(const CompressionOptions& options, const Kernels& kernels);
 
 // Returns k for top-k and random-k: max(1, floor(ratio * count)), computed in fp64. REQUIRES: count > 0.
-std::size_t kept(double ratio, std::size_t count);
+std::size_t keep_count(double ratio, std::size_t count);
 
 }  // namespace gossamer

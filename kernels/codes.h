@@ -19,7 +19,7 @@ GOSSAMER_HD inline std::uint32_t magnitude_bits(float x) { return float_bits(x) 
 
 // Tiles whose measure (norm, mean or maximum) is below 2^-80 = 8.3e-25 are encoded as zeros. This keeps
 // reciprocals within float32 range and avoids decoding to denormals, which a CPU may flush to zero.
-inline constexpr float kTiniestScale = 0x1p-80f;
+inline constexpr float kMinScale = 0x1p-80f;
 // Scaled formats reject elements of at least this magnitude, which keeps all decoded values finite.
 inline constexpr float kTooLarge = 0x1p120f;
 inline constexpr std::uint32_t kTooLargeBits = 0x7b800000u;
@@ -63,9 +63,9 @@ struct Scaling {
 
 // Returns zeros if the measure is below kMinScale. For stochastic formats, the factor 1 - 2^-22 prevents the
 // largest element from rounding up beyond level s.
-GOSSAMER_HD inline Scaling scaling_of(const Quantizer& how, float measure) {
-  if (measure < kTiniestScale) return {0.0f, 0.0f};
-  switch (how.code) {
+GOSSAMER_HD inline Scaling scaling_of(const Quantizer& quantizer, float measure) {
+  if (measure < kMinScale) return {0.0f, 0.0f};
+  switch (quantizer.code) {
     case Code::f32:
     case Code::bf16: return {1.0f, 1.0f};
     case Code::f16: {  // 2^e and 2^-e, e = exponent - 14
@@ -78,8 +78,8 @@ GOSSAMER_HD inline Scaling scaling_of(const Quantizer& how, float measure) {
     case Code::stochastic8:
     case Code::stochastic4:
     case Code::stochastic2: {
-      const float top = static_cast<float>(how.levels) * (65536.0f * (1.0f - 0x1p-22f));
-      return {measure / how.divisor, top / measure};
+      const float top = static_cast<float>(quantizer.levels) * (65536.0f * (1.0f - 0x1p-22f));
+      return {measure / quantizer.divisor, top / measure};
     }
     case Code::sign: return {measure, 1.0f};
     case Code::natural:  // the next power of two above the measure
@@ -168,26 +168,26 @@ GOSSAMER_HD inline float from_natural(std::uint32_t code, float scale) {
 }
 
 // Encodes x into the low code_bits() bits. `r16` must hold 16 random bits if uses_rng(code).
-GOSSAMER_HD inline std::uint32_t encode_element(Code code, float x, const Scaling& by, std::uint32_t r16) {
+GOSSAMER_HD inline std::uint32_t encode_element(Code code, float x, const Scaling& scaling, std::uint32_t r16) {
   switch (code) {
     case Code::f32: return float_bits(x);
-    case Code::f16: return to_half(x * by.factor);
+    case Code::f16: return to_half(x * scaling.factor);
     case Code::bf16: return to_bf16(x);
-    case Code::e4m3: return to_e4m3(x * by.factor);
-    case Code::nearest8: return static_cast<std::uint32_t>(to_nearest(x * by.factor)) & 0xffu;
-    case Code::nearest4: return static_cast<std::uint32_t>(to_nearest(x * by.factor)) & 0xfu;
-    case Code::stochastic8: return static_cast<std::uint32_t>(to_stochastic(x * by.factor, r16)) & 0xffu;
-    case Code::stochastic4: return static_cast<std::uint32_t>(to_stochastic(x * by.factor, r16)) & 0xfu;
-    case Code::stochastic2: return static_cast<std::uint32_t>(to_stochastic(x * by.factor, r16)) & 0x3u;
-    case Code::sign: return by.scale == 0 ? 0u : is_negative(x);
-    case Code::natural: return to_natural(x, by.scale, r16);
+    case Code::e4m3: return to_e4m3(x * scaling.factor);
+    case Code::nearest8: return static_cast<std::uint32_t>(to_nearest(x * scaling.factor)) & 0xffu;
+    case Code::nearest4: return static_cast<std::uint32_t>(to_nearest(x * scaling.factor)) & 0xfu;
+    case Code::stochastic8: return static_cast<std::uint32_t>(to_stochastic(x * scaling.factor, r16)) & 0xffu;
+    case Code::stochastic4: return static_cast<std::uint32_t>(to_stochastic(x * scaling.factor, r16)) & 0xfu;
+    case Code::stochastic2: return static_cast<std::uint32_t>(to_stochastic(x * scaling.factor, r16)) & 0x3u;
+    case Code::sign: return scaling.scale == 0 ? 0u : is_negative(x);
+    case Code::natural: return to_natural(x, scaling.scale, r16);
   }
   return 0;
 }
 
 // Decodes one zero-extended code.
-GOSSAMER_HD inline float decode_element(Code how, std::uint32_t code, float scale) {
-  switch (how) {
+GOSSAMER_HD inline float decode_element(Code format, std::uint32_t code, float scale) {
+  switch (format) {
     case Code::f32: return float_of(code);
     case Code::f16: return from_half(code) * scale;
     case Code::bf16: return float_of(code << 16);

@@ -16,7 +16,7 @@ Result<std::size_t> Compressor::encode_from(Stream& stream, const EncodeInput& i
   GOSSAMER_CHECK(stream.kind() == memory(), "the stream and the codec must use the same device");
   GOSSAMER_CHECK(fits(input.x, true), "the input size must match the layout");
   GOSSAMER_CHECK(fits(input.memory, input.source != EncodeOf::plain), "wrong replica or residual size");
-  GOSSAMER_CHECK(fits(input.seen, input.source == EncodeOf::feedback), "wrong size of `reconstructed`");
+  GOSSAMER_CHECK(fits(input.reconstructed, input.source == EncodeOf::feedback), "wrong size of `reconstructed`");
   return encode_vector(stream, input, layout, seed, encoded);
 }
 
@@ -34,7 +34,7 @@ Result<> Compressor::decode(Stream& stream, std::span<const WeightedPayload> pay
   return decode_payloads(stream, payloads, layout, into);
 }
 
-std::size_t kept(double ratio, std::size_t count) {
+std::size_t keep_count(double ratio, std::size_t count) {
   const double k = std::floor(ratio * static_cast<double>(count));
   // The product may have been rounded up past `count`.
   return k < 1 ? 1 : std::min(static_cast<std::size_t>(k), count);
@@ -42,7 +42,7 @@ std::size_t kept(double ratio, std::size_t count) {
 
 Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& options,
                                                     const Kernels* kernels) {
-  const Kernels& with = kernels == nullptr ? best_kernels() : *kernels;
+  const Kernels& implementation = kernels == nullptr ? best_kernels() : *kernels;
   const Scope scope = options.scope;
   if (scope != Scope::tensor && scope != Scope::model)
     return fail(Errc::invalid_argument, "compression.scope must be tensor or model");
@@ -66,8 +66,8 @@ Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& op
   if (codec == CodecId::threshold && !(options.threshold >= 0x1p-80 && options.threshold <= 0x1p120))
     return fail(Errc::invalid_argument,
                 fmt::format("compression.threshold is {}; it must be in [2^-80, 2^120]", options.threshold));
-  const bool keeps_some = sparse || codec == CodecId::threshold;
-  if (!keeps_some && options.values != CodecId::none)
+  const bool sparsifies = sparse || codec == CodecId::threshold;
+  if (!sparsifies && options.values != CodecId::none)
     return fail(Errc::invalid_argument, "compression.values is supported only by top-k, threshold and random-k");
   switch (options.values) {
     case CodecId::none:
@@ -106,11 +106,11 @@ Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& op
     case CodecId::qsgd:
     case CodecId::terngrad:
     case CodecId::sign:
-    case CodecId::natural: return make_tile_codec(options, with);
+    case CodecId::natural: return make_tile_codec(options, implementation);
     case CodecId::top_k:
     case CodecId::random_k:
-    case CodecId::threshold: return make_sparse_codec(options, with);
-    case CodecId::low_rank: return make_low_rank_codec(options, with);
+    case CodecId::threshold: return make_sparse_codec(options, implementation);
+    case CodecId::low_rank: return make_low_rank_codec(options, implementation);
   }
   return fail(Errc::invalid_argument, fmt::format("compression.codec has the unknown value {}",
                                                   static_cast<unsigned>(options.codec)));

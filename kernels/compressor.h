@@ -72,7 +72,7 @@ struct EncodeInput {
   EncodeOf source = EncodeOf::plain;
   std::span<const float> x = {};
   std::span<float> memory = {};  // the replica (difference) or the residual (feedback); updated in place
-  std::span<float> seen = {};    // feedback only: receives the decoded payload
+  std::span<float> reconstructed = {};    // feedback only: receives the decoded payload
 };
 
 class Compressor {
@@ -109,10 +109,10 @@ class Compressor {
   }
 
   // Error feedback: encodes v = x + residual, then sets residual = v - Q(v) and reconstructed = Q(v).
-  Result<std::size_t> encode_feedback(Stream& stream, std::span<const float> x, std::span<float> error,
-                                      const Layout& layout, std::uint64_t seed, std::span<float> seen,
+  Result<std::size_t> encode_feedback(Stream& stream, std::span<const float> x, std::span<float> residual,
+                                      const Layout& layout, std::uint64_t seed, std::span<float> reconstructed,
                                       std::span<std::byte> encoded) const {
-    return encode_from(stream, {EncodeOf::feedback, x, error, seen}, layout, seed, encoded);
+    return encode_from(stream, {EncodeOf::feedback, x, residual, reconstructed}, layout, seed, encoded);
   }
 
   // General form of encode(), encode_difference() and encode_feedback().

@@ -122,10 +122,10 @@ GOSSAMER_HD inline void rotate_row(float* columns, std::size_t stride, std::size
 // initial_value() returns element `e` of the flattened random factor that starts a power iteration: an odd
 // multiple of 2^-16 in (-1, 1). Its 16 random bits come from word e mod 4 of Philox index e / 8
 // (kernels/draws.h), using the low half if e mod 8 < 4 and the high half otherwise.
-GOSSAMER_HD inline Philox4 first_guess_words(const CodecDraws& draws, std::uint32_t chunk, std::uint64_t e) {
+GOSSAMER_HD inline Philox4 initial_words(const CodecDraws& draws, std::uint32_t chunk, std::uint64_t e) {
   return draws.words(DrawUse::low_rank, chunk, e / 8);
 }
-GOSSAMER_HD inline float first_guess(const Philox4& words, std::uint64_t e) {
+GOSSAMER_HD inline float initial_value(const Philox4& words, std::uint64_t e) {
   const std::uint32_t bits = words[e % 4] >> (e % 8 < 4 ? 0 : 16) & 0xffffu;
   return (static_cast<float>(bits) * 2 + 1 - 65536.0f) * 0x1p-16f;
 }

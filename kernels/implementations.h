@@ -59,15 +59,15 @@ struct Kernels {
   // Finds the elements of x - y (x if y is null) with a magnitude of at least `min_bits`. Writes their
   // indices and values in index order and returns their number.
   // REQUIRES: count < 2^32, min_bits <= 2^31, and both outputs have space for count + 2 entries.
-  std::size_t (*find)(const float* x, const float* y, std::size_t count, std::uint32_t least,
+  std::size_t (*find)(const float* x, const float* y, std::size_t count, std::uint32_t min_bits,
                       std::uint32_t* indices, float* values) = nullptr;
 
   // Products of low-rank factors, in the order of kernels/factors.h.
   //
   // left = M right, for all rows of M.
-  void (*times)(const MatrixRows& m, FactorView right, std::size_t rank, FactorOut left) = nullptr;
+  void (*matmul)(const MatrixRows& m, FactorView right, std::size_t rank, FactorOut left) = nullptr;
   // right = M^T left, for at most kFactorRows rows.
-  void (*transposed_times)(const MatrixRows& m, FactorView left, std::size_t rank, FactorOut right) = nullptr;
+  void (*transposed_matmul)(const MatrixRows& m, FactorView left, std::size_t rank, FactorOut right) = nullptr;
   // out = elements 0 .. count-1 of one row of left right^T.  `left.data` points to that row in the first
   // column.
   void (*outer)(FactorView left, FactorView right, std::size_t rank, float* out, std::size_t count) = nullptr;

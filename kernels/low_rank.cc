@@ -27,9 +27,9 @@ void multiply(Stream& stream, const Kernels& kernels, const MatrixOf& m, std::sp
               std::size_t rank, std::span<float> left) {
   GOSSAMER_CHECK(right.size() == rank * m.columns && left.size() == rank * m.rows,
                  "factor shapes must match the matrix");
-  parallel_for(stream, m.rows, ceil_div(kElementsOfPart, std::max<std::size_t>(m.columns, 1)),
+  parallel_for(stream, m.rows, ceil_div(kGrainSize, std::max<std::size_t>(m.columns, 1)),
                [&](std::uint64_t begin, std::uint64_t end) {
-                 kernels.times(rows_of(m, begin, end - begin, 0, m.columns), {right.data(), m.columns}, rank,
+                 kernels.matmul(rows_of(m, begin, end - begin, 0, m.columns), {right.data(), m.columns}, rank,
                                {left.data() + begin, m.rows});
                });
 }
@@ -42,7 +42,7 @@ void multiply_transposed(Stream& stream, const Kernels& kernels, const MatrixOf&
   const std::size_t blocks = ceil_div(m.rows, kFactorRows), panels = ceil_div(m.columns, kPanel);
   const auto of_block = [&](std::size_t block, std::size_t panel, FactorOut to) {
     const std::size_t row = block * kFactorRows, column = panel * kPanel;
-    kernels.transposed_times(
+    kernels.transposed_matmul(
         rows_of(m, row, std::min(kFactorRows, m.rows - row), column, std::min(kPanel, m.columns - column)),
         {left.data() + row, m.rows}, rank, to);
   };
@@ -51,8 +51,8 @@ void multiply_transposed(Stream& stream, const Kernels& kernels, const MatrixOf&
       kernels.axpy(1, sums + k * stride, right.data() + k * m.columns + panel * kPanel,
                    std::min(kPanel, m.columns - panel * kPanel));
   };
-  if (stream.width() <= 1 || panels >= 4 * stream.width() || m.rows * m.columns < 2 * kElementsOfPart) {
-    parallel_for(stream, panels, ceil_div(kElementsOfPart, std::max<std::size_t>(kPanel * m.rows, 1)),
+  if (stream.width() <= 1 || panels >= 4 * stream.width() || m.rows * m.columns < 2 * kGrainSize) {
+    parallel_for(stream, panels, ceil_div(kGrainSize, std::max<std::size_t>(kPanel * m.rows, 1)),
                  [&](std::uint64_t begin, std::uint64_t end) {
                    std::vector<float> sums(rank * kPanel);
                    for (std::uint64_t panel = begin; panel < end; ++panel)
@@ -66,7 +66,7 @@ void multiply_transposed(Stream& stream, const Kernels& kernels, const MatrixOf&
   // There are too few panels to occupy all threads, so parallelize over row blocks and then reduce in order.
   std::vector<float> sums(blocks * rank * m.columns);
   parallel_for(
-      stream, blocks, ceil_div(kElementsOfPart, kFactorRows * m.columns),
+      stream, blocks, ceil_div(kGrainSize, kFactorRows * m.columns),
       [&](std::uint64_t begin, std::uint64_t end) {
         for (std::uint64_t block = begin; block < end; ++block)
           for (std::size_t panel = 0; panel < panels; ++panel)
@@ -82,7 +82,7 @@ std::optional<std::uint64_t> orthonormalise(Stream& stream, const Kernels& kerne
   GOSSAMER_CHECK(rank >= 1 && rank <= 64 && columns.size() % rank == 0, "expected 1 to 64 columns of equal length");
   const std::size_t height = columns.size() / rank, parts = ceil_div(height, kSumChunk);
   std::vector<double> gram(rank * rank), inverse(rank * rank), sums(rank * rank * parts);
-  for (int turn = 0; turn < 2; ++turn) {
+  for (int pass = 0; pass < 2; ++pass) {
     parallel_for(stream, parts, 1, [&](std::uint64_t begin, std::uint64_t end) {
       for (std::uint64_t part = begin; part < end; ++part)
         for (std::size_t a = 0; a < rank; ++a)
@@ -100,10 +100,10 @@ std::optional<std::uint64_t> orthonormalise(Stream& stream, const Kernels& kerne
         rotate_row(columns.data() + i, height, rank, inverse.data());
     });
   }
-  std::uint64_t vanished = 0;
+  std::uint64_t zeroed = 0;
   for (std::size_t k = 0; k < rank; ++k)
-    if (gram[k * rank + k] == 0) vanished |= std::uint64_t{1} << k;
-  return vanished;
+    if (gram[k * rank + k] == 0) zeroed |= std::uint64_t{1} << k;
+  return zeroed;
 }
 
 void expand(const Kernels& kernels, const float* left, const float* right, std::size_t rows,
@@ -120,7 +120,7 @@ void add_product(Stream& stream, const Kernels& kernels, float weight, std::span
                  std::span<const float> right, std::size_t rank, std::span<float> sum) {
   const std::size_t rows = left.size() / rank, columns = right.size() / rank;
   GOSSAMER_CHECK(sum.size() == rows * columns, "factor shapes must match the matrix");
-  parallel_for(stream, sum.size(), kElementsOfPart, [&](std::uint64_t begin, std::uint64_t end) {
+  parallel_for(stream, sum.size(), kGrainSize, [&](std::uint64_t begin, std::uint64_t end) {
     float values[kExpanded];
     for (std::uint64_t at = begin; at < end; at += kExpanded) {
       const std::size_t count = std::min<std::uint64_t>(kExpanded, end - at);

@@ -46,12 +46,12 @@ class LowRankCodec final : public Compressor {
   // A random factor captures rank / min(rows, columns) of the squared norm in expectation, and power
   // iteration never reduces that.
   double contraction(const Layout& layout) const override {
-    double least = 1;
+    double worst = 1;
     for (const LowRankTable table = format_.table(layout); const LowRankChunk& chunk : table.chunks())
       if (chunk.matrix())
-        least = std::min(least, static_cast<double>(format_.rank) /
+        worst = std::min(worst, static_cast<double>(format_.rank) /
                                     static_cast<double>(std::min(chunk.rows, chunk.columns)));
-    return least;
+    return worst;
   }
 
  private:
@@ -79,7 +79,7 @@ class LowRankCodec final : public Compressor {
   void expand(const LowRankChunk& chunk, const float* body, std::size_t first, std::span<float> to) const;
   void add(Stream& stream, std::span<const WeightedBody> bodies, const LowRankTable& table,
            const Layout& layout, const DecodeInto& into) const;
-  void keep_error(Stream& stream, const Body& body, const LowRankTable& table,
+  void update_residual(Stream& stream, const Body& body, const LowRankTable& table,
                   const EncodeInput& input) const;
   Result<> read(std::span<const std::byte> encoded, const Layout& layout, const LowRankTable& table,
                 Body* body) const;
@@ -105,8 +105,8 @@ bool LowRankCodec::factor(Stream& stream, const MatrixOf& m, const LowRankChunk&
   const CodecDraws draws(seed);
   Philox4 words{};
   for (std::size_t e = 0; e < guess.size(); ++e) {
-    if (e % 8 == 0) words = first_guess_words(draws, chunk.number, e);
-    guess[e] = first_guess(words, e);
+    if (e % 8 == 0) words = initial_words(draws, chunk.number, e);
+    guess[e] = initial_value(words, e);
   }
   for (std::uint32_t step = 0, last = 2 * format_.power_iterations + 1;; ++step) {
     const bool to_left = (step % 2 == 0) == chunk.tall();
@@ -130,14 +130,14 @@ Result<std::size_t> LowRankCodec::encode_vector(Stream& stream, const EncodeInpu
   for (const LowRankChunk& chunk : table.chunks()) {
     const float* const x = input.x.data() + chunk.first;
     const float* const memory = input.memory.empty() ? nullptr : input.memory.data() + chunk.first;
-    bool numbers = true;
+    bool valid = true;
     if (chunk.matrix())
-      numbers = factor(stream, {input.source, x, memory, chunk.rows, chunk.columns}, chunk, seed, &body);
+      valid = factor(stream, {input.source, x, memory, chunk.rows, chunk.columns}, chunk, seed, &body);
     else
       make(input.source, x, memory, chunk.count, body.data() + chunk.at);
     for (const LowRankPart& part : parts_of(chunk, format_.rank))
-      numbers = numbers && kernels_.largest(body.data() + part.at, nullptr, part.count) <= part.largest;
-    if (!numbers) return cannot_encode(name(), input, layout, 0, layout.size());
+      valid = valid && kernels_.largest(body.data() + part.at, nullptr, part.count) <= part.largest;
+    if (!valid) return encode_error(name(), input, layout, 0, layout.size());
   }
   const CodecHeader head = format_.header(layout, table);
   std::memcpy(encoded.data(), &head, sizeof head);
@@ -146,7 +146,7 @@ Result<std::size_t> LowRankCodec::encode_vector(Stream& stream, const EncodeInpu
   const WeightedBody one{body.data()};
   if (input.source == EncodeOf::difference)
     add(stream, {&one, 1}, table, layout, {.target = DecodeTo::add, .out = input.memory});
-  if (input.source == EncodeOf::feedback) keep_error(stream, body, table, input);
+  if (input.source == EncodeOf::feedback) update_residual(stream, body, table, input);
   return size;
 }
 
@@ -160,17 +160,17 @@ void LowRankCodec::expand(const LowRankChunk& chunk, const float* body, std::siz
     kernels_.copy(body + chunk.at + first, to.data(), to.size(), false);
 }
 
-void LowRankCodec::keep_error(Stream& stream, const Body& body, const LowRankTable& table,
+void LowRankCodec::update_residual(Stream& stream, const Body& body, const LowRankTable& table,
                               const EncodeInput& input) const {
-  parallel_for(stream, input.x.size(), kElementsOfPart, [&](std::uint64_t begin, std::uint64_t end) {
-    for_parts(table.chunks(), &LowRankChunk::first, begin, end,
+  parallel_for(stream, input.x.size(), kGrainSize, [&](std::uint64_t begin, std::uint64_t end) {
+    for_each_chunk_range(table.chunks(), &LowRankChunk::first, begin, end,
               [&](const LowRankChunk& chunk, std::size_t first, std::size_t count) {
                 const std::size_t at = chunk.first + first;
-                float* const error = input.memory.data() + at;
-                float* const seen = input.seen.data() + at;
-                expand(chunk, body.data(), first, {seen, count});
-                make(EncodeOf::feedback, input.x.data() + at, error, count, error);
-                kernels_.axpy(-1, seen, error, count);
+                float* const residual = input.memory.data() + at;
+                float* const reconstructed = input.reconstructed.data() + at;
+                expand(chunk, body.data(), first, {reconstructed, count});
+                make(EncodeOf::feedback, input.x.data() + at, residual, count, residual);
+                kernels_.axpy(-1, reconstructed, residual, count);
               });
   });
 }
@@ -180,10 +180,10 @@ void LowRankCodec::add(Stream& stream, std::span<const WeightedBody> bodies, con
                        const Layout& layout, const DecodeInto& into) const {
   const bool streaming = (into.target == DecodeTo::assign || into.target == DecodeTo::difference) &&
                          4 * layout.size() >= kStreamingBytes;
-  parallel_for(stream, layout.size(), kElementsOfPart, [&](std::uint64_t begin, std::uint64_t end) {
+  parallel_for(stream, layout.size(), kGrainSize, [&](std::uint64_t begin, std::uint64_t end) {
     std::vector<float> values(bodies.size() * kExpanded);
     std::vector<CodedTiles> from(bodies.size());
-    for_parts(table.chunks(), &LowRankChunk::first, begin, end,
+    for_each_chunk_range(table.chunks(), &LowRankChunk::first, begin, end,
               [&](const LowRankChunk& chunk, std::size_t first, std::size_t all) {
                 for (std::size_t done = 0; done < all; done += kExpanded) {
                   const std::size_t count = std::min(kExpanded, all - done), at = chunk.first + first + done;

@@ -8,7 +8,7 @@
 namespace gossamer {
 namespace {
 
-using device::kRankOfDevice;
+using device::kMaxDeviceRank;
 using device::Scratch;
 
 // Returns the left or right factor of a matrix.
@@ -21,11 +21,11 @@ std::span<Float> factor_of(const LowRankChunk& matrix, std::size_t rank, Side si
 // Returns null for a host stream.
 DeviceStream* low_rank_device(Stream& stream, std::size_t rank) {
   if (stream.kind() == MemoryKind::host) return nullptr;
-  GOSSAMER_CHECK(rank <= kRankOfDevice, "the rank exceeds the maximum supported on a device");
+  GOSSAMER_CHECK(rank <= kMaxDeviceRank, "the rank exceeds the maximum supported on a device");
   return &device::stream_of(stream);
 }
 
-Result<> multiply_there(DeviceStream& stream, std::span<const LowRankChunk> matrices, unsigned rank,
+Result<> multiply_on_device(DeviceStream& stream, std::span<const LowRankChunk> matrices, unsigned rank,
                         Side side, const device::Vector& v, float* body) {
   device::MatrixList list;
   std::uint64_t blocks = 0;
@@ -34,25 +34,25 @@ Result<> multiply_there(DeviceStream& stream, std::span<const LowRankChunk> matr
     device::Matrices matrices;
     float* sums;
   };
-  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& all) {
-                        return Arrays{list.on_device(all), all.take<float>(side == Side::left ? 0 : blocks)};
+  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
+                        return Arrays{list.on_device(scratch), scratch.take<float>(side == Side::left ? 0 : blocks)};
                       }));
   if (side == Side::left)
-    stream.launch(device::Times{arrays.matrices, rank, v, body});
+    stream.launch(device::MatMul{arrays.matrices, rank, v, body});
   else
     device::multiply_transposed(stream, arrays.matrices, rank, v, body, arrays.sums);
   return {};
 }
 
-Result<> add_body_there(DeviceStream& stream, std::span<const LowRankChunk> chunks, unsigned rank,
+Result<> add_body_on_device(DeviceStream& stream, std::span<const LowRankChunk> chunks, unsigned rank,
                         float weight, const float* body, std::span<float> sum) {
   struct Arrays {
     LowRankChunk* table;
     device::Status* status;
   };
   GOSSAMER_TRY_ASSIGN(
-      const Arrays arrays, Scratch::arrays(stream, [&](Scratch& all) {
-        return Arrays{all.copy(std::vector(chunks.begin(), chunks.end())), all.zeros<device::Status>(1)};
+      const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
+        return Arrays{scratch.copy(std::vector(chunks.begin(), chunks.end())), scratch.zeros<device::Status>(1)};
       }));
   stream.launch(
       device::Expand{.slices = {arrays.table, static_cast<std::uint32_t>(chunks.size()), sum.size()},
@@ -63,10 +63,10 @@ Result<> add_body_there(DeviceStream& stream, std::span<const LowRankChunk> chun
   return {};
 }
 
-Result<std::vector<std::uint64_t>> orthonormalise_there(DeviceStream& stream,
+Result<std::vector<std::uint64_t>> orthonormalise_on_device(DeviceStream& stream,
                                                         std::span<const LowRankChunk> matrices, unsigned rank,
                                                         Side side, float* body) {
-  constexpr std::size_t kInverse = kRankOfDevice * kRankOfDevice;
+  constexpr std::size_t kInverse = kMaxDeviceRank * kMaxDeviceRank;
   device::FactorList list;
   for (const LowRankChunk& matrix : matrices)
     list.add(side == Side::left ? matrix.at : matrix.right, side == Side::left ? matrix.rows : matrix.columns,
@@ -76,21 +76,21 @@ Result<std::vector<std::uint64_t>> orthonormalise_there(DeviceStream& stream,
     double *grams, *inverses;
     device::Status* status;
   };
-  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& all) {
-                        return Arrays{list.on_device(all), all.take<double>(device::kPairs * list.parts),
-                                      all.take<double>(kInverse * matrices.size()),
-                                      all.zeros<device::Status>(1)};
+  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
+                        return Arrays{list.on_device(scratch), scratch.take<double>(device::kPairs * list.parts),
+                                      scratch.take<double>(kInverse * matrices.size()),
+                                      scratch.zeros<device::Status>(1)};
                       }));
   device::orthonormalise(stream, arrays.factors, rank, body, arrays.grams, arrays.inverses, arrays.status);
   std::vector<double> inverses(kInverse * matrices.size());
   stream.download(arrays.inverses, inverses.data(), inverses.size() * sizeof(double));
   GOSSAMER_TRY_ASSIGN(const device::Status status, device::status_of(stream, arrays.status));
   if (status.rejected != 0) return fail(Errc::diverged, "a low-rank factor is not finite");
-  std::vector<std::uint64_t> vanished(matrices.size());
+  std::vector<std::uint64_t> zeroed(matrices.size());
   for (std::size_t m = 0; m < matrices.size(); ++m)
     for (unsigned k = 0; k < rank; ++k)
-      if (inverses[m * kInverse + k * rank + k] == 0) vanished[m] |= std::uint64_t{1} << k;
-  return vanished;
+      if (inverses[m * kInverse + k * rank + k] == 0) zeroed[m] |= std::uint64_t{1} << k;
+  return zeroed;
 }
 
 }  // namespace
@@ -98,8 +98,8 @@ Result<std::vector<std::uint64_t>> orthonormalise_there(DeviceStream& stream,
 Result<> multiply(Stream& stream, std::span<const LowRankChunk> matrices, std::size_t rank, Side side,
                   std::span<const float> x, std::span<const float> y, std::span<float> body) {
   if (matrices.empty()) return {};
-  if (DeviceStream* const there = low_rank_device(stream, rank))
-    return multiply_there(*there, matrices, static_cast<unsigned>(rank), side,
+  if (DeviceStream* const device_stream = low_rank_device(stream, rank))
+    return multiply_on_device(*device_stream, matrices, static_cast<unsigned>(rank), side,
                           {EncodeOf::feedback, x.data(), y.data()}, body.data());
   for (const LowRankChunk& matrix : matrices) {
     const MatrixOf m{EncodeOf::feedback, x.data() + matrix.first, y.data() + matrix.first, matrix.rows,
@@ -117,8 +117,8 @@ Result<> multiply(Stream& stream, std::span<const LowRankChunk> matrices, std::s
 Result<> add_body(Stream& stream, std::span<const LowRankChunk> chunks, std::size_t rank, float weight,
                   std::span<const float> body, std::span<float> sum) {
   if (chunks.empty()) return {};
-  if (DeviceStream* const there = low_rank_device(stream, rank))
-    return add_body_there(*there, chunks, static_cast<unsigned>(rank), weight, body.data(), sum);
+  if (DeviceStream* const device_stream = low_rank_device(stream, rank))
+    return add_body_on_device(*device_stream, chunks, static_cast<unsigned>(rank), weight, body.data(), sum);
   for (const LowRankChunk& chunk : chunks) {
     const std::span<float> to = sum.subspan(chunk.first, chunk.count);
     if (chunk.matrix())
@@ -133,15 +133,15 @@ Result<> add_body(Stream& stream, std::span<const LowRankChunk> chunks, std::siz
 Result<std::vector<std::uint64_t>> orthonormalise(Stream& stream, std::span<const LowRankChunk> matrices,
                                                   std::size_t rank, Side side, std::span<float> body) {
   if (matrices.empty()) return {};
-  if (DeviceStream* const there = low_rank_device(stream, rank))
-    return orthonormalise_there(*there, matrices, static_cast<unsigned>(rank), side, body.data());
-  std::vector<std::uint64_t> vanished;
+  if (DeviceStream* const device_stream = low_rank_device(stream, rank))
+    return orthonormalise_on_device(*device_stream, matrices, static_cast<unsigned>(rank), side, body.data());
+  std::vector<std::uint64_t> zeroed;
   for (const LowRankChunk& matrix : matrices) {
     const auto one = orthonormalise(stream, best_kernels(), factor_of(matrix, rank, side, body), rank);
     if (!one) return fail(Errc::diverged, "a low-rank factor is not finite");
-    vanished.push_back(*one);
+    zeroed.push_back(*one);
   }
-  return vanished;
+  return zeroed;
 }
 
 }  // namespace gossamer

@@ -11,6 +11,5 @@ kernels_lib = static_library('gossamer_kernels', kernels_sources, link_whole: ke
   include_directories: root_inc, dependencies: [base_dep, hwy_dep.as_system(), threads_dep],
   override_options: unity, install: true)
 
-# What the folders above kernels/ link.
 kernels_dep = declare_dependency(link_with: kernels_lib, include_directories: root_inc, dependencies: [base_dep, hwy_dep.as_system()])
 subdir('cuda')

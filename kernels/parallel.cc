@@ -27,13 +27,13 @@ struct ThreadedStream::State {
   }
 
   void loop() {
-    std::uint64_t seen = 0;
+    std::uint64_t last_batch = 0;
     for (;;) {
       {
         std::unique_lock lock(mutex);
-        begin.wait(lock, [&] { return stopping || batch != seen; });
+        begin.wait(lock, [&] { return stopping || batch != last_batch; });
         if (stopping) return;
-        seen = batch;
+        last_batch = batch;
       }
       take_parts();
       const std::lock_guard lock(mutex);

@@ -17,16 +17,16 @@ namespace gossamer {
 inline constexpr std::size_t kStreamingBytes = std::size_t{32} << 20;
 
 // Minimum number of elements per parallel task.
-inline constexpr std::uint64_t kElementsOfPart = 16384;
+inline constexpr std::uint64_t kGrainSize = 16384;
 
 // Partitions [0, count) into ranges and calls body(begin, end) for each. Every range has at least
 // `grain_size` elements, unless `count` is smaller than that.
 template <class Body>
-void parallel_for(Stream& stream, std::uint64_t count, std::uint64_t least, const Body& body) {
+void parallel_for(Stream& stream, std::uint64_t count, std::uint64_t grain_size, const Body& body) {
   const std::uint64_t width = stream.width();
   // Use more ranges than threads for load balancing.
   const std::uint64_t parts =
-      width <= 1 ? 1 : std::clamp<std::uint64_t>(count / std::max<std::uint64_t>(least, 1), 1, 8 * width);
+      width <= 1 ? 1 : std::clamp<std::uint64_t>(count / std::max<std::uint64_t>(grain_size, 1), 1, 8 * width);
   if (count == 0) return;
   if (parts == 1) return body(std::uint64_t{0}, count);
   struct Context {

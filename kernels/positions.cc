@@ -37,15 +37,15 @@ const char* read_bytes(std::span<const std::byte> from, std::size_t n, std::size
     const auto count = std::to_integer<std::size_t>(from[b]);
     const std::size_t written = count == 255 ? 256 : count;
     if (from.size() - at < written) return "the offsets are truncated";
-    std::uint32_t least = 0;
+    std::uint32_t min_offset = 0;
     for (std::size_t j = 0; j < written; ++j) {
       const auto offset = std::to_integer<std::uint32_t>(from[at + j]);
       if (j == 255 && offset == 0) break;
-      if (offset < least) return "the indices are not strictly increasing";
+      if (offset < min_offset) return "the indices are not strictly increasing";
       if (b * kBytesBlock + offset >= n) return "an index is out of range";
       if (indices->size() == k) return "the counts sum to the wrong number of elements";
       indices->push_back(b * kBytesBlock + offset);
-      least = offset + 1;
+      min_offset = offset + 1;
     }
     at += written;
   }
@@ -61,13 +61,13 @@ const char* read_words(std::span<const std::byte> from, std::size_t n, std::size
   for (std::size_t b = 0; b < counts; ++b) {
     const std::size_t count = load<std::uint32_t>(from.data() + 4 * b);
     if (count > k - indices->size()) return "the counts sum to the wrong number of elements";
-    std::uint32_t least = 0;
+    std::uint32_t min_offset = 0;
     for (std::size_t j = 0; j < count; ++j, offset += 2) {
       const std::uint32_t at = load<std::uint16_t>(offset);
-      if (at < least) return "the indices are not strictly increasing";
+      if (at < min_offset) return "the indices are not strictly increasing";
       if (b * kWordsBlock + at >= n) return "an index is out of range";
       indices->push_back(b * kWordsBlock + at);
-      least = at + 1;
+      min_offset = at + 1;
     }
   }
   return indices->size() == k ? nullptr : "the counts sum to the wrong number of elements";

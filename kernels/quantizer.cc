@@ -21,51 +21,51 @@ double elements_per_scale(const TileOptions& options, std::size_t count) {
 }
 
 double variance(const TileOptions& options, std::size_t count) {
-  const double n = elements_per_scale(options, count), s = options.how.levels;
-  return options.how.norm == Norm::max ? variance_of_max_norm(n, s) : variance_of_two_norm(n, s);
+  const double n = elements_per_scale(options, count), s = options.quantizer.levels;
+  return options.quantizer.norm == Norm::max ? variance_of_max_norm(n, s) : variance_of_two_norm(n, s);
 }
 
 bool needs_division(const TileOptions& options, std::size_t count) {
-  return is_stochastic(options.how.code) && !options.unbiased && variance(options, count) >= 1;
+  return is_stochastic(options.quantizer.code) && !options.unbiased && variance(options, count) >= 1;
 }
 
 }  // namespace
 
 TileOptions tile_options(const CompressionOptions& options) {
   TileOptions all{.one_scale = options.one_scale, .unbiased = options.unbiased};
-  const auto stochastic = [&how = all.how](std::uint32_t levels) {
-    how.levels = levels;
-    how.code = levels <= 1 ? Code::stochastic2 : levels <= 7 ? Code::stochastic4 : Code::stochastic8;
+  const auto stochastic = [&quantizer = all.quantizer](std::uint32_t levels) {
+    quantizer.levels = levels;
+    quantizer.code = levels <= 1 ? Code::stochastic2 : levels <= 7 ? Code::stochastic4 : Code::stochastic8;
   };
   switch (options.codec) {
-    case CodecId::fp16: all.how.code = Code::f16; break;
-    case CodecId::bf16: all.how.code = Code::bf16; break;
-    case CodecId::fp8: all.how.code = Code::e4m3; break;
-    case CodecId::int8: all.how.code = Code::nearest8; break;
-    case CodecId::int4: all.how.code = Code::nearest4; break;
+    case CodecId::fp16: all.quantizer.code = Code::f16; break;
+    case CodecId::bf16: all.quantizer.code = Code::bf16; break;
+    case CodecId::fp8: all.quantizer.code = Code::e4m3; break;
+    case CodecId::int8: all.quantizer.code = Code::nearest8; break;
+    case CodecId::int4: all.quantizer.code = Code::nearest4; break;
     case CodecId::qsgd:
       stochastic(options.levels);
-      all.how.norm = options.norm;
+      all.quantizer.norm = options.norm;
       break;
     case CodecId::terngrad: stochastic(1); break;
-    case CodecId::sign: all.how.code = Code::sign; break;
-    case CodecId::natural: all.how.code = Code::natural; break;
+    case CodecId::sign: all.quantizer.code = Code::sign; break;
+    case CodecId::natural: all.quantizer.code = Code::natural; break;
     default: GOSSAMER_CHECK(options.codec == CodecId::none, "expected a dense codec"); break;
   }
   return all;
 }
 
 Quantizer quantizer_for(const TileOptions& options, std::size_t count) {
-  Quantizer how = options.how;
-  how.divisor =
-      static_cast<float>(how.levels * (needs_division(options, count) ? 1 + variance(options, count) : 1));
-  return how;
+  Quantizer quantizer = options.quantizer;
+  quantizer.divisor =
+      static_cast<float>(quantizer.levels * (needs_division(options, count) ? 1 + variance(options, count) : 1));
+  return quantizer;
 }
 
 double contraction_of(const TileOptions& options, std::size_t count) {
   const double n = elements_per_scale(options, count);
   const auto rounded = [n](double levels) { return 1 / (1 + (n - 1) / (4 * levels * levels)) * (1 - 1e-6); };
-  switch (options.how.code) {
+  switch (options.quantizer.code) {
     case Code::f32: return 1;
     case Code::bf16:  // 8 significant bits: the relative error is at most 2^-8
       return 1 - 0x1p-16;

@@ -9,7 +9,7 @@
 namespace gossamer {
 
 struct TileOptions {
-  Quantizer how;
+  Quantizer quantizer;
   bool one_scale = false;  // one scale per chunk instead of per tile
   bool unbiased = false;   // values are never divided by 1 + omega (see quantizer_for)
 };

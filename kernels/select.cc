@@ -19,7 +19,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::size_t kBlock = 4096;  // elements per block, sized to fit in L1
-constexpr std::uint64_t kElementsOfSearch = 1 << 16;
+constexpr std::uint64_t kSearchGrainSize = 1 << 16;
 constexpr std::size_t kRun = 8;  // consecutive elements sampled together, to make use of the cache line
 
 struct Vector {
@@ -30,7 +30,7 @@ struct Vector {
 };
 
 // Candidates from one range of the vector. Indices are relative to `begin`.
-struct Found {
+struct Candidates {
   std::uint64_t begin = 0;
   std::vector<std::uint32_t> indices;
   std::vector<float> values;
@@ -49,31 +49,31 @@ struct Found {
 // Scratch memory cached on the stream between calls.
 struct Scratch {
   std::vector<float> sample;
-  std::vector<Found> found;
+  std::vector<Candidates> found;
   std::vector<std::uint32_t> members;
 };
 
 // Appends the elements in [first, first + count) with a magnitude of at least `min_bits`.
-void find(const Kernels& kernels, const Vector& v, std::size_t first, std::size_t count, std::uint32_t least,
-          Found* found) {
+void find(const Kernels& kernels, const Vector& v, std::size_t first, std::size_t count, std::uint32_t min_bits,
+          Candidates* found) {
   found->reserve(count + 2);
   std::uint32_t* const indices = found->indices.data() + found->count;
-  const std::size_t more = kernels.find(v.x + first, v.y == nullptr ? nullptr : v.y + first, count, least,
+  const std::size_t more = kernels.find(v.x + first, v.y == nullptr ? nullptr : v.y + first, count, min_bits,
                                         indices, found->values.data() + found->count);
   for (std::size_t i = 0; i < more; ++i) indices[i] += static_cast<std::uint32_t>(first - found->begin);
   found->count += more;
 }
 
 // Collects candidates from the whole vector. Returns nullopt if there are more than `max_count`.
-std::optional<std::span<const Found>> find_all(Stream& stream, const Kernels& kernels, const Vector& v,
-                                               std::uint32_t least, std::size_t most, Scratch* scratch) {
+std::optional<std::span<const Candidates>> find_all(Stream& stream, const Kernels& kernels, const Vector& v,
+                                               std::uint32_t min_bits, std::size_t max_count, Scratch* scratch) {
   // Split the vector even when single-threaded. This keeps each result buffer small, whereas growing a large
   // buffer would incur page faults.
   const std::uint64_t parts =
       std::min<std::uint64_t>(std::max<std::uint64_t>(8 * stream.width(), v.count >> 20),
-                              (v.count + kElementsOfSearch - 1) / kElementsOfSearch);
+                              (v.count + kSearchGrainSize - 1) / kSearchGrainSize);
   if (scratch->found.size() < parts) scratch->found.resize(parts);
-  const std::span<Found> found = std::span(scratch->found).first(parts);
+  const std::span<Candidates> found = std::span(scratch->found).first(parts);
   std::atomic<std::size_t> total = 0;
   parallel_for(stream, parts, 1, [&](std::uint64_t begin, std::uint64_t end) {
     for (std::uint64_t p = begin; p < end; ++p) {
@@ -81,24 +81,24 @@ std::optional<std::span<const Found>> find_all(Stream& stream, const Kernels& ke
                         to = v.count / parts * (p + 1) + std::min(p + 1, v.count % parts);
       found[p].begin = from;
       found[p].count = 0;
-      for (std::size_t i = from; i < to && total.load(std::memory_order_relaxed) <= most; i += kBlock) {
+      for (std::size_t i = from; i < to && total.load(std::memory_order_relaxed) <= max_count; i += kBlock) {
         const std::size_t before = found[p].count;
-        find(kernels, v, i, std::min(kBlock, to - i), least, &found[p]);
+        find(kernels, v, i, std::min(kBlock, to - i), min_bits, &found[p]);
         total.fetch_add(found[p].count - before, std::memory_order_relaxed);
       }
     }
   });
-  if (total > most) return std::nullopt;
+  if (total > max_count) return std::nullopt;
   return found;
 }
 
-std::size_t count_of(std::span<const Found> found) {
+std::size_t count_of(std::span<const Candidates> found) {
   std::size_t count = 0;
-  for (const Found& part : found) count += part.count;
+  for (const Candidates& part : found) count += part.count;
   return count;
 }
 
-struct Cut {
+struct Cutoff {
   std::uint32_t magnitude = 0;  // bit pattern of the k-th largest magnitude
   std::size_t equal = 0;        // number of selected elements with exactly this magnitude
 };
@@ -106,16 +106,16 @@ struct Cut {
 // Finds the k-th largest magnitude across `lists`. A histogram of the leading bits of magnitude - min_bits
 // locates its bin, which is then partially sorted.
 // REQUIRES: at least k values, none below `min_bits`.
-Cut cut_among(std::span<const std::span<const float>> lists, std::size_t k, std::uint32_t least,
+Cutoff find_cutoff(std::span<const std::span<const float>> lists, std::size_t k, std::uint32_t min_bits,
               std::vector<std::uint32_t>* scratch) {
   constexpr std::size_t kBins = 2048;
-  std::uint32_t most = least;
+  std::uint32_t max_bits = min_bits;
   for (const auto list : lists)
-    for (const float value : list) most = std::max(most, magnitude_bits(value));
-  const int shift = std::max(0, static_cast<int>(std::bit_width(most - least)) - 11);
+    for (const float value : list) max_bits = std::max(max_bits, magnitude_bits(value));
+  const int shift = std::max(0, static_cast<int>(std::bit_width(max_bits - min_bits)) - 11);
   std::array<std::uint32_t, kBins> histogram = {};
   for (const auto list : lists)
-    for (const float value : list) ++histogram[(magnitude_bits(value) - least) >> shift];
+    for (const float value : list) ++histogram[(magnitude_bits(value) - min_bits) >> shift];
   std::size_t bin = kBins - 1, rank = k;
   while (histogram[bin] < rank) rank -= histogram[bin--];
   std::vector<std::uint32_t>& members = *scratch;
@@ -124,24 +124,24 @@ Cut cut_among(std::span<const std::span<const float>> lists, std::size_t k, std:
   for (const auto list : lists)
     for (const float value : list) {
       members[count] = magnitude_bits(value);
-      count += (members[count] - least) >> shift == bin ? 1 : 0;
+      count += (members[count] - min_bits) >> shift == bin ? 1 : 0;
     }
   members.resize(count);
   std::nth_element(members.begin(), members.begin() + static_cast<std::ptrdiff_t>(rank - 1), members.end(),
                    std::greater<>());
-  const std::uint32_t cut = members[rank - 1];
+  const std::uint32_t cutoff = members[rank - 1];
   const auto above = static_cast<std::size_t>(
-      std::count_if(members.begin(), members.end(), [cut](std::uint32_t m) { return m > cut; }));
-  return {cut, rank - above};
+      std::count_if(members.begin(), members.end(), [cutoff](std::uint32_t m) { return m > cutoff; }));
+  return {cutoff, rank - above};
 }
 
 // Estimates a magnitude that slightly more than k elements reach, from short runs sampled across the vector.
 std::uint32_t sampled_threshold(const Vector& v, std::size_t k, Scratch* scratch) {
   // Size the sample so that it is expected to contain at least 64 of the top k elements.
-  const std::size_t wanted = std::max<std::size_t>(
+  const std::size_t sample_size = std::max<std::size_t>(
       std::min<std::size_t>(65536, v.count / 16),
       static_cast<std::size_t>(64.0 * static_cast<double>(v.count) / static_cast<double>(k)));
-  const std::size_t runs = wanted / kRun, stride = v.count / runs;
+  const std::size_t runs = sample_size / kRun, stride = v.count / runs;
   std::vector<float>& sample = scratch->sample;
   sample.resize(runs * kRun);
   for (std::size_t r = 0; r < runs; ++r) {
@@ -153,14 +153,14 @@ std::uint32_t sampled_threshold(const Vector& v, std::size_t k, Scratch* scratch
   const double share =
       static_cast<double>(k) / static_cast<double>(v.count) * static_cast<double>(sample.size());
   const std::span<const float> all = sample;
-  return cut_among({&all, 1},
+  return find_cutoff({&all, 1},
                    std::min(sample.size(), static_cast<std::size_t>(share + 4 * std::sqrt(share)) + 1), 0,
                    &scratch->members)
       .magnitude;
 }
 
 // Finds the k-th largest magnitude by radix select with digits of 11, 10 and 10 bits.
-Cut cut_by_counting(Stream& stream, const Vector& v, std::size_t k) {
+Cutoff radix_select(Stream& stream, const Vector& v, std::size_t k) {
   struct Digit {
     int shift;
     std::uint32_t bins;
@@ -171,7 +171,7 @@ Cut cut_by_counting(Stream& stream, const Vector& v, std::size_t k) {
   std::size_t rank = k;
   for (const Digit& digit : kDigits) {
     std::vector<std::atomic<std::size_t>> histogram(digit.bins);
-    parallel_for(stream, v.count, kElementsOfSearch, [&](std::uint64_t begin, std::uint64_t end) {
+    parallel_for(stream, v.count, kSearchGrainSize, [&](std::uint64_t begin, std::uint64_t end) {
       std::array<std::size_t, 2048> local = {};
       for (std::uint64_t i = begin; i < end; ++i)
         if (const std::uint32_t m = magnitude_bits(v[i]); (m & known) == prefix)
@@ -188,15 +188,15 @@ Cut cut_by_counting(Stream& stream, const Vector& v, std::size_t k) {
 
 // Copies the elements above the cutoff, plus up to *equal ties. Stops after `max_count` elements and returns
 // the number copied.
-std::size_t keep(const Found& found, std::uint32_t cut, std::size_t* equal, std::size_t most,
+std::size_t keep(const Candidates& found, std::uint32_t cutoff, std::size_t* equal, std::size_t max_count,
                  std::uint64_t* indices, float* values) {
   std::size_t at = 0;
-  for (std::size_t i = 0; i < found.count && at < most; ++i) {
+  for (std::size_t i = 0; i < found.count && at < max_count; ++i) {
     const std::uint32_t m = magnitude_bits(found.values[i]);
-    const bool tie = m == cut && *equal > 0;
+    const bool tie = m == cutoff && *equal > 0;
     indices[at] = found.begin + found.indices[i];
     values[at] = found.values[i];
-    at += m > cut || tie ? 1 : 0;
+    at += m > cutoff || tie ? 1 : 0;
     *equal -= tie ? 1 : 0;
   }
   return at;
@@ -204,7 +204,7 @@ std::size_t keep(const Found& found, std::uint32_t cut, std::size_t* equal, std:
 
 // Copies the k largest elements into the selection.
 // REQUIRES: `found` contains them all.
-void keep_all(Stream& stream, std::span<const Found> found, const Cut& cut, Selection* selection) {
+void keep_all(Stream& stream, std::span<const Candidates> found, const Cutoff& cutoff, Selection* selection) {
   struct Share {
     std::size_t above = 0, equal = 0, count = 0, at = 0;
   };
@@ -213,11 +213,11 @@ void keep_all(Stream& stream, std::span<const Found> found, const Cut& cut, Sele
     for (std::uint64_t p = begin; p < end; ++p)
       for (const float value : found[p].all()) {
         const std::uint32_t m = magnitude_bits(value);
-        shares[p].above += m > cut.magnitude ? 1 : 0;
-        shares[p].equal += m == cut.magnitude ? 1 : 0;
+        shares[p].above += m > cutoff.magnitude ? 1 : 0;
+        shares[p].equal += m == cutoff.magnitude ? 1 : 0;
       }
   });
-  std::size_t at = 0, equal = cut.equal;
+  std::size_t at = 0, equal = cutoff.equal;
   for (Share& share : shares) {
     share.at = at;
     share.equal = std::min(share.equal, equal);
@@ -227,12 +227,12 @@ void keep_all(Stream& stream, std::span<const Found> found, const Cut& cut, Sele
   }
   parallel_for(stream, found.size(), 1, [&](std::uint64_t begin, std::uint64_t end) {
     for (std::uint64_t p = begin; p < end; ++p)
-      keep(found[p], cut.magnitude, &shares[p].equal, shares[p].count,
+      keep(found[p], cutoff.magnitude, &shares[p].equal, shares[p].count,
            selection->indices.data() + shares[p].at, selection->values.data() + shares[p].at);
   });
 }
 
-bool all_numbers(const std::vector<float>& values) {
+bool all_values_finite(const std::vector<float>& values) {
   return std::all_of(values.begin(), values.end(),
                      [](float value) { return magnitude_bits(value) < kInfinityBits; });
 }
@@ -240,18 +240,18 @@ bool all_numbers(const std::vector<float>& values) {
 }  // namespace
 
 bool select_at_least(Stream& stream, const Kernels& kernels, const float* x, const float* y,
-                     std::size_t count, std::uint32_t least, Selection* selection) {
-  const std::span<const Found> found =
-      *find_all(stream, kernels, {x, y, count}, least, count, &stream.scratch<Scratch>());
+                     std::size_t count, std::uint32_t min_bits, Selection* selection) {
+  const std::span<const Candidates> found =
+      *find_all(stream, kernels, {x, y, count}, min_bits, count, &stream.scratch<Scratch>());
   selection->indices.clear();
   selection->values.clear();
   selection->indices.reserve(count_of(found));
   selection->values.reserve(count_of(found));
-  for (const Found& part : found) {
+  for (const Candidates& part : found) {
     for (std::size_t i = 0; i < part.count; ++i) selection->indices.push_back(part.begin + part.indices[i]);
     selection->values.insert(selection->values.end(), part.all().begin(), part.all().end());
   }
-  return all_numbers(selection->values);
+  return all_values_finite(selection->values);
 }
 
 bool select_largest(Stream& stream, const Kernels& kernels, const float* x, const float* y, std::size_t count,
@@ -265,26 +265,26 @@ bool select_largest(Stream& stream, const Kernels& kernels, const float* x, cons
   const double share = static_cast<double>(k) / static_cast<double>(count);
   if (count >= (1 << 18) && share <= 0.125 && 64 / share <= static_cast<double>(count) / 16) {
     Scratch& scratch = stream.scratch<Scratch>();
-    const std::uint32_t least = sampled_threshold(v, k, &scratch);
-    if (least >= kInfinityBits) return false;
-    if (const auto found = find_all(stream, kernels, v, least, 2 * k + kBlock, &scratch);
+    const std::uint32_t min_bits = sampled_threshold(v, k, &scratch);
+    if (min_bits >= kInfinityBits) return false;
+    if (const auto found = find_all(stream, kernels, v, min_bits, 2 * k + kBlock, &scratch);
         found && count_of(*found) >= k) {
       std::vector<std::span<const float>> values;
-      for (const Found& part : *found) values.push_back(part.all());
-      keep_all(stream, *found, cut_among(values, k, least, &scratch.members), selection);
-      return all_numbers(selection->values);
+      for (const Candidates& part : *found) values.push_back(part.all());
+      keep_all(stream, *found, find_cutoff(values, k, min_bits, &scratch.members), selection);
+      return all_values_finite(selection->values);
     }
   }
-  Cut cut = cut_by_counting(stream, v, k);
-  Found part;
+  Cutoff cutoff = radix_select(stream, v, k);
+  Candidates part;
   for (std::size_t i = 0, at = 0; at < k; i += kBlock) {
     part.begin = i;
     part.count = 0;
-    find(kernels, v, i, std::min(kBlock, count - i), cut.magnitude, &part);
-    at += keep(part, cut.magnitude, &cut.equal, k - at, selection->indices.data() + at,
+    find(kernels, v, i, std::min(kBlock, count - i), cutoff.magnitude, &part);
+    at += keep(part, cutoff.magnitude, &cutoff.equal, k - at, selection->indices.data() + at,
                selection->values.data() + at);
   }
-  return all_numbers(selection->values);
+  return all_values_finite(selection->values);
 }
 
 }  // namespace gossamer

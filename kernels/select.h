@@ -26,6 +26,6 @@ struct Selection {
 // Selects the elements whose magnitude, as a float32 bit pattern, is at least `min_bits`. Returns false if
 // any element is non-finite.
 [[nodiscard]] bool select_at_least(Stream& stream, const Kernels& kernels, const float* x, const float* y,
-                                   std::size_t count, std::uint32_t least, Selection* selection);
+                                   std::size_t count, std::uint32_t min_bits, Selection* selection);
 
 }  // namespace gossamer

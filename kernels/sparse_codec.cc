@@ -39,7 +39,7 @@ void scatter(Stream& stream, const Chunk& chunk, std::span<const std::uint64_t> 
              std::span<const float> values, std::span<T> target, const Add& add) {
   constexpr std::uint64_t kAhead = 32;
   T* const to = target.data() + chunk.first;
-  parallel_for(stream, indices.size(), kElementsOfPart, [&](std::uint64_t begin, std::uint64_t end) {
+  parallel_for(stream, indices.size(), kGrainSize, [&](std::uint64_t begin, std::uint64_t end) {
     for (std::uint64_t j = begin; j < end; ++j) {
       if (j + kAhead < end) __builtin_prefetch(to + indices[j + kAhead], 1);
       if (indices[j] < chunk.count) add(to[indices[j]], values[j]);
@@ -63,7 +63,7 @@ class SparseCodec final : public Compressor {
   CodecTraits traits() const override {
     // random-k is linear: payloads with the same seed have the same indices, so their values can be summed.
     const bool random = drawn(), floats = options_.values == CodecId::none;
-    return {.seeded = random || draws_numbers(values_.how.code),
+    return {.seeded = random || uses_rng(values_.quantizer.code),
             .unbiased = random && options_.unbiased && (floats || options_.values == CodecId::natural),
             .linear = random && floats};
   }
@@ -74,23 +74,23 @@ class SparseCodec final : public Compressor {
   double contraction(const Layout& layout) const override {
     if (options_.codec == CodecId::threshold) return 0;
     const ChunkTable chunks = format_.table(layout);
-    double least = 1;
+    double worst = 1;
     for (const Chunk& chunk : chunks.chunks()) {
-      const std::size_t k = kept(options_.ratio, chunk.count);
+      const std::size_t k = keep_count(options_.ratio, chunk.count);
       const double share = drawn() ? groups_of(options_.ratio, chunk.count).share()
                                    : static_cast<double>(k) / static_cast<double>(chunk.count);
       const double of_values =
           contraction_of(values_, drawn() ? groups_of(options_.ratio, chunk.count).values() : k);
       // Unbiased: E|x - Q|^2 = (1/p - 1 + (1 - d)/p) |x|^2
-      least = std::min(least, options_.unbiased ? 2 - (2 - of_values) / share : share * of_values);
+      worst = std::min(worst, options_.unbiased ? 2 - (2 - of_values) / share : share * of_values);
     }
-    return std::max(0.0, least);
+    return std::max(0.0, worst);
   }
 
  private:
   Result<std::size_t> encode_vector(Stream& stream, const EncodeInput& input, const Layout& layout,
                                     std::uint64_t seed, std::span<std::byte> encoded) const override;
-  Result<std::size_t> encode_with_error(Stream& stream, const EncodeInput& input, const Layout& layout,
+  Result<std::size_t> encode_with_feedback(Stream& stream, const EncodeInput& input, const Layout& layout,
                                         std::uint64_t seed, std::span<std::byte> encoded) const;
   Result<> decode_payloads(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
                            const DecodeInto& into) const override;
@@ -103,7 +103,7 @@ class SparseCodec final : public Compressor {
   bool encode_values(std::span<const float> values, const Chunk& chunk, std::uint64_t seed,
                      std::byte* to) const;
   void decode_values(const std::byte* from, std::span<float> values) const;
-  const char* reject_values(const std::byte* from, std::size_t k) const;
+  const char* validate_values(const std::byte* from, std::size_t k) const;
 
   // Validates a payload and decodes all of its chunks into private memory that the sender cannot modify.
   Result<std::vector<Selection>> read(std::span<const std::byte> encoded, const Layout& layout,
@@ -128,7 +128,7 @@ bool SparseCodec::choose(Stream& stream, const EncodeInput& input, const Chunk& 
   const float* const v = input.x.data() + chunk.first;
   const float* const h = input.memory.empty() ? nullptr : input.memory.data() + chunk.first;
   if (options_.codec == CodecId::top_k)
-    return select_largest(stream, kernels_, v, h, chunk.count, kept(options_.ratio, chunk.count), selection);
+    return select_largest(stream, kernels_, v, h, chunk.count, keep_count(options_.ratio, chunk.count), selection);
   if (options_.codec == CodecId::threshold)
     return select_at_least(stream, kernels_, v, h, chunk.count,
                            float_bits(static_cast<float>(options_.threshold)), selection);
@@ -136,14 +136,14 @@ bool SparseCodec::choose(Stream& stream, const EncodeInput& input, const Chunk& 
   selection->values.resize(selection->indices.size());
   const auto factor =
       static_cast<float>(options_.unbiased ? 1 / groups_of(options_.ratio, chunk.count).share() : 1);
-  bool numbers = true;
+  bool valid = true;
   for (std::size_t j = 0; j < selection->indices.size(); ++j) {
     const std::uint64_t i = selection->indices[j];
     const float value = i >= chunk.count ? 0.0f : (h == nullptr ? v[i] : v[i] - h[i]) * factor;
-    numbers = numbers && magnitude_bits(value) < kInfinityBits;
+    valid = valid && magnitude_bits(value) < kInfinityBits;
     selection->values[j] = value;
   }
-  return numbers;
+  return valid;
 }
 
 bool SparseCodec::encode_values(std::span<const float> values, const Chunk& chunk, std::uint64_t seed,
@@ -151,10 +151,10 @@ bool SparseCodec::encode_values(std::span<const float> values, const Chunk& chun
   const std::size_t scales = format_.scale_bytes(values.size()), tail = values.size() % kTile;
   std::memset(to, 0, scales);
   std::byte* const codes = to + scales;
-  const std::size_t end = values.size() / kTile * tile_stride(values_.how.code, kTile) +
-                          (tail != 0 ? tile_stride(values_.how.code, tail) : 0);
-  std::memset(codes + end, 0, chunk_code_bytes(values_.how.code, values.size()) - end);
-  return kernels_.encode({.how = quantizer_for(values_, std::max<std::size_t>(values.size(), 1)),
+  const std::size_t end = values.size() / kTile * tile_stride(values_.quantizer.code, kTile) +
+                          (tail != 0 ? tile_stride(values_.quantizer.code, tail) : 0);
+  std::memset(codes + end, 0, chunk_code_bytes(values_.quantizer.code, values.size()) - end);
+  return kernels_.encode({.quantizer = quantizer_for(values_, std::max<std::size_t>(values.size(), 1)),
                           .x = values.data(),
                           .count = values.size(),
                           .key = draw_key(seed),
@@ -165,15 +165,15 @@ bool SparseCodec::encode_values(std::span<const float> values, const Chunk& chun
 
 void SparseCodec::decode_values(const std::byte* from, std::span<float> values) const {
   const CodedTiles one{.codes = from + format_.scale_bytes(values.size()), .scales = from};
-  kernels_.decode({.how = values_.how,
+  kernels_.decode({.quantizer = values_.quantizer,
                    .target = DecodeTo::assign,
                    .from = {&one, 1},
                    .count = values.size(),
                    .out = values.data()});
 }
 
-const char* SparseCodec::reject_values(const std::byte* from, std::size_t k) const {
-  const Code code = values_.how.code;
+const char* SparseCodec::validate_values(const std::byte* from, std::size_t k) const {
+  const Code code = values_.quantizer.code;
   if (has_scale(code))
     for (std::size_t t = 0; t < tile_count(k); ++t)
       if (!valid_scale(code, load<float>(from + 4 * t))) return "a scale is negative, NaN or too large";
@@ -182,15 +182,15 @@ const char* SparseCodec::reject_values(const std::byte* from, std::size_t k) con
 }
 
 // Error feedback is not fused, because the residual changes everywhere while only a few elements are encoded.
-Result<std::size_t> SparseCodec::encode_with_error(Stream& stream, const EncodeInput& input,
+Result<std::size_t> SparseCodec::encode_with_feedback(Stream& stream, const EncodeInput& input,
                                                    const Layout& layout, std::uint64_t seed,
                                                    std::span<std::byte> encoded) const {
-  const std::span<float> error = input.memory;
-  for (std::size_t i = 0; i < error.size(); ++i) error[i] = input.x[i] + error[i];
-  GOSSAMER_TRY_ASSIGN(const std::size_t used, encode(stream, error, layout, seed, encoded));
+  const std::span<float> residual = input.memory;
+  for (std::size_t i = 0; i < residual.size(); ++i) residual[i] = input.x[i] + residual[i];
+  GOSSAMER_TRY_ASSIGN(const std::size_t used, encode(stream, residual, layout, seed, encoded));
   const WeightedPayload one{encoded.first(used)};
-  GOSSAMER_TRY(decode(stream, {&one, 1}, layout, {.target = DecodeTo::assign, .out = input.seen}));
-  for (std::size_t i = 0; i < error.size(); ++i) error[i] -= input.seen[i];
+  GOSSAMER_TRY(decode(stream, {&one, 1}, layout, {.target = DecodeTo::assign, .out = input.reconstructed}));
+  for (std::size_t i = 0; i < residual.size(); ++i) residual[i] -= input.reconstructed[i];
   return used;
 }
 
@@ -198,24 +198,24 @@ Result<std::size_t> SparseCodec::encode_with_error(Stream& stream, const EncodeI
 // replica are updated.
 Result<std::size_t> SparseCodec::encode_vector(Stream& stream, const EncodeInput& input, const Layout& layout,
                                                std::uint64_t seed, std::span<std::byte> encoded) const {
-  if (input.source == EncodeOf::feedback) return encode_with_error(stream, input, layout, seed, encoded);
+  if (input.source == EncodeOf::feedback) return encode_with_feedback(stream, input, layout, seed, encoded);
   GOSSAMER_CHECK(encoded.size() >= capacity(layout), "the output buffer is smaller than capacity()");
   const ChunkTable chunks = format_.table(layout);
   std::size_t used = kCodecHeaderSize;
   auto& [selection, sent] = stream.scratch<EncodeScratch>();
   for (const Chunk& chunk : chunks.chunks()) {
-    const bool numbers = choose(stream, input, chunk, seed, &selection);
+    const bool valid = choose(stream, input, chunk, seed, &selection);
     std::byte* to = encoded.data() + used;
     const std::size_t k = selection.indices.size();
-    if (numbers && !drawn()) {
+    if (valid && !drawn()) {
       const std::size_t positions = write_positions(selection.indices, chunk.count, to + 16);
       store(std::uint64_t{k}, to);
       store(std::uint64_t{positions}, to + 8);
       std::memset(to + 16 + positions, 0, padded(positions, 8) - positions);
       to += 16 + padded(positions, 8);
     }
-    if (!numbers || !encode_values(selection.values, chunk, seed, to))
-      return cannot_encode(name(), input, layout, chunk.first, chunk.first + chunk.count);
+    if (!valid || !encode_values(selection.values, chunk, seed, to))
+      return encode_error(name(), input, layout, chunk.first, chunk.first + chunk.count);
     if (input.source == EncodeOf::difference) {
       sent.resize(k);
       decode_values(to, sent);
@@ -244,9 +244,9 @@ Result<std::vector<Selection>> SparseCodec::read(std::span<const std::byte> enco
   std::vector<Selection> all;
   for (const Chunk& chunk : chunks.chunks()) {
     Selection& selection = all.emplace_back();
-    const auto reject = [&](const char* why) {
+    const auto reject = [&](const char* reason) {
       return fail(Errc::corrupt, fmt::format("{} payload, block at {}: {}", name(),
-                                             describe_element(layout, chunk.first), why));
+                                             describe_element(layout, chunk.first), reason));
     };
     const std::size_t left = encoded.size() - at;
     std::size_t k = 0;
@@ -257,17 +257,17 @@ Result<std::vector<Selection>> SparseCodec::read(std::span<const std::byte> enco
       if (left < 16) return reject("the block is truncated");
       const auto sent = load<std::uint64_t>(encoded.data() + at),
                  positions = load<std::uint64_t>(encoded.data() + at + 8);
-      if (options_.codec == CodecId::top_k ? sent != kept(options_.ratio, chunk.count) : sent > chunk.count)
+      if (options_.codec == CodecId::top_k ? sent != keep_count(options_.ratio, chunk.count) : sent > chunk.count)
         return reject("wrong number of elements");
       k = sent;
       if (positions > left - 16 || padded(positions, 8) > left - 16) return reject("the block is truncated");
-      if (const char* const why =
+      if (const char* const reason =
               read_positions(encoded.subspan(at + 16, positions), chunk.count, k, &selection.indices))
-        return reject(why);
+        return reject(reason);
       at += 16 + padded(positions, 8);
     }
     if (format_.value_bytes(k) > encoded.size() - at) return reject("the block is truncated");
-    if (const char* const why = reject_values(encoded.data() + at, k)) return reject(why);
+    if (const char* const reason = validate_values(encoded.data() + at, k)) return reject(reason);
     selection.values.resize(k);
     decode_values(encoded.data() + at, selection.values);
     at += format_.value_bytes(k);
@@ -296,7 +296,7 @@ Result<> SparseCodec::decode_payloads(Stream& stream, std::span<const WeightedPa
   };
   const std::span<float> out = into.out;
   const auto each = [&](const auto& body) {
-    parallel_for(stream, n, kElementsOfPart, [&](std::uint64_t begin, std::uint64_t end) {
+    parallel_for(stream, n, kGrainSize, [&](std::uint64_t begin, std::uint64_t end) {
       for (std::uint64_t i = begin; i < end; ++i) body(i);
     });
   };

@@ -13,7 +13,7 @@ std::size_t SparsePayload::capacity(const Layout& layout) const {
     if (drawn()) {
       size += value_bytes(groups_of(options.ratio, chunk.count).values());
     } else if (options.codec == CodecId::top_k) {
-      const std::size_t k = kept(options.ratio, chunk.count);
+      const std::size_t k = keep_count(options.ratio, chunk.count);
       size += 16 + padded(positions_capacity(chunk.count, k), 8) + value_bytes(k);
     } else {
       // For `threshold`, k depends on the data, so assume the worst case. The indices take at most the size

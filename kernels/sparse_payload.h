@@ -34,7 +34,7 @@ struct Groups {
 inline Groups groups_of(double ratio, std::size_t elements) {
   constexpr std::size_t kGroup = 8;          // floats per 32-byte memory sector
   constexpr std::size_t kGroupedFrom = 512;  // minimum k for sampling groups instead of single elements
-  const std::size_t k = kept(ratio, elements);
+  const std::size_t k = keep_count(ratio, elements);
   if (k < kGroupedFrom) return {1, elements, k};
   const std::size_t count = (elements + kGroup - 1) / kGroup;
   return {kGroup, count, std::min(count, (k + kGroup / 2) / kGroup)};
@@ -48,20 +48,20 @@ struct SparsePayload {
   TileOptions values;
 
   bool drawn() const { return options.codec == CodecId::random_k; }
-  ChunkTable table(const Layout& layout) const { return ChunkTable(layout, options.scope, values.how.code); }
+  ChunkTable table(const Layout& layout) const { return ChunkTable(layout, options.scope, values.quantizer.code); }
 
   std::size_t scale_bytes(std::size_t k) const {
-    return has_scale(values.how.code) ? padded(4 * tile_count(k), 8) : 0;
+    return has_scale(values.quantizer.code) ? padded(4 * tile_count(k), 8) : 0;
   }
   std::size_t value_bytes(std::size_t k) const {
-    return scale_bytes(k) + chunk_code_bytes(values.how.code, k);
+    return scale_bytes(k) + chunk_code_bytes(values.quantizer.code, k);
   }
   std::size_t capacity(const Layout& layout) const;
 
   // Returns the header with `used` and `seed` unset.
   CodecHeader header(const Layout& layout, const ChunkTable& chunks) const {
     return {.codec = static_cast<std::uint16_t>(options.codec),
-            .code = static_cast<std::uint8_t>(values.how.code),
+            .code = static_cast<std::uint8_t>(values.quantizer.code),
             .scope = static_cast<std::uint8_t>(options.scope),
             .flags = options.unbiased ? kUnbiased : std::uint8_t{0},
             .count = layout.size(),

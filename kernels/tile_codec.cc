@@ -21,21 +21,21 @@
 namespace gossamer {
 namespace {
 
-constexpr std::uint64_t kTilesOfPart = 64;  // minimum per parallel task: 16,384 elements
+constexpr std::uint64_t kGrainTiles = 64;  // minimum per parallel task: 16,384 elements
 
 class TileCodec final : public Compressor {
  public:
   TileCodec(const CompressionOptions& options, const Kernels& kernels)
-      : format_(options), options_(format_.options), how_(options_.how), kernels_(kernels) {}
+      : format_(options), options_(format_.options), quantizer_(options_.quantizer), kernels_(kernels) {}
 
   std::string_view name() const override { return codec_name(format_.codec); }
   CodecId codec() const override { return format_.codec; }
 
   CodecTraits traits() const override {
-    const bool exact = how_.code == Code::f32;
+    const bool exact = quantizer_.code == Code::f32;
     return {
-        .seeded = draws_numbers(how_.code),
-        .unbiased = exact || how_.code == Code::natural || (is_stochastic(how_.code) && options_.unbiased),
+        .seeded = uses_rng(quantizer_.code),
+        .unbiased = exact || quantizer_.code == Code::natural || (is_stochastic(quantizer_.code) && options_.unbiased),
         .linear = exact};
   }
 
@@ -43,11 +43,11 @@ class TileCodec final : public Compressor {
 
   double contraction(const Layout& layout) const override {
     // Use the worst chunk, because a vector may be concentrated in it.
-    double least = 1;
+    double worst = 1;
     const ChunkTable chunks = format_.table(layout);
     for (const Chunk& chunk : chunks.chunks())
-      least = std::min(least, std::max(0.0, contraction_of(options_, chunk.count)));
-    return least;
+      worst = std::min(worst, std::max(0.0, contraction_of(options_, chunk.count)));
+    return worst;
   }
 
  private:
@@ -59,40 +59,40 @@ class TileCodec final : public Compressor {
     const ChunkTable chunks = format_.table(layout);
     // Unscaled payloads may contain NaN or infinity. If the output is overwritten anyway, check the result
     // instead, which saves a pass over the payloads.
-    const bool floats = !has_scale(how_.code);
-    const bool seen_after =
+    const bool floats = !has_scale(quantizer_.code);
+    const bool check_output =
         floats && (into.target == DecodeTo::assign || into.target == DecodeTo::difference);
     for (const WeightedPayload& payload : payloads) {
       GOSSAMER_TRY(check(payload.encoded, layout, chunks));
-      if (floats && !seen_after && !values_are_numbers(stream, payload.encoded, layout, chunks))
-        return format_.not_a_number();
+      if (floats && !check_output && !values_are_finite(stream, payload.encoded, layout, chunks))
+        return format_.non_finite();
     }
-    std::atomic<bool> numbers = true;
+    std::atomic<bool> valid = true;
 
     const std::size_t touched = (4 * payloads.size() + 8) * layout.size();
     const bool streaming = touched >= kStreamingBytes;
-    parallel_for(stream, chunks.tiles(), kTilesOfPart, [&](std::uint64_t begin, std::uint64_t end) {
+    parallel_for(stream, chunks.tiles(), kGrainTiles, [&](std::uint64_t begin, std::uint64_t end) {
       std::vector<CodedTiles> from(payloads.size());
-      for_parts(chunks.chunks(), &Chunk::first_tile, begin, end,
+      for_each_chunk_range(chunks.chunks(), &Chunk::first_tile, begin, end,
                 [&](const Chunk& chunk, std::uint64_t tile, std::uint64_t tiles) {
                   for (std::size_t p = 0; p < payloads.size(); ++p) {
                     const std::byte* const bytes = payloads[p].encoded.data();
                     from[p] = {.codes = bytes + format_.codes_at(chunks) + chunk.codes +
-                                        tile * tile_stride(how_.code, kTile),
+                                        tile * tile_stride(quantizer_.code, kTile),
                                .scales = scale_of(bytes, chunks, chunk, tile),
                                .one_scale = options_.one_scale,
                                .weight = payloads[p].weight};
                   }
                   const std::size_t first = tile * kTile,
                                     count = std::min<std::size_t>(tiles * kTile, chunk.count - first);
-                  if (kernels_.decode(tiles_into(into, chunk.first + first, count, how_, from, streaming)) >=
+                  if (kernels_.decode(tiles_into(into, chunk.first + first, count, quantizer_, from, streaming)) >=
                       kInfinityBits)
-                    numbers = false;
+                    valid = false;
                 });
     });
-    if (seen_after && !numbers) {
+    if (check_output && !valid) {
       for (const WeightedPayload& payload : payloads)
-        if (!values_are_numbers(stream, payload.encoded, layout, chunks)) return format_.not_a_number();
+        if (!values_are_finite(stream, payload.encoded, layout, chunks)) return format_.non_finite();
     }
     return {};
   }
@@ -100,17 +100,17 @@ class TileCodec final : public Compressor {
   // Returns the address of a tile's scale, or null for unscaled formats.
   template <class Byte>
   Byte* scale_of(Byte* payload, const ChunkTable& chunks, const Chunk& chunk, std::uint64_t tile) const {
-    return has_scale(how_.code) ? payload + format_.scale_at(chunks, chunk, tile) : nullptr;
+    return has_scale(quantizer_.code) ? payload + format_.scale_at(chunks, chunk, tile) : nullptr;
   }
 
   float measure(Stream& stream, const EncodeInput& input, const Chunk& chunk) const;
   Result<> check(std::span<const std::byte> encoded, const Layout& layout, const ChunkTable& chunks) const;
-  bool values_are_numbers(Stream& stream, std::span<const std::byte> encoded, const Layout& layout,
+  bool values_are_finite(Stream& stream, std::span<const std::byte> encoded, const Layout& layout,
                           const ChunkTable& chunks) const;
 
   const TilePayload format_;
   const TileOptions& options_;
-  const Quantizer how_;
+  const Quantizer quantizer_;
   const Kernels& kernels_;
 };
 
@@ -119,28 +119,28 @@ class TileCodec final : public Compressor {
 float TileCodec::measure(Stream& stream, const EncodeInput& input, const Chunk& chunk) const {
   const std::size_t parts = (chunk.count + kSumChunk - 1) / kSumChunk;
   std::vector<double> sums(parts);
-  std::vector<std::uint32_t> most(parts);
+  std::vector<std::uint32_t> max_bits(parts);
   parallel_for(stream, parts, 4, [&](std::uint64_t begin, std::uint64_t end) {
-    alignas(64) float made[kSumChunk];
+    alignas(64) float buffer[kSumChunk];
     for (std::uint64_t p = begin; p < end; ++p) {
       const std::size_t first = chunk.first + p * kSumChunk,
                         length = std::min(kSumChunk, chunk.count - p * kSumChunk);
       const float* v = input.x.data() + first;
       if (input.source != EncodeOf::plain) {
         for (std::size_t i = 0; i < length; ++i)
-          made[i] = source_of(input.source, input.x.data(), input.memory.data(), first + i);
-        v = made;
+          buffer[i] = source_of(input.source, input.x.data(), input.memory.data(), first + i);
+        v = buffer;
       }
-      most[p] = kernels_.largest(v, nullptr, length);
-      if (how_.code == Code::sign) sums[p] = kernels_.sum(SumOf::magnitudes, v, nullptr, length);
-      if (how_.norm == Norm::two) sums[p] = kernels_.sum(SumOf::products, v, v, length);
+      max_bits[p] = kernels_.largest(v, nullptr, length);
+      if (quantizer_.code == Code::sign) sums[p] = kernels_.sum(SumOf::magnitudes, v, nullptr, length);
+      if (quantizer_.norm == Norm::two) sums[p] = kernels_.sum(SumOf::products, v, v, length);
     }
   });
-  const std::uint32_t largest = *std::max_element(most.begin(), most.end());
+  const std::uint32_t largest = *std::max_element(max_bits.begin(), max_bits.end());
   if (largest >= kTooLargeBits) return float_of(largest);
   const double sum = sum_of_chunks(parts, [&](std::size_t p) { return sums[p]; });
-  if (how_.code == Code::sign) return static_cast<float>(sum / static_cast<double>(chunk.count));
-  return how_.norm == Norm::two ? static_cast<float>(std::sqrt(sum)) : float_of(largest);
+  if (quantizer_.code == Code::sign) return static_cast<float>(sum / static_cast<double>(chunk.count));
+  return quantizer_.norm == Norm::two ? static_cast<float>(std::sqrt(sum)) : float_of(largest);
 }
 
 Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& input, const Layout& layout,
@@ -150,35 +150,35 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
   GOSSAMER_CHECK(encoded.size() >= size, "the output buffer is smaller than capacity()");
   std::byte* const codes = encoded.data() + format_.codes_at(chunks);
   const std::uint64_t key = draw_key(seed);
-  const auto rejected = [&] { return cannot_encode(name(), input, layout, 0, layout.size()); };
+  const auto rejected = [&] { return encode_error(name(), input, layout, 0, layout.size()); };
 
   std::vector<float> measures(options_.one_scale ? chunks.chunks().size() : 0);
   for (std::size_t c = 0; c < measures.size(); ++c) {
     measures[c] = measure(stream, input, chunks.chunks()[c]);
-    const Scaling by = scaling_of(quantizer_for(options_, chunks.chunks()[c].count), measures[c]);
-    if (!valid_scale(how_.code, by.scale)) return rejected();
-    store(by.scale, scale_of(encoded.data(), chunks, chunks.chunks()[c], 0));
+    const Scaling scaling = scaling_of(quantizer_for(options_, chunks.chunks()[c].count), measures[c]);
+    if (!valid_scale(quantizer_.code, scaling.scale)) return rejected();
+    store(scaling.scale, scale_of(encoded.data(), chunks, chunks.chunks()[c], 0));
   }
 
   std::atomic<bool> fits = true;
-  parallel_for(stream, chunks.tiles(), kTilesOfPart, [&](std::uint64_t begin, std::uint64_t end) {
-    for_parts(chunks.chunks(), &Chunk::first_tile, begin, end,
+  parallel_for(stream, chunks.tiles(), kGrainTiles, [&](std::uint64_t begin, std::uint64_t end) {
+    for_each_chunk_range(chunks.chunks(), &Chunk::first_tile, begin, end,
               [&](const Chunk& chunk, std::uint64_t tile, std::uint64_t tiles) {
                 if (!fits.load(std::memory_order_relaxed)) return;
                 const std::size_t first = tile * kTile, at = chunk.first + first;
                 const auto from_element = [at](auto vector) {
                   return vector.empty() ? nullptr : vector.data() + at;
                 };
-                EncodeTiles job{.how = quantizer_for(options_, chunk.count),
+                EncodeTiles job{.quantizer = quantizer_for(options_, chunk.count),
                                 .source = input.source,
                                 .x = from_element(input.x),
                                 .memory = from_element(input.memory),
-                                .seen = from_element(input.seen),
+                                .reconstructed = from_element(input.reconstructed),
                                 .count = std::min<std::size_t>(tiles * kTile, chunk.count - first),
                                 .first_tile = tile,
                                 .key = key,
                                 .chunk = chunk.number,
-                                .codes = codes + chunk.codes + tile * tile_stride(how_.code, kTile),
+                                .codes = codes + chunk.codes + tile * tile_stride(quantizer_.code, kTile),
                                 .streaming = 4 * layout.size() >= kStreamingBytes};
                 if (options_.one_scale)
                   job.measure = measures[static_cast<std::size_t>(&chunk - chunks.chunks().data())];
@@ -197,8 +197,8 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
   for (const Chunk& chunk : chunks.chunks()) {
     const std::size_t tail = chunk.count % kTile;
     const std::size_t end =
-        chunk.count / kTile * tile_stride(how_.code, kTile) + (tail != 0 ? tile_stride(how_.code, tail) : 0);
-    std::memset(codes + chunk.codes + end, 0, chunk_code_bytes(how_.code, chunk.count) - end);
+        chunk.count / kTile * tile_stride(quantizer_.code, kTile) + (tail != 0 ? tile_stride(quantizer_.code, tail) : 0);
+    std::memset(codes + chunk.codes + end, 0, chunk_code_bytes(quantizer_.code, chunk.count) - end);
   }
   return size;
 }
@@ -212,20 +212,20 @@ Result<> TileCodec::check(std::span<const std::byte> encoded, const Layout& layo
 
   std::size_t bad = format_.scales_of(chunks);
   for (std::size_t s = 0; s < format_.scales_of(chunks); ++s)
-    if (!valid_scale(how_.code, load<float>(encoded.data() + kCodecHeaderSize + 4 * s)))
+    if (!valid_scale(quantizer_.code, load<float>(encoded.data() + kCodecHeaderSize + 4 * s)))
       bad = std::min(bad, s);
   if (bad < format_.scales_of(chunks))
     return format_.bad_scale(bad, load<float>(encoded.data() + kCodecHeaderSize + 4 * bad));
   return {};
 }
 
-bool TileCodec::values_are_numbers(Stream& stream, std::span<const std::byte> encoded, const Layout& layout,
+bool TileCodec::values_are_finite(Stream& stream, std::span<const std::byte> encoded, const Layout& layout,
                                    const ChunkTable& chunks) const {
   std::atomic<bool> finite = true;
   const std::byte* const values = encoded.data() + format_.codes_at(chunks);
-  parallel_for(stream, layout.size(), kTilesOfPart * kTile, [&](std::uint64_t begin, std::uint64_t end) {
-    const std::size_t width = code_bits(how_.code) / 8;
-    if (kernels_.largest_coded(how_.code, values + begin * width, end - begin) >= kInfinityBits)
+  parallel_for(stream, layout.size(), kGrainTiles * kTile, [&](std::uint64_t begin, std::uint64_t end) {
+    const std::size_t width = code_bits(quantizer_.code) / 8;
+    if (kernels_.largest_coded(quantizer_.code, values + begin * width, end - begin) >= kInfinityBits)
       finite = false;
   });
   return finite;

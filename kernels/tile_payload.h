@@ -26,7 +26,7 @@ struct TilePayload {
   Scope scope;
   TileOptions options;
 
-  Code code() const { return options.how.code; }
+  Code code() const { return options.quantizer.code; }
   bool has_header() const { return code() != Code::f32; }
 
   ChunkTable table(const Layout& layout) const {
@@ -53,11 +53,11 @@ struct TilePayload {
   CodecHeader header(const Layout& layout, const ChunkTable& chunks) const;
 
   Failure bad_scale(std::size_t index, float scale) const;
-  Failure not_a_number() const;
+  Failure non_finite() const;
 };
 
 // Builds the Kernels::decode arguments for elements [at, at + count), whose codes are in `from`.
-DecodeTiles tiles_into(const DecodeInto& into, std::size_t at, std::size_t count, const Quantizer& how,
+DecodeTiles tiles_into(const DecodeInto& into, std::size_t at, std::size_t count, const Quantizer& quantizer,
                        std::span<const CodedTiles> from, bool streaming);
 
 }  // namespace gossamer

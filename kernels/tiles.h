@@ -48,7 +48,7 @@ constexpr std::size_t code_bits(Code code) {
 }
 constexpr bool has_scale(Code code) { return code != Code::f32 && code != Code::bf16; }
 constexpr bool is_stochastic(Code code) { return code >= Code::stochastic8 && code <= Code::stochastic2; }
-constexpr bool draws_numbers(Code code) { return is_stochastic(code) || code == Code::natural; }
+constexpr bool uses_rng(Code code) { return is_stochastic(code) || code == Code::natural; }
 
 // Returns run(std::integral_constant<Code, code>()).
 template <class Run>
@@ -118,11 +118,11 @@ struct Chunk {
 
 // The arguments of Kernels::encode: consecutive tiles of one chunk.
 struct EncodeTiles {
-  Quantizer how;
+  Quantizer quantizer;
   EncodeOf source = EncodeOf::plain;
   const float* x = nullptr;  // the first element of the first tile
   float* memory = nullptr;   // replica or residual, at the same offset as x
-  float* seen = nullptr;
+  float* reconstructed = nullptr;
   std::size_t count = 0;         // elements; a multiple of 256 unless the range ends the chunk
   std::uint64_t first_tile = 0;  // index of the first tile within the chunk
   std::uint64_t key = 0;         // Philox key (kernels/draws.h)
@@ -151,7 +151,7 @@ enum class DecodeTo : std::uint8_t {
 
 // The arguments of Kernels::decode: consecutive tiles of one chunk.
 struct DecodeTiles {
-  Quantizer how;
+  Quantizer quantizer;
   DecodeTo target = DecodeTo::add;
   std::span<const CodedTiles> from;  // added in this order
   std::size_t count = 0;             // as in EncodeTiles

@@ -28,9 +28,9 @@ DeviceStream* device_of(Stream& stream) {
 double sum_or_nan(const Result<double>& sum) { return sum ? *sum : std::numeric_limits<double>::quiet_NaN(); }
 
 // Calls body(begin, end) on ranges that partition a vector.
-template <class Done>
-void elementwise(Stream& stream, std::size_t size, const Done& done) {
-  parallel_for(stream, size, kElementsOfPart, done);
+template <class Body>
+void elementwise(Stream& stream, std::size_t size, const Body& body) {
+  parallel_for(stream, size, kGrainSize, body);
 }
 
 // Runs pass(offset, count, sums) over a vector and reduces the results (kernels/reduce.h). `pass` writes one
@@ -38,7 +38,7 @@ void elementwise(Stream& stream, std::size_t size, const Done& done) {
 template <class Pass>
 double sum_of_pass(Stream& stream, std::size_t size, const Pass& pass) {
   std::vector<double> sums((size + kSumChunk - 1) / kSumChunk);
-  parallel_for(stream, sums.size(), kElementsOfPart / kSumChunk, [&](std::uint64_t begin, std::uint64_t end) {
+  parallel_for(stream, sums.size(), kGrainSize / kSumChunk, [&](std::uint64_t begin, std::uint64_t end) {
     const std::size_t at = begin * kSumChunk;
     pass(at, std::min<std::size_t>(end * kSumChunk, size) - at, sums.data() + begin);
   });
@@ -61,7 +61,7 @@ void copy(Stream& stream, std::span<const float> from, std::span<float> to) {
   GOSSAMER_CHECK(from.size() == to.size(), "vector sizes must match");
   const bool streaming = 2 * from.size_bytes() >= kStreamingBytes && !overlap(from, to);
   if (overlap(from, to)) return best_kernels().copy(from.data(), to.data(), from.size(), false);
-  parallel_for(stream, from.size(), kElementsOfPart, [&](std::uint64_t begin, std::uint64_t end) {
+  parallel_for(stream, from.size(), kGrainSize, [&](std::uint64_t begin, std::uint64_t end) {
     best_kernels().copy(from.data() + begin, to.data() + begin, end - begin, streaming);
   });
 }
@@ -153,12 +153,12 @@ void wrap_modulo(Stream& stream, float period, std::span<const float> near, std:
   });
 }
 
-void clip_by_rms(Stream& stream, float keep, float correct, float most, std::span<float> square,
+void clip_by_rms(Stream& stream, float beta, float bias_correction, float max_rms, std::span<float> square,
                    std::span<float> x) {
   if (DeviceStream* const device = device_of(stream))
-    return clip_by_rms(*device, keep, correct, most, square, x);
+    return clip_by_rms(*device, beta, bias_correction, max_rms, square, x);
   GOSSAMER_CHECK(square.size() == x.size(), "vector sizes must match");
-  const device::ClipByRms step{keep, correct, most, square.data(), x.data()};
+  const device::ClipByRms step{beta, bias_correction, max_rms, square.data(), x.data()};
   elementwise(stream, x.size(), [&](std::size_t begin, std::size_t end) {
     for (std::size_t i = begin; i < end; ++i) step(i);
   });
@@ -179,7 +179,7 @@ void weighted_sum(Stream& stream, std::span<const WeightedVector> terms, std::sp
     in_place = in_place || overlap(term.x, out);
   }
   const bool streaming = !in_place && (terms.size() + 1) * out.size_bytes() >= kStreamingBytes;
-  parallel_for(stream, out.size(), kElementsOfPart, [&](std::uint64_t begin, std::uint64_t end) {
+  parallel_for(stream, out.size(), kGrainSize, [&](std::uint64_t begin, std::uint64_t end) {
     best_kernels().weighted_sum(terms, begin, out.data() + begin, end - begin, streaming);
   });
 }
@@ -253,12 +253,12 @@ void sketch(std::span<const float> x, std::uint64_t seed, std::span<double> out)
   }();
   const CodecDraws draws(seed);
   const std::size_t buckets = out.size();
-  std::vector<double> turned(2 * buckets + kWord);
+  std::vector<double> shifted(2 * buckets + kWord);
   std::uint64_t call = 0;
   Philox4 words{};
   std::array<float, kWord> last{};
   for (std::size_t row = 0; row < x.size(); row += buckets) {
-    const std::size_t turn = draws.words(DrawUse::sketch, 0, call++)[0] % buckets;
+    const std::size_t shift = draws.words(DrawUse::sketch, 0, call++)[0] % buckets;
     const std::size_t end = std::min(row + buckets, x.size());
     for (std::size_t begin = row, word = 0; begin < end; begin += kWord, ++word) {
       if (word % words.size() == 0) words = draws.words(DrawUse::sketch, 0, call++);
@@ -269,11 +269,11 @@ void sketch(std::span<const float> x, std::uint64_t seed, std::span<double> out)
         std::copy(from, x.data() + end, last.begin());
         from = last.data();
       }
-      double* const to = turned.data() + turn + (begin - row);
+      double* const to = shifted.data() + shift + (begin - row);
       for (std::size_t i = 0; i < kWord; ++i) to[i] += (signs & kBits[i]) != 0 ? -from[i] : from[i];
     }
   }
-  for (std::size_t i = 0; i < buckets; ++i) out[i] = turned[i] + turned[i + buckets];
+  for (std::size_t i = 0; i < buckets; ++i) out[i] = shifted[i] + shifted[i + buckets];
 }
 
 }  // namespace gossamer

@@ -29,12 +29,12 @@ class Cublas {
   // uninitialized. Errors are reported by the stream's finish().
   // REQUIRES: a and b each have one unit stride, and c is contiguous and row-major.
   void multiply(std::size_t rows, std::size_t columns, std::size_t depth, StridedMatrix a, StridedMatrix b,
-                float keep, float* c);
+                float beta, float* c);
 
  private:
   struct Functions;
   Cublas(DeviceStream& stream, std::unique_ptr<const Functions> functions);
-  Result<> check(int status, const char* doing) const;
+  Result<> check(int status, const char* operation) const;
 
   DeviceStream& stream_;
   std::unique_ptr<const Functions> functions_;

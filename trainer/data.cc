@@ -62,13 +62,13 @@ Result<> finish(RawDataset& train, RawDataset* test, bool regression) {
 // Divides all features by the largest magnitude in either set.
 void scale_by_largest(Dataset& train, Dataset* test) {
   double largest = 0;
-  for (Dataset* half : {&train, test})
-    if (half != nullptr)
-      for (const float value : half->x) largest = std::max(largest, std::abs(static_cast<double>(value)));
+  for (Dataset* dataset : {&train, test})
+    if (dataset != nullptr)
+      for (const float value : dataset->x) largest = std::max(largest, std::abs(static_cast<double>(value)));
   if (largest == 0) return;
-  for (Dataset* half : {&train, test})
-    if (half != nullptr)
-      for (float& value : half->x) value = static_cast<float>(value / largest);
+  for (Dataset* dataset : {&train, test})
+    if (dataset != nullptr)
+      for (float& value : dataset->x) value = static_cast<float>(value / largest);
 }
 
 Dataset subset(const Dataset& all, const std::vector<std::uint32_t>& rows) {
@@ -99,7 +99,7 @@ Dataset subset(const Dataset& all, const std::vector<std::uint32_t>& rows) {
 Failure invalid(std::string message) { return fail(Errc::invalid_argument, std::move(message)); }
 
 // Loads the training and test sets.
-Result<Split> load_halves(const DataOptions& options, std::uint64_t seed) {
+Result<Split> load_train_test(const DataOptions& options, std::uint64_t seed) {
   if (options.format.empty())
     return invalid("no dataset specified; set data.format (idx, csv or libsvm) and the data files");
   const bool automatic = options.scale == 0 && options.format != "libsvm";
@@ -169,7 +169,7 @@ Result<> validate(const DataOptions& o) {
 
 Result<Split> load_data(const DataOptions& options, std::uint64_t seed) {
   GOSSAMER_TRY(validate(options));
-  GOSSAMER_TRY_ASSIGN(Split data, load_halves(options, seed));
+  GOSSAMER_TRY_ASSIGN(Split data, load_train_test(options, seed));
   if (options.validation_fraction > 0) return split(*data.train, options.validation_fraction, seed);
   return data;
 }
@@ -209,15 +209,15 @@ std::uint64_t hash_of(const Split& data) {
   const auto add = [&hash](const auto& values) {
     hash = XXH3_64bits_withSeed(values.data(), values.size() * sizeof(values[0]), hash + values.size());
   };
-  for (const Dataset* half : {data.train.get(), data.test.get()}) {
-    add(std::array{half->samples, half->features});
-    add(half->x);
-    add(half->row_begin);
-    add(half->column);
-    add(half->value);
-    add(half->labels);
-    add(half->label_values);
-    add(half->targets);
+  for (const Dataset* dataset : {data.train.get(), data.test.get()}) {
+    add(std::array{dataset->samples, dataset->features});
+    add(dataset->x);
+    add(dataset->row_begin);
+    add(dataset->column);
+    add(dataset->value);
+    add(dataset->labels);
+    add(dataset->label_values);
+    add(dataset->targets);
   }
   return hash;
 }

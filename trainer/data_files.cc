@@ -36,7 +36,7 @@ T big_endian(const char* from) {
 struct IdxType {
   unsigned char code;
   std::size_t size;
-  bool whole;
+  bool is_integer;
   double (*value)(const char* from);
 };
 
@@ -85,7 +85,7 @@ Result<Idx> read_idx_file(const std::string& path) {
   if (b.size() < idx.start)
     return corrupt(path, "the header is truncated ({} of {} bytes); download the file again",
                    b.size(), idx.start);
-  const std::size_t held = (b.size() - idx.start) / idx.type.size;
+  const std::size_t available = (b.size() - idx.start) / idx.type.size;
   idx.count = big_endian<std::uint32_t>(b.data() + 4);
   if (idx.count == 0) return corrupt(path, "the header declares 0 samples");
   for (std::size_t d = 1; d < dimensions; ++d) {
@@ -96,13 +96,13 @@ Result<Idx> read_idx_file(const std::string& path) {
                        ? std::numeric_limits<std::uint32_t>::max()
                        : idx.per_item * extent;
   }
-  if (held != idx.count * idx.per_item || held * idx.type.size != b.size() - idx.start)
+  if (available != idx.count * idx.per_item || available * idx.type.size != b.size() - idx.start)
     return corrupt(
         path,
         "the header declares {} values ({} items of {}) in {} bytes, but {} bytes follow it; the file is {}",
         idx.count * idx.per_item, idx.count, idx.per_item, idx.count * idx.per_item * idx.type.size,
         b.size() - idx.start,
-        held < idx.count * idx.per_item ? "incomplete, download it again" : "too long or its header is corrupt");
+        available < idx.count * idx.per_item ? "incomplete, download it again" : "too long or its header is corrupt");
   return idx;
 }
 
@@ -137,7 +137,7 @@ std::string quoted(std::string_view s) {
 }
 
 // Class labels must be integers that are exactly representable as a double.
-bool whole(double label) { return std::trunc(label) == label && std::fabs(label) <= 0x1p53; }
+bool is_integer(double label) { return std::trunc(label) == label && std::fabs(label) <= 0x1p53; }
 
 // Iterates over lines, stripping line terminators. Line numbers start at 1.
 class Lines {
@@ -165,10 +165,10 @@ Result<std::string> read_whole_file(const std::string& path) {
   errno = 0;
   const std::unique_ptr<gzFile_s, int (*)(gzFile)> file(gzopen(path.c_str(), "rb"), gzclose);
   if (!file) {
-    const int why = errno;
-    return fail(why == ENOENT || why == ENOTDIR ? Errc::not_found : Errc::io,
+    const int reason = errno;
+    return fail(reason == ENOENT || reason == ENOTDIR ? Errc::not_found : Errc::io,
                 fmt::format("{}: {}; check the path (relative paths are resolved against the config file's directory)", path,
-                            std::strerror(why)));
+                            std::strerror(reason)));
   }
   gzbuffer(file.get(), 1 << 17);
   std::string bytes;
@@ -188,10 +188,10 @@ Result<std::string> read_whole_file(const std::string& path) {
   };
   constexpr std::size_t kChunk = 1 << 17;
   for (;;) {
-    const std::size_t had = bytes.size();
-    bytes.resize(had + kChunk);
-    const int got = gzread(file.get(), bytes.data() + had, kChunk);
-    bytes.resize(had + static_cast<std::size_t>(got > 0 ? got : 0));
+    const std::size_t offset = bytes.size();
+    bytes.resize(offset + kChunk);
+    const int got = gzread(file.get(), bytes.data() + offset, kChunk);
+    bytes.resize(offset + static_cast<std::size_t>(got > 0 ? got : 0));
     // For a truncated stream, zlib returns the available data and sets Z_BUF_ERROR.
     if (auto error = gzip_error()) return Failure(std::move(*error));
     if (got <= 0) break;
@@ -209,7 +209,7 @@ Result<RawDataset> read_idx(const std::string& images, const std::string& labels
   if (y.per_item != 1)
     return corrupt(labels, "found {} values per item, expected one label; check whether images and labels are swapped",
                    y.per_item);
-  if (!y.type.whole && !options.regression)
+  if (!y.type.is_integer && !options.regression)
     return corrupt(
         labels,
         "the labels have type {:02x} (floating point), but class labels must be integers; "
@@ -282,7 +282,7 @@ Result<RawDataset> read_csv(const std::string& path, const DataOptions& options)
       return corrupt(path, "line {} has {} columns, line {} has {}; every line must have the same number",
                      lines.number(), cells.size(), columns_line, columns);
     const std::size_t label_at = label_first ? 0 : columns - 1;
-    if (!options.regression && !whole(cells[label_at]))
+    if (!options.regression && !is_integer(cells[label_at]))
       return corrupt(
           path,
           "line {}, column {}: the label {} is not an integer; check label_column or set regression: true",
@@ -328,7 +328,7 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
       return corrupt(path,
                      "line {}: the label {} is not a finite float32 number; expected 'label index:value index:value ...'",
                      lines.number(), quoted(label_text));
-    if (!options.regression && !whole(*label))
+    if (!options.regression && !is_integer(*label))
       return corrupt(
           path,
           "line {}: the label {} is not an integer; for regression, set regression: true",

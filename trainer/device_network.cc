@@ -37,19 +37,19 @@ struct DeviceDataset {
 
 class DeviceNetwork final : public Network {
  public:
-  DeviceNetwork(TaskArguments parts, DeviceStream& stream, std::unique_ptr<Cublas> cublas)
-      : Network(std::move(parts), MemoryKind::cuda),
+  DeviceNetwork(TaskArguments arguments, DeviceStream& stream, std::unique_ptr<Cublas> cublas)
+      : Network(std::move(arguments), MemoryKind::cuda),
         stream_(stream),
         cublas_(std::move(cublas)),
         train_(stream, *data_.train),
         test_(stream, *data_.test),
-        rows_(&stream, rows_max_),
-        input_(&stream, rows_max_ * shapes_.front().in),
-        ones_(DeviceDataset::copy(stream, std::vector<float>(rows_max_, 1))),
-        losses_(&stream, rows_max_),
-        losses_on_host_(rows_max_) {
+        rows_(&stream, max_rows_),
+        input_(&stream, max_rows_ * shapes_.front().in),
+        ones_(DeviceDataset::copy(stream, std::vector<float>(max_rows_, 1))),
+        losses_(&stream, max_rows_),
+        losses_on_host_(max_rows_) {
     for (const Shape& shape : shapes_)
-      layers_.push_back({shape, Buffer<float>(&stream, rows_max_ * shape.out),
+      layers_.push_back({shape, Buffer<float>(&stream, max_rows_ * shape.out),
                          Buffer<float>(&stream, batch_size() * shape.out)});
   }
 
@@ -88,15 +88,15 @@ class DeviceNetwork final : public Network {
                       {&model[layer.weight], 1, layer.in}, 0, output);
     each(rows * layer.out, device::AddBias{.bias = &model[layer.bias],
                                            .width = layer.out,
-                                           .rectifies = &layer != &layers_.back(),
+                                           .relu = &layer != &layers_.back(),
                                            .y = output});
   }
 
-  void lose(const Dataset& data, std::size_t rows, float scale) override {
+  void compute_loss(const Dataset& data, std::size_t rows, float scale) override {
     using device::LossKind;
     const DeviceDataset& from = on_device(data);
     Layer& last = layers_.back();
-    stream_.launch(device::LoseRows{.kind = data.classes == 0            ? LossKind::squared
+    stream_.launch(device::ComputeLoss{.kind = data.classes == 0            ? LossKind::squared
                                             : !mlp_ && data.classes == 2 ? LossKind::logistic
                                                                          : LossKind::softmax,
                                     .rows = rows,
@@ -110,13 +110,13 @@ class DeviceNetwork final : public Network {
                                     .losses = losses_.span().data()});
   }
 
-  BatchLoss lost(std::size_t rows) override {
+  BatchLoss read_loss(std::size_t rows) override {
     stream_.download(losses_.span().data(), losses_on_host_.data(), rows * sizeof(device::RowLoss));
     if (!stream_.finish()) return {.loss = std::numeric_limits<double>::quiet_NaN()};
     BatchLoss total;
     for (const device::RowLoss& row : std::span(losses_on_host_).first(rows)) {
       total.loss += row.loss;
-      total.right += row.right;
+      total.correct += row.correct;
     }
     return total;
   }
@@ -162,9 +162,9 @@ class DeviceNetwork final : public Network {
 
 }  // namespace
 
-Result<std::unique_ptr<Task>> make_network(TaskArguments parts, DeviceStream& stream) {
+Result<std::unique_ptr<Task>> make_network(TaskArguments arguments, DeviceStream& stream) {
   GOSSAMER_TRY_ASSIGN(auto cublas, Cublas::load(stream));
-  return std::make_unique<DeviceNetwork>(std::move(parts), stream, std::move(cublas));
+  return std::make_unique<DeviceNetwork>(std::move(arguments), stream, std::move(cublas));
 }
 
 }  // namespace gossamer

@@ -12,7 +12,7 @@ BatchLoss sum_of_rows(std::size_t rows, const Row& row) {
   for (std::size_t r = 0; r < rows; ++r) {
     const device::RowLoss one = row(r);
     total.loss += one.loss;
-    total.right += one.right;
+    total.correct += one.correct;
   }
   return total;
 }

@@ -17,7 +17,7 @@ namespace gossamer {
 // Totals over a batch.
 struct BatchLoss {
   double loss = 0;
-  std::uint64_t right = 0;  // number of correctly classified samples
+  std::uint64_t correct = 0;  // number of correctly classified samples
 };
 
 // In the following functions, `scores` has shape [rows, outputs]. If `grad` is not null, it receives scale *
@@ -47,7 +47,7 @@ struct TaskArguments {
 };
 
 // Creates a linear, logistic or mlp task on the CPU, or on the GPU of `stream`.
-std::unique_ptr<Task> make_network(TaskArguments parts);
-Result<std::unique_ptr<Task>> make_network(TaskArguments parts, DeviceStream& stream);
+std::unique_ptr<Task> make_network(TaskArguments arguments);
+Result<std::unique_ptr<Task>> make_network(TaskArguments arguments, DeviceStream& stream);
 
 }  // namespace gossamer

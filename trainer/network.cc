@@ -16,19 +16,19 @@ namespace {
 constexpr std::size_t kEvaluationRows = 256;  // evaluation batch size
 }
 
-Network::Network(TaskArguments parts, MemoryKind memory)
-    : name_(parts.options.kind),
-      mlp_(parts.options.kind == "mlp"),
-      torch_(parts.options.init == "torch"),
-      l2_(parts.options.l2),
-      data_(std::move(parts.data)),
+Network::Network(TaskArguments arguments, MemoryKind memory)
+    : name_(arguments.options.kind),
+      mlp_(arguments.options.kind == "mlp"),
+      torch_(arguments.options.init == "torch"),
+      l2_(arguments.options.l2),
+      data_(std::move(arguments.data)),
       memory_(memory),
-      batches_(std::move(parts.shard), parts.batch_size, parts.peer, parts.seed) {
-  rows_max_ = std::max(batches_.batch_size(), kEvaluationRows);
-  samples_.resize(rows_max_);
+      batches_(std::move(arguments.shard), arguments.batch_size, arguments.peer, arguments.seed) {
+  max_rows_ = std::max(batches_.batch_size(), kEvaluationRows);
+  samples_.resize(max_rows_);
   const Dataset& train = *data_.train;
   std::vector<std::size_t> widths = {train.features};
-  if (mlp_) widths.insert(widths.end(), parts.options.hidden.begin(), parts.options.hidden.end());
+  if (mlp_) widths.insert(widths.end(), arguments.options.hidden.begin(), arguments.options.hidden.end());
   widths.push_back(mlp_ || train.classes > 2 ? train.classes : 1);
   for (std::size_t l = 0; l + 1 < widths.size(); ++l) {
     const std::size_t in = widths[l], out = widths[l + 1], weight = layout_.size();
@@ -75,7 +75,7 @@ double Network::loss_and_gradient(Stream& stream, std::span<const float> model, 
     prepare(l, model);
     forward(l, *data_.train, model, rows);
   }
-  lose(*data_.train, rows, 1.0f / static_cast<float>(rows));
+  compute_loss(*data_.train, rows, 1.0f / static_cast<float>(rows));
   double penalties = 0;
   for (std::size_t l = shapes_.size(); l-- > 0;) {
     const Shape& layer = shapes_[l];
@@ -86,15 +86,15 @@ double Network::loss_and_gradient(Stream& stream, std::span<const float> model, 
     observer->ready(layer.weight, layer.out * layer.in);
   }
   // Read the loss last, because doing so synchronizes with the GPU.
-  return lost(rows).loss / static_cast<double>(rows) + penalties;
+  return read_loss(rows).loss / static_cast<double>(rows) + penalties;
 }
 
-Evaluation Network::evaluate(Stream& stream, std::span<const float> model, std::uint64_t samples_max) {
+Evaluation Network::evaluate(Stream& stream, std::span<const float> model, std::uint64_t max_samples) {
   check_call(stream, model);
   const Dataset& test = *data_.test;
   const std::size_t count =
-      samples_max == 0 ? test.samples
-                       : static_cast<std::size_t>(std::min<std::uint64_t>(samples_max, test.samples));
+      max_samples == 0 ? test.samples
+                       : static_cast<std::size_t>(std::min<std::uint64_t>(max_samples, test.samples));
   for (std::size_t l = 0; l < shapes_.size(); ++l) prepare(l, model);
   BatchLoss total;
   for (std::size_t begin = 0; begin < count; begin += kEvaluationRows) {
@@ -104,14 +104,14 @@ Evaluation Network::evaluate(Stream& stream, std::span<const float> model, std::
       samples_[r] = static_cast<std::uint32_t>((begin + r) * test.samples / count);
     fetch(test, rows);
     for (std::size_t l = 0; l < shapes_.size(); ++l) forward(l, test, model, rows);
-    lose(test, rows, 0);
-    const BatchLoss part = lost(rows);
+    compute_loss(test, rows, 0);
+    const BatchLoss part = read_loss(rows);
     total.loss += part.loss;
-    total.right += part.right;
+    total.correct += part.correct;
   }
   const double n = static_cast<double>(count);
   return {total.loss / n,
-          test.classes == 0 ? std::numeric_limits<double>::quiet_NaN() : static_cast<double>(total.right) / n,
+          test.classes == 0 ? std::numeric_limits<double>::quiet_NaN() : static_cast<double>(total.correct) / n,
           count};
 }
 
@@ -124,15 +124,15 @@ namespace {
 
 class HostNetwork final : public Network {
  public:
-  explicit HostNetwork(TaskArguments parts) : Network(std::move(parts), MemoryKind::host) {
+  explicit HostNetwork(TaskArguments arguments) : Network(std::move(arguments), MemoryKind::host) {
     for (const Shape& shape : shapes_)
       layers_.push_back({shape, AlignedBuffer<float>(shape.in * shape.out),
-                         AlignedBuffer<float>(rows_max_ * shape.out),
+                         AlignedBuffer<float>(max_rows_ * shape.out),
                          AlignedBuffer<float>(batch_size() * shape.out)});
     if (!stays_sparse(*data_.train) || !stays_sparse(*data_.test))
-      input_ = AlignedBuffer<float>(rows_max_ * shapes_.front().in);
-    labels_.resize(rows_max_);
-    targets_.resize(rows_max_);
+      input_ = AlignedBuffer<float>(max_rows_ * shapes_.front().in);
+    labels_.resize(max_rows_);
+    targets_.resize(max_rows_);
   }
 
  private:
@@ -182,20 +182,20 @@ class HostNetwork final : public Network {
       to[i] = to[i] < 0 ? 0 : to[i];  // propagates NaN to the loss
   }
 
-  void lose(const Dataset& from, std::size_t rows, float scale) override {
+  void compute_loss(const Dataset& from, std::size_t rows, float scale) override {
     Layer& last = layers_.back();
     float* const grad = scale == 0 ? nullptr : last.grad.data();
     const float* const scores = last.output.data();
     if (from.classes == 0) {
       for (std::size_t r = 0; r < rows; ++r) targets_[r] = from.targets[samples_[r]];
-      lost_ = squared_loss(rows, scores, targets_.data(), scale, grad);
+      loss_ = squared_loss(rows, scores, targets_.data(), scale, grad);
       return;
     }
     for (std::size_t r = 0; r < rows; ++r) labels_[r] = from.labels[samples_[r]];
-    lost_ = !mlp_ && from.classes == 2 ? logistic_loss(rows, scores, labels_.data(), scale, grad)
+    loss_ = !mlp_ && from.classes == 2 ? logistic_loss(rows, scores, labels_.data(), scale, grad)
                                        : softmax_loss(rows, last.out, scores, labels_.data(), scale, grad);
   }
-  BatchLoss lost(std::size_t) override { return lost_; }
+  BatchLoss read_loss(std::size_t) override { return loss_; }
   double penalty_of(std::span<const float> weight) override { return penalty(l2_, weight); }
 
   void backward(std::size_t l, std::size_t rows, std::span<const float> model,
@@ -237,13 +237,13 @@ class HostNetwork final : public Network {
   AlignedBuffer<float> input_;  // rows x features; empty if all samples stay sparse
   std::vector<std::int32_t> labels_;
   std::vector<float> targets_;
-  BatchLoss lost_;
+  BatchLoss loss_;
 };
 
 }  // namespace
 
-std::unique_ptr<Task> make_network(TaskArguments parts) {
-  return std::make_unique<HostNetwork>(std::move(parts));
+std::unique_ptr<Task> make_network(TaskArguments arguments) {
+  return std::make_unique<HostNetwork>(std::move(arguments));
 }
 
 }  // namespace gossamer

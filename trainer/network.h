@@ -23,7 +23,7 @@ class Network : public Task {
   void initialise(std::uint64_t seed, std::span<float> model) const final;
   double loss_and_gradient(Stream& stream, std::span<const float> model, std::uint64_t step,
                            std::span<float> gradient, StepObserver* observer) final;
-  Evaluation evaluate(Stream& stream, std::span<const float> model, std::uint64_t samples_max) final;
+  Evaluation evaluate(Stream& stream, std::span<const float> model, std::uint64_t max_samples) final;
 
  protected:
   struct Shape {
@@ -31,7 +31,7 @@ class Network : public Task {
     std::size_t weight, bias;  // offsets in the model: [out, in] and [out]
   };
 
-  Network(TaskArguments parts, MemoryKind memory);
+  Network(TaskArguments arguments, MemoryKind memory);
 
   // Gathers samples_[0, rows) as the input of the first layer.
   virtual void fetch(const Dataset& data, std::size_t rows) = 0;
@@ -41,12 +41,12 @@ class Network : public Task {
   virtual void forward(std::size_t l, const Dataset& data, std::span<const float> model,
                        std::size_t rows) = 0;
   // Computes the loss and, unless `scale` is 0, its gradient with respect to the scores times `scale`.
-  virtual void lose(const Dataset& data, std::size_t rows, float scale) = 0;
+  virtual void compute_loss(const Dataset& data, std::size_t rows, float scale) = 0;
   // Backward pass of layer l: computes the gradients of its parameters and of its input.
   virtual void backward(std::size_t l, std::size_t rows, std::span<const float> model,
                         std::span<float> gradient) = 0;
   // Returns the result of compute_loss().
-  virtual BatchLoss lost(std::size_t rows) = 0;
+  virtual BatchLoss read_loss(std::size_t rows) = 0;
   virtual double penalty_of(std::span<const float> weight) = 0;
 
   static std::span<const float> weight_of(const Shape& layer, std::span<const float> model) {
@@ -59,7 +59,7 @@ class Network : public Task {
   const double l2_;
   const Split data_;
   std::vector<Shape> shapes_;
-  std::size_t rows_max_ = 0;            // maximum batch size of forward()
+  std::size_t max_rows_ = 0;            // maximum batch size of forward()
   std::vector<std::uint32_t> samples_;  // sample index of each row
 
  private:

@@ -16,7 +16,7 @@ namespace {
 enum class StateKind : std::uint32_t { sgd = 1, adamw = 2 };
 
 // Base class that owns the per-parameter state buffers and the step count.
-class Buffered : public Optimizer {
+class OptimizerBase : public Optimizer {
  public:
   // Format: optimizer tag, parameter count, step count, buffers.
   void save(Writer& writer) const final {
@@ -30,8 +30,8 @@ class Buffered : public Optimizer {
     const auto kind = reader.get<StateKind>();
     const auto count = reader.get<std::uint64_t>();
     const auto steps = reader.get<std::uint64_t>();
-    const Failure early = fail(Errc::corrupt, "the optimizer state is truncated; the checkpoint is incomplete");
-    if (!reader.ok()) return early;
+    const Failure truncated = fail(Errc::corrupt, "the optimizer state is truncated; the checkpoint is incomplete");
+    if (!reader.ok()) return truncated;
     if (kind != kind_)
       return fail(Errc::invalid_argument,
                   "the checkpoint was written by a different optimizer; restore the original "
@@ -46,7 +46,7 @@ class Buffered : public Optimizer {
       return fail(Errc::invalid_argument,
                   "the checkpoint's momentum buffer has the wrong size: momentum was enabled or "
 "disabled since it was written, or the file is incomplete");
-    if (!reader.ok()) return early;
+    if (!reader.ok()) return truncated;
     for (std::size_t i = 0; i < buffers.size(); ++i)
       from_host<float>(stream_, buffers[i].span(), buffers_[i].span());
     steps_ = steps;
@@ -54,7 +54,7 @@ class Buffered : public Optimizer {
   }
 
  protected:
-  Buffered(StateKind kind, std::size_t count, Stream* stream) : kind_(kind), count_(count), stream_(stream) {}
+  OptimizerBase(StateKind kind, std::size_t count, Stream* stream) : kind_(kind), count_(count), stream_(stream) {}
 
   void add_buffer(std::size_t count) { buffers_.emplace_back(stream_, count); }
 
@@ -80,10 +80,10 @@ class Buffered : public Optimizer {
 };
 
 // Momentum as in Sutskever et al. 2013, but without the learning rate in the buffer.
-class Sgd final : public Buffered {
+class Sgd final : public OptimizerBase {
  public:
   Sgd(const OptimizerOptions& options, std::size_t count, Stream* stream)
-      : Buffered(StateKind::sgd, count, stream),
+      : OptimizerBase(StateKind::sgd, count, stream),
         step_{.decay = static_cast<float>(options.weight_decay),
               .momentum = static_cast<float>(options.momentum),
               .nesterov = options.nesterov} {
@@ -91,7 +91,7 @@ class Sgd final : public Buffered {
   }
 
   void begin(double learning_rate) override {
-    step_.rate = static_cast<float>(learning_rate);
+    step_.lr = static_cast<float>(learning_rate);
     ++steps_;
   }
 
@@ -109,14 +109,14 @@ class Sgd final : public Buffered {
 };
 
 // Adam (Kingma and Ba 2015) with decoupled weight decay (Loshchilov and Hutter 2019).
-class AdamW final : public Buffered {
+class AdamW final : public OptimizerBase {
  public:
   AdamW(const OptimizerOptions& options, std::size_t count, Stream* stream)
-      : Buffered(StateKind::adamw, count, stream),
+      : OptimizerBase(StateKind::adamw, count, stream),
         options_(options),
         step_{.beta1 = static_cast<float>(options.beta1),
               .beta2 = static_cast<float>(options.beta2),
-              .epsilon = static_cast<float>(gain() * options.epsilon)} {
+              .epsilon = static_cast<float>(lr_scale() * options.epsilon)} {
     add_buffer(count);
     add_buffer(count);
   }
@@ -124,9 +124,9 @@ class AdamW final : public Buffered {
   void begin(double learning_rate) override {
     ++steps_;
     const double t = static_cast<double>(steps_);
-    step_.keep = static_cast<float>(1 - learning_rate * options_.weight_decay);
-    step_.rate = static_cast<float>(gain() * learning_rate / (1 - std::pow(options_.beta1, t)));
-    step_.correct = static_cast<float>(1 / std::sqrt(1 - std::pow(options_.beta2, t)));
+    step_.decay_factor = static_cast<float>(1 - learning_rate * options_.weight_decay);
+    step_.lr = static_cast<float>(lr_scale() * learning_rate / (1 - std::pow(options_.beta1, t)));
+    step_.bias_correction = static_cast<float>(1 / std::sqrt(1 - std::pow(options_.beta2, t)));
   }
 
   void apply(Stream& stream, std::size_t offset, std::span<const float> gradient,
@@ -140,7 +140,7 @@ class AdamW final : public Buffered {
   }
 
  private:
-  double gain() const { return options_.lr_scale > 0 ? options_.lr_scale : 1; }
+  double lr_scale() const { return options_.lr_scale > 0 ? options_.lr_scale : 1; }
 
   OptimizerOptions options_;
   device::AdamwStep step_;
@@ -209,17 +209,17 @@ Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& option
 }
 
 double learning_rate_at(const ScheduleOptions& s, double peak, double epoch, double epochs) {
-  double rate = peak;
+  double lr = peak;
   if (s.kind == "step") {
-    rate *= std::pow(
+    lr *= std::pow(
         s.factor, std::upper_bound(s.milestones.begin(), s.milestones.end(), epoch) - s.milestones.begin());
   } else if (s.kind == "cosine") {
     const double length = epochs - s.warmup_epochs;
     const double done = length > 0 ? std::clamp((epoch - s.warmup_epochs) / length, 0.0, 1.0) : 1.0;
-    rate *= s.final_fraction + (1 - s.final_fraction) * 0.5 * (1 + std::cos(std::numbers::pi * done));
+    lr *= s.final_fraction + (1 - s.final_fraction) * 0.5 * (1 + std::cos(std::numbers::pi * done));
   }
-  if (epoch < s.warmup_epochs) rate *= s.warmup_start + (1 - s.warmup_start) * epoch / s.warmup_epochs;
-  return rate;
+  if (epoch < s.warmup_epochs) lr *= s.warmup_start + (1 - s.warmup_start) * epoch / s.warmup_epochs;
+  return lr;
 }
 
 }  // namespace gossamer

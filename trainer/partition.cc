@@ -28,25 +28,25 @@ std::vector<std::uint32_t> shuffled(std::size_t count, Random& random) {
   return order;
 }
 
-Shards cut_iid(const Dataset& data, std::size_t peers, Random& random) {
+Shards partition_iid(const Dataset& data, std::size_t peers, Random& random) {
   Shards shards(peers);
   const auto order = shuffled(data.samples, random);
   for (std::size_t p = 0; p < peers; ++p) append_part(order, p, peers, shards[p]);
   return shards;
 }
 
-Shards cut_by_label(const Dataset& data, std::size_t peers, std::size_t per_peer, Random& random) {
+Shards partition_by_label(const Dataset& data, std::size_t peers, std::size_t per_peer, Random& random) {
   auto order = shuffled(data.samples, random);
   std::stable_sort(order.begin(), order.end(),
                    [&](std::uint32_t a, std::uint32_t b) { return data.labels[a] < data.labels[b]; });
   const std::size_t pieces = peers * per_peer;
-  const auto dealt = shuffled(pieces, random);
+  const auto assignment = shuffled(pieces, random);
   Shards shards(peers);
-  for (std::size_t i = 0; i < pieces; ++i) append_part(order, dealt[i], pieces, shards[i / per_peer]);
+  for (std::size_t i = 0; i < pieces; ++i) append_part(order, assignment[i], pieces, shards[i / per_peer]);
   return shards;
 }
 
-Shards cut_dirichlet(const Dataset& data, std::size_t peers, double alpha, Random& random) {
+Shards partition_dirichlet(const Dataset& data, std::size_t peers, double alpha, Random& random) {
   std::vector<std::vector<std::uint32_t>> by_class(data.classes);
   for (const std::uint32_t i : shuffled(data.samples, random))
     by_class[static_cast<std::size_t>(data.labels[i])].push_back(i);
@@ -112,16 +112,16 @@ Result<Shards> partition(const Dataset& data, const PartitionOptions& options, s
             options.shards, data.samples));
 
   Random random(seed, Purpose::partition);
-  Shards shards = options.scheme == "iid"        ? cut_iid(data, peers, random)
-                  : options.scheme == "by-label" ? cut_by_label(data, peers, options.shards, random)
-                                                 : cut_dirichlet(data, peers, options.alpha, random);
+  Shards shards = options.scheme == "iid"        ? partition_iid(data, peers, random)
+                  : options.scheme == "by-label" ? partition_by_label(data, peers, options.shards, random)
+                                                 : partition_dirichlet(data, peers, options.alpha, random);
   for (auto& shard : shards) std::sort(shard.begin(), shard.end());
   const auto by_size = [](const auto& a, const auto& b) { return a.size() < b.size(); };
-  for (auto& needy : shards)
-    while (needy.size() < options.min_samples) {
-      auto& rich = *std::max_element(shards.begin(), shards.end(), by_size);
-      needy.insert(std::upper_bound(needy.begin(), needy.end(), rich.back()), rich.back());
-      rich.pop_back();
+  for (auto& recipient : shards)
+    while (recipient.size() < options.min_samples) {
+      auto& donor = *std::max_element(shards.begin(), shards.end(), by_size);
+      recipient.insert(std::upper_bound(recipient.begin(), recipient.end(), donor.back()), donor.back());
+      donor.pop_back();
     }
   return shards;
 }

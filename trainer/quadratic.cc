@@ -16,7 +16,7 @@ namespace gossamer {
 namespace {
 
 // Selects an independent random stream.
-enum class Draw : std::uint64_t { reflection = 1, shared_centre = 2, own_centre = 3, noise = 4 };
+enum class Draw : std::uint64_t { reflection = 1, shared_centre = 2, local_centre = 3, noise = 4 };
 
 Random draws(std::uint64_t seed, Draw draw, std::uint64_t a = 0, std::uint64_t b = 0) {
   return Random(mix_seed(seed, static_cast<std::uint64_t>(draw)), Purpose::synthetic_data, a, b);
@@ -33,7 +33,7 @@ class Quadratic final : public QuadraticTask {
         seed_(seed),
         eigenvalues_(options.dimension),
         reflection_(options.dimension),
-        own_(options.dimension),
+        local_(options.dimension),
         mean_(options.dimension),
         scratch_(options.dimension) {
     const std::size_t n = options.dimension;
@@ -52,14 +52,14 @@ class Quadratic final : public QuadraticTask {
     for (double& v : reflection_) v /= std::sqrt(square);
 
     for (std::size_t p = 0; p < peers; ++p) {
-      Random shared = draws(seed, Draw::shared_centre), own = draws(seed, Draw::own_centre, p);
+      Random shared = draws(seed, Draw::shared_centre), local = draws(seed, Draw::local_centre, p);
       for (std::size_t k = 0; k < n; ++k) {
-        const double centre = shared.normal() + options.heterogeneity * own.normal();
+        const double centre = shared.normal() + options.heterogeneity * local.normal();
         mean_[k] += centre / static_cast<double>(peers);
-        if (p == peer) own_[k] = centre;
+        if (p == peer) local_[k] = centre;
       }
     }
-    own_rounded_.assign(own_.begin(), own_.end());
+    local_rounded_.assign(local_.begin(), local_.end());
     mean_rounded_.assign(mean_.begin(), mean_.end());
   }
 
@@ -69,7 +69,7 @@ class Quadratic final : public QuadraticTask {
   std::uint64_t steps_per_epoch() const override { return steps_per_epoch_; }
   std::uint64_t samples() const override { return batch_size_ * steps_per_epoch_; }
   std::span<const float> optimum() const override { return mean_rounded_; }
-  std::span<const float> local_optimum() const override { return own_rounded_; }
+  std::span<const float> local_optimum() const override { return local_rounded_; }
 
   void initialise(std::uint64_t, std::span<float> model) const override {
     GOSSAMER_CHECK(model.size() == layout_.size(), "the model size must match the layout");
@@ -83,15 +83,15 @@ class Quadratic final : public QuadraticTask {
     if (observer != nullptr)
       for (const Tensor& tensor : layout_.tensors()) observer->needs(tensor.offset, tensor.count);
     GOSSAMER_CHECK(gradient.size() == layout_.size(), "the gradient size must match the layout");
-    double loss = value(model, own_);  // leaves A (x - c) in scratch_
+    double loss = value(model, local_);  // leaves A (x - c) in scratch_
     if (noise_ == 0) {
       for (std::size_t k = 0; k < gradient.size(); ++k) gradient[k] = static_cast<float>(scratch_[k]);
     } else {
       Random random = draws(seed_, Draw::noise, peer_, step);
       for (std::size_t k = 0; k < gradient.size(); ++k) {
-        const double tilt = noise_ * random.normal();
-        gradient[k] = static_cast<float>(scratch_[k] + tilt);
-        loss += tilt * (static_cast<double>(model[k]) - own_[k]);
+        const double perturbation = noise_ * random.normal();
+        gradient[k] = static_cast<float>(scratch_[k] + perturbation);
+        loss += perturbation * (static_cast<double>(model[k]) - local_[k]);
       }
     }
     if (observer != nullptr)
@@ -137,8 +137,8 @@ class Quadratic final : public QuadraticTask {
   PeerId peer_;
   std::uint64_t seed_;
   Layout layout_;
-  std::vector<double> eigenvalues_, reflection_, own_, mean_, scratch_;
-  std::vector<float> own_rounded_, mean_rounded_;
+  std::vector<double> eigenvalues_, reflection_, local_, mean_, scratch_;
+  std::vector<float> local_rounded_, mean_rounded_;
 };
 
 }  // namespace

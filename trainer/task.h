@@ -57,7 +57,7 @@ class Task {
 
   // Evaluates the model on at most `max_samples` test samples (0: all).
   virtual Evaluation evaluate(Stream& stream, std::span<const float> model,
-                              std::uint64_t samples_max = 0) = 0;
+                              std::uint64_t max_samples = 0) = 0;
 };
 
 }  // namespace gossamer

@@ -82,9 +82,9 @@ Result<std::unique_ptr<Task>> make_task(const TaskOptions& options, const Split&
   if (shard.empty()) return invalid_task(fmt::format("peer {} has no samples", peer));
   for (const std::uint32_t i : shard)
     GOSSAMER_CHECK(i < data.train->samples, "sample index out of range");
-  TaskArguments parts{options, data, std::move(shard), batch_size, peer, seed};
-  if (device) return make_network(std::move(parts), *device);
-  return make_network(std::move(parts));
+  TaskArguments arguments{options, data, std::move(shard), batch_size, peer, seed};
+  if (device) return make_network(std::move(arguments), *device);
+  return make_network(std::move(arguments));
 }
 
 }  // namespace gossamer

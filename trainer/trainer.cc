@@ -38,18 +38,18 @@ void Trainer::apply_gradient() {
 
 void Trainer::apply_gradient(std::size_t offset, std::size_t count) {
   GOSSAMER_CHECK(pending_, "compute_gradient() must be called first");
-  if (applied_ == 0 && !ahead_) optimizer_.begin(learning_rate());
+  if (applied_ == 0 && !deferred_) optimizer_.begin(learning_rate());
   optimizer_.apply(stream_, offset, gradient_.span().subspan(offset, count), model_.subspan(offset, count));
   applied_ += count;
-  if (!ahead_ || applied_ < model_.size()) return;
+  if (!deferred_ || applied_ < model_.size()) return;
   applied_ = 0;
-  ahead_ = false;
+  deferred_ = false;
 }
 
 void Trainer::defer_update() {
   GOSSAMER_CHECK(pending_ && applied_ == 0, "defer_update() requires an unapplied gradient");
   optimizer_.begin(learning_rate());
-  ahead_ = true;
+  deferred_ = true;
   ++step_;
 }
 

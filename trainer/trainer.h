@@ -54,7 +54,7 @@ class Trainer {
   // Saves and loads the step count and the optimizer's state, but not the model. REQUIRES: can_save().
   void save(Writer& writer) const;
   // False while an update is partially applied or deferred. Computing a gradient alone changes no state.
-  bool can_save() const { return applied_ == 0 && !ahead_; }
+  bool can_save() const { return applied_ == 0 && !deferred_; }
   Result<> load(Reader& reader);
 
  private:
@@ -70,7 +70,7 @@ class Trainer {
   std::uint64_t step_ = 0;
   bool pending_ = false;     // a gradient has been computed but not yet applied
   std::size_t applied_ = 0;  // number of gradient elements applied so far
-  bool ahead_ = false;       // the pending gradient belongs to the previous step
+  bool deferred_ = false;       // the pending gradient belongs to the previous step
 };
 
 }  // namespace gossamer

@@ -15,10 +15,10 @@ class CudaStream final : public DeviceStream {
   explicit CudaStream(int device) : device_(device) {}
 
   ~CudaStream() override {
-    const Here here(this);
+    const DeviceGuard guard(this);
     if (stream_ != nullptr) cudaStreamSynchronize(stream_);
-    for (const Scratch& one : scratch_)
-      if (small_.find(one.memory) == small_.end()) cudaFree(one.memory);
+    for (const Scratch& entry : scratch_)
+      if (small_.find(entry.memory) == small_.end()) cudaFree(entry.memory);
     for (const auto& [memory, size] : small_) cudaFree(memory);
     if (staging_ != nullptr) cudaFreeHost(staging_);
     if (begin_ != nullptr) cudaEventDestroy(begin_);
@@ -28,36 +28,36 @@ class CudaStream final : public DeviceStream {
   }
 
   Result<> open() {
-    const Here here(this);
-    note(cudaStreamCreateWithFlags(&stream_, cudaStreamNonBlocking), "creating a stream");
-    note(cudaEventCreateWithFlags(&mark_, cudaEventDisableTiming), "creating an event");
-    note(cudaEventCreate(&begin_), "creating an event");
-    note(cudaEventCreate(&end_), "creating an event");
-    note(cudaMallocHost(reinterpret_cast<void**>(&staging_), kStaging), "allocating the pinned staging buffer");
-    return verdict();
+    const DeviceGuard guard(this);
+    record(cudaStreamCreateWithFlags(&stream_, cudaStreamNonBlocking), "creating a stream");
+    record(cudaEventCreateWithFlags(&mark_, cudaEventDisableTiming), "creating an event");
+    record(cudaEventCreate(&begin_), "creating an event");
+    record(cudaEventCreate(&end_), "creating an event");
+    record(cudaMallocHost(reinterpret_cast<void**>(&staging_), kStaging), "allocating the pinned staging buffer");
+    return status();
   }
 
   Result<> finish() override {
-    const Here here(this);
+    const DeviceGuard guard(this);
     synchronize();
-    return verdict();
+    return status();
   }
 
   void wait_for_stream(void* other) override { order(static_cast<cudaStream_t>(other), stream_); }
   void signal_stream(void* other) override { order(stream_, static_cast<cudaStream_t>(other)); }
 
   void call(const std::function<Result<>(void* stream)>& functions) override {
-    const Here here(this);
-    if (called_) called_ = functions(stream_);
+    const DeviceGuard guard(this);
+    if (callback_status_) callback_status_ = functions(stream_);
   }
 
   void launch(const device::Work& work) override {
-    const Here here(this);
-    note(cuda::launch(stream_, work), "launching a kernel");
+    const DeviceGuard guard(this);
+    record(cuda::launch(stream_, work), "launching a kernel");
   }
 
   void upload(const void* host, void* device, std::size_t size) override {
-    const Here here(this);
+    const DeviceGuard guard(this);
     if (size == 0) return;
     // Stage the copy through pinned memory. With pageable memory, CUDA may either synchronize the stream or
     // read the caller's buffer after this call returns.
@@ -68,33 +68,33 @@ class CudaStream final : public DeviceStream {
       std::memcpy(from, host, size);
       staged_ += (size + kStagingStep - 1) / kStagingStep * kStagingStep;
     }
-    note(cudaMemcpyAsync(device, stages ? from : host, size, cudaMemcpyHostToDevice, stream_),
+    record(cudaMemcpyAsync(device, stages ? from : host, size, cudaMemcpyHostToDevice, stream_),
          "copying to the device");
     if (!stages) synchronize();
   }
   void download(const void* device, void* host, std::size_t size) override {
-    const Here here(this);
+    const DeviceGuard guard(this);
     if (size > 0)
-      note(cudaMemcpyAsync(host, device, size, cudaMemcpyDeviceToHost, stream_), "copying from the device");
+      record(cudaMemcpyAsync(host, device, size, cudaMemcpyDeviceToHost, stream_), "copying from the device");
   }
   void copy(const void* from, void* to, std::size_t size) override {
-    const Here here(this);
+    const DeviceGuard guard(this);
     if (size > 0)
-      note(cudaMemcpyAsync(to, from, size, cudaMemcpyDeviceToDevice, stream_), "copying on the device");
+      record(cudaMemcpyAsync(to, from, size, cudaMemcpyDeviceToDevice, stream_), "copying on the device");
   }
   void clear(void* device, std::size_t size) override {
-    const Here here(this);
-    if (size > 0) note(cudaMemsetAsync(device, 0, size, stream_), "clearing memory");
+    const DeviceGuard guard(this);
+    if (size > 0) record(cudaMemsetAsync(device, 0, size, stream_), "clearing memory");
   }
 
   // Small allocations are cached, because cudaMalloc and cudaFree synchronize the whole device.
   Result<std::byte*> allocate(std::size_t size) override {
-    const Here here(this);
+    const DeviceGuard guard(this);
     size = size <= kSmall ? std::bit_ceil(std::max<std::size_t>(size, 4096)) : size;
-    std::vector<std::byte*>* const spare = size <= kSmall ? &spare_[size] : nullptr;
-    if (spare != nullptr && !spare->empty()) {
-      std::byte* const memory = spare->back();
-      spare->pop_back();
+    std::vector<std::byte*>* const free_list = size <= kSmall ? &free_lists_[size] : nullptr;
+    if (free_list != nullptr && !free_list->empty()) {
+      std::byte* const memory = free_list->back();
+      free_list->pop_back();
       return memory;
     }
     void* memory = nullptr;
@@ -103,89 +103,89 @@ class CudaStream final : public DeviceStream {
       return fail(Errc::unsupported, "CUDA: failed to allocate " + std::to_string(size) +
                                          " bytes of device memory: " + cudaGetErrorString(error));
     } else if (error != cudaSuccess) {  // probably an asynchronous error from earlier work
-      note(error, "allocating memory");
-      return Failure(verdict().error());
+      record(error, "allocating memory");
+      return Failure(status().error());
     }
-    if (spare != nullptr) small_[static_cast<std::byte*>(memory)] = size;
+    if (free_list != nullptr) small_[static_cast<std::byte*>(memory)] = size;
     return static_cast<std::byte*>(memory);
   }
   void release(std::byte* memory) override {
     if (const auto small = small_.find(memory); small != small_.end())
-      return spare_[small->second].push_back(memory);
-    const Here here(this);
-    note(cudaFree(memory), "releasing memory");  // synchronizes the device
+      return free_lists_[small->second].push_back(memory);
+    const DeviceGuard guard(this);
+    record(cudaFree(memory), "releasing memory");  // synchronizes the device
   }
 
   Result<std::byte*> scratch(std::size_t size, unsigned slot) override {
-    Scratch& local = scratch_[slot];
-    if (size <= local.size && local.memory != nullptr) return local.memory;
-    if (local.memory != nullptr) release(std::exchange(local.memory, nullptr));
+    Scratch& buffer = scratch_[slot];
+    if (size <= buffer.size && buffer.memory != nullptr) return buffer.memory;
+    if (buffer.memory != nullptr) release(std::exchange(buffer.memory, nullptr));
     // Over-allocate by 25% so that slightly larger requests do not reallocate.
-    GOSSAMER_TRY_ASSIGN(local.memory, allocate(size + size / 4));
-    local.size = size + size / 4;
-    return local.memory;
+    GOSSAMER_TRY_ASSIGN(buffer.memory, allocate(size + size / 4));
+    buffer.size = size + size / 4;
+    return buffer.memory;
   }
 
   Result<double> seconds_of(const std::function<void()>& work) override {
-    const Here here(this);
-    note(cudaEventRecord(begin_, stream_), "timing");
+    const DeviceGuard guard(this);
+    record(cudaEventRecord(begin_, stream_), "timing");
     work();
-    note(cudaEventRecord(end_, stream_), "timing");
+    record(cudaEventRecord(end_, stream_), "timing");
     GOSSAMER_TRY(finish());
     float milliseconds = 0;
-    note(cudaEventElapsedTime(&milliseconds, begin_, end_), "timing");
-    GOSSAMER_TRY(verdict());
+    record(cudaEventElapsedTime(&milliseconds, begin_, end_), "timing");
+    GOSSAMER_TRY(status());
     return 1e-3 * static_cast<double>(milliseconds);
   }
 
  private:
   // Makes the stream's device current for the calling thread, and restores the previous device on
   // destruction.
-  class Here {
+  class DeviceGuard {
    public:
-    explicit Here(CudaStream* of) {
-      int current = of->device_;
+    explicit DeviceGuard(CudaStream* stream) {
+      int current = stream->device_;
       cudaError_t error = cudaGetDevice(&current);
-      if (error == cudaSuccess && current != of->device_ &&
-          (error = cudaSetDevice(of->device_)) == cudaSuccess)
+      if (error == cudaSuccess && current != stream->device_ &&
+          (error = cudaSetDevice(stream->device_)) == cudaSuccess)
         before_ = current;
-      of->note(error, "selecting the device");
+      stream->record(error, "selecting the device");
     }
-    ~Here() {
+    ~DeviceGuard() {
       if (before_ >= 0) cudaSetDevice(before_);
     }
-    Here(const Here&) = delete;
-    Here& operator=(const Here&) = delete;
+    DeviceGuard(const DeviceGuard&) = delete;
+    DeviceGuard& operator=(const DeviceGuard&) = delete;
 
    private:
     int before_ = -1;
   };
 
   void order(cudaStream_t earlier, cudaStream_t later) {
-    const Here here(this);
-    note(cudaEventRecord(mark_, earlier), "ordering streams");
-    note(cudaStreamWaitEvent(later, mark_, 0), "ordering streams");
+    const DeviceGuard guard(this);
+    record(cudaEventRecord(mark_, earlier), "ordering streams");
+    record(cudaStreamWaitEvent(later, mark_, 0), "ordering streams");
   }
 
   void synchronize() {
-    note(cudaStreamSynchronize(stream_), "synchronizing the stream");
+    record(cudaStreamSynchronize(stream_), "synchronizing the stream");
     staged_ = 0;
   }
 
-  void note(cudaError_t error, const char* doing) {
+  void record(cudaError_t error, const char* operation) {
     if (error == cudaSuccess) return;
     (void)cudaGetLastError();  // reset the error so that other CUDA users on this thread do not see it
     if (error_ != cudaSuccess) return;
     error_ = error;
-    doing_ = doing;
+    operation_ = operation;
   }
 
-  Result<> verdict() const {
-    if (error_ == cudaSuccess) return called_;
+  Result<> status() const {
+    if (error_ == cudaSuccess) return callback_status_;
     const bool missing = error_ == cudaErrorNoKernelImageForDevice || error_ == cudaErrorInsufficientDriver ||
                          error_ == cudaErrorUnsupportedPtxVersion;
     return fail(missing ? Errc::unsupported : Errc::internal, std::string("CUDA device ") +
-                                                                  std::to_string(device_) + ", " + doing_ +
+                                                                  std::to_string(device_) + ", " + operation_ +
                                                                   ": " + cudaGetErrorString(error_));
   }
 
@@ -202,10 +202,10 @@ class CudaStream final : public DeviceStream {
   } scratch_[kSlots];
   static constexpr std::size_t kSmall = std::size_t{1} << 20;
   std::map<std::byte*, std::size_t> small_;               // size of every small allocation
-  std::map<std::size_t, std::vector<std::byte*>> spare_;  // free small allocations by size
+  std::map<std::size_t, std::vector<std::byte*>> free_lists_;  // free small allocations by size
   cudaError_t error_ = cudaSuccess;                       // first CUDA error
-  const char* doing_ = "";
-  Result<> called_;  // first error returned within call()
+  const char* operation_ = "";
+  Result<> callback_status_;  // first error returned within call()
 };
 
 }  // namespace

@@ -26,11 +26,11 @@ cudaError_t start(cudaStream_t stream, const Kernel& kernel) {
   const std::uint64_t blocks = device::ceil_div(kernel.warps(), kThreads / device::kLanes);
   if (blocks == 0) return cudaSuccess;
   if (blocks > kBlocksMax) return cudaErrorInvalidConfiguration;
-  cudaLaunchConfig_t how{};
-  how.gridDim = dim3(static_cast<unsigned>(blocks));
-  how.blockDim = dim3(kThreads);
-  how.stream = stream;
-  return cudaLaunchKernelEx(&how, run<Kernel>, kernel);
+  cudaLaunchConfig_t config{};
+  config.gridDim = dim3(static_cast<unsigned>(blocks));
+  config.blockDim = dim3(kThreads);
+  config.stream = stream;
+  return cudaLaunchKernelEx(&config, run<Kernel>, kernel);
 }
 
 // These instantiate one kernel per Code. They are defined in separate files so that they compile in parallel.

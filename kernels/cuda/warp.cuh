@@ -27,15 +27,15 @@ class Warp {
   }
   template <class F>
   __device__ std::uint32_t max(F f) {
-    std::uint32_t most = f(lane());
+    std::uint32_t result = f(lane());
 #if __CUDA_ARCH__ >= 800
-    return __reduce_max_sync(kAll, most);
+    return __reduce_max_sync(kAll, result);
 #else
     for (unsigned width = 16; width > 0; width /= 2) {
-      const std::uint32_t other = __shfl_xor_sync(kAll, most, width);
-      most = other > most ? other : most;
+      const std::uint32_t other = __shfl_xor_sync(kAll, result, width);
+      result = other > result ? other : result;
     }
-    return most;
+    return result;
 #endif
   }
   // Butterfly reduction. Addition is commutative, so all lanes get a bitwise identical result.
@@ -50,34 +50,34 @@ class Warp {
     return __ballot_sync(kAll, f(lane()));
   }
   template <class T>
-  __device__ PerLane<T> exchange(PerLane<T> values, unsigned mask) {
+  __device__ PerLane<T> shuffle_xor(PerLane<T> values, unsigned mask) {
     return {static_cast<T>(__shfl_xor_sync(kAll, values.local, mask))};
   }
   template <class T>
-  __device__ T pick(PerLane<T> values, unsigned lane) {
+  __device__ T broadcast(PerLane<T> values, unsigned lane) {
     return __shfl_sync(kAll, values.local, lane);
   }
   template <class F>
-  __device__ PerLane<std::uint32_t> before(F f, std::uint32_t* total) {
+  __device__ PerLane<std::uint32_t> exclusive_scan(F f, std::uint32_t* total) {
     const std::uint32_t local = f(lane());
-    std::uint32_t through = local;
+    std::uint32_t inclusive = local;
     for (unsigned width = 1; width < device::kLanes; width *= 2) {
-      const std::uint32_t lower = __shfl_up_sync(kAll, through, width);
-      if (lane() >= width) through += lower;
+      const std::uint32_t lower = __shfl_up_sync(kAll, inclusive, width);
+      if (lane() >= width) inclusive += lower;
     }
-    *total = __shfl_sync(kAll, through, device::kLanes - 1);
-    return {through - local};
+    *total = __shfl_sync(kAll, inclusive, device::kLanes - 1);
+    return {inclusive - local};
   }
 
   __device__ static std::uint32_t add(std::uint32_t* p, std::uint32_t n) { return atomicAdd(p, n); }
   __device__ static std::uint64_t add(std::uint64_t* p, std::uint64_t n) {
     return atomicAdd(wide(p), static_cast<unsigned long long>(n));
   }
-  __device__ static void raise(std::uint32_t* p, std::uint32_t n) { atomicMax(p, n); }
-  __device__ static void raise(std::uint64_t* p, std::uint64_t n) {
+  __device__ static void atomic_max(std::uint32_t* p, std::uint32_t n) { atomicMax(p, n); }
+  __device__ static void atomic_max(std::uint64_t* p, std::uint64_t n) {
     atomicMax(wide(p), static_cast<unsigned long long>(n));
   }
-  __device__ static void set_bits(std::uint32_t* p, std::uint32_t bits) { atomicOr(p, bits); }
+  __device__ static void atomic_or(std::uint32_t* p, std::uint32_t bits) { atomicOr(p, bits); }
 
  private:
   static constexpr unsigned kAll = 0xffffffffu;

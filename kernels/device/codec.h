@@ -27,9 +27,9 @@ class DeviceCodec : public Compressor {
 
   // Build the error for data that a kernel rejected. They repeat the operation on a host copy of the data, so
   // that host and device codecs report the same message.
-  Failure rejected_vector(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
+  Failure diagnose_input(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
                          std::uint64_t seed) const;
-  Failure rejected_payload(DeviceStream& stream, std::span<const WeightedPayload> payloads,
+  Failure diagnose_payloads(DeviceStream& stream, std::span<const WeightedPayload> payloads,
                           const Layout& layout) const;
 
  private:
@@ -51,14 +51,14 @@ std::unique_ptr<Compressor> make_low_rank_codec(const CompressionOptions& option
 inline DeviceStream& stream_of(Stream& stream) { return static_cast<DeviceStream&>(stream); }
 
 // Returns a view of `chunks`, whose entries have been uploaded to `device_ptr`.
-inline Chunks on_device(const ChunkTable& chunks, const Chunk* there) {
-  return {there, static_cast<std::uint32_t>(chunks.chunks().size()), chunks.tiles(), chunks.parts()};
+inline Chunks on_device(const ChunkTable& chunks, const Chunk* device_ptr) {
+  return {device_ptr, static_cast<std::uint32_t>(chunks.chunks().size()), chunks.tiles(), chunks.parts()};
 }
 
 // Synchronizes the stream and returns the status that the kernels wrote to `device_ptr`.
-inline Result<Status> status_of(DeviceStream& stream, const Status* there) {
+inline Result<Status> status_of(DeviceStream& stream, const Status* device_ptr) {
   Status status;
-  stream.download(there, &status, sizeof status);
+  stream.download(device_ptr, &status, sizeof status);
   GOSSAMER_TRY(stream.finish());
   return status;
 }
@@ -74,9 +74,9 @@ void launch_passes(DeviceStream& stream, Work work, const DecodeInto& into,
                .sum = into.sum.data(),
                .wide = into.wide.data(),
                .wide_weight = into.wide_weight};
-  for (std::size_t p = 0; p < payloads.size() || p == 0; p += kPayloadsOfPass) {
-    work.into.goes_on = p > 0;
-    work.into.payloads = static_cast<unsigned>(std::min<std::size_t>(kPayloadsOfPass, payloads.size() - p));
+  for (std::size_t p = 0; p < payloads.size() || p == 0; p += kPayloadsPerPass) {
+    work.into.accumulates = p > 0;
+    work.into.payloads = static_cast<unsigned>(std::min<std::size_t>(kPayloadsPerPass, payloads.size() - p));
     for (unsigned i = 0; i < work.into.payloads; ++i) {
       work.from[i] = from(p + i);
       work.into.weights[i] = payloads[p + i].weight;

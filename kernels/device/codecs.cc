@@ -9,29 +9,29 @@
 namespace gossamer {
 namespace device {
 
-Failure DeviceCodec::rejected_vector(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
+Failure DeviceCodec::diagnose_input(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
                                     std::uint64_t seed) const {
-  std::vector<float> x(input.x.size()), memory(input.memory.size()), seen(input.seen.size());
+  std::vector<float> x(input.x.size()), memory(input.memory.size()), reconstructed(input.reconstructed.size());
   stream.download(input.x.data(), x.data(), input.x.size_bytes());
   stream.download(input.memory.data(), memory.data(), input.memory.size_bytes());
   if (const auto done = stream.finish(); !done) return Failure(done.error());
   std::vector<std::byte> encoded(capacity(layout));
-  Stream here;
-  const auto used = host_->encode_from(here, {input.source, x, memory, seen}, layout, seed, encoded);
+  Stream host_stream;
+  const auto used = host_->encode_from(host_stream, {input.source, x, memory, reconstructed}, layout, seed, encoded);
   if (!used) return Failure(used.error());
   return fail(Errc::diverged,
               fmt::format("{}: the input contained a non-finite or oversized value and changed during encoding", name()));
 }
 
-Failure DeviceCodec::rejected_payload(DeviceStream& stream, std::span<const WeightedPayload> payloads,
+Failure DeviceCodec::diagnose_payloads(DeviceStream& stream, std::span<const WeightedPayload> payloads,
                                      const Layout& layout) const {
-  Stream here;
-  std::vector<float> aside(layout.size());
+  Stream host_stream;
+  std::vector<float> temporary(layout.size());
   for (const WeightedPayload& payload : payloads) {
     std::vector<std::byte> bytes(payload.encoded.size());
     stream.download(payload.encoded.data(), bytes.data(), bytes.size());
     if (const auto done = stream.finish(); !done) return Failure(done.error());
-    if (const auto done = host_->add_decoded(here, bytes, layout, 0, aside); !done)
+    if (const auto done = host_->add_decoded(host_stream, bytes, layout, 0, temporary); !done)
       return Failure(done.error());
   }
   return fail(Errc::corrupt, fmt::format("{} payload was modified during decoding", name()));

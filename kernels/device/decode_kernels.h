@@ -17,30 +17,30 @@ struct DecodePass {
   float* sum = nullptr;
   double* wide = nullptr;
   double wide_weight = 1;
-  bool goes_on = false;  // `out` holds the partial sum from an earlier pass
+  bool accumulates = false;  // `out` holds the partial sum from an earlier pass
   unsigned payloads = 0;
-  float weights[kPayloadsOfPass] = {};
+  float weights[kPayloadsPerPass] = {};
 
   GOSSAMER_HD bool uses_own() const { return target == DecodeTo::difference || target == DecodeTo::replica; }
-  GOSSAMER_HD bool begins_with_out() const { return target == DecodeTo::add || goes_on; }
+  GOSSAMER_HD bool begins_with_out() const { return target == DecodeTo::add || accumulates; }
 
   // Returns the contribution of payload p, with decoded value q, for targets add, assign and difference.
-  GOSSAMER_HD float term(unsigned p, float q, float own_one) const {
-    return weights[p] * (target == DecodeTo::difference ? q - own_one : q);
+  GOSSAMER_HD float term(unsigned p, float q, float local_value) const {
+    return weights[p] * (target == DecodeTo::difference ? q - local_value : q);
   }
   // Applies DecodeTo::replica to one element.
-  GOSSAMER_HD void update_replica(float q, float own_one, float* out_one, float* sum_one) const {
-    *out_one += q;
-    *sum_one += weights[0] * (*out_one - own_one);
+  GOSSAMER_HD void update_replica(float q, float local_value, float* out_value, float* sum_value) const {
+    *out_value += q;
+    *sum_value += weights[0] * (*out_value - local_value);
   }
   GOSSAMER_HD void widen(std::uint64_t i, float q) const { wide[i] += wide_weight * static_cast<double>(q); }
 };
 
 struct DecodeWork {
-  Quantizer how;
+  Quantizer quantizer;
   DecodePass into;
   bool one_scale = false;
-  const std::byte* from[kPayloadsOfPass] = {};
+  const std::byte* from[kPayloadsPerPass] = {};
   Chunks chunks;
   Status* status = nullptr;
 };
@@ -51,7 +51,7 @@ struct Decode {
 
   static constexpr std::size_t kBits = code_bits(kCode);
 
-  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(work.chunks.tiles, kTilesOfWarp); }
+  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(work.chunks.tiles, kTilesPerWarp); }
 
   // Writes nothing if a payload failed validation.
   template <class Warp>
@@ -61,31 +61,31 @@ struct Decode {
     if (rejected) return;
     for_tiles_of_warp(work.chunks, index, [&](std::uint32_t c, std::uint64_t tile, std::uint64_t left) {
       const Chunk& chunk = work.chunks.table[c];
-      const Place at{.first = chunk.first + tile * kTile,
+      const Location at{.first = chunk.first + tile * kTile,
                      .count = left < kTile ? left : kTile,
                      .codes = chunk.codes + tile * tile_stride(kCode, kTile),
                      .scale = chunk.scales + (work.one_scale ? 0 : 4 * tile)};
       if (at.count == kTile)
-        whole_tile(warp, at);
+        full_tile(warp, at);
       else
-        short_tile(warp, at);
+        partial_tile(warp, at);
     });
   }
 
  private:
-  struct Place {
+  struct Location {
     std::uint64_t first, count;
     std::uint64_t codes, scale;  // byte offsets in a payload
   };
 
-  GOSSAMER_HD float scale_of(unsigned payload, const Place& at) const {
+  GOSSAMER_HD float scale_of(unsigned payload, const Location& at) const {
     return has_scale(kCode) ? load_any<float>(work.from[payload] + at.scale) : 1.0f;
   }
 
   // Loads the eight codes that belong to `lane` in a full tile.
-  GOSSAMER_HD static EightCodes get(const std::byte* tile, unsigned lane) {
+  GOSSAMER_HD static Code8 get(const std::byte* tile, unsigned lane) {
     constexpr std::uint32_t kMask = kBits == 32 ? ~0u : (1u << kBits % 32) - 1;
-    EightCodes c;
+    Code8 c;
     if constexpr (kBits >= 8) {
       const auto low = load_any<Words<kBits / 8>>(tile + kBits / 2 * lane),
                  high = load_any<Words<kBits / 8>>(tile + kBits / 2 * (kLanes + lane));
@@ -115,12 +115,12 @@ struct Decode {
   }
 
   template <class Warp>
-  GOSSAMER_HD void whole_tile(Warp& warp, const Place& at) const {
+  GOSSAMER_HD void full_tile(Warp& warp, const Location& at) const {
     const DecodePass& into = work.into;
     const std::uint64_t first = at.first;
-    const std::uint32_t most = warp.max([&](unsigned lane) -> std::uint32_t {
+    const std::uint32_t max_bits = warp.max([&](unsigned lane) -> std::uint32_t {
       if (into.target == DecodeTo::replica || into.target == DecodeTo::wide) {
-        const EightCodes codes = get(work.from[0] + at.codes, lane);
+        const Code8 codes = get(work.from[0] + at.codes, lane);
         const float scale = scale_of(0, at);
         if (into.target == DecodeTo::wide) {
           GOSSAMER_UNROLL
@@ -129,8 +129,8 @@ struct Decode {
                        decode_element(kCode, codes.v[i], scale));
           return 0;
         }
-        Eight out = load_eight(into.out + first, lane), sum = load_eight(into.sum + first, lane);
-        const Eight local = load_eight(into.local + first, lane);
+        Float8 out = load_eight(into.out + first, lane), sum = load_eight(into.sum + first, lane);
+        const Float8 local = load_eight(into.local + first, lane);
         GOSSAMER_UNROLL
         for (int i = 0; i < 8; ++i)
           into.update_replica(decode_element(kCode, codes.v[i], scale), local.v[i], &out.v[i], &sum.v[i]);
@@ -138,11 +138,11 @@ struct Decode {
         store_eight(sum, into.sum + first, lane);
         return 0;
       }
-      Eight sum{}, local{};
+      Float8 sum{}, local{};
       if (into.begins_with_out()) sum = load_eight(into.out + first, lane);
       if (into.uses_own()) local = load_eight(into.local + first, lane);
       for (unsigned p = 0; p < into.payloads; ++p) {
-        const EightCodes codes = get(work.from[p] + at.codes, lane);
+        const Code8 codes = get(work.from[p] + at.codes, lane);
         const float scale = scale_of(p, at);
         GOSSAMER_UNROLL
         for (int i = 0; i < 8; ++i)
@@ -151,23 +151,23 @@ struct Decode {
       store_eight(sum, into.out + first, lane);
       return largest_bits(sum);
     });
-    report_not_a_number(warp, most);
+    report_non_finite(warp, max_bits);
   }
 
   // Flags a non-finite result. Only needed for the unscaled formats (fp32 and bf16).
   template <class Warp>
-  GOSSAMER_HD void report_not_a_number(Warp& warp, std::uint32_t most) const {
+  GOSSAMER_HD void report_non_finite(Warp& warp, std::uint32_t max_bits) const {
     if constexpr (!has_scale(kCode))
-      if (most >= kInfinityBits &&
+      if (max_bits >= kInfinityBits &&
           (work.into.target == DecodeTo::assign || work.into.target == DecodeTo::difference))
-        warp.once([&] { work.status->not_a_number = 1; });
+        warp.once([&] { work.status->non_finite = 1; });
   }
 
   template <class Warp>
-  GOSSAMER_HD void short_tile(Warp& warp, const Place& at) const {
+  GOSSAMER_HD void partial_tile(Warp& warp, const Location& at) const {
     const DecodePass& into = work.into;
     const std::size_t stride = tile_stride(kCode, at.count);
-    const std::uint32_t most = warp.max([&](unsigned lane) {
+    const std::uint32_t max_bits = warp.max([&](unsigned lane) {
       std::uint32_t largest = 0;
       for (std::uint64_t i = lane; i < at.count; i += kLanes) {
         const std::uint64_t e = at.first + i;
@@ -185,10 +185,10 @@ struct Decode {
       }
       return largest;
     });
-    report_not_a_number(warp, most);
+    report_non_finite(warp, max_bits);
   }
 
-  GOSSAMER_HD float decoded(unsigned payload, const Place& at, std::size_t stride, std::uint64_t i) const {
+  GOSSAMER_HD float decoded(unsigned payload, const Location& at, std::size_t stride, std::uint64_t i) const {
     const std::byte* const tile = work.from[payload] + at.codes;
     std::uint32_t code = 0;
     if constexpr (kBits >= 8) {
@@ -215,10 +215,10 @@ struct Check {
   std::uint64_t values_at = 0;
   Status* status = nullptr;
 
-  static constexpr std::uint64_t kOfWarp = 4 * kTile;
+  static constexpr std::uint64_t kPerWarp = 4 * kTile;
   static constexpr std::size_t kSeed = offsetof(CodecHeader, seed);  // not compared
 
-  GOSSAMER_HD std::uint64_t warps() const { return 1 + ceil_div(scales > values ? scales : values, kOfWarp); }
+  GOSSAMER_HD std::uint64_t warps() const { return 1 + ceil_div(scales > values ? scales : values, kPerWarp); }
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
@@ -230,13 +230,13 @@ struct Check {
       });
       return;
     }
-    const std::uint64_t begin = (index - 1) * kOfWarp;
+    const std::uint64_t begin = (index - 1) * kPerWarp;
     warp.each([&](unsigned lane) {
-      for (std::uint64_t i = begin + lane; i < begin + kOfWarp; i += kLanes) {
+      for (std::uint64_t i = begin + lane; i < begin + kPerWarp; i += kLanes) {
         if (i < scales && !valid_scale(code, load_any<float>(payload + scales_at + 4 * i)))
-          Warp::raise(&status->bad_scale, ~i);
+          Warp::atomic_max(&status->bad_scale, ~i);
         if (i < values && coded_magnitude(code, payload + values_at, i) >= kInfinityBits)
-          status->not_a_number = 1;
+          status->non_finite = 1;
       }
     });
   }

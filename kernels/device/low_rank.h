@@ -22,8 +22,8 @@ struct MatrixList {
     groups += of_columns;
     *sums += blocks * rank * chunk.columns;
   }
-  Matrices on_device(Scratch& all) const {
-    return {all.copy(table), static_cast<std::uint32_t>(table.size()), rows, tiles, groups};
+  Matrices on_device(Scratch& scratch) const {
+    return {scratch.copy(table), static_cast<std::uint32_t>(table.size()), rows, tiles, groups};
   }
 };
 
@@ -36,15 +36,15 @@ struct FactorList {
     table.push_back({.at = at, .height = height, .first_part = parts, .number = number});
     parts += ceil_div(height, kSumChunk);
   }
-  Factors on_device(Scratch& all) const {
-    return {all.copy(table), static_cast<std::uint32_t>(table.size()), parts};
+  Factors on_device(Scratch& scratch) const {
+    return {scratch.copy(table), static_cast<std::uint32_t>(table.size()), parts};
   }
 };
 
 // right = M^T left
 inline void multiply_transposed(DeviceStream& stream, const Matrices& matrices, unsigned rank,
                                 const Vector& v, float* body, float* sums) {
-  stream.launch(TransposedTimes{matrices, rank, v, body, sums});
+  stream.launch(TransposedMatMul{matrices, rank, v, body, sums});
   stream.launch(FoldBlocks{matrices, rank, sums, body});
 }
 
@@ -52,7 +52,7 @@ inline void multiply_transposed(DeviceStream& stream, const Matrices& matrices, 
 // kMaxDeviceRank^2 values per factor.
 inline void orthonormalise(DeviceStream& stream, const Factors& factors, unsigned rank, float* body,
                            double* grams, double* inverses, Status* status) {
-  for (int turn = 0; turn < 2; ++turn) {
+  for (int pass = 0; pass < 2; ++pass) {
     stream.launch(Gram{factors, rank, body, grams});
     stream.launch(Whiten{factors, rank, grams, inverses, status});
     stream.launch(Rotate{factors, rank, inverses, body});

@@ -14,17 +14,17 @@
 namespace gossamer::device {
 namespace {
 
-static_assert(kRankOfDevice == kRankMax);
+static_assert(kMaxDeviceRank == kRankMax);
 
 // Device scratch memory for payload bodies (see low_rank_kernels.h).
 struct Bodies {
-  Bodies(Scratch& all, const LowRankTable& table, const Layout& layout, std::size_t rank, std::size_t count)
-      : status(all.zeros<Status>(1)), floats(all.take<float>(count * table.floats())) {
+  Bodies(Scratch& scratch, const LowRankTable& table, const Layout& layout, std::size_t rank, std::size_t count)
+      : status(scratch.zeros<Status>(1)), floats(scratch.take<float>(count * table.floats())) {
     std::vector<LowRankPart> ranges;
     for (const LowRankChunk& chunk : table.chunks())
       for (const LowRankPart& part : parts_of(chunk, rank)) ranges.push_back(part);
-    parts = {all.copy(ranges), static_cast<std::uint32_t>(ranges.size()), table.floats()};
-    slices = {all.copy(table.chunks()), static_cast<std::uint32_t>(table.chunks().size()), layout.size()};
+    parts = {scratch.copy(ranges), static_cast<std::uint32_t>(ranges.size()), table.floats()};
+    slices = {scratch.copy(table.chunks()), static_cast<std::uint32_t>(table.chunks().size()), layout.size()};
   }
   Status* status;
   float* floats;
@@ -34,7 +34,7 @@ struct Bodies {
 
 // Device scratch memory for power iteration.
 struct Factoring {
-  Factoring(Scratch& all, const LowRankTable& table, std::size_t rank) {
+  Factoring(Scratch& scratch, const LowRankTable& table, std::size_t rank) {
     MatrixList of_tall, of_wide;
     FactorList of_longer, of_shorter;
     std::uint64_t blocks = 0;
@@ -44,13 +44,13 @@ struct Factoring {
       (chunk.tall() ? of_longer : of_shorter).add(chunk.at, chunk.rows, chunk.number);
       (chunk.tall() ? of_shorter : of_longer).add(chunk.right, chunk.columns, chunk.number);
     }
-    tall = of_tall.on_device(all);
-    wide = of_wide.on_device(all);
-    longer = of_longer.on_device(all);
-    shorter = of_shorter.on_device(all);
-    sums = all.take<float>(blocks);
-    grams = all.take<double>(kPairs * longer.parts);  // also large enough for the shorter factors
-    inverses = all.take<double>(kRankOfDevice * kRankOfDevice * longer.count);
+    tall = of_tall.on_device(scratch);
+    wide = of_wide.on_device(scratch);
+    longer = of_longer.on_device(scratch);
+    shorter = of_shorter.on_device(scratch);
+    sums = scratch.take<float>(blocks);
+    grams = scratch.take<double>(kPairs * longer.parts);  // also large enough for the shorter factors
+    inverses = scratch.take<double>(kMaxDeviceRank * kMaxDeviceRank * longer.count);
   }
   Matrices tall, wide;
   Factors longer, shorter;  // factors along the longer and shorter dimension of each matrix
@@ -69,7 +69,7 @@ class LowRankCodec final : public DeviceCodec {
                                     std::uint64_t seed, std::span<std::byte> encoded) const override;
   Result<> decode_payloads(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
                            const DecodeInto& into) const override;
-  void factor(DeviceStream& stream, const Vector& v, const Factoring& with, const Bodies& body,
+  void factor(DeviceStream& stream, const Vector& v, const Factoring& workspace, const Bodies& body,
               std::uint64_t seed) const;
 
   const LowRankPayload format_;
@@ -79,25 +79,25 @@ class LowRankCodec final : public DeviceCodec {
 // Batched version of the host codec's power iteration. Steps alternate between computing the longer and the
 // shorter factor of every matrix, so a step that multiplies tall matrices directly uses the transpose of wide
 // matrices, and vice versa.
-void LowRankCodec::factor(DeviceStream& stream, const Vector& v, const Factoring& with, const Bodies& body,
+void LowRankCodec::factor(DeviceStream& stream, const Vector& v, const Factoring& workspace, const Bodies& body,
                           std::uint64_t seed) const {
-  if (with.longer.count == 0) return;
-  stream.launch(FirstGuess{with.shorter, rank_, draw_key(seed), body.floats});
+  if (workspace.longer.count == 0) return;
+  stream.launch(InitFactors{workspace.shorter, rank_, draw_key(seed), body.floats});
   for (std::uint32_t step = 0, last = 2 * format_.power_iterations + 1;; ++step) {
     const bool makes_longer = step % 2 == 0;
-    const Matrices& to_left = makes_longer ? with.tall : with.wide;
-    const Matrices& to_right = makes_longer ? with.wide : with.tall;
-    if (to_left.count > 0) stream.launch(Times{to_left, rank_, v, body.floats});
-    if (to_right.count > 0) multiply_transposed(stream, to_right, rank_, v, body.floats, with.sums);
+    const Matrices& to_left = makes_longer ? workspace.tall : workspace.wide;
+    const Matrices& to_right = makes_longer ? workspace.wide : workspace.tall;
+    if (to_left.count > 0) stream.launch(MatMul{to_left, rank_, v, body.floats});
+    if (to_right.count > 0) multiply_transposed(stream, to_right, rank_, v, body.floats, workspace.sums);
     if (step == last) return;
-    orthonormalise(stream, makes_longer ? with.longer : with.shorter, rank_, body.floats, with.grams,
-                   with.inverses, body.status);
+    orthonormalise(stream, makes_longer ? workspace.longer : workspace.shorter, rank_, body.floats, workspace.grams,
+                   workspace.inverses, body.status);
   }
 }
 
-Result<std::size_t> LowRankCodec::encode_vector(Stream& any, const EncodeInput& input, const Layout& layout,
+Result<std::size_t> LowRankCodec::encode_vector(Stream& base_stream, const EncodeInput& input, const Layout& layout,
                                                 std::uint64_t seed, std::span<std::byte> encoded) const {
-  DeviceStream& stream = stream_of(any);
+  DeviceStream& stream = stream_of(base_stream);
   const LowRankTable table = format_.table(layout);
   const std::size_t size = format_.size_of(table);
   GOSSAMER_CHECK(encoded.size() >= size, "the output buffer is smaller than capacity()");
@@ -106,15 +106,15 @@ Result<std::size_t> LowRankCodec::encode_vector(Stream& any, const EncodeInput& 
   stream.upload(&head, encoded.data(), sizeof head);
   struct Arrays {
     Bodies body;
-    Factoring with;
+    Factoring workspace;
   };
-  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& all) {
-                        return Arrays{Bodies(all, table, layout, rank_, 1), Factoring(all, table, rank_)};
+  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
+                        return Arrays{Bodies(scratch, table, layout, rank_, 1), Factoring(scratch, table, rank_)};
                       }));
   const Bodies& body = arrays.body;
   const Vector v{input.source, input.x.data(), input.memory.data()};
-  factor(stream, v, arrays.with, body, seed);
-  stream.launch(MoveBody{.parts = body.parts,
+  factor(stream, v, arrays.workspace, body, seed);
+  stream.launch(CopyBody{.parts = body.parts,
                          .writes = true,
                          .v = v,
                          .body = body.floats,
@@ -123,25 +123,25 @@ Result<std::size_t> LowRankCodec::encode_vector(Stream& any, const EncodeInput& 
   if (input.source != EncodeOf::plain)
     stream.launch(Expand{.slices = body.slices,
                          .rank = rank_,
-                         .keeps_error = input.source == EncodeOf::feedback,
+                         .updates_residual = input.source == EncodeOf::feedback,
                          .into = {.local = input.x.data(),
                                   .out = input.memory.data(),
-                                  .sum = input.seen.data(),
+                                  .sum = input.reconstructed.data(),
                                   .payloads = 1,
                                   .weights = {1}},
                          .from = {body.floats},
                          .status = body.status});
   GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, body.status));
-  if (status.rejected != 0) return rejected_vector(stream, input, layout, seed);
+  if (status.rejected != 0) return diagnose_input(stream, input, layout, seed);
   return size;
 }
 
-Result<> LowRankCodec::decode_payloads(Stream& any, std::span<const WeightedPayload> payloads,
+Result<> LowRankCodec::decode_payloads(Stream& base_stream, std::span<const WeightedPayload> payloads,
                                        const Layout& layout, const DecodeInto& into) const {
-  DeviceStream& stream = stream_of(any);
+  DeviceStream& stream = stream_of(base_stream);
   const LowRankTable table = format_.table(layout);
-  GOSSAMER_TRY_ASSIGN(const Bodies bodies, Scratch::arrays(stream, [&](Scratch& all) {
-                        return Bodies(all, table, layout, rank_, payloads.size());
+  GOSSAMER_TRY_ASSIGN(const Bodies bodies, Scratch::arrays(stream, [&](Scratch& scratch) {
+                        return Bodies(scratch, table, layout, rank_, payloads.size());
                       }));
   const CodecHeader expected = format_.header(layout, table);
   for (std::size_t p = 0; p < payloads.size(); ++p) {
@@ -149,7 +149,7 @@ Result<> LowRankCodec::decode_payloads(Stream& any, std::span<const WeightedPayl
     stream.launch(
         Check{.payload = payloads[p].encoded.data(), .expected = expected, .status = bodies.status});
     // The const_cast is safe: CopyBody only reads the payload unless `writes` is set.
-    stream.launch(MoveBody{.parts = bodies.parts,
+    stream.launch(CopyBody{.parts = bodies.parts,
                            .body = bodies.floats + p * table.floats(),
                            .payload = const_cast<std::byte*>(payloads[p].encoded.data()),
                            .status = bodies.status});
@@ -157,7 +157,7 @@ Result<> LowRankCodec::decode_payloads(Stream& any, std::span<const WeightedPayl
   launch_passes(stream, Expand{.slices = bodies.slices, .rank = rank_, .status = bodies.status}, into,
                 payloads, [&](std::size_t p) { return bodies.floats + p * table.floats(); });
   GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, bodies.status));
-  if (status.rejected != 0) return rejected_payload(stream, payloads, layout);
+  if (status.rejected != 0) return diagnose_payloads(stream, payloads, layout);
   return {};
 }
 

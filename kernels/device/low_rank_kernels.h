@@ -16,10 +16,10 @@
 
 namespace gossamer::device {
 
-inline constexpr unsigned kRankOfDevice = 4;
+inline constexpr unsigned kMaxDeviceRank = 4;
 // distinct entries of a Gram matrix
-inline constexpr unsigned kPairs = kRankOfDevice * (kRankOfDevice + 1) / 2;
-inline constexpr std::uint64_t kFloatsOfWarp = 4 * kTile;
+inline constexpr unsigned kPairs = kMaxDeviceRank * (kMaxDeviceRank + 1) / 2;
+inline constexpr std::uint64_t kFloatsPerWarp = 4 * kTile;
 
 // One matrix of a batched multiplication. The first_* indices are global across the batch.
 struct DeviceMatrix : LowRankChunk {
@@ -59,7 +59,7 @@ struct Slices {
 };
 
 // Fills factors with the random starting point of the power iteration.
-struct FirstGuess {
+struct InitFactors {
   Factors factors;
   unsigned rank = 0;
   std::uint64_t key = 0;
@@ -77,13 +77,13 @@ struct FirstGuess {
     warp.each([&](unsigned lane) {
       for (unsigned k = 0; k < rank; ++k)
         for (std::uint64_t e = k * factor.height + begin + lane; e < k * factor.height + end; e += kLanes)
-          body[factor.at + e] = first_guess(first_guess_words(draws, factor.number, e), e);
+          body[factor.at + e] = initial_value(initial_words(draws, factor.number, e), e);
     });
   }
 };
 
 // Computes left = M right, one row per warp.
-struct Times {
+struct MatMul {
   Matrices matrices;
   unsigned rank = 0;
   Vector v;
@@ -97,35 +97,35 @@ struct Times {
         matrices.table[entry_at(matrices.table, matrices.count, index, &DeviceMatrix::first_row)];
     const std::uint64_t row = index - m.first_row, first = m.first + row * m.columns;
     const float* const right = body + m.right;
-    float total[kRankOfDevice] = {};
+    float total[kMaxDeviceRank] = {};
     for (std::uint64_t begin = 0; begin < m.columns; begin += kSumChunk) {
       const std::uint64_t end = smaller(begin + kSumChunk, m.columns);
-      typename Warp::template PerLane<Four> sums;
+      typename Warp::template PerLane<Float4> sums;
       warp.each([&](unsigned lane) {
-        Four local{};
+        Float4 local{};
         GOSSAMER_UNROLL_BY(4)
         for (std::uint64_t j = begin + lane; j < end; j += kLanes) {
           const float element = v[first + j];
           GOSSAMER_UNROLL
-          for (unsigned k = 0; k < kRankOfDevice; ++k)
+          for (unsigned k = 0; k < kMaxDeviceRank; ++k)
             if (k < rank) local.v[k] += element * right[k * m.columns + j];
         }
         sums[lane] = local;
       });
       GOSSAMER_UNROLL
-      for (unsigned k = 0; k < kRankOfDevice; ++k)
+      for (unsigned k = 0; k < kMaxDeviceRank; ++k)
         if (k < rank) total[k] += warp.sum([&](unsigned lane) { return sums[lane].v[k]; });
     }
     warp.once([&] {
       GOSSAMER_UNROLL
-      for (unsigned k = 0; k < kRankOfDevice; ++k)
+      for (unsigned k = 0; k < kMaxDeviceRank; ++k)
         if (k < rank) body[m.at + k * m.rows + row] = total[k];
     });
   }
 };
 
 // Computes the partial sums of right = M^T left for each block of kFactorRows rows, one column per lane.
-struct TransposedTimes {
+struct TransposedMatMul {
   Matrices matrices;
   unsigned rank = 0;
   Vector v;
@@ -145,16 +145,16 @@ struct TransposedTimes {
     warp.each([&](unsigned lane) {
       const std::uint64_t j = column + lane;
       if (j >= m.columns) return;
-      float total[kRankOfDevice] = {};
+      float total[kMaxDeviceRank] = {};
       GOSSAMER_UNROLL_BY(8)
       for (std::uint64_t row = begin; row < end; ++row) {
         const float element = v[m.first + row * m.columns + j];
         GOSSAMER_UNROLL
-        for (unsigned k = 0; k < kRankOfDevice; ++k)
+        for (unsigned k = 0; k < kMaxDeviceRank; ++k)
           if (k < rank) total[k] += element * left[k * m.rows + row];
       }
       GOSSAMER_UNROLL
-      for (unsigned k = 0; k < kRankOfDevice; ++k)
+      for (unsigned k = 0; k < kMaxDeviceRank; ++k)
         if (k < rank) sums[m.sums + (block * rank + k) * m.columns + j] = total[k];
     });
   }
@@ -234,7 +234,7 @@ struct Whiten {
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     const DeviceFactor& factor = factors.table[index];
     const std::uint64_t count = ceil_div(factor.height, kSumChunk);
-    double gram[kRankOfDevice * kRankOfDevice] = {};
+    double gram[kMaxDeviceRank * kMaxDeviceRank] = {};
     unsigned pair = 0;
     for (unsigned a = 0; a < rank; ++a)
       for (unsigned b = a; b < rank; ++b, ++pair)
@@ -245,7 +245,7 @@ struct Whiten {
           return total;
         });
     warp.once([&] {
-      if (!whiten(gram, rank, inverses + index * kRankOfDevice * kRankOfDevice)) status->rejected = 1;
+      if (!whiten(gram, rank, inverses + index * kMaxDeviceRank * kMaxDeviceRank)) status->rejected = 1;
     });
   }
 };
@@ -267,14 +267,14 @@ struct Rotate {
                         end = smaller(begin + kSumChunk, factor.height);
     warp.each([&](unsigned lane) {
       for (std::uint64_t i = begin + lane; i < end; i += kLanes)
-        rotate_row(body + factor.at + i, factor.height, rank, inverses + f * kRankOfDevice * kRankOfDevice);
+        rotate_row(body + factor.at + i, factor.height, rank, inverses + f * kMaxDeviceRank * kMaxDeviceRank);
     });
   }
 };
 
 // Copies between a body and a payload, range-checking every value. When encoding, tensors that are not
 // factorized are read from the input vector and written to both.
-struct MoveBody {
+struct CopyBody {
   Parts parts;
   bool writes = false;  // true: body to payload; false: payload to body
   Vector v;
@@ -282,25 +282,25 @@ struct MoveBody {
   std::byte* payload = nullptr;
   Status* status = nullptr;
 
-  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(parts.floats, kFloatsOfWarp); }
+  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(parts.floats, kFloatsPerWarp); }
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    const std::uint64_t begin = index * kFloatsOfWarp, end = smaller(begin + kFloatsOfWarp, parts.floats);
+    const std::uint64_t begin = index * kFloatsPerWarp, end = smaller(begin + kFloatsPerWarp, parts.floats);
     const std::uint32_t first = entry_at(parts.table, parts.count, begin, &LowRankPart::at);
     warp.each([&](unsigned lane) {
       std::uint32_t p = first;
       for (std::uint64_t i = begin + lane; i < end; i += kLanes) {
         while (p + 1 < parts.count && parts.table[p + 1].at <= i) ++p;
         const LowRankPart& part = parts.table[p];
-        std::byte* const there = payload + kCodecHeaderSize + 4 * i;
+        std::byte* const device_ptr = payload + kCodecHeaderSize + 4 * i;
         float value;
         if (!writes)
-          value = load_any<float>(there);
+          value = load_any<float>(device_ptr);
         else
           value = part.factor ? body[i] : v[part.element + (i - part.at)];
         if (magnitude_bits(value) > part.largest) status->rejected = 1;
-        if (writes) store_any(value, there);
+        if (writes) store_any(value, device_ptr);
         body[i] = value;
       }
     });
@@ -312,17 +312,17 @@ struct MoveBody {
 struct Expand {
   Slices slices;
   unsigned rank = 0;
-  bool keeps_error = false;  // one body only: v = local + out; out = v - decoded; sum = decoded
+  bool updates_residual = false;  // one body only: v = local + out; out = v - decoded; sum = decoded
   DecodePass into;
-  const float* from[kPayloadsOfPass] = {};  // the bodies
+  const float* from[kPayloadsPerPass] = {};  // the bodies
   const Status* status = nullptr;
 
-  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(slices.elements, kFloatsOfWarp); }
+  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(slices.elements, kFloatsPerWarp); }
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     if (warp.ballot([&](unsigned) { return status->rejected != 0; }) != 0) return;
-    const std::uint64_t begin = index * kFloatsOfWarp, end = smaller(begin + kFloatsOfWarp, slices.elements);
+    const std::uint64_t begin = index * kFloatsPerWarp, end = smaller(begin + kFloatsPerWarp, slices.elements);
     const std::uint32_t first = entry_at(slices.table, slices.count, begin, &LowRankChunk::first);
     warp.each([&](unsigned lane) {
       std::uint32_t s = first;
@@ -336,10 +336,10 @@ struct Expand {
  private:
   // Offsets of an element's factor entries in the body. For a tensor that is not factorized, `rows` is 0 and
   // `left` is the offset of the element itself.
-  struct Place {
+  struct Location {
     std::uint64_t left, right, rows, columns;
   };
-  GOSSAMER_HD static Place place_of(const LowRankChunk& slice, std::uint64_t at) {
+  GOSSAMER_HD static Location locate(const LowRankChunk& slice, std::uint64_t at) {
     if (slice.rows == 0) return {slice.at + at, 0, 0, 0};
     // Most matrices have fewer than 2^32 elements, and 64-bit divisions are slow.
     const std::uint64_t row = slice.count <= 0xffffffffu
@@ -348,18 +348,18 @@ struct Expand {
     return {slice.at + row, slice.right + (at - row * slice.columns), slice.rows, slice.columns};
   }
 
-  GOSSAMER_HD float decoded(const float* body, const Place& at) const {
+  GOSSAMER_HD float decoded(const float* body, const Location& at) const {
     if (at.rows == 0) return body[at.left];
     float value = body[at.left] * body[at.right];
     GOSSAMER_UNROLL
-    for (unsigned k = 1; k < kRankOfDevice; ++k)
+    for (unsigned k = 1; k < kMaxDeviceRank; ++k)
       if (k < rank) value += body[at.left + k * at.rows] * body[at.right + k * at.columns];
     return value;
   }
 
   GOSSAMER_HD void element(const LowRankChunk& slice, std::uint64_t i) const {
-    const Place at = place_of(slice, i - slice.first);
-    if (keeps_error) {
+    const Location at = locate(slice, i - slice.first);
+    if (updates_residual) {
       const float q = decoded(from[0], at), v = into.local[i] + into.out[i];
       into.out[i] = v - q;
       into.sum[i] = q;

@@ -11,7 +11,7 @@
 
 namespace gossamer::device {
 
-struct alignas(16) Four {
+struct alignas(16) Float4 {
   float v[4];
 };
 template <std::size_t kCount>
@@ -20,10 +20,10 @@ struct alignas(4 * kCount) Words {
 };
 
 // The elements of a full tile that belong to lane t: [4t, 4t+4) and [128+4t, 128+4t+4). See kernels/draws.h.
-struct Eight {
+struct Float8 {
   float v[8];
 };
-struct EightCodes {
+struct Code8 {
   std::uint32_t v[8];
 };
 
@@ -61,17 +61,17 @@ GOSSAMER_HD inline std::uint32_t coded_magnitude(Code code, const std::byte* cod
 }
 
 // Loads four consecutive floats. `from` only needs float alignment.
-GOSSAMER_HD inline Four load_four(const float* from) {
+GOSSAMER_HD inline Float4 load_four(const float* from) {
 #if defined(__CUDA_ARCH__)
-  if (aligned(from, 16)) return *reinterpret_cast<const Four*>(from);
+  if (aligned(from, 16)) return *reinterpret_cast<const Float4*>(from);
 #endif
   return {{from[0], from[1], from[2], from[3]}};
 }
 
-GOSSAMER_HD inline void store_four(const Four& four, float* to) {
+GOSSAMER_HD inline void store_four(const Float4& four, float* to) {
 #if defined(__CUDA_ARCH__)
   if (aligned(to, 16)) {
-    *reinterpret_cast<Four*>(to) = four;
+    *reinterpret_cast<Float4*>(to) = four;
     return;
   }
 #endif
@@ -79,9 +79,9 @@ GOSSAMER_HD inline void store_four(const Four& four, float* to) {
   for (int i = 0; i < 4; ++i) to[i] = four.v[i];
 }
 
-GOSSAMER_HD inline Eight load_eight(const float* tile, unsigned lane) {
-  const Four low = load_four(tile + 4 * lane), high = load_four(tile + kTile / 2 + 4 * lane);
-  Eight all;
+GOSSAMER_HD inline Float8 load_eight(const float* tile, unsigned lane) {
+  const Float4 low = load_four(tile + 4 * lane), high = load_four(tile + kTile / 2 + 4 * lane);
+  Float8 all;
   GOSSAMER_UNROLL
   for (int i = 0; i < 4; ++i) {
     all.v[i] = low.v[i];
@@ -90,7 +90,7 @@ GOSSAMER_HD inline Eight load_eight(const float* tile, unsigned lane) {
   return all;
 }
 
-GOSSAMER_HD inline void store_eight(const Eight& all, float* tile, unsigned lane) {
+GOSSAMER_HD inline void store_eight(const Float8& all, float* tile, unsigned lane) {
   store_four({{all.v[0], all.v[1], all.v[2], all.v[3]}}, tile + 4 * lane);
   store_four({{all.v[4], all.v[5], all.v[6], all.v[7]}}, tile + kTile / 2 + 4 * lane);
 }

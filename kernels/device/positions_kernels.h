@@ -14,16 +14,16 @@
 namespace gossamer::device {
 
 // Header of a chunk's payload block: k, the size of the index data in bytes, and the block's byte offset.
-struct Front {
+struct BlockHeader {
   std::uint64_t k = 0, positions = 0, head = 0;
 };
 // Reads all block headers sequentially on one lane.
-struct ReadFronts {
+struct ReadBlockHeaders {
   const std::byte* payload = nullptr;
   std::uint64_t size = 0;
   Code code = Code::f32;
   Chunks chunks;
-  Front* fronts = nullptr;  // entries for blocks beyond the end of the payload are left unchanged
+  BlockHeader* block_headers = nullptr;  // entries for blocks beyond the end of the payload are left unchanged
 
   GOSSAMER_HD std::uint64_t warps() const { return 1; }
 
@@ -33,9 +33,9 @@ struct ReadFronts {
       std::uint64_t at = kCodecHeaderSize;
       for (std::uint32_t c = 0; c < chunks.count; ++c) {
         if (at > size || size - at < 16) return;
-        const Front front{load_any<std::uint64_t>(payload + at), load_any<std::uint64_t>(payload + at + 8),
+        const BlockHeader front{load_any<std::uint64_t>(payload + at), load_any<std::uint64_t>(payload + at + 8),
                           at};
-        fronts[c] = front;
+        block_headers[c] = front;
         if (front.k > chunks.table[c].count || front.positions > size) return;
         const std::uint64_t scales = has_scale(code) ? padded(4 * tile_count(front.k), 8) : 0;
         at += 16 + padded(front.positions, 8) + scales + chunk_code_bytes(code, front.k);
@@ -167,17 +167,17 @@ struct ReadPositions {
     const std::uint64_t end = ceil_div(row.at + row.count, 8);
     for (std::uint64_t first = row.at / 8; first < end; first += kLanes) {
       typename Warp::template PerLane<std::uint32_t> bits;
-      std::uint32_t here = 0;
+      std::uint32_t step_count = 0;
       warp.each([&](unsigned lane) {
         bits[lane] = first + lane < end ? static_cast<std::uint32_t>(map[first + lane]) : 0;
       });
-      auto lower = warp.before([&](unsigned lane) { return count_bits(bits[lane]); }, &here);
+      auto lower = warp.exclusive_scan([&](unsigned lane) { return count_bits(bits[lane]); }, &step_count);
       warp.each([&](unsigned lane) {
         std::uint64_t j = before + lower[lane];
         for (std::uint32_t left = bits[lane]; left != 0; left &= left - 1, ++j)
           put(row, j, 8 * (first + lane) + lowest_bit(left));
       });
-      before += here;
+      before += step_count;
     }
   }
 

@@ -48,7 +48,7 @@ struct Counts {
 
 // Rows holds the per-row counts and their totals per group of kRowsPerGroup rows (see SumGroups), so that a
 // prefix sum needs to read only a few entries.
-inline constexpr std::uint64_t kRowsOfGroup = 1024;
+inline constexpr std::uint64_t kRowsPerGroup = 1024;
 struct Rows {
   Counts* rows = nullptr;
   Counts* groups = nullptr;
@@ -75,19 +75,19 @@ GOSSAMER_HD Counts sum_of(Warp& warp, const Counts* counts, std::uint64_t begin,
 
 // Sums the counts of rows [begin, end).
 template <class Warp>
-GOSSAMER_HD Counts counts_between(Warp& warp, const Rows& of, std::uint64_t begin, std::uint64_t end) {
-  const std::uint64_t first_group = ceil_div(begin, kRowsOfGroup), last_group = end / kRowsOfGroup;
-  if (first_group >= last_group) return sum_of(warp, of.rows, begin, end);
-  const Counts front = sum_of(warp, of.rows, begin, first_group * kRowsOfGroup),
-               middle = sum_of(warp, of.groups, first_group, last_group),
-               back = sum_of(warp, of.rows, last_group * kRowsOfGroup, end);
+GOSSAMER_HD Counts counts_between(Warp& warp, const Rows& table, std::uint64_t begin, std::uint64_t end) {
+  const std::uint64_t first_group = ceil_div(begin, kRowsPerGroup), last_group = end / kRowsPerGroup;
+  if (first_group >= last_group) return sum_of(warp, table.rows, begin, end);
+  const Counts front = sum_of(warp, table.rows, begin, first_group * kRowsPerGroup),
+               middle = sum_of(warp, table.groups, first_group, last_group),
+               back = sum_of(warp, table.rows, last_group * kRowsPerGroup, end);
   return {front.a + middle.a + back.a, front.b + middle.b + back.b};
 }
 
 // Sums the counts of all rows in a chunk.
 template <class Warp>
-GOSSAMER_HD Counts counts_of(Warp& warp, const Rows& of, const Chunk& chunk) {
-  return counts_between(warp, of, chunk.first_part, chunk.first_part + ceil_div(chunk.count, kSumChunk));
+GOSSAMER_HD Counts counts_of(Warp& warp, const Rows& table, const Chunk& chunk) {
+  return counts_between(warp, table, chunk.first_part, chunk.first_part + ceil_div(chunk.count, kSumChunk));
 }
 
 // Computes the total counts of each chunk.
@@ -107,15 +107,15 @@ struct SumRows {
 
 // Computes the total counts of each group of rows.
 struct SumGroups {
-  Rows of;
+  Rows table;
 
-  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(of.count, kRowsOfGroup); }
+  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(table.count, kRowsPerGroup); }
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    const std::uint64_t begin = index * kRowsOfGroup;
-    const Counts all = sum_of(warp, of.rows, begin, smaller(begin + kRowsOfGroup, of.count));
-    warp.once([&] { of.groups[index] = all; });
+    const std::uint64_t begin = index * kRowsPerGroup;
+    const Counts all = sum_of(warp, table.rows, begin, smaller(begin + kRowsPerGroup, table.count));
+    warp.once([&] { table.groups[index] = all; });
   }
 };
 

@@ -28,22 +28,22 @@ namespace gossamer::device {
 inline constexpr unsigned kSampleBins = 4096;  // indexed by the top 12 bits of the magnitude
 inline constexpr unsigned kDigitBins = 2048;
 inline constexpr std::uint64_t kRun = 8;  // consecutive elements per sample run: one 32-byte sector
-inline constexpr unsigned kWordsOfRow = kSumChunk / 32;
+inline constexpr unsigned kWordsPerRow = kSumChunk / 32;
 
 // Selection state of one chunk. Magnitudes are float32 bit patterns.
-struct Choice {
+struct SelectState {
   std::uint64_t keep = 0;         // k
   std::uint64_t sampled = 0;      // number of sample runs; 0 disables sampling
   std::uint64_t stride = 0;       // distance between runs, in elements
   std::uint64_t sample_rank = 0;  // rank of the sampled element that determines the threshold
   std::uint32_t sample = 0;       // index of the chunk's sample histogram
   std::uint32_t counted = 0;      // 1: radix-select the k-th magnitude; 0: keep all candidates
-  std::uint32_t least = 0;        // minimum magnitude of a candidate
-  std::uint32_t most = 0;         // maximum magnitude in the chunk
+  std::uint32_t min_bits = 0;        // minimum magnitude of a candidate
+  std::uint32_t max_bits = 0;         // maximum magnitude in the chunk
   std::uint64_t found = 0;        // number of candidates
   std::uint64_t rank = 0;         // remaining rank among the candidates that match `prefix`
   std::uint32_t prefix = 0;       // leading digits of (k-th magnitude - min_bits) found so far
-  std::uint32_t cut = 0;          // elements above this magnitude are kept
+  std::uint32_t cutoff = 0;          // elements above this magnitude are kept
   std::uint64_t equal = 0;        // number of elements equal to `cutoff` to keep
 };
 
@@ -51,7 +51,7 @@ struct Choice {
 struct Sample {
   Vector v;
   Chunks chunks;
-  const Choice* choices = nullptr;
+  const SelectState* states = nullptr;
   std::uint64_t runs = 0;                  // maximum number of runs per chunk
   std::uint64_t* bins = nullptr;           // kSampleBins for each sampled chunk
   const std::uint32_t* sampled = nullptr;  // indices of the sampled chunks
@@ -63,16 +63,16 @@ struct Sample {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     const std::uint32_t c = sampled[index / warps_of_chunk()];
-    const Choice& choice = choices[c];
+    const SelectState& state = states[c];
     const std::uint64_t first_run = index % warps_of_chunk() * (kLanes / kRun);
     warp.each([&](unsigned lane) {
       const std::uint64_t run = first_run + lane / kRun;
-      if (run >= choice.sampled) return;
+      if (run >= state.sampled) return;
       // Jitter the position within the stride so that periodic data does not bias the sample.
       const std::uint64_t at =
-          run * choice.stride + ((run * 0x9E3779B97F4A7C15u >> 32) * (choice.stride - kRun + 1) >> 32);
+          run * state.stride + ((run * 0x9E3779B97F4A7C15u >> 32) * (state.stride - kRun + 1) >> 32);
       const std::uint32_t m = magnitude_bits(v[chunks.table[c].first + at + lane % kRun]);
-      Warp::add(bins + std::uint64_t{choice.sample} * kSampleBins + (m >> 19), std::uint64_t{1});
+      Warp::add(bins + std::uint64_t{state.sample} * kSampleBins + (m >> 19), std::uint64_t{1});
     });
   }
 };
@@ -94,7 +94,7 @@ GOSSAMER_HD std::uint32_t bin_of_rank(Warp& warp, const std::uint64_t* bins, std
   std::uint64_t left = *rank;
   std::uint32_t top = count - 1;
   for (unsigned lane = 0; lane + 1 < kLanes; ++lane) {
-    const std::uint64_t sum = warp.pick(sums, lane);
+    const std::uint64_t sum = warp.broadcast(sums, lane);
     if (sum >= left) break;
     left -= sum;
     top -= each;
@@ -109,16 +109,16 @@ struct SetThreshold {
   const std::uint64_t* bins = nullptr;
   const std::uint32_t* sampled = nullptr;
   std::uint32_t sampled_count = 0;
-  Choice* choices = nullptr;
+  SelectState* states = nullptr;
 
   GOSSAMER_HD std::uint64_t warps() const { return sampled_count; }
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    Choice& choice = choices[sampled[index]];
-    std::uint64_t rank = choice.sample_rank;
+    SelectState& state = states[sampled[index]];
+    std::uint64_t rank = state.sample_rank;
     const std::uint32_t bin = bin_of_rank(warp, bins + index * kSampleBins, kSampleBins, &rank);
-    warp.once([&] { choice.least = bin << 19; });
+    warp.once([&] { state.min_bits = bin << 19; });
   }
 };
 
@@ -127,24 +127,24 @@ struct SetThreshold {
 struct MakeBitmap {
   Vector v;
   Chunks chunks;
-  bool again = false;
+  bool fallback = false;
   std::uint32_t* bitmap = nullptr;  // kWordsPerRow words per row
-  Choice* choices = nullptr;
+  SelectState* states = nullptr;
 
   GOSSAMER_HD std::uint64_t warps() const { return chunks.parts; }
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     const Row row = row_at(chunks, index);
-    Choice& choice = choices[row.chunk];
+    SelectState& state = states[row.chunk];
     // The fallback launch does not modify `found`, so all warps see the same value.
-    if (again && !(choice.counted != 0 && choice.least != 0 && choice.found < choice.keep)) return;
-    const std::uint32_t least = again ? 0 : choice.least;
-    typename Warp::template PerLane<Eight> values;
+    if (fallback && !(state.counted != 0 && state.min_bits != 0 && state.found < state.keep)) return;
+    const std::uint32_t min_bits = fallback ? 0 : state.min_bits;
+    typename Warp::template PerLane<Float8> values;
     typename Warp::template PerLane<std::uint32_t> words, largest;
     warp.each([&](unsigned lane) { largest[lane] = 0; });
     std::uint64_t found = 0;
-    for (unsigned first = 0; first < kWordsOfRow; first += 8) {
+    for (unsigned first = 0; first < kWordsPerRow; first += 8) {
       warp.each([&](unsigned lane) {
         GOSSAMER_UNROLL
         for (unsigned w = 0; w < 8; ++w) {
@@ -157,7 +157,7 @@ struct MakeBitmap {
         const std::uint32_t bits = warp.ballot([&](unsigned lane) {
           const std::uint32_t m = magnitude_bits(values[lane].v[w]);
           largest[lane] = larger(largest[lane], m);
-          return m >= least && (first + w) * kLanes + lane < row.count;
+          return m >= min_bits && (first + w) * kLanes + lane < row.count;
         });
         found += count_bits(bits);
         warp.each([&](unsigned lane) {
@@ -166,20 +166,20 @@ struct MakeBitmap {
       }
       if (first % kLanes == kLanes - 8)
         warp.each(
-            [&](unsigned lane) { bitmap[index * kWordsOfRow + first - (kLanes - 8) + lane] = words[lane]; });
+            [&](unsigned lane) { bitmap[index * kWordsPerRow + first - (kLanes - 8) + lane] = words[lane]; });
     }
-    if (again) return;
-    const std::uint32_t most = warp.max([&](unsigned lane) { return largest[lane]; });
+    if (fallback) return;
+    const std::uint32_t max_bits = warp.max([&](unsigned lane) { return largest[lane]; });
     warp.once([&] {
-      Warp::raise(&choice.most, most);
-      Warp::add(&choice.found, found);
+      Warp::atomic_max(&state.max_bits, max_bits);
+      Warp::add(&state.found, found);
     });
   }
 };
 
 // Initializes the radix select, resetting the threshold of chunks that have too few candidates.
 struct PrepareDigits {
-  Choice* choices = nullptr;
+  SelectState* states = nullptr;
   std::uint32_t count = 0;
 
   GOSSAMER_HD std::uint64_t warps() const { return ceil_div(count, kLanes); }
@@ -189,9 +189,9 @@ struct PrepareDigits {
     warp.each([&](unsigned lane) {
       const std::uint64_t c = index * kLanes + lane;
       if (c >= count) return;
-      Choice& choice = choices[c];
-      if (choice.counted != 0 && choice.found < choice.keep) choice.least = 0;
-      choice.rank = choice.keep;
+      SelectState& state = states[c];
+      if (state.counted != 0 && state.found < state.keep) state.min_bits = 0;
+      state.rank = state.keep;
     });
   }
 };
@@ -202,9 +202,9 @@ struct Digit {
   std::uint32_t upper = 0;
   std::uint32_t shift = 0;
 };
-GOSSAMER_HD inline Digit digit_of(const Choice& choice, unsigned round) {
+GOSSAMER_HD inline Digit digit_of(const SelectState& state, unsigned round) {
   std::uint32_t width = 0;
-  for (std::uint32_t range = choice.most - choice.least; range != 0; range >>= 1) ++width;
+  for (std::uint32_t range = state.max_bits - state.min_bits; range != 0; range >>= 1) ++width;
   Digit digit{32, width};
   for (unsigned r = 0; r <= round; ++r) digit = {digit.shift, digit.shift > 11 ? digit.shift - 11 : 0};
   if (round == 0) digit.upper = 32;
@@ -217,7 +217,7 @@ GOSSAMER_HD inline std::uint32_t shifted(std::uint32_t value, std::uint32_t by) 
 // Calls visit(i) for each set bit i in this lane's words of a row bitmap.
 template <class Visit>
 GOSSAMER_HD void for_bits(const std::uint32_t* words, unsigned lane, Visit visit) {
-  for (unsigned word = lane; word < kWordsOfRow; word += kLanes)
+  for (unsigned word = lane; word < kWordsPerRow; word += kLanes)
     for (std::uint32_t bits = words[word]; bits != 0; bits &= bits - 1) visit(word * 32 + lowest_bit(bits));
 }
 
@@ -227,7 +227,7 @@ struct CountDigits {
   Chunks chunks;
   unsigned round = 0;
   const std::uint32_t* bitmap = nullptr;
-  const Choice* choices = nullptr;
+  const SelectState* states = nullptr;
   std::uint64_t* bins = nullptr;  // kDigitBins for each chunk
 
   GOSSAMER_HD std::uint64_t warps() const { return chunks.parts; }
@@ -235,17 +235,17 @@ struct CountDigits {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     const Row row = row_at(chunks, index);
-    const Choice& choice = choices[row.chunk];
-    if (choice.counted == 0) return;
-    const Digit digit = digit_of(choice, round);
+    const SelectState& state = states[row.chunk];
+    if (state.counted == 0) return;
+    const Digit digit = digit_of(state, round);
     std::uint64_t* const local = bins + std::uint64_t{row.chunk} * kDigitBins;
     warp.each([&](unsigned lane) {
       // Batch runs of equal digits into one atomic add, to limit contention when many elements are equal.
       std::uint32_t last = 0;
       std::uint64_t run = 0;
-      for_bits(bitmap + index * kWordsOfRow, lane, [&](unsigned i) {
-        const std::uint32_t d = magnitude_bits(v[row.first + i]) - choice.least;
-        if (shifted(d, digit.upper) != choice.prefix) return;
+      for_bits(bitmap + index * kWordsPerRow, lane, [&](unsigned i) {
+        const std::uint32_t d = magnitude_bits(v[row.first + i]) - state.min_bits;
+        if (shifted(d, digit.upper) != state.prefix) return;
         const std::uint32_t bin = shifted(d, digit.shift) & (kDigitBins - 1);
         if (bin != last && run > 0) {
           Warp::add(local + last, run);
@@ -263,25 +263,25 @@ struct CountDigits {
 struct PickDigit {
   unsigned round = 0;
   const std::uint64_t* bins = nullptr;
-  Choice* choices = nullptr;
+  SelectState* states = nullptr;
   std::uint32_t count = 0;
 
   GOSSAMER_HD std::uint64_t warps() const { return count; }
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    Choice& choice = choices[index];
-    if (choice.counted == 0) return;
-    const Digit digit = digit_of(choice, round);
-    std::uint64_t rank = choice.rank;
+    SelectState& state = states[index];
+    if (state.counted == 0) return;
+    const Digit digit = digit_of(state, round);
+    std::uint64_t rank = state.rank;
     const std::uint32_t bin = bin_of_rank(warp, bins + index * kDigitBins, kDigitBins, &rank);
-    const std::uint32_t prefix = round == 0 ? bin : choice.prefix << (digit.upper - digit.shift) | bin;
+    const std::uint32_t prefix = round == 0 ? bin : state.prefix << (digit.upper - digit.shift) | bin;
     warp.once([&] {
-      choice.prefix = prefix;
-      choice.rank = rank;
+      state.prefix = prefix;
+      state.rank = rank;
       if (round == 2) {
-        choice.cut = choice.least + prefix;
-        choice.equal = rank;
+        state.cutoff = state.min_bits + prefix;
+        state.equal = rank;
       }
     });
   }
@@ -292,7 +292,7 @@ struct CountRows {
   Vector v;
   Chunks chunks;
   const std::uint32_t* bitmap = nullptr;
-  const Choice* choices = nullptr;
+  const SelectState* states = nullptr;
   Counts* rows = nullptr;
 
   GOSSAMER_HD std::uint64_t warps() const { return chunks.parts; }
@@ -300,14 +300,14 @@ struct CountRows {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     const Row row = row_at(chunks, index);
-    const std::uint32_t cut = choices[row.chunk].cut;
+    const std::uint32_t cutoff = states[row.chunk].cutoff;
     typename Warp::template PerLane<std::uint32_t> equal;
     const std::uint32_t above = warp.sum([&](unsigned lane) {
       std::uint32_t more = 0, same = 0;
-      for_bits(bitmap + index * kWordsOfRow, lane, [&](unsigned i) {
+      for_bits(bitmap + index * kWordsPerRow, lane, [&](unsigned i) {
         const std::uint32_t m = magnitude_bits(v[row.first + i]);
-        more += m > cut ? 1 : 0;
-        same += m == cut ? 1 : 0;
+        more += m > cutoff ? 1 : 0;
+        same += m == cutoff ? 1 : 0;
       });
       equal[lane] = same;
       return more;
@@ -323,7 +323,7 @@ struct WriteKept {
   Chunks chunks;
   Rows rows;
   const std::uint32_t* bitmap = nullptr;
-  const Choice* choices = nullptr;
+  const SelectState* states = nullptr;
   const Chunk* selections = nullptr;  // each chunk's range in the output arrays
   std::uint64_t* indices = nullptr;   // relative to the chunk
   float* values = nullptr;
@@ -334,34 +334,34 @@ struct WriteKept {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     const Row row = row_at(chunks, index);
-    const Choice& choice = choices[row.chunk];
+    const SelectState& state = states[row.chunk];
     const Counts before = counts_between(warp, rows, chunks.table[row.chunk].first_part, index);
-    std::uint64_t ties = before.b < choice.equal ? before.b : choice.equal;  // ties kept by earlier rows
+    std::uint64_t ties = before.b < state.equal ? before.b : state.equal;  // ties kept by earlier rows
     std::uint64_t at = selections[row.chunk].first + before.a + ties;
-    for (unsigned first = 0; first < kWordsOfRow; first += kLanes) {
+    for (unsigned first = 0; first < kWordsPerRow; first += kLanes) {
       // Each lane handles one 32-element bitmap word, in index order.
       typename Warp::template PerLane<std::uint32_t> above, equal;
       warp.each([&](unsigned lane) {
         above[lane] = 0;
         equal[lane] = 0;
-        for (std::uint32_t bits = bitmap[index * kWordsOfRow + first + lane]; bits != 0; bits &= bits - 1) {
+        for (std::uint32_t bits = bitmap[index * kWordsPerRow + first + lane]; bits != 0; bits &= bits - 1) {
           const unsigned i = lowest_bit(bits);
           const std::uint32_t m = magnitude_bits(v[row.first + (first + lane) * 32 + i]);
-          if (m > choice.cut) above[lane] |= 1u << i;
-          if (m == choice.cut) equal[lane] |= 1u << i;
+          if (m > state.cutoff) above[lane] |= 1u << i;
+          if (m == state.cutoff) equal[lane] |= 1u << i;
         }
       });
       std::uint32_t all_equal = 0, all_kept = 0;
-      auto equal_before = warp.before([&](unsigned lane) { return count_bits(equal[lane]); }, &all_equal);
+      auto equal_before = warp.exclusive_scan([&](unsigned lane) { return count_bits(equal[lane]); }, &all_equal);
       warp.each([&](unsigned lane) {
         // Keep the lowest-indexed ties, up to the chunk's remaining quota.
-        const std::uint64_t gone = ties + equal_before[lane];
-        const std::uint64_t left = gone < choice.equal ? choice.equal - gone : 0;
+        const std::uint64_t earlier_ties = ties + equal_before[lane];
+        const std::uint64_t left = earlier_ties < state.equal ? state.equal - earlier_ties : 0;
         std::uint32_t bits = equal[lane];
         for (std::uint64_t taken = 0; bits != 0; bits &= bits - 1, ++taken)
           if (taken < left) above[lane] |= bits & (~bits + 1);
       });
-      auto kept_before = warp.before([&](unsigned lane) { return count_bits(above[lane]); }, &all_kept);
+      auto kept_before = warp.exclusive_scan([&](unsigned lane) { return count_bits(above[lane]); }, &all_kept);
       warp.each([&](unsigned lane) {
         std::uint64_t to = at + kept_before[lane];
         for (std::uint32_t bits = above[lane]; bits != 0; bits &= bits - 1, ++to) {

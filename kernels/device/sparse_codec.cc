@@ -73,30 +73,30 @@ struct Selections {
 };
 
 Rows take_rows(Scratch& all, std::uint64_t count) {
-  return {all.take<Counts>(count), all.take<Counts>(ceil_div(count, kRowsOfGroup)), count};
+  return {all.take<Counts>(count), all.take<Counts>(ceil_div(count, kRowsPerGroup)), count};
 }
 
 // Device scratch memory for the selections.
 struct SelectionArrays {
-  SelectionArrays(Scratch& all, const Selections& of, const std::vector<Drawing>& drawn)
-      : indices(all.take<std::uint64_t>(of.count)),
-        values(all.take<float>(of.count)),
-        table(all.copy(of.table)),
-        chunks{table, static_cast<std::uint32_t>(of.table.size()), of.tiles, of.parts},
-        sparse(all.copy(of.sparse)),
+  SelectionArrays(Scratch& all, const Selections& selected, const std::vector<RandomKParams>& drawn)
+      : indices(all.take<std::uint64_t>(selected.count)),
+        values(all.take<float>(selected.count)),
+        table(all.copy(selected.table)),
+        chunks{table, static_cast<std::uint32_t>(selected.table.size()), selected.tiles, selected.parts},
+        sparse(all.copy(selected.sparse)),
         draws(all.copy(drawn)) {}
   std::uint64_t* indices;
   float* values;
   Chunk* table;
   Chunks chunks;  // view of `table`
   SparseChunk* sparse;
-  Drawing* draws;
+  RandomKParams* draws;
 };
 
 // Result of a top-k or threshold search.
-struct Found {
+struct SearchResult {
   Chunks vector;
-  const Choice* choices = nullptr;
+  const SelectState* states = nullptr;
   const std::uint32_t* bitmap = nullptr;
   Rows rows;
   std::vector<std::uint64_t> kept;  // number of selected elements per chunk
@@ -110,22 +110,22 @@ class SparseCodec final : public DeviceCodec {
  private:
   Result<std::size_t> encode_vector(Stream& stream, const EncodeInput& input, const Layout& layout,
                                     std::uint64_t seed, std::span<std::byte> encoded) const override;
-  Result<std::size_t> encode_with_error(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
+  Result<std::size_t> encode_with_feedback(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
                                         std::uint64_t seed, std::span<std::byte> encoded) const;
   Result<> decode_payloads(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
                            const DecodeInto& into) const override;
 
-  Choice choice_of(const Chunk& chunk) const;
-  Result<Found> search(DeviceStream& stream, const Vector& v, const ChunkTable& chunks) const;
-  std::vector<Drawing> drawings(const ChunkTable& chunks, std::uint64_t seed) const;
-  Result<std::vector<Selections>> read_fronts(DeviceStream& stream, std::span<const WeightedPayload> payloads,
+  SelectState initial_state(const Chunk& chunk) const;
+  Result<SearchResult> search(DeviceStream& stream, const Vector& v, const ChunkTable& chunks) const;
+  std::vector<RandomKParams> random_k_params(const ChunkTable& chunks, std::uint64_t seed) const;
+  Result<std::vector<Selections>> read_block_headers(DeviceStream& stream, std::span<const WeightedPayload> payloads,
                                               const Layout& layout, const ChunkTable& chunks, Chunks* vector,
                                               std::vector<std::uint64_t>* seeds) const;
 
   // Returns the work item that decodes a payload's values.
   DecodeWork decode_values(const std::byte* payload, const Chunks& chosen, float* values,
                            Status* status) const {
-    return {.how = format_.values.how,
+    return {.quantizer = format_.values.quantizer,
             .into = {.target = DecodeTo::assign, .out = values, .payloads = 1, .weights = {1}},
             .from = {payload},
             .chunks = chosen,
@@ -137,45 +137,45 @@ class SparseCodec final : public DeviceCodec {
 
 // Returns a chunk's initial selection state. Sampling is worthwhile only if the chunk is large, and much
 // larger than the sample.
-Choice SparseCodec::choice_of(const Chunk& chunk) const {
+SelectState SparseCodec::initial_state(const Chunk& chunk) const {
   if (format_.options.codec == CodecId::threshold) {
-    const std::uint32_t least = float_bits(static_cast<float>(format_.options.threshold));
-    return {.least = least, .cut = least, .equal = ~std::uint64_t{0}};
+    const std::uint32_t min_bits = float_bits(static_cast<float>(format_.options.threshold));
+    return {.min_bits = min_bits, .cutoff = min_bits, .equal = ~std::uint64_t{0}};
   }
-  const std::size_t k = kept(format_.options.ratio, chunk.count);
-  Choice choice{
+  const std::size_t k = keep_count(format_.options.ratio, chunk.count);
+  SelectState state{
       .keep = k, .counted = k < chunk.count ? 1u : 0u, .equal = k < chunk.count ? 0 : ~std::uint64_t{0}};
   const double share = static_cast<double>(k) / static_cast<double>(chunk.count);
   if (chunk.count < (1 << 16) || share > 0.9 || 64 / share > static_cast<double>(chunk.count) / 16)
-    return choice;
-  const std::size_t wanted = std::max<std::size_t>(std::min<std::size_t>(65536, chunk.count / 16),
+    return state;
+  const std::size_t sample_size = std::max<std::size_t>(std::min<std::size_t>(65536, chunk.count / 16),
                                                    static_cast<std::size_t>(64 / share));
-  choice.sampled = wanted / kRun;
-  choice.stride = chunk.count / choice.sampled;
-  const double expected = share * static_cast<double>(choice.sampled * kRun);
-  choice.sample_rank = std::min<std::uint64_t>(
-      choice.sampled * kRun, static_cast<std::uint64_t>(expected + 4 * std::sqrt(expected)) + 1);
-  return choice;
+  state.sampled = sample_size / kRun;
+  state.stride = chunk.count / state.sampled;
+  const double expected = share * static_cast<double>(state.sampled * kRun);
+  state.sample_rank = std::min<std::uint64_t>(
+      state.sampled * kRun, static_cast<std::uint64_t>(expected + 4 * std::sqrt(expected)) + 1);
+  return state;
 }
 
 // Runs top-k or threshold selection (kernels/device/select_kernels.h).
-Result<Found> SparseCodec::search(DeviceStream& stream, const Vector& v, const ChunkTable& chunks) const {
-  std::vector<Choice> choices;
+Result<SearchResult> SparseCodec::search(DeviceStream& stream, const Vector& v, const ChunkTable& chunks) const {
+  std::vector<SelectState> states;
   std::vector<std::uint32_t> sampled;  // indices of the sampled chunks
   std::uint64_t runs = 0;
   bool counted = false;
   for (const Chunk& chunk : chunks.chunks()) {
-    Choice& choice = choices.emplace_back(choice_of(chunk));
-    runs = std::max(runs, choice.sampled);
-    counted = counted || choice.counted != 0;
-    if (choice.sampled == 0) continue;
-    choice.sample = static_cast<std::uint32_t>(sampled.size());
-    sampled.push_back(static_cast<std::uint32_t>(choices.size() - 1));
+    SelectState& state = states.emplace_back(initial_state(chunk));
+    runs = std::max(runs, state.sampled);
+    counted = counted || state.counted != 0;
+    if (state.sampled == 0) continue;
+    state.sample = static_cast<std::uint32_t>(sampled.size());
+    sampled.push_back(static_cast<std::uint32_t>(states.size() - 1));
   }
-  const auto count = static_cast<std::uint32_t>(choices.size()),
+  const auto count = static_cast<std::uint32_t>(states.size()),
              sampled_count = static_cast<std::uint32_t>(sampled.size());
   struct Arrays {
-    Choice* choices;
+    SelectState* states;
     Chunk* table;
     std::uint32_t* sampled;
     std::uint64_t* sample_bins;
@@ -185,35 +185,35 @@ Result<Found> SparseCodec::search(DeviceStream& stream, const Vector& v, const C
     Rows rows;
   };
   GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& all) {
-                        return Arrays{.choices = all.copy(choices),
+                        return Arrays{.states = all.copy(states),
                                       .table = all.copy(chunks.chunks()),
                                       .sampled = all.copy(sampled),
                                       .sample_bins = all.zeros<std::uint64_t>(sampled_count * kSampleBins),
                                       .digit_bins = all.take<std::uint64_t>(count * kDigitBins),
-                                      .bitmap = all.take<std::uint32_t>(chunks.parts() * kWordsOfRow),
+                                      .bitmap = all.take<std::uint32_t>(chunks.parts() * kWordsPerRow),
                                       .sums = all.take<Counts>(count),
                                       .rows = take_rows(all, chunks.parts())};
                       }));
   const Chunks vector = on_device(chunks, arrays.table);
   if (sampled_count > 0) {
-    stream.launch(Sample{v, vector, arrays.choices, runs, arrays.sample_bins, arrays.sampled, sampled_count});
-    stream.launch(SetThreshold{arrays.sample_bins, arrays.sampled, sampled_count, arrays.choices});
+    stream.launch(Sample{v, vector, arrays.states, runs, arrays.sample_bins, arrays.sampled, sampled_count});
+    stream.launch(SetThreshold{arrays.sample_bins, arrays.sampled, sampled_count, arrays.states});
   }
-  stream.launch(MakeBitmap{v, vector, false, arrays.bitmap, arrays.choices});
-  if (sampled_count > 0) stream.launch(MakeBitmap{v, vector, true, arrays.bitmap, arrays.choices});
+  stream.launch(MakeBitmap{v, vector, false, arrays.bitmap, arrays.states});
+  if (sampled_count > 0) stream.launch(MakeBitmap{v, vector, true, arrays.bitmap, arrays.states});
   if (counted) {
-    stream.launch(PrepareDigits{arrays.choices, count});
+    stream.launch(PrepareDigits{arrays.states, count});
     for (unsigned round = 0; round < 3; ++round) {
       stream.clear(arrays.digit_bins, count * kDigitBins * sizeof(std::uint64_t));
-      stream.launch(CountDigits{v, vector, round, arrays.bitmap, arrays.choices, arrays.digit_bins});
-      stream.launch(PickDigit{round, arrays.digit_bins, arrays.choices, count});
+      stream.launch(CountDigits{v, vector, round, arrays.bitmap, arrays.states, arrays.digit_bins});
+      stream.launch(PickDigit{round, arrays.digit_bins, arrays.states, count});
     }
   }
-  stream.launch(CountRows{v, vector, arrays.bitmap, arrays.choices, arrays.rows.rows});
+  stream.launch(CountRows{v, vector, arrays.bitmap, arrays.states, arrays.rows.rows});
   stream.launch(SumGroups{arrays.rows});
-  Found found{vector, arrays.choices, arrays.bitmap, arrays.rows, {}};
+  SearchResult found{vector, arrays.states, arrays.bitmap, arrays.rows, {}};
   if (format_.options.codec == CodecId::top_k) {
-    for (const Choice& choice : choices) found.kept.push_back(choice.keep);
+    for (const SelectState& state : states) found.kept.push_back(state.keep);
     return found;
   }
   // Read back the number of elements that reach the threshold.
@@ -225,8 +225,8 @@ Result<Found> SparseCodec::search(DeviceStream& stream, const Vector& v, const C
   return found;
 }
 
-std::vector<Drawing> SparseCodec::drawings(const ChunkTable& chunks, std::uint64_t seed) const {
-  std::vector<Drawing> all;
+std::vector<RandomKParams> SparseCodec::random_k_params(const ChunkTable& chunks, std::uint64_t seed) const {
+  std::vector<RandomKParams> all;
   if (!format_.drawn()) return all;
   for (const Chunk& chunk : chunks.chunks()) {
     const Groups groups = groups_of(format_.options.ratio, chunk.count);
@@ -236,29 +236,29 @@ std::vector<Drawing> SparseCodec::drawings(const ChunkTable& chunks, std::uint64
   return all;
 }
 
-Result<std::size_t> SparseCodec::encode_with_error(DeviceStream& stream, const EncodeInput& input,
+Result<std::size_t> SparseCodec::encode_with_feedback(DeviceStream& stream, const EncodeInput& input,
                                                    const Layout& layout, std::uint64_t seed,
                                                    std::span<std::byte> encoded) const {
   axpy(stream, 1, input.x, input.memory);
   GOSSAMER_TRY_ASSIGN(const std::size_t used, encode(stream, input.memory, layout, seed, encoded));
   const WeightedPayload one{encoded.first(used)};
-  GOSSAMER_TRY(decode(stream, {&one, 1}, layout, {.target = DecodeTo::assign, .out = input.seen}));
-  axpy(stream, -1, input.seen, input.memory);
+  GOSSAMER_TRY(decode(stream, {&one, 1}, layout, {.target = DecodeTo::assign, .out = input.reconstructed}));
+  axpy(stream, -1, input.reconstructed, input.memory);
   GOSSAMER_TRY(stream.finish());
   return used;
 }
 
-Result<std::size_t> SparseCodec::encode_vector(Stream& any, const EncodeInput& input, const Layout& layout,
+Result<std::size_t> SparseCodec::encode_vector(Stream& base_stream, const EncodeInput& input, const Layout& layout,
                                                std::uint64_t seed, std::span<std::byte> encoded) const {
-  DeviceStream& stream = stream_of(any);
-  if (input.source == EncodeOf::feedback) return encode_with_error(stream, input, layout, seed, encoded);
+  DeviceStream& stream = stream_of(base_stream);
+  if (input.source == EncodeOf::feedback) return encode_with_feedback(stream, input, layout, seed, encoded);
   GOSSAMER_CHECK(encoded.size() >= capacity(layout), "the output buffer is smaller than capacity()");
   const ChunkTable chunks = format_.table(layout);
   const Vector v{input.source, input.x.data(), input.memory.data()};
   const bool updates = input.source == EncodeOf::difference;
 
   // Select the elements and compute the size of their encoded indices.
-  Found found;
+  SearchResult found;
   if (format_.drawn()) {
     for (const Chunk& chunk : chunks.chunks())
       found.kept.push_back(groups_of(format_.options.ratio, chunk.count).values());
@@ -266,37 +266,37 @@ Result<std::size_t> SparseCodec::encode_vector(Stream& any, const EncodeInput& i
     GOSSAMER_TRY_ASSIGN(found, search(stream, v, chunks));
   }
   Selections selections(format_, chunks, found.kept);
-  const std::vector<Drawing> draws = drawings(chunks, seed);
+  const std::vector<RandomKParams> draws = random_k_params(chunks, seed);
   struct Arrays {
     Status* status;
-    SelectionArrays of;
+    SelectionArrays selected;
     Rows extras;
     Counts* sums;
     float* sent;
   };
   const auto make = [&](Scratch& all) {
     return Arrays{.status = all.zeros<Status>(1),
-                  .of = SelectionArrays(all, selections, draws),
+                  .selected = SelectionArrays(all, selections, draws),
                   .extras = take_rows(all, selections.parts),
                   .sums = all.take<Counts>(selections.table.size()),
                   .sent = all.take<float>(updates ? selections.count : 0)};
   };
   GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, make, 1));
-  const SelectionArrays& of = arrays.of;
+  const SelectionArrays& selected = arrays.selected;
   if (format_.drawn()) {
-    stream.launch(Draw{v, of.chunks, of.sparse, of.draws, of.indices, of.values, arrays.status});
+    stream.launch(Draw{v, selected.chunks, selected.sparse, selected.draws, selected.indices, selected.values, arrays.status});
   } else {
-    stream.launch(WriteKept{v, found.vector, found.rows, found.bitmap, found.choices, of.table, of.indices,
-                            of.values, arrays.status});
+    stream.launch(WriteKept{v, found.vector, found.rows, found.bitmap, found.states, selected.table, selected.indices,
+                            selected.values, arrays.status});
     if (std::any_of(selections.sparse.begin(), selections.sparse.end(),
                     [](const SparseChunk& one) { return one.form == kBytesForm; })) {
-      stream.launch(CountExtraZeros{of.chunks, of.sparse, of.indices, arrays.extras.rows});
+      stream.launch(CountExtraZeros{selected.chunks, selected.sparse, selected.indices, arrays.extras.rows});
       stream.launch(SumGroups{arrays.extras});
-      stream.launch(SumRows{of.chunks, arrays.extras, arrays.sums});
+      stream.launch(SumRows{selected.chunks, arrays.extras, arrays.sums});
       std::vector<Counts> extras(selections.table.size());
       stream.download(arrays.sums, extras.data(), extras.size() * sizeof(Counts));
       GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
-      if (status.rejected != 0) return rejected_vector(stream, input, layout, seed);
+      if (status.rejected != 0) return diagnose_input(stream, input, layout, seed);
       for (std::size_t c = 0; c < extras.size(); ++c) selections.sparse[c].positions += extras[c].a;
     }
   }
@@ -308,46 +308,46 @@ Result<std::size_t> SparseCodec::encode_vector(Stream& any, const EncodeInput& i
   head.seed = format_.drawn() ? seed : 0;
   stream.clear(encoded.data(), used);
   stream.upload(&head, encoded.data(), sizeof head);
-  upload(stream, selections.table, of.table);
-  upload(stream, selections.sparse, of.sparse);
+  upload(stream, selections.table, selected.table);
+  upload(stream, selections.sparse, selected.sparse);
   if (!format_.drawn()) {
-    stream.launch(WriteFronts{of.chunks, of.sparse, encoded.data()});
-    stream.launch(WritePositions{of.chunks, of.sparse, arrays.extras, of.indices, encoded.data()});
+    stream.launch(WriteBlockHeaders{selected.chunks, selected.sparse, encoded.data()});
+    stream.launch(WritePositions{selected.chunks, selected.sparse, arrays.extras, selected.indices, encoded.data()});
   }
-  stream.launch(EncodeWork{.how = format_.values.how,
-                           .v = {.x = of.values},
+  stream.launch(EncodeWork{.quantizer = format_.values.quantizer,
+                           .v = {.x = selected.values},
                            .payload = encoded.data(),
-                           .chunks = of.chunks,
+                           .chunks = selected.chunks,
                            .key = draw_key(seed),
                            .status = arrays.status});
   if (updates) {
-    stream.launch(decode_values(encoded.data(), of.chunks, arrays.sent, arrays.status));
-    stream.launch(Scatter{.chunks = of.chunks,
-                          .sparse = of.sparse,
-                          .indices = of.indices,
+    stream.launch(decode_values(encoded.data(), selected.chunks, arrays.sent, arrays.status));
+    stream.launch(Scatter{.chunks = selected.chunks,
+                          .sparse = selected.sparse,
+                          .indices = selected.indices,
                           .values = arrays.sent,
                           .out = input.memory.data(),
                           .status = arrays.status});
   }
   GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
-  if (status.rejected != 0) return rejected_vector(stream, input, layout, seed);
+  if (status.rejected != 0) return diagnose_input(stream, input, layout, seed);
   return used;
 }
 
 // Lays out the blocks of a payload from their headers. Returns false if the headers are inconsistent with the
 // payload size, using the same rules as the host codec.
-bool place_as_told(const SparsePayload& format, const std::vector<Front>& fronts, std::size_t size,
+bool place_from_headers(const SparsePayload& format, const std::vector<BlockHeader>& block_headers, std::size_t size,
                    Selections* selections) {
   std::size_t at = kCodecHeaderSize;
-  for (std::size_t c = 0; c < fronts.size(); ++c) {
+  for (std::size_t c = 0; c < block_headers.size(); ++c) {
     SparseChunk& one = selections->sparse[c];  // `positions` initially holds the minimum size
-    const std::uint64_t positions = fronts[c].positions;
-    if (size - at < 16 || fronts[c].head != at) return false;
+    const std::uint64_t positions = block_headers[c].positions;
+    if (size - at < 16 || block_headers[c].head != at) return false;
     const std::size_t left = size - at - 16;
     if (one.form == kBytesForm ? positions < ceil_div(one.count, 256) : positions != one.positions)
       return false;
     if (positions > left || padded(positions, 8) > left) return false;
-    if (format.value_bytes(fronts[c].k) > left - padded(positions, 8)) return false;
+    if (format.value_bytes(block_headers[c].k) > left - padded(positions, 8)) return false;
     one.positions = positions;
     at = selections->place(format, c, at);
   }
@@ -356,33 +356,33 @@ bool place_as_told(const SparsePayload& format, const std::vector<Front>& fronts
 
 // Reads the payload and block headers of all payloads, and stores the device-side chunk table in `vector`.
 // Returns an empty list if any payload is invalid.
-Result<std::vector<Selections>> SparseCodec::read_fronts(DeviceStream& stream,
+Result<std::vector<Selections>> SparseCodec::read_block_headers(DeviceStream& stream,
                                                          std::span<const WeightedPayload> payloads,
                                                          const Layout& layout, const ChunkTable& chunks,
                                                          Chunks* vector,
                                                          std::vector<std::uint64_t>* seeds) const {
-  const std::size_t chunk_count = chunks.chunks().size(), most = capacity(layout);
+  const std::size_t chunk_count = chunks.chunks().size(), max_bytes = capacity(layout);
   for (const WeightedPayload& payload : payloads)
-    if (payload.encoded.size() < kCodecHeaderSize || payload.encoded.size() > most)
+    if (payload.encoded.size() < kCodecHeaderSize || payload.encoded.size() > max_bytes)
       return std::vector<Selections>();
   std::vector<CodecHeader> heads(payloads.size());
-  std::vector<std::vector<Front>> fronts(payloads.size(), std::vector<Front>(chunk_count));
+  std::vector<std::vector<BlockHeader>> block_headers(payloads.size(), std::vector<BlockHeader>(chunk_count));
   struct Arrays {
     Chunk* table;
-    Front* fronts;
+    BlockHeader* block_headers;
   };
   GOSSAMER_TRY_ASSIGN(
       const Arrays arrays, Scratch::arrays(stream, [&](Scratch& all) {
-        return Arrays{all.copy(chunks.chunks()), all.zeros<Front>(chunk_count * payloads.size())};
+        return Arrays{all.copy(chunks.chunks()), all.zeros<BlockHeader>(chunk_count * payloads.size())};
       }));
   *vector = on_device(chunks, arrays.table);
   for (std::size_t p = 0; p < payloads.size(); ++p) {
     const std::span<const std::byte> bytes = payloads[p].encoded;
     stream.download(bytes.data(), &heads[p], sizeof heads[p]);
     if (format_.drawn()) continue;
-    Front* const there = arrays.fronts + p * chunk_count;
-    stream.launch(ReadFronts{bytes.data(), bytes.size(), format_.values.how.code, *vector, there});
-    stream.download(there, fronts[p].data(), chunk_count * sizeof(Front));
+    BlockHeader* const device_ptr = arrays.block_headers + p * chunk_count;
+    stream.launch(ReadBlockHeaders{bytes.data(), bytes.size(), format_.values.quantizer.code, *vector, device_ptr});
+    stream.download(device_ptr, block_headers[p].data(), chunk_count * sizeof(BlockHeader));
   }
   GOSSAMER_TRY(stream.finish());
 
@@ -394,81 +394,81 @@ Result<std::vector<Selections>> SparseCodec::read_fronts(DeviceStream& stream,
     std::vector<std::uint64_t> keeps(chunk_count);
     for (std::size_t c = 0; c < chunk_count; ++c) {
       const std::size_t count = chunks.chunks()[c].count;
-      keeps[c] = format_.drawn() ? groups_of(format_.options.ratio, count).values() : fronts[p][c].k;
+      keeps[c] = format_.drawn() ? groups_of(format_.options.ratio, count).values() : block_headers[p][c].k;
       const bool top = format_.options.codec == CodecId::top_k;
-      if (!format_.drawn() && (top ? keeps[c] != kept(format_.options.ratio, count) : keeps[c] > count))
+      if (!format_.drawn() && (top ? keeps[c] != keep_count(format_.options.ratio, count) : keeps[c] > count))
         return std::vector<Selections>();
     }
     Selections& one = all.emplace_back(format_, chunks, keeps);
-    if (format_.drawn() ? one.place(format_) != size : !place_as_told(format_, fronts[p], size, &one))
+    if (format_.drawn() ? one.place(format_) != size : !place_from_headers(format_, block_headers[p], size, &one))
       return std::vector<Selections>();
     seeds->push_back(heads[p].seed);
   }
   return all;
 }
 
-Result<> SparseCodec::decode_payloads(Stream& any, std::span<const WeightedPayload> payloads,
+Result<> SparseCodec::decode_payloads(Stream& base_stream, std::span<const WeightedPayload> payloads,
                                       const Layout& layout, const DecodeInto& into) const {
-  DeviceStream& stream = stream_of(any);
+  DeviceStream& stream = stream_of(base_stream);
   const std::size_t n = layout.size();
   const ChunkTable chunks = format_.table(layout);
   Chunks vector;
   std::vector<std::uint64_t> seeds;
   GOSSAMER_TRY_ASSIGN(const std::vector<Selections> selections,
-                      read_fronts(stream, payloads, layout, chunks, &vector, &seeds));
-  if (selections.size() != payloads.size()) return rejected_payload(stream, payloads, layout);
+                      read_block_headers(stream, payloads, layout, chunks, &vector, &seeds));
+  if (selections.size() != payloads.size()) return diagnose_payloads(stream, payloads, layout);
 
   // Validate all payloads before modifying the output.
   struct Arrays {
     Status* status;
     float* q;  // dense expansion of one payload
-    std::vector<SelectionArrays> of;
+    std::vector<SelectionArrays> selected;
     Rows written, elements;
   };
   const auto make = [&](Scratch& all) {
     Arrays arrays{.status = all.zeros<Status>(1),
                   .q = all.take<float>(into.target == DecodeTo::difference ? n : 0),
-                  .of = {},
+                  .selected = {},
                   .written = take_rows(all, chunks.parts()),
                   .elements = take_rows(all, chunks.parts())};
     for (std::size_t p = 0; p < payloads.size(); ++p)
-      arrays.of.emplace_back(all, selections[p], drawings(chunks, seeds[p]));
+      arrays.selected.emplace_back(all, selections[p], random_k_params(chunks, seeds[p]));
     return arrays;
   };
   GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, make, 1));
   for (std::size_t p = 0; p < payloads.size(); ++p) {
     const std::byte* const bytes = payloads[p].encoded.data();
-    const SelectionArrays& of = arrays.of[p];
+    const SelectionArrays& selected = arrays.selected[p];
     if (format_.drawn()) {
-      stream.launch(Draw{.chunks = of.chunks,
-                         .sparse = of.sparse,
-                         .drawings = of.draws,
-                         .indices = of.indices,
+      stream.launch(Draw{.chunks = selected.chunks,
+                         .sparse = selected.sparse,
+                         .random_k_params = selected.draws,
+                         .indices = selected.indices,
                          .status = arrays.status});
     } else {
-      const Positions from{vector, of.sparse, of.table, bytes, arrays.status};
+      const Positions from{vector, selected.sparse, selected.table, bytes, arrays.status};
       stream.launch(CountPositions{from, {}, false, arrays.written.rows});
       stream.launch(SumGroups{arrays.written});
       stream.launch(CountPositions{from, arrays.written, true, arrays.elements.rows});
       stream.launch(SumGroups{arrays.elements});
       stream.launch(CheckPositions{from, arrays.elements, arrays.written});
-      stream.launch(ReadPositions{from, arrays.elements, arrays.written, of.indices});
+      stream.launch(ReadPositions{from, arrays.elements, arrays.written, selected.indices});
     }
-    stream.launch(CheckValues{of.chunks, format_.values.how.code, bytes, arrays.status});
+    stream.launch(CheckValues{selected.chunks, format_.values.quantizer.code, bytes, arrays.status});
   }
   GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
-  if (status.rejected != 0) return rejected_payload(stream, payloads, layout);
+  if (status.rejected != 0) return diagnose_payloads(stream, payloads, layout);
 
   if (into.target == DecodeTo::assign || into.target == DecodeTo::difference)
     stream.clear(into.out.data(), into.out.size_bytes());
   for (std::size_t p = 0; p < payloads.size(); ++p) {
-    const SelectionArrays& of = arrays.of[p];
+    const SelectionArrays& selected = arrays.selected[p];
     const float weight = payloads[p].weight;
-    stream.launch(decode_values(payloads[p].encoded.data(), of.chunks, of.values, arrays.status));
-    Scatter scatter{.chunks = of.chunks,
-                    .sparse = of.sparse,
-                    .indices = of.indices,
-                    .values = of.values,
+    stream.launch(decode_values(payloads[p].encoded.data(), selected.chunks, selected.values, arrays.status));
+    Scatter scatter{.chunks = selected.chunks,
+                    .sparse = selected.sparse,
+                    .indices = selected.indices,
+                    .values = selected.values,
                     .out = into.out.data(),
                     .status = arrays.status};
     switch (into.target) {

@@ -30,11 +30,11 @@ struct SparseChunk {
 // Returns the position of the first entry >= `key` in the sorted range indices[0, end). Searches only the
 // last `window` entries.
 GOSSAMER_HD inline std::uint64_t lower_bound(const std::uint64_t* indices, std::uint64_t end,
-                                             std::uint64_t reach, std::uint64_t least) {
-  std::uint64_t low = end > reach ? end - reach : 0, high = end;
+                                             std::uint64_t window, std::uint64_t key) {
+  std::uint64_t low = end > window ? end - window : 0, high = end;
   while (low < high) {
     const std::uint64_t middle = low + (high - low) / 2;
-    if (indices[middle] < least)
+    if (indices[middle] < key)
       low = middle + 1;
     else
       high = middle;
@@ -75,7 +75,7 @@ struct CountExtraZeros {
 };
 
 // Writes each chunk's block header: k and the size of the index data.
-struct WriteFronts {
+struct WriteBlockHeaders {
   Chunks chunks;  // the selections
   const SparseChunk* sparse = nullptr;
   std::byte* payload = nullptr;
@@ -117,7 +117,7 @@ struct WritePositions {
           // Atomics need an aligned word; the OR leaves its other bytes unchanged.
           std::byte* const byte = to + chosen[row.at + i] / 8;
           const auto off = static_cast<unsigned>(reinterpret_cast<std::uintptr_t>(byte) & 3u);
-          Warp::set_bits(reinterpret_cast<std::uint32_t*>(byte - off),
+          Warp::atomic_or(reinterpret_cast<std::uint32_t*>(byte - off),
                          1u << (8 * off + chosen[row.at + i] % 8));
         }
       });
@@ -134,7 +134,7 @@ struct WritePositions {
       warp.each([&](unsigned lane) {
         ends[lane] = bytes && first + lane < row.count && ends_255(chosen, row.at + first + lane, k) ? 1 : 0;
       });
-      auto more_before = warp.before([&](unsigned lane) { return ends[lane]; }, &more_here);
+      auto more_before = warp.exclusive_scan([&](unsigned lane) { return ends[lane]; }, &more_here);
       warp.each([&](unsigned lane) {
         const std::uint64_t j = row.at + first + lane;
         if (first + lane >= row.count) return;
@@ -159,7 +159,7 @@ struct WritePositions {
 };
 
 // Sampling parameters of random-k for one chunk.
-struct Drawing {
+struct RandomKParams {
   Strata strata;
   std::uint64_t group = 1;  // elements per group
   float factor = 1;         // multiplier for the values
@@ -170,7 +170,7 @@ struct Draw {
   Vector v;
   Chunks chunks;  // the selections
   const SparseChunk* sparse = nullptr;
-  const Drawing* drawings = nullptr;
+  const RandomKParams* random_k_params = nullptr;
   std::uint64_t* indices = nullptr;
   float* values = nullptr;
   Status* status = nullptr;
@@ -181,16 +181,16 @@ struct Draw {
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     const Row row = row_at(chunks, index);
     const SparseChunk& chunk = sparse[row.chunk];
-    const Drawing& drawing = drawings[row.chunk];
+    const RandomKParams& params = random_k_params[row.chunk];
     warp.each([&](unsigned lane) {
       GOSSAMER_UNROLL_BY(2)
       for (std::uint64_t i = lane; i < row.count; i += kLanes) {
-        const std::uint64_t j = (row.at + i) / drawing.group;
-        const std::uint64_t at = drawing.strata.index(j, drawing.strata.words(j / 4)[j % 4]) * drawing.group +
-                                 (row.at + i) % drawing.group;
+        const std::uint64_t j = (row.at + i) / params.group;
+        const std::uint64_t at = params.strata.index(j, params.strata.words(j / 4)[j % 4]) * params.group +
+                                 (row.at + i) % params.group;
         indices[row.first + i] = at;
         if (v.x == nullptr) continue;
-        const float value = at >= chunk.count ? 0.0f : v[chunk.first + at] * drawing.factor;
+        const float value = at >= chunk.count ? 0.0f : v[chunk.first + at] * params.factor;
         values[row.first + i] = value;
         if (magnitude_bits(value) >= kInfinityBits) status->rejected = 1;
       }
@@ -240,20 +240,20 @@ struct Scatter {
 // sum += weight * (x - local): the second step of the replica and difference targets.
 struct AddDistance {
   float* sum = nullptr;
-  const float* of = nullptr;
+  const float* x = nullptr;
   const float* local = nullptr;
   float weight = 1;
   std::uint64_t count = 0;
 
-  static constexpr std::uint64_t kOfWarp = 1024;
-  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(count, kOfWarp); }
+  static constexpr std::uint64_t kPerWarp = 1024;
+  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(count, kPerWarp); }
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     warp.each([&](unsigned lane) {
       GOSSAMER_UNROLL_BY(8)
-      for (std::uint64_t i = index * kOfWarp + lane; i < (index + 1) * kOfWarp && i < count; i += kLanes)
-        sum[i] += weight * (of[i] - local[i]);
+      for (std::uint64_t i = index * kPerWarp + lane; i < (index + 1) * kPerWarp && i < count; i += kLanes)
+        sum[i] += weight * (x[i] - local[i]);
     });
   }
 };

@@ -10,7 +10,7 @@ namespace {
 class TileCodec final : public DeviceCodec {
  public:
   TileCodec(const CompressionOptions& options, std::unique_ptr<Compressor> host)
-      : DeviceCodec(std::move(host)), format_(options), how_(format_.options.how) {}
+      : DeviceCodec(std::move(host)), format_(options), quantizer_(format_.options.quantizer) {}
 
  private:
   Result<std::size_t> encode_vector(Stream& stream, const EncodeInput& input, const Layout& layout,
@@ -34,12 +34,12 @@ class TileCodec final : public DeviceCodec {
                  const ChunkTable& chunks, bool values, Status* status) const;
 
   const TilePayload format_;
-  const Quantizer how_;
+  const Quantizer quantizer_;
 };
 
-Result<std::size_t> TileCodec::encode_vector(Stream& any, const EncodeInput& input, const Layout& layout,
+Result<std::size_t> TileCodec::encode_vector(Stream& base_stream, const EncodeInput& input, const Layout& layout,
                                              std::uint64_t seed, std::span<std::byte> encoded) const {
-  DeviceStream& stream = stream_of(any);
+  DeviceStream& stream = stream_of(base_stream);
   const ChunkTable chunks = format_.table(layout);
   const std::size_t size = format_.size_of(chunks);
   GOSSAMER_CHECK(encoded.size() >= size, "the output buffer is smaller than capacity()");
@@ -52,36 +52,36 @@ Result<std::size_t> TileCodec::encode_vector(Stream& any, const EncodeInput& inp
   }
 
   const std::vector<Chunk> table = placed(chunks);
-  const bool one_scale = format_.options.one_scale && has_scale(how_.code);
+  const bool one_scale = format_.options.one_scale && has_scale(quantizer_.code);
   const std::size_t measured = one_scale ? chunks.chunks().size() : 0;
   struct Arrays {
     Status* status;
     Chunk* table;
-    std::uint32_t* most;
+    std::uint32_t* max_bits;
     float* measures;
     double* sums;
     double* parts;
   };
-  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& all) {
-                        return Arrays{.status = all.zeros<Status>(1),
-                                      .table = all.copy(table),
-                                      .most = all.zeros<std::uint32_t>(measured),
-                                      .measures = all.take<float>(measured),
-                                      .sums = all.take<double>(measured),
-                                      .parts = all.take<double>(one_scale ? chunks.parts() : 0)};
+  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
+                        return Arrays{.status = scratch.zeros<Status>(1),
+                                      .table = scratch.copy(table),
+                                      .max_bits = scratch.zeros<std::uint32_t>(measured),
+                                      .measures = scratch.take<float>(measured),
+                                      .sums = scratch.take<double>(measured),
+                                      .parts = scratch.take<double>(one_scale ? chunks.parts() : 0)};
                       }));
-  EncodeWork work{.how = how_,
+  EncodeWork work{.quantizer = quantizer_,
                   .v = {input.source, input.x.data(), input.memory.data()},
                   .memory = input.memory.data(),
-                  .seen = input.seen.data(),
+                  .reconstructed = input.reconstructed.data(),
                   .payload = encoded.data(),
                   .chunks = on_device(chunks, arrays.table),
                   .padded = format_.has_header(),
                   .key = draw_key(seed),
                   .status = arrays.status};
   if (one_scale) {
-    const Terms terms = how_.code == Code::sign  ? Terms::magnitudes
-                        : how_.norm == Norm::two ? Terms::squares
+    const Terms terms = quantizer_.code == Code::sign  ? Terms::magnitudes
+                        : quantizer_.norm == Norm::two ? Terms::squares
                                                  : Terms::none;
     stream.launch(Sum{.terms = terms,
                       .source = input.source,
@@ -89,15 +89,15 @@ Result<std::size_t> TileCodec::encode_vector(Stream& any, const EncodeInput& inp
                       .y = input.memory.data(),
                       .chunks = work.chunks,
                       .parts = arrays.parts,
-                      .most = arrays.most});
+                      .max_bits = arrays.max_bits});
     if (terms != Terms::none) stream.launch(Fold{work.chunks, arrays.parts, arrays.sums});
     stream.launch(
-        Measure{how_, work.chunks, arrays.sums, arrays.most, arrays.measures, encoded.data(), arrays.status});
+        ChunkScale{quantizer_, work.chunks, arrays.sums, arrays.max_bits, arrays.measures, encoded.data(), arrays.status});
     work.measures = arrays.measures;
   }
   stream.launch(work);
   GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
-  if (status.rejected != 0) return rejected_vector(stream, input, layout, seed);
+  if (status.rejected != 0) return diagnose_input(stream, input, layout, seed);
   return size;
 }
 
@@ -110,7 +110,7 @@ Result<> TileCodec::check(DeviceStream& stream, const WeightedPayload& payload, 
   stream.launch(Check{.payload = payload.encoded.data(),
                       .expected = expected,
                       .has_header = format_.has_header(),
-                      .code = how_.code,
+                      .code = quantizer_.code,
                       .scales = format_.scales_of(chunks),
                       .values = values ? layout.size() : 0,
                       .values_at = format_.codes_at(chunks),
@@ -118,43 +118,43 @@ Result<> TileCodec::check(DeviceStream& stream, const WeightedPayload& payload, 
   return {};
 }
 
-Result<> TileCodec::decode_payloads(Stream& any, std::span<const WeightedPayload> payloads,
+Result<> TileCodec::decode_payloads(Stream& base_stream, std::span<const WeightedPayload> payloads,
                                     const Layout& layout, const DecodeInto& into) const {
-  DeviceStream& stream = stream_of(any);
+  DeviceStream& stream = stream_of(base_stream);
   const ChunkTable chunks = format_.table(layout);
   const std::vector<Chunk> table = placed(chunks);
   struct Arrays {
     Status* status;
     Chunk* table;
   };
-  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& all) {
-                        return Arrays{all.zeros<Status>(1), all.copy(table)};
+  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
+                        return Arrays{scratch.zeros<Status>(1), scratch.copy(table)};
                       }));
 
   // Unscaled payloads may contain NaN or infinity. If the output is overwritten anyway, check the result
   // instead, which saves a pass over the payloads.
-  const bool floats = !has_scale(how_.code);
-  const bool seen_after = floats && (into.target == DecodeTo::assign || into.target == DecodeTo::difference);
+  const bool floats = !has_scale(quantizer_.code);
+  const bool check_output = floats && (into.target == DecodeTo::assign || into.target == DecodeTo::difference);
   for (const WeightedPayload& payload : payloads)
-    GOSSAMER_TRY(check(stream, payload, layout, chunks, floats && !seen_after, arrays.status));
-  if (floats && !seen_after) {  // validate before modifying the output
+    GOSSAMER_TRY(check(stream, payload, layout, chunks, floats && !check_output, arrays.status));
+  if (floats && !check_output) {  // validate before modifying the output
     GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
-    if (status.rejected != 0 || status.not_a_number != 0) return rejected_payload(stream, payloads, layout);
+    if (status.rejected != 0 || status.non_finite != 0) return diagnose_payloads(stream, payloads, layout);
   }
 
-  const DecodeWork work{.how = how_,
+  const DecodeWork work{.quantizer = quantizer_,
                         .one_scale = format_.options.one_scale,
                         .chunks = on_device(chunks, arrays.table),
                         .status = arrays.status};
   launch_passes(stream, work, into, payloads, [&](std::size_t p) { return payloads[p].encoded.data(); });
   GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
-  if (status.rejected != 0 || status.bad_scale != 0) return rejected_payload(stream, payloads, layout);
-  if (seen_after && status.not_a_number != 0) {  // distinguish a non-finite payload from overflow of the sum
+  if (status.rejected != 0 || status.bad_scale != 0) return diagnose_payloads(stream, payloads, layout);
+  if (check_output && status.non_finite != 0) {  // distinguish a non-finite payload from overflow of the sum
     stream.clear(arrays.status, sizeof status);
     for (const WeightedPayload& payload : payloads)
       GOSSAMER_TRY(check(stream, payload, layout, chunks, true, arrays.status));
     GOSSAMER_TRY_ASSIGN(const Status of_payloads, status_of(stream, arrays.status));
-    if (of_payloads.not_a_number != 0) return rejected_payload(stream, payloads, layout);
+    if (of_payloads.non_finite != 0) return diagnose_payloads(stream, payloads, layout);
   }
   return {};
 }

@@ -29,7 +29,7 @@ struct Chunks {
 // Error flags shared by the kernels of one call. Zeroed before the first launch.
 struct Status {
   std::uint32_t rejected = 0;       // an element cannot be encoded, or a payload is invalid
-  std::uint32_t not_a_number = 0;  // a decoded value is NaN or infinite
+  std::uint32_t non_finite = 0;  // a decoded value is NaN or infinite
   std::uint64_t bad_scale = 0;  // bitwise NOT of the first invalid scale's index, or 0 if all are valid
 };
 
@@ -57,12 +57,12 @@ struct Vector {
 };
 
 // Returns the updated replica or residual, given that v was quantized to q.
-GOSSAMER_HD inline float remembered(EncodeOf source, float v, float memory, float q) {
+GOSSAMER_HD inline float updated_memory(EncodeOf source, float v, float memory, float q) {
   return source == EncodeOf::difference ? memory + q : v - q;
 }
 
-inline constexpr std::uint64_t kTilesOfWarp = 4;  // consecutive tiles
-inline constexpr unsigned kPayloadsOfPass = 16;   // maximum number of payloads summed per pass
+inline constexpr std::uint64_t kTilesPerWarp = 4;  // consecutive tiles
+inline constexpr unsigned kPayloadsPerPass = 16;   // maximum number of payloads summed per pass
 
 GOSSAMER_HD inline std::uint64_t ceil_div(std::uint64_t all, std::uint64_t each) {
   return (all + each - 1) / each;
@@ -71,7 +71,7 @@ GOSSAMER_HD inline std::uint64_t ceil_div(std::uint64_t all, std::uint64_t each)
 // Calls visit(chunk index, tile index within the chunk, remaining elements) for each tile of warp `index`.
 template <class Visit>
 GOSSAMER_HD void for_tiles_of_warp(const Chunks& chunks, std::uint64_t index, const Visit& visit) {
-  const std::uint64_t begin = index * kTilesOfWarp, end = smaller(begin + kTilesOfWarp, chunks.tiles);
+  const std::uint64_t begin = index * kTilesPerWarp, end = smaller(begin + kTilesPerWarp, chunks.tiles);
   std::uint32_t c = entry_at(chunks.table, chunks.count, begin, &Chunk::first_tile);
   for (std::uint64_t t = begin; t < end; ++t) {
     while (c + 1 < chunks.count && chunks.table[c + 1].first_tile <= t) ++c;
@@ -81,7 +81,7 @@ GOSSAMER_HD void for_tiles_of_warp(const Chunks& chunks, std::uint64_t index, co
 }
 
 // Returns the bit pattern of the largest magnitude. NaN compares greater than infinity.
-GOSSAMER_HD inline std::uint32_t largest_bits(const Eight& values) {
+GOSSAMER_HD inline std::uint32_t largest_bits(const Float8& values) {
   std::uint32_t largest = 0;
   GOSSAMER_UNROLL
   for (int i = 0; i < 8; ++i) largest = larger(largest, magnitude_bits(values.v[i]));
@@ -89,10 +89,10 @@ GOSSAMER_HD inline std::uint32_t largest_bits(const Eight& values) {
 }
 
 struct EncodeWork {
-  Quantizer how;
+  Quantizer quantizer;
   Vector v;                 // all pointers refer to element 0
   float* memory = nullptr;  // writable alias of v.memory
-  float* seen = nullptr;
+  float* reconstructed = nullptr;
   std::byte* payload = nullptr;
   Chunks chunks;
   const float* measures = nullptr;  // one per chunk, or null for per-tile scales
@@ -107,7 +107,7 @@ struct Encode {
 
   static constexpr std::size_t kBits = code_bits(kCode);
 
-  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(work.chunks.tiles, kTilesOfWarp); }
+  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(work.chunks.tiles, kTilesPerWarp); }
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
@@ -115,7 +115,7 @@ struct Encode {
     if (warp.ballot([&](unsigned) { return work.status->rejected != 0; }) != 0) return;
     for_tiles_of_warp(work.chunks, index, [&](std::uint32_t c, std::uint64_t tile, std::uint64_t left) {
       const Chunk& chunk = work.chunks.table[c];
-      Place at{.first = chunk.first + tile * kTile,
+      Location at{.first = chunk.first + tile * kTile,
                .count = static_cast<unsigned>(left < kTile ? left : kTile),
                .tile = tile,
                .number = chunk.number,
@@ -124,19 +124,19 @@ struct Encode {
                             ? nullptr
                             : work.payload + chunk.scales + 4 * tile,
                .measure = work.measures != nullptr ? work.measures[c] : 0.0f,
-               .how = work.how};
-      at.how.divisor = chunk.divisor;
+               .quantizer = work.quantizer};
+      at.quantizer.divisor = chunk.divisor;
       if (at.count < kTile)
-        short_tile(warp, at, left);
+        partial_tile(warp, at, left);
       else if constexpr (kBits == 1)
         one_bit_tile(warp, at);
       else
-        whole_tile(warp, at);
+        full_tile(warp, at);
     });
   }
 
  private:
-  struct Place {
+  struct Location {
     std::uint64_t first;
     unsigned count;
     std::uint64_t tile;
@@ -144,36 +144,36 @@ struct Encode {
     std::byte* codes;
     std::byte* scale;
     float measure;
-    Quantizer how;
+    Quantizer quantizer;
   };
 
   // Computes and stores the scale of a tile whose largest magnitude is `max_bits`. Returns false if the tile
   // cannot be encoded.
   template <class Warp>
-  GOSSAMER_HD bool scale(Warp& warp, const Place& at, std::uint32_t most, Scaling* by) const {
-    bool fits = most < rejected_bits(kCode);
+  GOSSAMER_HD bool scale(Warp& warp, const Location& at, std::uint32_t max_bits, Scaling* scaling) const {
+    bool fits = max_bits < rejected_bits(kCode);
     if (fits) {
       float measure = at.measure;
       if (at.scale != nullptr) {
-        measure = float_of(most);
+        measure = float_of(max_bits);
         if constexpr (kCode == Code::sign) measure = mean_magnitude(warp, at);
         if constexpr (is_stochastic(kCode))
-          if (at.how.norm == Norm::two) measure = two_norm(warp, at);
+          if (at.quantizer.norm == Norm::two) measure = two_norm(warp, at);
       }
-      *by = scaling_of(at.how, measure);
-      fits = valid_scale(kCode, by->scale);
+      *scaling = scaling_of(at.quantizer, measure);
+      fits = valid_scale(kCode, scaling->scale);
     }
     warp.once([&] {
       if (!fits)
         work.status->rejected = 1;
       else if (at.scale != nullptr)
-        store_any(by->scale, at.scale);
+        store_any(scaling->scale, at.scale);
     });
     return fits;
   }
 
   template <class Warp>
-  GOSSAMER_HD float mean_magnitude(Warp& warp, const Place& at) const {
+  GOSSAMER_HD float mean_magnitude(Warp& warp, const Location& at) const {
     const float sum = warp.sum([&](unsigned lane) {
       float total = 0;
       for (unsigned i = lane; i < at.count; i += kLanes)
@@ -184,7 +184,7 @@ struct Encode {
   }
 
   template <class Warp>
-  GOSSAMER_HD float two_norm(Warp& warp, const Place& at) const {
+  GOSSAMER_HD float two_norm(Warp& warp, const Location& at) const {
     const double sum = warp.sum([&](unsigned lane) {
       double total = 0;
       for (unsigned i = lane; i < at.count; i += kLanes) {
@@ -196,20 +196,20 @@ struct Encode {
     return static_cast<float>(sqrt(sum));
   }
 
-  GOSSAMER_HD std::uint32_t code_of(float v, const Scaling& by, std::uint32_t r16) const {
-    return by.scale == 0 && has_scale(kCode) ? 0u : encode_element(kCode, v, by, r16);
+  GOSSAMER_HD std::uint32_t code_of(float v, const Scaling& scaling, std::uint32_t r16) const {
+    return scaling.scale == 0 && has_scale(kCode) ? 0u : encode_element(kCode, v, scaling, r16);
   }
 
-  GOSSAMER_HD void remember(std::uint64_t i, float v, std::uint32_t code, float scale) const {
+  GOSSAMER_HD void update_memory(std::uint64_t i, float v, std::uint32_t code, float scale) const {
     if (work.v.source == EncodeOf::plain) return;
     const float q = decode_element(kCode, code, scale);
-    work.memory[i] = remembered(work.v.source, v, work.memory[i], q);
-    if (work.seen != nullptr) work.seen[i] = q;
+    work.memory[i] = updated_memory(work.v.source, v, work.memory[i], q);
+    if (work.reconstructed != nullptr) work.reconstructed[i] = q;
   }
 
   template <class Warp>
-  GOSSAMER_HD void whole_tile(Warp& warp, const Place& at) const {
-    typename Warp::template PerLane<Eight> values, memories;
+  GOSSAMER_HD void full_tile(Warp& warp, const Location& at) const {
+    typename Warp::template PerLane<Float8> values, memories;
     warp.each([&](unsigned lane) {
       values[lane] = load_eight(work.v.x + at.first, lane);
       if (work.v.source == EncodeOf::plain) return;
@@ -218,30 +218,30 @@ struct Encode {
       for (int i = 0; i < 8; ++i)
         values[lane].v[i] = source_of(work.v.source, values[lane].v, memories[lane].v, i);
     });
-    const std::uint32_t most = warp.max([&](unsigned lane) { return largest_bits(values[lane]); });
-    Scaling by;
-    if (!scale(warp, at, most, &by)) return;
+    const std::uint32_t max_bits = warp.max([&](unsigned lane) { return largest_bits(values[lane]); });
+    Scaling scaling;
+    if (!scale(warp, at, max_bits, &scaling)) return;
 
-    typename Warp::template PerLane<EightCodes> codes;
+    typename Warp::template PerLane<Code8> codes;
     warp.each([&](unsigned lane) {
       Philox4 random{};
-      if constexpr (draws_numbers(kCode))
+      if constexpr (uses_rng(kCode))
         random = CodecDraws(CodecDraws::Key{work.key})
                      .words(DrawUse::rounding, at.number, at.tile * kLanes + lane);
       GOSSAMER_UNROLL
       for (int i = 0; i < 4; ++i) {
-        codes[lane].v[i] = code_of(values[lane].v[i], by, random[i] & 0xffffu);
-        codes[lane].v[4 + i] = code_of(values[lane].v[4 + i], by, random[i] >> 16);
+        codes[lane].v[i] = code_of(values[lane].v[i], scaling, random[i] & 0xffffu);
+        codes[lane].v[4 + i] = code_of(values[lane].v[4 + i], scaling, random[i] >> 16);
       }
       if (work.v.source == EncodeOf::plain) return;
-      Eight decoded;
+      Float8 decoded;
       GOSSAMER_UNROLL
       for (int i = 0; i < 8; ++i) {
-        decoded.v[i] = decode_element(kCode, codes[lane].v[i], by.scale);
-        memories[lane].v[i] = remembered(work.v.source, values[lane].v[i], memories[lane].v[i], decoded.v[i]);
+        decoded.v[i] = decode_element(kCode, codes[lane].v[i], scaling.scale);
+        memories[lane].v[i] = updated_memory(work.v.source, values[lane].v[i], memories[lane].v[i], decoded.v[i]);
       }
       store_eight(memories[lane], work.memory + at.first, lane);
-      if (work.seen != nullptr) store_eight(decoded, work.seen + at.first, lane);
+      if (work.reconstructed != nullptr) store_eight(decoded, work.reconstructed + at.first, lane);
     });
     put(warp, codes, at.codes);
   }
@@ -270,7 +270,7 @@ struct Encode {
       });
       if constexpr (kBits == 2) {
         // Byte b holds elements b, 64 + b, 128 + b and 192 + b, which belong to lanes t and t + 16.
-        auto others = warp.exchange(words, 16);
+        auto others = warp.shuffle_xor(words, 16);
         warp.each([&](unsigned lane) {
           if (lane < 16) store_any(words[lane] | others[lane], tile + 4 * lane);
         });
@@ -280,22 +280,22 @@ struct Encode {
 
   // For 1-bit codes, lane l handles elements l, l + 32, ..., so each ballot yields one output word.
   template <class Warp>
-  GOSSAMER_HD void one_bit_tile(Warp& warp, const Place& at) const {
-    typename Warp::template PerLane<Eight> values;
+  GOSSAMER_HD void one_bit_tile(Warp& warp, const Location& at) const {
+    typename Warp::template PerLane<Float8> values;
     warp.each([&](unsigned lane) {
       GOSSAMER_UNROLL
       for (unsigned r = 0; r < 8; ++r) values[lane].v[r] = work.v[at.first + kLanes * r + lane];
     });
-    const std::uint32_t most = warp.max([&](unsigned lane) { return largest_bits(values[lane]); });
-    Scaling by;
-    if (!scale(warp, at, most, &by)) return;
+    const std::uint32_t max_bits = warp.max([&](unsigned lane) { return largest_bits(values[lane]); });
+    Scaling scaling;
+    if (!scale(warp, at, max_bits, &scaling)) return;
     GOSSAMER_UNROLL
     for (unsigned r = 0; r < 8; ++r) {
       const std::uint32_t word =
-          warp.ballot([&](unsigned lane) { return code_of(values[lane].v[r], by, 0) != 0; });
+          warp.ballot([&](unsigned lane) { return code_of(values[lane].v[r], scaling, 0) != 0; });
       warp.once([&] { store_any(word, at.codes + 4 * r); });
       warp.each([&](unsigned lane) {
-        remember(at.first + kLanes * r + lane, values[lane].v[r], word >> lane & 1u, by.scale);
+        update_memory(at.first + kLanes * r + lane, values[lane].v[r], word >> lane & 1u, scaling.scale);
       });
     }
   }
@@ -303,27 +303,27 @@ struct Encode {
   // Encodes the partial tile of `count` elements at the end of a chunk. Each byte is written by a single
   // lane.
   template <class Warp>
-  GOSSAMER_HD void short_tile(Warp& warp, const Place& at, std::uint64_t count) const {
-    const std::uint32_t most = warp.max([&](unsigned lane) {
+  GOSSAMER_HD void partial_tile(Warp& warp, const Location& at, std::uint64_t count) const {
+    const std::uint32_t max_bits = warp.max([&](unsigned lane) {
       std::uint32_t largest = 0;
       for (std::uint64_t i = lane; i < count; i += kLanes)
         largest = larger(largest, magnitude_bits(work.v[at.first + i]));
       return largest;
     });
-    Scaling by;
-    if (!scale(warp, at, most, &by)) return;
+    Scaling scaling;
+    if (!scale(warp, at, max_bits, &scaling)) return;
     const std::size_t stride = tile_stride(kCode, count);
     warp.each([&](unsigned lane) {
       const auto encode = [&](std::size_t i) {
         std::uint32_t r16 = 0;
-        if constexpr (draws_numbers(kCode)) {
+        if constexpr (uses_rng(kCode)) {
           const Philox4 words = CodecDraws(CodecDraws::Key{work.key})
                                     .words(DrawUse::rounding, at.number, at.tile * kLanes + i % 128 / 4);
           r16 = i < kTile / 2 ? words[i % 4] & 0xffffu : words[i % 4] >> 16;
         }
         const float v = work.v[at.first + i];
-        const std::uint32_t code = code_of(v, by, r16);
-        remember(at.first + i, v, code, by.scale);
+        const std::uint32_t code = code_of(v, scaling, r16);
+        update_memory(at.first + i, v, code, scaling.scale);
         return code;
       };
       if constexpr (kBits >= 8) {

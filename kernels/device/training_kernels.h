@@ -29,26 +29,26 @@ struct Each {
 // SGD update: d = g + decay x; v = momentum v + d; x -= lr v, or x -= lr (d + momentum v) with `nesterov`.
 // Without momentum, v is null and x -= lr d.
 struct SgdStep {
-  float rate = 0, decay = 0, momentum = 0;
+  float lr = 0, decay = 0, momentum = 0;
   bool nesterov = false;
   const float* g = nullptr;
   float* x = nullptr;
   float* v = nullptr;
 
   GOSSAMER_HD void operator()(std::uint64_t i) const {
-    float by = g[i] + decay * x[i];
+    float update = g[i] + decay * x[i];
     if (v != nullptr) {
-      v[i] = momentum * v[i] + by;
-      by = nesterov ? by + momentum * v[i] : v[i];
+      v[i] = momentum * v[i] + update;
+      update = nesterov ? update + momentum * v[i] : v[i];
     }
-    x[i] -= rate * by;
+    x[i] -= lr * update;
   }
 };
 
 // AdamW update. m and v are exponential moving averages of g and g^2.
 struct AdamwStep {
   float beta1 = 0, beta2 = 0, epsilon = 0;
-  float keep = 1, rate = 0, correct = 1;  // recomputed every step
+  float decay_factor = 1, lr = 0, bias_correction = 1;  // recomputed every step
   const float* g = nullptr;
   float* x = nullptr;
   float* m = nullptr;
@@ -57,7 +57,7 @@ struct AdamwStep {
   GOSSAMER_HD void operator()(std::uint64_t i) const {
     m[i] = beta1 * m[i] + (1 - beta1) * g[i];
     v[i] = beta2 * v[i] + (1 - beta2) * g[i] * g[i];
-    x[i] = keep * x[i] - rate * m[i] / (std::sqrt(v[i]) * correct + epsilon);
+    x[i] = decay_factor * x[i] - lr * m[i] / (std::sqrt(v[i]) * bias_correction + epsilon);
   }
 };
 
@@ -65,12 +65,12 @@ struct AdamwStep {
 struct AddBias {
   const float* bias = nullptr;
   std::uint64_t width = 1;
-  bool rectifies = false;
+  bool relu = false;
   float* y = nullptr;
 
   GOSSAMER_HD void operator()(std::uint64_t i) const {
     const float sum = y[i] + bias[i % width];
-    y[i] = rectifies && sum < 0 ? 0 : sum;
+    y[i] = relu && sum < 0 ? 0 : sum;
   }
 };
 
@@ -112,7 +112,7 @@ struct GatherRows {
 
 struct RowLoss {
   double loss = 0;
-  std::uint32_t right = 0;  // 1 if the predicted class equals the label
+  std::uint32_t correct = 0;  // 1 if the predicted class equals the label
 };
 
 // The following functions compute the loss of one row and write scale * d loss / d score to `grad`, which may
@@ -124,7 +124,7 @@ GOSSAMER_HD inline RowLoss softmax_row(std::size_t classes, const float* scores,
   std::size_t best = 0;
   for (std::size_t c = 1; c < classes; ++c)
     if (scores[c] > scores[best]) best = c;
-  const float top = scores[best], local = scores[label];
+  const float top = scores[best], label_score = scores[label];
   double sum = 0;
   for (std::size_t c = 0; c < classes; ++c) {
     const float e = std::exp(scores[c] - top);
@@ -136,7 +136,7 @@ GOSSAMER_HD inline RowLoss softmax_row(std::size_t classes, const float* scores,
     for (std::size_t c = 0; c < classes; ++c) grad[c] *= factor;
     grad[label] -= scale;
   }
-  return {std::log(sum) + static_cast<double>(top) - static_cast<double>(local),
+  return {std::log(sum) + static_cast<double>(top) - static_cast<double>(label_score),
           best == static_cast<std::size_t>(label)};
 }
 
@@ -150,15 +150,15 @@ GOSSAMER_HD inline RowLoss logistic_row(float score, std::int32_t label, float s
 
 // Half the squared error of one score.
 GOSSAMER_HD inline RowLoss squared_row(float score, float target, float scale, float* grad) {
-  const float off = score - target;
-  if (grad != nullptr) *grad = scale * off;
-  return {0.5 * static_cast<double>(off) * static_cast<double>(off), 0};
+  const float residual = score - target;
+  if (grad != nullptr) *grad = scale * residual;
+  return {0.5 * static_cast<double>(residual) * static_cast<double>(residual), 0};
 }
 
 enum class LossKind : std::uint8_t { softmax, logistic, squared };
 
 // Computes the loss and its gradient for each row of a batch.
-struct LoseRows {
+struct ComputeLoss {
   LossKind kind = LossKind::softmax;
   std::uint64_t rows = 0, outputs = 1;
   const float* scores = nullptr;

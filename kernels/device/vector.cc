@@ -13,7 +13,7 @@ using device::Terms;
 
 struct Total {
   double sum = 0;
-  std::uint32_t most = 0;  // bit pattern of the largest magnitude in x
+  std::uint32_t max_bits = 0;  // bit pattern of the largest magnitude in x
 };
 
 // Reduces a vector as a single chunk. launch(chunks, parts, max_bits) must write partial sums to `parts`, and
@@ -27,12 +27,12 @@ Result<Total> total_of(DeviceStream& stream, std::size_t size, const Launch& lau
     Total* result;
     double* parts;
   };
-  GOSSAMER_TRY_ASSIGN(const Arrays arrays, device::Scratch::arrays(stream, [&](device::Scratch& all) {
-                        return Arrays{all.copy(std::vector<Chunk>{{.count = size}}), all.zeros<Total>(1),
-                                      all.take<double>(parts)};
+  GOSSAMER_TRY_ASSIGN(const Arrays arrays, device::Scratch::arrays(stream, [&](device::Scratch& scratch) {
+                        return Arrays{scratch.copy(std::vector<Chunk>{{.count = size}}), scratch.zeros<Total>(1),
+                                      scratch.take<double>(parts)};
                       }));
   const device::Chunks chunks{arrays.table, 1, device::ceil_div(size, kTile), parts};
-  launch(chunks, arrays.parts, &arrays.result->most);
+  launch(chunks, arrays.parts, &arrays.result->max_bits);
   stream.launch(device::Fold{chunks, arrays.parts, &arrays.result->sum});
   Total result;
   stream.download(arrays.result, &result, sizeof result);
@@ -42,9 +42,9 @@ Result<Total> total_of(DeviceStream& stream, std::size_t size, const Launch& lau
 
 Result<Total> total(DeviceStream& stream, Terms terms, std::span<const float> x, std::span<const float> y) {
   GOSSAMER_CHECK(x.size() == y.size(), "vector sizes must match");
-  return total_of(stream, x.size(), [&](const device::Chunks& chunks, double* parts, std::uint32_t* most) {
+  return total_of(stream, x.size(), [&](const device::Chunks& chunks, double* parts, std::uint32_t* max_bits) {
     stream.launch(device::Sum{
-        .terms = terms, .x = x.data(), .y = y.data(), .chunks = chunks, .parts = parts, .most = most});
+        .terms = terms, .x = x.data(), .y = y.data(), .chunks = chunks, .parts = parts, .max_bits = max_bits});
   });
 }
 
@@ -141,12 +141,12 @@ void wrap_modulo(DeviceStream& stream, float period, std::span<const float> near
         {period, near.empty() ? nullptr : near.data(), x.data()}, x.size()});
 }
 
-void clip_by_rms(DeviceStream& stream, float keep, float correct, float most, std::span<float> square,
+void clip_by_rms(DeviceStream& stream, float beta, float bias_correction, float max_rms, std::span<float> square,
                    std::span<float> x) {
   GOSSAMER_CHECK(square.size() == x.size(), "vector sizes must match");
   if (!x.empty())
     stream.launch(
-        device::Each<device::ClipByRms>{{keep, correct, most, square.data(), x.data()}, x.size()});
+        device::Each<device::ClipByRms>{{beta, bias_correction, max_rms, square.data(), x.data()}, x.size()});
 }
 
 Result<double> dot(DeviceStream& stream, std::span<const float> x, std::span<const float> y) {
@@ -161,7 +161,7 @@ Result<double> squared_distance(DeviceStream& stream, std::span<const float> x, 
 
 Result<bool> all_finite(DeviceStream& stream, std::span<const float> x) {
   GOSSAMER_TRY_ASSIGN(const Total result, total(stream, Terms::none, x, x));
-  return result.most < kInfinityBits;
+  return result.max_bits < kInfinityBits;
 }
 
 }  // namespace gossamer

@@ -20,19 +20,19 @@ struct WeightedSum {
   const float* x[kTermsMax] = {};
   float weights[kTermsMax] = {};
 
-  static constexpr std::uint64_t kOfWarp = kTilesOfWarp * kTile;
+  static constexpr std::uint64_t kPerWarp = kTilesPerWarp * kTile;
 
-  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(count, kOfWarp); }
+  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(count, kPerWarp); }
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    const std::uint64_t begin = index * kOfWarp;
+    const std::uint64_t begin = index * kPerWarp;
     warp.each([&](unsigned lane) {
       std::uint64_t first = begin;
-      for (; first < begin + kOfWarp && first + kTile <= count; first += kTile) {
-        Eight total{};
+      for (; first < begin + kPerWarp && first + kTile <= count; first += kTile) {
+        Float8 total{};
         for (unsigned t = 0; t < terms; ++t) {
-          const Eight one = load_eight(x[t] + first, lane);
+          const Float8 one = load_eight(x[t] + first, lane);
           GOSSAMER_UNROLL
           for (int i = 0; i < 8; ++i) {
             const float term = weights[t] * one.v[i];
@@ -41,7 +41,7 @@ struct WeightedSum {
         }
         store_eight(total, out + first, lane);
       }
-      for (std::uint64_t i = first + lane; i < begin + kOfWarp && i < count; i += kLanes) {
+      for (std::uint64_t i = first + lane; i < begin + kPerWarp && i < count; i += kLanes) {
         float total = 0;
         for (unsigned t = 0; t < terms; ++t) {
           const float term = weights[t] * x[t][i];
@@ -54,16 +54,16 @@ struct WeightedSum {
 };
 
 // elementwise() calls body(i) for each element of warp `index`, in a kernel with elementwise_warps() warps.
-inline constexpr std::uint64_t kElementsOfWarp = 32 * kLanes;
+inline constexpr std::uint64_t kElementsPerWarp = 32 * kLanes;
 GOSSAMER_HD inline std::uint64_t elementwise_warps(std::uint64_t count) {
-  return ceil_div(count, kElementsOfWarp);
+  return ceil_div(count, kElementsPerWarp);
 }
-template <class Warp, class Done>
-GOSSAMER_HD void elementwise(Warp& warp, std::uint64_t index, std::uint64_t count, const Done& done) {
-  const std::uint64_t begin = index * kElementsOfWarp, end = smaller(begin + kElementsOfWarp, count);
+template <class Warp, class Body>
+GOSSAMER_HD void elementwise(Warp& warp, std::uint64_t index, std::uint64_t count, const Body& body) {
+  const std::uint64_t begin = index * kElementsPerWarp, end = smaller(begin + kElementsPerWarp, count);
   warp.each([&](unsigned lane) {
     GOSSAMER_UNROLL_BY(4)
-    for (std::uint64_t i = begin + lane; i < end; i += kLanes) done(i);
+    for (std::uint64_t i = begin + lane; i < end; i += kLanes) body(i);
   });
 }
 
@@ -136,24 +136,24 @@ struct WrapModulo {
 
 // square = (beta square) + ((1 - beta) x^2); x *= min(1, max_rms / sqrt(bias_correction square)).
 struct ClipByRms {
-  float keep = 0, correct = 1, most = 1;
+  float beta = 0, bias_correction = 1, max_rms = 1;
   float* square = nullptr;
   float* x = nullptr;
 
   GOSSAMER_HD void operator()(std::uint64_t i) const {
-    const float next = keep * square[i] + (1 - keep) * (x[i] * x[i]);
-    const float size = std::sqrt(next * correct);
+    const float next = beta * square[i] + (1 - beta) * (x[i] * x[i]);
+    const float size = std::sqrt(next * bias_correction);
     square[i] = next;
-    if (size > most) x[i] *= most / size;
+    if (size > max_rms) x[i] *= max_rms / size;
   }
 };
 
 // Processes block `index` (kSumChunk elements) and stores its sum of squares in parts[index], using the order
 // in kernels/reduce.h. load(i) reads element i; body(i, loaded) writes it and returns the value to square.
 // Each lane issues several loads before the first store to hide memory latency.
-template <class Warp, class Load, class Done>
+template <class Warp, class Load, class Body>
 GOSSAMER_HD void squares_of_part(Warp& warp, std::uint64_t index, std::uint64_t count, double* parts,
-                                 const Load& load, const Done& done) {
+                                 const Load& load, const Body& body) {
   constexpr int kAhead = 4;
   const std::uint64_t begin = index * kSumChunk, end = smaller(begin + kSumChunk, count);
   const double sum = warp.sum([&](unsigned lane) {
@@ -165,12 +165,12 @@ GOSSAMER_HD void squares_of_part(Warp& warp, std::uint64_t index, std::uint64_t 
       for (int a = 0; a < kAhead; ++a) loaded[a] = load(i + static_cast<unsigned>(a) * kLanes);
       GOSSAMER_UNROLL
       for (int a = 0; a < kAhead; ++a) {
-        const double v = done(i + static_cast<unsigned>(a) * kLanes, loaded[a]);
+        const double v = body(i + static_cast<unsigned>(a) * kLanes, loaded[a]);
         total += v * v;
       }
     }
     for (; i < end; i += kLanes) {
-      const double v = done(i, load(i));
+      const double v = body(i, load(i));
       total += v * v;
     }
     return total;
@@ -247,7 +247,7 @@ struct Sum {
   const float* y = nullptr;  // may be null if neither `terms` nor `source` needs it
   Chunks chunks;
   double* parts = nullptr;
-  std::uint32_t* most = nullptr;  // optional output per chunk; must be zero-initialized
+  std::uint32_t* max_bits = nullptr;  // optional output per chunk; must be zero-initialized
 
   GOSSAMER_HD std::uint64_t warps() const { return chunks.parts; }
 
@@ -257,20 +257,20 @@ struct Sum {
     typename Warp::template PerLane<std::uint32_t> largest;
     const double sum = warp.sum([&](unsigned lane) {
       double total = 0;
-      std::uint32_t most_of_lane = 0;
+      std::uint32_t lane_max = 0;
       GOSSAMER_UNROLL_BY(8)
       for (std::uint64_t i = row.first + lane; i < row.first + row.count; i += kLanes) {
         const float v = source_of(source, x, y, i);
-        most_of_lane = larger(most_of_lane, magnitude_bits(v));
+        lane_max = larger(lane_max, magnitude_bits(v));
         total += term(x[i], y == nullptr ? 0.0f : y[i], v);
       }
-      largest[lane] = most_of_lane;
+      largest[lane] = lane_max;
       return total;
     });
-    const std::uint32_t most_of_part = warp.max([&](unsigned lane) { return largest[lane]; });
+    const std::uint32_t block_max = warp.max([&](unsigned lane) { return largest[lane]; });
     warp.once([&] {
       parts[index] = sum;
-      if (most != nullptr) Warp::raise(most + row.chunk, most_of_part);
+      if (max_bits != nullptr) Warp::atomic_max(max_bits + row.chunk, block_max);
     });
   }
 
@@ -313,11 +313,11 @@ struct Fold {
 };
 
 // Computes the measure and scale of each chunk when its tiles share a single scale.
-struct Measure {
-  Quantizer how;
+struct ChunkScale {
+  Quantizer quantizer;
   Chunks chunks;
   const double* sums = nullptr;
-  const std::uint32_t* most = nullptr;
+  const std::uint32_t* max_bits = nullptr;
   float* measures = nullptr;
   std::byte* payload = nullptr;
   Status* status = nullptr;
@@ -328,18 +328,18 @@ struct Measure {
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     const Chunk& chunk = chunks.table[index];
     warp.once([&] {
-      float measure = float_of(most[index]);
-      if (most[index] < kTooLargeBits) {
-        if (how.code == Code::sign)
+      float measure = float_of(max_bits[index]);
+      if (max_bits[index] < kTooLargeBits) {
+        if (quantizer.code == Code::sign)
           measure = static_cast<float>(sums[index] / static_cast<double>(chunk.count));
-        else if (how.norm == Norm::two)
+        else if (quantizer.norm == Norm::two)
           measure = static_cast<float>(sqrt(sums[index]));
       }
-      Quantizer of_chunk = how;
+      Quantizer of_chunk = quantizer;
       of_chunk.divisor = chunk.divisor;
       const Scaling by = scaling_of(of_chunk, measure);
       measures[index] = measure;
-      if (!(most[index] < kTooLargeBits) || !valid_scale(how.code, by.scale))
+      if (!(max_bits[index] < kTooLargeBits) || !valid_scale(quantizer.code, by.scale))
         status->rejected = 1;
       else
         store_any(by.scale, payload + chunk.scales);

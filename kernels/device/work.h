@@ -18,27 +18,27 @@ namespace gossamer::device {
 using Work = std::variant<
     // Tiles and vectors.
     EncodeWork, DecodeWork, Check, WeightedSum, Mix, CopyAndSquare<float>, CopyAndSquare<double>, Sum, Fold,
-    Measure, AddDifference, Blend, Widen, Each<WrapModulo>, Each<ClipByRms>,
+    ChunkScale, AddDifference, Blend, Widen, Each<WrapModulo>, Each<ClipByRms>,
     // Top-k and threshold selection.
     Sample, SetThreshold, MakeBitmap, PrepareDigits, CountDigits, PickDigit, CountRows, WriteKept,
     // Writing sparse payloads.
-    SumGroups, CountExtraZeros, SumRows, WriteFronts, WritePositions, Draw, Scatter, AddDistance,
+    SumGroups, CountExtraZeros, SumRows, WriteBlockHeaders, WritePositions, Draw, Scatter, AddDistance,
     // Reading sparse payloads.
-    ReadFronts, CountPositions, CheckPositions, ReadPositions, CheckValues,
+    ReadBlockHeaders, CountPositions, CheckPositions, ReadPositions, CheckValues,
     // Low rank.
-    FirstGuess, Times, TransposedTimes, FoldBlocks, Gram, Whiten, Rotate, MoveBody, Expand,
+    InitFactors, MatMul, TransposedMatMul, FoldBlocks, Gram, Whiten, Rotate, CopyBody, Expand,
     // Training.
-    Each<SgdStep>, Each<AdamwStep>, Each<AddBias>, Each<ReluBackward>, GatherRows, LoseRows>;
+    Each<SgdStep>, Each<AdamwStep>, Each<AddBias>, Each<ReluBackward>, GatherRows, ComputeLoss>;
 
 // Calls run(kernel), where the kernel is the specialization for the work's Code, or else the work item
 // itself.
 template <class Run>
 void with_kernel(const EncodeWork& work, Run run) {
-  with_code(work.how.code, [&](auto code) { run(Encode<decltype(code)::value>{work}); });
+  with_code(work.quantizer.code, [&](auto code) { run(Encode<decltype(code)::value>{work}); });
 }
 template <class Run>
 void with_kernel(const DecodeWork& work, Run run) {
-  with_code(work.how.code, [&](auto code) { run(Decode<decltype(code)::value>{work}); });
+  with_code(work.quantizer.code, [&](auto code) { run(Decode<decltype(code)::value>{work}); });
 }
 template <class Kernel, class Run>
 void with_kernel(const Kernel& kernel, Run run) {

@@ -6,7 +6,7 @@
 #include "kernels/reduce.h"
 
 namespace gossamer::scalar {
-void times(const MatrixRows& m, FactorView right, std::size_t rank, FactorOut left) {
+void matmul(const MatrixRows& m, FactorView right, std::size_t rank, FactorOut left) {
   for (std::size_t row = 0; row < m.rows; ++row)
     for (std::size_t k = 0; k < rank; ++k) {
       float total = 0;
@@ -21,7 +21,7 @@ void times(const MatrixRows& m, FactorView right, std::size_t rank, FactorOut le
     }
 }
 
-void transposed_times(const MatrixRows& m, FactorView left, std::size_t rank, FactorOut right) {
+void transposed_matmul(const MatrixRows& m, FactorView left, std::size_t rank, FactorOut right) {
   for (std::size_t k = 0; k < rank; ++k) {
     float* const to = right.data + k * right.stride;
     std::fill_n(to, m.columns, 0.0f);

@@ -37,10 +37,10 @@ std::uint32_t get_code(Code code, const std::byte* tile, std::size_t stride, std
 }
 
 std::uint32_t largest(const float* x, const float* y, std::size_t count) {
-  std::uint32_t most = 0;
+  std::uint32_t max_bits = 0;
   for (std::size_t i = 0; i < count; ++i)
-    most = std::max(most, magnitude_bits(y == nullptr ? x[i] : x[i] - y[i]));
-  return most;
+    max_bits = std::max(max_bits, magnitude_bits(y == nullptr ? x[i] : x[i] - y[i]));
+  return max_bits;
 }
 
 // Sums |v| / 256 in 32 float32 lanes, followed by a tree reduction. Dividing first prevents overflow.
@@ -51,53 +51,53 @@ float mean_magnitude(const float* v, std::size_t count) {
   return count == kTile ? sum : sum * (256.0f / static_cast<float>(count));
 }
 
-float measure_of(const Quantizer& how, const float* v, std::size_t count) {
-  if (how.code == Code::sign) return mean_magnitude(v, count);
-  if (is_stochastic(how.code) && how.norm == Norm::two)
+float measure_of(const Quantizer& quantizer, const float* v, std::size_t count) {
+  if (quantizer.code == Code::sign) return mean_magnitude(v, count);
+  if (is_stochastic(quantizer.code) && quantizer.norm == Norm::two)
     return static_cast<float>(
         std::sqrt(fixed_order_sum(count, [v](std::size_t i) { return static_cast<double>(v[i]) * v[i]; })));
   return float_of(largest(v, nullptr, count));
 }
 
 bool encode_tile(const EncodeTiles& job, std::size_t first, std::size_t count, std::byte* codes) {
-  const Quantizer& how = job.how;
+  const Quantizer& quantizer = job.quantizer;
   const float* const x = job.x + first;
   float* const memory = job.memory == nullptr ? nullptr : job.memory + first;
   float v[kTile];
   for (std::size_t i = 0; i < count; ++i) v[i] = source_of(job.source, x, memory, i);
-  if (largest(v, nullptr, count) >= rejected_bits(how.code)) return false;
+  if (largest(v, nullptr, count) >= rejected_bits(quantizer.code)) return false;
 
   const std::uint64_t tile = first / kTile;
-  const Scaling by =
-      scaling_of(how, job.scales != nullptr && has_scale(how.code) ? measure_of(how, v, count) : job.measure);
-  if (!valid_scale(how.code, by.scale)) return false;  // the norm may be too large even if no element is
-  if (job.scales != nullptr && has_scale(how.code)) store(by.scale, job.scales + 4 * tile);
+  const Scaling scaling =
+      scaling_of(quantizer, job.scales != nullptr && has_scale(quantizer.code) ? measure_of(quantizer, v, count) : job.measure);
+  if (!valid_scale(quantizer.code, scaling.scale)) return false;  // the norm may be too large even if no element is
+  if (job.scales != nullptr && has_scale(quantizer.code)) store(scaling.scale, job.scales + 4 * tile);
 
-  const std::size_t stride = tile_stride(how.code, count);
+  const std::size_t stride = tile_stride(quantizer.code, count);
   std::memset(codes, 0, stride);
   std::uint16_t random[kDrawTile] = {};
-  if (draws_numbers(how.code))
+  if (uses_rng(quantizer.code))
     CodecDraws(CodecDraws::Key{job.key})
         .tile(DrawUse::rounding, job.chunk, job.first_tile + tile, count, random);
-  if (by.scale != 0 || !has_scale(how.code))
+  if (scaling.scale != 0 || !has_scale(quantizer.code))
     for (std::size_t i = 0; i < count; ++i)
-      put_code(how.code, codes, stride, i, encode_element(how.code, v[i], by, random[i]));
+      put_code(quantizer.code, codes, stride, i, encode_element(quantizer.code, v[i], scaling, random[i]));
   if (job.source == EncodeOf::plain) return true;
   for (std::size_t i = 0; i < count; ++i) {
-    const float q = decode_element(how.code, get_code(how.code, codes, stride, i), by.scale);
+    const float q = decode_element(quantizer.code, get_code(quantizer.code, codes, stride, i), scaling.scale);
     if (job.source == EncodeOf::difference) {
       memory[i] += q;
     } else {
       memory[i] = v[i] - q;
-      if (job.seen != nullptr) job.seen[first + i] = q;
+      if (job.reconstructed != nullptr) job.reconstructed[first + i] = q;
     }
   }
   return true;
 }
 
 std::uint32_t decode_tile(const DecodeTiles& job, std::size_t first, std::size_t count) {
-  std::uint32_t most = 0;
-  const Code code = job.how.code;
+  std::uint32_t max_bits = 0;
+  const Code code = job.quantizer.code;
   const std::size_t stride = tile_stride(code, count), at = first / kTile * tile_stride(code, kTile);
   const auto decoded = [&](const CodedTiles& from, std::size_t i) {
     const float scale =
@@ -117,10 +117,10 @@ std::uint32_t decode_tile(const DecodeTiles& job, std::size_t first, std::size_t
         sum += from.weight *
                (job.target == DecodeTo::difference ? decoded(from, i) - job.local[e] : decoded(from, i));
       job.out[e] = sum;
-      if (job.target != DecodeTo::add) most = std::max(most, magnitude_bits(sum));
+      if (job.target != DecodeTo::add) max_bits = std::max(max_bits, magnitude_bits(sum));
     }
   }
-  return most;
+  return max_bits;
 }
 
 }  // namespace scalar
@@ -130,23 +130,23 @@ namespace {
 bool encode(const EncodeTiles& job) {
   for (std::size_t first = 0; first < job.count; first += kTile)
     if (!scalar::encode_tile(job, first, std::min(kTile, job.count - first),
-                             job.codes + first / kTile * tile_stride(job.how.code, kTile)))
+                             job.codes + first / kTile * tile_stride(job.quantizer.code, kTile)))
       return false;
   return true;
 }
 
 std::uint32_t decode(const DecodeTiles& job) {
-  std::uint32_t most = 0;
+  std::uint32_t max_bits = 0;
   for (std::size_t first = 0; first < job.count; first += kTile)
-    most = std::max(most, scalar::decode_tile(job, first, std::min(kTile, job.count - first)));
-  return most;
+    max_bits = std::max(max_bits, scalar::decode_tile(job, first, std::min(kTile, job.count - first)));
+  return max_bits;
 }
 
 std::uint32_t largest_coded(Code code, const std::byte* codes, std::size_t count) {
-  std::uint32_t most = 0;
+  std::uint32_t max_bits = 0;
   for (std::size_t i = 0; i < count; ++i)
-    most = std::max(most, magnitude_bits(decode_element(code, scalar::get_code(code, codes, 0, i), 1.0f)));
-  return most;
+    max_bits = std::max(max_bits, magnitude_bits(decode_element(code, scalar::get_code(code, codes, 0, i), 1.0f)));
+  return max_bits;
 }
 
 double sum(SumOf terms, const float* x, const float* y, std::size_t count) {
@@ -192,11 +192,11 @@ void weighted_sum(std::span<const WeightedVector> terms, std::size_t first, floa
 }
 
 // Calls body(i) for each element and sums the squares of the results per block.
-template <class Move>
-void squares_of(std::size_t count, double* sums, Move move) {
+template <class Body>
+void squares_of(std::size_t count, double* sums, Body body) {
   for (std::size_t at = 0; at < count; at += kSumChunk)
     *sums++ = chunk_sum(std::min(kSumChunk, count - at), [&](std::size_t i) {
-      const double v = move(at + i);
+      const double v = body(at + i);
       return v * v;
     });
 }
@@ -220,12 +220,12 @@ void narrow(double a, const double* x, float* to, std::size_t count, bool, doubl
   squares_of(count, sums, [=](std::size_t i) { return to[i] = static_cast<float>(a * x[i]); });
 }
 
-std::size_t find(const float* x, const float* y, std::size_t count, std::uint32_t least,
+std::size_t find(const float* x, const float* y, std::size_t count, std::uint32_t min_bits,
                  std::uint32_t* indices, float* values) {
   std::size_t found = 0;
   for (std::size_t i = 0; i < count; ++i) {
     const float v = y == nullptr ? x[i] : x[i] - y[i];
-    if (magnitude_bits(v) < least) continue;
+    if (magnitude_bits(v) < min_bits) continue;
     indices[found] = static_cast<std::uint32_t>(i);
     values[found++] = v;
   }
@@ -249,8 +249,8 @@ const Kernels& scalar_kernels() {
                                       .copy_and_norm = copy_and_norm,
                                       .narrow = narrow,
                                       .find = find,
-                                      .times = scalar::times,
-                                      .transposed_times = scalar::transposed_times,
+                                      .matmul = scalar::matmul,
+                                      .transposed_matmul = scalar::transposed_matmul,
                                       .outer = scalar::outer};
   return kScalar;
 }

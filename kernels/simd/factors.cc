@@ -16,7 +16,7 @@ HWY_INLINE float element(const float* x, const float* y, std::size_t at) {
 
 // Multiplies rows [row, row + kRows) by columns [first, first + kColumns) of `right`.
 template <EncodeOf kSource, std::size_t kRows, std::size_t kColumns>
-HWY_INLINE void times_rows(const MatrixRows& m, std::size_t row, FactorView right, std::size_t first,
+HWY_INLINE void matmul_rows(const MatrixRows& m, std::size_t row, FactorView right, std::size_t first,
                            FactorOut left) {
   const float* x[kRows];
   const float* y[kRows];
@@ -66,29 +66,29 @@ HWY_INLINE void times_rows(const MatrixRows& m, std::size_t row, FactorView righ
 }
 
 template <EncodeOf kSource, std::size_t kRows>
-HWY_INLINE void times_all(const MatrixRows& m, std::size_t row, FactorView right, std::size_t rank,
+HWY_INLINE void matmul_all(const MatrixRows& m, std::size_t row, FactorView right, std::size_t rank,
                           FactorOut left) {
   std::size_t k = 0;
   if constexpr (kLanes >= 16)
-    for (; k + 4 <= rank; k += 4) times_rows<kSource, kRows, 4>(m, row, right, k, left);
-  for (; k + 2 <= rank; k += 2) times_rows<kSource, kRows, 2>(m, row, right, k, left);
-  if (k < rank) times_rows<kSource, kRows, 1>(m, row, right, k, left);
+    for (; k + 4 <= rank; k += 4) matmul_rows<kSource, kRows, 4>(m, row, right, k, left);
+  for (; k + 2 <= rank; k += 2) matmul_rows<kSource, kRows, 2>(m, row, right, k, left);
+  if (k < rank) matmul_rows<kSource, kRows, 1>(m, row, right, k, left);
 }
 
 // Processes two rows at a time if there are enough registers.
 template <EncodeOf kSource>
-void times_of(const MatrixRows& m, FactorView right, std::size_t rank, FactorOut left) {
+void matmul_impl(const MatrixRows& m, FactorView right, std::size_t rank, FactorOut left) {
   std::size_t row = 0;
   if constexpr (kLanes >= 16)
-    for (; row + 2 <= m.rows; row += 2) times_all<kSource, 2>(m, row, right, rank, left);
-  for (; row < m.rows; ++row) times_all<kSource, 1>(m, row, right, rank, left);
+    for (; row + 2 <= m.rows; row += 2) matmul_all<kSource, 2>(m, row, right, rank, left);
+  for (; row < m.rows; ++row) matmul_all<kSource, 1>(m, row, right, rank, left);
 }
 
-void times(const MatrixRows& m, FactorView right, std::size_t rank, FactorOut left) {
+void matmul(const MatrixRows& m, FactorView right, std::size_t rank, FactorOut left) {
   switch (m.source) {
-    case EncodeOf::plain: return times_of<EncodeOf::plain>(m, right, rank, left);
-    case EncodeOf::difference: return times_of<EncodeOf::difference>(m, right, rank, left);
-    case EncodeOf::feedback: return times_of<EncodeOf::feedback>(m, right, rank, left);
+    case EncodeOf::plain: return matmul_impl<EncodeOf::plain>(m, right, rank, left);
+    case EncodeOf::difference: return matmul_impl<EncodeOf::difference>(m, right, rank, left);
+    case EncodeOf::feedback: return matmul_impl<EncodeOf::feedback>(m, right, rank, left);
   }
 }
 
@@ -136,18 +136,18 @@ HWY_INLINE void add_all(const MatrixRows& m, std::size_t row, FactorView left, s
 }
 
 template <EncodeOf kSource>
-void transposed_of(const MatrixRows& m, FactorView left, std::size_t rank, FactorOut right) {
+void transposed_matmul_impl(const MatrixRows& m, FactorView left, std::size_t rank, FactorOut right) {
   for (std::size_t k = 0; k < rank; ++k) std::fill_n(right.data + k * right.stride, m.columns, 0.0f);
   std::size_t row = 0;
   for (; row + 4 <= m.rows; row += 4) add_all<kSource, 4>(m, row, left, rank, right);
   for (; row < m.rows; ++row) add_all<kSource, 1>(m, row, left, rank, right);
 }
 
-void transposed_times(const MatrixRows& m, FactorView left, std::size_t rank, FactorOut right) {
+void transposed_matmul(const MatrixRows& m, FactorView left, std::size_t rank, FactorOut right) {
   switch (m.source) {
-    case EncodeOf::plain: return transposed_of<EncodeOf::plain>(m, left, rank, right);
-    case EncodeOf::difference: return transposed_of<EncodeOf::difference>(m, left, rank, right);
-    case EncodeOf::feedback: return transposed_of<EncodeOf::feedback>(m, left, rank, right);
+    case EncodeOf::plain: return transposed_matmul_impl<EncodeOf::plain>(m, left, rank, right);
+    case EncodeOf::difference: return transposed_matmul_impl<EncodeOf::difference>(m, left, rank, right);
+    case EncodeOf::feedback: return transposed_matmul_impl<EncodeOf::feedback>(m, left, rank, right);
   }
 }
 

@@ -45,8 +45,8 @@ constexpr std::size_t kLine = 64 / sizeof(float);   // floats per cache line
 
 HWY_INLINE VF load(const float* from) { return hn::LoadU(F(), from); }
 HWY_INLINE void store(VF v, float* to) { hn::StoreU(v, F(), to); }
-HWY_INLINE void put(VF v, float* to, bool lines) {
-  if (lines)
+HWY_INLINE void put(VF v, float* to, bool non_temporal) {
+  if (non_temporal)
     hn::Stream(v, F(), to);
   else
     store(v, to);
@@ -82,7 +82,7 @@ HWY_INLINE float folded(VF (&parts)[kParts]) {
 // several inputs do not saturate memory bandwidth. Prefetches into L2, because the loop's own loads need the
 // few L1 fill buffers.
 template <std::size_t kCount>
-HWY_INLINE void fetch_ahead(const float* at) {
+HWY_INLINE void prefetch(const float* at) {
   constexpr std::uintptr_t kAhead = 1024, kLine = 64;
 #pragma GCC unroll 16
   for (std::uintptr_t line = 0; line < kCount * sizeof(float); line += kLine)
@@ -92,7 +92,7 @@ HWY_INLINE void fetch_ahead(const float* at) {
 
 // Returns whether to use non-temporal stores. `to` must be cache-line aligned, because a partial line would
 // have to be read first.
-inline bool whole_lines(bool streaming, const void* to) {
+inline bool use_non_temporal(bool streaming, const void* to) {
   return streaming && reinterpret_cast<std::uintptr_t>(to) % 64 == 0;
 }
 
@@ -116,8 +116,8 @@ Kernels target_kernels() {
           .copy_and_norm = copy_and_norm,
           .narrow = narrow,
           .find = find,
-          .times = times,
-          .transposed_times = transposed_times,
+          .matmul = matmul,
+          .transposed_matmul = transposed_matmul,
           .outer = outer};
 }
 

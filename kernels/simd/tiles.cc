@@ -185,11 +185,11 @@ HWY_INLINE VF decode_lanes(const std::byte* tile, std::size_t i, VF scale) {
 // ---- Tile statistics
 
 HWY_INLINE std::uint32_t largest_of(const float* v) {
-  VI most[4] = {hn::Zero(I()), hn::Zero(I()), hn::Zero(I()), hn::Zero(I())};
+  VI max_bits[4] = {hn::Zero(I()), hn::Zero(I()), hn::Zero(I()), hn::Zero(I())};
   for (std::size_t i = 0; i < kTile; i += 4 * kLanes)
     for (std::size_t j = 0; j < 4; ++j)
-      most[j] = hn::Max(most[j], ints(magnitudes(load(v + i + j * kLanes))));
-  const VI all = hn::Max(hn::Max(most[0], most[1]), hn::Max(most[2], most[3]));
+      max_bits[j] = hn::Max(max_bits[j], ints(magnitudes(load(v + i + j * kLanes))));
+  const VI all = hn::Max(hn::Max(max_bits[0], max_bits[1]), hn::Max(max_bits[2], max_bits[3]));
   return static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(I(), all)));
 }
 
@@ -272,7 +272,7 @@ HWY_INLINE void write_codes(Draws& draws, std::uint64_t tile, const float* v, co
     const VF factor = hn::Set(F(), by.factor);
     const VU scale = set(float_bits(by.scale));
     alignas(64) std::uint32_t words[kTile / 2];
-    if constexpr (draws_numbers(kCode)) {
+    if constexpr (uses_rng(kCode)) {
       draws.begin(tile);
       draws.words(words);
     }
@@ -284,7 +284,7 @@ HWY_INLINE void write_codes(Draws& draws, std::uint64_t tile, const float* v, co
         for (std::size_t j = 0; j < 2; ++j) {
           const float* const from = v + i + s * kQuarter + j * kLanes;
           const VU r =
-              draws_numbers(kCode) ? hn::Load(U(), words + i + s * kQuarter + j * kLanes) : hn::Zero(U());
+              uses_rng(kCode) ? hn::Load(U(), words + i + s * kQuarter + j * kLanes) : hn::Zero(U());
           c[s][j] = encode_lanes<kCode>(load(from), factor, scale, hn::And(r, set(0xffff)));
           c[2 + s][j] = encode_lanes<kCode>(load(from + kTile / 2), factor, scale, hn::ShiftRight<16>(r));
         }
@@ -322,40 +322,40 @@ template <Code kCode>
 bool encode_with(const EncodeTiles& job) {
   constexpr std::size_t kStride = tile_stride(kCode, kTile);
   const std::size_t full = job.count / kTile;
-  const bool own_scale = has_scale(kCode) && job.scales != nullptr;
-  Quantizer how = job.how;
-  how.code = kCode;  // enables constant folding
+  const bool per_tile_scale = has_scale(kCode) && job.scales != nullptr;
+  Quantizer quantizer = job.quantizer;
+  quantizer.code = kCode;  // enables constant folding
   Draws draws(job.key, job.chunk);
-  Scaling by = scaling_of(how, job.measure);
-  const bool streaming = kStride % 64 == 0 && whole_lines(job.streaming, job.codes);
-  alignas(64) float made[kTile];
-  alignas(64) std::byte aside[kStride];
+  Scaling by = scaling_of(quantizer, job.measure);
+  const bool streaming = kStride % 64 == 0 && use_non_temporal(job.streaming, job.codes);
+  alignas(64) float buffer[kTile];
+  alignas(64) std::byte temporary[kStride];
 
   for (std::size_t t = 0; t < full; ++t) {
     const float* v = job.x + t * kTile;
     float* const memory = job.memory == nullptr ? nullptr : job.memory + t * kTile;
     if (memory != nullptr)
-      fetch_ahead<kTile>(v);  // prefetching `memory` as well is slower
+      prefetch<kTile>(v);  // prefetching `memory` as well is slower
     if (job.source == EncodeOf::difference) {
-      for (std::size_t i = 0; i < kTile; i += kLanes) store(hn::Sub(load(v + i), load(memory + i)), made + i);
-      v = made;
+      for (std::size_t i = 0; i < kTile; i += kLanes) store(hn::Sub(load(v + i), load(memory + i)), buffer + i);
+      v = buffer;
     } else if (job.source == EncodeOf::feedback) {
-      for (std::size_t i = 0; i < kTile; i += kLanes) store(hn::Add(load(v + i), load(memory + i)), made + i);
-      v = made;
+      for (std::size_t i = 0; i < kTile; i += kLanes) store(hn::Add(load(v + i), load(memory + i)), buffer + i);
+      v = buffer;
     }
-    const std::uint32_t most = largest_of(v);
-    if (most >= rejected_bits(kCode)) return false;
-    if (own_scale) {
-      float measure = float_of(most);
+    const std::uint32_t max_bits = largest_of(v);
+    if (max_bits >= rejected_bits(kCode)) return false;
+    if (per_tile_scale) {
+      float measure = float_of(max_bits);
       if constexpr (kCode == Code::sign) measure = mean_magnitude(v);
       if constexpr (is_stochastic(kCode))
-        if (job.how.norm == Norm::two)
+        if (job.quantizer.norm == Norm::two)
           measure = static_cast<float>(std::sqrt(sum_of<SumOf::products>(v, v, kTile)));
-      by = scaling_of(how, measure);
+      by = scaling_of(quantizer, measure);
       if (!valid_scale(kCode, by.scale)) return false;
       gossamer::store(by.scale, job.scales + 4 * t);
     }
-    std::byte* const codes = streaming ? aside : job.codes + t * kStride;
+    std::byte* const codes = streaming ? temporary : job.codes + t * kStride;
     if (has_scale(kCode) && by.scale == 0)
       std::memset(codes, 0, kStride);
     else
@@ -366,15 +366,15 @@ bool encode_with(const EncodeTiles& job) {
         for (std::size_t i = 0; i < kTile; i += kLanes)
           store(hn::Add(load(memory + i), decode_lanes<kCode>(codes, i, scale)), memory + i);
       } else {
-        float* const seen = job.seen == nullptr ? nullptr : job.seen + t * kTile;
+        float* const reconstructed = job.reconstructed == nullptr ? nullptr : job.reconstructed + t * kTile;
         for (std::size_t i = 0; i < kTile; i += kLanes) {
           const VF q = decode_lanes<kCode>(codes, i, scale);
           store(hn::Sub(load(v + i), q), memory + i);
-          if (seen != nullptr) store(q, seen + i);
+          if (reconstructed != nullptr) store(q, reconstructed + i);
         }
       }
     }
-    if (streaming) stream_lines(aside, job.codes + t * kStride, kStride);
+    if (streaming) stream_lines(temporary, job.codes + t * kStride, kStride);
   }
   if (streaming) hwy::FlushStream();
   if (full * kTile == job.count) return true;
@@ -384,13 +384,13 @@ bool encode_with(const EncodeTiles& job) {
 // Accumulates several payloads into one tile, kGroup vectors at a time to amortize the loads of weights and
 // scales.
 template <Code kCode, DecodeTo kTarget>
-HWY_INLINE VI add_tile(const DecodeTiles& job, std::size_t t, bool streaming, VI most) {
+HWY_INLINE VI add_tile(const DecodeTiles& job, std::size_t t, bool streaming, VI max_bits) {
   constexpr std::size_t kGroup = 4, kStride = tile_stride(kCode, kTile);
   constexpr bool kPrefetches = !has_scale(kCode);  // unscaled formats are memory-bound
   float* const out = job.out + t * kTile;
   for (std::size_t i = 0; i < kTile; i += kGroup * kLanes) {
     if constexpr (kPrefetches && kTarget == DecodeTo::difference)
-      fetch_ahead<kGroup * kLanes>(job.local + t * kTile + i);
+      prefetch<kGroup * kLanes>(job.local + t * kTile + i);
     VF sum[kGroup], local[kGroup];
     for (std::size_t g = 0; g < kGroup; ++g) {
       sum[g] = kTarget == DecodeTo::add ? load(out + i + g * kLanes) : hn::Zero(F());
@@ -402,7 +402,7 @@ HWY_INLINE VI add_tile(const DecodeTiles& job, std::size_t t, bool streaming, VI
         scale = hn::Set(F(), gossamer::load<float>(from.scales + (from.one_scale ? 0 : 4 * t)));
       const VF weight = hn::Set(F(), from.weight);
       if constexpr (kPrefetches)
-        fetch_ahead<kGroup * kLanes * code_bits(kCode) / 32>(
+        prefetch<kGroup * kLanes * code_bits(kCode) / 32>(
             reinterpret_cast<const float*>(from.codes + t * kStride + i * code_bits(kCode) / 8));
       for (std::size_t g = 0; g < kGroup; ++g) {
         VF q = decode_lanes<kCode>(from.codes + t * kStride, i + g * kLanes, scale);
@@ -412,10 +412,10 @@ HWY_INLINE VI add_tile(const DecodeTiles& job, std::size_t t, bool streaming, VI
     }
     for (std::size_t g = 0; g < kGroup; ++g) {
       put(sum[g], out + i + g * kLanes, streaming);
-      if constexpr (kTarget != DecodeTo::add) most = hn::Max(most, ints(magnitudes(sum[g])));
+      if constexpr (kTarget != DecodeTo::add) max_bits = hn::Max(max_bits, ints(magnitudes(sum[g])));
     }
   }
-  return most;
+  return max_bits;
 }
 
 template <Code kCode>
@@ -453,27 +453,27 @@ HWY_INLINE void widen_tile(const DecodeTiles& job, std::size_t t) {
 
 template <Code kCode>
 std::uint32_t decode_with(const DecodeTiles& job) {
-  VI most = hn::Zero(I());
+  VI max_bits = hn::Zero(I());
   const std::size_t full = job.count / kTile;
-  const bool streaming = whole_lines(job.streaming, job.out);
+  const bool streaming = use_non_temporal(job.streaming, job.out);
   for (std::size_t t = 0; t < full; ++t) switch (job.target) {
-      case DecodeTo::add: add_tile<kCode, DecodeTo::add>(job, t, false, most); break;
-      case DecodeTo::assign: most = add_tile<kCode, DecodeTo::assign>(job, t, streaming, most); break;
-      case DecodeTo::difference: most = add_tile<kCode, DecodeTo::difference>(job, t, streaming, most); break;
+      case DecodeTo::add: add_tile<kCode, DecodeTo::add>(job, t, false, max_bits); break;
+      case DecodeTo::assign: max_bits = add_tile<kCode, DecodeTo::assign>(job, t, streaming, max_bits); break;
+      case DecodeTo::difference: max_bits = add_tile<kCode, DecodeTo::difference>(job, t, streaming, max_bits); break;
       case DecodeTo::replica: follow_tile<kCode>(job, t); break;
       case DecodeTo::wide: widen_tile<kCode>(job, t); break;
     }
   if (streaming) hwy::FlushStream();
-  const auto found = static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(I(), most)));
+  const auto found = static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(I(), max_bits)));
   return full * kTile == job.count
              ? found
              : std::max(found, scalar::decode_tile(job, full * kTile, job.count - full * kTile));
 }
 
 bool encode(const EncodeTiles& job) {
-  return with_code(job.how.code, [&](auto code) { return encode_with<decltype(code)::value>(job); });
+  return with_code(job.quantizer.code, [&](auto code) { return encode_with<decltype(code)::value>(job); });
 }
 
 std::uint32_t decode(const DecodeTiles& job) {
-  return with_code(job.how.code, [&](auto code) { return decode_with<decltype(code)::value>(job); });
+  return with_code(job.quantizer.code, [&](auto code) { return decode_with<decltype(code)::value>(job); });
 }

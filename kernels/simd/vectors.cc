@@ -8,13 +8,13 @@ HWY_INLINE std::size_t before_line(const float* to, std::size_t count) {
 }
 
 // Calls lanes(i) for each full SIMD vector and scalar_op(i) for each remaining element.
-template <class Lanes, class One>
-HWY_INLINE void over(std::size_t begin, std::size_t count, const Lanes& lanes, const One& one) {
+template <class Lanes, class ScalarOp>
+HWY_INLINE void over(std::size_t begin, std::size_t count, const Lanes& lanes, const ScalarOp& scalar_op) {
   std::size_t i = begin;
   for (; i + 4 * kLanes <= count; i += 4 * kLanes)
     for (std::size_t j = 0; j < 4; ++j) lanes(i + j * kLanes);
   for (; i + kLanes <= count; i += kLanes) lanes(i);
-  for (; i < count; ++i) one(i);
+  for (; i < count; ++i) scalar_op(i);
 }
 
 void copy(const float* from, float* to, std::size_t count, bool streaming) {
@@ -59,7 +59,7 @@ HWY_INLINE void sum_terms(std::span<const WeightedVector> terms, const VF* weigh
   for (std::size_t t = 0; t < count; ++t) {
     const VF weight = kTerms == 0 ? hn::Set(F(), terms[t].weight) : weights[t];
     const float* const from = (kTerms == 0 ? terms[t].x.data() : x[t]) + i;
-    fetch_ahead<4 * kLanes>(from);
+    prefetch<4 * kLanes>(from);
     for (std::size_t j = 0; j < 4; ++j) {
       const VF term = hn::Mul(weight, load(from + j * kLanes));
       sum[j] = t == 0 ? term : hn::Add(sum[j], term);
@@ -72,7 +72,7 @@ HWY_INLINE void sum_terms(std::span<const WeightedVector> terms, const VF* weigh
 template <std::size_t kTerms>
 void sum_of_terms(std::span<const WeightedVector> terms, std::size_t first, float* out, std::size_t count,
                   bool streaming) {
-  const auto one = [=](std::size_t i) {
+  const auto scalar_op = [=](std::size_t i) {
     float total = 0;
     for (std::size_t t = 0; t < terms.size(); ++t) {
       const float term = terms[t].weight * terms[t].x[first + i];
@@ -87,16 +87,16 @@ void sum_of_terms(std::span<const WeightedVector> terms, std::size_t first, floa
     x[t] = terms[t].x.data() + first;
   }
   std::size_t i = 0;
-  const bool lines = streaming && reinterpret_cast<std::uintptr_t>(out) % sizeof(float) == 0;
-  if (lines)
-    for (const std::size_t head = before_line(out, count); i < head; ++i) one(i);
+  const bool non_temporal = streaming && reinterpret_cast<std::uintptr_t>(out) % sizeof(float) == 0;
+  if (non_temporal)
+    for (const std::size_t head = before_line(out, count); i < head; ++i) scalar_op(i);
   for (; i + 4 * kLanes <= count; i += 4 * kLanes) {
     VF sum[4];
     sum_terms<kTerms>(terms, weights, x, kTerms == 0 ? first + i : i, sum);
-    for (std::size_t j = 0; j < 4; ++j) put(sum[j], out + i + j * kLanes, lines);
+    for (std::size_t j = 0; j < 4; ++j) put(sum[j], out + i + j * kLanes, non_temporal);
   }
-  for (; i < count; ++i) one(i);
-  if (lines) hwy::FlushStream();
+  for (; i < count; ++i) scalar_op(i);
+  if (non_temporal) hwy::FlushStream();
 }
 
 void weighted_sum(std::span<const WeightedVector> terms, std::size_t first, float* out, std::size_t count,
@@ -119,8 +119,8 @@ void weighted_sum(std::span<const WeightedVector> terms, std::size_t first, floa
 constexpr std::size_t kSummedVectors = 4, kSummed = kSummedVectors * kLanes;
 static_assert(kSummed % kSumLanes == 0);
 
-template <class Lanes, class One>
-HWY_INLINE double squares_of(std::size_t count, const Lanes& lanes, const One& one) {
+template <class Lanes, class ScalarOp>
+HWY_INLINE double squares_of(std::size_t count, const Lanes& lanes, const ScalarOp& scalar_op) {
   const D d;
   const hn::Half<F> half;
   hn::Vec<D> sum[2 * kParts];
@@ -140,7 +140,7 @@ HWY_INLINE double squares_of(std::size_t count, const Lanes& lanes, const One& o
   alignas(64) double all[kSumLanes];
   for (std::size_t k = 0; k < 2 * kParts; ++k) hn::Store(sum[k], d, all + k * kLanes / 2);
   for (std::size_t l = 0; i + l < count; ++l) {
-    const double v = one(i + l);
+    const double v = scalar_op(i + l);
     all[l % kSumLanes] += v * v;
   }
   return fold_lanes(all);
@@ -154,7 +154,7 @@ HWY_INLINE void sums_of_chunks(std::size_t count, double* sums, const OfChunk& c
 
 template <std::size_t kOthers>
 void mix_of(std::span<const WeightedVector> others, std::size_t first, const float* x, float* out,
-            std::size_t count, bool lines, double* sums) {
+            std::size_t count, bool non_temporal, double* sums) {
   const std::size_t n = kOthers == 0 ? others.size() : kOthers;
   VF weights[kOthers + 1];
   const float* from[kOthers + 1] = {};
@@ -163,7 +163,7 @@ void mix_of(std::span<const WeightedVector> others, std::size_t first, const flo
     from[t] = others[t].x.data() + first;
   }
   const auto lanes = [=](std::size_t i, VF(&move)[kSummedVectors]) HWY_ATTR {
-    fetch_ahead<kSummed>(x + i);
+    prefetch<kSummed>(x + i);
     VF local[kSummedVectors];
     for (std::size_t v = 0; v < kSummedVectors; ++v) {
       local[v] = load(x + i + v * kLanes);
@@ -172,14 +172,14 @@ void mix_of(std::span<const WeightedVector> others, std::size_t first, const flo
     for (std::size_t t = 0; t < n; ++t) {
       const VF weight = kOthers == 0 ? hn::Set(F(), others[t].weight) : weights[t];
       const float* const other = (kOthers == 0 ? others[t].x.data() + first : from[t]) + i;
-      fetch_ahead<kSummed>(other);
+      prefetch<kSummed>(other);
       for (std::size_t v = 0; v < kSummedVectors; ++v)
         move[v] = hn::Add(move[v], hn::Mul(weight, hn::Sub(load(other + v * kLanes), local[v])));
     }
     for (std::size_t v = 0; v < kSummedVectors; ++v)
-      put(hn::Add(local[v], move[v]), out + i + v * kLanes, lines);
+      put(hn::Add(local[v], move[v]), out + i + v * kLanes, non_temporal);
   };
-  const auto one = [=](std::size_t i) {
+  const auto scalar_op = [=](std::size_t i) {
     const float local = x[i];
     float move = 0;
     for (const WeightedVector& other : others) move += other.weight * (other.x[first + i] - local);
@@ -189,40 +189,40 @@ void mix_of(std::span<const WeightedVector> others, std::size_t first, const flo
   sums_of_chunks(count, sums, [&](std::size_t at, std::size_t size) HWY_ATTR {
     return squares_of(
         size, [=](std::size_t i, VF(&move)[kSummedVectors]) HWY_ATTR { lanes(at + i, move); },
-        [=](std::size_t i) { return one(at + i); });
+        [=](std::size_t i) { return scalar_op(at + i); });
   });
-  if (lines) hwy::FlushStream();
+  if (non_temporal) hwy::FlushStream();
 }
 
 void mix(std::span<const WeightedVector> others, std::size_t first, const float* x, float* out,
          std::size_t count, bool streaming, double* sums) {
-  const bool lines = whole_lines(streaming, out);
+  const bool non_temporal = use_non_temporal(streaming, out);
   switch (others.size()) {
-    case 1: return mix_of<1>(others, first, x, out, count, lines, sums);
-    case 2: return mix_of<2>(others, first, x, out, count, lines, sums);
-    case 3: return mix_of<3>(others, first, x, out, count, lines, sums);
-    default: return mix_of<0>(others, first, x, out, count, lines, sums);
+    case 1: return mix_of<1>(others, first, x, out, count, non_temporal, sums);
+    case 2: return mix_of<2>(others, first, x, out, count, non_temporal, sums);
+    case 3: return mix_of<3>(others, first, x, out, count, non_temporal, sums);
+    default: return mix_of<0>(others, first, x, out, count, non_temporal, sums);
   }
 }
 
 void copy_and_norm(const float* from, float* to, std::size_t count, bool streaming, double* sums) {
-  const bool lines = whole_lines(streaming, to);
+  const bool non_temporal = use_non_temporal(streaming, to);
   sums_of_chunks(count, sums, [=](std::size_t at, std::size_t size) HWY_ATTR {
     return squares_of(
         size,
         [=](std::size_t i, VF(&v)[kSummedVectors]) HWY_ATTR {
           for (std::size_t k = 0; k < kSummedVectors; ++k) {
             v[k] = load(from + at + i + k * kLanes);
-            put(v[k], to + at + i + k * kLanes, lines);
+            put(v[k], to + at + i + k * kLanes, non_temporal);
           }
         },
         [=](std::size_t i) { return to[at + i] = from[at + i]; });
   });
-  if (lines) hwy::FlushStream();
+  if (non_temporal) hwy::FlushStream();
 }
 
 void narrow(double a, const double* x, float* to, std::size_t count, bool streaming, double* sums) {
-  const bool lines = whole_lines(streaming, to);
+  const bool non_temporal = use_non_temporal(streaming, to);
   const D d;
   const hn::Half<F> half;
   const auto by = hn::Set(d, a);
@@ -230,31 +230,31 @@ void narrow(double a, const double* x, float* to, std::size_t count, bool stream
     return squares_of(
         size,
         [=](std::size_t i, VF(&v)[kSummedVectors]) HWY_ATTR {
-          fetch_ahead<2 * kSummed>(reinterpret_cast<const float*>(x + at + i));
+          prefetch<2 * kSummed>(reinterpret_cast<const float*>(x + at + i));
           for (std::size_t k = 0; k < kSummedVectors; ++k) {
             const double* const from = x + at + i + k * kLanes;
             const auto lower = hn::DemoteTo(half, hn::Mul(by, hn::LoadU(d, from)));
             const auto upper = hn::DemoteTo(half, hn::Mul(by, hn::LoadU(d, from + kLanes / 2)));
             v[k] = hn::Combine(F(), upper, lower);
-            put(v[k], to + at + i + k * kLanes, lines);
+            put(v[k], to + at + i + k * kLanes, non_temporal);
           }
         },
         [=](std::size_t i) { return to[at + i] = static_cast<float>(a * x[at + i]); });
   });
-  if (lines) hwy::FlushStream();
+  if (non_temporal) hwy::FlushStream();
 }
 
 std::uint32_t largest(const float* x, const float* y, std::size_t count) {
-  VI most[4] = {hn::Zero(I()), hn::Zero(I()), hn::Zero(I()), hn::Zero(I())};
+  VI max_bits[4] = {hn::Zero(I()), hn::Zero(I()), hn::Zero(I()), hn::Zero(I())};
   std::size_t i = 0;
   const auto at = [=](std::size_t k)
                       HWY_ATTR { return y == nullptr ? load(x + k) : hn::Sub(load(x + k), load(y + k)); };
   for (; i + 4 * kLanes <= count; i += 4 * kLanes) {
-    fetch_ahead<4 * kLanes>(x + i);
-    if (y != nullptr) fetch_ahead<4 * kLanes>(y + i);
-    for (std::size_t j = 0; j < 4; ++j) most[j] = hn::Max(most[j], ints(magnitudes(at(i + j * kLanes))));
+    prefetch<4 * kLanes>(x + i);
+    if (y != nullptr) prefetch<4 * kLanes>(y + i);
+    for (std::size_t j = 0; j < 4; ++j) max_bits[j] = hn::Max(max_bits[j], ints(magnitudes(at(i + j * kLanes))));
   }
-  const VI all = hn::Max(hn::Max(most[0], most[1]), hn::Max(most[2], most[3]));
+  const VI all = hn::Max(hn::Max(max_bits[0], max_bits[1]), hn::Max(max_bits[2], max_bits[3]));
   auto found = static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(I(), all)));
   for (; i < count; ++i) found = std::max(found, magnitude_bits(y == nullptr ? x[i] : x[i] - y[i]));
   return found;
@@ -264,18 +264,18 @@ std::uint32_t largest_bf16(const std::byte* codes, std::size_t count) {
   const hn::Repartition<std::uint16_t, F> d16;
   constexpr std::size_t kHalves = 2 * kLanes;
   const auto magnitude = hn::Set(d16, std::uint16_t{0x7fff});
-  auto most = hn::Zero(d16), more = hn::Zero(d16);
+  auto max_bits = hn::Zero(d16), more = hn::Zero(d16);
   const auto at = [&](std::size_t i) HWY_ATTR {
     return hn::And(hn::LoadU(d16, reinterpret_cast<const std::uint16_t*>(codes + 2 * i)), magnitude);
   };
   std::size_t i = 0;
   for (; i + 2 * kHalves <= count; i += 2 * kHalves) {
-    most = hn::Max(most, at(i));
+    max_bits = hn::Max(max_bits, at(i));
     more = hn::Max(more, at(i + kHalves));
   }
-  most = hn::Max(most, more);
+  max_bits = hn::Max(max_bits, more);
   alignas(64) std::uint16_t lanes[kHalves];
-  hn::Store(most, d16, lanes);
+  hn::Store(max_bits, d16, lanes);
   std::uint32_t found = *std::max_element(lanes, lanes + kHalves);
   for (; i < count; ++i) found = std::max(found, gossamer::load<std::uint16_t>(codes + 2 * i) & 0x7fffu);
   return found << 16;
@@ -283,16 +283,16 @@ std::uint32_t largest_bf16(const std::byte* codes, std::size_t count) {
 
 std::uint32_t largest_coded(Code code, const std::byte* codes, std::size_t count) {
   if (code == Code::bf16) return largest_bf16(codes, count);
-  VI most = hn::Zero(I()), more = hn::Zero(I());
+  VI max_bits = hn::Zero(I()), more = hn::Zero(I());
   const auto at = [&](std::size_t i) HWY_ATTR {
     return ints(magnitudes(load(reinterpret_cast<const float*>(codes + 4 * i))));
   };
   std::size_t i = 0;
   for (; i + 2 * kLanes <= count; i += 2 * kLanes) {
-    most = hn::Max(most, at(i));
+    max_bits = hn::Max(max_bits, at(i));
     more = hn::Max(more, at(i + kLanes));
   }
-  auto found = static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(I(), hn::Max(most, more))));
+  auto found = static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(I(), hn::Max(max_bits, more))));
   for (; i < count; ++i) found = std::max(found, gossamer::load<std::uint32_t>(codes + 4 * i) & 0x7fffffffu);
   return found;
 }
@@ -358,9 +358,9 @@ HWY_INLINE std::uint64_t bits_of(hn::Mask<I> mask) {
 // Most groups of 64 elements have zero or one match, which is unpredictable. To avoid a branch, the first two
 // output slots are written unconditionally.
 template <bool kDifference>
-HWY_INLINE std::size_t find_in(const float* x, const float* y, std::size_t count, std::uint32_t least,
+HWY_INLINE std::size_t find_in(const float* x, const float* y, std::size_t count, std::uint32_t min_bits,
                                std::uint32_t* indices, float* values) {
-  const VI under = hn::Set(I(), static_cast<std::int32_t>(least - 1));
+  const VI under = hn::Set(I(), static_cast<std::int32_t>(min_bits - 1));
   const auto element = [=](std::size_t i) { return kDifference ? x[i] - y[i] : x[i]; };
   std::size_t found = 0, i = 0;
   const auto take = [&](std::uint64_t mask, std::size_t to) {
@@ -388,15 +388,15 @@ HWY_INLINE std::size_t find_in(const float* x, const float* y, std::size_t count
   }
   for (; i < count; ++i) {
     const float v = element(i);
-    if (magnitude_bits(v) < least) continue;
+    if (magnitude_bits(v) < min_bits) continue;
     indices[found] = static_cast<std::uint32_t>(i);
     values[found++] = v;
   }
   return found;
 }
 
-std::size_t find(const float* x, const float* y, std::size_t count, std::uint32_t least,
+std::size_t find(const float* x, const float* y, std::size_t count, std::uint32_t min_bits,
                  std::uint32_t* indices, float* values) {
-  return y == nullptr ? find_in<false>(x, y, count, least, indices, values)
-                      : find_in<true>(x, y, count, least, indices, values);
+  return y == nullptr ? find_in<false>(x, y, count, min_bits, indices, values)
+                      : find_in<true>(x, y, count, min_bits, indices, values);
 }

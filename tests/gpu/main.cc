@@ -1,11 +1,9 @@
-// The cases of tests/kernels/device_cases.h and the rows of `gossamer bench kernels` for a GPU, without a
-// test framework.
+// Standalone runner for the device tests (tests/kernels/device_cases.h) and the GPU kernel benchmark.
 //
-//     gpu_check tests emulated|cuda [FIRST]   one line for each case from number FIRST on; 1 when one failed,
-//     3 when one failed that
-//                                             leaves the device of no more use to this process, 77 when there
-//                                             is no device
-//     gpu_check bench TABLE                   a table in Markdown; 1 when a row could not be measured
+//   gpu_check tests emulated|cuda [FIRST]   runs the cases starting at index FIRST, printing one line each
+//   gpu_check bench TABLE                   writes the benchmark results to the Markdown file TABLE
+//
+// Exit codes: 0 on success, 1 on failure, 3 if a failure left the device unusable, 77 if there is no GPU.
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
@@ -28,24 +26,24 @@ int absent(const Error& error) {
   return error.code == Errc::unsupported ? kNoDevice : 1;
 }
 
-// False after an error that a device keeps, such as an address that was none.
-bool of_use(DeviceStream& stream) {
+// Returns false after a sticky device error, such as an illegal memory access.
+bool is_usable(DeviceStream& stream) {
   const int sent = 1234;
-  int came = 0;
-  const auto there = DeviceBuffer<int>::make(stream, 1);
-  if (!there) return false;
-  stream.upload(&sent, there->data(), sizeof sent);
-  stream.download(there->data(), &came, sizeof came);
-  return stream.finish() && came == sent;
+  int received = 0;
+  const auto on_device = DeviceBuffer<int>::make(stream, 1);
+  if (!on_device) return false;
+  stream.upload(&sent, on_device->data(), sizeof sent);
+  stream.download(on_device->data(), &received, sizeof received);
+  return stream.finish() && received == sent;
 }
 
 int run_tests(bool emulated, std::size_t first) {
   EmulatedStream host;
   std::unique_ptr<DeviceStream> cuda;
   if (!emulated) {
-    auto made = make_cuda_stream(0);
-    if (!made) return absent(made.error());
-    cuda = std::move(*made);
+    auto instance = make_cuda_stream(0);
+    if (!instance) return absent(instance.error());
+    cuda = std::move(*instance);
   }
   DeviceStream& stream = emulated ? static_cast<DeviceStream&>(host) : *cuda;
   int passed = 0, failed = 0;
@@ -57,7 +55,7 @@ int run_tests(bool emulated, std::size_t first) {
                 found.empty() ? "" : ": ", found.c_str());
     std::fflush(stdout);
     ++(found.empty() ? passed : failed);
-    if (!found.empty() && !of_use(stream)) return kDeviceLost;
+    if (!found.empty() && !is_usable(stream)) return kDeviceLost;
   }
   std::printf("%s: %d passed, %d failed\n", emulated ? "emulated" : "cuda", passed, failed);
   return failed == 0 ? 0 : 1;

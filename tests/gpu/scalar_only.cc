@@ -1,4 +1,4 @@
-// In place of kernels/simd/ where Highway is not installed.
+// Replaces kernels/simd/ so that the standalone build does not need Highway.
 #include "kernels/implementations.h"
 
 namespace gossamer {

@@ -1,12 +1,11 @@
-// What top-k is compared with: sorting.
+// Sorting baseline for the top-k benchmark.
 #pragma once
 
 #include <cstddef>
 
 namespace gossamer {
 
-// The seconds that CUB takes to sort so many floats by magnitude, descending (the median of 5); negative when
-// it failed.
+// Returns the median time in seconds of five descending CUB radix sorts, or a negative value on failure.
 double cub_sort_seconds(std::size_t elements);
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-// Shared by the tests of codecs: vectors to encode, layouts, and helpers that encode and decode.
+// Inputs and helpers shared by the codec tests.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -21,9 +21,8 @@ inline std::vector<float> normal_vector(std::size_t count, std::uint64_t seed = 
   return x;
 }
 
-// Tensors of lengths that loops often get wrong: one element, none, just below and above a word, several
-// tiles.
-inline Layout awkward_layout() {
+// Tensor sizes that exercise loop boundaries: 0, 1, around 32, and more than one tile.
+inline Layout edge_case_layout() {
   Layout layout;
   layout.add("bias", {1});
   layout.add("empty", {0});
@@ -36,9 +35,9 @@ inline Layout awkward_layout() {
 }
 
 inline std::unique_ptr<Compressor> compressor(const CompressionOptions& options) {
-  auto made = make_compressor(options);
-  if (!made) throw std::runtime_error(made.error().message);
-  return std::move(*made);
+  auto instance = make_compressor(options);
+  if (!instance) throw std::runtime_error(instance.error().message);
+  return std::move(*instance);
 }
 
 inline std::vector<std::byte> encoded(const Compressor& codec, std::span<const float> x, const Layout& layout,
@@ -78,7 +77,7 @@ inline double squared_error(std::span<const float> x, std::span<const float> y) 
   return sum;
 }
 
-inline bool same_bits(std::span<const float> x, std::span<const float> y) {
+inline bool bitwise_equal(std::span<const float> x, std::span<const float> y) {
   return x.size() == y.size() && (x.empty() || std::memcmp(x.data(), y.data(), x.size_bytes()) == 0);
 }
 
@@ -95,17 +94,17 @@ std::vector<std::byte> with_word(std::vector<std::byte> bytes, std::size_t offse
   return bytes;
 }
 
-// Decodes onto zeros.  Returns the error message, or "accepted".
-inline std::string verdict(const Compressor& codec, std::span<const std::byte> bytes, const Layout& layout) {
+// Decodes into a zero vector and returns the error message, or "accepted".
+inline std::string decode_status(const Compressor& codec, std::span<const std::byte> bytes, const Layout& layout) {
   Stream stream;
   std::vector<float> target(layout.size());
   const auto done = codec.add_decoded(stream, bytes, layout, 1.0f, target);
   if (done) return "accepted";
-  EXPECT_EQ(squared(target), 0) << "refused, yet written";
+  EXPECT_EQ(squared(target), 0) << "a rejected payload modified the output";
   return done.error().message;
 }
 
 #define EXPECT_REJECTED(codec, bytes, layout, why) \
-  EXPECT_NE(verdict(codec, bytes, layout).find(why), std::string::npos) << verdict(codec, bytes, layout)
+  EXPECT_NE(decode_status(codec, bytes, layout).find(why), std::string::npos) << decode_status(codec, bytes, layout)
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-// The promises of single codecs that go beyond the interface, and those of positions.
+// Tests for codec-specific behaviour, the wire format and sparse index encoding.
 #include <sys/mman.h>
 #include <sys/resource.h>
 
@@ -18,19 +18,19 @@
 namespace gossamer {
 namespace {
 
-TEST(MakeCompressor, RejectsBadOptionsWithKeyAndRange) {
+TEST(MakeCompressor, RejectsInvalidOptions) {
   const auto rejection = [](CompressionOptions options) {
-    const auto made = make_compressor(options);
-    EXPECT_FALSE(made.has_value());
-    if (made) return std::string();
-    EXPECT_EQ(made.error().code, Errc::invalid_argument);
-    return made.error().message;
+    const auto instance = make_compressor(options);
+    EXPECT_FALSE(instance.has_value());
+    if (instance) return std::string();
+    EXPECT_EQ(instance.error().code, Errc::invalid_argument);
+    return instance.error().message;
   };
   for (double ratio : {0.0, -0.1, 1.01, std::nan("")})
     for (CodecId codec : {CodecId::top_k, CodecId::random_k})
       EXPECT_NE(rejection({.codec = codec, .ratio = ratio}).find("compression.ratio"), std::string::npos);
   for (std::uint32_t levels : {0u, 128u})
-    EXPECT_NE(rejection({.codec = CodecId::qsgd, .levels = levels}).find("1 .. 127"), std::string::npos);
+    EXPECT_NE(rejection({.codec = CodecId::qsgd, .levels = levels}).find("[1, 127]"), std::string::npos);
   for (CodecId codec :
        {CodecId::top_k, CodecId::sign, CodecId::fp16, CodecId::bf16, CodecId::int8, CodecId::natural})
     EXPECT_NE(rejection({.codec = codec, .unbiased = true}).find("compression.unbiased"), std::string::npos);
@@ -39,10 +39,9 @@ TEST(MakeCompressor, RejectsBadOptionsWithKeyAndRange) {
   EXPECT_NE(rejection({.codec = static_cast<CodecId>(99)}).find("99"), std::string::npos);
 }
 
-// The hashes of one vector's payload under every codec.  They were computed by a second program, which was
-// written from docs/compression.md.  If they change, the wire format has changed: peers of two builds can no
-// longer read each other's payloads, so kCodecVersion must be raised.
-TEST(WireFormat, StaysThatOfVersionOne) {
+// Golden payload hashes, computed by an independent implementation of docs/compression.md. A mismatch means
+// that the wire format has changed and kCodecVersion must be incremented.
+TEST(WireFormat, MatchesVersionOne) {
   std::vector<float> x(300);
   for (std::size_t i = 0; i < x.size(); ++i) x[i] = (static_cast<float>(i * 37 % 101) - 50) / 64;
   Layout layout;
@@ -73,7 +72,7 @@ TEST(WireFormat, StaysThatOfVersionOne) {
   EXPECT_EQ(hash({.codec = CodecId::top_k, .ratio = 0.5}), 8042598142507406136u);
   EXPECT_EQ(hash({.codec = CodecId::random_k, .ratio = 0.1}), 17913064104581407120u);
   EXPECT_EQ(hash({.codec = CodecId::random_k, .ratio = 0.1, .unbiased = true}), 15802883503064330864u);
-  // Positions of 16 bits, and whole groups of random-k.
+  // Covers 16-bit index offsets and grouped random-k.
   x.resize(20000);
   for (std::size_t i = 0; i < x.size(); ++i) x[i] = (static_cast<float>(i * 37 % 101) - 50) / 64;
   layout = Layout::flat(20000);
@@ -81,9 +80,8 @@ TEST(WireFormat, StaysThatOfVersionOne) {
   EXPECT_EQ(hash({.codec = CodecId::random_k, .ratio = 0.1}), 3768261513688671943u);
 }
 
-TEST(Scopes, DecideWhetherTensorsAreCompressedTogether) {
-  // A tensor of small elements beside one of large elements: with scope tensor some of the small ones
-  // survive.
+TEST(Scopes, TensorScopeCompressesTensorsIndependently) {
+  // With tensor scope, the small tensor is not dominated by the large one.
   Layout layout;
   layout.add("large", {64});
   layout.add("small", {64});
@@ -99,18 +97,18 @@ TEST(Scopes, DecideWhetherTensorsAreCompressedTogether) {
   EXPECT_GT(error_of_small(CodecId::sign, Scope::model), 1e6);
 }
 
-TEST(Identity, CarriesEveryBit) {
+TEST(Identity, IsLossless) {
   const auto x = normal_vector(77);
-  EXPECT_TRUE(same_bits(round_trip(*compressor({.codec = CodecId::none}), x, Layout::flat(77)), x));
+  EXPECT_TRUE(bitwise_equal(round_trip(*compressor({.codec = CodecId::none}), x, Layout::flat(77)), x));
 }
 
-TEST(Identity, RejectsNaNFromTheWire) {
+TEST(Identity, RejectsNaNInPayload) {
   const auto codec = compressor({.codec = CodecId::none});
   const auto bytes = encoded(*codec, normal_vector(5), Layout::flat(5));
   EXPECT_REJECTED(*codec, with_word(bytes, 16, std::nanf("")), Layout::flat(5), "NaN or infinite");
 }
 
-TEST(Bf16, RoundsToTheNearestAndTiesToEven) {
+TEST(Bf16, RoundsToNearestEven) {
   const auto codec = compressor({.codec = CodecId::bf16});
   Random random(1, Purpose::test);
   std::vector<float> x;
@@ -129,7 +127,7 @@ TEST(Bf16, RoundsToTheNearestAndTiesToEven) {
   }
 }
 
-TEST(TopK, KeepsTheLargestAndAmongEqualsTheFirst) {
+TEST(TopK, KeepsLargestAndBreaksTiesByIndex) {
   Random random(3, Purpose::test);
   for (std::size_t n : {1u, 2u, 31u, 32u, 33u, 500u, 3000u})
     for (double ratio : {0.001, 0.02, 0.1, 0.5, 1.0})
@@ -152,7 +150,7 @@ TEST(TopK, KeepsTheLargestAndAmongEqualsTheFirst) {
       }
 }
 
-TEST(TopK, SendsExactlyKElementsEvenIfAllAreZero) {
+TEST(TopK, SendsKElementsForZeroVector) {
   const auto codec = compressor({.codec = CodecId::top_k, .ratio = 0.03});
   const std::vector<float> x(100);
   const auto bytes = encoded(*codec, x, Layout::flat(100));
@@ -162,16 +160,16 @@ TEST(TopK, SendsExactlyKElementsEvenIfAllAreZero) {
   EXPECT_EQ(word_at<std::uint32_t>(bytes, 80), 0x02010003u);  // three positions: 0, 1 and 2
 }
 
-// A sample of a large vector may be misleading; the result must still be right.
-TEST(TopK, FindsTheLargestEvenIfTheSampleMisleads) {
+// Large vectors are sampled to estimate the threshold, which must not affect the result.
+TEST(TopK, IsExactWithUnrepresentativeSample) {
   constexpr std::size_t kN = (std::size_t{1} << 20) + 12345, kKept = kN / 100;
-  ThreadedStream three(3);
+  ThreadedStream threaded(3);
   for (int kind = 0; kind < 5; ++kind) {
     std::vector<float> x = normal_vector(kN, 3), local = normal_vector(kN, 4);
-    if (kind == 1)  // all large elements in one place
+    if (kind == 1)  // clustered large elements
       for (std::size_t i = 0; i < kN; ++i) x[i] *= i < kN / 50 ? 1000.0f : 0.01f;
     if (kind == 2) std::fill(x.begin(), x.end(), -0.5f);  // only ties
-    if (kind == 3)  // few different values, so that there are ties at the cut
+    if (kind == 3)  // few distinct values, so there are ties at the cutoff
       for (float& value : x) value = std::round(value * 4) / 4;
     if (kind == 4)  // only one in 64 elements is not zero
       for (std::size_t i = 0; i < kN; ++i) x[i] = i % 64 == 13 ? x[i] : 0;
@@ -188,8 +186,8 @@ TEST(TopK, FindsTheLargestEvenIfTheSampleMisleads) {
       std::vector<std::uint64_t> expected;
       for (std::size_t i = 0; i < kN; ++i)
         if (magnitudes[i] > cut || (magnitudes[i] == cut && ties > 0 && ties-- > 0)) expected.push_back(i);
-      Stream alone;
-      for (Stream* stream : {&alone, static_cast<Stream*>(&three)}) {
+      Stream serial;
+      for (Stream* stream : {&serial, static_cast<Stream*>(&threaded)}) {
         Selection found;
         ASSERT_TRUE(select_largest(*stream, best_kernels(), x.data(), difference ? local.data() : nullptr, kN,
                                    kKept, &found));
@@ -201,8 +199,8 @@ TEST(TopK, FindsTheLargestEvenIfTheSampleMisleads) {
   }
 }
 
-// A call leaves only memory in its stream, so the result does not depend on earlier selections.
-TEST(TopK, DoesNotDependOnEarlierCallsOnItsStream) {
+// Stale contents of the stream's scratch memory must not affect the result.
+TEST(TopK, IsIndependentOfEarlierCalls) {
   ThreadedStream used(2);
   const auto x = normal_vector(std::size_t{1} << 20);
   for (const std::size_t n :
@@ -219,7 +217,7 @@ TEST(TopK, DoesNotDependOnEarlierCallsOnItsStream) {
     }
 }
 
-TEST(TopK, ReusesTheMemoryOfEarlierCalls) {
+TEST(TopK, ReusesScratchMemory) {
   const auto codec = make_compressor({.codec = CodecId::top_k, .ratio = 0.02}).value();
   const auto x = normal_vector(std::size_t{1} << 22);
   auto replica = normal_vector(x.size(), 2);
@@ -235,10 +233,10 @@ TEST(TopK, ReusesTheMemoryOfEarlierCalls) {
   };
   faults();
   faults();
-  EXPECT_LT(faults(), 100);  // page faults of 4 KiB; new memory for the selection would cause 245
+  EXPECT_LT(faults(), 100);  // reallocating the selection would cause 245 page faults
 }
 
-TEST(TopK, FindsNaNAmongManyElements) {
+TEST(TopK, DetectsNaNInLargeVector) {
   std::vector<float> x = normal_vector(std::size_t{1} << 20);
   Stream stream;
   Selection found;
@@ -261,7 +259,7 @@ std::vector<std::uint64_t> random_positions(std::size_t n, std::size_t k, std::u
   return all;
 }
 
-TEST(Positions, SurviveARoundTripInEveryForm) {
+TEST(Positions, RoundTripInAllFormats) {
   std::set<PositionForm> forms;
   for (const std::size_t n : {1u, 7u, 8u, 255u, 256u, 257u, 1000u, 65536u, 65537u, 200000u})
     for (const double share : {0.0, 1e-5, 0.001, 0.003, 0.01, 0.1, 0.13, 0.6, 1.0}) {
@@ -283,9 +281,8 @@ TEST(Positions, SurviveARoundTripInEveryForm) {
   EXPECT_EQ(forms.size(), 3u);
 }
 
-TEST(Positions, TellBlocksOf255And256ElementsApart) {
-  // 255 or 256 elements in one block of 256.  Enough other blocks are empty, so that positions have the form
-  // `bytes`.
+TEST(Positions, DistinguishBlocksOf255And256) {
+  // One block has 255 or 256 entries, and enough others are empty for the `bytes` format to be chosen.
   constexpr std::size_t kN = 256 * 100;
   for (const std::size_t missing : {std::size_t{0}, std::size_t{100}, std::size_t{255}, kN}) {
     std::vector<std::uint64_t> positions;
@@ -301,8 +298,8 @@ TEST(Positions, TellBlocksOf255And256ElementsApart) {
   }
 }
 
-TEST(Positions, TakeTheDocumentedNumberOfBits) {
-  // With 1 % of many elements an offset takes 8 bits, and there is a count for every 2.56 offsets.
+TEST(Positions, HaveDocumentedSize) {
+  // At 1% density, each index costs an 8-bit offset plus one 8-bit count per 2.56 indices.
   EXPECT_NEAR(8.0 *
                   static_cast<double>(write_positions(random_positions(256000, 2560, 1), 256000,
                                                       std::vector<std::byte>(20000).data())) /
@@ -312,7 +309,7 @@ TEST(Positions, TakeTheDocumentedNumberOfBits) {
   EXPECT_EQ(position_form(1000000, 1000), PositionForm::words);
 }
 
-TEST(Positions, WorkBeyond32Bits) {
+TEST(Positions, Support64BitIndices) {
   constexpr std::size_t kN = (std::size_t{1} << 33) + 77;
   const std::vector<std::uint64_t> positions = {
       0, 65535, 65536, (std::uint64_t{1} << 32) - 1, std::uint64_t{1} << 32, kN - 1};
@@ -324,29 +321,28 @@ TEST(Positions, WorkBeyond32Bits) {
   ASSERT_NE(read_positions(std::span(bytes).first(used), kN - 1, positions.size(), &read), nullptr);
 }
 
-// More than 2^31 floats.  Pages that were never written share a page of zeros, so they need no memory.
-// ThreadSanitizer keeps a record of every access, for which a machine with 24 GiB has too little memory, so
-// these tests are skipped there.
-class ManyFloats {
+// A vector of more than 2^31 floats. Untouched pages map to the shared zero page and use no memory.
+// Unavailable under ThreadSanitizer, whose shadow memory would exceed 24 GiB.
+class HugeVector {
  public:
 #ifdef __SANITIZE_THREAD__
-  ManyFloats() = default;
+  HugeVector() = default;
 #else
-  ManyFloats()
+  HugeVector()
       : mapped_(::mmap(nullptr, 4 * kCount, PROT_READ | PROT_WRITE,
                        MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0)) {
-    // Small pages would take long.
+    // Faulting in 4 KiB pages would be too slow.
     if (mapped_ != MAP_FAILED) ::madvise(mapped_, 4 * kCount, MADV_HUGEPAGE);
   }
 #endif
-  ~ManyFloats() {
+  ~HugeVector() {
     if (mapped_ != MAP_FAILED) ::munmap(mapped_, 4 * kCount);
   }
-  ManyFloats(const ManyFloats&) = delete;
-  ManyFloats& operator=(const ManyFloats&) = delete;
+  HugeVector(const HugeVector&) = delete;
+  HugeVector& operator=(const HugeVector&) = delete;
 
   static constexpr std::size_t kCount = (std::size_t{1} << 31) + 1000;
-  bool there() const { return mapped_ != MAP_FAILED; }
+  bool available() const { return mapped_ != MAP_FAILED; }
   std::span<float> all() { return {static_cast<float*>(mapped_), kCount}; }
 
  private:
@@ -354,15 +350,15 @@ class ManyFloats {
 };
 
 const std::vector<std::uint64_t> kFarApart = {5, (std::uint64_t{1} << 31) - 1, std::uint64_t{1} << 31,
-                                              ManyFloats::kCount - 1};
+                                              HugeVector::kCount - 1};
 
 TEST(Sparsifiers, WorkOnMoreThan2To31Elements) {
-  ManyFloats x, target, payload;
-  if (!x.there() || !target.there() || !payload.there())
-    GTEST_SKIP() << "no room for 24 GiB of addresses, or ThreadSanitizer";
+  HugeVector x, target, payload;
+  if (!x.available() || !target.available() || !payload.available())
+    GTEST_SKIP() << "requires 24 GiB of address space and no ThreadSanitizer";
   for (const std::uint64_t place : kFarApart) x.all()[place] = -2.5f;
   const auto codec = compressor({.codec = CodecId::threshold, .threshold = 2.5, .values = CodecId::bf16});
-  const Layout layout = Layout::flat(ManyFloats::kCount);
+  const Layout layout = Layout::flat(HugeVector::kCount);
   ThreadedStream threads(2);
   const std::span<std::byte> room = std::as_writable_bytes(payload.all());
   ASSERT_GE(room.size(), codec->capacity(layout));
@@ -376,18 +372,18 @@ TEST(Sparsifiers, WorkOnMoreThan2To31Elements) {
 }
 
 TEST(DenseCodecs, WorkOnMoreThan2To31Elements) {
-  ManyFloats x;
-  if (!x.there()) GTEST_SKIP() << "no room for 8 GiB of addresses, or ThreadSanitizer";
+  HugeVector x;
+  if (!x.available()) GTEST_SKIP() << "requires 8 GiB of address space and no ThreadSanitizer";
   for (const std::uint64_t place : kFarApart) x.all()[place] = -2.5f;
   EXPECT_EQ(squared_norm(x.all()), 4 * 6.25);
   const auto codec = compressor({.codec = CodecId::sign});
-  const Layout layout = Layout::flat(ManyFloats::kCount);
+  const Layout layout = Layout::flat(HugeVector::kCount);
   std::vector<std::byte> bytes(codec->capacity(layout));
   ThreadedStream threads(2);
   ASSERT_TRUE(codec->encode(threads, x.all(), layout, 1, bytes));
-  const std::size_t scales = (4 * tile_count(ManyFloats::kCount) + 63) / 64 * 64;
+  const std::size_t scales = (4 * tile_count(HugeVector::kCount) + 63) / 64 * 64;
   std::vector<std::uint64_t> negative;
-  for (std::size_t byte = 0; byte < (ManyFloats::kCount + 7) / 8; ++byte)
+  for (std::size_t byte = 0; byte < (HugeVector::kCount + 7) / 8; ++byte)
     if (const auto bits = std::to_integer<unsigned>(bytes[64 + scales + byte]); bits != 0) {
       EXPECT_EQ(std::popcount(bits), 1);
       negative.push_back(8 * byte + static_cast<std::size_t>(std::countr_zero(bits)));
@@ -395,7 +391,7 @@ TEST(DenseCodecs, WorkOnMoreThan2To31Elements) {
   EXPECT_EQ(negative, kFarApart);
 }
 
-TEST(DenseCodecs, HaveTheRightCapacityBeyond32Bits) {
+TEST(DenseCodecs, CapacityExceeds32Bits) {
   constexpr std::size_t kN = 5'000'000'000;
   const std::size_t scales = 4 * ((kN + 255) / 256);
   EXPECT_EQ(compressor({.codec = CodecId::int8})->capacity(Layout::flat(kN)),
@@ -403,28 +399,28 @@ TEST(DenseCodecs, HaveTheRightCapacityBeyond32Bits) {
   EXPECT_EQ(compressor({.codec = CodecId::none})->capacity(Layout::flat(kN)), 4 * kN);
 }
 
-TEST(TopK, RejectsPositionsThatDoNotAscendOrLieOutside) {
+TEST(TopK, RejectsUnsortedOrOutOfRangeIndices) {
   const auto codec = compressor({.codec = CodecId::top_k, .ratio = 0.03});
   const Layout layout = Layout::flat(100);
   const auto bytes = encoded(*codec, normal_vector(100), layout);
-  ASSERT_EQ(verdict(*codec, bytes, layout), "accepted");
+  ASSERT_EQ(decode_status(*codec, bytes, layout), "accepted");
   const auto with_offsets = [&](std::uint8_t a, std::uint8_t b, std::uint8_t c) {
     return with_word(with_word(with_word(bytes, 81, a), 82, b), 83, c);
   };
-  EXPECT_EQ(verdict(*codec, with_offsets(0, 98, 99), layout), "accepted");
-  EXPECT_REJECTED(*codec, with_offsets(0, 99, 100), layout, "past the end");
-  EXPECT_REJECTED(*codec, with_offsets(0, 1, 255), layout, "past the end");
-  EXPECT_REJECTED(*codec, with_offsets(5, 5, 6), layout, "ascend");
-  EXPECT_REJECTED(*codec, with_offsets(5, 7, 6), layout, "ascend");
-  EXPECT_REJECTED(*codec, with_word(bytes, 80, std::uint8_t{2}), layout, "another number");
-  EXPECT_REJECTED(*codec, with_word(bytes, 80, std::uint8_t{4}), layout, "cut off");
-  EXPECT_REJECTED(*codec, with_word(bytes, 64, std::uint64_t{2}), layout, "another number");
-  EXPECT_REJECTED(*codec, with_word(bytes, 72, ~std::uint64_t{0}), layout, "cut off");
-  EXPECT_REJECTED(*codec, with_word(bytes, 72, std::uint64_t{3}), layout, "cut off");
+  EXPECT_EQ(decode_status(*codec, with_offsets(0, 98, 99), layout), "accepted");
+  EXPECT_REJECTED(*codec, with_offsets(0, 99, 100), layout, "out of range");
+  EXPECT_REJECTED(*codec, with_offsets(0, 1, 255), layout, "out of range");
+  EXPECT_REJECTED(*codec, with_offsets(5, 5, 6), layout, "strictly increasing");
+  EXPECT_REJECTED(*codec, with_offsets(5, 7, 6), layout, "strictly increasing");
+  EXPECT_REJECTED(*codec, with_word(bytes, 80, std::uint8_t{2}), layout, "wrong number");
+  EXPECT_REJECTED(*codec, with_word(bytes, 80, std::uint8_t{4}), layout, "truncated");
+  EXPECT_REJECTED(*codec, with_word(bytes, 64, std::uint64_t{2}), layout, "wrong number");
+  EXPECT_REJECTED(*codec, with_word(bytes, 72, ~std::uint64_t{0}), layout, "truncated");
+  EXPECT_REJECTED(*codec, with_word(bytes, 72, std::uint64_t{3}), layout, "truncated");
   EXPECT_REJECTED(*codec, with_word(bytes, 88, std::nanf("")), layout, "NaN");
 }
 
-TEST(TopK, RejectsABitmapWithAnotherCountOrBitsPastTheEnd) {
+TEST(TopK, RejectsInvalidBitmap) {
   const auto codec = compressor({.codec = CodecId::top_k, .ratio = 0.2});
   // k = 8 of 42: a bitmap of six bytes, the last 6 bits of which are padding.
   const Layout layout = Layout::flat(42);
@@ -434,12 +430,12 @@ TEST(TopK, RejectsABitmapWithAnotherCountOrBitsPastTheEnd) {
   ASSERT_EQ(word_at<std::uint64_t>(bytes, 72), 6u);
   ASSERT_EQ(word_at<std::uint32_t>(bytes, 80), 1u << 3 | 31u << 9 | 1u << 31);
   ASSERT_EQ(word_at<std::uint16_t>(bytes, 84), 1u << 9);
-  EXPECT_REJECTED(*codec, with_word(bytes, 84, std::uint16_t{3u << 8}), layout, "another number");
-  EXPECT_REJECTED(*codec, with_word(bytes, 84, std::uint16_t{0}), layout, "another number");
-  EXPECT_REJECTED(*codec, with_word(bytes, 84, std::uint16_t{1u << 10}), layout, "past the end");
+  EXPECT_REJECTED(*codec, with_word(bytes, 84, std::uint16_t{3u << 8}), layout, "wrong number");
+  EXPECT_REJECTED(*codec, with_word(bytes, 84, std::uint16_t{0}), layout, "wrong number");
+  EXPECT_REJECTED(*codec, with_word(bytes, 84, std::uint16_t{1u << 10}), layout, "out of range");
 }
 
-TEST(Threshold, SendsAllElementsThatReachIt) {
+TEST(Threshold, KeepsElementsAtOrAboveThreshold) {
   const auto codec = compressor({.codec = CodecId::threshold, .threshold = 1.5});
   for (const std::size_t n : {1u, 100u, 5000u}) {
     const auto x = normal_vector(n);
@@ -455,7 +451,7 @@ TEST(Threshold, SendsAllElementsThatReachIt) {
   EXPECT_EQ(encoded(*codec, none, Layout::flat(3000)).size(), 64u + 16 + 8);
 }
 
-TEST(Sparsifiers, SendTheirValuesInAnyCode) {
+TEST(Sparsifiers, SupportAllValueCodecs) {
   const auto x = normal_vector(20000);
   for (const CodecId codec : {CodecId::top_k, CodecId::threshold, CodecId::random_k})
     for (const CodecId values :
@@ -476,7 +472,7 @@ TEST(Sparsifiers, SendTheirValuesInAnyCode) {
     }
 }
 
-TEST(Sparsifiers, WorkBeyondTheIntegersOfFloat32) {
+TEST(Sparsifiers, SupportIndicesAbove2To24) {
   const std::size_t n = (std::size_t{1} << 24) + (1u << 18) + 3;
   std::vector<float> x(n);
   const std::size_t at[] = {5, (1u << 24) + 1, (1u << 24) + 3, n - 2, n - 1};
@@ -489,7 +485,7 @@ TEST(Sparsifiers, WorkBeyondTheIntegersOfFloat32) {
     const auto bytes = encoded(*codec, x, layout);
     ASSERT_EQ(bytes.size(), 64u + 16 + ((n + 65535) / 65536 * 4 + 10 + 7) / 8 * 8 + 24);
     ASSERT_TRUE(codec->add_decoded(stream, bytes, layout, 1.0f, target).has_value());
-    EXPECT_TRUE(same_bits(target, x));
+    EXPECT_TRUE(bitwise_equal(target, x));
   }
   {
     for (std::size_t i = 0; i < n; ++i) x[i] = static_cast<float>(i % 1021 + 1);
@@ -512,7 +508,7 @@ TEST(RandomK, DrawsKDistinctCoordinates) {
   for (std::size_t n : {1u, 2u, 3u, 10u, 97u, 256u})
     for (std::size_t k : {std::size_t{1}, n / 3, n / 2, n - 1, n}) {
       if (k == 0) continue;
-      // Half an element more, so that rounding of the quotient cannot make k one smaller.
+      // Add half an element so that rounding the ratio cannot reduce k.
       const double ratio = std::min(1.0, (static_cast<double>(k) + 0.5) / static_cast<double>(n));
       const auto codec = compressor({.codec = CodecId::random_k, .ratio = ratio});
       for (std::uint64_t seed = 0; seed < 50; ++seed) {
@@ -523,7 +519,7 @@ TEST(RandomK, DrawsKDistinctCoordinates) {
     }
 }
 
-TEST(RandomK, DrawsWholeGroupsIfItKeepsManyElements) {
+TEST(RandomK, SamplesGroupsForLargeK) {
   constexpr std::size_t kN = 100003;  // the last group has three elements
   const auto codec = compressor({.codec = CodecId::random_k, .ratio = 0.0101});
   std::vector<float> hits(kN);
@@ -539,7 +535,7 @@ TEST(RandomK, DrawsWholeGroupsIfItKeepsManyElements) {
   EXPECT_NEAR(codec->contraction(Layout::flat(kN)), 126.0 / 12501, 1e-12);
 }
 
-TEST(RandomK, IncludesEveryElementEquallyOften) {
+TEST(RandomK, SamplesUniformly) {
   constexpr std::size_t kN = 37, kK = 11, kDraws = 20000;  // 11 strata, four of them longer
   const auto codec = compressor({.codec = CodecId::random_k, .ratio = 11.5 / 37});
   std::vector<double> hits(kN);
@@ -552,7 +548,7 @@ TEST(RandomK, IncludesEveryElementEquallyOften) {
   for (std::size_t i = 0; i < kN; ++i) EXPECT_NEAR(hits[i] / kDraws, p, 4 * sigma) << i;
 }
 
-TEST(RandomK, HasTheErrorOfDrawsWithoutReplacement) {
+TEST(RandomK, ErrorMatchesSamplingWithoutReplacement) {
   const auto x = normal_vector(200);
   for (bool unbiased : {false, true}) {
     const auto codec = compressor({.codec = CodecId::random_k, .ratio = 0.2, .unbiased = unbiased});
@@ -569,10 +565,10 @@ TEST(RandomK, HasTheErrorOfDrawsWithoutReplacement) {
   }
 }
 
-TEST(RandomK, PayloadsOfOneSeedCanBeAdded) {
+TEST(RandomK, IsLinearForFixedSeed) {
   const auto codec = compressor({.codec = CodecId::random_k, .ratio = 0.3});
   ASSERT_TRUE(codec->traits().linear);
-  const Layout layout = awkward_layout();
+  const Layout layout = edge_case_layout();
   std::vector<float> x(layout.size()), y(layout.size()), sum(layout.size());
   for (std::size_t i = 0; i < x.size(); ++i) {
     x[i] = static_cast<float>(i);
@@ -586,7 +582,7 @@ TEST(RandomK, PayloadsOfOneSeedCanBeAdded) {
   EXPECT_EQ(added, encoded(*codec, sum, layout, 5));
 }
 
-TEST(RandomK, RejectsValuesThatScalingMakesInfinite) {
+TEST(RandomK, RejectsOverflowAfterScaling) {
   const auto codec = compressor({.codec = CodecId::random_k, .ratio = 0.01, .unbiased = true});
   std::vector<std::byte> bytes(codec->capacity(Layout::flat(100)));
   Stream stream;

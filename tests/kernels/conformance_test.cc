@@ -1,4 +1,4 @@
-// The promises of kernels/compressor.h, tested for every codec in both scopes.
+// Tests the contract of kernels/compressor.h for every codec and scope.
 #include <algorithm>
 #include <bit>
 #include <optional>
@@ -59,7 +59,7 @@ std::vector<Case> cases_with(bool (*property)(const CompressionOptions&, const C
     for (Scope scope : {Scope::tensor, Scope::model}) {
       CompressionOptions options = codec.options;
       options.scope = scope;
-      if (options.codec == CodecId::low_rank && scope == Scope::model) continue;  // refused
+      if (options.codec == CodecId::low_rank && scope == Scope::model) continue;  // unsupported
       if (property(options, compressor(options)->traits())) cases.push_back({codec.name, options});
     }
   return cases;
@@ -90,7 +90,7 @@ class UnbiasedCodecs : public Codecs {
 class SeededTensorCodecs : public Codecs {};
 class ContractiveCodecs : public Codecs {};
 
-// The sizes of docs/compression.md, written independently of the codecs.
+// An independent implementation of the size formulas in docs/compression.md.
 struct Sizes {
   std::size_t head = 0, scales = 0, codes = 0;  // bytes of the header, bytes per scale, bits per code
   bool one_scale = false;
@@ -115,9 +115,9 @@ std::optional<Sizes> tile_sizes(const CompressionOptions& options) {
 
 std::size_t rounded_up(std::size_t size, std::size_t to) { return (size + to - 1) / to * to; }
 
-TEST_P(Codecs, HaveTheDocumentedSize) {
+TEST_P(Codecs, HaveDocumentedSize) {
   const CompressionOptions& options = GetParam().options;
-  for (const Layout& layout : {awkward_layout(), Layout::flat(1), Layout::flat(257), Layout::flat(4096),
+  for (const Layout& layout : {edge_case_layout(), Layout::flat(1), Layout::flat(257), Layout::flat(4096),
                                Layout::flat(0), Layout()}) {
     // none and bf16 have no scope: the layout is one block.
     const bool scopeless = options.codec == CodecId::none || options.codec == CodecId::bf16;
@@ -164,8 +164,8 @@ TEST_P(Codecs, HaveTheDocumentedSize) {
   }
 }
 
-TEST_P(Codecs, WriteOnlyInsideTheCapacity) {
-  for (const Layout& layout : {awkward_layout(), Layout::flat(1), Layout::flat(0)}) {
+TEST_P(Codecs, StayWithinCapacity) {
+  for (const Layout& layout : {edge_case_layout(), Layout::flat(1), Layout::flat(0)}) {
     const std::size_t capacity = codec_->capacity(layout);
     std::vector<std::byte> bytes(capacity + 64, std::byte{0xa5});
     const auto used = codec_->encode(stream_, normal_vector(layout.size()), layout, 1, bytes);
@@ -175,22 +175,22 @@ TEST_P(Codecs, WriteOnlyInsideTheCapacity) {
   }
 }
 
-TEST_P(Codecs, GiveTheSameBytesForTheSameInputAndSeed) {
-  const Layout layout = awkward_layout();
+TEST_P(Codecs, AreDeterministic) {
+  const Layout layout = edge_case_layout();
   const auto x = normal_vector(layout.size());
   const auto first = encoded(*codec_, x, layout, 7);
   EXPECT_EQ(encoded(*compressor(GetParam().options), x, layout, 7), first);
   EXPECT_EQ(encoded(*codec_, x, layout, 8) == first, !codec_->traits().seeded);
 }
 
-TEST_P(SeededTensorCodecs, DrawDifferentNumbersForEachTensor) {
+TEST_P(SeededTensorCodecs, UseIndependentRandomnessPerTensor) {
   Layout layout;
   layout.add("a", {10, 20});
   layout.add("b", {10, 20});
   auto x = normal_vector(200);
   x.insert(x.end(), x.begin(), x.begin() + 200);
   const auto q = round_trip(*codec_, x, layout);
-  EXPECT_FALSE(same_bits(std::span(q).first(200), std::span(q).last(200)));
+  EXPECT_FALSE(bitwise_equal(std::span(q).first(200), std::span(q).last(200)));
 }
 
 std::vector<std::vector<float>> vectors_to_contract(std::size_t count) {
@@ -201,20 +201,20 @@ std::vector<std::vector<float>> vectors_to_contract(std::size_t count) {
   auto wide = normal_vector(count, 2);                // fourteen orders of magnitude
   for (std::size_t i = 0; i < count; ++i) wide[i] *= std::pow(10.0f, static_cast<float>(i % 15) - 7);
   vectors.push_back(wide);
-  auto tiny = normal_vector(count, 3);  // like the differences near the end of a run
+  auto tiny = normal_vector(count, 3);  // typical of differences near convergence
   for (float& value : tiny) value *= 1e-15f;
   vectors.push_back(tiny);
   auto huge = normal_vector(count, 4);
   for (float& value : huge) value *= 1e30f;
   vectors.push_back(huge);
-  auto denormals = normal_vector(count, 5);  // some, beside ordinary elements
+  auto denormals = normal_vector(count, 5);  // mixed with normal values
   for (std::size_t i = 1; i < count; i += 3) denormals[i] *= 1e-40f;
   vectors.push_back(denormals);
   return vectors;
 }
 
-TEST_P(Codecs, ContractAsMuchAsTheyPromise) {
-  for (const Layout& layout : {awkward_layout(), Layout::flat(1), Layout::flat(77)}) {
+TEST_P(Codecs, SatisfyContractionBound) {
+  for (const Layout& layout : {edge_case_layout(), Layout::flat(1), Layout::flat(77)}) {
     const double delta = codec_->contraction(layout);
     ASSERT_GE(delta, 0);
     ASSERT_LE(delta, 1);
@@ -238,7 +238,7 @@ TEST_P(Codecs, ContractAsMuchAsTheyPromise) {
   }
 }
 
-// The distance between the two levels around element i; nothing for codecs without levels.
+// Returns the quantization step at element i, or nullopt for codecs without levels.
 std::optional<double> UnbiasedCodecs::distance_of_levels(std::span<const float> x, const Layout& layout,
                                                          std::size_t i) const {
   const CompressionOptions& options = GetParam().options;
@@ -258,14 +258,14 @@ std::optional<double> UnbiasedCodecs::distance_of_levels(std::span<const float> 
     count = std::min<std::size_t>(256, count - tile);
   }
   const auto share = x.subspan(first, count);
-  double most = 0;
-  for (const float value : share) most = std::max<double>(most, std::abs(value));
-  return (options.norm == Norm::two ? std::sqrt(squared(share)) : most) /
+  double largest = 0;
+  for (const float value : share) largest = std::max<double>(largest, std::abs(value));
+  return (options.norm == Norm::two ? std::sqrt(squared(share)) : largest) /
          (options.codec == CodecId::terngrad ? 1 : options.levels);
 }
 
-TEST_P(UnbiasedCodecs, ReturnTheVectorOnAverage) {
-  const Layout layout = awkward_layout();
+TEST_P(UnbiasedCodecs, AreUnbiased) {
+  const Layout layout = edge_case_layout();
   const auto x = normal_vector(layout.size());
   constexpr std::size_t kDraws = 1000;
   std::vector<double> sum(x.size()), sum_of_squares(x.size());
@@ -285,8 +285,8 @@ TEST_P(UnbiasedCodecs, ReturnTheVectorOnAverage) {
     double variance = std::max(0.0, sum_of_squares[i] / kDraws - mean * mean);
     double resolution = 1e-6 * std::abs(x[i]);
     if (const auto unit = distance_of_levels(x, layout, i)) {
-      // The variance is computed from the position between two levels, because an element close to one level
-      // may never have been rounded to the other.  Rounding uses 16 bits.
+      // Use the analytical variance: the sample variance may be 0 for an element that is close to a level.
+      // Stochastic rounding has a resolution of 16 bits.
       const double above = std::abs(x[i]) / *unit - std::floor(std::abs(x[i]) / *unit);
       variance = *unit * *unit * above * (1 - above);
       resolution += *unit * 0x1p-16;
@@ -295,7 +295,7 @@ TEST_P(UnbiasedCodecs, ReturnTheVectorOnAverage) {
     EXPECT_LE(std::abs(mean - x[i]), 5 * sigma + resolution) << i;
     beyond += std::abs(mean - x[i]) > 3 * sigma + resolution;
   }
-  EXPECT_LE(beyond, x.size() / 50);  // by chance it would be 0.3 % of them
+  EXPECT_LE(beyond, x.size() / 50);  // 0.3% are expected by chance
   double mean = 0, variance = 0;
   for (double a : along) mean += a / kDraws;
   for (double a : along) variance += (a - mean) * (a - mean) / kDraws;
@@ -303,14 +303,14 @@ TEST_P(UnbiasedCodecs, ReturnTheVectorOnAverage) {
 }
 
 TEST_P(Codecs, DecodeZerosToZeros) {
-  const Layout layout = awkward_layout();
+  const Layout layout = edge_case_layout();
   const std::vector<float> zeros(layout.size()), negative_zeros(layout.size(), -0.0f);
   for (float value : round_trip(*codec_, zeros, layout)) ASSERT_EQ(value, 0.0f);
   for (float value : round_trip(*codec_, negative_zeros, layout)) ASSERT_EQ(value, 0.0f);
 }
 
-TEST_P(Codecs, NeverEnlargeADenormalVector) {
-  const Layout layout = awkward_layout();
+TEST_P(Codecs, DoNotAmplifyDenormals) {
+  const Layout layout = edge_case_layout();
   auto x = normal_vector(layout.size());
   for (float& value : x) value *= 1e-39f;
   const auto q = round_trip(*codec_, x, layout);
@@ -321,13 +321,13 @@ TEST_P(Codecs, NeverEnlargeADenormalVector) {
 }
 
 TEST_P(Codecs, RejectNaNAndInfinity) {
-  const Layout layout = awkward_layout();
+  const Layout layout = edge_case_layout();
   const float nan = std::numeric_limits<float>::quiet_NaN(),
               infinity = std::numeric_limits<float>::infinity();
   std::vector<std::byte> bytes(codec_->capacity(layout));
   for (float bad : {nan, -nan, infinity, -infinity})
     for (std::size_t at : {std::size_t{0}, std::size_t{5}, layout.size() / 2, layout.size() - 1}) {
-      // random-k checks only the elements that it sends; only with a ratio of 1 are these all elements.
+      // random-k checks only the selected elements.
       if (GetParam().options.codec == CodecId::random_k && GetParam().options.ratio < 1) return;
       auto x = normal_vector(layout.size());
       x[at] = bad;
@@ -340,16 +340,16 @@ TEST_P(Codecs, RejectNaNAndInfinity) {
       const auto difference = codec_->encode_difference(stream_, x, replica, layout, 1, bytes);
       ASSERT_FALSE(difference.has_value());
       EXPECT_EQ(difference.error().code, Errc::diverged);
-      EXPECT_TRUE(all_finite(replica)) << "it spread";
+      EXPECT_TRUE(all_finite(replica)) << "a non-finite value reached the replica";
       EXPECT_EQ(replica[at], before[at]);
     }
 }
 
-TEST_P(Codecs, NameTheTensorThatDiverged) {
+TEST_P(Codecs, ReportDivergedTensor) {
   if (GetParam().options.codec == CodecId::random_k && GetParam().options.ratio < 1) return;
-  const Layout layout = awkward_layout();
+  const Layout layout = edge_case_layout();
   auto x = normal_vector(layout.size());
-  x[9] = std::numeric_limits<float>::quiet_NaN();  // 1 + 7 elements lie before "word"
+  x[9] = std::numeric_limits<float>::quiet_NaN();  // tensor "word" starts at offset 8
   std::vector<std::byte> bytes(codec_->capacity(layout));
   const auto used = codec_->encode(stream_, x, layout, 1, bytes);
   ASSERT_FALSE(used.has_value());
@@ -357,8 +357,8 @@ TEST_P(Codecs, NameTheTensorThatDiverged) {
       << used.error().message;
 }
 
-TEST_P(Codecs, RejectTheLargestFloatsOrDecodeThemToFiniteValues) {
-  const Layout layout = awkward_layout();
+TEST_P(Codecs, NeverDecodeMaxFloatToInfinity) {
+  const Layout layout = edge_case_layout();
   const std::vector<float> x(layout.size(), std::numeric_limits<float>::max());
   std::vector<std::byte> bytes(codec_->capacity(layout));
   const auto used = codec_->encode(stream_, x, layout, 1, bytes);
@@ -369,8 +369,8 @@ TEST_P(Codecs, RejectTheLargestFloatsOrDecodeThemToFiniteValues) {
   EXPECT_TRUE(all_finite(decoded(*codec_, std::span(bytes).first(*used), layout)));
 }
 
-TEST_P(Codecs, MultiplyDecodedValuesByTheScale) {
-  const Layout layout = awkward_layout();
+TEST_P(Codecs, ApplyDecodeScale) {
+  const Layout layout = edge_case_layout();
   const auto bytes = encoded(*codec_, normal_vector(layout.size()), layout);
   const auto values = decoded(*codec_, bytes, layout);
   const auto before = normal_vector(layout.size(), 11);
@@ -379,8 +379,8 @@ TEST_P(Codecs, MultiplyDecodedValuesByTheScale) {
   for (std::size_t i = 0; i < target.size(); ++i) ASSERT_EQ(target[i], before[i] + -0.3f * values[i]) << i;
 }
 
-TEST_P(Codecs, KeepTheReplicasOfSenderAndReceiverEqual) {
-  const Layout layout = awkward_layout();
+TEST_P(Codecs, KeepReplicasIdentical) {
+  const Layout layout = edge_case_layout();
   std::vector<float> replica(layout.size()), received(layout.size());
   std::vector<std::byte> bytes(codec_->capacity(layout));
   auto x = normal_vector(layout.size());
@@ -389,14 +389,14 @@ TEST_P(Codecs, KeepTheReplicasOfSenderAndReceiverEqual) {
     ASSERT_TRUE(used.has_value()) << used.error().message;
     ASSERT_TRUE(
         codec_->add_decoded(stream_, std::span(bytes).first(*used), layout, 1.0f, received).has_value());
-    ASSERT_TRUE(same_bits(replica, received)) << round;
+    ASSERT_TRUE(bitwise_equal(replica, received)) << round;
     for (float& value : x) value *= 1.01f;
   }
 }
 
-TEST_P(ContractiveCodecs, MoveTheReplicaToAConstantModel) {
-  ASSERT_GT(codec_->contraction(awkward_layout()), 0);
-  const Layout layout = awkward_layout();
+TEST_P(ContractiveCodecs, ReplicaConvergesToConstantModel) {
+  ASSERT_GT(codec_->contraction(edge_case_layout()), 0);
+  const Layout layout = edge_case_layout();
   std::vector<float> replica(layout.size());
   std::vector<std::byte> bytes(codec_->capacity(layout));
   const auto x = normal_vector(layout.size());
@@ -409,7 +409,7 @@ TEST_P(ContractiveCodecs, MoveTheReplicaToAConstantModel) {
 }
 
 TEST_P(Codecs, ReadAndWriteUnalignedBytes) {
-  const Layout layout = awkward_layout();
+  const Layout layout = edge_case_layout();
   const auto x = normal_vector(layout.size());
   const auto aligned = encoded(*codec_, x, layout);
   std::vector<std::byte> bytes(codec_->capacity(layout) + 1);
@@ -417,10 +417,10 @@ TEST_P(Codecs, ReadAndWriteUnalignedBytes) {
   ASSERT_TRUE(used.has_value());
   const auto unaligned = std::span(bytes).subspan(1, *used);
   EXPECT_TRUE(std::equal(aligned.begin(), aligned.end(), unaligned.begin(), unaligned.end()));
-  EXPECT_TRUE(same_bits(decoded(*codec_, unaligned, layout), decoded(*codec_, aligned, layout)));
+  EXPECT_TRUE(bitwise_equal(decoded(*codec_, unaligned, layout), decoded(*codec_, aligned, layout)));
 }
 
-// A target between two guard zones, which must not change.
+// An output buffer surrounded by guard zones that detect out-of-bounds writes.
 struct Guarded {
   explicit Guarded(std::size_t count) : all(count + 2 * kGuard, 12345.0f), count(count) {
     std::fill_n(all.begin() + kGuard, count, 0.5f);
@@ -438,8 +438,8 @@ struct Guarded {
   std::size_t count;
 };
 
-TEST_P(Codecs, RejectPayloadsOfAnyOtherLength) {
-  const Layout layout = awkward_layout();
+TEST_P(Codecs, RejectWrongLength) {
+  const Layout layout = edge_case_layout();
   const auto bytes = encoded(*codec_, normal_vector(layout.size()), layout);
   Guarded guarded(layout.size());
   for (std::size_t cut = 0; cut < bytes.size(); ++cut) {
@@ -456,24 +456,24 @@ TEST_P(Codecs, RejectPayloadsOfAnyOtherLength) {
   EXPECT_TRUE(guarded.untouched());
 }
 
-TEST_P(Codecs, SurviveHostileBytes) {
-  const Layout layout = awkward_layout();
+TEST_P(Codecs, HandleCorruptPayloads) {
+  const Layout layout = edge_case_layout();
   const auto bytes = encoded(*codec_, normal_vector(layout.size()), layout);
   Random random(GetParam().options.levels, Purpose::test,
                 static_cast<std::uint64_t>(GetParam().options.codec));
   std::size_t accepted = 0, rejected = 0;
   for (int attempt = 0; attempt < 2000; ++attempt) {
-    auto hostile = bytes;
+    auto corrupted = bytes;
     for (std::uint64_t flips = 1 + random.below(4); flips > 0; --flips) {
-      const std::size_t at = random.below(hostile.size());
-      if (random.below(4) == 0)  // a word of values that often cause trouble
-        for (std::size_t i = at; i < std::min(at + 4, hostile.size()); ++i)
-          hostile[i] = random.below(2) == 0 ? std::byte{0xff} : std::byte{0x7f};
+      const std::size_t at = random.below(corrupted.size());
+      if (random.below(4) == 0)  // byte patterns that often form NaNs or huge values
+        for (std::size_t i = at; i < std::min(at + 4, corrupted.size()); ++i)
+          corrupted[i] = random.below(2) == 0 ? std::byte{0xff} : std::byte{0x7f};
       else
-        hostile[at] ^= static_cast<std::byte>(1u << random.below(8));
+        corrupted[at] ^= static_cast<std::byte>(1u << random.below(8));
     }
     Guarded guarded(layout.size());
-    const auto done = codec_->add_decoded(stream_, hostile, layout, 1.0f, guarded.target());
+    const auto done = codec_->add_decoded(stream_, corrupted, layout, 1.0f, guarded.target());
     ASSERT_TRUE(guarded.guards_hold());
     if (done) {
       ++accepted;
@@ -508,7 +508,7 @@ INSTANTIATE_TEST_SUITE_P(All, SeededTensorCodecs,
 INSTANTIATE_TEST_SUITE_P(All, ContractiveCodecs,
                          testing::ValuesIn(cases_with([](const CompressionOptions& options,
                                                          const CodecTraits&) {
-                           return compressor(options)->contraction(awkward_layout()) > 0;
+                           return compressor(options)->contraction(edge_case_layout()) > 0;
                          })),
                          name_of);
 

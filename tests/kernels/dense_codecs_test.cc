@@ -1,4 +1,4 @@
-// The promises of single codecs that send a code for every element.
+// Tests for the behaviour of individual dense codecs.
 #include <algorithm>
 #include <bit>
 
@@ -19,14 +19,14 @@ float scale_at(std::span<const std::byte> bytes, std::size_t tile) {
   return word_at<float>(bytes, kScalesAt + 4 * tile);
 }
 
-TEST(DenseCodecs, GiveTheSameBytesWithEveryImplementationAndAnyNumberOfThreads) {
-  Layout layout = awkward_layout();
+TEST(DenseCodecs, MatchAcrossImplementationsAndThreadCounts) {
+  Layout layout = edge_case_layout();
   layout.add("large", {300, 1000});
   layout.add("odd", {77777});
   const auto x = normal_vector(layout.size()), old = normal_vector(layout.size(), 2);
-  Stream alone;
-  ThreadedStream three(3);
-  ASSERT_EQ(three.width(), 3u);
+  Stream serial;
+  ThreadedStream threaded(3);
+  ASSERT_EQ(threaded.width(), 3u);
   for (const CodecId codec : kDense)
     for (const Scope scope : {Scope::tensor, Scope::model})
       for (const bool one_scale : {false, true}) {
@@ -35,15 +35,15 @@ TEST(DenseCodecs, GiveTheSameBytesWithEveryImplementationAndAnyNumberOfThreads) 
         std::vector<std::byte> expected;
         std::vector<float> moved, mixed;
         for (const Kernels* kernels : all_kernels())
-          for (Stream* stream : {&alone, static_cast<Stream*>(&three)}) {
-            const auto made = make_compressor(options, kernels).value();
-            std::vector<std::byte> bytes(made->capacity(layout));
+          for (Stream* stream : {&serial, static_cast<Stream*>(&threaded)}) {
+            const auto instance = make_compressor(options, kernels).value();
+            std::vector<std::byte> bytes(instance->capacity(layout));
             auto replica = old;
-            const auto used = made->encode_difference(*stream, x, replica, layout, 5, bytes);
+            const auto used = instance->encode_difference(*stream, x, replica, layout, 5, bytes);
             ASSERT_TRUE(used.has_value());
             std::vector<float> out(layout.size());
             const WeightedPayload payloads[] = {{bytes, 0.3f}, {bytes, 0.6f}};
-            ASSERT_TRUE(made->decode(*stream, payloads, layout,
+            ASSERT_TRUE(instance->decode(*stream, payloads, layout,
                                      {.target = DecodeTo::difference, .out = out, .local = old})
                             .has_value());
             if (expected.empty()) {
@@ -52,91 +52,91 @@ TEST(DenseCodecs, GiveTheSameBytesWithEveryImplementationAndAnyNumberOfThreads) 
               mixed = out;
             }
             ASSERT_EQ(bytes, expected)
-                << made->name() << " " << kernels->name << " threads " << stream->width();
-            ASSERT_TRUE(same_bits(replica, moved)) << made->name() << " " << kernels->name;
-            ASSERT_TRUE(same_bits(out, mixed)) << made->name() << " " << kernels->name;
+                << instance->name() << " " << kernels->name << " threads " << stream->width();
+            ASSERT_TRUE(bitwise_equal(replica, moved)) << instance->name() << " " << kernels->name;
+            ASSERT_TRUE(bitwise_equal(out, mixed)) << instance->name() << " " << kernels->name;
           }
       }
 }
 
-TEST(DenseCodecs, DecodeEachTargetByItsFormula) {
-  const Layout layout = awkward_layout();
+TEST(DenseCodecs, ImplementAllDecodeTargets) {
+  const Layout layout = edge_case_layout();
   const std::size_t n = layout.size();
   Stream stream;
   const auto local = normal_vector(n, 7), start = normal_vector(n, 8), sums = normal_vector(n, 9);
   for (const CodecId codec : kDense) {
-    const auto made = compressor({.codec = codec});
-    const auto a = encoded(*made, normal_vector(n, 1), layout, 1),
-               b = encoded(*made, normal_vector(n, 2), layout, 2);
-    const auto qa = decoded(*made, a, layout), qb = decoded(*made, b, layout);
+    const auto instance = compressor({.codec = codec});
+    const auto a = encoded(*instance, normal_vector(n, 1), layout, 1),
+               b = encoded(*instance, normal_vector(n, 2), layout, 2);
+    const auto qa = decoded(*instance, a, layout), qb = decoded(*instance, b, layout);
     const WeightedPayload both[] = {{a, 0.25f}, {b, 0.7f}}, one[] = {{a, 0.25f}};
     auto added = start;
     std::vector<float> assigned(n, 9.0f), difference(n, 9.0f);
-    auto followed = start, sum = sums;
+    auto replica = start, sum = sums;
     std::vector<double> wide(n, 0.125);
-    ASSERT_TRUE(made->decode(stream, both, layout, {.target = DecodeTo::add, .out = added}).has_value());
+    ASSERT_TRUE(instance->decode(stream, both, layout, {.target = DecodeTo::add, .out = added}).has_value());
     ASSERT_TRUE(
-        made->decode(stream, both, layout, {.target = DecodeTo::assign, .out = assigned}).has_value());
+        instance->decode(stream, both, layout, {.target = DecodeTo::assign, .out = assigned}).has_value());
     ASSERT_TRUE(
-        made->decode(stream, both, layout, {.target = DecodeTo::difference, .out = difference, .local = local})
+        instance->decode(stream, both, layout, {.target = DecodeTo::difference, .out = difference, .local = local})
             .has_value());
-    ASSERT_TRUE(made->decode(stream, one, layout,
-                             {.target = DecodeTo::replica, .out = followed, .local = local, .sum = sum})
+    ASSERT_TRUE(instance->decode(stream, one, layout,
+                             {.target = DecodeTo::replica, .out = replica, .local = local, .sum = sum})
                     .has_value());
     ASSERT_TRUE(
-        made->decode(stream, one, layout, {.target = DecodeTo::wide, .wide = wide, .wide_weight = -0.1})
+        instance->decode(stream, one, layout, {.target = DecodeTo::wide, .wide = wide, .wide_weight = -0.1})
             .has_value());
     for (std::size_t i = 0; i < n; ++i) {
       const float pa = 0.25f * qa[i], pb = 0.7f * qb[i];
-      ASSERT_EQ(added[i], (start[i] + pa) + pb) << made->name();
-      ASSERT_EQ(assigned[i], (0.0f + pa) + pb) << made->name();
+      ASSERT_EQ(added[i], (start[i] + pa) + pb) << instance->name();
+      ASSERT_EQ(assigned[i], (0.0f + pa) + pb) << instance->name();
       const float da = 0.25f * (qa[i] - local[i]), db = 0.7f * (qb[i] - local[i]);
-      ASSERT_EQ(difference[i], (0.0f + da) + db) << made->name();
-      ASSERT_EQ(followed[i], start[i] + qa[i]) << made->name();
-      const float step = 0.25f * (followed[i] - local[i]);
-      ASSERT_EQ(sum[i], sums[i] + step) << made->name();
+      ASSERT_EQ(difference[i], (0.0f + da) + db) << instance->name();
+      ASSERT_EQ(replica[i], start[i] + qa[i]) << instance->name();
+      const float step = 0.25f * (replica[i] - local[i]);
+      ASSERT_EQ(sum[i], sums[i] + step) << instance->name();
       const double product = -0.1 * static_cast<double>(qa[i]);
-      ASSERT_EQ(wide[i], 0.125 + product) << made->name();
+      ASSERT_EQ(wide[i], 0.125 + product) << instance->name();
     }
   }
 }
 
-TEST(DenseCodecs, KeepTheCompressionErrorForFeedback) {
-  const Layout layout = awkward_layout();
+TEST(DenseCodecs, UpdateErrorFeedbackResidual) {
+  const Layout layout = edge_case_layout();
   const std::size_t n = layout.size();
   Stream stream;
   for (const CodecId codec : {CodecId::int4, CodecId::sign, CodecId::qsgd, CodecId::top_k}) {
-    const auto made = compressor({.codec = codec, .ratio = 0.2});
+    const auto instance = compressor({.codec = codec, .ratio = 0.2});
     const auto x = normal_vector(n), before = normal_vector(n, 2);
     auto error = before;
-    std::vector<float> seen(n);
-    std::vector<std::byte> bytes(made->capacity(layout));
-    const auto used = made->encode_feedback(stream, x, error, layout, 3, seen, bytes);
+    std::vector<float> reconstructed(n);
+    std::vector<std::byte> bytes(instance->capacity(layout));
+    const auto used = instance->encode_feedback(stream, x, error, layout, 3, reconstructed, bytes);
     ASSERT_TRUE(used.has_value());
-    EXPECT_TRUE(same_bits(seen, decoded(*made, std::span(bytes).first(*used), layout))) << made->name();
+    EXPECT_TRUE(bitwise_equal(reconstructed, decoded(*instance, std::span(bytes).first(*used), layout))) << instance->name();
     for (std::size_t i = 0; i < n; ++i)
-      ASSERT_EQ(error[i], (x[i] + before[i]) - seen[i]) << made->name() << " " << i;
+      ASSERT_EQ(error[i], (x[i] + before[i]) - reconstructed[i]) << instance->name() << " " << i;
   }
 }
 
-TEST(DenseCodecs, RejectAHeaderOfOtherOptions) {
+TEST(DenseCodecs, RejectMismatchedHeader) {
   const Layout layout = Layout::flat(300);
   const auto codec = compressor({.codec = CodecId::qsgd, .levels = 5});
   const auto bytes = encoded(*codec, normal_vector(300), layout);
-  ASSERT_EQ(verdict(*codec, bytes, layout), "accepted");
-  EXPECT_REJECTED(*codec, with_word(bytes, 0, 7u), layout, "does not begin with the header");
+  ASSERT_EQ(decode_status(*codec, bytes, layout), "accepted");
+  EXPECT_REJECTED(*codec, with_word(bytes, 0, 7u), layout, "does not start with a valid codec header");
   EXPECT_REJECTED(*codec, with_word(bytes, 4, std::uint16_t{9}), layout, "version 9");
-  EXPECT_REJECTED(*codec, with_word(bytes, 6, std::uint16_t{3}), layout, "codec 3 where this peer has 7");
+  EXPECT_REJECTED(*codec, with_word(bytes, 6, std::uint16_t{3}), layout, "codec 3, expected 7");
   EXPECT_REJECTED(*codec, with_word(bytes, 8, std::uint8_t{9}), layout, "value code");
   EXPECT_REJECTED(*codec, with_word(bytes, 9, std::uint8_t{1}), layout, "norm");
   EXPECT_REJECTED(*codec, with_word(bytes, 10, std::uint8_t{1}), layout, "scope");
   EXPECT_REJECTED(*codec, with_word(bytes, 11, std::uint8_t{2}), layout, "flags");
-  EXPECT_REJECTED(*codec, with_word(bytes, 12, 6u), layout, "levels 6 where this peer has 5");
+  EXPECT_REJECTED(*codec, with_word(bytes, 12, 6u), layout, "levels 6, expected 5");
   EXPECT_REJECTED(*codec, with_word(bytes, 16, std::uint64_t{301}), layout, "elements 301");
-  EXPECT_REJECTED(*codec, with_word(bytes, 24, std::uint64_t{1}), layout, "whose header says 1");
+  EXPECT_REJECTED(*codec, with_word(bytes, 24, std::uint64_t{1}), layout, "header declares 1");
   EXPECT_REJECTED(*codec, with_word(bytes, 40, 0.5), layout, "parameter");
-  EXPECT_REJECTED(*codec, with_word(bytes, 48, std::uint64_t{5}), layout, "other tensors");
-  EXPECT_REJECTED(*codec, with_word(bytes, 60, 1u), layout, "whose header says");
+  EXPECT_REJECTED(*codec, with_word(bytes, 48, std::uint64_t{5}), layout, "different tensor layout");
+  EXPECT_REJECTED(*codec, with_word(bytes, 60, 1u), layout, "invalid header");
   // Two layouts of the same size with different tensors.
   Layout other;
   other.add("a", {100});
@@ -145,35 +145,35 @@ TEST(DenseCodecs, RejectAHeaderOfOtherOptions) {
   same.add("a", {200});
   same.add("b", {100});
   const auto sign = compressor({.codec = CodecId::sign});
-  EXPECT_REJECTED(*sign, encoded(*sign, normal_vector(300), other), same, "other tensors");
+  EXPECT_REJECTED(*sign, encoded(*sign, normal_vector(300), other), same, "different tensor layout");
 }
 
 TEST(DenseCodecs, RejectInvalidScales) {
   for (const CodecId codec : {CodecId::fp16, CodecId::fp8, CodecId::int8, CodecId::int4, CodecId::qsgd,
                               CodecId::terngrad, CodecId::sign, CodecId::natural}) {
-    const auto made = compressor({.codec = codec});
-    const auto bytes = encoded(*made, normal_vector(600), Layout::flat(600));
+    const auto instance = compressor({.codec = codec});
+    const auto bytes = encoded(*instance, normal_vector(600), Layout::flat(600));
     for (const std::size_t tile : {0u, 1u, 2u})
       for (const float bad : {std::nanf(""), -1.0f, std::numeric_limits<float>::infinity(), 0x1p121f})
-        EXPECT_REJECTED(*made, with_word(bytes, kScalesAt + 4 * tile, bad), Layout::flat(600), "scale");
+        EXPECT_REJECTED(*instance, with_word(bytes, kScalesAt + 4 * tile, bad), Layout::flat(600), "scale");
   }
 }
 
-TEST(DenseCodecs, SendBlocksOfTinyValuesAsZeros) {
+TEST(DenseCodecs, FlushTinyTilesToZero) {
   for (const CodecId codec : kDense) {
     if (codec == CodecId::none || codec == CodecId::bf16) continue;
-    const auto made = compressor({.codec = codec});
+    const auto instance = compressor({.codec = codec});
     for (const float value : {0.0f, -0.0f, -0x1p-81f, 0x1p-140f}) {
-      const auto bytes = encoded(*made, std::vector<float>(600, value), Layout::flat(600));
+      const auto bytes = encoded(*instance, std::vector<float>(600, value), Layout::flat(600));
       EXPECT_TRUE(
           std::all_of(bytes.begin() + kScalesAt, bytes.end(), [](std::byte b) { return b == std::byte{0}; }))
-          << made->name() << value;
+          << instance->name() << value;
     }
   }
 }
 
 #ifdef __FLT16_MAX__
-TEST(Fp16, RoundsLikeTheHalfTypeOfTheCompiler) {
+TEST(Fp16, MatchesCompilerFloat16) {
   const auto codec = compressor({.codec = CodecId::fp16});
   Random random(1, Purpose::test);
   std::vector<float> x;
@@ -198,7 +198,7 @@ TEST(Fp16, RoundsLikeTheHalfTypeOfTheCompiler) {
 }
 #endif
 
-TEST(Fp16, IsEquallyPreciseAtEveryMagnitude) {
+TEST(Fp16, IsScaleInvariant) {
   const auto codec = compressor({.codec = CodecId::fp16});
   const auto x = normal_vector(100);
   const auto q = round_trip(*codec, x, Layout::flat(100));
@@ -218,7 +218,7 @@ std::vector<double> e4m3_values() {
   return values;
 }
 
-TEST(Fp8, RoundsToTheNearestAndTiesToEven) {
+TEST(Fp8, RoundsToNearestEven) {
   const auto values = e4m3_values();
   ASSERT_EQ(values.back(), 448);
   Random random(5, Purpose::test);
@@ -250,26 +250,26 @@ TEST(Fp8, RoundsToTheNearestAndTiesToEven) {
     ASSERT_EQ(std::abs(q[i]), static_cast<float>(values[word_at<std::uint8_t>(bytes, kCodesAt + i) & 0x7fu]));
 }
 
-TEST(NearestIntegers, ErrByAtMostHalfALevelAndRoundTiesToEven) {
+TEST(NearestIntegers, RoundToNearestEven) {
   for (const auto& [codec, levels] : {std::pair{CodecId::int8, 127.0f}, std::pair{CodecId::int4, 7.0f}}) {
-    const auto made = compressor({.codec = codec});
+    const auto instance = compressor({.codec = codec});
     const auto x = normal_vector(900);
-    const auto q = round_trip(*made, x, Layout::flat(900));
+    const auto q = round_trip(*instance, x, Layout::flat(900));
     for (std::size_t tile = 0; tile < 900; tile += 256) {
-      float most = 0;
+      float largest = 0;
       for (std::size_t i = tile; i < std::min<std::size_t>(900, tile + 256); ++i)
-        most = std::max(most, std::abs(x[i]));
+        largest = std::max(largest, std::abs(x[i]));
       for (std::size_t i = tile; i < std::min<std::size_t>(900, tile + 256); ++i)
-        ASSERT_LE(std::abs(q[i] - x[i]), most / levels * 0.500001f);
+        ASSERT_LE(std::abs(q[i] - x[i]), largest / levels * 0.500001f);
     }
     // The largest element equals `levels`, so levels are integers.
     std::vector<float> ties = {levels, 0.5f, 1.5f, 2.5f, -0.5f, -1.5f, -2.5f, 3.4999f, -3.4999f};
-    const auto rounded = round_trip(*made, ties, Layout::flat(ties.size()));
+    const auto rounded = round_trip(*instance, ties, Layout::flat(ties.size()));
     EXPECT_EQ(rounded, (std::vector<float>{levels, 0, 2, 2, 0, -2, -2, 3, -3}));
   }
 }
 
-TEST(Sign, SendsTheMeanOfEachBlockAndCountsZeroAsPositive) {
+TEST(Sign, ScalesByTileMeanAndTreatsZeroAsPositive) {
   const auto codec = compressor({.codec = CodecId::sign});
   const std::vector<float> x = {1, -2, 0, -0.0f, 3};
   const auto bytes = encoded(*codec, x, Layout::flat(5));
@@ -277,7 +277,7 @@ TEST(Sign, SendsTheMeanOfEachBlockAndCountsZeroAsPositive) {
   EXPECT_EQ(word_at<std::uint32_t>(bytes, kCodesAt), 2u);
   const float mean = scale_at(bytes, 0);
   EXPECT_EQ(decoded(*codec, bytes, Layout::flat(5)), (std::vector<float>{mean, -mean, mean, mean, mean}));
-  // A block of large elements beside one of small elements.
+  // One tile of large values followed by one of small values.
   std::vector<float> blocks(512, 100.0f);
   std::fill(blocks.begin() + 256, blocks.end(), -1e-3f);
   EXPECT_EQ(round_trip(*codec, blocks, Layout::flat(512)), blocks);
@@ -285,7 +285,7 @@ TEST(Sign, SendsTheMeanOfEachBlockAndCountsZeroAsPositive) {
             blocks);
 }
 
-TEST(Sign, HasTheErrorOfItsFormula) {
+TEST(Sign, MatchesAnalyticalError) {
   const auto x = normal_vector(5000);
   double sum = 0;
   for (float value : x) sum += std::abs(value);
@@ -298,12 +298,12 @@ TEST(Sign, HasTheErrorOfItsFormula) {
 }
 
 double unit_of(std::span<const float> x, Norm norm, std::uint32_t levels) {
-  double most = 0;
-  for (const float value : x) most = std::max<double>(most, std::abs(value));
-  return (norm == Norm::two ? std::sqrt(squared(x)) : most) / levels;
+  double largest = 0;
+  for (const float value : x) largest = std::max<double>(largest, std::abs(value));
+  return (norm == Norm::two ? std::sqrt(squared(x)) : largest) / levels;
 }
 
-TEST(Qsgd, RoundsToOneOfTheTwoLevelsAround) {
+TEST(Qsgd, RoundsToAdjacentLevel) {
   const auto x = normal_vector(600);
   for (const Norm norm : {Norm::max, Norm::two})
     for (const bool one_scale : {false, true})
@@ -327,7 +327,7 @@ TEST(Qsgd, RoundsToOneOfTheTwoLevelsAround) {
       }
 }
 
-TEST(Qsgd, KeepsAVectorOfOneElement) {
+TEST(Qsgd, PreservesSingleElement) {
   for (const std::uint32_t levels : {1u, 15u, 127u})
     for (const Norm norm : {Norm::max, Norm::two}) {
       const auto codec =
@@ -339,8 +339,8 @@ TEST(Qsgd, KeepsAVectorOfOneElement) {
     }
 }
 
-// The variance of the worst vector is omega, and no other vector has a larger one (docs/compression.md).
-TEST(Qsgd, HasAVarianceOfAtMostOmega) {
+// The worst-case vector attains the variance bound omega (docs/compression.md).
+TEST(Qsgd, VarianceIsAtMostOmega) {
   for (const std::uint32_t levels : {1u, 7u, 127u}) {
     const auto codec = compressor({.codec = CodecId::qsgd, .levels = levels, .unbiased = true});
     const double u = 1.0 / levels, omega = (std::sqrt(1 + 255 * u * u) - 1) / 2;
@@ -365,28 +365,27 @@ TEST(Qsgd, HasAVarianceOfAtMostOmega) {
   }
 }
 
-TEST(Qsgd, HasTheExpectedErrorWithEightBits) {
-  // With 127 levels up to the largest of 256 elements the error is about (3.3 / 127)^2 / 6 of the mean
-  // square.
+TEST(Qsgd, MatchesExpected8BitError) {
+  // With 127 levels of the max norm over 256 elements, the relative squared error is about (3.3 / 127)^2 / 6.
   const auto x = normal_vector(25600);
   const auto codec = compressor({.codec = CodecId::qsgd, .levels = 127, .unbiased = true});
   EXPECT_NEAR(squared_error(x, round_trip(*codec, x, Layout::flat(x.size()))) / squared(x), 9.7e-5, 0.5e-5);
 }
 
-TEST(Qsgd, DividesUnbiasedValuesByTauForContraction) {
+TEST(Qsgd, RescalesByTauForContraction) {
   const auto x = normal_vector(300);
   const auto plain =
       round_trip(*compressor({.codec = CodecId::qsgd, .levels = 2, .unbiased = true}), x, Layout::flat(300));
   const auto divided = round_trip(*compressor({.codec = CodecId::qsgd, .levels = 2}), x, Layout::flat(300));
   const double tau = 1 + (std::sqrt(1 + 255.0 / 4) - 1) / 2;
   for (std::size_t i = 0; i < x.size(); ++i) ASSERT_NEAR(divided[i] * tau, plain[i], 1e-5);
-  // With seven levels values are not divided.
-  EXPECT_TRUE(same_bits(
+  // Seven levels are contractive without rescaling.
+  EXPECT_TRUE(bitwise_equal(
       round_trip(*compressor({.codec = CodecId::qsgd, .levels = 7, .unbiased = true}), x, Layout::flat(300)),
       round_trip(*compressor({.codec = CodecId::qsgd, .levels = 7}), x, Layout::flat(300))));
 }
 
-TEST(Qsgd, UsesTheSmallestCodeThatHoldsItsLevels) {
+TEST(Qsgd, UsesSmallestSufficientBitWidth) {
   const auto size = [](std::uint32_t levels) {
     return compressor({.codec = CodecId::qsgd, .levels = levels})->capacity(Layout::flat(25600)) - 64 - 448;
   };
@@ -400,12 +399,12 @@ TEST(Qsgd, UsesTheSmallestCodeThatHoldsItsLevels) {
 TEST(TernGrad, EqualsQsgdWithOneLevel) {
   const auto x = normal_vector(600);
   EXPECT_TRUE(
-      same_bits(round_trip(*compressor({.codec = CodecId::terngrad, .unbiased = true}), x, Layout::flat(600)),
+      bitwise_equal(round_trip(*compressor({.codec = CodecId::terngrad, .unbiased = true}), x, Layout::flat(600)),
                 round_trip(*compressor({.codec = CodecId::qsgd, .levels = 1, .unbiased = true}), x,
                            Layout::flat(600))));
 }
 
-TEST(Natural, RoundsToOneOfThePowersOfTwoAround) {
+TEST(Natural, RoundsToAdjacentPowerOfTwo) {
   auto x = normal_vector(600);
   x[5] = 0;
   x[6] = 0.25f;
@@ -424,8 +423,8 @@ TEST(Natural, RoundsToOneOfThePowersOfTwoAround) {
   EXPECT_EQ(q[7], -2.0f);
 }
 
-TEST(Natural, HasAVarianceOfAtMostAnEighth) {
-  // At 4/3 of a power of two the variance is largest: 1/8 of the square.
+TEST(Natural, VarianceIsAtMostOneEighth) {
+  // The relative variance peaks at 1/8 for 4/3 times a power of two.
   std::vector<float> x(256, 4.0f / 3);
   const auto codec = compressor({.codec = CodecId::natural});
   double sum = 0;

@@ -12,7 +12,7 @@
 #include "kernels/device/vector.h"
 #include "kernels/low_rank.h"
 #include "kernels/vector.h"
-#include "tests/kernels/awkward.h"
+#include "tests/kernels/edge_cases.h"
 #include "tests/kernels/on_device.h"
 
 namespace gossamer {
@@ -27,8 +27,7 @@ std::vector<Layout> layouts() {
   for (const std::size_t n : {1u, 0u, 7u, 32u, 33u, 300u, 31u, 256u, 512u, 1024u, 2u, 768u, 9000u})
     tensors.add("t" + std::to_string(n), {n});
   all.push_back(tensors);
-  // Tall, wide and square matrices, and more dimensions.  Some have more rows than kFactorRows, or rows
-  // longer than kSumChunk.
+  // Tall, wide, square and higher-dimensional tensors. Some exceed kFactorRows rows or kSumChunk columns.
   Layout matrices;
   for (const auto& shape : std::vector<std::vector<std::size_t>>{{24, 10},
                                                                  {5},
@@ -53,162 +52,162 @@ struct Codecs {
   std::unique_ptr<Compressor> host, device;
 };
 
-// Encodes a vector in all three ways on host and device, and compares the results.
-std::string encodes_alike(DeviceStream& stream, const Codecs& codecs, const Layout& layout,
+// Compares host and device encoding of a vector in all three EncodeOf modes.
+std::string compare_encode(DeviceStream& stream, const Codecs& codecs, const Layout& layout,
                           const std::vector<float>& x, const std::vector<float>& memory, std::size_t shift) {
   for (const EncodeOf source : {EncodeOf::plain, EncodeOf::difference, EncodeOf::feedback}) {
     const std::size_t capacity = codecs.host->capacity(layout);
     std::vector<std::byte> bytes(capacity);
-    std::vector<float> old = memory, seen(x.size(), 5.0f);
-    const OnDevice<float> x_there(stream, x, shift), old_there(stream, memory, shift),
-        seen_there(stream, seen, shift);
-    const OnDevice<std::byte> bytes_there(stream, bytes, shift);
-    Stream here;
+    std::vector<float> old = memory, reconstructed(x.size(), 5.0f);
+    const OnDevice<float> x_device(stream, x, shift), old_device(stream, memory, shift),
+        reconstructed_device(stream, reconstructed, shift);
+    const OnDevice<std::byte> bytes_device(stream, bytes, shift);
+    Stream host_stream;
     const auto encode = [&](const Compressor& codec, Stream& on, std::span<const float> of,
                             std::span<float> m, std::span<float> s, std::span<std::byte> to) {
       return source == EncodeOf::plain        ? codec.encode(on, of, layout, 7, to)
              : source == EncodeOf::difference ? codec.encode_difference(on, of, m, layout, 7, to)
                                               : codec.encode_feedback(on, of, m, layout, 7, s, to);
     };
-    const auto expected = encode(*codecs.host, here, x, old, seen, bytes);
-    const auto got = encode(*codecs.device, stream, x_there.span(), old_there.span(), seen_there.span(),
-                            bytes_there.span());
+    const auto expected = encode(*codecs.host, host_stream, x, old, reconstructed, bytes);
+    const auto got = encode(*codecs.device, stream, x_device.span(), old_device.span(), reconstructed_device.span(),
+                            bytes_device.span());
     const std::string which = "source " + std::to_string(static_cast<int>(source)) + ", n " +
                               std::to_string(x.size()) + ", shift " + std::to_string(shift) + ": ";
     if (expected.has_value() != got.has_value())
-      return which + (got ? "encoded what the host refuses: " + expected.error().message
-                          : "refused: " + got.error().message);
+      return which + (got ? "only the host rejected the input: " + expected.error().message
+                          : "only the device rejected the input: " + got.error().message);
     if (!expected) {
       if (got.error().code != expected.error().code || got.error().message != expected.error().message)
-        return which + "refused with '" + got.error().message + "', the host with '" +
+        return which + "device error '" + got.error().message + "' differs from host error '" +
                expected.error().message + "'";
-      const auto left = old_there.back();
+      const auto left = old_device.to_host();
       for (std::size_t i = 0; i < left.size(); ++i)
-        if (std::isfinite(old[i]) && !std::isfinite(left[i])) return which + "what was refused spread";
+        if (std::isfinite(old[i]) && !std::isfinite(left[i])) return which + "a non-finite value reached the replica or residual";
       continue;
     }
     if (*expected != *got)
       return which + "used " + std::to_string(*got) + " bytes, not " + std::to_string(*expected);
     bytes.resize(*expected);
-    auto bytes_back = bytes_there.back();
+    auto bytes_back = bytes_device.to_host();
     bytes_back.resize(*expected);
     for (const std::string& found :
-         {difference("payload", bytes_back, bytes), difference("memory", old_there.back(), old),
-          difference("seen", seen_there.back(), seen)})
+         {difference("payload", bytes_back, bytes), difference("memory", old_device.to_host(), old),
+          difference("reconstructed", reconstructed_device.to_host(), reconstructed)})
       if (!found.empty()) return which + found;
   }
   return {};
 }
 
-std::string encodes_all_alike(DeviceStream& stream, const CompressionOptions& options) {
+std::string check_encode(DeviceStream& stream, const CompressionOptions& options) {
   const Codecs codecs(options);
   for (const Layout& layout : layouts())
-    for (std::size_t kind = 0; kind < kAwkwardKinds; ++kind) {
-      // The bound keeps differences encodable.  If several elements are too large, device and host may name
-      // different ones.
-      const auto x = awkward_vector(layout.size(), kind, 1, 0x1p119f),
-                 memory = awkward_vector(layout.size(), kind, 2, 0x1p119f);
-      if (auto found = encodes_alike(stream, codecs, layout, x, memory, kind % 2); !found.empty())
+    for (std::size_t kind = 0; kind < kEdgeCaseKinds; ++kind) {
+      // The bound keeps differences encodable. With several oversized elements, the device and the host could
+      // report different ones.
+      const auto x = edge_case_vector(layout.size(), kind, 1, 0x1p119f),
+                 memory = edge_case_vector(layout.size(), kind, 2, 0x1p119f);
+      if (auto found = compare_encode(stream, codecs, layout, x, memory, kind % 2); !found.empty())
         return "kind " + std::to_string(kind) + ", " + found;
     }
   return {};
 }
 
-std::string rejects_alike(DeviceStream& stream, const CompressionOptions& options) {
+std::string check_invalid_input(DeviceStream& stream, const CompressionOptions& options) {
   const Codecs codecs(options);
   const Layout layout = layouts().back();
-  const std::vector<float> memory = awkward_vector(layout.size(), 0, 2);
+  const std::vector<float> memory = edge_case_vector(layout.size(), 0, 2);
   for (const float bad :
        {std::nanf(""), -std::numeric_limits<float>::infinity(), std::numeric_limits<float>::max()})
     for (const std::size_t at :
          {std::size_t{0}, std::size_t{9}, std::size_t{400}, std::size_t{2000}, layout.size() - 1}) {
-      auto x = awkward_vector(layout.size(), 0, 1);
+      auto x = edge_case_vector(layout.size(), 0, 1);
       x[at] = bad;
-      if (auto found = encodes_alike(stream, codecs, layout, x, memory, 0); !found.empty()) return found;
+      if (auto found = compare_encode(stream, codecs, layout, x, memory, 0); !found.empty()) return found;
     }
   return {};
 }
 
-// Decodes on host and device, and compares all vectors that a target may write, and the errors.
-std::string decodes_alike(DeviceStream& stream, const Codecs& codecs, const Layout& layout,
+// Compares all outputs and errors of host and device decoding.
+std::string compare_decode(DeviceStream& stream, const Codecs& codecs, const Layout& layout,
                           const std::vector<std::vector<std::byte>>& payloads, DecodeTo target,
                           std::size_t shift) {
   const std::size_t n = layout.size();
-  const bool follow = target == DecodeTo::replica, wide = target == DecodeTo::wide;
-  std::vector<float> out = wide ? std::vector<float>() : awkward_vector(n, 0, 3),
-                     sum = follow ? awkward_vector(n, 0, 4) : std::vector<float>();
+  const bool replica = target == DecodeTo::replica, wide = target == DecodeTo::wide;
+  std::vector<float> out = wide ? std::vector<float>() : edge_case_vector(n, 0, 3),
+                     sum = replica ? edge_case_vector(n, 0, 4) : std::vector<float>();
   const std::vector<float> local =
-      follow || target == DecodeTo::difference ? awkward_vector(n, 0, 5) : std::vector<float>();
+      replica || target == DecodeTo::difference ? edge_case_vector(n, 0, 5) : std::vector<float>();
   std::vector<double> totals(wide ? n : 0, 0.25);
   const std::vector<float> before = out;
 
-  std::vector<OnDevice<std::byte>> bytes_there;
-  std::vector<WeightedPayload> here_payloads, there_payloads;
-  for (std::size_t p = 0; p < payloads.size(); ++p) bytes_there.emplace_back(stream, payloads[p], shift);
+  std::vector<OnDevice<std::byte>> bytes_device;
+  std::vector<WeightedPayload> host_payloads, device_payloads;
+  for (std::size_t p = 0; p < payloads.size(); ++p) bytes_device.emplace_back(stream, payloads[p], shift);
   for (std::size_t p = 0; p < payloads.size(); ++p) {
     const float weight = 0.5f - 0.125f * static_cast<float>(p);
-    here_payloads.push_back({payloads[p], weight});
-    there_payloads.push_back({bytes_there[p].span(), weight});
+    host_payloads.push_back({payloads[p], weight});
+    device_payloads.push_back({bytes_device[p].span(), weight});
   }
-  const OnDevice<float> out_there(stream, out, shift), sum_there(stream, sum, shift),
-      own_there(stream, local, shift);
-  const OnDevice<double> wide_there(stream, totals, shift);
-  Stream here;
+  const OnDevice<float> out_device(stream, out, shift), sum_device(stream, sum, shift),
+      own_device(stream, local, shift);
+  const OnDevice<double> wide_device(stream, totals, shift);
+  Stream host_stream;
   const auto expected = codecs.host->decode(
-      here, here_payloads, layout,
+      host_stream, host_payloads, layout,
       {.target = target, .out = out, .local = local, .sum = sum, .wide = totals, .wide_weight = 1.0 / 3});
-  const auto got = codecs.device->decode(stream, there_payloads, layout,
+  const auto got = codecs.device->decode(stream, device_payloads, layout,
                                          {.target = target,
-                                          .out = out_there.span(),
-                                          .local = own_there.span(),
-                                          .sum = sum_there.span(),
-                                          .wide = wide_there.span(),
+                                          .out = out_device.span(),
+                                          .local = own_device.span(),
+                                          .sum = sum_device.span(),
+                                          .wide = wide_device.span(),
                                           .wide_weight = 1.0 / 3});
   const std::string which = "target " + std::to_string(static_cast<int>(target)) + ", n " +
                             std::to_string(n) + ", payloads " + std::to_string(payloads.size()) + ": ";
   if (expected.has_value() != got.has_value())
-    return which + (got ? "took what the host refuses: " + expected.error().message
-                        : "refused: " + got.error().message);
+    return which + (got ? "only the host rejected the payload: " + expected.error().message
+                        : "only the device rejected the payload: " + got.error().message);
   if (!expected) {
     if (got.error().code != expected.error().code || got.error().message != expected.error().message)
-      return which + "refused with '" + got.error().message + "', the host with '" +
+      return which + "device error '" + got.error().message + "' differs from host error '" +
              expected.error().message + "'";
     const bool written_over = target == DecodeTo::assign || target == DecodeTo::difference;
-    if (!written_over && !difference("", out_there.back(), before).empty())
-      return which + "refused, yet written";
+    if (!written_over && !difference("", out_device.to_host(), before).empty())
+      return which + "a rejected payload modified the output";
     return {};
   }
   for (const std::string& found :
-       {difference("out", out_there.back(), out), difference("sum", sum_there.back(), sum),
-        difference("wide", wide_there.back(), totals)})
+       {difference("out", out_device.to_host(), out), difference("sum", sum_device.to_host(), sum),
+        difference("wide", wide_device.to_host(), totals)})
     if (!found.empty()) return which + found;
   return {};
 }
 
 std::vector<std::byte> encoded(const Compressor& codec, const std::vector<float>& x, const Layout& layout,
                                std::uint64_t seed) {
-  Stream here;
+  Stream host_stream;
   std::vector<std::byte> bytes(codec.capacity(layout));
-  bytes.resize(must(codec.encode(here, x, layout, seed, bytes)));
+  bytes.resize(must(codec.encode(host_stream, x, layout, seed, bytes)));
   return bytes;
 }
 
-std::string decodes_all_alike(DeviceStream& stream, const CompressionOptions& options) {
+std::string check_decode(DeviceStream& stream, const CompressionOptions& options) {
   const Codecs codecs(options);
   for (const Layout& layout : layouts())
     for (const std::size_t kind : {0u, 1u, 2u, 3u}) {
       std::vector<std::vector<std::byte>> payloads;
       for (std::uint64_t seed = 1; seed <= 3; ++seed)
-        payloads.push_back(encoded(*codecs.host, awkward_vector(layout.size(), kind, seed), layout, seed));
+        payloads.push_back(encoded(*codecs.host, edge_case_vector(layout.size(), kind, seed), layout, seed));
       for (const DecodeTo target :
            {DecodeTo::add, DecodeTo::assign, DecodeTo::difference, DecodeTo::replica, DecodeTo::wide}) {
         const bool single = target == DecodeTo::replica || target == DecodeTo::wide;
         std::vector<std::vector<std::byte>> some(payloads.begin(),
                                                  payloads.begin() + (single || kind == 1 ? 1 : 3));
-        if (auto found = decodes_alike(stream, codecs, layout, some, target, kind % 2); !found.empty())
+        if (auto found = compare_decode(stream, codecs, layout, some, target, kind % 2); !found.empty())
           return found;
         if (kind == 0 && !single)
-          if (auto found = decodes_alike(stream, codecs, layout, {}, target, 0); !found.empty()) return found;
+          if (auto found = compare_decode(stream, codecs, layout, {}, target, 0); !found.empty()) return found;
       }
     }
   // More payloads than fit in one pass.
@@ -216,19 +215,19 @@ std::string decodes_all_alike(DeviceStream& stream, const CompressionOptions& op
   layout.add("matrix", {21, 37});
   std::vector<std::vector<std::byte>> many;
   for (std::uint64_t seed = 1; seed <= 35; ++seed)
-    many.push_back(encoded(*codecs.host, awkward_vector(777, 0, seed), layout, seed));
+    many.push_back(encoded(*codecs.host, edge_case_vector(777, 0, seed), layout, seed));
   for (const DecodeTo target : {DecodeTo::add, DecodeTo::assign, DecodeTo::difference})
-    if (auto found = decodes_alike(stream, codecs, layout, many, target, 0); !found.empty()) return found;
+    if (auto found = compare_decode(stream, codecs, layout, many, target, 0); !found.empty()) return found;
   return {};
 }
 
-// Payloads with flipped bits, with words that often cause trouble, and of other lengths.
-std::string decodes_hostile_bytes_alike(DeviceStream& stream, const CompressionOptions& options) {
+// Corrupts payloads with bit flips, NaN-like byte patterns and wrong lengths.
+std::string check_corrupt_payloads(DeviceStream& stream, const CompressionOptions& options) {
   const Codecs codecs(options);
   Layout layout;
   for (const std::size_t n : {5u, 700u, 33u, 1030u}) layout.add("t" + std::to_string(n), {n});
   if (options.codec == CodecId::low_rank) layout.add("matrix", {20, 31});
-  const auto good = encoded(*codecs.host, awkward_vector(layout.size(), 0, 1), layout, 1);
+  const auto good = encoded(*codecs.host, edge_case_vector(layout.size(), 0, 1), layout, 1);
   Random random(1, Purpose::test, static_cast<std::uint64_t>(options.codec));
   for (int attempt = 0; attempt < 90; ++attempt) {
     auto bytes = good;
@@ -236,7 +235,7 @@ std::string decodes_hostile_bytes_alike(DeviceStream& stream, const CompressionO
       bytes.resize(random.below(2 * good.size()));
     } else {
       for (std::uint64_t flips = 1 + random.below(3); flips > 0; --flips) {
-        // The control fields are at the beginning.
+        // Bias towards the headers at the start.
         const std::size_t at =
             random.below(random.below(2) == 0 ? std::min<std::size_t>(good.size(), 120) : good.size());
         if (random.below(4) == 0)
@@ -249,21 +248,21 @@ std::string decodes_hostile_bytes_alike(DeviceStream& stream, const CompressionO
     const DecodeTo target = attempt % 3 == 0   ? DecodeTo::assign
                             : attempt % 3 == 1 ? DecodeTo::difference
                                                : DecodeTo::add;
-    if (auto found = decodes_alike(stream, codecs, layout, {good, bytes}, target, attempt % 2 == 0 ? 0 : 1);
+    if (auto found = compare_decode(stream, codecs, layout, {good, bytes}, target, attempt % 2 == 0 ? 0 : 1);
         !found.empty())
       return found;
   }
   return {};
 }
 
-// Vectors that are difficult for a selection: long enough for a sample, equal elements, a misleading sample,
-// blocks of 256 that keep 255 or all elements, and a NaN.
-std::string selects_alike(DeviceStream& stream) {
+// Top-k edge cases on vectors that are long enough to be sampled: ties, an unrepresentative sample, blocks
+// with 255 or 256 selected elements, and NaN.
+std::string check_top_k(DeviceStream& stream) {
   constexpr std::size_t kCount = 150001;
-  const auto x = awkward_vector(kCount, 0, 1);
+  const auto x = edge_case_vector(kCount, 0, 1);
   std::vector<std::vector<float>> vectors = {x, std::vector<float>(kCount, -0.375f),
                                              std::vector<float>(kCount, 0.0f)};
-  auto clustered = x;  // all large elements lie between the runs of the sample
+  auto clustered = x;  // clustered large elements, which the sample misrepresents
   for (std::size_t i = 0; i < kCount; ++i) clustered[i] *= i < 1200 ? 1e6f : 1e-6f;
   vectors.push_back(clustered);
   auto ties = x;
@@ -277,18 +276,18 @@ std::string selects_alike(DeviceStream& stream) {
   auto bad = x;
   bad[77777] = std::nanf("");
   vectors.push_back(bad);
-  const std::vector<float> replica = awkward_vector(kCount, 0, 2);
+  const std::vector<float> replica = edge_case_vector(kCount, 0, 2);
   for (const double ratio : {0.0021, 0.0102, 0.3, 0.95})
     for (std::size_t which = 0; which < vectors.size(); ++which) {
       const Codecs codecs({.codec = CodecId::top_k, .ratio = ratio});
       const Layout layout = Layout::flat(kCount);
-      if (auto found = encodes_alike(stream, codecs, layout, vectors[which],
+      if (auto found = compare_encode(stream, codecs, layout, vectors[which],
                                      which == 0 ? replica : std::vector<float>(kCount), which % 2);
           !found.empty())
         return "ratio " + std::to_string(ratio) + ", vector " + std::to_string(which) + ", " + found;
       if (which + 1 == vectors.size()) continue;
       if (auto found =
-              decodes_alike(stream, codecs, layout, {encoded(*codecs.host, vectors[which], layout, 1)},
+              compare_decode(stream, codecs, layout, {encoded(*codecs.host, vectors[which], layout, 1)},
                             DecodeTo::add, which % 2);
           !found.empty())
         return "ratio " + std::to_string(ratio) + ", vector " + std::to_string(which) + ", " + found;
@@ -340,22 +339,22 @@ std::vector<Named> codecs() {
 
 std::vector<DeviceCase> device_cases() {
   std::vector<DeviceCase> cases = vector_cases();
-  cases.push_back({"selects", selects_alike});
+  cases.push_back({"selects", check_top_k});
   for (const Named& named : codecs())
     for (const Scope scope : {Scope::tensor, Scope::model}) {
       CompressionOptions options = named.options;
       options.scope = scope;
-      if (options.codec == CodecId::low_rank && scope == Scope::model) continue;  // refused
+      if (options.codec == CodecId::low_rank && scope == Scope::model) continue;  // unsupported
       const std::string name =
           std::string(named.name) + (scope == Scope::tensor ? " by tensor" : " by model");
       const auto add = [&](const char* what, std::string (*run)(DeviceStream&, const CompressionOptions&)) {
         cases.push_back(
             {name + ": " + what, [options, run](DeviceStream& stream) { return run(stream, options); }});
       };
-      add("encodes", encodes_all_alike);
-      add("refuses", rejects_alike);
-      add("decodes", decodes_all_alike);
-      add("hostile bytes", decodes_hostile_bytes_alike);
+      add("encodes", check_encode);
+      add("rejects", check_invalid_input);
+      add("decodes", check_decode);
+      add("corrupt payloads", check_corrupt_payloads);
     }
   for (DeviceCase& one : cases)
     one.run = [run = std::move(one.run)](DeviceStream& stream) {

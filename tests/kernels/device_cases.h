@@ -1,7 +1,7 @@
-// What every DeviceStream must give: the same bytes, bits and error messages as the host's codecs.  The cases
-// cover all codecs and size classes, unaligned vectors, difficult values and hostile payloads.
+// Conformance tests for DeviceStream: payloads, results and error messages must match the host exactly. They
+// cover all codecs and size classes, unaligned vectors, edge-case values and corrupt payloads.
 //
-// They need no test framework, so that they also run on a machine that has only a compiler (tests/gpu/run).
+// The cases do not depend on GoogleTest, so tests/gpu/run can build them with just a compiler.
 #pragma once
 
 #include <functional>
@@ -14,12 +14,12 @@ namespace gossamer {
 
 struct DeviceCase {
   std::string name;
-  // Returns the first difference, or an empty string.
+  // Returns a description of the first mismatch, or an empty string on success.
   std::function<std::string(DeviceStream&)> run;
 };
 
 std::vector<DeviceCase> device_cases();
-// Those of them that are about vectors and training, not codecs.
+// The subset of device_cases() for vector operations and training kernels.
 std::vector<DeviceCase> vector_cases();
 
 }  // namespace gossamer

@@ -13,12 +13,12 @@ namespace {
 
 class Device : public testing::TestWithParam<DeviceCase> {};
 
-TEST_P(Device, EmulatedDeviceGivesTheResultsOfTheHost) {
+TEST_P(Device, EmulatorMatchesHost) {
   EmulatedStream stream;
   EXPECT_EQ(GetParam().run(stream), "");
 }
 
-TEST_P(Device, CudaDeviceGivesTheResultsOfTheHost) {
+TEST_P(Device, CudaMatchesHost) {
   auto stream = make_cuda_stream(0);
   if (!stream) {
     ASSERT_EQ(stream.error().code, Errc::unsupported);

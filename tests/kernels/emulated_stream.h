@@ -1,8 +1,7 @@
-// A device emulated on the host: runs the kernels of kernels/device/, each warp as a loop over its lanes.
+// GPU emulator that runs the kernels in kernels/device/ on the host, looping over the lanes of each warp.
 //
-// Memory comes from the heap, so that a sanitizer checks every access of every kernel.  The emulation behaves
-// like the least helpful device.  New memory and the variables of lanes contain garbage, and downloads arrive
-// only with finish().
+// Device memory is heap-allocated, so sanitizers check every access. To expose bugs, new memory and per-lane
+// variables are filled with garbage, and downloads complete only in finish().
 #pragma once
 
 #include <algorithm>
@@ -31,7 +30,7 @@ class EmulatedWarp {
 
   template <class F>
   void each(F f) {
-    const unsigned order = turn();
+    const unsigned order = next_order();
     for (unsigned i = 0; i < device::kLanes; ++i) f(i ^ order);
   }
   template <class F>
@@ -40,9 +39,9 @@ class EmulatedWarp {
   }
   template <class F>
   std::uint32_t max(F f) {
-    std::uint32_t most = 0;
-    each([&](unsigned lane) { most = std::max<std::uint32_t>(most, f(lane)); });
-    return most;
+    std::uint32_t result = 0;
+    each([&](unsigned lane) { result = std::max<std::uint32_t>(result, f(lane)); });
+    return result;
   }
   template <class F>
   auto sum(F f) -> decltype(f(0u)) {
@@ -59,17 +58,17 @@ class EmulatedWarp {
     return bits;
   }
   template <class T>
-  PerLane<T> exchange(PerLane<T> values, unsigned mask) {
+  PerLane<T> shuffle_xor(PerLane<T> values, unsigned mask) {
     PerLane<T> others;
     for (unsigned lane = 0; lane < device::kLanes; ++lane) others[lane] = values[lane ^ mask];
     return others;
   }
   template <class T>
-  T pick(PerLane<T> values, unsigned lane) {
+  T broadcast(PerLane<T> values, unsigned lane) {
     return values[lane];
   }
   template <class F>
-  PerLane<std::uint32_t> before(F f, std::uint32_t* total) {
+  PerLane<std::uint32_t> exclusive_scan(F f, std::uint32_t* total) {
     PerLane<std::uint32_t> local, lower;
     each([&](unsigned lane) { local[lane] = f(lane); });
     *total = 0;
@@ -87,18 +86,18 @@ class EmulatedWarp {
     return old;
   }
   template <class T>
-  static void raise(T* p, T n) {
+  static void atomic_max(T* p, T n) {
     *p = std::max(*p, n);
   }
-  static void set_bits(std::uint32_t* p, std::uint32_t bits) { *p |= bits; }
+  static void atomic_or(std::uint32_t* p, std::uint32_t bits) { *p |= bits; }
 
  private:
-  // Lanes run in no fixed order between two exchanges, so the order changes each time.
-  unsigned turn() { return turn_ = (turn_ + 13) % device::kLanes; }
-  unsigned turn_ = 0;
+  // Lane order between barriers is unspecified, so vary it on every call.
+  unsigned next_order() { return order_ = (order_ + 13) % device::kLanes; }
+  unsigned order_ = 0;
 };
 
-// Runs the kernel that does this work, to its end.
+// Runs a work item synchronously.
 void run_emulated(const device::Work& work);
 
 class EmulatedStream final : public DeviceStream {
@@ -112,10 +111,10 @@ class EmulatedStream final : public DeviceStream {
     downloads_.clear();
     return {};
   }
-  void wait_for_stream(void*) override {}  // all work is done at once
+  void wait_for_stream(void*) override {}  // work runs synchronously
   void signal_stream(void*) override {}
   void call(const std::function<Result<>(void* stream)>& functions) override {
-    GOSSAMER_CHECK(functions(this).has_value(), "functions that work");
+    GOSSAMER_CHECK(functions(this).has_value(), "the library call failed");
   }
   void launch(const device::Work& work) override { run_emulated(work); }
   void upload(const void* host, void* device, std::size_t size) override { copy(host, device, size); }
@@ -137,8 +136,7 @@ class EmulatedStream final : public DeviceStream {
     return static_cast<std::byte*>(memory);
   }
   void release(std::byte* memory) override { std::free(memory); }
-  // Allocates new memory of exactly this size for each call.  This exposes codecs that write past the end, or
-  // that rely on the contents of the last call.
+  // Allocates a fresh buffer on every call, which exposes overruns and reliance on earlier contents.
   Result<std::byte*> scratch(std::size_t size, unsigned slot) override {
     std::free(scratch_[slot]);
     GOSSAMER_TRY_ASSIGN(scratch_[slot], allocate(size));

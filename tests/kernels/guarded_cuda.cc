@@ -1,4 +1,4 @@
-// Replaces kernels/cuda/cuda_stream.cc: the one CUDA device of this process is the guarded one.
+// Replaces kernels/cuda/cuda_stream.cc with a single device backed by GuardedStream.
 #include "kernels/cuda/cuda.h"
 #include "tests/kernels/guarded_stream.h"
 

@@ -1,7 +1,7 @@
-// The emulated device with memory that only its kernels and copies can access.
+// A GPU emulator whose memory is accessible only to its kernels and copies.
 //
-// Memory comes from the fake CUDA driver, so code that reads or writes a vector behind the stream's back is
-// killed, as with a GPU.  Work is done as late as a device may do it: in finish(), and not before.
+// Memory comes from the fake CUDA driver, so a direct host access crashes as it would with a real GPU. Work
+// is deferred until the stream is synchronized, which exposes missing synchronization.
 #pragma once
 
 #include <deque>
@@ -27,7 +27,7 @@ class GuardedStream final : public DeviceStream {
     run_until(~std::uint64_t{0});
     return called_;
   }
-  // `other` is a GuardedStream; null is the CPU, whose work is done.
+  // `other` is a GuardedStream, or null for the host, which has no pending work.
   void wait_for_stream(void* other) override {
     if (other != nullptr) static_cast<GuardedStream*>(other)->signal_stream(this);
   }
@@ -41,7 +41,7 @@ class GuardedStream final : public DeviceStream {
   void launch(const device::Work& work) override {
     run([work] { run_emulated(work); });
   }
-  // A kernel of another library.
+  // Enqueues a kernel on behalf of another library.
   void run(std::function<void()> kernel) {
     add([kernel = std::move(kernel)] {
       const fake_cuda::KernelScope access;
@@ -63,7 +63,7 @@ class GuardedStream final : public DeviceStream {
     add([=] { move(std::vector<std::byte>(size).data(), device, size); });
   }
   Result<std::byte*> allocate(std::size_t size) override { return memory().allocate(size); }
-  void release(std::byte* one) override {  // waits, as cudaFree() does
+  void release(std::byte* one) override {  // synchronizes, like cudaFree()
     run_until(~std::uint64_t{0});
     memory().release(one);
   }
@@ -82,10 +82,10 @@ class GuardedStream final : public DeviceStream {
   static void move(const void* from, void* to, std::size_t size) {
     if (size == 0) return;
     const auto moved = memory().copy(static_cast<const std::byte*>(from), static_cast<std::byte*>(to), size);
-    GOSSAMER_CHECK(moved.has_value(), "a copy outside of the device's memory");
+    GOSSAMER_CHECK(moved.has_value(), "out-of-bounds device copy");
   }
 
-  // Of all streams, because work of one may run that of another.
+  // The lock is shared by all streams, because one stream may run another's work.
   static std::unique_lock<std::recursive_mutex> lock() {
     static std::recursive_mutex mutex;
     return std::unique_lock(mutex);
@@ -96,7 +96,7 @@ class GuardedStream final : public DeviceStream {
     work_.push_back(std::move(work));
     ++added_;
   }
-  // All work up to this number, in order.
+  // Runs queued work in order, up to sequence number `end`.
   void run_until(std::uint64_t end) {
     const auto guard = lock();
     while (!work_.empty() && added_ - work_.size() < end) {

@@ -1,5 +1,5 @@
-// Every implementation of the inner loops gives the bits of the scalar reference.  Tested for all codes,
-// sources and targets, on all size classes, unaligned vectors and special values.
+// Checks that every kernel implementation matches the scalar reference bitwise, for all formats, encode modes
+// and decode targets, including unaligned vectors and special values.
 #include <algorithm>
 #include <bit>
 #include <cmath>
@@ -9,7 +9,7 @@
 #include "kernels/draws.h"
 #include "kernels/implementations.h"
 #include "kernels/reduce.h"
-#include "tests/kernels/awkward.h"
+#include "tests/kernels/edge_cases.h"
 #include "tests/kernels/codec_cases.h"
 
 namespace gossamer {
@@ -21,29 +21,29 @@ constexpr std::size_t kLengths[] = {1,   2,   7,   15,  16,  17,  63,  127,  128
 struct Encoding {
   bool done = false;
   std::vector<std::byte> codes, scales;
-  std::vector<float> memory, seen;
+  std::vector<float> memory, reconstructed;
 };
 
 // All arrays begin `shift` floats (or bytes) past an aligned address.
-Encoding encoded_by(const Kernels& kernels, const Quantizer& how, EncodeOf source,
+Encoding encoded_by(const Kernels& kernels, const Quantizer& quantizer, EncodeOf source,
                     const std::vector<float>& x, const std::vector<float>& memory, std::size_t shift,
                     bool one_scale, bool streaming) {
   const std::size_t n = x.size();
-  AlignedBuffer<float> in(n + shift), old(n + shift), seen(n + shift);
+  AlignedBuffer<float> in(n + shift), old(n + shift), reconstructed(n + shift);
   std::copy(x.begin(), x.end(), in.data() + shift);
   std::copy(memory.begin(), memory.end(), old.data() + shift);
-  AlignedBuffer<std::byte> codes(chunk_code_bytes(how.code, n) + shift + 64),
+  AlignedBuffer<std::byte> codes(chunk_code_bytes(quantizer.code, n) + shift + 64),
       scales(4 * tile_count(n) + shift);
   const bool plain = source == EncodeOf::plain;
   Encoding result;
   result.done =
-      kernels.encode({.how = how,
+      kernels.encode({.quantizer = quantizer,
                       .source = source,
                       .x = in.data() + shift,
                       .memory = plain ? nullptr : old.data() + shift,
-                      .seen = source == EncodeOf::feedback ? seen.data() + shift : nullptr,
+                      .reconstructed = source == EncodeOf::feedback ? reconstructed.data() + shift : nullptr,
                       .count = n,
-                      .first_tile = (std::uint64_t{1} << 27) - 1,  // counters reach their upper word
+                      .first_tile = (std::uint64_t{1} << 27) - 1,  // overflows the low counter word
                       .key = 0x0123456789abcdefu,
                       .chunk = 77,
                       .codes = codes.data() + shift,
@@ -51,11 +51,11 @@ Encoding encoded_by(const Kernels& kernels, const Quantizer& how, EncodeOf sourc
                       .measure = 300.0f,
                       .streaming = streaming});
   for (std::size_t i = 0; i < 64; ++i)
-    EXPECT_EQ(codes[codes.size() - 1 - i], std::byte{0}) << "written past the codes";
-  result.codes.assign(codes.data() + shift, codes.data() + shift + chunk_code_bytes(how.code, n));
+    EXPECT_EQ(codes[codes.size() - 1 - i], std::byte{0}) << "out-of-bounds write";
+  result.codes.assign(codes.data() + shift, codes.data() + shift + chunk_code_bytes(quantizer.code, n));
   result.scales.assign(scales.data() + shift, scales.data() + scales.size());
   result.memory.assign(old.data() + shift, old.data() + old.size());
-  result.seen.assign(seen.data() + shift, seen.data() + seen.size());
+  result.reconstructed.assign(reconstructed.data() + shift, reconstructed.data() + reconstructed.size());
   return result;
 }
 
@@ -63,34 +63,34 @@ std::vector<Quantizer> quantizers() {
   std::vector<Quantizer> all;
   for (std::size_t c = 0; c < kCodes; ++c) {
     const auto code = static_cast<Code>(c);
-    Quantizer how{.code = code};
-    if (is_stochastic(code)) how.levels = code == Code::stochastic8 ? 127 : code == Code::stochastic4 ? 7 : 1;
-    how.divisor = static_cast<float>(how.levels);
-    all.push_back(how);
+    Quantizer quantizer{.code = code};
+    if (is_stochastic(code)) quantizer.levels = code == Code::stochastic8 ? 127 : code == Code::stochastic4 ? 7 : 1;
+    quantizer.divisor = static_cast<float>(quantizer.levels);
+    all.push_back(quantizer);
     if (!is_stochastic(code)) continue;
-    how.norm = Norm::two;
-    all.push_back(how);
+    quantizer.norm = Norm::two;
+    all.push_back(quantizer);
     if (code == Code::stochastic2) continue;
-    how.levels = code == Code::stochastic8 ? 16 : 5;
-    how.divisor = 23.7f;
-    how.norm = Norm::max;
-    all.push_back(how);
+    quantizer.levels = code == Code::stochastic8 ? 16 : 5;
+    quantizer.divisor = 23.7f;
+    quantizer.norm = Norm::max;
+    all.push_back(quantizer);
   }
   return all;
 }
 
 class EachCode : public testing::TestWithParam<std::size_t> {
  protected:
-  const Quantizer how_ = quantizers()[GetParam()];
+  const Quantizer quantizer_ = quantizers()[GetParam()];
 };
 
 std::string code_name(const testing::TestParamInfo<std::size_t>& info) {
   constexpr const char* kNames[kCodes] = {"f32",         "f16",      "bf16",        "e4m3",
                                           "nearest8",    "nearest4", "stochastic8", "stochastic4",
                                           "stochastic2", "sign",     "natural"};
-  const Quantizer how = quantizers()[info.param];
-  return std::string(kNames[static_cast<std::size_t>(how.code)]) + "_" + std::to_string(how.levels) +
-         (how.norm == Norm::two ? "_two" : "_max");
+  const Quantizer quantizer = quantizers()[info.param];
+  return std::string(kNames[static_cast<std::size_t>(quantizer.code)]) + "_" + std::to_string(quantizer.levels) +
+         (quantizer.norm == Norm::two ? "_two" : "_max");
 }
 
 TEST(Implementations, AreNamedAndComplete) {
@@ -101,7 +101,7 @@ TEST(Implementations, AreNamedAndComplete) {
     EXPECT_TRUE(kernels->encode && kernels->decode && kernels->largest && kernels->largest_coded &&
                 kernels->sum && kernels->copy && kernels->scale && kernels->axpy && kernels->weighted_sum &&
                 kernels->mix && kernels->copy_and_norm && kernels->narrow && kernels->find &&
-                kernels->times && kernels->transposed_times && kernels->outer)
+                kernels->matmul && kernels->transposed_matmul && kernels->outer)
         << kernels->name;
   }
   EXPECT_TRUE(best_is_among_them);
@@ -110,27 +110,27 @@ TEST(Implementations, AreNamedAndComplete) {
   }
 }
 
-TEST_P(EachCode, EncodesTheBytesOfTheReference) {
+TEST_P(EachCode, EncodeMatchesReference) {
   for (const std::size_t n : kLengths)
-    for (std::size_t kind = 0; kind < kAwkwardKinds; ++kind) {
-      const auto x = awkward_vector(n, kind, 1), memory = awkward_vector(n, kind, 2);
+    for (std::size_t kind = 0; kind < kEdgeCaseKinds; ++kind) {
+      const auto x = edge_case_vector(n, kind, 1), memory = edge_case_vector(n, kind, 2);
       for (const EncodeOf source : {EncodeOf::plain, EncodeOf::difference, EncodeOf::feedback}) {
         const bool one_scale =
-            kind == 1 && (how_.code == Code::sign || (is_stochastic(how_.code) && how_.norm == Norm::max));
-        const Encoding expected = encoded_by(scalar_kernels(), how_, source, x, memory, 0, one_scale, false);
+            kind == 1 && (quantizer_.code == Code::sign || (is_stochastic(quantizer_.code) && quantizer_.norm == Norm::max));
+        const Encoding expected = encoded_by(scalar_kernels(), quantizer_, source, x, memory, 0, one_scale, false);
         ASSERT_TRUE(expected.done || kind == 7 || kind == 5) << n << " " << kind;
         for (const Kernels* kernels : all_kernels())
           for (const std::size_t shift : {0u, 1u, 3u})
             for (const bool streaming : {false, true}) {
-              const Encoding got = encoded_by(*kernels, how_, source, x, memory, shift, one_scale, streaming);
+              const Encoding got = encoded_by(*kernels, quantizer_, source, x, memory, shift, one_scale, streaming);
               ASSERT_EQ(got.done, expected.done) << kernels->name;
               if (!got.done) continue;
               ASSERT_EQ(got.codes, expected.codes) << kernels->name << " n " << n << " kind " << kind
                                                    << " source " << static_cast<int>(source);
               ASSERT_EQ(got.scales, expected.scales) << kernels->name << " n " << n << " kind " << kind;
-              ASSERT_TRUE(same_bits(got.memory, expected.memory))
+              ASSERT_TRUE(bitwise_equal(got.memory, expected.memory))
                   << kernels->name << " n " << n << " kind " << kind;
-              ASSERT_TRUE(same_bits(got.seen, expected.seen))
+              ASSERT_TRUE(bitwise_equal(got.reconstructed, expected.reconstructed))
                   << kernels->name << " n " << n << " kind " << kind;
             }
       }
@@ -148,14 +148,14 @@ TEST_P(EachCode, RejectsNaNAndInfinityAtEveryPosition) {
           auto with = x;
           with[at] = value;
           const Encoding got =
-              encoded_by(*kernels, how_, source, with, std::vector<float>(600, 0.5f), 0, false, false);
+              encoded_by(*kernels, quantizer_, source, with, std::vector<float>(600, 0.5f), 0, false, false);
           ASSERT_FALSE(got.done) << kernels->name << " " << at;
-          for (const float m : got.memory) ASSERT_TRUE(std::isfinite(m)) << "it spread";
+          for (const float m : got.memory) ASSERT_TRUE(std::isfinite(m)) << "a non-finite value reached the replica or residual";
         }
 }
 
-TEST_P(EachCode, DecodesAnyBytesToTheNumbersOfTheReference) {
-  const Code code = how_.code;
+TEST_P(EachCode, DecodeMatchesReferenceOnRandomBytes) {
+  const Code code = quantizer_.code;
   for (const std::size_t n : kLengths) {
     Random random(n, Purpose::test);
     std::vector<std::vector<std::byte>> codes(3), scales(3);
@@ -188,7 +188,7 @@ TEST_P(EachCode, DecodesAnyBytesToTheNumbersOfTheReference) {
           AlignedBuffer<double> wide(n + shift);
           std::copy(start.begin(), start.end(), out.data() + shift);
           std::copy(sum.begin(), sum.end(), total.data() + shift);
-          kernels.decode({.how = how_,
+          kernels.decode({.quantizer = quantizer_,
                           .target = target,
                           .from = std::span(from).first(payloads),
                           .count = n,
@@ -219,28 +219,28 @@ TEST_P(EachCode, DecodesAnyBytesToTheNumbersOfTheReference) {
   }
 }
 
-// Decoding gives exactly what the encoder has added to its replica.
-TEST_P(EachCode, KeepsTheReplicasOfSenderAndReceiverEqual) {
+// The decoder must reproduce the encoder's replica update exactly.
+TEST_P(EachCode, KeepsReplicasIdentical) {
   for (const Kernels* kernels : all_kernels()) {
     const std::size_t n = 777;
     const auto x = normal_vector(n), replica = normal_vector(n, 2);
-    const Encoding sent = encoded_by(*kernels, how_, EncodeOf::difference, x, replica, 0, false, false);
+    const Encoding sent = encoded_by(*kernels, quantizer_, EncodeOf::difference, x, replica, 0, false, false);
     auto received = replica;
     const CodedTiles from{.codes = sent.codes.data(), .scales = sent.scales.data()};
     kernels->decode(
-        {.how = how_, .target = DecodeTo::add, .from = {&from, 1}, .count = n, .out = received.data()});
-    EXPECT_TRUE(same_bits(received, sent.memory)) << kernels->name;
+        {.quantizer = quantizer_, .target = DecodeTo::add, .from = {&from, 1}, .count = n, .out = received.data()});
+    EXPECT_TRUE(bitwise_equal(received, sent.memory)) << kernels->name;
   }
 }
 
 INSTANTIATE_TEST_SUITE_P(All, EachCode, testing::Range(std::size_t{0}, quantizers().size()), code_name);
 
-TEST(Implementations, ComputeVectorsLikeTheReference) {
+TEST(Implementations, VectorOpsMatchReference) {
   for (const std::size_t n : {0u, 1u, 15u, 16u, 17u, 63u, 64u, 65u, 127u, 128u, 1000u, 4095u, 4096u})
-    for (std::size_t kind = 0; kind < kAwkwardKinds; ++kind)
+    for (std::size_t kind = 0; kind < kEdgeCaseKinds; ++kind)
       for (const std::size_t shift : {0u, 1u}) {
         std::vector<std::vector<float>> in;
-        for (std::uint64_t s = 1; s <= 4; ++s) in.push_back(awkward_vector(n + shift, kind, s));
+        for (std::uint64_t s = 1; s <= 4; ++s) in.push_back(edge_case_vector(n + shift, kind, s));
         const auto at = [&](std::size_t i) { return in[i].data() + shift; };
         const Kernels& reference = scalar_kernels();
         for (const Kernels* kernels : all_kernels()) {
@@ -249,11 +249,11 @@ TEST(Implementations, ComputeVectorsLikeTheReference) {
             ASSERT_EQ(kernels->sum(SumOf::magnitudes, at(0), y, n),
                       reference.sum(SumOf::magnitudes, at(0), y, n))
                 << kernels->name << n;
-            for (const std::uint32_t least : {0u, 1u, 0x3f000000u, 0x7f7fffffu, 0x7f800000u}) {
+            for (const std::uint32_t min_bits : {0u, 1u, 0x3f000000u, 0x7f7fffffu, 0x7f800000u}) {
               const auto found = [&](const Kernels& by) {
                 std::vector<std::uint32_t> indices(n + 2);
                 std::vector<float> values(n + 2);
-                const std::size_t count = by.find(at(0), y, n, least, indices.data(), values.data());
+                const std::size_t count = by.find(at(0), y, n, min_bits, indices.data(), values.data());
                 indices.resize(count);
                 values.resize(count);
                 return std::pair(std::move(indices), std::move(values));
@@ -261,7 +261,7 @@ TEST(Implementations, ComputeVectorsLikeTheReference) {
               const auto [indices, values] = found(*kernels);
               const auto [expected, expected_values] = found(reference);
               ASSERT_EQ(indices, expected) << kernels->name << n;
-              ASSERT_TRUE(same_bits(values, expected_values)) << kernels->name << n;
+              ASSERT_TRUE(bitwise_equal(values, expected_values)) << kernels->name << n;
             }
           }
           for (const SumOf terms : {SumOf::products, SumOf::squared_differences}) {
@@ -273,7 +273,7 @@ TEST(Implementations, ComputeVectorsLikeTheReference) {
           reference.axpy(0.3f, at(0), z.data() + shift, n);
           kernels->scale(-1.7f, y.data() + shift, n);
           reference.scale(-1.7f, z.data() + shift, n);
-          ASSERT_TRUE(same_bits(y, z)) << kernels->name << n;
+          ASSERT_TRUE(bitwise_equal(y, z)) << kernels->name << n;
           const WeightedVector terms[] = {
               {0.5f, {at(0), n}}, {0.3f, {at(1), n}}, {0.2f, {at(2), n}}, {-1.0f, {at(3), n}}};
           for (std::size_t k = 0; k <= 4; ++k)
@@ -281,28 +281,27 @@ TEST(Implementations, ComputeVectorsLikeTheReference) {
               std::vector<float> out(n + shift, 9.0f), expected(n + shift, 9.0f);
               kernels->weighted_sum(std::span(terms).first(k), 0, out.data() + shift, n, streaming);
               reference.weighted_sum(std::span(terms).first(k), 0, expected.data() + shift, n, streaming);
-              ASSERT_TRUE(same_bits(out, expected)) << kernels->name << " " << n << " terms " << k;
+              ASSERT_TRUE(bitwise_equal(out, expected)) << kernels->name << " " << n << " terms " << k;
               kernels->copy(at(0), out.data() + shift, n, streaming);
-              ASSERT_TRUE(same_bits(std::span(out).subspan(shift), {at(0), n}));
+              ASSERT_TRUE(bitwise_equal(std::span(out).subspan(shift), {at(0), n}));
             }
         }
       }
 }
 
-// Covers sums of several parts and remainders, unaligned vectors, mixing in place and elsewhere, and
-// different numbers of others.
-TEST(Implementations, MixLikeTheReference) {
+// Covers full and partial blocks, unaligned vectors, in-place mixing and various neighbour counts.
+TEST(Implementations, MixMatchesReference) {
   for (const std::size_t n : {0u, 1u, 31u, 32u, 33u, 127u, 128u, 1000u, 4095u, 4096u, 4097u, 9000u})
-    for (std::size_t kind = 0; kind < kAwkwardKinds; ++kind)
+    for (std::size_t kind = 0; kind < kEdgeCaseKinds; ++kind)
       for (const std::size_t others : {0u, 1u, 2u, 3u, 4u, 6u}) {
         constexpr std::size_t kFirst = 5;
         std::vector<std::vector<float>> models;
         std::vector<WeightedVector> terms;
         for (std::size_t t = 0; t < others; ++t)
-          models.push_back(awkward_vector(kFirst + n, kind, t + 2, 0x1p60f));
+          models.push_back(edge_case_vector(kFirst + n, kind, t + 2, 0x1p60f));
         for (std::size_t t = 0; t < others; ++t)
           terms.push_back({t == 1 ? -0.75f : 0.3f / static_cast<float>(t + 1), models[t]});
-        const auto x = awkward_vector(n, kind, 1, 0x1p60f);
+        const auto x = edge_case_vector(n, kind, 1, 0x1p60f);
         const auto mixed_by = [&](const Kernels& kernels, bool in_place, bool streaming, std::size_t shift) {
           AlignedBuffer<float> local(n + shift), out(n + shift);
           std::copy(x.begin(), x.end(), local.data() + shift);
@@ -318,7 +317,7 @@ TEST(Implementations, MixLikeTheReference) {
               for (const std::size_t shift : {0u, 1u}) {
                 if (in_place && streaming) continue;
                 const auto [got, sums] = mixed_by(*kernels, in_place, streaming, shift);
-                ASSERT_TRUE(same_bits(got, expected))
+                ASSERT_TRUE(bitwise_equal(got, expected))
                     << kernels->name << " n " << n << " others " << others << " kind " << kind;
                 ASSERT_EQ(sums, expected_sums)
                     << kernels->name << " n " << n << " others " << others << " kind " << kind;
@@ -326,10 +325,10 @@ TEST(Implementations, MixLikeTheReference) {
       }
 }
 
-TEST(Implementations, CopyAndNarrowLikeTheReference) {
+TEST(Implementations, CopyAndNarrowMatchReference) {
   for (const std::size_t n : {0u, 1u, 31u, 32u, 33u, 127u, 128u, 1000u, 4095u, 4096u, 4097u, 9000u})
-    for (std::size_t kind = 0; kind < kAwkwardKinds; ++kind) {
-      const auto x = awkward_vector(n, kind, 1);
+    for (std::size_t kind = 0; kind < kEdgeCaseKinds; ++kind) {
+      const auto x = edge_case_vector(n, kind, 1);
       std::vector<double> wide(n);
       for (std::size_t i = 0; i < n; ++i)
         wide[i] = static_cast<double>(x[i]) * (1 + 1e-9 * static_cast<double>(i));
@@ -344,18 +343,18 @@ TEST(Implementations, CopyAndNarrowLikeTheReference) {
         return std::pair(all, sums);
       };
       const auto [expected, expected_sums] = done_by(scalar_kernels(), false, 0);
-      ASSERT_TRUE(same_bits(std::span(expected).first(n), x));
+      ASSERT_TRUE(bitwise_equal(std::span(expected).first(n), x));
       for (const Kernels* kernels : all_kernels())
         for (const bool streaming : {false, true})
           for (const std::size_t shift : {0u, 1u}) {
             const auto [got, sums] = done_by(*kernels, streaming, shift);
-            ASSERT_TRUE(same_bits(got, expected)) << kernels->name << " n " << n << " kind " << kind;
+            ASSERT_TRUE(bitwise_equal(got, expected)) << kernels->name << " n " << n << " kind " << kind;
             ASSERT_EQ(sums, expected_sums) << kernels->name << " n " << n << " kind " << kind;
           }
     }
 }
 
-TEST(Implementations, ShowNaNAndInfinityInTheSumOfAMix) {
+TEST(Implementations, MixPropagatesNonFiniteValuesToNorm) {
   const auto x = normal_vector(5000);
   for (const Kernels* kernels : all_kernels())
     for (const float value : {std::nanf(""), std::numeric_limits<float>::infinity(),
@@ -372,9 +371,8 @@ TEST(Implementations, ShowNaNAndInfinityInTheSumOfAMix) {
       }
 }
 
-// Covers remainders of rows and blocks, rows longer than kSumChunk, matrices inside larger ones, and
-// different numbers of columns.
-TEST(Implementations, MultiplyFactorsLikeTheReference) {
+// Covers partial blocks, rows longer than kSumChunk, strided matrices and various ranks.
+TEST(Implementations, FactorProductsMatchReference) {
   struct Shape {
     std::size_t rows, columns;
   };
@@ -390,10 +388,10 @@ TEST(Implementations, MultiplyFactorsLikeTheReference) {
                             {2, 4096},
                             {3, 4097},
                             {2, 9000}})
-    for (std::size_t kind = 0; kind < kAwkwardKinds; ++kind) {
+    for (std::size_t kind = 0; kind < kEdgeCaseKinds; ++kind) {
       const std::size_t stride = shape.columns + kind % 3;
-      const auto x = awkward_vector(shape.rows * stride, kind, 1, 0x1p60f),
-                 y = awkward_vector(x.size(), kind, 2, 0x1p60f);
+      const auto x = edge_case_vector(shape.rows * stride, kind, 1, 0x1p60f),
+                 y = edge_case_vector(x.size(), kind, 2, 0x1p60f);
       for (const EncodeOf source : {EncodeOf::plain, EncodeOf::difference, EncodeOf::feedback})
         for (const std::size_t rank : {1u, 2u, 3u, 4u, 7u}) {
           const auto left = normal_vector(rank * (shape.rows + 1), 3),
@@ -403,8 +401,8 @@ TEST(Implementations, MultiplyFactorsLikeTheReference) {
           const auto results = [&](const Kernels& kernels) {
             std::vector<float> to_left(rank * shape.rows, 7.0f), to_right(rank * shape.columns, 7.0f),
                 row(shape.columns + 1, 7.0f);
-            kernels.times(m, {right.data(), shape.columns + 1}, rank, {to_left.data(), shape.rows});
-            kernels.transposed_times(m, {left.data(), shape.rows + 1}, rank,
+            kernels.matmul(m, {right.data(), shape.columns + 1}, rank, {to_left.data(), shape.rows});
+            kernels.transposed_matmul(m, {left.data(), shape.rows + 1}, rank,
                                      {to_right.data(), shape.columns});
             kernels.outer({left.data() + shape.rows - 1, shape.rows + 1}, {right.data(), shape.columns + 1},
                           rank, row.data(), shape.columns);
@@ -415,7 +413,7 @@ TEST(Implementations, MultiplyFactorsLikeTheReference) {
           };
           const auto expected = results(reference);
           for (const Kernels* kernels : all_kernels())
-            ASSERT_TRUE(same_bits(results(*kernels), expected))
+            ASSERT_TRUE(bitwise_equal(results(*kernels), expected))
                 << kernels->name << " " << shape.rows << " x " << shape.columns << " kind " << kind
                 << " rank " << rank;
         }
@@ -432,7 +430,7 @@ TEST(Implementations, FindNaNAndInfinity) {
       }
 }
 
-TEST(Implementations, FindTheLargestOfCodesThatAreFloats) {
+TEST(Implementations, FindLargestEncodedFloat) {
   for (const Kernels* kernels : all_kernels())
     for (const Code code : {Code::f32, Code::bf16})
       for (const std::size_t n : {0u, 1u, 31u, 64u, 100u, 257u, 1000u}) {

@@ -1,5 +1,4 @@
-// The promises of low-rank beyond the interface: its linear algebra, what a payload keeps of a matrix, and
-// what its decoder refuses.
+// Tests for the low-rank codec: linear algebra, approximation quality and payload validation.
 #include <algorithm>
 #include <cmath>
 
@@ -12,7 +11,7 @@
 namespace gossamer {
 namespace {
 
-// The sum of `directions` products of random columns, each `decay` times as long as the one before it.
+// Returns a sum of `directions` random rank-1 matrices, with weights that decay geometrically.
 std::vector<float> matrix_of_rank(std::size_t rows, std::size_t columns, std::size_t directions, double decay,
                                   std::uint64_t seed) {
   std::vector<float> m(rows * columns);
@@ -47,9 +46,9 @@ double largest_product(std::span<const float> columns, std::size_t rank) {
   return worst;
 }
 
-TEST(LowRank, ComputesTheRightProductsWithAnyNumberOfThreads) {
-  ThreadedStream three(3);
-  Stream alone;
+TEST(LowRank, ProductsAreCorrectForAnyThreadCount) {
+  ThreadedStream threaded(3);
+  Stream serial;
   for (const auto& [rows, columns] :
        {std::pair<std::size_t, std::size_t>{1, 1}, {3, 200}, {200, 3}, {1000, 70}, {130, 3000}, {65, 513}})
     for (const std::size_t rank : {1u, 3u, 4u, 6u}) {
@@ -57,9 +56,9 @@ TEST(LowRank, ComputesTheRightProductsWithAnyNumberOfThreads) {
       const auto right = normal_vector(rank * columns, 3), left = normal_vector(rank * rows, 4);
       std::vector<float> to_left(left.size()), to_right(right.size()), product = y, again(left.size());
       const MatrixOf m{EncodeOf::difference, x.data(), y.data(), rows, columns};
-      multiply(alone, best_kernels(), m, right, rank, to_left);
-      multiply_transposed(alone, best_kernels(), m, left, rank, to_right);
-      add_product(alone, best_kernels(), -0.5f, left, right, rank, product);
+      multiply(serial, best_kernels(), m, right, rank, to_left);
+      multiply_transposed(serial, best_kernels(), m, left, rank, to_right);
+      add_product(serial, best_kernels(), -0.5f, left, right, rank, product);
       for (std::size_t k = 0; k < rank; ++k) {
         for (std::size_t i = 0; i < rows; ++i) {
           double sum = 0, of_product = 0;
@@ -78,28 +77,28 @@ TEST(LowRank, ComputesTheRightProductsWithAnyNumberOfThreads) {
           ASSERT_NEAR(to_right[k * columns + j], sum, 1e-5 * std::sqrt(rows) + 1e-5);
         }
       }
-      multiply(three, best_kernels(), m, right, rank, again);
-      EXPECT_TRUE(same_bits(again, to_left));
+      multiply(threaded, best_kernels(), m, right, rank, again);
+      EXPECT_TRUE(bitwise_equal(again, to_left));
       again.resize(right.size());
-      multiply_transposed(three, best_kernels(), m, left, rank, again);
-      EXPECT_TRUE(same_bits(again, to_right)) << rows << " x " << columns;
+      multiply_transposed(threaded, best_kernels(), m, left, rank, again);
+      EXPECT_TRUE(bitwise_equal(again, to_right)) << rows << " x " << columns;
       again = y;
-      add_product(three, best_kernels(), -0.5f, left, right, rank, again);
-      EXPECT_TRUE(same_bits(again, product));
+      add_product(threaded, best_kernels(), -0.5f, left, right, rank, again);
+      EXPECT_TRUE(bitwise_equal(again, product));
     }
 }
 
-TEST(Orthonormalise, KeepsTheSpanOfNearlyParallelColumns) {
+TEST(Orthonormalise, PreservesSpanOfNearlyParallelColumns) {
   Stream stream;
   for (const std::size_t height : {4u, 33u, 1000u, 9000u})
-    for (const double apart : {1.0, 1e-2, 1e-4, 3e-6}) {
+    for (const double separation : {1.0, 1e-2, 1e-4, 3e-6}) {
       auto columns = normal_vector(4 * height, 1);
       for (std::size_t k = 1; k < 4; ++k)
         for (std::size_t i = 0; i < height; ++i)
-          columns[k * height + i] = columns[i] + static_cast<float>(apart) * columns[k * height + i];
+          columns[k * height + i] = columns[i] + static_cast<float>(separation) * columns[k * height + i];
       const auto before = columns;
-      ASSERT_EQ(orthonormalise(stream, best_kernels(), columns, 4), 0u) << height << " " << apart;
-      EXPECT_LT(largest_product(columns, 4), 3e-7) << height << " " << apart;
+      ASSERT_EQ(orthonormalise(stream, best_kernels(), columns, 4), 0u) << height << " " << separation;
+      EXPECT_LT(largest_product(columns, 4), 3e-7) << height << " " << separation;
       for (std::size_t k = 0; k < 4; ++k) {  // each column lies in the new span
         std::vector<double> rest(height);
         for (std::size_t i = 0; i < height; ++i) rest[i] = before[k * height + i];
@@ -117,7 +116,7 @@ TEST(Orthonormalise, KeepsTheSpanOfNearlyParallelColumns) {
     }
 }
 
-TEST(Orthonormalise, TurnsDependentAndTinyColumnsIntoZerosAndReportsThem) {
+TEST(Orthonormalise, ZeroesDependentAndTinyColumns) {
   Stream stream;
   constexpr std::size_t kHeight = 50;
   const auto base = normal_vector(4 * kHeight, 1);
@@ -150,7 +149,7 @@ TEST(Orthonormalise, TurnsDependentAndTinyColumnsIntoZerosAndReportsThem) {
   }
 }
 
-TEST(LowRank, SendsMatricesOfAtMostItsRankExactly) {
+TEST(LowRank, ReconstructsLowRankMatricesExactly) {
   const Layout layout = layout_of({{60, 41}, {30, 90}, {2, 3, 40}, {7}});
   for (std::uint32_t rank = 1; rank <= 4; ++rank)
     for (std::size_t directions = 0; directions <= rank; ++directions) {
@@ -165,9 +164,9 @@ TEST(LowRank, SendsMatricesOfAtMostItsRankExactly) {
     }
 }
 
-// The error is |M - P P^T M|^2 = |M|^2 - |P^T M|^2.  No approximation of rank r has a smaller error than the
-// singular values after the r-th give.
-TEST(LowRank, IsAProjectionThatPowerIterationsImprove) {
+// The error is |M - P P^T M|^2 = |M|^2 - |P^T M|^2. By the Eckart-Young theorem, it is at least the sum of
+// the squared singular values after the r-th.
+TEST(LowRank, PowerIterationImprovesProjection) {
   constexpr std::size_t kRows = 80, kColumns = 50;
   const Layout layout = layout_of({{kRows, kColumns}});
   const auto x = matrix_of_rank(kRows, kColumns, 20, 0.6, 5);
@@ -177,9 +176,9 @@ TEST(LowRank, IsAProjectionThatPowerIterationsImprove) {
     double mean = 0;
     for (std::uint64_t seed = 0; seed < 20; ++seed) {
       const auto q = round_trip(*compressor(options), x, layout, seed);
-      const double gone = squared_error(x, q) / squared(x);
-      EXPECT_NEAR(gone, 1 - squared(q) / squared(x), 1e-6);
-      mean += gone / 20;
+      const double error = squared_error(x, q) / squared(x);
+      EXPECT_NEAR(error, 1 - squared(q) / squared(x), 1e-6);
+      mean += error / 20;
     }
     EXPECT_LT(mean, before) << iterations;
     before = mean;
@@ -202,8 +201,8 @@ TEST(LowRank, IsAProjectionThatPowerIterationsImprove) {
   EXPECT_GE(before, 1 - kept / squared(x) - 1e-5);
 }
 
-// The hardest matrix has equal singular values.  It reaches the bound of the contraction.
-TEST(LowRank, KeepsThePromisedShareOfTheHardestMatrix) {
+// A matrix with equal singular values attains the contraction bound.
+TEST(LowRank, AttainsContractionBoundInWorstCase) {
   for (const auto& [rows, columns] : {std::pair<std::size_t, std::size_t>{16, 16}, {16, 40}, {40, 16}}) {
     const Layout layout = layout_of({{rows, columns}});
     std::vector<float> identity(rows * columns);
@@ -225,15 +224,15 @@ TEST(LowRank, SendsVectorsAndSmallMatricesUnchanged) {
     const auto x = normal_vector(layout.size());
     const auto codec = compressor({.codec = CodecId::low_rank, .rank = 2});
     EXPECT_EQ(codec->capacity(layout), 64 + 4 * layout.size());
-    EXPECT_TRUE(same_bits(round_trip(*codec, x, layout), x));
+    EXPECT_TRUE(bitwise_equal(round_trip(*codec, x, layout), x));
   }
 }
 
-TEST(LowRank, RejectsBadOptionsWithTheirNames) {
+TEST(LowRank, RejectsInvalidOptions) {
   const auto rejection = [](CompressionOptions options) {
     options.codec = CodecId::low_rank;
-    const auto made = make_compressor(options);
-    return made ? std::string("accepted") : made.error().message;
+    const auto instance = make_compressor(options);
+    return instance ? std::string("accepted") : instance.error().message;
   };
   for (const std::uint32_t rank : {0u, 5u})
     EXPECT_NE(rejection({.rank = rank}).find("compression.rank"), std::string::npos);
@@ -244,36 +243,35 @@ TEST(LowRank, RejectsBadOptionsWithTheirNames) {
   EXPECT_EQ(rejection({.rank = 4, .power_iterations = 8}), "accepted");
 }
 
-TEST(LowRank, RejectsPayloadsWithOtherRanksShapesOrInvalidFactors) {
+TEST(LowRank, RejectsInvalidPayloads) {
   const Layout layout = layout_of({{20, 30}, {6, 40}, {5}});
   const auto codec = compressor({.codec = CodecId::low_rank, .rank = 2});
   const auto bytes = encoded(*codec, normal_vector(layout.size()), layout);
-  ASSERT_EQ(verdict(*codec, bytes, layout), "accepted");
+  ASSERT_EQ(decode_status(*codec, bytes, layout), "accepted");
   EXPECT_REJECTED(*codec, with_word<std::uint32_t>(bytes, 12, 1), layout, "levels");
   EXPECT_REJECTED(*codec, bytes, layout_of({{30, 20}, {6, 40}, {5}}),
-                 "other tensors");  // as many floats, but other matrices
+                 "different tensor layout");  // same size, different shapes
   EXPECT_REJECTED(*codec, bytes, layout_of({{20, 30}, {6, 40}, {6}}), "bytes");
   // The first matrix is 20 x 30, which is wide, so its right factor is the orthonormal one.
   const std::size_t left = 64, right = left + 4 * 2 * 20, vector = right + 4 * 2 * 30 + 4 * 2 * 46;
-  EXPECT_REJECTED(*codec, with_word(bytes, right + 8, 2.5f), layout, "magnitudes are at most 2");
+  EXPECT_REJECTED(*codec, with_word(bytes, right + 8, 2.5f), layout, "magnitudes must be at most 2");
   EXPECT_REJECTED(*codec, with_word(bytes, left, -0x1p121f), layout,
-                 "factors of the tensor of element 0 of tensor 't0'");
+                 "factors at element 0 of tensor 't0'");
   EXPECT_REJECTED(*codec, with_word(bytes, right - 4, std::nanf("")), layout, "magnitudes");
   EXPECT_REJECTED(*codec, with_word(bytes, vector + 4, std::numeric_limits<float>::infinity()), layout,
                  "NaN or infinite");
   // The largest factors that a decoder accepts give finite values.
-  auto most = bytes;
-  for (std::size_t at = left; at < right; at += 4) most = with_word(std::move(most), at, 0x1p120f);
-  for (std::size_t at = right; at < right + 4 * 2 * 30; at += 4) most = with_word(std::move(most), at, 2.0f);
-  EXPECT_TRUE(all_finite(decoded(*codec, most, layout)));
+  auto largest = bytes;
+  for (std::size_t at = left; at < right; at += 4) largest = with_word(std::move(largest), at, 0x1p120f);
+  for (std::size_t at = right; at < right + 4 * 2 * 30; at += 4) largest = with_word(std::move(largest), at, 2.0f);
+  EXPECT_TRUE(all_finite(decoded(*codec, largest, layout)));
 }
 
-// A receiver that only adds decoded payloads has the same replica to the bit, whatever the number of threads,
-// and the replica reaches the model.
-TEST(LowRank, KeepsTheReplicasOfSenderAndReceiverEqual) {
+// The replicas stay bitwise identical across thread counts and converge to the model.
+TEST(LowRank, KeepsReplicasIdentical) {
   const Layout layout = layout_of({{40, 30}, {10}, {15, 50}});
   const auto codec = compressor({.codec = CodecId::low_rank, .rank = 2});
-  Stream alone;
+  Stream serial;
   ThreadedStream two(2);
   const auto x = normal_vector(layout.size(), 1), local = normal_vector(layout.size(), 2);
   std::vector<float> replica(layout.size()), theirs(layout.size()), sum(layout.size());
@@ -283,36 +281,36 @@ TEST(LowRank, KeepsTheReplicasOfSenderAndReceiverEqual) {
     const WeightedPayload one{bytes, 0.25f};
     auto expected = sum;
     ASSERT_TRUE(codec
-                    ->decode(alone, {&one, 1}, layout,
+                    ->decode(serial, {&one, 1}, layout,
                              {.target = DecodeTo::replica, .out = theirs, .local = local, .sum = sum})
                     .has_value());
-    ASSERT_TRUE(same_bits(theirs, replica)) << round;
+    ASSERT_TRUE(bitwise_equal(theirs, replica)) << round;
     for (std::size_t i = 0; i < sum.size(); ++i)
       ASSERT_EQ(sum[i], expected[i] + 0.25f * (theirs[i] - local[i]));
   }
   EXPECT_LT(squared_error(x, replica), 1e-6 * squared(x));
 }
 
-TEST(LowRank, KeepsTheCompressionErrorForFeedback) {
+TEST(LowRank, UpdatesErrorFeedbackResidual) {
   const Layout layout = layout_of({{40, 30}, {10}});
   const auto codec = compressor({.codec = CodecId::low_rank, .rank = 1});
   Stream stream;
   const auto x = normal_vector(layout.size(), 1);
-  std::vector<float> error = normal_vector(layout.size(), 2), seen(layout.size());
+  std::vector<float> error = normal_vector(layout.size(), 2), reconstructed(layout.size());
   const auto before = error;
   std::vector<std::byte> bytes(codec->capacity(layout));
-  ASSERT_TRUE(codec->encode_feedback(stream, x, error, layout, 3, seen, bytes).has_value());
-  EXPECT_TRUE(same_bits(decoded(*codec, bytes, layout), seen));
+  ASSERT_TRUE(codec->encode_feedback(stream, x, error, layout, 3, reconstructed, bytes).has_value());
+  EXPECT_TRUE(bitwise_equal(decoded(*codec, bytes, layout), reconstructed));
   for (std::size_t i = 0; i < x.size(); ++i) {
     const float v = x[i] + before[i];
-    ASSERT_EQ(error[i], v - seen[i]);
+    ASSERT_EQ(error[i], v - reconstructed[i]);
   }
-  // Over many rounds with the same gradient, the mean of what was sent is that gradient.
+  // For a constant gradient, the average decoded payload converges to that gradient.
   std::fill(error.begin(), error.end(), 0.0f);
   std::vector<double> sent(x.size());
   for (std::uint64_t round = 0; round < 400; ++round) {
-    ASSERT_TRUE(codec->encode_feedback(stream, x, error, layout, round, seen, bytes).has_value());
-    for (std::size_t i = 0; i < x.size(); ++i) sent[i] += seen[i] / 400.0;
+    ASSERT_TRUE(codec->encode_feedback(stream, x, error, layout, round, reconstructed, bytes).has_value());
+    for (std::size_t i = 0; i < x.size(); ++i) sent[i] += reconstructed[i] / 400.0;
   }
   double off = 0;
   for (std::size_t i = 0; i < x.size(); ++i) off += (sent[i] - x[i]) * (sent[i] - x[i]);

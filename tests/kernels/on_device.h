@@ -1,4 +1,4 @@
-// What the cases of device_cases.h share: vectors on a device with a guard zone, and comparisons to the bit.
+// Helpers for the device tests: guarded device vectors and bitwise comparison.
 #pragma once
 
 #include <cstring>
@@ -21,7 +21,7 @@ inline void must(Result<> result) {
   if (!result) throw std::runtime_error(result.error().message);
 }
 
-// A vector on the device, `shift` elements past an aligned address, with a guard zone behind it.
+// A device vector that is offset by `shift` elements from an aligned address and followed by a guard zone.
 template <class T>
 class OnDevice {
  public:
@@ -35,12 +35,12 @@ class OnDevice {
     stream.upload(all.data(), memory_.data() + shift, all.size() * sizeof(T));
   }
   std::span<T> span() const { return memory_.span().subspan(shift_, count_); }
-  std::vector<T> back() const {
+  std::vector<T> to_host() const {
     std::vector<T> all(count_ + kGuard);
     stream_.download(memory_.data() + shift_, all.data(), all.size() * sizeof(T));
     must(stream_.finish());
     for (std::size_t i = count_; i < all.size(); ++i)
-      if (all[i] != T(77)) throw std::runtime_error("written past the end");
+      if (all[i] != T(77)) throw std::runtime_error("out-of-bounds write");
     all.resize(count_);
     return all;
   }
@@ -54,7 +54,7 @@ class OnDevice {
 
 template <class T>
 std::string difference(const char* what, const std::vector<T>& got, const std::vector<T>& expected) {
-  if (got.size() != expected.size()) return std::string(what) + ": another length";
+  if (got.size() != expected.size()) return std::string(what) + ": size mismatch";
   for (std::size_t i = 0; i < got.size(); ++i)
     if (std::memcmp(&got[i], &expected[i], sizeof(T)) != 0)
       return std::string(what) + ": differs at " + std::to_string(i);

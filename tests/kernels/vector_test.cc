@@ -11,7 +11,7 @@ namespace {
 
 constexpr std::size_t kLengths[] = {0, 1, 31, 32, 33, 1000, 4096, 4097, 140000};
 
-// The order of kernels/reduce.h, implemented a second time in a different way.
+// An independent implementation of the summation order in kernels/reduce.h.
 double in_documented_order(const std::vector<double>& terms) {
   const auto fold = [](std::array<double, 32> lanes) {
     for (std::size_t width : {16u, 8u, 4u, 2u, 1u})
@@ -29,7 +29,7 @@ double in_documented_order(const std::vector<double>& terms) {
   return fold(total);
 }
 
-TEST(Vector, SumsAreTakenInTheDocumentedOrder) {
+TEST(Vector, ReductionsUseDocumentedOrder) {
   for (std::size_t n : kLengths) {
     auto x = normal_vector(n), y = normal_vector(n, 2);
     for (std::size_t i = 0; i < n; ++i) x[i] *= std::pow(10.0f, static_cast<float>(i % 11));
@@ -67,7 +67,7 @@ TEST(Vector, CopyAndNarrowReturnTheNorm) {
   }
 }
 
-TEST(Vector, MixEqualsDecodingAddingAndNorm) {
+TEST(Vector, MixMatchesUnfusedOperations) {
   const auto codec = make_compressor({}).value();
   ThreadedStream threads(3);
   Stream one;
@@ -95,9 +95,9 @@ TEST(Vector, MixEqualsDecodingAddingAndNorm) {
         ASSERT_TRUE(moved);
         EXPECT_EQ(*moved, squared_norm(d)) << n;
         EXPECT_EQ(mixed, expected) << n << ", " << others;
-        std::vector<float> apart(n, 9.f);
-        EXPECT_EQ(mix(*stream, vectors, x, apart), moved);
-        EXPECT_EQ(apart, expected) << n << ", " << others;
+        std::vector<float> separate(n, 9.f);
+        EXPECT_EQ(mix(*stream, vectors, x, separate), moved);
+        EXPECT_EQ(separate, expected) << n << ", " << others;
       }
       if (n == 0 || others == 0) continue;
       models.back()[n / 2] = std::numeric_limits<float>::infinity();
@@ -121,11 +121,11 @@ TEST(Vector, ElementwiseLoopsRoundOncePerOperation) {
       ASSERT_EQ(z[i], -1.7f * sum);
     }
     copy(x, z);
-    EXPECT_TRUE(same_bits(x, z));
+    EXPECT_TRUE(bitwise_equal(x, z));
   }
 }
 
-TEST(Vector, WeightedSumAddsInTheOrderGivenAndInPlace) {
+TEST(Vector, WeightedSumIsOrderedAndSupportsAliasing) {
   for (std::size_t n : {std::size_t{0}, std::size_t{1}, std::size_t{1023}, std::size_t{2500}}) {
     const auto a = normal_vector(n, 1), b = normal_vector(n, 2), c = normal_vector(n, 3);
     std::vector<float> expected(n), out(n, 99.0f);
@@ -137,13 +137,13 @@ TEST(Vector, WeightedSumAddsInTheOrderGivenAndInPlace) {
     }
     const WeightedVector terms[] = {{0.5f, a}, {0.3f, b}, {0.2f, c}};
     weighted_sum(terms, out);
-    EXPECT_TRUE(same_bits(out, expected));
+    EXPECT_TRUE(bitwise_equal(out, expected));
     for (std::size_t which = 0; which < 3; ++which) {
       std::vector<float> model(terms[which].x.begin(), terms[which].x.end());
       WeightedVector in_place[] = {terms[0], terms[1], terms[2]};
       in_place[which].x = model;
       weighted_sum(in_place, model);
-      EXPECT_TRUE(same_bits(model, expected)) << which;
+      EXPECT_TRUE(bitwise_equal(model, expected)) << which;
     }
     weighted_sum({}, out);
     EXPECT_EQ(out, std::vector<float>(n));
@@ -180,7 +180,7 @@ TEST(Sketch, IsLinear) {
   for (std::size_t i = 0; i < 64; ++i) ASSERT_EQ(of_sum[i], of_x[i] - 2 * of_y[i]);
 }
 
-TEST(Sketch, EstimatesTheSquaredNormWithoutBias) {
+TEST(Sketch, NormEstimateIsUnbiased) {
   for (std::size_t buckets : {1u, 16u, 100u}) {
     for (bool peaked : {false, true}) {
       auto x = normal_vector(700);
@@ -203,7 +203,7 @@ TEST(Sketch, EstimatesTheSquaredNormWithoutBias) {
   }
 }
 
-TEST(Sketch, EstimatesTheDistanceOfTwoVectors) {
+TEST(Sketch, EstimatesDistance) {
   const auto x = normal_vector(20000);
   auto y = x;
   for (std::size_t i = 0; i < y.size(); ++i) y[i] += 1e-3f * x[(i * 7 + 1) % y.size()];
@@ -215,7 +215,7 @@ TEST(Sketch, EstimatesTheDistanceOfTwoVectors) {
   EXPECT_NEAR(estimate / squared_distance(x, y), 1, 0.2);  // 4.5 sigma
 }
 
-TEST(Sketch, OfAnEmptyVectorIsZero) {
+TEST(Sketch, EmptyInputGivesZeros) {
   std::vector<double> out(8, 1.0);
   sketch({}, 1, out);
   EXPECT_EQ(out, std::vector<double>(8));

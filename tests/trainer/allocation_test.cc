@@ -1,6 +1,5 @@
-// After the first steps, a training step allocates no memory, because the allocator's locks and page faults
-// would slow down every step. To count allocations, this file replaces operator new for the whole test
-// binary.
+// Training steps must not allocate after warm-up, because allocator locks and page faults are slow. This file
+// replaces operator new for the whole test binary to count allocations.
 #include <atomic>
 #include <cstddef>
 #include <cstdlib>
@@ -21,7 +20,7 @@ void* allocate(std::size_t size, std::size_t alignment) {
 }
 }  // namespace
 
-// At -O1, gcc 12 inlines these deletes but not the news, and then warns of a mismatched pair.
+// At -O1, GCC 12 inlines operator delete but not operator new, and then reports a false mismatch.
 #if defined(__GNUC__) && !defined(__clang__)
 #pragma GCC diagnostic ignored "-Wmismatched-new-delete"
 #endif
@@ -42,15 +41,15 @@ void operator delete(void* memory, std::size_t, std::align_val_t) noexcept { std
 namespace gossamer {
 namespace {
 
-struct SilentSink final : StepObserver {
+struct NullObserver final : StepObserver {
   void ready(std::size_t, std::size_t) override {}
 };
 
-TEST(Allocation, AStepAsksForNoMemoryInAnyTask) {
+TEST(Allocation, TrainingStepDoesNotAllocate) {
   for (const auto& [kind, classes] :
        {std::pair("quadratic", 0u), {"linear", 0u}, {"logistic", 3u}, {"mlp", 3u}}) {
     for (const bool sparse : {false, true}) {
-      Dataset set = made_up(64, 5, classes);
+      Dataset set = synthetic_dataset(64, 5, classes);
       if (sparse) {
         for (std::uint32_t i = 0; i < 64 * 5; ++i) set.column.push_back(i % 5);
         for (std::uint32_t i = 0; i <= 64; ++i) set.row_begin.push_back(5 * i);
@@ -60,7 +59,7 @@ TEST(Allocation, AStepAsksForNoMemoryInAnyTask) {
       const auto shared = std::make_shared<const Dataset>(std::move(set));
       TaskOptions options;
       options.kind = kind;
-      auto task = make_task(options, {shared, shared}, everything(*shared), 8, 0, 1, 1);
+      auto task = make_task(options, {shared, shared}, all_indices(*shared), 8, 0, 1, 1);
       ASSERT_TRUE(task) << task.error().message;
       OptimizerOptions momentum;
       momentum.momentum = 0.9;
@@ -69,7 +68,7 @@ TEST(Allocation, AStepAsksForNoMemoryInAnyTask) {
       std::vector<float> model((*task)->layout().size());
       (*task)->initialise(1, model);
       Trainer trainer(**task, **optimizer, momentum, {}, 10, stream, model);
-      SilentSink sink;
+      NullObserver sink;
       const auto run = [&] {
         trainer.compute_gradient(&sink);
         trainer.apply_gradient();

@@ -1,4 +1,4 @@
-// The loaders on good and malformed files, and the split.
+// Tests for dataset loading and train/test splitting.
 #include <zlib.h>
 #include <cmath>
 #include <cstdlib>
@@ -42,7 +42,7 @@ class Idx : public testing::Test {
   ScratchDirectory directory_;
 };
 
-TEST_F(Idx, GivesEveryPixelScaledAndEveryLabel) {
+TEST_F(Idx, ReadsScaledPixelsAndLabels) {
   DataOptions options;
   options.scale = 0.5;
   const auto raw = read(images_, labels_, options);
@@ -69,7 +69,7 @@ TEST_F(Idx, ReadsEveryNumberType) {
   }
 }
 
-TEST_F(Idx, ReadsGzippedFilesAsIfTheyWereNot) {
+TEST_F(Idx, ReadsGzippedFiles) {
   const auto plain = read(images_, labels_);
   const auto zipped = read_idx(directory_.file("i.gz", gzipped(directory_, images_)),
                                directory_.file("l.gz", gzipped(directory_, labels_)), {});
@@ -78,45 +78,45 @@ TEST_F(Idx, ReadsGzippedFilesAsIfTheyWereNot) {
   EXPECT_EQ(plain->labels, zipped->labels);
 }
 
-TEST_F(Idx, EveryTruncationIsRejected) {
+TEST_F(Idx, RejectsTruncatedFiles) {
   for (std::size_t size = 0; size < images_.size(); ++size)
     expect_failure(read(images_.substr(0, size), labels_), Errc::corrupt, {"images"});
   for (std::size_t size = 0; size < labels_.size(); ++size)
     expect_failure(read(images_, labels_.substr(0, size)), Errc::corrupt, {"labels"});
   expect_failure(read(images_.substr(0, 20), labels_), Errc::corrupt,
-                 {"promises 12 values", "has 4 bytes", "incomplete"});
+                 {"declares 12 values", "but 4 bytes", "incomplete"});
 }
 
-TEST_F(Idx, WrongMagicSaysWhatWasFound) {
+TEST_F(Idx, ReportsWrongMagicNumber) {
   expect_failure(read("P5 28 28 255 and so on", labels_), Errc::corrupt, {"50 35 20", "00 00"});
   expect_failure(read(idx(0x0a, {1}, "x"), labels_), Errc::corrupt, {"00 00 0a 01"});
 }
 
 TEST_F(Idx, TrailingBytesAreRejected) {
-  expect_failure(read(images_ + "x", labels_), Errc::corrupt, {"has 13 bytes"});
+  expect_failure(read(images_ + "x", labels_), Errc::corrupt, {"but 13 bytes"});
 }
 
-TEST_F(Idx, CountsThatDoNotMatchNameBothFiles) {
+TEST_F(Idx, RejectsMismatchedCounts) {
   expect_failure(read(images_, idx(0x08, {2}, "\x01\x02")), Errc::corrupt,
-                 {"2 labels", "3 samples", "images", "labels", "do not belong together"});
+                 {"2 labels", "3 samples", "images", "labels", "from the same dataset"});
 }
 
-TEST_F(Idx, ExchangedFilesAreNoticed) {
-  expect_failure(read(labels_, images_), Errc::corrupt, {"exchanged"});
+TEST_F(Idx, DetectsSwappedFiles) {
+  expect_failure(read(labels_, images_), Errc::corrupt, {"swapped"});
 }
 
-TEST_F(Idx, HugeDimensionsAreRejectedWithoutAllocatingThem) {
+TEST_F(Idx, RejectsInvalidDimensions) {
   expect_failure(read(idx(0x08, {0xffffffff, 0xffffffff, 0xffffffff, 0xffffffff}, "xy"), labels_),
                  Errc::corrupt, {"images"});
   expect_failure(read(idx(0x08, {3, 0}, ""), labels_), Errc::corrupt, {"dimension 2 is 0"});
 }
 
-TEST_F(Idx, NumbersThatAreNoneAreRejected) {
+TEST_F(Idx, RejectsNaN) {
   expect_failure(read(idx(0x0d, {1, 1}, std::string_view("\x7f\xc0\0\0", 4)), idx(0x08, {1}, "\x03")),
                  Errc::corrupt, {"sample 1", "not a finite float32 number"});
 }
 
-TEST(WholeFile, DamagedGzipIsRejected) {
+TEST(WholeFile, RejectsCorruptGzip) {
   const ScratchDirectory directory;
   std::string text;
   Random random(1, Purpose::test);
@@ -125,17 +125,17 @@ TEST(WholeFile, DamagedGzipIsRejected) {
   EXPECT_EQ(*read_whole_file(directory.file("good.gz", zipped)), text);
 
   expect_failure(read_whole_file(directory.file("short.gz", zipped.substr(0, zipped.size() / 2))), Errc::corrupt,
-                 {"short.gz", "ends early", "fetch it again"});
+                 {"short.gz", "truncated", "download the file again"});
   expect_failure(read_whole_file(directory.file("cut.gz", zipped.substr(0, zipped.size() - 4))), Errc::corrupt,
-                 {"ends early"});
+                 {"truncated"});
   std::string flipped = zipped;
   flipped[zipped.size() - 8] = static_cast<char>(flipped[zipped.size() - 8] ^ 1);  // in the checksum
   expect_failure(read_whole_file(directory.file("flipped.gz", flipped)), Errc::corrupt,
-                 {"flipped.gz", "damaged"});
+                 {"flipped.gz", "corrupt"});
   expect_failure(read_whole_file(directory.file("plain.gz", "1,2\n")), Errc::corrupt, {"not gzipped"});
 }
 
-TEST(WholeFile, SaysWhyThereIsNone) {
+TEST(WholeFile, ReportsUnreadableFiles) {
   const ScratchDirectory directory;
   expect_failure(read_whole_file(directory.path("absent.csv")), Errc::not_found, {"absent.csv", "No such file"});
   expect_failure(read_whole_file(directory.file("empty.csv", "")), Errc::corrupt, {"empty"});
@@ -161,10 +161,10 @@ TEST_F(Csv, ReadsLabelLastAndFirst) {
   options.scale = 2;
   const auto first = read("1,2,0\n3,4,1\n", options);
   EXPECT_EQ(first->data.x, (std::vector<float>{4, 0, 8, 2}));
-  EXPECT_EQ(first->labels, (std::vector<double>{1, 3})) << "a label is not scaled";
+  EXPECT_EQ(first->labels, (std::vector<double>{1, 3})) << "labels must not be scaled";
 }
 
-TEST_F(Csv, TakesHeaderSeparatorSpacesSignsBlankLinesAndCarriageReturns) {
+TEST_F(Csv, HandlesHeaderSeparatorsAndWhitespace) {
   DataOptions options;
   options.header = true;
   options.separator = ";";
@@ -175,7 +175,7 @@ TEST_F(Csv, TakesHeaderSeparatorSpacesSignsBlankLinesAndCarriageReturns) {
   EXPECT_EQ(read("a\tb\n1\t0\n", options)->data.x, (std::vector<float>{1}));
 }
 
-TEST_F(Csv, BadCellsAreNamedByLineAndColumn) {
+TEST_F(Csv, ReportsPositionOfInvalidField) {
   expect_failure(read("1,2,0\n3,four,1\n"), Errc::corrupt, {"set.csv", "line 2, column 2", "'four'"});
   expect_failure(read("1,2,0\n3,,1\n"), Errc::corrupt, {"line 2, column 2", "''"});
   expect_failure(read("1,2,0\n3,nan,1\n"), Errc::corrupt, {"line 2, column 2", "'nan'"});
@@ -184,7 +184,7 @@ TEST_F(Csv, BadCellsAreNamedByLineAndColumn) {
   expect_failure(read("x,y,label\n1,2,0\n"), Errc::corrupt, {"line 1, column 1", "header: true"});
 }
 
-TEST_F(Csv, NumbersBeyondFloat32AreRejectedBeforeAndAfterScaling) {
+TEST_F(Csv, RejectsFloat32Overflow) {
   expect_failure(read("1e39,0\n"), Errc::corrupt, {"line 1, column 1", "'1e39'", "float32"});
   DataOptions options;
   options.scale = 1e10;
@@ -195,7 +195,7 @@ TEST_F(Csv, RaggedRowsAreRejected) {
   expect_failure(read("1,2,0\n3,1\n"), Errc::corrupt, {"line 2 has 2 columns", "line 1 has 3"});
   expect_failure(read("1;2;0\n"), Errc::corrupt, {"line 1, column 1", "'1;2;0'"});
   expect_failure(read("1\n2\n"), Errc::corrupt, {"one column", "separator"});
-  expect_failure(read("\n\n"), Errc::corrupt, {"no line holds a sample"});
+  expect_failure(read("\n\n"), Errc::corrupt, {"contains no samples"});
 }
 
 TEST_F(Csv, FractionalLabelsNeedRegression) {
@@ -227,9 +227,9 @@ TEST_F(Libsvm, KeepsRowsSparse) {
   EXPECT_EQ(std::vector<float>(row, row + 4), (std::vector<float>{0.5, 0, 0, -2}));
 }
 
-TEST_F(Libsvm, MalformedLinesAreNamed) {
+TEST_F(Libsvm, ReportsMalformedLines) {
   expect_failure(read("+1 1:1\n-1 3:1 2:1\n"), Errc::corrupt,
-                 {"line 2", "index 2 follows index 3", "ascend"});
+                 {"line 2", "index 2 follows index 3", "increase"});
   expect_failure(read("+1 1:1 1:2\n"), Errc::corrupt, {"index 1 follows index 1"});
   expect_failure(read("+1 0:1\n"), Errc::corrupt, {"index 0", "start at 1"});
   expect_failure(read("+1 1=1\n"), Errc::corrupt, {"line 1", "'1=1'", "index:value"});
@@ -238,7 +238,7 @@ TEST_F(Libsvm, MalformedLinesAreNamed) {
   expect_failure(read("+1 99999999999:1\n"), Errc::corrupt, {"'99999999999:1'"});
   expect_failure(read("yes 1:1\n"), Errc::corrupt, {"line 1", "the label 'yes'"});
   expect_failure(read("0.5 1:1\n"), Errc::corrupt, {"regression: true"});
-  expect_failure(read("1\n2\n"), Errc::corrupt, {"no line has a feature"});
+  expect_failure(read("1\n2\n"), Errc::corrupt, {"contains no features"});
   expect_failure(read("+1 4000000000:1\n"), Errc::corrupt, {"index 4000000000", "data.features"});
   DataOptions options;
   options.features = 3;
@@ -246,8 +246,8 @@ TEST_F(Libsvm, MalformedLinesAreNamed) {
   expect_failure(read("+1 4:1\n", options), Errc::corrupt, {"index 4 is larger than features (3)"});
 }
 
-// Damaged input gives an error or a valid data set, never a crash.
-TEST(LoadData, DamagedFilesNeverGiveABrokenDataset) {
+// Corrupt input must produce either an error or a valid dataset.
+TEST(LoadData, HandlesRandomCorruption) {
   const ScratchDirectory directory;
   const std::string texts[] = {
       idx(0x0d, {3, 1}, std::string_view("\x3f\xc0\0\0\x3f\xc0\0\0\x40\xc0\0\0", 12)),
@@ -291,21 +291,21 @@ TEST(LoadData, DamagedFilesNeverGiveABrokenDataset) {
   EXPECT_GT(accepted, 250);
 }
 
-TEST(LoadData, DigitsAreWhatTheirReadmeSays) {
+TEST(LoadData, DigitsMatchPublishedStatistics) {
   const auto data = load_data(digits(), 1);
   ASSERT_TRUE(data) << data.error().message;
   EXPECT_EQ(data->train->samples + data->test->samples, 1797u);
   EXPECT_EQ(data->train->features, 64u);
   EXPECT_EQ(data->train->classes, 10u);
-  // Class sizes of the UCI set's test half.
+  // Class sizes of the UCI test set.
   std::vector<int> sizes(10);
-  for (const auto* half : {data->train.get(), data->test.get()})
-    for (const std::int32_t label : half->labels) ++sizes[static_cast<std::size_t>(label)];
+  for (const auto* subset : {data->train.get(), data->test.get()})
+    for (const std::int32_t label : subset->labels) ++sizes[static_cast<std::size_t>(label)];
   EXPECT_EQ(sizes, (std::vector<int>{178, 182, 177, 183, 181, 182, 181, 179, 174, 180}));
   for (const float pixel : data->train->x) ASSERT_TRUE(pixel >= 0 && pixel <= 1);
 }
 
-TEST(LoadData, TrainingAndTestFilesShareOneNumberingOfClasses) {
+TEST(LoadData, UsesSameClassIndicesForTrainAndTest) {
   const ScratchDirectory directory;
   DataOptions options;
   options.format = "csv";
@@ -321,7 +321,7 @@ TEST(LoadData, TrainingAndTestFilesShareOneNumberingOfClasses) {
   expect_failure(load_data(options, 1), Errc::corrupt, {"has 1 features", "has 2"});
 }
 
-TEST(LoadData, LibsvmTakesTheLargestIndexOfBothFiles) {
+TEST(LoadData, LibsvmInfersFeaturesFromBothFiles) {
   const ScratchDirectory directory;
   DataOptions options;
   options.format = "libsvm";
@@ -333,7 +333,7 @@ TEST(LoadData, LibsvmTakesTheLargestIndexOfBothFiles) {
   EXPECT_EQ(data->test->features, 7u);
 }
 
-TEST(LoadData, OneClassIsNoClassification) {
+TEST(LoadData, RejectsSingleClass) {
   const ScratchDirectory directory;
   DataOptions options;
   options.format = "csv";
@@ -354,45 +354,45 @@ TEST(LoadData, RegressionKeepsTargets) {
   EXPECT_EQ(data->train->classes, 0u);
   EXPECT_EQ(data->train->targets.size(), 3u);
   for (std::size_t i = 0; i < 3; ++i)
-    EXPECT_EQ(data->train->targets[i], data->train->x[i] - 0.5f) << "rows stay whole";
+    EXPECT_EQ(data->train->targets[i], data->train->x[i] - 0.5f) << "targets must stay with their samples";
 }
 
 TEST(Split, IsStratifiedExhaustiveAndDisjoint) {
-  Dataset all = made_up(300, 1, 3);
+  Dataset all = synthetic_dataset(300, 1, 3);
   std::iota(all.x.begin(), all.x.end(), 0.0f);  // the feature is the sample's index
-  const auto halves = split(all, 0.2, 7);
-  ASSERT_TRUE(halves);
+  const auto sets = split(all, 0.2, 7);
+  ASSERT_TRUE(sets);
   std::set<float> seen;
-  for (const auto* half : {halves->train.get(), halves->test.get()})
-    for (std::size_t i = 0; i < half->samples; ++i) {
-      EXPECT_TRUE(seen.insert(half->x[i]).second);
-      EXPECT_EQ(half->labels[i], static_cast<std::int32_t>(half->x[i]) % 3)
+  for (const auto* subset : {sets->train.get(), sets->test.get()})
+    for (std::size_t i = 0; i < subset->samples; ++i) {
+      EXPECT_TRUE(seen.insert(subset->x[i]).second);
+      EXPECT_EQ(subset->labels[i], static_cast<std::int32_t>(subset->x[i]) % 3)
           << "labels stay with their samples";
     }
   EXPECT_EQ(seen.size(), 300u);
   std::vector<int> test_sizes(3);
-  for (const std::int32_t label : halves->test->labels) ++test_sizes[static_cast<std::size_t>(label)];
+  for (const std::int32_t label : sets->test->labels) ++test_sizes[static_cast<std::size_t>(label)];
   EXPECT_EQ(test_sizes, (std::vector<int>{20, 20, 20}));
 }
 
-TEST(Split, IsAFunctionOfTheSeed) {
-  const Dataset all = made_up(100, 2, 2);
+TEST(Split, IsDeterminedBySeed) {
+  const Dataset all = synthetic_dataset(100, 2, 2);
   EXPECT_EQ(split(all, 0.3, 1)->train->x, split(all, 0.3, 1)->train->x);
   EXPECT_NE(split(all, 0.3, 1)->train->x, split(all, 0.3, 2)->train->x);
 }
 
-TEST(Split, SmallClassesAreInBothHalvesAndImpossibleSplitsAreRejected) {
-  Dataset all = made_up(12, 1, 2);
+TEST(Split, HandlesTinyClassesAndDatasets) {
+  Dataset all = synthetic_dataset(12, 1, 2);
   for (auto& label : all.labels) label = 0;
   all.labels[3] = all.labels[7] = 1;
-  const auto halves = split(all, 0.1, 1);
-  ASSERT_TRUE(halves);
-  for (const auto* half : {halves->train.get(), halves->test.get()})
-    EXPECT_EQ(std::count(half->labels.begin(), half->labels.end(), 1), 1);
-  expect_failure(split(made_up(1, 1, 0), 0.2, 1), Errc::invalid_argument, {"1 samples cannot be split"});
+  const auto sets = split(all, 0.1, 1);
+  ASSERT_TRUE(sets);
+  for (const auto* subset : {sets->train.get(), sets->test.get()})
+    EXPECT_EQ(std::count(subset->labels.begin(), subset->labels.end(), 1), 1);
+  expect_failure(split(synthetic_dataset(1, 1, 0), 0.2, 1), Errc::invalid_argument, {"1 samples cannot be split"});
 }
 
-TEST(Split, SparseRowsStayWhole) {
+TEST(Split, PreservesSparseRows) {
   const ScratchDirectory directory;
   std::string text;
   for (int i = 1; i <= 20; ++i)
@@ -404,19 +404,19 @@ TEST(Split, SparseRowsStayWhole) {
   ASSERT_TRUE(data) << data.error().message;
   std::set<float> seen;
   std::vector<float> row(21);
-  for (const auto* half : {data->train.get(), data->test.get()})
-    for (std::size_t i = 0; i < half->samples; ++i) {
-      half->gather(i, row.data());
-      const float name = half->value[half->row_begin[i]];
+  for (const auto* subset : {data->train.get(), data->test.get()})
+    for (std::size_t i = 0; i < subset->samples; ++i) {
+      subset->gather(i, row.data());
+      const float name = subset->value[subset->row_begin[i]];
       EXPECT_EQ(row[static_cast<std::size_t>(name) - 1], name);
       EXPECT_EQ(row[20], 1);
-      EXPECT_EQ(half->labels[i], static_cast<int>(name) % 2);
+      EXPECT_EQ(subset->labels[i], static_cast<int>(name) % 2);
       seen.insert(name);
     }
   EXPECT_EQ(seen.size(), 20u);
 }
 
-TEST(DataOptions, BadOnesAreRejectedWithTheRemedy) {
+TEST(DataOptions, RejectsInvalidValues) {
   const auto with = [](auto change) {
     DataOptions options;
     options.format = "csv";
@@ -428,7 +428,7 @@ TEST(DataOptions, BadOnesAreRejectedWithTheRemedy) {
   expect_failure(with([](auto& o) { o.format = "parquet"; }), Errc::invalid_argument,
                  {"'parquet'", "idx, csv, libsvm"});
   expect_failure(with([](auto& o) { o.file = ""; }), Errc::invalid_argument, {"needs a file"});
-  expect_failure(with([](auto& o) { o.images = "i"; }), Errc::invalid_argument, {"belong to idx"});
+  expect_failure(with([](auto& o) { o.images = "i"; }), Errc::invalid_argument, {"apply only to idx"});
   expect_failure(with([](auto& o) { o.format = "idx"; }), Errc::invalid_argument, {"images and labels"});
   expect_failure(with([](auto& o) { o.test_fraction = 1; }), Errc::invalid_argument, {"test_fraction is 1"});
   expect_failure(with([](auto& o) { o.scale = std::numeric_limits<double>::infinity(); }),
@@ -436,11 +436,11 @@ TEST(DataOptions, BadOnesAreRejectedWithTheRemedy) {
   expect_failure(with([](auto& o) { o.label_column = "middle"; }), Errc::invalid_argument,
                  {"'middle'", "first, last"});
   expect_failure(with([](auto& o) { o.separator = ", "; }), Errc::invalid_argument, {"one character"});
-  expect_failure(with([](auto& o) { o.separator = "."; }), Errc::invalid_argument, {"no part of a number"});
-  expect_failure(load_data({}, 1), Errc::invalid_argument, {"no data set is named"});
+  expect_failure(with([](auto& o) { o.separator = "."; }), Errc::invalid_argument, {"cannot appear in a number"});
+  expect_failure(load_data({}, 1), Errc::invalid_argument, {"no dataset specified"});
 }
 
-TEST(Scale, WithoutOneDenseFeaturesAreDividedByTheLargestOfBothHalves) {
+TEST(Scale, DefaultsToMaxAbsForDenseData) {
   const ScratchDirectory directory;
   DataOptions options;
   options.format = "csv";
@@ -464,7 +464,7 @@ TEST(Scale, WithoutOneDenseFeaturesAreDividedByTheLargestOfBothHalves) {
   for (const float value : sparse->train->value) EXPECT_TRUE(value == 3 || value == 5) << value;
 }
 
-TEST(Scale, OfDigitsIsFoundToTheBit) {
+TEST(Scale, AutomaticMatchesExplicitForDigits) {
   DataOptions automatic = digits();
   automatic.scale = 0;
   const auto a = load_data(automatic, 1), b = load_data(digits(), 1);

@@ -1,4 +1,4 @@
-// What the trainer does on a device besides whole runs (tests/e2e/device_training_test.cc).
+// Unit tests for GPU training. See tests/e2e/device_training_test.cc for end-to-end tests.
 #include "kernels/buffer.h"
 #include "tests/kernels/emulated_stream.h"
 #include "tests/trainer/testing.h"
@@ -8,14 +8,14 @@
 namespace gossamer {
 namespace {
 
-TEST(Cublas, ThatIsMissingIsSaidWithTheRemedy) {
+TEST(Cublas, ReportsMissingLibraryOrSymbol) {
   EmulatedStream stream;
-  expect_failure(Cublas::load(stream, "libcublas-of-nobody.so"), Errc::unsupported,
-                 {"no cuBLAS (libcublas-of-nobody.so", "LD_LIBRARY_PATH", "trainer.device: cpu"});
-  expect_failure(Cublas::load(stream, "libc.so.6"), Errc::unsupported, {"has no cublasGetStatusName"});
+  expect_failure(Cublas::load(stream, "libcublas-missing.so"), Errc::unsupported,
+                 {"cannot load cuBLAS (libcublas-missing.so", "LD_LIBRARY_PATH", "trainer.device: cpu"});
+  expect_failure(Cublas::load(stream, "libc.so.6"), Errc::unsupported, {"missing the symbol cublasGetStatusName"});
 }
 
-TEST(OptimizersOnADevice, HaveTheBitsAndTheStateOfTheHost) {
+TEST(DeviceOptimizers, MatchHostAcrossCheckpoint) {
   constexpr std::size_t kCount = 3000;
   std::vector<float> gradient(kCount), start(kCount);
   for (std::size_t i = 0; i < kCount; ++i) {
@@ -26,7 +26,7 @@ TEST(OptimizersOnADevice, HaveTheBitsAndTheStateOfTheHost) {
        {OptimizerOptions{.weight_decay = 0.1}, OptimizerOptions{.momentum = 0.9},
         OptimizerOptions{.momentum = 0.9, .nesterov = true},
         OptimizerOptions{.name = "adamw", .weight_decay = 0.1}}) {
-    // Runs two steps, saves the optimizer, and runs two more with one that has loaded the state.
+    // Runs two steps, restores the state into a new optimizer, and runs two more.
     const auto train = [&](Stream& stream) {
       Buffer<float> model(&stream, kCount), grad(&stream, kCount);
       from_host<float>(&stream, start, model.span());

@@ -1,6 +1,5 @@
-// cuBLAS without a GPU, for programs with the guarded device (tests/kernels/guarded_cuda.cc): matrix products
-// are loops that run as kernels of its streams.  Like the real library, it refuses columns that are too near
-// each other.
+// Fake cuBLAS for executables that use the emulated GPU (tests/kernels/guarded_cuda.cc). GEMM is a naive loop
+// enqueued on the stream. Like the real library, it rejects leading dimensions that are too small.
 #include <algorithm>
 #include <functional>
 
@@ -19,7 +18,7 @@ using cublasHandle_t = void*;
 using cudaStream_t = void*;
 #endif
 
-// Of the program that has loaded this library.
+// Defined by the executable that loads this library.
 void run_on_guarded_stream(void* stream, std::function<void()> kernel);
 
 namespace {
@@ -37,7 +36,7 @@ Handle& of(cublasHandle_t handle) { return *reinterpret_cast<Handle*>(handle); }
 extern "C" {
 
 const char* cublasGetStatusName(cublasStatus_t status) {
-  return status == kInvalidValue ? "CUBLAS_STATUS_INVALID_VALUE" : "another status";
+  return status == kInvalidValue ? "CUBLAS_STATUS_INVALID_VALUE" : "unknown status";
 }
 cublasStatus_t cublasCreate_v2(cublasHandle_t* handle) {
   *handle = reinterpret_cast<cublasHandle_t>(new Handle);
@@ -56,23 +55,23 @@ cublasStatus_t cublasSetMathMode(cublasHandle_t handle, cublasMath_t mode) {
   return kSuccess;
 }
 
-// c = alpha op(a) op(b) + beta c; all matrices are stored by columns.
+// c = alpha op(a) op(b) + beta c, with column-major matrices.
 cublasStatus_t cublasSgemm_v2(cublasHandle_t handle, cublasOperation_t transpose_a,
                               cublasOperation_t transpose_b, int m, int n, int k, const float* alpha,
-                              const float* a, int a_column, const float* b, int b_column, const float* beta,
-                              float* c, int c_column) {
-  const bool turn_a = static_cast<int>(transpose_a) == 1, turn_b = static_cast<int>(transpose_b) == 1;
-  if (!of(handle).float32 || std::min({m, n, k}) < 0 || a_column < std::max(1, turn_a ? k : m) ||
-      b_column < std::max(1, turn_b ? n : k) || c_column < std::max(1, m))
+                              const float* a, int lda, const float* b, int ldb, const float* beta,
+                              float* c, int ldc) {
+  const bool a_transposed = static_cast<int>(transpose_a) == 1, b_transposed = static_cast<int>(transpose_b) == 1;
+  if (!of(handle).float32 || std::min({m, n, k}) < 0 || lda < std::max(1, a_transposed ? k : m) ||
+      ldb < std::max(1, b_transposed ? n : k) || ldc < std::max(1, m))
     return kInvalidValue;
   run_on_guarded_stream(of(handle).stream, [=, scale = *alpha, keep = *beta] {
-    const long a_row = turn_a ? a_column : 1, a_depth = turn_a ? 1 : a_column;
-    const long b_row = turn_b ? b_column : 1, b_depth = turn_b ? 1 : b_column;
+    const long a_row = a_transposed ? lda : 1, a_depth = a_transposed ? 1 : lda;
+    const long b_row = b_transposed ? ldb : 1, b_depth = b_transposed ? 1 : ldb;
     for (long j = 0; j < n; ++j)
       for (long i = 0; i < m; ++i) {
         float sum = 0;
         for (long l = 0; l < k; ++l) sum += a[i * a_row + l * a_depth] * b[l * b_row + j * b_depth];
-        float& to = c[i + j * c_column];
+        float& to = c[i + j * ldc];
         to = keep == 0 ? scale * sum : scale * sum + keep * to;
       }
   });

@@ -1,9 +1,8 @@
-# Tests of trainer.
 trainer_test = executable('trainer_test',
-  'allocation_test.cc', 'data_test.cc', 'device_test.cc', 'optimizer_test.cc', 'partition_test.cc', 'parts_test.cc', 'tasks_test.cc',
+  'allocation_test.cc', 'data_test.cc', 'device_test.cc', 'optimizer_test.cc', 'partition_test.cc', 'primitives_test.cc', 'tasks_test.cc',
   'training_test.cc',
   cpp_args: '-DGOSSAMER_EXAMPLES="@0@"'.format(meson.project_source_root() / 'examples'),
   link_with: emulated_device, dependencies: [trainer_dep, zlib_dep, dependency('libhwy'), gtest_dep])
 test('trainer', trainer_test, protocol: 'gtest', timeout: 60)
-# For programs with the guarded device, whose LD_LIBRARY_PATH has this folder of the build.
+# Fake cuBLAS, which executables with the emulated GPU find through LD_LIBRARY_PATH.
 libcublas = shared_module('cublas', 'fake_cublas.cc', name_suffix: 'so.13', dependencies: cudart_dep.partial_dependency(compile_args: true))

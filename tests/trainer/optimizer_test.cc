@@ -22,7 +22,7 @@ OptimizerOptions adamw(double decay = 0) {
   return options;
 }
 
-// The values of a model with one parameter after each step with these gradients.
+// Returns the trajectory of a single parameter under the given gradients.
 std::vector<float> sequence(const OptimizerOptions& options, double rate, float start,
                             std::vector<float> gradients) {
   auto optimizer = make_optimizer(options, 1);
@@ -37,8 +37,8 @@ std::vector<float> sequence(const OptimizerOptions& options, double rate, float 
   return seen;
 }
 
-// All numbers below are exact in binary, so that the hand computation and the code agree to the bit.
-TEST(Sgd, PlainStepsAreLearningRateTimesGradient) {
+// All values are exactly representable, so results can be compared exactly with hand calculations.
+TEST(Sgd, AppliesPlainUpdate) {
   EXPECT_EQ(sequence(sgd(), 0.5, 4, {2, -1, 0}), (std::vector<float>{3, 3.5, 3.5}));
 }
 
@@ -59,8 +59,8 @@ TEST(Sgd, WeightDecayIsPartOfTheGradient) {
   EXPECT_EQ(sequence(sgd(0.5, false, 0.25), 0.5, 4, {2, 2}), (std::vector<float>{2.5, 0.4375}));
 }
 
-TEST(AdamW, FollowsThePublishedRecurrence) {
-  // In double, straight from the paper: m, v, their bias corrections, decoupled decay.
+TEST(AdamW, MatchesPublishedRecurrence) {
+  // fp64 reference from the paper: moments, bias correction and decoupled weight decay.
   const auto options = adamw(0.1);
   const std::vector<float> gradients = {0.5f, -2, 0.25f, 1, 1, -3};
   double x = 1.5, m = 0, v = 0;
@@ -77,13 +77,13 @@ TEST(AdamW, FollowsThePublishedRecurrence) {
   for (std::size_t i = 0; i < seen.size(); ++i) EXPECT_NEAR(seen[i], expected[i], 1e-6) << i;
 }
 
-TEST(AdamW, FirstStepIsTheLearningRateWhateverTheGradient) {
+TEST(AdamW, FirstStepEqualsLearningRate) {
   for (const float g : {1e-4f, 1.0f, 1e4f}) EXPECT_NEAR(sequence(adamw(), 0.125, 1, {g})[0], 0.875, 1e-4);
 }
 
 class Checkpoint : public testing::TestWithParam<OptimizerOptions> {};
 
-TEST_P(Checkpoint, RangesInAnyOrderAreTheWholeBitForBit) {
+TEST_P(Checkpoint, RangeUpdatesMatchFullUpdate) {
   constexpr std::size_t kCount = 100;
   Stream stream;
   Random random(4, Purpose::test);
@@ -102,7 +102,7 @@ TEST_P(Checkpoint, RangesInAnyOrderAreTheWholeBitForBit) {
   EXPECT_EQ(one, other);
 }
 
-TEST_P(Checkpoint, ContinuesBitForBit) {
+TEST_P(Checkpoint, ResumesBitwiseIdentically) {
   constexpr std::size_t kCount = 1000;
   Stream stream;
   Random random(3, Purpose::test);
@@ -145,12 +145,12 @@ TEST_P(Checkpoint, TruncatedStateIsRejected) {
 INSTANTIATE_TEST_SUITE_P(Optimizer, Checkpoint,
                          testing::Values(sgd(), sgd(0.9), sgd(0.9, true, 1e-4), adamw(), adamw(0.1)));
 
-TEST(Optimizer, StateOfAnotherKindOrModelIsRejected) {
+TEST(Optimizer, RejectsIncompatibleState) {
   Writer writer;
   (*make_optimizer(sgd(0.9), 4))->save(writer);
   const auto bytes = writer.take();
   Reader one(bytes), two(bytes), three(bytes);
-  expect_failure((*make_optimizer(adamw(), 4))->load(one), Errc::invalid_argument, {"another optimizer"});
+  expect_failure((*make_optimizer(adamw(), 4))->load(one), Errc::invalid_argument, {"different optimizer"});
   expect_failure((*make_optimizer(sgd(0.9), 5))->load(two), Errc::invalid_argument, {"4 parameters", "5"});
   expect_failure((*make_optimizer(sgd(), 4))->load(three), Errc::invalid_argument, {"momentum"});
 }
@@ -166,7 +166,7 @@ TEST(Optimizer, BadOptionsAreRejected) {
   expect_failure(with([](auto& o) { o.learning_rate = NAN; }), Errc::invalid_argument,
                  {"learning_rate is nan"});
   expect_failure(with([](auto& o) { o.momentum = 1; }), Errc::invalid_argument, {"momentum is 1", "[0, 1)"});
-  expect_failure(with([](auto& o) { o.nesterov = true; }), Errc::invalid_argument, {"needs momentum"});
+  expect_failure(with([](auto& o) { o.nesterov = true; }), Errc::invalid_argument, {"requires momentum"});
   expect_failure(with([](auto& o) { o.weight_decay = -1; }), Errc::invalid_argument, {"weight_decay is -1"});
   expect_failure(with([](auto& o) { o.name = "adamw", o.momentum = 0.9; }), Errc::invalid_argument,
                  {"beta1"});
@@ -185,7 +185,7 @@ TEST(Schedule, WarmUpIsLinear) {
   EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 2, 10), 1);
 }
 
-TEST(Schedule, StepsFallAtTheMilestones) {
+TEST(Schedule, DecaysAtMilestones) {
   ScheduleOptions schedule;
   schedule.kind = "step";
   schedule.milestones = {3, 6};
@@ -195,7 +195,7 @@ TEST(Schedule, StepsFallAtTheMilestones) {
   EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 9, 10), 0.25);
 }
 
-TEST(Schedule, CosineRunsFromThePeakToTheFinalFraction) {
+TEST(Schedule, CosineDecaysToFinalFraction) {
   ScheduleOptions schedule;
   schedule.kind = "cosine";
   schedule.warmup_epochs = 2;
@@ -203,7 +203,7 @@ TEST(Schedule, CosineRunsFromThePeakToTheFinalFraction) {
   EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 2, 10), 1);
   EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 6, 10), 0.6);
   EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 10, 10), 0.2);
-  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 11, 10), 0.2) << "past the end it stays";
+  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 11, 10), 0.2) << "must stay constant after the last epoch";
   EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 4, 10),
                    0.2 + 0.8 * 0.5 * (1 + std::cos(3.14159265358979 / 4)));
 }
@@ -216,11 +216,11 @@ TEST(Schedule, BadOptionsAreRejected) {
   };
   expect_failure(with([](auto& s) { s.kind = "linear"; }), Errc::invalid_argument,
                  {"'linear'", "constant, step, cosine"});
-  expect_failure(with([](auto& s) { s.kind = "step"; }), Errc::invalid_argument, {"needs milestones"});
+  expect_failure(with([](auto& s) { s.kind = "step"; }), Errc::invalid_argument, {"requires milestones"});
   expect_failure(with([](auto& s) {
                    s.milestones = {3, 3};
                  }),
-                 Errc::invalid_argument, {"milestone 2 is 3", "ascend"});
+                 Errc::invalid_argument, {"milestone 2 is 3", "increasing"});
   expect_failure(with([](auto& s) { s.warmup_epochs = -1; }), Errc::invalid_argument,
                  {"warmup_epochs is -1"});
   expect_failure(with([](auto& s) { s.factor = 2; }), Errc::invalid_argument, {"factor is 2"});

@@ -1,4 +1,4 @@
-// The promises of every task, and the properties of each one.
+// Tests for the Task contract and for each built-in task.
 #include "trainer/tasks.h"
 
 #include <cmath>
@@ -43,22 +43,21 @@ constexpr std::size_t kSamples = 50, kFeatures = 7, kBatch = 8;
 
 std::unique_ptr<Task> make(const Case& which, std::uint64_t seed = 1, PeerId peer = 0,
                            std::size_t batch = kBatch) {
-  const Split data = made_up_split(kSamples, kFeatures, which.classes);
-  auto task = make_task(which.options, data, everything(*data.train), batch, peer, 2, seed);
+  const Split data = synthetic_split(kSamples, kFeatures, which.classes);
+  auto task = make_task(which.options, data, all_indices(*data.train), batch, peer, 2, seed);
   if (!task) ADD_FAILURE() << task.error().message;
   return task ? std::move(*task) : nullptr;
 }
 
-// A random model.
-std::vector<float> some_model(const Task& task, std::uint64_t seed = 3) {
+std::vector<float> random_model(const Task& task, std::uint64_t seed = 3) {
   std::vector<float> model(task.layout().size());
   Random random(seed, Purpose::test);
   for (float& w : model) w = static_cast<float>(0.5 * random.normal());
   return model;
 }
 
-struct MetricsAggregator final : StepObserver {
-  // The model is there when it is needed, and not before.
+struct RecordingObserver final : StepObserver {
+  // Fills in each tensor only when it is requested, to detect early reads.
   void needs(std::size_t offset, std::size_t count) override {
     needed.emplace_back(offset, count);
     std::copy_n(source.data() + offset, count, model.data() + offset);
@@ -76,61 +75,61 @@ struct MetricsAggregator final : StepObserver {
 
 class EveryTask : public testing::TestWithParam<Case> {};
 
-TEST_P(EveryTask, GradientIsThatOfTheLoss) {
+TEST_P(EveryTask, GradientMatchesFiniteDifferences) {
   const auto task = make(GetParam());
   Stream stream;
-  auto model = some_model(*task);
+  auto model = random_model(*task);
   std::vector<float> gradient(model.size()), scratch(model.size());
   for (const std::uint64_t step : {0u, 7u}) {
     task->loss_and_gradient(stream, model, step, gradient, nullptr);
     for (std::size_t i = 0; i < model.size(); ++i) {
-      constexpr float kReach = 2e-3f;
+      constexpr float kEpsilon = 2e-3f;
       const float at = model[i];
-      model[i] = at + kReach;
+      model[i] = at + kEpsilon;
       const double up = task->loss_and_gradient(stream, model, step, scratch, nullptr);
-      const double reach = static_cast<double>(model[i]) - static_cast<double>(at);
-      model[i] = at - kReach;
+      const double epsilon = static_cast<double>(model[i]) - static_cast<double>(at);
+      model[i] = at - kEpsilon;
       const double down = task->loss_and_gradient(stream, model, step, scratch, nullptr);
       model[i] = at;
-      EXPECT_NEAR(gradient[i], (up - down) / (2 * reach), 1e-3 + 1e-3 * std::fabs(gradient[i]))
+      EXPECT_NEAR(gradient[i], (up - down) / (2 * epsilon), 1e-3 + 1e-3 * std::fabs(gradient[i]))
           << "step " << step << ", element " << i;
     }
   }
 }
 
-TEST_P(EveryTask, TellsOfEveryTensorOnceThatItIsNeededAndThatItsGradientIsFinal) {
+TEST_P(EveryTask, NotifiesObserverOncePerTensor) {
   const auto task = make(GetParam());
   Stream stream;
-  const auto source = some_model(*task);
+  const auto source = random_model(*task);
   std::vector<float> expected(source.size());
   const double loss = task->loss_and_gradient(stream, source, 3, expected, nullptr);
   std::vector<float> model(source.size(), std::numeric_limits<float>::quiet_NaN()),
       gradient(source.size(), 99.0f);
-  MetricsAggregator sink;
+  RecordingObserver sink;
   sink.source = source;
   sink.model = model;
   sink.gradient = gradient;
   EXPECT_EQ(task->loss_and_gradient(stream, model, 3, gradient, &sink), loss);
-  EXPECT_EQ(gradient, expected) << "read before it was needed";
+  EXPECT_EQ(gradient, expected) << "a tensor was read before needs()";
   const auto& tensors = task->layout().tensors();
   ASSERT_EQ(sink.needed.size(), tensors.size());
   ASSERT_EQ(sink.ranges.size(), tensors.size());
   for (std::size_t i = 0; i < tensors.size(); ++i) {
-    EXPECT_EQ(sink.needed[i], std::pair(tensors[i].offset, tensors[i].count)) << "the first layer first";
+    EXPECT_EQ(sink.needed[i], std::pair(tensors[i].offset, tensors[i].count)) << "needs() must follow layer order";
     const Tensor& tensor = tensors[tensors.size() - 1 - i];
     EXPECT_EQ(sink.ranges[i], std::pair(tensor.offset, tensor.count)) << tensor.name;
     EXPECT_TRUE(std::equal(sink.copies[i].begin(), sink.copies[i].end(),
                            gradient.begin() + static_cast<std::ptrdiff_t>(tensor.offset)))
-        << tensor.name << " changed after the sink had been told that it is final";
+        << tensor.name << " changed after ready()";
   }
 }
 
-TEST_P(EveryTask, IsAPureFunctionOfItsArguments) {
+TEST_P(EveryTask, IsIndependentOfCallOrder) {
   const auto one = make(GetParam()), two = make(GetParam());
   Stream stream;
-  const auto model = some_model(*one);
+  const auto model = random_model(*one);
   std::vector<float> a(model.size()), b(model.size(), 7.0f);
-  // The second task gets the steps in another order, with evaluations between them.
+  // The second task runs the steps in a different order, interleaved with evaluations.
   std::vector<double> losses;
   std::vector<std::vector<float>> gradients;
   for (const std::uint64_t step : {0u, 5u, 20u}) {
@@ -145,7 +144,7 @@ TEST_P(EveryTask, IsAPureFunctionOfItsArguments) {
   }
 }
 
-TEST_P(EveryTask, InitialModelIsAFunctionOfTheSeedAlone) {
+TEST_P(EveryTask, InitializationDependsOnlyOnSeed) {
   const auto one = make(GetParam(), 1, 0), two = make(GetParam(), 2, 1);
   std::vector<float> a(one->layout().size(), 5.0f), b(a.size(), -5.0f);
   one->initialise(11, a);
@@ -153,7 +152,7 @@ TEST_P(EveryTask, InitialModelIsAFunctionOfTheSeedAlone) {
   EXPECT_EQ(a, b);
 }
 
-TEST(Network, BeginsAsTorchDoesIfAsked) {
+TEST(Network, SupportsTorchInitialization) {
   TaskOptions options{.kind = "mlp", .hidden = {400}, .init = "torch"};
   const auto task = make({.options = options, .classes = 10}, 1, 0);
   std::vector<float> model(task->layout().size());
@@ -163,11 +162,11 @@ TEST(Network, BeginsAsTorchDoesIfAsked) {
     const double bound =
         1 / std::sqrt(first ? static_cast<double>(task->layout().tensors()[0].shape[1]) : 400.);
     const auto values = std::span(model).subspan(tensor.offset, tensor.count);
-    const auto [least, most] = std::minmax_element(values.begin(), values.end());
-    EXPECT_GE(*least, -bound) << tensor.name;
-    EXPECT_LE(*most, bound) << tensor.name;
-    EXPECT_LT(*least, -0.5 * bound) << tensor.name;
-    EXPECT_GT(*most, 0.5 * bound) << tensor.name;
+    const auto [smallest, largest] = std::minmax_element(values.begin(), values.end());
+    EXPECT_GE(*smallest, -bound) << tensor.name;
+    EXPECT_LE(*largest, bound) << tensor.name;
+    EXPECT_LT(*smallest, -0.5 * bound) << tensor.name;
+    EXPECT_GT(*largest, 0.5 * bound) << tensor.name;
   }
 }
 
@@ -200,7 +199,7 @@ TEST_P(EveryTask, CountsAreConsistent) {
 INSTANTIATE_TEST_SUITE_P(Task, EveryTask, testing::ValuesIn(cases()),
                          [](const auto& each) { return each.param.name; });
 
-// ---- the quadratic ----
+// ---- Quadratic task ----
 
 TaskOptions quadratic(double condition = 10, double heterogeneity = 1, double noise = 0) {
   TaskOptions options;
@@ -212,7 +211,7 @@ TaskOptions quadratic(double condition = 10, double heterogeneity = 1, double no
   return options;
 }
 
-TEST(Quadratic, OptimumIsWhereTheMeanGradientVanishes) {
+TEST(Quadratic, MeanGradientVanishesAtOptimum) {
   constexpr std::size_t kPeers = 5;
   Stream stream;
   std::vector<double> sum(30);
@@ -223,13 +222,13 @@ TEST(Quadratic, OptimumIsWhereTheMeanGradientVanishes) {
     (*task)->loss_and_gradient(stream, (*task)->optimum(), 0, gradient, nullptr);
     for (std::size_t k = 0; k < 30; ++k) sum[k] += static_cast<double>(gradient[k]);
     EXPECT_NEAR((*task)->evaluate(stream, (*task)->optimum()).loss, 0, 1e-12);
-    EXPECT_GT((*task)->evaluate(stream, (*task)->local_optimum()).loss, 0.1) << "peers want different things";
+    EXPECT_GT((*task)->evaluate(stream, (*task)->local_optimum()).loss, 0.1) << "local and global optima must differ";
     EXPECT_NEAR((*task)->loss_and_gradient(stream, (*task)->local_optimum(), 0, gradient, nullptr), 0, 1e-12);
   }
   for (const double s : sum) EXPECT_NEAR(s, 0, 1e-5);
 }
 
-TEST(Quadratic, WithoutHeterogeneityAllPeersAgree) {
+TEST(Quadratic, OptimaCoincideWithoutHeterogeneity) {
   const auto a = make_quadratic(quadratic(10, 0), 1, 0, 3, 4),
              b = make_quadratic(quadratic(10, 0), 1, 2, 3, 4);
   EXPECT_TRUE(
@@ -237,11 +236,11 @@ TEST(Quadratic, WithoutHeterogeneityAllPeersAgree) {
   for (std::size_t k = 0; k < 30; ++k) EXPECT_NEAR((*a)->local_optimum()[k], (*a)->optimum()[k], 1e-6);
 }
 
-TEST(Quadratic, CurvatureLiesBetweenTheInverseConditionAndOne) {
+TEST(Quadratic, HasRequestedConditionNumber) {
   const auto task = make_quadratic(quadratic(100), 1, 0, 1, 4);
   Stream stream;
   Random random(1, Purpose::test);
-  double least = 1e9, most = 0;
+  double smallest = 1e9, largest = 0;
   const auto rayleigh = [&](const std::vector<double>& direction) {
     std::vector<float> x(30), g(30);
     double square = 0, curve = 0;
@@ -267,13 +266,13 @@ TEST(Quadratic, CurvatureLiesBetweenTheInverseConditionAndOne) {
       for (const double x2 : v) norm += x2 * x2;
       for (double& x2 : v) x2 *= 10 / std::sqrt(norm);
     }
-    (bottom ? least : most) = rayleigh(v);
+    (bottom ? smallest : largest) = rayleigh(v);
   }
-  EXPECT_NEAR(most, 1, 1e-3);
-  EXPECT_NEAR(least, 0.01, 1e-3);
+  EXPECT_NEAR(largest, 1, 1e-3);
+  EXPECT_NEAR(smallest, 0.01, 1e-3);
 }
 
-TEST(Quadratic, NoiseHasTheAskedDeviationAndNoBias) {
+TEST(Quadratic, NoiseHasRequestedMoments) {
   constexpr std::size_t kBatchSize = 4;
   const auto task = make_quadratic(quadratic(1, 1, 2), kBatchSize, 0, 1, 4);
   Stream stream;
@@ -291,17 +290,17 @@ TEST(Quadratic, NoiseHasTheAskedDeviationAndNoBias) {
   EXPECT_NEAR(std::sqrt(square / count), 1, 0.03) << "2 / sqrt(batch of 4)";
 }
 
-// ---- the trained tasks ----
+// ---- Dataset-based tasks ----
 
 TEST(Linear, FindsTheLeastSquaresSolution) {
   // Targets that are linear in the features have residual 0 at the solution.
-  Dataset set = made_up(60, 4, 0);
+  Dataset set = synthetic_dataset(60, 4, 0);
   for (std::size_t i = 0; i < set.samples; ++i)
     set.targets[i] = 2 * set.x[4 * i] - set.x[4 * i + 1] + 0.5f * set.x[4 * i + 3] + 3;
   const auto shared = std::make_shared<const Dataset>(std::move(set));
   TaskOptions options;
   options.kind = "linear";
-  auto task = make_task(options, {shared, shared}, everything(*shared), 60, 0, 1, 1);
+  auto task = make_task(options, {shared, shared}, all_indices(*shared), 60, 0, 1, 1);
   ASSERT_TRUE(task) << task.error().message;
   Stream stream;
   std::vector<float> model(5), gradient(5);
@@ -316,9 +315,9 @@ TEST(Linear, FindsTheLeastSquaresSolution) {
   EXPECT_TRUE(std::isnan(result.accuracy));
 }
 
-TEST(Logistic, SparseAndDenseDataGiveTheSameBits) {
+TEST(Logistic, SparseMatchesDenseBitwise) {
   for (const std::uint32_t classes : {2u, 3u}) {
-    Dataset dense = made_up(40, 6, classes), sparse = dense;
+    Dataset dense = synthetic_dataset(40, 6, classes), sparse = dense;
     sparse.x.clear();
     sparse.row_begin.push_back(0);
     for (std::size_t i = 0; i < dense.samples; ++i) {
@@ -339,11 +338,11 @@ TEST(Logistic, SparseAndDenseDataGiveTheSameBits) {
       options.kind = kind;
       options.hidden = {5};
       options.l2 = 0.01;
-      auto from_dense = make_task(options, {a, a}, everything(*a), 8, 0, 1, 1);
-      auto from_sparse = make_task(options, {b, b}, everything(*b), 8, 0, 1, 1);
+      auto from_dense = make_task(options, {a, a}, all_indices(*a), 8, 0, 1, 1);
+      auto from_sparse = make_task(options, {b, b}, all_indices(*b), 8, 0, 1, 1);
       ASSERT_TRUE(from_dense && from_sparse);
       Stream stream;
-      const auto model = some_model(**from_dense);
+      const auto model = random_model(**from_dense);
       std::vector<float> g(model.size()), h(model.size());
       EXPECT_EQ((*from_dense)->loss_and_gradient(stream, model, 2, g, nullptr),
                 (*from_sparse)->loss_and_gradient(stream, model, 2, h, nullptr));
@@ -354,17 +353,17 @@ TEST(Logistic, SparseAndDenseDataGiveTheSameBits) {
 }
 
 TEST(Logistic, HugeScoresStayFinite) {
-  const Split data = made_up_split(20, 3, 2);
+  const Split data = synthetic_split(20, 3, 2);
   TaskOptions options;
   options.kind = "logistic";
-  auto task = make_task(options, data, everything(*data.train), 20, 0, 1, 1);
+  auto task = make_task(options, data, all_indices(*data.train), 20, 0, 1, 1);
   Stream stream;
   std::vector<float> model(4, 1e6f), gradient(4);
   EXPECT_TRUE(std::isfinite((*task)->loss_and_gradient(stream, model, 0, gradient, nullptr)));
   for (const float g : gradient) EXPECT_TRUE(std::isfinite(g));
 }
 
-TEST(Mlp, LayoutNamesLayersAndShapes) {
+TEST(Mlp, HasExpectedLayout) {
   const auto task = make({"mlp", {}, 3});
   const auto& tensors = task->layout().tensors();
   ASSERT_EQ(tensors.size(), 6u);
@@ -376,9 +375,9 @@ TEST(Mlp, LayoutNamesLayersAndShapes) {
   EXPECT_EQ(tensors[5].shape, (std::vector<std::size_t>{3}));
 }
 
-TEST(Mlp, ANaNInTheModelShowsInTheLoss) {
+TEST(Mlp, PropagatesNaNToLoss) {
   const auto task = make({"mlp", {}, 3});
-  auto model = some_model(*task);
+  auto model = random_model(*task);
   model[0] = std::numeric_limits<float>::quiet_NaN();
   Stream stream;
   std::vector<float> gradient(model.size());
@@ -386,14 +385,14 @@ TEST(Mlp, ANaNInTheModelShowsInTheLoss) {
   EXPECT_TRUE(std::isnan(task->evaluate(stream, model).loss));
 }
 
-TEST(Evaluate, TakesEvenlySpacedSamplesWhenAskedForFewer) {
-  // The test set is sorted by class, and the model always answers class 1.
-  Dataset set = made_up(600, 2, 2);
+TEST(Evaluate, SubsamplesEvenly) {
+  // The test set is sorted by class, and the model always predicts class 1.
+  Dataset set = synthetic_dataset(600, 2, 2);
   for (std::size_t i = 0; i < 600; ++i) set.labels[i] = i < 300 ? 0 : 1;
   const auto shared = std::make_shared<const Dataset>(std::move(set));
   TaskOptions options;
   options.kind = "logistic";
-  auto task = make_task(options, {shared, shared}, everything(*shared), 8, 0, 1, 1);
+  auto task = make_task(options, {shared, shared}, all_indices(*shared), 8, 0, 1, 1);
   Stream stream;
   const std::vector<float> model = {0, 0, 1};
   const Evaluation all = (*task)->evaluate(stream, model), some = (*task)->evaluate(stream, model, 100);
@@ -404,8 +403,8 @@ TEST(Evaluate, TakesEvenlySpacedSamplesWhenAskedForFewer) {
   EXPECT_EQ((*task)->evaluate(stream, model, 10000).samples, 600u);
 }
 
-TEST(MakeTask, RejectsDataThatDoNotFit) {
-  const Split classes = made_up_split(20, 3, 2), values = made_up_split(20, 3, 0);
+TEST(MakeTask, RejectsIncompatibleData) {
+  const Split classes = synthetic_split(20, 3, 2), values = synthetic_split(20, 3, 0);
   const auto with = [](const char* kind, const Split& data, std::vector<std::uint32_t> shard = {0, 1},
                        std::size_t batch = 4) {
     TaskOptions options;
@@ -415,7 +414,7 @@ TEST(MakeTask, RejectsDataThatDoNotFit) {
   expect_failure(with("linear", classes), Errc::invalid_argument, {"regression: true"});
   expect_failure(with("mlp", values), Errc::invalid_argument, {"use linear"});
   expect_failure(with("mlp", {}), Errc::invalid_argument, {"data.format"});
-  expect_failure(with("mlp", {classes.train, made_up_split(20, 4, 2).test}), Errc::invalid_argument,
+  expect_failure(with("mlp", {classes.train, synthetic_split(20, 4, 2).test}), Errc::invalid_argument,
                  {"same features"});
   expect_failure(with("mlp", classes, {}), Errc::invalid_argument, {"no samples"});
   expect_failure(with("mlp", classes, {0}, 0), Errc::invalid_argument, {"batch_size is 0"});
@@ -423,7 +422,7 @@ TEST(MakeTask, RejectsDataThatDoNotFit) {
   EXPECT_TRUE(with("quadratic", {}));
 }
 
-TEST(TaskOptions, BadOnesAreRejected) {
+TEST(TaskOptions, RejectsInvalidValues) {
   const auto with = [](auto change) {
     TaskOptions options;
     change(options);

@@ -1,4 +1,4 @@
-// Helpers of the trainer's tests: temporary files, the digits, small synthetic sets.
+// Helpers for the trainer tests: temporary files, the digits dataset and small synthetic datasets.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -15,7 +15,7 @@
 
 namespace gossamer {
 
-// A temporary folder for one test.
+// A self-deleting temporary directory.
 class ScratchDirectory {
  public:
   ScratchDirectory() {
@@ -46,12 +46,12 @@ inline DataOptions digits() {
   return options;
 }
 
-// Normal features with a centre of its own for each class, so that the set can be learned. Labels are 0 ..
-// classes-1 in turn. If `classes` is 0, the set has random targets instead.
-inline Dataset made_up(std::size_t samples, std::size_t features, std::uint32_t classes,
+// Returns Gaussian features with a different mean per class, and labels assigned round-robin. If `classes` is
+// 0, returns a regression dataset with random targets.
+inline Dataset synthetic_dataset(std::size_t samples, std::size_t features, std::uint32_t classes,
                        std::uint64_t seed = 1) {
   Dataset set;
-  set.name = "made-up";
+  set.name = "synthetic";
   set.samples = samples;
   set.features = features;
   set.classes = classes;
@@ -69,26 +69,26 @@ inline Dataset made_up(std::size_t samples, std::size_t features, std::uint32_t 
   return set;
 }
 
-inline Split made_up_split(std::size_t samples, std::size_t features, std::uint32_t classes) {
-  return {std::make_shared<const Dataset>(made_up(samples, features, classes, 1)),
-          std::make_shared<const Dataset>(made_up(samples / 2, features, classes, 2))};
+inline Split synthetic_split(std::size_t samples, std::size_t features, std::uint32_t classes) {
+  return {std::make_shared<const Dataset>(synthetic_dataset(samples, features, classes, 1)),
+          std::make_shared<const Dataset>(synthetic_dataset(samples / 2, features, classes, 2))};
 }
 
 // A shard with all samples.
-inline std::vector<std::uint32_t> everything(const Dataset& set) {
+inline std::vector<std::uint32_t> all_indices(const Dataset& set) {
   std::vector<std::uint32_t> all(set.samples);
   for (std::uint32_t i = 0; i < all.size(); ++i) all[i] = i;
   return all;
 }
 
-// Expects that `result` failed with `code` and that its message has each of `words`.
+// Expects `result` to have failed with `code` and a message that contains all `fragments`.
 template <class R>
-void expect_failure(const R& result, Errc code, std::initializer_list<std::string_view> words) {
+void expect_failure(const R& result, Errc code, std::initializer_list<std::string_view> fragments) {
   ASSERT_FALSE(result.has_value());
   EXPECT_EQ(result.error().code, code) << result.error().message;
-  for (const std::string_view word : words)
-    EXPECT_NE(result.error().message.find(word), std::string::npos)
-        << "'" << word << "' is missing in: " << result.error().message;
+  for (const std::string_view fragment : fragments)
+    EXPECT_NE(result.error().message.find(fragment), std::string::npos)
+        << "'" << fragment << "' not found in: " << result.error().message;
 }
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-// Complete trainings on real data, and the promises of Trainer.
+// Tests for Trainer, including convergence on real data.
 #include "trainer/trainer.h"
 
 #include <algorithm>
@@ -53,16 +53,16 @@ constexpr int kEpochs = 15;
 Training digits_training(const Split& data, std::uint64_t seed) {
   ScheduleOptions cosine;
   cosine.kind = "cosine";
-  return Training({}, data, everything(*data.train), 32, momentum(0.1), cosine, kEpochs, seed);
+  return Training({}, data, all_indices(*data.train), 32, momentum(0.1), cosine, kEpochs, seed);
 }
 
-// Of the seeds 1 to 10 the worst gave 96.4 % and the median 97.8 %.
-TEST(Digits, AnMlpReachesNinetySixAndAHalfPercent) {
+// Over seeds 1 to 10, the minimum accuracy was 96.4% and the median 97.8%.
+TEST(Digits, MlpReachesTargetAccuracy) {
   for (const std::uint64_t seed : {1u, 2u, 3u}) {
     const auto data = load_data(digits(), seed);
     ASSERT_TRUE(data) << data.error().message;
     Training training = digits_training(*data, seed);
-    EXPECT_LT(training.evaluate().accuracy, 0.4) << "it knows little before";
+    EXPECT_LT(training.evaluate().accuracy, 0.4) << "accuracy before training";
     training.run(kEpochs * training.task->steps_per_epoch());
     const Evaluation result = training.evaluate();
     EXPECT_GE(result.accuracy, 0.965) << "seed " << seed;
@@ -70,12 +70,12 @@ TEST(Digits, AnMlpReachesNinetySixAndAHalfPercent) {
   }
 }
 
-TEST(Digits, SoftmaxRegressionAndAdamWLearnToo) {
+TEST(Digits, SoftmaxRegressionAndAdamWConverge) {
   const auto data = load_data(digits(), 1);
   ASSERT_TRUE(data) << data.error().message;
   TaskOptions logistic;
   logistic.kind = "logistic";
-  Training linear(logistic, *data, everything(*data->train), 32, momentum(0.1), {}, 10, 1);
+  Training linear(logistic, *data, all_indices(*data->train), 32, momentum(0.1), {}, 10, 1);
   linear.run(10 * linear.task->steps_per_epoch());
   EXPECT_GE(linear.evaluate().accuracy, 0.94);
 
@@ -86,12 +86,12 @@ TEST(Digits, SoftmaxRegressionAndAdamWLearnToo) {
   ScheduleOptions cosine;
   cosine.kind = "cosine";
   cosine.warmup_epochs = 1;
-  Training adam({}, *data, everything(*data->train), 32, adamw, cosine, 10, 1);
+  Training adam({}, *data, all_indices(*data->train), 32, adamw, cosine, 10, 1);
   adam.run(10 * adam.task->steps_per_epoch());
   EXPECT_GE(adam.evaluate().accuracy, 0.965);
 }
 
-TEST(Digits, TheSameSeedGivesTheSameBitsAndAnotherDoesNot) {
+TEST(Digits, TrainingIsDeterminedBySeed) {
   const auto data = load_data(digits(), 1);
   ASSERT_TRUE(data) << data.error().message;
   Training one = digits_training(*data, 1), two = digits_training(*data, 1),
@@ -101,12 +101,12 @@ TEST(Digits, TheSameSeedGivesTheSameBitsAndAnotherDoesNot) {
   EXPECT_NE(one.model, other.model);
 }
 
-TEST(Trainer, ResumedFromACheckpointItContinuesBitForBit) {
-  const Split data = made_up_split(50, 6, 3);
+TEST(Trainer, ResumesBitwiseIdentically) {
+  const Split data = synthetic_split(50, 6, 3);
   ScheduleOptions cosine;
   cosine.kind = "cosine";
   const auto make = [&] {
-    return Training({}, data, everything(*data.train), 8, momentum(0.05), cosine, 10, 1);
+    return Training({}, data, all_indices(*data.train), 8, momentum(0.05), cosine, 10, 1);
   };
   Training straight = make(), resumed = make();
   straight.run(20);
@@ -128,11 +128,11 @@ TEST(Trainer, ResumedFromACheckpointItContinuesBitForBit) {
   }
 }
 
-TEST(Trainer, AppliesTheGradientAsItWasLeftInItsBuffer) {
-  const Split data = made_up_split(50, 6, 3);
+TEST(Trainer, AppliesModifiedGradient) {
+  const Split data = synthetic_split(50, 6, 3);
   OptimizerOptions plain;
   plain.learning_rate = 0.5;
-  Training training({}, data, everything(*data.train), 8, plain, {}, 10, 1);
+  Training training({}, data, all_indices(*data.train), 8, plain, {}, 10, 1);
   const auto before = training.model;
   training.trainer->compute_gradient();
   std::fill(training.trainer->gradient().begin(), training.trainer->gradient().end(), 2.0f);
@@ -141,38 +141,38 @@ TEST(Trainer, AppliesTheGradientAsItWasLeftInItsBuffer) {
   EXPECT_EQ(training.trainer->steps(), 1u);
 }
 
-TEST(Trainer, SeesAModelThatWasChangedBetweenSteps) {
-  const Split data = made_up_split(50, 6, 3);
-  Training one({}, data, everything(*data.train), 8, momentum(0.1), {}, 10, 1),
-      two({}, data, everything(*data.train), 8, momentum(0.1), {}, 10, 1);
+TEST(Trainer, UsesModifiedModel) {
+  const Split data = synthetic_split(50, 6, 3);
+  Training one({}, data, all_indices(*data.train), 8, momentum(0.1), {}, 10, 1),
+      two({}, data, all_indices(*data.train), 8, momentum(0.1), {}, 10, 1);
   std::fill(one.model.begin(), one.model.end(), 0.0f);
   EXPECT_NE(one.trainer->compute_gradient(), two.trainer->compute_gradient());
 }
 
-TEST(Trainer, LearningRateFollowsTheScheduleByFractionalEpochs) {
-  const Split data = made_up_split(40, 6, 3);  // 5 steps of 8 an epoch
+TEST(Trainer, FollowsScheduleWithinEpoch) {
+  const Split data = synthetic_split(40, 6, 3);  // 5 batches of 8 per epoch
   ScheduleOptions schedule;
   schedule.warmup_epochs = 2;
   schedule.warmup_start = 0;
-  Training training({}, data, everything(*data.train), 8, momentum(1), schedule, 10, 1);
+  Training training({}, data, all_indices(*data.train), 8, momentum(1), schedule, 10, 1);
   for (int step = 0; step < 12; ++step) {
     EXPECT_DOUBLE_EQ(training.trainer->learning_rate(), std::min(1.0, step / 10.0));
     training.run(1);
   }
 }
 
-TEST(TrainerDeathTest, AGradientIsAppliedOnce) {
-  const Split data = made_up_split(40, 6, 3);
-  Training training({}, data, everything(*data.train), 8, momentum(0.1), {}, 10, 1);
+TEST(TrainerDeathTest, RejectsApplyingGradientTwice) {
+  const Split data = synthetic_split(40, 6, 3);
+  Training training({}, data, all_indices(*data.train), 8, momentum(0.1), {}, 10, 1);
   training.run(1);
-  EXPECT_DEATH(training.trainer->apply_gradient(), "computed before it is applied");
+  EXPECT_DEATH(training.trainer->apply_gradient(), "must be called first");
 }
 
-// UCI Statlog heart as LIBSVM's site has it: 270 rows of 13 features, labels -1 and +1.
-TEST(HeartScale, LogisticRegressionFitsIt) {
+// UCI Statlog heart dataset in LIBSVM format: 270 samples, 13 features, labels -1 and +1.
+TEST(HeartScale, LogisticRegressionConverges) {
   const char* directory = std::getenv("GOSSAMER_DATA");
   if (directory == nullptr)
-    GTEST_SKIP() << "GOSSAMER_DATA is not set; it names a folder with LIBSVM's heart_scale";
+    GTEST_SKIP() << "set GOSSAMER_DATA to a directory that contains LIBSVM's heart_scale";
   DataOptions options;
   options.format = "libsvm";
   options.file = std::string(directory) + "/heart_scale";
@@ -186,12 +186,12 @@ TEST(HeartScale, LogisticRegressionFitsIt) {
   logistic.l2 = 1e-3;
   OptimizerOptions plain;
   plain.learning_rate = 0.1;
-  Training training(logistic, *data, everything(*data->train), 16, plain, {}, 50, 1);
+  Training training(logistic, *data, all_indices(*data->train), 16, plain, {}, 50, 1);
   training.run(50 * training.task->steps_per_epoch());
   EXPECT_GE(training.evaluate().accuracy, 0.77);
 }
 
-TEST(Trainers, OfOneRunHaveTheSameLearningRateForAnyShards) {
+TEST(Trainers, ShareScheduleWithUnevenShards) {
   const auto data = load_data(digits(), 1);
   ASSERT_TRUE(data) << data.error().message;
   PartitionOptions skewed;
@@ -208,12 +208,12 @@ TEST(Trainers, OfOneRunHaveTheSameLearningRateForAnyShards) {
   const double epochs = 2;
   const auto steps = static_cast<std::uint64_t>(epochs * per_epoch);
 
-  std::vector<std::uint64_t> own;
+  std::vector<std::uint64_t> local;
   std::vector<std::vector<double>> rates(kPeers);
   for (PeerId peer = 0; peer < kPeers; ++peer) {
     auto task = make_task({}, *data, (*shards)[peer], kBatch, peer, kPeers, 1);
     ASSERT_TRUE(task) << task.error().message;
-    own.push_back((*task)->steps_per_epoch());
+    local.push_back((*task)->steps_per_epoch());
     auto optimizer = make_optimizer(step, (*task)->layout().size());
     std::vector<float> model((*task)->layout().size());
     (*task)->initialise(1, model);
@@ -225,11 +225,11 @@ TEST(Trainers, OfOneRunHaveTheSameLearningRateForAnyShards) {
       trainer.apply_gradient();
     }
   }
-  EXPECT_NE(*std::min_element(own.begin(), own.end()), *std::max_element(own.begin(), own.end()))
-      << "the partition is uneven";
+  EXPECT_NE(*std::min_element(local.begin(), local.end()), *std::max_element(local.begin(), local.end()))
+      << "the partition must be uneven";
   for (PeerId peer = 1; peer < kPeers; ++peer) EXPECT_EQ(rates[peer], rates[0]);
   EXPECT_EQ(rates[0].front(), 0.1);
-  EXPECT_LT(rates[0].back(), 0.001) << "it ends where the run ends";
+  EXPECT_LT(rates[0].back(), 0.001) << "the schedule must end with the run";
 }
 
 }  // namespace

@@ -1,4 +1,5 @@
-// Where libfmt-dev is not installed: as much of fmt::format as kernels/ uses, "{}" and nothing in it.
+// Minimal fmt::format for hosts without fmt. Supports only plain "{}" fields, which is all that kernels/
+// uses.
 #pragma once
 
 #include <sstream>

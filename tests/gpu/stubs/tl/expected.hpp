@@ -1,4 +1,4 @@
-// Where libexpected-dev is not installed: the standard library's, which is the same thing (C++23).
+// For hosts without tl::expected: aliases the equivalent C++23 std::expected.
 #pragma once
 
 #include <expected>

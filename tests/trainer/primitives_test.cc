@@ -1,4 +1,4 @@
-// Batches and matrix products, which the tasks with data use.
+// Tests for the batch sampler and matrix multiplication.
 #include <hwy/targets.h>
 #include <algorithm>
 #include <numeric>
@@ -11,7 +11,7 @@
 namespace gossamer {
 namespace {
 
-TEST(Batches, AnEpochVisitsEachSampleAtMostOnceAndTheNextInAnotherOrder) {
+TEST(Batches, SamplesWithoutReplacementAndReshuffles) {
   std::vector<std::uint32_t> shard(50);
   std::iota(shard.begin(), shard.end(), 100u);
   Batches batches(shard, 8, 0, 1);
@@ -27,7 +27,7 @@ TEST(Batches, AnEpochVisitsEachSampleAtMostOnceAndTheNextInAnotherOrder) {
   EXPECT_NE(epochs[0], epochs[1]);
 }
 
-TEST(Batches, SeedPeerAndStepDecide) {
+TEST(Batches, DependOnSeedPeerAndStep) {
   const auto first = [](PeerId peer, std::uint64_t seed, std::uint64_t step) {
     std::vector<std::uint32_t> shard(64);
     std::iota(shard.begin(), shard.end(), 0u);
@@ -38,10 +38,10 @@ TEST(Batches, SeedPeerAndStepDecide) {
   EXPECT_EQ(first(1, 2, 3), first(1, 2, 3));
   EXPECT_NE(first(1, 2, 3), first(0, 2, 3));
   EXPECT_NE(first(1, 2, 3), first(1, 1, 3));
-  EXPECT_NE(first(1, 2, 3), first(1, 2, 7)) << "the same place in another epoch";
+  EXPECT_NE(first(1, 2, 3), first(1, 2, 7)) << "same position in the next epoch";
 }
 
-TEST(Batches, AShardSmallerThanTheBatchIsOneBatch) {
+TEST(Batches, ClampBatchSizeToShard) {
   Batches batches({4, 2}, 8, 0, 1);
   EXPECT_EQ(batches.batch_size(), 2u);
   EXPECT_EQ(batches.steps_per_epoch(), 1u);
@@ -49,11 +49,11 @@ TEST(Batches, AShardSmallerThanTheBatchIsOneBatch) {
   EXPECT_EQ(std::set(batch.begin(), batch.end()), (std::set<std::uint32_t>{2, 4}));
 }
 
-// Every instruction set that this machine has gives the same bits as three plain loops.
-TEST(Multiply, EqualsTheNaiveSumToTheBitOnEveryInstructionSet) {
+// Every supported SIMD target must match the naive triple loop bitwise.
+TEST(Multiply, MatchesNaiveProductOnAllTargets) {
   Random random(5, Purpose::test);
-  const auto check = [&](std::size_t m, std::size_t n, std::size_t k, bool turned) {
-    const std::size_t gap = 3;  // rows of b and c are longer than the columns in use
+  const auto check = [&](std::size_t m, std::size_t n, std::size_t k, bool transposed) {
+    const std::size_t gap = 3;  // row padding in b and c
     std::vector<float> a(m * k), b(k * (n + gap)), c(m * (n + gap));
     for (auto* each : {&a, &b, &c})
       for (float& x : *each) x = static_cast<float>(random.normal());
@@ -61,23 +61,23 @@ TEST(Multiply, EqualsTheNaiveSumToTheBitOnEveryInstructionSet) {
     for (std::size_t i = 0; i < m; ++i)
       for (std::size_t j = 0; j < n; ++j)
         for (std::size_t q = 0; q < k; ++q)
-          expected[i * (n + gap) + j] += (turned ? a[q * m + i] : a[i * k + q]) * b[q * (n + gap) + j];
-    const StridedMatrix left = turned ? StridedMatrix{a.data(), 1, m} : StridedMatrix{a.data(), k, 1};
+          expected[i * (n + gap) + j] += (transposed ? a[q * m + i] : a[i * k + q]) * b[q * (n + gap) + j];
+    const StridedMatrix left = transposed ? StridedMatrix{a.data(), 1, m} : StridedMatrix{a.data(), k, 1};
     multiply_add(m, n, k, left, b.data(), n + gap, c.data(), n + gap);
-    EXPECT_EQ(c, expected) << m << " x " << n << " x " << k << (turned ? ", a transposed" : "");
+    EXPECT_EQ(c, expected) << m << " x " << n << " x " << k << (transposed ? ", a transposed" : "");
   };
   for (const std::int64_t target : hwy::SupportedAndGeneratedTargets()) {
-    if (target & (HWY_SVE | HWY_SVE2 | HWY_SVE_256 | HWY_SVE2_128)) continue;  // multiply.cc leaves these out
+    if (target & (HWY_SVE | HWY_SVE2 | HWY_SVE_256 | HWY_SVE2_128)) continue;  // disabled in multiply.cc
     SCOPED_TRACE(hwy::TargetName(target));
     hwy::SetSupportedTargetsForTest(target);
-    for (const bool turned : {false, true}) {
-      check(1, 1, 1, turned);
-      check(7, 13, 5, turned);
-      check(4, 32, 9, turned);
-      check(33, 47, 21, turned);
-      check(10, 64, 32, turned);
-      check(3, 70, 2, turned);
-      check(5, 3, 0, turned);
+    for (const bool transposed : {false, true}) {
+      check(1, 1, 1, transposed);
+      check(7, 13, 5, transposed);
+      check(4, 32, 9, transposed);
+      check(33, 47, 21, transposed);
+      check(10, 64, 32, transposed);
+      check(3, 70, 2, transposed);
+      check(5, 3, 0, transposed);
     }
   }
   hwy::SetSupportedTargetsForTest(0);

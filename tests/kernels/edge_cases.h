@@ -1,5 +1,4 @@
-// Vectors with difficult values of each kind, for comparing implementations of the kernels.  Needs no test
-// framework.
+// Edge-case input vectors for comparing kernel implementations. Does not depend on GoogleTest.
 #pragma once
 
 #include <bit>
@@ -12,9 +11,9 @@
 
 namespace gossamer {
 
-inline constexpr std::size_t kAwkwardKinds = 9;
+inline constexpr std::size_t kEdgeCaseKinds = 9;
 
-inline std::vector<float> awkward_vector(std::size_t count, std::size_t kind, std::uint64_t seed,
+inline std::vector<float> edge_case_vector(std::size_t count, std::size_t kind, std::uint64_t seed,
                                          float bound = 0x1p120f) {
   Random random(seed, Purpose::test, count, kind);
   std::vector<float> x(count);
@@ -22,13 +21,13 @@ inline std::vector<float> awkward_vector(std::size_t count, std::size_t kind, st
     const auto normal = static_cast<float>(random.normal());
     switch (kind) {
       case 0: x[i] = normal; break;
-      case 1:  // ties for every code: multiples of half a level
+      case 1:  // rounding ties: multiples of half a level
         x[i] = (static_cast<float>(random.below(509)) - 254) / 2;
         break;
       case 2:  // blocks of zeros, and zeros of both signs
         x[i] = i / 300 % 2 == 0 ? (random.below(2) == 0 ? 0.0f : -0.0f) : normal;
         break;
-      case 3:  // denormals beside ordinary elements
+      case 3:  // denormals mixed with normal values
         x[i] = random.below(3) == 0 ? normal : std::bit_cast<float>(random() & 0x807fffffu);
         break;
       case 4:  // only denormals

@@ -313,7 +313,7 @@ TEST_F(Resuming, RejectsIncompatibleConfig) {
       << shorter.err;
   const ProcessResult optimizer = run("out", {"trainer.optimizer.momentum=0.9"}, {"--resume"});
   EXPECT_EQ(optimizer.code, 2);
-  EXPECT_NE(optimizer.err.find("momentum was switched on or off"), std::string::npos) << optimizer.err;
+  EXPECT_NE(optimizer.err.find("momentum was enabled or disabled"), std::string::npos) << optimizer.err;
   // The rejected attempts left the run intact.
   const ProcessResult resumed = gossamer({"run", scratch_ / "out", "--resume"}, scratch_);
   EXPECT_EQ(resumed.code, 0) << resumed.err;

@@ -1,6 +1,6 @@
-"""A PyTorch model on a GPU as a peer, on the default stream and on another one: the models are those of the CPU.
+"""Checks that PyTorch training on the default and on a side CUDA stream matches training on the CPU.
 
-    torch_loop.py       skipped, with the reason, if torch has no GPU
+Prints a line that starts with "skipped" if PyTorch, gossamer or a GPU is missing.
 """
 
 import contextlib
@@ -9,16 +9,17 @@ import sys
 
 try:
     import torch
+
+    import gossamer
 except ImportError as missing:
     sys.exit(f'skipped: {missing}')
-import gossamer
 
 
-def peer(where):
-    device = 'cpu' if where == 'cpu' else 'cuda'
+def peer(mode: str) -> torch.Tensor:
+    device = 'cpu' if mode == 'cpu' else 'cuda'
     torch.manual_seed(1)
     model = torch.nn.Sequential(torch.nn.Linear(64, 512), torch.nn.Tanh(), torch.nn.Linear(512, 8)).to(device)
-    with torch.cuda.stream(torch.cuda.Stream()) if where == 'another stream' else contextlib.nullcontext():
+    with torch.cuda.stream(torch.cuda.Stream()) if mode == 'side stream' else contextlib.nullcontext():
         optimizer = torch.optim.SGD(model.parameters(), lr=.05)
         gossip = gossamer.join(model, optimizer, 'd-psgd', out=None)
         batches = torch.Generator().manual_seed(gossip.rank)
@@ -33,10 +34,10 @@ def peer(where):
 
 
 if __name__ == '__main__':
-    # The launcher forks, and CUDA must not be in use before that.
+    # The launcher forks, so CUDA must not be initialized in this process.
     if not torch.backends.cuda.is_built() or not os.path.exists('/dev/nvidiactl'):
-        sys.exit('skipped: torch sees no GPU')
+        sys.exit('skipped: no GPU is available to PyTorch')
     expected = gossamer.launch(peer, 2, 'cpu')[0]
-    for where in 'default stream', 'another stream':
-        difference = (gossamer.launch(peer, 2, where)[0] - expected).abs().max().item()
-        print(f'{"passed" if difference < 1e-4 else "FAILED"} torch on the {where}: the models differ by {difference:.2g}')
+    for mode in 'default stream', 'side stream':
+        difference = (gossamer.launch(peer, 2, mode)[0] - expected).abs().max().item()
+        print(f'{"passed" if difference < 1e-4 else "FAILED"} torch on the {mode}: the models differ by {difference:.2g}')

@@ -332,10 +332,9 @@ INSTANTIATE_TEST_SUITE_P(
             "run.yaml:1:63: trainer.optimizer.momentum: does not apply to name: adamw; remove it, or set "
             "name: sgd"},
         Bad{"trainer: {task: quadratic, optimizer: {nesterov: true}}",
-            "run.yaml:1:39: trainer.optimizer: nesterov needs momentum; set momentum (0.9, say) or leave "
-            "nesterov off"},
+            "run.yaml:1:39: trainer.optimizer: nesterov requires momentum; set momentum (for example, 0.9) or disable nesterov"},
         Bad{"trainer: {task: quadratic, schedule: {kind: step, milestones: [3, 2]}}",
-            "run.yaml:1:38: trainer.schedule: milestone 2 is 2; milestones must be above 0 and ascend"},
+            "run.yaml:1:38: trainer.schedule: milestone 2 is 2; milestones must be positive and strictly increasing"},
         Bad{"trainer: {task: quadratic, batch_size: 0}",
             "run.yaml:1:40: trainer.batch_size: 0 is out of range; it must be in [1, 1000000000]"},
         Bad{"trainer: {task: quadratic", "run.yaml:2:1: invalid YAML: end of map flow not found"},

@@ -5,7 +5,7 @@ namespace gossamer {
 
 Result<std::vector<CudaDevice>> cuda_devices() {
   return fail(Errc::unsupported,
-              "Gossamer was built without CUDA; install the CUDA toolkit and rebuild with -Dcuda=enabled");
+              "this build has no CUDA support; install the toolkit and rebuild with -Dcuda=enabled");
 }
 
 Result<std::unique_ptr<DeviceStream>> make_cuda_stream(int) { return Failure(cuda_devices().error()); }

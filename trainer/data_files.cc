@@ -130,7 +130,7 @@ std::optional<double> number(std::string_view s) {
 }
 
 // Quotes and truncates a field for an error message.
-std::string quoted(std::string_view s) {
+std::string quote_field(std::string_view s) {
   std::string out = "'";
   for (const char c : s.substr(0, 24)) out += static_cast<unsigned char>(c) < 32 || c == 127 ? '?' : c;
   return out + (s.size() > 24 ? "...'" : "'");
@@ -260,7 +260,7 @@ Result<RawDataset> read_csv(const std::string& path, const DataOptions& options)
       const auto value = number(cell);
       if (!value)
         return corrupt(path, "line {}, column {}: {} is not a finite float32 number{}", lines.number(),
-                       cells.size() + 1, quoted(cell),
+                       cells.size() + 1, quote_field(cell),
                        raw.data.samples == 0 && lines.number() == 1 && !options.header
                            ? "; if this line is a header, set header: true"
                            : "");
@@ -276,7 +276,7 @@ Result<RawDataset> read_csv(const std::string& path, const DataOptions& options)
             path,
             "line {} has one column, but a label and at least one feature are required; "
 "check that the separator is {}",
-            lines.number(), quoted(options.separator));
+            lines.number(), quote_field(options.separator));
     }
     if (cells.size() != columns)
       return corrupt(path, "line {} has {} columns, line {} has {}; every line must have the same number",
@@ -327,7 +327,7 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
     if (!label)
       return corrupt(path,
                      "line {}: the label {} is not a finite float32 number; expected 'label index:value index:value ...'",
-                     lines.number(), quoted(label_text));
+                     lines.number(), quote_field(label_text));
     if (!options.regression && !is_integer(*label))
       return corrupt(
           path,
@@ -343,7 +343,7 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
       const auto value = colon == std::string_view::npos ? std::nullopt : number(pair.substr(colon + 1));
       if (error != std::errc() || stop != end || !value)
         return corrupt(path, "line {}: {} is not 'index:value' with an integer index and a finite value",
-                       lines.number(), quoted(pair));
+                       lines.number(), quote_field(pair));
       if (index <= last)
         return corrupt(
             path,
@@ -359,7 +359,7 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
                        lines.number(), index, options.features);
       if (!fits(*value * scale))
         return corrupt(path, "line {}: {} times scale {} overflows float32; lower the scale", lines.number(),
-                       quoted(pair), scale);
+                       quote_field(pair), scale);
       last = index;
       raw.data.column.push_back(index - 1);
       raw.data.value.push_back(static_cast<float>(*value * scale));

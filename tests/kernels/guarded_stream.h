@@ -41,6 +41,7 @@ class GuardedStream final : public DeviceStream {
   void launch(const device::Work& work) override {
     run([work] { run_emulated(work); });
   }
+  using DeviceStream::run;
   // Enqueues a kernel on behalf of another library.
   void run(std::function<void()> kernel) {
     add([kernel = std::move(kernel)] {

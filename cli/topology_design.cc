@@ -29,7 +29,7 @@ struct Design {
 
 NetworkTimes times_of(const sim::NetworkOptions& network, std::size_t peers, double payload) {
   const auto transfer_time = [&](double bandwidth) { return bandwidth > 0 ? payload / bandwidth : 0; };
-  NetworkTimes times{.peers = peers, .nic = transfer_time(network.card_bandwidth)};
+  NetworkTimes times{.peers = peers, .card = transfer_time(network.card_bandwidth)};
   times.compute.assign(peers, seconds(network.compute.mean()));
   for (const auto& straggler : network.stragglers) times.compute[straggler.peer] *= straggler.factor;
   for (const auto& rack : network.racks) times.uplink.push_back(transfer_time(rack.uplink));

@@ -201,6 +201,9 @@ TEST_P(EachCode, DecodeMatchesReferenceOnRandomBytes) {
           std::vector<double> all(out.data() + shift, out.data() + out.size());
           all.insert(all.end(), total.data() + shift, total.data() + total.size());
           all.insert(all.end(), wide.data() + shift, wide.data() + wide.size());
+          // The bits of NaN + NaN depend on the operand order, which the compiler is free to choose.
+          for (double& value : all)
+            if (std::isnan(value)) value = std::numeric_limits<double>::quiet_NaN();
           return all;
         };
         const auto expected = run(scalar_kernels(), false, 0);

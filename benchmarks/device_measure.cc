@@ -11,6 +11,13 @@
 namespace gossamer {
 namespace {
 
+// tests/gpu/run may substitute std::expected for tl::expected, so map() is not available.
+template <class T>
+Result<> discard_value(const Result<T>& result) {
+  GOSSAMER_TRY(result);
+  return {};
+}
+
 void add_device_vectors(DeviceStream& stream, const KernelVectors& v, std::vector<KernelCase>* cases) {
   const auto add = [&](const std::string& name, double bytes, std::function<Result<>()> run) {
     cases->push_back({.name = name, .bytes = bytes, .run = std::move(run)});
@@ -26,10 +33,10 @@ void add_device_vectors(DeviceStream& stream, const KernelVectors& v, std::vecto
   });
   add("mix of 3 with update norm", 16, [=, &stream] {
     const WeightedVector others[] = {{0.25f, v.y}, {0.25f, v.z}};
-    return mix(stream, others, v.x, v.out).map([](const auto&) {});
+    return discard_value(mix(stream, others, v.x, v.out));
   });
-  add("copy and norm", 8, [=, &stream] { return copy_and_norm(stream, v.x, v.out).map([](double) {}); });
-  add("distance", 8, [=, &stream] { return squared_distance(stream, v.x, v.y).map([](double) {}); });
+  add("copy and norm", 8, [=, &stream] { return discard_value(copy_and_norm(stream, v.x, v.out)); });
+  add("distance", 8, [=, &stream] { return discard_value(squared_distance(stream, v.x, v.y)); });
 }
 
 Result<KernelRow> measure_case(DeviceStream& stream, const KernelVectors& v, const KernelCase& entry,

@@ -1,0 +1,72 @@
+#include "base/dynamic_library.h"
+
+#include <dlfcn.h>
+#include <link.h>
+
+#include <csignal>
+#include <mutex>
+#include <system_error>
+
+namespace gossamer {
+namespace {
+
+// Restores the signal handlers on destruction. Library constructors take over signals that belong to the
+// application: UCX handles SIGHUP even under nohup, and libfabric's PSM dependency exits on SIGTERM.
+class SignalHandlerGuard {
+ public:
+  SignalHandlerGuard() {
+    for (int number = 1; number < kStandardSignals; ++number) ::sigaction(number, nullptr, &saved_[number]);
+    ::sigaltstack(nullptr, &stack_);
+  }
+  ~SignalHandlerGuard() {
+    for (int number = 1; number < kStandardSignals; ++number) {
+      struct sigaction current {};
+      ::sigaction(number, nullptr, &current);
+      // Skip unchanged handlers, because setting one can discard a pending signal.
+      if (current.sa_handler != saved_[number].sa_handler) ::sigaction(number, &saved_[number], nullptr);
+    }
+    ::sigaltstack(&stack_, nullptr);
+  }
+
+ private:
+  static constexpr int kStandardSignals = 32;
+  struct sigaction saved_[kStandardSignals] = {};
+  stack_t stack_{};
+};
+
+// Without it, one thread could save, and later restore, the handlers of a library that another is loading.
+std::mutex loader_mutex;
+
+}  // namespace
+
+Result<DynamicLibrary> DynamicLibrary::open(const std::vector<std::string>& candidates) {
+  const std::lock_guard lock(loader_mutex);
+  const SignalHandlerGuard guard;
+  std::string error;
+  for (const std::string& candidate : candidates) {
+    if (void* handle = ::dlopen(candidate.c_str(), RTLD_NOW | RTLD_LOCAL)) return DynamicLibrary(handle);
+    if (error.empty()) error = ::dlerror();
+  }
+  return fail(Errc::unsupported, error);
+}
+
+void* DynamicLibrary::symbol(const char* name) const { return ::dlsym(handle_, name); }
+
+std::string DynamicLibrary::path() const {
+  link_map* map = nullptr;
+  return ::dlinfo(handle_, RTLD_DI_LINKMAP, &map) == 0 ? map->l_name : "";
+}
+
+std::filesystem::path binary_directory() {
+  Dl_info info{};
+  void* map = nullptr;
+  if (::dladdr1(&loader_mutex, &info, &map, RTLD_DL_LINKMAP) == 0) return {};
+  // The main program has an empty name.
+  const std::string name = static_cast<link_map*>(map)->l_name;
+  std::error_code error;
+  const auto file =
+      name.empty() ? std::filesystem::read_symlink("/proc/self/exe", error) : std::filesystem::absolute(name, error);
+  return file.parent_path();
+}
+
+}  // namespace gossamer

@@ -1,0 +1,41 @@
+#include "base/dynamic_library.h"
+
+#include <gtest/gtest.h>
+
+#include <csignal>
+
+namespace gossamer {
+namespace {
+
+TEST(DynamicLibrary, LoadsFirstAvailableCandidate) {
+  const auto library = DynamicLibrary::open({"libabsent.so", "libm.so.6", "libc.so.6"});
+  ASSERT_TRUE(library) << library.error().message;
+  EXPECT_TRUE(library->path().ends_with("/libm.so.6")) << library->path();
+  EXPECT_EQ(library->find<double(double)>("sqrt")(9), 3);
+}
+
+TEST(DynamicLibrary, ReportsFirstFailure) {
+  const auto library = DynamicLibrary::open({"libabsent.so.2", "libabsent.so.1"});
+  ASSERT_FALSE(library);
+  EXPECT_EQ(library.error().code, Errc::unsupported);
+  EXPECT_TRUE(library.error().message.starts_with("libabsent.so.2: ")) << library.error().message;
+}
+
+TEST(DynamicLibrary, ListsMissingSymbols) {
+  auto library = DynamicLibrary::open({"libm.so.6"}).value();
+  double (*function)(double) = nullptr;
+  EXPECT_FALSE(library.bind(function, "absent_a"));
+  EXPECT_TRUE(library.bind(function, "sqrt"));
+  EXPECT_FALSE(library.bind(function, "absent_b"));
+  EXPECT_EQ(library.missing(), "absent_a, absent_b");
+}
+
+TEST(DynamicLibrary, PreservesSignalHandlers) {
+  const auto original = std::signal(SIGHUP, SIG_IGN);
+  const auto library = DynamicLibrary::open({SIGNAL_LIBRARY}).value();
+  EXPECT_TRUE(library.find<bool()>("installed_handler")());
+  EXPECT_EQ(std::signal(SIGHUP, original), SIG_IGN);
+}
+
+}  // namespace
+}  // namespace gossamer

@@ -57,7 +57,9 @@ protoc = find_program('protoc')
 boost_dep = dependency('boost', version: '>=1.74')
 openssl_dep = dependency('openssl', version: '>=3.0')
 
-ucx_dep = dependency('ucx', version: '>=1.13', required: get_option('ucx'))
+# Headers only: transports/ucx/ucx_library.cc loads the library at run time.
+ucx_dep = dependency('ucx', version: '>=1.13', required: get_option('ucx')).partial_dependency(
+  compile_args: true, includes: true)
 # Only its headers: transports/libfabric/ofi_library.cc loads it when a run needs it.
 libfabric_dep = dependency('libfabric', version: '>=1.17', required: get_option('libfabric')).partial_dependency(
   compile_args: true, includes: true)
@@ -113,9 +115,6 @@ endif
 
 # `meson install` provides the libraries, their headers under include/gossamer, and a pkg-config file.
 pc_requires = ['fmt', 'spdlog', 'yaml-cpp', 'libxxhash', 'zlib', 'libhwy', 'protobuf', 'openssl']
-if ucx_dep.found()
-  pc_requires += 'ucx'
-endif
 import('pkgconfig').generate(
   name: 'gossamer', description: 'Decentralized gossip-based training', subdirs: 'gossamer',
   libraries: [node_lib, session_lib, config_lib, control_lib, control_proto_lib, gossip_lib, trainer_lib, transports_lib, kernels_lib, topologies_lib, base_lib],

@@ -1,11 +1,11 @@
 // Implements DeviceMemory with the CUDA driver API.
-#include <dlfcn.h>
 
 #include <string>
 #include <type_traits>
 #include <utility>
 
 #include "transports/device_memory.h"
+#include "base/dynamic_library.h"
 
 namespace gossamer {
 
@@ -164,24 +164,18 @@ class CudaMemory final : public DeviceMemory {
 };
 
 Result<Driver> load(const std::string& name) {
-  // Never closed, because the driver has threads of its own.
-  void* const library = ::dlopen(name.c_str(), RTLD_NOW | RTLD_LOCAL);
-  if (library == nullptr)
-    return fail(Errc::unsupported,
-                "no CUDA driver: " + std::string(::dlerror()) +
-                    " (install the NVIDIA driver; start a container with the GPUs, --gpus all)");
+  auto library = DynamicLibrary::open({name});
+  if (!library)
+    return fail(Errc::unsupported, "no CUDA driver (" + library.error().message +
+                                       "); install the NVIDIA driver, or start the container with --gpus all");
   Driver driver;
-  std::string missing;
-  const auto find = [&](auto& function, const char* symbol, bool needed = true) {
-    function = reinterpret_cast<std::remove_reference_t<decltype(function)>>(::dlsym(library, symbol));
-    if (function == nullptr && needed) missing += std::string(missing.empty() ? "" : ", ") + symbol;
-  };
-#define GOSSAMER_FIND(name, symbol, parameters) find(driver.name, symbol);
-  GOSSAMER_CUDA_FUNCTIONS(GOSSAMER_FIND)
-#undef GOSSAMER_FIND
-  find(driver.cuFlushGPUDirectRDMAWrites, "cuFlushGPUDirectRDMAWrites", false);
-  if (!missing.empty())
-    return fail(Errc::unsupported, "the CUDA driver " + name + " is too old: it has no " + missing);
+#define GOSSAMER_BIND(name, symbol, parameters) library->bind(driver.name, symbol);
+  GOSSAMER_CUDA_FUNCTIONS(GOSSAMER_BIND)
+#undef GOSSAMER_BIND
+  if (!library->missing().empty())
+    return fail(Errc::unsupported,
+                "the CUDA driver " + name + " lacks " + library->missing() + "; upgrade the NVIDIA driver");
+  driver.cuFlushGPUDirectRDMAWrites = library->find<Status(int, int)>("cuFlushGPUDirectRDMAWrites");
   return driver;
 }
 

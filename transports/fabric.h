@@ -186,6 +186,9 @@ class Fabric {
   // The devices and protocols in use, on one line, for --verbose. The part before the first semicolon is a
   // summary.
   virtual std::string description() const = 0;
+  // If traffic to other hosts uses TCP instead of RDMA, returns the cause and a remedy; otherwise an empty
+  // string. Meant for hosts that have RDMA devices, and most accurate once links are connected.
+  virtual std::string tcp_fallback_cause() const { return {}; }
   virtual FabricLimits limits() const = 0;
   virtual Traffic traffic() const = 0;
   // The device used by allocate_device(), or null. Valid for the lifetime of the fabric.

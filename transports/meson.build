@@ -3,7 +3,7 @@ transports_sources = ['channel.cc', 'channel_notifications.cc', 'cuda_memory.cc'
   'common/shm_transport.cc', 'common/shared_memory.cc', 'factory/transports.cc', 'common/waiter.cc', 'common/wire.cc']
 transports_backend_deps = []
 if ucx_dep.found()
-  transports_sources += ['ucx/ucx.cc', 'ucx/ucx_core.cc', 'ucx/ucx_endpoints.cc', 'ucx/ucx_messages.cc', 'ucx/ucx_wire.cc']
+  transports_sources += ['ucx/ucx.cc', 'ucx/ucx_core.cc', 'ucx/ucx_endpoints.cc', 'ucx/ucx_library.cc', 'ucx/ucx_messages.cc', 'ucx/ucx_wire.cc']
   transports_backend_deps += ucx_dep
 else
   transports_sources += 'ucx/ucx_stub.cc'
@@ -18,5 +18,4 @@ endif
 transports_lib = static_library('gossamer_transports', transports_sources,
   include_directories: root_inc, dependencies: [base_dep, xxhash_dep] + transports_backend_deps,
   override_options: unity, install: true)
-# The folders above use transports_dep.
 transports_dep = declare_dependency(link_with: transports_lib, include_directories: root_inc, dependencies: [base_dep])

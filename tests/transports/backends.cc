@@ -44,9 +44,7 @@ class UcxWorld final : public World {
 Backend ucx(std::string name, UcxOptions options, bool sees_connect_failures) {
   Backend backend{std::move(name), [options] { return std::make_unique<UcxWorld>(options); }, "",
                   sees_connect_failures, options.device.memory};
-  if (ucx_version().empty()) {
-    backend.missing = "this build has no UCX (libucx-dev)";
-  } else if (const auto probe = make_ucx(options); !probe && probe.error().code == Errc::unsupported) {
+  if (const auto probe = make_ucx(options); !probe && probe.error().code == Errc::unsupported) {
     backend.missing = probe.error().message;
   }
   return backend;
@@ -65,17 +63,13 @@ class OfiWorld final : public World {
 Backend ofi(std::string name, OfiOptions options) {
   Backend backend{std::move(name), [options] { return std::make_unique<OfiWorld>(options); }, "", false,
                   options.device.memory};
-  if (ofi_version().empty()) {
-    backend.missing = "this build has no libfabric (libfabric-dev)";
-  } else if (const auto probe = make_ofi(options); !probe && probe.error().code == Errc::unsupported) {
+  if (const auto probe = make_ofi(options); !probe && probe.error().code == Errc::unsupported) {
     backend.missing = probe.error().message;
   }
   return backend;
 }
 
-}  // namespace
-
-std::vector<Backend> all_backends() {
+std::vector<Backend> probe_host_backends() {
   return {
       {"loopback", [] { return std::make_unique<LoopbackWorld>(); }, ""},
       {"faulty_without_faults", [] { return std::make_unique<FaultlessWorld>(); }, ""},
@@ -96,7 +90,7 @@ std::vector<Backend> all_backends() {
   };
 }
 
-std::vector<Backend> device_backends() {
+std::vector<Backend> probe_device_backends() {
   const auto fake = fake_cuda::device();
   const Device staged{fake, DevicePath::staged};
   // These variants need a real GPU.
@@ -127,6 +121,19 @@ std::vector<Backend> device_backends() {
       with_gpu(ucx("ucx_rc_GPU", {.tls = "rc,cuda_copy,self", .device = direct}, true)),
       with_gpu(ofi("libfabric_GPU", {.use_shared_memory = false, .device = direct})),
   };
+}
+
+}  // namespace
+
+// Probing creates a fabric for each backend, so the suites of a binary share the results.
+std::vector<Backend> all_backends() {
+  static const auto backends = probe_host_backends();
+  return backends;
+}
+
+std::vector<Backend> device_backends() {
+  static const auto backends = probe_device_backends();
+  return backends;
 }
 
 }  // namespace gossamer::testing

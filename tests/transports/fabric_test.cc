@@ -282,6 +282,18 @@ TEST_P(FabricConformance, RejectsStaleOrCorruptKeys) {
   EXPECT_TRUE(link->open(region->remote()));
 }
 
+TEST_P(FabricConformance, ReportsTcpFallback) {
+  const std::string& name = GetParam().name;
+  Side sender = make_side(), receiver = make_side();
+  const auto link = connect(sender, receiver);
+  ASSERT_EQ(link->notify(as_notification(1)), Errc::ok);
+  ASSERT_TRUE(wait_until({&sender, &receiver}, [&] { return !receiver.events.notifications.empty(); }));
+  // UCX also reports a cause if it is restricted to shared memory.
+  const bool without_rdma = name.find("tcp") != std::string::npos || name.starts_with("ucx_shared_memory");
+  const std::string cause = sender.fabric->tcp_fallback_cause();
+  EXPECT_EQ(!cause.empty(), without_rdma) << cause;
+}
+
 TEST_P(FabricConformance, RejectsInvalidAddresses) {
   Side side = make_side();
   for (const std::string address :

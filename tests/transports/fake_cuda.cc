@@ -1,18 +1,17 @@
 #include "tests/transports/fake_cuda.h"
 
-#include <dlfcn.h>
-
 #include "base/check.h"
+#include "base/dynamic_library.h"
 
 namespace gossamer::testing::fake_cuda {
 namespace {
 
 template <class F>
 F* function(const char* name) {
-  void* const library = ::dlopen(FAKE_CUDA_DRIVER, RTLD_NOW | RTLD_LOCAL);
-  GOSSAMER_CHECK(library != nullptr,
+  static const auto library = DynamicLibrary::open({FAKE_CUDA_DRIVER});
+  GOSSAMER_CHECK(library.has_value(),
                  "the fake CUDA driver is not built: ninja tests/transports/libfake_cuda_driver.so");
-  auto* const found = reinterpret_cast<F*>(::dlsym(library, name));
+  auto* const found = library->find<F>(name);
   GOSSAMER_CHECK(found != nullptr, "the fake CUDA driver is missing a symbol; rebuild it");
   return found;
 }

@@ -37,10 +37,10 @@ fabric_processes_test = executable('fabric_processes_test', 'fabric_processes_te
   dependencies: [transports_dep, gtest_dep])
 test('fabric processes', fabric_processes_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fabric_process)
 if ucx_dep.found()
-  test('ucx', executable('ucx_test', 'ucx/ucx_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest', env: through_fabrics)
+  subdir('ucx')
 endif
 if libfabric_dep.found()
-  test('libfabric', executable('ofi_test', 'libfabric/ofi_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest', env: through_fabrics)
+  test('libfabric', executable('ofi_test', 'libfabric/ofi_test.cc', dependencies: [libfabric_dep, transports_dep, gtest_dep]), protocol: 'gtest', env: through_fabrics)
 endif
 channel_test = executable('channel_test', 'channel_test.cc', 'channel_peer_changes_test.cc', 'channel_hostile_test.cc',
   'channel_backends_test.cc', 'channel_device_test.cc', 'channel_zero_copy_test.cc', link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])

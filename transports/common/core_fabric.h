@@ -224,6 +224,7 @@ class CoreFabric final : public Fabric {
     if (!shm_->mapping_error().empty()) text += " (last mapping error: " + shm_->mapping_error() + ")";
     return text;
   }
+  std::string tcp_fallback_cause() const override { return core_->tcp_fallback_cause(); }
   FabricLimits limits() const override {
     return {.put_size_max = std::size_t{1} << 40,
             .puts_in_flight_max = core_->options().puts_in_flight_max,

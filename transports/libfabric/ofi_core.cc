@@ -262,6 +262,10 @@ std::string Core::address(std::string shm_address) const {
                      .shm_address = std::move(shm_address)});
 }
 
+std::string Core::tcp_fallback_cause() const {
+  return explain_socket_provider(provider_.info->fabric_attr->prov_name, ofi_providers());
+}
+
 std::string Core::description() const {
   const fi_info& info = *provider_.info;
   std::string text =

@@ -145,6 +145,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   // `shm_address` is stored in wire::Address.
   std::string address(std::string shm_address = {}) const;
   std::string description() const;
+  std::string tcp_fallback_cause() const;
 
  private:
   // Puts that are abandoned unless they complete within `polls_left` polls.

@@ -1,19 +1,20 @@
-// The exported functions of libfabric; its others are inline. Each loads the library at the first call,
-// because a host without libfabric can still use UCX.
-#include <dlfcn.h>
+// Forwards the non-inline libfabric functions to a library that is loaded on first use, so that Gossamer
+// starts on hosts without libfabric.
 #include <rdma/fabric.h>
 #include <rdma/fi_errno.h>
 
 #include <cstdint>
 #include <cstring>
 
+#include "base/dynamic_library.h"
+
 namespace {
 
-// The function of libfabric, or null if the machine has no libfabric.
+// Returns a libfabric function, or null if libfabric is not installed.
 template <class Function>
 Function* in_libfabric(const char* name) {
-  static void* const library = ::dlopen("libfabric.so.1", RTLD_NOW | RTLD_LOCAL);
-  return library != nullptr ? reinterpret_cast<Function*>(::dlsym(library, name)) : nullptr;
+  static const auto library = gossamer::DynamicLibrary::open({"libfabric.so.1"});
+  return library ? library->find<Function>(name) : nullptr;
 }
 
 }  // namespace

@@ -5,6 +5,7 @@
 #include <rdma/fi_errno.h>
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <cstdlib>
@@ -105,6 +106,21 @@ std::set<std::string> names_of(const fi_info* all) {
 
 }  // namespace
 
+std::string explain_socket_provider(const std::string& selected, const std::vector<std::string>& available) {
+  const auto core_name = [](const std::string& name) { return name.substr(0, name.find_first_of("; ")); };
+  const std::set<std::string> sockets = {"tcp", "net", "sockets", "udp"};
+  const std::set<std::string> rdma = {"verbs", "efa", "cxi", "psm2", "opx"};
+  if (!sockets.contains(core_name(selected))) return {};
+  for (const std::string& provider : available)
+    if (rdma.contains(core_name(provider)))
+      return fmt::format(
+          "libfabric selected provider {} although {} is available; check transport.provider and "
+          "transport.interface",
+          selected, provider);
+  return "libfabric has no usable RDMA provider; check FI_PROVIDER, that `fi_info -l` lists verbs, efa or cxi, "
+         "and that the device has an active port (verbs also needs an IP address on it)";
+}
+
 std::string format_error(const std::string& what, long error) {
   return what + ": " + fi_strerror(static_cast<int>(std::labs(error))) + " (" +
          std::to_string(std::labs(error)) + ")";
@@ -113,8 +129,7 @@ std::string format_error(const std::string& what, long error) {
 Result<Provider> select_provider(const OfiOptions& options) {
   if (fi_version() == 0)
     return fail(Errc::unsupported,
-                "this machine has no libfabric (libfabric.so.1): install libfabric1 (Debian, Ubuntu) or "
-                "libfabric (Fedora, RHEL)");
+                "cannot load libfabric.so.1; install libfabric1 (Debian, Ubuntu) or libfabric (Fedora, RHEL, conda-forge), or add its directory to LD_LIBRARY_PATH");
   bool any = false;
   std::set<std::string> without_device;
   for (Features features : kFeatureSets) {

@@ -5,6 +5,7 @@
 
 #include <memory>
 #include <string>
+#include <vector>
 
 #include "base/result.h"
 #include "transports/libfabric/ofi.h"
@@ -33,6 +34,9 @@ struct Provider {
 
 // Errors: as for make_ofi().
 Result<Provider> select_provider(const OfiOptions& options);
+
+// Implements Fabric::tcp_fallback_cause() for the `selected` provider. `available` is ofi_providers().
+std::string explain_socket_provider(const std::string& selected, const std::vector<std::string>& available);
 
 // Formats a libfabric error code as "<what>: Invalid argument (22)".
 std::string format_error(const std::string& what, long error);

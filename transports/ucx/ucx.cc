@@ -1,6 +1,10 @@
 #include "transports/ucx/ucx.h"
 
+#include <fmt/format.h>
+
+#include <string_view>
 #include <utility>
+#include <vector>
 
 #include "transports/common/core_fabric.h"
 #include "transports/ucx/ucx_core.h"
@@ -9,10 +13,28 @@ namespace gossamer {
 namespace ucx {
 namespace {
 
+// Adds the transports of one memory domain.
+void add_transports(uct_component_h component, const char* domain, std::set<std::string>* transports) {
+  uct_md_config_t* config = nullptr;
+  if (api().uct_md_config_read(component, nullptr, nullptr, &config) != UCS_OK) return;
+  uct_md_h md = nullptr;
+  const ucs_status_t opened = api().uct_md_open(component, domain, config, &md);
+  api().uct_config_release(config);
+  if (opened != UCS_OK) return;
+  uct_tl_resource_desc_t* resources = nullptr;
+  unsigned count = 0;
+  if (api().uct_md_query_tl_resources(md, &resources, &count) == UCS_OK) {
+    for (unsigned i = 0; i < count; ++i)
+      transports->insert(fmt::format("{} ({})", resources[i].tl_name, resources[i].dev_name));
+    api().uct_release_tl_resource_list(resources);
+  }
+  api().uct_md_close(md);
+}
+
 bool supports_cuda(ucp_context_h context) {
   ucp_context_attr_t attributes{};
   attributes.field_mask = UCP_ATTR_FIELD_MEMORY_TYPES;
-  return ucp_context_query(context, &attributes) == UCS_OK &&
+  return api().ucp_context_query(context, &attributes) == UCS_OK &&
          (attributes.memory_types & UCS_BIT(UCS_MEMORY_TYPE_CUDA)) != 0;
 }
 
@@ -36,19 +58,42 @@ Result<std::unique_ptr<Fabric>> make_ucx(const UcxOptions& options) {
   return CoreFabric<ucx::Core>::make(std::move(core));
 }
 
-std::string ucx_version() { return ucp_get_version_string(); }
+std::string ucx_version() { return load_ucx() ? ucx::api().ucp_get_version_string() : ""; }
+
+UcxResources ucx_resources() {
+  UcxResources resources;
+  uct_component_h* components = nullptr;
+  unsigned count = 0;
+  if (!load_ucx() || ucx::api().uct_query_components(&components, &count) != UCS_OK) return resources;
+  for (unsigned i = 0; i < count; ++i) {
+    uct_component_attr_t attributes{};
+    attributes.field_mask = UCT_COMPONENT_ATTR_FIELD_NAME;
+    if (ucx::api().uct_component_query(components[i], &attributes) != UCS_OK) continue;
+    resources.has_verbs |= std::string_view(attributes.name) == "ib";
+    attributes.field_mask = UCT_COMPONENT_ATTR_FIELD_MD_RESOURCE_COUNT;
+    if (ucx::api().uct_component_query(components[i], &attributes) != UCS_OK || attributes.md_resource_count == 0) continue;
+    std::vector<uct_md_resource_desc_t> domains(attributes.md_resource_count);
+    attributes.field_mask = UCT_COMPONENT_ATTR_FIELD_MD_RESOURCES;
+    attributes.md_resources = domains.data();
+    if (ucx::api().uct_component_query(components[i], &attributes) != UCS_OK) continue;
+    for (const uct_md_resource_desc_t& domain : domains)
+      ucx::add_transports(components[i], domain.md_name, &resources.transports);
+  }
+  ucx::api().uct_release_component_list(components);
+  return resources;
+}
 
 bool ucx_supports_cuda(const std::string& tls) {
-  ucx::silence_log();
+  if (!load_ucx()) return false;
   ucp_config_t* raw = nullptr;
-  if (ucp_config_read(nullptr, nullptr, &raw) != UCS_OK) return false;
+  if (ucx::api().ucp_config_read(nullptr, nullptr, &raw) != UCS_OK) return false;
   const ucx::Config config(raw);
-  if (!tls.empty() && ucp_config_modify(config.get(), "TLS", tls.c_str()) != UCS_OK) return false;
+  if (!tls.empty() && ucx::api().ucp_config_modify(config.get(), "TLS", tls.c_str()) != UCS_OK) return false;
   ucp_params_t params{};
   params.field_mask = UCP_PARAM_FIELD_FEATURES;
   params.features = UCP_FEATURE_AM;
   ucp_context_h handle = nullptr;
-  if (ucp_init(&params, config.get(), &handle) != UCS_OK) return false;
+  if (ucx::api().ucp_init_version(UCP_API_MAJOR, UCP_API_MINOR, &params, config.get(), &handle) != UCS_OK) return false;
   return ucx::supports_cuda(ucx::Context(handle).handle);
 }
 

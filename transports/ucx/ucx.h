@@ -24,6 +24,7 @@
 #include <chrono>
 #include <cstddef>
 #include <memory>
+#include <set>
 #include <string>
 #include <utility>
 #include <vector>
@@ -59,12 +60,28 @@ struct UcxOptions {
   std::size_t abandon_polls = 1000;
 };
 
+// Loads UCX once per process and returns the library's path. The other functions in this file call it
+// implicitly. Uses the first of these locations that has UCX 1.13 or newer:
+// 1. the dynamic loader's search path, including LD_LIBRARY_PATH;
+// 2. $CONDA_PREFIX/lib;
+// 3. the PyPI package libucx-cu12 next to the gossamer package. It is last because it lacks InfiniBand.
+// Errors: unsupported, with installation instructions.
+Result<std::string> load_ucx();
+
 // Errors: unsupported if UCX is unavailable or finds no usable transport; invalid_argument if UCX rejects a
 // setting.
 Result<std::unique_ptr<Fabric>> make_ucx(const UcxOptions& options = {});
 
 // For example "1.13.1"; empty if UCX is unavailable.
 std::string ucx_version();
+
+struct UcxResources {
+  std::set<std::string> transports;  // with their devices, such as "tcp (eth0)"
+  bool has_verbs = false;            // the InfiniBand and RoCE plugin is loaded
+};
+
+// What UCX can use on this host, regardless of UCX_TLS and UCX_NET_DEVICES. Empty if UCX is unavailable.
+UcxResources ucx_resources();
 
 // True if UCX supports CUDA memory on this host, which requires a driver. See UcxOptions for `tls`.
 bool ucx_supports_cuda(const std::string& tls = {});

@@ -15,12 +15,6 @@
 
 #include "base/interfaces.h"
 
-// Most packages of UCX's development headers have this file, but not all.
-#if __has_include(<ucs/config/global_opts.h>)
-#include <ucs/config/global_opts.h>
-#define GOSSAMER_UCX_HAS_LOG_LEVEL 1
-#endif
-
 namespace gossamer::ucx {
 namespace {
 
@@ -34,7 +28,7 @@ constexpr int kQuiesceRounds = 20;
 constexpr long kBlockedSleepMinNs = 100'000;
 constexpr long kBlockedSleepMaxNs = 10'000'000;
 
-std::string status_text(ucs_status_t status) { return ucs_status_string(status); }
+std::string status_text(ucs_status_t status) { return api().ucs_status_string(status); }
 
 // UCX reports a full /dev/shm only as a generic lack of resources, so add a hint.
 const char* shared_memory_hint() {
@@ -56,7 +50,7 @@ std::string setting(const std::string& config, std::string_view name) {
 // True if the transports that UCX has chosen reach another process. For "rc,self" on a host without an RDMA
 // device, UCX silently takes only self. UCX prints "#      resource 1  :  md 1  dev 1  flags -- tcp/lo".
 bool reaches_others(ucp_context_h context) {
-  const std::string info = capture_output([&](FILE* to) { ucp_context_print_info(context, to); });
+  const std::string info = capture_output([&](FILE* to) { api().ucp_context_print_info(context, to); });
   bool any = false;
   for (std::size_t at = info.find(" resource "); at != std::string::npos;
        at = info.find(" resource ", at + 1)) {
@@ -69,34 +63,23 @@ bool reaches_others(ucp_context_h context) {
 
 }  // namespace
 
-// UCX logs dead peers and missing hardware to standard output. Both are expected conditions that Gossamer
-// reports itself. The log level is process-wide.
-void silence_log() {
-#ifdef GOSSAMER_UCX_HAS_LOG_LEVEL
-  std::array<char, 32> level{};
-  if (ucs_global_opts_get_value("LOG_LEVEL", level.data(), level.size()) != UCS_OK) return;
-  if (std::string_view(level.data()) == "WARN" || std::string_view(level.data()) == "warn")
-    (void)ucs_global_opts_set_value("LOG_LEVEL", "FATAL");
-#endif
-}
-
 Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
+  GOSSAMER_TRY(load_ucx());
   std::shared_ptr<Core> core(new Core(options));
-  silence_log();
 
   ucp_config_t* raw_config = nullptr;
-  if (const ucs_status_t status = ucp_config_read(nullptr, nullptr, &raw_config); status != UCS_OK)
+  if (const ucs_status_t status = api().ucp_config_read(nullptr, nullptr, &raw_config); status != UCS_OK)
     return fail(Errc::invalid_argument,
                 "invalid UCX_* environment variable: " + status_text(status));
   const Config config(raw_config);
   // Without this setting, connecting to a host that is switched off blocks for minutes. UCX 1.13 needs the
   // first name; 1.22 rejects it and needs the second.
-  for (const char* name : {"CONN_NB", "TCP_CONN_NB"}) (void)ucp_config_modify(config.get(), name, "y");
+  for (const char* name : {"CONN_NB", "TCP_CONN_NB"}) (void)api().ucp_config_modify(config.get(), name, "y");
   // Select the v1 protocols, the default in UCX 1.13. With v2, the default in 1.22, TCP sends never complete
   // immediately, which the hello requires.
-  (void)ucp_config_modify(config.get(), "PROTO_ENABLE", "n");
+  (void)api().ucp_config_modify(config.get(), "PROTO_ENABLE", "n");
   // System V segments are writable by the user's group, which could then modify a peer's memory.
-  if (std::getenv("UCX_TLS") == nullptr) (void)ucp_config_modify(config.get(), "TLS", "^sysv");
+  if (std::getenv("UCX_TLS") == nullptr) (void)api().ucp_config_modify(config.get(), "TLS", "^sysv");
   std::vector<std::pair<std::string, std::string>> settings = options.settings;
   if (!options.tls.empty()) settings.emplace_back("TLS", options.tls);
   if (!options.interface.empty()) {
@@ -108,21 +91,21 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
     settings.emplace_back("NET_DEVICES", fmt::format("{}", fmt::join(interfaces, ",")));
   }
   // No wire-up before the first message, see Endpoint. Has an effect in UCX 1.11 and later.
-  (void)ucp_config_modify(config.get(), "RESOLVE_REMOTE_EP_ID", "n");
+  (void)api().ucp_config_modify(config.get(), "RESOLVE_REMOTE_EP_ID", "n");
   for (const auto& [key, value] : settings)
-    if (const ucs_status_t status = ucp_config_modify(config.get(), key.c_str(), value.c_str());
+    if (const ucs_status_t status = api().ucp_config_modify(config.get(), key.c_str(), value.c_str());
         status != UCS_OK)
       return fail(Errc::invalid_argument,
                   "invalid UCX setting UCX_" + key + "=" + value + ": " + status_text(status));
   // A shared-memory queue element must fit any message without a body; see Endpoint.
-  (void)ucp_config_modify(config.get(), "MM_FIFO_ELEM_SIZE", kQueueElementSize);
+  (void)api().ucp_config_modify(config.get(), "MM_FIFO_ELEM_SIZE", kQueueElementSize);
   const std::string effective =
-      capture_output([&](FILE* to) { ucp_config_print(config.get(), to, nullptr, UCS_CONFIG_PRINT_CONFIG); });
+      capture_output([&](FILE* to) { api().ucp_config_print(config.get(), to, nullptr, UCS_CONFIG_PRINT_CONFIG); });
   core->tls_ = setting(effective, "TLS");
   // wire_up_timeout replaces the UCX timeout; see Endpoint.
   if (may_wire_up(core->tls_) &&
       std::ranges::none_of(settings, [](const auto& one) { return one.first == "UD_TIMEOUT"; }))
-    (void)ucp_config_modify(config.get(), "UD_TIMEOUT", kNever);
+    (void)api().ucp_config_modify(config.get(), "UD_TIMEOUT", kNever);
   // Over TCP, a rendezvous handshake queues behind data flowing in the opposite direction, which serializes
   // two peers that send to each other. A round took 1.07 s with rendezvous and 0.83 s without (see
   // docs/measurements.md).
@@ -130,7 +113,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   // The defaults of 1.13 and of 1.22.
   const bool is_default = rendezvous == "auto" || rendezvous == "intra:auto,inter:auto";
   core->fragment_puts_ = rendezvous == "inf" || (is_default && !may_use_rdma(core->tls_));
-  if (core->fragment_puts_) (void)ucp_config_modify(config.get(), "RNDV_THRESH", "inf");
+  if (core->fragment_puts_) (void)api().ucp_config_modify(config.get(), "RNDV_THRESH", "inf");
   core->devices_ = setting(effective, "NET_DEVICES");
   core->shared_memory_ = allows_shared_memory(core->tls_);
   core->loopback_only_ = are_loopback(core->devices_);
@@ -139,7 +122,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   params.field_mask = UCP_PARAM_FIELD_FEATURES;
   params.features = UCP_FEATURE_AM | UCP_FEATURE_WAKEUP;
   ucp_context_h context = nullptr;
-  if (const ucs_status_t status = ucp_init(&params, config.get(), &context); status != UCS_OK)
+  if (const ucs_status_t status = api().ucp_init_version(UCP_API_MAJOR, UCP_API_MINOR, &params, config.get(), &context); status != UCS_OK)
     return fail(Errc::unsupported, "cannot initialize UCX with transports '" + core->tls_ +
                                        "' on devices '" + core->devices_ + "': " + status_text(status) +
                                        "; list the available transports with `ucx_info -d`");
@@ -156,19 +139,19 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   worker_params.field_mask = UCP_WORKER_PARAM_FIELD_THREAD_MODE;
   // The trainer and engine threads both use the worker, but never concurrently.
   worker_params.thread_mode = UCS_THREAD_MODE_SERIALIZED;
-  if (const ucs_status_t status = ucp_worker_create(context, &worker_params, &core->worker_);
+  if (const ucs_status_t status = api().ucp_worker_create(context, &worker_params, &core->worker_);
       status != UCS_OK)
     return fail(Errc::unsupported, "cannot create a UCX worker for transports '" + core->tls_ + "': " + status_text(status) +
                                        shared_memory_hint());
   ucp_worker_attr_t attributes{};
   attributes.field_mask = UCP_WORKER_ATTR_FIELD_MAX_AM_HEADER;
-  if (const ucs_status_t status = ucp_worker_query(core->worker_, &attributes); status != UCS_OK)
+  if (const ucs_status_t status = api().ucp_worker_query(core->worker_, &attributes); status != UCS_OK)
     return fail(Errc::internal, "cannot query the UCX worker: " + status_text(status));
   if (attributes.max_am_header < sizeof(Header) + kNotificationSizeMax)
     return fail(Errc::unsupported, "UCX transports '" + core->tls_ + "' limit message headers to " +
                                        std::to_string(attributes.max_am_header) + " bytes, but " +
                                        std::to_string(sizeof(Header) + kNotificationSizeMax) + " are required; change transport.ucx_tls");
-  if (const ucs_status_t status = ucp_worker_get_efd(core->worker_, &core->worker_fd_); status != UCS_OK)
+  if (const ucs_status_t status = api().ucp_worker_get_efd(core->worker_, &core->worker_fd_); status != UCS_OK)
     return fail(Errc::unsupported,
                 "UCX transports '" + core->tls_ + "' do not support wake-up events: " + status_text(status));
   GOSSAMER_TRY_ASSIGN(core->waiter_, Waiter::make());
@@ -182,7 +165,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   handler.id = kMessageId;
   handler.cb = &Core::on_message;
   handler.arg = core.get();
-  if (const ucs_status_t status = ucp_worker_set_am_recv_handler(core->worker_, &handler); status != UCS_OK)
+  if (const ucs_status_t status = api().ucp_worker_set_am_recv_handler(core->worker_, &handler); status != UCS_OK)
     return fail(Errc::unsupported, "cannot register the UCX active-message handler: " + status_text(status));
 
   core->nonce_ = wire::new_nonce();
@@ -195,9 +178,9 @@ Core::~Core() { shutdown(); }
 std::string Core::address(std::string shm_address) const {
   ucp_address_t* worker = nullptr;
   std::size_t size = 0;
-  if (worker_ == nullptr || ucp_worker_get_address(worker_, &worker, &size) != UCS_OK) return {};
+  if (worker_ == nullptr || api().ucp_worker_get_address(worker_, &worker, &size) != UCS_OK) return {};
   const std::string bytes(reinterpret_cast<const char*>(worker), size);
-  ucp_worker_release_address(worker_, worker);
+  api().ucp_worker_release_address(worker_, worker);
   return pack(Address{.nonce = nonce_,
                       .machine = machine_,
                       .network = loopback_only_ ? wire::this_network() : 0,
@@ -216,6 +199,17 @@ std::string Core::transport_summary() const {
       if (token.find('/') != std::string::npos) lane_names.insert(token.substr(0, token.rfind('.')));
   }
   return lane_names.empty() ? "" : fmt::format(" over {}", fmt::join(lane_names, ", "));
+}
+
+std::string Core::tcp_fallback_cause() const {
+  const std::string enabled = capture_output([&](FILE* to) { api().ucp_context_print_info(context_->handle, to); });
+  if (!mentions_rdma_transport(enabled)) return explain_missing_rdma(ucx_resources(), *load_ucx(), tls_, devices_);
+  for (const auto& [nonce, endpoint] : endpoints_) {
+    const std::string used = endpoint->direct ? "" : lanes(endpoint->handle);
+    if (used.find(" tcp/") != std::string::npos && !mentions_rdma_transport(used))
+      return "UCX found no RDMA route to at least one peer; run `gossamer doctor` on every host";
+  }
+  return {};
 }
 
 std::string Core::description() const {
@@ -240,7 +234,7 @@ Result<std::shared_ptr<RegionState>> Core::map(MemoryView memory) {
     params.address = region->memory.data;
     params.length = region->memory.size;
     params.memory_type = region->device ? UCS_MEMORY_TYPE_CUDA : UCS_MEMORY_TYPE_HOST;
-    if (const ucs_status_t status = ucp_mem_map(context_->handle, &params, &region->handle);
+    if (const ucs_status_t status = api().ucp_mem_map(context_->handle, &params, &region->handle);
         status != UCS_OK) {
       region->handle = nullptr;
       return fail(Errc::io, "UCX cannot register " + std::to_string(memory.size) + " bytes" +
@@ -298,14 +292,14 @@ void Core::force_close(ucp_ep_h endpoint) {
   ucp_request_param_t params{};
   params.op_attr_mask = UCP_OP_ATTR_FIELD_FLAGS;
   params.flags = UCP_EP_CLOSE_FLAG_FORCE;
-  void* request = ucp_ep_close_nbx(endpoint, &params);
+  void* request = api().ucp_ep_close_nbx(endpoint, &params);
   if (UCS_PTR_IS_PTR(request)) requests_.push_back(request);
 }
 
 void Core::sweep_requests() {
   std::erase_if(requests_, [](void* request) {
-    if (ucp_request_check_status(request) == UCS_INPROGRESS) return false;
-    ucp_request_free(request);
+    if (api().ucp_request_check_status(request) == UCS_INPROGRESS) return false;
+    api().ucp_request_free(request);
     return true;
   });
 }
@@ -336,7 +330,7 @@ void Core::sweep_closing() {
 
 void Core::poll(FabricEvents* events) {
   if (worker_ == nullptr) return;
-  for (int i = 0; i < kProgressMax && ucp_worker_progress(worker_) != 0; ++i) {
+  for (int i = 0; i < kProgressMax && api().ucp_worker_progress(worker_) != 0; ++i) {
     blocked_sleep_ns_ = 0;
     if (!pending_.empty())
       break;  // over TCP, checking for more events costs a system call
@@ -354,7 +348,7 @@ void Core::poll(FabricEvents* events) {
 
 bool Core::arm() {
   if (worker_ == nullptr || !pending_.empty()) return false;
-  if (ucp_worker_arm(worker_) != UCS_OK) return false;
+  if (api().ucp_worker_arm(worker_) != UCS_OK) return false;
   // Over shared memory, UCX's descriptor does not report that a full queue has room again, because the
   // receiver does not know that the sender sleeps. While messages wait, sleeps are therefore short.
   const bool blocked = waiting_for_room_ > 0 || unsent_hellos_ > 0;
@@ -368,19 +362,19 @@ bool Core::arm() {
 template <class Done>
 bool Core::progress_until(int rounds, Done&& done) {
   for (int round = 0;; ++round) {
-    for (int i = 0; i < kProgressMax && ucp_worker_progress(worker_) != 0; ++i) {
+    for (int i = 0; i < kProgressMax && api().ucp_worker_progress(worker_) != 0; ++i) {
     }
     sweep_requests();
     if (done()) return true;
     if (round >= rounds) return false;
-    const bool armed = ucp_worker_arm(worker_) == UCS_OK;
+    const bool armed = api().ucp_worker_arm(worker_) == UCS_OK;
     pollfd descriptor{worker_fd_, POLLIN, 0};
     (void)::poll(&descriptor, armed ? 1 : 0, 1);
   }
 }
 
 // True if no message is waiting for shared-memory queue space, in which case UCX cannot be armed.
-bool Core::is_quiescent() { return ucp_worker_arm(worker_) == UCS_OK; }
+bool Core::is_quiescent() { return api().ucp_worker_arm(worker_) == UCS_OK; }
 
 bool Core::any_wiring() const {
   return std::ranges::any_of(endpoints_, [](const auto& one) { return one.second->is_wiring(); });
@@ -404,7 +398,7 @@ void Core::shutdown() {
   // Flush accepted messages, for a bounded time, before closing the connections.
   const auto flush = [&](ucp_ep_h endpoint) {
     ucp_request_param_t params{};
-    void* request = ucp_ep_flush_nbx(endpoint, &params);
+    void* request = api().ucp_ep_flush_nbx(endpoint, &params);
     if (UCS_PTR_IS_PTR(request)) requests_.push_back(request);
   };
   for (const auto& [nonce, endpoint] : std::unordered_map(endpoints_))
@@ -423,18 +417,18 @@ void Core::shutdown() {
     }
   }
   for (const auto& endpoint : failed_) quiescent = quiescent && !endpoint->is_wiring();
-  for (void* request : requests_) ucp_request_free(request);
+  for (void* request : requests_) api().ucp_request_free(request);
   requests_.clear();
   if (quiescent) {
     // Destroy the worker immediately. If UCX made more progress, it would answer wire-up requests on new
     // endpoints, and these replies would wait for a connection (see Endpoint).
-    ucp_worker_destroy(worker_);
+    api().ucp_worker_destroy(worker_);
   } else {
     // UCX holds messages for a peer that is dead or does not receive. Destroying a worker that holds a
     // wire-up reply aborts the process (UCX 1.13.1, ucp_worker_destroy: "got REP message"). This worker is
     // therefore leaked: without progress it runs no callbacks, and its sockets and queues end with the
     // process.
-    for (int i = 0; i < kProgressMax && ucp_worker_progress(worker_) != 0; ++i) {  // close what can be closed
+    for (int i = 0; i < kProgressMax && api().ucp_worker_progress(worker_) != 0; ++i) {  // close what can be closed
     }
     context_->abandoned = true;
   }

@@ -7,8 +7,6 @@
 // thread.
 #pragma once
 
-#include <ucp/api/ucp.h>
-
 #include <array>
 #include <cstdint>
 #include <cstdio>
@@ -22,6 +20,7 @@
 #include "base/file_descriptor.h"
 #include "transports/common/core_state.h"
 #include "transports/ucx/ucx.h"
+#include "transports/ucx/ucx_library.h"
 #include "transports/ucx/ucx_wire.h"
 
 namespace gossamer::ucx {
@@ -30,7 +29,7 @@ namespace gossamer::ucx {
 struct Context {
   explicit Context(ucp_context_h handle) : handle(handle) {}
   ~Context() {
-    if (!abandoned) ucp_cleanup(handle);
+    if (!abandoned) api().ucp_cleanup(handle);
   }
   Context(const Context&) = delete;
   Context& operator=(const Context&) = delete;
@@ -40,7 +39,7 @@ struct Context {
 };
 
 struct ConfigDeleter {
-  void operator()(ucp_config_t* config) const { ucp_config_release(config); }
+  void operator()(ucp_config_t* config) const { api().ucp_config_release(config); }
 };
 using Config = std::unique_ptr<ucp_config_t, ConfigDeleter>;
 
@@ -61,15 +60,12 @@ std::string capture_output(Print&& print) {
 class Core;
 struct Outgoing;
 
-// Disables UCX logging unless UCX_LOG_LEVEL is set to a non-default level.
-void silence_log();
-
 // Checks that the context supports CUDA memory. Errors: unsupported.
 Result<> check_cuda_support(ucp_context_h context, const std::string& tls);
 
 struct RegionState : RegionMemory {
   ~RegionState() {
-    if (handle != nullptr) ucp_mem_unmap(context->handle, handle);
+    if (handle != nullptr) api().ucp_mem_unmap(context->handle, handle);
   }
 
   std::shared_ptr<Context> context;
@@ -206,6 +202,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   // `shm_address` is stored in wire::Address.
   std::string address(std::string shm_address = {}) const;
   std::string description() const;
+  std::string tcp_fallback_cause() const;
 
  private:
   // A large put whose bytes UCX is fetching.

@@ -24,7 +24,7 @@ bool has_any(const std::string& lanes, std::initializer_list<std::string_view> t
 // The UCX lanes of an endpoint, as text: " tcp/lo.0 (am am_bw#0)". UCX prints "#  lane[0]:  1:tcp/lo.0 md[1]
 // -> md[1]/tcp/sysdev[255] am am_bw#0".
 std::string Core::lanes(ucp_ep_h endpoint) {
-  const std::string info = capture_output([&](FILE* to) { ucp_ep_print_info(endpoint, to); });
+  const std::string info = capture_output([&](FILE* to) { api().ucp_ep_print_info(endpoint, to); });
   std::string text;
   for (std::size_t at = info.find("lane["); at != std::string::npos; at = info.find("lane[", at + 1)) {
     const std::string line = info.substr(at, info.find('\n', at) - at);
@@ -47,7 +47,7 @@ bool Core::create_endpoint(const Address& address, Endpoint* endpoint, bool dete
     params.err_handler.arg = endpoint;
   }
   endpoint->detects_failures = detects_failures;
-  return ucp_ep_create(worker_, &params, &endpoint->handle) == UCS_OK;
+  return api().ucp_ep_create(worker_, &params, &endpoint->handle) == UCS_OK;
 }
 
 Result<std::shared_ptr<LinkState>> Core::connect(const Address& address, std::uint32_t id) {
@@ -105,7 +105,7 @@ void Core::send_hello(Endpoint& endpoint) {
   } else {
     ucp_request_param_t params{};
     params.op_attr_mask = UCP_OP_ATTR_FLAG_FORCE_IMM_CMPL;
-    const bool sent = ucp_am_send_nbx(endpoint.handle, kMessageId, &header, sizeof header, address.data(),
+    const bool sent = api().ucp_am_send_nbx(endpoint.handle, kMessageId, &header, sizeof header, address.data(),
                                       address.size(), &params) == nullptr;
     // Not connected yet, or the local peer's queue is full: try again later. If the connection fails, UCX
     // calls on_error().

@@ -70,7 +70,7 @@ Errc Core::send_now(Outgoing* outgoing, ucp_ep_h endpoint, const void* data, std
     // Lets the receiver reject the message even if it has no link to this fabric.
     params.flags = UCP_AM_SEND_FLAG_REPLY;
   }
-  void* request = ucp_am_send_nbx(endpoint, kMessageId, &outgoing->message,
+  void* request = api().ucp_am_send_nbx(endpoint, kMessageId, &outgoing->message,
                                   sizeof(Header) + outgoing->message.header.notification_size, data, size, &params);
   if (UCS_PTR_IS_ERR(request)) {
     const ucs_status_t status = UCS_PTR_STATUS(request);
@@ -207,7 +207,7 @@ Errc Core::notify(const std::shared_ptr<LinkState>& link, std::span<const std::b
 void Core::on_sent(void* request, ucs_status_t status, void* user_data) {
   auto* outgoing = static_cast<Outgoing*>(user_data);
   outgoing->core->sent(outgoing, status == UCS_OK ? Errc::ok : Errc::peer_gone);
-  ucp_request_free(request);
+  api().ucp_request_free(request);
 }
 
 void Core::sent(Outgoing* outgoing, Errc status) {
@@ -337,7 +337,7 @@ ucs_status_t Core::receive_put(const Header& header, std::span<const std::byte> 
   params.cb.recv_am = &Core::on_received;
   params.user_data = incoming;
   params.memory_type = to_device ? UCS_MEMORY_TYPE_CUDA : UCS_MEMORY_TYPE_HOST;
-  void* request = ucp_am_recv_data_nbx(worker_, data, to, size, &params);
+  void* request = api().ucp_am_recv_data_nbx(worker_, data, to, size, &params);
   if (UCS_PTR_IS_ERR(request)) {
     incoming_.erase(incoming);
     (void)reject(header, param);
@@ -365,7 +365,7 @@ bool Core::has_all_fragments(const Header& header) const {
 void Core::on_received(void* request, ucs_status_t status, std::size_t, void* user_data) {
   auto* incoming = static_cast<Incoming*>(user_data);
   incoming->core->received(*incoming, status);
-  ucp_request_free(request);
+  api().ucp_request_free(request);
 }
 
 void Core::received(Incoming& incoming, ucs_status_t status) {

@@ -3,15 +3,18 @@
 
 namespace gossamer {
 
-Result<std::unique_ptr<Fabric>> make_ucx(const UcxOptions&) {
-  return fail(
-      Errc::unsupported,
-      "this build has no UCX: install libucx-dev (Debian, Ubuntu) or ucx-devel (Fedora, RHEL), 1.13 or "
-      "newer, and build again with -Ducx=enabled");
+Result<std::string> load_ucx() {
+  return fail(Errc::unsupported,
+              "this build has no UCX support; install libucx-dev (Debian, Ubuntu) or ucx-devel (Fedora, RHEL) "
+              "1.13 or newer, and rebuild with -Ducx=enabled");
 }
 
-bool ucx_supports_cuda(const std::string&) { return false; }
+Result<std::unique_ptr<Fabric>> make_ucx(const UcxOptions&) { return Failure(load_ucx().error()); }
 
 std::string ucx_version() { return {}; }
+
+UcxResources ucx_resources() { return {}; }
+
+bool ucx_supports_cuda(const std::string&) { return false; }
 
 }  // namespace gossamer

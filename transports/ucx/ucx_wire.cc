@@ -1,5 +1,7 @@
 #include "transports/ucx/ucx_wire.h"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <filesystem>
 #include <initializer_list>
@@ -73,6 +75,29 @@ std::string advertised(std::string_view devices) {
       text += (text.empty() ? "" : ", ") + address.interface + " " + address.text;
   }
   return text.empty() ? "no IP address" : text;
+}
+
+bool mentions_rdma_transport(const std::string& text) {
+  const std::string padded = " " + text;
+  for (const char* prefix : {" rc_", " dc_", " ud_", " srd", " ugni_"})
+    if (padded.find(prefix) != std::string::npos) return true;
+  return false;
+}
+
+std::string explain_missing_rdma(const UcxResources& resources, std::string_view library, std::string_view tls,
+                                 std::string_view devices) {
+  if (std::ranges::any_of(resources.transports, mentions_rdma_transport))
+    return fmt::format(
+        "UCX is restricted to transports '{}' on devices '{}'; check transport.ucx_tls, transport.interface, "
+        "UCX_TLS and UCX_NET_DEVICES",
+        tls, devices);
+  if (!resources.has_verbs)
+    return fmt::format(
+        "the UCX at {} has no InfiniBand (verbs) support; install rdma-core and a UCX from your distribution, "
+        "conda-forge or NIC vendor, and add it to LD_LIBRARY_PATH if necessary",
+        library);
+  return "UCX cannot open any RDMA device; check that `ibv_devinfo` shows an active port and that "
+         "/dev/infiniband is accessible, or set transport.backend to libfabric for EFA and Slingshot";
 }
 
 }  // namespace gossamer::ucx

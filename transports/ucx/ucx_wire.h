@@ -5,6 +5,7 @@
 #include <string_view>
 
 #include "transports/common/wire.h"
+#include "transports/ucx/ucx.h"
 
 namespace gossamer::ucx {
 
@@ -37,5 +38,13 @@ bool are_loopback(std::string_view devices);
 // The IP addresses that this value of UCX_NET_DEVICES allows UCX to use, for `gossamer run --verbose`. UCX
 // advertises loopback addresses only on the same host.
 std::string advertised(std::string_view devices);
+
+// True if a space-separated word of `text` starts with the name of an RDMA transport, such as "rc_mlx5".
+bool mentions_rdma_transport(const std::string& text);
+
+// Explains why a context has no RDMA transport although the host has RDMA devices. `library` is the path of
+// UCX; `tls` and `devices` are the effective UCX_TLS and UCX_NET_DEVICES.
+std::string explain_missing_rdma(const UcxResources& resources, std::string_view library, std::string_view tls,
+                                 std::string_view devices);
 
 }  // namespace gossamer::ucx

@@ -10,6 +10,7 @@
 #include <string>
 
 #include "tests/transports/fabric_harness.h"
+#include "transports/libfabric/ofi_provider.h"
 
 namespace gossamer::testing {
 namespace {
@@ -27,6 +28,15 @@ std::set<std::string> own_segments() {
 }
 
 Result<std::unique_ptr<Fabric>> make_shm() { return make_ofi({.provider = "shm"}); }
+
+TEST(Ofi, ExplainsSocketProvider) {
+  const std::string tcp = "tcp;ofi_rxm (eth0)", verbs = "verbs;ofi_rxm (mlx5_0)";
+  EXPECT_EQ(ofi::explain_socket_provider("verbs;ofi_rxm", {verbs, tcp}), "");
+  EXPECT_TRUE(ofi::explain_socket_provider("tcp;ofi_rxm", {verbs, tcp})
+                  .starts_with("libfabric selected provider tcp;ofi_rxm although " + verbs));
+  EXPECT_TRUE(
+      ofi::explain_socket_provider("net", {tcp, "shm (shm)"}).starts_with("libfabric has no usable RDMA provider"));
+}
 
 TEST(OfiShm, RemovesStaleFilesAfterPidReuse) {
   auto first = make_shm();

@@ -120,6 +120,18 @@ TEST(Ucx, RejectsSelfOnlyTransports) {
   EXPECT_NE(fabric.error().message.find("nosuchdevice0"), std::string::npos) << fabric.error().message;
 }
 
+TEST(Ucx, ExplainsMissingRdma) {
+  const auto explains = [](const UcxResources& resources, std::string_view expected) {
+    return ucx::explain_missing_rdma(resources, "/lib/libucp.so.0", "tcp,self", "eth0").starts_with(expected);
+  };
+  EXPECT_TRUE(explains({{"tcp (eth0)"}, false}, "the UCX at /lib/libucp.so.0 has no InfiniBand"));
+  EXPECT_TRUE(explains({{"tcp (ib0)", "tcp (cloud_0)"}, true}, "UCX cannot open any RDMA device"));
+  EXPECT_TRUE(explains({{"tcp (eth0)", "rc_mlx5 (mlx5_0:1)"}, true},
+                       "UCX is restricted to transports 'tcp,self' on devices 'eth0'"));
+}
+
+TEST(Ucx, ListsTransports) { EXPECT_TRUE(ucx_resources().transports.contains("tcp (lo)")); }
+
 TEST(Ucx, KeyFitsIn256Bytes) {
   Pair pair;
   EXPECT_LE(pair.sink->remote().key.size(), 256u);

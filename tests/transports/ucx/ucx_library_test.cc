@@ -1,0 +1,112 @@
+// Tests the UCX search order, with a program in a temporary copy of the wheel's layout.
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <cstdio>
+#include <cstdlib>
+#include <filesystem>
+#include <string>
+
+#include "transports/ucx/ucx.h"
+
+namespace gossamer {
+namespace {
+
+namespace fs = std::filesystem;
+using ::testing::AllOf;
+using ::testing::HasSubstr;
+
+class UcxLibrary : public ::testing::Test {
+ protected:
+  void SetUp() override {
+    const auto loaded = load_ucx();
+    if (!loaded) GTEST_SKIP() << loaded.error().message;
+    system_ = *loaded;
+    std::string name = fs::temp_directory_path() / "gossamer-ucx-XXXXXX";
+    ASSERT_NE(::mkdtemp(name.data()), nullptr);
+    root_ = fs::canonical(name);
+    program_ = install(PRINT_UCX_PATH, "site/gossamer/bin/gossamer");
+  }
+  void TearDown() override {
+    if (!root_.empty()) fs::remove_all(root_);
+  }
+
+  std::string install(const fs::path& source, const fs::path& destination) {
+    fs::create_directories((root_ / destination).parent_path());
+    fs::copy_file(source, root_ / destination);
+    return root_ / destination;
+  }
+  std::string install_pypi() { return install(system_, "site/libucx/lib/libucp.so.0"); }
+  std::string install_conda() { return install(system_, "conda/lib/libucp.so.0"); }
+
+  // The loader's search fails at an invalid file, so it never reaches the real library.
+  void hide_system_ucx() { fs::resize_file(install(OUTDATED_UCX, "path/libucp.so.0"), 0); }
+
+  std::string run(const std::string& program, const std::string& module = {}) {
+    const std::string command = "CONDA_PREFIX='" + (root_ / "conda").string() + "' LD_LIBRARY_PATH='" +
+                                (root_ / "path").string() + ":" + system_.parent_path().string() + "' '" +
+                                program + "'" + (module.empty() ? "" : " '" + module + "'");
+    FILE* const pipe = ::popen(command.c_str(), "r");
+    std::string output(4096, '\0');
+    output.resize(std::fread(output.data(), 1, output.size(), pipe));
+    EXPECT_EQ(::pclose(pipe), 0);
+    return output;
+  }
+
+  fs::path root_, system_;
+  std::string program_;
+};
+
+TEST_F(UcxLibrary, PrefersSystemLibrary) {
+  install_pypi();
+  install_conda();
+  EXPECT_EQ(fs::canonical(run(program_)), fs::canonical(system_));
+}
+
+// Tests that replace the system library through LD_LIBRARY_PATH.
+class UcxFallback : public UcxLibrary {
+ protected:
+  void SetUp() override {
+    UcxLibrary::SetUp();
+    if (IsSkipped() || HasFailure()) return;
+    // Conda toolchains add their prefix as DT_RPATH, which takes precedence over LD_LIBRARY_PATH.
+    const char* const prefix = std::getenv("CONDA_PREFIX");
+    if (prefix != nullptr && system_.string().starts_with(prefix)) GTEST_SKIP() << "cannot hide a conda UCX";
+  }
+};
+
+TEST_F(UcxFallback, HonoursLibraryPath) {
+  install_pypi();
+  const std::string custom = install(system_, "path/libucp.so.0");
+  EXPECT_EQ(run(program_), custom);
+}
+
+TEST_F(UcxFallback, PrefersCondaToPypi) {
+  hide_system_ucx();
+  install_pypi();
+  const std::string conda = install_conda();
+  EXPECT_EQ(run(program_), conda);
+}
+
+TEST_F(UcxFallback, FindsPypiRelativeToProgramOrModule) {
+  hide_system_ucx();
+  const std::string pypi = install_pypi();
+  EXPECT_EQ(run(program_), pypi);
+  EXPECT_EQ(run(PRINT_UCX_PATH, install(PRINT_UCX_PATH_MODULE, "site/gossamer/_core.so")), pypi);
+}
+
+TEST_F(UcxFallback, SkipsOutdatedLibrary) {
+  const std::string outdated = install(OUTDATED_UCX, "path/libucp.so.0");
+  EXPECT_THAT(run(program_), HasSubstr(outdated + " is too old; install UCX 1.13 or newer"));
+  const std::string pypi = install_pypi();
+  EXPECT_EQ(run(program_), pypi);
+}
+
+TEST_F(UcxFallback, ExplainsHowToInstallMissingLibrary) {
+  hide_system_ucx();
+  EXPECT_THAT(run(program_), AllOf(HasSubstr("cannot load UCX"), HasSubstr("apt install libucx0"),
+                                   HasSubstr("pip install libucx-cu12")));
+}
+
+}  // namespace
+}  // namespace gossamer

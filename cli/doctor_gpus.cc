@@ -1,5 +1,4 @@
 // Reports a machine's GPUs, their assignment to peers, and the NICs closest to each.
-#include <dlfcn.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -7,6 +6,7 @@
 #include <type_traits>
 
 #include "cli/doctor.h"
+#include "base/dynamic_library.h"
 
 #ifdef GOSSAMER_HAVE_HWLOC
 #include <hwloc.h>
@@ -32,15 +32,7 @@ const char* nic_location(hwloc_obj_t common, hwloc_obj_t below) {
   return sockets ? "on another socket" : "on its socket";
 }
 
-// Loaded at run time, so that the program starts without hwloc.
-struct Hwloc {
-  void* library = ::dlopen("libhwloc.so.15", RTLD_LAZY | RTLD_LOCAL);
-  template <class F>
-  F* find(const char* name) const {
-    return reinterpret_cast<F*>(::dlsym(library, name));
-  }
-};
-#define GOSSAMER_HWLOC(name) hwloc.find<decltype(::name)>(#name)
+#define GOSSAMER_HWLOC(name) hwloc->find<decltype(::name)>(#name)
 #endif
 
 }  // namespace
@@ -48,8 +40,8 @@ struct Hwloc {
 #ifdef GOSSAMER_HAVE_HWLOC
 
 std::optional<std::vector<Gpu>> gpus_on_bus(const std::string& lstopo_xml) {
-  const Hwloc hwloc;
-  if (hwloc.library == nullptr) return std::nullopt;
+  const auto hwloc = DynamicLibrary::open({"libhwloc.so.15"});
+  if (!hwloc) return std::nullopt;
   hwloc_topology_t topology = nullptr;
   if (GOSSAMER_HWLOC(hwloc_topology_init)(&topology) != 0) return std::nullopt;
   const std::unique_ptr<std::remove_pointer_t<hwloc_topology_t>, decltype(&::hwloc_topology_destroy)> owner(

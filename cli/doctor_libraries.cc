@@ -1,6 +1,5 @@
 #include "cli/doctor.h"
 
-#include <dlfcn.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -14,11 +13,7 @@
 #include "transports/device_memory.h"
 #include "transports/libfabric/ofi.h"
 #include "transports/ucx/ucx.h"
-
-#ifdef GOSSAMER_HAVE_UCX
-#include <ucp/api/ucp.h>
-#include <uct/api/uct.h>
-#endif
+#include "base/dynamic_library.h"
 
 namespace gossamer {
 namespace {
@@ -28,62 +23,21 @@ using State = Finding::State;
 // Looks up `name` in the first of `libraries` that can be loaded. Returns null if there is none.
 template <class F>
 F* function_of(std::initializer_list<const char*> libraries, const char* name) {
-  for (const char* library : libraries)
-    if (void* handle = ::dlopen(library, RTLD_LAZY | RTLD_LOCAL))
-      return reinterpret_cast<F*>(::dlsym(handle, name));
-  return nullptr;
+  const auto library = DynamicLibrary::open(std::vector<std::string>(libraries.begin(), libraries.end()));
+  return library ? library->find<F>(name) : nullptr;
 }
-
-#ifdef GOSSAMER_HAVE_UCX
-// What one memory domain offers, as "tcp (eth0)".
-void add_transports(uct_component_h component, const char* domain, std::set<std::string>* transports) {
-  uct_md_config_t* config = nullptr;
-  if (uct_md_config_read(component, nullptr, nullptr, &config) != UCS_OK) return;
-  uct_md_h md = nullptr;
-  const ucs_status_t opened = uct_md_open(component, domain, config, &md);
-  uct_config_release(config);
-  if (opened != UCS_OK) return;
-  uct_tl_resource_desc_t* resources = nullptr;
-  unsigned count = 0;
-  if (uct_md_query_tl_resources(md, &resources, &count) == UCS_OK) {
-    for (unsigned i = 0; i < count; ++i)
-      transports->insert(fmt::format("{} ({})", resources[i].tl_name, resources[i].dev_name));
-    uct_release_tl_resource_list(resources);
-  }
-  uct_md_close(md);
-}
-
-std::set<std::string> ucx_transports() {
-  std::set<std::string> transports;
-  uct_component_h* components = nullptr;
-  unsigned count = 0;
-  if (uct_query_components(&components, &count) != UCS_OK) return transports;
-  for (unsigned i = 0; i < count; ++i) {
-    uct_component_attr_t attributes{};
-    attributes.field_mask = UCT_COMPONENT_ATTR_FIELD_MD_RESOURCE_COUNT;
-    if (uct_component_query(components[i], &attributes) != UCS_OK || attributes.md_resource_count == 0)
-      continue;
-    std::vector<uct_md_resource_desc_t> domains(attributes.md_resource_count);
-    attributes.field_mask = UCT_COMPONENT_ATTR_FIELD_MD_RESOURCES;
-    attributes.md_resources = domains.data();
-    if (uct_component_query(components[i], &attributes) != UCS_OK) continue;
-    for (const uct_md_resource_desc_t& domain : domains)
-      add_transports(components[i], domain.md_name, &transports);
-  }
-  uct_release_component_list(components);
-  return transports;
-}
-#endif
 
 }  // namespace
 
-#ifdef GOSSAMER_HAVE_UCX
 Finding find_ucx() {
-  const auto transports = ucx_transports();
+  const auto path = load_ucx();
+  if (!path)
+    return {.name = "UCX", .state = State::problem, .detail = "unavailable", .remedy = path.error().message};
+  const auto [transports, has_verbs] = ucx_resources();
   const bool supports_cuda = ucx_supports_cuda();
   Finding finding{
       .name = "UCX",
-      .detail = fmt::format("{}, host memory{}", ucp_get_version_string(),
+      .detail = fmt::format("{} ({}{}), host memory{}", ucx_version(), *path, has_verbs ? "" : ", no InfiniBand support",
                             supports_cuda ? " and CUDA memory" : ""),
       .items = {transports.begin(), transports.end()},
   };
@@ -99,14 +53,6 @@ Finding find_ucx() {
   }
   return finding;
 }
-#else
-Finding find_ucx() {
-  return {.name = "UCX",
-          .state = State::problem,
-          .detail = "not included in this build",
-          .remedy = "install libucx-dev (1.13 or later) and build with -Ducx=enabled"};
-}
-#endif
 
 Finding find_libfabric() {
   if (ofi_version().empty())

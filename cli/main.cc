@@ -88,8 +88,6 @@ Command keys() {
           }};
 }
 
-[[gnu::section(".preinit_array"), gnu::used]] void (*const first)() = record_initial_sighup;
-
 }  // namespace
 }  // namespace gossamer
 

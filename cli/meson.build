@@ -3,8 +3,6 @@ cli_args = []
 doctor_deps = []
 built_with = []  # for `gossamer doctor`
 if ucx_dep.found()
-  cli_args += '-DGOSSAMER_HAVE_UCX'
-  doctor_deps += ucx_dep
   built_with += '"UCX"'
 endif
 if libfabric_dep.found()

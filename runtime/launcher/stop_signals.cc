@@ -3,7 +3,6 @@
 #include <poll.h>
 #include <sys/eventfd.h>
 #include <sys/signalfd.h>
-#include <sys/syscall.h>
 #include <ucontext.h>
 #include <unistd.h>
 
@@ -17,13 +16,10 @@ namespace {
 
 constexpr int kStopSignals[] = {SIGINT, SIGTERM, SIGHUP, SIGUSR1};
 
-// The kernel's struct sigaction for SIGHUP. Its first field is the handler.
-void* initial_sighup_action[8];
-
 bool ignores_hangup() {
   struct sigaction now {};
   ::sigaction(SIGHUP, nullptr, &now);
-  return initial_sighup_action[0] == reinterpret_cast<void*>(SIG_IGN) || now.sa_handler == SIG_IGN;
+  return now.sa_handler == SIG_IGN;
 }
 
 // Runs on threads that do not block the signal, such as those that a library started earlier. Blocks the
@@ -35,18 +31,10 @@ void forward_to_signalfd(int signal, siginfo_t*, void* interrupted) {
 
 }  // namespace
 
-// Runs before the sanitizer runtimes are initialized.
-__attribute__((no_sanitize("address", "thread", "undefined"))) void record_initial_sighup() {
-  ::syscall(SYS_rt_sigaction, SIGHUP, nullptr, initial_sighup_action, _NSIG / 8);
-}
-
 SignalReader::SignalReader() {
   sigemptyset(&handled_);
   for (const int signal : kStopSignals) sigaddset(&handled_, signal);
-  if (ignores_hangup()) {
-    sigdelset(&handled_, SIGHUP);
-    ::signal(SIGHUP, SIG_IGN);
-  }
+  if (ignores_hangup()) sigdelset(&handled_, SIGHUP);
   pthread_sigmask(SIG_BLOCK, &handled_, &previous_mask_);
   struct sigaction action {};
   action.sa_sigaction = forward_to_signalfd;

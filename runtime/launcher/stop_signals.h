@@ -11,10 +11,6 @@
 
 namespace gossamer {
 
-// Records whether SIGHUP is ignored. Call it from .preinit_array, because UCX installs a handler before
-// main().
-void record_initial_sighup();
-
 // Blocks the stop signals for its lifetime and delivers them through a signalfd. Construct it before starting
 // threads if possible, so that they inherit the signal mask. If SIGHUP was ignored at start-up (nohup), it
 // stays ignored.

@@ -4,6 +4,7 @@
 #include <algorithm>
 
 #include "runtime/session/session_impl.h"
+#include "runtime/session/transport_log.h"
 
 namespace gossamer {
 
@@ -28,12 +29,7 @@ void Session::Impl::name_transport() {
   const auto guard = driver_->lock();
   if (engine_->rounds_closed() == 0) return;
   names_transport_ = false;
-  const std::string about = world_.fabric->description();
-  const std::string taken = about.substr(0, about.find("; "));
-  const bool one_host = std::ranges::all_of(
-      roster_.peers, [&](const Roster::Entry& peer) { return peer.host == host(rank()); });
-  if (one_host) return options_.log->debug("transport: {}", taken);  // where little can go wrong
-  options_.log->info("transport: {}", taken);
+  log_transport_choice(*world_.fabric, roster_, rank(), *options_.log);
 }
 
 Result<> Session::Impl::resume() const {

@@ -54,7 +54,7 @@ Result<> Session::Impl::start(ModelState& state) {
   }
   GOSSAMER_TRY(roster_.started ? catch_up() : common_start());
   world_.probe_listener = {};  // all have come, and have looked at it
-  names_transport_ = rank() == 0 && !roster_.started && options_.log && !options_.hub;
+  names_transport_ = !roster_.started && options_.log && !options_.hub;
   phase_ = Phase::started;
   steps_ = state.step();
   model_ = state.model().span();

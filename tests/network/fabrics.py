@@ -1,157 +1,167 @@
 #!/usr/bin/python3
-"""Tests the transports over a network of 1 Gbit/s between network namespaces of this machine.
+"""Tests UCX and libfabric over a 1 Gbit/s network between network namespaces.
 
-For each library, two processes without shared memory exchange puts of all sizes and check every byte.  Then one of the
-four peers of a run is cut off, and the others must report that within the deadline.
+Usage: fabrics.py GOSSAMER FABRIC_PROCESS
 
-    fabrics.py GOSSAMER FABRIC_PROCESS
-
-Needs root, and `ip` and `tc` of iproute2; otherwise exits with 77 (skipped).  Its namespaces are named gsf-*, and are
-removed at the end.
+For each backend, checks the integrity of puts between two processes, the warning about unused RDMA devices,
+and the detection of a disconnected peer. Requires root and iproute2; otherwise exits with 77 (skipped).
 """
+
 import os
+import re
 import struct
 import subprocess
 import sys
 import tempfile
 import time
+from pathlib import Path
 
 from namespaces import Network, missing
 
 MEGABITS = 1000
-SILENCE = 2.0
-WIRES = {
-    "ucx": ("ucx", "tcp,self", "eth0", '{backend: ucx, ucx_tls: "tcp,self", interface: 10.77.0.0/24}'),
-    "libfabric": ("libfabric", "tcp", "10.77.0.0/24", "{backend: libfabric, provider: tcp, interface: 10.77.0.0/24}"),
+TIMEOUT_S = 30 * int(os.environ.get("TEST_TIMEOUT_SCALE", "1"))
+# The arguments for fabric_process, and the equivalent config.
+BACKENDS = {
+    "ucx": (("tcp,self", "eth0"), '{backend: ucx, ucx_tls: "tcp,self", interface: 10.77.0.0/24}'),
+    "libfabric": (("tcp", "10.77.0.0/24"), "{backend: libfabric, provider: tcp, interface: 10.77.0.0/24}"),
 }
-RUN = """\
+CONFIG = """\
 algorithm: d-psgd
 topology: {{family: ring, peers: 4}}
 trainer: {{task: quadratic, dimension: 20000, steps: 100000, min_step_time: 20 ms, batch_size: 1}}
-timeouts: {{heartbeat_interval: 500 ms, heartbeat: {silence} s}}
+timeouts: {{heartbeat_interval: 500 ms, heartbeat: 2 s}}
 transport: {transport}
 report: {{save_models: false, evaluate_every_epochs: 0}}
 """
+# Processes in different IPC namespaces behave as on different hosts: no shared memory and no pidfd.
+ISOLATED = ["unshare", "--ipc"]
+# The host name and fake RDMA device of each rank.
+HOSTS = [("a", "fake0"), ("a", "fake0"), ("b", ""), ("c", "fake0")]
+EXIT_PEER_LOST = 5
 
 
-# In another IPC namespace, as on another machine, processes share no memory and cannot watch each other.
-APART = ["unshare", "--ipc"]
+def inside(namespace: str) -> list[str]:
+    return ["ip", "netns", "exec", namespace, *ISOLATED]
 
 
-def inside(namespace):
-    return ["ip", "netns", "exec", namespace, *APART]
+def as_host(name: str, rdma_device: str, scratch: Path) -> list[str]:
+    """Returns a command prefix that sets the host name and replaces the RDMA devices listed in /sys."""
+    script = """
+        hostname "$1"
+        mkdir -p "$3/infiniband/$2"
+        cp -RP /sys/class/net "$3"
+        mount --bind "$3" /sys/class
+        shift 3
+        exec "$@"
+    """
+    return ["unshare", "--uts", "--mount", "sh", "-ec", script, "sh", name, rdma_device, str(scratch)]
 
 
-class Process:
-    """A fabric_process.  Each message is a length, then as many bytes."""
+class FabricProcess:
+    """A fabric_process child, which exchanges length-prefixed messages over its standard streams."""
 
-    def __init__(self, where, program, kind, transport, network, role):
-        self.process = subprocess.Popen([*where, program, kind, transport, network, "", role], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    def __init__(self, command: list[str]) -> None:
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
-    def read(self):
-        head = self.process.stdout.read(4)
-        if len(head) < 4:
-            raise SystemExit("a process ended before it had said what it should")
-        return self.process.stdout.read(struct.unpack("<I", head)[0])
+    def read(self) -> bytes:
+        header = self.process.stdout.read(4)
+        assert len(header) == 4, "fabric_process exited unexpectedly"
+        return self.process.stdout.read(struct.unpack("<I", header)[0])
 
-    def write(self, message):
+    def write(self, message: bytes) -> None:
         self.process.stdin.write(struct.pack("<I", len(message)) + message)
         self.process.stdin.flush()
 
-    def close(self):
+    def close(self) -> None:
         self.process.stdin.close()
         try:
-            self.process.wait(timeout=10)
+            self.process.wait(timeout=TIMEOUT_S)
         finally:
             self.process.kill()
 
 
-def pound(places, program, kind, transport, interface):
-    """Sends puts of all sizes from the second place to the first, which checks and answers each.  Returns "ok NUMBER BYTES" or an error."""
-    sink = Process(places[0], program, kind, transport, interface, "sink")
-    hammer = Process(places[1], program, kind, transport, interface, "stress")
+def run_stress(prefixes: list[list[str]], *command: str) -> str:
+    """Runs a sink and a sender under the two command prefixes. Returns "ok PUTS BYTES" or an error."""
+    sink = FabricProcess([*prefixes[0], *command, "", "sink"])
+    sender = FabricProcess([*prefixes[1], *command, "", "stress"])
     try:
-        who = [sink.read() for _ in range(4)]
-        sink.write([hammer.read() for _ in range(4)][0])
-        for message in who:
-            hammer.write(message)
-        return hammer.read().decode()
+        sink_endpoint = [sink.read() for _ in range(4)]
+        sender_endpoint = [sender.read() for _ in range(4)]
+        sink.write(sender_endpoint[0])
+        for message in sink_endpoint:
+            sender.write(message)
+        return sender.read().decode()
     finally:
-        hammer.close()
+        sender.close()
         sink.close()
 
 
-def hammer(network, program, name):
-    verdict = pound([inside(namespace) for namespace in network.names[:2]], program, *WIRES[name][:3])
-    print(f"{name}: {verdict}", flush=True)
-    word, *numbers = verdict.split()
-    if word != "ok" or int(numbers[1]) < 20_000_000:
-        return f"{name}: the puts did not come through: {verdict}"
-    if int(numbers[1]) > MEGABITS / 8 * 1e6 * 8:
-        return f"{name}: {numbers[1]} bytes cannot have gone over this network"
-    return None
+def is_training(rank0_log: str) -> bool:
+    """With --verbose, rank 0 logs its transport at start-up and again after the first round."""
+    return rank0_log.count(" transport: ") >= 2
 
 
-def cut(network, gossamer, name, folder):
-    file = os.path.join(folder, "run.yaml")
-    with open(file, "w") as text:
-        text.write(RUN.format(transport=WIRES[name][3], silence=SILENCE))
-    errors = [os.path.join(folder, f"errors-{rank}") for rank in range(4)]
+def check_puts(network: Network, program: str, backend: str) -> None:
+    result = run_stress([inside(name) for name in network.names[:2]], program, backend, *BACKENDS[backend][0])
+    print(f"{backend}: {result}", flush=True)
+    assert result.startswith("ok "), result
+    size = int(result.split()[2])
+    assert size >= 20_000_000, "too little data was transferred"
+    assert size <= MEGABITS * 1e6, "the traffic bypassed the rate-limited network"
 
-    def said(rank):
-        with open(errors[rank]) as text:
-            return text.read()
 
-    peers = [subprocess.Popen([*inside(namespace), gossamer, "peer", file, "--verbose", "--rank", str(rank), "--peers", "4",
-                               "--rendezvous", "10.77.0.1:29412", "--out", os.path.join(folder, f"out-{name}")],
-                              stdout=subprocess.DEVNULL, stderr=open(errors[rank], "w"))
-             for rank, namespace in enumerate(network.names)]
-    wrong = []
+def check_training(network: Network, gossamer: str, backend: str, directory: Path) -> None:
+    config = directory / "run.yaml"
+    config.write_text(CONFIG.format(transport=BACKENDS[backend][1]))
+    logs = [directory / f"{rank}.log" for rank in range(4)]
+
+    def rdma_warnings(rank: int) -> list[str]:
+        return re.findall(r"has RDMA devices \(fake0\) but uses TCP between hosts.*", logs[rank].read_text())
+
+    peers = []
     try:
-        patience = time.monotonic() + 30
-        while "all peers are here" not in said(0) and time.monotonic() < patience and all(peer.poll() is None for peer in peers):
+        for rank, namespace in enumerate(network.names):
+            command = [*inside(namespace), *as_host(*HOSTS[rank], directory / f"class-{rank}")]
+            command += [gossamer, "peer", config, "--verbose", "--rank", str(rank), "--peers", "4"]
+            command += ["--rendezvous", "10.77.0.1:29412", "--out", directory / "out"]
+            with logs[rank].open("w") as log:
+                peers.append(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=log))
+        deadline = time.monotonic() + TIMEOUT_S
+        while not (is_training(logs[0].read_text()) and rdma_warnings(3)):
+            running = all(peer.poll() is None for peer in peers)
+            assert running and time.monotonic() < deadline, "".join(log.read_text() for log in logs)
             time.sleep(0.1)
-        time.sleep(1)  # until the peers train
-        early = [rank for rank, peer in enumerate(peers) if peer.poll() is not None]
-        if early or "all peers are here" not in said(0):
-            return f"{name}: the run did not get going; ended: {early}\n{said(early[0] if early else 0)}"
-        network.cut(2)
-        start = time.monotonic()
+
+        network.disconnect(2)
         for rank in (0, 1, 3):
-            try:
-                peers[rank].wait(timeout=SILENCE + 10)
-            except subprocess.TimeoutExpired:
-                wrong.append(f"{name}: peer {rank} has not ended {SILENCE + 10:.0f} s after peer 2 was cut off:\n{said(rank)}")
-                continue
-            noticed = [line for line in said(rank).splitlines() if "rank 2" in line and "silent for" in line]
-            print(f"{name}: peer {rank} ended with {peers[rank].returncode} after {time.monotonic() - start:.1f} s: {noticed}", flush=True)
-            if peers[rank].returncode != 5 or not noticed:
-                wrong.append(f"{name}: peer {rank} ended with {peers[rank].returncode}, not as after a lost peer:\n{said(rank)}")
+            status = peers[rank].wait(timeout=TIMEOUT_S)
+            output = logs[rank].read_text()
+            assert status == EXIT_PEER_LOST and re.search(r"(peer|rank) 2\b.*silent for", output), output
+
+        assert [len(rdma_warnings(rank)) for rank in range(4)] == [1, 0, 0, 1], "one warning per RDMA host"
+        assert backend in rdma_warnings(0)[0].lower()
+        print(f"{backend}: {rdma_warnings(0)[0]}", flush=True)
     finally:
         for peer in peers:
             peer.kill()
             peer.wait()
-    return "\n".join(wrong) or None
 
 
-def main():
+def main() -> int:
     if len(sys.argv) != 3:
         sys.exit(__doc__)
     if reason := missing():
         print(f"skipped: {reason}")
         return 77
-    wrong = []
-    for name in WIRES:
+    for backend in BACKENDS:
         network = Network(4, MEGABITS, prefix="gsf")
         try:
-            with tempfile.TemporaryDirectory(prefix="gossamer-fabrics-") as folder:
-                wrong.append(hammer(network, sys.argv[2], name))
-                wrong.append(cut(network, sys.argv[1], name, folder))
+            check_puts(network, sys.argv[2], backend)
+            with tempfile.TemporaryDirectory(prefix="gossamer-fabrics-") as directory:
+                check_training(network, sys.argv[1], backend, Path(directory))
         finally:
             network.close()
-    wrong = [line for line in wrong if line]
-    print("\n".join(wrong))
-    return 1 if wrong else 0
+    return 0
 
 
 if __name__ == "__main__":

@@ -48,7 +48,7 @@ class Network:
                 run("tc", "-n", namespace, "qdisc", "add", "dev", device, "root", "tbf", "rate", f"{megabits}mbit",
                     "burst", f"{max(32, megabits * 32 // 100)}kb", "latency", "200ms")
 
-    def cut(self, peer):
+    def disconnect(self, peer):
         run("ip", "-n", self.hub, "link", "set", f"port{peer}", "down")
 
     def close(self):

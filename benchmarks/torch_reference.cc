@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 #include <sys/mman.h>
+#include <torch_reference.py.h>
 #include <unistd.h>
 
 #include <cerrno>
@@ -16,46 +17,6 @@ namespace gossamer::bench {
 namespace {
 
 constexpr int kTimeoutSeconds = 300;
-
-constexpr const char* kScript = R"python(
-import sys, time
-try:
-    import torch
-except ImportError as why:
-    print("absent", why, sep="\t")
-    sys.exit(0)
-path, n, k, threads, repetitions = sys.argv[1], *map(int, sys.argv[2:])
-torch.set_num_threads(threads)
-x = torch.from_file(path, size=n, dtype=torch.float32).clone()
-y, z = x.clone(), x.clone()
-whole = x[:n // 256 * 256].view(-1, 256)
-scale = float(x.abs().max()) / 127
-
-def blocks(levels):
-    s = whole.abs().amax(1, keepdim=True) / 127
-    return levels(whole / s).to(torch.int8), s
-
-all = [("encode top-k 1 %", "torch.topk", lambda: torch.topk(x.abs(), k, sorted=False)),
-       ("encode bf16", "torch, to(bfloat16)", lambda: x.to(torch.bfloat16)),
-       ("encode int8", "torch.quantize_per_tensor, one scale that is known", lambda: torch.quantize_per_tensor(x, scale, 0, torch.qint8)),
-       ("encode int8", "torch, blocks of 256", lambda: blocks(torch.round_)),
-       ("encode qsgd 8 bits", "torch, blocks of 256", lambda: blocks(lambda v: v.add_(torch.rand_like(v)).floor_())),
-       ("mix of 3", "torch, mul and 2 add_", lambda: (0.5 * x).add_(y, alpha=0.25).add_(z, alpha=0.25))]
-print("version", torch.__version__, sep="\t")
-for row, what, work in all:
-    if whole.numel() == 0 and "blocks" in what:
-        continue
-    kept = work()
-    if "topk" in what:
-        print("least", float(kept.values.min()).hex(), sep="\t")
-    times = []
-    for _ in range(repetitions):
-        begin, used = time.perf_counter(), time.process_time()
-        work()
-        # Processor time, where other programs used the processors.
-        times.append(min(time.perf_counter() - begin, time.process_time() - used))
-    print("time", row, what, sorted(times)[repetitions // 2], sep="\t", flush=True)
-)python";
 
 std::vector<std::string> fields(const std::string& line) {
   std::vector<std::string> all;
@@ -84,7 +45,7 @@ Result<FileDescriptor> file_of(std::span<const float> x) {
 
 Result<TorchTimes> measure_torch(const TorchRun& run) {
   GOSSAMER_TRY_ASSIGN(const FileDescriptor file, file_of(run.x));
-  std::vector<std::string> args = {run.python, "-c", kScript,
+  std::vector<std::string> args = {run.python, "-c", std::string(assets::kTorchReferencePy),
                                     fmt::format("/proc/{}/fd/{}", ::getpid(), file.number())};
   for (const std::size_t number : {run.x.size(), run.kept, run.threads, run.repetitions})
     args.push_back(std::to_string(number));

@@ -45,7 +45,7 @@ class ChannelBackendsFixture : public ::testing::TestWithParam<Backend> {
     while (!done()) {
       const Time now = clock_.now();
       if (now > deadline) return false;
-      Time wake = std::min(deadline, now + std::chrono::milliseconds(20));
+      Time wake = std::min(deadline, now + std::chrono::milliseconds(1));
       bool idle = true;
       for (std::size_t i = 0; i < nodes.size(); ++i) {
         nodes[i]->poll();

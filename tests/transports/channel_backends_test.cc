@@ -133,7 +133,9 @@ TEST_P(ChannelBackends, ReturnsMulticastBufferOnce) {
     header.round = round;
     header.used = 70'000;
     nodes[0].transport->send(buffer, header, std::span(others).first(2), false);
-    wait(all);
+    // Wait until the first two receivers have the payload.
+    ASSERT_TRUE(until(all, [&] { return !nodes[1].events.arrivals.empty() && !nodes[2].events.arrivals.empty(); }));
+    nodes[0].poll();
     EXPECT_FALSE(nodes[0].transport->lease()) << "returned before the last receiver";
     nodes[0].transport->send(buffer, header, std::span(others).subspan(2), true);
     ASSERT_TRUE(until(all, [&] {

@@ -10,6 +10,7 @@
 #include <cstring>
 #include <functional>
 #include <memory>
+#include <random>
 #include <string>
 #include <vector>
 
@@ -72,24 +73,38 @@ inline bool wait_until(std::vector<Side*> sides, const std::function<bool()>& do
       if (!side->fabric->arm()) idle = false;
       fds.push_back({side->fabric->wait_fd(), POLLIN, 0});
     }
-    if (idle) ::poll(fds.data(), fds.size(), 20);
+    // Keep the sleep short, because some timeouts are counted in polls.
+    if (idle) ::poll(fds.data(), fds.size(), 1);
   }
 }
 
-// Byte i of message `seed`. Cheap to compute, and different for each position and message.
-inline std::byte pattern(std::uint64_t seed, std::size_t i) {
-  const std::uint64_t x = (i + 1) * 0x9E3779B97F4A7C15ull + seed * 0xD1B54A32D192ED03ull;
-  return static_cast<std::byte>(x >> 56);
+// Test data for message `seed`, which repeats after the returned span. Messages are windows into one random
+// table, so that filling and comparing run at memcpy speed. The prime period exposes misplaced blocks.
+inline std::span<const std::byte> pattern(std::uint64_t seed) {
+  constexpr std::size_t kPeriod = 131'071;
+  static const auto table = [] {
+    std::vector<std::byte> bytes(2 * kPeriod);
+    std::minstd_rand random;
+    for (std::size_t i = 0; i < kPeriod; ++i) bytes[i] = bytes[i + kPeriod] = static_cast<std::byte>(random() >> 8);
+    return bytes;
+  }();
+  return {table.data() + seed * 7919 % kPeriod, kPeriod};
 }
 
 inline void fill(std::span<std::byte> to, std::uint64_t seed) {
-  for (std::size_t i = 0; i < to.size(); ++i) to[i] = pattern(seed, i);
+  const auto data = pattern(seed);
+  for (std::size_t at = 0; at < to.size(); at += data.size())
+    std::memcpy(to.data() + at, data.data(), std::min(data.size(), to.size() - at));
 }
 
-// The first position that differs from message `seed`, or size() if none does.
+// The first position that differs from message `seed`, or in.size() if none does.
 inline std::size_t first_difference(std::span<const std::byte> in, std::uint64_t seed) {
-  for (std::size_t i = 0; i < in.size(); ++i)
-    if (in[i] != pattern(seed, i)) return i;
+  const auto data = pattern(seed);
+  for (std::size_t at = 0; at < in.size(); at += data.size()) {
+    const auto chunk = in.subspan(at, std::min(data.size(), in.size() - at));
+    if (std::memcmp(chunk.data(), data.data(), chunk.size()) != 0)
+      return at + static_cast<std::size_t>(std::ranges::mismatch(chunk, data).in1 - chunk.begin());
+  }
   return in.size();
 }
 

@@ -261,6 +261,7 @@ TEST_P(FabricPeers, LosesNoWakeUps) {
   Side sides[2] = {make_side(), make_side()};
   std::atomic<std::uint64_t> slept{0};
   std::atomic<bool> lost{false};
+  std::atomic<int> finished{0};
   const auto ping_pong = [&](Side& me, std::unique_ptr<Link> link, bool initiates) {
     std::uint64_t next = 0;
     if (initiates) {
@@ -286,8 +287,8 @@ TEST_P(FabricPeers, LosesNoWakeUps) {
       slept.fetch_add(1, std::memory_order_relaxed);
     }
     // Keep polling until the other thread has received the last reply.
-    (void)wait_until(
-        {&me}, [] { return false; }, std::chrono::milliseconds(20));
+    ++finished;
+    EXPECT_TRUE(wait_until({&me}, [&] { return finished == 2; }));
   };
   auto forward = connect(sides[0], sides[1]), back = connect(sides[1], sides[0]);
   std::thread other([&] { ping_pong(sides[1], std::move(back), false); });
@@ -302,21 +303,12 @@ TEST_P(FabricPeers, SleepsWhenIdle) {
   auto link = connect(sides[0], sides[1]);
   ASSERT_EQ(link->notify(as_notification(std::uint64_t{1})), Errc::ok);
   ASSERT_TRUE(wait_until({&sides[0], &sides[1]}, [&] { return !sides[1].events.notifications.empty(); }));
-  // Wait until the connection is complete.
-  (void)wait_until(
-      {&sides[0], &sides[1]}, [] { return false; }, std::chrono::milliseconds(50));
-  int wakes = 0;
-  const auto until = std::chrono::steady_clock::now() + std::chrono::milliseconds(200);
-  while (std::chrono::steady_clock::now() < until) {
-    for (Side& side : sides) side.poll();
-    const bool first = sides[0].fabric->arm(), second = sides[1].fabric->arm();
-    ++wakes;
-    if (!first || !second) continue;
-    pollfd descriptors[2] = {{sides[0].fabric->wait_fd(), POLLIN, 0},
-                             {sides[1].fabric->wait_fd(), POLLIN, 0}};
-    ::poll(descriptors, 2, 50);
-  }
-  EXPECT_LT(wakes, 50) << "the idle fabrics kept their thread busy";
+  // Once the connection is established, nothing may interrupt a sleep. It is longer than any backoff timer.
+  const auto sleeps_undisturbed = [&] {
+    pollfd descriptors[2] = {{sides[0].fabric->wait_fd(), POLLIN, 0}, {sides[1].fabric->wait_fd(), POLLIN, 0}};
+    return sides[0].fabric->arm() && sides[1].fabric->arm() && ::poll(descriptors, 2, 25) == 0;
+  };
+  EXPECT_TRUE(wait_until({&sides[0], &sides[1]}, sleeps_undisturbed)) << "the idle fabrics kept their thread busy";
 }
 
 TEST_P(FabricPeers, TransfersBetweenSleepingThreads) {
@@ -328,6 +320,7 @@ TEST_P(FabricPeers, TransfersBetweenSleepingThreads) {
   auto link = connect(sender, receiver);
   auto back = connect(receiver, sender);
   auto target = open(*link, sink->remote());
+  std::atomic<bool> sender_done{false};
   std::thread other([&] {
     std::uint64_t seen = 0;
     EXPECT_TRUE(wait_until({&receiver}, [&] {
@@ -340,8 +333,7 @@ TEST_P(FabricPeers, TransfersBetweenSleepingThreads) {
       receiver.events.clear();
       return seen == kPuts;
     }));
-    (void)wait_until(
-        {&receiver}, [] { return false; }, std::chrono::milliseconds(20));
+    EXPECT_TRUE(wait_until({&receiver}, [&] { return sender_done.load(); }));
   });
   for (std::uint64_t i = 0; i < kPuts; ++i) {
     fill_region(*source, 0, kSize, i);
@@ -353,6 +345,7 @@ TEST_P(FabricPeers, TransfersBetweenSleepingThreads) {
     })) << i;
     sender.events.clear();
   }
+  sender_done = true;
   other.join();
 }
 

@@ -1,5 +1,6 @@
-# Tests of transports: one suite over every backend, and what only some of them do.
-# A CUDA driver without a GPU; where cuda.h is there the compiler compares it with the real one.
+# Conformance suites that run on every backend, followed by backend-specific tests.
+
+# If cuda.h is installed, the compiler checks the fake driver against it.
 fake_cuda_driver = shared_library('fake_cuda_driver', 'fake_cuda_driver.cc',
   dependencies: [threads_dep, cudart_dep.partial_dependency(compile_args: true)])
 fabric_backends = static_library('fabric_backends', 'backends.cc', 'fake_cuda.cc', 'faulty.cc',
@@ -15,7 +16,7 @@ fabric_test = executable('fabric_test', 'fabric_test.cc', 'fabric_device_test.cc
   link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
 test('fabrics', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=-OnDevice/*:*/FabricLong.*')
-test('fabrics at length', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 900, suite: 'long', depends: fake_cuda_driver,
+test('fabrics stress', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 900, suite: 'long', depends: fake_cuda_driver,
   args: '--gtest_filter=*/FabricLong.*')
 test('fabrics on devices', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=OnDevice/*')
@@ -30,7 +31,7 @@ fabric_wireup_test = executable('fabric_wireup_test', 'fabric_wireup_test.cc',
   cpp_args: '-DFABRIC_PROCESS="@0@"'.format(fabric_process.full_path()), dependencies: [transports_dep, gtest_dep])
 test('fabric wire-up', fabric_wireup_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fabric_process,
   args: '--gtest_filter=*/FabricWireUp.*')
-test('fabric wire-up many times', fabric_wireup_test, protocol: 'gtest', env: through_fabrics, timeout: 900, depends: fabric_process,
+test('fabric wire-up stress', fabric_wireup_test, protocol: 'gtest', env: through_fabrics, timeout: 900, depends: fabric_process,
   suite: 'chaos', args: '--gtest_filter=*/FabricWireUpChaos.*')
 fabric_processes_test = executable('fabric_processes_test', 'fabric_processes_test.cc',
   cpp_args: '-DFABRIC_PROCESS="@0@"'.format(fabric_process.full_path()),

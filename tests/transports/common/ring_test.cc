@@ -230,6 +230,7 @@ TEST_F(Ring, LosesNoMessageBetweenTwoThreads) {
 // The writer is killed at a random instruction. All messages in the ring must be complete and in order.
 TEST_F(Ring, KilledWriterLeavesCompleteMessages) {
   const std::size_t rounds = 40;
+  (void)pattern(0);  // build the table before forking, or the child would be killed while building it
   std::mt19937_64 random(std::random_device{}());
   std::uint64_t all = 0;
   for (std::size_t round = 0; round < rounds; ++round) {

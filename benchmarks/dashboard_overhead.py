@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""How much of a core the recorder of a run spends on its page.
+"""Measures the CPU overhead of the dashboard on the metrics aggregator (rank 0).
 
-    cost.py GOSSAMER [PEERS [ROUNDS]]
+Usage: dashboard_overhead.py GOSSAMER [PEERS [ROUNDS]]
 
-A page is open for ten seconds, then closed for ten, and so on.  The rest of the machine should be idle.
+Alternates ten-second windows with and without a connected client. Run it on an idle host.
 """
 
 import json
@@ -17,25 +17,25 @@ import threading
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[3]
-WINDOW = 10
+ROOT = Path(__file__).resolve().parents[1]
+WINDOW_S = 10
 
 
 def cpu_seconds(pid):
-    """Of all threads of a process, and of the one that serves the page."""
+    """Returns the CPU seconds of the total process and of its dashboard thread."""
     total = page = 0
-    for task in Path(f'/proc/{pid}/task').iterdir():
-        spent = int((task / 'schedstat').read_text().split()[0]) / 1e9
+    for task in Path(f"/proc/{pid}/task").iterdir():
+        spent = int((task / "schedstat").read_text().split()[0]) / 1e9
         total += spent
-        page += spent * ((task / 'comm').read_text() == 'gossamer-page\n')
+        page += spent * ((task / "comm").read_text() == "gossamer-page\n")
     return total, page
 
 
 def read_events(address, done, sizes):
-    host, port = address.split(':')
+    host, port = address.split(":")
     with socket.create_connection((host, int(port))) as connection:
-        connection.sendall(f'GET /events HTTP/1.1\r\nHost: {address}\r\n\r\n'.encode())
-        connection.settimeout(.2)
+        connection.sendall(f"GET /events HTTP/1.1\r\nHost: {address}\r\n\r\n".encode())
+        connection.settimeout(0.2)
         while not done.is_set():
             try:
                 sizes.append(len(connection.recv(1 << 20)))
@@ -44,18 +44,39 @@ def read_events(address, done, sizes):
 
 
 def main():
-    gossamer, peers, rounds = sys.argv[1], *(sys.argv[2:] + ['64', '6'][len(sys.argv) - 2:])
-    with tempfile.TemporaryDirectory() as folder:
-        run = subprocess.Popen([gossamer, 'run', ROOT / 'examples/digits/d-psgd.yaml', '--peers', peers, '--out', f'{folder}/out', '--quiet', '--set',
-                                'topology.family=static-exponential', '--set', 'trainer.hidden=[16]', '--set', 'trainer.steps=1000000',
-                                '--set', 'trainer.min_step_time=1s', '--set', 'report.evaluate_every_epochs=0'])
+    gossamer, peers, rounds = sys.argv[1], *(sys.argv[2:] + ["64", "6"][len(sys.argv) - 2 :])
+    with tempfile.TemporaryDirectory() as directory:
+        run = subprocess.Popen(
+            [
+                gossamer,
+                "run",
+                ROOT / "examples/digits/d-psgd.yaml",
+                "--peers",
+                peers,
+                "--out",
+                f"{directory}/out",
+                "--quiet",
+                "--set",
+                "topology.family=static-exponential",
+                "--set",
+                "trainer.hidden=[16]",
+                "--set",
+                "trainer.steps=1000000",
+                "--set",
+                "trainer.min_step_time=1s",
+                "--set",
+                "report.evaluate_every_epochs=0",
+            ]
+        )
         try:
-            while not os.path.exists(f'{folder}/out/watch.json'):
-                time.sleep(.1)
-            address = json.loads(Path(f'{folder}/out/watch.json').read_text())['address']
-            children = Path(f'/proc/{run.pid}/task/{run.pid}/children').read_text().split()
-            recorder = next(child for child in children if '--rank\0000\0' in Path(f'/proc/{child}/cmdline').read_text())
-            time.sleep(WINDOW)
+            while not os.path.exists(f"{directory}/out/watch.json"):
+                time.sleep(0.1)
+            address = json.loads(Path(f"{directory}/out/watch.json").read_text())["address"]
+            children = Path(f"/proc/{run.pid}/task/{run.pid}/children").read_text().split()
+            aggregator = next(
+                child for child in children if "--rank\0000\0" in Path(f"/proc/{child}/cmdline").read_text()
+            )
+            time.sleep(WINDOW_S)
             shares = {True: [], False: []}
             sizes = []
             for i in range(2 * int(rounds)):
@@ -63,23 +84,29 @@ def main():
                 reader = threading.Thread(target=read_events, args=(address, done, sizes))
                 if is_open:
                     reader.start()
-                before, began = cpu_seconds(recorder), time.monotonic()
-                time.sleep(WINDOW)
-                passed = time.monotonic() - began
-                shares[is_open].append([100 * (b - a) / passed for a, b in zip(before, cpu_seconds(recorder))])
+                before, start = cpu_seconds(aggregator), time.monotonic()
+                time.sleep(WINDOW_S)
+                elapsed = time.monotonic() - start
+                shares[is_open].append(
+                    [100 * (b - a) / elapsed for a, b in zip(before, cpu_seconds(aggregator))]
+                )
                 if is_open:
                     done.set()
                     reader.join()
-            print(f'{peers} peers; {sum(sizes) / int(rounds) / WINDOW / 1000:.0f} kB/s for the page')
-            for is_open, name in ((True, 'page open'), (False, 'page closed')):
-                whole, page = zip(*shares[is_open])
-                print(f'{name:12} recorder {statistics.median(whole):5.2f} % of a core, thread of the page {statistics.median(page):5.2f} %')
+            print(
+                f"{peers} peers; {sum(sizes) / int(rounds) / WINDOW_S / 1000:.0f} kB/s of dashboard traffic"
+            )
+            for is_open, name in ((True, "page open"), (False, "page closed")):
+                total, page = zip(*shares[is_open])
+                print(
+                    f"{name:12} aggregator {statistics.median(total):5.2f} % of a core, dashboard thread {statistics.median(page):5.2f} %"
+                )
             pairs = [a[0] - b[0] for a, b in zip(shares[True], shares[False])]
-            print(f'difference   {statistics.median(pairs):5.2f} % ({min(pairs):.2f} to {max(pairs):.2f})')
+            print(f"difference   {statistics.median(pairs):5.2f} % ({min(pairs):.2f} to {max(pairs):.2f})")
         finally:
             run.terminate()
             run.wait()
 
 
-if __name__ == '__main__':
+if __name__ == "__main__":
     main()

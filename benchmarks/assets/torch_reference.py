@@ -54,7 +54,11 @@ def main() -> None:
     cases = [
         ("encode top-k 1 %", "torch.topk", top_k),
         ("encode bf16", "torch, to(bfloat16)", lambda: x.to(torch.bfloat16)),
-        ("encode int8", "torch.quantize_per_tensor, precomputed scale", lambda: torch.quantize_per_tensor(x, scale, 0, torch.qint8)),
+        (
+            "encode int8",
+            "torch.quantize_per_tensor, precomputed scale",
+            lambda: torch.quantize_per_tensor(x, scale, 0, torch.qint8),
+        ),
         ("mix of 3", "torch, mul and 2 add_", lambda: (0.5 * x).add_(y, alpha=0.25).add_(z, alpha=0.25)),
     ]
     if blocks.numel() > 0:

@@ -1,15 +1,12 @@
 #!/usr/bin/python3
-"""Compares the time per round of real peers, on a network of known speed, with the simulator's prediction.
+"""Compares the measured time per round on a rate-limited network with the simulator's prediction.
 
-Four network namespaces are joined by a bridge, and each has a `gossamer peer`.  `tc` limits what each card sends, and
-also what it receives if one peer gets more than it sends.  The same run is simulated with that rate.  Prints a row per
-run, and fails if prediction and measurement differ by more than the tolerance.
+Runs one peer in each of four network namespaces. `tc` limits egress, and also ingress for asymmetric traffic.
+Prints one row per run, and fails if the prediction is off by more than the tolerance.
 
-    predict.py GOSSAMER [--rates 100 1000] [--tolerance 0.15] [--repeat 3]
-
-Needs root, and `ip` and `tc` of iproute2; otherwise exits with 77 (skipped).  Its namespaces are named gsm-*, and are
-removed at the end.  Needs a machine without other work.
+Requires an idle host, root and iproute2; exits with 77 (skipped) if namespaces are unavailable.
 """
+
 import argparse
 import json
 import os
@@ -21,12 +18,11 @@ import tempfile
 from namespaces import Network, missing, run
 
 PEERS = 4
-# The share of the rate that payloads get: 1448 bytes of each frame of 1514 (Ethernet, IP and TCP headers with
-# timestamps).
+# Payload bytes per frame, after the Ethernet, IP and TCP headers with timestamps.
 GOODPUT = 1448 / 1514
 
-# Steps are paced, so that two cores are enough for four peers.
-RUN = """\
+# Steps are throttled, so that two cores are enough for four peers.
+CONFIG = """\
 algorithm: {algorithm}
 topology: {topology}
 {more}
@@ -37,11 +33,30 @@ report: {{save_models: false, evaluate_every_epochs: 0}}
 RUNS = {
     "d-psgd on a ring": ("d-psgd", "{family: ring, peers: 4}", "", False),
     "all-reduce": ("all-reduce", "{family: complete, peers: 4}", "", False),
-    "choco-sgd, qsgd 4 bits, on a ring": ("choco-sgd", "{family: ring, peers: 4}", "compression: {codec: qsgd, bits: 4}", False),
-    "d-psgd on a ring, layerwise": ("d-psgd", "{family: ring, peers: 4}", "overlap: layerwise\nbucket_mib: 0.2", False),
-    "all-reduce, layerwise": ("all-reduce", "{family: complete, peers: 4}", "overlap: layerwise\nbucket_mib: 0.2", False),
-    "all-reduce, first layers first": ("all-reduce", "{family: complete, peers: 4}",
-                                       "overlap: layerwise\nbucket_mib: 0.2\npriority_scheduling: true", False),
+    "choco-sgd, qsgd 4 bits, on a ring": (
+        "choco-sgd",
+        "{family: ring, peers: 4}",
+        "compression: {codec: qsgd, bits: 4}",
+        False,
+    ),
+    "d-psgd on a ring, layerwise": (
+        "d-psgd",
+        "{family: ring, peers: 4}",
+        "overlap: layerwise\nbucket_mib: 0.2",
+        False,
+    ),
+    "all-reduce, layerwise": (
+        "all-reduce",
+        "{family: complete, peers: 4}",
+        "overlap: layerwise\nbucket_mib: 0.2",
+        False,
+    ),
+    "all-reduce, priority scheduling": (
+        "all-reduce",
+        "{family: complete, peers: 4}",
+        "overlap: layerwise\nbucket_mib: 0.2\npriority_scheduling: true",
+        False,
+    ),
     "parameter server": ("parameter-server", "{family: star, peers: 4}", "", True),
 }
 
@@ -50,14 +65,30 @@ def measure(gossamer, network, file, out):
     """Seconds per round of real peers, one per namespace."""
     peers = []
     for rank, name in enumerate(network.names):
-        words = ["ip", "netns", "exec", name, gossamer, "peer", file, "--quiet", "--rank", str(rank), "--peers", str(PEERS),
-                 "--rendezvous", "10.77.0.1:29411", "--out", out]
-        peers.append(subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True))
+        args = [
+            "ip",
+            "netns",
+            "exec",
+            name,
+            gossamer,
+            "peer",
+            file,
+            "--quiet",
+            "--rank",
+            str(rank),
+            "--peers",
+            str(PEERS),
+            "--rendezvous",
+            "10.77.0.1:29411",
+            "--out",
+            out,
+        ]
+        peers.append(subprocess.Popen(args, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True))
     try:
         for rank, peer in enumerate(peers):
             _, errors = peer.communicate(timeout=300)
             if peer.returncode != 0:
-                sys.exit(f"peer {rank} ended with {peer.returncode}: {errors}")
+                sys.exit(f"peer {rank} exited with status {peer.returncode}: {errors}")
     finally:
         for peer in peers:
             if peer.poll() is None:
@@ -67,60 +98,86 @@ def measure(gossamer, network, file, out):
     return summary["wall_s"] / summary["peers"][0]["rounds"]
 
 
-def step_time(gossamer, file, folder):
-    """Seconds per round without a network: pace, encoding, mixing and optimizer."""
-    out = os.path.join(folder, "loopback")
+def step_time(gossamer, file, directory):
+    """Seconds per round without a network: minimum step time, encoding, mixing and optimizer."""
+    out = os.path.join(directory, "loopback")
     run(gossamer, "run", file, "--quiet", "--out", out, "--force", "--set", "transport={backend: loopback}")
     with open(os.path.join(out, "summary.json")) as file:
         summary = json.load(file)
     return summary["wall_s"] / summary["peers"][0]["rounds"]
 
 
-def predict(gossamer, file, megabits, step, folder):
-    network = os.path.join(folder, "network.yaml")
+def predict(gossamer, file, megabits, step, directory):
+    network = os.path.join(directory, "network.yaml")
     with open(network, "w") as text:
-        text.write(f"latency: 100 us\ncard_bandwidth: {megabits / 8 * GOODPUT:.4f} MB\ncompute: {step * 1e6:.0f} us\n")
-    answer = subprocess.run([gossamer, "simulate", file, "--network", network, "--json"], check=True, capture_output=True, text=True)
-    return json.loads(answer.stdout)["seconds_per_round"]
+        text.write(
+            f"latency: 100 us\ncard_bandwidth: {megabits / 8 * GOODPUT:.4f} MB\ncompute: {step * 1e6:.0f} us\n"
+        )
+    result = subprocess.run(
+        [gossamer, "simulate", file, "--network", network, "--json"],
+        check=True,
+        capture_output=True,
+        text=True,
+    )
+    return json.loads(result.stdout)["seconds_per_round"]
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("gossamer")
     parser.add_argument("--rates", type=int, nargs="+", default=[100, 1000], help="Mbit/s")
     parser.add_argument("--tolerance", type=float, default=0.15)
-    parser.add_argument("--repeat", type=int, default=3, help="measurements of each run; the median counts")
+    parser.add_argument("--repeat", type=int, default=3, help="measurements per run; the median is used")
     parser.add_argument("--steps", type=int, default=15)
-    parser.add_argument("--both-ways", action="store_true", help="shape every card in both directions")
+    parser.add_argument("--both-ways", action="store_true", help="shape every link in both directions")
     arguments = parser.parse_args()
     if reason := missing():
         print(f"skipped: {reason}")
         return 77
 
-    far = []
-    print(f"{'run':36} {'Mbit/s':>7} {'measured ms':>12} {'(least..most)':>16} {'predicted ms':>13} {'ratio':>6}")
+    failures = []
+    print(
+        f"{'run':36} {'Mbit/s':>7} {'measured ms':>12} {'(min..max)':>16} {'predicted ms':>13} {'ratio':>6}"
+    )
     for megabits in arguments.rates:
         for name, (algorithm, topology, more, both_ways) in RUNS.items():
             network = Network(PEERS, megabits, both_ways or arguments.both_ways)
             try:
-                with tempfile.TemporaryDirectory(prefix="gossamer-predict-") as folder:
-                    file = os.path.join(folder, "run.yaml")
+                with tempfile.TemporaryDirectory(prefix="gossamer-predict-") as directory:
+                    file = os.path.join(directory, "run.yaml")
                     with open(file, "w") as text:
-                        text.write(RUN.format(algorithm=algorithm, topology=topology, more=more, steps=arguments.steps))
-                    measured = sorted(measure(arguments.gossamer, network, file, os.path.join(folder, f"out{i}"))
-                                      for i in range(arguments.repeat))
-                    predicted = predict(arguments.gossamer, file, megabits, step_time(arguments.gossamer, file, folder), folder)
+                        text.write(
+                            CONFIG.format(
+                                algorithm=algorithm, topology=topology, more=more, steps=arguments.steps
+                            )
+                        )
+                    measured = sorted(
+                        measure(arguments.gossamer, network, file, os.path.join(directory, f"out{i}"))
+                        for i in range(arguments.repeat)
+                    )
+                    predicted = predict(
+                        arguments.gossamer,
+                        file,
+                        megabits,
+                        step_time(arguments.gossamer, file, directory),
+                        directory,
+                    )
             finally:
                 network.close()
             median = statistics.median(measured)
             ratio = predicted / median
             spread = f"({measured[0] * 1e3:.0f}..{measured[-1] * 1e3:.0f})"
-            print(f"{name:36} {megabits:7} {median * 1e3:12.1f} {spread:>16} {predicted * 1e3:13.1f} {ratio:6.2f}", flush=True)
+            print(
+                f"{name:36} {megabits:7} {median * 1e3:12.1f} {spread:>16} {predicted * 1e3:13.1f} {ratio:6.2f}",
+                flush=True,
+            )
             if abs(ratio - 1) > arguments.tolerance:
-                far.append(f"{name} at {megabits} Mbit/s")
-    if far:
-        print(f"further apart than {arguments.tolerance:.0%}: {', '.join(far)}")
-    return 1 if far else 0
+                failures.append(f"{name} at {megabits} Mbit/s")
+    if failures:
+        print(f"prediction error above {arguments.tolerance:.0%}: {', '.join(failures)}")
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""A small virtual machine whose kernel supports RDMA, and which sees the files of this machine read-only.
+"""A minimal virtual machine with an RDMA-capable kernel and a read-only view of the host's files.
 
-The kernel comes from the distribution's package, which is unpacked but not installed.  The guest's root is the root of this
-machine over 9p, and the guest's writes stay in its memory.  So programs that were built here run there at the same paths.
-Results go to `/run/vm`, which is a folder of this machine.  Nothing is mounted on this machine, and only the right to read
-files is needed.
+The kernel is unpacked from the distribution's package. The guest mounts the host's root over 9p with an
+in-memory overlay, so host binaries run at the same paths. Results go to /run/vm, a shared writable directory.
+Nothing is mounted on the host.
 """
+
 import gzip
 import json
 import lzma
@@ -17,10 +17,10 @@ import subprocess
 import threading
 import time
 
-# The guest needs these modules to read files.  It loads all others itself.
+# Modules needed to mount the root file system. The guest loads the others from there.
 MODULES = ["virtio_pci", "virtio_rng", "9p", "9pnet_virtio", "overlay"]
 BOOTED = "vm: booted"
-ENDED = "vm: ended with "
+EXITED = "vm: exited with "
 
 INIT = """\
 #!/bin/busybox sh
@@ -30,7 +30,7 @@ mkdir -p /proc /sys /dev /lower /upper /root
 mount -t proc proc /proc
 mount -t sysfs sys /sys
 mount -t devtmpfs dev /dev
-for module in $(cat /modules/order); do insmod /modules/$module || echo "vm: module $module does not load"; done
+for module in $(cat /modules/order); do insmod /modules/$module || echo "vm: cannot load module $module"; done
 mount -t 9p -o ro,trans=virtio,version=9p2000.L,msize=262144,cache=loose host /lower
 mount -t tmpfs -o mode=755 upper /upper
 mkdir -p /upper/files /upper/work
@@ -47,43 +47,45 @@ ip link set lo up
 ulimit -l unlimited
 echo "BOOTED after $(cut -d' ' -f1 /proc/uptime) s, $(uname -r)"
 chroot /root /usr/bin/env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8 /usr/bin/python3 -u -B "$(cat /root/run/vm/start)"
-echo "ENDED$?"
+echo "EXITED$?"
 sync
 poweroff -f
-""".replace("BOOTED", BOOTED).replace("ENDED", ENDED)
+""".replace("BOOTED", BOOTED).replace("EXITED", EXITED)
 
 
-class Missing(Exception):
-    """This machine cannot run a virtual one.  The message has the reason and the remedy."""
+class Unavailable(Exception):
+    """This host cannot run the virtual machine. The message gives the cause and a remedy."""
 
 
-def output(*words, **options):
-    return subprocess.run(words, check=True, stdout=subprocess.PIPE, text=True, timeout=600, **options).stdout
+def output(*args, **options):
+    return subprocess.run(args, check=True, stdout=subprocess.PIPE, text=True, timeout=600, **options).stdout
 
 
 class Kernel:
-    """The distribution's kernel, unpacked under `folder` and kept there for the next run."""
+    """The distribution's kernel, unpacked under `directory` and cached there."""
 
-    def __init__(self, folder):
+    def __init__(self, directory):
         if shutil.which("dpkg-deb") is None or shutil.which("apt-get") is None:
-            raise Missing("the kernel is taken from Debian's packages, and there is no apt-get here")
+            raise Unavailable("downloading the Debian kernel requires apt-get is no apt-get here")
         if output("dpkg", "--print-architecture").strip() != "amd64":
-            raise Missing("only amd64 has been tried")
+            raise Unavailable("only amd64 is supported")
         self.tree = None
-        for old in sorted(os.listdir(folder)) if os.path.isdir(folder) else []:
-            if os.path.exists(os.path.join(folder, old, "complete")):
-                self.tree = os.path.join(folder, old)
+        for old in sorted(os.listdir(directory)) if os.path.isdir(directory) else []:
+            if os.path.exists(os.path.join(directory, old, "complete")):
+                self.tree = os.path.join(directory, old)
         if self.tree is None:
-            self.tree = self.fetch(folder)
+            self.tree = self.fetch(directory)
         self.release = os.listdir(os.path.join(self.tree, "lib/modules"))[0]
         self.image = os.path.join(self.tree, "boot", f"vmlinuz-{self.release}")
 
     @staticmethod
-    def fetch(folder):
+    def fetch(directory):
         try:
             depends = output("apt-cache", "depends", "linux-image-amd64")
-            package = next(line.split()[-1] for line in depends.splitlines() if "Depends: linux-image-" in line)
-            tree = os.path.join(folder, package)
+            package = next(
+                line.split()[-1] for line in depends.splitlines() if "Depends: linux-image-" in line
+            )
+            tree = os.path.join(directory, package)
             shutil.rmtree(tree, ignore_errors=True)
             os.makedirs(tree)
             output("apt-get", "-q", "download", package, cwd=tree, stderr=subprocess.STDOUT)
@@ -91,16 +93,29 @@ class Kernel:
             output("dpkg-deb", "-x", archive, ".", cwd=tree)
             os.remove(os.path.join(tree, archive))
             release = os.listdir(os.path.join(tree, "lib/modules"))[0]
-            output("depmod", "-b", tree, release, env={**os.environ, "PATH": os.environ["PATH"] + ":/usr/sbin:/sbin"})
-        except (subprocess.CalledProcessError, subprocess.TimeoutExpired, StopIteration, FileNotFoundError) as error:
-            said = getattr(error, "stdout", "") or ""
-            raise Missing(f"the package linux-image-amd64 cannot be fetched ({error}) {said.strip()[-300:]}; "
-                          "`apt-get update` and a network help") from error
+            output(
+                "depmod",
+                "-b",
+                tree,
+                release,
+                env={**os.environ, "PATH": os.environ["PATH"] + ":/usr/sbin:/sbin"},
+            )
+        except (
+            subprocess.CalledProcessError,
+            subprocess.TimeoutExpired,
+            StopIteration,
+            FileNotFoundError,
+        ) as error:
+            last_output = getattr(error, "stdout", "") or ""
+            raise Unavailable(
+                f"the package linux-image-amd64 cannot be fetched ({error}) {last_output.strip()[-300:]}; "
+                "check the network and run `apt-get update`"
+            ) from error
         open(os.path.join(tree, "complete"), "w").close()
         return tree
 
     def closure(self, wanted):
-        """Paths of these modules and their dependencies, in the order to load them, without those that are built in."""
+        """Returns the paths of these modules and their dependencies in load order, excluding built-ins."""
         base = os.path.join(self.tree, "lib/modules", self.release)
         with open(os.path.join(base, "modules.dep")) as file:
             needs = {line.split(":")[0]: line.split(":")[1].split() for line in file if ":" in line}
@@ -128,12 +143,16 @@ def archive(entries):
 def initramfs(kernel):
     busybox = shutil.which("busybox")
     if busybox is None:
-        raise Missing("there is no busybox (Debian: busybox-static)")
+        raise Unavailable("busybox is not installed (Debian: busybox-static)")
     with open(busybox, "rb") as file:
-        entries = [("bin", stat.S_IFDIR | 0o755, b""), ("modules", stat.S_IFDIR | 0o755, b""), ("init", stat.S_IFREG | 0o755, INIT.encode()),
-                   ("bin/busybox", stat.S_IFREG | 0o755, file.read())]
+        entries = [
+            ("bin", stat.S_IFDIR | 0o755, b""),
+            ("modules", stat.S_IFDIR | 0o755, b""),
+            ("init", stat.S_IFREG | 0o755, INIT.encode()),
+            ("bin/busybox", stat.S_IFREG | 0o755, file.read()),
+        ]
     if subprocess.run(["ldd", busybox], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL).returncode == 0:
-        raise Missing("busybox is not linked statically (Debian: busybox-static)")
+        raise Unavailable("busybox is not linked statically (Debian: busybox-static)")
     names = []
     for path in kernel.closure(MODULES):
         with open(path, "rb") as file:
@@ -147,54 +166,92 @@ def initramfs(kernel):
 
 
 class Machine:
-    """A virtual machine that runs a Python program and then turns off.  `out` is the guest's /run/vm.  The machine dies with this process."""
+    """Runs a Python program in QEMU, which is killed if this process exits. `out` is the guest's /run/vm."""
 
     def __init__(self, kernel, out, cpus=2, memory_mb=3072):
         self.program = shutil.which("qemu-system-x86_64")
         if self.program is None:
-            raise Missing("there is no qemu-system-x86_64 (Debian: qemu-system-x86)")
+            raise Unavailable("qemu-system-x86_64 is not installed (Debian: qemu-system-x86)")
         self.out = out
         initrd = os.path.join(out, "initramfs.gz")
         with open(initrd, "wb") as file:
             file.write(initramfs(kernel))
         share = "local,security_model=none,multidevs=remap"
-        self.words = ["setpriv", "--pdeathsig", "KILL", self.program,
-                      "-M", "q35", "-smp", str(cpus), "-m", str(memory_mb), "-nodefaults", "-no-user-config", "-display", "none",
-                      "-serial", "stdio", "-no-reboot", "-nic", "none", "-kernel", kernel.image, "-initrd", initrd,
-                      # On a busy machine the kernel would reject the emulated timers, so it must not check them.
-                      "-append", "console=ttyS0 rdinit=/init panic=-1 quiet mitigations=off tsc=nowatchdog no_timer_check",
-                      "-virtfs", f"{share},readonly=on,path=/,mount_tag=host", "-virtfs", f"{share},path={out},mount_tag=out",
-                      "-device", "virtio-rng-pci"]
+        self.args = [
+            "setpriv",
+            "--pdeathsig",
+            "KILL",
+            self.program,
+            "-M",
+            "q35",
+            "-smp",
+            str(cpus),
+            "-m",
+            str(memory_mb),
+            "-nodefaults",
+            "-no-user-config",
+            "-display",
+            "none",
+            "-serial",
+            "stdio",
+            "-no-reboot",
+            "-nic",
+            "none",
+            "-kernel",
+            kernel.image,
+            "-initrd",
+            initrd,
+            # On a busy machine the kernel would reject the emulated timers, so it must not check them.
+            "-append",
+            "console=ttyS0 rdinit=/init panic=-1 quiet mitigations=off tsc=nowatchdog no_timer_check",
+            "-virtfs",
+            f"{share},readonly=on,path=/,mount_tag=host",
+            "-virtfs",
+            f"{share},path={out},mount_tag=out",
+            "-device",
+            "virtio-rng-pci",
+        ]
         self.process = None
         self.lines = queue.Queue()
 
-    def boot(self, orders, start, end):
-        """Boots with the processor's virtualization if there is any, otherwise by emulation.  The program `start` finds
-        `orders(accelerator)` in orders.json.  Returns a line about the boot, or raises Missing."""
+    def boot(self, settings, start, end):
+        """Boots with KVM if possible, otherwise with emulation, and runs the program `start`.
+
+        Writes `settings(accelerator)` to settings.json for it. Returns a status line, or raises Unavailable.
+        """
         with open(os.path.join(self.out, "start"), "w") as file:
             file.write(start)
-        # Without the processor's extension, /dev/kvm (KVM in software) accepts only special kernels.
+        # Without VT-x or AMD-V, /dev/kvm is a software implementation that needs a special guest kernel.
         with open("/proc/cpuinfo") as file:
-            extended = any(line.startswith("flags") and {"vmx", "svm"} & set(line.split()) for line in file)
-        ways = [("kvm", "host", 60)] if extended and os.access("/dev/kvm", os.R_OK | os.W_OK) else []
+            has_virtualization = any(
+                line.startswith("flags") and {"vmx", "svm"} & set(line.split()) for line in file
+            )
+        modes = (
+            [("kvm", "host", 60)] if has_virtualization and os.access("/dev/kvm", os.R_OK | os.W_OK) else []
+        )
         tried = []
-        for accelerator, processor, patience in [*ways, ("tcg", "max", 900)]:
-            with open(os.path.join(self.out, "orders.json"), "w") as file:
-                json.dump(orders(accelerator), file, indent=1)
+        for accelerator, processor, timeout in [*modes, ("tcg", "max", 900)]:
+            with open(os.path.join(self.out, "settings.json"), "w") as file:
+                json.dump(settings(accelerator), file, indent=1)
             self.launch(["-accel", accelerator, "-cpu", processor])
-            deadline, said = min(end, time.monotonic() + patience), ""
+            deadline, last_output = min(end, time.monotonic() + timeout), ""
             while (line := self.line(deadline)) is not None:
                 if line.startswith(BOOTED):
                     return f"{line}, {accelerator}"
-                said = line
+                last_output = line
             self.stop()
-            tried.append(f"{accelerator}: {said[-200:] or 'it says nothing'}")
-        raise Missing("no virtual machine starts here: " + "; ".join(tried))
+            tried.append(f"{accelerator}: {last_output[-200:] or 'no output'}")
+        raise Unavailable("cannot start the virtual machine: " + "; ".join(tried))
 
-    def launch(self, words):
+    def launch(self, args):
         self.lines = queue.Queue()
-        self.process = subprocess.Popen([*self.words, *words], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-                                        start_new_session=True)
+        self.process = subprocess.Popen(
+            [*self.args, *args],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
         threading.Thread(target=self.listen, args=(self.process, self.lines), daemon=True).start()
 
     def listen(self, process, lines):

@@ -1,8 +1,6 @@
 #include "runtime/control/addresses.h"
 
 #include <arpa/inet.h>
-#include <ifaddrs.h>
-#include <net/if.h>
 #include <netdb.h>
 #include <netinet/in.h>
 #include <sys/socket.h>
@@ -10,11 +8,12 @@
 
 #include <algorithm>
 #include <array>
-#include <boost/asio/io_context.hpp>
-#include <boost/asio/ip/udp.hpp>
 #include <charconv>
 #include <cstring>
 #include <memory>
+#include <optional>
+
+#include "base/interfaces.h"
 
 namespace gossamer::control {
 namespace {
@@ -32,7 +31,26 @@ IpAddress from_sockaddr(const sockaddr* from) {
   return boost::asio::ip::address_v6(bytes, in.sin6_scope_id);
 }
 
-std::string names_of_interfaces() {
+std::optional<IpAddress> parse_literal(const std::string& text) {
+  boost::system::error_code error;
+  const IpAddress address = boost::asio::ip::make_address(text, error);
+  return error ? std::nullopt : std::optional(address);
+}
+
+struct LocalAddress {
+  std::string interface;
+  IpAddress address;
+};
+
+// Omits IPv6 link-local addresses, which are ambiguous without their interface.
+std::vector<LocalAddress> local_addresses() {
+  std::vector<LocalAddress> found;
+  for (const NetworkAddress& address : network_addresses())
+    if (!address.link_local) found.push_back({address.interface, boost::asio::ip::make_address(address.text)});
+  return found;
+}
+
+std::string describe_interfaces() {
   std::string names;
   for (const LocalAddress& local : local_addresses()) {
     if (!names.empty()) names += ", ";
@@ -44,31 +62,31 @@ std::string names_of_interfaces() {
 }  // namespace
 
 Result<HostPort> parse_host_port(std::string_view text) {
-  const auto wrong = [&](std::string_view why) {
+  const auto invalid = [&](std::string_view reason) {
     return fail(Errc::invalid_argument,
-                "'" + std::string(text) + "' is not an address of the form host:port: " + std::string(why));
+                "'" + std::string(text) + "' is not a valid host:port address: " + std::string(reason));
   };
   HostPort parsed;
   std::string_view port;
   if (!text.empty() && text.front() == '[') {
     const std::size_t close = text.find(']');
-    if (close == std::string_view::npos) return wrong("the bracket is not closed");
+    if (close == std::string_view::npos) return invalid("missing closing bracket");
     parsed.host = text.substr(1, close - 1);
-    if (close + 1 >= text.size() || text[close + 1] != ':') return wrong("no port behind the bracket");
+    if (close + 1 >= text.size() || text[close + 1] != ':') return invalid("missing port after the closing bracket");
     port = text.substr(close + 2);
   } else {
     const std::size_t colon = text.rfind(':');
-    if (colon == std::string_view::npos) return wrong("no port");
+    if (colon == std::string_view::npos) return invalid("missing port");
     parsed.host = text.substr(0, colon);
     if (parsed.host.find(':') != std::string::npos)
-      return wrong("an IPv6 address needs brackets, as in [::1]:5000");
+      return invalid("an IPv6 address needs brackets, as in [::1]:5000");
     port = text.substr(colon + 1);
   }
-  if (parsed.host.empty()) return wrong("no host");
+  if (parsed.host.empty()) return invalid("missing host");
   unsigned number = 0;
   const auto [end, error] = std::from_chars(port.data(), port.data() + port.size(), number);
   if (error != std::errc{} || end != port.data() + port.size() || number == 0 || number > 65535)
-    return wrong("the port must be a number from 1 to 65535");
+    return invalid("the port must be a number from 1 to 65535");
   parsed.port = static_cast<std::uint16_t>(number);
   return parsed;
 }
@@ -78,49 +96,36 @@ std::string format_host_port(std::string_view host, std::size_t port) {
   return (v6 ? "[" + std::string(host) + "]" : std::string(host)) + ":" + std::to_string(port);
 }
 
-IpAddress plain(const IpAddress& address) {
+IpAddress unmap_v4(const IpAddress& address) {
   if (address.is_v6() && address.to_v6().is_v4_mapped())
     return boost::asio::ip::make_address_v4(boost::asio::ip::v4_mapped, address.to_v6());
   return address;
 }
 
-bool is_loopback(const IpAddress& address) { return plain(address).is_loopback(); }
-
-std::vector<LocalAddress> local_addresses() {
-  std::vector<LocalAddress> found;
-  ifaddrs* first = nullptr;
-  if (getifaddrs(&first) != 0) return found;
-  const std::unique_ptr<ifaddrs, decltype(&freeifaddrs)> owner(first, &freeifaddrs);
-  for (const ifaddrs* i = first; i != nullptr; i = i->ifa_next) {
-    if (i->ifa_addr == nullptr || (i->ifa_flags & IFF_UP) == 0) continue;
-    if (i->ifa_addr->sa_family != AF_INET && i->ifa_addr->sa_family != AF_INET6) continue;
-    IpAddress address = from_sockaddr(i->ifa_addr);
-    if (address.is_v6() && address.to_v6().is_link_local()) continue;
-    found.push_back({i->ifa_name, address});
-  }
-  return found;
-}
+bool is_loopback(const IpAddress& address) { return unmap_v4(address).is_loopback(); }
 
 bool is_local(const IpAddress& address) {
-  const IpAddress wanted = plain(address);
+  const IpAddress wanted = unmap_v4(address);
   if (wanted.is_loopback()) return true;
   const auto locals = local_addresses();
   return std::any_of(locals.begin(), locals.end(),
                      [&](const LocalAddress& l) { return l.address == wanted; });
 }
 
+bool is_loopback_literal(const std::string& text) {
+  const auto address = parse_literal(text);
+  return address && is_loopback(*address);
+}
+
+bool is_local_literal(const std::string& text) {
+  const auto address = parse_literal(text);
+  return address && is_local(*address);
+}
+
 IpAddress primary_address() {
-  // Connecting a datagram socket sends nothing: the kernel only chooses a route, and with it the local
-  // address.  The remote address is from a block reserved for documentation (RFC 5737).
-  boost::asio::io_context io;
-  boost::asio::ip::udp::socket probe(io);
-  boost::system::error_code error;
-  probe.open(boost::asio::ip::udp::v4(), error);
-  if (!error) probe.connect({boost::asio::ip::make_address_v4("192.0.2.1"), 9}, error);
-  if (!error) {
-    const IpAddress address = probe.local_endpoint(error).address();
-    if (!error && !address.is_loopback() && !address.is_unspecified()) return address;
-  }
+  // This destination is reserved for documentation (RFC 5737), so only the default route matches it.
+  const auto source = parse_literal(source_address_for("192.0.2.1"));
+  if (source && !source->is_loopback() && !source->is_unspecified()) return *source;
   const auto locals = local_addresses();
   for (const bool v4 : {true, false})
     for (const LocalAddress& local : locals)
@@ -128,8 +133,8 @@ IpAddress primary_address() {
   return boost::asio::ip::address_v4::loopback();
 }
 
-Result<Listening> resolve_listening(const std::string& host) {
-  if (host.empty()) return Listening{boost::asio::ip::address_v4::any(), "", false};
+Result<ListenAddress> resolve_listen_address(const std::string& host) {
+  if (host.empty()) return ListenAddress{boost::asio::ip::address_v4::any(), "", false};
   IpAddress chosen;
   bool found = false;
   const auto locals = local_addresses();
@@ -142,12 +147,10 @@ Result<Listening> resolve_listening(const std::string& host) {
     const auto addresses = resolve(host);
     if (!addresses)
       return fail(Errc::invalid_argument,
-                  "cannot listen on '" + host + "': it is no interface of this machine and " +
-                      addresses.error().message + "; there are " + names_of_interfaces());
-    boost::system::error_code not_literal;
-    boost::asio::ip::make_address(host, not_literal);
+                  "cannot listen on '" + host + "': no such network interface, and " +
+                      addresses.error().message + "; available interfaces: " + describe_interfaces());
     for (const IpAddress& address : *addresses) {
-      if (address.is_unspecified()) return Listening{address, "", false};
+      if (address.is_unspecified()) return ListenAddress{address, "", false};
       if (!is_local(address)) continue;
       if (!found || (is_loopback(chosen) && !is_loopback(address))) chosen = address;
       found = true;
@@ -155,30 +158,28 @@ Result<Listening> resolve_listening(const std::string& host) {
     if (!found)
       return fail(Errc::invalid_argument,
                   "cannot listen on '" + host + "': " + addresses->front().to_string() +
-                      " is no address of this machine; there are " + names_of_interfaces());
-    // The machine's own name often resolves to 127.0.1.1, which other machines cannot reach.  So it stands
-    // for all interfaces.
-    if (not_literal && is_loopback(chosen) && host != "localhost")
-      return Listening{boost::asio::ip::address_v4::any(), "", false};
+                      " is not a local address; available interfaces: " + describe_interfaces());
+    // The local host name often resolves to 127.0.1.1, which other hosts cannot reach, so listen on all
+    // interfaces instead.
+    if (!parse_literal(host) && is_loopback(chosen) && host != "localhost")
+      return ListenAddress{boost::asio::ip::address_v4::any(), "", false};
   }
-  return Listening{chosen, chosen.to_string(), is_loopback(chosen)};
+  return ListenAddress{chosen, chosen.to_string(), is_loopback(chosen)};
 }
 
 Result<std::vector<IpAddress>> resolve(const std::string& host) {
-  boost::system::error_code error;
-  const IpAddress literal = boost::asio::ip::make_address(host, error);
-  if (!error) return std::vector{literal};
+  if (const auto literal = parse_literal(host)) return std::vector{*literal};
   addrinfo hints{};
   hints.ai_family = AF_UNSPEC;
   hints.ai_socktype = SOCK_STREAM;
   addrinfo* first = nullptr;
   if (const int status = getaddrinfo(host.c_str(), nullptr, &hints, &first); status != 0)
-    return fail(Errc::not_found, "the name '" + host + "' does not resolve (" + gai_strerror(status) + ")");
+    return fail(Errc::not_found, "host name '" + host + "' does not resolve (" + gai_strerror(status) + ")");
   const std::unique_ptr<addrinfo, decltype(&freeaddrinfo)> owner(first, &freeaddrinfo);
   std::vector<IpAddress> found;
   for (const addrinfo* i = first; i != nullptr; i = i->ai_next)
     if (i->ai_family == AF_INET || i->ai_family == AF_INET6) found.push_back(from_sockaddr(i->ai_addr));
-  if (found.empty()) return fail(Errc::not_found, "the name '" + host + "' has no IP address");
+  if (found.empty()) return fail(Errc::not_found, "host name '" + host + "' has no IP address");
   return found;
 }
 

@@ -1,6 +1,6 @@
-// Addresses of the control plane: which address to listen on, and which one to tell the other peers.
+// Address parsing, and the choice of the addresses that the control plane binds and advertises.
 //
-// A loopback address is never told to another host, because that host would call itself.
+// A loopback address is never advertised to another host, which would then connect to itself.
 #pragma once
 
 #include <boost/asio/ip/address.hpp>
@@ -20,39 +20,36 @@ struct HostPort {
   std::uint16_t port = 0;
 };
 
-// "host:port", "10.0.0.1:5000", "[fe80::1]:5000".
+// Parses "host:port", "10.0.0.1:5000" or "[fe80::1]:5000". Errors: invalid_argument.
 Result<HostPort> parse_host_port(std::string_view text);
 std::string format_host_port(std::string_view host, std::size_t port);
 
-// Turns an IPv4 address that is mapped into IPv6 back into plain IPv4.
-IpAddress plain(const IpAddress& address);
-// 127.0.0.0/8 or ::1.
+// Converts an IPv4-mapped IPv6 address to IPv4. Other addresses are returned unchanged.
+IpAddress unmap_v4(const IpAddress& address);
+// Returns true for 127.0.0.0/8 and ::1.
 bool is_loopback(const IpAddress& address);
 
-struct LocalAddress {
-  std::string interface;
-  IpAddress address;
-};
-// The addresses of all interfaces that are up, without IPv6 link-local ones.
-std::vector<LocalAddress> local_addresses();
-// True for an address of this machine.
+// Returns true if the address belongs to this host.
 bool is_local(const IpAddress& address);
-// The source address of this machine's default route.  Without such a route: the first address that is not
-// loopback, or 127.0.0.1.
+// Like is_loopback() and is_local(), for a numeric address. Host names yield false.
+bool is_loopback_literal(const std::string& text);
+bool is_local_literal(const std::string& text);
+// Returns the source address of the default route. Falls back to the first non-loopback address, then to
+// 127.0.0.1.
 IpAddress primary_address();
 
-// The meaning of ControlOptions::host.
-struct Listening {
+// The resolved form of ControlOptions::host.
+struct ListenAddress {
   IpAddress bind;         // unspecified: all interfaces
-  std::string advertise;  // empty: the source address of a connection
+  std::string advertise;  // empty: peers use the source address of the connection
   bool loopback_only = false;
 };
-Result<Listening> resolve_listening(const std::string& host);
+Result<ListenAddress> resolve_listen_address(const std::string& host);
 
-// All addresses of a name or a literal.  Blocks as long as the machine's resolver does.
+// Resolves a host name or numeric address. Blocks in the system resolver. Errors: not_found.
 Result<std::vector<IpAddress>> resolve(const std::string& host);
 
-// This machine's name.
+// Returns the local host name.
 std::string machine_name();
 
 }  // namespace gossamer::control

@@ -1,3 +1,3 @@
-// Asio's own code, compiled once.
+// Compiles Asio's implementation once (BOOST_ASIO_SEPARATE_COMPILATION).
 #include <boost/asio/impl/src.hpp>
 #include <boost/asio/ssl/impl/src.hpp>

@@ -1,24 +1,22 @@
-// The control plane: the peers of a run find each other, start together, exchange small messages and notice
-// which peers are gone.
+// The control plane: rendezvous, point-to-point messages and failure detection for the peers of a run.
 //
-// Each peer has one Control, which belongs to its Session (runtime/session/session.h).  The Control listens
-// on a port, joins the run through the address of any other peer, and exchanges the transports' addresses.
-// Then each peer watches the next peers in rank order by heartbeats, so the cost per peer does not grow with
-// the run. docs/control-plane.md describes all steps.
+// Each peer has one Control, owned by its Session. The Control listens on a TCP port, joins the run through
+// the address of any other peer, and exchanges transport addresses. Each peer then sends heartbeats to a
+// fixed number of successors in rank order, so the cost per peer is independent of the world size. See
+// docs/control-plane.md.
 //
-// Incarnations: the first start of every rank has incarnation 1.  If the run is elastic, a rank that is gone
-// may be started again, and joins the running run as its next incarnation.
+// Incarnations: every rank starts as incarnation 1. In an elastic run, a rank that died or left can be
+// restarted, and rejoins as the next incarnation.
 //
-// Threads: a Control runs one thread of its own.  Every member function except the destructor may be called
-// from any thread, also at the same time as others.
+// Thread safety: a Control owns one background thread. All methods except the destructor are thread safe.
 //
-// Time: no call blocks beyond its deadline, and a call without a deadline does not block.  start() may look
-// up the name of the rendezvous, which takes as long as the machine's resolver allows.
+// Blocking: no call blocks beyond its timeout, and calls without a timeout do not block. The exception is
+// start(), which may wait for the system resolver.
 //
-// Ordering: messages from one peer to another arrive in order and once, while both are alive.  Messages from
-// different senders have no order.  For each rank, the caller sees in this order: the death of an
-// incarnation, the return as the next one, its messages, its death.  The exception is an incarnation that
-// ended before this peer heard of its start.  A message to or from one incarnation never reaches another one.
+// Ordering: messages between two live peers are delivered exactly once and in order. Messages from different
+// senders are unordered. For each rank, events are reported in this order: the death of an incarnation, the
+// rejoin of the next one, its messages, its death. If an incarnation dies before this peer learns that it
+// joined, only the death is reported. Messages never cross incarnations.
 #pragma once
 
 #include <cstdint>
@@ -37,76 +35,75 @@
 
 namespace gossamer {
 
-// Something that must be equal at all peers.  A value that begins with # is a hash: errors do not show it.
+// A setting that must be equal on all peers. Values starting with # are hashes, which errors do not print.
 struct ConfigField {
-  std::string name;  // as in "its NAME is VALUE"
+  std::string name;  // shown in mismatch errors
   std::string value;
 };
 
 struct ControlOptions {
-  std::optional<PeerId> rank;  // empty: any free one, assigned at join
-  std::size_t peers = 1;       // of the whole run
+  std::optional<PeerId> rank;  // nullopt: join() assigns a free rank
+  std::size_t peers = 1;       // world size
 
-  // host:port of any other peer of the run.  If this is empty or this peer's own address, this peer is the
-  // collector.  Rank 0 is also the collector if the host is this machine and `port` is 0: it then listens at
-  // the rendezvous.  So launchers such as torchrun and Slurm can give all peers the same address.
+  // The host:port of any other peer. If it is empty or this peer's own address, this peer is the rendezvous
+  // coordinator. Rank 0 also becomes the coordinator, and binds the rendezvous port, if the host is local and
+  // `port` is 0. Launchers such as torchrun and Slurm can therefore give all peers the same address.
   std::string rendezvous;
-  // The same for a peer of another rank, where a launcher names a host without saying which rank is there.
+  // Lets a rank other than 0 bind the rendezvous port, for launchers that name a host but not its ranks.
   bool first_on_host = false;
 
-  // Names what has started this process and others with it, as a step of Slurm; empty: a person.  If one of
-  // them does not fit the run, none can come in its place.  So unless the run is elastic, it ends for all.
+  // Identifies the launcher job, such as a Slurm step; empty if started manually. A launcher does not replace
+  // a misconfigured process, so a mismatch within one job fails the run unless it is elastic.
   std::string launch;
 
-  // The interface ("eth0"), address or host name to listen on, which is also told to the others.  Empty:
-  // listen on all interfaces, and tell the address from which the other peers see this one.
+  // The interface ("eth0"), address or host name to bind and advertise. If empty, the peer binds all
+  // interfaces and advertises the source address of its connection to the coordinator.
   std::string host;
-  std::uint16_t port = 0;  // 0: any free one
+  std::uint16_t port = 0;  // 0 selects a free port
 
-  // Connections are encrypted, and only processes with this key can be peers.  Empty: plain TCP, for peers on
-  // one machine and for tests.
+  // Pre-shared key for authentication and encryption. If empty, connections use plain TCP, which is meant for
+  // single-host runs and tests.
   Key key;
 
-  std::uint64_t run_hash = 0;    // peers with a different hash are refused
-  std::vector<ConfigField> config_fields;       // with which the refusal can say what is different
-  std::string software_version;  // peers with a different version are refused
-  // Peers that are gone may be started again and join the running run.  Equal at all peers.
-  bool elastic = false;
+  std::uint64_t run_hash = 0;    // peers with a different hash are rejected
+  std::vector<ConfigField> config_fields;       // used to explain a run_hash mismatch
+  std::string software_version;  // peers with a different version are rejected
+  bool elastic = false;  // allows restarted peers to rejoin; must be equal on all peers
 
   Duration join_timeout = std::chrono::seconds(60);
   Duration heartbeat_interval = std::chrono::seconds(1);
-  // A peer that sends nothing for so long is declared dead.
+  // A peer that sends nothing for this long is declared dead.
   Duration heartbeat_timeout = std::chrono::seconds(10);
 
-  // Limits of memory.  A single message may exceed either limit; it is then sent alone.
-  // Bytes that wait for one peer; beyond them send() returns would_block.
+  // Memory limits in bytes. A single message may exceed either limit, and is then sent alone.
+  // Maximum queued for one peer. Beyond it, send() returns would_block.
   std::size_t send_limit = std::size_t{256} << 20;
-  // Bytes that arrived and were not received; beyond them the senders wait.
+  // Maximum waiting for receive(). Beyond it, senders are throttled.
   std::size_t inbox_limit = std::size_t{256} << 20;
 };
 
-// The host of a rendezvous (host:port) if it is a loopback address or `localhost`, else empty.  Other names
-// may stand for a loopback address on one machine alone.
+// Returns the host part of `rendezvous` if it is a loopback address or `localhost`, and "" otherwise. Other
+// names are not resolved, because they may map to loopback on one host only.
 std::string loopback_host(std::string_view rendezvous);
 
-// The address by which other machines reach this one: that of the interface, subnet or host name `network`,
-// or without it the source address of the default route.
+// Returns the address at which other hosts reach this one: that of `network` (an interface, address or host
+// name), or the source address of the default route if `network` is empty.
 Result<std::string> advertised_address(const std::string& network);
 
 struct Roster {
   struct Entry {
     PeerId rank = 0;
-    std::string host;     // the machine's name: equal for peers of one machine
-    std::string address;  // where its control port is reached
+    std::string host;     // host name
+    std::string address;  // IP address of the control port
     std::uint16_t control_port = 0;
     std::int64_t pid = 0;
     Incarnation incarnation = 0;
     std::string transport_address;
-    bool alive = true;  // false: dead or left when this roster was made
+    bool alive = true;  // false if the peer had died or left when the roster was created
   };
   PeerId self = 0;
-  std::vector<Entry> peers;  // the entry of rank r is peers[r]
-  bool started = false;      // this peer joined a run that was already running
+  std::vector<Entry> peers;  // indexed by rank
+  bool started = false;      // true if this peer joined a run in progress
 };
 
 struct Message {
@@ -117,116 +114,121 @@ struct Message {
 
 struct Death {
   enum class Cause : std::uint8_t {
-    connection_reset,  // its connections ended without a farewell, as when a process is killed
-    heartbeat_timeout,          // no answer within the silence deadline: stopped, or its host or network is gone
-    process_exited,     // no process listens on its port any more
-    protocol_violation,    // it sent bytes that no peer sends
+    connection_reset,  // a connection closed without a leave message, e.g. after SIGKILL
+    heartbeat_timeout,          // the process is suspended, or its host or network is down
+    process_exited,     // the process no longer listens on its port
+    protocol_violation,    // the peer sent an invalid frame
   };
   PeerId rank = 0;
   std::string host;
   std::int64_t pid = 0;
-  Duration silent{};  // from its last message until it was declared dead
+  Duration silent{};  // time from the last frame until the peer was declared dead
   Cause cause = Cause::connection_reset;
-  PeerId witness = 0;           // the peer that noticed
-  Incarnation incarnation = 0;  // the one that ended
+  PeerId detected_by = 0;
+  Incarnation incarnation = 0;
 };
 
 std::string_view name(Death::Cause cause);
 
-// The control plane as a Session uses it.  Control connects processes; the simulator has an implementation on
-// virtual time.
+// The interface that a Session uses. Control implements it over TCP, and the simulator in virtual time. See
+// Control for the semantics of each method.
 class ControlPlane {
  public:
   virtual ~ControlPlane() = default;
 
-  // Returns when all peers have joined; see Control::join().  `interrupted` is called at least every 100 ms.
-  // If it returns true, join() ends with Errc::interrupted.
+  // Blocks until all peers have joined. Polls `interrupted` at least every 100 ms, and fails with
+  // Errc::interrupted if it returns true.
   virtual Result<Roster> join(std::string transport_address, const std::function<bool()>& interrupted) = 0;
-  // `bytes` are moved from only if there is no error.
+  // `bytes` is moved from only on success.
   virtual Result<> send(PeerId to, std::string_view topic, std::string&& bytes) = 0;
-  // Takes the messages that have arrived.
+  // Returns the pending messages without blocking.
   virtual std::vector<Message> receive() = 0;
   virtual std::vector<Death> deaths() = 0;
   virtual std::vector<Roster::Entry> rejoined() = 0;
   virtual std::vector<PeerId> departed() const = 0;
   virtual bool run_ended() const = 0;
   virtual Result<> membership_status() const = 0;
-  // True if messages, deaths, returns or departures wait to be taken, or standing() is an error.  Cheap.
+  // Returns true if messages, deaths, rejoins or departures are pending, or membership_status() is an error.
+  // Cheap enough to call on every step.
   virtual bool has_events() const = 0;
   virtual int wake_fd() const = 0;
-  virtual Result<> leave(Duration deadline) = 0;
-  virtual Result<> abort(Duration deadline) = 0;
+  virtual Result<> leave(Duration timeout) = 0;
+  virtual Result<> abort(Duration timeout) = 0;
 };
 
 class Control final : public ControlPlane {
  public:
-  // Begins to listen.  address_in_use: the port is taken.  `log` must outlive the Control.
+  // Starts listening. `log` must outlive the Control. Errors: invalid_argument, address_in_use, io.
   static Result<std::unique_ptr<Control>> start(ControlOptions options, Log& log);
 
-  // Without leave() before it, the other peers see this peer as dead.
+  // Unless leave() or abort() was called, the other peers report this peer as dead.
   ~Control() override;
 
-  // host:port that other peers can use as their rendezvous.
+  // Returns the host:port that other peers can use as their rendezvous address.
   std::string address() const;
 
-  // Blocks until all peers have joined.  If the run is elastic and already running, blocks until the earlier
-  // incarnation of this rank is known to be gone (without a rank: of any rank).
-  // timed_out: the join deadline passed.  The error names the missing ranks and the refused peers, or the
-  // earlier incarnation.  peer_gone: a peer failed before it joined.  version: other software, another run
-  // file or another key.  invalid_argument: the rank is taken or too large.  unsupported: the run has already
-  // started and is not elastic.  finished: an elastic run ended while this peer waited to return.
-  // `transport_address` may hold any bytes.  Call once.
+  // Blocks until all peers have joined. When rejoining an elastic run, blocks until the previous incarnation
+  // of this rank (or of any rank, if none was requested) has died or left. `transport_address` is an opaque
+  // byte string. Call at most once.
+  //
+  // Errors:
+  // - timed_out: the message lists the missing ranks and rejected peers, or the previous incarnation.
+  // - aborted: another peer failed before it joined.
+  // - version: the software version, configuration or key differs.
+  // - invalid_argument: the rank is taken or out of range.
+  // - unsupported: the run has already started and is not elastic.
+  // - finished: the run ended while this peer was waiting to rejoin.
   Result<Roster> join(std::string transport_address, const std::function<bool()>& interrupted = {}) override;
 
-  // Instead of join(): tells the other peers that this one cannot join, and why.  Their join() ends with
-  // peer_gone and that reason; in an elastic run they go on waiting for the rank.  Returns when the peers
-  // know, or at the join deadline.  The options need no run_hash, if that is not known.  Call once.
-  void decline(std::string why, const std::function<bool()>& interrupted = {});
+  // Call instead of join() to report that this peer failed to start. join() on the other peers fails with
+  // `aborted` and `reason`; in an elastic run they wait for a replacement instead. Returns once the failure
+  // is delivered or the join timeout expires. ControlOptions::run_hash may be 0 if it is unknown.
+  void decline(std::string reason, const std::function<bool()>& interrupted = {});
 
-  // Queues a message of up to 4 GiB; the topic has at most 255 bytes.  A peer may send to itself.
-  // would_block: `send_limit` bytes already wait for that peer, and nothing was queued.
-  // peer_gone: the peer died or left, and rejoined() has not reported its return.
+  // Queues a message of up to 4 GiB with a topic of up to 255 bytes. A peer may send to itself.
+  //
+  // Errors:
+  // - would_block: the queue for that peer has reached `send_limit`. Nothing was queued.
+  // - peer_gone: the peer died or left, and rejoined() has not reported a new incarnation.
   Result<> send(PeerId to, std::string_view topic, std::string&& bytes) override;
 
-  // Takes the messages that have arrived; with a topic, only those.  Waits up to `deadline` for the first
-  // one.  Returns earlier if a death or a return waits to be taken, or if this peer was expelled.
-  std::vector<Message> receive(Duration deadline);
+  // Returns the pending messages, optionally only those with `topic`. Waits up to `timeout` for the first
+  // one. Returns early if a death or rejoin is pending, or if this peer was evicted.
+  std::vector<Message> receive(Duration timeout);
   std::vector<Message> receive() override { return receive(Duration::zero()); }
-  std::vector<Message> receive(std::string_view topic, Duration deadline);
+  std::vector<Message> receive(std::string_view topic, Duration timeout);
 
-  // Takes the deaths noticed since the last call; each is reported once.  A peer that left is not dead.  If
-  // the run is elastic, the death of an incarnation is held until rejoined() has reported its start.  An
-  // incarnation that ended before this peer heard of its start is a death without a return, with pid 0.
+  // Returns the deaths detected since the last call. A graceful leave is not a death. The death of a
+  // restarted peer is withheld until rejoined() has reported it. If this peer never learned that the
+  // incarnation joined, the death is reported without a rejoin and with pid 0.
   std::vector<Death> deaths() override;
 
-  // Takes the peers that returned since the last call: each incarnation once, in the order of their return.
-  // From then on send() reaches the new incarnation, and its messages can be received.  Messages from the
-  // earlier incarnation that were not received are dropped.  A return is held until deaths() has reported the
-  // earlier death, so call deaths() first.
+  // Returns the peers that rejoined since the last call, in order. From then on, send() and receive() refer
+  // to the new incarnation, and unread messages from the previous one are dropped. A rejoin is withheld until
+  // deaths() has reported the previous death, so call deaths() first.
   std::vector<Roster::Entry> rejoined() override;
 
-  // The ranks that have left and not returned.
+  // Returns the ranks that have left and not rejoined.
   std::vector<PeerId> departed() const override;
 
-  // True once any peer has left by leave(), so that a newcomer finds no members any more.
+  // Returns true once any peer has called leave(), which means that it is too late to rejoin training.
   bool run_ended() const override;
 
-  // An error if this peer cannot continue: the others declared it dead because it was stopped or
-  // disconnected, or its control thread failed.
+  // Returns an error if this peer cannot continue: it was evicted after being suspended or disconnected, it
+  // has left, or its control thread failed.
   Result<> membership_status() const override;
   bool has_events() const override;
 
-  // Readable while a message, a death or a return waits to be taken, and after standing() has become an
-  // error.  Use it with poll() and never read from it.
+  // Returns a descriptor that is readable while a message, death or rejoin is pending, or membership_status()
+  // is an error. Use it with poll(); do not read from it.
   int wake_fd() const override;
 
-  // Waits until all sent messages have arrived, tells the other peers, and closes.  They see that this peer
-  // left.  A join() that is still waiting ends with interrupted.  timed_out: the deadline passed before that
-  // was done; the Control is closed nevertheless.
-  Result<> leave(Duration deadline) override;
+  // Waits until all sent messages are delivered, notifies the other peers and closes all connections. A
+  // pending join() fails with `interrupted`. Errors: timed_out; the Control is closed in that case too.
+  Result<> leave(Duration timeout) override;
 
-  // The same before the run has ended, which goes on without this peer if it is elastic.
-  Result<> abort(Duration deadline) override;
+  // Like leave(), but for a peer that quits before the end of the run. An elastic run continues without it.
+  Result<> abort(Duration timeout) override;
 
  private:
   class Impl;

@@ -16,86 +16,85 @@ namespace {
 
 constexpr std::size_t kKeyBytes = 32;
 
-std::string variable(const char* name) {
+std::string get_env(const char* name) {
   const char* const value = std::getenv(name);
   return value == nullptr ? "" : value;
 }
 
-std::string key_file_at_home() {
-  // By its specification, a relative XDG_CONFIG_HOME does not count.
-  if (const std::string settings = variable("XDG_CONFIG_HOME"); settings.starts_with('/'))
+std::string default_key_path() {
+  // The XDG specification requires ignoring a relative path.
+  if (const std::string settings = get_env("XDG_CONFIG_HOME"); settings.starts_with('/'))
     return settings + "/gossamer/key";
-  const std::string home = variable("HOME");
+  const std::string home = get_env("HOME");
   return home.empty() ? home : home + "/.config/gossamer/key";
 }
 
 Result<Key> read_key(const std::string& file) {
-  const FileDescriptor opened(::open(file.c_str(), O_RDONLY | O_CLOEXEC));
-  struct stat about {};
-  if (!opened || ::fstat(opened.number(), &about) != 0)
-    return system_failure("cannot read the key", file, errno);
-  // A container's secret may belong to root, and be readable by the group of this user.
-  const mode_t others = about.st_uid == ::geteuid() ? S_IRWXG | S_IRWXO : S_IRWXO;
-  if ((about.st_mode & others) != 0)
-    return fail(Errc::invalid_argument, "other users can open the key " + file + ": run `chmod 600 " + file +
-                                            "`, or remove it for a new one if they may have read it");
+  const FileDescriptor fd(::open(file.c_str(), O_RDONLY | O_CLOEXEC));
+  struct stat info {};
+  if (!fd || ::fstat(fd.number(), &info) != 0)
+    return system_failure("cannot read key file", file, errno);
+  // A mounted container secret may be owned by root and readable by this user's group.
+  const mode_t others = info.st_uid == ::geteuid() ? S_IRWXG | S_IRWXO : S_IRWXO;
+  if ((info.st_mode & others) != 0)
+    return fail(Errc::invalid_argument, "other users have access to key file " + file + ": run `chmod 600 " + file +
+                                            "`, or delete it to generate a new key if it may have leaked");
   GOSSAMER_TRY_ASSIGN(std::string text, read_file(file, 4096));
   text.erase(text.find_last_not_of(" \t\r\n") + 1);
   if (text.size() != 2 * kKeyBytes || text.find_first_not_of("0123456789abcdefABCDEF") != std::string::npos)
-    return fail(Errc::invalid_argument, file + " is no key, which has " + std::to_string(2 * kKeyBytes) +
-                                            " hexadecimal digits: make one with `openssl rand -hex 32 > " +
+    return fail(Errc::invalid_argument, file + " is not a valid key file (expected " + std::to_string(2 * kKeyBytes) +
+                                            " hexadecimal digits): create one with `openssl rand -hex 32 > " +
                                             file + "`");
   return Key{std::move(text), file};
 }
 
-// Writes a new key beside `file` and gives it that name, unless another process was faster.
-Result<> make_key(const std::string& file) {
+// Writes a new key to a temporary file and links it to `file`. If processes race, the first link wins.
+Result<> create_key(const std::string& file) {
   const std::filesystem::path directory = std::filesystem::path(file).parent_path();
   std::error_code failed;
   std::filesystem::create_directories(directory.parent_path(), failed);
   if (::mkdir(directory.c_str(), 0700) != 0 && errno != EEXIST)
-    return system_failure("cannot make", directory, errno);
+    return system_failure("cannot create directory", directory, errno);
 
   unsigned char bytes[kKeyBytes];
-  if (::getentropy(bytes, sizeof bytes) != 0) return system_failure("cannot make the key", file, errno);
+  if (::getentropy(bytes, sizeof bytes) != 0) return system_failure("cannot create key file", file, errno);
   std::string text;
   for (const unsigned char byte : bytes)
     for (const int digit : {byte >> 4, byte & 15}) text += "0123456789abcdef"[digit];
 
-  std::string written = file + ".XXXXXX";
-  FileDescriptor opened(::mkostemp(written.data(), O_CLOEXEC));  // mode 0600
-  if (!opened) return system_failure("cannot make the key", file, errno);
-  Result<> made = write_all(opened.number(), text + "\n", file);
-  if (made && (::fsync(opened.number()) != 0 || opened.close() != 0 ||
-               (::link(written.c_str(), file.c_str()) != 0 && errno != EEXIST)))
-    made = system_failure("cannot make the key", file, errno);
-  ::unlink(written.c_str());
-  return made;
+  std::string temporary = file + ".XXXXXX";
+  FileDescriptor fd(::mkostemp(temporary.data(), O_CLOEXEC));  // mode 0600
+  if (!fd) return system_failure("cannot create key file", file, errno);
+  Result<> created = write_all(fd.number(), text + "\n", file);
+  if (created && (::fsync(fd.number()) != 0 || fd.close() != 0 ||
+               (::link(temporary.c_str(), file.c_str()) != 0 && errno != EEXIST)))
+    created = system_failure("cannot create key file", file, errno);
+  ::unlink(temporary.c_str());
+  return created;
 }
 
-Failure no_place(const std::string& why) {
+Failure no_key_location(const std::string& reason) {
   return fail(Errc::unsupported,
-              why + "; GOSSAMER_KEY_FILE can name a key elsewhere, as `openssl rand -hex 32` makes it");
+              reason + "; create a key file with `openssl rand -hex 32` and set GOSSAMER_KEY_FILE to its path");
 }
 
 }  // namespace
 
 Result<Key> load_key() {
-  const std::string named = variable("GOSSAMER_KEY_FILE"), file = named.empty() ? key_file_at_home() : named;
-  if (file.empty()) return no_place("HOME is not set");
+  const std::string configured = get_env("GOSSAMER_KEY_FILE"), file = configured.empty() ? default_key_path() : configured;
+  if (file.empty()) return no_key_location("HOME is not set");
   auto key = read_key(file);
   if (!key && key.error().code == Errc::not_found)
-    return fail(Errc::not_found, "there is no key at " + file +
-                                     ": copy it from the host of rank 0, or name another with "
-                                     "GOSSAMER_KEY_FILE");
-  if (key || !named.empty() || key.error().code == Errc::invalid_argument) return key;
-  return no_place(key.error().message);
+    return fail(Errc::not_found, "no key file at " + file +
+                                     ": copy it from the host of rank 0, or set GOSSAMER_KEY_FILE");
+  if (key || !configured.empty() || key.error().code == Errc::invalid_argument) return key;
+  return no_key_location(key.error().message);
 }
 
 Result<Key> load_or_create_key() {
   auto key = load_key();
-  if (key || key.error().code != Errc::not_found || !variable("GOSSAMER_KEY_FILE").empty()) return key;
-  if (const auto made = make_key(key_file_at_home()); !made) return no_place(made.error().message);
+  if (key || key.error().code != Errc::not_found || !get_env("GOSSAMER_KEY_FILE").empty()) return key;
+  if (const auto created = create_key(default_key_path()); !created) return no_key_location(created.error().message);
   return load_key();
 }
 

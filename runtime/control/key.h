@@ -1,7 +1,7 @@
-// The key of a user's runs: 64 hexadecimal digits in a file that only this user can read.
+// The user's pre-shared key: 64 hexadecimal digits in a file that only the user can read.
 //
-// With it the peers of a run recognize each other and encrypt what the control plane sends (stream.h).  All
-// peers need the same file, as in a home that the hosts share.
+// Peers use it to authenticate each other and to encrypt the control plane (stream.h). All peers need the
+// same key, for example through a shared home directory.
 #pragma once
 
 #include <string>
@@ -12,18 +12,20 @@ namespace gossamer {
 
 struct Key {
   std::string secret;  // empty: connections are plain TCP
-  std::string file;    // where it was found
+  std::string file;    // path of the key file, for error messages
 };
 
-// Reads the file that GOSSAMER_KEY_FILE names, else gossamer/key in XDG_CONFIG_HOME or ~/.config.
+// Reads $GOSSAMER_KEY_FILE or, if that is unset, gossamer/key under $XDG_CONFIG_HOME or ~/.config.
 //
-// Errors: not_found if there is no such file.  unsupported if GOSSAMER_KEY_FILE is empty and this user has no
-// place for a key: no home, or one that cannot be read.  invalid_argument if the file is no key, or others
-// can read it.  io for a file that GOSSAMER_KEY_FILE names.
+// Errors:
+// - not_found: the file does not exist.
+// - unsupported: GOSSAMER_KEY_FILE is unset and the home directory is missing or unreadable.
+// - invalid_argument: the file is malformed or accessible to other users.
+// - io: $GOSSAMER_KEY_FILE cannot be read.
 Result<Key> load_key();
 
-// The same, but makes the key at home if it is missing.  Processes that do so at the same time get the same
-// key.  For the one process of a run that the others can get it from: two hosts would make two keys.
+// Like load_key(), but creates a missing key at the default path. Concurrent callers get the same key. Call
+// it on only one host of a run, because hosts with separate home directories would create different keys.
 Result<Key> load_or_create_key();
 
 }  // namespace gossamer

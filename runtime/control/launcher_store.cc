@@ -19,30 +19,29 @@
 namespace gossamer {
 namespace {
 
-constexpr auto kBetweenLooks = std::chrono::milliseconds(100);
-constexpr std::size_t kAnswerMax = 4096;
+constexpr auto kPollInterval = std::chrono::milliseconds(100);
+constexpr std::size_t kMaxReplyBytes = 4096;
 
-// What all ways of waiting have in common.
-struct Timeout {
+// Bounds a polling loop.
+struct Deadline {
   std::chrono::steady_clock::time_point until;
   const std::function<bool()>& interrupted;
 
-  // An error if the wait is over.
-  Result<> check(std::string_view what) const {
+  // Returns an error if the wait was interrupted or the deadline has passed.
+  Result<> check(std::string_view message) const {
     if (interrupted && interrupted()) return fail(Errc::interrupted, "interrupted while waiting for peer 0");
     if (std::chrono::steady_clock::now() < until) return {};
-    return fail(Errc::timed_out, std::string(what));
+    return fail(Errc::timed_out, std::string(message));
   }
 };
 
-// The few commands of torch.distributed.TCPStore that are needed here.  A text is its length in eight bytes,
-// then its bytes.
+// A minimal client for torch.distributed.TCPStore. Strings are sent with an 8-byte length prefix.
 class TorchStore {
  public:
-  explicit TorchStore(const control::HostPort& at) {
+  explicit TorchStore(const control::HostPort& endpoint) {
     constexpr std::uint32_t kMagic = 0x3C85F7CE;
     stream_.expires_after(std::chrono::seconds(3));
-    stream_.connect(at.host, std::to_string(at.port));
+    stream_.connect(endpoint.host, std::to_string(endpoint.port));
     put(Command::validate);
     put(kMagic);
   }
@@ -53,7 +52,7 @@ class TorchStore {
     put(value);
   }
 
-  // Empty if the store has no such key, or does not answer.
+  // Returns "" if the key is missing or the store does not respond.
   std::string get(const std::string& key) {
     put(Command::check);
     put(std::uint64_t{1});
@@ -65,7 +64,7 @@ class TorchStore {
     stream_.flush();
     std::uint64_t size = 0;
     stream_.read(reinterpret_cast<char*>(&size), sizeof size);
-    std::string value(stream_ && size <= kAnswerMax ? size : 0, '\0');
+    std::string value(stream_ && size <= kMaxReplyBytes ? size : 0, '\0');
     stream_.read(value.data(), static_cast<std::streamsize>(value.size()));
     return stream_ ? value : std::string();
   }
@@ -85,85 +84,84 @@ class TorchStore {
   boost::asio::ip::tcp::iostream stream_;
 };
 
-bool listens(const std::string& address) {
-  const auto at = control::parse_host_port(address);
-  if (!at) return false;
+bool is_listening(const std::string& address) {
+  const auto endpoint = control::parse_host_port(address);
+  if (!endpoint) return false;
   boost::asio::ip::tcp::iostream probe;
   probe.expires_after(std::chrono::seconds(3));
-  probe.connect(at->host, std::to_string(at->port));
+  probe.connect(endpoint->host, std::to_string(endpoint->port));
   return !probe.error();
 }
 
-// torchrun keeps its store when it starts the processes again, and gives no number that all processes of one
-// attempt share.  So what the store holds may be of an earlier attempt, and counts only if a process listens
-// there.
-Result<std::string> meet_through_torchrun(const std::string& address, const std::string& key, PeerId rank,
-                                          const std::string& rendezvous, const Timeout& timeout) {
-  GOSSAMER_TRY_ASSIGN(const control::HostPort at, control::parse_host_port(address));
+// torchrun keeps its store across restarts and provides no attempt ID that all workers share. A stored
+// address may therefore be stale, and is accepted only if a process listens on it.
+Result<std::string> exchange_via_torchrun(const std::string& address, const std::string& key, PeerId rank,
+                                          const std::string& rendezvous, const Deadline& deadline) {
+  GOSSAMER_TRY_ASSIGN(const control::HostPort endpoint, control::parse_host_port(address));
   for (;;) {
-    TorchStore store(at);
+    TorchStore store(endpoint);
     if (rank == 0) store.set(key, rendezvous);
     const std::string found = store.get(key);
-    if (rank == 0 ? found == rendezvous : listens(found)) return found;
-    GOSSAMER_TRY(timeout.check(
+    if (rank == 0 ? found == rendezvous : is_listening(found)) return found;
+    GOSSAMER_TRY(deadline.check(
         rank == 0
-            ? "the store of torchrun at " + address + " does not answer; set GOSSAMER_RENDEZVOUS to host:port"
-            : "peer 0 has not told the store of torchrun at " + address + " where the peers meet"));
-    std::this_thread::sleep_for(kBetweenLooks);
+            ? "the torchrun store at " + address + " does not respond; set GOSSAMER_RENDEZVOUS to host:port"
+            : "rank 0 did not publish a rendezvous address in the torchrun store at " + address + "; check that rank 0 started, or increase timeouts.join"));
+    std::this_thread::sleep_for(kPollInterval);
   }
 }
 
-// The connection to a process manager that speaks PMI-1.  The MPI library, which the program may use too, has
-// the same one, and begins and ends it with commands of its own.
-class ProcessManager {
+// A PMI-1 client. If the program uses MPI, the MPI library shares this connection and sends its own init and
+// finalize commands.
+class PmiClient {
  public:
-  explicit ProcessManager(const std::string& inherited)
-      : descriptor_(::fcntl(std::atoi(inherited.c_str()), F_DUPFD_CLOEXEC, 3)), user_(::getpid()) {}
-  // Without a farewell the process manager takes the end of this process for a crash.
-  ~ProcessManager() {
-    if (::getpid() == user_) (void)ask("finalize", "rc", {std::chrono::steady_clock::now(), {}}).has_value();
+  explicit PmiClient(const std::string& inherited)
+      : descriptor_(::fcntl(std::atoi(inherited.c_str()), F_DUPFD_CLOEXEC, 3)), owner_pid_(::getpid()) {}
+  // The process manager reports an exit without `finalize` as a crash.
+  ~PmiClient() {
+    if (::getpid() == owner_pid_) (void)request("finalize", "rc", {std::chrono::steady_clock::now(), {}}).has_value();
   }
 
-  // Returns what the answer says of `name`.
-  Result<std::string> ask(const std::string& command, std::string_view name, const Timeout& timeout) const {
+  // Sends `command` and returns the field `name` of the reply.
+  Result<std::string> request(const std::string& command, std::string_view name, const Deadline& deadline) const {
     const std::string line = "cmd=" + command + "\n";
     if (::send(descriptor_, line.data(), line.size(), MSG_NOSIGNAL) != static_cast<ssize_t>(line.size()))
-      return fail(Errc::io, "the PMI of this launcher does not answer; set GOSSAMER_RENDEZVOUS to host:port");
-    std::string answer;
-    while (answer.empty() || answer.back() != '\n') {
+      return fail(Errc::io, "cannot reach the launcher's PMI server; set GOSSAMER_RENDEZVOUS to host:port");
+    std::string reply;
+    while (reply.empty() || reply.back() != '\n') {
       pollfd readable{descriptor_, POLLIN, 0};
-      char next = 0;  // byte by byte: what follows is for the MPI library
-      if (::poll(&readable, 1, static_cast<int>(kBetweenLooks.count())) <= 0) {
-        GOSSAMER_TRY(timeout.check("not all processes of the launcher have come to meet"));
-      } else if (::read(descriptor_, &next, 1) == 1 && answer.size() < kAnswerMax) {
-        answer += next;
+      char next = 0;  // Read single bytes, so that no data meant for the MPI library is consumed.
+      if (::poll(&readable, 1, static_cast<int>(kPollInterval.count())) <= 0) {
+        GOSSAMER_TRY(deadline.check("PMI rendezvous timed out; check that all ranks started, or increase timeouts.join"));
+      } else if (::read(descriptor_, &next, 1) == 1 && reply.size() < kMaxReplyBytes) {
+        reply += next;
       } else {
-        return fail(Errc::io, "the PMI of this launcher has closed its connection");
+        return fail(Errc::io, "the launcher's PMI server closed the connection");
       }
     }
     const std::string wanted = " " + std::string(name) + "=";
-    const std::size_t found = answer.find(wanted), begin = found + wanted.size();
-    return found == answer.npos ? "" : answer.substr(begin, answer.find_first_of(" \n", begin) - begin);
+    const std::size_t found = reply.find(wanted), begin = found + wanted.size();
+    return found == reply.npos ? "" : reply.substr(begin, reply.find_first_of(" \n", begin) - begin);
   }
 
  private:
   int descriptor_;
-  pid_t user_;
+  pid_t owner_pid_;
 };
 
-Result<std::string> meet_through_pmi(const std::string& address, const std::string& key, PeerId rank,
-                                     const std::string& rendezvous, const Timeout& timeout) {
-  static const ProcessManager manager(address);
-  GOSSAMER_TRY_ASSIGN(const std::string space, manager.ask("get_my_kvsname", "kvsname", timeout));
+Result<std::string> exchange_via_pmi(const std::string& address, const std::string& key, PeerId rank,
+                                     const std::string& rendezvous, const Deadline& deadline) {
+  static const PmiClient client(address);
+  GOSSAMER_TRY_ASSIGN(const std::string space, client.request("get_my_kvsname", "kvsname", deadline));
   const std::string where = " kvsname=" + space + " key=" + key;
-  if (rank == 0) GOSSAMER_TRY(manager.ask("put" + where + " value=" + rendezvous, "rc", timeout));
-  GOSSAMER_TRY(manager.ask("barrier_in", "rc", timeout));
-  GOSSAMER_TRY_ASSIGN(std::string found, manager.ask("get" + where, "value", timeout));
-  if (found.empty()) return fail(Errc::io, "the PMI of this launcher has lost where the peers meet");
+  if (rank == 0) GOSSAMER_TRY(client.request("put" + where + " value=" + rendezvous, "rc", deadline));
+  GOSSAMER_TRY(client.request("barrier_in", "rc", deadline));
+  GOSSAMER_TRY_ASSIGN(std::string found, client.request("get" + where, "value", deadline));
+  if (found.empty()) return fail(Errc::io, "PMI returned no rendezvous address; set GOSSAMER_RENDEZVOUS to host:port");
   return found;
 }
 
-// What is needed of pmix.h.  These types have been the same since PMIx 2.
+// The required subset of pmix.h. These types have been stable since PMIx 2.
 namespace pmix {
 
 struct Process {
@@ -174,7 +172,7 @@ struct Value {
   std::uint16_t type;
   union {
     char* text;
-    std::uint64_t space[8];  // more than any member has
+    std::uint64_t space[8];  // larger than any member of the real union
   };
 };
 constexpr std::uint16_t kString = 3;
@@ -197,45 +195,45 @@ class Library {
       return function != nullptr;
     };
     int (*init)(Process*, void*, std::size_t) = nullptr;
-    // Its threads live as long as this process, and must not get the process's signals.
+    // PMIx threads live until the process exits and must not receive its signals.
     sigset_t all, before;
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
     if (find(init, "PMIx_Init") && find(put, "PMIx_Put") && find(commit, "PMIx_Commit") &&
         find(fence, "PMIx_Fence") && find(get, "PMIx_Get") && find(finalize_, "PMIx_Finalize") &&
         init(&self, nullptr, 0) == kSuccess)
-      user_ = ::getpid();
+      owner_pid_ = ::getpid();
     pthread_sigmask(SIG_SETMASK, &before, nullptr);
   }
-  // Not earlier, because MPI_Init() fails after it; and not omitted, because mpirun would report a crash.
+  // Runs at exit. MPI_Init() fails after PMIx_Finalize(), and mpirun reports a crash if it is never called.
   ~Library() {
-    if (::getpid() == user_) finalize_(nullptr, 0);
+    if (::getpid() == owner_pid_) finalize_(nullptr, 0);
   }
-  bool usable() const { return user_ != 0; }
+  bool usable() const { return owner_pid_ != 0; }
 
  private:
   int (*finalize_)(const void*, std::size_t) = nullptr;
-  pid_t user_ = 0;
+  pid_t owner_pid_ = 0;
 };
 
 }  // namespace pmix
 
-Result<std::string> meet_through_pmix(const std::string& key, PeerId rank, const std::string& rendezvous) {
+Result<std::string> exchange_via_pmix(const std::string& key, PeerId rank, const std::string& rendezvous) {
   static const pmix::Library library;
   if (!library.usable())
-    return fail(Errc::unsupported, "there is no libpmix.so.2 here, or it does not know this launcher");
+    return fail(Errc::unsupported, "libpmix.so.2 is missing or cannot connect to the launcher");
   std::string text = rendezvous;
   pmix::Value own{.type = pmix::kString, .text = text.data()};
   if (rank == 0 &&
       (library.put(pmix::kGlobal, key.c_str(), &own) != pmix::kSuccess || library.commit() != pmix::kSuccess))
-    return fail(Errc::io, "PMIx does not take where the peers meet");
+    return fail(Errc::io, "cannot publish the rendezvous address through PMIx; set GOSSAMER_RENDEZVOUS");
   pmix::Process first = library.self;
   first.rank = 0;
   pmix::Value* value = nullptr;
-  // mpirun ends all processes if one of them fails, so the fence needs no deadline.
+  // mpirun kills all processes if one fails, so the fence needs no timeout.
   if (library.fence(nullptr, 0, nullptr, 0) != pmix::kSuccess ||
       library.get(&first, key.c_str(), nullptr, 0, &value) != pmix::kSuccess || value->type != pmix::kString)
-    return fail(Errc::io, "PMIx does not say where the peers meet");
+    return fail(Errc::io, "cannot read the rendezvous address through PMIx; set GOSSAMER_RENDEZVOUS");
   std::string found = value->text;
   std::free(value->text);
   std::free(value);
@@ -245,16 +243,16 @@ Result<std::string> meet_through_pmix(const std::string& key, PeerId rank, const
 }  // namespace
 
 Result<std::string> exchange_rendezvous_address(const LauncherStore& store, PeerId rank, const std::string& rendezvous,
-                                 Duration deadline, const std::function<bool()>& interrupted) {
-  const Timeout timeout{std::chrono::steady_clock::now() + deadline, interrupted};
+                                 Duration timeout, const std::function<bool()>& interrupted) {
+  const Deadline deadline{std::chrono::steady_clock::now() + timeout, interrupted};
   static std::atomic<int> calls = 0;  // a program may join several runs
   const std::string key = "gossamer-" + std::to_string(++calls);
   switch (store.kind) {
     case LauncherStore::Kind::torchrun:
-      return meet_through_torchrun(store.address, key, rank, rendezvous, timeout);
-    case LauncherStore::Kind::pmi: return meet_through_pmi(store.address, key, rank, rendezvous, timeout);
-    case LauncherStore::Kind::pmix: return meet_through_pmix(key, rank, rendezvous);
-    default: return fail(Errc::unsupported, "this launcher has no store");
+      return exchange_via_torchrun(store.address, key, rank, rendezvous, deadline);
+    case LauncherStore::Kind::pmi: return exchange_via_pmi(store.address, key, rank, rendezvous, deadline);
+    case LauncherStore::Kind::pmix: return exchange_via_pmix(key, rank, rendezvous);
+    default: return fail(Errc::unsupported, "this launcher has no key-value store");
   }
 }
 

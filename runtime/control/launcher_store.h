@@ -1,5 +1,4 @@
-// The store that a launcher offers to the processes it has started.  Through it rank 0 tells the others where
-// they meet, before any of them is connected.
+// Clients for the key-value stores of launchers, through which rank 0 publishes the rendezvous address.
 #pragma once
 
 #include <cstdint>
@@ -15,19 +14,19 @@ namespace gossamer {
 struct LauncherStore {
   enum class Kind : std::uint8_t {
     none,
-    torchrun,  // the TCPStore of PyTorch 2.1 and later; its host:port is `address`
-    pmi,       // PMI-1, as MPICH and Intel MPI have it; `address` is the number of a descriptor
-    pmix,      // as Open MPI has it; libpmix.so.2 is loaded when it is needed
+    torchrun,  // TCPStore (PyTorch 2.1 or later); `address` is host:port
+    pmi,       // PMI-1 (MPICH, Intel MPI); `address` is a file descriptor number
+    pmix,      // PMIx (Open MPI); libpmix.so.2 is loaded on demand
   };
   Kind kind = Kind::none;
   std::string address;
 };
 
-// Returns the host:port that rank 0 brings.  All processes of the launcher call it equally often.  With
-// torchrun, which may start all of them again, it returns only when a process listens there. Errors:
-// timed_out; interrupted, if `interrupted` returns true, which is asked every 100 ms; unsupported: there is
-// no such store here.
+// Returns the `rendezvous` argument of rank 0. This is a collective call for all processes of the job. Under
+// torchrun, the other ranks return only once rank 0 is listening. Polls `interrupted` every 100 ms.
+//
+// Errors: timed_out, interrupted, io, or unsupported if the store is unavailable.
 Result<std::string> exchange_rendezvous_address(const LauncherStore& store, PeerId rank, const std::string& rendezvous,
-                                 Duration deadline, const std::function<bool()>& interrupted);
+                                 Duration timeout, const std::function<bool()>& interrupted);
 
 }  // namespace gossamer

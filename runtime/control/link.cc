@@ -8,6 +8,7 @@
 #include <cstring>
 
 #include "base/check.h"
+#include "runtime/control/addresses.h"
 
 namespace gossamer::control {
 namespace {
@@ -24,7 +25,7 @@ std::uint32_t get_u32(const unsigned char* from) {
          (std::uint32_t{from[3]} << 24);
 }
 
-// The first bytes of an unknown sender, made printable for a log line.
+// Replaces unprintable bytes with dots, for logging.
 std::string readable(const unsigned char* from, std::size_t size) {
   std::string text;
   for (std::size_t i = 0; i < size; ++i)
@@ -45,52 +46,59 @@ std::string encode(const wire::Frame& frame, std::size_t payload_size) {
   return bytes;
 }
 
-Link::Link(asio::ip::tcp::socket socket, Owner& owner, std::size_t body_limit, Tls* tls)
+Link::Link(asio::ip::tcp::socket socket, Handler& handler, std::size_t body_limit, Tls* tls,
+           Direction direction)
     : stream_(std::move(socket)),
       timeout_(stream_.get_executor()),
-      owner_(&owner),
+      handler_(&handler),
       tls_(tls),
+      direction_(direction),
       body_limit_(body_limit) {
   error_code ignored;
   stream_.socket().set_option(asio::ip::tcp::no_delay(true), ignored);
-  error_code gone;
-  remote_ = stream_.socket().remote_endpoint(gone);
-  local_ = stream_.socket().local_endpoint(gone);
+  error_code disconnected;
+  remote_ = stream_.socket().remote_endpoint(disconnected);
+  local_ = stream_.socket().local_endpoint(disconnected);
+}
+
+std::string Link::remote_name() const {
+  const std::string address = format_host_port(unmap_v4(remote_.address()).to_string(), remote_.port());
+  return peer ? "rank " + std::to_string(*peer) + " (" + address + ")" : address;
 }
 
 void Link::start() {
-  if (tls_ == nullptr) return begin();
-  if (role == Role::stranger) return meet();
+  if (tls_ == nullptr) return start_io();
+  if (inbound()) return detect_tls();
   encrypt(Stream::Encrypted::client);
 }
 
-// A stranger costs no memory for its encryption until it has sent a byte that begins one.  Other bytes may be
-// those of a peer without a key, and are answered in the clear.
-void Link::meet() {
+// Allocates TLS state only after the first byte of a handshake, so that idle connections stay cheap. Other
+// data may come from a peer without a key, which gets an unencrypted rejection.
+void Link::detect_tls() {
   stream_.socket().async_wait(asio::ip::tcp::socket::wait_read, [self =
                                                                      shared_from_this()](error_code error) {
-    if (self->owner_ == nullptr) return;
-    constexpr unsigned char kHandshake = 22;  // a record of TLS
+    if (self->handler_ == nullptr) return;
+    constexpr unsigned char kHandshake = 22;  // TLS record type
     unsigned char first = 0;
     if (!error)
       self->stream_.socket().receive(asio::buffer(&first, 1), asio::socket_base::message_peek, error);
-    if (error) return self->close(Stream::ended(error) ? Ending::end_of_stream : Ending::reset);
+    if (error) return self->close(Stream::is_eof(error) ? CloseReason::end_of_stream : CloseReason::reset);
     if (first == kHandshake) return self->encrypt(Stream::Encrypted::server);
     self->open_ = true;
     self->reject(
-        "the peers of this run have a key, and this process has none; GOSSAMER_KEY_FILE can name the file");
+        "this run requires a key, but the client has none; set GOSSAMER_KEY_FILE");
   });
 }
 
 void Link::encrypt(Stream::Encrypted::handshake_type side) {
   stream_.encrypt(*tls_, side, [self = shared_from_this()](error_code error) {
-    if (self->owner_ == nullptr) return;
-    if (error) return self->close(Stream::other_key(error) ? Ending::other_key : Ending::reset);
-    self->begin();
+    if (self->handler_ == nullptr) return;
+    if (error) return self->close(Stream::key_mismatch(error) ? CloseReason::key_mismatch : CloseReason::reset);
+    self->start_io();
   });
 }
 
-void Link::begin() {
+void Link::start_io() {
   open_ = true;
   if (!queue_.empty())
     write();
@@ -109,17 +117,17 @@ void Link::resume() {
 }
 
 void Link::read_header() {
-  if (owner_ == nullptr) return;
-  if (ignoring_ || broken_) return discard();
+  if (handler_ == nullptr) return;
+  if (ignoring_ || malformed_) return discard();
   if (paused_) {
     waiting_ = true;
     return;
   }
   asio::async_read(stream_, asio::buffer(header_),
-                   [self = shared_from_this()](error_code error, std::size_t got) {
-                     if (self->owner_ == nullptr) return;
-                     if (Stream::ended(error) && got == 0) return self->end_of_stream();
-                     if (error) return self->close(Ending::reset);
+                   [self = shared_from_this()](error_code error, std::size_t received) {
+                     if (self->handler_ == nullptr) return;
+                     if (Stream::is_eof(error) && received == 0) return self->end_of_stream();
+                     if (error) return self->close(CloseReason::reset);
                      self->read_body();
                    });
 }
@@ -130,77 +138,77 @@ void Link::read_body() {
   const std::size_t body = get_u32(header_.data() + 4);
   const std::size_t payload = get_u32(header_.data() + 8);
   if (magic != kMagic)
-    return reject("its bytes (\"" + readable(header_.data(), header_.size()) +
-                  "\") are not those of a Gossamer peer");
+    return reject("received \"" + readable(header_.data(), header_.size()) +
+                  "\", which is not a Gossamer frame header");
   if (body > body_limit_)
-    return reject("a frame of " + std::to_string(body) + " bytes, where " + std::to_string(body_limit_) +
-                  " are allowed");
+    return reject("a frame of " + std::to_string(body) + " bytes exceeds the limit of " + std::to_string(body_limit_) +
+                  " bytes");
   if (payload > kChunkSize)
-    return reject("a piece of " + std::to_string(payload) + " bytes, where " + std::to_string(kChunkSize) +
-                  " are allowed");
+    return reject("a chunk of " + std::to_string(payload) + " bytes exceeds the limit of " + std::to_string(kChunkSize) +
+                  " bytes");
   body_.resize(body);
   payload_.resize(payload);
   asio::async_read(stream_, asio::buffer(body_), [self = shared_from_this()](error_code error, std::size_t) {
-    if (self->owner_ == nullptr) return;
-    if (error) return self->close(Ending::reset);
+    if (self->handler_ == nullptr) return;
+    if (error) return self->close(CloseReason::reset);
     self->read_payload();
   });
 }
 
 void Link::read_payload() {
   if (ignoring_) return discard();
-  if (!frame_.ParseFromString(body_)) return reject("a frame that does not parse");
+  if (!frame_.ParseFromString(body_)) return reject("cannot parse the frame body");
   if (frame_.message_case() == wire::Frame::MESSAGE_NOT_SET)
-    return reject("a message that this version does not know; do all peers run the same version?");
-  if (!payload_.empty() && !frame_.has_chunk()) return reject("bytes behind a message that has none");
+    return reject("unknown message type; check that all peers run the same Gossamer version");
+  if (!payload_.empty() && !frame_.has_chunk()) return reject("unexpected payload after the frame body");
   if (payload_.empty()) return deliver();
   asio::async_read(stream_, asio::buffer(payload_),
                    [self = shared_from_this()](error_code error, std::size_t) {
-                     if (self->owner_ == nullptr) return;
-                     if (error) return self->close(Ending::reset);
+                     if (self->handler_ == nullptr) return;
+                     if (error) return self->close(CloseReason::reset);
                      self->deliver();
                    });
 }
 
 void Link::deliver() {
-  if (!ignoring_) owner_->frame(*this, frame_, payload_);
+  if (!ignoring_) handler_->on_frame(*this, frame_, payload_);
   read_header();
 }
 
-// Reads to the end and ignores the bytes.  Closing a socket with unread bytes resets the connection, and the
-// other side might never read the last frames.
+// Discards input until EOF. Closing a socket with unread data resets the connection, which could prevent the
+// remote side from reading the last frames.
 void Link::discard() {
   stream_.async_read_some(asio::buffer(scratch_), [self = shared_from_this()](error_code error, std::size_t) {
-    if (self->owner_ == nullptr) return;
-    if (Stream::ended(error)) return self->end_of_stream();
-    if (error) return self->close(Ending::reset);
+    if (self->handler_ == nullptr) return;
+    if (Stream::is_eof(error)) return self->end_of_stream();
+    if (error) return self->close(CloseReason::reset);
     self->discard();
   });
 }
 
-// The other side sends no more, but may still read the last frames of this one.
+// The remote side has stopped sending, but may still read the queued frames.
 void Link::end_of_stream() {
-  ended_ = true;
-  if (!finishing_ || queue_.empty()) close(Ending::end_of_stream);
+  eof_ = true;
+  if (!finishing_ || queue_.empty()) close(CloseReason::end_of_stream);
 }
 
-void Link::reject(const std::string& why) {
-  broken_ = true;
-  owner_->malformed(*this, why);
-  read_header();  // discards
+void Link::reject(const std::string& reason) {
+  malformed_ = true;
+  handler_->on_malformed(*this, reason);
+  read_header();  // discards the remaining input
 }
 
 void Link::send(const wire::Frame& frame) {
-  if (owner_ == nullptr || finishing_) return;
+  if (handler_ == nullptr || finishing_) return;
   queue_.push_back({encode(frame), nullptr, 0, 0});
   if (queue_.size() == 1 && open_) write();
 }
 
-void Link::send(const wire::Frame& frame, std::shared_ptr<const std::string> keep, std::size_t offset,
+void Link::send(const wire::Frame& frame, std::shared_ptr<const std::string> buffer, std::size_t offset,
                 std::size_t size) {
-  if (owner_ == nullptr || finishing_) return;
-  GOSSAMER_CHECK(size <= kChunkSize && offset + size <= keep->size(), "a piece lies inside its message");
-  queue_.push_back({encode(frame, size), std::move(keep), offset, size});
+  if (handler_ == nullptr || finishing_) return;
+  GOSSAMER_CHECK(size <= kChunkSize && offset + size <= buffer->size(), "a chunk must lie within its message");
+  queue_.push_back({encode(frame, size), std::move(buffer), offset, size});
   if (queue_.size() == 1 && open_) write();
 }
 
@@ -208,26 +216,26 @@ void Link::write() {
   const Outgoing& next = queue_.front();
   const std::array<asio::const_buffer, 2> buffers{
       asio::buffer(next.head),
-      next.keep ? asio::buffer(next.keep->data() + next.offset, next.size) : asio::const_buffer()};
+      next.buffer ? asio::buffer(next.buffer->data() + next.offset, next.size) : asio::const_buffer()};
   asio::async_write(stream_, buffers, [self = shared_from_this()](error_code error, std::size_t) {
-    if (self->owner_ == nullptr) return;
-    // The read side also notices the error, and may still find a frame that gives the reason.
+    if (self->handler_ == nullptr) return;
+    // Let the read side report the error, because it may first receive a frame that explains it.
     if (error) {
       self->queue_.clear();
-      if (self->ended_) self->close(Ending::reset);
+      if (self->eof_) self->close(CloseReason::reset);
       return;
     }
     self->queue_.pop_front();
     if (!self->queue_.empty()) return self->write();
-    if (self->ended_) return self->close(Ending::end_of_stream);
+    if (self->eof_) return self->close(CloseReason::end_of_stream);
     if (self->finishing_) return self->shut_down();
-    self->owner_->idle(*self);
+    self->handler_->on_idle(*self);
   });
 }
 
-void Link::finish(Duration timeout, Rest rest) {
-  if (owner_ == nullptr || ignoring_) return;
-  ignoring_ = rest == Rest::ignored;
+void Link::finish(Duration timeout, Incoming incoming) {
+  if (handler_ == nullptr || ignoring_) return;
+  ignoring_ = incoming == Incoming::ignored;
   paused_ = false;
   if (!finishing_) {
     finishing_ = true;
@@ -235,7 +243,7 @@ void Link::finish(Duration timeout, Rest rest) {
   }
   timeout_.expires_after(std::chrono::duration_cast<asio::steady_timer::duration>(timeout));
   timeout_.async_wait([self = shared_from_this()](error_code error) {
-    if (!error && self->owner_ != nullptr) self->close(Ending::reset);
+    if (!error && self->handler_ != nullptr) self->close(CloseReason::reset);
   });
   if (waiting_) {
     waiting_ = false;
@@ -250,16 +258,16 @@ void Link::shut_down() {
   stream_.socket().shutdown(asio::ip::tcp::socket::shutdown_send, ignored);
 }
 
-void Link::close(Ending how) {
-  Owner* owner = owner_;
-  if (owner == nullptr) return;
+void Link::close(CloseReason reason) {
+  Handler* handler = handler_;
+  if (handler == nullptr) return;
   const auto self = shared_from_this();
-  abandon();
-  owner->closed(*this, how);
+  abort();
+  handler->on_closed(*this, reason);
 }
 
-void Link::abandon() {
-  owner_ = nullptr;
+void Link::abort() {
+  handler_ = nullptr;
   error_code ignored;
   timeout_.cancel();
   stream_.socket().close(ignored);

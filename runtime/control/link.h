@@ -1,13 +1,12 @@
-// One connection that carries frames, encrypted if the run has a key (stream.h).
+// A framed TCP connection, encrypted if the run has a key (stream.h).
 //
-//   frame := magic "GSC1" | u32 size of body | u32 size of payload | body (wire::Frame) | payload
+//   frame := magic "GSC1" | u32 body size | u32 payload size | body (wire::Frame) | payload
 //
-// All integers are little-endian.  Only a Chunk has a payload.  Each part of a frame is checked before it is
-// used.  A wrong magic, a size over its limit, a body that does not parse and an unknown message all end in
-// Owner::malformed(); later bytes of that connection are ignored.
+// Integers are little-endian. Only a Chunk has a payload. A wrong magic number, an oversized frame, an
+// unparsable body or an unknown message triggers Handler::on_malformed(), and further input is discarded.
 //
-// Belongs to the thread that runs its io_context.  Callbacks run on that thread and never inside a call.  No
-// callback follows closed() or abandon().
+// Use a Link only on the thread that runs its io_context. Callbacks never run from within a public method,
+// and none follows on_closed() or abort().
 #pragma once
 
 #include <array>
@@ -18,9 +17,11 @@
 #include <cstdint>
 #include <deque>
 #include <memory>
+#include <optional>
 #include <string>
 
 #include "base/clock.h"
+#include "base/ids.h"
 #include "runtime/control/control.pb.h"
 #include "runtime/control/stream.h"
 
@@ -29,84 +30,86 @@ namespace gossamer::control {
 inline constexpr std::uint32_t kMagic = 0x31435347;  // "GSC1"
 inline constexpr std::size_t kFrameHeaderSize = 12;
 inline constexpr std::size_t kBodyLimit = std::size_t{128} << 10;
-// For frames from the collector to a joiner: a roster grows with the run.
+// The limit for frames from the coordinator, because the roster grows with the world size.
 inline constexpr std::size_t kRosterBodyLimit = std::size_t{256} << 20;
 inline constexpr std::size_t kChunkSize = std::size_t{256} << 10;
 
-// Header and body of a frame, ready to be sent.
+// Serializes the header and body of a frame.
 std::string encode(const wire::Frame& frame, std::size_t payload_size = 0);
 
 class Link : public std::enable_shared_from_this<Link> {
  public:
-  enum class Ending : std::uint8_t {
+  enum class CloseReason : std::uint8_t {
     end_of_stream,
     reset,
-    other_key,  // the other side has another key than this one, or none
+    key_mismatch,  // the remote side has a different key or none
   };
 
-  class Owner {
+  enum class Direction : std::uint8_t { inbound, outbound };
+
+  class Handler {
    public:
-    virtual void frame(Link& link, wire::Frame& frame, std::string& payload) = 0;
-    virtual void malformed(Link& link, const std::string& why) = 0;
-    virtual void closed(Link& link, Ending how) = 0;
+    virtual void on_frame(Link& link, wire::Frame& frame, std::string& payload) = 0;
+    virtual void on_malformed(Link& link, const std::string& reason) = 0;
+    virtual void on_closed(Link& link, CloseReason reason) = 0;
     // The write queue became empty.
-    virtual void idle(Link& link) = 0;
+    virtual void on_idle(Link&) {}
 
    protected:
-    ~Owner() = default;
+    ~Handler() = default;
   };
 
-  // Without `tls` the connection is not encrypted.
-  Link(boost::asio::ip::tcp::socket socket, Owner& owner, std::size_t body_limit, Tls* tls = nullptr);
+  // The connection is unencrypted if `tls` is null.
+  Link(boost::asio::ip::tcp::socket socket, Handler& handler, std::size_t body_limit, Tls* tls = nullptr,
+       Direction direction = Direction::inbound);
 
-  // Frames leave and arrive from here on.  A stranger has called this side; all others were called.
+  // Performs the TLS handshake, if any, and starts sending and receiving frames.
   void start();
-  // Takes effect after the frame that is being delivered.
+  // Stops reading after the current frame.
   void pause() { paused_ = true; }
   bool paused() const { return paused_; }
   void resume();
 
-  // The other side has shown that it has the key, if the run has one.
+  // Returns true once frames can be written, that is, when no TLS handshake is outstanding.
   bool open() const { return open_; }
-  // The other side speaks, but not encrypted, as this side expects it.
-  bool without_key() const { return open_ && tls_ != nullptr && !stream_.encrypted(); }
+  // Returns true if the remote side sent plain text although TLS is required.
+  bool missing_key() const { return open_ && tls_ != nullptr && !stream_.encrypted(); }
 
   void send(const wire::Frame& frame);
-  // The payload is `size` bytes of `*keep` from `offset`.
-  void send(const wire::Frame& frame, std::shared_ptr<const std::string> keep, std::size_t offset,
+  // Sends `frame` with `size` bytes of `buffer`, starting at `offset`, as its payload.
+  void send(const wire::Frame& frame, std::shared_ptr<const std::string> buffer, std::size_t offset,
             std::size_t size);
   bool writing() const { return !queue_.empty(); }
 
-  // Sends the queued frames, closes this direction, and waits up to `patience` until the other side closes
-  // too.  Frames that still arrive are ignored or delivered, as `rest` says.  Ends in closed().
-  enum class Rest : std::uint8_t { ignored, delivered };
-  void finish(Duration timeout, Rest rest = Rest::ignored);
+  // Flushes queued frames, shuts down the write side and waits up to `timeout` for the remote side to close.
+  // Then calls on_closed(). `incoming` selects what happens to frames that arrive meanwhile.
+  enum class Incoming : std::uint8_t { ignored, delivered };
+  void finish(Duration timeout, Incoming incoming = Incoming::ignored);
   bool finishing() const { return finishing_; }
-  // Ends the connection now, without a callback.
-  void abandon();
+  // Closes the connection immediately, without a callback.
+  void abort();
 
-  // Endpoints of the other side and of this one; unspecified if the connection ended before the constructor
-  // ran.
+  // The endpoints are unspecified if the socket disconnected before the Link was constructed.
   const boost::asio::ip::tcp::endpoint& remote() const { return remote_; }
   const boost::asio::ip::tcp::endpoint& local() const { return local_; }
 
-  // Set and read by the owner only: which process is at the other side.
-  enum class Role : std::uint8_t { stranger, joiner, coordinator, inbound, outbound, former };
-  Role role = Role::stranger;
-  std::uint32_t peer = 0;
-  std::chrono::steady_clock::time_point since;
+  // The remote host:port, with the rank if it is known.
+  std::string remote_name() const;
+  bool inbound() const { return direction_ == Direction::inbound; }
+
+  std::optional<PeerId> peer;  // set by the handler once the remote process is a member of the run
 
  private:
   struct Outgoing {
     std::string head;
-    std::shared_ptr<const std::string> keep;
+    std::shared_ptr<const std::string> buffer;
     std::size_t offset = 0;
     std::size_t size = 0;
   };
 
-  void meet();
+  void detect_tls();
   void encrypt(Stream::Encrypted::handshake_type side);
-  void begin();
+  void start_io();
   void read_header();
   void read_body();
   void read_payload();
@@ -115,13 +118,14 @@ class Link : public std::enable_shared_from_this<Link> {
   void end_of_stream();
   void write();
   void shut_down();
-  void close(Ending how);
-  void reject(const std::string& why);
+  void close(CloseReason reason);
+  void reject(const std::string& reason);
 
   Stream stream_;
   boost::asio::steady_timer timeout_;
-  Owner* owner_;
+  Handler* handler_;
   Tls* const tls_;
+  const Direction direction_;
   const std::size_t body_limit_;
   boost::asio::ip::tcp::endpoint remote_;
   boost::asio::ip::tcp::endpoint local_;
@@ -133,14 +137,16 @@ class Link : public std::enable_shared_from_this<Link> {
   wire::Frame frame_;
   bool open_ = false;
   bool paused_ = false;
-  bool waiting_ = false;  // paused_ has stopped the reading
-  bool broken_ = false;   // malformed: the rest cannot be parsed
-  bool ended_ = false;    // the other side has ended; queued frames are still being sent
+  bool waiting_ = false;  // the read loop has stopped because of paused_
+  bool malformed_ = false;   // further input cannot be parsed
+  bool eof_ = false;    // received EOF; queued frames are still being written
 
   std::deque<Outgoing> queue_;
   bool finishing_ = false;
   bool ignoring_ = false;
   bool shut_down_ = false;
 };
+
+using LinkPtr = std::shared_ptr<Link>;
 
 }  // namespace gossamer::control

@@ -20,22 +20,22 @@ Mailbox::~Mailbox() {
 Result<> Mailbox::open() {
   wake_fd_ = ::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
   if (wake_fd_ < 0)
-    return fail(Errc::io, std::string("cannot open an event descriptor: ") + std::strerror(errno));
+    return fail(Errc::io, std::string("cannot create an eventfd: ") + std::strerror(errno));
   return {};
 }
 
 void Mailbox::signal() {
-  const bool wanted = letters_.size() > early_ || !deaths_.empty() || !unheard_.empty() ||
-                      !returned_.empty() || broken_.has_value();
-  if (wanted == signalled_) return;
+  const bool readable = messages_.size() > held_messages_ || !deaths_.empty() || !unseen_deaths_.empty() ||
+                      !rejoined_.empty() || error_.has_value();
+  if (readable == signalled_) return;
   std::uint64_t value = 1;
   const ssize_t moved =
-      wanted ? ::write(wake_fd_, &value, sizeof value) : ::read(wake_fd_, &value, sizeof value);
-  GOSSAMER_CHECK(moved == sizeof value, "the wake descriptor follows the mailbox");
-  signalled_ = wanted;
+      readable ? ::write(wake_fd_, &value, sizeof value) : ::read(wake_fd_, &value, sizeof value);
+  GOSSAMER_CHECK(moved == sizeof value, "the eventfd must match the mailbox state");
+  signalled_ = readable;
 }
 
-void Mailbox::begin(std::vector<Incarnation> incarnations, std::vector<PeerId> departed, bool run_ended) {
+void Mailbox::initialize(std::vector<Incarnation> incarnations, std::vector<PeerId> departed, bool run_ended) {
   const std::lock_guard lock(mutex_);
   incarnations_ = std::move(incarnations);
   departed_ = std::move(departed);
@@ -45,11 +45,11 @@ void Mailbox::begin(std::vector<Incarnation> incarnations, std::vector<PeerId> d
 void Mailbox::add(Message message, Incarnation incarnation) {
   {
     const std::lock_guard lock(mutex_);
-    const Incarnation told = incarnations_[message.from];
-    if (incarnation < told) return;
-    if (incarnation > told) ++early_;
+    const Incarnation reported = incarnations_[message.from];
+    if (incarnation < reported) return;
+    if (incarnation > reported) ++held_messages_;
     bytes_ += cost_of(message.bytes.size());
-    letters_.push_back({std::move(message), incarnation});
+    messages_.push_back({std::move(message), incarnation});
     signal();
   }
   changed_.notify_all();
@@ -64,20 +64,20 @@ void Mailbox::add(Death death) {
   changed_.notify_all();
 }
 
-void Mailbox::add_unheard(Death death) {
+void Mailbox::add_unseen(Death death) {
   {
     const std::lock_guard lock(mutex_);
-    unheard_.push_back(std::move(death));
+    unseen_deaths_.push_back(std::move(death));
     signal();
   }
   changed_.notify_all();
 }
 
-void Mailbox::add(Roster::Entry returned) {
+void Mailbox::add(Roster::Entry entry) {
   {
     const std::lock_guard lock(mutex_);
-    std::erase(departed_, returned.rank);
-    returned_.push_back(std::move(returned));
+    std::erase(departed_, entry.rank);
+    rejoined_.push_back(std::move(entry));
     signal();
   }
   changed_.notify_all();
@@ -87,60 +87,60 @@ void Mailbox::add_departed(PeerId rank, bool run_ended) {
   const std::lock_guard lock(mutex_);
   departed_.push_back(rank);
   run_ended_ |= run_ended;
-  farewell_ = true;
+  new_departure_ = true;
 }
 
-void Mailbox::fail_standing(Error why) {
+void Mailbox::set_error(Error reason) {
   {
     const std::lock_guard lock(mutex_);
-    if (!broken_) broken_ = std::move(why);
+    if (!error_) error_ = std::move(reason);
     signal();
   }
   changed_.notify_all();
 }
 
-bool Mailbox::hold_back() {
+bool Mailbox::apply_backpressure() {
   const std::lock_guard lock(mutex_);
   if (bytes_ < limit_) return false;
-  held_back_ = true;
+  backpressure_ = true;
   return true;
 }
 
 std::vector<Message> Mailbox::take(std::optional<std::string_view> topic) {
   std::vector<Message> taken;
-  std::deque<Letter> kept;
-  for (Letter& letter : letters_) {
-    if ((topic && letter.message.topic != *topic) ||
-        letter.incarnation > incarnations_[letter.message.from]) {
-      kept.push_back(std::move(letter));
+  std::deque<QueuedMessage> kept;
+  for (QueuedMessage& queued : messages_) {
+    if ((topic && queued.message.topic != *topic) ||
+        queued.incarnation > incarnations_[queued.message.from]) {
+      kept.push_back(std::move(queued));
       continue;
     }
-    bytes_ -= cost_of(letter.message.bytes.size());
-    taken.push_back(std::move(letter.message));
+    bytes_ -= cost_of(queued.message.bytes.size());
+    taken.push_back(std::move(queued.message));
   }
-  letters_ = std::move(kept);
+  messages_ = std::move(kept);
   return taken;
 }
 
-bool Mailbox::drain() {
-  const bool drained = held_back_ && bytes_ < limit_;
-  if (drained) held_back_ = false;
+bool Mailbox::release_backpressure() {
+  const bool drained = backpressure_ && bytes_ < limit_;
+  if (drained) backpressure_ = false;
   return drained;
 }
 
-std::vector<Message> Mailbox::receive(std::optional<std::string_view> topic, Duration deadline,
+std::vector<Message> Mailbox::receive(std::optional<std::string_view> topic, Duration timeout,
                                       bool& drained) {
   std::unique_lock lock(mutex_);
   std::vector<Message> taken = take(topic);
-  if (taken.empty() && deadline > Duration::zero()) {
-    const auto until = std::chrono::steady_clock::now() + deadline;
-    while (taken.empty() && deaths_.empty() && unheard_.empty() && returned_.empty() && !broken_) {
-      const bool late = changed_.wait_until(lock, until) == std::cv_status::timeout;
+  if (taken.empty() && timeout > Duration::zero()) {
+    const auto until = std::chrono::steady_clock::now() + timeout;
+    while (taken.empty() && deaths_.empty() && unseen_deaths_.empty() && rejoined_.empty() && !error_) {
+      const bool timed_out = changed_.wait_until(lock, until) == std::cv_status::timeout;
       taken = take(topic);
-      if (late) break;
+      if (timed_out) break;
     }
   }
-  drained = drain();
+  drained = release_backpressure();
   signal();
   return taken;
 }
@@ -152,53 +152,53 @@ std::vector<Death> Mailbox::deaths() {
   for (Death& death : deaths_)
     (death.incarnation > incarnations_[death.rank] ? kept : taken).push_back(std::move(death));
   deaths_ = std::exchange(kept, {});
-  for (Death& death : unheard_) {
-    const bool waits = std::any_of(returned_.begin(), returned_.end(), [&](const Roster::Entry& entry) {
+  for (Death& death : unseen_deaths_) {
+    const bool held = std::any_of(rejoined_.begin(), rejoined_.end(), [&](const Roster::Entry& entry) {
       return entry.rank == death.rank && entry.incarnation < death.incarnation;
     });
-    (waits ? kept : taken).push_back(std::move(death));
+    (held ? kept : taken).push_back(std::move(death));
   }
-  unheard_ = std::move(kept);
+  unseen_deaths_ = std::move(kept);
   signal();
   return taken;
 }
 
-std::vector<Roster::Entry> Mailbox::rejoined(const std::function<void(const Roster::Entry&)>& told,
+std::vector<Roster::Entry> Mailbox::rejoined(const std::function<void(const Roster::Entry&)>& on_rejoin,
                                              bool& drained) {
   const std::lock_guard lock(mutex_);
   std::vector<Roster::Entry> taken;
   std::vector<Roster::Entry> kept;
-  for (Roster::Entry& entry : returned_) {
+  for (Roster::Entry& entry : rejoined_) {
     const auto before = [&](const Death& death) {
       return death.rank == entry.rank && death.incarnation < entry.incarnation;
     };
-    const bool waits = std::any_of(deaths_.begin(), deaths_.end(), before) ||
-                       std::any_of(unheard_.begin(), unheard_.end(), before);
-    (waits ? kept : taken).push_back(std::move(entry));
+    const bool held = std::any_of(deaths_.begin(), deaths_.end(), before) ||
+                       std::any_of(unseen_deaths_.begin(), unseen_deaths_.end(), before);
+    (held ? kept : taken).push_back(std::move(entry));
   }
-  returned_ = std::move(kept);
+  rejoined_ = std::move(kept);
   for (const Roster::Entry& entry : taken) {
     incarnations_[entry.rank] = entry.incarnation;
-    told(entry);
+    on_rejoin(entry);
   }
   if (!taken.empty()) {
-    early_ = 0;
-    std::erase_if(letters_, [&](const Letter& letter) {
-      const Incarnation incarnation = incarnations_[letter.message.from];
-      if (letter.incarnation > incarnation) ++early_;
-      if (letter.incarnation >= incarnation) return false;
-      bytes_ -= cost_of(letter.message.bytes.size());
+    held_messages_ = 0;
+    std::erase_if(messages_, [&](const QueuedMessage& queued) {
+      const Incarnation incarnation = incarnations_[queued.message.from];
+      if (queued.incarnation > incarnation) ++held_messages_;
+      if (queued.incarnation >= incarnation) return false;
+      bytes_ -= cost_of(queued.message.bytes.size());
       return true;
     });
   }
-  drained = drain();
+  drained = release_backpressure();
   signal();
   return taken;
 }
 
 std::vector<PeerId> Mailbox::departed() const {
   const std::lock_guard lock(mutex_);
-  farewell_ = false;
+  new_departure_ = false;
   return departed_;
 }
 
@@ -209,7 +209,7 @@ bool Mailbox::run_ended() const {
 
 Result<> Mailbox::membership_status() const {
   const std::lock_guard lock(mutex_);
-  if (broken_) return Failure(*broken_);
+  if (error_) return Failure(*error_);
   return {};
 }
 

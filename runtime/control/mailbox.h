@@ -1,9 +1,9 @@
-// Passes messages, deaths, returns and the peer's standing from the control thread to the other threads.
+// Passes messages, membership events and fatal errors from the control thread to application threads.
 //
-// The mailbox keeps the incarnations of each rank apart.  A return is held until the death of the earlier
-// incarnation was taken.  The messages and the death of an incarnation are held until its return was taken.
+// Events of one rank are ordered by incarnation. A rejoin is withheld until the previous death has been
+// consumed. The messages and death of an incarnation are withheld until its rejoin has been consumed.
 //
-// Thread safe.  The descriptor is readable exactly while something can be taken.
+// Thread safe. wake_fd() is readable if and only if an event is available.
 #pragma once
 
 #include <atomic>
@@ -26,66 +26,67 @@ class Mailbox {
   Mailbox(const Mailbox&) = delete;
   ~Mailbox();
 
-  // Opens the descriptor.  Call before any other function.
+  // Creates the wake descriptor. Call before any other method.
   Result<> open();
 
-  // For the control thread.  Call begin() first, with the incarnation of each rank in the roster.
-  void begin(std::vector<Incarnation> incarnations, std::vector<PeerId> departed, bool run_ended);
+  // Producer methods, for the control thread. Call initialize() first, with the incarnation of each rank.
+  void initialize(std::vector<Incarnation> incarnations, std::vector<PeerId> departed, bool run_ended);
   void add(Message message, Incarnation incarnation);
   void add(Death death);
-  void add_unheard(Death death);  // of an incarnation whose start was not heard of
-  void add(Roster::Entry returned);
+  void add_unseen(Death death);  // for an incarnation whose rejoin this peer never saw
+  void add(Roster::Entry entry);
   void add_departed(PeerId rank, bool run_ended);
-  // The first error is kept.
-  void fail_standing(Error why);
-  // True if the inbox is full.  The control thread then stops acknowledging until a call sets `drained`.
-  bool hold_back();
+  // Only the first error is kept.
+  void set_error(Error reason);
+  // Returns true if the inbox is full. The caller must then withhold acknowledgements until a consumer method
+  // sets `drained`.
+  bool apply_backpressure();
 
-  // For all other threads.  `drained` is set if senders were held back and there is room again: the caller
-  // must then tell the control thread.
-  std::vector<Message> receive(std::optional<std::string_view> topic, Duration deadline, bool& drained);
+  // Consumer methods. `drained` is set when backpressure ends; the caller must then notify the control
+  // thread.
+  std::vector<Message> receive(std::optional<std::string_view> topic, Duration timeout, bool& drained);
   std::vector<Death> deaths();
-  // `told(entry)` is called for each return, before messages of that incarnation can be received.
-  std::vector<Roster::Entry> rejoined(const std::function<void(const Roster::Entry&)>& told, bool& drained);
+  // Calls `on_rejoin` for each entry before messages from that incarnation become visible.
+  std::vector<Roster::Entry> rejoined(const std::function<void(const Roster::Entry&)>& on_rejoin, bool& drained);
   std::vector<PeerId> departed() const;
   bool run_ended() const;
   Result<> membership_status() const;
   int wake_fd() const { return wake_fd_; }
   bool has_events() const {
-    return signalled_.load(std::memory_order_relaxed) || farewell_.load(std::memory_order_relaxed);
+    return signalled_.load(std::memory_order_relaxed) || new_departure_.load(std::memory_order_relaxed);
   }
 
  private:
-  struct Letter {
+  struct QueuedMessage {
     Message message;
     Incarnation incarnation = 0;
   };
 
-  // With mutex_ held.
+  // REQUIRES: mutex_ is held.
   void signal();
   std::vector<Message> take(std::optional<std::string_view> topic);
-  bool drain();
+  bool release_backpressure();
 
   const std::size_t limit_;
   int wake_fd_ = -1;
   mutable std::mutex mutex_;
   std::condition_variable changed_;
-  std::vector<Incarnation> incarnations_;  // of each rank, the latest that was reported
-  std::deque<Letter> letters_;
-  std::size_t early_ = 0;  // letters from incarnations that were not reported yet
+  std::vector<Incarnation> incarnations_;  // the latest reported incarnation of each rank
+  std::deque<QueuedMessage> messages_;
+  std::size_t held_messages_ = 0;  // messages from incarnations that have not been reported yet
   std::size_t bytes_ = 0;
-  bool held_back_ = false;
+  bool backpressure_ = false;
   std::vector<Death> deaths_;
-  std::vector<Death> unheard_;
-  std::vector<Roster::Entry> returned_;
+  std::vector<Death> unseen_deaths_;
+  std::vector<Roster::Entry> rejoined_;
   std::vector<PeerId> departed_;
   bool run_ended_ = false;
-  std::optional<Error> broken_;
+  std::optional<Error> error_;
   std::atomic<bool> signalled_{false};
-  mutable std::atomic<bool> farewell_{false};  // departed() has not yet returned the latest departure
+  mutable std::atomic<bool> new_departure_{false};  // cleared by departed()
 };
 
-// The cost of a message in every limit of memory.
+// Returns the size charged against memory limits, which includes a fixed overhead per message.
 inline std::size_t cost_of(std::size_t bytes) { return bytes + 64; }
 
 }  // namespace gossamer::control

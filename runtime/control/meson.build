@@ -1,21 +1,24 @@
-# The control plane: rendezvous, small messages, heartbeats.  Protocol Buffers and Asio stay inside.
+# The control plane: rendezvous, messages and failure detection. control.h exposes neither protobuf nor Asio.
 control_proto = custom_target('control.proto',
   input: 'control.proto',
   output: ['control.pb.cc', 'control.pb.h'],
   command: [protoc, '--proto_path=@CURRENT_SOURCE_DIR@', '--cpp_out=@OUTDIR@', '@INPUT@'])
 
-# The generated code is not ours to warn about.
+# Warnings are disabled for generated code.
 control_proto_lib = static_library('gossamer_control_proto', control_proto,
   cpp_args: cpp.get_supported_arguments('-w'), override_options: ['werror=false', 'optimization=1'], dependencies: [protobuf_dep],
   install: true)
 
-# One thread runs each io_context, and its queue's lock orders everything: fences add nothing, and ThreadSanitizer
-# does not see them.
+# Each io_context runs on one thread and its queue lock orders all handlers, so Asio's fences are redundant.
+# ThreadSanitizer does not support them.
 control_asio_args = ['-DBOOST_ASIO_NO_DEPRECATED', '-DBOOST_ASIO_SEPARATE_COMPILATION', '-DBOOST_ASIO_DISABLE_FENCED_BLOCK']
 
 control_lib = static_library('gossamer_control',
-  'addresses.cc', 'asio.cc', 'control.cc', 'rendezvous_state.cc', 'key.cc', 'launcher_store.cc', 'send_window.cc', 'link.cc', 'mailbox.cc', 'membership_updates.cc', 'node.cc',
-  'node_invite.cc', 'node_join.cc', 'node_leave.cc', 'node_links.cc', 'node_messages.cc', 'node_return.cc', 'node_seek.cc', 'preflight.cc', 'printable.cc', 'stream.cc', control_proto[1],
+  'addresses.cc', 'agent.cc', 'asio.cc', 'control.cc', 'failure_detector.cc', 'graceful_shutdown.cc', 'inviter.cc',
+  'key.cc', 'launcher_store.cc', 'link.cc', 'link_pool.cc', 'listener.cc', 'mailbox.cc', 'member_table.cc',
+  'membership_log.cc', 'membership_reporter.cc', 'messenger.cc', 'peer_connections.cc', 'preflight.cc', 'printable.cc',
+  'rejoin_service.cc', 'rendezvous.cc', 'rendezvous_client.cc', 'rendezvous_coordinator.cc', 'rendezvous_state.cc',
+  'send_window.cc', 'stream.cc', control_proto[1],
   cpp_args: control_asio_args,
   include_directories: root_inc, link_with: control_proto_lib,
   dependencies: [base_dep, protobuf_dep, boost_dep, openssl_dep, threads_dep],

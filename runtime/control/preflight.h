@@ -1,8 +1,6 @@
-// What can be checked before a run.  Each problem is a line for people; an empty text means that there is
-// none.
+// Checks that run before training. Each returns a human-readable problem description, or an empty result.
 //
-// Session::join() makes all of these checks, and `gossamer doctor --hosts` those of the network and the
-// clocks.
+// Session::join() runs all of them. `gossamer doctor --hosts` runs the network and clock checks.
 #pragma once
 
 #include <chrono>
@@ -17,18 +15,17 @@
 
 namespace gossamer {
 
-// A port of this machine to which others can connect as long as the Doorstep exists.  The kernel answers, and
-// no connection is ever served.
+// A listening port that lets other hosts test connectivity. No data is ever read from its connections.
 class ProbeListener {
  public:
   ProbeListener() = default;
-  // `address` is one of this machine; empty: all interfaces.  Port 0: any that is free.
+  // Binds the local `address`, or all interfaces if it is empty. Port 0 selects a free port.
   static Result<ProbeListener> open(const std::string& address, std::uint16_t port = 0);
 
-  // Returns when so many have connected, or the time is over.
-  void wait_for(std::size_t callers, Duration timeout) const;
+  // Blocks until the given number of connections has arrived or the timeout expires.
+  void wait_for(std::size_t connections, Duration timeout) const;
 
-  std::uint16_t port() const { return port_; }  // 0: none is open
+  std::uint16_t port() const { return port_; }  // 0 if not listening
 
  private:
   FileDescriptor socket_;
@@ -43,20 +40,21 @@ struct Destination {
 
 inline constexpr Duration kReachTimeout = std::chrono::seconds(5);
 
-// Connects to each of them, from the address `from` if there is one.  "cannot reach peer 5 (n3) at 10.1.0.3:
-// Connection refused".  A port that refuses may not be open yet, so it is tried again until the time is over.
-// Ends soon after the first problem, which has the remedy, so others may be missing.
+// Connects to each destination, from source address `from` unless it is empty, and returns one message per
+// failure. Refused connections are retried until the timeout, because the port may not be open yet. Probing
+// stops after the first batch with a failure, so the list may be incomplete. The first message includes the
+// remedy.
 std::vector<std::string> unreachable(const std::vector<Destination>& destinations, const std::string& from,
                                      Duration timeout = kReachTimeout);
 
-// Raise the soft limit of this process to the hard one if a run needs that.
+// These checks raise the soft resource limit to the hard limit if the run needs it.
 std::string check_open_files(std::size_t peers);
 std::string check_locked_memory(std::size_t bytes);
 
-// `ahead` is negative if the other clock is behind.
+// `ahead` is the clock of `host` minus the local clock.
 std::string check_clock_skew(const std::string& host, Duration ahead);
 
-// The network devices of this machine that need no IP: InfiniBand, RoCE, EFA, Slingshot.
+// Returns the names of the local RDMA devices (InfiniBand, RoCE, EFA, Slingshot).
 std::vector<std::string> rdma_devices();
 
 }  // namespace gossamer

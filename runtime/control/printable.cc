@@ -18,7 +18,7 @@ void clean(wire::Arrival* arrival) {
 
 template <class Changes>
 void clean(Changes* changes) {
-  for (wire::Change& change : *changes)
+  for (wire::MembershipChange& change : *changes)
     if (change.has_arrival()) clean(change.mutable_arrival());
 }
 
@@ -36,7 +36,7 @@ std::string printable(std::string_view text) {
     const auto next = static_cast<unsigned char>(i + 1 < shown.size() ? shown[i + 1] : 0);
     if (byte < 0x20 || byte == 0x7f) {
       escape(byte);
-    } else if (byte == 0xc2 && (next & 0xe0) == 0x80) {  // the second row of control characters in UTF-8
+    } else if (byte == 0xc2 && (next & 0xe0) == 0x80) {  // C1 control characters in UTF-8
       escape(next);
       ++i;
     } else {
@@ -52,14 +52,14 @@ void make_printable(wire::Frame& frame) {
       clean(frame.mutable_join()->mutable_host());
       clean(frame.mutable_join()->mutable_address());
       clean(frame.mutable_join()->mutable_failure());
-      for (wire::ConfigField& fact : *frame.mutable_join()->mutable_facts()) {
-        clean(fact.mutable_name());
-        clean(fact.mutable_value());
+      for (wire::ConfigField& field : *frame.mutable_join()->mutable_config_fields()) {
+        clean(field.mutable_name());
+        clean(field.mutable_value());
       }
       return clean(frame.mutable_join()->mutable_software_version());
     case wire::Frame::kRedirect: return clean(frame.mutable_redirect()->mutable_address());
     case wire::Frame::kRejection: return clean(frame.mutable_rejection()->mutable_reason());
-    case wire::Frame::kWaiting: return clean(frame.mutable_waiting()->mutable_missing());
+    case wire::Frame::kWaiting: return clean(frame.mutable_waiting()->mutable_status());
     case wire::Frame::kInvitation: return clean(frame.mutable_invitation()->mutable_address());
     case wire::Frame::kHello:
       if (frame.hello().has_arrival()) clean(frame.mutable_hello()->mutable_arrival());

@@ -1,4 +1,4 @@
-// Text from other processes, made safe for logs, errors and terminals.
+// Sanitizes untrusted text for logs, error messages and terminals.
 #pragma once
 
 #include <string>
@@ -8,10 +8,10 @@
 
 namespace gossamer::control {
 
-// Control characters become \x1b and the like, and a text of more than 8 KiB is cut.
+// Escapes control characters as \xNN and truncates the input to 8 KiB.
 std::string printable(std::string_view text);
 
-// The same for every text of a frame that a log line or an error may quote.
+// Applies printable() to every string field that may appear in a log line or error.
 void make_printable(wire::Frame& frame);
 
 }  // namespace gossamer::control

@@ -1,44 +1,52 @@
 #include "runtime/control/rendezvous_state.h"
 
+#include <fmt/format.h>
+
 #include <algorithm>
+#include <random>
 
 #include "base/check.h"
 
 namespace gossamer::control {
 namespace {
 
-constexpr std::size_t kListed = 12;     // ranges in a sentence
-constexpr std::size_t kRemembered = 8;  // refused processes in a sentence
+constexpr std::size_t kMaxListed = 12;     // ranges or peers listed in a message
+constexpr std::size_t kMaxRejections = 8;  // rejected processes listed in a message
 
 wire::Rejection rejection(wire::Rejection::Code code, std::string reason) {
-  wire::Rejection made;
-  made.set_code(code);
-  made.set_reason(std::move(reason));
-  return made;
+  wire::Rejection result;
+  result.set_code(code);
+  result.set_reason(std::move(reason));
+  return result;
 }
 
 std::string quoted(const std::string& text) { return text.empty() ? "none" : "'" + text + "'"; }
 
-const wire::ConfigField* find_fact(const wire::Join& join, const std::string& name) {
+const wire::ConfigField* find_field(const wire::Join& join, const std::string& name) {
   const auto found =
-      std::find_if(join.facts().begin(), join.facts().end(), [&](const auto& f) { return f.name() == name; });
-  return found == join.facts().end() ? nullptr : &*found;
+      std::find_if(join.config_fields().begin(), join.config_fields().end(), [&](const auto& f) { return f.name() == name; });
+  return found == join.config_fields().end() ? nullptr : &*found;
 }
 
-// The first difference between two peers that should have the same settings, model and data.
+std::string describe_mismatch(std::string_view setting, const auto& value, const auto& expected,
+                              std::string_view other) {
+  return fmt::format("{} is {} on the joining peer but {} on {}", setting, value, expected, other);
+}
+
+// Describes the first difference between the configurations of two peers.
 std::string difference(const wire::Join& own, const wire::Join& join, const std::string& other) {
-  for (const wire::ConfigField& fact : join.facts()) {
-    const wire::ConfigField* const here = find_fact(own, fact.name());
-    if (here == nullptr)
-      return "it has " + fact.name() + ": " + fact.value() + ", which " + other + " has not";
-    if (here->value() == fact.value()) continue;
-    if (fact.value().starts_with('#')) return "it differs from " + other + " in its " + fact.name();
-    return "its " + fact.name() + " is " + fact.value() + ", that of " + other + " is " + here->value();
+  for (const wire::ConfigField& field : join.config_fields()) {
+    const wire::ConfigField* const local = find_field(own, field.name());
+    if (local == nullptr) return describe_mismatch(field.name(), field.value(), "unset", other);
+    if (local->value() == field.value()) continue;
+    if (field.value().starts_with('#'))
+      return "mismatch in " + field.name() + " between the joining peer and " + other;
+    return describe_mismatch(field.name(), field.value(), local->value(), other);
   }
-  for (const wire::ConfigField& fact : own.facts())
-    if (find_fact(join, fact.name()) == nullptr)
-      return other + " has " + fact.name() + ": " + fact.value() + ", which it has not";
-  return "its settings or its model differ from those of " + other;
+  for (const wire::ConfigField& field : own.config_fields())
+    if (find_field(join, field.name()) == nullptr)
+      return describe_mismatch(field.name(), "unset", field.value(), other);
+  return "mismatch in configuration or model between the joining peer and " + other;
 }
 
 }  // namespace
@@ -46,7 +54,7 @@ std::string difference(const wire::Join& own, const wire::Join& join, const std:
 std::string list_ranks(const std::vector<PeerId>& ranks) {
   std::vector<std::string> parts;
   std::size_t listed = 0;
-  for (std::size_t i = 0; i < ranks.size() && parts.size() < kListed;) {
+  for (std::size_t i = 0; i < ranks.size() && parts.size() < kMaxListed;) {
     std::size_t j = i;
     while (j + 1 < ranks.size() && ranks[j + 1] == ranks[j] + 1) ++j;
     if (j >= i + 2) {
@@ -68,75 +76,93 @@ std::string list_ranks(const std::vector<PeerId>& ranks) {
 }
 
 std::string describe(const wire::Join& join) {
-  return (join.has_rank() ? "rank " + std::to_string(join.rank()) : std::string("a peer without rank")) +
+  return (join.has_rank() ? "rank " + std::to_string(join.rank()) : std::string("a peer without a rank")) +
          " (host " + join.host() + ", pid " + std::to_string(join.pid()) + ")";
 }
 
-std::string failure_of(const wire::Join& join) {
+std::string describe_failure(const wire::Join& join) {
   return (join.has_rank() ? "peer " + std::to_string(join.rank()) : std::string("a peer")) + " (host " +
          join.host() + ") failed before it joined: " + join.failure();
 }
 
-std::optional<wire::Rejection> misfit(const wire::Join& own, const wire::Join& join, std::string_view with) {
-  const std::string other(with);
-  if (join.protocol() != kProtocol)
-    return rejection(wire::Rejection::VERSION, "it speaks version " + std::to_string(join.protocol()) +
-                                               " of the control protocol, " + other + " speaks " +
-                                               std::to_string(kProtocol) +
-                                               ": install the same Gossamer on every host");
+std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const wire::Join& join, std::string_view reference_name) {
+  const std::string other(reference_name);
+  if (join.protocol() != kProtocolVersion)
+    return rejection(wire::Rejection::VERSION, describe_mismatch("the control protocol version", join.protocol(), kProtocolVersion, other) + "; install the same Gossamer version on every host");
   if (join.software_version() != own.software_version())
-    return rejection(wire::Rejection::VERSION, "it is Gossamer " + quoted(join.software_version()) + ", " +
-                                               other + " is " + quoted(own.software_version()) +
-                                               ": install the same one on every host");
+    return rejection(wire::Rejection::VERSION, describe_mismatch("the Gossamer version", quoted(join.software_version()), quoted(own.software_version()), other) + "; install the same version on every host");
   if (join.has_rank() && join.rank() >= own.peers())
     return rejection(wire::Rejection::RANK, "rank " + std::to_string(join.rank()) +
                                             " does not exist in a run of " + std::to_string(own.peers()) +
                                             " peers");
   if (join.peers() != own.peers())
-    return rejection(wire::Rejection::RUN, "it expects " + std::to_string(join.peers()) + " peers, " + other +
-                                           " expects " + std::to_string(own.peers()));
-  if (!join.failure().empty() && join.run_hash() == 0) return std::nullopt;  // it may have read no run file
+    return rejection(wire::Rejection::RUN, describe_mismatch("the number of peers", join.peers(), own.peers(), other));
+  if (!join.failure().empty() && join.run_hash() == 0) return std::nullopt;  // it may have no config
   if (join.run_hash() != own.run_hash())
     return rejection(wire::Rejection::RUN, difference(own, join, other) +
-                                           ": give every peer the same run file, flags, model and data");
+                                           "; use the same config file, flags, model and data on all peers");
   if (join.elastic() != own.elastic())
     return rejection(wire::Rejection::RUN,
-                   "its run is " + std::string(join.elastic() ? "" : "not ") + "elastic, that of " + other +
-                       " is" + (own.elastic() ? "" : " not") + ": give every peer the same file and flags");
+                   describe_mismatch("elastic", join.elastic(), own.elastic(), other) + "; use the same config file and flags on all peers");
   if (join.control_port() == 0 || join.control_port() > 65535)
-    return rejection(wire::Rejection::MALFORMED, "it listens on no port");
+    return rejection(wire::Rejection::MALFORMED, "invalid control port");
   if (join.transport_address().size() > kTransportAddressLimit)
-    return rejection(wire::Rejection::MALFORMED, "its transport address is too long");
+    return rejection(wire::Rejection::MALFORMED, "the transport address is too long");
   return std::nullopt;
+}
+
+std::uint64_t random_id() {
+  std::random_device device;
+  return (std::uint64_t{device()} << 32) | device() | 1;
+}
+
+wire::Member make_member(const wire::Join& join, PeerId rank, Incarnation incarnation, const std::string& address) {
+  wire::Member member;
+  member.set_rank(rank);
+  member.set_host(join.host());
+  member.set_address(address);
+  member.set_control_port(join.control_port());
+  member.set_pid(join.pid());
+  member.set_incarnation(incarnation);
+  member.set_transport_address(join.transport_address());
+  member.set_instance(join.instance());
+  member.set_loopback_only(join.loopback_only());
+  return member;
+}
+
+Failure loopback_unreachable(const std::string& peer, const std::string& address, const std::string& remote) {
+  return fail(Errc::unsupported, fmt::format("{} listens only on {}, which {} on another host cannot reach; start "
+                                             "all peers with a rendezvous address that is not loopback",
+                                             peer, address, remote));
 }
 
 RendezvousState::RendezvousState(wire::Join own) : own_(std::move(own)) { entries_.push_back({own_, {}}); }
 
-std::optional<wire::Rejection> RendezvousState::add(const wire::Join& join, const Arrival& arrival) {
-  const auto reject = [&](wire::Rejection::Code code, const std::string& why) {
+std::optional<wire::Rejection> RendezvousState::add(const wire::Join& join, const Endpoints& endpoints) {
+  const auto reject = [&](wire::Rejection::Code code, const std::string& reason) {
     const bool known = join.has_rank() && join.rank() < own_.peers() && code != wire::Rejection::DUPLICATE;
-    rejected(known ? std::optional(join.rank()) : std::nullopt, describe(join), why);
-    return rejection(code, why);
+    record_rejection(known ? std::optional(join.rank()) : std::nullopt, describe(join), reason);
+    return rejection(code, reason);
   };
-  if (const auto wrong = misfit(own_, join, "the peer at the rendezvous"))
-    return reject(wrong->code(), wrong->reason());
+  if (const auto mismatch = check_compatibility(own_, join, "the coordinator"))
+    return reject(mismatch->code(), mismatch->reason());
   for (const Entry& entry : entries_) {
     if (entry.join.instance() == join.instance())
-      return reject(wire::Rejection::DUPLICATE, "it has joined already");
+      return reject(wire::Rejection::DUPLICATE, "the process has already joined");
     if (join.has_rank() && entry.join.has_rank() && entry.join.rank() == join.rank())
       return reject(wire::Rejection::DUPLICATE, "rank " + std::to_string(join.rank()) + " is taken by pid " +
                                                   std::to_string(entry.join.pid()) + " on host " +
-                                                  entry.join.host() + ": each peer needs a rank of its own");
+                                                  entry.join.host() + "; each peer needs a unique rank");
   }
-  if (complete()) return reject(wire::Rejection::STARTED, "all peers have come already");
+  if (complete()) return reject(wire::Rejection::STARTED, "all peers have already joined");
   if (!join.failure().empty()) return std::nullopt;
-  entries_.push_back({join, arrival});
+  entries_.push_back({join, endpoints});
   if (join.has_rank()) std::erase_if(rejected_, [&](const Rejected& r) { return r.rank == join.rank(); });
   return std::nullopt;
 }
 
-void RendezvousState::rejected(std::optional<PeerId> rank, const std::string& who, const std::string& why) {
-  const std::string text = who + ": " + why;
+void RendezvousState::record_rejection(std::optional<PeerId> rank, const std::string& process, const std::string& reason) {
+  const std::string text = process + ": " + reason;
   std::size_t others = 0;
   for (Rejected& rejected : rejected_) {
     others += rejected.rank ? 0 : 1;
@@ -144,7 +170,7 @@ void RendezvousState::rejected(std::optional<PeerId> rank, const std::string& wh
     rejected = {rank, text};
     return;
   }
-  if (rank || others < kRemembered) rejected_.push_back({rank, text});
+  if (rank || others < kMaxRejections) rejected_.push_back({rank, text});
 }
 
 void RendezvousState::remove(std::uint64_t instance) {
@@ -173,39 +199,39 @@ std::string RendezvousState::missing() const {
   std::vector<PeerId> ranks;
   for (PeerId rank = 0; rank < own_.peers(); ++rank)
     if (!taken[rank]) ranks.push_back(rank);
-  // Peers without a rank will fill some of the free ranks, but it is not yet known which.
+  // Peers that requested no rank will fill some of the free ranks, but those are not assigned yet.
   if (ranked == 0 || ranks.size() != absent) {
     std::string text = std::to_string(absent) + (absent == 1 ? " peer" : " peers");
-    return ranked == 0 ? text + " of any rank" : text + " of the ranks " + list_ranks(ranks);
+    return ranked == 0 ? text + " of any rank" : text + " among ranks " + list_ranks(ranks);
   }
   return (ranks.size() == 1 ? "rank " : "ranks ") + list_ranks(ranks);
 }
 
-std::string RendezvousState::absent() const {
-  const std::string unheard = missing();
-  std::string text = unheard.empty() ? "" : "missing: " + unheard;
-  for (std::size_t i = 0; i < std::min(rejected_.size(), kRemembered); ++i) {
-    const bool same = i > 0 && rejected_[i - 1].gone == rejected_[i].gone;
+std::string RendezvousState::status() const {
+  const std::string missing_ranks = missing();
+  std::string text = missing_ranks.empty() ? "" : "missing: " + missing_ranks;
+  for (std::size_t i = 0; i < std::min(rejected_.size(), kMaxRejections); ++i) {
+    const bool same = i > 0 && rejected_[i - 1].disconnected == rejected_[i].disconnected;
     text += text.empty() ? "" : "; ";
-    text += (same ? "" : rejected_[i].gone ? "gone: " : "refused: ") + rejected_[i].text;
+    text += (same ? "" : rejected_[i].disconnected ? "disconnected: " : "rejected: ") + rejected_[i].text;
   }
-  if (rejected_.size() > kRemembered)
-    text += "; and " + std::to_string(rejected_.size() - kRemembered) + " more";
+  if (rejected_.size() > kMaxRejections)
+    text += "; and " + std::to_string(rejected_.size() - kMaxRejections) + " more";
   return text;
 }
 
-std::string RendezvousState::report() const {
+std::string RendezvousState::timeout_report() const {
   std::string text =
-      std::to_string(entries_.size()) + " of " + std::to_string(own_.peers()) + " peers came; " + absent();
-  text += "; here: ";
-  for (std::size_t i = 0; i < entries_.size() && i < kListed; ++i)
+      std::to_string(entries_.size()) + " of " + std::to_string(own_.peers()) + " peers joined; " + status();
+  text += "; joined: ";
+  for (std::size_t i = 0; i < entries_.size() && i < kMaxListed; ++i)
     text += (i > 0 ? ", " : "") + describe(entries_[i].join);
-  if (entries_.size() > kListed) text += " and " + std::to_string(entries_.size() - kListed) + " more";
+  if (entries_.size() > kMaxListed) text += " and " + std::to_string(entries_.size() - kMaxListed) + " more";
   return text;
 }
 
 Result<wire::Roster> RendezvousState::roster(std::uint64_t run) const {
-  GOSSAMER_CHECK(complete(), "a roster is made of all peers");
+  GOSSAMER_CHECK(complete(), "a roster requires all peers");
   wire::Roster roster;
   roster.set_run(run);
 
@@ -219,40 +245,26 @@ Result<wire::Roster> RendezvousState::roster(std::uint64_t run) const {
     by_rank[free] = &entry;
   }
 
-  // If a peer is on another host, the others need the address of this machine that it has called.
-  const Entry* elsewhere = nullptr;
+  // If any peer is remote, advertise this host by the address that the remote peer connected to.
+  const Entry* remote = nullptr;
   for (const Entry& entry : entries_)
-    if (!entry.arrival.from.is_unspecified() && !is_local(entry.arrival.from)) elsewhere = &entry;
-  const std::string here = elsewhere != nullptr ? plain(elsewhere->arrival.to).to_string() : std::string();
+    if (!entry.endpoints.from.is_unspecified() && !is_local(entry.endpoints.from)) remote = &entry;
+  const std::string local = remote != nullptr ? unmap_v4(remote->endpoints.to).to_string() : std::string();
 
   for (PeerId rank = 0; rank < own_.peers(); ++rank) {
     const Entry& entry = *by_rank[rank];
     const bool own = entry.join.instance() == own_.instance();
     std::string address = entry.join.address();
-    if (address.empty() && !own) address = plain(entry.arrival.from).to_string();
+    if (address.empty() && !own) address = unmap_v4(entry.endpoints.from).to_string();
     if (address.empty())
-      address = here.empty() ? (entries_.size() > 1 ? plain(entries_[1].arrival.to).to_string() : "127.0.0.1")
-                             : here;
-    boost::system::error_code not_literal;
-    const IpAddress literal = boost::asio::ip::make_address(address, not_literal);
-    if (elsewhere != nullptr && !not_literal && is_loopback(literal)) {
+      address = local.empty() ? (entries_.size() > 1 ? unmap_v4(entries_[1].endpoints.to).to_string() : "127.0.0.1")
+                             : local;
+    if (remote != nullptr && is_loopback_literal(address)) {
       if (entry.join.loopback_only())
-        return fail(
-            Errc::unsupported,
-            describe(entry.join) + " listens on " + address + " only, which " + describe(elsewhere->join) +
-                " on another host cannot reach: start it with an address or interface of its network");
-      address = here;
+        return loopback_unreachable(describe(entry.join), address, describe(remote->join));
+      address = local;
     }
-    wire::Member& member = *roster.add_members();
-    member.set_rank(rank);
-    member.set_host(entry.join.host());
-    member.set_address(address);
-    member.set_control_port(entry.join.control_port());
-    member.set_pid(entry.join.pid());
-    member.set_incarnation(1);
-    member.set_transport_address(entry.join.transport_address());
-    member.set_instance(entry.join.instance());
-    member.set_loopback_only(entry.join.loopback_only());
+    *roster.add_members() = make_member(entry.join, rank, 1, address);
     if (own) roster.set_coordinator(rank);
   }
   return roster;

@@ -1,6 +1,6 @@
-// The collector's record of the start: which peers have joined, were refused or are missing, and the roster.
+// The coordinator's record of which peers have joined, were rejected or are missing. Builds the roster.
 //
-// Does no input or output.  Belongs to one thread.
+// Performs no network I/O. Not thread safe.
 #pragma once
 
 #include <cstdint>
@@ -16,68 +16,76 @@
 
 namespace gossamer::control {
 
-inline constexpr std::uint32_t kProtocol = 2;
-// The address of a transport has any content, but must fit into a frame.
+inline constexpr std::uint32_t kProtocolVersion = 2;
+// Transport addresses are opaque, but must fit in a frame.
 inline constexpr std::size_t kTransportAddressLimit = std::size_t{96} << 10;
 
-// "2", "2 and 5", "2-7, 9 and 40 more"; in ascending order.
+// Formats sorted ranks as "2", "2 and 5" or "2-7, 9 and 40 more".
 std::string list_ranks(const std::vector<PeerId>& ranks);
 
-// Why this joiner does not fit the run of `own`; empty if it fits.  `with` names, in the error, the process
-// with which the joiner was compared.
-std::optional<wire::Rejection> misfit(const wire::Join& own, const wire::Join& join, std::string_view with);
+// Returns a rejection if `join` is incompatible with `own`. The message calls `own` by `reference_name`.
+std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const wire::Join& join, std::string_view reference_name);
+
+// Returns a random non-zero ID for a process or a run.
+std::uint64_t random_id();
+
+// Builds the roster entry for an accepted Join.
+wire::Member make_member(const wire::Join& join, PeerId rank, Incarnation incarnation, const std::string& address);
+
+// Returns the error for a `peer` that listens only on a loopback `address` while `remote` is on another host.
+Failure loopback_unreachable(const std::string& peer, const std::string& address, const std::string& remote);
 
 class RendezvousState {
  public:
-  // The two ends of a joiner's connection: the joiner's address, and the local address that it called.
-  struct Arrival {
+  // The remote and local addresses of a joining peer's connection.
+  struct Endpoints {
     IpAddress from;
     IpAddress to;
   };
 
-  // `own` is the collector's own Join; all others must agree with it.
+  // `own` is the coordinator's Join, with which all others must be compatible.
   explicit RendezvousState(wire::Join own);
 
-  // Empty if the joiner is accepted.
-  std::optional<wire::Rejection> add(const wire::Join& join, const Arrival& arrival);
-  // Call when the connection of a joiner ended before all had joined.  Its place is free again.
+  // Returns nullopt if the request is accepted.
+  std::optional<wire::Rejection> add(const wire::Join& join, const Endpoints& endpoints);
+  // Frees the slot of a peer that disconnected before the rendezvous completed.
   void remove(std::uint64_t instance);
 
   bool complete() const { return entries_.size() == own_.peers(); }
-  // A process that is no peer of this run.  It may have come instead of the right one, so errors name it.
-  void rejected(std::optional<PeerId> rank, const std::string& who, const std::string& why);
+  // Records a rejected process for status(), because it may explain why a rank is missing.
+  void record_rejection(std::optional<PeerId> rank, const std::string& process, const std::string& reason);
 
-  // The peers that nothing was heard of: "rank 2", "ranks 2 and 5", "2 peers of any rank".
+  // Describes the peers that never connected: "rank 2", "ranks 2 and 5" or "2 peers of any rank".
   std::string missing() const;
-  // These and the others: "missing: rank 2; refused: rank 3 (host a, pid 12): its ...; gone: rank 4 (...)".
-  std::string absent() const;
-  // The text of the error after the join deadline.
-  std::string report() const;
+  // Describes all absent peers: "missing: rank 2; rejected: rank 3 (...): ...; disconnected: rank 4 (...)".
+  std::string status() const;
+  // Extends status() with the peers that have joined.
+  std::string timeout_report() const;
 
-  // Call when complete.  Assigns ranks to peers that asked for none, in the order of their arrival, and
-  // chooses the address at which each peer is reached.  unsupported: one peer cannot reach another.
+  // Assigns free ranks in arrival order and selects the advertised address of each peer.
+  // REQUIRES: complete(). Errors: unsupported if a peer listens only on loopback and another is remote.
   Result<wire::Roster> roster(std::uint64_t run) const;
 
  private:
   struct Entry {
     wire::Join join;
-    Arrival arrival;  // unspecified for the collector itself
+    Endpoints endpoints;  // unspecified for the coordinator
   };
 
   const wire::Join own_;
-  std::vector<Entry> entries_;  // in the order of arrival; the first is the collector
+  std::vector<Entry> entries_;  // in arrival order, starting with the coordinator
   struct Rejected {
-    std::optional<PeerId> rank;  // that has not come otherwise
+    std::optional<PeerId> rank;  // set if no other process holds this rank
     std::string text;
-    bool gone = false;  // not refused: it had come
+    bool disconnected = false;  // the process was accepted and then disconnected
   };
   std::vector<Rejected> rejected_;
 };
 
-// "peer 3 (host a) failed before it joined: why".
-std::string failure_of(const wire::Join& join);
+// Returns "peer 3 (host a) failed before it joined: REASON".
+std::string describe_failure(const wire::Join& join);
 
-// "rank 3 (host a, pid 12)": the name of a joiner in log lines and errors.
+// Returns "rank 3 (host a, pid 12)".
 std::string describe(const wire::Join& join);
 
 }  // namespace gossamer::control

@@ -1,8 +1,7 @@
-// Counts the bytes that wait for each peer, and knows which peers can be sent to, so that send() can answer
-// at once.
+// Tracks the queued bytes and the liveness of each peer, so that send() need not wait for the control thread.
 //
-// An account belongs to one incarnation of a peer.  It is closed when that incarnation ends.  It is opened
-// for the next one when returned() reports the return.
+// A window belongs to one incarnation. It closes when that incarnation dies or leaves, and reopens when
+// Control::rejoined() reports the next one.
 //
 // Thread safe.
 #pragma once
@@ -21,31 +20,30 @@ class SendWindow {
  public:
   explicit SendWindow(std::size_t limit) : limit_(limit) {}
 
-  // Call when the run is joined, with the incarnation of each rank.
+  // Call after the rendezvous, with the incarnation of each rank.
   void open(const std::vector<Incarnation>& incarnations);
-  // Refuses messages to this incarnation of a peer and to earlier ones, or to all peers.  The first error is
-  // kept.
-  void close(PeerId peer, Incarnation incarnation, Error why);
-  void close_all(Error why);
+  // Rejects further messages to a peer up to `incarnation`, or to all peers. The first error is kept.
+  void close(PeerId peer, Incarnation incarnation, Error reason);
+  void close_all(Error reason);
   // Accepts messages to a new incarnation, unless that one is already closed.
   void reopen(PeerId peer, Incarnation incarnation);
 
-  // Call take() before a message is queued; it returns the receiving incarnation.  Call give() when it has
-  // arrived.
-  Result<Incarnation> take(PeerId peer, std::size_t cost);
-  void give(PeerId peer, Incarnation incarnation, std::size_t cost);
+  // Call acquire() before queuing a message; it returns the receiver's incarnation. Call release() once the
+  // message is acknowledged.
+  Result<Incarnation> acquire(PeerId peer, std::size_t cost);
+  void release(PeerId peer, Incarnation incarnation, std::size_t cost);
 
  private:
-  struct Account {
+  struct PeerWindow {
     Incarnation incarnation = 0;
-    std::size_t waiting = 0;
-    Incarnation ended = 0;  // this incarnation and all earlier ones
-    Error why;
+    std::size_t queued_bytes = 0;
+    Incarnation closed_through = 0;  // incarnations up to this one are closed
+    Error reason;
   };
   const std::size_t limit_;
   std::mutex mutex_;
   std::optional<Error> closed_;
-  std::vector<Account> accounts_;
+  std::vector<PeerWindow> windows_;
 };
 
 }  // namespace gossamer::control

@@ -1,10 +1,9 @@
-// A TCP connection, encrypted if the run has a key.
+// A TCP connection with optional encryption.
 //
-// Encrypted means TLS 1.3 with the key as pre-shared key and no certificates.  Either side shows the other
-// that it has the key; a process without it gets an alert and nothing else.  Each connection has secrets of
-// its own, so a key that is lost does not open what was recorded before.
+// Encryption uses TLS 1.3 with a pre-shared key and no certificates. Authentication is mutual, and a client
+// with the wrong key receives only an alert. Ephemeral session keys provide forward secrecy.
 //
-// The end of a connection is not protected: whoever can interrupt the network can also end the connection.
+// EOF is not authenticated: an attacker who controls the network can close a connection.
 #pragma once
 
 #include <boost/asio/ip/tcp.hpp>
@@ -17,10 +16,10 @@
 
 namespace gossamer::control {
 
-// What the encrypted connections of a peer have in common.  Outlives their handshakes.
+// The TLS context shared by all connections of a peer. It must outlive their handshakes.
 class Tls {
  public:
-  // Throws boost::system::system_error if OpenSSL cannot do this.
+  // Throws boost::system::system_error if OpenSSL cannot be configured.
   explicit Tls(std::string key);
   boost::asio::ssl::context& context() { return context_; }
 
@@ -43,12 +42,12 @@ class Stream {
   executor_type get_executor() { return socket_.get_executor(); }
   bool encrypted() const { return encrypted_.has_value(); }
 
-  // Calls done(error) when both sides have shown that they have the key.  An error for which other_key() is
-  // true means that the other side has another key or none.
+  // Performs the handshake and calls done(error). key_mismatch(error) is true if the remote side has a
+  // different key or none.
   template <class Done>
   void encrypt(Tls& tls, Encrypted::handshake_type side, Done done) {
     encrypted_.emplace(socket_, tls.context());
-    // The called side might ignore the key and send a certificate.  None is trusted.
+    // A server could ignore the key and present a certificate. The empty trust store rejects it.
     if (side == Encrypted::client) encrypted_->set_verify_mode(boost::asio::ssl::verify_peer);
     encrypted_->async_handshake(side,
                                 [this, done = std::move(done)](boost::system::error_code error) mutable {
@@ -57,12 +56,12 @@ class Stream {
                                   done(error);
                                 });
   }
-  static bool other_key(const boost::system::error_code& error) {
+  static bool key_mismatch(const boost::system::error_code& error) {
     return error.category() == boost::asio::error::get_ssl_category() ||
            error == boost::asio::ssl::error::unexpected_result;
   }
-  // The other side has sent its last byte.
-  static bool ended(const boost::system::error_code& error) {
+  // Returns true if the remote side has finished sending.
+  static bool is_eof(const boost::system::error_code& error) {
     return error == boost::asio::error::eof || error == boost::asio::ssl::error::stream_truncated;
   }
 

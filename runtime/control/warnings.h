@@ -1,6 +1,7 @@
-// Warnings that strangers can cause.  Each minute the first ones are logged in full; the others are counted.
+// Rate-limits warnings that unauthenticated clients can trigger. The first few per minute are logged, and the
+// rest are counted.
 //
-// Belongs to one thread.
+// Not thread safe.
 #pragma once
 
 #include <chrono>
@@ -11,35 +12,35 @@
 
 namespace gossamer::control {
 
-class Warnings {
+class RateLimitedWarnings {
  public:
-  explicit Warnings(Log& log) : log_(log) {}
+  explicit RateLimitedWarnings(Log& log) : log_(log) {}
 
   void add(const std::string& line) {
-    if (in_full_ < kInFull) {
-      ++in_full_;
+    if (logged_ < kMaxPerMinute) {
+      ++logged_;
       return log_.warn("control: {}", line);
     }
-    ++left_out_;
+    ++suppressed_;
     last_ = line;
   }
 
-  // Call often, and with `end` once at last.
-  void count(bool end = false) {
+  // Logs the number of suppressed warnings once a minute. Call periodically, and with `force` on shutdown.
+  void flush(bool force = false) {
     const auto now = std::chrono::steady_clock::now();
-    if (!end && now - since_ < std::chrono::minutes(1)) return;
-    if (left_out_ > 0) log_.warn("control: {} more warnings like these; the last one: {}", left_out_, last_);
-    since_ = now;
-    in_full_ = left_out_ = 0;
+    if (!force && now - window_start_ < std::chrono::minutes(1)) return;
+    if (suppressed_ > 0) log_.warn("control: suppressed {} similar warnings; the last was: {}", suppressed_, last_);
+    window_start_ = now;
+    logged_ = suppressed_ = 0;
   }
 
  private:
-  static constexpr std::size_t kInFull = 16;
+  static constexpr std::size_t kMaxPerMinute = 16;
 
   Log& log_;
-  std::chrono::steady_clock::time_point since_{};
-  std::size_t in_full_ = 0;
-  std::size_t left_out_ = 0;
+  std::chrono::steady_clock::time_point window_start_{};
+  std::size_t logged_ = 0;
+  std::size_t suppressed_ = 0;
   std::string last_;
 };
 

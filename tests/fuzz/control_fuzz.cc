@@ -23,17 +23,17 @@ void require(bool holds) {
   if (!holds) std::abort();
 }
 
-struct Owner final : control::Link::Owner {
-  void frame(control::Link&, control::wire::Frame& frame, std::string& payload) override {
+struct Owner final : control::Link::Handler {
+  void on_frame(control::Link&, control::wire::Frame& frame, std::string& payload) override {
     require(frame.ByteSizeLong() <= control::kBodyLimit && payload.size() <= control::kChunkSize);
   }
-  void malformed(control::Link& link, const std::string& why) override {
+  void on_malformed(control::Link& link, const std::string& why) override {
     require(!why.empty());
-    link.abandon();
+    link.abort();
     over = true;
   }
-  void closed(control::Link&, control::Link::Ending) override { over = true; }
-  void idle(control::Link&) override {}
+  void on_closed(control::Link&, control::Link::CloseReason) override { over = true; }
+  void on_idle(control::Link&) override {}
   bool over = false;
 };
 
@@ -54,7 +54,7 @@ void frames(const std::string& bytes) {
     ::shutdown(ends[1], SHUT_WR);
     for (int turn = 0; turn < 1000 && !owner.over; ++turn)
       if (context.poll() == 0) break;
-    link->abandon();
+    link->abort();
     context.poll();
   }
   ::close(ends[1]);

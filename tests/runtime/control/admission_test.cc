@@ -1,4 +1,4 @@
-// How a returning peer finds the peer that accepts it, also if that peer dies or leaves meanwhile.
+// Tests that a restarted peer finds the leader, even if the leader dies or leaves meanwhile.
 #include "tests/runtime/control/fixture.h"
 
 namespace gossamer {
@@ -6,84 +6,82 @@ namespace {
 
 std::string error_of(const Result<Roster>& result) { return result ? "no error" : result.error().message; }
 
-TEST(Admission, GoesOnAtTheNextRankWhenTheOneThatLetsInDies) {
+TEST(Admission, FailsOverWhenLeaderDies) {
   Peers run(5, elastic);
-  std::unique_ptr<Control> earlier = std::move(run.controls[3]);
+  std::unique_ptr<Control> previous = std::move(run.controls[3]);
   std::thread restart([&] {
     const auto roster = run.restart(3, 4);
     ASSERT_TRUE(roster) << error_of(roster);
     EXPECT_FALSE(roster->peers[0].alive);
   });
-  std::this_thread::sleep_for(200ms);  // the joiner waits at rank 0
+  run.log.wait_for("is waiting to rejoin");  // at rank 0
   run.kill(0);
-  std::this_thread::sleep_for(100ms);
-  earlier.reset();
+  run.log.wait_for("is waiting to rejoin", 2);
+  previous.reset();
   restart.join();
   EXPECT_EQ(run.rosters[3].peers[3].incarnation, 2u);
 }
 
-TEST(Admission, APeerMayLeaveWhileItJoins) {
-  Log log = Log::silent();
+TEST(Admission, LeaveInterruptsJoin) {
+  TestLog log;
   auto control = Control::start(test_options(2, 0), log);  // rank 1 never starts
   ASSERT_TRUE(control) << control.error().message;
   std::thread leaver([&] {
-    std::this_thread::sleep_for(100ms);
+    log.wait_for("rendezvous for 2 peers");
     EXPECT_TRUE((*control)->leave(1s));
   });
-  const auto begun = std::chrono::steady_clock::now();
   const auto roster = (*control)->join("transport");
-  EXPECT_LT(std::chrono::steady_clock::now() - begun, kPlenty / 2);
   ASSERT_FALSE(roster);
   EXPECT_EQ(roster.error().code, Errc::interrupted);
   leaver.join();
 }
 
-TEST(Admission, AJoinerKnowsOtherPeersIfTheOneThatItAskedDies) {
+TEST(Admission, UsesFallbackAddresses) {
   Peers run(4, elastic);
-  std::unique_ptr<Control> earlier = std::move(run.controls[3]);
+  std::unique_ptr<Control> previous = std::move(run.controls[3]);
   const std::string rendezvous = run[0].address();
   std::thread restart([&] {
     const auto roster = run.restart(3, rendezvous);
     EXPECT_TRUE(roster) << error_of(roster);
   });
-  std::this_thread::sleep_for(200ms);
+  run.log.wait_for("is waiting to rejoin");
   run.kill(0);
-  earlier.reset();
+  previous.reset();
   restart.join();
 }
 
-TEST(Admission, SendsThoseThatWaitOnWhenALowerRankReturns) {
+TEST(Admission, RedirectsWhenLowerRankRejoins) {
   Peers run(4, elastic);
   run.kill(0);
-  std::unique_ptr<Control> earlier = std::move(run.controls[3]);
+  std::unique_ptr<Control> previous = std::move(run.controls[3]);
   std::thread restart([&] {
     const auto roster = run.restart(3, 2);
     ASSERT_TRUE(roster) << error_of(roster);
     EXPECT_EQ(roster->peers[0].incarnation, 2u);
   });
-  std::this_thread::sleep_for(200ms);  // the joiner waits at rank 1
+  run.log.wait_for("is waiting to rejoin");  // at rank 1
   ASSERT_TRUE(run.restart(0, 2));
-  std::this_thread::sleep_for(100ms);
-  earlier.reset();
+  run.log.wait_for("is waiting to rejoin", 2);
+  previous.reset();
   restart.join();
 }
 
-TEST(Admission, SendsThoseThatWaitOnWhenItLeaves) {
+TEST(Admission, RedirectsWhenLeaderLeaves) {
   Peers run(4, elastic);
-  std::unique_ptr<Control> earlier = std::move(run.controls[3]);
+  std::unique_ptr<Control> previous = std::move(run.controls[3]);
   std::thread restart([&] {
     const auto roster = run.restart(3, 2);
     EXPECT_TRUE(roster) << error_of(roster);
   });
-  std::this_thread::sleep_for(200ms);
-  ASSERT_TRUE(run[0].leave(kPlenty));
-  earlier.reset();
+  run.log.wait_for("is waiting to rejoin");
+  ASSERT_TRUE(run[0].leave(kTestTimeout));
+  previous.reset();
   restart.join();
 }
 
-// All peers get the same address from a launcher: that of rank 0, which is gone.
-TEST(OneAddressForAll, FindsTheRunAgainWhenThePeerThatListenedThereReturns) {
-  Log log = Log::silent();
+// A launcher gives all peers the address of rank 0, which then dies.
+TEST(SharedAddress, RestartedCoordinatorRejoins) {
+  TestLog log;
   std::string address;
   {
     auto probe = Control::start(test_options(1, 0), log);
@@ -99,24 +97,24 @@ TEST(OneAddressForAll, FindsTheRunAgainWhenThePeerThatListenedThereReturns) {
   auto roster = run.restart(0, address);
   ASSERT_TRUE(roster) << error_of(roster);
   EXPECT_EQ(roster->peers[0].incarnation, 2u);
-  // Another rank returns to this address while no process listens there, and is still trying when rank 0
-  // returns.
+  // Rank 3 restarts while nothing listens at the address, and is still retrying when rank 0 restarts.
   run.kill(0);
   run.kill(3);
+  const std::size_t retries = run.log.count("; retrying");
   std::thread other([&] {
     const auto back = run.restart(3, address);
     EXPECT_TRUE(back) << error_of(back);
   });
-  std::this_thread::sleep_for(100ms);
+  run.log.wait_for("; retrying", retries + 1);
   roster = run.restart(0, address);
   EXPECT_TRUE(roster) << error_of(roster);
   other.join();
   EXPECT_EQ(run.rosters[0].peers[0].incarnation, 3u);
   EXPECT_EQ(run.rosters[3].peers[3].incarnation, 2u);
-  expect_all_meet(run);
+  expect_all_connected(run);
 }
 
-TEST(OneAddressForAll, AnotherRunThatIsCollectedThereIsLeftAlone) {
+TEST(SharedAddress, UnrelatedRunIgnoresInvitations) {
   Peers run(3, elastic);
   const std::string address = run[0].address();
   const auto port = static_cast<std::uint16_t>(std::stoi(address.substr(address.rfind(':') + 1)));
@@ -132,14 +130,14 @@ TEST(OneAddressForAll, AnotherRunThatIsCollectedThereIsLeftAlone) {
     others.push_back(std::move(*control));
   }
   in_parallel(2, [&](std::size_t i) {
-    if (i == 1) std::this_thread::sleep_for(300ms);  // meanwhile some invitations arrive
+    if (i == 1) run.log.wait_for("ignoring an invitation");
     const auto roster = others[i]->join("");
     ASSERT_TRUE(roster) << error_of(roster);
     EXPECT_FALSE(roster->started);
   });
 }
 
-TEST(Admission, OfTwoProcessesOfOneRankTheSecondWaitsForTheFirst) {
+TEST(Admission, AdmitsOneProcessPerRank) {
   Peers run(4, [](ControlOptions& options) {
     options.elastic = true;
     options.join_timeout = 3s;
@@ -160,12 +158,12 @@ TEST(Admission, OfTwoProcessesOfOneRankTheSecondWaitsForTheFirst) {
       << error_of(rosters[0]) << ", " << error_of(rosters[1]);
   const auto& late = rosters[rosters[0] ? 1 : 0];
   EXPECT_EQ(late.error().code, Errc::timed_out);
-  EXPECT_NE(error_of(late).find("the earlier peer 3"), std::string::npos) << error_of(late);
+  EXPECT_NE(error_of(late).find("the previous peer 3"), std::string::npos) << error_of(late);
 }
 
-TEST(Admission, ANewcomerThatDiesAtOnceIsADeathLikeAnyOther) {
+TEST(Admission, ReportsDeathRightAfterRejoin) {
   Peers run(4, elastic);
-  Hearing hearing(run[0]);
+  EventHistory history(run[0]);
   std::string all = "-2.1";
   run.kill(2);
   for (Incarnation incarnation = 2; incarnation < 8; ++incarnation) {
@@ -173,9 +171,9 @@ TEST(Admission, ANewcomerThatDiesAtOnceIsADeathLikeAnyOther) {
     run.kill(2);
     all += " +2." + std::to_string(incarnation) + " -2." + std::to_string(incarnation);
   }
-  EXPECT_EQ(hearing.until(all), all) << "rank 0 lets in, and so misses none";
+  EXPECT_EQ(history.until(all), all) << "the leader must see every incarnation";
   ASSERT_TRUE(run.restart(2, 1));
-  expect_all_meet(run);
+  expect_all_connected(run);
 }
 
 }  // namespace

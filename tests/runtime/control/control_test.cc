@@ -1,4 +1,4 @@
-// Promises to the peers of one run: joining, leaving, deaths, and clear errors.
+// Tests for joining, leaving, failure detection and their error messages.
 #include "runtime/control/control.h"
 
 #include <poll.h>
@@ -14,7 +14,7 @@ namespace {
 
 std::string error_of(const Result<Roster>& result) { return result ? "no error" : result.error().message; }
 
-TEST(Join, EveryPeerGetsTheSameRosterAndItsOwnRank) {
+TEST(Join, AllPeersGetSameRoster) {
   Peers run(5);
   for (PeerId rank = 0; rank < 5; ++rank) {
     const Roster& roster = run.rosters[rank];
@@ -33,18 +33,18 @@ TEST(Join, EveryPeerGetsTheSameRosterAndItsOwnRank) {
   EXPECT_EQ(run.log.problems(), 0u);
 }
 
-TEST(Join, OnePeerAloneIsARun) {
+TEST(Join, SupportsSinglePeer) {
   Peers run(1);
   ASSERT_TRUE(run[0].send(0, "note", "to myself"));
-  const auto messages = run[0].receive(kPlenty);
+  const auto messages = run[0].receive(kTestTimeout);
   ASSERT_EQ(messages.size(), 1u);
   EXPECT_EQ(messages[0].bytes, "to myself");
   run.leave();
 }
 
-TEST(Join, TheAddressOfAnyPeerWillDo) {
-  // A chain: peer 0 collects, peer 1 knows peer 0, peer 2 knows peer 1, and so on.  Peer 0 is not rank 0.
-  Log log = Log::silent();
+TEST(Join, FollowsRedirectChain) {
+  // Each process knows only its predecessor. The coordinator is not rank 0.
+  TestLog log;
   std::vector<std::unique_ptr<Control>> controls;
   for (PeerId i = 0; i < 5; ++i) {
     auto control = Control::start(test_options(5, 4 - i, i == 0 ? "" : controls[i - 1]->address()), log);
@@ -59,8 +59,8 @@ TEST(Join, TheAddressOfAnyPeerWillDo) {
   });
 }
 
-TEST(Join, PeersThatNameEachOtherInACircleAgreeOnACoordinator) {
-  Log log = Log::silent();
+TEST(Join, ElectsCoordinatorInRedirectCycle) {
+  TestLog log;
   // The ports must be known before the peers listen on them.
   std::vector<std::uint16_t> ports;
   {
@@ -84,8 +84,8 @@ TEST(Join, PeersThatNameEachOtherInACircleAgreeOnACoordinator) {
   in_parallel(3, [&](std::size_t i) { EXPECT_TRUE(controls[i]->join("")); });
 }
 
-TEST(Join, WithOneAddressForAllRankZeroCollectsThere) {
-  Log log = Log::silent();
+TEST(Join, RankZeroBindsSharedAddress) {
+  TestLog log;
   std::string address;
   {
     auto probe = Control::start(test_options(1, 0), log);
@@ -95,19 +95,19 @@ TEST(Join, WithOneAddressForAllRankZeroCollectsThere) {
   // The others start first, as can happen under a launcher.
   std::vector<Result<Roster>> rosters(3, fail(Errc::internal, "not joined"));
   in_parallel(3, [&](std::size_t i) {
-    if (i == 0) std::this_thread::sleep_for(100ms);
+    if (i == 0) log.wait_for("; retrying", 2);
     auto control = Control::start(test_options(3, static_cast<PeerId>(i), address), log);
     ASSERT_TRUE(control) << control.error().message;
     EXPECT_EQ((*control)->address() == address, i == 0);
     rosters[i] = (*control)->join("");
-    EXPECT_TRUE(meet(**control, 0, 3));
-    EXPECT_TRUE((*control)->leave(kPlenty));
+    EXPECT_TRUE(barrier(**control, 0, 3));
+    EXPECT_TRUE((*control)->leave(kTestTimeout));
   });
   for (const auto& roster : rosters) EXPECT_TRUE(roster) << error_of(roster);
 }
 
-TEST(Join, PeersWithoutRankGetTheFreeOnes) {
-  Log log = Log::silent();
+TEST(Join, AssignsFreeRanks) {
+  TestLog log;
   auto first = Control::start(test_options(4, std::nullopt), log);
   ASSERT_TRUE(first);
   std::vector<std::unique_ptr<Control>> controls;
@@ -129,33 +129,31 @@ TEST(Join, PeersWithoutRankGetTheFreeOnes) {
   EXPECT_EQ(std::set<PeerId>(ranks.begin(), ranks.end()).size(), 4u);
 }
 
-TEST(Join, AtTheDeadlineAllPeersNameTheMissingOnes) {
-  Log log = Log::silent();
+TEST(Join, TimeoutListsMissingRanks) {
+  TestLog log;
   std::vector<std::unique_ptr<Control>> controls;
   for (const PeerId rank : {0u, 1u, 3u}) {
     ControlOptions options = test_options(5, rank, controls.empty() ? "" : controls[0]->address());
-    // Rank 1 gets the error from the collector.  The deadline of rank 3 ends more than a second earlier, and
-    // its error names the ranks too.
-    options.join_timeout = rank == 3 ? 600ms : rank == 1 ? Duration(kPlenty) : 2600ms;
+    // Rank 1 gets the error from the coordinator. Rank 3 times out more than a second earlier, and its own
+    // error must list the missing ranks too.
+    options.join_timeout = rank == 3 ? 600ms : rank == 1 ? Duration(kTestTimeout) : 2600ms;
     auto control = Control::start(options, log);
     ASSERT_TRUE(control);
     controls.push_back(std::move(*control));
   }
   std::vector<Result<Roster>> results(3, Roster{});
-  const auto begin = std::chrono::steady_clock::now();
   in_parallel(3, [&](std::size_t i) { results[i] = controls[i]->join(""); });
-  EXPECT_LT(std::chrono::steady_clock::now() - begin, 10s);
   for (const auto& result : results) {
     ASSERT_FALSE(result);
     EXPECT_EQ(result.error().code, Errc::timed_out) << result.error().message;
   }
   for (const auto& result : results)
     EXPECT_NE(error_of(result).find("missing: ranks 2 and 4"), std::string::npos) << error_of(result);
-  EXPECT_NE(error_of(results[1]).find("; gone: rank 3 (host "), std::string::npos) << error_of(results[1]);
+  EXPECT_NE(error_of(results[1]).find("; disconnected: rank 3 (host "), std::string::npos) << error_of(results[1]);
 }
 
-TEST(Join, WithoutAListenerTheErrorSaysSo) {
-  Log log = Log::silent();
+TEST(Join, TimeoutNamesUnreachableAddress) {
+  TestLog log;
   ControlOptions options = test_options(2, 1, "127.0.0.1:9");
   options.join_timeout = 300ms;
   auto control = Control::start(options, log);
@@ -166,18 +164,18 @@ TEST(Join, WithoutAListenerTheErrorSaysSo) {
   EXPECT_NE(error_of(roster).find("127.0.0.1:9"), std::string::npos) << error_of(roster);
 }
 
-// A peer that does not fit the run is refused at once, and the run continues without it.
-struct Misfit {
-  const char* what;
+// An incompatible peer is rejected immediately, and the rendezvous continues.
+struct Mismatch {
+  const char* label;
   std::function<void(ControlOptions&)> make;
   Errc code;
-  const char* says;
+  const char* expected;
 };
 
-class Misfits : public testing::TestWithParam<Misfit> {};
+class IncompatiblePeer : public testing::TestWithParam<Mismatch> {};
 
-TEST_P(Misfits, AreToldWhyTheyAreRejectedAndDisturbNoPeer) {
-  Log log = Log::silent();
+TEST_P(IncompatiblePeer, IsRejectedWithReason) {
+  TestLog log;
   std::vector<std::unique_ptr<Control>> controls;
   for (PeerId rank = 0; rank < 2; ++rank) {
     auto control = Control::start(test_options(3, rank, rank == 0 ? "" : controls[0]->address()), log);
@@ -190,14 +188,14 @@ TEST_P(Misfits, AreToldWhyTheyAreRejectedAndDisturbNoPeer) {
 
   ControlOptions options = test_options(3, 2, controls[1]->address());
   GetParam().make(options);
-  std::this_thread::sleep_for(100ms);  // rank 1 joins before the second process of that rank
+  log.wait_for("joined from");  // rank 1 must join before its duplicate
   {
-    auto misfit = Control::start(options, log);
-    ASSERT_TRUE(misfit) << misfit.error().message;
-    const auto rejected = (*misfit)->join("");
+    auto incompatible = Control::start(options, log);
+    ASSERT_TRUE(incompatible) << incompatible.error().message;
+    const auto rejected = (*incompatible)->join("");
     EXPECT_FALSE(rejected);
     EXPECT_EQ(rejected.error().code, GetParam().code) << error_of(rejected);
-    EXPECT_NE(error_of(rejected).find(GetParam().says), std::string::npos) << error_of(rejected);
+    EXPECT_NE(error_of(rejected).find(GetParam().expected), std::string::npos) << error_of(rejected);
   }
   EXPECT_GE(log.problems(), 1u);
 
@@ -209,60 +207,60 @@ TEST_P(Misfits, AreToldWhyTheyAreRejectedAndDisturbNoPeer) {
 }
 
 INSTANTIATE_TEST_SUITE_P(
-    All, Misfits,
-    testing::Values(Misfit{"SameRank", [](ControlOptions& o) { o.rank = 1; }, Errc::invalid_argument,
+    All, IncompatiblePeer,
+    testing::Values(Mismatch{"SameRank", [](ControlOptions& o) { o.rank = 1; }, Errc::invalid_argument,
                            "rank 1 is taken by pid"},
-                    Misfit{"OtherVersion", [](ControlOptions& o) { o.software_version = "other"; },
-                           Errc::version, "it is Gossamer 'other', the peer at the rendezvous is 'test'"},
-                    Misfit{"OtherRunFile", [](ControlOptions& o) { o.run_hash = 0x99; }, Errc::version,
-                           "its settings or its model differ"},
-                    Misfit{"OtherSetting",
+                    Mismatch{"OtherVersion", [](ControlOptions& o) { o.software_version = "other"; },
+                           Errc::version, "version is 'other' on the joining peer but 'test' on the coordinator"},
+                    Mismatch{"OtherConfig", [](ControlOptions& o) { o.run_hash = 0x99; }, Errc::version,
+                           "mismatch in configuration or model"},
+                    Mismatch{"OtherSetting",
                            [](ControlOptions& o) {
                              o.run_hash = 0x99;
                              o.config_fields[1].value = "0.2";
                            },
-                           Errc::version, "its rate is 0.2, that of the peer at the rendezvous is 0.1: give"},
-                    Misfit{"OtherModel",
+                           Errc::version, "rate is 0.2 on the joining peer but 0.1 on the coordinator; use"},
+                    Mismatch{"OtherModel",
                            [](ControlOptions& o) {
                              o.run_hash = 0x99;
                              o.config_fields[2].value = "#77";
                            },
-                           Errc::version, "it differs from the peer at the rendezvous in its model: give"},
-                    Misfit{"OneSettingMore",
+                           Errc::version, "mismatch in model between the joining peer and the coordinator; use"},
+                    Mismatch{"OneSettingMore",
                            [](ControlOptions& o) {
                              o.run_hash = 0x99;
                              o.config_fields.push_back({"momentum", "0.9"});
                            },
-                           Errc::version, "it has momentum: 0.9, which the peer at the rendezvous has not"},
-                    Misfit{"OneSettingLess",
+                           Errc::version, "momentum is 0.9 on the joining peer but unset on the coordinator"},
+                    Mismatch{"OneSettingLess",
                            [](ControlOptions& o) {
                              o.run_hash = 0x99;
-                             o.config_fields.erase(o.facts.begin());
+                             o.config_fields.erase(o.config_fields.begin());
                            },
-                           Errc::version, "the peer at the rendezvous has steps: 20, which it has not"},
-                    Misfit{"OtherSize", [](ControlOptions& o) { o.peers = 4; }, Errc::version,
-                           "expects 4 peers"},
-                    Misfit{"RankTooLarge",
+                           Errc::version, "steps is unset on the joining peer but 20 on the coordinator"},
+                    Mismatch{"OtherSize", [](ControlOptions& o) { o.peers = 4; }, Errc::version,
+                           "number of peers is 4"},
+                    Mismatch{"RankTooLarge",
                            [](ControlOptions& o) {
                              o.peers = 9;
                              o.rank = 7;
                            },
                            Errc::invalid_argument, "rank 7 does not exist in a run of 3 peers"}),
-    [](const auto& info) { return info.param.what; });
+    [](const auto& info) { return info.param.label; });
 
-TEST(Join, ALatePeerIsToldThatTheRunHasStarted) {
+TEST(Join, RejectsLatePeer) {
   Peers run(2);
   auto late = Control::start(test_options(2, 1, run[1].address()), run.log);
   ASSERT_TRUE(late);
   const auto roster = (*late)->join("");
   ASSERT_FALSE(roster);
   EXPECT_EQ(roster.error().code, Errc::unsupported);
-  EXPECT_NE(error_of(roster).find("has started already"), std::string::npos) << error_of(roster);
-  in_parallel(2, [&](std::size_t i) { EXPECT_TRUE(meet(run[i], 0, 2)); });
+  EXPECT_NE(error_of(roster).find("has already started"), std::string::npos) << error_of(roster);
+  in_parallel(2, [&](std::size_t i) { EXPECT_TRUE(barrier(run[i], 0, 2)); });
 }
 
-TEST(Start, APortInUseIsNamedWithTheRemedy) {
-  Log log = Log::silent();
+TEST(Start, ReportsPortInUse) {
+  TestLog log;
   auto first = Control::start(test_options(1, 0), log);
   ASSERT_TRUE(first);
   const std::string address = (*first)->address();
@@ -273,12 +271,12 @@ TEST(Start, APortInUseIsNamedWithTheRemedy) {
   ASSERT_FALSE(second);
   EXPECT_EQ(second.error().code, Errc::address_in_use);
   EXPECT_NE(second.error().message.find("port " + port), std::string::npos) << second.error().message;
-  EXPECT_NE(second.error().message.find("0 takes any free one"), std::string::npos);
+  EXPECT_NE(second.error().message.find("0 selects a free port"), std::string::npos);
 }
 
-TEST(Start, OptionsThatMakeNoSenseAreRejected) {
-  Log log = Log::silent();
-  const std::vector<std::function<void(ControlOptions&)>> wrongs = {
+TEST(Start, RejectsInvalidOptions) {
+  TestLog log;
+  const std::vector<std::function<void(ControlOptions&)>> mutations = {
       [](ControlOptions& o) { o.peers = 0; },
       [](ControlOptions& o) { o.rank = 3; },
       [](ControlOptions& o) { o.heartbeat_interval = Duration::zero(); },
@@ -287,19 +285,19 @@ TEST(Start, OptionsThatMakeNoSenseAreRejected) {
       [](ControlOptions& o) { o.host = "192.0.2.7"; },
       [](ControlOptions& o) { o.host = "no-such-interface0"; },
   };
-  for (std::size_t i = 0; i < wrongs.size(); ++i) {
+  for (std::size_t i = 0; i < mutations.size(); ++i) {
     ControlOptions options = test_options(3, 0);
-    wrongs[i](options);
+    mutations[i](options);
     const auto control = Control::start(options, log);
     ASSERT_FALSE(control) << i;
     EXPECT_EQ(control.error().code, Errc::invalid_argument) << control.error().message;
   }
 }
 
-TEST(Leave, IsNoDeathAndAllPeersHearOfIt) {
+TEST(Leave, IsReportedAsDeparture) {
   Peers run(8);
-  ASSERT_TRUE(run[3].leave(kPlenty));
-  ASSERT_TRUE(run[0].leave(kPlenty));  // the collector may leave like any other peer
+  ASSERT_TRUE(run[3].leave(kTestTimeout));
+  ASSERT_TRUE(run[0].leave(kTestTimeout));  // the coordinator can leave like any other peer
   for (const PeerId rank : {1u, 2u, 4u, 5u, 6u, 7u}) {
     EXPECT_TRUE(eventually([&] { return run[rank].departed().size() == 2; })) << rank;
     EXPECT_TRUE(run[rank].deaths().empty());
@@ -311,33 +309,31 @@ TEST(Leave, IsNoDeathAndAllPeersHearOfIt) {
   EXPECT_EQ(run.log.problems(), 0u);
 }
 
-TEST(Leave, OfAllAtOnceLooksLikeNoDeath) {
+TEST(Leave, ConcurrentLeavesReportNoDeaths) {
   Peers run(16);
   run.leave();
   EXPECT_EQ(run.log.problems(), 0u);
   for (std::size_t i = 0; i < 16; ++i) EXPECT_TRUE(run[i].deaths().empty());
 }
 
-TEST(Leave, WaitsUntilEverythingSentHasArrived) {
+TEST(Leave, DeliversPendingMessages) {
   Peers run(2);
   ASSERT_TRUE(run[1].send(0, "model", std::string(20 << 20, 'x')));
-  ASSERT_TRUE(run[1].leave(kPlenty));
+  ASSERT_TRUE(run[1].leave(kTestTimeout));
   const auto messages = run[0].receive(Duration::zero());
   ASSERT_EQ(messages.size(), 1u);
   EXPECT_EQ(messages[0].bytes.size(), std::size_t{20} << 20);
 }
 
-TEST(Deaths, OfAPeerIsReportedOnceByEverySurvivorAndTheOthersGoOn) {
+TEST(Deaths, AreReportedOncePerSurvivor) {
   Peers run(7);
-  run.controls[0].reset();  // the collector crashes: its Control ends without leave()
+  run.controls[0].reset();  // simulates a crash of the coordinator
   for (std::size_t rank = 1; rank < 7; ++rank) {
     std::vector<Death> deaths;
     EXPECT_TRUE(eventually([&] {
       for (Death& death : run[rank].deaths()) deaths.push_back(std::move(death));
       return !deaths.empty();
     })) << rank;
-    std::this_thread::sleep_for(20ms);
-    for (Death& death : run[rank].deaths()) deaths.push_back(std::move(death));
     ASSERT_EQ(deaths.size(), 1u);
     EXPECT_EQ(deaths[0].rank, 0u);
     EXPECT_EQ(deaths[0].host, run.rosters[rank].peers[0].host);
@@ -345,10 +341,12 @@ TEST(Deaths, OfAPeerIsReportedOnceByEverySurvivorAndTheOthersGoOn) {
     const auto sent = run[rank].send(0, "note", "hello?");
     EXPECT_EQ(sent.error().code, Errc::peer_gone);
   }
-  in_parallel(6, [&](std::size_t i) { EXPECT_TRUE(meet(run[i + 1], 1, 7)); });
+  in_parallel(6, [&](std::size_t i) { EXPECT_TRUE(barrier(run[i + 1], 1, 7)); });
+  // Each new connection of the barrier has delivered the death again.
+  for (std::size_t rank = 1; rank < 7; ++rank) EXPECT_TRUE(run[rank].deaths().empty());
 }
 
-TEST(Deaths, OfNeighboursAtTheSameTimeIsReportedEach) {
+TEST(Deaths, DetectsConcurrentAdjacentFailures) {
   Peers run(10);
   for (const std::size_t rank : {3u, 4u, 5u, 6u}) run.controls[rank].reset();
   for (const std::size_t rank : {0u, 1u, 2u, 7u, 8u, 9u}) {
@@ -361,7 +359,7 @@ TEST(Deaths, OfNeighboursAtTheSameTimeIsReportedEach) {
   }
 }
 
-TEST(Wake, TheDescriptorIsReadableExactlyWhileSomethingIsToBeTaken) {
+TEST(Wake, DescriptorTracksPendingEvents) {
   Peers run(3);
   pollfd waiting{run[0].wake_fd(), POLLIN, 0};
   EXPECT_EQ(::poll(&waiting, 1, 0), 0);

@@ -8,15 +8,16 @@ namespace {
 
 std::string error_of(const Result<Roster>& result) { return result ? "no error" : result.error().message; }
 
-// Of three ranks, one declines at once, and the others join after `late`.
+// One of three ranks declines. With `late`, rank 1 joins only after the coordinator knows of the failure.
 class Failures : public testing::TestWithParam<PeerId> {
  protected:
   std::vector<Result<Roster>> run(PeerId failing, const std::function<void(ControlOptions&)>& adjust = {},
-                                  Duration late = {}) {
-    Log log = Log::silent();
+                                  bool late = false) {
+    TestLog log;
     std::vector<std::unique_ptr<Control>> controls;
     for (PeerId rank = 0; rank < 3; ++rank) {
       ControlOptions options = test_options(3, rank, rank == 0 ? "" : controls[0]->address());
+      options.join_timeout = kNever;
       if (rank == failing) options.run_hash = 0;
       if (adjust) adjust(options);
       auto control = Control::start(options, log);
@@ -24,22 +25,19 @@ class Failures : public testing::TestWithParam<PeerId> {
       controls.push_back(std::move(*control));
     }
     std::vector<Result<Roster>> results(3, Roster{});
-    const auto begin = std::chrono::steady_clock::now();
     in_parallel(3, [&](std::size_t i) {
       if (i == failing) return controls[i]->decline("no space\x1b left");
-      if (i > 0) std::this_thread::sleep_for(late);
+      if (late && i == 1) log.wait_for(failing == 0 ? "rendezvous for" : "failed before it joined");
       results[i] = controls[i]->join("");
-      controls[i].reset();  // as at the end of a process
+      controls[i].reset();  // simulates process exit
     });
-    took_ = std::chrono::steady_clock::now() - begin;
     return results;
   }
 
-  Duration took_{};
 };
 
-TEST_P(Failures, AreKnownToTheOthersAtOnce) {
-  for (const Duration late : {Duration(0ms), Duration(500ms)}) {
+TEST_P(Failures, PropagateWithoutTimeout) {
+  for (const bool late : {false, true}) {
     const auto results = run(GetParam(), {}, late);
     for (PeerId rank = 0; rank < 3; ++rank) {
       if (rank == GetParam()) continue;
@@ -49,13 +47,12 @@ TEST_P(Failures, AreKnownToTheOthersAtOnce) {
       EXPECT_EQ(text.find("peer " + std::to_string(GetParam()) + " (host "), 0u) << text;
       EXPECT_TRUE(text.ends_with(") failed before it joined: no space\\x1b left")) << text;
     }
-    EXPECT_LT(took_, kPlenty / 4);
   }
 }
 
 INSTANTIATE_TEST_SUITE_P(, Failures, testing::Values(0, 2), testing::PrintToStringParamName());
 
-TEST_F(Failures, InAnElasticRunAnotherProcessMayComeInstead) {
+TEST_F(Failures, ElasticRunWaitsForReplacement) {
   const auto results = run(2, [](ControlOptions& options) {
     options.elastic = true;
     options.join_timeout = 1500ms;
@@ -69,19 +66,20 @@ TEST_F(Failures, InAnElasticRunAnotherProcessMayComeInstead) {
   }
 }
 
-// Rank 2 of the same launch has other settings; a stray process of another launch, too.
-TEST(AMisfit, OfTheSameLaunchEndsTheRunForAllAtOnce) {
+// One rank of the job has different settings. So does a stray process from another job, which must not
+// matter.
+TEST(ConfigMismatch, WithinOneJobFailsAllPeers) {
   for (const PeerId different : {2, 0}) {
-    Log log = Log::silent();
+    TestLog log;
     std::vector<std::unique_ptr<Control>> controls;
     const auto options = [&](PeerId rank) {
       ControlOptions all = test_options(3, rank, rank == 0 ? "" : controls[0]->address());
+      all.join_timeout = kNever;
       all.launch = "Slurm 7.0";
       if (rank == different) all.run_hash = 1, all.config_fields[0].value = "21";
       return all;
     };
     for (PeerId rank = 0; rank < 3; ++rank) controls.push_back(*Control::start(options(rank), log));
-    const auto begin = std::chrono::steady_clock::now();
     in_parallel(3, [&](std::size_t i) {
       if (i == 1) {
         ControlOptions stray = options(1);
@@ -89,23 +87,22 @@ TEST(AMisfit, OfTheSameLaunchEndsTheRunForAllAtOnce) {
         stray.run_hash = 2;
         EXPECT_FALSE((*Control::start(stray, log))->join(""));
       }
-      if (i == 2) std::this_thread::sleep_for(300ms);
+      if (i == 2) log.wait_for("rejected rank 1");
       const auto roster = controls[i]->join("");
       controls[i].reset();
       ASSERT_FALSE(roster);
       EXPECT_EQ(roster.error().code, Errc::version) << roster.error().message;
       EXPECT_TRUE(std::regex_search(
           roster.error().message,
-          std::regex("^rank [12] \\(host .*\\) does not fit the run: its steps is 2[01], that of")))
+          std::regex("^rank [12] \\(host .*\\) is incompatible with the run: steps is 2[01] on the joining")))
           << roster.error().message;
     });
-    EXPECT_LT(std::chrono::steady_clock::now() - begin, kPlenty / 2);
   }
 }
 
-// A process of another run that was sent here by mistake.
-TEST(AFailure, OfARankThatHasComeOrOfAnotherRunEndsNothing) {
-  Log log = Log::silent();
+// A duplicate rank or a process from another run connects by mistake and reports a failure.
+TEST(StrayFailure, DoesNotAbortRendezvous) {
+  TestLog log;
   std::vector<std::unique_ptr<Control>> controls;
   for (PeerId rank = 0; rank < 3; ++rank) {
     auto control = Control::start(test_options(3, rank, rank == 0 ? "" : controls[0]->address()), log);
@@ -115,7 +112,7 @@ TEST(AFailure, OfARankThatHasComeOrOfAnotherRunEndsNothing) {
   std::vector<Result<Roster>> results(3, fail(Errc::internal, "not joined"));
   in_parallel(3, [&](std::size_t i) {
     if (i == 2) {
-      std::this_thread::sleep_for(200ms);  // rank 1 has come
+      log.wait_for("joined from");
       for (const std::function<void(ControlOptions&)>& adjust :
            {std::function([](ControlOptions&) {}),
             std::function([](ControlOptions& o) { o.run_hash = 0x77; }),

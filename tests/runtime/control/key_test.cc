@@ -1,4 +1,4 @@
-// The key of a run: its file, peers that have it, and processes that do not.
+// Tests for the key file, authenticated peers and unauthenticated clients.
 #include <fcntl.h>
 #include <sys/stat.h>
 #include <sys/wait.h>
@@ -19,7 +19,7 @@ namespace {
 
 using namespace control;
 
-// ---- The file
+// ---- Key file
 
 class KeyFile : public testing::Test {
  protected:
@@ -41,7 +41,7 @@ class KeyFile : public testing::Test {
   }();
 };
 
-TEST_F(KeyFile, IsMadeOnceForProcessesThatBeginAtTheSameTime) {
+TEST_F(KeyFile, ConcurrentCreationYieldsOneKey) {
   int together[2], results[2];
   ASSERT_EQ(::pipe(together), 0);
   ASSERT_EQ(::pipe(results), 0);
@@ -66,15 +66,15 @@ TEST_F(KeyFile, IsMadeOnceForProcessesThatBeginAtTheSameTime) {
     ASSERT_EQ(::read(results[0], secret.data(), 64), 64);
     EXPECT_EQ(secret, key->secret);
   }
-  struct stat about {};
-  ASSERT_EQ(::stat(key->file.c_str(), &about), 0);
-  EXPECT_EQ(about.st_mode & 07777, 0600u);
+  struct stat info {};
+  ASSERT_EQ(::stat(key->file.c_str(), &info), 0);
+  EXPECT_EQ(info.st_mode & 07777, 0600u);
   EXPECT_EQ(std::distance(std::filesystem::directory_iterator(home_ + "/.config/gossamer"), {}), 1)
-      << "no other file is left";
+      << "temporary files must be removed";
   for (const int fd : {results[0], results[1]}) ::close(fd);
 }
 
-TEST_F(KeyFile, IsWhereTheEnvironmentSays) {
+TEST_F(KeyFile, HonoursEnvironment) {
   ::setenv("XDG_CONFIG_HOME", (home_ + "/settings").c_str(), 1);
   const auto made = load_or_create_key();
   ASSERT_TRUE(made) << made.error().message;
@@ -83,11 +83,11 @@ TEST_F(KeyFile, IsWhereTheEnvironmentSays) {
   ::setenv("GOSSAMER_KEY_FILE", file.c_str(), 1);
   EXPECT_EQ(load_key()->secret, std::string(64, 'a'));
   ::setenv("GOSSAMER_KEY_FILE", (home_ + "/other").c_str(), 1);
-  EXPECT_EQ(load_or_create_key().error().code, Errc::not_found) << "a misspelt name makes no new key";
+  EXPECT_EQ(load_or_create_key().error().code, Errc::not_found) << "a misspelt path must not create a key";
   ::unsetenv("GOSSAMER_KEY_FILE");
 }
 
-TEST_F(KeyFile, ThatOthersCanOpenOrThatIsNoKeyIsRejectedWithTheRemedy) {
+TEST_F(KeyFile, RejectsInsecureOrMalformedFile) {
   ::setenv("GOSSAMER_KEY_FILE", (home_ + "/key").c_str(), 1);
   for (const int mode : {0640, 0604, 0602}) {
     write(std::string(64, 'a'), mode);
@@ -108,18 +108,17 @@ TEST_F(KeyFile, ThatOthersCanOpenOrThatIsNoKeyIsRejectedWithTheRemedy) {
   ::unsetenv("GOSSAMER_KEY_FILE");
 }
 
-TEST_F(KeyFile, IsMissedWithTheRemedyAndNotMade) {
+TEST_F(KeyFile, LoadDoesNotCreate) {
   const auto key = load_key();
   ASSERT_FALSE(key);
   EXPECT_EQ(key.error().code, Errc::not_found);
   EXPECT_EQ(key.error().message,
-            "there is no key at " + home_ +
-                "/.config/gossamer/key: copy it from the host of rank 0, or name another "
-                "with GOSSAMER_KEY_FILE");
+            "no key file at " + home_ +
+                "/.config/gossamer/key: copy it from the host of rank 0, or set GOSSAMER_KEY_FILE");
   EXPECT_TRUE(std::filesystem::is_empty(home_));
 }
 
-TEST_F(KeyFile, HasNoPlaceWithoutAHomeThatCanBeWritten) {
+TEST_F(KeyFile, RequiresWritableHome) {
   for (const char* home : {"", "/dev/null", "/proc"}) {
     ::setenv("HOME", home, 1);
     const auto key = load_or_create_key();
@@ -136,43 +135,43 @@ const Key kOther{std::string(64, 'b'), "/home/b/key"};
 
 void keyed(ControlOptions& options) { options.key = kKey; }
 
-TEST(Keyed, PeersJoinExchangeMessagesOfAnySizeAndLeave) {
+TEST(Keyed, JoinsSendsAndLeaves) {
   Peers run(5, keyed);
-  in_parallel(5, [&](std::size_t i) { EXPECT_TRUE(meet(run[i], 0, 5)); });
+  in_parallel(5, [&](std::size_t i) { EXPECT_TRUE(barrier(run[i], 0, 5)); });
   const std::string model(20 << 20, 'x');
   ASSERT_TRUE(run[3].send(1, "model", std::string(model)));
-  const auto messages = run[1].receive("model", kPlenty);
+  const auto messages = run[1].receive("model", kTestTimeout);
   ASSERT_EQ(messages.size(), 1u);
   EXPECT_EQ(messages[0].bytes, model);
   run.leave();
   EXPECT_EQ(run.log.problems(), 0u);
 }
 
-TEST(Keyed, AKilledPeerIsNoticedAndReturns) {
+TEST(Keyed, KilledPeerRejoins) {
   Peers run(4, [](ControlOptions& options) {
     keyed(options);
     elastic(options);
   });
   run.kill(2);
-  EXPECT_EQ(Hearing(run[0]).until("-2.1"), "-2.1");
+  EXPECT_EQ(EventHistory(run[0]).until("-2.1"), "-2.1");
   const auto back = run.restart(2, 3);
   ASSERT_TRUE(back) << back.error().message;
   EXPECT_EQ(back->peers[2].incarnation, 2u);
-  expect_all_meet(run);
+  expect_all_connected(run);
   run.leave();
 }
 
-// The keys of the collector and of a joiner, and what the joiner's error says.
+// The keys of the coordinator and the client, and a fragment of the client's expected error.
 struct Difference {
   const char* label;
-  Key coordinator, joiner;
-  const char* says;
+  Key coordinator, client;
+  const char* expected;
 };
 void PrintTo(const Difference& difference, std::ostream* out) { *out << difference.label; }
 
 class DifferentKeys : public testing::TestWithParam<Difference> {};
 
-TEST_P(DifferentKeys, AreAnErrorAtOnceAndTheOthersGoOn) {
+TEST_P(DifferentKeys, FailOnlyTheClient) {
   Log log = Log::silent();
   const auto start = [&](PeerId rank, const std::string& rendezvous, const Key& key) {
     ControlOptions options = test_options(2, rank, rendezvous);
@@ -182,11 +181,11 @@ TEST_P(DifferentKeys, AreAnErrorAtOnceAndTheOthersGoOn) {
   };
   const auto first = start(0, "", GetParam().coordinator);
   std::thread coordinator([&] { EXPECT_TRUE(first->join("")); });
-  start(1, first->address(), GetParam().joiner)->decline("this would end the run");
-  const auto rejected = start(1, first->address(), GetParam().joiner)->join("");
+  start(1, first->address(), GetParam().client)->decline("this would end the run");
+  const auto rejected = start(1, first->address(), GetParam().client)->join("");
   ASSERT_FALSE(rejected);
   EXPECT_EQ(rejected.error().code, Errc::version);
-  EXPECT_NE(rejected.error().message.find(GetParam().says), std::string::npos) << rejected.error().message;
+  EXPECT_NE(rejected.error().message.find(GetParam().expected), std::string::npos) << rejected.error().message;
   EXPECT_NE(rejected.error().message.find("GOSSAMER_KEY_FILE"), std::string::npos) << rejected.error().message;
   EXPECT_TRUE(start(1, first->address(), GetParam().coordinator)->join(""));
   coordinator.join();
@@ -194,18 +193,18 @@ TEST_P(DifferentKeys, AreAnErrorAtOnceAndTheOthersGoOn) {
 
 INSTANTIATE_TEST_SUITE_P(All, DifferentKeys,
                          testing::Values(Difference{"Another", kKey, kOther,
-                                                    "that of this one is /home/b/key"},
-                                         Difference{"NoneAtTheJoiner", kKey, {}, "this process has none"},
-                                         Difference{"NoneAtTheCollector", {}, kKey, "has another or none"}),
+                                                    "this peer uses /home/b/key"},
+                                         Difference{"ClientWithoutKey", kKey, {}, "the client has none"},
+                                         Difference{"CoordinatorWithoutKey", {}, kKey, "has a different key or none"}),
                          [](const auto& info) { return info.param.label; });
 
-// ---- Strangers
+// ---- Unauthenticated clients
 
-std::string right_join(std::size_t peers) {
+std::string valid_join(std::size_t peers) {
   const ControlOptions options = test_options(peers, 1);
   wire::Frame frame;
   wire::Join& join = *frame.mutable_join();
-  join.set_protocol(kProtocol);
+  join.set_protocol(kProtocolVersion);
   join.set_software_version(options.software_version);
   join.set_run_hash(options.run_hash);
   join.set_peers(static_cast<std::uint32_t>(peers));
@@ -215,30 +214,30 @@ std::string right_join(std::size_t peers) {
   return encode(frame);
 }
 
-TEST(Keyed, AProcessWithoutTheKeyLearnsNothing) {
+TEST(Keyed, RevealsNothingWithoutKey) {
   Peers run(3, keyed);
   for (const std::string& bytes :
-       {right_join(3), std::string("GET / HTTP/1.1\r\n\r\n"), std::string(4096, '\xa5')}) {
-    RawClient stranger(run[0].address());
-    stranger.say(bytes);
-    const wire::Rejection rejection = stranger.rejection();
+       {valid_join(3), std::string("GET / HTTP/1.1\r\n\r\n"), std::string(4096, '\xa5')}) {
+    RawClient client(run[0].address());
+    client.send(bytes);
+    const wire::Rejection rejection = client.rejection();
     EXPECT_EQ(rejection.code(), wire::Rejection::KEY);
     EXPECT_EQ(
         rejection.reason(),
-        "the peers of this run have a key, and this process has none; GOSSAMER_KEY_FILE can name the file");
+        "this run requires a key, but the client has none; set GOSSAMER_KEY_FILE");
   }
-  RawClient stranger(run[0].address());
-  stranger.say(
-      std::string("\x16\x03\x01\x00\x04\x02\x00\x00\x00", 9));  // a message that only the called side sends
-  EXPECT_LE(stranger.hear().size(), 7u) << "an alert of TLS";
+  RawClient client(run[0].address());
+  client.send(
+      std::string("\x16\x03\x01\x00\x04\x02\x00\x00\x00", 9));  // a ServerHello
+  EXPECT_LE(client.read_all().size(), 7u) << "expected only a TLS alert";
   in_parallel(3, [&](std::size_t i) {
-    EXPECT_TRUE(meet(run[i], 0, 3));
+    EXPECT_TRUE(barrier(run[i], 0, 3));
     EXPECT_TRUE(run[i].deaths().empty());
   });
 }
 
-// A process that listens at the rendezvous and has a certificate instead of the key.
-TEST(Keyed, ACertificateIsNoKey) {
+// The process at the rendezvous address presents a certificate instead of the key.
+TEST(Keyed, RejectsCertificate) {
   namespace ssl = boost::asio::ssl;
   ssl::context context(ssl::context::tlsv13);
   const std::unique_ptr<EVP_PKEY, decltype(&EVP_PKEY_free)> pair(::EVP_EC_gen("P-256"), ::EVP_PKEY_free);
@@ -257,7 +256,7 @@ TEST(Keyed, ACertificateIsNoKey) {
     boost::system::error_code error;
     stream.handshake(ssl::stream_base::server, error);
     char byte = 0;
-    EXPECT_EQ(stream.read_some(boost::asio::buffer(&byte, 1), error), 0u) << "it is told something";
+    EXPECT_EQ(stream.read_some(boost::asio::buffer(&byte, 1), error), 0u) << "the client sent data";
   });
   Log log = Log::silent();
   ControlOptions options =
@@ -269,10 +268,10 @@ TEST(Keyed, ACertificateIsNoKey) {
   EXPECT_EQ(roster.error().code, Errc::version) << roster.error().message;
 }
 
-// With a key and without: 600 connections that stay open, of which half have begun to speak.
+// Opens 600 idle connections, half of which send a few bytes. The parameter enables the key.
 class Idle : public testing::TestWithParam<bool> {};
 
-TEST_P(Idle, ConnectionsKeepNoPeerOut) {
+TEST_P(Idle, ConnectionsDoNotBlockPeers) {
   Log log = Log::silent();
   const auto options = [&](PeerId rank, const std::string& rendezvous) {
     ControlOptions all = test_options(3, rank, rendezvous);
@@ -281,33 +280,33 @@ TEST_P(Idle, ConnectionsKeepNoPeerOut) {
   };
   const auto first = *Control::start(options(0, ""), log);
   std::thread coordinator([&] { EXPECT_TRUE(first->join("")); });
-  std::vector<std::unique_ptr<RawClient>> strangers;
+  std::vector<std::unique_ptr<RawClient>> clients;
   for (int i = 0; i < 600; ++i) {
-    strangers.push_back(std::make_unique<RawClient>(first->address()));
-    if (i % 2 == 0) strangers.back()->say(GetParam() ? "\x16\x03\x01" : "GSC1");
+    clients.push_back(std::make_unique<RawClient>(first->address()));
+    if (i % 2 == 0) clients.back()->send(GetParam() ? "\x16\x03\x01" : "GSC1");
   }
   in_parallel(2, [&](std::size_t i) {
     const auto control = *Control::start(options(static_cast<PeerId>(i + 1), first->address()), log);
     const auto roster = control->join("");
     EXPECT_TRUE(roster) << roster.error().message;
-    EXPECT_TRUE(control->leave(kPlenty));
+    EXPECT_TRUE(control->leave(kTestTimeout));
   });
   coordinator.join();
-  EXPECT_LT(log.problems(), 60u) << "warnings are limited";
+  EXPECT_LT(log.problems(), 60u) << "warnings must be rate limited";
 }
 
 INSTANTIATE_TEST_SUITE_P(All, Idle, testing::Bool(),
                          [](const auto& info) { return info.param ? "WithAKey" : "WithoutAKey"; });
 
-TEST(Warnings, AreCountedAfterTheFirstOnes) {
+TEST(RateLimitedWarnings, SuppressesExcess) {
   Log log = Log::silent();
-  Warnings warnings(log);
-  for (int i = 0; i < 100'000; ++i) warnings.add("refused a connection");
-  warnings.count(true);
+  RateLimitedWarnings warnings(log);
+  for (int i = 0; i < 100'000; ++i) warnings.add("rejected a connection");
+  warnings.flush(true);
   EXPECT_EQ(log.problems(), 17u);
 }
 
-TEST(Texts, OfOthersHaveNoControlCharacters) {
+TEST(Printable, EscapesControlCharacters) {
   EXPECT_EQ(printable("n3\n\x1b[2J\x7f"), "n3\\x0a\\x1b[2J\\x7f");
   EXPECT_EQ(printable("Zürich \xc2\x9b"
                       "31m"),

@@ -1,14 +1,14 @@
-# Tests of the control plane.
+# Tests for the control plane.
 control_tests = {
-  'control-parts': ['parts_test.cc'],
+  'control-components': ['components_test.cc'],
   'control': ['control_test.cc'],
   'control-key': ['key_test.cc'],
   'control-messages': ['messages_test.cc'],
   'control-admission': ['admission_test.cc'],
-  'control-impostors': ['impostors_test.cc'],
+  'control-forged-frames': ['forged_frames_test.cc'],
   'control-incarnations': ['incarnations_test.cc'],
-  'control-return': ['return_test.cc'],
-  'control-strangers': ['unauthenticated_test.cc'],
+  'control-rejoin': ['rejoin_test.cc'],
+  'control-unauthenticated': ['unauthenticated_test.cc'],
   'control-processes': ['processes_test.cc'],
   'control-failures': ['failures_test.cc'],
   'control-preflight': ['preflight_test.cc'],

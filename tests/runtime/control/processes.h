@@ -1,4 +1,4 @@
-// Peers as real processes, which can be killed, stopped and started again.
+// Runs peers as real processes that can be killed, suspended and restarted.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -14,14 +14,14 @@
 
 namespace gossamer {
 
-// Each peer writes its events as lines into a pipe of its own:
+// Each peer writes one line per event to its own pipe:
 //
-//   started ADDRESS INCARNATION        it has joined; or: failed WHY
-//   death RANK HOW pid PID MS          MS: time since the last message of that rank
-//   returned RANK INCARNATION pid PID
-//   expelled WHY                       the process ends after this line
-//   state INCARNATION ..               answers SIGUSR1: of each rank; negative if that one has ended
-//   left                               answers SIGTERM; or: left late
+//   started ADDRESS INCARNATION        after join(); "failed REASON" on error
+//   death RANK CAUSE pid PID MS        MS is the time since the last frame from that rank
+//   rejoined RANK INCARNATION pid PID
+//   evicted REASON                     the process then exits
+//   state INCARNATION...               on SIGUSR1; one value per rank, negative if dead
+//   left                               on SIGTERM; "left late" if leave() timed out
 class Processes {
  public:
   explicit Processes(std::size_t peers, std::function<void(ControlOptions&)> adjust)
@@ -29,7 +29,7 @@ class Processes {
         peers_(peers),
         pids_(peers, -1),
         reports_(peers, -1),
-        rest_(peers),
+        buffers_(peers),
         addresses_(peers) {
     // Rank 0 starts first, because the others need its address.  This process has no threads, so it can fork.
     int address_pipe[2];
@@ -50,7 +50,7 @@ class Processes {
 
   ~Processes() {
     for (PeerId rank = 0; rank < peers_; ++rank) {
-      end(rank);
+      kill(rank);
       if (reports_[rank] >= 0) ::close(reports_[rank]);
       if (!testing::Test::HasFailure()) ::unlink(log_path(rank).c_str());
     }
@@ -60,59 +60,59 @@ class Processes {
   void signal(PeerId rank, int number) { ::kill(pids_[rank], number); }
   pid_t pid(PeerId rank) const { return pids_[rank]; }
 
-  // The caller takes over this process and the descriptor of its reports.
-  int forget(PeerId rank) {
+  // Transfers ownership of the process to the caller and returns its pipe.
+  int release(PeerId rank) {
     pids_[rank] = -1;
     return std::exchange(reports_[rank], -1);
   }
-  // Starts another process of that rank; the earlier one has ended or was passed to forget().
+  // Starts a new process for the rank. The previous one must have been killed or released.
   void restart(PeerId rank, const std::string& rendezvous) {
     if (const int old = std::exchange(reports_[rank], -1); old >= 0) ::close(old);
-    rest_[rank].clear();
+    buffers_[rank].clear();
     begin(rank, rendezvous, -1);
   }
-  // Kills the process and waits for its end.
-  void end(PeerId rank) {
+  // Kills and reaps the process.
+  void kill(PeerId rank) {
     if (pids_[rank] <= 0) return;
     ::kill(pids_[rank], SIGKILL);
     ::waitpid(pids_[rank], nullptr, 0);
     pids_[rank] = -1;
   }
 
-  // The next line of a peer; "" at the end of its reports, or if no line comes in time.
+  // Returns the peer's next line, or "" on EOF or timeout.
   std::string line(PeerId rank) {
-    std::string& rest = rest_[rank];
-    while (rest.find('\n') == std::string::npos) {
+    std::string& pending = buffers_[rank];
+    while (pending.find('\n') == std::string::npos) {
       pollfd readable{reports_[rank], POLLIN, 0};
-      if (::poll(&readable, 1, static_cast<int>(kPlenty / 1ms)) != 1) return "";
+      if (::poll(&readable, 1, static_cast<int>(kTestTimeout / 1ms)) != 1) return "";
       char buffer[1024];
       const ssize_t got = ::read(reports_[rank], buffer, sizeof buffer);
       if (got <= 0) return "";
-      rest.append(buffer, static_cast<std::size_t>(got));
+      pending.append(buffer, static_cast<std::size_t>(got));
     }
-    const std::string found = rest.substr(0, rest.find('\n'));
-    rest.erase(0, found.size() + 1);
+    const std::string found = pending.substr(0, pending.find('\n'));
+    pending.erase(0, found.size() + 1);
     return found;
   }
-  // The next line that begins with this word, after any deaths and returns.
+  // Returns the next line that starts with `word`, skipping deaths and rejoins.
   std::string line(PeerId rank, const std::string& word) {
     for (;;) {
       std::string found = line(rank);
       if (found.empty() || found.rfind(word + " ", 0) == 0) return found;
-      if (found.rfind("death ", 0) != 0 && found.rfind("returned ", 0) != 0)
-        ADD_FAILURE() << "rank " << rank << " says " << found;
+      if (found.rfind("death ", 0) != 0 && found.rfind("rejoined ", 0) != 0)
+        ADD_FAILURE() << "rank " << rank << " reported " << found;
     }
   }
 
   // Waits until the peer has joined, and returns its incarnation; 0 if it failed.
   Incarnation started(PeerId rank) {
     const std::string text = line(rank);
-    std::istringstream words(text);
-    std::string what;
+    std::istringstream fields(text);
+    std::string event;
     Incarnation incarnation = 0;
-    words >> what >> addresses_[rank] >> incarnation;
-    if (what != "started") ADD_FAILURE() << "rank " << rank << " says '" << text << "'; " << log_path(rank);
-    return what == "started" ? incarnation : 0;
+    fields >> event >> addresses_[rank] >> incarnation;
+    if (event != "started") ADD_FAILURE() << "rank " << rank << " reported '" << text << "'; " << log_path(rank);
+    return event == "started" ? incarnation : 0;
   }
   // The address of a peer that has started.
   const std::string& address(PeerId rank) const { return addresses_[rank]; }
@@ -139,14 +139,14 @@ class Processes {
   // Joins, reports events until SIGTERM, and then leaves.
   int peer(PeerId rank, const std::string& rendezvous, int address_pipe, int report) const {
     static volatile sig_atomic_t end;
-    static volatile sig_atomic_t asked;
+    static volatile sig_atomic_t state_requested;
     end = 0;
-    asked = 0;
+    state_requested = 0;
     ::signal(SIGTERM, [](int) { end = 1; });
-    ::signal(SIGUSR1, [](int) { asked = 1; });
+    ::signal(SIGUSR1, [](int) { state_requested = 1; });
     ::signal(SIGPIPE, SIG_IGN);
-    ::alarm(60);  // ends an orphaned process
-    const auto say = [&](const std::string& text) {
+    ::alarm(60);  // terminates the process if it is orphaned
+    const auto emit = [&](const std::string& text) {
       const std::string whole = text + "\n";
       return ::write(report, whole.data(), whole.size()) == static_cast<ssize_t>(whole.size());
     };
@@ -156,7 +156,7 @@ class Processes {
     adjust_(options);
     auto control = Control::start(options, log);
     if (!control) {
-      say("failed " + control.error().message);
+      emit("failed " + control.error().message);
       return 1;
     }
     if (address_pipe >= 0) {
@@ -165,47 +165,46 @@ class Processes {
     }
     const auto roster = (*control)->join("");
     if (!roster) {
-      say("failed " + roster.error().message);
+      emit("failed " + roster.error().message);
       return 3;
     }
-    if (!roster->started && !meet(**control, 0, static_cast<PeerId>(peers_))) return 4;
+    if (!roster->started && !barrier(**control, 0, static_cast<PeerId>(peers_))) return 4;
     std::vector<std::int64_t> incarnations;
     for (const Roster::Entry& entry : roster->peers)
       incarnations.push_back(entry.alive ? std::int64_t{entry.incarnation}
                                          : -std::int64_t{entry.incarnation});
-    say("started " + (*control)->address() + " " + std::to_string(roster->peers[rank].incarnation));
+    emit("started " + (*control)->address() + " " + std::to_string(roster->peers[rank].incarnation));
     while (end == 0) {
       if (!(*control)->receive(20ms).empty()) return 5;
       for (const Death& death : (*control)->deaths()) {
-        say("death " + std::to_string(death.rank) + " " + std::string(name(death.cause)) + " pid " +
+        emit("death " + std::to_string(death.rank) + " " + std::string(name(death.cause)) + " pid " +
             std::to_string(death.pid) + " " + std::to_string(death.silent / 1ms));
-        // An incarnation that ended before this peer heard of its start is reported after an earlier one has
-        // ended.
-        const bool unheard =
+        // The death of an unseen incarnation follows the death of an earlier one, with no rejoin in between.
+        const bool unseen =
             death.pid == 0 && incarnations[death.rank] < 0 && death.incarnation > -incarnations[death.rank];
-        if (!unheard && incarnations[death.rank] != death.incarnation) say("but it was not known to live");
+        if (!unseen && incarnations[death.rank] != death.incarnation) emit("error: death of an incarnation that was not alive");
         incarnations[death.rank] = -std::int64_t{death.incarnation};
       }
       for (const Roster::Entry& entry : (*control)->rejoined()) {
-        say("returned " + std::to_string(entry.rank) + " " + std::to_string(entry.incarnation) + " pid " +
+        emit("rejoined " + std::to_string(entry.rank) + " " + std::to_string(entry.incarnation) + " pid " +
             std::to_string(entry.pid));
         if (incarnations[entry.rank] > 0 || -incarnations[entry.rank] >= entry.incarnation)
-          say("but it was not known to be gone");
+          emit("error: rejoin without a preceding death");
         incarnations[entry.rank] = entry.incarnation;
       }
       if (const auto membership_status = (*control)->membership_status(); !membership_status) {
-        say("expelled " + membership_status.error().message);
+        emit("evicted " + membership_status.error().message);
         return 6;
       }
-      if (asked == 0) continue;
-      asked = 0;
+      if (state_requested == 0) continue;
+      state_requested = 0;
       std::string state = "state";
       for (const std::int64_t incarnation : incarnations) state += " " + std::to_string(incarnation);
-      say(state);
+      emit(state);
     }
-    const bool left = (*control)->leave(kPlenty).has_value();
-    for (const Death& death : (*control)->deaths()) say("death " + std::to_string(death.rank));
-    say(left ? "left" : "left late");
+    const bool left = (*control)->leave(kTestTimeout).has_value();
+    for (const Death& death : (*control)->deaths()) emit("death " + std::to_string(death.rank));
+    emit(left ? "left" : "left late");
     return left ? 0 : 7;
   }
 
@@ -214,7 +213,7 @@ class Processes {
   const pid_t parent_ = ::getpid();
   std::vector<pid_t> pids_;
   std::vector<int> reports_;
-  std::vector<std::string> rest_;
+  std::vector<std::string> buffers_;
   std::vector<std::string> addresses_;
 };
 

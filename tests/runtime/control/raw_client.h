@@ -1,4 +1,4 @@
-// A connection to a peer from a process that is no peer.
+// A test client that sends arbitrary bytes to a control port.
 #pragma once
 
 #include <arpa/inet.h>
@@ -14,7 +14,6 @@
 
 namespace gossamer::control {
 
-// A plain socket to a peer's control port.
 class RawClient {
  public:
   explicit RawClient(const std::string& address) : fd_(::socket(AF_INET, SOCK_STREAM, 0)) {
@@ -28,34 +27,34 @@ class RawClient {
       ADD_FAILURE() << "cannot connect";
   }
   ~RawClient() { ::close(fd_); }
-  void say(const std::string& bytes) {
+  void send(const std::string& bytes) {
     EXPECT_EQ(::send(fd_, bytes.data(), bytes.size(), MSG_NOSIGNAL), static_cast<ssize_t>(bytes.size()));
   }
-  void say(const wire::Frame& frame) { say(encode(frame)); }
-  // The next frame; empty if no more comes.
-  wire::Frame hear_frame() {
+  void send(const wire::Frame& frame) { send(encode(frame)); }
+  // Returns the next frame, or an empty frame on EOF or timeout.
+  wire::Frame read_frame() {
     unsigned char head[kFrameHeaderSize];
     wire::Frame frame;
     if (::recv(fd_, head, sizeof head, MSG_WAITALL) != static_cast<ssize_t>(sizeof head)) return frame;
     std::string body(head[4] | (std::size_t{head[5]} << 8) | (std::size_t{head[6]} << 16), '\0');
     if (::recv(fd_, body.data(), body.size(), MSG_WAITALL) != static_cast<ssize_t>(body.size()) ||
         !frame.ParseFromString(body))
-      ADD_FAILURE() << "no whole frame";
+      ADD_FAILURE() << "truncated or malformed frame";
     return frame;
   }
-  // All bytes that the peer sends until it closes.
-  std::string hear() {
-    std::string heard;
+  // Reads until EOF.
+  std::string read_all() {
+    std::string received;
     char buffer[4096];
     for (ssize_t got; (got = ::recv(fd_, buffer, sizeof buffer, 0)) > 0;)
-      heard.append(buffer, static_cast<std::size_t>(got));
-    return heard;
+      received.append(buffer, static_cast<std::size_t>(got));
+    return received;
   }
   wire::Rejection rejection() {
-    const std::string heard = hear();
+    const std::string received = read_all();
     wire::Frame frame;
-    if (heard.size() < kFrameHeaderSize || !frame.ParseFromString(heard.substr(kFrameHeaderSize)))
-      ADD_FAILURE() << "the answer is no single frame (" << heard.size() << " bytes)";
+    if (received.size() < kFrameHeaderSize || !frame.ParseFromString(received.substr(kFrameHeaderSize)))
+      ADD_FAILURE() << "expected exactly one frame (" << received.size() << " bytes)";
     EXPECT_TRUE(frame.has_rejection());
     return frame.rejection();
   }

@@ -1,4 +1,4 @@
-// Bytes that no peer sends are refused with a reason, and do not disturb the run.
+// Tests that invalid input is rejected with a reason and does not affect the run.
 #include "runtime/control/rendezvous_state.h"
 #include "tests/runtime/control/fixture.h"
 #include "tests/runtime/control/raw_client.h"
@@ -23,79 +23,79 @@ std::string ping() {
 
 std::string hello(std::uint64_t run) {
   wire::Frame frame;
-  frame.mutable_hello()->set_protocol(kProtocol);
+  frame.mutable_hello()->set_protocol(kProtocolVersion);
   frame.mutable_hello()->set_run(run);
   frame.mutable_hello()->set_rank(1);
   return encode(frame);
 }
 
-struct Bad {
-  const char* what;
+struct InvalidCase {
+  const char* label;
   std::string bytes;
-  const char* says;
+  const char* expected;
 };
 
-const std::vector<Bad>& bad_ones() {
-  static const std::vector<Bad> bad = {
+const std::vector<InvalidCase>& invalid_inputs() {
+  static const std::vector<InvalidCase> bad = {
       {"a browser", "GET / HTTP/1.1\r\nHost: x\r\n\r\n", "GET / HTTP/1"},
-      {"random bytes", std::string(4096, '\xa5'), "not those of a Gossamer peer"},
+      {"random bytes", std::string(4096, '\xa5'), "not a Gossamer frame header"},
       {"an oversized frame", header(kMagic, 1u << 30, 0) + std::string(10000, 'x'),
        "a frame of 1073741824 bytes"},
-      {"an oversized piece", header(kMagic, 2, 1u << 30) + std::string(10000, 'x'),
-       "a piece of 1073741824 bytes"},
-      {"a body that does not parse", header(kMagic, 4, 0) + "\xff\xff\xff\xff", "does not parse"},
-      {"a message of the future", header(kMagic, 4, 0) + std::string("\xfa\x3e\x01\x41", 4), "does not know"},
-      {"an empty frame", header(kMagic, 0, 0), "does not know"},
-      {"a message out of turn", ping(), "neither Join nor Hello"},
-      {"a payload behind a ping", header(kMagic, 2, 8) + std::string("\x42\x00", 2) + std::string(8, 'x'),
-       "bytes behind"},
+      {"an oversized chunk", header(kMagic, 2, 1u << 30) + std::string(10000, 'x'),
+       "a chunk of 1073741824 bytes"},
+      {"a body that does not parse", header(kMagic, 4, 0) + "\xff\xff\xff\xff", "cannot parse"},
+      {"a message from a newer version", header(kMagic, 4, 0) + std::string("\xfa\x3e\x01\x41", 4), "unknown message type"},
+      {"an empty frame", header(kMagic, 0, 0), "unknown message type"},
+      {"an unexpected message", ping(), "neither Join nor Hello"},
+      {"a ping with a payload", header(kMagic, 2, 8) + std::string("\x42\x00", 2) + std::string(8, 'x'),
+       "unexpected payload"},
       {"a peer of another run", hello(99), "another run"},
   };
   return bad;
 }
 
-TEST(Strangers, AreRejectedInWordsWhileARunGoesOn) {
+TEST(InvalidInput, IsRejectedDuringRun) {
   Peers run(3);
-  for (const Bad& bad : bad_ones()) {
+  for (const InvalidCase& bad : invalid_inputs()) {
     const std::uint64_t problems = run.log.problems();
-    RawClient stranger(run[0].address());
-    stranger.say(bad.bytes);
-    const wire::Rejection rejection = stranger.rejection();
-    EXPECT_NE(rejection.reason().find(bad.says), std::string::npos) << bad.what << ": " << rejection.reason();
-    EXPECT_EQ(run.log.problems(), problems + 1) << bad.what;
+    RawClient client(run[0].address());
+    client.send(bad.bytes);
+    const wire::Rejection rejection = client.rejection();
+    EXPECT_NE(rejection.reason().find(bad.expected), std::string::npos) << bad.label << ": " << rejection.reason();
+    EXPECT_EQ(run.log.problems(), problems + 1) << bad.label;
   }
   in_parallel(3, [&](std::size_t i) {
-    EXPECT_TRUE(meet(run[i], 0, 3));
+    EXPECT_TRUE(barrier(run[i], 0, 3));
     EXPECT_TRUE(run[i].deaths().empty());
   });
 }
 
-TEST(Strangers, AreRejectedInWordsWhileTheRunGathers) {
+TEST(InvalidInput, IsRejectedDuringRendezvous) {
   Log log = Log::silent();
   auto first = Control::start(test_options(2, 0), log);
   auto second = Control::start(test_options(2, 1, (*first)->address()), log);
   ASSERT_TRUE(first && second);
   std::thread coordinator([&] { EXPECT_TRUE((*first)->join("")); });
-  for (const Bad& bad : bad_ones()) {
-    RawClient stranger((*first)->address());
-    stranger.say(bad.bytes);
-    EXPECT_FALSE(stranger.rejection().reason().empty()) << bad.what;
+  for (const InvalidCase& bad : invalid_inputs()) {
+    RawClient client((*first)->address());
+    client.send(bad.bytes);
+    EXPECT_FALSE(client.rejection().reason().empty()) << bad.label;
   }
   EXPECT_TRUE((*second)->join(""));
   coordinator.join();
 }
 
-TEST(Strangers, ThatHangUpInTheMiddleOfAFrameDisturbNoPeer) {
+TEST(InvalidInput, TruncatedFrameIsHarmless) {
   Peers run(2);
   const std::string whole = hello(1);
   for (std::size_t size = 0; size < whole.size(); ++size) {
-    RawClient stranger(run[1].address());
-    stranger.say(whole.substr(0, size));
+    RawClient client(run[1].address());
+    client.send(whole.substr(0, size));
   }
-  in_parallel(2, [&](std::size_t i) { EXPECT_TRUE(meet(run[i], 0, 2)); });
+  in_parallel(2, [&](std::size_t i) { EXPECT_TRUE(barrier(run[i], 0, 2)); });
 }
 
-TEST(Strangers, AProcessThatAnswersAJoinWithGarbageIsNoPeer) {
+TEST(InvalidInput, GarbageReplyFailsJoin) {
   // Another program listens at the rendezvous.
   const int listener = ::socket(AF_INET, SOCK_STREAM, 0);
   sockaddr_in at{};

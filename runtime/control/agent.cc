@@ -1,0 +1,159 @@
+#include "runtime/control/agent.h"
+
+#include <fmt/format.h>
+
+#include <boost/asio/post.hpp>
+
+namespace gossamer::control {
+
+using boost::system::error_code;
+
+ControlAgent::ControlAgent(boost::asio::io_context& io, ControlOptions options, Log& log, Mailbox& mailbox,
+                           SendWindow& send_window)
+    : io_(io),
+      options_(std::move(options)),
+      tick_timer_(io),
+      warnings_(log),
+      links_(options_.key, warnings_),
+      listener_(io, options_.peers, links_, warnings_, *this),
+      rendezvous_(io, options_, listener_, links_, warnings_, log),
+      members_(*this),
+      reporter_(members_, mailbox, send_window, log),
+      connections_(io, options_, members_, links_, log, *this),
+      detector_(options_, members_, connections_, log),
+      messenger_(options_.peers, members_, connections_, mailbox, send_window, log),
+      rejoin_(members_, connections_, links_, warnings_, log),
+      inviter_(io, options_.run_hash, members_, links_),
+      shutdown_(io, members_, connections_, messenger_, log) {}
+
+void ControlAgent::start() {
+  listener_.start();
+  schedule_tick();
+}
+
+void ControlAgent::stop() {
+  members_.stop();
+  tick_timer_.cancel();
+  listener_.stop();
+  links_.abort_all();
+  rendezvous_.cancel();
+  warnings_.flush(true);
+}
+
+void ControlAgent::schedule_tick() {
+  tick_timer_.expires_after(options_.heartbeat_interval);
+  tick_timer_.async_wait([this](error_code error) {
+    if (error || members_.phase() == MemberTable::Phase::stopped) return;
+    listener_.tick();
+    warnings_.flush();
+    rendezvous_.tick();
+    rejoin_.tick();
+    detector_.tick();
+    if (options_.elastic && rendezvous_.configured_endpoint()) inviter_.tick(*rendezvous_.configured_endpoint());
+    schedule_tick();
+  });
+}
+
+void ControlAgent::join(std::string transport_address, std::function<void(Result<Roster>)> done) {
+  rendezvous_.start(std::move(transport_address), "", [this, done = std::move(done)](Result<RendezvousResult> result) {
+    if (!result) return done(Failure(result.error()));
+    done(enter_run(*result));
+  });
+}
+
+void ControlAgent::decline(const std::string& reason, Callback done) {
+  rendezvous_.start("", reason.empty() ? "unknown error" : reason,
+                    [done = std::move(done)](const Result<RendezvousResult>&) { done({}); });
+}
+
+Roster ControlAgent::enter_run(const RendezvousResult& result) {
+  members_.initialize(result.roster, result.self);
+  for (PeerId rank = 0; rank < members_.size(); ++rank) detector_.record_activity(rank);
+  for (const auto& [rank, link] : result.links) connections_.adopt(rank, link);
+  Roster roster = reporter_.report_joined(result.roster.started());
+  listener_.replay_deferred();
+  detector_.update_targets();
+  return roster;
+}
+
+void ControlAgent::leave(wire::Departure::Kind kind, Duration timeout, Callback done) {
+  if (!members_.active()) {
+    rendezvous_.cancel();
+    return done(members_.phase() == MemberTable::Phase::evicted ? reporter_.status() : Result<>());
+  }
+  members_.begin_leaving();
+  reporter_.report_leaving();
+  rejoin_.process_waiting();  // redirects to the next leader
+  shutdown_.start(kind, timeout, [this, done = std::move(done)](Result<> result) {
+    reporter_.report_left();
+    // Deferred, so that a leave message queued at the timeout still has a chance to be written.
+    boost::asio::post(io_, [this] { stop(); });
+    done(std::move(result));
+  });
+}
+
+void ControlAgent::on_first_frame(Link& link, const wire::Frame& frame) {
+  if (rendezvous_.handle(link, frame)) return;
+  if (frame.has_hello()) {
+    if (members_.in_run()) return connections_.accept(link, frame.hello());
+    if (frame.hello().to_instance() != rendezvous_.request().instance())
+      return send_rejection(link, wire::Rejection::MOVED, "another process now listens on this port");
+  } else if (frame.has_join()) {
+    if (options_.elastic) return rejoin_.on_join(link, frame.join(), rendezvous_.request());
+    if (members_.in_run())
+      return links_.reject(link, wire::Rejection::STARTED,
+                           fmt::format("the run has already started with {} peers and is not elastic", options_.peers));
+  } else {
+    return links_.reject(link, wire::Rejection::MALFORMED, "the first message is neither Join nor Hello");
+  }
+  links_.reject(link, wire::Rejection::STARTED, "the contacted peer is not in a run");
+}
+
+void ControlAgent::on_departure(const wire::Departure& departure) {
+  reporter_.report_departure(departure);
+  messenger_.drop_undeliverable(departure.rank());
+  connections_.close(departure);
+}
+
+void ControlAgent::on_unseen_departure(const wire::Departure& departure) {
+  reporter_.report_unseen_departure(departure);
+}
+
+void ControlAgent::on_arrival(PeerId rank) {
+  connections_.reset(rank);
+  messenger_.reset(rank);
+  detector_.record_activity(rank);
+  reporter_.report_arrival(rank);
+}
+
+void ControlAgent::on_membership_changed() {
+  connections_.broadcast_changes();
+  detector_.update_targets();
+  shutdown_.progress();
+  // Deferred, because the rest of the current frame may show that a waiting peer was admitted elsewhere.
+  boost::asio::post(io_, [this] { rejoin_.process_waiting(); });
+}
+
+void ControlAgent::on_evicted(const std::string& reason) {
+  reporter_.report_evicted(reason);
+  connections_.close_all();
+  rejoin_.close_all();
+  shutdown_.finish(reporter_.status());
+}
+
+Result<> ControlAgent::on_chunk(PeerId rank, const wire::Chunk& chunk, const std::string& payload) {
+  return messenger_.on_chunk(rank, chunk, payload);
+}
+
+Result<> ControlAgent::on_ack(PeerId rank, const wire::Ack& ack) {
+  GOSSAMER_TRY(messenger_.on_ack(rank, ack));
+  shutdown_.progress();
+  return {};
+}
+
+void ControlAgent::on_disconnected(PeerId rank) {
+  messenger_.drop_undeliverable(rank);
+  shutdown_.progress();
+}
+
+}  // namespace gossamer::control

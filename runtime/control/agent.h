@@ -1,0 +1,86 @@
+// The event-driven implementation of Control. It owns the protocol components and routes events between
+// them; docs/control-plane.md has an overview.
+//
+// The agent and its components run on the control thread. Only the constructor, listen() and address() are
+// called earlier, before that thread starts.
+#pragma once
+
+#include <functional>
+#include <memory>
+#include <string>
+
+#include "runtime/control/failure_detector.h"
+#include "runtime/control/graceful_shutdown.h"
+#include "runtime/control/inviter.h"
+#include "runtime/control/membership_reporter.h"
+#include "runtime/control/rejoin_service.h"
+#include "runtime/control/rendezvous.h"
+
+namespace gossamer::control {
+
+class ControlAgent final : private Listener::Observer,
+                           private MemberTable::Observer,
+                           private PeerConnections::Observer {
+ public:
+  using Callback = std::function<void(Result<>)>;
+
+  ControlAgent(boost::asio::io_context& io, ControlOptions options, Log& log, Mailbox& mailbox,
+               SendWindow& send_window);
+
+  Result<> listen() { return rendezvous_.listen(); }
+  std::string address() const { return rendezvous_.address(); }
+
+  // Starts accepting connections and the heartbeat timer.
+  void start();
+  // Closes all connections immediately.
+  void stop();
+
+  // Asynchronous counterparts of the Control methods.
+  void join(std::string transport_address, std::function<void(Result<Roster>)> done);
+  void decline(const std::string& reason, Callback done);
+  void leave(wire::Departure::Kind kind, Duration timeout, Callback done);
+  Messenger& messenger() { return messenger_; }
+
+ private:
+  // Listener::Observer
+  void on_first_frame(Link& link, const wire::Frame& frame) override;
+  void on_key_mismatch(const Link& link) override { rendezvous_.on_key_mismatch(link); }
+
+  // MemberTable::Observer
+  void on_departure(const wire::Departure& departure) override;
+  void on_unseen_departure(const wire::Departure& departure) override;
+  void on_arrival(PeerId rank) override;
+  void on_membership_changed() override;
+  void on_evicted(const std::string& reason) override;
+
+  // PeerConnections::Observer
+  void on_activity(PeerId rank) override { detector_.record_activity(rank); }
+  void on_peer_failure(PeerId rank, wire::Departure::Kind kind) override { detector_.declare_dead(rank, kind); }
+  Result<> on_chunk(PeerId rank, const wire::Chunk& chunk, const std::string& payload) override;
+  Result<> on_ack(PeerId rank, const wire::Ack& ack) override;
+  void on_writable(PeerId rank) override { messenger_.flush(rank); }
+  void on_disconnected(PeerId rank) override;
+
+  void schedule_tick();
+  Roster enter_run(const RendezvousResult& result);
+
+  boost::asio::io_context& io_;
+  const ControlOptions options_;
+  Timer tick_timer_;
+
+  // Each component refers only to those above it.
+  RateLimitedWarnings warnings_;
+  LinkPool links_;
+  Listener listener_;
+  Rendezvous rendezvous_;
+  MemberTable members_;
+  MembershipReporter reporter_;
+  PeerConnections connections_;
+  FailureDetector detector_;
+  Messenger messenger_;
+  RejoinService rejoin_;
+  Inviter inviter_;
+  GracefulShutdown shutdown_;
+};
+
+}  // namespace gossamer::control

@@ -1,0 +1,38 @@
+// Heartbeat failure detection.
+//
+// Each peer pings its successors on the ring of ranks. A successor, or a peer to which a connection is being
+// opened, is declared dead if it sends nothing for the heartbeat timeout.
+#pragma once
+
+#include <set>
+#include <vector>
+
+#include "runtime/control/peer_connections.h"
+
+namespace gossamer::control {
+
+class FailureDetector {
+ public:
+  FailureDetector(const ControlOptions& options, MemberTable& members, PeerConnections& connections, Log& log);
+
+  void record_activity(PeerId rank) { last_activity_[rank] = steady_now(); }
+  // Connects to the current successors. Call after every membership change.
+  void update_targets();
+  // Sends heartbeats and checks timeouts. Call once per heartbeat interval.
+  void tick();
+  // Reports a failure together with the time since the peer's last activity.
+  void declare_dead(PeerId rank, wire::Departure::Kind kind);
+
+ private:
+  const Duration interval_;
+  const Duration timeout_;
+  MemberTable& members_;
+  PeerConnections& connections_;
+  Log& log_;
+  std::set<PeerId> targets_;
+  std::vector<Instant> last_activity_;
+  Instant last_tick_ = steady_now();
+  std::uint64_t pings_ = 0;
+};
+
+}  // namespace gossamer::control

@@ -1,0 +1,31 @@
+// Keeps a restarted coordinator from starting a second run.
+//
+// Launchers give all peers the same rendezvous address. If the peer at that address is restarted, it knows no
+// other member and would wait for a new rendezvous. While no live member owns the address, the leader
+// therefore connects to it periodically and sends an Invitation to the run in progress.
+#pragma once
+
+#include "runtime/control/link_pool.h"
+#include "runtime/control/member_table.h"
+
+namespace gossamer::control {
+
+class Inviter {
+ public:
+  Inviter(boost::asio::io_context& io, std::uint64_t run_hash, const MemberTable& members, LinkPool& links)
+      : run_hash_(run_hash), members_(members), links_(links), socket_(io) {}
+
+  // Call once per heartbeat interval in an elastic run.
+  void tick(const Tcp::endpoint& rendezvous);
+
+ private:
+  void send_invitation(Tcp::socket socket);
+
+  const std::uint64_t run_hash_;
+  const MemberTable& members_;
+  LinkPool& links_;
+  Tcp::socket socket_;
+  std::optional<Instant> connecting_since_;
+};
+
+}  // namespace gossamer::control

@@ -1,0 +1,70 @@
+#include "runtime/control/link_pool.h"
+
+#include "runtime/control/printable.h"
+
+namespace gossamer::control {
+
+void send_rejection(Link& link, wire::Rejection::Code code, const std::string& reason) {
+  wire::Frame frame;
+  frame.mutable_rejection()->set_code(code);
+  frame.mutable_rejection()->set_reason(reason);
+  link.send(frame);
+  link.finish(kRejectionTimeout);
+}
+
+LinkPool::LinkPool(const Key& key, RateLimitedWarnings& warnings)
+    : tls_(key.secret.empty() ? nullptr : std::make_unique<Tls>(key.secret)), warnings_(warnings) {}
+
+LinkPtr LinkPool::add(Tcp::socket socket, Link::Direction direction, Link::Handler* handler,
+                      std::size_t body_limit) {
+  Link::Handler& router = *this;
+  auto link = std::make_shared<Link>(std::move(socket), router, body_limit, tls_.get(), direction);
+  links_.emplace(link, handler);
+  link->start();
+  return link;
+}
+
+void LinkPool::set_handler(const LinkPtr& link, Link::Handler* handler) {
+  if (const auto found = links_.find(link); found != links_.end()) found->second = handler;
+}
+
+Link::Handler* LinkPool::handler(const LinkPtr& link) const {
+  const auto found = links_.find(link);
+  return found == links_.end() ? nullptr : found->second;
+}
+
+void LinkPool::reject(Link& link, wire::Rejection::Code code, const std::string& reason) {
+  warnings_.add("rejected " + link.remote_name() + ": " + reason);
+  if (!link.open()) return abort(link.shared_from_this());
+  send_rejection(link, code, reason);
+}
+
+void LinkPool::abort(const LinkPtr& link) {
+  link->abort();
+  links_.erase(link);
+}
+
+void LinkPool::abort_all() {
+  for (const auto& [link, handler] : links_) link->abort();
+  links_.clear();
+}
+
+void LinkPool::on_frame(Link& link, wire::Frame& frame, std::string& payload) {
+  make_printable(frame);
+  if (auto* target = handler(link.shared_from_this())) target->on_frame(link, frame, payload);
+}
+
+void LinkPool::on_malformed(Link& link, const std::string& reason) {
+  if (auto* target = handler(link.shared_from_this())) target->on_malformed(link, reason);
+}
+
+void LinkPool::on_closed(Link& link, Link::CloseReason reason) {
+  const auto entry = links_.extract(link.shared_from_this());
+  if (entry && entry.mapped()) entry.mapped()->on_closed(link, reason);
+}
+
+void LinkPool::on_idle(Link& link) {
+  if (auto* target = handler(link.shared_from_this())) target->on_idle(link);
+}
+
+}  // namespace gossamer::control

@@ -1,0 +1,61 @@
+// Owns all control connections of a peer and routes the events of each to its current handler.
+//
+// A connection changes handlers as it progresses, for example from the Listener to the
+// RendezvousCoordinator to PeerConnections. Frames are sanitized (printable.h) before a handler sees them.
+#pragma once
+
+#include <boost/asio/io_context.hpp>
+#include <map>
+#include <memory>
+#include <string>
+
+#include "runtime/control/key.h"
+#include "runtime/control/link.h"
+#include "runtime/control/warnings.h"
+
+namespace gossamer::control {
+
+using Tcp = boost::asio::ip::tcp;
+using Timer = boost::asio::steady_timer;
+using Instant = Timer::time_point;
+
+inline Instant steady_now() { return Timer::clock_type::now(); }
+
+// How long the remote side has to read the last frames of a connection, and to read a rejection.
+inline constexpr Duration kCloseTimeout = std::chrono::seconds(2);
+inline constexpr Duration kRejectionTimeout = std::chrono::seconds(1);
+
+// Sends a Rejection and closes the connection, without logging.
+void send_rejection(Link& link, wire::Rejection::Code code, const std::string& reason);
+
+class LinkPool final : private Link::Handler {
+ public:
+  LinkPool(const Key& key, RateLimitedWarnings& warnings);
+
+  // Wraps a connected socket and starts it. With a null `handler`, the link's events are ignored.
+  LinkPtr add(Tcp::socket socket, Link::Direction direction, Link::Handler* handler,
+              std::size_t body_limit = kBodyLimit);
+  void set_handler(const LinkPtr& link, Link::Handler* handler);
+  // Returns null if the link has closed.
+  Link::Handler* handler(const LinkPtr& link) const;
+  std::size_t size() const { return links_.size(); }
+
+  // Like send_rejection(), but also logs a warning.
+  void reject(Link& link, wire::Rejection::Code code, const std::string& reason);
+
+  // Closes one or all connections immediately, without notifying their handlers.
+  void abort(const LinkPtr& link);
+  void abort_all();
+
+ private:
+  void on_frame(Link& link, wire::Frame& frame, std::string& payload) override;
+  void on_malformed(Link& link, const std::string& reason) override;
+  void on_closed(Link& link, Link::CloseReason reason) override;
+  void on_idle(Link& link) override;
+
+  const std::unique_ptr<Tls> tls_;  // null without a key
+  RateLimitedWarnings& warnings_;
+  std::map<LinkPtr, Link::Handler*> links_;
+};
+
+}  // namespace gossamer::control

@@ -1,0 +1,69 @@
+// Accepts connections on the control port and holds them until their first frame arrives.
+//
+// Such pending connections are limited in number and lifetime, so that clients which connect and send
+// nothing cannot lock peers out.
+#pragma once
+
+#include <deque>
+#include <utility>
+#include <vector>
+
+#include "runtime/control/addresses.h"
+#include "runtime/control/link_pool.h"
+
+namespace gossamer::control {
+
+class Listener final : private Link::Handler {
+ public:
+  class Observer {
+   public:
+    // Must give the link a new handler, close it, or pass it to defer().
+    virtual void on_first_frame(Link& link, const wire::Frame& frame) = 0;
+    virtual void on_key_mismatch(const Link& link) = 0;
+
+   protected:
+    ~Observer() = default;
+  };
+
+  Listener(boost::asio::io_context& io, std::size_t peers, LinkPool& links, RateLimitedWarnings& warnings,
+           Observer& observer);
+
+  // May be called again after a failure. Errors: address_in_use, io.
+  Result<> bind(const Tcp::endpoint& endpoint, bool dual_stack);
+  const Tcp::endpoint& endpoint() const { return endpoint_; }
+
+  void start() { accept(); }
+  // Rejects pending connections that have timed out. Call periodically.
+  void tick();
+  void stop();
+
+  // Pauses a connection whose first frame cannot be handled yet. replay_deferred() delivers it again.
+  void defer(Link& link, const wire::Frame& frame);
+  void replay_deferred();
+
+ private:
+  struct Accepted {
+    std::weak_ptr<Link> link;
+    Instant time;
+  };
+
+  void on_frame(Link& link, wire::Frame& frame, std::string& payload) override;
+  void on_malformed(Link& link, const std::string& reason) override;
+  void on_closed(Link& link, Link::CloseReason reason) override;
+
+  void accept();
+  bool is_pending(const LinkPtr& link) const;
+  bool drop_oldest();
+
+  const std::size_t peers_;
+  LinkPool& links_;
+  RateLimitedWarnings& warnings_;
+  Observer& observer_;
+  Tcp::acceptor acceptor_;
+  Tcp::endpoint endpoint_;
+  Timer retry_timer_;
+  std::deque<Accepted> recent_;  // oldest first; includes all pending connections
+  std::vector<std::pair<LinkPtr, wire::Frame>> deferred_;
+};
+
+}  // namespace gossamer::control

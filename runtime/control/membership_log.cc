@@ -1,0 +1,37 @@
+#include "runtime/control/membership_log.h"
+
+#include <utility>
+
+namespace gossamer::control {
+
+void MembershipLog::add(const wire::Departure& departure) {
+  wire::MembershipChange change;
+  *change.mutable_departure() = departure;
+  put(departure.rank(), std::move(change));
+}
+
+void MembershipLog::add(const wire::Arrival& arrival) {
+  wire::MembershipChange change;
+  *change.mutable_arrival() = arrival;
+  put(arrival.member().rank(), std::move(change));
+}
+
+void MembershipLog::put(PeerId rank, wire::MembershipChange change) {
+  std::uint64_t& latest = latest_[rank];
+  changes_.erase(latest);
+  latest = ++last_;
+  changes_.emplace(latest, std::move(change));
+}
+
+void MembershipLog::since(std::uint64_t sequence, const std::function<void(const wire::MembershipChange&)>& visit) const {
+  for (auto i = changes_.upper_bound(sequence); i != changes_.end(); ++i) visit(i->second);
+}
+
+const wire::Departure* MembershipLog::departure(PeerId rank) const {
+  const auto latest = latest_.find(rank);
+  if (latest == latest_.end()) return nullptr;
+  const wire::MembershipChange& change = changes_.at(latest->second);
+  return change.has_departure() ? &change.departure() : nullptr;
+}
+
+}  // namespace gossamer::control

@@ -1,0 +1,108 @@
+// The connections between members of a run, and the exchange of membership changes over them.
+//
+// A peer opens an outbound connection when it has something to send, and replies come back on the same
+// connection. Two peers thus share at most two connections and never negotiate who connects. A connection
+// belongs to one incarnation at each end. It starts with the full membership log; later changes go to the
+// neighbours on the ring of ranks, which forward them.
+#pragma once
+
+#include <memory>
+#include <optional>
+#include <vector>
+
+#include "runtime/control/link_pool.h"
+#include "runtime/control/member_table.h"
+
+namespace gossamer::control {
+
+class PeerConnections final : private Link::Handler {
+ public:
+  class Observer {
+   public:
+    // A frame arrived or a connection was requested. Either restarts the heartbeat timeout.
+    virtual void on_activity(PeerId rank) = 0;
+    virtual void on_peer_failure(PeerId rank, wire::Departure::Kind kind) = 0;
+    // An error from these two is a protocol violation by the sender.
+    virtual Result<> on_chunk(PeerId rank, const wire::Chunk& chunk, const std::string& payload) = 0;
+    virtual Result<> on_ack(PeerId rank, const wire::Ack& ack) = 0;
+    // The outbound connection is ready for more data.
+    virtual void on_writable(PeerId rank) = 0;
+    // A connection closed, or an attempt to connect was abandoned.
+    virtual void on_disconnected(PeerId rank) = 0;
+
+   protected:
+    ~Observer() = default;
+  };
+
+  PeerConnections(boost::asio::io_context& io, const ControlOptions& options, MemberTable& members,
+                  LinkPool& links, Log& log, Observer& observer);
+
+  // Starts connecting to a live peer, unless an outbound connection exists or is in progress.
+  void open(PeerId rank);
+  // Accepts or rejects an incoming connection. REQUIRES: this peer is in the run.
+  void accept(Link& link, const wire::Hello& hello);
+  // Takes over a connection on which the roster was exchanged, which makes a handshake unnecessary.
+  void adopt(PeerId rank, const LinkPtr& link);
+
+  // These return null unless the connection has completed its handshake.
+  Link* inbound(PeerId rank) const { return peers_[rank].inbound.get(); }
+  Link* outbound(PeerId rank) const;
+  bool connecting(PeerId rank) const { return peers_[rank].state == State::connecting; }
+  // Returns true if no connection exists or is in progress.
+  bool disconnected(PeerId rank) const { return !inbound(rank) && peers_[rank].state == State::closed; }
+
+  // Sends each neighbour the membership changes that it has not been sent yet.
+  void broadcast_changes();
+  // Sends the leave message on all connections and to all neighbours, and closes the connections by
+  // `deadline`. Call again when the neighbours change.
+  void announce_leave(wire::Departure::Kind kind, Instant deadline);
+
+  // Closes the connections to a peer that died or left.
+  void close(const wire::Departure& departure);
+  void close_all();
+  // Forgets the connections to the previous incarnation of a rank.
+  void reset(PeerId rank);
+
+ private:
+  enum class State : std::uint8_t { closed, connecting, ready };
+  struct Peer {
+    LinkPtr inbound, outbound;
+    State state = State::closed;  // of the outbound connection
+    std::optional<Instant> refused_since;
+    std::unique_ptr<Timer> retry_timer;
+    std::uint64_t sent_sequence = 0;  // the membership log has been sent up to here
+    bool leave_announced = false;
+  };
+  struct Leave {
+    std::uint64_t sequence;  // of the last log entry before the leave message
+    Instant deadline;
+  };
+
+  void on_frame(Link& link, wire::Frame& frame, std::string& payload) override;
+  void on_malformed(Link& link, const std::string& reason) override;
+  void on_closed(Link& link, Link::CloseReason reason) override;
+  void on_idle(Link& link) override;
+
+  bool is_current(PeerId rank, Incarnation incarnation) const;
+  void connect(PeerId rank);
+  void retry(PeerId rank, const std::string& reason, bool refused);
+  void send_hello(PeerId rank);
+  bool check_hello(Link& link, const wire::Hello& hello);
+  Result<> dispatch(Link& link, const wire::Frame& frame, const std::string& payload);
+  Result<> on_hello_ack(PeerId rank, const wire::HelloAck& ack);
+  void on_rejection(Link& link, const wire::Rejection& rejection);
+  void send_changes(Link& link, std::uint64_t after);
+  void update_peer(PeerId rank);
+  void finish_for_leave(Link& link);
+
+  boost::asio::io_context& io_;
+  const bool elastic_;
+  MemberTable& members_;
+  LinkPool& links_;
+  Log& log_;
+  Observer& observer_;
+  std::vector<Peer> peers_;
+  std::optional<Leave> leave_;
+};
+
+}  // namespace gossamer::control

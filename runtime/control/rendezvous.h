@@ -1,0 +1,70 @@
+// Takes a peer from start-up to the roster: selects its port and its role (coordinator or client), switches
+// roles when necessary, and enforces the join timeout.
+#pragma once
+
+#include <optional>
+#include <string>
+
+#include "runtime/control/listener.h"
+#include "runtime/control/rendezvous_client.h"
+#include "runtime/control/rendezvous_coordinator.h"
+
+namespace gossamer::control {
+
+class Rendezvous {
+ public:
+  Rendezvous(boost::asio::io_context& io, const ControlOptions& options, Listener& listener, LinkPool& links,
+             RateLimitedWarnings& warnings, Log& log);
+
+  // Resolves the configured addresses and binds the Listener. Call first.
+  Result<> listen();
+  // Returns the advertised host:port.
+  std::string address() const;
+  // Returns ControlOptions::rendezvous, if it resolved at start-up.
+  const std::optional<Tcp::endpoint>& configured_endpoint() const { return configured_endpoint_; }
+  // Returns this peer's Join.
+  const wire::Join& request() const { return request_; }
+
+  // Calls `done` exactly once. A non-empty `failure` reports that this peer cannot take part.
+  void start(std::string transport_address, const std::string& failure, RendezvousCallback done);
+  // Fails a rendezvous in progress with Errc::interrupted.
+  void cancel();
+  // Reports progress to the log and to waiting peers. Call once per heartbeat interval.
+  void tick();
+
+  // Handles the first frame of a connection. Returns false if it does not concern the rendezvous.
+  bool handle(Link& link, const wire::Frame& frame);
+  void on_key_mismatch(const Link& link);
+
+ private:
+  enum class State : std::uint8_t { idle, client, coordinator, finished };
+
+  Result<> bind(std::uint16_t port);
+  void become_client();
+  void become_coordinator();
+  bool on_join(Link& link, const wire::Frame& frame);
+  void on_invitation(const wire::Invitation& invitation);
+  wire::Frame make_redirect(const std::string& address) const;
+  void set_timeout(Duration timeout, bool extendable);
+  std::string waiting_for() const;
+  void finish(Result<RendezvousResult> result);
+
+  const ControlOptions& options_;
+  Listener& listener_;
+  Log& log_;
+  RendezvousCoordinator coordinator_;
+  RendezvousClient client_;
+
+  ListenAddress listen_address_;
+  std::optional<Tcp::endpoint> configured_endpoint_;
+  RendezvousClient::Target target_;
+  bool start_as_coordinator_ = false;
+  wire::Join request_;
+
+  State state_ = State::idle;
+  RendezvousCallback done_;  // set while the rendezvous is in progress
+  Timer timer_;
+  Instant next_log_;
+};
+
+}  // namespace gossamer::control

@@ -1,0 +1,274 @@
+#include "runtime/control/rendezvous_client.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <boost/asio/connect.hpp>
+#include <utility>
+
+#include "runtime/control/member_table.h"
+
+namespace gossamer::control {
+
+using boost::system::error_code;
+
+namespace {
+
+constexpr Duration kReplyTimeout = std::chrono::seconds(3);
+constexpr auto kMinBackoff = std::chrono::milliseconds(20);
+constexpr auto kMaxBackoff = std::chrono::milliseconds(500);
+// Early failures are normal while the other peers start. This many take about two seconds.
+constexpr std::size_t kFailuresBeforeLogging = 8;
+// A rejoining peer assumes that the run has ended after this many failures, plus two per fallback address.
+constexpr std::size_t kMaxRejoinFailures = 6;
+
+Errc to_errc(wire::Rejection::Code code) {
+  switch (code) {
+    case wire::Rejection::VERSION:
+    case wire::Rejection::KEY:
+    case wire::Rejection::MISMATCH:
+    case wire::Rejection::RUN: return Errc::version;
+    case wire::Rejection::RANK:
+    case wire::Rejection::DUPLICATE: return Errc::invalid_argument;
+    case wire::Rejection::STARTED:
+    case wire::Rejection::UNREACHABLE: return Errc::unsupported;
+    case wire::Rejection::FAILED: return Errc::aborted;
+    case wire::Rejection::INCOMPLETE:
+    case wire::Rejection::EVICTED: return Errc::timed_out;
+    default: return Errc::corrupt;
+  }
+}
+
+// Returns the rank that the roster assigns to the sender of `request`.
+Result<PeerId> validate_roster(const wire::Roster& roster, const wire::Join& request) {
+  const auto invalid = [](const std::string& reason) {
+    return fail(Errc::corrupt, "the coordinator sent an invalid roster: " + reason);
+  };
+  const std::size_t peers = request.peers();
+  if (static_cast<std::size_t>(roster.members_size()) != peers) return invalid("wrong number of peers");
+  if (roster.started() && !request.elastic()) return invalid("the run has already started");
+  std::optional<PeerId> self;
+  for (PeerId rank = 0; rank < peers; ++rank) {
+    const wire::Member& member = roster.members(static_cast<int>(rank));
+    if (member.rank() != rank || !is_valid(member, peers)) return invalid("malformed member");
+    if (member.instance() != request.instance()) continue;
+    if (self || (request.has_rank() && request.rank() != rank)) return invalid("wrong rank for this peer");
+    self = rank;
+  }
+  if (!self) return invalid("this peer is not listed");
+  if (roster.coordinator() >= peers || roster.coordinator() == *self) return invalid("wrong coordinator rank");
+  for (const wire::MembershipChange& change : roster.changes()) {
+    const PeerId rank = change.has_departure() ? change.departure().rank() : change.arrival().member().rank();
+    if (rank >= peers || (rank == *self && change.has_departure())) return invalid("malformed membership change");
+  }
+  return *self;
+}
+
+}  // namespace
+
+RendezvousClient::RendezvousClient(boost::asio::io_context& io, const ControlOptions& options, LinkPool& links,
+                                   Log& log, RendezvousCallback done, std::function<void()> elected)
+    : io_(io), options_(options), links_(links), log_(log), done_(std::move(done)),
+      elected_(std::move(elected)), resolver_(io), timer_(io) {}
+
+void RendezvousClient::start(wire::Join request, Target target) {
+  request_ = std::move(request);
+  target_ = std::move(target);
+  begin_attempt();
+}
+
+void RendezvousClient::stop() {
+  ++generation_;
+  timer_.cancel();
+  resolver_.cancel();
+  if (const LinkPtr link = std::exchange(link_, nullptr)) {
+    links_.set_handler(link, nullptr);
+    link->finish(kCloseTimeout);
+  }
+}
+
+void RendezvousClient::set_fallbacks(const google::protobuf::RepeatedPtrField<std::string>& addresses) {
+  if (addresses.empty()) return;
+  fallbacks_.clear();
+  for (const std::string& text : addresses)
+    if (auto address = parse_host_port(text)) fallbacks_.push_back(std::move(*address));
+}
+
+void RendezvousClient::begin_attempt() {
+  redirected_by_.clear();
+  accepted_ = false;
+  const std::size_t index = attempts_++ % (1 + fallbacks_.size());
+  contact(index == 0 ? target_.address : fallbacks_[index - 1]);
+}
+
+void RendezvousClient::contact(HostPort address) {
+  stop();
+  contacted_ = format_host_port(address.host, address.port);
+  expect_reply(kReplyTimeout);
+  error_code parse_error;
+  const IpAddress literal = boost::asio::ip::make_address(address.host, parse_error);
+  if (!parse_error) return connect({Tcp::endpoint(literal, address.port)});
+  resolver_.async_resolve(
+      address.host, std::to_string(address.port),
+      [this, generation = generation_, address](error_code error, const Tcp::resolver::results_type& results) {
+        if (generation != generation_) return;
+        if (error) return retry("host name '" + address.host + "' does not resolve: " + error.message());
+        connect(std::vector<Tcp::endpoint>(results.begin(), results.end()));
+      });
+}
+
+void RendezvousClient::connect(const std::vector<Tcp::endpoint>& endpoints) {
+  auto socket = std::make_shared<Tcp::socket>(io_);
+  boost::asio::async_connect(
+      *socket, endpoints, [this, generation = generation_, socket](error_code error, const Tcp::endpoint&) {
+        if (generation != generation_) return;
+        if (error) return retry("cannot connect to " + contacted_ + ": " + error.message());
+        link_ = links_.add(std::move(*socket), Link::Direction::outbound, this, kRosterBodyLimit);
+        request_.set_time_ns(Duration(std::chrono::system_clock::now().time_since_epoch()).count());
+        wire::Frame frame;
+        *frame.mutable_join() = request_;
+        link_->send(frame);
+      });
+}
+
+void RendezvousClient::expect_reply(Duration timeout) {
+  timer_.expires_after(timeout);
+  timer_.async_wait([this, generation = generation_, timeout](error_code error) {
+    if (error || generation != generation_) return;
+    if (link_) links_.abort(std::exchange(link_, nullptr));
+    retry(fmt::format("no response from {} within {:.1f} s", contacted_, seconds(timeout)));
+  });
+}
+
+void RendezvousClient::retry(const std::string& reason) {
+  stop();
+  last_failure_ = reason;
+  if (consecutive_failures_ == kFailuresBeforeLogging && !target_.loopback)
+    log_.info("control: {}; retrying until timeouts.join expires", reason);
+  else
+    log_.debug("control: {}; retrying", reason);
+  // Only rank 0 binds the rendezvous port in this case, so whatever holds it is not a peer.
+  if (target_.port_in_use && !options_.first_on_host && fallbacks_.empty() && !rejoining_)
+    return report_failure({Errc::address_in_use, reason});
+  if (rejoining_ && consecutive_failures_ > kMaxRejoinFailures + 2 * fallbacks_.size())
+    return report_failure({Errc::finished, "the run ended while this peer was waiting to rejoin: " + status_});
+
+  const int factor = 1 << std::min<std::size_t>(consecutive_failures_++, 5);
+  timer_.expires_after(std::min(kMaxBackoff, kMinBackoff * factor));
+  timer_.async_wait([this, generation = generation_](error_code error) {
+    if (!error && generation == generation_) begin_attempt();
+  });
+}
+
+void RendezvousClient::on_frame(Link& link, wire::Frame& frame, std::string&) {
+  switch (frame.message_case()) {
+    case wire::Frame::kRedirect: return on_redirect(frame.redirect());
+    case wire::Frame::kRejection: return on_rejection(link, frame.rejection());
+    case wire::Frame::kWaiting: return on_waiting(frame.waiting());
+    case wire::Frame::kRoster: return on_roster(frame.roster());
+    default: return on_malformed(link, "unexpected reply to a join request");
+  }
+}
+
+void RendezvousClient::on_redirect(const wire::Redirect& redirect) {
+  set_fallbacks(redirect.fallback_addresses());
+  if (redirect.instance() == request_.instance()) {
+    // A run in progress redirected this peer to its own previous incarnation.
+    if (!fallbacks_.empty()) return retry("redirected to a peer that has exited");
+    if (redirected_by_.empty() || request_.instance() < *redirected_by_.begin()) return elected_();
+    return retry("the rendezvous addresses form a cycle; another peer will become the coordinator");
+  }
+  if (!redirected_by_.insert(redirect.instance()).second)
+    return retry("the redirects from " + options_.rendezvous + " form a cycle");
+  auto address = parse_host_port(redirect.address());
+  if (!address) return retry("invalid redirect: " + address.error().message);
+  log_.debug("control: redirected from {} to {}", contacted_, redirect.address());
+  contact(std::move(*address));
+}
+
+void RendezvousClient::on_rejection(const Link& link, const wire::Rejection& rejection) {
+  const wire::Rejection::Code code = rejection.code();
+  if (code == wire::Rejection::NOT_IN_RUN && request_.failure().empty())
+    return retry("the peer at " + link.remote_name() + " replied: " + rejection.reason());
+  const bool whole_run_failed = code == wire::Rejection::INCOMPLETE || code == wire::Rejection::UNREACHABLE ||
+                                code == wire::Rejection::MISMATCH || code == wire::Rejection::FAILED;
+  const std::string prefix = whole_run_failed ? "" : "the peer at " + link.remote_name() + " rejected this peer: ";
+  report_failure({to_errc(code), prefix + rejection.reason()});
+}
+
+void RendezvousClient::on_waiting(const wire::Waiting& waiting) {
+  if (!accepted_) log_.debug("control: joined at {}; {}", link_->remote_name(), waiting.status());
+  ++generation_;  // disarms the reply timeout
+  accepted_ = true;
+  consecutive_failures_ = 0;
+  status_ = waiting.status();
+  rejoining_ = waiting.started();
+  if (!rejoining_) return;
+  // The leader repeats Waiting every heartbeat interval. If it stops, another member takes over.
+  set_fallbacks(waiting.fallback_addresses());
+  expect_reply(options_.heartbeat_timeout);
+}
+
+void RendezvousClient::on_roster(const wire::Roster& roster) {
+  const auto self = validate_roster(roster, request_);
+  if (!self) return report_failure(self.error());
+  done_(RendezvousResult{roster, *self, {{roster.coordinator(), std::exchange(link_, nullptr)}}});
+}
+
+void RendezvousClient::on_malformed(Link& link, const std::string& reason) {
+  report_failure({Errc::corrupt, fmt::format("the process at {} is not a compatible Gossamer peer: {}; check the "
+                                             "rendezvous address",
+                                             link.remote_name(), reason)});
+}
+
+void RendezvousClient::on_closed(Link& link, Link::CloseReason reason) {
+  if (reason == Link::CloseReason::key_mismatch)
+    return report_failure(
+        {Errc::version, fmt::format("key mismatch: this peer uses {}, and the process at {} has a different key or "
+                                    "none; copy the file to every host, or set GOSSAMER_KEY_FILE to a shared file",
+                                    options_.key.file, link.remote_name())});
+  retry("the connection to " + link.remote_name() + " closed " +
+        (accepted_ ? "during the rendezvous" : "without a reply"));
+}
+
+std::string RendezvousClient::waiting_for() const {
+  if (accepted_) return (rejoining_ ? "admission; " : "the other peers; ") + status_;
+  return "a response from " + options_.rendezvous + (last_failure_.empty() ? "" : " (" + last_failure_ + ")");
+}
+
+void RendezvousClient::on_timeout() {
+  const double timeout_s = seconds(options_.join_timeout);
+  if (accepted_)
+    return report_failure({Errc::timed_out, fmt::format("{} timed out after {:.1f} s (timeouts.join): {}",
+                                                        rejoining_ ? "rejoin" : "rendezvous", timeout_s, status_)});
+  report_failure({Errc::timed_out,
+                  fmt::format("found no run at {} within {:.1f} s ({}); check that the first peer is running at "
+                              "this address{}",
+                              options_.rendezvous, timeout_s, last_failure_.empty() ? "no response" : last_failure_,
+                              options_.elastic ? kRejoinHint : "")});
+}
+
+// Returns true if the error shows that an unrelated program holds the port that this peer tried to bind.
+bool RendezvousClient::is_port_conflict(Errc code) const {
+  if (!target_.port_in_use || accepted_ || rejoining_) return false;
+  switch (code) {
+    case Errc::address_in_use:
+    case Errc::timed_out: return true;
+    case Errc::version:
+    case Errc::unsupported:
+    case Errc::corrupt: return !options_.first_on_host;
+    default: return false;
+  }
+}
+
+void RendezvousClient::report_failure(Error error) {
+  if (is_port_conflict(error.code)) {
+    log_.debug("control: {}", error.message);
+    error = {Errc::address_in_use, fmt::format("port {} of this host is in use by another program ({}); stop that "
+                                               "program or choose another rendezvous port",
+                                               target_.address.port, options_.rendezvous)};
+  }
+  done_(Failure(std::move(error)));
+}
+
+}  // namespace gossamer::control

@@ -1,0 +1,90 @@
+// The client side of the rendezvous: follows redirects to the coordinator and waits for the roster.
+//
+// A peer that is not the coordinator redirects clients to its own rendezvous address. If these addresses form
+// a cycle, each client on it is eventually redirected to itself, and the one with the lowest instance ID
+// becomes the coordinator.
+//
+// A restarted peer finds the leader of a run in progress in the same way. If the leader does not respond, the
+// client tries the fallback addresses from earlier replies.
+#pragma once
+
+#include <functional>
+#include <set>
+#include <string>
+#include <vector>
+
+#include "runtime/control/addresses.h"
+#include "runtime/control/control.h"
+#include "runtime/control/link_pool.h"
+#include "runtime/control/rendezvous_result.h"
+
+namespace gossamer::control {
+
+class RendezvousClient final : private Link::Handler {
+ public:
+  // `elected` is called instead of `done` if this peer must become the coordinator. Both must call stop().
+  RendezvousClient(boost::asio::io_context& io, const ControlOptions& options, LinkPool& links, Log& log,
+                   RendezvousCallback done, std::function<void()> elected);
+
+  struct Target {
+    HostPort address;
+    bool loopback = false;
+    bool port_in_use = false;  // this peer tried to bind the address, but another process holds it
+  };
+  void start(wire::Join request, Target target);
+  void stop();
+
+  // Replaces the fallback addresses, unless `addresses` is empty.
+  void set_fallbacks(const google::protobuf::RepeatedPtrField<std::string>& addresses);
+  // Returns true if a coordinator has accepted this peer and is waiting for others.
+  bool waiting_at_coordinator() const { return accepted_ && !rejoining_; }
+  // Completes the sentence "waiting for ...".
+  std::string waiting_for() const;
+  void on_timeout();
+
+ private:
+  void on_frame(Link& link, wire::Frame& frame, std::string& payload) override;
+  void on_malformed(Link& link, const std::string& reason) override;
+  void on_closed(Link& link, Link::CloseReason reason) override;
+
+  void begin_attempt();
+  void contact(HostPort address);
+  void connect(const std::vector<Tcp::endpoint>& endpoints);
+  void expect_reply(Duration timeout);
+  void retry(const std::string& reason);
+  void on_redirect(const wire::Redirect& redirect);
+  void on_rejection(const Link& link, const wire::Rejection& rejection);
+  void on_waiting(const wire::Waiting& waiting);
+  void on_roster(const wire::Roster& roster);
+  bool is_port_conflict(Errc code) const;
+  void report_failure(Error error);
+
+  boost::asio::io_context& io_;
+  const ControlOptions& options_;
+  LinkPool& links_;
+  Log& log_;
+  const RendezvousCallback done_;
+  const std::function<void()> elected_;
+  wire::Join request_;
+  Target target_;
+  std::vector<HostPort> fallbacks_;
+
+  // The current connection.
+  Tcp::resolver resolver_;
+  Timer timer_;                   // reply timeout or retry backoff
+  std::uint64_t generation_ = 0;  // incremented to invalidate pending callbacks
+  std::string contacted_;         // host:port
+  LinkPtr link_;
+
+  std::set<std::uint64_t> redirected_by_;  // instance IDs seen in this attempt
+  std::size_t attempts_ = 0;               // rotates through the target and the fallbacks
+  std::size_t consecutive_failures_ = 0;
+  std::string last_failure_;
+
+  // From the latest Waiting reply.
+  bool accepted_ = false;
+  bool rejoining_ = false;
+  std::string status_;
+};
+
+}  // namespace gossamer::control

@@ -1,0 +1,160 @@
+#include "runtime/control/rendezvous_coordinator.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "runtime/control/preflight.h"
+
+namespace gossamer::control {
+
+void RendezvousCoordinator::start(const wire::Join& local) {
+  state_.emplace(local);
+  checked_hosts_.insert(local.host());
+  if (!local.failure().empty())
+    failure_ = PendingFailure{wire::Rejection::FAILED, {Errc::aborted, describe_failure(local)}, {}};
+}
+
+void RendezvousCoordinator::progress() {
+  if (!state_) return;
+  if (!failure_) {
+    if (state_->complete()) complete();
+    return;
+  }
+  // In an elastic run, FAILED refers to this process. It frees the port at once for its replacement.
+  if (options_.elastic && failure_->code == wire::Rejection::FAILED) return done_(Failure(failure_->error));
+  // This process may exit once join() returns, so wait until the clients have read the error. After an early
+  // failure, also wait for peers that have yet to connect, which would otherwise run into their timeout.
+  const bool early = failure_->code == wire::Rejection::FAILED || failure_->code == wire::Rejection::MISMATCH;
+  if (early && failure_->notified.size() + 1 < options_.peers) return;
+  if (clients_.empty()) done_(Failure(failure_->error));
+}
+
+void RendezvousCoordinator::add_client(Link& link, const wire::Join& join) {
+  clients_[join.instance()] = link.shared_from_this();
+  links_.set_handler(link.shared_from_this(), this);
+}
+
+void RendezvousCoordinator::on_join(Link& link, const wire::Join& join) {
+  if (failure_) {
+    add_client(link, join);
+    failure_->notified.insert(join.instance());
+    return send_rejection(link, failure_->code, failure_->error.message);
+  }
+  if (const auto rejection = state_->add(join, {link.remote().address(), link.local().address()}))
+    return reject(link, join, *rejection);
+  check_clock(join);
+  if (!join.failure().empty()) return on_startup_failure(link, join);
+
+  add_client(link, join);
+  log_.debug("control: {} joined from {}; {}", describe(join), link.remote_name(),
+             state_->complete() ? "all peers have joined" : status());
+  if (state_->complete()) return complete();
+  wire::Frame frame;
+  frame.mutable_waiting()->set_status(status());
+  link.send(frame);
+}
+
+void RendezvousCoordinator::reject(Link& link, const wire::Join& join, const wire::Rejection& rejection) {
+  warnings_.add("rejected " + describe(join) + ": " + rejection.reason());
+  // A launcher does not replace a misconfigured process of its job, so waiting would be pointless.
+  const bool same_job = !options_.launch.empty() && join.launch() == options_.launch;
+  const bool mismatch = rejection.code() == wire::Rejection::VERSION || rejection.code() == wire::Rejection::RUN;
+  if (same_job && mismatch && !options_.elastic) {
+    add_client(link, join);
+    return fail_all(wire::Rejection::MISMATCH,
+                    {Errc::version, describe(join) + " is incompatible with the run: " + rejection.reason()});
+  }
+  send_rejection(link, rejection.code(), rejection.reason());
+  broadcast_status();
+}
+
+void RendezvousCoordinator::on_startup_failure(Link& link, const wire::Join& join) {
+  log_.warn("control: {}", describe_failure(join));
+  if (!options_.elastic) {
+    add_client(link, join);
+    return fail_all(wire::Rejection::FAILED, {Errc::aborted, describe_failure(join)});
+  }
+  state_->record_rejection(join.has_rank() ? std::optional(join.rank()) : std::nullopt, describe(join),
+                           "failed before it joined: " + join.failure());
+  send_rejection(link, wire::Rejection::FAILED, "the other peers are waiting for a replacement");
+  broadcast_status();
+}
+
+void RendezvousCoordinator::on_key_mismatch(const Link& link) {
+  state_->record_rejection(std::nullopt, "a process at " + unmap_v4(link.remote().address()).to_string(),
+                           "wrong or missing key");
+}
+
+void RendezvousCoordinator::check_clock(const wire::Join& join) {
+  if (join.time_ns() == 0 || !checked_hosts_.insert(join.host()).second) return;
+  const Duration skew = Duration(join.time_ns()) - std::chrono::system_clock::now().time_since_epoch();
+  if (const std::string problem = check_clock_skew(join.host(), skew); !problem.empty())
+    log_.warn("control: {}", problem);
+}
+
+void RendezvousCoordinator::broadcast_status() {
+  wire::Frame frame;
+  frame.mutable_waiting()->set_status(status());
+  for (const auto& [instance, link] : clients_) link->send(frame);
+}
+
+void RendezvousCoordinator::redirect_all(const wire::Frame& redirect) {
+  for (const auto& [instance, link] : std::exchange(clients_, {})) {
+    link->send(redirect);
+    link->finish(kCloseTimeout);
+  }
+}
+
+void RendezvousCoordinator::complete() {
+  const auto roster = state_->roster(random_id());
+  if (!roster) return fail_all(wire::Rejection::UNREACHABLE, roster.error());
+  wire::Frame frame;
+  *frame.mutable_roster() = *roster;
+  RendezvousResult result{*roster, roster->coordinator(), {}};
+  for (const wire::Member& member : roster->members()) {
+    const auto client = clients_.extract(member.instance());
+    if (!client) continue;
+    client.mapped()->send(frame);
+    result.links[member.rank()] = client.mapped();
+  }
+  done_(std::move(result));
+}
+
+void RendezvousCoordinator::fail_all(wire::Rejection::Code code, const Error& error) {
+  failure_ = PendingFailure{code, error, {}};
+  for (const auto& [instance, link] : clients_) {
+    failure_->notified.insert(instance);
+    send_rejection(*link, code, error.message);
+  }
+  progress();
+}
+
+void RendezvousCoordinator::on_timeout() {
+  if (failure_) return done_(Failure(failure_->error));
+  fail_all(wire::Rejection::INCOMPLETE,
+           {Errc::timed_out,
+            fmt::format("rendezvous timed out after {:.1f} s (timeouts.join): {}{}", seconds(options_.join_timeout),
+                        state_->timeout_report(), options_.elastic ? kRejoinHint : "")});
+}
+
+void RendezvousCoordinator::on_frame(Link& link, wire::Frame&, std::string&) {
+  on_malformed(link, "unexpected message while waiting for the roster");
+}
+
+void RendezvousCoordinator::on_malformed(Link& link, const std::string& reason) {
+  links_.reject(link, wire::Rejection::MALFORMED, reason);
+}
+
+void RendezvousCoordinator::on_closed(Link& link, Link::CloseReason) {
+  const auto client = std::ranges::find_if(clients_, [&](const auto& entry) { return entry.second.get() == &link; });
+  if (client == clients_.end() || !state_) return;
+  state_->remove(client->first);
+  clients_.erase(client);
+  if (failure_) return progress();
+  log_.info("control: {} disconnected during the rendezvous; {}", link.remote_name(), status());
+  broadcast_status();
+}
+
+}  // namespace gossamer::control

@@ -1,0 +1,69 @@
+// The server side of the rendezvous: collects a Join from every peer, then sends the roster or an error.
+#pragma once
+
+#include <map>
+#include <optional>
+#include <set>
+#include <string>
+
+#include "runtime/control/control.h"
+#include "runtime/control/link_pool.h"
+#include "runtime/control/rendezvous_result.h"
+#include "runtime/control/rendezvous_state.h"
+
+namespace gossamer::control {
+
+class RendezvousCoordinator final : private Link::Handler {
+ public:
+  // `done` must call stop().
+  RendezvousCoordinator(const ControlOptions& options, LinkPool& links, RateLimitedWarnings& warnings, Log& log,
+                        RendezvousCallback done)
+      : options_(options), links_(links), warnings_(warnings), log_(log), done_(std::move(done)) {}
+
+  // `local` is this peer's own Join. Pass any requests that arrived earlier to on_join(), then call
+  // progress().
+  void start(const wire::Join& local);
+  // Calls `done` if the rendezvous is complete, or if it has failed and the other peers were notified.
+  void progress();
+  void stop() { state_.reset(); }
+  bool failed() const { return failure_.has_value(); }
+
+  // The remaining methods may be called only between start() and stop().
+  void on_join(Link& link, const wire::Join& join);
+  void on_key_mismatch(const Link& link);
+  void on_timeout();
+  std::string status() const { return state_->status(); }
+  void broadcast_status();
+  // Sends a Redirect frame to all waiting peers and disconnects them.
+  void redirect_all(const wire::Frame& redirect);
+
+ private:
+  struct PendingFailure {
+    wire::Rejection::Code code;
+    Error error;
+    std::set<std::uint64_t> notified;  // instance IDs
+  };
+
+  void on_frame(Link& link, wire::Frame& frame, std::string& payload) override;
+  void on_malformed(Link& link, const std::string& reason) override;
+  void on_closed(Link& link, Link::CloseReason reason) override;
+
+  void add_client(Link& link, const wire::Join& join);
+  void reject(Link& link, const wire::Join& join, const wire::Rejection& rejection);
+  void on_startup_failure(Link& link, const wire::Join& join);
+  void check_clock(const wire::Join& join);
+  void complete();
+  void fail_all(wire::Rejection::Code code, const Error& error);
+
+  const ControlOptions& options_;
+  LinkPool& links_;
+  RateLimitedWarnings& warnings_;
+  Log& log_;
+  const RendezvousCallback done_;
+  std::optional<RendezvousState> state_;
+  std::map<std::uint64_t, LinkPtr> clients_;  // by instance ID
+  std::optional<PendingFailure> failure_;
+  std::set<std::string> checked_hosts_;  // for clock skew
+};
+
+}  // namespace gossamer::control

@@ -1,0 +1,226 @@
+// Tests with hand-crafted frames: duplicate incarnations, and reordered or invalid membership changes.
+#include "runtime/control/rendezvous_state.h"
+#include "tests/runtime/control/fixture.h"
+#include "tests/runtime/control/raw_client.h"
+
+namespace gossamer {
+namespace {
+
+using namespace control;
+
+// Rejoins as a vacant rank and then sends whatever frames the test specifies.
+class FakePeer {
+ public:
+  FakePeer(const std::string& address, PeerId rank, std::size_t peers) : link(address) {
+    // Other peers can connect to this port but get no reply.
+    sockaddr_in at{};
+    at.sin_family = AF_INET;
+    at.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
+    socklen_t size = sizeof at;
+    if (::bind(port_, reinterpret_cast<const sockaddr*>(&at), size) != 0 || ::listen(port_, 16) != 0 ||
+        ::getsockname(port_, reinterpret_cast<sockaddr*>(&at), &size) != 0)
+      throw std::runtime_error("cannot listen");
+    const ControlOptions options = test_options(peers, rank);
+    wire::Frame frame;
+    wire::Join& join = *frame.mutable_join();
+    join.set_protocol(kProtocolVersion);
+    join.set_software_version(options.software_version);
+    join.set_run_hash(options.run_hash);
+    join.set_peers(static_cast<std::uint32_t>(peers));
+    join.set_rank(rank);
+    join.set_pid(1);
+    join.set_host("fake");
+    join.set_control_port(ntohs(at.sin_port));
+    join.set_instance(kInstance);
+    join.set_elastic(true);
+    link.send(frame);
+    do {
+      frame = link.read_frame();
+    } while (frame.has_waiting());
+    EXPECT_TRUE(frame.has_roster());
+    roster = frame.roster();
+  }
+
+  FakePeer(const FakePeer&) = delete;
+  ~FakePeer() { ::close(port_); }
+
+  // Builds a Hello from the given incarnation to rank `to`.
+  wire::Frame hello(PeerId from, Incarnation incarnation, PeerId to) const {
+    wire::Frame frame;
+    wire::Hello& hello = *frame.mutable_hello();
+    hello.set_protocol(kProtocolVersion);
+    hello.set_run(roster.run());
+    hello.set_rank(from);
+    hello.set_incarnation(incarnation);
+    hello.set_to_instance(roster.members(static_cast<int>(to)).instance());
+    hello.set_to_incarnation(roster.members(static_cast<int>(to)).incarnation());
+    return frame;
+  }
+
+  // Waits until the leader has processed all frames sent so far.
+  void sync() {
+    wire::Frame frame;
+    frame.mutable_ping()->set_count(1);
+    link.send(frame);
+    do {
+      frame = link.read_frame();
+    } while (frame.has_changes());
+    EXPECT_TRUE(frame.has_pong());
+  }
+
+  static constexpr std::uint64_t kInstance = 77;
+  RawClient link;
+  wire::Roster roster;
+
+ private:
+  const int port_ = ::socket(AF_INET, SOCK_STREAM, 0);
+};
+
+class ForgedFrames : public testing::Test {
+ protected:
+  ForgedFrames() : run(5, elastic) {}
+
+  Peers run;
+};
+
+TEST_F(ForgedFrames, EvictsDuplicateIncarnations) {
+  EventHistory history(run[1]);
+  EventHistory another(run[2]);
+  run.kill(4);
+  FakePeer first(run[0].address(), 4, 5);
+  EXPECT_EQ(first.roster.members(4).incarnation(), 2u);
+  ASSERT_EQ(another.until("-4.1 +4.2"), "-4.1 +4.2");
+  // A second process claims that another leader admitted it as the same incarnation.
+  wire::Frame frame = first.hello(4, 2, 2);
+  wire::Member& other = *frame.mutable_hello()->mutable_arrival()->mutable_member();
+  other = first.roster.members(4);
+  other.set_instance(99);
+  RawClient second(run[2].address());
+  second.send(frame);
+  const wire::Rejection rejection = second.rejection();
+  EXPECT_EQ(rejection.code(), wire::Rejection::EVICTED) << rejection.reason();
+  for (;;) {
+    const wire::Frame updates = first.link.read_frame();
+    ASSERT_NE(updates.message_case(), wire::Frame::MESSAGE_NOT_SET) << "the first process was not notified of its eviction";
+    if (!updates.has_changes() || !updates.changes().changes(0).has_departure()) continue;
+    const wire::Departure& departure = updates.changes().changes(0).departure();
+    EXPECT_EQ(departure.rank(), 4u);
+    EXPECT_EQ(departure.incarnation(), 2u);
+    EXPECT_EQ(departure.kind(), wire::Departure::DUPLICATE_PROCESS);
+    break;
+  }
+  EXPECT_EQ(history.until("-4.1 +4.2 -4.2"), "-4.1 +4.2 -4.2");
+  const auto roster = run.restart(4, 3);
+  ASSERT_TRUE(roster) << roster.error().message;
+  EXPECT_EQ(roster->peers[4].incarnation, 3u);
+  EXPECT_EQ(another.until("-4.1 +4.2 -4.2 +4.3"), "-4.1 +4.2 -4.2 +4.3");
+}
+
+TEST_F(ForgedFrames, AdmissionIsIdempotent) {
+  // Rank 0 admits the process and broadcasts its arrival, but dies before the process has the roster.
+  EventHistory history(run[2]);
+  run.kill(4);
+  auto first = std::make_unique<FakePeer>(run[0].address(), 4, 5);
+  ASSERT_EQ(history.until("-4.1 +4.2"), "-4.1 +4.2");
+  run.kill(0);
+  ASSERT_EQ(history.until("-4.1 +4.2 -0.1"), "-4.1 +4.2 -0.1");
+  FakePeer again(run[1].address(), 4, 5);
+  EXPECT_EQ(again.roster.members(4).incarnation(), 2u);
+  EXPECT_EQ(again.roster.members(4).instance(), FakePeer::kInstance);
+  run.kill(3);  // a spurious event would precede this death
+  EXPECT_EQ(history.until("-4.1 +4.2 -0.1 -3.1"), "-4.1 +4.2 -0.1 -3.1");
+}
+
+TEST_F(ForgedFrames, RejectsStaleIncarnation) {
+  run.kill(3);
+  run.kill(4);
+  ASSERT_TRUE(run.restart(3, 1));
+  const FakePeer fake(run[0].address(), 4, 5);
+  RawClient previous(run[1].address());
+  previous.send(fake.hello(3, 1, 1));
+  const wire::Rejection rejection = previous.rejection();
+  EXPECT_EQ(rejection.code(), wire::Rejection::EVICTED);
+  EXPECT_NE(rejection.reason().find("replaced by another process"), std::string::npos) << rejection.reason();
+  EXPECT_TRUE(run[3].membership_status());
+}
+
+TEST_F(ForgedFrames, RejectsHelloForAnotherProcess) {
+  run.kill(4);
+  const FakePeer fake(run[0].address(), 4, 5);
+  for (PeerId rank = 0; rank < 4; ++rank) EXPECT_EQ(EventHistory(run[rank]).until("-4.1 +4.2"), "-4.1 +4.2");
+  // The client addresses rank 3, but rank 1 listens on that port.
+  RawClient caller(run[1].address());
+  const std::uint64_t problems = run.log.problems();
+  caller.send(fake.hello(4, 2, 3));
+  EXPECT_EQ(caller.rejection().code(), wire::Rejection::MOVED);
+  EXPECT_EQ(run.log.problems(), problems) << "port reuse must not cause a warning";
+}
+
+TEST_F(ForgedFrames, MergesChangesInAnyOrder) {
+  EventHistory history(run[1]);
+  run.kill(4);
+  FakePeer fake(run[0].address(), 4, 5);
+  ASSERT_EQ(history.until("-4.1 +4.2"), "-4.1 +4.2");
+  const auto send_change = [&](bool gone, PeerId rank, Incarnation incarnation) {
+    wire::Frame frame;
+    wire::MembershipChange& change = *frame.mutable_changes()->add_changes();
+    if (gone) {
+      change.mutable_departure()->set_rank(rank);
+      change.mutable_departure()->set_incarnation(incarnation);
+      change.mutable_departure()->set_kind(wire::Departure::RESET);
+    } else {
+      wire::Member& member = *change.mutable_arrival()->mutable_member();
+      member = fake.roster.members(static_cast<int>(rank));
+      member.set_incarnation(incarnation);
+      member.set_instance(1000 + incarnation);
+    }
+    fake.link.send(frame);
+  };
+  // The death of incarnation 5 implies that of incarnation 1. Both are reported, because other peers may have
+  // acted on incarnation 5. Those in between are not.
+  send_change(true, 3, 5);
+  EXPECT_EQ(history.until("-4.1 +4.2 -3.1 -3.5"), "-4.1 +4.2 -3.1 -3.5");
+  send_change(false, 3, 4);  // the remaining changes are stale and must not appear in the final history
+  send_change(false, 3, 5);
+  send_change(true, 3, 4);
+  send_change(true, 3, 5);
+  send_change(true, 2, 0);
+  send_change(false, 4, 1);
+  fake.sync();
+  EXPECT_EQ(history.current(), "-4.1 +4.2 -3.1 -3.5");
+  EXPECT_TRUE(run[2].membership_status());
+  EXPECT_TRUE(eventually([&] { return !run[3].membership_status(); })) << "rank 3 must learn that it was evicted";
+  const auto roster = run.restart(3, 2);
+  ASSERT_TRUE(roster) << roster.error().message;
+  EXPECT_EQ(roster->peers[3].incarnation, 6u);
+  EXPECT_EQ(history.until("-4.1 +4.2 -3.1 -3.5 +3.6"), "-4.1 +4.2 -3.1 -3.5 +3.6");
+}
+
+TEST_F(ForgedFrames, IgnoresInvalidMembers) {
+  run.kill(4);
+  FakePeer fake(run[0].address(), 4, 5);
+  for (const bool rank : {true, false}) {
+    wire::Frame frame;
+    wire::Member& member = *frame.mutable_changes()->add_changes()->mutable_arrival()->mutable_member();
+    member = fake.roster.members(3);
+    if (rank)
+      member.set_rank(5);
+    else
+      member.set_control_port(70000);
+    member.set_incarnation(2);
+    fake.link.send(frame);
+  }
+  wire::Frame empty;
+  empty.mutable_changes()->add_changes();
+  empty.mutable_changes()->add_changes()->mutable_departure()->set_rank(5);
+  fake.link.send(empty);
+  fake.sync();
+  for (PeerId rank = 0; rank < 4; ++rank) {
+    EventHistory history(run[rank]);
+    EXPECT_EQ(history.until("-4.1 +4.2"), "-4.1 +4.2");
+    EXPECT_TRUE(run[rank].membership_status());
+  }
+}
+
+}  // namespace
+}  // namespace gossamer

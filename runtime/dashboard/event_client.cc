@@ -13,24 +13,24 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kEventMax = std::size_t{64} << 20;
+constexpr std::size_t kMaxEventBytes = std::size_t{64} << 20;
 
 }  // namespace
 
 class EventClient::Impl {
  public:
-  Result<> open(const std::string& address, const std::string& token, Duration deadline) {
-    GOSSAMER_TRY_ASSIGN(const control::HostPort place, control::parse_host_port(address));
-    GOSSAMER_TRY_ASSIGN(const auto hosts, control::resolve(place.host));
-    const auto gone = [&](std::string_view why) {
-      return fail(Errc::peer_gone, fmt::format("{} does not answer: {}", address, why));
+  Result<> open(const std::string& address, const std::string& token, Duration timeout) {
+    GOSSAMER_TRY_ASSIGN(const control::HostPort endpoint, control::parse_host_port(address));
+    GOSSAMER_TRY_ASSIGN(const auto hosts, control::resolve(endpoint.host));
+    const auto unreachable = [&](std::string_view reason) {
+      return fail(Errc::peer_gone, fmt::format("cannot connect to {}: {}", address, reason));
     };
     Request request(boost::beast::http::verb::get, "/events", 11);
     request.set(boost::beast::http::field::host, address);
     if (!token.empty()) request.set(boost::beast::http::field::authorization, "Bearer " + token);
     parser_.header_limit(8192);
     boost::system::error_code error = boost::asio::error::would_block;
-    stream_.async_connect({hosts.front(), place.port}, [&](boost::system::error_code connected) {
+    stream_.async_connect({hosts.front(), endpoint.port}, [&](boost::system::error_code connected) {
       if ((error = connected)) return;
       error = boost::asio::error::would_block;
       boost::beast::http::async_write(stream_, request, [&](boost::system::error_code written, std::size_t) {
@@ -40,40 +40,40 @@ class EventClient::Impl {
             stream_, buffer_, parser_, [&](boost::system::error_code read, std::size_t) { error = read; });
       });
     });
-    io_.run_for(deadline);
+    io_.run_for(timeout);
     if (error == boost::asio::error::would_block) {
       stream_.close();
       io_.restart();
-      io_.run();  // the handlers refer to this frame
-      return gone("time has run out");
+      io_.run();  // the pending handlers refer to local variables
+      return unreachable("timed out");
     }
-    if (error) return gone(error.message());
+    if (error) return unreachable(error.message());
     const auto status = parser_.get().result();
     if (status != boost::beast::http::status::ok)
       return fail(status == boost::beast::http::status::unauthorized ? Errc::version : Errc::invalid_argument,
-                  fmt::format("{} refuses: {}", address, rest()));
-    take();
+                  fmt::format("{} rejected the request: {}", address, first_body_line()));
+    drain_buffer();
     return {};
   }
 
-  Result<std::optional<Event>> next(Duration deadline) {
-    const auto until = std::chrono::steady_clock::now() + deadline;
+  Result<std::optional<Event>> next(Duration timeout) {
+    const auto until = std::chrono::steady_clock::now() + timeout;
     for (;;) {
       if (const std::size_t end = text_.find("\n\n"); end != std::string::npos) {
         const std::string block = text_.substr(0, end + 1);
         text_.erase(0, end + 2);
         return parse(block);
       }
-      if (error_) return fail(Errc::peer_gone, "the server has ended: " + error_.message());
-      if (text_.size() > kEventMax)
-        return fail(Errc::peer_gone, "the server sends no event, but other bytes");
+      if (error_) return fail(Errc::peer_gone, "the server closed the connection: " + error_.message());
+      if (text_.size() > kMaxEventBytes)
+        return fail(Errc::peer_gone, "the server did not send a valid event stream");
       if (!std::exchange(reading_, true))
         stream_.async_read_some(buffer_.prepare(65536),
                                 [this](boost::system::error_code error, std::size_t size) {
                                   reading_ = false;
                                   error_ = error;
                                   buffer_.commit(size);
-                                  take();
+                                  drain_buffer();
                                 });
       io_.restart();
       io_.run_one_until(until);
@@ -84,13 +84,13 @@ class EventClient::Impl {
  private:
   using Request = boost::beast::http::request<boost::beast::http::empty_body>;
 
-  void take() {
+  void drain_buffer() {
     text_ += boost::beast::buffers_to_string(buffer_.data());
     buffer_.consume(buffer_.size());
   }
-  // What a refusal says, in one line.
-  std::string rest() {
-    take();
+  // Returns the first line of the response body.
+  std::string first_body_line() {
+    drain_buffer();
     return text_.substr(0, text_.find('\n'));
   }
 
@@ -111,7 +111,7 @@ class EventClient::Impl {
   boost::beast::tcp_stream stream_{io_};
   boost::beast::flat_buffer buffer_;
   boost::beast::http::response_parser<boost::beast::http::empty_body> parser_;
-  std::string text_;  // that came and is no whole event yet
+  std::string text_;  // received but not yet parsed
   bool reading_ = false;
   boost::system::error_code error_;
 };
@@ -121,14 +121,14 @@ EventClient::EventClient(EventClient&&) noexcept = default;
 EventClient::~EventClient() = default;
 
 Result<EventClient> EventClient::open(const std::string& address, const std::string& token,
-                                      Duration deadline) {
+                                      Duration timeout) {
   auto impl = std::make_unique<Impl>();
-  GOSSAMER_TRY(impl->open(address, token, deadline));
+  GOSSAMER_TRY(impl->open(address, token, timeout));
   return EventClient(std::move(impl));
 }
 
-Result<std::optional<EventClient::Event>> EventClient::next(Duration deadline) {
-  return impl_->next(deadline);
+Result<std::optional<EventClient::Event>> EventClient::next(Duration timeout) {
+  return impl_->next(timeout);
 }
 
 }  // namespace gossamer

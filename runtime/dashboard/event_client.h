@@ -1,6 +1,6 @@
-// Reads the events of an HttpServer, as a browser does.
+// A client for the server-sent events of an HttpServer.
 //
-// Belongs to one thread.
+// Not thread safe.
 #pragma once
 
 #include <memory>
@@ -18,14 +18,14 @@ class EventClient {
     std::string name, data;
   };
 
-  // `address` is host:port.  Errors: peer_gone if no server answers within the deadline; version if the
-  // server wants another token; invalid_argument if it refuses otherwise.
-  static Result<EventClient> open(const std::string& address, const std::string& token, Duration deadline);
+  // Connects to `address` (host:port). Errors: peer_gone if the server does not respond in time; version if
+  // the token is wrong; invalid_argument for other HTTP errors.
+  static Result<EventClient> open(const std::string& address, const std::string& token, Duration timeout);
   EventClient(EventClient&&) noexcept;
   ~EventClient();
 
-  // The next event; empty if none has come by the deadline.  Errors: peer_gone when the server has ended.
-  Result<std::optional<Event>> next(Duration deadline);
+  // Returns the next event, or nullopt on timeout. Errors: peer_gone once the connection has closed.
+  Result<std::optional<Event>> next(Duration timeout);
 
  private:
   class Impl;

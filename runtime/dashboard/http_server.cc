@@ -27,14 +27,14 @@ namespace http = beast::http;
 using Tcp = asio::ip::tcp;
 using boost::system::error_code;
 
-constexpr std::size_t kHeaderMax = 8192;  // bytes of a request
-constexpr std::size_t kConnectionsMax = 64;
-constexpr auto kRequestDeadline = std::chrono::seconds(10);  // also between two requests of a connection
-constexpr auto kWriteDeadline = std::chrono::seconds(30);    // for one event, or one answer
-constexpr auto kFarewell = std::chrono::seconds(1);
+constexpr std::size_t kMaxHeaderBytes = 8192;
+constexpr std::size_t kMaxConnections = 64;
+constexpr auto kRequestTimeout = std::chrono::seconds(10);  // also the keep-alive timeout
+constexpr auto kWriteTimeout = std::chrono::seconds(30);    // per event or response
+constexpr auto kShutdownTimeout = std::chrono::seconds(1);
 
-// In a time that depends on the lengths alone.
-bool same_secret(std::string_view a, std::string_view b) {
+// The running time depends only on the lengths.
+bool constant_time_equal(std::string_view a, std::string_view b) {
   unsigned different = a.size() != b.size();
   for (std::size_t i = 0; i < a.size(); ++i)
     different |=
@@ -42,7 +42,7 @@ bool same_secret(std::string_view a, std::string_view b) {
   return different == 0;
 }
 
-// The value of `token` in "a=1&token=2".
+// Extracts the `token` parameter from a query string such as "a=1&token=2".
 std::string_view token_of(std::string_view query) {
   while (!query.empty()) {
     const std::string_view one = query.substr(0, query.find('&'));
@@ -52,14 +52,14 @@ std::string_view token_of(std::string_view query) {
   return {};
 }
 
-// Whether the header Host, "127.0.0.1:8080", names this machine from inside.
+// Returns true if a Host header such as "127.0.0.1:8080" names a loopback address.
 bool is_loopback_host(std::string_view host) {
   if (host.starts_with("[")) return host.starts_with("[::1]");
   host = host.substr(0, host.find(':'));
   if (host == "localhost") return true;
-  error_code none;
-  const auto address = asio::ip::make_address(host, none);
-  return !none && address.is_loopback();
+  error_code parse_error;
+  const auto address = asio::ip::make_address(host, parse_error);
+  return !parse_error && address.is_loopback();
 }
 
 }  // namespace
@@ -74,12 +74,12 @@ class HttpServer::Impl {
   void accept();
   void close();
 
-  void tell(std::string_view event, std::string text);
+  void publish(std::string_view event, std::string text);
   void refresh();
 
-  struct Told {
+  struct Published {
     std::string text;
-    std::shared_ptr<const std::string> frame;  // as it is sent
+    std::shared_ptr<const std::string> frame;  // `text` in event-stream format
     std::uint64_t version = 0;
   };
 
@@ -87,39 +87,39 @@ class HttpServer::Impl {
   Site& site_;
   asio::io_context io_;
   Tcp::acceptor acceptor_;
-  asio::steady_timer retry_;  // of accept()
+  asio::steady_timer retry_;  // delays accept() after an error
   asio::steady_timer timer_;
   std::string address_;
   std::uint16_t port_ = 0;
   std::thread thread_;
   bool closing_ = false;
-  std::map<std::string, Told, std::less<>> told_;
+  std::map<std::string, Published, std::less<>> published_;
   std::uint64_t version_ = 0;
   std::set<std::shared_ptr<Connection>> connections_;
-  std::size_t streams_ = 0;  // of them
+  std::size_t streams_ = 0;  // connections subscribed to /events
 };
 
-// Lives in Impl::connections_ until it is closed.
+// Owned by Impl::connections_ until it is closed.
 class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
  public:
   Connection(Impl& server, Tcp::socket socket) : server_(server), stream_(std::move(socket)) {}
 
   void read() {
     parser_.emplace();
-    parser_->header_limit(kHeaderMax);
-    stream_.expires_after(kRequestDeadline);
+    parser_->header_limit(kMaxHeaderBytes);
+    stream_.expires_after(kRequestTimeout);
     http::async_read_header(stream_, buffer_, *parser_,
                             [self = shared_from_this()](error_code error, std::size_t) {
-                              error ? self->close() : self->answer();
+                              error ? self->close() : self->handle_request();
                             });
   }
 
-  // Sends the newest text of each event that this page lacks, in the order in which they were told.
+  // Sends the events that this client has not seen, in publication order.
   void push() {
     if (!streams_ || writing_) return;
-    const Impl::Told* next = nullptr;
-    for (const auto& [event, told] : server_.told_)
-      if (told.version > seen_ && (next == nullptr || told.version < next->version)) next = &told;
+    const Impl::Published* next = nullptr;
+    for (const auto& [event, published] : server_.published_)
+      if (published.version > seen_ && (next == nullptr || published.version < next->version)) next = &published;
     if (next != nullptr) {
       seen_ = next->version;
       write(next->frame);
@@ -141,18 +141,18 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
  private:
   using Request = http::request<http::empty_body>;
 
-  void answer() {
+  void handle_request() {
     const Request& request = parser_->get();
     const std::string_view target(request.target().data(), request.target().size());
     const std::size_t question = std::min(target.find('?'), target.size());
     const std::string_view path = target.substr(0, question);
     if (request.method() != http::verb::get)
-      return reply(http::status::method_not_allowed, {"text/plain", "only GET is answered\n"});
+      return reply(http::status::method_not_allowed, {"text/plain", "only GET is supported\n"});
     if (!permitted(request, target.substr(std::min(question + 1, target.size())))) return;
     if (path == "/events") return stream();
     std::optional<Page> page = server_.site_.page(path);
     if (page) return reply(http::status::ok, std::move(*page));
-    reply(http::status::not_found, {"text/plain", "there is no such page\n"});
+    reply(http::status::not_found, {"text/plain", "page not found\n"});
   }
 
   bool permitted(const Request& request, std::string_view query) {
@@ -165,33 +165,33 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
       if (is_loopback_host(header(http::field::host))) return true;
       reply(http::status::forbidden,
             {"text/plain",
-             fmt::format("open it as http://{}/, by the address of this machine\n", server_.address_)});
+             fmt::format("invalid Host header; use http://{}/\n", server_.address_)});
       return false;
     }
     std::string_view bearer = header(http::field::authorization);
     bearer.remove_prefix(bearer.starts_with("Bearer ") ? 7 : bearer.size());
-    if (same_secret(bearer, token) || same_secret(token_of(query), token)) return true;
+    if (constant_time_equal(bearer, token) || constant_time_equal(token_of(query), token)) return true;
     reply(
         http::status::unauthorized,
-        {"text/plain", "this page needs its token; `gossamer watch HOST:PORT` shows the address with it\n"});
+        {"text/plain", "missing or wrong token; `gossamer watch HOST:PORT` prints the full URL\n"});
     return false;
   }
 
   void reply(http::status status, Page page) {
-    // What follows the header of another request than a plain GET is not read.
-    const bool again = status == http::status::ok && parser_->get().keep_alive() && !parser_->chunked() &&
+    // Request bodies are never read, so the connection is reusable only after a GET without one.
+    const bool keep_alive = status == http::status::ok && parser_->get().keep_alive() && !parser_->chunked() &&
                        parser_->content_length().value_or(0) == 0;
     response_ = http::response<http::string_body>(status, 11);
     response_.set(http::field::content_type, page.type + "; charset=utf-8");
     response_.set(http::field::cache_control, "no-store");
     response_.set("X-Content-Type-Options", "nosniff");
-    response_.set("Referrer-Policy", "no-referrer");  // the address may hold the token
-    response_.keep_alive(again);
+    response_.set("Referrer-Policy", "no-referrer");  // the URL may contain the token
+    response_.keep_alive(keep_alive);
     response_.body() = std::move(page.text);
     response_.prepare_payload();
-    stream_.expires_after(kWriteDeadline);
-    http::async_write(stream_, response_, [self = shared_from_this(), again](error_code error, std::size_t) {
-      error || !again ? self->close() : self->read();
+    stream_.expires_after(kWriteTimeout);
+    http::async_write(stream_, response_, [self = shared_from_this(), keep_alive](error_code error, std::size_t) {
+      error || !keep_alive ? self->close() : self->read();
     });
   }
 
@@ -201,9 +201,9 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
         "X-Accel-Buffering: no\r\nConnection: close\r\n\r\n");
     streams_ = true;
     ++server_.streams_;
-    // A page sends nothing more, so this ends when the page does.
+    // Subscribers send nothing more, so this read completes when the client disconnects.
     stream_.expires_never();
-    stream_.async_read_some(asio::buffer(rest_), [self = shared_from_this()](error_code, std::size_t) {
+    stream_.async_read_some(asio::buffer(discard_), [self = shared_from_this()](error_code, std::size_t) {
       if (self->streams_) self->close();
     });
     write(header);
@@ -212,7 +212,7 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
 
   void write(std::shared_ptr<const std::string> text) {
     writing_ = true;
-    stream_.expires_after(kWriteDeadline);
+    stream_.expires_after(kWriteTimeout);
     const auto bytes = asio::buffer(*text);
     asio::async_write(stream_, bytes,
                       [self = shared_from_this(), text = std::move(text)](error_code error, std::size_t) {
@@ -224,21 +224,21 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
 
   Impl& server_;
   beast::tcp_stream stream_;
-  beast::flat_buffer buffer_{2 * kHeaderMax};
+  beast::flat_buffer buffer_{2 * kMaxHeaderBytes};
   std::optional<http::request_parser<http::empty_body>> parser_;
   http::response<http::string_body> response_;
   bool streams_ = false, writing_ = false;
-  char rest_[64];
-  std::uint64_t seen_ = 0;  // the version of the last event that was sent
+  char discard_[64];
+  std::uint64_t seen_ = 0;  // version of the last event sent
 };
 
 Result<> HttpServer::check(const Options& options) {
   error_code error;
   const auto address = asio::ip::make_address(options.address, error);
-  if (error) return fail(Errc::invalid_argument, fmt::format("{} is no address", options.address));
+  if (error) return fail(Errc::invalid_argument, fmt::format("{} is not a valid IP address", options.address));
   if (!options.token.empty() || address.is_loopback()) return {};
   return fail(Errc::invalid_argument,
-              fmt::format("other machines can reach {}, so a page there needs a token", options.address));
+              fmt::format("{} is reachable from other hosts, so the dashboard requires a token", options.address));
 }
 
 Result<> HttpServer::Impl::listen() {
@@ -263,33 +263,33 @@ Result<> HttpServer::Impl::listen() {
 void HttpServer::Impl::accept() {
   acceptor_.async_accept([this](error_code error, Tcp::socket socket) {
     if (error == asio::error::operation_aborted || closing_) return;
-    if (error) {  // no descriptor is left, perhaps
+    if (error) {  // probably out of file descriptors
       retry_.expires_after(std::chrono::seconds(1));
       return retry_.async_wait([this](error_code) { accept(); });
     }
     ::fcntl(socket.native_handle(), F_SETFD, FD_CLOEXEC);
-    if (connections_.size() < kConnectionsMax)
+    if (connections_.size() < kMaxConnections)
       (*connections_.insert(std::make_shared<Connection>(*this, std::move(socket))).first)->read();
     accept();
   });
 }
 
-// While pages are open, the timer asks for news again and again.
+// Polls the Site periodically while there are subscribers.
 void HttpServer::Impl::refresh() {
   if (streams_ == 0) return;
-  const Duration again =
-      site_.refresh([this](std::string_view event, std::string text) { tell(event, std::move(text)); });
+  const Duration delay =
+      site_.refresh([this](std::string_view event, std::string text) { publish(event, std::move(text)); });
   if (closing_) return;
-  timer_.expires_after(again);
+  timer_.expires_after(delay);
   timer_.async_wait([this](error_code error) {
     if (!error) refresh();
   });
 }
 
-void HttpServer::Impl::tell(std::string_view event, std::string text) {
-  const auto found = told_.find(event);
-  Told& told = found == told_.end() ? told_[std::string(event)] : found->second;
-  if (told.version > 0 && told.text == text) return;
+void HttpServer::Impl::publish(std::string_view event, std::string text) {
+  const auto found = published_.find(event);
+  Published& published = found == published_.end() ? published_[std::string(event)] : found->second;
+  if (published.version > 0 && published.text == text) return;
   std::string frame = fmt::format("event: {}\n", event);
   for (std::string_view rest = text; !rest.empty();) {
     const std::size_t end = std::min(rest.find('\n'), rest.size());
@@ -298,7 +298,7 @@ void HttpServer::Impl::tell(std::string_view event, std::string text) {
     frame += '\n';
     rest.remove_prefix(std::min(end + 1, rest.size()));
   }
-  told = {std::move(text), std::make_shared<const std::string>(frame + "\n"), ++version_};
+  published = {std::move(text), std::make_shared<const std::string>(frame + "\n"), ++version_};
   for (const auto& connection : std::set(connections_)) connection->push();
 }
 
@@ -312,7 +312,7 @@ void HttpServer::Impl::close() {
   acceptor_.close(ignored);
   refresh();
   closing_ = true;
-  timer_.expires_after(kFarewell);
+  timer_.expires_after(kShutdownTimeout);
   timer_.async_wait([this](error_code) { io_.stop(); });
   for (const auto& connection : std::set(connections_)) connection->push();
   if (streams_ == 0) io_.stop();

@@ -1,13 +1,10 @@
-// Shows something to browsers: answers GET requests, and sends events to pages that stay open (server-sent
-// events).
+// A small HTTP server for GET requests and server-sent events.
 //
-// The server has a thread of its own, on which it calls the Site.  It keeps one text for each kind of event:
-// a page that reads slowly misses old ones and gets the newest.  So slow pages and many pages take no more
-// memory.
+// The server calls the Site on a background thread. It stores only the latest data for each event name, so
+// slow clients skip intermediate values and memory use stays bounded.
 //
-// A server without a token is for loopback addresses.  It answers only if the browser asked for a loopback
-// host, because another site's name may lead to this machine, too, and that site's scripts could read the
-// answer.
+// Without a token, the server binds only loopback addresses and requires a loopback Host header. The latter
+// prevents DNS rebinding attacks.
 #pragma once
 
 #include <cstdint>
@@ -26,8 +23,8 @@ class HttpServer {
  public:
   struct Options {
     std::string address = "127.0.0.1";
-    std::uint16_t port = 0;  // 0: any free one
-    // If it is not empty, each request needs it, as /?token=... or as "Authorization: Bearer ...".
+    std::uint16_t port = 0;  // 0 selects a free port
+    // If set, every request must include it as ?token=... or "Authorization: Bearer ...".
     std::string token = {};
   };
 
@@ -36,31 +33,32 @@ class HttpServer {
     std::string text;
   };
 
-  // What the server shows.  Called on its thread.
+  // Provides the content. Its methods run on the server thread.
   class Site {
    public:
-    // The newest text of this kind of event.  The same text again is no event.
-    using Tell = std::function<void(std::string_view event, std::string text)>;
+    // Sets the latest data of an event. Unchanged data is not sent again.
+    using Publish = std::function<void(std::string_view event, std::string text)>;
 
     virtual ~Site() = default;
-    // `path` has no query.  Empty: there is no such page.
+    // `path` excludes the query string. Returning nullopt yields a 404.
     virtual std::optional<Page> page(std::string_view path) = 0;
-    // A page is open at /events: tells what is new, and returns when to ask again.
-    virtual Duration refresh(const Tell& tell) = 0;
+    // Called while clients are subscribed to /events. Publishes updates and returns the delay until the next
+    // call.
+    virtual Duration refresh(const Publish& publish) = 0;
   };
 
-  // Errors: invalid_argument for an address that is none, or that others can reach without a token.
+  // Errors: invalid_argument if the address is malformed, or is not loopback and there is no token.
   static Result<> check(const Options& options);
 
-  // `site` outlives the server.  Errors: those of check(), address_in_use, io.
+  // `site` must outlive the server. Errors: those of check(), address_in_use, io.
   static Result<std::unique_ptr<HttpServer>> start(Options options, Site& site);
-  // Asks the Site for news once more, and gives open pages a second to get them.
+  // Refreshes once more and gives subscribers up to one second to receive the final events.
   ~HttpServer();
 
   std::string address() const;  // host:port
   std::uint16_t port() const;
 
-  // Runs `work` on the server's thread.  Any thread may call it; it does not wait.
+  // Schedules `work` on the server thread. Thread safe and non-blocking.
   void post(std::function<void()> work);
 
  private:

@@ -1,6 +1,7 @@
-// Tells Kubeflow Trainer how far a run is, where that has started the recorder: it sets
-// KUBEFLOW_TRAINER_SERVER_URL, and _CA_CERT and _TOKEN with the paths of two files.  `kubectl get trainjob`
-// then shows progress, time left and loss.
+// Reports progress, remaining time and metrics to Kubeflow Trainer, for `kubectl get trainjob`.
+//
+// Kubeflow enables this by setting KUBEFLOW_TRAINER_SERVER_URL, and the file paths
+// KUBEFLOW_TRAINER_SERVER_CA_CERT and KUBEFLOW_TRAINER_SERVER_TOKEN.
 #pragma once
 
 #include <memory>
@@ -11,9 +12,8 @@
 
 namespace gossamer {
 
-// Empty if the variables are not set.  A server that is slow or refuses costs a warning, and never time of
-// the run.
-std::unique_ptr<RunObserver> kubeflow_progress(const RunInfo& facts, const Environment& environment,
+// Returns null if the URL is not set. A slow or failing server causes a warning and never blocks training.
+std::unique_ptr<RunObserver> kubeflow_progress(const RunInfo& info, const Environment& environment,
                                                Log& log);
 
 }  // namespace gossamer

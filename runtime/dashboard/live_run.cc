@@ -11,15 +11,15 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kSamplesMax = 1024;
-constexpr std::size_t kEventsMax = 200;
-// Rows of long runs come seldom.  If the last point is older than this, pulses make the next one.
+constexpr std::size_t kMaxSamples = 1024;
+constexpr std::size_t kMaxEvents = 200;
+// Long runs log metrics rarely. If the last sample is older than this, status reports provide the next one.
 Duration sample_after(double elapsed_s) { return from_seconds(std::clamp(elapsed_s / 20, 1.0, 5.0)); }
-// Paces are those of so many seconds, and of two steps at least.
-constexpr double kPaceOver = 5;
-// A peer that sends nothing may be in a long step.  This time, and two steps as long as the last ones, pass
-// first.
-constexpr double kTimeout = 5;
+// Rates are measured over at least this many seconds and at least two steps.
+constexpr double kRateWindow = 5;
+// A quiet peer may be in a long step. It is shown as silent only after this many seconds, plus two report
+// intervals and two recent step times.
+constexpr double kSilenceGrace = 5;
 
 double mean_of_known(double a, double b) { return std::isnan(a) ? b : std::isnan(b) ? a : (a + b) / 2; }
 
@@ -35,36 +35,36 @@ LiveSample merged(const LiveSample& a, const LiveSample& b) {
 
 }  // namespace
 
-LiveRun::LiveRun(RunInfo facts)
-    : facts_(std::move(facts)),
-      peers_(facts_.hosts.size()),
-      stalls_(facts_.aggregator, facts_.stall, status_report_interval(peers_.size()),
-              [this](PeerId peer) { return facts_.hosts[peer]; }) {
-  for (std::size_t peer = 0; peer < peers_.size(); ++peer) peers_[peer].present = facts_.present[peer];
+LiveRun::LiveRun(RunInfo info)
+    : info_(std::move(info)),
+      peers_(info_.hosts.size()),
+      stalls_(info_.aggregator, info_.stall, status_report_interval(peers_.size()),
+              [this](PeerId peer) { return info_.hosts[peer]; }) {
+  for (std::size_t peer = 0; peer < peers_.size(); ++peer) peers_[peer].present = info_.present[peer];
 }
 
-void LiveRun::status_report(PeerId id, const StatusReport& status_report, Time now) {
+void LiveRun::status_report(PeerId id, const StatusReport& report, Time now) {
   if (id >= peers_.size()) return;
-  Known& peer = peers_[id];
-  const bool restarted = peer.status_report && status_report.bytes_sent < peer.status_report->bytes_sent;
+  PeerState& peer = peers_[id];
+  const bool restarted = peer.status_report && report.bytes_sent < peer.status_report->bytes_sent;
   if (restarted) {
     peer.sent_before += peer.status_report->bytes_sent;
     peer.received_before += peer.status_report->bytes_received;
   }
-  const Mark mark{status_report.seconds, status_report.wait_s, status_report.step, status_report.bytes_sent, status_report.sent_to};
-  if (!peer.status_report || restarted || status_report.seconds < peer.from.seconds) {
-    peer.from = peer.next = mark;
-  } else if (status_report.seconds - peer.next.seconds >= kPaceOver && status_report.step >= peer.next.step + 2) {
-    peer.from = std::exchange(peer.next, mark);
+  const Counters counters{report.seconds, report.wait_s, report.step, report.bytes_sent, report.sent_to};
+  if (!peer.status_report || restarted || report.seconds < peer.from.seconds) {
+    peer.from = peer.next = counters;
+  } else if (report.seconds - peer.next.seconds >= kRateWindow && report.step >= peer.next.step + 2) {
+    peer.from = std::exchange(peer.next, counters);
   }
-  if (!std::isnan(status_report.loss)) peer.loss = status_report.loss;
-  peer.status_report = status_report;
-  peer.heard = now;
-  stalls_.update(id, status_report, now);
-  if (id != facts_.aggregator) return;
-  started_ = now + -from_seconds(status_report.seconds);
+  if (!std::isnan(report.loss)) peer.loss = report.loss;
+  peer.status_report = report;
+  peer.last_report = now;
+  stalls_.update(id, report, now);
+  if (id != info_.aggregator) return;
+  started_ = now + -from_seconds(report.seconds);
   LiveSample sample = mean();
-  sample.accuracy = sample.consensus_distance = kUnknown;  // only rows have them
+  sample.accuracy = sample.consensus_distance = kUnknown;  // not part of status reports
   if (now - sampled_ < sample_after(sample.seconds) || std::isnan(sample.loss)) return;
   if (!samples_.empty() && sample.step < samples_.back().step + 1) return;
   add(sample, now);
@@ -77,7 +77,7 @@ void LiveRun::interval(const Status& mean, Time now) {
                     .bytes = mean.bytes_per_peer,
                     .accuracy = mean.accuracy,
                     .consensus_distance = mean.consensus_distance};
-  if (!std::exchange(status_reports_sampled_, false)) {  // else the curve of the loss is there already
+  if (!std::exchange(status_reports_sampled_, false)) {  // status reports have not covered the loss
     sample.loss = mean.loss;
     sample.min_loss = mean.min_loss;
     sample.max_loss = mean.max_loss;
@@ -87,33 +87,33 @@ void LiveRun::interval(const Status& mean, Time now) {
 
 void LiveRun::add(const LiveSample& sample, Time now) {
   sampled_ = now;
-  ++drawing_;
-  if (!samples_.empty() && joined_ < together_) {
+  ++samples_version_;
+  if (!samples_.empty() && points_in_last_sample_ < points_per_sample_) {
     samples_.back() = merged(samples_.back(), sample);
-    ++joined_;
+    ++points_in_last_sample_;
     return;
   }
   samples_.push_back(sample);
-  joined_ = 1;
-  if (samples_.size() < kSamplesMax) return;
-  for (std::size_t i = 0; i < kSamplesMax / 2; ++i)
+  points_in_last_sample_ = 1;
+  if (samples_.size() < kMaxSamples) return;
+  for (std::size_t i = 0; i < kMaxSamples / 2; ++i)
     samples_[i] = merged(samples_[2 * i], samples_[2 * i + 1]);
-  samples_.resize(kSamplesMax / 2);
-  joined_ = together_ *= 2;
+  samples_.resize(kMaxSamples / 2);
+  points_in_last_sample_ = points_per_sample_ *= 2;
 }
 
 void LiveRun::event(const Event& event, Time now) {
   using Kind = Event::Kind;
   const bool gone = event.kind == Kind::died || event.kind == Kind::left || event.kind == Kind::aborted;
-  const bool came = event.kind == Kind::returned || event.kind == Kind::entered;
-  if ((gone || came) && event.peer < peers_.size()) peers_[event.peer].present = came;
-  if (event.kind == Kind::returned && event.peer < peers_.size()) facts_.hosts[event.peer] = event.host;
+  const bool joined = event.kind == Kind::returned || event.kind == Kind::entered;
+  if ((gone || joined) && event.peer < peers_.size()) peers_[event.peer].present = joined;
+  if (event.kind == Kind::returned && event.peer < peers_.size()) info_.hosts[event.peer] = event.host;
   if (gone) stalls_.remove(event.peer);
-  say(gone ? LiveEvent::Kind::bad : LiveEvent::Kind::good, event.text, now);
+  add_event(gone ? LiveEvent::Kind::bad : LiveEvent::Kind::good, event.text, now);
 }
 
 void LiveRun::stall(const std::string& text, bool over, Time now) {
-  say(over ? LiveEvent::Kind::good : LiveEvent::Kind::bad, text, now);
+  add_event(over ? LiveEvent::Kind::good : LiveEvent::Kind::bad, text, now);
 }
 
 void LiveRun::ended(const RunSummary& summary, Time now) {
@@ -128,59 +128,58 @@ void LiveRun::ended(const RunSummary& summary, Time now) {
   result_ = summary;
   end_ = fmt::format("the run has ended after {}", format_duration(summary.wall_s));
   ended_ = now;
-  say(LiveEvent::Kind::good, end_, now);
+  add_event(LiveEvent::Kind::good, end_, now);
 }
 
-void LiveRun::failed(const std::string& why, Time now) {
-  end_ = why;
+void LiveRun::failed(const std::string& reason, Time now) {
+  end_ = reason;
   ended_ = now;
-  say(LiveEvent::Kind::bad, why, now);
+  add_event(LiveEvent::Kind::bad, reason, now);
 }
 
-void LiveRun::say(LiveEvent::Kind kind, std::string text, Time now) {
+void LiveRun::add_event(LiveEvent::Kind kind, std::string text, Time now) {
   events_.push_back({seconds(now), kind, std::move(text)});
-  if (events_.size() > kEventsMax) events_.pop_front();
+  if (events_.size() > kMaxEvents) events_.pop_front();
 }
 
-// The thread that trains at the recorder passes on what all peers say.  While it is in a long step, nothing
-// newer is known of any peer.
+// The aggregator's training thread forwards all status reports, so none arrive while it is in a long step.
 Time LiveRun::known_until(Time now) const {
-  const Known& aggregator = peers_[facts_.aggregator];
+  const PeerState& aggregator = peers_[info_.aggregator];
   if (ended_) return *ended_;
-  return aggregator.status_report && now - aggregator.heard > 2 * status_report_interval(peers_.size()) ? aggregator.heard : now;
+  return aggregator.status_report && now - aggregator.last_report > 2 * status_report_interval(peers_.size()) ? aggregator.last_report : now;
 }
 
 std::vector<LivePeer> LiveRun::peers(Time now) const {
   const Time until = known_until(now);
   std::vector<LivePeer> all;
   for (std::size_t id = 0; id < peers_.size(); ++id) {
-    const Known& known = peers_[id];
-    LivePeer& peer = all.emplace_back(LivePeer{.host = facts_.hosts[id], .loss = known.loss});
+    const PeerState& known = peers_[id];
+    LivePeer& peer = all.emplace_back(LivePeer{.host = info_.hosts[id], .loss = known.loss});
     if (known.status_report) {
-      const StatusReport& status_report = *known.status_report;
-      peer.step = status_report.step;
-      peer.round = status_report.round;
-      peer.bytes_sent = known.sent_before + status_report.bytes_sent;
-      peer.bytes_received = known.received_before + status_report.bytes_received;
-      peer.wait_s = status_report.wait_s;
-      peer.heard_s = gossamer::seconds((id == facts_.aggregator ? ended_.value_or(now) : until) - known.heard);
-      const double passed = status_report.seconds - known.from.seconds;
-      if (known.present && passed > 0 && status_report.step > known.from.step) {
-        peer.step_s = passed / static_cast<double>(status_report.step - known.from.step);
-        peer.waiting_share = std::clamp((status_report.wait_s - known.from.wait_s) / passed, 0.0, 1.0);
-        peer.bytes_per_s = static_cast<double>(status_report.bytes_sent - known.from.bytes_sent) / passed;
+      const StatusReport& report = *known.status_report;
+      peer.step = report.step;
+      peer.round = report.round;
+      peer.bytes_sent = known.sent_before + report.bytes_sent;
+      peer.bytes_received = known.received_before + report.bytes_received;
+      peer.wait_s = report.wait_s;
+      peer.silent_s = gossamer::seconds((id == info_.aggregator ? ended_.value_or(now) : until) - known.last_report);
+      const double elapsed = report.seconds - known.from.seconds;
+      if (known.present && elapsed > 0 && report.step > known.from.step) {
+        peer.step_s = elapsed / static_cast<double>(report.step - known.from.step);
+        peer.waiting_share = std::clamp((report.wait_s - known.from.wait_s) / elapsed, 0.0, 1.0);
+        peer.bytes_per_s = static_cast<double>(report.bytes_sent - known.from.bytes_sent) / elapsed;
       }
-      for (const auto& [from, rounds] : status_report.staleness) peer.staleness = std::max(peer.staleness, rounds);
-      const double timeout = kTimeout + 2 * gossamer::seconds(status_report_interval(peers_.size())) +
+      for (const auto& [from, rounds] : report.staleness) peer.staleness = std::max(peer.staleness, rounds);
+      const double timeout = kSilenceGrace + 2 * gossamer::seconds(status_report_interval(peers_.size())) +
                               (std::isnan(peer.step_s) ? 0 : 2 * peer.step_s);
-      peer.state = (facts_.steps > 0 && status_report.step >= facts_.steps) || result_ ? LivePeer::State::finished
+      peer.state = (info_.steps > 0 && report.step >= info_.steps) || result_ ? LivePeer::State::finished
                    : ended_                                                    ? LivePeer::State::stopped
-                   : peer.heard_s > timeout                                   ? LivePeer::State::silent
-                   : status_report.waiting_s >= 1                                      ? LivePeer::State::waiting
+                   : peer.silent_s > timeout                                   ? LivePeer::State::silent
+                   : report.waiting_s >= 1                                      ? LivePeer::State::waiting
                                                                                : LivePeer::State::training;
       if (peer.state == LivePeer::State::waiting) {
-        peer.waiting_s = status_report.waiting_s;
-        peer.waiting_for = status_report.waiting_for;
+        peer.waiting_s = report.waiting_s;
+        peer.waiting_for = report.waiting_for;
       }
     }
     if (!known.present) peer.state = LivePeer::State::gone;
@@ -191,14 +190,14 @@ std::vector<LivePeer> LiveRun::peers(Time now) const {
 std::vector<LiveEdge> LiveRun::edges() const {
   std::vector<LiveEdge> all;
   for (PeerId from = 0; from < peers_.size(); ++from) {
-    const Known& known = peers_[from];
+    const PeerState& known = peers_[from];
     if (!known.status_report || !known.present) continue;
-    const double passed = known.status_report->seconds - known.from.seconds;
+    const double elapsed = known.status_report->seconds - known.from.seconds;
     for (const auto& [to, bytes] : known.status_report->sent_to) {
       const auto before = known.from.sent_to.find(to);
-      const std::uint64_t lately = bytes - (before == known.from.sent_to.end() ? 0 : before->second);
-      if (lately == 0 || passed <= 0 || to >= peers_.size() || !peers_[to].present) continue;
-      LiveEdge edge{.from = from, .to = to, .bytes_per_s = static_cast<double>(lately) / passed};
+      const std::uint64_t recent_bytes = bytes - (before == known.from.sent_to.end() ? 0 : before->second);
+      if (recent_bytes == 0 || elapsed <= 0 || to >= peers_.size() || !peers_[to].present) continue;
+      LiveEdge edge{.from = from, .to = to, .bytes_per_s = static_cast<double>(recent_bytes) / elapsed};
       if (peers_[to].status_report)
         if (const auto rounds = peers_[to].status_report->staleness.find(from);
             rounds != peers_[to].status_report->staleness.end())
@@ -212,7 +211,7 @@ std::vector<LiveEdge> LiveRun::edges() const {
 LiveSample LiveRun::mean() const {
   LiveSample mean;
   double count = 0, losses = 0, loss = 0;
-  for (const Known& peer : peers_) {
+  for (const PeerState& peer : peers_) {
     if (!peer.status_report || !peer.present) continue;
     ++count;
     mean.step += static_cast<double>(peer.status_report->step);
@@ -240,11 +239,11 @@ double LiveRun::seconds(Time now) const {
 }
 
 double LiveRun::seconds_left(Time now) const {
-  if (facts_.steps == 0 || ended_) return kUnknown;
-  double left = kUnknown;  // of the slowest peer
+  if (info_.steps == 0 || ended_) return kUnknown;
+  double left = kUnknown;  // determined by the slowest peer
   for (const LivePeer& peer : peers(now))
-    if (peer.state != LivePeer::State::gone && peer.step <= facts_.steps)
-      left = std::fmax(left, peer.step_s * static_cast<double>(facts_.steps - peer.step));
+    if (peer.state != LivePeer::State::gone && peer.step <= info_.steps)
+      left = std::fmax(left, peer.step_s * static_cast<double>(info_.steps - peer.step));
   return left;
 }
 

@@ -1,6 +1,6 @@
-// A run while it trains, as people and programs see it: made from what the recorder hears.
+// The dashboard's model of a run in progress, built from the reports that the metrics aggregator receives.
 //
-// Has no clock and no connection.  Belongs to one thread.
+// Performs no I/O and takes the time as an argument. Not thread safe.
 #pragma once
 
 #include <cstdint>
@@ -17,40 +17,40 @@
 
 namespace gossamer {
 
-// What one peer does.
+// The current state of one peer.
 struct LivePeer {
-  enum class State : std::uint8_t { unheard, training, waiting, silent, stopped, finished, gone };
-  State state = State::unheard;
+  enum class State : std::uint8_t { no_report, training, waiting, silent, stopped, finished, gone };
+  State state = State::no_report;
   std::string host;
   std::uint64_t step = 0;
   Round round = 0;
   double loss = kUnknown;
-  double step_s = kUnknown;                          // that a step has taken lately
-  double waiting_share = kUnknown;                   // of that time
-  double bytes_per_s = kUnknown;                     // sent
-  std::uint64_t bytes_sent = 0, bytes_received = 0;  // by all its incarnations
+  double step_s = kUnknown;                          // recent mean step time
+  double waiting_share = kUnknown;                   // fraction of it spent waiting
+  double bytes_per_s = kUnknown;                     // recent send rate
+  std::uint64_t bytes_sent = 0, bytes_received = 0;  // summed over all incarnations
   double wait_s = 0;
-  double waiting_s = 0;             // in the wait under way
-  std::vector<PeerId> waiting_for;  // in that wait
-  double heard_s = kUnknown;        // since its last sign of life
-  std::uint64_t staleness = 0;      // the most rounds that a neighbour's payload is old
+  double waiting_s = 0;             // duration of the current wait
+  std::vector<PeerId> waiting_for;  // the peers that block it
+  double silent_s = kUnknown;        // time since the last status report
+  std::uint64_t staleness = 0;      // maximum over the neighbours, in rounds
 };
 
-// Payloads from one peer to another.
+// Traffic from one peer to another.
 struct LiveEdge {
   PeerId from = 0, to = 0;
-  double bytes_per_s = 0;                  // lately
+  double bytes_per_s = 0;                  // recent rate
   std::optional<std::uint64_t> staleness;  // rounds since the last payload arrived
 };
 
 struct LiveEvent {
   enum class Kind : std::uint8_t { bad, good };
-  double seconds = 0;  // since the common start
+  double seconds = 0;  // since the start of the run
   Kind kind = Kind::bad;
   std::string text;
 };
 
-// A point of the curves.
+// One point on the charts.
 struct LiveSample {
   double step = 0, seconds = 0, bytes = 0;  // means over the peers
   double loss = kUnknown, min_loss = kUnknown, max_loss = kUnknown;
@@ -59,67 +59,67 @@ struct LiveSample {
 
 class LiveRun {
  public:
-  explicit LiveRun(RunInfo facts);
+  explicit LiveRun(RunInfo info);
   LiveRun(const LiveRun&) = delete;
   LiveRun& operator=(const LiveRun&) = delete;
 
-  // What a RunObserver hears.
+  // Inputs, which mirror the RunObserver methods.
   void status_report(PeerId peer, const StatusReport& status_report, Time now);
   void interval(const Status& mean, Time now);
   void event(const Event& event, Time now);
   void stall(const std::string& text, bool over, Time now);
   void ended(const RunSummary& summary, Time now);
-  void failed(const std::string& why, Time now);
+  void failed(const std::string& reason, Time now);
 
-  const RunInfo& facts() const { return facts_; }
+  const RunInfo& info() const { return info_; }
   std::vector<LivePeer> peers(Time now) const;
   std::vector<LiveEdge> edges() const;
   const std::deque<LiveEvent>& events() const { return events_; }
   const std::vector<LiveSample>& samples() const { return samples_; }
-  // Another number after each new sample.
-  std::uint64_t drawing() const { return drawing_; }
+  // Changes whenever samples() does.
+  std::uint64_t samples_version() const { return samples_version_; }
 
-  // Of the peers that take part; accuracy and consensus distance are the last that are known.
+  // Returns the mean over the current members, with the latest known accuracy and consensus distance.
   LiveSample mean() const;
-  double seconds(Time now) const;       // since the common start, until the end
-  double seconds_left(Time now) const;  // unknown for a run without a known length
-  // Until when the recorder knows what the peers do.
+  double seconds(Time now) const;       // elapsed time; stops at the end of the run
+  double seconds_left(Time now) const;  // kUnknown if the number of steps is unknown
+  // Returns the time up to which the reports are complete.
   Time known_until(Time now) const;
-  // Which peer keeps others waiting; empty: none.
+  // Describes the current stall, or returns "" if there is none.
   std::string stalled(Time now) const;
-  // How the run ended; empty while it goes on.
+  // Describes how the run ended, or returns "" while it is in progress.
   const std::string& end() const { return end_; }
-  // Empty if the run failed, too.
+  // Set only after the run has succeeded.
   const std::optional<RunSummary>& result() const { return result_; }
 
  private:
-  // A moment in the life of a peer, from which its paces are measured.
-  struct Mark {
+  // A snapshot of a peer's counters, from which rates are computed.
+  struct Counters {
     double seconds = 0, wait_s = 0;
     std::uint64_t step = 0, bytes_sent = 0;
     std::map<PeerId, std::uint64_t> sent_to;
   };
-  struct Known {
+  struct PeerState {
     bool present = true;
-    std::optional<StatusReport> status_report;  // the last one
-    Time heard;
-    double loss = kUnknown;  // the last that is known
-    Mark from, next;         // paces are those since `from`; `next` takes its place later
-    std::uint64_t sent_before = 0, received_before = 0;  // by earlier incarnations
+    std::optional<StatusReport> status_report;  // the latest report
+    Time last_report;
+    double loss = kUnknown;  // the latest known value
+    Counters from, next;         // rates are measured since `from`, which `next` later replaces
+    std::uint64_t sent_before = 0, received_before = 0;  // by previous incarnations
   };
 
   void add(const LiveSample& sample, Time now);
-  void say(LiveEvent::Kind kind, std::string text, Time now);
+  void add_event(LiveEvent::Kind kind, std::string text, Time now);
 
-  RunInfo facts_;
-  std::vector<Known> peers_;
+  RunInfo info_;
+  std::vector<PeerState> peers_;
   StallDetector stalls_;
   std::optional<Time> started_, ended_;
   std::vector<LiveSample> samples_;
-  std::size_t together_ = 1, joined_ = 0;  // points that make one sample; those in the last one
-  std::uint64_t drawing_ = 1;
+  std::size_t points_per_sample_ = 1, points_in_last_sample_ = 0;
+  std::uint64_t samples_version_ = 1;
   Time sampled_;
-  bool status_reports_sampled_ = false;  // since the last interval
+  bool status_reports_sampled_ = false;  // since the last call of interval()
   std::deque<LiveEvent> events_;
   std::string end_;
   std::optional<RunSummary> result_;

@@ -1,7 +1,7 @@
-// A LiveRun as text: JSON for the page and for programs, the format of Prometheus, and the charts of the
-// report. docs/watching.md explains the keys and the names of the metrics.
+// Renders a LiveRun as JSON, Prometheus metrics and HTML charts. docs/monitoring.md documents the keys and
+// metric names.
 //
-// Pure functions; any thread may call them.
+// All functions are pure.
 #pragma once
 
 #include <string>
@@ -10,15 +10,17 @@
 
 namespace gossamer {
 
-// What never changes, with the places of the peers in a drawing.  Takes long for large graphs without a
-// pattern.
+// Returns the run's metadata and graph layout. The layout is expensive for large irregular graphs.
 std::string run_json(const LiveRun& run);
 std::string state_json(const LiveRun& run, Time now);
 std::string events_json(const LiveRun& run);
 
 std::string metrics_text(const LiveRun& run, Time now);
 
-// Loss, accuracy and consensus distance, for a page with the style sheet and the script of the report.
+// Returns the static page, which loads all of its data from /events.
+std::string dashboard_html();
+
+// Returns the loss, accuracy and consensus distance charts. They require report.css and report.js.
 std::string charts_html(const LiveRun& run);
 
 }  // namespace gossamer

@@ -1,10 +1,10 @@
-// Shows a run while it trains: a page for browsers, JSON for programs, metrics for Prometheus.
+// The live dashboard of a run.
 //
-//   /         the page             /state     the same as JSON
-//   /metrics  for Prometheus       /events    what the page follows (server-sent events)
+//   /         HTML page             /state    current state as JSON
+//   /metrics  Prometheus metrics    /events   server-sent events for the page
 //
-// The recorder serves it, from a thread of its own.  If another peer becomes the recorder, that one does, at
-// the same port if it can.  kWatchFile in the run's folder says where.
+// The metrics aggregator serves it from a background thread. A peer that takes over as aggregator reuses the
+// port if possible. kWatchFile in the output directory records the address.
 #pragma once
 
 #include <string>
@@ -16,24 +16,24 @@
 
 namespace gossamer {
 
-// Where the page is: what kWatchFile holds.
+// The contents of kWatchFile.
 struct DashboardAddress {
-  std::string host;      // the machine
+  std::string host;      // host name
   std::string address;   // host:port
-  bool loopback = true;  // only that machine can reach it
+  bool loopback = true;  // reachable only from `host`
 };
 Result<DashboardAddress> read_dashboard_address(const std::string& directory);
 
-// What readers of a page show if other machines can reach it.  It comes from the user's key, and is the same
-// for all runs.  Errors: those of load_key().
+// Returns the access token for dashboards on non-loopback addresses. It is derived from the user's key and is
+// the same for all runs. Errors: those of load_key().
 Result<std::string> dashboard_token();
 
-// Whether `setting`, the value of `report.watch`, can be used.  Errors: invalid_argument.
+// Validates the value of `report.watch`.
 Result<> check_dashboard_setting(const std::string& setting);
 
-// For ReporterSetup::observe: the page, and the progress for Kubeflow where its variables are set.  The log
-// says where the page is, once the run has lasted for so long that a person may want to look.  If the page
-// cannot be served, it says why, and the run goes on without it.  `log` outlives the observers.
+// Returns a factory for ReporterSetup::observe that creates the dashboard and, under Kubeflow, the progress
+// reporter. The URL is logged after two seconds of training. If the dashboard cannot start, training
+// continues with a warning. `log` must outlive the observers.
 MakeObservers dashboard_observers(const std::string& setting, Log& log);
 
 }  // namespace gossamer

@@ -18,27 +18,27 @@ struct Scale {
   std::string_view name;
 };
 
-// The unit in which the labels of values up to `most` are short.
-Scale scale_for(Unit unit, double most) {
+// Selects a unit that keeps labels short for values up to `maximum`.
+Scale scale_for(Unit unit, double maximum) {
   if (unit == Unit::fraction) return {100, "%"};
   if (unit == Unit::seconds) {
-    if (most >= 3 * 86400) return {1.0 / 86400, "d"};
-    if (most >= 3 * 3600) return {1.0 / 3600, "h"};
-    if (most >= 180) return {1.0 / 60, "min"};
-    return most > 0 && most < 0.5 ? Scale{1000, "ms"} : Scale{1, "s"};
+    if (maximum >= 3 * 86400) return {1.0 / 86400, "d"};
+    if (maximum >= 3 * 3600) return {1.0 / 3600, "h"};
+    if (maximum >= 180) return {1.0 / 60, "min"};
+    return maximum > 0 && maximum < 0.5 ? Scale{1000, "ms"} : Scale{1, "s"};
   }
   if (unit == Unit::bytes || unit == Unit::count) {
     const bool bytes = unit == Unit::bytes;
-    if (most >= 2e12) return {1e-12, bytes ? "TB" : "trillion"};
-    if (most >= 2e9) return {1e-9, bytes ? "GB" : "billion"};
-    if (most >= 2e6) return {1e-6, bytes ? "MB" : "million"};
-    if (most >= (bytes ? 2e3 : 2e4)) return {1e-3, bytes ? "kB" : "thousand"};
+    if (maximum >= 2e12) return {1e-12, bytes ? "TB" : "trillion"};
+    if (maximum >= 2e9) return {1e-9, bytes ? "GB" : "billion"};
+    if (maximum >= 2e6) return {1e-6, bytes ? "MB" : "million"};
+    if (maximum >= (bytes ? 2e3 : 2e4)) return {1e-3, bytes ? "kB" : "thousand"};
     return {1, bytes ? "B" : ""};
   }
   return {};
 }
 
-// The distance between ticks: 1, 2 or 5 times a power of ten, near range/ticks.
+// Returns a tick spacing near range / ticks that is 1, 2 or 5 times a power of ten.
 double nice_step(double range, std::size_t ticks) {
   const double raw = range / static_cast<double>(std::max<std::size_t>(ticks, 1));
   const double power = std::pow(10.0, std::floor(std::log10(raw)));
@@ -63,15 +63,15 @@ std::string power_label(int exponent) {
   return text;
 }
 
-void linear_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisLimits ends, bool fraction) {
-  const bool to_100 = fraction && high <= 100;  // an axis of accuracy ends there
+void linear_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisLimits limits, bool fraction) {
+  const bool to_100 = fraction && high <= 100;  // accuracy axes stop at 100%
   if (!(high > low)) {                          // a single value: widen the range around it
-    const double room = low == 0 ? 1 : std::abs(low) * 0.1;
-    high = low + room;
-    low = ends == AxisLimits::exact ? low : low - room;
+    const double padding = low == 0 ? 1 : std::abs(low) * 0.1;
+    high = low + padding;
+    low = limits == AxisLimits::exact ? low : low - padding;
   }
   const double step = nice_step(high - low, wanted);
-  if (ends == AxisLimits::round) {
+  if (limits == AxisLimits::round) {
     low = std::floor(low / step + 1e-9) * step;
     high = std::ceil(high / step - 1e-9) * step;
     if (to_100) high = std::min(high, 100.0);
@@ -93,19 +93,19 @@ double round_down(double exponent) {
   return whole + (rest >= std::log10(5.0) ? std::log10(5.0) : rest >= std::log10(2.0) ? std::log10(2.0) : 0);
 }
 
-void log_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisLimits ends) {
+void log_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisLimits limits) {
   double a = std::log10(low), b = std::log10(high);
   if (b - a < 1e-9) {
     a -= 0.5;
     b += 0.5;
   }
-  if (ends == AxisLimits::round && b - a >= 1) {
+  if (limits == AxisLimits::round && b - a >= 1) {
     a = round_down(a);
     b = -round_down(-b);
-  } else if (ends == AxisLimits::round) {
-    const double room = (b - a) * 0.08;
-    a -= room;
-    b += room;
+  } else if (limits == AxisLimits::round) {
+    const double padding = (b - a) * 0.08;
+    a -= padding;
+    b += padding;
   }
   axis.low = a;
   axis.high = b;
@@ -116,7 +116,8 @@ void log_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisLimi
     for (int e = first; e <= last; e += stride) axis.ticks.push_back({(e - a) / (b - a), power_label(e)});
     return;
   }
-  // Less than three decades: round values within them, and where even those are too few, evenly spread ones.
+  // With fewer than three powers of ten, use multiples of 1, 2 and 5. If those are too few, space ticks
+  // linearly.
   for (int e = first - 1; e <= last; ++e)
     for (const int leading : {1, 2, 5}) {
       const double value = leading * std::pow(10.0, e);
@@ -134,18 +135,18 @@ void log_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisLimi
 
 double Axis::position(double value) const { return ((log ? std::log10(value) : value) - low) / (high - low); }
 
-Axis make_axis(double low, double high, Unit unit, bool log, AxisLimits ends, std::size_t ticks) {
+Axis make_axis(double low, double high, Unit unit, bool log, AxisLimits limits, std::size_t ticks) {
   GOSSAMER_CHECK(std::isfinite(low) && std::isfinite(high) && (!log || low > 0),
-                 "an axis spans finite values");
+                 "axis limits must be finite, and positive on a log scale");
   const Scale scale = scale_for(unit, std::max(std::abs(low), std::abs(high)));
   Axis axis;
   axis.log = log;
   axis.unit = scale.name;
   if (log)
-    log_ticks(axis, low * scale.factor, high * scale.factor, ticks, ends);
+    log_ticks(axis, low * scale.factor, high * scale.factor, ticks, limits);
   else
-    linear_ticks(axis, low * scale.factor, high * scale.factor, ticks, ends, unit == Unit::fraction);
-  // The ends are in the unit of the labels; convert them back to that of the data.
+    linear_ticks(axis, low * scale.factor, high * scale.factor, ticks, limits, unit == Unit::fraction);
+  // Convert the limits from the unit of the labels back to the unit of the data.
   if (log) {
     axis.low -= std::log10(scale.factor);
     axis.high -= std::log10(scale.factor);

@@ -15,23 +15,23 @@ struct Tick {
 };
 
 struct Axis {
-  double low = 0;  // of the values, or of their decimal logarithms if `log`
+  double low = 0;  // limits in data units; their log10 if `log`
   double high = 1;
   bool log = false;
   std::vector<Tick> ticks;
-  std::string unit;  // of the labels: "", "%", "min", "MB"
+  std::string unit;  // label unit: "", "%", "min", "MB"
 
-  // The position of `value`: 0 at the low end, 1 at the high end.  REQUIRES: value > 0 if `log`.
+  // Maps `value` to 0 at the lower limit and 1 at the upper limit. REQUIRES: value > 0 if `log`.
   double position(double value) const;
 };
 
 enum class AxisLimits {
-  round,  // extended to the next tick: for the vertical axis
-  exact,  // equal to the ends of the data: for the horizontal axis
+  round,  // extend to the next tick (y axes)
+  exact,  // use the range of the data (x axes)
 };
 
-// An axis from `low` to `high` with about `ticks` labels at round values.
-// REQUIRES: both are finite, and positive if `log`.
-Axis make_axis(double low, double high, Unit unit, bool log, AxisLimits ends, std::size_t ticks = 5);
+// Creates an axis from `low` to `high` with about `ticks` labels at round values.
+// REQUIRES: both limits are finite, and positive if `log`.
+Axis make_axis(double low, double high, Unit unit, bool log, AxisLimits limits, std::size_t ticks = 5);
 
 }  // namespace gossamer

@@ -12,18 +12,18 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kMarkersMax = 24;  // a line with at most this many points has a marker at each
+constexpr std::size_t kMaxMarkers = 24;  // lines with up to this many points get markers
 
 struct XAxisStyle {
   std::string_view css_class, title;
   Unit unit;
 };
-// In the order of kAgainst.
-constexpr XAxisStyle kXAxisStyles[] = {{"x-step", "steps of each peer", Unit::count},
-                            {"x-time", "time since the start", Unit::seconds},
-                            {"x-bytes", "bytes sent by each peer", Unit::bytes}};
+// In the order of kXAxes.
+constexpr XAxisStyle kXAxisStyles[] = {{"x-step", "steps per peer", Unit::count},
+                            {"x-time", "elapsed time", Unit::seconds},
+                            {"x-bytes", "bytes sent per peer", Unit::bytes}};
 
-// As the page's script calls them.
+// Returns the name of the matching formatter in report.js.
 std::string_view unit_name(Unit unit) {
   constexpr std::string_view kNames[] = {"number", "percent", "count", "seconds", "bytes"};
   return kNames[static_cast<std::size_t>(unit)];
@@ -33,14 +33,14 @@ std::string formatted(double value, Unit unit) {
   return unit == Unit::fraction ? format_percent(value) : format_number(value);
 }
 
-// Converts values to coordinates in the 1000 by 1000 box of the lines, where y points down.
+// Maps data values to the 1000 x 1000 SVG view box, in which y points down.
 struct Box {
   const Axis& x;
   const Axis& y;
   std::string point(const Point& p) const {
-    return fmt::format("{} {}", tenth(x.position(p.x)), tenth(1 - y.position(p.y)));
+    return fmt::format("{} {}", coordinate(x.position(p.x)), coordinate(1 - y.position(p.y)));
   }
-  static std::string tenth(double at) {
+  static std::string coordinate(double at) {
     std::string text = fmt::format("{:.1f}", std::clamp(at, -0.5, 1.5) * 1000);
     if (text.ends_with(".0")) text.resize(text.size() - 2);
     return text == "-0" ? "0" : text;
@@ -78,12 +78,12 @@ void append_axes(std::string& out, const Axis& x, std::string_view x_title, cons
 }
 
 void append_line(std::string& out, const ChartLine& line, const Box& box, bool log, std::size_t points) {
-  const Line kept = thin(line.line, points, log);
+  const Line kept = downsample(line.line, points, log);
   std::string path, marks;
   for (const Point& p : kept) {
     const std::string at = box.point(p);
     path += (path.empty() ? "M" : " ") + at;
-    if (kept.size() <= kMarkersMax) marks += fmt::format("M{}h0", at);
+    if (kept.size() <= kMaxMarkers) marks += fmt::format("M{}h0", at);
   }
   const auto to = std::back_inserter(out);
   if (!marks.empty()) fmt::format_to(to, "<path class=\"k {}\" d=\"{}\"/>", colour_class(line.colour), marks);
@@ -91,23 +91,23 @@ void append_line(std::string& out, const ChartLine& line, const Box& box, bool l
                  escape_html(line.name), path);
 }
 
-// Draws every n-th place of the band.  Each of them also covers the extremes up to the next one.
+// Downsamples the band to `points` points, keeping the minimum and maximum of each stride.
 void append_band(std::string& out, const Line& low, const Line& high, const Box& box, std::size_t points,
                  const std::string& attributes) {
   const std::size_t size = low.size();
   const std::size_t stride = points == 0 ? 1 : std::max<std::size_t>(1, (size + points - 1) / points);
-  std::string there, back;
+  std::string lower_path, back;
   for (std::size_t i = 0; i < size; i += stride) {
-    Point least = low[i], most = high[i];
+    Point minimum = low[i], maximum = high[i];
     for (std::size_t k = i; k < std::min(i + stride, size); ++k) {
-      least.y = std::min(least.y, low[k].y);
-      most.y = std::max(most.y, high[k].y);
+      minimum.y = std::min(minimum.y, low[k].y);
+      maximum.y = std::max(maximum.y, high[k].y);
     }
-    if (i + stride >= size) least.x = most.x = low.back().x;
-    there += (there.empty() ? "M" : " ") + box.point(least);
-    back.insert(0, " " + box.point(most));
+    if (i + stride >= size) minimum.x = maximum.x = low.back().x;
+    lower_path += (lower_path.empty() ? "M" : " ") + box.point(minimum);
+    back.insert(0, " " + box.point(maximum));
   }
-  fmt::format_to(std::back_inserter(out), "<path {} d=\"{}{}Z\"/>", attributes, there, back);
+  fmt::format_to(std::back_inserter(out), "<path {} d=\"{}{}Z\"/>", attributes, lower_path, back);
 }
 
 std::string draw(const Chart& chart, const Plot& plot, const XAxisStyle& axis, std::size_t points) {
@@ -119,11 +119,11 @@ std::string draw(const Chart& chart, const Plot& plot, const XAxisStyle& axis, s
     for (const Line* each : {&line.line, &line.low, &line.high}) include(*each);
   include(plot.low);
   include(plot.high);
-  if (!ys.any) return fmt::format("<p class=\"none {}\">{}</p>", axis.css_class, escape_html(chart.without));
+  if (!ys.any) return fmt::format("<p class=\"none {}\">{}</p>", axis.css_class, escape_html(chart.empty_text));
   if (axis.unit == Unit::bytes && xs.high <= 0)
     return fmt::format("<p class=\"none {}\">No bytes were sent.</p>", axis.css_class);
 
-  const Axis x = make_axis(0, std::max(xs.high, plot.reach), axis.unit, false, AxisLimits::exact);
+  const Axis x = make_axis(0, std::max(xs.high, plot.x_extent), axis.unit, false, AxisLimits::exact);
   const Axis y = make_axis(ys.low, ys.high, chart.unit, chart.log, AxisLimits::round);
   std::string summary = chart.title;
   if (!plot.lines.empty() && !plot.lines.back().line.empty()) {
@@ -175,8 +175,8 @@ std::string chart_figure(const Chart& chart, std::size_t points) {
 }
 
 std::string cost_figure(const std::vector<CostPoint>& dots) {
-  const std::string title = "What accuracy costs";
-  std::string out = "<figure class=\"chart\">" + caption(title, "accuracy of the mean model against bytes");
+  const std::string title = "Accuracy vs. communication";
+  std::string out = "<figure class=\"chart\">" + caption(title, "averaged model");
   std::vector<const CostPoint*> shown;
   Range bytes, accuracy;
   for (const CostPoint& dot : dots) {
@@ -185,21 +185,21 @@ std::string cost_figure(const std::vector<CostPoint>& dots) {
     bytes.include(dot.bytes);
     accuracy.include(dot.accuracy);
   }
-  if (shown.empty()) return out + "<p class=\"none\">Nothing was recorded.</p></figure>\n";
-  // Leave room beside the outermost dots.
+  if (shown.empty()) return out + "<p class=\"none\">No data.</p></figure>\n";
+  // Pad the axes so that the outermost points are not on the border.
   const bool log = bytes.high / bytes.low > 5;
-  const double room = log ? std::pow(bytes.high / bytes.low, 0.08) : 1;
-  const Axis x = make_axis(log ? bytes.low / room : 0, log ? bytes.high * room : bytes.high * 1.05,
+  const double padding = log ? std::pow(bytes.high / bytes.low, 0.08) : 1;
+  const Axis x = make_axis(log ? bytes.low / padding : 0, log ? bytes.high * padding : bytes.high * 1.05,
                            Unit::bytes, log, AxisLimits::exact);
-  const double air = (accuracy.high - accuracy.low) * 0.1;
-  const Axis y = make_axis(accuracy.low - air, accuracy.high + air, Unit::fraction, false, AxisLimits::round);
+  const double y_padding = (accuracy.high - accuracy.low) * 0.1;
+  const Axis y = make_axis(accuracy.low - y_padding, accuracy.high + y_padding, Unit::fraction, false, AxisLimits::round);
   out += "<div class=\"plot\"><svg role=\"img\" width=\"100%\" height=\"100%\" aria-label=\"" + title + "\">";
-  append_axes(out, x, "bytes sent by each peer", y);
+  append_axes(out, x, "bytes sent per peer", y);
 
-  // Place the names from top to bottom.  A name that would overlap the one above it moves down.
+  // Place the labels from top to bottom, moving each down if it would overlap the previous one.
   std::sort(shown.begin(), shown.end(), [](const CostPoint* a, const CostPoint* b) { return a->accuracy > b->accuracy; });
   constexpr double kNameHeight = 7;  // percent of the plot
-  constexpr std::size_t kNamesMax = 10;
+  constexpr std::size_t kMaxLabels = 10;
   double lowest = -kNameHeight;
   const auto to = std::back_inserter(out);
   for (const CostPoint* dot : shown) {
@@ -208,7 +208,7 @@ std::string cost_figure(const std::vector<CostPoint>& dots) {
         to, "<circle class=\"{}\" cx=\"{:.2f}%\" cy=\"{:.2f}%\" r=\"6\"><title>{}: {}, {}</title></circle>",
         colour_class(dot->colour), at_x, at_y, escape_html(dot->name), format_percent(dot->accuracy),
         format_bytes(dot->bytes));
-    if (shown.size() > kNamesMax) continue;
+    if (shown.size() > kMaxLabels) continue;
     lowest = std::max(at_y, lowest + kNameHeight);
     const bool left = at_x > 55;
     fmt::format_to(to, "<text class=\"tn{}\" x=\"{:.2f}%\" dx=\"{}\" y=\"{:.2f}%\" dy=\".35em\">{}</text>",

@@ -1,8 +1,8 @@
-// Charts of the report: one inline SVG per x axis, readable without a script.
+// Renders charts as inline SVG, with one plot per x axis. They are readable without JavaScript.
 //
-// Positions are in percent, but text size and line width are fixed, so one drawing fits a phone and a wide
-// screen.  The page's style sheet defines the colours (classes c0..c7, and m for the mean) and shows only the
-// plot of the chosen x axis.  The page's script reads the values back from the paths and the data attributes.
+// Positions are percentages while font sizes and line widths are fixed, so a chart fits any screen width.
+// report.css defines the colours (classes c0 to c7, and m for the mean) and shows only the selected x axis.
+// report.js recovers the values for tooltips from the paths and data attributes.
 #pragma once
 
 #include <array>
@@ -18,19 +18,20 @@ namespace gossamer {
 inline constexpr int kColours = 8;
 inline constexpr int kMeanColour = -1;
 inline constexpr const char* kBandName = "all peers";
+inline constexpr const char* kMeanName = "mean of peers";
 
 struct ChartLine {
   std::string name;
-  int colour = kMeanColour;  // from kColours on, the colours repeat with dashed lines
+  int colour = kMeanColour;  // values from kColours up reuse the colours with dashes
   Line line;
-  Line low = {}, high = {};  // the edges of a band around it, with the same x values; empty: no band
+  Line low = {}, high = {};  // optional band; both edges have the same x values
 };
 
-// The lines against one x axis.
+// The data for one x axis.
 struct Plot {
   std::vector<ChartLine> lines;
-  Line low, high;    // the edges of a band over all peers, with the same x values; empty: no band
-  double reach = 0;  // the least upper end of the x axis; with equal values charts can be compared
+  Line low, high;    // optional band over all peers; both edges have the same x values
+  double x_extent = 0;  // the x axis extends at least this far, which aligns related charts
 };
 
 struct Chart {
@@ -38,15 +39,15 @@ struct Chart {
   std::string explanation;
   Unit unit = Unit::number;
   bool log = false;
-  std::array<Plot, 3> plots = {};                 // in the order of kAgainst
+  std::array<Plot, 3> plots = {};                 // in the order of kXAxes
   std::string note = "";                          // below the chart
-  std::string without = "Nothing was recorded.";  // shown instead of a plot without a value
+  std::string empty_text = "No data.";  // shown in place of an empty plot
 };
 
-// A <figure>.  Each line is reduced to at most `points` points.
+// Returns a <figure> element. Each line is downsampled to at most `points` points.
 std::string chart_figure(const Chart& chart, std::size_t points);
 
-// A run in the chart of accuracy against bytes.
+// One run in the scatter plot of accuracy against bytes sent.
 struct CostPoint {
   std::string name;
   int colour = 0;
@@ -55,7 +56,7 @@ struct CostPoint {
 };
 std::string cost_figure(const std::vector<CostPoint>& dots);
 
-// The CSS classes of a line or swatch of this colour.
+// Returns the CSS classes for a line or swatch of this colour.
 std::string colour_class(int colour);
 
 }  // namespace gossamer

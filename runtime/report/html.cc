@@ -1,6 +1,12 @@
 #include "runtime/report/html.h"
 
+#include <axis_bar.html.h>
+#include <comparison_table.html.h>
 #include <fmt/format.h>
+#include <peer_table.html.h>
+#include <report.css.h>
+#include <report.html.h>
+#include <report.js.h>
 
 #include <algorithm>
 #include <array>
@@ -11,46 +17,44 @@
 #include <set>
 
 #include "runtime/report/chart.h"
-#include "runtime/report/page_assets.h"
 #include "base/text.h"
 
 namespace gossamer {
 namespace {
 
-// How much the page shows.  The page uses the first of kDetails with which it is small enough.
+// A level of detail. The report uses the first entry of kDetails that fits in kMaxReportBytes.
 struct Detail {
   std::size_t points;         // per line
-  std::size_t peer_lines;     // more peers than this are drawn as a band and the mean
+  std::size_t peer_lines;     // above this, draw a band and the mean
   std::size_t peer_rows;      // per run
-  std::size_t text_bytes;     // of a run file
-  std::size_t drawing_bytes;  // of a drawing of the graph
-  std::size_t runs;           // shown one by one
-  std::size_t rows;           // of the comparison
+  std::size_t text_bytes;     // per config file
+  std::size_t drawing_bytes;  // per topology image
+  std::size_t runs;           // runs with their own section
+  std::size_t rows;           // in the comparison table
 };
 constexpr std::array<Detail, 4> kDetails = {{{240, 12, 1000, 65536, 400'000, 24, 300},
                                              {120, 8, 200, 32768, 120'000, 12, 200},
                                              {60, 6, 64, 16384, 50'000, 6, 150},
                                              {30, 0, 24, 4096, 10'000, 3, 100}}};
 
-constexpr const char* kMeanName = "mean of peers";
-constexpr std::size_t kNameMax = 120;
-constexpr std::size_t kCompareLines = 2 * kColours;  // more lines could not be told apart
+constexpr std::size_t kMaxNameLength = 120;
+constexpr std::size_t kCompareLines = 2 * kColours;  // the number of distinct line styles
 
-struct MeasureText {
-  ChartMetric measure;
+struct MetricStyle {
+  ChartMetric metric;
   const char* title;
   const char* explanation;
   Unit unit;
 };
-constexpr std::array<MeasureText, 3> kMeasures = {
+constexpr std::array<MetricStyle, 3> kMetricStyles = {
     {{ChartMetric::loss, "Training loss", "mean of each interval", Unit::number},
-     {ChartMetric::accuracy, "Accuracy", "of each peer's own model on the test set", Unit::fraction},
-     {ChartMetric::consensus, "Consensus distance", "how far the peers' models lie from their mean; logarithmic",
+     {ChartMetric::accuracy, "Accuracy", "local models on the test set", Unit::fraction},
+     {ChartMetric::consensus, "Consensus distance", "RMS distance from the averaged model; logarithmic",
       Unit::number}}};
 
-std::string name_of(const std::string& name) { return escape_html(clip(name, kNameMax)); }
+std::string name_of(const std::string& name) { return escape_html(clip(name, kMaxNameLength)); }
 
-// An unknown value, "-", becomes an en dash.
+// Escapes a table cell. The placeholder "-" becomes an en dash.
 std::string cell(std::string text) { return text == "-" ? "\u2013" : escape_html(text); }
 
 double ratio(const RunSummary& run) {
@@ -58,7 +62,7 @@ double ratio(const RunSummary& run) {
                                            : kUnknown;
 }
 
-// Whether a logarithmic axis shows the losses better.
+// Returns true if the loss should be plotted on a log scale.
 bool spans_decades(const std::vector<IntervalRecord>& records) {
   double low = 0, high = 0;
   for (const IntervalRecord& record : records) {
@@ -72,19 +76,19 @@ bool spans_decades(const std::vector<IntervalRecord>& records) {
 
 std::string tiles(const RunSummary& s) {
   std::string out = "<div class=\"tiles\">";
-  const auto tile = [&](const std::string& value, const std::string& what) {
-    out += fmt::format("<div class=\"tile\"><b>{}</b><span>{}</span></div>", cell(value), escape_html(what));
+  const auto tile = [&](const std::string& value, const std::string& description) {
+    out += fmt::format("<div class=\"tile\"><b>{}</b><span>{}</span></div>", cell(value), escape_html(description));
   };
-  const std::string whose = s.hub ? fmt::format("the hub's model (peer {})", *s.hub) : "the mean model";
-  tile(format_percent(s.mean_model_accuracy), "accuracy of " + whose);
-  tile(format_number(s.mean_model_loss), "loss of " + whose);
-  tile(format_bytes(s.bytes_sent_per_peer), "sent by each peer");
+  const std::string model = s.hub ? fmt::format("the parameter server (peer {})", *s.hub) : "the averaged model";
+  tile(format_percent(s.mean_model_accuracy), "accuracy of " + model);
+  tile(format_number(s.mean_model_loss), "loss of " + model);
+  tile(format_bytes(s.bytes_sent_per_peer), "sent per peer");
   tile(format_percent(ratio(s)),
        s.all_reduce_bytes_per_peer > 0
-           ? fmt::format("of what all-reduce would send ({})", format_bytes(s.all_reduce_bytes_per_peer))
-           : "of what all-reduce would send");
+           ? fmt::format("of all-reduce traffic ({})", format_bytes(s.all_reduce_bytes_per_peer))
+           : "of all-reduce traffic");
   tile(format_duration(s.wall_s), "wall time");
-  tile(s.samples_per_s > 0 ? format_count(s.samples_per_s) + "/s" : "-", "samples, all peers together");
+  tile(s.samples_per_s > 0 ? format_count(s.samples_per_s) + "/s" : "-", "total sample throughput");
   tile(format_number(s.consensus_distance, 3), "final consensus distance");
   return out + "</div>\n";
 }
@@ -92,9 +96,9 @@ std::string tiles(const RunSummary& s) {
 std::string subtitle(const RunSummary& s) {
   std::string out = "<p class=\"sub\">";
   const auto part = [&](const std::string& text) {
-    if (!text.empty()) out += "<span>" + escape_html(clip(text, kNameMax)) + "</span>";
+    if (!text.empty()) out += "<span>" + escape_html(clip(text, kMaxNameLength)) + "</span>";
   };
-  if (!s.ended) part("not ended: the last rows so far");
+  if (!s.ended) part("unfinished: latest metrics");
   part(s.algorithm);
   part(s.topology);
   part(s.codec.empty() || s.codec == "none" ? "no compression" : s.codec);
@@ -110,20 +114,20 @@ void widen(Chart& chart, const std::vector<IntervalRecord>& records) {
   for (std::size_t i = 0; i < chart.plots.size(); ++i)
     for (const IntervalRecord& record : records)
       if (const double at = progress(record, kXAxes[i]); std::isfinite(at))
-        chart.plots[i].reach = std::max(chart.plots[i].reach, at);
+        chart.plots[i].x_extent = std::max(chart.plots[i].x_extent, at);
 }
 
-// A peer without a finite loss in its last interval has diverged, or made no step in that interval.
+// A peer without a finite loss in its last interval has diverged or took no step in it.
 std::string loss_note(const std::vector<IntervalRecord>& records) {
   std::map<PeerId, const IntervalRecord*> last;
   for (const IntervalRecord& record : records) {
-    const IntervalRecord*& held = last[record.peer];
-    if (held == nullptr || record.step >= held->step) held = &record;
+    const IntervalRecord*& latest = last[record.peer];
+    if (latest == nullptr || record.step >= latest->step) latest = &record;
   }
-  const auto lost =
+  const auto non_finite =
       std::count_if(last.begin(), last.end(), [](const auto& l) { return !std::isfinite(l.second->loss); });
-  if (lost == 0) return "";
-  return fmt::format("{} of {} peers have no finite loss in their last interval.", lost, last.size());
+  if (non_finite == 0) return "";
+  return fmt::format("{} of {} peers have no finite loss in their last interval.", non_finite, last.size());
 }
 
 std::string base64(std::string_view from) {
@@ -139,35 +143,35 @@ std::string base64(std::string_view from) {
   return out;
 }
 
-// An image, because browsers run no script in an image and load nothing for it.
+// Embeds the SVG in an <img>, where browsers neither run scripts nor load external resources.
 std::string drawing(const std::string& svg, std::size_t size_max) {
   if (svg.size() > size_max)
     return fmt::format(
-        "<p class=\"none\">The drawing is left out: it takes {}. Open topology.svg instead.</p>",
+        "<p class=\"none\">The image is too large to embed ({}). Open topology.svg instead.</p>",
         format_bytes(static_cast<double>(svg.size())));
   return fmt::format(
-      "<div class=\"drawing\"><img alt=\"The graph of the run\" src=\"data:image/svg+xml;base64,{}\"></div>",
+      "<div class=\"drawing\"><img alt=\"Topology\" src=\"data:image/svg+xml;base64,{}\"></div>",
       base64(svg));
 }
 
 std::string peer_name(PeerId peer) { return fmt::format("peer {}", peer); }
 int peer_colour(PeerId peer) { return static_cast<int>(peer % (2 * kColours)); }
 
-// The charts of one run and their legend: the mean, and either a line per peer or a band over all peers.
+// Renders the charts and legend of one run: the mean, plus one line per peer or a band over all peers.
 std::string run_charts(const ReportRun& run, const Detail& detail) {
   std::string figures;
   bool banded = false, averaged = false;
   std::set<PeerId> peers;
-  for (const MeasureText& text : kMeasures) {
+  for (const MetricStyle& text : kMetricStyles) {
     Chart chart{.title = text.title, .explanation = text.explanation, .unit = text.unit};
     widen(chart, run.records);
-    const bool consensus = text.measure == ChartMetric::consensus;
-    chart.log = consensus || (text.measure == ChartMetric::loss && spans_decades(run.records));
+    const bool consensus = text.metric == ChartMetric::consensus;
+    chart.log = consensus || (text.metric == ChartMetric::loss && spans_decades(run.records));
     if (chart.log && !consensus) chart.explanation += "; logarithmic";
     for (std::size_t i = 0; i < chart.plots.size(); ++i) {
       Plot& plot = chart.plots[i];
-      const auto lines = peer_lines(run.records, text.measure, kXAxes[i], consensus);
-      Envelope all = together(lines);
+      const auto lines = peer_lines(run.records, text.metric, kXAxes[i], consensus);
+      Envelope all = envelope(lines);
       if (lines.size() > std::max<std::size_t>(detail.peer_lines, 1)) {
         plot.low = std::move(all.low);
         plot.high = std::move(all.high);
@@ -183,14 +187,13 @@ std::string run_charts(const ReportRun& run, const Detail& detail) {
         averaged = true;
       }
     }
-    if (text.measure == ChartMetric::loss) chart.note = loss_note(run.records);
+    if (text.metric == ChartMetric::loss) chart.note = loss_note(run.records);
     if (consensus) {
       const auto zeros = std::count_if(run.records.begin(), run.records.end(),
                                        [](const IntervalRecord& r) { return r.consensus_distance == 0; });
       if (zeros > 0)
         chart.note = fmt::format(
-            "{} records of exactly 0 are not drawn: models that are equal have no place on a logarithmic "
-            "axis.",
+            "{} records of exactly 0 (identical models) cannot be shown on a log scale.",
             zeros);
     }
     figures += chart_figure(chart, detail.points);
@@ -200,23 +203,23 @@ std::string run_charts(const ReportRun& run, const Detail& detail) {
   for (const PeerId peer : peers) entries.push_back({peer_name(peer), peer_colour(peer)});
   if (banded) entries.push_back({kBandName, 0, true});
   if (!run.topology_svg.empty())
-    figures += "<figure><figcaption><b>Who talks to whom</b> <span>" +
-               escape_html(clip(run.summary.topology, kNameMax)) + "</span></figcaption>" +
+    figures += "<figure><figcaption><b>Topology</b> <span>" +
+               escape_html(clip(run.summary.topology, kMaxNameLength)) + "</span></figcaption>" +
                drawing(run.topology_svg, detail.drawing_bytes) + "</figure>\n";
   return "<section>" + axis_bar(entries) + "<div class=\"charts\">" + figures + "</div></section>\n";
 }
 
-// If there is no room for all peers: the least accurate ones and those that waited longest.
-std::vector<const PeerSummary*> chosen_peers(const std::vector<PeerSummary>& peers, std::size_t most) {
+// If there are too many peers, selects the least accurate ones and those that waited longest.
+std::vector<const PeerSummary*> chosen_peers(const std::vector<PeerSummary>& peers, std::size_t maximum) {
   std::vector<const PeerSummary*> all;
   for (const PeerSummary& peer : peers) all.push_back(&peer);
-  if (all.size() <= most) return all;
+  if (all.size() <= maximum) return all;
   std::set<const PeerSummary*> chosen;  // in the order of `peers`
   const auto choose = [&](auto key) {
     std::vector<const PeerSummary*> sorted = all;
     std::stable_sort(sorted.begin(), sorted.end(),
                      [&](const PeerSummary* a, const PeerSummary* b) { return key(*a) < key(*b); });
-    chosen.insert(sorted.begin(), sorted.begin() + static_cast<std::ptrdiff_t>(most / 2));
+    chosen.insert(sorted.begin(), sorted.begin() + static_cast<std::ptrdiff_t>(maximum / 2));
   };
   // Unknown values sort as the worst, because NaN has no order.
   choose([](const PeerSummary& p) { return std::isfinite(p.accuracy) ? p.accuracy : -1; });
@@ -225,16 +228,9 @@ std::vector<const PeerSummary*> chosen_peers(const std::vector<PeerSummary>& pee
 }
 
 std::string peer_table(const ReportRun& run, const Detail& detail) {
-  if (run.summary.peers.empty()) return "<p class=\"none\">The summary names no peers.</p>";
+  if (run.summary.peers.empty()) return "<p class=\"none\">The summary lists no peers.</p>";
   const auto peers = chosen_peers(run.summary.peers, detail.peer_rows);
-  std::string out =
-      "<p class=\"note\">Time of each peer:<span class=\"key bc\"></span>computing<span class=\"key "
-      "bw\"></span>waiting for "
-      "neighbours</p><div class=\"scroll\"><table><thead><tr><th class=\"t\">peer</th><th "
-      "class=\"t\">host</th><th>samples</th>"
-      "<th>steps</th><th>rounds</th><th>loss</th><th>accuracy</th><th>sent</th><th>received</th><th>wall "
-      "time</th>"
-      "<th>computing</th><th>waiting</th></tr></thead><tbody>\n";
+  std::string out;
   const auto to = std::back_inserter(out);
   for (const PeerSummary* p : peers) {
     const double total = p->wall_s;
@@ -254,25 +250,22 @@ std::string peer_table(const ReportRun& run, const Detail& detail) {
         format_bytes(static_cast<double>(p->bytes_received)), cell(format_duration(p->wall_s)), compute * 100,
         wait * 100, cell(format_duration(p->compute_s)), cell(format_duration(p->wait_s)));
   }
-  out += "</tbody></table></div>\n";
+  out = fmt::format(fmt::runtime(assets::kPeerTableHtml), fmt::arg("rows", out));
   if (peers.size() < run.summary.peers.size())
     fmt::format_to(to,
-                   "<p class=\"note\">{} of {} peers: the least accurate and those that waited longest. "
-                   "summary.json has "
-                   "all.</p>",
+                   "<p class=\"note\">Showing {} of {} peers: the least accurate and those that waited longest. "
+"See summary.json for all peers.</p>",
                    peers.size(), run.summary.peers.size());
   return out;
 }
 
 std::string run_config(const std::string& yaml, const Detail& detail) {
   if (yaml.empty()) return "";
-  const bool cut = yaml.size() > detail.text_bytes;
+  const bool truncated = yaml.size() > detail.text_bytes;
   return fmt::format(
-      "<details><summary>Run file <span>resolved: every setting as it was "
-      "used</span></summary><pre>{}{}</pre>"
-      "</details>\n",
+      "<details><summary>Configuration <span>including defaults</span></summary><pre>{}{}</pre></details>\n",
       escape_html(std::string_view(yaml).substr(0, detail.text_bytes)),
-      cut ? "\n... the rest is in run.yaml" : "");
+      truncated ? "\n... truncated; see run.yaml" : "");
 }
 
 std::string run_body(const ReportRun& run, const Detail& detail) {
@@ -287,12 +280,7 @@ std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& d
     if (std::isfinite(accuracy)) best_accuracy = std::max(best_accuracy.value_or(accuracy), accuracy);
     if (std::isfinite(bytes)) fewest_bytes = std::min(fewest_bytes.value_or(bytes), bytes);
   }
-  std::string out =
-      "<div class=\"scroll\"><table><thead><tr><th "
-      "class=\"t\">run</th><th>accuracy</th><th>loss</th><th>bytes per peer</th>"
-      "<th>all-reduce</th><th>ratio</th><th>wall time</th><th>samples/s</th><th>consensus</th><th>peers</th>"
-      "<th class=\"t\">algorithm</th><th class=\"t\">topology</th><th "
-      "class=\"t\">compression</th></tr></thead><tbody>\n";
+  std::string out;
   const auto to = std::back_inserter(out);
   for (std::size_t i = 0; i < std::min(runs.size(), detail.rows); ++i) {
     const RunSummary& s = runs[i].summary;
@@ -310,7 +298,7 @@ std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& d
                    fewest_bytes == s.bytes_sent_per_peer ? " class=\"best\"" : "",
                    cell(format_bytes(s.bytes_sent_per_peer)),
                    cell(s.all_reduce_bytes_per_peer > 0 ? format_bytes(s.all_reduce_bytes_per_peer) : "-"),
-                   s.ended ? "" : ", not ended");
+                   s.ended ? "" : ", unfinished");
     fmt::format_to(
         to,
         "<td>{}<span class=\"meter\"><i class=\"bc\" "
@@ -321,12 +309,9 @@ std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& d
         cell(format_number(s.consensus_distance, 3)), s.peers.size(), escape_html(clip(s.algorithm, 40)),
         escape_html(clip(s.topology, 40)), escape_html(clip(s.codec, 40)));
   }
-  out +=
-      "</tbody></table></div>\n<p class=\"note\">all-reduce: what ring all-reduce of the same float32 model, "
-      "once per step, "
-      "would have sent. ratio: bytes per peer as a part of that.</p>\n";
+  out = fmt::format(fmt::runtime(assets::kComparisonTableHtml), fmt::arg("rows", out));
   if (runs.size() > detail.rows)
-    fmt::format_to(to, "<p class=\"note\">The first {} of {} runs.</p>\n", detail.rows, runs.size());
+    fmt::format_to(to, "<p class=\"note\">Showing the first {} of {} runs.</p>\n", detail.rows, runs.size());
   return out;
 }
 
@@ -335,17 +320,17 @@ std::string comparison_charts(const std::vector<ReportRun>& runs, const Detail& 
   const std::size_t shown = std::min(runs.size(), kCompareLines);
   std::vector<LegendEntry> entries;
   for (std::size_t r = 0; r < shown; ++r)
-    entries.push_back({clip(runs[r].name, kNameMax), static_cast<int>(r)});
+    entries.push_back({clip(runs[r].name, kMaxNameLength), static_cast<int>(r)});
   std::string figures;
-  for (const MeasureText& text : kMeasures) {
+  for (const MetricStyle& text : kMetricStyles) {
     Chart chart{.title = text.title, .explanation = "mean of each run's peers", .unit = text.unit};
     for (std::size_t r = 0; r < shown; ++r) widen(chart, runs[r].records);
-    const bool consensus = text.measure == ChartMetric::consensus;
+    const bool consensus = text.metric == ChartMetric::consensus;
     chart.log = consensus;
     if (consensus) chart.explanation += "; logarithmic";
     for (std::size_t i = 0; i < chart.plots.size(); ++i)
       for (std::size_t r = 0; r < shown; ++r) {
-        Line mean = together(peer_lines(runs[r].records, text.measure, kXAxes[i], consensus)).mean;
+        Line mean = envelope(peer_lines(runs[r].records, text.metric, kXAxes[i], consensus)).mean;
         if (!mean.empty())
           chart.plots[i].lines.push_back({entries[r].name, entries[r].colour, std::move(mean)});
       }
@@ -364,16 +349,16 @@ std::string comparison_charts(const std::vector<ReportRun>& runs, const Detail& 
 }
 
 std::string page(const ReportInput& input, const Detail& detail) {
-  const std::string title = input.title.empty() ? "Gossamer report" : clip(input.title, kNameMax);
+  const std::string title = input.title.empty() ? "Gossamer report" : clip(input.title, kMaxNameLength);
   const bool single = input.runs.size() == 1;
   std::string out;
   if (input.runs.empty()) {
-    out += "<p class=\"none\">There is no run to show.</p>";
+    out += "<p class=\"none\">No runs.</p>";
   } else if (single) {
     out += run_body(input.runs[0], detail);
   } else {
     out += "<h2>Comparison</h2>" + comparison_table(input.runs, detail) +
-           comparison_charts(input.runs, detail) + "<h2>The runs one by one</h2>";
+           comparison_charts(input.runs, detail) + "<h2>Individual runs</h2>";
     for (std::size_t r = 0; r < std::min(input.runs.size(), detail.runs); ++r)
       out += fmt::format("<details class=\"run\"><summary>{}<span>{} on {}</span></summary>{}{}</details>\n",
                          name_of(input.runs[r].name), escape_html(clip(input.runs[r].summary.algorithm, 40)),
@@ -381,8 +366,7 @@ std::string page(const ReportInput& input, const Detail& detail) {
                          subtitle(input.runs[r].summary), run_body(input.runs[r], detail));
     if (input.runs.size() > detail.runs)
       out += fmt::format(
-          "<p class=\"note\">The first {} of {} runs: ask for a report of fewer runs to see each in "
-          "detail.</p>",
+          "<p class=\"note\">Showing the first {} of {} runs. Select fewer runs to see all details.</p>",
           detail.runs, input.runs.size());
   }
   return html_page(title,
@@ -394,10 +378,7 @@ std::string page(const ReportInput& input, const Detail& detail) {
 }  // namespace
 
 std::string axis_bar(const std::vector<LegendEntry>& entries) {
-  std::string out =
-      "<div class=\"bar\"><div class=\"seg\" role=\"group\" aria-label=\"Horizontal axis\">"
-      "<label for=\"xs\">steps</label><label for=\"xt\">time</label><label for=\"xb\">bytes</label></div>"
-      "<ul class=\"legend\">";
+  std::string out;
   const auto to = std::back_inserter(out);
   for (const LegendEntry& entry : entries) {
     const std::string name = escape_html(entry.name);
@@ -409,30 +390,13 @@ std::string axis_bar(const std::vector<LegendEntry>& entries) {
       fmt::format_to(to, "<path class=\"l {}\" d=\"M1 5H21\"/>", colour_class(entry.colour));
     fmt::format_to(to, "</svg>{}</li>", name);
   }
-  return out + "</ul></div>\n";
+  return fmt::format(fmt::runtime(assets::kAxisBarHtml), fmt::arg("legend", out));
 }
 
 std::string html_page(const std::string& title, const std::string& subtitle, const std::string& main) {
-  std::string out =
-      "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">"
-      "<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">"
-      "<meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'unsafe-inline'; "
-      "script-src 'unsafe-inline'; img-src data:\">"
-      "<meta name=\"generator\" content=\"gossamer report\"><title>" +
-      escape_html(title) + "</title><style>";
-  out += kPageStyle;
-  out += "</style></head><body>\n<header><h1>" + escape_html(title) + "</h1>" + subtitle;
-  out +=
-      "</header>\n<input class=\"pick\" type=\"radio\" name=\"x\" id=\"xs\" aria-label=\"steps\" checked>"
-      "<input class=\"pick\" type=\"radio\" name=\"x\" id=\"xt\" aria-label=\"time\">"
-      "<input class=\"pick\" type=\"radio\" name=\"x\" id=\"xb\" aria-label=\"bytes\">\n<main>\n";
-  out += main;
-  out +=
-      "\n</main>\n<footer><p>Consensus distance is the square root of the mean over peers of |x\u1d62 \u2212 "
-      "x\u0304|\u00b2, x\u1d62 a "
-      "peer's parameters and x\u0304 their mean. Bytes are counted at the transport.</p></footer>\n<script>";
-  out += kPageScript;
-  return out + "</script></body></html>\n";
+  return fmt::format(fmt::runtime(assets::kReportHtml), fmt::arg("title", escape_html(title)),
+                     fmt::arg("subtitle", subtitle), fmt::arg("main", main),
+                     fmt::arg("style", assets::kReportCss), fmt::arg("script", assets::kReportJs));
 }
 
 std::string report_html(const ReportInput& input) {

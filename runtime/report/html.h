@@ -1,8 +1,7 @@
-// The report: one HTML page that shows the results of one run, or compares several.
+// Generates an HTML report for one run, or a comparison of several.
 //
-// The page is self-contained and loads nothing.  It follows the reader's light or dark mode and fits a phone.
-// Without a script only the values under the pointer are missing.  To keep the page below kReportSizeMax,
-// lines are thinned and tables shortened, and the page says where.
+// The page is self-contained, responsive, and supports dark mode. JavaScript is needed only for tooltips. To
+// stay within kMaxReportBytes, lines are downsampled and tables are truncated with a note.
 #pragma once
 
 #include <cstddef>
@@ -18,9 +17,9 @@ inline constexpr std::size_t kMaxReportBytes = 2'000'000;
 struct ReportRun {
   std::string name;
   RunSummary summary;
-  std::vector<IntervalRecord> records;  // of all peers, in any order
-  std::string run_yaml;                 // the resolved run file
-  std::string topology_svg;             // empty if there is no drawing
+  std::vector<IntervalRecord> records;  // from all peers, in any order
+  std::string run_yaml;                 // the resolved config file
+  std::string topology_svg;             // optional
 };
 
 struct ReportInput {
@@ -30,15 +29,15 @@ struct ReportInput {
 
 std::string report_html(const ReportInput& input);
 
-// The parts of such a page, for other reports.
+// Building blocks for other pages in the same style.
 struct LegendEntry {
   std::string name;
   int colour = 0;  // as in ChartLine
   bool band = false;
 };
-// The choice of the x axis for the charts below it, and the names of their lines.
+// Returns the x-axis selector and the legend for the charts that follow.
 std::string axis_bar(const std::vector<LegendEntry>& entries);
-// The whole page.  `subtitle` and `main` are HTML, `title` is text.
+// Returns a complete page. `subtitle` and `main` are HTML; `title` is plain text.
 std::string html_page(const std::string& title, const std::string& subtitle, const std::string& main);
 
 }  // namespace gossamer

@@ -7,15 +7,15 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kGridMax = 240;
+constexpr std::size_t kMaxGridPoints = 240;
 
-double measured(const IntervalRecord& record, ChartMetric measure) {
+double metric_of(const IntervalRecord& record, ChartMetric metric) {
   constexpr double IntervalRecord::*kMembers[] = {&IntervalRecord::loss, &IntervalRecord::accuracy,
                                                   &IntervalRecord::consensus_distance};
-  return record.*kMembers[static_cast<std::size_t>(measure)];
+  return record.*kMembers[static_cast<std::size_t>(metric)];
 }
 
-bool same_places(std::span<const PeerLine> lines) {
+bool same_x_values(std::span<const PeerLine> lines) {
   const Line& first = lines.front().line;
   return std::all_of(lines.begin(), lines.end(), [&](const PeerLine& other) {
     return std::equal(first.begin(), first.end(), other.line.begin(), other.line.end(),
@@ -24,9 +24,9 @@ bool same_places(std::span<const PeerLine> lines) {
 }
 
 // The x values at which the lines are compared.
-std::vector<double> places(std::span<const PeerLine> lines) {
+std::vector<double> common_grid(std::span<const PeerLine> lines) {
   std::vector<double> grid;
-  if (same_places(lines)) {
+  if (same_x_values(lines)) {
     for (const Point& point : lines.front().line) grid.push_back(point.x);
     return grid;
   }
@@ -37,7 +37,7 @@ std::vector<double> places(std::span<const PeerLine> lines) {
     high = std::max(high, line.line.back().x);
     points = std::max(points, line.line.size());
   }
-  points = std::min(points, kGridMax);
+  points = std::min(points, kMaxGridPoints);
   for (std::size_t i = 0; i < points; ++i)
     grid.push_back(low + (high - low) * static_cast<double>(i) / static_cast<double>(points - 1));
   return grid;
@@ -50,11 +50,11 @@ double progress(const IntervalRecord& record, XAxis x_axis) {
   return static_cast<double>(x_axis == XAxis::step ? record.step : record.bytes_sent);
 }
 
-std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, ChartMetric measure, XAxis x_axis,
+std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, ChartMetric metric, XAxis x_axis,
                                  bool positive) {
   std::map<PeerId, Line> lines;
   for (const IntervalRecord& record : records) {
-    const Point point{progress(record, x_axis), measured(record, measure)};
+    const Point point{progress(record, x_axis), metric_of(record, metric)};
     if (std::isfinite(point.x) && std::isfinite(point.y) && (!positive || point.y > 0))
       lines[record.peer].push_back(point);
   }
@@ -66,10 +66,10 @@ std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, ChartM
   return out;
 }
 
-Envelope together(std::span<const PeerLine> lines) {
+Envelope envelope(std::span<const PeerLine> lines) {
   Envelope out;
   if (lines.empty()) return out;
-  const std::vector<double> grid = places(lines);
+  const std::vector<double> grid = common_grid(lines);
   struct Cell {
     double sum = 0, low = 0, high = 0;
     std::size_t count = 0;
@@ -81,7 +81,7 @@ Envelope together(std::span<const PeerLine> lines) {
     }
   };
   std::vector<Cell> cells(grid.size());
-  const bool same = same_places(lines);
+  const bool same = same_x_values(lines);
   for (const PeerLine& line : lines) {
     const Line& points = line.line;
     std::size_t next = 0;  // the first point at or after grid[i]
@@ -121,7 +121,7 @@ Envelope together(std::span<const PeerLine> lines) {
   return out;
 }
 
-Line thin(const Line& line, std::size_t points, bool log) {
+Line downsample(const Line& line, std::size_t points, bool log) {
   if (line.size() <= points || points < 3)
     return line.size() <= points || line.empty() ? line : Line{line.front(), line.back()};
   const auto height = [&](const Point& p) { return log ? std::log10(p.y) : p.y; };
@@ -139,13 +139,13 @@ Line thin(const Line& line, std::size_t points, bool log) {
     x /= static_cast<double>(to - from);
     y /= static_cast<double>(to - from);
     std::size_t best = edge(group);
-    double most = -1;
+    double maximum = -1;
     for (std::size_t i = edge(group); i < edge(group + 1); ++i) {
       const Point a = out.back();
       const double area =
           std::abs((a.x - x) * (height(line[i]) - height(a)) - (a.x - line[i].x) * (y - height(a)));
-      if (area > most) {
-        most = area;
+      if (area > maximum) {
+        maximum = area;
         best = i;
       }
     }

@@ -1,6 +1,4 @@
-// Turns the records of many peers into the lines of a chart.
-//
-// Pure functions; any thread may call them.
+// Converts per-peer metric records into chart lines. All functions are pure.
 #pragma once
 
 #include <cstddef>
@@ -21,7 +19,7 @@ struct Point {
 };
 using Line = std::vector<Point>;  // ascending in x, all values finite
 
-// Where the record lies on that x axis.
+// Returns the record's coordinate on the given x axis.
 double progress(const IntervalRecord& record, XAxis x_axis);
 
 struct PeerLine {
@@ -29,20 +27,20 @@ struct PeerLine {
   Line line;
 };
 
-// One line for each peer that has a value, in the order of ranks.  Values that are not finite are left out.
-// With `positive`, which a logarithmic axis needs, so are values that are not positive.
-std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, ChartMetric measure, XAxis x_axis,
+// Returns one line per peer that has data, ordered by rank. Non-finite values are omitted. With `positive`
+// (for log scales), values <= 0 are omitted too.
+std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, ChartMetric metric, XAxis x_axis,
                                  bool positive);
 
-// The mean, least and greatest value of all lines along x.  If the lines have different x values, they are
-// interpolated on an even grid, as far as at least half of them have values.
+// The pointwise mean, minimum and maximum of several lines. Lines with different x values are interpolated on
+// a uniform grid, over the range that at least half of them cover.
 struct Envelope {
   Line mean, low, high;
 };
-Envelope together(std::span<const PeerLine> lines);
+Envelope envelope(std::span<const PeerLine> lines);
 
-// At most `points` points that keep the shape of the line (the algorithm LTTB of Steinarsson, 2013).
-// With `log`, the triangles are measured on a logarithmic y axis.
-Line thin(const Line& line, std::size_t points, bool log);
+// Reduces a line to at most `points` points with Largest-Triangle-Three-Buckets (Steinarsson, 2013). With
+// `log`, areas are measured on a logarithmic y axis.
+Line downsample(const Line& line, std::size_t points, bool log);
 
 }  // namespace gossamer

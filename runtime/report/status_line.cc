@@ -18,11 +18,11 @@ namespace {
 
 constexpr double kTerminalInterval = 0.1;
 constexpr double kLineInterval = 5;
-constexpr double kLineIntervalMax = 60;
+constexpr double kMaxLineInterval = 60;
 constexpr double kLineProgress = 0.1;
 constexpr std::size_t kWidthFallback = 80;
 
-// The part of the run that is done, from 0 to 1; unknown if the length of the run is.
+// Returns the completed fraction of the run, or kUnknown if its length is unknown.
 double progress_of(const Status& s) {
   if (s.steps > 0) return std::min(1.0, static_cast<double>(s.step) / static_cast<double>(s.steps));
   if (s.epochs > 0) return std::clamp(s.epoch / s.epochs, 0.0, 1.0);
@@ -32,12 +32,12 @@ double progress_of(const Status& s) {
 }  // namespace
 
 std::string format_status(const Status& s, std::size_t width) {
-  struct Part {
-    int worth;
+  struct Field {
+    int priority;
     std::string text;
   };
-  std::vector<Part> parts;
-  const auto add = [&](int worth, std::string text) { parts.push_back({worth, std::move(text)}); };
+  std::vector<Field> parts;
+  const auto add = [&](int priority, std::string text) { parts.push_back({priority, std::move(text)}); };
   const double done = progress_of(s);
   if (std::isfinite(done)) add(9, fmt::format("{:3.0f} %", std::floor(done * 100)));
   add(8, s.steps > 0 ? fmt::format("step {}/{}", s.step, s.steps) : fmt::format("step {}", s.step));
@@ -54,12 +54,12 @@ std::string format_status(const Status& s, std::size_t width) {
   else if (s.elapsed_s > 0)
     add(5, "time " + format_duration(s.elapsed_s));
 
-  // While the line is too long, the part that is worth least is left out.
+  // Drop the field with the lowest priority until the line fits.
   for (;;) {
     std::string line;
-    for (const Part& part : parts) line += (line.empty() ? "" : "  ") + part.text;
+    for (const Field& part : parts) line += (line.empty() ? "" : "  ") + part.text;
     if (display_width(line) <= width || parts.size() == 1) return clip(line, width);
-    parts.erase(std::ranges::min_element(parts, {}, &Part::worth));
+    parts.erase(std::ranges::min_element(parts, {}, &Field::priority));
   }
 }
 
@@ -71,8 +71,8 @@ void StatusLine::update(const Status& status, Time now) {
   const double progress = progress_of(status);
   if (shown_once_ && mode_ == Mode::terminal && since < kTerminalInterval) return;
   if (shown_once_ && mode_ == Mode::lines) {
-    const bool further = !std::isfinite(progress) || progress - shown_progress_ >= kLineProgress - 1e-9;
-    if (since < kLineInterval || (!further && since < kLineIntervalMax)) return;
+    const bool advanced = !std::isfinite(progress) || progress - shown_progress_ >= kLineProgress - 1e-9;
+    if (since < kLineInterval || (!advanced && since < kMaxLineInterval)) return;
   }
   shown_once_ = true;
   shown_at_ = now;
@@ -85,12 +85,12 @@ void StatusLine::show(const Status& status) {
     write_(format_status(status, 200) + "\n");
     return;
   }
-  // The last column stays free, because terminals wrap when it is written.
+  // Leave the last column empty, because writing to it makes terminals wrap.
   const std::size_t width = std::max<std::size_t>(width_(), 2) - 1;
   const std::string line = format_status(status, width);
   if (line == last_) return;
-  // One write puts the new text over the old and blanks over the rest, so that no half-erased line is
-  // visible.  If the terminal became narrower, the old line has wrapped, and the blanks must not wrap too.
+  // Overwrite and pad in a single write to avoid flicker. The padding is capped at the current width, in case
+  // the terminal has shrunk.
   const std::size_t length = display_width(line);
   const std::size_t blanks = std::min(on_screen_, width) > length ? std::min(on_screen_, width) - length : 0;
   write_("\r" + line + std::string(blanks, ' '));
@@ -115,14 +115,14 @@ void StatusLine::clear() {
 
 StatusLine make_status_line(int descriptor) {
   const char* kind = std::getenv("TERM");
-  // Open MPI gives its first process a terminal without a size, whose text may end in a file.
+  // Open MPI gives its first process a zero-size pseudo-terminal, whose output may go to a file.
   winsize window = {};
   const bool rewrites = ::isatty(descriptor) == 1 && ::ioctl(descriptor, TIOCGWINSZ, &window) == 0 &&
                         window.ws_col > 0 && (kind == nullptr || std::string_view(kind) != "dumb");
   return StatusLine(
       rewrites ? StatusLine::Mode::terminal : StatusLine::Mode::lines,
       [descriptor](std::string_view text) {
-        // If the status cannot be shown (a pipe without a reader), the run goes on.
+        // A write error, such as a broken pipe, must not stop training.
         [[maybe_unused]] const auto shown = write_all(descriptor, text, "standard output");
       },
       [descriptor]() -> std::size_t {

@@ -12,7 +12,7 @@ std::string text_table(const std::vector<std::string>& head,
   std::vector<std::size_t> widths;
   for (const std::string& text : head) widths.push_back(display_width(text));
   for (const auto& row : rows) {
-    GOSSAMER_CHECK(row.size() == head.size(), "a row has a text for every column");
+    GOSSAMER_CHECK(row.size() == head.size(), "every row must have one cell per column");
     for (std::size_t c = 0; c < row.size(); ++c) widths[c] = std::max(widths[c], display_width(row[c]));
   }
   const auto line = [&](const std::vector<std::string>& row) {
@@ -40,11 +40,11 @@ std::string comparison_text(const std::vector<std::pair<std::string, RunSummary>
     std::replace_if(
         shown.begin(), shown.end(), [](char c) { return static_cast<unsigned char>(c) < 0x20 || c == 0x7f; },
         '?');
-    if (!s.ended) shown += ", not ended";
-    double own = s.peers.empty() ? kUnknown : 0;
-    for (const PeerSummary& peer : s.peers) own += peer.accuracy / static_cast<double>(s.peers.size());
+    if (!s.ended) shown += ", unfinished";
+    double local_accuracy = s.peers.empty() ? kUnknown : 0;
+    for (const PeerSummary& peer : s.peers) local_accuracy += peer.accuracy / static_cast<double>(s.peers.size());
     rows.push_back(
-        {std::move(shown), format_percent(s.mean_model_accuracy), format_percent(own),
+        {std::move(shown), format_percent(s.mean_model_accuracy), format_percent(local_accuracy),
          format_number(s.consensus_distance, 2), format_number(s.mean_model_loss),
          format_bytes(s.bytes_sent_per_peer),
          format_percent(s.all_reduce_bytes_per_peer > 0 ? s.bytes_sent_per_peer / s.all_reduce_bytes_per_peer
@@ -52,7 +52,7 @@ std::string comparison_text(const std::vector<std::pair<std::string, RunSummary>
          format_duration(s.wall_s)});
   }
   return text_table(
-      {"run", "mean model", "own models", "apart", "loss", "bytes per peer", "vs all-reduce", "wall time"},
+      {"run", "averaged model", "local models", "consensus distance", "loss", "bytes per peer", "vs all-reduce", "wall time"},
       rows);
 }
 

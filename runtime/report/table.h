@@ -1,4 +1,4 @@
-// Runs side by side, as text for a terminal.
+// Plain-text tables for the terminal.
 #pragma once
 
 #include <string>
@@ -9,11 +9,11 @@
 
 namespace gossamer {
 
-// One row per run: its name, accuracy, loss, bytes per peer, their ratio to all-reduce, and wall time.
-// Accuracy and loss are those of the mean model, or of the hub's model if the algorithm has a hub.
+// Returns one row per run with accuracy, consensus distance, loss, traffic and wall time. For algorithms with
+// a parameter server, its model takes the place of the averaged model.
 std::string comparison_text(const std::vector<std::pair<std::string, RunSummary>>& runs);
 
-// Any table: the first column is aligned left, the others right.  REQUIRES: every row is as long as `head`.
+// Left-aligns the first column and right-aligns the others. REQUIRES: every row is as long as `head`.
 std::string text_table(const std::vector<std::string>& head,
                        const std::vector<std::vector<std::string>>& rows);
 

@@ -1,4 +1,4 @@
-// What the page knows of a run, from what its recorder hears.
+// Tests for the dashboard's model of a run.
 #include "runtime/dashboard/live_run.h"
 
 #include <gmock/gmock.h>
@@ -16,10 +16,11 @@ namespace {
 using Json = nlohmann::json;
 using State = LivePeer::State;
 
-class ARingOfFour : public testing::Test {
+class LiveRunTest : public testing::Test {
  protected:
-  // A pulse of a peer that takes ten steps a second, each with a payload of 100 bytes for both neighbours.
-  static StatusReport at_work(PeerId peer, double seconds) {
+  // Returns the report of a peer that takes ten steps per second and sends 100 bytes to each neighbour per
+  // step.
+  static StatusReport training_report(PeerId peer, double seconds) {
     const auto step = static_cast<std::uint64_t>(10 * seconds);
     return {.step = step,
             .round = step,
@@ -31,10 +32,10 @@ class ARingOfFour : public testing::Test {
             .staleness = {{(peer + 1) % 4, 0}, {(peer + 3) % 4, 0}},
             .sent_to = {{(peer + 1) % 4, 100 * step}, {(peer + 3) % 4, 100 * step}}};
   }
-  void until(double seconds, PeerId but = 4) {
+  void until(double seconds, PeerId skipped = 4) {
     for (; seconds_ < seconds; ++seconds_) {
       for (PeerId peer = 0; peer < 4; ++peer)
-        if (peer != but) run_.status_report(peer, at_work(peer, seconds_), now());
+        if (peer != skipped) run_.status_report(peer, training_report(peer, seconds_), now());
     }
   }
   Time now() const { return Time{1'000'000'000'000} + from_seconds(seconds_); }
@@ -51,7 +52,7 @@ class ARingOfFour : public testing::Test {
                 .stall = std::chrono::seconds(5)}};
 };
 
-TEST_F(ARingOfFour, PacesAreThoseOfTheLastSeconds) {
+TEST_F(LiveRunTest, ComputesRecentRates) {
   until(20);
   const LivePeer peer = run_.peers(now())[2];
   EXPECT_EQ(peer.state, State::training);
@@ -63,23 +64,23 @@ TEST_F(ARingOfFour, PacesAreThoseOfTheLastSeconds) {
   EXPECT_NEAR(run_.seconds_left(now()), 81, 1);
 }
 
-TEST_F(ARingOfFour, APeerThatIsNotHeardIsSilentAndThenGone) {
+TEST_F(LiveRunTest, TracksSilentAndDeadPeers) {
   until(20);
   until(30, 3);
   EXPECT_EQ(run_.peers(now())[3].state, State::silent);
-  EXPECT_NEAR(run_.peers(now())[3].heard_s, 11, 1e-6);
+  EXPECT_NEAR(run_.peers(now())[3].silent_s, 11, 1e-6);
   run_.event({Event::Kind::died, 3, "peer 3 is gone"}, now());
   EXPECT_EQ(run_.peers(now())[3].state, State::gone);
-  EXPECT_TRUE(std::isnan(run_.peers(now())[3].step_s)) << "it takes no steps";
+  EXPECT_TRUE(std::isnan(run_.peers(now())[3].step_s)) << "a dead peer has no step time";
   EXPECT_FALSE(std::isnan(run_.peers(now())[2].step_s));
-  EXPECT_EQ(run_.edges().size(), 4u) << "edges to and from peer 3 are gone, too";
+  EXPECT_EQ(run_.edges().size(), 4u) << "the edges of peer 3 must be removed";
   run_.event({Event::Kind::entered, 3, "peer 3 is a member again"}, now());
   until(33);
   EXPECT_EQ(run_.peers(now())[3].state, State::training);
   EXPECT_EQ(run_.events().size(), 2u);
 }
 
-TEST_F(ARingOfFour, APeerMayReturnOnAnotherHost) {
+TEST_F(LiveRunTest, UpdatesHostOnRejoin) {
   until(5);
   run_.event({Event::Kind::died, 1, "peer 1 is gone"}, now());
   run_.event({Event::Kind::returned, 1, "peer 1 is back", "n5"}, now());
@@ -88,25 +89,25 @@ TEST_F(ARingOfFour, APeerMayReturnOnAnotherHost) {
   EXPECT_THAT(metrics_text(run_, now()), testing::HasSubstr("gossamer_peer_up{peer=\"1\",host=\"n5\"} 1"));
 }
 
-TEST_F(ARingOfFour, WhatAnEarlierIncarnationSentStillCounts) {
+TEST_F(LiveRunTest, SumsBytesOverIncarnations) {
   until(20);
   const std::uint64_t before = run_.peers(now())[1].bytes_sent;
   run_.status_report(1, {.step = 200, .bytes_sent = 50, .seconds = 21}, now());
   EXPECT_EQ(run_.peers(now())[1].bytes_sent, before + 50);
 }
 
-// Its thread passes on what all peers say.
-TEST_F(ARingOfFour, WhileTheAggregatorIsInALongStepNoPeerIsCalledSilent) {
+// No reports arrive while the aggregator's training thread is busy.
+TEST_F(LiveRunTest, BusyAggregatorDoesNotMarkPeersSilent) {
   until(20);
   seconds_ = 60;
   EXPECT_EQ(run_.peers(now())[3].state, State::training);
   EXPECT_NEAR(state()["behind_s"], 41, 1);
 }
 
-TEST_F(ARingOfFour, AStallNamesThePeer) {
+TEST_F(LiveRunTest, StallNamesBlockingPeer) {
   until(10);
   for (PeerId peer : {0, 2, 3}) {
-    StatusReport status_report = at_work(peer, seconds_);
+    StatusReport status_report = training_report(peer, seconds_);
     status_report.waiting_s = 6;
     status_report.waiting_for = {peer == 3 ? PeerId{0} : PeerId{1}};
     run_.status_report(peer, status_report, now());
@@ -115,17 +116,17 @@ TEST_F(ARingOfFour, AStallNamesThePeer) {
   EXPECT_EQ(state()["peers"][3]["waiting_for"], Json({0}));
 }
 
-TEST_F(ARingOfFour, ARunThatFailsStopsItsPeers) {
+TEST_F(LiveRunTest, FailureStopsPeers) {
   until(10);
   run_.failed("peer 2 is gone", now());
   seconds_ = 100;
   EXPECT_EQ(run_.peers(now())[1].state, State::stopped);
   EXPECT_EQ(state()["end"], "peer 2 is gone");
   EXPECT_FALSE(state().contains("result"));
-  EXPECT_NEAR(run_.seconds(now()), 10, 1.1) << "its clock stops, too";
+  EXPECT_NEAR(run_.seconds(now()), 10, 1.1) << "the elapsed time must stop too";
 }
 
-TEST_F(ARingOfFour, TheCurvesOfALongRunStayShort) {
+TEST_F(LiveRunTest, BoundsSampleCount) {
   for (std::uint64_t step = 1; step <= 100'000; ++step)
     run_.interval({.step = step, .loss = 1.0 / static_cast<double>(step), .consensus_distance = 1}, now());
   EXPECT_LE(run_.samples().size(), 1024u);
@@ -134,8 +135,8 @@ TEST_F(ARingOfFour, TheCurvesOfALongRunStayShort) {
   EXPECT_LT(charts_html(run_).size(), 100'000u);
 }
 
-// Names come from other machines and from users.
-TEST_F(ARingOfFour, NamesCannotBreakTheText) {
+// Names are untrusted input.
+TEST_F(LiveRunTest, EscapesNames) {
   until(3);
   const Json run = Json::parse(run_json(run_));
   EXPECT_EQ(run["hosts"][3], "<b>") << "the page inserts it as text";
@@ -145,7 +146,7 @@ TEST_F(ARingOfFour, NamesCannotBreakTheText) {
   EXPECT_EQ(metrics.find("\nrun"), std::string::npos);
 }
 
-TEST_F(ARingOfFour, BeforeTheFirstStatusReportNothingIsKnown) {
+TEST_F(LiveRunTest, StartsWithUnknownValues) {
   const Json now = state();
   EXPECT_EQ(now["peers"][0]["state"], "unheard");
   EXPECT_TRUE(now["loss"].is_null());

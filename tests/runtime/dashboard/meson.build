@@ -1,5 +1,5 @@
 test('watch units', executable('watch_units_test', 'http_server_test.cc', 'live_run_test.cc',
   dependencies: [dashboard_dep, boost_dep, json_dep.as_system(), gtest_dep, gmock_dep]), protocol: 'gtest', timeout: 60)
 
-# Not a test: tests/runtime/dashboard/showcase.cc says what it is for.
+# A preview server for work on the dashboard; see showcase.cc.
 executable('showcase', 'showcase.cc', dependencies: [dashboard_dep, topologies_dep, fmt_dep], build_by_default: false)

@@ -1,8 +1,8 @@
-// Serves the page of an invented run, to look at the page while it is changed:
+// Serves the dashboard with synthetic data, for previewing changes to the page:
 //
-//     build/test/tests/runtime/dashboard/showcase PORT FAMILY PEERS [training|stalled|ended|failed]
+//   build/test/tests/runtime/dashboard/showcase PORT FAMILY PEERS [training|stalled|ended|failed]
 //
-// and open http://127.0.0.1:PORT/ in a browser.  It ends with Ctrl-C.
+// Then open http://127.0.0.1:PORT/ in a browser. Stop it with Ctrl-C.
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -50,8 +50,8 @@ StatusReport status_report_of(const Topology& topology, PeerId peer, double seco
   status_report.waiting_s = 8;
   const Neighbourhood edges = topology.at(whole, peer);
   const auto distance = [&](const Edge& edge) {
-    const std::size_t n = topology.peer_count(), apart = (edge.peer + n - slow) % n;
-    return edge.peer == n * 5 / 8 ? n : std::min(apart, n - apart);  // that one is gone
+    const std::size_t n = topology.peer_count(), offset = (edge.peer + n - slow) % n;
+    return edge.peer == n * 5 / 8 ? n : std::min(offset, n - offset);  // skip the dead peer
   };
   if (!edges.in.empty()) status_report.waiting_for = {std::ranges::min(edges.in, {}, distance).peer};
   if (!status_report.waiting_for.empty() && status_report.waiting_for.front() == slow) status_report.staleness[slow] = 9;
@@ -66,7 +66,7 @@ int main(int argc, char** argv) {
   const TopologySpec spec = family_spec(argv[2], static_cast<std::size_t>(std::atoi(argv[3])));
   const auto topology = make_topology(spec);
   if (!topology) return fmt::print(stderr, "{}\n", topology.error().message), 2;
-  RunInfo facts{.name = "digits-choco",
+  RunInfo info{.name = "digits-choco",
                  .algorithm = "choco-sgd",
                  .codec = "qsgd, 4 bits",
                  .transport = "ucx",
@@ -77,11 +77,11 @@ int main(int argc, char** argv) {
                  .out = "",
                  .stall = std::chrono::seconds(5)};
   for (std::size_t peer = 0; peer < spec.peers; ++peer) {
-    facts.hosts.push_back(fmt::format("n{}", peer * 4 / spec.peers + 1));
-    facts.present.push_back(true);
+    info.hosts.push_back(fmt::format("n{}", peer * 4 / spec.peers + 1));
+    info.present.push_back(true);
   }
   Log log("showcase");
-  const auto observers = dashboard_observers(argv[1], log)(facts);
+  const auto observers = dashboard_observers(argv[1], log)(info);
   if (observers.empty()) return 1;
   RunObserver& page = *observers.front();
   const std::uint64_t until = scene == "ended" ? kSteps : 1130;
@@ -110,20 +110,20 @@ int main(int argc, char** argv) {
   if (scene == "stalled") {
     const PeerId slow = static_cast<PeerId>(spec.peers / 3), dead = static_cast<PeerId>(spec.peers * 5 / 8);
     page.event({Event::Kind::died, 1,
-                "peer 1 on n1 (pid 4711) is gone: connection reset, silent for 0.0 s; the others go on"});
+                "lost peer 1 on n1 (pid 4711): connection reset; training continues"});
     pass();
-    page.event({Event::Kind::returned, 1, "peer 1 is back: pid 4790 on n1, incarnation 2", "n1"});
+    page.event({Event::Kind::returned, 1, "peer 1 restarted: pid 4790 on n1, incarnation 2", "n1"});
     pass();
-    page.event({Event::Kind::entered, 1, "peer 1 is a member again"});
+    page.event({Event::Kind::entered, 1, "peer 1 rejoined"});
     pass();
     if (spec.peers > 4)
       page.event(
           {Event::Kind::died, dead,
-           fmt::format("peer {} on {} (pid 4712) is gone: silence, silent for 10.0 s; the others go on", dead,
-                       facts.hosts[dead])});
+           fmt::format("lost peer {} on {} (pid 4712): heartbeat timeout; training continues", dead,
+                       info.hosts[dead])});
     pass();
-    page.stall(fmt::format("round 1130: peers 1 and 3 wait for peer {} ({}), last heard 5 s ago", slow,
-                           facts.hosts[slow]),
+    page.stall(fmt::format("round 1130: peers 1 and 3 are waiting for peer {} ({})", slow,
+                           info.hosts[slow]),
                false);
   }
   if (scene == "ended") {
@@ -132,10 +132,10 @@ int main(int argc, char** argv) {
                 .consensus_distance = 2.2e-4,
                 .wall_s = now});
   }
-  if (scene == "failed") page.failed("peer 3 on n1 (pid 4711) is gone: connection reset, silent for 0.0 s");
-  for (double passed = 0;; passed += 1) {
+  if (scene == "failed") page.failed("lost peer 3 on n1 (pid 4711): connection reset");
+  for (double elapsed = 0;; elapsed += 1) {
     if (scene != "ended" && scene != "failed")
-      status_reports(scene == "stalled" ? now : now + passed, scene == "stalled");
+      status_reports(scene == "stalled" ? now : now + elapsed, scene == "stalled");
     std::this_thread::sleep_for(std::chrono::seconds(1));
   }
 }

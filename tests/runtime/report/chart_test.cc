@@ -21,7 +21,7 @@ std::vector<std::string> labels(const Axis& axis) {
   return out;
 }
 
-TEST(Axis, HasRoundLabelsInAFittingUnit) {
+TEST(Axis, ChoosesRoundLabelsAndUnit) {
   const Axis steps = make_axis(0, 4000, Unit::count, false, AxisLimits::exact);
   EXPECT_THAT(labels(steps), ElementsAre("0", "1000", "2000", "3000", "4000"));
   EXPECT_EQ(steps.unit, "");
@@ -39,7 +39,7 @@ TEST(Axis, HasRoundLabelsInAFittingUnit) {
   EXPECT_NEAR(make_axis(0.97, 0.97, Unit::fraction, false, AxisLimits::round).high, 1.0, 1e-12);
 }
 
-TEST(Axis, LogarithmicLabelsArePowersOrRoundValues) {
+TEST(Axis, LabelsLogScale) {
   EXPECT_THAT(labels(make_axis(0.01, 10, Unit::number, true, AxisLimits::round)),
               ElementsAre("0.01", "0.1", "1", "10"));
   EXPECT_THAT(labels(make_axis(2.1, 42, Unit::number, true, AxisLimits::round)),
@@ -48,7 +48,7 @@ TEST(Axis, LogarithmicLabelsArePowersOrRoundValues) {
   EXPECT_THAT(labels(make_axis(1e-12, 1, Unit::number, true, AxisLimits::round)), testing::Contains("10⁻¹²"));
 }
 
-TEST(Axis, ShowsAnyRangeWithAFewTicksInside) {
+TEST(Axis, CoversRandomRanges) {
   Random random(1, Purpose::test);
   for (int i = 0; i < 3000; ++i) {
     const double scale = std::pow(10.0, random.uniform() * 24 - 12);
@@ -85,50 +85,50 @@ TEST(Series, MeanAndRangeAtCommonSteps) {
   ASSERT_EQ(lines.size(), 2u);
   EXPECT_EQ(lines[1].peer, 1u);
   EXPECT_EQ(lines[1].line[0].y, 3);
-  const Envelope all = together(lines);
+  const Envelope all = envelope(lines);
   ASSERT_EQ(all.mean.size(), 2u);
   EXPECT_EQ(all.mean[0].y, 2);
   EXPECT_EQ(all.low[1].y, 2);
   EXPECT_EQ(all.high[1].y, 4);
 }
 
-TEST(Series, PeersOfDifferentPaceMeetByInterpolation) {
+TEST(Series, InterpolatesDifferentXValues) {
   std::vector<IntervalRecord> records;
   for (std::uint64_t step = 1; step <= 100; ++step)
     for (PeerId peer = 0; peer < 2; ++peer)
       records.push_back(at(peer, step, static_cast<double>(step * (1 + peer))));
-  // Against time both lines are y = x, so is their mean.
-  const Envelope all = together(peer_lines(records, ChartMetric::loss, XAxis::seconds, false));
+  // Plotted against time, both lines are y = x, and so is their mean.
+  const Envelope all = envelope(peer_lines(records, ChartMetric::loss, XAxis::seconds, false));
   ASSERT_GT(all.mean.size(), 50u);
   for (const Point& point : all.mean) EXPECT_NEAR(point.y, point.x, 1e-9);
   EXPECT_EQ(all.mean.back().x, 200);
 }
 
-TEST(Series, SinglePointsStillHaveAMean) {
+TEST(Series, AveragesDisjointPoints) {
   const std::vector<IntervalRecord> records = {at(0, 10, 1), at(1, 11, 3), at(2, 15, 8)};
-  const Envelope all = together(peer_lines(records, ChartMetric::loss, XAxis::step, false));
+  const Envelope all = envelope(peer_lines(records, ChartMetric::loss, XAxis::step, false));
   ASSERT_EQ(all.mean.size(), 1u);
   EXPECT_EQ(all.mean[0].y, 4);
   EXPECT_EQ(all.mean[0].x, 12);
-  EXPECT_TRUE(together({}).mean.empty());
+  EXPECT_TRUE(envelope({}).mean.empty());
 }
 
-TEST(Series, ThinningKeepsEndsAndPeaks) {
+TEST(Series, DownsamplingKeepsEndsAndPeaks) {
   Line line;
   for (int i = 0; i < 10000; ++i)
     line.push_back({static_cast<double>(i), i == 4711 ? 50.0 : std::sin(i * 0.001)});
-  const Line thinned = thin(line, 100, false);
+  const Line thinned = downsample(line, 100, false);
   EXPECT_EQ(thinned.size(), 100u);
   EXPECT_EQ(thinned.front().x, 0);
   EXPECT_EQ(thinned.back().x, 9999);
   EXPECT_TRUE(std::any_of(thinned.begin(), thinned.end(), [](const Point& p) { return p.y == 50; }));
   EXPECT_TRUE(std::is_sorted(thinned.begin(), thinned.end(),
                              [](const Point& a, const Point& b) { return a.x < b.x; }));
-  EXPECT_EQ(thin(line, 20000, false).size(), line.size());
-  EXPECT_EQ(thin({}, 10, true).size(), 0u);
+  EXPECT_EQ(downsample(line, 20000, false).size(), line.size());
+  EXPECT_EQ(downsample({}, 10, true).size(), 0u);
 }
 
-TEST(Text, NumbersReadLikeNumbers) {
+TEST(Text, FormatsNumbers) {
   EXPECT_EQ(format_bytes(0), "0 B");
   EXPECT_EQ(format_bytes(999), "999 B");
   EXPECT_EQ(format_bytes(1000), "1.00 kB");
@@ -149,7 +149,7 @@ TEST(Text, NumbersReadLikeNumbers) {
   EXPECT_EQ(format_number(1.23456e-5), "1.235e-05");
 }
 
-TEST(Text, EscapingLeavesNoMarkup) {
+TEST(Text, EscapesHtml) {
   EXPECT_EQ(escape_html("<a href=\"x\">'&"), "&lt;a href=&quot;x&quot;&gt;&#39;&amp;");
   EXPECT_EQ(escape_html("grün ✓"), "grün ✓");
   EXPECT_EQ(escape_html(std::string_view("\xff\0\x1b\xc0\xaf", 5)), "\ufffd\ufffd\ufffd\ufffd\ufffd");

@@ -23,7 +23,7 @@ std::size_t count(const std::string& text, const std::string& part) {
   return n;
 }
 
-void expect_sound(const std::string& page) {
+void expect_valid_page(const std::string& page) {
   EXPECT_LE(page.size(), kMaxReportBytes);
   for (const std::string_view svg : extract_svgs(page)) EXPECT_EQ(find_xml_error(svg), "");
   const std::string body = page.substr(page.find("<body"), page.rfind("<script>") - page.find("<body"));
@@ -42,31 +42,31 @@ void expect_sound(const std::string& page) {
         << outside;
 }
 
-TEST(XmlCheck, SeesWhatIsNotWellFormed) {
+TEST(XmlCheck, DetectsMalformedXml) {
   EXPECT_EQ(find_xml_error("<svg a=\"1\"><g/>x &amp; y</svg>"), "");
   for (const char* bad : {"", "<svg>", "<svg></g>", "<svg a=1/>", "<svg a=\"1\" a=\"2\"/>",
                           "<svg>&nbsp;</svg>", "<svg/><svg/>", "<svg a=\"<\"/>", "<svg><g></svg>", "x<svg/>"})
     EXPECT_NE(find_xml_error(bad), "") << bad;
 }
 
-TEST(Report, ShowsTheNumbersOfARun) {
+TEST(Report, ShowsSummary) {
   const std::string page = report_html({"My run", {sample_run("run", 4, 50)}});
-  expect_sound(page);
+  expect_valid_page(page);
   EXPECT_THAT(page, HasSubstr("<title>My run</title>"));
-  EXPECT_THAT(page, HasSubstr("<b>93.75 %</b><span>accuracy of the mean model"));
-  EXPECT_THAT(page, HasSubstr("<b>500 kB</b><span>sent by each peer"));
-  EXPECT_THAT(page, HasSubstr("<b>50.00 %</b><span>of what all-reduce would send (1.00 MB)"));
+  EXPECT_THAT(page, HasSubstr("<b>93.75 %</b><span>accuracy of the averaged model"));
+  EXPECT_THAT(page, HasSubstr("<b>500 kB</b><span>sent per peer"));
+  EXPECT_THAT(page, HasSubstr("<b>50.00 %</b><span>of all-reduce traffic (1.00 MB)"));
   EXPECT_THAT(page, HasSubstr("width:70.0%"));  // computing
   EXPECT_THAT(page, HasSubstr("width:20.0%"));  // waiting
   EXPECT_THAT(page, HasSubstr("algorithm: d-psgd\n"));
-  EXPECT_THAT(page, HasSubstr("prefers-color-scheme:dark"));
+  EXPECT_THAT(page, HasSubstr("prefers-color-scheme: dark"));
   EXPECT_EQ(extract_svgs(page).size(), 9u + 5u);               // three charts by three axes; five swatches
   EXPECT_EQ(count(page, "data-name=\"peer 3\" d="), 9u);  // one line per peer in each
   EXPECT_EQ(count(page, "data-name=\"mean of peers\" d="), 9u);
 }
 
-// Reads a value back from the drawing, as the page's script does.
-TEST(Report, TheLineLiesWhereItsValuesAre) {
+// Recovers the values from the SVG, as report.js does.
+TEST(Report, CoordinatesMatchValues) {
   ReportRun run = sample_run("run", 1, 3);
   run.records[0].loss = 2;
   run.records[1].loss = 1.25;
@@ -91,16 +91,16 @@ TEST(Report, TheLineLiesWhereItsValuesAre) {
 TEST(Report, ComparesRuns) {
   const std::string page =
       report_html({"Two", {sample_run("dense", 4, 50, 1.0), sample_run("sparse", 4, 50, 0.01)}});
-  expect_sound(page);
+  expect_valid_page(page);
   EXPECT_THAT(page, HasSubstr("<h2>Comparison</h2>"));
   EXPECT_THAT(page, HasSubstr("<td class=\"best\">10.0 kB</td>"));
   EXPECT_THAT(page, HasSubstr("1.00 %<span class=\"meter\">"));
-  EXPECT_THAT(page, HasSubstr("What accuracy costs"));
+  EXPECT_THAT(page, HasSubstr("Accuracy vs. communication"));
   EXPECT_EQ(count(page, "data-name=\"sparse\" d="), 9u);
   EXPECT_EQ(count(page, "<details class=\"run\">"), 2u);
 }
 
-TEST(Report, EveryStringIsEscaped) {
+TEST(Report, EscapesAllStrings) {
   const std::string evil = "<script>alert(\"1\")</script>'&";
   ReportRun run = sample_run(evil, 2, 10);
   RunSummary& s = run.summary;
@@ -112,23 +112,23 @@ TEST(Report, EveryStringIsEscaped) {
     EXPECT_EQ(count(page, "alert(\"1\")"), 0u);
     EXPECT_GE(count(page, "&lt;script&gt;alert(&quot;1&quot;)&lt;/script&gt;&#39;&amp;"), 5u);
     run.topology_svg.clear();
-    expect_sound(report_html({evil, {run}}));
+    expect_valid_page(report_html({evil, {run}}));
   }
 }
 
-TEST(Report, ADrawingIsAnImageSoThatItCanDoNothing) {
+TEST(Report, EmbedsTopologyAsInertImage) {
   ReportRun run = sample_run("run", 1, 1);
   run.topology_svg = "<svg><script/></svg>";
   EXPECT_THAT(report_html({"", {run}}),
               HasSubstr("src=\"data:image/svg+xml;base64,PHN2Zz48c2NyaXB0Lz48L3N2Zz4=\""));
 }
 
-TEST(Report, DegradesSensibly) {
-  expect_sound(report_html({"", {}}));
-  expect_sound(report_html({"", {ReportRun()}}));
-  expect_sound(report_html({"", {ReportRun(), ReportRun()}}));
-  expect_sound(report_html({"one record", {sample_run("one", 1, 1)}}));
-  expect_sound(report_html({"two peers, one record", {sample_run("two", 2, 1)}}));
+TEST(Report, HandlesMissingData) {
+  expect_valid_page(report_html({"", {}}));
+  expect_valid_page(report_html({"", {ReportRun()}}));
+  expect_valid_page(report_html({"", {ReportRun(), ReportRun()}}));
+  expect_valid_page(report_html({"one record", {sample_run("one", 1, 1)}}));
+  expect_valid_page(report_html({"two peers, one record", {sample_run("two", 2, 1)}}));
   ReportRun unknown = sample_run("unknown", 3, 20);
   for (IntervalRecord& record : unknown.records) {
     record.accuracy = kUnknown;
@@ -140,15 +140,15 @@ TEST(Report, DegradesSensibly) {
   unknown.summary.mean_model_accuracy = unknown.summary.mean_model_loss = kUnknown;
   unknown.summary.all_reduce_bytes_per_peer = unknown.summary.wall_s = 0;
   const std::string page = report_html({"unknown", {unknown}});
-  expect_sound(page);
-  EXPECT_THAT(page, HasSubstr("Nothing was recorded."));
+  expect_valid_page(page);
+  EXPECT_THAT(page, HasSubstr("No data."));
   EXPECT_THAT(page, HasSubstr("No bytes were sent."));
   EXPECT_THAT(page, HasSubstr("3 of 3 peers have no finite loss in their last interval."));
-  EXPECT_THAT(page, HasSubstr("60 records of exactly 0 are not drawn"));
-  EXPECT_THAT(page, HasSubstr("<b>\u2013</b><span>accuracy of the mean model"));
+  EXPECT_THAT(page, HasSubstr("60 records of exactly 0"));
+  EXPECT_THAT(page, HasSubstr("<b>\u2013</b><span>accuracy of the averaged model"));
 }
 
-TEST(Report, ExtremeValuesStillDraw) {
+TEST(Report, HandlesExtremeValues) {
   ReportRun run = sample_run("extreme", 2, 20);
   for (std::size_t i = 0; i < run.records.size(); ++i) {
     run.records[i].loss = i % 2 == 0 ? 1e300 : -1e300;
@@ -156,17 +156,17 @@ TEST(Report, ExtremeValuesStillDraw) {
     run.records[i].bytes_sent = ~std::uint64_t{0};
     run.records[i].seconds = i == 3 ? kUnknown : 1e-9;
   }
-  expect_sound(report_html({"", {run}}));
+  expect_valid_page(report_html({"", {run}}));
 }
 
-TEST(Report, ManyPeersBecomeABand) {
+TEST(Report, DrawsBandForManyPeers) {
   const std::string page = report_html({"many", {sample_run("many", 1000, 100)}});
-  expect_sound(page);
+  expect_valid_page(page);
   EXPECT_EQ(count(page, "data-band=\"all peers\" d="), 9u);
   EXPECT_EQ(count(page, "data-name=\"peer 3\" d="), 0u);
 }
 
-TEST(Report, StaysSmallHoweverMuchThereIs) {
+TEST(Report, RespectsSizeLimit) {
   std::vector<ReportRun> runs;
   for (int i = 0; i < 300; ++i) {
     runs.push_back(sample_run(std::string(300, 'n') + std::to_string(i), i < 40 ? 60 : 4, i < 40 ? 300 : 20));
@@ -174,7 +174,7 @@ TEST(Report, StaysSmallHoweverMuchThereIs) {
     runs.back().topology_svg = "<svg>" + std::string(300'000, ' ') + "</svg>";
   }
   const std::string page = report_html({std::string(100'000, 't'), runs});
-  expect_sound(page);
+  expect_valid_page(page);
   EXPECT_THAT(page, HasSubstr("of 300 runs"));
 }
 

@@ -1,4 +1,4 @@
-// Makes a run with results for the tests of the report.
+// Synthetic run results for the report tests.
 #pragma once
 
 #include <cmath>

@@ -27,13 +27,13 @@ Status half_way() {
   return s;
 }
 
-TEST(FormatStatus, SaysEverythingWhereThereIsRoom) {
+TEST(FormatStatus, ShowsAllFields) {
   EXPECT_EQ(format_status(half_way(), 200),
             " 50 %  step 500/1000  epoch 5.0/10  loss 0.1235  accuracy 97.31 %  consensus 0.0123  70.4 "
             "MB/peer  left 30.0 s");
 }
 
-TEST(FormatStatus, FitsEveryWidthAndKeepsWhatMattersMost) {
+TEST(FormatStatus, DropsFieldsByPriority) {
   const std::size_t full = display_width(format_status(half_way(), 200));
   for (std::size_t width = 0; width <= full + 5; ++width)
     EXPECT_LE(display_width(format_status(half_way(), width)), width);
@@ -44,7 +44,7 @@ TEST(FormatStatus, FitsEveryWidthAndKeepsWhatMattersMost) {
   EXPECT_EQ(format_status(half_way(), 6), " 50 %");
 }
 
-TEST(FormatStatus, DoesNotMentionWhatIsNotKnown) {
+TEST(FormatStatus, OmitsUnknownValues) {
   EXPECT_EQ(format_status(Status(), 80), "step 0");
   Status s;
   s.step = 7;
@@ -56,7 +56,7 @@ TEST(FormatStatus, DoesNotMentionWhatIsNotKnown) {
   EXPECT_THAT(format_status(s, 200), HasSubstr("time 30.0 s"));
 }
 
-// What a terminal shows after it received some bytes.
+// A minimal terminal emulator.
 class Screen {
  public:
   explicit Screen(std::size_t width) : width_(width) {}
@@ -90,7 +90,7 @@ class Screen {
 
 Time at(double s) { return Time{} + from_seconds(s); }
 
-TEST(StatusLine, RewritesOneLineOfATerminal) {
+TEST(StatusLine, UpdatesInPlace) {
   Screen screen(60);
   std::size_t width = 60;
   StatusLine line(
@@ -114,7 +114,7 @@ TEST(StatusLine, RewritesOneLineOfATerminal) {
   EXPECT_EQ(screen.line(1), "");
 }
 
-TEST(StatusLine, DoesNotFlicker) {
+TEST(StatusLine, LimitsUpdateRate) {
   Screen screen(80);
   StatusLine line(
       StatusLine::Mode::terminal, [&](std::string_view t) { screen.write(t); }, [] { return 80u; });
@@ -127,11 +127,11 @@ TEST(StatusLine, DoesNotFlicker) {
   EXPECT_GE(screen.writes, 9);
   const int before = screen.writes;
   line.update(s, at(10));
-  line.update(s, at(11));  // nothing new
+  line.update(s, at(11));  // unchanged
   EXPECT_LE(screen.writes, before + 1);
 }
 
-TEST(StatusLine, WritesPlainLinesNowAndThen) {
+TEST(StatusLine, WritesPeriodicLinesWithoutTerminal) {
   std::string out;
   StatusLine line(
       StatusLine::Mode::lines, [&](std::string_view t) { out += t; }, [] { return 0u; });
@@ -144,7 +144,7 @@ TEST(StatusLine, WritesPlainLinesNowAndThen) {
   EXPECT_EQ(std::count(out.begin(), out.end(), '\n'), 11);
   EXPECT_THAT(out, Not(HasSubstr("\r")));
   out.clear();
-  s.steps = 1'000'000;  // slow, but still once a minute
+  s.steps = 1'000'000;  // a slow run still logs once a minute
   StatusLine slow(
       StatusLine::Mode::lines, [&](std::string_view t) { out += t; }, [] { return 0u; });
   for (int i = 0; i < 180; ++i) slow.update(s, at(i));

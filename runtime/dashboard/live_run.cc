@@ -126,7 +126,7 @@ void LiveRun::ended(const RunSummary& summary, Time now) {
     last.wait_s = one.wait_s;
   }
   result_ = summary;
-  end_ = fmt::format("the run has ended after {}", format_duration(summary.wall_s));
+  end_ = fmt::format("the run finished after {}", format_duration(summary.wall_s));
   ended_ = now;
   add_event(LiveEvent::Kind::good, end_, now);
 }

@@ -94,10 +94,10 @@ TEST(ReportCommand, ShowsUnfinishedRun) {
   const auto report = make_report({.directories = {dir.path()}});
   ASSERT_TRUE(report) << report.error().message;
   EXPECT_THAT(report->table,
-              testing::ContainsRegex("\nstopped, not ended +- +90.00 % +0.2 +- +5.00 kB +- +5.01 s"));
-  EXPECT_EQ(report->table.find("ended, not ended"), std::string::npos);
+              testing::ContainsRegex("\nstopped, unfinished +- +90.00 % +0.2 +- +5.00 kB +- +5.01 s"));
+  EXPECT_EQ(report->table.find("ended, unfinished"), std::string::npos);
   const std::string page = contents(report->page);
-  EXPECT_THAT(page, HasSubstr("stopped, not ended"));
+  EXPECT_THAT(page, HasSubstr("stopped, unfinished"));
   EXPECT_THAT(page, HasSubstr("choco-sgd"));
   const auto json = nlohmann::json::parse(report->json);
   EXPECT_FALSE(json[0]["summary"].contains("ended"));

@@ -74,7 +74,7 @@ def test_concurrent_srun_steps():
 def test_config_mismatch_fails_all_tasks():
     output = wait_for(start('srun', '-N', '2', '-n', '4', 'sh', '-c', f'{GOSSAMER} peer run.yaml --set trainer.steps=$((40 + SLURM_PROCID / 3)); '
                      'echo "ended with $?"', **slurm().env))
-    assert output.count('its trainer.steps is 41, that of the peer at the rendezvous is 40') >= 4, output
+    assert output.count('trainer.steps is 41 on the joining peer but 40 on the coordinator') >= 4, output
     assert output.count('ended with 9') == 4, output
 
 
@@ -147,7 +147,7 @@ def test_killed_peer_rejoins_in_new_step():
     text = ''
     while 'step' not in text:  # the status line shows that training has started
         text += run.stdout.readline()
-    job, address = re.search(r'output in out/elastic-(\d+)\.0', text)[1], re.search(r'collecting 4 peers at (\S+)', text)[1]
+    job, address = re.search(r'output in out/elastic-(\d+)\.0', text)[1], re.search(r'rendezvous for 4 peers at (\S+)', text)[1]
     victim = cluster().hosts[2].processes('peer run.yaml')[0].split()[0]
     cluster().hosts[2].run('kill', '-KILL', victim)
     again = start('srun', '--jobid', job, '--overlap', '-n', '1', '-w', 'n2', GOSSAMER, 'peer', 'run.yaml', *args, '--rank', '3',

@@ -320,6 +320,6 @@ def test_doctor_lists_all_problems():
     cluster().hosts[1].run('ip', 'route', 'del', 'prohibit', '10.81.0.3')
     problems = output.split('\n\n')[1].splitlines()
     assert len(problems) == 6, output
-    for item in ('cannot reach n4 (', f'n3: {key} is no key', 'n2 cannot reach n3 at 10.81.0.3: ', 'n3 cannot reach n2 at 10.81.0.2: ', 'n3: open files: 100',
+    for item in ('cannot reach n4 (', f'n3: {key} is not a valid key file', 'n2 cannot reach n3 at 10.81.0.3: ', 'n3 cannot reach n2 at 10.81.0.2: ', 'n3: open files: 100',
                  'the clock of n3 is 1'):
         assert any(line.startswith(item) for line in problems), f'no line begins with {item}:\n{output}'

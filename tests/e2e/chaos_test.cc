@@ -172,7 +172,7 @@ TEST_P(Chaos, SurvivorsKeepThroughputAndLoss) {
   EXPECT_NEAR(loss, undisturbed, 0.01 * undisturbed);
   std::cout << GetParam().label << ": " << steps << " steps in " << lasted << " s; " << kills << " killed ("
             << first_kills << " times rank 0), " << stops << " stopped, "
-            << count(result.err, "is gone: silence") << " evicted after a heartbeat timeout, "
+            << count(result.err, "is gone: heartbeat timeout") << " evicted after a heartbeat timeout, "
             << count(result.err, "] info    member of view") << " rejoins; relative throughput " << 100 * sum.relative_throughput()
             << " % (slowest peer " << 100 * slowest << " %), longest wait " << sum.longest << " s; loss "
             << loss << ", undisturbed " << undisturbed << " (" << 100 * (loss / undisturbed - 1) << " %)\n";

@@ -212,7 +212,7 @@ TEST_F(Elastic, SuspendedPeerIsEvictedAndRejoins) {
   start({"membership.restarts=0"});
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   const pid_t paused = signal(3, SIGSTOP);
-  ASSERT_TRUE(run_->wait_for_stderr("is gone: silence")) << run_->err();
+  ASSERT_TRUE(run_->wait_for_stderr("is gone: heartbeat timeout")) << run_->err();
   EXPECT_EQ(::kill(paused, SIGCONT), 0);
   ASSERT_TRUE(wait_for_rejoin(3)) << run_->err();
   EXPECT_EQ(peer_process(out(), 3), paused);

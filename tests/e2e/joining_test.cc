@@ -110,7 +110,7 @@ TEST_F(Joining, TimeoutNamesMissingRank) {
     EXPECT_EQ(result.code, 6) << result.err;
     // Peers that time out simultaneously may also list each other as missing.
     EXPECT_TRUE(std::regex_search(
-        result.err, std::regex("gossamer: not all peers came within .*missing: ranks? ([^;]*2|1-3)")))
+        result.err, std::regex("gossamer: rendezvous timed out after .*missing: ranks? ([^;]*2|1-3)")))
         << result.err;
   }
   EXPECT_EQ(names_in(scratch_ / "out"), std::vector<std::string>{}) << "a failed rendezvous must not write files";
@@ -130,15 +130,15 @@ TEST_F(Joining, RejectsDuplicateRank) {
 TEST_F(Joining, RejectsConfigMismatch) {
   const Port port(false);
   const auto coordinator = start(peer(0, port.address()));
-  ASSERT_TRUE(coordinator->wait_for_stderr("collecting")) << coordinator->err();
+  ASSERT_TRUE(coordinator->wait_for_stderr("rendezvous for")) << coordinator->err();
   const ProcessResult other = start(peer(1, port.address(), {"trainer.steps=21"}))->wait();
   EXPECT_EQ(other.code, 9) << other.err;
-  EXPECT_NE(other.err.find("its trainer.steps is 21, that of the peer at the rendezvous is 20"),
+  EXPECT_NE(other.err.find("trainer.steps is 21 on the joining peer but 20 on the coordinator"),
             std::string::npos)
       << other.err;
   // The rejected peer is not listed as missing.
   const ProcessResult result = coordinator->wait();
-  EXPECT_NE(result.err.find("1 of 4 peers came; missing: ranks 2 and 3; refused: rank 1 (host "),
+  EXPECT_NE(result.err.find("1 of 4 peers joined; missing: ranks 2 and 3; rejected: rank 1 (host "),
             std::string::npos)
       << result.err;
 }
@@ -223,7 +223,7 @@ TEST_F(Joining, ComparesDatasetsByContent) {
   std::filesystem::remove_all(scratch_ / "out");
   const ProcessResult other = run(scratch_ / "other");
   EXPECT_EQ(other.code, 9);
-  EXPECT_NE(other.err.find("it differs from the peer at the rendezvous in its data: "), std::string::npos)
+  EXPECT_NE(other.err.find("mismatch in data between the joining peer and the coordinator; "), std::string::npos)
       << other.err;
 }
 
@@ -231,7 +231,7 @@ TEST_F(Joining, ComparesDatasetsByContent) {
 TEST_F(Joining, ReportsPortInUse) {
   const Port silent(true), port(false);
   const auto other = start(peer(0, port.address(), {"timeouts.join=60 min"}));
-  ASSERT_TRUE(other->wait_for_stderr("collecting")) << other->err();
+  ASSERT_TRUE(other->wait_for_stderr("rendezvous for")) << other->err();
   for (const Port* taken : {&silent, &port}) {
     const ProcessResult result = start(peer(0, taken->address(), {"timeouts.join=60 min", "trainer.steps=21"}))->wait();
     EXPECT_EQ(result.code, 8) << result.err;
@@ -260,7 +260,7 @@ TEST_F(Joining, ConfigMismatchUnderLauncherFailsAllPeers) {
     const ProcessResult result = process->wait();
     EXPECT_EQ(result.code, 9) << result.err;
     EXPECT_NE(result.err.find("rank 2 (host "), std::string::npos) << result.err;
-    EXPECT_NE(result.err.find("its trainer.steps is 21, that of the peer at the rendezvous is 20"),
+    EXPECT_NE(result.err.find("trainer.steps is 21 on the joining peer but 20 on the coordinator"),
               std::string::npos)
         << result.err;
   }
@@ -277,7 +277,7 @@ TEST_F(Joining, OtherRanksWaitForKeyOfRank0) {
   };
   const ProcessResult without = begin()->wait();
   EXPECT_EQ(without.code, 3) << without.err;
-  EXPECT_NE(without.err.find("there is no key at " + directory + "/key: copy it from the host of rank 0"),
+  EXPECT_NE(without.err.find("no key file at " + directory + "/key: copy it from the host of rank 0"),
             std::string::npos)
       << without.err;
   EXPECT_FALSE(std::filesystem::exists(home));

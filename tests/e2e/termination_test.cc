@@ -91,7 +91,7 @@ TEST_P(Termination, ReportsSuspendedPeerOnce) {
   // Every survivor reports the dead peer's rank, host, PID and time since its last heartbeat. The launcher
   // prints only one of these lines.
   const std::regex line("\\[peer \\d\\] gossamer: peer 3 on \\S+ \\(pid " + std::to_string(victim) +
-                        "\\) is gone: silence, silent for [3-9]\\.");
+                        "\\) is gone: heartbeat timeout, silent for [3-9]\\.");
   EXPECT_EQ(std::distance(std::sregex_iterator(result.err.begin(), result.err.end(), line), {}), 1) << result.err;
   EXPECT_TRUE(all_exited(out()));
   expect_nothing_unfinished();

@@ -69,6 +69,7 @@ class TestLog : public Log {
   ~TestLog() { std::remove(path_.c_str()); }
 
   std::size_t count(std::string_view text) const {
+    std::fflush(nullptr);  // the file sink buffers debug lines
     const std::string contents = read_file(path_).value();
     std::size_t matches = 0;
     for (auto i = contents.find(text); i != std::string::npos; i = contents.find(text, i + 1)) ++matches;

@@ -1,8 +1,8 @@
-"""Chromium without a window, over the pipe of its debugging protocol.
+"""Drives headless Chromium through the DevTools protocol over a pipe.
 
     browser.py URL FILE.png [--size 1400x1000] [--dark] [--wait SECONDS] [--full]
 
-writes a picture of a page.
+saves a screenshot of a page.
 """
 
 import argparse
@@ -16,12 +16,12 @@ import time
 
 
 def find():
-    """The program, or None."""
+    """Returns the path of a Chromium executable, or None."""
     return next(filter(None, map(shutil.which, ('chromium-headless-shell', 'chromium', 'google-chrome'))), None)
 
 
 class Browser:
-    """One page.  `width` and `height` are those of the window."""
+    """One browser tab with a viewport of `width` x `height` pixels."""
 
     def __init__(self, url, width=1400, height=1000, dark=False):
         self._profile = tempfile.TemporaryDirectory(prefix='gossamer-browser-', ignore_cleanup_errors=True)
@@ -39,8 +39,8 @@ class Browser:
             preexec_fn=pipes, close_fds=False, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         os.close(to_read)
         os.close(to_write)
-        self._last, self._rest, self._session = 0, b'', None
-        self.errors = []  # of the page's scripts
+        self._last_id, self._buffer, self._session = 0, b'', None
+        self.errors = []  # uncaught JavaScript exceptions
         target = next(each for each in self.call('Target.getTargets')['targetInfos'] if each['type'] == 'page')
         self._session = self.call('Target.attachToTarget', targetId=target['targetId'], flatten=True)['sessionId']
         self.call('Runtime.enable')
@@ -60,43 +60,43 @@ class Browser:
         self._profile.cleanup()
 
     def call(self, method, **parameters):
-        self._last += 1
-        message = {'id': self._last, 'method': method, 'params': parameters}
+        self._last_id += 1
+        message = {'id': self._last_id, 'method': method, 'params': parameters}
         if self._session:
             message['sessionId'] = self._session
         os.write(self._to, json.dumps(message).encode() + b'\0')
         while True:
-            while b'\0' not in self._rest:
-                piece = os.read(self._from, 1 << 20)
-                if not piece:
-                    raise RuntimeError('the browser has ended')
-                self._rest += piece
-            text, _, self._rest = self._rest.partition(b'\0')
-            answer = json.loads(text)
-            if answer.get('method') == 'Runtime.exceptionThrown':
-                self.errors.append(answer['params']['exceptionDetails'])
-            if answer.get('id') == self._last:
-                if 'error' in answer:
-                    raise RuntimeError(f"{method}: {answer['error']['message']}")
-                return answer['result']
+            while b'\0' not in self._buffer:
+                chunk = os.read(self._from, 1 << 20)
+                if not chunk:
+                    raise RuntimeError('the browser exited')
+                self._buffer += chunk
+            text, _, self._buffer = self._buffer.partition(b'\0')
+            reply = json.loads(text)
+            if reply.get('method') == 'Runtime.exceptionThrown':
+                self.errors.append(reply['params']['exceptionDetails'])
+            if reply.get('id') == self._last_id:
+                if 'error' in reply:
+                    raise RuntimeError(f"{method}: {reply['error']['message']}")
+                return reply['result']
 
     def value(self, expression):
-        """The value of a JavaScript expression in the page."""
-        answer = self.call('Runtime.evaluate', expression=expression, returnByValue=True)
-        if 'exceptionDetails' in answer:
-            raise RuntimeError(answer['exceptionDetails'].get('exception', {}).get('description'))
-        return answer['result'].get('value')
+        """Evaluates a JavaScript expression in the page."""
+        reply = self.call('Runtime.evaluate', expression=expression, returnByValue=True)
+        if 'exceptionDetails' in reply:
+            raise RuntimeError(reply['exceptionDetails'].get('exception', {}).get('description'))
+        return reply['result'].get('value')
 
-    def until(self, expression, patience=60):
-        """Waits until the expression is true; returns whether it is."""
-        end = time.monotonic() + patience
+    def until(self, expression, timeout=60):
+        """Waits until the expression is true; returns False on timeout."""
+        end = time.monotonic() + timeout
         while not self.value(expression):
             if time.monotonic() > end:
                 return False
             time.sleep(0.05)
         return True
 
-    def picture(self, path, full=False):
+    def screenshot(self, path, full=False):
         data = self.call('Page.captureScreenshot', format='png', captureBeyondViewport=full)['data']
         with open(path, 'wb') as file:
             file.write(base64.b64decode(data))
@@ -109,7 +109,7 @@ def main():
     parser.add_argument('--size', default='1400x1000')
     parser.add_argument('--dark', action='store_true')
     parser.add_argument('--wait', type=float, default=2)
-    parser.add_argument('--full', action='store_true', help='the whole page, not only what the window shows')
+    parser.add_argument('--full', action='store_true', help='capture the whole page instead of the viewport')
     arguments = parser.parse_args()
     width, height = map(int, arguments.size.split('x'))
     with Browser(arguments.url, width, height, arguments.dark) as browser:
@@ -118,7 +118,7 @@ def main():
             height = browser.value('document.documentElement.scrollHeight')
             browser.call('Emulation.setDeviceMetricsOverride', width=width, height=height, deviceScaleFactor=1, mobile=False)
             time.sleep(0.3)
-        browser.picture(arguments.file)
+        browser.screenshot(arguments.file)
         for error in browser.errors:
             print(error)
 

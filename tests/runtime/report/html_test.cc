@@ -38,7 +38,7 @@ void expect_valid_page(const std::string& page) {
   EXPECT_EQ(count(page, "<script"), 1u);
   for (const char* outside : {"http://", "https://", "src=\"/", "@import", "<link", "<iframe"})
     EXPECT_EQ(count(page, outside),
-              count(page, "'http://www.w3.org/2000/svg'") * (std::string(outside) == "http://"))
+              count(page, "\"http://www.w3.org/2000/svg\"") * (std::string(outside) == "http://"))
         << outside;
 }
 

@@ -143,7 +143,7 @@ TEST(RunConfig, PresetWeightsSkipFamiliesWithOwnWeights) {
   EXPECT_EQ(changing.topology.weights, WeightRule::standard);
   const auto fits = check_run(changing);
   ASSERT_FALSE(fits);
-  EXPECT_NE(fits.error().message.find("requires a static graph"), std::string::npos) << fits.error().message;
+  EXPECT_NE(fits.error().message.find("use a static graph"), std::string::npos) << fits.error().message;
   EXPECT_EQ(
       parsed("algorithm: d2\ntopology: {family: torus, peers: 16}\n" + std::string(kSmall)).topology.weights,
       WeightRule::lazy);

@@ -1,7 +1,6 @@
-// A program with its own training loop. Four processes fit a line to points, and each has a quarter of the
-// points.
+// Embeds a Session in a custom training loop. Four processes fit a line, each to a quarter of the points.
 //
-//     for rank in 0 1 2 3; do ./embed $rank 127.0.0.1:7000 & done; wait
+//   for rank in 0 1 2 3; do ./embed $rank 127.0.0.1:7000 & done; wait
 #include "runtime/session/session.h"
 
 #include <cstdio>
@@ -27,9 +26,9 @@ Result<> train(PeerId rank, const char* rendezvous) {
       gradient[0] += error * x / 25;
       gradient[1] += error / 25;
     }
-    GOSSAMER_TRY(session->gradient(std::span(gradient), rate));  // averaged, if the algorithm does that
+    GOSSAMER_TRY(session->gradient(std::span(gradient), rate));  // used by gradient-based algorithms
     for (int i = 0; i < 2; ++i) model[i] -= static_cast<float>(rate) * gradient[i];
-    GOSSAMER_TRY(session->exchange(std::span(model), rate));  // mixes the model with those of the neighbours
+    GOSSAMER_TRY(session->exchange(std::span(model), rate));  // mixes with the neighbours' models
   }
   GOSSAMER_TRY(session->finish(std::span(model), rate));
   GOSSAMER_TRY(session->average(std::span(model), std::span(mean)));

@@ -11,10 +11,10 @@ namespace {
 constexpr std::string_view kCommonStep = "common-step";
 
 enum What : std::uint8_t {
-  kWanted,  // to peer 0: a pause is, for the reasons in the flags
-  kWhere,   // from peer 0: after which step are you?
-  kHere,    // to peer 0: after this one; the flag says that it was the last
-  kPause,   // from peer 0: after this step, for the reasons in the flags; no flag: there is no pause
+  kWanted,  // to peer 0; the flags are the reasons
+  kWhere,   // from peer 0; asks for the current step
+  kHere,    // to peer 0; the flag is set if the peer has finished
+  kPause,   // from peer 0; the flags are the reasons, and 0 cancels the pause
 };
 
 }  // namespace
@@ -57,7 +57,7 @@ Result<> PauseCoordinator::hear() {
     const auto what = reader.get<std::uint8_t>();
     const auto step = reader.get<std::uint64_t>();
     const auto flags = reader.get<std::uint8_t>();
-    if (!reader.ok()) return fail(Errc::corrupt, "a message about a common step does not parse");
+    if (!reader.ok()) return fail(Errc::corrupt, "received a malformed pause message");
     if (what == kWanted) why_ |= flags;
     if (what == kWhere) GOSSAMER_TRY(answer());
     if (what == kHere) places_[peer] = {step, flags != 0};
@@ -68,7 +68,7 @@ Result<> PauseCoordinator::hear() {
   return session_->rank() == 0 ? settle() : Result<>();
 }
 
-// At peer 0.  A pause that is wanted while another one is on its way follows that one.
+// Runs on peer 0. A request that arrives while a pause is pending is served after that pause.
 Result<> PauseCoordinator::settle() {
   if (!asking_ && why_ != 0 && !pause_) {
     asking_ = true;

@@ -1,10 +1,10 @@
-// Finds a step after which all peers of a run pause together, though none knows how far the others are.
+// Agrees on a step after which all peers pause, without a per-step barrier.
 //
-// Any peer may ask for one.  Peer 0 then asks all others for their steps, and names the step after the latest
-// of these.  A peer that has answered takes one more step at most before it hears that name, so none can have
-// passed it.  If peers do not wait for each other (asynchronous), each pauses after its next step instead.
+// Any peer can request a pause. Peer 0 then queries every peer's step and announces the step after the
+// largest one. A peer that has replied takes at most one more step before it receives the announcement, so no
+// peer can overshoot. Under asynchronous algorithms, each peer pauses after its next step instead.
 //
-// Costs nothing while no peer asks.  Belongs to one thread, that of its Session.
+// Sends no messages until a pause is requested. Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -20,22 +20,22 @@ class PauseCoordinator {
  public:
   explicit PauseCoordinator(bool asynchronous) : asynchronous_(asynchronous) {}
 
-  // After join().  The session outlives this object.
+  // The session must have joined and must outlive this object.
   void begin(Session& session, std::uint64_t step);
 
-  // Why a pause is wanted, as bits that the caller defines; all peers hear the bits of all that ask.
+  // Requests a pause. All peers receive the union of the caller-defined `reasons` bits.
   void ask(std::uint8_t why) { wanted_ |= why; }
 
   struct Pause {
     std::uint8_t why = 0;
-    std::uint64_t step = 0;  // the same at all peers, and larger than at the last pause
+    std::uint64_t step = 0;  // equal on all peers and strictly increasing
   };
-  // Call after each step.  The answer is a Pause at all peers or at none.  May wait for the others' answers.
+  // Call after each step. Returns a Pause on all peers or on none. May block while a query is in progress.
   Result<std::optional<Pause>> reached(std::uint64_t step);
-  // This peer has taken its last step, so there is no pause any more.
+  // Call after the last step. Later pause requests are cancelled.
   void end() { ended_ = true; }
 
-  // Hears and answers the others.  Call it while the session waits (SessionObserver::waiting()).
+  // Handles pending messages. Call it from SessionObserver::waiting().
   Result<> hear();
 
  private:
@@ -52,11 +52,11 @@ class PauseCoordinator {
   Session* session_ = nullptr;
   std::uint64_t step_ = 0;
   bool ended_ = false;
-  std::uint8_t wanted_ = 0;            // by this peer, and not yet said
-  std::optional<std::uint64_t> said_;  // the step that this peer has answered with
-  std::optional<Pause> pause_;         // the next one
+  std::uint8_t wanted_ = 0;            // local reasons that have not been sent
+  std::optional<std::uint64_t> said_;  // the step in this peer's pending reply
+  std::optional<Pause> pause_;         // announced but not yet reached
 
-  // At peer 0.
+  // Used on peer 0 only.
   bool asking_ = false;
   std::uint8_t why_ = 0;
   std::uint64_t last_pause_ = 0;

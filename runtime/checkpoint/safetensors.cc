@@ -16,7 +16,7 @@
 namespace gossamer {
 namespace {
 
-static_assert(std::endian::native == std::endian::little, "the file's floats are written in place");
+static_assert(std::endian::native == std::endian::little, "tensors are written without byte swapping");
 
 constexpr const char* kMetadata = "__metadata__";
 constexpr std::size_t kLengthSize = sizeof(std::uint64_t);
@@ -29,7 +29,7 @@ std::size_t size_of_type(std::string_view type) {
   return found == std::end(kTypes) ? 0 : found->second;
 }
 
-// Throws json::exception if a member is missing or of another type.
+// Throws json::exception if a member is missing or has the wrong type.
 Result<Safetensors::Tensor> read_tensor(const std::string& name, const nlohmann::json& about,
                                         std::string_view data) {
   Safetensors::Tensor tensor{.name = name,
@@ -41,7 +41,7 @@ Result<Safetensors::Tensor> read_tensor(const std::string& name, const nlohmann:
   bool fits = size > 0 && begin <= end && end <= data.size();
   for (const std::size_t length : tensor.shape) fits = fits && !__builtin_mul_overflow(size, length, &size);
   if (!fits || size != end - begin)
-    return fail(Errc::corrupt, fmt::format("the tensor '{}' does not fit its bytes", name));
+    return fail(Errc::corrupt, fmt::format("the shape and dtype of tensor '{}' do not match its data range", name));
   tensor.bytes = data.substr(begin, end - begin);
   return tensor;
 }
@@ -78,13 +78,13 @@ Result<std::string> safetensors_header(
   } catch (const nlohmann::json::exception& problem) {
     return fail(
         Errc::invalid_argument,
-        fmt::format("names of tensors and runs must be UTF-8 text ({}); rename them", problem.what()));
+        fmt::format("tensor and run names must be valid UTF-8 ({}); rename them", problem.what()));
   }
 }
 
 Result<> write_safetensors(const std::string& path, std::span<const float> values, const Layout& layout,
                            const Metadata& metadata) {
-  GOSSAMER_CHECK(values.size() == layout.size(), "a vector is written with its own layout");
+  GOSSAMER_CHECK(values.size() == layout.size(), "vector size must match the layout");
   const auto header = safetensors_header(layout, metadata);
   if (!header) return fail("cannot write " + path, header.error());
   const std::array<std::string_view, 2> pieces = {
@@ -101,7 +101,7 @@ Result<Safetensors> parse_safetensors(std::string_view file) {
   std::uint64_t length = 0;
   if (file.size() >= kLengthSize) std::memcpy(&length, file.data(), kLengthSize);
   if (length == 0 || length > file.size() - kLengthSize)
-    return fail(Errc::corrupt, "this is no safetensors file, or only a part of one");
+    return fail(Errc::corrupt, "the file is truncated or not in safetensors format");
   Safetensors content;
   const std::string_view data = file.substr(kLengthSize + length);
   try {
@@ -116,7 +116,7 @@ Result<Safetensors> parse_safetensors(std::string_view file) {
     }
   } catch (const nlohmann::json::exception& problem) {
     return fail(Errc::corrupt,
-                fmt::format("the header of a safetensors file is damaged ({})", problem.what()));
+                fmt::format("invalid safetensors header ({})", problem.what()));
   }
   std::ranges::sort(content.tensors, {}, [](const Safetensors::Tensor& tensor) {
     return std::pair(tensor.bytes.data(), tensor.bytes.size());
@@ -128,19 +128,19 @@ Result<Safetensors> parse_safetensors(std::string_view file) {
     end += tensor.bytes.size();
   }
   if (!tight || end != data.size())
-    return fail(Errc::corrupt, "the tensors of a safetensors file overlap, or leave gaps");
+    return fail(Errc::corrupt, "the tensors in the safetensors file overlap or leave gaps");
   return content;
 }
 
 Result<> copy_tensors(const Safetensors& from, const Layout& layout, std::span<float> values) {
-  GOSSAMER_CHECK(values.size() == layout.size(), "a vector is read with its own layout");
+  GOSSAMER_CHECK(values.size() == layout.size(), "vector size must match the layout");
   for (const Tensor& tensor : layout.tensors()) {
     const Safetensors::Tensor* const found = from.find(tensor.name);
     if (found == nullptr || found->type != "F32" || !std::ranges::equal(found->shape, tensor.shape))
       return fail(Errc::invalid_argument,
-                  fmt::format("this is another model: its tensor '{}' {}", tensor.name,
-                              found == nullptr ? "does not exist"
-                                               : fmt::format("has the shape [{}] and not [{}]",
+                  fmt::format("the saved model does not match: tensor '{}' {}", tensor.name,
+                              found == nullptr ? "is missing"
+                                               : fmt::format("has shape [{}], expected [{}]",
                                                              fmt::join(found->shape, ", "),
                                                              fmt::join(tensor.shape, ", "))));
     if (!found->bytes.empty())

@@ -1,12 +1,11 @@
-// Models as .safetensors files (github.com/huggingface/safetensors), which the Python packages of that name
-// read: safetensors.numpy.load_file, safetensors.torch.load_file.
+// Reads and writes the safetensors format (github.com/huggingface/safetensors).
 //
-// A file consists of
-//   - the length of the header: u64, little-endian
-//   - the header, padded with spaces to a multiple of 8 bytes: a JSON object
+// A file consists of:
+//   - the header length, as a little-endian u64
+//   - a JSON header, padded with spaces to a multiple of 8 bytes:
 //       {"__metadata__": {string: string...},
 //        NAME: {"dtype": "F32", "shape": [..], "data_offsets": [begin, end]}...}
-//   - the bytes of the tensors, row-major and without gaps; offsets count from the end of the header
+//   - the tensor data, row-major and without gaps; offsets are relative to the end of the header
 #pragma once
 
 #include <initializer_list>
@@ -24,9 +23,8 @@ namespace gossamer {
 
 using Metadata = std::map<std::string, std::string>;
 
-// The beginning of a file, up to the first tensor.  The tensors of `layout` follow as F32, then `others` as
-// U8 tensors, each with its name and its number of bytes.  Names that occur twice or are not UTF-8 are
-// errors.
+// Returns the length field and the header, padded to at least `min_size` bytes, for tensors stored in the
+// given order. Fails on duplicate or non-UTF-8 names.
 Result<std::string> safetensors_header(
     const Layout& layout, const Metadata& metadata,
     std::initializer_list<std::pair<std::string_view, std::size_t>> others = {});
@@ -37,7 +35,7 @@ Result<std::string> safetensors_header(
 Result<> write_safetensors(const std::string& path, std::span<const float> values, const Layout& layout,
                            const Metadata& metadata = {});
 
-// The content of a file in memory, of which it is a view.
+// A parsed file. The tensors are views of the input buffer.
 struct Safetensors {
   struct Tensor {
     std::string name;
@@ -46,16 +44,16 @@ struct Safetensors {
     std::string_view bytes;
   };
   Metadata metadata;
-  std::vector<Tensor> tensors;  // in the order of their bytes
+  std::vector<Tensor> tensors;  // in file order
 
   const Tensor* find(std::string_view name) const;
 };
 
-// Errors: corrupt, if these bytes are no such file, or not the whole of it.
+// Errors: corrupt if the file is malformed or truncated.
 Result<Safetensors> parse_safetensors(std::string_view file);
 
-// Copies the F32 tensors of `layout` to `values`.  Errors: invalid_argument, if one is missing or has another
-// shape.
+// Copies the F32 tensors of `layout` to `values`. Errors: invalid_argument if a tensor is missing or has a
+// different shape.
 // REQUIRES: values.size() == layout.size().
 Result<> copy_tensors(const Safetensors& from, const Layout& layout, std::span<float> values);
 

@@ -1,5 +1,4 @@
-// Reads numbers and strings from JSON for the files of this folder.  Include it only in .cc files, because it
-// includes all of nlohmann json.
+// Typed JSON accessors. Include this header only from .cc files, because nlohmann/json is slow to compile.
 #pragma once
 
 #include <fmt/format.h>
@@ -18,15 +17,14 @@ namespace gossamer {
 inline Result<nlohmann::json> parse_json_object(std::string_view text) {
   try {
     nlohmann::json value = nlohmann::json::parse(text);
-    if (!value.is_object()) return fail(Errc::corrupt, "it is not a JSON object");
+    if (!value.is_object()) return fail(Errc::corrupt, "expected a JSON object");
     return value;
   } catch (const nlohmann::json::exception& problem) {
     return fail(Errc::corrupt, problem.what());
   }
 }
 
-// Reads members by key, and keeps an error about the first value of the wrong type.  Absent keys change
-// nothing.
+// Reads members by key and records the first type error. A missing key leaves its output unchanged.
 class ObjectReader {
  public:
   using Json = nlohmann::json;
@@ -44,12 +42,12 @@ class ObjectReader {
     const auto fits = [](const Json& value) {
       return value.is_number_unsigned() && value.get<std::uint64_t>() <= std::numeric_limits<T>::max();
     };
-    if (const Json* value = find(key, "a whole number that is not negative", fits)) to = value->get<T>();
+    if (const Json* value = find(key, "a non-negative integer", fits)) to = value->get<T>();
   }
   void operator()(const char* key, std::string& to) {
-    if (const Json* value = find(key, "a text", &Json::is_string)) to = value->get<std::string>();
+    if (const Json* value = find(key, "a string", &Json::is_string)) to = value->get<std::string>();
   }
-  // Null if `key` is absent or its value is of another type; the latter is an error.
+  // Returns null if `key` is missing or has the wrong type. Only the latter is an error.
   const Json* object(const char* key) { return find(key, "an object", &Json::is_object); }
   const Json* array(const char* key) { return find(key, "an array", &Json::is_array); }
 

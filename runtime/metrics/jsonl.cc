@@ -20,11 +20,11 @@ Result<PeerId> parse_peer(const std::string& text) {
   PeerId peer = 0;
   const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), peer);
   if (error != std::errc() || end != text.data() + text.size())
-    return fail(Errc::corrupt, fmt::format("'staleness' has a key '{}' that is no peer", text));
+    return fail(Errc::corrupt, fmt::format("'staleness' key '{}' is not a rank", text));
   return peer;
 }
 
-// Removes the rows after the step `last`, and a last row that has no line break.
+// Removes the rows after step `last` and an unterminated last row.
 Result<> cut(const std::string& path, std::uint64_t last) {
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path, kFileMax));
   std::size_t whole = 0;
@@ -33,7 +33,7 @@ Result<> cut(const std::string& path, std::uint64_t last) {
         row && row->step > last)
       break;
   if (::truncate(path.c_str(), static_cast<off_t>(whole)) != 0)
-    return system_failure("cannot shorten", path, errno);
+    return system_failure("cannot truncate", path, errno);
   return {};
 }
 
@@ -64,7 +64,7 @@ Result<IntervalRecord> parse_record(std::string_view line) {
   if (const auto* staleness = reader.object("staleness")) {
     for (const auto& [key, value] : staleness->items()) {
       GOSSAMER_TRY_ASSIGN(const PeerId peer, parse_peer(key));
-      if (!value.is_number_unsigned()) return fail(Errc::corrupt, "'staleness' should hold whole numbers");
+      if (!value.is_number_unsigned()) return fail(Errc::corrupt, "'staleness' values must be non-negative integers");
       record.staleness[peer] = value.get<std::uint64_t>();
     }
   }
@@ -109,7 +109,7 @@ Result<> RecordWriter::append(const IntervalRecord& record) {
   // A short write without an error means that the disk became full in the middle of the row.
   const int cause = wrote < 0 ? errno : ENOSPC;
   if (wrote > 0 && before >= 0 && ::ftruncate(file_.number(), before) != 0)
-    return ++lost_, system_failure("cannot take back half a row of", path_, errno);
+    return ++lost_, system_failure("cannot remove a partially written row from", path_, errno);
   if (++lost_ > 1) return {};
   return system_failure("cannot append to", path_, cause);
 }

@@ -1,8 +1,7 @@
-// peer-<rank>.jsonl: one JSON object per line and interval, appended during the run.
+// Reads and writes peer-<rank>.jsonl, which has one IntervalRecord per line.
 //
-// The keys are the members of IntervalRecord in their order; a number that is not finite is null.  Each row
-// is written by one system call, so that readers see whole rows, even after a crash. docs/report.md explains
-// the keys.
+// Non-finite numbers are written as null. Each row is appended with one system call, so that readers see
+// complete rows even after a crash. docs/report.md describes the keys.
 #pragma once
 
 #include <cstdint>
@@ -23,25 +22,25 @@ std::string record_file_name(PeerId peer);
 // One row, without the line break.
 std::string to_json_line(const IntervalRecord& record);
 
-// Ignores unknown keys and keeps the defaults of missing ones, so that files of neighbouring versions can be
-// read.  A value of the wrong type is an error.
+// Ignores unknown keys and keeps the defaults for missing ones, for compatibility between versions. A value
+// of the wrong type is an error.
 Result<IntervalRecord> parse_record(std::string_view line);
 
-// All rows of a file.  A last line without a line break is dropped if it does not parse, because a killed
-// process may leave one.  Any other line that does not parse is an error that names the line.
+// Reads all rows. Skips a truncated last line, which a killed process may leave. Any other malformed line is
+// an error that includes the line number.
 Result<std::vector<IntervalRecord>> read_records(const std::string& path);
 
-// Appends rows to a file.  Belongs to one thread.
+// Appends rows to a file. Not thread-safe.
 class RecordWriter {
  public:
   enum class Start { fresh, resume };  // resume keeps the existing rows, except a torn last line
 
-  // The rows after the step `last` are removed, too.
+  // With Start::resume, rows after step `last` are removed.
   static Result<RecordWriter> open(const std::string& path, Start start = Start::fresh,
                                    std::uint64_t last = std::numeric_limits<std::uint64_t>::max());
 
-  // Appends a whole row or nothing.  A run must not end because its log cannot be written, so only the first
-  // failure to write is an error. lost() counts all rows that are missing.
+  // Appends a complete row or nothing. Only the first write failure is reported, because training continues
+  // without metrics. lost() counts the dropped rows.
   Result<> append(const IntervalRecord& record);
 
   std::uint64_t lost() const { return lost_; }

@@ -9,9 +9,9 @@
 namespace gossamer::messages {
 namespace {
 
-constexpr std::uint64_t kListMax = 1 << 20;  // entries of a list; a message with more does not parse
+constexpr std::uint64_t kListMax = 1 << 20;  // longer lists are rejected
 
-// Calls `use` for each member of a row in the order of its message: reals come last.
+// Calls `use` for each member in wire order, which has the floating-point members last.
 template <class Row, class Use>
 void each_in_order(Row& row, Use use) {
   for (const bool reals : {false, true})
@@ -75,7 +75,7 @@ Result<Record> unpack_record(std::string_view bytes) {
   for (auto left = std::min(reader.get<std::uint64_t>(), kListMax); left > 0 && reader.ok(); --left)
     to.sketch.push_back(reader.get<double>());
   if (!reader.ok() || reader.left() != 0)
-    return fail(Errc::corrupt, fmt::format("a record of {} bytes does not parse", bytes.size()));
+    return fail(Errc::corrupt, fmt::format("received a malformed metrics record ({} bytes)", bytes.size()));
   return to;
 }
 
@@ -97,7 +97,7 @@ Result<StatusReport> unpack_status_report(std::string_view bytes) {
   for (auto left = std::min(reader.get<std::uint64_t>(), kListMax); left > 0 && reader.ok(); --left)
     status_report.waiting_for.push_back(reader.get<PeerId>());
   if (!reader.ok() || reader.left() != 0)
-    return fail(Errc::corrupt, fmt::format("a pulse of {} bytes does not parse", bytes.size()));
+    return fail(Errc::corrupt, fmt::format("received a malformed status report ({} bytes)", bytes.size()));
   return status_report;
 }
 
@@ -112,7 +112,7 @@ Result<PeerSummary> unpack_summary(std::string_view bytes) {
   PeerSummary summary;
   get(reader, summary);
   if (!reader.ok() || reader.left() != 0)
-    return fail(Errc::corrupt, fmt::format("a summary of {} bytes does not parse", bytes.size()));
+    return fail(Errc::corrupt, fmt::format("received a malformed peer summary ({} bytes)", bytes.size()));
   return summary;
 }
 

@@ -1,6 +1,6 @@
-// Messages between the peers and the recorder: topics of Session::send(), and their encoding.
+// Topics and encodings of the messages between peers and the metrics aggregator.
 //
-// The parsers check all input, because it comes from the network.
+// The parsers validate all input, because it comes from the network.
 #pragma once
 
 #include <span>
@@ -15,9 +15,9 @@ namespace gossamer::messages {
 
 inline constexpr std::string_view kRecord = "record";    // from a peer: one interval
 inline constexpr std::string_view kStatusReport = "pulse";      // from a peer, every second
-inline constexpr std::string_view kSummary = "summary";  // from a peer: its numbers at the end
-inline constexpr std::string_view kWritten = "written";  // from the recorder: the results are written
-inline constexpr std::string_view kDirectory = "folder";    // from the recorder: where the results go
+inline constexpr std::string_view kSummary = "summary";  // from a peer: its final metrics
+inline constexpr std::string_view kWritten = "written";  // from the aggregator: results are written
+inline constexpr std::string_view kDirectory = "folder";    // from the aggregator: the output directory
 
 struct Record {
   IntervalRecord record;

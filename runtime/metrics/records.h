@@ -1,5 +1,4 @@
-// What a peer reports during a run and at its end: the rows of peer-<rank>.jsonl, the numbers of summary.json
-// and the lines of the report.  Plain data; files and messages are made through each_member().
+// The metrics behind peer-<rank>.jsonl, summary.json and the report. Serializers use each_member().
 #pragma once
 
 #include <cmath>
@@ -22,20 +21,21 @@ struct IntervalRecord {
   std::uint64_t step = 0;
   Round round = 0;  // rounds of gossip completed
   double epoch = 0;
-  double seconds = 0;           // since the common start
+  double seconds = 0;           // since training started
   double loss = kUnknown;       // mean training loss of the interval
-  double test_loss = kUnknown;  // of this peer's own model; unknown when not evaluated in this interval
+  double test_loss = kUnknown;  // of the local model; unknown if not evaluated in this interval
   double accuracy = kUnknown;
   double learning_rate = 0;
   double samples_per_s = 0;      // of the interval
   std::uint64_t bytes_sent = 0;  // counted at the transport
   std::uint64_t bytes_received = 0;
-  double correction_norm = kUnknown;  // 2-norm of the last correction that gossip made to the model
-  // sqrt of the mean over peers of |x_i - mean|^2, estimated by sketches
+  // 2-norm of the last mixing correction
+  // sqrt(mean_i |x_i - average|^2), estimated from sketches
+  double correction_norm = kUnknown;
   double consensus_distance = kUnknown;
   std::map<PeerId, std::uint64_t> staleness;  // by sending neighbour: rounds since its last payload
 
-  // Calls `use(key, member)` for each member but `staleness`, in the order of the file.
+  // Calls `use(key, member)` for each numeric member, in file order.
   template <class Record, class Use>
   static void each_member(Record& record, Use&& use) {
     use("peer", record.peer);
@@ -55,19 +55,19 @@ struct IntervalRecord {
   }
 };
 
-// What a peer does at this moment.  It says so every second: also between two rows, and while it waits.
+// A peer's current activity. Sent about once per second, even while the peer is blocked.
 struct StatusReport {
   std::uint64_t step = 0;
   Round round = 0;               // rounds of gossip completed
   std::uint64_t bytes_sent = 0;  // totals of this incarnation
   std::uint64_t bytes_received = 0;
-  double seconds = 0;      // since the common start
-  double loss = kUnknown;  // mean of the steps since the last pulse; without a step that of the last one
-  double wait_s = 0;       // blocked on neighbours so far
-  double waiting_s = 0;    // in the wait under way; 0: there is none
-  std::vector<PeerId> waiting_for = {};            // in that wait, as far as neighbours are the reason
+  double seconds = 0;      // since training started
+  double loss = kUnknown;  // mean since the last report; repeated if no step was taken
+  double wait_s = 0;       // total time blocked on neighbours
+  double waiting_s = 0;    // duration of the current wait, or 0
+  std::vector<PeerId> waiting_for = {};            // neighbours that the current wait depends on
   std::map<PeerId, std::uint64_t> staleness = {};  // as in IntervalRecord
-  std::map<PeerId, std::uint64_t> sent_to = {};    // by neighbour: bytes of payloads
+  std::map<PeerId, std::uint64_t> sent_to = {};    // payload bytes by neighbour
 
   // Calls `use(key, member)` for each number.
   template <class StatusReport, class Use>
@@ -88,17 +88,17 @@ struct PeerSummary {
   std::string host;
   std::uint64_t steps = 0;
   Round rounds = 0;
-  std::uint64_t samples = 0;  // in its share of the data
+  std::uint64_t samples = 0;  // size of its data shard
   double loss = kUnknown;     // on the test set, at the end
   double accuracy = kUnknown;
-  double distance = kUnknown;  // 2-norm between its model and the mean of all
+  double distance = kUnknown;  // 2-norm of local model minus averaged model
   std::uint64_t bytes_sent = 0;
   std::uint64_t bytes_received = 0;
   double wall_s = 0;
-  double compute_s = 0;  // inside gradient and optimizer
+  double compute_s = 0;  // forward pass, backward pass and optimizer
   double wait_s = 0;     // blocked on neighbours
 
-  // Calls `use(key, member)` for each member, in the order of the file.
+  // Calls `use(key, member)` for each member, in file order.
   template <class Summary, class Use>
   static void each_member(Summary& summary, Use&& use) {
     use("peer", summary.peer);
@@ -118,22 +118,23 @@ struct PeerSummary {
 };
 
 struct RunSummary {
-  bool ended = true;  // else these are the last rows of a run that goes on, or was stopped
+  bool ended = true;  // false for a running or interrupted run
   std::string algorithm;
   std::string topology;
   std::string codec;
   std::string transport;
   std::uint64_t seed = 0;
   std::size_t parameters = 0;
-  std::optional<PeerId> hub;          // its model is the result; empty: the mean of all models is
-  double mean_model_loss = kUnknown;  // of the result
+  std::optional<PeerId> hub;          // parameter server whose model replaces the averaged model
+  double mean_model_loss = kUnknown;  // of the final model
   double mean_model_accuracy = kUnknown;
   double consensus_distance = kUnknown;  // exact, from the final models
-  double bytes_sent_per_peer = 0;        // mean over peers, counted at the transport
-  // What a ring all-reduce of the same float32 vector in every round would send: 2 (n-1)/n * 4N * rounds
+  // mean over peers, counted at the transport
+  // Baseline for a float32 ring all-reduce in every step: 2 (n-1)/n * 4N * steps
+  double bytes_sent_per_peer = 0;
   double all_reduce_bytes_per_peer = 0;
   double wall_s = 0;
-  double samples_per_s = 0;  // all peers together
+  double samples_per_s = 0;  // summed over peers
   std::vector<PeerSummary> peers;
 };
 

@@ -38,8 +38,8 @@ StallDetector::StallDetector(PeerId self, Duration timeout, Duration status_repo
 
 void StallDetector::update(PeerId peer, const StatusReport& status_report, Time now) { peers_[peer] = {status_report, now}; }
 
-// Peers stall one after the other, so the others count from half of the deadline on.  A peer that waits sends
-// pulses; without them it has begun to do something else.
+// Peers block one after another, so they count as blocked from half the timeout. A blocked peer keeps sending
+// reports, so a stale report means that it has moved on.
 bool StallDetector::waits(const Heard& heard, Time now) const {
   return heard.status_report.waiting_s >= seconds(deadline_) / 2 && now - heard.at < deadline_ + 3 * status_report_;
 }
@@ -50,7 +50,7 @@ std::optional<StallDetector::Word> StallDetector::next_message(Time now, std::op
     return heard != peers_.end() && waits(heard->second, now) && heard->second.status_report.round == one.second;
   };
   if (told_ && std::ranges::none_of(told_->waiting, still_waits)) {
-    Word word{fmt::format("round {} goes on after {}", first_round(told_->waiting),
+    Word word{fmt::format("round {} continued after {}", first_round(told_->waiting),
                           format_duration(seconds(now - told_->since))),
               true};
     told_.reset();
@@ -59,7 +59,7 @@ std::optional<StallDetector::Word> StallDetector::next_message(Time now, std::op
   if (now < quiet_until_) return std::nullopt;
   std::optional<Stall> stall = current(now);
   if (!stall || (only && stall->slow != only)) return std::nullopt;
-  // After a long time without a stall the next one is told at once, and again after the shortest time.
+  // Reset the backoff after a long period without stalls.
   const bool fresh = quiet_ == Duration{} || now - quiet_until_ > quiet_;
   quiet_ = fresh ? 12 * deadline_ : std::min(2 * quiet_, std::max(kQuietMost, 12 * deadline_));
   quiet_until_ = now + quiet_;
@@ -81,15 +81,15 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
   for (const PeerId peer : waiting) {
     const std::vector<PeerId>& neighbours = peers_.at(peer).status_report.waiting_for;
     all_for_neighbours &= !neighbours.empty();
-    // Without a neighbour to wait for, it waits for all to reach the same point.
+    // A peer that is not waiting for a neighbour is in a barrier, and so waits for all running peers.
     for (const PeerId other : neighbours.empty() ? at_work : std::set(neighbours.begin(), neighbours.end()))
       if (!waiting.contains(other)) kept_waiting[other].insert(peer);
   }
-  // If others name this peer, it was slow and is back.
+  // If others are waiting for this peer, it was the straggler and has recovered.
   const bool was_slow = kept_waiting.erase(self_) > 0;
   if (kept_waiting.empty() && (was_slow || !all_for_neighbours)) return std::nullopt;
 
-  std::optional<PeerId> slow;  // without one they wait in a circle
+  std::optional<PeerId> slow;  // empty for a circular wait
   std::set<PeerId> others, rest;
   for (const auto& [peer, their] : kept_waiting) {
     rest.insert(peer);
@@ -101,15 +101,15 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
   for (const PeerId peer : slow ? others : waiting) stall.waiting[peer] = peers_.at(peer).status_report.round;
   const Round round = first_round(stall.waiting);
   if (!slow) {
-    stall.text = fmt::format("round {}: {} wait for each other", round, peer_list(waiting));
+    stall.text = fmt::format("round {}: {} are waiting for each other", round, peer_list(waiting));
     return stall;
   }
   rest.erase(*slow);
-  stall.text = fmt::format("round {}: {} wait{} for {}", round, peer_list(others),
+  stall.text = fmt::format("round {}: {} {} waiting for {}", round, peer_list(others),
                            others.size() == 1 ? "s" : "", describe(*slow, now));
   if (!rest.empty())
     stall.text +=
-        fmt::format("; {} keep{} others waiting, too", peer_list(rest), rest.size() == 1 ? "s" : "");
+        fmt::format("; {} {} also blocking other peers", peer_list(rest), rest.size() == 1 ? "s" : "");
   return stall;
 }
 
@@ -125,8 +125,8 @@ std::string StallDetector::describe(PeerId peer, Time now) const {
   const std::string host = host_(peer);
   std::string text = fmt::format("peer {}{}", peer, host.empty() ? "" : fmt::format(" ({})", host));
   const auto found = peers_.find(peer);
-  if (found == peers_.end()) return text + ", not heard yet";
-  return text + fmt::format(", last heard {:.0f} s ago", seconds(now - found->second.at));
+  if (found == peers_.end()) return text + ", which has not reported yet";
+  return text + fmt::format(", last seen {:.0f} s ago", seconds(now - found->second.at));
 }
 
 }  // namespace gossamer

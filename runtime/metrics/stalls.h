@@ -1,9 +1,9 @@
-// Finds the peers that keep others waiting, from the pulses of all peers.
+// Identifies stragglers from the status reports of all peers.
 //
-// A chain of peers that wait for each other ends at the peer that is slow, paused or cut off, and only that
-// one is named: "round 315: peers 3 and 5 wait for peer 4 (n3), last heard 6 s ago".
+// A chain of blocked peers ends at the one that is slow, paused or disconnected. Only that peer is reported:
+// "round 315: peers 3 and 5 are waiting for peer 4 (n3), last seen 6 s ago".
 //
-// Has no clock and writes nothing.  Belongs to one thread.
+// Performs no I/O. Not thread-safe.
 #pragma once
 
 #include <functional>
@@ -20,32 +20,31 @@ namespace gossamer {
 
 class StallDetector {
  public:
-  // `self` is never named: a peer that hears of others waiting for it is at work again.  A peer is stalled
-  // once it has waited for `deadline`.  `pulse` is the time between two pulses.  `host` names the machine of
-  // a peer.
+  // A peer is stalled once it has waited for `timeout`. `self` is never reported as a straggler, because it
+  // must be running to process reports. `host` returns a peer's host name.
   StallDetector(PeerId self, Duration timeout, Duration status_report, std::function<std::string(PeerId)> host);
 
   void update(PeerId peer, const StatusReport& status_report, Time now);
   void remove(PeerId peer) { peers_.erase(peer); }
 
   struct Stall {
-    std::string text;                 // which peer keeps which others waiting
-    std::optional<PeerId> slow;       // the first one; empty: they wait in a circle
-    std::map<PeerId, Round> waiting;  // those others, and their rounds
+    std::string text;                 // human-readable description
+    std::optional<PeerId> slow;       // the main straggler; empty for a circular wait
+    std::map<PeerId, Round> waiting;  // blocked peers and their rounds
     Time since;
   };
-  // What holds at this moment.
+  // Returns the stall in progress, if any.
   std::optional<Stall> current(Time now) const;
 
-  // How long all peers have waited for each other; 0 if one of them is at work.
+  // How long all peers have been blocked on each other; 0 if any peer is running.
   Duration standstill(Time now) const;
 
   struct Word {
     std::string text;
-    bool over = false;  // the peers go on
+    bool over = false;  // the stall has ended
   };
-  // What is new and worth a line.  A stall that lasts is told again after a minute, then after two, four,
-  // ...; so are stalls that come again and again.  If `only` is given, stalls by other peers are not told.
+  // Returns the next message to log. Long or recurring stalls are reported with exponential backoff. If
+  // `only` is set, stalls caused by other peers are ignored.
   std::optional<Word> next_message(Time now, std::optional<PeerId> only = {});
 
  private:
@@ -63,7 +62,7 @@ class StallDetector {
   std::map<PeerId, Heard> peers_;
   std::optional<Stall> told_;
   Time quiet_until_;
-  Duration quiet_{};  // after the last line
+  Duration quiet_{};  // delay after the last message
 };
 
 // "peer 3", "peers 3 and 5", "peers 1, 2 and 3", "peers 1, 2, 3 and 60 others".

@@ -61,8 +61,7 @@ Result<RunSummary> parse_summary(std::string_view json) {
   reader("version", version);
   if (version != kVersion)
     return fail(Errc::version,
-                fmt::format("it has version {}; this gossamer reads version {}: run it with the gossamer "
-                            "that made it",
+                fmt::format("unsupported format version {} (expected {}); use the Gossamer release that wrote the file",
                             version, kVersion));
   reader("algorithm", summary.algorithm);
   reader("topology", summary.topology);
@@ -84,7 +83,7 @@ Result<RunSummary> parse_summary(std::string_view json) {
   reader("samples_per_s", summary.samples_per_s);
   if (const auto* peers = reader.array("peers")) {
     for (const auto& item : *peers) {
-      if (!item.is_object()) return fail(Errc::corrupt, "'peers' should hold objects");
+      if (!item.is_object()) return fail(Errc::corrupt, "'peers' must contain objects");
       ObjectReader members(item);
       PeerSummary::each_member(summary.peers.emplace_back(), members);
       GOSSAMER_TRY(members.done());

@@ -1,6 +1,4 @@
-// summary.json: the results of a run. docs/report.md explains every key.
-//
-// Any thread may call these functions.
+// Reads and writes summary.json, the results of a run. docs/report.md describes the keys. Thread-safe.
 #pragma once
 
 #include <span>
@@ -13,18 +11,17 @@
 
 namespace gossamer {
 
-// Indented JSON that ends with a line break.  The order of the keys is fixed, and a number that is not finite
-// is null.
+// Returns indented, newline-terminated JSON with a fixed key order. Non-finite numbers become null.
 std::string to_json(const RunSummary& summary);
 
 // [{"name": ..., "summary": {...}}...]
 std::string to_json(std::span<const std::pair<std::string, RunSummary>> runs);
 
-// Ignores unknown keys and keeps the defaults of missing ones.  A value of the wrong type or another
-// "version" is an error.
+// Ignores unknown keys and keeps the defaults for missing ones. Rejects wrong types and other format
+// versions.
 Result<RunSummary> parse_summary(std::string_view json);
 
-// Atomic: a reader sees the whole file or none.
+// Replaces the file atomically.
 Result<> write_summary(const std::string& path, const RunSummary& summary);
 Result<RunSummary> read_summary(const std::string& path);
 

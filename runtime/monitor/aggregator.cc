@@ -12,7 +12,7 @@
 namespace gossamer {
 namespace {
 
-// Mean over peers of |S x_i - mean S x|^2, square root.
+// Returns sqrt(mean_i |S x_i - mean(S x)|^2).
 double distance_of_sketches(const std::map<PeerId, messages::Record>& records) {
   const std::size_t size = records.begin()->second.sketch.size();
   if (size == 0) return kUnknown;
@@ -27,7 +27,7 @@ double distance_of_sketches(const std::map<PeerId, messages::Record>& records) {
   return std::sqrt(sum / static_cast<double>(records.size()));
 }
 
-// The mean over the peers that have a row of this step.
+// Averages the rows of one step.
 Status mean_of(const std::vector<const IntervalRecord*>& rows) {
   Status all{.step = rows.front()->step, .loss = 0, .accuracy = 0};
   all.consensus_distance = rows.front()->consensus_distance;
@@ -94,7 +94,7 @@ Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) 
 
 Result<> MetricsAggregator::take_record(PeerId from, std::string_view bytes) {
   GOSSAMER_TRY_ASSIGN(auto record, messages::unpack_record(bytes));
-  if (absent_.contains(from)) return {};  // of an incarnation that has ended
+  if (absent_.contains(from)) return {};  // sent by a previous incarnation
   IntervalRecord& row = record.record;
   row.peer = from;
   if (const auto found = found_.find({from, row.step}); found != found_.end())
@@ -112,7 +112,7 @@ Result<> MetricsAggregator::take_record(PeerId from, std::string_view bytes) {
     settle_alone(from, std::move(record));
     return {};
   }
-  if (settled_until_ && step <= *settled_until_) return {};  // already written without it
+  if (settled_until_ && step <= *settled_until_) return {};  // the step is already written
   steps_[step].insert_or_assign(from, std::move(record));
   reported_[from] = step;
   settle_complete();
@@ -144,8 +144,7 @@ void MetricsAggregator::came(PeerId peer, double at) {
   before_[peer].seconds = at;
 }
 
-// Peers report their steps in order.  If a newcomer has reported a later step, this step is complete without
-// the newcomer.
+// Peers report steps in order, so a rejoined peer that has reported a later step has skipped this one.
 bool MetricsAggregator::all_reported(std::uint64_t step) const {
   const auto records = steps_.find(step);
   for (PeerId peer = 0; peer < peers_; ++peer) {
@@ -159,13 +158,13 @@ bool MetricsAggregator::all_reported(std::uint64_t step) const {
 void MetricsAggregator::write(IntervalRecord& row) {
   if (row.peer < writers_.size())
     if (const auto written = writers_[row.peer].append(row); !written && !write_failed_) {
-      write_failed_ = true;  // the run goes on: its models are worth more than its log
+      write_failed_ = true;  // losing metrics is no reason to stop training
       log_.error("{}", written.error().message);
     }
   records_.push_back(row);
 }
 
-// Peers of an asynchronous run are in different steps, so each row counts with the last ones of the others.
+// Asynchronous peers are at different steps, so each record is compared with the latest ones of the others.
 void MetricsAggregator::settle_alone(PeerId from, messages::Record record) {
   const messages::Record& now = latest_.insert_or_assign(from, std::move(record)).first->second;
   IntervalRecord row = now.record;
@@ -185,7 +184,7 @@ void MetricsAggregator::settle_alone(PeerId from, messages::Record record) {
   settled_.back().consensus_distance = row.consensus_distance;
 }
 
-// All peers have reported this step: the consensus distance is known, and the rows can be written.
+// Computes the consensus distance and writes the rows of a step that all peers have reported.
 void MetricsAggregator::settle(std::uint64_t step) {
   auto& records = steps_[step];
   settled_until_ = std::max(settled_until_.value_or(0), step);
@@ -246,7 +245,7 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
   if (out_.empty()) return summary;
   std::uint64_t lost = 0;
   for (const RecordWriter& writer : writers_) lost += writer.lost();
-  if (lost > 0) log_.warn("{} rows of the peers could not be written, so their files lack them", lost);
+  if (lost > 0) log_.warn("{} metrics records could not be written and are missing from the output", lost);
   GOSSAMER_TRY(write_summary(out_ + "/summary.json", summary));
   ReportInput report;
   report.title = run_.name.empty() ? run_.algorithm : run_.name;

@@ -1,9 +1,6 @@
-// Writes the results of a run, at the peer that is its recorder: the rows of all peers while they train, and
-// at the end the summary and the page.  Each peer writes its own model.
+// Combines the metrics of all peers, and writes their records, the summary and the report.
 //
-// Training does not depend on a Recorder: no step of any peer waits for it.
-//
-// Belongs to one thread.
+// Runs on one peer. No training step waits for it. Not thread-safe.
 #pragma once
 
 #include <limits>
@@ -27,36 +24,36 @@
 
 namespace gossamer {
 
-// The codec with the number that decides how many bytes it sends.
+// Returns the codec's name and main parameter, such as "top-k, 1 %".
 std::string describe_codec(const CompressionOptions& options);
 
 class MetricsAggregator {
  public:
-  // All references outlive the Recorder.  `out` may be empty: then nothing is written.
+  // The references must outlive this object. If `out` is empty, no files are written.
   MetricsAggregator(const RunConfig& run, const Topology& topology, std::size_t parameters, Log& log, std::string out,
            std::string transport);
 
-  // Opens the files of rows.  With Start::resume those of another recorder, whose peers send theirs again, or
-  // of an earlier part of the run stay, up to the step `last`.
+  // Opens the record files. Start::resume keeps the rows up to step `last`, which a previous aggregator or
+  // the run before a checkpoint wrote.
   Result<> open(RecordWriter::Start start, std::uint64_t last = std::numeric_limits<std::uint64_t>::max());
 
-  // A message of another peer.  Errors: corrupt.
+  // Adds a message from a peer. Errors: corrupt, or diverged if replicas that must be identical differ.
   Result<> take_record(PeerId from, std::string_view bytes);
   Result<> take_summary(PeerId from, std::string_view bytes);
 
-  // The steps that all peers have reported since the last call, each with the mean over all peers.
+  // Returns the steps that all peers have reported since the last call, averaged over the peers.
   std::vector<Status> intervals();
 
-  // The peer will report no more; or it is back, `at` seconds after the common start.  Then its time and its
-  // bytes are added to those of its earlier incarnations.
+  // Tracks membership. A peer rejoins `at` seconds into the run; its counters then continue from those of its
+  // previous incarnation.
   void left(PeerId peer);
   void came(PeerId peer, double at);
-  // The summaries of all present peers are in.
+  // Whether all current members have sent their summaries.
   bool complete() const;
 
-  // Writes summary and page.  `result` is the evaluation of the mean model.  It is empty if the algorithm has
-  // a hub; then the hub's summary has the result.  The bytes of the peers are those of the steps after
-  // `from`. REQUIRES: complete().
+  // Writes the summary and the report. `result` is the evaluation of the averaged model; with a parameter
+  // server it is empty and the server's summary is used. Byte counts cover the steps after `from`.
+  // REQUIRES: complete().
   Result<RunSummary> finish(const std::optional<Evaluation>& result, std::optional<PeerId> hub,
                             std::size_t batch_size, std::uint64_t from);
 
@@ -80,15 +77,17 @@ class MetricsAggregator {
     double seconds = 0;
     std::uint64_t bytes_sent = 0, bytes_received = 0;
   };
-  std::map<PeerId, Counts> before_;     // what earlier incarnations of each peer had counted
-  std::map<PeerId, Counts> until_now_;  // what each peer's last row says
-  // By peer and step: what the rows of another recorder say.
+  std::map<PeerId, Counts> before_;     // totals of previous incarnations
+  // totals in each peer's last row
+  // Totals in the rows that were already on disk, by peer and step.
+  std::map<PeerId, Counts> until_now_;
   std::map<std::pair<PeerId, std::uint64_t>, Counts> found_;
   std::optional<std::uint64_t> settled_until_;
   std::vector<RecordWriter> writers_;
   std::map<std::uint64_t, std::map<PeerId, messages::Record>> steps_;  // not yet reported by all
-  std::map<PeerId, messages::Record> latest_;                          // asynchronous: each peer's last one
-  std::size_t rows_alone_ = 0;                                         // since the last of `settled_`
+  // asynchronous runs: each peer's last record
+  std::map<PeerId, messages::Record> latest_;
+  std::size_t rows_alone_ = 0;                                         // since the last completed interval
   std::vector<IntervalRecord> records_;                                // for the report
   std::vector<Status> settled_;
   std::string topology_svg_;

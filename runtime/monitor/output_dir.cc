@@ -32,7 +32,7 @@ namespace fs = std::filesystem;
 constexpr const char* kLockFile = ".lock";
 constexpr std::size_t kTextMax = std::size_t{16} << 20;
 
-// Whether `name` is that of a file of records, such as "peer-12.jsonl".
+// Matches names such as "peer-12.jsonl".
 bool holds_records(const std::string& name) {
   return name.starts_with("peer-") &&
          name == record_file_name(static_cast<PeerId>(std::strtoul(name.c_str() + 5, nullptr, 10)));
@@ -45,26 +45,26 @@ Result<std::string> read_if_there(const fs::path& path) {
   return read_file(path.string(), kTextMax);
 }
 
-// The names of a folder's files in their order.
+// Returns the sorted names of the directory's entries.
 Result<std::set<std::string>> entries(const std::string& directory) {
   std::error_code problem;
   std::set<std::string> names;
   for (const auto& entry : fs::directory_iterator(directory, problem))
     names.insert(entry.path().filename().string());
-  if (problem) return system_failure("cannot read the folder", directory, problem.value());
+  if (problem) return system_failure("cannot read directory", directory, problem.value());
   return names;
 }
 
-// Names that a run writes into its folder.  Not run.yaml, which is replaced.
+// Matches the files that a run writes, except run.yaml, which is overwritten.
 bool left_by_a_run(const std::string& name) {
   return name == "summary.json" || name == kWatchFile || name == "report.html" || name == "topology.svg" ||
          name == "model.safetensors" || name.starts_with("peer-") || name.starts_with("model-");
 }
 
-// What the last rows of all peers tell.  Models were not averaged, so nothing is known of their mean.
+// Summarizes an unfinished run from its latest records. Metrics of the averaged model are unknown.
 RunSummary summary_so_far(const std::string& run_yaml, const std::vector<IntervalRecord>& records) {
   RunSummary summary{.ended = false};
-  const Overrides alone{.environment = Environment(), .external_loop = true};  // only the exchange counts here
+  const Overrides alone{.environment = Environment(), .external_loop = true};  // ignore the trainer section
   if (const auto run = parse_run_config(run_yaml, kRunConfig, alone)) {
     summary.algorithm = run->algorithm;
     if (const auto topology = make_topology(run->topology)) summary.topology = (*topology)->name();
@@ -118,7 +118,7 @@ Result<ReportRun> read_output_dir(const std::string& directory) {
   if (names.contains(kSummaryFile)) {
     GOSSAMER_TRY_ASSIGN(run.summary, read_summary((path / kSummaryFile).string()));
   } else if (run.records.empty()) {
-    return fail(Errc::not_found, fmt::format("{} has no {} and no row of a peer yet", directory, kSummaryFile));
+    return fail(Errc::not_found, fmt::format("{} contains neither {} nor any metrics records", directory, kSummaryFile));
   } else {
     run.summary = summary_so_far(run.run_yaml, run.records);
   }
@@ -138,8 +138,7 @@ Result<std::vector<std::string>> find_output_dirs(const std::string& directory) 
       found.push_back(inner);
   }
   if (!found.empty()) return found;
-  return fail(Errc::not_found, fmt::format("there is no run in {} or in a folder directly inside it: name a "
-                                           "folder that `gossamer run` wrote",
+  return fail(Errc::not_found, fmt::format("no run found in {} or its immediate subdirectories; pass an output directory of `gossamer run`",
                                            directory));
 }
 
@@ -147,11 +146,11 @@ Result<> make_output_directory(const std::string& directory) {
   std::error_code error;
   if (std::filesystem::exists(directory, error) && !std::filesystem::is_directory(directory, error))
     return fail(Errc::invalid_argument,
-                fmt::format("the output folder {} is a file; name another with --out", directory));
+                fmt::format("output directory {} is a file; choose another with --out", directory));
   std::filesystem::create_directories(directory, error);
   if (!error) return {};
-  // An error of the machine, whatever errno says about missing files.
-  const Error cause = system_failure("cannot make the output folder", directory, error.value()).value();
+  // Report an I/O error even for ENOENT, which would otherwise mean a missing input.
+  const Error cause = system_failure("cannot create output directory", directory, error.value()).value();
   return fail(Errc::io, cause.message);
 }
 
@@ -162,15 +161,15 @@ Result<std::string> make_new_directory(const std::string& name, const std::strin
       what.empty() ? fmt::format("{:%Y%m%d-%H%M%S}", fmt::localtime(std::time(nullptr))) : what;
   const std::string first = fmt::format("out/{}-{}", name, number);
   std::string directory = first;
-  // Another run may do the same at this moment, so what counts is which of them makes the folder.
+  // Creating the directory is atomic, so concurrent runs get different names.
   for (int again = 2; !fs::create_directory(directory, error); ++again) {
-    if (error) return system_failure("cannot make the output folder", directory, error.value());
+    if (error) return system_failure("cannot create output directory", directory, error.value());
     directory = fmt::format("{}-{}", first, again);
   }
   return directory;
 }
 
-// A lock of a process, not of an open file, because children that a program forks would inherit that.
+// Uses a per-process lock, because forked children would inherit a lock on the open file.
 Result<DirectoryLock> DirectoryLock::take(const std::string& directory, Duration timeout) {
   GOSSAMER_TRY(make_output_directory(directory));
   const std::string path = directory + "/" + kLockFile;
@@ -178,7 +177,7 @@ Result<DirectoryLock> DirectoryLock::take(const std::string& directory, Duration
   FileDescriptor file;
   for (struct stat opened{}, named{}; !file || opened.st_ino != named.st_ino;) {
     file = FileDescriptor(::open(path.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, 0644));
-    if (!file) return system_failure("cannot write into the output folder", directory, errno);
+    if (!file) return system_failure("cannot write to output directory", directory, errno);
     struct flock whole {};
     whole.l_type = F_WRLCK;
     whole.l_whence = SEEK_SET;
@@ -190,15 +189,15 @@ Result<DirectoryLock> DirectoryLock::take(const std::string& directory, Duration
       }
       const auto owner = read_file(path, kTextMax);
       return fail(Errc::invalid_argument,
-                  fmt::format("another run writes into {} now ({}); name another folder", directory,
-                              owner ? *owner : "its host is not known"));
+                  fmt::format("{} is in use by another run ({}); choose another directory", directory,
+                              owner ? *owner : "unknown host"));
     }
     // The last owner may have removed the file since it was opened.
     if (::fstat(file.number(), &opened) != 0 || ::stat(path.c_str(), &named) != 0) file.close();
   }
   const std::string owner = fmt::format("pid {} on {}", ::getpid(), control::machine_name());
   if (::ftruncate(file.number(), 0) != 0 || ::pwrite(file.number(), owner.data(), owner.size(), 0) < 0)
-    return system_failure("cannot write into the output folder", directory, errno);
+    return system_failure("cannot write to output directory", directory, errno);
   return DirectoryLock(directory, std::move(file));
 }
 
@@ -210,30 +209,28 @@ bool is_in_use(const std::string& directory) {
   const FileDescriptor file(::open((directory + "/" + kLockFile).c_str(), O_RDONLY | O_CLOEXEC));
   struct flock whole {};
   whole.l_type = F_WRLCK;
-  // A file system without locks does not tell.
+  // Without lock support, assume that an existing lock file is held.
   return file && (::fcntl(file.number(), F_GETLK, &whole) != 0 || whole.l_type != F_UNLCK);
 }
 
 Result<> prepare_output(const DirectoryLock& lock, bool force) {
   const std::string& directory = lock.directory();
   std::error_code error;
-  // A run that was refused has left only these.
+  // A run that failed at start-up leaves only these files.
   const bool empty = std::ranges::all_of(fs::directory_iterator(directory, error), [](const auto& entry) {
     const std::string name = entry.path().filename();
     return name == kRunConfig || name == kHostsFile || name == kLockFile;
   });
-  if (error) return system_failure("cannot look into the output folder", directory, error.value());
+  if (error) return system_failure("cannot read output directory", directory, error.value());
   Log silent = Log::silent();
   const auto sets = find_checkpoints(directory, silent);
   if (!sets.empty() && !fs::exists(fs::path(directory) / kSummaryFile, error))
     return fail(
         Errc::invalid_argument,
-        fmt::format("{} has a run that was saved after step {}; let it go on with --resume, or remove "
-                    "its checkpoints",
+        fmt::format("{} contains checkpoints of an unfinished run; continue it with --resume, or remove the checkpoints",
                     directory, sets.front().step));
   if (!force && !empty)
-    return fail(Errc::invalid_argument, fmt::format("the output folder {} is not empty; name another with "
-                                                    "--out, or write over it with --force",
+    return fail(Errc::invalid_argument, fmt::format("output directory {} is not empty; choose another with --out, or overwrite it with --force",
                                                     directory));
   keep_checkpoints(directory, {});
   fs::remove(directory + "/checkpoints", error);
@@ -263,8 +260,7 @@ Result<> prepare_to_resume(const DirectoryLock& lock, bool force) {
   if (!force && fs::exists(fs::path(directory) / kSummaryFile, ignored))
     return fail(
         Errc::invalid_argument,
-        fmt::format("{} has the results of a run and no checkpoint to go on from; name another folder "
-                    "with --out, or write over it with --force",
+        fmt::format("{} contains results but no checkpoint to resume from; choose another directory with --out, or overwrite it with --force",
                     directory));
   return prepare_output(lock, true);
 }

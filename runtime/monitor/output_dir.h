@@ -1,4 +1,4 @@
-// The folder that a run leaves behind.
+// Creates, locks and reads the output directory of a run.
 #pragma once
 
 #include <string>
@@ -15,31 +15,29 @@ namespace gossamer {
 
 inline constexpr const char* kSummaryFile = "summary.json";
 inline constexpr const char* kRunConfig = "run.yaml";
-inline constexpr const char* kHostsFile = "hosts";  // of `gossamer run --hosts`
+inline constexpr const char* kHostsFile = "hosts";  // written by `gossamer run --hosts`
 inline constexpr const char* kDrawingFile = "topology.svg";
-inline constexpr const char* kWatchFile = "watch.json";  // only while the run trains: where it can be watched
+inline constexpr const char* kWatchFile = "watch.json";  // dashboard address; exists only during training
 
-std::string model_file_name(PeerId peer);  // of its own model
+std::string model_file_name(PeerId peer);  // the peer's local model
 
-// The name of the run is that of the folder.  Files may be missing.  Without summary.json, the last rows of
-// the peers tell what is known of a run that goes on, or was stopped; without them, too, it is an error.
+// Reads a run, which is named after its directory. Without summary.json, the summary is derived from the
+// latest records. Fails if there are no records either.
 Result<ReportRun> read_output_dir(const std::string& directory);
 
-// `folder` itself if it holds a summary.json or records, otherwise its subfolders that do, in the order of
-// their names.  If there is none, that is an error.
+// Returns `directory` if it contains a run, and otherwise its subdirectories that do, sorted by name. Fails
+// if there are none.
 Result<std::vector<std::string>> find_output_dirs(const std::string& directory);
 
-// Makes out/<name>-<what>, or if that exists out/<name>-<what>-2 and so on.  `what` may be a scheduler's
-// number of the run; without it, it is the time.
+// Creates out/<name>-<job>, appending -2, -3, ... if it exists. An empty `job` stands for the current time.
 Result<std::string> make_new_directory(const std::string& name, const std::string& what);
 
-// Keeps other runs out of a folder, on all hosts that share it.  The system opens it when the process ends.
-// A process has one lock for a folder at a time, because the end of any of them would open it.
+// An advisory lock against other runs, on all hosts that share the directory. It is released when the process
+// exits. Hold at most one lock per directory in a process, because releasing one releases all.
 class DirectoryLock {
  public:
-  // Makes the folder, if it is missing.  Errors: io; invalid_argument, if another process still has it after
-  // `patience`: a run that was killed a moment ago may still be ending.  A file system without locks keeps
-  // none out.
+  // Creates the directory if needed, and waits up to `timeout` for a previous run to exit. Always succeeds on
+  // file systems without locks. Errors: io; invalid_argument if another process holds the lock.
   static Result<DirectoryLock> take(const std::string& directory, Duration timeout = std::chrono::seconds(2));
   DirectoryLock(DirectoryLock&&) = default;
   ~DirectoryLock();
@@ -53,22 +51,21 @@ class DirectoryLock {
   FileDescriptor file_;
 };
 
-// Whether a run writes into the folder now, on any host that shares it.
+// Whether a run on any host holds the directory's lock.
 bool is_in_use(const std::string& directory);
 
-// Makes the folder, and those above it.  Error: io.
+// Creates the directory and its parents. Errors: io.
 Result<> make_output_directory(const std::string& directory);
 
-// For a run that begins.  Fails if the folder has files, unless `force`: then those of an earlier run are
-// removed, so that they are not taken for this run's.  The checkpoints of a run that has not ended are never
-// removed.
+// Prepares the directory for a new run. Fails if it is not empty, unless `force` is set, which removes the
+// previous run's files. Never removes the checkpoints of an unfinished run.
 Result<> prepare_output(const DirectoryLock& lock, bool force);
-// For a run that goes on from its checkpoints if there are any: then all its files stay.
+// Keeps all files if there are checkpoints. Otherwise prepares for a new run.
 Result<> prepare_to_resume(const DirectoryLock& lock, bool force);
-// One of the two, and then the run file.
+// Calls one of the two functions above, then writes run.yaml.
 Result<> prepare_directory(const DirectoryLock& lock, const RunConfig& run, bool resume, bool force);
 
-// An earlier part of the run had more than `peers`: removes the records and models of the others.
+// Removes the records and models of ranks >= `peers`, after a run has resumed with fewer peers.
 void remove_files_of_others(const std::string& directory, std::size_t peers);
 
 }  // namespace gossamer

@@ -20,13 +20,14 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kSketchSize = 256;  // estimates |x|^2 within about 9 %
+constexpr std::size_t kSketchSize = 256;
 constexpr std::uint64_t kIntervalsPerRun = 100;
-constexpr std::uint64_t kIntervalsPerDoubling = 32;  // if the length of the run is not known
-// The first rows of a long run come sooner, so that it shows early how it fares.
+// if the run length is unknown
+// Long runs start with shorter intervals to give early feedback.
+constexpr std::uint64_t kIntervalsPerDoubling = 32;
 constexpr std::uint64_t kFirstInterval = 10, kFirstIntervalsPerDoubling = 8;
 constexpr std::size_t kRowsKept = 1000;
-// If all peers wait for each other for so many times deadlines.stall, no payload arrives any more.
+// A deadlock that lasts this multiple of timeouts.stall is treated as a network failure.
 constexpr int kStandstill = 120;
 
 }  // namespace
@@ -47,7 +48,7 @@ Result<> Reporter::share_directory(Session& session, const std::function<Result<
       GOSSAMER_TRY(session.send(other, messages::kDirectory, setup_.out));
     return {};
   }
-  // Newcomers hear of it between two steps of the recorder, which may end before.
+  // The aggregator answers a rejoining peer between two steps, and may exit before it does.
   const Time deadline = clock_.now() + run_.timeouts.join;
   GOSSAMER_TRY(session.wait([&] {
     for (auto& [peer, directory] : session.receive(messages::kDirectory)) setup_.out = std::move(directory);
@@ -58,10 +59,10 @@ Result<> Reporter::share_directory(Session& session, const std::function<Result<
                 fmt::format("the members of the run did not say where its results go within {:g} s "
                             "(timeouts.join); name the run's folder with --out",
                             seconds(run_.timeouts.join)));
-  return make_output_directory(setup_.out);  // another host may not share it
+  return make_output_directory(setup_.out);  // the file system may not be shared
 }
 
-// A newcomer may have been started without it, whatever the others were given.
+// A rejoining peer may have been started without --out.
 Result<> Reporter::tell_directory(PeerId joining) {
   if (setup_.out.empty()) return {};
   return session_->send(joining, messages::kDirectory, std::filesystem::absolute(setup_.out).string());
@@ -73,8 +74,8 @@ Result<> Reporter::begin(Session& session, std::optional<std::uint64_t> resumed)
   started_ = clock_.now();
   if (session.joining()) {
     known_aggregator_.reset();
-    aggregator_.reset();  // of an earlier incarnation
-    log_.info("the run is under way; asking a neighbour for its model");
+    aggregator_.reset();  // left over from the previous incarnation
+    log_.info("the run is in progress; requesting the model from a neighbour");
     return {};
   }
   return session.rank() == 0 ? begin_recording(false, resumed) : Result<>();
@@ -120,7 +121,7 @@ double Reporter::epoch(std::uint64_t step) const {
 void Reporter::record(std::uint64_t step, double learning_rate, std::span<const float> model,
                       const Evaluation& evaluation) {
   log(kUnknown, evaluation);
-  messages::Record& message = row_.emplace();  // instead of one about the same step
+  messages::Record& message = row_.emplace();  // replaces an unsent record of the same step
   IntervalRecord& row = message.record;
   row.peer = session_->rank();
   row.step = step;
@@ -131,7 +132,6 @@ void Reporter::record(std::uint64_t step, double learning_rate, std::span<const 
   const auto samples = static_cast<double>((row.step - interval_step_) * setup_.batch_size);
   row.samples_per_s = elapsed > 0 && setup_.batch_size > 0 ? samples / elapsed : kUnknown;
   message.sketch.resize(kSketchSize);
-  // Models of equal steps are compared, but those of asynchronous peers at any steps.
   const std::uint64_t common = run_.synchronization.mode == Synchronization::async ? 0 : row.step;
   sketch(model, mix_seed(run_.seeds.exchange, common), message.sketch);
   if (!std::ranges::all_of(message.sketch, [](float value) { return std::isfinite(value); }))
@@ -204,13 +204,13 @@ Result<> Reporter::load(Reader& from) {
   interval_seconds_ = from.get<double>();
   interval_loss_ = from.get<double>();
   losses_ = from.get<std::uint64_t>();
-  return from.ok() ? Result<>() : fail(Errc::corrupt, "the checkpoint lacks what its peer had counted");
+  return from.ok() ? Result<>() : fail(Errc::corrupt, "the metrics counters in the checkpoint are truncated");
 }
 
-// All peers get the same events, so only the recorder logs them above the level debug.  A stall is told by
-// the recorder, which knows the peer that causes it.
+// All peers receive the same events, so only the aggregator logs them above debug level. Stalls are logged
+// from the status reports instead, which identify the straggler.
 void Reporter::event(const Event& event) {
-  if (event.kind == Event::Kind::aggregator) return;  // the new recorder logs this itself
+  if (event.kind == Event::Kind::aggregator) return;  // the new aggregator logs this
   if (event.kind == Event::Kind::stalled || (!aggregator_ && event.kind != Event::Kind::joined)) {
     log_.debug("{}", event.text);
   } else if (event.kind == Event::Kind::returned || event.kind == Event::Kind::entered ||
@@ -237,7 +237,7 @@ Result<> Reporter::begin_recording(bool after_another, std::optional<std::uint64
     GOSSAMER_TRY_ASSIGN(DirectoryLock lock, DirectoryLock::take(setup_.out));
     directory_lock_.emplace(std::move(lock));
     if (setup_.prepare_out) GOSSAMER_TRY(setup_.prepare_out(*directory_lock_));
-    // A finished run that goes on has not ended.
+    // A summary marks the run as finished, which no longer holds once it resumes.
     std::error_code ignored;
     std::filesystem::remove(setup_.out + "/" + kSummaryFile, ignored);
   }
@@ -249,11 +249,11 @@ Result<> Reporter::begin_recording(bool after_another, std::optional<std::uint64
     GOSSAMER_TRY(aggregator_->open(after_another ? RecordWriter::Start::resume : RecordWriter::Start::fresh));
   if (after_another) {
     if (!loss_of_aggregator_.empty()) log_.warn("{}", loss_of_aggregator_);
-    log_.warn("peer {} writes the results from here on, in {}", session_->rank(), setup_.out);
+    log_.warn("peer {} is now the metrics aggregator and writes to {}", session_->rank(), setup_.out);
     for (PeerId peer = 0; peer < session_->peers(); ++peer) {
       if (session_->member(peer)) continue;
       aggregator_->left(peer);
-      // It may have come back to the last recorder.
+      // The peer may be rejoining and still waiting for the previous aggregator's reply.
       GOSSAMER_TRY(tell_directory(peer));
     }
   }
@@ -292,12 +292,11 @@ Result<> Reporter::exchange_status_reports() {
   const Duration standstill = status_reports_->standstill();
   if (standstill < kStandstill * run_.timeouts.stall) return {};
   return fail(Errc::timed_out,
-              fmt::format("all peers have waited for each other for {}, so the network of their payloads "
-                          "has failed",
+              fmt::format("all peers have been waiting for each other for {}; check the network that the data transport uses",
                           format_duration(seconds(standstill))));
 }
 
-// Rows of long runs come seldom.  Between two of them the status line counts steps and time.
+// Long runs have few records, so the status line advances the step and time between them.
 void Reporter::show_progress() {
   if (!status_ || !first_loss_ || written_) return;
   Status now = shown_;
@@ -309,12 +308,11 @@ void Reporter::show_progress() {
 
 // Called between steps and while the session waits.
 Result<> Reporter::waiting() {
-  if (session_ == nullptr) return {};  // not begun
+  if (session_ == nullptr) return {};  // before begin()
   if (diverged_after_)
     return fail(
         Errc::diverged,
-        fmt::format("the model has values that are NaN or infinite after step {}; use a smaller learning "
-                    "rate, or find the batch whose loss is not finite",
+        fmt::format("the model has NaN or infinite values after step {}; use a smaller learning rate, or check for a batch with a non-finite loss",
                     *diverged_after_));
   if (setup_.meanwhile) GOSSAMER_TRY(setup_.meanwhile());
   if (const std::optional<PeerId> aggregator = session_->aggregator(); aggregator && aggregator != known_aggregator_) {
@@ -332,7 +330,7 @@ Result<> Reporter::waiting() {
   if (known_aggregator_) GOSSAMER_TRY(exchange_status_reports());
   if (!aggregator_) return {};
   if (!directory_lock_ && !setup_.out.empty() && clock_.now() >= lock_again_) {
-    // The last recorder may have been paused, and keep the folder until it hears that there is another.
+    // A paused previous aggregator holds the lock until it learns that it was replaced.
     lock_again_ = clock_.now() + std::chrono::seconds(1);
     if (auto lock = DirectoryLock::take(setup_.out, {})) directory_lock_.emplace(std::move(*lock));
   }
@@ -353,15 +351,14 @@ void Reporter::show() {
     if (!first_loss_) first_loss_ = status.loss;
     shown_ = status;
     for (const auto& observer : observers_) observer->interval(status);
-    // The common start lies at distance 0, so the first steps always lead away from it.
+    // The consensus distance starts at 0, so it always grows during the first steps.
     const std::uint64_t first = setup_.length.steps > 0 ? setup_.length.steps / 10 : 200;
     if (status.step > first) warn_of_parting(status.consensus_distance);
   }
   if (status_ && !intervals.empty()) status_->update(shown_, clock_.now());
 }
 
-// Models that keep moving apart are the first sign of an exchange that diverges, long before the mean model
-// shows it.
+// A steadily growing consensus distance signals divergence long before the averaged model does.
 void Reporter::warn_of_parting(double distance) {
   constexpr std::size_t kTimes = 10;
   constexpr double kFactor = 4;
@@ -371,8 +368,7 @@ void Reporter::warn_of_parting(double distance) {
   const Algorithm* algorithm = find_algorithm(run_.algorithm);
   const bool has_step_size = algorithm != nullptr && algorithm->step_size;
   log_.warn(
-      "the peers' models keep moving apart (consensus distance {:.3g}); if the loss grows too, use a smaller "
-      "{}learning rate or a better connected topology",
+      "the consensus distance keeps growing (now {:.3g}); if the loss grows too, use a smaller {}learning rate or a better connected topology",
       distance, has_step_size ? "mixing.step_size, a smaller " : "");
 }
 
@@ -402,10 +398,10 @@ Result<> Reporter::conclude(std::span<const float> model, std::span<const float>
   summary.loss = own.loss;
   summary.accuracy = own.accuracy;
   summary.distance = std::sqrt(squared_distance(model, mean));
-  // The result does not depend on it.
+  // Failing to save the local model does not affect the final result.
   if (run_.report.save_models)
     if (const auto saved = save(model_file_name(session_->rank()), model); !saved)
-      log_.warn("this peer's own model is not saved: {}", saved.error().message);
+      log_.warn("cannot save the local model: {}", saved.error().message);
   const std::optional<PeerId> hub = session_->server();
   if (hub == session_->rank()) GOSSAMER_TRY(save_result(model));
   last_words_ = messages::pack(summary);
@@ -447,12 +443,12 @@ Result<> Reporter::save(const std::string& file, std::span<const float> model) c
                            {{"algorithm", run_.algorithm}, {"run", run_.name}});
 }
 
-// On a full disk, the result is worth more than the models of single peers.
+// On a full disk, the final model takes priority over the local models.
 Result<> Reporter::save_result(std::span<const float> model) const {
   constexpr const char* kFile = "model.safetensors";
   const auto saved = save(kFile, model);
   if (saved || !run_.report.save_models) return saved;
-  log_.warn("{}; removes the models of single peers to make room for it", saved.error().message);
+  log_.warn("{}; removing the local models to make room", saved.error().message);
   std::error_code ignored;
   for (PeerId peer = 0; peer < session_->peers(); ++peer)
     std::filesystem::remove(fmt::format("{}/{}", setup_.out, model_file_name(peer)), ignored);

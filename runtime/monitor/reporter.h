@@ -1,10 +1,7 @@
-// Makes the results of one run from what its peers' training loops tell: rows while they train, at the end
-// the models, the summary and the page.
+// Collects the metrics of one peer and sends them to the metrics aggregator.
 //
-// Each peer has a Reporter, which observes its Session.  The one at the recorder gathers what the others
-// send.  No step waits for results.
-//
-// Belongs to one thread.
+// Each peer has a Reporter, which observes its Session. On the aggregator peer it also writes the results. No
+// training step waits for it. Not thread-safe.
 #pragma once
 
 #include <deque>
@@ -29,32 +26,32 @@
 
 namespace gossamer {
 
-// How long a run is.  The same at every peer, whatever its share of the data: an epoch is one pass over all
-// samples by all peers.
+// The length of a run, equal on all peers. An epoch is one pass over the full dataset by all peers together.
 struct RunLength {
-  std::uint64_t steps = 0;     // of each peer; 0: known only at the end
-  double steps_per_epoch = 0;  // seldom whole; 0: not known
+  std::uint64_t steps = 0;     // per peer; 0 if unknown
+  double steps_per_epoch = 0;  // may be fractional; 0 if unknown
   double epochs = 0;
 };
 
 struct ReporterSetup {
   RunLength length;
-  std::uint64_t samples = 0;   // of this peer
-  std::size_t batch_size = 0;  // 0: not known
-  std::string out;             // an existing folder, or empty: no files
-  bool models = true;          // whether conclude() writes the models; false: the caller does
-  bool rows_wait = false;      // for what is logged until the next step
-  // Called by the first recorder before it writes into `out`, which it has locked.  May be empty.
+  std::uint64_t samples = 0;   // size of this peer's data shard
+  std::size_t batch_size = 0;  // 0 if unknown
+  std::string out;             // an existing output directory; empty to write no files
+  bool models = true;
+  // hold each record until the next step, to include later log() calls
+  // Optional. Called on the first aggregator after it has locked `out` and before it writes there.
+  bool rows_wait = false;
   std::function<Result<>(const DirectoryLock& lock)> prepare_out;
-  std::string transport;   // as the summary says it; empty: that of the run file
-  bool show_progress = false;  // the recorder shows a status line and a table on standard output
+  std::string transport;   // name for the summary; defaults to the configured backend
+  bool show_progress = false;  // the aggregator prints a status line and a final table
   std::function<bool()> interrupted;
   std::function<Result<>()>
-      meanwhile;               // called as often as the session asks while a call waits; may be empty
-  MakeObservers observe = {};  // called when this peer becomes the recorder; may be empty
+      meanwhile;               // optional; called periodically while the session blocks
+  MakeObservers observe = {};  // optional; called when this peer becomes the aggregator
 };
 
-// What the other processes of a peer that is a whole node have counted.
+// Totals of the other processes of a multi-process peer.
 struct NodeCounts {
   std::uint64_t bytes_sent = 0, bytes_received = 0;
   double correction_norm = 0;
@@ -62,59 +59,57 @@ struct NodeCounts {
 
 class Reporter final : public SessionObserver {
  public:
-  // All references outlive it.
+  // The references must outlive this object.
   Reporter(const RunConfig& run, const Topology& topology, const Layout& layout, ReporterSetup setup,
            const Clock& clock, Log& log);
 
-  // For a folder that rank 0 chooses, after it has joined: all first peers call it before begin(), or none.
-  // `choose` is called at rank 0, and makes the folder.  The others hear where it is.  A newcomer without a
-  // folder calls it in either case.
+  // Calls `choose` on rank 0 to create the output directory, and sends its path to the other peers. Call it
+  // before begin(), on all initial peers or on none. A rejoining peer can always call it.
   Result<> share_directory(Session& session, const std::function<Result<std::string>()>& choose);
   const std::string& directory() const { return setup_.out; }
 
-  // Between join() and start() of the session, which outlives the Reporter.  If the run goes on after a
-  // checkpoint, the rows up to its step stay.
+  // Call between Session::join() and Session::start(). `resumed` is the step of the loaded checkpoint, up to
+  // which existing records are kept.
   Result<> begin(Session& session, std::optional<std::uint64_t> resumed = {});
-  // After start(): the time of the run begins, at this step.
+  // Starts the clock at the given step. Call after Session::start().
   void started(std::uint64_t step);
-  // Seconds since then, and those of the run before a checkpoint.
+  // Training time in seconds, including the time before a checkpoint.
   double elapsed() const { return before_.seconds + seconds(clock_.now() - started_); }
 
-  // A step has been taken.  `loss` may be unknown.  `computed` is the time without the calls of the session.
+  // Counts a step. `loss` may be NaN. `computed` excludes the time spent in the session.
   void took(double loss, Duration computed);
-  // What is known only now about the steps since the last row.  Unknown values change nothing.
+  // Adds a scalar to the next record; see Worker::log().
   void log(double loss, const Evaluation& evaluation);
-  // Whether a row should describe the model after `step` steps.  The same at all peers.
+  // Whether a record is due after `step` steps. Equal on all peers.
   bool due(std::uint64_t step) const;
   double epoch(std::uint64_t step) const;
-  // The step of the last row.
+  // The step of the last record.
   std::uint64_t last_row() const { return interval_step_; }
-  // Sends a row to the recorder.
+  // Sends a record to the aggregator. `sketch` is the count sketch of the model.
   void record(std::uint64_t step, double learning_rate, std::span<const float> model,
               const Evaluation& evaluation = {kUnknown, kUnknown});
 
-  // Rows and the summary add these, from here on.
+  // Sets totals that are added to later records and to the summary.
   void count(const NodeCounts& others) { others_ = others; }
 
-  // Hears what the other peers report.  Called between steps; while a call waits the session does it.
+  // Handles pending messages. Call it between steps; the session calls it while blocked.
   Result<> waiting() override;
 
-  // After the last step: Session::finish(), whose time does not count.
+  // Stops the clock and calls Session::finish().
   Result<Vector> finish(Vector model, double learning_rate);
 
-  // Writes the models, and at the recorder the rest.  `mean` is what Session::average() gave all peers;
-  // `own` evaluates `model`.  `evaluate_mean` is called at the recorder, unless the algorithm has a hub.
+  // Writes the models and sends this peer's summary. Blocks until the aggregator has written the results.
   Result<> conclude(std::span<const float> model, std::span<const float> mean, const Evaluation& own,
                     const std::function<Evaluation()>& evaluate_mean);
 
-  // What this peer did until its last step.
+  // This peer's totals up to its last step.
   PeerSummary summary() const;
-  // At the recorder: the distance between the peers' models, as of the last row.
+  // The consensus distance of the last record. Known only on the aggregator.
   double consensus_distance() const { return shown_.consensus_distance; }
-  // The run ends here before its time.  Removes the status line, so that the error can be printed.
+  // Notifies the observers of a failure, and clears the status line so that the error can be printed.
   void failed(const Error& why);
 
-  // What this peer has counted, for a run that goes on later.  load() belongs after started().
+  // Saves and restores the counters for a checkpoint. Call load() after started().
   void save(Writer& to) const;
   Result<> load(Reader& from);
 
@@ -123,7 +118,7 @@ class Reporter final : public SessionObserver {
   bool interrupted() override { return setup_.interrupted && setup_.interrupted(); }
 
   Result<> begin_recording(bool after_another, std::optional<std::uint64_t> resumed = {});
-  SessionStats stats() const;  // with those of earlier parts of the run
+  SessionStats stats() const;  // includes the totals before a checkpoint
   Result<> tell_directory(PeerId joining);
   Result<> exchange_status_reports();
   void show_progress();
@@ -144,7 +139,7 @@ class Reporter final : public SessionObserver {
   Log& log_;
   Session* session_ = nullptr;
 
-  // In earlier parts of the run, before a checkpoint.
+  // Totals restored from a checkpoint.
   struct Before {
     double seconds = 0;
     std::uint64_t rounds = 0, bytes_sent = 0, bytes_received = 0;
@@ -158,7 +153,7 @@ class Reporter final : public SessionObserver {
   Duration computed_{};
   NodeCounts others_;
   Duration waited_{};                    // for neighbours, until the last step
-  std::optional<SessionStats> trained_;  // once the peer has finished
+  std::optional<SessionStats> trained_;  // set by finish()
 
   std::uint64_t interval_ = 0;  // steps between records; 0: grows with the run
   std::uint64_t interval_step_ = 0;
@@ -170,19 +165,19 @@ class Reporter final : public SessionObserver {
 
   std::optional<StatusReports> status_reports_;
 
-  std::optional<DirectoryLock> directory_lock_;  // of the recorder
-  Time lock_again_;                        // when it tries to get one
-  std::unique_ptr<MetricsAggregator> aggregator_;     // only at the recorder
+  std::optional<DirectoryLock> directory_lock_;  // held by the aggregator
+  Time lock_again_;                        // next attempt to take the lock
+  std::unique_ptr<MetricsAggregator> aggregator_;     // null on other peers
   std::vector<std::unique_ptr<RunObserver>> observers_;
   std::unique_ptr<StatusLine> status_;
   Status shown_;
   std::optional<double> first_loss_;  // of the first interval, mean over all peers
-  std::string loss_of_aggregator_;      // how the last recorder died, for people
-  std::vector<double> growing_;       // consensus distances, each larger than the one before
+  std::string loss_of_aggregator_;      // describes how the previous aggregator failed
+  std::vector<double> growing_;       // the current streak of increasing consensus distances
   std::optional<PeerId> known_aggregator_ = 0;
-  bool written_ = false;          // the results
-  std::deque<std::string> rows_;  // for another recorder, if the run is elastic
-  std::string last_words_;        // this peer's summary, for another recorder
+  bool written_ = false;          // the results are on disk
+  std::deque<std::string> rows_;  // resent to a new aggregator in elastic runs
+  std::string last_words_;        // resent to a new aggregator
 };
 
 }  // namespace gossamer

@@ -1,5 +1,4 @@
-// Follows a run at its recorder, as the recorder hears of it: the page that shows a run while it trains is
-// one.
+// Receives the live metrics of a run on the aggregator peer. The dashboard implements this interface.
 #pragma once
 
 #include <functional>
@@ -14,21 +13,21 @@
 
 namespace gossamer {
 
-// What is known of a run before it trains.
+// Static information about a run.
 struct RunInfo {
   std::string name, algorithm, codec, transport;
   const Topology* topology = nullptr;  // outlives the observer
   std::size_t parameters = 0;
-  std::uint64_t steps = 0;  // of each peer; 0: known only at the end
-  double epochs = 0;        // 0: not known
+  std::uint64_t steps = 0;  // per peer; 0 if unknown
+  double epochs = 0;        // 0 if unknown
   PeerId aggregator = 0;
   std::vector<std::string> hosts;  // by rank
-  std::vector<bool> present;       // by rank; false: the peer is gone
-  std::string out;                 // the folder of the results; may be empty
-  Duration stall{};                // a peer that has waited for so long is stalled
+  std::vector<bool> present;       // by rank; whether the peer is a member
+  std::string out;                 // output directory; may be empty
+  Duration stall{};                // timeouts.stall
 };
 
-// The thread that trains calls it, so each call returns at once.
+// Called on the training thread, so implementations must not block.
 class RunObserver {
  public:
   virtual ~RunObserver() = default;
@@ -36,12 +35,12 @@ class RunObserver {
   virtual void status_report(PeerId peer, const StatusReport& status_report) = 0;
   // All peers have reported a step.
   virtual void interval(const Status& mean) = 0;
-  // A member has died, left, returned, ...
+  // The membership has changed.
   virtual void event(const Event& event) = 0;
-  // Peers have waited for long, and for which; or they go on.
+  // A stall has been detected or, if `over` is set, has ended.
   virtual void stall(const std::string& text, bool over) = 0;
 
-  // The last call is one of these.  After neither of them the recorder has ended before the run.
+  // One of these is the last call, unless the aggregator exits before the run ends.
   virtual void ended(const RunSummary& summary) = 0;
   virtual void failed(const std::string& why) = 0;
 };

@@ -7,7 +7,7 @@
 
 namespace gossamer {
 
-// So that the recorder of a large run gets a hundred pulses a second at most.
+// Limits the aggregator of a large run to 100 reports per second.
 Duration status_report_interval(std::size_t peers) {
   return std::max<Duration>(std::chrono::seconds(1), std::chrono::milliseconds(10) * peers);
 }

@@ -1,10 +1,9 @@
-// Signs of life.  Every second each peer tells the recorder what it does, also while it waits; so the
-// recorder knows which peer keeps the others waiting.
+// Sends periodic status reports to the metrics aggregator, which uses them to identify stragglers.
 //
-// A recorder that keeps others waiting cannot say so itself.  The lowest member beside it, its deputy, hears
-// from the recorder and from the peers that wait for it.
+// The aggregator cannot report that it is the straggler itself. The lowest-ranked other member therefore acts
+// as a backup, and receives the reports of the aggregator and of the peers that wait for it.
 //
-// Belongs to one thread.
+// Not thread-safe.
 #pragma once
 
 #include <optional>
@@ -19,25 +18,25 @@
 
 namespace gossamer {
 
-// The time between two pulses of a peer.
+// The interval between two reports of a peer.
 Duration status_report_interval(std::size_t peers);
 
 class StatusReports {
  public:
-  // Both references outlive it.  A peer that has waited for `stall` is stalled.
+  // The references must outlive this object. A peer that has waited for `stall` is stalled.
   StatusReports(Session& session, const Clock& clock, Duration stall);
 
-  // A step has been taken.  `loss` may be unknown.
+  // Adds the loss of a step. NaN is ignored.
   void took(double loss);
-  // The next exchange() sends, whatever the time.
+  // Makes the next exchange() send a report immediately.
   void hurry() { next_ = {}; }
 
-  // Call it between steps and while the session waits.  Sends this peer's pulse when it is due, and returns
-  // those that have come: at the recorder of all peers, its own included.  Errors: corrupt.
+  // Sends a report if one is due, and returns the received reports, including the aggregator's own. Call it
+  // between steps and while the session blocks. Errors: corrupt.
   Result<std::vector<std::pair<PeerId, StatusReport>>> exchange(std::uint64_t step, double since_start,
                                                          PeerId aggregator);
 
-  // At the recorder; and at its deputy, which hears and tells only of peers that wait for the recorder.
+  // Returns the next stall message. The backup reports only stalls that the aggregator causes.
   std::optional<StallDetector::Word> stalls(PeerId aggregator) {
     return stalls_.next_message(clock_.now(), aggregator == session_.rank() ? std::nullopt : std::optional(aggregator));
   }
@@ -52,9 +51,9 @@ class StatusReports {
   const Clock& clock_;
   Duration every_;
   Time next_;
-  double loss_ = kUnknown;    // mean of `losses_` steps, or that of the last pulse
-  std::uint64_t losses_ = 0;  // since the last pulse
-  bool told_deputy_ = false;  // that this peer waits for the recorder
+  double loss_ = kUnknown;    // mean over `losses_` steps, or the last reported value
+  std::uint64_t losses_ = 0;  // since the last report
+  bool told_deputy_ = false;  // that this peer is waiting for the aggregator
   StallDetector stalls_;
 };
 

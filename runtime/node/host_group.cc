@@ -1,5 +1,5 @@
-// Averages through memory that the processes of a node share.  Each member has an area that the others read.
-// Every sum is computed by one member, in the order of ranks, so all get the same bits.
+// Intra-node collectives over shared memory. Each process has an area that the others read. Each sum is
+// computed by one process in rank order, so the results are bitwise identical everywhere.
 #include <atomic>
 #include <thread>
 
@@ -11,10 +11,10 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kFloats = 1 << 18;  // that an area has room for
+constexpr std::size_t kFloats = 1 << 18;  // capacity of an area
 
 struct Area {
-  alignas(64) std::atomic<std::uint64_t> reached;  // how many points of the way
+  alignas(64) std::atomic<std::uint64_t> reached;  // number of barriers reached
   alignas(64) float own[kFloats];
   float means[kFloats];
 };
@@ -90,7 +90,7 @@ class HostGroup final : public NodeGroup {
     return {};
   }
 
-  // Returns when all members have called it as often.
+  // Blocks until all processes have reached the same barrier.
   Result<> meet() {
     constexpr int kSpins = 2000, kYields = 100;
     area(rank()).reached.store(++reached_, std::memory_order_release);

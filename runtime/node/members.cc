@@ -20,7 +20,7 @@ namespace {
 
 constexpr Duration kMeetingPause = std::chrono::milliseconds(2);
 
-// In the abstract namespace, so that nothing is left behind.
+// Uses the abstract socket namespace, so no file needs cleaning up.
 struct Address {
   sockaddr_un name{};
   socklen_t size = 0;
@@ -36,7 +36,7 @@ struct Address {
 
 Result<FileDescriptor> make_socket() {
   FileDescriptor made(::socket(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
-  if (!made) return system_failure("cannot make", "a socket of this host", errno);
+  if (!made) return system_failure("cannot create", "a Unix socket", errno);
   return made;
 }
 
@@ -48,24 +48,24 @@ bool of_this_user(int connection) {
 
 }  // namespace
 
-// In memory that all members share.
+// Stored in shared memory.
 struct NodeMembers::Page {
   struct Words {
-    std::atomic<unsigned> turn;  // after which these are complete
+    std::atomic<unsigned> turn;  // written last, to publish the message
     std::uint32_t size;
     std::array<char, kWordsMax> bytes;
   };
   std::array<std::atomic<long>, kSizeMax> processes;
-  std::atomic<std::size_t> first_lost;  // 1 + rank; members that notice this end as well
+  std::atomic<std::size_t> first_lost;  // 1 + rank of the first failure, which causes the others
   std::array<std::array<std::atomic<double>, count_of_numbers>, kSizeMax> numbers;
-  // A member may write the words of the next turn while others still read those of the last.
+  // Double-buffered: a process may write its next message while others still read the previous one.
   std::array<std::array<Words, kSizeMax>, 2> words;
 };
 
 Result<std::unique_ptr<NodeMembers>> NodeMembers::join(NodePosition place) {
   if (place.size < 1 || place.size > kSizeMax || place.rank >= place.size)
     return fail(Errc::invalid_argument,
-                fmt::format("a node has 1 to {} processes, so process {} of {} is none", kSizeMax, place.rank,
+                fmt::format("a node can have 1 to {} processes; got local rank {} and local world size {}", kSizeMax, place.rank,
                             place.size));
   std::unique_ptr<NodeMembers> members(new NodeMembers(std::move(place)));
   members->end_ = members->clock_.now() + members->place_.timeout;
@@ -85,17 +85,16 @@ Result<std::unique_ptr<NodeMembers>> NodeMembers::join(NodePosition place) {
     members->watched_[rank] = FileDescriptor(static_cast<int>(::syscall(SYS_pidfd_open, process, 0)));
     if (!members->watched_[rank])
       return fail(Errc::peer_gone,
-                  fmt::format("process {} of this node (pid {}) ended while the others came, or "
-                              "it is in another PID namespace",
+                  fmt::format("process {} of this node (pid {}) exited during the rendezvous, or is in another PID namespace",
                               rank, process));
   }
   members->end_.reset();
-  // All watch all before one may end.
+  // No process may exit before all others monitor it.
   GOSSAMER_TRY(members->all_gather(""));
   return members;
 }
 
-// Gives the others a handle of the page until all have it.
+// Sends the shared page's handle to every other process.
 Result<> NodeMembers::invite() {
   GOSSAMER_TRY_ASSIGN(memory_, SharedMemory::create(sizeof(Page)));
   if (size() == 1) return {};
@@ -104,10 +103,9 @@ Result<> NodeMembers::invite() {
   if (::bind(listener.number(), address.get(), address.size) != 0 ||
       ::listen(listener.number(), kSizeMax) != 0)
     return errno == EADDRINUSE
-               ? fail(Errc::address_in_use, fmt::format("another program of this host is the node `{}`; "
-                                                        "give each run a name of its own",
+               ? fail(Errc::address_in_use, fmt::format("node name `{}` is already in use on this host; give each run a unique name",
                                                         place_.name))
-               : system_failure("cannot meet at", place_.name, errno);
+               : system_failure("cannot listen on", place_.name, errno);
   std::size_t told = 1;
   return until(
       [&] {
@@ -144,7 +142,7 @@ Result<> NodeMembers::ask() {
           memory_ = std::move(*memory);
         else
           problem =
-              memory ? Error{Errc::corrupt, "process 0 of this node has another version"} : memory.error();
+              memory ? Error{Errc::corrupt, "process 0 of this node runs a different Gossamer version"} : memory.error();
         return true;
       },
       [] { return std::string("process 0 of this node"); }));
@@ -153,7 +151,7 @@ Result<> NodeMembers::ask() {
 
 Result<> NodeMembers::all_here() const {
   if (place_.interrupted && place_.interrupted())
-    return fail(Errc::interrupted, "a signal asked this process to end");
+    return fail(Errc::interrupted, "interrupted by a signal");
   if (const auto text = lost()) return fail(Errc::peer_gone, *text);
   return {};
 }
@@ -163,7 +161,7 @@ Result<> NodeMembers::until(const std::function<bool()>& done, const std::functi
     GOSSAMER_TRY(all_here());
     if (end_ && clock_.now() > *end_)
       return fail(Errc::timed_out,
-                  fmt::format("{} did not come within {:g} s; start all processes of a node together", what(),
+                  fmt::format("{} did not join within {:g} s; start all processes of a node together", what(),
                               seconds(place_.timeout)));
     std::this_thread::sleep_for(kMeetingPause);
   }
@@ -196,12 +194,12 @@ Result<std::vector<SharedMemory>> NodeMembers::open_all(const SharedMemory& own)
   for (std::size_t rank = 0; rank < size(); ++rank) {
     SharedHandle other;
     if (told[rank].size() != sizeof other)
-      return fail(Errc::version, "the processes of a node have different versions");
+      return fail(Errc::version, "the processes of this node run different Gossamer versions");
     std::memcpy(&other, told[rank].data(), sizeof other);
     if (other.size == 0) continue;
     GOSSAMER_TRY_ASSIGN(all[rank], SharedMemory::open(other));
   }
-  GOSSAMER_TRY(all_gather(""));  // all have opened it, so its owner may go
+  GOSSAMER_TRY(all_gather(""));  // the owner must keep the memory until all have mapped it
   return all;
 }
 
@@ -219,7 +217,7 @@ void NodeMembers::keep(Number which, double number) { page().numbers[rank()][whi
 double NodeMembers::kept(std::size_t rank, Number which) const { return page().numbers[rank][which]; }
 
 std::optional<std::string> NodeMembers::lost() const {
-  if (memory_.bytes().empty()) return {};  // the members have not met
+  if (memory_.bytes().empty()) return {};  // before the rendezvous
   std::size_t first = page().first_lost;
   for (std::size_t rank = 0; rank < watched_.size() && first == 0; ++rank) {
     pollfd process{watched_[rank].number(), POLLIN, 0};
@@ -227,7 +225,7 @@ std::optional<std::string> NodeMembers::lost() const {
     if (page().first_lost.compare_exchange_strong(first, rank + 1)) first = rank + 1;
   }
   if (first == 0) return {};
-  return fmt::format("process {} of this node (pid {}) has ended before its time", first - 1,
+  return fmt::format("process {} of this node (pid {}) exited unexpectedly", first - 1,
                      page().processes[first - 1].load());
 }
 

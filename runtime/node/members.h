@@ -1,9 +1,9 @@
-// The processes of one node, which together are one peer: their ranks, and whether all still run.
+// Rendezvous and failure detection for the processes of one node, which together form one peer.
 //
-// They meet by a name, which no other program of this host may use.  Only processes of the same user are let
-// in. From then on each member watches all others, so that nothing waits for a process that has ended.
+// The processes find each other by a name that must be unique on the host, and must belong to the same user.
+// Each one monitors all others, so no call waits for a process that has exited.
 //
-// Thread safe, apart from tell_all().
+// Thread-safe, except for the collectives.
 #pragma once
 
 #include <cstddef>
@@ -24,56 +24,55 @@
 namespace gossamer {
 
 struct NodePosition {
-  std::string name;      // the same at all members, at most 90 bytes
-  std::size_t rank = 0;  // of this process in its node
+  std::string name;      // equal in all processes; at most 90 bytes
+  std::size_t rank = 0;  // local rank
   std::size_t size = 1;
-  Duration timeout = std::chrono::seconds(60);  // until all are there
-  std::function<bool()> interrupted = {};        // asked every few ms; may be empty
+  Duration timeout = std::chrono::seconds(60);  // for the rendezvous
+  std::function<bool()> interrupted = {};        // optional; polled while blocked
 };
 
 class NodeMembers {
  public:
-  static constexpr std::size_t kSizeMax = 64;    // members
-  static constexpr std::size_t kWordsMax = 256;  // bytes that a member can tell
+  static constexpr std::size_t kSizeMax = 64;    // processes
+  static constexpr std::size_t kWordsMax = 256;  // bytes
 
-  // Returns when all are there.  Errors: timed_out, peer_gone, interrupted, address_in_use, unsupported.
+  // Blocks until all processes have joined. Errors: timed_out, peer_gone, interrupted, address_in_use,
+  // unsupported.
   static Result<std::unique_ptr<NodeMembers>> join(NodePosition place);
 
   std::size_t rank() const { return place_.rank; }
   std::size_t size() const { return place_.size; }
 
-  // Each member brings its words, and gets those of all by rank.  All members call it as often, and wait for
-  // each other as long as it takes.  Errors: peer_gone, interrupted.
+  // Collective, without a timeout. Returns every process's message by rank. Errors: peer_gone, interrupted.
   Result<std::vector<std::string>> all_gather(std::string_view own);
 
-  // Opens the memory of each member, by rank, and no memory for those that have none.  All members call it,
-  // and wait for each other.  Errors: as tell_all() and SharedMemory::open().
+  // Collective. Maps every process's shared memory, by rank. Errors: see all_gather() and
+  // SharedMemory::open().
   Result<std::vector<SharedMemory>> open_all(const SharedMemory& own);
-  // The same with copies of the members' bytes, of any length.
   Result<std::vector<SharedMemory>> show_all(std::span<const std::byte> own);
 
-  // Numbers that each member keeps for the others to read at any time.
+  // Counters that each process publishes and the others can read at any time.
   enum Number : std::size_t {
     sent,
     received,
-    squared_norm,  // of its session
+    squared_norm,
     saves,
     asked_to_stop,
     pause_after,
-    ends_after,  // of its training (results/node_state.h)
+    ends_after,
     count_of_numbers
   };
   void keep(Number which, double number);
   double kept(std::size_t rank, Number which) const;
 
-  // Has all calls that wait ask this every few ms whether to give up.
+  // Sets the callback that blocked calls poll for an interruption.
   void interrupted_by(std::function<bool()> interrupted) { place_.interrupted = std::move(interrupted); }
 
-  // Whether a member has ended: a sentence that names it.
+  // Returns an error message if a process has exited.
   std::optional<std::string> lost() const;
-  // Errors: peer_gone with that sentence; interrupted.
+  // Errors: peer_gone with the message of lost(); interrupted.
   Result<> all_here() const;
-  // Returns when a member has ended, `more` is readable or the time is over.
+  // Blocks until a process exits, `wake_fd` is readable or the timeout expires.
   void wait(int more, Duration at_most) const;
 
  private:
@@ -86,11 +85,11 @@ class NodeMembers {
   Result<> until(const std::function<bool()>& done, const std::function<std::string()>& what);
 
   NodePosition place_;
-  std::optional<Time> end_;  // of the wait for the others to come
+  std::optional<Time> end_;  // of the rendezvous
   SteadyClock clock_;
   SharedMemory memory_;
-  std::vector<FileDescriptor> watched_;  // by rank; none for this process
-  unsigned turn_ = 0;                    // of tell_all()
+  std::vector<FileDescriptor> watched_;  // pidfds by rank; none for this process
+  unsigned turn_ = 0;                    // number of all_gather_chunk() calls
 };
 
 }  // namespace gossamer

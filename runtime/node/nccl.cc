@@ -7,8 +7,7 @@ namespace gossamer::nccl {
 namespace {
 
 constexpr const char* kRemedy =
-    "install it (`pip install nvidia-nccl-cu12`, or libnccl2 of NVIDIA's packages), or let each GPU be a "
-    "peer";
+    "install it (`pip install nvidia-nccl-cu12`, or NVIDIA's libnccl2 package), or run one peer per GPU";
 
 }  // namespace
 
@@ -18,7 +17,7 @@ Result<Library> open(const char* name) {
   if (library == nullptr) library = ::dlopen(name, RTLD_NOW | RTLD_LOCAL);
   if (library == nullptr)
     return fail(Errc::unsupported,
-                fmt::format("the GPUs of a node need NCCL ({}); {}", ::dlerror(), kRemedy));
+                fmt::format("multi-GPU peers require NCCL ({}); {}", ::dlerror(), kRemedy));
   Library found;
   const char* missing = nullptr;
   const auto find = [&](auto& function, const char* name) {
@@ -33,7 +32,7 @@ Result<Library> open(const char* name) {
   if (missing != nullptr || found.version < kVersionMin)
     return fail(
         Errc::unsupported,
-        fmt::format("this NCCL {} is too old for the GPUs of a node{}; version {} or later is needed: {}",
+        fmt::format("NCCL {} is too old{}; multi-GPU peers require version {} or later: {}",
                     version_text(found.version), missing ? fmt::format(" (no {})", missing) : "",
                     version_text(kVersionMin), kRemedy));
   return found;

@@ -1,7 +1,7 @@
-// The functions of NCCL that a node group calls, loaded when they are first needed.
+// The NCCL functions that NodeGroup uses, loaded on first use.
 //
-// The declarations are our own, so that a build needs no NCCL.  tests/runtime/node/fake_nccl.cc compares them
-// with nccl.h where that is installed.
+// They are declared here so that the build does not need NCCL. tests/runtime/node/fake_nccl.cc checks the
+// declarations against NVIDIA's nccl.h where it is installed.
 #pragma once
 
 #include <climits>
@@ -18,7 +18,7 @@ using CudaStream = void*;    // cudaStream_t
 
 inline constexpr Status kSuccess = 0, kInProgress = 7;
 inline constexpr int kFloat32 = 7, kAverage = 4;  // ncclDataType_t, ncclRedOp_t
-inline constexpr int kVersionMin = 21400;         // the first with communicators that never block
+inline constexpr int kVersionMin = 21400;         // first version with non-blocking communicators
 
 struct UniqueId {
   char bytes[128];
@@ -56,10 +56,9 @@ struct Library {
   int version = 0;
 };
 
-// The copy that this process has already (PyTorch's), or that of the system.  Errors: unsupported, with what
-// to install.
+// Loads NCCL, preferring a copy that is already in the process, such as PyTorch's. Errors: unsupported.
 Result<const Library*> load();
-// The same of a library with this name, for tests.
+// Loads the library with the given name. Exposed for tests.
 Result<Library> open(const char* name);
 
 std::string version_text(int version);  // "2.28.9"

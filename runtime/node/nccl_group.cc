@@ -1,5 +1,5 @@
-// A communicator that never blocks, and a thread that gives it up when a member ends.  NCCL does not notice
-// that a process of the same host has ended: its kernels would wait for ever, and each stream behind them.
+// Intra-node collectives on a non-blocking NCCL communicator. NCCL does not detect that a local process has
+// exited and its kernels would hang, so a watchdog thread aborts the communicator.
 #include <dlfcn.h>
 #include <fmt/format.h>
 #include <poll.h>
@@ -19,7 +19,7 @@ namespace {
 
 constexpr Duration kStartDeadline = std::chrono::minutes(2), kNcclPause = std::chrono::microseconds(100);
 
-// While this object lives, the calling thread's CUDA device is this one.  NCCL takes the GPU from there.
+// Sets the calling thread's CUDA device, from which NCCL selects its GPU, for the current scope.
 class OnDevice {
  public:
   explicit OnDevice(int device) {
@@ -65,7 +65,7 @@ class NcclGroup final : public NodeGroup {
       watch_.join();
     }
     if (communicator_ == nullptr) return;
-    // Destroying a communicator that never blocks waits for nothing that a lost member would have to do.
+    // Destroying a non-blocking communicator does not wait for a failed process.
     if (!error_ && nccl_.ncclCommFinalize(communicator_) != nccl::kSuccess) (void)settle("ending");
     if (communicator_ != nullptr) (void)nccl_.ncclCommDestroy(communicator_);
   }
@@ -96,12 +96,12 @@ class NcclGroup final : public NodeGroup {
   }
   Result<> gather(std::span<float> vector, void* stream) override {
     const std::size_t slice = slice_size(vector.size(), members_.size());
-    if (slice * members_.size() != vector.size()) {  // an all-gather has equal slices
+    if (slice * members_.size() != vector.size()) {  // ncclAllGather needs equal slices
       for (std::size_t rank = 0; rank < members_.size(); ++rank)
         GOSSAMER_TRY(broadcast(slice_of(vector, rank, members_.size()), rank, stream));
       return {};
     }
-    return call("putting slices together", [&] {
+    return call("all-gather", [&] {
       return nccl_.ncclAllGather(vector.data() + members_.rank() * slice, vector.data(), slice,
                                  nccl::kFloat32, communicator_, stream);
     });
@@ -133,7 +133,7 @@ class NcclGroup final : public NodeGroup {
   }
 
   Result<> broadcast(std::span<float> vector, std::size_t from, void* stream) {
-    return call("sharing a vector", [&] {
+    return call("broadcast", [&] {
       return nccl_.ncclBroadcast(vector.data(), vector.data(), vector.size(), nccl::kFloat32,
                                  static_cast<int>(from), communicator_, stream);
     });
@@ -148,7 +148,7 @@ class NcclGroup final : public NodeGroup {
 
   Result<> verdict() const { return error_ ? Result<>(Failure(*error_)) : Result<>(); }
 
-  // All below with the mutex.
+  // The functions below require `mutex_`.
 
   Result<> done(nccl::Status status, std::string_view doing) {
     if (status == nccl::kInProgress) return settle(doing);
@@ -156,29 +156,29 @@ class NcclGroup final : public NodeGroup {
     return verdict();
   }
 
-  // Waits until NCCL has begun what it was asked for.
+  // Waits until NCCL has enqueued the pending operation.
   Result<> settle(std::string_view doing) {
     for (const Time end = clock_.now() + kStartDeadline;;) {
       const nccl::Status status = ask();
       if (status != nccl::kInProgress) return verdict();
       if (const auto text = members_.lost()) abort({Errc::peer_gone, *text});
       if (!error_ && clock_.now() > end)
-        abort({Errc::timed_out, fmt::format("NCCL, {}: the GPUs of this node did not answer within {:g} s",
+        abort({Errc::timed_out, fmt::format("NCCL, {}: the GPUs of this node did not respond within {:g} s",
                                               doing, seconds(kStartDeadline))});
       GOSSAMER_TRY(verdict());
       std::this_thread::sleep_for(kNcclPause);
     }
   }
 
-  // The state of the communicator; gives it up after an error.
+  // Returns the communicator's status, and aborts it after an error.
   nccl::Status ask() {
     nccl::Status status = nccl::kSuccess;
     const nccl::Status asked = nccl_.ncclCommGetAsyncError(communicator_, &status);
     if (asked != nccl::kSuccess) status = asked;
     if (status == nccl::kSuccess || status == nccl::kInProgress) return status;
-    // The end of a member is the cause of other errors.
+    // Report an exited process in preference to the errors that it causes.
     const auto text = members_.lost();
-    abort(text ? Error{Errc::peer_gone, *text} : must(status, "exchanging inside this node").error());
+    abort(text ? Error{Errc::peer_gone, *text} : must(status, "intra-node collective").error());
     return status;
   }
 
@@ -205,7 +205,7 @@ class NcclGroup final : public NodeGroup {
   const nccl::Library& nccl_;
   NodeMembers& members_;
   SteadyClock clock_;
-  std::mutex mutex_;  // NCCL's functions are called by one thread at a time
+  std::mutex mutex_;  // serializes NCCL calls
   nccl::Communicator communicator_ = nullptr;
   std::optional<Error> error_;
   FileDescriptor stop_;

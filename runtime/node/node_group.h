@@ -27,34 +27,33 @@ class NodeGroup {
  public:
   virtual ~NodeGroup() = default;
 
-  // Replaces the vector by the mean of the members' vectors.  `stream` is a cudaStream_t; in host memory
-  // null.
+  // Averages the vector in place. `stream` is a cudaStream_t, or null for host memory.
   virtual Result<> average(std::span<float> vector, void* stream) = 0;
-  // Gives each member the slices of the others.  Member r has the r-th slice of slice_size() elements; the
-  // last ones may be shorter.
+  // All-gather in place. Process r contributes slice_of(vector, r, size).
   virtual Result<> gather(std::span<float> vector, void* stream) = 0;
-  // Gives all members the vector of member 0.
+  // Broadcasts the vector of process 0.
   virtual Result<> share(std::span<float> vector, void* stream) = 0;
 
-  // After the work on the stream is complete: whether all members took part in it.  Errors: peer_gone with
-  // the member that has ended; internal with what the device's library says.  The group is then over.
+  // Call after the stream's work has completed. Errors: peer_gone if a process has exited; internal for NCCL
+  // errors. The group is unusable after an error.
   virtual Result<> check() = 0;
 };
 
-// The length of a slice.  Slices of long vectors begin at multiples of 256.
+// Elements per slice when `members` processes split a vector. The last slices may be shorter. For large
+// vectors the result is a multiple of 256.
 std::size_t slice_size(std::size_t vector, std::size_t members);
-// The slice of one member, of any vector.
+// Returns the slice of the process with local rank `rank`.
 template <class T>
 std::span<T> slice_of(std::span<T> vector, std::size_t rank, std::size_t members) {
   const std::size_t size = slice_size(vector.size(), members), begin = std::min(rank * size, vector.size());
   return vector.subspan(begin, std::min(size, vector.size() - begin));
 }
 
-// Through memory that the members share, for vectors in host memory.  `members` outlives the group.
+// Creates a shared-memory group for host vectors. `members` must outlive the group.
 Result<std::unique_ptr<NodeGroup>> make_host_group(NodeMembers& members);
 
-// Over NCCL, for vectors on this CUDA device.  `members` outlives the group.
-// Errors: unsupported without NCCL; version if members have different ones; peer_gone; timed_out.
+// Creates an NCCL group for vectors on `device`. `members` must outlive the group. Errors: unsupported
+// without NCCL; version if the NCCL versions differ; peer_gone; timed_out.
 Result<std::unique_ptr<NodeGroup>> make_nccl_group(NodeMembers& members, int device);
 
 }  // namespace gossamer

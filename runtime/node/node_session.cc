@@ -15,9 +15,9 @@ namespace gossamer {
 namespace {
 
 constexpr std::string_view kSlices =
-    "slices";  // where the other processes of node 0 meet those of other nodes
+    "slices";  // carries the rendezvous port of each local rank
 
-// A tensor that lies partly outside becomes a vector.
+// Tensors that cross the slice boundary are flattened.
 Layout slice_of_layout(const Layout& whole, std::size_t begin, std::size_t size) {
   Layout slice;
   for (const Tensor& tensor : whole.tensors()) {
@@ -52,9 +52,9 @@ class NodeSession final : public Session {
     const std::size_t size = slice_size(layout.size(), members_.size()), begin = size * members_.rank();
     Layout slice = slice_of_layout(layout, begin, std::min(size, layout.size() - begin));
     const std::size_t rank = members_.rank();
-    options.config_fields.push_back({"process of the node", fmt::format("{} of {}", rank, members_.size())});
+    options.config_fields.push_back({"local rank", fmt::format("{} of {}", rank, members_.size())});
 
-    // The first processes meet where the run does, and tell the others where they meet.
+    // Local rank 0 uses the run's rendezvous and distributes the ports for the other local ranks.
     ReservedPort port;
     if (options.rank == 0 && rank > 0) {
       GOSSAMER_TRY_ASSIGN(port, reserve_port());
@@ -167,7 +167,7 @@ class NodeSession final : public Session {
   }
   std::uint32_t view() const override { return outside_->view(); }
 
-  // The members of a node end together, because each watches the others.
+  // The processes leave together, because an early exit would be reported as a failure.
   Result<> leave() override {
     GOSSAMER_TRY(outside_->leave());
     GOSSAMER_TRY(members_.all_gather(""));
@@ -188,10 +188,10 @@ class NodeSession final : public Session {
   };
 
   static Result<> no_parts() {
-    return fail(Errc::invalid_argument, "a node exchanges no parts of its vector");
+    return fail(Errc::invalid_argument, "multi-process peers do not support bucketed exchanges");
   }
 
-  // Returns those of node 0, from which the other nodes hear them.
+  // Broadcasts the rendezvous ports of node 0.
   Result<std::string> share_ports(const std::vector<std::string>& own) {
     std::string all;
     if (outside_->rank() == 0) {
@@ -222,7 +222,7 @@ class NodeSession final : public Session {
   }
 
   NodeMembers& members_;
-  std::unique_ptr<DeviceStream> copier_;  // on a device
+  std::unique_ptr<DeviceStream> copier_;  // null on the host
   std::unique_ptr<NodeGroup> group_;
   SliceState slice_state_;
   std::unique_ptr<Session> outside_;

@@ -19,8 +19,8 @@
 
 namespace gossamer {
 
-// `members` outlives the session.  Errors: as Session::join(); peer_gone; invalid_argument for settings that
-// need whole vectors.
+// `members` must outlive the session. Errors: those of Session::join(); peer_gone; invalid_argument for
+// settings that cannot work on slices.
 Result<std::unique_ptr<Session>> join_as_node(SessionOptions options, const Layout& layout,
                                               NodeMembers& members);
 

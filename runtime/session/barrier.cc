@@ -49,16 +49,15 @@ Result<> Barrier::heard(PeerId from, std::string_view topic, std::string_view by
   if (topic == kReached) report = {reader.get<std::uint64_t>(), reader.get<std::uint64_t>(), true};
   const auto met = reader.get<std::uint64_t>(), result = reader.get<std::uint64_t>();
   if (!reader.ok() || reader.left() != 0 || from >= reports_.size())
-    return fail(Errc::corrupt, fmt::format("peer {} sent a message of {} that does not parse", from, topic));
+    return fail(Errc::corrupt, fmt::format("peer {} sent a malformed '{}' message", from, topic));
   if (topic == kReached) reports_[from] = report;
-  // An earlier recorder may have told `from` alone.
+  // A previous aggregator may have released only the sender.
   if (met > met_) met_ = met, result_ = result;
   settle();
   return {};
 }
 
-// At the recorder: when every member has reached the next point, its result is known.  Answers the members
-// that wait for a known result.
+// On the aggregator, completes the barrier once all members have entered it, and releases waiting members.
 void Barrier::settle() {
   if (aggregator_ != self_) return;
   bool all = true;

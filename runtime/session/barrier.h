@@ -1,11 +1,9 @@
-// Points at which the members of a run wait for each other: the end of training, the end of the run.
+// A fault-tolerant barrier that also computes the maximum of one number per member.
 //
-// Each member says with a number that it has reached its next point.  If every member has, the recorder
-// answers with the largest number.  A Meeting has no clock and no connection: its owner carries its messages,
-// and tells it of the members and of the recorder.  If the recorder changes, all members report again, so
-// nothing is lost.
+// Members report to the aggregator, which releases them when all have arrived. If the aggregator changes, all
+// members report again. The class performs no I/O: its owner delivers the messages and the membership.
 //
-// Belongs to one thread.
+// Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -22,23 +20,23 @@ namespace gossamer {
 
 class Barrier {
  public:
-  static constexpr std::string_view kReached = "reached";  // a member's, to the recorder
-  static constexpr std::string_view kMet = "met";          // the recorder's answer
+  static constexpr std::string_view kReached = "reached";  // member to aggregator
+  static constexpr std::string_view kMet = "met";          // aggregator to member
 
   Barrier(PeerId self, std::size_t peers) : self_(self), reports_(peers) {}
 
-  // This peer is at its next point.  REQUIRES: all points that it reached before are met.
+  // Enters the next barrier. REQUIRES: released().
   void reach(std::uint64_t number);
-  // Every member has reached the last point that this peer has.
+  // Whether every member has entered the last barrier that this peer entered.
   bool met() const { return met_ >= reached_; }
-  // The largest number of the last point.  REQUIRES: met(), and a point was reached.
+  // The maximum number of the last barrier. REQUIRES: released(), after at least one reach().
   std::uint64_t result() const { return result_; }
 
-  // To be called when either may have changed.
+  // Call whenever the aggregator or the members may have changed.
   void follow(std::optional<PeerId> aggregator, const std::vector<Incarnation>& members);
-  // An incarnation of this peer has ended; what it reported does not count for the next one.
+  // Discards the report of a failed peer, so that it does not count for its next incarnation.
   void forget(PeerId peer) { reports_[peer] = {}; }
-  // Errors: corrupt, for bytes that no Meeting writes.
+  // Errors: corrupt if the message is malformed.
   Result<> heard(PeerId from, std::string_view topic, std::string_view bytes);
 
   struct Message {
@@ -51,9 +49,9 @@ class Barrier {
 
  private:
   struct Report {
-    std::uint64_t reached = 0;  // points
-    std::uint64_t number = 0;   // at the last one
-    bool waits = false;         // for the result of the last one
+    std::uint64_t reached = 0;  // barriers entered
+    std::uint64_t number = 0;   // passed to the last barrier
+    bool waits = false;         // has not been released yet
   };
 
   void report();
@@ -63,12 +61,12 @@ class Barrier {
   PeerId self_;
   std::uint64_t reached_ = 0;
   std::uint64_t number_ = 0;
-  // No member is more than one point ahead of another, so the last result is all that one may lack.
-  std::uint64_t met_ = 0;  // points
+  // Members are at most one barrier apart, so only the last result must be kept.
+  std::uint64_t met_ = 0;  // barriers completed
   std::uint64_t result_ = 0;
   std::optional<PeerId> aggregator_;
-  std::vector<Incarnation> members_;  // by rank; 0: none
-  std::vector<Report> reports_;       // by rank, where this peer is the recorder
+  std::vector<Incarnation> members_;  // by rank; 0 for non-members
+  std::vector<Report> reports_;       // by rank; used on the aggregator
   std::vector<Message> messages_;
 };
 

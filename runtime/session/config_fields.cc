@@ -17,11 +17,11 @@ std::vector<ConfigField> settings_of(RunConfig run) {
        {&data.file, &data.images, &data.labels, &data.test_file, &data.test_images, &data.test_labels})
     path->clear();
   std::vector<ConfigField> facts;
-  std::vector<std::string> path;  // the keys above a line, each with all keys above it
+  std::vector<std::string> path;  // dotted names of the enclosing keys
   std::istringstream lines(to_yaml(run));
   for (std::string line; std::getline(lines, line);) {
     const std::size_t indent = std::min(line.find_first_not_of(' '), line.size()), colon = line.find(':');
-    if (line.substr(indent, 1) == "-" || colon == line.npos || indent / 2 > path.size()) {  // of a list
+    if (line.substr(indent, 1) == "-" || colon == line.npos || indent / 2 > path.size()) {  // list item
       if (!facts.empty()) facts.back().value += line.substr(indent) + "\n";
       continue;
     }

@@ -1,4 +1,4 @@
-// What must be equal at all peers of a run, as facts that an error can name.
+// Flattens a config into named fields, for consistency checks between peers and against saved state.
 #pragma once
 
 #include <string>
@@ -10,10 +10,10 @@
 
 namespace gossamer {
 
-// "trainer.steps" is 20, and so on, without what each host may call otherwise: files, networks.
+// Returns fields such as {"trainer.steps", "20"}. Omits host-specific values such as paths and interfaces.
 std::vector<ConfigField> settings_of(RunConfig run);
 
-// Of something that is too long to be told.
+// Returns a field that holds a hash of `content`, for values that are too long to display.
 ConfigField fingerprint(std::string name, std::string_view content);
 
 std::uint64_t hash_of(const std::vector<ConfigField>& facts);

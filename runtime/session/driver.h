@@ -1,6 +1,6 @@
-// How a session waits: the one place where it gives up the processor.
+// The interface through which a session runs its engine and blocks.
 //
-// A process has an EngineDriver (engine_driver.h); the simulator has one of virtual time.
+// Real processes use EngineDriver (engine_driver.h). The simulator has an implementation in virtual time.
 #pragma once
 
 #include <functional>
@@ -18,23 +18,23 @@ class Driver {
  public:
   virtual ~Driver() = default;
 
-  // Hold it while touching the engine or anything that does.
+  // Returns the lock that protects the engine, the transport and the fabric.
   virtual std::unique_lock<std::mutex> lock() = 0;
 
-  // The rest is called with that lock, and gives it up while it waits: so no change of the engine is missed
-  // between a question and the wait for another answer.
+  // The next three functions require the lock. They release it only while blocked, so no wake-up is lost
+  // between checking a condition and waiting.
 
-  // Lends the engine time without waiting.  Call it after a publication.
+  // Drives the engine without blocking. Call it after publishing.
   virtual Result<> progress(std::unique_lock<std::mutex>& guard) = 0;
 
-  // For a caller whose rounds are open: returns when one may have closed, when the control plane has news, or
-  // after a while, so that the caller can look at what else it waits for.
+  // Blocks until a round may have completed, the control plane has events, or a short timeout expires.
   virtual Result<> wait(std::unique_lock<std::mutex>& guard) = 0;
 
-  // For a caller that waits for the control plane alone.  The engine serves the neighbours meanwhile.
+  // Blocks until the control plane has events or a short timeout expires. The engine keeps serving
+  // neighbours.
   virtual Result<> pause(std::unique_lock<std::mutex>& guard) = 0;
 
-  // Without the lock.  The engine gets no time.
+  // Sleeps without driving the engine. Call it without the lock.
   virtual void sleep(Duration length) = 0;
 };
 
@@ -42,13 +42,12 @@ struct DriverSetup {
   Engine& engine;
   Fabric& fabric;
   const Clock& clock;
-  int wake_fd = -1;     // readable while the control plane has news
-  bool background = false;  // the engine runs while the caller computes
+  int wake_fd = -1;     // readable while the control plane has events
+  bool background = false;  // run the engine concurrently with the caller
   Duration spin{};
 };
 
-// Whether something has happened since its construction that a caller of Driver::wait() may wait for: a round
-// has closed, or a payload has come that publications waited for.
+// Converts to true if, since construction, a round has completed or Engine::can_publish() has changed.
 class Progress {
  public:
   explicit Progress(const Engine& engine)

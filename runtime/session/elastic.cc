@@ -26,9 +26,7 @@ Elastic::Elastic(MembershipSetup setup, const Topology& graph, const Synchroniza
 
 void Elastic::died(PeerId peer, Incarnation incarnation) {
   if (engine_.traits().server == peer && !error_)
-    error_ = Error{Errc::peer_gone, fmt::format("peer {} is gone, the hub, without which its leaves cannot "
-                                                "go on; start the run again, or use an algorithm "
-                                                "without a hub, as ad-psgd",
+    error_ = Error{Errc::peer_gone, fmt::format("the parameter server (peer {}) was lost; restart the run, or use a decentralized algorithm such as ad-psgd",
                                                 peer)};
   asking_.erase(peer);
   membership_.died(peer, incarnation);
@@ -45,7 +43,7 @@ void Elastic::returned(PeerId peer, Incarnation incarnation) {
   settle();
 }
 
-// Asks one peer at a time, a neighbour if one lives.
+// Asks one live peer at a time, preferring neighbours.
 void Elastic::ask_for_state() {
   if (member_ || has_state_ || asked_) return;
   std::vector<PeerId> peers = potential_neighbours(graph_, self_);
@@ -104,7 +102,7 @@ void Elastic::at_rest(std::span<const float> model) {
   for (const PeerId peer : std::exchange(asking_, {})) messages_.push_back({peer, kState, writer.string()});
 }
 
-// Follows the Membership after each report and message.
+// Applies the Membership's output after each event or message.
 void Elastic::settle() {
   membership_.advance(engine_.next_round());
   const std::vector<View> views = membership_.take_views();

@@ -1,13 +1,12 @@
-// What an elastic run adds to a session: its members change, and a newcomer gets the state of a member.
+// Membership changes and state transfer in elastic runs.
 //
-// An Elastic passes the reports of the control plane to the Membership, and the views of the Membership to
-// the engine. It has no clock and no connection: its owner carries its messages.
+// Forwards control-plane events to the Membership protocol and installs its views in the engine. The class
+// performs no I/O: its owner delivers the messages.
 //
-// A newcomer asks the lowest of its living neighbours for the model and the optimizer's state.  Then it
-// applies to the Membership.  When a view contains it, it begins at the first round of that view, with a
-// model that is a few rounds old, as a slow neighbour's would be.
+// A joining peer requests the training state from its lowest-ranked live neighbour and then asks to become a
+// member. It starts at the first round of the view that admits it, with a model that is a few rounds old.
 //
-// Belongs to one thread at a time, like the engine.
+// Requires the engine's lock.
 #pragma once
 
 #include <optional>
@@ -26,25 +25,24 @@ namespace gossamer {
 
 class Elastic {
  public:
-  // Topics of its messages.
-  static constexpr std::string_view kViews = "view";  // between Memberships
+  // Message topics.
+  static constexpr std::string_view kViews = "view";  // the Membership protocol
   static constexpr std::string_view kStatePlease = "state-please";
-  static constexpr std::string_view kState = "state";  // model, step, optimizer; empty from a newcomer
+  static constexpr std::string_view kState = "state";  // a chunk of the state; empty if the sender has none
 
-  // `graph` is that of the whole run, and `synchronization` says which steps rounds follow.  All references outlive
-  // this.
+  // `graph` is the full topology. The references, except `synchronization`, must outlive this object.
   Elastic(MembershipSetup setup, const Topology& graph, const SynchronizationOptions& synchronization, Engine& engine,
           ModelState& state, Stream& stream);
 
   void died(PeerId peer, Incarnation incarnation);
   void returned(PeerId peer, Incarnation incarnation);
-  // Errors: corrupt, for bytes that no Elastic sends.
+  // Errors: corrupt if the message is malformed.
   Result<> heard(PeerId from, std::string_view topic, std::string_view bytes);
 
-  // The members have finished, so there is nothing left for a newcomer to do.  As Membership::close().
+  // Stops admitting peers once training has finished. See Membership::close().
   bool close() { return membership_.close(); }
 
-  // Call between two steps: answers the newcomers that have asked for the state.
+  // Sends the training state to the peers that have requested it. Call only between steps.
   void at_rest(std::span<const float> model);
 
   struct Message {
@@ -54,18 +52,17 @@ class Elastic {
   };
   std::vector<Message> take_messages();
 
-  // The members that came with the views installed since the last call.  The transport must know them before
-  // the engine's next step().
+  // Members added since the last call. Register them with the transport before the next Engine::step().
   struct JoiningPeer {
     PeerId peer = 0;
     Incarnation incarnation = 0;
   };
   std::vector<JoiningPeer> take_joining_peers();
 
-  // False for a newcomer until the engine has a view that contains it.
+  // False on a joining peer until a view admits it.
   bool member() const { return member_; }
   const View& view() const { return membership_.view(); }
-  // Set when this peer cannot go on.
+  // Set when this peer cannot continue.
   const std::optional<Error>& error() const { return error_ ? error_ : membership_.error(); }
 
  private:
@@ -78,14 +75,14 @@ class Elastic {
   const Topology& graph_;
   Engine& engine_;
   ModelState& state_;
-  Stream& stream_;  // on which the model lies
+  Stream& stream_;  // of the model's device
   Membership membership_;
   bool member_;
-  // Used by newcomers only.
+  // Used on joining peers only.
   bool has_state_ = false;
-  std::optional<PeerId> asked_;  // for its state
-  std::set<PeerId> no_members_;  // peers that are newcomers themselves
-  std::set<PeerId> asking_;      // newcomers that wait for this peer's state
+  std::optional<PeerId> asked_;  // the peer that was asked for the state
+  std::set<PeerId> no_members_;  // peers that are joining themselves
+  std::set<PeerId> asking_;      // joining peers that wait for this peer's state
   std::vector<Message> messages_;
   std::vector<JoiningPeer> joining_peers_;
   std::optional<Error> error_;

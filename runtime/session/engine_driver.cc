@@ -25,7 +25,7 @@ EngineDriver::EngineDriver(const DriverSetup& setup)
       spin_(setup.spin) {
   if (!setup.background) return;
   nudge_fd_ = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
-  GOSSAMER_CHECK(nudge_fd_ >= 0, "no descriptor left for an eventfd");
+  GOSSAMER_CHECK(nudge_fd_ >= 0, "cannot create an eventfd; raise the open file limit");
   thread_ = std::thread([this] { run(); });
 }
 
@@ -90,7 +90,7 @@ Result<> EngineDriver::pause(std::unique_lock<std::mutex>& guard) {
   return engine_.step();
 }
 
-// The fabric is armed.  It is not touched here: the threaded driver sleeps without the lock.
+// The fabric must already be armed. The background thread calls this without the lock.
 void EngineDriver::sleep(Time deadline, int wake_fd) {
   const Duration left = std::max<Duration>(deadline - clock_.now(), std::chrono::milliseconds(1));
   const auto ms = std::chrono::ceil<std::chrono::milliseconds>(std::min<Duration>(left, kSleepMax));
@@ -115,10 +115,10 @@ void EngineDriver::run() {
       if (!result || progress) changed_.notify_all();
       if (error_) return;
       deadline = engine_.next_deadline();
-      // The trainer's thread publishes into the same fabric, which is one thread's at a time.
+      // Arm under the lock, because the training thread also uses the fabric.
       armed = fabric_.arm();
     }
-    // The control plane is the other thread's business.
+    // The training thread handles the control plane.
     if (armed) sleep(deadline, -1);
   }
 }

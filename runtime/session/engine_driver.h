@@ -1,11 +1,11 @@
-// The driver of a process.
+// The Driver for real processes.
 //
-// By default the engine runs on the caller's thread: a peer that waits sleeps on the fabric's descriptor.  If
-// communication overlaps computation, the engine has a thread of its own, which sleeps there, and the caller
-// sleeps until a round has closed.
+// By default the engine runs on the caller's thread, which sleeps on the fabric's descriptor while it waits.
+// When communication overlaps computation, a background thread runs the engine and wakes the caller when a
+// round completes.
 //
-// With `spin` a waiting peer first looks for news for so long, counted from the last arrival: falling asleep
-// and waking takes longer than a message.  This pays only for peers with a core each.
+// With `spin`, a waiting peer busy-polls for that long after the last arrival, which avoids the wake-up
+// latency. This helps only if every peer has its own core.
 #pragma once
 
 #include <atomic>

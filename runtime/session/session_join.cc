@@ -1,4 +1,4 @@
-// How a process becomes a peer: what it needs for that, and what can be checked before the training starts.
+// Creates the fabric and the control plane of a real process, and runs the start-up checks.
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -20,7 +20,7 @@
 namespace gossamer {
 namespace {
 
-// True if the networks are chosen otherwise, or devices are used that are no IP interfaces.
+// Whether the user selected networks through the library's own settings, or selected non-IP devices.
 bool library_chooses(const TransportOptions& transport) {
   const auto either = [](const std::string& setting, const char* variable) {
     const char* const value = std::getenv(variable);
@@ -39,7 +39,7 @@ std::string loopback_interface() {
   return {};
 }
 
-// Peers on one machine share memory, so UCX needs no port.
+// Peers on one host use shared memory, so UCX does not need to open a port.
 std::string local_transports(const TransportOptions& transport) {
   const bool chosen = !transport.ucx_tls.empty() || std::getenv("UCX_TLS") || std::getenv("UCX_NET_DEVICES");
   return chosen ? transport.ucx_tls : "posix,cma,self";
@@ -50,35 +50,35 @@ Log& log_of(const SessionOptions& options) {
   return options.log ? *options.log : silent;
 }
 
-// Empty: the peers may be on several machines.
+// Returns the loopback address if all peers are on this host, and otherwise an empty string.
 std::string only_host(const SessionOptions& options) {
   if (options.exchange.topology.peers == 1 && options.rendezvous.empty()) return "127.0.0.1";
   return loopback_host(options.rendezvous);
 }
 
-// The network of the payloads between machines: one, so that check_network() tries what is used.
+// Selects a single data interface, so that the connectivity check tests the one that is used.
 std::string fastest_interface_of(const SessionOptions& options) {
   if (!rdma_devices().empty()) return {};
   const std::string& network = options.exchange.control_interface;
   const auto at = control::parse_host_port(options.rendezvous);
   std::string control = network.empty() ? source_address_for(at ? at->host : "") : host_of(network);
-  // The machine's own name may stand for a loopback address.
+  // The local host name may resolve to a loopback address.
   const bool loopback = !loopback_host(control + ":1").empty();
   return fastest_interface(advertised_address(loopback ? "" : control).value_or(""));
 }
 
-// Peers on one machine look at the same place, and do without a key if there is none.  On several machines
-// rank 0 alone makes it.
+// Peers on one host share the key file, and run without a key if it cannot be created. With several hosts,
+// only rank 0 creates it.
 Result<Key> key_for(const SessionOptions& options) {
   const bool one_machine = !only_host(options).empty();
   if (one_machine || options.rank.value_or(0) == 0) {
     auto key = load_or_create_key();
     if (key || !one_machine || key.error().code != Errc::unsupported) return key;
-    log_of(options).info("control: there is no key, so other users of this machine could join the run: {}",
+    log_of(options).info("control: no key is available, so other users of this host could join the run: {}",
                          key.error().message);
     return Key();
   }
-  constexpr Duration kTimeout = std::chrono::seconds(5);  // for rank 0, in a home that the hosts share
+  constexpr Duration kTimeout = std::chrono::seconds(5);  // for rank 0 to create it in a shared home
   const SteadyClock clock;
   const Time end = clock.now() + kTimeout;
   auto key = load_key();
@@ -115,7 +115,7 @@ std::vector<ConfigField> facts_of(const SessionOptions& options, const Layout& l
   return facts;
 }
 
-// If vectors lie on a device, the fabric's library takes payloads there if it can.
+// For device vectors, prefers sending directly from device memory and falls back to staging.
 Result<std::unique_ptr<Fabric>> make_fabric_for(const TransportOptions& transport, FabricOptions fabric,
                                                 Device device, bool tells, Log& log) {
   if (!device.memory) return make_fabric(fabric);
@@ -133,28 +133,28 @@ Result<std::unique_ptr<Fabric>> make_fabric_for(const TransportOptions& transpor
       log.debug("{}: payloads {}", device.memory->name(), what);
   };
   if (transport.gpu_memory == "staged") {
-    say("go through host memory (transport.gpu_memory)");
+    say("are staged through host memory (transport.gpu_memory)");
     return make(DevicePath::staged);
   }
   auto made = make(DevicePath::direct);
-  if (made) say("leave from its memory");
+  if (made) say("are sent directly from device memory");
   if (made || transport.gpu_memory == "direct") return made;
-  // The rest of the message is the remedy, which `gossamer doctor` says, too.
+  // Omit the remedy at the end of the message; `gossamer doctor` prints it.
   const std::string& why = made.error().message;
-  say(fmt::format("go through host memory, because {}", why.substr(0, why.find(": "))));
+  say(fmt::format("are staged through host memory, because {}", why.substr(0, why.find(": "))));
   return make(DevicePath::staged);
 }
 
 Result<SessionWorld> make_world(const SessionOptions& options, const Layout& layout, Key key) {
   const ExchangeOptions& exchange = options.exchange;
-  GOSSAMER_TRY(check_exchange(exchange));  // before any other peer waits for this one
+  GOSSAMER_TRY(check_exchange(exchange));  // fail before other peers wait for this one
   GOSSAMER_TRY(check_interface(exchange.transport.interface));
   Log& log = log_of(options);
   const auto warn = [&](const std::string& problem) {
     if (!problem.empty()) log.warn("{}", problem);
   };
   std::string interface = exchange.transport.interface, tls = exchange.transport.ucx_tls;
-  // All peers are on this machine then, so none of their ports needs to be open to others.
+  // If all peers are on this host, no port needs to be reachable from outside.
   const bool one_machine = !only_host(options).empty();
   if (interface.empty() && !library_chooses(exchange.transport))
     interface = one_machine ? loopback_interface() : fastest_interface_of(options);
@@ -180,7 +180,7 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   ControlOptions control_plane = control_options(options, std::move(key));
   if (!exchange.control_interface.empty()) {
     control_plane.host = host_of(exchange.control_interface);
-    // No interface: the control plane names those there are.
+    // Pass an unknown interface through, so that the control plane's error lists the valid ones.
     if (control_plane.host.empty()) control_plane.host = exchange.control_interface;
   }
   control_plane.config_fields = facts_of(options, layout);
@@ -210,7 +210,7 @@ SessionOptions session_options_for(const LaunchInfo& place) {
 }
 
 Result<std::unique_ptr<Session>> Session::join(SessionOptions options, Layout layout) {
-  GOSSAMER_TRY_ASSIGN(Key key, key_for(options));  // without it the others would not listen
+  GOSSAMER_TRY_ASSIGN(Key key, key_for(options));  // decline() needs the key as well
   auto world = make_world(options, layout, std::move(key));
   if (!world) {
     const auto interrupted = [&] { return options.observer && options.observer->interrupted(); };
@@ -236,7 +236,7 @@ void Session::decline(const SessionOptions& options, const Error& why,
   (*control)->decline(why.message, [&] {
     if (clock.now() > say) {
       say = clock.now() + std::chrono::hours(1);
-      log.error("cannot join the run: {}; waits some seconds for the other peers, to tell them", why.message);
+      log.error("cannot join the run: {}; waiting a few seconds to notify the other peers", why.message);
     }
     return interrupted && interrupted();
   });

@@ -1,5 +1,5 @@
-// What a session stands on.  Session::join() makes it for a process; the simulator brings clocks, fabrics and
-// control planes of virtual time, and tests watch what passes.
+// Injectable dependencies of a Session: clock, fabric and control plane. Session::join() creates the real
+// ones; the simulator and tests supply their own.
 #pragma once
 
 #include <functional>
@@ -20,17 +20,17 @@ struct SessionWorld {
   std::unique_ptr<Fabric> fabric;
   std::unique_ptr<ControlPlane> control;
   MakeDriver make_driver;
-  std::unique_ptr<Stream> stream = {};  // of the device on which vectors lie; null: they lie on the host
-  // Where other machines can see before the start whether they reach this one, on the network of the
-  // payloads.
-  std::string host = {};  // empty: at the address of the control plane
+  // of the vectors' device; null for the host
+  // The address at which other hosts test their connectivity on the data network before training starts.
+  std::unique_ptr<Stream> stream = {};
+  std::string host = {};  // defaults to the control plane's address
   ProbeListener probe_listener = {};
 
   Duration resend_after = TransportSetup{}.resend_after;
-  double size_multiplier = 1;           // each element of the model stands for so many
-  bool verify_replicas = false;  // even if the options do not ask for it
-  // May be empty.  The first puts something around the mixer of a part; the second is told of each view that
-  // this peer enters.
+  double size_multiplier = 1;           // simulated elements per real model element
+  // overrides mixing.verify_replicas
+  // Optional hooks that decorate each bucket's mixer and observe each view that this peer enters.
+  bool verify_replicas = false;
   std::function<std::unique_ptr<Mixer>(std::unique_ptr<Mixer>, const Bucket&, std::size_t part)>
       wrap_mixer;
   std::function<void(const View&)> on_view;

@@ -15,18 +15,16 @@
 namespace gossamer {
 namespace {
 
-constexpr std::uint64_t kLiveSamples = 2000;  // test samples of an evaluation while the run goes on
+constexpr std::uint64_t kLiveSamples = 2000;  // test samples per evaluation during training
 
-// How much of a step has passed when the forward pass has used so many of all elements, and when the
-// gradients of so many are final: a backward pass takes twice as long as the forward pass, and as long for
-// each element.
+// The fraction of a step that has elapsed at a point of the forward or backward pass. Assumes equal cost per
+// element, and a backward pass that takes twice as long as the forward pass.
 double forward_share(std::size_t used, std::size_t all) {
   return static_cast<double>(used) / static_cast<double>(all) / 3;
 }
 double backward_share(std::size_t ready, std::size_t all) { return 1. / 3 + 2 * forward_share(ready, all); }
 
-// Calls `needed` for each part before its first tensor is read, and `ready` when the gradients of all its
-// tensors are final.
+// Calls `needed` before a bucket's first tensor is read, and `ready` when all its gradients are computed.
 class PartsOfStep final : public StepObserver {
  public:
   using Tell = std::function<Result<>(std::size_t part)>;
@@ -56,7 +54,7 @@ class PartsOfStep final : public StepObserver {
  private:
   std::span<const Bucket> parts_;
   Tell needed_, ready_;
-  std::size_t next_ = 0;  // the first part that was not needed yet
+  std::size_t next_ = 0;  // first bucket not yet read
   std::vector<std::size_t> missing_;
   Result<> told_;
 };
@@ -311,7 +309,7 @@ Result<> TrainingPeer::train() {
       GOSSAMER_TRY(compute_bucketed());
     else
       compute_whole();
-    if (!std::isfinite(last_loss_)) GOSSAMER_TRY(stream_.finish());  // a device may have failed
+    if (!std::isfinite(last_loss_)) GOSSAMER_TRY(stream_.finish());  // report a device error first
     if (!std::isfinite(last_loss_))
       return fail(Errc::diverged,
                   fmt::format("the loss of step {} is {}; use a smaller trainer.optimizer.learning_rate or a "
@@ -323,11 +321,11 @@ Result<> TrainingPeer::train() {
     GOSSAMER_TRY(move());
     GOSSAMER_TRY(adapt_local_steps());
     reporter_->took(last_loss_, computed);
-    // Records describe the model after the exchange of the step.
-    // A peer that trains on after its last checkpoint will not go on from there.
+    // Records describe the model after the exchange. Steps after the final checkpoint are not recorded,
+    // because the resumed run repeats them.
     const bool stops = checkpoints_ && checkpoints_->stops();
     if (reporter_->due(trainer_->steps()) && !over() && !stops) {
-      if (evaluates()) GOSSAMER_TRY(settle());  // the task cannot do that during a step
+      if (evaluates()) GOSSAMER_TRY(settle());  // the task cannot evaluate during a step
       records_later_ = unsettled_ > 0;
       if (!records_later_) record(false);
     }
@@ -336,10 +334,10 @@ Result<> TrainingPeer::train() {
     GOSSAMER_TRY_ASSIGN(const bool ends, save_if_due());
     if (ends) return fail(Errc::interrupted, "asked to stop");
   }
-  records_later_ = false;  // the last record follows
+  records_later_ = false;  // the final record follows
   GOSSAMER_TRY(settle());
   if (left_out_ > 0)
-    log_.info("left out the gradients of {} of {} steps to catch up with its neighbours", left_out_,
+    log_.info("skipped the gradients of {} of {} steps to catch up with its neighbours", left_out_,
               trainer_->steps());
   if (checkpoints_) checkpoints_->finish();
   if (setup_.throttle) setup_.throttle->end();
@@ -350,7 +348,7 @@ Result<> TrainingPeer::train() {
   return {};
 }
 
-// Whether the last step is done.  If the time counts, the schedule of the learning rate follows it.
+// Whether training is complete. With a time budget, also fits the learning-rate schedule to the budget.
 bool TrainingPeer::over() {
   if (length_.steps > 0 && trainer_->steps() >= length_.steps) return true;
   if (run_.trainer.time == Duration::zero()) return false;
@@ -362,8 +360,8 @@ bool TrainingPeer::over() {
   return passed >= time;
 }
 
-// Neighbours wait for a peer that is `max_lag` rounds behind them.  One that catches up does so until a round
-// begins in which they get its model in time: all earlier ones were dropped.
+// Neighbours block once a peer is `max_lag` rounds behind, so it starts catching up at half that lag. It
+// continues until its model arrives in time for a round, because late payloads are dropped.
 bool TrainingPeer::lags() {
   const Round before = std::exchange(behind_, session_->stats().behind);
   return catches_up_ ? before > 0 : behind_ > std::max(1u, run_.synchronization.max_lag / 2);
@@ -429,7 +427,7 @@ void TrainingPeer::compute_whole() {
   if (gradient_scale_ != 1) scale(stream_, static_cast<float>(gradient_scale_), trainer_->gradient());
 }
 
-// With priority_scheduling: waits for the exchange of the next part that is not settled.
+// With priority_scheduling, waits for the exchange of the next pending bucket.
 Result<> TrainingPeer::settle_next() {
   const Time begun = clock_.now();
   const std::size_t part = session_->buckets().size() - unsettled_;
@@ -445,13 +443,13 @@ Result<> TrainingPeer::settle_next() {
   return {};
 }
 
-// All of them: the model is that after the last step.
+// Completes the previous step.
 Result<> TrainingPeer::settle() {
   while (unsettled_ > 0) GOSSAMER_TRY(settle_next());
   return {};
 }
 
-// Each part leaves as soon as its gradient is final.
+// Sends each bucket as soon as its gradient is ready.
 Result<> TrainingPeer::compute_bucketed() {
   const double rate = trainer_->learning_rate();
   const std::span<const Bucket> parts = session_->buckets();
@@ -478,7 +476,7 @@ Result<> TrainingPeer::compute_bucketed() {
   return observer.told();
 }
 
-// The rest of a step: the update by the optimizer, then the exchange with the neighbours.
+// Runs the optimizer and exchanges the result with the neighbours.
 Result<> TrainingPeer::move() {
   const double rate = trainer_->learning_rate();
   const bool bucketed = !catches_up_ && session_->bucketed();
@@ -491,7 +489,7 @@ Result<> TrainingPeer::move() {
   GOSSAMER_TRY_ASSIGN(const Vector model, session_->exchange(this->model(), rate));
   trainer_->set_model(model.span());
   if (model.data != first_model_.span().data())
-    first_model_ = {};  // the session has its own memory for the model
+    first_model_ = {};  // the model has moved into the session's memory
   if (moved) trainer_->finish_step();
   return {};
 }

@@ -1,8 +1,7 @@
-// One peer that trains a built-in task: a Session, a training loop, and a Reporter.
+// The training loop for built-in tasks, on top of a Worker.
 //
-// `gossamer run` and `gossamer peer` run it in processes or threads, the simulator on virtual time.
-//
-// Belongs to one thread.
+// `gossamer run` and `gossamer peer` run it in processes or threads, and the simulator in virtual time. Not
+// thread-safe.
 #pragma once
 
 #include <functional>
@@ -23,65 +22,65 @@
 
 namespace gossamer {
 
-// `samples` is the size of the training set, or 0 for a task without data.  Then `task_steps_per_epoch` says
-// how long an epoch is.
+// `samples` is the size of the training set. For tasks without data it is 0, and `task_steps_per_epoch`
+// defines an epoch.
 RunLength run_length(const TrainerOptions& options, std::size_t peers, std::uint64_t samples,
                      std::uint64_t task_steps_per_epoch);
 
-// Makes steps take a given time.  Without a Pace, a step takes as long as it computes.
+// Stretches steps to a given duration, to emulate slower hardware.
 class StepThrottle {
  public:
   virtual ~StepThrottle() = default;
   virtual void begin() = 0;
-  // Returns when this share of the step has passed.
+  // Blocks until the given fraction of the step's duration has elapsed.
   virtual void reach(double share) = 0;
-  // So much time has passed in which the step did not compute.
+  // Excludes time spent waiting from the step's duration.
   virtual void pause(Duration) = 0;
-  // Once in each step, before it changes the model: this is the model after the last one.
+  // Called once per step, when the previous step's model is complete and not yet modified.
   virtual void model_ready() {}
   // After the last step.
   virtual void end() {}
 };
 
 struct TrainingSetup {
-  // Where the models and gradients lie: a CUDA device, and a stream of it for the task; empty: the host's
-  // memory.
+  // The CUDA device and stream for the model and gradients. Default: the host.
   std::optional<int> device;
   std::unique_ptr<Stream> stream = std::make_unique<Stream>();
   std::unique_ptr<Task> task;
-  std::uint64_t samples = 0;  // in the whole training set
-  std::uint64_t data = 0;     // hash of it and of the test set, which must be the same at all peers
+  std::uint64_t samples = 0;  // size of the full training set
+  std::uint64_t data = 0;     // hash of the training and test sets; must be equal on all peers
   NodeMembers* node =
-      nullptr;  // the processes that are one peer; the first has the results, the others no `out`
-  bool checkpoints = false;  // save them in `out`, as the run file says
-  bool resume = false;       // go on from the newest in `out`, if there is one
+      nullptr;  // for a multi-process peer; only local rank 0 has `out`
+  bool checkpoints = false;  // save checkpoints in `out` as configured
+  bool resume = false;       // resume from the newest checkpoint in `out`, if any
   // As in ReporterSetup.
   std::string out;
   std::function<Result<>(const DirectoryLock&)> prepare_out;
-  std::function<Result<std::string>()> choose_out;  // Reporter::share_directory(); empty: `out` counts
+  std::function<Result<std::string>()> choose_out;  // see WorkerOptions::choose_output_dir
   std::string transport = "";
   bool show_progress = false;
   std::function<bool()> interrupted;
   MakeObservers observe = {};
-  std::unique_ptr<StepThrottle> throttle;                                                              // may be empty
-  std::function<std::unique_ptr<Optimizer>(std::unique_ptr<Optimizer>)> wrap_optimizer;  // may be empty
+  // optional
+  std::unique_ptr<StepThrottle> throttle;
+  std::function<std::unique_ptr<Optimizer>(std::unique_ptr<Optimizer>)> wrap_optimizer;  // optional
 };
 
 class TrainingPeer final : private ModelState {
  public:
   using Join = std::function<Result<std::unique_ptr<Session>>(SessionOptions, Layout)>;
 
-  // The references outlive it.
+  // The references must outlive this object.
   TrainingPeer(const RunConfig& run, TrainingSetup setup, const Clock& clock, Log& log);
 
-  // Returns when the run has ended for this peer.  The other peers are told why if that is before its time.
-  // `options` are completed from the run file.
+  // Trains until the run ends, and reports any error to the other peers. `options` is completed from the
+  // config.
   Result<> run(SessionOptions options, const Join& join);
 
-  // The model as it is now, where the peer trains.
+  // The current model, in the memory of the training device.
   std::span<const float> local_model() const { return trainer_->model(); }
   std::uint64_t steps() const { return trainer_->steps(); }
-  // What this peer did until its last step.
+  // This peer's totals up to its last step.
   PeerSummary summary() const { return reporter_->summary(); }
   const Session* session() const { return session_.get(); }
   double last_loss() const { return last_loss_; }
@@ -89,14 +88,14 @@ class TrainingPeer final : private ModelState {
 
  private:
   Evaluation evaluate(std::span<const float> model) { return setup_.task->evaluate(stream_, model, 0); }
-  // ModelState
+  // TrainingState
   Vector model() override { return vector(trainer_->model()); }
   std::uint64_t step() const override { return trainer_->steps(); }
   void set_step(std::uint64_t step) override { trainer_->set_step(step); }
   void save(Writer& writer) const override { trainer_->save(writer); }
   Result<> load(Reader& reader) override { return trainer_->load(reader); }
 
-  // With the memory and the stream that it belongs to.
+  // Attaches the memory kind and the stream.
   Vector vector(std::span<float> floats) const {
     return {floats.data(), floats.size(), stream_.kind(), cuda_stream_};
   }
@@ -125,9 +124,9 @@ class TrainingPeer final : private ModelState {
   TrainingSetup setup_;
   const Clock& clock_;
   Log& log_;
-  const std::string data_;  // a fingerprint
+  const std::string data_;
   Stream& stream_;
-  void* cuda_stream_ = nullptr;  // the same for other libraries; null on the host
+  void* cuda_stream_ = nullptr;  // native handle of `stream_`; null on the host
 
   std::unique_ptr<Topology> topology_;
   RunLength length_;
@@ -138,16 +137,16 @@ class TrainingPeer final : private ModelState {
   std::unique_ptr<Reporter> reporter_;
   std::unique_ptr<Session> session_;
   NodeState node_;
-  std::unique_ptr<Checkpoints> checkpoints_;  // may be empty
-  std::optional<Checkpoints::Due> due_;       // with several processes: after the next step
+  std::unique_ptr<Checkpoints> checkpoints_;
+  std::optional<Checkpoints::Due> due_;
   double last_loss_ = 0;
-  std::size_t unsettled_ = 0;           // parts of the last step, see Session::settle()
-  Duration settling_{};                 // time that this took in the step under way
-  bool records_later_ = false;          // once all of them are settled
-  bool catches_up_ = false;             // leaves out gradients
-  Round behind_ = 0;                    // how far it was behind its neighbours before this step
-  std::uint64_t left_out_ = 0;          // so many
-  double first_loss_ = 0, losses_ = 0;  // adapt_local_steps(): of the first time, and the sum since the last
+  std::size_t unsettled_ = 0;           // of the last step; see Session::wait_bucket()
+  Duration settling_{};                 // spent in wait_bucket() during this step
+  bool records_later_ = false;          // record once the pending buckets are complete
+  bool catches_up_ = false;             // skipping gradients to catch up
+  Round behind_ = 0;                    // lag behind the neighbours before this step
+  std::uint64_t left_out_ = 0;
+  double first_loss_ = 0, losses_ = 0;  // AdaComm: first interval's mean and current interval's sum
 };
 
 }  // namespace gossamer

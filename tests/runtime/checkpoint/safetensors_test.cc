@@ -22,7 +22,7 @@ Layout small_layout() {
 
 const std::vector<float> kSmallValues = {1.5f, -2, 0, 0.25f, 0.5f, 0.75f, 1, 1.25f};
 
-// The small model as safetensors.numpy.save() of the Python package, version 0.8.0, writes it.
+// The output of safetensors.numpy.save() 0.8.0 for the small model.
 std::string golden() {
   std::string file("\xb0\0\0\0\0\0\0\0", 8);
   file +=
@@ -33,14 +33,14 @@ std::string golden() {
   return file;
 }
 
-TEST(Safetensors, WritesTheBytesThatThePythonPackageWrites) {
+TEST(Safetensors, MatchesReferenceWriter) {
   const TempDir dir;
   ASSERT_TRUE(write_safetensors(dir / "model.safetensors", kSmallValues, small_layout(),
                                 {{"algorithm", "choco-sgd"}}));
   EXPECT_EQ(contents(dir / "model.safetensors"), golden());
 }
 
-TEST(Safetensors, ReadsWhatThePythonPackageWrites) {
+TEST(Safetensors, ReadsReferenceFile) {
   const std::string file = golden();
   const auto read = parse_safetensors(file);
   ASSERT_TRUE(read) << read.error().message;
@@ -55,7 +55,7 @@ TEST(Safetensors, ReadsWhatThePythonPackageWrites) {
   }
 }
 
-TEST(Safetensors, RejectsNamesThatNoReaderCouldTellApart) {
+TEST(Safetensors, RejectsInvalidNames) {
   const TempDir dir;
   for (const char* name : {"same", "__metadata__", "\xff\xfe"}) {
     Layout layout;
@@ -68,7 +68,7 @@ TEST(Safetensors, RejectsNamesThatNoReaderCouldTellApart) {
   EXPECT_EQ(dir.entries(), 0u);
 }
 
-TEST(Safetensors, AFullDiskLeavesTheOldModelAndNothingElse) {
+TEST(Safetensors, FullDiskKeepsOldFile) {
   const TempDir dir;
   ASSERT_TRUE(write_safetensors(dir / "m", kSmallValues, small_layout()));
   const std::string before = contents(dir / "m");
@@ -83,7 +83,7 @@ TEST(Safetensors, AFullDiskLeavesTheOldModelAndNothingElse) {
   EXPECT_EQ(dir.entries(), 1u);
 }
 
-TEST(Safetensors, AMissingDirectoryIsNamed) {
+TEST(Safetensors, ReportsMissingDirectory) {
   const TempDir dir;
   const auto wrote = write_safetensors(dir / "no/such/m", kSmallValues, small_layout());
   ASSERT_FALSE(wrote);

@@ -37,13 +37,13 @@ IntervalRecord full_record() {
 
 void expect_same(const IntervalRecord& a, const IntervalRecord& b) {
   EXPECT_EQ(to_json_line(a),
-            to_json_line(b));  // every key is in it, and doubles are written so that they come back
+            to_json_line(b));  // covers every key; doubles round-trip exactly
   EXPECT_EQ(a.bytes_sent, b.bytes_sent);
   EXPECT_EQ(a.staleness, b.staleness);
   EXPECT_EQ(std::isnan(a.loss), std::isnan(b.loss));
 }
 
-TEST(RecordLine, HasEveryKeyInAStableOrder) {
+TEST(RecordLine, HasStableKeyOrder) {
   EXPECT_EQ(
       to_json_line(full_record()),
       R"({"peer":3,"step":400,"round":398,"epoch":2.5,"seconds":12.125,"loss":0.1,"test_loss":0.25,)"
@@ -51,7 +51,7 @@ TEST(RecordLine, HasEveryKeyInAStableOrder) {
       R"("bytes_received":7,"correction_norm":0.5,"consensus_distance":1e-12,"staleness":{"2":0,"10":4}})");
 }
 
-TEST(RecordLine, WritesWhatIsNotFiniteAsNull) {
+TEST(RecordLine, WritesNonFiniteAsNull) {
   IntervalRecord record;
   record.accuracy = std::numeric_limits<double>::infinity();
   const std::string line = to_json_line(record);
@@ -63,7 +63,7 @@ TEST(RecordLine, WritesWhatIsNotFiniteAsNull) {
   EXPECT_TRUE(std::isnan(back->accuracy));
 }
 
-TEST(RecordLine, ComesBackToTheBit) {
+TEST(RecordLine, RoundTripsExactly) {
   const auto back = parse_record(to_json_line(full_record()));
   ASSERT_TRUE(back) << back.error().message;
   expect_same(*back, full_record());
@@ -79,23 +79,23 @@ TEST(RecordLine, ComesBackToTheBit) {
   }
 }
 
-TEST(RecordLine, PassesOverKeysOfOtherVersions) {
+TEST(RecordLine, IgnoresUnknownKeys) {
   const auto back = parse_record(R"({"peer":1,"of_the_future":[1,2],"step":9})");
   ASSERT_TRUE(back) << back.error().message;
   EXPECT_EQ(back->step, 9u);
   EXPECT_TRUE(std::isnan(back->loss));
 }
 
-TEST(RecordLine, RejectsValuesOfAnotherKind) {
+TEST(RecordLine, RejectsWrongTypes) {
   for (const char* line : {"", "[]", "7", "{", R"({"step":-1})", R"({"step":1.5})", R"({"loss":"low"})",
                            R"({"peer":4294967296})", R"({"staleness":[]})", R"({"staleness":{"x":1}})",
                            R"({"staleness":{"1":-1}})", R"({} {})"})
     EXPECT_FALSE(parse_record(line)) << line;
-  EXPECT_THAT(parse_record(R"({"step":-1})").error().message, HasSubstr("'step' should be a whole number"));
+  EXPECT_THAT(parse_record(R"({"step":-1})").error().message, HasSubstr("'step' should be a non-negative integer"));
   EXPECT_THAT(parse_record("{\"a\":" + std::string(1'000'000, '[')).error().code, Errc::corrupt);
 }
 
-TEST(RecordFile, GivesBackItsRows) {
+TEST(RecordFile, RoundTrips) {
   const TempDir dir;
   const std::string path = dir / record_file_name(3);
   EXPECT_THAT(path, HasSubstr("/peer-3.jsonl"));
@@ -104,7 +104,7 @@ TEST(RecordFile, GivesBackItsRows) {
   IntervalRecord record = full_record();
   for (record.step = 1; record.step <= 100; ++record.step) {
     ASSERT_TRUE(writer->append(record));
-    if (record.step == 7) {  // a reader sees rows at once
+    if (record.step == 7) {  // rows are visible immediately
       const auto seen = read_records(path);
       ASSERT_TRUE(seen);
       EXPECT_EQ(seen->size(), 7u);
@@ -117,7 +117,7 @@ TEST(RecordFile, GivesBackItsRows) {
   EXPECT_EQ(writer->lost(), 0u);
 }
 
-TEST(RecordFile, ResumesBehindTheLastWholeRow) {
+TEST(RecordFile, ResumeDropsTruncatedRow) {
   const TempDir dir;
   const std::string path = dir / "r";
   const std::string row = to_json_line(full_record()) + "\n";
@@ -136,7 +136,7 @@ TEST(RecordFile, ResumesBehindTheLastWholeRow) {
   EXPECT_EQ(contents(path), "");
 }
 
-TEST(RecordFile, NamesTheLineThatDoesNotParse) {
+TEST(RecordFile, ReportsMalformedLine) {
   const TempDir dir;
   put(dir / "r", to_json_line(full_record()) + "\n{\"step\":true}\n");
   const auto rows = read_records(dir / "r");
@@ -144,7 +144,7 @@ TEST(RecordFile, NamesTheLineThatDoesNotParse) {
   EXPECT_THAT(rows.error().message, HasSubstr("r:2: 'step' should be"));
 }
 
-TEST(RecordFile, ReportsAFullDiskOnceAndKeepsWholeRows) {
+TEST(RecordFile, FullDiskKeepsCompleteRows) {
   auto writer = RecordWriter::open("/dev/full");
   ASSERT_TRUE(writer) << writer.error().message;
   const auto first = writer->append(full_record());

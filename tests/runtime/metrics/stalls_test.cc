@@ -1,4 +1,4 @@
-// The recorder names the peer that keeps others waiting, once.
+// Tests straggler detection and the rate limit on its messages.
 #include "runtime/metrics/stalls.h"
 
 #include <gtest/gtest.h>
@@ -10,14 +10,14 @@ namespace {
 
 constexpr Duration kSecond = std::chrono::seconds(1);
 
-// A ring of peers whose pulses come every second.
+// A ring of peers that report once per second.
 class StallsOfARing : public testing::Test {
  protected:
   void status_report(PeerId peer, Round round, double waiting_s, std::vector<PeerId> waiting_for = {}) {
     stalls_.update(peer, {.round = round, .waiting_s = waiting_s, .waiting_for = std::move(waiting_for)},
                   now_);
   }
-  // Peer 4 is silent from now on; its neighbours wait for it, and theirs for them.
+  // Peer 4 stops reporting. Its neighbours block on it, and their neighbours block on them.
   void peer_4_is_slow_for(int duration_s) {
     for (int s = 1; s <= duration_s; ++s) {
       now_ = now_ + kSecond;
@@ -44,28 +44,28 @@ class StallsOfARing : public testing::Test {
 
 using Lines = std::vector<std::string>;
 
-TEST_F(StallsOfARing, OneLineNamesThePeerAtTheEndOfTheChain) {
+TEST_F(StallsOfARing, ReportsEndOfWaitChain) {
   all_work(315);
   peer_4_is_slow_for(30);
   all_work(317);
-  EXPECT_EQ(told_, Lines({"round 315: peers 3 and 5 wait for peer 4 (n3), last heard 5 s ago",
-                          "over: round 315 goes on after 31.0 s"}));
+  EXPECT_EQ(told_, Lines({"round 315: peers 3 and 5 are waiting for peer 4 (n3), last seen 5 s ago",
+                          "over: round 315 continued after 31.0 s"}));
 }
 
-TEST_F(StallsOfARing, AWaitBelowTheDeadlineIsNotTold) {
+TEST_F(StallsOfARing, IgnoresShortWait) {
   all_work(315);
   peer_4_is_slow_for(4);
   all_work(317);
   EXPECT_EQ(told_, Lines());
 }
 
-TEST_F(StallsOfARing, ALongStallIsToldLessAndLessOften) {
+TEST_F(StallsOfARing, BacksOffDuringLongStall) {
   all_work(315);
   peer_4_is_slow_for(600);
   EXPECT_EQ(told_.size(), 4u) << "after 5 s, and then after one, two and four minutes more";
 }
 
-TEST_F(StallsOfARing, StallsThatComeAgainAndAgainAreToldSeldom) {
+TEST_F(StallsOfARing, RateLimitsRecurringStalls) {
   for (Round round = 0; round < 60; ++round) {
     all_work(2 * round);
     peer_4_is_slow_for(9);
@@ -73,7 +73,7 @@ TEST_F(StallsOfARing, StallsThatComeAgainAndAgainAreToldSeldom) {
   EXPECT_LE(told_.size(), 8u);
 }
 
-TEST_F(StallsOfARing, ThePeerThatReadsTheStatusReportsIsNotBlamed) {
+TEST_F(StallsOfARing, DoesNotBlameSelf) {
   all_work(7);
   status_report(1, 7, 20, {0});
   status_report(7, 7, 20, {0});
@@ -81,24 +81,24 @@ TEST_F(StallsOfARing, ThePeerThatReadsTheStatusReportsIsNotBlamed) {
   EXPECT_EQ(told_, Lines());
 }
 
-// It hears only of peers that wait for the recorder, and would blame others wrongly.
-TEST_F(StallsOfARing, TheDeputySpeaksOfTheAggregatorAlone) {
+// The backup sees only peers that wait for the aggregator, so it would blame others wrongly.
+TEST_F(StallsOfARing, BackupReportsOnlyAggregator) {
   all_work(7);
   status_report(2, 7, 20, {4});
   EXPECT_FALSE(stalls_.next_message(now_, 5));
   const auto word = stalls_.next_message(now_, 4);
   ASSERT_TRUE(word);
-  EXPECT_EQ(word->text, "round 7: peer 2 waits for peer 4 (n3), last heard 0 s ago");
+  EXPECT_EQ(word->text, "round 7: peer 2 is waiting for peer 4 (n3), last seen 0 s ago");
 }
 
-TEST_F(StallsOfARing, PeersThatHaveFinishedWaitForTheOneThatTrains) {
+TEST_F(StallsOfARing, ReportsLastPeerAtBarrier) {
   all_work(99);
   for (const PeerId peer : {0, 1, 2, 3, 4, 5, 7}) status_report(peer, 100, 6);
   say();
-  EXPECT_EQ(told_, Lines({"round 100: peers 0, 1, 2 and 4 others wait for peer 6 (n4), last heard 0 s ago"}));
+  EXPECT_EQ(told_, Lines({"round 100: peers 0, 1, 2 and 4 others are waiting for peer 6 (n4), last seen 0 s ago"}));
 }
 
-TEST_F(StallsOfARing, SeveralSlowPeersAreNamed) {
+TEST_F(StallsOfARing, ReportsSeveralStragglers) {
   all_work(10);
   now_ = now_ + 6 * kSecond;
   status_report(1, 10, 6, {2});
@@ -107,20 +107,19 @@ TEST_F(StallsOfARing, SeveralSlowPeersAreNamed) {
   status_report(7, 10, 6, {6});
   say();
   EXPECT_EQ(told_,
-            Lines({"round 10: peers 1 and 3 wait for peer 2 (n2), last heard 6 s ago; peers 4 and 6 keep "
-                   "others waiting, too"}));
+            Lines({"round 10: peers 1 and 3 are waiting for peer 2 (n2), last seen 6 s ago; peers 4 and 6 are also blocking other peers"}));
 }
 
-TEST_F(StallsOfARing, StandStillIfAllWaitForEachOther) {
+TEST_F(StallsOfARing, DetectsDeadlock) {
   for (PeerId peer = 0; peer < 8; ++peer) status_report(peer, 7, 600 + peer, {(peer + 1) % 8});
   EXPECT_EQ(stalls_.standstill(now_), 600 * kSecond);
   status_report(3, 7, 0);
-  EXPECT_EQ(stalls_.standstill(now_), Duration{}) << "peer 3 is at work, however long the others wait for it";
+  EXPECT_EQ(stalls_.standstill(now_), Duration{}) << "peer 3 is running, so there is no deadlock";
   status_report(3, 7, 4, {4});
-  EXPECT_EQ(stalls_.standstill(now_), 4 * kSecond) << "it has been at work until 4 s ago";
+  EXPECT_EQ(stalls_.standstill(now_), 4 * kSecond) << "peer 3 was running until 4 s ago";
 }
 
-TEST_F(StallsOfARing, APeerThatIsGoneKeepsNoneWaiting) {
+TEST_F(StallsOfARing, IgnoresRemovedPeer) {
   all_work(315);
   peer_4_is_slow_for(3);
   stalls_.remove(4);
@@ -128,7 +127,7 @@ TEST_F(StallsOfARing, APeerThatIsGoneKeepsNoneWaiting) {
   EXPECT_EQ(told_, Lines());
 }
 
-TEST(PeerList, NamesAFewAndCountsTheRest) {
+TEST(PeerList, AbbreviatesLongLists) {
   EXPECT_EQ(peer_list({3}), "peer 3");
   EXPECT_EQ(peer_list({3, 5}), "peers 3 and 5");
   EXPECT_EQ(peer_list({1, 2, 3, 4}), "peers 1, 2, 3 and 4");

@@ -43,7 +43,7 @@ RunSummary small_summary() {
   return s;
 }
 
-TEST(Summary, HasEveryKeyInAStableOrder) {
+TEST(Summary, HasStableKeyOrder) {
   EXPECT_EQ(to_json(small_summary()), R"({
   "version": 1,
   "algorithm": "choco-sgd",
@@ -82,7 +82,7 @@ TEST(Summary, HasEveryKeyInAStableOrder) {
 )");
 }
 
-TEST(Summary, ComesBackFromItsFile) {
+TEST(Summary, RoundTrips) {
   const TempDir dir;
   ASSERT_TRUE(write_summary(dir / "summary.json", small_summary()));
   const auto back = read_summary(dir / "summary.json");
@@ -92,7 +92,7 @@ TEST(Summary, ComesBackFromItsFile) {
   EXPECT_TRUE(std::isnan(back->consensus_distance));
 }
 
-TEST(Summary, AFullDiskLeavesTheOldOne) {
+TEST(Summary, FullDiskKeepsOldFile) {
   const TempDir dir;
   ASSERT_TRUE(write_summary(dir / "s", small_summary()));
   {
@@ -103,7 +103,7 @@ TEST(Summary, AFullDiskLeavesTheOldOne) {
   EXPECT_EQ(dir.entries(), 1u);
 }
 
-TEST(Summary, SaysWhatIsWrongWithAFile) {
+TEST(Summary, ReportsInvalidFiles) {
   EXPECT_EQ(parse_summary("{}").error().code, Errc::version);
   EXPECT_EQ(parse_summary(R"({"version": 2})").error().code, Errc::version);
   EXPECT_THAT(parse_summary(R"({"version": 1, "seed": "x"})").error().message, HasSubstr("'seed' should be"));
@@ -119,7 +119,7 @@ TEST(Summary, SaysWhatIsWrongWithAFile) {
   EXPECT_TRUE(parse_summary(R"({"version": 1, "of_the_future": 1})"));
 }
 
-TEST(Summary, AHostNameThatIsNotUtf8DoesNotLoseTheSummary) {
+TEST(Summary, ToleratesNonUtf8HostName) {
   RunSummary summary = small_summary();
   summary.peers[0].host = "node\xff";
   EXPECT_TRUE(parse_summary(to_json(summary)));

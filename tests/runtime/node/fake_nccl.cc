@@ -1,9 +1,8 @@
-// NCCL without a GPU: what NodeGroup calls of libnccl.so.2, over shared memory.
+// A fake libnccl.so.2 that implements the calls of NodeGroup over shared memory.
 //
-// It is as strict as the real one may be.  An operation runs when its stream comes to it, and then waits for
-// all ranks. On a GPU, ranks that ask for different things (kind, length or place in the order) hang or get
-// garbage; here each is told so.  Host memory, two threads in one communicator and a communicator that blocks
-// are refused.  Like the real one, it does not notice that a rank has died: others wait until they abort.
+// An operation runs in stream order and waits for all ranks. Mismatched operations, which would hang or
+// corrupt data on a GPU, return an error. Host pointers, concurrent calls and blocking communicators are
+// rejected. Like real NCCL, it does not detect a dead rank: the others wait until they abort.
 #include "tests/runtime/node/fake_nccl.h"
 
 #include <fcntl.h>
@@ -33,7 +32,7 @@ static_assert(offsetof(ncclConfig_t, magic) == offsetof(nccl::Config, magic) &&
               offsetof(ncclConfig_t, version) == offsetof(nccl::Config, version) &&
               offsetof(ncclConfig_t, blocking) == offsetof(nccl::Config, blocking) &&
               offsetof(ncclConfig_t, cgaClusterSize) == offsetof(nccl::Config, cluster_size));
-// As many parameters, each of the same size.
+// Whether both functions have the same number and sizes of parameters.
 template <class... Real, class... Own>
 constexpr bool alike(ncclResult_t (*)(Real...), int (*)(Own...)) {
   if constexpr (sizeof...(Real) == sizeof...(Own)) return ((sizeof(Real) == sizeof(Own)) && ...);
@@ -51,7 +50,7 @@ namespace {
 
 constexpr int kSystemError = 2, kInvalidArgument = 4, kInvalidUsage = 5;
 constexpr int kRanksMax = 16;
-constexpr std::size_t kChunk = 1 << 12;  // floats of a rank at a time
+constexpr std::size_t kChunk = 1 << 12;  // floats per rank and iteration
 
 const FakeNcclDevice* device = nullptr;
 
@@ -76,7 +75,7 @@ struct Communicator {
   std::atomic<int> state{nccl::kInProgress}, inside{0};
   std::atomic<bool> aborted{false};
 
-  // Returns when all ranks are here; false if this one has aborted.
+  // Blocks until all ranks arrive. Returns false if this rank has aborted.
   bool meet() {
     const int turn = all->turn;
     if (++all->arrived == ranks) {
@@ -98,7 +97,7 @@ struct Job {
   float* to;
 };
 
-// What the GPU would do.
+// Emulates the collective's kernel.
 void run(void* data) {
   const std::unique_ptr<Job> job(static_cast<Job*>(data));
   Communicator& self = *job->communicator;
@@ -137,7 +136,7 @@ int ask(void* communicator, Kind kind, const void* from, void* to, std::size_t c
         void* stream) {
   auto* const self = static_cast<Communicator*>(communicator);
   if (self == nullptr || type != nccl::kFloat32 || root < 0 || root >= self->ranks) return kInvalidArgument;
-  if (self->inside.exchange(1) != 0) return kInvalidUsage;  // two threads
+  if (self->inside.exchange(1) != 0) return kInvalidUsage;  // concurrent call
   const std::size_t size = count * sizeof(float), ranks = static_cast<std::size_t>(self->ranks);
   int result = self->state;
   if (result == nccl::kSuccess &&
@@ -155,8 +154,7 @@ int ask(void* communicator, Kind kind, const void* from, void* to, std::size_t c
 
 }  // namespace
 
-// nccl.h may have declared the library's names with other types, so the functions have names of their own
-// here.
+// Exports the symbols through asm labels, because nccl.h may declare the same names with other types.
 #define FUNCTION(symbol, result, name, parameters)                                                 \
   extern "C" __attribute__((visibility("default"), used)) result name parameters __asm__(#symbol); \
   result name parameters
@@ -219,7 +217,7 @@ FUNCTION(ncclCommAbort, int, fake_abort, (void* communicator)) {
   auto* const self = static_cast<Communicator*>(communicator);
   self->aborted = true;
   ::shm_unlink(self->name.c_str());
-  return nccl::kSuccess;  // not freed: its stream may still come to an operation
+  return nccl::kSuccess;  // leaked, because queued operations may still use it
 }
 
 FUNCTION(ncclCommFinalize, int, fake_finalize, (void*)) { return nccl::kSuccess; }

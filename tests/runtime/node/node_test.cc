@@ -1,5 +1,4 @@
-// The GPUs of a node as one peer: processes on emulated devices, with a strict stand-in for NCCL between
-// them.
+// Tests multi-GPU peers with one process per emulated device and a strict fake NCCL.
 #include <dlfcn.h>
 #include <gtest/gtest.h>
 #include <sys/prctl.h>
@@ -30,14 +29,14 @@ namespace {
 
 using testing::GuardedStream;
 
-// What a process says when it is done: an error, or numbers.
+// The output of a child process: an error message or result data.
 struct Said {
   std::string text;
   int signal = 0;
 };
 using Body = std::function<std::string(std::size_t process)>;
 
-// Each process ends within the time, or is killed.
+// Runs `body` in child processes, which are killed after `seconds_max`.
 std::vector<Said> run_processes(std::size_t count, const Body& body, unsigned seconds_max = 60) {
   std::vector<pid_t> processes;
   std::vector<FileDescriptor> pipes;
@@ -71,7 +70,7 @@ std::string unique_name() {
   return "gossamer-test-" + std::to_string(::getpid()) + "-" + std::to_string(++tests);
 }
 
-// As PyTorch's copy is there before Gossamer needs it.
+// Loads NCCL in advance, as PyTorch does.
 void load_fake_nccl() {
   static const FakeNcclDevice device{
       .enqueue = [](void* stream, void (*work)(void*),
@@ -81,12 +80,12 @@ void load_fake_nccl() {
           [](const void* from, void* to, std::size_t size) {
             const auto copied = testing::fake_cuda::device()->copy(static_cast<const std::byte*>(from),
                                                                    static_cast<std::byte*>(to), size);
-            GOSSAMER_CHECK(copied.has_value(), "a copy outside of the device's memory");
+            GOSSAMER_CHECK(copied.has_value(), "copy is outside device memory");
           },
   };
   void* const library = ::dlopen("libnccl.so.2", RTLD_NOW | RTLD_LOCAL);
   GOSSAMER_CHECK(library != nullptr,
-                 "the stand-in for NCCL is not built: ninja tests/runtime/node/libnccl.so.2");
+                 "the fake NCCL is not built: ninja tests/runtime/node/libnccl.so.2");
   auto* const use = reinterpret_cast<decltype(&fake_nccl_use)>(::dlsym(library, "fake_nccl_use"));
   GOSSAMER_CHECK(use != nullptr,
                  "this is the real NCCL; set LD_LIBRARY_PATH as tests/runtime/node/meson.build does");
@@ -115,7 +114,7 @@ struct Member {
   void write(std::span<const float> values, std::span<float> vector) {
     stream.upload(values.data(), vector.data(), values.size_bytes());
   }
-  // All have read what they need.
+  // Waits for the other processes before exiting.
   void leave() { (void)members->all_gather(""); }
 };
 
@@ -134,7 +133,7 @@ std::vector<Said> on_a_node(const std::function<Result<std::string>(Member&, std
 class NodeOfLength : public ::testing::TestWithParam<std::size_t> {};
 INSTANTIATE_TEST_SUITE_P(EqualAndUnequalSlices, NodeOfLength, ::testing::Values(40'960, 40'000));
 
-TEST_P(NodeOfLength, AveragesPutsTogetherAndShares) {
+TEST_P(NodeOfLength, AveragesGathersAndBroadcasts) {
   const std::size_t floats = GetParam();
   const auto said = on_a_node([=](Member& member, std::size_t rank) -> Result<std::string> {
     Buffer<float> vector(&member.stream, floats);
@@ -171,7 +170,7 @@ TEST_P(NodeOfLength, AveragesPutsTogetherAndShares) {
   }
 }
 
-TEST(Node, AKilledMemberEndsTheWaitOfTheOthers) {
+TEST(Node, KilledProcessUnblocksOthers) {
   const SteadyClock clock;
   const Time begin = clock.now();
   const auto said = on_a_node([](Member& member, std::size_t rank) -> Result<std::string> {
@@ -182,7 +181,7 @@ TEST(Node, AKilledMemberEndsTheWaitOfTheOthers) {
     GOSSAMER_TRY(member.group->average(vector.span(), &member.stream));
     GOSSAMER_TRY(member.stream.finish());  // waits for process 2
     GOSSAMER_TRY(member.group->check());
-    return "nothing was noticed";
+    return "the failure was not detected";
   });
   EXPECT_LT(seconds(clock.now() - begin), 20);
   EXPECT_EQ(said[2].signal, SIGKILL);
@@ -191,7 +190,7 @@ TEST(Node, AKilledMemberEndsTheWaitOfTheOthers) {
         << rank << ": " << said[rank].text;
 }
 
-TEST(Node, OperationsInAnotherOrderAreAnErrorOfAll) {
+TEST(Node, MismatchedOperationsFailEverywhere) {
   const auto said = on_a_node([](Member& member, std::size_t rank) -> Result<std::string> {
     Buffer<float> vector(&member.stream, 1000);
     GOSSAMER_TRY(rank == 1 ? member.group->gather(vector.span(), &member.stream)
@@ -200,7 +199,7 @@ TEST(Node, OperationsInAnotherOrderAreAnErrorOfAll) {
     const auto good = member.group->check();
     const auto again = member.group->average(vector.span(), &member.stream);
     member.leave();
-    if (again) return "the group goes on";
+    if (again) return "the group is still usable";
     return good ? "no error" : good.error().message;
   });
   for (const Said& each : said) EXPECT_NE(each.text.find("invalid usage"), std::string::npos) << each.text;
@@ -216,7 +215,7 @@ TEST(Node, RejectsVectorsInHostMemory) {
   for (const Said& each : said) EXPECT_NE(each.text.find("invalid argument"), std::string::npos) << each.text;
 }
 
-TEST(Node, AllNeedTheSameVersionOfNccl) {
+TEST(Node, RejectsMixedNcclVersions) {
   const std::string name = unique_name();
   const auto said = run_processes(3, [&](std::size_t rank) -> std::string {
     if (rank == 1) ::setenv("FAKE_NCCL_VERSION", "22105", 1);
@@ -229,7 +228,7 @@ TEST(Node, AllNeedTheSameVersionOfNccl) {
         "process 1 of this node has NCCL 2.21.5, and process 0 has 2.28.9; install the same version for all");
 }
 
-TEST(Node, SaysWhatToInstall) {
+TEST(Node, ExplainsMissingOrOldNccl) {
   const auto absent = nccl::open("libno-nccl.so.2");
   ASSERT_FALSE(absent);
   EXPECT_EQ(absent.error().code, Errc::unsupported);
@@ -242,19 +241,19 @@ TEST(Node, SaysWhatToInstall) {
   EXPECT_NE(old.error().message.find("NCCL 2.10.5 is too old"), std::string::npos) << old.error().message;
 }
 
-TEST(Node, MembersThatDoNotComeAreNamed) {
+TEST(Node, ReportsMissingProcesses) {
   const std::string name = unique_name();
   const auto said = run_processes(2, [&](std::size_t rank) -> std::string {
     const auto members = NodeMembers::join(
         {.name = name, .rank = rank, .size = 3, .timeout = std::chrono::milliseconds(300)});
     return members ? "met" : members.error().message;
   });
-  EXPECT_EQ(said[0].text.find("1 of the 3 processes of this node did not come within 0.3 s"), 0)
+  EXPECT_EQ(said[0].text.find("1 of the 3 processes of this node did not join within 0.3 s"), 0)
       << said[0].text;
 }
 
 // X <- (W (x) P) X: two nodes of two processes, each of which gossips a slice on its device.
-TEST(Node, TrainsLikeFlatGossipWithTheKroneckerMatrix) {
+TEST(Node, MatchesKroneckerMixing) {
   constexpr std::size_t kFloats = 2048, kSlice = kFloats / 2, kSteps = 8;
   constexpr float kRate = 0.25f, kWeight = 0.3f;
   const auto goal = [](std::size_t process, std::size_t i) {

@@ -1,5 +1,4 @@
-// Meetings of peers whose messages are carried in any order, while recorders die and each peer learns of the
-// next recorder at its own time.
+// Tests the barrier with reordered messages, aggregator failures and delayed view changes.
 #include "runtime/session/barrier.h"
 
 #include <gtest/gtest.h>
@@ -29,7 +28,7 @@ class Room {
     follows_.assign(follows_.size(), false);
   }
 
-  // Carries messages until there are none; those of one peer to another stay in order.
+  // Delivers a random number of messages, preserving the order on each link.
   void settle(Random& random) {
     for (;;) {
       for (PeerId peer = 0; peer < meetings_.size(); ++peer)
@@ -72,11 +71,11 @@ class Room {
 
   std::vector<Incarnation> members_;
   std::vector<Barrier> meetings_;
-  std::vector<bool> follows_;  // by peer: knows the present members
+  std::vector<bool> follows_;  // by peer: whether it has the current view
   std::deque<Letter> in_flight_;
 };
 
-TEST(Barrier, TheLastPeerBringsTheLargestNumber) {
+TEST(Barrier, WaitsForAllAndReturnsMaximum) {
   Random random(1, Purpose::test);
   Room room(4);
   for (const PeerId peer : {3, 0, 2}) room[peer].reach(10 + peer);
@@ -88,7 +87,7 @@ TEST(Barrier, TheLastPeerBringsTheLargestNumber) {
   for (PeerId peer = 0; peer < 4; ++peer) EXPECT_EQ(room[peer].result(), 13u);
 }
 
-TEST(Barrier, TheOthersMeetIfPeersDieAndAgreeOnTheNumber) {
+TEST(Barrier, SurvivorsAgreeAfterFailures) {
   for (std::uint64_t seed = 0; seed < 3000; ++seed) {
     Random random(seed, Purpose::test);
     const std::size_t peers = 2 + random.below(5);
@@ -118,7 +117,7 @@ TEST(Barrier, TheOthersMeetIfPeersDieAndAgreeOnTheNumber) {
   }
 }
 
-TEST(Barrier, BytesOfOtherKindsAreRejected) {
+TEST(Barrier, RejectsMalformedMessages) {
   Barrier meeting(0, 2);
   meeting.follow(0, {1, 1});
   EXPECT_FALSE(meeting.heard(1, Barrier::kReached, "short"));

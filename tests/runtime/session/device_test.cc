@@ -1,5 +1,4 @@
-// Sessions whose vectors lie on a device, with a trainer that works on a stream of its own: the models have
-// the bits of the same run on the host.
+// Checks that sessions with device vectors and a separate training stream match the host bitwise.
 #include <algorithm>
 
 #include "kernels/buffer.h"
@@ -27,7 +26,7 @@ void PrintTo(const Run& run, std::ostream* out) { *out << run.name; }
 
 using Models = std::vector<std::vector<float>>;
 
-// Each peer pulls its model towards a value of its own.
+// Each peer pulls its model towards a different target.
 Models train(const Run& run, bool on_device) {
   ExchangeOptions exchange = exchange_of(run.algorithm, run.family, 4);
   exchange.compression = run.compression;
@@ -40,7 +39,7 @@ Models train(const Run& run, bool on_device) {
   must_run(
       exchange, kFloats,
       [&](Session& session) -> Result<> {
-        // The trainer's, as PyTorch has one.
+        // The training loop has its own stream, as in PyTorch.
         std::unique_ptr<Stream> stream = std::make_unique<Stream>();
         void* handle = nullptr;
         if (on_device) {
@@ -68,7 +67,7 @@ Models train(const Run& run, bool on_device) {
           add_difference(*stream, 0, 1, at, goal.span(), gradient.span());
           if (session.needs_gradients()) GOSSAMER_TRY(session.gradient(vector(gradient.span()), 0.1));
           axpy(*stream, -0.1f, gradient.span(), at);
-          // A device works early or late.
+          // Cover both completed and pending device work.
           if (step % 2 == 0) GOSSAMER_TRY(stream->finish());
           GOSSAMER_TRY_ASSIGN(const Vector moved, session.exchange(vector(at), 0.1));
           at = moved.span();
@@ -102,7 +101,7 @@ INSTANTIATE_TEST_SUITE_P(
         Run{"gradient_tracking", "gradient-tracking", "ring"}),
     [](const auto& info) { return info.param.name; });
 
-TEST_P(SessionOnADevice, HasTheBitsOfTheHost) {
+TEST_P(SessionOnADevice, MatchesHostBitwise) {
   const Models host = train(GetParam(), false), device = train(GetParam(), true);
   for (PeerId peer = 0; peer < 4; ++peer) {
     ASSERT_EQ(host[peer].size(), 2 * kFloats);
@@ -111,7 +110,7 @@ TEST_P(SessionOnADevice, HasTheBitsOfTheHost) {
   EXPECT_GT(host[0][0], 0);
 }
 
-TEST(SessionOnADevice, SaysIfTheDeviceHasTooLittleMemory) {
+TEST(SessionOnADevice, ReportsOutOfMemory) {
   SessionOptions options;
   options.device = 0;
   const auto results = run_peers(
@@ -133,7 +132,7 @@ TEST(SessionOnADevice, RejectsVectorsInHostMemory) {
         EXPECT_FALSE(started);
         if (!started) {
           EXPECT_EQ(started.error().code, Errc::unsupported);
-          EXPECT_NE(started.error().message.find("vectors on its GPU"), std::string::npos)
+          EXPECT_NE(started.error().message.find("expects vectors in GPU memory"), std::string::npos)
               << started.error().message;
         }
         return {};

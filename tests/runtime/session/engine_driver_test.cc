@@ -1,5 +1,4 @@
-// A trainer's thread holds the driver's lock while it publishes. No other thread may use the engine, the
-// transport or the fabric then.
+// Checks that the driver's lock gives exclusive access to the engine, the transport and the fabric.
 #include "runtime/session/engine_driver.h"
 
 #include <gtest/gtest.h>
@@ -50,7 +49,7 @@ class Slow final : public testing::ForwardingFabric {
   std::atomic<int> armed_{0};
 };
 
-TEST(EngineDriver, LeavesTheFabricToTheHolderOfTheLock) {
+TEST(EngineDriver, LockExcludesBackgroundThread) {
   const auto topology = make_topology(family_spec("complete", 2)).value();
   const auto hub = std::make_shared<LoopbackHub>();
   Slow* fabric = nullptr;  // peer 0's
@@ -64,7 +63,7 @@ TEST(EngineDriver, LeavesTheFabricToTheHolderOfTheLock) {
   EngineDriver driver({.engine = network.engine(0), .fabric = *fabric, .clock = clock, .background = true});
   const auto until = std::chrono::steady_clock::now() + std::chrono::seconds(30);
   for (int turn = 0; turn < 30 || fabric->armed() < 30; ++turn) {
-    ASSERT_LT(std::chrono::steady_clock::now(), until) << "the driver's thread does not run";
+    ASSERT_LT(std::chrono::steady_clock::now(), until) << "the background thread is not running";
     auto guard = driver.lock();
     ASSERT_TRUE(driver.progress(guard));  // wakes the driver's thread, which arms the fabric
     ASSERT_FALSE(fabric->visited()) << "in turn " << turn;
@@ -73,7 +72,7 @@ TEST(EngineDriver, LeavesTheFabricToTheHolderOfTheLock) {
   }
 }
 
-TEST(EngineDriver, SpinsNoLongerThanItMayWait) {
+TEST(EngineDriver, SpinningIsBounded) {
   const auto topology = make_topology(family_spec("complete", 2)).value();
   Network network(*topology, {.dimension = 4});
   const SteadyClock clock;
@@ -81,7 +80,7 @@ TEST(EngineDriver, SpinsNoLongerThanItMayWait) {
                        .fabric = network.fabric(0),
                        .clock = clock,
                        .spin = std::chrono::minutes(10)});
-  network.engine(0).publish(network.model(0), 0.1);  // its neighbour never answers
+  network.engine(0).publish(network.model(0), 0.1);  // the neighbour never replies
   const auto begun = std::chrono::steady_clock::now();
   auto guard = driver.lock();
   ASSERT_TRUE(driver.wait(guard));

@@ -1,5 +1,4 @@
-// What only a real GPU can show: the time of an exchange, and NCCL itself.  tests/gpu/run runs it with
-// device_test.cc.
+// Tests that need a real GPU: exchange timing and NCCL. tests/gpu/run runs them with device_test.cc.
 #include <fmt/format.h>
 #include <gtest/gtest.h>
 #include <sys/wait.h>
@@ -31,8 +30,8 @@ void* handle_of(Stream& stream) {
   return handle;
 }
 
-// Rows of a table: the time of a whole round, and that which the training thread spends on a delayed one.
-TEST(OnAGpu, AnExchangeOfOneGigabyteBesideACopy) {
+// Prints the duration of a round, the time that the training thread blocks, and a device copy for comparison.
+TEST(OnAGpu, TimesOneGibExchange) {
   if (const auto devices = cuda_devices(); !devices) GTEST_SKIP() << devices.error().message;
   constexpr std::size_t kFloats = 1 << 28;
   constexpr int kRounds = 8;
@@ -74,7 +73,7 @@ TEST(OnAGpu, AnExchangeOfOneGigabyteBesideACopy) {
 // One process of a node that has a single GPU.  Returns an exit code.
 int average_over_nccl(const std::string& name, std::size_t rank, std::size_t size) {
   ::alarm(60);
-  // NCCL refuses two ranks on one GPU of a host, so each claims a host of its own.
+  // NCCL rejects two ranks on one GPU, so each rank pretends to be on a different host.
   ::setenv("NCCL_HOSTID", std::to_string(rank).c_str(), 1);
   const auto run = [&]() -> Result<int> {
     GOSSAMER_TRY_ASSIGN(const auto members, NodeMembers::join({.name = name, .rank = rank, .size = size}));
@@ -91,7 +90,7 @@ int average_over_nccl(const std::string& name, std::size_t rank, std::size_t siz
       if (value != static_cast<float>(size - 1) / 2) return 1;
     GOSSAMER_TRY(members->all_gather(""));
     if (size == 1) return 0;
-    // The collective of a member whose partner has died must end.
+    // The collective must terminate when the other process dies.
     if (rank == 1) ::raise(SIGKILL);
     (void)group->average(vector.span(), handle_of(*stream));
     (void)stream->finish();

@@ -1,6 +1,5 @@
-// Tens of thousands of exchanges over loopback, between threads that are late at random moments.  Each peer
-// has a trainer's and an engine's thread.  What an algorithm promises to keep, such as the mean, must not
-// change.
+// Checks algorithm invariants, such as mean preservation, over many loopback exchanges with random delays in
+// the training and engine threads.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -28,7 +27,7 @@ constexpr double kNoise = 0.2,
                  kStep = 1e-2;  // so that corrections stay large and the mean moves
 constexpr auto kTimeout = std::chrono::seconds(120);
 
-// Usually returns at once, sometimes yields, seldom sleeps.
+// Usually returns immediately, sometimes yields and rarely sleeps.
 void dawdle(Random& random) {
   const auto choice = random.below(64);
   if (choice == 0) {
@@ -38,10 +37,10 @@ void dawdle(Random& random) {
   }
 }
 
-// The algorithm, with random delays in the engine's thread.
+// Adds random delays to a mixer.
 class Late final : public testing_support::ForwardingMixer {
  public:
-  // `forgets`: ignores one correction, the first after the hundredth that moves a number by a quarter.
+  // With `drops_one`, discards the first correction after the 100th that has an element of at least 0.25.
   Late(std::unique_ptr<Mixer> inner, PeerId self, bool forgets)
       : ForwardingMixer(std::move(inner)), random_(11, Purpose::test, self), forgets_(forgets) {}
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
@@ -113,7 +112,7 @@ std::vector<Kind> kinds() {
 struct Kept {
   std::uint64_t exchanges = 0;
   double drift = 0;        // relative error of the sum of all models, in the worst coordinate
-  double weights = 0;      // of push-sum
+  double weights = 0;      // sum of the push-sum weights
   std::size_t parted = 0;  // replicas that differ between both ends
 };
 
@@ -134,7 +133,7 @@ Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
                               }});
   network.randomise(5);
   const bool asynchronous = network.mixer(0).traits().asynchronous, push_sum = kind.algorithm == "sgp";
-  std::vector<std::vector<double>> trained(n);  // each peer's start plus its own steps
+  std::vector<std::vector<double>> trained(n);  // initial model plus local updates
   for (PeerId p = 0; p < n; ++p) trained[p].assign(network.model(p).begin(), network.model(p).end());
   const SteadyClock clock;
   std::vector<std::unique_ptr<EngineDriver>> drivers;
@@ -142,7 +141,7 @@ Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
     drivers.push_back(std::make_unique<EngineDriver>(DriverSetup{
         .engine = network.engine(p), .fabric = network.fabric(p), .clock = clock, .background = true}));
 
-  // Bulk peers must take equally many rounds, so rounds are counted instead of payloads.
+  // Synchronous peers must run the same number of rounds, so count rounds instead of payloads.
   std::uint64_t each = wanted / n;
   if (!asynchronous) {
     std::size_t sent = 0;
@@ -161,7 +160,7 @@ Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
       auto guard = driver.lock();
       while (!holds()) {
         if (failed || std::chrono::steady_clock::now() > until)
-          return fail(Errc::timed_out, "it does not go on");
+          return fail(Errc::timed_out, "no progress");
         GOSSAMER_TRY(driver.wait(guard));
       }
       return {};
@@ -186,7 +185,7 @@ Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
     ++ready;
     // Until all peers are ready, other peers may still send requests.
     while (ready < n) {
-      if (failed) return fail(Errc::interrupted, "another one failed");
+      if (failed) return fail(Errc::interrupted, "another peer failed");
       {
         auto guard = driver.lock();
         GOSSAMER_TRY(driver.progress(guard));
@@ -228,7 +227,7 @@ Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
     }
   }
   for (std::size_t i = 0; i < kDimension; ++i) {
-    EXPECT_GT(std::abs(expected[i]), 1) << "or nothing is shown";
+    EXPECT_GT(std::abs(expected[i]), 1) << "the relative error needs a non-zero sum";
     kept.drift = std::max(kept.drift, std::abs(sum[i] / expected[i] - 1));
   }
   return kept;
@@ -245,14 +244,14 @@ void expect_kept(const Kind& kind, std::uint64_t wanted) {
 }
 
 class Jitter : public testing::TestWithParam<Kind> {};
-TEST_P(Jitter, TakesNothingFromTenThousandExchanges) { expect_kept(GetParam(), 10'000); }
+TEST_P(Jitter, PreservesInvariants) { expect_kept(GetParam(), 10'000); }
 
 class LongJitter : public testing::TestWithParam<Kind> {};
-TEST_P(LongJitter, TakesNothingFromAHundredThousandExchanges) { expect_kept(GetParam(), 100'000); }
+TEST_P(LongJitter, PreservesInvariants) { expect_kept(GetParam(), 100'000); }
 
 // The ignored correction leaves an error of 0.25 in the sum of all models.  The sum stays below 1,500,
 // because 5 peers take at most 9 steps of 0.01 in each of 2,000 rounds.
-TEST(JitterControl, OneCorrectionOfTenThousandThatIsForgottenIsSeen) {
+TEST(JitterControl, DetectsOneDroppedCorrection) {
   EXPECT_GT(exchange(kinds().front(), 10'000, true).drift, 1e-4);
 }
 

@@ -112,7 +112,7 @@ TEST(Session, CombineThenAdaptMixesTheOldModel) {
   expect_near(train(exchange, 4, {}), x, 1e-5);
 }
 
-TEST(Session, DelayedIsTheSameRecursionWithoutWaiting) {
+TEST(Session, DelayedMatchesCombineThenAdapt) {
   ExchangeOptions delayed = exchange_of("d-psgd", "ring", 5), ordered = delayed;
   delayed.overlap = Overlap::delayed;
   ordered.mixing.order = MixingOrder::combine_then_adapt;
@@ -197,7 +197,7 @@ TEST_P(AllReduceOptimizers, EqualsOneBigBatch) {
       train(exchange_of("all-reduce", "complete", n), d, {.steps = 30, .optimizer = GetParam()});
   for (const auto& model : models) {
     EXPECT_LT(difference(model, x), 2e-5);
-    EXPECT_EQ(model, models[0]) << "all peers hold the same bits";
+    EXPECT_EQ(model, models[0]) << "replicas must be bitwise identical";
   }
 }
 
@@ -233,8 +233,8 @@ TEST(Session, ChocoWithAVanishingGammaIsLocalSgd) {
   expect_near(train(exchange, 4, {}), x, 1e-5);
 }
 
-// A peer that has taken its last step takes part in the others' rounds with its last model.
-TEST(Session, PeersMayTakeDifferentNumbersOfSteps) {
+// A finished peer keeps serving the others' rounds with its final model.
+TEST(Session, SupportsUnevenStepCounts) {
   const std::size_t d = 3;
   for (const char* algorithm : {"d-psgd", "choco-sgd", "gradient-tracking", "ad-psgd", "all-reduce", "sgp"}) {
     ExchangeOptions exchange = exchange_of(algorithm, "ring", 4);
@@ -258,8 +258,8 @@ TEST(Session, PeersMayTakeDifferentNumbersOfSteps) {
   }
 }
 
-TEST(Session, AllBeginWithTheModelOfRankZero) {
-  constexpr std::size_t kFloats = 3'000'000;  // several messages
+TEST(Session, StartBroadcastsModel) {
+  constexpr std::size_t kFloats = 3'000'000;  // several chunks
   must_run(exchange_of("d-psgd", "ring", 3), kFloats, [&](Session& session) -> Result<> {
     std::vector<float> model(kFloats);
     for (std::size_t i = 0; i < kFloats; ++i) model[i] = static_cast<float>(session.rank() + i % 1000);
@@ -272,7 +272,7 @@ TEST(Session, AllBeginWithTheModelOfRankZero) {
   });
 }
 
-TEST(Session, TheAverageIsThatOfAllPeersBetweenAnyTwoSteps) {
+TEST(Session, AveragesBetweenSteps) {
   for (const char* algorithm : {"d-psgd", "choco-sgd", "all-reduce"})
     must_run(exchange_of(algorithm, "ring", 5), 7, [&](Session& session) -> Result<> {
       std::vector<float> model(7), mean(7), wanted(7);
@@ -291,8 +291,8 @@ TEST(Session, TheAverageIsThatOfAllPeersBetweenAnyTwoSteps) {
     });
 }
 
-// A peer that has its average asks neighbours that have not published yet.
-TEST(Session, AnAverageMayComeBeforeTheFirstExchangeOfAsynchronousPeers) {
+// A peer that completes the average early sends requests to neighbours that have not published yet.
+TEST(Session, AveragesBeforeFirstAsyncExchange) {
   for (const char* algorithm : {"ad-psgd", "parameter-server-async"}) {
     ExchangeOptions exchange = exchange_of(algorithm, "star", 3);
     exchange.synchronization.mode = Synchronization::async;
@@ -327,7 +327,7 @@ class Listener final : public SessionObserver {
   std::vector<Event> events_;
 };
 
-TEST(Session, APauseLongerThanAnyDeadlineEndsNothingAndIsNamed) {
+TEST(Session, LongPauseIsReportedAsStall) {
   ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
   exchange.timeouts.stall = std::chrono::milliseconds(100);
   Listener listener;
@@ -347,9 +347,9 @@ TEST(Session, APauseLongerThanAnyDeadlineEndsNothingAndIsNamed) {
   EXPECT_TRUE(named);
 }
 
-TEST(Session, AnAverageThatOnlyOnePeerWantsIsAnErrorOfTheOthers) {
+TEST(Session, UnmatchedAverageFails) {
   constexpr int kSteps = 4;
-  for (const int lonely : {2, kSteps}) {  // then the others train on, or have finished
+  for (const int lonely : {2, kSteps}) {  // the others are still training, or have finished
     ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
     exchange.timeouts.stall = std::chrono::milliseconds(100);
     const auto results = run_peers(exchange, 2, [&](Session& session) -> Result<> {
@@ -366,30 +366,30 @@ TEST(Session, AnAverageThatOnlyOnePeerWantsIsAnErrorOfTheOthers) {
     });
     std::string told;
     for (const auto& result : results) told += result ? "no error\n" : result.error().message + "\n";
-    EXPECT_NE(told.find("peer 0 has waited since step " + std::to_string(lonely)), std::string::npos) << told;
+    EXPECT_NE(told.find("peer 0 called average() of 2 elements at step " + std::to_string(lonely)), std::string::npos) << told;
     EXPECT_EQ(told.find("no error"), std::string::npos) << told;
   }
 }
 
-TEST(Session, APeerThatGivesUpEndsAllAndItsReasonIsTold) {
+TEST(Session, AbortPropagatesReason) {
   const auto results = run_peers(exchange_of("d-psgd", "ring", 3), 2, [&](Session& session) -> Result<> {
     std::vector<float> model(2);
     GOSSAMER_TRY(session.start(model));
     for (int step = 0;; ++step) {
-      if (step == 5 && session.rank() == 2) return fail(Errc::diverged, "the moon is full");
+      if (step == 5 && session.rank() == 2) return fail(Errc::diverged, "injected failure");
       GOSSAMER_TRY(session.exchange(std::span(model), kRate));
     }
   });
   for (PeerId rank : {0, 1}) {
     ASSERT_FALSE(results[rank]);
     EXPECT_EQ(results[rank].error().code, Errc::aborted);
-    EXPECT_NE(results[rank].error().message.find("the moon is full"), std::string::npos)
+    EXPECT_NE(results[rank].error().message.find("injected failure"), std::string::npos)
         << results[rank].error().message;
   }
 }
 
-// As if its transport could not reach peer 1 any more, of which the control plane knows nothing.
-TEST(Session, ALossThatOnlyOnePeerNotificationsEndsAll) {
+// Emulates a broken data link that the control plane does not detect.
+TEST(Session, LocalLinkFailureStopsAllPeers) {
   class : public SessionObserver {
     bool interrupted() override { return SteadyClock().now() > end_; }
     const Time end_ = SteadyClock().now() + std::chrono::seconds(20);
@@ -400,17 +400,17 @@ TEST(Session, ALossThatOnlyOnePeerNotificationsEndsAll) {
                                    GOSSAMER_TRY(session.start(model));
                                    for (int step = 0;; ++step) {
                                      if (step == 5 && session.rank() == 2)
-                                       return fail(Errc::peer_gone, "no way to peer 1");
+                                       return fail(Errc::peer_gone, "peer 1 is unreachable");
                                      GOSSAMER_TRY(session.exchange(std::span(model), kRate));
                                    }
                                  },
                                  {.observer = &timeout});
   for (PeerId rank : {0, 1})
-    EXPECT_NE(results[rank].error().message.find("no way to peer 1"), std::string::npos)
+    EXPECT_NE(results[rank].error().message.find("peer 1 is unreachable"), std::string::npos)
         << results[rank].error().message;
 }
 
-TEST(Session, AWrongCallIsAnErrorAndChangesNothing) {
+TEST(Session, InvalidCallsHaveNoEffect) {
   must_run(exchange_of("d-psgd", "ring", 2), 4, [&](Session& session) -> Result<> {
     std::vector<float> model(4), other(5);
     const auto rejected = [](const auto& result) {
@@ -433,7 +433,7 @@ TEST(Session, AWrongCallIsAnErrorAndChangesNothing) {
   });
 }
 
-TEST(Session, PartsOfTheLastStepAreSettledInTheirOrder) {
+TEST(Session, PendingBucketsCompleteInOrder) {
   ExchangeOptions exchange = exchange_of("d-psgd", "ring", 2);
   exchange.overlap = Overlap::layerwise;
   exchange.priority_scheduling = true;
@@ -468,7 +468,7 @@ TEST(Session, PartsOfTheLastStepAreSettledInTheirOrder) {
   });
 }
 
-TEST(Session, PeersWithOtherOptionsAreRejected) {
+TEST(Session, RejectsMismatchedOptions) {
   const auto port = reserve_port();
   std::vector<Result<>> results(2);
   std::vector<std::thread> threads;
@@ -487,7 +487,7 @@ TEST(Session, PeersWithOtherOptionsAreRejected) {
   EXPECT_EQ(results[1].error().code, Errc::version) << results[1].error().message;
 }
 
-// The last peer has died and come back, but is no member yet.
+// The last peer has failed and restarted, but is not a member yet.
 class JoiningPeer : public testing::Test {
  protected:
   struct State final : ModelState {
@@ -497,7 +497,7 @@ class JoiningPeer : public testing::Test {
     std::vector<float> values = std::vector<float>(4);
   };
 
-  // Each of the others does `work` after the start.
+  // The other peers run `work` after start().
   void begin(std::size_t peers, const std::function<Result<>(Session&, State&)>& work) {
     const auto join = [=, this](PeerId rank) {
       SessionOptions options{.rank = rank, .rendezvous = "127.0.0.1:" + std::to_string(port_->number)};
@@ -522,7 +522,7 @@ class JoiningPeer : public testing::Test {
       State state;
       const auto first = join(last);
       ASSERT_TRUE(first && (*first)->start(state));
-    }  // it dies
+    }  // exits without leave()
     auto second = join(last);
     ASSERT_TRUE(second) << second.error().message;
     joining_ = std::move(*second);
@@ -538,8 +538,8 @@ class JoiningPeer : public testing::Test {
   std::vector<std::thread> others_;
 };
 
-// The others have finished before they could answer it.
-TEST_F(JoiningPeer, EndsWithTheRun) {
+// The members finish before they can admit the peer.
+TEST_F(JoiningPeer, StopsWhenRunFinishes) {
   std::atomic<bool> returned = false;
   begin(3, [&](Session& session, State& state) -> Result<> {
     GOSSAMER_TRY(session.wait([&] { return returned.load(); }));
@@ -550,12 +550,12 @@ TEST_F(JoiningPeer, EndsWithTheRun) {
   returned = true;
   const Time until = SteadyClock().now() + std::chrono::seconds(20);
   const auto waited = joining_->wait([&] { return SteadyClock().now() > until; });
-  ASSERT_FALSE(waited) << "it waits for ever";
+  ASSERT_FALSE(waited) << "the wait did not end";
   EXPECT_EQ(waited.error().code, Errc::finished) << waited.error().message;
 }
 
-// That peer has not heard of the newcomer yet, so it does not tell it why.
-TEST_F(JoiningPeer, GoesOnWhenAPeerGivesUp) {
+// The aborting peer does not know of the joining peer yet, so it does not notify it.
+TEST_F(JoiningPeer, SurvivesAbortOfMember) {
   std::atomic<bool> returned = false, gone = false, over = false;
   begin(4, [&](Session& session, State& state) -> Result<> {
     if (session.rank() == 1) {
@@ -578,7 +578,7 @@ TEST_F(JoiningPeer, GoesOnWhenAPeerGivesUp) {
   over = true;
 }
 
-TEST(ExchangeOptions, AreTheWordsOfRunFilesWithoutTheTrainer) {
+TEST(ExchangeOptions, ParsesConfigWithoutTrainer) {
   const auto options = parse_exchange_options("algorithm: choco-sgd\ntopology: {peers: 4}\n");
   ASSERT_TRUE(options) << options.error().message;
   EXPECT_EQ(options->compression.codec, CodecId::qsgd) << "the preset of choco-sgd";

@@ -1,4 +1,4 @@
-// Peers on threads of this process, each with a Session and a training loop of its own, over loopback.
+// Runs one Session per thread over the loopback transport.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -15,7 +15,7 @@
 
 namespace gossamer::testing_support {
 
-// A model that lies there, for Session::start().
+// A ModelState that has only a vector.
 struct ModelAt final : ModelState {
   explicit ModelAt(Vector place) : where(place) {}
   Vector model() override { return where; }

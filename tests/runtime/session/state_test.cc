@@ -1,4 +1,4 @@
-// A run that goes on from a saved state has the same bits as the one that went on at once.
+// Tests saving, loading and re-anchoring of algorithm state.
 #include <fmt/format.h>
 #include <gtest/gtest.h>
 
@@ -76,11 +76,11 @@ void expect_to_go_on(const ExchangeOptions& exchange) {
   });
   for (std::size_t peer = 0; peer < peers; ++peer) {
     EXPECT_EQ(straight[peer].model, resumed[peer].model) << "peer " << peer;
-    EXPECT_EQ(straight[peer].model, never_saved[peer].model) << "peer " << peer << " saves without a trace";
+    EXPECT_EQ(straight[peer].model, never_saved[peer].model) << "peer " << peer << " was affected by save()";
   }
 }
 
-// With the algorithm's preset, on a graph that it takes.
+// Returns the algorithm's preset with a compatible topology.
 ExchangeOptions exchange_for(const std::string& name, const std::string& more = "") {
   const Shape shape = find_algorithm(name)->shape;
   const auto exchange = parse_exchange_options(fmt::format(
@@ -96,15 +96,15 @@ ExchangeOptions exchange_for(const std::string& name, const std::string& more = 
 
 class SavedState : public testing::TestWithParam<std::string> {};
 
-TEST_P(SavedState, GoesOnWithTheSameBits) { expect_to_go_on(exchange_for(GetParam())); }
+TEST_P(SavedState, ResumesBitwise) { expect_to_go_on(exchange_for(GetParam())); }
 
 const std::string kDelayed = ", overlap: delayed";
 
 class SavedWhileInFlight : public testing::TestWithParam<std::string> {};
 
-TEST_P(SavedWhileInFlight, GoesOnWithTheSameBits) { expect_to_go_on(exchange_for(GetParam(), kDelayed)); }
+TEST_P(SavedWhileInFlight, ResumesBitwise) { expect_to_go_on(exchange_for(GetParam(), kDelayed)); }
 
-// Those with rounds that can run with these options.
+// Returns the synchronous algorithms that support these options.
 std::vector<std::string> algorithms_with(const std::string& more) {
   std::vector<std::string> all;
   for (const Algorithm& algorithm : algorithms())
@@ -123,14 +123,14 @@ std::string test_name(const testing::TestParamInfo<std::string>& info) {
 INSTANTIATE_TEST_SUITE_P(, SavedState, testing::ValuesIn(algorithms_with("")), test_name);
 INSTANTIATE_TEST_SUITE_P(, SavedWhileInFlight, testing::ValuesIn(algorithms_with(kDelayed)), test_name);
 
-TEST(SavedStateOfLocalSteps, GoesOnBetweenTwoExchanges) {
+TEST(SavedStateOfLocalSteps, ResumesBetweenExchanges) {
   ExchangeOptions exchange = exchange_of("choco-sgd", "ring", 3);
   exchange.synchronization.local_steps = 3;  // the state is saved after step 7
   expect_to_go_on(exchange);
 }
 
-// Pairs exchange when they like, so only that the run goes on, and keeps the mean, can be expected.
-TEST(SavedStateOfAsynchronousPeers, IsOfAMomentAtWhichAllRest) {
+// Asynchronous runs are not reproducible, so check only that the mean is preserved.
+TEST(SavedStateOfAsynchronousPeers, PreservesMean) {
   const ExchangeOptions exchange = exchange_for("ad-psgd");
   std::vector<Saved> saved(4);
   std::vector<float> mean(kFloats);
@@ -159,7 +159,7 @@ TEST(SavedStateOfAsynchronousPeers, IsOfAMomentAtWhichAllRest) {
   });
 }
 
-TEST(SavedStateOf, AnotherRoundOrModelIsRejected) {
+TEST(SavedStateOf, RejectsOtherRoundOrModel) {
   const ExchangeOptions exchange = exchange_of("choco-sgd", "ring", 3);
   std::vector<std::string> early(3), late(3);
   must_run(exchange, kFloats, [&](Session& session) -> Result<> {
@@ -190,11 +190,11 @@ TEST(SavedStateOf, AnotherRoundOrModelIsRejected) {
     return words;
   };
   EXPECT_NE(load(kFloats, [&](PeerId p) { return p == 1 ? early[p] : late[p]; })
-                .find("this state is from round 2, that of another peer from round 4"),
+                .find("is from round 2, but another peer's is from round 4"),
             std::string::npos);
-  EXPECT_NE(load(kFloats + 1, [&](PeerId p) { return late[p]; }).find("the saved state does not fit"),
+  EXPECT_NE(load(kFloats + 1, [&](PeerId p) { return late[p]; }).find("saved with a different configuration"),
             std::string::npos);
-  EXPECT_NE(load(kFloats, [&](PeerId) { return std::string("short"); }).find("not complete"),
+  EXPECT_NE(load(kFloats, [&](PeerId) { return std::string("short"); }).find("truncated"),
             std::string::npos);
 }
 

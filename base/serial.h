@@ -21,19 +21,30 @@ inline std::string string_of(std::span<const std::byte> bytes) {
   return {reinterpret_cast<const char*>(bytes.data()), bytes.size()};
 }
 
+// Receives the output of a streaming Writer.
+class ByteSink {
+ public:
+  virtual ~ByteSink() = default;
+  virtual void append(std::span<const std::byte> bytes) = 0;
+};
+
 class Writer {
  public:
   Writer() = default;
+  // Forwards all bytes to `sink` instead of buffering them, so view() stays empty.
+  explicit Writer(ByteSink& sink) : sink_(&sink) {}
   // Reuses the capacity of `memory` and discards its contents. This avoids reallocation and page faults.
   explicit Writer(std::vector<std::byte>&& memory) : bytes_(std::move(memory)) { bytes_.clear(); }
 
   template <class T>
   requires std::is_arithmetic_v<T> || std::is_enum_v<T>
   void put(T value) {
-    const auto* bytes = reinterpret_cast<const std::byte*>(&value);
-    bytes_.insert(bytes_.end(), bytes, bytes + sizeof value);
+    bytes(std::as_bytes(std::span(&value, 1)));
   }
-  void bytes(std::span<const std::byte> from) { bytes_.insert(bytes_.end(), from.begin(), from.end()); }
+  void bytes(std::span<const std::byte> from) {
+    if (sink_) return sink_->append(from);
+    bytes_.insert(bytes_.end(), from.begin(), from.end());
+  }
   // Writes the number of elements (u64), then the elements.
   template <class T>
   requires std::is_trivially_copyable_v<T>
@@ -49,6 +60,7 @@ class Writer {
 
  private:
   std::vector<std::byte> bytes_;
+  ByteSink* sink_ = nullptr;
 };
 
 class Reader {

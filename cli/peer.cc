@@ -115,7 +115,6 @@ Result<> train(const PeerProcess& process, Log& log) {
   if (processes > 1) {
     options.rank = static_cast<PeerId>(process.launch.rank / processes);
     if (process.launch.rank % processes > 0) {
-      setup.checkpoints = false;
       setup.out.clear();
       setup.prepare_out = {};
       setup.choose_out = {};

@@ -14,7 +14,7 @@
 #include "cli/hosts.h"
 #include "runtime/launcher/stop_signals.h"
 #include "runtime/config/check_run.h"
-#include "runtime/checkpoint/checkpoint_files.h"
+#include "runtime/checkpoint/manifest.h"
 #include "runtime/monitor/output_dir.h"
 #include "runtime/session/session.h"
 #include "runtime/dashboard/watch.h"
@@ -297,8 +297,7 @@ void report_startup_failure(const PeerArguments& arguments, const PeerProcess& p
 std::string resume_hint(std::string_view command, const std::string& out, int code) {
   constexpr Errc kRecoverable[] = {Errc::peer_gone, Errc::timed_out, Errc::io, Errc::interrupted};
   if (std::ranges::none_of(kRecoverable, [&](Errc each) { return exit_code(each) == code; })) return "";
-  Log silent = Log::silent();
-  const auto checkpoints = find_checkpoints(out, silent);
+  const auto checkpoints = list_checkpoints(checkpoint_root(out)).manifests;
   if (checkpoints.empty()) return "";
   return fmt::format("gossamer: run `gossamer {} {} --resume` to resume from step {}{}\n", command, out,
                      checkpoints.front().step, command == "peer" ? " (use the same launcher)" : "");

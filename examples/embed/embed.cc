@@ -17,7 +17,7 @@ Result<> train(PeerId rank, const char* rendezvous) {
 
   std::vector<float> model = {0, 0}, gradient(2), mean(2);  // y = model[0] x + model[1]
   GOSSAMER_TRY(session->start(model));
-  const double rate = 0.1;
+  const double lr = 0.1;
   for (int step = 0; step < 300; ++step) {
     gradient = {0, 0};
     for (int i = 0; i < 25; ++i) {
@@ -26,11 +26,11 @@ Result<> train(PeerId rank, const char* rendezvous) {
       gradient[0] += error * x / 25;
       gradient[1] += error / 25;
     }
-    GOSSAMER_TRY(session->gradient(std::span(gradient), rate));  // used by gradient-based algorithms
-    for (int i = 0; i < 2; ++i) model[i] -= static_cast<float>(rate) * gradient[i];
-    GOSSAMER_TRY(session->exchange(std::span(model), rate));  // mixes with the neighbours' models
+    GOSSAMER_TRY(session->gradient(std::span(gradient), lr));  // used by gradient-based algorithms
+    for (int i = 0; i < 2; ++i) model[i] -= static_cast<float>(lr) * gradient[i];
+    GOSSAMER_TRY(session->exchange(std::span(model), lr));  // mixes with the neighbours' models
   }
-  GOSSAMER_TRY(session->finish(std::span(model), rate));
+  GOSSAMER_TRY(session->finish(std::span(model), lr));
   GOSSAMER_TRY(session->average(std::span(model), std::span(mean)));
   std::printf("peer %u: y = %.2f x + %.2f\n", rank, mean[0], mean[1]);
   return session->leave();

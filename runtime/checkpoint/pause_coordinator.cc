@@ -8,100 +8,97 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kCommonStep = "common-step";
+constexpr std::string_view kPauseTopic = "pause";
 
-enum What : std::uint8_t {
-  kWanted,  // to peer 0; the flags are the reasons
-  kWhere,   // from peer 0; asks for the current step
-  kHere,    // to peer 0; the flag is set if the peer has finished
+enum PauseMessage : std::uint8_t {
+  kPauseRequest,  // to peer 0; the flags are the reasons
+  kStepQuery,   // from peer 0; asks for the current step
+  kStepReply,    // to peer 0; the flag is set if the peer has finished
   kPause,   // from peer 0; the flags are the reasons, and 0 cancels the pause
 };
 
 }  // namespace
 
-void PauseCoordinator::begin(Session& session, std::uint64_t step) {
-  session_ = &session;
-  step_ = last_pause_ = step;
-}
 
-Result<> PauseCoordinator::tell(PeerId peer, std::uint8_t what, std::uint64_t step, std::uint8_t flags) {
+
+Result<> PauseCoordinator::send(PeerId peer, std::uint8_t type, std::uint64_t step, std::uint8_t flags) {
   Writer writer;
-  writer.put(what);
+  writer.put(type);
   writer.put(step);
   writer.put(flags);
-  return session_->send(peer, kCommonStep, writer.string());
+  return session_.send(peer, kPauseTopic, writer.string());
 }
 
-Result<> PauseCoordinator::tell_others(std::uint8_t what, std::uint64_t step, std::uint8_t flags) {
-  for (PeerId peer = 1; peer < session_->peers(); ++peer) GOSSAMER_TRY(tell(peer, what, step, flags));
+Result<> PauseCoordinator::send_to_others(std::uint8_t type, std::uint64_t step, std::uint8_t flags) {
+  for (PeerId peer = 1; peer < session_.peers(); ++peer) GOSSAMER_TRY(send(peer, type, step, flags));
   return {};
 }
 
-Result<> PauseCoordinator::answer() {
-  said_ = step_;
-  if (session_->rank() == 0) {
-    places_[0] = {step_, ended_};
+Result<> PauseCoordinator::reply() {
+  replied_step_ = step_;
+  if (session_.rank() == 0) {
+    positions_[0] = {step_, ended_};
     return {};
   }
-  return tell(0, kHere, step_, ended_ ? 1 : 0);
+  return send(0, kStepReply, step_, ended_ ? 1 : 0);
 }
 
-Result<> PauseCoordinator::hear() {
-  if (session_ == nullptr) return {};
-  if (session_->rank() == 0)
-    why_ |= std::exchange(wanted_, 0);
-  else if (wanted_ != 0)
-    GOSSAMER_TRY(tell(0, kWanted, 0, std::exchange(wanted_, 0)));
-  for (const auto& [peer, bytes] : session_->receive(kCommonStep)) {
+Result<> PauseCoordinator::poll() {
+  
+  if (session_.rank() == 0)
+    reasons_ |= std::exchange(requested_, 0);
+  else if (requested_ != 0)
+    GOSSAMER_TRY(send(0, kPauseRequest, 0, std::exchange(requested_, 0)));
+  for (const auto& [peer, bytes] : session_.receive(kPauseTopic)) {
     Reader reader(bytes);
-    const auto what = reader.get<std::uint8_t>();
+    const auto type = reader.get<std::uint8_t>();
     const auto step = reader.get<std::uint64_t>();
     const auto flags = reader.get<std::uint8_t>();
     if (!reader.ok()) return fail(Errc::corrupt, "received a malformed pause message");
-    if (what == kWanted) why_ |= flags;
-    if (what == kWhere) GOSSAMER_TRY(answer());
-    if (what == kHere) places_[peer] = {step, flags != 0};
-    if (what != kPause) continue;
-    said_.reset();
+    if (type == kPauseRequest) reasons_ |= flags;
+    if (type == kStepQuery) GOSSAMER_TRY(reply());
+    if (type == kStepReply) positions_[peer] = {step, flags != 0};
+    if (type != kPause) continue;
+    replied_step_.reset();
     if (flags != 0) pause_ = {flags, step};
   }
-  return session_->rank() == 0 ? settle() : Result<>();
+  return session_.rank() == 0 ? coordinate() : Result<>();
 }
 
 // Runs on peer 0. A request that arrives while a pause is pending is served after that pause.
-Result<> PauseCoordinator::settle() {
-  if (!asking_ && why_ != 0 && !pause_) {
-    asking_ = true;
-    places_.clear();
-    GOSSAMER_TRY(tell_others(kWhere, 0, 0));
-    GOSSAMER_TRY(answer());
+Result<> PauseCoordinator::coordinate() {
+  if (!querying_ && reasons_ != 0 && !pause_) {
+    querying_ = true;
+    positions_.clear();
+    GOSSAMER_TRY(send_to_others(kStepQuery, 0, 0));
+    GOSSAMER_TRY(reply());
   }
-  if (!asking_ || places_.size() < session_->peers()) return {};
-  asking_ = false;
-  said_.reset();
-  const std::uint8_t why = std::exchange(why_, 0);
+  if (!querying_ || positions_.size() < session_.peers()) return {};
+  querying_ = false;
+  replied_step_.reset();
+  const std::uint8_t reasons = std::exchange(reasons_, 0);
   bool ended = false;
   std::uint64_t latest = last_pause_;
-  for (const auto& [peer, place] : places_) {
-    ended = ended || place.ended;
-    latest = std::max(latest, place.step);
+  for (const auto& [peer, position] : positions_) {
+    ended = ended || position.ended;
+    latest = std::max(latest, position.step);
   }
-  if (ended) return tell_others(kPause, 0, 0);
+  if (ended) return send_to_others(kPause, 0, 0);
   last_pause_ = latest + 1;
-  pause_ = {why, last_pause_};
-  return tell_others(kPause, last_pause_, why);
+  pause_ = {reasons, last_pause_};
+  return send_to_others(kPause, last_pause_, reasons);
 }
 
 Result<std::optional<PauseCoordinator::Pause>> PauseCoordinator::reached(std::uint64_t step) {
   step_ = step;
-  GOSSAMER_TRY(hear());
-  if (said_ && step > *said_) {
-    Result<> heard;
-    GOSSAMER_TRY(session_->wait([&] {
-      if (heard) heard = hear();
-      return !heard || !said_;
+  GOSSAMER_TRY(poll());
+  if (replied_step_ && step > *replied_step_) {
+    Result<> status;
+    GOSSAMER_TRY(session_.wait([&] {
+      if (status) status = poll();
+      return !status || !replied_step_;
     }));
-    GOSSAMER_TRY(std::move(heard));
+    GOSSAMER_TRY(std::move(status));
   }
   if (!pause_ || (pause_->step != step && !asynchronous_)) return std::optional<Pause>();
   return std::exchange(pause_, std::nullopt);

@@ -18,16 +18,14 @@ namespace gossamer {
 
 class PauseCoordinator {
  public:
-  explicit PauseCoordinator(bool asynchronous) : asynchronous_(asynchronous) {}
-
-  // The session must have joined and must outlive this object.
-  void begin(Session& session, std::uint64_t step);
+  // The session must outlive this object.
+  PauseCoordinator(Session& session, bool asynchronous) : asynchronous_(asynchronous), session_(session) {}
 
   // Requests a pause. All peers receive the union of the caller-defined `reasons` bits.
-  void ask(std::uint8_t why) { wanted_ |= why; }
+  void request(std::uint8_t reasons) { requested_ |= reasons; }
 
   struct Pause {
-    std::uint8_t why = 0;
+    std::uint8_t reasons = 0;
     std::uint64_t step = 0;  // equal on all peers and strictly increasing
   };
   // Call after each step. Returns a Pause on all peers or on none. May block while a query is in progress.
@@ -36,31 +34,31 @@ class PauseCoordinator {
   void end() { ended_ = true; }
 
   // Handles pending messages. Call it from SessionObserver::waiting().
-  Result<> hear();
+  Result<> poll();
 
  private:
-  struct Place {
+  struct Position {
     std::uint64_t step = 0;
     bool ended = false;
   };
-  Result<> tell(PeerId peer, std::uint8_t what, std::uint64_t step, std::uint8_t flags);
-  Result<> tell_others(std::uint8_t what, std::uint64_t step, std::uint8_t flags);
-  Result<> answer();
-  Result<> settle();
+  Result<> send(PeerId peer, std::uint8_t type, std::uint64_t step, std::uint8_t flags);
+  Result<> send_to_others(std::uint8_t type, std::uint64_t step, std::uint8_t flags);
+  Result<> reply();
+  Result<> coordinate();
 
   const bool asynchronous_;
-  Session* session_ = nullptr;
+  Session& session_;
   std::uint64_t step_ = 0;
   bool ended_ = false;
-  std::uint8_t wanted_ = 0;            // local reasons that have not been sent
-  std::optional<std::uint64_t> said_;  // the step in this peer's pending reply
+  std::uint8_t requested_ = 0;            // local reasons that have not been sent
+  std::optional<std::uint64_t> replied_step_;  // the step in this peer's pending reply
   std::optional<Pause> pause_;         // announced but not yet reached
 
   // Used on peer 0 only.
-  bool asking_ = false;
-  std::uint8_t why_ = 0;
+  bool querying_ = false;
+  std::uint8_t reasons_ = 0;
   std::uint64_t last_pause_ = 0;
-  std::map<PeerId, Place> places_;
+  std::map<PeerId, Position> positions_;
 };
 
 }  // namespace gossamer

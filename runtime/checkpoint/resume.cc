@@ -3,250 +3,270 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <iterator>
-#include <optional>
-#include <tuple>
-#include <utility>
+#include <bit>
+#include <cstring>
+#include <set>
 
-#include "base/serial.h"
-#include "runtime/session/config_fields.h"
+#include "kernels/codes.h"
 
 namespace gossamer {
 namespace {
 
-// From peer 0 an Offer, to it the answer: empty, or why the file cannot be used.
-constexpr std::string_view kOffer = "beginning";
+constexpr std::size_t kAverageChunk = std::size_t{1} << 20;  // elements
 
-struct Offer {
-  enum class What : std::uint8_t { nothing, try_it, take_it, mean };
-  What what = What::nothing;
-  std::uint64_t step = 0;
-  double epoch = 0;
-  std::uint8_t same_peers = 0;
-  std::uint32_t processes = 1;
-  PeerId file = 0;  // whose the receiver reads
-  FileSum sum;
+template <class T>
+T load_as(const std::byte* from) {
+  T value;
+  std::memcpy(&value, from, sizeof value);
+  return value;
+}
+
+template <class T, class Value>
+void store_as(std::byte* to, Value value) {
+  const auto converted = static_cast<T>(value);
+  std::memcpy(to, &converted, sizeof converted);
+}
+
+struct FloatFormat {
+  std::string_view dtype;
+  std::size_t size;
+  double (*load)(const std::byte*);
+  void (*store)(std::byte*, double);
 };
 
-std::string pack(const Offer& offer) {
-  Writer writer;
-  writer.put(offer.what);
-  writer.put(offer.step);
-  writer.put(offer.epoch);
-  writer.put(offer.same_peers);
-  writer.put(offer.processes);
-  writer.put(offer.file);
-  writer.put(offer.sum.size);
-  writer.put(offer.sum.hash);
-  return writer.string();
-}
+constexpr FloatFormat kFloatFormats[] = {
+    {"F64", 8, load_as<double>, store_as<double, double>},
+    {"F32", 4, [](const std::byte* from) -> double { return load_as<float>(from); }, store_as<float, double>},
+    {"C64", 4, [](const std::byte* from) -> double { return load_as<float>(from); }, store_as<float, double>},
+    {"BF16", 2, [](const std::byte* from) -> double { return std::bit_cast<float>(std::uint32_t{load_as<std::uint16_t>(from)} << 16); },
+     [](std::byte* to, double value) { store_as<std::uint16_t>(to, to_bf16(static_cast<float>(value))); }},
+    {"F16", 2, [](const std::byte* from) -> double { return from_half(load_as<std::uint16_t>(from)); },
+     [](std::byte* to, double value) { store_as<std::uint16_t>(to, to_half(static_cast<float>(value))); }}};
 
-Result<Offer> unpack(std::string_view bytes) {
-  Reader reader(bytes);
-  Offer offer;
-  offer.what = reader.get<Offer::What>();
-  offer.step = reader.get<std::uint64_t>();
-  offer.epoch = reader.get<double>();
-  offer.same_peers = reader.get<std::uint8_t>();
-  offer.processes = reader.get<std::uint32_t>();
-  offer.file = reader.get<PeerId>();
-  offer.sum.size = reader.get<std::uint64_t>();
-  offer.sum.hash = reader.get<std::uint64_t>();
-  if (!reader.ok()) return fail(Errc::corrupt, "peer 0 sent a checkpoint's name that does not parse");
-  return offer;
-}
+// A saved model that takes part in the average.
+struct SavedReplica {
+  std::uint64_t step = 0;
+  CheckpointFile entry;
+  std::optional<PeerId> reader;   // the peer that contributes it
+  std::optional<StateFile> file;  // if this process has opened it
+  std::string error;
+};
 
-class Search {
+// Every process runs the same steps and makes the same decisions.
+class ResumeSearch {
  public:
-  Search(Session& session, const RunConfig& run, const std::string& out, const Layout& layout,
-         const std::string& data, Log& log)
-      : session_(session),
-        run_(run),
-        settings_(settings_of_state(run)),
-        out_(out),
-        layout_(layout),
-        data_(data),
-        log_(log) {}
+  ResumeSearch(Session& session, const LocalGroup& group, const std::string& root, const Manifest& run, Log& log)
+      : session_(session), group_(group), root_(root), run_(run), log_(log) {}
 
-  Result<ResumePoint> lead();
-  Result<ResumePoint> follow();
+  Result<std::optional<ResumePoint>> find() {
+    GOSSAMER_TRY_ASSIGN(const std::vector<Manifest> manifests, gather_manifests());
+    if (manifests.empty() && errors_.empty()) return std::nullopt;
+    if (!manifests.empty()) GOSSAMER_TRY(check_compatible(manifests.front()));
+    for (const Manifest& manifest : manifests) {
+      if (run_.elastic || manifest.elastic || !same_config(manifest)) break;
+      GOSSAMER_TRY_ASSIGN(auto point, read_exact(manifest));
+      if (point) return point;
+    }
+    for (std::span<const Manifest> rest(manifests); !rest.empty();) {
+      const auto group = newest_group(rest);
+      rest = rest.subspan(group.size());
+      GOSSAMER_TRY(check_compatible(group.front()));
+      GOSSAMER_TRY_ASSIGN(auto point, read_averaged(group));
+      if (point) return point;
+    }
+    return fail(Errc::corrupt, fmt::format("{} contains checkpoints, but none is usable ({}); restore the files, or remove the directory to start from step 0",
+                                           root_, errors_.empty() ? "files are missing" : errors_.front()));
+  }
 
  private:
-  // The file's content, or empty and the reason in `problem_`.  An error, if it has another model.
-  Result<std::optional<SavedPeer>> read(const Offer& offer) {
-    auto saved = read_checkpoint(out_, offer.step, offer.file, offer.sum, layout_);
-    problem_ = saved ? "" : saved.error().message;
-    if (!saved && saved.error().code == Errc::invalid_argument) return Failure(saved.error());
-    return saved ? std::optional(std::move(*saved)) : std::nullopt;
+  bool logs() const { return session_.rank() == 0 && group_.is_leader(); }
+
+  bool same_config(const Manifest& saved) const {
+    return saved.peers == run_.peers && saved.local_world_size == run_.local_world_size && saved.settings == run_.settings;
   }
-  bool same_peers(const CheckpointSet& set) const {
-    return set.peers == session_.peers() && set.processes == run_.local_world_size && same_settings(set);
+
+  void add_error(const std::string& error) {
+    if (error.empty() || std::ranges::count(errors_, error) > 0) return;
+    errors_.push_back(error);
+    if (logs()) log_.warn("{}", error);
   }
-  bool same_settings(const CheckpointSet& set) const {
-    return set.settings.empty() || set.settings == settings_;
+
+  // Records the errors of all processes. Returns whether there were none.
+  Result<bool> all_succeeded(const std::string& error) {
+    GOSSAMER_TRY_ASSIGN(const auto local, group_.all_gather(error));
+    GOSSAMER_TRY_ASSIGN(const auto errors, session_.all_gather(std::ranges::max(local)));
+    for (const std::string& each : errors) add_error(each);
+    return std::ranges::all_of(errors, &std::string::empty);
   }
-  Result<> offer_to_others(const CheckpointSet& set, Offer offer);
-  Result<bool> others_have_theirs();
-  Result<std::optional<ResumePoint>> mean_of(std::span<const CheckpointSet> sets);
+
+  Result<> check_compatible(const Manifest& saved) const {
+    if (!saved.data.empty() && saved.data != run_.data)
+      return fail(Errc::invalid_argument,
+                  fmt::format("the checkpoint in {} used a different dataset or train/test split, so training samples could leak into the test set; restore trainer.data and seeds.split (or seed), or use another output directory", root_));
+    const auto shards = [](const Manifest& manifest) { return manifest.sharded ? manifest.local_world_size : 1; };
+    if (shards(saved) != shards(run_))
+      return fail(Errc::invalid_argument,
+                  fmt::format("the checkpoint in {} has {} shard(s) per model, but this run has {}; resume with the same sharding, or use another directory", root_, shards(saved), shards(run_)));
+    return {};
+  }
+
+  // Rank 0 goes first, so that the other peers have nothing to add on a shared file system.
+  Result<std::vector<Manifest>> gather_manifests() {
+    const CheckpointListing local = list_checkpoints(root_);
+    GOSSAMER_TRY(all_succeeded(local.errors.empty() ? "" : local.errors.front()));
+    std::vector<Manifest> known;
+    for (const bool my_turn : {session_.rank() == 0, session_.rank() != 0}) {
+      Writer additions;
+      for (const Manifest& manifest : local.manifests)
+        if (my_turn && std::ranges::count(known, manifest) == 0) additions.text(to_json(manifest));
+      GOSSAMER_TRY_ASSIGN(const auto lists, session_.all_gather(additions.string()));
+      for (const std::string& list : lists) {
+        for (Reader reader(list); reader.left() > 0;) {
+          GOSSAMER_TRY_ASSIGN(Manifest manifest, parse_manifest(reader.text()));
+          if (std::ranges::count(known, manifest) == 0) known.push_back(std::move(manifest));
+        }
+      }
+    }
+    sort_newest_first(known);
+    return known;
+  }
+
+  Result<std::optional<ResumePoint>> read_exact(const Manifest& manifest) {
+    const CheckpointFile* const entry = manifest.find(session_.rank(), group_.rank);
+    const auto file = entry ? StateFile::open(root_, manifest.step, *entry)
+                            : fail(Errc::corrupt, fmt::format("the checkpoint at step {} has no file for peer {}", manifest.step, session_.rank()));
+    GOSSAMER_TRY_ASSIGN(const bool usable, all_succeeded(file ? "" : file.error().message));
+    if (!usable) return std::nullopt;
+    return ResumePoint{.manifest = manifest, .same_config = true, .exact = true, .file = *file, .state = file->state()};
+  }
+
+  Result<std::optional<ResumePoint>> read_averaged(std::span<const Manifest> manifests) {
+    GOSSAMER_TRY_ASSIGN(std::vector<SavedReplica> replicas, locate_replicas(manifests));
+    if (replicas.empty()) return std::nullopt;
+    const Manifest& newest = manifests.front();
+    ResumePoint point{.manifest = newest, .same_config = same_config(newest)};
+    GOSSAMER_TRY_ASSIGN(point.file, obtain_file(replicas));
+    point.state = point.file.state();
+    for (StateTensor& tensor : point.state.tensors) {
+      const auto* const format = std::ranges::find(kFloatFormats, tensor.dtype, &FloatFormat::dtype);
+      if (replicas.size() == 1 || !tensor.is_model || format == std::end(kFloatFormats)) continue;
+      const std::span<std::byte> mean = point.averaged.emplace_back(tensor.bytes.size()).span();
+      GOSSAMER_TRY(average(replicas, tensor, *format, mean));
+      tensor.bytes = mean;
+    }
+    if (!logs()) return point;
+    if (newest.settings != run_.settings)
+      log_.info("the communication settings or batch size differ from the checkpoint; discarding the algorithm state");
+    log_.info("starting from {} (step {} of a {} run with {} peers)",
+              replicas.size() == 1 ? "one saved model" : fmt::format("the average of {} saved models", replicas.size()),
+              newest.step, newest.algorithm, newest.peers);
+    return point;
+  }
+
+  bool try_open(SavedReplica& replica) const {
+    if (replica.file || !replica.error.empty()) return replica.file.has_value();
+    auto file = StateFile::open(root_, replica.step, replica.entry);
+    if (file)
+      replica.file = std::move(*file);
+    else
+      replica.error = file.error().message;
+    return file.has_value();
+  }
+
+  // Returns the replicas that some peer can read. Rank 0 tries first, so that shared files are read only once.
+  Result<std::vector<SavedReplica>> locate_replicas(std::span<const Manifest> manifests) {
+    std::vector<SavedReplica> replicas;
+    for (const Manifest& manifest : manifests)
+      for (const CheckpointFile& entry : manifest.files)
+        if (entry.local_rank == group_.rank % manifest.local_world_size) replicas.push_back({.step = manifest.step, .entry = entry});
+    const auto is_set = [](const std::string& flags, std::size_t i) { return i < flags.size() && flags[i] == '1'; };
+    for (const bool my_turn : {session_.rank() == 0, session_.rank() != 0}) {
+      std::string readable;
+      for (SavedReplica& replica : replicas) readable += my_turn && !replica.reader && try_open(replica) ? '1' : '0';
+      // A replica counts only if the files of all local ranks are intact.
+      GOSSAMER_TRY_ASSIGN(const auto by_process, group_.all_gather(readable));
+      for (const std::string& flags : by_process)
+        for (std::size_t i = 0; i < replicas.size(); ++i)
+          if (!is_set(flags, i)) readable[i] = '0';
+      GOSSAMER_TRY_ASSIGN(const auto by_peer, session_.all_gather(readable));
+      for (PeerId peer = 0; peer < by_peer.size(); ++peer)
+        for (std::size_t i = 0; i < replicas.size(); ++i)
+          if (!replicas[i].reader && is_set(by_peer[peer], i)) replicas[i].reader = peer;
+    }
+    for (const SavedReplica& replica : replicas)
+      if (!replica.reader) add_error(replica.error);
+    std::erase_if(replicas, [](const SavedReplica& replica) { return !replica.reader; });
+    return replicas;
+  }
+
+  // Returns the file that provides the state that is not averaged: preferably this rank's own, then any readable
+  // one, and otherwise one that another peer sends.
+  Result<StateFile> obtain_file(std::vector<SavedReplica>& replicas) {
+    std::size_t preferred = session_.rank();
+    for (std::size_t i = 0; i < replicas.size(); ++i)
+      if (replicas[i].entry.peer == session_.rank()) preferred = i;
+    std::optional<StateFile> file;
+    for (std::size_t i = 0; i < replicas.size() && !file; ++i)
+      if (SavedReplica& replica = replicas[(preferred + i) % replicas.size()]; try_open(replica)) file = replica.file;
+    GOSSAMER_TRY_ASSIGN(const auto missing, session_.all_gather(file ? "" : "missing"));
+    if (std::ranges::all_of(missing, &std::string::empty)) return *file;
+
+    const SavedReplica& donor = replicas.front();
+    const auto copy = std::make_shared<AlignedBuffer<std::byte>>(file ? 0 : donor.entry.size);
+    std::vector<std::byte> chunk;
+    for (std::size_t offset = 0; offset < donor.entry.size; offset += chunk.size()) {
+      chunk.resize(std::min<std::size_t>(kAverageChunk * sizeof(double), donor.entry.size - offset));
+      if (donor.file) std::memcpy(chunk.data(), donor.file->bytes().data() + offset, chunk.size());
+      GOSSAMER_TRY(session_.broadcast(chunk, *donor.reader));
+      if (!file) std::ranges::copy(chunk, copy->data() + offset);
+    }
+    return file ? *file : StateFile::parse(copy->span(), copy);
+  }
+
+  // Each reader broadcasts the sum of its replicas, so the result is bitwise identical on all peers.
+  Result<> average(const std::vector<SavedReplica>& replicas, const StateTensor& tensor, const FloatFormat& format, std::span<std::byte> mean) {
+    std::set<PeerId> readers;
+    std::vector<std::pair<const StateFile*, const std::byte*>> inputs;
+    for (const SavedReplica& replica : replicas) {
+      readers.insert(*replica.reader);
+      if (replica.reader != session_.rank()) continue;
+      const auto& tensors = replica.file->state().tensors;
+      const auto found = std::ranges::find_if(tensors, [&](const StateTensor& other) {
+        return other.is_model && other.name == tensor.name && other.dtype == tensor.dtype && other.shape == tensor.shape;
+      });
+      if (found == tensors.end())
+        return fail(Errc::corrupt, fmt::format("cannot average the models in {}: the shape or dtype of '{}' differs between peers", root_, tensor.name));
+      inputs.emplace_back(&*replica.file, found->bytes.data());
+    }
+    const std::size_t count = mean.size() / format.size;
+    for (std::size_t begin = 0; begin < count; begin += kAverageChunk) {
+      std::vector<double> sum(std::min(kAverageChunk, count - begin)), local = sum;
+      for (const auto& [file, data] : inputs) {
+        for (std::size_t i = 0; i < sum.size(); ++i) local[i] += format.load(data + (begin + i) * format.size);
+        file->release_pages();
+      }
+      for (const PeerId reader : readers) {
+        std::vector<double> partial = local;
+        GOSSAMER_TRY(session_.broadcast(std::as_writable_bytes(std::span(partial)), reader));
+        for (std::size_t i = 0; i < sum.size(); ++i) sum[i] += partial[i];
+      }
+      for (std::size_t i = 0; i < sum.size(); ++i) format.store(&mean[(begin + i) * format.size], sum[i] / static_cast<double>(replicas.size()));
+    }
+    return {};
+  }
 
   Session& session_;
-  const RunConfig& run_;
-  const std::string settings_;
-  const std::string& out_;
-  const Layout& layout_;
-  const std::string& data_;
+  const LocalGroup& group_;
+  const std::string& root_;
+  const Manifest& run_;
   Log& log_;
-  std::string problem_;
+  std::vector<std::string> errors_;
 };
-
-Result<> Search::offer_to_others(const CheckpointSet& set, Offer offer) {
-  for (PeerId peer = 1; peer < session_.peers(); ++peer) {
-    if (!set.files.empty())
-      std::tie(offer.file, offer.sum) = *std::next(set.files.begin(), peer % set.files.size());
-    GOSSAMER_TRY(session_.send(peer, kOffer, pack(offer)));
-  }
-  return {};
-}
-
-Result<bool> Search::others_have_theirs() {
-  std::size_t answers = 1;
-  bool all = true;
-  GOSSAMER_TRY(session_.wait([&] {
-    for (const auto& [peer, why] : session_.receive(kOffer)) {
-      ++answers;
-      all = all && why.empty();
-      if (!why.empty()) log_.warn("peer {}: {}", peer, why);
-    }
-    return answers >= session_.peers();
-  }));
-  return all;
-}
-
-// At peer 0, which knows the manifests.
-Result<ResumePoint> Search::lead() {
-  const std::vector<CheckpointSet> sets = find_checkpoints(out_, log_);
-  std::vector<std::uint64_t> kept;
-  for (auto set = sets.rbegin(); set != sets.rend(); ++set) kept.push_back(set->step);
-  const bool elastic = run_.membership.mode == MembershipMode::elastic;
-  if (!sets.empty() && !sets.front().data.empty() && sets.front().data != data_)
-    return fail(
-        Errc::invalid_argument,
-        fmt::format("the run in {} had other data, or split them in another way, so it would be tested "
-                    "on samples that it has learned; leave trainer.data and seeds.split (or seed) as they "
-                    "were, or begin a run in another folder",
-                    out_));
-  if (!sets.empty() && sets.front().algorithm == run_.algorithm && !same_settings(sets.front()))
-    log_.info(
-        "the saved run had another exchange or batch size, which the state of its single peers does not fit");
-  for (const CheckpointSet& set : sets) {
-    if (elastic || set.algorithm != run_.algorithm || !same_peers(set) || !set.whole()) break;
-    Offer offer{Offer::What::try_it, set.step, set.epoch, 1, set.processes, 0, set.files.at(0)};
-    GOSSAMER_TRY(offer_to_others(set, offer));
-    GOSSAMER_TRY_ASSIGN(auto own, read(offer));
-    if (!own) log_.warn("{}", problem_);
-    GOSSAMER_TRY_ASSIGN(const bool all, others_have_theirs());
-    if (all && own && !own->exchange.empty()) {  // an elastic run has saved none
-      offer.what = Offer::What::take_it;
-      GOSSAMER_TRY(offer_to_others(set, offer));
-      return ResumePoint{ResumePoint::From::itself, set.step,        set.epoch,      true,
-                       set.processes,           std::move(*own), std::move(kept)};
-    }
-    kept.pop_back();
-  }
-  for (std::span<const CheckpointSet> rest(sets); !rest.empty();) {
-    const auto newest = of_same_end(rest);
-    rest = rest.subspan(newest.size());
-    GOSSAMER_TRY_ASSIGN(auto resume_point, mean_of(newest));
-    if (!resume_point) continue;
-    const Offer offer{.what = Offer::What::mean,
-                      .step = resume_point->step,
-                      .epoch = resume_point->epoch,
-                      .same_peers = resume_point->same_peers,
-                      .processes = resume_point->processes};
-    GOSSAMER_TRY(offer_to_others(newest.front(), offer));
-    return std::move(*resume_point);
-  }
-  GOSSAMER_TRY(offer_to_others({}, {}));
-  return ResumePoint();
-}
-
-Result<std::optional<ResumePoint>> Search::mean_of(std::span<const CheckpointSet> sets) {
-  const CheckpointSet& newest = sets.front();
-  ResumePoint resume_point{
-      ResumePoint::From::mean, newest.step, newest.epoch, same_peers(newest), newest.processes, {}, {}};
-  std::vector<Offer> files;
-  for (const CheckpointSet& set : sets)
-    for (const auto& [peer, sum] : set.files) files.push_back({.step = set.step, .file = peer, .sum = sum});
-  std::size_t count = 0;
-  for (const Offer& file : files) {
-    GOSSAMER_TRY_ASSIGN(auto saved, read(file));
-    if (!saved) {
-      log_.warn("{}", problem_);
-      continue;
-    }
-    if (++count == 1) {
-      resume_point.saved = std::move(*saved);
-      continue;
-    }
-    float* const mean = resume_point.saved.model.data();
-    for (std::size_t i = 0; i < layout_.size(); ++i)
-      mean[i] += (saved->model[i] - mean[i]) / static_cast<float>(count);
-  }
-  if (count == 0) return std::optional<ResumePoint>();
-  const std::uint64_t first = sets.back().step;
-  log_.info("begins with {}, after step{} {} of a run of {} with {} peers, at epoch {:.1f}",
-            count == 1 ? "a saved model" : fmt::format("the mean of {} saved models", count),
-            first == newest.step ? "" : fmt::format("s {} to", first), newest.step, newest.algorithm,
-            newest.peers, newest.epoch);
-  return std::optional(std::move(resume_point));
-}
-
-Result<ResumePoint> Search::follow() {
-  for (std::optional<SavedPeer> own;;) {
-    std::string bytes;
-    GOSSAMER_TRY(session_.wait([&] {
-      if (auto offers = session_.receive(kOffer); !offers.empty()) bytes = std::move(offers.front().second);
-      return !bytes.empty();
-    }));
-    GOSSAMER_TRY_ASSIGN(const Offer offer, unpack(bytes));
-    if (offer.what == Offer::What::nothing) return ResumePoint();
-    ResumePoint resume_point{ResumePoint::From::itself, offer.step, offer.epoch, offer.same_peers != 0,
-                        offer.processes,         {},         {}};
-    if (offer.what == Offer::What::take_it && own) {
-      resume_point.saved = std::move(*own);
-      return resume_point;
-    }
-    GOSSAMER_TRY_ASSIGN(own, read(offer));
-    if (offer.what == Offer::What::mean) {
-      resume_point.from = ResumePoint::From::mean;
-      if (own) resume_point.saved = std::move(*own);
-      return resume_point;
-    }
-    GOSSAMER_TRY(session_.send(0, kOffer, problem_));
-  }
-}
 
 }  // namespace
 
-std::string settings_of_state(const RunConfig& run) {
-  constexpr std::string_view kSections[] = {"algorithm",   "topology",           "mixing",
-                                            "compression", "synchronization",          "outer",
-                                            "overlap",     "priority_scheduling", "bucket_mib"};
-  std::vector<ConfigField> facts = settings_of(run);
-  std::erase_if(facts, [&](const ConfigField& fact) {
-    const std::string_view section = std::string_view(fact.name).substr(0, fact.name.find('.'));
-    return fact.name == "topology.peers" ||  // is compared by itself
-           (fact.name != "trainer.batch_size" &&
-            std::ranges::find(kSections, section) == std::end(kSections));
-  });
-  return fmt::format("{:x}", hash_of(facts));
-}
-
-Result<ResumePoint> find_resume_point(Session& session, const RunConfig& run, const std::string& out,
-                                 const Layout& layout, const std::string& data, Log& log) {
-  if (session.joining()) return ResumePoint();
-  Search search(session, run, out, layout, data, log);
-  return session.rank() == 0 ? search.lead() : search.follow();
+Result<std::optional<ResumePoint>> find_resume_point(Session& session, const LocalGroup& group, const std::string& root, const Manifest& run, Log& log) {
+  return ResumeSearch(session, group, root, run, log).find();
 }
 
 }  // namespace gossamer

@@ -1,44 +1,30 @@
-// How the peers of a run agree on where it begins: anew, or from a checkpoint.
+// Selects and reads the checkpoint that a run resumes from.
+//
+// The run resumes exactly from the newest checkpoint that has the same configuration and whose files are all
+// intact. If there is none, it resumes from the average of the readable models of the newest usable checkpoint.
+// Files need to be readable on only one host.
 #pragma once
 
-#include <cstdint>
-#include <string>
-#include <vector>
+#include <optional>
 
-#include "base/layout.h"
 #include "base/log.h"
-#include "base/result.h"
-#include "runtime/config/run_config.h"
-#include "runtime/checkpoint/checkpoint_files.h"
+#include "runtime/checkpoint/state_file.h"
+#include "runtime/node/local_group.h"
 #include "runtime/session/session.h"
 
 namespace gossamer {
 
 struct ResumePoint {
-  enum class From : std::uint8_t {
-    nothing,  // a new run
-    itself,   // each peer goes on with what it has saved
-    // A checkpoint of which a file is missing, or of another number of peers, or another exchange.  Peer 0
-    // has the mean of its models; all have the optimizer's state of one of its peers, if they can read it.
-    mean,
-  };
-  From from = From::nothing;
-  std::uint64_t step = 0;
-  double epoch = 0;
-  bool same_peers = false;      // as many, of as many processes, which exchange alike
-  std::uint32_t processes = 1;  // whose states are in saved.training and saved.exchange (node_state.h)
-  SavedPeer saved;
-  std::vector<std::uint64_t> kept;  // valid sets up to this one, at peer 0; for Checkpoints::begin()
+  Manifest manifest;
+  bool same_config = false;  // same peers, processes and settings
+  bool exact = false;        // `file` is this process's own, and its algorithm state is valid
+  StateFile file;
+  StateDict state;  // refers to `file` and `averaged`
+  std::vector<AlignedBuffer<std::byte>> averaged;
 };
 
-// A fingerprint of the settings that the saved state of single peers fits: how they exchange, and how many
-// samples a step has.
-std::string settings_of_state(const RunConfig& run);
-
-// Call it between join() and start() at all peers, or at none.  `out` is the run's folder, and `data` a
-// fingerprint of the training and test data.  Damaged files are said, and an older checkpoint is taken.
-// Errors: invalid_argument, if the checkpoint has another model or other data.
-Result<ResumePoint> find_resume_point(Session& session, const RunConfig& run, const std::string& out,
-                                 const Layout& layout, const std::string& data, Log& log);
+// Collective. `run` describes the current run. Returns no value if no host has a checkpoint under `root`.
+// Errors: corrupt if no checkpoint is usable; invalid_argument if the data or the sharding differs.
+Result<std::optional<ResumePoint>> find_resume_point(Session& session, const LocalGroup& group, const std::string& root, const Manifest& run, Log& log);
 
 }  // namespace gossamer

@@ -24,23 +24,20 @@ constexpr std::size_t kLengthSize = sizeof(std::uint64_t);
 std::size_t size_of_type(std::string_view type) {
   constexpr std::pair<std::string_view, std::size_t> kTypes[] = {
       {"BOOL", 1}, {"U8", 1},  {"I8", 1},  {"F8_E4M3", 1}, {"F8_E5M2", 1}, {"U16", 2}, {"I16", 2}, {"F16", 2},
-      {"BF16", 2}, {"U32", 4}, {"I32", 4}, {"F32", 4},     {"U64", 8},     {"I64", 8}, {"F64", 8}};
+      {"BF16", 2}, {"U32", 4}, {"I32", 4}, {"F32", 4},     {"U64", 8},     {"I64", 8}, {"F64", 8}, {"C64", 8}};
   const auto* const found = std::ranges::find(kTypes, type, [](const auto& each) { return each.first; });
   return found == std::end(kTypes) ? 0 : found->second;
 }
 
 // Throws json::exception if a member is missing or has the wrong type.
-Result<Safetensors::Tensor> read_tensor(const std::string& name, const nlohmann::json& about,
+Result<Safetensors::Tensor> read_tensor(const std::string& name, const nlohmann::json& info,
                                         std::string_view data) {
   Safetensors::Tensor tensor{.name = name,
-                             .type = about.at("dtype").get<std::string>(),
-                             .shape = about.at("shape").get<std::vector<std::size_t>>()};
-  const auto begin = about.at("data_offsets").at(0).get<std::size_t>();
-  const auto end = about.at("data_offsets").at(1).get<std::size_t>();
-  std::size_t size = size_of_type(tensor.type);
-  bool fits = size > 0 && begin <= end && end <= data.size();
-  for (const std::size_t length : tensor.shape) fits = fits && !__builtin_mul_overflow(size, length, &size);
-  if (!fits || size != end - begin)
+                             .type = info.at("dtype").get<std::string>(),
+                             .shape = info.at("shape").get<std::vector<std::size_t>>()};
+  const auto begin = info.at("data_offsets").at(0).get<std::size_t>();
+  const auto end = info.at("data_offsets").at(1).get<std::size_t>();
+  if (begin > end || end > data.size() || tensor_size(tensor.type, tensor.shape) != end - begin)
     return fail(Errc::corrupt, fmt::format("the shape and dtype of tensor '{}' do not match its data range", name));
   tensor.bytes = data.substr(begin, end - begin);
   return tensor;
@@ -48,44 +45,45 @@ Result<Safetensors::Tensor> read_tensor(const std::string& name, const nlohmann:
 
 }  // namespace
 
-Result<std::string> safetensors_header(
-    const Layout& layout, const Metadata& metadata,
-    std::initializer_list<std::pair<std::string_view, std::size_t>> others) {
+std::optional<std::size_t> tensor_size(std::string_view dtype, std::span<const std::size_t> shape) {
+  std::size_t size = size_of_type(dtype);
+  if (size == 0) return std::nullopt;
+  for (const std::size_t length : shape)
+    if (__builtin_mul_overflow(size, length, &size)) return std::nullopt;
+  return size;
+}
+
+Result<std::string> safetensors_header(std::span<const TensorHeader> tensors, const Metadata& metadata, std::size_t min_size) {
   nlohmann::ordered_json header = nlohmann::ordered_json::object();
   if (!metadata.empty()) header[kMetadata] = metadata;
-  const auto add = [&](const std::string& tensor, const char* type, const std::vector<std::size_t>& shape,
-                       std::size_t begin, std::size_t end) -> Result<> {
-    if (tensor == kMetadata || header.contains(tensor))
-      return fail(Errc::invalid_argument,
-                  fmt::format("the model has two tensors named '{}', or one named {}; rename one", tensor,
-                              kMetadata));
-    header[tensor] = {{"dtype", type}, {"shape", shape}, {"data_offsets", {begin, end}}};
-    return {};
-  };
-  for (const Tensor& tensor : layout.tensors())
-    GOSSAMER_TRY(add(tensor.name, "F32", {tensor.shape.begin(), tensor.shape.end()},
-                     tensor.offset * sizeof(float), (tensor.offset + tensor.count) * sizeof(float)));
-  std::size_t end = layout.size() * sizeof(float);
-  for (const auto& [name, bytes] : others) {
-    GOSSAMER_TRY(add(std::string(name), "U8", {bytes}, end, end + bytes));
-    end += bytes;
+  std::size_t offset = 0;
+  for (const TensorHeader& tensor : tensors) {
+    if (tensor.name == kMetadata || header.contains(tensor.name))
+      return fail(Errc::invalid_argument, fmt::format("tensor name '{}' is duplicated or reserved; rename the tensor", tensor.name));
+    const auto size = tensor_size(tensor.dtype, tensor.shape);
+    GOSSAMER_CHECK(size, "dtype and shape must be valid");
+    header[tensor.name] = {{"dtype", tensor.dtype}, {"shape", tensor.shape}, {"data_offsets", {offset, offset + *size}}};
+    offset += *size;
   }
   try {
     std::string text = header.dump();
+    if (kLengthSize + text.size() < min_size) text.resize(min_size - kLengthSize, ' ');
     text.append((8 - text.size() % 8) % 8, ' ');
     const std::uint64_t length = text.size();
     return std::string(reinterpret_cast<const char*>(&length), kLengthSize) + text;
-  } catch (const nlohmann::json::exception& problem) {
+  } catch (const nlohmann::json::exception& exception) {
     return fail(
         Errc::invalid_argument,
-        fmt::format("tensor and run names must be valid UTF-8 ({}); rename them", problem.what()));
+        fmt::format("tensor and run names must be valid UTF-8 ({}); rename them", exception.what()));
   }
 }
 
 Result<> write_safetensors(const std::string& path, std::span<const float> values, const Layout& layout,
                            const Metadata& metadata) {
   GOSSAMER_CHECK(values.size() == layout.size(), "vector size must match the layout");
-  const auto header = safetensors_header(layout, metadata);
+  std::vector<TensorHeader> tensors;
+  for (const Tensor& tensor : layout.tensors()) tensors.push_back({tensor.name, "F32", tensor.shape});
+  const auto header = safetensors_header(tensors, metadata);
   if (!header) return fail("cannot write " + path, header.error());
   const std::array<std::string_view, 2> pieces = {
       *header, std::string_view(reinterpret_cast<const char*>(values.data()), values.size_bytes())};
@@ -106,28 +104,28 @@ Result<Safetensors> parse_safetensors(std::string_view file) {
   const std::string_view data = file.substr(kLengthSize + length);
   try {
     const auto header = nlohmann::ordered_json::parse(file.substr(kLengthSize, length));
-    for (const auto& [name, about] : header.items()) {
+    for (const auto& [name, info] : header.items()) {
       if (name == kMetadata) {
-        content.metadata = about.get<Metadata>();
+        content.metadata = info.get<Metadata>();
         continue;
       }
-      GOSSAMER_TRY_ASSIGN(auto tensor, read_tensor(name, about, data));
+      GOSSAMER_TRY_ASSIGN(auto tensor, read_tensor(name, info, data));
       content.tensors.push_back(std::move(tensor));
     }
-  } catch (const nlohmann::json::exception& problem) {
+  } catch (const nlohmann::json::exception& exception) {
     return fail(Errc::corrupt,
-                fmt::format("invalid safetensors header ({})", problem.what()));
+                fmt::format("invalid safetensors header ({})", exception.what()));
   }
   std::ranges::sort(content.tensors, {}, [](const Safetensors::Tensor& tensor) {
     return std::pair(tensor.bytes.data(), tensor.bytes.size());
   });
   std::size_t end = 0;
-  bool tight = true;
+  bool contiguous = true;
   for (const Safetensors::Tensor& tensor : content.tensors) {
-    tight = tight && tensor.bytes.data() == data.data() + end;
+    contiguous = contiguous && tensor.bytes.data() == data.data() + end;
     end += tensor.bytes.size();
   }
-  if (!tight || end != data.size())
+  if (!contiguous || end != data.size())
     return fail(Errc::corrupt, "the tensors in the safetensors file overlap or leave gaps");
   return content;
 }

@@ -8,13 +8,13 @@
 //   - the tensor data, row-major and without gaps; offsets are relative to the end of the header
 #pragma once
 
-#include <initializer_list>
 #include <map>
 #include <span>
 #include <string>
 #include <string_view>
 #include <utility>
 #include <vector>
+#include <optional>
 
 #include "base/layout.h"
 #include "base/result.h"
@@ -23,11 +23,18 @@ namespace gossamer {
 
 using Metadata = std::map<std::string, std::string>;
 
+struct TensorHeader {
+  std::string name;
+  std::string dtype;
+  std::vector<std::size_t> shape;
+};
+
+// Returns the size in bytes, or no value for an unknown dtype or on overflow.
+std::optional<std::size_t> tensor_size(std::string_view dtype, std::span<const std::size_t> shape);
+
 // Returns the length field and the header, padded to at least `min_size` bytes, for tensors stored in the
 // given order. Fails on duplicate or non-UTF-8 names.
-Result<std::string> safetensors_header(
-    const Layout& layout, const Metadata& metadata,
-    std::initializer_list<std::pair<std::string_view, std::size_t>> others = {});
+Result<std::string> safetensors_header(std::span<const TensorHeader> tensors, const Metadata& metadata, std::size_t min_size = 0);
 
 // Writes the flat vector `values` as F32 tensors with the names and shapes of `layout`.  Atomic: readers see
 // the old file or the new one.

@@ -10,6 +10,7 @@
 
 #include "base/check.h"
 #include "runtime/launcher/exit_code.h"
+#include "runtime/checkpoint/stop_policy.h"
 
 namespace gossamer {
 namespace {
@@ -80,12 +81,14 @@ StopSignals::~StopSignals() {
 }
 
 void StopSignals::watch() {
+  StopPolicy policy;
   pollfd watched[2] = {{signals_.descriptor(), POLLIN, 0}, {shutdown_event_.number(), POLLIN, 0}};
   // No timeout is needed: the destructor signals shutdown_event_.
   while (watched[1].revents == 0) {
     if (::poll(watched, 2, -1) < 0) continue;
     for (int signals = signals_.take(); signals > 0; --signals) {
-      if (interrupted_.exchange(true)) ::_exit(exit_code(Errc::interrupted));
+      if (policy.should_exit_now(signals_.last(), SteadyClock().now())) ::_exit(exit_code(Errc::interrupted));
+      interrupted_ = true;
       stop_ = true;
     }
   }

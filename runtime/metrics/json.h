@@ -44,6 +44,9 @@ class ObjectReader {
     };
     if (const Json* value = find(key, "a non-negative integer", fits)) to = value->get<T>();
   }
+  void operator()(const char* key, bool& to) {
+    if (const Json* value = find(key, "a boolean", &Json::is_boolean)) to = value->get<bool>();
+  }
   void operator()(const char* key, std::string& to) {
     if (const Json* value = find(key, "a string", &Json::is_string)) to = value->get<std::string>();
   }

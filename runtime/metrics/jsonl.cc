@@ -25,7 +25,7 @@ Result<PeerId> parse_peer(const std::string& text) {
 }
 
 // Removes the rows after step `last` and an unterminated last row.
-Result<> cut(const std::string& path, std::uint64_t last) {
+Result<> truncate_after(const std::string& path, std::uint64_t last) {
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path, kFileMax));
   std::size_t whole = 0;
   for (std::size_t end = 0; (end = text.find('\n', whole)) != std::string::npos; whole = end + 1)
@@ -53,7 +53,10 @@ std::string to_json_line(const IntervalRecord& record) {
     line += fmt::format("{}\"{}\":{}", separator, peer, rounds);
     separator = ",";
   }
-  return line + "}}";
+  line += "}";
+  if (!record.scalars.empty())
+    line += ",\"scalars\":" + nlohmann::json(record.scalars).dump(-1, ' ', false, nlohmann::json::error_handler_t::replace);
+  return line + "}";
 }
 
 Result<IntervalRecord> parse_record(std::string_view line) {
@@ -67,6 +70,11 @@ Result<IntervalRecord> parse_record(std::string_view line) {
       if (!value.is_number_unsigned()) return fail(Errc::corrupt, "'staleness' values must be non-negative integers");
       record.staleness[peer] = value.get<std::uint64_t>();
     }
+  }
+  if (const auto* scalars = reader.object("scalars")) {
+    ObjectReader values(*scalars);
+    for (const auto& item : scalars->items()) values(item.key().c_str(), record.scalars[item.key()]);
+    GOSSAMER_TRY(values.done());
   }
   GOSSAMER_TRY(reader.done());
   return record;
@@ -95,7 +103,7 @@ Result<RecordWriter> RecordWriter::open(const std::string& path, Start start, st
   const int mode = O_RDWR | O_CREAT | O_APPEND | O_CLOEXEC | (start == Start::fresh ? O_TRUNC : 0);
   FileDescriptor file(::open(path.c_str(), mode, 0666));
   if (!file) return system_failure("cannot write", path, errno);
-  if (start == Start::resume) GOSSAMER_TRY(cut(path, last));
+  if (start == Start::resume) GOSSAMER_TRY(truncate_after(path, last));
   return RecordWriter(path, std::move(file));
 }
 

@@ -64,6 +64,10 @@ std::string pack(const Record& from) {
   put(writer, from.record);
   put_counts(writer, from.record.staleness);
   writer.array(std::span(from.sketch));
+  for (const auto& [name, value] : from.record.scalars) {
+    writer.text(name);
+    writer.put(value);
+  }
   return writer.string();
 }
 
@@ -74,6 +78,10 @@ Result<Record> unpack_record(std::string_view bytes) {
   get_counts(reader, to.record.staleness);
   for (auto left = std::min(reader.get<std::uint64_t>(), kListMax); left > 0 && reader.ok(); --left)
     to.sketch.push_back(reader.get<double>());
+  while (reader.left() > 0) {
+    const std::string name = reader.text();
+    to.record.scalars[name] = reader.get<double>();
+  }
   if (!reader.ok() || reader.left() != 0)
     return fail(Errc::corrupt, fmt::format("received a malformed metrics record ({} bytes)", bytes.size()));
   return to;

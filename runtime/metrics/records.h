@@ -34,6 +34,7 @@ struct IntervalRecord {
   double correction_norm = kUnknown;
   double consensus_distance = kUnknown;
   std::map<PeerId, std::uint64_t> staleness;  // by sending neighbour: rounds since its last payload
+  std::map<std::string, double> scalars = {};  // logged by the training loop; means over the interval
 
   // Calls `use(key, member)` for each numeric member, in file order.
   template <class Record, class Use>

@@ -11,7 +11,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::size_t kPeersNamed = 4;
-constexpr Duration kQuietMost = std::chrono::hours(1);
+constexpr Duration kBackoffMax = std::chrono::hours(1);
 
 Round first_round(const std::map<PeerId, Round>& waiting) {
   Round first = waiting.begin()->second;
@@ -33,69 +33,69 @@ std::string peer_list(const std::set<PeerId>& peers) {
   return named == peers.size() ? text : text + fmt::format(" and {} others", peers.size() - named);
 }
 
-StallDetector::StallDetector(PeerId self, Duration timeout, Duration status_report, std::function<std::string(PeerId)> host)
-    : self_(self), deadline_(timeout), status_report_(status_report), host_(std::move(host)) {}
+StallDetector::StallDetector(PeerId self, Duration timeout, Duration report_interval, std::function<std::string(PeerId)> host)
+    : self_(self), timeout_(timeout), report_interval_(report_interval), host_(std::move(host)) {}
 
 void StallDetector::update(PeerId peer, const StatusReport& status_report, Time now) { peers_[peer] = {status_report, now}; }
 
 // Peers block one after another, so they count as blocked from half the timeout. A blocked peer keeps sending
 // reports, so a stale report means that it has moved on.
-bool StallDetector::waits(const Heard& heard, Time now) const {
-  return heard.status_report.waiting_s >= seconds(deadline_) / 2 && now - heard.at < deadline_ + 3 * status_report_;
+bool StallDetector::waits(const Received& received, Time now) const {
+  return received.status_report.waiting_s >= seconds(timeout_) / 2 && now - received.at < timeout_ + 3 * report_interval_;
 }
 
-std::optional<StallDetector::Word> StallDetector::next_message(Time now, std::optional<PeerId> only) {
+std::optional<StallDetector::Message> StallDetector::next_message(Time now, std::optional<PeerId> only) {
   const auto still_waits = [&](const auto& one) {
-    const auto heard = peers_.find(one.first);
-    return heard != peers_.end() && waits(heard->second, now) && heard->second.status_report.round == one.second;
+    const auto received = peers_.find(one.first);
+    return received != peers_.end() && waits(received->second, now) && received->second.status_report.round == one.second;
   };
-  if (told_ && std::ranges::none_of(told_->waiting, still_waits)) {
-    Word word{fmt::format("round {} continued after {}", first_round(told_->waiting),
-                          format_duration(seconds(now - told_->since))),
+  if (reported_ && std::ranges::none_of(reported_->waiting, still_waits)) {
+    Message message{fmt::format("round {} continued after {}", first_round(reported_->waiting),
+                          format_duration(seconds(now - reported_->since))),
               true};
-    told_.reset();
-    return word;
+    reported_.reset();
+    return message;
   }
   if (now < quiet_until_) return std::nullopt;
   std::optional<Stall> stall = current(now);
   if (!stall || (only && stall->slow != only)) return std::nullopt;
   // Reset the backoff after a long period without stalls.
-  const bool fresh = quiet_ == Duration{} || now - quiet_until_ > quiet_;
-  quiet_ = fresh ? 12 * deadline_ : std::min(2 * quiet_, std::max(kQuietMost, 12 * deadline_));
-  quiet_until_ = now + quiet_;
-  told_ = std::move(stall);
-  return Word{told_->text, false};
+  const bool fresh = backoff_ == Duration{} || now - quiet_until_ > backoff_;
+  backoff_ = fresh ? 12 * timeout_ : std::min(2 * backoff_, std::max(kBackoffMax, 12 * timeout_));
+  quiet_until_ = now + backoff_;
+  reported_ = std::move(stall);
+  return Message{reported_->text, false};
 }
 
 std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
-  std::set<PeerId> waiting, at_work;
+  std::set<PeerId> waiting, running;
   double longest = 0;
-  for (const auto& [peer, heard] : peers_) {
-    const bool waits_now = waits(heard, now);
-    (waits_now ? waiting : at_work).insert(peer);
-    if (waits_now) longest = std::max(longest, heard.status_report.waiting_s);
+  for (const auto& [peer, received] : peers_) {
+    const bool waits_now = waits(received, now);
+    (waits_now ? waiting : running).insert(peer);
+    if (waits_now) longest = std::max(longest, received.status_report.waiting_s);
   }
-  if (longest < seconds(deadline_)) return std::nullopt;
-  std::map<PeerId, std::set<PeerId>> kept_waiting;  // by the peer that they wait for
+  if (longest < seconds(timeout_)) return std::nullopt;
+  std::map<PeerId, std::set<PeerId>> blocked_by;  // by the peer that they wait for
   bool all_for_neighbours = true;
   for (const PeerId peer : waiting) {
     const std::vector<PeerId>& neighbours = peers_.at(peer).status_report.waiting_for;
     all_for_neighbours &= !neighbours.empty();
     // A peer that is not waiting for a neighbour is in a barrier, and so waits for all running peers.
-    for (const PeerId other : neighbours.empty() ? at_work : std::set(neighbours.begin(), neighbours.end()))
-      if (!waiting.contains(other)) kept_waiting[other].insert(peer);
+    for (const PeerId other : neighbours.empty() ? running : std::set(neighbours.begin(), neighbours.end()))
+      if (!waiting.contains(other)) blocked_by[other].insert(peer);
   }
   // If others are waiting for this peer, it was the straggler and has recovered.
-  const bool was_slow = kept_waiting.erase(self_) > 0;
-  if (kept_waiting.empty() && (was_slow || !all_for_neighbours)) return std::nullopt;
+  const bool was_slow = blocked_by.erase(self_) > 0;
+  if (blocked_by.empty() && (was_slow || !all_for_neighbours)) return std::nullopt;
 
   std::optional<PeerId> slow;  // empty for a circular wait
   std::set<PeerId> others, rest;
-  for (const auto& [peer, their] : kept_waiting) {
+  for (const auto& [peer, blocked] : blocked_by) {
     rest.insert(peer);
-    if (their.size() <= others.size()) continue;
+    if (blocked.size() <= others.size()) continue;
     slow = peer;
-    others = their;
+    others = blocked;
   }
   Stall stall{.slow = slow, .since = now + -from_seconds(longest)};
   for (const PeerId peer : slow ? others : waiting) stall.waiting[peer] = peers_.at(peer).status_report.round;
@@ -106,18 +106,18 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
   }
   rest.erase(*slow);
   stall.text = fmt::format("round {}: {} {} waiting for {}", round, peer_list(others),
-                           others.size() == 1 ? "s" : "", describe(*slow, now));
+                           others.size() == 1 ? "is" : "are", describe(*slow, now));
   if (!rest.empty())
     stall.text +=
-        fmt::format("; {} {} also blocking other peers", peer_list(rest), rest.size() == 1 ? "s" : "");
+        fmt::format("; {} {} also blocking other peers", peer_list(rest), rest.size() == 1 ? "is" : "are");
   return stall;
 }
 
-Duration StallDetector::standstill(Time now) const {
+Duration StallDetector::deadlock_time(Time now) const {
   const auto stall = current(now);
   if (!stall || stall->slow || stall->waiting.size() < peers_.size()) return {};
   double shortest = peers_.at(stall->waiting.begin()->first).status_report.waiting_s;
-  for (const auto& [peer, heard] : peers_) shortest = std::min(shortest, heard.status_report.waiting_s);
+  for (const auto& [peer, received] : peers_) shortest = std::min(shortest, received.status_report.waiting_s);
   return from_seconds(shortest);
 }
 

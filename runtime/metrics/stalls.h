@@ -22,7 +22,7 @@ class StallDetector {
  public:
   // A peer is stalled once it has waited for `timeout`. `self` is never reported as a straggler, because it
   // must be running to process reports. `host` returns a peer's host name.
-  StallDetector(PeerId self, Duration timeout, Duration status_report, std::function<std::string(PeerId)> host);
+  StallDetector(PeerId self, Duration timeout, Duration report_interval, std::function<std::string(PeerId)> host);
 
   void update(PeerId peer, const StatusReport& status_report, Time now);
   void remove(PeerId peer) { peers_.erase(peer); }
@@ -37,32 +37,32 @@ class StallDetector {
   std::optional<Stall> current(Time now) const;
 
   // How long all peers have been blocked on each other; 0 if any peer is running.
-  Duration standstill(Time now) const;
+  Duration deadlock_time(Time now) const;
 
-  struct Word {
+  struct Message {
     std::string text;
     bool over = false;  // the stall has ended
   };
   // Returns the next message to log. Long or recurring stalls are reported with exponential backoff. If
   // `only` is set, stalls caused by other peers are ignored.
-  std::optional<Word> next_message(Time now, std::optional<PeerId> only = {});
+  std::optional<Message> next_message(Time now, std::optional<PeerId> only = {});
 
  private:
-  struct Heard {
+  struct Received {
     StatusReport status_report;
     Time at;
   };
 
-  bool waits(const Heard& heard, Time now) const;
+  bool waits(const Received& received, Time now) const;
   std::string describe(PeerId peer, Time now) const;
 
   PeerId self_;
-  Duration deadline_, status_report_;
+  Duration timeout_, report_interval_;
   std::function<std::string(PeerId)> host_;
-  std::map<PeerId, Heard> peers_;
-  std::optional<Stall> told_;
+  std::map<PeerId, Received> peers_;
+  std::optional<Stall> reported_;
   Time quiet_until_;
-  Duration quiet_{};  // delay after the last message
+  Duration backoff_{};  // delay after the last message
 };
 
 // "peer 3", "peers 3 and 5", "peers 1, 2 and 3", "peers 1, 2, 3 and 60 others".

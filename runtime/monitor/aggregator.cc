@@ -8,6 +8,7 @@
 #include "runtime/report/html.h"
 #include "runtime/metrics/summary.h"
 #include "topologies/analysis/draw.h"
+#include "gossip/algorithms.h"
 
 namespace gossamer {
 namespace {
@@ -25,6 +26,26 @@ double distance_of_sketches(const std::map<PeerId, messages::Record>& records) {
   for (const auto& [peer, record] : records)
     for (std::size_t i = 0; i < size; ++i) sum += (record.sketch[i] - mean[i]) * (record.sketch[i] - mean[i]);
   return std::sqrt(sum / static_cast<double>(records.size()));
+}
+
+// When gradients are averaged, all peers must hold the same model. The sketches in their records serve as
+// fingerprints. The tolerance allows for optimizers that round differently on different hardware.
+Result<> check_replicas(const RunConfig& run, const std::map<PeerId, messages::Record>& records) {
+  constexpr double kTolerance = 1e-4;
+  if (find_algorithm(run.algorithm)->exchanges != Exchanges::gradient || run.membership.mode != MembershipMode::fixed) return {};
+  const auto& [first_peer, first] = *records.begin();
+  for (const auto& [peer, other] : records) {
+    double norm = 0, distance = 0;
+    for (std::size_t i = 0; i < std::min(first.sketch.size(), other.sketch.size()); ++i) {
+      norm = std::hypot(norm, first.sketch[i]);
+      distance = std::hypot(distance, first.sketch[i] - other.sketch[i]);
+    }
+    if (distance > kTolerance * norm)
+      return fail(Errc::diverged,
+                  fmt::format("the replicas of peers {} and {} have diverged by step {} (relative distance {:.2g}), but {} requires identical models; check that all peers use the same optimizer settings and skip the same steps, and that none modifies its weights or reduced gradients on its own",
+                              first_peer, peer, first.record.step, distance / norm, run.algorithm));
+  }
+  return {};
 }
 
 // Averages the rows of one step.
@@ -79,47 +100,47 @@ Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) 
     writers_.push_back(std::move(writer));
     GOSSAMER_TRY_ASSIGN(auto rows, read_records(path));
     for (IntervalRecord& row : rows) {
-      found_[{peer, row.step}] = until_now_[peer] = {row.seconds, row.bytes_sent, row.bytes_received};
+      existing_totals_[{peer, row.step}] = latest_totals_[peer] = {row.seconds, row.bytes_sent, row.bytes_received};
       reported_[peer] = row.step;
-      settled_until_ = std::max(settled_until_.value_or(0), row.step);
+      completed_until_ = std::max(completed_until_.value_or(0), row.step);
       records_.push_back(std::move(row));
     }
   }
   std::map<std::uint64_t, std::vector<const IntervalRecord*>> found;
   for (const IntervalRecord& row : records_) found[row.step].push_back(&row);
-  for (const auto& [step, rows] : found) settled_.push_back(mean_of(rows));
+  for (const auto& [step, rows] : found) completed_.push_back(mean_of(rows));
   topology_svg_ = draw_svg(topology_, {});
   return write_file_atomically(out_ + "/topology.svg", topology_svg_);
 }
 
-Result<> MetricsAggregator::take_record(PeerId from, std::string_view bytes) {
+Result<> MetricsAggregator::add_record(PeerId from, std::string_view bytes) {
   GOSSAMER_TRY_ASSIGN(auto record, messages::unpack_record(bytes));
   if (absent_.contains(from)) return {};  // sent by a previous incarnation
   IntervalRecord& row = record.record;
   row.peer = from;
-  if (const auto found = found_.find({from, row.step}); found != found_.end())
+  if (const auto found = existing_totals_.find({from, row.step}); found != existing_totals_.end())
     before_[from] = {found->second.seconds - row.seconds, found->second.bytes_sent - row.bytes_sent,
                      found->second.bytes_received - row.bytes_received};
   const Counts& before = before_[from];
   row.seconds += before.seconds;
   row.bytes_sent += before.bytes_sent;
   row.bytes_received += before.bytes_received;
-  until_now_[from] = {row.seconds, row.bytes_sent, row.bytes_received};
+  latest_totals_[from] = {row.seconds, row.bytes_sent, row.bytes_received};
   const std::uint64_t step = row.step;
   if (run_.synchronization.mode == Synchronization::async) {
     if (const auto last = reported_.find(from); last != reported_.end() && step <= last->second) return {};
     reported_[from] = step;
-    settle_alone(from, std::move(record));
+    add_async_record(from, std::move(record));
     return {};
   }
-  if (settled_until_ && step <= *settled_until_) return {};  // the step is already written
+  if (completed_until_ && step <= *completed_until_) return {};  // the step is already written
   steps_[step].insert_or_assign(from, std::move(record));
   reported_[from] = step;
-  settle_complete();
-  return {};
+  complete_ready_steps();
+  return replica_status_;
 }
 
-Result<> MetricsAggregator::take_summary(PeerId from, std::string_view bytes) {
+Result<> MetricsAggregator::add_summary(PeerId from, std::string_view bytes) {
   GOSSAMER_TRY_ASSIGN(auto summary, messages::unpack_summary(bytes));
   summary.peer = from;
   summary.bytes_sent += before_[from].bytes_sent;
@@ -130,17 +151,17 @@ Result<> MetricsAggregator::take_summary(PeerId from, std::string_view bytes) {
 
 void MetricsAggregator::left(PeerId peer) {
   latest_.erase(peer);
-  if (absent_.insert(peer).second) settle_complete();
+  if (absent_.insert(peer).second) complete_ready_steps();
 }
 
-void MetricsAggregator::settle_complete() {
+void MetricsAggregator::complete_ready_steps() {
   for (auto at = steps_.begin(); at != steps_.end();)
-    if (const std::uint64_t step = (at++)->first; all_reported(step)) settle(step);
+    if (const std::uint64_t step = (at++)->first; all_reported(step)) complete_step(step);
 }
 
-void MetricsAggregator::came(PeerId peer, double at) {
+void MetricsAggregator::rejoined(PeerId peer, double at) {
   absent_.erase(peer);
-  before_[peer] = until_now_[peer];
+  before_[peer] = latest_totals_[peer];
   before_[peer].seconds = at;
 }
 
@@ -165,29 +186,30 @@ void MetricsAggregator::write(IntervalRecord& row) {
 }
 
 // Asynchronous peers are at different steps, so each record is compared with the latest ones of the others.
-void MetricsAggregator::settle_alone(PeerId from, messages::Record record) {
+void MetricsAggregator::add_async_record(PeerId from, messages::Record record) {
   const messages::Record& now = latest_.insert_or_assign(from, std::move(record)).first->second;
   IntervalRecord row = now.record;
   const bool all = latest_.size() + absent_.size() == peers_;
   if (all) row.consensus_distance = distance_of_sketches(latest_);
   write(row);
-  if (!all || ++rows_alone_ < latest_.size()) return;
-  rows_alone_ = 0;
+  if (!all || ++async_rows_ < latest_.size()) return;
+  async_rows_ = 0;
   std::vector<const IntervalRecord*> rows;
   std::uint64_t steps = 0;
   for (const auto& [peer, one] : latest_) {
     rows.push_back(&one.record);
     steps += one.record.step;
   }
-  settled_.push_back(mean_of(rows));
-  settled_.back().step = steps / latest_.size();
-  settled_.back().consensus_distance = row.consensus_distance;
+  completed_.push_back(mean_of(rows));
+  completed_.back().step = steps / latest_.size();
+  completed_.back().consensus_distance = row.consensus_distance;
 }
 
 // Computes the consensus distance and writes the rows of a step that all peers have reported.
-void MetricsAggregator::settle(std::uint64_t step) {
+void MetricsAggregator::complete_step(std::uint64_t step) {
   auto& records = steps_[step];
-  settled_until_ = std::max(settled_until_.value_or(0), step);
+  if (replica_status_) replica_status_ = check_replicas(run_, records);
+  completed_until_ = std::max(completed_until_.value_or(0), step);
   const double distance = distance_of_sketches(records);
   std::vector<const IntervalRecord*> rows;
   for (auto& [peer, record] : records) {
@@ -196,11 +218,11 @@ void MetricsAggregator::settle(std::uint64_t step) {
     rows.push_back(&row);
     write(row);
   }
-  settled_.push_back(mean_of(rows));
+  completed_.push_back(mean_of(rows));
   steps_.erase(step);
 }
 
-std::vector<Status> MetricsAggregator::intervals() { return std::exchange(settled_, {}); }
+std::vector<Status> MetricsAggregator::intervals() { return std::exchange(completed_, {}); }
 
 bool MetricsAggregator::complete() const {
   for (PeerId peer = 0; peer < peers_; ++peer)

@@ -38,8 +38,8 @@ class MetricsAggregator {
   Result<> open(RecordWriter::Start start, std::uint64_t last = std::numeric_limits<std::uint64_t>::max());
 
   // Adds a message from a peer. Errors: corrupt, or diverged if replicas that must be identical differ.
-  Result<> take_record(PeerId from, std::string_view bytes);
-  Result<> take_summary(PeerId from, std::string_view bytes);
+  Result<> add_record(PeerId from, std::string_view bytes);
+  Result<> add_summary(PeerId from, std::string_view bytes);
 
   // Returns the steps that all peers have reported since the last call, averaged over the peers.
   std::vector<Status> intervals();
@@ -47,7 +47,7 @@ class MetricsAggregator {
   // Tracks membership. A peer rejoins `at` seconds into the run; its counters then continue from those of its
   // previous incarnation.
   void left(PeerId peer);
-  void came(PeerId peer, double at);
+  void rejoined(PeerId peer, double at);
   // Whether all current members have sent their summaries.
   bool complete() const;
 
@@ -59,9 +59,9 @@ class MetricsAggregator {
 
  private:
   bool all_reported(std::uint64_t step) const;
-  void settle(std::uint64_t step);
-  void settle_complete();
-  void settle_alone(PeerId from, messages::Record record);
+  void complete_step(std::uint64_t step);
+  void complete_ready_steps();
+  void add_async_record(PeerId from, messages::Record record);
   void write(IntervalRecord& row);
 
   const RunConfig& run_;
@@ -80,19 +80,20 @@ class MetricsAggregator {
   std::map<PeerId, Counts> before_;     // totals of previous incarnations
   // totals in each peer's last row
   // Totals in the rows that were already on disk, by peer and step.
-  std::map<PeerId, Counts> until_now_;
-  std::map<std::pair<PeerId, std::uint64_t>, Counts> found_;
-  std::optional<std::uint64_t> settled_until_;
+  std::map<PeerId, Counts> latest_totals_;
+  std::map<std::pair<PeerId, std::uint64_t>, Counts> existing_totals_;
+  std::optional<std::uint64_t> completed_until_;
   std::vector<RecordWriter> writers_;
   std::map<std::uint64_t, std::map<PeerId, messages::Record>> steps_;  // not yet reported by all
   // asynchronous runs: each peer's last record
   std::map<PeerId, messages::Record> latest_;
-  std::size_t rows_alone_ = 0;                                         // since the last completed interval
+  std::size_t async_rows_ = 0;                                         // since the last completed interval
   std::vector<IntervalRecord> records_;                                // for the report
-  std::vector<Status> settled_;
+  std::vector<Status> completed_;
   std::string topology_svg_;
   std::map<PeerId, PeerSummary> summaries_;
   bool write_failed_ = false;
+  Result<> replica_status_;
 };
 
 }  // namespace gossamer

@@ -16,10 +16,11 @@
 #include <set>
 #include <system_error>
 #include <thread>
+#include <limits>
 
 #include "base/file.h"
 #include "runtime/control/addresses.h"
-#include "runtime/checkpoint/checkpoint_files.h"
+#include "runtime/checkpoint/manifest.h"
 #include "runtime/metrics/jsonl.h"
 #include "runtime/monitor/aggregator.h"
 #include "runtime/metrics/summary.h"
@@ -33,13 +34,13 @@ constexpr const char* kLockFile = ".lock";
 constexpr std::size_t kTextMax = std::size_t{16} << 20;
 
 // Matches names such as "peer-12.jsonl".
-bool holds_records(const std::string& name) {
+bool is_record_file(const std::string& name) {
   return name.starts_with("peer-") &&
          name == record_file_name(static_cast<PeerId>(std::strtoul(name.c_str() + 5, nullptr, 10)));
 }
 
 // Empty if the file does not exist.
-Result<std::string> read_if_there(const fs::path& path) {
+Result<std::string> read_if_exists(const fs::path& path) {
   std::error_code ignored;
   if (!fs::exists(path, ignored)) return std::string();
   return read_file(path.string(), kTextMax);
@@ -56,16 +57,16 @@ Result<std::set<std::string>> entries(const std::string& directory) {
 }
 
 // Matches the files that a run writes, except run.yaml, which is overwritten.
-bool left_by_a_run(const std::string& name) {
+bool is_run_output(const std::string& name) {
   return name == "summary.json" || name == kWatchFile || name == "report.html" || name == "topology.svg" ||
          name == "model.safetensors" || name.starts_with("peer-") || name.starts_with("model-");
 }
 
 // Summarizes an unfinished run from its latest records. Metrics of the averaged model are unknown.
-RunSummary summary_so_far(const std::string& run_yaml, const std::vector<IntervalRecord>& records) {
+RunSummary partial_summary(const std::string& run_yaml, const std::vector<IntervalRecord>& records) {
   RunSummary summary{.ended = false};
-  const Overrides alone{.environment = Environment(), .external_loop = true};  // ignore the trainer section
-  if (const auto run = parse_run_config(run_yaml, kRunConfig, alone)) {
+  const Overrides overrides{.environment = Environment(), .external_loop = true};  // ignore the trainer section
+  if (const auto run = parse_run_config(run_yaml, kRunConfig, overrides)) {
     summary.algorithm = run->algorithm;
     if (const auto topology = make_topology(run->topology)) summary.topology = (*topology)->name();
     summary.codec = describe_codec(run->compression);
@@ -109,32 +110,32 @@ Result<ReportRun> read_output_dir(const std::string& directory) {
   if (run.name.empty()) run.name = directory;
   GOSSAMER_TRY_ASSIGN(const auto names, entries(directory));
   for (const std::string& name : names) {
-    if (!holds_records(name)) continue;
+    if (!is_record_file(name)) continue;
     GOSSAMER_TRY_ASSIGN(std::vector<IntervalRecord> records, read_records((path / name).string()));
     std::move(records.begin(), records.end(), std::back_inserter(run.records));
   }
-  GOSSAMER_TRY_ASSIGN(run.run_yaml, read_if_there(path / kRunConfig));
-  GOSSAMER_TRY_ASSIGN(run.topology_svg, read_if_there(path / kDrawingFile));
+  GOSSAMER_TRY_ASSIGN(run.run_yaml, read_if_exists(path / kRunConfig));
+  GOSSAMER_TRY_ASSIGN(run.topology_svg, read_if_exists(path / kDrawingFile));
   if (names.contains(kSummaryFile)) {
     GOSSAMER_TRY_ASSIGN(run.summary, read_summary((path / kSummaryFile).string()));
   } else if (run.records.empty()) {
     return fail(Errc::not_found, fmt::format("{} contains neither {} nor any metrics records", directory, kSummaryFile));
   } else {
-    run.summary = summary_so_far(run.run_yaml, run.records);
+    run.summary = partial_summary(run.run_yaml, run.records);
   }
   return run;
 }
 
 Result<std::vector<std::string>> find_output_dirs(const std::string& directory) {
   GOSSAMER_TRY_ASSIGN(const auto names, entries(directory));
-  const auto is_of_a_run = [](const std::string& name) {
-    return name == kSummaryFile || holds_records(name);
+  const auto marks_run = [](const std::string& name) {
+    return name == kSummaryFile || is_record_file(name);
   };
-  if (std::ranges::any_of(names, is_of_a_run)) return std::vector<std::string>{directory};
+  if (std::ranges::any_of(names, marks_run)) return std::vector<std::string>{directory};
   std::vector<std::string> found;
   for (const std::string& name : names) {
     const std::string inner = (fs::path(directory) / name).string();
-    if (const auto files = entries(inner); files && std::ranges::any_of(*files, is_of_a_run))
+    if (const auto files = entries(inner); files && std::ranges::any_of(*files, marks_run))
       found.push_back(inner);
   }
   if (!found.empty()) return found;
@@ -154,11 +155,11 @@ Result<> make_output_directory(const std::string& directory) {
   return fail(Errc::io, cause.message);
 }
 
-Result<std::string> make_new_directory(const std::string& name, const std::string& what) {
+Result<std::string> make_new_directory(const std::string& name, const std::string& job) {
   std::error_code error;
   GOSSAMER_TRY(make_output_directory("out"));
   const std::string number =
-      what.empty() ? fmt::format("{:%Y%m%d-%H%M%S}", fmt::localtime(std::time(nullptr))) : what;
+      job.empty() ? fmt::format("{:%Y%m%d-%H%M%S}", fmt::localtime(std::time(nullptr))) : job;
   const std::string first = fmt::format("out/{}-{}", name, number);
   std::string directory = first;
   // Creating the directory is atomic, so concurrent runs get different names.
@@ -213,7 +214,7 @@ bool is_in_use(const std::string& directory) {
   return file && (::fcntl(file.number(), F_GETLK, &whole) != 0 || whole.l_type != F_UNLCK);
 }
 
-Result<> prepare_output(const DirectoryLock& lock, bool force) {
+Result<> clear_results(const DirectoryLock& lock, bool force) {
   const std::string& directory = lock.directory();
   std::error_code error;
   // A run that failed at start-up leaves only these files.
@@ -222,27 +223,31 @@ Result<> prepare_output(const DirectoryLock& lock, bool force) {
     return name == kRunConfig || name == kHostsFile || name == kLockFile;
   });
   if (error) return system_failure("cannot read output directory", directory, error.value());
-  Log silent = Log::silent();
-  const auto sets = find_checkpoints(directory, silent);
-  if (!sets.empty() && !fs::exists(fs::path(directory) / kSummaryFile, error))
-    return fail(
-        Errc::invalid_argument,
-        fmt::format("{} contains checkpoints of an unfinished run; continue it with --resume, or remove the checkpoints",
-                    directory, sets.front().step));
+  
   if (!force && !empty)
     return fail(Errc::invalid_argument, fmt::format("output directory {} is not empty; choose another with --out, or overwrite it with --force",
                                                     directory));
-  keep_checkpoints(directory, {});
-  fs::remove(directory + "/checkpoints", error);
+  
   for (const fs::directory_entry& entry : fs::directory_iterator(directory, error)) {
-    if (!left_by_a_run(entry.path().filename().string()) || !entry.is_regular_file(error)) continue;
+    if (!is_run_output(entry.path().filename().string()) || !entry.is_regular_file(error)) continue;
     if (!fs::remove(entry, error))
       return system_failure("cannot remove", entry.path().string(), error.value());
   }
   return {};
 }
 
-void remove_files_of_others(const std::string& directory, std::size_t peers) {
+Result<> prepare_output(const DirectoryLock& lock, bool force) {
+  const std::string root = checkpoint_root(lock.directory());
+  std::error_code ignored;
+  if (!list_checkpoints(root).empty() && !fs::exists(fs::path(lock.directory()) / kSummaryFile, ignored))
+    return fail(Errc::invalid_argument, fmt::format("{} contains checkpoints of an unfinished run; continue it with --resume, or remove the checkpoints", lock.directory()));
+  GOSSAMER_TRY(clear_results(lock, force));
+  prune_checkpoints(root, 0, std::numeric_limits<std::uint64_t>::max());
+  fs::remove(root, ignored);
+  return {};
+}
+
+void remove_stale_peer_files(const std::string& directory, std::size_t peers) {
   std::error_code ignored;
   for (const fs::directory_entry& entry : fs::directory_iterator(directory, ignored)) {
     const std::string name = entry.path().filename();
@@ -254,15 +259,15 @@ void remove_files_of_others(const std::string& directory, std::size_t peers) {
 
 Result<> prepare_to_resume(const DirectoryLock& lock, bool force) {
   const std::string& directory = lock.directory();
-  Log silent = Log::silent();
-  if (!find_checkpoints(directory, silent).empty()) return {};
+  if (!list_checkpoints(checkpoint_root(directory)).empty()) return {};
   std::error_code ignored;
   if (!force && fs::exists(fs::path(directory) / kSummaryFile, ignored))
     return fail(
         Errc::invalid_argument,
         fmt::format("{} contains results but no checkpoint to resume from; choose another directory with --out, or overwrite it with --force",
                     directory));
-  return prepare_output(lock, true);
+  // Another host may have the manifest for checkpoint files that are stored here, so they stay.
+  return clear_results(lock, true);
 }
 
 Result<> prepare_directory(const DirectoryLock& lock, const RunConfig& run, bool resume, bool force) {

@@ -30,7 +30,7 @@ Result<ReportRun> read_output_dir(const std::string& directory);
 Result<std::vector<std::string>> find_output_dirs(const std::string& directory);
 
 // Creates out/<name>-<job>, appending -2, -3, ... if it exists. An empty `job` stands for the current time.
-Result<std::string> make_new_directory(const std::string& name, const std::string& what);
+Result<std::string> make_new_directory(const std::string& name, const std::string& job);
 
 // An advisory lock against other runs, on all hosts that share the directory. It is released when the process
 // exits. Hold at most one lock per directory in a process, because releasing one releases all.
@@ -57,8 +57,10 @@ bool is_in_use(const std::string& directory);
 // Creates the directory and its parents. Errors: io.
 Result<> make_output_directory(const std::string& directory);
 
-// Prepares the directory for a new run. Fails if it is not empty, unless `force` is set, which removes the
-// previous run's files. Never removes the checkpoints of an unfinished run.
+// Fails if the directory is not empty, unless `force` is set, which removes the previous run's results.
+Result<> clear_results(const DirectoryLock& lock, bool force);
+
+// Like clear_results(), but also removes the checkpoints of a finished run. Fails on those of an unfinished run.
 Result<> prepare_output(const DirectoryLock& lock, bool force);
 // Keeps all files if there are checkpoints. Otherwise prepares for a new run.
 Result<> prepare_to_resume(const DirectoryLock& lock, bool force);
@@ -66,6 +68,6 @@ Result<> prepare_to_resume(const DirectoryLock& lock, bool force);
 Result<> prepare_directory(const DirectoryLock& lock, const RunConfig& run, bool resume, bool force);
 
 // Removes the records and models of ranks >= `peers`, after a run has resumed with fewer peers.
-void remove_files_of_others(const std::string& directory, std::size_t peers);
+void remove_stale_peer_files(const std::string& directory, std::size_t peers);
 
 }  // namespace gossamer

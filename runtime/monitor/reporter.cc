@@ -9,9 +9,7 @@
 #include <filesystem>
 #include <utility>
 
-#include "base/random.h"
 #include "gossip/algorithms.h"
-#include "kernels/vector.h"
 #include "runtime/monitor/output_dir.h"
 #include "runtime/checkpoint/safetensors.h"
 #include "runtime/report/table.h"
@@ -20,7 +18,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kSketchSize = 256;
+
 constexpr std::uint64_t kIntervalsPerRun = 100;
 // if the run length is unknown
 // Long runs start with shorter intervals to give early feedback.
@@ -28,7 +26,7 @@ constexpr std::uint64_t kIntervalsPerDoubling = 32;
 constexpr std::uint64_t kFirstInterval = 10, kFirstIntervalsPerDoubling = 8;
 constexpr std::size_t kRowsKept = 1000;
 // A deadlock that lasts this multiple of timeouts.stall is treated as a network failure.
-constexpr int kStandstill = 120;
+constexpr int kDeadlockFactor = 120;
 
 }  // namespace
 
@@ -56,14 +54,13 @@ Result<> Reporter::share_directory(Session& session, const std::function<Result<
   }));
   if (setup_.out.empty())
     return fail(Errc::timed_out,
-                fmt::format("the members of the run did not say where its results go within {:g} s "
-                            "(timeouts.join); name the run's folder with --out",
+                fmt::format("did not receive the output directory from the running peers within {:g} s (timeouts.join); pass it with --out",
                             seconds(run_.timeouts.join)));
   return make_output_directory(setup_.out);  // the file system may not be shared
 }
 
 // A rejoining peer may have been started without --out.
-Result<> Reporter::tell_directory(PeerId joining) {
+Result<> Reporter::send_directory(PeerId joining) {
   if (setup_.out.empty()) return {};
   return session_->send(joining, messages::kDirectory, std::filesystem::absolute(setup_.out).string());
 }
@@ -78,7 +75,7 @@ Result<> Reporter::begin(Session& session, std::optional<std::uint64_t> resumed)
     log_.info("the run is in progress; requesting the model from a neighbour");
     return {};
   }
-  return session.rank() == 0 ? begin_recording(false, resumed) : Result<>();
+  return session.rank() == 0 ? become_aggregator(false, resumed) : Result<>();
 }
 
 void Reporter::started(std::uint64_t step) {
@@ -87,21 +84,28 @@ void Reporter::started(std::uint64_t step) {
   counted_from_ = session_->joining() ? 0 : step;
 }
 
-void Reporter::took(double loss, Duration computed) {
+void Reporter::count_step(double loss, Duration computed) {
   send_row();
   ++steps_;
   computed_ += computed;
-  log(loss, {kUnknown, kUnknown});
+  log("loss", loss);
 }
 
-void Reporter::log(double loss, const Evaluation& evaluation) {
-  if (!std::isnan(loss)) {
-    interval_loss_ += loss;
+void Reporter::log(std::string_view name, double value) {
+  if (std::isnan(value)) return;
+  if (name == "loss") {
+    interval_loss_ += value;
     ++losses_;
-    if (status_reports_) status_reports_->took(loss);
+    if (status_reports_) status_reports_->count_step(value);
+  } else if (name == "test_loss") {
+    evaluation_.loss = value;
+  } else if (name == "accuracy") {
+    evaluation_.accuracy = value;
+  } else {
+    auto& [sum, count] = scalars_[std::string(name)];
+    sum += value;
+    ++count;
   }
-  if (!std::isnan(evaluation.loss)) evaluation_.loss = evaluation.loss;
-  if (!std::isnan(evaluation.accuracy)) evaluation_.accuracy = evaluation.accuracy;
 }
 
 bool Reporter::due(std::uint64_t step) const {
@@ -118,9 +122,7 @@ double Reporter::epoch(std::uint64_t step) const {
   return setup_.length.steps_per_epoch > 0 ? static_cast<double>(step) / setup_.length.steps_per_epoch : 0;
 }
 
-void Reporter::record(std::uint64_t step, double learning_rate, std::span<const float> model,
-                      const Evaluation& evaluation) {
-  log(kUnknown, evaluation);
+void Reporter::record(std::uint64_t step, double learning_rate, std::vector<double> sketch) {
   messages::Record& message = row_.emplace();  // replaces an unsent record of the same step
   IntervalRecord& row = message.record;
   row.peer = session_->rank();
@@ -131,9 +133,7 @@ void Reporter::record(std::uint64_t step, double learning_rate, std::span<const 
   const double elapsed = row.seconds - interval_seconds_;
   const auto samples = static_cast<double>((row.step - interval_step_) * setup_.batch_size);
   row.samples_per_s = elapsed > 0 && setup_.batch_size > 0 ? samples / elapsed : kUnknown;
-  message.sketch.resize(kSketchSize);
-  const std::uint64_t common = run_.synchronization.mode == Synchronization::async ? 0 : row.step;
-  sketch(model, mix_seed(run_.seeds.exchange, common), message.sketch);
+  message.sketch = std::move(sketch);
   if (!std::ranges::all_of(message.sketch, [](float value) { return std::isfinite(value); }))
     diverged_after_ = row.step;
   const SessionStats stats = this->stats();
@@ -144,7 +144,7 @@ void Reporter::record(std::uint64_t step, double learning_rate, std::span<const 
   row.bytes_received = stats.bytes_received + others_.bytes_received;
   interval_step_ = row.step;
   interval_seconds_ = row.seconds;
-  if (!setup_.rows_wait) send_row();
+  if (!setup_.defer_records) send_row();
 }
 
 void Reporter::send_row() {
@@ -153,6 +153,7 @@ void Reporter::send_row() {
   row.loss = losses_ ? interval_loss_ / static_cast<double>(losses_) : kUnknown;
   row.test_loss = evaluation_.loss;
   row.accuracy = evaluation_.accuracy;
+  for (const auto& [name, total] : std::exchange(scalars_, {})) row.scalars[name] = total.first / static_cast<double>(total.second);
   interval_loss_ = 0;
   losses_ = 0;
   evaluation_ = {kUnknown, kUnknown};
@@ -169,9 +170,9 @@ void Reporter::send_row() {
 Result<Vector> Reporter::finish(Vector model, double learning_rate) {
   wall_s_ = elapsed();
   waited_ = stats().waited;
-  status_reports_->hurry();
+  status_reports_->send_next_now();
   GOSSAMER_TRY_ASSIGN(const Vector finished, session_->finish(model, learning_rate));
-  trained_ = stats();
+  final_stats_ = stats();
   return finished;
 }
 
@@ -219,21 +220,21 @@ void Reporter::event(const Event& event) {
   } else if (!event.text.empty()) {
     log_.warn("{}", event.text);
   }
-  if (event.kind == Event::Kind::died && event.peer == known_aggregator_) loss_of_aggregator_ = event.text;
+  if (event.kind == Event::Kind::died && event.peer == known_aggregator_) aggregator_failure_ = event.text;
   if (!aggregator_) return;
   if (event.kind == Event::Kind::died || event.kind == Event::Kind::left ||
       event.kind == Event::Kind::aborted) {
     aggregator_->left(event.peer);
     status_reports_->gone(event.peer);
   }
-  if (event.kind == Event::Kind::returned) (void)tell_directory(event.peer).has_value();
-  if (event.kind == Event::Kind::entered) aggregator_->came(event.peer, elapsed());
+  if (event.kind == Event::Kind::returned) (void)send_directory(event.peer).has_value();
+  if (event.kind == Event::Kind::entered) aggregator_->rejoined(event.peer, elapsed());
   if (event.kind == Event::Kind::stalled) return;
   for (const auto& observer : observers_) observer->event(event);
 }
 
-Result<> Reporter::begin_recording(bool after_another, std::optional<std::uint64_t> resumed) {
-  if (!setup_.out.empty() && !after_another) {
+Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_t> resumed) {
+  if (!setup_.out.empty() && !takes_over) {
     GOSSAMER_TRY_ASSIGN(DirectoryLock lock, DirectoryLock::take(setup_.out));
     directory_lock_.emplace(std::move(lock));
     if (setup_.prepare_out) GOSSAMER_TRY(setup_.prepare_out(*directory_lock_));
@@ -246,20 +247,20 @@ Result<> Reporter::begin_recording(bool after_another, std::optional<std::uint64
   if (resumed)
     GOSSAMER_TRY(aggregator_->open(RecordWriter::Start::resume, *resumed));
   else
-    GOSSAMER_TRY(aggregator_->open(after_another ? RecordWriter::Start::resume : RecordWriter::Start::fresh));
-  if (after_another) {
-    if (!loss_of_aggregator_.empty()) log_.warn("{}", loss_of_aggregator_);
+    GOSSAMER_TRY(aggregator_->open(takes_over ? RecordWriter::Start::resume : RecordWriter::Start::fresh));
+  if (takes_over) {
+    if (!aggregator_failure_.empty()) log_.warn("{}", aggregator_failure_);
     log_.warn("peer {} is now the metrics aggregator and writes to {}", session_->rank(), setup_.out);
     for (PeerId peer = 0; peer < session_->peers(); ++peer) {
       if (session_->member(peer)) continue;
       aggregator_->left(peer);
       // The peer may be rejoining and still waiting for the previous aggregator's reply.
-      GOSSAMER_TRY(tell_directory(peer));
+      GOSSAMER_TRY(send_directory(peer));
     }
   }
   if (setup_.show_progress) status_ = std::make_unique<StatusLine>(make_status_line(STDOUT_FILENO));
   if (!setup_.observe) return {};
-  RunInfo facts{.name = run_.name,
+  RunInfo info{.name = run_.name,
                  .algorithm = run_.algorithm,
                  .codec = describe_codec(run_.compression),
                  .transport = transport,
@@ -271,29 +272,29 @@ Result<> Reporter::begin_recording(bool after_another, std::optional<std::uint64
                  .out = setup_.out,
                  .stall = run_.timeouts.stall};
   for (PeerId peer = 0; peer < session_->peers(); ++peer) {
-    facts.hosts.push_back(session_->host(peer));
-    facts.present.push_back(session_->member(peer));
+    info.hosts.push_back(session_->host(peer));
+    info.present.push_back(session_->member(peer));
   }
-  observers_ = setup_.observe(facts);
+  observers_ = setup_.observe(info);
   return {};
 }
 
 Result<> Reporter::exchange_status_reports() {
-  GOSSAMER_TRY_ASSIGN(const auto heard, status_reports_->exchange(steps_, elapsed(), *known_aggregator_));
-  if (heard.empty()) return {};
+  GOSSAMER_TRY_ASSIGN(const auto received, status_reports_->exchange(steps_, elapsed(), *known_aggregator_));
+  if (received.empty()) return {};
   for (const auto& observer : observers_)
-    for (const auto& [peer, status_report] : heard) observer->status_report(peer, status_report);
-  if (const auto word = status_reports_->stalls(*known_aggregator_)) {
-    word->over ? log_.info("{}", word->text) : log_.warn("{}", word->text);
-    for (const auto& observer : observers_) observer->stall(word->text, word->over);
+    for (const auto& [peer, status_report] : received) observer->status_report(peer, status_report);
+  if (const auto message = status_reports_->stalls(*known_aggregator_)) {
+    message->over ? log_.info("{}", message->text) : log_.warn("{}", message->text);
+    for (const auto& observer : observers_) observer->stall(message->text, message->over);
   }
   if (!aggregator_) return {};
   show_progress();
-  const Duration standstill = status_reports_->standstill();
-  if (standstill < kStandstill * run_.timeouts.stall) return {};
+  const Duration deadlock_time = status_reports_->deadlock_time();
+  if (deadlock_time < kDeadlockFactor * run_.timeouts.stall) return {};
   return fail(Errc::timed_out,
               fmt::format("all peers have been waiting for each other for {}; check the network that the data transport uses",
-                          format_duration(seconds(standstill))));
+                          format_duration(seconds(deadlock_time))));
 }
 
 // Long runs have few records, so the status line advances the step and time between them.
@@ -314,30 +315,30 @@ Result<> Reporter::waiting() {
         Errc::diverged,
         fmt::format("the model has NaN or infinite values after step {}; use a smaller learning rate, or check for a batch with a non-finite loss",
                     *diverged_after_));
-  if (setup_.meanwhile) GOSSAMER_TRY(setup_.meanwhile());
+  if (setup_.on_wait) GOSSAMER_TRY(setup_.on_wait());
   if (const std::optional<PeerId> aggregator = session_->aggregator(); aggregator && aggregator != known_aggregator_) {
     known_aggregator_ = aggregator;
     if (aggregator == session_->rank()) {
       if (written_) {  // some peers may have missed the message
-        GOSSAMER_TRY(tell_written());
+        GOSSAMER_TRY(announce_written());
         return {};
       }
-      GOSSAMER_TRY(begin_recording(true));
+      GOSSAMER_TRY(become_aggregator(true));
     }
     for (const std::string& row : rows_) GOSSAMER_TRY(session_->send(*aggregator, messages::kRecord, row));
-    if (!last_words_.empty()) GOSSAMER_TRY(session_->send(*aggregator, messages::kSummary, last_words_));
+    if (!packed_summary_.empty()) GOSSAMER_TRY(session_->send(*aggregator, messages::kSummary, packed_summary_));
   }
   if (known_aggregator_) GOSSAMER_TRY(exchange_status_reports());
   if (!aggregator_) return {};
-  if (!directory_lock_ && !setup_.out.empty() && clock_.now() >= lock_again_) {
+  if (!directory_lock_ && !setup_.out.empty() && clock_.now() >= next_lock_attempt_) {
     // A paused previous aggregator holds the lock until it learns that it was replaced.
-    lock_again_ = clock_.now() + std::chrono::seconds(1);
+    next_lock_attempt_ = clock_.now() + std::chrono::seconds(1);
     if (auto lock = DirectoryLock::take(setup_.out, {})) directory_lock_.emplace(std::move(*lock));
   }
   for (const auto& [peer, bytes] : session_->receive(messages::kRecord))
-    GOSSAMER_TRY(aggregator_->take_record(peer, bytes));
+    GOSSAMER_TRY(aggregator_->add_record(peer, bytes));
   for (const auto& [peer, bytes] : session_->receive(messages::kSummary))
-    GOSSAMER_TRY(aggregator_->take_summary(peer, bytes));
+    GOSSAMER_TRY(aggregator_->add_summary(peer, bytes));
   show();
   return {};
 }
@@ -353,13 +354,13 @@ void Reporter::show() {
     for (const auto& observer : observers_) observer->interval(status);
     // The consensus distance starts at 0, so it always grows during the first steps.
     const std::uint64_t first = setup_.length.steps > 0 ? setup_.length.steps / 10 : 200;
-    if (status.step > first) warn_of_parting(status.consensus_distance);
+    if (status.step > first) warn_if_diverging(status.consensus_distance);
   }
   if (status_ && !intervals.empty()) status_->update(shown_, clock_.now());
 }
 
 // A steadily growing consensus distance signals divergence long before the averaged model does.
-void Reporter::warn_of_parting(double distance) {
+void Reporter::warn_if_diverging(double distance) {
   constexpr std::size_t kTimes = 10;
   constexpr double kFactor = 4;
   if (!growing_.empty() && !(distance > growing_.back())) growing_.clear();
@@ -373,7 +374,7 @@ void Reporter::warn_of_parting(double distance) {
 }
 
 PeerSummary Reporter::summary() const {
-  const SessionStats stats = trained_ ? *trained_ : this->stats();
+  const SessionStats stats = final_stats_ ? *final_stats_ : this->stats();
   return {.peer = session_->rank(),
           .host = session_->host(session_->rank()),
           .steps = steps_,
@@ -381,45 +382,45 @@ PeerSummary Reporter::summary() const {
           .samples = setup_.samples,
           .bytes_sent = stats.bytes_sent + others_.bytes_sent,
           .bytes_received = stats.bytes_received + others_.bytes_received,
-          .wall_s = trained_ ? wall_s_ : elapsed(),
+          .wall_s = final_stats_ ? wall_s_ : elapsed(),
           .compute_s = seconds(computed_),
-          .wait_s = seconds(trained_ ? waited_ : stats.waited)};
+          .wait_s = seconds(final_stats_ ? waited_ : stats.waited)};
 }
 
-void Reporter::failed(const Error& why) {
+void Reporter::failed(const Error& reason) {
   if (status_) status_->clear();
-  for (const auto& observer : observers_) observer->failed(why.message);
+  for (const auto& observer : observers_) observer->failed(reason.message);
 }
 
-Result<> Reporter::conclude(std::span<const float> model, std::span<const float> mean, const Evaluation& own,
-                            const std::function<Evaluation()>& evaluate_mean) {
+Result<> Reporter::write_results(const FinalResults& results) {
+  const std::span<const float> model = results.model;
   send_row();
   PeerSummary summary = this->summary();
-  summary.loss = own.loss;
-  summary.accuracy = own.accuracy;
-  summary.distance = std::sqrt(squared_distance(model, mean));
+  summary.loss = results.local.loss;
+  summary.accuracy = results.local.accuracy;
+  summary.distance = results.distance;
   // Failing to save the local model does not affect the final result.
   if (run_.report.save_models)
     if (const auto saved = save(model_file_name(session_->rank()), model); !saved)
       log_.warn("cannot save the local model: {}", saved.error().message);
   const std::optional<PeerId> hub = session_->server();
   if (hub == session_->rank()) GOSSAMER_TRY(save_result(model));
-  last_words_ = messages::pack(summary);
-  if (known_aggregator_) GOSSAMER_TRY(session_->send(*known_aggregator_, messages::kSummary, last_words_));
+  packed_summary_ = messages::pack(summary);
+  if (known_aggregator_) GOSSAMER_TRY(session_->send(*known_aggregator_, messages::kSummary, packed_summary_));
   GOSSAMER_TRY(session_->wait([this] {
     written_ = written_ || !session_->receive(messages::kWritten).empty();
     return written_ || (aggregator_ && aggregator_->complete());
   }));
-  return written_ ? Result<>() : write_results(hub, mean, evaluate_mean);
+  return written_ ? Result<>() : write_run_results(results);
 }
 
-Result<> Reporter::write_results(std::optional<PeerId> hub, std::span<const float> mean,
-                                 const std::function<Evaluation()>& evaluate_mean) {
+Result<> Reporter::write_run_results(const FinalResults& results) {
+  const std::optional<PeerId> hub = session_->server();
   if (status_) status_->finish(shown_);
   std::optional<Evaluation> result;
   if (!hub) {
-    result = evaluate_mean();
-    GOSSAMER_TRY(save_result(mean));
+    if (results.evaluate_averaged) result = results.evaluate_averaged();
+    GOSSAMER_TRY(save_result(results.averaged));
   }
   if (const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), shown_.loss); !warning.empty())
     log_.warn("{}", warning);
@@ -428,17 +429,17 @@ Result<> Reporter::write_results(std::optional<PeerId> hub, std::span<const floa
   for (const auto& observer : observers_) observer->ended(summary);
   if (setup_.show_progress) fmt::print("{}", comparison_text({{run_.name, summary}}));
   written_ = true;
-  return tell_written();
+  return announce_written();
 }
 
-Result<> Reporter::tell_written() {
+Result<> Reporter::announce_written() {
   for (PeerId peer = 0; peer < session_->peers(); ++peer)
     if (peer != session_->rank()) GOSSAMER_TRY(session_->send(peer, messages::kWritten, ""));
   return {};
 }
 
 Result<> Reporter::save(const std::string& file, std::span<const float> model) const {
-  if (setup_.out.empty() || !setup_.models) return {};
+  if (setup_.out.empty() || model.empty()) return {};
   return write_safetensors(setup_.out + "/" + file, model, layout_,
                            {{"algorithm", run_.algorithm}, {"run", run_.name}});
 }

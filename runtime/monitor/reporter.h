@@ -38,16 +38,16 @@ struct ReporterSetup {
   std::uint64_t samples = 0;   // size of this peer's data shard
   std::size_t batch_size = 0;  // 0 if unknown
   std::string out;             // an existing output directory; empty to write no files
-  bool models = true;
+  
   // hold each record until the next step, to include later log() calls
   // Optional. Called on the first aggregator after it has locked `out` and before it writes there.
-  bool rows_wait = false;
+  bool defer_records = false;
   std::function<Result<>(const DirectoryLock& lock)> prepare_out;
   std::string transport;   // name for the summary; defaults to the configured backend
   bool show_progress = false;  // the aggregator prints a status line and a final table
   std::function<bool()> interrupted;
   std::function<Result<>()>
-      meanwhile;               // optional; called periodically while the session blocks
+      on_wait;               // optional; called periodically while the session blocks
   MakeObservers observe = {};  // optional; called when this peer becomes the aggregator
 };
 
@@ -55,6 +55,15 @@ struct ReporterSetup {
 struct NodeCounts {
   std::uint64_t bytes_sent = 0, bytes_received = 0;
   double correction_norm = 0;
+};
+
+struct FinalResults {
+  double distance = kUnknown;  // 2-norm of the local model minus the averaged model
+  Evaluation local{kUnknown, kUnknown};
+  // Optional. Called only on the aggregator, and not if the algorithm has a parameter server.
+  std::function<Evaluation()> evaluate_averaged = {};
+  // Host vectors to save as safetensors. Leave them empty to write the model files yourself.
+  std::span<const float> model = {}, averaged = {};
 };
 
 class Reporter final : public SessionObserver {
@@ -77,20 +86,19 @@ class Reporter final : public SessionObserver {
   double elapsed() const { return before_.seconds + seconds(clock_.now() - started_); }
 
   // Counts a step. `loss` may be NaN. `computed` excludes the time spent in the session.
-  void took(double loss, Duration computed);
+  void count_step(double loss, Duration computed);
   // Adds a scalar to the next record; see Worker::log().
-  void log(double loss, const Evaluation& evaluation);
+  void log(std::string_view name, double value);
   // Whether a record is due after `step` steps. Equal on all peers.
   bool due(std::uint64_t step) const;
   double epoch(std::uint64_t step) const;
   // The step of the last record.
   std::uint64_t last_row() const { return interval_step_; }
   // Sends a record to the aggregator. `sketch` is the count sketch of the model.
-  void record(std::uint64_t step, double learning_rate, std::span<const float> model,
-              const Evaluation& evaluation = {kUnknown, kUnknown});
+  void record(std::uint64_t step, double learning_rate, std::vector<double> sketch);
 
   // Sets totals that are added to later records and to the summary.
-  void count(const NodeCounts& others) { others_ = others; }
+  void set_node_counts(const NodeCounts& others) { others_ = others; }
 
   // Handles pending messages. Call it between steps; the session calls it while blocked.
   Result<> waiting() override;
@@ -99,15 +107,14 @@ class Reporter final : public SessionObserver {
   Result<Vector> finish(Vector model, double learning_rate);
 
   // Writes the models and sends this peer's summary. Blocks until the aggregator has written the results.
-  Result<> conclude(std::span<const float> model, std::span<const float> mean, const Evaluation& own,
-                    const std::function<Evaluation()>& evaluate_mean);
+  Result<> write_results(const FinalResults& results);
 
   // This peer's totals up to its last step.
   PeerSummary summary() const;
   // The consensus distance of the last record. Known only on the aggregator.
   double consensus_distance() const { return shown_.consensus_distance; }
   // Notifies the observers of a failure, and clears the status line so that the error can be printed.
-  void failed(const Error& why);
+  void failed(const Error& reason);
 
   // Saves and restores the counters for a checkpoint. Call load() after started().
   void save(Writer& to) const;
@@ -117,17 +124,16 @@ class Reporter final : public SessionObserver {
   void event(const Event& event) override;
   bool interrupted() override { return setup_.interrupted && setup_.interrupted(); }
 
-  Result<> begin_recording(bool after_another, std::optional<std::uint64_t> resumed = {});
+  Result<> become_aggregator(bool takes_over, std::optional<std::uint64_t> resumed = {});
   SessionStats stats() const;  // includes the totals before a checkpoint
-  Result<> tell_directory(PeerId joining);
+  Result<> send_directory(PeerId joining);
   Result<> exchange_status_reports();
   void show_progress();
   void send_row();
   void show();
-  void warn_of_parting(double distance);
-  Result<> write_results(std::optional<PeerId> hub, std::span<const float> mean,
-                         const std::function<Evaluation()>& evaluate_mean);
-  Result<> tell_written();
+  void warn_if_diverging(double distance);
+  Result<> write_run_results(const FinalResults& results);
+  Result<> announce_written();
   Result<> save(const std::string& file, std::span<const float> model) const;
   Result<> save_result(std::span<const float> model) const;
 
@@ -153,31 +159,32 @@ class Reporter final : public SessionObserver {
   Duration computed_{};
   NodeCounts others_;
   Duration waited_{};                    // for neighbours, until the last step
-  std::optional<SessionStats> trained_;  // set by finish()
+  std::optional<SessionStats> final_stats_;  // set by finish()
 
   std::uint64_t interval_ = 0;  // steps between records; 0: grows with the run
   std::uint64_t interval_step_ = 0;
   double interval_seconds_ = 0, interval_loss_ = 0;
   std::uint64_t losses_ = 0;
   Evaluation evaluation_{kUnknown, kUnknown};
+  std::map<std::string, std::pair<double, std::uint64_t>> scalars_;  // sum and count
   std::optional<messages::Record> row_;  // not yet sent
   std::optional<std::uint64_t> diverged_after_;
 
   std::optional<StatusReports> status_reports_;
 
   std::optional<DirectoryLock> directory_lock_;  // held by the aggregator
-  Time lock_again_;                        // next attempt to take the lock
+  Time next_lock_attempt_;                        // next attempt to take the lock
   std::unique_ptr<MetricsAggregator> aggregator_;     // null on other peers
   std::vector<std::unique_ptr<RunObserver>> observers_;
   std::unique_ptr<StatusLine> status_;
   Status shown_;
   std::optional<double> first_loss_;  // of the first interval, mean over all peers
-  std::string loss_of_aggregator_;      // describes how the previous aggregator failed
+  std::string aggregator_failure_;      // describes how the previous aggregator failed
   std::vector<double> growing_;       // the current streak of increasing consensus distances
   std::optional<PeerId> known_aggregator_ = 0;
   bool written_ = false;          // the results are on disk
   std::deque<std::string> rows_;  // resent to a new aggregator in elastic runs
-  std::string last_words_;        // resent to a new aggregator
+  std::string packed_summary_;        // resent to a new aggregator
 };
 
 }  // namespace gossamer

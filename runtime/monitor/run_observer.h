@@ -42,7 +42,7 @@ class RunObserver {
 
   // One of these is the last call, unless the aggregator exits before the run ends.
   virtual void ended(const RunSummary& summary) = 0;
-  virtual void failed(const std::string& why) = 0;
+  virtual void failed(const std::string& reason) = 0;
 };
 
 using MakeObservers = std::function<std::vector<std::unique_ptr<RunObserver>>(const RunInfo&)>;

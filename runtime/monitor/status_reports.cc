@@ -18,7 +18,7 @@ StatusReports::StatusReports(Session& session, const Clock& clock, Duration stal
       every_(status_report_interval(session.peers())),
       stalls_(session.rank(), stall, every_, [&session](PeerId peer) { return session.host(peer); }) {}
 
-void StatusReports::took(double loss) {
+void StatusReports::count_step(double loss) {
   if (std::isnan(loss)) return;
   loss_ = losses_ == 0 ? loss : loss_ + (loss - loss_) / static_cast<double>(losses_ + 1);
   ++losses_;
@@ -40,7 +40,7 @@ StatusReport StatusReports::take(std::uint64_t step, double since_start) {
           .sent_to = std::move(stats.sent_to)};
 }
 
-std::optional<PeerId> StatusReports::deputy_of(PeerId aggregator) const {
+std::optional<PeerId> StatusReports::backup_of(PeerId aggregator) const {
   for (PeerId peer = 0; peer < session_.peers(); ++peer)
     if (peer != aggregator && session_.member(peer)) return peer;
   return std::nullopt;
@@ -49,10 +49,10 @@ std::optional<PeerId> StatusReports::deputy_of(PeerId aggregator) const {
 Result<std::vector<std::pair<PeerId, StatusReport>>> StatusReports::exchange(std::uint64_t step, double since_start,
                                                                PeerId aggregator) {
   const Time now = clock_.now();
-  std::vector<std::pair<PeerId, StatusReport>> heard;
+  std::vector<std::pair<PeerId, StatusReport>> received;
   for (const auto& [peer, bytes] : session_.receive(messages::kStatusReport)) {
     GOSSAMER_TRY_ASSIGN(StatusReport status_report, messages::unpack_status_report(bytes));
-    heard.emplace_back(peer, std::move(status_report));
+    received.emplace_back(peer, std::move(status_report));
   }
   if (now >= next_) {
     next_ = now + every_;
@@ -60,14 +60,14 @@ Result<std::vector<std::pair<PeerId, StatusReport>>> StatusReports::exchange(std
     const bool recording = aggregator == session_.rank();
     const bool for_aggregator = status_report.waiting_s > 0 && std::ranges::count(status_report.waiting_for, aggregator) > 0;
     if (!recording) GOSSAMER_TRY(session_.send(aggregator, messages::kStatusReport, messages::pack(status_report)));
-    if (recording || for_aggregator || told_deputy_)
-      if (const auto deputy = deputy_of(aggregator))
-        GOSSAMER_TRY(session_.send(*deputy, messages::kStatusReport, messages::pack(status_report)));
-    told_deputy_ = for_aggregator;
-    if (recording) heard.emplace_back(aggregator, std::move(status_report));
+    if (recording || for_aggregator || notified_backup_)
+      if (const auto backup = backup_of(aggregator))
+        GOSSAMER_TRY(session_.send(*backup, messages::kStatusReport, messages::pack(status_report)));
+    notified_backup_ = for_aggregator;
+    if (recording) received.emplace_back(aggregator, std::move(status_report));
   }
-  for (const auto& [peer, status_report] : heard) stalls_.update(peer, status_report, now);
-  return heard;
+  for (const auto& [peer, status_report] : received) stalls_.update(peer, status_report, now);
+  return received;
 }
 
 }  // namespace gossamer

@@ -27,9 +27,9 @@ class StatusReports {
   StatusReports(Session& session, const Clock& clock, Duration stall);
 
   // Adds the loss of a step. NaN is ignored.
-  void took(double loss);
+  void count_step(double loss);
   // Makes the next exchange() send a report immediately.
-  void hurry() { next_ = {}; }
+  void send_next_now() { next_ = {}; }
 
   // Sends a report if one is due, and returns the received reports, including the aggregator's own. Call it
   // between steps and while the session blocks. Errors: corrupt.
@@ -37,15 +37,15 @@ class StatusReports {
                                                          PeerId aggregator);
 
   // Returns the next stall message. The backup reports only stalls that the aggregator causes.
-  std::optional<StallDetector::Word> stalls(PeerId aggregator) {
+  std::optional<StallDetector::Message> stalls(PeerId aggregator) {
     return stalls_.next_message(clock_.now(), aggregator == session_.rank() ? std::nullopt : std::optional(aggregator));
   }
-  Duration standstill() const { return stalls_.standstill(clock_.now()); }
+  Duration deadlock_time() const { return stalls_.deadlock_time(clock_.now()); }
   void gone(PeerId peer) { stalls_.remove(peer); }
 
  private:
   StatusReport take(std::uint64_t step, double since_start);
-  std::optional<PeerId> deputy_of(PeerId aggregator) const;
+  std::optional<PeerId> backup_of(PeerId aggregator) const;
 
   Session& session_;
   const Clock& clock_;
@@ -53,7 +53,7 @@ class StatusReports {
   Time next_;
   double loss_ = kUnknown;    // mean over `losses_` steps, or the last reported value
   std::uint64_t losses_ = 0;  // since the last report
-  bool told_deputy_ = false;  // that this peer is waiting for the aggregator
+  bool notified_backup_ = false;  // that this peer is waiting for the aggregator
   StallDetector stalls_;
 };
 

@@ -30,20 +30,20 @@ class HostGroup final : public NodeGroup {
   }
 
   Result<> average(std::span<float> vector, void*) override {
-    return in_pieces(vector, [&](std::span<float> piece) -> Result<> {
-      std::copy(piece.begin(), piece.end(), area(rank()).own);
-      GOSSAMER_TRY(meet());
+    return for_each_chunk(vector, [&](std::span<float> chunk) -> Result<> {
+      std::copy(chunk.begin(), chunk.end(), area(rank()).own);
+      GOSSAMER_TRY(barrier());
       // Each member computes the mean of its slice.
-      const std::span<float> mine = slice_of(std::span(area(rank()).means, piece.size()), rank(), size());
+      const std::span<float> mine = slice_of(std::span(area(rank()).means, chunk.size()), rank(), size());
       const std::size_t begin = static_cast<std::size_t>(mine.data() - area(rank()).means);
       std::copy_n(area(0).own + begin, mine.size(), mine.data());
       for (std::size_t other = 1; other < size(); ++other)
         axpy(1, {area(other).own + begin, mine.size()}, mine);
       scale(1 / static_cast<float>(size()), mine);
-      GOSSAMER_TRY(meet());
+      GOSSAMER_TRY(barrier());
       for (std::size_t other = 0; other < size(); ++other) {
-        const auto theirs = slice_of(std::span<const float>(area(other).means, piece.size()), other, size());
-        std::copy(theirs.begin(), theirs.end(), piece.begin() + (theirs.data() - area(other).means));
+        const auto theirs = slice_of(std::span<const float>(area(other).means, chunk.size()), other, size());
+        std::copy(theirs.begin(), theirs.end(), chunk.begin() + (theirs.data() - area(other).means));
       }
       return {};
     });
@@ -52,27 +52,27 @@ class HostGroup final : public NodeGroup {
   Result<> gather(std::span<float> vector, void*) override {
     const std::size_t longest = slice_size(vector.size(), size());
     for (std::size_t at = 0; at < longest; at += kFloats) {
-      const auto piece_of = [&](std::size_t other) {
+      const auto chunk_of = [&](std::size_t other) {
         const std::span<float> slice = slice_of(vector, other, size());
         const std::size_t begin = std::min(at, slice.size());
         return slice.subspan(begin, std::min(kFloats, slice.size() - begin));
       };
-      const std::span<float> mine = piece_of(rank());
+      const std::span<float> mine = chunk_of(rank());
       std::copy(mine.begin(), mine.end(), area(rank()).own);
-      GOSSAMER_TRY(meet());
+      GOSSAMER_TRY(barrier());
       for (std::size_t other = 0; other < size(); ++other)
-        if (other != rank()) std::copy_n(area(other).own, piece_of(other).size(), piece_of(other).data());
-      GOSSAMER_TRY(meet());
+        if (other != rank()) std::copy_n(area(other).own, chunk_of(other).size(), chunk_of(other).data());
+      GOSSAMER_TRY(barrier());
     }
     return {};
   }
 
   Result<> share(std::span<float> vector, void*) override {
-    return in_pieces(vector, [&](std::span<float> piece) -> Result<> {
-      if (rank() == 0) std::copy(piece.begin(), piece.end(), area(0).own);
-      GOSSAMER_TRY(meet());
-      if (rank() != 0) std::copy_n(area(0).own, piece.size(), piece.data());
-      return meet();
+    return for_each_chunk(vector, [&](std::span<float> chunk) -> Result<> {
+      if (rank() == 0) std::copy(chunk.begin(), chunk.end(), area(0).own);
+      GOSSAMER_TRY(barrier());
+      if (rank() != 0) std::copy_n(area(0).own, chunk.size(), chunk.data());
+      return barrier();
     });
   }
 
@@ -84,14 +84,14 @@ class HostGroup final : public NodeGroup {
   Area& area(std::size_t rank) const { return *reinterpret_cast<Area*>(areas_[rank].bytes().data()); }
 
   template <class Work>
-  static Result<> in_pieces(std::span<float> vector, const Work& work) {
+  static Result<> for_each_chunk(std::span<float> vector, const Work& work) {
     for (std::size_t at = 0; at < vector.size(); at += kFloats)
       GOSSAMER_TRY(work(vector.subspan(at, std::min(kFloats, vector.size() - at))));
     return {};
   }
 
   // Blocks until all processes have reached the same barrier.
-  Result<> meet() {
+  Result<> barrier() {
     constexpr int kSpins = 2000, kYields = 100;
     area(rank()).reached.store(++reached_, std::memory_order_release);
     for (std::size_t other = 0; other < size(); ++other)
@@ -101,7 +101,7 @@ class HostGroup final : public NodeGroup {
         } else if (tries < kSpins + kYields) {
           std::this_thread::yield();
         } else {
-          GOSSAMER_TRY(members_.all_here());
+          GOSSAMER_TRY(members_.check_alive());
           std::this_thread::sleep_for(std::chrono::microseconds(100));
         }
       }

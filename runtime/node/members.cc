@@ -18,7 +18,7 @@
 namespace gossamer {
 namespace {
 
-constexpr Duration kMeetingPause = std::chrono::milliseconds(2);
+constexpr Duration kPollInterval = std::chrono::milliseconds(2);
 
 // Uses the abstract socket namespace, so no file needs cleaning up.
 struct Address {
@@ -40,7 +40,7 @@ Result<FileDescriptor> make_socket() {
   return made;
 }
 
-bool of_this_user(int connection) {
+bool is_same_user(int connection) {
   ucred other{};
   socklen_t size = sizeof other;
   return ::getsockopt(connection, SOL_SOCKET, SO_PEERCRED, &other, &size) == 0 && other.uid == ::geteuid();
@@ -50,27 +50,27 @@ bool of_this_user(int connection) {
 
 // Stored in shared memory.
 struct NodeMembers::Page {
-  struct Words {
-    std::atomic<unsigned> turn;  // written last, to publish the message
+  struct Slot {
+    std::atomic<unsigned> sequence;  // written last, to publish the message
     std::uint32_t size;
-    std::array<char, kWordsMax> bytes;
+    std::array<char, kSlotSize> bytes;
   };
   std::array<std::atomic<long>, kSizeMax> processes;
   std::atomic<std::size_t> first_lost;  // 1 + rank of the first failure, which causes the others
-  std::array<std::array<std::atomic<double>, count_of_numbers>, kSizeMax> numbers;
+  std::array<std::array<std::atomic<double>, counter_count>, kSizeMax> counters;
   // Double-buffered: a process may write its next message while others still read the previous one.
-  std::array<std::array<Words, kSizeMax>, 2> words;
+  std::array<std::array<Slot, kSizeMax>, 2> slots;
 };
 
-Result<std::unique_ptr<NodeMembers>> NodeMembers::join(NodePosition place) {
-  if (place.size < 1 || place.size > kSizeMax || place.rank >= place.size)
+Result<std::unique_ptr<NodeMembers>> NodeMembers::join(NodePosition position) {
+  if (position.size < 1 || position.size > kSizeMax || position.rank >= position.size)
     return fail(Errc::invalid_argument,
-                fmt::format("a node can have 1 to {} processes; got local rank {} and local world size {}", kSizeMax, place.rank,
-                            place.size));
-  std::unique_ptr<NodeMembers> members(new NodeMembers(std::move(place)));
-  members->end_ = members->clock_.now() + members->place_.timeout;
+                fmt::format("a node can have 1 to {} processes; got local rank {} and local world size {}", kSizeMax, position.rank,
+                            position.size));
+  std::unique_ptr<NodeMembers> members(new NodeMembers(std::move(position)));
+  members->deadline_ = members->clock_.now() + members->position_.timeout;
   members->watched_.resize(members->size());
-  GOSSAMER_TRY(members->rank() == 0 ? members->invite() : members->ask());
+  GOSSAMER_TRY(members->rank() == 0 ? members->serve_page() : members->open_page());
   Page& page = members->page();
   page.processes[members->rank()] = ::getpid();
   const auto missing = [&] {
@@ -88,41 +88,41 @@ Result<std::unique_ptr<NodeMembers>> NodeMembers::join(NodePosition place) {
                   fmt::format("process {} of this node (pid {}) exited during the rendezvous, or is in another PID namespace",
                               rank, process));
   }
-  members->end_.reset();
+  members->deadline_.reset();
   // No process may exit before all others monitor it.
   GOSSAMER_TRY(members->all_gather(""));
   return members;
 }
 
 // Sends the shared page's handle to every other process.
-Result<> NodeMembers::invite() {
+Result<> NodeMembers::serve_page() {
   GOSSAMER_TRY_ASSIGN(memory_, SharedMemory::create(sizeof(Page)));
   if (size() == 1) return {};
   GOSSAMER_TRY_ASSIGN(const FileDescriptor listener, make_socket());
-  const Address address(place_.name);
+  const Address address(position_.name);
   if (::bind(listener.number(), address.get(), address.size) != 0 ||
       ::listen(listener.number(), kSizeMax) != 0)
     return errno == EADDRINUSE
                ? fail(Errc::address_in_use, fmt::format("node name `{}` is already in use on this host; give each run a unique name",
-                                                        place_.name))
-               : system_failure("cannot listen on", place_.name, errno);
-  std::size_t told = 1;
+                                                        position_.name))
+               : system_failure("cannot listen on", position_.name, errno);
+  std::size_t served = 1;
   return until(
       [&] {
-        while (told < size()) {
+        while (served < size()) {
           const FileDescriptor other(::accept4(listener.number(), nullptr, nullptr, SOCK_CLOEXEC));
           if (!other) return false;
           const SharedHandle& handle = memory_.handle();
-          if (of_this_user(other.number()))
-            told += ::send(other.number(), &handle, sizeof handle, MSG_NOSIGNAL) == sizeof handle;
+          if (is_same_user(other.number()))
+            served += ::send(other.number(), &handle, sizeof handle, MSG_NOSIGNAL) == sizeof handle;
         }
         return true;
       },
-      [&] { return fmt::format("{} of the {} processes of this node", size() - told, size()); });
+      [&] { return fmt::format("{} of the {} processes of this node", size() - served, size()); });
 }
 
-Result<> NodeMembers::ask() {
-  const Address address(place_.name);
+Result<> NodeMembers::open_page() {
+  const Address address(position_.name);
   std::optional<Error> problem;
   GOSSAMER_TRY(until(
       [&] {
@@ -132,7 +132,7 @@ Result<> NodeMembers::ask() {
           return true;
         }
         if (::connect(connection->number(), address.get(), address.size) != 0) return false;
-        if (!of_this_user(connection->number())) return false;
+        if (!is_same_user(connection->number())) return false;
         pollfd answer{connection->number(), POLLIN, 0};
         ::poll(&answer, 1, 1000);
         SharedHandle handle;
@@ -149,53 +149,70 @@ Result<> NodeMembers::ask() {
   return problem ? Result<>(Failure(*problem)) : Result<>();
 }
 
-Result<> NodeMembers::all_here() const {
-  if (place_.interrupted && place_.interrupted())
+Result<> NodeMembers::check_alive() const {
+  if (position_.interrupted && position_.interrupted())
     return fail(Errc::interrupted, "interrupted by a signal");
   if (const auto text = lost()) return fail(Errc::peer_gone, *text);
   return {};
 }
 
 Result<> NodeMembers::until(const std::function<bool()>& done, const std::function<std::string()>& what) {
-  while (!done()) {
-    GOSSAMER_TRY(all_here());
-    if (end_ && clock_.now() > *end_)
+  // Checkpoint decisions are gathered in every step, so back off gradually.
+  constexpr int kYields = 100;
+  for (int i = 0; i < kYields; ++i) {
+    if (done()) return {};
+    std::this_thread::yield();
+  }
+  for (Duration pause = std::chrono::microseconds(20); !done(); pause = std::min(2 * pause, kPollInterval)) {
+    if (auto status = check_alive(); !status) return done() ? Result<>() : status;
+    if (deadline_ && clock_.now() > *deadline_)
       return fail(Errc::timed_out,
                   fmt::format("{} did not join within {:g} s; start all processes of a node together", what(),
-                              seconds(place_.timeout)));
-    std::this_thread::sleep_for(kMeetingPause);
+                              seconds(position_.timeout)));
+    std::this_thread::sleep_for(pause);
   }
   return {};
 }
 
 Result<std::vector<std::string>> NodeMembers::all_gather(std::string_view own) {
-  if (own.size() > kWordsMax) return fail(Errc::internal, "more than a member of a node can tell");
-  auto& words = page().words[++turn_ % 2];
-  words[rank()].size = static_cast<std::uint32_t>(own.size());
-  std::copy(own.begin(), own.end(), words[rank()].bytes.begin());
-  words[rank()].turn.store(turn_, std::memory_order_release);
+  std::vector<std::string> gathered(size());
+  for (bool more = true; std::exchange(more, false); own.remove_prefix(std::min(own.size(), kSlotSize))) {
+    GOSSAMER_TRY_ASSIGN(const auto chunks, all_gather_chunk(own.substr(0, kSlotSize)));
+    for (std::size_t rank = 0; rank < size(); ++rank) {
+      gathered[rank] += chunks[rank];
+      more |= chunks[rank].size() == kSlotSize;
+    }
+  }
+  return gathered;
+}
+
+Result<std::vector<std::string>> NodeMembers::all_gather_chunk(std::string_view own) {
+  auto& slots = page().slots[++sequence_ % 2];
+  slots[rank()].size = static_cast<std::uint32_t>(own.size());
+  std::copy(own.begin(), own.end(), slots[rank()].bytes.begin());
+  slots[rank()].sequence.store(sequence_, std::memory_order_release);
   std::size_t next = 0;
   GOSSAMER_TRY(until(
       [&] {
-        while (next < size() && words[next].turn.load(std::memory_order_acquire) == turn_) ++next;
+        while (next < size() && slots[next].sequence.load(std::memory_order_acquire) == sequence_) ++next;
         return next == size();
       },
       [&] { return fmt::format("process {} of this node", next); }));
   std::vector<std::string> all;
   for (std::size_t rank = 0; rank < size(); ++rank)
-    all.emplace_back(words[rank].bytes.data(), std::min<std::size_t>(words[rank].size, kWordsMax));
+    all.emplace_back(slots[rank].bytes.data(), std::min<std::size_t>(slots[rank].size, kSlotSize));
   return all;
 }
 
 Result<std::vector<SharedMemory>> NodeMembers::open_all(const SharedMemory& own) {
   const SharedHandle handle = own.handle();
-  GOSSAMER_TRY_ASSIGN(const auto told, all_gather({reinterpret_cast<const char*>(&handle), sizeof handle}));
+  GOSSAMER_TRY_ASSIGN(const auto handles, all_gather({reinterpret_cast<const char*>(&handle), sizeof handle}));
   std::vector<SharedMemory> all(size());
   for (std::size_t rank = 0; rank < size(); ++rank) {
     SharedHandle other;
-    if (told[rank].size() != sizeof other)
+    if (handles[rank].size() != sizeof other)
       return fail(Errc::version, "the processes of this node run different Gossamer versions");
-    std::memcpy(&other, told[rank].data(), sizeof other);
+    std::memcpy(&other, handles[rank].data(), sizeof other);
     if (other.size == 0) continue;
     GOSSAMER_TRY_ASSIGN(all[rank], SharedMemory::open(other));
   }
@@ -203,18 +220,11 @@ Result<std::vector<SharedMemory>> NodeMembers::open_all(const SharedMemory& own)
   return all;
 }
 
-Result<std::vector<SharedMemory>> NodeMembers::show_all(std::span<const std::byte> own) {
-  SharedMemory memory;
-  if (!own.empty()) {
-    GOSSAMER_TRY_ASSIGN(memory, SharedMemory::create(own.size()));
-    std::copy(own.begin(), own.end(), memory.bytes().begin());
-  }
-  return open_all(memory);
-}
 
-void NodeMembers::keep(Number which, double number) { page().numbers[rank()][which] = number; }
 
-double NodeMembers::kept(std::size_t rank, Number which) const { return page().numbers[rank][which]; }
+void NodeMembers::set_counter(Counter which, double number) { page().counters[rank()][which] = number; }
+
+double NodeMembers::counter(std::size_t rank, Counter which) const { return page().counters[rank][which]; }
 
 std::optional<std::string> NodeMembers::lost() const {
   if (memory_.bytes().empty()) return {};  // before the rendezvous
@@ -229,12 +239,12 @@ std::optional<std::string> NodeMembers::lost() const {
                      page().processes[first - 1].load());
 }
 
-void NodeMembers::wait(int more, Duration at_most) const {
-  std::vector<pollfd> all = {{more, POLLIN, 0}};
+void NodeMembers::wait(int wake_fd, Duration timeout) const {
+  std::vector<pollfd> all = {{wake_fd, POLLIN, 0}};
   for (const FileDescriptor& process : watched_)
     if (process) all.push_back({process.number(), POLLIN, 0});
   ::poll(all.data(), all.size(),
-         static_cast<int>(std::chrono::ceil<std::chrono::milliseconds>(at_most).count()));
+         static_cast<int>(std::chrono::ceil<std::chrono::milliseconds>(timeout).count()));
 }
 
 }  // namespace gossamer

@@ -34,14 +34,14 @@ struct NodePosition {
 class NodeMembers {
  public:
   static constexpr std::size_t kSizeMax = 64;    // processes
-  static constexpr std::size_t kWordsMax = 256;  // bytes
+  static constexpr std::size_t kSlotSize = 256;  // bytes per all_gather_chunk()
 
   // Blocks until all processes have joined. Errors: timed_out, peer_gone, interrupted, address_in_use,
   // unsupported.
-  static Result<std::unique_ptr<NodeMembers>> join(NodePosition place);
+  static Result<std::unique_ptr<NodeMembers>> join(NodePosition position);
 
-  std::size_t rank() const { return place_.rank; }
-  std::size_t size() const { return place_.size; }
+  std::size_t rank() const { return position_.rank; }
+  std::size_t size() const { return position_.size; }
 
   // Collective, without a timeout. Returns every process's message by rank. Errors: peer_gone, interrupted.
   Result<std::vector<std::string>> all_gather(std::string_view own);
@@ -49,47 +49,45 @@ class NodeMembers {
   // Collective. Maps every process's shared memory, by rank. Errors: see all_gather() and
   // SharedMemory::open().
   Result<std::vector<SharedMemory>> open_all(const SharedMemory& own);
-  Result<std::vector<SharedMemory>> show_all(std::span<const std::byte> own);
+  
 
   // Counters that each process publishes and the others can read at any time.
-  enum Number : std::size_t {
+  enum Counter : std::size_t {
     sent,
     received,
     squared_norm,
-    saves,
-    asked_to_stop,
-    pause_after,
-    ends_after,
-    count_of_numbers
+    
+    counter_count
   };
-  void keep(Number which, double number);
-  double kept(std::size_t rank, Number which) const;
+  void set_counter(Counter which, double number);
+  double counter(std::size_t rank, Counter which) const;
 
   // Sets the callback that blocked calls poll for an interruption.
-  void interrupted_by(std::function<bool()> interrupted) { place_.interrupted = std::move(interrupted); }
+  void interrupted_by(std::function<bool()> interrupted) { position_.interrupted = std::move(interrupted); }
 
   // Returns an error message if a process has exited.
   std::optional<std::string> lost() const;
   // Errors: peer_gone with the message of lost(); interrupted.
-  Result<> all_here() const;
+  Result<> check_alive() const;
   // Blocks until a process exits, `wake_fd` is readable or the timeout expires.
-  void wait(int more, Duration at_most) const;
+  void wait(int wake_fd, Duration timeout) const;
 
  private:
   struct Page;
 
-  explicit NodeMembers(NodePosition place) : place_(std::move(place)) {}
+  explicit NodeMembers(NodePosition position) : position_(std::move(position)) {}
   Page& page() const { return *reinterpret_cast<Page*>(memory_.bytes().data()); }
-  Result<> invite();
-  Result<> ask();
+  Result<std::vector<std::string>> all_gather_chunk(std::string_view chunk);
+  Result<> serve_page();
+  Result<> open_page();
   Result<> until(const std::function<bool()>& done, const std::function<std::string()>& what);
 
-  NodePosition place_;
-  std::optional<Time> end_;  // of the rendezvous
+  NodePosition position_;
+  std::optional<Time> deadline_;  // of the rendezvous
   SteadyClock clock_;
   SharedMemory memory_;
   std::vector<FileDescriptor> watched_;  // pidfds by rank; none for this process
-  unsigned turn_ = 0;                    // number of all_gather_chunk() calls
+  unsigned sequence_ = 0;                    // number of all_gather_chunk() calls
 };
 
 }  // namespace gossamer

@@ -17,7 +17,7 @@
 namespace gossamer {
 namespace {
 
-constexpr Duration kStartDeadline = std::chrono::minutes(2), kNcclPause = std::chrono::microseconds(100);
+constexpr Duration kNcclTimeout = std::chrono::minutes(2), kNcclPause = std::chrono::microseconds(100);
 
 // Sets the calling thread's CUDA device, from which NCCL selects its GPU, for the current scope.
 class OnDevice {
@@ -66,30 +66,30 @@ class NcclGroup final : public NodeGroup {
     }
     if (communicator_ == nullptr) return;
     // Destroying a non-blocking communicator does not wait for a failed process.
-    if (!error_ && nccl_.ncclCommFinalize(communicator_) != nccl::kSuccess) (void)settle("ending");
+    if (!error_ && nccl_.ncclCommFinalize(communicator_) != nccl::kSuccess) (void)wait_until_enqueued("finalization");
     if (communicator_ != nullptr) (void)nccl_.ncclCommDestroy(communicator_);
   }
 
   Result<> start(int device) {
     GOSSAMER_TRY(agree_on_version());
     nccl::UniqueId id{};
-    if (members_.rank() == 0) GOSSAMER_TRY(must(nccl_.ncclGetUniqueId(&id), "beginning"));
-    GOSSAMER_TRY_ASSIGN(const auto told, members_.all_gather({id.bytes, sizeof id.bytes}));
-    std::copy(told.front().begin(), told.front().end(), id.bytes);
+    if (members_.rank() == 0) GOSSAMER_TRY(to_result(nccl_.ncclGetUniqueId(&id), "creating the unique ID"));
+    GOSSAMER_TRY_ASSIGN(const auto ids, members_.all_gather({id.bytes, sizeof id.bytes}));
+    std::copy(ids.front().begin(), ids.front().end(), id.bytes);
     nccl::Config config;
     const auto size = static_cast<int>(members_.size()), rank = static_cast<int>(members_.rank());
     const OnDevice on_device(device);
     if (!on_device)
       return fail(Errc::unsupported, fmt::format("this process cannot use CUDA device {}", device));
     const std::lock_guard lock(mutex_);
-    GOSSAMER_TRY(done(nccl_.ncclCommInitRankConfig(&communicator_, size, id, rank, &config), "joining"));
+    GOSSAMER_TRY(complete(nccl_.ncclCommInitRankConfig(&communicator_, size, id, rank, &config), "initialization"));
     stop_ = FileDescriptor(::eventfd(0, EFD_CLOEXEC));
     watch_ = std::thread([this] { watch(); });
     return {};
   }
 
   Result<> average(std::span<float> vector, void* stream) override {
-    return call("averaging", [&] {
+    return call("all-reduce", [&] {
       return nccl_.ncclAllReduce(vector.data(), vector.data(), vector.size(), nccl::kFloat32, nccl::kAverage,
                                  communicator_, stream);
     });
@@ -110,8 +110,8 @@ class NcclGroup final : public NodeGroup {
 
   Result<> check() override {
     const std::lock_guard lock(mutex_);
-    if (!error_) (void)ask();
-    return verdict();
+    if (!error_) (void)query_status();
+    return current_status();
   }
 
  private:
@@ -127,9 +127,9 @@ class NcclGroup final : public NodeGroup {
     return {};
   }
 
-  Result<> must(nccl::Status status, std::string_view doing) const {
+  Result<> to_result(nccl::Status status, std::string_view operation) const {
     if (status == nccl::kSuccess) return {};
-    return fail(Errc::internal, fmt::format("NCCL, {}: {}", doing, nccl_.ncclGetErrorString(status)));
+    return fail(Errc::internal, fmt::format("NCCL, {}: {}", operation, nccl_.ncclGetErrorString(status)));
   }
 
   Result<> broadcast(std::span<float> vector, std::size_t from, void* stream) {
@@ -140,45 +140,45 @@ class NcclGroup final : public NodeGroup {
   }
 
   template <class Call>
-  Result<> call(std::string_view doing, const Call& enqueue) {
+  Result<> call(std::string_view operation, const Call& enqueue) {
     const std::lock_guard lock(mutex_);
-    GOSSAMER_TRY(verdict());
-    return done(enqueue(), doing);
+    GOSSAMER_TRY(current_status());
+    return complete(enqueue(), operation);
   }
 
-  Result<> verdict() const { return error_ ? Result<>(Failure(*error_)) : Result<>(); }
+  Result<> current_status() const { return error_ ? Result<>(Failure(*error_)) : Result<>(); }
 
   // The functions below require `mutex_`.
 
-  Result<> done(nccl::Status status, std::string_view doing) {
-    if (status == nccl::kInProgress) return settle(doing);
-    if (const auto good = must(status, doing); !good) abort(good.error());
-    return verdict();
+  Result<> complete(nccl::Status status, std::string_view operation) {
+    if (status == nccl::kInProgress) return wait_until_enqueued(operation);
+    if (const auto good = to_result(status, operation); !good) abort(good.error());
+    return current_status();
   }
 
   // Waits until NCCL has enqueued the pending operation.
-  Result<> settle(std::string_view doing) {
-    for (const Time end = clock_.now() + kStartDeadline;;) {
-      const nccl::Status status = ask();
-      if (status != nccl::kInProgress) return verdict();
+  Result<> wait_until_enqueued(std::string_view operation) {
+    for (const Time end = clock_.now() + kNcclTimeout;;) {
+      const nccl::Status status = query_status();
+      if (status != nccl::kInProgress) return current_status();
       if (const auto text = members_.lost()) abort({Errc::peer_gone, *text});
       if (!error_ && clock_.now() > end)
         abort({Errc::timed_out, fmt::format("NCCL, {}: the GPUs of this node did not respond within {:g} s",
-                                              doing, seconds(kStartDeadline))});
-      GOSSAMER_TRY(verdict());
+                                              operation, seconds(kNcclTimeout))});
+      GOSSAMER_TRY(current_status());
       std::this_thread::sleep_for(kNcclPause);
     }
   }
 
   // Returns the communicator's status, and aborts it after an error.
-  nccl::Status ask() {
+  nccl::Status query_status() {
     nccl::Status status = nccl::kSuccess;
-    const nccl::Status asked = nccl_.ncclCommGetAsyncError(communicator_, &status);
-    if (asked != nccl::kSuccess) status = asked;
+    const nccl::Status query = nccl_.ncclCommGetAsyncError(communicator_, &status);
+    if (query != nccl::kSuccess) status = query;
     if (status == nccl::kSuccess || status == nccl::kInProgress) return status;
     // Report an exited process in preference to the errors that it causes.
     const auto text = members_.lost();
-    abort(text ? Error{Errc::peer_gone, *text} : must(status, "intra-node collective").error());
+    abort(text ? Error{Errc::peer_gone, *text} : to_result(status, "intra-node collective").error());
     return status;
   }
 
@@ -193,11 +193,11 @@ class NcclGroup final : public NodeGroup {
     for (;;) {
       members_.wait(stop_.number(), std::chrono::seconds(1));
       eventfd_t stop = 0;
-      pollfd asked{stop_.number(), POLLIN, 0};
-      if (::poll(&asked, 1, 0) > 0 && ::eventfd_read(stop_.number(), &stop) == 0) return;
+      pollfd query{stop_.number(), POLLIN, 0};
+      if (::poll(&query, 1, 0) > 0 && ::eventfd_read(stop_.number(), &stop) == 0) return;
       const std::lock_guard lock(mutex_);
       if (error_) return;
-      (void)ask();
+      (void)query_status();
       if (const auto text = members_.lost()) abort({Errc::peer_gone, *text});
     }
   }

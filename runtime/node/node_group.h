@@ -1,16 +1,15 @@
-// The processes of one node as one peer: their vectors are averaged and put together inside the node.
+// Collectives among the processes of one node.
 //
-//     auto members = NodeMembers::join({.name = "run 7, node 0", .rank = 1, .size = 4});
-//     auto group = make_nccl_group(**members, 0);
-//     (*group)->average(gradient, stream);                       // in every step
-//     ...                                                        // its slice is mixed with other nodes
-//     (*group)->gather(model, stream);                           // each has the others' slices
+//   auto members = NodeMembers::join({.name = "run 7, node 0", .rank = 1, .size = 4});
+//   auto group = make_nccl_group(**members, 0);
+//   (*group)->average(gradient, stream);
+//   ...  // mix this process's slice with other nodes
+//   (*group)->gather(model, stream);
 //
-// All members call the same functions with vectors of the same length, in the same order.  On a device the
-// calls enqueue work on the stream and return.  check() then says whether the results count.  If a member
-// ends, no stream waits for it: the work is given up, and check() names the member.
+// All processes must make the same calls, in the same order and with equal sizes. On a device the calls only
+// enqueue work, and check() reports whether it succeeded. If a process exits, pending work is aborted.
 //
-// Belongs to one thread.
+// Not thread-safe.
 #pragma once
 
 #include <algorithm>

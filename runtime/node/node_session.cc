@@ -62,25 +62,25 @@ class NodeSession final : public Session {
     GOSSAMER_TRY_ASSIGN(const auto ports, members_.all_gather(std::to_string(port.number)));
     std::string all_ports;
     if (rank == 0) {
-      GOSSAMER_TRY_ASSIGN(outside_, Session::join(options, std::move(slice)));
+      GOSSAMER_TRY_ASSIGN(inter_node_, Session::join(options, std::move(slice)));
       GOSSAMER_TRY_ASSIGN(all_ports, share_ports(ports));
     }
-    GOSSAMER_TRY_ASSIGN(const auto told, members_.all_gather(all_ports));
+    GOSSAMER_TRY_ASSIGN(const auto gathered, members_.all_gather(all_ports));
     if (rank == 0) return {};
-    std::istringstream numbers(told.front());
+    std::istringstream port_list(gathered.front());
     std::string number;
-    for (std::size_t i = 0; i <= rank; ++i) numbers >> number;
+    for (std::size_t i = 0; i <= rank; ++i) port_list >> number;
     options.rendezvous = options.rendezvous.substr(0, options.rendezvous.rfind(':') + 1) + number;
-    GOSSAMER_TRY_ASSIGN(outside_, Session::join(std::move(options), std::move(slice)));
+    GOSSAMER_TRY_ASSIGN(inter_node_, Session::join(std::move(options), std::move(slice)));
     return {};
   }
 
-  PeerId rank() const override { return outside_->rank(); }
-  std::size_t peers() const override { return outside_->peers(); }
-  const std::string& host(PeerId peer) const override { return outside_->host(peer); }
-  std::optional<PeerId> aggregator() const override { return outside_->aggregator(); }
-  bool member(PeerId peer) const override { return outside_->member(peer); }
-  std::optional<PeerId> server() const override { return outside_->server(); }
+  PeerId rank() const override { return inter_node_->rank(); }
+  std::size_t peers() const override { return inter_node_->peers(); }
+  const std::string& host(PeerId peer) const override { return inter_node_->host(peer); }
+  std::optional<PeerId> aggregator() const override { return inter_node_->aggregator(); }
+  bool member(PeerId peer) const override { return inter_node_->member(peer); }
+  std::optional<PeerId> server() const override { return inter_node_->server(); }
   bool joining() const override { return false; }
 
   Result<> start(ModelState& state) override {
@@ -88,40 +88,41 @@ class NodeSession final : public Session {
     GOSSAMER_TRY(group_->share(model.span(), model.stream));
     slice_state_.whole = &state;
     slice_state_.slice = slice(model);
-    GOSSAMER_TRY(outside_->start(slice_state_));
+    GOSSAMER_TRY(inter_node_->start(slice_state_));
     return gather(model);
   }
   Result<> start(std::span<float> model) override {
     GOSSAMER_TRY(group_->share(model, nullptr));
-    GOSSAMER_TRY(outside_->start(slice(model).span()));
+    GOSSAMER_TRY(inter_node_->start(slice(model).span()));
     return gather(model);
   }
 
-  Result<> gradient(Vector gradient, double rate) override {
+  Result<> gradient(Vector gradient, double lr) override {
     GOSSAMER_TRY(group_->average(gradient.span(), gradient.stream));
-    if (!outside_->needs_gradients()) return {};
-    GOSSAMER_TRY(outside_->gradient(slice(gradient), rate));
+    if (!inter_node_->needs_gradients()) return {};
+    GOSSAMER_TRY(inter_node_->gradient(slice(gradient), lr));
     return gather(gradient);
   }
-  Result<Vector> exchange(Vector model, double rate) override {
-    GOSSAMER_TRY(outside_->exchange(slice(model), rate));
+  Result<Vector> exchange(Vector model, double lr) override {
+    GOSSAMER_TRY(inter_node_->exchange(slice(model), lr));
     if (exchanged()) GOSSAMER_TRY(gather(model));
     return model;
   }
-  bool exchanged() const override { return outside_->exchanged(); }
-  Result<> set_local_steps(std::uint32_t steps) override { return outside_->set_local_steps(steps); }
-  Result<> poll() override { return outside_->poll(); }
+  bool exchanged() const override { return inter_node_->exchanged(); }
+  bool next_step_exchanges() const override { return inter_node_->next_step_exchanges(); }
+  Result<> set_local_steps(std::uint32_t steps) override { return inter_node_->set_local_steps(steps); }
+  Result<> poll() override { return inter_node_->poll(); }
 
   bool bucketed() const override { return false; }
-  bool exchanges_gradients() const override { return outside_->exchanges_gradients(); }
+  bool exchanges_gradients() const override { return inter_node_->exchanges_gradients(); }
   bool needs_gradients() const override { return true; }
   std::span<const Bucket> buckets() const override { return {}; }
-  Result<> gradient(std::size_t, Vector, double) override { return no_parts(); }
-  Result<> publish(std::size_t, Vector, double) override { return no_parts(); }
-  Result<> settle(std::size_t, Vector) override { return no_parts(); }
+  Result<> gradient(std::size_t, Vector, double) override { return buckets_unsupported(); }
+  Result<> publish(std::size_t, Vector, double) override { return buckets_unsupported(); }
+  Result<> wait_bucket(std::size_t, Vector) override { return buckets_unsupported(); }
 
-  Result<Vector> finish(Vector model, double rate) override {
-    GOSSAMER_TRY(outside_->finish(slice(model), rate));
+  Result<Vector> finish(Vector model, double lr) override {
+    GOSSAMER_TRY(inter_node_->finish(slice(model), lr));
     GOSSAMER_TRY(gather(model));
     return model;
   }
@@ -134,47 +135,59 @@ class NodeSession final : public Session {
       std::copy_n(own.data, own.size, mean.data);
     }
     GOSSAMER_TRY(group_->average(mean.span(), mean.stream));
-    GOSSAMER_TRY(outside_->average(slice(mean), slice(mean)));
+    GOSSAMER_TRY(inter_node_->average(slice(mean), slice(mean)));
     return gather(mean);
   }
 
-  Result<Vector> save(Vector model, double rate, Writer& to) override {
-    GOSSAMER_TRY(outside_->save(slice(model), rate, to));
+  Result<> barrier() override { return inter_node_->barrier(); }
+  Result<> broadcast(std::span<std::byte> bytes, PeerId root) override { return inter_node_->broadcast(bytes, root); }
+  Result<std::vector<std::string>> all_gather(std::string_view bytes) override { return inter_node_->all_gather(bytes); }
+
+  Result<Vector> flush(Vector model, double lr) override {
+    GOSSAMER_TRY(inter_node_->flush(slice(model), lr));
     GOSSAMER_TRY(gather(model));
     return model;
   }
-  Result<> load(Reader& from) override { return outside_->load(from); }
+
+  Result<> reanchor(Vector model, std::optional<std::uint64_t> step) override { return inter_node_->reanchor(slice(model), step); }
+
+  Result<Vector> save(Vector model, double lr, Writer& to) override {
+    GOSSAMER_TRY(inter_node_->save(slice(model), lr, to));
+    GOSSAMER_TRY(gather(model));
+    return model;
+  }
+  Result<> load(Reader& from) override { return inter_node_->load(from); }
 
   Result<> send(PeerId to, std::string_view topic, std::string bytes) override {
-    return outside_->send(to, topic, std::move(bytes));
+    return inter_node_->send(to, topic, std::move(bytes));
   }
   std::vector<std::pair<PeerId, std::string>> receive(std::string_view topic) override {
-    return outside_->receive(topic);
+    return inter_node_->receive(topic);
   }
-  Result<> wait(const std::function<bool()>& done) override { return outside_->wait(done); }
+  Result<> wait(const std::function<bool()>& done) override { return inter_node_->wait(done); }
 
   SessionStats stats() const override {
-    SessionStats all = outside_->stats();
+    SessionStats all = inter_node_->stats();
     if (members_.rank() > 0) return all;
     double square = all.correction_norm * all.correction_norm;
     for (std::size_t other = 1; other < members_.size(); ++other) {
-      all.bytes_sent += static_cast<std::uint64_t>(members_.kept(other, NodeMembers::sent));
-      all.bytes_received += static_cast<std::uint64_t>(members_.kept(other, NodeMembers::received));
-      square += members_.kept(other, NodeMembers::squared_norm);
+      all.bytes_sent += static_cast<std::uint64_t>(members_.counter(other, NodeMembers::sent));
+      all.bytes_received += static_cast<std::uint64_t>(members_.counter(other, NodeMembers::received));
+      square += members_.counter(other, NodeMembers::squared_norm);
     }
     all.correction_norm = std::sqrt(square);
     return all;
   }
-  std::uint32_t view() const override { return outside_->view(); }
+  std::uint32_t view() const override { return inter_node_->view(); }
 
   // The processes leave together, because an early exit would be reported as a failure.
   Result<> leave() override {
-    GOSSAMER_TRY(outside_->leave());
+    GOSSAMER_TRY(inter_node_->leave());
     GOSSAMER_TRY(members_.all_gather(""));
     return {};
   }
-  void abort(const Error& why) override {
-    if (outside_) outside_->abort(why);
+  void abort(const Error& error) override {
+    if (inter_node_) inter_node_->abort(error);
   }
 
  private:
@@ -187,21 +200,21 @@ class NodeSession final : public Session {
     void set_step(std::uint64_t step) override { whole->set_step(step); }
   };
 
-  static Result<> no_parts() {
+  static Result<> buckets_unsupported() {
     return fail(Errc::invalid_argument, "multi-process peers do not support bucketed exchanges");
   }
 
   // Broadcasts the rendezvous ports of node 0.
   Result<std::string> share_ports(const std::vector<std::string>& own) {
     std::string all;
-    if (outside_->rank() == 0) {
+    if (inter_node_->rank() == 0) {
       for (const std::string& port : own) all += port + " ";
-      for (PeerId node = 1; node < outside_->peers(); ++node)
-        GOSSAMER_TRY(outside_->send(node, kSlices, all));
+      for (PeerId node = 1; node < inter_node_->peers(); ++node)
+        GOSSAMER_TRY(inter_node_->send(node, kSlices, all));
       return all;
     }
-    GOSSAMER_TRY(outside_->wait([&] {
-      for (auto& [node, ports] : outside_->receive(kSlices)) all = std::move(ports);
+    GOSSAMER_TRY(inter_node_->wait([&] {
+      for (auto& [node, ports] : inter_node_->receive(kSlices)) all = std::move(ports);
       return !all.empty();
     }));
     return all;
@@ -213,10 +226,10 @@ class NodeSession final : public Session {
   }
 
   Result<> gather(Vector whole) {
-    const SessionStats own = outside_->stats();
-    members_.keep(NodeMembers::sent, static_cast<double>(own.bytes_sent));
-    members_.keep(NodeMembers::received, static_cast<double>(own.bytes_received));
-    members_.keep(NodeMembers::squared_norm, own.correction_norm * own.correction_norm);
+    const SessionStats own = inter_node_->stats();
+    members_.set_counter(NodeMembers::sent, static_cast<double>(own.bytes_sent));
+    members_.set_counter(NodeMembers::received, static_cast<double>(own.bytes_received));
+    members_.set_counter(NodeMembers::squared_norm, own.correction_norm * own.correction_norm);
     GOSSAMER_TRY(group_->gather(whole.span(), whole.stream));
     return group_->check();
   }
@@ -225,7 +238,7 @@ class NodeSession final : public Session {
   std::unique_ptr<DeviceStream> copier_;  // null on the host
   std::unique_ptr<NodeGroup> group_;
   SliceState slice_state_;
-  std::unique_ptr<Session> outside_;
+  std::unique_ptr<Session> inter_node_;
 };
 
 }  // namespace

@@ -1,15 +1,13 @@
-// A Session of a peer that is a whole node.
+// A Session for a peer that consists of all processes of a node.
 //
-//     auto members = NodeMembers::join({.name = "run 7, node 0", .rank = 1, .size = 4});
-//     auto session = join_as_node(options, layout, **members);
+//   auto members = NodeMembers::join({.name = "run 7, node 0", .rank = 1, .size = 4});
+//   auto session = join_as_node(options, layout, **members);
 //
-// Each process of the node has one, and uses it like any Session, with whole vectors.  `options.rank` is the
-// number of the node; members() and peers() count nodes.  Inside the node gradients are averaged, so every
-// step needs gradient().  Outside, this process exchanges a slice of the vector with the processes of the
-// same rank in other nodes, and then the processes of a node put their slices together.  docs/gpu.md has the
-// equations.
+// Each process passes full vectors. Ranks and peer counts refer to nodes. Gradients are averaged within the
+// node, so every step must call gradient(). Each process exchanges one slice with the processes that have the
+// same local rank on other nodes, and the node then all-gathers the slices. See docs/gpu.md.
 //
-// stats() of member 0 has the bytes of the whole node.
+// Byte collectives span the processes with the same local rank. On local rank 0, stats() covers the node.
 #pragma once
 
 #include <memory>

@@ -21,23 +21,23 @@ namespace gossamer {
 class Barrier {
  public:
   static constexpr std::string_view kReached = "reached";  // member to aggregator
-  static constexpr std::string_view kMet = "met";          // aggregator to member
+  static constexpr std::string_view kReleased = "released";          // aggregator to member
 
   Barrier(PeerId self, std::size_t peers) : self_(self), reports_(peers) {}
 
   // Enters the next barrier. REQUIRES: released().
   void reach(std::uint64_t number);
   // Whether every member has entered the last barrier that this peer entered.
-  bool met() const { return met_ >= reached_; }
+  bool released() const { return released_ >= reached_; }
   // The maximum number of the last barrier. REQUIRES: released(), after at least one reach().
   std::uint64_t result() const { return result_; }
 
   // Call whenever the aggregator or the members may have changed.
-  void follow(std::optional<PeerId> aggregator, const std::vector<Incarnation>& members);
+  void set_members(std::optional<PeerId> aggregator, const std::vector<Incarnation>& members);
   // Discards the report of a failed peer, so that it does not count for its next incarnation.
   void forget(PeerId peer) { reports_[peer] = {}; }
   // Errors: corrupt if the message is malformed.
-  Result<> heard(PeerId from, std::string_view topic, std::string_view bytes);
+  Result<> receive(PeerId from, std::string_view topic, std::string_view bytes);
 
   struct Message {
     PeerId to = 0;
@@ -55,14 +55,14 @@ class Barrier {
   };
 
   void report();
-  void answer(PeerId to);
-  void settle();
+  void release(PeerId to);
+  void advance();
 
   PeerId self_;
   std::uint64_t reached_ = 0;
   std::uint64_t number_ = 0;
   // Members are at most one barrier apart, so only the last result must be kept.
-  std::uint64_t met_ = 0;  // barriers completed
+  std::uint64_t released_ = 0;  // barriers completed
   std::uint64_t result_ = 0;
   std::optional<PeerId> aggregator_;
   std::vector<Incarnation> members_;  // by rank; 0 for non-members

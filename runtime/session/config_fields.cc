@@ -4,6 +4,8 @@
 #include <xxhash.h>
 
 #include <sstream>
+#include <fmt/ranges.h>
+#include <algorithm>
 
 namespace gossamer {
 
@@ -16,33 +18,47 @@ std::vector<ConfigField> settings_of(RunConfig run) {
   for (std::string* path :
        {&data.file, &data.images, &data.labels, &data.test_file, &data.test_images, &data.test_labels})
     path->clear();
-  std::vector<ConfigField> facts;
+  std::vector<ConfigField> fields;
   std::vector<std::string> path;  // dotted names of the enclosing keys
   std::istringstream lines(to_yaml(run));
   for (std::string line; std::getline(lines, line);) {
     const std::size_t indent = std::min(line.find_first_not_of(' '), line.size()), colon = line.find(':');
     if (line.substr(indent, 1) == "-" || colon == line.npos || indent / 2 > path.size()) {  // list item
-      if (!facts.empty()) facts.back().value += line.substr(indent) + "\n";
+      if (!fields.empty()) fields.back().value += line.substr(indent) + "\n";
       continue;
     }
     path.resize(indent / 2);
     path.push_back((path.empty() ? "" : path.back() + ".") + line.substr(indent, colon - indent));
-    facts.push_back({path.back(), line.substr(std::min(colon + 2, line.size()))});
+    fields.push_back({path.back(), line.substr(std::min(colon + 2, line.size()))});
   }
-  std::erase_if(facts, [](const ConfigField& fact) { return fact.value.empty(); });
-  constexpr std::size_t kShown = 80;
-  for (ConfigField& fact : facts)
-    if (fact.value.size() > kShown || fact.value.ends_with('\n')) fact = fingerprint(fact.name, fact.value);
-  return facts;
+  std::erase_if(fields, [](const ConfigField& field) { return field.value.empty(); });
+  constexpr std::size_t kDisplayedMax = 80;
+  for (ConfigField& field : fields)
+    if (field.value.size() > kDisplayedMax || field.value.ends_with('\n')) field = fingerprint(field.name, field.value);
+  return fields;
+}
+
+std::vector<ConfigField> algorithm_fields(const ExchangeOptions& options, const Layout& layout) {
+  constexpr std::string_view kSections[] = {"algorithm", "topology", "mixing", "compression", "synchronization", "outer", "overlap", "priority_scheduling", "bucket_mib"};
+  RunConfig config;
+  static_cast<ExchangeOptions&>(config) = options;
+  std::vector<ConfigField> fields = settings_of(config);
+  std::erase_if(fields, [&](const ConfigField& field) {
+    return field.name == "topology.peers" || std::ranges::count(kSections, field.name.substr(0, field.name.find('.'))) == 0;
+  });
+  std::string shapes;
+  for (const Tensor& tensor : layout.tensors()) shapes += fmt::format("[{}]", fmt::join(tensor.shape, ","));
+  fields.push_back(fingerprint("tensor shapes", shapes));
+  return fields;
 }
 
 ConfigField fingerprint(std::string name, std::string_view content) {
   return {std::move(name), fmt::format("#{:x}", XXH3_64bits(content.data(), content.size()))};
 }
 
-std::uint64_t hash_of(const std::vector<ConfigField>& facts) {
+std::uint64_t hash_of(const std::vector<ConfigField>& fields) {
   std::string text;
-  for (const ConfigField& fact : facts) text += fact.name + ": " + fact.value + "\n";
+  for (const ConfigField& field : fields) text += field.name + ": " + field.value + "\n";
   return XXH3_64bits(text.data(), text.size());
 }
 

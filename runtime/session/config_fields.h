@@ -7,15 +7,19 @@
 
 #include "runtime/config/run_config.h"
 #include "runtime/control/control.h"
+#include "base/layout.h"
 
 namespace gossamer {
 
 // Returns fields such as {"trainer.steps", "20"}. Omits host-specific values such as paths and interfaces.
 std::vector<ConfigField> settings_of(RunConfig run);
 
+// Returns the fields that saved algorithm state depends on, apart from the rank and the number of peers.
+std::vector<ConfigField> algorithm_fields(const ExchangeOptions& options, const Layout& layout);
+
 // Returns a field that holds a hash of `content`, for values that are too long to display.
 ConfigField fingerprint(std::string name, std::string_view content);
 
-std::uint64_t hash_of(const std::vector<ConfigField>& facts);
+std::uint64_t hash_of(const std::vector<ConfigField>& fields);
 
 }  // namespace gossamer

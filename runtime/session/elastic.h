@@ -27,7 +27,7 @@ class Elastic {
  public:
   // Message topics.
   static constexpr std::string_view kViews = "view";  // the Membership protocol
-  static constexpr std::string_view kStatePlease = "state-please";
+  static constexpr std::string_view kStateRequest = "state-request";
   static constexpr std::string_view kState = "state";  // a chunk of the state; empty if the sender has none
 
   // `graph` is the full topology. The references, except `synchronization`, must outlive this object.
@@ -37,13 +37,15 @@ class Elastic {
   void died(PeerId peer, Incarnation incarnation);
   void returned(PeerId peer, Incarnation incarnation);
   // Errors: corrupt if the message is malformed.
-  Result<> heard(PeerId from, std::string_view topic, std::string_view bytes);
+  Result<> receive(PeerId from, std::string_view topic, std::string_view bytes);
 
   // Stops admitting peers once training has finished. See Membership::close().
   bool close() { return membership_.close(); }
 
   // Sends the training state to the peers that have requested it. Call only between steps.
-  void at_rest(std::span<const float> model);
+  Result<> serve_state(std::span<const float> model);
+  // Sets the step count at round 0, which is not zero after resuming from the averaged model.
+  void set_first_step(std::uint64_t step) { first_step_ = step; }
 
   struct Message {
     PeerId to = 0;
@@ -66,8 +68,9 @@ class Elastic {
   const std::optional<Error>& error() const { return error_ ? error_ : membership_.error(); }
 
  private:
-  void ask_for_state();
-  void settle();
+  void request_state();
+  Result<> load_state(PeerId from, std::string_view bytes);
+  void advance();
 
   const PeerId self_;
   const std::size_t peers_;
@@ -78,11 +81,13 @@ class Elastic {
   Stream& stream_;  // of the model's device
   Membership membership_;
   bool member_;
+  std::uint64_t first_step_ = state_.step();
   // Used on joining peers only.
   bool has_state_ = false;
-  std::optional<PeerId> asked_;  // the peer that was asked for the state
-  std::set<PeerId> no_members_;  // peers that are joining themselves
-  std::set<PeerId> asking_;      // joining peers that wait for this peer's state
+  std::string partial_state_;  // chunks received so far
+  std::optional<PeerId> donor_;  // the peer that was asked for the state
+  std::set<PeerId> non_members_;  // peers that are joining themselves
+  std::set<PeerId> requesters_;      // joining peers that wait for this peer's state
   std::vector<Message> messages_;
   std::vector<JoiningPeer> joining_peers_;
   std::optional<Error> error_;

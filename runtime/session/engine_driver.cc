@@ -24,22 +24,22 @@ EngineDriver::EngineDriver(const DriverSetup& setup)
       wake_fd_(setup.wake_fd),
       spin_(setup.spin) {
   if (!setup.background) return;
-  nudge_fd_ = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
-  GOSSAMER_CHECK(nudge_fd_ >= 0, "cannot create an eventfd; raise the open file limit");
+  wake_engine_fd_ = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
+  GOSSAMER_CHECK(wake_engine_fd_ >= 0, "cannot create an eventfd; raise the open file limit");
   thread_ = std::thread([this] { run(); });
 }
 
 EngineDriver::~EngineDriver() {
   if (!thread_.joinable()) return;
   stop_ = true;
-  eventfd_write(nudge_fd_, 1);
+  eventfd_write(wake_engine_fd_, 1);
   thread_.join();
-  close(nudge_fd_);
+  close(wake_engine_fd_);
 }
 
 Result<> EngineDriver::progress(std::unique_lock<std::mutex>&) {
   if (!thread_.joinable()) return engine_.step();
-  eventfd_write(nudge_fd_, 1);
+  eventfd_write(wake_engine_fd_, 1);
   if (error_) return Failure(*error_);
   return {};
 }
@@ -95,11 +95,11 @@ void EngineDriver::sleep(Time deadline, int wake_fd) {
   const Duration left = std::max<Duration>(deadline - clock_.now(), std::chrono::milliseconds(1));
   const auto ms = std::chrono::ceil<std::chrono::milliseconds>(std::min<Duration>(left, kSleepMax));
   std::array<pollfd, 3> descriptors{
-      {{fabric_.wait_fd(), POLLIN, 0}, {wake_fd, POLLIN, 0}, {nudge_fd_, POLLIN, 0}}};
+      {{fabric_.wait_fd(), POLLIN, 0}, {wake_fd, POLLIN, 0}, {wake_engine_fd_, POLLIN, 0}}};
   ::poll(descriptors.data(), descriptors.size(), static_cast<int>(ms.count()));
-  if (nudge_fd_ >= 0) {
+  if (wake_engine_fd_ >= 0) {
     eventfd_t count;
-    eventfd_read(nudge_fd_, &count);
+    eventfd_read(wake_engine_fd_, &count);
   }
 }
 

@@ -43,7 +43,7 @@ class EngineDriver final : public Driver {
   std::mutex mutex_;
   std::condition_variable changed_;
   std::optional<Error> error_;
-  int nudge_fd_ = -1;
+  int wake_engine_fd_ = -1;
   std::atomic<bool> stop_{false};
   std::thread thread_;
 };

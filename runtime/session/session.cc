@@ -1,477 +1,470 @@
 #include "runtime/session/session.h"
 
 #include <fmt/format.h>
-#include <algorithm>
-#include <numeric>
 
-#include "base/random.h"
+#include <algorithm>
+
+#include "runtime/session/algorithm_state.h"
+#include "runtime/session/bucket_exchange.h"
+#include "runtime/session/bucket_tuner.h"
+#include "runtime/session/handshake.h"
 #include "kernels/vector.h"
-#include "runtime/session/session_impl.h"
-#include "topologies/topology_spec.h"
+#include "runtime/session/transport_log.h"
 
 namespace gossamer {
 namespace {
 
-constexpr unsigned kPlaceShift = 62;  // of Place, in the number of a meeting
+// Orders the session's device work after the caller's earlier work, and before the caller's later work.
+class StreamGuard {
+ public:
+  StreamGuard(DataPlane& data, const Vector& vector) : data_(data), stream_(vector.stream) {
+    if (data_.stream().kind() == MemoryKind::host) return;
+    const auto guard = data_.lock();
+    static_cast<DeviceStream&>(data_.stream()).wait_for_stream(stream_);
+  }
+  ~StreamGuard() {
+    if (data_.stream().kind() == MemoryKind::host) return;
+    const auto guard = data_.lock();
+    static_cast<DeviceStream&>(data_.stream()).signal_stream(stream_);
+  }
+  StreamGuard(const StreamGuard&) = delete;
+  StreamGuard& operator=(const StreamGuard&) = delete;
+
+ private:
+  DataPlane& data_;
+  void* stream_;
+};
+
+// Validates the caller's arguments and call order, counts steps, and delegates to the components.
+class PeerSession final : public Session {
+ public:
+  PeerSession(SessionOptions options, Layout layout, SessionWorld world)
+      : options_(std::move(options)), layout_(std::move(layout)), world_(std::move(world)) {}
+
+  Result<> connect() {
+    GOSSAMER_TRY(data_.configure());
+    GOSSAMER_TRY(peers_.rendezvous());
+    auto status = check_connectivity(world_, peers_.roster(), options_.log);
+    if (status) status = catch_out_of_memory([this] { return data_.open(layout_, peers_.roster()); });
+    if (!status) abort(status.error());  // the other peers are already waiting for this one
+    GOSSAMER_TRY(status);
+    if (data_.mixers().auto_tuned()) tuner_.emplace(world_, data_, exchange_, collectives_, rank() == 0 ? options_.log : nullptr);
+    return {};
+  }
+
+  PeerId rank() const override { return peers_.rank(); }
+  std::size_t peers() const override { return peers_.size(); }
+  const std::string& host(PeerId peer) const override { return peers_.roster().peers[peer].host; }
+  std::optional<PeerId> aggregator() const override { return peers_.aggregator(); }
+  bool member(PeerId peer) const override { return peers_.is_member(peer); }
+  std::optional<PeerId> server() const override { return data_.engine().traits().server; }
+  bool joining() const override { return peers_.roster().started; }
+  std::uint32_t view() const override { return peers_.view(); }
+  bool exchanged() const override { return exchanged_; }
+  bool next_step_exchanges() const override { return !exchanges_gradients() && schedule_.exchanges_after(position_.step + 1); }
+  bool exchanges_gradients() const override { return data_.exchanges_gradients(); }
+  bool needs_gradients() const override { return exchanges_gradients() || data_.engine().traits().corrects_gradient; }
+  std::span<const Bucket> buckets() const override { return data_.mixers().buckets(); }
+  bool bucketed() const override {
+    return options_.exchange.overlap == Overlap::layerwise && (exchanges_gradients() || next_step_exchanges());
+  }
+
+  Result<> start(ModelState& state) override { return start(state.model(), &state); }
+
+  Result<> start(std::span<float> model) override {
+    if (peers_.is_elastic())
+      return fail(Errc::invalid_argument, "an elastic run transfers state to joining peers; pass a ModelState to start(), or use membership.mode: fixed");
+    return start(model, nullptr);
+  }
+
+  Result<> gradient(Vector gradient, double lr) override {
+    GOSSAMER_TRY(check_step_call("gradient()", gradient));
+    const StreamGuard stream(data_, gradient);
+    has_gradient_ = true;
+    state_.mark_modified();
+    if (exchanges_gradients()) ++position_.step;
+    if (layerwise_.in_step()) return exchanges_gradients() ? end_bucketed_step(gradient.span()) : Result<>();
+    GOSSAMER_TRY(peers_.poll());
+    {
+      const auto guard = data_.lock();
+      data_.engine().gradient(gradient.span(), lr);
+    }
+    return exchanges_gradients() ? exchange_.reduce_gradient(gradient.span(), lr) : Result<>();
+  }
+
+  Result<Vector> exchange(Vector model, double lr) override {
+    GOSSAMER_TRY(require(SessionStage::training, "exchange()"));
+    GOSSAMER_TRY(check_vector(model, layout_.size()));
+    const StreamGuard stream(data_, model);
+    if (needs_gradients() && !std::exchange(has_gradient_, false))
+      return fail(Errc::invalid_argument,
+                  fmt::format("{} needs the gradients; call gradient() before the optimizer in every step", options_.exchange.algorithm));
+    if (logs_transport_) log_transport();
+    data_.set_model(model.span());
+    exchanged_ = false;
+    if (exchanges_gradients()) return model;
+    GOSSAMER_TRY(layerwise_.require_none_pending());
+    GOSSAMER_TRY(peers_.poll());
+    state_.mark_modified();
+    exchanged_ = schedule_.exchanges_after(++position_.step);
+    if (layerwise_.in_step()) {
+      GOSSAMER_TRY(end_bucketed_step(model.span()));
+    } else if (exchanged_) {
+      GOSSAMER_TRY(exchange_.mix_model(lr));
+      if (tuner_) GOSSAMER_TRY(tuner_->round_completed());
+    }
+    return relocated(model);
+  }
+
+  Result<> gradient(std::size_t bucket, Vector gradient, double lr) override {
+    GOSSAMER_TRY(check_bucket_call("gradient()", bucketed(), bucket, gradient));
+    const StreamGuard stream(data_, gradient);
+    has_gradient_ = true;
+    state_.mark_modified();
+    if (tuner_) GOSSAMER_TRY(tuner_->gradient_ready(bucket, !layerwise_.in_step()));
+    // Views change only between rounds, so events are not handled once the first bucket is published.
+    if (!layerwise_.in_step()) {
+      GOSSAMER_TRY(layerwise_.require_none_pending());
+      GOSSAMER_TRY(peers_.poll());
+      GOSSAMER_TRY(wait_.for_engine([this] { return data_.engine().can_publish(); }));
+    }
+    {
+      const auto guard = data_.lock();
+      data_.mixers().mixer(bucket).gradient(data_.stream(), {.round = data_.engine().next_round(), .learning_rate = lr}, gradient.span());
+    }
+    return exchanges_gradients() ? layerwise_.publish(bucket, gradient.span(), lr) : Result<>();
+  }
+
+  Result<> publish(std::size_t bucket, Vector range, double lr) override {
+    GOSSAMER_TRY(check_bucket_call("publish()", bucketed() && !exchanges_gradients(), bucket, range));
+    const StreamGuard stream(data_, range);
+    return layerwise_.publish(bucket, range.span(), lr);
+  }
+
+  Result<> wait_bucket(std::size_t bucket, Vector range) override {
+    GOSSAMER_TRY(check_bucket_call("wait_bucket()", true, bucket, range));
+    const StreamGuard stream(data_, range);
+    return layerwise_.wait_bucket(bucket, range.span());
+  }
+
+  Result<> set_local_steps(std::uint32_t steps) override {
+    GOSSAMER_TRY(require(SessionStage::training, "set_local_steps()"));
+    if (steps == 0) return fail(Errc::invalid_argument, "the number of local steps must be at least 1");
+    if (peers_.is_elastic()) return fail(Errc::invalid_argument, "the number of local steps cannot change in an elastic run");
+    if (exchanges_gradients())
+      return fail(Errc::invalid_argument, "this algorithm exchanges gradients in every step and has no local steps");
+    if (steps != schedule_.local_steps) schedule_.local_sgd_start_step = std::max(schedule_.local_sgd_start_step, position_.step);
+    schedule_.local_steps = steps;
+    return {};
+  }
+
+  Result<> poll() override {
+    GOSSAMER_TRY(require(SessionStage::training, "poll()"));
+    return peers_.poll(true);
+  }
+
+  Result<Vector> finish(Vector model, double lr) override {
+    GOSSAMER_TRY(check_step_call("finish()", model));
+    const StreamGuard stream(data_, model);
+    data_.set_model(model.span());
+    position_.stage = SessionStage::finishing;
+    GOSSAMER_TRY(peers_.poll());
+    GOSSAMER_TRY(exchange_.drain(lr));
+    GOSSAMER_TRY(serve_remaining_rounds(lr));
+    // Once everything is delivered, stats() is final. A peer admitted later would change the final models.
+    GOSSAMER_TRY(wait_.for_control([this] { return data_.engine().drained() && (!peers_.elastic() || peers_.elastic()->close()); }));
+    GOSSAMER_TRY(collectives_.all_max(0));
+    // Asynchronous neighbours could start exchanges until they reached the barrier.
+    if (!exchanges_gradients()) exchange_.apply(data_.model());
+    if (logs_transport_) log_transport();
+    position_.stage = SessionStage::finished;
+    return relocated(model);
+  }
+
+  Result<> average(Vector own, Vector mean) override {
+    if (position_.stage != SessionStage::finished) {
+      GOSSAMER_TRY(require(SessionStage::training, "average()"));
+      GOSSAMER_TRY(require_fixed("average() before finish()"));
+    }
+    GOSSAMER_TRY(check_vector(own, own.size));
+    GOSSAMER_TRY(check_vector(mean, own.size));
+    GOSSAMER_TRY(layerwise_.require_none_pending());
+    if (peers_.is_elastic() && own.data == mean.data)
+      return fail(Errc::invalid_argument, "an elastic run cannot average in place, because it retries after a failure; pass a separate output vector");
+    const StreamGuard stream(data_, own);
+    const CallChecker::Scope call(calls_, fmt::format("average() of {} elements", own.size));
+    return collectives_.average(own.span(), mean.span());
+  }
+
+  Result<> barrier() override {
+    GOSSAMER_TRY(check_collective("barrier()"));
+    const CallChecker::Scope call(calls_, "barrier()");
+    return collectives_.barrier();
+  }
+
+  Result<> broadcast(std::span<std::byte> bytes, PeerId root) override {
+    GOSSAMER_TRY(check_collective("broadcast()"));
+    GOSSAMER_TRY(check_rank(root));
+    const CallChecker::Scope call(calls_, fmt::format("broadcast() of {} bytes from peer {}", bytes.size(), root));
+    return collectives_.broadcast({bytes.data(), bytes.size()}, root);
+  }
+
+  Result<std::vector<std::string>> all_gather(std::string_view bytes) override {
+    GOSSAMER_TRY(check_collective("all_gather()"));
+    const CallChecker::Scope call(calls_, "all_gather()");
+    return collectives_.all_gather(bytes);
+  }
+
+  Result<Vector> flush(Vector model, double lr) override {
+    GOSSAMER_TRY(check_step_call("flush()", model));
+    GOSSAMER_TRY(require_fixed("flush()"));
+    const StreamGuard stream(data_, model);
+    data_.set_model(model.span());
+    if (!is_free_running(options_.exchange)) return model;
+    const CallChecker::Scope call(calls_, "flush()");
+    GOSSAMER_TRY(state_.flush(lr));
+    return relocated(model);
+  }
+
+  Result<Vector> save(Vector model, double lr, Writer& to) override {
+    GOSSAMER_TRY(check_step_call("save()", model));
+    GOSSAMER_TRY(require_fixed("saving the algorithm state"));
+    const StreamGuard stream(data_, model);
+    const CallChecker::Scope call(calls_, "save()");
+    data_.set_model(model.span());
+    GOSSAMER_TRY(state_.flush(lr));
+    GOSSAMER_TRY(state_.save(rank(), {position_.step, schedule_.local_steps, schedule_.local_sgd_start_step}, to));
+    saved_step_ = position_.step;
+    return relocated(model);
+  }
+
+  Result<> load(Reader& from) override {
+    GOSSAMER_TRY(require(SessionStage::training, "load()"));
+    GOSSAMER_TRY(require_fixed("loading the algorithm state"));
+    if (!state_.is_initial()) return fail(Errc::invalid_argument, "the algorithm state can be loaded only once, before the first step");
+    const CallChecker::Scope call(calls_, "load()");
+    GOSSAMER_TRY_ASSIGN(const auto saved, state_.load(rank(), from));
+    position_.step = saved.step;
+    schedule_.local_steps = saved.local_steps;
+    schedule_.local_sgd_start_step = saved.local_sgd_start_step;
+    return {};
+  }
+
+  Result<> reanchor(Vector model, std::optional<std::uint64_t> step) override {
+    GOSSAMER_TRY(check_step_call("reanchor()", model));
+    GOSSAMER_TRY(check_collective("replacing the weights"));
+    if (layerwise_.in_step()) return fail(Errc::invalid_argument, "the weights cannot be replaced in the middle of a bucketed step");
+    const StreamGuard stream(data_, model);
+    const CallChecker::Scope call(calls_, "reanchor()");
+    data_.set_model(model.span());
+    GOSSAMER_TRY(state_.reanchor());
+    position_.step = step.value_or(position_.step);
+    if (peers_.elastic()) peers_.elastic()->set_first_step(position_.step);
+    return {};
+  }
+
+  // The slash separates application topics from the session's own.
+  Result<> send(PeerId to, std::string_view topic, std::string bytes) override {
+    GOSSAMER_TRY(check_rank(to));
+    messenger_.send(to, fmt::format("/{}", topic), std::move(bytes));
+    return {};
+  }
+
+  Messenger::Messages receive(std::string_view topic) override { return messenger_.take(fmt::format("/{}", topic)); }
+
+  // `done` may call back into the session, so it must run outside the wait loop's lock.
+  Result<> wait(const std::function<bool()>& done) override {
+    while (!done()) {
+      bool woken = false;
+      GOSSAMER_TRY(wait_.for_control([&] { return std::exchange(woken, true); }));
+      GOSSAMER_TRY(leave_if_run_missed());
+    }
+    return {};
+  }
+
+  SessionStats stats() const override {
+    SessionStats stats = data_.stats();
+    stats.waiting = wait_.current_wait();
+    stats.waited = wait_.completed_waits() + stats.waiting;
+    return stats;
+  }
+
+  Result<> leave() override {
+    if (position_.stage != SessionStage::training || saved_step_ != position_.step)
+      GOSSAMER_TRY(require(SessionStage::finished, "leave()"));
+    GOSSAMER_TRY(wait_.for_delivery());
+    position_.stage = SessionStage::leaving;
+    wait_.stop_reporting_stalls();  // the aggregator may still be evaluating and writing the results
+    peers_.barrier().reach(0);
+    GOSSAMER_TRY(peers_.poll());
+    GOSSAMER_TRY(wait_.for_control([this] { return peers_.may_leave() && messenger_.flushed(); }));
+    position_.stage = SessionStage::left;
+    return world_.control->leave(std::chrono::seconds(5));
+  }
+
+  void abort(const Error& error) override {
+    if (std::exchange(position_.stage, SessionStage::left) != SessionStage::left) peers_.abort(error);
+  }
+
+ private:
+  Result<> require(SessionStage stage, std::string_view call) const {
+    if (position_.stage == stage) return {};
+    constexpr std::string_view kStages[] = {"before start()", "between start() and finish()", "during finish()",
+                                            "after finish()", "during leave()", "after leave() or abort()"};
+    return fail(Errc::invalid_argument, fmt::format("{} must be called {}, not {}", call, kStages[static_cast<int>(stage)],
+                                                    kStages[static_cast<int>(position_.stage)]));
+  }
+
+  Result<> require_fixed(std::string_view operation) const {
+    if (!peers_.is_elastic()) return {};
+    return fail(Errc::unsupported, fmt::format("{} is not supported in an elastic run; use membership.mode: fixed", operation));
+  }
+
+  Result<> check_rank(PeerId peer) const {
+    if (peer < peers()) return {};
+    return fail(Errc::invalid_argument, fmt::format("rank {} is out of range for {} peers", peer, peers()));
+  }
+
+  Result<> check_vector(Vector vector, std::size_t size) const {
+    if (vector.kind != data_.stream().kind())
+      return fail(Errc::unsupported, vector.kind == MemoryKind::host
+                      ? "this session expects vectors in GPU memory (SessionOptions::device), but got host memory"
+                      : "this session expects vectors in host memory; set SessionOptions::device to use a GPU");
+    if (vector.size != size || (vector.data == nullptr && size > 0))
+      return fail(Errc::invalid_argument, fmt::format("expected a vector of {} elements, got {}", size, vector.data ? vector.size : 0));
+    return {};
+  }
+
+  Result<> check_step_call(std::string_view call, Vector vector) const {
+    GOSSAMER_TRY(require(SessionStage::training, call));
+    GOSSAMER_TRY(layerwise_.require_none_pending());
+    return check_vector(vector, layout_.size());
+  }
+
+  Result<> check_bucket_call(std::string_view call, bool allowed, std::size_t bucket, Vector range) const {
+    GOSSAMER_TRY(require(SessionStage::training, call));
+    if (!allowed || bucket >= buckets().size())
+      return fail(Errc::invalid_argument, fmt::format("{} is not valid for bucket {} in this step; check bucketed() and buckets()", call, bucket));
+    return check_vector(range, buckets()[bucket].layout.size());
+  }
+
+  Result<> check_collective(std::string_view call) const {
+    if (position_.stage == SessionStage::finished) return {};
+    if (position_.stage != SessionStage::joined) GOSSAMER_TRY(require(SessionStage::training, call));
+    return state_.is_initial() && !joining() ? Result<>() : require_fixed(fmt::format("{} during training", call));
+  }
+
+  Vector relocated(Vector model) const {
+    model.data = data_.model().data();
+    return model;
+  }
+
+  Result<> start(Vector model, ModelState* state) {
+    GOSSAMER_TRY(require(SessionStage::joined, "start()"));
+    GOSSAMER_TRY(check_vector(model, layout_.size()));
+    const StreamGuard stream(data_, model);
+    const CallChecker::Scope call(calls_, "start()");
+    data_.set_model(model.span());
+    if (peers_.is_elastic()) peers_.start_elastic(*state);
+    GOSSAMER_TRY(joining() ? wait_for_admission() : state_.broadcast_initial_model());
+    world_.probe_listener = {};  // all peers have finished their connectivity checks
+    logs_transport_ = !joining() && options_.log && !options_.hub;
+    position_ = {SessionStage::training, state ? state->step() : 0};
+    return peers_.poll();
+  }
+
+  Result<> wait_for_admission() {
+    const Elastic& elastic = *peers_.elastic();
+    const Duration timeout = options_.exchange.timeouts.join;
+    const Time deadline = world_.clock->now() + timeout;
+    GOSSAMER_TRY(wait_.for_control([&] { return peers_.missed_run() || elastic.member() || world_.clock->now() > deadline; }));
+    GOSSAMER_TRY(leave_if_run_missed());
+    if (!elastic.member())
+      return fail(Errc::timed_out, fmt::format("the running peers did not admit this peer within {:g} s; check that they are making progress, or increase timeouts.join", seconds(timeout)));
+    peers_.notify({Event::Kind::joined, rank(), fmt::format("member of view {} from round {} on", elastic.view().number, data_.stats().next_round)});
+    return {};
+  }
+
+  Result<> leave_if_run_missed() {
+    if (!peers_.missed_run()) return {};
+    position_.stage = SessionStage::left;
+    (void)world_.control->abort(std::chrono::seconds(2)).has_value();
+    return fail(Errc::finished, "the run finished before this peer could join it");
+  }
+
+  Result<> end_bucketed_step(std::span<float> vector) {
+    if (options_.exchange.priority_scheduling) {
+      layerwise_.defer_step();
+      return {};
+    }
+    GOSSAMER_TRY(layerwise_.complete_step(vector));
+    return tuner_ ? tuner_->round_completed() : Result<>();
+  }
+
+  // Contributes the final model, or zero gradients, to the rounds of peers that are still training. The barrier
+  // yields the last round of any peer, so the result does not depend on timing.
+  Result<> serve_remaining_rounds(double lr) {
+    const Engine& engine = data_.engine();
+    const bool asynchronous = engine.traits().asynchronous;
+    Barrier& barrier = peers_.barrier();
+    barrier.reach(asynchronous ? 0 : data_.stats().next_round);
+    GOSSAMER_TRY(peers_.poll());
+    for (Buffer<float> zeros;;) {
+      bool needed = false;
+      GOSSAMER_TRY(wait_.for_control([&] {
+        const bool behind = barrier.released() && engine.next_round() < barrier.result();
+        needed = engine.can_publish() && (asynchronous ? engine.needs_publish() : behind || engine.requested_round().has_value());
+        return needed || (barrier.released() && !behind && !engine.held());
+      }));
+      if (!needed) break;
+      if (exchanges_gradients()) {
+        if (zeros.size() == 0) zeros = Buffer<float>(&data_.stream(), layout_.size());
+        clear(data_.stream(), zeros.span());
+      }
+      GOSSAMER_TRY(exchange_.blocking_round(exchanges_gradients() ? zeros.span() : data_.model(), lr));
+      if (tuner_) GOSSAMER_TRY(tuner_->round_completed());
+    }
+    if (!exchanges_gradients()) exchange_.apply(data_.model());
+    return {};
+  }
+
+  // The fabric knows which transports it uses only after the first round.
+  void log_transport() {
+    const auto guard = data_.lock();
+    if (data_.engine().rounds_closed() == 0) return;
+    logs_transport_ = false;
+    log_transport_choice(*world_.fabric, peers_.roster(), rank(), *options_.log);
+  }
+
+  const SessionOptions options_;
+  const Layout layout_;
+  SessionWorld world_;
+  SessionPosition position_;
+  SynchronizationOptions schedule_ = options_.exchange.synchronization;
+  std::optional<std::uint64_t> saved_step_;
+  bool has_gradient_ = false;  // in the current step
+  bool exchanged_ = false;
+  bool logs_transport_ = false;
+
+  std::optional<BucketTuner> tuner_;  // before data_, whose engine may refer to the tuner's mixers
+  Messenger messenger_{*world_.control};
+  DataPlane data_{options_, world_};
+  PeerTracker peers_{options_, world_, position_, messenger_, data_};
+  CallChecker calls_{position_, messenger_, !is_free_running(options_.exchange)};
+  WaitLoop wait_{options_, *world_.clock, data_, peers_, calls_};
+  Collectives collectives_{messenger_, data_, peers_, wait_, calls_};
+  VectorExchange exchange_{options_.exchange, data_, wait_};
+  BucketExchange layerwise_{data_, wait_};
+  AlgorithmState state_{options_.exchange, layout_, data_, exchange_, collectives_};
+};
 
 }  // namespace
 
-Session::Impl::Impl(SessionOptions options, Layout layout, SessionWorld world)
-    : options_(std::move(options)),
-      layout_(std::move(layout)),
-      world_(std::move(world)),
-      clock_(*world_.clock),
-      stream_(world_.stream ? std::move(world_.stream) : std::make_unique<Stream>()),
-      barrier_(0, 1) {}
-
-Session::Impl::StreamGuard::StreamGuard(Impl& session, const Vector& vector) : session_(session), stream_(vector.stream) {
-  DeviceStream* const device = session_.device();
-  if (device == nullptr) return;
-  const auto guard = session_.driver_->lock();
-  device->wait_for_stream(stream_);
-}
-
-Session::Impl::StreamGuard::~StreamGuard() {
-  DeviceStream* const device = session_.device();
-  if (device == nullptr) return;
-  const auto guard = session_.driver_->lock();
-  device->signal_stream(stream_);
-}
-
-Result<> Session::Impl::join() {
-  const ExchangeOptions& exchange = options_.exchange;
-  GOSSAMER_TRY_ASSIGN(topology_, make_topology(exchange.topology));
-  GOSSAMER_TRY_ASSIGN(compressor_, compose_codec(exchange, device() != nullptr));
-  GOSSAMER_TRY_ASSIGN(roster_, world_.control->join(greeting(), [this] {
-    return options_.observer && options_.observer->interrupted();
-  }));
-  barrier_ = Barrier(rank(), peers());
-  for (const Roster::Entry& peer : roster_.peers)
-    presence_.push_back(peer.alive ? Presence::here : Presence::died);
-  if (!roster_.started) aggregator_ = 0;
-  auto done = check_network();
-  if (done) done = catch_out_of_memory([this] { return compose(); });
-  if (!done) abort(done.error());  // the others have begun to wait for this peer
-  return done;
-}
-
-Result<> Session::Impl::compose() {
-  const ExchangeOptions& exchange = options_.exchange;
-  parts_ = split_into_buckets(exchange, layout_);
-  settled_ = parts_.size();
-  TransportSetup channel{
-      .self = rank(),
-      .peers = peers(),
-      .incarnation = roster_.peers[rank()].incarnation,
-      .run = mix_seed(exchange.seeds.exchange, layout_.size()),
-      .payload_size_max = Engine::kPayloadSizeMin,
-      .window = window_for(exchange, parts_.size()),
-      .zero_copy_min_bytes = exchange.transport.zero_copy ? TransportSetup{}.zero_copy_min_bytes : kZeroCopyDisabled,
-      .resend_after = world_.resend_after,
-      .checksum = exchange.transport.checksum,
-      .memory = stream_->kind()};
-  for (const Bucket& part : parts_) {
-    GOSSAMER_TRY_ASSIGN(auto mixer, make_bucket_mixer(part.layout, mixers_.size()));
-    if (world_.wrap_mixer) mixer = world_.wrap_mixer(std::move(mixer), part, mixers_.size());
-    channel.payload_size_max = std::max(channel.payload_size_max, mixer->payload_capacity());
-    mixers_.push_back(std::move(mixer));
-  }
-  GOSSAMER_TRY_ASSIGN(const std::vector<EngineBucket> exchanged, first_parts(&channel));
-  transport_ = std::make_unique<Transport>(channel, *world_.fabric, clock_);
-  const MixerTraits& traits = mixers_.front()->traits();
-  const bool layerwise = exchange.overlap == Overlap::layerwise;
-  free_running_ = exchange.synchronization.mode == Synchronization::stale || traits.asynchronous;
-  late_ = exchange.overlap == Overlap::delayed || exchange.mixing.order == MixingOrder::combine_then_adapt;
-  engine_ = std::make_unique<Engine>(
-      EngineSetup{.self = rank(),
-                  .peers = peers(),
-                  .vector_size = layout_.size(),
-                  .max_open_rounds = max_open_rounds(exchange),
-                  .max_skips = exchange.synchronization.max_skips,
-                  .backup_workers = exchange.synchronization.backup_workers,
-                  .max_lag = max_lag(exchange),
-                  .trainer_waits = options_.moves_model && !free_running_ && !late_ && !layerwise,
-                  .prioritize_first_buckets = exchange.priority_scheduling,
-                  .round_timeout = std::chrono::hours(100'000),  // only a death ends a wait
-                  .elastic = elastic()},
-      clock_, *topology_, exchanged, *transport_, *stream_);
-  // The transport looks at each peer that it knows whenever it polls, so it knows no more than it must.  A
-  // newcomer is introduced to the others when it is a member.
-  std::vector<PeerId> known(roster_.started ? 0 : peers());
-  std::iota(known.begin(), known.end(), PeerId{0});
-  if (!roster_.started && traits.uses_graph && !elastic()) known = potential_neighbours(*topology_, rank());
-  for (const PeerId peer : known) GOSSAMER_TRY(introduce(peer));
-  // Its thread begins at once, so it comes last.
-  driver_ = world_.make_driver({.engine = *engine_,
-                                .fabric = *world_.fabric,
-                                .clock = clock_,
-                                .wake_fd = world_.control->wake_fd(),
-                                .background = free_running_ || layerwise || exchange.overlap == Overlap::delayed,
-                                .spin = exchange.transport.spin});
-  return {};
-}
-
-Result<> Session::Impl::introduce(PeerId peer) {
-  if (peer == rank()) return {};
-  const Roster::Entry& entry = roster_.peers[peer];
-  GOSSAMER_TRY_ASSIGN(const Handshake greeting, read_greeting(entry));
-  return transport_->set_peer(peer, greeting.fabric, entry.incarnation);
-}
-
-Result<> Session::Impl::require(Phase phase, std::string_view call) const {
-  if (phase_ == phase) return {};
-  constexpr std::string_view kWhy[] = {"before start()", "after start() and before finish()",
-                                       "after finish()", "after leave() or give_up()"};
-  return fail(Errc::invalid_argument,
-              fmt::format("{} {}, but it belongs {}", call, kWhy[static_cast<int>(phase_)],
-                          kWhy[static_cast<int>(phase)]));
-}
-
-Result<std::span<float>> Session::Impl::check(Vector vector, std::size_t size) const {
-  if (vector.kind != stream_->kind())
-    return fail(Errc::unsupported,
-                device() ? "this session takes vectors on its GPU (SessionOptions::device), not on the host"
-                         : "this session takes vectors in host memory; SessionOptions::device chooses a GPU");
-  if (vector.size != size || (vector.data == nullptr && size > 0))
-    return fail(Errc::invalid_argument,
-                fmt::format("a vector of {} floats where the layout has {}", vector.size, size));
-  return vector.span();
-}
-
-std::span<float> Session::Impl::mix(std::span<float> vector) {
-  const std::span<float> mixed = engine_->apply(vector);
-  if (vector.data() == model_.data()) model_ = mixed;
-  return mixed;
-}
-
-std::span<float> Session::Impl::apply(std::span<float> vector) {
-  const auto guard = driver_->lock();
-  return mix(vector);
-}
-
-// What was published leaves.
-Result<> Session::Impl::progress(std::unique_lock<std::mutex> guard) {
-  auto lent = driver_->progress(guard);
-  guard.unlock();
-  if (!lent) return Failure(explain(std::move(lent).error()));
-  return {};
-}
-
-// Between the two no other correction may arrive, so they share a lock.
-Result<std::span<float>> Session::Impl::publish_mixed(std::span<float> model, double rate) {
-  auto guard = driver_->lock();
-  const std::span<float> mixed = mix(model);
-  engine_->publish(mixed, rate);
-  outstanding_ = true;
-  GOSSAMER_TRY(progress(std::move(guard)));
-  return mixed;
-}
-
-Result<> Session::Impl::publish(std::span<const float> vector, double rate) {
-  auto guard = driver_->lock();
-  engine_->publish(vector, rate);
-  outstanding_ = true;
-  return progress(std::move(guard));
-}
-
-Result<> Session::Impl::gradient(Vector vector, double rate) {
-  GOSSAMER_TRY(require(Phase::started, "gradient()"));
-  GOSSAMER_TRY_ASSIGN(const std::span<float> gradient, check(vector, layout_.size()));
-  const StreamGuard turn(*this, vector);
-  gradient_given_ = true;
-  if (parts_out_ > 0) {  // exchanged part by part
-    if (options_.exchange.priority_scheduling) {
-      ++steps_;
-      leave_unsettled();
-      return {};
-    }
-    GOSSAMER_TRY(until_closed());
-    parts_out_ = 0;
-    apply(gradient);
-    ++steps_;
-    return merge_if_due();
-  }
-  GOSSAMER_TRY(require_settled());
-  GOSSAMER_TRY(follow());
-  {
-    const auto guard = driver_->lock();
-    engine_->gradient(gradient, rate);
-  }
-  if (!exchanges_gradients()) return {};
-  ++steps_;
-  const auto free = [this] { return closed() && engine_->can_publish(); };
-  GOSSAMER_TRY(until(For::neighbours, free));
-  if (options_.exchange.overlap != Overlap::delayed) {
-    GOSSAMER_TRY(publish(gradient, rate));
-    GOSSAMER_TRY(until_closed());
-    apply(gradient);
-    outstanding_ = false;
-    return {};
-  }
-  // The optimizer gets the average of the step before, and in the first step nothing.
-  Buffer<float> average;
-  if (std::exchange(averaged_, false)) std::swap(average, own_gradient_);
-  if (own_gradient_.size() == 0) own_gradient_ = Buffer<float>(stream_.get(), layout_.size());
-  copy(*stream_, gradient, own_gradient_.span());
-  if (average.size() > 0) {
-    copy(*stream_, average.span(), gradient);
-    GOSSAMER_TRY(stream_->finish());
-  } else if (outstanding_) {
-    apply(gradient);
-  } else {
-    clear(*stream_, gradient);
-  }
-  return publish(own_gradient_.span(), rate);
-}
-
-Result<Vector> Session::Impl::exchange(Vector vector, double rate) {
-  GOSSAMER_TRY(require(Phase::started, "exchange()"));
-  GOSSAMER_TRY_ASSIGN(const std::span<float> model, check(vector, layout_.size()));
-  const StreamGuard turn(*this, vector);
-  if (needs_gradients() && !std::exchange(gradient_given_, false))
-    return fail(Errc::invalid_argument,
-                fmt::format("{} works on gradients; call gradient() in every step, before the optimizer",
-                            options_.exchange.algorithm));
-  model_ = model;
-  exchanged_ = false;
-  if (exchanges_gradients()) return vector;
-  GOSSAMER_TRY(require_settled());
-  GOSSAMER_TRY(follow());
-  ++steps_;
-  exchanged_ = options_.exchange.synchronization.exchanges_after(steps_);
-  if (parts_out_ > 0) {
-    if (options_.exchange.priority_scheduling) {
-      leave_unsettled();
-      return vector;
-    }
-    GOSSAMER_TRY(until_closed());
-    parts_out_ = 0;
-    const Vector mixed = to_caller(apply(model));
-    GOSSAMER_TRY(merge_if_due());
-    return mixed;
-  }
-  if (!exchanged_) return vector;
-  GOSSAMER_TRY(until(For::neighbours,
-                     [&] { return (free_running_ || !outstanding_ || closed()) && engine_->can_publish(); }));
-  GOSSAMER_TRY_ASSIGN(const std::span<float> mixed, publish_mixed(model, rate));
-  if (free_running_ || options_.exchange.overlap == Overlap::delayed) return to_caller(mixed);
-  GOSSAMER_TRY(until_closed());
-  if (late_) return to_caller(mixed);
-  outstanding_ = false;
-  return to_caller(apply(mixed));
-}
-
-Result<> Session::Impl::set_local_steps(std::uint32_t steps) {
-  GOSSAMER_TRY(require(Phase::started, "set_local_steps()"));
-  if (steps == 0 || elastic() || exchanges_gradients())
-    return fail(Errc::invalid_argument,
-                steps == 0  ? "there is at least 1 step from one exchange to the next"
-                : elastic() ? "newcomers to an elastic run count its rounds by local steps that stay the same"
-                            : "this algorithm exchanges gradients, in every step");
-  SynchronizationOptions& synchronization = options_.exchange.synchronization;
-  if (steps != synchronization.local_steps) synchronization.local_sgd_start_step = std::max(synchronization.local_sgd_start_step, steps_);
-  synchronization.local_steps = steps;
-  return {};
-}
-
-Result<> Session::Impl::poll() {
-  GOSSAMER_TRY(require(Phase::started, "poll()"));
-  at_rest_ = true;
-  const auto done = follow();
-  at_rest_ = false;
-  return done;
-}
-
-// Ends the exchanges that are under way after the last step.
-Result<std::span<float>> Session::Impl::end_exchange(std::span<float> model, double rate) {
-  while (outstanding_) {
-    GOSSAMER_TRY(until_closed());
-    outstanding_ = false;
-    if (exchanges_gradients()) break;  // no step is left that could take it
-    model = apply(model);
-    bool again = false;
-    {
-      const auto guard = driver_->lock();
-      again = engine_->needs_exchange();
-    }
-    if (!again) break;
-    GOSSAMER_TRY(until(For::neighbours, [this] { return engine_->can_publish(); }));
-    GOSSAMER_TRY_ASSIGN(model, publish_mixed(model, rate));
-  }
-  return model;
-}
-
-Result<Vector> Session::Impl::finish(Vector vector, double rate) {
-  GOSSAMER_TRY(require(Phase::started, "finish()"));
-  GOSSAMER_TRY(require_settled());
-  GOSSAMER_TRY_ASSIGN(std::span<float> model, check(vector, layout_.size()));
-  const StreamGuard turn(*this, vector);
-  model_ = model;
-  at_rest_ = true;  // from here on
-  GOSSAMER_TRY(follow());
-  GOSSAMER_TRY_ASSIGN(model, end_exchange(model, rate));
-  GOSSAMER_TRY_ASSIGN(model, serve(model, rate));
-  // All that was sent has arrived: from here on the counters of stats() stand still.  A newcomer after this
-  // meeting would still exchange with models that are final, so there may be none.
-  GOSSAMER_TRY(
-      until(For::control, [this] { return engine_->drained() && (!elastic_ || elastic_->close()); }));
-  GOSSAMER_TRY(meet(0));
-  // Pairs that exchange when they like may have moved this model meanwhile.
-  if (!exchanges_gradients()) model = apply(model);
-  phase_ = Phase::finished;
-  return to_caller(model);
-}
-
-// Until all members have finished: peers that still train need this one's part in their rounds.
-Result<std::span<float>> Session::Impl::serve(std::span<float> model, double rate) {
-  Buffer<float> nothing;  // a gradient of zeros
-  {
-    const auto guard = driver_->lock();
-    barrier_.reach(engine_->traits().asynchronous ? 0 : engine_->next_round());
-  }
-  GOSSAMER_TRY(follow());
-  for (;;) {
-    bool open = false;
-    GOSSAMER_TRY(until(For::control, [&] {
-      const Round next = engine_->next_round();
-      open = engine_->can_publish() &&
-             (engine_->traits().asynchronous
-                  ? engine_->needs_publish()
-                  : (barrier_.met() && next < barrier_.result()) || engine_->requested_round().has_value());
-      return open || (barrier_.met() && next >= barrier_.result() && !engine_->held());
-    }));
-    if (barrier_.met()) GOSSAMER_TRY(check_place(LaunchInfo::end));
-    if (!open) break;
-    std::span<float> vector = model;
-    if (exchanges_gradients()) {
-      if (nothing.size() == 0) nothing = Buffer<float>(stream_.get(), layout_.size());
-      vector = nothing.span();
-      clear(*stream_, vector);
-      GOSSAMER_TRY(publish(vector, rate));
-    } else {
-      GOSSAMER_TRY_ASSIGN(vector, publish_mixed(vector, rate));
-    }
-    GOSSAMER_TRY(until_closed());
-    vector = apply(vector);
-    if (!exchanges_gradients()) model = vector;
-    GOSSAMER_TRY(merge_if_due());
-  }
-  outstanding_ = false;
-  return exchanges_gradients() ? model : apply(model);
-}
-
-Result<> Session::Impl::average(Vector own, Vector mean) {
-  if (phase_ != Phase::started && phase_ != Phase::finished) return require(Phase::started, "average()");
-  if (elastic() && phase_ == Phase::started)
-    return fail(Errc::unsupported,
-                "members of an elastic run come and go, so it has an average only after finish(); use "
-                "membership.mode: fixed");
-  GOSSAMER_TRY_ASSIGN(const std::span<float> from, check(own, own.size));
-  GOSSAMER_TRY_ASSIGN(const std::span<float> to, check(mean, own.size));
-  GOSSAMER_TRY(require_settled());
-  const StreamGuard turn(*this, own);
-  if (elastic() && from.data() == to.data())
-    return fail(Errc::invalid_argument,
-                "if a member dies the average begins again, so an elastic run needs other memory for it");
-  ++common_calls_;
-  in_common_call_ = true;
-  for (bool done = false; !done;) {
-    GOSSAMER_TRY(follow());
-    GOSSAMER_TRY(until(For::neighbours, [this] { return closed() && !engine_->held(); }));
-    GOSSAMER_TRY(average_now(from, to));
-    if (!elastic()) break;
-    // If a member dies, some of the others may have their average and some not.
-    GOSSAMER_TRY_ASSIGN(const std::uint64_t failed, meet(engine_->average_status() == Errc::ok ? 0 : 1));
-    done = failed == 0;
-  }
-  in_common_call_ = false;
-  return {};
-}
-
-// REQUIRES: no round is open.
-Result<> Session::Impl::average_now(std::span<const float> own, std::span<float> mean) {
-  auto guard = driver_->lock();
-  if (!elastic())
-    for (const std::size_t background : {1ul, peers() - 1})
-      GOSSAMER_TRY(introduce(static_cast<PeerId>((rank() + background) % peers())));
-  engine_->average(own, mean);
-  GOSSAMER_TRY(progress(std::move(guard)));
-  return until(For::neighbours, [this] { return engine_->average_status().has_value(); });
-}
-
-// Returns when all members are at the same point, with the largest of their numbers.
-Result<std::uint64_t> Session::Impl::meet(std::uint64_t number, LaunchInfo place) {
-  {
-    const auto guard = driver_->lock();
-    barrier_.reach(static_cast<std::uint64_t>(place) << kPlaceShift | number);
-  }
-  GOSSAMER_TRY(follow());
-  GOSSAMER_TRY(until(For::control, [this] { return barrier_.met(); }));
-  GOSSAMER_TRY(check_place(place));
-  return barrier_.result() & ((1ull << kPlaceShift) - 1);
-}
-
-// Of the peers that are at different places, those at the lower one see it.
-Result<> Session::Impl::check_place(LaunchInfo place) const {
-  const auto there = static_cast<LaunchInfo>(barrier_.result() >> kPlaceShift);
-  if (there <= place) return {};
-  return fail(Errc::invalid_argument,
-              fmt::format("another peer {} its state now, but this one {}; let every peer do that after the "
-                          "same number of steps",
-                          there == LaunchInfo::save ? "saves" : "loads",
-                          place == LaunchInfo::end ? "has finished" : "saves it"));
-}
-
-Result<> Session::Impl::wait(const std::function<bool()>& done) {
-  while (!done()) {
-    bool rested = false;
-    GOSSAMER_TRY(until(For::control, [&] { return std::exchange(rested, true); }));
-    GOSSAMER_TRY(end_if_over());
-  }
-  return {};
-}
-
-SessionStats Session::Impl::stats() const {
-  const auto guard = driver_->lock();
-  const EngineStats engine = engine_->stats();
-  const Traffic traffic = transport_->traffic();
-  SessionStats stats{.rounds = engine.rounds,
-                     .cut_short = engine.cut_short,
-                     .dropped = engine.dropped,
-                     .bytes_sent = traffic.bytes_sent,
-                     .bytes_received = traffic.bytes_received,
-                     .correction_norm = engine.correction_norm,
-                     .sent_to = transport_->sent_to(),
-                     .waiting = waiting_since_ ? clock_.now() - *waiting_since_ : Duration{},
-                     .waiting_for = engine_->waiting_for()};
-  stats.waited = waited_ + stats.waiting;
-  const Round next = stats.next_round = engine_->next_round();
-  for (const auto& [peer, round] : engine.last_from) {
-    stats.staleness[peer] = next - 1 - std::min(round, next - 1);
-    stats.behind = std::max(stats.behind, std::max(round + 1, next) - next);
-  }
-  return stats;
-}
-
-Result<> Session::Impl::leave() {
-  if (phase_ != Phase::started || saved_after_ != steps_) GOSSAMER_TRY(require(Phase::finished, "leave()"));
-  GOSSAMER_TRY(until(For::control, [this] { return engine_->drained(); }));
-  {
-    const auto guard = driver_->lock();
-    leaving_ = true;
-    barrier_.reach(0);
-  }
-  GOSSAMER_TRY(follow());
-  GOSSAMER_TRY(until(
-      For::control, [&] { return (barrier_.met() || (farewell_ && !here(*aggregator_))) && outbox_.empty(); }));
-  phase_ = Phase::left;
-  return world_.control->leave(std::chrono::seconds(5));
-}
-
 Result<std::unique_ptr<Session>> Session::join(SessionOptions options, Layout layout, SessionWorld world) {
-  auto impl = std::make_unique<Impl>(std::move(options), std::move(layout), std::move(world));
-  GOSSAMER_TRY(impl->join());
-  return impl;
+  if (!world.stream) world.stream = std::make_unique<Stream>();
+  auto session = std::make_unique<PeerSession>(std::move(options), std::move(layout), std::move(world));
+  GOSSAMER_TRY(session->connect());
+  return session;
 }
 
 }  // namespace gossamer

@@ -62,8 +62,8 @@ struct Vector {
 
   Vector() = default;
   Vector(std::span<float> host) : data(host.data()), size(host.size()) {}
-  Vector(float* first, std::size_t count, MemoryKind where, void* works_on = nullptr)
-      : data(first), size(count), kind(where), stream(works_on) {}
+  Vector(float* first, std::size_t count, MemoryKind memory, void* cuda_stream = nullptr)
+      : data(first), size(count), kind(memory), stream(cuda_stream) {}
   // Points to device memory unless `kind` is host.
   std::span<float> span() const { return {data, size}; }
   std::span<float> host() const {
@@ -81,7 +81,7 @@ class ModelState {
   // the number of completed steps
   // All state other than the model vector, such as the optimizer's.
   virtual void set_step(std::uint64_t step) = 0;
-  virtual void save(Writer&) const {}
+  virtual Result<> save(Writer&) { return {}; }
   virtual Result<> load(Reader&) { return {}; }
 };
 
@@ -136,7 +136,7 @@ struct SessionOptions {
 struct LaunchInfo;
 
 // Returns options with the rank and rendezvous that detect_launch_info() found.
-SessionOptions session_options_for(const LaunchInfo& place);
+SessionOptions session_options_for(const LaunchInfo& launch);
 
 struct SessionStats {
   Round rounds = 0;      // completed by this incarnation
@@ -161,7 +161,7 @@ class Session {
   static Result<std::unique_ptr<Session>> join(SessionOptions options, Layout layout);
   // Call instead of join() after a start-up failure, so that the other peers fail immediately with the
   // reason. Blocks for a few seconds at most. join() reports its own errors in the same way.
-  static void decline(const SessionOptions& options, const Error& why,
+  static void decline(const SessionOptions& options, const Error& error,
                       const std::function<bool()>& interrupted = {});
   // Joins with injected dependencies, for the simulator and tests.
   static Result<std::unique_ptr<Session>> join(SessionOptions options, Layout layout, SessionWorld world);
@@ -190,13 +190,15 @@ class Session {
   virtual Result<> start(std::span<float> model) = 0;
 
   // Averages or corrects the gradient in place, before the optimizer step. Required if needs_gradients().
-  virtual Result<> gradient(Vector gradient, double rate) = 0;
+  virtual Result<> gradient(Vector gradient, double lr) = 0;
   // Mixes the model after the optimizer step and returns its location. With SessionOptions::moves_model, that
   // may be writable memory of the session, which stays valid until the next call.
-  virtual Result<Vector> exchange(Vector model, double rate) = 0;
+  virtual Result<Vector> exchange(Vector model, double lr) = 0;
 
   // Whether the last exchange() communicated, as opposed to ending a local step.
   virtual bool exchanged() const = 0;
+  // Whether the next exchange() will read and mix the model.
+  virtual bool next_step_exchanges() const = 0;
   // Overrides synchronization.local_steps. All peers must call it at the same step. Requires fixed
   // membership.
   virtual Result<> set_local_steps(std::uint32_t steps) = 0;
@@ -213,24 +215,41 @@ class Session {
   // Whether the algorithm exchanges or corrects gradients, so that every step must call gradient().
   virtual bool needs_gradients() const = 0;
   virtual std::span<const Bucket> buckets() const = 0;
-  virtual Result<> gradient(std::size_t part, Vector gradient, double rate) = 0;
-  virtual Result<> publish(std::size_t part, Vector range, double rate) = 0;
+  virtual Result<> gradient(std::size_t bucket, Vector gradient, double lr) = 0;
+  virtual Result<> publish(std::size_t bucket, Vector range, double lr) = 0;
   // With priority_scheduling, a bucketed step ends without waiting. The next step must call this for each
   // bucket, in order, before using it. It waits for the bucket's exchange and applies the result to `range`,
   // a part of the gradient if exchanges_gradients(). Other exchanges fail until all buckets are complete.
-  virtual Result<> settle(std::size_t part, Vector range) = 0;
+  virtual Result<> wait_bucket(std::size_t bucket, Vector range) = 0;
 
   // Call after the last step. Completes pending rounds and serves the other peers until all have finished.
-  virtual Result<Vector> finish(Vector model, double rate) = 0;
+  virtual Result<Vector> finish(Vector model, double lr) = 0;
 
   // Collective. Computes the mean of equally sized vectors, bitwise identical on all members. `mean` may
   // alias `own`. Call it between steps; elastic runs support it only after finish() and without aliasing.
   virtual Result<> average(Vector own, Vector mean) = 0;
 
+  // Collectives on host memory of any size, available from join() to leave(). All peers must make the same calls
+  // in the same order; a mismatch fails with invalid_argument, at the latest after timeouts.stall. Elastic runs
+  // support them among the initial peers before the first step, and among all members after finish().
+  virtual Result<> barrier() = 0;
+  // Copies the root's bytes into the equally sized buffers of all other peers, using constant extra memory.
+  virtual Result<> broadcast(std::span<std::byte> bytes, PeerId root) = 0;
+  // Returns every peer's bytes by rank. Sizes may differ. The entries of absent peers are empty.
+  virtual Result<std::vector<std::string>> all_gather(std::string_view bytes) = 0;
+
+  // Collective. In the stale and async modes, completes and applies all exchanges in flight, so that the models
+  // form a consistent snapshot. Does nothing in sync mode. Requires fixed membership.
+  virtual Result<Vector> flush(Vector model, double lr) = 0;
+  // Collective. Call it after replacing the weights. Discards pending corrections and restarts the algorithm
+  // state (replicas, trackers, outer optimizer) from the new models, which may differ and are not modified.
+  // `step` replaces the step count. Elastic runs support it only before the first step, with equal models.
+  virtual Result<> reanchor(Vector model, std::optional<std::uint64_t> step = {}) = 0;
+
   // Collective. Calls flush() and serializes the algorithm state (round, replicas, residuals, trackers) with
   // a configuration fingerprint. The caller saves the model and the optimizer. In sync mode, a resumed run is
   // bitwise identical to an uninterrupted one. Requires fixed membership.
-  virtual Result<Vector> save(Vector model, double rate, Writer& to) = 0;
+  virtual Result<Vector> save(Vector model, double lr, Writer& to) = 0;
   // Collective, between start() and the first step. Restores this peer's state from save(). State from a
   // different rank or configuration is rejected with invalid_argument and has no effect; use reanchor().
   virtual Result<> load(Reader& from) = 0;
@@ -250,10 +269,9 @@ class Session {
   // Call after finish(), or directly after a final save(). Blocks until all members are leaving.
   virtual Result<> leave() = 0;
   // Leaves the run early and sends the reason to the other peers.
-  virtual void abort(const Error& why) = 0;
+  virtual void abort(const Error& error) = 0;
 
- private:
-  class Impl;
+ 
 };
 
 }  // namespace gossamer

@@ -13,7 +13,8 @@
 #include "runtime/control/addresses.h"
 #include "runtime/session/config_fields.h"
 #include "runtime/session/engine_driver.h"
-#include "runtime/session/session_impl.h"
+#include "runtime/session/session.h"
+#include "runtime/session/world.h"
 #include "base/interfaces.h"
 #include "transports/factory/transports.h"
 
@@ -21,7 +22,7 @@ namespace gossamer {
 namespace {
 
 // Whether the user selected networks through the library's own settings, or selected non-IP devices.
-bool library_chooses(const TransportOptions& transport) {
+bool uses_library_selection(const TransportOptions& transport) {
   const auto either = [](const std::string& setting, const char* variable) {
     const char* const value = std::getenv(variable);
     return setting.empty() && value ? std::string(value) : setting;
@@ -51,7 +52,7 @@ Log& log_of(const SessionOptions& options) {
 }
 
 // Returns the loopback address if all peers are on this host, and otherwise an empty string.
-std::string only_host(const SessionOptions& options) {
+std::string single_host_address(const SessionOptions& options) {
   if (options.exchange.topology.peers == 1 && options.rendezvous.empty()) return "127.0.0.1";
   return loopback_host(options.rendezvous);
 }
@@ -70,10 +71,10 @@ std::string fastest_interface_of(const SessionOptions& options) {
 // Peers on one host share the key file, and run without a key if it cannot be created. With several hosts,
 // only rank 0 creates it.
 Result<Key> key_for(const SessionOptions& options) {
-  const bool one_machine = !only_host(options).empty();
-  if (one_machine || options.rank.value_or(0) == 0) {
+  const bool single_host = !single_host_address(options).empty();
+  if (single_host || options.rank.value_or(0) == 0) {
     auto key = load_or_create_key();
-    if (key || !one_machine || key.error().code != Errc::unsupported) return key;
+    if (key || !single_host || key.error().code != Errc::unsupported) return key;
     log_of(options).info("control: no key is available, so other users of this host could join the run: {}",
                          key.error().message);
     return Key();
@@ -94,7 +95,7 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
           .rendezvous = options.rendezvous,
           .first_on_host = options.first_on_host,
           .launch = options.launch,
-          .host = only_host(options),
+          .host = single_host_address(options),
           .key = std::move(key),
           .software_version = std::string(gossamer_version()),
           .elastic = exchange.membership.mode == MembershipMode::elastic,
@@ -103,21 +104,21 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
           .heartbeat_timeout = exchange.timeouts.heartbeat};
 }
 
-std::vector<ConfigField> facts_of(const SessionOptions& options, const Layout& layout) {
-  std::vector<ConfigField> facts = options.config_fields;
+std::vector<ConfigField> consistency_fields_of(const SessionOptions& options, const Layout& layout) {
+  std::vector<ConfigField> fields = options.config_fields;
   RunConfig run;
   static_cast<ExchangeOptions&>(run) = options.exchange;
-  for (ConfigField& fact : settings_of(run)) {
-    const auto known = [&](const ConfigField& other) { return other.name == fact.name; };
-    if (std::ranges::none_of(facts, known)) facts.push_back(std::move(fact));
+  for (ConfigField& field : settings_of(run)) {
+    const auto known = [&](const ConfigField& other) { return other.name == field.name; };
+    if (std::ranges::none_of(fields, known)) fields.push_back(std::move(field));
   }
-  facts.push_back({"number of parameters", std::to_string(layout.size())});
-  return facts;
+  fields.push_back({"number of parameters", std::to_string(layout.size())});
+  return fields;
 }
 
 // For device vectors, prefers sending directly from device memory and falls back to staging.
 Result<std::unique_ptr<Fabric>> make_fabric_for(const TransportOptions& transport, FabricOptions fabric,
-                                                Device device, bool tells, Log& log) {
+                                                Device device, bool verbose, Log& log) {
   if (!device.memory) return make_fabric(fabric);
   const std::string tls = fabric.ucx.tls;
   const auto make = [&](DevicePath path) {
@@ -126,22 +127,22 @@ Result<std::unique_ptr<Fabric>> make_fabric_for(const TransportOptions& transpor
     fabric.ucx.tls = tls.empty() || path == DevicePath::staged ? tls : tls + ",cuda_copy,cuda_ipc";
     return make_fabric(fabric);
   };
-  const auto say = [&](std::string_view what) {
-    if (tells)
+  const auto report_path = [&](std::string_view what) {
+    if (verbose)
       log.info("{}: payloads {}", device.memory->name(), what);
     else
       log.debug("{}: payloads {}", device.memory->name(), what);
   };
   if (transport.gpu_memory == "staged") {
-    say("are staged through host memory (transport.gpu_memory)");
+    report_path("are staged through host memory (transport.gpu_memory)");
     return make(DevicePath::staged);
   }
   auto made = make(DevicePath::direct);
-  if (made) say("are sent directly from device memory");
+  if (made) report_path("are sent directly from device memory");
   if (made || transport.gpu_memory == "direct") return made;
   // Omit the remedy at the end of the message; `gossamer doctor` prints it.
-  const std::string& why = made.error().message;
-  say(fmt::format("are staged through host memory, because {}", why.substr(0, why.find(": "))));
+  const std::string& error = made.error().message;
+  report_path(fmt::format("are staged through host memory, because {}", error.substr(0, error.find(": "))));
   return make(DevicePath::staged);
 }
 
@@ -155,10 +156,10 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   };
   std::string interface = exchange.transport.interface, tls = exchange.transport.ucx_tls;
   // If all peers are on this host, no port needs to be reachable from outside.
-  const bool one_machine = !only_host(options).empty();
-  if (interface.empty() && !library_chooses(exchange.transport))
-    interface = one_machine ? loopback_interface() : fastest_interface_of(options);
-  if (one_machine && exchange.transport.interface.empty()) tls = local_transports(exchange.transport);
+  const bool single_host = !single_host_address(options).empty();
+  if (interface.empty() && !uses_library_selection(exchange.transport))
+    interface = single_host ? loopback_interface() : fastest_interface_of(options);
+  if (single_host && exchange.transport.interface.empty()) tls = local_transports(exchange.transport);
   warn(check_open_files(exchange.topology.peers));
   const bool over_ip = !host_of(interface).empty() || (interface.empty() && rdma_devices().empty());
   if (!over_ip) warn(check_locked_memory(4 * sizeof(float) * layout.size()));
@@ -183,7 +184,7 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
     // Pass an unknown interface through, so that the control plane's error lists the valid ones.
     if (control_plane.host.empty()) control_plane.host = exchange.control_interface;
   }
-  control_plane.config_fields = facts_of(options, layout);
+  control_plane.config_fields = consistency_fields_of(options, layout);
   control_plane.run_hash = hash_of(control_plane.config_fields);
   GOSSAMER_TRY_ASSIGN(auto control, Control::start(std::move(control_plane), log));
   SessionWorld world{
@@ -192,7 +193,7 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
       .control = std::move(control),
       .make_driver = [](const DriverSetup& setup) { return std::make_unique<EngineDriver>(setup); },
       .stream = std::move(stream)};
-  if (one_machine || !over_ip) return world;
+  if (single_host || !over_ip) return world;
   if (!interface.empty()) {
     GOSSAMER_TRY_ASSIGN(world.host, advertised_address(host_of(interface)));
   }
@@ -202,11 +203,11 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
 
 }  // namespace
 
-SessionOptions session_options_for(const LaunchInfo& place) {
-  return {.rank = place.rank,
-          .rendezvous = place.rendezvous,
-          .first_on_host = place.first_on_host,
-          .launch = place.launch};
+SessionOptions session_options_for(const LaunchInfo& launch) {
+  return {.rank = launch.rank,
+          .rendezvous = launch.rendezvous,
+          .first_on_host = launch.first_on_host,
+          .launch = launch.launch};
 }
 
 Result<std::unique_ptr<Session>> Session::join(SessionOptions options, Layout layout) {
@@ -220,7 +221,7 @@ Result<std::unique_ptr<Session>> Session::join(SessionOptions options, Layout la
   return join(std::move(options), std::move(layout), std::move(*world));
 }
 
-void Session::decline(const SessionOptions& options, const Error& why,
+void Session::decline(const SessionOptions& options, const Error& error,
                       const std::function<bool()>& interrupted) {
   if (options.exchange.topology.peers < 2 || options.rendezvous.empty() || options.hub) return;
   Log& log = log_of(options);
@@ -232,52 +233,14 @@ void Session::decline(const SessionOptions& options, const Error& why,
   const auto control = Control::start(std::move(control_plane), log);
   if (!control) return;
   const SteadyClock clock;
-  Time say = clock.now() + std::chrono::seconds(1);
-  (*control)->decline(why.message, [&] {
-    if (clock.now() > say) {
-      say = clock.now() + std::chrono::hours(1);
-      log.error("cannot join the run: {}; waiting a few seconds to notify the other peers", why.message);
+  Time next_log = clock.now() + std::chrono::seconds(1);
+  (*control)->decline(error.message, [&] {
+    if (clock.now() > next_log) {
+      next_log = clock.now() + std::chrono::hours(1);
+      log.error("cannot join the run: {}; waiting a few seconds to notify the other peers", error.message);
     }
     return interrupted && interrupted();
   });
-}
-
-std::string Session::Impl::greeting() const {
-  Writer writer;
-  writer.text(world_.fabric->address());
-  writer.text(world_.host);
-  writer.put(world_.probe_listener.port());
-  return writer.string();
-}
-
-Result<Session::Impl::Handshake> Session::Impl::read_greeting(const Roster::Entry& entry) {
-  Reader reader(entry.transport_address);
-  Handshake greeting{.fabric = reader.text(), .host = reader.text(), .probe_listener = reader.get<std::uint16_t>()};
-  if (!reader.ok())
-    return fail(Errc::corrupt,
-                fmt::format("peer {} on {} told no address that parses", entry.rank, entry.host));
-  return greeting;
-}
-
-// Each pair of hosts must reach each other.  The first peer of every host tries it.
-Result<> Session::Impl::check_network() {
-  const Roster::Entry& own = roster_.peers[rank()];
-  if (world_.probe_listener.port() == 0 || roster_.started) return {};
-  std::set<std::string> hosts;
-  std::vector<Destination> others;
-  for (const Roster::Entry& peer : roster_.peers) {
-    if (!hosts.insert(peer.host).second) continue;
-    if (peer.host == own.host && peer.rank != rank()) return {};
-    GOSSAMER_TRY_ASSIGN(const Handshake greeting, read_greeting(peer));
-    if (peer.rank == rank() || greeting.probe_listener == 0) continue;
-    others.push_back({fmt::format("peer {} ({})", peer.rank, peer.host),
-                      greeting.host.empty() ? peer.address : greeting.host, greeting.probe_listener});
-  }
-  const std::vector<std::string> problems = unreachable(others, world_.host);
-  if (problems.empty()) return {};
-  for (std::size_t i = 1; i < problems.size(); ++i)
-    log_of(options_).error("peer {} ({}) {}", rank(), own.host, problems[i]);
-  return fail(Errc::io, fmt::format("peer {} ({}) {}", rank(), own.host, problems.front()));
 }
 
 }  // namespace gossamer

@@ -7,8 +7,6 @@
 
 #include "kernels/vector.h"
 #include "runtime/config/composition.h"
-#include "runtime/checkpoint/resume.h"
-#include "runtime/monitor/output_dir.h"
 #include "runtime/session/config_fields.h"
 #include "topologies/topology_spec.h"
 
@@ -25,38 +23,38 @@ double forward_share(std::size_t used, std::size_t all) {
 double backward_share(std::size_t ready, std::size_t all) { return 1. / 3 + 2 * forward_share(ready, all); }
 
 // Calls `needed` before a bucket's first tensor is read, and `ready` when all its gradients are computed.
-class PartsOfStep final : public StepObserver {
+class BucketHooks final : public StepObserver {
  public:
-  using Tell = std::function<Result<>(std::size_t part)>;
+  using Hook = std::function<Result<>(std::size_t bucket)>;
 
-  PartsOfStep(std::span<const Bucket> parts, Tell needed, Tell ready)
-      : parts_(parts), needed_(std::move(needed)), ready_(std::move(ready)) {
-    for (const Bucket& part : parts) missing_.push_back(part.layout.size());
+  BucketHooks(std::span<const Bucket> buckets, Hook needed, Hook ready)
+      : buckets_(buckets), needed_(std::move(needed)), ready_(std::move(ready)) {
+    for (const Bucket& bucket : buckets) missing_.push_back(bucket.layout.size());
   }
 
   void needs(std::size_t offset, std::size_t count) override {
-    for (; next_ < parts_.size() && parts_[next_].offset < offset + count; ++next_)
-      if (told_) told_ = needed_(next_);
+    for (; next_ < buckets_.size() && buckets_[next_].offset < offset + count; ++next_)
+      if (status_) status_ = needed_(next_);
   }
 
   void ready(std::size_t offset, std::size_t count) override {
-    for (std::size_t i = 0; i < parts_.size(); ++i) {
-      const std::size_t begin = std::max(offset, parts_[i].offset);
-      const std::size_t end = std::min(offset + count, parts_[i].offset + parts_[i].layout.size());
+    for (std::size_t i = 0; i < buckets_.size(); ++i) {
+      const std::size_t begin = std::max(offset, buckets_[i].offset);
+      const std::size_t end = std::min(offset + count, buckets_[i].offset + buckets_[i].layout.size());
       if (begin >= end) continue;
       missing_[i] -= end - begin;
-      if (missing_[i] == 0 && told_) told_ = ready_(i);
+      if (missing_[i] == 0 && status_) status_ = ready_(i);
     }
   }
 
-  Result<> told() const { return told_; }
+  Result<> status() const { return status_; }
 
  private:
-  std::span<const Bucket> parts_;
-  Tell needed_, ready_;
+  std::span<const Bucket> buckets_;
+  Hook needed_, ready_;
   std::size_t next_ = 0;  // first bucket not yet read
   std::vector<std::size_t> missing_;
-  Result<> told_;
+  Result<> status_;
 };
 
 }  // namespace
@@ -81,9 +79,8 @@ TrainingPeer::TrainingPeer(const RunConfig& run, TrainingSetup setup, const Cloc
       setup_(std::move(setup)),
       clock_(clock),
       log_(log),
-      data_(fmt::format("{:x}", setup_.data)),
-      stream_(*setup_.stream),
-      node_(setup_.node) {
+      
+      stream_(*setup_.stream) {
   if (setup_.device)
     static_cast<DeviceStream&>(stream_).call([this](void* stream) -> Result<> {
       cuda_stream_ = stream;
@@ -92,269 +89,187 @@ TrainingPeer::TrainingPeer(const RunConfig& run, TrainingSetup setup, const Cloc
 }
 
 Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
-  GOSSAMER_TRY(compose());
-  options.exchange = run_;
+  GOSSAMER_TRY(build_trainer());
+  const Task& task = *setup_.task;
+  const std::string data = fmt::format("{:x}", setup_.data);
   options.config_fields = settings_of(run_);
-  options.config_fields.push_back({"data", "#" + data_});
+  options.config_fields.push_back({"data", "#" + data});
   options.config_fields.push_back({"--resume", setup_.resume ? "given" : "not given"});
   options.moves_model = true;
   options.device = setup_.device;
-  options.observer = reporter_.get();
-  options.log = &log_;
-  auto session = join(std::move(options), setup_.task->layout());
-  if (session) session_ = std::move(*session);
-  auto done = session ? train() : Failure(session.error());
-  if (done) done = conclude();
-  if (done) return session_->leave();
-  if (done.error().code == Errc::finished) {
-    log_.info("{}", done.error().message);
+  WorkerOptions worker{.session = std::move(options),
+                       .layout = task.layout(),
+                       .join = join,
+                       .local_group = local_group(),
+                       .reporter = {.length = length_, .samples = task.samples(), .batch_size = task.batch_size(),
+                                    .out = setup_.out, .prepare_out = setup_.prepare_out, .transport = setup_.transport,
+                                    .show_progress = setup_.show_progress, .interrupted = [this] { return interrupted(); },
+                                    .observe = setup_.observe},
+                       .choose_output_dir = setup_.choose_out,
+                       .data_fingerprint = data};
+  worker_ = std::make_unique<Worker>(run_, std::move(worker), clock_, log_);
+
+  Result<> status = worker_->join();
+  if (status) status = train();
+  if (status) status = write_results();
+  if (status) return worker_->leave();
+  if (status.error().code == Errc::finished) {
+    log_.info("{}", status.error().message);
     return {};
   }
-  reporter_->failed(done.error());
-  if (done.error().code == Errc::peer_gone && checkpoints_ && checkpoints_->can_rescue() &&
-      trainer_->can_save() && unsettled_ == 0) {
-    Writer training;
-    save_training(training);
-    const OnHost<float> model(&stream_, trainer_->model());
-    if (stream_.finish())
-      checkpoints_->rescue(trainer_->steps(), reporter_->epoch(trainer_->steps()), model.span(),
-                           std::move(training));
-  }
-  // An elastic run whose peers are all asked to stop soon has too few of them.
-  if (done.error().code == Errc::peer_gone && run_.membership.mode == MembershipMode::elastic &&
-      setup_.interrupted && setup_.interrupted())
-    done = fail(Errc::interrupted, "asked to stop");
-  if (session_) session_->abort(done.error());
-  return done;
+  worker_->abort(status.error());
+  // Stopping all peers of an elastic run makes the last ones lose their quorum, which is not a failure.
+  if (status.error().code == Errc::peer_gone && run_.membership.mode == MembershipMode::elastic && setup_.interrupted && setup_.interrupted())
+    return fail(Errc::interrupted, "asked to stop");
+  return status;
 }
 
-Result<> TrainingPeer::compose() {
+LocalGroup TrainingPeer::local_group() const {
+  NodeMembers* const node = setup_.node;
+  if (node == nullptr) return {};
+  return {.rank = node->rank(), .size = node->size(), .collective = [node](const std::string& message) { return node->all_gather(message); }};
+}
+
+Result<> TrainingPeer::build_trainer() {
   const TrainerOptions& training = run_.trainer;
   Task& task = *setup_.task;
-  GOSSAMER_TRY_ASSIGN(topology_, make_topology(run_.topology));
-  const std::size_t peers = topology_->peer_count(), processes = peers * node_.processes();
+  GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(run_.topology));
+  const std::size_t peers = topology->peer_count(), processes = peers * local_group().size;
   length_ = run_length(training, processes, setup_.samples, task.steps_per_epoch());
   gradient_scale_ = gradient_scale(run_, task.samples(), setup_.samples, processes);
-  first_model_ = Buffer<float>(&stream_, task.layout().size());
+  initial_model_ = Buffer<float>(&stream_, task.layout().size());
   AlignedBuffer<float> initial(task.layout().size());
   task.initialise(run_.seeds.model, initial.span());
-  from_host<float>(&stream_, initial.span(), first_model_.span());
+  from_host<float>(&stream_, initial.span(), initial_model_.span());
   OptimizerOptions optimizer = training.optimizer;
   if (optimizer.lr_scale == 0) optimizer.lr_scale = lr_scale(run_, peers);
   GOSSAMER_TRY_ASSIGN(optimizer_, make_optimizer(optimizer, task.layout().size(), &stream_));
   if (setup_.wrap_optimizer) optimizer_ = setup_.wrap_optimizer(std::move(optimizer_));
   trainer_ = std::make_unique<Trainer>(task, *optimizer_, training.optimizer, training.schedule,
-                                       length_.epochs, stream_, first_model_.span(), length_.steps_per_epoch);
-  reporter_ = std::make_unique<Reporter>(
-      run_, *topology_, task.layout(),
-      ReporterSetup{.length = length_,
-                    .samples = task.samples(),
-                    .batch_size = task.batch_size(),
-                    .out = setup_.out,
-                    .prepare_out = std::move(setup_.prepare_out),
-                    .transport = setup_.transport,
-                    .show_progress = setup_.show_progress,
-                    .interrupted = [this] { return interrupted(); },
-                    .meanwhile = [this] { return checkpoints_ ? checkpoints_->hear() : Result<>(); },
-                    .observe = std::move(setup_.observe)},
-      clock_, log_);
+                                       length_.epochs, stream_, initial_model_.span(), length_.steps_per_epoch);
   return {};
 }
 
-// Before a peer ends it saves, together with the others.
+// A stop request interrupts the run only if the final checkpoint takes longer than timeouts.stop.
 bool TrainingPeer::interrupted() {
-  const bool asked = setup_.interrupted && setup_.interrupted();
-  return node_.stops(asked, clock_, run_.timeouts.stop) && (!checkpoints_ || checkpoints_->stop());
+  if (!setup_.interrupted || !setup_.interrupted()) return false;
+  if (checkpoint_dir_.empty()) return true;
+  if (!stop_requested_) stop_requested_ = clock_.now();
+  worker_->request_stop();
+  return clock_.now() - *stop_requested_ > run_.timeouts.stop;
 }
 
-// The common start, or that of the part of the run which follows a checkpoint.
 Result<> TrainingPeer::begin() {
-  if (setup_.choose_out) GOSSAMER_TRY(reporter_->share_directory(*session_, setup_.choose_out));
-  const std::string& out = reporter_->directory();
-  if (setup_.checkpoints && run_.checkpoint.enabled() && !out.empty())
-    checkpoints_ = std::make_unique<Checkpoints>(run_, out, setup_.task->layout(), data_, clock_, log_);
-  ResumePoint resume_point;
-  if (setup_.resume) {
-    if (node_.leads()) {
-      GOSSAMER_TRY_ASSIGN(resume_point,
-                          find_resume_point(*session_, run_, out, setup_.task->layout(), data_, log_));
-    }
-    GOSSAMER_TRY(node_.share(&resume_point));
-  }
-  const bool speaks = session_->rank() == 0 && node_.leads();
-  const bool resumed = resume_point.from != ResumePoint::From::nothing;
-  if (setup_.resume && !resumed && speaks && !session_->joining())
-    log_.info("no checkpoint in {}: begins at step 0", out);
-  // As far in the run as the peers were, however many they were.
-  const bool steps_count = run_.trainer.steps > 0 || resume_point.same_peers;
-  const std::uint64_t step =
-      steps_count ? resume_point.step
-                  : static_cast<std::uint64_t>(std::llround(resume_point.epoch * length_.steps_per_epoch));
-  if (length_.steps > 0 && step > length_.steps)
-    return fail(Errc::invalid_argument,
-                fmt::format("the run in {} was saved after step {}, and now it would end after step {}; set "
-                            "more trainer.epochs or trainer.steps",
-                            out, step, length_.steps));
-  const std::span<const float> model = resume_point.saved.model.span();
-  Reader training(resume_point.saved.training), exchange(resume_point.saved.exchange);
-  // Before the folder changes, because another optimizer refuses this.
-  if (training.left() > 0) GOSSAMER_TRY(trainer_->load(training));
-  const bool by_itself = resume_point.from == ResumePoint::From::itself;
-  const std::uint64_t own_step = trainer_->steps();
-  trainer_->set_step(by_itself ? 0 : step);  // the session counts its own steps until it has loaded its state
-  GOSSAMER_TRY(reporter_->begin(
-      *session_, resumed && resume_point.same_peers ? std::optional(resume_point.step) : std::nullopt));
-  if (resume_point.from == ResumePoint::From::mean)  // which only some peers have; all get it at the start
-    from_host(&stream_, model, trainer_->model().first(model.size()));
-  // The folder is now this run's, and no peer saves before the common start.
-  if (!resume_point.kept.empty()) keep_checkpoints(out, resume_point.kept);
-  GOSSAMER_TRY(session_->start(*this));
-  if (resumed && !resume_point.same_peers && node_.leads()) remove_files_of_others(out, session_->peers());
-  if (by_itself) {
-    GOSSAMER_TRY(session_->load(exchange));
-    trainer_->set_step(own_step);
-    from_host(&stream_, model, trainer_->model());
-  }
-  reporter_->started(trainer_->steps());
-  if (resume_point.same_peers && training.left() > 0) {
-    GOSSAMER_TRY(reporter_->load(training));
-    first_loss_ = training.get<double>();
-    losses_ = training.get<double>();
-  }
-  if (resumed && speaks) log_.info("goes on after step {} of {}", trainer_->steps(), length_.steps);
-  if (!checkpoints_) return {};
-  GOSSAMER_TRY(checkpoints_->begin(*session_, trainer_->steps(), std::move(resume_point.kept)));
-  node_.saves();
-  return look_ahead();
+  GOSSAMER_TRY_ASSIGN(const auto output_dirs, local_group().all_gather(worker_->output_dir()));
+  const std::string directory = output_dirs.front().empty() ? "" : checkpoint_root(output_dirs.front());
+  GOSSAMER_TRY(worker_->start(*this, setup_.resume ? directory : ""));
+  if (setup_.checkpoints && run_.checkpoint.enabled()) checkpoint_dir_ = directory;
+  return worker_->claim_checkpoint_dir(checkpoint_dir_);
 }
 
-// The other processes of a node must know before the next step whether all save after it.
-Result<> TrainingPeer::look_ahead() {
-  const std::uint64_t next = trainer_->steps() + 1;
-  if (node_.processes() == 1 || next > length_.steps) return {};
-  GOSSAMER_TRY_ASSIGN(due_, checkpoints_->reached(next));
-  if (due_) node_.pause_after(next, due_->ends);
+void TrainingPeer::model_updated(Vector model) {
+  trainer_->set_model(model.span());
+}
+
+Result<StateDict> TrainingPeer::save(bool with_parameters) {
+  trainer_->save(saved_);
+  saved_.put(first_loss_);
+  saved_.put(losses_);
+  StateDict state{.metadata = saved_.view()};
+  if (!with_parameters) return state;
+  for (const Tensor& tensor : task().layout().tensors())
+    state.tensors.push_back({tensor.name, "F32", tensor.shape, std::as_bytes(trainer_->model().subspan(tensor.offset, tensor.count)), stream_.kind(), true});
+  return state;
+}
+
+Result<> TrainingPeer::load(const StateDict& state, StateSource source) {
+  if (source != StateSource::peer) {
+    Safetensors saved;
+    for (const StateTensor& tensor : state.tensors)
+      saved.tensors.push_back({tensor.name, tensor.dtype, tensor.shape, {reinterpret_cast<const char*>(tensor.bytes.data()), tensor.bytes.size()}});
+    std::vector<float> staging(setup_.device ? trainer_->model().size() : 0);
+    GOSSAMER_TRY(copy_tensors(saved, task().layout(), setup_.device ? std::span(staging) : trainer_->model()));
+    if (setup_.device) from_host<float>(&stream_, staging, trainer_->model());
+    GOSSAMER_TRY(stream_.finish());
+  }
+  Reader reader(state.metadata);
+  GOSSAMER_TRY(trainer_->load(reader));
+  if (source != StateSource::exact) return {};
+  first_loss_ = reader.get<double>();
+  losses_ = reader.get<double>();
   return {};
 }
 
-// What this peer needs to go on from here.
-Result<> TrainingPeer::save_state(Writer* training, Writer* exchange) {
-  GOSSAMER_TRY_ASSIGN(const Vector model,
-                      session_->save(this->model(), trainer_->learning_rate(), *exchange));
-  trainer_->set_model(model.span());
-  save_training(*training);
-  GOSSAMER_TRY(node_.collect(training));
-  return node_.collect(exchange);
-}
-
-void TrainingPeer::save_training(Writer& to) const {
-  trainer_->save(to);
-  reporter_->save(to);
-  to.put(first_loss_);
-  to.put(losses_);
-}
-
-// Returns whether the run ends here.
-Result<bool> TrainingPeer::save_if_due() {
-  if (!node_.leads()) {
-    const auto ends = node_.pauses_after(trainer_->steps());
-    if (!ends) return false;
-    Writer training, exchange;
-    GOSSAMER_TRY(save_state(&training, &exchange));
-    if (*ends) GOSSAMER_TRY(session_->leave());
-    return *ends;
+// Fails with Errc::interrupted after the final checkpoint of a run that was asked to stop.
+Result<> TrainingPeer::save_if_due() {
+  if (checkpoint_dir_.empty()) return {};
+  GOSSAMER_TRY_ASSIGN(const bool due, worker_->should_checkpoint(run_.checkpoint));
+  if (due) {
+    GOSSAMER_TRY(wait_pending_buckets());
+    GOSSAMER_TRY(worker_->save_checkpoint(checkpoint_dir_, run_.checkpoint.keep));
   }
-  if (!checkpoints_) return false;
-  auto due = std::exchange(due_, std::nullopt);
-  if (node_.processes() == 1) {
-    GOSSAMER_TRY_ASSIGN(due, checkpoints_->reached(trainer_->steps()));
-  }
-  if (!due) {
-    GOSSAMER_TRY(look_ahead());
-    return checkpoints_->ended();
-  }
-  GOSSAMER_TRY(settle());
-  Writer exchange = checkpoints_->exchange(), training = checkpoints_->training();
-  if (run_.membership.mode == MembershipMode::fixed) {
-    GOSSAMER_TRY(save_state(&training, &exchange));
-  } else {
-    save_training(training);
-  }
-  const OnHost<float> model(&stream_, trainer_->model());
-  GOSSAMER_TRY(stream_.finish());
-  GOSSAMER_TRY(checkpoints_->save(*due, reporter_->epoch(trainer_->steps()), model.span(),
-                                  std::move(training), std::move(exchange)));
-  // Others may still need the payloads of an elastic peer to reach the set, so it trains on until then.
-  if (!due->ends || run_.membership.mode == MembershipMode::elastic) {
-    GOSSAMER_TRY(look_ahead());
-    return false;
-  }
-  GOSSAMER_TRY(checkpoints_->wait_until_closed());
-  GOSSAMER_TRY(session_->leave());
-  return true;
+  if (!worker_->should_stop()) return {};
+  GOSSAMER_TRY(worker_->leave());
+  return fail(Errc::interrupted, "asked to stop");
 }
 
 Result<> TrainingPeer::train() {
   GOSSAMER_TRY(begin());
-  while (!over()) {
-    const Time begun = clock_.now();
+  while (!is_done()) {
+    const Time start = clock_.now();
     if (setup_.throttle) setup_.throttle->begin();
-    settling_ = {};
-    catches_up_ = run_.trainer.catch_up && lags();
-    if (catches_up_ || !session_->bucketed()) GOSSAMER_TRY(settle());
-    if (setup_.throttle && unsettled_ == 0) setup_.throttle->model_ready();
-    if (catches_up_)
+    bucket_wait_ = {};
+    catching_up_ = run_.trainer.catch_up && is_lagging();
+    if (catching_up_ || !worker_->session().bucketed()) GOSSAMER_TRY(wait_pending_buckets());
+    if (setup_.throttle && pending_buckets_ == 0) setup_.throttle->model_ready();
+    if (catching_up_)
       trainer_->zero_gradient();
-    else if (session_->bucketed())
+    else if (worker_->session().bucketed())
       GOSSAMER_TRY(compute_bucketed());
     else
-      compute_whole();
+      compute_gradient();
     if (!std::isfinite(last_loss_)) GOSSAMER_TRY(stream_.finish());  // report a device error first
     if (!std::isfinite(last_loss_))
       return fail(Errc::diverged,
                   fmt::format("the loss of step {} is {}; use a smaller trainer.optimizer.learning_rate or a "
                               "smaller mixing.step_size",
                               trainer_->steps(), last_loss_));
-    if (setup_.throttle && !catches_up_) setup_.throttle->reach(1);
-    left_out_ += catches_up_;
-    const Duration computed = clock_.now() - begun - settling_;
-    GOSSAMER_TRY(move());
+    if (setup_.throttle && !catching_up_) setup_.throttle->reach(1);
+    skipped_steps_ += catching_up_;
+    const Duration computed = clock_.now() - start - bucket_wait_;
+    GOSSAMER_TRY(update_and_exchange());
     GOSSAMER_TRY(adapt_local_steps());
-    reporter_->took(last_loss_, computed);
+    worker_->count_step(last_loss_, computed);
     // Records describe the model after the exchange. Steps after the final checkpoint are not recorded,
     // because the resumed run repeats them.
-    const bool stops = checkpoints_ && checkpoints_->stops();
-    if (reporter_->due(trainer_->steps()) && !over() && !stops) {
-      if (evaluates()) GOSSAMER_TRY(settle());  // the task cannot evaluate during a step
-      records_later_ = unsettled_ > 0;
-      if (!records_later_) record(false);
+    
+    if (worker_->reporter().due(trainer_->steps()) && !is_done() && !worker_->stopping()) {
+      if (evaluation_due()) GOSSAMER_TRY(wait_pending_buckets());  // the task cannot evaluate during a step
+      record_deferred_ = pending_buckets_ > 0;
+      if (!record_deferred_) GOSSAMER_TRY(record());
     }
-    GOSSAMER_TRY(session_->poll());
-    GOSSAMER_TRY(reporter_->waiting());
-    GOSSAMER_TRY_ASSIGN(const bool ends, save_if_due());
-    if (ends) return fail(Errc::interrupted, "asked to stop");
+    GOSSAMER_TRY(worker_->poll());
+    GOSSAMER_TRY(save_if_due());
   }
-  records_later_ = false;  // the final record follows
-  GOSSAMER_TRY(settle());
-  if (left_out_ > 0)
-    log_.info("skipped the gradients of {} of {} steps to catch up with its neighbours", left_out_,
+  record_deferred_ = false;  // the final record follows
+  GOSSAMER_TRY(wait_pending_buckets());
+  if (skipped_steps_ > 0)
+    log_.info("skipped the gradients of {} of {} steps to catch up with its neighbours", skipped_steps_,
               trainer_->steps());
-  if (checkpoints_) checkpoints_->finish();
+  
   if (setup_.throttle) setup_.throttle->end();
-  GOSSAMER_TRY_ASSIGN(const Vector model, reporter_->finish(this->model(), trainer_->learning_rate()));
-  trainer_->set_model(model.span());
-  record(true);
-  if (checkpoints_) GOSSAMER_TRY(checkpoints_->wait_until_closed());  // so that the last one counts
-  return {};
+  return worker_->finish(trainer_->learning_rate(), [this] {
+    if (run_.report.evaluate_every_epochs > 0) log_evaluation();
+  });
 }
 
 // Whether training is complete. With a time budget, also fits the learning-rate schedule to the budget.
-bool TrainingPeer::over() {
+bool TrainingPeer::is_done() {
   if (length_.steps > 0 && trainer_->steps() >= length_.steps) return true;
   if (run_.trainer.time == Duration::zero()) return false;
-  const double time = seconds(run_.trainer.time), passed = reporter_->elapsed();
+  const double time = seconds(run_.trainer.time), passed = worker_->reporter().elapsed();
   const double epochs = passed > 0 && trainer_->steps() > 0
-                            ? reporter_->epoch(trainer_->steps()) * time / passed
+                            ? worker_->reporter().epoch(trainer_->steps()) * time / passed
                             : std::numeric_limits<double>::infinity();
   trainer_->set_epochs(length_.steps > 0 ? std::min(length_.epochs, epochs) : epochs);
   return passed >= time;
@@ -362,9 +277,9 @@ bool TrainingPeer::over() {
 
 // Neighbours block once a peer is `max_lag` rounds behind, so it starts catching up at half that lag. It
 // continues until its model arrives in time for a round, because late payloads are dropped.
-bool TrainingPeer::lags() {
-  const Round before = std::exchange(behind_, session_->stats().behind);
-  return catches_up_ ? before > 0 : behind_ > std::max(1u, run_.synchronization.max_lag / 2);
+bool TrainingPeer::is_lagging() {
+  const Round before = std::exchange(behind_, worker_->session().stats().behind);
+  return catching_up_ ? before > 0 : behind_ > std::max(1u, run_.synchronization.max_lag / 2);
 }
 
 // AdaComm (Wang and Joshi, MLSys 2019): far from the optimum, peers may drift; near it they must agree.
@@ -373,123 +288,125 @@ Result<> TrainingPeer::adapt_local_steps() {
   if (every == 0) return {};
   losses_ += last_loss_;
   if (trainer_->steps() % every != 0 || trainer_->steps() >= length_.steps) return {};
-  GOSSAMER_TRY(settle());
+  GOSSAMER_TRY(wait_pending_buckets());
   const float own = static_cast<float>(std::exchange(losses_, 0.) / static_cast<double>(every));
   Buffer<float> loss(&stream_, 1);
   from_host<float>(&stream_, {&own, 1}, loss.span());
-  GOSSAMER_TRY(session_->average(vector(loss.span()), vector(loss.span())));
+  GOSSAMER_TRY(worker_->session().average(vector(loss.span()), vector(loss.span())));
   const OnHost<float> mean(&stream_, loss.span());
   GOSSAMER_TRY(stream_.finish());
   const double now = mean.span()[0];
   if (first_loss_ == 0) first_loss_ = now;
   const double share = first_loss_ > 0 && now > 0 ? std::sqrt(now / first_loss_) : 0;
   const double steps = std::ceil(share * run_.synchronization.local_steps);
-  return session_->set_local_steps(static_cast<std::uint32_t>(std::clamp(steps, 1., 1e6)));
+  return worker_->session().set_local_steps(static_cast<std::uint32_t>(std::clamp(steps, 1., 1e6)));
 }
 
 // Whether the next record has test loss and accuracy.
-bool TrainingPeer::evaluates() const {
+bool TrainingPeer::evaluation_due() const {
   const double every = run_.report.evaluate_every_epochs;
   const auto evaluations = [&](std::uint64_t step) {
-    return std::floor(reporter_->epoch(step) / every + 1e-9);
+    return std::floor(worker_->reporter().epoch(step) / every + 1e-9);
   };
-  return every > 0 && evaluations(trainer_->steps()) > evaluations(reporter_->last_row());
+  return every > 0 && evaluations(trainer_->steps()) > evaluations(worker_->reporter().last_row());
 }
 
-void TrainingPeer::record(bool last) {
-  Evaluation evaluation{kUnknown, kUnknown};
-  if (evaluates() || (last && run_.report.evaluate_every_epochs > 0))
-    evaluation = setup_.task->evaluate(stream_, trainer_->model(), kLiveSamples);
-  const OnHost<float> model(&stream_, trainer_->model());
-  reporter_->record(trainer_->steps(), trainer_->learning_rate(), model.span(), evaluation);
+void TrainingPeer::log_evaluation() {
+  const Evaluation evaluation = setup_.task->evaluate(stream_, trainer_->model(), kLiveSamples);
+  worker_->log("test_loss", evaluation.loss);
+  worker_->log("accuracy", evaluation.accuracy);
+}
+
+Result<> TrainingPeer::record() {
+  if (evaluation_due()) log_evaluation();
+  return worker_->record(trainer_->learning_rate());
 }
 
 // The mean overwrites the gradient, which is no longer needed.
-Result<> TrainingPeer::conclude() {
-  const bool wanted = !reporter_->directory().empty() || setup_.show_progress;
-  if (!wanted && node_.processes() == 1) return {};
+Result<> TrainingPeer::write_results() {
+  const bool wanted = !worker_->reporter().directory().empty() || setup_.show_progress;
+  if (!wanted && local_group().size == 1) return {};
   const std::span<float> model = trainer_->model(), mean = trainer_->gradient();
   // All processes of a node take part.
-  GOSSAMER_TRY(session_->average(vector(model), vector(mean)));
-  if (!wanted || !node_.leads()) return {};
+  GOSSAMER_TRY(worker_->session().average(vector(model), vector(mean)));
+  if (!wanted || !local_group().is_leader()) return {};
   const OnHost<float> own(&stream_, model), all(&stream_, mean);
   GOSSAMER_TRY(stream_.finish());
-  return reporter_->conclude(own.span(), all.span(), evaluate(model), [&] { return evaluate(mean); });
+  return worker_->write_results({.distance = std::sqrt(squared_distance(own.span(), all.span())), .local = evaluate(model), .evaluate_averaged = [&] { return evaluate(mean); }, .model = own.span(), .averaged = all.span()});
 }
 
-void TrainingPeer::compute_whole() {
+void TrainingPeer::compute_gradient() {
   last_loss_ = trainer_->compute_gradient();
-  if (double most = run_.trainer.optimizer.clip; most > 0) {
-    if (session_->exchanges_gradients()) most /= std::sqrt(static_cast<double>(session_->peers()));
+  if (double max_norm = run_.trainer.optimizer.clip; max_norm > 0) {
+    if (worker_->session().exchanges_gradients()) max_norm /= std::sqrt(static_cast<double>(worker_->session().peers()));
     const double norm = std::sqrt(squared_norm(stream_, trainer_->gradient()));
-    if (norm > most) scale(stream_, static_cast<float>(most / norm), trainer_->gradient());
+    if (norm > max_norm) scale(stream_, static_cast<float>(max_norm / norm), trainer_->gradient());
   }
   if (gradient_scale_ != 1) scale(stream_, static_cast<float>(gradient_scale_), trainer_->gradient());
 }
 
 // With priority_scheduling, waits for the exchange of the next pending bucket.
-Result<> TrainingPeer::settle_next() {
-  const Time begun = clock_.now();
-  const std::size_t part = session_->buckets().size() - unsettled_;
-  const std::size_t offset = session_->buckets()[part].offset, count = session_->buckets()[part].layout.size();
-  const bool gradients = session_->exchanges_gradients();
+Result<> TrainingPeer::wait_next_bucket() {
+  const Time start = clock_.now();
+  const std::size_t bucket = worker_->session().buckets().size() - pending_buckets_;
+  const std::size_t offset = worker_->session().buckets()[bucket].offset, count = worker_->session().buckets()[bucket].layout.size();
+  const bool gradients = worker_->session().exchanges_gradients();
   const std::span<float> vector = gradients ? trainer_->gradient() : trainer_->model();
-  GOSSAMER_TRY(session_->settle(part, this->vector(vector.subspan(offset, count))));
+  GOSSAMER_TRY(worker_->session().wait_bucket(bucket, this->vector(vector.subspan(offset, count))));
   if (gradients) trainer_->apply_gradient(offset, count);
-  --unsettled_;
-  settling_ += clock_.now() - begun;
-  if (setup_.throttle) setup_.throttle->pause(clock_.now() - begun);
-  if (unsettled_ == 0 && std::exchange(records_later_, false)) record(false);
+  --pending_buckets_;
+  bucket_wait_ += clock_.now() - start;
+  if (setup_.throttle) setup_.throttle->pause(clock_.now() - start);
+  if (pending_buckets_ == 0 && std::exchange(record_deferred_, false)) GOSSAMER_TRY(record());
   return {};
 }
 
 // Completes the previous step.
-Result<> TrainingPeer::settle() {
-  while (unsettled_ > 0) GOSSAMER_TRY(settle_next());
+Result<> TrainingPeer::wait_pending_buckets() {
+  while (pending_buckets_ > 0) GOSSAMER_TRY(wait_next_bucket());
   return {};
 }
 
 // Sends each bucket as soon as its gradient is ready.
 Result<> TrainingPeer::compute_bucketed() {
-  const double rate = trainer_->learning_rate();
-  const std::span<const Bucket> parts = session_->buckets();
+  const double lr = trainer_->learning_rate();
+  const std::span<const Bucket> buckets = worker_->session().buckets();
   std::size_t ready = 0;
-  const auto needed = [&](std::size_t part) -> Result<> {
-    if (unsettled_ == 0) return {};
-    if (setup_.throttle) setup_.throttle->reach(forward_share(parts[part].offset, trainer_->model().size()));
-    GOSSAMER_TRY(settle_next());
-    if (setup_.throttle && unsettled_ == 0) setup_.throttle->model_ready();
+  const auto needed = [&](std::size_t bucket) -> Result<> {
+    if (pending_buckets_ == 0) return {};
+    if (setup_.throttle) setup_.throttle->reach(forward_share(buckets[bucket].offset, trainer_->model().size()));
+    GOSSAMER_TRY(wait_next_bucket());
+    if (setup_.throttle && pending_buckets_ == 0) setup_.throttle->model_ready();
     return {};
   };
-  PartsOfStep observer(parts, needed, [&](std::size_t part) -> Result<> {
-    const std::size_t offset = parts[part].offset, count = parts[part].layout.size();
+  BucketHooks observer(buckets, needed, [&](std::size_t bucket) -> Result<> {
+    const std::size_t offset = buckets[bucket].offset, count = buckets[bucket].layout.size();
     ready += count;
     if (setup_.throttle) setup_.throttle->reach(backward_share(ready, trainer_->model().size()));
     const std::span<float> gradient = trainer_->gradient().subspan(offset, count);
     if (gradient_scale_ != 1) scale(stream_, static_cast<float>(gradient_scale_), gradient);
-    GOSSAMER_TRY(session_->gradient(part, vector(gradient), rate));
-    if (session_->exchanges_gradients()) return {};
+    GOSSAMER_TRY(worker_->session().gradient(bucket, vector(gradient), lr));
+    if (worker_->session().exchanges_gradients()) return {};
     trainer_->apply_gradient(offset, count);
-    return session_->publish(part, vector(trainer_->model().subspan(offset, count)), rate);
+    return worker_->session().publish(bucket, vector(trainer_->model().subspan(offset, count)), lr);
   });
   last_loss_ = trainer_->compute_gradient(&observer);
-  return observer.told();
+  return observer.status();
 }
 
 // Runs the optimizer and exchanges the result with the neighbours.
-Result<> TrainingPeer::move() {
-  const double rate = trainer_->learning_rate();
-  const bool bucketed = !catches_up_ && session_->bucketed();
-  const bool moved = bucketed && !session_->exchanges_gradients();
-  if (bucketed && run_.priority_scheduling) unsettled_ = session_->buckets().size();
+Result<> TrainingPeer::update_and_exchange() {
+  const double lr = trainer_->learning_rate();
+  const bool bucketed = !catching_up_ && worker_->session().bucketed();
+  const bool moved = bucketed && !worker_->session().exchanges_gradients();
+  if (bucketed && run_.priority_scheduling) pending_buckets_ = worker_->session().buckets().size();
   if (!moved) {
-    GOSSAMER_TRY(session_->gradient(vector(trainer_->gradient()), rate));
-    unsettled_ > 0 ? trainer_->defer_update() : trainer_->apply_gradient();
+    GOSSAMER_TRY(worker_->session().gradient(vector(trainer_->gradient()), lr));
+    pending_buckets_ > 0 ? trainer_->defer_update() : trainer_->apply_gradient();
   }
-  GOSSAMER_TRY_ASSIGN(const Vector model, session_->exchange(this->model(), rate));
-  trainer_->set_model(model.span());
-  if (model.data != first_model_.span().data())
-    first_model_ = {};  // the model has moved into the session's memory
+  GOSSAMER_TRY(worker_->exchange(lr));
+  if (trainer_->model().data() != initial_model_.span().data())
+    initial_model_ = {};  // the model has moved into the session's memory
   if (moved) trainer_->finish_step();
   return {};
 }

@@ -13,12 +13,8 @@
 #include "kernels/buffer.h"
 #include "runtime/config/run_config.h"
 #include "runtime/node/members.h"
-#include "runtime/checkpoint/checkpoints.h"
-#include "runtime/checkpoint/node_state.h"
-#include "runtime/monitor/reporter.h"
-#include "runtime/session/session.h"
-#include "runtime/session/world.h"
 #include "trainer/trainer.h"
+#include "runtime/worker/worker.h"
 
 namespace gossamer {
 
@@ -66,9 +62,9 @@ struct TrainingSetup {
   std::function<std::unique_ptr<Optimizer>(std::unique_ptr<Optimizer>)> wrap_optimizer;  // optional
 };
 
-class TrainingPeer final : private ModelState {
+class TrainingPeer final : private TrainingState {
  public:
-  using Join = std::function<Result<std::unique_ptr<Session>>(SessionOptions, Layout)>;
+  using Join = WorkerOptions::Join;
 
   // The references must outlive this object.
   TrainingPeer(const RunConfig& run, TrainingSetup setup, const Clock& clock, Log& log);
@@ -81,8 +77,8 @@ class TrainingPeer final : private ModelState {
   std::span<const float> local_model() const { return trainer_->model(); }
   std::uint64_t steps() const { return trainer_->steps(); }
   // This peer's totals up to its last step.
-  PeerSummary summary() const { return reporter_->summary(); }
-  const Session* session() const { return session_.get(); }
+  PeerSummary summary() const { return worker_->reporter().summary(); }
+  const Session* session() const { return worker_ && worker_->joined() ? &worker_->session() : nullptr; }
   double last_loss() const { return last_loss_; }
   const Task& task() const { return *setup_.task; }
 
@@ -90,62 +86,63 @@ class TrainingPeer final : private ModelState {
   Evaluation evaluate(std::span<const float> model) { return setup_.task->evaluate(stream_, model, 0); }
   // TrainingState
   Vector model() override { return vector(trainer_->model()); }
-  std::uint64_t step() const override { return trainer_->steps(); }
-  void set_step(std::uint64_t step) override { trainer_->set_step(step); }
-  void save(Writer& writer) const override { trainer_->save(writer); }
-  Result<> load(Reader& reader) override { return trainer_->load(reader); }
+  void model_updated(Vector model) override;
+  void step_restored(std::uint64_t step) override { trainer_->set_step(step); }
+  Result<StateDict> save(bool with_parameters) override;
+  void release() override { saved_ = {}; }
+  bool can_save() const override { return trainer_->can_save() && pending_buckets_ == 0; }
+  Result<> load(const StateDict& state, StateSource source) override;
 
   // Attaches the memory kind and the stream.
   Vector vector(std::span<float> floats) const {
     return {floats.data(), floats.size(), stream_.kind(), cuda_stream_};
   }
 
-  Result<> compose();
+  Result<> build_trainer();
   Result<> begin();
   Result<> train();
-  bool over();
-  Result<> look_ahead();
-  Result<> save_state(Writer* training, Writer* exchange);
-  Result<bool> save_if_due();
+  bool is_done();
+  Result<> save_if_due();
+  LocalGroup local_group() const;
   bool interrupted();
-  void compute_whole();
+  void compute_gradient();
   Result<> compute_bucketed();
-  Result<> settle_next();
-  Result<> settle();
-  bool lags();
-  Result<> move();
+  Result<> wait_next_bucket();
+  Result<> wait_pending_buckets();
+  bool is_lagging();
+  Result<> update_and_exchange();
   Result<> adapt_local_steps();
-  void save_training(Writer& to) const;
-  bool evaluates() const;
-  void record(bool last);
-  Result<> conclude();
+  
+  bool evaluation_due() const;
+  void log_evaluation();
+  Result<> record();
+  Result<> write_results();
 
   const RunConfig& run_;
   TrainingSetup setup_;
   const Clock& clock_;
   Log& log_;
-  const std::string data_;
+  
   Stream& stream_;
   void* cuda_stream_ = nullptr;  // native handle of `stream_`; null on the host
 
-  std::unique_ptr<Topology> topology_;
+  
   RunLength length_;
   double gradient_scale_ = 1;
-  Buffer<float> first_model_;
+  Buffer<float> initial_model_;
   std::unique_ptr<Optimizer> optimizer_;
   std::unique_ptr<Trainer> trainer_;
-  std::unique_ptr<Reporter> reporter_;
-  std::unique_ptr<Session> session_;
-  NodeState node_;
-  std::unique_ptr<Checkpoints> checkpoints_;
-  std::optional<Checkpoints::Due> due_;
+  std::unique_ptr<Worker> worker_;
+  Writer saved_;  // backs the result of save()
+  std::string checkpoint_dir_;  // empty until training starts, and without checkpoints
+  std::optional<Time> stop_requested_;
   double last_loss_ = 0;
-  std::size_t unsettled_ = 0;           // of the last step; see Session::wait_bucket()
-  Duration settling_{};                 // spent in wait_bucket() during this step
-  bool records_later_ = false;          // record once the pending buckets are complete
-  bool catches_up_ = false;             // skipping gradients to catch up
+  std::size_t pending_buckets_ = 0;           // of the last step; see Session::wait_bucket()
+  Duration bucket_wait_{};                 // spent in wait_bucket() during this step
+  bool record_deferred_ = false;          // record once the pending buckets are complete
+  bool catching_up_ = false;             // skipping gradients to catch up
   Round behind_ = 0;                    // lag behind the neighbours before this step
-  std::uint64_t left_out_ = 0;
+  std::uint64_t skipped_steps_ = 0;
   double first_loss_ = 0, losses_ = 0;  // AdaComm: first interval's mean and current interval's sum
 };
 

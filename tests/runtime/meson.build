@@ -10,7 +10,7 @@ test('session on a device', executable('session_device_test', 'session/device_te
   protocol: 'gtest', env: {'LD_LIBRARY_PATH': meson.project_build_root() / 'tests' / 'transports' / 'driver'}, depends: libcuda)
 # The same on a real GPU.
 test('session on a GPU', executable('session_gpu_test', 'session/device_test.cc', 'session/gpu_test.cc', dependencies: [runtime_dep, cuda_dep, gtest_dep]),
-  protocol: 'gtest', args: '--gtest_filter=*OnAGpu*:*HasTheBitsOfTheHost*')
+  protocol: 'gtest', args: '--gtest_filter=*OnAGpu*:*MatchesHostBitwise*')
 test('engine driver', executable('engine_driver_test', 'session/engine_driver_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')
 jitter_test = executable('jitter_test', 'session/jitter_test.cc', dependencies: [runtime_dep, gtest_dep])
 test('jitter', jitter_test, protocol: 'gtest', timeout: 120, args: '--gtest_filter=-LongJitter.*')

@@ -11,7 +11,7 @@ namespace {
 constexpr Duration kSecond = std::chrono::seconds(1);
 
 // A ring of peers that report once per second.
-class StallsOfARing : public testing::Test {
+class StallDetection : public testing::Test {
  protected:
   void status_report(PeerId peer, Round round, double waiting_s, std::vector<PeerId> waiting_for = {}) {
     stalls_.update(peer, {.round = round, .waiting_s = waiting_s, .waiting_for = std::move(waiting_for)},
@@ -25,106 +25,106 @@ class StallsOfARing : public testing::Test {
       status_report(5, 315, s, {4});
       status_report(2, 316, s - 0.1, {3});
       status_report(6, 316, s - 0.1, {5});
-      say();
+      collect_message();
     }
   }
-  void all_work(Round round) {
+  void all_running(Round round) {
     now_ = now_ + kSecond;
     for (PeerId peer = 0; peer < 8; ++peer) status_report(peer, round, 0);
-    say();
+    collect_message();
   }
-  void say() {
-    if (const auto word = stalls_.next_message(now_)) told_.push_back((word->over ? "over: " : "") + word->text);
+  void collect_message() {
+    if (const auto message = stalls_.next_message(now_)) reported_.push_back((message->over ? "over: " : "") + message->text);
   }
 
   Time now_{1'000'000'000'000};
   StallDetector stalls_{0, 5 * kSecond, kSecond, [](PeerId peer) { return fmt::format("n{}", peer / 2 + 1); }};
-  std::vector<std::string> told_;
+  std::vector<std::string> reported_;
 };
 
 using Lines = std::vector<std::string>;
 
-TEST_F(StallsOfARing, ReportsEndOfWaitChain) {
-  all_work(315);
+TEST_F(StallDetection, ReportsEndOfWaitChain) {
+  all_running(315);
   peer_4_is_slow_for(30);
-  all_work(317);
-  EXPECT_EQ(told_, Lines({"round 315: peers 3 and 5 are waiting for peer 4 (n3), last seen 5 s ago",
+  all_running(317);
+  EXPECT_EQ(reported_, Lines({"round 315: peers 3 and 5 are waiting for peer 4 (n3), last seen 5 s ago",
                           "over: round 315 continued after 31.0 s"}));
 }
 
-TEST_F(StallsOfARing, IgnoresShortWait) {
-  all_work(315);
+TEST_F(StallDetection, IgnoresShortWait) {
+  all_running(315);
   peer_4_is_slow_for(4);
-  all_work(317);
-  EXPECT_EQ(told_, Lines());
+  all_running(317);
+  EXPECT_EQ(reported_, Lines());
 }
 
-TEST_F(StallsOfARing, BacksOffDuringLongStall) {
-  all_work(315);
+TEST_F(StallDetection, BacksOffDuringLongStall) {
+  all_running(315);
   peer_4_is_slow_for(600);
-  EXPECT_EQ(told_.size(), 4u) << "after 5 s, and then after one, two and four minutes more";
+  EXPECT_EQ(reported_.size(), 4u) << "after 5 s, and then after one, two and four minutes more";
 }
 
-TEST_F(StallsOfARing, RateLimitsRecurringStalls) {
+TEST_F(StallDetection, RateLimitsRecurringStalls) {
   for (Round round = 0; round < 60; ++round) {
-    all_work(2 * round);
+    all_running(2 * round);
     peer_4_is_slow_for(9);
   }
-  EXPECT_LE(told_.size(), 8u);
+  EXPECT_LE(reported_.size(), 8u);
 }
 
-TEST_F(StallsOfARing, DoesNotBlameSelf) {
-  all_work(7);
+TEST_F(StallDetection, DoesNotBlameSelf) {
+  all_running(7);
   status_report(1, 7, 20, {0});
   status_report(7, 7, 20, {0});
-  say();
-  EXPECT_EQ(told_, Lines());
+  collect_message();
+  EXPECT_EQ(reported_, Lines());
 }
 
 // The backup sees only peers that wait for the aggregator, so it would blame others wrongly.
-TEST_F(StallsOfARing, BackupReportsOnlyAggregator) {
-  all_work(7);
+TEST_F(StallDetection, BackupReportsOnlyAggregator) {
+  all_running(7);
   status_report(2, 7, 20, {4});
   EXPECT_FALSE(stalls_.next_message(now_, 5));
-  const auto word = stalls_.next_message(now_, 4);
-  ASSERT_TRUE(word);
-  EXPECT_EQ(word->text, "round 7: peer 2 is waiting for peer 4 (n3), last seen 0 s ago");
+  const auto message = stalls_.next_message(now_, 4);
+  ASSERT_TRUE(message);
+  EXPECT_EQ(message->text, "round 7: peer 2 is waiting for peer 4 (n3), last seen 0 s ago");
 }
 
-TEST_F(StallsOfARing, ReportsLastPeerAtBarrier) {
-  all_work(99);
+TEST_F(StallDetection, ReportsLastPeerAtBarrier) {
+  all_running(99);
   for (const PeerId peer : {0, 1, 2, 3, 4, 5, 7}) status_report(peer, 100, 6);
-  say();
-  EXPECT_EQ(told_, Lines({"round 100: peers 0, 1, 2 and 4 others are waiting for peer 6 (n4), last seen 0 s ago"}));
+  collect_message();
+  EXPECT_EQ(reported_, Lines({"round 100: peers 0, 1, 2 and 4 others are waiting for peer 6 (n4), last seen 0 s ago"}));
 }
 
-TEST_F(StallsOfARing, ReportsSeveralStragglers) {
-  all_work(10);
+TEST_F(StallDetection, ReportsSeveralStragglers) {
+  all_running(10);
   now_ = now_ + 6 * kSecond;
   status_report(1, 10, 6, {2});
   status_report(3, 10, 6, {2, 4});
   status_report(5, 10, 6, {4, 6});
   status_report(7, 10, 6, {6});
-  say();
-  EXPECT_EQ(told_,
+  collect_message();
+  EXPECT_EQ(reported_,
             Lines({"round 10: peers 1 and 3 are waiting for peer 2 (n2), last seen 6 s ago; peers 4 and 6 are also blocking other peers"}));
 }
 
-TEST_F(StallsOfARing, DetectsDeadlock) {
+TEST_F(StallDetection, DetectsDeadlock) {
   for (PeerId peer = 0; peer < 8; ++peer) status_report(peer, 7, 600 + peer, {(peer + 1) % 8});
-  EXPECT_EQ(stalls_.standstill(now_), 600 * kSecond);
+  EXPECT_EQ(stalls_.deadlock_time(now_), 600 * kSecond);
   status_report(3, 7, 0);
-  EXPECT_EQ(stalls_.standstill(now_), Duration{}) << "peer 3 is running, so there is no deadlock";
+  EXPECT_EQ(stalls_.deadlock_time(now_), Duration{}) << "peer 3 is running, so there is no deadlock";
   status_report(3, 7, 4, {4});
-  EXPECT_EQ(stalls_.standstill(now_), 4 * kSecond) << "peer 3 was running until 4 s ago";
+  EXPECT_EQ(stalls_.deadlock_time(now_), 4 * kSecond) << "peer 3 was running until 4 s ago";
 }
 
-TEST_F(StallsOfARing, IgnoresRemovedPeer) {
-  all_work(315);
+TEST_F(StallDetection, IgnoresRemovedPeer) {
+  all_running(315);
   peer_4_is_slow_for(3);
   stalls_.remove(4);
-  all_work(316);
-  EXPECT_EQ(told_, Lines());
+  all_running(316);
+  EXPECT_EQ(reported_, Lines());
 }
 
 TEST(PeerList, AbbreviatesLongLists) {

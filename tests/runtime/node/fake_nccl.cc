@@ -34,13 +34,13 @@ static_assert(offsetof(ncclConfig_t, magic) == offsetof(nccl::Config, magic) &&
               offsetof(ncclConfig_t, cgaClusterSize) == offsetof(nccl::Config, cluster_size));
 // Whether both functions have the same number and sizes of parameters.
 template <class... Real, class... Own>
-constexpr bool alike(ncclResult_t (*)(Real...), int (*)(Own...)) {
+constexpr bool same_signature(ncclResult_t (*)(Real...), int (*)(Own...)) {
   if constexpr (sizeof...(Real) == sizeof...(Own)) return ((sizeof(Real) == sizeof(Own)) && ...);
   return false;
 }
 namespace gossamer::nccl {
 #define COMPARE(name, parameters) \
-  static_assert(alike(static_cast<decltype(&::name)>(nullptr), static_cast<int(*) parameters>(nullptr)));
+  static_assert(same_signature(static_cast<decltype(&::name)>(nullptr), static_cast<int(*) parameters>(nullptr)));
 GOSSAMER_NCCL_FUNCTIONS(COMPARE)
 #undef COMPARE
 }  // namespace gossamer::nccl
@@ -62,7 +62,7 @@ struct Call {
 };
 
 struct Shared {
-  std::atomic<int> here, arrived, turn;
+  std::atomic<int> here, arrived, sequence;
   Call calls[kRanksMax];
   float data[kRanksMax][kChunk];
 };
@@ -76,13 +76,13 @@ struct Communicator {
   std::atomic<bool> aborted{false};
 
   // Blocks until all ranks arrive. Returns false if this rank has aborted.
-  bool meet() {
-    const int turn = all->turn;
+  bool barrier() {
+    const int sequence = all->sequence;
     if (++all->arrived == ranks) {
       all->arrived = 0;
-      ++all->turn;
+      ++all->sequence;
     }
-    while (all->turn == turn) {
+    while (all->sequence == sequence) {
       if (aborted) return false;
       ::usleep(20);
     }
@@ -105,16 +105,16 @@ void run(void* data) {
   const Call& call = job->call;
   if (self.aborted) return;
   all.calls[self.rank] = call;
-  if (!self.meet()) return;
+  if (!self.barrier()) return;
   for (int rank = 0; rank < self.ranks; ++rank)
     if (!(all.calls[rank] == call)) self.state = kInvalidUsage;
-  if (!self.meet() || self.state != nccl::kSuccess) return;
+  if (!self.barrier() || self.state != nccl::kSuccess) return;
   std::vector<float> sum(kChunk);
   for (std::size_t at = 0; at < call.count; at += kChunk) {
     const std::size_t count = std::min(kChunk, call.count - at), size = count * sizeof(float);
     if (call.kind != kBroadcast || call.root == self.rank)
       device->copy(job->from + at, all.data[self.rank], size);
-    if (!self.meet()) return;
+    if (!self.barrier()) return;
     if (call.kind == kAllGather) {
       for (int rank = 0; rank < self.ranks; ++rank)
         device->copy(all.data[rank], job->to + static_cast<std::size_t>(rank) * call.count + at, size);
@@ -128,11 +128,11 @@ void run(void* data) {
       }
       device->copy(sum.data(), job->to + at, size);
     }
-    if (!self.meet()) return;
+    if (!self.barrier()) return;
   }
 }
 
-int ask(void* communicator, Kind kind, const void* from, void* to, std::size_t count, int type, int root,
+int enqueue_call(void* communicator, Kind kind, const void* from, void* to, std::size_t count, int type, int root,
         void* stream) {
   auto* const self = static_cast<Communicator*>(communicator);
   if (self == nullptr || type != nccl::kFloat32 || root < 0 || root >= self->ranks) return kInvalidArgument;
@@ -233,16 +233,16 @@ FUNCTION(ncclAllReduce, int, fake_all_reduce,
          (const void* from, void* to, std::size_t count, int type, int op, void* communicator,
           void* stream)) {
   if (op != nccl::kAverage) return kInvalidArgument;
-  return ask(communicator, kAllReduce, from, to, count, type, 0, stream);
+  return enqueue_call(communicator, kAllReduce, from, to, count, type, 0, stream);
 }
 
 FUNCTION(ncclAllGather, int, fake_all_gather,
          (const void* from, void* to, std::size_t count, int type, void* communicator, void* stream)) {
-  return ask(communicator, kAllGather, from, to, count, type, 0, stream);
+  return enqueue_call(communicator, kAllGather, from, to, count, type, 0, stream);
 }
 
 FUNCTION(ncclBroadcast, int, fake_broadcast,
          (const void* from, void* to, std::size_t count, int type, int root, void* communicator,
           void* stream)) {
-  return ask(communicator, kBroadcast, from, to, count, type, root, stream);
+  return enqueue_call(communicator, kBroadcast, from, to, count, type, root, stream);
 }

@@ -30,14 +30,14 @@ namespace {
 using testing::GuardedStream;
 
 // The output of a child process: an error message or result data.
-struct Said {
+struct ProcessOutput {
   std::string text;
   int signal = 0;
 };
 using Body = std::function<std::string(std::size_t process)>;
 
 // Runs `body` in child processes, which are killed after `seconds_max`.
-std::vector<Said> run_processes(std::size_t count, const Body& body, unsigned seconds_max = 60) {
+std::vector<ProcessOutput> run_processes(std::size_t count, const Body& body, unsigned seconds_max = 60) {
   std::vector<pid_t> processes;
   std::vector<FileDescriptor> pipes;
   for (std::size_t process = 0; process < count; ++process) {
@@ -53,11 +53,11 @@ std::vector<Said> run_processes(std::size_t count, const Body& body, unsigned se
     ::close(ends[1]);
     pipes.emplace_back(ends[0]);
   }
-  std::vector<Said> all(count);
+  std::vector<ProcessOutput> all(count);
   for (std::size_t process = 0; process < count; ++process) {
-    std::array<char, 4096> piece;
-    for (ssize_t size = 0; (size = ::read(pipes[process].number(), piece.data(), piece.size())) > 0;)
-      all[process].text.append(piece.data(), static_cast<std::size_t>(size));
+    std::array<char, 4096> chunk;
+    for (ssize_t size = 0; (size = ::read(pipes[process].number(), chunk.data(), chunk.size())) > 0;)
+      all[process].text.append(chunk.data(), static_cast<std::size_t>(size));
     int status = 0;
     ::waitpid(processes[process], &status, 0);
     if (WIFSIGNALED(status)) all[process].signal = WTERMSIG(status);
@@ -119,14 +119,14 @@ struct Member {
 };
 
 // Runs the body in the four processes of one node.
-std::vector<Said> on_a_node(const std::function<Result<std::string>(Member&, std::size_t rank)>& body,
+std::vector<ProcessOutput> on_a_node(const std::function<Result<std::string>(Member&, std::size_t rank)>& body,
                             std::size_t size = 4) {
   const std::string name = unique_name();
   return run_processes(size, [&](std::size_t rank) -> std::string {
     auto member = Member::join(name, rank, size);
     if (!member) return member.error().message;
-    const auto said = body(**member, rank);
-    return said ? *said : said.error().message;
+    const auto outputs = body(**member, rank);
+    return outputs ? *outputs : outputs.error().message;
   });
 }
 
@@ -135,7 +135,7 @@ INSTANTIATE_TEST_SUITE_P(EqualAndUnequalSlices, NodeOfLength, ::testing::Values(
 
 TEST_P(NodeOfLength, AveragesGathersAndBroadcasts) {
   const std::size_t floats = GetParam();
-  const auto said = on_a_node([=](Member& member, std::size_t rank) -> Result<std::string> {
+  const auto outputs = on_a_node([=](Member& member, std::size_t rank) -> Result<std::string> {
     Buffer<float> vector(&member.stream, floats);
     std::vector<float> values(floats);
     const auto fill = [&] {
@@ -164,16 +164,16 @@ TEST_P(NodeOfLength, AveragesGathersAndBroadcasts) {
     member.leave();
     return text;
   });
-  for (std::size_t rank = 0; rank < said.size(); ++rank) {
-    EXPECT_EQ(said[rank].text, "") << "process " << rank;
-    EXPECT_EQ(said[rank].signal, 0) << "process " << rank;
+  for (std::size_t rank = 0; rank < outputs.size(); ++rank) {
+    EXPECT_EQ(outputs[rank].text, "") << "process " << rank;
+    EXPECT_EQ(outputs[rank].signal, 0) << "process " << rank;
   }
 }
 
 TEST(Node, KilledProcessUnblocksOthers) {
   const SteadyClock clock;
   const Time begin = clock.now();
-  const auto said = on_a_node([](Member& member, std::size_t rank) -> Result<std::string> {
+  const auto outputs = on_a_node([](Member& member, std::size_t rank) -> Result<std::string> {
     Buffer<float> vector(&member.stream, 1000);
     GOSSAMER_TRY(member.group->average(vector.span(), &member.stream));
     GOSSAMER_TRY(member.stream.finish());
@@ -184,14 +184,14 @@ TEST(Node, KilledProcessUnblocksOthers) {
     return "the failure was not detected";
   });
   EXPECT_LT(seconds(clock.now() - begin), 20);
-  EXPECT_EQ(said[2].signal, SIGKILL);
+  EXPECT_EQ(outputs[2].signal, SIGKILL);
   for (const std::size_t rank : {0, 1, 3})
-    EXPECT_TRUE(said[rank].text.starts_with("process 2 of this node (pid "))
-        << rank << ": " << said[rank].text;
+    EXPECT_TRUE(outputs[rank].text.starts_with("process 2 of this node (pid "))
+        << rank << ": " << outputs[rank].text;
 }
 
 TEST(Node, MismatchedOperationsFailEverywhere) {
-  const auto said = on_a_node([](Member& member, std::size_t rank) -> Result<std::string> {
+  const auto outputs = on_a_node([](Member& member, std::size_t rank) -> Result<std::string> {
     Buffer<float> vector(&member.stream, 1000);
     GOSSAMER_TRY(rank == 1 ? member.group->gather(vector.span(), &member.stream)
                            : member.group->average(vector.span(), &member.stream));
@@ -202,27 +202,27 @@ TEST(Node, MismatchedOperationsFailEverywhere) {
     if (again) return "the group is still usable";
     return good ? "no error" : good.error().message;
   });
-  for (const Said& each : said) EXPECT_NE(each.text.find("invalid usage"), std::string::npos) << each.text;
+  for (const ProcessOutput& each : outputs) EXPECT_NE(each.text.find("invalid usage"), std::string::npos) << each.text;
 }
 
 TEST(Node, RejectsVectorsInHostMemory) {
-  const auto said = on_a_node([](Member& member, std::size_t) -> Result<std::string> {
+  const auto outputs = on_a_node([](Member& member, std::size_t) -> Result<std::string> {
     std::vector<float> vector(1000);
     const auto done = member.group->average(vector, &member.stream);
     member.leave();
     return done ? "no error" : done.error().message;
   });
-  for (const Said& each : said) EXPECT_NE(each.text.find("invalid argument"), std::string::npos) << each.text;
+  for (const ProcessOutput& each : outputs) EXPECT_NE(each.text.find("invalid argument"), std::string::npos) << each.text;
 }
 
 TEST(Node, RejectsMixedNcclVersions) {
   const std::string name = unique_name();
-  const auto said = run_processes(3, [&](std::size_t rank) -> std::string {
+  const auto outputs = run_processes(3, [&](std::size_t rank) -> std::string {
     if (rank == 1) ::setenv("FAKE_NCCL_VERSION", "22105", 1);
     const auto member = Member::join(name, rank, 3);
     return member ? "joined" : member.error().message;
   });
-  for (const Said& each : said)
+  for (const ProcessOutput& each : outputs)
     EXPECT_EQ(
         each.text,
         "process 1 of this node has NCCL 2.21.5, and process 0 has 2.28.9; install the same version for all");
@@ -243,13 +243,13 @@ TEST(Node, ExplainsMissingOrOldNccl) {
 
 TEST(Node, ReportsMissingProcesses) {
   const std::string name = unique_name();
-  const auto said = run_processes(2, [&](std::size_t rank) -> std::string {
+  const auto outputs = run_processes(2, [&](std::size_t rank) -> std::string {
     const auto members = NodeMembers::join(
         {.name = name, .rank = rank, .size = 3, .timeout = std::chrono::milliseconds(300)});
     return members ? "met" : members.error().message;
   });
-  EXPECT_EQ(said[0].text.find("1 of the 3 processes of this node did not join within 0.3 s"), 0)
-      << said[0].text;
+  EXPECT_EQ(outputs[0].text.find("1 of the 3 processes of this node did not join within 0.3 s"), 0)
+      << outputs[0].text;
 }
 
 // X <- (W (x) P) X: two nodes of two processes, each of which gossips a slice on its device.
@@ -296,7 +296,7 @@ TEST(Node, MatchesKroneckerMixing) {
     member->leave();
     return std::string(reinterpret_cast<const char*>(found.data()), found.size() * sizeof(float));
   };
-  const auto said = run_processes(4, [&](std::size_t process) {
+  const auto outputs = run_processes(4, [&](std::size_t process) {
     const auto result = train(process);
     return result ? *result : result.error().message;
   });
@@ -315,8 +315,8 @@ TEST(Node, MatchesKroneckerMixing) {
   }
   EXPECT_NE(models[0], models[2]) << "the nodes have equal models, so this test cannot fail";
   for (std::size_t p = 0; p < 4; ++p) {
-    ASSERT_EQ(said[p].text.size(), kFloats * sizeof(float)) << "process " << p << ": " << said[p].text;
-    const auto* const found = reinterpret_cast<const float*>(said[p].text.data());
+    ASSERT_EQ(outputs[p].text.size(), kFloats * sizeof(float)) << "process " << p << ": " << outputs[p].text;
+    const auto* const found = reinterpret_cast<const float*>(outputs[p].text.data());
     for (std::size_t i = 0; i < kFloats; ++i)
       ASSERT_NEAR(found[i], models[p][i], 1e-5) << "process " << p << " at " << i;
   }

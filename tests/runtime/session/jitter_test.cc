@@ -28,7 +28,7 @@ constexpr double kNoise = 0.2,
 constexpr auto kTimeout = std::chrono::seconds(120);
 
 // Usually returns immediately, sometimes yields and rarely sleeps.
-void dawdle(Random& random) {
+void random_delay(Random& random) {
   const auto choice = random.below(64);
   if (choice == 0) {
     std::this_thread::sleep_for(std::chrono::microseconds(random.below(200)));
@@ -38,42 +38,42 @@ void dawdle(Random& random) {
 }
 
 // Adds random delays to a mixer.
-class Late final : public testing_support::ForwardingMixer {
+class DelayedMixer final : public testing_support::ForwardingMixer {
  public:
   // With `drops_one`, discards the first correction after the 100th that has an element of at least 0.25.
-  Late(std::unique_ptr<Mixer> inner, PeerId self, bool forgets)
-      : ForwardingMixer(std::move(inner)), random_(11, Purpose::test, self), forgets_(forgets) {}
+  DelayedMixer(std::unique_ptr<Mixer> inner, PeerId self, bool drops_one)
+      : ForwardingMixer(std::move(inner)), random_(11, Purpose::test, self), drops_one_(drops_one) {}
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
-    dawdle(random_);
+    random_delay(random_);
     return inner_->begin(stream, info, snapshot);
   }
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
-    dawdle(random_);
+    random_delay(random_);
     auto encoded = inner_->encode(stream, info, what, out);
-    dawdle(random_);
+    random_delay(random_);
     return encoded;
   }
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    dawdle(random_);
+    random_delay(random_);
     auto plan = inner_->arrived(stream, info, arrivals);
-    dawdle(random_);
+    random_delay(random_);
     return plan;
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
     const auto affine = inner_->result(stream, info, add);
-    if (affine && forgets_ && ++corrections_ > 100 &&
+    if (affine && drops_one_ && ++corrections_ > 100 &&
         std::ranges::any_of(add, [](float moved) { return std::abs(moved) >= 0.25f; })) {
       std::ranges::fill(add, 0.f);
-      forgets_ = false;
+      drops_one_ = false;
     }
     return affine;
   }
 
  private:
   Random random_;
-  bool forgets_;
+  bool drops_one_;
   std::uint64_t corrections_ = 0;
 };
 
@@ -109,15 +109,15 @@ std::vector<Kind> kinds() {
           {"overlapped_push_sum", "sgp", uneven(), 4}};
 }
 
-struct Kept {
+struct Invariants {
   std::uint64_t exchanges = 0;
   double drift = 0;        // relative error of the sum of all models, in the worst coordinate
   double weights = 0;      // sum of the push-sum weights
-  std::size_t parted = 0;  // replicas that differ between both ends
+  std::size_t diverged_replicas = 0;  // replicas that differ between both ends
 };
 
 // Trains until `wanted` payloads have been exchanged.
-Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
+Invariants exchange(const Kind& kind, std::uint64_t wanted, bool drops_one = false) {
   const auto topology = make_topology(kind.graph).value();
   const std::size_t n = topology->peer_count();
   const Layout layout = Layout::flat(kDimension);
@@ -128,8 +128,8 @@ Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
                                 MixerSetup ours = setup;
                                 ours.step_size = kind.step_size;
                                 ours.verify_replicas = kind.algorithm == "choco-sgd";
-                                return std::make_unique<Late>(make_mixer(kind.algorithm, ours).value(),
-                                                              setup.self, forgets && setup.self == 2);
+                                return std::make_unique<DelayedMixer>(make_mixer(kind.algorithm, ours).value(),
+                                                              setup.self, drops_one && setup.self == 2);
                               }});
   network.randomise(5);
   const bool asynchronous = network.mixer(0).traits().asynchronous, push_sum = kind.algorithm == "sgp";
@@ -166,7 +166,7 @@ Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
       return {};
     };
     for (;;) {
-      dawdle(random);
+      random_delay(random);
       GOSSAMER_TRY(wait_for([&] { return engine.can_publish(); }));
       {
         auto guard = driver.lock();
@@ -207,47 +207,47 @@ Kept exchange(const Kind& kind, std::uint64_t wanted, bool forgets = false) {
   drivers.clear();
   for (PeerId p = 0; p < n; ++p) EXPECT_EQ(errors[p], "") << "peer " << p;
 
-  Kept kept;
+  Invariants invariants;
   std::vector<double> expected(kDimension), sum(kDimension);
   for (PeerId p = 0; p < n; ++p) {
     network.engine(p).apply(network.model(p));
     const EngineStats& stats = network.engine(p).stats();
-    kept.exchanges += asynchronous ? stats.rounds : stats.payloads_received;
+    invariants.exchanges += asynchronous ? stats.rounds : stats.payloads_received;
     const auto mass = network.mixer(p).mass();
     for (std::size_t i = 0; i < kDimension; ++i) {
       expected[i] += trained[p][i];
       sum[i] += push_sum && mass ? mass->x[i] : network.model(p)[i];
     }
-    if (mass) kept.weights += mass->weight;
+    if (mass) invariants.weights += mass->weight;
     for (const PeerId q : potential_neighbours(*topology, p)) {
       const auto here = network.mixer(p).replica(q, Replica::own),
                  there = network.mixer(q).replica(p, Replica::theirs);
-      kept.parted += !std::equal(here.begin(), here.end(), there.begin(), there.end());
+      invariants.diverged_replicas += !std::equal(here.begin(), here.end(), there.begin(), there.end());
       EXPECT_EQ(here.size(), kind.algorithm == "choco-sgd" ? kDimension : 0);
     }
   }
   for (std::size_t i = 0; i < kDimension; ++i) {
     EXPECT_GT(std::abs(expected[i]), 1) << "the relative error needs a non-zero sum";
-    kept.drift = std::max(kept.drift, std::abs(sum[i] / expected[i] - 1));
+    invariants.drift = std::max(invariants.drift, std::abs(sum[i] / expected[i] - 1));
   }
-  return kept;
+  return invariants;
 }
 
-void expect_kept(const Kind& kind, std::uint64_t wanted) {
-  const Kept kept = exchange(kind, wanted);
-  EXPECT_GE(kept.exchanges, wanted - wanted / 100);
-  EXPECT_LT(kept.drift, 2e-5);
-  EXPECT_EQ(kept.parted, 0u);
+void expect_invariants(const Kind& kind, std::uint64_t wanted) {
+  const Invariants invariants = exchange(kind, wanted);
+  EXPECT_GE(invariants.exchanges, wanted - wanted / 100);
+  EXPECT_LT(invariants.drift, 2e-5);
+  EXPECT_EQ(invariants.diverged_replicas, 0u);
   if (kind.algorithm == "sgp") {
-    EXPECT_NEAR(kept.weights, static_cast<double>(kind.graph.peers), 1e-8);
+    EXPECT_NEAR(invariants.weights, static_cast<double>(kind.graph.peers), 1e-8);
   }
 }
 
 class Jitter : public testing::TestWithParam<Kind> {};
-TEST_P(Jitter, PreservesInvariants) { expect_kept(GetParam(), 10'000); }
+TEST_P(Jitter, PreservesInvariants) { expect_invariants(GetParam(), 10'000); }
 
 class LongJitter : public testing::TestWithParam<Kind> {};
-TEST_P(LongJitter, PreservesInvariants) { expect_kept(GetParam(), 100'000); }
+TEST_P(LongJitter, PreservesInvariants) { expect_invariants(GetParam(), 100'000); }
 
 // The ignored correction leaves an error of 0.25 in the sum of all models.  The sum stays below 1,500,
 // because 5 peers take at most 9 steps of 0.01 in each of 2,000 rounds.

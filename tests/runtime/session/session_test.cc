@@ -25,11 +25,11 @@ float centre(PeerId peer, std::uint64_t step, std::size_t i) {
   return std::sin(static_cast<float>(7 * peer + 3 * step + i));
 }
 
-constexpr double kRate = 0.1;
+constexpr double kLr = 0.1;
 
 struct Loop {
   std::uint64_t steps = 20;
-  OptimizerOptions optimizer = {.learning_rate = kRate};
+  OptimizerOptions optimizer = {.learning_rate = kLr};
   bool moves_model = false;
 };
 
@@ -42,17 +42,17 @@ std::vector<std::vector<float>> train(const ExchangeOptions& exchange, std::size
     GOSSAMER_TRY(session.start(model));
     GOSSAMER_TRY_ASSIGN(const auto optimizer, make_optimizer(loop.optimizer, dimension));
     Stream stream;
-    const double rate = loop.optimizer.learning_rate;
+    const double lr = loop.optimizer.learning_rate;
     for (std::uint64_t step = 0; step < loop.steps; ++step) {
       for (std::size_t i = 0; i < dimension; ++i) gradient[i] = model[i] - centre(session.rank(), step, i);
-      GOSSAMER_TRY(session.gradient(std::span(gradient), rate));
-      optimizer->begin(rate);
+      GOSSAMER_TRY(session.gradient(std::span(gradient), lr));
+      optimizer->begin(lr);
       optimizer->apply(stream, 0, gradient, model);
-      GOSSAMER_TRY_ASSIGN(const Vector mixed, session.exchange(model, rate));
+      GOSSAMER_TRY_ASSIGN(const Vector mixed, session.exchange(model, lr));
       EXPECT_TRUE(loop.moves_model || mixed.data == model.data());
       model = mixed.host();
     }
-    GOSSAMER_TRY_ASSIGN(const Vector last, session.finish(model, rate));
+    GOSSAMER_TRY_ASSIGN(const Vector last, session.finish(model, lr));
     models[session.rank()].assign(last.data, last.data + last.size);
     return session.leave();
   };
@@ -89,7 +89,7 @@ Matrix step(const Matrix& at, const Matrix& x, std::uint64_t t) {
   Matrix y = x;
   for (std::size_t p = 0; p < x.size(); ++p)
     for (std::size_t i = 0; i < x[p].size(); ++i)
-      y[p][i] -= kRate * (at[p][i] - centre(static_cast<PeerId>(p), t, i));
+      y[p][i] -= kLr * (at[p][i] - centre(static_cast<PeerId>(p), t, i));
   return y;
 }
 
@@ -141,19 +141,19 @@ TEST(Session, LocalStepsMayChange) {
     std::string exchanges;
     for (int step = 0; step < 10; ++step) {
       if (step == 4) GOSSAMER_TRY(session.set_local_steps(2));  // counted from here
-      GOSSAMER_TRY(session.exchange(std::span(model), kRate));
+      GOSSAMER_TRY(session.exchange(std::span(model), kLr));
       exchanges += session.exchanged() ? 'x' : '-';
     }
     EXPECT_EQ(exchanges, "--x--x-x-x");
     EXPECT_EQ(session.stats().rounds, 4u);
-    GOSSAMER_TRY(session.finish(std::span(model), kRate));
+    GOSSAMER_TRY(session.finish(std::span(model), kLr));
     return session.leave();
   });
   must_run(exchange_of("all-reduce", "ring", 2), 2, [](Session& session) -> Result<> {
     std::vector<float> model(2);
     GOSSAMER_TRY(session.start(model));
     EXPECT_FALSE(session.set_local_steps(2)) << "gradients are exchanged in every step";
-    GOSSAMER_TRY(session.finish(std::span(model), kRate));
+    GOSSAMER_TRY(session.finish(std::span(model), kLr));
     return session.leave();
   });
 }
@@ -166,7 +166,7 @@ TEST(Session, DpsgdOnACompleteGraphIsAveragedSgd) {
     for (std::size_t i = 0; i < d; ++i) {
       double gradient = 0;
       for (PeerId p = 0; p < n; ++p) gradient += (x[i] - centre(p, t, i)) / n;
-      x[i] -= kRate * gradient;
+      x[i] -= kLr * gradient;
     }
   expect_near(train(exchange_of("d-psgd", "complete", n), d, {.steps = 30}), Matrix(n, x), 1e-5);
 }
@@ -175,8 +175,8 @@ TEST(Session, DpsgdOnACompleteGraphIsAveragedSgd) {
 class AllReduceOptimizers : public testing::TestWithParam<OptimizerOptions> {};
 INSTANTIATE_TEST_SUITE_P(
     Optimizers, AllReduceOptimizers,
-    testing::Values(OptimizerOptions{.learning_rate = kRate},
-                    OptimizerOptions{.learning_rate = kRate, .momentum = 0.9, .nesterov = true},
+    testing::Values(OptimizerOptions{.learning_rate = kLr},
+                    OptimizerOptions{.learning_rate = kLr, .momentum = 0.9, .nesterov = true},
                     OptimizerOptions{.name = "adamw", .learning_rate = 0.01, .weight_decay = 0.1}));
 
 TEST_P(AllReduceOptimizers, EqualsOneBigBatch) {
@@ -208,7 +208,7 @@ TEST(Session, DelayedGradientsArriveOneStepLate) {
     std::vector<double> average(d);
     for (std::size_t i = 0; i < d; ++i)
       for (PeerId p = 0; p < n; ++p) average[i] += (x[i] - centre(p, t, i)) / n;
-    for (std::size_t i = 0; i < d; ++i) x[i] -= kRate * late[i];
+    for (std::size_t i = 0; i < d; ++i) x[i] -= kLr * late[i];
     late = average;
   }
   ExchangeOptions exchange = exchange_of("all-reduce", "complete", n);
@@ -219,7 +219,7 @@ TEST(Session, DelayedGradientsArriveOneStepLate) {
 TEST(Session, OnePeerIsSgd) {
   std::vector<double> x(4);
   for (std::uint64_t t = 0; t < 25; ++t)
-    for (std::size_t i = 0; i < 4; ++i) x[i] -= kRate * (x[i] - centre(0, t, i));
+    for (std::size_t i = 0; i < 4; ++i) x[i] -= kLr * (x[i] - centre(0, t, i));
   for (const char* algorithm : {"d-psgd", "all-reduce", "choco-sgd"})
     expect_near(train(exchange_of(algorithm, "complete", 1), 4, {.steps = 25}), {x}, 1e-5);
 }
@@ -245,11 +245,11 @@ TEST(Session, SupportsUnevenStepCounts) {
       GOSSAMER_TRY(session.start(model));
       for (PeerId step = 0; step < 3 + 4 * session.rank(); ++step) {
         for (std::size_t i = 0; i < d; ++i) gradient[i] = model[i] - centre(session.rank(), step, i);
-        GOSSAMER_TRY(session.gradient(std::span(gradient), kRate));
-        axpy(-kRate, gradient, model);
-        GOSSAMER_TRY(session.exchange(std::span(model), kRate));
+        GOSSAMER_TRY(session.gradient(std::span(gradient), kLr));
+        axpy(-kLr, gradient, model);
+        GOSSAMER_TRY(session.exchange(std::span(model), kLr));
       }
-      GOSSAMER_TRY(session.finish(std::span(model), kRate));
+      GOSSAMER_TRY(session.finish(std::span(model), kLr));
       rounds[session.rank()] = session.stats().rounds;
       return session.leave();
     });
@@ -267,7 +267,7 @@ TEST(Session, StartBroadcastsModel) {
     std::size_t wrong = 0;
     for (std::size_t i = 0; i < kFloats; ++i) wrong += model[i] != static_cast<float>(i % 1000);
     EXPECT_EQ(wrong, 0u);
-    GOSSAMER_TRY(session.finish(std::span(model), kRate));
+    GOSSAMER_TRY(session.finish(std::span(model), kLr));
     return session.leave();
   });
 }
@@ -282,10 +282,10 @@ TEST(Session, AveragesBetweenSteps) {
         GOSSAMER_TRY(session.average(std::span(model), std::span(mean)));
         std::fill(wanted.begin(), wanted.end(), static_cast<float>(2 * (step + 1)));
         EXPECT_EQ(mean, wanted);
-        GOSSAMER_TRY(session.gradient(std::span(wanted), kRate));
-        GOSSAMER_TRY(session.exchange(std::span(model), kRate));
+        GOSSAMER_TRY(session.gradient(std::span(wanted), kLr));
+        GOSSAMER_TRY(session.exchange(std::span(model), kLr));
       }
-      GOSSAMER_TRY(session.finish(std::span(model), kRate));
+      GOSSAMER_TRY(session.finish(std::span(model), kLr));
       GOSSAMER_TRY(session.average(std::span(model), std::span(mean)));
       return session.leave();
     });
@@ -302,8 +302,8 @@ TEST(Session, AveragesBeforeFirstAsyncExchange) {
       GOSSAMER_TRY(session.average(std::span(model), std::span(mean)));
       EXPECT_EQ(mean, model);
       if (session.rank() == 0) std::this_thread::sleep_for(std::chrono::milliseconds(100));
-      for (int step = 0; step < 3; ++step) GOSSAMER_TRY(session.exchange(std::span(model), kRate));
-      GOSSAMER_TRY(session.finish(std::span(model), kRate));
+      for (int step = 0; step < 3; ++step) GOSSAMER_TRY(session.exchange(std::span(model), kLr));
+      GOSSAMER_TRY(session.finish(std::span(model), kLr));
       EXPECT_EQ(model, mean);
       return session.leave();
     });
@@ -336,8 +336,8 @@ TEST(Session, LongPauseIsReportedAsStall) {
              std::vector<float> model(2);
              GOSSAMER_TRY(session.start(model));
              if (session.rank() == 1) std::this_thread::sleep_for(std::chrono::milliseconds(600));
-             GOSSAMER_TRY(session.exchange(std::span(model), kRate));
-             GOSSAMER_TRY(session.finish(std::span(model), kRate));
+             GOSSAMER_TRY(session.exchange(std::span(model), kLr));
+             GOSSAMER_TRY(session.finish(std::span(model), kLr));
              return session.leave();
            },
            {.observer = &listener});
@@ -349,7 +349,7 @@ TEST(Session, LongPauseIsReportedAsStall) {
 
 TEST(Session, UnmatchedAverageFails) {
   constexpr int kSteps = 4;
-  for (const int lonely : {2, kSteps}) {  // the others are still training, or have finished
+  for (const int unmatched_step : {2, kSteps}) {  // the others are still training, or have finished
     ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
     exchange.timeouts.stall = std::chrono::milliseconds(100);
     const auto results = run_peers(exchange, 2, [&](Session& session) -> Result<> {
@@ -357,17 +357,17 @@ TEST(Session, UnmatchedAverageFails) {
       GOSSAMER_TRY(session.start(model));
       GOSSAMER_TRY(session.average(std::span(model), std::span(mean)));
       for (int step = 0; step <= kSteps; ++step) {
-        if (session.rank() == 0 && step == lonely)
+        if (session.rank() == 0 && step == unmatched_step)
           GOSSAMER_TRY(session.average(std::span(model), std::span(mean)));
-        if (step < kSteps) GOSSAMER_TRY(session.exchange(std::span(model), kRate));
+        if (step < kSteps) GOSSAMER_TRY(session.exchange(std::span(model), kLr));
       }
-      GOSSAMER_TRY(session.finish(std::span(model), kRate));
+      GOSSAMER_TRY(session.finish(std::span(model), kLr));
       return session.leave();
     });
-    std::string told;
-    for (const auto& result : results) told += result ? "no error\n" : result.error().message + "\n";
-    EXPECT_NE(told.find("peer 0 called average() of 2 elements at step " + std::to_string(lonely)), std::string::npos) << told;
-    EXPECT_EQ(told.find("no error"), std::string::npos) << told;
+    std::string outcome;
+    for (const auto& result : results) outcome += result ? "no error\n" : result.error().message + "\n";
+    EXPECT_NE(outcome.find("peer 0 called average() of 2 elements at step " + std::to_string(unmatched_step)), std::string::npos) << outcome;
+    EXPECT_EQ(outcome.find("no error"), std::string::npos) << outcome;
   }
 }
 
@@ -377,7 +377,7 @@ TEST(Session, AbortPropagatesReason) {
     GOSSAMER_TRY(session.start(model));
     for (int step = 0;; ++step) {
       if (step == 5 && session.rank() == 2) return fail(Errc::diverged, "injected failure");
-      GOSSAMER_TRY(session.exchange(std::span(model), kRate));
+      GOSSAMER_TRY(session.exchange(std::span(model), kLr));
     }
   });
   for (PeerId rank : {0, 1}) {
@@ -401,7 +401,7 @@ TEST(Session, LocalLinkFailureStopsAllPeers) {
                                    for (int step = 0;; ++step) {
                                      if (step == 5 && session.rank() == 2)
                                        return fail(Errc::peer_gone, "peer 1 is unreachable");
-                                     GOSSAMER_TRY(session.exchange(std::span(model), kRate));
+                                     GOSSAMER_TRY(session.exchange(std::span(model), kLr));
                                    }
                                  },
                                  {.observer = &timeout});
@@ -416,19 +416,19 @@ TEST(Session, InvalidCallsHaveNoEffect) {
     const auto rejected = [](const auto& result) {
       return !result && result.error().code == Errc::invalid_argument;
     };
-    EXPECT_TRUE(rejected(session.exchange(std::span(model), kRate)));
+    EXPECT_TRUE(rejected(session.exchange(std::span(model), kLr)));
     EXPECT_TRUE(rejected(session.start(other)));
     GOSSAMER_TRY(session.start(model));
     EXPECT_TRUE(rejected(session.start(model)));
-    EXPECT_TRUE(rejected(session.exchange(std::span(other), kRate)));
-    EXPECT_TRUE(rejected(session.publish(0, std::span(model), kRate)));
+    EXPECT_TRUE(rejected(session.exchange(std::span(other), kLr)));
+    EXPECT_TRUE(rejected(session.publish(0, std::span(model), kLr)));
     EXPECT_TRUE(rejected(session.send(7, "topic", "")));
     EXPECT_TRUE(rejected(session.leave()));
-    const auto device = session.exchange(Vector(model.data(), 4, MemoryKind::cuda), kRate);
+    const auto device = session.exchange(Vector(model.data(), 4, MemoryKind::cuda), kLr);
     EXPECT_TRUE(!device && device.error().code == Errc::unsupported);
-    GOSSAMER_TRY(session.exchange(std::span(model), kRate));
-    GOSSAMER_TRY(session.finish(std::span(model), kRate));
-    EXPECT_TRUE(rejected(session.exchange(std::span(model), kRate)));
+    GOSSAMER_TRY(session.exchange(std::span(model), kLr));
+    GOSSAMER_TRY(session.finish(std::span(model), kLr));
+    EXPECT_TRUE(rejected(session.exchange(std::span(model), kLr)));
     return session.leave();
   });
 }
@@ -447,23 +447,23 @@ TEST(Session, PendingBucketsCompleteInOrder) {
       return !result && result.error().code == Errc::invalid_argument;
     };
     GOSSAMER_TRY(session.start(model));
-    EXPECT_TRUE(rejected(session.settle(0, part(0)))) << "there was no step";
+    EXPECT_TRUE(rejected(session.wait_bucket(0, part(0)))) << "there was no step";
     std::ranges::fill(model, static_cast<float>(session.rank()));
     std::vector<float> gradient(3);
     for (const std::size_t i : {1, 0}) {
-      GOSSAMER_TRY(session.gradient(i, std::span(gradient), kRate));
-      GOSSAMER_TRY(session.publish(i, part(i), kRate));
+      GOSSAMER_TRY(session.gradient(i, std::span(gradient), kLr));
+      GOSSAMER_TRY(session.publish(i, part(i), kLr));
     }
-    GOSSAMER_TRY(session.exchange(std::span(model), kRate));
+    GOSSAMER_TRY(session.exchange(std::span(model), kLr));
     EXPECT_EQ(model, std::vector<float>(6, static_cast<float>(session.rank()))) << "mixed too early";
-    EXPECT_TRUE(rejected(session.settle(1, part(1))));
-    GOSSAMER_TRY(session.settle(0, part(0)));
+    EXPECT_TRUE(rejected(session.wait_bucket(1, part(1))));
+    GOSSAMER_TRY(session.wait_bucket(0, part(0)));
     EXPECT_EQ(model[0], 0.5f);
-    EXPECT_TRUE(rejected(session.exchange(std::span(model), kRate)));
-    EXPECT_TRUE(rejected(session.finish(std::span(model), kRate)));
-    GOSSAMER_TRY(session.settle(1, part(1)));
+    EXPECT_TRUE(rejected(session.exchange(std::span(model), kLr)));
+    EXPECT_TRUE(rejected(session.finish(std::span(model), kLr)));
+    GOSSAMER_TRY(session.wait_bucket(1, part(1)));
     EXPECT_EQ(model, std::vector<float>(6, 0.5f));
-    GOSSAMER_TRY(session.finish(std::span(model), kRate));
+    GOSSAMER_TRY(session.finish(std::span(model), kLr));
     return session.leave();
   });
 }
@@ -543,7 +543,7 @@ TEST_F(JoiningPeer, StopsWhenRunFinishes) {
   std::atomic<bool> returned = false;
   begin(3, [&](Session& session, State& state) -> Result<> {
     GOSSAMER_TRY(session.wait([&] { return returned.load(); }));
-    GOSSAMER_TRY(session.finish(state.model(), kRate));
+    GOSSAMER_TRY(session.finish(state.model(), kLr));
     return session.leave();
   });
   ASSERT_TRUE(joining_);
@@ -565,13 +565,13 @@ TEST_F(JoiningPeer, SurvivesAbortOfMember) {
       return {};
     }
     GOSSAMER_TRY(session.wait([&] { return over.load(); }));
-    GOSSAMER_TRY(session.finish(state.model(), kRate));
+    GOSSAMER_TRY(session.finish(state.model(), kLr));
     return session.leave();
   });
   ASSERT_TRUE(joining_);
   returned = true;
-  const auto told = joining_->wait([&] { return gone.load(); });
-  EXPECT_TRUE(told) << told.error().message;
+  const auto outcome = joining_->wait([&] { return gone.load(); });
+  EXPECT_TRUE(outcome) << outcome.error().message;
   const Time later = SteadyClock().now() + std::chrono::milliseconds(200);
   const auto waited = joining_->wait([&] { return SteadyClock().now() > later; });
   EXPECT_TRUE(waited) << waited.error().message;

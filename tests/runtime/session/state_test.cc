@@ -20,7 +20,7 @@ using testing_support::must_run;
 using testing_support::run_peers;
 
 constexpr std::size_t kFloats = 40;
-constexpr double kRate = 0.05;
+constexpr double kLr = 0.05;
 
 struct Saved {
   std::vector<float> model = std::vector<float>(kFloats);
@@ -33,19 +33,19 @@ Result<> train(Session& session, std::vector<float>& model, std::uint64_t first,
   for (std::uint64_t step = first; step < last; ++step) {
     for (std::size_t i = 0; i < kFloats; ++i)
       gradient[i] = model[i] - std::sin(static_cast<float>(7 * session.rank() + 3 * step + i));
-    if (session.needs_gradients()) GOSSAMER_TRY(session.gradient(std::span(gradient), kRate));
-    for (std::size_t i = 0; i < kFloats; ++i) model[i] -= static_cast<float>(kRate) * gradient[i];
-    GOSSAMER_TRY(session.exchange(std::span(model), kRate));
+    if (session.needs_gradients()) GOSSAMER_TRY(session.gradient(std::span(gradient), kLr));
+    for (std::size_t i = 0; i < kFloats; ++i) model[i] -= static_cast<float>(kLr) * gradient[i];
+    GOSSAMER_TRY(session.exchange(std::span(model), kLr));
   }
   return {};
 }
 
 Result<> end(Session& session, std::vector<float>& model) {
-  GOSSAMER_TRY(session.finish(std::span(model), kRate));
+  GOSSAMER_TRY(session.finish(std::span(model), kLr));
   return session.leave();
 }
 
-void expect_to_go_on(const ExchangeOptions& exchange) {
+void expect_bitwise_resume(const ExchangeOptions& exchange) {
   const std::size_t peers = exchange.topology.peers;
   std::vector<Saved> saved(peers), straight(peers), resumed(peers), never_saved(peers);
   must_run(exchange, kFloats, [&](Session& session) -> Result<> {
@@ -53,7 +53,7 @@ void expect_to_go_on(const ExchangeOptions& exchange) {
     GOSSAMER_TRY(session.start(model));
     GOSSAMER_TRY(train(session, model, 0, 7));
     Writer writer;
-    GOSSAMER_TRY(session.save(std::span(model), kRate, writer));
+    GOSSAMER_TRY(session.save(std::span(model), kLr, writer));
     saved[session.rank()] = {model, writer.string()};
     GOSSAMER_TRY(train(session, model, 7, 16));
     return end(session, model);
@@ -96,13 +96,13 @@ ExchangeOptions exchange_for(const std::string& name, const std::string& more = 
 
 class SavedState : public testing::TestWithParam<std::string> {};
 
-TEST_P(SavedState, ResumesBitwise) { expect_to_go_on(exchange_for(GetParam())); }
+TEST_P(SavedState, ResumesBitwise) { expect_bitwise_resume(exchange_for(GetParam())); }
 
 const std::string kDelayed = ", overlap: delayed";
 
 class SavedWhileInFlight : public testing::TestWithParam<std::string> {};
 
-TEST_P(SavedWhileInFlight, ResumesBitwise) { expect_to_go_on(exchange_for(GetParam(), kDelayed)); }
+TEST_P(SavedWhileInFlight, ResumesBitwise) { expect_bitwise_resume(exchange_for(GetParam(), kDelayed)); }
 
 // Returns the synchronous algorithms that support these options.
 std::vector<std::string> algorithms_with(const std::string& more) {
@@ -126,7 +126,7 @@ INSTANTIATE_TEST_SUITE_P(, SavedWhileInFlight, testing::ValuesIn(algorithms_with
 TEST(SavedStateOfLocalSteps, ResumesBetweenExchanges) {
   ExchangeOptions exchange = exchange_of("choco-sgd", "ring", 3);
   exchange.synchronization.local_steps = 3;  // the state is saved after step 7
-  expect_to_go_on(exchange);
+  expect_bitwise_resume(exchange);
 }
 
 // Asynchronous runs are not reproducible, so check only that the mean is preserved.
@@ -139,7 +139,7 @@ TEST(SavedStateOfAsynchronousPeers, PreservesMean) {
     GOSSAMER_TRY(session.start(model));
     GOSSAMER_TRY(train(session, model, 0, 50));
     Writer writer;
-    GOSSAMER_TRY(session.save(std::span(model), kRate, writer));
+    GOSSAMER_TRY(session.save(std::span(model), kLr, writer));
     saved[session.rank()] = {model, writer.string()};
     GOSSAMER_TRY(session.average(std::span(model), std::span(now)));
     if (session.rank() == 0) mean = now;
@@ -151,15 +151,15 @@ TEST(SavedStateOfAsynchronousPeers, PreservesMean) {
     model = saved[session.rank()].model;
     Reader reader(saved[session.rank()].state);
     GOSSAMER_TRY(session.load(reader));
-    for (int step = 0; step < 50; ++step) GOSSAMER_TRY(session.exchange(std::span(model), kRate));
-    GOSSAMER_TRY(session.finish(std::span(model), kRate));
+    for (int step = 0; step < 50; ++step) GOSSAMER_TRY(session.exchange(std::span(model), kLr));
+    GOSSAMER_TRY(session.finish(std::span(model), kLr));
     GOSSAMER_TRY(session.average(std::span(model), std::span(now)));
     for (std::size_t i = 0; i < kFloats; ++i) EXPECT_NEAR(now[i], mean[i], 1e-5);
     return session.leave();
   });
 }
 
-TEST(SavedStateOf, RejectsOtherRoundOrModel) {
+TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
   const ExchangeOptions exchange = exchange_of("choco-sgd", "ring", 3);
   std::vector<std::string> early(3), late(3);
   must_run(exchange, kFloats, [&](Session& session) -> Result<> {
@@ -168,7 +168,7 @@ TEST(SavedStateOf, RejectsOtherRoundOrModel) {
     for (auto* states : {&early, &late}) {
       GOSSAMER_TRY(train(session, model, 0, 2));
       Writer writer;
-      GOSSAMER_TRY(session.save(std::span(model), kRate, writer));
+      GOSSAMER_TRY(session.save(std::span(model), kLr, writer));
       (*states)[session.rank()] = writer.string();
       Reader reader(early[session.rank()]);
       EXPECT_EQ(session.load(reader).error().code, Errc::invalid_argument) << "after the first step";
@@ -176,7 +176,7 @@ TEST(SavedStateOf, RejectsOtherRoundOrModel) {
     return end(session, model);
   });
   const auto load = [&](std::size_t floats, const std::function<std::string(PeerId)>& state) {
-    std::string words;
+    std::string errors;
     std::mutex mutex;
     for (const auto& result : run_peers(exchange, floats, [&](Session& session) -> Result<> {
            std::vector<float> model(floats);
@@ -186,8 +186,8 @@ TEST(SavedStateOf, RejectsOtherRoundOrModel) {
            GOSSAMER_TRY(session.load(reader));
            return session.average(std::span(model), std::span(model));
          }))
-      if (!result) words += result.error().message + "\n";
-    return words;
+      if (!result) errors += result.error().message + "\n";
+    return errors;
   };
   EXPECT_NE(load(kFloats, [&](PeerId p) { return p == 1 ? early[p] : late[p]; })
                 .find("is from round 2, but another peer's is from round 4"),

@@ -1,0 +1,191 @@
+#include "runtime/checkpoint/committer.h"
+
+#include <fmt/format.h>
+#include <sys/resource.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#include <algorithm>
+
+namespace gossamer {
+namespace {
+
+constexpr std::string_view kFilesTopic = "checkpoint-files";      // to the leader
+constexpr std::string_view kOutcomeTopic = "checkpoint-outcome";  // from the leader
+constexpr std::string_view kRestartTopic = "checkpoint-restart";
+constexpr const char* kDeclined = "a peer had already finished training";
+
+// Runs at a lower priority than training.
+template <class Work>
+auto in_background(Work work) {
+  return std::async(std::launch::async, [work = std::move(work)]() mutable {
+    ::setpriority(PRIO_PROCESS, static_cast<id_t>(::syscall(SYS_gettid)), 10);
+    return work();
+  });
+}
+
+template <class Future>
+bool is_ready(const Future& future, Duration timeout = {}) {
+  return future.valid() && future.wait_for(timeout) == std::future_status::ready;
+}
+
+}  // namespace
+
+void CheckpointCommitter::Report::merge(const Report& other) {
+  manifest.files.insert(manifest.files.end(), other.manifest.files.begin(), other.manifest.files.end());
+  manifest.sequence = std::max(manifest.sequence, other.manifest.sequence);
+  if (error.empty()) error = other.error;
+}
+
+std::string CheckpointCommitter::Report::pack() const {
+  Writer writer;
+  writer.text(error);
+  writer.text(to_json(manifest));
+  return writer.string();
+}
+
+Result<CheckpointCommitter::Report> CheckpointCommitter::Report::unpack(std::string_view bytes) {
+  Reader reader(bytes);
+  std::string error = reader.text();
+  auto manifest = parse_manifest(reader.text());
+  if (!manifest) return fail("received a malformed checkpoint message", manifest.error());
+  return Report{std::move(*manifest), std::move(error)};
+}
+
+void CheckpointCommitter::submit(Job job, std::unique_ptr<StateFileWriter> file) {
+  status_ = {.step = job.manifest.step};
+  flushing_ = in_background([file = std::move(file), root = job.root, manifest = job.manifest, rank = session_.rank()] {
+    Report report{.manifest = manifest};
+    report.manifest.sequence = next_sequence(root, manifest.independent_since.has_value());
+    if (const auto entry = file->finish())
+      report.manifest.files = {*entry};
+    else
+      report.error = fmt::format("peer {}: {}", rank, entry.error().message);
+    return report;
+  });
+  job_ = std::move(job);
+}
+
+Result<> CheckpointCommitter::decline(PeerId leader, std::uint64_t step) {
+  return session_.send(leader, kFilesTopic, Report{{.step = step}, kDeclined}.pack());
+}
+
+Result<> CheckpointCommitter::announce_restart() {
+  for (PeerId peer = 0; peer < session_.peers(); ++peer)
+    if (peer != session_.rank()) GOSSAMER_TRY(session_.send(peer, kRestartTopic, ""));
+  return {};
+}
+
+// Sends the files of all local processes to the leader, once all are flushed.
+Result<> CheckpointCommitter::report_files() {
+  if (!job_ || !flushing_.valid()) return {};
+  GOSSAMER_TRY_ASSIGN(const auto reports, group_.all_gather(is_ready(flushing_) ? flushing_.get().pack() : ""));
+  if (std::ranges::any_of(reports, &std::string::empty)) return {};
+  flushing_ = {};
+  if (!group_.is_leader()) {
+    job_.reset();
+    return {};
+  }
+  Report merged{.manifest = job_->manifest};
+  for (const std::string& bytes : reports) {
+    GOSSAMER_TRY_ASSIGN(const Report report, Report::unpack(bytes));
+    merged.merge(report);
+  }
+  return session_.send(job_->leader, kFilesTopic, merged.pack());
+}
+
+Result<> CheckpointCommitter::handle_messages() {
+  for (const auto& [peer, bytes] : session_.receive(kFilesTopic)) {
+    GOSSAMER_TRY_ASSIGN(reports_[peer], Report::unpack(bytes));
+    declined_ |= reports_[peer].error == kDeclined;
+  }
+  for (const auto& [peer, bytes] : session_.receive(kOutcomeTopic)) {
+    GOSSAMER_TRY_ASSIGN(Report outcome, Report::unpack(bytes));
+    if (job_ && peer == job_->leader && outcome.manifest.step == status_.step) complete(std::move(outcome));
+  }
+  bool leader_lost = job_ && !session_.member(job_->leader);
+  for (const auto& [peer, bytes] : session_.receive(kRestartTopic)) {
+    if (!job_) continue;
+    std::erase(job_->writers, peer);
+    leader_lost |= peer == job_->leader;
+  }
+  // The files stay, because the leader may have committed them before it failed.
+  if (leader_lost) status_.error = fmt::format("peer {} was lost while committing it", std::exchange(job_, {})->leader);
+  return {};
+}
+
+void CheckpointCommitter::commit_if_complete() {
+  Report outcome{.manifest = job_->manifest};
+  for (const PeerId peer : job_->writers) {
+    if (!session_.member(peer)) continue;
+    const auto report = reports_.find(peer);
+    if (report == reports_.end() || report->second.manifest.step != status_.step) return;
+    outcome.merge(report->second);
+  }
+  reports_.clear();
+  committing_ = in_background([root = job_->root, outcome]() mutable {
+    if (!outcome.error.empty()) return outcome;
+    if (const auto written = write_manifest(root, outcome.manifest); !written) outcome.error = written.error().message;
+    return outcome;
+  });
+}
+
+void CheckpointCommitter::complete(Report outcome) {
+  status_.error = outcome.error;
+  if (outcome.error.empty()) last_committed_ = status_.step;
+  cleaning_ = in_background([job = *std::exchange(job_, {}), outcome = std::move(outcome), rank = session_.rank()] {
+    if (outcome.error.empty()) {
+      // Without a local manifest, the new files would look uncommitted, so nothing may be removed.
+      if (!write_manifest(job.root, outcome.manifest)) return;
+      prune_checkpoints(job.root, job.keep, job.manifest.step);
+    }
+    remove_uncommitted_files(job.root, job.manifest.step, rank);
+  });
+}
+
+Result<> CheckpointCommitter::poll() {
+  if (group_.size == 1) GOSSAMER_TRY(report_files());
+  GOSSAMER_TRY(handle_messages());
+  if (job_ && job_->leader == session_.rank() && !committing_.valid()) commit_if_complete();
+  if (is_ready(committing_)) {
+    Report outcome = committing_.get();
+    if (!outcome.error.empty() && outcome.error != kDeclined)
+      log_.warn("the checkpoint at step {} failed, and earlier checkpoints are kept: {}", status_.step, outcome.error);
+    const std::string message = outcome.pack();
+    for (const PeerId peer : job_->writers)
+      if (peer != session_.rank()) GOSSAMER_TRY(session_.send(peer, kOutcomeTopic, message));
+    complete(std::move(outcome));
+  }
+  if (is_ready(cleaning_)) cleaning_.get();
+  return {};
+}
+
+Result<> CheckpointCommitter::poll_group() {
+  GOSSAMER_TRY(report_files());
+  return poll();
+}
+
+Result<CheckpointStatus> CheckpointCommitter::wait() {
+  // Background threads cannot wake the session, so wait for them briefly before it sleeps.
+  constexpr Duration kThreadWait = std::chrono::milliseconds(50);
+  GOSSAMER_TRY(session_.wait([&] { return !flushing_.valid() || is_ready(flushing_, kThreadWait); }));
+  Result<> status = poll_group();
+  GOSSAMER_TRY(session_.wait([&] {
+    do {
+      if (status) status = poll();
+    } while (status && (is_ready(committing_, kThreadWait) || is_ready(cleaning_, kThreadWait)));
+    return !status || !busy();
+  }));
+  GOSSAMER_TRY(status);
+  GOSSAMER_TRY_ASSIGN(const auto errors, group_.all_gather(status_.error));
+  status_.error = errors.front();
+  return status_;
+}
+
+void CheckpointCommitter::join_threads() {
+  if (flushing_.valid()) flushing_.wait();
+  if (committing_.valid()) committing_.wait();
+  if (cleaning_.valid()) cleaning_.wait();
+}
+
+}  // namespace gossamer

@@ -1,0 +1,89 @@
+// Commits one checkpoint at a time while training continues.
+//
+// Every peer flushes its files on a background thread and reports their checksums to the leader. The leader then
+// writes the manifest and sends it to all peers, which store a copy and apply the retention policy to their disks.
+//
+// Not thread-safe.
+#pragma once
+
+#include <future>
+#include <map>
+#include <memory>
+
+#include "base/log.h"
+#include "runtime/checkpoint/state_file.h"
+#include "runtime/node/local_group.h"
+#include "runtime/session/session.h"
+
+namespace gossamer {
+
+struct CheckpointStatus {
+  std::uint64_t step = 0;
+  std::string error;  // empty if the checkpoint was committed
+};
+
+class CheckpointCommitter {
+ public:
+  struct Job {
+    std::string root;
+    std::uint32_t keep = 1;
+    Manifest manifest;  // without files
+    PeerId leader = 0;
+    std::vector<PeerId> writers;  // needed on the leader only
+  };
+
+  // The references must outlive this object.
+  CheckpointCommitter(Session& session, const LocalGroup& group, Log& log) : session_(session), group_(group), log_(log) {}
+
+  // REQUIRES: !busy().
+  void submit(Job job, std::unique_ptr<StateFileWriter> file);
+  // Cancels a checkpoint that was requested after this peer's last step.
+  Result<> decline(PeerId leader, std::uint64_t step);
+  // Tells the other peers not to wait for this peer's previous incarnation.
+  Result<> announce_restart();
+
+  // Makes progress without blocking. Safe to call while the session waits.
+  Result<> poll();
+  // Also collects the results of the local group. All its processes must call this between the same steps.
+  Result<> poll_group();
+  // Blocks until busy() is false. Collective within the local group.
+  Result<CheckpointStatus> wait();
+  // Waits for local disk activity only.
+  void join_threads();
+
+  bool busy() const { return job_.has_value() || cleaning_.valid(); }
+  const CheckpointStatus& status() const { return status_; }
+  std::uint64_t last_committed() const { return last_committed_; }
+  // Whether a peer has declined a checkpoint, so that no later one can be complete.
+  bool declined() const { return declined_; }
+
+ private:
+  // The files of a process, a peer or the whole checkpoint, or the reason why they are missing.
+  struct Report {
+    Manifest manifest;
+    std::string error;
+
+    void merge(const Report& other);
+    std::string pack() const;
+    static Result<Report> unpack(std::string_view bytes);
+  };
+
+  Result<> report_files();
+  Result<> handle_messages();
+  void commit_if_complete();
+  void complete(Report outcome);
+
+  Session& session_;
+  const LocalGroup& group_;
+  Log& log_;
+  std::optional<Job> job_;
+  std::shared_future<Report> flushing_;
+  std::map<PeerId, Report> reports_;  // on the leader
+  std::future<Report> committing_;    // on the leader
+  std::future<void> cleaning_;
+  CheckpointStatus status_;
+  std::uint64_t last_committed_ = 0;
+  bool declined_ = false;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,177 @@
+#include "runtime/checkpoint/coordinator.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+
+#include "gossip/algorithms.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::string_view kWantedTopic = "checkpoint-wanted";    // to the aggregator
+constexpr std::string_view kRequestTopic = "checkpoint-request";  // from the aggregator: the step
+
+constexpr std::uint8_t kSave = 1, kStop = 2;  // reasons for a pause
+
+// The peers of an elastic run are often stopped one after another. A recent checkpoint of all of them is worth
+// more than a newer one of the few that remain.
+constexpr Duration kRecent = std::chrono::seconds(10);
+
+}  // namespace
+
+CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, Session& session, const LocalGroup& group, const Clock& clock, Log& log)
+    : session_(session), group_(group), clock_(clock), log_(log),
+      elastic_(config.membership.mode == MembershipMode::elastic),
+      asynchronous_(find_algorithm(config.algorithm)->asynchronous),
+      committer_(session, group, log), pauses_(session, asynchronous_) {}
+
+Result<> CheckpointCoordinator::start(std::uint64_t step) {
+  first_step_ = step;
+  interval_start_ = clock_.now();
+  return session_.joining() ? committer_.announce_restart() : Result<>();
+}
+
+void CheckpointCoordinator::finish() {
+  pauses_.end();
+  finished_ = true;
+}
+
+bool CheckpointCoordinator::saved_recently() const {
+  return last_save_ && status().error.empty() && clock_.now() - *last_save_ < kRecent;
+}
+
+void CheckpointCoordinator::request_stop() {
+  if (std::exchange(stop_requested_, true)) return;
+  if (elastic_)
+    (saved_recently() ? stopping_ : save_wanted_) = true;
+  else if (group_.is_leader())
+    pauses_.request(kSave | kStop);
+}
+
+Result<> CheckpointCoordinator::poll() {
+  GOSSAMER_TRY(committer_.poll());
+  if (!elastic_) return pauses_.poll();
+  save_wanted_ |= !session_.receive(kWantedTopic).empty();
+  for (const auto& [peer, step] : session_.receive(kRequestTopic))
+    request_ = ElasticRequest{.step = std::strtoull(step.c_str(), nullptr, 10), .leader = peer};
+  if (!finished_ || !request_) return {};
+  const ElasticRequest request = *std::exchange(request_, {});
+  return committer_.decline(request.leader, request.step);
+}
+
+Result<> CheckpointCoordinator::poll_group() { return committer_.poll_group(); }
+
+std::vector<PeerId> CheckpointCoordinator::members() const {
+  std::vector<PeerId> members;
+  for (PeerId peer = 0; peer < session_.peers(); ++peer)
+    if (session_.member(peer)) members.push_back(peer);
+  return members;
+}
+
+// Whether this peer is the aggregator and should initiate a checkpoint now. If so, restarts the interval.
+bool CheckpointCoordinator::take_scheduled(std::uint64_t step, const CheckpointOptions& schedule) {
+  if (session_.aggregator() != session_.rank() || committer_.busy()) return false;
+  const bool by_step = (elastic_ || asynchronous_) && schedule.every_steps > 0 && step % schedule.every_steps == 0;
+  const bool by_time = schedule.every > Duration::zero() && clock_.now() - interval_start_ >= schedule.every;
+  if (!std::exchange(save_wanted_, false) && (committer_.declined() || !(by_step || by_time))) return false;
+  interval_start_ = clock_.now();
+  return true;
+}
+
+Result<bool> CheckpointCoordinator::should_checkpoint(std::uint64_t step, const CheckpointOptions& schedule) {
+  GOSSAMER_TRY(poll());
+  if (should_stop()) return false;
+  return elastic_ ? decide_elastic(step, schedule) : decide_fixed(step, schedule);
+}
+
+Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step, const CheckpointOptions& schedule) {
+  // Local rank 0 contributes the decision, and the other processes their stop requests.
+  std::uint8_t flags = stop_requested_ ? kStop : 0;
+  if (group_.is_leader()) {
+    if (take_scheduled(step, schedule)) pauses_.request(kSave);
+    GOSSAMER_TRY_ASSIGN(const auto pause, pauses_.reached(++decisions_));
+    flags = pause ? pause->reasons : 0;
+    // Synchronous peers reach a step-based checkpoint together without communication.
+    if (!asynchronous_ && schedule.every_steps > 0 && step % schedule.every_steps == 0) flags |= kSave;
+  }
+  GOSSAMER_TRY_ASSIGN(const auto all, group_.all_gather(std::string(1, static_cast<char>(flags))));
+  for (std::size_t rank = 1; rank < all.size(); ++rank)
+    if (all[rank][0] & kStop) request_stop();
+  stop_agreed_ |= (all[0][0] & kStop) != 0;
+  return stop_agreed_ || (all[0][0] & kSave) != 0;
+}
+
+Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step, const CheckpointOptions& schedule) {
+  if (session_.aggregator() != session_.rank() && std::exchange(save_wanted_, false))
+    GOSSAMER_TRY(session_.send(*session_.aggregator(), kWantedTopic, ""));
+  if (take_scheduled(step, schedule)) {
+    request_ = ElasticRequest{std::max(step, status().step + 1), session_.rank(), members()};
+    for (const PeerId peer : request_->writers)
+      if (peer != session_.rank()) GOSSAMER_TRY(session_.send(peer, kRequestTopic, std::to_string(request_->step)));
+  }
+  return request_.has_value();
+}
+
+Result<std::uint64_t> CheckpointCoordinator::agree_on_step(std::uint64_t step) {
+  const auto steps = session_.all_gather(std::to_string(step));
+  if (!steps && steps.error().code == Errc::invalid_argument) return fail("cannot save a checkpoint", steps.error());
+  GOSSAMER_TRY(steps);
+  std::uint64_t largest = step;
+  for (PeerId peer = 0; peer < steps->size(); ++peer) {
+    const std::uint64_t other = std::strtoull((*steps)[peer].c_str(), nullptr, 10);
+    if (other != step && !asynchronous_)
+      return fail(Errc::invalid_argument, fmt::format("peer {} is saving a checkpoint at step {}, but this peer at step {}; all peers must save at the same step", peer, other, step));
+    largest = std::max(largest, other);
+  }
+  return largest;
+}
+
+Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write) {
+  GOSSAMER_TRY(committer_.wait());
+  CheckpointCommitter::Job job{.root = root, .keep = std::max(keep, 1u), .manifest = std::move(manifest)};
+  std::uint64_t& step = job.manifest.step;
+  if (!elastic_) {
+    GOSSAMER_TRY_ASSIGN(step, agree_on_step(step));
+    job.writers = members();
+  } else if (auto request = std::exchange(request_, {})) {
+    step = request->step;
+    job.leader = request->leader;
+    job.writers = std::move(request->writers);
+  } else {
+    // The caller chose this step. A rejoined peer may never reach it, so each peer commits its own file.
+    job.leader = session_.rank();
+    job.writers = {job.leader};
+    job.manifest.independent_since = std::max<std::uint64_t>(step, 1) - 1;
+  }
+  auto file = std::make_unique<StateFileWriter>(root, step, session_.rank(), group_.rank);
+  GOSSAMER_TRY(write(*file));
+  committer_.submit(std::move(job), std::move(file));
+  last_save_ = interval_start_ = clock_.now();
+  stopping_ = elastic_ ? stop_requested_ : stop_agreed_;
+  // An elastic peer keeps training until the commit, because the others may need its payloads to reach theirs.
+  if (stopping_ && !elastic_) GOSSAMER_TRY(committer_.wait());
+  return {};
+}
+
+void CheckpointCoordinator::save_emergency(const std::string& root, Manifest manifest, const WriteState& write) {
+  committer_.join_threads();
+  manifest.independent_since = std::max(first_step_, committer_.last_committed());
+  if (manifest.step <= *manifest.independent_since || (saved_recently() && committer_.last_committed() == status().step)) return;
+  // An interrupted commit may have succeeded even though its outcome did not arrive.
+  for (const Manifest& committed : list_checkpoints(root).manifests)
+    if (saved_recently() && committed.step == status().step && committed.find(session_.rank(), 0)) return;
+  manifest.sequence = next_sequence(root, true);
+  const auto save = [&]() -> Result<> {
+    StateFileWriter file(root, manifest.step, session_.rank(), 0);
+    GOSSAMER_TRY(write(file));
+    GOSSAMER_TRY_ASSIGN(manifest.files.emplace_back(), file.finish());
+    return write_manifest(root, manifest);
+  };
+  if (const auto saved = save())
+    log_.info("saved an emergency checkpoint at step {} in {}", manifest.step, root);
+  else
+    log_.warn("cannot save an emergency checkpoint: {}", saved.error().message);
+}
+
+}  // namespace gossamer

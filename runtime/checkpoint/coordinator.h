@@ -1,0 +1,77 @@
+// Decides with the other peers when to save a checkpoint and when to stop.
+//
+// With fixed membership, all peers save after the same step; asynchronous peers save at their own steps, while no
+// exchange is in flight. In an elastic run, the metrics aggregator asks the current members to save after their
+// next step, so no peer blocks. Not thread-safe.
+#pragma once
+
+#include <functional>
+
+#include "runtime/checkpoint/committer.h"
+#include "runtime/checkpoint/pause_coordinator.h"
+#include "runtime/config/run_config.h"
+
+namespace gossamer {
+
+class CheckpointCoordinator {
+ public:
+  using WriteState = std::function<Result<>(StateFileWriter&)>;
+
+  // The references must outlive this object.
+  CheckpointCoordinator(const RunConfig& config, Session& session, const LocalGroup& group, const Clock& clock, Log& log);
+
+  // Call when training starts or resumes at `step`.
+  Result<> start(std::uint64_t step);
+  // Call after the last step. Later requests from other peers are declined.
+  void finish();
+
+  // See the Worker methods that wrap these. `manifest` describes the run at this peer's current step.
+  Result<bool> should_checkpoint(std::uint64_t step, const CheckpointOptions& schedule);
+  Result<> save(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
+  Result<CheckpointStatus> wait() { return committer_.wait(); }
+  void request_stop();
+  bool stopping() const { return stopping_; }
+  bool should_stop() const { return stopping_ && !committer_.busy(); }
+  const CheckpointStatus& status() const { return committer_.status(); }
+
+  // Saves this peer's state without communication, after an elastic run has lost its quorum.
+  void save_emergency(const std::string& root, Manifest manifest, const WriteState& write);
+
+  // Call poll() while the session waits, and poll_group() after every step.
+  Result<> poll();
+  Result<> poll_group();
+
+ private:
+  struct ElasticRequest {
+    std::uint64_t step = 0;
+    PeerId leader = 0;
+    std::vector<PeerId> writers;
+  };
+
+  bool saved_recently() const;
+  bool take_scheduled(std::uint64_t step, const CheckpointOptions& schedule);
+  Result<bool> decide_fixed(std::uint64_t step, const CheckpointOptions& schedule);
+  Result<bool> decide_elastic(std::uint64_t step, const CheckpointOptions& schedule);
+  Result<std::uint64_t> agree_on_step(std::uint64_t step);
+  std::vector<PeerId> members() const;
+
+  Session& session_;
+  const LocalGroup& group_;
+  const Clock& clock_;
+  Log& log_;
+  const bool elastic_, asynchronous_;
+  CheckpointCommitter committer_;
+  PauseCoordinator pauses_;
+  std::uint64_t decisions_ = 0;  // the unit of pauses_, because callers may not ask in every step
+  std::uint64_t first_step_ = 0;
+  Time interval_start_;
+  std::optional<Time> last_save_;
+  bool stop_requested_ = false;
+  bool stop_agreed_ = false;  // the next checkpoint is the final one
+  bool stopping_ = false;
+  bool finished_ = false;
+  bool save_wanted_ = false;               // elastic: a stopping peer needs a checkpoint
+  std::optional<ElasticRequest> request_;  // elastic: the checkpoint to save next
+};
+
+}  // namespace gossamer

@@ -1,0 +1,193 @@
+#include "runtime/checkpoint/manifest.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <charconv>
+#include <filesystem>
+#include <set>
+
+#include "base/file.h"
+#include "runtime/metrics/json.h"
+
+namespace gossamer {
+namespace {
+
+namespace fs = std::filesystem;
+
+constexpr const char* kManifestName = "manifest.json";
+constexpr const char* kPickleMarker = "complete";  // committed the pickle checkpoints of earlier releases
+constexpr std::size_t kManifestSizeMax = std::size_t{64} << 20;
+
+std::set<std::string> list_names(const std::string& directory, std::vector<std::string>* errors = nullptr) {
+  std::set<std::string> names;
+  std::error_code error;
+  for (fs::directory_iterator entry(directory, error), end; !error && entry != end; entry.increment(error))
+    names.insert(entry->path().filename());
+  if (errors && error && error != std::errc::no_such_file_or_directory && error != std::errc::not_a_directory)
+    errors->push_back(system_failure("cannot read", directory, error.value()).value().message);
+  return names;
+}
+
+std::optional<std::uint64_t> parse_step(const std::string& name) {
+  std::uint64_t step = 0;
+  std::from_chars(name.data(), name.data() + name.size(), step);
+  return name == std::to_string(step) ? std::optional(step) : std::nullopt;
+}
+
+bool is_manifest(const std::string& name) { return name.starts_with("manifest") && name.ends_with(".json"); }
+bool is_state_file(const std::string& name) { return name.starts_with("peer-") && name.ends_with(".safetensors"); }
+
+void list_step(const std::string& root, std::uint64_t step, CheckpointListing& listing) {
+  for (const std::string& name : list_names(checkpoint_path(root, step), &listing.errors)) {
+    if (name == kPickleMarker)
+      listing.errors.push_back(fmt::format("{} is in the pickle format of an earlier release, which is unsafe to load", checkpoint_path(root, step)));
+    if (!is_manifest(name)) continue;
+    const std::string path = checkpoint_path(root, step, name);
+    const auto text = read_file(path, kManifestSizeMax);
+    auto manifest = text ? parse_manifest(*text) : Failure(text.error());
+    if (manifest && manifest->step == step && !manifest->files.empty())
+      listing.manifests.push_back(std::move(*manifest));
+    else
+      listing.errors.push_back(text ? fmt::format("{} is damaged", path) : text.error().message);
+  }
+}
+
+bool is_listed(const CheckpointListing& listing, std::uint64_t step, const std::string& name) {
+  return std::ranges::any_of(listing.manifests, [&](const Manifest& manifest) {
+    return manifest.step == step && std::ranges::count(manifest.files, name, &CheckpointFile::name) > 0;
+  });
+}
+
+// Also removes the step's directory if it becomes empty.
+template <class Predicate>
+void remove_files_if(const std::string& root, std::uint64_t step, Predicate matches) {
+  std::error_code ignored;
+  for (const std::string& name : list_names(checkpoint_path(root, step)))
+    if (matches(name)) fs::remove(checkpoint_path(root, step, name), ignored);
+  fs::remove(checkpoint_path(root, step), ignored);
+}
+
+}  // namespace
+
+const CheckpointFile* Manifest::find(PeerId peer, std::size_t local_rank) const {
+  for (const CheckpointFile& file : files)
+    if (file.peer == peer && file.local_rank == local_rank) return &file;
+  return nullptr;
+}
+
+std::string to_json(const Manifest& manifest) {
+  nlohmann::json files = nlohmann::json::array();
+  // The hash is a string, because many JSON readers lose precision above 53 bits.
+  for (const CheckpointFile& file : manifest.files)
+    files.push_back({{"peer", file.peer}, {"local_rank", file.local_rank}, {"name", file.name}, {"bytes", file.size}, {"xxh3", fmt::format("{:016x}", file.hash)}});
+  nlohmann::json object = {{"step", manifest.step}, {"sequence", manifest.sequence}, {"epoch", manifest.epoch},
+                           {"algorithm", manifest.algorithm}, {"peers", manifest.peers},
+                           {"local_world_size", manifest.local_world_size}, {"sharded", manifest.sharded},
+                           {"elastic", manifest.elastic}, {"settings", manifest.settings}, {"data", manifest.data}, {"files", files}};
+  if (manifest.independent_since) object["independent_since"] = *manifest.independent_since;
+  return object.dump(1) + "\n";
+}
+
+Result<Manifest> parse_manifest(std::string_view json) {
+  GOSSAMER_TRY_ASSIGN(const nlohmann::json object, parse_json_object(json));
+  Manifest manifest;
+  ObjectReader reader(object);
+  reader("step", manifest.step);
+  reader("sequence", manifest.sequence);
+  reader("epoch", manifest.epoch);
+  reader("algorithm", manifest.algorithm);
+  reader("peers", manifest.peers);
+  reader("local_world_size", manifest.local_world_size);
+  reader("sharded", manifest.sharded);
+  reader("elastic", manifest.elastic);
+  reader("settings", manifest.settings);
+  reader("data", manifest.data);
+  if (object.contains("independent_since")) reader("independent_since", manifest.independent_since.emplace());
+  const auto* const files = reader.array("files");
+  GOSSAMER_TRY(reader.done());
+  if (files == nullptr || manifest.local_world_size == 0) return fail(Errc::corrupt, "the manifest is incomplete");
+  for (const nlohmann::json& entry : *files) {
+    if (!entry.is_object()) return fail(Errc::corrupt, "'files' must contain objects");
+    CheckpointFile& file = manifest.files.emplace_back();
+    ObjectReader fields(entry);
+    std::string hash;
+    fields("peer", file.peer);
+    fields("local_rank", file.local_rank);
+    file.name = fmt::format("peer-{}.safetensors", file.peer);
+    fields("name", file.name);
+    fields("bytes", file.size);
+    fields("xxh3", hash);
+    GOSSAMER_TRY(fields.done());
+    if (file.name.find('/') != std::string::npos) return fail(Errc::corrupt, "file names must not contain '/'");
+    file.hash = std::strtoull(hash.c_str(), nullptr, 16);
+  }
+  return manifest;
+}
+
+std::string checkpoint_root(const std::string& output_dir) { return output_dir + "/checkpoints"; }
+
+std::string checkpoint_path(const std::string& root, std::uint64_t step, const std::string& file) {
+  return fmt::format("{}/{}/{}", root, step, file);
+}
+
+CheckpointListing list_checkpoints(const std::string& root) {
+  CheckpointListing listing;
+  for (const std::string& name : list_names(root, &listing.errors))
+    if (const auto step = parse_step(name)) list_step(root, *step, listing);
+  sort_newest_first(listing.manifests);
+  return listing;
+}
+
+void sort_newest_first(std::vector<Manifest>& manifests) {
+  std::ranges::stable_sort(manifests, std::greater(), [](const Manifest& manifest) { return std::pair(manifest.sequence, manifest.step); });
+}
+
+std::span<const Manifest> newest_group(std::span<const Manifest> newest_first) {
+  const Manifest& first = newest_first.front();
+  const auto end = std::find_if_not(newest_first.begin() + 1, newest_first.end(), [&](const Manifest& other) {
+    return first.independent_since && other.independent_since && other.sequence == first.sequence && other.step > *first.independent_since;
+  });
+  return {newest_first.begin(), end};
+}
+
+std::uint64_t next_sequence(const std::string& root, bool independent) {
+  const std::vector<Manifest> manifests = list_checkpoints(root).manifests;
+  if (manifests.empty()) return 1;
+  return manifests.front().sequence + (independent && manifests.front().independent_since ? 0 : 1);
+}
+
+Result<> write_manifest(const std::string& root, const Manifest& manifest) {
+  const std::string name = manifest.independent_since ? fmt::format("manifest-{}.json", manifest.files.front().peer) : kManifestName;
+  const std::string path = checkpoint_path(root, manifest.step, name), text = to_json(manifest);
+  // On a shared file system another peer has usually written it already.
+  if (read_file(path, kManifestSizeMax).value_or("") == text) return {};
+  return write_file_atomically(path, std::string_view(text));
+}
+
+void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step) {
+  const CheckpointListing listing = list_checkpoints(root);
+  std::set<std::uint64_t> kept, committed;
+  for (const Manifest& manifest : listing.manifests) {
+    committed.insert(manifest.step);
+    if (kept.size() < keep) kept.insert(manifest.step);
+  }
+  for (const std::string& directory : list_names(root)) {
+    const auto old = parse_step(directory);
+    if (!old || *old == step || kept.contains(*old) || (*old > step && !committed.contains(*old))) continue;
+    // Manifests go first, so that a crash cannot leave a committed checkpoint without its files.
+    remove_files_if(root, *old, is_manifest);
+    remove_files_if(root, *old, [&](const std::string& name) { return is_state_file(name) && (*old < step || is_listed(listing, *old, name)); });
+  }
+}
+
+void remove_uncommitted_files(const std::string& root, std::uint64_t step, PeerId peer) {
+  CheckpointListing listing;
+  list_step(root, step, listing);
+  if (!listing.errors.empty()) return;  // an unreadable manifest may list them
+  remove_files_if(root, step, [&](const std::string& name) {
+    return name.starts_with(fmt::format("peer-{}.", peer)) && is_state_file(name) && !is_listed(listing, step, name);
+  });
+}
+
+}  // namespace gossamer

@@ -1,0 +1,80 @@
+// The layout of a checkpoint directory, and its commit and retention rules.
+//
+//   ROOT/500/peer-3.safetensors          the state of peer 3 after 500 steps (state_file.h)
+//   ROOT/500/peer-3.local-1.safetensors  the same for local rank 1 of a multi-process peer
+//   ROOT/500/manifest.json               lists all files with checksums; writing it commits the checkpoint
+//   ROOT/507/manifest-3.json             commits a checkpoint that peer 3 of an elastic run saved independently
+//
+// Files that no manifest lists are ignored. Without a shared file system, each host has its own peers' files and
+// a copy of the manifest, so any one host can restart the job.
+#pragma once
+
+#include <optional>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "base/ids.h"
+#include "base/result.h"
+
+namespace gossamer {
+
+struct CheckpointFile {
+  PeerId peer = 0;
+  std::uint32_t local_rank = 0;
+  std::string name;
+  std::uint64_t size = 0;  // bytes
+  std::uint64_t hash = 0;  // XXH3-64
+  friend bool operator==(const CheckpointFile&, const CheckpointFile&) = default;
+};
+
+struct Manifest {
+  std::uint64_t step = 0;  // names the subdirectory; asynchronous peers may be at earlier steps
+  // Orders checkpoints in time. Steps cannot, because they decrease when a run resumes from an older checkpoint
+  // or with more peers.
+  std::uint64_t sequence = 0;
+  double epoch = 0;
+  std::string algorithm;
+  std::uint32_t peers = 0;
+  std::uint32_t local_world_size = 1;
+  bool sharded = false;
+  bool elastic = false;        // elastic runs save no algorithm state
+  std::string settings, data;  // fingerprints
+  std::vector<CheckpointFile> files;
+  // Set if one peer saved independently. Its state can be averaged with that of other peers after this step.
+  std::optional<std::uint64_t> independent_since;
+
+  const CheckpointFile* find(PeerId peer, std::size_t local_rank) const;
+  friend bool operator==(const Manifest&, const Manifest&) = default;
+};
+
+std::string to_json(const Manifest& manifest);
+Result<Manifest> parse_manifest(std::string_view json);
+
+// The checkpoint root inside a run's output directory.
+std::string checkpoint_root(const std::string& output_dir);
+std::string checkpoint_path(const std::string& root, std::uint64_t step, const std::string& file = {});
+
+struct CheckpointListing {
+  std::vector<Manifest> manifests;  // newest first
+  std::vector<std::string> errors;  // describes the checkpoints that cannot be read
+  bool empty() const { return manifests.empty() && errors.empty(); }
+};
+CheckpointListing list_checkpoints(const std::string& root);
+void sort_newest_first(std::vector<Manifest>& manifests);
+// Returns the first manifest and, if it is independent, those that can be averaged with it.
+std::span<const Manifest> newest_group(std::span<const Manifest> newest_first);
+// The sequence number for a new checkpoint. Independent checkpoints between two regular ones share a number.
+std::uint64_t next_sequence(const std::string& root, bool independent);
+
+// Commits a checkpoint whose files are on disk.
+Result<> write_manifest(const std::string& root, const Manifest& manifest);
+
+// These never remove unrelated files. They ignore errors, because leftovers are harmless.
+//
+// Keeps the newest `keep` checkpoints, and uncommitted ones from `step` on, which may be in progress.
+void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step);
+// Removes the files of `peer` at `step` that no manifest lists.
+void remove_uncommitted_files(const std::string& root, std::uint64_t step, PeerId peer);
+
+}  // namespace gossamer

@@ -1,0 +1,31 @@
+// The state that a training loop registers for checkpoints and for rejoining peers.
+#pragma once
+
+#include <cstddef>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "base/memory.h"
+
+namespace gossamer {
+
+// A view of a contiguous, row-major tensor.
+struct StateTensor {
+  std::string name;
+  std::string dtype;  // safetensors name: "F32", "BF16", "I64", ...
+  std::vector<std::size_t> shape;
+  std::span<const std::byte> bytes;
+  MemoryKind memory = MemoryKind::host;
+  // True for parameters and buffers. When a run resumes from the averaged model, floating-point model tensors
+  // are averaged over the saved peers. All other state is taken from a single peer.
+  bool is_model = false;
+};
+
+// Does not own the memory that it refers to.
+struct StateDict {
+  std::vector<StateTensor> tensors;
+  std::span<const std::byte> metadata;  // opaque to the runtime
+};
+
+}  // namespace gossamer

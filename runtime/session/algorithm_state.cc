@@ -1,0 +1,140 @@
+#include "runtime/session/algorithm_state.h"
+
+#include <fmt/format.h>
+
+#include <map>
+
+#include "runtime/session/config_fields.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::string_view kStateFormat = "gossamer algorithm state 2";
+
+Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm state is truncated or corrupt"); }
+
+}  // namespace
+
+MemoryView AlgorithmState::model_bytes() const {
+  return {reinterpret_cast<std::byte*>(data_.model().data()), data_.model().size_bytes(), data_.stream().kind()};
+}
+
+Result<> AlgorithmState::broadcast_initial_model() {
+  GOSSAMER_TRY(collectives_.broadcast(model_bytes(), 0));
+  const auto guard = data_.lock();
+  data_.engine().start(data_.model());
+  return {};
+}
+
+Result<> AlgorithmState::flush(double lr) {
+  if (!is_free_running(options_) || data_.exchanges_gradients()) return {};
+  GOSSAMER_TRY(exchange_.drain(lr));
+  GOSSAMER_TRY(exchange_.prepare_save());
+  GOSSAMER_TRY(collectives_.barrier());
+  exchange_.apply(data_.model());  // neighbours could start exchanges until they reached the barrier
+  return collectives_.barrier();
+}
+
+std::vector<ConfigField> AlgorithmState::fingerprint(PeerId rank) const {
+  std::vector<ConfigField> fields = algorithm_fields(options_, layout_);
+  fields.push_back({"number of peers", std::to_string(data_.topology().peer_count())});
+  fields.push_back({"rank", std::to_string(rank)});
+  return fields;
+}
+
+Result<> AlgorithmState::check_fingerprint(PeerId rank, Reader& from) const {
+  if (from.text() != kStateFormat && from.ok())
+    return fail(Errc::invalid_argument, "the algorithm state was saved by an incompatible Gossamer version; load only the model");
+  std::map<std::string, std::pair<std::string, std::string>> fields;  // saved and current value
+  for (auto count = from.get<std::uint64_t>(); count > 0 && from.ok(); --count) {
+    const std::string name = from.text();
+    fields[name].first = from.text();
+  }
+  if (!from.ok()) return truncated_state();
+  for (const ConfigField& field : fingerprint(rank)) fields[field.name].second = field.value;
+  for (const auto& [name, values] : fields)
+    if (values.first != values.second)
+      return fail(Errc::invalid_argument,
+                  fmt::format("the algorithm state was saved with a different configuration ({} was '{}' and is now '{}'); restore that setting, or load only the model",
+                              name, values.first, values.second));
+  return {};
+}
+
+Result<> AlgorithmState::save(PeerId rank, const Schedule& schedule, Writer& to) {
+  GOSSAMER_TRY(exchange_.prepare_save());
+  GOSSAMER_TRY(collectives_.barrier());
+  const std::vector<ConfigField> fields = fingerprint(rank);
+  to.text(kStateFormat);
+  to.put<std::uint64_t>(fields.size());
+  for (const ConfigField& field : fields) {
+    to.text(field.name);
+    to.text(field.value);
+  }
+  {
+    const auto guard = data_.lock();
+    to.put<std::uint64_t>(data_.engine().next_round());
+    to.put(schedule.step);
+    to.put(schedule.local_steps);
+    to.put(schedule.local_sgd_start_step);
+    for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i) data_.mixers().mixer(i).save(to);
+    exchange_.save(to);
+    GOSSAMER_TRY(data_.stream().finish());
+  }
+  return collectives_.barrier();  // no peer may start a round while another is still saving
+}
+
+Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from) {
+  Result<> valid = check_fingerprint(rank, from);
+  const auto round = from.get<std::uint64_t>();
+  const Schedule schedule{from.get<std::uint64_t>(), from.get<std::uint32_t>(), from.get<std::uint64_t>()};
+  if (valid && (!from.ok() || schedule.local_steps == 0)) valid = truncated_state();
+
+  // Agree before changing anything, so that either all peers load their state or none does.
+  GOSSAMER_TRY_ASSIGN(const auto rounds, collectives_.all_gather(valid ? std::to_string(round) : ""));
+  GOSSAMER_TRY(valid);
+  for (PeerId peer = 0; peer < rounds.size(); ++peer) {
+    if (rounds[peer].empty())
+      return fail(Errc::invalid_argument, fmt::format("peer {} rejected its saved algorithm state; see its error", peer));
+    if (rounds[peer] != rounds[rank] && !data_.engine().traits().asynchronous)
+      return fail(Errc::invalid_argument,
+                  fmt::format("the algorithm state is from round {}, but another peer's is from round {}; load states that were saved together", round, rounds[peer]));
+  }
+  {
+    const auto guard = data_.lock();
+    initial_ = false;
+    for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i)
+      if (!data_.mixers().mixer(i).load(from)) return truncated_state();
+    exchange_.load(from);
+    if (!from.ok()) return truncated_state();
+    data_.engine().resume(round);
+  }
+  GOSSAMER_TRY(collectives_.barrier());
+  return schedule;
+}
+
+Result<> AlgorithmState::reanchor() {
+  GOSSAMER_TRY(exchange_.prepare_save());
+  // Replicas and outer optimizers need the same anchor everywhere. If the models differ, that is their mean.
+  GOSSAMER_TRY_ASSIGN(const bool equal, collectives_.all_equal(model_bytes()));
+  Buffer<float> mean(&data_.stream(), equal ? 0 : layout_.size());
+  if (!equal) {
+    if (options_.membership.mode == MembershipMode::elastic)
+      return fail(Errc::invalid_argument, "all peers of an elastic run must load the same weights");
+    GOSSAMER_TRY(collectives_.average(data_.model(), mean.span()));
+  }
+  {
+    const auto guard = data_.lock();
+    Engine& engine = data_.engine();
+    if (!initial_) {
+      exchange_.discard_pending();
+      GOSSAMER_TRY(data_.mixers().reset());
+      engine.set_buckets(data_.mixers().groups(), engine.next_round(), engine.stats());
+      data_.mixers().release_replaced();
+    }
+    engine.start(equal ? data_.model() : mean.span());
+    GOSSAMER_TRY(data_.stream().finish());
+  }
+  return collectives_.barrier();
+}
+
+}  // namespace gossamer

@@ -1,0 +1,46 @@
+// Saves, loads and re-anchors the state of the algorithm. All operations are collective.
+#pragma once
+
+#include "runtime/session/collectives.h"
+#include "runtime/session/vector_exchange.h"
+
+namespace gossamer {
+
+class AlgorithmState {
+ public:
+  // The part of the state that determines which steps end with an exchange.
+  struct Schedule {
+    std::uint64_t step = 0;
+    std::uint32_t local_steps = 1;
+    std::uint64_t local_sgd_start_step = 0;
+  };
+
+  // The references must outlive this object.
+  AlgorithmState(const ExchangeOptions& options, const Layout& layout, DataPlane& data, VectorExchange& exchange, Collectives& collectives)
+      : options_(options), layout_(layout), data_(data), exchange_(exchange), collectives_(collectives) {}
+
+  // Whether the mixers are still as Session::start() left them.
+  bool is_initial() const { return initial_; }
+  void mark_modified() { initial_ = false; }
+
+  // See the Session methods of the same names.
+  Result<> broadcast_initial_model();
+  Result<> flush(double lr);
+  Result<> save(PeerId rank, const Schedule& schedule, Writer& to);
+  Result<Schedule> load(PeerId rank, Reader& from);
+  Result<> reanchor();
+
+ private:
+  MemoryView model_bytes() const;
+  std::vector<ConfigField> fingerprint(PeerId rank) const;
+  Result<> check_fingerprint(PeerId rank, Reader& from) const;
+
+  const ExchangeOptions& options_;
+  const Layout& layout_;
+  DataPlane& data_;
+  VectorExchange& exchange_;
+  Collectives& collectives_;
+  bool initial_ = true;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,118 @@
+#include "runtime/session/data_plane.h"
+
+#include <algorithm>
+#include <numeric>
+
+#include "base/random.h"
+#include "runtime/config/composition.h"
+#include "runtime/session/handshake.h"
+#include "topologies/topology_spec.h"
+
+namespace gossamer {
+
+bool is_free_running(const ExchangeOptions& options) {
+  const Algorithm* const algorithm = find_algorithm(options.algorithm);
+  return options.synchronization.mode == Synchronization::stale || (algorithm && algorithm->asynchronous);
+}
+
+bool applies_late(const ExchangeOptions& options) {
+  return options.overlap == Overlap::delayed || options.mixing.order == MixingOrder::combine_then_adapt;
+}
+
+Result<> DataPlane::configure() {
+  GOSSAMER_TRY_ASSIGN(topology_, make_topology(options_.exchange.topology));
+  GOSSAMER_TRY_ASSIGN(compressor_, compose_codec(options_.exchange, stream().kind() != MemoryKind::host));
+  return {};
+}
+
+Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
+  const ExchangeOptions& exchange = options_.exchange;
+  const std::size_t peers = roster.peers.size();
+  const bool elastic = exchange.membership.mode == MembershipMode::elastic;
+  const bool background = is_free_running(exchange) || exchange.overlap != Overlap::none;
+
+  mixers_ = std::make_unique<BucketMixers>(exchange, world_, roster.self, *topology_, *compressor_, layout);
+  GOSSAMER_TRY(mixers_->reset());
+  std::size_t payload_size = std::max(Engine::kPayloadSizeMin, mixers_->payload_size_max());
+  if (mixers_->auto_tuned()) {
+    const Layout probe = Layout::flat(std::min(layout.size(), kProbeSizeMax));
+    GOSSAMER_TRY_ASSIGN(const auto mixer, mixers_->make_mixer(probe, 0));
+    payload_size = std::max(payload_size, mixer->payload_capacity());
+  }
+  transport_ = std::make_unique<Transport>(
+      TransportSetup{.self = roster.self,
+                     .peers = peers,
+                     .incarnation = roster.peers[roster.self].incarnation,
+                     .run = mix_seed(exchange.seeds.exchange, layout.size()),
+                     .payload_size_max = payload_size,
+                     .window = window_for(exchange, mixers_->buckets().size()),
+                     .zero_copy_min_bytes = exchange.transport.zero_copy ? TransportSetup{}.zero_copy_min_bytes : kZeroCopyDisabled,
+                     .resend_after = world_.resend_after,
+                     .checksum = exchange.transport.checksum,
+                     .memory = stream().kind()},
+      *world_.fabric, *world_.clock);
+  engine_ = std::make_unique<Engine>(
+      EngineSetup{.self = roster.self,
+                  .peers = peers,
+                  .vector_size = layout.size(),
+                  .max_open_rounds = max_open_rounds(exchange),
+                  .max_skips = exchange.synchronization.max_skips,
+                  .backup_workers = exchange.synchronization.backup_workers,
+                  .max_lag = max_lag(exchange),
+                  .trainer_waits = options_.moves_model && !background && !applies_late(exchange),
+                  .prioritize_first_buckets = exchange.priority_scheduling,
+                  .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
+                  .elastic = elastic},
+      *world_.clock, *topology_, mixers_->groups(), *transport_, stream());
+
+  // Polling costs time per registered peer, so register only those that are needed. A joining peer registers
+  // the members when a view admits it.
+  std::vector<PeerId> needed(roster.started ? 0 : peers);
+  std::iota(needed.begin(), needed.end(), PeerId{0});
+  if (engine_->traits().uses_graph && !elastic) needed = potential_neighbours(*topology_, roster.self);
+  for (const PeerId peer : needed)
+    if (peer != roster.self) GOSSAMER_TRY(add_peer(roster.peers[peer], roster.peers[peer].incarnation));
+
+  // Created last, because its thread starts immediately.
+  driver_ = world_.make_driver({.engine = *engine_,
+                                .fabric = *world_.fabric,
+                                .clock = *world_.clock,
+                                .wake_fd = world_.control->wake_fd(),
+                                .background = background,
+                                .spin = exchange.transport.spin});
+  return {};
+}
+
+Result<> DataPlane::add_peer(const Roster::Entry& peer, Incarnation incarnation) {
+  GOSSAMER_TRY_ASSIGN(const SessionHandshake handshake, parse_session_handshake(peer));
+  return transport_->set_peer(peer.rank, handshake.fabric_address, incarnation);
+}
+
+std::span<float> DataPlane::apply(std::span<float> vector) {
+  const std::span<float> mixed = engine_->apply(vector);
+  if (vector.data() == model_.data()) model_ = mixed;
+  return mixed;
+}
+
+SessionStats DataPlane::stats() const {
+  const auto guard = lock();
+  const EngineStats engine = engine_->stats();
+  const Traffic traffic = transport_->traffic();
+  const Round next = engine_->next_round();
+  SessionStats stats{.rounds = engine.rounds,
+                     .next_round = next,
+                     .cut_short = engine.cut_short,
+                     .dropped = engine.dropped,
+                     .bytes_sent = traffic.bytes_sent,
+                     .bytes_received = traffic.bytes_received,
+                     .correction_norm = engine.correction_norm,
+                     .sent_to = transport_->sent_to(),
+                     .waiting_for = engine_->waiting_for()};
+  for (const auto& [peer, round] : engine.last_from) {
+    stats.staleness[peer] = next - 1 - std::min(round, next - 1);
+    stats.behind = std::max(stats.behind, std::max(round + 1, next) - next);
+  }
+  return stats;
+}
+
+}  // namespace gossamer

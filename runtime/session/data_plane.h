@@ -1,0 +1,65 @@
+// Builds and owns the data path of a session: topology, codec, mixers, transport, engine and driver.
+//
+// The driver may run the engine on a background thread, so hold lock() while using any of them.
+#pragma once
+
+#include <memory>
+#include <mutex>
+
+#include "runtime/session/bucket_mixers.h"
+#include "runtime/session/session.h"
+#include "runtime/session/world.h"
+#include "transports/channel.h"
+
+namespace gossamer {
+
+// Whether peers can be at different rounds, so that a step does not wait for its own exchange.
+bool is_free_running(const ExchangeOptions& options);
+// Whether the correction of a round is applied at the next exchange.
+bool applies_late(const ExchangeOptions& options);
+
+class DataPlane {
+ public:
+  // The largest vector that BucketTuner times, in elements.
+  static constexpr std::size_t kProbeSizeMax = std::size_t{1} << 16;
+
+  // The references must outlive this object.
+  DataPlane(const SessionOptions& options, const SessionWorld& world) : options_(options), world_(world) {}
+
+  // Builds the parts that need no rank, so that a bad config fails before the rendezvous.
+  Result<> configure();
+  // Builds the rest, after the rendezvous.
+  Result<> open(const Layout& layout, const Roster& roster);
+  // Registers a peer's address with the transport. Requires the lock.
+  Result<> add_peer(const Roster::Entry& peer, Incarnation incarnation);
+
+  std::unique_lock<std::mutex> lock() const { return driver_->lock(); }
+  Driver& driver() const { return *driver_; }
+  Engine& engine() const { return *engine_; }
+  BucketMixers& mixers() const { return *mixers_; }
+  Stream& stream() const { return *world_.stream; }
+  const Topology& topology() const { return *topology_; }
+  bool exchanges_gradients() const { return engine_->traits().exchanges == Exchanges::gradient; }
+
+  // The current location of the model, which apply() keeps up to date.
+  std::span<float> model() const { return model_; }
+  void set_model(std::span<float> model) { model_ = model; }
+  // Applies the pending corrections and returns the vector's new location. Requires the lock.
+  std::span<float> apply(std::span<float> vector);
+
+  // Takes the lock. Leaves the wait times at zero.
+  SessionStats stats() const;
+
+ private:
+  const SessionOptions& options_;
+  const SessionWorld& world_;
+  std::span<float> model_;
+  std::unique_ptr<Topology> topology_;
+  std::unique_ptr<Compressor> compressor_;
+  std::unique_ptr<BucketMixers> mixers_;
+  std::unique_ptr<Transport> transport_;
+  std::unique_ptr<Engine> engine_;
+  std::unique_ptr<Driver> driver_;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,23 @@
+// The data-plane addresses that peers exchange during the rendezvous.
+#pragma once
+
+#include <string>
+
+#include "base/log.h"
+#include "runtime/session/world.h"
+
+namespace gossamer {
+
+struct SessionHandshake {
+  std::string fabric_address;
+  std::string host;  // on the data network; empty if it is the control plane's address
+  std::uint16_t probe_port = 0;
+};
+
+std::string make_session_handshake(const SessionWorld& world);
+Result<SessionHandshake> parse_session_handshake(const Roster::Entry& peer);
+
+// Checks that every other host is reachable on the data network. Only the first peer of each host probes.
+Result<> check_connectivity(const SessionWorld& world, const Roster& roster, Log* log);
+
+}  // namespace gossamer

@@ -1,0 +1,37 @@
+#include "runtime/session/messenger.h"
+
+#include <set>
+#include <utility>
+
+namespace gossamer {
+
+void Messenger::send(PeerId to, std::string_view topic, std::string bytes) {
+  outbox_.push_back({to, std::string(topic), std::move(bytes)});
+  flush();
+}
+
+void Messenger::flush() {
+  std::set<PeerId> blocked;
+  for (std::size_t left = outbox_.size(); left > 0; --left) {
+    Queued message = std::move(outbox_.front());
+    outbox_.pop_front();
+    if (!blocked.contains(message.to)) {
+      const auto sent = control_.send(message.to, message.topic, std::move(message.bytes));
+      if (sent || sent.error().code != Errc::would_block) continue;  // failures are reported as events
+      blocked.insert(message.to);
+    }
+    outbox_.push_back(std::move(message));
+  }
+}
+
+void Messenger::fetch() {
+  for (Message& message : control_.receive())
+    inbox_[message.topic].emplace_back(message.from, std::move(message.bytes));
+}
+
+Messenger::Messages Messenger::take(std::string_view topic) {
+  const auto found = inbox_.find(topic);
+  return found == inbox_.end() ? Messages() : std::exchange(found->second, {});
+}
+
+}  // namespace gossamer

@@ -1,0 +1,41 @@
+// Buffers control-plane messages: incoming ones by topic, outgoing ones until there is room. Not thread-safe.
+#pragma once
+
+#include <deque>
+#include <map>
+#include <string>
+#include <vector>
+
+#include "runtime/control/control.h"
+
+namespace gossamer {
+
+class Messenger {
+ public:
+  using Messages = std::vector<std::pair<PeerId, std::string>>;  // sender and payload
+
+  explicit Messenger(ControlPlane& control) : control_(control) {}
+
+  // Never blocks. Messages to one peer stay in order; those to a failed peer are dropped.
+  void send(PeerId to, std::string_view topic, std::string bytes);
+  // Retries the messages that flow control has delayed.
+  void flush();
+  bool flushed() const { return outbox_.empty(); }
+
+  // Moves newly arrived messages into the inbox.
+  void fetch();
+  Messages take(std::string_view topic);
+
+ private:
+  struct Queued {
+    PeerId to = 0;
+    std::string topic;
+    std::string bytes;
+  };
+
+  ControlPlane& control_;
+  std::map<std::string, Messages, std::less<>> inbox_;
+  std::deque<Queued> outbox_;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,89 @@
+// Tracks which peers are alive and are members, and turns control-plane events into errors, views and
+// observer events. Not thread-safe.
+#pragma once
+
+#include <memory>
+#include <optional>
+#include <vector>
+
+#include "runtime/session/barrier.h"
+#include "runtime/session/data_plane.h"
+#include "runtime/session/elastic.h"
+#include "runtime/session/messenger.h"
+#include "runtime/session/position.h"
+
+namespace gossamer {
+
+class PeerTracker {
+ public:
+  // The references must outlive this object.
+  PeerTracker(const SessionOptions& options, const SessionWorld& world, const SessionPosition& position,
+              Messenger& messenger, DataPlane& data)
+      : options_(options), world_(world), position_(position), messenger_(messenger), data_(data) {}
+
+  // Blocks until all peers have joined.
+  Result<> rendezvous();
+  // Starts the membership protocol of an elastic run.
+  void start_elastic(ModelState& state);
+
+  const Roster& roster() const { return roster_; }
+  PeerId rank() const { return roster_.self; }
+  std::size_t size() const { return roster_.peers.size(); }
+  bool is_elastic() const { return options_.exchange.membership.mode == MembershipMode::elastic; }
+  bool is_member(PeerId peer) const { return elastic_ ? elastic_->view().has(peer) : peer < size(); }
+  // Whether the peer takes part in collectives. In an elastic run these are the surviving initial peers before
+  // training, and the live members after it.
+  bool is_participant(PeerId peer) const;
+  std::optional<PeerId> aggregator() const { return aggregator_; }
+  std::uint32_t view() const { return view_.value_or(0); }
+  Elastic* elastic() const { return elastic_.get(); }  // null until start_elastic()
+  Barrier& barrier() { return barrier_; }
+  // Whether this peer is still joining although the run has finished.
+  bool missed_run() const;
+  // Whether the final barrier is complete, or the aggregator has exited after completing it.
+  bool may_leave() const { return barrier_.released() || (shutting_down_ && !is_alive(*aggregator_)); }
+
+  // Handles pending events and messages; cheap if there are none. Joining peers receive the state only if
+  // `between_steps` is set or training has ended. Takes the engine's lock.
+  Result<> poll(bool between_steps = false);
+  // The transport can detect a lost peer before the control plane, whose error is more informative. Waits
+  // briefly for that error, and otherwise returns `error`.
+  Error diagnose(Error error);
+  // Sends the reason to the other peers and closes the control plane.
+  void abort(const Error& error);
+  void notify(const Event& event) const;
+
+ private:
+  enum class Presence : std::uint8_t { alive, failed, aborted, left };
+
+  bool is_alive(PeerId peer) const { return presence_[peer] == Presence::alive; }
+  bool is_required(PeerId peer) const;
+  Result<> check_interrupted() const;
+  Result<> handle_events(bool has_events, bool between_steps);
+  Result<> handle_death(const Death& death);
+  void handle_restart(const Roster::Entry& peer);
+  Result<> handle_aborts();
+  Result<> handle_departure(PeerId peer);
+  Result<> advance_elastic(bool between_steps);
+  Result<> advance_barrier();
+  void remove(PeerId peer, Presence presence);
+
+  const SessionOptions& options_;
+  const SessionWorld& world_;
+  const SessionPosition& position_;
+  Messenger& messenger_;
+  DataPlane& data_;
+
+  Roster roster_;
+  std::vector<Presence> presence_;
+  std::vector<Incarnation> initial_;  // at the rendezvous
+  std::unique_ptr<Elastic> elastic_;
+  Barrier barrier_{0, 1};
+  std::optional<PeerId> aggregator_;
+  std::optional<std::uint32_t> view_;
+  std::vector<Event> events_;      // delivered after the lock is released
+  bool failure_reported_ = false;  // an error that names the failed peer was returned
+  bool shutting_down_ = false;     // a peer has left after the final barrier
+};
+
+}  // namespace gossamer

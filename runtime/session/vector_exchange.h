@@ -1,0 +1,49 @@
+// Exchanges the full vector once per round: blocking, delayed by one exchange, or free-running.
+//
+// Methods that take no vector work on DataPlane::model().
+#pragma once
+
+#include "kernels/buffer.h"
+#include "runtime/session/wait_loop.h"
+
+namespace gossamer {
+
+class VectorExchange {
+ public:
+  // `data` and `wait` must outlive this object.
+  VectorExchange(const ExchangeOptions& options, DataPlane& data, WaitLoop& wait)
+      : data_(data), wait_(wait), free_running_(is_free_running(options)), late_(applies_late(options)),
+        delayed_(options.overlap == Overlap::delayed) {}
+
+  // Replaces the gradient with the average. With delayed overlap that is the previous step's average, and zero
+  // in the first step.
+  Result<> reduce_gradient(std::span<float> gradient, double lr);
+  Result<> mix_model(double lr);
+
+  // Runs one round to completion, whatever the overlap mode.
+  Result<> blocking_round(std::span<float> vector, double lr);
+  // Completes the rounds in flight and applies them to the model. A delayed gradient is dropped.
+  Result<> drain(double lr);
+  // Applies the corrections that are ready.
+  void apply(std::span<float> vector);
+
+  // Waits for the rounds in flight, but keeps delayed results pending, so that saving does not affect training.
+  Result<> prepare_save();
+  // These require the engine's lock and no open round. They cover the delayed results.
+  void save(Writer& to) const;
+  void load(Reader& from);
+  void discard_pending();
+
+ private:
+  bool keeps_correction() const { return late_ && !free_running_ && !data_.exchanges_gradients(); }
+  Result<std::span<float>> publish(std::span<float> vector, double lr);
+
+  DataPlane& data_;
+  WaitLoop& wait_;
+  const bool free_running_, late_, delayed_;
+  bool outstanding_ = false;  // a published round has not been applied
+  Buffer<float> delayed_gradient_;
+  bool delayed_is_reduced_ = false;  // delayed_gradient_ already holds the average for the next step
+};
+
+}  // namespace gossamer

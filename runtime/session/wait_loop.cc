@@ -1,0 +1,55 @@
+#include "runtime/session/wait_loop.h"
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+namespace gossamer {
+
+Result<> WaitLoop::progress(std::unique_lock<std::mutex> guard) {
+  auto status = data_.driver().progress(guard);
+  guard.unlock();
+  if (!status) return Failure(peers_.diagnose(std::move(status).error()));
+  return {};
+}
+
+Result<> WaitLoop::wait(bool for_engine, const Condition& done) {
+  constexpr int kRepeatFactor = 12;  // once a minute with the default timeout
+  const Duration stall = options_.exchange.timeouts.stall;
+  const Time start = clock_.now();
+  for (Time next_report = start + stall;;) {
+    auto guard = data_.lock();
+    if (done()) break;
+    waiting_since_ = start;
+    auto status = for_engine && !data_.engine().held() ? data_.driver().wait(guard) : data_.driver().pause(guard);
+    guard.unlock();
+    if (!status) return Failure(peers_.diagnose(std::move(status).error()));
+    GOSSAMER_TRY(peers_.poll());
+    GOSSAMER_TRY(calls_.check());
+    if (options_.observer) GOSSAMER_TRY(options_.observer->waiting());
+    if (!reports_stalls_ || clock_.now() < next_report) continue;
+    report_stall(clock_.now() - start);
+    next_report = clock_.now() + kRepeatFactor * stall;
+  }
+  waited_ += current_wait();
+  waiting_since_.reset();
+  return {};
+}
+
+void WaitLoop::report_stall(Duration waited) {
+  auto guard = data_.lock();
+  const std::vector<PeerId> missing = data_.engine().waiting_for();
+  const Round round = data_.engine().rounds_closed();
+  guard.unlock();
+  if (missing.empty())
+    peers_.notify({Event::Kind::stalled, peers_.rank(), fmt::format("waiting for the other peers for {:.0f} s", seconds(waited))});
+  else
+    peers_.notify({Event::Kind::stalled, missing.front(),
+                   fmt::format("round {} has waited for peer{} {} for {:.0f} s", round, missing.size() > 1 ? "s" : "",
+                               fmt::join(missing, ", "), seconds(waited))});
+  // A rejoined peer has missed earlier calls, so its sequence numbers are not comparable.
+  if (peers_.roster().started) return;
+  for (const Roster::Entry& peer : peers_.roster().peers)
+    if (peer.rank != peers_.rank() && peer.incarnation == 1) calls_.announce(peer.rank);
+}
+
+}  // namespace gossamer

@@ -1,0 +1,57 @@
+// The one place where a session blocks. While waiting it drives the engine, handles membership events, calls
+// the observer and reports stalls.
+#pragma once
+
+#include <functional>
+#include <optional>
+
+#include "runtime/session/call_checker.h"
+#include "runtime/session/data_plane.h"
+#include "runtime/session/peer_tracker.h"
+
+namespace gossamer {
+
+class WaitLoop {
+ public:
+  // Evaluated with the engine's lock held.
+  using Condition = std::function<bool()>;
+
+  // The references must outlive this object.
+  WaitLoop(const SessionOptions& options, const Clock& clock, DataPlane& data, PeerTracker& peers, CallChecker& calls)
+      : options_(options), clock_(clock), data_(data), peers_(peers), calls_(calls) {}
+
+  // These differ in what wakes the thread: progress of the engine, or a control message.
+  Result<> for_engine(const Condition& done) { return wait(true, done); }
+  Result<> for_control(const Condition& done) { return wait(false, done); }
+
+  // Waits until no round is open.
+  Result<> for_rounds() {
+    return for_engine([this] { return data_.engine().open_rounds() == 0; });
+  }
+  // Waits until all sent payloads are acknowledged.
+  Result<> for_delivery() {
+    return for_control([this] { return data_.engine().drained(); });
+  }
+
+  // Drives the engine without blocking so that queued payloads are sent. Releases the lock.
+  Result<> progress(std::unique_lock<std::mutex> guard);
+
+  void stop_reporting_stalls() { reports_stalls_ = false; }
+  Duration current_wait() const { return waiting_since_ ? clock_.now() - *waiting_since_ : Duration{}; }
+  Duration completed_waits() const { return waited_; }
+
+ private:
+  Result<> wait(bool for_engine, const Condition& done);
+  void report_stall(Duration waited);
+
+  const SessionOptions& options_;
+  const Clock& clock_;
+  DataPlane& data_;
+  PeerTracker& peers_;
+  CallChecker& calls_;
+  bool reports_stalls_ = true;
+  Duration waited_{};
+  std::optional<Time> waiting_since_;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,336 @@
+#include "runtime/worker/worker.h"
+
+#include <fmt/format.h>
+
+#include <cmath>
+
+#include "base/random.h"
+#include "kernels/buffer.h"
+#include "kernels/cuda/cuda.h"
+#include "kernels/vector.h"
+#include "runtime/config/composition.h"
+#include "runtime/monitor/output_dir.h"
+#include "runtime/session/config_fields.h"
+#include "topologies/topology_spec.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::size_t kSketchSize = 256;  // estimates a squared norm to within about 9 %
+
+// Sums the sketches of all slices of a multi-process peer, and returns the totals of the other processes.
+Result<NodeCounts> combine_slices(const LocalGroup& group, const SessionStats& stats, std::vector<double>& sketch) {
+  Writer writer;
+  writer.array(std::span<const double>(sketch));
+  writer.put(stats.bytes_sent);
+  writer.put(stats.bytes_received);
+  writer.put(stats.correction_norm);
+  GOSSAMER_TRY_ASSIGN(const auto slices, group.all_gather(writer.string()));
+  NodeCounts others;
+  std::vector<double> slice(sketch.size());
+  for (std::size_t rank = 0; rank < slices.size(); ++rank) {
+    if (rank == group.rank) continue;
+    Reader reader(slices[rank]);
+    reader.array(std::span(slice));
+    for (std::size_t i = 0; i < slice.size(); ++i) sketch[i] += slice[i];
+    others.bytes_sent += reader.get<std::uint64_t>();
+    others.bytes_received += reader.get<std::uint64_t>();
+    others.correction_norm = std::hypot(others.correction_norm, reader.get<double>());
+    if (!reader.ok()) return fail(Errc::invalid_argument, "the processes of this node must make the same calls at the same step");
+  }
+  return others;
+}
+
+}  // namespace
+
+Worker::Worker(const RunConfig& config, WorkerOptions options, const Clock& clock, Log& log)
+    : config_(config), options_(std::move(options)), clock_(clock), log_(log),
+      full_layout_(options_.full_size > 0 ? Layout::flat(options_.full_size) : options_.layout) {}
+
+Worker::~Worker() = default;
+
+Result<> Worker::join() {
+  GOSSAMER_TRY_ASSIGN(topology_, make_topology(config_.topology));
+  options_.reporter.on_wait = [this] { return checkpoints_ ? checkpoints_->poll() : Result<>(); };
+  reporter_ = std::make_unique<Reporter>(config_, *topology_, full_layout_, options_.reporter, clock_, log_);
+  GOSSAMER_TRY(connect());
+  if (options_.session.device) {
+    GOSSAMER_TRY_ASSIGN(device_stream_, make_cuda_stream(*options_.session.device));
+  }
+  return options_.choose_output_dir ? reporter_->share_directory(*session_, options_.choose_output_dir) : Result<>();
+}
+
+Result<> Worker::connect() {
+  SessionOptions options = options_.session;
+  options.exchange = config_;
+  options.observer = reporter_.get();
+  options.log = &log_;
+  GOSSAMER_TRY_ASSIGN(auto session, options_.join ? options_.join(std::move(options), options_.layout) : Session::join(std::move(options), options_.layout));
+  checkpoints_ = std::make_unique<CheckpointCoordinator>(config_, *session, options_.local_group, clock_, log_);
+  session_ = std::move(session);
+  return {};
+}
+
+Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
+  state_ = &state;
+  // Load first, so that a checkpoint that does not fit leaves the output directory unchanged.
+  std::optional<ResumePoint> point;
+  if (!resume_from.empty() && !session_->joining()) {
+    GOSSAMER_TRY_ASSIGN(point, load_checkpoint(resume_from));
+  }
+  const bool continues_metrics = point && point->same_config;
+  GOSSAMER_TRY(reporter_->begin(*session_, continues_metrics ? std::optional(point->manifest.step) : std::nullopt));
+  GOSSAMER_TRY(session_->start(*this));
+  if (session_->joining() || !point) state.model_updated(state.model());
+  if (point) {
+    // Session::start() has replaced this peer's model with that of rank 0.
+    if (point->exact) GOSSAMER_TRY(state.load(point->state, StateSource::exact));
+    GOSSAMER_TRY(restore_algorithm(*point));
+    if (!continues_metrics && !output_dir().empty()) remove_stale_peer_files(output_dir(), session_->peers());
+  }
+  GOSSAMER_TRY(start_clocks());
+  if (!continues_metrics) return {};
+  Reader counters(point->file.counters());
+  return reporter_->load(counters);
+}
+
+Result<> Worker::start_clocks() {
+  reporter_->started(steps_);
+  step_started_ = clock_.now();
+  return checkpoints_->start(steps_);
+}
+
+Result<> Worker::rejoin(const Error& cause) {
+  log_.warn("{}; rejoining the run", cause.message);
+  session_->abort(cause);
+  GOSSAMER_TRY(connect());
+  return start(*state_);
+}
+
+std::size_t Worker::member_count() const {
+  std::size_t count = 0;
+  for (PeerId peer = 0; peer < session_->peers(); ++peer) count += session_->member(peer);
+  return count;
+}
+
+double Worker::lr_scale() const { return gossamer::lr_scale(config_, member_count()); }
+
+// Returns the stream for reading device tensors, ordered after the caller's work.
+Stream* Worker::device_stream() {
+  if (device_stream_) static_cast<DeviceStream&>(*device_stream_).wait_for_stream(model().stream);
+  return device_stream_.get();
+}
+
+Result<> Worker::step(double lr, double loss) {
+  const Duration compute_time = clock_.now() - step_started_;
+  Result<> status = exchange(lr);
+  if (status) count_step(loss, compute_time);
+  if (status && reporter_->due(steps_) && !stopping()) status = record(lr);
+  if (status) status = poll();
+  if (!status && status.error().code == Errc::evicted) status = rejoin(status.error());
+  step_started_ = clock_.now();
+  return status;
+}
+
+bool Worker::next_step_reads_model() const {
+  return session_->next_step_exchanges() || reporter_->due(steps_ + 1) || elastic();
+}
+
+Result<> Worker::exchange(double lr) {
+  last_lr_ = lr;
+  GOSSAMER_TRY_ASSIGN(const Vector mixed, session_->exchange(model(), lr));
+  if (session_->exchanged()) state_->model_updated(mixed);
+  return {};
+}
+
+void Worker::count_step(double loss, Duration compute_time) {
+  ++steps_;
+  reporter_->count_step(loss, compute_time);
+}
+
+Result<> Worker::record(double lr) {
+  // Sketches are comparable only with equal seeds, and asynchronous peers are compared at different steps.
+  std::uint64_t seed = mix_seed(config_.seeds.exchange, config_.synchronization.mode == Synchronization::async ? 0 : steps_);
+  const bool sliced = options_.full_size > 0;
+  if (sliced) seed = mix_seed(seed, options_.local_group.rank);
+  std::vector<double> values(kSketchSize);
+  sketch(OnHost<float>(device_stream(), model().span()).span(), seed, values);
+  if (sliced) {
+    GOSSAMER_TRY_ASSIGN(const NodeCounts others, combine_slices(options_.local_group, session_->stats(), values));
+    reporter_->set_node_counts(others);
+  }
+  reporter_->record(steps_, lr, std::move(values));
+  return {};
+}
+
+Result<> Worker::poll() {
+  GOSSAMER_TRY(session_->poll());
+  GOSSAMER_TRY(reporter_->waiting());
+  return options_.local_group.size > 1 ? checkpoints_->poll_group() : Result<>();
+}
+
+void Worker::set_step(std::uint64_t step) {
+  steps_ = step;
+  state_->step_restored(step);
+}
+
+Result<> Worker::save(Writer& to) {
+  GOSSAMER_TRY_ASSIGN(const StateDict state, state_->save(false));
+  const Result<> status = serialize_state(state, device_stream(), to);
+  state_->release();
+  return status;
+}
+
+Result<> Worker::load(Reader& from) {
+  AlignedBuffer<std::byte> aligned(from.left());
+  std::ranges::copy(from.bytes(from.left()), aligned.data());
+  GOSSAMER_TRY_ASSIGN(const StateFile file, StateFile::parse(aligned.span()));
+  return state_->load(file.state(), StateSource::peer);
+}
+
+Result<> Worker::flush(double lr) {
+  if (config_.synchronization.mode == Synchronization::sync) return {};
+  GOSSAMER_TRY_ASSIGN(const Vector flushed, session_->flush(model(), lr));
+  state_->model_updated(flushed);
+  return {};
+}
+
+Result<> Worker::reanchor() { return session_->reanchor(model()); }
+
+Result<> Worker::save_algorithm_state(Writer& to) {
+  to.put(steps_);
+  GOSSAMER_TRY_ASSIGN(const Vector flushed, session_->save(model(), last_lr_.value_or(0), to));
+  if (config_.synchronization.mode != Synchronization::sync) state_->model_updated(flushed);
+  return {};
+}
+
+Result<> Worker::load_algorithm_state(Reader& from) {
+  const auto step = from.get<std::uint64_t>();
+  GOSSAMER_TRY(session_->load(from));
+  set_step(step);
+  return start_clocks();
+}
+
+Manifest Worker::describe_run() const {
+  // Only local rank 0 writes manifests, and slices have different shapes, so use the full layout.
+  std::vector<ConfigField> settings = algorithm_fields(config_, full_layout_);
+  settings.push_back({"batch size", std::to_string(config_.trainer.batch_size)});
+  return {.step = steps_,
+          .epoch = reporter_->epoch(steps_),
+          .algorithm = config_.algorithm,
+          .peers = static_cast<std::uint32_t>(session_->peers()),
+          .local_world_size = static_cast<std::uint32_t>(options_.local_group.size),
+          .sharded = options_.local_group.sharded,
+          .elastic = elastic(),
+          .settings = fmt::format("{:x}", hash_of(settings)),
+          .data = options_.data_fingerprint};
+}
+
+Result<std::optional<ResumePoint>> Worker::load_checkpoint(const std::string& directory) {
+  GOSSAMER_TRY_ASSIGN(auto point, find_resume_point(*session_, options_.local_group, directory, describe_run(), log_));
+  if (!point) {
+    if (is_root()) log_.info("no checkpoint in {}; starting from step 0", directory);
+    return point;
+  }
+  // A run whose length is given in epochs keeps its epoch when the global batch size changes.
+  const RunLength& length = options_.reporter.length;
+  const bool by_epoch = length.steps_per_epoch > 0 && config_.trainer.steps == 0 && !point->same_config;
+  const std::uint64_t step = by_epoch ? static_cast<std::uint64_t>(std::llround(point->manifest.epoch * length.steps_per_epoch)) : point->manifest.step;
+  if (length.steps > 0 && step > length.steps)
+    return fail(Errc::invalid_argument, fmt::format("the checkpoint in {} is at step {}, but the run ends at step {}; increase trainer.epochs or trainer.steps", directory, step, length.steps));
+  if (const auto loaded = state_->load(point->state, point->exact ? StateSource::exact : StateSource::averaged); !loaded)
+    return fail(checkpoint_path(directory, point->manifest.step), loaded.error());
+  point->file.release_pages();
+  set_step(step);
+  return point;
+}
+
+Result<> Worker::restore_algorithm(const ResumePoint& point) {
+  Reader algorithm(point.file.algorithm());
+  GOSSAMER_TRY(point.exact ? load_algorithm_state(algorithm) : session_->reanchor(model(), steps_));
+  const std::uint64_t total = options_.reporter.length.steps;
+  if (is_root()) log_.info("resuming from step {}{}", steps_, total > 0 ? fmt::format(" of {}", total) : "");
+  return {};
+}
+
+Result<StateSource> Worker::resume(const std::string& directory) {
+  if (session_->joining()) return StateSource::peer;
+  if (state_ == nullptr || last_lr_ || steps_ > 0) return fail(Errc::invalid_argument, "resume() must be called once, before the first step");
+  GOSSAMER_TRY_ASSIGN(const auto point, load_checkpoint(directory));
+  if (!point) return StateSource::none;
+  GOSSAMER_TRY(restore_algorithm(*point));
+  GOSSAMER_TRY(start_clocks());
+  return point->exact ? StateSource::exact : StateSource::averaged;
+}
+
+Result<> Worker::claim_checkpoint_dir(const std::string& directory) {
+  if (directory == checkpoint_dir_) return {};
+  // Directories inside the output directory are covered by its lock.
+  const bool covered = !output_dir().empty() && (directory + "/").starts_with(output_dir() + "/");
+  checkpoint_lock_.reset();
+  if (is_root() && !session_->joining() && !covered) {
+    auto lock = DirectoryLock::take(directory);
+    if (!lock) return fail("cannot use the checkpoint directory", lock.error());
+    checkpoint_lock_.emplace(std::move(*lock));
+  }
+  checkpoint_dir_ = directory;
+  return {};
+}
+
+Result<bool> Worker::should_checkpoint(const CheckpointOptions& schedule) {
+  return checkpoints_->should_checkpoint(steps_, schedule);
+}
+
+Result<> Worker::write_state(StateFileWriter& file) {
+  if (!elastic()) GOSSAMER_TRY(flush(last_lr_.value_or(0)));
+  Writer counters;
+  reporter_->save(counters);
+  GOSSAMER_TRY_ASSIGN(const StateDict state, state_->save(true));
+  const Result<> status = file.write(state, counters.view(), device_stream());
+  state_->release();
+  if (!status || elastic()) return status;
+  Writer algorithm(file);
+  return save_algorithm_state(algorithm);
+}
+
+Result<> Worker::save_checkpoint(const std::string& directory, std::uint32_t keep) {
+  GOSSAMER_TRY(checkpoints_->save(directory, keep, describe_run(), [this](StateFileWriter& file) { return write_state(file); }));
+  step_started_ = clock_.now();
+  return {};
+}
+
+Result<> Worker::finish(double lr, const std::function<void()>& evaluate) {
+  checkpoints_->finish();
+  GOSSAMER_TRY_ASSIGN(const Vector final_model, reporter_->finish(model(), lr));
+  finished_ = true;
+  if (!session_->exchanges_gradients()) state_->model_updated(final_model);
+  if (evaluate) evaluate();
+  // Deferred records have the learning rate of their own step, which a scheduler may have changed since.
+  GOSSAMER_TRY(record(options_.reporter.defer_records ? last_lr_.value_or(lr) : lr));
+  GOSSAMER_TRY(checkpoints_->wait());
+  return {};
+}
+
+Result<> Worker::write_results(const FinalResults& results) {
+  return options_.local_group.is_leader() ? reporter_->write_results(results) : Result<>();
+}
+
+Result<> Worker::leave() {
+  if (finished_) return session_->leave();
+  GOSSAMER_TRY_ASSIGN(const CheckpointStatus last, checkpoints_->wait());
+  if (stopping() && last.error.empty() && session_->aggregator() == session_->rank() && options_.local_group.is_leader())
+    log_.info("stopped after saving a checkpoint at step {}", last.step);
+  if (!elastic()) return session_->leave();
+  session_->abort({Errc::interrupted, "asked to stop"});
+  return {};
+}
+
+void Worker::abort(const Error& error) {
+  if (reporter_) reporter_->failed(error);
+  if (!session_) return;
+  if (error.code == Errc::peer_gone && elastic() && !checkpoint_dir_.empty() && state_ && state_->can_save())
+    checkpoints_->save_emergency(checkpoint_dir_, describe_run(), [this](StateFileWriter& file) { return write_state(file); });
+  session_->abort(error);
+}
+
+}  // namespace gossamer

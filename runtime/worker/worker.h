@@ -1,0 +1,193 @@
+// The lifecycle of one training process: join, resume, report, checkpoint, rejoin and finish.
+//
+// The built-in trainer (training.h) and the Python package (through script.h) both use this class.
+//
+//   worker.join();
+//   worker.start(state);
+//   worker.resume(directory);
+//   while (...) {
+//     ...                                 // backward pass, worker.session().gradient(), optimizer
+//     worker.step(lr, loss);
+//     if (*worker.should_checkpoint(schedule)) worker.save_checkpoint(directory, keep);
+//     if (worker.should_stop()) return worker.leave();
+//   }
+//   worker.finish(lr);
+//   worker.write_results(results);
+//   worker.leave();
+//
+// Call abort() after an error. All processes of a multi-process peer make the same calls. Not thread-safe.
+#pragma once
+
+#include <functional>
+#include <memory>
+#include <optional>
+#include <string>
+
+#include "runtime/checkpoint/coordinator.h"
+#include "runtime/checkpoint/resume.h"
+#include "runtime/checkpoint/state_dict.h"
+#include "runtime/config/run_config.h"
+#include "runtime/monitor/reporter.h"
+#include "runtime/node/local_group.h"
+#include "runtime/session/session.h"
+
+namespace gossamer {
+
+// Where the training state came from.
+enum class StateSource : std::uint8_t {
+  none,      // there is no checkpoint
+  exact,     // this process's own checkpoint, including the algorithm state
+  averaged,  // the average of the saved models, with the remaining state of one saved peer
+  peer,      // a live member of an elastic run
+};
+
+// Implemented by the training loop. Called on the thread that is inside a Worker or Session call.
+class TrainingState {
+ public:
+  virtual ~TrainingState() = default;
+
+  // The flat vector that this process exchanges. Called often, so it must be cheap.
+  virtual Vector model() = 0;
+  // The runtime may have written to the vector. It has moved only with SessionOptions::moves_model.
+  virtual void model_updated(Vector) {}
+  // The step count changed because the worker resumed or rejoined.
+  virtual void step_restored(std::uint64_t) {}
+
+  // Returns views that stay valid until release(). `with_parameters` is true for a checkpoint. It is false
+  // for a rejoining peer, which receives model() separately. Device tensors require SessionOptions::device.
+  virtual Result<StateDict> save(bool with_parameters) = 0;
+  virtual void release() {}
+  // False while the state is inconsistent, such as in the middle of an optimizer step.
+  virtual bool can_save() const { return true; }
+  // Validates and copies `state`, whose tensors are read-only host memory in no particular order. Unless
+  // `source` is `peer`, model() must hold the loaded parameters afterwards.
+  virtual Result<> load(const StateDict& state, StateSource source) = 0;
+};
+
+struct WorkerOptions {
+  using Join = std::function<Result<std::unique_ptr<Session>>(SessionOptions, Layout)>;
+
+  SessionOptions session;  // the worker fills in `exchange`, `observer` and `log`
+  Layout layout;           // of TrainingState::model()
+  Join join = {};          // default: Session::join()
+  LocalGroup local_group = {};
+  // If model() is this process's slice of the peer's vector: the size of the full vector. Otherwise 0.
+  std::size_t full_size = 0;
+  ReporterSetup reporter = {};
+  // Called on rank 0 after the rendezvous to create the output directory. Default: use `reporter.out`.
+  std::function<Result<std::string>()> choose_output_dir = {};
+  std::string data_fingerprint = {};  // checkpoints with a different one are rejected
+};
+
+class Worker final : private ModelState {
+ public:
+  // The references must outlive the worker.
+  Worker(const RunConfig& config, WorkerOptions options, const Clock& clock, Log& log);
+  ~Worker() override;
+
+  // Blocks until all peers have joined.
+  Result<> join();
+  // Broadcasts rank 0's model. A rejoining peer receives a member's state instead. `state` must outlive the
+  // worker. With `resume_from`, also resumes and appends to the metrics in the output directory.
+  Result<> start(TrainingState& state, const std::string& resume_from = {});
+
+  bool joined() const { return session_ != nullptr; }
+  // For gradients and collectives. Do not keep the reference: rejoining replaces the session.
+  Session& session() const { return *session_; }
+  const Reporter& reporter() const { return *reporter_; }
+  const std::string& output_dir() const { return reporter_->directory(); }
+  std::uint64_t steps() const { return steps_; }
+  std::size_t member_count() const;
+  // The automatic learning-rate multiplier for Adam-style optimizers, for the current members.
+  double lr_scale() const;
+
+  // Ends a step after the optimizer has run: exchange(), count_step(), record() if due, and poll(). An
+  // evicted peer rejoins. `loss` may be NaN if it is unknown.
+  Result<> step(double lr, double loss);
+  // Whether the next step() reads model(). If not, the caller need not bring the vector up to date.
+  bool next_step_reads_model() const;
+
+  // The stages of step(), for loops that do other work between them.
+  Result<> exchange(double lr);
+  void count_step(double loss, Duration compute_time);
+  Result<> record(double lr);
+  Result<> poll();
+
+  // Adds a scalar to the next metrics record. "test_loss" and "accuracy" keep their last value; "loss" and
+  // all other names are averaged over the record's interval. NaN is ignored.
+  void log(std::string_view name, double value) { reporter_->log(name, value); }
+
+  // Collective. See Session::flush() and Session::reanchor().
+  Result<> flush(double lr);
+  Result<> reanchor();
+  // Collective. The step count and Session::save(), for callers that have their own checkpoint format.
+  Result<> save_algorithm_state(Writer& to);
+  Result<> load_algorithm_state(Reader& from);
+
+  // Collective, before the first step. Loads the newest usable checkpoint in `directory`, which is not
+  // modified. Fails if checkpoints exist but none is usable. A rejoining peer returns `peer` immediately.
+  Result<StateSource> resume(const std::string& directory);
+  // Locks `directory` against other runs, and uses it for the checkpoint that abort() writes.
+  Result<> claim_checkpoint_dir(const std::string& directory);
+  // Call after every step on all peers. If it returns true, call save_checkpoint() before the next step.
+  Result<bool> should_checkpoint(const CheckpointOptions& schedule);
+  // Collective. Writes `directory`/STEP/ and keeps the newest `keep` checkpoints there. The checkpoint is
+  // flushed and committed in the background. A failed write is logged, and training can continue.
+  Result<> save_checkpoint(const std::string& directory, std::uint32_t keep);
+  // Blocks until the last checkpoint is committed or has failed.
+  Result<CheckpointStatus> wait_for_checkpoint() { return checkpoints_->wait(); }
+  // Requests a final checkpoint. With fixed membership all peers then stop, otherwise only this one.
+  void request_stop() { checkpoints_->request_stop(); }
+  // The final checkpoint has been started, so later steps will be lost.
+  bool stopping() const { return checkpoints_->stopping(); }
+  // The final checkpoint is complete; call leave(). In elastic runs this is some steps after the save.
+  bool should_stop() const { return checkpoints_->should_stop(); }
+
+  // After the last step. Serves the other peers until all have finished, calls `evaluate` (which may log()),
+  // and writes the last record.
+  Result<> finish(double lr, const std::function<void()>& evaluate = {});
+  // After finish(), on all peers or on none. Writes the summary and the report.
+  Result<> write_results(const FinalResults& results);
+  Result<> leave();
+  // Reports `error` to the other peers. An elastic run that has lost its quorum saves a checkpoint first.
+  void abort(const Error& error);
+
+ private:
+  // ModelState, through which the session transfers state to rejoining peers.
+  Vector model() override { return state_->model(); }
+  std::uint64_t step() const override { return steps_; }
+  void set_step(std::uint64_t step) override;
+  Result<> save(Writer& to) override;
+  Result<> load(Reader& from) override;
+
+  bool elastic() const { return config_.membership.mode == MembershipMode::elastic; }
+  bool is_root() const { return session_->rank() == 0 && options_.local_group.is_leader(); }
+  Result<> connect();
+  Result<> start_clocks();
+  Result<> rejoin(const Error& cause);
+  Stream* device_stream();
+  Manifest describe_run() const;
+  Result<std::optional<ResumePoint>> load_checkpoint(const std::string& directory);
+  Result<> restore_algorithm(const ResumePoint& point);
+  Result<> write_state(StateFileWriter& file);
+
+  const RunConfig& config_;
+  WorkerOptions options_;
+  const Clock& clock_;
+  Log& log_;
+  std::unique_ptr<Topology> topology_;
+  Layout full_layout_;
+  std::unique_ptr<Stream> device_stream_;  // downloads device tensors; null on the host
+  std::unique_ptr<Reporter> reporter_;
+  std::unique_ptr<Session> session_;
+  std::optional<DirectoryLock> checkpoint_lock_;
+  std::unique_ptr<CheckpointCoordinator> checkpoints_;
+  std::string checkpoint_dir_;
+  TrainingState* state_ = nullptr;
+  std::uint64_t steps_ = 0;
+  std::optional<double> last_lr_;
+  Time step_started_;
+  bool finished_ = false;
+};
+
+}  // namespace gossamer

@@ -158,8 +158,11 @@ Result<> make_output_directory(const std::string& directory) {
 Result<std::string> make_new_directory(const std::string& name, const std::string& job) {
   std::error_code error;
   GOSSAMER_TRY(make_output_directory("out"));
+  const std::time_t now = std::time(nullptr);
+  std::tm local{};
+  ::localtime_r(&now, &local);
   const std::string number =
-      job.empty() ? fmt::format("{:%Y%m%d-%H%M%S}", fmt::localtime(std::time(nullptr))) : job;
+      job.empty() ? fmt::format("{:%Y%m%d-%H%M%S}", local) : job;
   const std::string first = fmt::format("out/{}-{}", name, number);
   std::string directory = first;
   // Creating the directory is atomic, so concurrent runs get different names.

@@ -16,16 +16,6 @@
 namespace gossamer {
 namespace {
 
-Result<RunConfig> load_script_config(const ScriptOptions& options, const Environment& environment, std::optional<std::size_t> peers) {
-  Overrides overrides{.peers = peers, .external_loop = true};
-  std::string file(value_of(environment, "GOSSAMER_RUN"));
-  if (file.empty()) {
-    file = options.config_file;
-    overrides.arguments = options.arguments;
-  }
-  return file.empty() ? parse_run_config("", options.name, overrides) : load_run_config(file, overrides);
-}
-
 // The launcher determines the number of peers. A topology file may provide the rendezvous.
 Result<LaunchInfo> detect_script_launch(const ScriptOptions& options, const RunConfig& config, const Environment& environment) {
   GOSSAMER_TRY_ASSIGN(LaunchFlags defaults, launch_flags_from_topology(config.topology, ""));
@@ -65,14 +55,25 @@ Result<std::string> create_script_output(const ScriptWorker& script, std::string
 
 }  // namespace
 
+Result<RunConfig> load_script_config(const ScriptOptions& options, std::optional<std::size_t> peers) {
+  const Environment environment = process_environment();
+  Overrides overrides{.peers = peers, .external_loop = true};
+  std::string file(value_of(environment, "GOSSAMER_RUN"));
+  if (file.empty()) {
+    file = options.config_file;
+    overrides.arguments = options.arguments;
+  }
+  return file.empty() ? parse_run_config("", options.name, overrides) : load_run_config(file, overrides);
+}
+
 Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& options) {
   const Environment environment = process_environment();
   auto script = std::make_unique<ScriptWorker>();
   RunConfig& config = script->config;
-  GOSSAMER_TRY_ASSIGN(config, load_script_config(options, environment, {}));
+  GOSSAMER_TRY_ASSIGN(config, load_script_config(options));
   GOSSAMER_TRY_ASSIGN(script->launch, detect_script_launch(options, config, environment));
   if (script->launch.peers != config.topology.peers) {
-    GOSSAMER_TRY_ASSIGN(config, load_script_config(options, environment, script->launch.peers));
+    GOSSAMER_TRY_ASSIGN(config, load_script_config(options, script->launch.peers));
   }
   GOSSAMER_TRY(check_run(config));
   if (config.priority_scheduling)

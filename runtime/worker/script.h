@@ -42,6 +42,9 @@ struct ScriptWorker {
   std::unique_ptr<Worker> worker;
 };
 
+// Loads the config without consulting the launcher. `peers` overrides topology.peers.
+Result<RunConfig> load_script_config(const ScriptOptions& options, std::optional<std::size_t> peers = {});
+
 // Resolves the config and the launcher's settings without contacting other peers.
 Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& options);
 

@@ -1,8 +1,10 @@
-#include "runtime/checkpoint/checkpoint_files.h"
-
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include <filesystem>
+
+#include "runtime/checkpoint/state_file.h"
+#include "runtime/checkpoint/stop_policy.h"
 #include "tests/base/temp_dir.h"
 
 namespace gossamer {
@@ -12,152 +14,158 @@ using test::contents;
 using test::FileSizeLimit;
 using test::put;
 using test::TempDir;
+using testing::ElementsAre;
 using testing::HasSubstr;
 
-Layout two_tensors() {
-  Layout layout;
-  layout.add("weight", {2, 3});
-  layout.add("bias", {2});
-  return layout;
-}
-
-SavedPeer sample(float first) {
-  SavedPeer saved{.model = AlignedBuffer<float>(8)};
-  for (std::size_t i = 0; i < 8; ++i) saved.model[i] = first + static_cast<float>(i);
-  saved.training.assign(5, std::byte{7});
-  return saved;
-}
+std::span<const std::byte> bytes_of(std::string_view text) { return std::as_bytes(std::span(text)); }
 
 class CheckpointFiles : public testing::Test {
  protected:
-  // A whole set of one peer; or what a peer of four has saved for itself.
-  CheckpointSet write(std::uint64_t step, PeerId peer = 0, std::optional<std::uint64_t> alone_since = {}) {
-    const auto sum = write_checkpoint(dir_.path(), step, peer, layout_, sample(static_cast<float>(step)));
-    EXPECT_TRUE(sum) << sum.error().message;
-    CheckpointSet set{.step = step,
-                      .epoch = 0.5,
-                      .algorithm = "d-psgd",
-                      .peers = alone_since ? 4u : 1u,
-                      .files = {{peer, *sum}},
-                      .alone_since = alone_since};
-    const auto done = write_manifest(dir_.path(), set);
-    EXPECT_TRUE(done) << done.error().message;
-    return set;
+  Manifest write(std::uint64_t step, PeerId peer = 0, std::optional<std::uint64_t> independent_since = {}) {
+    StateFileWriter file(root_, step, peer, 0);
+    EXPECT_TRUE(file.write(state_, bytes_of("counters"), nullptr));
+    file.append(bytes_of("algo"));
+    file.append(bytes_of("rithm"));
+    const Manifest manifest{.step = step, .sequence = next_sequence(root_, independent_since.has_value()), .epoch = 0.5,
+                            .algorithm = "d-psgd", .peers = 4, .files = {file.finish().value()}, .independent_since = independent_since};
+    EXPECT_TRUE(write_manifest(root_, manifest));
+    return manifest;
   }
-  std::vector<std::uint64_t> steps() {
-    std::vector<std::uint64_t> found;
-    for (const CheckpointSet& set : find_checkpoints(dir_.path(), log_)) found.push_back(set.step);
-    return found;
-  }
-  std::string file(std::uint64_t step, const std::string& name) const {
-    return dir_ / ("checkpoints/" + std::to_string(step) + "/" + name);
+
+  std::vector<std::uint64_t> steps() const {
+    std::vector<std::uint64_t> steps;
+    for (const Manifest& manifest : list_checkpoints(root_).manifests) steps.push_back(manifest.step);
+    return steps;
   }
 
   const TempDir dir_;
-  const Layout layout_ = two_tensors();
-  Log log_ = Log::silent();
+  const std::string root_ = dir_.path();
+  const std::vector<float> weight_ = {1, 2, 3, 4, 5, 6};
+  StateDict state_{{{"mask", "U8", {3}, bytes_of("abc")}, {"weight", "F32", {2, 3}, std::as_bytes(std::span(weight_)), MemoryKind::host, true}},
+                   bytes_of("metadata")};
 };
 
-TEST_F(CheckpointFiles, AreReadAsTheyWereWritten) {
-  write(90);
-  write(100);
-  const auto sets = find_checkpoints(dir_.path(), log_);
-  ASSERT_EQ(sets.size(), 2u);
-  EXPECT_EQ(sets[0].step, 100u);
-  EXPECT_EQ(sets[0].epoch, 0.5);
-  EXPECT_EQ(sets[0].algorithm, "d-psgd");
-  EXPECT_TRUE(sets[0].whole());
-  const auto saved = read_checkpoint(dir_.path(), 100, 0, sets[0].files.at(0), layout_);
-  ASSERT_TRUE(saved) << saved.error().message;
-  const SavedPeer expected = sample(100);
-  EXPECT_TRUE(std::ranges::equal(saved->model.span(), expected.model.span()));
-  EXPECT_EQ(saved->training, expected.training);
-  EXPECT_TRUE(saved->exchange.empty());
+TEST_F(CheckpointFiles, RoundTrip) {
+  const Manifest older = write(90), newer = write(100);
+  EXPECT_THAT(list_checkpoints(root_).manifests, ElementsAre(newer, older));
+  const auto file = StateFile::open(root_, 100, newer.files[0]);
+  ASSERT_TRUE(file) << file.error().message;
+  ASSERT_EQ(file->state().tensors.size(), 2u);
+  for (const std::size_t i : {0, 1}) {
+    const StateTensor &read = file->state().tensors[i], &written = state_.tensors[i];
+    EXPECT_EQ(std::tie(read.name, read.dtype, read.shape, read.is_model), std::tie(written.name, written.dtype, written.shape, written.is_model));
+    EXPECT_EQ(string_of(read.bytes), string_of(written.bytes));
+  }
+  EXPECT_EQ(reinterpret_cast<std::uintptr_t>(file->state().tensors[1].bytes.data()) % alignof(float), 0u);
+  EXPECT_EQ(string_of(file->state().metadata), "metadata");
+  EXPECT_EQ(string_of(file->counters()), "counters");
+  EXPECT_EQ(string_of(file->algorithm()), "algorithm");
 }
 
-TEST_F(CheckpointFiles, ASetWithoutAManifestCountsForNothing) {
+TEST_F(CheckpointFiles, RequireIntactManifest) {
   write(1);
   write(2);
-  std::filesystem::remove(file(2, "manifest.json"));
-  EXPECT_THAT(steps(), testing::ElementsAre(1));
-  const std::string whole = contents(file(1, "manifest.json"));
-  for (std::size_t size = 0; size + 2 < whole.size(); size += 7) {
-    put(file(1, "manifest.json"), std::string_view(whole).substr(0, size));
+  std::filesystem::remove(dir_ / "2/manifest.json");
+  EXPECT_THAT(steps(), ElementsAre(1));
+  EXPECT_THAT(list_checkpoints(root_).errors, testing::IsEmpty());
+  const std::string text = contents(dir_ / "1/manifest.json");
+  for (std::size_t size = 0; size + 2 < text.size(); size += 7) {
+    put(dir_ / "1/manifest.json", std::string_view(text).substr(0, size));
     EXPECT_THAT(steps(), testing::IsEmpty()) << size << " bytes";
+    EXPECT_THAT(list_checkpoints(root_).errors, ElementsAre(HasSubstr("manifest.json is damaged")));
   }
 }
 
-TEST_F(CheckpointFiles, AnyOtherByteIsNoticed) {
-  const CheckpointSet set = write(3);
-  const std::string path = file(3, "peer-0.safetensors"), whole = contents(path);
-  for (std::size_t i = 0; i <= whole.size(); ++i) {
-    std::string other = whole.substr(0, i);
-    if (i % 2 == 0 && i < whole.size()) {
-      other = whole;
-      other[i] = static_cast<char>(other[i] ^ 1);
-    } else if (i == whole.size()) {
-      other += '\0';
-    }
-    put(path, other);
-    const auto saved = read_checkpoint(dir_.path(), 3, 0, set.files.at(0), layout_);
-    ASSERT_FALSE(saved) << "byte " << i;
-    EXPECT_EQ(saved.error().code, Errc::corrupt);
-    EXPECT_THAT(saved.error().message, HasSubstr(path));
+TEST_F(CheckpointFiles, DetectAnyCorruption) {
+  const Manifest manifest = write(3);
+  const std::string path = dir_ / "3/peer-0.safetensors", original = contents(path);
+  for (std::size_t i = 0; i <= original.size(); ++i) {
+    std::string damaged = original;
+    if (i == original.size())
+      damaged += '\0';
+    else if (i % 2 == 0)
+      damaged[i] ^= 1;
+    else
+      damaged.resize(i);
+    put(path, damaged);
+    const auto file = StateFile::open(root_, 3, manifest.files[0]);
+    ASSERT_FALSE(file) << "byte " << i;
+    EXPECT_EQ(file.error().code, Errc::corrupt);
+    EXPECT_THAT(file.error().message, HasSubstr(path));
   }
 }
 
-TEST_F(CheckpointFiles, OfAnotherModelAreRejected) {
-  const CheckpointSet set = write(3);
+TEST_F(CheckpointFiles, RejectOtherModel) {
+  write(3);
   Layout other;
   other.add("weight", {3, 2});
-  other.add("bias", {2});
-  const auto saved = read_checkpoint(dir_.path(), 3, 0, set.files.at(0), other);
-  ASSERT_FALSE(saved);
-  EXPECT_EQ(saved.error().code, Errc::invalid_argument);
-  EXPECT_THAT(saved.error().message, HasSubstr("'weight' has the shape [2, 3] and not [3, 2]"));
+  std::vector<float> values(6);
+  const auto copied = copy_tensors(parse_safetensors(contents(dir_ / "3/peer-0.safetensors")).value(), other, values);
+  ASSERT_FALSE(copied);
+  EXPECT_EQ(copied.error().code, Errc::invalid_argument);
+  EXPECT_THAT(copied.error().message, HasSubstr("'weight' has shape [2, 3], expected [3, 2]"));
 }
 
-TEST_F(CheckpointFiles, OnlyTheNamedSetsStay) {
-  for (const std::uint64_t step : {1, 2, 3, 4}) write(step);
-  std::filesystem::create_directory(dir_ / "checkpoints/notes");
-  const std::uint64_t kept[] = {2, 4};
-  keep_checkpoints(dir_.path(), kept);
-  EXPECT_THAT(steps(), testing::ElementsAre(4, 2));
-  EXPECT_TRUE(std::filesystem::exists(dir_ / "checkpoints/notes"));
+TEST_F(CheckpointFiles, RejectInconsistentTensor) {
+  state_.tensors[1].shape = {7};
+  EXPECT_FALSE(StateFileWriter(root_, 1, 0, 0).write(state_, {}, nullptr));
 }
 
-TEST_F(CheckpointFiles, WhatPeersSavedForThemselvesBelongsTogetherIfTheRunEndedOnce) {
+TEST_F(CheckpointFiles, PruningKeepsNewestAndUnrelatedFiles) {
+  for (const std::uint64_t step : {1, 9, 2, 4}) write(step);  // the run went back to step 1 after step 9
+  std::filesystem::create_directory(dir_ / "notes");
+  put(dir_ / "1/plot.png", "mine");
+  const StateFileWriter in_progress(root_, 5, 0, 0);
+  prune_checkpoints(root_, 2, 4);
+  EXPECT_THAT(steps(), ElementsAre(4, 2));
+  for (const char* kept : {"notes", "1/plot.png", "5/peer-0.safetensors"}) EXPECT_TRUE(std::filesystem::exists(dir_ / kept)) << kept;
+  for (const char* removed : {"9", "1/peer-0.safetensors"}) EXPECT_FALSE(std::filesystem::exists(dir_ / removed)) << removed;
+}
+
+TEST_F(CheckpointFiles, GroupIndependentCheckpointsByIncident) {
   write(10);
-  write(18, 0, 10);  // the run ended, and went on from here
+  write(18, 0, 10);  // the run lost its quorum and resumed from here
   write(19, 1, 10);
   write(25, 0, 19);
   write(25, 2, 19);
-  write(24, 3, 20);  // had returned to the run after step 20
-  const std::vector<CheckpointSet> sets = find_checkpoints(dir_.path(), log_);
-  std::vector<std::vector<PeerId>> ends;
-  for (std::span<const CheckpointSet> rest(sets); !rest.empty(); rest = rest.subspan(ends.back().size())) {
-    ends.emplace_back();
-    for (const CheckpointSet& set : of_same_end(rest)) ends.back().push_back(set.files.begin()->first);
+  write(24, 3, 20);  // had rejoined at step 20
+  const std::vector<Manifest> manifests = list_checkpoints(root_).manifests;
+  std::vector<std::vector<PeerId>> groups;
+  for (std::span<const Manifest> rest(manifests); !rest.empty(); rest = rest.subspan(groups.back().size())) {
+    groups.emplace_back();
+    for (const Manifest& manifest : newest_group(rest)) groups.back().push_back(manifest.files[0].peer);
   }
-  EXPECT_THAT(ends, testing::ElementsAre(testing::ElementsAre(0, 2, 3), testing::ElementsAre(1, 0),
-                                         testing::ElementsAre(0)));
-  keep_checkpoints(dir_.path(), std::vector<std::uint64_t>{10});
-  EXPECT_THAT(steps(), testing::ElementsAre(10));
+  EXPECT_THAT(groups, ElementsAre(ElementsAre(0, 2, 3), ElementsAre(1, 0), ElementsAre(0)));
+  write(30);
+  prune_checkpoints(root_, 1, 30);
+  EXPECT_THAT(steps(), ElementsAre(30));
 }
 
-TEST_F(CheckpointFiles, AFullDiskLeavesTheSetsBefore) {
-  write(1);
-  const Layout large = Layout::flat(5000);
-  SavedPeer saved{.model = AlignedBuffer<float>(5000)};
-  {
+TEST_F(CheckpointFiles, FullDiskKeepsCommittedCheckpoint) {
+  const Manifest committed = write(1);
+  for (const std::uint64_t step : {1, 2}) {
     const FileSizeLimit limit(4096);
-    const auto sum = write_checkpoint(dir_.path(), 2, 0, large, saved);
-    ASSERT_FALSE(sum);
-    EXPECT_EQ(sum.error().code, Errc::io);
+    StateFileWriter file(root_, step, 0, 0);
+    ASSERT_TRUE(file.write(state_, std::vector<std::byte>(20'000), nullptr));
+    const auto entry = file.finish();
+    ASSERT_FALSE(entry);
+    EXPECT_EQ(entry.error().code, Errc::io);
+    remove_uncommitted_files(root_, step, 0);
   }
-  EXPECT_THAT(steps(), testing::ElementsAre(1));
-  EXPECT_FALSE(std::filesystem::exists(file(2, "peer-0.safetensors")));
+  EXPECT_TRUE(StateFile::open(root_, 1, committed.files[0]));
+  EXPECT_THAT(steps(), ElementsAre(1));
+  EXPECT_FALSE(std::filesystem::exists(dir_ / "2"));
+}
+
+TEST(StopPolicy, ToleratesDuplicateSignals) {
+  StopPolicy policy;
+  const Time start{1};
+  EXPECT_FALSE(policy.should_exit_now(SIGINT, start));
+  EXPECT_FALSE(policy.should_exit_now(SIGTERM, start + std::chrono::seconds(9)));
+  EXPECT_TRUE(policy.should_exit_now(SIGINT, start + std::chrono::seconds(9)));
+  EXPECT_TRUE(policy.should_exit_now(SIGTERM, start + std::chrono::seconds(11)));
 }
 
 }  // namespace
+
 }  // namespace gossamer

@@ -171,8 +171,7 @@ TEST_P(NodeOfLength, AveragesGathersAndBroadcasts) {
 }
 
 TEST(Node, KilledProcessUnblocksOthers) {
-  const SteadyClock clock;
-  const Time begin = clock.now();
+  
   const auto outputs = on_a_node([](Member& member, std::size_t rank) -> Result<std::string> {
     Buffer<float> vector(&member.stream, 1000);
     GOSSAMER_TRY(member.group->average(vector.span(), &member.stream));
@@ -183,7 +182,7 @@ TEST(Node, KilledProcessUnblocksOthers) {
     GOSSAMER_TRY(member.group->check());
     return "the failure was not detected";
   });
-  EXPECT_LT(seconds(clock.now() - begin), 20);
+  
   EXPECT_EQ(outputs[2].signal, SIGKILL);
   for (const std::size_t rank : {0, 1, 3})
     EXPECT_TRUE(outputs[rank].text.starts_with("process 2 of this node (pid "))

@@ -331,20 +331,22 @@ TEST(Session, LongPauseIsReportedAsStall) {
   ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
   exchange.timeouts.stall = std::chrono::milliseconds(100);
   Listener listener;
+  const auto reported = [&] {
+    return std::ranges::any_of(listener.events(), [](const Event& event) {
+      return event.kind == Event::Kind::stalled && event.text.find("for peer 1") != std::string::npos;
+    });
+  };
   must_run(exchange, 2,
            [&](Session& session) -> Result<> {
              std::vector<float> model(2);
              GOSSAMER_TRY(session.start(model));
-             if (session.rank() == 1) std::this_thread::sleep_for(std::chrono::milliseconds(600));
+             if (session.rank() == 1) GOSSAMER_TRY(session.wait(reported));
              GOSSAMER_TRY(session.exchange(std::span(model), kLr));
              GOSSAMER_TRY(session.finish(std::span(model), kLr));
              return session.leave();
            },
            {.observer = &listener});
-  bool named = false;
-  for (const Event& event : listener.events())
-    named |= event.kind == Event::Kind::stalled && event.text.find("for peer 1") != std::string::npos;
-  EXPECT_TRUE(named);
+  EXPECT_TRUE(reported());
 }
 
 TEST(Session, UnmatchedAverageFails) {

@@ -159,6 +159,73 @@ TEST(SavedStateOfAsynchronousPeers, PreservesMean) {
   });
 }
 
+class Reanchor : public testing::TestWithParam<std::string> {};
+
+// After replacing the weights, two runs with different histories must continue identically.
+void expect_fresh_start(const ExchangeOptions& exchange, float spread) {
+  std::vector<Saved> results[2] = {std::vector<Saved>(4), std::vector<Saved>(4)};
+  for (const int history : {0, 1}) {
+    must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+      std::vector<float>& model = results[history][session.rank()].model;
+      std::ranges::fill(model, history == 0 ? 3.f : -2.f);
+      GOSSAMER_TRY(session.start(model));
+      GOSSAMER_TRY(train(session, model, 50 * history, 50 * history + 6));
+      const std::vector<float> loaded(kFloats, 0.5f + spread * static_cast<float>(session.rank()));
+      std::ranges::copy(loaded, model.begin());
+      GOSSAMER_TRY(session.reanchor(std::span(model)));
+      EXPECT_EQ(model, loaded);
+      GOSSAMER_TRY(train(session, model, 6, 12));
+      return end(session, model);
+    });
+  }
+  for (PeerId peer = 0; peer < 4; ++peer) EXPECT_EQ(results[0][peer].model, results[1][peer].model) << "peer " << peer;
+}
+
+TEST_P(Reanchor, ForgetsHistory) { expect_fresh_start(exchange_for(GetParam()), 0); }
+INSTANTIATE_TEST_SUITE_P(, Reanchor, testing::ValuesIn(algorithms_with("")), test_name);
+
+TEST(ReanchorPending, ForgetsDelayedResultsAndOuterState) {
+  expect_fresh_start(exchange_for("all-reduce", kDelayed), 0);
+  expect_fresh_start(exchange_for("choco-sgd", kDelayed), 0.1f);
+  expect_fresh_start(exchange_for("d-psgd", ", outer: {lr: 0.7, momentum: 0.9}"), 0.1f);
+}
+
+TEST(ReanchorPending, DifferentModelsConvergeToTheirMean) {
+  for (const char* algorithm : {"choco-sgd", "ad-psgd"}) {
+    must_run(exchange_for(algorithm), kFloats, [&](Session& session) -> Result<> {
+      std::vector<float> model(kFloats);
+      GOSSAMER_TRY(session.start(model));
+      GOSSAMER_TRY(train(session, model, 0, 6));
+      std::ranges::fill(model, static_cast<float>(10 + session.rank()));
+      GOSSAMER_TRY(session.reanchor(std::span(model)));
+      for (int step = 0; step < 100; ++step) {
+        GOSSAMER_TRY(session.exchange(std::span(model), 0));
+        GOSSAMER_TRY(session.flush(std::span(model), 0));
+      }
+      EXPECT_NEAR(model[0], 11.5, 1e-2) << algorithm;
+      return end(session, model);
+    });
+  }
+}
+
+TEST(AlgorithmStateLoad, RejectsOtherTopologyWithoutEffect) {
+  std::vector<Writer> states(4);
+  for (const std::string family : {"ring", "path"}) {
+    must_run(exchange_of("choco-sgd", family, 4), kFloats, [&](Session& session) -> Result<> {
+      std::vector<float> model(kFloats);
+      GOSSAMER_TRY(session.start(model));
+      if (family == "path") {
+        Reader reader(states[session.rank()].view());
+        const auto loaded = session.load(reader);
+        EXPECT_TRUE(!loaded && loaded.error().message.find("was 'ring' and is now 'path'") != std::string::npos);
+      }
+      GOSSAMER_TRY(train(session, model, 0, 3));
+      GOSSAMER_TRY(session.save(std::span(model), kLr, states[session.rank()]));
+      return end(session, model);
+    });
+  }
+}
+
 TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
   const ExchangeOptions exchange = exchange_of("choco-sgd", "ring", 3);
   std::vector<std::string> early(3), late(3);

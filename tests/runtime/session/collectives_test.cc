@@ -1,0 +1,119 @@
+// Tests barrier(), broadcast() and all_gather().
+#include <gtest/gtest.h>
+
+#include <atomic>
+
+#include "tests/runtime/session/sessions.h"
+
+namespace gossamer {
+namespace {
+
+using testing_support::exchange_of;
+using testing_support::must_run;
+using testing_support::run_peers;
+
+std::string pattern(std::size_t size, std::size_t seed) {
+  std::string bytes(size, '\0');
+  for (std::size_t i = 0; i < size; ++i) bytes[i] = static_cast<char>(i % 251 + seed);
+  return bytes;
+}
+
+// Runs `body` before start(), between steps and after finish().
+void run_in_every_stage(const testing_support::Body& body) {
+  must_run(exchange_of("d-psgd", "ring", 4), 2, [&](Session& session) -> Result<> {
+    std::vector<float> model(2);
+    GOSSAMER_TRY(body(session));
+    GOSSAMER_TRY(session.start(model));
+    GOSSAMER_TRY(session.exchange(std::span(model), 0));
+    GOSSAMER_TRY(body(session));
+    GOSSAMER_TRY(session.finish(std::span(model), 0));
+    GOSSAMER_TRY(body(session));
+    return session.leave();
+  });
+}
+
+TEST(Collectives, BarrierWaitsForAllPeers) {
+  std::atomic<int> arrived = 0;
+  std::vector<int> passed(4);
+  run_in_every_stage([&](Session& session) -> Result<> {
+    for (int i = 0; i < 10; ++i) {
+      ++arrived;
+      GOSSAMER_TRY(session.barrier());
+      EXPECT_GE(arrived, 4 * ++passed[session.rank()]);
+    }
+    return {};
+  });
+}
+
+TEST(Collectives, BroadcastsAnySize) {
+  for (const std::size_t size : {0, 1, 1 << 20, (9 << 20) + 3}) {
+    const std::string expected = pattern(size, 1);
+    run_in_every_stage([&](Session& session) -> Result<> {
+      // Peer 1 already has the data, so the chain skips it.
+      std::string bytes = session.rank() == 1 || session.rank() == 2 ? expected : std::string(size, '\0');
+      GOSSAMER_TRY(session.broadcast(std::as_writable_bytes(std::span(bytes)), 2));
+      EXPECT_TRUE(bytes == expected) << size;
+      return {};
+    });
+  }
+}
+
+TEST(Collectives, GathersDifferentSizes) {
+  const std::vector<std::string> inputs = {pattern(5, 0), pattern(1'500'000, 1), "", pattern(20'000, 3)};
+  run_in_every_stage([&](Session& session) -> Result<> {
+    GOSSAMER_TRY_ASSIGN(const auto gathered, session.all_gather(inputs[session.rank()]));
+    EXPECT_TRUE(gathered == inputs);
+    return {};
+  });
+}
+
+TEST(Collectives, MismatchedCallsFailOnAllPeers) {
+  ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
+  exchange.timeouts.stall = std::chrono::milliseconds(20);
+  for (const std::string mismatch : {"size", "root", "barrier", "average", "step", "finish", "leave"}) {
+    const auto results = run_peers(exchange, 2, [&](Session& session) -> Result<> {
+      std::vector<float> model(2);
+      const std::string action = session.rank() == 1 ? mismatch : "";
+      std::vector<std::byte> bytes(action == "size" ? 9 : 8);
+      GOSSAMER_TRY(session.start(model));
+      if (action == "finish" || mismatch == "leave") GOSSAMER_TRY(session.finish(std::span(model), 0));
+      if (action == "leave") return session.leave();
+      if (action == "barrier") return session.barrier();
+      if (action == "average") return session.average(std::span(model), std::span(model));
+      if (action == "step") GOSSAMER_TRY(session.exchange(std::span(model), 0));
+      return session.broadcast(bytes, action == "root" ? 1 : 0);
+    });
+    for (const auto& result : results) {
+      ASSERT_FALSE(result) << mismatch;
+      EXPECT_NE(result.error().message.find("the same collective calls"), std::string::npos) << mismatch << ": " << result.error().message;
+    }
+  }
+}
+
+TEST(Collectives, ElasticBroadcastSurvivesRelayFailure) {
+  // Fails on the thread of peer 1 once it has the first chunk. The model is larger than the transfer window.
+  static thread_local const float* watched = nullptr;
+  struct : SessionObserver {
+    bool interrupted() override { return watched && *watched != 0; }
+  } observer;
+  constexpr std::size_t kFloats = 3'000'000;
+  ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
+  exchange.membership.mode = MembershipMode::elastic;
+  const auto results = run_peers(exchange, kFloats, [&](Session& session) -> Result<> {
+    std::vector<float> model(kFloats, session.rank() == 0 ? 7 : 0);
+    if (session.rank() == 1) watched = model.data();
+    testing_support::ModelAt state{std::span(model)};
+    GOSSAMER_TRY(session.start(state));
+    EXPECT_TRUE(model == std::vector<float>(kFloats, 7));
+    GOSSAMER_TRY(session.finish(std::span(model), 0));
+    GOSSAMER_TRY_ASSIGN(const auto gathered, session.all_gather("x"));
+    EXPECT_EQ(gathered, (std::vector<std::string>{"x", "", "x"}));
+    return session.leave();
+  }, {.observer = &observer});
+  EXPECT_FALSE(results[1]);
+  for (const PeerId rank : {0, 2}) EXPECT_TRUE(results[rank]) << results[rank].error().message;
+}
+
+}  // namespace
+
+}  // namespace gossamer

@@ -77,9 +77,9 @@ TEST(ReportCommand, ReportsMissingFiles) {
   const TempDir dir;
   EXPECT_EQ(make_report({.directories = {dir / "no"}}).error().code, Errc::not_found);
   EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message,
-              HasSubstr("name a folder that `gossamer run` wrote"));
+              HasSubstr("pass an output directory of `gossamer run`"));
   put(dir / "peer-0.jsonl", "");
-  EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message, HasSubstr("no row of a peer yet"));
+  EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message, HasSubstr("nor any metrics records"));
   put(dir / "summary.json", "{");
   EXPECT_EQ(make_report({.directories = {dir.path()}}).error().code, Errc::corrupt);
   EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message, HasSubstr("summary.json: "));

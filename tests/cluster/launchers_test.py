@@ -111,7 +111,7 @@ class Job:
             raise AssertionError(f'{error}\n{self.log.read_text()}{state}') from None
         output = self.log.read_text()
         assert output.count('gossamer: asked to stop') <= 1, output
-        steps = re.findall(r'goes on after step (\d+) of 40', output)
+        steps = re.findall(r'resuming from step (\d+) of 40', output)
         assert len(steps) == 1 and 0 < int(steps[0]) < 40, output
         assert [directory.name for directory in self.directory.parent.glob(f'*-{self.id}*')] == [self.directory.name]
         return int(steps[0])

@@ -104,7 +104,7 @@ def test_slurm():
     log = cluster().directory / f'slurm-{job}.out'
 
     def resume_count():
-        return len(re.findall(r'goes on after step [1-9]\d* of', log.read_text()))
+        return len(re.findall(r'resuming from step [1-9]\d* of', log.read_text()))
     slurm().run('scontrol', 'update', f'jobid={job}', 'starttime=now+2')
     wait_until(resume_count, 'the second start')
     victim = cluster().hosts[1].processes('gossamer peer run.yaml')[-1].split()[0]
@@ -118,7 +118,7 @@ def test_slurm():
     wait_until(lambda: not state(), 'the end of the job')
     [again] = [text for _, text, _ in blocks('Slurm') if 'peer out/run-1234.0 --resume' in text]
     output = wait_for(start('bash', '-c', again.replace('1234', job), **slurm().env, **prepare()))
-    assert 'goes on after step' in output, output
+    assert 'resuming from step' in output, output
 
 
 def test_requeue_exit_codes():

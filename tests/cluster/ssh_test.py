@@ -79,7 +79,7 @@ def test_reports_failing_peer():
     for _ in range(3):
         output = wait_for(start(GOSSAMER, 'run', 'failing', '--resume', '--set', 'trainer.hidden=[32]', '--quiet', GOSSAMER_SSH=ssh().command), 2)
         last = output.splitlines()[-1]
-        assert 'exited with code 2' in last and 'this is another model' in last, output
+        assert 'exited with code 2' in last and 'the saved model does not match' in last, output
 
 
 def test_no_shared_file_system():
@@ -111,10 +111,10 @@ def test_resume_after_sigint():
     process = start_slow_run('asked', steps=40)
     signal_launcher('asked', 'INT')
     output = wait_for(process, 130)
-    assert 'and has saved it' in output and '\ngossamer: stopped by a signal\n' in output, output
+    assert 'stopped after saving a checkpoint' in output and '\ngossamer: stopped by a signal\n' in output, output
     assert not processes('gossamer peer .*--out asked'), 'peers must exit before the launcher'
     output = wait_for(start(GOSSAMER, 'run', 'asked', '--resume', GOSSAMER_SSH=ssh().command))
-    assert '4 peers on n2 (0 to 1), n1 (2), n3 (3) as before' in output and 'goes on after step ' in output, output
+    assert '4 peers on n2 (0 to 1), n1 (2), n3 (3) as before' in output and 'resuming from step ' in output, output
     assert_reference_model('asked')
 
 
@@ -236,7 +236,7 @@ def test_data_network_failure():
         output = process.communicate(timeout=60)[0]
     finally:
         cluster().set_links(2, 'up', networks=[1])
-    assert process.returncode in (5, 6) and 'all peers have waited for each other for' in output, output
+    assert process.returncode in (5, 6) and 'all peers have been waiting for each other for' in output, output
     assert re.search(r'\ngossamer: run `gossamer run apart --resume` to resume from step \d+\n$', output), output
 
 
@@ -249,7 +249,7 @@ def test_full_disk_on_one_host():
     process = start(GOSSAMER, 'run', '--hosts', 'n1:2,n3:2', 'run.yaml', '--out', 'full/run', '--set', 'trainer.hidden=[128]',
                     '--set', 'trainer.steps=9999', '--set', 'checkpoint.every=10 steps', GOSSAMER_SSH=ssh().command, GOSSAMER_TRAINER_MIN_STEP_TIME='20ms')
     output = ''
-    while output.count('is not whole, so the one before it counts: peer') < 5:
+    while output.count('failed, and earlier checkpoints are kept: peer') < 5:
         output += process.stdout.readline()
         assert process.poll() is None, output
     assert 'the disk is full' in output, output

@@ -223,7 +223,7 @@ TEST_F(Elastic, NewAggregatorTakesDirectoryLock) {
   start({"membership.restarts=0", "trainer.min_step_time=80 ms"});
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   const pid_t paused = signal(0, SIGSTOP);
-  ASSERT_TRUE(run_->wait_for_stderr("writes the results from here on")) << run_->err();
+  ASSERT_TRUE(run_->wait_for_stderr("is now the metrics aggregator")) << run_->err();
   EXPECT_EQ(::kill(paused, SIGCONT), 0);
   EXPECT_TRUE(eventually(kTimeout, [&] {
     std::ifstream lock(out() + "/.lock");
@@ -233,7 +233,7 @@ TEST_F(Elastic, NewAggregatorTakesDirectoryLock) {
   })) << run_->err();
   const ProcessResult other = gossamer({"run", out() + "/run.yaml", "--out", out(), "--force"}, scratch_);
   EXPECT_EQ(other.code, 2) << other.err;
-  EXPECT_NE(other.err.find("another run writes into"), std::string::npos) << other.err;
+  EXPECT_NE(other.err.find("is in use by another run"), std::string::npos) << other.err;
   expect_success(kPeers);
 }
 
@@ -250,7 +250,7 @@ TEST_F(Elastic, RejoinSurvivesLossOfModelSource) {
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   signal(3);
   ASSERT_TRUE(eventually(kTimeout, [&] {
-    return run_->err().find("[peer 3] info    the run is under way") != std::string::npos;
+    return run_->err().find("[peer 3] info    the run is in progress") != std::string::npos;
   })) << run_->err();
   signal(2);  // the peer that sends the model
   for (const std::size_t rank : {3, 2}) ASSERT_TRUE(wait_for_rejoin(rank)) << run_->err();
@@ -265,7 +265,7 @@ TEST_F(Elastic, HandlesConcurrentAbortAndKill) {
   signal(6, SIGTERM);
   for (const std::size_t rank : {4, 6}) ASSERT_TRUE(wait_for_rejoin(rank)) << run_->err();
   const ProcessResult result = expect_success(kPeers);
-  EXPECT_EQ(count(result.err, "peer 6 gives up: asked to stop; the others go on"), 1u) << result.err;
+  EXPECT_EQ(count(result.err, "peer 6 aborted: asked to stop; continuing without it"), 1u) << result.err;
   EXPECT_EQ(count(result.err, "peer 6 exited with code 130: stopped by a signal; restarting it"), 1u)
       << result.err;
 }
@@ -314,7 +314,7 @@ TEST_F(AggregatorFailover, SuccessorWritesResults) {
     ASSERT_TRUE(wait_for_step(30)) << run_->err();
     signal(0);
     const ProcessResult result = expect_success(kPeers - 1, {sets[0]});
-    EXPECT_EQ(count(result.err, "peer 1 writes the results from here on"), 1u) << result.err;
+    EXPECT_EQ(count(result.err, "peer 1 is now the metrics aggregator"), 1u) << result.err;
     EXPECT_GE(rows(out(), 0).size(), 5u) << "rank 0's records must be kept";
     for (const std::size_t peer : {1, 5}) {
       const auto all = rows(out(), peer);
@@ -336,7 +336,7 @@ TEST_F(AggregatorFailover, Rank0Rejoins) {
   signal(0);
   ASSERT_TRUE(wait_for_rejoin(0)) << run_->err();
   const ProcessResult result = expect_success(kPeers);
-  EXPECT_EQ(count(result.err, "writes the results from here on"), 1u) << result.err;
+  EXPECT_EQ(count(result.err, "is now the metrics aggregator"), 1u) << result.err;
   const auto all = rows(out(), 0);
   EXPECT_EQ(all.back()["step"], kSteps);
   for (std::size_t i = 1; i < all.size(); ++i)
@@ -348,10 +348,10 @@ TEST_F(AggregatorFailover, FailsOverTwice) {
   start();
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   signal(0);
-  ASSERT_TRUE(run_->wait_for_stderr("peer 1 writes the results from here on")) << run_->err();
+  ASSERT_TRUE(run_->wait_for_stderr("peer 1 is now the metrics aggregator")) << run_->err();
   ASSERT_TRUE(wait_for_rejoin(0)) << run_->err();
   signal(1);
-  ASSERT_TRUE(run_->wait_for_stderr("peer 0 writes the results from here on")) << run_->err();
+  ASSERT_TRUE(run_->wait_for_stderr("peer 0 is now the metrics aggregator")) << run_->err();
   ASSERT_TRUE(wait_for_rejoin(1)) << run_->err();
   expect_success(kPeers);
 }
@@ -377,7 +377,7 @@ TEST_F(AggregatorFailover, ParameterServerLossIsFatal) {
   signal(0);
   const ProcessResult result = run_->wait();
   EXPECT_EQ(result.code, 5) << result.err;
-  EXPECT_NE(result.err.find("peer 0 is gone, the hub, without which its leaves cannot go on"), std::string::npos)
+  EXPECT_NE(result.err.find("the parameter server (peer 0) was lost"), std::string::npos)
       << result.err;
   EXPECT_TRUE(all_exited(out()));
 }
@@ -393,10 +393,10 @@ TEST_F(Elastic, MinorityStopsAndCheckpoints) {
       << result.err;
   EXPECT_TRUE(all_exited(out()));
   // The survivors' progress is saved.
-  EXPECT_NE(result.err.find("has saved its model after step"), std::string::npos) << result.err;
+  EXPECT_NE(result.err.find("saved an emergency checkpoint at step"), std::string::npos) << result.err;
   const ProcessResult resumed = gossamer({"run", out(), "--resume"}, scratch_);
   EXPECT_EQ(resumed.code, 0) << resumed.err;
-  EXPECT_NE(resumed.err.find("begins with the mean of 3 saved models, after step"), std::string::npos)
+  EXPECT_NE(resumed.err.find("starting from the average of 3 saved models (step"), std::string::npos)
       << result.err << resumed.err;
 }
 
@@ -406,7 +406,7 @@ class ElasticCheckpoints : public Elastic {
   void expect_end() {
     const ProcessResult result = run_->wait(std::chrono::seconds(30));
     EXPECT_EQ(result.code, 0) << result.err << thread_dump(out());
-    EXPECT_EQ(result.err.find("is not whole"), std::string::npos) << result.err;
+    EXPECT_EQ(result.err.find("earlier checkpoints are kept"), std::string::npos) << result.err;
   }
 };
 
@@ -429,7 +429,7 @@ TEST_F(ElasticCheckpoints, IncludeAllPeersAfterStaggeredStop) {
   const std::string end = run_->wait().err;
   const ProcessResult resumed = gossamer({"run", out(), "--resume"}, scratch_);
   EXPECT_EQ(resumed.code, 0) << resumed.err;
-  EXPECT_NE(resumed.err.find("begins with the mean of 8 saved models"), std::string::npos) << end << resumed.err;
+  EXPECT_NE(resumed.err.find("starting from the average of 8 saved models"), std::string::npos) << end << resumed.err;
 }
 
 TEST_F(ElasticCheckpoints, DoNotWaitForEarlierIncarnation) {

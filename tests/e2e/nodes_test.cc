@@ -76,7 +76,7 @@ TEST(Nodes, ResumeBitwise) {
 
   const ProcessResult resumed = gossamer({"run", out, "--resume"}, scratch);
   ASSERT_EQ(resumed.code, 0) << resumed.err;
-  EXPECT_NE(resumed.err.find("goes on after step 50 of 60"), std::string::npos) << resumed.err;
+  EXPECT_NE(resumed.err.find("resuming from step 50 of 60"), std::string::npos) << resumed.err;
   EXPECT_TRUE(models(out) == uninterrupted);
 
   Args slow = sets;
@@ -96,7 +96,7 @@ TEST(Nodes, ResumeBitwise) {
 
   const ProcessResult other = gossamer({"run", out, "--resume", "--set", "node.local_world_size=1"}, scratch);
   EXPECT_EQ(other.code, 0) << other.err;
-  EXPECT_NE(other.err.find("begins with the mean of 2 saved models"), std::string::npos) << other.err;
+  EXPECT_NE(other.err.find("starting from the average of 2 saved models"), std::string::npos) << other.err;
 }
 
 TEST(Nodes, RejectUnsupportedSettings) {

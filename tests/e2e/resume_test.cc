@@ -90,7 +90,7 @@ TEST_P(EveryKind, MatchesUninterruptedRun) {
 
   const ProcessResult resumed = run("out", sets, {"--resume"});
   EXPECT_EQ(resumed.code, 0) << resumed.err;
-  EXPECT_NE(resumed.err.find("goes on after step 50 of 60"), std::string::npos) << resumed.err;
+  EXPECT_NE(resumed.err.find("resuming from step 50 of 60"), std::string::npos) << resumed.err;
   EXPECT_TRUE(models("out") == uninterrupted);
   // The metrics records must match as well.
   const std::vector<Json> resumed_rows = rows(scratch_ / "out", 2);
@@ -118,7 +118,7 @@ TEST_P(EveryAsynchronousKind, Resumes) {
   ASSERT_FALSE(names_in(scratch_ / "out/checkpoints").empty()) << first.err;
   const ProcessResult resumed = run("out", sets, {"--resume"});
   EXPECT_EQ(resumed.code, 0) << resumed.err;
-  EXPECT_NE(resumed.err.find("goes on after step"), std::string::npos) << resumed.err;
+  EXPECT_NE(resumed.err.find("resuming from step"), std::string::npos) << resumed.err;
   EXPECT_EQ(rows(scratch_ / "out", 3).back()["step"], 60);
 }
 
@@ -140,7 +140,7 @@ TEST_P(Signals, CheckpointBeforeExit) {
     stopped.send(GetParam());
     const ProcessResult result = stopped.wait();
     EXPECT_EQ(result.code, 130) << result.err;
-    EXPECT_NE(result.err.find("--resume goes on from there"), std::string::npos) << result.err;
+    EXPECT_NE(result.err.find("stopped after saving a checkpoint"), std::string::npos) << result.err;
   }
   const ProcessResult resumed = gossamer({"run", scratch_ / "out", "--resume", "--set", "trainer.min_step_time=0 s"}, scratch_);
   EXPECT_EQ(resumed.code, 0) << resumed.err;
@@ -183,7 +183,7 @@ TEST_F(Resuming, FallsBackFromCorruptCheckpoint) {
   const ProcessResult resumed = run("out", {}, {"--resume"});
   EXPECT_EQ(resumed.code, 0) << resumed.err;
   EXPECT_NE(resumed.err.find("peer-2.safetensors is damaged"), std::string::npos) << resumed.err;
-  EXPECT_NE(resumed.err.find("goes on after step 25 of 60"), std::string::npos) << resumed.err;
+  EXPECT_NE(resumed.err.find("resuming from step 25 of 60"), std::string::npos) << resumed.err;
   EXPECT_TRUE(models("out") == uninterrupted);
 }
 
@@ -193,13 +193,13 @@ TEST_F(Resuming, MissingFileOrNewWorldSizeUsesAveragedModel) {
   fs::remove(checkpoint("out", 50) + "/peer-2.safetensors");
   const ProcessResult resumed = run("out", {}, {"--resume"});
   EXPECT_EQ(resumed.code, 0) << resumed.err;
-  EXPECT_NE(resumed.err.find("begins with the mean of 3 saved models"), std::string::npos) << resumed.err;
+  EXPECT_NE(resumed.err.find("starting from the average of 3 saved models"), std::string::npos) << resumed.err;
   EXPECT_EQ(rows(scratch_ / "out", 3).back()["step"], 60);
 
   ASSERT_EQ(run("more", {}).code, 0);
   const ProcessResult more = run("more", {"topology.peers=6", "checkpoint={every: 5 steps}"}, {"--resume"});
   EXPECT_EQ(more.code, 0) << more.err;
-  EXPECT_NE(more.err.find("begins with the mean of 4 saved models"), std::string::npos) << more.err;
+  EXPECT_NE(more.err.find("starting from the average of 4 saved models"), std::string::npos) << more.err;
   EXPECT_EQ(rows(scratch_ / "more", 5).back()["step"], 60);
   EXPECT_EQ(names_in(scratch_ / "more/checkpoints"), (Args{"55", "60"}));
 }
@@ -213,8 +213,8 @@ TEST_F(Resuming, ChangedSettingsUseAveragedModel) {
     fs::copy(scratch_ / "out", scratch_ / copy, fs::copy_options::recursive);
     const ProcessResult resumed = gossamer({"run", scratch_ / copy, "--resume", "--set", other}, scratch_);
     EXPECT_EQ(resumed.code, 0) << resumed.err;
-    EXPECT_NE(resumed.err.find("had another exchange or batch size"), std::string::npos) << other << resumed.err;
-    EXPECT_NE(resumed.err.find("begins with the mean of 4 saved models"), std::string::npos) << resumed.err;
+    EXPECT_NE(resumed.err.find("settings or batch size differ"), std::string::npos) << other << resumed.err;
+    EXPECT_NE(resumed.err.find("starting from the average of 4 saved models"), std::string::npos) << resumed.err;
   }
 }
 
@@ -228,7 +228,7 @@ TEST_F(Resuming, RejectsDifferentDataSplit) {
     const ProcessResult resumed = gossamer(
         {"run", scratch_ / "out", "--resume", "--set", "trainer.epochs=3", "--set", other}, scratch_);
     EXPECT_EQ(resumed.code, 2) << resumed.err;
-    EXPECT_NE(resumed.err.find("had other data, or split them in another way"), std::string::npos) << resumed.err;
+    EXPECT_NE(resumed.err.find("different dataset or train/test split"), std::string::npos) << resumed.err;
   }
   const ProcessResult resumed = gossamer({"run", scratch_ / "out", "--resume", "--set", "trainer.epochs=3"}, scratch_);
   EXPECT_EQ(resumed.code, 0) << resumed.err;
@@ -261,7 +261,7 @@ TEST_F(Resuming, RemovesSummaryOfExtendedRun) {
   Process longer(
       {"run", scratch_ / "out", "--resume", "--set", "trainer.steps=500", "--set", "trainer.min_step_time=20 ms"},
       scratch_);
-  ASSERT_TRUE(longer.wait_for_stderr("goes on after step")) << longer.err();
+  ASSERT_TRUE(longer.wait_for_stderr("resuming from step")) << longer.err();
   EXPECT_FALSE(fs::exists(scratch_ / "out/summary.json"));
 }
 
@@ -271,7 +271,7 @@ TEST_F(Resuming, ElasticRunUsesAveragedModel) {
   for (const Args& now : {sets, Args{"membership.mode=fixed"}}) {
     const ProcessResult resumed = run("out", now, {"--resume"});
     EXPECT_EQ(resumed.code, 0) << resumed.err;
-    EXPECT_NE(resumed.err.find("begins with the mean of 4 saved models"), std::string::npos) << resumed.err;
+    EXPECT_NE(resumed.err.find("starting from the average of 4 saved models"), std::string::npos) << resumed.err;
   }
 }
 
@@ -282,7 +282,7 @@ TEST_F(Resuming, StartsFreshWithoutCheckpoint) {
   ASSERT_EQ(run("never", {"checkpoint={every: never}"}).code, 0);
   const ProcessResult rejected = run("never", {}, {"--resume"});
   EXPECT_EQ(rejected.code, 2);
-  EXPECT_NE(rejected.err.find("no checkpoint to go on from"), std::string::npos) << rejected.err;
+  EXPECT_NE(rejected.err.find("no checkpoint to resume from"), std::string::npos) << rejected.err;
   const ProcessResult nowhere = gossamer({"run", file_, "--resume"}, scratch_);
   EXPECT_EQ(nowhere.code, 2);
   EXPECT_NE(nowhere.err.find("pass it with --out"), std::string::npos) << nowhere.err;
@@ -306,10 +306,10 @@ TEST_F(Resuming, RejectsIncompatibleConfig) {
   ASSERT_EQ(run("out", {}).code, 0);
   const ProcessResult other = run("out", {"trainer.dimension=80"}, {"--resume"});
   EXPECT_EQ(other.code, 2);
-  EXPECT_NE(other.err.find("this is another model"), std::string::npos) << other.err;
+  EXPECT_NE(other.err.find("the saved model does not match"), std::string::npos) << other.err;
   const ProcessResult shorter = run("out", {"trainer.steps=40"}, {"--resume"});
   EXPECT_EQ(shorter.code, 2);
-  EXPECT_NE(shorter.err.find("saved after step 50, and now it would end after step 40"), std::string::npos)
+  EXPECT_NE(shorter.err.find("is at step 50, but the run ends at step 40"), std::string::npos)
       << shorter.err;
   const ProcessResult optimizer = run("out", {"trainer.optimizer.momentum=0.9"}, {"--resume"});
   EXPECT_EQ(optimizer.code, 2);
@@ -363,7 +363,7 @@ TEST_F(Resuming, RejectsDirectoryInUse) {
     for (const Args& flags : {Args{"--force"}, Args{"--resume"}}) {
       const ProcessResult second = run(transport, {}, flags);
       EXPECT_EQ(second.code, 2) << second.err;
-      EXPECT_NE(second.err.find("another run writes into"), std::string::npos) << second.err;
+      EXPECT_NE(second.err.find("is in use by another run"), std::string::npos) << second.err;
     }
     if (transport == "ucx") {
       const ProcessResult result = first.wait();
@@ -375,7 +375,7 @@ TEST_F(Resuming, RejectsDirectoryInUse) {
     first.wait();
     const ProcessResult over = run(transport, {}, {"--force"});
     EXPECT_EQ(over.code, 2) << over.err;
-    EXPECT_NE(over.err.find("let it go on with --resume"), std::string::npos) << over.err;
+    EXPECT_NE(over.err.find("continue it with --resume"), std::string::npos) << over.err;
   }
 }
 
@@ -393,7 +393,7 @@ TEST_F(Resuming, RejectedRunKeepsCheckpointInProgress) {
                                  "--rendezvous", port.address()},
                                 scratch_);
   EXPECT_EQ(second.code, 2) << second.err;
-  EXPECT_NE(second.err.find("another run writes into"), std::string::npos) << second.err;
+  EXPECT_NE(second.err.find("is in use by another run"), std::string::npos) << second.err;
   EXPECT_TRUE(fs::exists(out + "/checkpoints/1000"));
 }
 
@@ -404,7 +404,7 @@ TEST_F(Resuming, FailedCheckpointIsNotFatal) {
   const test::FileSizeLimit limit(300'000);
   const ProcessResult result = run("out", sets);
   EXPECT_EQ(result.code, 0) << result.err;
-  EXPECT_NE(result.err.find("the checkpoint after step 25 is not whole"), std::string::npos) << result.err;
+  EXPECT_NE(result.err.find("the checkpoint at step 25 failed"), std::string::npos) << result.err;
   EXPECT_TRUE(names_in(scratch_ / "out/checkpoints").empty());
 }
 

@@ -108,7 +108,7 @@ TEST(Servers, ServerFailureEndsRun) {
   const auto outcome = must_simulate(setup);
   ASSERT_TRUE(outcome.error);
   EXPECT_EQ(outcome.error->code, Errc::peer_gone);
-  EXPECT_NE(outcome.error->message.find("peer 0 is gone, the hub"), std::string::npos)
+  EXPECT_NE(outcome.error->message.find("the parameter server (peer 0) was lost"), std::string::npos)
       << outcome.error->message;
   for (PeerId worker = 1; worker < 6; ++worker)
     EXPECT_LT(outcome.peers[worker].finished_s, 0.2) << "must fail without waiting for a timeout";

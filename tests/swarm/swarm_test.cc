@@ -301,11 +301,11 @@ bool lost_quorum(const sim::SimulationSetup& setup, const sim::SimulationOutcome
   if (setup.run.membership.mode != MembershipMode::elastic || outcome.violations_found > 0 || !outcome.error)
     return false;
   // If rank 0 dies before all peers have its model, the run ends.
-  if (outcome.error->message.find("not all had started with its model") != std::string::npos) return true;
+  if (outcome.error->message.find("had not finished broadcasting the initial model") != std::string::npos) return true;
   if (outcome.error->code == Errc::peer_gone &&
       outcome.error->message.find("members are left") != std::string::npos)
     return true;
-  return outcome.error->message.find("did not take this peer in") != std::string::npos &&
+  return outcome.error->message.find("did not admit this peer") != std::string::npos &&
          std::all_of(outcome.peers.begin(), outcome.peers.end(),
                      [](const sim::PeerOutcome& peer) { return peer.crashed || peer.error; });
 }

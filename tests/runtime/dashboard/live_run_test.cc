@@ -112,7 +112,7 @@ TEST_F(LiveRunTest, StallNamesBlockingPeer) {
     status_report.waiting_for = {peer == 3 ? PeerId{0} : PeerId{1}};
     run_.status_report(peer, status_report, now());
   }
-  EXPECT_THAT(run_.stalled(now()), testing::HasSubstr("peers 0 and 2 wait for peer 1 (n1)"));
+  EXPECT_THAT(run_.stalled(now()), testing::HasSubstr("peers 0 and 2 are waiting for peer 1 (n1)"));
   EXPECT_EQ(state()["peers"][3]["waiting_for"], Json({0}));
 }
 

@@ -142,7 +142,7 @@ def test_page_follows_run_to_completion():
         )
         with run.paused(4):
             expect_page(
-                tab, f"/^Round [0-9]+: peers 3 and 5 wait for peer 4 /.test({BANNER})", "which peer is paused"
+                tab, f"/^Round [0-9]+: peers 3 and 5 are waiting for peer 4 /.test({BANNER})", "which peer is paused"
             )
             expect_page(
                 tab,
@@ -197,10 +197,10 @@ def test_stall_is_logged_once():
         with run.paused(4):
             until(lambda: "for peer 4 " in run.output(), "the stall warning")
             until(lambda: run.state()["now"]["peers"][4]["heard_s"] > 6, "further stall checks")
-        until(lambda: " goes on after " in run.output(), "the end of the stall")
+        until(lambda: " continued after " in run.output(), "the end of the stall")
         stalls = [line for line in run.output().splitlines() if "for peer 4 " in line]
         assert len(stalls) == 1 and re.search(
-            r"round \d+: peers 3 and 5 wait for peer 4 \(.+\), last heard \d s ago(;|$)", stalls[0]
+            r"round \d+: peers 3 and 5 are waiting for peer 4 \(.+\), last seen \d s ago(;|$)", stalls[0]
         ), stalls
 
 
@@ -211,7 +211,7 @@ def test_other_peer_reports_stalled_aggregator():
         with run.paused(0):
             until(
                 lambda: re.search(
-                    r"\[peer 1\] warning round \d+: peers 1 and 7 wait for peer 0 ", run.output()
+                    r"\[peer 1\] warning round \d+: peers 1 and 7 are waiting for peer 0 ", run.output()
                 ),
                 "the stall warning",
             )

@@ -4,6 +4,8 @@
 #include <cmath>
 #include <utility>
 
+#include "benchmarks/common.h"
+#include "benchmarks/kernels_measure.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
@@ -102,6 +104,17 @@ void add_codec_cases(const std::string& name, std::shared_ptr<const Compressor> 
     };
   }
   cases->push_back(std::move(choco));
+}
+
+void KernelRow::set_times(const std::vector<double>& kernel, const std::vector<double>& limits,
+                          double limit_bytes) {
+  std::vector<double> ratios;
+  for (std::size_t i = 0; i < kernel.size(); ++i)
+    ratios.push_back(bytes / kernel[i] / (limit_bytes / limits[i]));
+  seconds = bench::median(kernel);
+  best_seconds = *std::ranges::min_element(kernel);
+  limit_bytes_per_second = limit_bytes / bench::median(limits);
+  ratio = bench::median(ratios);
 }
 
 void fill_normal(std::span<float> x, std::uint64_t seed) {

@@ -264,17 +264,6 @@ Result<> HostBench::run(std::size_t threads, const std::function<void(const Kern
 
 }  // namespace
 
-void KernelRow::set_times(const std::vector<double>& kernel, const std::vector<double>& limits,
-                          double limit_bytes) {
-  std::vector<double> ratios;
-  for (std::size_t i = 0; i < kernel.size(); ++i)
-    ratios.push_back(bytes / kernel[i] / (limit_bytes / limits[i]));
-  seconds = bench::median(kernel);
-  best_seconds = *std::ranges::min_element(kernel);
-  limit_bytes_per_second = limit_bytes / bench::median(limits);
-  ratio = bench::median(ratios);
-}
-
 Result<TorchStatus> measure_kernels(const KernelBench& bench,
                                    const std::function<void(const KernelRow&)>& row) {
   TorchStatus torch;

@@ -2,6 +2,7 @@
 // uses.
 #pragma once
 
+#include <cstdio>
 #include <sstream>
 #include <string>
 #include <string_view>
@@ -19,6 +20,16 @@ std::string format(std::string_view text, const Arguments&... arguments) {
   (put(arguments), ...);
   to << text;
   return to.str();
+}
+
+template <class... Arguments>
+void print(std::FILE* file, std::string_view text, const Arguments&... arguments) {
+  std::fputs(fmt::format(text, arguments...).c_str(), file);
+}
+
+template <class... Arguments>
+void print(std::string_view text, const Arguments&... arguments) {
+  fmt::print(stdout, text, arguments...);
 }
 
 }  // namespace fmt

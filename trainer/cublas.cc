@@ -1,10 +1,11 @@
 #include "trainer/cublas.h"
 
-#include <dlfcn.h>
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <vector>
+
+#include "base/dynamic_library.h"
 
 namespace gossamer {
 
@@ -43,31 +44,19 @@ ColumnMajor column_major(const StridedMatrix& matrix, std::size_t rows, std::siz
 Result<std::unique_ptr<Cublas>> Cublas::load(DeviceStream& stream, const std::string& library) {
   std::vector<std::string> names = {library};
   if (library.empty()) names = {"libcublas.so.13", "libcublas.so.12", "/usr/local/cuda/lib64/libcublas.so"};
-  void* loaded = nullptr;
-  std::string reason;
-  for (const std::string& name : names) {
-    loaded =
-        ::dlopen(name.c_str(), RTLD_NOW | RTLD_LOCAL);  // never closed, because its threads may still run
-    if (loaded) break;
-    if (reason.empty()) reason = ::dlerror();
-  }
+  auto loaded = DynamicLibrary::open(names);
   constexpr const char* kRemedy =
       "install cuBLAS (part of the CUDA toolkit), add its directory to LD_LIBRARY_PATH, "
 "or set trainer.device: cpu";
-  if (!loaded) return fail(Errc::unsupported, fmt::format("cannot load cuBLAS ({}): {}", reason, kRemedy));
+  if (!loaded) return fail(Errc::unsupported, fmt::format("cannot load cuBLAS ({}): {}", loaded.error().message, kRemedy));
   auto functions = std::make_unique<Functions>();
-  const auto find = [&](auto& function, const char* name) {
-    function = reinterpret_cast<std::decay_t<decltype(function)>>(::dlsym(loaded, name));
-    if (!function && reason.empty()) reason = name;
-  };
-  reason.clear();
-  find(functions->status_name, "cublasGetStatusName");
-  find(functions->create, "cublasCreate_v2");
-  find(functions->destroy, "cublasDestroy_v2");
-  find(functions->set_stream, "cublasSetStream_v2");
-  find(functions->set_math_mode, "cublasSetMathMode");
-  find(functions->sgemm, "cublasSgemm_v2");
-  if (!reason.empty()) return fail(Errc::unsupported, fmt::format("cuBLAS is missing the symbol {}: {}", reason, kRemedy));
+  loaded->bind(functions->status_name, "cublasGetStatusName");
+  loaded->bind(functions->create, "cublasCreate_v2");
+  loaded->bind(functions->destroy, "cublasDestroy_v2");
+  loaded->bind(functions->set_stream, "cublasSetStream_v2");
+  loaded->bind(functions->set_math_mode, "cublasSetMathMode");
+  loaded->bind(functions->sgemm, "cublasSgemm_v2");
+  if (!loaded->missing().empty()) return fail(Errc::unsupported, fmt::format("cuBLAS is missing the symbol {}: {}", loaded->missing(), kRemedy));
 
   std::unique_ptr<Cublas> cublas(new Cublas(stream, std::move(functions)));
   stream.call([&](void* cuda_stream) -> Result<> {

@@ -1,6 +1,5 @@
 #include "runtime/control/launcher_store.h"
 
-#include <dlfcn.h>
 #include <fcntl.h>
 #include <poll.h>
 #include <sys/socket.h>
@@ -15,6 +14,7 @@
 #include <thread>
 
 #include "runtime/control/addresses.h"
+#include "base/dynamic_library.h"
 
 namespace gossamer {
 namespace {
@@ -188,19 +188,15 @@ class Library {
   Process self{};
 
   Library() {
-    void* const handle = ::dlopen("libpmix.so.2", RTLD_NOW | RTLD_LOCAL);
-    if (handle == nullptr) return;
-    const auto find = [&](auto& function, const char* name) {
-      function = reinterpret_cast<std::remove_reference_t<decltype(function)>>(::dlsym(handle, name));
-      return function != nullptr;
-    };
+    auto library = DynamicLibrary::open({"libpmix.so.2"});
+    if (!library) return;
     int (*init)(Process*, void*, std::size_t) = nullptr;
     // PMIx threads live until the process exits and must not receive its signals.
     sigset_t all, before;
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
-    if (find(init, "PMIx_Init") && find(put, "PMIx_Put") && find(commit, "PMIx_Commit") &&
-        find(fence, "PMIx_Fence") && find(get, "PMIx_Get") && find(finalize_, "PMIx_Finalize") &&
+    if (library->bind(init, "PMIx_Init") && library->bind(put, "PMIx_Put") && library->bind(commit, "PMIx_Commit") &&
+        library->bind(fence, "PMIx_Fence") && library->bind(get, "PMIx_Get") && library->bind(finalize_, "PMIx_Finalize") &&
         init(&self, nullptr, 0) == kSuccess)
       owner_pid_ = ::getpid();
     pthread_sigmask(SIG_SETMASK, &before, nullptr);

@@ -1,7 +1,8 @@
 #include "runtime/node/nccl.h"
 
-#include <dlfcn.h>
 #include <fmt/format.h>
+
+#include "base/dynamic_library.h"
 
 namespace gossamer::nccl {
 namespace {
@@ -12,28 +13,23 @@ constexpr const char* kRemedy =
 }  // namespace
 
 Result<Library> open(const char* name) {
-  // Two copies in one process would each start threads and reserve memory of the device.
-  void* library = ::dlopen(name, RTLD_NOW | RTLD_NOLOAD);
-  if (library == nullptr) library = ::dlopen(name, RTLD_NOW | RTLD_LOCAL);
-  if (library == nullptr)
+  // Reuses the copy that PyTorch may have loaded. A second one would start its own threads and buffers.
+  auto library = DynamicLibrary::open({name});
+  if (!library)
     return fail(Errc::unsupported,
-                fmt::format("multi-GPU peers require NCCL ({}); {}", ::dlerror(), kRemedy));
+                fmt::format("multi-GPU peers require NCCL ({}); {}", library.error().message, kRemedy));
   Library found;
-  const char* missing = nullptr;
-  const auto find = [&](auto& function, const char* name) {
-    function = reinterpret_cast<std::remove_reference_t<decltype(function)>>(::dlsym(library, name));
-    if (function == nullptr) missing = name;
-  };
-  find(found.ncclGetErrorString, "ncclGetErrorString");
-#define GOSSAMER_FIND(name, parameters) find(found.name, #name);
+  library->bind(found.ncclGetErrorString, "ncclGetErrorString");
+#define GOSSAMER_FIND(name, parameters) library->bind(found.name, #name);
   GOSSAMER_NCCL_FUNCTIONS(GOSSAMER_FIND)
 #undef GOSSAMER_FIND
   if (found.ncclGetVersion == nullptr || found.ncclGetVersion(&found.version) != kSuccess) found.version = 0;
-  if (missing != nullptr || found.version < kVersionMin)
+  const std::string& missing = library->missing();
+  if (!missing.empty() || found.version < kVersionMin)
     return fail(
         Errc::unsupported,
         fmt::format("NCCL {} is too old{}; multi-GPU peers require version {} or later: {}",
-                    version_text(found.version), missing ? fmt::format(" (no {})", missing) : "",
+                    version_text(found.version), !missing.empty() ? fmt::format(" (no {})", missing) : "",
                     version_text(kVersionMin), kRemedy));
   return found;
 }

@@ -1,6 +1,5 @@
 // Intra-node collectives on a non-blocking NCCL communicator. NCCL does not detect that a local process has
 // exited and its kernels would hang, so a watchdog thread aborts the communicator.
-#include <dlfcn.h>
 #include <fmt/format.h>
 #include <poll.h>
 #include <sys/eventfd.h>
@@ -13,6 +12,7 @@
 
 #include "runtime/node/nccl.h"
 #include "runtime/node/node_group.h"
+#include "base/dynamic_library.h"
 
 namespace gossamer {
 namespace {
@@ -23,19 +23,15 @@ constexpr Duration kNcclTimeout = std::chrono::minutes(2), kNcclPause = std::chr
 class OnDevice {
  public:
   explicit OnDevice(int device) {
-    void* const driver = ::dlopen("libcuda.so.1", RTLD_NOW);
-    const auto find = [&](auto& function, const char* name) {
-      function = driver ? reinterpret_cast<std::remove_reference_t<decltype(function)>>(::dlsym(driver, name))
-                        : nullptr;
-      return function != nullptr;
-    };
+    auto driver = DynamicLibrary::open({"libcuda.so.1"});
+    if (!driver) return;
     int (*get)(int*, int) = nullptr;
     int (*retain)(void**, int) = nullptr;
     int (*push)(void*) = nullptr;
     void* context = nullptr;
-    if (find(get, "cuDeviceGet") && find(retain, "cuDevicePrimaryCtxRetain") &&
-        find(release_, "cuDevicePrimaryCtxRelease_v2") && find(push, "cuCtxPushCurrent_v2") &&
-        find(pop_, "cuCtxPopCurrent_v2") && get(&handle_, device) == 0 && retain(&context, handle_) == 0)
+    if (driver->bind(get, "cuDeviceGet") && driver->bind(retain, "cuDevicePrimaryCtxRetain") &&
+        driver->bind(release_, "cuDevicePrimaryCtxRelease_v2") && driver->bind(push, "cuCtxPushCurrent_v2") &&
+        driver->bind(pop_, "cuCtxPopCurrent_v2") && get(&handle_, device) == 0 && retain(&context, handle_) == 0)
       current_ = push(context) == 0;
   }
   ~OnDevice() {

@@ -192,7 +192,7 @@ TEST_P(ChannelPeerChanges, IgnoresOlderIncarnation) {
   ASSERT_TRUE(world_.until({&a_, &second}, [&] { return a_.transport->has_credit(1); }));
   ChannelWorld::introduce(a_, b_, 1);
   EXPECT_TRUE(a_.transport->has_credit(1));
-  // An earlier incarnation is ignored even after the newer one has ended.
+  // An earlier incarnation is ignored even after the newer one has exited.
   second.transport.reset();
   second.fabric.reset();
   ASSERT_TRUE(world_.until({&a_, &b_}, [&] { return !a_.events.gone.empty(); }));

@@ -26,7 +26,7 @@
 namespace gossamer {
 namespace {
 
-constexpr const char* kFile = "A .yaml, .json (networkx) or .edges file; - is standard input, in YAML";
+constexpr const char* kFile = "Topology file (.yaml, .json, .edges, .gml or .graphml), or - for YAML on standard input";
 
 Result<TopologySpec> load(const std::string& path) {
   if (path != "-") return load_topology(path);

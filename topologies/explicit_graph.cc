@@ -7,6 +7,7 @@
 
 #include "base/check.h"
 #include "topologies/graph_rule.h"
+#include "topologies/normalize.h"
 
 namespace gossamer {
 namespace {
@@ -60,25 +61,24 @@ Result<std::unique_ptr<Topology>> make_weighted(std::string name, const GraphSpe
     set_weight(&nodes[e.from].in, e.to, *e.weight);
     set_weight(&nodes[e.to].out, e.from, *e.weight);
   }
+  for (PeerId i = 0; i < peers; ++i) {
+    if (self_given[i]) continue;
+    double row = 0;
+    for (const auto& e : nodes[i].in) row += e.weight;
+    if (row > 1 + kInputTolerance)
+      return fail(Errc::invalid_argument,
+                  fmt::format("{}: the incoming weights of peer {} sum to {:.6g}, which is more than 1; reduce them, or "
+                              "remove them to use Metropolis weights", name, i, row));
+    nodes[i].self_weight = std::max(0.0, 1 - row);
+  }
+  normalize_weights(nodes);
+
   double worst_row = 0, worst_column = 0;
   PeerId row_peer = 0, column_peer = 0;
   for (PeerId i = 0; i < peers; ++i) {
-    double row = 0, column = 0;
+    double row = nodes[i].self_weight, column = nodes[i].self_weight;
     for (const auto& e : nodes[i].in) row += e.weight;
     for (const auto& e : nodes[i].out) column += e.weight;
-    if (!self_given[i]) {
-      nodes[i].self_weight = 1 - row;
-      if (nodes[i].self_weight < -kWeightTolerance)
-        return fail(
-            Errc::invalid_argument,
-            fmt::format(
-                "{}: the incoming weights of peer {} sum to {:.6g}, which is more than 1; reduce them, or "
-"remove them to use Metropolis weights",
-                name, i, row));
-      if (nodes[i].self_weight < kWeightTolerance) nodes[i].self_weight = std::max(0.0, nodes[i].self_weight);
-    }
-    row += nodes[i].self_weight;
-    column += nodes[i].self_weight;
     if (std::abs(row - 1) > worst_row) worst_row = std::abs(row - 1), row_peer = i;
     if (std::abs(column - 1) > worst_column) worst_column = std::abs(column - 1), column_peer = i;
   }
@@ -110,15 +110,14 @@ std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, 
         return EdgeError{
             i, fmt::format("edge {} refers to peer {}, but valid ranks are 0 to {}; increase peers or fix the edge",
                            describe(e), end, peers - 1)};
-    if (e.from == e.to && !(graph.directed && weights == WeightRule::given))
+    if (e.from == e.to && !e.weight)
       return EdgeError{
-          i, fmt::format("edge {} connects a peer to itself; remove it (self weights can only be set with "
-"directed: true and weights: explicit)",
+          i, fmt::format("edge {} connects a peer to itself; remove it, or add a weight to set the self weight",
                          describe(e))};
     if (const auto [at, inserted] = seen.emplace(key(e, graph.directed), i); !inserted)
       return EdgeError{i, fmt::format("edge {} duplicates edge {} of the list, {}; remove one of them",
                                         describe(e), at->second + 1, describe(graph.edges[at->second]))};
-    if (e.weight && !(std::isfinite(*e.weight) && *e.weight > 0))
+    if (e.weight && !(std::isfinite(*e.weight) && (*e.weight > 0 || (*e.weight == 0 && e.from == e.to))))
       return EdgeError{
           i, fmt::format("the weight of edge {} must be positive and finite; use a mixing weight between 0 and 1",
                          describe(e))};

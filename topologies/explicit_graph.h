@@ -18,9 +18,8 @@ struct EdgeError {
   std::string message;
 };
 
-// Returns the first edge that has an endpoint out of range, is a duplicate or a self-loop, or has a missing
-// or non-positive weight. Self-loops are allowed only in directed graphs with explicit weights, where they
-// set self weights.
+// Returns the first edge that has an endpoint out of range, is a duplicate, or has a missing or non-positive
+// weight. A self-loop sets a self weight, so it must have a weight, which may be zero.
 std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, WeightRule weights);
 
 // Formats an edge as "[1, 2]" or "[1, 2, 0.25]".

@@ -5,6 +5,7 @@
 // networkx before 3.4 writes "links", later versions "edges".  "weight" of an edge is its mixing weight.
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
+#include <set>
 #include <sstream>
 #include <unordered_map>
 
@@ -81,11 +82,6 @@ Result<TopologySpec> import_node_link(std::string_view text, const std::string& 
   for (const auto* key : {"directed", "multigraph"})
     if (json.contains(key) && !json[key].is_boolean())
       return invalid(fmt::format("\"{}\" must be true or false", key));
-  if (json.value("multigraph", false) && json[list].size() > 0)
-    for (const auto& edge : json[list])
-      if (edge.is_object() && edge.contains("key") && edge["key"] != 0)
-        return invalid("the multigraph has parallel edges; convert it with networkx.Graph(G)");
-
   const auto at = [&](const std::string& key, std::size_t index) {
     const auto found = located.entries.find(key);
     return found != located.entries.end() && index < found->second.size() ? found->second[index] : 0;
@@ -110,6 +106,7 @@ Result<TopologySpec> import_node_link(std::string_view text, const std::string& 
   spec.schedule.resize(1);
   spec.schedule[0].directed = json.value("directed", false);
   std::vector<std::size_t> offsets;
+  std::set<std::pair<PeerId, PeerId>> unweighted;
   for (std::size_t i = 0; i < json[list].size(); ++i) {
     const Json& edge = json[list][i];
     if (!edge.is_object() || !edge.contains("source") || !edge.contains("target"))
@@ -127,6 +124,15 @@ Result<TopologySpec> import_node_link(std::string_view text, const std::string& 
     if (edge.contains("weight") && !edge["weight"].is_null()) {
       if (!edge["weight"].is_number()) return invalid_at(list, i, "\"weight\" is not a number");
       entry.weight = edge["weight"].get<double>();
+    }
+    if (json.value("multigraph", false)) {
+      // Parallel links and loops in a physical network do not change which peers are neighbours.
+      if (!spec.schedule[0].directed && ends[0] > ends[1]) std::swap(ends[0], ends[1]);
+      if (entry.weight.value_or(1) == 1) {
+        if (ends[0] == ends[1] || !unweighted.emplace(ends[0], ends[1]).second) continue;
+      } else if (edge.contains("key") && edge["key"] != 0) {
+        return invalid_at(list, i, "the multigraph has weighted parallel edges; convert it with networkx.Graph(G)");
+      }
     }
     spec.schedule[0].edges.push_back(entry);
     offsets.push_back(at(list, i));

@@ -259,11 +259,13 @@ Result<TopologySpec> load_topology(const std::string& path) {
   using Import = Result<TopologySpec> (*)(std::string_view, const std::string&);
   const Import import = extension == ".json"    ? import_node_link
                         : extension == ".edges" ? import_edge_list
+                        : extension == ".gml" ? import_gml
+                        : extension == ".graphml" ? import_graphml
                                                 : nullptr;
   if (import == nullptr)
     return fail(
         Errc::invalid_argument,
-        fmt::format("{}: unsupported topology file extension {}; use .yaml, .json (networkx.node_link_data) "
+        fmt::format("{}: unsupported topology file extension {}; use .yaml, .gml, .graphml, .json (networkx.node_link_data) "
 "or .edges (networkx.write_edgelist)",
                     path, extension.empty() ? "(none)" : extension));
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path));

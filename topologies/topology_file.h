@@ -13,8 +13,8 @@ namespace gossamer {
 
 class YamlMap;
 
-// Loads and validates a topology. The extension selects the format: .yaml or .yml, .json (networkx node-link)
-// or .edges (edge list).
+// Loads and validates a topology. The extension selects the format: .yaml or .yml, .json (networkx node-link),
+// .edges (edge list), .gml or .graphml.
 Result<TopologySpec> load_topology(const std::string& path);
 
 // Reads the root mapping of a topology file, or the `topology` section of a config file. {file: PATH} loads
@@ -30,5 +30,8 @@ Result<TopologySpec> parse_topology_yaml(std::string_view text, const std::strin
                                          const std::string& directory);
 Result<TopologySpec> import_node_link(std::string_view text, const std::string& origin);
 Result<TopologySpec> import_edge_list(std::string_view text, const std::string& origin);
+// These two require Python with networkx at run time.
+Result<TopologySpec> import_gml(std::string_view text, const std::string& origin);
+Result<TopologySpec> import_graphml(std::string_view text, const std::string& origin);
 
 }  // namespace gossamer

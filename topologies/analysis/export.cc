@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 #include <bit>
+#include <cmath>
 #include <cstring>
 #include <nlohmann/json.hpp>
 
@@ -61,13 +62,19 @@ std::string to_node_link(const Topology& topology, std::size_t rounds,
   for (PeerId i = 0; i < n; ++i) json["nodes"].push_back({{"id", id(i)}});
   json["edges"] = nlohmann::ordered_json::array();
   for (Round round = 0; round < rounds; ++round)
-    for (PeerId i = 0; i < n; ++i)
-      for (const Edge& edge : topology.at(round, i).out) {
+    for (PeerId i = 0; i < n; ++i) {
+      Neighbourhood local = topology.at(round, i);
+      // Importers infer a missing self weight from the row sum, which is wrong for a push-sum matrix.
+      double row = local.self_weight;
+      for (const Edge& edge : local.in) row += edge.weight;
+      if (std::abs(row - 1) > kWeightTolerance) local.out.push_back({i, local.self_weight});
+      for (const Edge& edge : local.out) {
         if (!directed && edge.peer < i) continue;
         nlohmann::ordered_json item = {{"source", id(i)}, {"target", id(edge.peer)}, {"weight", edge.weight}};
         if (rounds > 1) item["key"] = round;
         json["edges"].push_back(std::move(item));
       }
+    }
   return json.dump(1, ' ', false, nlohmann::ordered_json::error_handler_t::replace) + "\n";
 }
 

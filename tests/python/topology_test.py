@@ -1,0 +1,159 @@
+"""Imports graphs and matrices, and compares the runtime's mixing matrices with NumPy references."""
+
+import json
+import os
+import subprocess
+
+import networkx as nx
+import numpy as np
+import pytest
+from gossamer._topology import to_topology_config
+
+WRITERS = {
+    "edges": nx.write_edgelist,
+    "gml": nx.write_gml,
+    "graphml": nx.write_graphml,
+    "json": lambda graph, path: path.write_text(json.dumps(nx.node_link_data(graph, edges="edges"))),
+}
+# Column stochastic but not row stochastic, with one self weight of zero.
+PUSH_SUM = np.array([[0, 1 / 3, 0.1], [0.7, 1 / 3, 0], [0.3, 1 / 3, 0.9]])
+
+
+def cli(*args, status=0, **env):
+    command = [os.environ["COMMAND_UNDER_TEST"], "topology", *args]
+    result = subprocess.run(command, capture_output=True, text=True, env=os.environ | env)
+    assert result.returncode == status, result.stderr
+    return result.stdout + result.stderr
+
+
+def load(path):
+    """Returns the mixing matrices of a topology file, with shape (rounds, peers, peers)."""
+    cli("export", path, "-o", path.with_suffix(".npy"))
+    return np.load(path.with_suffix(".npy"))
+
+
+def write(topology, directory, suffix="yaml"):
+    path = directory / f"graph.{suffix}"
+    if suffix == "yaml":
+        path.write_text(json.dumps(to_topology_config(topology)))
+    else:
+        WRITERS[suffix](topology, path)
+    return path
+
+
+def metropolis(graph, nodes=None):
+    adjacency = nx.to_numpy_array(graph, nodes, weight=None)
+    degree = adjacency.sum(axis=1)
+    weights = adjacency / (1 + np.maximum.outer(degree, degree))
+    return weights + np.diag(1 - weights.sum(axis=1))
+
+
+def assert_close(actual, expected, tolerance=1e-13):
+    np.testing.assert_allclose(actual, expected, rtol=0, atol=tolerance)
+
+
+@pytest.mark.parametrize("suffix", ["yaml", *WRITERS])
+class TestGraph:
+    def test_ignores_other_attributes(self, tmp_path, suffix):
+        graph = nx.Graph()
+        graph.add_edges_from([(2, 0), (2, 3), (2, 1), (1, 3)], km=170.5, colour="#f00", note="a, 'weight': 3 }")
+        assert_close(load(write(graph, tmp_path, suffix))[0], metropolis(graph, range(4)))
+
+    @pytest.mark.parametrize("names", [["Köln", "O'Hare", "Bonn"], [(0, 1), (0, 0), (1, 0)]])
+    def test_named_nodes(self, tmp_path, suffix, names):
+        graph = nx.star_graph(names)
+        assert_close(load(write(graph, tmp_path, suffix))[0], metropolis(graph))
+
+    def test_unit_weights_mean_adjacency(self, tmp_path, suffix):
+        graph = nx.from_numpy_array(nx.to_numpy_array(nx.path_graph(4)))
+        assert_close(load(write(graph, tmp_path, suffix))[0], metropolis(graph))
+
+    def test_float32_weights_with_self_loops(self, tmp_path, suffix):
+        expected = metropolis(nx.lollipop_graph(3, 2)) / 3 + np.eye(5) * 2 / 3
+        [actual] = load(write(nx.from_numpy_array(expected.astype("float32")), tmp_path, suffix))
+        assert_close(actual, expected, 1e-7)
+        assert_close(actual.sum(axis=0), 1)
+        assert (actual == actual.T).all()
+
+    def test_rejects_distances_as_weights(self, tmp_path, suffix):
+        path = write(nx.Graph([(0, 1, {"weight": 170.5})]), tmp_path, suffix)
+        assert "more than 1" in cli("check", path, status=2)
+
+
+@pytest.mark.parametrize("suffix", ["yaml", "gml", "graphml", "json"])
+def test_edges_point_from_sender_to_receiver(tmp_path, suffix):
+    graph = nx.cycle_graph(3, nx.DiGraph)
+    assert_close(load(write(graph, tmp_path, suffix))[0, 1], [0.5, 0.5, 0])
+
+
+def test_edge_list_with_numpy_scalars(tmp_path):
+    graph = nx.Graph([(0, 1, {"position": (1, {"weight": 9}), "weight": np.float32(0.25)})])
+    assert_close(load(write(graph, tmp_path, "edges"))[0, 0], [0.75, 0.25])
+
+
+def test_gml_with_parallel_links_and_repeated_labels(tmp_path):
+    nodes = "".join(f'node [ id {i} label "Zürich" ]\n' for i in range(3))
+    edges = "".join(f"edge [ source {u} target {v} ]\n" for u, v in [(0, 1), (1, 0), (1, 2), (2, 2)])
+    (tmp_path / "map.gml").write_text(f"graph [\n{nodes}{edges}]", encoding="latin-1")
+    assert_close(load(tmp_path / "map.gml")[0], metropolis(nx.path_graph(3)))
+
+
+@pytest.mark.parametrize("name", ["GML", "GraphML"])
+def test_reports_conversion_errors(tmp_path, monkeypatch, name):
+    path = tmp_path / f"graph.{name}"
+    path.write_text("graph [")
+    (tmp_path / "networkx.py").write_text("raise ImportError")
+    monkeypatch.chdir(tmp_path)  # Modules in the working directory must not be imported.
+    assert f"{path}: invalid {name}" in cli("check", path, status=2)
+    assert "pip install networkx" in cli("check", path, status=2, PYTHONPATH=str(tmp_path))
+
+
+def random_doubly_stochastic(size):
+    random = np.random.default_rng(0)
+    return sum(weight * np.eye(size)[random.permutation(size)] for weight in random.dirichlet([1] * 9))
+
+
+@pytest.mark.parametrize(
+    ("matrix", "axes"),
+    [
+        pytest.param(PUSH_SUM, [0], id="columns"),
+        pytest.param(PUSH_SUM.T, [1], id="rows"),
+        pytest.param(random_doubly_stochastic(12), [0, 1], id="directed"),
+        pytest.param((1 - np.eye(4)) / 3, [0, 1], id="zero-diagonal"),
+        pytest.param(np.full((3, 3), 1 / 3) + 1e-7 * np.tri(3), [0, 1], id="nearly-symmetric"),
+    ],
+)
+def test_float32_matrix_becomes_exactly_stochastic(tmp_path, matrix, axes):
+    [actual] = load(write(matrix.astype("float32"), tmp_path))
+    assert_close(actual, matrix, 1e-6)
+    assert actual.min() >= 0
+    for axis in axes:
+        assert_close(actual.sum(axis=axis), 1)
+
+
+def test_exact_matrix_survives_json_export(tmp_path):
+    cli("export", write(PUSH_SUM, tmp_path), "-o", tmp_path / "exported.json")
+    assert (load(tmp_path / "exported.json")[0] == PUSH_SUM).all()
+
+
+def test_schedule(tmp_path):
+    graph = nx.path_graph(3)
+    rounds = [graph, PUSH_SUM.tolist(), np.eye(3), nx.to_numpy_array(graph, dtype=bool)]
+    expected = np.stack([metropolis(graph), PUSH_SUM, np.eye(3), metropolis(graph)])
+    assert_close(load(write(rounds, tmp_path)), expected)
+    assert_close(load(write(expected, tmp_path)), expected)
+
+
+def test_tensors():
+    tensor = pytest.importorskip("torch").tensor(PUSH_SUM, requires_grad=True)
+    assert to_topology_config(tensor) == to_topology_config(tensor.to_sparse()) == to_topology_config(PUSH_SUM)
+
+
+def test_rejects_invalid_matrices(tmp_path):
+    assert "not stochastic" in cli("check", write(np.full((3, 3), 0.33), tmp_path), status=2)
+    for value in ([], np.ones((3, 2)), [np.eye(2), np.eye(3)]):
+        with pytest.raises(ValueError, match="topology"):
+            to_topology_config(value)
+    for value in (3, np.ones(3), np.eye(2, dtype=complex)):
+        with pytest.raises(TypeError, match="topology must be"):
+            to_topology_config(value)

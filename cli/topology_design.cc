@@ -10,7 +10,7 @@
 #include "cli/commands.h"
 #include "cli/topology_design.h"
 #include "runtime/report/table.h"
-#include "simulator/network_options.h"
+#include "simulator/routing.h"
 #include "topologies/analysis/check.h"
 #include "topologies/analysis/design.h"
 #include "topologies/analysis/draw.h"
@@ -27,22 +27,6 @@ struct Design {
   bool json = false;
 };
 
-NetworkTimes times_of(const sim::NetworkOptions& network, std::size_t peers, double payload) {
-  const auto transfer_time = [&](double bandwidth) { return bandwidth > 0 ? payload / bandwidth : 0; };
-  NetworkTimes times{.peers = peers, .card = transfer_time(network.card_bandwidth)};
-  times.compute.assign(peers, seconds(network.compute.mean()));
-  for (const auto& straggler : network.stragglers) times.compute[straggler.peer] *= straggler.factor;
-  for (const auto& rack : network.racks) times.uplink.push_back(transfer_time(rack.uplink));
-  for (PeerId i = 0; i < peers; ++i) times.rack.push_back(network.rack_of(i));
-  for (PeerId i = 0; i < peers; ++i)
-    for (PeerId j = 0; j < peers; ++j) {
-      const sim::LinkOptions link = network.link(i, j);
-      times.latency.push_back(seconds(link.latency->mean()));
-      times.link.push_back(transfer_time(*link.bandwidth));
-    }
-  return times;
-}
-
 Result<> design(const Design& d) {
   GOSSAMER_TRY_ASSIGN(auto network, sim::load_network(d.network));
   if (!d.compute.empty()) {
@@ -53,7 +37,7 @@ Result<> design(const Design& d) {
   const std::size_t default_parameters =
       network.parameters > 0 ? static_cast<std::size_t>(network.parameters) : CheckOptions{}.parameters;
   const double payload = 4.0 * static_cast<double>(d.parameters > 0 ? d.parameters : default_parameters);
-  GOSSAMER_TRY_ASSIGN(const auto found, design_topology(times_of(network, d.peers, payload), d.eta));
+  GOSSAMER_TRY_ASSIGN(const auto found, design_topology(sim::network_times(network, d.peers, payload), d.eta));
   const Candidate& best = found.front();
   if (!d.out.empty()) {
     GOSSAMER_TRY_ASSIGN(const std::string yaml, to_yaml(best.spec));
@@ -106,9 +90,10 @@ void draw_on(const sim::NetworkOptions& network, std::size_t peers, DrawOptions*
     options->groups.push_back({rack.peers, "uplink " + rate});
   }
   if (!network.racks.empty() || network.links.empty()) return;
+  sim::Router router(network, peers);
   for (PeerId i = 0; i < peers; ++i)
     for (PeerId j = 0; j < peers; ++j) {
-      const Duration both = network.link(i, j).latency->mean() + network.link(j, i).latency->mean();
+      const Duration both = router.route(i, j)->mean_latency() + router.route(j, i)->mean_latency();
       options->distances.push_back(i == j ? 0 : seconds(both));
     }
 }

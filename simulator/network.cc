@@ -302,7 +302,8 @@ Network::Network(EventQueue& queue, const NetworkOptions& options, const FaultPl
       seed_(seed),
       wake_(std::move(wake)),
       endpoints_(peers),
-      uplinks_(options.racks.size()) {
+      router_(options_, peers),
+      shared_idle_(router_.shared_bandwidths().size()) {
   bool lossy = faults.loss > 0 || !faults.partitions.empty();
   for (const LinkOptions& link : options.links) lossy |= link.loss.value_or(0) > 0;
   reliable_ = !lossy || !faults.repair;
@@ -323,11 +324,7 @@ std::size_t Network::links(PeerId peer) const { return endpoints_[peer]->links.s
 Network::Path& Network::path(PeerId from, PeerId to) {
   const auto found = paths_.find({from, to});
   if (found != paths_.end()) return found->second;
-  const std::size_t up = options_.rack_of(from), down = options_.rack_of(to), none = options_.racks.size();
-  Path path{.random = Random(seed_, Purpose::link, from, to),
-            .link = options_.link(from, to),
-            .up = up == down ? none : up,
-            .down = up == down ? none : down};
+  Path path{.random = Random(seed_, Purpose::link, from, to), .link = router_.route(from, to).value()};
   return paths_.emplace(std::pair{from, to}, std::move(path)).first->second;
 }
 
@@ -343,18 +340,16 @@ bool Network::partitioned(PeerId from, PeerId to) const {
   return false;
 }
 
-// Returns when `bytes` sent now will have crossed both uplinks, with cut-through forwarding.
-Time Network::cross_racks(const Path& route, std::size_t bytes) {
-  Time done = queue_.now(), begun = done;
-  const auto carry = [&](std::size_t rack, Time Uplink::*direction) {
-    if (rack == options_.racks.size()) return;
-    Time& free = uplinks_[rack].*direction;
-    begun = std::max(begun, free);
-    free = std::max(done, begun + time_for(bytes, options_.racks[rack].uplink));
-    done = free;
-  };
-  carry(route.up, &Uplink::up);
-  carry(route.down, &Uplink::down);
+// Returns when `bytes` sent now will have crossed all shared links, with cut-through forwarding.
+Time Network::cross_shared_links(const Path& route, std::size_t bytes) {
+  Time done = queue_.now();
+  for (const std::size_t hop : route.link.shared) {
+    const double bandwidth = router_.shared_bandwidths()[hop];
+    Time& idle = shared_idle_[hop];
+    // Each link has its own queue, so a backlog on one does not block unrelated traffic on the next.
+    idle = std::max(queue_.now(), idle) + time_for(bytes, bandwidth);
+    done = std::max(done, idle);
+  }
   return done;
 }
 
@@ -376,8 +371,7 @@ void Network::launch(std::shared_ptr<Transfer> transfer) {
   Path& route = path(from.peer, transfer->to->peer);
   Random& random = route.random;
   const double loss = route.link.loss.value_or(faults_.loss);
-  const double bandwidth = *route.link.bandwidth;
-  const Delay& latency = *route.link.latency;
+  const double bandwidth = route.link.bandwidth;
   const auto happens = [&](double probability) { return probability > 0 && random.uniform() < probability; };
 
   const std::size_t bytes = transfer->counted = counted(*transfer) + transfer->notification.size();
@@ -394,8 +388,8 @@ void Network::launch(std::shared_ptr<Transfer> transfer) {
 
   route.free = std::max(queue_.now(), route.free) + time_for(bytes, bandwidth);
   transfer->link_free = route.free;
-  transfer->latency = latency.draw(random);
-  transfer->back = latency.draw(random);
+  transfer->latency = route.link.draw_latency(random);
+  transfer->back = route.link.draw_latency(random);
   if (late) {
     ++counts_.reordered;
     transfer->held = Duration(
@@ -403,12 +397,12 @@ void Network::launch(std::shared_ptr<Transfer> transfer) {
   }
   if (twice && !transfer->lost) {
     ++counts_.duplicated;
-    transfer->again = latency.draw(random);
+    transfer->again = route.link.draw_latency(random);
   }
   ++in_flight_;
   if (transfer->is_put) from.puts.emplace(transfer->number = counts_.puts, transfer);
   if (options_.card_bandwidth <= 0 && options_.per_message == Duration{}) {
-    transfer->link_free = std::max(transfer->link_free, cross_racks(route, bytes));
+    transfer->link_free = std::max(transfer->link_free, cross_shared_links(route, bytes));
     return leave(transfer);
   }
   transfer->unsent = bytes;
@@ -430,7 +424,7 @@ void Network::send_piece(const std::shared_ptr<Endpoint>& from) {
   const Duration begins = first ? options_.per_message : Duration{};
   queue_.at(queue_.now() + begins + needed, [this, from, link, transfer, needed] {
     transfer->unsent -= transfer->piece;
-    const Time crossed = cross_racks(path(from->peer, transfer->to->peer), transfer->piece);
+    const Time crossed = cross_shared_links(path(from->peer, transfer->to->peer), transfer->piece);
     auto& waiting = from->sending[link];
     if (transfer->unsent == 0) {
       waiting.pop_front();

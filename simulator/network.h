@@ -19,6 +19,7 @@
 #include "base/random.h"
 #include "simulator/events.h"
 #include "simulator/network_options.h"
+#include "simulator/routing.h"
 #include "transports/fabric.h"
 
 namespace gossamer::sim {
@@ -76,16 +77,12 @@ class Network {
     Random random;
     Time free;          // when the link becomes idle
     Time last_arrival;  // with in_order, later messages arrive no earlier
-    LinkOptions link;
-    std::size_t up, down;  // the racks of both ends if they differ, else racks.size()
-  };
-  struct Uplink {  // when each direction becomes idle
-    Time up, down;
+    Route link;
   };
   Path& path(PeerId from, PeerId to);
   std::size_t counted(const Transfer& put) const;  // size in bytes after scaling
   bool partitioned(PeerId from, PeerId to) const;
-  Time cross_racks(const Path& route, std::size_t bytes);
+  Time cross_shared_links(const Path& route, std::size_t bytes);
   void launch(std::shared_ptr<Transfer> transfer);
   void send_piece(const std::shared_ptr<Endpoint>& from);
   void leave(const std::shared_ptr<Transfer>& transfer);
@@ -105,7 +102,8 @@ class Network {
   std::vector<std::shared_ptr<Endpoint>> endpoints_;
   std::vector<std::shared_ptr<Endpoint>> past_;  // earlier incarnations
   std::map<std::pair<PeerId, PeerId>, Path> paths_;
-  std::vector<Uplink> uplinks_;  // by rack
+  Router router_;
+  std::vector<Time> shared_idle_;  // when each shared link becomes idle
   NetworkCounts counts_;
   std::uint64_t incarnations_ = 0;
   std::uint64_t in_flight_ = 0;

@@ -4,9 +4,12 @@
 #include <algorithm>
 #include <charconv>
 #include <cmath>
+#include <filesystem>
 
 #include "base/file.h"
 #include "base/yaml.h"
+#include "simulator/routing.h"
+#include "simulator/slurm_topology.h"
 
 namespace gossamer::sim {
 namespace {
@@ -99,6 +102,51 @@ std::vector<PeerId> read_peers(const YamlValue& value) {
   return peers;
 }
 
+// Fills in racks and pods from the `slurm` section.
+void read_slurm(const YamlMap& map, const std::string& directory, NetworkOptions& network) {
+  const YamlValue file = map.require("file"), uplink = map.require("uplink");
+  const std::string nodes = map.text("nodes", "");
+  const std::size_t peers_per_node = map.count("peers_per_node", 1, {.min = 1, .max = 1024});
+  std::optional<Delay> latency;
+  if (map.has("latency")) latency = read_delay(map, "latency", {});
+  std::vector<double> uplinks;
+  for (const YamlValue& value : uplink.is_list() ? uplink.items() : std::vector{uplink})
+    uplinks.push_back(static_cast<double>(value.rate()));
+
+  const std::string path = std::filesystem::path(directory) / file.text();
+  const auto text = read_file(path, 16 << 20);
+  const auto switches = text ? parse_slurm_topology(*text, path, nodes, peers_per_node) : Failure(text.error());
+  if (!switches) return file.fail(switches.error().message, switches.error().code);
+  for (const SlurmSwitch& entry : *switches) {
+    if (entry.level == 0)
+      network.slurm_peers += entry.peers.size();
+    else if (entry.peers.size() == network.slurm_peers)
+      break;  // no traffic leaves the lowest common switch
+    if (entry.level >= uplinks.size())
+      return uplink.fail(fmt::format("has no bandwidth for switch level {}; list one per level, starting with the "
+                                     "leaf switches, for example [400 Gbit/s, 800 Gbit/s]", entry.level));
+    (entry.level == 0 ? network.racks : network.pods).push_back({entry.peers, uplinks[entry.level], latency});
+  }
+}
+
+// If links set a latency or bandwidth that the file does not define for other pairs, connecting those pairs
+// directly would invent links that are faster than the real ones.
+bool is_routed_by_default(const YamlMap& top, const NetworkOptions& network) {
+  return network.racks.empty() && std::ranges::any_of(network.links, [&](const LinkOptions& link) {
+    return (link.latency && !top.has("latency")) || (link.bandwidth && !top.has("bandwidth") && !top.has("card_bandwidth"));
+  });
+}
+
+Result<> validate_routes(const NetworkOptions& network, std::size_t peers) {
+  Router router(network, peers);
+  for (PeerId from = 0; from < peers; ++from)
+    if (const auto to = static_cast<PeerId>((from + 1) % peers); !router.route(from, to))
+      return fail(Errc::invalid_argument,
+                  fmt::format("network: `links` has no path from peer {} to peer {}; add the missing links, or set "
+                              "routed: false to connect unlisted pairs with the default latency and bandwidth", from, to));
+  return {};
+}
+
 }  // namespace
 
 Duration Delay::draw(Random& random) const {
@@ -150,7 +198,7 @@ std::size_t NetworkOptions::rack_of(PeerId peer) const {
   return static_cast<std::size_t>(found - racks.begin());
 }
 
-Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& origin) {
+Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& origin, const std::string& directory) {
   GOSSAMER_TRY_ASSIGN(const YamlDocument document, YamlDocument::parse(yaml, origin));
   const YamlMap top = document.root();
   NetworkOptions network;
@@ -194,6 +242,13 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
     if (map.has("loss")) link.loss = map.number("loss", 0, kLoss);
     network.links.push_back(std::move(link));
   }
+  if (top.has("slurm")) {
+    if (top.has("racks")) top.find("racks").fail("conflicts with `slurm`; keep one of them");
+    read_slurm(top.map("slurm"), directory, network);
+  }
+  network.routed = top.boolean("routed", is_routed_by_default(top, network));
+  if (network.routed && !network.racks.empty())
+    top.find("routed").fail("conflicts with `racks` and `slurm`, which already connect all peers; remove it");
   GOSSAMER_TRY(document.finish());
   return network;
 }
@@ -253,7 +308,11 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
 
 Result<NetworkOptions> load_network(const std::string& path) {
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path, 1 << 20));
-  return parse_network(text, path);
+  if (path.ends_with(".conf"))
+    return fail(Errc::invalid_argument,
+                fmt::format("{0}: a Slurm topology has no bandwidths; refer to it from a YAML network file, for "
+                            "example slurm: {{file: {0}, uplink: 400 Gbit/s}}", path));
+  return parse_network(text, path, std::filesystem::path(path).parent_path());
 }
 
 Result<FaultPlan> load_faults(const std::string& path) {
@@ -267,6 +326,9 @@ Result<> validate(const NetworkOptions& network, const FaultPlan& faults, std::s
     return fail(Errc::invalid_argument,
                 fmt::format("{} refers to peer {}, but the run has peers 0 to {}", where, peer, peers - 1));
   };
+  if (network.slurm_peers != 0 && network.slurm_peers != peers)
+    return fail(Errc::invalid_argument, fmt::format("network: `slurm` describes {} peers, but the run has {}; set slurm.nodes and "
+                            "slurm.peers_per_node to match the job", network.slurm_peers, peers));
   for (const StragglerOptions& straggler : network.stragglers)
     GOSSAMER_TRY(check("network: stragglers", straggler.peer));
   for (const RackOptions& rack : network.racks)
@@ -275,6 +337,7 @@ Result<> validate(const NetworkOptions& network, const FaultPlan& faults, std::s
     GOSSAMER_TRY(check("network: links", link.from));
     GOSSAMER_TRY(check("network: links", link.to));
   }
+  if (network.routed) GOSSAMER_TRY(validate_routes(network, peers));
   for (const PartitionFault& cut : faults.partitions)
     for (const PeerId peer : cut.peers) GOSSAMER_TRY(check("faults: partitions", peer));
   for (const PauseOptions& pause : faults.pauses)

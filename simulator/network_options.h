@@ -67,12 +67,16 @@ struct NetworkOptions {
   double clock_drift = 0;          // maximum relative drift
   std::vector<RackOptions> racks;  // disjoint
   std::vector<LinkOptions> links;  // the last entry for a link wins
+  // If true, `links` are the only connections and other pairs are routed over them. Excludes `racks`.
+  bool routed = false;
+  std::vector<RackOptions> pods;  // switches above the racks, lowest level first; `latency` is unused
+  std::size_t slurm_peers = 0;    // peer count implied by the `slurm` section, or 0
 
   // The rack of a peer, or racks.size().
   std::size_t rack_of(PeerId peer) const;
   // Whether any delay or loss is random.
   bool random() const;
-  // Returns the effective options of a link. `latency` and `bandwidth` are always set, `loss` only if
+  // Returns the options of a direct link (see Router). `latency` and `bandwidth` are always set, `loss` only if
   // overridden.
   LinkOptions link(PeerId from, PeerId to) const;
 };
@@ -115,7 +119,8 @@ struct FaultPlan {
   std::vector<CrashOptions> crashes;
 };
 
-Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& origin);
+// Paths in `yaml` are relative to `directory`.
+Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& origin, const std::string& directory = "");
 Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin);
 Result<NetworkOptions> load_network(const std::string& path);
 Result<FaultPlan> load_faults(const std::string& path);

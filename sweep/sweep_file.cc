@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <filesystem>
@@ -195,10 +196,16 @@ NetworkChoice read_network(const std::string& directory, const YamlValue& value)
     return yaml;
   };
   choice.yaml = text_of(value, "faults");
-  if (auto options = sim::parse_network(choice.yaml, value.path()))
+  std::filesystem::path network_directory = directory;
+  if (value.is_scalar()) network_directory = (network_directory / value.text()).parent_path();
+  if (auto options = sim::parse_network(choice.yaml, value.path(), network_directory))
     choice.options = *std::move(options);
   else
     value.fail(options.error().message);
+  // The text is part of each trial's cache key, so it must change when a referenced topology.conf does.
+  for (const auto* groups : {&choice.options.racks, &choice.options.pods})
+    for (const sim::RackOptions& group : *groups)
+      choice.yaml += fmt::format("# switch {}: {}\n", group.uplink, fmt::join(group.peers, " "));
   if (!value.is_map() || !value.map().has("faults")) return choice;
   const YamlValue faults = value.map().find("faults");
   const std::string yaml = text_of(faults, "");

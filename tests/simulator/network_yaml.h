@@ -55,7 +55,7 @@ inline std::string to_yaml(const NetworkOptions& network) {
     if (rack.latency) text += fmt::format(", latency: {}", delay_text(*rack.latency));
     text += "}\n";
   }
-  if (!network.links.empty()) text += "links:\n";
+  if (!network.links.empty()) text += fmt::format("routed: {}\nlinks:\n", network.routed);
   for (const LinkOptions& link : network.links) {
     text += fmt::format("  - {{from: {}, to: {}, both_ways: {}", link.from, link.to, link.both_ways);
     if (link.latency) text += fmt::format(", latency: {}", delay_text(*link.latency));

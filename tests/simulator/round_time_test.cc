@@ -4,6 +4,7 @@
 #include <string>
 #include <vector>
 
+#include "simulator/routing.h"
 #include "tests/simulator/runs.h"
 #include "topologies/analysis/design.h"
 
@@ -16,13 +17,7 @@ using testing_support::small_run;
 constexpr std::size_t kPeers = 8;
 
 double computed(const sim::NetworkOptions& network, const Topology& topology) {
-  NetworkTimes times{.peers = kPeers};
-  times.compute.assign(kPeers, seconds(network.compute.mean()));
-  times.link.assign(kPeers * kPeers, 0);
-  for (PeerId i = 0; i < kPeers; ++i) {
-    times.rack.push_back(network.rack_of(i));
-    for (PeerId j = 0; j < kPeers; ++j) times.latency.push_back(seconds(network.link(i, j).latency->mean()));
-  }
+  const NetworkTimes times = sim::network_times(network, kPeers, 0);
   std::vector<MixingMatrix> rounds;
   for (Round r = 0; r < topology.period(); ++r) rounds.push_back(read_matrix(topology, r));
   return round_time(times, rounds);

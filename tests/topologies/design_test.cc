@@ -55,7 +55,16 @@ NetworkTimes flat(std::size_t peers, double compute) {
   times.latency.assign(peers * peers, 0);
   times.link.assign(peers * peers, 0);
   times.rack.assign(peers, 0);
+  times.route.resize(peers * peers);
   return times;
+}
+
+// Connects racks 0 and 1 with a full-duplex link that takes `seconds` per payload.
+void connect_racks(NetworkTimes& times, double seconds) {
+  times.shared = {seconds, seconds};
+  for (std::size_t i = 0; i < times.peers; ++i)
+    for (std::size_t j = 0; j < times.peers; ++j)
+      if (times.rack[i] != times.rack[j]) times.route[i * times.peers + j] = {times.rack[i]};
 }
 
 // The paper's setting: a 44,961,717-bit ResNet-18, 1 Gbit/s links and 10 Gbit/s NICs.
@@ -106,17 +115,17 @@ TEST(RoundTime, AccountsForSharedResources) {
   for (Round r = 0; r < 3; ++r) rounds.push_back(read_matrix(**cube, r));
   EXPECT_NEAR(round_time(times, rounds), 1.5, 1e-12);
   // Four payloads share the uplink in the last round.
-  times.uplink = {1, 1};
   for (PeerId i = 4; i < 8; ++i) times.rack[i] = 1;
+  connect_racks(times, 1);
   EXPECT_NEAR(round_time(times, rounds), (1.5 + 1.5 + 5) / 3, 1e-12);
   // The uplink limits throughput even if no peer waits for the next payload.
   const auto ring = make_topology(family_spec("ring", 8, {{"directed", {1}}}));
   ASSERT_TRUE(ring);
   EXPECT_NEAR(round_time(times, std::vector{read_matrix(**ring, 0)}), (6 * 1.5 + 2 * 2) / 8, 1e-12);
-  times.uplink = {4, 4};
+  connect_racks(times, 4);
   EXPECT_NEAR(round_time(times, std::vector{read_matrix(**ring, 0)}), 4, 1e-12);
   // A straggler never waits, and determines the round time.
-  times.uplink = {0, 0};
+  connect_racks(times, 0);
   times.compute[5] = 3;
   EXPECT_NEAR(round_time(times, rounds), 3, 1e-12);
 }
@@ -124,8 +133,8 @@ TEST(RoundTime, AccountsForSharedResources) {
 TEST(Design, PrefersIntraRackRounds) {
   NetworkTimes times = flat(16, 5e-3);
   times.card = 1e-3;
-  times.uplink = {20e-3, 20e-3};
   for (PeerId i = 0; i < 16; ++i) times.rack[i] = i % 2;  // racks are not contiguous in rank
+  connect_racks(times, 20e-3);
   const auto found = design_topology(times, 0.05);
   ASSERT_TRUE(found) << found.error().message;
   const Candidate& best = found->front();

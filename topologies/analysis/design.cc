@@ -12,9 +12,7 @@ namespace gossamer {
 
 double NetworkTimes::transfer_time(PeerId i, PeerId j) const {
   double busy = std::max(card, link[i * peers + j]);
-  if (rack[i] != rack[j])
-    for (const std::size_t r : {rack[i], rack[j]})
-      if (r < uplink.size()) busy = std::max(busy, uplink[r]);
+  for (const std::size_t hop : route[i * peers + j]) busy = std::max(busy, shared[hop]);
   return latency[i * peers + j] + busy;
 }
 
@@ -24,33 +22,26 @@ namespace {
 class Recurrence {
  public:
   Recurrence(const NetworkTimes& times, const MixingMatrix& w) {
-    const std::size_t n = times.peers, racks = times.uplink.size();
-    std::vector<double> sends(n, 0), receives(n, 0), up(racks + 1, 0), down(racks + 1, 0);
+    const std::size_t n = times.peers;
+    std::vector<double> sends(n, 0), receives(n, 0), load(times.shared.size(), 0);
     const auto each = [&](const auto& visit) {
       for (PeerId to = 0; to < n; ++to)
         for (std::size_t e = w.start[to]; e < w.start[to + 1]; ++e) visit(w.entry[e].peer, to);
     };
-    const auto crossed = [&](PeerId from, PeerId to, PeerId end) {
-      return times.rack[from] == times.rack[to] ? racks : std::min(times.rack[end], racks);
-    };
     each([&](PeerId from, PeerId to) {
       ++sends[from];
       ++receives[to];
-      ++up[crossed(from, to, from)];
-      ++down[crossed(from, to, to)];
+      for (const std::size_t hop : times.route[from * n + to]) load[hop] += times.shared[hop];
     });
     for (PeerId i = 0; i < n; ++i) waits_.push_back({i, i, times.compute[i]});
     busy_.resize(n * n);
     for (const auto* payloads : {&sends, &receives})
       for (PeerId i = 0; i < n; ++i) busy_.push_back((*payloads)[i] * times.card);
-    for (const auto* payloads : {&up, &down})
-      for (std::size_t r = 0; r < racks; ++r) busy_.push_back((*payloads)[r] * times.uplink[r]);
+    busy_.insert(busy_.end(), load.begin(), load.end());
     each([&](PeerId from, PeerId to) {
       busy_[from * n + to] = times.link[from * n + to];
-      const std::size_t out = crossed(from, to, from), in = crossed(from, to, to);
-      const double busy = std::max({std::max(sends[from], receives[to]) * times.card,
-                                    times.link[from * n + to], out < racks ? up[out] * times.uplink[out] : 0,
-                                    in < racks ? down[in] * times.uplink[in] : 0});
+      double busy = std::max(std::max(sends[from], receives[to]) * times.card, times.link[from * n + to]);
+      for (const std::size_t hop : times.route[from * n + to]) busy = std::max(busy, load[hop]);
       waits_.push_back({from, to, times.compute[from] + times.latency[from * n + to] + busy});
     });
   }

@@ -24,7 +24,8 @@ struct NetworkTimes {
   std::vector<double> link;       // transmission time of a payload from i to j, at [i * peers + j]
   double card = 0;                // time for a NIC to send or receive a payload
   std::vector<std::size_t> rack;  // rack index of each peer
-  std::vector<double> uplink;     // transmission time of a payload on each rack's uplink
+  std::vector<double> shared;  // transmission time of a payload on each shared link, such as a rack's uplink
+  std::vector<std::vector<std::size_t>> route;  // indices into `shared` from i to j, at [i * peers + j]
 
   // Returns the time to deliver one payload from i to j on an idle network.
   double transfer_time(PeerId i, PeerId j) const;

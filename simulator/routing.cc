@@ -1,0 +1,102 @@
+#include "simulator/routing.h"
+
+#include <algorithm>
+#include <boost/graph/adjacency_list.hpp>
+#include <boost/graph/dijkstra_shortest_paths_no_color_map.hpp>
+
+namespace gossamer::sim {
+
+Duration Route::mean_latency() const {
+  Duration sum{};
+  for (const Delay& latency : latencies) sum += latency.mean();
+  return sum;
+}
+
+Duration Route::draw_latency(Random& random) const {
+  Duration sum{};
+  for (const Delay& latency : latencies) sum += latency.draw(random);
+  return sum;
+}
+
+Router::Router(const NetworkOptions& network, std::size_t peers)
+    : network_(network), uplinks_(peers), predecessors_(peers) {
+  for (const auto* groups : {&network.racks, &network.pods})
+    for (const RackOptions& group : *groups) {
+      for (const PeerId peer : group.peers) uplinks_[peer].push_back(shared_bandwidths_.size());
+      shared_bandwidths_.insert(shared_bandwidths_.end(), 2, group.uplink);  // outgoing, then incoming
+    }
+  if (!network.routed) return;
+  for (const LinkOptions& link : network.links) {
+    const auto add = [&](PeerId from, PeerId to) {
+      hops_[{from, to}] = {link.latency.value_or(network.latency), link.loss, shared_bandwidths_.size()};
+      shared_bandwidths_.push_back(link.bandwidth.value_or(network.bandwidth));
+    };
+    add(link.from, link.to);
+    if (link.both_ways) add(link.to, link.from);
+  }
+}
+
+Route Router::switched_route(PeerId from, PeerId to) const {
+  const LinkOptions link = network_.link(from, to);
+  Route route{.latencies = {*link.latency}, .bandwidth = *link.bandwidth, .loss = link.loss};
+  // Traffic climbs to the lowest common switch and descends from there.
+  const std::vector<std::size_t>&up = uplinks_[from], &down = uplinks_[to];
+  for (const std::size_t uplink : up)
+    if (!std::ranges::binary_search(down, uplink)) route.shared.push_back(uplink);
+  for (auto uplink = down.rbegin(); uplink != down.rend(); ++uplink)
+    if (!std::ranges::binary_search(up, *uplink)) route.shared.push_back(*uplink + 1);
+  return route;
+}
+
+// Returns each peer's predecessor on its path from `source`. An unreachable peer is its own predecessor.
+const std::vector<PeerId>& Router::shortest_path_tree(PeerId source) {
+  std::vector<PeerId>& tree = predecessors_[source];
+  if (!tree.empty()) return tree;
+  boost::adjacency_list<boost::vecS, boost::vecS, boost::directedS, boost::no_property,
+                        boost::property<boost::edge_weight_t, double>>
+      graph(predecessors_.size());
+  // One extra tick per hop breaks ties in favour of fewer hops.
+  for (const auto& [ends, hop] : hops_)
+    boost::add_edge(ends.first, ends.second, static_cast<double>(hop.latency.mean().count()) + 1, graph);
+  tree.resize(predecessors_.size());
+  boost::dijkstra_shortest_paths_no_color_map(graph, source, boost::predecessor_map(tree.data()));
+  return tree;
+}
+
+std::optional<Route> Router::route(PeerId from, PeerId to) {
+  if (!network_.routed || from == to) return switched_route(from, to);
+  const bool direct = hops_.contains({from, to});
+  Route route;
+  for (PeerId peer = to; peer != from;) {
+    const PeerId previous = direct ? from : shortest_path_tree(from)[peer];
+    if (previous == peer) return std::nullopt;
+    const Hop& hop = hops_.at({previous, peer});
+    route.latencies.push_back(hop.latency);
+    route.shared.push_back(hop.shared);
+    if (hop.loss) route.loss = 1 - (1 - route.loss.value_or(0)) * (1 - *hop.loss);
+    peer = previous;
+  }
+  std::ranges::reverse(route.shared);
+  return route;
+}
+
+NetworkTimes network_times(const NetworkOptions& network, std::size_t peers, double payload_bytes) {
+  const auto transmit = [&](double bandwidth) { return bandwidth > 0 ? payload_bytes / bandwidth : 0; };
+  NetworkTimes times{.peers = peers, .card = transmit(network.card_bandwidth)};
+  times.compute.assign(peers, seconds(network.compute.mean()));
+  for (const auto& straggler : network.stragglers) times.compute[straggler.peer] *= straggler.factor;
+  Router router(network, peers);
+  for (const double bandwidth : router.shared_bandwidths()) times.shared.push_back(transmit(bandwidth));
+  for (PeerId from = 0; from < peers; ++from) {
+    times.rack.push_back(network.rack_of(from));
+    for (PeerId to = 0; to < peers; ++to) {
+      Route route = router.route(from, to).value();
+      times.latency.push_back(seconds(route.mean_latency()));
+      times.link.push_back(transmit(route.bandwidth));
+      times.route.push_back(std::move(route.shared));
+    }
+  }
+  return times;
+}
+
+}  // namespace gossamer::sim

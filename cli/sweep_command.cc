@@ -21,6 +21,7 @@ Command sweep_command() {
                          .help = "Number of parallel runs; default one per core",
                          .type = "N",
                          .min = 1},
+                        {"--shard", &request->shard, "Run only shard I (zero-based) of N; run again without it to merge the results", "I/N"},
                         {"--force", &request->force, "Allow an output directory that contains other files"},
                         {"--dry-run", &request->dry_run,
                          "List the planned runs, estimated time and invalid combinations, then exit"}},

@@ -16,6 +16,7 @@
 #include "sweep/page.h"
 #include "sweep/presentation.h"
 #include "sweep/results.h"
+#include "sweep/shard.h"
 #include "sweep/sweep_file.h"
 #include "sweep/trial_runner.h"
 #include "sweep/tuning.h"
@@ -32,6 +33,17 @@ std::size_t jobs_for(const SweepFile& file, const std::vector<Cell>& cells, std:
   std::size_t peers = 1;  // one process per peer
   for (const Cell& cell : cells) peers = std::max(peers, cell.run.topology.peers);
   return std::max<std::size_t>(1, cores / peers);
+}
+
+// Creates out/trials, which also marks `out` as the output directory of a sweep.
+Result<> create_trial_cache(const std::string& out, bool force) {
+  std::error_code ignored;
+  if (std::filesystem::exists(out + "/trials", ignored)) return {};
+  const auto lock = DirectoryLock::take(out);
+  const Result<> prepared = lock ? prepare_output(*lock, force) : Failure(lock.error());
+  // Shards start concurrently, so the failure may only mean that another one got here first.
+  if (!prepared && !std::filesystem::exists(out + "/trials", ignored)) return prepared;
+  return make_output_directory(out + "/trials");
 }
 
 // Lists each rejected combination with its validation error.
@@ -95,13 +107,18 @@ Result<std::string> run_sweep(const SweepRequest& request) {
   if (!request.base.empty()) file.base = request.base;
   GOSSAMER_TRY_ASSIGN(std::vector<Cell> cells, make_cells(file));
   const std::string out = request.out.empty() ? "out/" + file.name : request.out;
-  std::error_code ignored;
-  GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(out));
-  if (!std::filesystem::exists(out + "/trials", ignored)) GOSSAMER_TRY(prepare_output(lock, request.force));
-  GOSSAMER_TRY(make_output_directory(out + "/trials"));
-  const std::size_t jobs = jobs_for(file, cells, request.jobs);
-  TrialRunner trials(out + "/trials", jobs, log_progress);
   Tuning tuning(file, cells);
+  std::optional<Shard> shard;
+  if (!request.shard.empty()) {
+    GOSSAMER_TRY_ASSIGN(shard, parse_shard(request.shard));
+    cells = select_shard(file, cells, *shard);
+    tuning.restrict_to(cells);
+  }
+  GOSSAMER_TRY(create_trial_cache(out, request.force));
+  const std::string scratch = out + "/trials" + (shard ? fmt::format("/shard-{}", shard->index) : "");
+  GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(shard ? scratch : out));
+  const std::size_t jobs = jobs_for(file, cells, request.jobs);
+  TrialRunner trials(out + "/trials", jobs, log_progress, scratch);
   GOSSAMER_TRY_ASSIGN(const bool tuned, tuning.load_cached(trials));
   if (tuned) tuning.apply(cells);
   // Until tuning has finished, the untuned runs serve to estimate the duration.
@@ -121,7 +138,7 @@ Result<std::string> run_sweep(const SweepRequest& request) {
     GOSSAMER_TRY(tuning.run(trials));
     tuning.apply(cells);
   }
-  if (has_tuning(file)) GOSSAMER_TRY(write_file_atomically(out + "/tuning.csv", std::string_view(tuning.csv())));
+  if (has_tuning(file) && !shard) GOSSAMER_TRY(write_file_atomically(out + "/tuning.csv", std::string_view(tuning.csv())));
   GOSSAMER_TRY_ASSIGN(prepared, prepare_trials(file, cells, trials, true));
   GOSSAMER_TRY(trials.run(trials_of(prepared)));
 
@@ -135,6 +152,10 @@ Result<std::string> run_sweep(const SweepRequest& request) {
     results.back().points = std::move(result.points);
     results.back().missing = std::move(result.failed);
   }
+  if (shard)
+    return fmt::format("shard {}: {} of {} runs succeeded; once all shards have finished, repeat the command "
+                       "without --shard to write the results\n",
+                       request.shard, std::ranges::count(results, "", &CellResult::missing), results.size());
   mark_unused_axes(file, results);
   const std::vector<Summary> rows = summarize(file, results);
   GOSSAMER_TRY(write_tables(file, out, results, rows));

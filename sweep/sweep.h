@@ -15,6 +15,8 @@ struct SweepRequest {
   std::size_t jobs = 0;  // concurrent trials; 0 means one per core
   bool force = false;    // allow an output directory with unrelated contents
   bool dry_run = false;  // only report the planned runs and their estimated duration
+  // "INDEX/COUNT" runs one shard and only fills the trial cache. A later unsharded sweep writes the results.
+  std::string shard = {};
 };
 
 // Runs the sweep and returns a summary for the terminal. Logs progress to standard error.

@@ -47,8 +47,8 @@ Trial shortened_trial(const Trial& trial, std::size_t parts) {
 
 }  // namespace
 
-TrialRunner::TrialRunner(std::string directory, std::size_t jobs, std::function<void(const std::string&)> log)
-    : directory_(std::move(directory)), jobs_(std::max<std::size_t>(jobs, 1)), log_(std::move(log)) {}
+TrialRunner::TrialRunner(std::string directory, std::size_t jobs, std::function<void(const std::string&)> log, const std::string& scratch)
+    : directory_(std::move(directory)), scratch_(scratch.empty() ? directory_ : scratch), jobs_(std::max<std::size_t>(jobs, 1)), log_(std::move(log)) {}
 
 Result<std::vector<const Trial*>> TrialRunner::missing(const std::vector<Trial>& trials) {
   std::vector<const Trial*> missing;
@@ -82,10 +82,10 @@ Result<Split> TrialRunner::data_for(const Trial& trial) {
 }
 
 void TrialRunner::run_in_child(const Trial& trial, const std::string& id, const Split& data) const {
-  auto result = run_trial(trial, data, directory_ + "/" + id);
+  auto result = run_trial(trial, data, scratch_ + "/" + id);
   // Start-up errors, such as too many peers for the dataset, are also cached as results.
   if (!result) result = TrialResult{.failed = result.error().message};
-  const auto written = write_file_atomically(file_of(id), std::string_view(to_json(trial, *result)));
+  const auto written = write_file_atomically(staged_file(id), std::string_view(to_json(trial, *result)));
   if (!written) fmt::print(stderr, "gossamer: {}\n", written.error().message);
   std::fflush(stderr);
   ::_exit(written ? 0 : 1);
@@ -98,11 +98,13 @@ Result<> TrialRunner::collect(const Trial& trial, const std::string& id, int sta
                                   : "the trial could not write its result"};
     return {};
   }
-  GOSSAMER_TRY_ASSIGN(const std::string text, read_file(file_of(id)));
+  GOSSAMER_TRY_ASSIGN(const std::string text, read_file(staged_file(id)));
   GOSSAMER_TRY_ASSIGN(results_[id], parse_trial_result(text));
   // Real processes can fail transiently, so let the next sweep retry them.
-  std::error_code ignored;
-  if (!trial.simulated && !results_[id].failed.empty()) std::filesystem::remove(file_of(id), ignored);
+  if (!trial.simulated && !results_[id].failed.empty())
+    ::unlink(staged_file(id).c_str());
+  else if (std::rename(staged_file(id).c_str(), file_of(id).c_str()) != 0)
+    return system_failure("cannot write", file_of(id), errno);
   return {};
 }
 
@@ -175,7 +177,7 @@ Result<double> TrialRunner::estimate(const std::vector<Trial>& trials) {
     const auto probed = [&](std::size_t i) -> const Trial& { return *pending[i * pending.size() / probes]; };
     for (std::size_t i = 0; i < probes; ++i)
       for (const std::size_t parts : {1, 2}) shorter.push_back(shortened_trial(probed(i), parts));
-    TrialRunner quiet(directory_, jobs_, [](const std::string&) {});
+    TrialRunner quiet(directory_, jobs_, [](const std::string&) {}, scratch_);
     GOSSAMER_TRY(quiet.run(shorter));
     for (std::size_t i = 0; i < probes; ++i, ++count) {
       const double one = quiet[shorter[2 * i]].elapsed_s, two = quiet[shorter[2 * i + 1]].elapsed_s;

@@ -14,8 +14,9 @@ namespace gossamer::sweep {
 
 class TrialRunner {
  public:
-  // Runs up to `jobs` processes at a time. `log` receives one line per finished trial.
-  TrialRunner(std::string directory, std::size_t jobs, std::function<void(const std::string&)> log);
+  // Runs up to `jobs` processes at a time. `log` receives one line per finished trial. Runners that share the
+  // cache `directory` need separate `scratch` directories on the same file system.
+  TrialRunner(std::string directory, std::size_t jobs, std::function<void(const std::string&)> log, const std::string& scratch = "");
 
   // Blocks until every trial has a result. Identical trials run once. A trial whose process crashes is
   // reported as failed but not cached, so the next sweep retries it.
@@ -33,13 +34,14 @@ class TrialRunner {
 
  private:
   std::string file_of(const std::string& id) const { return directory_ + "/" + id + ".json"; }
+  std::string staged_file(const std::string& id) const { return scratch_ + "/" + id + ".staged"; }
   // Returns the trial's dataset. It is loaded before fork() so that trials share its memory.
   Result<Split> data_for(const Trial& trial);
   // Entry point of the child process. Runs the trial and writes its result file.
   [[noreturn]] void run_in_child(const Trial& trial, const std::string& id, const Split& data) const;
   Result<> collect(const Trial& trial, const std::string& id, int status);
 
-  const std::string directory_;
+  const std::string directory_, scratch_;
   const std::size_t jobs_;
   const std::function<void(const std::string&)> log_;
   std::map<std::string, TrialResult> results_;

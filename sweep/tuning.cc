@@ -249,6 +249,13 @@ const TunedGroup* Tuning::group_of(const std::vector<std::size_t>& at) const {
   return found == groups_.end() ? nullptr : &*found;
 }
 
+void Tuning::restrict_to(const std::vector<Cell>& cells) {
+  std::set<std::vector<std::size_t>> needed;
+  for (const Cell& cell : cells)
+    if (const TunedGroup* group = group_of(cell.at)) needed.insert(group->at);
+  std::erase_if(groups_, [&](const TunedGroup& group) { return !needed.contains(group.at); });
+}
+
 void Tuning::apply(std::vector<Cell>& cells) const {
   for (Cell& cell : cells) {
     const TunedGroup* group = cell.rejected.empty() ? group_of(cell.at) : nullptr;

@@ -33,6 +33,9 @@ class Tuning {
   // All methods are no-ops if there is nothing to tune. `file` must outlive this object.
   Tuning(const SweepFile& file, const std::vector<Cell>& cells);
 
+  // Drops the groups that `cells` do not need. The remaining groups keep the candidates of the full sweep.
+  void restrict_to(const std::vector<Cell>& cells);
+
   // Selects the best candidates from cached results. Returns false if any result is missing.
   Result<bool> load_cached(TrialRunner& trials);
   // Returns the trials of the first successive-halving stage. REQUIRES: load_cached() was called.

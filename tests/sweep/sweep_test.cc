@@ -95,6 +95,48 @@ TEST_F(Sweep, DryRunWarnsAboutUnfairComparisons) {
       << output;
 }
 
+TEST_F(Sweep, ShardsMatchUnshardedSweep) {
+  // The second method has the larger search space, so a shard must take its trial budget from the full grid.
+  const std::string tuned =
+      "seeds: 2\npoints: 2\ngrid: {method: {A: {}, B: {algorithm: sgp, tune: {batch_size: [1, 2]}}}}\n"
+      "tune: {learning_rate: [0.01, 0.05, 0.1], halving: 2}\nnetwork: {near: {}, far: {latency: 5 ms}}\n";
+  const std::pair<std::string, std::vector<int>> cases[] = {{kMethods, {2, 1, 1}}, {tuned, {4, 4, 0}}};
+  for (const auto& [text, runs] : cases) {
+    run(text);
+    const std::string expected = read("out/results.csv");
+    std::filesystem::remove_all(directory_ / "out");
+    for (const int index : {1, 2, 0}) {
+      const auto output = run_sweep({.file = directory_ / "small.yaml", .out = directory_ / "out", .jobs = 2,
+                                     .shard = std::to_string(index) + "/3"});
+      ASSERT_TRUE(output) << output.error().message;
+      EXPECT_NE(output->find(" of " + std::to_string(runs[index]) + " runs"), std::string::npos) << *output;
+    }
+    EXPECT_FALSE(std::filesystem::exists(directory_ / "out/results.csv"));
+    EXPECT_NE(run(text, true).find("rejected; 0 runs to do"), std::string::npos);
+    run(text);
+    EXPECT_EQ(read("out/results.csv"), expected);
+  }
+}
+
+TEST_F(Sweep, RejectsInvalidShard) {
+  write("small.yaml", "base: base.yaml\n");
+  for (const char* shard : {"3/3", "0/0", "1", "/", "-1/2", "0/2x"}) {
+    const auto output = run_sweep({.file = directory_ / "small.yaml", .out = directory_ / "out", .shard = shard});
+    ASSERT_FALSE(output) << shard;
+    EXPECT_NE(output.error().message.find("zero-based"), std::string::npos);
+  }
+}
+
+TEST_F(Sweep, SlurmTopologyChangeInvalidatesCache) {
+  const std::string text = "seeds: 1\nnetwork: {cluster: {slurm: {file: topology.conf, uplink: 1 kB/s}}}\n";
+  write("topology.conf", "BlockName=a Nodes=n[1-4]\n");
+  run(text);
+  const std::string one_block = read("out/results.csv");
+  write("topology.conf", "BlockName=a Nodes=n[1-2]\nBlockName=b Nodes=n[3-4]\n");
+  run(text);
+  EXPECT_NE(read("out/results.csv"), one_block);
+}
+
 TEST_F(Sweep, CachesDivergedRun) {
   const std::string output = run("seeds: 1\ngrid: {learning_rate: [0.1, 1e30]}\n");
   EXPECT_NE(output.find("- 1e30: peer "), std::string::npos) << output;

@@ -5,6 +5,7 @@ run concurrently. The ordinary documentation tests skip these blocks.
 """
 
 import functools
+import json
 import os
 import re
 import shlex
@@ -152,6 +153,37 @@ def test_scancel_does_not_requeue():
     wait_until(lambda: not any(host.processes('gossamer peer') for host in cluster().hosts), 'the peers to exit')
     wait_until(lambda: 'COMPLETING' not in slurm().run('scontrol', 'show', 'job', job), 'the job to exit')
     assert 'JobState=CANCELLED' in slurm().run('scontrol', 'show', 'job', job), slurm().run('scontrol', 'show', 'job', job)
+
+
+def test_infiniband_example():
+    directory = cluster().directory
+    (directory / 'examples').symlink_to(ROOT / 'examples')
+    [[_, command, _]] = blocks('Slurm with InfiniBand')
+    command = command.replace("'n[1-8]'", "'n[1-2]' --nodes=2 --ntasks-per-node=4 --parsable")
+
+    def submit(**env):
+        job = wait_for(start('sh', '-c', command, **slurm().env, **prepare(), **env)).strip()
+        wait_until(lambda: not slurm().run('squeue', '--noheader', '-j', job), 'the job to exit')
+        return job, slurm().run('scontrol', 'show', 'job', job) + (directory / f'slurm-{job}.out').read_text()
+
+    job, log = submit(GOSSAMER_TRANSPORT_UCX_TLS='tcp,sm,self')
+    assert 'JobState=COMPLETED' in log, log
+    out = directory / f'out/config-{job}.0'
+    assert 'two switches' in (out / 'run.yaml').read_text()
+    assert json.loads((out / 'summary.json').read_text())['mean_model']['accuracy'] > 0.9
+    if not list(Path('/sys/class/infiniband').glob('*')):
+        _, log = submit()
+        assert 'JobState=FAILED' in log and 'Restarts=0' in log, log
+
+
+def test_sweep_job_array():
+    directory = cluster().directory
+    (directory / 'sweep.yaml').write_text('base: run.yaml\nseeds: 2\npoints: 1\nbudget: {steps: 5}\ngrid: {peers: [2, 3, 4]}\n')
+    merge = re.search(r'Submitted batch job (\d+)', run('Sweeps as job arrays', **slurm().env))[1]
+    wait_until((directory / 'out/sweep/report.html').exists, 'the merge job')
+    assert '; 0 runs to do' in (directory / f'slurm-{merge}.out').read_text()
+    wait_for(start(GOSSAMER, 'sweep', 'sweep.yaml', '--out', 'unsharded'))
+    assert (directory / 'out/sweep/results.csv').read_text() == (directory / 'unsharded/results.csv').read_text()
 
 
 def test_mpi():

@@ -1,0 +1,17 @@
+# Trains on eight nodes over InfiniBand. Submit it with train.sbatch.
+algorithm: d-psgd
+topology: {file: topology.yaml}
+transport:
+  backend: ucx
+  # Omitting tcp makes the job fail if InfiniBand is unavailable, instead of running slowly.
+  # For models on GPUs, append ",cuda".
+  ucx_tls: rc,sm,self
+checkpoint: {every: 10 min}
+# The built-in trainer. A PyTorch script that loads this config ignores this section.
+trainer:
+  task: mlp
+  hidden: [64]
+  data: {format: idx, images: ../data/digits-images.idx3.gz, labels: ../data/digits-labels.idx1.gz}
+  optimizer: {name: sgd, learning_rate: 0.1, momentum: 0.9}
+  batch_size: 32
+  steps: 200

@@ -1,0 +1,23 @@
+#!/bin/bash
+# Runs one peer on each of eight nodes, and resumes after time limits, preemption and node failures.
+# Submit it from the repository root, in the environment in which Gossamer is installed:
+#   sbatch --nodelist='n[1-8]' examples/slurm/train.sbatch [COMMAND...]
+#SBATCH --job-name=gossamer
+#SBATCH --nodes=8 --ntasks-per-node=1
+#SBATCH --time=08:00:00
+#SBATCH --signal=USR1@120
+#SBATCH --requeue --open-mode=append
+# RDMA pins memory, so do not inherit the login node's locked-memory limit.
+#SBATCH --propagate=NONE
+
+if [ $# -eq 0 ]; then set -- gossamer peer examples/slurm/config.yaml; fi
+
+# The topology assumes that ranks follow the order of the node list.
+srun --distribution=block "$@"
+status=$?
+case $status in
+  130 | 138) scontrol requeue "$SLURM_JOB_ID" ;;  # stopped by a signal
+  5 | 6 | 137)                                    # a peer or node failed
+    if [ "${SLURM_RESTART_COUNT:-0}" -lt 20 ]; then scontrol requeue "$SLURM_JOB_ID"; fi ;;
+esac
+exit $status

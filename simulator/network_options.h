@@ -53,9 +53,8 @@ struct NetworkOptions {
   Delay latency{.base = std::chrono::microseconds(50)};
   double bandwidth = 0;       // per link, in bytes per second; 0 is unlimited
   double card_bandwidth = 0;  // per NIC and direction, in bytes per second; 0 is unlimited
-  // fixed send overhead
+  Duration per_message{};  // fixed send overhead
   // Parameter count of the emulated model (`as_if`); 0 uses the trained model's size.
-  Duration per_message{};
   double parameters = 0;
   bool in_order = true;                 // each link is FIFO
   std::size_t puts_in_flight_max = 64;  // per link

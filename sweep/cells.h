@@ -16,9 +16,8 @@ struct Cell {
   std::uint64_t seed = 0;
   RunConfig run;          // fully resolved config
   std::string rejected;  // validation error if the settings are incompatible, otherwise empty
-  // tuned values, human-readable
+  std::string tuned;  // tuned values, human-readable
   // Set if one axis overrides another, for example "method RelaySGD has its own topology".
-  std::string tuned;
   std::string override_note = {};
 };
 

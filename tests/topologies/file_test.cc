@@ -228,9 +228,8 @@ TEST(NodeLink, ReadsLinksAndEdgesKeys) {
   ASSERT_TRUE(report);
   EXPECT_EQ(report->degree_max, 14u);
   EXPECT_TRUE(report->bipartite);
-  // the CHOCO-SGD paper's social network
+  EXPECT_NEAR(report->spectral_gap, .0821, 5e-5);  // the CHOCO-SGD paper's social network
   // This file uses "edges" instead of "links". It holds a random 3-regular graph from networkx (seed 1).
-  EXPECT_NEAR(report->spectral_gap, .0821, 5e-5);
   EXPECT_NEAR(gap(expect_ok(load_topology(data("regular-3-32.json")))), .069, 5.1e-4);
 }
 

@@ -77,9 +77,8 @@ TEST(HugeTopology, ComputesEdgesOnDemand) {
     const auto local = (*t)->at(5, self);
     ASSERT_FALSE(local.in.empty());
     ASSERT_LE(local.in.size(), 30u);
-    // the centre's edge list would hold all peers
+    if (std::string_view(family) == "star") continue;  // the centre's edge list would hold all peers
     // The neighbour must report the same edge with the same weight.
-    if (std::string_view(family) == "star") continue;
     const auto remote = (*t)->at(5, local.in[0].peer);
     bool found = false;
     for (const auto& e : remote.out) found |= e.peer == self && e.weight == local.in[0].weight;

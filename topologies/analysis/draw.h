@@ -23,9 +23,8 @@ struct DrawOptions {
   std::vector<std::string> labels;  // one per peer; defaults to the ranks
   std::size_t max_rounds = 12;      // maximum number of distinct rounds to draw
   bool legend = true;
-  // peers to enclose in a box, such as a rack
+  std::vector<Group> groups;  // peers to enclose in a box, such as a rack
   // Optional pairwise distances at [i * peers + j], which the layout then approximates.
-  std::vector<Group> groups;
   std::vector<double> distances;
 };
 

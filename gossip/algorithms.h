@@ -26,9 +26,8 @@ struct MixerSetup {
   std::size_t peers = 0;
   const Layout* layout = nullptr;          // layout of the exchanged vector; must outlive the mixer
   const Topology* topology = nullptr;      // must outlive the mixer
-  // must outlive the mixer
+  const Compressor* compressor = nullptr;  // must outlive the mixer
   // Determines where vectors and payloads are stored (null: host memory). Must outlive the mixer.
-  const Compressor* compressor = nullptr;
   Stream* stream = nullptr;
   double step_size = 1;  // CHOCO's gamma
   ReplicaForm replicas = ReplicaForm::automatic;
@@ -73,9 +72,8 @@ struct Algorithm {
   Shape shape = Shape::any;
   bool keeps_mean = false;      // the corrections of a round sum to zero over all peers
   bool asynchronous = false;    // requires synchronization: async
-  // supports synchronization: stale
+  bool rounds_overlap = false;  // supports synchronization: stale
   // Tolerates dropped payloads, and therefore supports synchronization.backup_workers.
-  bool rounds_overlap = false;
   bool drops_late = false;
   bool lossy_codecs = false;  // supports all codecs; otherwise only none, fp16, bf16 and `codecs`
   std::span<const CodecId> codecs = {};

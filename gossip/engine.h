@@ -46,16 +46,14 @@ struct EngineSetup {
   PeerId self = 0;
   std::size_t peers = 0;
   std::size_t vector_size = 0;  // elements
-  // must match MixerSetup::max_open_rounds
+  std::size_t max_open_rounds = 1;  // must match MixerSetup::max_open_rounds
   // Async: how many consecutive publish() calls may skip their exchange because the previous one is open.
-  std::size_t max_open_rounds = 1;
   std::size_t max_skips = 8;
   // Number of payloads that may be missing when a phase completes. At least one must arrive.
   std::size_t backup_workers = 0;
-  // maximum age of a missing payload, in rounds
+  std::size_t max_lag = 0;  // maximum age of a missing payload, in rounds
   // The trainer does not write the vector between publish() and apply(), and continues at the address that
   // apply() returns. apply() can then mix directly into a send buffer, which saves copies.
-  std::size_t max_lag = 0;
   bool trainer_waits = false;
   // Submit only enough payloads to keep the network busy, and send the lowest waiting bucket next.
   bool prioritize_first_buckets = false;
@@ -187,14 +185,13 @@ class Engine {
 
   EngineStats stats() const;
   Round rounds_closed() const;  // stats().rounds
-  // the first round that some bucket has not opened
+  Round next_round() const;  // the first round that some bucket has not opened
   // The latest round that a neighbour needs and this peer has not opened; always nullopt for asynchronous
   // algorithms.
   //
   // This supports uneven inputs. A peer that has finished training keeps publishing its final vector while
   // requested_round() has a value. Once all have finished, each publishes up to the largest next_round() of
   // any peer, so the result does not depend on timing.
-  Round next_round() const;
   std::optional<Round> requested_round() const;
 
  private:

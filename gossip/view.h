@@ -16,9 +16,8 @@ namespace gossamer {
 struct View {
   std::uint32_t number = 0;
   Round first_round = 0;  // 0 for asynchronous algorithms, where views apply immediately
-  // incarnation of each rank; 0 if not a member
+  std::vector<Incarnation> incarnations;  // incarnation of each rank; 0 if not a member
   // The member that writes the results. Initially rank 0; if it leaves, the lowest surviving rank takes over.
-  std::vector<Incarnation> incarnations;
   PeerId aggregator = 0;
 
   static View first(std::size_t peers) { return {0, 0, std::vector<Incarnation>(peers, 1)}; }

@@ -11,10 +11,9 @@
 namespace gossamer::sim {
 namespace {
 
-// violations stored per checker
+constexpr int kMaxStoredViolations = 5;  // violations stored per checker
 // Tolerances relative to the summands' norms. fp32 rounding contributes about 1e-7, a lost difference far
 // more.
-constexpr int kMaxStoredViolations = 5;
 constexpr double kMeanTolerance = 2e-6;
 constexpr double kLedgerTolerance = 1e-5;
 

@@ -107,9 +107,8 @@ struct FaultPlan {
   double duplicate = 0;  // a notification arrives twice
   double reorder = 0;    // a message is held back so that later ones overtake it
   Duration reorder_delay = std::chrono::milliseconds(1);  // maximum extra delay
-  // put() and notify() spuriously return would_block
+  double reject = 0;  // put() and notify() spuriously return would_block
   // Delivers the notification without the data. This violates the Fabric contract, to test the checkers.
-  double reject = 0;
   double broken_puts = 0;
   // If false, a lossy fabric claims to be reliable, so nothing is retransmitted.
   bool repair = true;

@@ -36,9 +36,8 @@ struct SimulationSetup {
   Duration progress_bound{};
   std::size_t curve_points = 20;  // number of samples of the training curve
   bool evaluate_curve = true;        // if false, the curve has only times and bytes
-  // optional preloaded result of load_data()
+  Split data;  // optional preloaded result of load_data()
   // Test hook that wraps each mixer. The checkers observe the wrapper.
-  Split data;
   std::function<std::unique_ptr<Mixer>(PeerId, std::unique_ptr<Mixer>)> wrap;
 };
 
@@ -74,9 +73,8 @@ struct SimulationOutcome {
   std::uint64_t events = 0;
   std::uint64_t trace_hash = 0;
   std::uint64_t models_hash = 0;
-  // 0 if no round was closed
+  double seconds_per_round = 0;  // 0 if no round was closed
   // The following metrics cover the final members.
-  double seconds_per_round = 0;
   double loss = 0, accuracy = 0;  // of the averaged model, or the parameter server's
   double train_loss = 0;          // mean over the peers' last steps
   double consensus_distance = 0;  // sqrt of the mean over peers of |x_i - mean|^2

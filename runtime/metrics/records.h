@@ -29,9 +29,8 @@ struct IntervalRecord {
   double samples_per_s = 0;      // of the interval
   std::uint64_t bytes_sent = 0;  // counted at the transport
   std::uint64_t bytes_received = 0;
-  // 2-norm of the last mixing correction
+  double correction_norm = kUnknown;  // 2-norm of the last mixing correction
   // sqrt(mean_i |x_i - average|^2), estimated from sketches
-  double correction_norm = kUnknown;
   double consensus_distance = kUnknown;
   std::map<PeerId, std::uint64_t> staleness;  // by sending neighbour: rounds since its last payload
   std::map<std::string, double> scalars = {};  // logged by the training loop; means over the interval
@@ -130,9 +129,8 @@ struct RunSummary {
   double mean_model_loss = kUnknown;  // of the final model
   double mean_model_accuracy = kUnknown;
   double consensus_distance = kUnknown;  // exact, from the final models
-  // mean over peers, counted at the transport
+  double bytes_sent_per_peer = 0;  // mean over peers, counted at the transport
   // Baseline for a float32 ring all-reduce in every step: 2 (n-1)/n * 4N * steps
-  double bytes_sent_per_peer = 0;
   double all_reduce_bytes_per_peer = 0;
   double wall_s = 0;
   double samples_per_s = 0;  // summed over peers

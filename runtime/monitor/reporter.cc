@@ -20,9 +20,8 @@ namespace {
 
 
 constexpr std::uint64_t kIntervalsPerRun = 100;
-// if the run length is unknown
+constexpr std::uint64_t kIntervalsPerDoubling = 32;  // if the run length is unknown
 // Long runs start with shorter intervals to give early feedback.
-constexpr std::uint64_t kIntervalsPerDoubling = 32;
 constexpr std::uint64_t kFirstInterval = 10, kFirstIntervalsPerDoubling = 8;
 constexpr std::size_t kRowsKept = 1000;
 // A deadlock that lasts this multiple of timeouts.stall is treated as a network failure.

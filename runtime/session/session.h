@@ -78,9 +78,8 @@ class ModelState {
   virtual ~ModelState() = default;
   virtual Vector model() = 0;
   virtual std::uint64_t step() const = 0;
-  // the number of completed steps
+  virtual void set_step(std::uint64_t step) = 0;  // the number of completed steps
   // All state other than the model vector, such as the optimizer's.
-  virtual void set_step(std::uint64_t step) = 0;
   virtual Result<> save(Writer&) { return {}; }
   virtual Result<> load(Reader&) { return {}; }
 };
@@ -117,14 +116,12 @@ class SessionObserver {
 struct SessionOptions {
   ExchangeOptions exchange;     // must be equal on all peers
   std::vector<ConfigField> config_fields;  // further values that must be equal on all peers
-  // default: any free rank
+  std::optional<PeerId> rank;  // default: any free rank
   // host:port of any peer. Rank 0 listens there if the address is its own.
-  std::optional<PeerId> rank;
   std::string rendezvous;
   bool first_on_host = false;  // as in ControlOptions
-  // as in ControlOptions
+  std::string launch;  // as in ControlOptions
   // Allows exchange() to return the model at a different address, which saves a copy.
-  std::string launch;
   bool moves_model = false;
   // The CUDA device that holds all vectors. Default: host memory.
   std::optional<int> device;
@@ -141,9 +138,8 @@ SessionOptions session_options_for(const LaunchInfo& launch);
 struct SessionStats {
   Round rounds = 0;      // completed by this incarnation
   Round next_round = 0;  // in the run's global numbering
-  // rounds that lost a required peer
+  Round cut_short = 0;  // rounds that lost a required peer
   // Payloads that arrived after their round had completed (backup workers).
-  Round cut_short = 0;
   std::uint64_t dropped = 0;
   std::uint64_t bytes_sent = 0, bytes_received = 0;
   double correction_norm = 0;                 // 2-norm of the last mixing correction
@@ -170,14 +166,12 @@ class Session {
 
   virtual PeerId rank() const = 0;
   virtual std::size_t peers() const = 0;
-  // host name
+  virtual const std::string& host(PeerId peer) const = 0;  // host name
   // The peer that aggregates metrics: rank 0, or its successor after a failure. Empty on a joining peer
   // before start().
-  virtual const std::string& host(PeerId peer) const = 0;
   virtual std::optional<PeerId> aggregator() const = 0;
-  // in the latest view
+  virtual bool member(PeerId peer) const = 0;  // in the latest view
   // The parameter server, if the algorithm has one whose model is the result of the run.
-  virtual bool member(PeerId peer) const = 0;
   virtual std::optional<PeerId> server() const = 0;
 
   // Whether this peer joined a run that was already in progress.

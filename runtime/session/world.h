@@ -20,17 +20,15 @@ struct SessionWorld {
   std::unique_ptr<Fabric> fabric;
   std::unique_ptr<ControlPlane> control;
   MakeDriver make_driver;
-  // of the vectors' device; null for the host
+  std::unique_ptr<Stream> stream = {};  // of the vectors' device; null for the host
   // The address at which other hosts test their connectivity on the data network before training starts.
-  std::unique_ptr<Stream> stream = {};
   std::string host = {};  // defaults to the control plane's address
   ProbeListener probe_listener = {};
 
   Duration resend_after = TransportSetup{}.resend_after;
   double size_multiplier = 1;           // simulated elements per real model element
-  // overrides mixing.verify_replicas
+  bool verify_replicas = false;  // overrides mixing.verify_replicas
   // Optional hooks that decorate each bucket's mixer and observe each view that this peer enters.
-  bool verify_replicas = false;
   std::function<std::unique_ptr<Mixer>(std::unique_ptr<Mixer>, const Bucket&, std::size_t part)>
       wrap_mixer;
   std::function<void(const View&)> on_view;

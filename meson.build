@@ -21,6 +21,11 @@ add_project_arguments(cpp.get_supported_arguments(
 # Keeps the source path out of __FILE__, so that ccache can share objects between checkouts.
 add_project_arguments('-fmacro-prefix-map=@0@/='.format(meson.project_source_root()), language: 'cpp')
 
+# Less frequent garbage collection makes GCC compile faster, at the cost of memory.
+if cpp.get_id() == 'gcc'
+  add_project_arguments('--param=ggc-min-heapsize=786432', language: 'cpp')
+endif
+
 # At -O3, GCC 12 reports false positives inside std::string and std::vector (GCC bugs 105329 and 105651).
 if get_option('optimization') == '3'
   add_project_arguments(cpp.get_supported_arguments('-Wno-restrict', '-Wno-stringop-overflow'), language: 'cpp')

@@ -1,5 +1,6 @@
 // Reports a machine's GPUs, their assignment to peers, and the NICs closest to each.
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <memory>

@@ -1,5 +1,6 @@
 // `gossamer doctor --hosts`.
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <ctime>
 #include <nlohmann/json.hpp>

@@ -6,12 +6,12 @@ test('engine', executable('engine_test', 'engine_test.cc', 'engine_alone_test.cc
   protocol: 'gtest', timeout: 120)
 test('membership', executable('membership_test', 'membership_test.cc', dependencies: gossip_test_deps),
   protocol: 'gtest', timeout: 120)
-test('consensus over ucx', executable('consensus_ucx_test', 'consensus_ucx_test.cc', dependencies: gossip_test_deps),
+test('consensus-over-ucx', executable('consensus_ucx_test', 'consensus_ucx_test.cc', dependencies: gossip_test_deps),
   protocol: 'gtest', env: through_fabrics, timeout: 240)
 # All vectors and payloads on a device: the emulated one, and a GPU if there is one.
-test('gossip on devices', executable('gossip_device_test', 'device_test.cc', link_with: [emulated_device, fabric_backends],
+test('gossip-device', executable('gossip_device_test', 'device_test.cc', link_with: [emulated_device, fabric_backends],
     dependencies: [cuda_dep] + gossip_test_deps), protocol: 'gtest', timeout: 240, depends: fake_cuda_driver)
 # The other algorithms, each against its paper's equations.
-test('family', executable('family_test', 'async_test.cc', 'every_algorithm_test.cc', 'parameter_server_async_test.cc', 'push_sum_test.cc', 'recursions_test.cc', 'robust_test.cc', 'toy_mixer_test.cc',
+test('mixers', executable('family_test', 'async_test.cc', 'every_algorithm_test.cc', 'parameter_server_async_test.cc', 'push_sum_test.cc', 'recursions_test.cc', 'robust_test.cc', 'toy_mixer_test.cc',
     'tracking_test.cc', 'tree_test.cc', dependencies: gossip_test_deps),
   protocol: 'gtest', timeout: 240, env: {'SOURCE_ROOT': meson.project_source_root()})

@@ -4,5 +4,5 @@ test('prediction', files('predict.py'), args: gossamer_exe, suite: ['network', '
 test('straggler', files('straggler.py'), args: [gossamer_exe, files('../../examples/digits/d-psgd.yaml')], suite: ['network', 'long'],
   timeout: 300, depends: [gossamer_exe, gossamer_tools_exe], is_parallel: false)
 # Requires root, for network namespaces.
-test('fabrics on a network', files('fabrics.py'), args: [gossamer_exe, fabric_process], suite: 'network', timeout: 120, depends: [gossamer_exe, fabric_process],
+test('fabrics-network', files('fabrics.py'), args: [gossamer_exe, fabric_process], suite: 'network', timeout: 120, depends: [gossamer_exe, fabric_process],
   env: through_fabrics)

@@ -5,19 +5,19 @@ subdir('dashboard')
 subdir('node')
 test('launch', executable('launch_test', 'launcher/launch_test.cc', dependencies: [commands_dep, gtest_dep]), protocol: 'gtest')
 test('session', executable('session_test', 'session/barrier_test.cc', 'session/collectives_test.cc', 'session/session_test.cc', 'session/state_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')
-test('session on a device', executable('session_device_test', 'session/device_test.cc', '../kernels/guarded_cuda.cc', '../transports/fake_cuda.cc',
+test('session-device', executable('session_device_test', 'session/device_test.cc', '../kernels/guarded_cuda.cc', '../transports/fake_cuda.cc',
     cpp_args: '-DFAKE_CUDA_DRIVER="@0@"'.format(libcuda.full_path()), link_with: emulated_device, dependencies: [runtime_dep, gtest_dep]),
   protocol: 'gtest', env: {'LD_LIBRARY_PATH': meson.project_build_root() / 'tests' / 'transports' / 'driver'}, depends: libcuda)
 # The same on a real GPU.
-test('session on a GPU', executable('session_gpu_test', 'session/device_test.cc', 'session/gpu_test.cc', dependencies: [runtime_dep, cuda_dep, gtest_dep]),
+test('session-gpu', executable('session_gpu_test', 'session/device_test.cc', 'session/gpu_test.cc', dependencies: [runtime_dep, cuda_dep, gtest_dep]),
   protocol: 'gtest', args: '--gtest_filter=*OnAGpu*:*MatchesHostBitwise*')
-test('engine driver', executable('engine_driver_test', 'session/engine_driver_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')
+test('engine-driver', executable('engine_driver_test', 'session/engine_driver_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')
 jitter_test = executable('jitter_test', 'session/jitter_test.cc', dependencies: [runtime_dep, gtest_dep])
 test('jitter', jitter_test, protocol: 'gtest', timeout: 120, args: '--gtest_filter=-LongJitter.*')
-test('jitter of a hundred thousand', jitter_test, protocol: 'gtest', timeout: 900, suite: 'long', args: '--gtest_filter=LongJitter.*')
+test('jitter-long', jitter_test, protocol: 'gtest', timeout: 900, suite: 'long', args: '--gtest_filter=LongJitter.*')
 test('launch_info', executable('launch_info_test', 'config/launch_info_test.cc', dependencies: [config_dep, gtest_dep]), protocol: 'gtest')
 test('config', executable('config_test', 'config/aliases_test.cc', 'config/base_test.cc', 'config/run_config_test.cc', 'config/round_trip_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')
 worker_test = executable('worker_test', 'worker/worker_test.cc', dependencies: [runtime_dep, gtest_dep, gmock_dep])
 test('worker', worker_test, protocol: 'gtest', timeout: 120, args: '--gtest_filter=-LargeState.*')
 # Needs about 12 GB of memory and 6 GB of disk.
-test('worker large state', worker_test, protocol: 'gtest', timeout: 900, suite: 'long', args: '--gtest_filter=LargeState.*')
+test('worker-large-state', worker_test, protocol: 'gtest', timeout: 900, suite: 'long', args: '--gtest_filter=LargeState.*')

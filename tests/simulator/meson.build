@@ -5,4 +5,4 @@ test('simulator', executable('simulator_test', 'checkers_test.cc', 'elastic_test
 # The table of combinations: allowed ones run, and others are refused.
 combinations_test = executable('combinations_test', 'combinations_test.cc', dependencies: simulator_test_deps)
 test('combinations', combinations_test, protocol: 'gtest', timeout: 120)
-test('all combinations', combinations_test, protocol: 'gtest', timeout: 900, suite: 'long', env: {'GOSSAMER_COMBINATIONS': 'all'})
+test('all-combinations', combinations_test, protocol: 'gtest', timeout: 900, suite: 'long', env: {'GOSSAMER_COMBINATIONS': 'all'})

@@ -5,9 +5,9 @@ fake_cuda_driver = shared_library('fake_cuda_driver', 'fake_cuda_driver.cc',
   dependencies: [threads_dep, cudart_dep.partial_dependency(compile_args: true)])
 fabric_backends = static_library('fabric_backends', 'backends.cc', 'fake_cuda.cc', 'faulty.cc',
   cpp_args: '-DFAKE_CUDA_DRIVER="@0@"'.format(fake_cuda_driver.full_path()), dependencies: [transports_dep, gtest_dep])
-test('cuda memory', executable('cuda_memory_test', 'cuda_memory_test.cc', link_with: fabric_backends,
+test('cuda-memory', executable('cuda_memory_test', 'cuda_memory_test.cc', link_with: fabric_backends,
   dependencies: [transports_dep, gtest_dep]), protocol: 'gtest', depends: fake_cuda_driver)
-test('shared memory', executable('shared_memory_test', 'common/shared_memory_test.cc',
+test('shared-memory', executable('shared_memory_test', 'common/shared_memory_test.cc',
   dependencies: [transports_dep, gtest_dep]), protocol: 'gtest')
 test('ring', executable('ring_test', 'common/ring_test.cc', 'common/shm_transport_test.cc', dependencies: [transports_dep, gtest_dep]),
   protocol: 'gtest', timeout: 120)
@@ -16,27 +16,27 @@ fabric_test = executable('fabric_test', 'fabric_test.cc', 'fabric_device_test.cc
   link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
 test('fabrics', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=-OnDevice/*:*/FabricLong.*')
-test('fabrics stress', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 900, suite: 'long', depends: fake_cuda_driver,
+test('fabrics-stress', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 900, suite: 'long', depends: fake_cuda_driver,
   args: '--gtest_filter=*/FabricLong.*')
-test('fabrics on devices', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
+test('fabrics-device', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=OnDevice/*')
 fabric_peers_test = executable('fabric_peers_test', 'fabric_peers_test.cc',
   link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
-test('fabric peers', fabric_peers_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
+test('fabric-peers', fabric_peers_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=-OnDevice/*')
-test('fabric peers on devices', fabric_peers_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
+test('fabric-peers-device', fabric_peers_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=OnDevice/*')
 fabric_process = executable('fabric_process', 'fabric_process.cc', dependencies: [transports_dep, gtest_dep])
 fabric_wireup_test = executable('fabric_wireup_test', 'fabric_wireup_test.cc',
   cpp_args: '-DFABRIC_PROCESS="@0@"'.format(fabric_process.full_path()), dependencies: [transports_dep, gtest_dep])
-test('fabric wire-up', fabric_wireup_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fabric_process,
+test('fabric-wire-up', fabric_wireup_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fabric_process,
   args: '--gtest_filter=*/FabricWireUp.*')
-test('fabric wire-up stress', fabric_wireup_test, protocol: 'gtest', env: through_fabrics, timeout: 900, depends: fabric_process,
+test('fabric-wire-up-stress', fabric_wireup_test, protocol: 'gtest', env: through_fabrics, timeout: 900, depends: fabric_process,
   suite: 'chaos', args: '--gtest_filter=*/FabricWireUpChaos.*')
 fabric_processes_test = executable('fabric_processes_test', 'fabric_processes_test.cc',
   cpp_args: '-DFABRIC_PROCESS="@0@"'.format(fabric_process.full_path()),
   dependencies: [transports_dep, gtest_dep])
-test('fabric processes', fabric_processes_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fabric_process)
+test('fabric-processes', fabric_processes_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fabric_process)
 if ucx_dep.found()
   subdir('ucx')
 endif
@@ -47,8 +47,8 @@ channel_test = executable('channel_test', 'channel_test.cc', 'channel_peer_chang
   'channel_backends_test.cc', 'channel_device_test.cc', 'channel_zero_copy_test.cc', link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
 test('channel', channel_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=-*/ChannelBackends.*:OnDevice/*')
-test('channel over every backend', channel_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
+test('channel-backends', channel_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=Every/ChannelBackends.*')
-test('channel on devices', channel_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
+test('channel-device', channel_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=OnDevice/*')
 subdir('driver')

@@ -1,5 +1,5 @@
 # Asio's macros change function signatures, so they must match those of the library.
-test('watch units', executable('watch_units_test', 'http_server_test.cc', 'live_run_test.cc',
+test('dashboard', executable('watch_units_test', 'http_server_test.cc', 'live_run_test.cc',
   cpp_args: control_asio_args,
   dependencies: [dashboard_dep, boost_dep, json_dep.as_system(), gtest_dep, gmock_dep]), protocol: 'gtest', timeout: 60)
 

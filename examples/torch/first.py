@@ -1,31 +1,38 @@
-"""Learns to write like Python's manual, letter by letter:  gossamer run --peers 4 -- python first.py"""
+"""Trains a character-level language model on the Python reference manual.
+
+Usage: gossamer run --peers 4 -- python first.py
+"""
 
 import pydoc_data.topics
 
-import gossamer
 import torch
 from torch import nn
+
+import gossamer
 
 
 class Model(nn.Module):
     def __init__(self, width=128):
         super().__init__()
-        self.embed, self.rnn, self.out = nn.Embedding(256, width), nn.GRU(width, width, batch_first=True), nn.Linear(width, 256)
+        self.embed = nn.Embedding(256, width)
+        self.rnn = nn.GRU(width, width, batch_first=True)
+        self.out = nn.Linear(width, 256)
 
-    def forward(self, letters):
-        return self.out(self.rnn(self.embed(letters))[0])
+    def forward(self, tokens):
+        return self.out(self.rnn(self.embed(tokens))[0])
 
 
-manual = torch.tensor(list(''.join(pydoc_data.topics.topics.values()).encode()))
+manual = torch.tensor(list("".join(pydoc_data.topics.topics.values()).encode()))
 model = Model()
 optimizer = torch.optim.AdamW(model.parameters(), lr=4e-3)
-gossip = gossamer.join(model, optimizer, algorithm='choco-sgd')  # this process is now one of several peers
+gossip = gossamer.join(model, optimizer, algorithm="choco-sgd")  # waits for all peers
+torch.manual_seed(gossip.rank)  # each peer samples different batches
 for step in range(201):
-    text = torch.stack([manual[at:at + 33] for at in torch.randint(len(manual) - 33, (16,))])
+    text = torch.stack([manual[start : start + 33] for start in torch.randint(len(manual) - 33, (16,))])
     loss = nn.functional.cross_entropy(model(text[:, :-1]).flatten(0, 1), text[:, 1:].flatten())
     optimizer.zero_grad()
     loss.backward()
-    optimizer.step()  # also exchanges with the neighbours, 4 bits for each parameter
+    optimizer.step()  # also mixes with the neighbours, sending 4 bits per parameter
     if step % 50 == 0 and gossip.rank == 0:
-        print(f'step {step}: loss {loss:.2f}')
-gossip.finish()  # the model is now the mean of all peers' models
+        print(f"step {step}: loss {loss:.2f}")
+gossip.finish()  # replaces the local model with the average over all peers

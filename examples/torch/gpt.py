@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""A character-level GPT of 804,096 parameters, as small as nanoGPT's settings for a CPU.
+"""Trains a character-level GPT with 0.8M parameters, the size of nanoGPT's CPU configuration.
 
     gossamer run --peers 4 -- python gpt.py tinyshakespeare.txt
     torchrun --nproc-per-node 4 gpt.py tinyshakespeare.txt --method ddp
 
-Without a text it learns the reference manual that comes with Python.  --method also trains it by other means, to compare.
+The default text is the Python reference manual. --method selects a PyTorch baseline for comparison.
 """
 
 import argparse
@@ -26,44 +26,49 @@ class Block(nn.Module):
     def __init__(self):
         super().__init__()
         self.norm1, self.norm2 = nn.LayerNorm(WIDTH, bias=False), nn.LayerNorm(WIDTH, bias=False)
-        self.project, self.merge = nn.Linear(WIDTH, 3 * WIDTH, bias=False), nn.Linear(WIDTH, WIDTH, bias=False)
-        self.widen, self.narrow = nn.Linear(WIDTH, 4 * WIDTH, bias=False), nn.Linear(4 * WIDTH, WIDTH, bias=False)
+        self.qkv, self.proj = nn.Linear(WIDTH, 3 * WIDTH, bias=False), nn.Linear(WIDTH, WIDTH, bias=False)
+        self.up, self.dsaved = (
+            nn.Linear(WIDTH, 4 * WIDTH, bias=False),
+            nn.Linear(4 * WIDTH, WIDTH, bias=False),
+        )
 
     def forward(self, x):
-        queries, keys, values = (part.unflatten(-1, (HEADS, -1)).transpose(1, 2)
-                                 for part in self.project(self.norm1(x)).split(WIDTH, dim=-1))
-        seen = functional.scaled_dot_product_attention(queries, keys, values, is_causal=True)
-        x = x + self.merge(seen.transpose(1, 2).flatten(2))
-        return x + self.narrow(functional.gelu(self.widen(self.norm2(x))))
+        queries, keys, values = (
+            part.unflatten(-1, (HEADS, -1)).transpose(1, 2)
+            for part in self.qkv(self.norm1(x)).split(WIDTH, dim=-1)
+        )
+        attention = functional.scaled_dot_product_attention(queries, keys, values, is_causal=True)
+        x = x + self.proj(attention.transpose(1, 2).flatten(2))
+        return x + self.down(functional.gelu(self.up(self.norm2(x))))
 
 
 class GPT(nn.Module):
-    def __init__(self, characters):
+    def __init__(self, vocab):
         super().__init__()
-        self.token, self.position = nn.Embedding(characters, WIDTH), nn.Embedding(CONTEXT, WIDTH)
+        self.token, self.position = nn.Embedding(vocab, WIDTH), nn.Embedding(CONTEXT, WIDTH)
         self.blocks = nn.Sequential(*(Block() for _ in range(LAYERS)))
-        self.norm, self.out = nn.LayerNorm(WIDTH, bias=False), nn.Linear(WIDTH, characters, bias=False)
+        self.norm, self.out = nn.LayerNorm(WIDTH, bias=False), nn.Linear(WIDTH, vocab, bias=False)
         self.out.weight = self.token.weight  # tied
         for name, parameter in self.named_parameters():
             if parameter.dim() == 2:
-                last = name.endswith(('merge.weight', 'narrow.weight'))
-                nn.init.normal_(parameter, std=.02 / math.sqrt(2 * LAYERS) if last else .02)
+                last = name.endswith(("proj.weight", "down.weight"))
+                nn.init.normal_(parameter, std=0.02 / math.sqrt(2 * LAYERS) if last else 0.02)
 
     def forward(self, ids, targets):
-        x = self.token(ids) + self.position.weight[:ids.shape[1]]
+        x = self.token(ids) + self.position.weight[: ids.shape[1]]
         return functional.cross_entropy(self.out(self.norm(self.blocks(x))).flatten(0, 1), targets.flatten())
 
 
 def read(text):
-    """The training and the validation part, as numbers, and how many characters there are."""
+    """Returns the training tokens, the validation tokens and the vocabulary size."""
     if text:
         path = Path(text)
-        text = (path if path.exists() else Path(os.environ.get('GOSSAMER_DATA', '.')) / path).read_text()
+        text = (path if path.exists() else Path(os.environ.get("GOSSAMER_DATA", ".")) / path).read_text()
     else:
-        text = ''.join(pydoc_data.topics.topics.values())
-    characters = {character: number for number, character in enumerate(sorted(set(text)))}
-    ids = torch.tensor([characters[character] for character in text])
-    return ids[:len(ids) * 9 // 10], ids[len(ids) * 9 // 10:], len(characters)
+        text = "".join(pydoc_data.topics.topics.values())
+    vocab = {character: number for number, character in enumerate(sorted(set(text)))}
+    ids = torch.tensor([vocab[character] for character in text])
+    return ids[: len(ids) * 9 // 10], ids[len(ids) * 9 // 10 :], len(vocab)
 
 
 def windows(ids, starts):
@@ -72,102 +77,130 @@ def windows(ids, starts):
 
 
 @torch.no_grad()
-def measure(model, ids, count=None):
-    """The mean loss over neighbouring windows of the validation part."""
+def evaluate(model, ids, count=None):
+    """Returns the mean loss over the first `count` non-overlapping windows."""
     starts = torch.arange(0, len(ids) - CONTEXT - 1, CONTEXT)[:count]
-    losses = [model(*windows(ids, piece)) * len(piece) for piece in starts.split(128)]
+    losses = [model(*windows(ids, batch)) * len(batch) for batch in starts.split(128)]
     return float(sum(losses) / len(starts))
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument('text', nargs='?', help='a file with the text to learn')
-    parser.add_argument('--steps', type=int, default=2000)
-    parser.add_argument('--rate', type=float, default=2e-3, help='the highest learning rate')
-    parser.add_argument('--batch', type=int, default=12, help='of each process')
-    parser.add_argument('--seed', type=int, default=1)
-    parser.add_argument('--method', default='gossip', choices=['gossip', 'ddp', 'post-local-sgd', 'none'])
-    parser.add_argument('--period', type=int, default=4, help='post-local-sgd: steps between two averages')
-    parser.add_argument('--every', type=int, default=200, help='steps between two measurements')
-    parser.add_argument('--curve', help='a file for the measurements, as lines of JSON')
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("text", nargs="?", help="text file to train on")
+    parser.add_argument("--steps", type=int, default=2000)
+    parser.add_argument("--lr", "--rate", type=float, default=2e-3, help="peak learning rate")
+    parser.add_argument("--batch", type=int, default=12, help="batch size per process")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--method", default="gossip", choices=["gossip", "ddp", "post-local-sgd", "none"])
+    parser.add_argument("--period", type=int, default=4, help="post-local-sgd: averaging period in steps")
+    parser.add_argument("--every", type=int, default=200, help="steps between evaluations")
+    parser.add_argument("--curve", help="JSON Lines file for the validation losses")
     options = parser.parse_args()
 
-    training, validation, characters = read(options.text)
+    training, validation, vocab = read(options.text)
     torch.manual_seed(options.seed)
-    module = model = GPT(characters)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=options.rate, betas=(.9, .99), weight_decay=.1)
+    module = model = GPT(vocab)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=options.lr, betas=(0.9, 0.99), weight_decay=0.1)
     warmup = min(100, options.steps // 10)
 
-    def share(step):  # of the highest rate: a short rise, then a cosine down to a tenth
+    def lr_factor(step):  # linear warm-up, then cosine decay to 10 %
         if step < warmup:
             return (step + 1) / (warmup + 1)
-        return .55 + .45 * math.cos(math.pi * (step - warmup) / max(1, options.steps - warmup))
-    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, share)
+        return 0.55 + 0.45 * math.cos(math.pi * (step - warmup) / max(1, options.steps - warmup))
 
-    if options.method == 'gossip':
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lr_factor)
+
+    if options.method == "gossip":
         import gossamer
-        gossip = gossamer.join(model, optimizer, run=str(Path(__file__).with_name('gpt.yaml')),
-                               evaluate=lambda: measure(module, validation))
-        rank = gossip.rank
-        mean = gossip.mean
-    else:
-        rank, model, optimizer, mean = by_torch(module, optimizer, options)
 
-    draw = torch.Generator().manual_seed(1000 * options.seed + rank)
-    seconds, cpu, curve = 0., 0., open(options.curve, 'w') if options.curve and rank == 0 else None
+        gossip = gossamer.join(
+            model,
+            optimizer,
+            config=Path(__file__).with_name("gpt.yaml"),
+            evaluate=lambda: evaluate(module, validation),
+        )
+        rank = gossip.rank
+        averaged_model = gossip.averaged_model
+    else:
+        rank, model, optimizer, averaged_model = setup_baseline(module, optimizer, options)
+
+    generator = torch.Generator().manual_seed(1000 * options.seed + rank)
+    seconds, cpu, curve = 0.0, 0.0, open(options.curve, "w") if options.curve and rank == 0 else None
     for step in range(options.steps + 1):
         if step % options.every == 0 or step == options.steps:
-            with mean():
-                loss = measure(module, validation, None if step == options.steps else 256) if rank == 0 else 0
+            with averaged_model():
+                loss = (
+                    evaluate(module, validation, None if step == options.steps else 256) if rank == 0 else 0
+                )
             if rank == 0:
-                print(f'step {step:4}: {seconds:6.1f} s, validation loss {loss:.4f}', flush=True)
+                print(f"step {step:4}: {seconds:6.1f} s, validation loss {loss:.4f}", flush=True)
                 if curve:
-                    print(json.dumps({'step': step, 'seconds': round(seconds, 3), 'cpu_seconds': round(cpu, 3), 'loss': round(loss, 5)}),
-                          file=curve, flush=True)
+                    print(
+                        json.dumps(
+                            {
+                                "step": step,
+                                "seconds": round(seconds, 3),
+                                "cpu_seconds": round(cpu, 3),
+                                "loss": round(loss, 5),
+                            }
+                        ),
+                        file=curve,
+                        flush=True,
+                    )
         if step == options.steps:
             break
-        began, cpu_began = time.monotonic(), time.process_time()
-        loss = model(*windows(training, torch.randint(len(training) - CONTEXT - 1, (options.batch,), generator=draw)))
+        start, cpu_start = time.monotonic(), time.process_time()
+        loss = model(
+            *windows(
+                training, torch.randint(len(training) - CONTEXT - 1, (options.batch,), generator=generator)
+            )
+        )
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
         schedule.step()
-        seconds += time.monotonic() - began
-        cpu += time.process_time() - cpu_began
-    if options.method == 'gossip':
+        seconds += time.monotonic() - start
+        cpu += time.process_time() - cpu_start
+    if options.method == "gossip":
         gossip.finish()
 
 
-def by_torch(module, optimizer, options):
-    """PyTorch's own ways: all-reduce of all gradients, or of all models every few steps; or each process for itself."""
+def setup_baseline(module, optimizer, options):
+    """Sets up DDP, post-local SGD or training without communication."""
     from contextlib import contextmanager, nullcontext
 
     import torch.distributed as dist
     from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook as local
     from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
     from torch.distributed.optim import PostLocalSGDOptimizer
-    if options.method == 'none':
-        return int(os.environ['RANK']), module, optimizer, nullcontext
-    dist.init_process_group('gloo')
+
+    if options.method == "none":
+        return int(os.environ["RANK"]), module, optimizer, nullcontext
+    dist.init_process_group("gloo")
     model = nn.parallel.DistributedDataParallel(module)
-    if options.method == 'post-local-sgd':
-        model.register_comm_hook(local.PostLocalSGDState(None, None, 100, post_local_gradient_allreduce=False),
-                                 local.post_localSGD_hook)
+    if options.method == "post-local-sgd":
+        model.register_comm_hook(
+            local.PostLocalSGDState(None, None, 100, post_local_gradient_allreduce=False),
+            local.post_localSGD_hook,
+        )
         optimizer = PostLocalSGDOptimizer(optimizer, PeriodicModelAverager(options.period, warmup_steps=100))
 
     @contextmanager
-    def mean():
-        own = [parameter.detach().clone() for parameter in module.parameters()]
+    def averaged_model():
+        saved = [parameter.detach().clone() for parameter in module.parameters()]
         with torch.no_grad():
             for parameter in module.parameters():
                 dist.all_reduce(parameter)
                 parameter /= dist.get_world_size()
         yield
         with torch.no_grad():
-            for parameter, before in zip(module.parameters(), own):
+            for parameter, before in zip(module.parameters(), saved):
                 parameter.copy_(before)
-    return dist.get_rank(), model, optimizer, mean
+
+    return dist.get_rank(), model, optimizer, averaged_model
 
 
-if __name__ == '__main__':
+if __name__ == "__main__":
     main()

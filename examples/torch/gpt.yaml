@@ -1,4 +1,4 @@
-# Exchanges of 4 bits a parameter, with one neighbour after the other.
+# Sends 4 bits per parameter to one neighbour per round.
 algorithm: choco-sgd
 topology: {family: one-peer-hypercube, peers: 4}
 compression: {codec: qsgd, bits: 4}

@@ -1,37 +1,59 @@
-"""Gossamer: decentralized data-parallel training.
+"""Decentralized data-parallel training for PyTorch.
 
-    import gossamer
-    gossip = gossamer.join(model, optimizer, algorithm='choco-sgd')    # a PyTorch model, after its optimizer is made
-    ...                                                                # your training loop, as it was
-    gossip.finish()                                                    # the model is now the mean of all peers' models
+Add two lines to a training script and start it with ``gossamer run --peers 4 -- python train.py``::
 
-    gossamer run --peers 4 -- python train.py
+    gossip = gossamer.join(model, optimizer)
+    ...  # the training loop is unchanged
+    gossip.finish()
 
-join()        a PyTorch model as a peer; help(gossamer.join) lists the choices
-Session       the same for NumPy vectors and training loops of any kind
-node_group()  the processes of this node, for join(node_group=...) and DistributedDataParallel
-launch()      calls a function in several peers, from a notebook
-results()     what a run has recorded, as a data frame
+Scripts written for DistributedDataParallel can wrap the model in ``GossipDataParallel`` instead.
 """
 
-from . import workers  # children of a forkserver import the program, and need this
-from .launch import launch
-from .peer import Error, PeerLostError, ConfigError, version
-from .results import results
-from .session import Session
+import importlib
+from typing import TYPE_CHECKING, Any
 
-__all__ = ['join', 'Gossip', 'node_group', 'Session', 'launch', 'results', 'Error', 'ConfigError', 'PeerLostError', 'version']
+from . import _signals  # noqa: F401 (a peer's forkserver workers rely on this import)
+from ._core import version
+from ._launch import launch
+from ._results import results
+from .errors import ConfigError, Error, PeerLostError
+
+if TYPE_CHECKING:
+    from ._node import node_group
+    from .gossip import Gossip, join
+    from .parallel import GossipDataParallel
+    from .session import Session
+
+__version__ = version()
+__all__ = [
+    "ConfigError",
+    "Error",
+    "Gossip",
+    "GossipDataParallel",
+    "PeerLostError",
+    "Session",
+    "join",
+    "launch",
+    "node_group",
+    "results",
+    "version",
+]
+
+# These are imported on first use, because importing PyTorch takes seconds.
+_LAZY_MODULES = {
+    "Gossip": ".gossip",
+    "GossipDataParallel": ".parallel",
+    "Session": ".session",
+    "join": ".gossip",
+    "node_group": "._node",
+}
 
 
-def __getattr__(name):
-    """PyTorch takes seconds to import, and only join() needs it."""
-    if name in ('join', 'Gossip'):
-        from . import gossip
-        globals().update(join=gossip.join, Gossip=gossip.Gossip)
-        return globals()[name]
-    if name == 'node_group':
-        from .node import node_group
-        return node_group
-    if name == '__version__':
-        return version()
-    raise AttributeError(f'module gossamer has no attribute {name}')
+def __getattr__(name: str) -> Any:
+    if name not in _LAZY_MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(_LAZY_MODULES[name], __name__), name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

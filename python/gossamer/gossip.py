@@ -1,589 +1,610 @@
-"""PyTorch models as peers of a run."""
+"""Decentralized training of PyTorch models."""
+
+from __future__ import annotations
 
 import contextlib
+import copy
 import math
-import sys
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Literal, SupportsFloat
 
 import torch
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
-from .lr_scale import BatchGain
-from .checkpoints import Checkpoints, random_state, set_random_state
-from .layerwise import Layerwise
-from .node import Node
-from .peer import NAN, Error, Peer, ConfigError, own_random_numbers, why_no_device
-from .safetensors import save
-from .settings import settings
-from .steps import follow_scalers, of_optimizer, watch_strangers
-from .vector import Vector
-from .workers import shield
+from . import _rng
+from ._communicator import Communicator
+from ._core import StateSource
+from ._diagnostics import reject_ddp_wrappers
+from ._export import export_model
+from ._hooks import OptimizerSet, StepHooks, unwrap_optimizer
+from ._lr_scale import LrScale
+from ._node import Node
+from ._parameters import reshard
+from ._peer import StrPath, make_options
+from ._reducer import Reducer
+from ._replica import Anchor, Replica
+from ._serialization import encode
+from ._signals import StopSignals
+from ._state import Stateful, TrainingState
+from ._tensors import is_sharded
+from .errors import ConfigError, Error
+
+# all_reduce() uses the data transport for float32 tensors with at least this many elements.
+_RING_REDUCE_MIN_SIZE = 1024
 
 
-def join(model, optimizer, algorithm=None, topology=None, compression='auto', *, run=None, out='', force=False, evaluate=None,
-         lr_scale='auto', accumulate=1, node_group=None, **keys):
-    """Makes this process a peer: from here on each optimizer.step() also exchanges with the neighbours.
+def join(
+    model: nn.Module,
+    optimizer: Optimizer | Sequence[Optimizer] | None = None,
+    algorithm: str | None = None,
+    topology: Any = None,
+    compression: str | dict[str, Any] | None = "auto",
+    **kwargs: Any,
+) -> Gossip:
+    """Makes this process a peer of a training run.
 
-    Waits until all peers of the run are there. Then all have the model of rank 0, and each has random numbers of its own, so
-    that DataLoader(shuffle=True) gives no two peers the same batches. Start the peers with torchrun, srun,
-    mpirun, `gossamer run --peers 4 -- python train.py` or gossamer.launch(); a program started alone is a run of one peer.
+    Blocks until all peers have joined, then broadcasts rank 0's parameters and buffers. From then on,
+    ``backward()`` and ``optimizer.step()`` communicate as the algorithm requires. Start the peers with
+    ``gossamer run``, torchrun, srun, mpirun or ``launch()``.
 
-    model        any torch.nn.Module with float32 parameters
-    optimizer    an optimizer, or a list of them that step one after the other (the exchange follows the last)
-    algorithm    'd-psgd', 'choco-sgd', 'ad-psgd', 'all-reduce', ...: `gossamer algorithms` lists them
-    topology     a family ('ring'), a file ('ring.yaml'), or the keys of the section, as {'family': 'torus', 'shape': [2, 4]}
-    compression  a codec ('sign'), or the keys of the section, as {'codec': 'qsgd', 'bits': 4}; None: none; 'auto': that of
-                 the algorithm
-    run          a run file, for all that is not said here; its trainer counts for nothing
-    out          the folder of the results; default out/<name>-<time>; None: no results
-    force        write into that folder even if it has files
-    evaluate     a function without arguments that says how good `model` is now: its loss, or (loss, accuracy).  finish()
-                 calls it for this peer's model and for the mean model
-    lr_scale   for Adam and its kin: how many times as long each step is; 'auto' is the square root of the number of
-                 peers if models are mixed, and 1 if gradients are
-    accumulate   how many backward passes make a step; only overlap='layerwise' needs to know
-    node_group   lets whole nodes be the peers: a group of torch.distributed with the processes of this node, or True for
-                 gossamer.node_group(). Inside, DistributedDataParallel averages the gradients, or join() does if the
-                 model is none
-    keys         any other key of run files: overlap='delayed', mixing={'step_size': 0.4}, seed=7, ...
+    Args:
+        model: The model, already on its device.
+        optimizer: One or more optimizers. Others are attached automatically at their first step.
+        algorithm: For example ``"d-psgd"``, ``"choco-sgd"``, ``"ad-psgd"`` or ``"all-reduce"``.
+        topology: The communication graph, for example ``"ring"``.
+        compression: The codec, for example ``"sign"``.
+        **kwargs: See ``Gossip``, which describes all arguments in detail.
 
-    The environment (GOSSAMER_ALGORITHM=choco-sgd, ...) comes before these arguments, so that a run can be changed without
-    its program.
+    Returns:
+        The peer's handle. Call its ``finish()`` after training, or use it as a context manager.
+
+    Raises:
+        ConfigError: The model, an optimizer or a setting is unsupported or differs between peers.
+        PeerLostError: Another peer failed or did not join in time.
     """
-    optimizers = list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]
-    if not isinstance(model, torch.nn.Module) or not all(isinstance(each, torch.optim.Optimizer) for each in optimizers):
-        raise TypeError('join() takes a torch.nn.Module, then its optimizer or a list of them, not '
-                        f'{type(model).__name__} and {", ".join(type(each).__name__ for each in optimizers)}; several models '
-                        'are one torch.nn.ModuleList([...])')
-    given = settings(algorithm=algorithm, topology=topology, compression=compression, **keys)
-    return Gossip(model, optimizers, evaluate, lr_scale, accumulate, node_group,
-                  {'file': run or '', 'arguments': given, 'out': out, 'force': force})
+    return Gossip(model, optimizer, algorithm, topology, compression, **kwargs)
 
 
 class Gossip:
-    """This process as a peer. Made by join().
+    """A process's handle on a training run, created by ``join()`` or ``GossipDataParallel``.
 
-    rank, peers   which process this is, and how many there are: this one's share of the data is data[rank::peers]
-    node, nodes   which node this is, and how many there are; without node_group each process is one
-    model         the one that has joined
-    algorithm     its name
-    out           the folder of the results, or ''
-    settings      the run as a run file (YAML), with every choice written out
+    Methods described as collective must be called by all processes, in the same order and after the same
+    number of steps. Environment variables such as ``GOSSAMER_ALGORITHM`` override the arguments.
+
+    Args:
+        model: A module whose trainable parameters are float32, bfloat16 or float16 and on one device.
+        optimizer: One or more optimizers. Others are attached automatically at their first step.
+        algorithm: An algorithm listed by ``gossamer algorithms``.
+        topology: A graph family (``"ring"``), a file, or a config section such as
+            ``{"family": "torus", "shape": [2, 4]}``.
+        compression: A codec (``"sign"``), a config section such as ``{"codec": "qsgd", "bits": 4}``, None
+            for no compression, or ``"auto"`` for the algorithm's default.
+        config: Path to a YAML config file. Arguments override it, and its ``trainer`` section is ignored.
+        out: Directory for metrics and final models. The default is ``out/<script>-<time>``. None disables it.
+        force: Whether to overwrite existing results in ``out``.
+        evaluate: Returns the model's loss or ``(loss, accuracy)``. For the report, ``finish()`` calls it on
+            every process, with the local model and then with the averaged model.
+        lr_scale: Learning-rate multiplier for Adam-style optimizers. ``"auto"`` is the square root of the
+            number of peers if the algorithm mixes models, and otherwise 1.
+        gradient_accumulation_steps: Reduces gradients only in every Nth backward pass. This is an
+            alternative to ``no_sync()``.
+        broadcast_buffers: Whether all-reduce copies rank 0's buffers to all peers in every step, like DDP.
+        check_overflow: Whether to check local gradients for NaN and infinity, so that a peer keeps
+            communicating when GradScaler skips its step. It costs one device synchronization per step, and
+            may be disabled if the loop never skips steps.
+        node_group: Makes each node one peer. Pass the result of ``gossamer.node_group()``, or True to create
+            it. Gradients are averaged within the node, by DDP or FSDP2 if the model uses them.
+        **settings: Any other config key, such as ``overlap="delayed"`` or ``mixing={"step_size": 0.4}``.
+
+    Attributes:
+        model: The joined model.
+        rank: Index of this process.
+        world_size: Number of processes.
+        local_rank: Index of this process on its host, or within ``node_group``.
+        local_world_size: Number of processes on this host, or within ``node_group``.
+        node_rank: Index of this peer in the topology. Equal to ``rank`` without ``node_group``.
+        num_nodes: Number of peers in the topology. Equal to ``world_size`` without ``node_group``.
+        algorithm: Name of the algorithm.
+        mixes_models: True if peers have different local models, False if they average gradients.
+        output_dir: Directory of the results, or an empty string.
+        config: The complete configuration as YAML.
     """
 
-    def __init__(self, model, optimizers, evaluate, lr_scale, accumulate, node_group, request):
-        self.model, self._optimizers, self._evaluate = model, optimizers, evaluate
-        self._bare = model.module if isinstance(model, DistributedDataParallel) else model
-        self._sharded = any(hasattr(parameter, 'to_local') for parameter in model.parameters())  # by fully_shard()
-        if self._sharded:
-            if not node_group:
-                raise ConfigError('the model is sharded over several processes, which are one peer; name them in join(node_group=...)')
-            from .shards import ShardedNode, Shards
-            self._node = ShardedNode(node_group)
-            self._vector = Shards(self._bare, self._node)
-        else:
-            self._node = Node(node_group) if node_group else None
-            self._vector = Vector(self._bare, *([self._node.room] if self._node else []))
-        if not self._node and any(isinstance(module, DistributedDataParallel) and torch.distributed.get_world_size(module.process_group) > 1
-                                  for module in model.modules()):
-            raise ConfigError('DistributedDataParallel averages the gradients of several processes; if these are one node, name '
-                                'them in join(node_group=...), and else join the model without DistributedDataParallel')
-        self._check_optimizers()
-        # Statistics such as BatchNorm's stay with each peer, and are averaged for the mean model.
-        self._buffers = [buffer for buffer in model.buffers() if buffer.is_floating_point()]
-        agreement = {**self._vector.agreement(), 'buffers': f'{[tuple(buffer.shape) for buffer in self._buffers]}'}
-        self._averages_in_node = self._node is not None and not self._node.averages(model)
-        self._device = self._choose_device()
-        self._peer = Peer(self._node, tensors=self._vector.tensors(), agreement=agreement, models=False, device=self._device,
-                          **request)
-        self.rank, self.peers = self.node, self.nodes = self._peer.rank, self._peer.peers
-        if self._node:
-            self.rank, self.peers = self._node.place
-            self._node.release_port()
-        self.out, self.settings, self.algorithm = self._peer.out, self._peer.settings, self._peer.algorithm
-        self._gradients = self._peer.works_on_gradients or self._averages_in_node
-        self._loss, self._loss_comes_first, self._gradient_given, self._stepped = NAN, None, False, set()
-        self._hooks, self._layerwise, self._rate_of_step = [], None, NAN
-        self._steps_of_optimizers, self._marks, self._in_mean, self._last_stats = 0, None, False, None
-        self._checkpoints = Checkpoints(self, self._peer)
-        shield()
-        try:
-            self._check_algorithm()
-            self._gain = BatchGain(lr_scale, self._optimizers, self._peer, self.rank)
-            with torch.no_grad():
-                if self._node:
-                    self.out = self._node.text_of_first(self.out)
-                    self._node.share(self._vector.data)
-                self._exchange_model(self._peer.start)
-            self._hook(accumulate)
-            own_random_numbers(self.rank)
-        except BaseException as problem:
-            self._leave(problem)
-            raise
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer | Sequence[Optimizer] | None = None,
+        algorithm: str | None = None,
+        topology: Any = None,
+        compression: str | dict[str, Any] | None = "auto",
+        *,
+        config: StrPath | None = None,
+        out: StrPath | None = "",
+        force: bool = False,
+        evaluate: Callable[[], Any] | None = None,
+        lr_scale: float | Literal["auto"] = "auto",
+        gradient_accumulation_steps: int = 1,
+        broadcast_buffers: bool = True,
+        check_overflow: bool = True,
+        node_group: torch.distributed.ProcessGroup | bool | None = None,
+        **settings: Any,
+    ) -> None:
+        if not isinstance(model, nn.Module):
+            raise TypeError(
+                f"model must be a torch.nn.Module, got {type(model).__name__}; combine several models in a "
+                "torch.nn.ModuleList"
+            )
+        _check_positive("gradient_accumulation_steps", gradient_accumulation_steps)
+        given = optimizer if isinstance(optimizer, list | tuple) else [optimizer]
+        optimizers = [unwrap_optimizer(item) for item in given if item is not None]
+        options = make_options(
+            config, out, force, algorithm=algorithm, topology=topology, compression=compression, **settings
+        )
+        reshard(model)
+        if not node_group and any(map(is_sharded, model.parameters())):
+            raise ConfigError("the model is sharded; pass its process group to join(node_group=...)")
+        node = Node(node_group, model) if node_group else None
+        module = model.module if isinstance(model, DistributedDataParallel) else model
+        reject_ddp_wrappers(module, node)
 
-    # ---- What users call
+        self.model = model
+        self._evaluate = evaluate
+        self._comm = comm = Communicator(options, module, node, broadcast_buffers)
+        self._peer = comm.peer
+        self._stopped = self._finished = False
+        self._steps_taken = 0  # by this process, unlike `step`
+        self._pending_loss = math.nan
+        self._logs_before_step = True
+        with comm.worker(recoverable=False) as worker:
+            self.rank, self.world_size = comm.rank, comm.world_size
+            self.node_rank, self.num_nodes = worker.rank, worker.peers
+            self.local_rank = node.local_rank if node else worker.local_rank
+            self.local_world_size = node.size if node else worker.local_world_size
+            self.algorithm, self.config, self.mixes_models = (
+                worker.algorithm,
+                worker.config,
+                comm.mixes_models,
+            )
+            self._optimizers = OptimizerSet(comm)
+            self._replica = Replica(comm)
+            self._anchor = Anchor(comm)
+            self._state = TrainingState(comm, self._replica, self._optimizers)
+            self._lr_scale = LrScale(lr_scale, self._peer)
+            self.attach(*optimizers)
+            self._hooks = StepHooks(
+                comm,
+                self._optimizers,
+                Reducer(comm),
+                self._lr_scale,
+                accumulation_steps=gradient_accumulation_steps,
+                check_overflow=check_overflow,
+                before_update=lambda: self._require_local_model("optimizer.step()"),
+                end_step=self._end_step,
+            )
+            self._signals = StopSignals()
+            self._peer.cleanup.callback(lambda: self._signals.close(self._stopped))
+            self._start()
+            self.output_dir: str = node.all_gather(worker.output_dir)[0] if node else worker.output_dir
 
-    def log(self, loss=None, test_loss=None, accuracy=None):
-        """For the report: the training loss of each step, and now and then how good the model is on test data.
+    def _start(self) -> None:
+        flat, node = self._comm.flat, self._comm.node
+        flat.bind()
+        if node and not node.sharded:
+            node.broadcast(flat.data)
+            flat.write()
+        with self._comm.updating_model() as worker:
+            worker.start(self._state)
+        self._replica.broadcast_initial_state()
+        self._anchor.mark(verify=not worker.elastic)
+        if worker.rejoined:
+            _rng.branch(worker.steps)  # do not replay the first batches
 
-        The loss may come before or after optimizer.step(), but always at the same place. What test data say belongs to the
-        last step.
-        """
-        loss, test_loss, accuracy = (NAN if value is None else float(getattr(value, 'detach', lambda: value)())
-                                     for value in (loss, test_loss, accuracy))
-        if self._loss_comes_first is not False:
-            self._loss, loss = loss if loss == loss else self._loss, NAN
-        self._peer.log(loss, test_loss, accuracy)
-
-    def stats(self):
-        """What happened so far, as a dictionary.
-
-        step, rounds, bytes_sent, bytes_received, waited_s (seconds inside of calls, for neighbours), staleness (rounds since
-        the last payload of each neighbour), correction_norm (how far the neighbours moved this model last), and
-        consensus_distance (between the peers' models at the last row of the results; only the peer that records them knows it,
-        the others have None).
-        """
-        stats = self._last_stats or self._peer.stats()
-        return {key: value for key, value in stats.items() if key not in ('exchanged', 'recorder')}
-
-    @contextlib.contextmanager
-    def mean(self):
-        """Puts the mean of all peers' models in place while the block lasts, with the mean of their BatchNorm statistics.
-
-            with gossip.mean():
-                evaluate(model)
-
-        All peers must come here after the same number of steps.
-        """
-        if self._peer.asynchronous and not self._peer.elastic:  # ends the exchanges that only one side has applied
-            self.state_dict()
-        mean = self._average()
-        own, statistics = self._values(), [buffer.clone() for buffer in self._buffers]  # which may be of float64
-        self._put(mean)
-        self._in_mean = True
-        try:
-            yield self.model
-        finally:
-            self._in_mean = False
-            self._put(own)
-            with torch.no_grad():
-                for buffer, value in zip(self._buffers, statistics):
-                    buffer.copy_(value)
-
-    def average(self, value):
-        """The mean of the peers' values: of numbers, or of tensors that have the same shape at all peers. It is computed in
-        float32, which has seven digits.
-
-            if gossip.average(float(wants_to_stop)) > 0: break       # all stop at the same step
-
-        All peers must come here after the same number of steps.
-        """
-        own = torch.as_tensor(value).detach().to(torch.float32, copy=True).contiguous()
-        mean = self._mean_of(own.view(-1)).view(own.shape)
-        return mean.to(value.device) if isinstance(value, torch.Tensor) else mean.item()
-
-    def set_local_steps(self, steps):
-        """From here on there are so many steps from one exchange to the next. All peers call it after the same step."""
-        self._peer.set_local_steps(steps)
-
-    def state_dict(self):
-        """What a run that goes on later needs besides the model and the optimizer: rounds, replicas, error memory.
-
-        save() and resume() do all of this; state_dict() is for programs with a format of their own.
-
-            torch.save({'gossip': gossip.state_dict(), 'model': model.state_dict(), 'optimizer': optimizer.state_dict()},
-                       f'checkpoint-{gossip.rank}.pt')
-
-        All peers call it after the same number of steps, each for a file of its own. It comes before model.state_dict(), because
-        it ends exchanges that are under way, which may move the model.
-        """
-        state = []
-        with torch.no_grad():
-            self._exchange_model(lambda address, rate: state.append(self._peer.state(address, rate)), self._rate())
-        return {'exchange': torch.frombuffer(bytearray(state[0]), dtype=torch.uint8)}
-
-    def load_state_dict(self, state):
-        """Goes on where state_dict() was called: after join() and before the first step, at all peers.
-
-        Load the model, the optimizer and the state of the random numbers of the same checkpoint too. Where synchronization is bulk,
-        the run then has the same bits as one that was never interrupted. It has as many peers as before.
-        """
-        state = bytes(state['exchange'].numpy())
-        self._peer.load(state, len(state))
-
-    def should_checkpoint(self, every=600):
-        """Whether all peers save now, after the same step: `every` so many seconds, and when one of them was asked to stop.
-
-            if gossip.should_checkpoint():
-                gossip.save('checkpoints', epoch=epoch)
-                if gossip.stopping: sys.exit(130)
-
-        Call it after every step. 0 saves after each, and None only before the end. A peer is asked to stop by SIGTERM, SIGUSR1
-        or SIGHUP, as schedulers do it before a job's time ends.
-        """
-        return self._checkpoints.due(every)
+    # Training
 
     @property
-    def stopping(self):
-        """Whether should_checkpoint() has said that the run ends here."""
-        return self._checkpoints.stopping
+    def active(self) -> bool:
+        """Whether this process is still part of the run."""
+        return self._peer.active
 
-    def save(self, folder, keep=2, **more):
-        """Saves all that this peer needs to go on from here, and whatever else is named.
+    @property
+    def step(self) -> int:
+        """Number of completed training steps, including those before resuming or rejoining."""
+        return self._peer.worker.steps if self.active else self.stats()["step"]
 
-        All peers call it after the same number of steps. A checkpoint counts only when all have written their files; `keep` so
-        many stay. The files hold the model, the optimizers, random numbers and the state of the exchange. If a peer cannot write,
-        a warning says so, and the run goes on. If `stopping`, the run has ended for this peer when save() returns.
+    def attach(self, *optimizers: Optimizer) -> None:
+        """Attaches optimizers before their first step, so that ``resume()`` restores them immediately.
+
+        Args:
+            *optimizers: Optimizers of the model, or wrappers such as Accelerate's and Lightning's.
+
+        Raises:
+            ConfigError: An optimizer has parameters outside the model or does not suit the algorithm.
         """
-        with self._leaves_on_error():
-            self._checkpoints.lock(folder)
-        exchange = self.state_dict()  # comes first, because it may move the model
-        step, saved = self._checkpoints.save(folder, {
-            'exchange': exchange, 'model': self._model_state(), 'random': random_state(), 'more': more,
-            'optimizers': [self._vector.to_files(optimizer.state_dict()) for optimizer in self._optimizers]}, keep)
-        if self.stopping:
-            end = f'was asked to stop, and ended after step {step}, ' + (f'saved in {folder}' if saved else 'which is not saved')
-            self._checkpoints.say(f'the run {end}')
-            self._last_stats = self._peer.stats()
-            self._peer.leave()
-            self._peer.left = f'the run {end}; leave the training loop when gossip.stopping'
-            self._leave()
-
-    def resume(self, folder):
-        """Goes on from the newest checkpoint in `folder`. Returns what save() was given, or {} if there is none.
-
-            first = gossip.resume('checkpoints').get('epoch', 0)
-
-        All peers call it before the first step. Where synchronization is bulk, the run then has the same bits as one that was never
-        interrupted. If there were more or fewer peers, or another algorithm, it begins with the mean of the saved models.
-        """
-        with self._leaves_on_error():
-            return self._checkpoints.load(folder, self._take)
-
-    def _model_state(self):
-        """The part of the model that this process saves."""
-        return self._vector.to_files(self.model.state_dict())
-
-    def _take(self, state):
-        self._vector.load(self.model, state['model'])
-        for optimizer, saved in zip(self._optimizers, state['optimizers'], strict=True):
-            optimizer.load_state_dict(self._vector.of_optimizer(optimizer, saved))
-        if state['exchange']:
-            self.load_state_dict(state['exchange'])
-            set_random_state(state['random'])
-
-    def average_gradients(self):
-        """Lets the algorithm change the gradients now, and not at the beginning of optimizer.step().
-
-        For clipping by the norm of the mean gradient, as DistributedDataParallel users do it. Does nothing with algorithms
-        that mix models.
-        """
-        if self._gradients and not self._gradient_given:
-            self._gradient_given = True
-            with torch.no_grad():
-                if self._layerwise:
-                    self._layerwise.complete()
-                gradient = self._vector.gather_gradient()
-                if self._averages_in_node:
-                    self._node.sum(gradient).div_(self._node.processes)
-                if self._peer.works_on_gradients:
-                    self._exchange(self._peer.gradient, gradient, self._rate())
-                self._vector.scatter_gradient()
-
-    def finish(self):
-        """Ends the run for this peer, and leaves the result in the model: the mean of all peers' models.
-
-        Waits until the others have taken their last steps, which may be more or fewer than here. Writes the report and
-        the models (model.safetensors) into `out`.
-        """
-        if not self._peer:
-            return
-        try:
-            with torch.no_grad():
-                self._vector.attach()
-                self._exchange_model(self._peer.finish, self._rate())
-                self._record()
-                mean = self._average()
-                if self.out:
-                    self._conclude(mean)
-                self._put(mean)
-                self._vector.release()
-            self._last_stats = self._peer.stats()
-            self._peer.leave()
-        except BaseException as problem:
-            self._leave(problem)
-            raise
-        self._leave()
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, kind, problem, trace):
-        if problem is None:
-            self.finish()
-        else:
-            self._leave(problem)
-
-    def __repr__(self):
-        node = f', node {self.node} of {self.nodes}' if self._node else ''
-        return f'<gossamer peer {self.rank} of {self.peers}{node}{"" if self._peer else ", finished"}>'
-
-    # ---- A step
-
-    def _hook(self, accumulate):
-        for optimizer in self._optimizers:
-            self._hooks.append(optimizer.register_step_pre_hook(self._before))
-            self._hooks.append(optimizer.register_step_post_hook(self._after))
-        if self._peer.parts:
-            self._layerwise = Layerwise(self._vector, lambda part, gradient: self._exchange(
-                lambda address: self._peer.gradient_part(part, address, self._rate()), gradient), self._peer.parts, accumulate)
-            self._hooks += self._layerwise.hooks
-        of_optimizer.update((optimizer, self) for optimizer in self._optimizers)
-        follow_scalers()
-        watch_strangers()
-
-    def _before(self, optimizer, arguments, _):
-        if self._in_mean:
-            raise ConfigError('optimizer.step() inside of `with gossip.mean():` would train the mean model, which is put away at '
-                                'the end of the block; end the block first')
-        if self._gradients and any(callable(argument) for argument in arguments[1:]):
-            raise ConfigError(f'{self._peer.algorithm} changes gradients before the optimizer uses them, which '
-                                'optimizer.step(closure) computes too late; call backward() before step()')
-        self._vector.attach()
-        if sum(len(group['params']) for group in optimizer.param_groups) != self._counts[id(optimizer)]:
-            self._check_optimizers()
-        self._follow_backward(optimizer)
-        self.average_gradients()
-        self._gain.lengthen(optimizer)
-
-    def _follow_backward(self, optimizer):
-        """Notices gradients that were computed between the steps of two optimizers, as those of a GAN."""
-        if not self._gradients or len(self._optimizers) == 1:
-            return
-        def marks(optimizer):
-            return [(id(parameter.grad), getattr(parameter.grad, '_version', None)) for group in optimizer.param_groups
-                    for parameter in group['params']]
-        if not self._stepped:
-            self.average_gradients()
-            self._marks = {id(each): marks(each) for each in self._optimizers}
-        elif self._marks[id(optimizer)] != marks(optimizer):
-            if self._peer.works_on_gradients and not self._peer.exchanges_gradients:
-                raise ConfigError(f'{self._peer.algorithm} corrects all gradients at the first of several optimizers, but there was '
-                                    'a backward pass after it; call backward() for all before the first step()')
-            self._gradient_given = False
-
-    def _after(self, optimizer, *_):
-        self._gain.shorten(optimizer)
-        self._steps_of_optimizers += 1
-        self._took_step(optimizer)
-
-    def _took_step(self, optimizer):
-        self._stepped.add(id(optimizer))
-        if len(self._stepped) < len(self._optimizers):
-            return
-        self._stepped.clear()
-        self._gradient_given = False
-        if self._loss_comes_first is None:
-            self._loss_comes_first = self._loss == self._loss
-        loss, self._loss = self._loss, NAN
-        self._rate_of_step = self._rate()
-        with torch.no_grad():
-            self._exchange_model(self._peer.exchange, self._rate_of_step, loss)
-            if self._node and self._peer.row_due():
-                self._record()
-
-    def skipped(self, optimizer):
-        """A GradScaler found infinite gradients: the neighbours get the unchanged model."""
-        if self._layerwise:
-            raise ConfigError("overlap='layerwise' sends gradients before a GradScaler can look at them; use "
-                                "overlap='delayed', or bfloat16, which needs no scaler")
-        if self._averages_in_node:
-            raise ConfigError('a GradScaler may leave out a step in one process of a node and not in the others; wrap the model '
-                                'in DistributedDataParallel(model, process_group=node), or use bfloat16, which needs no scaler')
-        self._vector.attach()
-        if self._gradients and not self._gradient_given:
-            for parameter in self._vector.parameters:
-                parameter.grad = None
-            self.average_gradients()
-        self._took_step(optimizer)
-
-    def _choose_device(self):
-        """The CUDA device on which the library works, or None for the host."""
-        device = _cuda_device(self._vector.data)
-        why_not = None if device is None else why_no_device(device)
-        if why_not:
-            print(f'gossamer: models go through host memory, which costs time: {why_not}', file=sys.stderr, flush=True)
-        return None if why_not else device
-
-    def _for_library(self, tensor):
-        """The tensor itself, or a copy of it where the library works; its stream is the present one."""
-        if self._device is None:
-            return tensor.cpu()
-        if torch.cuda.is_available() and torch.cuda.is_current_stream_capturing():
-            raise ConfigError('an exchange cannot be part of a CUDA graph; capture the forward and backward pass alone, and '
-                                'call optimizer.step() outside')
-        self._peer.stream(_stream(self._device))
-        return tensor.to(self._vector.data.device)
-
-    def _mean_of(self, values):
-        """Over all processes."""
-        if self._node:
-            return self._node.mean(values, self._mean_of_peers, self._vector.data.device)
-        return self._mean_of_peers(values)
-
-    def _mean_of_peers(self, values):
-        own = self._for_library(values)
-        mean = torch.empty_like(own)
-        self._peer.average(own.data_ptr(), mean.data_ptr(), own.numel())
-        return mean
-
-    def _exchange_model(self, call, *numbers):
-        self._vector.read()
-        self._exchange(call, self._vector.data, *numbers)
-        self._vector.write()
-
-    def _exchange(self, call, whole, *numbers):
-        """Calls the library with a vector that it changes."""
-        data = self._node.slice(whole) if self._node else whole
-        vector = self._for_library(data)
-        try:
-            call(vector.data_ptr(), *numbers)
-        except ConfigError:
-            raise  # changes nothing
-        except Error as problem:  # the session is over, and another join() is possible
-            self._leave(problem)
-            raise
-        if vector is not data:
-            data.copy_(vector)
-        if self._node and (call != self._peer.exchange or self._moves_model()):
-            self._node.gather(whole)
-
-    def _moves_model(self):
-        """Whether the exchange after this step may have changed the model."""
-        return not self._peer.exchanges_gradients and self._peer.stats()['exchanged']
-
-    def _record(self):
-        """Gives the results of a node its whole model, and what all its processes have counted."""
-        if not self._node:
-            return
-        stats = self._peer.stats()
-        own = [stats['bytes_sent'], stats['bytes_received'], (stats['correction_norm'] or 0) ** 2]
-        whole, first = self._node.whole(self._vector.data), self._node.process == 0
-        others = self._node.sum(torch.tensor([0.] * 3 if first else own, dtype=torch.float64, device=self._vector.data.device))
-        if first:
-            sent, received, square = others.tolist()
-            data = whole.cpu()
-            self._peer.record(data.data_ptr(), data.numel(), self._rate_of_step, sent, received, math.sqrt(square))
-
-    def _pause_all(self, why):
-        return self._node.pause_all(why, self._peer.pause_all, self._vector.data.device) if self._node else self._peer.pause_all(why)
-
-    def _rate(self):
-        return float(self._optimizers[0].param_groups[0]['lr'])
-
-    # ---- Whole models
-
-    def _values(self):
-        """Parameters and statistics in one new vector."""
-        self._vector.read()
-        return torch.cat([self._vector.data] + [buffer.detach().reshape(-1).float() for buffer in self._buffers])
-
-    def _put(self, values):
-        with torch.no_grad():
-            at = self._vector.data.numel()
-            self._vector.attach()
-            self._vector.data.copy_(values[:at])
-            self._vector.write()
-            for buffer in self._buffers:
-                buffer.copy_(values[at:at + buffer.numel()].view(buffer.shape))
-                at += buffer.numel()
-
-    def _average(self):
-        values = self._values()
-        hub = self._peer.hub  # its model is the result, so the others add nothing
-        if hub is not None and hub != self.node:
-            values.zero_()
-        if self._sharded:  # each process has its own part of the model, but all have the same statistics
-            own, statistics = values.split([self._vector.data.numel(), values.numel() - self._vector.data.numel()])
-            mean = torch.cat([self._mean_of_peers(own), self._mean_of(statistics) if self._buffers else statistics])
-        else:
-            mean = self._mean_of(values)
-        return mean if hub is None else mean * self.nodes
-
-    def _conclude(self, mean):
-        whole = self._node.whole if self._node else lambda data: data
-        data, mean_data = whole(self._vector.data).cpu(), whole(mean[:self._vector.data.numel()]).cpu()
-        about = {'algorithm': self._peer.algorithm, 'format': 'pt'}
-        own_result = self._measure()  # in all processes of a node, because DistributedDataParallel may need them
-        writes = not self._node or self._node.process == 0
-        state = self._vector.whole_state(self._bare)
-        if writes:
-            save(state, f'{self.out}/model-{self.node}.safetensors', about)
-        mean_result = (NAN, NAN)
-        if self._peer.stats()['recorder'] == self.node:
-            own = self._values()
-            self._put(mean)
-            mean_result = self._measure()
-            state = self._vector.whole_state(self._bare)
-            if writes:
-                save(state, f'{self.out}/model.safetensors', about)
-            self._put(own)
-        if writes:
-            self._peer.conclude(data.data_ptr(), mean_data.data_ptr(), *own_result, *mean_result)
-
-    def _measure(self):
-        if self._evaluate is None:
-            return NAN, NAN
-        found = self._evaluate()
-        loss, accuracy = found if isinstance(found, (tuple, list)) else (found, NAN)
-        return float(loss), float(accuracy)
-
-    # ---- Ends and refusals
+        for optimizer in optimizers:
+            self._optimizers.attach(unwrap_optimizer(optimizer))
+        if optimizers:
+            self._lr_scale.check(self._optimizers.attached)
 
     @contextlib.contextmanager
-    def _leaves_on_error(self):
+    def no_sync(self) -> Iterator[None]:
+        """Accumulates gradients locally. The next backward pass outside the block reduces their sum."""
+        previous, self._hooks.sync = self._hooks.sync, False
         try:
-            yield
-        except Error as problem:
-            self._leave(problem)
-            raise
+            with contextlib.ExitStack() as stack:
+                for wrapper in self._comm.node.wrappers if self._comm.node else ():
+                    stack.enter_context(wrapper.no_sync())
+                yield
+        finally:
+            self._hooks.sync = previous
 
-    def _leave(self, problem=None):
-        for hook in self._hooks:
-            hook.remove()
-        self._checkpoints.end()
-        for optimizer in self._optimizers:
-            of_optimizer.pop(optimizer, None)
-        self._hooks = []
-        self._peer.end(problem)
+    def set_local_steps(self, steps: int) -> None:
+        """Collective: sets the number of optimizer steps between exchanges."""
+        _check_positive("steps", steps)
+        self._peer.worker.set_local_steps(min(steps, 2**31))
 
-    def _check_optimizers(self):
-        self._counts = {id(optimizer): sum(len(group['params']) for group in optimizer.param_groups) for optimizer in self._optimizers}
-        trained = {id(parameter): parameter for optimizer in self._optimizers for group in optimizer.param_groups
-                   for parameter in group['params'] if parameter.requires_grad}
-        strange = [tuple(parameter.shape) for number, parameter in trained.items() if number not in self._vector.numbers]
-        if strange:
-            raise ConfigError(f'the optimizer trains a parameter of shape {strange[0]} that is not in the joined model, '
-                                'so the peers would not exchange it; join when the model is complete')
-        for name, parameter in zip(self._vector.names, self._vector.parameters):
-            if id(parameter) not in trained:
-                raise ConfigError(f'{name} is trainable, but in none of the optimizers; name them all, or freeze it '
-                                    '(requires_grad_(False))')
+    def reanchor(self) -> None:
+        """Collective: resets the algorithm's state after the script has overwritten the weights.
 
-    def _check_algorithm(self):
-        peer = self._peer
-        if peer.own_momentum:
-            for optimizer in self._optimizers:
-                if not isinstance(optimizer, torch.optim.SGD) or any(group['momentum'] for group in optimizer.param_groups):
-                    raise ConfigError(f'{peer.algorithm} says itself how gradients become steps; use torch.optim.SGD without '
-                                        'momentum')
-        if peer.parts and not peer.exchanges_gradients:
-            raise ConfigError(f"overlap='layerwise' sends gradients while they are computed, but {peer.algorithm} mixes models, "
-                                "which move only in optimizer.step(); use overlap='delayed'")
+        This happens automatically after ``load_state_dict()`` and for changes before the first step.
+        """
+        self._require_local_model("reanchor()")
+        self._anchor.reset()
+
+    @contextlib.contextmanager
+    def averaged_model(self) -> Iterator[nn.Module]:
+        """Collective: temporarily replaces the local model with the average over all peers.
+
+        Use it to evaluate or export the model during training. Floating-point buffers are averaged, and
+        other buffers come from rank 0. Under all-reduce, all buffers come from rank 0. Except with FSDP2, a
+        ``state_dict()`` taken inside the block keeps the averaged values afterwards. Nested blocks and blocks
+        after ``finish()`` do nothing.
+
+        Yields:
+            The joined model.
+        """
+        if self._replica.is_averaged or self._finished:
+            yield self.model
+            return
+        self._check_model()
+        with self._comm.updating_model() as worker:
+            if worker.asynchronous:  # an exchange that only one side has applied would bias the mean
+                worker.flush(self._optimizers.lr())
+        with self._replica.averaged():
+            yield self.model
+
+    def _check_model(self) -> None:
+        self._comm.flat.validate()
+        self._anchor.check()
+
+    def _require_local_model(self, operation: str) -> None:
+        if self._replica.is_averaged:
+            raise ConfigError(f"{operation} is not allowed inside averaged_model(); exit the block first")
+        self._check_model()
+
+    def _end_step(self) -> None:
+        loss, self._pending_loss = self._pending_loss, math.nan
+        self._steps_taken += 1
+        if self._steps_taken == 1:
+            self._logs_before_step = not math.isnan(loss)
+        elif self._steps_taken == 2:  # every regular optimizer has been attached by now
+            self._state.warn_about_unused()
+        self._comm.step(self._optimizers.lr(), loss)
+
+    # Collectives
+
+    def barrier(self) -> None:
+        """Collective: blocks until all processes have called it."""
+        self._comm.barrier()
+
+    def broadcast(self, value: Any, src: int = 0) -> Any:
+        """Collective: returns the value of rank ``src``. Does not modify ``value``.
+
+        Args:
+            value: Tensors, NumPy arrays, numbers and strings, nested in any containers. Other ranks may pass
+                None.
+            src: The sending rank.
+
+        Returns:
+            A copy of the value. Tensors are on the CPU, unless ``value`` is itself a tensor on a device.
+        """
+        if not 0 <= src < self.world_size:
+            raise ConfigError(f"src must be a rank from 0 to {self.world_size - 1}, got {src}")
+        return _to_device_of(value, self._comm.broadcast(value, src))
+
+    def all_gather(self, value: Any) -> list[Any]:
+        """Collective: returns every process's value in rank order. Accepts the types of ``broadcast()``."""
+        return [_to_device_of(value, item) for item in self._comm.all_gather(value).values()]
+
+    def all_reduce(self, value: Any, op: Literal["mean", "sum", "min", "max"] = "mean") -> Any:
+        """Collective: combines a number or tensor over all processes. Does not modify ``value``.
+
+        Args:
+            value: A number, or a tensor with the same shape on all processes.
+            op: The reduction. The mean of integers is a float64.
+
+        Returns:
+            A number or tensor that is bitwise identical on all processes.
+        """
+        reductions: dict[str, Any] = {
+            "mean": torch.mean,
+            "sum": torch.sum,
+            "min": torch.amin,
+            "max": torch.amax,
+        }
+        if op not in reductions:
+            raise ConfigError(f"op must be one of {', '.join(reductions)}, got {op!r}")
+        tensor = torch.as_tensor(value, dtype=torch.float64 if isinstance(value, float) else None)
+        if op == "mean" and tensor.dtype == torch.float32 and tensor.numel() >= _RING_REDUCE_MIN_SIZE:
+            return self._comm.average(tensor)
+        values = torch.stack(self.all_gather(tensor))
+        if op == "mean" and not (values.is_floating_point() or values.is_complex()):
+            values = values.double()
+        result = reductions[op](values, 0)
+        return result if isinstance(value, Tensor) or result.dim() else result.item()
+
+    # Metrics
+
+    def log(self, loss: SupportsFloat | None = None, **scalars: SupportsFloat | None) -> None:
+        """Records scalars in the run's metrics.
+
+        Args:
+            loss: The training loss. Log it consistently either before or after ``optimizer.step()``.
+            **scalars: Any other values for the last step. The report plots ``test_loss`` and ``accuracy``.
+        """
+        if loss is not None and self._logs_before_step:
+            self._pending_loss, loss = _to_float(loss), None
+        for name, value in {"loss": loss, **scalars}.items():
+            if value is not None:
+                self._peer.worker.log(name, _to_float(value))
+
+    def stats(self) -> dict[str, Any]:
+        """Returns this process's counters without communicating.
+
+        Returns:
+            ``step``, ``rounds``, ``bytes_sent``, ``bytes_received``, ``waited_s`` (seconds spent waiting for
+            neighbours), ``staleness`` (rounds since the last payload, by neighbour), ``correction_norm`` (norm
+            of the last mixing update) and ``consensus_distance`` (known only to the peer that aggregates
+            metrics, normally rank 0). Unknown values are None.
+        """
+        return self._peer.stats()
+
+    def metrics(self) -> dict[str, float]:
+        """Returns the known ``stats()`` and ``lr_scale`` as plain floats, for loggers such as TensorBoard."""
+        stats = {**self.stats(), "lr_scale": self._lr_scale.value}
+        stats["max_staleness"] = max(stats.pop("staleness").values(), default=0)
+        return {name: float(value) for name, value in stats.items() if value is not None}
+
+    # Checkpoints
+
+    def register_state(self, **objects: Stateful) -> None:
+        """Includes objects in checkpoints and in the state that a rejoining peer receives.
+
+        If state was already loaded under an object's name, the object is restored immediately.
+
+        Args:
+            **objects: Objects with ``state_dict()`` and ``load_state_dict()``, such as a scheduler.
+
+        Raises:
+            ConfigError: A state dict contains an object that would need pickling.
+        """
+        self._state.register(objects)
+
+    def should_checkpoint(self, every: float | None = None, *, every_steps: int | None = None) -> bool:
+        """Returns whether to call ``save()`` now. Call it on all processes after every step.
+
+        From the first call on, SIGTERM, SIGUSR1 and SIGHUP request a final checkpoint::
+
+            if gossip.should_checkpoint():
+                gossip.save("checkpoints")
+            if gossip.should_stop:
+                sys.exit(130)
+
+        Without arguments, the ``checkpoint`` config section applies, which defaults to every 10 minutes.
+
+        Args:
+            every: Seconds between checkpoints. With ``math.inf``, only stop requests cause one.
+            every_steps: Steps between checkpoints.
+        """
+        if every is not None and not every > 0:
+            raise ConfigError(
+                f"every must be positive, got {every}; use every_steps=1 to save after each step"
+            )
+        if every_steps is not None:
+            _check_positive("every_steps", every_steps)
+        with self._comm.worker() as worker:
+            self._signals.install()
+            if self._signals.received:
+                self._signals.received = False
+                worker.request_stop()
+            due = worker.should_checkpoint(0 if every == math.inf else every, every_steps)
+            if not due:
+                self._leave_if_stopped()
+            return due
+
+    def request_stop(self) -> None:
+        """Requests a final checkpoint, as SIGTERM does. Safe to call from signal handlers and threads."""
+        self._signals.received = True
+
+    @property
+    def should_stop(self) -> bool:
+        """Whether the peer has left the run after a stop request, so the training loop must end."""
+        return self._stopped
+
+    def save(self, directory: StrPath, keep: int | None = None, **values: Any) -> None:
+        """Collective: saves a checkpoint in a numbered subdirectory of ``directory``.
+
+        It contains each process's local model, optimizers, registered objects, random number generators and
+        algorithm state. A frozen base model is left out. The checkpoint is committed in the background. If
+        writing fails, a warning is logged, earlier checkpoints are kept and training continues.
+
+        Args:
+            directory: The checkpoint directory. Only one run may use it at a time.
+            keep: Number of checkpoints to keep. Defaults to ``checkpoint.keep``, which is 2.
+            **values: Values for ``resume()`` to return, such as the epoch.
+
+        Raises:
+            ConfigError: A value would need pickling, or another run is using the directory.
+        """
+        if keep is not None:
+            _check_positive("keep", keep)
+        encode(values, "save()", {})
+        self._state.user_values = values
+        with self._replica.unaveraged():
+            self._check_model()
+            with self._comm.updating_model(recoverable=False) as worker:
+                worker.save_checkpoint(os.fspath(directory), keep)
+        self._leave_if_stopped()
+
+    def wait_for_checkpoint(self) -> None:
+        """Collective: blocks until the last ``save()`` is committed. ``finish()`` also waits.
+
+        Raises:
+            Error: The checkpoint could not be written. Training can continue.
+        """
+        with self._comm.worker() as worker:
+            step, error = worker.wait_for_checkpoint()
+        if error:
+            raise Error(f"the checkpoint of step {step} was not saved: {error}")
+
+    def resume(self, directory: StrPath, *, read_only: bool = False) -> dict[str, Any]:
+        """Collective: loads the newest usable checkpoint, if there is one. Call it before the first step.
+
+        With the same configuration, synchronous training continues bitwise identically. If the number of
+        peers or the communication settings changed, it continues from the average of the saved models.
+
+        Args:
+            directory: The directory that was passed to ``save()``.
+            read_only: Set this if new checkpoints go elsewhere. By default, the directory is created and
+                locked now, so that a problem shows up before any training time is spent.
+
+        Returns:
+            The values passed to ``save()``, or an empty dict if there is no checkpoint.
+
+        Raises:
+            ConfigError: The checkpoint is for a different model, or another run is using the directory.
+            Error: Checkpoints exist but none is usable, or the directory is not writable.
+        """
+        self._require_local_model("resume()")
+        with self._comm.updating_model(recoverable=False) as worker:
+            if not read_only:
+                worker.claim_checkpoint_dir(os.fspath(directory))
+            source = worker.resume(os.fspath(directory))
+        self._anchor.mark(verify=source == StateSource.NONE and not worker.elastic)
+        if source == StateSource.AVERAGED:
+            _rng.branch(worker.steps)  # do not replay the first batches
+        return {} if source == StateSource.NONE else dict(self._state.user_values)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Collective: returns a copy of everything that ``save()`` stores, for custom checkpoint formats.
+
+        Every process has different state and must store its own. Exchanges in flight are completed first,
+        which may change the model.
+        """
+        with self._replica.unaveraged():
+            self._check_model()
+            with self._comm.updating_model() as worker:
+                algorithm = torch.frombuffer(worker.save_algorithm_state(), dtype=torch.uint8)
+            return {**copy.deepcopy(self._state.collect()), "algorithm": algorithm}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Collective: restores this rank's ``state_dict()``. Call it before the first step.
+
+        Raises:
+            ConfigError: The model, number of peers or communication settings differ. Nothing is loaded.
+        """
+        self._require_local_model("load_state_dict()")
+        self._state.validate(state)
+        with self._comm.worker() as worker:
+            worker.load_algorithm_state(state["algorithm"].cpu())
+            self._state.restore(state, StateSource.EXACT, lambda tensor: tensor)
+        self._anchor.mark()
+
+    def _leave_if_stopped(self) -> None:
+        with self._comm.worker(recoverable=False) as worker:
+            if not worker.should_stop:
+                return
+            step, error = worker.wait_for_checkpoint()
+            message = f"the run stopped on request; step {step} was {'not saved' if error else 'saved'}"
+            if self.rank == 0:
+                worker.log_message(message)
+            self._stopped = True
+            self._peer.leave(f"{message}; exit the training loop when should_stop is true")
+
+    # Shutdown
+
+    def finish(self) -> None:
+        """Ends training, replaces the local model with the averaged model and removes all hooks.
+
+        All processes must call it, but they may have taken different numbers of steps. It writes the report
+        and ``model.safetensors`` to the output directory. Further calls do nothing.
+
+        Raises:
+            PeerLostError: Another peer failed.
+        """
+        if not self.active:
+            return
+        with self._comm.worker(recoverable=False) as worker:
+            self._require_local_model("finish()")
+            with self._comm.updating_model():
+                worker.finish(self._optimizers.lr())
+            self._hooks.batch_check.poll()
+            local_result = self._run_evaluation()
+            if self.mixes_models and worker.saves_local_models:
+                self._export(f"model-{self.node_rank}")
+            distance = self._replica.finalize()
+            if worker.aggregator == self.node_rank:
+                self._export("model")
+            if self.output_dir:
+                worker.write_results(distance, local_result, self._run_evaluation())
+                if self._comm.is_node_leader:
+                    self._peer.announce_report()
+            self._peer.leave()
+        self._finished = True
+
+    def abort(self, error: BaseException) -> None:
+        """Leaves the run without averaging and reports ``error`` to the other peers."""
+        self._peer.abort(error)
+
+    def _export(self, stem: str) -> None:
+        if self.output_dir:
+            export_model(self._comm, self._replica.omitted_parameters(), f"{self.output_dir}/{stem}")
+
+    def _run_evaluation(self) -> tuple[float, float]:
+        if self._evaluate is None or not self.output_dir:
+            return math.nan, math.nan
+        with torch.no_grad():
+            result = self._evaluate()
+        self._comm.flat.reshard()
+        loss, accuracy = result if isinstance(result, tuple | list) else (result, math.nan)
+        return _to_float(loss), _to_float(accuracy)
+
+    def __enter__(self) -> Gossip:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if error is None:
+            self.finish()
+        else:
+            self.abort(error)
+
+    def __repr__(self) -> str:
+        node = f", node {self.node_rank} of {self.num_nodes}" if self._comm.node else ""
+        return f"<Gossip rank {self.rank} of {self.world_size}{node}{'' if self.active else ', inactive'}>"
 
 
-def _cuda_device(tensor):
-    return tensor.device.index if tensor.is_cuda else None
+def _check_positive(name: str, value: int) -> None:
+    if not isinstance(value, int) or value < 1:
+        raise ConfigError(f"{name} must be a positive integer, got {value!r}")
 
 
-def _stream(device):
-    return torch.cuda.current_stream(device).cuda_stream
+def _to_float(value: SupportsFloat) -> float:
+    return float(value.detach() if isinstance(value, Tensor) else value)
+
+
+def _to_device_of(reference: Any, value: Any) -> Any:
+    return (
+        value.to(reference.device) if isinstance(reference, Tensor) and isinstance(value, Tensor) else value
+    )

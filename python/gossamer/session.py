@@ -1,94 +1,157 @@
-"""NumPy vectors as the models of peers."""
+"""Decentralized training of NumPy arrays."""
 
-from .peer import NAN, Peer, ConfigError, own_random_numbers
-from .settings import settings
+from __future__ import annotations
+
+import math
+from typing import Any, SupportsFloat
+
+import numpy
+import safetensors.numpy
+from numpy.typing import NDArray
+
+from ._peer import Peer, StrPath, make_options
+from .errors import ConfigError
+
+Array = NDArray[numpy.float32]
 
 
 class Session:
-    """One peer of a run whose training loop is yours, and whose model is a NumPy array of float32.
+    """A peer whose model is a NumPy array.
 
-        session = gossamer.Session(model, algorithm='d-psgd', topology='ring')
+    The constructor blocks until all peers have joined, then overwrites ``model`` with rank 0's values::
+
+        session = gossamer.Session(model, algorithm="d-psgd", topology="ring")
         for step in range(1000):
-            model -= rate * gradient_of(model)
-            session.exchange(model, rate)          # mixes it with the neighbours' models, in place
-        session.finish(model)                      # now it is the mean of all
+            model -= lr * compute_gradient(model)
+            session.exchange(model, lr)
+        session.finish(model)
 
-    Algorithms that work on gradients need session.gradient(gradient, rate) before each step of the optimizer; it changes the
-    gradient in place. The other arguments are those of gossamer.join().
+    Args:
+        model: A writable, contiguous float32 array.
+        algorithm: See ``Gossip``, which also describes the remaining arguments.
+
+    Attributes:
+        rank: Index of this peer.
+        world_size: Number of peers.
+        local_rank: Index of this peer on its host.
+        output_dir: Directory of the results, or an empty string.
+        config: The complete configuration as YAML.
+
+    Raises:
+        ConfigError: The array or a setting is invalid.
     """
 
-    def __init__(self, model, algorithm=None, topology=None, compression='auto', *, run=None, out='', force=False, **keys):
-        given = settings(algorithm=algorithm, topology=topology, compression=compression, **keys)
-        self._shape = model.shape
-        address = self._address(model)
-        self._peer = Peer(tensors=[['model', list(model.shape)]], file=run or '', arguments=given, out=out, force=force)
-        self.rank, self.peers = self._peer.rank, self._peer.peers
-        self.out, self.settings = self._peer.out, self._peer.settings
-        self._call('start', address)
-        own_random_numbers(self.rank)
+    def __init__(
+        self,
+        model: Array,
+        algorithm: str | None = None,
+        topology: Any = None,
+        compression: str | dict[str, Any] | None = "auto",
+        *,
+        config: StrPath | None = None,
+        out: StrPath | None = "",
+        force: bool = False,
+        **settings: Any,
+    ) -> None:
+        self._shape = _check_array(model).shape
+        options = make_options(
+            config, out, force, algorithm=algorithm, topology=topology, compression=compression, **settings
+        )
+        options.add_tensor("model", model.shape)
+        self._peer = Peer(options)
+        with self._peer.guard(recoverable=False) as worker:
+            worker.set_model(model)
+            worker.start(None)
+        self.rank, self.world_size, self.local_rank = worker.rank, worker.peers, worker.local_rank
+        self.output_dir, self.config = worker.output_dir, worker.config
 
-    def _address(self, array, any_shape=False):
-        if array.dtype != 'float32' or not array.flags.c_contiguous or not array.flags.writeable:
-            raise ConfigError('a vector must be a writable, contiguous array of float32; make one by '
-                                'numpy.ascontiguousarray(x, "float32")')
-        if any_shape or array.shape == self._shape:
-            return array.ctypes.data
-        raise ConfigError(f'an array of shape {array.shape}, where the model has {self._shape}')
+    def gradient(self, gradient: Array, lr: float) -> None:
+        """Averages or corrects a gradient in place. Gradient-based algorithms need this before each update.
 
-    def _call(self, name, *arguments):
-        if self._peer is None:
-            raise ConfigError(f'{name}: this session has ended')
-        try:
-            return getattr(self._peer, name)(*arguments)
-        except ConfigError:
-            raise  # changes nothing
-        except BaseException as problem:
-            self._end(problem)
-            raise
+        Args:
+            gradient: An array with the model's shape.
+            lr: The learning rate of this step.
+        """
+        with self._peer.guard() as worker:
+            worker.gradient(_check_array(gradient, self._shape), lr)
 
-    def _end(self, problem=None):
-        peer, self._peer = self._peer, None
-        if peer:
-            peer.end(problem)
+    def exchange(self, model: Array, lr: float, loss: SupportsFloat | None = None) -> None:
+        """Ends a step by mixing the model with its neighbours' models in place.
 
-    def gradient(self, gradient, rate):
-        """Lets the algorithm average or correct the gradient, in place."""
-        self._call('gradient', self._address(gradient), rate)
+        Args:
+            model: The model after the local update.
+            lr: The learning rate of this step.
+            loss: The training loss, for the report.
+        """
+        with self._peer.guard() as worker:
+            worker.set_model(_check_array(model, self._shape))
+            worker.step(lr, math.nan if loss is None else float(loss))
 
-    def exchange(self, model, rate, loss=None):
-        """Ends a step: mixes the model with the neighbours' models, in place. `loss` is for the report."""
-        self._call('exchange', self._address(model), rate, NAN if loss is None else float(loss))
+    def log(self, **scalars: SupportsFloat) -> None:
+        """Records scalars, such as ``test_loss`` and ``accuracy``, for the last step."""
+        for name, value in scalars.items():
+            self._peer.worker.log(name, float(value))
 
-    def log(self, test_loss=None, accuracy=None):
-        """For the report: how good the model is after the last step."""
-        self._call('log', NAN, *(NAN if value is None else float(value) for value in (test_loss, accuracy)))
-
-    def mean(self, array):
-        """The mean of all peers' models, or of other arrays, as a new array. All peers call it after the same number of steps."""
-        mean = array.copy()
-        self._call('average', self._address(array, True), self._address(mean, True), array.size)
+    def average(self, array: Array) -> Array:
+        """Returns the mean of ``array`` over all peers, which must call this after the same step."""
+        mean = numpy.empty_like(_check_array(array))
+        with self._peer.guard() as worker:
+            worker.average(array, mean)
         return mean
 
-    def stats(self):
-        """As Gossip.stats()."""
-        return self._call('stats')
+    def barrier(self) -> None:
+        """Blocks until all peers have called it."""
+        with self._peer.guard() as worker:
+            worker.barrier()
 
-    def finish(self, model, rate=0.):
-        """Waits until all peers have taken their last steps, writes the results, and leaves the mean in `model`."""
-        address = self._address(model)
-        self._call('finish', address, rate)
-        mean = self.mean(model)
-        if self.out:
-            self._call('conclude', address, self._address(mean), NAN, NAN, NAN, NAN)
-        model[...] = mean
-        self._call('leave')
-        self._end()
+    def stats(self) -> dict[str, Any]:
+        """Returns the counters described in ``Gossip.stats()``."""
+        return self._peer.stats()
 
-    def __enter__(self):
+    def finish(self, model: Array, lr: float = 0.0) -> None:
+        """Waits for all peers, writes the results and leaves the run.
+
+        Args:
+            model: The local model. It is overwritten with the averaged model, or the parameter server's.
+            lr: The learning rate for the rounds that slower peers still need.
+        """
+        _check_array(model, self._shape)
+        with self._peer.guard(recoverable=False) as worker:
+            worker.set_model(model)
+            worker.finish(lr)
+            local = model.copy()
+            if worker.server is None:
+                worker.average(local, model)
+            else:
+                worker.broadcast(model.reshape(-1).view(numpy.uint8), worker.server)
+            if self.output_dir:
+                if worker.rank == worker.aggregator:
+                    self._save(model, "model")
+                if worker.saves_local_models:
+                    self._save(local, f"model-{self.rank}")
+                local -= model
+                unknown = math.nan, math.nan
+                worker.write_results(float(numpy.linalg.norm(local)), unknown, unknown)
+                self._peer.announce_report()
+            self._peer.leave()
+
+    def _save(self, model: Array, stem: str) -> None:
+        metadata = {"algorithm": self._peer.worker.algorithm}
+        safetensors.numpy.save_file({"model": model}, f"{self.output_dir}/{stem}.safetensors", metadata)
+
+    def __enter__(self) -> Session:
         return self
 
-    def __exit__(self, kind, problem, trace):
-        if problem is not None:
-            self._end(problem)
-        elif self._peer is not None:
-            self._end(ConfigError('its block ended before finish(model)'))
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._peer.abort(error or ConfigError("the `with` block ended without finish(model)"))
+
+
+def _check_array(array: Array, shape: tuple[int, ...] | None = None) -> Array:
+    if not (isinstance(array, numpy.ndarray) and array.dtype == numpy.float32 and array.flags.carray):
+        raise ConfigError(
+            "expected a writable, contiguous float32 array; convert it with "
+            "numpy.array(x, dtype='float32', order='C')"
+        )
+    if shape is not None and array.shape != shape:
+        raise ConfigError(f"expected an array with the model's shape {shape}, got {array.shape}")
+    return array

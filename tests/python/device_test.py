@@ -1,60 +1,50 @@
-#!/usr/bin/env python3
-"""Models on a GPU as peers, without a GPU: the library has the guarded device instead of CUDA, whose kernels also reach
-the CPU tensors that stand for CUDA's."""
+"""The GPU code path, with CPU tensors and an extension module that emulates the CUDA device."""
 
-import os
+import pytest
+import torch
+from training import LAYERWISE, assert_identical, flat, join, mlp, rank, sgd, train
 
 import gossamer
-import models
-from models import QUIET, flat, small_model, torch, train
-
-if torch:
-    from gossamer import gossip as module
+from gossamer import _communicator, launch
 
 
-def peer(on_device, algorithm, **settings):
-    rank = int(os.environ['GOSSAMER_RANK'])
+def train_peer(on_device, **settings):
     if on_device:
-        module._cuda_device = lambda tensor: 0
-        module._stream = lambda device: None
-        torch.cuda.is_available = lambda: False
-    model = small_model(seed=rank, norm=True)
-    optimizer = torch.optim.SGD(model.parameters(), lr=.1)
-    gossip = gossamer.join(model, optimizer, algorithm, **settings, **QUIET)
-    assert gossip._device == (0 if on_device else None)
-    train(model, optimizer, rank, 6)
-    state = gossip.state_dict()['exchange']
-    train(model, optimizer, rank, 2)
-    rank_mean = gossip.average(float(rank))
-    own = flat(model)
-    gossip.finish()
-    return own, flat(model), rank_mean, state
+        _communicator._select_device = lambda device: 0
+        _communicator._current_stream = lambda device: 0
+    model = mlp(seed=rank(), norm=True)
+    optimizer = sgd(model)
+    with join(model, optimizer, **settings) as gossip:
+        assert gossip._comm.cuda_device == (0 if on_device else None)
+        train(model, optimizer, 6)
+        state = gossip.state_dict()["algorithm"]
+        train(model, optimizer, 2)
+        assert gossip.all_reduce(torch.full((2000,), float(rank())))[0] == (gossip.world_size - 1) / 2
+        local = flat(model)
+    return local, model.state_dict(), state
 
 
-def test_models_on_a_device_have_the_bits_of_those_on_the_host():
-    for algorithm, peers, settings in [('d-psgd', 3, {}), ('choco-sgd', 4, {'topology': 'one-peer-hypercube'}), ('all-reduce', 3, {}),
-                                       ('gradient-tracking', 3, {}), ('sgp', 3, {}), ('d-psgd', 3, {'overlap': 'delayed'}),
-                                       ('all-reduce', 2, {'overlap': 'layerwise', 'bucket_mib': 1e-5})]:
-        host = gossamer.launch(lambda: peer(False, algorithm, **settings), peers)
-        device = gossamer.launch(lambda: peer(True, algorithm, **settings), peers)
-        for (own, result, mean, state), (own_there, result_there, mean_there, state_there) in zip(host, device):
-            case = f'{algorithm} {settings}'
-            assert torch.equal(own, own_there), case
-            assert torch.equal(result, result_there), case
-            assert torch.equal(state, state_there), case
-            assert mean == mean_there == (peers - 1) / 2, case
+@pytest.mark.parametrize(
+    ("peers", "settings"),
+    [
+        (3, {"algorithm": "d-psgd"}),
+        (4, {"algorithm": "choco-sgd", "topology": "one-peer-hypercube"}),
+        (3, {"algorithm": "all-reduce"}),
+        (3, {"algorithm": "gradient-tracking"}),
+        (3, {"algorithm": "sgp"}),
+        (3, {"algorithm": "d-psgd", "overlap": "delayed"}),
+        (2, LAYERWISE),
+    ],
+)
+def test_device_matches_host(peers, settings):
+    assert_identical(
+        launch(train_peer, peers, True, **settings), launch(train_peer, peers, False, **settings)
+    )
 
 
-def test_nodes_as_peers_on_a_device():
-    def process(on_device, algorithm):
-        return peer(on_device, algorithm, node_group=gossamer.node_group(2))
+@pytest.mark.parametrize("algorithm", ["d-psgd", "choco-sgd", "all-reduce"])
+def test_node_groups_on_device(algorithm):
+    def run(on_device):
+        return train_peer(on_device, algorithm=algorithm, node_group=gossamer.node_group(2))
 
-    for algorithm in 'd-psgd', 'choco-sgd', 'all-reduce':
-        host, device = (gossamer.launch(process, 4, on_device, algorithm) for on_device in (False, True))
-        for (own, result, mean, _), (own_there, result_there, mean_there, _) in zip(host, device):
-            assert torch.equal(own, own_there) and torch.equal(result, result_there), algorithm
-            assert mean == mean_there == 1.5, algorithm
-
-
-if __name__ == '__main__':
-    models.main(dict(globals()))
+    assert_identical(launch(run, 4, True), launch(run, 4, False))

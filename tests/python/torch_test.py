@@ -1,454 +1,583 @@
-#!/usr/bin/env python3
-"""PyTorch models as peers, with the real torch.  Peers are forks of this process, which has imported torch already."""
+"""Algorithms, model averaging, metrics and common PyTorch features."""
 
+import contextlib
 import copy
 import json
 import math
-import os
-import tempfile
+import random
+import warnings
+
+import numpy
+import pytest
+import safetensors.torch
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+from training import (
+    LAYERWISE,
+    adamw,
+    assert_close,
+    assert_identical,
+    batch,
+    flat,
+    join,
+    loss_of,
+    mlp,
+    raises,
+    rank,
+    scalar_model,
+    sgd,
+    train,
+)
 
 import gossamer
-import models
-from models import QUIET, batch, flat, must_fail, nn, peer_alone, small_model, torch, train
+from gossamer import launch
 
 
-class Tied(nn.Module if torch else object):
+def train_peer(steps=10, make_optimizer=sgd, **settings):
+    """Returns the last local model and the averaged model."""
+    model = mlp(seed=rank())
+    optimizer = make_optimizer(model)
+    with join(model, optimizer, **settings):
+        train(model, optimizer, steps)
+        local = flat(model)
+    return local, flat(model)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "peers"),
+    [
+        ("all-reduce", 3),
+        ("all-reduce-halving-doubling", 4),
+        ("all-gather", 2),
+        ("d-psgd", 4),
+        ("choco-sgd", 4),
+        ("ad-psgd", 4),
+        ("gradient-tracking", 3),
+        ("sgp", 4),
+        ("relay-sgd", 4),
+        ("d2", 4),
+        ("qg-dsgdm", 4),
+        ("parameter-server", 3),
+        ("parameter-server-models", 3),
+        ("parameter-server-async", 3),
+        ("deep-squeeze", 4),
+        ("power-gossip", 4),
+        ("clipped-gossip", 4),
+    ],
+)
+def test_algorithm_trains(algorithm, peers):
+    results = [result for _, result in launch(train_peer, peers, algorithm=algorithm)]
+    assert_identical(results, results[:1] * peers)
+    assert 1e-2 < (results[0] - flat(mlp(seed=0))).norm() < math.inf
+
+
+@pytest.mark.parametrize(
+    "make_optimizer", [lambda model: sgd(model, momentum=0.9), adamw], ids=["sgd", "adamw"]
+)
+@pytest.mark.parametrize(
+    "settings", [{"algorithm": "all-reduce"}, LAYERWISE, {**LAYERWISE, "bucket_mib": "auto"}]
+)
+def test_all_reduce_equals_large_batch(make_optimizer, settings):
+    model = mlp(seed=0)
+    optimizer = make_optimizer(model)
+    for step in range(20):
+        optimizer.zero_grad()
+        (sum(loss_of(model, step, shard) for shard in range(4)) / 4).backward()
+        optimizer.step()
+    assert_close(launch(train_peer, 4, 20, make_optimizer, **settings)[0][0], flat(model), 1e-5)
+
+
+def test_adam_lr_scale():
+    """The gradients do not depend on the model. The expected values were computed separately in float64."""
+
+    def run(**settings):
+        model = nn.ParameterList([torch.tensor([0.1, 0.2, 0.3])])
+        optimizer = adamw(model, betas=(0.9, 0.99), weight_decay=0.1)
+        with join(model, optimizer, "d-psgd", "one-peer-hypercube", **settings):
+            for step in range(7):
+                model[0].grad = torch.tensor([math.sin(1 + rank() + 2 * k + 3 * step) for k in range(3)])
+                optimizer.step()
+                group = optimizer.param_groups[0]
+                assert (group["lr"], group["weight_decay"]) == (0.01, 0.1)
+            return flat(model)
+
+    expected = torch.tensor(
+        [[0.086732069, 0.213489617, 0.297210517]] * 2 + [[0.088097187, 0.217299292, 0.292631921]] * 2
+    )
+    assert_close(torch.stack(launch(run, 4)), expected)
+    assert (torch.stack(launch(run, 4, lr_scale=1)) - expected).abs().max() > 1e-3
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["AdamWLegacy", "NAdamW", "AdaBelief"])
+def test_lr_scale_keeps_third_party_weight_decay(name):
+    model = scalar_model(1)
+    optimizer = getattr(pytest.importorskip("timm.optim"), name)(model.parameters(), lr=0.1, weight_decay=0.1)
+    with join(model, optimizer, "d-psgd", lr_scale=2):
+        model.weight.grad = torch.zeros(1, 1)
+        optimizer.step()
+    assert_close(model.weight.item(), 0.99)
+
+
+def test_optimizer_without_lr():
+    class SignDescent(torch.optim.Optimizer):
+        def step(self):
+            for parameter in self.param_groups[0]["params"]:
+                parameter.data -= parameter.grad.sign() / 100
+
+    results = launch(train_peer, 2, 3, lambda model: SignDescent(model.parameters(), {"lr": None}))
+    assert (results[0][1] - flat(mlp(seed=0))).abs().max() == pytest.approx(0.03, abs=1e-5)
+
+
+def test_outer_optimizer_and_set_local_steps():
+    """The gradients are constant at 1, 2 and 3, so two local steps move the mean by 4."""
+
+    def run():
+        model = scalar_model()
+        optimizer, weights = sgd(model, lr=1), []
+        settings = {"synchronization": {"local_steps": 2}, "outer": {"lr": 0.5, "momentum": 0.5}}
+        with join(model, optimizer, "d-psgd", "complete", **settings) as gossip:
+            for step in range(5):
+                if step == 4:
+                    gossip.set_local_steps(1)
+                model.weight.grad = torch.tensor([[1.0 + rank()]])
+                optimizer.step()
+                weights.append(model.weight.item())
+        assert_close(weights, [-1.0 - rank(), -2.0, -3.0 - rank(), -5.0, -7.5], 1e-5)
+
+    launch(run, 3)
+
+
+@pytest.mark.parametrize("rates", [(1e-3, 0.1), (0.1, 1e-3)])
+def test_per_group_lr_with_qg_dsgdm(rates):
+    """Compares with the paper's update rule on a complete graph. The gradients come from a closure."""
+    lr, x, momentum = torch.tensor(rates), torch.ones(2), torch.zeros(2)
+    for _ in range(20):
+        direction = 0.9 * momentum + (x - 0.5)
+        x, momentum = x - lr * direction, 0.9 * momentum + 0.1 * direction
+
+    def run():
+        model = nn.ParameterList([torch.ones(()), torch.ones(())])
+        optimizer = torch.optim.SGD([{"params": p, "lr": rate} for p, rate in zip(model, rates)])
+        with join(model, optimizer, "qg-dsgdm", "complete"):
+            for _ in range(20):
+                optimizer.zero_grad()
+                optimizer.step(closure=lambda: sum((p - rank()) ** 2 / 2 for p in model).backward())
+        return flat(model)
+
+    assert_close(launch(run, 2), [x, x], 1e-5)
+
+
+@pytest.mark.parametrize("mode", [contextlib.nullcontext, torch.inference_mode])
+def test_averaged_model(mode):
+    def run():
+        model = mlp(norm=True)
+        optimizer = sgd(model)
+        with join(model, optimizer, "d-psgd", "ring", synchronization={"local_steps": 100}) as gossip:
+            train(model, optimizer, 5)
+            local = copy.deepcopy(model.state_dict())
+            with mode(), gossip.averaged_model() as averaged, gossip.averaged_model():
+                assert averaged is model
+                assert_identical(gossip.state_dict()["model"], local)
+                inside = model.state_dict()  # must stay averaged without being copied
+            assert_identical(model.state_dict(), local)
+            train(model, optimizer, 1)
+        return local, inside
+
+    local, averaged = zip(*launch(run, 3))
+    mean = {
+        name: (sum(state[name].double() for state in local) / 3).to(value) for name, value in local[0].items()
+    }
+    assert_close(averaged, [mean] * 3)
+    assert not torch.equal(local[0]["1.running_mean"], local[1]["1.running_mean"])
+
+
+def test_buffer_types(tmp_path):
+    def run():
+        model = mlp(norm=True)
+        constants = {
+            "rope": torch.polar(torch.ones(3), torch.ones(3)),
+            "mask": torch.tensor([-math.inf, torch.finfo().min]),
+            "positions": torch.arange(3).expand(2, 3),
+            "adjacency": torch.eye(3).to_sparse(),
+            "count": torch.tensor(100000020.0, dtype=torch.float64),
+            "batches": torch.tensor(500),
+            "empty": torch.zeros(0),
+        }
+        for name, value in constants.items():
+            model.register_buffer(name, value * 0 if rank() else value)
+        with join(model, None, "d-psgd", out=tmp_path / "out") as gossip:
+            assert_identical(dict(model.named_buffers(recurse=False)), constants)
+            model.count = model.count + 2 * rank()
+            with gossip.averaged_model():
+                assert model.count.item() == 100000021
+            assert model.count.item() == 100000020 + 2 * rank()
+            gossip.save(tmp_path / "checkpoints")
+        assert_identical(
+            dict(model.named_buffers(recurse=False)), {**constants, "count": constants["count"] + 1}
+        )
+        with join(model, None, "d-psgd") as gossip:
+            gossip.resume(tmp_path / "checkpoints")
+            assert model.count.item() == 100000020 + 2 * rank()
+
+    launch(run, 2)
+    assert (tmp_path / "out/model.safetensors").exists()
+
+
+@pytest.mark.parametrize("algorithm", ["all-reduce", "d-psgd"])
+def test_spectral_norm_survives_averaging(algorithm):
+    def run():
+        model = mlp(seed=rank())
+        nn.utils.spectral_norm(model[0])
+        with join(model, None, algorithm):
+            model[0].weight_u *= (-1) ** rank()  # an equally valid singular vector
+            train(model, sgd(model, lr=0.01), 20)
+            before = loss_of(model.eval(), 99).item()
+        assert_close(loss_of(model, 99).item(), before, 1e-2)
+
+    launch(run, 2)
+
+
+def test_bfloat16_accumulates_small_corrections():
+    """Each correction is below half the bfloat16 spacing, so rounding alone would never reach consensus."""
+
+    def run():
+        model = scalar_model(1).bfloat16()
+        optimizer = sgd(model)
+        with join(model, optimizer, "d-psgd", {"edges": [[0, 1, 0.02]], "weights": "explicit"}):
+            model.weight.data += rank() / 8
+            for _ in range(100):
+                optimizer.step()
+            return model.weight.item()
+
+    assert launch(run, 2) == [1.0625, 1.0625]
+
+
+class Tied(nn.Module):
     def __init__(self, seed=1):
         super().__init__()
-        self.net = small_model(seed, norm=True)
+        self.net = mlp(seed, norm=True)
         self.first = self.net[0]
 
     def forward(self, x):
         return self.net(x)
 
 
-def peer(steps=10, make_optimizer=lambda parameters: torch.optim.SGD(parameters, lr=.1), norm=False, **settings):
-    """The usual peer: returns its own last model, and the result of the run."""
-    rank = int(os.environ['GOSSAMER_RANK'])
-    model = small_model(seed=rank, norm=norm)  # the common start makes them equal
-    optimizer = make_optimizer(model.parameters())
-    gossip = gossamer.join(model, optimizer, **{**QUIET, **settings})
-    train(model, optimizer, rank, steps)
-    own = flat(model)
-    gossip.finish()
-    return own, flat(model)
-
-
-def alone(steps, peers, make_optimizer):
-    """One process with the batches of all peers."""
-    model = small_model(seed=0)
-    optimizer = make_optimizer(model.parameters())
-    for step in range(steps):
-        x, y = zip(*(batch(rank, step) for rank in range(peers)))
-        optimizer.zero_grad()
-        nn.functional.cross_entropy(model(torch.cat(x)), torch.cat(y)).backward()
-        optimizer.step()
-    return flat(model)
-
-
-# ---- Algorithms
-
-def test_every_algorithm_trains_and_ends_with_one_model():
-    for algorithm, peers in [('all-reduce', 3), ('all-reduce-halving-doubling', 4), ('d-psgd', 4), ('choco-sgd', 4),
-                             ('ad-psgd', 4), ('gradient-tracking', 3), ('sgp', 4), ('relay-sgd', 4), ('d2', 4),
-                             ('qg-dsgdm', 4), ('parameter-server', 3), ('parameter-server-models', 3),
-                             ('parameter-server-async', 3), ('deep-squeeze', 4), ('power-gossip', 4), ('clipped-gossip', 4)]:
-        models = gossamer.launch(lambda: peer(algorithm=algorithm), peers)
-        for _, result in models:
-            assert torch.equal(result, models[0][1]), algorithm
-        assert torch.isfinite(models[0][1]).all(), algorithm
-        start = flat(small_model(seed=0))
-        assert (models[0][1] - start).norm() > 1e-2, f'{algorithm} has not trained'
-
-
-def test_all_reduce_is_one_process_with_all_batches():
-    for make in (lambda p: torch.optim.SGD(p, lr=.1, momentum=.9), lambda p: torch.optim.AdamW(p, lr=1e-2)):
-        for overlap in ({'overlap': 'none'}, {'overlap': 'layerwise', 'bucket_mib': 1e-5},
-                        {'overlap': 'layerwise', 'bucket_mib': 'auto'}):
-            (own, _), *_ = gossamer.launch(lambda: peer(20, make, algorithm='all-reduce', **overlap), 4)
-            torch.testing.assert_close(own, alone(20, 4, make), rtol=1e-4, atol=1e-5)
-
-
-def test_all_reduce_has_the_loss_of_distributed_data_parallel():
-    def both(folder):
-        rank = int(os.environ['GOSSAMER_RANK'])
-        torch.distributed.init_process_group('gloo', f'file://{folder}/store', rank=rank, world_size=2)
-        reference = small_model(seed=0)
-        parallel = nn.parallel.DistributedDataParallel(reference)
-        expected = train(parallel, torch.optim.AdamW(reference.parameters(), lr=1e-2), rank, 200)
-        torch.distributed.destroy_process_group()
-        model = small_model(seed=0)
-        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-        with gossamer.join(model, optimizer, algorithm='all-reduce', **QUIET):
-            found = train(model, optimizer, rank, 200)
-        return expected, found
-
-    with tempfile.TemporaryDirectory() as folder:
-        for expected, found in gossamer.launch(both, 2, folder):
-            assert abs(expected - found) < 1e-3, (expected, found)
-
-
-def test_adam_steps_grow_with_the_number_of_peers():
-    """Gradients that do not depend on the model, so optimizer and mixing alone decide; values from a program in double."""
-    def adam(**settings):
-        rank = int(os.environ['GOSSAMER_RANK'])
-        model = nn.ParameterList([nn.Parameter(torch.tensor([.1, .2, .3]))])
-        optimizer = torch.optim.AdamW(model.parameters(), lr=.01, betas=(.9, .99), weight_decay=.1)
-        gossip = gossamer.join(model, optimizer, 'd-psgd', 'one-peer-hypercube', **settings, **QUIET)
-        for t in range(7):
-            model[0].grad = torch.tensor([math.sin(1 + rank + 2 * k + 3 * t) for k in range(3)])
-            optimizer.step()
-            assert optimizer.param_groups[0]['lr'] == .01 and optimizer.param_groups[0]['weight_decay'] == .1
-        own = flat(model)
-        gossip.finish()
-        return own
-
-    found = gossamer.launch(adam, 4)
-    expected = [[.086732069, .213489617, .297210517]] * 2 + [[.088097187, .217299292, .292631921]] * 2
-    torch.testing.assert_close(torch.stack(found), torch.tensor(expected), rtol=0, atol=1e-6)
-    without = gossamer.launch(lambda: adam(lr_scale=1), 4)
-    assert (torch.stack(without) - torch.tensor(expected)).abs().max() > 1e-3
-    must_fail(lambda: peer_alone(lr_scale=2), 'lr_scale', 'Adam')
-
-
-def test_an_outer_optimizer_and_local_steps_that_change():
-    """Constant gradients of 1, 2 and 3, so two local steps move the mean by 4."""
+def test_output_directory(tmp_path):
     def run():
-        rank = int(os.environ['GOSSAMER_RANK'])
-        model = nn.Linear(1, 1, bias=False)
-        nn.init.zeros_(model.weight)
-        optimizer = torch.optim.SGD(model.parameters(), lr=1.)
-        gossip = gossamer.join(model, optimizer, 'd-psgd', 'complete', synchronization={'local_steps': 2},
-                               outer={'rate': .5, 'momentum': .5}, **QUIET)
-        after = []
-        for step in range(5):
-            if step == 4:
-                gossip.set_local_steps(1)
-            model.weight.grad = torch.tensor([[1. + rank]])
-            optimizer.step()
-            after.append(model.weight.item())
-        gossip.finish()
-        return after
+        model = Tied()
+        optimizer = sgd(model)
+        x, y = batch(99, 0, 100)
 
-    for rank, after in enumerate(gossamer.launch(run, 3)):
-        torch.testing.assert_close(after, [-1. - rank, -2., -3. - rank, -5., -7.5], rtol=0, atol=1e-5)
+        def evaluate():
+            logits = model.eval()(x)
+            return nn.functional.cross_entropy(logits, y), (logits.argmax(1) == y).float().mean()
 
-
-# ---- The mean model
-
-def test_the_mean_model_has_the_mean_of_the_statistics():
-    def run():
-        rank = int(os.environ['GOSSAMER_RANK'])
-        model = small_model(norm=True)
-        optimizer = torch.optim.SGD(model.parameters(), lr=.1)
-        gossip = gossamer.join(model, optimizer, 'd-psgd', 'ring', synchronization={'local_steps': 100}, **QUIET)
-        train(model, optimizer, rank, 5)
-        own = copy.deepcopy(model.state_dict())
-        with gossip.mean() as mean:
-            assert mean is model
-            inside = copy.deepcopy(model.state_dict())
-        for name, value in model.state_dict().items():
-            assert torch.equal(value, own[name]), name
-        gossip.finish()
-        return own, inside
-
-    peers = gossamer.launch(run, 3)
-    for name in peers[0][0]:
-        if peers[0][0][name].is_floating_point():
-            mean = torch.stack([own[name] for own, _ in peers]).double().mean(0).float()
-            for _, inside in peers:
-                torch.testing.assert_close(inside[name], mean, rtol=0, atol=1e-6)
-    assert not torch.equal(peers[0][0]['1.running_mean'], peers[1][0]['1.running_mean'])
-
-
-def test_results_are_those_of_any_run():
-    with tempfile.TemporaryDirectory() as folder:
-        out = folder + '/run'
-
-        def run():
-            rank = int(os.environ['GOSSAMER_RANK'])
-            model = Tied()
-            optimizer = torch.optim.SGD(model.parameters(), lr=.1)
-            x, y = batch(99, 0, 100)
-
-            def evaluate():
-                model.eval()
-                with torch.no_grad():
-                    scores = model(x)
-                model.train()
-                return nn.functional.cross_entropy(scores, y), (scores.argmax(1) == y).float().mean()
-
-            gossip = gossamer.join(model, optimizer, 'choco-sgd', compression={'codec': 'qsgd', 'bits': 4}, out=out,
-                                   evaluate=evaluate)
+        compression = {"codec": "qsgd", "bits": 4}
+        with join(
+            model, optimizer, "choco-sgd", "ring", compression, out=tmp_path, evaluate=evaluate
+        ) as gossip:
             for step in range(20):
-                gossip.log(loss=train(model, optimizer, rank, 1))
-            optimizer.param_groups[0]['lr'] = 0  # as a schedule at its end
+                gossip.log(loss=train(model, optimizer, 1, step)[0])
+            optimizer.param_groups[0]["lr"] = 0  # a scheduler's final value must not be recorded
             stats = gossip.stats()
-            assert stats['rounds'] == 20 and stats['bytes_sent'] > 0 and len(stats['staleness']) == 2
-            assert (stats['consensus_distance'] is None) == (rank != 0)
-            gossip.finish()
-            return {name: value.clone() for name, value in model.state_dict().items()}, evaluate()[0]
+            assert stats["rounds"] == 20 and stats["bytes_sent"] > 0 and len(stats["staleness"]) == 2
+            assert (stats["consensus_distance"] is None) == (rank() != 0)
+            assert {type(value) for value in gossip.metrics().values()} == {float}
+        return model.state_dict(), evaluate()[0].item()
 
-        models = gossamer.launch(run, 4)
-        rows = open(out + '/peer-3.jsonl').read().splitlines()
-        assert {json.loads(row)['learning_rate'] for row in rows} == {.1}, 'the schedule ends after the last step'
-        assert len(rows) >= 20 and '"loss":null' not in rows[3]
-        summary = json.load(open(out + '/summary.json'))
-        assert abs(summary['mean_model']['loss'] - float(models[0][1])) < 1e-6
-        assert 0 < summary['mean_model']['accuracy'] <= 1 and summary['peers'][2]['loss'] > 0
-        assert os.path.getsize(out + '/report.html') > 10_000
-        from safetensors.torch import load_model
-        fresh = Tied(seed=77)
-        load_model(fresh, out + '/model.safetensors')
-        for name, value in fresh.state_dict().items():
-            assert torch.equal(value, models[0][0][name]), name
-        must_fail(lambda: peer_alone(out=out), 'not empty', 'force')
-
-
-def test_what_is_logged_belongs_to_its_step():
-    for first in (True, False):
-        with tempfile.TemporaryDirectory() as folder:
-            model = small_model()
-            optimizer = torch.optim.SGD(model.parameters(), lr=.1)
-            with gossamer.join(model, optimizer, out=folder) as gossip:
-                for step in range(1, 6):
-                    if first:
-                        gossip.log(loss=step)
-                    train(model, optimizer, 0, 1)
-                    if not first:
-                        gossip.log(loss=torch.tensor(float(step)))
-                    if step in (2, 5):
-                        gossip.log(accuracy=step / 10)
-            with open(folder + '/peer-0.jsonl') as file:
-                rows = [json.loads(line) for line in file]
-            assert [(row['step'], row['loss'], row['accuracy']) for row in rows] == \
-                [(1, 1, None), (2, 2, .2), (3, 3, None), (4, 4, None), (5, 5, .5)], rows
+    state, loss = launch(run, 4)[0]
+    rows = [json.loads(line) for line in (tmp_path / "peer-3.jsonl").read_text().splitlines()]
+    assert {row["learning_rate"] for row in rows} == {0.1}
+    assert len(rows) >= 20 and rows[3]["loss"] > 0
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert_close(summary["mean_model"]["loss"], loss)
+    assert 0 < summary["mean_model"]["accuracy"] <= 1 and summary["peers"][2]["loss"] > 0
+    assert (tmp_path / "report.html").stat().st_size > 10_000
+    fresh = Tied(seed=77)
+    safetensors.torch.load_model(fresh, tmp_path / "model.safetensors")
+    assert_identical(fresh.state_dict(), state)
+    with raises("not empty", "force"):
+        join(mlp(), out=tmp_path)
 
 
-def test_asynchronous_peers_have_an_exact_mean_and_go_on():
-    """Each has a constant gradient of its own, so the mean of all models is known after any step."""
-    def peer(folder):
-        model = nn.Linear(1, 1, bias=False)
-        torch.nn.init.zeros_(model.weight)
-        optimizer = torch.optim.SGD(model.parameters(), lr=.1)
-        gossip = gossamer.join(model, optimizer, 'ad-psgd', **QUIET)
-        first, means = gossip.resume(folder).get('step', 0), []
-        for step in range(first, first + 20):
-            (model.weight * -float(gossip.rank)).sum().backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            if step % 5 == 4:
-                with gossip.mean():
-                    means.append(model.weight.item() / (step + 1))
-        gossip.save(folder, step=first + 20)
-        gossip.finish()
-        return means
-
-    with tempfile.TemporaryDirectory() as folder:
-        for _ in range(2):
-            for means in gossamer.launch(peer, 4, folder):
-                assert all(abs(mean - .15) < 1e-5 for mean in means), f'the means per step are {means}, not 0.15'
+@pytest.mark.parametrize("before_step", [True, False])
+def test_logged_values_belong_to_their_step(tmp_path, before_step):
+    model = mlp()
+    optimizer = sgd(model)
+    with join(model, optimizer, out=tmp_path) as gossip:
+        for step in range(1, 6):
+            if before_step:
+                gossip.log(loss=step)
+            train(model, optimizer, 1)
+            if not before_step:
+                gossip.log(loss=torch.tensor(float(step)))
+            gossip.log(accuracy=step / 10 if step in (2, 5) else None, grad_norm=-step)
+    rows = gossamer.results(tmp_path).fillna({"accuracy": -1})
+    assert list(rows.step) == list(rows.loss) == list(-rows.grad_norm) == [1, 2, 3, 4, 5]
+    assert list(rows.accuracy) == [-1, 0.2, -1, -1, 0.5]
 
 
-def test_the_average_of_numbers_and_tensors():
+def test_collectives():
     def run():
-        rank = int(os.environ['GOSSAMER_RANK'])
-        model = small_model()
-        optimizer = torch.optim.SGD(model.parameters(), lr=.1)
-        with gossamer.join(model, optimizer, **QUIET) as gossip:
-            steps = 0
-            while gossip.average(rank == 1 and steps >= 3) == 0:  # one peer wants to stop, and all do
-                train(model, optimizer, rank, 1)
-                steps += 1
-            return steps, gossip.average(rank), gossip.average(torch.tensor([[rank, 2.], [3, 4 * rank]]))
+        model = mlp()
+        optimizer = sgd(model)
+        with join(model, optimizer) as gossip:
+            while not gossip.all_reduce(rank() == 1 and gossip.step >= 3, "max"):
+                train(model, optimizer, 1)
+            assert (gossip.step, gossip.local_rank, gossip.local_world_size) == (3, rank(), 3)
+            assert gossip.all_reduce(123456788 + rank()) == 123456789
+            assert gossip.all_reduce(2**60 + rank(), "sum") == 3 * 2**60 + 3
+            assert gossip.all_reduce(torch.tensor([[rank(), 2.0], [3, 4 * rank()]])).tolist() == [
+                [1, 2],
+                [3, 4],
+            ]
+            assert_close(gossip.all_reduce(torch.full((50, 50), float(rank()))), torch.ones(50, 50))
+            assert gossip.broadcast({"best": (1, "a")} if rank() == 2 else None, src=2) == {"best": (1, "a")}
+            assert_identical(gossip.all_gather(torch.arange(rank())), [torch.arange(n) for n in range(3)])
+            gossip.barrier()
 
-    for steps, mean, means in gossamer.launch(run, 3):
-        assert (steps, mean) == (3, 1) and means.tolist() == [[1, 2], [3, 4]], (steps, mean, means)
-
-
-# ---- What PyTorch programs do
-
-def same_as_two_joined(train_both, peers=2, **settings):
-    """`train_both(model, rank, join)` trains; with equal batches at all peers, gossip changes nothing."""
-    def run():
-        return train_both(lambda model, optimizer: gossamer.join(model, optimizer, lr_scale=1, **{**QUIET, **settings}))
-
-    expected = train_both(lambda *_: None)
-    for found in gossamer.launch(run, peers):
-        torch.testing.assert_close(found, expected, rtol=1e-5, atol=1e-6)
+    launch(run, 3)
 
 
-def test_schedules_accumulation_and_clipping():
-    def train_both(join):
-        model = small_model()
-        optimizer = torch.optim.AdamW(model.parameters(), lr=.05)
-        schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, .1, total_steps=6)
-        gossip = join(model, optimizer)
-        for step in range(6):
-            for part in range(2):
-                x, y = batch(part, step)
-                nn.functional.cross_entropy(model(x), y).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), .5)
-            optimizer.step()
-            schedule.step()
-            optimizer.zero_grad()
-        if gossip:
-            gossip.finish()
+def assert_unchanged_by_joining(script, algorithm):
+    """With equal batches on all peers, script(join) must give the same model as without Gossamer."""
+    expected = script(lambda *_: contextlib.nullcontext())
+    actual = launch(script, 2, lambda model, optimizer: join(model, optimizer, algorithm, lr_scale=1))
+    assert_close(actual, [expected] * 2)
+
+
+both_kinds = pytest.mark.parametrize("algorithm", ["d-psgd", "all-reduce"])
+
+
+@both_kinds
+def test_scheduler_accumulation_and_clipping(algorithm):
+    def script(maybe_join):
+        model = mlp()
+        optimizer = adamw(model)
+        scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=6)
+        with maybe_join(model, optimizer):
+            for step in range(6):
+                for shard in range(2):
+                    loss_of(model, step, shard).backward()
+                nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
         return flat(model)
 
-    for algorithm in ('d-psgd', 'all-reduce'):
-        same_as_two_joined(train_both, algorithm=algorithm)
+    assert_unchanged_by_joining(script, algorithm)
 
 
-def test_two_optimizers_and_tied_weights():
-    def train_both(join):
+@both_kinds
+def test_two_optimizers_and_tied_weights(algorithm):
+    def script(maybe_join):
         torch.manual_seed(1)
         model = nn.Sequential(nn.Embedding(9, 5), nn.Linear(5, 5), nn.Linear(5, 9, bias=False))
         model[2].weight = model[0].weight
-        ids = torch.arange(9)
-        optimizers = [torch.optim.SGD(model[0].parameters(), lr=.1), torch.optim.AdamW(model[1].parameters(), lr=.01)]
-        gossip = join(model, optimizers)
-        for _ in range(5):
-            for optimizer in optimizers:
-                optimizer.zero_grad()
-            nn.functional.cross_entropy(model(ids), ids).backward()
-            for optimizer in optimizers:
-                optimizer.step()
-        if gossip:
-            assert gossip.stats()['rounds'] == 5
-            gossip.finish()
+        optimizers = [sgd(model[0]), adamw(model[1])]
+        with maybe_join(model, optimizers) as gossip:
+            for _ in range(5):
+                model.zero_grad()
+                nn.functional.cross_entropy(model(torch.arange(9)), torch.arange(9)).backward()
+                for optimizer in optimizers:
+                    optimizer.step()
+            assert gossip is None or gossip.stats()["rounds"] == 5
         assert model[2].weight is model[0].weight
         return flat(model)
 
-    for algorithm in ('d-psgd', 'all-reduce'):
-        same_as_two_joined(train_both, algorithm=algorithm)
+    assert_unchanged_by_joining(script, algorithm)
+
+
+def test_alternating_optimizers():
+    def run(algorithm):
+        pair = nn.ModuleList([mlp(1), mlp(2)])
+        optimizers = [sgd(model) for model in pair]
+        with join(pair, optimizers, algorithm):
+            for step in range(5):
+                for model, optimizer in zip(pair, optimizers):
+                    train(model, optimizer, 1, step)
+            return flat(pair)
+
+    models = launch(run, 3, "all-reduce")
+    assert_identical(models, models[:1] * 3)
+    with raises("finish all backward passes before the first optimizer.step()"):
+        launch(run, 2, "gradient-tracking")
+
+
+@both_kinds
+def test_idle_optimizer(algorithm):
+    def run():
+        model = mlp()
+        first, second = sgd(model[0]), sgd(model[2])
+        with join(model, [first, second], algorithm) as gossip:
+            train(model, first, 10)
+            assert gossip.step == 10
+            for step in range(5):
+                train(model, first, 1, step)
+                second.step()
+            assert gossip.step == 15
+            return flat(model)
+
+    assert_close(*launch(run, 2))
+
+
+def test_wrapped_and_replaced_optimizers():
+    class Subclass(torch.optim.SGD):
+        def step(self):
+            super().step()
+
+    class Wrapper(torch.optim.Optimizer):
+        def __init__(self, optimizer):
+            self.optimizer, self.step, self.zero_grad = optimizer, optimizer.step, optimizer.zero_grad
+
+    model, unrelated = mlp(), mlp()
+    wrapper = Wrapper(sgd(model))
+    with join(model, wrapper) as gossip:
+        train(model, wrapper, 3)
+        train(model, sgd(model), 3)
+        train(model, Subclass(model.parameters(), lr=0.1), 3)
+        train(unrelated, sgd(unrelated), 3)
+        assert gossip.step == 9
 
 
 def test_frozen_parameters_are_not_exchanged():
-    def run(differ=False):
-        rank = int(os.environ['GOSSAMER_RANK'])
-        model = small_model()
+    def run():
+        model = mlp(seed=rank())
         model[0].requires_grad_(False)
-        if differ and rank == 1:
-            model[0].weight.data += 1
-        optimizer = torch.optim.SGD(model[2].parameters(), lr=.1)
-        gossip = gossamer.join(model, optimizer, 'd-psgd', deadlines={'join': '5s'}, **QUIET)
-        train(model, optimizer, rank, 3)
-        bytes_sent = gossip.stats()['bytes_sent']
-        model[0].requires_grad_(True)
-        must_fail(lambda: train(model, optimizer, rank, 1), 'frozen', 'join again')
-        model[0].requires_grad_(False)
-        gossip.finish()
-        return bytes_sent
+        optimizer = sgd(model[2])
+        with join(model, optimizer, "d-psgd") as gossip:
+            assert_identical(flat(model), flat(mlp(seed=0)))
+            before = gossip.stats()["bytes_sent"]
+            train(model, optimizer, 3)
+            payload = 3 * 4 * (8 * 3 + 3)
+            assert payload <= gossip.stats()["bytes_sent"] - before < payload + 3000
+            model[0].requires_grad_(True)
+            with raises("frozen", "join again"):
+                train(model, optimizer, 1)
+            model[0].requires_grad_(False)
 
-    parameters = 8 * 3 + 3
-    for bytes_sent in gossamer.launch(run, 2):
-        assert 3 * 4 * parameters <= bytes_sent < 3 * 4 * parameters + 3000, bytes_sent
-    must_fail(lambda: gossamer.launch(run, 2, True), 'frozen')
+    launch(run, 2)
 
 
-def test_parameters_that_lose_their_place():
+def test_freezing_after_join():
     def run():
-        model = small_model()
-        optimizer = torch.optim.SGD(model.parameters(), lr=.1)
-        gossip = gossamer.join(model, optimizer, 'd-psgd', **QUIET)
-        other = {name: value.clone() for name, value in small_model(seed=5).state_dict().items()}
-        model.load_state_dict(other, assign=True)  # other tensors
-        for parameter in model.parameters():
-            parameter.requires_grad_(True)
-        optimizer.param_groups[0]['params'] = list(model.parameters())
-        must_fail(lambda: train(model, optimizer, 0, 1), 'join')
-        return True
+        model = mlp()
+        optimizer = adamw(model)
+        with join(model, optimizer, "all-reduce"):
+            train(model, optimizer, 3)
+            before = flat(model[0].requires_grad_(False))
+            train(model, optimizer, 3)
+            assert_identical(flat(model[0]), before)
 
-    # load_state_dict(assign=True) makes new parameters, which no optimizer follows; its values can be put back.
-    must_fail(lambda: peer_alone(model=small_model().half()), 'float32', 'autocast')
-    model = small_model()
-    optimizer = torch.optim.SGD(model.parameters(), lr=.1)
-    with gossamer.join(model, optimizer, **QUIET):
-        for parameter in model.parameters():
-            parameter.data = parameter.data.clone()
-        train(model, optimizer, 0, 2)
-        assert len({parameter.untyped_storage().data_ptr() for parameter in model.parameters()}) == 1
-    assert len({parameter.untyped_storage().data_ptr() for parameter in model.parameters()}) == 4
-    with gossamer.join(model, optimizer, **QUIET) as gossip:
-        model.half()
-        must_fail(lambda: train(model.float(), optimizer, 0, 1) if False else gossip._vector.attach(), 'float16')
-        model.float()
-        train(model, optimizer, 0, 1)
+    launch(run, 2)
 
 
-def test_a_skipped_step_still_takes_part():
+def test_reassigned_data_is_exchanged():
     def run():
-        rank = int(os.environ['GOSSAMER_RANK'])
-        model = small_model()
-        optimizer = torch.optim.SGD(model.parameters(), lr=.1)
-        scaler = torch.amp.GradScaler('cpu', init_scale=1024.)
-        gossip = gossamer.join(model, optimizer, algorithm, **QUIET)
-        for step in range(4):
-            x, y = batch(rank, step)
-            loss = nn.functional.cross_entropy(model(x), y)
-            optimizer.zero_grad()
-            scaler.scale(loss).backward()
-            if step == 1 and rank == 1:
-                model[0].weight.grad.fill_(math.inf)
-            scaler.step(optimizer)
-            scaler.update()
-            with gossip.mean():
-                pass
-        rounds = gossip.stats()['rounds']
-        gossip.finish()
-        return rounds
+        model = mlp()
+        with join(model, None, "d-psgd"):
+            for parameter in model.parameters():
+                parameter.data = parameter.data.clone()
+            train(model, sgd(model), 2)
+            return flat(model)
 
-    for algorithm in ('d-psgd', 'all-reduce'):
-        assert gossamer.launch(run, 2) == [4, 4], algorithm
+    assert_close(*launch(run, 2))
 
 
-def test_autocast_workers_and_channels_last():
+@pytest.mark.parametrize("algorithm", ["d-psgd", "all-reduce", "gradient-tracking"])
+@pytest.mark.parametrize("attach", [True, False])
+def test_overflow_on_one_peer(algorithm, attach):
+    """The barrier would deadlock if the peer that skips a step fell behind by a round."""
+
     def run():
-        torch.manual_seed(1)
-        model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(4 * 36, 3)).to(memory_format=torch.channels_last)
-        optimizer = torch.optim.AdamW(model.parameters(), lr=.01, fused=True)
-        data = torch.utils.data.TensorDataset(torch.randn(24, 3, 8, 8), torch.randint(3, (24,)))
-        with gossamer.join(model, optimizer, 'd-psgd', **QUIET) as gossip:
-            for x, y in torch.utils.data.DataLoader(data, 8, num_workers=2):
-                with torch.autocast('cpu', torch.bfloat16):
+        dist.init_process_group("gloo")
+        model = mlp()
+        optimizer, scaler = sgd(model), torch.amp.GradScaler("cpu", 1024)
+        with join(model, optimizer if attach else None, algorithm) as gossip:
+            for step in range(6):
+                optimizer.zero_grad()
+                for part in range(2):
+                    overflow = rank() == 1 and (step, part) in [(0, 0), (1, 1), (3, 0), (4, 0)]
+                    scaler.scale(loss_of(model, step) * (math.inf if overflow else 1)).backward()
+                scaler.step(optimizer)
+                scaler.update()
+                dist.barrier()
+                with gossip.averaged_model():
+                    assert flat(model).isfinite().all()
+            return gossip.step, scaler.get_scale()
+
+    assert launch(run, 2) == ([(2, 64), (2, 64)] if algorithm == "all-reduce" else [(6, 1024), (6, 64)])
+
+
+@both_kinds
+def test_autocast_workers_and_channels_last(algorithm):
+    def run():
+        model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(4 * 36, 3))
+        optimizer = adamw(model.to(memory_format=torch.channels_last), fused=True)
+        data = TensorDataset(torch.randn(24, 3, 8, 8), torch.randint(3, (24,)))
+        with join(model, optimizer, algorithm) as gossip:
+            for x, y in DataLoader(data, 8, num_workers=2):
+                with torch.autocast("cpu", torch.bfloat16):
                     loss = nn.functional.cross_entropy(model(x.to(memory_format=torch.channels_last)), y)
                 optimizer.zero_grad()
                 loss.backward()
                 optimizer.step()
             assert model[0].weight.is_contiguous(memory_format=torch.channels_last)
-            assert gossip.stats()['rounds'] == 3
+            assert gossip.stats()["rounds"] == 3
         return flat(model)
 
-    one, other = gossamer.launch(run, 2)
-    assert torch.equal(one, other)
+    assert_identical(*launch(run, 2))
 
 
-def test_peers_draw_different_batches():
+@pytest.mark.full
+@both_kinds
+def test_torch_compile(algorithm):
     def run():
-        model = small_model()
-        with gossamer.join(model, torch.optim.SGD(model.parameters(), lr=.1), **QUIET):
-            return next(iter(torch.utils.data.DataLoader(torch.arange(1000), 20, shuffle=True))).tolist()
-
-    small_model()
-    expected = next(iter(torch.utils.data.DataLoader(torch.arange(1000), 20, shuffle=True))).tolist()
-    batches = gossamer.launch(run, 4)
-    assert batches[0] == expected and len(set(map(tuple, batches))) == 4, batches
-
-
-def test_peers_whose_data_end_at_different_steps():
-    def run():
-        rank = int(os.environ['GOSSAMER_RANK'])
-        model = small_model()
-        optimizer = torch.optim.SGD(model.parameters(), lr=.1)
-        with gossamer.join(model, optimizer, algorithm, **QUIET):
-            train(model, optimizer, rank, 5 + 3 * rank)
+        model = torch.compile(mlp(seed=rank()), backend="aot_eager")
+        with join(model, None, algorithm):
+            train(model, sgd(model), 10)
         return flat(model)
 
-    for algorithm in ('d-psgd', 'choco-sgd', 'all-reduce', 'ad-psgd'):
-        models = gossamer.launch(run, 3)
-        assert all(torch.equal(model, models[0]) for model in models), algorithm
+    assert_close(launch(run, 2)[0], launch(train_peer, 2, algorithm=algorithm)[0][1])
 
 
-if __name__ == '__main__':
-    models.main(dict(globals()))
+@pytest.mark.parametrize("algorithm", ["d-psgd", "choco-sgd", "all-reduce", "ad-psgd"])
+def test_uneven_steps(algorithm):
+    models = launch(lambda: train_peer(5 + 3 * rank(), algorithm=algorithm)[1], 3)
+    assert_identical(models, models[:1] * 3)
+
+
+def draw():
+    return torch.rand(1).item(), numpy.random.rand(), random.random()
+
+
+def test_join_leaves_generators_alone():
+    def run(context):
+        model = mlp(seed=1)
+        numpy.random.seed(1)
+        random.seed(1)
+        with context(model):
+            return draw()
+
+    assert launch(run, 3, join) == [run(contextlib.nullcontext)] * 3
+
+
+def test_launch_gives_peers_different_random_numbers():
+    assert [len(set(values)) for values in zip(*launch(draw, 3))] == [3, 3, 3]
+
+
+@both_kinds
+@pytest.mark.parametrize("identical", [True, False])
+def test_warns_about_identical_batches(algorithm, identical):
+    def run():
+        model = mlp()
+        with warnings.catch_warnings(record=True) as caught, join(model, None, algorithm):
+            warnings.simplefilter("always")
+            loss_of(model, 0, shard=0 if identical else rank()).backward()
+            sgd(model).step()
+        return sum("identical batches" in str(warning.message) for warning in caught)
+
+    assert launch(run, 2) == [identical, 0]

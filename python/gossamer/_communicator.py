@@ -1,0 +1,234 @@
+"""Passes PyTorch tensors to the worker, hiding devices, CUDA streams and node groups."""
+
+import contextlib
+import math
+import os
+import warnings
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from . import _core
+from ._header import GradientHeader
+from ._launch import reserve_port
+from ._node import Node, has_process_group, share_address
+from ._parameters import FlatParameters, trainable_parameters
+from ._peer import Peer
+from ._serialization import dumps, loads
+from ._tensors import CHUNK_SIZE, as_bytes, is_sharded, local
+from .errors import ConfigError, Error
+
+
+class Communicator:
+    """Joins a run and provides its collectives. Ranks count processes, even if the peers are nodes."""
+
+    def __init__(
+        self, options: _core.Options, model: torch.nn.Module, node: Node | None, broadcast_buffers: bool
+    ) -> None:
+        self.node = node
+        num_parameters = len(trainable_parameters(model))
+        with reserve_port() as holder:
+            port = holder.getsockname()[1]
+            if node:
+                node.configure(options, port)
+            elif has_process_group() and "GOSSAMER_RENDEZVOUS" not in os.environ:
+                options.set_launch(dist.get_rank(), dist.get_world_size(), share_address(port, 0))
+            exact = options.reduces_exactly()
+            self.header = GradientHeader(model, num_parameters, broadcast_buffers) if exact else None
+            header_size = self.header.size if self.header else 0
+            self.flat = flat = FlatParameters(model, header_size, node.padded_size if node else int)
+            self.cuda_device = options.device = _select_device(flat.device)
+            options.consistency = flat.consistency_fields()
+            layout = node.split_layout(options, flat.layout()) if node else flat.layout()
+            for name, shape in layout:
+                options.add_tensor(name, shape)
+            self.peer = Peer(options, node)
+        worker = self.peer.worker
+        self.mixes_models = not worker.exchanges_gradients
+        self.ranks_by_node = node.ranks_by_node if node else [[rank] for rank in range(worker.peers)]
+        self.rank = dist.get_rank() if node else worker.rank
+        self.world_size = sum(map(len, self.ranks_by_node))
+        self.is_node_leader = not node or node.local_rank == 0
+        self._runtime_device = torch.device("cpu") if self.cuda_device is None else flat.device
+        self._slice = self._local_slice(flat.data)
+        self._model = self._slice.to(self._runtime_device)  # the same tensor, unless staged on the host
+        self._gradient: Tensor | None = None
+        worker.set_model(self._model)
+
+    @contextlib.contextmanager
+    def worker(self, *, recoverable: bool = True) -> Iterator[_core.Worker]:
+        """Yields the worker, ordered after the current CUDA stream. See ``Peer.guard()``."""
+        with self.peer.guard(recoverable=recoverable) as worker:
+            if self.cuda_device is not None:
+                worker.set_stream(_current_stream(self.cuda_device))
+            yield worker
+
+    @contextlib.contextmanager
+    def updating_model(self, *, recoverable: bool = True) -> Iterator[_core.Worker]:
+        """Yields the worker for a call that reads the model and may change it."""
+        with self.worker(recoverable=recoverable) as worker:
+            self.push_model()
+            try:
+                yield worker
+            except ConfigError:
+                self.flat.write()
+                raise
+            self.pull_model()
+
+    def push_model(self) -> None:
+        """Makes the current parameters visible to the worker."""
+        self.flat.read(keep_rounding_error=self.mixes_models)
+        if self._model is not self._slice:
+            self._model.copy_(self._slice)
+
+    def pull_model(self) -> None:
+        """Applies the worker's changes to the parameters."""
+        if self._model is not self._slice:
+            self._slice.copy_(self._model)
+        if self.node:
+            self.node.gather_slices(self.flat.data)
+        self.flat.write()
+
+    def step(self, lr: float, loss: float) -> None:
+        """Ends a training step, mixing the model if an exchange is due."""
+        with self.worker() as worker:
+            if reads_model := worker.next_step_reads_model:
+                self.push_model()
+            worker.step(lr, loss)
+            if worker.exchanged or (reads_model and worker.elastic):  # rejoining also replaces the model
+                self.pull_model()
+            elif reads_model and self.mixes_models:
+                self.flat.write()
+
+    def send_bucket(self, gradient: Tensor, bucket: int, start: int, end: int) -> None:
+        """Starts reducing a range of the flat gradient. ``exchange_gradient()`` completes the reduction."""
+        with self.worker() as worker:
+            worker.gradient(self._stage_gradient(gradient, start, end), math.nan, bucket)
+
+    def exchange_gradient(self, gradient: Tensor, lr: float, buckets_sent: bool) -> None:
+        """Lets the algorithm average or correct the flat gradient in place."""
+        with self.worker() as worker:
+            part = self._local_slice(gradient)
+            staged = self._gradient if buckets_sent else None
+            if staged is None:
+                staged = self._stage_gradient(part, 0, part.numel())
+            worker.gradient(staged, lr)
+            if self._gradient is not None:
+                part.copy_(staged)
+            if self.node:
+                self.node.gather_slices(gradient)
+
+    def _stage_gradient(self, gradient: Tensor, start: int, end: int) -> Tensor:
+        if self._model is self._slice:
+            return gradient[start:end]
+        if self._gradient is None:
+            self._gradient = torch.empty_like(self._model)
+        return self._gradient[start:end].copy_(gradient[start:end])
+
+    def combine_models(self, vector: Tensor, source: int | None) -> float:
+        """Overwrites a flat model with the mean over all peers, or with the model of peer ``source``.
+
+        Returns:
+            The Euclidean distance between the old and new model.
+        """
+        norms = []
+        for chunk in self._local_slice(vector).split(CHUNK_SIZE):
+            if source is None:
+                result = self._average_over_peers(chunk)
+            else:
+                result = self._broadcast_over_peers(chunk.clone(), source)
+            norms.append(torch.linalg.vector_norm(chunk.sub_(result)))
+            chunk.copy_(result)
+        distance = math.hypot(*torch.stack(norms).tolist())
+        if self.node:
+            self.node.gather_slices(vector)
+            distance = math.hypot(*self.node.all_gather(distance))
+        return distance
+
+    def average(self, tensor: Tensor) -> Tensor:
+        """Returns the float32 mean of a tensor, or of its local shard, over all processes that hold it."""
+        values = local(tensor).to(self.flat.device, torch.float32, copy=True).contiguous()
+        if self.node and not is_sharded(tensor):
+            self.node.average(values)
+        return self._average_over_peers(values.view(-1)).view(values.shape).to(tensor.device)
+
+    def broadcast_tensor(self, tensor: Tensor, src: int) -> None:
+        """Overwrites a dense tensor with that of rank ``src``. Shards come from that rank's node."""
+        source = next(node for node, ranks in enumerate(self.ranks_by_node) if src in ranks)
+        target, data = local(tensor), as_bytes(tensor)
+        for chunk in data.split(4 * CHUNK_SIZE) if data.numel() else ():
+            if self.node and not is_sharded(tensor):
+                staged = chunk.to(self.flat.device)
+                self.node.broadcast(staged, self.ranks_by_node[source].index(src))
+                chunk.copy_(staged)
+            self._broadcast_over_peers(chunk, source)
+        if data.data_ptr() != target.data_ptr():
+            target.copy_(data.view(target.dtype).view(target.shape))
+
+    def broadcast(self, value: Any, src: int) -> Any:
+        """Returns the value of rank ``src``."""
+        message = dumps(value) if self.rank == src else b""
+        size = torch.tensor(len(message), device="cpu")
+        self.broadcast_tensor(size, src)
+        data = bytearray(message) or bytearray(int(size))
+        self.broadcast_tensor(torch.frombuffer(data, dtype=torch.uint8), src)
+        return loads(bytes(data))
+
+    def all_gather(self, value: Any) -> dict[int, Any]:
+        """Returns every process's value, ordered by rank. Absent members of an elastic run are omitted."""
+        message = dumps(value)
+        with self.worker() as worker:
+            messages = worker.all_gather(message)
+            by_local_rank = self.node.all_gather(messages) if self.node else [messages]
+        by_rank = sorted(
+            (rank, by_local_rank[local_rank][node])
+            for node, ranks in enumerate(self.ranks_by_node)
+            for local_rank, rank in enumerate(ranks)
+        )
+        return {rank: loads(message) for rank, message in by_rank if message}
+
+    def barrier(self) -> None:
+        with self.worker() as worker:
+            worker.barrier()
+            if self.node:
+                self.node.all_gather(None)
+
+    def _local_slice(self, vector: Tensor) -> Tensor:
+        return self.node.slice(vector) if self.node else vector
+
+    def _average_over_peers(self, values: Tensor) -> Tensor:
+        mean = torch.empty_like(values, device=self._runtime_device)
+        if values.numel():
+            with self.worker() as worker:
+                worker.average(values.to(self._runtime_device), mean)
+        return mean.to(values.device)
+
+    def _broadcast_over_peers(self, values: Tensor, source: int) -> Tensor:
+        staged = values.cpu()
+        with self.worker() as worker:
+            worker.broadcast(as_bytes(staged), source)
+        return values.copy_(staged)
+
+
+def _select_device(device: torch.device) -> int | None:
+    """Returns the CUDA device on which the runtime works, or None for the host."""
+    if device.type != "cuda":
+        return None
+    try:
+        _core.check_device(device.index)
+    except Error as error:
+        warnings.warn(f"every exchange will copy the model through host memory: {error}", stacklevel=2)
+        return None
+    return device.index
+
+
+def _current_stream(device: int) -> int:
+    if torch.cuda.is_current_stream_capturing():
+        raise ConfigError(
+            "communication cannot be captured in a CUDA graph; capture forward and backward under "
+            "no_sync(), and call optimizer.step() outside the graph"
+        )
+    return torch.cuda.current_stream(device).cuda_stream

@@ -1,0 +1,389 @@
+"""Autograd and optimizer hooks that drive communication from an unmodified training loop."""
+
+import contextlib
+import functools
+import inspect
+import math
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from ._communicator import Communicator
+from ._diagnostics import IdenticalBatchCheck, reject_ddp_wrappers
+from ._lr_scale import LrScale
+from ._parameters import FlatParameters
+from ._reducer import Reducer
+from ._tensors import local
+from .errors import ConfigError
+
+
+def unwrap_optimizer(optimizer: Any) -> Optimizer:
+    """Returns the optimizer inside wrappers, such as Accelerate's, whose ``step()`` runs no hooks."""
+    if isinstance(optimizer, Optimizer) and getattr(type(optimizer).step, "hooked", False):
+        return optimizer
+    for value in getattr(optimizer, "__dict__", {}).values():
+        if isinstance(value, Optimizer):
+            return unwrap_optimizer(value)
+    raise TypeError(f"expected a torch.optim.Optimizer or a wrapper of one, got {type(optimizer).__name__}")
+
+
+def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    """Returns an optimizer's parameters in the order that its ``state_dict()`` uses."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+class OptimizerSet:
+    """The optimizers that train the model.
+
+    Attributes:
+        attached: All known optimizers.
+        idle: Those that a training step does not wait for, because they missed an earlier one.
+        on_attach: Called after an optimizer was added.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm, self._index = comm, comm.flat.index
+        self.attached: list[Optimizer] = []
+        self.idle: set[Optimizer] = set()
+        self.on_attach: Callable[[], None] = lambda: None
+
+    def attach(self, optimizer: Optimizer) -> None:
+        if optimizer not in self.attached:
+            self.validate(optimizer)
+            self.attached.append(optimizer)
+            self.on_attach()
+
+    def discover(self, optimizer: Optimizer) -> None:
+        """Attaches an optimizer at its first step. It replaces one with the same class and parameters."""
+        self.validate(optimizer)
+        self.attached = [other for other in self.attached if self._key(other) != self._key(optimizer)]
+        self.idle = {*self.idle.intersection(self.attached), optimizer}
+        self.attach(optimizer)
+
+    def validate(self, optimizer: Optimizer) -> None:
+        worker = self._comm.peer.worker
+        for parameter in parameters_of(optimizer):
+            if parameter.requires_grad and id(parameter) not in self._index:
+                raise ConfigError(
+                    f"the optimizer has a parameter of shape {list(parameter.shape)} that is not in the "
+                    "joined model; add it to the model before joining"
+                )
+        if worker.requires_plain_sgd and not (
+            isinstance(optimizer, torch.optim.SGD) and not any(g["momentum"] for g in optimizer.param_groups)
+        ):
+            raise ConfigError(
+                f"{worker.algorithm} has its own update rule; use torch.optim.SGD without momentum"
+            )
+        if self._comm.mixes_models and type(optimizer).__name__ == "ZeroRedundancyOptimizer":
+            raise ConfigError(
+                "ZeroRedundancyOptimizer needs identical replicas; use FSDP2 with node_group instead"
+            )
+
+    def indices(self, optimizer: Optimizer) -> list[int]:
+        """Returns the positions of the optimizer's parameters in the flat vector."""
+        return [self._index[id(p)] for p in parameters_of(optimizer) if id(p) in self._index]
+
+    def by_name(self) -> dict[str, Optimizer]:
+        """Returns the optimizers under names that are stable across restarts."""
+        named: dict[str, Optimizer] = {}
+        for optimizer in self.attached:
+            name = self._key(optimizer)
+            while name in named:
+                name += "+"
+            named[name] = optimizer
+        return named
+
+    def lr(self) -> float:
+        """Returns the largest learning rate, or NaN if no optimizer has one."""
+        rates = [group.get("lr") for optimizer in self.attached for group in optimizer.param_groups]
+        return max((float(rate) for rate in rates if rate is not None), default=math.nan)
+
+    def relative_lrs(self, lr: float) -> list[tuple[int, float]]:
+        """Returns (index, learning rate / ``lr``) for the parameters with a smaller learning rate."""
+        return [
+            (self._index[id(parameter)], float(group["lr"]) / lr)
+            for optimizer in self.attached
+            for group in optimizer.param_groups
+            if group.get("lr") is not None and float(group["lr"]) < lr
+            for parameter in group["params"]
+            if id(parameter) in self._index
+        ]
+
+    def _key(self, optimizer: Optimizer) -> str:
+        return f"{type(optimizer).__name__}-{zlib.crc32(str(self.indices(optimizer)).encode()):08x}"
+
+
+class BackwardHooks:
+    """Calls ``on_gradient(index)`` for every new gradient and ``on_end(indices)`` once per backward pass."""
+
+    def __init__(
+        self,
+        flat: FlatParameters,
+        on_gradient: Callable[[int], None],
+        on_end: Callable[[set[int]], None],
+        cleanup: contextlib.ExitStack,
+    ) -> None:
+        self._on_gradient, self._on_end = on_gradient, on_end
+        self._indices: set[int] = set()
+        self._tasks: set[int] = set()
+        self._deferred = cleanup.enter_context(contextlib.ExitStack())
+        for index, parameter in enumerate(flat.parameters):
+            hook = functools.partial(self._accumulated, index)
+            cleanup.enter_context(parameter.register_post_accumulate_grad_hook(hook))
+
+    def _accumulated(self, index: int, _: Tensor) -> None:
+        self._indices.add(index)
+        self._on_gradient(index)
+        self._schedule()
+
+    def _schedule(self, *_: object) -> None:
+        if (task := torch._C._current_graph_task_id()) not in self._tasks:
+            self._tasks.add(task)
+            # Queueing twice runs _end() after the callbacks in which DDP and FSDP2 finalize their gradients.
+            queue = torch.autograd.Variable._execution_engine.queue_callback
+            queue(lambda: queue(self._end))
+
+    def _end(self) -> None:
+        # Reentrant checkpointing runs a nested backward pass inside a node. Defer to the outer pass.
+        outer = torch._C._current_autograd_node()
+        if successors := [node for node, _ in outer.next_functions if node] if outer else []:
+            for node in successors:
+                self._deferred.enter_context(node.register_prehook(self._schedule))
+            return
+        self._deferred.close()
+        self._tasks.clear()
+        indices, self._indices = self._indices, set()
+        self._on_end(indices)
+
+
+class StepHooks:
+    """Decides when gradients are reduced and when a training step ends.
+
+    A step ends when every optimizer that is not idle has stepped. If one steps twice first, the optimizers
+    that did not step become idle.
+
+    GradScaler skips ``optimizer.step()`` after an overflow. With local gradients this happens on one peer
+    only, whose neighbours would wait for it. A backward pass with non-finite gradients therefore counts as
+    the step, and the peer exchanges its unchanged model.
+
+    Attributes:
+        sync: False inside ``no_sync()``.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        optimizers: OptimizerSet,
+        reducer: Reducer,
+        lr_scale: LrScale,
+        *,
+        accumulation_steps: int,
+        check_overflow: bool,
+        before_update: Callable[[], None],
+        end_step: Callable[[], None],
+    ) -> None:
+        self.sync = True
+        self.batch_check = IdenticalBatchCheck(comm)
+        self._comm, self._flat = comm, comm.flat
+        self._optimizers, self._reducer, self._lr_scale = optimizers, reducer, lr_scale
+        self._accumulation_steps = accumulation_steps
+        self._check_overflow = check_overflow and not reducer.is_exact
+        self._before_update, self._end_step = before_update, end_step
+        self._first_backward = True
+        self._backward_passes = 0  # since the last optimizer step
+        self._reduced = False  # Reducer.reduce() has seen the current gradients
+        self._exchanged = False  # Reducer.exchange_for_step() has run in this step
+        self._just_ended = False  # there was no backward pass since the last step ended
+        self._stepped: set[Optimizer] = set()
+        # Optimizers whose overflowed step was already counted. None stands for one that is not yet known.
+        self._overflowed: dict[Optimizer | None, RemovableHandle] = {}
+        cleanup = comm.peer.cleanup
+        BackwardHooks(self._flat, self._on_gradient, self._on_backward_end, cleanup)
+        # Global hooks also see optimizers that are created after joining.
+        cleanup.enter_context(register_optimizer_step_pre_hook(torch.compiler.disable(self._pre_step)))
+        cleanup.enter_context(register_optimizer_step_post_hook(torch.compiler.disable(self._post_step)))
+        cleanup.callback(lr_scale.restore)
+        cleanup.callback(reducer.release)
+
+    def _should_sync(self) -> bool:
+        wrappers = self._comm.node.wrappers if self._comm.node else ()
+        return (
+            self.sync
+            and (self._backward_passes + 1) % self._accumulation_steps == 0
+            and all(wrapper.require_backward_grad_sync for wrapper in wrappers)
+        )
+
+    def _on_gradient(self, index: int) -> None:
+        if self._first_backward:
+            reject_ddp_wrappers(self._flat.model, self._comm.node)
+            self._first_backward = False
+        self.batch_check.observe(self._flat.parameters[index].grad)
+        self._reducer.gradient_ready(index, self._should_sync())
+
+    def _on_backward_end(self, indices: set[int]) -> None:
+        self._reduced = self._should_sync()
+        self._backward_passes += 1
+        self._just_ended = False
+        if self._reduced:
+            self._reducer.reduce()
+        self.batch_check.end_backward()
+        if self._reduced and self._check_overflow:
+            self._count_overflowed_steps(indices)
+
+    def _count_overflowed_steps(self, indices: set[int]) -> None:
+        finite = _are_finite([self._flat.parameters[index].grad for index in indices], self._flat.device)
+        overflowed = {index for index, ok in zip(indices, finite, strict=True) if not ok}
+        if self._comm.node and self._flat.sharded:
+            overflowed = set().union(*self._comm.node.all_gather(overflowed))
+        if not overflowed and not self._overflowed:
+            return
+        if not self._comm.mixes_models:
+            raise ConfigError(
+                "a gradient is NaN or infinite, and steps cannot be skipped when gradients are compressed "
+                "or delayed; use bfloat16 instead of GradScaler, or lower the learning rate"
+            )
+        owners: dict[Optimizer | None, set[int]] = {
+            optimizer: indices.intersection(self._optimizers.indices(optimizer))
+            for optimizer in self._optimizers.attached
+            if optimizer not in self._stepped and optimizer not in self._optimizers.idle
+        }
+        if not overflowed:
+            self._forget_overflow(None)
+        for optimizer, owned in (owners or {None: indices}).items():
+            if owned and not owned & overflowed:
+                self._forget_overflow(optimizer)
+            elif owned and optimizer not in self._overflowed:
+                self._remember_overflow(optimizer, self._flat.parameters[min(owned & overflowed)])
+                self._before_update()
+                if self._reducer.exchanges_in_step and not self._exchanged:
+                    self._reducer.exchange_zeros()
+                    self._exchanged = True
+                self._count_step(optimizer)
+
+    def _remember_overflow(self, optimizer: Optimizer | None, parameter: Tensor) -> None:
+        def before_accumulation(_: Tensor) -> None:
+            # Until zero_grad() clears the overflow, backward passes accumulate into the same step.
+            if _are_finite([parameter.grad], parameter.device)[0]:
+                self._forget_overflow(optimizer)
+
+        self._overflowed[optimizer] = parameter.register_hook(before_accumulation)
+
+    def _forget_overflow(self, optimizer: Optimizer | None) -> None:
+        if handle := self._overflowed.pop(optimizer, None):
+            handle.remove()
+
+    def _pre_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if not self._optimizers.indices(optimizer) or _is_nested_step():
+            return None
+        self._lr_scale.restore()  # in case the previous step raised
+        self._before_update()
+        if optimizer in self._optimizers.attached:
+            self._optimizers.validate(optimizer)
+        else:
+            self._optimizers.discover(optimizer)
+            self._lr_scale.check(self._optimizers.attached)
+            self._just_ended &= len(self._optimizers.attached) > 1
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if not callable(closure):
+            self._prepare_update(optimizer)
+            return None
+
+        def closure_with_reduction() -> Any:
+            self._lr_scale.restore()
+            loss = closure()
+            self._prepare_update(optimizer)
+            return loss
+
+        if len(args) > 1:
+            return (args[0], closure_with_reduction, *args[2:]), kwargs
+        return args, {**kwargs, "closure": closure_with_reduction}
+
+    def _already_counted(self, optimizer: Optimizer) -> bool:
+        """Whether the optimizer's step is part of a training step that was counted without it."""
+        late = self._just_ended and optimizer in self._optimizers.idle
+        return late or optimizer in self._overflowed or None in self._overflowed
+
+    def _prepare_update(self, optimizer: Optimizer) -> None:
+        if not self._already_counted(optimizer):
+            if optimizer in self._stepped:
+                self._optimizers.idle = set(self._optimizers.attached) - self._stepped
+                self._finish_step()
+                self._just_ended = False
+            if not self._reduced:  # gradients were assigned by hand or computed under no_sync()
+                self._reducer.reduce()
+                self._reduced = True
+            if self._reducer.exchanges_in_step:
+                self._exchange_gradients(optimizer)
+        self._backward_passes = 0
+        self._lr_scale.apply(optimizer)
+
+    def _exchange_gradients(self, optimizer: Optimizer) -> None:
+        algorithm = self._comm.peer.worker.algorithm
+        if self._exchanged and self._backward_passes:
+            raise ConfigError(
+                f"{algorithm} processes gradients once per step with these settings; finish all backward "
+                "passes before the first optimizer.step(), or use d-psgd or plain all-reduce"
+            )
+        if getattr(optimizer, "grad_scale", None) is not None:
+            raise ConfigError(f"{algorithm} needs unscaled gradients; call scaler.unscale_() before step()")
+        if not self._exchanged:
+            lr = self._optimizers.lr()
+            self._reducer.exchange_for_step(
+                lr, self._optimizers.relative_lrs(lr) if self._comm.mixes_models else ()
+            )
+            self._exchanged = True
+
+    def _post_step(self, optimizer: Optimizer, *_: object) -> None:
+        if optimizer not in self._optimizers.attached or _is_nested_step():
+            return
+        self._lr_scale.restore()
+        counted = self._already_counted(optimizer)
+        self._optimizers.idle.discard(optimizer)
+        self._forget_overflow(optimizer)
+        self._forget_overflow(None)
+        if not counted:
+            self._count_step(optimizer)
+
+    def _count_step(self, optimizer: Optimizer | None) -> None:
+        if optimizer is not None:
+            self._stepped.add(optimizer)
+        if self._stepped | self._optimizers.idle >= set(self._optimizers.attached):
+            self._finish_step()
+
+    def _finish_step(self) -> None:
+        self._stepped.clear()
+        self._reduced = self._exchanged = False
+        self._just_ended = True
+        self._end_step()
+        self.batch_check.poll()
+
+
+def _are_finite(gradients: list[Tensor | None], device: torch.device) -> list[bool]:
+    """Checks each gradient with one pass over the data and a single device synchronization."""
+    zero = torch.zeros((), dtype=torch.float32, device=device)
+    sums = [
+        zero if g is None else (g._values() if g.is_sparse else local(g)).sum(dtype=torch.float32)
+        for g in gradients
+    ]
+    return torch.stack(sums).isfinite().tolist() if sums else []
+
+
+def _is_nested_step() -> bool:
+    """Returns whether one optimizer's ``step()`` called another, as subclasses and wrappers do.
+
+    A depth counter would go stale when a step raises, because PyTorch then skips the post-step hooks.
+    """
+    depth, frame = 0, inspect.currentframe()
+    while frame:
+        depth += frame.f_code is _HOOKED_STEP_CODE
+        frame = frame.f_back
+    return depth > 1
+
+
+_HOOKED_STEP_CODE = Optimizer.profile_hook_step(lambda: None).__code__

@@ -1,0 +1,240 @@
+"""Interoperation with torch.distributed, including peers that consist of several processes.
+
+The processes of a node hold the same model, or FSDP2 shards of it. Each exchanges one slice with the
+processes that have the same local rank on the other nodes. See docs/gpu.md.
+"""
+
+import contextlib
+import math
+import os
+import re
+import socket
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from . import _core
+from ._tensors import is_sharded
+from .errors import ConfigError, PeerLostError
+
+Layout = list[tuple[str, tuple[int, ...]]]
+
+_master_host = ""  # set if node_group() initialized torch.distributed without MASTER_ADDR
+
+
+def node_group(local_world_size: int | None = None) -> dist.ProcessGroup:
+    """Creates one process group per node, for ``join(node_group=...)``.
+
+    All processes must call it. It initializes torch.distributed if necessary::
+
+        node = gossamer.node_group()
+        model = DistributedDataParallel(model, process_group=node)
+        gossip = gossamer.join(model, optimizer, node_group=node)
+
+    Args:
+        local_world_size: Number of consecutive ranks per node. By default, a node is a host, or the
+            processes of one torchrun agent.
+
+    Returns:
+        The group that contains this process.
+    """
+    if not dist.is_initialized():
+        _init_process_group()
+    if local_world_size:
+        keys = [rank // local_world_size for rank in range(dist.get_world_size())]
+    else:
+        keys = _all_gather((socket.gethostname(), os.environ.get("GROUP_RANK")))
+    nodes = [[rank for rank, key in enumerate(keys) if key == node] for node in dict.fromkeys(keys)]
+    return dist.new_subgroups_by_enumeration(nodes)[0]
+
+
+def _init_process_group() -> None:
+    global _master_host
+    backend = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo"
+    if {"MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"} <= os.environ.keys():
+        dist.init_process_group(backend)
+        return
+    rank, world_size, address = _core.launch_info()
+    _master_host = address.rpartition(":")[0].strip("[]")
+    if address:  # free for this use, because nodes choose their own rendezvous ports
+        dist.init_process_group(backend, f"tcp://{address}", rank=rank, world_size=world_size)
+    else:
+        dist.init_process_group(backend, store=dist.HashStore(), rank=rank, world_size=world_size)
+
+
+def _all_gather(value: Any, group: dist.ProcessGroup | None = None) -> list[Any]:
+    values = [None] * dist.get_world_size(group)
+    dist.all_gather_object(values, value, group=group)
+    return values
+
+
+def has_process_group() -> bool:
+    """Returns whether torch.distributed connects this process to others."""
+    return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+
+
+def share_address(port: int, root: int) -> str:
+    """Collective: returns "host:port" of rank ``root``, which runs on the same host as rank 0."""
+    hosts, ports = zip(*_all_gather((socket.gethostname(), port)), strict=True)
+    host = _master_host or os.environ.get("MASTER_ADDR") or (hosts[0] if len(set(hosts)) > 1 else "127.0.0.1")
+    return f"[{host}]:{ports[root]}" if ":" in host else f"{host}:{ports[root]}"
+
+
+class Node:
+    """The processes that form one peer.
+
+    Attributes:
+        ranks_by_node: The global ranks of every node's processes.
+        sharded: Whether FSDP2 shards the model over the node.
+        wrappers: The DistributedDataParallel modules in the model.
+        reduces_gradients: Whether DDP or FSDP2 already averages all gradients within the node.
+    """
+
+    def __init__(self, group: dist.ProcessGroup | bool, model: nn.Module) -> None:
+        group = node_group() if group is True else group
+        if not isinstance(group, dist.ProcessGroup):
+            raise ConfigError(
+                f"node_group must be True or a process group from gossamer.node_group(), got {group!r}"
+            )
+        self._group = group
+        self._ranks = dist.get_process_group_ranks(group)
+        self.local_rank, self.size = dist.get_rank(group), len(self._ranks)
+        namespace = os.stat("/proc/self/ns/pid").st_ino
+        groups, pids, namespaces = zip(*_all_gather((self._ranks, os.getpid(), namespace)), strict=True)
+        self.ranks_by_node = [list(ranks) for ranks in sorted(set(map(tuple, groups)))]
+        if sum(map(len, self.ranks_by_node)) != len(groups) or len(set(map(len, groups))) > 1:
+            raise ConfigError(f"node groups must be disjoint and of equal size, got {self.ranks_by_node}")
+        self.node_rank = self.ranks_by_node.index(self._ranks)
+        self._pids = {rank: pids[rank] for rank in self._ranks if namespaces[rank] == namespace}
+        self.sharded = any(map(is_sharded, model.parameters()))
+        self.wrappers = [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
+        wrapped = {id(parameter) for module in self.wrappers for parameter in module.parameters()}
+        self.reduces_gradients = self.sharded or all(
+            id(p) in wrapped for p in model.parameters() if p.requires_grad
+        )
+        self._check_model(model)
+
+    def _check_model(self, model: nn.Module) -> None:
+        if any(dist.get_process_group_ranks(ddp.process_group) != self._ranks for ddp in self.wrappers):
+            raise ConfigError(
+                "DistributedDataParallel and node_group use different process groups; wrap the model with "
+                "DistributedDataParallel(model, process_group=node)"
+            )
+        for name, parameter in model.named_parameters() if self.sharded else ():
+            mesh = getattr(parameter, "device_mesh", None)
+            if mesh is None:
+                raise ConfigError(f"{name} is not sharded; call fully_shard(model) on the root module too")
+            if mesh.mesh.tolist() != self._ranks:
+                raise ConfigError(
+                    "fully_shard() and node_group use different process groups; call "
+                    "fully_shard(model, mesh=DeviceMesh.from_group(node, 'cuda'))"
+                )
+
+    def configure(self, options: _core.Options, port: int) -> None:
+        """Collective: describes the node in ``options``. ``port`` is a free port on this host."""
+        options.set_node(
+            local_rank=self.local_rank,
+            local_world_size=self.size,
+            sharded=self.sharded,
+            node_rank=self.node_rank,
+            num_nodes=len(self.ranks_by_node),
+            rendezvous=share_address(port, self.ranks_by_node[0][self.local_rank]),
+        )
+
+    def split_layout(self, options: _core.Options, layout: Layout) -> Layout:
+        """Collective: records the full size in ``options`` and returns the layout of this process's slice."""
+        size = sum(math.prod(shape) for _, shape in layout)
+        if self.sharded:
+            sizes = self.all_gather(size)
+            size, too_small = sum(sizes), 0 in sizes
+        else:
+            length = _core.slice_size(size, self.size)
+            too_small = (self.size - 1) * length >= size
+            layout = list(_slice_layout(layout, self.local_rank * length, (self.local_rank + 1) * length))
+        if too_small:
+            raise ConfigError(f"cannot split {size} parameters over {self.size} processes; remove node_group")
+        options.set_node_size(size)
+        return layout
+
+    def padded_size(self, size: int) -> int:
+        """Returns how many elements to allocate for a vector that is passed to ``gather_slices()``."""
+        return size if self.sharded else self.size * _core.slice_size(size, self.size)
+
+    def slice(self, vector: Tensor) -> Tensor:
+        """Returns the part of a flat vector that this process exchanges."""
+        if self.sharded:
+            return vector
+        return vector.split(_core.slice_size(vector.numel(), self.size))[self.local_rank]
+
+    def gather_slices(self, vector: Tensor) -> None:
+        """Fills in the slices of the node's other processes."""
+        if not self.sharded:
+            padded = vector.as_strided((self.padded_size(vector.numel()),), (1,))
+            with self._explain_failures():
+                dist.all_gather_into_tensor(padded, padded.chunk(self.size)[self.local_rank], self._group)
+
+    def broadcast(self, tensor: Tensor, local_rank: int = 0) -> None:
+        with self._explain_failures():
+            dist.broadcast(tensor, self._ranks[local_rank], group=self._group)
+
+    def average(self, tensor: Tensor) -> None:
+        with self._explain_failures():
+            dist.all_reduce(tensor, group=self._group)
+        tensor.div_(self.size)
+
+    def all_gather(self, value: Any) -> list[Any]:
+        with self._explain_failures():
+            return _all_gather(value, self._group)
+
+    def translate_ranks(self, message: str) -> str:
+        """Replaces the runtime's peer numbers, which count nodes, with torch.distributed ranks."""
+
+        def replace(match: re.Match[str]) -> str:
+            node = int(match[1])
+            if node >= len(self.ranks_by_node):
+                return match[0]
+            return f"rank {self.ranks_by_node[node][self.local_rank]} (node {node})"
+
+        return re.sub(r"\bpeer (\d+)", replace, message)
+
+    def explain_failure(self, error: BaseException) -> PeerLostError | None:
+        """Identifies the exited process, if any, that caused a torch.distributed error."""
+        if not isinstance(error, RuntimeError) or not re.search("gloo|nccl|connection", str(error), re.I):
+            return None
+        deadline = time.monotonic() + 1  # connections close shortly before their process disappears
+        while time.monotonic() < deadline:
+            if exited := [f"rank {rank} (pid {pid})" for rank, pid in self._pids.items() if not _alive(pid)]:
+                return PeerLostError(f"node {self.node_rank} cannot continue: {' and '.join(exited)} exited")
+            time.sleep(0.05)
+        return None
+
+    @contextlib.contextmanager
+    def _explain_failures(self) -> Iterator[None]:
+        try:
+            yield
+        except RuntimeError as error:
+            if lost := self.explain_failure(error):
+                raise lost from error
+            raise
+
+
+def _slice_layout(layout: Layout, start: int, end: int) -> Iterator[tuple[str, tuple[int, ...]]]:
+    offset = 0
+    for name, shape in layout:
+        size = math.prod(shape)
+        if (overlap := min(offset + size, end) - max(offset, start)) > 0:
+            yield name, shape if overlap == size else (overlap,)
+        offset += size
+
+
+def _alive(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] not in "ZX"
+    except OSError:
+        return False

@@ -1,0 +1,202 @@
+"""Lifetime and error handling of the C++ worker, shared by the PyTorch and NumPy front ends."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import json
+import logging
+import os
+import sys
+import time
+from collections.abc import Iterator
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from . import _core
+from .errors import ConfigError, Error, PeerLostError
+
+if TYPE_CHECKING:
+    from ._node import Node
+
+logger = logging.getLogger("gossamer")
+
+StrPath = str | os.PathLike[str]
+
+# All ranks usually hit the same ConfigError. This delay lets the launcher stop them after rank 0's traceback.
+_DUPLICATE_ERROR_DELAY_S = 2
+
+
+def make_options(config: StrPath | None, out: StrPath | None, force: bool, **settings: Any) -> _core.Options:
+    """Converts the arguments of ``join()`` and ``Session`` to worker options.
+
+    This is the first stage of joining, so it also installs the exception hook.
+    """
+    if Peer.current():
+        raise ConfigError(
+            "this process has already joined a run; call finish() first, or combine several models in one "
+            "torch.nn.ModuleList"
+        )
+    if not isinstance(sys.excepthook, _ExceptHook):
+        sys.excepthook = _ExceptHook()
+    if "trainer" in settings:
+        raise ConfigError("the 'trainer' section only applies to the built-in trainer; remove it")
+    if "node" in settings:
+        raise ConfigError("the 'node' section only applies to the built-in trainer; pass node_group=True")
+    compression = settings.pop("compression")
+    if compression != "auto":
+        settings["compression"] = "none" if compression is None else compression
+    options = _core.Options()
+    options.name = os.path.basename(getattr(sys.modules["__main__"], "__file__", None) or "notebook")
+    options.config_file = os.fspath(config or "")
+    options.arguments = [
+        (key, json.dumps(value, default=_to_json)) for key, value in settings.items() if value is not None
+    ]
+    options.output_dir = None if out is None else os.fspath(out)
+    options.force = force
+    return options
+
+
+def _to_json(value: Any) -> Any:
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if hasattr(value, "tolist"):
+        return value.tolist()
+    raise ConfigError(
+        f"a {type(value).__name__} is not a valid setting; use strings, numbers, lists and dicts"
+    )
+
+
+class Peer:
+    """Owns the worker and notifies the other peers if this process fails.
+
+    Attributes:
+        cleanup: Callbacks that run when the peer leaves the run for any reason.
+    """
+
+    _current: ClassVar[Peer | None] = None
+
+    def __init__(self, options: _core.Options, node: Node | None = None) -> None:
+        self._node = node
+        self._pid = os.getpid()
+        self._closed_message = "this peer has left the run"
+        self._final_stats: dict[str, Any] | None = None
+        self._worker: _core.Worker | None = _core.Worker(options, node.all_gather if node else None)
+        self.cleanup = contextlib.ExitStack()
+        Peer._current = self
+        atexit.register(close_at_exit)
+        if self.worker.standalone:
+            logger.warning(
+                "training with a single peer; to start more, use `gossamer run --peers 4 -- python train.py`"
+            )
+
+    @classmethod
+    def current(cls) -> Peer | None:
+        """Returns this process's active peer. A peer inherited through fork() does not count."""
+        return cls._current if cls._current and cls._current._pid == os.getpid() else None
+
+    @property
+    def active(self) -> bool:
+        return self._worker is not None
+
+    @property
+    def worker(self) -> _core.Worker:
+        if self._worker is None:
+            raise Error(self._closed_message)
+        return self._worker
+
+    def stats(self) -> dict[str, Any]:
+        return dict(self._final_stats or self.worker.stats())
+
+    @contextlib.contextmanager
+    def guard(self, *, recoverable: bool = True) -> Iterator[_core.Worker]:
+        """Yields the worker and aborts the run if the block fails.
+
+        Args:
+            recoverable: Whether the peer remains usable after a ``ConfigError``.
+        """
+        try:
+            yield self.worker
+        except BaseException as error:
+            if self._node and isinstance(error, PeerLostError):
+                error.args = (self._node.translate_ranks(str(error)),)
+            if not (recoverable and isinstance(error, ConfigError)):
+                self.abort(error)
+            raise
+
+    def announce_report(self) -> None:
+        worker = self.worker
+        if worker.output_dir and worker.rank == worker.aggregator:
+            directory = min(worker.output_dir, os.path.relpath(worker.output_dir), key=len)
+            worker.log_message(f"wrote {directory}/report.html")
+
+    def leave(self, message: str | None = None) -> None:
+        """Leaves the run normally. Later calls raise an error with ``message``."""
+        self._final_stats = self.stats()
+        self.worker.leave()
+        self._closed_message = message or self._closed_message
+        self._close()
+        if isinstance(sys.excepthook, _ExceptHook):
+            sys.excepthook = sys.excepthook.previous
+
+    def abort(self, error: BaseException) -> None:
+        """Reports ``error`` to the other peers and leaves the run."""
+        if Peer.current() is not self:
+            return
+        if isinstance(error, Error) and not isinstance(error, ConfigError):
+            code, message = error.code, str(error)
+        else:
+            code = _core.ErrorCode.INTERNAL if isinstance(error, Exception) else _core.ErrorCode.INTERRUPTED
+            message = f"{type(error).__name__}: {error}".rstrip(": ")
+        try:
+            if isinstance(error, SystemExit):
+                with contextlib.suppress(Error):
+                    self.worker.wait_for_checkpoint()
+            self.worker.abort(code, message.encode(errors="replace"))
+        finally:
+            self._close()
+
+    def _close(self) -> None:
+        self.worker.close()
+        self._worker = Peer._current = None
+        atexit.unregister(close_at_exit)
+        self.cleanup.close()
+
+
+def close_at_exit(error: BaseException | None = None) -> None:
+    """Aborts a run that the process is about to abandon."""
+    if not (peer := Peer.current()):
+        return
+    error = error or getattr(sys, "last_value", None)
+    if error is None:
+        logger.warning("the script exited without finish(), so the models were not averaged or saved")
+        error = SystemExit("the script exited without finish()")
+    peer.abort(error)
+
+
+class _ExceptHook:
+    """Reports the loss of another peer with one line and a specific exit code instead of a traceback.
+
+    Launchers use the exit code to find the peer that failed first and to decide whether to restart the job.
+    The hook is installed on joining and removed on leaving normally.
+    """
+
+    def __init__(self) -> None:
+        self.previous = sys.excepthook
+
+    def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        peer = Peer.current()
+        if peer and peer._node and (lost := peer._node.explain_failure(error)):
+            error = lost
+        close_at_exit(error)
+        is_secondary = os.environ.get("GOSSAMER_RANK", "0") != "0"
+        if isinstance(error, ConfigError) and is_secondary:
+            time.sleep(_DUPLICATE_ERROR_DELAY_S)
+        if isinstance(error, KeyboardInterrupt) and is_secondary:
+            sys.exit(_core.exit_code(_core.ErrorCode.INTERRUPTED))  # rank 0 prints the traceback
+        if isinstance(error, PeerLostError):
+            # torch.distributed's hook buffers sys.stderr and would lose the message at sys.exit().
+            with contextlib.redirect_stderr(sys.__stderr__):
+                logger.error("gossamer: %s", error)
+            sys.exit(error.exit_code)
+        self.previous(kind, error, trace)

@@ -1,0 +1,163 @@
+"""Averages or corrects gradients, like the reducer of DistributedDataParallel."""
+
+import bisect
+import math
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from ._communicator import Communicator
+from ._tensors import local, shard_like
+from .errors import ConfigError
+
+
+class Reducer:
+    """Collects gradients in a flat vector and passes it to the node group and the algorithm.
+
+    Float32 gradients alias the vector, as with DDP's ``gradient_as_bucket_view=True``. Algorithms that only
+    mix models never allocate it.
+
+    Attributes:
+        exchanges_in_backward: The algorithm runs at the end of each synchronized backward pass.
+        exchanges_in_step: The algorithm keeps state about gradients, so it runs exactly once per step, on the
+            unscaled and clipped local gradients.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        worker = comm.peer.worker
+        self._comm, self._flat, self._header = comm, comm.flat, comm.header
+        self._buckets = worker.buckets
+        if self._buckets and comm.mixes_models:
+            raise ConfigError(
+                f"overlap='layerwise' sends gradients during backward, but {worker.algorithm} exchanges "
+                "parameters; use overlap='delayed'"
+            )
+        self.is_exact = comm.header is not None
+        self.exchanges_in_backward = self.is_exact or bool(self._buckets)
+        self.exchanges_in_step = worker.needs_gradients and not self.exchanges_in_backward
+        self._node = comm.node if comm.node and not comm.node.reduces_gradients else None
+        self._is_root = worker.rank == 0 if self._flat.sharded else comm.rank == 0
+        self._vector = self._flat.new_vector() if worker.needs_gradients or self._node else torch.empty(0)
+        self._views = self._flat.split(self._vector) if self._vector.numel() else []
+        starts = [start for start, _ in self._buckets]
+        self._bucket_of = [bisect.bisect_right(starts, offset) - 1 for offset in self._flat.offsets[:-1]]
+        self._reset()
+
+    def _reset(self) -> None:
+        self._next_bucket = len(self._buckets) - 1
+        self._waiting: list[set[int]] = [set() for _ in self._buckets]
+        for index, bucket in enumerate(self._bucket_of if self._buckets else ()):
+            self._waiting[bucket].add(index)
+
+    def gradient_ready(self, index: int, sync: bool) -> None:
+        """Takes a parameter's new gradient. With layerwise overlap, sends the buckets that are complete."""
+        if not self._views or self._flat.sharded:
+            return
+        if self._was_sent(index):
+            raise ConfigError(
+                f"{self._flat.names[index]} received another gradient after overlap='layerwise' sent it; "
+                "use activation checkpointing with use_reentrant=False, or overlap='none'"
+            )
+        sending = sync and bool(self._buckets)
+        if sending or self._flat.parameters[index].dtype == torch.float32:
+            self._collect(index)
+        if sending:
+            self._waiting[self._bucket_of[index]].discard(index)
+            # All peers send in the same order. Bucket 0 holds the header, which is known only at the end.
+            while self._next_bucket > 0 and not self._waiting[self._next_bucket]:
+                self._send_bucket()
+
+    def reduce(self) -> None:
+        """Completes the reductions that belong to a backward pass."""
+        if not self._node and not self.exchanges_in_backward:
+            return
+        usage = self._collect_all()
+        if self._node:
+            self._node.average(self._vector)
+            self._node.average(usage)
+        if self.exchanges_in_backward:
+            usage = self._exchange(usage, math.nan)
+        self._distribute(usage)
+
+    def exchange_for_step(self, lr: float, relative_lrs: Sequence[tuple[int, float]]) -> None:
+        """Runs an algorithm that needs the gradients once per step.
+
+        Args:
+            lr: The learning rate that the algorithm assumes for the whole vector.
+            relative_lrs: Parameter indices and their learning rates divided by ``lr``. Scaling the gradients
+                by these makes the algorithm see the updates that the optimizer really applies.
+        """
+        usage = self._collect_all()
+        for index, ratio in relative_lrs:
+            self._views[index].mul_(ratio)
+        usage = self._exchange(usage, lr)
+        for index, ratio in relative_lrs:
+            self._views[index].div_(ratio or 1)
+        self._distribute(usage)
+
+    def exchange_zeros(self) -> None:
+        """Stands in for a skipped step, leaving the overflowed gradients for GradScaler to find."""
+        self._comm.exchange_gradient(self._flat.new_vector().zero_(), 0.0, buckets_sent=False)
+
+    def release(self) -> None:
+        self._vector, self._views = torch.empty(0), []
+
+    def _was_sent(self, index: int) -> bool:
+        return self._bucket_of[index] > self._next_bucket
+
+    def _send_bucket(self) -> None:
+        self._comm.send_bucket(self._vector, self._next_bucket, *self._buckets[self._next_bucket])
+        self._next_bucket -= 1
+
+    def _collect(self, index: int) -> None:
+        parameter, view = self._flat.parameters[index], self._views[index]
+        gradient = parameter.grad
+        if gradient is None:
+            view.zero_()
+        elif gradient.is_sparse:
+            view.zero_().add_(gradient.detach().float())
+        elif local(gradient).data_ptr() != view.data_ptr():
+            view.copy_(local(gradient))
+            if gradient.dtype == view.dtype and not gradient.requires_grad:
+                parameter.grad = shard_like(parameter, view.detach())
+
+    def _collect_all(self) -> Tensor:
+        """Fills the vector and returns, per parameter, whether it has a (dense, sparse) gradient."""
+        usage = []
+        for index, parameter in enumerate(self._flat.parameters):
+            if not self._was_sent(index):
+                self._collect(index)
+            gradient = parameter.grad
+            usage.append((False, False) if gradient is None else (not gradient.is_sparse, gradient.is_sparse))
+        return self._vector.new_tensor(usage)
+
+    def _exchange(self, usage: Tensor, lr: float) -> Tensor:
+        if self._header:
+            self._header.write(self._vector, usage, self._is_root)
+            if self._comm.node and not self._flat.sharded:
+                self._comm.node.average(self._vector[: self._header.size])
+        while self._next_bucket >= 0:
+            self._send_bucket()
+        self._comm.exchange_gradient(self._vector, lr, buckets_sent=bool(self._buckets))
+        self._reset()
+        if self._header:
+            return self._header.read(self._vector, self._is_root)
+        # Flags would not survive compression. Replicas must take identical steps, so every trainable
+        # parameter gets a gradient. Local models only need one if the algorithm added a correction.
+        for index, (dense, sparse) in enumerate(usage.tolist()):
+            if not dense and not sparse and self._flat.parameters[index].requires_grad:
+                usage[index, 0] = self._views[index].any() if self._comm.mixes_models else 1
+        return usage
+
+    def _distribute(self, usage: Tensor) -> None:
+        for parameter, view, (dense, sparse) in zip(
+            self._flat.parameters, self._views, usage.tolist(), strict=True
+        ):
+            gradient = parameter.grad
+            if dense and (gradient is None or gradient.is_sparse):
+                parameter.grad = shard_like(parameter, view.detach().to(parameter.dtype))
+            elif dense and local(gradient).data_ptr() != view.data_ptr():
+                local(gradient).copy_(view)
+            elif sparse and not dense:
+                parameter.grad = view.to_sparse(1).to(parameter.dtype)

@@ -1,0 +1,260 @@
+"""Operations on the whole model: the initial broadcast, averaging, and tracking loaded weights."""
+
+import contextlib
+import functools
+import hashlib
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ._communicator import Communicator
+from ._tensors import as_bytes, checksum, clean_name, is_dense, is_sharded, local, shard_like
+from .errors import ConfigError
+
+
+class Replica:
+    """This process's copy of the model.
+
+    Attributes:
+        unique_frozen: Frozen parameters that the script cannot recreate, so they must be saved.
+        frozen_checksums: Checksums of the frozen parameters after joining.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm, self._flat, self._model = comm, comm.flat, comm.flat.model
+        self.unique_frozen: set[str] = set()
+        self.frozen_checksums: dict[str, int] = {}
+        # While the averaged model is active: each replaced tensor and its local value.
+        self._swapped: list[tuple[Tensor, Tensor]] | None = None
+
+    @property
+    def is_averaged(self) -> bool:
+        return self._swapped is not None
+
+    def buffers(self) -> dict[str, Tensor]:
+        """Returns the current buffers. Modules may reassign them at any time."""
+        return {clean_name(name): buffer for name, buffer in self._model.named_buffers()}
+
+    def singular_vectors(self) -> set[str]:
+        """Returns the buffers of spectral norm. Their signs are arbitrary, so they must not be averaged."""
+        names = self.buffers().keys()
+        return {name for name in names if {name[:-2] + "_u", name[:-2] + "_v"} <= names}
+
+    def broadcast_initial_state(self) -> None:
+        """Copies rank 0's frozen parameters and buffers. The worker broadcasts the trainable parameters."""
+        if not self._comm.peer.worker.rejoined:
+            tensors = {**self._flat.frozen, **self.buffers()}
+            for name in self._compare(tensors, strict=True)[0]:
+                assign(tensors[name], self._fetch(tensors[name], 0))
+                if name in self._flat.frozen:
+                    self.unique_frozen.add(name)
+        self.frozen_checksums = {name: checksum(value) for name, value in self._flat.frozen.items()}
+
+    def omitted_parameters(self) -> set[str]:
+        """Returns the frozen parameters that files leave out: an unmodified base model, as with LoRA."""
+        self._find_modified_frozen()
+        omitted = self._flat.frozen.keys() - self.unique_frozen
+        size = sum(self._flat.frozen[name].numel() for name in omitted)
+        return omitted if size > sum(parameter.numel() for parameter in self._flat.parameters) else set()
+
+    def _find_modified_frozen(self) -> None:
+        self.unique_frozen.update(
+            [
+                name
+                for name, value in self.frozen_checksums.items()
+                if checksum(self._flat.frozen[name]) != value
+            ]
+        )
+
+    @contextlib.contextmanager
+    def averaged(self) -> Iterator[None]:
+        """Collective: swaps in the averaged model. Tensors obtained inside the block stay averaged."""
+        with torch.inference_mode(False):
+            source = self._comm.peer.worker.server if self._comm.mixes_models else 0
+            swapped = self._combine_untrained(source)
+            if self._comm.mixes_models:
+                vector = self._flat.new_vector().copy_(self._flat.data)
+                self._comm.combine_models(vector, source)
+                views = self._flat.split(vector)
+                swapped += [(p, v.to(p.dtype)) for p, v in zip(self._flat.parameters, views, strict=True)]
+        self._swapped = self._swap(swapped)
+        try:
+            yield
+        finally:
+            self._swap(self._swapped)
+            self._swapped = None
+
+    @contextlib.contextmanager
+    def unaveraged(self) -> Iterator[None]:
+        """Temporarily restores the local model if the averaged one is active."""
+        if self._swapped is None:
+            yield
+            return
+        averaged = self._swap(self._swapped)
+        try:
+            yield
+        finally:
+            self._swapped = self._swap(averaged)
+
+    def finalize(self) -> float:
+        """Collective: overwrites the model with the run's result and returns the distance it moved."""
+        worker = self._comm.peer.worker
+        source = worker.server
+        if not self._comm.mixes_models:
+            # As with DDP's join(), the peer that had the most data has applied every update.
+            steps = self._comm.all_gather((worker.steps, worker.rank)).values()
+            source = max(steps, key=lambda item: item[0])[1]
+        for tensor, value in self._combine_untrained(source):
+            assign(tensor, value)
+        distance = self._comm.combine_models(self._flat.data, source)
+        self._flat.write()
+        return distance
+
+    def _swap(self, replacements: list[tuple[Tensor, Tensor]]) -> list[tuple[Tensor, Tensor]]:
+        self._flat.reshard()
+        torch.clear_autocast_cache()  # it holds casts of the old values
+        previous = []
+        with torch.inference_mode(False):
+            for tensor, value in replacements:
+                old = local(tensor)
+                if is_sharded(tensor):  # FSDP2 keeps pointers to its shards, so exchange the contents
+                    saved = old.clone()
+                    old.copy_(value)
+                    old = value.copy_(saved)
+                else:
+                    tensor.data = value
+                previous.append((tensor, old))
+        return previous
+
+    def _combine_untrained(self, source: int | None) -> list[tuple[Tensor, Tensor]]:
+        """Returns common values for the buffers and frozen parameters that differ between processes."""
+        self._find_modified_frozen()
+        tensors = {**self.buffers(), **{name: self._flat.frozen[name] for name in self.unique_frozen}}
+        names, root = self._compare(tensors, strict=False)
+        if source is not None:
+            root = self._comm.ranks_by_node[source][0]
+        combined, excluded = [], self.singular_vectors()
+        for name in names:
+            tensor = tensors[name]
+            value = self._fetch(tensor, root)
+            if source is None and tensor.is_floating_point() and is_dense(tensor) and name not in excluded:
+                # Averaging differences preserves float64 precision and the infinities in masks.
+                wide = value.to(torch.promote_types(value.dtype, torch.float32))
+                difference = torch.where(local(tensor) == value, 0, local(tensor) - wide)
+                mean = wide + self._comm.average(shard_like(tensor, difference))
+                value = torch.where(mean.isfinite(), mean, wide).to(value.dtype)
+            combined.append((tensor, value))
+        return combined
+
+    def _compare(self, tensors: dict[str, Tensor], strict: bool) -> tuple[list[str], int]:
+        """Returns the names of the tensors whose values differ between processes, and the lowest live rank.
+
+        Tensors whose shape or existence differs, such as caches, are an error if ``strict`` and otherwise
+        stay local.
+        """
+        if self._comm.world_size == 1:
+            return [], 0
+        summary = {name: (f"{t.dtype} {list(t.shape)}", _digest(t)) for name, t in tensors.items()}
+        summaries = self._comm.all_gather(summary)
+        differing = []
+        for name in sorted(set().union(*summaries.values())):
+            types = {entry[name][0] if name in entry else "missing" for entry in summaries.values()}
+            if len(types) == 1:
+                # Shards are comparable only between processes with the same local rank.
+                groups = (
+                    zip(*self._comm.ranks_by_node, strict=True) if is_sharded(tensors[name]) else [summaries]
+                )
+                if any(len({summaries[rank][name] for rank in ranks}) > 1 for ranks in groups):
+                    differing.append(name)
+            elif strict:
+                raise ConfigError(
+                    f"buffer {name} differs between ranks ({' vs. '.join(sorted(types))}); build the same "
+                    "model on every rank"
+                )
+        return differing, min(summaries)
+
+    def _fetch(self, tensor: Tensor, src: int) -> Tensor:
+        if not is_dense(tensor):
+            return self._comm.broadcast(tensor, src).to(tensor.device)
+        value = local(tensor).clone()
+        self._comm.broadcast_tensor(shard_like(tensor, value), src)
+        return value
+
+
+def assign(tensor: Tensor, value: Tensor) -> None:
+    """Overwrites a parameter or buffer, in place where possible."""
+    target = local(tensor)
+    if is_dense(target) and target.shape == value.shape and 0 not in target.stride():
+        with torch.inference_mode(tensor.is_inference()):
+            target.copy_(value)
+    else:
+        tensor.data = value.to(tensor.device)
+
+
+def _digest(tensor: Tensor) -> str:
+    parts = [tensor]
+    if not is_dense(tensor):
+        coo = tensor.detach().to_sparse_coo().coalesce()
+        parts = [coo.indices(), coo.values()]
+    return "".join(hashlib.sha256(as_bytes(part).cpu().numpy().data).hexdigest()[:16] for part in parts)
+
+
+class Anchor:
+    """Resets the algorithm's state when the script replaces the weights.
+
+    Algorithms such as CHOCO-SGD and DiLoCo keep copies of earlier weights, and would mistake loaded weights
+    for a huge update.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm, self._flat = comm, comm.flat
+        self._checksum: int | None = None  # of the weights that the state belongs to, until they are trained
+        self._suspect = False
+        for module in self._flat.model.modules():
+            trainable = any(parameter.requires_grad for parameter in module.parameters(recurse=False))
+            if comm.mixes_models and trainable and not isinstance(module, torch.jit.ScriptModule):
+                comm.peer.cleanup.enter_context(
+                    module.register_load_state_dict_post_hook(_LoadHook(self._loaded))
+                )
+
+    def _loaded(self) -> None:
+        self._suspect = True
+
+    def mark(self, *, verify: bool = False) -> None:
+        """Records that the state fits the weights. With ``verify``, the next check compares them again."""
+        if self._comm.mixes_models:
+            self._checksum, self._suspect = self._current_checksum(), verify
+
+    def check(self) -> None:
+        """Re-anchors if the weights were replaced. Collective, but only after weights were loaded."""
+        if self._suspect:
+            changed = self._checksum != self._current_checksum()
+            if any(self._comm.all_gather(changed).values()):
+                self.reset()
+        self._checksum, self._suspect = None, False
+
+    def reset(self) -> None:
+        self._flat.bind()
+        with self._comm.updating_model() as worker:
+            worker.reanchor()
+        self._checksum, self._suspect = None, False
+
+    def _current_checksum(self) -> int:
+        return hash(tuple(map(checksum, self._flat.parameters)))
+
+
+class _LoadHook:
+    """A ``load_state_dict()`` hook that does not follow the model into copies and pickles."""
+
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = callback
+
+    def __call__(self, *_: object) -> None:
+        self._callback()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # sys.audit() serves as a standard-library no-op, so a pickled model loads without Gossamer.
+        return functools.partial, (sys.audit, "gossamer.load_state_dict")

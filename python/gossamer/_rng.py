@@ -1,0 +1,40 @@
+"""The global random number generators of Python, NumPy and PyTorch."""
+
+import random
+import sys
+from typing import Any
+
+
+def get_state() -> dict[str, Any]:
+    """Returns the generators' state in a form that ``torch.load(weights_only=True)`` accepts."""
+    import numpy
+    import torch
+
+    kind, keys, *rest = numpy.random.get_state()
+    return {
+        "python": random.getstate(),
+        "numpy": (kind, numpy.asarray(keys).tolist(), *rest),
+        "torch": torch.get_rng_state(),
+        "cuda": torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None,
+    }
+
+
+def set_state(state: dict[str, Any]) -> None:
+    """Restores the result of ``get_state()``."""
+    import numpy
+    import torch
+
+    random.setstate(state["python"])
+    numpy.random.set_state(state["numpy"])
+    torch.set_rng_state(state["torch"].cpu())
+    if state["cuda"] is not None and torch.cuda.is_available():
+        torch.cuda.set_rng_state(state["cuda"].cpu())
+
+
+def branch(key: int) -> None:
+    """Reseeds each imported generator from its own next value and ``key``."""
+    random.seed(random.getrandbits(64) + key)
+    if numpy := sys.modules.get("numpy"):
+        numpy.random.seed((numpy.random.randint(2**31) + key) % 2**32)
+    if torch := sys.modules.get("torch"):
+        torch.manual_seed(int(torch.randint(2**62, (), device="cpu")) + key)

@@ -1,0 +1,74 @@
+"""Turns a job scheduler's termination signals into a request to checkpoint and stop."""
+
+import multiprocessing
+import multiprocessing.util
+import os
+import signal
+import threading
+from types import FrameType
+
+from . import _core
+
+STOP_SIGNALS = {signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP}
+_PEER_PID = "_GOSSAMER_PEER_PID"
+
+
+class StopSignals:
+    """Records stop signals and keeps them from killing this process's DataLoader workers.
+
+    Schedulers signal every process of a job, but the workers are needed until the checkpoint is saved.
+    """
+
+    def __init__(self) -> None:
+        self.received = False
+        self._policy = _core.StopPolicy()
+        self._installed = False
+        os.environ[_PEER_PID] = str(os.getpid())
+        multiprocessing.util.register_after_fork(self, _protect_worker)
+
+    def install(self) -> None:
+        """Handles the stop signals that the application neither handles nor ignores."""
+        if self._installed or threading.current_thread() is not threading.main_thread():
+            return
+        self._installed = True
+        for number in STOP_SIGNALS:
+            handler = signal.getsignal(number)
+            if handler is signal.SIG_DFL or isinstance(handler, StopSignals):
+                signal.signal(number, self)
+
+    def close(self, stopping: bool) -> None:
+        """Removes the handlers, unless a duplicate signal could still disturb an orderly stop."""
+        os.environ.pop(_PEER_PID, None)
+        if stopping or threading.current_thread() is not threading.main_thread():
+            return
+        for number in STOP_SIGNALS:
+            if signal.getsignal(number) is self:
+                signal.signal(number, signal.SIG_DFL)
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        if self._policy.should_exit_now(number):
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        self.received = True
+
+
+def _protect_worker(_: object) -> None:
+    parent = multiprocessing.parent_process()
+    if parent is None or os.environ.pop(_PEER_PID, None) != str(parent.pid):
+        return
+    # DataLoader workers install their own handlers, so the signals have to be blocked instead.
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+
+    def exit_with_parent() -> None:
+        while parent.is_alive():
+            info = signal.sigtimedwait(STOP_SIGNALS, 1)
+            if info and info.si_pid == parent.pid:  # Process.terminate()
+                break
+        os._exit(0)
+
+    threading.Thread(target=exit_with_parent, daemon=True).start()
+
+
+# Workers started through a forkserver inherit the peer's environment, but not its after-fork callbacks.
+if _PEER_PID in os.environ:
+    multiprocessing.util.register_after_fork(_protect_worker, _protect_worker)

@@ -1,0 +1,240 @@
+"""Collects and restores a process's training state. The C++ worker owns the checkpoint files and protocol."""
+
+import json
+import warnings
+from collections.abc import Callable, Mapping
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from . import _rng
+from ._communicator import Communicator
+from ._core import StateSource
+from ._hooks import OptimizerSet, parameters_of
+from ._replica import Replica, assign
+from ._serialization import decode, encode
+from ._tensors import as_bytes, checksum, clean_name, is_sharded, local, shard_like
+from .errors import ConfigError
+
+# Tensors of other types are stored as bytes.
+_SAFETENSORS_DTYPES = {
+    torch.float64: "F64",
+    torch.float32: "F32",
+    torch.float16: "F16",
+    torch.bfloat16: "BF16",
+    torch.int64: "I64",
+    torch.int32: "I32",
+    torch.int16: "I16",
+    torch.int8: "I8",
+    torch.bool: "BOOL",
+}
+
+
+class Stateful(Protocol):
+    """An object whose state can be saved, such as a scheduler, GradScaler or stateful data loader."""
+
+    def state_dict(self) -> Any: ...
+    def load_state_dict(self, state: Any, /) -> Any: ...
+
+
+class TrainingState:
+    """The model, optimizers, registered objects and random number generators of one process.
+
+    Saved state whose owner is not yet known is kept until that owner is attached or registered.
+
+    Attributes:
+        user_values: The keyword arguments of the last ``save()``, or those that were loaded.
+    """
+
+    def __init__(self, comm: Communicator, replica: Replica, optimizers: OptimizerSet) -> None:
+        self._comm, self._flat = comm, comm.flat
+        self._replica, self._optimizers = replica, optimizers
+        self.user_values: dict[str, Any] = {}
+        self._objects: dict[str, Stateful] = {}
+        self._pending_objects: dict[str, Any] = {}
+        self._pending_optimizers: dict[str, Any] = {}
+        optimizers.on_attach = self._load_pending
+
+    def register(self, objects: Mapping[str, Stateful]) -> None:
+        for name, value in objects.items():
+            if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
+                raise TypeError(
+                    f"{name} needs state_dict() and load_state_dict(); pass plain values to save()"
+                )
+            encode(value.state_dict(), name, {})  # fail now rather than at the first checkpoint
+        restored = [value for name, value in objects.items() if name in self._pending_objects]
+        self._objects.update(objects)
+        self._load_pending()
+        # A restarted peer's state was taken inside optimizer.step(), before the sender's scheduler stepped.
+        worker = self._comm.peer.worker
+        for value in restored if worker.rejoined else ():
+            if (
+                isinstance(value, LRScheduler)
+                and value.last_epoch == worker.steps - 1
+                and not isinstance(value, ReduceLROnPlateau)
+            ):
+                value.step()
+
+    def collect(self, with_parameters: bool = True) -> dict[str, Any]:
+        """Returns the state. Its tensors are not copies."""
+        omitted = self._replica.omitted_parameters()
+        model = {**self._flat.frozen, **self._persistent_buffers()}
+        if with_parameters:  # the float32 views include the rounding error of 16-bit parameters
+            model.update(zip(self._flat.names, self._flat.views, strict=True))
+        optimizers = {
+            name: {**optimizer.state_dict(), "idle": optimizer in self._optimizers.idle}
+            for name, optimizer in self._optimizers.by_name().items()
+        }
+        return {
+            "model": {name: local(value) for name, value in model.items() if name not in omitted},
+            "shapes": {name: list(local(value).shape) for name, value in self._parameters().items()},
+            "omitted": {name: self._replica.frozen_checksums.get(name) for name in sorted(omitted)},
+            "modules": {name: module.get_extra_state() for name, module in self._stateful_modules().items()},
+            "optimizers": {**self._pending_optimizers, **optimizers},
+            "objects": {**self._pending_objects, **{k: v.state_dict() for k, v in self._objects.items()}},
+            "rng": _rng.get_state(),
+            "user": self.user_values,
+        }
+
+    def validate(self, state: Mapping[str, Any]) -> None:
+        """Raises ConfigError if the state belongs to a different model."""
+        parameters = self._parameters()
+        for name in {**parameters, **state["shapes"]}:
+            saved = state["shapes"].get(name, "missing")
+            current = list(local(parameters[name]).shape) if name in parameters else "missing"
+            if saved != current:
+                raise ConfigError(
+                    f"the checkpoint is for a different model: '{name}' is {saved} in the checkpoint and "
+                    f"{current} in the model; use the same model or another directory"
+                )
+        for name, expected in state["omitted"].items():
+            if expected not in (None, checksum(parameters[name])):
+                raise ConfigError(
+                    f"frozen parameter '{name}' is not stored in the checkpoint and has different values "
+                    "now; load the same base model before resuming"
+                )
+
+    def restore(self, state: Mapping[str, Any], source: StateSource, read: Callable[[Any], Tensor]) -> None:
+        """Loads validated state. ``read`` maps an entry of ``state["model"]`` to its tensor."""
+        views = dict(zip(self._flat.names, self._flat.views, strict=True))
+        targets = {**self._flat.frozen, **self._persistent_buffers(), **views}
+        modules = {clean_name(f"{name}."): module for name, module in self._flat.model.named_modules()}
+        for name, entry in state["model"].items():
+            path, _, attribute = name.rpartition(".")
+            if name in targets:
+                assign(targets[name], read(entry))
+            elif f"{path}." in modules:  # a buffer that the module creates on first use
+                modules[f"{path}."].register_buffer(attribute, read(entry).to(self._flat.device))
+        self._replica.unique_frozen.update(self._flat.frozen.keys() & state["model"].keys())
+        if source != StateSource.PEER:
+            self._flat.write()
+            self._comm.push_model()
+        for name, module in self._stateful_modules().items():
+            module.set_extra_state(state["modules"][name])
+        self._pending_optimizers, self._pending_objects = dict(state["optimizers"]), dict(state["objects"])
+        self._load_pending()
+        missing = self._objects.keys() - state["objects"].keys()
+        if state["optimizers"]:
+            missing |= self._optimizers.by_name().keys() - state["optimizers"].keys()
+        if missing:
+            warnings.warn(f"the checkpoint has no state for {', '.join(sorted(missing))}", stacklevel=2)
+        self.user_values = state["user"]
+        if source == StateSource.EXACT:
+            _rng.set_state(state["rng"])
+
+    def export_state(
+        self, with_parameters: bool
+    ) -> tuple[bytes, list[tuple[str, str, list[int], Any, bool]]]:
+        """Called by the worker for a checkpoint or a rejoining peer."""
+        if with_parameters:
+            self._comm.pull_model()  # completing the exchanges in flight may have changed it
+        state = self.collect(with_parameters)
+        tensors: dict[str, Tensor] = {}
+        model = {name: encode(value, name, tensors) for name, value in state.pop("model").items()}
+        averaged = model.keys() - self._replica.singular_vectors()
+        metadata = json.dumps({"model": model, "state": encode(state, "state", tensors)}).encode()
+        entries = []
+        for name, tensor in tensors.items():
+            data = as_bytes(tensor)
+            if self._comm.cuda_device is None or data.device != self._flat.device:
+                data = data.cpu()
+            dtype = _SAFETENSORS_DTYPES.get(tensor.dtype)
+            if data.numel():
+                entries.append(
+                    (name, dtype or "U8", list(tensor.shape if dtype else data.shape), data, name in averaged)
+                )
+        return metadata, entries
+
+    def import_state(self, metadata: bytes, source: StateSource) -> None:
+        """Called by the worker with the result of ``export_state()``."""
+
+        def read_bytes(name: str) -> Tensor:
+            return torch.frombuffer(self._comm.peer.worker.read_tensor(name), dtype=torch.uint8).clone()
+
+        try:
+            saved = json.loads(metadata)
+            state = {**decode(saved["state"], read_bytes), "model": saved["model"]}
+        except (ValueError, KeyError, TypeError) as error:
+            raise ConfigError(
+                "the checkpoint was not written by Gossip.save(); use another directory"
+            ) from error
+        self.validate(state)
+        # Model tensors are read one at a time, so there is never a second copy of the model.
+        self.restore(state, source, lambda entry: decode(entry, read_bytes))
+
+    def warn_about_unused(self) -> None:
+        """Warns if loaded state never found its owner."""
+        if unused := [*self._pending_optimizers, *self._pending_objects]:
+            warnings.warn(
+                f"the saved state of {', '.join(unused)} has not been restored; use the same optimizers and "
+                "register_state() calls as the run that saved it",
+                stacklevel=2,
+            )
+
+    def _load_pending(self) -> None:
+        for name, optimizer in self._optimizers.by_name().items():
+            if state := dict(self._pending_optimizers.pop(name, {})):
+                if state.pop("idle"):
+                    self._optimizers.idle.add(optimizer)
+                optimizer.load_state_dict(_reshard_state(optimizer, state) if self._flat.sharded else state)
+        for name, value in self._objects.items():
+            if name in self._pending_objects:
+                value.load_state_dict(self._pending_objects.pop(name))
+
+    def _parameters(self) -> dict[str, Tensor]:
+        return {**dict(zip(self._flat.names, self._flat.parameters, strict=True)), **self._flat.frozen}
+
+    def _persistent_buffers(self) -> dict[str, Tensor]:
+        return {
+            clean_name(name): buffer
+            for path, module in self._flat.model.named_modules()
+            for name, buffer in module.named_buffers(path, recurse=False)
+            if name.rpartition(".")[2] not in module._non_persistent_buffers_set
+        }
+
+    def _stateful_modules(self) -> dict[str, nn.Module]:
+        return {
+            clean_name(f"{name}."): module
+            for name, module in self._flat.model.named_modules()
+            if type(module).get_extra_state is not nn.Module.get_extra_state
+            and not isinstance(module, torch.jit.ScriptModule)
+        }
+
+
+def _reshard_state(optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
+    """Turns the saved shards of per-parameter state, such as Adam's moments, back into DTensors."""
+    parameters = parameters_of(optimizer)
+
+    def convert(parameter: Tensor, value: Any) -> Any:
+        if isinstance(value, Tensor) and not is_sharded(value) and value.shape == local(parameter).shape:
+            return shard_like(parameter, value.to(parameter.device))
+        return value
+
+    converted = {
+        index: {key: convert(parameters[index], value) for key, value in values.items()}
+        for index, values in state["state"].items()
+    }
+    return {**state, "state": converted}

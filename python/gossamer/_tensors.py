@@ -1,0 +1,54 @@
+"""Helpers that treat plain tensors and FSDP2's sharded DTensors alike."""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+# Elements per piece in operations that would otherwise need a temporary copy of the model.
+CHUNK_SIZE = 1 << 22
+
+
+def is_sharded(value: object) -> bool:
+    """Returns whether ``value`` is a DTensor, without importing that module."""
+    return isinstance(value, Tensor) and hasattr(value, "to_local")
+
+
+def local(tensor: Any) -> Tensor:
+    """Returns this process's part of a tensor. Writes to it are invisible to autograd."""
+    return tensor.detach().to_local().data if is_sharded(tensor) else tensor.data
+
+
+def shard_like(parameter: Any, tensor: Tensor) -> Tensor:
+    """Wraps ``tensor`` as the local shard of a DTensor if ``parameter`` is one."""
+    if not is_sharded(parameter):
+        return tensor
+    from torch.distributed.tensor import DTensor
+
+    return DTensor.from_local(
+        tensor, parameter.device_mesh, parameter.placements, shape=parameter.shape, stride=parameter.stride()
+    )
+
+
+def is_dense(tensor: Tensor) -> bool:
+    """Returns whether a tensor's values can be read as raw bytes."""
+    return tensor.layout == torch.strided and not tensor.is_quantized and not tensor.is_meta
+
+
+def as_bytes(tensor: Tensor) -> Tensor:
+    """Returns a dense tensor's bytes in row-major order. Copies only if the tensor is not contiguous."""
+    tensor = local(tensor).resolve_conj().contiguous()
+    return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
+def checksum(tensor: Tensor) -> int:
+    """Returns a cheap checksum that detects changed values. It is computed on the tensor's device."""
+    data = as_bytes(tensor if is_dense(tensor) else tensor.to_dense())
+    if tensor.element_size() > 1:
+        data = data.view(torch.int16 if tensor.element_size() == 2 else torch.int32)
+    return int(sum(chunk.sum() for chunk in data.split(CHUNK_SIZE // 16)))
+
+
+def clean_name(name: str) -> str:
+    """Removes the prefix that ``torch.compile`` adds to parameter names."""
+    return name.replace("_orig_mod.", "")

@@ -1,0 +1,387 @@
+"""Saving, resuming, loading weights and rejoining."""
+
+import collections
+import copy
+import math
+import multiprocessing
+import os
+import pickle
+import resource
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+
+import numpy
+import pytest
+import safetensors.torch
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+from training import (
+    DILOCO,
+    adamw,
+    assert_close,
+    assert_identical,
+    flat,
+    join,
+    mlp,
+    raises,
+    rank,
+    scalar_model,
+    sgd,
+    train,
+)
+
+from gossamer import GossipDataParallel, launch
+
+
+def resume_and_train(directory, until, dtype=torch.float32, **settings):
+    """Uses every kind of state. The optimizer and scheduler become known only after resume()."""
+    model = mlp(seed=rank(), norm=True).append(nn.Dropout(0.2)).to(dtype)
+    with join(model, **settings) as gossip:
+        optimizer = adamw(model)
+        scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [2, 7])
+        assert gossip.resume(directory).get("step", 0) == gossip.step
+        gossip.register_state(scheduler=scheduler)
+        first_step, first_model = gossip.step, flat(model)
+        while gossip.step < until:
+            train(model, optimizer, 1, gossip.step)
+            scheduler.step()
+            if gossip.step >= until - 1:
+                gossip.save(directory, step=gossip.step)
+        return first_step, first_model, copy.deepcopy(model.state_dict())
+
+
+def steps_in(directory):
+    return sorted(int(path.name) for path in directory.iterdir() if path.is_dir())
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"algorithm": "all-reduce"},
+        {"algorithm": "d-psgd", "overlap": "delayed"},
+        {"algorithm": "choco-sgd"},
+        {"algorithm": "choco-sgd", "dtype": torch.bfloat16},
+        DILOCO,
+    ],
+)
+def test_resume_is_bitwise(tmp_path, settings):
+    expected = launch(resume_and_train, 2, tmp_path / "uninterrupted", 10, **settings)
+    launch(resume_and_train, 2, tmp_path / "resumed", 5, **settings)
+    for actual, reference in zip(launch(resume_and_train, 2, tmp_path / "resumed", 10, **settings), expected):
+        assert actual[0] == 5
+        assert_identical(actual[2], reference[2])
+
+
+def test_asynchronous_mean_is_exact_across_resume(tmp_path):
+    """Each peer has a constant gradient, so the mean of the models is known after any step."""
+
+    def run():
+        model = scalar_model()
+        optimizer = sgd(model)
+        with join(model, optimizer, "ad-psgd") as gossip:
+            gossip.resume(tmp_path)
+            for _ in range(20):
+                model.weight.grad = torch.tensor([[-float(rank())]])
+                optimizer.step()
+                if gossip.step % 5 == 0:
+                    with gossip.averaged_model():
+                        assert_close(model.weight.item() / gossip.step, 0.15, 1e-5)
+            gossip.save(tmp_path)
+            return gossip.step
+
+    assert [launch(run, 4), launch(run, 4)] == [[20] * 4, [40] * 4]
+
+
+def test_corrupt_checkpoint_and_different_run(tmp_path, capsys):
+    launch(resume_and_train, 2, tmp_path, 3, algorithm="choco-sgd")
+    saved = [safetensors.torch.load_file(tmp_path / f"2/peer-{peer}.safetensors") for peer in range(2)]
+    names = dict(mlp(norm=True).named_parameters())
+    mean = torch.cat([(saved[0][name] + saved[1][name]).flatten() / 2 for name in names])
+    path = tmp_path / "3/peer-1.safetensors"
+    intact = path.read_bytes()
+    flipped = bytearray(intact)
+    flipped[intact.index(safetensors.torch.load(intact)["0.weight"].numpy().tobytes())] ^= 1
+    for contents in flipped, intact[:1000]:
+        path.write_bytes(contents)
+        capsys.readouterr()
+        assert [step for step, *_ in launch(resume_and_train, 2, tmp_path, 0, algorithm="choco-sgd")] == [
+            2,
+            2,
+        ]
+        assert capsys.readouterr().out.count("3/peer-1.safetensors") == 1
+    for manifest in tmp_path.glob("3/manifest*"):
+        manifest.unlink()
+    for step, model, _ in launch(resume_and_train, 3, tmp_path, 4, algorithm="d-psgd"):
+        assert_close((step, model), (2, mean))
+    assert steps_in(tmp_path) == [3, 4]
+    assert [step for step, *_ in launch(resume_and_train, 3, tmp_path, 0, algorithm="d-psgd")] == [4] * 3
+    with raises("different model", "'0.weight' is [8, 6] in the checkpoint and [9, 6] in the model"):
+        join(nn.Sequential(nn.Linear(6, 9))).resume(tmp_path)
+
+
+def test_resume_with_another_topology_reaches_consensus(tmp_path):
+    def run(topology):
+        model = mlp()
+        optimizer = sgd(model)
+        with join(model, optimizer, "choco-sgd", topology) as gossip:
+            if gossip.resume(tmp_path):
+                for _ in range(200):
+                    optimizer.step()  # there are no gradients, so this only mixes
+            else:
+                train(model, optimizer, 30)
+                gossip.save(tmp_path, trained=True)
+            return flat(model)
+
+    saved = torch.stack(launch(run, 4, "ring"))
+    assert saved.std(0).max() > 1e-3
+    for topology in "ring", "complete", "path":
+        assert_close(launch(run, 4, topology), [saved.mean(0)] * 4, 1e-5)
+
+
+@pytest.mark.parametrize("how", ["resume", "load_state_dict", "copy before training", "reanchor"])
+def test_diloco_keeps_loaded_weights(tmp_path, how):
+    """Without gradients, the outer optimizer must not treat the loaded weights as an update."""
+    with join(scalar_model(1), None, "all-reduce") as gossip:
+        sgd(gossip.model).step()
+        gossip.save(tmp_path)
+
+    def run():
+        model = scalar_model(0)
+        optimizer = sgd(model)
+        with join(model, optimizer, **DILOCO) as gossip:
+            for _ in range(3 if how in ("load_state_dict", "reanchor") else 0):
+                optimizer.step()
+            if how == "resume":
+                gossip.resume(tmp_path)
+            elif how == "load_state_dict":
+                model.load_state_dict(scalar_model(1).state_dict())
+            else:
+                model.weight.data.fill_(1)
+            if how == "reanchor":
+                gossip.reanchor()
+            for _ in range(10):
+                optimizer.step()
+        return model.weight.item()
+
+    assert launch(run, 2) == [1, 1]
+
+
+def test_resume_with_more_peers_draws_new_batches(tmp_path):
+    def run():
+        model = mlp()
+        with join(model) as gossip:
+            gossip.resume(tmp_path)
+            first = torch.rand(1).item()
+            train(model, sgd(model), 1)
+            gossip.save(tmp_path)
+            return first
+
+    assert launch(run, 2)[0] != launch(run, 3)[0]
+
+
+def test_state_dict(tmp_path):
+    def run(algorithm):
+        model, path = mlp(), tmp_path / f"{rank()}.pt"
+        optimizer = adamw(model)
+        with join(model, optimizer, algorithm) as gossip:
+            if path.exists():
+                gossip.load_state_dict(torch.load(path, weights_only=True))
+            else:
+                train(model, optimizer, 3)
+                torch.save(gossip.state_dict(), path)
+            train(model, optimizer, 3)
+            return flat(model)
+
+    assert_identical(launch(run, 3, "choco-sgd"), launch(run, 3, "choco-sgd"))
+    with raises("3 peers", "with 2"):
+        launch(run, 2, "choco-sgd")
+    with raises("choco-sgd", "deep-squeeze"):
+        launch(run, 3, "deep-squeeze")
+
+
+def test_never_unpickles(tmp_path):
+    class Payload:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "executed"),)
+
+    with join(mlp()) as gossip:
+        sgd(gossip.model).step()
+        with raises("cannot serialize", "Payload"):
+            gossip.save(tmp_path, value=[Payload()])
+        gossip.save(tmp_path)
+    for name in "peer-0.safetensors", "peer-0.pt":
+        torch.save(Payload(), tmp_path / "1" / name)
+    with raises("checkpoint"), join(mlp()) as gossip:
+        gossip.resume(tmp_path)
+    assert not (tmp_path / "executed").exists()
+
+
+def test_saved_values_round_trip(tmp_path):
+    plain = {
+        1: (None, True, 2**80, math.inf),
+        (2, "x"): [b"\xff", {3}, Path("a")],
+        "c": collections.Counter("aab"),
+    }
+    arrays = [numpy.arange(3), torch.eye(2).to_sparse(), torch.ones(2, 3).cdouble().T, torch.zeros(0, 2)]
+    with join(mlp()) as gossip:
+        gossip.save(tmp_path, plain=plain, arrays=arrays)
+    with join(mlp()) as gossip:
+        loaded = gossip.resume(tmp_path)
+    assert repr(loaded["plain"]) == repr(plain)
+    assert_identical(loaded["arrays"], arrays)
+
+
+@pytest.mark.parametrize("pretrained", [True, False])
+def test_frozen_base_is_saved_only_if_needed(tmp_path, pretrained):
+    def run(seed):
+        model = mlp(seed if pretrained else seed + rank())
+        model[0].requires_grad_(False)
+        with join(model, out=tmp_path / "out", force=True) as gossip:
+            if not gossip.resume(tmp_path / "checkpoints"):
+                train(model, sgd(model), 1)
+                gossip.save(tmp_path / "checkpoints", trained=True)
+        return flat(model)
+
+    expected = launch(run, 2, 1)
+    for file in "out/model.safetensors", "checkpoints/1/peer-1.safetensors":
+        names = safetensors.torch.load_file(tmp_path / file)
+        assert "2.weight" in names and ("0.weight" in names) != pretrained
+    assert_identical(launch(run, 2, 1 if pretrained else 5), expected)
+    if pretrained:
+        with raises("same base model"):
+            launch(run, 2, 5)
+
+
+def test_standard_ways_to_save_a_joined_model(tmp_path):
+    wrapper = GossipDataParallel(mlp(norm=True), out=None)
+    model = wrapper.module
+    with wrapper.gossip:
+        train(wrapper, sgd(model), 2)
+        assert all(p.untyped_storage().nbytes() == p.nbytes for p in model.parameters())
+        safetensors.torch.save_model(model, tmp_path / "model")
+        torch.save(model.state_dict(), tmp_path / "state")
+        pickled = pickle.dumps(model)
+        clones = pickle.loads(pickled), copy.deepcopy(wrapper).module
+        for clone in clones:
+            assert_identical(clone.state_dict(), model.state_dict())
+            clone.load_state_dict(model.state_dict())
+            train(clone, sgd(clone), 1)
+        assert wrapper.gossip.step == 2
+        assert_identical(safetensors.torch.load_file(tmp_path / "model"), model.state_dict())
+        assert_identical(torch.load(tmp_path / "state"), model.state_dict())
+
+
+@pytest.mark.long
+def test_state_above_4_gib(tmp_path):
+    """CHOCO-SGD's state exceeds 2 GiB, and the file exceeds 4 GiB."""
+
+    def run():
+        model = nn.ParameterList(torch.zeros(1_000_000) for _ in range(280))
+        with join(model, None, "choco-sgd") as gossip:
+            if not gossip.resume(tmp_path):
+                model[-1].data[-1] = 7
+                gossip.save(tmp_path, saved=True)
+                gossip.wait_for_checkpoint()
+                return None
+            return model[-1][-1].item()
+
+    try:
+        assert launch(run, 1) + launch(run, 1) == [None, 7]
+        assert (tmp_path / "0/peer-0.safetensors").stat().st_size > 2**32
+    finally:
+        shutil.rmtree(tmp_path)
+
+
+def test_directory_is_locked(tmp_path):
+    with join(mlp()) as gossip:
+        gossip.resume(tmp_path)
+        with raises("another run", f"pid {os.getpid()}"):
+            launch(resume_and_train, 2, tmp_path, 1)
+    launch(resume_and_train, 2, tmp_path, 1)
+
+
+def test_unwritable_directory_fails_early(tmp_path):
+    (tmp_path / "file").touch()
+    with raises("file/checkpoints", "Not a directory"):
+        launch(resume_and_train, 2, tmp_path / "file/checkpoints", 0)
+
+
+def test_full_disk_keeps_earlier_checkpoints(tmp_path, capsys):
+    def run():
+        model = mlp()
+        optimizer = sgd(model)
+        gossip = join(model, optimizer)
+        while not gossip.should_stop:
+            train(model, optimizer, 1)
+            if gossip.step == 4:
+                gossip.wait_for_checkpoint()
+                if rank() == 1:
+                    resource.setrlimit(resource.RLIMIT_FSIZE, (2000, 2000))
+            if gossip.step == 6:
+                with raises("was not saved", "File too large"):
+                    gossip.wait_for_checkpoint()
+                gossip.request_stop()
+            if gossip.should_checkpoint(every_steps=1):
+                gossip.save(tmp_path)
+
+    launch(run, 2)
+    output = capsys.readouterr().out
+    assert "File too large" in output and "was not saved" in output
+    assert steps_in(tmp_path) == [2, 3]
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1], ids=lambda n: n.name)
+def test_signal_saves_and_stops(tmp_path, number):
+    """Like a scheduler, a separate process signals one peer together with its DataLoader worker."""
+
+    def run():
+        signal.signal(number, signal.SIG_DFL)  # nohup ignores SIGHUP
+        model = mlp()
+        optimizer = sgd(model)
+        gossip = join(model, optimizer, "choco-sgd", out=tmp_path / "out")
+        for _ in DataLoader(range(10**6), num_workers=1):
+            train(model, optimizer, 1)
+            if (gossip.step, rank()) == (3, 1):
+                subprocess.run(
+                    f"kill -{int(number)} -{os.getpid()}", shell=True, check=True, start_new_session=True
+                )
+            if gossip.should_checkpoint(math.inf):
+                gossip.save(tmp_path / "checkpoints")
+            if gossip.should_stop:
+                assert len(multiprocessing.active_children()) == 1
+                break
+        with raises(f"step {gossip.step} was saved", "exit the training loop"):
+            gossip.should_checkpoint()
+        return gossip.step
+
+    assert launch(run, 2) == steps_in(tmp_path / "checkpoints") * 2
+
+
+def test_rejoining_peer_receives_all_state():
+    rejoined = multiprocessing.Event()
+
+    def run():
+        if rank() == 1 and (child := os.fork()):  # the child is the first incarnation
+            os.waitpid(child, 0)
+        model = mlp()
+        model.register_buffer("level", torch.zeros(1))
+        optimizer = sgd(model, momentum=0.9)
+        scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [5], 0.01)
+        with join(model, optimizer, "d-psgd", membership={"mode": "elastic"}) as gossip:
+            gossip.register_state(scheduler=scheduler)
+            received = optimizer.param_groups[0]["lr"], model.level.item(), len(optimizer.state)
+            assert scheduler.last_epoch == gossip.step
+            if gossip.step:
+                rejoined.set()
+            while not rejoined.wait(0.005):
+                model.level.fill_(9)
+                train(model, optimizer, 1)
+                scheduler.step()
+                if (gossip.step, rank()) == (10, 1):
+                    os.kill(os.getpid(), signal.SIGKILL)
+        return received
+
+    assert launch(run, 3) == [(0.1, 0, 0), (0.001, 9, 4), (0.1, 0, 0)]

@@ -1,0 +1,276 @@
+"""Differential tests: each script must give the same result under all-reduce as under real DDP."""
+
+import contextlib
+import math
+import os
+import re
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
+from training import (
+    LAYERWISE,
+    adamw,
+    assert_close,
+    assert_identical,
+    flat,
+    join,
+    loss_of,
+    mlp,
+    raises,
+    rank,
+    scalar_model,
+    sgd,
+    train,
+)
+
+from gossamer import GossipDataParallel, launch
+
+
+def compare_with_ddp(script, peers=2, atol=1e-5, ddp=None, **settings):
+    """Runs script(wrap) -> (model, values) both ways, and compares the values and weights on every rank."""
+
+    def run():
+        dist.init_process_group("gloo")
+        model, values = script(lambda module: DistributedDataParallel(module, **(ddp or {})))
+        expected = flat(model), values
+        options = {"algorithm": "all-reduce", "out": None, **settings}
+        model, values = script(lambda module: GossipDataParallel(module, **options))
+        actual = flat(model), values
+        model.finish()
+        assert_close(actual, expected, atol)
+        return actual[0]
+
+    weights = launch(run, peers)
+    assert_identical(weights, weights[:1] * peers)
+
+
+overlaps = pytest.mark.parametrize("settings", [{}, LAYERWISE], ids=["blocking", "layerwise"])
+
+
+@pytest.mark.parametrize("name", ["SGD", "AdamW", "Adagrad", "RMSprop", "Adafactor", "NAdam"])
+def test_optimizers(name):
+    def script(wrap):
+        model = wrap(mlp(seed=rank()))
+        groups = [
+            {"params": model.module[0].parameters(), "lr": 1e-3},
+            {"params": model.module[2].parameters()},
+        ]
+        return model, train(
+            model, getattr(torch.optim, name)(groups, lr=0.01), 200 if name == "AdamW" else 10
+        )
+
+    compare_with_ddp(script)
+
+
+@overlaps
+@pytest.mark.parametrize("no_sync", [False, True])
+@pytest.mark.parametrize("fused", [False, True])
+def test_scaler_accumulation_and_clipping(settings, no_sync, fused):
+    def script(wrap):
+        model = wrap(mlp(seed=rank()))
+        optimizer, scaler, scales = adamw(model, fused=fused), torch.amp.GradScaler("cpu", 1024), []
+        for step in range(5):
+            optimizer.zero_grad(set_to_none=step % 2 == 0)
+            with model.no_sync() if no_sync else contextlib.nullcontext():
+                scaler.scale(loss_of(model, 2 * step)).backward()
+            overflow = math.inf if (step, rank()) == (1, 1) else 1
+            scaler.scale(loss_of(model, 2 * step + 1) * overflow).backward()
+            if not fused:
+                scaler.unscale_(optimizer)
+                nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+            scaler.step(optimizer)
+            scaler.update()
+            scales.append(scaler.get_scale())
+        assert scales == [1024, 512, 512, 512, 512]
+        return model, scales
+
+    compare_with_ddp(script, **settings)
+
+
+@pytest.mark.parametrize("by_keyword", [False, True])
+def test_closure(by_keyword):
+    def script(wrap):
+        model = wrap(mlp(seed=rank()))
+        optimizer = torch.optim.LBFGS(model.parameters(), lr=0.1, max_iter=3)
+
+        def closure():
+            optimizer.zero_grad()
+            loss = loss_of(model, 0)
+            loss.backward()
+            return loss.item()
+
+        return model, [
+            optimizer.step(closure=closure) if by_keyword else optimizer.step(closure) for _ in range(3)
+        ]
+
+    compare_with_ddp(script)
+
+
+class Experts(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.experts = nn.ParameterList(torch.ones(1) for _ in range(3))
+
+    def forward(self, index, x):
+        return self.experts[index] * x
+
+
+@overlaps
+def test_unused_parameters(settings):
+    """A zero gradient on one rank causes weight decay on all ranks. An unused expert does not decay."""
+
+    def script(wrap):
+        model = wrap(Experts())
+        model(rank(), float(rank())).sum().backward()
+        sgd(model, lr=1, weight_decay=0.5).step()
+        assert flat(model).tolist() == [0.5, 0, 1]
+        return model, []
+
+    compare_with_ddp(script, ddp={"find_unused_parameters": True}, **settings)
+
+
+@pytest.mark.parametrize("name", ["SGD", "SparseAdam"])
+def test_sparse_gradients(name):
+    def script(wrap):
+        torch.manual_seed(rank())
+        model = wrap(nn.Embedding(6, 4, sparse=True))
+        optimizer = getattr(torch.optim, name)(model.parameters(), lr=0.1)
+        for step in range(3):
+            optimizer.zero_grad()
+            model(torch.tensor([rank() + step])).square().sum().backward()
+            optimizer.step()
+        return model, []
+
+    compare_with_ddp(script)
+
+
+@overlaps
+def test_buffers_and_frozen_parameters(settings):
+    def script(wrap):
+        module = mlp(seed=rank(), norm=True)
+        module[0].requires_grad_(False)
+        module.temperature = nn.Parameter(torch.tensor(2.0 + rank()), requires_grad=False)
+        module.register_buffer("mask", torch.tensor([-math.inf, 1e300, rank()], dtype=torch.float64))
+        module.register_buffer("flag", torch.tensor(rank() == 0))
+        module[1].num_batches_tracked.fill_(2**40 + rank())
+        nn.utils.spectral_norm(module[3])
+        model = wrap(module)
+        losses = train(model, sgd(model), 8)
+        with torch.no_grad():
+            return model, (losses, loss_of(model.eval(), 99), dict(model.named_buffers()))
+
+    compare_with_ddp(script, peers=3, **settings)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+def test_mixed_dtypes(dtype):
+    def script(wrap):
+        module = mlp(seed=rank(), norm=True).to(dtype)
+        module[1].float()
+        model = wrap(module)
+        return model, train(model, sgd(model), 10)
+
+    compare_with_ddp(script, atol=torch.finfo(dtype).eps)
+
+
+class Checkpointed(nn.Sequential):
+    def forward(self, x):
+        x = x.requires_grad_()
+        for layer in self:
+            x = checkpoint(layer, x, use_reentrant=True)
+        return x
+
+
+@overlaps
+def test_reentrant_checkpointing(settings):
+    def script(wrap):
+        model = wrap(Checkpointed(*mlp(seed=rank())))
+        losses = train(model, sgd(model), 4)
+        assert isinstance(model, DistributedDataParallel) or model.gossip.stats()["rounds"] == 4
+        return model, losses
+
+    compare_with_ddp(script, **settings)
+
+
+def test_two_optimizers():
+    def script(wrap):
+        model = wrap(mlp(seed=rank()))
+        optimizers = sgd(model.module[0]), adamw(model.module[2])
+        for step in range(5):
+            model.zero_grad()
+            loss_of(model, step).backward()
+            for optimizer in optimizers:
+                optimizer.step()
+        assert isinstance(model, DistributedDataParallel) or model.gossip.step == 5
+        return model, []
+
+    compare_with_ddp(script)
+
+
+@overlaps
+def test_uneven_inputs(settings):
+    def run():
+        dist.init_process_group("gloo")
+        reference = DistributedDataParallel(mlp(seed=rank()))
+        with reference.join():
+            train(reference, adamw(reference), 2 + 4 * rank())
+        model = mlp(seed=rank())
+        with join(model, **{"algorithm": "all-reduce", **settings}):
+            train(model, adamw(model), 2 + 4 * rank())
+        assert_close(flat(model), flat(reference))
+
+    launch(run, 2)
+
+
+@pytest.mark.parametrize("accumulation_steps", [1, 2])
+def test_accumulation_reduces_once_per_step(accumulation_steps):
+    def run():
+        model = scalar_model()
+        with join(model, None, "all-reduce", gradient_accumulation_steps=accumulation_steps) as gossip:
+            x = torch.tensor([1.0 + rank()])
+            with gossip.no_sync() if accumulation_steps == 1 else contextlib.nullcontext():
+                model(x).backward()
+            assert model.weight.grad.item() == 1 + rank()
+            model(x).backward()
+            assert (model.weight.grad.item(), gossip.stats()["rounds"]) == (3, 1)
+
+    launch(run, 2)
+
+
+def test_joins_through_process_group(tmp_path):
+    def run():
+        dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=rank(), world_size=2)
+        for name in list(os.environ):
+            if re.search("^(GOSSAMER|MASTER)_|RANK$|WORLD_SIZE$", name):
+                del os.environ[name]
+        with join(mlp()) as gossip:
+            return gossip.rank, gossip.world_size
+
+    assert launch(run, 2) == [(0, 2), (1, 2)]
+
+
+@pytest.mark.parametrize("wrap_first", [False, True])
+def test_rejects_outer_ddp(wrap_first):
+    def run():
+        dist.init_process_group("gloo")
+        module = mlp()
+        model = DistributedDataParallel(module) if wrap_first else None
+        with join(module):
+            train(model or DistributedDataParallel(module), sgd(module), 1)
+
+    with raises("also wrapped in DistributedDataParallel"):
+        launch(run, 2)
+
+
+def test_detects_diverged_replicas():
+    def run():
+        model = mlp()
+        with join(model, None, "all-reduce"):
+            train(model, sgd(model, lr=0.1 + rank()), 300)
+
+    with raises("replicas"):
+        launch(run, 2)

@@ -1,0 +1,93 @@
+"""Small models and training loops for the tests. Peers are forks of the test process, so they start quickly."""
+
+import contextlib
+import os
+
+import pytest
+import torch
+from torch import nn
+
+import gossamer
+
+torch.set_num_threads(1)
+
+
+@contextlib.contextmanager
+def raises(*fragments, kind=gossamer.Error):
+    """Expects an exception whose message contains all fragments."""
+    with pytest.raises(kind) as caught:
+        yield
+    for fragment in fragments:
+        assert fragment in str(caught.value), f"{fragment!r} is not in: {caught.value}"
+
+
+def rank():
+    return int(os.environ.get("RANK", 0))
+
+
+def join(*args, **kwargs):
+    """Joins without an output directory."""
+    return gossamer.join(*args, **{"out": None, **kwargs})
+
+
+def mlp(seed=1, norm=False):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(6, 8), *([nn.BatchNorm1d(8)] if norm else []), nn.ReLU(), nn.Linear(8, 3))
+
+
+def scalar_model(value=0.0):
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.constant_(model.weight, value)
+    return model
+
+
+def sgd(model, lr=0.1, **options):
+    return torch.optim.SGD(model.parameters(), lr=lr, **options)
+
+
+def adamw(model, lr=0.01, **options):
+    return torch.optim.AdamW(model.parameters(), lr=lr, **options)
+
+
+def batch(shard, step, size=8):
+    x = torch.randn(size, 6, generator=torch.Generator().manual_seed(1000 * step + shard))
+    return x, x[:, :3].argmax(1)
+
+
+def loss_of(model, step, shard=None):
+    x, y = batch(rank() if shard is None else shard, step)
+    return nn.functional.cross_entropy(model(x.to(next(model.parameters()).dtype)), y)
+
+
+def train(model, optimizer, steps, start=0):
+    """Trains on this rank's batches and returns the losses."""
+    losses = []
+    for step in range(start, start + steps):
+        optimizer.zero_grad()
+        loss = loss_of(model, step)
+        loss.backward()
+        optimizer.step()
+        losses.append(loss.item())
+    return losses
+
+
+def flat(model):
+    """Returns a copy of all parameters as one vector, gathering FSDP2 shards."""
+    tensors = (p.detach().full_tensor() if hasattr(p, "to_local") else p.detach() for p in model.parameters())
+    return torch.cat([tensor.flatten() for tensor in tensors])
+
+
+def assert_close(actual, expected, atol=1e-6):
+    torch.testing.assert_close(actual, expected, rtol=0, atol=atol)
+
+
+def assert_identical(actual, expected):
+    assert_close(actual, expected, atol=0)
+
+
+DILOCO = {
+    "algorithm": "d-psgd",
+    "synchronization": {"local_steps": 2, "average_every": 1},
+    "outer": {"lr": 0.7, "momentum": 0.9, "nesterov": True},
+}
+LAYERWISE = {"algorithm": "all-reduce", "overlap": "layerwise", "bucket_mib": 1e-5}

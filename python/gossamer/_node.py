@@ -12,7 +12,7 @@ import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -51,7 +51,7 @@ def node_group(local_world_size: int | None = None) -> dist.ProcessGroup:
     else:
         keys = _all_gather((socket.gethostname(), os.environ.get("GROUP_RANK")))
     nodes = [[rank for rank, key in enumerate(keys) if key == node] for node in dict.fromkeys(keys)]
-    return dist.new_subgroups_by_enumeration(nodes)[0]
+    return cast(dist.ProcessGroup, dist.new_subgroups_by_enumeration(nodes)[0])
 
 
 def _init_process_group() -> None:

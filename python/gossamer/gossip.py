@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from . import _rng
 from ._communicator import Communicator
-from ._core import StateSource
+from ._core import ErrorCode, StateSource
 from ._diagnostics import reject_ddp_wrappers
 from ._export import export_model
 from ._hooks import OptimizerSet, StepHooks, unwrap_optimizer
@@ -455,6 +455,11 @@ class Gossip:
         with self._replica.unaveraged():
             self._check_model()
             with self._comm.updating_model(recoverable=False) as worker:
+                try:
+                    worker.claim_checkpoint_dir(os.fspath(directory))
+                except Error as error:
+                    if error.code != ErrorCode.IO:  # the write reports I/O errors without ending the run
+                        raise
                 worker.save_checkpoint(os.fspath(directory), keep)
         self._leave_if_stopped()
 
@@ -528,7 +533,7 @@ class Gossip:
                 return
             step, error = worker.wait_for_checkpoint()
             message = f"the run stopped on request; step {step} was {'not saved' if error else 'saved'}"
-            if self.rank == 0:
+            if error and self.rank == 0:
                 worker.log_message(message)
             self._stopped = True
             self._peer.leave(f"{message}; exit the training loop when should_stop is true")

@@ -34,7 +34,7 @@ for step in range(100):
     model -= .1 * (model - session.rank)
     session.exchange(model, .1)
 session.finish(model)
-assert session.peers == 8 and abs(model[0] - 3.5) < .01, model
+assert session.world_size == 8 and abs(model[0] - 3.5) < .01, model
 '''
 PAGE = (ROOT / 'docs' / 'clusters.md').read_text()
 GPU_PAGE = (ROOT / 'docs' / 'gpu.md').read_text()

@@ -226,7 +226,7 @@ gossip.finish()
     process = start(*command, "resumed", "-1")
     wait_for_line(process, "training")
     process.terminate()
-    step = int(re.search(r"step (\d+) was saved", output_of(process, 130))[1])
+    step = int(re.search(r"checkpoint at step (\d+)", output_of(process, 130))[1])
     assert run(*command, "resumed", str(step + 20)).count(f"starting at {step}") == 2
     run(*command, "uninterrupted", str(step + 20))
     for peer in range(2):

@@ -53,7 +53,7 @@ def test_rejects_models():
 
 
 def test_rejects_different_models():
-    with raises("shape of weight", "[5, 3]", "[4, 3]"):
+    with raises("shape of weight", "[5,3]", "[4,3]"):
         launch(lambda: join(nn.Linear(3, 4 + rank())), 2)
 
 

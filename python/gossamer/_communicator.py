@@ -56,12 +56,14 @@ class Communicator:
         self._slice = self._local_slice(flat.data)
         self._model = self._slice.to(self._runtime_device)  # the same tensor, unless staged on the host
         self._gradient: Tensor | None = None
+        self.steps = 0  # a copy of worker.steps that callbacks can read while the worker is busy
         worker.set_model(self._model)
 
     @contextlib.contextmanager
     def worker(self, *, recoverable: bool = True) -> Iterator[_core.Worker]:
         """Yields the worker, ordered after the current CUDA stream. See ``Peer.guard()``."""
         with self.peer.guard(recoverable=recoverable) as worker:
+            self.steps = worker.steps
             if self.cuda_device is not None:
                 worker.set_stream(_current_stream(self.cuda_device))
             yield worker

@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from . import _core
+from ._topology import to_topology_config
 from .errors import ConfigError, Error, PeerLostError
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ def make_options(config: StrPath | None, out: StrPath | None, force: bool, **set
         raise ConfigError("the 'trainer' section only applies to the built-in trainer; remove it")
     if "node" in settings:
         raise ConfigError("the 'node' section only applies to the built-in trainer; pass node_group=True")
+    settings["topology"] = to_topology_config(settings["topology"])
     compression = settings.pop("compression")
     if compression != "auto":
         settings["compression"] = "none" if compression is None else compression

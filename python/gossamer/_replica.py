@@ -76,6 +76,13 @@ class Replica:
             source = self._comm.peer.worker.server if self._comm.mixes_models else 0
             swapped = self._combine_untrained(source)
             if self._comm.mixes_models:
+                # Copy the buffers that are already equal, too, so that the two models are independent.
+                combined = {id(tensor) for tensor, _ in swapped}
+                swapped += [
+                    (b, local(b).clone())
+                    for b in self.buffers().values()
+                    if id(b) not in combined and not b.is_inference()
+                ]
                 vector = self._flat.new_vector().copy_(self._flat.data)
                 self._comm.combine_models(vector, source)
                 views = self._flat.split(vector)

@@ -46,5 +46,6 @@ def results(directory: StrPath) -> pandas.DataFrame:
 
 
 def _read_rows(file: Path) -> list[dict[str, Any]]:
-    rows = map(json.loads, file.read_text().split("\n")[:-1])  # a live run may be writing the last line
+    lines = file.read_text().split("\n")[:-1]  # a live run may be writing the last line
+    rows = (row.pop("scalars", {}) | row for row in map(json.loads, lines))
     return [{key: math.nan if value is None else value for key, value in row.items()} for row in rows]

@@ -56,6 +56,7 @@ class TrainingState:
         self._objects: dict[str, Stateful] = {}
         self._pending_objects: dict[str, Any] = {}
         self._pending_optimizers: dict[str, Any] = {}
+        self._lagging: set[str] = set()
         optimizers.on_attach = self._load_pending
 
     def register(self, objects: Mapping[str, Stateful]) -> None:
@@ -65,18 +66,18 @@ class TrainingState:
                     f"{name} needs state_dict() and load_state_dict(); pass plain values to save()"
                 )
             encode(value.state_dict(), name, {})  # fail now rather than at the first checkpoint
-        restored = [value for name, value in objects.items() if name in self._pending_objects]
         self._objects.update(objects)
         self._load_pending()
-        # A restarted peer's state was taken inside optimizer.step(), before the sender's scheduler stepped.
-        worker = self._comm.peer.worker
-        for value in restored if worker.rejoined else ():
-            if (
-                isinstance(value, LRScheduler)
-                and value.last_epoch == worker.steps - 1
-                and not isinstance(value, ReduceLROnPlateau)
-            ):
-                value.step()
+        self.advance_schedulers(self._comm.peer.worker.steps)
+
+    def advance_schedulers(self, step: int) -> None:
+        """Brings per-step schedulers up to date after rejoining, as the run continued during the transfer."""
+        for name in self._lagging & self._objects.keys():
+            self._lagging.remove(name)
+            scheduler = self._objects[name]
+            if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
+                for _ in range(scheduler.last_epoch, step):
+                    scheduler.step()
 
     def collect(self, with_parameters: bool = True) -> dict[str, Any]:
         """Returns the state. Its tensors are not copies."""
@@ -95,6 +96,9 @@ class TrainingState:
             "modules": {name: module.get_extra_state() for name, module in self._stateful_modules().items()},
             "optimizers": {**self._pending_optimizers, **optimizers},
             "objects": {**self._pending_objects, **{k: v.state_dict() for k, v in self._objects.items()}},
+            "per_step": [
+                k for k, v in self._objects.items() if getattr(v, "last_epoch", None) == self._comm.steps > 0
+            ],
             "rng": _rng.get_state(),
             "user": self.user_values,
         }
@@ -144,6 +148,8 @@ class TrainingState:
         self.user_values = state["user"]
         if source == StateSource.EXACT:
             _rng.set_state(state["rng"])
+        elif source == StateSource.PEER:
+            self._lagging = set(state["per_step"])
 
     def export_state(
         self, with_parameters: bool

@@ -41,7 +41,9 @@ def to_topology_config(topology: Any) -> Any:
     if not ranks:
         raise ValueError("the topology is empty; it needs at least one peer")
     if any(_assign_ranks(item).keys() != ranks.keys() for item in rounds):
-        raise ValueError("all rounds of a topology must have the same peers; add idle peers as isolated nodes")
+        raise ValueError(
+            "all rounds of a topology must have the same peers; add idle peers as isolated nodes"
+        )
     schedule = [_from_graph(item, ranks) if _is_graph(item) else _from_matrix(item) for item in rounds]
     return {"peers": len(ranks), "schedule": schedule}
 

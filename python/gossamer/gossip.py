@@ -7,6 +7,7 @@ import copy
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Literal, SupportsFloat
 
 import torch
@@ -78,8 +79,8 @@ class Gossip:
         model: A module whose trainable parameters are float32, bfloat16 or float16 and on one device.
         optimizer: One or more optimizers. Others are attached automatically at their first step.
         algorithm: An algorithm listed by ``gossamer algorithms``.
-        topology: A graph family (``"ring"``), a file, or a config section such as
-            ``{"family": "torus", "shape": [2, 4]}``.
+        topology: A graph family (``"ring"``), a file, a networkx graph, a mixing matrix, or a config
+            section such as ``{"family": "torus", "shape": [2, 4]}``.
         compression: A codec (``"sign"``), a config section such as ``{"codec": "qsgd", "bits": 4}``, None
             for no compression, or ``"auto"`` for the algorithm's default.
         config: Path to a YAML config file. Arguments override it, and its ``trainer`` section is ignored.
@@ -292,6 +293,7 @@ class Gossip:
         elif self._steps_taken == 2:  # every regular optimizer has been attached by now
             self._state.warn_about_unused()
         self._comm.step(self._optimizers.lr(), loss)
+        self._state.advance_schedulers(self.step - 1)  # the script steps them once more
 
     # Collectives
 
@@ -494,6 +496,11 @@ class Gossip:
         """
         self._require_local_model("resume()")
         with self._comm.updating_model(recoverable=False) as worker:
+            if any(Path(directory).glob("*/peer-*.pt")):
+                raise ConfigError(
+                    f"{directory} contains pickled checkpoints of an earlier version, which are unsafe to "
+                    "load; use another directory and, if you trust them, load their weights with torch.load()"
+                )
             if not read_only:
                 worker.claim_checkpoint_dir(os.fspath(directory))
             source = worker.resume(os.fspath(directory))

@@ -196,7 +196,7 @@ def test_state_dict(tmp_path):
             return flat(model)
 
     assert_identical(launch(run, 3, "choco-sgd"), launch(run, 3, "choco-sgd"))
-    with raises("3 peers", "with 2"):
+    with raises("number of peers was '3' and is now '2'"):
         launch(run, 2, "choco-sgd")
     with raises("choco-sgd", "deep-squeeze"):
         launch(run, 3, "deep-squeeze")
@@ -214,8 +214,8 @@ def test_never_unpickles(tmp_path):
         gossip.save(tmp_path)
     for name in "peer-0.safetensors", "peer-0.pt":
         torch.save(Payload(), tmp_path / "1" / name)
-    with raises("checkpoint"), join(mlp()) as gossip:
-        gossip.resume(tmp_path)
+        with raises("checkpoint"), join(mlp()) as gossip:
+            gossip.resume(tmp_path)
     assert not (tmp_path / "executed").exists()
 
 
@@ -305,7 +305,7 @@ def test_directory_is_locked(tmp_path):
 
 def test_unwritable_directory_fails_early(tmp_path):
     (tmp_path / "file").touch()
-    with raises("file/checkpoints", "Not a directory"):
+    with raises("file/checkpoints", "not a directory"):
         launch(resume_and_train, 2, tmp_path / "file/checkpoints", 0)
 
 
@@ -321,7 +321,7 @@ def test_full_disk_keeps_earlier_checkpoints(tmp_path, capsys):
                 if rank() == 1:
                     resource.setrlimit(resource.RLIMIT_FSIZE, (2000, 2000))
             if gossip.step == 6:
-                with raises("was not saved", "File too large"):
+                with raises("was not saved", "file is too large"):
                     gossip.wait_for_checkpoint()
                 gossip.request_stop()
             if gossip.should_checkpoint(every_steps=1):
@@ -329,7 +329,7 @@ def test_full_disk_keeps_earlier_checkpoints(tmp_path, capsys):
 
     launch(run, 2)
     output = capsys.readouterr().out
-    assert "File too large" in output and "was not saved" in output
+    assert "file is too large" in output and "was not saved" in output
     assert steps_in(tmp_path) == [2, 3]
 
 

@@ -148,7 +148,7 @@ def test_collective_on_one_peer_fails():
             if rank() == 0:
                 gossip.state_dict()
 
-    with raises("same number of steps"):
+    with raises("same collective calls at the same step"):
         launch(run, 3)
 
 

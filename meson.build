@@ -97,7 +97,6 @@ if wheel or get_option('tests').allowed()
 endif
 # The Python interpreter cannot load a sanitized extension module.
 build_binding = wheel or (get_option('tests').allowed() and not sanitized)
-build_binding = build_binding and fs.exists('python/binding.cc')
 executable_install = {'install': true}
 if wheel
   executable_install += {'install_dir': python.get_install_dir() / 'gossamer/bin', 'install_tag': 'python-runtime'}

@@ -6,12 +6,13 @@
 
 namespace gossamer {
 
-[[noreturn]] void check_failed(const char* file, int line, const char* expression, const char* message) noexcept;
+[[noreturn]] void check_failed(const char* file, int line, const char* expression,
+                               const char* message) noexcept;
 
 }  // namespace gossamer
 
 #define GOSSAMER_CHECK(expression, message)                               \
-  do {                                                                \
-    if (!(expression)) [[unlikely]]                                   \
+  do {                                                                    \
+    if (!(expression)) [[unlikely]]                                       \
       ::gossamer::check_failed(__FILE__, __LINE__, #expression, message); \
   } while (false)

@@ -64,8 +64,8 @@ std::filesystem::path binary_directory() {
   // The main program has an empty name.
   const std::string name = static_cast<link_map*>(map)->l_name;
   std::error_code error;
-  const auto file =
-      name.empty() ? std::filesystem::read_symlink("/proc/self/exe", error) : std::filesystem::absolute(name, error);
+  const auto file = name.empty() ? std::filesystem::read_symlink("/proc/self/exe", error)
+                                 : std::filesystem::absolute(name, error);
   return file.parent_path();
 }
 

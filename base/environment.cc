@@ -24,7 +24,8 @@ std::string_view value_of(const Environment& environment, std::string_view name)
   return it == environment.end() ? std::string_view() : std::string_view(it->second);
 }
 
-std::vector<std::string> child_environment(const Environment& parent, std::optional<std::size_t> cores, std::size_t children) {
+std::vector<std::string> child_environment(const Environment& parent, std::optional<std::size_t> cores,
+                                           std::size_t children) {
   std::vector<std::string> result;
   for (const auto& [name, value] : parent) {
     if (name.starts_with("GOSSAMER_") && name != "GOSSAMER_DATA" && name != "GOSSAMER_LOG" &&
@@ -45,8 +46,9 @@ Result<LogLevel> log_level(const Environment& environment) {
   const std::vector<std::string> names = {"debug", "info", "warn", "error", "off"};
   const auto it = std::find(names.begin(), names.end(), value);
   if (it == names.end())
-    return fail(Errc::invalid_argument, fmt::format("environment variable GOSSAMER_LOG: unknown log level `{}`; {}",
-                                                    value, suggestion(value, names)));
+    return fail(Errc::invalid_argument,
+                fmt::format("environment variable GOSSAMER_LOG: unknown log level `{}`; {}", value,
+                            suggestion(value, names)));
   return static_cast<LogLevel>(it - names.begin());
 }
 

@@ -2,10 +2,10 @@
 #pragma once
 
 #include <map>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <vector>
-#include <optional>
 
 #include "base/log.h"
 #include "base/result.h"
@@ -24,13 +24,14 @@ std::string_view value_of(const Environment& environment, std::string_view name)
 inline constexpr std::string_view kReservedVariables[] = {
     "GOSSAMER_RANK", "GOSSAMER_LOCAL_RANK", "GOSSAMER_PEERS", "GOSSAMER_RENDEZVOUS",
     "GOSSAMER_RUN",  "GOSSAMER_OUT",        "GOSSAMER_FORCE", "GOSSAMER_DATA",
-    "GOSSAMER_LOG",  "GOSSAMER_KEY_FILE",   "GOSSAMER_SSH", "GOSSAMER_LOCAL_WORLD_SIZE"};
+    "GOSSAMER_LOG",  "GOSSAMER_KEY_FILE",   "GOSSAMER_SSH",   "GOSSAMER_LOCAL_WORLD_SIZE"};
 
 // Builds the environment of a launcher's child processes as "NAME=value" entries. Config overrides are
 // removed: the launcher has already merged them into the resolved config file, and in a child they would take
 // precedence over --set flags. OMP_NUM_THREADS and OPENBLAS_NUM_THREADS default to `cores / children`.
 // Without `cores`, no thread counts are set.
-std::vector<std::string> child_environment(const Environment& parent, std::optional<std::size_t> cores, std::size_t children);
+std::vector<std::string> child_environment(const Environment& parent, std::optional<std::size_t> cores,
+                                           std::size_t children);
 
 // Parses GOSSAMER_LOG (debug, info, warn, error or off). The default is info.
 Result<LogLevel> log_level(const Environment& environment);

@@ -99,7 +99,8 @@ Result<std::string> read_file(const std::string& path, std::optional<std::size_t
     std::string bytes;
     // The extra block is for the final read, which would otherwise reallocate and copy the whole contents.
     bytes.reserve(std::min(static_cast<std::size_t>(status.st_size), limit) + kBlockBytes);
-    // st_size is only a hint: it is wrong for pipes, for /proc and /sys, and for files that are still growing.
+    // st_size is only a hint: it is wrong for pipes, for /proc and /sys, and for files that are still
+    // growing.
     while (bytes.size() <= limit) {
       const std::size_t offset = bytes.size();
       bytes.resize(offset + kBlockBytes);
@@ -118,10 +119,9 @@ Result<std::string> read_file(const std::string& path, std::optional<std::size_t
 Result<> write_file_atomically(const std::string& path, std::span<const std::string_view> pieces) {
   struct stat status {};
   if (::stat(path.c_str(), &status) == 0 && !S_ISREG(status.st_mode)) {
-    return fail(
-        Errc::invalid_argument,
-        fmt::format("cannot write {}: is a {}; specify a regular file", path,
-                    S_ISDIR(status.st_mode) ? "directory" : "device or pipe"));
+    return fail(Errc::invalid_argument,
+                fmt::format("cannot write {}: is a {}; specify a regular file", path,
+                            S_ISDIR(status.st_mode) ? "directory" : "device or pipe"));
   }
   const std::string temporary = temporary_name(path);
   if (auto written = write_and_flush(temporary, pieces, path); !written) {

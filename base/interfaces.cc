@@ -54,7 +54,8 @@ std::optional<Subnet> subnet_of(std::string_view text) {
   const unsigned max_prefix = address.find(':') == std::string::npos ? 32 : 128;
   unsigned prefix = 0;
   const auto [end, error] = std::from_chars(digits.data(), digits.data() + digits.size(), prefix);
-  if (error != std::errc() || end != digits.data() + digits.size() || prefix > max_prefix) return std::nullopt;
+  if (error != std::errc() || end != digits.data() + digits.size() || prefix > max_prefix)
+    return std::nullopt;
   subnet.prefix = prefix + 128 - max_prefix;
   return subnet;
 }
@@ -140,19 +141,22 @@ Result<> check_interface(const std::string& selector) {
   };
   if (is_in("/sys/class/infiniband/")) return {};
   if (is_in("/sys/class/net/"))
-    return fail(Errc::not_found,
-                fmt::format("network interface {} is down or has no address on this host; check `ip address show {}`",
-                            selector, selector));
+    return fail(
+        Errc::not_found,
+        fmt::format("network interface {} is down or has no address on this host; check `ip address show {}`",
+                    selector, selector));
   std::set<std::string> available;
   for (const NetworkAddress& address : network_addresses()) available.insert(address.interface);
-  return fail(Errc::not_found,
-              fmt::format("no network interface, device or address matches {} on this host; available interfaces: {}",
-                          selector, fmt::join(available, ", ")));
+  return fail(
+      Errc::not_found,
+      fmt::format("no network interface, device or address matches {} on this host; available interfaces: {}",
+                  selector, fmt::join(available, ", ")));
 }
 
 std::string host_of(std::string_view selector) {
   for (const NetworkAddress& address : network_addresses())
-    if (address_matches(selector, address)) return selector == address.interface ? address.interface : address.text;
+    if (address_matches(selector, address))
+      return selector == address.interface ? address.interface : address.text;
   return {};
 }
 

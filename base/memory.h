@@ -50,7 +50,8 @@ class Stream {
   T& scratch() {
     for (const ScratchEntry& entry : scratch_)
       if (entry.type == typeid(T)) return *static_cast<T*>(entry.value.get());
-    return *static_cast<T*>(scratch_.emplace_back(ScratchEntry{typeid(T), std::make_shared<T>()}).value.get());
+    return *static_cast<T*>(
+        scratch_.emplace_back(ScratchEntry{typeid(T), std::make_shared<T>()}).value.get());
   }
 
   Stream() = default;

@@ -15,18 +15,16 @@ void store(const PayloadHeader& header, std::span<std::byte, kPayloadHeaderSize>
 
 Result<PayloadHeader> load_payload_header(std::span<const std::byte> from) {
   if (from.size() < kPayloadHeaderSize)
-    return fail(Errc::corrupt,
-                fmt::format("truncated payload header: got {} bytes, expected {}", from.size(), kPayloadHeaderSize));
+    return fail(Errc::corrupt, fmt::format("truncated payload header: got {} bytes, expected {}", from.size(),
+                                           kPayloadHeaderSize));
   PayloadHeader header;
   std::memcpy(&header, from.data(), kPayloadHeaderSize);
   if (header.magic != kPayloadMagic)
-    return fail(Errc::corrupt,
-                fmt::format("payload header has invalid magic number {:#x}", header.magic));
+    return fail(Errc::corrupt, fmt::format("payload header has invalid magic number {:#x}", header.magic));
   if (header.version != kWireVersion)
-    return fail(Errc::version,
-                fmt::format("peer {} uses wire version {} but this peer uses {}; "
-"install the same Gossamer release on all hosts",
-                            header.sender, header.version, kWireVersion));
+    return fail(Errc::version, fmt::format("peer {} uses wire version {} but this peer uses {}; "
+                                           "install the same Gossamer release on all hosts",
+                                           header.sender, header.version, kWireVersion));
   return header;
 }
 

@@ -30,7 +30,7 @@ struct PayloadHeader {
   Round round = 0;
   std::uint64_t count = 0;     // number of elements in the encoded vector
   std::uint64_t used = 0;      // payload size in bytes
-  std::uint32_t bucket = 0;      // bucket index
+  std::uint32_t bucket = 0;    // bucket index
   std::uint32_t checksum = 0;  // low 32 bits of the payload's XXH3-64, or 0 if disabled
 
   friend bool operator==(const PayloadHeader&, const PayloadHeader&) = default;

@@ -29,7 +29,7 @@ enum class [[nodiscard]] Errc{
     diverged = 12,     // a value became NaN or infinite
     internal = 13,     // a bug in Gossamer
     finished = 14,     // the run finished before this peer could join
-    evicted = 15,     // the other peers declared this peer dead; it may rejoin
+    evicted = 15,      // the other peers declared this peer dead; it may rejoin
     aborted = 16,      // another peer aborted with an error
 };
 

@@ -38,9 +38,7 @@ class Writer {
 
   template <class T>
   requires std::is_arithmetic_v<T> || std::is_enum_v<T>
-  void put(T value) {
-    bytes(std::as_bytes(std::span(&value, 1)));
-  }
+  void put(T value) { bytes(std::as_bytes(std::span(&value, 1))); }
   void bytes(std::span<const std::byte> from) {
     if (sink_) return sink_->append(from);
     bytes_.insert(bytes_.end(), from.begin(), from.end());

@@ -86,7 +86,7 @@ std::string divergence_warning(double first_loss, double last_loss) {
   if (!(last_loss > 2 * first_loss)) return "";
   return fmt::format(
       "training diverged: the loss increased from {:.4g} to {:.4g}; use a smaller "
-"trainer.optimizer.learning_rate, mixing.step_size or outer.momentum",
+      "trainer.optimizer.learning_rate, mixing.step_size or outer.momentum",
       first_loss, last_loss);
 }
 

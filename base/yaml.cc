@@ -153,7 +153,8 @@ double YamlValue::number(NumberRange range) const {
   if (from == nullptr) return 0;
   double value = 0;
   if (node_->quoted || !parse_all(*from, &value) || !std::isfinite(value))
-    fail(fmt::format("{} is not a number; the value must be {}", yaml_detail::describe(*node_), format_range(range)));
+    fail(fmt::format("{} is not a number; the value must be {}", yaml_detail::describe(*node_),
+                     format_range(range)));
   else if (!contains(range, value))
     fail(fmt::format("{} is out of range; it must be {}", *from, format_range(range)));
   else
@@ -182,10 +183,9 @@ Duration YamlValue::duration(NumberRange seconds) const {
   }
   const Unit* known = find_unit(kDurations, unit);
   if (known == nullptr) {
-    fail(unit.empty()
-             ? fmt::format("{} has no unit; add one, as in `{} s` (units: ns, us, ms, s, min, h)", *from,
-                           *from)
-             : fmt::format("`{}` is not a unit of time; use ns, us, ms, s, min or h", unit));
+    fail(unit.empty() ? fmt::format("{} has no unit; add one, as in `{} s` (units: ns, us, ms, s, min, h)",
+                                    *from, *from)
+                      : fmt::format("`{}` is not a unit of time; use ns, us, ms, s, min or h", unit));
     return {};
   }
   const double ns = value * known->factor;
@@ -210,11 +210,10 @@ std::uint64_t YamlValue::bytes() const {
   }
   const Unit* known = find_unit(kSizes, unit);
   if (known == nullptr) {
-    fail(
-        unit.empty()
-            ? fmt::format("{} has no unit; add one, as in `{} MiB` (units: B, kB, MB, GB, KiB, MiB, GiB)",
-                          *from, *from)
-            : fmt::format("`{}` is not a unit of size; use B, kB, MB, GB, KiB, MiB or GiB", unit));
+    fail(unit.empty()
+             ? fmt::format("{} has no unit; add one, as in `{} MiB` (units: B, kB, MB, GB, KiB, MiB, GiB)",
+                           *from, *from)
+             : fmt::format("`{}` is not a unit of size; use B, kB, MB, GB, KiB, MiB or GiB", unit));
     return 0;
   }
   const double bytes = value * known->factor;
@@ -402,7 +401,8 @@ class AliasResolver {
 
   void warn_if_renamed(std::string_view location, std::string_view written, std::string_view current) {
     if (written != current)
-      state_.deprecations.push_back(fmt::format("{}: `{}` is deprecated; use `{}`", location, written, current));
+      state_.deprecations.push_back(
+          fmt::format("{}: `{}` is deprecated; use `{}`", location, written, current));
   }
 
  private:
@@ -419,7 +419,8 @@ Result<Node*> build_file(State& state, std::string_view text, std::string origin
 
 }  // namespace
 
-Result<YamlDocument> YamlDocument::parse(std::string_view text, std::string origin, const YamlAliases* aliases) {
+Result<YamlDocument> YamlDocument::parse(std::string_view text, std::string origin,
+                                         const YamlAliases* aliases) {
   auto state = std::make_unique<State>();
   state->aliases = aliases;
   GOSSAMER_TRY_ASSIGN(state->top, build_file(*state, text, std::move(origin)));
@@ -444,9 +445,8 @@ Result<> YamlDocument::set(std::string_view path, std::string_view value, std::s
           fmt::format("{}: `{}` is not a valid key path; use a path such as trainer.epochs", origin, path));
     if (at->kind == Node::Kind::null) at->kind = Node::Kind::map;
     if (at->kind != Node::Kind::map)
-      return fail(Errc::invalid_argument,
-                  fmt::format("{}: {} is {} and has no key `{}`; set {} directly", origin, prefix,
-                              kind_name(at->kind), key, prefix));
+      return fail(Errc::invalid_argument, fmt::format("{}: {} is {} and has no key `{}`; set {} directly",
+                                                      origin, prefix, kind_name(at->kind), key, prefix));
     prefix = join(prefix, key);
     Node** slot = at->slot(key);
     if (dot == std::string_view::npos) {

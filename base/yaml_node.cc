@@ -86,7 +86,8 @@ std::optional<Error> State::unknown_key() const {
 
 std::string describe(const Node& node) {
   constexpr std::size_t kMaxLength = 60;
-  std::string text = node.scalar.size() <= kMaxLength ? node.scalar : node.scalar.substr(0, kMaxLength) + "...";
+  std::string text =
+      node.scalar.size() <= kMaxLength ? node.scalar : node.scalar.substr(0, kMaxLength) + "...";
   return node.quoted ? "the quoted text \"" + text + "\"" : "`" + text + "`";
 }
 
@@ -183,11 +184,12 @@ class Builder final : public YAML::EventHandler {
     Level& level = levels_.back();
     for (const Entry& entry : level.node->entries) {
       if (entry.key != key) continue;
-      throw ParseError{mark, marks_ ? fmt::format("duplicate key `{}` (first defined on line {}); remove one", key,
-                                               entry.line)
-                                 : fmt::format("duplicate key `{}`; remove one", key)};
+      throw ParseError{mark, marks_ ? fmt::format("duplicate key `{}` (first defined on line {}); remove one",
+                                                  key, entry.line)
+                                    : fmt::format("duplicate key `{}`; remove one", key)};
     }
-    if (key == "<<") throw ParseError{mark, "merge keys (<<) are not part of YAML 1.2; list the keys explicitly"};
+    if (key == "<<")
+      throw ParseError{mark, "merge keys (<<) are not part of YAML 1.2; list the keys explicitly"};
     level.node->entries.push_back({.key = key,
                                    .line = marks_ ? mark.line + 1 : 0,
                                    .column = marks_ ? mark.column + 1 : 0,
@@ -280,9 +282,10 @@ Result<Node*> build(State& state, std::string_view text, std::string origin, std
                 fmt::format("{}: not a text file (contains a NUL byte)", state.origins[index]));
   const auto rejected = [&](const YAML::Mark& mark, const std::string& message) {
     const bool known = is_file && !mark.is_null();
-    return fail(Errc::invalid_argument,
-                fmt::format("{}: {}",
-                            state.where(index, known ? mark.line + 1 : 0, known ? mark.column + 1 : 0), message));
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("{}: {}", state.where(index, known ? mark.line + 1 : 0, known ? mark.column + 1 : 0),
+                    message));
   };
   Builder builder(state, index, layer, is_file);
   try {

@@ -80,6 +80,7 @@ std::string flow(const Node& node);
 
 // Parses `text` into nodes owned by `state`. If `is_file` is set, source positions are recorded and empty
 // input yields an empty mapping.
-Result<Node*> build(State& state, std::string_view text, std::string origin, std::uint32_t layer, bool is_file);
+Result<Node*> build(State& state, std::string_view text, std::string origin, std::uint32_t layer,
+                    bool is_file);
 
 }  // namespace gossamer::yaml_detail

@@ -16,11 +16,11 @@
 #include <span>
 #include <vector>
 
+#include "base/interfaces.h"
 #include "base/serial.h"
 #include "benchmarks/common.h"
 #include "benchmarks/process.h"
 #include "benchmarks/transport_measure.h"
-#include "base/interfaces.h"
 #include "transports/libfabric/ofi_provider.h"
 
 namespace gossamer::bench {
@@ -35,13 +35,14 @@ constexpr std::chrono::seconds kTimeout{30};
 class BareEndpoint {
  public:
   Result<> open(const TransportConfig& transport, bool can_sleep, std::size_t size_max) {
-    GOSSAMER_TRY_ASSIGN(
-        provider_, ofi::select_provider({.provider = transport.bare_provider, .interface = transport.fabric.ofi.interface}));
+    GOSSAMER_TRY_ASSIGN(provider_, ofi::select_provider({.provider = transport.bare_provider,
+                                                         .interface = transport.fabric.ofi.interface}));
     fi_info* info = provider_.info.get();
     if (size_max > info->ep_attr->max_msg_size)
       return fail(Errc::unsupported, "provider " + transport.bare_provider + " limits messages to " +
                                          std::to_string(info->ep_attr->max_msg_size) +
-                                         " bytes, but the libfabric baseline needs " + std::to_string(size_max));
+                                         " bytes, but the libfabric baseline needs " +
+                                         std::to_string(size_max));
     const auto check = [](const char* what, long error) -> Result<> {
       if (error == 0) return {};
       return fail(Errc::io, ofi::format_error(what, error));
@@ -151,7 +152,8 @@ class BareEndpoint {
 
  private:
   void* descriptor() const {
-    return (provider_.info->domain_attr->mr_mode & FI_MR_LOCAL) != 0 ? fi_mr_desc(registered_.get()) : nullptr;
+    return (provider_.info->domain_attr->mr_mode & FI_MR_LOCAL) != 0 ? fi_mr_desc(registered_.get())
+                                                                     : nullptr;
   }
   void* next() { return &contexts_[turn_ = (turn_ + 1) % contexts_.size()]; }
   template <class Call>
@@ -188,14 +190,16 @@ std::string command(char kind, Workload workload) {
 
 class BareMeasurement final : public Measurement {
  public:
-  static Result<std::unique_ptr<Measurement>> make(const TransportConfig& transport, Bare kind, std::size_t size_max) {
+  static Result<std::unique_ptr<Measurement>> make(const TransportConfig& transport, Bare kind,
+                                                   std::size_t size_max) {
     auto measurement = std::make_unique<BareMeasurement>();
     measurement->writes_ = kind == Bare::write;
     const bool can_sleep = kind == Bare::send_with_descriptor;
     GOSSAMER_TRY(measurement->bare_.open(transport, can_sleep, size_max));
-    GOSSAMER_TRY_ASSIGN(measurement->server_,
-                        ServerHandle::process("transport", "bare:" + transport.name + (can_sleep ? " 1 " : " 0 ") +
-                                                            std::to_string(size_max)));
+    GOSSAMER_TRY_ASSIGN(
+        measurement->server_,
+        ServerHandle::process(
+            "transport", "bare:" + transport.name + (can_sleep ? " 1 " : " 0 ") + std::to_string(size_max)));
     GOSSAMER_TRY(measurement->bare_.connect_peer(measurement->server_->control()));
     return measurement;
   }
@@ -222,7 +226,8 @@ class BareMeasurement final : public Measurement {
 
  private:
   Result<> begin(const std::string& text) {
-    if (!server_->control().send(text)) return fail(Errc::peer_gone, "the libfabric baseline server has exited");
+    if (!server_->control().send(text))
+      return fail(Errc::peer_gone, "the libfabric baseline server has exited");
     // wait until the server has posted its receives
     return server_->control().receive().map([](const std::string&) {});
   }
@@ -249,7 +254,8 @@ class BareMeasurement final : public Measurement {
 
 }  // namespace
 
-Result<> serve_bare_libfabric(const TransportConfig& transport, bool can_sleep, std::size_t size_max, int descriptor) {
+Result<> serve_bare_libfabric(const TransportConfig& transport, bool can_sleep, std::size_t size_max,
+                              int descriptor) {
   BareEndpoint bare;
   ControlSocket control(descriptor);
   GOSSAMER_TRY(bare.open(transport, can_sleep, size_max));
@@ -283,7 +289,8 @@ Result<> serve_bare_libfabric(const TransportConfig& transport, bool can_sleep, 
 
 std::string bare_address(const TransportConfig& transport) {
   constexpr const char* kOwn = "127.0.0.1";
-  const auto selected = ofi::select_provider({.provider = transport.bare_provider, .interface = transport.fabric.ofi.interface});
+  const auto selected = ofi::select_provider(
+      {.provider = transport.bare_provider, .interface = transport.fabric.ofi.interface});
   if (!selected || selected->info->src_addr == nullptr) return kOwn;
   const auto format = selected->info->addr_format;
   if (format != FI_SOCKADDR_IN && format != FI_SOCKADDR_IN6 && format != FI_SOCKADDR) return kOwn;

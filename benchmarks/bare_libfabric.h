@@ -11,7 +11,8 @@ namespace gossamer::bench {
 
 // Server side of measure_bare_libfabric(). `can_sleep` must match the client; `descriptor` is the control
 // socket.
-Result<> serve_bare_libfabric(const TransportConfig& transport, bool can_sleep, std::size_t size_max, int descriptor);
+Result<> serve_bare_libfabric(const TransportConfig& transport, bool can_sleep, std::size_t size_max,
+                              int descriptor);
 
 // The local IP address to pass to libfabric's tools for this transport, such as "127.0.0.1".
 std::string bare_address(const TransportConfig& transport);

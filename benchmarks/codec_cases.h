@@ -16,7 +16,7 @@ namespace gossamer {
 
 struct KernelCase {
   std::string name;
-  double bytes = 0;            // vector memory traffic per element
+  double bytes = 0;         // vector memory traffic per element
   bool read_bound = false;  // compare with read bandwidth instead of copy bandwidth
   std::function<Result<>()> run;
   // Size of the payload that `run` reads or writes, and the number of passes over it.

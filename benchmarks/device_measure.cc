@@ -4,9 +4,9 @@
 #include <memory>
 #include <utility>
 
+#include "benchmarks/codec_cases.h"
 #include "kernels/device/codecs.h"
 #include "kernels/device/vector.h"
-#include "benchmarks/codec_cases.h"
 
 namespace gossamer {
 namespace {

@@ -9,14 +9,13 @@
 #include <vector>
 
 #include "base/result.h"
-#include "kernels/device/stream.h"
 #include "benchmarks/kernels_measure.h"
+#include "kernels/device/stream.h"
 
 namespace gossamer {
 
 struct DeviceBench {
-  std::vector<std::size_t> elements = {
-      25'000'000, 268'435'456};  // larger than an L2 cache, and 1 GiB
+  std::vector<std::size_t> elements = {25'000'000, 268'435'456};  // larger than an L2 cache, and 1 GiB
   std::size_t repetitions = 9;
   std::string only;  // substring filter for row names
   // Called for each row that fails. If null, the first failure aborts the benchmark.

@@ -12,10 +12,10 @@
 
 #include "base/memory.h"
 #include "base/reserved_port.h"
-#include "kernels/parallel.h"
 #include "benchmarks/common.h"
 #include "benchmarks/memory_limits.h"
 #include "benchmarks/process.h"
+#include "kernels/parallel.h"
 #include "runtime/session/session.h"
 #include "topologies/topology_spec.h"
 
@@ -55,7 +55,8 @@ std::vector<std::vector<float>> expected(const Topology& topology, std::size_t r
 }
 
 // One peer, which exchanges its model but does not train.
-Result<> exchange_models(const Exchange& exchange, PeerId self, const std::string& rendezvous, ControlSocket& control) {
+Result<> exchange_models(const Exchange& exchange, PeerId self, const std::string& rendezvous,
+                         ControlSocket& control) {
   SessionOptions options{.rank = self, .rendezvous = rendezvous, .moves_model = true};
   options.exchange.topology = family_spec("ring", exchange.peers);
   options.exchange.transport.backend = exchange.transport;
@@ -138,8 +139,9 @@ Result<std::map<std::string, double>> measure_reference(const std::string& name,
   const auto directory = std::filesystem::read_symlink("/proc/self/exe", error).parent_path();
   const std::string program = (directory.parent_path() / "benchmarks" / ("exchange_" + name)).string();
   if (!std::filesystem::exists(program, error))
-    return fail(Errc::unsupported,
-                fmt::format("the {} baseline is not in this build; install its dependencies with `tools/setup bench` and rebuild", name));
+    return fail(Errc::unsupported, fmt::format("the {} baseline is not in this build; install its "
+                                               "dependencies with `tools/setup bench` and rebuild",
+                                               name));
   std::vector<std::string> args;
   if (name == "mpi")
     args = {"mpirun", "--allow-run-as-root", "--oversubscribe", "-np", std::to_string(exchange.peers)};
@@ -156,8 +158,7 @@ Result<std::map<std::string, double>> measure_reference(const std::string& name,
     if (colon != std::string::npos)
       seconds[line.substr(0, colon)] = std::strtod(line.c_str() + colon + 2, nullptr);
   }
-  if (seconds.empty())
-    return fail(Errc::io, fmt::format("unexpected output from {}: {}", program, output));
+  if (seconds.empty()) return fail(Errc::io, fmt::format("unexpected output from {}: {}", program, output));
   return seconds;
 }
 

@@ -12,12 +12,12 @@
 #include <optional>
 
 #include "base/memory.h"
-#include "kernels/parallel.h"
-#include "kernels/vector.h"
 #include "benchmarks/codec_cases.h"
 #include "benchmarks/common.h"
 #include "benchmarks/memory_limits.h"
 #include "benchmarks/torch_reference.h"
+#include "kernels/parallel.h"
+#include "kernels/vector.h"
 
 namespace gossamer {
 namespace {
@@ -71,7 +71,8 @@ class HostBench {
   }
   void add_vectors(Stream& stream);
   Result<> select_by_sorting() const;
-  Result<std::vector<bench::TorchTime>> measure_torch(Stream& stream, std::size_t threads, TorchStatus* torch);
+  Result<std::vector<bench::TorchTime>> measure_torch(Stream& stream, std::size_t threads,
+                                                      TorchStatus* torch);
   Result<KernelRow> measure(const KernelCase& entry, Stream& stream, std::size_t threads);
 
   std::size_t kept() const { return std::max<std::size_t>(1, n_ / 100); }  // k of top-k
@@ -175,9 +176,11 @@ Result<std::vector<bench::TorchTime>> HostBench::measure_torch(Stream& stream, s
   for (const float value : v_.scratch)
     if (value != 0) smallest = std::min(smallest, std::abs(value));
   if (smallest != measured->smallest_kept)
-    return fail(Errc::internal,
-                fmt::format("top-k mismatch for k={}: the smallest selected magnitude is {}, but torch.topk returns {}", kept(),
-                            smallest, measured->smallest_kept));
+    return fail(
+        Errc::internal,
+        fmt::format(
+            "top-k mismatch for k={}: the smallest selected magnitude is {}, but torch.topk returns {}",
+            kept(), smallest, measured->smallest_kept));
   return std::move(measured->times);
 }
 
@@ -224,7 +227,8 @@ Result<KernelRow> HostBench::measure(const KernelCase& entry, Stream& stream, st
   // Do not divide the CPU time of a single-threaded baseline.
   std::vector<double> baseline_times;
   for (std::size_t r = 0; r < 3; ++r) {
-    GOSSAMER_TRY_ASSIGN(const Time time, time_of(entry.baseline_threaded ? threads : 1, 1, entry.run_baseline));
+    GOSSAMER_TRY_ASSIGN(const Time time,
+                        time_of(entry.baseline_threaded ? threads : 1, 1, entry.run_baseline));
     baseline_times.push_back(time.cpu);
   }
   result.baseline_seconds = bench::median(baseline_times);
@@ -265,7 +269,7 @@ Result<> HostBench::run(std::size_t threads, const std::function<void(const Kern
 }  // namespace
 
 Result<TorchStatus> measure_kernels(const KernelBench& bench,
-                                   const std::function<void(const KernelRow&)>& row) {
+                                    const std::function<void(const KernelRow&)>& row) {
   TorchStatus torch;
   if (bench.torch.empty()) torch.skipped = "disabled by --torch";
   for (const std::size_t elements : bench.elements) {

@@ -29,7 +29,7 @@ struct KernelRow {
   std::string limit;                  // "copy" or "read"
   double limit_bytes_per_second = 0;  // median over the same repetitions
   double ratio = 0;                   // kernel bandwidth / limit, median over pairs
-  std::string baseline;                   // name of the baseline; empty if there is none
+  std::string baseline;               // name of the baseline; empty if there is none
   double baseline_seconds = 0;
   double speedup = 0;  // baseline_seconds / seconds
 
@@ -53,6 +53,6 @@ struct TorchStatus {
 // Calls `row` after each measurement, and again for each equivalent PyTorch operator. Errors: internal if
 // PyTorch computes a different result.
 Result<TorchStatus> measure_kernels(const KernelBench& bench,
-                                   const std::function<void(const KernelRow&)>& row);
+                                    const std::function<void(const KernelRow&)>& row);
 
 }  // namespace gossamer

@@ -79,7 +79,8 @@ Result<std::unique_ptr<ServerHandle>> ServerHandle::make() {
   return side;
 }
 
-Result<std::unique_ptr<ServerHandle>> ServerHandle::process(const std::string& command, const std::string& what) {
+Result<std::unique_ptr<ServerHandle>> ServerHandle::process(const std::string& command,
+                                                            const std::string& what) {
   GOSSAMER_TRY_ASSIGN(auto side, make());
   if (const int error = spawn({"/proc/self/exe", "bench", command, "--serve", what}, {},
                               side->server_end_.number(), -1, &side->process_);

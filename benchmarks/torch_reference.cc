@@ -46,7 +46,7 @@ Result<FileDescriptor> file_of(std::span<const float> x) {
 Result<TorchTimes> measure_torch(const TorchRun& run) {
   GOSSAMER_TRY_ASSIGN(const FileDescriptor file, file_of(run.x));
   std::vector<std::string> args = {run.python, "-c", std::string(assets::kTorchReferencePy),
-                                    fmt::format("/proc/{}/fd/{}", ::getpid(), file.number())};
+                                   fmt::format("/proc/{}/fd/{}", ::getpid(), file.number())};
   for (const std::size_t number : {run.x.size(), run.kept, run.threads, run.repetitions})
     args.push_back(std::to_string(number));
   GOSSAMER_TRY_ASSIGN(Program running, Program::start(args));
@@ -59,9 +59,9 @@ Result<TorchTimes> measure_torch(const TorchRun& run) {
       return columns.size() == size && columns[0] == kind;
     };
     if (is("absent", 2))
-      return fail(Errc::unsupported,
-                  fmt::format("{} cannot import torch ({}); run `pip install torch`, or select another interpreter with --torch", run.python,
-                              columns[1]));
+      return fail(Errc::unsupported, fmt::format("{} cannot import torch ({}); run `pip install torch`, or "
+                                                 "select another interpreter with --torch",
+                                                 run.python, columns[1]));
     if (is("version", 2)) found.version = columns[1];
     if (is("least", 2)) found.smallest_kept = std::strtof(columns[1].c_str(), nullptr);
     if (is("time", 4))

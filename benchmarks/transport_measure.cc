@@ -23,7 +23,7 @@ namespace {
 using Clock = std::chrono::steady_clock;
 constexpr std::chrono::seconds kTimeout{30};
 constexpr int kCheckInterval = 4096;  // polls between checks of the control socket or the clock
-constexpr int kYieldInterval = 256;  // idle polls before yielding, in case both sides share a core
+constexpr int kYieldInterval = 256;   // idle polls before yielding, in case both sides share a core
 
 // Name prefixes that tell the server to use device memory.
 const std::string kDirect = "cuda:", kStaged = "cuda-staged:";
@@ -97,7 +97,8 @@ Result<> put_with_retry(Fabric& fabric, FabricEvents& events, Link& link, const 
     if (status == Errc::ok) return {};
     if (status != Errc::would_block) return fail(status, "put failed: " + std::string(name(status)));
     fabric.poll(&events);
-    if (Clock::now() > deadline) return fail(Errc::timed_out, "timed out waiting for space in the send queue");
+    if (Clock::now() > deadline)
+      return fail(Errc::timed_out, "timed out waiting for space in the send queue");
   }
 }
 
@@ -171,26 +172,29 @@ class Server {
     connection.events.clear();
     for (const Notification& notification : connection.notifications) {
       Command command;
-      if (notification.size != sizeof command) return fail(Errc::corrupt, "received a malformed benchmark command");
+      if (notification.size != sizeof command)
+        return fail(Errc::corrupt, "received a malformed benchmark command");
       std::memcpy(&command, notification.data.data(), sizeof command);
       if (command.what == Operation::consume) ++connection.consumed;
       if (command.what == Operation::set_sleeping) sleeping_ = command.value != 0;
       if (command.what == Operation::wake) {
         const Command seen{Operation::wake, nanoseconds()};
-        GOSSAMER_TRY(put_with_retry(*connection.fabric, connection.events, *connection.path.link, {.notification = bytes_of(seen)}));
+        GOSSAMER_TRY(put_with_retry(*connection.fabric, connection.events, *connection.path.link,
+                                    {.notification = bytes_of(seen)}));
       }
       if (command.what == Operation::finish) connection.expected = command.value;
       const Put echo{.source = connection.region.get(),
-                       .size = command.what == Operation::echo ? command.value : 0,
-                       .target = connection.path.target.get(),
-                       .notification = notification.bytes()};
+                     .size = command.what == Operation::echo ? command.value : 0,
+                     .target = connection.path.target.get(),
+                     .notification = notification.bytes()};
       if (command.what == Operation::echo)
         GOSSAMER_TRY(put_with_retry(*connection.fabric, connection.events, *connection.path.link, echo));
     }
     if (connection.expected != 0 && connection.consumed == connection.expected) {
       connection.consumed = connection.expected = 0;
       const Command done{Operation::finish, 0};
-      GOSSAMER_TRY(put_with_retry(*connection.fabric, connection.events, *connection.path.link, {.notification = bytes_of(done)}));
+      GOSSAMER_TRY(put_with_retry(*connection.fabric, connection.events, *connection.path.link,
+                                  {.notification = bytes_of(done)}));
     }
     return {};
   }
@@ -209,13 +213,15 @@ class FabricClient final : public FabricMeasurement {
     FabricOptions options = transport.fabric;
     if (options.kind == "loopback") {
       options.hub = std::make_shared<LoopbackHub>();
-      GOSSAMER_TRY_ASSIGN(measurement->server_, ServerHandle::thread([options, links, size_max](int descriptor) {
+      GOSSAMER_TRY_ASSIGN(measurement->server_,
+                          ServerHandle::thread([options, links, size_max](int descriptor) {
                             (void)Server(options, links, size_max, descriptor).run();
                           }));
     } else {
-      GOSSAMER_TRY_ASSIGN(measurement->server_,
-                          ServerHandle::process("transport", transport.server_name + " " + std::to_string(links) + " " +
-                                                              std::to_string(size_max)));
+      GOSSAMER_TRY_ASSIGN(
+          measurement->server_,
+          ServerHandle::process("transport", transport.server_name + " " + std::to_string(links) + " " +
+                                                 std::to_string(size_max)));
     }
     GOSSAMER_TRY_ASSIGN(measurement->fabric_, make_fabric(options));
     GOSSAMER_TRY_ASSIGN(measurement->region_, allocate(*measurement->fabric_, size_max, 2));
@@ -317,12 +323,16 @@ class FabricClient final : public FabricMeasurement {
     (void)::clock_gettime(CLOCK_PROCESS_CPUTIME_ID, &used);
     return static_cast<double>(used.tv_sec) + static_cast<double>(used.tv_nsec) / 1e9;
   }
-  Result<> set_sleeping(bool sleeping) { return put(paths_.front(), 0, {Operation::set_sleeping, sleeping ? 1u : 0u}); }
+  Result<> set_sleeping(bool sleeping) {
+    return put(paths_.front(), 0, {Operation::set_sleeping, sleeping ? 1u : 0u});
+  }
 
   Result<> put(Path& path, std::size_t size, const Command& command) {
-    return put_with_retry(
-        *fabric_, events_, *path.link,
-        {.source = region_.get(), .size = size, .target = path.target.get(), .notification = bytes_of(command)});
+    return put_with_retry(*fabric_, events_, *path.link,
+                          {.source = region_.get(),
+                           .size = size,
+                           .target = path.target.get(),
+                           .notification = bytes_of(command)});
   }
 
   template <class Done>
@@ -387,7 +397,8 @@ std::vector<TransportConfig> all_transports(const Device& device) {
     } else if (transport.fabric.kind == "libfabric") {
       transport.fabric.ofi.provider = transport.bare_provider = row.transport;
       transport.fabric.ofi.interface = row.network;
-      transport.fabric.ofi.use_shared_memory = transport.bare_provider == "shm";  // or the provider would be bypassed
+      transport.fabric.ofi.use_shared_memory =
+          transport.bare_provider == "shm";  // or the provider would be bypassed
     }
     transport.server_name = transport.name;
     if (!device.memory) continue;
@@ -423,7 +434,8 @@ Result<> serve(const std::string& what) {
                     size_max = std::strtoull(what.c_str() + second, nullptr, 10);
   const bool bare = name.starts_with("bare:");
   for (const TransportConfig& transport : all_transports(device)) {
-    if (bare && "bare:" + transport.name == name) return serve_bare_libfabric(transport, number != 0, size_max, 0);
+    if (bare && "bare:" + transport.name == name)
+      return serve_bare_libfabric(transport, number != 0, size_max, 0);
     if (transport.name == name) return Server(transport.fabric, number, size_max, 0).run();
   }
   return fail(Errc::invalid_argument, "bench transport --serve: unknown transport `" + name + "`");

@@ -22,7 +22,7 @@ struct TransportConfig {
   std::string ucx_tls;        // UCX_TLS for ucx_perftest; empty skips it
   std::string ucx_devices;    // UCX_NET_DEVICES for ucx_perftest; may be empty
   std::string bare_provider;  // provider for the libfabric baseline; empty skips it
-  std::string server_name;      // name passed to the server, including the memory kind
+  std::string server_name;    // name passed to the server, including the memory kind
 };
 // All configurations, using memory on `device` or, by default, host memory.
 std::vector<TransportConfig> all_transports(const Device& device = {});

@@ -32,9 +32,8 @@ Result<std::vector<double>> last_numbers(const std::vector<std::string>& server_
                                          const std::vector<std::string>& environment, std::size_t min_count) {
   auto started = Program::start(server_args, environment);
   if (!started && started.error().code == Errc::unsupported)
-    return fail(
-        Errc::unsupported,
-        args.front() + " is not installed (Debian packages: ucx-utils, libfabric-bin)");
+    return fail(Errc::unsupported,
+                args.front() + " is not installed (Debian packages: ucx-utils, libfabric-bin)");
   GOSSAMER_TRY_ASSIGN(const Program server, std::move(started));
   for (int attempt = 0;; ++attempt) {
     pollfd none{-1, 0, 0};
@@ -101,7 +100,8 @@ Result<double> device_copy_bandwidth(DeviceMemory& device, Workload workload) {
 Result<double> ucx_perftest(const TransportConfig& transport, const std::string& test, Workload workload) {
   const bool cuda = transport.fabric.ucx.device.memory != nullptr;
   if (cuda && !ucx_supports_cuda())
-    return fail(Errc::unsupported, "ucx_perftest -m cuda: this UCX does not support CUDA memory; see `gossamer doctor`");
+    return fail(Errc::unsupported,
+                "ucx_perftest -m cuda: this UCX does not support CUDA memory; see `gossamer doctor`");
   GOSSAMER_TRY_ASSIGN(const std::string port, free_port());
   std::vector<std::string> environment = {"UCX_TLS=" + transport.ucx_tls, "UCX_LOG_LEVEL=fatal"};
   if (!transport.ucx_devices.empty()) environment.push_back("UCX_NET_DEVICES=" + transport.ucx_devices);
@@ -125,15 +125,16 @@ Result<double> ucx_perftest(const TransportConfig& transport, const std::string&
 Result<double> fi_pingpong(const TransportConfig& transport, Workload workload) {
   GOSSAMER_TRY_ASSIGN(const std::string port, free_port());
   std::vector<std::string> args = {"fi_pingpong",
-                                    "-e",
-                                    "rdm",
-                                    "-p",
-                                    transport.bare_provider,
-                                    "-I",
-                                    std::to_string(workload.count),
-                                    "-S",
-                                    std::to_string(workload.size)};
-  if (!transport.fabric.ofi.interface.empty()) args.insert(args.end(), {"-d", transport.fabric.ofi.interface});
+                                   "-e",
+                                   "rdm",
+                                   "-p",
+                                   transport.bare_provider,
+                                   "-I",
+                                   std::to_string(workload.count),
+                                   "-S",
+                                   std::to_string(workload.size)};
+  if (!transport.fabric.ofi.interface.empty())
+    args.insert(args.end(), {"-d", transport.fabric.ofi.interface});
   std::vector<std::string> server = args, client = args;
   server.insert(server.end(), {"-B", port});
   client.insert(client.end(), {"-P", port, bare_address(transport)});

@@ -33,9 +33,8 @@ Names rejections(const Algorithm& algorithm, const std::vector<Choice>& all) {
 
 // Returns the algorithm's properties and requirements as (heading, text) pairs.
 std::vector<std::pair<std::string, std::string>> properties(const Algorithm& algorithm) {
-  constexpr std::string_view kWeights[] = {
-      "any", "column stochastic", "doubly stochastic",
-      "doubly stochastic and symmetric"};
+  constexpr std::string_view kWeights[] = {"any", "column stochastic", "doubly stochastic",
+                                           "doubly stochastic and symmetric"};
   constexpr std::string_view kShapes[] = {"any", "static", "a tree", "a star",
                                           "any; the number of peers must be a power of two"};
   const Preset* preset = find_preset(algorithm.name);
@@ -167,8 +166,7 @@ Command algorithms_command() {
     if (!flags->name.empty() && !one) {
       Names known;
       for (const Algorithm& algorithm : algorithms()) known.emplace_back(algorithm.name);
-      return rejected(
-          fmt::format("unknown algorithm {}; {}", flags->name, suggestion(flags->name, known)));
+      return rejected(fmt::format("unknown algorithm {}; {}", flags->name, suggestion(flags->name, known)));
     }
     if (one && flags->markdown) return rejected("--markdown covers all algorithms; omit the name");
     if (flags->json) {
@@ -181,17 +179,16 @@ Command algorithms_command() {
     }
     return 0;
   };
-  return {
-      .name = "algorithms",
-      .help = "List the algorithms and the settings that they support",
-      .arguments = {{"NAME", &flags->name,
-                     "Show one algorithm's requirements and why it rejects certain settings"},
-                    {"--json", &flags->json, "Print JSON"},
-                    {.name = "--markdown",
-                     .value = &flags->markdown,
-                     .help = "Print the compatibility tables as Markdown",
-                     .excludes = "--json"}},
-      .run = run};
+  return {.name = "algorithms",
+          .help = "List the algorithms and the settings that they support",
+          .arguments = {{"NAME", &flags->name,
+                         "Show one algorithm's requirements and why it rejects certain settings"},
+                        {"--json", &flags->json, "Print JSON"},
+                        {.name = "--markdown",
+                         .value = &flags->markdown,
+                         .help = "Print the compatibility tables as Markdown",
+                         .excludes = "--json"}},
+          .run = run};
 }
 
 }  // namespace gossamer

@@ -16,8 +16,7 @@ Command transport_command();
 
 // Returns an option that takes a number, or a list of numbers, in [min, max].
 template <class Value>
-Argument number(std::string name, Value* value, std::string help, std::string type, double min,
-                double max) {
+Argument number(std::string name, Value* value, std::string help, std::string type, double min, double max) {
   return {.name = std::move(name),
           .value = value,
           .help = std::move(help),

@@ -24,8 +24,10 @@ bool convert(const Argument& argument, const std::string& arg, std::string* valu
   *value = arg;
   if (arg.empty())  // an empty value would be treated as absent
     throw CLI::ValidationError(argument.name, "must not be empty; check for an unset shell variable");
-  if (argument.choices.empty() || std::ranges::find(argument.choices, arg) != argument.choices.end()) return true;
-  throw CLI::ValidationError(argument.name, arg + " is not a valid choice; " + suggestion(arg, argument.choices));
+  if (argument.choices.empty() || std::ranges::find(argument.choices, arg) != argument.choices.end())
+    return true;
+  throw CLI::ValidationError(argument.name,
+                             arg + " is not a valid choice; " + suggestion(arg, argument.choices));
 }
 
 template <class Number>
@@ -41,13 +43,11 @@ bool convert(const Argument& argument, const std::string& arg, Number* value) {
                          : fmt::format("{} is outside the range [{}, {}]", arg, argument.min, argument.max));
 }
 
-bool convert(const Argument& argument, const std::string& arg,
-             std::pair<std::string, std::string>* setting) {
+bool convert(const Argument& argument, const std::string& arg, std::pair<std::string, std::string>* setting) {
   const std::size_t equals = arg.find('=');
   if (equals == std::string::npos || equals == 0)
-    throw CLI::ValidationError(
-        fmt::format("{} {}", argument.name, arg),
-        fmt::format("expected KEY=VALUE, e.g. {} trainer.epochs=3", argument.name));
+    throw CLI::ValidationError(fmt::format("{} {}", argument.name, arg),
+                               fmt::format("expected KEY=VALUE, e.g. {} trainer.epochs=3", argument.name));
   *setting = {arg.substr(0, equals), arg.substr(equals + 1)};
   return true;
 }
@@ -158,7 +158,8 @@ int exec_program(const Command& command, std::vector<std::string> args) {
   arguments.push_back(nullptr);
   ::execv(path.c_str(), arguments.data());
   fmt::print(stderr,
-             "gossamer: the `{}` command has not been built ({}: {}); build it with\n          meson compile -C {}\n",
+             "gossamer: the `{}` command has not been built ({}: {}); build it with\n          meson compile "
+             "-C {}\n",
              command.name, path, std::strerror(errno), directory.parent_path().string());
   return exit_code(Errc::unsupported);
 }
@@ -176,9 +177,8 @@ int run_command_line(const Command& program, std::vector<std::string> args) {
     command.rest->assign(dashes + 1, args.end());
     args.erase(dashes, args.end());
     if (command.rest->empty())
-      return reject(
-          program.name + " " + command.name,
-          {Errc::invalid_argument, "expected a command after --, e.g. -- python train.py"});
+      return reject(program.name + " " + command.name,
+                    {Errc::invalid_argument, "expected a command after --, e.g. -- python train.py"});
   }
   CLI::App app{program.help, program.name};
   if (!program.version.empty()) app.set_version_flag("--version", program.version);

@@ -29,7 +29,7 @@ struct Argument {
   std::string type = "";  // placeholder in the help, e.g. "N"
   bool required = false;
   double min = 0, max = std::numeric_limits<double>::infinity();  // valid range for numbers
-  std::vector<std::string> choices = {};                               // allowed values; empty allows any
+  std::vector<std::string> choices = {};                          // allowed values; empty allows any
   // Lets a multi-valued option accept "--sizes 8,64" and "--sizes 8 64". Otherwise the option must be
   // repeated.
   bool list = false;
@@ -42,9 +42,9 @@ struct Command {
   std::vector<Argument> arguments = {};
   std::function<int()> run = {};  // returns the exit code; if empty, a subcommand is required
   std::vector<Command> commands = {};
-  std::string footer = "";   // printed below the help
-  std::string version = "";  // output of --version; top-level command only
-  std::string program = "";  // if set, the sibling executable that implements the command
+  std::string footer = "";                   // printed below the help
+  std::string version = "";                  // output of --version; top-level command only
+  std::string program = "";                  // if set, the sibling executable that implements the command
   std::vector<std::string>* rest = nullptr;  // receives the arguments after "--"
 };
 

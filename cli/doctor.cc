@@ -12,11 +12,11 @@
 #include <nlohmann/json.hpp>
 
 #include "base/file.h"
+#include "base/interfaces.h"
+#include "base/version.h"
 #include "cli/run_command.h"
 #include "runtime/config/launch_info.h"
-#include "base/version.h"
 #include "runtime/control/preflight.h"
-#include "base/interfaces.h"
 
 namespace gossamer {
 namespace {
@@ -56,11 +56,12 @@ Finding find_locked_memory() {
   ::getrlimit(RLIMIT_MEMLOCK, &limit);
   if (limit.rlim_cur == RLIM_INFINITY) return {.name = "memlock", .detail = "unlimited"};
   if (limit.rlim_cur >= 1 << 30) return {.name = "memlock", .detail = format_size(limit.rlim_cur)};
-  return {.name = "memlock",
-          .state = State::missing,
-          .detail = format_size(limit.rlim_cur),
-          .remedy =
-              "RDMA needs locked memory: run `ulimit -l unlimited`, or set memlock in /etc/security/limits.conf"};
+  return {
+      .name = "memlock",
+      .state = State::missing,
+      .detail = format_size(limit.rlim_cur),
+      .remedy =
+          "RDMA needs locked memory: run `ulimit -l unlimited`, or set memlock in /etc/security/limits.conf"};
 }
 
 Finding find_open_files() {
@@ -89,7 +90,8 @@ Finding find_shared_memory() {
           .state = State::problem,
           .detail = detail,
           .remedy =
-              "peers on the same host communicate through /dev/shm; delete stale files there, or start the container with --shm-size=1g"};
+              "peers on the same host communicate through /dev/shm; delete stale files there, or start the "
+              "container with --shm-size=1g"};
 }
 
 Finding find_interfaces() {
@@ -127,7 +129,8 @@ Finding find_rdma() {
             .state = State::missing,
             .detail = "0",
             .remedy =
-                "for InfiniBand or RoCE, install rdma-core and the adapter's driver; in a container, pass /dev/infiniband"};
+                "for InfiniBand or RoCE, install rdma-core and the adapter's driver; in a container, pass "
+                "/dev/infiniband"};
   return {.name = "RDMA devices", .detail = std::to_string(devices.size()), .items = devices};
 }
 

@@ -28,10 +28,10 @@ struct Finding {
 };
 
 struct Gpu {
-  std::string name;                // as reported by CUDA
-  std::string bus;                 // "0000:1b:00.0"
+  std::string name;               // as reported by CUDA
+  std::string bus;                // "0000:1b:00.0"
   std::vector<std::string> nics;  // the closest NICs
-  std::string nic_location;            // location of those NICs, e.g. "on its PCI switch"
+  std::string nic_location;       // location of those NICs, e.g. "on its PCI switch"
 };
 
 struct Diagnosis {

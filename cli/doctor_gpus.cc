@@ -6,8 +6,8 @@
 #include <memory>
 #include <type_traits>
 
-#include "cli/doctor.h"
 #include "base/dynamic_library.h"
+#include "cli/doctor.h"
 
 #ifdef GOSSAMER_HAVE_HWLOC
 #include <hwloc.h>
@@ -111,16 +111,17 @@ Finding describe_gpus(std::vector<Gpu> visible, const std::optional<std::vector<
     std::string description = usable ? fmt::format("GPU {}, {}, at {}", i, gpu.name, gpu.bus) : gpu.bus;
     if (on_bus)
       if (const auto entry = std::ranges::find(*on_bus, gpu.bus, &Gpu::bus); entry != on_bus->end()) {
-        description += entry->nics.empty()
-                     ? ", without a network card"
-                     : fmt::format(", with {} {}", fmt::join(entry->nics, " and "), entry->nic_location);
+        description += entry->nics.empty() ? ", without a network card"
+                                           : fmt::format(", with {} {}", fmt::join(entry->nics, " and "),
+                                                         entry->nic_location);
         far |= entry->nic_location == "on another socket";
       }
     finding.items.push_back(std::move(description));
   }
   if (far && finding.remedy.empty())
     finding.remedy =
-        "a GPU communicates slowly if its network card is on another socket; consider removing it from CUDA_VISIBLE_DEVICES";
+        "a GPU communicates slowly if its network card is on another socket; consider removing it from "
+        "CUDA_VISIBLE_DEVICES";
   return finding;
 }
 

@@ -5,17 +5,17 @@
 #include <ctime>
 #include <nlohmann/json.hpp>
 
+#include "base/interfaces.h"
 #include "cli/command_line.h"
 #include "cli/doctor.h"
-#include "runtime/launcher/exit_code.h"
 #include "cli/hosts.h"
 #include "runtime/config/run_config.h"
 #include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
 #include "runtime/control/key.h"
 #include "runtime/control/preflight.h"
+#include "runtime/launcher/exit_code.h"
 #include "runtime/report/table.h"
-#include "base/interfaces.h"
 
 namespace gossamer {
 namespace {
@@ -37,7 +37,8 @@ std::vector<std::string> local_problems(const LaunchRequest& request) {
     if (finding.state == Finding::State::problem ||
         (finding.name == "memlock" && finding.state != Finding::State::found && !rdma->items.empty()))
       problems.push_back(fmt::format("{}: {}; {}", finding.name, finding.detail, finding.remedy));
-  if (const auto good = check_interface(request.data_network); !good) problems.push_back(good.error().message);
+  if (const auto good = check_interface(request.data_network); !good)
+    problems.push_back(good.error().message);
   return problems;
 }
 
@@ -85,7 +86,8 @@ Result<std::string> reach_hosts(const LaunchRequest& request) {
   GOSSAMER_TRY_ASSIGN(const ProbeListener probe_listener, ProbeListener::open("", own.front().port));
   std::vector<Destination> others;
   for (std::size_t i = 0; i < request.addresses.size(); ++i)
-    if (i != request.self) others.insert(others.end(), request.addresses[i].begin(), request.addresses[i].end());
+    if (i != request.self)
+      others.insert(others.end(), request.addresses[i].begin(), request.addresses[i].end());
   const std::vector<std::string> problems = unreachable(others, "");
   probe_listener.wait_for((request.addresses.size() - 1) * own.size(), kReachTimeout);
   return Json(problems).dump(-1, ' ', false, Json::error_handler_t::replace);
@@ -95,7 +97,7 @@ int examine_hosts(const std::string& text, const std::vector<std::pair<std::stri
   std::optional<std::size_t> peers;
   auto hosts = parse_hosts(text, &peers);
   if (!hosts) return reject("gossamer doctor", hosts.error());
-  distribute_peers(*hosts, hosts->size());  // merges repeated names
+  distribute_peers(*hosts, hosts->size());                       // merges repeated names
   Overrides overrides{.sets = {{"trainer.task", "quadratic"}}};  // needs no data
   overrides.sets.insert(overrides.sets.end(), settings.begin(), settings.end());
   const auto run = parse_run_config("", "", overrides);
@@ -105,8 +107,8 @@ int examine_hosts(const std::string& text, const std::vector<std::pair<std::stri
   std::vector<std::string> problems, notes;
   if (!key) problems.push_back(key.error().message);
   LaunchRequest request{.kind = LaunchRequest::Kind::examine,
-              .network = run->control_interface,
-              .data_network = run->transport.interface};
+                        .network = run->control_interface,
+                        .data_network = run->transport.interface};
   if (key) request.key = key->secret, request.key_file = key->file;
   const double before = static_cast<double>(std::time(nullptr));
   const auto replies = query_hosts(*hosts, request);
@@ -141,7 +143,8 @@ int examine_hosts(const std::string& text, const std::vector<std::pair<std::stri
     for (std::size_t i = 0; i < responding.size(); ++i) {
       const Json reply = reached[i] ? Json::parse(*reached[i], nullptr, false) : Json();
       if (!reply.is_array()) problems.push_back(reached[i] ? *reached[i] : reached[i].error().message);
-      for (const auto& problem : reply) problems.push_back(responding[i].name + " " + problem.get<std::string>());
+      for (const auto& problem : reply)
+        problems.push_back(responding[i].name + " " + problem.get<std::string>());
     }
   }
   if (!rows.empty()) fmt::print("{}\n", text_table({"host", "control", "data", "RDMA devices"}, rows));

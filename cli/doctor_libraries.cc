@@ -10,11 +10,11 @@
 #include <nlohmann/json.hpp>
 #include <set>
 
+#include "base/dynamic_library.h"
 #include "base/file.h"
 #include "transports/device_memory.h"
 #include "transports/libfabric/ofi.h"
 #include "transports/ucx/ucx.h"
-#include "base/dynamic_library.h"
 
 namespace gossamer {
 namespace {
@@ -38,33 +38,35 @@ Finding find_ucx() {
   const bool supports_cuda = ucx_supports_cuda();
   Finding finding{
       .name = "UCX",
-      .detail = fmt::format("{} ({}{}), host memory{}", ucx_version(), *path, has_verbs ? "" : ", no InfiniBand support",
-                            supports_cuda ? " and CUDA memory" : ""),
+      .detail =
+          fmt::format("{} ({}{}), host memory{}", ucx_version(), *path,
+                      has_verbs ? "" : ", no InfiniBand support", supports_cuda ? " and CUDA memory" : ""),
       .items = {transports.begin(), transports.end()},
   };
   if (!supports_cuda && make_cuda_memory())
     finding.remedy =
-        "for direct GPU transfers, install a UCX built --with-cuda (package ucx-cuda in some distributions) and, if UCX_TLS is set, add cuda_copy to it";
+        "for direct GPU transfers, install a UCX built --with-cuda (package ucx-cuda in some distributions) "
+        "and, if UCX_TLS is set, add cuda_copy to it";
   const bool reaches_others = std::any_of(transports.begin(), transports.end(),
                                           [](const std::string& name) { return !name.starts_with("self"); });
   if (!reaches_others) {
     finding.state = State::problem;
     finding.remedy =
-        "no inter-process transport is available; check UCX_TLS and UCX_NET_DEVICES, and that /dev/shm or a network interface exists";
+        "no inter-process transport is available; check UCX_TLS and UCX_NET_DEVICES, and that /dev/shm or a "
+        "network interface exists";
   }
   return finding;
 }
 
 Finding find_libfabric() {
   if (ofi_version().empty())
-    return {
-        .name = "libfabric",
-        .state = State::missing,
-        .detail = "not installed, or not included in this build",
-        .remedy =
-            "for fabrics that UCX does not support, install libfabric1 and build with -Dlibfabric=enabled, which needs libfabric-dev (1.17 or later)"};
-  Finding finding{
-      .name = "libfabric", .detail = ofi_version() + ", host memory", .items = ofi_providers()};
+    return {.name = "libfabric",
+            .state = State::missing,
+            .detail = "not installed, or not included in this build",
+            .remedy =
+                "for fabrics that UCX does not support, install libfabric1 and build with "
+                "-Dlibfabric=enabled, which needs libfabric-dev (1.17 or later)"};
+  Finding finding{.name = "libfabric", .detail = ofi_version() + ", host memory", .items = ofi_providers()};
   // GPU memory support depends on how libfabric was built, and only registering memory reveals it.
   if (const auto device = make_cuda_memory()) {
     const auto direct = make_ofi({.device = {*device, DevicePath::direct}});
@@ -73,13 +75,14 @@ Finding find_libfabric() {
     else
       finding.remedy = "direct GPU transfers are unavailable: " + direct.error().message;
   } else if (const auto offering = ofi_device_providers(); !offering.empty()) {
-    finding.detail +=
-        fmt::format(" (GPU memory support reported by {}; not tested: no GPU found)", fmt::join(offering, ", "));
+    finding.detail += fmt::format(" (GPU memory support reported by {}; not tested: no GPU found)",
+                                  fmt::join(offering, ", "));
   }
   if (finding.items.empty()) {
     finding.state = State::problem;
     finding.remedy =
-        "no provider supports reliable datagrams (FI_EP_RDM) on this machine; `fi_info -l` lists the providers";
+        "no provider supports reliable datagrams (FI_EP_RDM) on this machine; `fi_info -l` lists the "
+        "providers";
   }
   return finding;
 }
@@ -93,11 +96,10 @@ Finding find_cuda_driver(std::vector<Gpu>* gpus) {
   const auto get_bus = function_of<int(char*, int, int)>(driver, "cuDeviceGetPCIBusId");
   if (init == nullptr || get_version == nullptr || get_count == nullptr || get_name == nullptr ||
       get_bus == nullptr)
-    return {
-        .name = "CUDA driver",
-        .state = State::missing,
-        .detail = "no libcuda.so.1",
-        .remedy = "to use GPUs, install the NVIDIA driver; start containers with --gpus all"};
+    return {.name = "CUDA driver",
+            .state = State::missing,
+            .detail = "no libcuda.so.1",
+            .remedy = "to use GPUs, install the NVIDIA driver; start containers with --gpus all"};
   int version = 0, devices = 0;
   get_version(&version);
   const std::string cuda = fmt::format("CUDA {}.{}", version / 1000, version % 1000 / 10);

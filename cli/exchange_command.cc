@@ -12,8 +12,8 @@
 #include <string>
 #include <vector>
 
-#include "benchmarks/exchange_measure.h"
 #include "benchmarks/common.h"
+#include "benchmarks/exchange_measure.h"
 #include "runtime/report/table.h"
 
 namespace gossamer {
@@ -93,11 +93,12 @@ class Bench {
       lines.push_back({name, time, fmt::format("{:.2f}", median_ratio(times, lower_bound_)), gain});
     };
     line("gossamer", ours_, "");
-    for (const auto& [what, times] : others_) line(what, times, fmt::format("{:.2f}", median_ratio(times, ours_)));
+    for (const auto& [what, times] : others_)
+      line(what, times, fmt::format("{:.2f}", median_ratio(times, ours_)));
     text += text_table({"implementation", "time per round", "vs lower bound", "vs gossamer"}, lines);
-    text +=
-        fmt::format("lower bound: {:.2f} GB at {:.1f} GB/s (non-temporal copy on all cores) takes {:.2f} ms\n",
-                    bytes() / 1e9, bytes() / median(lower_bound_) / 1e9, 1e3 * median(lower_bound_));
+    text += fmt::format(
+        "lower bound: {:.2f} GB at {:.1f} GB/s (non-temporal copy on all cores) takes {:.2f} ms\n",
+        bytes() / 1e9, bytes() / median(lower_bound_) / 1e9, 1e3 * median(lower_bound_));
     for (const std::string& one : missing_) text += "not measured: " + one + "\n";
     return text;
   }
@@ -113,7 +114,8 @@ class Bench {
         {"copy", exchange.copy},
         {"spin_us", exchange.spin_us},
         {"floor", {{"bytes", bytes()}, {"seconds", median(lower_bound_)}, {"runs", lower_bound_}}},
-        {"gossamer", {{"seconds", median(ours_)}, {"runs", ours_}, {"of_floor", median_ratio(ours_, lower_bound_)}}}};
+        {"gossamer",
+         {{"seconds", median(ours_)}, {"runs", ours_}, {"of_floor", median_ratio(ours_, lower_bound_)}}}};
     all["others"] = nlohmann::ordered_json::object();
     for (const auto& [what, times] : others_)
       all["others"][what] = {{"seconds", median(times)},
@@ -148,8 +150,9 @@ int bench_exchange(Flags& flags) {
   }
   const auto parameters = count_of(flags.parameters);
   if (!parameters)
-    return bench::report_error({Errc::invalid_argument,
-                          "--parameters " + flags.parameters + ": expected a number from 1 to 4G, e.g. 25M or 65536"});
+    return bench::report_error(
+        {Errc::invalid_argument,
+         "--parameters " + flags.parameters + ": expected a number from 1 to 4G, e.g. 25M or 65536"});
   flags.exchange.parameters = *parameters;
   Bench bench(flags);
   if (const auto done = bench.run(); !done) return bench::report_error(done.error());
@@ -163,21 +166,20 @@ Command exchange_command() {
   const auto flags = std::make_shared<Flags>();
   bench::Exchange& exchange = flags->exchange;
   return {.name = "exchange",
-          .help =
-              "Benchmark a model exchange on a ring against gloo and Open MPI all-reduce and an MPI ring",
+          .help = "Benchmark a model exchange on a ring against gloo and Open MPI all-reduce and an MPI ring",
           .arguments = {{"--parameters", &flags->parameters, "Number of float32 parameters, e.g. 25M", "N"},
                         number("--peers", &exchange.peers, "Number of processes", "N", 2, 64),
                         number("--rounds", &exchange.rounds, "Rounds per trial", "N", 1, 50),
-                        number("--turns", &flags->trials, "Number of interleaved trials; medians are reported",
-                               "N", 1, 1000),
+                        number("--turns", &flags->trials,
+                               "Number of interleaved trials; medians are reported", "N", 1, 1000),
                         {.name = "--transport",
                          .value = &exchange.transport,
                          .help = "ucx or libfabric",
                          .type = "KIND",
                          .choices = {"ucx", "libfabric"}},
                         {"--copy", &exchange.copy, "Disable zero-copy transfers of large payloads"},
-                        {"--spin", &exchange.spin_us,
-                         "Time that a waiting peer polls before it sleeps", "MICROSECONDS"},
+                        {"--spin", &exchange.spin_us, "Time that a waiting peer polls before it sleeps",
+                         "MICROSECONDS"},
                         {"--json", &flags->json, "Print all measurements as JSON"},
                         {"--serve", &flags->serve, ""}},  // internal: run as a worker process
           .run = [flags] { return bench_exchange(*flags); }};

@@ -9,18 +9,18 @@
 
 #include "base/file.h"
 #include "base/file_descriptor.h"
+#include "base/interfaces.h"
 #include "base/reserved_port.h"
 #include "cli/doctor.h"
-#include "runtime/launcher/exit_code.h"
-#include "runtime/launcher/launch.h"
-#include "runtime/launcher/launch_request.h"
+#include "cli/hosts.h"
 #include "cli/run_command.h"
 #include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
-#include "runtime/monitor/output_dir.h"
-#include "base/interfaces.h"
-#include "cli/hosts.h"
+#include "runtime/launcher/exit_code.h"
+#include "runtime/launcher/launch.h"
+#include "runtime/launcher/launch_request.h"
 #include "runtime/launcher/processes.h"
+#include "runtime/monitor/output_dir.h"
 
 namespace gossamer {
 namespace {
@@ -84,15 +84,17 @@ Result<int> handle_request() {
   ::signal(SIGPIPE, SIG_IGN);  // peers must still checkpoint and exit if the connection drops
   if (::chdir(request.directory.c_str()) != 0)
     return fail(Errc::not_found,
-                fmt::format("directory {} does not exist; launch from a directory that exists on all hosts", request.directory));
+                fmt::format("directory {} does not exist; launch from a directory that exists on all hosts",
+                            request.directory));
   if (request.kind == LaunchRequest::Kind::launch) return launch_local_peers(request);
   std::string reply;
   if (request.kind == LaunchRequest::Kind::reach) {
     GOSSAMER_TRY_ASSIGN(reply, reach_hosts(request));
   } else {
     GOSSAMER_TRY_ASSIGN(const ProbeReply probed, probe(request));
-    reply = request.kind == LaunchRequest::Kind::examine ? examine_host(request, probed.address, probed.rendezvous_port)
-                                                : format_probe_reply(probed);
+    reply = request.kind == LaunchRequest::Kind::examine
+                ? examine_host(request, probed.address, probed.rendezvous_port)
+                : format_probe_reply(probed);
   }
   fmt::print("{}\n", reply);
   return 0;

@@ -8,16 +8,16 @@
 #include <csignal>
 #include <filesystem>
 #include <iterator>
-#include <sstream>
 #include <map>
+#include <sstream>
 
 #include "base/file.h"
 #include "base/file_descriptor.h"
-#include "runtime/launcher/exit_code.h"
 #include "cli/run_command.h"
 #include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
 #include "runtime/control/key.h"
+#include "runtime/launcher/exit_code.h"
 #include "runtime/monitor/output_dir.h"
 
 namespace gossamer {
@@ -102,24 +102,23 @@ Error connection_error(const std::string& host, const ExitStatus& end) {
   const std::string line = end.last_line.substr(0, end.last_line.find('\r'));  // ssh ends lines with CRLF
   if (end.killed || end.signal != 0)
     return {Errc::timed_out,
-            fmt::format("{} did not reply within {:g} s; check that it is reachable and not overloaded", host, seconds(kReplyTimeout))};
+            fmt::format("{} did not reply within {:g} s; check that it is reachable and not overloaded", host,
+                        seconds(kReplyTimeout))};
   if (line.find(": exec: ") != line.npos)  // an error from the local shell
-    return {Errc::unsupported,
-            fmt::format(
-                "cannot start ssh ({}); install openssh-client, or set GOSSAMER_SSH to another program",
-                line)};
+    return {
+        Errc::unsupported,
+        fmt::format("cannot start ssh ({}); install openssh-client, or set GOSSAMER_SSH to another program",
+                    line)};
   if (end.code == 126 || end.code == 127)
-    return {Errc::unsupported,
-            fmt::format(
-                "{} cannot start gossamer ({}); install the same version there at {}, or use a shared file system",
-                host, line, executable_path())};
+    return {Errc::unsupported, fmt::format("{} cannot start gossamer ({}); install the same version there at "
+                                           "{}, or use a shared file system",
+                                           host, line, executable_path())};
   // Versions without the `host` command print a hint about --help.
   if (end.code == exit_code(Errc::version) || line.find("--help") != line.npos)
     return {Errc::version, fmt::format("{}: {}; install the same version on all hosts", host, line)};
   if (end.code == 255)
-    return {
-        Errc::unsupported,
-        fmt::format("cannot reach {} ({}); `ssh {} true` must work without a prompt", host, line, host)};
+    return {Errc::unsupported,
+            fmt::format("cannot reach {} ({}); `ssh {} true` must work without a prompt", host, line, host)};
   return {end.code == exit_code(Errc::not_found) ? Errc::not_found : Errc::unsupported,
           fmt::format("{}: {}", host, line)};
 }
@@ -159,11 +158,10 @@ Result<std::vector<Host>> parse_hosts(const std::string& text, std::optional<std
     Host host{name, 0};
     const char* const end = number.data() + number.size();
     invalid = invalid || (!number.empty() && (std::from_chars(number.data(), end, host.peers).ptr != end ||
-                                          host.peers == 0 || host.peers > 100'000));
+                                              host.peers == 0 || host.peers > 100'000));
     if (invalid || name.empty() || name.starts_with('-') || name.find_first_of("[]") != name.npos)
-      return fail(
-          Errc::invalid_argument,
-          fmt::format("--hosts: invalid entry `{}`; expected HOST or HOST:PEERS, e.g. n1:4", entry));
+      return fail(Errc::invalid_argument,
+                  fmt::format("--hosts: invalid entry `{}`; expected HOST or HOST:PEERS, e.g. n1:4", entry));
     hosts.push_back(std::move(host));
   }
   if (hosts.empty())
@@ -172,13 +170,14 @@ Result<std::vector<Host>> parse_hosts(const std::string& text, std::optional<std
   for (const Host& host : hosts) {
     if ((host.peers == 0) != (hosts.front().peers == 0))
       return fail(Errc::invalid_argument,
-                  fmt::format("--hosts: specify a peer count for all hosts or for none; {} has {}",
-                              host.name, host.peers == 0 ? "none" : "one"));
+                  fmt::format("--hosts: specify a peer count for all hosts or for none; {} has {}", host.name,
+                              host.peers == 0 ? "none" : "one"));
     sum += host.peers;
   }
   if (sum > 0 && peers->value_or(sum) != sum)
-    return fail(Errc::invalid_argument,
-                fmt::format("--hosts specifies {} peers but --peers is {}; remove one of them", sum, **peers));
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("--hosts specifies {} peers but --peers is {}; remove one of them", sum, **peers));
   if (sum > 0) {
     *peers = sum;
     merge_repeated_names(hosts);
@@ -287,7 +286,8 @@ Result<RendezvousPoint> choose_rendezvous(std::vector<Host>& hosts, const std::s
   std::vector<ProbeReply> probes;
   for (std::size_t i = 0; i < hosts.size(); ++i) {
     auto probed = parse_probe_reply(*replies[i]);
-    if (!probed) return fail(probed.error().code, fmt::format("{}: {}", hosts[i].name, probed.error().message));
+    if (!probed)
+      return fail(probed.error().code, fmt::format("{}: {}", hosts[i].name, probed.error().message));
     probes.push_back(*std::move(probed));
   }
   merge_hosts(hosts, [&](std::size_t i) { return probes[i].machine_id; });
@@ -320,18 +320,18 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
   if (!key && hosts.size() > 1) return Failure(key.error());
   std::error_code error;
   LaunchRequest request{.kind = LaunchRequest::Kind::launch,
-              .directory = std::filesystem::current_path(error),
-              .key = key ? key->secret : "",
-              .run_config = std::move(run_config),
-              .executable = options.executable,
-              .name = options.name,
-              .variables = options.environment,
-              .user_program = options.user_program,
-              .elastic = options.elastic,
-              .restarts = options.restarts,
-              .restart_after_s = seconds(options.restart_after),
-              .stop_timeout_s = seconds(options.stop_timeout),
-              .torchrun = options.torchrun};
+                        .directory = std::filesystem::current_path(error),
+                        .key = key ? key->secret : "",
+                        .run_config = std::move(run_config),
+                        .executable = options.executable,
+                        .name = options.name,
+                        .variables = options.environment,
+                        .user_program = options.user_program,
+                        .elastic = options.elastic,
+                        .restarts = options.restarts,
+                        .restart_after_s = seconds(options.restart_after),
+                        .stop_timeout_s = seconds(options.stop_timeout),
+                        .torchrun = options.torchrun};
   request.torchrun.num_nodes = hosts.size();
   for (const auto& [name, value] : environment)
     if (!is_host_specific(name)) request.environment.emplace(name, value);

@@ -9,11 +9,11 @@
 #include <string>
 #include <vector>
 
+#include "base/environment.h"
 #include "base/reserved_port.h"
 #include "base/result.h"
 #include "runtime/launcher/launch.h"
 #include "runtime/launcher/launch_request.h"
-#include "base/environment.h"
 
 namespace gossamer {
 

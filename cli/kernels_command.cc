@@ -6,10 +6,10 @@
 #include <memory>
 #include <nlohmann/json.hpp>
 
-#include "kernels/cuda/cuda.h"
-#include "benchmarks/device_measure.h"
 #include "benchmarks/common.h"
+#include "benchmarks/device_measure.h"
 #include "benchmarks/kernels_measure.h"
+#include "kernels/cuda/cuda.h"
 
 namespace gossamer {
 namespace {
@@ -74,8 +74,9 @@ int run(Options options) {
     }
     if (options.bench.kernels == nullptr)
       return bench::report_error(
-          {Errc::invalid_argument, fmt::format("--implementation {}: not available; this CPU supports {}; use cuda for a GPU",
-                                               options.implementation, names)});
+          {Errc::invalid_argument,
+           fmt::format("--implementation {}: not available; this CPU supports {}; use cuda for a GPU",
+                       options.implementation, names)});
   }
   nlohmann::ordered_json rows = nlohmann::ordered_json::array();
   bool busy = false;
@@ -123,23 +124,21 @@ int run(Options options) {
 Command kernels_command() {
   const auto options = std::make_shared<Options>();
   KernelBench& bench = options->bench;
-  return {
-      .name = "kernels",
-      .help = "Benchmark codecs and vector kernels against memory bandwidth",
-      .arguments = {number("--millions", &options->millions,
-                           "Vector sizes in millions of floats; default 1 25 100", "N", 1e-6, 1e5),
-                    number("--threads", &bench.threads, "Thread counts; default 1 2", "N", 1, 1024),
-                    number("--repetitions", &bench.repetitions,
-                           "Number of measurements; the median is reported; default 9", "N", 1, 10000),
-                    {"--only", &bench.only, "Run only the kernels whose name contains this text"},
-                    {"--implementation", &options->implementation,
-                     "One of scalar, AVX2, ..., cuda; default: the best CPU implementation and the GPU",
-                     "NAME"},
-                    {"--torch", &bench.torch,
-                     "Python interpreter for the comparison with torch; default python3",
-                     "PROGRAM"},
-                    {"--json", &options->json, "Print JSON"}},
-      .run = [options] { return gossamer::run(*options); }};
+  return {.name = "kernels",
+          .help = "Benchmark codecs and vector kernels against memory bandwidth",
+          .arguments = {number("--millions", &options->millions,
+                               "Vector sizes in millions of floats; default 1 25 100", "N", 1e-6, 1e5),
+                        number("--threads", &bench.threads, "Thread counts; default 1 2", "N", 1, 1024),
+                        number("--repetitions", &bench.repetitions,
+                               "Number of measurements; the median is reported; default 9", "N", 1, 10000),
+                        {"--only", &bench.only, "Run only the kernels whose name contains this text"},
+                        {"--implementation", &options->implementation,
+                         "One of scalar, AVX2, ..., cuda; default: the best CPU implementation and the GPU",
+                         "NAME"},
+                        {"--torch", &bench.torch,
+                         "Python interpreter for the comparison with torch; default python3", "PROGRAM"},
+                        {"--json", &options->json, "Print JSON"}},
+          .run = [options] { return gossamer::run(*options); }};
 }
 
 }  // namespace gossamer

@@ -5,55 +5,57 @@
 #include <memory>
 #include <utility>
 
+#include "base/version.h"
 #include "cli/command_line.h"
 #include "cli/commands.h"
 #include "cli/doctor.h"
+#include "cli/run_command.h"
+#include "runtime/config/option_list.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/launch_request.h"
-#include "cli/run_command.h"
 #include "runtime/launcher/stop_signals.h"
-#include "runtime/config/option_list.h"
-#include "base/version.h"
 
 namespace gossamer {
 namespace {
 
 Command run() {
   const auto flags = std::make_shared<RunArguments>();
-  return {.name = "run",
-          .help = "Launch the built-in trainer or any command on all peers, locally or on --hosts",
-          .arguments = with_overrides(
-              flags->overrides,
-              {{"FILE", &flags->file, "YAML config file; optional with a command"},
-               {"--hosts", &flags->hosts, "Start the peers over ssh: HOST:PEERS entries, or a hostfile",
-                "N1:4,N2:4|FILE"},
-               {"--out", &flags->out, "Output directory; default out/<name>-<time>", "DIR"},
-               {"--force", &flags->force, "Allow a non-empty output directory"},
-               {"--resume", &flags->resume,
-                "Resume from the latest checkpoint in the output directory, if any"},
-               {"--quiet", &flags->quiet, "Print only warnings and errors"},
-               {"--verbose", &flags->verbose, "Print debug messages"}}),
-          .run = [flags] { return run_command(*flags, run_peer); },
-          .footer = "Each peer runs the command after --, with the same environment variables as under torchrun:\n  gossamer run --peers 4 -- python train.py",
-          .rest = &flags->command};
+  return {
+      .name = "run",
+      .help = "Launch the built-in trainer or any command on all peers, locally or on --hosts",
+      .arguments = with_overrides(
+          flags->overrides,
+          {{"FILE", &flags->file, "YAML config file; optional with a command"},
+           {"--hosts", &flags->hosts, "Start the peers over ssh: HOST:PEERS entries, or a hostfile",
+            "N1:4,N2:4|FILE"},
+           {"--out", &flags->out, "Output directory; default out/<name>-<time>", "DIR"},
+           {"--force", &flags->force, "Allow a non-empty output directory"},
+           {"--resume", &flags->resume, "Resume from the latest checkpoint in the output directory, if any"},
+           {"--quiet", &flags->quiet, "Print only warnings and errors"},
+           {"--verbose", &flags->verbose, "Print debug messages"}}),
+      .run = [flags] { return run_command(*flags, run_peer); },
+      .footer =
+          "Each peer runs the command after --, with the same environment variables as under torchrun:\n  "
+          "gossamer run --peers 4 -- python train.py",
+      .rest = &flags->command};
 }
 
 Command peer() {
   const auto flags = std::make_shared<PeerArguments>();
-  return {.name = "peer",
-          .help = "Run one peer of the built-in trainer, e.g. under srun, mpirun or torchrun",
-          .arguments = with_overrides(
-              flags->overrides,
-              {{"FILE", &flags->file, "YAML config file", "", true},
-               {"--rank", &flags->rank, "Zero-based rank, or the peer's name in the topology file", "N"},
-               {"--rendezvous", &flags->rendezvous, "Address on which rank 0 listens", "HOST:PORT"},
-               {"--out", &flags->out, "Output directory; default out/<name>-<job or time>", "DIR"},
-               {"--force", &flags->force, "Allow a non-empty output directory"},
-               {"--resume", &flags->resume,
-                "Resume from the latest checkpoint in the output directory, if any"},
-               {"--quiet", &flags->quiet, "Print only warnings and errors"},
-               {"--verbose", &flags->verbose, "Print debug messages"}}),
-          .run = [flags] { return peer_command(*flags, run_peer); }};
+  return {
+      .name = "peer",
+      .help = "Run one peer of the built-in trainer, e.g. under srun, mpirun or torchrun",
+      .arguments = with_overrides(
+          flags->overrides,
+          {{"FILE", &flags->file, "YAML config file", "", true},
+           {"--rank", &flags->rank, "Zero-based rank, or the peer's name in the topology file", "N"},
+           {"--rendezvous", &flags->rendezvous, "Address on which rank 0 listens", "HOST:PORT"},
+           {"--out", &flags->out, "Output directory; default out/<name>-<job or time>", "DIR"},
+           {"--force", &flags->force, "Allow a non-empty output directory"},
+           {"--resume", &flags->resume, "Resume from the latest checkpoint in the output directory, if any"},
+           {"--quiet", &flags->quiet, "Print only warnings and errors"},
+           {"--verbose", &flags->verbose, "Print debug messages"}}),
+      .run = [flags] { return peer_command(*flags, run_peer); }};
 }
 
 Command doctor() {
@@ -97,19 +99,22 @@ int main(int argc, char** argv) {
   return run_program(
       {.name = "gossamer",
        .help = "Decentralized gossip-based training",
-       .commands =
-           {run(),
-            peer(),
-            watch_command(),
-            topology_command(),
-            report_command(),
-            algorithms_command(),
-            keys(),
-            doctor(),
-            {.name = "simulate", .help = "Simulate a run in virtual time", .program = tools},
-            {.name = "sweep", .help = "Run a grid of settings and seeds, and compare the results", .program = tools},
-            {.name = "host", .help = "", .run = host_command},
-            {.name = "bench", .help = "Benchmark kernels, transports and model exchange", .program = tools}},
+       .commands = {run(),
+                    peer(),
+                    watch_command(),
+                    topology_command(),
+                    report_command(),
+                    algorithms_command(),
+                    keys(),
+                    doctor(),
+                    {.name = "simulate", .help = "Simulate a run in virtual time", .program = tools},
+                    {.name = "sweep",
+                     .help = "Run a grid of settings and seeds, and compare the results",
+                     .program = tools},
+                    {.name = "host", .help = "", .run = host_command},
+                    {.name = "bench",
+                     .help = "Benchmark kernels, transports and model exchange",
+                     .program = tools}},
        .version = fmt::format("gossamer {}", gossamer_version())},
       argc, argv);
 }

@@ -4,9 +4,9 @@
 #include <utility>
 
 #include "cli/run_command.h"
+#include "runtime/dashboard/watch.h"
 #include "runtime/node/node_session.h"
 #include "runtime/worker/training.h"
-#include "runtime/dashboard/watch.h"
 #include "trainer/partition.h"
 
 namespace gossamer {
@@ -53,8 +53,7 @@ Result<> catch_out_of_memory(const std::function<Result<>()>& work) {
   } catch (const DeviceOutOfMemory& full) {
     return fail(Errc::unsupported, fmt::format("{}; use a smaller model or trainer.batch_size", full.what()));
   } catch (const std::bad_alloc&) {
-    return fail(Errc::unsupported,
-                "out of host memory; use a smaller model or trainer.batch_size");
+    return fail(Errc::unsupported, "out of host memory; use a smaller model or trainer.batch_size");
   }
 }
 
@@ -65,7 +64,8 @@ Result<> select_gpu(const LaunchInfo& launch, TrainingSetup* setup, Log& log) {
                     device = number % devices.size();
   if (number == devices.size())
     log.info(
-        "only {} GPU{} visible to at least {} peers on this host; peers share GPUs unless each has its own CUDA_VISIBLE_DEVICES",
+        "only {} GPU{} visible to at least {} peers on this host; peers share GPUs unless each has its own "
+        "CUDA_VISIBLE_DEVICES",
         devices.size(), devices.size() == 1 ? "" : "s", number + 1);
   if (launch.rank == 0)
     log.info("training on GPU {}, {}", device, devices[device].name);

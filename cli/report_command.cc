@@ -10,9 +10,9 @@
 
 #include "base/file.h"
 #include "cli/commands.h"
-#include "runtime/report/html.h"
-#include "runtime/monitor/output_dir.h"
 #include "runtime/metrics/summary.h"
+#include "runtime/monitor/output_dir.h"
+#include "runtime/report/html.h"
 #include "runtime/report/table.h"
 
 namespace gossamer {
@@ -38,7 +38,8 @@ Result<ReportOutput> make_report(const ReportRequest& request) {
                   fmt::format("{0} contains a sweep; its report is {0}/report.html", directory));
     GOSSAMER_TRY_ASSIGN(const std::vector<std::string> found, find_output_dirs(directory));
     for (const std::string& one : found)
-      if (std::find(directories.begin(), directories.end(), one) == directories.end()) directories.push_back(one);
+      if (std::find(directories.begin(), directories.end(), one) == directories.end())
+        directories.push_back(one);
   }
   if (directories.empty()) return fail(Errc::invalid_argument, "specify at least one output directory");
   ReportInput input;
@@ -74,10 +75,11 @@ Command report_command() {
   return {
       .name = "report",
       .help = "Compare runs in a table and an HTML report",
-      .arguments = {{"DIR", &request.directories, "Output directories of `gossamer run`, or their parent directories",
-                     "", true},
+      .arguments = {{"DIR", &request.directories,
+                     "Output directories of `gossamer run`, or their parent directories", "", true},
                     {"-o,--output", &request.output,
-                     "HTML file to write; default DIR/report.html, or ./report.html for several directories", "FILE"},
+                     "HTML file to write; default DIR/report.html, or ./report.html for several directories",
+                     "FILE"},
                     {"--title", &request.title, "Title of the report"},
                     {"--json", &flags->json, "Print the summaries as JSON instead of a table"}},
       .run = [flags] {

@@ -12,7 +12,7 @@ struct ReportRequest {
   std::vector<std::string> directories;  // output directories or their parents
   // Defaults to report.html in the given directory, or in the current one if several are given.
   std::string output;
-  std::string title;                 // default: the run's name, or "Comparison of N runs"
+  std::string title;  // default: the run's name, or "Comparison of N runs"
 };
 
 struct ReportOutput {

@@ -10,14 +10,14 @@
 #include <thread>
 
 #include "base/file.h"
-#include "runtime/launcher/exit_code.h"
 #include "cli/hosts.h"
-#include "runtime/launcher/stop_signals.h"
-#include "runtime/config/check_run.h"
 #include "runtime/checkpoint/manifest.h"
+#include "runtime/config/check_run.h"
+#include "runtime/dashboard/watch.h"
+#include "runtime/launcher/exit_code.h"
+#include "runtime/launcher/stop_signals.h"
 #include "runtime/monitor/output_dir.h"
 #include "runtime/session/session.h"
-#include "runtime/dashboard/watch.h"
 #include "transports/loopback.h"
 
 namespace gossamer {
@@ -42,7 +42,12 @@ int run_in_threads(const RunArguments& arguments, const RunConfig& run, const st
   std::vector<std::thread> threads;
   for (std::size_t rank = 0; rank < peers; ++rank) {
     threads.emplace_back([&, rank] {
-      const auto done = peer_main({.launch = {.rank = static_cast<PeerId>(rank), .peers = peers, .rendezvous = rendezvous, .source = "one process", .local_rank = rank, .local_world_size = peers},
+      const auto done = peer_main({.launch = {.rank = static_cast<PeerId>(rank),
+                                              .peers = peers,
+                                              .rendezvous = rendezvous,
+                                              .source = "one process",
+                                              .local_rank = rank,
+                                              .local_world_size = peers},
                                    .run = run,
                                    .out = out,
                                    .prepare_out = prepare_out,
@@ -77,7 +82,8 @@ void warn_about_retained_codec(const RunConfig& run, const Overrides& overrides)
                                [&](const auto& set) { return set.first.starts_with(section); });
   };
   if (sets("algorithm") && !sets("compression"))
-    fmt::print(stderr, "gossamer: resuming with {} and the saved compression.codec: {}; use --set to change it\n",
+    fmt::print(stderr,
+               "gossamer: resuming with {} and the saved compression.codec: {}; use --set to change it\n",
                run.algorithm, name(run.compression.codec));
 }
 
@@ -100,15 +106,15 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
     const auto& peers = arguments.overrides.peers;
     for (const auto& [key, value] : arguments.overrides.sets)
       if (key == "topology.peers" && peers && value != std::to_string(*peers))
-        return fail(Errc::invalid_argument,
-                    fmt::format("--hosts or --peers specifies {} peers, which conflicts with {} from --set {}; remove one of them",
-                                *peers, value, key));
+        return fail(Errc::invalid_argument, fmt::format("--hosts or --peers specifies {} peers, which "
+                                                        "conflicts with {} from --set {}; remove one of them",
+                                                        *peers, value, key));
   }
   if (!arguments.command.empty()) {
     if (arguments.resume)
-      return fail(
-          Errc::invalid_argument,
-          "--resume only applies to the built-in trainer; call gossip.resume() in your script and rerun the same command");
+      return fail(Errc::invalid_argument,
+                  "--resume only applies to the built-in trainer; call gossip.resume() in your script and "
+                  "rerun the same command");
     return start_command(arguments, environment, std::move(hosts));
   }
   const bool in_directory = arguments.resume && resume_in_directory(&arguments.file, &arguments.out);
@@ -123,10 +129,9 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
   if (!hosts.empty() && hosts.front().peers > 0 && per_node > 1) {  // --hosts counts processes
     for (const Host& host : hosts)
       if (host.peers % per_node != 0)
-        return fail(
-            Errc::invalid_argument,
-            fmt::format("--hosts assigns {} processes to {}; the count must be a multiple of node.local_world_size ({})",
-                        host.peers, host.name, per_node));
+        return fail(Errc::invalid_argument, fmt::format("--hosts assigns {} processes to {}; the count must "
+                                                        "be a multiple of node.local_world_size ({})",
+                                                        host.peers, host.name, per_node));
     arguments.overrides.peers = *arguments.overrides.peers / per_node;
     GOSSAMER_TRY_ASSIGN(run, load_run_config(arguments.file, arguments.overrides));
   }
@@ -145,7 +150,8 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
     }
     if (run.transport.backend == "loopback")
       return fail(Errc::invalid_argument,
-                  "the loopback transport only works within one process; with --hosts, use --transport ucx (or libfabric)");
+                  "the loopback transport only works within one process; with --hosts, use --transport ucx "
+                  "(or libfabric)");
   }
   auto rendezvous_point = choose_rendezvous(hosts, run.control_interface);
   if (!rendezvous_point && same_hosts && !hosts.empty())
@@ -170,9 +176,9 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
   if (!arguments.quiet)
     fmt::print(stderr, "gossamer: {} peer{}{}{}{}, {}, transport {}; output in {}\n", peers,
                peers == 1 ? "" : "s",
-               processes == peers ? "" : fmt::format(" of {} processes", run.local_world_size), to_text(hosts),
-               same_hosts && !hosts.empty() ? " as before (override with --hosts)" : "", run.algorithm,
-               run.transport.backend, out);
+               processes == peers ? "" : fmt::format(" of {} processes", run.local_world_size),
+               to_text(hosts), same_hosts && !hosts.empty() ? " as before (override with --hosts)" : "",
+               run.algorithm, run.transport.backend, out);
   const auto finish = [&](int code) {
     std::error_code error;
     const std::string page = out + "/report.html";
@@ -211,7 +217,8 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
   warn_about_misspelled_variables(environment);
   const bool in_directory = arguments.resume && resume_in_directory(&arguments.file, &arguments.out);
   GOSSAMER_TRY_ASSIGN(process.run, load_run_config(arguments.file, arguments.overrides));
-  GOSSAMER_TRY_ASSIGN(const LaunchFlags topology, launch_flags_from_topology(process.run.topology, arguments.rank));
+  GOSSAMER_TRY_ASSIGN(const LaunchFlags topology,
+                      launch_flags_from_topology(process.run.topology, arguments.rank));
   const std::size_t per_node = process.run.local_world_size;
   const auto processes_of = [&](std::optional<std::size_t> peers) {
     return peers ? std::optional(*peers * per_node) : std::nullopt;
@@ -228,21 +235,23 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
   if (process.run.topology.peers * per_node != process.launch.peers)
     return fail(
         Errc::invalid_argument,
-        fmt::format(
-            "the topology has {} peers{}, but the world size is {} (from {}); start a matching number of processes, or set topology.peers",
-            process.run.topology.peers, per_node > 1 ? fmt::format(" of {} processes", per_node) : "",
-            process.launch.peers, process.launch.source));
+        fmt::format("the topology has {} peers{}, but the world size is {} (from {}); start a matching "
+                    "number of processes, or set topology.peers",
+                    process.run.topology.peers, per_node > 1 ? fmt::format(" of {} processes", per_node) : "",
+                    process.launch.peers, process.launch.source));
   process.resume = arguments.resume || process.launch.requeued;
   const std::string previous_out =
       arguments.out.empty() ? fmt::format("out/{}-{}", process.run.name, process.launch.job) : arguments.out;
   if (process.launch.requeued && std::filesystem::exists(previous_out + "/" + kSummaryFile)) {
     // Slurm may requeue a successful elastic run, because one dead peer fails the job.
-    if (process.launch.rank == 0) fmt::print(stderr, "gossamer: the run in {} has already finished\n", previous_out);
+    if (process.launch.rank == 0)
+      fmt::print(stderr, "gossamer: the run in {} has already finished\n", previous_out);
     return {};
   }
   if (process.run.transport.backend == "loopback" && process.launch.peers > 1)
     return fail(Errc::invalid_argument,
-                "the loopback transport only works within one process; use `gossamer run`, or transport.backend: ucx (or libfabric)");
+                "the loopback transport only works within one process; use `gossamer run`, or "
+                "transport.backend: ucx (or libfabric)");
   process.out = arguments.out;
   if (!process.out.empty()) {
     GOSSAMER_TRY(make_output_directory(process.out));
@@ -311,8 +320,7 @@ std::size_t usable_cores() {
 
 std::vector<Argument> with_overrides(Overrides& overrides, std::vector<Argument> others) {
   others.push_back({"--set", &overrides.sets,
-                    "Override a config value, e.g. --set trainer.epochs=3; may be repeated",
-                    "KEY=VALUE"});
+                    "Override a config value, e.g. --set trainer.epochs=3; may be repeated", "KEY=VALUE"});
   others.push_back({"--peers", &overrides.peers, "Number of peers; overrides topology.peers", "N"});
   others.push_back(
       {"--transport", &overrides.transport, "Same as --set transport.backend=...", "loopback|ucx|libfabric"});
@@ -320,8 +328,7 @@ std::vector<Argument> with_overrides(Overrides& overrides, std::vector<Argument>
 }
 
 Result<LogLevel> log_level(bool quiet, bool verbose, const Environment& environment) {
-  if (quiet && verbose)
-    return fail(Errc::invalid_argument, "--quiet and --verbose are mutually exclusive");
+  if (quiet && verbose) return fail(Errc::invalid_argument, "--quiet and --verbose are mutually exclusive");
   if (quiet) return LogLevel::warn;
   if (verbose) return LogLevel::debug;
   return log_level(environment);
@@ -352,8 +359,8 @@ int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
   const bool lost = (code == Errc::peer_gone || code == Errc::aborted) &&
                     process.run.membership.mode == MembershipMode::fixed &&
                     !done.error().message.starts_with("peer 0 ");
-  const bool reported_by_rank0 = started && (lost || code == Errc::interrupted) && process.launch.source != "flags" &&
-                     process.launch.rank != 0;
+  const bool reported_by_rank0 = started && (lost || code == Errc::interrupted) &&
+                                 process.launch.source != "flags" && process.launch.rank != 0;
   if (reported_by_rank0) return exit_code(code);
   const int status = reject(fmt::format("[peer {}] gossamer", process.launch.rank), done.error());
   if (process.launch.rank == 0) fmt::print(stderr, "{}", resume_hint("peer", process.out, status));

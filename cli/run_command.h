@@ -9,11 +9,11 @@
 #include <vector>
 
 #include "base/clock.h"
+#include "base/environment.h"
 #include "base/log.h"
 #include "base/result.h"
-#include "kernels/cuda/cuda.h"
 #include "cli/command_line.h"
-#include "base/environment.h"
+#include "kernels/cuda/cuda.h"
 #include "runtime/config/launch_info.h"
 #include "runtime/config/run_config.h"
 
@@ -52,9 +52,9 @@ struct PeerArguments {
 
 // The inputs of one peer process, or thread with the loopback transport.
 struct PeerProcess {
-  LaunchInfo launch;      // counts processes, not node groups
+  LaunchInfo launch;  // counts processes, not node groups
   RunConfig run;      // topology.peers * local_world_size == launch.peers
-  std::string out;  // an existing directory; empty: rank 0 chooses it
+  std::string out;    // an existing directory; empty: rank 0 chooses it
   std::function<Result<>(const DirectoryLock&)> prepare_out;  // see TrainingSetup
   std::function<Result<std::string>()> choose_out;
   bool resume = false;

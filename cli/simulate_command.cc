@@ -10,13 +10,13 @@
 
 #include "base/clock.h"
 #include "base/file.h"
+#include "base/text.h"
 #include "cli/commands.h"
-#include "runtime/launcher/exit_code.h"
 #include "cli/run_command.h"
 #include "runtime/config/run_config.h"
+#include "runtime/launcher/exit_code.h"
 #include "runtime/monitor/output_dir.h"
 #include "runtime/report/table.h"
-#include "base/text.h"
 #include "simulator/consensus.h"
 #include "simulator/simulation.h"
 #include "topologies/topology_spec.h"
@@ -122,18 +122,19 @@ std::string to_text(const Flags& flags, const RunConfig& run, const sim::Simulat
     sent += static_cast<double>(peer.bytes_sent) / static_cast<double>(outcome.peers.size());
   std::string text = fmt::format(
       "{} with {} peers, seed {}: {:.6g} s of virtual time, {:.4g} s per round, {:.0f} bytes sent per peer\n"
-"averaged model: loss {:.6g}, accuracy {:.4g}; consensus distance {:.4g}\n"
-"network: {} puts, {} notifications; {} lost, {} duplicated, {} reordered, {} rejected\n"
-"{} events, trace {}, models {}\n\n",
+      "averaged model: loss {:.6g}, accuracy {:.4g}; consensus distance {:.4g}\n"
+      "network: {} puts, {} notifications; {} lost, {} duplicated, {} reordered, {} rejected\n"
+      "{} events, trace {}, models {}\n\n",
       run.algorithm, outcome.peers.size(), run.seeds.network, outcome.seconds, outcome.seconds_per_round,
       sent, outcome.loss, outcome.accuracy, outcome.consensus_distance, outcome.network.puts,
-      outcome.network.notifications, outcome.network.lost, outcome.network.duplicated, outcome.network.reordered,
-      outcome.network.rejected, outcome.events, hex(outcome.trace_hash), hex(outcome.models_hash));
+      outcome.network.notifications, outcome.network.lost, outcome.network.duplicated,
+      outcome.network.reordered, outcome.network.rejected, outcome.events, hex(outcome.trace_hash),
+      hex(outcome.models_hash));
   if (outcome.view > 0) {
     const auto alive = std::count_if(outcome.peers.begin(), outcome.peers.end(),
                                      [](const auto& peer) { return !peer.crashed && !peer.error; });
-    text += fmt::format("{} membership changes; {} of {} peers alive at the end\n\n", outcome.view,
-                        alive, outcome.peers.size());
+    text += fmt::format("{} membership changes; {} of {} peers alive at the end\n\n", outcome.view, alive,
+                        outcome.peers.size());
   }
   std::vector<std::vector<std::string>> rows;
   for (const sim::CurvePoint& point : outcome.curve)
@@ -152,7 +153,8 @@ std::string to_text(const Flags& flags, const RunConfig& run, const sim::Simulat
   rows.clear();
   for (std::size_t id = 0; id < outcome.peers.size() && id < kPeersShown; ++id) {
     const sim::PeerOutcome& peer = outcome.peers[id];
-    const double steps_per_second = peer.finished_s > 0 ? static_cast<double>(peer.steps) / peer.finished_s : 0;
+    const double steps_per_second =
+        peer.finished_s > 0 ? static_cast<double>(peer.steps) / peer.finished_s : 0;
     rows.push_back({std::to_string(id), std::to_string(peer.steps), std::to_string(peer.rounds),
                     fmt::format("{:.4g}", steps_per_second), fmt::format("{:.4g}", peer.compute_s),
                     fmt::format("{:.4g}", peer.wait_s), fmt::format("{}", peer.bytes_sent),

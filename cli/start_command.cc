@@ -19,15 +19,17 @@ Result<std::string> find_program(const std::string& name, std::string_view path)
   if (path.empty()) path = "/bin:/usr/bin";
   for (std::size_t end = 0; end != path.npos; path.remove_prefix(std::min(end + 1, path.size()))) {
     end = path.find(':');
-    const std::string directory(path.substr(0, end)), file = (directory.empty() ? "." : directory) + "/" + name;
+    const std::string directory(path.substr(0, end)),
+        file = (directory.empty() ? "." : directory) + "/" + name;
     std::error_code error;
     if (::access(file.c_str(), X_OK) == 0 && std::filesystem::is_regular_file(file, error)) return file;
   }
   std::error_code error;
-  return fail(Errc::not_found, fmt::format("program {} not found in PATH; {}", name,
-                                           std::filesystem::exists(name, error)
-                                               ? fmt::format("use ./{} for the file in the current directory", name)
-                                               : "check the spelling, or give the full path"));
+  return fail(Errc::not_found,
+              fmt::format("program {} not found in PATH; {}", name,
+                          std::filesystem::exists(name, error)
+                              ? fmt::format("use ./{} for the file in the current directory", name)
+                              : "check the spelling, or give the full path"));
 }
 
 // Checks that `key` can be passed to a user program with --set.
@@ -42,7 +44,8 @@ Result<> check_key(const std::string& key) {
   const auto inside =
       std::ranges::find_if(keys, [&](const std::string& each) { return each.starts_with(key + "."); });
   if (inside != keys.end())
-    return reject(fmt::format("is a section; with a command, set individual keys, e.g. --set {}=...", *inside));
+    return reject(
+        fmt::format("is a section; with a command, set individual keys, e.g. --set {}=...", *inside));
   return reject("unknown key; " + suggestion(key, keys));
 }
 
@@ -95,7 +98,8 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
   GOSSAMER_TRY_ASSIGN(const RunConfig run, load_for_launcher(arguments, environment));
   if (run.transport.backend == "loopback")
     return fail(Errc::invalid_argument,
-                "the loopback transport only works within one process, but a command runs one process per peer; use --transport ucx (or libfabric)");
+                "the loopback transport only works within one process, but a command runs one process per "
+                "peer; use --transport ucx (or libfabric)");
   if (arguments.file.empty() && !overrides.peers && !environment.contains(env_var_name("topology.peers")) &&
       !environment.contains(env_var_name("topology.file")))
     return fail(Errc::invalid_argument,
@@ -104,7 +108,8 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
   GOSSAMER_TRY_ASSIGN(const std::string program,
                       find_program(arguments.command.front(), value_of(environment, "PATH")));
   if (!hosts.empty()) distribute_peers(hosts, peers);
-  GOSSAMER_TRY_ASSIGN(const RendezvousPoint rendezvous_point, choose_rendezvous(hosts, run.control_interface));
+  GOSSAMER_TRY_ASSIGN(const RendezvousPoint rendezvous_point,
+                      choose_rendezvous(hosts, run.control_interface));
 
   if (arguments.quiet) environment["GOSSAMER_LOG"] = "warn";
   if (arguments.verbose) environment["GOSSAMER_LOG"] = "debug";
@@ -122,11 +127,14 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
       export_variable(name, value);
   export_variable("GOSSAMER_PEERS", std::to_string(peers));
   export_variable("GOSSAMER_RENDEZVOUS", rendezvous_point.address());
-  if (!arguments.file.empty()) export_variable("GOSSAMER_RUN", std::filesystem::absolute(arguments.file).string());
-  if (!arguments.out.empty()) export_variable("GOSSAMER_OUT", std::filesystem::absolute(arguments.out).string());
+  if (!arguments.file.empty())
+    export_variable("GOSSAMER_RUN", std::filesystem::absolute(arguments.file).string());
+  if (!arguments.out.empty())
+    export_variable("GOSSAMER_OUT", std::filesystem::absolute(arguments.out).string());
   if (arguments.force) export_variable("GOSSAMER_FORCE", "1");
   options.user_program = true;
-  options.torchrun = {.world_size = peers, .master_addr = rendezvous_point.host, .master_port = rendezvous_point.master_port};
+  options.torchrun = {
+      .world_size = peers, .master_addr = rendezvous_point.host, .master_port = rendezvous_point.master_port};
   options.elastic = run.membership.mode == MembershipMode::elastic;
   options.restarts = run.membership.restarts;
   options.restart_after = run.membership.restart_after;

@@ -12,9 +12,9 @@
 
 #include "base/file.h"
 #include "base/nearest.h"
-#include "gossip/algorithms.h"
 #include "cli/commands.h"
 #include "cli/topology_design.h"
+#include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/presets.h"
 #include "topologies/analysis/check.h"
@@ -26,7 +26,8 @@
 namespace gossamer {
 namespace {
 
-constexpr const char* kFile = "Topology file (.yaml, .json, .edges, .gml or .graphml), or - for YAML on standard input";
+constexpr const char* kFile =
+    "Topology file (.yaml, .json, .edges, .gml or .graphml), or - for YAML on standard input";
 
 Result<TopologySpec> load(const std::string& path) {
   if (path != "-") return load_topology(path);
@@ -166,20 +167,20 @@ Result<> check(const Check& c) {
 
 Command check() {
   const auto c = std::make_shared<Check>();
-  return {
-      .name = "check",
-      .help = "Report a topology's mixing rate, communication cost and compatible algorithms",
-      .arguments = {{"FILE", &c->file, kFile, "", true},
-                    {"--json", &c->json, "Print JSON"},
-                    {"--parameters", &c->parameters, "Model size for the traffic estimate; default 1000000", "N"},
-                    {.name = "--eta",
-                     .value = &c->eta,
-                     .help = "Learning rate times curvature, for the convergence prediction; default 0.01",
-                     .type = "X",
-                     .min = 1e-4,
-                     .max = 0.9},
-                    {"--compute", &c->compute, "Compute all values numerically, even if a closed form is known"}},
-      .run = [c] { return end(check(*c)); }};
+  return {.name = "check",
+          .help = "Report a topology's mixing rate, communication cost and compatible algorithms",
+          .arguments =
+              {{"FILE", &c->file, kFile, "", true},
+               {"--json", &c->json, "Print JSON"},
+               {"--parameters", &c->parameters, "Model size for the traffic estimate; default 1000000", "N"},
+               {.name = "--eta",
+                .value = &c->eta,
+                .help = "Learning rate times curvature, for the convergence prediction; default 0.01",
+                .type = "X",
+                .min = 1e-4,
+                .max = 0.9},
+               {"--compute", &c->compute, "Compute all values numerically, even if a closed form is known"}},
+          .run = [c] { return end(check(*c)); }};
 }
 
 struct Draw {
@@ -193,9 +194,8 @@ Result<> draw(const Draw& d) {
   if (topology->peer_count() > kMaxDrawnPeers)
     return fail(
         Errc::invalid_argument,
-        fmt::format(
-            "{}: cannot draw {} peers (the limit is {}); use `gossamer topology check` instead",
-            d.file, topology->peer_count(), kMaxDrawnPeers));
+        fmt::format("{}: cannot draw {} peers (the limit is {}); use `gossamer topology check` instead",
+                    d.file, topology->peer_count(), kMaxDrawnPeers));
   DrawOptions options;
   options.title = d.title;
   options.max_rounds = d.rounds;
@@ -218,8 +218,7 @@ Command draw() {
                     {"-o,--out", &d->out, "Output file, or - for standard output", "FILE", true},
                     {"--title", &d->title, "Title; default: the topology's name and the number of peers"},
                     {"--network", &d->network,
-                     "Network file (see `gossamer simulate`) whose racks are drawn behind the graph",
-                     "FILE"},
+                     "Network file (see `gossamer simulate`) whose racks are drawn behind the graph", "FILE"},
                     {.name = "--rounds",
                      .value = &d->rounds,
                      .help = "Number of rounds of a schedule to draw; default 12",
@@ -245,9 +244,9 @@ Result<> export_file(const Export& e) {
     return write(e.out, matrices);
   }
   if (!e.out.ends_with(".json"))
-    return fail(Errc::invalid_argument,
-                fmt::format("--out {}: unsupported extension; use .npy for numpy.load() or .json for networkx.node_link_graph()",
-                            e.out));
+    return fail(Errc::invalid_argument, fmt::format("--out {}: unsupported extension; use .npy for "
+                                                    "numpy.load() or .json for networkx.node_link_graph()",
+                                                    e.out));
   std::vector<std::string> names;
   for (const auto& member : spec.members) names.push_back(member.name);
   return write(e.out, to_node_link(*topology, rounds, names));

@@ -37,7 +37,8 @@ Result<> design(const Design& d) {
   const std::size_t default_parameters =
       network.parameters > 0 ? static_cast<std::size_t>(network.parameters) : CheckOptions{}.parameters;
   const double payload = 4.0 * static_cast<double>(d.parameters > 0 ? d.parameters : default_parameters);
-  GOSSAMER_TRY_ASSIGN(const auto found, design_topology(sim::network_times(network, d.peers, payload), d.eta));
+  GOSSAMER_TRY_ASSIGN(const auto found,
+                      design_topology(sim::network_times(network, d.peers, payload), d.eta));
   const Candidate& best = found.front();
   if (!d.out.empty()) {
     GOSSAMER_TRY_ASSIGN(const std::string yaml, to_yaml(best.spec));
@@ -85,8 +86,7 @@ Result<> design(const Design& d) {
 
 void draw_on(const sim::NetworkOptions& network, std::size_t peers, DrawOptions* options) {
   for (const sim::RackOptions& rack : network.racks) {
-    const std::string rate =
-        rack.uplink > 0 ? fmt::format("{:.4g} Mbit/s", rack.uplink * 8e-6) : "unlimited";
+    const std::string rate = rack.uplink > 0 ? fmt::format("{:.4g} Mbit/s", rack.uplink * 8e-6) : "unlimited";
     options->groups.push_back({rack.peers, "uplink " + rate});
   }
   if (!network.racks.empty() || network.links.empty()) return;
@@ -115,8 +115,8 @@ Command topology_design_command() {
            {"--parameters", &d->parameters,
             "Model size, which determines the payload size; default: `as_if` in the network file, or 1000000",
             "N"},
-           {"--compute", &d->compute,
-            "Duration of a local step, e.g. 25 ms; default: from the network file", "TIME"},
+           {"--compute", &d->compute, "Duration of a local step, e.g. 25 ms; default: from the network file",
+            "TIME"},
            {.name = "--eta",
             .value = &d->eta,
             .help = "Learning rate times curvature, for the candidate with the fastest rounds; default 0.01",
@@ -124,7 +124,8 @@ Command topology_design_command() {
             .min = 1e-4,
             .max = 0.9},
            {"-o,--out", &d->out, "Write the best candidate to this topology file", "FILE"},
-           {"--draw", &d->picture, "Draw the best candidate and the network's racks to this SVG file", "FILE"},
+           {"--draw", &d->picture, "Draw the best candidate and the network's racks to this SVG file",
+            "FILE"},
            {.name = "--show",
             .value = &d->shown,
             .help = "Number of candidates to list; default 12",

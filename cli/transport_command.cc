@@ -20,9 +20,9 @@
 namespace gossamer {
 namespace {
 
-using bench::Workload;
 using bench::median;
 using bench::TransportConfig;
+using bench::Workload;
 
 struct Flags {
   std::vector<std::string> wires;
@@ -125,7 +125,8 @@ class Bench {
     }
     std::string text =
         device_.memory ? "from " + device_.memory->name() + " to itself, " + path() + "\n" : "";
-    text += text_table({"transport", "metric", "size", "links", "gossamer", "ratio to the best", "others"}, lines);
+    text += text_table({"transport", "metric", "size", "links", "gossamer", "ratio to the best", "others"},
+                       lines);
     for (const std::string& line : missing_) text += "not measured: " + line + "\n";
     return text;
   }
@@ -304,22 +305,23 @@ Command transport_command() {
       .arguments =
           {{.name = "--wires",
             .value = &flags->wires,
-            .help = "Transports to measure: loopback, ucx-shm, ucx-tcp, libfabric-shm, libfabric-tcp; with an RDMA device also ucx-rc, libfabric-verbs",
+            .help = "Transports to measure: loopback, ucx-shm, ucx-tcp, libfabric-shm, libfabric-tcp; with "
+                    "an RDMA device also ucx-rc, libfabric-verbs",
             .type = "WIRES",
             .list = true},
            number("--sizes", &flags->sizes, "Put sizes for the bandwidth test", "BYTES", 1, 1 << 30),
-           number("--latency-sizes", &flags->latency_sizes, "Put sizes for the latency test",
-                  "BYTES", 1, 1 << 20),
+           number("--latency-sizes", &flags->latency_sizes, "Put sizes for the latency test", "BYTES", 1,
+                  1 << 20),
            number("--links", &flags->links,
                   "Number of concurrent links in the multi-link test (puts up to 8 MiB)", "N", 1, 1e4),
-           number("--repeat", &flags->repeat, "Number of paired measurements; medians are reported", "N", 1, 1e4),
+           number("--repeat", &flags->repeat, "Number of paired measurements; medians are reported", "N", 1,
+                  1e4),
            number("--round-trips", &flags->round_trips, "Round trips per latency measurement", "N", 1, 1e6),
            number("--volume", &flags->volume, "Bytes transferred per bandwidth measurement", "BYTES", 1,
                   1e12),
-           number("--wakes", &flags->wakes,
-                  "Wake-ups per wake-up latency measurement; 0 skips the test", "N", 0, 1e5),
-           number("--idle-seconds", &flags->idle_seconds,
-                  "Duration of the idle CPU usage test; 0 skips it",
+           number("--wakes", &flags->wakes, "Wake-ups per wake-up latency measurement; 0 skips the test", "N",
+                  0, 1e5),
+           number("--idle-seconds", &flags->idle_seconds, "Duration of the idle CPU usage test; 0 skips it",
                   "S", 0, 600),
            {.name = "--memory",
             .value = &flags->memory,

@@ -15,15 +15,15 @@
 
 #include "base/clock.h"
 #include "base/file.h"
-#include "cli/commands.h"
-#include "runtime/launcher/exit_code.h"
-#include "runtime/control/addresses.h"
-#include "runtime/report/status_line.h"
-#include "runtime/metrics/summary.h"
-#include "runtime/report/table.h"
 #include "base/text.h"
+#include "cli/commands.h"
+#include "runtime/control/addresses.h"
 #include "runtime/dashboard/event_client.h"
 #include "runtime/dashboard/watch.h"
+#include "runtime/launcher/exit_code.h"
+#include "runtime/metrics/summary.h"
+#include "runtime/report/status_line.h"
+#include "runtime/report/table.h"
 
 namespace gossamer {
 namespace {
@@ -127,7 +127,7 @@ class RunState {
 };
 
 std::vector<std::string> RunState::screen(const std::string& page, std::size_t width,
-                                         std::size_t height) const {
+                                          std::size_t height) const {
   std::vector<std::string> lines = {
       fmt::format("{}: {} on {}, {} peer{}", run_.at("name").get<std::string>(),
                   run_.at("algorithm").get<std::string>(), run_.at("topology").get<std::string>(),
@@ -166,8 +166,8 @@ std::vector<std::string> RunState::screen(const std::string& page, std::size_t w
                     format_bytes(number(one, "bytes_per_s")) + "/s",
                     format_bytes(number(one, "bytes_sent"))});
   }
-  std::string table =
-      text_table({"peer", "host", "state", "step", "loss", "step time", "waiting", "send rate", "sent"}, rows);
+  std::string table = text_table(
+      {"peer", "host", "state", "step", "loss", "step time", "waiting", "send rate", "sent"}, rows);
   for (std::size_t begin = 0; begin < table.size(); begin = table.find('\n', begin) + 1)
     lines.push_back(table.substr(begin, table.find('\n', begin) - begin));
   if (rows.size() < peers.size()) lines.push_back(fmt::format("and {} more", peers.size() - rows.size()));
@@ -217,7 +217,7 @@ Result<std::string> finished_result(const std::string& directory) {
   if (written <= std::filesystem::last_write_time(directory + "/" + kWatchFile, ignored)) return "";
   GOSSAMER_TRY_ASSIGN(const RunSummary summary, read_summary(path));
   return format_result("the run finished after " + format_duration(summary.wall_s), summary.mean_model_loss,
-                   summary.mean_model_accuracy, directory + "/report.html");
+                       summary.mean_model_accuracy, directory + "/report.html");
 }
 
 // Returns the current dashboard address for `target`.
@@ -233,9 +233,9 @@ Result<std::string> dashboard_address_of(const std::string& target) {
       !dashboard && !is_in_use(target) && runs && runs->front() == target)
     return fail(
         Errc::peer_gone,
-        fmt::format("the run in {0} ended early; `gossamer report {0}` shows the partial results",
-                    target));
-  if (!dashboard) return fail(Errc::not_found, fmt::format("no active run with a dashboard found in {}", target));
+        fmt::format("the run in {0} ended early; `gossamer report {0}` shows the partial results", target));
+  if (!dashboard)
+    return fail(Errc::not_found, fmt::format("no active run with a dashboard found in {}", target));
   if (!dashboard->loopback || dashboard->host == control::machine_name()) return dashboard->address;
   if (!is_in_use(target))
     return fail(Errc::peer_gone, fmt::format("the run in {} terminated unexpectedly; its dashboard was on {}",
@@ -243,9 +243,10 @@ Result<std::string> dashboard_address_of(const std::string& target) {
   const std::string port = dashboard->address.substr(dashboard->address.rfind(':') + 1);
   return fail(
       Errc::unsupported,
-      fmt::format("the dashboard only listens on localhost of {0}; run this command there, or use an ssh tunnel:\n"
-"  ssh -N -L {1}:{2} {0} & gossamer watch 127.0.0.1:{1}",
-                  dashboard->host, port, dashboard->address));
+      fmt::format(
+          "the dashboard only listens on localhost of {0}; run this command there, or use an ssh tunnel:\n"
+          "  ssh -N -L {1}:{2} {0} & gossamer watch 127.0.0.1:{1}",
+          dashboard->host, port, dashboard->address));
 }
 
 // A dashboard on a public address requires a token, which is then appended to the URL in `page`.
@@ -256,7 +257,9 @@ Result<EventClient> connect(const std::string& address, std::string* page) {
   *page += "?token=" + token;
   auto known = EventClient::open(address, token, kConnectTimeout);
   if (!known && known.error().code == Errc::version)
-    return fail(Errc::version, fmt::format("{} rejected the access token; set GOSSAMER_KEY_FILE to the key of that run", address));
+    return fail(
+        Errc::version,
+        fmt::format("{} rejected the access token; set GOSSAMER_KEY_FILE to the key of that run", address));
   return known;
 }
 
@@ -304,8 +307,9 @@ Result<int> watch(const std::string& target) {
     // Retry: the run may have just finished, or another peer may take over as metrics aggregator.
     if (!run.known() && !client && std::exchange(rejected, true))
       return address == target
-                 ? fail(Errc::not_found, fmt::format("no run found: {}; if it has finished, specify its output directory",
-                                                     client.error().message))
+                 ? fail(Errc::not_found,
+                        fmt::format("no run found: {}; if it has finished, specify its output directory",
+                                    client.error().message))
                  : fail(Errc::peer_gone, fmt::format("the run in {} terminated unexpectedly: {}", target,
                                                      client.error().message));
     if (clock.now() - last_event > kTimeout)
@@ -320,7 +324,8 @@ Command watch_command() {
   const auto target = std::make_shared<std::string>();
   return {.name = "watch",
           .help = "Monitor a running job in the terminal",
-          .arguments = {{"RUN", target.get(), "Output directory of the run, or HOST:PORT of its dashboard", "", true}},
+          .arguments = {{"RUN", target.get(), "Output directory of the run, or HOST:PORT of its dashboard",
+                         "", true}},
           .run = [target] {
             const auto code = watch(*target);
             return code ? *code : reject("gossamer watch", code.error());

@@ -41,8 +41,8 @@ struct MixerSetup {
   double clip = std::numeric_limits<double>::infinity();  // clipped-gossip's tau: a distance between models
   // moniqua's theta: maximum element-wise difference between models
   double bound = 16;
-  std::size_t rank = 1;                                   // power-gossip: columns of each basis
-  std::size_t power_iterations = 1;                       // power-gossip: phases of a round
+  std::size_t rank = 1;              // power-gossip: columns of each basis
+  std::size_t power_iterations = 1;  // power-gossip: phases of a round
   std::uint64_t seed = 1;
 };
 
@@ -77,11 +77,11 @@ struct Algorithm {
   bool drops_late = false;
   bool lossy_codecs = false;  // supports all codecs; otherwise only none, fp16, bf16 and `codecs`
   std::span<const CodecId> codecs = {};
-  bool fp32_only = false;   // supports only the codec none
-  bool elastic = false;        // supports membership changes
+  bool fp32_only = false;          // supports only the codec none
+  bool elastic = false;            // supports membership changes
   bool needs_full_vector = false;  // cannot be split into buckets
-  bool own_momentum = false;   // requires optimizer: sgd without momentum
-  bool step_size = false;      // uses MixerSetup::step_size
+  bool own_momentum = false;       // requires optimizer: sgd without momentum
+  bool step_size = false;          // uses MixerSetup::step_size
   Result<std::unique_ptr<Mixer>> (*make)(const MixerSetup&) = nullptr;
 };
 

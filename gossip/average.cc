@@ -99,8 +99,7 @@ Result<> Average::take(const Arrival& arrival) {
   } else if (arrival.from == previous() && used_ + arrivals_.size() < messages_) {
     arrivals_.push_back(arrival);
   } else {
-    return fail(Errc::corrupt,
-                fmt::format("peer {} sent an unexpected averaging payload", arrival.from));
+    return fail(Errc::corrupt, fmt::format("peer {} sent an unexpected averaging payload", arrival.from));
   }
   return {};
 }
@@ -153,8 +152,10 @@ Result<bool> Average::use(const Arrival& arrival) {
   const bool sum = phase + 1u < n;
   if (arrival.header.phase != phase || arrival.header.count != count ||
       arrival.bytes.size() != count * (sum ? sizeof(double) : sizeof(float)))
-    return fail(Errc::corrupt,
-                fmt::format("peer {} is averaging a vector of a different size; all peers must pass the same size", arrival.from));
+    return fail(
+        Errc::corrupt,
+        fmt::format("peer {} is averaging a vector of a different size; all peers must pass the same size",
+                    arrival.from));
   const bool continues = phase + 1u < phases();
   if (continues) {
     const auto leased = transport_.lease();
@@ -179,7 +180,8 @@ Result<bool> Average::use(const Arrival& arrival) {
 Result<> Average::send() {
   if (sent_ == messages_) return {};
   GOSSAMER_TRY(transport_.open(next(), false));
-  if (const auto asked = requests_.find(next()); asked == requests_.end() || asked->second != call_) return {};
+  if (const auto asked = requests_.find(next()); asked == requests_.end() || asked->second != call_)
+    return {};
   for (; sent_ < messages_ && transport_.has_credit(next()); ++sent_) {
     const auto [phase, begin, count] = slice(position_, sent_);
     if (phase == 0) {

@@ -9,10 +9,10 @@
 #include <utility>
 
 #include "base/check.h"
-#include "kernels/vector.h"
-#include "topologies/topology_spec.h"
-#include "topologies/repair.h"
 #include "kernels/device/stream.h"
+#include "kernels/vector.h"
+#include "topologies/repair.h"
+#include "topologies/topology_spec.h"
 
 namespace gossamer {
 namespace {
@@ -50,8 +50,9 @@ std::string senders(std::span<const Arrival> arrivals) {
 
 }  // namespace
 
-BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::size_t size, const Clock& clock,
-                       const Topology& topology, Mixer& mixer, Transport& transport, Stream& stream)
+BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::size_t size,
+                           const Clock& clock, const Topology& topology, Mixer& mixer, Transport& transport,
+                           Stream& stream)
     : setup_(setup),
       bucket_(bucket),
       size_(size),
@@ -73,7 +74,8 @@ void BucketEngine::resume(Round next_round) {
 }
 
 void BucketEngine::enter(const View& view, Round first_round) {
-  GOSSAMER_CHECK(next_round_ == 0 && views_.size() == 1, "enter() must be called once, before the first round");
+  GOSSAMER_CHECK(next_round_ == 0 && views_.size() == 1,
+                 "enter() must be called once, before the first round");
   next_round_ = first_round;
   views_.front() = with_graph(view);
   std::vector<PeerId> ranks(setup_.peers);
@@ -98,7 +100,9 @@ std::vector<PeerId> BucketEngine::neighbours() const {
 }
 
 // Whether the next round belongs to the next view.
-bool BucketEngine::view_ends() const { return views_.size() > 1 && views_[1].view.first_round <= next_round_; }
+bool BucketEngine::view_ends() const {
+  return views_.size() > 1 && views_[1].view.first_round <= next_round_;
+}
 
 void BucketEngine::next_view() {
   stats_.last_from.clear();  // the neighbours may change
@@ -127,7 +131,8 @@ void BucketEngine::install(const View& next) {
   next_view();
   // Neighbours from the previous view may still be waiting for a reply.
   for (const PeerId peer : neighbours())
-    if (std::find(requesters_.begin(), requesters_.end(), peer) == requesters_.end()) requesters_.push_back(peer);
+    if (std::find(requesters_.begin(), requesters_.end(), peer) == requesters_.end())
+      requesters_.push_back(peer);
 }
 
 // Removes a peer that left from all open rounds and drops its payloads.
@@ -388,7 +393,8 @@ void BucketEngine::request(OpenRound& round) {
   for (const Pending& pending : round.sends) peers.insert(pending.what.to.begin(), pending.what.to.end());
   for (const PeerId peer : peers)
     if (!gone_.contains(peer))
-      transport_.request({.peer = peer, .bucket = bucket_, .view = round.info.view, .round = round.info.round});
+      transport_.request(
+          {.peer = peer, .bucket = bucket_, .view = round.info.view, .round = round.info.round});
   round.timeout = std::min(4 * round.timeout, kRequestAfterMax);
   round.request_due = clock_.now() + round.timeout;
 }
@@ -396,9 +402,8 @@ void BucketEngine::request(OpenRound& round) {
 Failure BucketEngine::unexpected_payload(const Arrival& arrival) const {
   return fail(
       Errc::corrupt,
-      fmt::format(
-          "peer {} sent an unexpected payload for round {} phase {} (this peer is at round {})",
-          arrival.from, arrival.header.round, arrival.header.phase, next_round_));
+      fmt::format("peer {} sent an unexpected payload for round {} phase {} (this peer is at round {})",
+                  arrival.from, arrival.header.round, arrival.header.phase, next_round_));
 }
 
 // Drops replies to peers that are gone.
@@ -447,7 +452,8 @@ Result<bool> BucketEngine::pump_sends(const RoundInfo& info, std::vector<Pending
     for (const PeerId to : pending.what.to) {
       if (gone_.contains(to)) continue;
       GOSSAMER_TRY(transport_.open(to, false));
-      if (transport_.has_credit(to) && !(setup_.prioritize_first_buckets && transport_.busy(to))) now.push_back(to);
+      if (transport_.has_credit(to) && !(setup_.prioritize_first_buckets && transport_.busy(to)))
+        now.push_back(to);
     }
     if (now.empty()) continue;
     if (!pending.buffer) {

@@ -34,7 +34,7 @@ class BucketEngine {
   // `bucket` is the ID used in payload headers and `size` the number of elements. All references must outlive
   // this object.
   BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::size_t size, const Clock& clock,
-             const Topology& topology, Mixer& mixer, Transport& transport, Stream& stream);
+               const Topology& topology, Mixer& mixer, Transport& transport, Stream& stream);
 
   Mixer& mixer() { return mixer_; }
   const MixerTraits& traits() const { return traits_; }
@@ -102,8 +102,7 @@ class BucketEngine {
     std::vector<Arrival> last;       // payloads that apply() will mix
     Time opened;
     std::optional<Time> grace_deadline;  // backup workers: end of the wait for stragglers
-    std::vector<PeerId>
-        unaware;  // senders that learn of this round only through a request
+    std::vector<PeerId> unaware;         // senders that learn of this round only through a request
     Duration timeout = kRequestAfter;
     Time request_due;
   };
@@ -192,9 +191,9 @@ class BucketEngine {
   std::map<Key, Arrival> waiting_;           // early arrivals; they occupy mailbox slots
   std::map<Key, Buffer<std::byte>> copies_;  // early arrivals copied out by make_room()
   bool has_phases_ = false;                  // rounds have more than one phase
-  std::set<Key> missing_;           // late payloads of rounds that have already closed
-  std::optional<Round> requested_;  // the latest round that a peer has requested
-  std::vector<PeerId> requesters_;      // asynchronous: peers that may send requests
+  std::set<Key> missing_;                    // late payloads of rounds that have already closed
+  std::optional<Round> requested_;           // the latest round that a peer has requested
+  std::vector<PeerId> requesters_;           // asynchronous: peers that may send requests
   std::set<PeerId> gone_;
   EngineStats stats_;
 };

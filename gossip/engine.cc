@@ -37,8 +37,8 @@ void Engine::make_buckets(std::span<const EngineBucket> buckets) {
     GOSSAMER_CHECK(bucket.offset == end, "buckets must be contiguous");
     end += bucket.count;
     engines_.push_back(std::make_unique<BucketEngine>(setup_, static_cast<std::uint32_t>(engines_.size()),
-                                                    bucket.count, clock_, topology_, *bucket.mixer, transport_,
-                                                    stream_));
+                                                      bucket.count, clock_, topology_, *bucket.mixer,
+                                                      transport_, stream_));
   }
   GOSSAMER_CHECK(!buckets_.empty() && end == setup_.vector_size, "buckets must cover the whole vector");
 }
@@ -57,7 +57,8 @@ Engine::~Engine() = default;
 const MixerTraits& Engine::traits() const { return engines_.front()->traits(); }
 
 void Engine::start(std::span<const float> common) {
-  for (const EngineBucket& bucket : buckets_) bucket.mixer->start(common.subspan(bucket.offset, bucket.count));
+  for (const EngineBucket& bucket : buckets_)
+    bucket.mixer->start(common.subspan(bucket.offset, bucket.count));
 }
 
 void Engine::gradient(std::span<float> gradient, double learning_rate) {
@@ -82,7 +83,8 @@ void Engine::enter(const View& view, Round first_round) {
 void Engine::install(const View& view) {
   average_->members_changed();
   for (auto& engine : engines_) {
-    GOSSAMER_CHECK(engine->next_round() == next_round(), "install() called while a round is partially published");
+    GOSSAMER_CHECK(engine->next_round() == next_round(),
+                   "install() called while a round is partially published");
     engine->install(view);
   }
 }
@@ -165,8 +167,8 @@ Result<> Engine::step_buckets() {
     }
     if (arrival.header.bucket >= engines_.size())
       return fail(Errc::corrupt,
-                  fmt::format("peer {} sent a payload for bucket {}, but this peer has {} buckets", arrival.from,
-                              arrival.header.bucket, engines_.size()));
+                  fmt::format("peer {} sent a payload for bucket {}, but this peer has {} buckets",
+                              arrival.from, arrival.header.bucket, engines_.size()));
     GOSSAMER_TRY(engines_[arrival.header.bucket]->take(arrival));
   }
   for (auto& engine : engines_) GOSSAMER_TRY(engine->advance());
@@ -182,8 +184,8 @@ Time Engine::next_deadline() const {
 }
 
 bool Engine::drained() const {
-  return transport_.drained() &&
-         std::all_of(engines_.begin(), engines_.end(), [](const auto& engine) { return engine->replies_sent(); });
+  return transport_.drained() && std::all_of(engines_.begin(), engines_.end(),
+                                             [](const auto& engine) { return engine->replies_sent(); });
 }
 
 std::vector<PeerId> Engine::waiting_for() const {

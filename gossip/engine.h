@@ -45,7 +45,7 @@ class BucketEngine;
 struct EngineSetup {
   PeerId self = 0;
   std::size_t peers = 0;
-  std::size_t vector_size = 0;  // elements
+  std::size_t vector_size = 0;      // elements
   std::size_t max_open_rounds = 1;  // must match MixerSetup::max_open_rounds
   // Async: how many consecutive publish() calls may skip their exchange because the previous one is open.
   std::size_t max_skips = 8;
@@ -88,8 +88,8 @@ class Engine {
   // cover the vector in order without gaps, and all use the same algorithm.
   Engine(EngineSetup setup, const Clock& clock, const Topology& topology, Mixer& mixer, Transport& transport,
          Stream& stream);
-  Engine(EngineSetup setup, const Clock& clock, const Topology& topology, std::span<const EngineBucket> buckets,
-         Transport& transport, Stream& stream);
+  Engine(EngineSetup setup, const Clock& clock, const Topology& topology,
+         std::span<const EngineBucket> buckets, Transport& transport, Stream& stream);
   ~Engine();
   Engine(const Engine&) = delete;
   Engine& operator=(const Engine&) = delete;
@@ -185,7 +185,7 @@ class Engine {
 
   EngineStats stats() const;
   Round rounds_closed() const;  // stats().rounds
-  Round next_round() const;  // the first round that some bucket has not opened
+  Round next_round() const;     // the first round that some bucket has not opened
   // The latest round that a neighbour needs and this peer has not opened; always nullopt for asynchronous
   // algorithms.
   //

@@ -50,7 +50,7 @@ std::vector<std::size_t> merge_by(std::int64_t deadline, std::span<const BucketC
 }  // namespace
 
 std::vector<std::size_t> merge_buckets(std::span<const BucketCost> buckets, const ExchangeCost& cost,
-                                     const FusionLimits& limits) {
+                                       const FusionLimits& limits) {
   std::vector<std::size_t> best = merge_by(kNever - 1, buckets, cost, limits);
   GOSSAMER_CHECK(!best.empty(), "the buckets do not fit within the fusion limits");
   // Binary search for the earliest feasible deadline.
@@ -106,7 +106,8 @@ class FusedMixer final : public Mixer {
 
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
     std::vector<Plan> plans;
-    for (const Member& bucket : buckets_) plans.push_back(bucket.mixer->begin(stream, info, bucket.of(snapshot)));
+    for (const Member& bucket : buckets_)
+      plans.push_back(bucket.mixer->begin(stream, info, bucket.of(snapshot)));
     return join(std::move(plans));
   }
 
@@ -151,7 +152,8 @@ class FusedMixer final : public Mixer {
     Affine all{.squared_norm = 0};
     for (const Member& bucket : buckets_) {
       const auto one = bucket.mixer->result(stream, info, bucket.of(add));
-      GOSSAMER_CHECK(one && (&bucket == &buckets_.front() || one->a == all.a), "fused buckets must use the same algorithm");
+      GOSSAMER_CHECK(one && (&bucket == &buckets_.front() || one->a == all.a),
+                     "fused buckets must use the same algorithm");
       all.a = one->a;
       if (all.squared_norm && one->squared_norm)
         *all.squared_norm += *one->squared_norm;
@@ -219,7 +221,8 @@ class FusedMixer final : public Mixer {
       piece.header.kind = reader.get<std::uint16_t>();
       piece.header.count = reader.get<std::uint64_t>();
       piece.header.used = reader.get<std::uint64_t>();
-      if (bucket >= buckets_.size() || at > arrival.bytes.size() || piece.header.used > arrival.bytes.size() - at)
+      if (bucket >= buckets_.size() || at > arrival.bytes.size() ||
+          piece.header.used > arrival.bytes.size() - at)
         return malformed();
       piece.bytes = arrival.bytes.subspan(at, piece.header.used);
       at += aligned(piece.header.used);

@@ -40,7 +40,7 @@ struct FusionLimits {
 // Data Communication for Distributed Synchronous SGD Algorithms", INFOCOM 2019. REQUIRES: some grouping
 // satisfies `limits`.
 std::vector<std::size_t> merge_buckets(std::span<const BucketCost> buckets, const ExchangeCost& cost,
-                                     const FusionLimits& limits);
+                                       const FusionLimits& limits);
 
 struct FusedBucket {
   std::size_t count = 0;   // elements

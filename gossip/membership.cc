@@ -182,11 +182,11 @@ void Membership::propose(Round next_round) {
     }
   }
   if (2 * kept < view_.members() || (2 * kept == view_.members() && !survives(*lowest))) {
-    error_ =
-        Error{Errc::peer_gone,
-              fmt::format("quorum lost: only {} of {} members are left ({} {} gone); stopping because the others may be running in a separate network partition",
-                          kept, view_.members(), lost.size() == 1 ? "peer" : "peers",
-                          names(lost) + (lost.size() == 1 ? " is" : " are"))};
+    error_ = Error{Errc::peer_gone,
+                   fmt::format("quorum lost: only {} of {} members are left ({} {} gone); stopping because "
+                               "the others may be running in a separate network partition",
+                               kept, view_.members(), lost.size() == 1 ? "peer" : "peers",
+                               names(lost) + (lost.size() == 1 ? " is" : " are"))};
     return;
   }
   const Ballot ballot{view_.number + 1, order(setup_.self), ++attempts_};
@@ -244,8 +244,9 @@ void Membership::install(const View& view, const Ballot& ballot) {
     return;
   }
   if (!view.has(setup_.self, setup_.incarnation)) {
-    error_ = Error{Errc::timed_out,
-                   fmt::format("this peer was evicted: the other peers installed view {} without it", view.number)};
+    error_ = Error{
+        Errc::timed_out,
+        fmt::format("this peer was evicted: the other peers installed view {} without it", view.number)};
     return;
   }
   before_ = view_.incarnations;
@@ -324,15 +325,15 @@ Result<> Membership::receive(PeerId from, std::span<const std::byte> bytes, Roun
 
 Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round next_round) {
   if (from >= setup_.alive.size() || from == setup_.self)
-    return fail(Errc::corrupt,
-                fmt::format("membership message from invalid rank {}", from));
+    return fail(Errc::corrupt, fmt::format("membership message from invalid rank {}", from));
   Reader reader(bytes);
   const auto corrupt = [&] {
     return fail(Errc::corrupt, fmt::format("peer {} sent a malformed membership message", from));
   };
   if (reader.get<std::uint32_t>() != kMagic) return corrupt();
   if (const auto version = reader.get<std::uint16_t>(); version != kVersion)
-    return fail(Errc::version, fmt::format("peer {} uses membership protocol version {}, but this peer uses {}; run the same build on all peers",
+    return fail(Errc::version, fmt::format("peer {} uses membership protocol version {}, but this peer uses "
+                                           "{}; run the same build on all peers",
                                            from, version, kVersion));
   const auto kind = reader.get<Kind>();
   if (kind == Kind::apply) {

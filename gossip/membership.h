@@ -51,8 +51,8 @@ struct MembershipSetup {
   Incarnation incarnation = 1;
   std::vector<Incarnation> alive;       // live incarnation of each rank; 0 if dead
   std::vector<Incarnation> ended = {};  // latest dead incarnation of each rank; may be empty
-  bool rounds_shared = true;  // false for async algorithms, where views apply immediately
-  bool member = true;         // false: a joining peer, which has to call request_join()
+  bool rounds_shared = true;            // false for async algorithms, where views apply immediately
+  bool member = true;                   // false: a joining peer, which has to call request_join()
 };
 
 class Membership {
@@ -110,7 +110,9 @@ class Membership {
     std::map<PeerId, Round> promises;
   };
 
-  bool survives(PeerId peer) const { return view_.has(peer) && view_.incarnations[peer] == setup_.alive[peer]; }
+  bool survives(PeerId peer) const {
+    return view_.has(peer) && view_.incarnations[peer] == setup_.alive[peer];
+  }
   std::uint32_t order(PeerId peer) const;
   PeerId proposer(const Ballot& ballot) const {
     return ballot.order % static_cast<std::uint32_t>(setup_.alive.size());
@@ -140,10 +142,10 @@ class Membership {
   Ballot chosen_;                    // ballot of view_
   Ballot promised_;
   std::uint32_t attempts_ = 0;
-  std::uint32_t rejected_ = 0;       // latest view rejected for an outdated ballot
+  std::uint32_t rejected_ = 0;      // latest view rejected for an outdated ballot
   std::optional<PeerId> proposer_;  // proposer of view_, while the view may need forwarding
   std::optional<Proposal> proposal_;
-  std::vector<Incarnation> ended_;    // latest dead incarnation of each rank
+  std::vector<Incarnation> ended_;  // latest dead incarnation of each rank
   // latest incarnation of each rank that has asked to join
   // State of a joining peer.
   std::vector<Incarnation> join_requests_;
@@ -158,9 +160,8 @@ class Membership {
       deferred_prepare_;  // latest prepare that arrived before its base view
   std::vector<Message> messages_;
   std::vector<Incarnation> reported_;  // latest incarnation of each rank reported by the control plane
-  std::vector<Message>
-      early_;            // for incarnations that the control plane cannot reach yet
-  bool closed_ = false;  // this peer or a promising member has called close()
+  std::vector<Message> early_;         // for incarnations that the control plane cannot reach yet
+  bool closed_ = false;                // this peer or a promising member has called close()
   std::optional<Error> error_;
 };
 

@@ -107,14 +107,14 @@ struct Mass {
 struct MixerTraits {
   Exchanges exchanges = Exchanges::model;
   bool asynchronous = false;  // peers do not share rounds
-  bool exactly_once = false;     // payloads are differences, so none may be lost or repeated
+  bool exactly_once = false;  // payloads are differences, so none may be lost or repeated
   // The mixer sends one payload, a plain copy of the vector.  The engine then uses this payload as the
   // snapshot: it calls encode() right after begin() and keeps the payload until result() or mix()
   // (RoundInfo::payload_kept).  This saves a copy, or two if the vector already is stored in a send buffer.
   bool payload_is_snapshot = false;
-  bool mixes_in_one_pass = false;  // implements mix()
-  bool corrects_gradient = false;  // implements gradient()
-  bool uses_graph = true;          // false if the algorithm has its own schedule (all-reduce)
+  bool mixes_in_one_pass = false;     // implements mix()
+  bool corrects_gradient = false;     // implements gradient()
+  bool uses_graph = true;             // false if the algorithm has its own schedule (all-reduce)
   std::optional<PeerId> server = {};  // the parameter server, whose model is the result of the run
 };
 

@@ -28,7 +28,8 @@ Result<> check_codec(const Algorithm& algorithm, const Compressor& compressor) {
     std::string others;
     for (const CodecId other : algorithm.codecs) others += fmt::format("{}, ", codec_name(other));
     return reject(
-        "{} has no error compensation for the lossy codec {}, so training would drift or stall; use algorithm: choco-sgd, or codec: {}none, fp16 or bf16",
+        "{} has no error compensation for the lossy codec {}, so training would drift or stall; use "
+        "algorithm: choco-sgd, or codec: {}none, fp16 or bf16",
         algorithm.name, compressor.name(), others);
   }
   if (algorithm.fp32_only && codec != CodecId::none)
@@ -54,15 +55,18 @@ Result<> check_weights(const Algorithm& algorithm, const MixerSetup& setup) {
     const bool rows = std::abs(row - 1) <= kRounding, columns = std::abs(column - 1) <= kRounding;
     if (algorithm.weights == Weights::columns && !columns)
       return reject(
-          "{} requires column-stochastic weights, but in round {} of {} the column of peer {} sums to {:.6g}; use weights: uniform",
+          "{} requires column-stochastic weights, but in round {} of {} the column of peer {} sums to "
+          "{:.6g}; use weights: uniform",
           algorithm.name, round, topology.name(), setup.self, column);
     if (algorithm.weights >= Weights::doubly && !(rows && columns))
       return reject(
-          "{} requires doubly stochastic weights, but in round {} of {} the row and column of peer {} sum to {:.6g} and {:.6g}; use weights: metropolis on an undirected graph, or algorithm: sgp",
+          "{} requires doubly stochastic weights, but in round {} of {} the row and column of peer {} sum to "
+          "{:.6g} and {:.6g}; use weights: metropolis on an undirected graph, or algorithm: sgp",
           algorithm.name, round, topology.name(), setup.self, row, column);
     if (algorithm.weights == Weights::symmetric && !same_edges(edges.in, edges.out))
       return reject(
-          "{} requires the same weight in both directions of every edge, but in round {} of {} the edges of peer {} are asymmetric; use an undirected graph, or algorithm: choco-sgd or sgp",
+          "{} requires the same weight in both directions of every edge, but in round {} of {} the edges of "
+          "peer {} are asymmetric; use an undirected graph, or algorithm: choco-sgd or sgp",
           algorithm.name, round, topology.name(), setup.self);
   }
   return {};
@@ -110,22 +114,20 @@ Result<> check_shape(const Algorithm& algorithm, const MixerSetup& setup) {
     case Shape::any: return {};
     case Shape::fixed:
       if (topology.period() == 1) return {};
-      return reject(
-          "{} does not support the time-varying graph {}; use a static graph, or algorithm: d-psgd",
-          algorithm.name, topology.name());
+      return reject("{} does not support the time-varying graph {}; use a static graph, or algorithm: d-psgd",
+                    algorithm.name, topology.name());
     case Shape::tree:
       if (!checks_whole_graph || is_tree(topology)) return {};
       return reject("{} requires a tree, but the topology is {}; use family: binary-tree, path or star",
                     algorithm.name, topology.name());
     case Shape::star:
       if (setup.peers >= 2 && (!checks_whole_graph || is_star(topology))) return {};
-      return reject(
-          "{} requires a star, but the topology is {}; use family: star with at least 2 peers",
-          algorithm.name, topology.name());
+      return reject("{} requires a star, but the topology is {}; use family: star with at least 2 peers",
+                    algorithm.name, topology.name());
     case Shape::power_of_two:
       if (std::has_single_bit(setup.peers)) return {};
-      return reject("{} requires the number of peers to be a power of two, got {}; use algorithm: all-reduce", algorithm.name,
-                    setup.peers);
+      return reject("{} requires the number of peers to be a power of two, got {}; use algorithm: all-reduce",
+                    algorithm.name, setup.peers);
   }
   return {};
 }
@@ -134,11 +136,13 @@ Result<> check_shape(const Algorithm& algorithm, const MixerSetup& setup) {
 Result<> check_backup_workers(const Algorithm& algorithm, const MixerSetup& setup) {
   if (setup.backup_workers == 0) return {};
   if (algorithm.asynchronous)
-    return reject("synchronization.backup_workers has no effect with the asynchronous algorithm {}; remove it",
-                  algorithm.name);
+    return reject(
+        "synchronization.backup_workers has no effect with the asynchronous algorithm {}; remove it",
+        algorithm.name);
   if (!algorithm.drops_late)
     return reject(
-        "synchronization.backup_workers is not supported by {}, which cannot tolerate dropped payloads; use algorithm: d-psgd, qg-dsgdm or parameter-server",
+        "synchronization.backup_workers is not supported by {}, which cannot tolerate dropped payloads; use "
+        "algorithm: d-psgd, qg-dsgdm or parameter-server",
         algorithm.name);
   if (setup.self > 0) return {};  // only rank 0 checks the whole graph
   const Topology& topology = *setup.topology;
@@ -150,7 +154,8 @@ Result<> check_backup_workers(const Algorithm& algorithm, const MixerSetup& setu
       if (largest > setup.backup_workers) return {};
     }
   return reject(
-      "synchronization.backup_workers: {} is too large for {}: no peer has more than {} neighbour{} in a round, and at least one payload must arrive; use {}",
+      "synchronization.backup_workers: {} is too large for {}: no peer has more than {} neighbour{} in a "
+      "round, and at least one payload must arrive; use {}",
       setup.backup_workers, topology.name(), largest, largest == 1 ? "" : "s",
       largest > 1 ? fmt::format("at most {}", largest - 1) : "a denser graph, such as family: torus");
 }
@@ -162,11 +167,13 @@ Result<> check_requirements(const Algorithm& algorithm, const MixerSetup& setup)
     return reject("the topology has {} peers, but the run has {}", setup.topology->peer_count(), setup.peers);
   if (setup.max_open_rounds > 1 && !algorithm.rounds_overlap)
     return reject(
-        "{} does not support overlapping rounds (synchronization: stale, staleness {}); use synchronization: {}, or algorithm: d-psgd or sgp",
+        "{} does not support overlapping rounds (synchronization: stale, staleness {}); use synchronization: "
+        "{}, or algorithm: d-psgd or sgp",
         algorithm.name, setup.max_open_rounds - 1, algorithm.asynchronous ? "async" : "sync");
   if (setup.elastic && !algorithm.elastic)
     return reject(
-        "{} does not support membership.mode: elastic; use membership.mode: fixed, or algorithm: d-psgd or choco-sgd",
+        "{} does not support membership.mode: elastic; use membership.mode: fixed, or algorithm: d-psgd or "
+        "choco-sgd",
         algorithm.name);
   GOSSAMER_TRY(check_backup_workers(algorithm, setup));
   GOSSAMER_TRY(check_codec(algorithm, *setup.compressor));

@@ -15,7 +15,7 @@ namespace gossamer {
 
 struct View {
   std::uint32_t number = 0;
-  Round first_round = 0;  // 0 for asynchronous algorithms, where views apply immediately
+  Round first_round = 0;                  // 0 for asynchronous algorithms, where views apply immediately
   std::vector<Incarnation> incarnations;  // incarnation of each rank; 0 if not a member
   // The member that writes the results. Initially rank 0; if it leaves, the lowest surviving rank takes over.
   PeerId aggregator = 0;

@@ -17,7 +17,8 @@ namespace gossamer {
 
 class DeviceOutOfMemory : public std::bad_alloc {
  public:
-  explicit DeviceOutOfMemory(std::string reason) : reason_(std::make_shared<const std::string>(std::move(reason))) {}
+  explicit DeviceOutOfMemory(std::string reason)
+      : reason_(std::make_shared<const std::string>(std::move(reason))) {}
   const char* what() const noexcept override { return reason_->c_str(); }
 
  private:

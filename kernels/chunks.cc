@@ -43,7 +43,7 @@ std::string describe_element(const Layout& layout, std::size_t element) {
 }
 
 Failure encode_error(std::string_view codec, const EncodeInput& input, const Layout& layout,
-                      std::size_t begin, std::size_t end) {
+                     std::size_t begin, std::size_t end) {
   std::size_t worst = begin;
   std::uint32_t max_bits = 0;
   for (std::size_t i = begin; i < end; ++i) {

@@ -23,8 +23,8 @@ namespace gossamer {
 // Calls visit(chunk, offset within the chunk, count) for each chunk that intersects [begin, end). Positions
 // are global tile or element indices; `first` selects the member that holds a chunk's start in that unit.
 template <class AnyChunk, class Visit>
-void for_each_chunk_range(const std::vector<AnyChunk>& chunks, std::uint64_t AnyChunk::*first, std::uint64_t begin,
-               std::uint64_t end, const Visit& visit) {
+void for_each_chunk_range(const std::vector<AnyChunk>& chunks, std::uint64_t AnyChunk::*first,
+                          std::uint64_t begin, std::uint64_t end, const Visit& visit) {
   const auto after =
       std::upper_bound(chunks.begin(), chunks.end(), begin,
                        [first](std::uint64_t at, const AnyChunk& chunk) { return at < chunk.*first; });
@@ -60,6 +60,6 @@ std::string describe_element(const Layout& layout, std::size_t element);
 // one, and otherwise the largest. The encoder may have partially updated `input.memory`, but not at the
 // offending element.
 Failure encode_error(std::string_view codec, const EncodeInput& input, const Layout& layout,
-                      std::size_t begin, std::size_t end);
+                     std::size_t begin, std::size_t end);
 
 }  // namespace gossamer

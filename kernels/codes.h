@@ -168,7 +168,8 @@ GOSSAMER_HD inline float from_natural(std::uint32_t code, float scale) {
 }
 
 // Encodes x into the low code_bits() bits. `r16` must hold 16 random bits if uses_rng(code).
-GOSSAMER_HD inline std::uint32_t encode_element(Code code, float x, const Scaling& scaling, std::uint32_t r16) {
+GOSSAMER_HD inline std::uint32_t encode_element(Code code, float x, const Scaling& scaling,
+                                                std::uint32_t r16) {
   switch (code) {
     case Code::f32: return float_bits(x);
     case Code::f16: return to_half(x * scaling.factor);

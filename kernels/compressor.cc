@@ -16,7 +16,8 @@ Result<std::size_t> Compressor::encode_from(Stream& stream, const EncodeInput& i
   GOSSAMER_CHECK(stream.kind() == memory(), "the stream and the codec must use the same device");
   GOSSAMER_CHECK(fits(input.x, true), "the input size must match the layout");
   GOSSAMER_CHECK(fits(input.memory, input.source != EncodeOf::plain), "wrong replica or residual size");
-  GOSSAMER_CHECK(fits(input.reconstructed, input.source == EncodeOf::feedback), "wrong size of `reconstructed`");
+  GOSSAMER_CHECK(fits(input.reconstructed, input.source == EncodeOf::feedback),
+                 "wrong size of `reconstructed`");
   return encode_vector(stream, input, layout, seed, encoded);
 }
 
@@ -68,7 +69,8 @@ Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& op
                 fmt::format("compression.threshold is {}; it must be in [2^-80, 2^120]", options.threshold));
   const bool sparsifies = sparse || codec == CodecId::threshold;
   if (!sparsifies && options.values != CodecId::none)
-    return fail(Errc::invalid_argument, "compression.values is supported only by top-k, threshold and random-k");
+    return fail(Errc::invalid_argument,
+                "compression.values is supported only by top-k, threshold and random-k");
   switch (options.values) {
     case CodecId::none:
     case CodecId::fp16:
@@ -84,9 +86,8 @@ Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& op
 
   if (codec == CodecId::low_rank) {
     if (scope == Scope::model)
-      return fail(
-          Errc::invalid_argument,
-          "compression.scope must be tensor for low-rank, which factorizes each matrix separately");
+      return fail(Errc::invalid_argument,
+                  "compression.scope must be tensor for low-rank, which factorizes each matrix separately");
     if (options.rank < 1 || options.rank > kRankMax)
       return fail(Errc::invalid_argument,
                   fmt::format("compression.rank is {}; it must be in [1, {}]", options.rank, kRankMax));

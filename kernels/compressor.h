@@ -60,10 +60,10 @@ struct WeightedPayload {
 // Operands of decode(). See DecodeTo in kernels/tiles.h for the operation that each target performs.
 struct DecodeInto {
   DecodeTo target = DecodeTo::add;
-  std::span<float> out = {};        // used by all targets except wide
+  std::span<float> out = {};          // used by all targets except wide
   std::span<const float> local = {};  // used by difference and replica
-  std::span<float> sum = {};        // used by replica
-  std::span<double> wide = {};      // used by wide
+  std::span<float> sum = {};          // used by replica
+  std::span<double> wide = {};        // used by wide
   double wide_weight = 1;
 };
 
@@ -72,7 +72,7 @@ struct EncodeInput {
   EncodeOf source = EncodeOf::plain;
   std::span<const float> x = {};
   std::span<float> memory = {};  // the replica (difference) or the residual (feedback); updated in place
-  std::span<float> reconstructed = {};    // feedback only: receives the decoded payload
+  std::span<float> reconstructed = {};  // feedback only: receives the decoded payload
 };
 
 class Compressor {
@@ -110,8 +110,8 @@ class Compressor {
 
   // Error feedback: encodes v = x + residual, then sets residual = v - Q(v) and reconstructed = Q(v).
   Result<std::size_t> encode_feedback(Stream& stream, std::span<const float> x, std::span<float> residual,
-                                      const Layout& layout, std::uint64_t seed, std::span<float> reconstructed,
-                                      std::span<std::byte> encoded) const {
+                                      const Layout& layout, std::uint64_t seed,
+                                      std::span<float> reconstructed, std::span<std::byte> encoded) const {
     return encode_from(stream, {EncodeOf::feedback, x, residual, reconstructed}, layout, seed, encoded);
   }
 

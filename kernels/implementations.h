@@ -67,7 +67,8 @@ struct Kernels {
   // left = M right, for all rows of M.
   void (*matmul)(const MatrixRows& m, FactorView right, std::size_t rank, FactorOut left) = nullptr;
   // right = M^T left, for at most kFactorRows rows.
-  void (*transposed_matmul)(const MatrixRows& m, FactorView left, std::size_t rank, FactorOut right) = nullptr;
+  void (*transposed_matmul)(const MatrixRows& m, FactorView left, std::size_t rank,
+                            FactorOut right) = nullptr;
   // out = elements 0 .. count-1 of one row of left right^T.  `left.data` points to that row in the first
   // column.
   void (*outer)(FactorView left, FactorView right, std::size_t rank, float* out, std::size_t count) = nullptr;

@@ -30,7 +30,7 @@ void multiply(Stream& stream, const Kernels& kernels, const MatrixOf& m, std::sp
   parallel_for(stream, m.rows, ceil_div(kGrainSize, std::max<std::size_t>(m.columns, 1)),
                [&](std::uint64_t begin, std::uint64_t end) {
                  kernels.matmul(rows_of(m, begin, end - begin, 0, m.columns), {right.data(), m.columns}, rank,
-                               {left.data() + begin, m.rows});
+                                {left.data() + begin, m.rows});
                });
 }
 
@@ -79,7 +79,8 @@ void multiply_transposed(Stream& stream, const Kernels& kernels, const MatrixOf&
 
 std::optional<std::uint64_t> orthonormalise(Stream& stream, const Kernels& kernels, std::span<float> columns,
                                             std::size_t rank) {
-  GOSSAMER_CHECK(rank >= 1 && rank <= 64 && columns.size() % rank == 0, "expected 1 to 64 columns of equal length");
+  GOSSAMER_CHECK(rank >= 1 && rank <= 64 && columns.size() % rank == 0,
+                 "expected 1 to 64 columns of equal length");
   const std::size_t height = columns.size() / rank, parts = ceil_div(height, kSumChunk);
   std::vector<double> gram(rank * rank), inverse(rank * rank), sums(rank * rank * parts);
   for (int pass = 0; pass < 2; ++pass) {

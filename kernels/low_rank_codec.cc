@@ -80,7 +80,7 @@ class LowRankCodec final : public Compressor {
   void add(Stream& stream, std::span<const WeightedBody> bodies, const LowRankTable& table,
            const Layout& layout, const DecodeInto& into) const;
   void update_residual(Stream& stream, const Body& body, const LowRankTable& table,
-                  const EncodeInput& input) const;
+                       const EncodeInput& input) const;
   Result<> read(std::span<const std::byte> encoded, const Layout& layout, const LowRankTable& table,
                 Body* body) const;
 
@@ -161,17 +161,17 @@ void LowRankCodec::expand(const LowRankChunk& chunk, const float* body, std::siz
 }
 
 void LowRankCodec::update_residual(Stream& stream, const Body& body, const LowRankTable& table,
-                              const EncodeInput& input) const {
+                                   const EncodeInput& input) const {
   parallel_for(stream, input.x.size(), kGrainSize, [&](std::uint64_t begin, std::uint64_t end) {
     for_each_chunk_range(table.chunks(), &LowRankChunk::first, begin, end,
-              [&](const LowRankChunk& chunk, std::size_t first, std::size_t count) {
-                const std::size_t at = chunk.first + first;
-                float* const residual = input.memory.data() + at;
-                float* const reconstructed = input.reconstructed.data() + at;
-                expand(chunk, body.data(), first, {reconstructed, count});
-                make(EncodeOf::feedback, input.x.data() + at, residual, count, residual);
-                kernels_.axpy(-1, reconstructed, residual, count);
-              });
+                         [&](const LowRankChunk& chunk, std::size_t first, std::size_t count) {
+                           const std::size_t at = chunk.first + first;
+                           float* const residual = input.memory.data() + at;
+                           float* const reconstructed = input.reconstructed.data() + at;
+                           expand(chunk, body.data(), first, {reconstructed, count});
+                           make(EncodeOf::feedback, input.x.data() + at, residual, count, residual);
+                           kernels_.axpy(-1, reconstructed, residual, count);
+                         });
   });
 }
 
@@ -183,23 +183,23 @@ void LowRankCodec::add(Stream& stream, std::span<const WeightedBody> bodies, con
   parallel_for(stream, layout.size(), kGrainSize, [&](std::uint64_t begin, std::uint64_t end) {
     std::vector<float> values(bodies.size() * kExpanded);
     std::vector<CodedTiles> from(bodies.size());
-    for_each_chunk_range(table.chunks(), &LowRankChunk::first, begin, end,
-              [&](const LowRankChunk& chunk, std::size_t first, std::size_t all) {
-                for (std::size_t done = 0; done < all; done += kExpanded) {
-                  const std::size_t count = std::min(kExpanded, all - done), at = chunk.first + first + done;
-                  for (std::size_t p = 0; p < bodies.size(); ++p) {
-                    const float* source = bodies[p].floats + chunk.at + first + done;
-                    if (chunk.matrix()) {
-                      float* const product = values.data() + p * kExpanded;
-                      expand(chunk, bodies[p].floats, first + done, {product, count});
-                      source = product;
-                    }
-                    from[p] = {.codes = reinterpret_cast<const std::byte*>(source),
-                               .weight = bodies[p].weight};
-                  }
-                  kernels_.decode(tiles_into(into, at, count, {.code = Code::f32}, from, streaming));
-                }
-              });
+    for_each_chunk_range(
+        table.chunks(), &LowRankChunk::first, begin, end,
+        [&](const LowRankChunk& chunk, std::size_t first, std::size_t all) {
+          for (std::size_t done = 0; done < all; done += kExpanded) {
+            const std::size_t count = std::min(kExpanded, all - done), at = chunk.first + first + done;
+            for (std::size_t p = 0; p < bodies.size(); ++p) {
+              const float* source = bodies[p].floats + chunk.at + first + done;
+              if (chunk.matrix()) {
+                float* const product = values.data() + p * kExpanded;
+                expand(chunk, bodies[p].floats, first + done, {product, count});
+                source = product;
+              }
+              from[p] = {.codes = reinterpret_cast<const std::byte*>(source), .weight = bodies[p].weight};
+            }
+            kernels_.decode(tiles_into(into, at, count, {.code = Code::f32}, from, streaming));
+          }
+        });
   });
 }
 

@@ -64,9 +64,10 @@ Failure LowRankPayload::bad_value(const Layout& layout, const LowRankChunk& chun
   if (!part.factor)
     return fail(Errc::corrupt,
                 fmt::format("low-rank payload, block at {}: a value is NaN or infinite", where));
-  return fail(Errc::corrupt,
-              fmt::format("low-rank payload, factors at {}: value {} is out of range; magnitudes must be at most {}",
-                          where, value, float_of(part.largest)));
+  return fail(
+      Errc::corrupt,
+      fmt::format("low-rank payload, factors at {}: value {} is out of range; magnitudes must be at most {}",
+                  where, value, float_of(part.largest)));
 }
 
 }  // namespace gossamer

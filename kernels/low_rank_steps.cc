@@ -26,7 +26,7 @@ DeviceStream* low_rank_device(Stream& stream, std::size_t rank) {
 }
 
 Result<> multiply_on_device(DeviceStream& stream, std::span<const LowRankChunk> matrices, unsigned rank,
-                        Side side, const device::Vector& v, float* body) {
+                            Side side, const device::Vector& v, float* body) {
   device::MatrixList list;
   std::uint64_t blocks = 0;
   for (const LowRankChunk& matrix : matrices) list.add(matrix, rank, &blocks);
@@ -34,9 +34,10 @@ Result<> multiply_on_device(DeviceStream& stream, std::span<const LowRankChunk> 
     device::Matrices matrices;
     float* sums;
   };
-  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
-                        return Arrays{list.on_device(scratch), scratch.take<float>(side == Side::left ? 0 : blocks)};
-                      }));
+  GOSSAMER_TRY_ASSIGN(
+      const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
+        return Arrays{list.on_device(scratch), scratch.take<float>(side == Side::left ? 0 : blocks)};
+      }));
   if (side == Side::left)
     stream.launch(device::MatMul{arrays.matrices, rank, v, body});
   else
@@ -45,15 +46,15 @@ Result<> multiply_on_device(DeviceStream& stream, std::span<const LowRankChunk> 
 }
 
 Result<> add_body_on_device(DeviceStream& stream, std::span<const LowRankChunk> chunks, unsigned rank,
-                        float weight, const float* body, std::span<float> sum) {
+                            float weight, const float* body, std::span<float> sum) {
   struct Arrays {
     LowRankChunk* table;
     device::Status* status;
   };
-  GOSSAMER_TRY_ASSIGN(
-      const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
-        return Arrays{scratch.copy(std::vector(chunks.begin(), chunks.end())), scratch.zeros<device::Status>(1)};
-      }));
+  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
+                        return Arrays{scratch.copy(std::vector(chunks.begin(), chunks.end())),
+                                      scratch.zeros<device::Status>(1)};
+                      }));
   stream.launch(
       device::Expand{.slices = {arrays.table, static_cast<std::uint32_t>(chunks.size()), sum.size()},
                      .rank = rank,
@@ -64,8 +65,8 @@ Result<> add_body_on_device(DeviceStream& stream, std::span<const LowRankChunk> 
 }
 
 Result<std::vector<std::uint64_t>> orthonormalise_on_device(DeviceStream& stream,
-                                                        std::span<const LowRankChunk> matrices, unsigned rank,
-                                                        Side side, float* body) {
+                                                            std::span<const LowRankChunk> matrices,
+                                                            unsigned rank, Side side, float* body) {
   constexpr std::size_t kInverse = kMaxDeviceRank * kMaxDeviceRank;
   device::FactorList list;
   for (const LowRankChunk& matrix : matrices)
@@ -76,11 +77,11 @@ Result<std::vector<std::uint64_t>> orthonormalise_on_device(DeviceStream& stream
     double *grams, *inverses;
     device::Status* status;
   };
-  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
-                        return Arrays{list.on_device(scratch), scratch.take<double>(device::kPairs * list.parts),
-                                      scratch.take<double>(kInverse * matrices.size()),
-                                      scratch.zeros<device::Status>(1)};
-                      }));
+  GOSSAMER_TRY_ASSIGN(
+      const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
+        return Arrays{list.on_device(scratch), scratch.take<double>(device::kPairs * list.parts),
+                      scratch.take<double>(kInverse * matrices.size()), scratch.zeros<device::Status>(1)};
+      }));
   device::orthonormalise(stream, arrays.factors, rank, body, arrays.grams, arrays.inverses, arrays.status);
   std::vector<double> inverses(kInverse * matrices.size());
   stream.download(arrays.inverses, inverses.data(), inverses.size() * sizeof(double));
@@ -100,7 +101,7 @@ Result<> multiply(Stream& stream, std::span<const LowRankChunk> matrices, std::s
   if (matrices.empty()) return {};
   if (DeviceStream* const device_stream = low_rank_device(stream, rank))
     return multiply_on_device(*device_stream, matrices, static_cast<unsigned>(rank), side,
-                          {EncodeOf::feedback, x.data(), y.data()}, body.data());
+                              {EncodeOf::feedback, x.data(), y.data()}, body.data());
   for (const LowRankChunk& matrix : matrices) {
     const MatrixOf m{EncodeOf::feedback, x.data() + matrix.first, y.data() + matrix.first, matrix.rows,
                      matrix.columns};

@@ -26,7 +26,8 @@ void parallel_for(Stream& stream, std::uint64_t count, std::uint64_t grain_size,
   const std::uint64_t width = stream.width();
   // Use more ranges than threads for load balancing.
   const std::uint64_t parts =
-      width <= 1 ? 1 : std::clamp<std::uint64_t>(count / std::max<std::uint64_t>(grain_size, 1), 1, 8 * width);
+      width <= 1 ? 1
+                 : std::clamp<std::uint64_t>(count / std::max<std::uint64_t>(grain_size, 1), 1, 8 * width);
   if (count == 0) return;
   if (parts == 1) return body(std::uint64_t{0}, count);
   struct Context {

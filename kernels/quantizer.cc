@@ -57,8 +57,8 @@ TileOptions tile_options(const CompressionOptions& options) {
 
 Quantizer quantizer_for(const TileOptions& options, std::size_t count) {
   Quantizer quantizer = options.quantizer;
-  quantizer.divisor =
-      static_cast<float>(quantizer.levels * (needs_division(options, count) ? 1 + variance(options, count) : 1));
+  quantizer.divisor = static_cast<float>(quantizer.levels *
+                                         (needs_division(options, count) ? 1 + variance(options, count) : 1));
   return quantizer;
 }
 
@@ -83,8 +83,7 @@ double contraction_of(const TileOptions& options, std::size_t count) {
       return (needs_division(options, count) ? 1 / (1 + omega) : 1 - omega) - 1e-6;
     }
     // |x|_1^2 / (n |x|_2^2) for the worst case, a one-hot vector; about 2/pi for Gaussian data
-    case Code::sign:
-      return 1 / n - (n == 1 ? 1e-6 : 0);
+    case Code::sign: return 1 / n - (n == 1 ? 1e-6 : 0);
     case Code::natural: return 7.0 / 8 - 1e-4;
   }
   return 0;

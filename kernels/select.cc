@@ -54,8 +54,8 @@ struct Scratch {
 };
 
 // Appends the elements in [first, first + count) with a magnitude of at least `min_bits`.
-void find(const Kernels& kernels, const Vector& v, std::size_t first, std::size_t count, std::uint32_t min_bits,
-          Candidates* found) {
+void find(const Kernels& kernels, const Vector& v, std::size_t first, std::size_t count,
+          std::uint32_t min_bits, Candidates* found) {
   found->reserve(count + 2);
   std::uint32_t* const indices = found->indices.data() + found->count;
   const std::size_t more = kernels.find(v.x + first, v.y == nullptr ? nullptr : v.y + first, count, min_bits,
@@ -66,7 +66,8 @@ void find(const Kernels& kernels, const Vector& v, std::size_t first, std::size_
 
 // Collects candidates from the whole vector. Returns nullopt if there are more than `max_count`.
 std::optional<std::span<const Candidates>> find_all(Stream& stream, const Kernels& kernels, const Vector& v,
-                                               std::uint32_t min_bits, std::size_t max_count, Scratch* scratch) {
+                                                    std::uint32_t min_bits, std::size_t max_count,
+                                                    Scratch* scratch) {
   // Split the vector even when single-threaded. This keeps each result buffer small, whereas growing a large
   // buffer would incur page faults.
   const std::uint64_t parts =
@@ -107,7 +108,7 @@ struct Cutoff {
 // locates its bin, which is then partially sorted.
 // REQUIRES: at least k values, none below `min_bits`.
 Cutoff find_cutoff(std::span<const std::span<const float>> lists, std::size_t k, std::uint32_t min_bits,
-              std::vector<std::uint32_t>* scratch) {
+                   std::vector<std::uint32_t>* scratch) {
   constexpr std::size_t kBins = 2048;
   std::uint32_t max_bits = min_bits;
   for (const auto list : lists)
@@ -154,8 +155,8 @@ std::uint32_t sampled_threshold(const Vector& v, std::size_t k, Scratch* scratch
       static_cast<double>(k) / static_cast<double>(v.count) * static_cast<double>(sample.size());
   const std::span<const float> all = sample;
   return find_cutoff({&all, 1},
-                   std::min(sample.size(), static_cast<std::size_t>(share + 4 * std::sqrt(share)) + 1), 0,
-                   &scratch->members)
+                     std::min(sample.size(), static_cast<std::size_t>(share + 4 * std::sqrt(share)) + 1), 0,
+                     &scratch->members)
       .magnitude;
 }
 

@@ -91,7 +91,7 @@ class SparseCodec final : public Compressor {
   Result<std::size_t> encode_vector(Stream& stream, const EncodeInput& input, const Layout& layout,
                                     std::uint64_t seed, std::span<std::byte> encoded) const override;
   Result<std::size_t> encode_with_feedback(Stream& stream, const EncodeInput& input, const Layout& layout,
-                                        std::uint64_t seed, std::span<std::byte> encoded) const;
+                                           std::uint64_t seed, std::span<std::byte> encoded) const;
   Result<> decode_payloads(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
                            const DecodeInto& into) const override;
 
@@ -128,7 +128,8 @@ bool SparseCodec::choose(Stream& stream, const EncodeInput& input, const Chunk& 
   const float* const v = input.x.data() + chunk.first;
   const float* const h = input.memory.empty() ? nullptr : input.memory.data() + chunk.first;
   if (options_.codec == CodecId::top_k)
-    return select_largest(stream, kernels_, v, h, chunk.count, keep_count(options_.ratio, chunk.count), selection);
+    return select_largest(stream, kernels_, v, h, chunk.count, keep_count(options_.ratio, chunk.count),
+                          selection);
   if (options_.codec == CodecId::threshold)
     return select_at_least(stream, kernels_, v, h, chunk.count,
                            float_bits(static_cast<float>(options_.threshold)), selection);
@@ -183,8 +184,8 @@ const char* SparseCodec::validate_values(const std::byte* from, std::size_t k) c
 
 // Error feedback is not fused, because the residual changes everywhere while only a few elements are encoded.
 Result<std::size_t> SparseCodec::encode_with_feedback(Stream& stream, const EncodeInput& input,
-                                                   const Layout& layout, std::uint64_t seed,
-                                                   std::span<std::byte> encoded) const {
+                                                      const Layout& layout, std::uint64_t seed,
+                                                      std::span<std::byte> encoded) const {
   const std::span<float> residual = input.memory;
   for (std::size_t i = 0; i < residual.size(); ++i) residual[i] = input.x[i] + residual[i];
   GOSSAMER_TRY_ASSIGN(const std::size_t used, encode(stream, residual, layout, seed, encoded));
@@ -235,9 +236,8 @@ Result<std::vector<Selection>> SparseCodec::read(std::span<const std::byte> enco
   if (encoded.size() < kCodecHeaderSize || encoded.size() > capacity(layout))
     return fail(
         Errc::corrupt,
-        fmt::format(
-            "{} payload has {} bytes, expected {} to {}; check that all peers use the same config",
-            name(), encoded.size(), kCodecHeaderSize, capacity(layout)));
+        fmt::format("{} payload has {} bytes, expected {} to {}; check that all peers use the same config",
+                    name(), encoded.size(), kCodecHeaderSize, capacity(layout)));
   GOSSAMER_TRY(check_header(name(), encoded, format_.header(layout, chunks)));
   const auto seed = load<std::uint64_t>(encoded.data() + offsetof(CodecHeader, seed));
   std::size_t at = kCodecHeaderSize;
@@ -257,7 +257,8 @@ Result<std::vector<Selection>> SparseCodec::read(std::span<const std::byte> enco
       if (left < 16) return reject("the block is truncated");
       const auto sent = load<std::uint64_t>(encoded.data() + at),
                  positions = load<std::uint64_t>(encoded.data() + at + 8);
-      if (options_.codec == CodecId::top_k ? sent != keep_count(options_.ratio, chunk.count) : sent > chunk.count)
+      if (options_.codec == CodecId::top_k ? sent != keep_count(options_.ratio, chunk.count)
+                                           : sent > chunk.count)
         return reject("wrong number of elements");
       k = sent;
       if (positions > left - 16 || padded(positions, 8) > left - 16) return reject("the block is truncated");
@@ -273,7 +274,8 @@ Result<std::vector<Selection>> SparseCodec::read(std::span<const std::byte> enco
     at += format_.value_bytes(k);
   }
   if (at != encoded.size())
-    return fail(Errc::corrupt, fmt::format("{} payload has {} unexpected trailing bytes", name(), encoded.size() - at));
+    return fail(Errc::corrupt,
+                fmt::format("{} payload has {} unexpected trailing bytes", name(), encoded.size() - at));
   return all;
 }
 

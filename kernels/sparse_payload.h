@@ -48,7 +48,9 @@ struct SparsePayload {
   TileOptions values;
 
   bool drawn() const { return options.codec == CodecId::random_k; }
-  ChunkTable table(const Layout& layout) const { return ChunkTable(layout, options.scope, values.quantizer.code); }
+  ChunkTable table(const Layout& layout) const {
+    return ChunkTable(layout, options.scope, values.quantizer.code);
+  }
 
   std::size_t scale_bytes(std::size_t k) const {
     return has_scale(values.quantizer.code) ? padded(4 * tile_count(k), 8) : 0;

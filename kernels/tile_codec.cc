@@ -33,10 +33,10 @@ class TileCodec final : public Compressor {
 
   CodecTraits traits() const override {
     const bool exact = quantizer_.code == Code::f32;
-    return {
-        .seeded = uses_rng(quantizer_.code),
-        .unbiased = exact || quantizer_.code == Code::natural || (is_stochastic(quantizer_.code) && options_.unbiased),
-        .linear = exact};
+    return {.seeded = uses_rng(quantizer_.code),
+            .unbiased = exact || quantizer_.code == Code::natural ||
+                        (is_stochastic(quantizer_.code) && options_.unbiased),
+            .linear = exact};
   }
 
   std::size_t capacity(const Layout& layout) const override { return format_.size_of(format_.table(layout)); }
@@ -74,21 +74,21 @@ class TileCodec final : public Compressor {
     parallel_for(stream, chunks.tiles(), kGrainTiles, [&](std::uint64_t begin, std::uint64_t end) {
       std::vector<CodedTiles> from(payloads.size());
       for_each_chunk_range(chunks.chunks(), &Chunk::first_tile, begin, end,
-                [&](const Chunk& chunk, std::uint64_t tile, std::uint64_t tiles) {
-                  for (std::size_t p = 0; p < payloads.size(); ++p) {
-                    const std::byte* const bytes = payloads[p].encoded.data();
-                    from[p] = {.codes = bytes + format_.codes_at(chunks) + chunk.codes +
-                                        tile * tile_stride(quantizer_.code, kTile),
-                               .scales = scale_of(bytes, chunks, chunk, tile),
-                               .one_scale = options_.one_scale,
-                               .weight = payloads[p].weight};
-                  }
-                  const std::size_t first = tile * kTile,
-                                    count = std::min<std::size_t>(tiles * kTile, chunk.count - first);
-                  if (kernels_.decode(tiles_into(into, chunk.first + first, count, quantizer_, from, streaming)) >=
-                      kInfinityBits)
-                    valid = false;
-                });
+                           [&](const Chunk& chunk, std::uint64_t tile, std::uint64_t tiles) {
+                             for (std::size_t p = 0; p < payloads.size(); ++p) {
+                               const std::byte* const bytes = payloads[p].encoded.data();
+                               from[p] = {.codes = bytes + format_.codes_at(chunks) + chunk.codes +
+                                                   tile * tile_stride(quantizer_.code, kTile),
+                                          .scales = scale_of(bytes, chunks, chunk, tile),
+                                          .one_scale = options_.one_scale,
+                                          .weight = payloads[p].weight};
+                             }
+                             const std::size_t first = tile * kTile, count = std::min<std::size_t>(
+                                                                         tiles * kTile, chunk.count - first);
+                             if (kernels_.decode(tiles_into(into, chunk.first + first, count, quantizer_,
+                                                            from, streaming)) >= kInfinityBits)
+                               valid = false;
+                           });
     });
     if (check_output && !valid) {
       for (const WeightedPayload& payload : payloads)
@@ -106,7 +106,7 @@ class TileCodec final : public Compressor {
   float measure(Stream& stream, const EncodeInput& input, const Chunk& chunk) const;
   Result<> check(std::span<const std::byte> encoded, const Layout& layout, const ChunkTable& chunks) const;
   bool values_are_finite(Stream& stream, std::span<const std::byte> encoded, const Layout& layout,
-                          const ChunkTable& chunks) const;
+                         const ChunkTable& chunks) const;
 
   const TilePayload format_;
   const TileOptions& options_;
@@ -162,30 +162,31 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
 
   std::atomic<bool> fits = true;
   parallel_for(stream, chunks.tiles(), kGrainTiles, [&](std::uint64_t begin, std::uint64_t end) {
-    for_each_chunk_range(chunks.chunks(), &Chunk::first_tile, begin, end,
-              [&](const Chunk& chunk, std::uint64_t tile, std::uint64_t tiles) {
-                if (!fits.load(std::memory_order_relaxed)) return;
-                const std::size_t first = tile * kTile, at = chunk.first + first;
-                const auto from_element = [at](auto vector) {
-                  return vector.empty() ? nullptr : vector.data() + at;
-                };
-                EncodeTiles job{.quantizer = quantizer_for(options_, chunk.count),
-                                .source = input.source,
-                                .x = from_element(input.x),
-                                .memory = from_element(input.memory),
-                                .reconstructed = from_element(input.reconstructed),
-                                .count = std::min<std::size_t>(tiles * kTile, chunk.count - first),
-                                .first_tile = tile,
-                                .key = key,
-                                .chunk = chunk.number,
-                                .codes = codes + chunk.codes + tile * tile_stride(quantizer_.code, kTile),
-                                .streaming = 4 * layout.size() >= kStreamingBytes};
-                if (options_.one_scale)
-                  job.measure = measures[static_cast<std::size_t>(&chunk - chunks.chunks().data())];
-                else
-                  job.scales = scale_of(encoded.data(), chunks, chunk, tile);
-                if (!kernels_.encode(job)) fits = false;
-              });
+    for_each_chunk_range(
+        chunks.chunks(), &Chunk::first_tile, begin, end,
+        [&](const Chunk& chunk, std::uint64_t tile, std::uint64_t tiles) {
+          if (!fits.load(std::memory_order_relaxed)) return;
+          const std::size_t first = tile * kTile, at = chunk.first + first;
+          const auto from_element = [at](auto vector) {
+            return vector.empty() ? nullptr : vector.data() + at;
+          };
+          EncodeTiles job{.quantizer = quantizer_for(options_, chunk.count),
+                          .source = input.source,
+                          .x = from_element(input.x),
+                          .memory = from_element(input.memory),
+                          .reconstructed = from_element(input.reconstructed),
+                          .count = std::min<std::size_t>(tiles * kTile, chunk.count - first),
+                          .first_tile = tile,
+                          .key = key,
+                          .chunk = chunk.number,
+                          .codes = codes + chunk.codes + tile * tile_stride(quantizer_.code, kTile),
+                          .streaming = 4 * layout.size() >= kStreamingBytes};
+          if (options_.one_scale)
+            job.measure = measures[static_cast<std::size_t>(&chunk - chunks.chunks().data())];
+          else
+            job.scales = scale_of(encoded.data(), chunks, chunk, tile);
+          if (!kernels_.encode(job)) fits = false;
+        });
   });
   if (!fits) return rejected();
 
@@ -196,8 +197,8 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
   std::memset(encoded.data() + scales_end, 0, format_.codes_at(chunks) - scales_end);
   for (const Chunk& chunk : chunks.chunks()) {
     const std::size_t tail = chunk.count % kTile;
-    const std::size_t end =
-        chunk.count / kTile * tile_stride(quantizer_.code, kTile) + (tail != 0 ? tile_stride(quantizer_.code, tail) : 0);
+    const std::size_t end = chunk.count / kTile * tile_stride(quantizer_.code, kTile) +
+                            (tail != 0 ? tile_stride(quantizer_.code, tail) : 0);
     std::memset(codes + chunk.codes + end, 0, chunk_code_bytes(quantizer_.code, chunk.count) - end);
   }
   return size;
@@ -220,7 +221,7 @@ Result<> TileCodec::check(std::span<const std::byte> encoded, const Layout& layo
 }
 
 bool TileCodec::values_are_finite(Stream& stream, std::span<const std::byte> encoded, const Layout& layout,
-                                   const ChunkTable& chunks) const {
+                                  const ChunkTable& chunks) const {
   std::atomic<bool> finite = true;
   const std::byte* const values = encoded.data() + format_.codes_at(chunks);
   parallel_for(stream, layout.size(), kGrainTiles * kTile, [&](std::uint64_t begin, std::uint64_t end) {

@@ -21,8 +21,8 @@ CodecHeader TilePayload::header(const Layout& layout, const ChunkTable& chunks) 
 }
 
 Failure TilePayload::bad_scale(std::size_t index, float scale) const {
-  return fail(Errc::corrupt, fmt::format("{} payload: scale {} is {}; it must be in [0, {}]", codec_name(codec),
-                                         index, scale, largest_scale(code())));
+  return fail(Errc::corrupt, fmt::format("{} payload: scale {} is {}; it must be in [0, {}]",
+                                         codec_name(codec), index, scale, largest_scale(code())));
 }
 
 Failure TilePayload::non_finite() const {

@@ -110,10 +110,10 @@ struct Chunk {
   std::size_t count = 0;         // number of elements
   std::uint64_t first_tile = 0;  // global index of its first tile
   std::uint64_t first_part = 0;  // global index of its first block of kSumChunk elements
-  std::size_t codes = 0;     // byte offset within the code section (host) or the payload (device)
-  std::size_t scales = 0;    // device only: byte offset of its first scale in the payload
-  std::uint32_t number = 0;  // tensor index in the layout; selects the random stream
-  float divisor = 1;         // device only: Quantizer::divisor for this chunk
+  std::size_t codes = 0;         // byte offset within the code section (host) or the payload (device)
+  std::size_t scales = 0;        // device only: byte offset of its first scale in the payload
+  std::uint32_t number = 0;      // tensor index in the layout; selects the random stream
+  float divisor = 1;             // device only: Quantizer::divisor for this chunk
 };
 
 // The arguments of Kernels::encode: consecutive tiles of one chunk.
@@ -145,7 +145,7 @@ enum class DecodeTo : std::uint8_t {
   add,         // out += sum_j w_j q_j, for decoded payloads q_j with weights w_j
   assign,      // out = sum_j w_j q_j
   difference,  // out = sum_j w_j (q_j - local)
-  replica,      // out += q; sum += w (out - local); one payload only
+  replica,     // out += q; sum += w (out - local); one payload only
   wide,        // wide += w q in fp64; one payload only
 };
 

@@ -154,7 +154,7 @@ void wrap_modulo(Stream& stream, float period, std::span<const float> near, std:
 }
 
 void clip_by_rms(Stream& stream, float beta, float bias_correction, float max_rms, std::span<float> square,
-                   std::span<float> x) {
+                 std::span<float> x) {
   if (DeviceStream* const device = device_of(stream))
     return clip_by_rms(*device, beta, bias_correction, max_rms, square, x);
   GOSSAMER_CHECK(square.size() == x.size(), "vector sizes must match");

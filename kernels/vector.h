@@ -63,7 +63,7 @@ void wrap_modulo(Stream& stream, float period, std::span<const float> near, std:
 //
 // As in Adam, `bias_correction` is 1 / (1 - beta^t) for update t.
 void clip_by_rms(Stream& stream, float beta, float bias_correction, float max_rms, std::span<float> square,
-                   std::span<float> x);
+                 std::span<float> x);
 
 // out = ((w0 * x0) + w1 * x1) + ... in fp32, or zeros if there are no terms. `out` may alias an input for
 // in-place mixing. Otherwise, large outputs use non-temporal stores.

@@ -6,10 +6,9 @@ namespace gossamer {
 
 Result<> check_size(std::string_view codec, std::size_t size, std::size_t expected) {
   if (size == expected) return {};
-  return fail(
-      Errc::corrupt,
-      fmt::format("{} payload has {} bytes, expected {}; check that all peers use the same config",
-                  codec, size, expected));
+  return fail(Errc::corrupt,
+              fmt::format("{} payload has {} bytes, expected {}; check that all peers use the same config",
+                          codec, size, expected));
 }
 
 Result<> check_header(std::string_view codec, std::span<const std::byte> payload,
@@ -24,14 +23,15 @@ Result<> check_header(std::string_view codec, const CodecHeader& head, std::size
   if (head.magic != kCodecMagic)
     return fail(Errc::corrupt, fmt::format("{} payload does not start with a valid codec header", codec));
   if (head.version != kCodecVersion)
-    return fail(Errc::version,
-                fmt::format("{} payload has format version {}, expected {}; install the same Gossamer release on all hosts",
-                            codec, head.version, kCodecVersion));
-  const auto differs = [&](std::string_view what, auto theirs, auto ours) {
     return fail(
-        Errc::corrupt,
-        fmt::format("{} payload has {} {}, expected {}; check that all peers use the same config",
-                    codec, what, theirs, ours));
+        Errc::version,
+        fmt::format(
+            "{} payload has format version {}, expected {}; install the same Gossamer release on all hosts",
+            codec, head.version, kCodecVersion));
+  const auto differs = [&](std::string_view what, auto theirs, auto ours) {
+    return fail(Errc::corrupt,
+                fmt::format("{} payload has {} {}, expected {}; check that all peers use the same config",
+                            codec, what, theirs, ours));
   };
   if (head.codec != expected.codec) return differs("codec", head.codec, expected.codec);
   if (head.code != expected.code) return differs("value code", head.code, expected.code);
@@ -43,10 +43,14 @@ Result<> check_header(std::string_view codec, const CodecHeader& head, std::size
   if (std::memcmp(&head.parameter, &expected.parameter, sizeof head.parameter) != 0)
     return differs("parameter", head.parameter, expected.parameter);
   if (head.layout != expected.layout || head.chunks != expected.chunks)
-    return fail(Errc::corrupt, fmt::format("{} payload has a different tensor layout; check that all peers use the same model", codec));
+    return fail(
+        Errc::corrupt,
+        fmt::format("{} payload has a different tensor layout; check that all peers use the same model",
+                    codec));
   if (head.reserved != 0 || head.used != payload_size)
     return fail(Errc::corrupt,
-                fmt::format("{} payload has an invalid header: received {} bytes, header declares {}", codec, payload_size, head.used));
+                fmt::format("{} payload has an invalid header: received {} bytes, header declares {}", codec,
+                            payload_size, head.used));
   return {};
 }
 

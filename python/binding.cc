@@ -39,7 +39,8 @@ using ByteArray = nb::ndarray<const std::uint8_t, nb::c_contig>;
 using HostBytes = nb::ndarray<std::uint8_t, nb::c_contig, nb::device::cpu>;
 using TensorShape = std::vector<std::size_t>;
 
-// An exception from a Python callback. It must not unwind the runtime, so it waits here for the call to return.
+// An exception from a Python callback. It must not unwind the runtime, so it waits here for the call to
+// return.
 thread_local std::exception_ptr pending_exception;
 
 [[noreturn]] void raise_error(const Error& error) {
@@ -182,7 +183,8 @@ class PythonWorker {
     options.configure();
     script_ = std::move(options.script);
     if (options.node)
-      options.node->group.collective = [this](const std::string& message) -> Result<std::vector<std::string>> {
+      options.node->group.collective =
+          [this](const std::string& message) -> Result<std::vector<std::string>> {
         std::vector<std::string> messages;
         GOSSAMER_TRY(call_python([&] {
           for (const nb::handle item : local_all_gather_(to_bytes(message)))
@@ -203,10 +205,12 @@ class PythonWorker {
 
   ScriptWorker& script() const {
     if (::getpid() != pid_)
-      raise_error({Errc::invalid_argument, "a forked process cannot use its parent's peer; join after forking"});
+      raise_error(
+          {Errc::invalid_argument, "a forked process cannot use its parent's peer; join after forking"});
     if (!script_) raise_error({Errc::finished, "this peer has left the run"});
     if (busy_)
-      raise_error({Errc::invalid_argument, "another call is in progress; use a peer from one thread at a time"});
+      raise_error(
+          {Errc::invalid_argument, "another call is in progress; use a peer from one thread at a time"});
     return *script_;
   }
   Worker& worker() const { return *script().worker; }
@@ -300,8 +304,9 @@ void bind_functions(nb::module_& module) {
   });
   nb::class_<StopPolicy>(module, "StopPolicy")
       .def(nb::init<>())
-      .def("should_exit_now",
-           [](StopPolicy& policy, int signal) { return policy.should_exit_now(signal, SteadyClock().now()); });
+      .def("should_exit_now", [](StopPolicy& policy, int signal) {
+        return policy.should_exit_now(signal, SteadyClock().now());
+      });
 }
 
 void bind_options(nb::module_& module) {
@@ -327,7 +332,8 @@ void bind_options(nb::module_& module) {
             options.node = {{local_rank, local_world_size, sharded}, node_rank, num_nodes, rendezvous};
           },
           "local_rank"_a, "local_world_size"_a, "sharded"_a, "node_rank"_a, "num_nodes"_a, "rendezvous"_a)
-      .def("set_node_size", [](Options& options, std::size_t size) { options.node.value().parameters = size; })
+      .def("set_node_size",
+           [](Options& options, std::size_t size) { options.node.value().parameters = size; })
       .def("reduces_exactly", [](Options& options) {
         const RunConfig& config = options.configure();
         // all-gather applies momentum and error feedback even without a codec.
@@ -350,7 +356,8 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("config", [](Self self) { return to_yaml(self.config()); })
       .def_prop_ro("output_dir", [](Self self) { return self.worker().output_dir(); })
       .def_prop_ro("saves_local_models", [](Self self) { return self.config().report.save_models; })
-      .def_prop_ro("elastic", [](Self self) { return self.config().membership.mode == MembershipMode::elastic; })
+      .def_prop_ro("elastic",
+                   [](Self self) { return self.config().membership.mode == MembershipMode::elastic; })
       .def_prop_ro("asynchronous", [](Self self) { return self.algorithm().asynchronous; })
       .def_prop_ro("requires_plain_sgd", [](Self self) { return self.algorithm().own_momentum; })
       .def_prop_ro("exchanges_gradients", [](Self self) { return self.session().exchanges_gradients(); })
@@ -404,7 +411,8 @@ void bind_training(nb::class_<PythonWorker>& type) {
   });
   type.def("flush", blocking(&Worker::flush));
   type.def("reanchor", blocking(&Worker::reanchor));
-  type.def("finish", [](Self self, double lr) { self.call([&](Worker& worker) { return worker.finish(lr); }); });
+  type.def("finish",
+           [](Self self, double lr) { self.call([&](Worker& worker) { return worker.finish(lr); }); });
   type.def("leave", blocking(&Worker::leave));
   type.def("abort", [](Self self, Errc code, const nb::bytes& message) {
     const Error error{code, to_string(message)};
@@ -418,7 +426,8 @@ void bind_training(nb::class_<PythonWorker>& type) {
 
 void bind_metrics(nb::class_<PythonWorker>& type) {
   type.def("log", [](Self self, std::string_view name, double value) { self.worker().log(name, value); });
-  type.def("log_message", [](Self self, std::string_view message) { self.script().log->info("{}", message); });
+  type.def("log_message",
+           [](Self self, std::string_view message) { self.script().log->info("{}", message); });
   type.def("stats", [](Self self) {
     const SessionStats stats = self.session().stats();
     nb::dict result;
@@ -434,9 +443,10 @@ void bind_metrics(nb::class_<PythonWorker>& type) {
   });
   using LossAndAccuracy = std::pair<double, double>;
   type.def("write_results", [](Self self, double distance, LossAndAccuracy local, LossAndAccuracy averaged) {
-    const FinalResults results{.distance = distance,
-                               .local = {local.first, local.second},
-                               .evaluate_averaged = [&] { return Evaluation{averaged.first, averaged.second}; }};
+    const FinalResults results{
+        .distance = distance, .local = {local.first, local.second}, .evaluate_averaged = [&] {
+          return Evaluation{averaged.first, averaged.second};
+        }};
     self.call([&](Worker& worker) { return worker.write_results(results); });
   });
 }
@@ -449,7 +459,8 @@ void bind_collectives(nb::class_<PythonWorker>& type) {
         self.call([&](Worker& worker) { return worker.session().average(from, to); });
       },
       "input"_a.noconvert(), "output"_a.noconvert());
-  type.def("barrier", [](Self self) { self.call([](Worker& worker) { return worker.session().barrier(); }); });
+  type.def("barrier",
+           [](Self self) { self.call([](Worker& worker) { return worker.session().barrier(); }); });
   type.def(
       "broadcast",
       [](Self self, const HostBytes& data, PeerId root) {

@@ -71,10 +71,10 @@ void Checkers::begun(PeerId peer, Round round, const Neighbourhood* edges) {
   recent.erase(recent.begin());
   for (const Process& neighbour : closed.neighbours)
     if (is_alive(neighbour) && begun_[neighbour.peer] <= closed.round)
-      violate(
-          "staleness", peer, round,
-          fmt::format("started round {} although peer {}, its neighbour in round {}, has started only {} rounds",
-                      round, neighbour.peer, closed.round, begun_[neighbour.peer]));
+      violate("staleness", peer, round,
+              fmt::format(
+                  "started round {} although peer {}, its neighbour in round {}, has started only {} rounds",
+                  round, neighbour.peer, closed.round, begun_[neighbour.peer]));
 }
 
 void Checkers::encoded(PeerId from, Round round, const Outgoing& what, std::span<const std::byte> bytes) {
@@ -96,8 +96,8 @@ void Checkers::skipped_payloads(PeerId to, Round round, std::size_t arrived, std
   }
   if (alive > setup_.backup_workers || (alive > 0 && arrived == 0))
     violate("backup", to, round,
-            fmt::format("completed a phase with {} payloads and {} missing; at most {} may be missing", arrived, alive,
-                        setup_.backup_workers));
+            fmt::format("completed a phase with {} payloads and {} missing; at most {} may be missing",
+                        arrived, alive, setup_.backup_workers));
 }
 
 void Checkers::delivered(PeerId to, const Arrival& arrival) {
@@ -114,8 +114,9 @@ void Checkers::delivered(PeerId to, const Arrival& arrival) {
   auto& hashes = sent->second;
   const auto same = std::find(hashes.begin(), hashes.end(), hash);
   if (same == hashes.end())
-    violate("once", to, key.round,
-            fmt::format("payload {} from peer {} is not what was sent", arrival.header.sequence, arrival.from));
+    violate(
+        "once", to, key.round,
+        fmt::format("payload {} from peer {} is not what was sent", arrival.header.sequence, arrival.from));
   hashes.erase(same == hashes.end() ? hashes.begin() : same);
   if (hashes.empty()) payloads_.erase(sent);
 }
@@ -157,9 +158,8 @@ void Checkers::check_sum(const Sum& sum, PeerId peer, Round round) {
   const double moved = norm(std::span<const double>(sum.sum));
   if (!(moved <= kMeanTolerance * sum.scale))
     violate("mean", peer, round,
-            fmt::format(
-                "the corrections sum to a vector of norm {:.3g} instead of 0 (scale {:.3g})",
-                moved, sum.scale));
+            fmt::format("the corrections sum to a vector of norm {:.3g} instead of 0 (scale {:.3g})", moved,
+                        sum.scale));
 }
 
 void Checkers::own_replica(PeerId from, PeerId to, Round round, Phase phase, std::uint64_t hash) {
@@ -169,9 +169,7 @@ void Checkers::own_replica(PeerId from, PeerId to, Round round, Phase phase, std
 void Checkers::their_replica(PeerId at, PeerId of, Round round, Phase phase, std::uint64_t hash) {
   const auto owner = replicas_.find({{of, active_views_[at].incarnations[of]}, now(at), round, phase});
   if (owner == replicas_.end()) return;  // the checker "once" reports this
-  if (owner->second != hash)
-    violate("replica", at, round,
-            fmt::format("replica mismatch with peer {}", of));
+  if (owner->second != hash) violate("replica", at, round, fmt::format("replica mismatch with peer {}", of));
   replicas_.erase(owner);
 }
 
@@ -193,8 +191,8 @@ void Checkers::entered(PeerId peer, const View& view) {
   joining_[peer] = false;
   if (begun_[peer] != view.first_round)
     violate("view", peer, begun_[peer],
-            fmt::format("entered view {} in round {}, but the view starts in round {}", view.number, begun_[peer],
-                        view.first_round));
+            fmt::format("entered view {} in round {}, but the view starts in round {}", view.number,
+                        begun_[peer], view.first_round));
 }
 
 void Checkers::died(PeerId peer) {
@@ -246,9 +244,9 @@ void Checkers::check_views() {
     for (PeerId other = 0; other < setup_.peers; ++other)
       if (view.has(other) != is_alive(now(other)) ||
           (view.has(other) && view.incarnations[other] != incarnations_[other]))
-        violate(
-            "view", peer, begun_[peer],
-            fmt::format("finished in a view that {} peer {}", view.has(other) ? "still has" : "lacks", other));
+        violate("view", peer, begun_[peer],
+                fmt::format("finished in a view that {} peer {}", view.has(other) ? "still has" : "lacks",
+                            other));
   }
 }
 
@@ -322,8 +320,10 @@ void Checkers::check_mass() {
             fmt::format("the push-sum weights sum to {:.12g} with {} members", weight_, members));
   const double gap = norm(std::span<const double>(mass_.sum));
   if (!(gap <= kLedgerTolerance * mass_.scale))
-    violate("mass", 0, begun_[0],
-            fmt::format("the push-sum numerators differ by {:.3g} from the initial models plus the local steps", gap));
+    violate(
+        "mass", 0, begun_[0],
+        fmt::format("the push-sum numerators differ by {:.3g} from the initial models plus the local steps",
+                    gap));
 }
 
 void Checkers::ended() {
@@ -401,8 +401,8 @@ class WatchedMixer final : public Mixer {
     awaits_.erase(info.round);
     if (!affine) return affine;
     const auto found = snapshots_.find(info.round);
-    checkers_.corrected(self_, info.round, affine->a, found == snapshots_.end() ? live_ : found->second,
-                        add, partner_);
+    checkers_.corrected(self_, info.round, affine->a, found == snapshots_.end() ? live_ : found->second, add,
+                        partner_);
     if (found != snapshots_.end()) snapshots_.erase(found);
     return affine;
   }
@@ -455,7 +455,7 @@ class WatchedMixer final : public Mixer {
   Checkers& checkers_;
   bool asynchronous_;
   std::map<Round, std::span<const float>> snapshots_;  // of open rounds
-  std::map<Round, std::vector<Await>> awaits_;       // expected in the current phase
+  std::map<Round, std::vector<Await>> awaits_;         // expected in the current phase
   std::span<const float> live_;
   std::optional<PeerId> partner_;  // of the last payload encoded or delivered
   bool view_is_new_ = false;
@@ -478,7 +478,7 @@ class WatchedOptimizer final : public Optimizer {
                      "an optimizer update must cover whole buckets");
       const std::size_t at = bucket.offset - offset;
       bucket.checkers->stepped(self_, std::span(before_).subspan(at, bucket.count),
-                             model.subspan(at, bucket.count));
+                               model.subspan(at, bucket.count));
     }
   }
   void save(Writer& writer) const override { inner_->save(writer); }

@@ -147,12 +147,12 @@ class Checkers {
   std::map<std::string, int, std::less<>> reported_;
   std::uint64_t found_ = 0;
 
-  std::vector<Round> begun_;                            // rounds started per peer
-  std::map<Key, std::vector<std::uint64_t>> payloads_;  // hashes of what was encoded and not yet delivered
-  std::set<Key> unwanted_;                              // dropped by the receiver before being encoded
-  std::map<Key, std::uint64_t> replicas_;               // hashes at the owner, not yet compared
+  std::vector<Round> begun_;                               // rounds started per peer
+  std::map<Key, std::vector<std::uint64_t>> payloads_;     // hashes of what was encoded and not yet delivered
+  std::set<Key> unwanted_;                                 // dropped by the receiver before being encoded
+  std::map<Key, std::uint64_t> replicas_;                  // hashes at the owner, not yet compared
   std::map<std::pair<std::uint32_t, Round>, Sum> rounds_;  // keyed by view number and round
-  std::map<std::pair<Process, Process>, Sum> pairs_;             // asynchronous
+  std::map<std::pair<Process, Process>, Sum> pairs_;       // asynchronous
   Sum whole_;                                              // asynchronous corrections that belong to no pair
   std::uint64_t sums_checked_ = 0;
   Sum mass_;
@@ -163,11 +163,11 @@ class Checkers {
 
   std::vector<Incarnation> incarnations_;
   std::set<Process> dead_;
-  std::vector<View> active_views_;              // the view of each peer's next round
-  std::vector<View> newest_;                // the last view that each peer has installed
-  std::map<std::uint32_t, KnownView> views_;    // by number
+  std::vector<View> active_views_;                 // the view of each peer's next round
+  std::vector<View> newest_;                       // the last view that each peer has installed
+  std::map<std::uint32_t, KnownView> views_;       // by number
   std::vector<std::vector<StartedRound>> recent_;  // the last rounds that each peer has started
-  std::vector<bool> joining_;              // returned and has not started a round yet
+  std::vector<bool> joining_;                      // returned and has not started a round yet
 };
 
 // Wraps `mixer` so that its calls are reported to `checkers`.

@@ -48,9 +48,12 @@ Result<ConsensusOutcome> run_consensus(const ConsensusSetup& setup) {
       for (const Edge& edge : edges.in) row += edge.weight;
       for (const Edge& edge : edges.out) column += edge.weight;
       if (std::abs(row - 1) > 1e-9 || std::abs(column - 1) > 1e-9)
-        return fail(Errc::invalid_argument,
-                    fmt::format("in round {} of {} the weights of peer {} do not sum to 1 (row {:.6g}, column {:.6g}), so mixing would not preserve the mean; use a graph with doubly stochastic weights",
-                                round, topology.name(), p, row, column));
+        return fail(
+            Errc::invalid_argument,
+            fmt::format(
+                "in round {} of {} the weights of peer {} do not sum to 1 (row {:.6g}, column {:.6g}), so "
+                "mixing would not preserve the mean; use a graph with doubly stochastic weights",
+                round, topology.name(), p, row, column));
       outcome.payloads += edges.out.size();
       const float* own = now.data() + p * d;
       std::fill(sum.begin(), sum.end(), 0.f);

@@ -22,11 +22,10 @@ struct ConsensusSetup {
 };
 
 struct ConsensusOutcome {
-  std::vector<double>
-      distance;  // RMS distance to the initial mean, at the start and after each round
-  double mean_drift = 0;       // |mean at the end - mean at the start|
-  std::uint64_t payloads = 0;  // payloads that a real run would have sent
-  std::vector<float> models;   // [peers, dimension], row-major
+  std::vector<double> distance;  // RMS distance to the initial mean, at the start and after each round
+  double mean_drift = 0;         // |mean at the end - mean at the start|
+  std::uint64_t payloads = 0;    // payloads that a real run would have sent
+  std::vector<float> models;     // [peers, dimension], row-major
 };
 
 // Writes the initial vector of `peer`.

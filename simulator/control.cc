@@ -15,7 +15,7 @@ constexpr std::uint64_t kMessages = std::uint64_t{0xC3} << 32, kUpdates = std::u
 }  // namespace
 
 SimControlBus::SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, std::uint64_t seed,
-                         std::function<void(PeerId)> wake)
+                             std::function<void(PeerId)> wake)
     : queue_(queue),
       delay_(delay),
       seed_(seed),
@@ -72,7 +72,8 @@ SimControlBus::Wire& SimControlBus::wire(PeerId from, Incarnation incarnation, P
 }
 
 SimControlBus::Wire& SimControlBus::update_wire(PeerId about, PeerId to) {
-  return update_wires_.try_emplace({about, to}, Random(seed_, Purpose::link, about, kUpdates + to)).first->second;
+  return update_wires_.try_emplace({about, to}, Random(seed_, Purpose::link, about, kUpdates + to))
+      .first->second;
 }
 
 // Samples an arrival time that preserves FIFO order.
@@ -144,7 +145,8 @@ void SimControlBus::admit(PeerId peer) {
                 });
     };
     const UpdateKind end = now.left ? UpdateKind::left : UpdateKind::died;
-    if (notified.alive) later({other, notified.incarnation, notified.incarnation == now.incarnation ? end : UpdateKind::died});
+    if (notified.alive)
+      later({other, notified.incarnation, notified.incarnation == now.incarnation ? end : UpdateKind::died});
     if (now.incarnation > notified.incarnation) later({other, now.incarnation, UpdateKind::returned});
     if (now.incarnation > notified.incarnation && !now.alive) later({other, now.incarnation, end});
   }
@@ -154,9 +156,10 @@ void SimControlBus::admit(PeerId peer) {
 void SimControlBus::announce(const MembershipUpdate& update, Duration after) {
   for (PeerId to = 0; to < now_.size(); ++to) {
     if (to == update.peer || !now_[to].alive) continue;
-    queue_.at(arrival(update_wire(update.peer, to), after), [this, to, incarnation = now_[to].incarnation, update] {
-      if (now_[to].alive && now_[to].incarnation == incarnation) notify(to, update);
-    });
+    queue_.at(arrival(update_wire(update.peer, to), after),
+              [this, to, incarnation = now_[to].incarnation, update] {
+                if (now_[to].alive && now_[to].incarnation == incarnation) notify(to, update);
+              });
   }
 }
 
@@ -164,15 +167,18 @@ void SimControlBus::notify(PeerId to, const MembershipUpdate& update) {
   PeerState& inbox = peer_states_[to];
   State& notified = inbox.notified[update.peer];
   const bool returned = update.what == UpdateKind::returned;
-  if (update.incarnation < notified.incarnation || (update.incarnation == notified.incarnation && returned >= notified.alive))
+  if (update.incarnation < notified.incarnation ||
+      (update.incarnation == notified.incarnation && returned >= notified.alive))
     return;
   notified = {update.incarnation, returned};
   queue_.trace().record(
       {5, static_cast<std::uint64_t>(queue_.now().ns), to, update.peer, update.incarnation, returned});
   if (!returned && random_.below(2) == 0) {
-    const auto untaken = std::find_if(inbox.updates.begin(), inbox.updates.end(), [&](const MembershipUpdate& other) {
-      return other.peer == update.peer && other.incarnation == update.incarnation && other.what == UpdateKind::returned;
-    });
+    const auto untaken =
+        std::find_if(inbox.updates.begin(), inbox.updates.end(), [&](const MembershipUpdate& other) {
+          return other.peer == update.peer && other.incarnation == update.incarnation &&
+                 other.what == UpdateKind::returned;
+        });
     if (untaken != inbox.updates.end()) {
       inbox.updates.erase(untaken);
       return;

@@ -35,7 +35,7 @@ class SimControlBus {
  public:
   // `wake` is called when a peer has pending events.
   SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, std::uint64_t seed,
-              std::function<void(PeerId)> wake);
+                std::function<void(PeerId)> wake);
 
   // Registers a join request. The run starts when all peers have registered. Later, a peer may rejoin once
   // its previous incarnation is known to be gone.
@@ -85,9 +85,9 @@ class SimControlBus {
     Message message;
     Incarnation incarnation;  // of its sender
   };
-  struct PeerState {                // inbox of a peer's current incarnation
-    std::vector<State> known;  // as observed by the peer
-    std::vector<State> notified;   // `known` plus the pending updates
+  struct PeerState {              // inbox of a peer's current incarnation
+    std::vector<State> known;     // as observed by the peer
+    std::vector<State> notified;  // `known` plus the pending updates
     std::vector<MembershipUpdate> updates;
     std::deque<Envelope> messages;
     std::vector<PeerId> departed;

@@ -73,8 +73,8 @@ Result<> Simulation::step(Peer& peer) {
   // Buffers are not freed when neighbours leave.
   const std::size_t links = peer.peak_links = std::max(peer.peak_links, network_->links(peer.id));
   const std::size_t buckets = checkers_.size();
-  const std::size_t payloads =
-      2 * window_for(run_, buckets) * links + max_open_rounds(run_) * links * max_concurrent_exchanges(run_, buckets) + 8;
+  const std::size_t payloads = 2 * window_for(run_, buckets) * links +
+                               max_open_rounds(run_) * links * max_concurrent_exchanges(run_, buckets) + 8;
   checkers_.front()->memory(peer.id, network_->memory(peer.id),
                             (peer.payload_size + 63) / 64 * 64 * payloads);
   return {};
@@ -152,7 +152,7 @@ void Simulation::crash(PeerId id, std::optional<Duration> noticed_after,
   network_->crash(id, noticed_after);
   if (!bus_->begun() || bus_->alive(id))
     bus_->died(id, noticed_after.value_or(run_.timeouts.heartbeat),
-                 noticed_after ? Death::Cause::connection_reset : Death::Cause::heartbeat_timeout);
+               noticed_after ? Death::Cause::connection_reset : Death::Cause::heartbeat_timeout);
 }
 
 // Freezes a peer. If the pause exceeds the heartbeat timeout, the peer is evicted and finds out after it
@@ -210,10 +210,10 @@ void Simulation::run_watchdog() {
   if (made_progress()) moved_ = now;
   if (now - moved_ > progress_bound()) {
     if (!error_)
-      error_ =
-          Error{Errc::timed_out,
-                fmt::format("deadlock at {:.6g} s: all peers are waiting for messages; lost messages are retransmitted only with `repair: true` in the faults file",
-                            seconds(moved_ - EventQueue::kStart))};
+      error_ = Error{Errc::timed_out,
+                     fmt::format("deadlock at {:.6g} s: all peers are waiting for messages; lost messages "
+                                 "are retransmitted only with `repair: true` in the faults file",
+                                 seconds(moved_ - EventQueue::kStart))};
     busy_ = 0;
     return;
   }

@@ -111,8 +111,7 @@ class Simulation {
   EventQueue queue_;
   std::unique_ptr<Network> network_;
   std::unique_ptr<SimControlBus> bus_;
-  std::vector<std::unique_ptr<Checkers>>
-      checkers_;  // one per bucket; empty if checks are disabled
+  std::vector<std::unique_ptr<Checkers>> checkers_;  // one per bucket; empty if checks are disabled
   std::vector<std::unique_ptr<Peer>> peers_;
   std::vector<std::unique_ptr<Peer>> past_;  // earlier incarnations, still referenced by events
   Split data_;

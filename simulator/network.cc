@@ -139,8 +139,7 @@ class SimLink final : public Link {
     const auto incarnation = reader.get<std::uint64_t>();
     const auto id = reader.get<std::uint64_t>();
     if (!reader.ok() || reader.left() != 0 || incarnation != to_->incarnation)
-      return fail(Errc::corrupt,
-                  "the region key belongs to another fabric or an earlier incarnation");
+      return fail(Errc::corrupt, "the region key belongs to another fabric or an earlier incarnation");
     const auto found = to_->regions.find(id);
     if (found == to_->regions.end() || found->second->view.size != remote.size)
       return fail(Errc::corrupt, "the region key does not match any region of this peer");
@@ -481,12 +480,14 @@ void Network::land(const std::shared_ptr<Transfer>& transfer) {
     if (reachable && !transfer->target->retired)
       std::memcpy(transfer->target->view.data + transfer->target_offset, bytes, lands);
   }
-  if (!transfer->lost) deliver(transfer->to->peer, transfer->to->incarnation, transfer->notification, transfer->counted);
+  if (!transfer->lost)
+    deliver(transfer->to->peer, transfer->to->incarnation, transfer->notification, transfer->counted);
   if (transfer->again) {
     ++in_flight_;
     queue_.at(queue_.now() + *transfer->again, [this, transfer] {
       --in_flight_;
-      deliver(transfer->to->peer, transfer->to->incarnation, transfer->notification, transfer->notification.size());
+      deliver(transfer->to->peer, transfer->to->incarnation, transfer->notification,
+              transfer->notification.size());
     });
   }
   if (!transfer->is_put) return;
@@ -528,8 +529,8 @@ void Network::deliver(PeerId to, std::uint64_t incarnation, std::span<const std:
   arrived.size = static_cast<std::uint16_t>(notification.size());
   std::copy(notification.begin(), notification.end(), arrived.data.begin());
   there.traffic.bytes_received += bytes;
-  queue_.trace().record(
-      {2, static_cast<std::uint64_t>(queue_.now().ns), to, bytes, XXH3_64bits(notification.data(), notification.size())});
+  queue_.trace().record({2, static_cast<std::uint64_t>(queue_.now().ns), to, bytes,
+                         XXH3_64bits(notification.data(), notification.size())});
   wake_(to);
 }
 

@@ -90,7 +90,8 @@ class Network {
   void land(const std::shared_ptr<Transfer>& transfer);
   void end(Transfer& transfer);
   void abandon(Endpoint& endpoint);
-  void deliver(PeerId to, std::uint64_t incarnation, std::span<const std::byte> notification, std::uint64_t bytes);
+  void deliver(PeerId to, std::uint64_t incarnation, std::span<const std::byte> notification,
+               std::uint64_t bytes);
 
   EventQueue& queue_;
   const NetworkOptions& options_;

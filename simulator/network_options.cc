@@ -93,7 +93,8 @@ std::vector<PeerId> read_peers(const YamlValue& value) {
     at = std::find_if(read.ptr, end, [](char c) { return c != ' '; });
     more = at != end && *at == ',';
     if (read.ec != std::errc() || last < first || last - first > kMaxRange || (at != end && !more)) {
-      value.fail(fmt::format("{} is not a valid list of ranks; expected a value such as 0-7 or [0, 1, 5]", text));
+      value.fail(
+          fmt::format("{} is not a valid list of ranks; expected a value such as 0-7 or [0, 1, 5]", text));
       return {};
     }
     for (PeerId peer = first; peer <= last; ++peer) peers.push_back(peer);
@@ -115,7 +116,8 @@ void read_slurm(const YamlMap& map, const std::string& directory, NetworkOptions
 
   const std::string path = std::filesystem::path(directory) / file.text();
   const auto text = read_file(path, 16 << 20);
-  const auto switches = text ? parse_slurm_topology(*text, path, nodes, peers_per_node) : Failure(text.error());
+  const auto switches =
+      text ? parse_slurm_topology(*text, path, nodes, peers_per_node) : Failure(text.error());
   if (!switches) return file.fail(switches.error().message, switches.error().code);
   for (const SlurmSwitch& entry : *switches) {
     if (entry.level == 0)
@@ -123,8 +125,10 @@ void read_slurm(const YamlMap& map, const std::string& directory, NetworkOptions
     else if (entry.peers.size() == network.slurm_peers)
       break;  // no traffic leaves the lowest common switch
     if (entry.level >= uplinks.size())
-      return uplink.fail(fmt::format("has no bandwidth for switch level {}; list one per level, starting with the "
-                                     "leaf switches, for example [400 Gbit/s, 800 Gbit/s]", entry.level));
+      return uplink.fail(
+          fmt::format("has no bandwidth for switch level {}; list one per level, starting with the "
+                      "leaf switches, for example [400 Gbit/s, 800 Gbit/s]",
+                      entry.level));
     (entry.level == 0 ? network.racks : network.pods).push_back({entry.peers, uplinks[entry.level], latency});
   }
 }
@@ -133,17 +137,20 @@ void read_slurm(const YamlMap& map, const std::string& directory, NetworkOptions
 // directly would invent links that are faster than the real ones.
 bool is_routed_by_default(const YamlMap& top, const NetworkOptions& network) {
   return network.racks.empty() && std::ranges::any_of(network.links, [&](const LinkOptions& link) {
-    return (link.latency && !top.has("latency")) || (link.bandwidth && !top.has("bandwidth") && !top.has("card_bandwidth"));
-  });
+           return (link.latency && !top.has("latency")) ||
+                  (link.bandwidth && !top.has("bandwidth") && !top.has("card_bandwidth"));
+         });
 }
 
 Result<> validate_routes(const NetworkOptions& network, std::size_t peers) {
   Router router(network, peers);
   for (PeerId from = 0; from < peers; ++from)
     if (const auto to = static_cast<PeerId>((from + 1) % peers); !router.route(from, to))
-      return fail(Errc::invalid_argument,
-                  fmt::format("network: `links` has no path from peer {} to peer {}; add the missing links, or set "
-                              "routed: false to connect unlisted pairs with the default latency and bandwidth", from, to));
+      return fail(
+          Errc::invalid_argument,
+          fmt::format("network: `links` has no path from peer {} to peer {}; add the missing links, or set "
+                      "routed: false to connect unlisted pairs with the default latency and bandwidth",
+                      from, to));
   return {};
 }
 
@@ -198,7 +205,8 @@ std::size_t NetworkOptions::rack_of(PeerId peer) const {
   return static_cast<std::size_t>(found - racks.begin());
 }
 
-Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& origin, const std::string& directory) {
+Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& origin,
+                                     const std::string& directory) {
   GOSSAMER_TRY_ASSIGN(const YamlDocument document, YamlDocument::parse(yaml, origin));
   const YamlMap top = document.root();
   NetworkOptions network;
@@ -271,7 +279,8 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
     for (const std::uint64_t peer : map.counts("peers", {}, kPeers))
       cut.peers.push_back(static_cast<PeerId>(peer));
     cut.one_way = map.boolean("one_way", false);
-    if (cut.peers.empty()) map.fail("lists no peers; specify one side of the partition, for example peers: [0, 1]");
+    if (cut.peers.empty())
+      map.fail("lists no peers; specify one side of the partition, for example peers: [0, 1]");
     if (cut.until <= cut.from) map.fail("ends before it begins; `until` must be later than `from`");
     faults.partitions.push_back(std::move(cut));
   }
@@ -309,9 +318,11 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
 Result<NetworkOptions> load_network(const std::string& path) {
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path, 1 << 20));
   if (path.ends_with(".conf"))
-    return fail(Errc::invalid_argument,
-                fmt::format("{0}: a Slurm topology has no bandwidths; refer to it from a YAML network file, for "
-                            "example slurm: {{file: {0}, uplink: 400 Gbit/s}}", path));
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("{0}: a Slurm topology has no bandwidths; refer to it from a YAML network file, for "
+                    "example slurm: {{file: {0}, uplink: 400 Gbit/s}}",
+                    path));
   return parse_network(text, path, std::filesystem::path(path).parent_path());
 }
 
@@ -327,8 +338,10 @@ Result<> validate(const NetworkOptions& network, const FaultPlan& faults, std::s
                 fmt::format("{} refers to peer {}, but the run has peers 0 to {}", where, peer, peers - 1));
   };
   if (network.slurm_peers != 0 && network.slurm_peers != peers)
-    return fail(Errc::invalid_argument, fmt::format("network: `slurm` describes {} peers, but the run has {}; set slurm.nodes and "
-                            "slurm.peers_per_node to match the job", network.slurm_peers, peers));
+    return fail(Errc::invalid_argument,
+                fmt::format("network: `slurm` describes {} peers, but the run has {}; set slurm.nodes and "
+                            "slurm.peers_per_node to match the job",
+                            network.slurm_peers, peers));
   for (const StragglerOptions& straggler : network.stragglers)
     GOSSAMER_TRY(check("network: stragglers", straggler.peer));
   for (const RackOptions& rack : network.racks)

@@ -53,14 +53,14 @@ struct NetworkOptions {
   Delay latency{.base = std::chrono::microseconds(50)};
   double bandwidth = 0;       // per link, in bytes per second; 0 is unlimited
   double card_bandwidth = 0;  // per NIC and direction, in bytes per second; 0 is unlimited
-  Duration per_message{};  // fixed send overhead
+  Duration per_message{};     // fixed send overhead
   // Parameter count of the emulated model (`as_if`); 0 uses the trained model's size.
   double parameters = 0;
-  bool in_order = true;                 // each link is FIFO
-  std::size_t puts_in_flight_max = 64;  // per link
+  bool in_order = true;                                    // each link is FIFO
+  std::size_t puts_in_flight_max = 64;                     // per link
   Duration resend_after = std::chrono::milliseconds(200);  // as in TransportSetup
   Delay compute{.base = std::chrono::milliseconds(10)};    // one local step
-  std::optional<Delay> control;  // control-plane latency; defaults to `latency`
+  std::optional<Delay> control;                            // control-plane latency; defaults to `latency`
   std::vector<StragglerOptions> stragglers;
   Duration clock_offset{};         // maximum offset from virtual time
   double clock_drift = 0;          // maximum relative drift
@@ -75,8 +75,8 @@ struct NetworkOptions {
   std::size_t rack_of(PeerId peer) const;
   // Whether any delay or loss is random.
   bool random() const;
-  // Returns the options of a direct link (see Router). `latency` and `bandwidth` are always set, `loss` only if
-  // overridden.
+  // Returns the options of a direct link (see Router). `latency` and `bandwidth` are always set, `loss` only
+  // if overridden.
   LinkOptions link(PeerId from, PeerId to) const;
 };
 
@@ -107,7 +107,7 @@ struct FaultPlan {
   double duplicate = 0;  // a notification arrives twice
   double reorder = 0;    // a message is held back so that later ones overtake it
   Duration reorder_delay = std::chrono::milliseconds(1);  // maximum extra delay
-  double reject = 0;  // put() and notify() spuriously return would_block
+  double reject = 0;                                      // put() and notify() spuriously return would_block
   // Delivers the notification without the data. This violates the Fabric contract, to test the checkers.
   double broken_puts = 0;
   // If false, a lossy fabric claims to be reliable, so nothing is retransmitted.
@@ -118,7 +118,8 @@ struct FaultPlan {
 };
 
 // Paths in `yaml` are relative to `directory`.
-Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& origin, const std::string& directory = "");
+Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& origin,
+                                     const std::string& directory = "");
 Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin);
 Result<NetworkOptions> load_network(const std::string& path);
 Result<FaultPlan> load_faults(const std::string& path);

@@ -119,9 +119,9 @@ Result<> Simulation::compose() {
   if (run_.membership.mode == MembershipMode::fixed &&
       (std::any_of(setup_.faults.crashes.begin(), setup_.faults.crashes.end(), restarts) ||
        std::any_of(setup_.faults.pauses.begin(), setup_.faults.pauses.end(), restarts)))
-    return fail(
-        Errc::invalid_argument,
-        "faults: restart_after requires elastic membership; set membership.mode: elastic, or remove restart_after");
+    return fail(Errc::invalid_argument,
+                "faults: restart_after requires elastic membership; set membership.mode: elastic, or remove "
+                "restart_after");
   const auto wake_up = [this](PeerId id) { wake(id); };
   network_ = std::make_unique<Network>(queue_, setup_.network, setup_.faults, n, setup_.seed, wake_up);
   bus_ = std::make_unique<SimControlBus>(queue_, setup_.network.control.value_or(setup_.network.latency), n,
@@ -134,8 +134,8 @@ Result<> Simulation::compose() {
     }
     GOSSAMER_TRY_ASSIGN(shards_, partition(*data_.train, run_.trainer.partition, n, run_.seeds.partition));
   }
-  GOSSAMER_TRY_ASSIGN(evaluator_, make_task(run_.trainer.task, data_, shards_.front(), run_.trainer.batch_size, 0,
-                                        n, run_.seeds.batches));
+  GOSSAMER_TRY_ASSIGN(evaluator_, make_task(run_.trainer.task, data_, shards_.front(),
+                                            run_.trainer.batch_size, 0, n, run_.seeds.batches));
   for (PeerId id = 0; id < n; ++id) {
     peers_.push_back(std::make_unique<Peer>(id, 1, setup_.seed));
     GOSSAMER_TRY(begin(*peers_.back()));
@@ -202,7 +202,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
   };
   const bool merges = run_.overlap == Overlap::layerwise && run_.bucket_mib == 0;
   world.wrap_mixer = [this, &peer, merges](std::unique_ptr<Mixer> mixer, const Bucket& of,
-                                             std::size_t bucket) {
+                                           std::size_t bucket) {
     if (setup_.wrap) mixer = setup_.wrap(peer.id, std::move(mixer));
     if (merges)  // all buckets may be fused, and calibration sends fp32
       peer.payload_size += fused_size(mixer->payload_capacity()) + of.layout.size() * sizeof(float);
@@ -254,7 +254,7 @@ Result<> Simulation::enlarge(const Layout& layout) {
   }
   ExchangeOptions exchange = run_;
   const bool ranks = run_.algorithm == "power-gossip";  // same payload size as the low-rank codec
-  exchange.ratio_warmup = 0;  // warm-up payloads scale by the same factor
+  exchange.ratio_warmup = 0;                            // warm-up payloads scale by the same factor
   if (ranks)
     exchange.compression = {.codec = CodecId::low_rank, .rank = static_cast<std::uint32_t>(run_.mixing.rank)};
   GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(exchange));
@@ -333,8 +333,9 @@ bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
           : static_cast<std::uint64_t>((queue_.now() - *started_) / (run_.trainer.time / points));
   if (now < samples_) return false;
   // Sample only after an exchange, because local models drift apart in between.
-  const bool settled = sample_every_ == 0 || !setup_.evaluate_curve || run_.synchronization.mode != Synchronization::sync ||
-                       run_.trainer.adapt_every > 0 || smallest == 0 || run_.synchronization.exchanges_after(smallest);
+  const bool settled = sample_every_ == 0 || !setup_.evaluate_curve ||
+                       run_.synchronization.mode != Synchronization::sync || run_.trainer.adapt_every > 0 ||
+                       smallest == 0 || run_.synchronization.exchanges_after(smallest);
   if (!settled && !std::ranges::all_of(peers, &Peer::finished)) return false;
   samples_ = now + 1;
   sampled_ = run_.synchronization.mode == Synchronization::sync ? smallest : sum / peers.size();
@@ -412,8 +413,7 @@ Result<SimulationOutcome> Simulation::collect_results() {
     outcome.models.emplace_back(model.begin(), model.end());
     outcome.peers.push_back(one);
   }
-  GOSSAMER_CHECK(network_->sources_modified() == 0,
-                 "a transport modified a buffer during a put");
+  GOSSAMER_CHECK(network_->sources_modified() == 0, "a transport modified a buffer during a put");
   for (auto& checkers : checkers_) {
     if (whole && !late_change_) checkers->ended();
     outcome.sums_checked += checkers->sums_checked();

@@ -35,8 +35,8 @@ struct SimulationSetup {
   // Time without progress after which the run counts as deadlocked; 0 means two minutes.
   Duration progress_bound{};
   std::size_t curve_points = 20;  // number of samples of the training curve
-  bool evaluate_curve = true;        // if false, the curve has only times and bytes
-  Split data;  // optional preloaded result of load_data()
+  bool evaluate_curve = true;     // if false, the curve has only times and bytes
+  Split data;                     // optional preloaded result of load_data()
   // Test hook that wraps each mixer. The checkers observe the wrapper.
   std::function<std::unique_ptr<Mixer>(PeerId, std::unique_ptr<Mixer>)> wrap;
 };
@@ -64,7 +64,7 @@ struct PeerOutcome {
   Incarnation incarnations = 1;  // the other fields describe the last incarnation
   Round cut_short = 0;
   std::uint64_t dropped = 0;  // payloads that came too late (synchronization.backup_workers)
-  bool evicted = false;      // after a heartbeat timeout
+  bool evicted = false;       // after a heartbeat timeout
   std::optional<Error> error;
 };
 
@@ -79,9 +79,8 @@ struct SimulationOutcome {
   double train_loss = 0;          // mean over the peers' last steps
   double consensus_distance = 0;  // sqrt of the mean over peers of |x_i - mean|^2
   NetworkCounts network;
-  std::uint32_t view = 0;  // final view number
-  std::uint64_t sums_checked =
-      0;  // rounds (async: pairs) checked for mean preservation
+  std::uint32_t view = 0;          // final view number
+  std::uint64_t sums_checked = 0;  // rounds (async: pairs) checked for mean preservation
   std::vector<PeerOutcome> peers;
   std::vector<CurvePoint> curve;
   std::vector<Violation> violations;  // the first few of each kind

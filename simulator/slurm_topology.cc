@@ -25,7 +25,8 @@ Failure invalid_at(const std::string& location, const std::string& message) {
 
 // Returns an entry without a name if the line defines no switch.
 Result<SwitchEntry> parse_entry(const std::string& line, const std::string& location) {
-  static const std::set<std::string> kIgnored = {"linkspeed", "level", "blockindex", "blocksize", "blocksizes"};
+  static const std::set<std::string> kIgnored = {"linkspeed", "level", "blockindex", "blocksize",
+                                                 "blocksizes"};
   SwitchEntry entry{.location = location};
   std::istringstream fields(line);
   for (std::string field; fields >> field;) {
@@ -41,10 +42,12 @@ Result<SwitchEntry> parse_entry(const std::string& line, const std::string& loca
       const std::vector<std::string> names = expand_hosts(value);
       for (const std::string& name : names)
         if (name.find_first_of("[]") != name.npos)
-          return invalid_at(location, fmt::format("invalid host list `{}`; expected a form such as n[01-16]", value));
+          return invalid_at(location,
+                            fmt::format("invalid host list `{}`; expected a form such as n[01-16]", value));
       (key == "nodes" ? entry.nodes : entry.children) = names;
     } else if (!kIgnored.contains(key)) {
-      return invalid_at(location, fmt::format("unexpected `{}`; use SwitchName=, BlockName=, Nodes= or Switches=", field));
+      return invalid_at(
+          location, fmt::format("unexpected `{}`; use SwitchName=, BlockName=, Nodes= or Switches=", field));
     }
   }
   if (entry.name.empty() != (entry.nodes.empty() && entry.children.empty()))
@@ -82,10 +85,13 @@ Result<std::vector<SlurmSwitch>> resolve_switches(std::vector<SwitchEntry> pendi
   const auto is_resolved = [&](const std::string& name) { return resolved.contains(name); };
   std::vector<SlurmSwitch> switches;
   while (!pending.empty()) {
-    const auto entry = std::ranges::find_if(pending, [&](const SwitchEntry& e) { return std::ranges::all_of(e.children, is_resolved); });
+    const auto entry = std::ranges::find_if(
+        pending, [&](const SwitchEntry& e) { return std::ranges::all_of(e.children, is_resolved); });
     if (entry == pending.end())
-      return invalid_at(pending[0].location, fmt::format("switch {} or one below it is undefined or part of a cycle; check Switches=",
-                                    *std::ranges::find_if_not(pending[0].children, is_resolved)));
+      return invalid_at(
+          pending[0].location,
+          fmt::format("switch {} or one below it is undefined or part of a cycle; check Switches=",
+                      *std::ranges::find_if_not(pending[0].children, is_resolved)));
     SlurmSwitch current;
     std::set<PeerId> peers;
     for (const std::string& node : entry->nodes) peers.insert(ranks.at(node).begin(), ranks.at(node).end());
@@ -96,13 +102,18 @@ Result<std::vector<SlurmSwitch>> resolve_switches(std::vector<SwitchEntry> pendi
     }
     current.peers.assign(peers.begin(), peers.end());
     if (!resolved.emplace(entry->name, current).second)
-      return invalid_at(entry->location, fmt::format("switch {} is defined twice; remove one definition", entry->name));
+      return invalid_at(entry->location,
+                        fmt::format("switch {} is defined twice; remove one definition", entry->name));
     const auto overlap = std::ranges::find_if(switches, [&](const SlurmSwitch& other) {
-      return other.level == current.level && std::ranges::any_of(other.peers, [&](PeerId peer) { return peers.contains(peer); });
+      return other.level == current.level &&
+             std::ranges::any_of(other.peers, [&](PeerId peer) { return peers.contains(peer); });
     });
     if (overlap != switches.end() && overlap->peers != current.peers)
-      return invalid_at(entry->location, fmt::format("switch {} partially overlaps another switch on its level; only trees are "
-                                    "supported, so remove one of them", entry->name));
+      return invalid_at(
+          entry->location,
+          fmt::format("switch {} partially overlaps another switch on its level; only trees are "
+                      "supported, so remove one of them",
+                      entry->name));
     if (overlap == switches.end() && !peers.empty()) switches.push_back(std::move(current));
     pending.erase(entry);
   }
@@ -120,17 +131,21 @@ Result<std::vector<SlurmSwitch>> parse_slurm_topology(std::string_view text, con
   for (const SwitchEntry& entry : entries)
     for (const std::string& node : entry.nodes)
       if (ranks.try_emplace(node).second && nodes.empty()) selected.push_back(node);
-  if (selected.empty()) return invalid_at(origin, "found no nodes; expected lines such as SwitchName=s0 Nodes=n[01-16]");
+  if (selected.empty())
+    return invalid_at(origin, "found no nodes; expected lines such as SwitchName=s0 Nodes=n[01-16]");
   PeerId peers = 0;
   for (const std::string& node : selected) {
     if (!ranks.contains(node))
-      return invalid_at(origin, fmt::format("node {} is not connected to any switch; check the node list", node));
+      return invalid_at(origin,
+                        fmt::format("node {} is not connected to any switch; check the node list", node));
     for (std::size_t i = 0; i < peers_per_node; ++i) ranks[node].push_back(peers++);
   }
   GOSSAMER_TRY_ASSIGN(std::vector<SlurmSwitch> switches, resolve_switches(entries, ranks));
   // Blocks are implicitly connected to each other.
-  if (!entries[0].block && std::ranges::none_of(switches, [&](const SlurmSwitch& s) { return s.peers.size() == peers; }))
-    return invalid_at(origin, "the nodes have no switch in common; select nodes of one fabric, or add a top-level switch");
+  if (!entries[0].block &&
+      std::ranges::none_of(switches, [&](const SlurmSwitch& s) { return s.peers.size() == peers; }))
+    return invalid_at(
+        origin, "the nodes have no switch in common; select nodes of one fabric, or add a top-level switch");
   return switches;
 }
 

@@ -5,9 +5,9 @@
 #include <algorithm>
 #include <optional>
 
+#include "runtime/config/aliases.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/option_list.h"
-#include "runtime/config/aliases.h"
 
 namespace gossamer::sweep {
 namespace {
@@ -17,7 +17,7 @@ constexpr std::uint64_t kNever = 1'000'000'000'000;  // steps
 // Returns one override layer per axis. Axes that are config keys come first, so named variants take
 // precedence.
 std::vector<OverrideLayer> override_layers(const SweepFile& file, const std::vector<std::size_t>& at,
-                                     const Overrides& extra) {
+                                           const Overrides& extra) {
   std::vector<OverrideLayer> layers;
   for (const bool key : {true, false})
     for (std::size_t a = 0; a < at.size(); ++a) {
@@ -61,9 +61,9 @@ void set_seeds(const SeedPlan& plan, std::uint64_t seed, RunConfig& run) {
 }
 
 Result<RunConfig> load(const SweepFile& file, std::vector<OverrideLayer> layers) {
-  return load_run_config(
-      file.base,
-      {.external_loop = !file.command.empty(), .layers = std::move(layers), .layers_directory = file.directory});
+  return load_run_config(file.base, {.external_loop = !file.command.empty(),
+                                     .layers = std::move(layers),
+                                     .layers_directory = file.directory});
 }
 
 // Returns true if `winner` sets every key of `loser`, either directly or through an enclosing section.
@@ -103,7 +103,8 @@ std::string expand_placeholders(std::string text, const SweepFile& file, const s
   for (std::size_t a = 0; a < at.size(); ++a) {
     const std::string placeholder = "{" + file.grid[a].name + "}";
     const std::string& name = file.grid[a].variants[at[a]].name;
-    for (std::size_t i = text.find(placeholder); i != std::string::npos; i = text.find(placeholder, i + name.size()))
+    for (std::size_t i = text.find(placeholder); i != std::string::npos;
+         i = text.find(placeholder, i + name.size()))
       text.replace(i, placeholder.size(), name);
   }
   return text;
@@ -119,7 +120,7 @@ std::string combination_label(const SweepFile& file, const std::vector<std::size
 }
 
 Result<RunConfig> make_run(const SweepFile& file, const std::vector<std::size_t>& at, std::uint64_t seed,
-                         const Overrides& extra) {
+                           const Overrides& extra) {
   std::vector<OverrideLayer> layers = override_layers(file, at, extra);
   const bool overrides_topology = std::ranges::any_of(layers, [](const OverrideLayer& layer) {
     return std::ranges::any_of(layer.sets, [](const auto& set) { return set.first == "topology"; });
@@ -174,8 +175,8 @@ Result<std::vector<Cell>> make_cells(const SweepFile& file) {
     }
   }
   if (std::ranges::all_of(cells, [](const Cell& cell) { return !cell.rejected.empty(); }))
-    return fail(Errc::invalid_argument,
-                fmt::format("every cell of the sweep was rejected; {}: {}", combination_label(file, cells[0].at), cells[0].rejected));
+    return fail(Errc::invalid_argument, fmt::format("every cell of the sweep was rejected; {}: {}",
+                                                    combination_label(file, cells[0].at), cells[0].rejected));
   return cells;
 }
 

@@ -14,9 +14,9 @@ namespace gossamer::sweep {
 struct Cell {
   std::vector<std::size_t> at;  // variant index for each axis
   std::uint64_t seed = 0;
-  RunConfig run;          // fully resolved config
+  RunConfig run;         // fully resolved config
   std::string rejected;  // validation error if the settings are incompatible, otherwise empty
-  std::string tuned;  // tuned values, human-readable
+  std::string tuned;     // tuned values, human-readable
   // Set if one axis overrides another, for example "method RelaySGD has its own topology".
   std::string override_note = {};
 };
@@ -28,7 +28,7 @@ Result<std::vector<Cell>> make_cells(const SweepFile& file);
 // Builds the config of one combination. `extra` takes precedence over the grid. Fails if the settings are
 // incompatible.
 Result<RunConfig> make_run(const SweepFile& file, const std::vector<std::size_t>& at, std::uint64_t seed,
-                         const Overrides& more = {});
+                           const Overrides& more = {});
 
 // Replaces placeholders such as "{peers}" with the cell's value on that axis.
 std::string expand_placeholders(std::string text, const SweepFile& file, const std::vector<std::size_t>& at);

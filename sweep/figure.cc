@@ -99,9 +99,10 @@ class FigureRenderer {
     if (xs.empty()) xs = {1, 10};
     if (ys.empty()) ys = {1, 10};
     if (figure.y_range) ys = {figure.y_range->first, figure.y_range->second};
-    const bool separate_axes = lines && !figure.x_log && std::ranges::any_of(panel_extents, [&](const Extent& x) {
-                         return !x.empty() && x.high * kMaxSharedAxisRatio < xs.high;
-                       });
+    const bool separate_axes =
+        lines && !figure.x_log && std::ranges::any_of(panel_extents, [&](const Extent& x) {
+          return !x.empty() && x.high * kMaxSharedAxisRatio < xs.high;
+        });
     for (const Extent& x : panel_extents) {
       const Extent& shown = separate_axes && !x.empty() ? x : xs;
       x_.push_back(make_axis(lines && !figure.x_log ? std::min(0.0, shown.low) : shown.low, shown.high,
@@ -118,7 +119,8 @@ class FigureRenderer {
     std::size_t longest = 0;
     for (const Tick& tick : y_.ticks) longest = std::max(longest, display_width(tick.label));
     left_ = 24 + kCharWidth * static_cast<double>(longest);
-    for (const FigurePanel& panel : figure.panels) titles_ = std::max(titles_, wrap_title(panel.title).size());
+    for (const FigurePanel& panel : figure.panels)
+      titles_ = std::max(titles_, wrap_title(panel.title).size());
     top_ = kTop + kLineHeight * (static_cast<double>(std::max<std::size_t>(titles_, 1)) - 1);
   }
 
@@ -214,10 +216,12 @@ class FigureRenderer {
       const double x = viewport.at_x(point.x);
       path += fmt::format("{}{:.1f} {:.1f}", path.empty() ? "M" : "L", x, viewport.at_y(point.y));
       if (!std::isfinite(point.low) || (figure_.y_log && point.low <= 0)) continue;
-      lower_edge += fmt::format("{}{:.1f} {:.1f}", lower_edge.empty() ? "M" : "L", x, viewport.at_y(point.low));
+      lower_edge +=
+          fmt::format("{}{:.1f} {:.1f}", lower_edge.empty() ? "M" : "L", x, viewport.at_y(point.low));
       upper_edge.insert(0, fmt::format("L{:.1f} {:.1f}", x, viewport.at_y(point.high)));
     }
-    if (!lower_edge.empty()) add("<path d=\"{}{}Z\" fill=\"{}\" fill-opacity=\".15\"/>\n", lower_edge, upper_edge, colour(l));
+    if (!lower_edge.empty())
+      add("<path d=\"{}{}Z\" fill=\"{}\" fill-opacity=\".15\"/>\n", lower_edge, upper_edge, colour(l));
     if (!path.empty())
       add("<path d=\"{}\" fill=\"none\" stroke=\"{}\" stroke-width=\"1.4\" stroke-linejoin=\"round\"{}/>\n",
           path, colour(l), dash(l));
@@ -228,17 +232,18 @@ class FigureRenderer {
           marker_path(l, viewport.at_x(points[i].x), viewport.at_y(points[i].y)), colour(l));
   }
 
-  void dots(const std::vector<FigurePoint>& points, std::size_t l, std::size_t lines, const Viewport& viewport) {
+  void dots(const std::vector<FigurePoint>& points, std::size_t l, std::size_t lines,
+            const Viewport& viewport) {
     // Offset the dots within a row vertically.
     const double offset = figure_.kind == Figure::Kind::dots
-                             ? height_ / static_cast<double>(std::max<std::size_t>(figure_.rows.size(), 1)) *
-                                   0.6 * ((static_cast<double>(l) + 0.5) / static_cast<double>(lines) - 0.5)
-                             : 0;
+                              ? height_ / static_cast<double>(std::max<std::size_t>(figure_.rows.size(), 1)) *
+                                    0.6 * ((static_cast<double>(l) + 0.5) / static_cast<double>(lines) - 0.5)
+                              : 0;
     for (const FigurePoint& point : points) {
       const double x = viewport.at_x(point.x), y = viewport.at_y(point.y) + offset;
       if (std::isfinite(point.low) && (!figure_.x_log || point.low > 0))
-        add("<path d=\"M{:.1f} {:.1f}H{:.1f}\" stroke=\"{}\" stroke-width=\"1\"/>", viewport.at_x(point.low), y,
-            viewport.at_x(point.high), colour(l));
+        add("<path d=\"M{:.1f} {:.1f}H{:.1f}\" stroke=\"{}\" stroke-width=\"1\"/>", viewport.at_x(point.low),
+            y, viewport.at_x(point.high), colour(l));
       add("<path class=\"mark\" d=\"{}\" fill=\"{}\">", marker_path(l, x, y), colour(l));
       add("<title>{}</title></path>\n", escape_html(point.name));
     }

@@ -40,7 +40,7 @@ struct Figure {
   Unit x_unit = Unit::number, y_unit = Unit::number;
   bool x_log = false, y_log = false;
   std::optional<std::pair<double, double>> y_range = {};  // defaults to the data range
-  std::size_t columns = 3;                                 // panels per row
+  std::size_t columns = 3;                                // panels per row
   std::vector<std::string> rows = {};
   std::vector<FigurePanel> panels = {};
 };

@@ -6,9 +6,9 @@
 #include <algorithm>
 #include <cmath>
 
+#include "base/text.h"
 #include "runtime/report/chart.h"
 #include "runtime/report/html.h"
-#include "base/text.h"
 #include "sweep/cells.h"
 #include "sweep/presentation.h"
 
@@ -31,7 +31,8 @@ std::string results_section(const SweepFile& file, const SummaryTable& table) {
   for (const auto& line : table.lines) rows += table_row("td", line, table.names);
   return fmt::format(fmt::runtime(assets::kSweepResultsHtml),
                      fmt::arg("header", table_row("th", table.head, table.names)), fmt::arg("rows", rows),
-                     fmt::arg("seeds", file.seeds.count), fmt::arg("confidence", 100 * file.compare.confidence));
+                     fmt::arg("seeds", file.seeds.count),
+                     fmt::arg("confidence", 100 * file.compare.confidence));
 }
 
 Line edge(const FigureLine& line, double FigurePoint::*value) {
@@ -93,16 +94,16 @@ std::string sweep_page(const SweepFile& file, const std::vector<CellResult>& cel
       main += "<div class=\"charts\">" + charts(file, spec, cells) + "</div><br>\n";
     }
     if (variants.size() > kMaxLines)
-      main +=
-          fmt::format("<p class=\"note\">The charts show the first {} of {} values. See results.csv for the rest.</p>",
-                      kMaxLines, variants.size());
+      main += fmt::format(
+          "<p class=\"note\">The charts show the first {} of {} values. See results.csv for the rest.</p>",
+          kMaxLines, variants.size());
     main += "</section>\n";
   }
   std::string notes;
   for (const Summary& row : rows)
     if (!row.missing.empty())
-      notes +=
-          fmt::format("<li>{}: {}</li>\n", escape_html(combination_label(file, row.at)), escape_html(row.missing));
+      notes += fmt::format("<li>{}: {}</li>\n", escape_html(combination_label(file, row.at)),
+                           escape_html(row.missing));
   for (const std::string& warning : warnings) notes += fmt::format("<li>{}</li>\n", escape_html(warning));
   if (!notes.empty()) main += "<h2>Notes</h2><ul>" + notes + "</ul>\n";
   return html_page(

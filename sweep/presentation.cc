@@ -12,9 +12,9 @@
 #include <set>
 
 #include "base/file.h"
+#include "base/text.h"
 #include "runtime/monitor/output_dir.h"
 #include "runtime/report/table.h"
-#include "base/text.h"
 
 namespace gossamer::sweep {
 namespace {
@@ -38,8 +38,7 @@ const Metric& metric(std::string_view name) {
       {"test loss of the averaged model", Unit::number, false, false, &Summary::loss},
       {"training loss", Unit::number, false, false, &Summary::train_loss},
       {"consensus distance", Unit::number, true, false, &Summary::consensus_distance},
-      {"difference from the baseline, paired by seed", Unit::fraction, false, true,
-       &Summary::difference}};
+      {"difference from the baseline, paired by seed", Unit::fraction, false, true, &Summary::difference}};
   static_assert(std::size(kAll) == std::size(kMetrics));
   return kAll[std::ranges::find(kMetrics, name) - std::begin(kMetrics)];
 }
@@ -82,8 +81,8 @@ std::string heading_of(const SweepFile& file, std::size_t axis, std::size_t valu
 }
 
 // Formats the values of the axes that are not in `used`, for example "IID, peers 16".
-std::string other_axes_label(const SweepFile& file, const AxisFilter& only, const std::vector<std::size_t>& at,
-                   std::initializer_list<std::size_t> used) {
+std::string other_axes_label(const SweepFile& file, const AxisFilter& only,
+                             const std::vector<std::size_t>& at, std::initializer_list<std::size_t> used) {
   std::string label;
   for (std::size_t a = 0; a < at.size(); ++a)
     if (shows_multiple_values(file, only, a) && std::ranges::find(used, a) == used.end())
@@ -94,8 +93,8 @@ std::string other_axes_label(const SweepFile& file, const AxisFilter& only, cons
 // Chooses the number of panels per row so that no row spans two values of an outer axis.
 std::size_t panels_per_row(const SweepFile& file, const FigureSpec& spec) {
   for (std::size_t a = file.grid.size(); a-- > 0;) {
-    if (a == spec.line || (spec.kind == "dots" && a == spec.row) || !shows_multiple_values(file, spec.only, a) ||
-        (spec.kind == "scatter" && a != spec.panel))
+    if (a == spec.line || (spec.kind == "dots" && a == spec.row) ||
+        !shows_multiple_values(file, spec.only, a) || (spec.kind == "scatter" && a != spec.panel))
       continue;
     const std::size_t count = values_of(file, spec.only, a).size();
     return count <= 3 ? count : count % 3 != 0 && count % 2 == 0 ? 2 : 3;
@@ -213,7 +212,8 @@ std::string value_text(const Interval& value, const Metric& metric, std::string_
   std::string text = metric.summary == &Summary::difference
                          ? fmt::format("{:+.{}f}", factor * value.mean, digits)
                          : fmt::format("{:.{}f}", factor * value.mean, digits);
-  if (std::isfinite(value.half_width)) text += fmt::format("{}{:.{}f}", plus_minus, factor * value.half_width, digits);
+  if (std::isfinite(value.half_width))
+    text += fmt::format("{}{:.{}f}", plus_minus, factor * value.half_width, digits);
   return text;
 }
 
@@ -240,7 +240,7 @@ struct Note {
 
 // Returns the footnotes that at least one cell refers to, in marker order.
 std::vector<Note> footnotes(const SweepFile& file, const TableSpec& spec, const Grid& grid,
-                           const Metric& info) {
+                            const Metric& info) {
   bool ended_early = false, unknown = false, missing = false, lagging = false, unreached = false;
   std::set<std::string> override_note;
   for (const auto& row : grid.rows)
@@ -293,7 +293,7 @@ int make_pdf(const std::string& svg, const std::string& pdf) {
 // Aligns the curves of `y` so that every run has the same number of points. Unless `x` is steps, runs of
 // different speeds are interpolated to equal values of `x`.
 std::vector<std::vector<TrialPoint>> align_curves(std::span<const CellResult> runs, const std::string& x,
-                                             const std::string& y) {
+                                                  const std::string& y) {
   std::vector<std::vector<TrialPoint>> full_curves, curves;
   std::size_t count = std::numeric_limits<std::size_t>::max();
   for (const CellResult& run : runs) {
@@ -365,14 +365,15 @@ std::vector<Figure> make_figures(const SweepFile& file, const FigureSpec& spec,
       if (!complete) continue;
       const std::size_t line = dots && spec.line == spec.row ? 0 : at[spec.line];
       const auto curves = align_curves(std::span(cells).subspan(begin, end - begin), lines ? x_name : "steps",
-                                  dots ? x_name : spec.y);
+                                       dots ? x_name : spec.y);
       const std::size_t points = curves.empty() ? 0 : curves.front().size();
       for (std::size_t p = lines || points == 0 ? 0 : points - 1; p < points; ++p) {
         std::vector<const TrialPoint*> runs;
         for (const auto& curve : curves) runs.push_back(&curve[p]);
         FigurePoint point = point_of(runs, x_name, spec.y, dots, file.compare.confidence);
         if (dots) point.y = static_cast<double>(std::ranges::find(rows, at[spec.row]) - rows.begin());
-        if (scatter) point.low = point.high = kUnknown, point.name = other_axes_label(file, spec.only, at, {spec.line});
+        if (scatter)
+          point.low = point.high = kUnknown, point.name = other_axes_label(file, spec.only, at, {spec.line});
         figure.panels[panel->second].lines[line].points.push_back(point);
       }
     }
@@ -398,9 +399,9 @@ std::string table_tex(const SweepFile& file, const TableSpec& spec, const std::v
   const bool narrow = info.unit == Unit::bytes || info.unit == Unit::seconds;
   std::string text = fmt::format(
       "% {}{}{}, mean and {:g} % confidence interval{} over {} seeds.  Needs \\usepackage{{booktabs}}.\n",
-      info.title, info.unit == Unit::fraction ? " in %" : "", spec.at ? " at " + format_milestone(*spec.at) : "",
-      100 * file.compare.confidence, narrow ? fmt::format(" (if wider than {:g} %)", 100 * kMinRelativeInterval) : "",
-      file.seeds.count);
+      info.title, info.unit == Unit::fraction ? " in %" : "",
+      spec.at ? " at " + format_milestone(*spec.at) : "", 100 * file.compare.confidence,
+      narrow ? fmt::format(" (if wider than {:g} %)", 100 * kMinRelativeInterval) : "", file.seeds.count);
   for (const Note& note : footnotes(file, spec, grid, info))
     text += fmt::format("% For the caption: {} {}.\n", note.tex, tex_text(note.text));
   text += fmt::format("\\begin{{tabular}}{{l{}}}\n\\toprule\n", std::string(grid.columns.size(), 'r'));
@@ -518,8 +519,9 @@ Result<std::string> write_presentation(SweepFile file, const std::string& direct
       GOSSAMER_TRY(write(path + ".csv", figure_csv(figures[i])));
       const int pdf = make_pdf(path + ".svg", path + ".pdf");
       if (pdf < 1)
-        warning = pdf < 0 ? "skipping PDF figures because rsvg-convert is not installed (Debian: librsvg2-bin)"
-                       : fmt::format("rsvg-convert failed to convert {}.svg to PDF", path);
+        warning = pdf < 0
+                      ? "skipping PDF figures because rsvg-convert is not installed (Debian: librsvg2-bin)"
+                      : fmt::format("rsvg-convert failed to convert {}.svg to PDF", path);
     }
   }
   if (!file.tables.empty()) GOSSAMER_TRY(make_output_directory(directory + "/tables"));

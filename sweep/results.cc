@@ -12,8 +12,8 @@
 #include <type_traits>
 #include <utility>
 
-#include "runtime/report/table.h"
 #include "base/text.h"
+#include "runtime/report/table.h"
 
 namespace gossamer::sweep {
 namespace {
@@ -59,7 +59,8 @@ std::string difference_text(const Interval& difference, bool classification) {
   if (!std::isfinite(difference.mean)) return "-";
   if (!classification) return number_text(difference);
   const std::string mean = fmt::format("{:+.2f}", 100 * difference.mean);
-  return std::isfinite(difference.half_width) ? fmt::format("{} ± {:.2f}", mean, 100 * difference.half_width) : mean;
+  return std::isfinite(difference.half_width) ? fmt::format("{} ± {:.2f}", mean, 100 * difference.half_width)
+                                              : mean;
 }
 
 }  // namespace
@@ -139,8 +140,9 @@ void mark_unused_axes(const SweepFile& file, std::vector<CellResult>& cells) {
       if (!std::ranges::all_of(group, same)) continue;
       for (CellResult* cell : group)
         if (cell->override_note.empty())
-          cell->override_note = fmt::format("{} {} does not depend on {}", file.grid[main].name,
-                                  file.grid[main].variants[cell->at[main]].name, file.grid[axis].name);
+          cell->override_note =
+              fmt::format("{} {} does not depend on {}", file.grid[main].name,
+                          file.grid[main].variants[cell->at[main]].name, file.grid[axis].name);
     }
   }
 }
@@ -183,7 +185,8 @@ std::vector<Summary> summarize(const SweepFile& file, const std::vector<CellResu
       const auto when = [&](auto member) {
         std::vector<double> values;
         for (const TrialPoint& item : reached) values.push_back(static_cast<double>(item.*member));
-        return reached.size() == end - begin ? confidence_interval(values, file.compare.confidence) : Interval{};
+        return reached.size() == end - begin ? confidence_interval(values, file.compare.confidence)
+                                             : Interval{};
       };
       row.until_steps = when(&TrialPoint::step);
       row.until_seconds = when(&TrialPoint::seconds);
@@ -196,7 +199,8 @@ std::vector<Summary> summarize(const SweepFile& file, const std::vector<CellResu
     for (std::size_t i = begin; i < end; ++i)
       if (const auto pair = find(other, cells[i].seed); pair != cells.end() && pair->missing.empty())
         differences.push_back(final_score(cells[i], classification) - final_score(*pair, classification));
-    if (differences.size() == end - begin) row.difference = confidence_interval(differences, file.compare.confidence);
+    if (differences.size() == end - begin)
+      row.difference = confidence_interval(differences, file.compare.confidence);
   }
   return rows;
 }
@@ -271,7 +275,8 @@ std::string results_jsonl(const SweepFile& file, const std::vector<CellResult>& 
         row[file.grid[a].name] = name;
     }
     row["seed"] = cell.seed;
-    if (point) TrialPoint::for_each_member(*point, [&](const char* key, const auto& value) { row[key] = value; });
+    if (point)
+      TrialPoint::for_each_member(*point, [&](const char* key, const auto& value) { row[key] = value; });
     row["final"] = final;
     if (!cell.tuned.empty()) row["tuned"] = cell.tuned;
     if (!cell.missing.empty()) row["refused"] = cell.missing;

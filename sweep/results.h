@@ -32,11 +32,11 @@ struct Summary {
   Interval steps, seconds, bytes, train_loss, loss, accuracy, own_accuracy, consensus_distance;
   // Cost of reaching `budget.until`. NaN unless every seed reached it.
   Interval until_steps, until_seconds, until_bytes;
-  Interval difference;            // from the baseline variant, paired by seed
-  bool ended_early = false;       // true if set in any seed's CellResult
-  bool unreached = false;         // true if set in any seed's CellResult
-  bool reaches_accuracy = false;  // the milestone is an accuracy of the averaged model
-  std::string override_note = {};           // see Cell
+  Interval difference;             // from the baseline variant, paired by seed
+  bool ended_early = false;        // true if set in any seed's CellResult
+  bool unreached = false;          // true if set in any seed's CellResult
+  bool reaches_accuracy = false;   // the milestone is an accuracy of the averaged model
+  std::string override_note = {};  // see Cell
 };
 
 // Returns true for classification tasks. Methods are then compared by accuracy instead of loss.

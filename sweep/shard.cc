@@ -15,11 +15,12 @@ Result<Shard> parse_shard(std::string_view text) {
   };
   Shard shard;
   const std::size_t slash = text.find('/');
-  if (slash != text.npos && parse(text.substr(0, slash), shard.index) && parse(text.substr(slash + 1), shard.count) &&
-      shard.index < shard.count)
+  if (slash != text.npos && parse(text.substr(0, slash), shard.index) &&
+      parse(text.substr(slash + 1), shard.count) && shard.index < shard.count)
     return shard;
-  return fail(Errc::invalid_argument,
-              fmt::format("invalid shard `{}`; use INDEX/COUNT with a zero-based index, such as 0/8 to 7/8", text));
+  return fail(
+      Errc::invalid_argument,
+      fmt::format("invalid shard `{}`; use INDEX/COUNT with a zero-based index, such as 0/8 to 7/8", text));
 }
 
 std::vector<Cell> select_shard(const SweepFile& file, const std::vector<Cell>& cells, Shard shard) {

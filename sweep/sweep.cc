@@ -9,15 +9,15 @@
 #include <thread>
 
 #include "base/file.h"
-#include "runtime/monitor/output_dir.h"
 #include "base/text.h"
+#include "runtime/monitor/output_dir.h"
 #include "sweep/cells.h"
-#include "sweep/timing.h"
 #include "sweep/page.h"
 #include "sweep/presentation.h"
 #include "sweep/results.h"
 #include "sweep/shard.h"
 #include "sweep/sweep_file.h"
+#include "sweep/timing.h"
 #include "sweep/trial_runner.h"
 #include "sweep/tuning.h"
 
@@ -138,24 +138,29 @@ Result<std::string> run_sweep(const SweepRequest& request) {
     GOSSAMER_TRY(tuning.run(trials));
     tuning.apply(cells);
   }
-  if (has_tuning(file) && !shard) GOSSAMER_TRY(write_file_atomically(out + "/tuning.csv", std::string_view(tuning.csv())));
+  if (has_tuning(file) && !shard)
+    GOSSAMER_TRY(write_file_atomically(out + "/tuning.csv", std::string_view(tuning.csv())));
   GOSSAMER_TRY_ASSIGN(prepared, prepare_trials(file, cells, trials, true));
   GOSSAMER_TRY(trials.run(trials_of(prepared)));
 
   std::vector<CellResult> results;
   auto next = prepared.begin();
   for (const Cell& cell : cells) {
-    results.push_back(
-        {.at = cell.at, .seed = cell.seed, .tuned = cell.tuned, .missing = cell.rejected, .override_note = cell.override_note});
+    results.push_back({.at = cell.at,
+                       .seed = cell.seed,
+                       .tuned = cell.tuned,
+                       .missing = cell.rejected,
+                       .override_note = cell.override_note});
     if (!cell.rejected.empty()) continue;
     TrialResult result = cell_result(*next++, trials);
     results.back().points = std::move(result.points);
     results.back().missing = std::move(result.failed);
   }
   if (shard)
-    return fmt::format("shard {}: {} of {} runs succeeded; once all shards have finished, repeat the command "
-                       "without --shard to write the results\n",
-                       request.shard, std::ranges::count(results, "", &CellResult::missing), results.size());
+    return fmt::format(
+        "shard {}: {} of {} runs succeeded; once all shards have finished, repeat the command "
+        "without --shard to write the results\n",
+        request.shard, std::ranges::count(results, "", &CellResult::missing), results.size());
   mark_unused_axes(file, results);
   const std::vector<Summary> rows = summarize(file, results);
   GOSSAMER_TRY(write_tables(file, out, results, rows));
@@ -167,7 +172,7 @@ Result<std::string> run_sweep(const SweepRequest& request) {
   if (!file.command.empty() && std::ranges::any_of(results, reports_no_loss))
     warnings.emplace_back(
         "the program reported no loss; call gossip.log(loss=loss) in each step and pass an `evaluate` "
-"function to join() (see docs/python.md)");
+        "function to join() (see docs/python.md)");
   GOSSAMER_TRY(write_file_atomically(out + "/report.html",
                                      std::string_view(sweep_page(file, results, rows, warnings))));
   std::string text = summary_text(file, rows, is_classification(results));

@@ -2,7 +2,6 @@
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
-#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <filesystem>
@@ -34,7 +33,8 @@ class KeyResolver {
     if (token == "lr" || token == "kind") return "";  // too generic to mean outer.lr or trainer.schedule.kind
     std::vector<std::string> deprecated_keys;
     for (const std::string& key : keys_) deprecated_keys.push_back(deprecated_key(key));
-    const std::string current = match(keys_, token, section), deprecated = match(deprecated_keys, token, section);
+    const std::string current = match(keys_, token, section),
+                      deprecated = match(deprecated_keys, token, section);
     if (current.empty()) return deprecated;  // the config parser translates it and warns
     return deprecated.empty() || canonical_key(deprecated) == current ? current : "";
   }
@@ -53,7 +53,8 @@ class KeyResolver {
     std::set<std::string> keys, sections;
     for (const std::string& key : known) {
       if (key == token || key.starts_with(token + ".")) return token;
-      if (key.ends_with("." + token) || key.ends_with("_" + token)) keys.insert(key);  // makes the name ambiguous
+      if (key.ends_with("." + token) || key.ends_with("_" + token))
+        keys.insert(key);  // makes the name ambiguous
       const std::size_t nested = key.find("." + token + ".");
       if (nested != key.npos) sections.insert(key.substr(0, nested + 1 + token.size()));
     }
@@ -77,14 +78,15 @@ bool replaces_section(const std::string& key, const YamlMap& map) {
 
 // Flattens a mapping into overrides. `axis` is set if the axis name itself was resolved as a config key.
 void read_overrides(const KeyResolver& keys, const YamlValue& value, const std::string& key, Overrides& sets,
-               const std::string& axis = "") {
+                    const std::string& axis = "") {
   const auto fail_axis_is_key = [&](const YamlValue& at) {
     at.fail(
         fmt::format("is not a key of `{0}`, which the axis name `{1}` refers to; to set other keys, "
-"give the axis another name, such as `{1} kind`",
+                    "give the axis another name, such as `{1} kind`",
                     key, axis));
   };
-  if (key == "topology.graph" && !axis.empty() && value.is_map() && !replaces_section("topology", value.map()))
+  if (key == "topology.graph" && !axis.empty() && value.is_map() &&
+      !replaces_section("topology", value.map()))
     return fail_axis_is_key(value);
   if (!value.is_map() || key == "topology.graph" || (!key.empty() && replaces_section(key, value.map()))) {
     if (key.empty())
@@ -96,7 +98,7 @@ void read_overrides(const KeyResolver& keys, const YamlValue& value, const std::
   }
   const YamlMap map = value.map();
   for (const std::string& token : map.keys()) {
-    if (key.empty() && token == "tune") continue;                      // handled by read_tunables()
+    if (key.empty() && token == "tune") continue;                       // handled by read_tunables()
     if (key.empty() && (token == "base" || token == "name")) continue;  // ignored in included config files
     const std::string nested =
         key.empty() ? keys.find(token, map.find(token).is_map()) : keys.find(key + "." + token);
@@ -131,13 +133,15 @@ std::vector<Tunable> read_tunables(const KeyResolver& keys, const YamlMap& map,
 std::string name_of(const YamlValue& value) { return value.is_scalar() ? value.text() : value.yaml(); }
 
 // Reads a variant from a config file. The file's `base` is ignored in favour of the sweep's.
-void read_run_config(const KeyResolver& keys, const std::string& directory, const YamlValue& value, Overrides& sets) {
+void read_run_config(const KeyResolver& keys, const std::string& directory, const YamlValue& value,
+                     Overrides& sets) {
   const std::string path = (std::filesystem::path(directory) / value.text()).lexically_normal().string();
   const auto text = read_file(path);
   const auto document = text ? YamlDocument::parse(*text, path) : Failure(text.error());
   if (document) read_overrides(keys, document->top(), "", sets);
   if (const auto done = document ? document->finish() : Failure(document.error()); !done)
-    value.fail(fmt::format("must be the path of a config file or a mapping of config keys: {}", done.error().message),
+    value.fail(fmt::format("must be the path of a config file or a mapping of config keys: {}",
+                           done.error().message),
                done.error().code);
 }
 
@@ -148,7 +152,8 @@ GridAxis read_axis(const KeyResolver& keys, const std::string& directory, const 
   std::string key = keys.find(name);
   if (value.is_map() && value.map().has("key") && value.map().has("values")) {
     key = keys.find(value.map().text("key", ""));
-    if (key.empty()) value.map().find("key").fail("is not a config key; run `gossamer keys` to list all keys");
+    if (key.empty())
+      value.map().find("key").fail("is not a config key; run `gossamer keys` to list all keys");
     values = value.map().find("values");
   }
   axis.key = !key.empty();
@@ -160,7 +165,7 @@ GridAxis read_axis(const KeyResolver& keys, const std::string& directory, const 
       read_run_config(keys, directory, one, axis.variants.back().sets);
     else
       read_overrides(keys, one, key, axis.variants.back().sets,
-                !key.empty() && key == keys.find(name) ? name : "");
+                     !key.empty() && key == keys.find(name) ? name : "");
     if (key.empty() && one.is_map() && one.map().has("tune"))
       axis.variants.back().tune = read_tunables(keys, one.map().map("tune"), {});
   };
@@ -170,7 +175,7 @@ GridAxis read_axis(const KeyResolver& keys, const std::string& directory, const 
   } else if (key.empty()) {
     value.fail(
         fmt::format("is not a config key ({}); use named values such as {{plain: {{algorithm: d-psgd}}}}, "
-"or the form {{key: ..., values: [...]}}",
+                    "or the form {{key: ..., values: [...]}}",
                     keys.hint(name)));
   } else {
     for (const YamlValue& one : values.items()) add(name_of(one), one);
@@ -219,7 +224,8 @@ NetworkChoice read_network(const std::string& directory, const YamlValue& value)
 
 void read_networks(const YamlValue& value, SweepFile& file) {
   if (!value.present()) return;
-  if (!file.simulated) value.fail("requires engine: simulate; with engine: run the peers use this machine's network");
+  if (!file.simulated)
+    value.fail("requires engine: simulate; with engine: run the peers use this machine's network");
   if (std::ranges::find(file.grid, "network", &GridAxis::name) != file.grid.end())
     value.fail("conflicts with the grid axis of the same name; rename that axis");
   GridAxis axis{.name = "network"};
@@ -265,7 +271,8 @@ std::optional<Milestone> read_milestone(const YamlMap& table) {
   if (!table.has("at")) return std::nullopt;
   const YamlMap map = table.map("at");
   if (map.keys().size() != 1)
-    table.find("at").fail("must have exactly one of the keys steps, time, bytes, accuracy, own_accuracy and loss");
+    table.find("at").fail(
+        "must have exactly one of the keys steps, time, bytes, accuracy, own_accuracy and loss");
   if (const YamlValue bytes = map.find("bytes"); bytes.present())
     return Milestone{"bytes", static_cast<double>(bytes.bytes())};
   if (map.has("time")) return Milestone{"time", seconds(map.duration("time", {}, kPositive))};
@@ -342,8 +349,8 @@ Comparison read_comparison(const YamlMap& map, const std::vector<GridAxis>& grid
       names.push_back(grid[a].variants[v].name);
       if (names.back() != name) continue;
       if (compare.enabled)
-        to.fail(fmt::format("`{}` is ambiguous because it is a value of both {} and {}; rename one of them", name,
-                            grid[compare.axis].name, grid[a].name));
+        to.fail(fmt::format("`{}` is ambiguous because it is a value of both {} and {}; rename one of them",
+                            name, grid[compare.axis].name, grid[a].name));
       compare = {.axis = a, .variant = v, .enabled = true, .confidence = compare.confidence};
     }
   if (!compare.enabled) {
@@ -442,7 +449,7 @@ void read_presentation(const YamlMap& top, SweepFile& file) {
         if (std::ranges::find(spec.columns, other) == spec.columns.end())
           columns.fail(
               fmt::format("omits `{0}`, which has several values; add it, or select one value with "
-"only: {{{0}: {1}}}",
+                          "only: {{{0}: {1}}}",
                           file.grid[other].name, file.grid[other].variants.front().name));
     }
     file.tables.push_back(std::move(spec));
@@ -483,7 +490,8 @@ Result<SweepFile> parse_sweep_file(std::string_view text, const std::string& ori
   GOSSAMER_TRY_ASSIGN(YamlDocument document, YamlDocument::parse(text, origin));
   const YamlMap top = document.root();
   const KeyResolver keys;
-  SweepFile file{.name = fs::path(origin).stem().string(), .directory = fs::path(origin).parent_path().string()};
+  SweepFile file{.name = fs::path(origin).stem().string(),
+                 .directory = fs::path(origin).parent_path().string()};
   file.base = (fs::path(file.directory) / top.require("base").text()).string();
   constexpr std::string_view kEngines[] = {"simulate", "run"};
   if (const YamlValue engine = top.find("engine"); engine.present())
@@ -507,35 +515,35 @@ Result<SweepFile> parse_sweep_file(std::string_view text, const std::string& ori
       for (const Variant& variant : axis.variants)
         for (const auto& [key, value] : variant.sets)
           if (key == "trainer.steps" || key == "trainer.epochs" || key == "trainer.time")
-            top.find("budget").fail(
-                fmt::format("conflicts with {} in {} {}, which also sets the training length; remove one of them", key,
-                            axis.name, variant.name));
+            top.find("budget").fail(fmt::format(
+                "conflicts with {} in {} {}, which also sets the training length; remove one of them", key,
+                axis.name, variant.name));
   if (!file.command.empty() && top.has("budget"))
     top.find("budget").fail(
         "cannot limit a user program; pass the training length as an argument in `command`");
   if (!file.simulated && (file.budget.bytes > 0 || file.budget.seconds > 0))
     top.find("budget").fail("supports bytes and time only with engine: simulate; use steps instead");
   for (const std::string& token : file.command) {
-    if (!token.starts_with('{') || !token.ends_with('}') || token.find_first_of("\":") != token.npos) continue;
+    if (!token.starts_with('{') || !token.ends_with('}') || token.find_first_of("\":") != token.npos)
+      continue;
     std::vector<std::string> names = {"seed"};
     for (const GridAxis& axis : file.grid) names.push_back(axis.name);
     const std::string name = token.substr(1, token.size() - 2);
     if (std::ranges::find(names, name) == names.end())
-      top.find("command").fail(
-          fmt::format("contains the placeholder {}, which is not a grid axis; {}", token, suggestion(name, names)));
+      top.find("command").fail(fmt::format("contains the placeholder {}, which is not a grid axis; {}", token,
+                                           suggestion(name, names)));
   }
   file.points = top.count("points", file.points, {.min = 1, .max = 10'000});
   const YamlMap tune = top.map("tune");
   file.tune = read_tuning(keys, tune, file.grid);
   if (has_tuning(file) && !file.command.empty())
-    tune.fail(
-        "cannot hold out validation data from a user program; tune inside the program instead");
+    tune.fail("cannot hold out validation data from a user program; tune inside the program instead");
   if (has_tuning(file) && std::ranges::find(file.seeds.vary, "split") != file.seeds.vary.end())
     tune.fail("would validate on the test samples of other seeds; remove `split` from seeds.vary");
   const std::uint64_t last = file.seeds.first + file.seeds.count - 1;
   if (has_tuning(file) && file.tune.seed <= last && file.tune.seed + file.tune.seeds > file.seeds.first)
-    tune.fail(
-        fmt::format("shares seeds with the reported runs ({} to {}); change tune.seed", file.seeds.first, last));
+    tune.fail(fmt::format("shares seeds with the reported runs ({} to {}); change tune.seed",
+                          file.seeds.first, last));
   file.compare = read_comparison(top.map("compare"), file.grid);
   read_presentation(top, file);
   GOSSAMER_TRY(document.finish());

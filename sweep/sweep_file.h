@@ -61,9 +61,9 @@ struct Milestone {
 
 // The length of each run. The learning-rate schedule spans this length.
 struct Budget {
-  std::uint64_t steps = 0;           // 0 uses the config's length, unless `bytes` or `seconds` is set
-  double bytes = 0;                  // sent per peer; 0 means no limit
-  double seconds = 0;                // simulated time; 0 means no limit
+  std::uint64_t steps = 0;              // 0 uses the config's length, unless `bytes` or `seconds` is set
+  double bytes = 0;                     // sent per peer; 0 means no limit
+  double seconds = 0;                   // simulated time; 0 means no limit
   std::optional<Milestone> until = {};  // target accuracy or loss; the results report when it was reached
 
   // Returns true if the budget overrides the config's training length.
@@ -78,8 +78,7 @@ struct TunePlan {
   std::size_t seeds = 1;
   std::size_t trials = 0;   // per method; 0 uses the size of the smallest search space
   std::uint64_t steps = 0;  // per trial; 0 uses the length of the reported runs
-  std::size_t halving =
-      0;  // reduction factor of successive halving; 0 disables it
+  std::size_t halving = 0;  // reduction factor of successive halving; 0 disables it
   double validation = 0.2;  // fraction of the training set held out for validation
 };
 
@@ -92,8 +91,8 @@ struct Comparison {
 // Metrics available to figures and tables. All but the last map to members of TrialPoint. The last, the
 // difference from the baseline, is available only in tables.
 inline constexpr std::string_view kMetrics[] = {"steps",        "time", "bytes",      "accuracy",
-                                                 "own_accuracy", "loss", "train_loss", "consensus_distance",
-                                                 "difference"};
+                                                "own_accuracy", "loss", "train_loss", "consensus_distance",
+                                                "difference"};
 
 // For each grid axis, the ascending indices of the values to show. An empty list shows all values.
 using AxisFilter = std::vector<std::vector<std::size_t>>;
@@ -120,7 +119,7 @@ struct TableSpec {
 };
 
 struct SweepFile {
-  std::string name, directory;          // stem and parent directory of the sweep file
+  std::string name, directory;       // stem and parent directory of the sweep file
   std::string base;                  // path of the base config
   bool simulated = true;             // false launches real processes with `gossamer run`
   std::vector<std::string> command;  // user training program; requires simulated == false

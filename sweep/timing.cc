@@ -114,17 +114,17 @@ std::uint64_t steps_within(const Budget& budget, const CostCurve& table, std::ui
 
 }  // namespace
 
-Result<std::vector<CellTrial>> prepare_trials(const SweepFile& file, const std::vector<Cell>& cells, TrialRunner& trials,
-                                       bool times) {
+Result<std::vector<CellTrial>> prepare_trials(const SweepFile& file, const std::vector<Cell>& cells,
+                                              TrialRunner& trials, bool times) {
   std::vector<Trial> timing_trials;
   std::vector<CellTrial> prepared;
   for (const Cell& cell : cells) {
     if (!cell.rejected.empty()) continue;
     CellTrial& entry = prepared.emplace_back();
     entry.trial = {.run = cell.run,
-                 .label = fmt::format("{}, seed {}", combination_label(file, cell.at), cell.seed),
-                 .points = file.points,
-                 .simulated = file.simulated};
+                   .label = fmt::format("{}, seed {}", combination_label(file, cell.at), cell.seed),
+                   .points = file.points,
+                   .simulated = file.simulated};
     for (std::string argument : file.command) {
       if (argument == "{seed}") argument = std::to_string(cell.seed);
       entry.trial.command.push_back(expand_placeholders(std::move(argument), file, cell.at));
@@ -158,9 +158,10 @@ Result<std::vector<CellTrial>> prepare_trials(const SweepFile& file, const std::
     Budget budget = file.budget;
     // the peers enforce the time limit
     if (entry.trial.run.trainer.time > Duration::zero()) budget.seconds = 0;
-    const bool timed = trials[*entry.timing].failed.empty();                    // cell_result() reports a failure
+    const bool timed = trials[*entry.timing].failed.empty();  // cell_result() reports a failure
     entry.trial.run.trainer.steps =
-        timed ? steps_within(budget, {*entry.timing, trials}, entry.trial.run.synchronization.local_steps) : 1;
+        timed ? steps_within(budget, {*entry.timing, trials}, entry.trial.run.synchronization.local_steps)
+              : 1;
   }
   return prepared;
 }

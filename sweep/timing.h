@@ -22,8 +22,8 @@ struct CellTrial {
 
 // Returns a trial for each accepted cell. Runs the timing trials needed to convert byte and time budgets into
 // steps and, if `times` is true, also those needed only to report times.
-Result<std::vector<CellTrial>> prepare_trials(const SweepFile& file, const std::vector<Cell>& cells, TrialRunner& trials,
-                                       bool times);
+Result<std::vector<CellTrial>> prepare_trials(const SweepFile& file, const std::vector<Cell>& cells,
+                                              TrialRunner& trials, bool times);
 
 // Returns the trial's result with the times of the cell's network. REQUIRES: the cell's trials have run.
 TrialResult cell_result(const CellTrial& cell, const TrialRunner& trials);

@@ -178,12 +178,12 @@ Result<TrialResult> run_processes(const Trial& trial, const std::string& scratch
   const std::string file = scratch + "/run.yaml", out = scratch + "/out", log = scratch + "/log";
   GOSSAMER_TRY(write_file_atomically(file, std::string_view(to_yaml(trial.run))));
   std::vector<std::string> command = {fs::read_symlink("/proc/self/exe", error).parent_path() / "gossamer",
-                                    "run",
-                                    file,
-                                    "--out",
-                                    out,
-                                    "--force",
-                                    "--quiet"};
+                                      "run",
+                                      file,
+                                      "--out",
+                                      out,
+                                      "--force",
+                                      "--quiet"};
   if (!trial.command.empty()) command.emplace_back("--");
   command.insert(command.end(), trial.command.begin(), trial.command.end());
   std::vector<char*> arguments;

@@ -58,7 +58,7 @@ struct TrialPoint {
 struct TrialResult {
   std::vector<TrialPoint> points;  // sorted by step; the last point is the final result
   std::string failed;              // error message if the run did not finish, otherwise empty
-  double elapsed_s = 0;               // wall-clock seconds
+  double elapsed_s = 0;            // wall-clock seconds
 };
 
 // Returns a hash of the trial's settings, excluding its label. It names the cached result.

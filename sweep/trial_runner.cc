@@ -47,8 +47,12 @@ Trial shortened_trial(const Trial& trial, std::size_t parts) {
 
 }  // namespace
 
-TrialRunner::TrialRunner(std::string directory, std::size_t jobs, std::function<void(const std::string&)> log, const std::string& scratch)
-    : directory_(std::move(directory)), scratch_(scratch.empty() ? directory_ : scratch), jobs_(std::max<std::size_t>(jobs, 1)), log_(std::move(log)) {}
+TrialRunner::TrialRunner(std::string directory, std::size_t jobs, std::function<void(const std::string&)> log,
+                         const std::string& scratch)
+    : directory_(std::move(directory)),
+      scratch_(scratch.empty() ? directory_ : scratch),
+      jobs_(std::max<std::size_t>(jobs, 1)),
+      log_(std::move(log)) {}
 
 Result<std::vector<const Trial*>> TrialRunner::missing(const std::vector<Trial>& trials) {
   std::vector<const Trial*> missing;
@@ -154,9 +158,10 @@ Result<> TrialRunner::run(const std::vector<Trial>& trials) {
       continue;
     }
     if (trial->label.empty()) continue;
-    const double remaining =
-        seconds(clock.now() - begin) / static_cast<double>(finished) * static_cast<double>(pending.size() - finished);
-    log_(fmt::format("{}/{} {}{}{}", finished, pending.size(), trial->label, describe_outcome(*trial, results_[id]),
+    const double remaining = seconds(clock.now() - begin) / static_cast<double>(finished) *
+                             static_cast<double>(pending.size() - finished);
+    log_(fmt::format("{}/{} {}{}{}", finished, pending.size(), trial->label,
+                     describe_outcome(*trial, results_[id]),
                      finished < pending.size() ? fmt::format("; {} left", format_duration(remaining)) : ""));
   }
   return done;
@@ -177,7 +182,8 @@ Result<double> TrialRunner::estimate(const std::vector<Trial>& trials) {
     const auto probed = [&](std::size_t i) -> const Trial& { return *pending[i * pending.size() / probes]; };
     for (std::size_t i = 0; i < probes; ++i)
       for (const std::size_t parts : {1, 2}) shorter.push_back(shortened_trial(probed(i), parts));
-    TrialRunner quiet(directory_, jobs_, [](const std::string&) {}, scratch_);
+    TrialRunner quiet(
+        directory_, jobs_, [](const std::string&) {}, scratch_);
     GOSSAMER_TRY(quiet.run(shorter));
     for (std::size_t i = 0; i < probes; ++i, ++count) {
       const double one = quiet[shorter[2 * i]].elapsed_s, two = quiet[shorter[2 * i + 1]].elapsed_s;

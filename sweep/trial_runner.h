@@ -16,7 +16,8 @@ class TrialRunner {
  public:
   // Runs up to `jobs` processes at a time. `log` receives one line per finished trial. Runners that share the
   // cache `directory` need separate `scratch` directories on the same file system.
-  TrialRunner(std::string directory, std::size_t jobs, std::function<void(const std::string&)> log, const std::string& scratch = "");
+  TrialRunner(std::string directory, std::size_t jobs, std::function<void(const std::string&)> log,
+              const std::string& scratch = "");
 
   // Blocks until every trial has a result. Identical trials run once. A trial whose process crashes is
   // reported as failed but not cached, so the next sweep retries it.

@@ -12,8 +12,8 @@
 #include <set>
 
 #include "base/random.h"
-#include "sweep/timing.h"
 #include "sweep/results.h"
+#include "sweep/timing.h"
 #include "trainer/tasks.h"
 
 namespace gossamer::sweep {
@@ -167,8 +167,9 @@ Result<> Tuning::make_trials(TrialRunner& trials) {
         trial.label = fmt::format("tuning {}: {}", group_label(group), format_overrides(candidate.sets));
         trial.points = 1;
         const SynchronizationOptions& synchronization = trial.run.synchronization;
-        group.min_steps = std::max<std::uint64_t>(
-            group.min_steps, std::uint64_t{synchronization.local_steps} * std::max(1u, synchronization.average_every));
+        group.min_steps =
+            std::max<std::uint64_t>(group.min_steps, std::uint64_t{synchronization.local_steps} *
+                                                         std::max(1u, synchronization.average_every));
         TrainerOptions& training = trial.run.trainer;
         if (needs_data(training.task)) training.data.validation_fraction = file_.tune.validation;
         if (file_.tune.steps == 0) continue;

@@ -22,7 +22,8 @@ namespace {
 
 // Returns the shortest factorization of n into factors of at most `max_factor`, or nullopt if there is none.
 std::optional<std::vector<std::size_t>> fewest_factors(
-    std::size_t n, std::size_t max_factor, std::map<std::size_t, std::optional<std::vector<std::size_t>>>* cache) {
+    std::size_t n, std::size_t max_factor,
+    std::map<std::size_t, std::optional<std::vector<std::size_t>>>* cache) {
   if (n == 1) return std::vector<std::size_t>{};
   if (n <= max_factor) return std::vector<std::size_t>{n};
   if (const auto found = cache->find(n); found != cache->end()) return found->second;
@@ -182,7 +183,7 @@ class Base final : public Topology {
     if (peers_ == 1) return {};
     const std::size_t r = round % period(), group = self / group_;
     Neighbourhood local = r < inner_.rounds() ? inner_.at(r, self % group_, group * group_)
-                                             : across_.at(r - inner_.rounds(), group, self % group_, group_);
+                                              : across_.at(r - inner_.rounds(), group, self % group_, group_);
     std::sort(local.in.begin(), local.in.end(), [](const Edge& a, const Edge& b) { return a.peer < b.peer; });
     local.out = local.in;
     return local;
@@ -202,9 +203,8 @@ class Base final : public Topology {
 Result<std::unique_ptr<Topology>> make_base(const FamilyRequest& r) {
   const auto k = static_cast<std::size_t>(r.number("k", 1));
   if (k >= r.peers && r.peers > 1)
-    return fail(Errc::invalid_argument,
-                fmt::format("base: k = {} is too large for {} peers; use at most {}",
-                            k, r.peers, r.peers - 1));
+    return fail(Errc::invalid_argument, fmt::format("base: k = {} is too large for {} peers; use at most {}",
+                                                    k, r.peers, r.peers - 1));
   GOSSAMER_TRY(reject_weight_rule("base", r.weights, "required for exact averaging"));
   return std::make_unique<Base>(r.peers, k);
 }

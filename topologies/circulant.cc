@@ -117,8 +117,8 @@ Result<std::unique_ptr<Topology>> make_circulant(const FamilyRequest& r) {
   for (const double h : found->second) {
     if (h >= static_cast<double>(r.peers))
       return fail(Errc::invalid_argument,
-                  fmt::format("circulant: hop {} is out of range for {} peers; use 1 to {}", h,
-                              r.peers, r.peers - 1));
+                  fmt::format("circulant: hop {} is out of range for {} peers; use 1 to {}", h, r.peers,
+                              r.peers - 1));
     hops.push_back(static_cast<std::size_t>(h));
   }
   return apply_weights("circulant", circulant(r.peers, hops, !r.flag("directed")), r.weights);
@@ -143,11 +143,12 @@ Family static_exponential_family() {
 }
 
 Family circulant_family() {
-  return {"circulant",
-          "peer i exchanges with i-h and i+h for every hop h; a ring is hops: [1]",
-          {{"hops", FamilyOption::Kind::counts, 1, 4294967295.0, "rank offsets, for example [1, 4] (required)"},
-           {"directed", kFlag, 0, 1, "send to i+h only (default: both directions)"}},
-          make_circulant};
+  return {
+      "circulant",
+      "peer i exchanges with i-h and i+h for every hop h; a ring is hops: [1]",
+      {{"hops", FamilyOption::Kind::counts, 1, 4294967295.0, "rank offsets, for example [1, 4] (required)"},
+       {"directed", kFlag, 0, 1, "send to i+h only (default: both directions)"}},
+      make_circulant};
 }
 
 }  // namespace gossamer

@@ -66,9 +66,12 @@ Result<std::unique_ptr<Topology>> make_weighted(std::string name, const GraphSpe
     double row = 0;
     for (const auto& e : nodes[i].in) row += e.weight;
     if (row > 1 + kInputTolerance)
-      return fail(Errc::invalid_argument,
-                  fmt::format("{}: the incoming weights of peer {} sum to {:.6g}, which is more than 1; reduce them, or "
-                              "remove them to use Metropolis weights", name, i, row));
+      return fail(
+          Errc::invalid_argument,
+          fmt::format(
+              "{}: the incoming weights of peer {} sum to {:.6g}, which is more than 1; reduce them, or "
+              "remove them to use Metropolis weights",
+              name, i, row));
     nodes[i].self_weight = std::max(0.0, 1 - row);
   }
   normalize_weights(nodes);
@@ -108,29 +111,32 @@ std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, 
     for (const PeerId end : {e.from, e.to})
       if (end >= peers)
         return EdgeError{
-            i, fmt::format("edge {} refers to peer {}, but valid ranks are 0 to {}; increase peers or fix the edge",
-                           describe(e), end, peers - 1)};
+            i, fmt::format(
+                   "edge {} refers to peer {}, but valid ranks are 0 to {}; increase peers or fix the edge",
+                   describe(e), end, peers - 1)};
     if (e.from == e.to && !e.weight)
       return EdgeError{
-          i, fmt::format("edge {} connects a peer to itself; remove it, or add a weight to set the self weight",
-                         describe(e))};
+          i,
+          fmt::format("edge {} connects a peer to itself; remove it, or add a weight to set the self weight",
+                      describe(e))};
     if (const auto [at, inserted] = seen.emplace(key(e, graph.directed), i); !inserted)
       return EdgeError{i, fmt::format("edge {} duplicates edge {} of the list, {}; remove one of them",
-                                        describe(e), at->second + 1, describe(graph.edges[at->second]))};
+                                      describe(e), at->second + 1, describe(graph.edges[at->second]))};
     if (e.weight && !(std::isfinite(*e.weight) && (*e.weight > 0 || (*e.weight == 0 && e.from == e.to))))
       return EdgeError{
-          i, fmt::format("the weight of edge {} must be positive and finite; use a mixing weight between 0 and 1",
-                         describe(e))};
+          i, fmt::format(
+                 "the weight of edge {} must be positive and finite; use a mixing weight between 0 and 1",
+                 describe(e))};
     if (!e.weight && weights == WeightRule::given)
       return EdgeError{
           i, fmt::format("edge {} has no weight, which weights: explicit requires; write [{}, {}, weight] or "
-"use weights: metropolis",
+                         "use weights: metropolis",
                          describe(e), e.from, e.to)};
     if (e.weight && weights != WeightRule::given && weights != WeightRule::standard &&
         weights != WeightRule::metropolis)
       return EdgeError{
           i, fmt::format("edge {} has a weight, which weights: {} does not allow; remove it, or use "
-"weights: explicit or metropolis",
+                         "weights: explicit or metropolis",
                          describe(e), name(weights))};
   }
   return std::nullopt;

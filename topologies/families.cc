@@ -62,7 +62,8 @@ Result<std::unique_ptr<Topology>> make_graph(const TopologySpec& spec, const Gra
     return make_explicit(spec.name.empty() ? "custom graph" : spec.name, graph, spec.peers, spec.weights);
   if (!graph.edges.empty())
     return fail(Errc::invalid_argument,
-                fmt::format("a graph must have either a family ({}) or an edge list, not both; remove one", graph.family));
+                fmt::format("a graph must have either a family ({}) or an edge list, not both; remove one",
+                            graph.family));
   const Family* family = find_family(graph.family);
   if (family == nullptr) {
     std::vector<std::string> known;
@@ -163,8 +164,8 @@ Result<> check_options(const Family& family, const FamilyOptions& options) {
       if (!(v >= option->min && v <= option->max) || !valid_type)
         return fail(Errc::invalid_argument,
                     fmt::format("{}: {} is {}, but must be {} from {} to {}", family.name, key, v,
-                                option->kind == FamilyOption::Kind::real ? "a number" : "an integer", option->min,
-                                option->max));
+                                option->kind == FamilyOption::Kind::real ? "a number" : "an integer",
+                                option->min, option->max));
     }
   }
   return {};
@@ -185,8 +186,9 @@ Result<std::unique_ptr<Topology>> make_topology(const TopologySpec& spec) {
     return fail(Errc::invalid_argument,
                 fmt::format("a topology must have 1 to {} peers, not {}; set peers", kMaxPeers, spec.peers));
   if (!spec.members.empty() && spec.members.size() != spec.peers)
-    return fail(Errc::invalid_argument, fmt::format("the topology lists {} names for {} peers; name all or none",
-                                                    spec.members.size(), spec.peers));
+    return fail(Errc::invalid_argument,
+                fmt::format("the topology lists {} names for {} peers; name all or none", spec.members.size(),
+                            spec.peers));
   if (spec.schedule.empty())
     return fail(Errc::invalid_argument, "a topology needs a graph; set family, edges or schedule");
   std::vector<std::unique_ptr<Topology>> graphs;

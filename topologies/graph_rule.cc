@@ -29,10 +29,11 @@ TopologyProperties GraphRule::properties(double edge_weight) const {
 
 Result<> check_stored_size(std::string_view what, std::size_t peers) {
   if (peers <= kMaxStoredPeers) return {};
-  return fail(Errc::invalid_argument,
-              fmt::format("{}: {} peers exceed the limit of {} for a stored graph; number the peers consecutively "
-"from 0, or use a structured family such as ring or one-peer-exponential",
-                          what, peers, kMaxStoredPeers));
+  return fail(
+      Errc::invalid_argument,
+      fmt::format("{}: {} peers exceed the limit of {} for a stored graph; number the peers consecutively "
+                  "from 0, or use a structured family such as ring or one-peer-exponential",
+                  what, peers, kMaxStoredPeers));
 }
 
 AdjacencyRule::Rows AdjacencyRule::rows(std::size_t peers,
@@ -118,7 +119,8 @@ class WeightedGraph final : public Topology {
     }
     graph_->receivers(self, &peers);
     local.out.reserve(peers.size());
-    for (const PeerId peer : peers) local.out.push_back({peer, weight(self_degree, graph_->out_degree(peer))});
+    for (const PeerId peer : peers)
+      local.out.push_back({peer, weight(self_degree, graph_->out_degree(peer))});
     return local;
   }
 
@@ -160,7 +162,8 @@ class WeightedGraph final : public Topology {
       case WeightRule::given: return constant_;
       default: break;
     }
-    const std::size_t degree = uses_sender_degree() ? sender_degree : std::max(sender_degree, receiver_degree);
+    const std::size_t degree =
+        uses_sender_degree() ? sender_degree : std::max(sender_degree, receiver_degree);
     const double w = 1.0 / static_cast<double>(1 + degree);
     return rule_ == WeightRule::lazy ? w / 2 : w;
   }
@@ -178,20 +181,21 @@ class WeightedGraph final : public Topology {
 
 }  // namespace
 
-Result<std::unique_ptr<Topology>> apply_weights(std::string name, std::unique_ptr<GraphRule> graph, WeightRule rule) {
+Result<std::unique_ptr<Topology>> apply_weights(std::string name, std::unique_ptr<GraphRule> graph,
+                                                WeightRule rule) {
   const bool undirected_only =
       rule == WeightRule::metropolis || rule == WeightRule::max_degree || rule == WeightRule::best_constant;
   if (graph->directed() && undirected_only)
     return fail(
         Errc::invalid_argument,
         fmt::format("{} weights require an undirected graph, but {} is directed; use weights: uniform "
-"(for push-sum), or make the graph undirected",
+                    "(for push-sum), or make the graph undirected",
                     gossamer::name(rule), name));
   if (rule == WeightRule::given)
     return fail(
         Errc::invalid_argument,
         fmt::format("explicit weights require an edge list of [from, to, weight], but {} is a family; use "
-"metropolis, uniform, lazy, max-degree or best-constant",
+                    "metropolis, uniform, lazy, max-degree or best-constant",
                     name));
   double constant = 0;
   if (rule == WeightRule::max_degree) constant = 1.0 / static_cast<double>(1 + graph->max_degree());
@@ -203,9 +207,10 @@ Result<std::unique_ptr<Topology>> apply_weights(std::string name, std::unique_pt
     if (!(ends->second > 0))
       return fail(
           Errc::invalid_argument,
-          fmt::format("best-constant weights require a connected graph, but {} is disconnected; add edges or use "
-"another rule",
-                      name));
+          fmt::format(
+              "best-constant weights require a connected graph, but {} is disconnected; add edges or use "
+              "another rule",
+              name));
     constant = 2 / (ends->second + ends->largest);
   }
   return std::make_unique<WeightedGraph>(std::move(name), std::move(graph), rule, constant);

@@ -108,7 +108,8 @@ class AdjacencyRule final : public GraphRule {
 
 // Assigns weights according to `rule`. Returns Errc::invalid_argument if the rule does not apply to the
 // graph, such as metropolis on directed edges.
-Result<std::unique_ptr<Topology>> apply_weights(std::string name, std::unique_ptr<GraphRule> graph, WeightRule rule);
+Result<std::unique_ptr<Topology>> apply_weights(std::string name, std::unique_ptr<GraphRule> graph,
+                                                WeightRule rule);
 
 // Rejects every rule except `standard`, for families that define their own weights.
 Result<> reject_weight_rule(std::string_view family, WeightRule rule, std::string_view reason);

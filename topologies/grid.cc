@@ -80,7 +80,7 @@ class PathRule final : public GraphRule {
   std::optional<LaplacianExtremes> laplacian() const override {
     if (peers_ < 2) return std::nullopt;
     return LaplacianExtremes{half_sine(1, peers_, std::numbers::pi / 2),
-                         half_sine(peers_ - 1, peers_, std::numbers::pi / 2)};
+                             half_sine(peers_ - 1, peers_, std::numbers::pi / 2)};
   }
 };
 
@@ -147,16 +147,19 @@ Result<std::vector<std::size_t>> read_shape(std::string_view family, const Famil
       product *= side;
     }
     if (product == static_cast<double>(r.peers)) return shape;
-    return fail(Errc::invalid_argument,
-                fmt::format("{}: shape {} has {:.0f} positions, but there are {} peers; change shape or peers", family,
-                            fmt::join(shape, "x"), product, r.peers));
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("{}: shape {} has {:.0f} positions, but there are {} peers; change shape or peers",
+                    family, fmt::join(shape, "x"), product, r.peers));
   }
   auto rows = static_cast<std::size_t>(std::sqrt(static_cast<double>(r.peers)));
   while (rows > 1 && r.peers % rows != 0) --rows;
   if (rows == 1 && r.peers > 3)
-    return fail(Errc::invalid_argument,
-                fmt::format("{}: cannot arrange a prime number of peers ({}) in a grid; use {} or {} peers, or family: {}",
-                            family, r.peers, r.peers - 1, r.peers + 1, alternative));
+    return fail(
+        Errc::invalid_argument,
+        fmt::format(
+            "{}: cannot arrange a prime number of peers ({}) in a grid; use {} or {} peers, or family: {}",
+            family, r.peers, r.peers - 1, r.peers + 1, alternative));
   return std::vector<std::size_t>{rows, r.peers / std::max<std::size_t>(rows, 1)};
 }
 
@@ -214,23 +217,27 @@ Result<std::unique_ptr<Topology>> make_grid_groups(const FamilyRequest& r) {
 Result<std::unique_ptr<Topology>> make_hypercube(const FamilyRequest& r) {
   GOSSAMER_TRY(require_power_of_two("hypercube", r.peers, "static-exponential"));
   const auto bits = static_cast<std::size_t>(std::countr_zero(r.peers));
-  return apply_weights("hypercube", std::make_unique<TorusRule>(std::vector<std::size_t>(bits, 2)), r.weights);
+  return apply_weights("hypercube", std::make_unique<TorusRule>(std::vector<std::size_t>(bits, 2)),
+                       r.weights);
 }
 
 }  // namespace
 
 Result<> require_power_of_two(std::string_view family, std::size_t peers, std::string_view alternative) {
   if (std::has_single_bit(peers)) return {};
-  return fail(Errc::invalid_argument,
-              fmt::format("{} needs a power of two, but there are {} peers; use {} or {} peers, or family: {}",
-                          family, peers, std::bit_floor(peers), std::bit_ceil(peers), alternative));
+  return fail(
+      Errc::invalid_argument,
+      fmt::format("{} needs a power of two, but there are {} peers; use {} or {} peers, or family: {}",
+                  family, peers, std::bit_floor(peers), std::bit_ceil(peers), alternative));
 }
 
 Family complete_family() {
   return {"complete", "every peer exchanges with all others; averages in one round", {}, make_complete};
 }
 Family star_family() { return {"star", "peer 0 exchanges with all others; gap 1/n", {}, make_star}; }
-Family path_family() { return {"path", "a ring with one edge removed; gap about pi^2 / (3 n^2)", {}, make_path}; }
+Family path_family() {
+  return {"path", "a ring with one edge removed; gap about pi^2 / (3 n^2)", {}, make_path};
+}
 Family torus_family() {
   return {"torus",
           "a grid that wraps around; degree 4 when two-dimensional",

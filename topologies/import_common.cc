@@ -65,9 +65,7 @@ Result<TopologySpec> finish_import(TopologySpec spec, const std::vector<std::siz
     return fail(
         made.error().code,
         fmt::format("{}: {}{}", origin, made.error().message,
-                    weighted > 0
-                        ? " (the `weight` attribute of an edge is read as its mixing weight)"
-                        : ""));
+                    weighted > 0 ? " (the `weight` attribute of an edge is read as its mixing weight)" : ""));
   return spec;
 }
 

@@ -72,10 +72,13 @@ class EdgeListReader {
   }
 
  private:
-  std::size_t offset(std::string_view field) const { return static_cast<std::size_t>(field.data() - text_.data()); }
+  std::size_t offset(std::string_view field) const {
+    return static_cast<std::size_t>(field.data() - text_.data());
+  }
 
   Failure invalid(std::string_view field, const std::string& message) const {
-    return fail(Errc::invalid_argument, fmt::format("{}: {}", position(origin_, text_, offset(field)), message));
+    return fail(Errc::invalid_argument,
+                fmt::format("{}: {}", position(origin_, text_, offset(field)), message));
   }
 
   Result<> read_line(std::string_view line) {
@@ -92,20 +95,24 @@ class EdgeListReader {
       named_ = !parse_field<double>(fields[0]);
     }
     if (fields.size() != 2 && fields.size() != 3)
-      return invalid(fields[0], "expected \"u v\", \"u v weight\" or \"u v {attributes}\"; if node names contain "
-                                "spaces, use GraphML or node-link JSON instead");
+      return invalid(fields[0],
+                     "expected \"u v\", \"u v weight\" or \"u v {attributes}\"; if node names contain "
+                     "spaces, use GraphML or node-link JSON instead");
     EdgeSpec edge;
     GOSSAMER_TRY_ASSIGN(edge.from, read_rank(fields[0]));
     GOSSAMER_TRY_ASSIGN(edge.to, read_rank(fields[1]));
     if (fields.size() == 3) {
-      GOSSAMER_TRY_ASSIGN(edge.weight, fields[2].starts_with('{') ? read_attributes(fields[2]) : read_weight(fields[2]));
+      GOSSAMER_TRY_ASSIGN(edge.weight,
+                          fields[2].starts_with('{') ? read_attributes(fields[2]) : read_weight(fields[2]));
     }
     const auto reverse = weights_.find({edge.to, edge.from});
     const bool is_new = weights_.emplace(std::pair{edge.from, edge.to}, edge.weight).second;
     if (is_new && reverse != weights_.end()) {
       if (reverse->second == edge.weight) return {};
-      return invalid(fields[0], fmt::format("edge {} has a different weight in the opposite direction; edge lists are "
-                                            "undirected, so use GraphML or node-link JSON instead", describe(edge)));
+      return invalid(fields[0],
+                     fmt::format("edge {} has a different weight in the opposite direction; edge lists are "
+                                 "undirected, so use GraphML or node-link JSON instead",
+                                 describe(edge)));
     }
     edges_.push_back(edge);
     offsets_.push_back(offset(fields[0]));
@@ -119,7 +126,8 @@ class EdgeListReader {
       if (rank && *rank < (PeerId{1} << 31)) return *rank;
       return invalid(field, fmt::format("{} is not a valid rank; use integers starting at 0", field));
     }
-    if (rank) return invalid(field, "the file mixes names and ranks; use only one, and remove any column headers");
+    if (rank)
+      return invalid(field, "the file mixes names and ranks; use only one, and remove any column headers");
     const auto [entry, inserted] = ranks_.emplace(field, static_cast<PeerId>(names_.size()));
     if (inserted) names_.emplace_back(field);
     return entry->second;
@@ -131,19 +139,23 @@ class EdgeListReader {
     if (const std::size_t open = field.find('('); field.starts_with("np.") && field.ends_with(')'))
       number = field.substr(open + 1, field.size() - open - 2);
     if (const auto weight = parse_field<double>(number)) return weight;
-    return invalid(field, fmt::format("{} is not a valid weight; use a number such as 0.25, or omit it", field));
+    return invalid(field,
+                   fmt::format("{} is not a valid weight; use a number such as 0.25, or omit it", field));
   }
 
   // Returns the "weight" entry of a Python dict literal, ignoring all other entries.
   Result<std::optional<double>> read_attributes(std::string_view dict) const {
-    const auto malformed = [&] { return invalid(dict, "expected a dict of attributes, such as {'weight': 0.25}"); };
+    const auto malformed = [&] {
+      return invalid(dict, "expected a dict of attributes, such as {'weight': 0.25}");
+    };
     const auto entries = split_fields(dict.substr(1, dict.size() - 2), ",", true);
     if (!entries || !dict.ends_with('}')) return malformed();
     for (const std::string_view entry : *entries) {
       const auto pair = split_fields(entry, ": \t", true);
       if (!pair || pair->size() == 1) return malformed();
       if (pair->empty()) continue;
-      if (const std::string_view key = pair->front(); key == "'weight'" || key == "\"weight\"" || key == "weight")
+      if (const std::string_view key = pair->front();
+          key == "'weight'" || key == "\"weight\"" || key == "weight")
         return pair->size() == 2 ? read_weight(pair->back()) : malformed();
     }
     return std::optional<double>();

@@ -52,7 +52,8 @@ Result<Located> parse(std::string_view text, const std::string& origin) {
   }
   if (too_deep)
     return fail(Errc::invalid_argument,
-                fmt::format("{}: JSON nesting exceeds {} levels; check that this is a node-link file", origin, kMaxDepth));
+                fmt::format("{}: JSON nesting exceeds {} levels; check that this is a node-link file", origin,
+                            kMaxDepth));
   return out;
 }
 
@@ -76,7 +77,7 @@ Result<TopologySpec> import_node_link(std::string_view text, const std::string& 
     return invalid("\"nodes\" is missing or not a list");
   if (has_links == has_edges)
     return invalid(has_links ? "the document has both \"links\" and \"edges\"; remove one"
-                           : "the document has neither \"links\" nor \"edges\"; add one");
+                             : "the document has neither \"links\" nor \"edges\"; add one");
   const std::string list = has_links ? "links" : "edges";
   if (!json[list].is_array()) return invalid(fmt::format("\"{}\" is not a list", list));
   for (const auto* key : {"directed", "multigraph"})
@@ -117,7 +118,7 @@ Result<TopologySpec> import_node_link(std::string_view text, const std::string& 
       const auto found = peer.find(id);
       if (found == peer.end())
         return invalid_at(list, i,
-                        fmt::format("no node has the id {}; add it to \"nodes\" or correct the edge", id));
+                          fmt::format("no node has the id {}; add it to \"nodes\" or correct the edge", id));
       ends[side] = found->second;
     }
     EdgeSpec entry{ends[0], ends[1], std::nullopt};
@@ -131,7 +132,8 @@ Result<TopologySpec> import_node_link(std::string_view text, const std::string& 
       if (entry.weight.value_or(1) == 1) {
         if (ends[0] == ends[1] || !unweighted.emplace(ends[0], ends[1]).second) continue;
       } else if (edge.contains("key") && edge["key"] != 0) {
-        return invalid_at(list, i, "the multigraph has weighted parallel edges; convert it with networkx.Graph(G)");
+        return invalid_at(list, i,
+                          "the multigraph has weighted parallel edges; convert it with networkx.Graph(G)");
       }
     }
     spec.schedule[0].edges.push_back(entry);

@@ -88,24 +88,28 @@ std::vector<double> activation(const std::vector<Pairs>& matchings, std::size_t 
 Result<MatchaPlan> plan_matcha(const Topology& graph, double budget) {
   const std::size_t n = graph.peer_count();
   if (n > kMaxMatchaPeers)
-    return fail(Errc::invalid_argument, fmt::format("matcha supports at most {} peers, but there are {}; use family: random-matching instead",
-                                                    kMaxMatchaPeers, n));
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("matcha supports at most {} peers, but there are {}; use family: random-matching instead",
+                    kMaxMatchaPeers, n));
   Pairs edges;
   for (PeerId i = 0; i < n; ++i) {
     const Neighbourhood local = graph.at(0, i);
     const bool both = std::equal(local.in.begin(), local.in.end(), local.out.begin(), local.out.end(),
                                  [](const Edge& a, const Edge& b) { return a.peer == b.peer; });
     if (graph.period() != 1 || !both)
-      return fail(Errc::invalid_argument,
-                  fmt::format("matcha requires a static undirected graph, but {} is directed or time-varying; use a "
-"family such as random-regular",
-                              graph.name()));
+      return fail(
+          Errc::invalid_argument,
+          fmt::format("matcha requires a static undirected graph, but {} is directed or time-varying; use a "
+                      "family such as random-regular",
+                      graph.name()));
     for (const Edge& edge : local.out)
       if (edge.peer > i) edges.emplace_back(i, edge.peer);
   }
   if (!AdjacencyRule(n, edges, false).connected())
-    return fail(Errc::invalid_argument,
-                fmt::format("matcha requires a connected graph, but {} is disconnected; add edges", graph.name()));
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("matcha requires a connected graph, but {} is disconnected; add edges", graph.name()));
   MatchaPlan plan;
   if (n == 1) return plan;
   plan.matchings = decompose(n, edges);

@@ -99,8 +99,8 @@ class OnePeerHypercube final : public Topology {
 
 Result<std::unique_ptr<Topology>> make_exponential(const FamilyRequest& r) {
   GOSSAMER_TRY(reject_weight_rule("one-peer-exponential",
-                                 r.weights == WeightRule::uniform ? WeightRule::standard : r.weights,
-                                 "1/2 each for the local and the received model"));
+                                  r.weights == WeightRule::uniform ? WeightRule::standard : r.weights,
+                                  "1/2 each for the local and the received model"));
   return std::make_unique<OnePeerExponential>(r.peers);
 }
 
@@ -110,7 +110,7 @@ Result<std::unique_ptr<Topology>> make_one_peer_hypercube(const FamilyRequest& r
   const bool same = r.weights == WeightRule::uniform || r.weights == WeightRule::metropolis ||
                     r.weights == WeightRule::max_degree || r.weights == WeightRule::best_constant;
   GOSSAMER_TRY(reject_weight_rule("one-peer-hypercube", same ? WeightRule::standard : r.weights,
-                                 "1/2 each for the local and the received model"));
+                                  "1/2 each for the local and the received model"));
   return std::make_unique<OnePeerHypercube>(r.peers);
 }
 

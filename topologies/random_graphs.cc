@@ -25,7 +25,8 @@ template <class Draw>
 Result<std::unique_ptr<Topology>> first_connected(const char* family, const FamilyRequest& r, Draw draw,
                                                   const std::string& remedy) {
   GOSSAMER_TRY(check_stored_size(family, r.peers));
-  if (r.peers == 1) return apply_weights(family, std::make_unique<AdjacencyRule>(1, Pairs{}, false), r.weights);
+  if (r.peers == 1)
+    return apply_weights(family, std::make_unique<AdjacencyRule>(1, Pairs{}, false), r.weights);
   for (std::uint64_t attempt = 0; attempt < kAttempts; ++attempt) {
     Random random(r.seed, Purpose::topology, r.stream, attempt);
     const Pairs edges = draw(random);
@@ -96,8 +97,9 @@ Result<std::unique_ptr<Topology>> make_regular(const FamilyRequest& r) {
   if (r.peers * degree % 2 != 0 && r.peers > 1)
     return fail(
         Errc::invalid_argument,
-        fmt::format("random-regular: the product of peers ({}) and degree ({}) must be even; change one of them",
-                    r.peers, degree));
+        fmt::format(
+            "random-regular: the product of peers ({}) and degree ({}) must be even; change one of them",
+            r.peers, degree));
   // For dense graphs, sample the complement, because edge swaps would rarely succeed.
   const std::size_t missing = r.peers - 1 - std::min(degree, r.peers - 1);
   return first_connected(
@@ -148,8 +150,7 @@ Result<std::unique_ptr<Topology>> make_small_world(const FamilyRequest& r) {
   const auto k = static_cast<std::size_t>(r.number("nearest", r.peers > 4 ? 4 : 2));
   const double p = r.number("rewire", 0.3);
   if (k % 2 != 0)
-    return fail(Errc::invalid_argument,
-                fmt::format("small-world: nearest must be even, but is {}", k));
+    return fail(Errc::invalid_argument, fmt::format("small-world: nearest must be even, but is {}", k));
   if (k >= r.peers && r.peers > 2)
     return fail(Errc::invalid_argument,
                 fmt::format("small-world: nearest = {} is too large for {} peers; use at most {}", k, r.peers,
@@ -212,11 +213,10 @@ constexpr auto kReal = FamilyOption::Kind::real;
 }  // namespace
 
 Family random_regular_family() {
-  return {
-      "random-regular",
-      "a random graph in which all peers have the same degree; an expander",
-      {{"degree", kCount, 1, 1e6, "neighbours per peer (default: 3, or 4 for an odd number of peers)"}},
-      make_regular};
+  return {"random-regular",
+          "a random graph in which all peers have the same degree; an expander",
+          {{"degree", kCount, 1, 1e6, "neighbours per peer (default: 3, or 4 for an odd number of peers)"}},
+          make_regular};
 }
 Family erdos_renyi_family() {
   return {"erdos-renyi",

@@ -49,9 +49,9 @@ Neighbourhood random_ring(const Shape& shape, Random random, std::size_t self) {
   if (shape.peers == 2) return undirected_edges({1 - self}, 0.5);
   const RandomPermutation order(shape.peers, random);
   const std::size_t position = order.position_of(self);
-  return undirected_edges(
-      {order.item_at((position + 1) % shape.peers), order.item_at((position + shape.peers - 1) % shape.peers)},
-      1.0 / 3);
+  return undirected_edges({order.item_at((position + 1) % shape.peers),
+                           order.item_at((position + shape.peers - 1) % shape.peers)},
+                          1.0 / 3);
 }
 
 // de Vos et al., "Epidemic Learning" (NeurIPS 2023). In this variant in-degree equals out-degree, which
@@ -100,8 +100,14 @@ class RandomSchedule final : public Topology {
  public:
   using Rule = Neighbourhood (*)(const Shape& shape, Random random, std::size_t self);
 
-  RandomSchedule(std::string_view name, const FamilyRequest& r, Shape shape, Rule rule, TopologyProperties properties)
-      : name_(name), seed_(r.seed), stream_(r.stream), shape_(shape), rule_(rule), properties_(std::move(properties)) {
+  RandomSchedule(std::string_view name, const FamilyRequest& r, Shape shape, Rule rule,
+                 TopologyProperties properties)
+      : name_(name),
+        seed_(r.seed),
+        stream_(r.stream),
+        shape_(shape),
+        rule_(rule),
+        properties_(std::move(properties)) {
     properties_.connected = properties_.doubly_stochastic = true;  // connected in the long run
   }
 
@@ -124,8 +130,9 @@ class RandomSchedule final : public Topology {
   TopologyProperties properties_;
 };
 
-Result<std::unique_ptr<Topology>> make_random_schedule(std::string_view name, const FamilyRequest& r, RandomSchedule::Rule rule,
-                                        Shape shape, TopologyProperties properties) {
+Result<std::unique_ptr<Topology>> make_random_schedule(std::string_view name, const FamilyRequest& r,
+                                                       RandomSchedule::Rule rule, Shape shape,
+                                                       TopologyProperties properties) {
   GOSSAMER_TRY(reject_weight_rule(name, r.weights, "equal on all edges"));
   return std::make_unique<RandomSchedule>(name, r, shape, rule, std::move(properties));
 }
@@ -137,7 +144,8 @@ Result<std::unique_ptr<Topology>> make_groups(std::string_view name, const Famil
                 fmt::format("{}: group size {} is too large for {} peers; reduce size", name, size, r.peers));
   TopologyProperties properties{.symmetric = true};
   if (r.peers % size == 0) properties.degree = size - 1;
-  return make_random_schedule(name, r, random_groups, {.peers = r.peers, .groups = (r.peers + size - 1) / size}, properties);
+  return make_random_schedule(name, r, random_groups,
+                              {.peers = r.peers, .groups = (r.peers + size - 1) / size}, properties);
 }
 Result<std::unique_ptr<Topology>> make_random_matching(const FamilyRequest& r) {
   return make_groups("random-matching", r, 2);
@@ -148,7 +156,7 @@ Result<std::unique_ptr<Topology>> make_random_groups(const FamilyRequest& r) {
 }
 Result<std::unique_ptr<Topology>> make_random_ring(const FamilyRequest& r) {
   return make_random_schedule("random-ring", r, random_ring, {r.peers},
-               {.degree = std::min<std::size_t>(r.peers - 1, 2), .symmetric = true});
+                              {.degree = std::min<std::size_t>(r.peers - 1, 2), .symmetric = true});
 }
 Result<std::unique_ptr<Topology>> make_epidemic(const FamilyRequest& r) {
   const auto fallback = static_cast<double>(std::bit_width(r.peers - 1));
@@ -161,7 +169,8 @@ Result<std::unique_ptr<Topology>> make_epidemic(const FamilyRequest& r) {
 }
 Result<std::unique_ptr<Topology>> make_equidyn(const FamilyRequest& r) {
   if (!r.flag("directed")) return make_random_schedule("equidyn", r, equidyn, {r.peers}, {.symmetric = true});
-  return make_random_schedule("equidyn", r, equidyn_directed, {r.peers}, {.degree = std::min<std::size_t>(r.peers - 1, 1)});
+  return make_random_schedule("equidyn", r, equidyn_directed, {r.peers},
+                              {.degree = std::min<std::size_t>(r.peers - 1, 1)});
 }
 
 }  // namespace
@@ -186,8 +195,7 @@ Family random_ring_family() {
 Family epidemic_family() {
   return {"epidemic",
           "each peer sends to and receives from `fanout` new random peers in every round; directed",
-          {{"fanout", FamilyOption::Kind::count, 1, 1e6,
-            "out-degree (default: log2 n, rounded up)"}},
+          {{"fanout", FamilyOption::Kind::count, 1, 1e6, "out-degree (default: log2 n, rounded up)"}},
           make_epidemic,
           true};
 }

@@ -171,10 +171,15 @@ std::string describe(const Topology& base, const std::vector<bool>& absent) {
 class RepairedTopology final : public Topology {
  public:
   RepairedTopology(const Topology& base, std::vector<bool> absent)
-      : base_(base), absent_(std::move(absent)), name_(describe(base, absent_)), properties_(base.properties()) {
+      : base_(base),
+        absent_(std::move(absent)),
+        name_(describe(base, absent_)),
+        properties_(base.properties()) {
     if (std::find(absent_.begin(), absent_.end(), true) == absent_.end()) return;
     // A property that `base` lacks may hold for the peers that remain, so only `true` is kept.
-    const auto certain = [](std::optional<bool> property) { return property == true ? property : std::nullopt; };
+    const auto certain = [](std::optional<bool> property) {
+      return property == true ? property : std::nullopt;
+    };
     TopologyProperties remaining;
     remaining.symmetric = certain(properties_.symmetric);
     remaining.doubly_stochastic = certain(properties_.doubly_stochastic);
@@ -226,7 +231,8 @@ class RepairedTopology final : public Topology {
       to_visit.pop_back();
       gap.first = std::min(gap.first, visited);
       const Neighbourhood visited_edges = base_.at(round, visited);
-      if (std::abs(visited_edges.self_weight + total(visited_edges.out) - 1) > kWeightTolerance) gap.columns = false;
+      if (std::abs(visited_edges.self_weight + total(visited_edges.out) - 1) > kWeightTolerance)
+        gap.columns = false;
       for (const auto* edges : {&visited_edges.in, &visited_edges.out})
         for (const Edge& e : *edges) {
           if (!absent_[e.peer]) {
@@ -272,7 +278,7 @@ class RepairedTopology final : public Topology {
       }
     }
     const double kept = gap.preserves_columns() ? weight_of(gap.senders, self) - sent
-                                             : weight_of(gap.receivers, self) - received;
+                                                : weight_of(gap.receivers, self) - received;
     local->self_weight += std::max(kept, 0.0);
   }
 

@@ -164,7 +164,8 @@ Result<ExtremeValues> extreme_values(std::size_t n, const std::vector<SparseEntr
     values.method = fmt::format("shift-invert Lanczos on a sparse Cholesky factor, {} steps", inverse->steps);
     return values;
   } catch (const std::exception& error) {
-    return fail(Errc::internal, fmt::format("cannot compute the eigenvalues of a matrix with {} rows: {}", n, error.what()));
+    return fail(Errc::internal,
+                fmt::format("cannot compute the eigenvalues of a matrix with {} rows: {}", n, error.what()));
   }
 }
 
@@ -186,7 +187,8 @@ double second_modulus_dense(std::size_t n, const std::vector<double>& row_major)
       first = i;
   double max_modulus = 0;
   for (std::size_t i = 0; i < n; ++i)
-    if (i != first) max_modulus = std::max(max_modulus, std::abs(solver.eigenvalues()(static_cast<Eigen::Index>(i))));
+    if (i != first)
+      max_modulus = std::max(max_modulus, std::abs(solver.eigenvalues()(static_cast<Eigen::Index>(i))));
   return max_modulus;
 }
 
@@ -216,7 +218,7 @@ Result<LaplacianExtremes> laplacian_extremes(const GraphRule& graph) {
         Errc::unsupported,
         fmt::format(
             "the Laplacian eigenvalues for best-constant weights did not converge (residual {:.1e}, {}); "
-"use weights: metropolis",
+            "use weights: metropolis",
             residual, values.method));
   // A second eigenvalue within rounding error of 0 means that the graph is disconnected.
   const double second = -values.largest;

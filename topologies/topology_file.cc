@@ -91,7 +91,8 @@ void read_family(const YamlMap& map, GraphSpec* graph) {
   if (family == nullptr) {
     std::vector<std::string> names;
     for (const auto& f : families()) names.emplace_back(f.name);
-    value.fail(fmt::format("unknown topology family {}; {}", graph->family, suggestion(graph->family, names)));
+    value.fail(
+        fmt::format("unknown topology family {}; {}", graph->family, suggestion(graph->family, names)));
     return;
   }
   using Kind = FamilyOption::Kind;
@@ -100,8 +101,7 @@ void read_family(const YamlMap& map, GraphSpec* graph) {
     if (!given.present()) continue;
     auto& values = graph->options[std::string(option.key)];
     const NumberRange range{.min = option.min, .max = option.max};
-    const CountRange counts{static_cast<std::uint64_t>(option.min),
-                            static_cast<std::uint64_t>(option.max)};
+    const CountRange counts{static_cast<std::uint64_t>(option.min), static_cast<std::uint64_t>(option.max)};
     switch (option.kind) {
       case Kind::flag: values = {given.boolean() ? 1.0 : 0.0}; break;
       case Kind::count: values = {static_cast<double>(given.count(counts))}; break;
@@ -116,9 +116,9 @@ void read_family(const YamlMap& map, GraphSpec* graph) {
       const auto own = std::find_if(family->options.begin(), family->options.end(),
                                     [&](const auto& o) { return o.key == option.key; });
       if (own != family->options.end()) continue;
-      map.inapplicable(option.key, "family",
-                       fmt::format("{} is an option of {}, not of {}; remove it", option.key, other.name,
-                                   family->name));
+      map.inapplicable(
+          option.key, "family",
+          fmt::format("{} is an option of {}, not of {}; remove it", option.key, other.name, family->name));
     }
 }
 
@@ -127,7 +127,8 @@ GraphSpec read_graph(const YamlMap& map, const TopologySpec& spec, bool in_sched
   GraphSpec graph;
   if (map.has("family")) {
     read_family(map, &graph);
-    map.inapplicable("edges", "family", "a graph must have either a family or an edge list, not both; remove one");
+    map.inapplicable("edges", "family",
+                     "a graph must have either a family or an edge list, not both; remove one");
   } else if (map.has("edges")) {
     graph.directed = map.boolean("directed", false);
     read_edges(map.find("edges"), spec, &graph);
@@ -196,7 +197,7 @@ TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
       map.inapplicable(
           key, "file",
           fmt::format("{} cannot be combined with a topology file; remove one of them (on the command "
-"line, --set topology='{{family: ..., peers: ...}}' replaces both)",
+                      "line, --set topology='{{family: ..., peers: ...}}' replaces both)",
                       key));
     const YamlValue value = map.find("file"), peers = map.find("peers");
     auto loaded = load_topology((std::filesystem::path(directory) / value.text()).string());
@@ -210,7 +211,7 @@ TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
         count != loaded->peers)
       peers.fail(
           fmt::format("{} peers were requested, but the topology file {} has {}; omit the peer count, "
-"or use a file with {} peers",
+                      "or use a file with {} peers",
                       count, value.text(), loaded->peers, count));
     return *std::move(loaded);
   }
@@ -231,8 +232,7 @@ TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
   }
   if (map.has("schedule")) {
     for (const auto& item : map.maps("schedule")) spec.schedule.push_back(read_graph(item, spec, true));
-    if (spec.schedule.empty())
-      map.find("schedule").fail("the schedule is empty; list at least one graph");
+    if (spec.schedule.empty()) map.find("schedule").fail("the schedule is empty; list at least one graph");
   } else {
     spec.schedule.push_back(read_graph(map.has("graph") ? map.map("graph") : map, spec, false));
   }
@@ -257,17 +257,16 @@ Result<TopologySpec> load_topology(const std::string& path) {
                  [](unsigned char c) { return std::tolower(c); });
   if (extension == ".yaml" || extension == ".yml") return load_yaml(path);
   using Import = Result<TopologySpec> (*)(std::string_view, const std::string&);
-  const Import import = extension == ".json"    ? import_node_link
-                        : extension == ".edges" ? import_edge_list
-                        : extension == ".gml" ? import_gml
+  const Import import = extension == ".json"      ? import_node_link
+                        : extension == ".edges"   ? import_edge_list
+                        : extension == ".gml"     ? import_gml
                         : extension == ".graphml" ? import_graphml
-                                                : nullptr;
+                                                  : nullptr;
   if (import == nullptr)
-    return fail(
-        Errc::invalid_argument,
-        fmt::format("{}: unsupported topology file extension {}; use .yaml, .gml, .graphml, .json (networkx.node_link_data) "
-"or .edges (networkx.write_edgelist)",
-                    path, extension.empty() ? "(none)" : extension));
+    return fail(Errc::invalid_argument, fmt::format("{}: unsupported topology file extension {}; use .yaml, "
+                                                    ".gml, .graphml, .json (networkx.node_link_data) "
+                                                    "or .edges (networkx.write_edgelist)",
+                                                    path, extension.empty() ? "(none)" : extension));
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path));
   return import(text, path);
 }

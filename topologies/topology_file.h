@@ -13,8 +13,8 @@ namespace gossamer {
 
 class YamlMap;
 
-// Loads and validates a topology. The extension selects the format: .yaml or .yml, .json (networkx node-link),
-// .edges (edge list), .gml or .graphml.
+// Loads and validates a topology. The extension selects the format: .yaml or .yml, .json (networkx
+// node-link), .edges (edge list), .gml or .graphml.
 Result<TopologySpec> load_topology(const std::string& path);
 
 // Reads the root mapping of a topology file, or the `topology` section of a config file. {file: PATH} loads

@@ -18,14 +18,12 @@ struct Cublas::Functions {
   int (*set_stream)(void* handle, void* stream);
   int (*set_math_mode)(void* handle, int mode);
   int (*sgemm)(void* handle, int transpose_a, int transpose_b, int m, int n, int k, const float* alpha,
-               const float* a, int lda, const float* b, int ldb, const float* beta, float* c,
-               int ldc);
+               const float* a, int lda, const float* b, int ldb, const float* beta, float* c, int ldc);
 };
 
 namespace {
 
-constexpr int kFloat32 =
-    0;  // CUBLAS_DEFAULT_MATH: no TF32, so results match the CPU up to rounding
+constexpr int kFloat32 = 0;  // CUBLAS_DEFAULT_MATH: no TF32, so results match the CPU up to rounding
 
 // Transpose flag and leading dimension (`column`) of a column-major cuBLAS operand.
 struct ColumnMajor {
@@ -47,8 +45,10 @@ Result<std::unique_ptr<Cublas>> Cublas::load(DeviceStream& stream, const std::st
   auto loaded = DynamicLibrary::open(names);
   constexpr const char* kRemedy =
       "install cuBLAS (part of the CUDA toolkit), add its directory to LD_LIBRARY_PATH, "
-"or set trainer.device: cpu";
-  if (!loaded) return fail(Errc::unsupported, fmt::format("cannot load cuBLAS ({}): {}", loaded.error().message, kRemedy));
+      "or set trainer.device: cpu";
+  if (!loaded)
+    return fail(Errc::unsupported,
+                fmt::format("cannot load cuBLAS ({}): {}", loaded.error().message, kRemedy));
   auto functions = std::make_unique<Functions>();
   loaded->bind(functions->status_name, "cublasGetStatusName");
   loaded->bind(functions->create, "cublasCreate_v2");
@@ -56,7 +56,9 @@ Result<std::unique_ptr<Cublas>> Cublas::load(DeviceStream& stream, const std::st
   loaded->bind(functions->set_stream, "cublasSetStream_v2");
   loaded->bind(functions->set_math_mode, "cublasSetMathMode");
   loaded->bind(functions->sgemm, "cublasSgemm_v2");
-  if (!loaded->missing().empty()) return fail(Errc::unsupported, fmt::format("cuBLAS is missing the symbol {}: {}", loaded->missing(), kRemedy));
+  if (!loaded->missing().empty())
+    return fail(Errc::unsupported,
+                fmt::format("cuBLAS is missing the symbol {}: {}", loaded->missing(), kRemedy));
 
   std::unique_ptr<Cublas> cublas(new Cublas(stream, std::move(functions)));
   stream.call([&](void* cuda_stream) -> Result<> {
@@ -65,9 +67,10 @@ Result<std::unique_ptr<Cublas>> Cublas::load(DeviceStream& stream, const std::st
     if (done) done = cublas->check(call.set_stream(cublas->handle_, cuda_stream), "setting the stream");
     if (done) done = cublas->check(call.set_math_mode(cublas->handle_, kFloat32), "setting the math mode");
     if (done) return {};
-    return fail(Errc::unsupported,
-                fmt::format("{}; the driver may be too old for this cuBLAS, or the GPU may be out of memory: {}",
-                            done.error().message, kRemedy));
+    return fail(
+        Errc::unsupported,
+        fmt::format("{}; the driver may be too old for this cuBLAS, or the GPU may be out of memory: {}",
+                    done.error().message, kRemedy));
   });
   GOSSAMER_TRY(stream.finish());
   return cublas;
@@ -77,7 +80,8 @@ Cublas::Cublas(DeviceStream& stream, std::unique_ptr<const Functions> functions)
     : stream_(stream), functions_(std::move(functions)) {}
 
 Cublas::~Cublas() {
-  if (handle_) stream_.call([&](void*) { return check(functions_->destroy(handle_), "destroying the handle"); });
+  if (handle_)
+    stream_.call([&](void*) { return check(functions_->destroy(handle_), "destroying the handle"); });
 }
 
 // cuBLAS is column-major, so compute c^T = b^T a^T.

@@ -40,9 +40,11 @@ Result<> finish(RawDataset& train, RawDataset* test, bool regression) {
                             train.data.name, classes.begin()->first));
   constexpr std::size_t kClassesMax = 65536;
   if (classes.size() > kClassesMax)
-    return fail(Errc::corrupt,
-                fmt::format("{}: found {} distinct labels, too many for classification; for regression, set regression: true",
-                            train.data.name, classes.size()));
+    return fail(
+        Errc::corrupt,
+        fmt::format(
+            "{}: found {} distinct labels, too many for classification; for regression, set regression: true",
+            train.data.name, classes.size()));
   std::int32_t next = 0;
   std::vector<double> values;
   for (auto& [value, index] : classes) {
@@ -145,13 +147,12 @@ Result<> validate(const DataOptions& o) {
         "data format idx reads images and labels (test_images and test_labels), not file or test_file");
   if (!idx && o.file.empty()) return invalid(fmt::format("data format {} needs a file", o.format));
   if (!idx && !(o.images + o.labels + o.test_images + o.test_labels).empty())
-    return invalid(
-        fmt::format("data format {} reads file (and test_file); images and labels apply only to idx", o.format));
+    return invalid(fmt::format(
+        "data format {} reads file (and test_file); images and labels apply only to idx", o.format));
   if (o.test_images.empty() != o.test_labels.empty())
     return invalid("test_images and test_labels must be specified together");
   if (!(o.test_fraction > 0 && o.test_fraction < 1))
-    return invalid(
-        fmt::format("test_fraction is {}; it must be between 0 and 1", o.test_fraction));
+    return invalid(fmt::format("test_fraction is {}; it must be between 0 and 1", o.test_fraction));
   if (!(o.validation_fraction >= 0 && o.validation_fraction < 1))
     return invalid(fmt::format("validation_fraction is {}; it must be at least 0 and less than 1",
                                o.validation_fraction));
@@ -195,7 +196,7 @@ Result<Split> split(const Dataset& all, double test_fraction, std::uint64_t seed
     return fail(
         Errc::invalid_argument,
         fmt::format("{}: {} samples cannot be split into training and test sets with test_fraction {}; "
-"specify test files or use more samples",
+                    "specify test files or use more samples",
                     all.name, all.samples, test_fraction));
   Random order(seed, Purpose::split, 1);
   order.shuffle(train);

@@ -65,26 +65,23 @@ Result<Idx> read_idx_file(const std::string& path) {
   GOSSAMER_TRY_ASSIGN(idx.bytes, read_whole_file(path));
   const std::string& b = idx.bytes;
   if (b.size() < 4)
-    return corrupt(path, "the file has {} bytes, too few for an IDX header; download it again",
-                   b.size());
+    return corrupt(path, "the file has {} bytes, too few for an IDX header; download it again", b.size());
   const auto code = static_cast<unsigned char>(b[2]);
   const auto type = std::find_if(std::begin(kIdxTypes), std::end(kIdxTypes),
                                  [&](const IdxType& one) { return one.code == code; });
   if (b[0] != 0 || b[1] != 0 || type == std::end(kIdxTypes))
-    return corrupt(
-        path,
-        "not an IDX file: the magic number is {:02x} {:02x} {:02x} {:02x}; expected 00 00, "
-"a type (08, 09 or 0b to 0e) and the number of dimensions",
-        static_cast<unsigned char>(b[0]), static_cast<unsigned char>(b[1]), code,
-        static_cast<unsigned char>(b[3]));
+    return corrupt(path,
+                   "not an IDX file: the magic number is {:02x} {:02x} {:02x} {:02x}; expected 00 00, "
+                   "a type (08, 09 or 0b to 0e) and the number of dimensions",
+                   static_cast<unsigned char>(b[0]), static_cast<unsigned char>(b[1]), code,
+                   static_cast<unsigned char>(b[3]));
   idx.type = *type;
   const std::size_t dimensions = static_cast<unsigned char>(b[3]);
-  if (dimensions == 0)
-    return corrupt(path, "the header declares no dimensions; at least one is required");
+  if (dimensions == 0) return corrupt(path, "the header declares no dimensions; at least one is required");
   idx.start = 4 + 4 * dimensions;
   if (b.size() < idx.start)
-    return corrupt(path, "the header is truncated ({} of {} bytes); download the file again",
-                   b.size(), idx.start);
+    return corrupt(path, "the header is truncated ({} of {} bytes); download the file again", b.size(),
+                   idx.start);
   const std::size_t available = (b.size() - idx.start) / idx.type.size;
   idx.count = big_endian<std::uint32_t>(b.data() + 4);
   if (idx.count == 0) return corrupt(path, "the header declares 0 samples");
@@ -102,7 +99,8 @@ Result<Idx> read_idx_file(const std::string& path) {
         "the header declares {} values ({} items of {}) in {} bytes, but {} bytes follow it; the file is {}",
         idx.count * idx.per_item, idx.count, idx.per_item, idx.count * idx.per_item * idx.type.size,
         b.size() - idx.start,
-        available < idx.count * idx.per_item ? "incomplete, download it again" : "too long or its header is corrupt");
+        available < idx.count * idx.per_item ? "incomplete, download it again"
+                                             : "too long or its header is corrupt");
   return idx;
 }
 
@@ -166,9 +164,11 @@ Result<std::string> read_whole_file(const std::string& path) {
   const std::unique_ptr<gzFile_s, int (*)(gzFile)> file(gzopen(path.c_str(), "rb"), gzclose);
   if (!file) {
     const int reason = errno;
-    return fail(reason == ENOENT || reason == ENOTDIR ? Errc::not_found : Errc::io,
-                fmt::format("{}: {}; check the path (relative paths are resolved against the config file's directory)", path,
-                            std::strerror(reason)));
+    return fail(
+        reason == ENOENT || reason == ENOTDIR ? Errc::not_found : Errc::io,
+        fmt::format(
+            "{}: {}; check the path (relative paths are resolved against the config file's directory)", path,
+            std::strerror(reason)));
   }
   gzbuffer(file.get(), 1 << 17);
   std::string bytes;
@@ -182,9 +182,10 @@ Result<std::string> read_whole_file(const std::string& path) {
           Errc::corrupt,
           fmt::format("{}: the gzip stream is truncated after {} bytes of data; download the file again",
                       path, bytes.size())};
-    return Error{Errc::corrupt,
-                 fmt::format("{}: gzip error after {} bytes of data: {}; the file is corrupt, download it again",
-                             path, bytes.size(), text)};
+    return Error{
+        Errc::corrupt,
+        fmt::format("{}: gzip error after {} bytes of data: {}; the file is corrupt, download it again", path,
+                    bytes.size(), text)};
   };
   constexpr std::size_t kChunk = 1 << 17;
   for (;;) {
@@ -207,14 +208,14 @@ Result<RawDataset> read_idx(const std::string& images, const std::string& labels
   GOSSAMER_TRY_ASSIGN(const Idx x, read_idx_file(images));
   GOSSAMER_TRY_ASSIGN(const Idx y, read_idx_file(labels));
   if (y.per_item != 1)
-    return corrupt(labels, "found {} values per item, expected one label; check whether images and labels are swapped",
-                   y.per_item);
-  if (!y.type.is_integer && !options.regression)
     return corrupt(
-        labels,
-        "the labels have type {:02x} (floating point), but class labels must be integers; "
-"for regression, set regression: true",
-        y.type.code);
+        labels, "found {} values per item, expected one label; check whether images and labels are swapped",
+        y.per_item);
+  if (!y.type.is_integer && !options.regression)
+    return corrupt(labels,
+                   "the labels have type {:02x} (floating point), but class labels must be integers; "
+                   "for regression, set regression: true",
+                   y.type.code);
   if (x.count != y.count)
     return corrupt(labels, "found {} labels for the {} samples of {}; use files from the same dataset",
                    y.count, x.count, images);
@@ -227,7 +228,8 @@ Result<RawDataset> read_idx(const std::string& images, const std::string& labels
   for (std::size_t i = 0; i < raw.data.x.size(); ++i) {
     const double value = x.at(i);
     if (!fits(value) || !fits(value * scale))
-      return corrupt(images, "value {} of sample {} is {}, which is not a finite float32 number after scaling by {}",
+      return corrupt(images,
+                     "value {} of sample {} is {}, which is not a finite float32 number after scaling by {}",
                      i % x.per_item + 1, i / x.per_item + 1, value, scale);
     raw.data.x[i] = static_cast<float>(value * scale);
   }
@@ -272,11 +274,10 @@ Result<RawDataset> read_csv(const std::string& path, const DataOptions& options)
       columns = cells.size();
       columns_line = lines.number();
       if (columns < 2)
-        return corrupt(
-            path,
-            "line {} has one column, but a label and at least one feature are required; "
-"check that the separator is {}",
-            lines.number(), quote_field(options.separator));
+        return corrupt(path,
+                       "line {} has one column, but a label and at least one feature are required; "
+                       "check that the separator is {}",
+                       lines.number(), quote_field(options.separator));
     }
     if (cells.size() != columns)
       return corrupt(path, "line {} has {} columns, line {} has {}; every line must have the same number",
@@ -326,13 +327,12 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
     const auto label = number(label_text);
     if (!label)
       return corrupt(path,
-                     "line {}: the label {} is not a finite float32 number; expected 'label index:value index:value ...'",
+                     "line {}: the label {} is not a finite float32 number; expected 'label index:value "
+                     "index:value ...'",
                      lines.number(), quote_field(label_text));
     if (!options.regression && !is_integer(*label))
-      return corrupt(
-          path,
-          "line {}: the label {} is not an integer; for regression, set regression: true",
-          lines.number(), *label);
+      return corrupt(path, "line {}: the label {} is not an integer; for regression, set regression: true",
+                     lines.number(), *label);
     std::size_t last = 0;
     while (!rest.empty()) {
       const std::string_view pair = word();
@@ -346,13 +346,12 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
                        lines.number(), quote_field(pair));
       if (index <= last)
         return corrupt(
-            path,
-            "line {}: index {} follows index {}; indices must start at 1 and increase within a line",
+            path, "line {}: index {} follows index {}; indices must start at 1 and increase within a line",
             lines.number(), index, last);
       if (options.features == 0 && index > kIndexGuessMax)
-        return corrupt(
-            path, "line {}: index {} implies a very large model; set data.features if this is intended",
-            lines.number(), index);
+        return corrupt(path,
+                       "line {}: index {} implies a very large model; set data.features if this is intended",
+                       lines.number(), index);
       if (options.features != 0 && index > options.features)
         return corrupt(path,
                        "line {}: index {} is larger than features ({}); increase or remove data.features",
@@ -372,7 +371,8 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
   if (raw.data.samples == 0) return corrupt(path, "the file contains no samples");
   raw.data.features = options.features != 0 ? options.features : largest;
   if (raw.data.features == 0)
-    return corrupt(path, "the file contains no features; expected lines such as 'label index:value index:value ...'");
+    return corrupt(
+        path, "the file contains no features; expected lines such as 'label index:value index:value ...'");
   return raw;
 }
 

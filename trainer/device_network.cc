@@ -56,7 +56,7 @@ class DeviceNetwork final : public Network {
  private:
   struct Layer : Shape {
     Buffer<float> output;  // rows x out, after ReLU
-    Buffer<float> grad;   // batch x out, d loss / d (output before ReLU)
+    Buffer<float> grad;    // batch x out, d loss / d (output before ReLU)
   };
 
   const DeviceDataset& on_device(const Dataset& data) const {
@@ -86,10 +86,9 @@ class DeviceNetwork final : public Network {
     float* const output = layer.output.span().data();
     cublas_->multiply(rows, layer.out, layer.in, {input_of(l), layer.in, 1},
                       {&model[layer.weight], 1, layer.in}, 0, output);
-    each(rows * layer.out, device::AddBias{.bias = &model[layer.bias],
-                                           .width = layer.out,
-                                           .relu = &layer != &layers_.back(),
-                                           .y = output});
+    each(rows * layer.out,
+         device::AddBias{
+             .bias = &model[layer.bias], .width = layer.out, .relu = &layer != &layers_.back(), .y = output});
   }
 
   void compute_loss(const Dataset& data, std::size_t rows, float scale) override {
@@ -97,17 +96,17 @@ class DeviceNetwork final : public Network {
     const DeviceDataset& from = on_device(data);
     Layer& last = layers_.back();
     stream_.launch(device::ComputeLoss{.kind = data.classes == 0            ? LossKind::squared
-                                            : !mlp_ && data.classes == 2 ? LossKind::logistic
-                                                                         : LossKind::softmax,
-                                    .rows = rows,
-                                    .outputs = last.out,
-                                    .scores = last.output.span().data(),
-                                    .samples = rows_.span().data(),
-                                    .labels = from.labels.span().data(),
-                                    .targets = from.targets.span().data(),
-                                    .scale = scale,
-                                    .grad = scale == 0 ? nullptr : last.grad.span().data(),
-                                    .losses = losses_.span().data()});
+                                               : !mlp_ && data.classes == 2 ? LossKind::logistic
+                                                                            : LossKind::softmax,
+                                       .rows = rows,
+                                       .outputs = last.out,
+                                       .scores = last.output.span().data(),
+                                       .samples = rows_.span().data(),
+                                       .labels = from.labels.span().data(),
+                                       .targets = from.targets.span().data(),
+                                       .scale = scale,
+                                       .grad = scale == 0 ? nullptr : last.grad.span().data(),
+                                       .losses = losses_.span().data()});
   }
 
   BatchLoss read_loss(std::size_t rows) override {
@@ -140,8 +139,7 @@ class DeviceNetwork final : public Network {
     if (l == 0) return;
     Layer& below = layers_[l - 1];
     float* const down = below.grad.span().data();
-    cublas_->multiply(rows, layer.in, layer.out, {grad, layer.out, 1}, {weight.data(), layer.in, 1}, 0,
-                      down);
+    cublas_->multiply(rows, layer.in, layer.out, {grad, layer.out, 1}, {weight.data(), layer.in, 1}, 0, down);
     each(rows * below.out, device::ReluBackward{.output = below.output.span().data(), .grad = down});
   }
 

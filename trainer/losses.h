@@ -30,8 +30,7 @@ BatchLoss softmax_loss(std::size_t rows, std::size_t classes, const float* score
 BatchLoss logistic_loss(std::size_t rows, const float* scores, const std::int32_t* labels, float scale,
                         float* grad);
 // Half the squared error, with one score per row. `correct` is always 0.
-BatchLoss squared_loss(std::size_t rows, const float* scores, const float* targets, float scale,
-                       float* grad);
+BatchLoss squared_loss(std::size_t rows, const float* scores, const float* targets, float scale, float* grad);
 
 // l2/2 * |weights|^2.
 double penalty(double l2, std::span<const float> weights);

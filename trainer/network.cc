@@ -110,9 +110,10 @@ Evaluation Network::evaluate(Stream& stream, std::span<const float> model, std::
     total.correct += part.correct;
   }
   const double n = static_cast<double>(count);
-  return {total.loss / n,
-          test.classes == 0 ? std::numeric_limits<double>::quiet_NaN() : static_cast<double>(total.correct) / n,
-          count};
+  return {
+      total.loss / n,
+      test.classes == 0 ? std::numeric_limits<double>::quiet_NaN() : static_cast<double>(total.correct) / n,
+      count};
 }
 
 void Network::check_call(const Stream& stream, std::span<const float> model) const {
@@ -139,7 +140,7 @@ class HostNetwork final : public Network {
   struct Layer : Shape {
     AlignedBuffer<float> transposed;  // the weight as [in, out]
     AlignedBuffer<float> output;      // rows x out, after ReLU
-    AlignedBuffer<float> grad;       // batch x out, d loss / d (output before ReLU)
+    AlignedBuffer<float> grad;        // batch x out, d loss / d (output before ReLU)
   };
 
   // Single-layer models read sparse samples directly; the MLP densifies them into input_.

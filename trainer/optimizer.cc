@@ -30,22 +30,23 @@ class OptimizerBase : public Optimizer {
     const auto kind = reader.get<StateKind>();
     const auto count = reader.get<std::uint64_t>();
     const auto steps = reader.get<std::uint64_t>();
-    const Failure truncated = fail(Errc::corrupt, "the optimizer state is truncated; the checkpoint is incomplete");
+    const Failure truncated =
+        fail(Errc::corrupt, "the optimizer state is truncated; the checkpoint is incomplete");
     if (!reader.ok()) return truncated;
     if (kind != kind_)
       return fail(Errc::invalid_argument,
                   "the checkpoint was written by a different optimizer; restore the original "
-"trainer.optimizer or start a new run");
+                  "trainer.optimizer or start a new run");
     if (count != count_)
-      return fail(Errc::invalid_argument,
-                  fmt::format("the checkpoint's optimizer has {} parameters but the model has {}; use the original model config",
-                              count, count_));
+      return fail(Errc::invalid_argument, fmt::format("the checkpoint's optimizer has {} parameters but the "
+                                                      "model has {}; use the original model config",
+                                                      count, count_));
     std::vector<AlignedBuffer<float>> buffers;
     for (const auto& buffer : buffers_) reader.array(buffers.emplace_back(buffer.size()).span());
     if (!reader.ok() && kind_ == StateKind::sgd)
       return fail(Errc::invalid_argument,
                   "the checkpoint's momentum buffer has the wrong size: momentum was enabled or "
-"disabled since it was written, or the file is incomplete");
+                  "disabled since it was written, or the file is incomplete");
     if (!reader.ok()) return truncated;
     for (std::size_t i = 0; i < buffers.size(); ++i)
       from_host<float>(stream_, buffers[i].span(), buffers_[i].span());
@@ -54,7 +55,8 @@ class OptimizerBase : public Optimizer {
   }
 
  protected:
-  OptimizerBase(StateKind kind, std::size_t count, Stream* stream) : kind_(kind), count_(count), stream_(stream) {}
+  OptimizerBase(StateKind kind, std::size_t count, Stream* stream)
+      : kind_(kind), count_(count), stream_(stream) {}
 
   void add_buffer(std::size_t count) { buffers_.emplace_back(stream_, count); }
 
@@ -195,9 +197,9 @@ Result<> validate(const ScheduleOptions& s) {
                 "schedule 'step' requires milestones, the epochs at which the learning rate decays");
   for (std::size_t i = 0; i < s.milestones.size(); ++i)
     if (!(s.milestones[i] > (i == 0 ? 0 : s.milestones[i - 1])))
-      return fail(
-          Errc::invalid_argument,
-          fmt::format("milestone {} is {}; milestones must be positive and strictly increasing", i + 1, s.milestones[i]));
+      return fail(Errc::invalid_argument,
+                  fmt::format("milestone {} is {}; milestones must be positive and strictly increasing",
+                              i + 1, s.milestones[i]));
   return {};
 }
 
@@ -211,8 +213,8 @@ Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& option
 double learning_rate_at(const ScheduleOptions& s, double peak, double epoch, double epochs) {
   double lr = peak;
   if (s.kind == "step") {
-    lr *= std::pow(
-        s.factor, std::upper_bound(s.milestones.begin(), s.milestones.end(), epoch) - s.milestones.begin());
+    lr *= std::pow(s.factor,
+                   std::upper_bound(s.milestones.begin(), s.milestones.end(), epoch) - s.milestones.begin());
   } else if (s.kind == "cosine") {
     const double length = epochs - s.warmup_epochs;
     const double done = length > 0 ? std::clamp((epoch - s.warmup_epochs) / length, 0.0, 1.0) : 1.0;

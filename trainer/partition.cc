@@ -101,15 +101,16 @@ Result<Shards> partition(const Dataset& data, const PartitionOptions& options, s
             "data",
             data.samples, peers, options.min_samples));
   if (options.scheme != "iid" && data.classes == 0)
-    return fail(Errc::invalid_argument,
-                fmt::format("partition scheme {} requires class labels, but {} is a regression dataset; use iid", options.scheme,
-                            data.name));
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("partition scheme {} requires class labels, but {} is a regression dataset; use iid",
+                    options.scheme, data.name));
   if (options.scheme == "by-label" && options.shards > data.samples / peers)
     return fail(
         Errc::invalid_argument,
         fmt::format(
-            "{} peers with {} shards each need more than the {} training samples available; lower shards", peers,
-            options.shards, data.samples));
+            "{} peers with {} shards each need more than the {} training samples available; lower shards",
+            peers, options.shards, data.samples));
 
   Random random(seed, Purpose::partition);
   Shards shards = options.scheme == "iid"        ? partition_iid(data, peers, random)

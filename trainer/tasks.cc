@@ -14,8 +14,8 @@ Failure invalid_task(std::string message) { return fail(Errc::invalid_argument, 
 // Checks that the dataset is compatible with the task.
 Result<> check_data(const TaskOptions& options, const Split& data) {
   if (!data.train || !data.test)
-    return invalid_task(fmt::format(
-        "task {} requires a dataset; set data.format and the data files", options.kind));
+    return invalid_task(
+        fmt::format("task {} requires a dataset; set data.format and the data files", options.kind));
   const Dataset &train = *data.train, &test = *data.test;
   if (train.features != test.features || train.classes != test.classes)
     return invalid_task(
@@ -25,12 +25,12 @@ Result<> check_data(const TaskOptions& options, const Split& data) {
   if (options.kind == "linear" && train.classes != 0)
     return invalid_task(
         fmt::format("task linear is a regression task, but {} has class labels; set data.regression: true, "
-"or use logistic or mlp",
+                    "or use logistic or mlp",
                     train.name));
   if (options.kind != "linear" && train.classes == 0)
     return invalid_task(
         fmt::format("task {} is a classification task, but {} has regression targets; use linear, or set "
-"data.regression: false",
+                    "data.regression: false",
                     options.kind, train.name));
   return {};
 }
@@ -55,8 +55,7 @@ Result<> validate(const TaskOptions& o) {
     return invalid_task(
         fmt::format("tensors is {}; it must be between 1 and the dimension ({})", o.tensors, o.dimension));
   if (!(o.condition >= 1) || std::isinf(o.condition))
-    return invalid_task(fmt::format(
-        "condition is {}; it must be finite and at least 1", o.condition));
+    return invalid_task(fmt::format("condition is {}; it must be finite and at least 1", o.condition));
   if (!(o.heterogeneity >= 0) || std::isinf(o.heterogeneity))
     return invalid_task(
         fmt::format("heterogeneity is {}; it must be finite and at least 0", o.heterogeneity));
@@ -80,8 +79,7 @@ Result<std::unique_ptr<Task>> make_task(const TaskOptions& options, const Split&
   GOSSAMER_CHECK(peer < peers, "rank out of range");
   GOSSAMER_TRY(check_data(options, data));
   if (shard.empty()) return invalid_task(fmt::format("peer {} has no samples", peer));
-  for (const std::uint32_t i : shard)
-    GOSSAMER_CHECK(i < data.train->samples, "sample index out of range");
+  for (const std::uint32_t i : shard) GOSSAMER_CHECK(i < data.train->samples, "sample index out of range");
   TaskArguments arguments{options, data, std::move(shard), batch_size, peer, seed};
   if (device) return make_network(std::move(arguments), *device);
   return make_network(std::move(arguments));

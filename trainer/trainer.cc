@@ -54,7 +54,8 @@ void Trainer::defer_update() {
 }
 
 void Trainer::finish_step() {
-  GOSSAMER_CHECK(pending_ && applied_ == model_.size(), "every gradient element must be applied exactly once");
+  GOSSAMER_CHECK(pending_ && applied_ == model_.size(),
+                 "every gradient element must be applied exactly once");
   ++step_;
   pending_ = false;
   applied_ = 0;
@@ -73,7 +74,8 @@ void Trainer::save(Writer& writer) const {
 
 Result<> Trainer::load(Reader& reader) {
   const auto step = reader.get<std::uint64_t>();
-  if (!reader.ok()) return fail(Errc::corrupt, "the trainer state is truncated; the checkpoint is incomplete");
+  if (!reader.ok())
+    return fail(Errc::corrupt, "the trainer state is truncated; the checkpoint is incomplete");
   GOSSAMER_TRY(optimizer_.load(reader));
   step_ = step;
   pending_ = false;

@@ -44,7 +44,7 @@ class Trainer {
   // Switches to a different model buffer. REQUIRES: no step is in progress.
   void set_model(std::span<float> model) { model_ = model; }
   std::uint64_t steps() const { return step_; }  // number of completed steps
-  double learning_rate() const;  // for the current or next step
+  double learning_rate() const;                  // for the current or next step
   // Updates the schedule length, for runs whose length is not known in advance.
   void set_epochs(double epochs) { epochs_ = epochs; }
 
@@ -70,7 +70,7 @@ class Trainer {
   std::uint64_t step_ = 0;
   bool pending_ = false;     // a gradient has been computed but not yet applied
   std::size_t applied_ = 0;  // number of gradient elements applied so far
-  bool deferred_ = false;       // the pending gradient belongs to the previous step
+  bool deferred_ = false;    // the pending gradient belongs to the previous step
 };
 
 }  // namespace gossamer

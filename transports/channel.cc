@@ -23,7 +23,8 @@ bool contains_address(const std::byte* memory, std::size_t size, const std::byte
   return !std::less<>{}(at, memory) && std::less<>{}(at, memory + size);
 }
 
-bool contains_address(const std::unique_ptr<Region>& mailbox, const auto& mapped_buffers, const std::byte* at) {
+bool contains_address(const std::unique_ptr<Region>& mailbox, const auto& mapped_buffers,
+                      const std::byte* at) {
   return (mailbox && contains_address(mailbox->memory().data, mailbox->memory().size, at)) ||
          std::any_of(mapped_buffers.begin(), mapped_buffers.end(), [at](const auto& item) {
            const std::span<const std::byte> memory = item.second.mapping->bytes();
@@ -76,8 +77,10 @@ Transport::~Transport() {
 
 Result<> Transport::check_memory() const {
   if (setup_.memory == MemoryKind::host || fabric_.device() != nullptr) return {};
-  return fail(Errc::unsupported, fmt::format("cannot keep payloads in device memory: the {} fabric has no device; create it with a Device, or set TransportSetup::memory to host memory",
-                                             fabric_.name()));
+  return fail(Errc::unsupported,
+              fmt::format("cannot keep payloads in device memory: the {} fabric has no device; create it "
+                          "with a Device, or set TransportSetup::memory to host memory",
+                          fabric_.name()));
 }
 
 Result<std::unique_ptr<Region>> Transport::allocate(std::size_t size) {
@@ -98,7 +101,8 @@ Transport::Peer* Transport::find(PeerId peer) const {
 Result<> Transport::set_peer(PeerId peer, std::string address, Incarnation incarnation) {
   if (peer >= setup_.peers || peer == setup_.self)
     return fail(Errc::invalid_argument,
-                fmt::format("invalid remote rank {}: it must differ from the local rank and be less than {}", peer, setup_.peers));
+                fmt::format("invalid remote rank {}: it must differ from the local rank and be less than {}",
+                            peer, setup_.peers));
   bool receive = false;
   if (const Peer* known = find(peer)) {
     if (incarnation < known->incarnation || (incarnation == known->incarnation && !known->gone)) return {};
@@ -131,7 +135,8 @@ void Transport::drop_peer(PeerId id) {
 
 Result<> Transport::open(PeerId id, bool receive) {
   Peer* const found = find(id);
-  if (!found) return fail(Errc::invalid_argument, fmt::format("peer {} is unknown; call set_peer() first", id));
+  if (!found)
+    return fail(Errc::invalid_argument, fmt::format("peer {} is unknown; call set_peer() first", id));
   Peer& peer = *found;
   if (peer.gone) return fail(Errc::peer_gone, fmt::format("lost the connection to peer {}", id));
   GOSSAMER_TRY(check_memory());
@@ -161,8 +166,9 @@ bool Transport::has_credit(PeerId to) const {
 }
 
 std::size_t Transport::count_in_flight(const Peer& peer) {
-  return static_cast<std::size_t>(std::ranges::count_if(
-      peer.unacked, [](const Unacked& sent) { return !sent.zero_copy && (sent.in_flight || sent.retained); }));
+  return static_cast<std::size_t>(std::ranges::count_if(peer.unacked, [](const Unacked& sent) {
+    return !sent.zero_copy && (sent.in_flight || sent.retained);
+  }));
 }
 
 bool Transport::busy(PeerId to) const {
@@ -174,7 +180,8 @@ bool Transport::busy(PeerId to) const {
 // more than a round trip, the link was partly idle; if it took much longer, it was queued behind other puts.
 void Transport::update_pipeline_depth(Peer& peer, Duration elapsed) {
   const Duration trip = peer.round_trip.value_or(Duration{});
-  if (elapsed < 2 * trip && peer.pipeline_depth < kMaxPipelineDepth && count_in_flight(peer) >= peer.pipeline_depth)
+  if (elapsed < 2 * trip && peer.pipeline_depth < kMaxPipelineDepth &&
+      count_in_flight(peer) >= peer.pipeline_depth)
     ++peer.pipeline_depth;
   else if (elapsed > 4 * trip && peer.pipeline_depth > kMinPipelineDepth)
     --peer.pipeline_depth;
@@ -310,15 +317,16 @@ Time Transport::earliest_start(const Unacked& sent) const {
   return sent.ready + 8 * ahead;
 }
 
-// Reports once that a payload cannot be read from the local device. send_pending() retries, so the channel resumes if
-// the device recovers.
+// Reports once that a payload cannot be read from the local device. send_pending() retries, so the channel
+// resumes if the device recovers.
 bool Transport::report_unreadable(Peer& peer, Unacked& sent, std::string_view cause) {
   sent.sent = clock_.now();
   ++sent.attempts;
   if (!std::exchange(sent.unreadable, true))
-    device_faults_.push_back({setup_.self,
-                           {Errc::io, fmt::format("payload {} to peer {} cannot be read from the device: {}",
-                                                  sent.sequence, peer.id, cause)}});
+    device_faults_.push_back(
+        {setup_.self,
+         {Errc::io, fmt::format("payload {} to peer {} cannot be read from the device: {}", sent.sequence,
+                                peer.id, cause)}});
   return false;
 }
 
@@ -403,8 +411,9 @@ void Transport::acknowledge(Peer& peer) {
 // Zero-copy may pin at most half of the send buffers, so that slow readers cannot block sends to other peers.
 // The other half is reserved for copies, which complete quickly.
 bool Transport::can_zero_copy(const Peer& peer, const Buffer& buffer, std::size_t size) const {
-  return setup_.memory == MemoryKind::host && size >= setup_.zero_copy_min_bytes && size > 0 && !peer.copy_only &&
-         peer.target->mapped() && (buffer.zero_copy_readers > 0 || zero_copy_buffers_ < setup_.send_buffers_max / 2);
+  return setup_.memory == MemoryKind::host && size >= setup_.zero_copy_min_bytes && size > 0 &&
+         !peer.copy_only && peer.target->mapped() &&
+         (buffer.zero_copy_readers > 0 || zero_copy_buffers_ < setup_.send_buffers_max / 2);
 }
 
 void Transport::pin_zero_copy(Peer& peer, Sequence sequence, std::uint32_t index) {
@@ -421,7 +430,8 @@ void Transport::unpin_zero_copy(std::uint32_t index) {
 
 // Unpins the zero-copy buffers of all payloads that the peer has released.
 void Transport::unpin_zero_copy(Peer& peer, Sequence consumed) {
-  for (; !peer.zero_copy_sends.empty() && peer.zero_copy_sends.front().first <= consumed; peer.zero_copy_sends.pop_front())
+  for (; !peer.zero_copy_sends.empty() && peer.zero_copy_sends.front().first <= consumed;
+       peer.zero_copy_sends.pop_front())
     unpin_zero_copy(peer.zero_copy_sends.front().second);
 }
 
@@ -435,7 +445,8 @@ Traffic Transport::traffic() const {
 // Exponential backoff, because retransmissions and their acknowledgements alone could saturate a slow link.
 Duration Transport::retry_interval(unsigned repeated) const {
   constexpr Duration kMaxInterval = std::chrono::seconds(10);
-  return std::min(setup_.resend_after * (1 << std::min(repeated, 16u)), std::max(kMaxInterval, setup_.resend_after));
+  return std::min(setup_.resend_after * (1 << std::min(repeated, 16u)),
+                  std::max(kMaxInterval, setup_.resend_after));
 }
 
 // Sends all pending messages to a peer: hello, acknowledgement, payloads and probe.
@@ -490,7 +501,8 @@ void Transport::poll(TransportEvents* events) {
       if (sent.sequence == put.sequence) sent.in_flight = false;
     drop_acknowledged(*peer);
   }
-  for (const Notification& notification : fabric_events_.notifications) on_notification(notification.bytes(), events);
+  for (const Notification& notification : fabric_events_.notifications)
+    on_notification(notification.bytes(), events);
   for (const std::uint32_t link : fabric_events_.down)
     if (const auto found = links_.find(link); found != links_.end())
       if (Peer* peer = find(found->second)) mark_lost(*peer, events);
@@ -511,7 +523,8 @@ void Transport::drop_acknowledged(Peer& peer) {
 void Transport::fail_sends(Peer& peer, std::vector<Delivery>* deliveries) {
   for (Unacked& sent : peer.unacked) {
     release_retained(sent);
-    if (sent.sequence > peer.remote_received) deliveries->push_back({peer.id, sent.sequence, Errc::peer_gone});
+    if (sent.sequence > peer.remote_received)
+      deliveries->push_back({peer.id, sent.sequence, Errc::peer_gone});
   }
   peer.unacked.clear();
   // The peer's process may still be reading its zero-copy buffers, even though it is disconnected.

@@ -91,7 +91,7 @@ struct Delivery {
 // Asks a peer to participate in a round, when no payload informs it that the round has started. Does not
 // consume a credit.
 struct Request {
-  PeerId peer = 0;         // the recipient when sending, the sender in TransportEvents
+  PeerId peer = 0;           // the recipient when sending, the sender in TransportEvents
   std::uint32_t bucket = 0;  // this field and the next two match the round's PayloadHeader
   std::uint32_t view = 0;
   Round round = 0;
@@ -263,7 +263,7 @@ class Transport {
   std::uint64_t zero_copy_bytes_sent_ = 0, zero_copy_bytes_received_ = 0;
   std::map<PeerId, std::uint64_t> sent_to_;
   std::vector<Retired> retired_;
-  std::vector<Delivery> dropped_;  // sends to dropped peers, reported by the next poll()
+  std::vector<Delivery> dropped_;     // sends to dropped peers, reported by the next poll()
   std::vector<Fault> device_faults_;  // local device errors, reported by the next poll()
   FabricEvents fabric_events_;
 };

@@ -40,13 +40,15 @@ void Transport::on_notification(std::span<const std::byte> notification, Transpo
   Prefix prefix{.sender = reader.get<PeerId>()};
   if (!reader.ok() || magic != kControlMagic)
     return fault(setup_.self, Errc::corrupt,
-                 fmt::format("received a notification of {} bytes without a valid Gossamer header", notification.size()), events);
+                 fmt::format("received a notification of {} bytes without a valid Gossamer header",
+                             notification.size()),
+                 events);
   if (version != kWireVersion)
-    return fault(
-        prefix.sender, Errc::version,
-        fmt::format("received a notification with wire version {}, expected {}; run the same Gossamer version on all peers",
-                    version, kWireVersion),
-        events);
+    return fault(prefix.sender, Errc::version,
+                 fmt::format("received a notification with wire version {}, expected {}; run the same "
+                             "Gossamer version on all peers",
+                             version, kWireVersion),
+                 events);
   prefix.incarnation = reader.get<Incarnation>();
   prefix.to = reader.get<Incarnation>();
   if (!reader.ok())
@@ -73,16 +75,16 @@ void Transport::on_notification(std::span<const std::byte> notification, Transpo
       if (current) on_ping(*peer, reader, events);
       return;
   }
-  fault(prefix.sender, Errc::corrupt, fmt::format("received a notification of unknown kind {}", static_cast<int>(kind)),
-        events);
+  fault(prefix.sender, Errc::corrupt,
+        fmt::format("received a notification of unknown kind {}", static_cast<int>(kind)), events);
 }
 
 void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* events) {
   const auto run = reader.get<std::uint64_t>();
   const auto payload_size_max = reader.get<std::uint64_t>();
   const auto flags = reader.get<std::uint32_t>();
-  const bool opened_our_mailbox = flags & 1;       // the peer has opened our mailbox
-  const bool handshake_done = flags & 2;  // the peer needs no reply
+  const bool opened_our_mailbox = flags & 1;  // the peer has opened our mailbox
+  const bool handshake_done = flags & 2;      // the peer needs no reply
   const auto slots = reader.get<std::uint32_t>();
   const auto size = reader.get<std::uint64_t>();
   const RemoteRegion region = read_region(reader);
@@ -98,13 +100,13 @@ void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* 
         Errc::version,
         fmt::format("peer {} belongs to another run; start all peers with the same config file", peer->id));
   if (payload_size_max != setup_.payload_size_max)
-    return fault(
-        Errc::version,
-        fmt::format("peer {} has a maximum payload size of {} bytes, but this peer has {}; check that all peers use the same model size",
-                    peer->id, payload_size_max, setup_.payload_size_max));
+    return fault(Errc::version, fmt::format("peer {} has a maximum payload size of {} bytes, but this peer "
+                                            "has {}; check that all peers use the same model size",
+                                            peer->id, payload_size_max, setup_.payload_size_max));
   if (slots > 0 && size < payload_size_max)
-    return fault(Errc::corrupt, fmt::format("peer {} granted mailbox slots of {} bytes, but payloads need up to {} bytes",
-                                            peer->id, size, payload_size_max));
+    return fault(Errc::corrupt,
+                 fmt::format("peer {} granted mailbox slots of {} bytes, but payloads need up to {} bytes",
+                             peer->id, size, payload_size_max));
   if (prefix.incarnation < peer->incarnation || (prefix.to != 0 && prefix.to != setup_.incarnation)) return;
   if (prefix.incarnation > peer->incarnation) {
     // The peer has restarted. Ignore its messages until set_peer() provides its new address.
@@ -143,11 +145,13 @@ void Transport::on_ack(Peer& peer, Reader& reader, TransportEvents* events) {
   const auto received = reader.get<Sequence>();
   const auto consumed = reader.get<Sequence>();
   if (!reader.ok())
-    return fault(peer.id, Errc::corrupt,
-                 fmt::format("peer {} sent a malformed acknowledgement", peer.id), events);
+    return fault(peer.id, Errc::corrupt, fmt::format("peer {} sent a malformed acknowledgement", peer.id),
+                 events);
   if (received > peer.sent || consumed > received)
     return fault(peer.id, Errc::corrupt,
-                 fmt::format("peer {} sent an invalid acknowledgement for payload {} (last sent: {})", peer.id, received, peer.sent), events);
+                 fmt::format("peer {} sent an invalid acknowledgement for payload {} (last sent: {})",
+                             peer.id, received, peer.sent),
+                 events);
   peer.probed = clock_.now();
   peer.probes = 0;
   peer.remote_consumed = std::max(peer.remote_consumed, consumed);
@@ -171,8 +175,8 @@ Transport::Peer* Transport::check_payload(const PayloadHeader& header, Transport
     fault(fmt::format("peer {} sent a payload of {} bytes, but the maximum is {}", header.sender, header.used,
                       setup_.payload_size_max));
   } else if (header.sequence > peer->consumed + setup_.window || header.sequence == 0) {
-    fault(fmt::format("peer {} sent payload {} without credit (the window ends at payload {})", header.sender, header.sequence,
-                      peer->consumed + setup_.window));
+    fault(fmt::format("peer {} sent payload {} without credit (the window ends at payload {})", header.sender,
+                      header.sequence, peer->consumed + setup_.window));
   } else if (header.sequence <= peer->received || peer->out_of_order.contains(header.sequence)) {
     peer->ack_due = true;  // duplicate: the acknowledgement was lost or is late
   } else {
@@ -195,8 +199,10 @@ void Transport::on_zero_copy(const Prefix& prefix, Reader& reader, TransportEven
   // All peers use the same send buffer size. A zero-copy payload is aligned and never empty.
   if (header->used == 0 || region.size != slot_size(setup_) || offset % alignof(std::max_align_t) != 0 ||
       offset > region.size || header->used > region.size - offset)
-    return fault(fmt::format("peer {} sent an invalid zero-copy payload: {} bytes at offset {} in a buffer of {} bytes (send buffers have {} bytes)",
-                             prefix.sender, header->used, offset, region.size, slot_size(setup_)));
+    return fault(
+        fmt::format("peer {} sent an invalid zero-copy payload: {} bytes at offset {} in a buffer of {} "
+                    "bytes (send buffers have {} bytes)",
+                    prefix.sender, header->used, offset, region.size, slot_size(setup_)));
   Peer* const peer = check_payload(*header, events);
   if (!peer) return;
   Error error;
@@ -218,7 +224,8 @@ Transport::MappedBuffer* Transport::map_buffer(Peer& peer, const RemoteRegion& r
     *error = {Errc::unsupported, "zero-copy is not supported with device memory"};
     return nullptr;
   }
-  if (const auto known = peer.mapped_buffers.find(region.key); known != peer.mapped_buffers.end()) return &known->second;
+  if (const auto known = peer.mapped_buffers.find(region.key); known != peer.mapped_buffers.end())
+    return &known->second;
   if (!peer.link) {
     if (const auto opened = open(peer.id, false); !opened) {
       *error = opened.error();
@@ -255,7 +262,9 @@ void Transport::on_declined(Peer& peer, Reader& reader, TransportEvents* events)
   const auto sequence = reader.get<Sequence>();
   if (!reader.ok() || sequence == 0 || sequence > peer.sent)
     return fault(peer.id, Errc::corrupt,
-                 fmt::format("peer {} declined payload {}, which was never sent (last sent: {})", peer.id, sequence, peer.sent), events);
+                 fmt::format("peer {} declined payload {}, which was never sent (last sent: {})", peer.id,
+                             sequence, peer.sent),
+                 events);
   peer.copy_only = true;
   for (Unacked& sent : peer.unacked) {
     if (!sent.zero_copy || sent.sequence <= peer.remote_received) continue;
@@ -264,7 +273,8 @@ void Transport::on_declined(Peer& peer, Reader& reader, TransportEvents* events)
     sent.sent.reset();
     if (!std::exchange(sent.retained, true)) ++buffers_[sent.buffer]->pins;
     // The entry exists, because an unacknowledged payload cannot have been released.
-    const auto zero_copy = std::ranges::find(peer.zero_copy_sends, sent.sequence, &std::pair<Sequence, std::uint32_t>::first);
+    const auto zero_copy =
+        std::ranges::find(peer.zero_copy_sends, sent.sequence, &std::pair<Sequence, std::uint32_t>::first);
     unpin_zero_copy(zero_copy->second);
     peer.zero_copy_sends.erase(zero_copy);
   }
@@ -277,8 +287,7 @@ void Transport::on_request(Peer& peer, Reader& reader, TransportEvents* events) 
   request.view = reader.get<std::uint32_t>();
   request.round = reader.get<Round>();
   if (!reader.ok())
-    return fault(peer.id, Errc::corrupt, fmt::format("peer {} sent a malformed request", peer.id),
-                 events);
+    return fault(peer.id, Errc::corrupt, fmt::format("peer {} sent a malformed request", peer.id), events);
   events->requests.push_back(request);
 }
 
@@ -286,8 +295,7 @@ void Transport::on_ping(Peer& peer, Reader& reader, TransportEvents* events) {
   const auto time = reader.get<std::int64_t>();
   const auto is_reply = reader.get<std::uint32_t>();
   if (!reader.ok())
-    return fault(peer.id, Errc::corrupt, fmt::format("peer {} sent a malformed ping", peer.id),
-                 events);
+    return fault(peer.id, Errc::corrupt, fmt::format("peer {} sent a malformed ping", peer.id), events);
   if (is_reply == 0) return ping(peer, time, true);
   const Time now = clock_.now();
   if (time < 0 || time > now.ns) return;
@@ -296,7 +304,8 @@ void Transport::on_ping(Peer& peer, Reader& reader, TransportEvents* events) {
 
 void Transport::arrive(Peer& peer, const StoredPayload& payload, TransportEvents* events) {
   peer.out_of_order.emplace(payload.header.sequence, payload);
-  for (auto next = peer.out_of_order.begin(); next != peer.out_of_order.end() && next->first == peer.received + 1;
+  for (auto next = peer.out_of_order.begin();
+       next != peer.out_of_order.end() && next->first == peer.received + 1;
        next = peer.out_of_order.erase(next))
     deliver(peer, next->second, events);
 }
@@ -333,7 +342,8 @@ std::optional<Fault> Transport::checksum_fault(const Arrival& arrival) const {
   const auto checksum = payload_checksum(arrival.bytes);
   if (!checksum)
     return fault(setup_.self, checksum.error().code, "cannot be verified: " + checksum.error().message);
-  if (*checksum != header.checksum) return fault(arrival.from, Errc::corrupt, "is corrupt (checksum mismatch)");
+  if (*checksum != header.checksum)
+    return fault(arrival.from, Errc::corrupt, "is corrupt (checksum mismatch)");
   return std::nullopt;
 }
 

@@ -18,7 +18,14 @@ namespace gossamer {
 
 // The layout of control notifications is in gossip/PROTOCOL.md.
 inline constexpr std::uint32_t kControlMagic = 0x43535347;  // "GSSC"
-enum class NotificationKind : std::uint16_t { hello = 1, ack = 2, zero_copy = 3, declined = 4, request = 5, ping = 6 };
+enum class NotificationKind : std::uint16_t {
+  hello = 1,
+  ack = 2,
+  zero_copy = 3,
+  declined = 4,
+  request = 5,
+  ping = 6
+};
 
 inline Writer begin_notification(NotificationKind kind, const TransportSetup& setup, Incarnation to) {
   Writer writer;
@@ -125,7 +132,7 @@ struct Transport::Peer {
   Sequence sent = 0;
   Sequence remote_consumed = 0;  // the peer has released all payloads up to this one
   Sequence remote_received = 0;  // the peer has received all payloads up to this one
-  std::deque<Unacked> unacked;  // sorted by sequence number
+  std::deque<Unacked> unacked;   // sorted by sequence number
   // Unreleased zero-copy payloads and their buffer indices, sorted by sequence number.
   std::deque<std::pair<Sequence, std::uint32_t>> zero_copy_sends;
   bool copy_only = false;  // the peer cannot map our memory
@@ -137,10 +144,10 @@ struct Transport::Peer {
   // Receive state.
   bool receive = false;
   std::unique_ptr<Region> mailbox;
-  Sequence received = 0;                     // all payloads up to this one have been returned by poll()
-  Sequence consumed = 0;                     // all payloads up to this one have been released
-  std::map<Sequence, StoredPayload> out_of_order;   // waiting for an earlier payload
-  std::map<Sequence, StoredPayload> held;    // returned by poll(), not yet counted in `consumed`
+  Sequence received = 0;                           // all payloads up to this one have been returned by poll()
+  Sequence consumed = 0;                           // all payloads up to this one have been released
+  std::map<Sequence, StoredPayload> out_of_order;  // waiting for an earlier payload
+  std::map<Sequence, StoredPayload> held;          // returned by poll(), not yet counted in `consumed`
   std::map<std::string, MappedBuffer> mapped_buffers;  // by the region's key
   std::uint64_t lru_clock = 0;
   std::set<Sequence> declined;  // unmappable zero-copy payloads, not yet reported to the sender
@@ -149,10 +156,10 @@ struct Transport::Peer {
   bool hello_due = false;
   bool hello_confirmed = false;  // the peer has confirmed our current hello
   std::optional<Time> hello_sent;
-  unsigned hellos = 0;          // retransmissions so far
-  std::optional<Time> granted;  // when the first hello with a mailbox was sent
-  bool round_trip_valid = false;           // the peer was already polling when it answered that hello
-  bool hello_received = false;         // at least one hello has arrived
+  unsigned hellos = 0;            // retransmissions so far
+  std::optional<Time> granted;    // when the first hello with a mailbox was sent
+  bool round_trip_valid = false;  // the peer was already polling when it answered that hello
+  bool hello_received = false;    // at least one hello has arrived
 
   std::optional<Duration> round_trip;  // minimum over the handshake and all pings
   void record_round_trip(Duration elapsed) { round_trip = std::min(round_trip.value_or(elapsed), elapsed); }

@@ -4,8 +4,8 @@
 #include <type_traits>
 #include <utility>
 
-#include "transports/device_memory.h"
 #include "base/dynamic_library.h"
+#include "transports/device_memory.h"
 
 namespace gossamer {
 
@@ -98,7 +98,8 @@ class CudaMemory final : public DeviceMemory {
     GOSSAMER_TRY(check(driver_.cuDeviceGet(&handle_, device), "selecting the device"));
     char text[256] = {};
     if (driver_.cuDeviceGetName(text, sizeof text - 1, handle_) == kSuccess) name_ = text;
-    GOSSAMER_TRY(check(driver_.cuDevicePrimaryCtxRetain(&context_, handle_), "retaining the primary context"));
+    GOSSAMER_TRY(
+        check(driver_.cuDevicePrimaryCtxRetain(&context_, handle_), "retaining the primary context"));
     int ordering = 0;
     const bool known = driver_.cuDeviceGetAttribute(&ordering, kWritesOrdering, handle_) == kSuccess;
     flushes_ = known && ordering < kOrderedForOwner && driver_.cuFlushGPUDirectRDMAWrites != nullptr;
@@ -115,8 +116,8 @@ class CudaMemory final : public DeviceMemory {
     GOSSAMER_TRY(check(driver_.cuMemAlloc(&address, size), "allocating " + std::to_string(size) + " bytes"));
     // Without this attribute a copy may return early, and the NIC would send stale data.
     const unsigned enable = 1;
-    auto done =
-        check(driver_.cuPointerSetAttribute(&enable, kSyncMemops, address), "enabling synchronous memory operations");
+    auto done = check(driver_.cuPointerSetAttribute(&enable, kSyncMemops, address),
+                      "enabling synchronous memory operations");
     if (done) done = check(driver_.cuMemsetD8Async(address, 0, size, kStreamPerThread), "clearing memory");
     if (done) done = check(driver_.cuStreamSynchronize(kStreamPerThread), "clearing memory");
     if (done) return reinterpret_cast<std::byte*>(address);
@@ -135,8 +136,8 @@ class CudaMemory final : public DeviceMemory {
     const ContextGuard current(driver_, context_);
     GOSSAMER_TRY(check(current.status, "activating the context"));
     GOSSAMER_TRY(check(driver_.cuMemcpyAsync(reinterpret_cast<Address>(to), reinterpret_cast<Address>(from),
-                                            size, kStreamPerThread),
-                      "copying " + std::to_string(size) + " bytes"));
+                                             size, kStreamPerThread),
+                       "copying " + std::to_string(size) + " bytes"));
     return check(driver_.cuStreamSynchronize(kStreamPerThread), "copying " + std::to_string(size) + " bytes");
   }
 
@@ -145,14 +146,14 @@ class CudaMemory final : public DeviceMemory {
     const ContextGuard current(driver_, context_);
     GOSSAMER_TRY(check(current.status, "activating the context"));
     return check(driver_.cuFlushGPUDirectRDMAWrites(kFlushCurrentContext, kFlushToOwner),
-                "flushing GPUDirect RDMA writes");
+                 "flushing GPUDirect RDMA writes");
   }
 
  private:
   Result<> check(Status status, const std::string& action) const {
     if (status == kSuccess) return {};
-    return fail(Errc::io,
-                "CUDA device " + std::to_string(device_) + ", " + action + ": " + driver_.format_status(status));
+    return fail(Errc::io, "CUDA device " + std::to_string(device_) + ", " + action + ": " +
+                              driver_.format_status(status));
   }
 
   const Driver driver_;
@@ -166,8 +167,9 @@ class CudaMemory final : public DeviceMemory {
 Result<Driver> load(const std::string& name) {
   auto library = DynamicLibrary::open({name});
   if (!library)
-    return fail(Errc::unsupported, "no CUDA driver (" + library.error().message +
-                                       "); install the NVIDIA driver, or start the container with --gpus all");
+    return fail(Errc::unsupported,
+                "no CUDA driver (" + library.error().message +
+                    "); install the NVIDIA driver, or start the container with --gpus all");
   Driver driver;
 #define GOSSAMER_BIND(name, symbol, parameters) library->bind(driver.name, symbol);
   GOSSAMER_CUDA_FUNCTIONS(GOSSAMER_BIND)
@@ -191,7 +193,8 @@ Result<std::shared_ptr<DeviceMemory>> make_cuda_memory(const CudaMemoryOptions& 
     return fail(Errc::unsupported, "no CUDA device found; check nvidia-smi and CUDA_VISIBLE_DEVICES");
   if (options.device < 0 || options.device >= count)
     return fail(Errc::invalid_argument, "CUDA device " + std::to_string(options.device) +
-                                            " does not exist; valid indices are 0 to " + std::to_string(count - 1));
+                                            " does not exist; valid indices are 0 to " +
+                                            std::to_string(count - 1));
   auto memory = std::make_shared<CudaMemory>(driver);
   GOSSAMER_TRY(memory->open(options.device));
   return memory;

@@ -76,7 +76,7 @@ struct Put {
   const Target* target = nullptr;
   std::size_t target_offset = 0;
   std::span<const std::byte> notification;  // copied before put() returns; at most kNotificationSizeMax
-  std::uint64_t token = 0;            // chosen by the caller, returned in Completion
+  std::uint64_t token = 0;                  // chosen by the caller, returned in Completion
 };
 
 // Validates a put: the notification fits, a non-empty put has a source and a target, and the range is inside
@@ -85,7 +85,8 @@ inline bool within_bounds(const Put& put) {
   const auto inside = [&](std::size_t offset, std::size_t size) {
     return offset <= size && put.size <= size - offset;
   };
-  if (put.notification.size() > kNotificationSizeMax || (put.size > 0 && (!put.source || !put.target))) return false;
+  if (put.notification.size() > kNotificationSizeMax || (put.size > 0 && (!put.source || !put.target)))
+    return false;
   return (!put.source || inside(put.source_offset, put.source->memory().size)) &&
          (!put.target || inside(put.target_offset, put.target->size()));
 }

@@ -85,7 +85,7 @@ struct Endpoint {
   std::mutex mutex;  // guards everything below
   bool open = true;
   bool state_changed = false;  // a link has gone down, or a full inbox has room again
-  bool armed = false;      // the owner sleeps on `event`, or will sleep soon
+  bool armed = false;          // the owner sleeps on `event`, or will sleep soon
   std::vector<InboxEntry> inbox;
   std::vector<std::shared_ptr<SharedLink>> incoming;
   std::unordered_map<std::uint64_t, std::shared_ptr<SharedRegion>> regions;
@@ -205,8 +205,7 @@ class LoopbackLink final : public Link {
 
   Result<std::unique_ptr<Mapping>> map(const RemoteRegion& remote) override {
     GOSSAMER_TRY_ASSIGN(auto region, find(remote));
-    if (region->device)
-      return fail(Errc::unsupported, "cannot map the region: it is device memory");
+    if (region->device) return fail(Errc::unsupported, "cannot map the region: it is device memory");
     if (region->owned.size() == 0)
       return fail(Errc::unsupported, "cannot map the region: it is caller-owned memory");
     return std::make_unique<LoopbackMapping>(std::move(region));
@@ -265,8 +264,7 @@ class LoopbackLink final : public Link {
     Reader reader(remote.key);
     const auto endpoint = reader.get<std::uint64_t>();
     const auto id = reader.get<std::uint64_t>();
-    if (!reader.ok() || reader.left() != 0)
-      return fail(Errc::corrupt, "the region key is malformed");
+    if (!reader.ok() || reader.left() != 0) return fail(Errc::corrupt, "the region key is malformed");
     if (endpoint != peer_->id)
       return fail(Errc::corrupt,
                   "the region key belongs to another fabric or to an earlier incarnation of the peer");
@@ -282,7 +280,8 @@ class LoopbackLink final : public Link {
   bool down() const { return shared_->peer_gone.load(std::memory_order_acquire); }
 
   void mark_down() {
-    if (!shared_->peer_gone.exchange(true, std::memory_order_acq_rel)) local_->endpoint->notify_state_change();
+    if (!shared_->peer_gone.exchange(true, std::memory_order_acq_rel))
+      local_->endpoint->notify_state_change();
   }
 
   Errc inbox_has_room() {
@@ -360,7 +359,8 @@ class LoopbackFabric final : public Fabric {
   std::string_view name() const override { return "loopback"; }
   std::string description() const override {
     std::string text = "loopback (in-process copies)";
-    if (const auto& device = local_->options.device.memory) text += " with device memory on " + device->name();
+    if (const auto& device = local_->options.device.memory)
+      text += " with device memory on " + device->name();
     if (!local_->device_error.empty()) text += " (last device error: " + local_->device_error + ")";
     return text;
   }

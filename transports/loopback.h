@@ -1,8 +1,8 @@
 // A fabric between the peers of one process: threads of one program, or many peers on one thread.
 //
 // The fabric behaves like RDMA on one host. put() copies straight into the receiver's registered memory, on
-// the sender's thread, and queues the notification for the receiver's next poll(). Nothing is lost, and nothing is
-// reordered between two peers. The queues are bounded, so that would_block occurs as on a network.
+// the sender's thread, and queues the notification for the receiver's next poll(). Nothing is lost, and
+// nothing is reordered between two peers. The queues are bounded, so that would_block occurs as on a network.
 #pragma once
 
 #include <cstddef>

@@ -75,17 +75,17 @@ class AdPsgd final : public Mixer {
       return Plan{};
     }
     if (arrival.header.kind != kRequest || requests_.contains(arrival.from))
-      return fail(
-          Errc::corrupt,
-          fmt::format("peer {} sent a duplicate request or a payload of unknown kind {}",
-                      arrival.from, arrival.header.kind));
+      return fail(Errc::corrupt,
+                  fmt::format("peer {} sent a duplicate request or a payload of unknown kind {}",
+                              arrival.from, arrival.header.kind));
     Buffer<float> theirs =
         free_.empty() ? Buffer<float>(setup_.stream, setup_.layout->size()) : std::move(free_.back());
     if (!free_.empty()) free_.pop_back();
     GOSSAMER_TRY(decode_vector(stream, setup_, arrival, theirs.span()));
     requests_.emplace(arrival.from, std::move(theirs));
     Plan plan;
-    plan.send.push_back({.id = 0, .phase = kReply, .kind = awaiting_reply_ ? kThird : kHalf, .to = {arrival.from}});
+    plan.send.push_back(
+        {.id = 0, .phase = kReply, .kind = awaiting_reply_ ? kThird : kHalf, .to = {arrival.from}});
     return plan;
   }
 
@@ -108,7 +108,7 @@ class AdPsgd final : public Mixer {
 
   MixerSetup setup_;
   std::span<const float> snapshot_;  // changes with every correction
-  Buffer<float> sent_;             // the vector sent in the open request
+  Buffer<float> sent_;               // the vector sent in the open request
   Buffer<float> received_, delta_;
   std::map<PeerId, Buffer<float>> requests_;  // requests waiting for a reply
   std::vector<Buffer<float>> free_;

@@ -54,7 +54,7 @@ class AdaGossip final : public Mixer {
     ++rounds_;
     const double correct = 1 / (1 - std::pow(static_cast<double>(kAdaBeta), rounds_));
     clip_by_rms(stream, kAdaBeta, static_cast<float>(correct), static_cast<float>(setup_.step_size),
-                  square_.span(), add);
+                square_.span(), add);
     return Affine{};
   }
 

@@ -122,7 +122,7 @@ class AllGather final : public Mixer {
   MixerSetup setup_;
   std::span<const float> fresh_;  // u, or the gradient without momentum
   Buffer<float> velocity_;        // u
-  Buffer<float> residual_;         // v, after encode()
+  Buffer<float> residual_;        // v, after encode()
   Buffer<float> own_;             // q of this peer, as the others decode it
   Buffer<float> sum_;
 };

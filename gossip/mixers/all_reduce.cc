@@ -96,7 +96,8 @@ Result<std::unique_ptr<Mixer>> make_all_reduce(const MixerSetup& setup) {
 Algorithm all_reduce_algorithm() {
   return {.name = "all-reduce",
           .summary =
-              "Ring all-reduce of the gradients, as in DDP; equivalent to large-batch training with any optimizer.",
+              "Ring all-reduce of the gradients, as in DDP; equivalent to large-batch training with any "
+              "optimizer.",
           .source = "Patarasuk and Yuan 2009 (ring all-reduce)",
           .exchanges = Exchanges::gradient,
           .fp32_only = true,

@@ -79,7 +79,8 @@ class Motef final : public Mixer {
                                                arrival.from, model_bytes, end));
       const double weight = weight_from(*info.edges, arrival.from);
       GOSSAMER_TRY(models_.add(stream, weight, bytes.first(model_bytes)));
-      GOSSAMER_TRY(trackers_.add(stream, weight, bytes.subspan(aligned(model_bytes), end - aligned(model_bytes))));
+      GOSSAMER_TRY(
+          trackers_.add(stream, weight, bytes.subspan(aligned(model_bytes), end - aligned(model_bytes))));
     }
     return Plan{};
   }

@@ -18,9 +18,9 @@
 // * aggregate: one own replica and one sum for all neighbours (aggregate.h).  Correct only while W never
 //   changes, so it is rejected on schedules.
 // * per edge: a replica for each direction of each edge, touched when that edge is active.  One payload per
-//   edge.  Works on any schedule and preserves the mean exactly: one end of an edge adds gamma w (h_ji - h_ij),
-//   the other end subtracts it.  If an edge has only one direction, its head adds gamma w h and its tail
-//   subtracts it, so W need only be doubly stochastic.
+//   edge.  Works on any schedule and preserves the mean exactly: one end of an edge adds gamma w (h_ji -
+//   h_ij), the other end subtracts it.  If an edge has only one direction, its head adds gamma w h and its
+//   tail subtracts it, so W need only be doubly stochastic.
 #include <fmt/format.h>
 #include <xxhash.h>
 #include <algorithm>
@@ -78,9 +78,8 @@ class Choco : public Mixer {
     if (theirs != hash_of(replica))
       return fail(
           Errc::corrupt,
-          fmt::format(
-              "replica mismatch with peer {} in round {}: a difference was lost or applied twice",
-              arrival.from, arrival.header.round));
+          fmt::format("replica mismatch with peer {} in round {}: a difference was lost or applied twice",
+                      arrival.from, arrival.header.round));
     return {};
   }
 
@@ -260,11 +259,14 @@ Result<std::unique_ptr<Mixer>> make_choco(const MixerSetup& setup) {
                 fmt::format("choco-sgd requires 0 < mixing.step_size <= 1, got {}", setup.step_size));
   const bool is_static = setup.topology->period() == 1;
   if (setup.replicas == ReplicaForm::aggregate && !is_static)
-    return fail(Errc::invalid_argument, fmt::format("mixing.replicas: aggregate requires a static graph, but {} is time-varying; use mixing.replicas: per-edge, or a static graph",
-                                                    setup.topology->name()));
+    return fail(Errc::invalid_argument,
+                fmt::format("mixing.replicas: aggregate requires a static graph, but {} is time-varying; use "
+                            "mixing.replicas: per-edge, or a static graph",
+                            setup.topology->name()));
   if (setup.replicas == ReplicaForm::aggregate && setup.elastic)
     return fail(Errc::invalid_argument,
-                "mixing.replicas: aggregate does not support membership.mode: elastic; use mixing.replicas: per-edge");
+                "mixing.replicas: aggregate does not support membership.mode: elastic; use mixing.replicas: "
+                "per-edge");
   if (setup.replicas == ReplicaForm::per_edge || !is_static || setup.elastic)
     return std::make_unique<ChocoPerEdge>(setup);
   return std::make_unique<ChocoAggregate>(setup);
@@ -274,7 +276,8 @@ Result<std::unique_ptr<Mixer>> make_choco(const MixerSetup& setup) {
 
 Algorithm choco_algorithm() {
   return {.name = "choco-sgd",
-          .summary = "Gossip on compressed differences between each model and a replica that its neighbours track.",
+          .summary =
+              "Gossip on compressed differences between each model and a replica that its neighbours track.",
           .source = "Koloskova et al., ICML 2019 and ICLR 2020, arXiv 1902.00340 and 1907.09356",
           .weights = Weights::doubly,
           .keeps_mean = true,

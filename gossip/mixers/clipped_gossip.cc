@@ -4,8 +4,8 @@
 //     x_i <- x_i + sum_j w_ij clip(x_j - x_i, tau),       clip(v, tau) = v min(1, tau / |v|)
 //
 // so no neighbour, whatever it sends, moves a peer by more than w_ij tau a round.  Payloads that do not
-// decode or contain NaN are ignored.  The mean is preserved only while nothing is clipped.  With tau infinite this
-// is D-PSGD; with tau = 0 models never mix.
+// decode or contain NaN are ignored.  The mean is preserved only while nothing is clipped.  With tau infinite
+// this is D-PSGD; with tau = 0 models never mix.
 #include <fmt/format.h>
 #include <cmath>
 
@@ -64,9 +64,9 @@ class ClippedGossip final : public Mixer {
 
 Result<std::unique_ptr<Mixer>> make_clipped_gossip(const MixerSetup& setup) {
   if (!(setup.clip >= 0))
-    return fail(
-        Errc::invalid_argument,
-        fmt::format("clipped-gossip requires mixing.clip >= 0 (a distance between models), got {}", setup.clip));
+    return fail(Errc::invalid_argument,
+                fmt::format("clipped-gossip requires mixing.clip >= 0 (a distance between models), got {}",
+                            setup.clip));
   return std::make_unique<ClippedGossip>(setup);
 }
 

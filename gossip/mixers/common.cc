@@ -22,13 +22,15 @@ Plan exchange_with_neighbours(const Neighbourhood& edges) {
 
 Result<> check_payload(const Arrival& arrival, CodecId codec, std::uint64_t count) {
   if (arrival.header.codec != static_cast<std::uint16_t>(codec))
-    return fail(Errc::version,
-                fmt::format("peer {} sent codec {}, but this peer uses {}; start all peers with the same config file",
-                            arrival.from, arrival.header.codec, static_cast<int>(codec)));
+    return fail(
+        Errc::version,
+        fmt::format("peer {} sent codec {}, but this peer uses {}; start all peers with the same config file",
+                    arrival.from, arrival.header.codec, static_cast<int>(codec)));
   if (arrival.header.count != count)
-    return fail(Errc::version,
-                fmt::format("peer {} sent a vector of {} elements, expected {}; all peers must use the same model",
-                            arrival.from, arrival.header.count, count));
+    return fail(
+        Errc::version,
+        fmt::format("peer {} sent a vector of {} elements, expected {}; all peers must use the same model",
+                    arrival.from, arrival.header.count, count));
   return {};
 }
 
@@ -58,8 +60,8 @@ double weight_from(const Neighbourhood& edges, PeerId from) {
   return edge->weight;
 }
 
-void add_difference(Stream& stream, double weight, std::span<const float> received, std::span<const float> own,
-                    std::span<float> sum) {
+void add_difference(Stream& stream, double weight, std::span<const float> received,
+                    std::span<const float> own, std::span<float> sum) {
   add_difference(stream, 1, static_cast<float>(weight), received, own, sum);
 }
 

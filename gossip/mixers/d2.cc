@@ -2,7 +2,8 @@
 //
 //     x_{t+1} = W (2 x_t - x_{t-1} - eta_t g_t + eta_{t-1} g_{t-1}),      x_1 = W (x_0 - eta_0 g_0)
 //
-// The published vector is s_t = x_t - eta_t g_t, and c_{t-1} = x_t - s_{t-1} is the correction of the previous round, so the bracket is z_t = s_t + c_{t-1} and
+// The published vector is s_t = x_t - eta_t g_t, and c_{t-1} = x_t - s_{t-1} is the correction of the
+// previous round, so the bracket is z_t = s_t + c_{t-1} and
 //
 //     c_t = c_{t-1} + sum_j w_ij (z_j - z_i)
 //
@@ -46,7 +47,8 @@ class D2 final : public Mixer {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), correction_.span());
+    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(),
+                          correction_.span());
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {

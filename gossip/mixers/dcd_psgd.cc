@@ -76,14 +76,13 @@ Result<std::unique_ptr<Mixer>> make_dcd_psgd(const MixerSetup& setup) {
 }  // namespace
 
 Algorithm dcd_psgd_algorithm() {
-  return {
-      .name = "dcd-psgd",
-      .summary = "D-PSGD with compressed model updates, which the neighbours replay on their replicas.",
-      .source = "Tang et al., NeurIPS 2018, arXiv 1803.06443",
-      .weights = Weights::symmetric,
-      .shape = Shape::fixed,
-      .lossy_codecs = true,
-      .make = make_dcd_psgd};
+  return {.name = "dcd-psgd",
+          .summary = "D-PSGD with compressed model updates, which the neighbours replay on their replicas.",
+          .source = "Tang et al., NeurIPS 2018, arXiv 1803.06443",
+          .weights = Weights::symmetric,
+          .shape = Shape::fixed,
+          .lossy_codecs = true,
+          .make = make_dcd_psgd};
 }
 
 }  // namespace gossamer

@@ -19,8 +19,8 @@
 #include <utility>
 
 #include "gossip/algorithms.h"
-#include "gossip/mixers/mixers.h"
 #include "gossip/mixers/local_steps.h"
+#include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 
 namespace gossamer {

@@ -54,14 +54,15 @@ class DeepSqueeze final : public Mixer {
   void save(Writer& writer) const override { save_vector(setup_, writer, error_); }
   Result<> load(Reader& reader) override {
     load_vector(setup_, reader, error_);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for deep-squeeze");
+    return reader.ok() ? Result<>{}
+                       : fail(Errc::corrupt, "the checkpoint has invalid state for deep-squeeze");
   }
 
  private:
   MixerSetup setup_;
   std::span<const float> snapshot_;
-  Buffer<float> error_;  // e
-  Buffer<float> decoded_;   // c of this peer
+  Buffer<float> error_;    // e
+  Buffer<float> decoded_;  // c of this peer
   Buffer<float> received_, sum_;
 };
 
@@ -76,8 +77,7 @@ Result<std::unique_ptr<Mixer>> make_deep_squeeze(const MixerSetup& setup) {
 
 Algorithm deep_squeeze_algorithm() {
   return {.name = "deep-squeeze",
-          .summary =
-              "Gossip on compressed models, with error feedback.",
+          .summary = "Gossip on compressed models, with error feedback.",
           .source = "Tang et al. 2019, arXiv 1907.07346",
           .weights = Weights::symmetric,
           .keeps_mean = true,

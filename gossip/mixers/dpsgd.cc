@@ -8,9 +8,9 @@
 // With a rounding codec (fp16, bf16) the difference is taken between the rounded models of both ends,
 // Q(x_j) - Q(x_i), which preserves the mean where Q(x_j) - x_i would not.
 //
-// If rounds overlap (synchronization: stale), a correction may be s rounds late.  Then x <- x + l (x of s rounds
-// ago), with l an eigenvalue of W - I in [-2, 0], diverges unless -l < 2 sin(pi / (2 (2s + 1))) (Levin and
-// May 1976, on delayed linear maps).  So each correction is damped by sin(pi / (2 (2s + 1))): 1/2, 0.309,
+// If rounds overlap (synchronization: stale), a correction may be s rounds late.  Then x <- x + l (x of s
+// rounds ago), with l an eigenvalue of W - I in [-2, 0], diverges unless -l < 2 sin(pi / (2 (2s + 1))) (Levin
+// and May 1976, on delayed linear maps).  So each correction is damped by sin(pi / (2 (2s + 1))): 1/2, 0.309,
 // 0.223, ... for s = 1, 2, 3.
 #include <fmt/format.h>
 #include <cmath>

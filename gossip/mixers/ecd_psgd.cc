@@ -57,7 +57,8 @@ class EcdPsgd final : public Mixer {
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     copy(stream, decoded_.span(), sent_.span());
-    GOSSAMER_TRY(add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sent_.span()));
+    GOSSAMER_TRY(
+        add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sent_.span()));
     const double share = 2 / static_cast<double>(t_);
     blend(stream, 1 - share, estimate_.span(), share, sent_.span(), 1, estimate_.span());
     return Plan{};
@@ -76,7 +77,8 @@ class EcdPsgd final : public Mixer {
     t_ = reader.get<std::uint64_t>();
     load_vector(setup_, reader, model_);
     load_vector(setup_, reader, estimate_);
-    return reader.ok() && t_ >= 1 ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for ecd-psgd");
+    return reader.ok() && t_ >= 1 ? Result<>{}
+                                  : fail(Errc::corrupt, "the checkpoint has invalid state for ecd-psgd");
   }
 
  private:

@@ -48,8 +48,8 @@ class Gosgd final : public Mixer {
                          std::span<std::byte> out) override {
     weight_ /= 2;
     put_number(stream, weight_, out);
-    GOSSAMER_TRY_ASSIGN(Encoded encoded,
-                        encode_vector(stream, setup_, snapshot_, 0, out.subspan(kShareSize), received_.span()));
+    GOSSAMER_TRY_ASSIGN(Encoded encoded, encode_vector(stream, setup_, snapshot_, 0, out.subspan(kShareSize),
+                                                       received_.span()));
     encoded.used += kShareSize;
     return encoded;
   }
@@ -68,7 +68,8 @@ class Gosgd final : public Mixer {
     GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().subspan(kShareSize), received_.span()));
     weight_ += weight;
     if (!(weight > 0)) return Plan{};
-    add_difference(stream, 0, static_cast<float>(weight / weight_), received_.span(), snapshot_, delta_.span());
+    add_difference(stream, 0, static_cast<float>(weight / weight_), received_.span(), snapshot_,
+                   delta_.span());
     moved_ = true;
     return Plan{};
   }
@@ -88,7 +89,7 @@ class Gosgd final : public Mixer {
  private:
   MixerSetup setup_;
   std::span<const float> snapshot_;  // changes with every correction
-  double weight_ = 1;              // a
+  double weight_ = 1;                // a
   Buffer<float> received_, delta_;
   bool moved_ = false;
 };
@@ -98,13 +99,12 @@ Result<std::unique_ptr<Mixer>> make_gosgd(const MixerSetup& setup) { return std:
 }  // namespace
 
 Algorithm gosgd_algorithm() {
-  return {
-      .name = "gosgd",
-      .summary = "Each peer pushes its model to a random neighbour asynchronously, without a reply.",
-      .source = "Blot et al. 2016, arXiv 1611.09726",
-      .asynchronous = true,
-      .elastic = true,
-      .make = make_gosgd};
+  return {.name = "gosgd",
+          .summary = "Each peer pushes its model to a random neighbour asynchronously, without a reply.",
+          .source = "Blot et al. 2016, arXiv 1611.09726",
+          .asynchronous = true,
+          .elastic = true,
+          .make = make_gosgd};
 }
 
 }  // namespace gossamer

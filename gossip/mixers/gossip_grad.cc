@@ -6,8 +6,8 @@
 // Peers exchange updates, not models: d = s - x, the published vector minus the model before the local steps.
 // With plain SGD d is -eta g.  On other graphs x_i <- s_i + sum_j w_ij (d_j - d_i).
 //
-// Updates alone exert no force that pulls the models together, and the models drift apart until training fails.  So
-// in one of kPeriods periods of the schedule the peers exchange models instead.  A period of
+// Updates alone exert no force that pulls the models together, and the models drift apart until training
+// fails.  So in one of kPeriods periods of the schedule the peers exchange models instead.  A period of
 // one-peer-exponential averages the models of 2^k peers exactly.
 #include <fmt/format.h>
 
@@ -81,8 +81,7 @@ Result<std::unique_ptr<Mixer>> make_gossip_grad(const MixerSetup& setup) {
 
 Algorithm gossip_grad_algorithm() {
   return {.name = "gossip-grad",
-          .summary =
-              "Peers average their updates with a rotating partner, and periodically their models.",
+          .summary = "Peers average their updates with a rotating partner, and periodically their models.",
           .source = "Daily et al. 2018, arXiv 1803.05880",
           .weights = Weights::doubly,
           .keeps_mean = true,

@@ -53,8 +53,7 @@ class GradientTracking final : public Mixer {
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), 2 * setup_.layout->size()));
-      const std::size_t half =
-          arrival.bytes.size() / 2;  // the supported codecs have a fixed size
+      const std::size_t half = arrival.bytes.size() / 2;  // the supported codecs have a fixed size
       const double weight = weight_from(*info.edges, arrival.from);
       GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().first(half), received_.span()));
       add_difference(stream, weight, received_.span(), decoded_x_.span(), sum_.span());
@@ -81,7 +80,8 @@ class GradientTracking final : public Mixer {
   Result<> load(Reader& reader) override {
     load_vector(setup_, reader, tracker_);
     load_vector(setup_, reader, old_);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for gradient-tracking");
+    return reader.ok() ? Result<>{}
+                       : fail(Errc::corrupt, "the checkpoint has invalid state for gradient-tracking");
   }
 
  private:

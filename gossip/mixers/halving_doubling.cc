@@ -106,13 +106,14 @@ Result<std::unique_ptr<Mixer>> make_halving_doubling(const MixerSetup& setup) {
 }  // namespace
 
 Algorithm halving_doubling_algorithm() {
-  return {.name = "all-reduce-halving-doubling",
-          .summary = "All-reduce by recursive halving and doubling in 2 log2 n phases; n must be a power of two.",
-          .source = "Thakur, Rabenseifner and Gropp 2005",
-          .exchanges = Exchanges::gradient,
-          .shape = Shape::power_of_two,
-          .fp32_only = true,
-          .make = make_halving_doubling};
+  return {
+      .name = "all-reduce-halving-doubling",
+      .summary = "All-reduce by recursive halving and doubling in 2 log2 n phases; n must be a power of two.",
+      .source = "Thakur, Rabenseifner and Gropp 2005",
+      .exchanges = Exchanges::gradient,
+      .shape = Shape::power_of_two,
+      .fp32_only = true,
+      .make = make_halving_doubling};
 }
 
 }  // namespace gossamer

@@ -33,8 +33,8 @@ Result<> decode_vector(Stream& stream, const MixerSetup& setup, std::span<const 
 double weight_from(const Neighbourhood& edges, PeerId from);
 
 // sum += weight * (theirs - own)
-void add_difference(Stream& stream, double weight, std::span<const float> received, std::span<const float> own,
-                    std::span<float> sum);
+void add_difference(Stream& stream, double weight, std::span<const float> received,
+                    std::span<const float> own, std::span<float> sum);
 
 // Computes sum += factor * sum_j w_ij (x_j - decoded) for payloads written by encode_vector(), with
 // `received` as scratch space. Returns an empty plan.

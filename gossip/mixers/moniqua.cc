@@ -10,8 +10,8 @@
 // Nothing is stored between rounds.  B = 2 theta / (1 - e) leaves room for the error of the codec, e B / 2.
 //
 // A difference beyond theta would be wrong by B silently.  So each payload carries |y_i|^2, and
-// the receiver compares it with the square of its own y_j, which is bitwise identical if and only if all k are
-// right. All peers use the same random numbers in a round, so that the errors of equal models cancel.
+// the receiver compares it with the square of its own y_j, which is bitwise identical if and only if all k
+// are right. All peers use the same random numbers in a round, so that the errors of equal models cancel.
 #include <fmt/format.h>
 
 #include "base/random.h"
@@ -49,8 +49,9 @@ class Moniqua final : public Mixer {
                          std::span<std::byte> out) override {
     copy(stream, snapshot_, received_.span());
     wrap_modulo(stream, period_, {}, received_.span());
-    GOSSAMER_TRY_ASSIGN(Encoded encoded, encode_vector(stream, setup_, received_.span(),
-                                                       mix_seed(setup_.seed, info.round), out, decoded_.span()));
+    GOSSAMER_TRY_ASSIGN(Encoded encoded,
+                        encode_vector(stream, setup_, received_.span(), mix_seed(setup_.seed, info.round),
+                                      out, decoded_.span()));
     wrap_modulo(stream, period_, snapshot_, decoded_.span());
     put_number(stream, squared_norm(stream, decoded_.span()), out.subspan(encoded.used));
     encoded.used += kNormSize;
@@ -94,26 +95,24 @@ constexpr CodecId kMoniquaCodecs[] = {CodecId::int8, CodecId::int4, CodecId::qsg
 
 Result<std::unique_ptr<Mixer>> make_moniqua(const MixerSetup& setup) {
   if (!(setup.bound > 0 && setup.bound < 1e30))
-    return fail(Errc::invalid_argument,
-                fmt::format("moniqua requires mixing.bound > 0 (the maximum element-wise difference between neighbours), got {}",
-                            setup.bound));
+    return fail(Errc::invalid_argument, fmt::format("moniqua requires mixing.bound > 0 (the maximum "
+                                                    "element-wise difference between neighbours), got {}",
+                                                    setup.bound));
   return std::make_unique<Moniqua>(setup);
 }
 
 }  // namespace
 
 Algorithm moniqua_algorithm() {
-  return {
-      .name = "moniqua",
-      .summary =
-          "D-PSGD with modulo quantization, which needs few bits and no extra state.",
-      .source = "Lu and De Sa, ICML 2020, arXiv 2002.11787",
-      .weights = Weights::symmetric,
-      .keeps_mean = true,
-      .drops_late = true,
-      .codecs = kMoniquaCodecs,
-      .elastic = true,
-      .make = make_moniqua};
+  return {.name = "moniqua",
+          .summary = "D-PSGD with modulo quantization, which needs few bits and no extra state.",
+          .source = "Lu and De Sa, ICML 2020, arXiv 2002.11787",
+          .weights = Weights::symmetric,
+          .keeps_mean = true,
+          .drops_late = true,
+          .codecs = kMoniquaCodecs,
+          .elastic = true,
+          .make = make_moniqua};
 }
 
 }  // namespace gossamer

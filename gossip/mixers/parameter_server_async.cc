@@ -40,7 +40,9 @@ class AsyncParameterServer final : public Mixer {
         move_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "parameter-server-async"; }
-  MixerTraits traits() const override { return {.asynchronous = true, .exactly_once = true, .server = server_}; }
+  MixerTraits traits() const override {
+    return {.asynchronous = true, .exactly_once = true, .server = server_};
+  }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   void start(std::span<const float> common) override {
@@ -78,9 +80,10 @@ class AsyncParameterServer final : public Mixer {
   Result<Plan> arrived(Stream& stream, const RoundInfo&, std::span<const Arrival> arrivals) override {
     const Arrival& arrival = arrivals.front();
     const bool expected = is_server() ? arrival.header.kind == kPush && requests_.insert(arrival.from).second
-                                   : arrival.header.kind == kReply && arrival.from == server_;
+                                      : arrival.header.kind == kReply && arrival.from == server_;
     if (!expected)
-      return fail(Errc::corrupt, fmt::format("peer {} sent an unexpected payload of kind {}; expected one push per worker, or the server's reply",
+      return fail(Errc::corrupt, fmt::format("peer {} sent an unexpected payload of kind {}; expected one "
+                                             "push per worker, or the server's reply",
                                              arrival.from, arrival.header.kind));
     GOSSAMER_TRY(decode_vector(stream, setup_, arrival, received_.span()));
     Plan plan;
@@ -131,9 +134,9 @@ class AsyncParameterServer final : public Mixer {
 
   MixerSetup setup_;
   PeerId server_;
-  float share_;                    // 1/n
+  float share_;                      // 1/n
   std::span<const float> snapshot_;  // changes with every correction
-  Buffer<float> base_;             // worker: b; server: z
+  Buffer<float> base_;               // worker: b; server: z
   Buffer<float> received_, move_;
   std::set<PeerId> requests_;  // workers waiting for a reply
   bool started_ = false;
@@ -143,8 +146,8 @@ class AsyncParameterServer final : public Mixer {
 Result<std::unique_ptr<Mixer>> make_parameter_server_async(const MixerSetup& setup) {
   const Neighbourhood edges = setup.topology->at(0, setup.self);
   const PeerId server = setup.peers == 2                     ? 0
-                     : edges.in.size() == setup.peers - 1 ? setup.self
-                                                          : edges.in.front().peer;
+                        : edges.in.size() == setup.peers - 1 ? setup.self
+                                                             : edges.in.front().peer;
   return std::make_unique<AsyncParameterServer>(setup, server);
 }
 
@@ -152,8 +155,7 @@ Result<std::unique_ptr<Mixer>> make_parameter_server_async(const MixerSetup& set
 
 Algorithm parameter_server_async_algorithm() {
   return {.name = "parameter-server-async",
-          .summary =
-              "Workers asynchronously push their updates to a parameter server and pull its model.",
+          .summary = "Workers asynchronously push their updates to a parameter server and pull its model.",
           .source = "Li et al., OSDI 2014; Dean et al., NeurIPS 2012 (Downpour SGD)",
           .shape = Shape::star,
           .asynchronous = true,

@@ -92,8 +92,8 @@ class PowerGossip final : public Mixer {
       const std::size_t before = phase_ == 0 ? whole_ : 0, count = before + product.size();
       GOSSAMER_TRY(check_payload(arrival, CodecId::none, count));
       if (arrival.bytes.size() != count * sizeof(float))
-        return fail(Errc::corrupt, fmt::format("peer {} sent low-rank factors of {} bytes, expected {}", arrival.from,
-                                               arrival.bytes.size(), count * sizeof(float)));
+        return fail(Errc::corrupt, fmt::format("peer {} sent low-rank factors of {} bytes, expected {}",
+                                               arrival.from, arrival.bytes.size(), count * sizeof(float)));
       const std::span<const float> theirs(reinterpret_cast<const float*>(arrival.bytes.address()), count);
       const bool lower = info.self < arrival.from;
       const auto subtract = [&](std::span<const float> from, std::span<float> own) {
@@ -139,14 +139,15 @@ class PowerGossip final : public Mixer {
       link.body = Buffer<float>(setup_.stream, body.size());
       from_host<float>(setup_.stream, body, link.body.span());
     }
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for power-gossip");
+    return reader.ok() ? Result<>{}
+                       : fail(Errc::corrupt, "the checkpoint has invalid state for power-gossip");
   }
 
  private:
   struct Link {
     std::uint64_t iterations = 0;
-    // The tensors that are sent uncompressed, then the left factors of all matrices, then the right ones.  Factors
-    // on one side are the bases, those on the other side the products.
+    // The tensors that are sent uncompressed, then the left factors of all matrices, then the right ones.
+    // Factors on one side are the bases, those on the other side the products.
     Buffer<float> body;
     Side side() const { return iterations % 2 == 0 ? Side::left : Side::right; }  // of the bases
     Side other() const { return iterations % 2 == 0 ? Side::right : Side::left; }
@@ -216,7 +217,8 @@ class PowerGossip final : public Mixer {
       if (!made) return Failure(std::move(made.error()));
       vanished = std::move(*made);
     }
-    return fail(Errc::internal, "random basis columns are linearly dependent");  // impossible with fewer columns than rows
+    return fail(Errc::internal,
+                "random basis columns are linearly dependent");  // impossible with fewer columns than rows
   }
 
   MixerSetup setup_;

@@ -12,8 +12,8 @@
 #include <fmt/format.h>
 
 #include "gossip/algorithms.h"
-#include "gossip/mixers/mixers.h"
 #include "gossip/mixers/local_steps.h"
+#include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 
 namespace gossamer {

@@ -72,8 +72,8 @@ class RelaySgd final : public Mixer {
         return fail(Errc::corrupt, fmt::format("peer {} sent a payload without a model count", arrival.from));
       GOSSAMER_TRY_ASSIGN(received.count, get_number<std::uint64_t>(stream, arrival.bytes.range()));
       if (received.count < 1 || received.count >= members_)
-        return fail(Errc::corrupt, fmt::format("peer {} sent a sum of {} models, but there are only {} peers", arrival.from,
-                                               received.count, members_));
+        return fail(Errc::corrupt, fmt::format("peer {} sent a sum of {} models, but there are only {} peers",
+                                               arrival.from, received.count, members_));
       GOSSAMER_TRY(
           decode_vector(stream, setup_, arrival.bytes.range().subspan(kNumberSize), received.sum.span()));
     }
@@ -139,14 +139,15 @@ Result<std::unique_ptr<Mixer>> make_relay_sgd(const MixerSetup& setup) {
 }  // namespace
 
 Algorithm relay_sgd_algorithm() {
-  return {.name = "relay-sgd",
-          .summary =
-              "Relays sums of models along a tree, giving a uniform average with a delay of one round per hop.",
-          .source = "Vogels et al., NeurIPS 2021",
-          .shape = Shape::tree,
-          .drops_late = true,
-          .elastic = true,
-          .make = make_relay_sgd};
+  return {
+      .name = "relay-sgd",
+      .summary =
+          "Relays sums of models along a tree, giving a uniform average with a delay of one round per hop.",
+      .source = "Vogels et al., NeurIPS 2021",
+      .shape = Shape::tree,
+      .drops_late = true,
+      .elastic = true,
+      .make = make_relay_sgd};
 }
 
 }  // namespace gossamer

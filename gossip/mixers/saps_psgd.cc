@@ -4,8 +4,8 @@
 //     x_i <- (1 - m_t) x_i + m_t (x_i + x_j) / 2          element by element, with one partner j
 //
 // The mask m_t is drawn from a seed that all peers share, so both ends send the same elements.  No element
-// that was not sent is mixed, so nothing has to be remembered and the mean is preserved.  The codec random-k is
-// the mask; its payload holds values and no positions.
+// that was not sent is mixed, so nothing has to be remembered and the mean is preserved.  The codec random-k
+// is the mask; its payload holds values and no positions.
 //
 // The partner is the topology's: a schedule of pairs.  On other graphs all neighbours' masked models are
 // mixed, with the weights of W.

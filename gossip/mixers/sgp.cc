@@ -82,7 +82,8 @@ class Sgp final : public Mixer {
             Errc::corrupt,
             fmt::format("peer {} sent the push-sum weight {}, which is not between 0 and the number of peers",
                         arrival.from, weight));
-      GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().subspan(kWeightSize), received_.span()));
+      GOSSAMER_TRY(
+          decode_vector(stream, setup_, arrival.bytes.range().subspan(kWeightSize), received_.span()));
       const double share = weight_from(*info.edges, arrival.from);
       gain(stream, share, received_.span());
       weight_ += share * weight;
@@ -120,7 +121,8 @@ class Sgp final : public Mixer {
     weight_ = reader.get<double>();
     load_vector(setup_, reader, x_);
     load_vector(setup_, reader, expected_);
-    return reader.ok() && weight_ > 0 ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for sgp");
+    return reader.ok() && weight_ > 0 ? Result<>{}
+                                      : fail(Errc::corrupt, "the checkpoint has invalid state for sgp");
   }
 
  private:

@@ -33,7 +33,8 @@ class CudaStream final : public DeviceStream {
     record(cudaEventCreateWithFlags(&mark_, cudaEventDisableTiming), "creating an event");
     record(cudaEventCreate(&begin_), "creating an event");
     record(cudaEventCreate(&end_), "creating an event");
-    record(cudaMallocHost(reinterpret_cast<void**>(&staging_), kStaging), "allocating the pinned staging buffer");
+    record(cudaMallocHost(reinterpret_cast<void**>(&staging_), kStaging),
+           "allocating the pinned staging buffer");
     return status();
   }
 
@@ -69,7 +70,7 @@ class CudaStream final : public DeviceStream {
       staged_ += (size + kStagingStep - 1) / kStagingStep * kStagingStep;
     }
     record(cudaMemcpyAsync(device, stages ? from : host, size, cudaMemcpyHostToDevice, stream_),
-         "copying to the device");
+           "copying to the device");
     if (!stages) synchronize();
   }
   void download(const void* device, void* host, std::size_t size) override {
@@ -184,9 +185,9 @@ class CudaStream final : public DeviceStream {
     if (error_ == cudaSuccess) return callback_status_;
     const bool missing = error_ == cudaErrorNoKernelImageForDevice || error_ == cudaErrorInsufficientDriver ||
                          error_ == cudaErrorUnsupportedPtxVersion;
-    return fail(missing ? Errc::unsupported : Errc::internal, std::string("CUDA device ") +
-                                                                  std::to_string(device_) + ", " + operation_ +
-                                                                  ": " + cudaGetErrorString(error_));
+    return fail(missing ? Errc::unsupported : Errc::internal,
+                std::string("CUDA device ") + std::to_string(device_) + ", " + operation_ + ": " +
+                    cudaGetErrorString(error_));
   }
 
   const int device_;
@@ -201,9 +202,9 @@ class CudaStream final : public DeviceStream {
     std::size_t size = 0;
   } scratch_[kSlots];
   static constexpr std::size_t kSmall = std::size_t{1} << 20;
-  std::map<std::byte*, std::size_t> small_;               // size of every small allocation
+  std::map<std::byte*, std::size_t> small_;                    // size of every small allocation
   std::map<std::size_t, std::vector<std::byte*>> free_lists_;  // free small allocations by size
-  cudaError_t error_ = cudaSuccess;                       // first CUDA error
+  cudaError_t error_ = cudaSuccess;                            // first CUDA error
   const char* operation_ = "";
   Result<> callback_status_;  // first error returned within call()
 };
@@ -232,7 +233,8 @@ Result<std::unique_ptr<DeviceStream>> make_cuda_stream(int device) {
   GOSSAMER_TRY_ASSIGN(const std::vector<CudaDevice> devices, cuda_devices());
   if (device < 0 || static_cast<std::size_t>(device) >= devices.size())
     return fail(Errc::invalid_argument, "CUDA device " + std::to_string(device) +
-                                            " does not exist; valid indices are 0 to " + std::to_string(devices.size() - 1));
+                                            " does not exist; valid indices are 0 to " +
+                                            std::to_string(devices.size() - 1));
   auto stream = std::make_unique<CudaStream>(device);
   GOSSAMER_TRY(stream->open());
   return stream;

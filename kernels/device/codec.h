@@ -30,7 +30,7 @@ class DeviceCodec : public Compressor {
   Failure diagnose_input(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
                          std::uint64_t seed) const;
   Failure diagnose_payloads(DeviceStream& stream, std::span<const WeightedPayload> payloads,
-                          const Layout& layout) const;
+                            const Layout& layout) const;
 
  private:
   MemoryKind memory() const final { return MemoryKind::cuda; }

@@ -11,20 +11,24 @@ namespace device {
 
 Failure DeviceCodec::diagnose_input(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
                                     std::uint64_t seed) const {
-  std::vector<float> x(input.x.size()), memory(input.memory.size()), reconstructed(input.reconstructed.size());
+  std::vector<float> x(input.x.size()), memory(input.memory.size()),
+      reconstructed(input.reconstructed.size());
   stream.download(input.x.data(), x.data(), input.x.size_bytes());
   stream.download(input.memory.data(), memory.data(), input.memory.size_bytes());
   if (const auto done = stream.finish(); !done) return Failure(done.error());
   std::vector<std::byte> encoded(capacity(layout));
   Stream host_stream;
-  const auto used = host_->encode_from(host_stream, {input.source, x, memory, reconstructed}, layout, seed, encoded);
+  const auto used =
+      host_->encode_from(host_stream, {input.source, x, memory, reconstructed}, layout, seed, encoded);
   if (!used) return Failure(used.error());
-  return fail(Errc::diverged,
-              fmt::format("{}: the input contained a non-finite or oversized value and changed during encoding", name()));
+  return fail(
+      Errc::diverged,
+      fmt::format("{}: the input contained a non-finite or oversized value and changed during encoding",
+                  name()));
 }
 
 Failure DeviceCodec::diagnose_payloads(DeviceStream& stream, std::span<const WeightedPayload> payloads,
-                                     const Layout& layout) const {
+                                       const Layout& layout) const {
   Stream host_stream;
   std::vector<float> temporary(layout.size());
   for (const WeightedPayload& payload : payloads) {

@@ -62,9 +62,9 @@ struct Decode {
     for_tiles_of_warp(work.chunks, index, [&](std::uint32_t c, std::uint64_t tile, std::uint64_t left) {
       const Chunk& chunk = work.chunks.table[c];
       const Location at{.first = chunk.first + tile * kTile,
-                     .count = left < kTile ? left : kTile,
-                     .codes = chunk.codes + tile * tile_stride(kCode, kTile),
-                     .scale = chunk.scales + (work.one_scale ? 0 : 4 * tile)};
+                        .count = left < kTile ? left : kTile,
+                        .codes = chunk.codes + tile * tile_stride(kCode, kTile),
+                        .scale = chunk.scales + (work.one_scale ? 0 : 4 * tile)};
       if (at.count == kTile)
         full_tile(warp, at);
       else
@@ -218,7 +218,9 @@ struct Check {
   static constexpr std::uint64_t kPerWarp = 4 * kTile;
   static constexpr std::size_t kSeed = offsetof(CodecHeader, seed);  // not compared
 
-  GOSSAMER_HD std::uint64_t warps() const { return 1 + ceil_div(scales > values ? scales : values, kPerWarp); }
+  GOSSAMER_HD std::uint64_t warps() const {
+    return 1 + ceil_div(scales > values ? scales : values, kPerWarp);
+  }
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {

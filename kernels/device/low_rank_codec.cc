@@ -18,7 +18,8 @@ static_assert(kMaxDeviceRank == kRankMax);
 
 // Device scratch memory for payload bodies (see low_rank_kernels.h).
 struct Bodies {
-  Bodies(Scratch& scratch, const LowRankTable& table, const Layout& layout, std::size_t rank, std::size_t count)
+  Bodies(Scratch& scratch, const LowRankTable& table, const Layout& layout, std::size_t rank,
+         std::size_t count)
       : status(scratch.zeros<Status>(1)), floats(scratch.take<float>(count * table.floats())) {
     std::vector<LowRankPart> ranges;
     for (const LowRankChunk& chunk : table.chunks())
@@ -79,8 +80,8 @@ class LowRankCodec final : public DeviceCodec {
 // Batched version of the host codec's power iteration. Steps alternate between computing the longer and the
 // shorter factor of every matrix, so a step that multiplies tall matrices directly uses the transpose of wide
 // matrices, and vice versa.
-void LowRankCodec::factor(DeviceStream& stream, const Vector& v, const Factoring& workspace, const Bodies& body,
-                          std::uint64_t seed) const {
+void LowRankCodec::factor(DeviceStream& stream, const Vector& v, const Factoring& workspace,
+                          const Bodies& body, std::uint64_t seed) const {
   if (workspace.longer.count == 0) return;
   stream.launch(InitFactors{workspace.shorter, rank_, draw_key(seed), body.floats});
   for (std::uint32_t step = 0, last = 2 * format_.power_iterations + 1;; ++step) {
@@ -90,13 +91,14 @@ void LowRankCodec::factor(DeviceStream& stream, const Vector& v, const Factoring
     if (to_left.count > 0) stream.launch(MatMul{to_left, rank_, v, body.floats});
     if (to_right.count > 0) multiply_transposed(stream, to_right, rank_, v, body.floats, workspace.sums);
     if (step == last) return;
-    orthonormalise(stream, makes_longer ? workspace.longer : workspace.shorter, rank_, body.floats, workspace.grams,
-                   workspace.inverses, body.status);
+    orthonormalise(stream, makes_longer ? workspace.longer : workspace.shorter, rank_, body.floats,
+                   workspace.grams, workspace.inverses, body.status);
   }
 }
 
-Result<std::size_t> LowRankCodec::encode_vector(Stream& base_stream, const EncodeInput& input, const Layout& layout,
-                                                std::uint64_t seed, std::span<std::byte> encoded) const {
+Result<std::size_t> LowRankCodec::encode_vector(Stream& base_stream, const EncodeInput& input,
+                                                const Layout& layout, std::uint64_t seed,
+                                                std::span<std::byte> encoded) const {
   DeviceStream& stream = stream_of(base_stream);
   const LowRankTable table = format_.table(layout);
   const std::size_t size = format_.size_of(table);
@@ -108,9 +110,10 @@ Result<std::size_t> LowRankCodec::encode_vector(Stream& base_stream, const Encod
     Bodies body;
     Factoring workspace;
   };
-  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
-                        return Arrays{Bodies(scratch, table, layout, rank_, 1), Factoring(scratch, table, rank_)};
-                      }));
+  GOSSAMER_TRY_ASSIGN(
+      const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
+        return Arrays{Bodies(scratch, table, layout, rank_, 1), Factoring(scratch, table, rank_)};
+      }));
   const Bodies& body = arrays.body;
   const Vector v{input.source, input.x.data(), input.memory.data()};
   factor(stream, v, arrays.workspace, body, seed);

@@ -26,7 +26,7 @@ struct DeviceMatrix : LowRankChunk {
   std::uint64_t first_row = 0;
   std::uint64_t first_tile = 0;   // in tiles of kFactorRows rows by 32 columns
   std::uint64_t first_group = 0;  // in groups of 32 columns
-  std::uint64_t sums = 0;  // offset of its partial sums, with shape [row blocks, rank, columns]
+  std::uint64_t sums = 0;         // offset of its partial sums, with shape [row blocks, rank, columns]
 };
 struct Matrices {
   const DeviceMatrix* table = nullptr;
@@ -322,7 +322,8 @@ struct Expand {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     if (warp.ballot([&](unsigned) { return status->rejected != 0; }) != 0) return;
-    const std::uint64_t begin = index * kFloatsPerWarp, end = smaller(begin + kFloatsPerWarp, slices.elements);
+    const std::uint64_t begin = index * kFloatsPerWarp,
+                        end = smaller(begin + kFloatsPerWarp, slices.elements);
     const std::uint32_t first = entry_at(slices.table, slices.count, begin, &LowRankChunk::first);
     warp.each([&](unsigned lane) {
       std::uint32_t s = first;

@@ -23,7 +23,8 @@ struct ReadBlockHeaders {
   std::uint64_t size = 0;
   Code code = Code::f32;
   Chunks chunks;
-  BlockHeader* block_headers = nullptr;  // entries for blocks beyond the end of the payload are left unchanged
+  BlockHeader* block_headers =
+      nullptr;  // entries for blocks beyond the end of the payload are left unchanged
 
   GOSSAMER_HD std::uint64_t warps() const { return 1; }
 
@@ -33,8 +34,8 @@ struct ReadBlockHeaders {
       std::uint64_t at = kCodecHeaderSize;
       for (std::uint32_t c = 0; c < chunks.count; ++c) {
         if (at > size || size - at < 16) return;
-        const BlockHeader front{load_any<std::uint64_t>(payload + at), load_any<std::uint64_t>(payload + at + 8),
-                          at};
+        const BlockHeader front{load_any<std::uint64_t>(payload + at),
+                                load_any<std::uint64_t>(payload + at + 8), at};
         block_headers[c] = front;
         if (front.k > chunks.table[c].count || front.positions > size) return;
         const std::uint64_t scales = has_scale(code) ? padded(4 * tile_count(front.k), 8) : 0;

@@ -38,12 +38,12 @@ struct SelectState {
   std::uint64_t sample_rank = 0;  // rank of the sampled element that determines the threshold
   std::uint32_t sample = 0;       // index of the chunk's sample histogram
   std::uint32_t counted = 0;      // 1: radix-select the k-th magnitude; 0: keep all candidates
-  std::uint32_t min_bits = 0;        // minimum magnitude of a candidate
-  std::uint32_t max_bits = 0;         // maximum magnitude in the chunk
+  std::uint32_t min_bits = 0;     // minimum magnitude of a candidate
+  std::uint32_t max_bits = 0;     // maximum magnitude in the chunk
   std::uint64_t found = 0;        // number of candidates
   std::uint64_t rank = 0;         // remaining rank among the candidates that match `prefix`
   std::uint32_t prefix = 0;       // leading digits of (k-th magnitude - min_bits) found so far
-  std::uint32_t cutoff = 0;          // elements above this magnitude are kept
+  std::uint32_t cutoff = 0;       // elements above this magnitude are kept
   std::uint64_t equal = 0;        // number of elements equal to `cutoff` to keep
 };
 
@@ -352,7 +352,8 @@ struct WriteKept {
         }
       });
       std::uint32_t all_equal = 0, all_kept = 0;
-      auto equal_before = warp.exclusive_scan([&](unsigned lane) { return count_bits(equal[lane]); }, &all_equal);
+      auto equal_before =
+          warp.exclusive_scan([&](unsigned lane) { return count_bits(equal[lane]); }, &all_equal);
       warp.each([&](unsigned lane) {
         // Keep the lowest-indexed ties, up to the chunk's remaining quota.
         const std::uint64_t earlier_ties = ties + equal_before[lane];
@@ -361,7 +362,8 @@ struct WriteKept {
         for (std::uint64_t taken = 0; bits != 0; bits &= bits - 1, ++taken)
           if (taken < left) above[lane] |= bits & (~bits + 1);
       });
-      auto kept_before = warp.exclusive_scan([&](unsigned lane) { return count_bits(above[lane]); }, &all_kept);
+      auto kept_before =
+          warp.exclusive_scan([&](unsigned lane) { return count_bits(above[lane]); }, &all_kept);
       warp.each([&](unsigned lane) {
         std::uint64_t to = at + kept_before[lane];
         for (std::uint32_t bits = above[lane]; bits != 0; bits &= bits - 1, ++to) {

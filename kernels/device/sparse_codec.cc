@@ -110,17 +110,19 @@ class SparseCodec final : public DeviceCodec {
  private:
   Result<std::size_t> encode_vector(Stream& stream, const EncodeInput& input, const Layout& layout,
                                     std::uint64_t seed, std::span<std::byte> encoded) const override;
-  Result<std::size_t> encode_with_feedback(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
-                                        std::uint64_t seed, std::span<std::byte> encoded) const;
+  Result<std::size_t> encode_with_feedback(DeviceStream& stream, const EncodeInput& input,
+                                           const Layout& layout, std::uint64_t seed,
+                                           std::span<std::byte> encoded) const;
   Result<> decode_payloads(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
                            const DecodeInto& into) const override;
 
   SelectState initial_state(const Chunk& chunk) const;
   Result<SearchResult> search(DeviceStream& stream, const Vector& v, const ChunkTable& chunks) const;
   std::vector<RandomKParams> random_k_params(const ChunkTable& chunks, std::uint64_t seed) const;
-  Result<std::vector<Selections>> read_block_headers(DeviceStream& stream, std::span<const WeightedPayload> payloads,
-                                              const Layout& layout, const ChunkTable& chunks, Chunks* vector,
-                                              std::vector<std::uint64_t>* seeds) const;
+  Result<std::vector<Selections>> read_block_headers(DeviceStream& stream,
+                                                     std::span<const WeightedPayload> payloads,
+                                                     const Layout& layout, const ChunkTable& chunks,
+                                                     Chunks* vector, std::vector<std::uint64_t>* seeds) const;
 
   // Returns the work item that decodes a payload's values.
   DecodeWork decode_values(const std::byte* payload, const Chunks& chosen, float* values,
@@ -149,7 +151,7 @@ SelectState SparseCodec::initial_state(const Chunk& chunk) const {
   if (chunk.count < (1 << 16) || share > 0.9 || 64 / share > static_cast<double>(chunk.count) / 16)
     return state;
   const std::size_t sample_size = std::max<std::size_t>(std::min<std::size_t>(65536, chunk.count / 16),
-                                                   static_cast<std::size_t>(64 / share));
+                                                        static_cast<std::size_t>(64 / share));
   state.sampled = sample_size / kRun;
   state.stride = chunk.count / state.sampled;
   const double expected = share * static_cast<double>(state.sampled * kRun);
@@ -159,7 +161,8 @@ SelectState SparseCodec::initial_state(const Chunk& chunk) const {
 }
 
 // Runs top-k or threshold selection (kernels/device/select_kernels.h).
-Result<SearchResult> SparseCodec::search(DeviceStream& stream, const Vector& v, const ChunkTable& chunks) const {
+Result<SearchResult> SparseCodec::search(DeviceStream& stream, const Vector& v,
+                                         const ChunkTable& chunks) const {
   std::vector<SelectState> states;
   std::vector<std::uint32_t> sampled;  // indices of the sampled chunks
   std::uint64_t runs = 0;
@@ -237,8 +240,8 @@ std::vector<RandomKParams> SparseCodec::random_k_params(const ChunkTable& chunks
 }
 
 Result<std::size_t> SparseCodec::encode_with_feedback(DeviceStream& stream, const EncodeInput& input,
-                                                   const Layout& layout, std::uint64_t seed,
-                                                   std::span<std::byte> encoded) const {
+                                                      const Layout& layout, std::uint64_t seed,
+                                                      std::span<std::byte> encoded) const {
   axpy(stream, 1, input.x, input.memory);
   GOSSAMER_TRY_ASSIGN(const std::size_t used, encode(stream, input.memory, layout, seed, encoded));
   const WeightedPayload one{encoded.first(used)};
@@ -248,8 +251,9 @@ Result<std::size_t> SparseCodec::encode_with_feedback(DeviceStream& stream, cons
   return used;
 }
 
-Result<std::size_t> SparseCodec::encode_vector(Stream& base_stream, const EncodeInput& input, const Layout& layout,
-                                               std::uint64_t seed, std::span<std::byte> encoded) const {
+Result<std::size_t> SparseCodec::encode_vector(Stream& base_stream, const EncodeInput& input,
+                                               const Layout& layout, std::uint64_t seed,
+                                               std::span<std::byte> encoded) const {
   DeviceStream& stream = stream_of(base_stream);
   if (input.source == EncodeOf::feedback) return encode_with_feedback(stream, input, layout, seed, encoded);
   GOSSAMER_CHECK(encoded.size() >= capacity(layout), "the output buffer is smaller than capacity()");
@@ -284,10 +288,11 @@ Result<std::size_t> SparseCodec::encode_vector(Stream& base_stream, const Encode
   GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, make, 1));
   const SelectionArrays& selected = arrays.selected;
   if (format_.drawn()) {
-    stream.launch(Draw{v, selected.chunks, selected.sparse, selected.draws, selected.indices, selected.values, arrays.status});
+    stream.launch(Draw{v, selected.chunks, selected.sparse, selected.draws, selected.indices, selected.values,
+                       arrays.status});
   } else {
-    stream.launch(WriteKept{v, found.vector, found.rows, found.bitmap, found.states, selected.table, selected.indices,
-                            selected.values, arrays.status});
+    stream.launch(WriteKept{v, found.vector, found.rows, found.bitmap, found.states, selected.table,
+                            selected.indices, selected.values, arrays.status});
     if (std::any_of(selections.sparse.begin(), selections.sparse.end(),
                     [](const SparseChunk& one) { return one.form == kBytesForm; })) {
       stream.launch(CountExtraZeros{selected.chunks, selected.sparse, selected.indices, arrays.extras.rows});
@@ -312,7 +317,8 @@ Result<std::size_t> SparseCodec::encode_vector(Stream& base_stream, const Encode
   upload(stream, selections.sparse, selected.sparse);
   if (!format_.drawn()) {
     stream.launch(WriteBlockHeaders{selected.chunks, selected.sparse, encoded.data()});
-    stream.launch(WritePositions{selected.chunks, selected.sparse, arrays.extras, selected.indices, encoded.data()});
+    stream.launch(
+        WritePositions{selected.chunks, selected.sparse, arrays.extras, selected.indices, encoded.data()});
   }
   stream.launch(EncodeWork{.quantizer = format_.values.quantizer,
                            .v = {.x = selected.values},
@@ -336,8 +342,8 @@ Result<std::size_t> SparseCodec::encode_vector(Stream& base_stream, const Encode
 
 // Lays out the blocks of a payload from their headers. Returns false if the headers are inconsistent with the
 // payload size, using the same rules as the host codec.
-bool place_from_headers(const SparsePayload& format, const std::vector<BlockHeader>& block_headers, std::size_t size,
-                   Selections* selections) {
+bool place_from_headers(const SparsePayload& format, const std::vector<BlockHeader>& block_headers,
+                        std::size_t size, Selections* selections) {
   std::size_t at = kCodecHeaderSize;
   for (std::size_t c = 0; c < block_headers.size(); ++c) {
     SparseChunk& one = selections->sparse[c];  // `positions` initially holds the minimum size
@@ -357,10 +363,10 @@ bool place_from_headers(const SparsePayload& format, const std::vector<BlockHead
 // Reads the payload and block headers of all payloads, and stores the device-side chunk table in `vector`.
 // Returns an empty list if any payload is invalid.
 Result<std::vector<Selections>> SparseCodec::read_block_headers(DeviceStream& stream,
-                                                         std::span<const WeightedPayload> payloads,
-                                                         const Layout& layout, const ChunkTable& chunks,
-                                                         Chunks* vector,
-                                                         std::vector<std::uint64_t>* seeds) const {
+                                                                std::span<const WeightedPayload> payloads,
+                                                                const Layout& layout,
+                                                                const ChunkTable& chunks, Chunks* vector,
+                                                                std::vector<std::uint64_t>* seeds) const {
   const std::size_t chunk_count = chunks.chunks().size(), max_bytes = capacity(layout);
   for (const WeightedPayload& payload : payloads)
     if (payload.encoded.size() < kCodecHeaderSize || payload.encoded.size() > max_bytes)
@@ -381,7 +387,8 @@ Result<std::vector<Selections>> SparseCodec::read_block_headers(DeviceStream& st
     stream.download(bytes.data(), &heads[p], sizeof heads[p]);
     if (format_.drawn()) continue;
     BlockHeader* const device_ptr = arrays.block_headers + p * chunk_count;
-    stream.launch(ReadBlockHeaders{bytes.data(), bytes.size(), format_.values.quantizer.code, *vector, device_ptr});
+    stream.launch(
+        ReadBlockHeaders{bytes.data(), bytes.size(), format_.values.quantizer.code, *vector, device_ptr});
     stream.download(device_ptr, block_headers[p].data(), chunk_count * sizeof(BlockHeader));
   }
   GOSSAMER_TRY(stream.finish());
@@ -400,7 +407,8 @@ Result<std::vector<Selections>> SparseCodec::read_block_headers(DeviceStream& st
         return std::vector<Selections>();
     }
     Selections& one = all.emplace_back(format_, chunks, keeps);
-    if (format_.drawn() ? one.place(format_) != size : !place_from_headers(format_, block_headers[p], size, &one))
+    if (format_.drawn() ? one.place(format_) != size
+                        : !place_from_headers(format_, block_headers[p], size, &one))
       return std::vector<Selections>();
     seeds->push_back(heads[p].seed);
   }

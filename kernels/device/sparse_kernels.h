@@ -118,7 +118,7 @@ struct WritePositions {
           std::byte* const byte = to + chosen[row.at + i] / 8;
           const auto off = static_cast<unsigned>(reinterpret_cast<std::uintptr_t>(byte) & 3u);
           Warp::atomic_or(reinterpret_cast<std::uint32_t*>(byte - off),
-                         1u << (8 * off + chosen[row.at + i] % 8));
+                          1u << (8 * off + chosen[row.at + i] % 8));
         }
       });
       return;

@@ -39,7 +39,7 @@ class DeviceStream : public Stream {
   virtual void download(const void* device, void* host, std::size_t size) = 0;  // complete after finish()
   // device to device; no overlap
   virtual void copy(const void* from, void* to, std::size_t size) = 0;
-  virtual void clear(void* device, std::size_t size) = 0;                       // fills with zeros
+  virtual void clear(void* device, std::size_t size) = 0;  // fills with zeros
 
   // Allocates device memory aligned to 256 bytes. Errors: unsupported if out of memory.
   virtual Result<std::byte*> allocate(std::size_t size) = 0;

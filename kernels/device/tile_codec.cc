@@ -37,8 +37,9 @@ class TileCodec final : public DeviceCodec {
   const Quantizer quantizer_;
 };
 
-Result<std::size_t> TileCodec::encode_vector(Stream& base_stream, const EncodeInput& input, const Layout& layout,
-                                             std::uint64_t seed, std::span<std::byte> encoded) const {
+Result<std::size_t> TileCodec::encode_vector(Stream& base_stream, const EncodeInput& input,
+                                             const Layout& layout, std::uint64_t seed,
+                                             std::span<std::byte> encoded) const {
   DeviceStream& stream = stream_of(base_stream);
   const ChunkTable chunks = format_.table(layout);
   const std::size_t size = format_.size_of(chunks);
@@ -82,7 +83,7 @@ Result<std::size_t> TileCodec::encode_vector(Stream& base_stream, const EncodeIn
   if (one_scale) {
     const Terms terms = quantizer_.code == Code::sign  ? Terms::magnitudes
                         : quantizer_.norm == Norm::two ? Terms::squares
-                                                 : Terms::none;
+                                                       : Terms::none;
     stream.launch(Sum{.terms = terms,
                       .source = input.source,
                       .x = input.x.data(),
@@ -91,8 +92,8 @@ Result<std::size_t> TileCodec::encode_vector(Stream& base_stream, const EncodeIn
                       .parts = arrays.parts,
                       .max_bits = arrays.max_bits});
     if (terms != Terms::none) stream.launch(Fold{work.chunks, arrays.parts, arrays.sums});
-    stream.launch(
-        ChunkScale{quantizer_, work.chunks, arrays.sums, arrays.max_bits, arrays.measures, encoded.data(), arrays.status});
+    stream.launch(ChunkScale{quantizer_, work.chunks, arrays.sums, arrays.max_bits, arrays.measures,
+                             encoded.data(), arrays.status});
     work.measures = arrays.measures;
   }
   stream.launch(work);
@@ -134,7 +135,8 @@ Result<> TileCodec::decode_payloads(Stream& base_stream, std::span<const Weighte
   // Unscaled payloads may contain NaN or infinity. If the output is overwritten anyway, check the result
   // instead, which saves a pass over the payloads.
   const bool floats = !has_scale(quantizer_.code);
-  const bool check_output = floats && (into.target == DecodeTo::assign || into.target == DecodeTo::difference);
+  const bool check_output =
+      floats && (into.target == DecodeTo::assign || into.target == DecodeTo::difference);
   for (const WeightedPayload& payload : payloads)
     GOSSAMER_TRY(check(stream, payload, layout, chunks, floats && !check_output, arrays.status));
   if (floats && !check_output) {  // validate before modifying the output

@@ -28,9 +28,9 @@ struct Chunks {
 
 // Error flags shared by the kernels of one call. Zeroed before the first launch.
 struct Status {
-  std::uint32_t rejected = 0;       // an element cannot be encoded, or a payload is invalid
+  std::uint32_t rejected = 0;    // an element cannot be encoded, or a payload is invalid
   std::uint32_t non_finite = 0;  // a decoded value is NaN or infinite
-  std::uint64_t bad_scale = 0;  // bitwise NOT of the first invalid scale's index, or 0 if all are valid
+  std::uint64_t bad_scale = 0;   // bitwise NOT of the first invalid scale's index, or 0 if all are valid
 };
 
 GOSSAMER_HD inline std::uint64_t smaller(std::uint64_t a, std::uint64_t b) { return a < b ? a : b; }
@@ -116,15 +116,15 @@ struct Encode {
     for_tiles_of_warp(work.chunks, index, [&](std::uint32_t c, std::uint64_t tile, std::uint64_t left) {
       const Chunk& chunk = work.chunks.table[c];
       Location at{.first = chunk.first + tile * kTile,
-               .count = static_cast<unsigned>(left < kTile ? left : kTile),
-               .tile = tile,
-               .number = chunk.number,
-               .codes = work.payload + chunk.codes + tile * tile_stride(kCode, kTile),
-               .scale = work.measures != nullptr || !has_scale(kCode)
-                            ? nullptr
-                            : work.payload + chunk.scales + 4 * tile,
-               .measure = work.measures != nullptr ? work.measures[c] : 0.0f,
-               .quantizer = work.quantizer};
+                  .count = static_cast<unsigned>(left < kTile ? left : kTile),
+                  .tile = tile,
+                  .number = chunk.number,
+                  .codes = work.payload + chunk.codes + tile * tile_stride(kCode, kTile),
+                  .scale = work.measures != nullptr || !has_scale(kCode)
+                               ? nullptr
+                               : work.payload + chunk.scales + 4 * tile,
+                  .measure = work.measures != nullptr ? work.measures[c] : 0.0f,
+                  .quantizer = work.quantizer};
       at.quantizer.divisor = chunk.divisor;
       if (at.count < kTile)
         partial_tile(warp, at, left);
@@ -238,7 +238,8 @@ struct Encode {
       GOSSAMER_UNROLL
       for (int i = 0; i < 8; ++i) {
         decoded.v[i] = decode_element(kCode, codes[lane].v[i], scaling.scale);
-        memories[lane].v[i] = updated_memory(work.v.source, values[lane].v[i], memories[lane].v[i], decoded.v[i]);
+        memories[lane].v[i] =
+            updated_memory(work.v.source, values[lane].v[i], memories[lane].v[i], decoded.v[i]);
       }
       store_eight(memories[lane], work.memory + at.first, lane);
       if (work.reconstructed != nullptr) store_eight(decoded, work.reconstructed + at.first, lane);

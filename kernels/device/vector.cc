@@ -28,8 +28,8 @@ Result<Total> total_of(DeviceStream& stream, std::size_t size, const Launch& lau
     double* parts;
   };
   GOSSAMER_TRY_ASSIGN(const Arrays arrays, device::Scratch::arrays(stream, [&](device::Scratch& scratch) {
-                        return Arrays{scratch.copy(std::vector<Chunk>{{.count = size}}), scratch.zeros<Total>(1),
-                                      scratch.take<double>(parts)};
+                        return Arrays{scratch.copy(std::vector<Chunk>{{.count = size}}),
+                                      scratch.zeros<Total>(1), scratch.take<double>(parts)};
                       }));
   const device::Chunks chunks{arrays.table, 1, device::ceil_div(size, kTile), parts};
   launch(chunks, arrays.parts, &arrays.result->max_bits);
@@ -42,10 +42,15 @@ Result<Total> total_of(DeviceStream& stream, std::size_t size, const Launch& lau
 
 Result<Total> total(DeviceStream& stream, Terms terms, std::span<const float> x, std::span<const float> y) {
   GOSSAMER_CHECK(x.size() == y.size(), "vector sizes must match");
-  return total_of(stream, x.size(), [&](const device::Chunks& chunks, double* parts, std::uint32_t* max_bits) {
-    stream.launch(device::Sum{
-        .terms = terms, .x = x.data(), .y = y.data(), .chunks = chunks, .parts = parts, .max_bits = max_bits});
-  });
+  return total_of(stream, x.size(),
+                  [&](const device::Chunks& chunks, double* parts, std::uint32_t* max_bits) {
+                    stream.launch(device::Sum{.terms = terms,
+                                              .x = x.data(),
+                                              .y = y.data(),
+                                              .chunks = chunks,
+                                              .parts = parts,
+                                              .max_bits = max_bits});
+                  });
 }
 
 // Launches `pass` and reduces the partial sums of squares that it writes to `pass.parts`.
@@ -137,12 +142,12 @@ void widen(DeviceStream& stream, std::span<const double> x, std::span<const floa
 void wrap_modulo(DeviceStream& stream, float period, std::span<const float> near, std::span<float> x) {
   GOSSAMER_CHECK(near.empty() || near.size() == x.size(), "vector sizes must match");
   if (!x.empty())
-    stream.launch(device::Each<device::WrapModulo>{
-        {period, near.empty() ? nullptr : near.data(), x.data()}, x.size()});
+    stream.launch(
+        device::Each<device::WrapModulo>{{period, near.empty() ? nullptr : near.data(), x.data()}, x.size()});
 }
 
-void clip_by_rms(DeviceStream& stream, float beta, float bias_correction, float max_rms, std::span<float> square,
-                   std::span<float> x) {
+void clip_by_rms(DeviceStream& stream, float beta, float bias_correction, float max_rms,
+                 std::span<float> square, std::span<float> x) {
   GOSSAMER_CHECK(square.size() == x.size(), "vector sizes must match");
   if (!x.empty())
     stream.launch(

@@ -22,8 +22,8 @@ void blend(DeviceStream& stream, double a, std::span<const float> x, double b, s
            double divisor, std::span<float> out);
 void widen(DeviceStream& stream, std::span<const double> x, std::span<const float> y, std::span<double> out);
 void wrap_modulo(DeviceStream& stream, float period, std::span<const float> near, std::span<float> x);
-void clip_by_rms(DeviceStream& stream, float beta, float bias_correction, float max_rms, std::span<float> square,
-                   std::span<float> x);
+void clip_by_rms(DeviceStream& stream, float beta, float bias_correction, float max_rms,
+                 std::span<float> square, std::span<float> x);
 
 // out = ((w0 * x0) + w1 * x1) + ... in fp32; `out` may be one of the inputs.
 // REQUIRES: at most 128 terms.

@@ -68,9 +68,11 @@ bool encode_tile(const EncodeTiles& job, std::size_t first, std::size_t count, s
   if (largest(v, nullptr, count) >= rejected_bits(quantizer.code)) return false;
 
   const std::uint64_t tile = first / kTile;
-  const Scaling scaling =
-      scaling_of(quantizer, job.scales != nullptr && has_scale(quantizer.code) ? measure_of(quantizer, v, count) : job.measure);
-  if (!valid_scale(quantizer.code, scaling.scale)) return false;  // the norm may be too large even if no element is
+  const Scaling scaling = scaling_of(quantizer, job.scales != nullptr && has_scale(quantizer.code)
+                                                    ? measure_of(quantizer, v, count)
+                                                    : job.measure);
+  if (!valid_scale(quantizer.code, scaling.scale))
+    return false;  // the norm may be too large even if no element is
   if (job.scales != nullptr && has_scale(quantizer.code)) store(scaling.scale, job.scales + 4 * tile);
 
   const std::size_t stride = tile_stride(quantizer.code, count);
@@ -145,7 +147,8 @@ std::uint32_t decode(const DecodeTiles& job) {
 std::uint32_t largest_coded(Code code, const std::byte* codes, std::size_t count) {
   std::uint32_t max_bits = 0;
   for (std::size_t i = 0; i < count; ++i)
-    max_bits = std::max(max_bits, magnitude_bits(decode_element(code, scalar::get_code(code, codes, 0, i), 1.0f)));
+    max_bits =
+        std::max(max_bits, magnitude_bits(decode_element(code, scalar::get_code(code, codes, 0, i), 1.0f)));
   return max_bits;
 }
 

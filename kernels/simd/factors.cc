@@ -17,7 +17,7 @@ HWY_INLINE float element(const float* x, const float* y, std::size_t at) {
 // Multiplies rows [row, row + kRows) by columns [first, first + kColumns) of `right`.
 template <EncodeOf kSource, std::size_t kRows, std::size_t kColumns>
 HWY_INLINE void matmul_rows(const MatrixRows& m, std::size_t row, FactorView right, std::size_t first,
-                           FactorOut left) {
+                            FactorOut left) {
   const float* x[kRows];
   const float* y[kRows];
   const float* b[kColumns];
@@ -44,8 +44,7 @@ HWY_INLINE void matmul_rows(const MatrixRows& m, std::size_t row, FactorView rig
             sums[r][k][p] = hn::Add(sums[r][k][p], hn::Mul(v[r], of_right));
         }
       }
-    if (i <
-        end) {  // zero-pad the tail; the sums start at +0, so adding zeros is exact
+    if (i < end) {  // zero-pad the tail; the sums start at +0, so adding zeros is exact
       alignas(64) float tails[kRows][kSumLanes] = {};
       for (std::size_t r = 0; r < kRows; ++r)
         for (std::size_t l = 0; i + l < end; ++l) tails[r][l] = element<kSource>(x[r], y[r], i + l);
@@ -67,7 +66,7 @@ HWY_INLINE void matmul_rows(const MatrixRows& m, std::size_t row, FactorView rig
 
 template <EncodeOf kSource, std::size_t kRows>
 HWY_INLINE void matmul_all(const MatrixRows& m, std::size_t row, FactorView right, std::size_t rank,
-                          FactorOut left) {
+                           FactorOut left) {
   std::size_t k = 0;
   if constexpr (kLanes >= 16)
     for (; k + 4 <= rank; k += 4) matmul_rows<kSource, kRows, 4>(m, row, right, k, left);

@@ -283,8 +283,7 @@ HWY_INLINE void write_codes(Draws& draws, std::uint64_t tile, const float* v, co
       for (std::size_t s = 0; s < 2; ++s)
         for (std::size_t j = 0; j < 2; ++j) {
           const float* const from = v + i + s * kQuarter + j * kLanes;
-          const VU r =
-              uses_rng(kCode) ? hn::Load(U(), words + i + s * kQuarter + j * kLanes) : hn::Zero(U());
+          const VU r = uses_rng(kCode) ? hn::Load(U(), words + i + s * kQuarter + j * kLanes) : hn::Zero(U());
           c[s][j] = encode_lanes<kCode>(load(from), factor, scale, hn::And(r, set(0xffff)));
           c[2 + s][j] = encode_lanes<kCode>(load(from + kTile / 2), factor, scale, hn::ShiftRight<16>(r));
         }
@@ -334,13 +333,14 @@ bool encode_with(const EncodeTiles& job) {
   for (std::size_t t = 0; t < full; ++t) {
     const float* v = job.x + t * kTile;
     float* const memory = job.memory == nullptr ? nullptr : job.memory + t * kTile;
-    if (memory != nullptr)
-      prefetch<kTile>(v);  // prefetching `memory` as well is slower
+    if (memory != nullptr) prefetch<kTile>(v);  // prefetching `memory` as well is slower
     if (job.source == EncodeOf::difference) {
-      for (std::size_t i = 0; i < kTile; i += kLanes) store(hn::Sub(load(v + i), load(memory + i)), buffer + i);
+      for (std::size_t i = 0; i < kTile; i += kLanes)
+        store(hn::Sub(load(v + i), load(memory + i)), buffer + i);
       v = buffer;
     } else if (job.source == EncodeOf::feedback) {
-      for (std::size_t i = 0; i < kTile; i += kLanes) store(hn::Add(load(v + i), load(memory + i)), buffer + i);
+      for (std::size_t i = 0; i < kTile; i += kLanes)
+        store(hn::Add(load(v + i), load(memory + i)), buffer + i);
       v = buffer;
     }
     const std::uint32_t max_bits = largest_of(v);
@@ -459,7 +459,9 @@ std::uint32_t decode_with(const DecodeTiles& job) {
   for (std::size_t t = 0; t < full; ++t) switch (job.target) {
       case DecodeTo::add: add_tile<kCode, DecodeTo::add>(job, t, false, max_bits); break;
       case DecodeTo::assign: max_bits = add_tile<kCode, DecodeTo::assign>(job, t, streaming, max_bits); break;
-      case DecodeTo::difference: max_bits = add_tile<kCode, DecodeTo::difference>(job, t, streaming, max_bits); break;
+      case DecodeTo::difference:
+        max_bits = add_tile<kCode, DecodeTo::difference>(job, t, streaming, max_bits);
+        break;
       case DecodeTo::replica: follow_tile<kCode>(job, t); break;
       case DecodeTo::wide: widen_tile<kCode>(job, t); break;
     }

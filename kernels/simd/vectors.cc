@@ -252,7 +252,8 @@ std::uint32_t largest(const float* x, const float* y, std::size_t count) {
   for (; i + 4 * kLanes <= count; i += 4 * kLanes) {
     prefetch<4 * kLanes>(x + i);
     if (y != nullptr) prefetch<4 * kLanes>(y + i);
-    for (std::size_t j = 0; j < 4; ++j) max_bits[j] = hn::Max(max_bits[j], ints(magnitudes(at(i + j * kLanes))));
+    for (std::size_t j = 0; j < 4; ++j)
+      max_bits[j] = hn::Max(max_bits[j], ints(magnitudes(at(i + j * kLanes))));
   }
   const VI all = hn::Max(hn::Max(max_bits[0], max_bits[1]), hn::Max(max_bits[2], max_bits[3]));
   auto found = static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(I(), all)));

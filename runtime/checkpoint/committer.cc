@@ -54,15 +54,16 @@ Result<CheckpointCommitter::Report> CheckpointCommitter::Report::unpack(std::str
 
 void CheckpointCommitter::submit(Job job, std::unique_ptr<StateFileWriter> file) {
   status_ = {.step = job.manifest.step};
-  flushing_ = in_background([file = std::move(file), root = job.root, manifest = job.manifest, rank = session_.rank()] {
-    Report report{.manifest = manifest};
-    report.manifest.sequence = next_sequence(root, manifest.independent_since.has_value());
-    if (const auto entry = file->finish())
-      report.manifest.files = {*entry};
-    else
-      report.error = fmt::format("peer {}: {}", rank, entry.error().message);
-    return report;
-  });
+  flushing_ = in_background(
+      [file = std::move(file), root = job.root, manifest = job.manifest, rank = session_.rank()] {
+        Report report{.manifest = manifest};
+        report.manifest.sequence = next_sequence(root, manifest.independent_since.has_value());
+        if (const auto entry = file->finish())
+          report.manifest.files = {*entry};
+        else
+          report.error = fmt::format("peer {}: {}", rank, entry.error().message);
+        return report;
+      });
   job_ = std::move(job);
 }
 
@@ -79,7 +80,8 @@ Result<> CheckpointCommitter::announce_restart() {
 // Sends the files of all local processes to the leader, once all are flushed.
 Result<> CheckpointCommitter::report_files() {
   if (!job_ || !flushing_.valid()) return {};
-  GOSSAMER_TRY_ASSIGN(const auto reports, group_.all_gather(is_ready(flushing_) ? flushing_.get().pack() : ""));
+  GOSSAMER_TRY_ASSIGN(const auto reports,
+                      group_.all_gather(is_ready(flushing_) ? flushing_.get().pack() : ""));
   if (std::ranges::any_of(reports, &std::string::empty)) return {};
   flushing_ = {};
   if (!group_.is_leader()) {
@@ -110,7 +112,8 @@ Result<> CheckpointCommitter::handle_messages() {
     leader_lost |= peer == job_->leader;
   }
   // The files stay, because the leader may have committed them before it failed.
-  if (leader_lost) status_.error = fmt::format("peer {} was lost while committing it", std::exchange(job_, {})->leader);
+  if (leader_lost)
+    status_.error = fmt::format("peer {} was lost while committing it", std::exchange(job_, {})->leader);
   return {};
 }
 
@@ -125,7 +128,8 @@ void CheckpointCommitter::commit_if_complete() {
   reports_.clear();
   committing_ = in_background([root = job_->root, outcome]() mutable {
     if (!outcome.error.empty()) return outcome;
-    if (const auto written = write_manifest(root, outcome.manifest); !written) outcome.error = written.error().message;
+    if (const auto written = write_manifest(root, outcome.manifest); !written)
+      outcome.error = written.error().message;
     return outcome;
   });
 }
@@ -133,14 +137,15 @@ void CheckpointCommitter::commit_if_complete() {
 void CheckpointCommitter::complete(Report outcome) {
   status_.error = outcome.error;
   if (outcome.error.empty()) last_committed_ = status_.step;
-  cleaning_ = in_background([job = *std::exchange(job_, {}), outcome = std::move(outcome), rank = session_.rank()] {
-    if (outcome.error.empty()) {
-      // Without a local manifest, the new files would look uncommitted, so nothing may be removed.
-      if (!write_manifest(job.root, outcome.manifest)) return;
-      prune_checkpoints(job.root, job.keep, job.manifest.step);
-    }
-    remove_uncommitted_files(job.root, job.manifest.step, rank);
-  });
+  cleaning_ =
+      in_background([job = *std::exchange(job_, {}), outcome = std::move(outcome), rank = session_.rank()] {
+        if (outcome.error.empty()) {
+          // Without a local manifest, the new files would look uncommitted, so nothing may be removed.
+          if (!write_manifest(job.root, outcome.manifest)) return;
+          prune_checkpoints(job.root, job.keep, job.manifest.step);
+        }
+        remove_uncommitted_files(job.root, job.manifest.step, rank);
+      });
 }
 
 Result<> CheckpointCommitter::poll() {
@@ -150,7 +155,8 @@ Result<> CheckpointCommitter::poll() {
   if (is_ready(committing_)) {
     Report outcome = committing_.get();
     if (!outcome.error.empty() && outcome.error != kDeclined)
-      log_.warn("the checkpoint at step {} failed, and earlier checkpoints are kept: {}", status_.step, outcome.error);
+      log_.warn("the checkpoint at step {} failed, and earlier checkpoints are kept: {}", status_.step,
+                outcome.error);
     const std::string message = outcome.pack();
     for (const PeerId peer : job_->writers)
       if (peer != session_.rank()) GOSSAMER_TRY(session_.send(peer, kOutcomeTopic, message));

@@ -1,7 +1,8 @@
 // Commits one checkpoint at a time while training continues.
 //
-// Every peer flushes its files on a background thread and reports their checksums to the leader. The leader then
-// writes the manifest and sends it to all peers, which store a copy and apply the retention policy to their disks.
+// Every peer flushes its files on a background thread and reports their checksums to the leader. The leader
+// then writes the manifest and sends it to all peers, which store a copy and apply the retention policy to
+// their disks.
 //
 // Not thread-safe.
 #pragma once
@@ -33,7 +34,8 @@ class CheckpointCommitter {
   };
 
   // The references must outlive this object.
-  CheckpointCommitter(Session& session, const LocalGroup& group, Log& log) : session_(session), group_(group), log_(log) {}
+  CheckpointCommitter(Session& session, const LocalGroup& group, Log& log)
+      : session_(session), group_(group), log_(log) {}
 
   // REQUIRES: !busy().
   void submit(Job job, std::unique_ptr<StateFileWriter> file);

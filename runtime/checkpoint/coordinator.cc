@@ -14,17 +14,22 @@ constexpr std::string_view kRequestTopic = "checkpoint-request";  // from the ag
 
 constexpr std::uint8_t kSave = 1, kStop = 2;  // reasons for a pause
 
-// The peers of an elastic run are often stopped one after another. A recent checkpoint of all of them is worth
-// more than a newer one of the few that remain.
+// The peers of an elastic run are often stopped one after another. A recent checkpoint of all of them is
+// worth more than a newer one of the few that remain.
 constexpr Duration kRecent = std::chrono::seconds(10);
 
 }  // namespace
 
-CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, Session& session, const LocalGroup& group, const Clock& clock, Log& log)
-    : session_(session), group_(group), clock_(clock), log_(log),
+CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, Session& session,
+                                             const LocalGroup& group, const Clock& clock, Log& log)
+    : session_(session),
+      group_(group),
+      clock_(clock),
+      log_(log),
       elastic_(config.membership.mode == MembershipMode::elastic),
       asynchronous_(find_algorithm(config.algorithm)->asynchronous),
-      committer_(session, group, log), pauses_(session, asynchronous_) {}
+      committer_(session, group, log),
+      pauses_(session, asynchronous_) {}
 
 Result<> CheckpointCoordinator::start(std::uint64_t step) {
   first_step_ = step;
@@ -72,7 +77,8 @@ std::vector<PeerId> CheckpointCoordinator::members() const {
 // Whether this peer is the aggregator and should initiate a checkpoint now. If so, restarts the interval.
 bool CheckpointCoordinator::take_scheduled(std::uint64_t step, const CheckpointOptions& schedule) {
   if (session_.aggregator() != session_.rank() || committer_.busy()) return false;
-  const bool by_step = (elastic_ || asynchronous_) && schedule.every_steps > 0 && step % schedule.every_steps == 0;
+  const bool by_step =
+      (elastic_ || asynchronous_) && schedule.every_steps > 0 && step % schedule.every_steps == 0;
   const bool by_time = schedule.every > Duration::zero() && clock_.now() - interval_start_ >= schedule.every;
   if (!std::exchange(save_wanted_, false) && (committer_.declined() || !(by_step || by_time))) return false;
   interval_start_ = clock_.now();
@@ -108,26 +114,31 @@ Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step, const Che
   if (take_scheduled(step, schedule)) {
     request_ = ElasticRequest{std::max(step, status().step + 1), session_.rank(), members()};
     for (const PeerId peer : request_->writers)
-      if (peer != session_.rank()) GOSSAMER_TRY(session_.send(peer, kRequestTopic, std::to_string(request_->step)));
+      if (peer != session_.rank())
+        GOSSAMER_TRY(session_.send(peer, kRequestTopic, std::to_string(request_->step)));
   }
   return request_.has_value();
 }
 
 Result<std::uint64_t> CheckpointCoordinator::agree_on_step(std::uint64_t step) {
   const auto steps = session_.all_gather(std::to_string(step));
-  if (!steps && steps.error().code == Errc::invalid_argument) return fail("cannot save a checkpoint", steps.error());
+  if (!steps && steps.error().code == Errc::invalid_argument)
+    return fail("cannot save a checkpoint", steps.error());
   GOSSAMER_TRY(steps);
   std::uint64_t largest = step;
   for (PeerId peer = 0; peer < steps->size(); ++peer) {
     const std::uint64_t other = std::strtoull((*steps)[peer].c_str(), nullptr, 10);
     if (other != step && !asynchronous_)
-      return fail(Errc::invalid_argument, fmt::format("peer {} is saving a checkpoint at step {}, but this peer at step {}; all peers must save at the same step", peer, other, step));
+      return fail(Errc::invalid_argument, fmt::format("peer {} is saving a checkpoint at step {}, but this "
+                                                      "peer at step {}; all peers must save at the same step",
+                                                      peer, other, step));
     largest = std::max(largest, other);
   }
   return largest;
 }
 
-Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write) {
+Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep, Manifest manifest,
+                                     const WriteState& write) {
   GOSSAMER_TRY(committer_.wait());
   CheckpointCommitter::Job job{.root = root, .keep = std::max(keep, 1u), .manifest = std::move(manifest)};
   std::uint64_t& step = job.manifest.step;
@@ -149,15 +160,19 @@ Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep
   committer_.submit(std::move(job), std::move(file));
   last_save_ = interval_start_ = clock_.now();
   stopping_ = elastic_ ? stop_requested_ : stop_agreed_;
-  // An elastic peer keeps training until the commit, because the others may need its payloads to reach theirs.
+  // An elastic peer keeps training until the commit, because the others may need its payloads to reach
+  // theirs.
   if (stopping_ && !elastic_) GOSSAMER_TRY(committer_.wait());
   return {};
 }
 
-void CheckpointCoordinator::save_emergency(const std::string& root, Manifest manifest, const WriteState& write) {
+void CheckpointCoordinator::save_emergency(const std::string& root, Manifest manifest,
+                                           const WriteState& write) {
   committer_.join_threads();
   manifest.independent_since = std::max(first_step_, committer_.last_committed());
-  if (manifest.step <= *manifest.independent_since || (saved_recently() && committer_.last_committed() == status().step)) return;
+  if (manifest.step <= *manifest.independent_since ||
+      (saved_recently() && committer_.last_committed() == status().step))
+    return;
   // An interrupted commit may have succeeded even though its outcome did not arrive.
   for (const Manifest& committed : list_checkpoints(root).manifests)
     if (saved_recently() && committed.step == status().step && committed.find(session_.rank(), 0)) return;

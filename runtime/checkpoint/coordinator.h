@@ -1,8 +1,8 @@
 // Decides with the other peers when to save a checkpoint and when to stop.
 //
-// With fixed membership, all peers save after the same step; asynchronous peers save at their own steps, while no
-// exchange is in flight. In an elastic run, the metrics aggregator asks the current members to save after their
-// next step, so no peer blocks. Not thread-safe.
+// With fixed membership, all peers save after the same step; asynchronous peers save at their own steps,
+// while no exchange is in flight. In an elastic run, the metrics aggregator asks the current members to save
+// after their next step, so no peer blocks. Not thread-safe.
 #pragma once
 
 #include <functional>
@@ -18,7 +18,8 @@ class CheckpointCoordinator {
   using WriteState = std::function<Result<>(StateFileWriter&)>;
 
   // The references must outlive this object.
-  CheckpointCoordinator(const RunConfig& config, Session& session, const LocalGroup& group, const Clock& clock, Log& log);
+  CheckpointCoordinator(const RunConfig& config, Session& session, const LocalGroup& group,
+                        const Clock& clock, Log& log);
 
   // Call when training starts or resumes at `step`.
   Result<> start(std::uint64_t step);

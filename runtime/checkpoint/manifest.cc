@@ -36,12 +36,16 @@ std::optional<std::uint64_t> parse_step(const std::string& name) {
 }
 
 bool is_manifest(const std::string& name) { return name.starts_with("manifest") && name.ends_with(".json"); }
-bool is_state_file(const std::string& name) { return name.starts_with("peer-") && name.ends_with(".safetensors"); }
+bool is_state_file(const std::string& name) {
+  return name.starts_with("peer-") && name.ends_with(".safetensors");
+}
 
 void list_step(const std::string& root, std::uint64_t step, CheckpointListing& listing) {
   for (const std::string& name : list_names(checkpoint_path(root, step), &listing.errors)) {
     if (name == kPickleMarker)
-      listing.errors.push_back(fmt::format("{} is in the pickle format of an earlier release, which is unsafe to load", checkpoint_path(root, step)));
+      listing.errors.push_back(
+          fmt::format("{} is in the pickle format of an earlier release, which is unsafe to load",
+                      checkpoint_path(root, step)));
     if (!is_manifest(name)) continue;
     const std::string path = checkpoint_path(root, step, name);
     const auto text = read_file(path, kManifestSizeMax);
@@ -80,11 +84,22 @@ std::string to_json(const Manifest& manifest) {
   nlohmann::json files = nlohmann::json::array();
   // The hash is a string, because many JSON readers lose precision above 53 bits.
   for (const CheckpointFile& file : manifest.files)
-    files.push_back({{"peer", file.peer}, {"local_rank", file.local_rank}, {"name", file.name}, {"bytes", file.size}, {"xxh3", fmt::format("{:016x}", file.hash)}});
-  nlohmann::json object = {{"step", manifest.step}, {"sequence", manifest.sequence}, {"epoch", manifest.epoch},
-                           {"algorithm", manifest.algorithm}, {"peers", manifest.peers},
-                           {"local_world_size", manifest.local_world_size}, {"sharded", manifest.sharded},
-                           {"elastic", manifest.elastic}, {"settings", manifest.settings}, {"data", manifest.data}, {"files", files}};
+    files.push_back({{"peer", file.peer},
+                     {"local_rank", file.local_rank},
+                     {"name", file.name},
+                     {"bytes", file.size},
+                     {"xxh3", fmt::format("{:016x}", file.hash)}});
+  nlohmann::json object = {{"step", manifest.step},
+                           {"sequence", manifest.sequence},
+                           {"epoch", manifest.epoch},
+                           {"algorithm", manifest.algorithm},
+                           {"peers", manifest.peers},
+                           {"local_world_size", manifest.local_world_size},
+                           {"sharded", manifest.sharded},
+                           {"elastic", manifest.elastic},
+                           {"settings", manifest.settings},
+                           {"data", manifest.data},
+                           {"files", files}};
   if (manifest.independent_since) object["independent_since"] = *manifest.independent_since;
   return object.dump(1) + "\n";
 }
@@ -106,7 +121,8 @@ Result<Manifest> parse_manifest(std::string_view json) {
   if (object.contains("independent_since")) reader("independent_since", manifest.independent_since.emplace());
   const auto* const files = reader.array("files");
   GOSSAMER_TRY(reader.done());
-  if (files == nullptr || manifest.local_world_size == 0) return fail(Errc::corrupt, "the manifest is incomplete");
+  if (files == nullptr || manifest.local_world_size == 0)
+    return fail(Errc::corrupt, "the manifest is incomplete");
   for (const nlohmann::json& entry : *files) {
     if (!entry.is_object()) return fail(Errc::corrupt, "'files' must contain objects");
     CheckpointFile& file = manifest.files.emplace_back();
@@ -119,7 +135,8 @@ Result<Manifest> parse_manifest(std::string_view json) {
     fields("bytes", file.size);
     fields("xxh3", hash);
     GOSSAMER_TRY(fields.done());
-    if (file.name.find('/') != std::string::npos) return fail(Errc::corrupt, "file names must not contain '/'");
+    if (file.name.find('/') != std::string::npos)
+      return fail(Errc::corrupt, "file names must not contain '/'");
     file.hash = std::strtoull(hash.c_str(), nullptr, 16);
   }
   return manifest;
@@ -140,13 +157,16 @@ CheckpointListing list_checkpoints(const std::string& root) {
 }
 
 void sort_newest_first(std::vector<Manifest>& manifests) {
-  std::ranges::stable_sort(manifests, std::greater(), [](const Manifest& manifest) { return std::pair(manifest.sequence, manifest.step); });
+  std::ranges::stable_sort(manifests, std::greater(), [](const Manifest& manifest) {
+    return std::pair(manifest.sequence, manifest.step);
+  });
 }
 
 std::span<const Manifest> newest_group(std::span<const Manifest> newest_first) {
   const Manifest& first = newest_first.front();
   const auto end = std::find_if_not(newest_first.begin() + 1, newest_first.end(), [&](const Manifest& other) {
-    return first.independent_since && other.independent_since && other.sequence == first.sequence && other.step > *first.independent_since;
+    return first.independent_since && other.independent_since && other.sequence == first.sequence &&
+           other.step > *first.independent_since;
   });
   return {newest_first.begin(), end};
 }
@@ -158,7 +178,9 @@ std::uint64_t next_sequence(const std::string& root, bool independent) {
 }
 
 Result<> write_manifest(const std::string& root, const Manifest& manifest) {
-  const std::string name = manifest.independent_since ? fmt::format("manifest-{}.json", manifest.files.front().peer) : kManifestName;
+  const std::string name = manifest.independent_since
+                               ? fmt::format("manifest-{}.json", manifest.files.front().peer)
+                               : kManifestName;
   const std::string path = checkpoint_path(root, manifest.step, name), text = to_json(manifest);
   // On a shared file system another peer has usually written it already.
   if (read_file(path, kManifestSizeMax).value_or("") == text) return {};
@@ -177,7 +199,9 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
     if (!old || *old == step || kept.contains(*old) || (*old > step && !committed.contains(*old))) continue;
     // Manifests go first, so that a crash cannot leave a committed checkpoint without its files.
     remove_files_if(root, *old, is_manifest);
-    remove_files_if(root, *old, [&](const std::string& name) { return is_state_file(name) && (*old < step || is_listed(listing, *old, name)); });
+    remove_files_if(root, *old, [&](const std::string& name) {
+      return is_state_file(name) && (*old < step || is_listed(listing, *old, name));
+    });
   }
 }
 
@@ -186,7 +210,8 @@ void remove_uncommitted_files(const std::string& root, std::uint64_t step, PeerI
   list_step(root, step, listing);
   if (!listing.errors.empty()) return;  // an unreadable manifest may list them
   remove_files_if(root, step, [&](const std::string& name) {
-    return name.starts_with(fmt::format("peer-{}.", peer)) && is_state_file(name) && !is_listed(listing, step, name);
+    return name.starts_with(fmt::format("peer-{}.", peer)) && is_state_file(name) &&
+           !is_listed(listing, step, name);
   });
 }
 

@@ -3,10 +3,11 @@
 //   ROOT/500/peer-3.safetensors          the state of peer 3 after 500 steps (state_file.h)
 //   ROOT/500/peer-3.local-1.safetensors  the same for local rank 1 of a multi-process peer
 //   ROOT/500/manifest.json               lists all files with checksums; writing it commits the checkpoint
-//   ROOT/507/manifest-3.json             commits a checkpoint that peer 3 of an elastic run saved independently
+//   ROOT/507/manifest-3.json             commits a checkpoint that peer 3 of an elastic run saved
+//   independently
 //
-// Files that no manifest lists are ignored. Without a shared file system, each host has its own peers' files and
-// a copy of the manifest, so any one host can restart the job.
+// Files that no manifest lists are ignored. Without a shared file system, each host has its own peers' files
+// and a copy of the manifest, so any one host can restart the job.
 #pragma once
 
 #include <optional>
@@ -30,8 +31,8 @@ struct CheckpointFile {
 
 struct Manifest {
   std::uint64_t step = 0;  // names the subdirectory; asynchronous peers may be at earlier steps
-  // Orders checkpoints in time. Steps cannot, because they decrease when a run resumes from an older checkpoint
-  // or with more peers.
+  // Orders checkpoints in time. Steps cannot, because they decrease when a run resumes from an older
+  // checkpoint or with more peers.
   std::uint64_t sequence = 0;
   double epoch = 0;
   std::string algorithm;

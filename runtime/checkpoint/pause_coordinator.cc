@@ -12,14 +12,12 @@ constexpr std::string_view kPauseTopic = "pause";
 
 enum PauseMessage : std::uint8_t {
   kPauseRequest,  // to peer 0; the flags are the reasons
-  kStepQuery,   // from peer 0; asks for the current step
-  kStepReply,    // to peer 0; the flag is set if the peer has finished
-  kPause,   // from peer 0; the flags are the reasons, and 0 cancels the pause
+  kStepQuery,     // from peer 0; asks for the current step
+  kStepReply,     // to peer 0; the flag is set if the peer has finished
+  kPause,         // from peer 0; the flags are the reasons, and 0 cancels the pause
 };
 
 }  // namespace
-
-
 
 Result<> PauseCoordinator::send(PeerId peer, std::uint8_t type, std::uint64_t step, std::uint8_t flags) {
   Writer writer;
@@ -44,7 +42,6 @@ Result<> PauseCoordinator::reply() {
 }
 
 Result<> PauseCoordinator::poll() {
-  
   if (session_.rank() == 0)
     reasons_ |= std::exchange(requested_, 0);
   else if (requested_ != 0)

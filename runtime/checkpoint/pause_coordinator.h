@@ -50,9 +50,9 @@ class PauseCoordinator {
   Session& session_;
   std::uint64_t step_ = 0;
   bool ended_ = false;
-  std::uint8_t requested_ = 0;            // local reasons that have not been sent
+  std::uint8_t requested_ = 0;                 // local reasons that have not been sent
   std::optional<std::uint64_t> replied_step_;  // the step in this peer's pending reply
-  std::optional<Pause> pause_;         // announced but not yet reached
+  std::optional<Pause> pause_;                 // announced but not yet reached
 
   // Used on peer 0 only.
   bool querying_ = false;

@@ -38,7 +38,10 @@ constexpr FloatFormat kFloatFormats[] = {
     {"F64", 8, load_as<double>, store_as<double, double>},
     {"F32", 4, [](const std::byte* from) -> double { return load_as<float>(from); }, store_as<float, double>},
     {"C64", 4, [](const std::byte* from) -> double { return load_as<float>(from); }, store_as<float, double>},
-    {"BF16", 2, [](const std::byte* from) -> double { return std::bit_cast<float>(std::uint32_t{load_as<std::uint16_t>(from)} << 16); },
+    {"BF16", 2,
+     [](const std::byte* from) -> double {
+       return std::bit_cast<float>(std::uint32_t{load_as<std::uint16_t>(from)} << 16);
+     },
      [](std::byte* to, double value) { store_as<std::uint16_t>(to, to_bf16(static_cast<float>(value))); }},
     {"F16", 2, [](const std::byte* from) -> double { return from_half(load_as<std::uint16_t>(from)); },
      [](std::byte* to, double value) { store_as<std::uint16_t>(to, to_half(static_cast<float>(value))); }}};
@@ -55,7 +58,8 @@ struct SavedReplica {
 // Every process runs the same steps and makes the same decisions.
 class ResumeSearch {
  public:
-  ResumeSearch(Session& session, const LocalGroup& group, const std::string& root, const Manifest& run, Log& log)
+  ResumeSearch(Session& session, const LocalGroup& group, const std::string& root, const Manifest& run,
+               Log& log)
       : session_(session), group_(group), root_(root), run_(run), log_(log) {}
 
   Result<std::optional<ResumePoint>> find() {
@@ -74,7 +78,8 @@ class ResumeSearch {
       GOSSAMER_TRY_ASSIGN(auto point, read_averaged(group));
       if (point) return point;
     }
-    return fail(Errc::corrupt, fmt::format("{} contains checkpoints, but none is usable ({}); restore the files, or remove the directory to start from step 0",
+    return fail(Errc::corrupt, fmt::format("{} contains checkpoints, but none is usable ({}); restore the "
+                                           "files, or remove the directory to start from step 0",
                                            root_, errors_.empty() ? "files are missing" : errors_.front()));
   }
 
@@ -82,7 +87,8 @@ class ResumeSearch {
   bool logs() const { return session_.rank() == 0 && group_.is_leader(); }
 
   bool same_config(const Manifest& saved) const {
-    return saved.peers == run_.peers && saved.local_world_size == run_.local_world_size && saved.settings == run_.settings;
+    return saved.peers == run_.peers && saved.local_world_size == run_.local_world_size &&
+           saved.settings == run_.settings;
   }
 
   void add_error(const std::string& error) {
@@ -102,11 +108,18 @@ class ResumeSearch {
   Result<> check_compatible(const Manifest& saved) const {
     if (!saved.data.empty() && saved.data != run_.data)
       return fail(Errc::invalid_argument,
-                  fmt::format("the checkpoint in {} used a different dataset or train/test split, so training samples could leak into the test set; restore trainer.data and seeds.split (or seed), or use another output directory", root_));
-    const auto shards = [](const Manifest& manifest) { return manifest.sharded ? manifest.local_world_size : 1; };
+                  fmt::format("the checkpoint in {} used a different dataset or train/test split, so "
+                              "training samples could leak into the test set; restore trainer.data and "
+                              "seeds.split (or seed), or use another output directory",
+                              root_));
+    const auto shards = [](const Manifest& manifest) {
+      return manifest.sharded ? manifest.local_world_size : 1;
+    };
     if (shards(saved) != shards(run_))
       return fail(Errc::invalid_argument,
-                  fmt::format("the checkpoint in {} has {} shard(s) per model, but this run has {}; resume with the same sharding, or use another directory", root_, shards(saved), shards(run_)));
+                  fmt::format("the checkpoint in {} has {} shard(s) per model, but this run has {}; resume "
+                              "with the same sharding, or use another directory",
+                              root_, shards(saved), shards(run_)));
     return {};
   }
 
@@ -133,11 +146,14 @@ class ResumeSearch {
 
   Result<std::optional<ResumePoint>> read_exact(const Manifest& manifest) {
     const CheckpointFile* const entry = manifest.find(session_.rank(), group_.rank);
-    const auto file = entry ? StateFile::open(root_, manifest.step, *entry)
-                            : fail(Errc::corrupt, fmt::format("the checkpoint at step {} has no file for peer {}", manifest.step, session_.rank()));
+    const auto file =
+        entry ? StateFile::open(root_, manifest.step, *entry)
+              : fail(Errc::corrupt, fmt::format("the checkpoint at step {} has no file for peer {}",
+                                                manifest.step, session_.rank()));
     GOSSAMER_TRY_ASSIGN(const bool usable, all_succeeded(file ? "" : file.error().message));
     if (!usable) return std::nullopt;
-    return ResumePoint{.manifest = manifest, .same_config = true, .exact = true, .file = *file, .state = file->state()};
+    return ResumePoint{
+        .manifest = manifest, .same_config = true, .exact = true, .file = *file, .state = file->state()};
   }
 
   Result<std::optional<ResumePoint>> read_averaged(std::span<const Manifest> manifests) {
@@ -156,9 +172,12 @@ class ResumeSearch {
     }
     if (!logs()) return point;
     if (newest.settings != run_.settings)
-      log_.info("the communication settings or batch size differ from the checkpoint; discarding the algorithm state");
+      log_.info(
+          "the communication settings or batch size differ from the checkpoint; discarding the algorithm "
+          "state");
     log_.info("starting from {} (step {} of a {} run with {} peers)",
-              replicas.size() == 1 ? "one saved model" : fmt::format("the average of {} saved models", replicas.size()),
+              replicas.size() == 1 ? "one saved model"
+                                   : fmt::format("the average of {} saved models", replicas.size()),
               newest.step, newest.algorithm, newest.peers);
     return point;
   }
@@ -173,16 +192,21 @@ class ResumeSearch {
     return file.has_value();
   }
 
-  // Returns the replicas that some peer can read. Rank 0 tries first, so that shared files are read only once.
+  // Returns the replicas that some peer can read. Rank 0 tries first, so that shared files are read only
+  // once.
   Result<std::vector<SavedReplica>> locate_replicas(std::span<const Manifest> manifests) {
     std::vector<SavedReplica> replicas;
     for (const Manifest& manifest : manifests)
       for (const CheckpointFile& entry : manifest.files)
-        if (entry.local_rank == group_.rank % manifest.local_world_size) replicas.push_back({.step = manifest.step, .entry = entry});
-    const auto is_set = [](const std::string& flags, std::size_t i) { return i < flags.size() && flags[i] == '1'; };
+        if (entry.local_rank == group_.rank % manifest.local_world_size)
+          replicas.push_back({.step = manifest.step, .entry = entry});
+    const auto is_set = [](const std::string& flags, std::size_t i) {
+      return i < flags.size() && flags[i] == '1';
+    };
     for (const bool my_turn : {session_.rank() == 0, session_.rank() != 0}) {
       std::string readable;
-      for (SavedReplica& replica : replicas) readable += my_turn && !replica.reader && try_open(replica) ? '1' : '0';
+      for (SavedReplica& replica : replicas)
+        readable += my_turn && !replica.reader && try_open(replica) ? '1' : '0';
       // A replica counts only if the files of all local ranks are intact.
       GOSSAMER_TRY_ASSIGN(const auto by_process, group_.all_gather(readable));
       for (const std::string& flags : by_process)
@@ -199,15 +223,16 @@ class ResumeSearch {
     return replicas;
   }
 
-  // Returns the file that provides the state that is not averaged: preferably this rank's own, then any readable
-  // one, and otherwise one that another peer sends.
+  // Returns the file that provides the state that is not averaged: preferably this rank's own, then any
+  // readable one, and otherwise one that another peer sends.
   Result<StateFile> obtain_file(std::vector<SavedReplica>& replicas) {
     std::size_t preferred = session_.rank();
     for (std::size_t i = 0; i < replicas.size(); ++i)
       if (replicas[i].entry.peer == session_.rank()) preferred = i;
     std::optional<StateFile> file;
     for (std::size_t i = 0; i < replicas.size() && !file; ++i)
-      if (SavedReplica& replica = replicas[(preferred + i) % replicas.size()]; try_open(replica)) file = replica.file;
+      if (SavedReplica& replica = replicas[(preferred + i) % replicas.size()]; try_open(replica))
+        file = replica.file;
     GOSSAMER_TRY_ASSIGN(const auto missing, session_.all_gather(file ? "" : "missing"));
     if (std::ranges::all_of(missing, &std::string::empty)) return *file;
 
@@ -224,7 +249,8 @@ class ResumeSearch {
   }
 
   // Each reader broadcasts the sum of its replicas, so the result is bitwise identical on all peers.
-  Result<> average(const std::vector<SavedReplica>& replicas, const StateTensor& tensor, const FloatFormat& format, std::span<std::byte> mean) {
+  Result<> average(const std::vector<SavedReplica>& replicas, const StateTensor& tensor,
+                   const FloatFormat& format, std::span<std::byte> mean) {
     std::set<PeerId> readers;
     std::vector<std::pair<const StateFile*, const std::byte*>> inputs;
     for (const SavedReplica& replica : replicas) {
@@ -232,17 +258,22 @@ class ResumeSearch {
       if (replica.reader != session_.rank()) continue;
       const auto& tensors = replica.file->state().tensors;
       const auto found = std::ranges::find_if(tensors, [&](const StateTensor& other) {
-        return other.is_model && other.name == tensor.name && other.dtype == tensor.dtype && other.shape == tensor.shape;
+        return other.is_model && other.name == tensor.name && other.dtype == tensor.dtype &&
+               other.shape == tensor.shape;
       });
       if (found == tensors.end())
-        return fail(Errc::corrupt, fmt::format("cannot average the models in {}: the shape or dtype of '{}' differs between peers", root_, tensor.name));
+        return fail(
+            Errc::corrupt,
+            fmt::format("cannot average the models in {}: the shape or dtype of '{}' differs between peers",
+                        root_, tensor.name));
       inputs.emplace_back(&*replica.file, found->bytes.data());
     }
     const std::size_t count = mean.size() / format.size;
     for (std::size_t begin = 0; begin < count; begin += kAverageChunk) {
       std::vector<double> sum(std::min(kAverageChunk, count - begin)), local = sum;
       for (const auto& [file, data] : inputs) {
-        for (std::size_t i = 0; i < sum.size(); ++i) local[i] += format.load(data + (begin + i) * format.size);
+        for (std::size_t i = 0; i < sum.size(); ++i)
+          local[i] += format.load(data + (begin + i) * format.size);
         file->release_pages();
       }
       for (const PeerId reader : readers) {
@@ -250,7 +281,8 @@ class ResumeSearch {
         GOSSAMER_TRY(session_.broadcast(std::as_writable_bytes(std::span(partial)), reader));
         for (std::size_t i = 0; i < sum.size(); ++i) sum[i] += partial[i];
       }
-      for (std::size_t i = 0; i < sum.size(); ++i) format.store(&mean[(begin + i) * format.size], sum[i] / static_cast<double>(replicas.size()));
+      for (std::size_t i = 0; i < sum.size(); ++i)
+        format.store(&mean[(begin + i) * format.size], sum[i] / static_cast<double>(replicas.size()));
     }
     return {};
   }
@@ -265,7 +297,8 @@ class ResumeSearch {
 
 }  // namespace
 
-Result<std::optional<ResumePoint>> find_resume_point(Session& session, const LocalGroup& group, const std::string& root, const Manifest& run, Log& log) {
+Result<std::optional<ResumePoint>> find_resume_point(Session& session, const LocalGroup& group,
+                                                     const std::string& root, const Manifest& run, Log& log) {
   return ResumeSearch(session, group, root, run, log).find();
 }
 

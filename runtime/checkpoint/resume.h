@@ -1,8 +1,8 @@
 // Selects and reads the checkpoint that a run resumes from.
 //
 // The run resumes exactly from the newest checkpoint that has the same configuration and whose files are all
-// intact. If there is none, it resumes from the average of the readable models of the newest usable checkpoint.
-// Files need to be readable on only one host.
+// intact. If there is none, it resumes from the average of the readable models of the newest usable
+// checkpoint. Files need to be readable on only one host.
 #pragma once
 
 #include <optional>
@@ -25,6 +25,7 @@ struct ResumePoint {
 
 // Collective. `run` describes the current run. Returns no value if no host has a checkpoint under `root`.
 // Errors: corrupt if no checkpoint is usable; invalid_argument if the data or the sharding differs.
-Result<std::optional<ResumePoint>> find_resume_point(Session& session, const LocalGroup& group, const std::string& root, const Manifest& run, Log& log);
+Result<std::optional<ResumePoint>> find_resume_point(Session& session, const LocalGroup& group,
+                                                     const std::string& root, const Manifest& run, Log& log);
 
 }  // namespace gossamer

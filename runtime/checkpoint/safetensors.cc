@@ -23,8 +23,9 @@ constexpr std::size_t kLengthSize = sizeof(std::uint64_t);
 
 std::size_t size_of_type(std::string_view type) {
   constexpr std::pair<std::string_view, std::size_t> kTypes[] = {
-      {"BOOL", 1}, {"U8", 1},  {"I8", 1},  {"F8_E4M3", 1}, {"F8_E5M2", 1}, {"U16", 2}, {"I16", 2}, {"F16", 2},
-      {"BF16", 2}, {"U32", 4}, {"I32", 4}, {"F32", 4},     {"U64", 8},     {"I64", 8}, {"F64", 8}, {"C64", 8}};
+      {"BOOL", 1}, {"U8", 1},  {"I8", 1},   {"F8_E4M3", 1}, {"F8_E5M2", 1}, {"U16", 2},
+      {"I16", 2},  {"F16", 2}, {"BF16", 2}, {"U32", 4},     {"I32", 4},     {"F32", 4},
+      {"U64", 8},  {"I64", 8}, {"F64", 8},  {"C64", 8}};
   const auto* const found = std::ranges::find(kTypes, type, [](const auto& each) { return each.first; });
   return found == std::end(kTypes) ? 0 : found->second;
 }
@@ -38,7 +39,8 @@ Result<Safetensors::Tensor> read_tensor(const std::string& name, const nlohmann:
   const auto begin = info.at("data_offsets").at(0).get<std::size_t>();
   const auto end = info.at("data_offsets").at(1).get<std::size_t>();
   if (begin > end || end > data.size() || tensor_size(tensor.type, tensor.shape) != end - begin)
-    return fail(Errc::corrupt, fmt::format("the shape and dtype of tensor '{}' do not match its data range", name));
+    return fail(Errc::corrupt,
+                fmt::format("the shape and dtype of tensor '{}' do not match its data range", name));
   tensor.bytes = data.substr(begin, end - begin);
   return tensor;
 }
@@ -53,16 +55,19 @@ std::optional<std::size_t> tensor_size(std::string_view dtype, std::span<const s
   return size;
 }
 
-Result<std::string> safetensors_header(std::span<const TensorHeader> tensors, const Metadata& metadata, std::size_t min_size) {
+Result<std::string> safetensors_header(std::span<const TensorHeader> tensors, const Metadata& metadata,
+                                       std::size_t min_size) {
   nlohmann::ordered_json header = nlohmann::ordered_json::object();
   if (!metadata.empty()) header[kMetadata] = metadata;
   std::size_t offset = 0;
   for (const TensorHeader& tensor : tensors) {
     if (tensor.name == kMetadata || header.contains(tensor.name))
-      return fail(Errc::invalid_argument, fmt::format("tensor name '{}' is duplicated or reserved; rename the tensor", tensor.name));
+      return fail(Errc::invalid_argument,
+                  fmt::format("tensor name '{}' is duplicated or reserved; rename the tensor", tensor.name));
     const auto size = tensor_size(tensor.dtype, tensor.shape);
     GOSSAMER_CHECK(size, "dtype and shape must be valid");
-    header[tensor.name] = {{"dtype", tensor.dtype}, {"shape", tensor.shape}, {"data_offsets", {offset, offset + *size}}};
+    header[tensor.name] = {
+        {"dtype", tensor.dtype}, {"shape", tensor.shape}, {"data_offsets", {offset, offset + *size}}};
     offset += *size;
   }
   try {
@@ -72,9 +77,8 @@ Result<std::string> safetensors_header(std::span<const TensorHeader> tensors, co
     const std::uint64_t length = text.size();
     return std::string(reinterpret_cast<const char*>(&length), kLengthSize) + text;
   } catch (const nlohmann::json::exception& exception) {
-    return fail(
-        Errc::invalid_argument,
-        fmt::format("tensor and run names must be valid UTF-8 ({}); rename them", exception.what()));
+    return fail(Errc::invalid_argument,
+                fmt::format("tensor and run names must be valid UTF-8 ({}); rename them", exception.what()));
   }
 }
 
@@ -113,8 +117,7 @@ Result<Safetensors> parse_safetensors(std::string_view file) {
       content.tensors.push_back(std::move(tensor));
     }
   } catch (const nlohmann::json::exception& exception) {
-    return fail(Errc::corrupt,
-                fmt::format("invalid safetensors header ({})", exception.what()));
+    return fail(Errc::corrupt, fmt::format("invalid safetensors header ({})", exception.what()));
   }
   std::ranges::sort(content.tensors, {}, [](const Safetensors::Tensor& tensor) {
     return std::pair(tensor.bytes.data(), tensor.bytes.size());

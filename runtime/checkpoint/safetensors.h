@@ -9,12 +9,12 @@
 #pragma once
 
 #include <map>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
 #include <utility>
 #include <vector>
-#include <optional>
 
 #include "base/layout.h"
 #include "base/result.h"
@@ -34,7 +34,8 @@ std::optional<std::size_t> tensor_size(std::string_view dtype, std::span<const s
 
 // Returns the length field and the header, padded to at least `min_size` bytes, for tensors stored in the
 // given order. Fails on duplicate or non-UTF-8 names.
-Result<std::string> safetensors_header(std::span<const TensorHeader> tensors, const Metadata& metadata, std::size_t min_size = 0);
+Result<std::string> safetensors_header(std::span<const TensorHeader> tensors, const Metadata& metadata,
+                                       std::size_t min_size = 0);
 
 // Writes the flat vector `values` as F32 tensors with the names and shapes of `layout`.  Atomic: readers see
 // the old file or the new one.

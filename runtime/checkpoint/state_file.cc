@@ -21,8 +21,8 @@ constexpr const char* kCountersTensor = "gossamer.counters";
 constexpr const char* kAlgorithmTensor = "gossamer.exchange";
 constexpr std::size_t kIoChunkSize = std::size_t{1} << 20;
 
-// The size of the last tensor, the algorithm state, is known only after it is written. The header is therefore
-// padded to a length that does not depend on it.
+// The size of the last tensor, the algorithm state, is known only after it is written. The header is
+// therefore padded to a length that does not depend on it.
 Result<std::string> padded_header(std::vector<TensorHeader> tensors, std::size_t algorithm_size) {
   tensors.push_back({kAlgorithmTensor, "U8", {std::size_t{1} << 62}});
   GOSSAMER_TRY_ASSIGN(const std::string longest, safetensors_header(tensors, {}));
@@ -30,17 +30,25 @@ Result<std::string> padded_header(std::vector<TensorHeader> tensors, std::size_t
   return safetensors_header(tensors, {}, longest.size());
 }
 
-Result<std::vector<TensorHeader>> write_tensors(const StateDict& state, std::span<const std::byte> counters, Stream* device, Writer& to) {
+Result<std::vector<TensorHeader>> write_tensors(const StateDict& state, std::span<const std::byte> counters,
+                                                Stream* device, Writer& to) {
   std::vector<StateTensor> tensors = state.tensors;
   for (StateTensor& tensor : tensors) {
     if (tensor_size(tensor.dtype, tensor.shape) != tensor.bytes.size())
-      return fail(Errc::invalid_argument, fmt::format("cannot save tensor '{}': dtype {} is unsupported, or the shape does not match its {} bytes", tensor.name, tensor.dtype, tensor.bytes.size()));
+      return fail(
+          Errc::invalid_argument,
+          fmt::format(
+              "cannot save tensor '{}': dtype {} is unsupported, or the shape does not match its {} bytes",
+              tensor.name, tensor.dtype, tensor.bytes.size()));
     if (tensor.memory != MemoryKind::host && device == nullptr)
-      return fail(Errc::invalid_argument, fmt::format("cannot save GPU tensor '{}' from a host session; copy it to the host", tensor.name));
+      return fail(
+          Errc::invalid_argument,
+          fmt::format("cannot save GPU tensor '{}' from a host session; copy it to the host", tensor.name));
     if (!tensor.is_model) tensor.name.insert(0, kStatePrefix);
   }
   // The format has no padding, so wider types must come first to be aligned.
-  std::ranges::stable_sort(tensors, std::greater(), [](const StateTensor& tensor) { return *tensor_size(tensor.dtype, {}); });
+  std::ranges::stable_sort(tensors, std::greater(),
+                           [](const StateTensor& tensor) { return *tensor_size(tensor.dtype, {}); });
   tensors.push_back({kMetadataTensor, "U8", {state.metadata.size()}, state.metadata});
   tensors.push_back({kCountersTensor, "U8", {counters.size()}, counters});
 
@@ -59,12 +67,14 @@ Result<std::vector<TensorHeader>> write_tensors(const StateDict& state, std::spa
 }
 
 // Returns `entry` with the size and the hash of the file's contents.
-Result<CheckpointFile> with_checksum(CheckpointFile entry, const FileDescriptor& file, const std::string& path) {
+Result<CheckpointFile> with_checksum(CheckpointFile entry, const FileDescriptor& file,
+                                     const std::string& path) {
   const std::unique_ptr<XXH3_state_t, decltype(&XXH3_freeState)> hash(XXH3_createState(), XXH3_freeState);
   XXH3_64bits_reset(hash.get());
   const std::unique_ptr<char[]> chunk(new char[kIoChunkSize]);
   entry.size = 0;
-  while (const ssize_t size = ::pread(file.number(), chunk.get(), kIoChunkSize, static_cast<off_t>(entry.size))) {
+  while (const ssize_t size =
+             ::pread(file.number(), chunk.get(), kIoChunkSize, static_cast<off_t>(entry.size))) {
     if (size < 0 && errno == EINTR) continue;
     if (size < 0) return system_failure("cannot read", path, errno);
     XXH3_64bits_update(hash.get(), chunk.get(), static_cast<std::size_t>(size));
@@ -81,13 +91,15 @@ Result<> serialize_state(const StateDict& state, Stream* device, Writer& to) {
   return {};
 }
 
-StateFileWriter::StateFileWriter(const std::string& root, std::uint64_t step, PeerId peer, std::size_t local_rank)
+StateFileWriter::StateFileWriter(const std::string& root, std::uint64_t step, PeerId peer,
+                                 std::size_t local_rank)
     : entry_{.peer = peer, .local_rank = static_cast<std::uint32_t>(local_rank)} {
   std::error_code error;
   std::filesystem::create_directories(checkpoint_path(root, step), error);
   if (error) status_ = system_failure("cannot create directory", checkpoint_path(root, step), error.value());
   for (int version = 1; status_ && !file_; ++version) {
-    entry_.name = fmt::format("peer-{}{}{}.safetensors", peer, local_rank > 0 ? fmt::format(".local-{}", local_rank) : "",
+    entry_.name = fmt::format("peer-{}{}{}.safetensors", peer,
+                              local_rank > 0 ? fmt::format(".local-{}", local_rank) : "",
                               version > 1 ? fmt::format(".v{}", version) : "");
     path_ = checkpoint_path(root, step, entry_.name);
     const int descriptor = ::open(path_.c_str(), O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC, 0666);
@@ -104,7 +116,8 @@ Result<> StateFileWriter::write(const StateDict& state, std::span<const std::byt
 }
 
 void StateFileWriter::append(std::span<const std::byte> bytes) {
-  if (status_) status_ = write_all(file_.number(), {reinterpret_cast<const char*>(bytes.data()), bytes.size()}, path_);
+  if (status_)
+    status_ = write_all(file_.number(), {reinterpret_cast<const char*>(bytes.data()), bytes.size()}, path_);
   entry_.size += bytes.size();
 }
 
@@ -124,18 +137,21 @@ Result<StateFile> StateFile::open(const std::string& root, std::uint64_t step, c
   const FileDescriptor descriptor(::open(path.c_str(), O_RDONLY | O_CLOEXEC));
   if (!descriptor) return system_failure("cannot read", path, errno);
   GOSSAMER_TRY_ASSIGN(const CheckpointFile actual, with_checksum(entry, descriptor, path));
-  if (actual != entry) return fail(Errc::corrupt, fmt::format("{} is damaged: its checksum does not match the manifest", path));
+  if (actual != entry)
+    return fail(Errc::corrupt, fmt::format("{} is damaged: its checksum does not match the manifest", path));
   void* const data = ::mmap(nullptr, entry.size, PROT_READ, MAP_PRIVATE, descriptor.number(), 0);
   if (data == MAP_FAILED) return system_failure("cannot map", path, errno);
-  auto file = parse({static_cast<const std::byte*>(data), entry.size},
-                    std::shared_ptr<void>(data, [size = entry.size](void* mapping) { ::munmap(mapping, size); }));
+  auto file =
+      parse({static_cast<const std::byte*>(data), entry.size},
+            std::shared_ptr<void>(data, [size = entry.size](void* mapping) { ::munmap(mapping, size); }));
   if (!file) return fail(path, file.error());
   file->mapped_ = true;
   return file;
 }
 
 Result<StateFile> StateFile::parse(std::span<const std::byte> bytes, std::shared_ptr<const void> owner) {
-  GOSSAMER_TRY_ASSIGN(Safetensors parsed, parse_safetensors({reinterpret_cast<const char*>(bytes.data()), bytes.size()}));
+  GOSSAMER_TRY_ASSIGN(Safetensors parsed,
+                      parse_safetensors({reinterpret_cast<const char*>(bytes.data()), bytes.size()}));
   std::ranges::sort(parsed.tensors, {}, &Safetensors::Tensor::name);
   StateFile file;
   file.owner_ = std::move(owner);
@@ -150,7 +166,8 @@ Result<StateFile> StateFile::parse(std::span<const std::byte> bytes, std::shared
       file.algorithm_ = data;
     } else {
       const bool is_model = !tensor.name.starts_with(kStatePrefix);
-      file.state_.tensors.push_back({tensor.name.substr(is_model ? 0 : kStatePrefix.size()), tensor.type, tensor.shape, data, MemoryKind::host, is_model});
+      file.state_.tensors.push_back({tensor.name.substr(is_model ? 0 : kStatePrefix.size()), tensor.type,
+                                     tensor.shape, data, MemoryKind::host, is_model});
     }
   }
   return file;

@@ -1,7 +1,7 @@
 // The safetensors file that holds the state of one process.
 //
-// Model tensors keep their names, and other tensors are prefixed with "gossamer.state.". Three U8 tensors hold
-// the caller's metadata, the worker's counters and the algorithm state.
+// Model tensors keep their names, and other tensors are prefixed with "gossamer.state.". Three U8 tensors
+// hold the caller's metadata, the worker's counters and the algorithm state.
 #pragma once
 
 #include <memory>
@@ -15,13 +15,13 @@
 
 namespace gossamer {
 
-// Serializes `state` in this format without counters or algorithm state. `device` downloads device tensors and
-// may be null if there are none.
+// Serializes `state` in this format without counters or algorithm state. `device` downloads device tensors
+// and may be null if there are none.
 Result<> serialize_state(const StateDict& state, Stream* device, Writer& to);
 
-// Streams state into the page cache, which serves as the snapshot: training can continue before the data is on
-// disk, and the process makes no copy. I/O errors are deferred to finish(), so that a peer with a full disk
-// still completes its collective calls.
+// Streams state into the page cache, which serves as the snapshot: training can continue before the data is
+// on disk, and the process makes no copy. I/O errors are deferred to finish(), so that a peer with a full
+// disk still completes its collective calls.
 class StateFileWriter final : public ByteSink {
  public:
   // Never overwrites a file, because it may belong to a committed checkpoint of the same step.

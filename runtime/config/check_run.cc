@@ -15,7 +15,8 @@ namespace {
 
 Result<> check_synchronization(const ExchangeOptions& run, const MixerTraits& traits) {
   const auto reject = [&](std::string_view key, std::string_view reason, std::string_view remedy) {
-    return fail(Errc::invalid_argument, fmt::format("cannot use {} with {}: {}; {}", key, run.algorithm, reason, remedy));
+    return fail(Errc::invalid_argument,
+                fmt::format("cannot use {} with {}: {}; {}", key, run.algorithm, reason, remedy));
   };
   const bool gradients = traits.exchanges == Exchanges::gradient;
   if (traits.asynchronous != (run.synchronization.mode == Synchronization::async)) {
@@ -23,46 +24,46 @@ Result<> check_synchronization(const ExchangeOptions& run, const MixerTraits& tr
       return reject("synchronization.mode: " + std::string(name(run.synchronization.mode)),
                     "the algorithm is asynchronous and has no common rounds",
                     "use synchronization: {mode: async}");
-    return reject("synchronization.mode: async", "the algorithm needs all neighbours' updates in each round",
-                  "use algorithm: ad-psgd, or parameter-server-async on a star, or synchronization: {mode: sync}");
+    return reject(
+        "synchronization.mode: async", "the algorithm needs all neighbours' updates in each round",
+        "use algorithm: ad-psgd, or parameter-server-async on a star, or synchronization: {mode: sync}");
   }
   if (run.synchronization.mode == Synchronization::stale && gradients)
-    return reject("synchronization.mode: stale", "the optimizer needs the averaged gradient of the current step",
+    return reject("synchronization.mode: stale",
+                  "the optimizer needs the averaged gradient of the current step",
                   "use overlap: delayed, which applies gradients one step late");
   if (gradients && run.synchronization.local_steps > 1)
     return reject("synchronization.local_steps", "gradients are exchanged at every step",
                   "use d-psgd on a complete graph for local SGD");
   const std::string overlap = fmt::format("overlap: {}", name(run.overlap));
   if (run.overlap != Overlap::none && run.synchronization.mode != Synchronization::sync)
-    return reject(
-        overlap,
-        fmt::format("synchronization.mode: {} already overlaps communication with computation", name(run.synchronization.mode)),
-        "remove one of the two settings");
+    return reject(overlap,
+                  fmt::format("synchronization.mode: {} already overlaps communication with computation",
+                              name(run.synchronization.mode)),
+                  "remove one of the two settings");
   const Algorithm* algorithm = find_algorithm(run.algorithm);
   if (run.overlap == Overlap::delayed && !gradients && algorithm && algorithm->own_momentum)
-    return reject(
-        overlap,
-        "each step needs the completed exchange of the previous step",
-        "use overlap: none or layerwise");
+    return reject(overlap, "each step needs the completed exchange of the previous step",
+                  "use overlap: none or layerwise");
   if (run.overlap == Overlap::layerwise && algorithm && algorithm->needs_full_vector)
     return reject(overlap, "the algorithm compares whole models, not individual buckets",
                   "use overlap: delayed");
   if (run.overlap == Overlap::layerwise && run.bucket_mib == 0) {
     if (run.membership.mode == MembershipMode::elastic)
-      return reject("bucket_mib: auto", "peers that join later miss the measurement that determines the buckets",
+      return reject("bucket_mib: auto",
+                    "peers that join later miss the measurement that determines the buckets",
                     "use a fixed bucket size or membership.mode: fixed");
     if (run.synchronization.backup_workers > 0)
       return reject("bucket_mib: auto and synchronization.backup_workers",
-                    "late payloads could arrive with an outdated bucket layout",
-                    "use a fixed bucket size");
+                    "late payloads could arrive with an outdated bucket layout", "use a fixed bucket size");
   }
   if (run.priority_scheduling && run.bucket_mib == 0)
-    return reject("priority_scheduling and bucket_mib: auto",
-                  "automatic bucketing optimizes for the last exchange, but priority scheduling depends on the first",
-                  "use a fixed bucket size");
+    return reject(
+        "priority_scheduling and bucket_mib: auto",
+        "automatic bucketing optimizes for the last exchange, but priority scheduling depends on the first",
+        "use a fixed bucket size");
   if (run.priority_scheduling && run.membership.mode == MembershipMode::elastic)
-    return reject("priority_scheduling",
-                  "a joining peer could receive a partially updated model",
+    return reject("priority_scheduling", "a joining peer could receive a partially updated model",
                   "use membership.mode: fixed");
   if (run.overlap == Overlap::layerwise && run.mixing.order == MixingOrder::combine_then_adapt)
     return reject(overlap + " and mixing.order: combine-then-adapt",
@@ -78,13 +79,16 @@ Result<> check_synchronization(const ExchangeOptions& run, const MixerTraits& tr
 // averaging.
 Result<> check_wrappers(const ExchangeOptions& run, const MixerTraits& traits) {
   const auto reject = [&](std::string_view key, std::string_view reason, std::string_view remedy) {
-    return fail(Errc::invalid_argument, fmt::format("cannot use {} with {}: {}; {}", key, run.algorithm, reason, remedy));
+    return fail(Errc::invalid_argument,
+                fmt::format("cannot use {} with {}: {}; {}", key, run.algorithm, reason, remedy));
   };
   const Algorithm* algorithm = find_algorithm(run.algorithm);
   const SynchronizationOptions& synchronization = run.synchronization;
   const bool gradients = traits.exchanges == Exchanges::gradient;
-  if (synchronization.local_steps == 1 && (synchronization.mixing_steps > 1 || synchronization.local_sgd_start_step > 0))
-    return reject(synchronization.mixing_steps > 1 ? "synchronization.mixing_steps" : "synchronization.local_sgd_start_step",
+  if (synchronization.local_steps == 1 &&
+      (synchronization.mixing_steps > 1 || synchronization.local_sgd_start_step > 0))
+    return reject(synchronization.mixing_steps > 1 ? "synchronization.mixing_steps"
+                                                   : "synchronization.local_sgd_start_step",
                   "every step already ends with an exchange", "use synchronization.local_steps > 1");
   if (run.outer.nesterov && run.outer.momentum == 0)
     return reject("outer.nesterov", "the outer momentum is 0", "use outer.momentum > 0");
@@ -104,15 +108,17 @@ Result<> check_wrappers(const ExchangeOptions& run, const MixerTraits& traits) {
     return reject("outer", "the algorithm has its own update rule", "use algorithm: d-psgd");
   if (synchronization.average_every == 0) return {};
   if (run.membership.mode == MembershipMode::elastic)
-    return reject("synchronization.average_every and membership.mode: elastic", "an exact average needs all peers",
-                  "use membership.mode: fixed");
+    return reject("synchronization.average_every and membership.mode: elastic",
+                  "an exact average needs all peers", "use membership.mode: fixed");
   if (algorithm && algorithm->shape == Shape::star)
-    return reject("synchronization.average_every", "the parameter server already averages all models in every round",
+    return reject("synchronization.average_every",
+                  "the parameter server already averages all models in every round",
                   "use synchronization.local_steps");
   if (algorithm && !algorithm->keeps_mean)
-    return reject("synchronization.average_every",
-                  "the algorithm does not preserve the model average, so exact averaging would change its result",
-                  "use algorithm: d-psgd");
+    return reject(
+        "synchronization.average_every",
+        "the algorithm does not preserve the model average, so exact averaging would change its result",
+        "use algorithm: d-psgd");
   return {};
 }
 
@@ -120,13 +126,14 @@ Result<> check_optimizer(const RunConfig& run) {
   const Algorithm* algorithm = find_algorithm(run.algorithm);
   const OptimizerOptions& optimizer = run.trainer.optimizer;
   if (optimizer.clip > 0 && run.overlap == Overlap::layerwise)
-    return fail(
-        Errc::invalid_argument,
-        "cannot use trainer.optimizer.clip with overlap: layerwise: buckets are sent before the gradient norm is known; use overlap: delayed");
+    return fail(Errc::invalid_argument,
+                "cannot use trainer.optimizer.clip with overlap: layerwise: buckets are sent before the "
+                "gradient norm is known; use overlap: delayed");
   if (algorithm == nullptr || !algorithm->own_momentum ||
       (optimizer.name == "sgd" && optimizer.momentum == 0))
     return {};
-  return fail(Errc::invalid_argument, fmt::format("algorithm {} has its own update rule and requires plain SGD; use trainer.optimizer: {{name: sgd, momentum: 0}}",
+  return fail(Errc::invalid_argument, fmt::format("algorithm {} has its own update rule and requires plain "
+                                                  "SGD; use trainer.optimizer: {{name: sgd, momentum: 0}}",
                                                   run.algorithm));
 }
 
@@ -143,7 +150,9 @@ Result<> check_adaptation(const RunConfig& run) {
   if (run.membership.mode == MembershipMode::elastic)
     return reject("joining peers need a constant number of local steps; use membership.mode: fixed");
   if (run.local_world_size > 1)
-    return reject("not supported with node groups, whose processes do not share their losses; use node: {local_world_size: 1}");
+    return reject(
+        "not supported with node groups, whose processes do not share their losses; use node: "
+        "{local_world_size: 1}");
   return {};
 }
 
@@ -154,13 +163,16 @@ Result<> check_time(const RunConfig& run) {
   };
   if (run.synchronization.mode != Synchronization::async)
     return reject(
-        "synchronous peers must take the same number of steps; use trainer.steps, or synchronization.mode: async");
+        "synchronous peers must take the same number of steps; use trainer.steps, or synchronization.mode: "
+        "async");
   if (run.trainer.adapt_every > 0)
-    return reject("trainer.adapt_every requires all peers to take the same number of steps; use trainer.steps");
+    return reject(
+        "trainer.adapt_every requires all peers to take the same number of steps; use trainer.steps");
   if (run.membership.mode == MembershipMode::elastic)
     return reject("joining peers do not know the start time of the run; use membership.mode: fixed");
   if (run.local_world_size > 1)
-    return reject("the processes of a node group must stop at the same step; use node: {local_world_size: 1}");
+    return reject(
+        "the processes of a node group must stop at the same step; use node: {local_world_size: 1}");
   return {};
 }
 
@@ -172,7 +184,9 @@ Result<> check_catching_up(const RunConfig& run) {
   if (run.synchronization.backup_workers == 0)
     return reject("a peer can only fall behind with backup workers; use synchronization.backup_workers > 0");
   if (run.local_world_size > 1)
-    return reject("the processes of a node group must compute every gradient together; use node: {local_world_size: 1}");
+    return reject(
+        "the processes of a node group must compute every gradient together; use node: {local_world_size: "
+        "1}");
   return {};
 }
 
@@ -181,7 +195,8 @@ Result<> check_codec(const ExchangeOptions& run, const Compressor& compressor) {
   if (step_size(run, compressor, Layout::flat(4096)) > 0) return {};
   return fail(
       Errc::invalid_argument,
-      fmt::format("algorithm {} with codec {} and compression.unbiased: true: the compression error exceeds the signal, so no mixing.step_size converges; set compression.unbiased: false",
+      fmt::format("algorithm {} with codec {} and compression.unbiased: true: the compression error exceeds "
+                  "the signal, so no mixing.step_size converges; set compression.unbiased: false",
                   run.algorithm, name(run.compression.codec)));
 }
 
@@ -203,11 +218,10 @@ Result<> check_connected(const Topology& topology) {
       for (const Edge& edge : topology.at(round, self).out) root[find(edge.peer)] = find(self);
   for (PeerId peer = 1; peer < peers; ++peer)
     if (find(peer) != find(0))
-      return fail(
-          Errc::invalid_argument,
-          fmt::format(
-              "topology {} is not connected: there is no path from peer 0 to peer {}, so they would train separate models; add an edge between the components",
-              topology.name(), peer));
+      return fail(Errc::invalid_argument,
+                  fmt::format("topology {} is not connected: there is no path from peer 0 to peer {}, so "
+                              "they would train separate models; add an edge between the components",
+                              topology.name(), peer));
   return {};
 }
 
@@ -227,7 +241,8 @@ Result<> check_compatibility(const RunConfig& run) {
     GOSSAMER_TRY(check_slices(run));
     if (run.transport.backend == "loopback")
       return fail(Errc::invalid_argument,
-                  "node.local_world_size > 1 needs separate processes, but the loopback transport only works within one; use transport: {backend: ucx}");
+                  "node.local_world_size > 1 needs separate processes, but the loopback transport only works "
+                  "within one; use transport: {backend: ucx}");
   }
   return check_exchange(run);
 }
@@ -255,11 +270,13 @@ Result<> check_exchange(const ExchangeOptions& run) {
 
 Result<> check_slices(const ExchangeOptions& run) {
   const auto reject = [&](std::string_view what, std::string_view reason, std::string_view remedy) {
-    return fail(Errc::invalid_argument, fmt::format("cannot use {} with nodes as peers: {}; {}", what, reason, remedy));
+    return fail(Errc::invalid_argument,
+                fmt::format("cannot use {} with nodes as peers: {}; {}", what, reason, remedy));
   };
   const Algorithm* algorithm = find_algorithm(run.algorithm);
   if (algorithm && algorithm->needs_full_vector)
-    return reject(run.algorithm, "it needs the norm of the whole model, but each process exchanges only a slice",
+    return reject(run.algorithm,
+                  "it needs the norm of the whole model, but each process exchanges only a slice",
                   "use d-psgd");
   if (run.algorithm == "power-gossip")
     return reject(run.algorithm, "it compresses whole matrices, which slicing would split",

@@ -56,7 +56,7 @@ Result<RunConfig> run_of(const Algorithm& algorithm, std::span<const Choice> sel
     for (const Choice::Setting& setting : choice.settings)
       overrides.sets.emplace_back(setting.key, setting.value);
   return parse_run_config(fmt::format("algorithm: {}\ntrainer: {{task: quadratic}}\n", algorithm.name),
-                        std::string(algorithm.name), overrides);
+                          std::string(algorithm.name), overrides);
 }
 
 Result<> combine(const Algorithm& algorithm, std::span<const Choice> selected) {

@@ -41,7 +41,9 @@ StepRules step_rules(const CompressionOptions& codec) {
 }  // namespace
 
 std::size_t max_open_rounds(const ExchangeOptions& options) {
-  return options.synchronization.mode == Synchronization::stale ? options.synchronization.stale + std::size_t{1} : 1;
+  return options.synchronization.mode == Synchronization::stale
+             ? options.synchronization.stale + std::size_t{1}
+             : 1;
 }
 
 std::size_t max_lag(const ExchangeOptions& options) {
@@ -52,11 +54,12 @@ std::size_t max_lag(const ExchangeOptions& options) {
 }
 
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout) {
-  constexpr std::size_t kMaxBuckets = 32;    // a channel has at most 64 slots, and a bucket may need two
+  constexpr std::size_t kMaxBuckets = 32;      // a channel has at most 64 slots, and a bucket may need two
   constexpr std::size_t kMaxAutoBuckets = 64;  // before automatic merging
   if (options.overlap != Overlap::layerwise) return split_layout(layout, layout.size(), 1);
   if (options.bucket_mib == 0) return split_layout(layout, 1, kMaxAutoBuckets);
-  return split_layout(layout, static_cast<std::size_t>(options.bucket_mib * (1 << 20) / sizeof(float)), kMaxBuckets);
+  return split_layout(layout, static_cast<std::size_t>(options.bucket_mib * (1 << 20) / sizeof(float)),
+                      kMaxBuckets);
 }
 
 std::size_t max_concurrent_exchanges(const ExchangeOptions& options, std::size_t buckets) {
@@ -130,8 +133,9 @@ Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, con
     mixer = with_ratio_warmup(std::move(mixer), *codec);
   const std::uint32_t every = options.synchronization.average_every;
   if (every == 0)
-    return options.outer.active() ? with_outer_optimizer(std::move(mixer), options.outer, setup, model_is_stable)
-                                  : std::move(mixer);
+    return options.outer.active()
+               ? with_outer_optimizer(std::move(mixer), options.outer, setup, model_is_stable)
+               : std::move(mixer);
   GOSSAMER_TRY_ASSIGN(auto average, find_algorithm("all-reduce")->make(setup));
   if (options.outer.active() || !model_is_stable)
     average = with_outer_optimizer(std::move(average), options.outer, setup, model_is_stable);

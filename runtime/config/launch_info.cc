@@ -4,15 +4,15 @@
 
 #include <algorithm>
 #include <charconv>
+#include <cstdio>
 #include <sstream>
 #include <string_view>
 #include <vector>
-#include <cstdio>
 
+#include "base/interfaces.h"
 #include "base/nearest.h"
 #include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
-#include "base/interfaces.h"
 
 namespace gossamer {
 namespace {
@@ -68,7 +68,8 @@ void read_slurm_environment(const Environment& environment, LaunchInfo& info) {
 }
 
 // Derives the rendezvous address or store from the launcher's variables.
-void read_launcher_environment(const LauncherVariables& launcher, const Environment& environment, LaunchInfo& info) {
+void read_launcher_environment(const LauncherVariables& launcher, const Environment& environment,
+                               LaunchInfo& info) {
   if (is_slurm(launcher, environment)) return read_slurm_environment(environment, info);
   if (!info.rendezvous.empty()) return;
   const std::string_view peers = value_of(environment, launcher.peers);
@@ -164,7 +165,8 @@ std::optional<LocalPosition> local_position(const Environment& environment) {
   return {};
 }
 
-void set_local_position(const Environment& environment, const std::vector<std::string>& hosts, LaunchInfo& info) {
+void set_local_position(const Environment& environment, const std::vector<std::string>& hosts,
+                        LaunchInfo& info) {
   if (info.peers == 1 || info.one_host || !loopback_host(info.rendezvous).empty()) {
     info.local_rank = info.rank;
     info.local_world_size = info.peers;
@@ -231,7 +233,7 @@ Result<LaunchFlags> launch_flags_from_topology(const TopologySpec& topology, con
 }
 
 Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environment& environment,
-                         const LaunchFlags& defaults) {
+                                      const LaunchFlags& defaults) {
   LaunchInfo info;
   std::optional<std::size_t> rank = flags.rank, peers = flags.peers;
   info.rendezvous = flags.rendezvous;
@@ -267,7 +269,7 @@ Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environmen
     // A peer with an explicit rank gets no launch ID, so that it can replace a peer of another launch.
     if (info.source != "flags" && info.source != "environment")
       info.launch = fmt::format("{} {}", info.source,
-                                 info.job.empty() ? value_of(environment, "PMIX_NAMESPACE") : info.job);
+                                info.job.empty() ? value_of(environment, "PMIX_NAMESPACE") : info.job);
   }
 
   if (!peers) peers = defaults.peers;
@@ -275,22 +277,21 @@ Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environmen
 
   if (!rank)
     return fail(Errc::invalid_argument,
-                "the rank is not set; use --rank, set GOSSAMER_RANK, or launch with srun (also inside a batch script), mpirun or torchrun; to start all peers on this machine, use `gossamer run`");
+                "the rank is not set; use --rank, set GOSSAMER_RANK, or launch with srun (also inside a "
+                "batch script), mpirun or torchrun; to start all peers on this machine, use `gossamer run`");
   if (!peers)
-    return fail(Errc::invalid_argument,
-                "the number of peers is not set; use --peers or set GOSSAMER_PEERS");
+    return fail(Errc::invalid_argument, "the number of peers is not set; use --peers or set GOSSAMER_PEERS");
   if (*peers == 0 || *peers > 1'000'000)
     return fail(Errc::invalid_argument,
                 fmt::format("invalid number of peers {}; expected 1 to 1000000", *peers));
   if (*rank >= *peers)
-    return fail(Errc::invalid_argument,
-                fmt::format("rank {} is out of range for {} peers; expected 0 to {}", *rank, *peers,
-                            *peers - 1));
+    return fail(Errc::invalid_argument, fmt::format("rank {} is out of range for {} peers; expected 0 to {}",
+                                                    *rank, *peers, *peers - 1));
   if (info.rendezvous.empty()) {
     if (*peers > 1 && info.store.kind == LauncherStore::Kind::none)
-      return fail(
-          Errc::invalid_argument,
-          "the rendezvous address is not set; set GOSSAMER_RENDEZVOUS to host:port (the host of rank 0 and any free port), or give peer 0 a host and a port in the topology file");
+      return fail(Errc::invalid_argument,
+                  "the rendezvous address is not set; set GOSSAMER_RENDEZVOUS to host:port (the host of rank "
+                  "0 and any free port), or give peer 0 a host and a port in the topology file");
   } else {
     GOSSAMER_TRY(check_rendezvous(info.rendezvous));
   }

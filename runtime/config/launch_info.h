@@ -10,10 +10,10 @@
 #include <vector>
 
 #include "base/clock.h"
+#include "base/environment.h"
 #include "base/ids.h"
 #include "base/reserved_port.h"
 #include "base/result.h"
-#include "base/environment.h"
 #include "runtime/control/launcher_store.h"
 #include "topologies/topology_spec.h"
 
@@ -46,7 +46,7 @@ struct LaunchFlags {
   std::optional<std::size_t> rank;
   std::optional<std::size_t> peers;
   std::string rendezvous;
-  bool alone = false;  // as a default: run as a single peer if no launcher is detected
+  bool alone = false;                   // as a default: run as a single peer if no launcher is detected
   std::vector<std::string> hosts = {};  // host of each rank, if a topology file lists them
 };
 
@@ -58,7 +58,7 @@ Result<LaunchFlags> launch_flags_from_topology(const TopologySpec& topology, con
 // GOSSAMER_RANK, GOSSAMER_PEERS and GOSSAMER_RENDEZVOUS; the launcher's variables; `defaults`. Fails with
 // invalid_argument if a value is missing or inconsistent.
 Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environment& environment,
-                         const LaunchFlags& defaults = {});
+                                      const LaunchFlags& defaults = {});
 
 // Returns the local rank that a launcher has set, if any. For callers that have no LaunchInfo.
 std::optional<std::size_t> local_rank(const Environment& environment);

@@ -18,7 +18,7 @@ namespace gossamer {
 struct Paths {
   std::string data_directory;         // GOSSAMER_DATA, or empty
   std::string layers_directory = {};  // for values from Overrides::layers
-  bool check = false;              // require files to exist
+  bool check = false;                 // require files to exist
 
   // Returns `value` as an absolute path. Errors are recorded in its document.
   std::string resolve(const YamlValue& value) const;
@@ -41,7 +41,7 @@ struct Option {
   struct Condition {
     std::string_view key;
     std::string_view values;  // "top-k, random-k"
-    bool hidden = false;       // omit the condition from the reference
+    bool hidden = false;      // omit the condition from the reference
   } condition = {};
   std::string_view default_text = {};  // "required", or a description of the default
 };

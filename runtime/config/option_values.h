@@ -178,7 +178,8 @@ inline OptionValue checkpoint_interval(CheckpointOptions& options) {
 
 template <class T>
 OptionValue straggler_value(OptionValue value, const T& straggler) {
-  return {value.type, value.set, [&straggler, text = value.text] { return straggler.factor > 1 ? text() : ""; }};
+  return {value.type, value.set,
+          [&straggler, text = value.text] { return straggler.factor > 1 ? text() : ""; }};
 }
 
 }  // namespace gossamer::option_values

@@ -64,9 +64,9 @@ enum class Overlap : std::uint8_t {
 };
 
 struct TransportOptions {
-  std::string backend = "ucx";         // ucx | libfabric | loopback
+  std::string backend = "ucx";      // ucx | libfabric | loopback
   std::string interface;            // interface name or subnet; empty selects one automatically
-  std::string ucx_tls;                  // UCX_TLS; empty lets UCX choose
+  std::string ucx_tls;              // UCX_TLS; empty lets UCX choose
   std::string provider;             // libfabric provider; empty lets libfabric choose
   std::string gpu_memory = "auto";  // auto | direct | staged (through host memory)
   bool checksum = false;            // verify each payload
@@ -75,11 +75,11 @@ struct TransportOptions {
 };
 
 struct TimeoutOptions {
-  Duration join = std::chrono::seconds(60);      // for all peers to join
+  Duration join = std::chrono::seconds(60);  // for all peers to join
   Duration heartbeat_interval = std::chrono::seconds(1);
-  Duration heartbeat = std::chrono::seconds(10);   // without a heartbeat, before a peer is declared dead
-  Duration stall = std::chrono::seconds(5);      // before a wait is reported as a stall
-  Duration stop = std::chrono::seconds(30);      // for a peer to exit after a stop request
+  Duration heartbeat = std::chrono::seconds(10);  // without a heartbeat, before a peer is declared dead
+  Duration stall = std::chrono::seconds(5);       // before a wait is reported as a stall
+  Duration stop = std::chrono::seconds(30);       // for a peer to exit after a stop request
 };
 
 enum class MembershipMode : std::uint8_t {
@@ -123,8 +123,7 @@ struct ExchangeOptions {
   bool priority_scheduling =
       false;  // layerwise overlap: start the next step as soon as the first layers are exchanged
   TransportOptions transport;
-  std::string
-      control_interface;  // like transport.interface; empty uses the route to the rendezvous
+  std::string control_interface;  // like transport.interface; empty uses the route to the rendezvous
   TimeoutOptions timeouts;
   MembershipOptions membership;
   Seeds seeds;

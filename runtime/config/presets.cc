@@ -19,8 +19,7 @@ constexpr Preset kPresets[] = {
     {"parameter-server-models", "star", "the server also trains"},
     {"parameter-server-async", "star", "the server also trains; a slow worker does not delay the others"},
     {"d-psgd", "ring", "the paper's topology; works for any number of peers and sends two models per round"},
-    {"choco-sgd", "ring", "with 4 bits, consensus is almost as fast as without compression",
-     kFourBits},
+    {"choco-sgd", "ring", "with 4 bits, consensus is almost as fast as without compression", kFourBits},
     {"deep-squeeze", "ring", "compresses models instead of differences, so it needs more bits than choco-sgd",
      kEightBits},
     {"power-gossip", "ring", "its built-in rank-1 compression minimizes traffic and needs no tuning"},
@@ -48,7 +47,8 @@ constexpr Preset kPresets[] = {
      "one partner per round for any number of peers; each pair averages 25% of the parameters",
      {.codec = CodecId::random_k, .ratio = 0.25}},
     {"gosgd", "complete", "the receiver is drawn from all peers, as in the paper"},
-    {"gossip-grad", "one-peer-exponential", "the partner changes every step, so updates reach all peers within log2(peers) steps"},
+    {"gossip-grad", "one-peer-exponential",
+     "the partner changes every step, so updates reach all peers within log2(peers) steps"},
 };
 
 std::string_view simplest_family(Shape shape) {

@@ -15,8 +15,8 @@ struct ExchangeOptions;
 
 struct Preset {
   std::string_view algorithm;
-  std::string_view family;  // graph family
-  std::string_view rationale;     // one-sentence rationale, shown in the reference
+  std::string_view family;     // graph family
+  std::string_view rationale;  // one-sentence rationale, shown in the reference
   CompressionOptions compression = {};
   WeightRule weights = WeightRule::standard;
 };

@@ -22,7 +22,9 @@ std::string_view section_intro(std::string_view section) {
 
 // Returns a prefix such as "top-k, random-k: " for a conditional option.
 std::string condition_prefix(const Option& option) {
-  return option.condition.key.empty() || option.condition.hidden ? "" : fmt::format("{}: ", option.condition.values);
+  return option.condition.key.empty() || option.condition.hidden
+             ? ""
+             : fmt::format("{}: ", option.condition.values);
 }
 
 std::string default_text(const Option& option) {
@@ -36,7 +38,8 @@ std::string options_as_markdown() {
   RunConfig run;
   const std::vector<Option> options = options_of(run);
   std::string text =
-      "<!-- keys: written by `gossamer keys` -->\n## Presets\n\n| algorithm | topology | codec | rationale |\n|---|---|---|---|\n";
+      "<!-- keys: written by `gossamer keys` -->\n## Presets\n\n| algorithm | topology | codec | rationale "
+      "|\n|---|---|---|---|\n";
   for (const Preset& preset : presets())
     text += fmt::format(
         "| `{}` | {}{} | {} | {} |\n", preset.algorithm, preset.family,
@@ -46,7 +49,8 @@ std::string options_as_markdown() {
             : std::string(name(preset.compression.codec)),
         preset.rationale);
   text +=
-      "\nAll presets use 4 peers. `ad-psgd`, `gosgd` and `parameter-server-async` use `synchronization.mode: async`, and the others use `sync`.\n\n## Keys\n\n### Top-level keys\n";
+      "\nAll presets use 4 peers. `ad-psgd`, `gosgd` and `parameter-server-async` use `synchronization.mode: "
+      "async`, and the others use `sync`.\n\n## Keys\n\n### Top-level keys\n";
   const std::string head = "\n| key | type | default | description |\n|---|---|---|---|\n";
   text += head;
   std::string section;

@@ -139,7 +139,8 @@ void check_constraints(const YamlMap& top, const RunConfig& run, bool external_l
   const YamlMap map = top.map("timeouts");
   if (timeouts.heartbeat < 3 * timeouts.heartbeat_interval)
     map.find(map.has("heartbeat") ? "heartbeat" : "heartbeat_interval")
-        .fail(fmt::format("the heartbeat interval ({}) is too long for the timeout ({}); set timeouts.heartbeat to at least 3 times timeouts.heartbeat_interval",
+        .fail(fmt::format("the heartbeat interval ({}) is too long for the timeout ({}); set "
+                          "timeouts.heartbeat to at least 3 times timeouts.heartbeat_interval",
                           yaml_duration(timeouts.heartbeat_interval), yaml_duration(timeouts.heartbeat)));
 }
 
@@ -205,7 +206,8 @@ Result<> add_bases(std::string_view text, const std::string& origin, YamlDocumen
     if (next.empty()) break;
     from = (std::filesystem::path(from).parent_path() / next).lexically_normal().string();
     auto base = count < kMaxDepth ? read_file(from, kFileMax)
-                              : fail(Errc::invalid_argument, "base files are circular or nested more than 8 levels deep");
+                                  : fail(Errc::invalid_argument,
+                                         "base files are circular or nested more than 8 levels deep");
     if (!base) {
       first.fail(base.error().message, base.error().code);
       return {};
@@ -222,7 +224,7 @@ Result<> add_bases(std::string_view text, const std::string& origin, YamlDocumen
 
 // Applies one override. Selecting a graph removes the graph of lower layers.
 Result<> apply_override(YamlDocument& document, const std::string& section_or_key, const std::string& value,
-             std::string origin, std::uint32_t layer) {
+                        std::string origin, std::uint32_t layer) {
   const std::string key = expand_shorthand(section_or_key, value);
   if (section_of(key) == "topology" && std::ranges::find(kGraphKeys, leaf_of(key)) != std::end(kGraphKeys))
     for (const char* other : kGraphKeys)
@@ -235,12 +237,13 @@ Result<> apply_override(YamlDocument& document, const std::string& section_or_ke
 // Expands the shorthand in a program argument. Unlike --set, topology="ring" replaces the whole section.
 std::string expand_argument(const std::string& key, const std::string& value) {
   const auto parsed = YamlDocument::parse(value, key);
-  const std::string leaf = parsed && parsed->top().is_scalar() ? shorthand_key(key, parsed->top().text()) : "";
+  const std::string leaf =
+      parsed && parsed->top().is_scalar() ? shorthand_key(key, parsed->top().text()) : "";
   return leaf.empty() ? value : fmt::format("{{{}: {}}}", leaf, value);
 }
 
 Result<RunConfig> parse(std::string_view text, const std::string& origin, const Overrides& overrides,
-                      Paths paths) {
+                        Paths paths) {
   GOSSAMER_TRY_ASSIGN(YamlDocument document, YamlDocument::parse(text, origin, &kConfigAliases));
   GOSSAMER_TRY(add_bases(text, origin, document));
   const std::vector<std::string> keys = run_config_keys();
@@ -255,14 +258,15 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
       return fail(Errc::invalid_argument,
                   fmt::format("{0}={1}: this key belongs in a section; use {2}={{'{0}': {1}}}", key, value,
                               section_of(*inside)));
-    GOSSAMER_TRY(document.set(key, expand_argument(key, value), fmt::format("{}={}", key, value), kFromProgram));
+    GOSSAMER_TRY(
+        document.set(key, expand_argument(key, value), fmt::format("{}={}", key, value), kFromProgram));
   }
   const Environment environment = overrides.environment ? *overrides.environment : process_environment();
   for (const std::string& key : environment_keys())
     if (const auto found = environment.find(env_var_name(key)); found != environment.end())
       GOSSAMER_TRY(apply_override(document, key, found->second,
-                       fmt::format("environment variable {}={}", found->first, found->second),
-                       kFromEnvironment));
+                                  fmt::format("environment variable {}={}", found->first, found->second),
+                                  kFromEnvironment));
   for (const auto& [key, value] : overrides.sets)
     GOSSAMER_TRY(apply_override(document, key, value, fmt::format("--set {}={}", key, value), kFromFlags));
   if (!overrides.transport.empty())
@@ -276,7 +280,8 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
       GOSSAMER_TRY(document.set(key, value, overrides.layers[i].origin,
                                 kFromFlags + 1 + static_cast<std::uint32_t>(i)));
   if (overrides.external_loop) GOSSAMER_TRY(document.set("trainer.task", "own", "the program", kFromFlags));
-  std::ranges::for_each(document.deprecations(), overrides.on_deprecation ? overrides.on_deprecation : print_deprecation);
+  std::ranges::for_each(document.deprecations(),
+                        overrides.on_deprecation ? overrides.on_deprecation : print_deprecation);
   paths.data_directory = value_of(environment, "GOSSAMER_DATA");
   paths.layers_directory = overrides.layers_directory;
   RunConfig run = read(document, paths, overrides.external_loop);
@@ -311,13 +316,14 @@ std::string Paths::resolve(const YamlValue& value) const {
   std::error_code error;
   const fs::path relative = fs::path(directory_of(value)) / text;
   fs::path path = relative;
-  if (!fs::exists(relative, error) && !data_directory.empty() && fs::exists(fs::path(data_directory) / text, error))
+  if (!fs::exists(relative, error) && !data_directory.empty() &&
+      fs::exists(fs::path(data_directory) / text, error))
     path = fs::path(data_directory) / text;
   path = fs::absolute(path, error).lexically_normal();
   if (check && !fs::is_regular_file(path, error))
-    value.fail(fmt::format(
-                   "file not found: {}; relative paths in a config file are looked up in its directory, then in GOSSAMER_DATA",
-                   path.string()),
+    value.fail(fmt::format("file not found: {}; relative paths in a config file are looked up in its "
+                           "directory, then in GOSSAMER_DATA",
+                           path.string()),
                Errc::not_found);
   return path.string();
 }
@@ -327,7 +333,8 @@ Result<RunConfig> load_run_config(const std::string& path, const Overrides& over
   return parse(text, path, overrides, {.check = true});
 }
 
-Result<RunConfig> parse_run_config(std::string_view text, const std::string& origin, const Overrides& overrides) {
+Result<RunConfig> parse_run_config(std::string_view text, const std::string& origin,
+                                   const Overrides& overrides) {
   return parse(text, origin, overrides, {});
 }
 
@@ -405,7 +412,8 @@ std::vector<std::string> environment_keys() {
   current.insert(current.begin(), std::begin(kShorthandSections), std::end(kShorthandSections));
   for (const std::string& key : current) {
     keys.push_back(key);
-    if (std::string deprecated = deprecated_key(key); deprecated != key) keys.push_back(std::move(deprecated));
+    if (std::string deprecated = deprecated_key(key); deprecated != key)
+      keys.push_back(std::move(deprecated));
   }
   return keys;
 }
@@ -434,9 +442,9 @@ std::vector<std::string> misspelled_variables(const Environment& environment) {
     const std::string near = nearest(variable, variables);
     const bool typo = !near.empty() && edit_distance(variable, near) <= 1;
     if (typo || in_section)
-      found.push_back(fmt::format(
-          "ignoring environment variable {}, which matches no config key; {}", variable,
-          typo ? fmt::format("did you mean `{}`?", near) : "`gossamer keys` lists the keys"));
+      found.push_back(
+          fmt::format("ignoring environment variable {}, which matches no config key; {}", variable,
+                      typo ? fmt::format("did you mean `{}`?", near) : "`gossamer keys` lists the keys"));
   }
   return found;
 }

@@ -5,17 +5,17 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <optional>
 #include <string>
 #include <string_view>
 #include <utility>
 #include <vector>
-#include <functional>
 
 #include "base/clock.h"
+#include "base/environment.h"
 #include "base/ids.h"
 #include "base/result.h"
-#include "base/environment.h"
 #include "runtime/config/options.h"
 #include "trainer/data.h"
 #include "trainer/optimizer.h"
@@ -62,7 +62,7 @@ struct CheckpointOptions {
 };
 
 struct RunConfig : ExchangeOptions {
-  std::string name;                // defaults to the config file's stem
+  std::string name;                  // defaults to the config file's stem
   std::size_t local_world_size = 1;  // processes that act as one peer (runtime/node)
   TrainerOptions trainer;
   CheckpointOptions checkpoint;
@@ -85,9 +85,9 @@ struct Overrides {
   // (key, YAML value) pairs from a user program, such as Python keyword arguments. The environment overrides
   // them, so that users can change settings without editing the program.
   std::vector<std::pair<std::string, std::string>> arguments = {};
-  bool external_loop = false;  // a user program trains, so the `trainer` section is ignored
+  bool external_loop = false;              // a user program trains, so the `trainer` section is ignored
   std::vector<OverrideLayer> layers = {};  // highest precedence
-  std::string layers_directory = {};          // base of relative paths in `layers`
+  std::string layers_directory = {};       // base of relative paths in `layers`
   // Receives a warning for each deprecated key or value. By default, warnings go to stderr.
   std::function<void(const std::string&)> on_deprecation = {};
 };
@@ -99,7 +99,7 @@ struct Overrides {
 Result<RunConfig> load_run_config(const std::string& path, const Overrides& overrides = {});
 // Like load_run_config(), but parses `text` as if it were the file `origin`. Data files need not exist.
 Result<RunConfig> parse_run_config(std::string_view text, const std::string& origin,
-                               const Overrides& overrides = {});
+                                   const Overrides& overrides = {});
 
 // Parses communication options for a program with its own training loop. Accepts all config keys except
 // `name`, `trainer` and `report`; `algorithm` alone is sufficient. Paths are relative to the working

@@ -46,7 +46,8 @@ struct LocalAddress {
 std::vector<LocalAddress> local_addresses() {
   std::vector<LocalAddress> found;
   for (const NetworkAddress& address : network_addresses())
-    if (!address.link_local) found.push_back({address.interface, boost::asio::ip::make_address(address.text)});
+    if (!address.link_local)
+      found.push_back({address.interface, boost::asio::ip::make_address(address.text)});
   return found;
 }
 
@@ -72,7 +73,8 @@ Result<HostPort> parse_host_port(std::string_view text) {
     const std::size_t close = text.find(']');
     if (close == std::string_view::npos) return invalid("missing closing bracket");
     parsed.host = text.substr(1, close - 1);
-    if (close + 1 >= text.size() || text[close + 1] != ':') return invalid("missing port after the closing bracket");
+    if (close + 1 >= text.size() || text[close + 1] != ':')
+      return invalid("missing port after the closing bracket");
     port = text.substr(close + 2);
   } else {
     const std::size_t colon = text.rfind(':');
@@ -146,9 +148,9 @@ Result<ListenAddress> resolve_listen_address(const std::string& host) {
   if (!found) {
     const auto addresses = resolve(host);
     if (!addresses)
-      return fail(Errc::invalid_argument,
-                  "cannot listen on '" + host + "': no such network interface, and " +
-                      addresses.error().message + "; available interfaces: " + describe_interfaces());
+      return fail(Errc::invalid_argument, "cannot listen on '" + host + "': no such network interface, and " +
+                                              addresses.error().message +
+                                              "; available interfaces: " + describe_interfaces());
     for (const IpAddress& address : *addresses) {
       if (address.is_unspecified()) return ListenAddress{address, "", false};
       if (!is_local(address)) continue;

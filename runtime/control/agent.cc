@@ -49,16 +49,18 @@ void ControlAgent::schedule_tick() {
     rendezvous_.tick();
     rejoin_.tick();
     detector_.tick();
-    if (options_.elastic && rendezvous_.configured_endpoint()) inviter_.tick(*rendezvous_.configured_endpoint());
+    if (options_.elastic && rendezvous_.configured_endpoint())
+      inviter_.tick(*rendezvous_.configured_endpoint());
     schedule_tick();
   });
 }
 
 void ControlAgent::join(std::string transport_address, std::function<void(Result<Roster>)> done) {
-  rendezvous_.start(std::move(transport_address), "", [this, done = std::move(done)](Result<RendezvousResult> result) {
-    if (!result) return done(Failure(result.error()));
-    done(enter_run(*result));
-  });
+  rendezvous_.start(std::move(transport_address), "",
+                    [this, done = std::move(done)](Result<RendezvousResult> result) {
+                      if (!result) return done(Failure(result.error()));
+                      done(enter_run(*result));
+                    });
 }
 
 void ControlAgent::decline(const std::string& reason, Callback done) {
@@ -101,8 +103,9 @@ void ControlAgent::on_first_frame(Link& link, const wire::Frame& frame) {
   } else if (frame.has_join()) {
     if (options_.elastic) return rejoin_.on_join(link, frame.join(), rendezvous_.request());
     if (members_.in_run())
-      return links_.reject(link, wire::Rejection::STARTED,
-                           fmt::format("the run has already started with {} peers and is not elastic", options_.peers));
+      return links_.reject(
+          link, wire::Rejection::STARTED,
+          fmt::format("the run has already started with {} peers and is not elastic", options_.peers));
   } else {
     return links_.reject(link, wire::Rejection::MALFORMED, "the first message is neither Join nor Hello");
   }

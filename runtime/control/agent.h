@@ -55,7 +55,9 @@ class ControlAgent final : private Listener::Observer,
 
   // PeerConnections::Observer
   void on_activity(PeerId rank) override { detector_.record_activity(rank); }
-  void on_peer_failure(PeerId rank, wire::Departure::Kind kind) override { detector_.declare_dead(rank, kind); }
+  void on_peer_failure(PeerId rank, wire::Departure::Kind kind) override {
+    detector_.declare_dead(rank, kind);
+  }
   Result<> on_chunk(PeerId rank, const wire::Chunk& chunk, const std::string& payload) override;
   Result<> on_ack(PeerId rank, const wire::Ack& ack) override;
   void on_writable(PeerId rank) override { messenger_.flush(rank); }

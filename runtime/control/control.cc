@@ -13,9 +13,9 @@
 #include <thread>
 
 #include "base/thread.h"
-#include "runtime/control/send_window.h"
-#include "runtime/control/mailbox.h"
 #include "runtime/control/agent.h"
+#include "runtime/control/mailbox.h"
+#include "runtime/control/send_window.h"
 
 namespace gossamer {
 namespace {
@@ -67,16 +67,17 @@ Result<> check(const ControlOptions& options) {
     return invalid("cannot start " + std::to_string(options.peers) + " peers; at most 100000 are supported");
   if (options.rank && *options.rank >= options.peers)
     return invalid("rank " + std::to_string(*options.rank) + " does not exist in a run of " +
-                 std::to_string(options.peers) + " peers: valid ranks are 0 to " +
-                 std::to_string(options.peers - 1));
-  if (options.heartbeat_interval <= Duration::zero()) return invalid("timeouts.heartbeat_interval must be positive");
+                   std::to_string(options.peers) + " peers: valid ranks are 0 to " +
+                   std::to_string(options.peers - 1));
+  if (options.heartbeat_interval <= Duration::zero())
+    return invalid("timeouts.heartbeat_interval must be positive");
   if (options.heartbeat_timeout / 3 < options.heartbeat_interval)
     return invalid(
         "timeouts.heartbeat must be at least 3 times timeouts.heartbeat_interval, so that one late "
-"heartbeat does not evict a peer");
-  if (options.join_timeout <= Duration::zero())
-    return invalid("timeouts.join must be positive");
-  if (options.software_version.size() > 1024) return invalid("the software version is longer than 1024 bytes");
+        "heartbeat does not evict a peer");
+  if (options.join_timeout <= Duration::zero()) return invalid("timeouts.join must be positive");
+  if (options.software_version.size() > 1024)
+    return invalid("the software version is longer than 1024 bytes");
   return {};
 }
 
@@ -153,14 +154,15 @@ class Control::Impl {
     return [this, &interrupted, cancelled = false]() mutable {
       if (cancelled || !interrupted()) return;
       cancelled = true;
-      boost::asio::post(io_, [this] { agent_.leave(control::wire::Departure::ABORTED, {}, [](Result<>) {}); });
+      boost::asio::post(io_,
+                        [this] { agent_.leave(control::wire::Departure::ABORTED, {}, [](Result<>) {}); });
     };
   }
 
   Result<> leave(control::wire::Departure::Kind kind, Duration timeout) {
     timeout = bounded(timeout);
     return call<void>(timeout,
-                     [this, kind, timeout](auto done) { agent_.leave(kind, timeout, std::move(done)); });
+                      [this, kind, timeout](auto done) { agent_.leave(kind, timeout, std::move(done)); });
   }
 
   const Duration join_timeout_;
@@ -258,14 +260,16 @@ Result<> Control::send(PeerId to, std::string_view topic, std::string&& bytes) {
 std::vector<Message> Control::receive(Duration timeout) {
   bool drained = false;
   auto messages = impl_->mailbox_.receive(std::nullopt, bounded(timeout), drained);
-  if (drained) boost::asio::post(impl_->io_, [&agent = impl_->agent_] { agent.messenger().resume_receiving(); });
+  if (drained)
+    boost::asio::post(impl_->io_, [&agent = impl_->agent_] { agent.messenger().resume_receiving(); });
   return messages;
 }
 
 std::vector<Message> Control::receive(std::string_view topic, Duration timeout) {
   bool drained = false;
   auto messages = impl_->mailbox_.receive(topic, bounded(timeout), drained);
-  if (drained) boost::asio::post(impl_->io_, [&agent = impl_->agent_] { agent.messenger().resume_receiving(); });
+  if (drained)
+    boost::asio::post(impl_->io_, [&agent = impl_->agent_] { agent.messenger().resume_receiving(); });
   return messages;
 }
 
@@ -274,8 +278,10 @@ std::vector<Death> Control::deaths() { return impl_->mailbox_.deaths(); }
 std::vector<Roster::Entry> Control::rejoined() {
   bool drained = false;
   auto entries = impl_->mailbox_.rejoined(
-      [this](const Roster::Entry& entry) { impl_->send_window_.reopen(entry.rank, entry.incarnation); }, drained);
-  if (drained) boost::asio::post(impl_->io_, [&agent = impl_->agent_] { agent.messenger().resume_receiving(); });
+      [this](const Roster::Entry& entry) { impl_->send_window_.reopen(entry.rank, entry.incarnation); },
+      drained);
+  if (drained)
+    boost::asio::post(impl_->io_, [&agent = impl_->agent_] { agent.messenger().resume_receiving(); });
   return entries;
 }
 
@@ -286,8 +292,6 @@ bool Control::has_events() const { return impl_->mailbox_.has_events(); }
 int Control::wake_fd() const { return impl_->mailbox_.wake_fd(); }
 
 Result<> Control::leave(Duration timeout) { return impl_->leave(control::wire::Departure::LEFT, timeout); }
-Result<> Control::abort(Duration timeout) {
-  return impl_->leave(control::wire::Departure::ABORTED, timeout);
-}
+Result<> Control::abort(Duration timeout) { return impl_->leave(control::wire::Departure::ABORTED, timeout); }
 
 }  // namespace gossamer

@@ -65,10 +65,10 @@ struct ControlOptions {
   // single-host runs and tests.
   Key key;
 
-  std::uint64_t run_hash = 0;    // peers with a different hash are rejected
-  std::vector<ConfigField> config_fields;       // used to explain a run_hash mismatch
-  std::string software_version;  // peers with a different version are rejected
-  bool elastic = false;  // allows restarted peers to rejoin; must be equal on all peers
+  std::uint64_t run_hash = 0;              // peers with a different hash are rejected
+  std::vector<ConfigField> config_fields;  // used to explain a run_hash mismatch
+  std::string software_version;            // peers with a different version are rejected
+  bool elastic = false;                    // allows restarted peers to rejoin; must be equal on all peers
 
   Duration join_timeout = std::chrono::seconds(60);
   Duration heartbeat_interval = std::chrono::seconds(1);
@@ -114,10 +114,10 @@ struct Message {
 
 struct Death {
   enum class Cause : std::uint8_t {
-    connection_reset,  // a connection closed without a leave message, e.g. after SIGKILL
-    heartbeat_timeout,          // the process is suspended, or its host or network is down
-    process_exited,     // the process no longer listens on its port
-    protocol_violation,    // the peer sent an invalid frame
+    connection_reset,    // a connection closed without a leave message, e.g. after SIGKILL
+    heartbeat_timeout,   // the process is suspended, or its host or network is down
+    process_exited,      // the process no longer listens on its port
+    protocol_violation,  // the peer sent an invalid frame
   };
   PeerId rank = 0;
   std::string host;

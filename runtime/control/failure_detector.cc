@@ -7,8 +7,12 @@ namespace gossamer::control {
 
 FailureDetector::FailureDetector(const ControlOptions& options, MemberTable& members,
                                  PeerConnections& connections, Log& log)
-    : interval_(options.heartbeat_interval), timeout_(options.heartbeat_timeout), members_(members),
-      connections_(connections), log_(log), last_activity_(options.peers) {}
+    : interval_(options.heartbeat_interval),
+      timeout_(options.heartbeat_timeout),
+      members_(members),
+      connections_(connections),
+      log_(log),
+      last_activity_(options.peers) {}
 
 void FailureDetector::update_targets() {
   std::erase_if(targets_, [&](PeerId rank) { return !members_.alive(rank); });
@@ -38,7 +42,8 @@ void FailureDetector::tick() {
 
   for (PeerId rank = 0; rank < members_.size(); ++rank) {
     const bool monitored = targets_.contains(rank) || connections_.connecting(rank);
-    if (monitored && now - last_activity_[rank] > timeout_) declare_dead(rank, wire::Departure::HEARTBEAT_TIMEOUT);
+    if (monitored && now - last_activity_[rank] > timeout_)
+      declare_dead(rank, wire::Departure::HEARTBEAT_TIMEOUT);
   }
 }
 

@@ -13,7 +13,8 @@ namespace gossamer::control {
 
 class FailureDetector {
  public:
-  FailureDetector(const ControlOptions& options, MemberTable& members, PeerConnections& connections, Log& log);
+  FailureDetector(const ControlOptions& options, MemberTable& members, PeerConnections& connections,
+                  Log& log);
 
   void record_activity(PeerId rank) { last_activity_[rank] = steady_now(); }
   // Connects to the current successors. Call after every membership change.

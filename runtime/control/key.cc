@@ -32,19 +32,19 @@ std::string default_key_path() {
 Result<Key> read_key(const std::string& file) {
   const FileDescriptor fd(::open(file.c_str(), O_RDONLY | O_CLOEXEC));
   struct stat info {};
-  if (!fd || ::fstat(fd.number(), &info) != 0)
-    return system_failure("cannot read key file", file, errno);
+  if (!fd || ::fstat(fd.number(), &info) != 0) return system_failure("cannot read key file", file, errno);
   // A mounted container secret may be owned by root and readable by this user's group.
   const mode_t others = info.st_uid == ::geteuid() ? S_IRWXG | S_IRWXO : S_IRWXO;
   if ((info.st_mode & others) != 0)
-    return fail(Errc::invalid_argument, "other users have access to key file " + file + ": run `chmod 600 " + file +
+    return fail(Errc::invalid_argument, "other users have access to key file " + file + ": run `chmod 600 " +
+                                            file +
                                             "`, or delete it to generate a new key if it may have leaked");
   GOSSAMER_TRY_ASSIGN(std::string text, read_file(file, 4096));
   text.erase(text.find_last_not_of(" \t\r\n") + 1);
   if (text.size() != 2 * kKeyBytes || text.find_first_not_of("0123456789abcdefABCDEF") != std::string::npos)
-    return fail(Errc::invalid_argument, file + " is not a valid key file (expected " + std::to_string(2 * kKeyBytes) +
-                                            " hexadecimal digits): create one with `openssl rand -hex 32 > " +
-                                            file + "`");
+    return fail(Errc::invalid_argument,
+                file + " is not a valid key file (expected " + std::to_string(2 * kKeyBytes) +
+                    " hexadecimal digits): create one with `openssl rand -hex 32 > " + file + "`");
   return Key{std::move(text), file};
 }
 
@@ -67,26 +67,28 @@ Result<> create_key(const std::string& file) {
   if (!fd) return system_failure("cannot create key file", file, errno);
   Result<> created = write_all(fd.number(), text + "\n", file);
   if (created && (::fsync(fd.number()) != 0 || fd.close() != 0 ||
-               (::link(temporary.c_str(), file.c_str()) != 0 && errno != EEXIST)))
+                  (::link(temporary.c_str(), file.c_str()) != 0 && errno != EEXIST)))
     created = system_failure("cannot create key file", file, errno);
   ::unlink(temporary.c_str());
   return created;
 }
 
 Failure no_key_location(const std::string& reason) {
-  return fail(Errc::unsupported,
-              reason + "; create a key file with `openssl rand -hex 32` and set GOSSAMER_KEY_FILE to its path");
+  return fail(
+      Errc::unsupported,
+      reason + "; create a key file with `openssl rand -hex 32` and set GOSSAMER_KEY_FILE to its path");
 }
 
 }  // namespace
 
 Result<Key> load_key() {
-  const std::string configured = get_env("GOSSAMER_KEY_FILE"), file = configured.empty() ? default_key_path() : configured;
+  const std::string configured = get_env("GOSSAMER_KEY_FILE"),
+                    file = configured.empty() ? default_key_path() : configured;
   if (file.empty()) return no_key_location("HOME is not set");
   auto key = read_key(file);
   if (!key && key.error().code == Errc::not_found)
-    return fail(Errc::not_found, "no key file at " + file +
-                                     ": copy it from the host of rank 0, or set GOSSAMER_KEY_FILE");
+    return fail(Errc::not_found,
+                "no key file at " + file + ": copy it from the host of rank 0, or set GOSSAMER_KEY_FILE");
   if (key || !configured.empty() || key.error().code == Errc::invalid_argument) return key;
   return no_key_location(key.error().message);
 }
@@ -94,7 +96,8 @@ Result<Key> load_key() {
 Result<Key> load_or_create_key() {
   auto key = load_key();
   if (key || key.error().code != Errc::not_found || !get_env("GOSSAMER_KEY_FILE").empty()) return key;
-  if (const auto created = create_key(default_key_path()); !created) return no_key_location(created.error().message);
+  if (const auto created = create_key(default_key_path()); !created)
+    return no_key_location(created.error().message);
   return load_key();
 }
 

@@ -13,8 +13,8 @@
 #include <cstring>
 #include <thread>
 
-#include "runtime/control/addresses.h"
 #include "base/dynamic_library.h"
+#include "runtime/control/addresses.h"
 
 namespace gossamer {
 namespace {
@@ -106,7 +106,8 @@ Result<std::string> exchange_via_torchrun(const std::string& address, const std:
     GOSSAMER_TRY(deadline.check(
         rank == 0
             ? "the torchrun store at " + address + " does not respond; set GOSSAMER_RENDEZVOUS to host:port"
-            : "rank 0 did not publish a rendezvous address in the torchrun store at " + address + "; check that rank 0 started, or increase timeouts.join"));
+            : "rank 0 did not publish a rendezvous address in the torchrun store at " + address +
+                  "; check that rank 0 started, or increase timeouts.join"));
     std::this_thread::sleep_for(kPollInterval);
   }
 }
@@ -119,11 +120,13 @@ class PmiClient {
       : descriptor_(::fcntl(std::atoi(inherited.c_str()), F_DUPFD_CLOEXEC, 3)), owner_pid_(::getpid()) {}
   // The process manager reports an exit without `finalize` as a crash.
   ~PmiClient() {
-    if (::getpid() == owner_pid_) (void)request("finalize", "rc", {std::chrono::steady_clock::now(), {}}).has_value();
+    if (::getpid() == owner_pid_)
+      (void)request("finalize", "rc", {std::chrono::steady_clock::now(), {}}).has_value();
   }
 
   // Sends `command` and returns the field `name` of the reply.
-  Result<std::string> request(const std::string& command, std::string_view name, const Deadline& deadline) const {
+  Result<std::string> request(const std::string& command, std::string_view name,
+                              const Deadline& deadline) const {
     const std::string line = "cmd=" + command + "\n";
     if (::send(descriptor_, line.data(), line.size(), MSG_NOSIGNAL) != static_cast<ssize_t>(line.size()))
       return fail(Errc::io, "cannot reach the launcher's PMI server; set GOSSAMER_RENDEZVOUS to host:port");
@@ -132,7 +135,8 @@ class PmiClient {
       pollfd readable{descriptor_, POLLIN, 0};
       char next = 0;  // Read single bytes, so that no data meant for the MPI library is consumed.
       if (::poll(&readable, 1, static_cast<int>(kPollInterval.count())) <= 0) {
-        GOSSAMER_TRY(deadline.check("PMI rendezvous timed out; check that all ranks started, or increase timeouts.join"));
+        GOSSAMER_TRY(deadline.check(
+            "PMI rendezvous timed out; check that all ranks started, or increase timeouts.join"));
       } else if (::read(descriptor_, &next, 1) == 1 && reply.size() < kMaxReplyBytes) {
         reply += next;
       } else {
@@ -157,7 +161,8 @@ Result<std::string> exchange_via_pmi(const std::string& address, const std::stri
   if (rank == 0) GOSSAMER_TRY(client.request("put" + where + " value=" + rendezvous, "rc", deadline));
   GOSSAMER_TRY(client.request("barrier_in", "rc", deadline));
   GOSSAMER_TRY_ASSIGN(std::string found, client.request("get" + where, "value", deadline));
-  if (found.empty()) return fail(Errc::io, "PMI returned no rendezvous address; set GOSSAMER_RENDEZVOUS to host:port");
+  if (found.empty())
+    return fail(Errc::io, "PMI returned no rendezvous address; set GOSSAMER_RENDEZVOUS to host:port");
   return found;
 }
 
@@ -195,8 +200,9 @@ class Library {
     sigset_t all, before;
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
-    if (library->bind(init, "PMIx_Init") && library->bind(put, "PMIx_Put") && library->bind(commit, "PMIx_Commit") &&
-        library->bind(fence, "PMIx_Fence") && library->bind(get, "PMIx_Get") && library->bind(finalize_, "PMIx_Finalize") &&
+    if (library->bind(init, "PMIx_Init") && library->bind(put, "PMIx_Put") &&
+        library->bind(commit, "PMIx_Commit") && library->bind(fence, "PMIx_Fence") &&
+        library->bind(get, "PMIx_Get") && library->bind(finalize_, "PMIx_Finalize") &&
         init(&self, nullptr, 0) == kSuccess)
       owner_pid_ = ::getpid();
     pthread_sigmask(SIG_SETMASK, &before, nullptr);
@@ -238,8 +244,9 @@ Result<std::string> exchange_via_pmix(const std::string& key, PeerId rank, const
 
 }  // namespace
 
-Result<std::string> exchange_rendezvous_address(const LauncherStore& store, PeerId rank, const std::string& rendezvous,
-                                 Duration timeout, const std::function<bool()>& interrupted) {
+Result<std::string> exchange_rendezvous_address(const LauncherStore& store, PeerId rank,
+                                                const std::string& rendezvous, Duration timeout,
+                                                const std::function<bool()>& interrupted) {
   const Deadline deadline{std::chrono::steady_clock::now() + timeout, interrupted};
   static std::atomic<int> calls = 0;  // a program may join several runs
   const std::string key = "gossamer-" + std::to_string(++calls);

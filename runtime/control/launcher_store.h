@@ -26,7 +26,8 @@ struct LauncherStore {
 // torchrun, the other ranks return only once rank 0 is listening. Polls `interrupted` every 100 ms.
 //
 // Errors: timed_out, interrupted, io, or unsupported if the store is unavailable.
-Result<std::string> exchange_rendezvous_address(const LauncherStore& store, PeerId rank, const std::string& rendezvous,
-                                 Duration timeout, const std::function<bool()>& interrupted);
+Result<std::string> exchange_rendezvous_address(const LauncherStore& store, PeerId rank,
+                                                const std::string& rendezvous, Duration timeout,
+                                                const std::function<bool()>& interrupted);
 
 }  // namespace gossamer

@@ -75,25 +75,26 @@ void Link::start() {
 // Allocates TLS state only after the first byte of a handshake, so that idle connections stay cheap. Other
 // data may come from a peer without a key, which gets an unencrypted rejection.
 void Link::detect_tls() {
-  stream_.socket().async_wait(asio::ip::tcp::socket::wait_read, [self =
-                                                                     shared_from_this()](error_code error) {
-    if (self->handler_ == nullptr) return;
-    constexpr unsigned char kHandshake = 22;  // TLS record type
-    unsigned char first = 0;
-    if (!error)
-      self->stream_.socket().receive(asio::buffer(&first, 1), asio::socket_base::message_peek, error);
-    if (error) return self->close(Stream::is_eof(error) ? CloseReason::end_of_stream : CloseReason::reset);
-    if (first == kHandshake) return self->encrypt(Stream::Encrypted::server);
-    self->open_ = true;
-    self->reject(
-        "this run requires a key, but the client has none; set GOSSAMER_KEY_FILE");
-  });
+  stream_.socket().async_wait(
+      asio::ip::tcp::socket::wait_read, [self = shared_from_this()](error_code error) {
+        if (self->handler_ == nullptr) return;
+        constexpr unsigned char kHandshake = 22;  // TLS record type
+        unsigned char first = 0;
+        if (!error)
+          self->stream_.socket().receive(asio::buffer(&first, 1), asio::socket_base::message_peek, error);
+        if (error)
+          return self->close(Stream::is_eof(error) ? CloseReason::end_of_stream : CloseReason::reset);
+        if (first == kHandshake) return self->encrypt(Stream::Encrypted::server);
+        self->open_ = true;
+        self->reject("this run requires a key, but the client has none; set GOSSAMER_KEY_FILE");
+      });
 }
 
 void Link::encrypt(Stream::Encrypted::handshake_type side) {
   stream_.encrypt(*tls_, side, [self = shared_from_this()](error_code error) {
     if (self->handler_ == nullptr) return;
-    if (error) return self->close(Stream::key_mismatch(error) ? CloseReason::key_mismatch : CloseReason::reset);
+    if (error)
+      return self->close(Stream::key_mismatch(error) ? CloseReason::key_mismatch : CloseReason::reset);
     self->start_io();
   });
 }
@@ -141,11 +142,11 @@ void Link::read_body() {
     return reject("received \"" + readable(header_.data(), header_.size()) +
                   "\", which is not a Gossamer frame header");
   if (body > body_limit_)
-    return reject("a frame of " + std::to_string(body) + " bytes exceeds the limit of " + std::to_string(body_limit_) +
-                  " bytes");
+    return reject("a frame of " + std::to_string(body) + " bytes exceeds the limit of " +
+                  std::to_string(body_limit_) + " bytes");
   if (payload > kChunkSize)
-    return reject("a chunk of " + std::to_string(payload) + " bytes exceeds the limit of " + std::to_string(kChunkSize) +
-                  " bytes");
+    return reject("a chunk of " + std::to_string(payload) + " bytes exceeds the limit of " +
+                  std::to_string(kChunkSize) + " bytes");
   body_.resize(body);
   payload_.resize(payload);
   asio::async_read(stream_, asio::buffer(body_), [self = shared_from_this()](error_code error, std::size_t) {
@@ -207,7 +208,8 @@ void Link::send(const wire::Frame& frame) {
 void Link::send(const wire::Frame& frame, std::shared_ptr<const std::string> buffer, std::size_t offset,
                 std::size_t size) {
   if (handler_ == nullptr || finishing_) return;
-  GOSSAMER_CHECK(size <= kChunkSize && offset + size <= buffer->size(), "a chunk must lie within its message");
+  GOSSAMER_CHECK(size <= kChunkSize && offset + size <= buffer->size(),
+                 "a chunk must lie within its message");
   queue_.push_back({encode(frame, size), std::move(buffer), offset, size});
   if (queue_.size() == 1 && open_) write();
 }

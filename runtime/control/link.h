@@ -137,9 +137,9 @@ class Link : public std::enable_shared_from_this<Link> {
   wire::Frame frame_;
   bool open_ = false;
   bool paused_ = false;
-  bool waiting_ = false;  // the read loop has stopped because of paused_
-  bool malformed_ = false;   // further input cannot be parsed
-  bool eof_ = false;    // received EOF; queued frames are still being written
+  bool waiting_ = false;    // the read loop has stopped because of paused_
+  bool malformed_ = false;  // further input cannot be parsed
+  bool eof_ = false;        // received EOF; queued frames are still being written
 
   std::deque<Outgoing> queue_;
   bool finishing_ = false;

@@ -18,7 +18,12 @@ constexpr std::size_t kMaxPending = 256;
 
 Listener::Listener(boost::asio::io_context& io, std::size_t peers, LinkPool& links,
                    RateLimitedWarnings& warnings, Observer& observer)
-    : peers_(peers), links_(links), warnings_(warnings), observer_(observer), acceptor_(io), retry_timer_(io) {}
+    : peers_(peers),
+      links_(links),
+      warnings_(warnings),
+      observer_(observer),
+      acceptor_(io),
+      retry_timer_(io) {}
 
 Result<> Listener::bind(const Tcp::endpoint& endpoint, bool dual_stack) {
   error_code error;
@@ -34,12 +39,14 @@ Result<> Listener::bind(const Tcp::endpoint& endpoint, bool dual_stack) {
   acceptor_.close(ignored);
   const std::string address = format_host_port(endpoint.address().to_string(), endpoint.port());
   if (error == boost::asio::error::address_in_use)
-    return fail(Errc::address_in_use,
-                fmt::format("port {} is in use on this machine ({}); stop the process that uses it, or choose "
-                            "another port (0 selects a free port)",
-                            endpoint.port(), address));
+    return fail(
+        Errc::address_in_use,
+        fmt::format("port {} is in use on this machine ({}); stop the process that uses it, or choose "
+                    "another port (0 selects a free port)",
+                    endpoint.port(), address));
   std::string message = "cannot listen on " + address + ": " + error.message();
-  if (error == boost::asio::error::access_denied) message += "; choose a port above 1023, or 0 for a free port";
+  if (error == boost::asio::error::access_denied)
+    message += "; choose a port above 1023, or 0 for a free port";
   return fail(Errc::io, message);
 }
 
@@ -111,7 +118,9 @@ void Listener::replay_deferred() {
   }
 }
 
-void Listener::on_frame(Link& link, wire::Frame& frame, std::string&) { observer_.on_first_frame(link, frame); }
+void Listener::on_frame(Link& link, wire::Frame& frame, std::string&) {
+  observer_.on_first_frame(link, frame);
+}
 
 void Listener::on_malformed(Link& link, const std::string& reason) {
   links_.reject(link, link.missing_key() ? wire::Rejection::KEY : wire::Rejection::MALFORMED, reason);

@@ -19,14 +19,13 @@ Mailbox::~Mailbox() {
 
 Result<> Mailbox::open() {
   wake_fd_ = ::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-  if (wake_fd_ < 0)
-    return fail(Errc::io, std::string("cannot create an eventfd: ") + std::strerror(errno));
+  if (wake_fd_ < 0) return fail(Errc::io, std::string("cannot create an eventfd: ") + std::strerror(errno));
   return {};
 }
 
 void Mailbox::signal() {
   const bool readable = messages_.size() > held_messages_ || !deaths_.empty() || !unseen_deaths_.empty() ||
-                      !rejoined_.empty() || error_.has_value();
+                        !rejoined_.empty() || error_.has_value();
   if (readable == signalled_) return;
   std::uint64_t value = 1;
   const ssize_t moved =
@@ -35,7 +34,8 @@ void Mailbox::signal() {
   signalled_ = readable;
 }
 
-void Mailbox::initialize(std::vector<Incarnation> incarnations, std::vector<PeerId> departed, bool run_ended) {
+void Mailbox::initialize(std::vector<Incarnation> incarnations, std::vector<PeerId> departed,
+                         bool run_ended) {
   const std::lock_guard lock(mutex_);
   incarnations_ = std::move(incarnations);
   departed_ = std::move(departed);
@@ -173,7 +173,7 @@ std::vector<Roster::Entry> Mailbox::rejoined(const std::function<void(const Rost
       return death.rank == entry.rank && death.incarnation < entry.incarnation;
     };
     const bool held = std::any_of(deaths_.begin(), deaths_.end(), before) ||
-                       std::any_of(unseen_deaths_.begin(), unseen_deaths_.end(), before);
+                      std::any_of(unseen_deaths_.begin(), unseen_deaths_.end(), before);
     (held ? kept : taken).push_back(std::move(entry));
   }
   rejoined_ = std::move(kept);

@@ -47,7 +47,8 @@ class Mailbox {
   std::vector<Message> receive(std::optional<std::string_view> topic, Duration timeout, bool& drained);
   std::vector<Death> deaths();
   // Calls `on_rejoin` for each entry before messages from that incarnation become visible.
-  std::vector<Roster::Entry> rejoined(const std::function<void(const Roster::Entry&)>& on_rejoin, bool& drained);
+  std::vector<Roster::Entry> rejoined(const std::function<void(const Roster::Entry&)>& on_rejoin,
+                                      bool& drained);
   std::vector<PeerId> departed() const;
   bool run_ended() const;
   Result<> membership_status() const;

@@ -111,12 +111,13 @@ void MemberTable::apply(const wire::Arrival& arrival) {
   if (member.incarnation() == known.incarnation()) {
     if (member.instance() == known.instance()) return;
     if (rank != self_) return declare_dead(rank, wire::Departure::DUPLICATE_PROCESS);
-    return evict_self(fmt::format("another process (host {}, pid {}) joined with the same rank", member.host(),
-                                  member.pid()));
+    return evict_self(fmt::format("another process (host {}, pid {}) joined with the same rank",
+                                  member.host(), member.pid()));
   }
   if (rank == self_)
-    return evict_self(fmt::format("this peer was declared dead and replaced by another process (host {}, pid {})",
-                                  member.host(), member.pid()));
+    return evict_self(
+        fmt::format("this peer was declared dead and replaced by another process (host {}, pid {})",
+                    member.host(), member.pid()));
   if (alive(rank)) remove(rank, arrival.previous());
   add(arrival);
 }

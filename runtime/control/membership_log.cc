@@ -23,7 +23,8 @@ void MembershipLog::put(PeerId rank, wire::MembershipChange change) {
   changes_.emplace(latest, std::move(change));
 }
 
-void MembershipLog::since(std::uint64_t sequence, const std::function<void(const wire::MembershipChange&)>& visit) const {
+void MembershipLog::since(std::uint64_t sequence,
+                          const std::function<void(const wire::MembershipChange&)>& visit) const {
   for (auto i = changes_.upper_bound(sequence); i != changes_.end(); ++i) visit(i->second);
 }
 

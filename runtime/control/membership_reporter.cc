@@ -66,7 +66,8 @@ Roster MembershipReporter::report_joined(bool started) {
   mailbox_.initialize(std::move(incarnations), std::move(departed), run_ended);
 
   const wire::Member& local = members_.local();
-  if (started) log_.info("control: rejoined the run as rank {}, incarnation {}", local.rank(), local.incarnation());
+  if (started)
+    log_.info("control: rejoined the run as rank {}, incarnation {}", local.rank(), local.incarnation());
   log_.debug("control: rank {} of {} peers, reachable at {}", local.rank(), members_.size(),
              format_host_port(local.address(), local.control_port()));
   return roster;
@@ -83,8 +84,8 @@ void MembershipReporter::report_departure(const wire::Departure& departure) {
   }
   // Debug level, because the session reports the death together with its consequences.
   log_.debug("control: rank {} (host {}, pid {}) is dead: {}; silent for {:.3f} s; detected by rank {}", rank,
-             member.host(), member.pid(), describe(departure.kind()), seconds(Duration(departure.silent_ns())),
-             departure.detected_by());
+             member.host(), member.pid(), describe(departure.kind()),
+             seconds(Duration(departure.silent_ns())), departure.detected_by());
   send_window_.close(rank, departure.incarnation(),
                      {Errc::peer_gone, fmt::format("{} is dead: {}", peer, describe(departure.kind()))});
   mailbox_.add(make_death(departure, member.pid()));
@@ -96,12 +97,14 @@ void MembershipReporter::report_unseen_departure(const wire::Departure& departur
 
 void MembershipReporter::report_arrival(PeerId rank) {
   const wire::Member& member = members_[rank];
-  log_.debug("control: rank {} (host {}, pid {}) rejoined as incarnation {}", rank, member.host(), member.pid(),
-             member.incarnation());
+  log_.debug("control: rank {} (host {}, pid {}) rejoined as incarnation {}", rank, member.host(),
+             member.pid(), member.incarnation());
   mailbox_.add(make_entry(rank));
 }
 
-void MembershipReporter::report_leaving() { send_window_.close_all({Errc::peer_gone, "this peer is leaving"}); }
+void MembershipReporter::report_leaving() {
+  send_window_.close_all({Errc::peer_gone, "this peer is leaving"});
+}
 
 void MembershipReporter::report_left() { mailbox_.set_error({Errc::peer_gone, "this peer has left"}); }
 

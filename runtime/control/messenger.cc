@@ -15,8 +15,13 @@ constexpr std::uint64_t kMaxReservedBytes = std::uint64_t{64} << 20;
 
 Messenger::Messenger(std::size_t peers, const MemberTable& members, PeerConnections& connections,
                      Mailbox& mailbox, SendWindow& send_window, Log& log)
-    : members_(members), connections_(connections), mailbox_(mailbox), send_window_(send_window), log_(log),
-      senders_(peers), receivers_(peers) {}
+    : members_(members),
+      connections_(connections),
+      mailbox_(mailbox),
+      send_window_(send_window),
+      log_(log),
+      senders_(peers),
+      receivers_(peers) {}
 
 void Messenger::send(PeerId to, Incarnation incarnation, std::string topic,
                      std::shared_ptr<const std::string> bytes) {

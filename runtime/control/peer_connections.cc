@@ -21,7 +21,12 @@ constexpr Duration kRefusedTimeout = std::chrono::milliseconds(300);
 
 PeerConnections::PeerConnections(boost::asio::io_context& io, const ControlOptions& options,
                                  MemberTable& members, LinkPool& links, Log& log, Observer& observer)
-    : io_(io), elastic_(options.elastic), members_(members), links_(links), log_(log), observer_(observer),
+    : io_(io),
+      elastic_(options.elastic),
+      members_(members),
+      links_(links),
+      log_(log),
+      observer_(observer),
       peers_(options.peers) {}
 
 Link* PeerConnections::outbound(PeerId rank) const {
@@ -101,7 +106,8 @@ bool PeerConnections::check_hello(Link& link, const wire::Hello& hello) {
   const PeerId rank = hello.rank();
   if (hello.protocol() != kProtocolVersion)
     return reject(wire::Rejection::VERSION, "control protocol version mismatch");
-  if (hello.run() != members_.run_id()) return reject(wire::Rejection::RUN, "the sender belongs to another run");
+  if (hello.run() != members_.run_id())
+    return reject(wire::Rejection::RUN, "the sender belongs to another run");
   if (hello.to_instance() != members_.local().instance() ||
       hello.to_incarnation() != members_.local().incarnation()) {
     send_rejection(link, wire::Rejection::MOVED, "another process now listens on this port");
@@ -119,8 +125,9 @@ bool PeerConnections::check_hello(Link& link, const wire::Hello& hello) {
   }
   const wire::Member& known = members_[rank];
   if (hello.incarnation() < known.incarnation())
-    return reject(wire::Rejection::EVICTED,
-                  fmt::format("rank {} was declared dead and replaced by another process (pid {})", rank, known.pid()));
+    return reject(
+        wire::Rejection::EVICTED,
+        fmt::format("rank {} was declared dead and replaced by another process (pid {})", rank, known.pid()));
   if (hello.incarnation() > known.incarnation())
     return reject(wire::Rejection::RANK, fmt::format("unknown incarnation of rank {}", rank));
   if (members_.status(rank) == MemberTable::Status::dead)

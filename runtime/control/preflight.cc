@@ -38,7 +38,7 @@ int connect_from(int socket, const std::string& from, const Endpoint& to) {
 }
 
 std::vector<std::string> probe_batch(const Destination* first, std::size_t count, const std::string& from,
-                                  Duration timeout) {
+                                     Duration timeout) {
   constexpr int kRetryMs = 50;  // delay before retrying a refused connection
   std::vector<FileDescriptor> sockets(count);
   std::vector<pollfd> polled(count, {-1, POLLOUT, 0});
@@ -71,8 +71,8 @@ std::vector<std::string> probe_batch(const Destination* first, std::size_t count
   for (std::size_t i = 0; i < count; ++i) {
     if (errors[i] == 0) continue;
     const std::string reason = errors[i] == EINPROGRESS
-                                ? fmt::format("no response within {:g} s", seconds(timeout))
-                                : std::strerror(errors[i]);
+                                   ? fmt::format("no response within {:g} s", seconds(timeout))
+                                   : std::strerror(errors[i]);
     problems.push_back(fmt::format("cannot reach {} at {}: {}", first[i].name, first[i].address, reason));
   }
   return problems;
@@ -103,7 +103,8 @@ Result<ProbeListener> ProbeListener::open(const std::string& address, std::uint1
     ProbeListener listener;
     listener.socket_ = new_socket(endpoint);
     const int v6_only = 0;
-    if (each.is_v6()) ::setsockopt(listener.socket_.number(), IPPROTO_IPV6, IPV6_V6ONLY, &v6_only, sizeof v6_only);
+    if (each.is_v6())
+      ::setsockopt(listener.socket_.number(), IPPROTO_IPV6, IPV6_V6ONLY, &v6_only, sizeof v6_only);
     socklen_t size = static_cast<socklen_t>(endpoint.capacity());
     if (::bind(listener.socket_.number(), endpoint.data(), static_cast<socklen_t>(endpoint.size())) == 0 &&
         ::listen(listener.socket_.number(), SOMAXCONN) == 0 &&
@@ -125,7 +126,8 @@ void ProbeListener::wait_for(std::size_t connections, Duration timeout) const {
         std::chrono::ceil<std::chrono::milliseconds>(until - std::chrono::steady_clock::now()).count();
     if (left <= 0) return;
     if (::poll(&polled, 1, static_cast<int>(left)) <= 0) continue;
-    if (const FileDescriptor connection(::accept(socket_.number(), nullptr, nullptr)); connection) --connections;
+    if (const FileDescriptor connection(::accept(socket_.number(), nullptr, nullptr)); connection)
+      --connections;
   }
 }
 
@@ -133,11 +135,12 @@ std::vector<std::string> unreachable(const std::vector<Destination>& destination
                                      Duration timeout) {
   std::vector<std::string> problems;
   for (std::size_t i = 0; i < destinations.size() && problems.empty(); i += kMaxConcurrentProbes)
-    problems = probe_batch(&destinations[i], std::min(kMaxConcurrentProbes, destinations.size() - i), from, timeout);
+    problems =
+        probe_batch(&destinations[i], std::min(kMaxConcurrentProbes, destinations.size() - i), from, timeout);
   if (!problems.empty())
     problems.front() +=
         "; allow all TCP ports between the hosts in the firewall, or select another network with "
-"transport.interface";
+        "transport.interface";
   return problems;
 }
 

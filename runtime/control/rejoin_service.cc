@@ -39,7 +39,8 @@ google::protobuf::RepeatedPtrField<std::string> fallbacks_for(const Link& client
 }
 
 void RejoinService::on_join(Link& link, const wire::Join& join, const wire::Join& local) {
-  if (!members_.in_run()) return send_rejection(link, wire::Rejection::NOT_IN_RUN, "no longer a member of the run");
+  if (!members_.in_run())
+    return send_rejection(link, wire::Rejection::NOT_IN_RUN, "no longer a member of the run");
   if (const auto rejection = check_compatibility(local, join, "the running peers")) {
     warnings_.add("rejected " + describe(join) + ": " + rejection->reason());
     return send_rejection(link, rejection->code(), rejection->reason());
@@ -95,7 +96,8 @@ bool RejoinService::try_admit(const Request& request) {
   }
   wire::Arrival arrival;
   *arrival.mutable_member() = make_member(join, *vacant, members_[*vacant].incarnation() + 1, *address);
-  if (const wire::Departure* previous = members_.log().departure(*vacant)) *arrival.mutable_previous() = *previous;
+  if (const wire::Departure* previous = members_.log().departure(*vacant))
+    *arrival.mutable_previous() = *previous;
   members_.add(arrival, [&] { send_roster(*vacant, request.link); });
   return true;
 }

@@ -43,10 +43,14 @@ wire::Join make_request(const ControlOptions& options) {
 
 Rendezvous::Rendezvous(boost::asio::io_context& io, const ControlOptions& options, Listener& listener,
                        LinkPool& links, RateLimitedWarnings& warnings, Log& log)
-    : options_(options), listener_(listener), log_(log),
+    : options_(options),
+      listener_(listener),
+      log_(log),
       coordinator_(options, links, warnings, log, std::bind_front(&Rendezvous::finish, this)),
-      client_(io, options, links, log, std::bind_front(&Rendezvous::finish, this), [this] { become_coordinator(); }),
-      request_(make_request(options)), timer_(io) {}
+      client_(io, options, links, log, std::bind_front(&Rendezvous::finish, this),
+              [this] { become_coordinator(); }),
+      request_(make_request(options)),
+      timer_(io) {}
 
 Result<> Rendezvous::bind(std::uint16_t port) {
   if (options_.host.empty()) {
@@ -73,7 +77,8 @@ Result<> Rendezvous::listen() {
     }
   }
 
-  const bool claim_port = local && options_.port == 0 && (options_.rank == PeerId{0} || options_.first_on_host);
+  const bool claim_port =
+      local && options_.port == 0 && (options_.rank == PeerId{0} || options_.first_on_host);
   const std::uint16_t port = claim_port ? target_.address.port : options_.port;
   if (auto result = bind(port)) {
     start_as_coordinator_ = options_.rendezvous.empty() || (local && port == target_.address.port);
@@ -103,8 +108,9 @@ std::string Rendezvous::address() const {
 void Rendezvous::start(std::string transport_address, const std::string& failure, RendezvousCallback done) {
   if (state_ != State::idle) return done(fail(Errc::invalid_argument, "join() can only be called once"));
   if (transport_address.size() > kTransportAddressLimit)
-    return done(fail(Errc::invalid_argument, fmt::format("the transport address has {} bytes; the limit is {}",
-                                                         transport_address.size(), kTransportAddressLimit)));
+    return done(
+        fail(Errc::invalid_argument, fmt::format("the transport address has {} bytes; the limit is {}",
+                                                 transport_address.size(), kTransportAddressLimit)));
   request_.set_transport_address(std::move(transport_address));
   request_.set_failure(failure.substr(0, kMaxFailureBytes));
   done_ = std::move(done);
@@ -160,7 +166,8 @@ bool Rendezvous::on_join(Link& link, const wire::Frame& frame) {
     listener_.defer(link, frame);  // until start()
   } else {
     // A loopback target is on this host, which the client has just reached at the link's local address.
-    const std::string host = target_.loopback ? unmap_v4(link.local().address()).to_string() : target_.address.host;
+    const std::string host =
+        target_.loopback ? unmap_v4(link.local().address()).to_string() : target_.address.host;
     link.send(make_redirect(format_host_port(host, target_.address.port)));
     link.finish(kCloseTimeout);
   }
@@ -169,7 +176,8 @@ bool Rendezvous::on_join(Link& link, const wire::Frame& frame) {
 
 void Rendezvous::on_invitation(const wire::Invitation& invitation) {
   const auto address = parse_host_port(invitation.address());
-  const bool same_run = invitation.protocol() == kProtocolVersion && invitation.run_hash() == options_.run_hash;
+  const bool same_run =
+      invitation.protocol() == kProtocolVersion && invitation.run_hash() == options_.run_hash;
   const bool coordinating =
       state_ == State::idle ? start_as_coordinator_ : state_ == State::coordinator && !coordinator_.failed();
   if (!options_.elastic || !address || !same_run || !coordinating)

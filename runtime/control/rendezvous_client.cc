@@ -56,20 +56,29 @@ Result<PeerId> validate_roster(const wire::Roster& roster, const wire::Join& req
     self = rank;
   }
   if (!self) return invalid("this peer is not listed");
-  if (roster.coordinator() >= peers || roster.coordinator() == *self) return invalid("wrong coordinator rank");
+  if (roster.coordinator() >= peers || roster.coordinator() == *self)
+    return invalid("wrong coordinator rank");
   for (const wire::MembershipChange& change : roster.changes()) {
     const PeerId rank = change.has_departure() ? change.departure().rank() : change.arrival().member().rank();
-    if (rank >= peers || (rank == *self && change.has_departure())) return invalid("malformed membership change");
+    if (rank >= peers || (rank == *self && change.has_departure()))
+      return invalid("malformed membership change");
   }
   return *self;
 }
 
 }  // namespace
 
-RendezvousClient::RendezvousClient(boost::asio::io_context& io, const ControlOptions& options, LinkPool& links,
-                                   Log& log, RendezvousCallback done, std::function<void()> elected)
-    : io_(io), options_(options), links_(links), log_(log), done_(std::move(done)),
-      elected_(std::move(elected)), resolver_(io), timer_(io) {}
+RendezvousClient::RendezvousClient(boost::asio::io_context& io, const ControlOptions& options,
+                                   LinkPool& links, Log& log, RendezvousCallback done,
+                                   std::function<void()> elected)
+    : io_(io),
+      options_(options),
+      links_(links),
+      log_(log),
+      done_(std::move(done)),
+      elected_(std::move(elected)),
+      resolver_(io),
+      timer_(io) {}
 
 void RendezvousClient::start(wire::Join request, Target target) {
   request_ = std::move(request);
@@ -110,7 +119,8 @@ void RendezvousClient::contact(HostPort address) {
   if (!parse_error) return connect({Tcp::endpoint(literal, address.port)});
   resolver_.async_resolve(
       address.host, std::to_string(address.port),
-      [this, generation = generation_, address](error_code error, const Tcp::resolver::results_type& results) {
+      [this, generation = generation_, address](error_code error,
+                                                const Tcp::resolver::results_type& results) {
         if (generation != generation_) return;
         if (error) return retry("host name '" + address.host + "' does not resolve: " + error.message());
         connect(std::vector<Tcp::endpoint>(results.begin(), results.end()));
@@ -151,7 +161,8 @@ void RendezvousClient::retry(const std::string& reason) {
   if (target_.port_in_use && !options_.first_on_host && fallbacks_.empty() && !rejoining_)
     return report_failure({Errc::address_in_use, reason});
   if (rejoining_ && consecutive_failures_ > kMaxRejoinFailures + 2 * fallbacks_.size())
-    return report_failure({Errc::finished, "the run ended while this peer was waiting to rejoin: " + status_});
+    return report_failure(
+        {Errc::finished, "the run ended while this peer was waiting to rejoin: " + status_});
 
   const int factor = 1 << std::min<std::size_t>(consecutive_failures_++, 5);
   timer_.expires_after(std::min(kMaxBackoff, kMinBackoff * factor));
@@ -192,7 +203,8 @@ void RendezvousClient::on_rejection(const Link& link, const wire::Rejection& rej
     return retry("the peer at " + link.remote_name() + " replied: " + rejection.reason());
   const bool whole_run_failed = code == wire::Rejection::INCOMPLETE || code == wire::Rejection::UNREACHABLE ||
                                 code == wire::Rejection::MISMATCH || code == wire::Rejection::FAILED;
-  const std::string prefix = whole_run_failed ? "" : "the peer at " + link.remote_name() + " rejected this peer: ";
+  const std::string prefix =
+      whole_run_failed ? "" : "the peer at " + link.remote_name() + " rejected this peer: ";
   report_failure({to_errc(code), prefix + rejection.reason()});
 }
 
@@ -216,17 +228,19 @@ void RendezvousClient::on_roster(const wire::Roster& roster) {
 }
 
 void RendezvousClient::on_malformed(Link& link, const std::string& reason) {
-  report_failure({Errc::corrupt, fmt::format("the process at {} is not a compatible Gossamer peer: {}; check the "
-                                             "rendezvous address",
-                                             link.remote_name(), reason)});
+  report_failure(
+      {Errc::corrupt, fmt::format("the process at {} is not a compatible Gossamer peer: {}; check the "
+                                  "rendezvous address",
+                                  link.remote_name(), reason)});
 }
 
 void RendezvousClient::on_closed(Link& link, Link::CloseReason reason) {
   if (reason == Link::CloseReason::key_mismatch)
     return report_failure(
-        {Errc::version, fmt::format("key mismatch: this peer uses {}, and the process at {} has a different key or "
-                                    "none; copy the file to every host, or set GOSSAMER_KEY_FILE to a shared file",
-                                    options_.key.file, link.remote_name())});
+        {Errc::version,
+         fmt::format("key mismatch: this peer uses {}, and the process at {} has a different key or "
+                     "none; copy the file to every host, or set GOSSAMER_KEY_FILE to a shared file",
+                     options_.key.file, link.remote_name())});
   retry("the connection to " + link.remote_name() + " closed " +
         (accepted_ ? "during the rendezvous" : "without a reply"));
 }
@@ -239,13 +253,15 @@ std::string RendezvousClient::waiting_for() const {
 void RendezvousClient::on_timeout() {
   const double timeout_s = seconds(options_.join_timeout);
   if (accepted_)
-    return report_failure({Errc::timed_out, fmt::format("{} timed out after {:.1f} s (timeouts.join): {}",
-                                                        rejoining_ ? "rejoin" : "rendezvous", timeout_s, status_)});
-  report_failure({Errc::timed_out,
-                  fmt::format("found no run at {} within {:.1f} s ({}); check that the first peer is running at "
-                              "this address{}",
-                              options_.rendezvous, timeout_s, last_failure_.empty() ? "no response" : last_failure_,
-                              options_.elastic ? kRejoinHint : "")});
+    return report_failure(
+        {Errc::timed_out, fmt::format("{} timed out after {:.1f} s (timeouts.join): {}",
+                                      rejoining_ ? "rejoin" : "rendezvous", timeout_s, status_)});
+  report_failure(
+      {Errc::timed_out,
+       fmt::format("found no run at {} within {:.1f} s ({}); check that the first peer is running at "
+                   "this address{}",
+                   options_.rendezvous, timeout_s, last_failure_.empty() ? "no response" : last_failure_,
+                   options_.elastic ? kRejoinHint : "")});
 }
 
 // Returns true if the error shows that an unrelated program holds the port that this peer tried to bind.
@@ -264,9 +280,10 @@ bool RendezvousClient::is_port_conflict(Errc code) const {
 void RendezvousClient::report_failure(Error error) {
   if (is_port_conflict(error.code)) {
     log_.debug("control: {}", error.message);
-    error = {Errc::address_in_use, fmt::format("port {} of this host is in use by another program ({}); stop that "
-                                               "program or choose another rendezvous port",
-                                               target_.address.port, options_.rendezvous)};
+    error = {Errc::address_in_use,
+             fmt::format("port {} of this host is in use by another program ({}); stop that "
+                         "program or choose another rendezvous port",
+                         target_.address.port, options_.rendezvous)};
   }
   done_(Failure(std::move(error)));
 }

@@ -60,7 +60,8 @@ void RendezvousCoordinator::reject(Link& link, const wire::Join& join, const wir
   warnings_.add("rejected " + describe(join) + ": " + rejection.reason());
   // A launcher does not replace a misconfigured process of its job, so waiting would be pointless.
   const bool same_job = !options_.launch.empty() && join.launch() == options_.launch;
-  const bool mismatch = rejection.code() == wire::Rejection::VERSION || rejection.code() == wire::Rejection::RUN;
+  const bool mismatch =
+      rejection.code() == wire::Rejection::VERSION || rejection.code() == wire::Rejection::RUN;
   if (same_job && mismatch && !options_.elastic) {
     add_client(link, join);
     return fail_all(wire::Rejection::MISMATCH,
@@ -134,9 +135,9 @@ void RendezvousCoordinator::fail_all(wire::Rejection::Code code, const Error& er
 void RendezvousCoordinator::on_timeout() {
   if (failure_) return done_(Failure(failure_->error));
   fail_all(wire::Rejection::INCOMPLETE,
-           {Errc::timed_out,
-            fmt::format("rendezvous timed out after {:.1f} s (timeouts.join): {}{}", seconds(options_.join_timeout),
-                        state_->timeout_report(), options_.elastic ? kRejoinHint : "")});
+           {Errc::timed_out, fmt::format("rendezvous timed out after {:.1f} s (timeouts.join): {}{}",
+                                         seconds(options_.join_timeout), state_->timeout_report(),
+                                         options_.elastic ? kRejoinHint : "")});
 }
 
 void RendezvousCoordinator::on_frame(Link& link, wire::Frame&, std::string&) {
@@ -148,7 +149,8 @@ void RendezvousCoordinator::on_malformed(Link& link, const std::string& reason) 
 }
 
 void RendezvousCoordinator::on_closed(Link& link, Link::CloseReason) {
-  const auto client = std::ranges::find_if(clients_, [&](const auto& entry) { return entry.second.get() == &link; });
+  const auto client =
+      std::ranges::find_if(clients_, [&](const auto& entry) { return entry.second.get() == &link; });
   if (client == clients_.end() || !state_) return;
   state_->remove(client->first);
   clients_.erase(client);

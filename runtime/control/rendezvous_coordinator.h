@@ -16,8 +16,8 @@ namespace gossamer::control {
 class RendezvousCoordinator final : private Link::Handler {
  public:
   // `done` must call stop().
-  RendezvousCoordinator(const ControlOptions& options, LinkPool& links, RateLimitedWarnings& warnings, Log& log,
-                        RendezvousCallback done)
+  RendezvousCoordinator(const ControlOptions& options, LinkPool& links, RateLimitedWarnings& warnings,
+                        Log& log, RendezvousCallback done)
       : options_(options), links_(links), warnings_(warnings), log_(log), done_(std::move(done)) {}
 
   // `local` is this peer's own Join. Pass any requests that arrived earlier to on_join(), then call

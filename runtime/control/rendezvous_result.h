@@ -19,6 +19,7 @@ struct RendezvousResult {
 using RendezvousCallback = std::function<void(Result<RendezvousResult>)>;
 
 // Appended to timeout errors in elastic runs.
-inline constexpr std::string_view kRejoinHint = "; to rejoin a run in progress, use the address of a live peer";
+inline constexpr std::string_view kRejoinHint =
+    "; to rejoin a run in progress, use the address of a live peer";
 
 }  // namespace gossamer::control

@@ -23,8 +23,8 @@ wire::Rejection rejection(wire::Rejection::Code code, std::string reason) {
 std::string quoted(const std::string& text) { return text.empty() ? "none" : "'" + text + "'"; }
 
 const wire::ConfigField* find_field(const wire::Join& join, const std::string& name) {
-  const auto found =
-      std::find_if(join.config_fields().begin(), join.config_fields().end(), [&](const auto& f) { return f.name() == name; });
+  const auto found = std::find_if(join.config_fields().begin(), join.config_fields().end(),
+                                  [&](const auto& f) { return f.name() == name; });
   return found == join.config_fields().end() ? nullptr : &*found;
 }
 
@@ -85,25 +85,34 @@ std::string describe_failure(const wire::Join& join) {
          join.host() + ") failed before it joined: " + join.failure();
 }
 
-std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const wire::Join& join, std::string_view reference_name) {
+std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const wire::Join& join,
+                                                   std::string_view reference_name) {
   const std::string other(reference_name);
   if (join.protocol() != kProtocolVersion)
-    return rejection(wire::Rejection::VERSION, describe_mismatch("the control protocol version", join.protocol(), kProtocolVersion, other) + "; install the same Gossamer version on every host");
+    return rejection(wire::Rejection::VERSION, describe_mismatch("the control protocol version",
+                                                                 join.protocol(), kProtocolVersion, other) +
+                                                   "; install the same Gossamer version on every host");
   if (join.software_version() != own.software_version())
-    return rejection(wire::Rejection::VERSION, describe_mismatch("the Gossamer version", quoted(join.software_version()), quoted(own.software_version()), other) + "; install the same version on every host");
+    return rejection(wire::Rejection::VERSION,
+                     describe_mismatch("the Gossamer version", quoted(join.software_version()),
+                                       quoted(own.software_version()), other) +
+                         "; install the same version on every host");
   if (join.has_rank() && join.rank() >= own.peers())
     return rejection(wire::Rejection::RANK, "rank " + std::to_string(join.rank()) +
-                                            " does not exist in a run of " + std::to_string(own.peers()) +
-                                            " peers");
+                                                " does not exist in a run of " + std::to_string(own.peers()) +
+                                                " peers");
   if (join.peers() != own.peers())
-    return rejection(wire::Rejection::RUN, describe_mismatch("the number of peers", join.peers(), own.peers(), other));
+    return rejection(wire::Rejection::RUN,
+                     describe_mismatch("the number of peers", join.peers(), own.peers(), other));
   if (!join.failure().empty() && join.run_hash() == 0) return std::nullopt;  // it may have no config
   if (join.run_hash() != own.run_hash())
-    return rejection(wire::Rejection::RUN, difference(own, join, other) +
-                                           "; use the same config file, flags, model and data on all peers");
+    return rejection(
+        wire::Rejection::RUN,
+        difference(own, join, other) + "; use the same config file, flags, model and data on all peers");
   if (join.elastic() != own.elastic())
     return rejection(wire::Rejection::RUN,
-                   describe_mismatch("elastic", join.elastic(), own.elastic(), other) + "; use the same config file and flags on all peers");
+                     describe_mismatch("elastic", join.elastic(), own.elastic(), other) +
+                         "; use the same config file and flags on all peers");
   if (join.control_port() == 0 || join.control_port() > 65535)
     return rejection(wire::Rejection::MALFORMED, "invalid control port");
   if (join.transport_address().size() > kTransportAddressLimit)
@@ -116,7 +125,8 @@ std::uint64_t random_id() {
   return (std::uint64_t{device()} << 32) | device() | 1;
 }
 
-wire::Member make_member(const wire::Join& join, PeerId rank, Incarnation incarnation, const std::string& address) {
+wire::Member make_member(const wire::Join& join, PeerId rank, Incarnation incarnation,
+                         const std::string& address) {
   wire::Member member;
   member.set_rank(rank);
   member.set_host(join.host());
@@ -131,9 +141,10 @@ wire::Member make_member(const wire::Join& join, PeerId rank, Incarnation incarn
 }
 
 Failure loopback_unreachable(const std::string& peer, const std::string& address, const std::string& remote) {
-  return fail(Errc::unsupported, fmt::format("{} listens only on {}, which {} on another host cannot reach; start "
-                                             "all peers with a rendezvous address that is not loopback",
-                                             peer, address, remote));
+  return fail(Errc::unsupported,
+              fmt::format("{} listens only on {}, which {} on another host cannot reach; start "
+                          "all peers with a rendezvous address that is not loopback",
+                          peer, address, remote));
 }
 
 RendezvousState::RendezvousState(wire::Join own) : own_(std::move(own)) { entries_.push_back({own_, {}}); }
@@ -151,8 +162,8 @@ std::optional<wire::Rejection> RendezvousState::add(const wire::Join& join, cons
       return reject(wire::Rejection::DUPLICATE, "the process has already joined");
     if (join.has_rank() && entry.join.has_rank() && entry.join.rank() == join.rank())
       return reject(wire::Rejection::DUPLICATE, "rank " + std::to_string(join.rank()) + " is taken by pid " +
-                                                  std::to_string(entry.join.pid()) + " on host " +
-                                                  entry.join.host() + "; each peer needs a unique rank");
+                                                    std::to_string(entry.join.pid()) + " on host " +
+                                                    entry.join.host() + "; each peer needs a unique rank");
   }
   if (complete()) return reject(wire::Rejection::STARTED, "all peers have already joined");
   if (!join.failure().empty()) return std::nullopt;
@@ -161,7 +172,8 @@ std::optional<wire::Rejection> RendezvousState::add(const wire::Join& join, cons
   return std::nullopt;
 }
 
-void RendezvousState::record_rejection(std::optional<PeerId> rank, const std::string& process, const std::string& reason) {
+void RendezvousState::record_rejection(std::optional<PeerId> rank, const std::string& process,
+                                       const std::string& reason) {
   const std::string text = process + ": " + reason;
   std::size_t others = 0;
   for (Rejected& rejected : rejected_) {
@@ -257,8 +269,9 @@ Result<wire::Roster> RendezvousState::roster(std::uint64_t run) const {
     std::string address = entry.join.address();
     if (address.empty() && !own) address = unmap_v4(entry.endpoints.from).to_string();
     if (address.empty())
-      address = local.empty() ? (entries_.size() > 1 ? unmap_v4(entries_[1].endpoints.to).to_string() : "127.0.0.1")
-                             : local;
+      address = local.empty()
+                    ? (entries_.size() > 1 ? unmap_v4(entries_[1].endpoints.to).to_string() : "127.0.0.1")
+                    : local;
     if (remote != nullptr && is_loopback_literal(address)) {
       if (entry.join.loopback_only())
         return loopback_unreachable(describe(entry.join), address, describe(remote->join));

@@ -24,13 +24,15 @@ inline constexpr std::size_t kTransportAddressLimit = std::size_t{96} << 10;
 std::string list_ranks(const std::vector<PeerId>& ranks);
 
 // Returns a rejection if `join` is incompatible with `own`. The message calls `own` by `reference_name`.
-std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const wire::Join& join, std::string_view reference_name);
+std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const wire::Join& join,
+                                                   std::string_view reference_name);
 
 // Returns a random non-zero ID for a process or a run.
 std::uint64_t random_id();
 
 // Builds the roster entry for an accepted Join.
-wire::Member make_member(const wire::Join& join, PeerId rank, Incarnation incarnation, const std::string& address);
+wire::Member make_member(const wire::Join& join, PeerId rank, Incarnation incarnation,
+                         const std::string& address);
 
 // Returns the error for a `peer` that listens only on a loopback `address` while `remote` is on another host.
 Failure loopback_unreachable(const std::string& peer, const std::string& address, const std::string& remote);

@@ -42,8 +42,9 @@ Result<Incarnation> SendWindow::acquire(PeerId peer, std::size_t cost) {
   PeerWindow& window = windows_[peer];
   if (window.incarnation <= window.closed_through) return Failure(window.reason);
   if (window.queued_bytes > 0 && window.queued_bytes + cost > limit_)
-    return fail(Errc::would_block, std::to_string(window.queued_bytes) + " bytes are already queued for rank " +
-                                       std::to_string(peer) + "; retry later");
+    return fail(Errc::would_block, std::to_string(window.queued_bytes) +
+                                       " bytes are already queued for rank " + std::to_string(peer) +
+                                       "; retry later");
   window.queued_bytes += cost;
   return window.incarnation;
 }

@@ -25,7 +25,7 @@ unsigned copy_key(SSL* ssl, unsigned char* to, unsigned size_max) {
 }
 
 unsigned client_psk(SSL* ssl, const char*, char* identity, unsigned identity_max, unsigned char* to,
-                       unsigned size_max) {
+                    unsigned size_max) {
   if (sizeof kIdentity > identity_max) return 0;
   std::memcpy(identity, kIdentity, sizeof kIdentity);
   return copy_key(ssl, to, size_max);

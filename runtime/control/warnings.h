@@ -29,7 +29,8 @@ class RateLimitedWarnings {
   void flush(bool force = false) {
     const auto now = std::chrono::steady_clock::now();
     if (!force && now - window_start_ < std::chrono::minutes(1)) return;
-    if (suppressed_ > 0) log_.warn("control: suppressed {} similar warnings; the last was: {}", suppressed_, last_);
+    if (suppressed_ > 0)
+      log_.warn("control: suppressed {} similar warnings; the last was: {}", suppressed_, last_);
     window_start_ = now;
     logged_ = suppressed_ = 0;
   }

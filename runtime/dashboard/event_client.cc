@@ -127,8 +127,6 @@ Result<EventClient> EventClient::open(const std::string& address, const std::str
   return EventClient(std::move(impl));
 }
 
-Result<std::optional<EventClient::Event>> EventClient::next(Duration timeout) {
-  return impl_->next(timeout);
-}
+Result<std::optional<EventClient::Event>> EventClient::next(Duration timeout) { return impl_->next(timeout); }
 
 }  // namespace gossamer

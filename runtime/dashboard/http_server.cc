@@ -119,7 +119,8 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
     if (!streams_ || writing_) return;
     const Impl::Published* next = nullptr;
     for (const auto& [event, published] : server_.published_)
-      if (published.version > seen_ && (next == nullptr || published.version < next->version)) next = &published;
+      if (published.version > seen_ && (next == nullptr || published.version < next->version))
+        next = &published;
     if (next != nullptr) {
       seen_ = next->version;
       write(next->frame);
@@ -164,23 +165,21 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
     if (token.empty()) {
       if (is_loopback_host(header(http::field::host))) return true;
       reply(http::status::forbidden,
-            {"text/plain",
-             fmt::format("invalid Host header; use http://{}/\n", server_.address_)});
+            {"text/plain", fmt::format("invalid Host header; use http://{}/\n", server_.address_)});
       return false;
     }
     std::string_view bearer = header(http::field::authorization);
     bearer.remove_prefix(bearer.starts_with("Bearer ") ? 7 : bearer.size());
     if (constant_time_equal(bearer, token) || constant_time_equal(token_of(query), token)) return true;
-    reply(
-        http::status::unauthorized,
-        {"text/plain", "missing or wrong token; `gossamer watch HOST:PORT` prints the full URL\n"});
+    reply(http::status::unauthorized,
+          {"text/plain", "missing or wrong token; `gossamer watch HOST:PORT` prints the full URL\n"});
     return false;
   }
 
   void reply(http::status status, Page page) {
     // Request bodies are never read, so the connection is reusable only after a GET without one.
-    const bool keep_alive = status == http::status::ok && parser_->get().keep_alive() && !parser_->chunked() &&
-                       parser_->content_length().value_or(0) == 0;
+    const bool keep_alive = status == http::status::ok && parser_->get().keep_alive() &&
+                            !parser_->chunked() && parser_->content_length().value_or(0) == 0;
     response_ = http::response<http::string_body>(status, 11);
     response_.set(http::field::content_type, page.type + "; charset=utf-8");
     response_.set(http::field::cache_control, "no-store");
@@ -190,9 +189,10 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
     response_.body() = std::move(page.text);
     response_.prepare_payload();
     stream_.expires_after(kWriteTimeout);
-    http::async_write(stream_, response_, [self = shared_from_this(), keep_alive](error_code error, std::size_t) {
-      error || !keep_alive ? self->close() : self->read();
-    });
+    http::async_write(stream_, response_,
+                      [self = shared_from_this(), keep_alive](error_code error, std::size_t) {
+                        error || !keep_alive ? self->close() : self->read();
+                      });
   }
 
   void stream() {
@@ -235,10 +235,12 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
 Result<> HttpServer::check(const Options& options) {
   error_code error;
   const auto address = asio::ip::make_address(options.address, error);
-  if (error) return fail(Errc::invalid_argument, fmt::format("{} is not a valid IP address", options.address));
+  if (error)
+    return fail(Errc::invalid_argument, fmt::format("{} is not a valid IP address", options.address));
   if (!options.token.empty() || address.is_loopback()) return {};
-  return fail(Errc::invalid_argument,
-              fmt::format("{} is reachable from other hosts, so the dashboard requires a token", options.address));
+  return fail(
+      Errc::invalid_argument,
+      fmt::format("{} is reachable from other hosts, so the dashboard requires a token", options.address));
 }
 
 Result<> HttpServer::Impl::listen() {

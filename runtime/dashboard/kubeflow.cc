@@ -40,7 +40,8 @@ std::optional<StatusServer> parse_url(std::string_view url) {
   url.remove_prefix(kScheme.size());
   const std::size_t slash = std::min(url.find('/'), url.size());
   const std::string_view endpoint = url.substr(0, slash);
-  const std::size_t colon = endpoint.rfind(':') == std::string_view::npos ? endpoint.size() : endpoint.rfind(':');
+  const std::size_t colon =
+      endpoint.rfind(':') == std::string_view::npos ? endpoint.size() : endpoint.rfind(':');
   if (colon == 0) return std::nullopt;
   return StatusServer{std::string(endpoint.substr(0, colon)),
                       colon == endpoint.size() ? "443" : std::string(endpoint.substr(colon + 1)),
@@ -105,8 +106,8 @@ std::string post(const StatusServer& server, const std::string& certificates, co
 
 class KubeflowProgress final : public RunObserver {
  public:
-  KubeflowProgress(StatusServer server, std::string certificates, std::string token_file,
-                   const RunInfo& info, Log& log)
+  KubeflowProgress(StatusServer server, std::string certificates, std::string token_file, const RunInfo& info,
+                   Log& log)
       : server_(std::move(server)),
         certificates_(std::move(certificates)),
         token_file_(std::move(token_file)),
@@ -171,10 +172,10 @@ class KubeflowProgress final : public RunObserver {
     nlohmann::json status = {
         {"metrics", metrics},
         {"lastUpdatedTime", fmt::format("{:%Y-%m-%dT%H:%M:%SZ}", fmt::gmtime(std::time(nullptr)))}};
-    const double fraction = done_ ? 1
-                        : steps_ > 0
-                            ? std::min(1.0, static_cast<double>(latest_.step) / static_cast<double>(steps_))
-                            : kUnknown;
+    const double fraction =
+        done_        ? 1
+        : steps_ > 0 ? std::min(1.0, static_cast<double>(latest_.step) / static_cast<double>(steps_))
+                     : kUnknown;
     // Report 100% only after the results have been written.
     if (!std::isnan(fraction))
       status["progressPercentage"] = done_ ? 100 : std::min(99, static_cast<int>(100 * fraction));
@@ -231,9 +232,7 @@ std::unique_ptr<RunObserver> kubeflow_progress(const RunInfo& info, const Enviro
   if (url.empty()) return nullptr;
   auto server = parse_url(url);
   if (!server) {
-    log.warn(
-        "cannot report progress to Kubeflow: {} is not a URL of the form https://host:port/path",
-        url);
+    log.warn("cannot report progress to Kubeflow: {} is not a URL of the form https://host:port/path", url);
     return nullptr;
   }
   return std::make_unique<KubeflowProgress>(

@@ -6,14 +6,13 @@
 
 #include <memory>
 
-#include "base/log.h"
 #include "base/environment.h"
+#include "base/log.h"
 #include "runtime/monitor/run_observer.h"
 
 namespace gossamer {
 
 // Returns null if the URL is not set. A slow or failing server causes a warning and never blocks training.
-std::unique_ptr<RunObserver> kubeflow_progress(const RunInfo& info, const Environment& environment,
-                                               Log& log);
+std::unique_ptr<RunObserver> kubeflow_progress(const RunInfo& info, const Environment& environment, Log& log);
 
 }  // namespace gossamer

@@ -5,8 +5,8 @@
 #include <algorithm>
 #include <cmath>
 
-#include "runtime/monitor/status_reports.h"
 #include "base/text.h"
+#include "runtime/monitor/status_reports.h"
 
 namespace gossamer {
 namespace {
@@ -146,7 +146,9 @@ void LiveRun::add_event(LiveEvent::Kind kind, std::string text, Time now) {
 Time LiveRun::known_until(Time now) const {
   const PeerState& aggregator = peers_[info_.aggregator];
   if (ended_) return *ended_;
-  return aggregator.status_report && now - aggregator.last_report > 2 * status_report_interval(peers_.size()) ? aggregator.last_report : now;
+  return aggregator.status_report && now - aggregator.last_report > 2 * status_report_interval(peers_.size())
+             ? aggregator.last_report
+             : now;
 }
 
 std::vector<LivePeer> LiveRun::peers(Time now) const {
@@ -162,7 +164,8 @@ std::vector<LivePeer> LiveRun::peers(Time now) const {
       peer.bytes_sent = known.sent_before + report.bytes_sent;
       peer.bytes_received = known.received_before + report.bytes_received;
       peer.wait_s = report.wait_s;
-      peer.silent_s = gossamer::seconds((id == info_.aggregator ? ended_.value_or(now) : until) - known.last_report);
+      peer.silent_s =
+          gossamer::seconds((id == info_.aggregator ? ended_.value_or(now) : until) - known.last_report);
       const double elapsed = report.seconds - known.from.seconds;
       if (known.present && elapsed > 0 && report.step > known.from.step) {
         peer.step_s = elapsed / static_cast<double>(report.step - known.from.step);
@@ -171,12 +174,12 @@ std::vector<LivePeer> LiveRun::peers(Time now) const {
       }
       for (const auto& [from, rounds] : report.staleness) peer.staleness = std::max(peer.staleness, rounds);
       const double timeout = kSilenceGrace + 2 * gossamer::seconds(status_report_interval(peers_.size())) +
-                              (std::isnan(peer.step_s) ? 0 : 2 * peer.step_s);
+                             (std::isnan(peer.step_s) ? 0 : 2 * peer.step_s);
       peer.state = (info_.steps > 0 && report.step >= info_.steps) || result_ ? LivePeer::State::finished
-                   : ended_                                                    ? LivePeer::State::stopped
-                   : peer.silent_s > timeout                                   ? LivePeer::State::silent
-                   : report.waiting_s >= 1                                      ? LivePeer::State::waiting
-                                                                               : LivePeer::State::training;
+                   : ended_                                                   ? LivePeer::State::stopped
+                   : peer.silent_s > timeout                                  ? LivePeer::State::silent
+                   : report.waiting_s >= 1                                    ? LivePeer::State::waiting
+                                                                              : LivePeer::State::training;
       if (peer.state == LivePeer::State::waiting) {
         peer.waiting_s = report.waiting_s;
         peer.waiting_for = report.waiting_for;

@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "base/clock.h"
-#include "runtime/monitor/run_observer.h"
 #include "runtime/metrics/stalls.h"
+#include "runtime/monitor/run_observer.h"
 
 namespace gossamer {
 
@@ -32,7 +32,7 @@ struct LivePeer {
   double wait_s = 0;
   double waiting_s = 0;             // duration of the current wait
   std::vector<PeerId> waiting_for;  // the peers that block it
-  double silent_s = kUnknown;        // time since the last status report
+  double silent_s = kUnknown;       // time since the last status report
   std::uint64_t staleness = 0;      // maximum over the neighbours, in rounds
 };
 
@@ -104,7 +104,7 @@ class LiveRun {
     std::optional<StatusReport> status_report;  // the latest report
     Time last_report;
     double loss = kUnknown;  // the latest known value
-    Counters from, next;         // rates are measured since `from`, which `next` later replaces
+    Counters from, next;     // rates are measured since `from`, which `next` later replaces
     std::uint64_t sent_before = 0, received_before = 0;  // by previous incarnations
   };
 

@@ -112,7 +112,8 @@ std::string run_json(const LiveRun& run) {
                       {"hosts", info.hosts}};
   if (info.hosts.size() <= kMaxDrawnPeers) {
     json["circle"] = uses_circular_layout(info.topology->name());
-    for (const Position& position : layout_peers(*info.topology)) json["places"].push_back({position.x, position.y});
+    for (const Position& position : layout_peers(*info.topology))
+      json["places"].push_back({position.x, position.y});
   }
   return serialize(json);
 }
@@ -153,14 +154,16 @@ std::string state_json(const LiveRun& run, Time now) {
   for (const LivePeer& peer : run.peers(now)) json["peers"].push_back(peer_json(peer));
   OrderedJson& edge_list = json["edges"];
   for (const LiveEdge& edge : edges)
-    edge_list.push_back({edge.from, edge.to, edge.bytes_per_s, edge.staleness ? OrderedJson(*edge.staleness) : OrderedJson()});
+    edge_list.push_back({edge.from, edge.to, edge.bytes_per_s,
+                         edge.staleness ? OrderedJson(*edge.staleness) : OrderedJson()});
   return serialize(json);
 }
 
 std::string events_json(const LiveRun& run) {
   OrderedJson json = OrderedJson::array();
   for (const LiveEvent& event : run.events())
-    json.push_back({{"seconds", event.seconds}, {"good", event.kind == LiveEvent::Kind::good}, {"text", event.text}});
+    json.push_back(
+        {{"seconds", event.seconds}, {"good", event.kind == LiveEvent::Kind::good}, {"text", event.text}});
   return serialize(json);
 }
 
@@ -186,7 +189,8 @@ std::string charts_html(const LiveRun& run) {
       maximum = std::fmax(maximum, point.y);
     }
     const bool loss = each.value == &LiveSample::loss;
-    chart.log = each.value == &LiveSample::consensus_distance || (loss && minimum > 0 && maximum > 50 * minimum);
+    chart.log =
+        each.value == &LiveSample::consensus_distance || (loss && minimum > 0 && maximum > 50 * minimum);
     if (loss && chart.log) chart.explanation += ", logarithmic";
     constexpr double LiveSample::*kXValues[] = {&LiveSample::step, &LiveSample::seconds, &LiveSample::bytes};
     for (std::size_t i = 0; i < chart.plots.size(); ++i) {
@@ -221,11 +225,11 @@ std::string metrics_text(const LiveRun& run, Time now) {
     fmt::format_to(to, "gossamer_{} {}\n", name, metric_value(value));
   };
   const LiveSample mean = run.mean();
-  gauge("planned_steps", static_cast<double>(info.steps),
-        "Planned steps per peer; 0 if unknown.");
+  gauge("planned_steps", static_cast<double>(info.steps), "Planned steps per peer; 0 if unknown.");
   gauge("loss", mean.loss, "Mean training loss of the peers.");
   gauge("accuracy_ratio", mean.accuracy, "Mean test accuracy of the local models.");
-  gauge("consensus_distance", mean.consensus_distance, "Root mean square distance of the local models from the averaged model.");
+  gauge("consensus_distance", mean.consensus_distance,
+        "Root mean square distance of the local models from the averaged model.");
 
   const std::vector<LivePeer> peers = run.peers(now);
   const auto each = [&](std::string_view name, std::string_view type, std::string_view help, auto value) {
@@ -247,7 +251,8 @@ std::string metrics_text(const LiveRun& run, Time now) {
   each("peer_staleness_rounds", "gauge",
        "Rounds since the last payload of the neighbour that is furthest behind.",
        [](Peer p) { return p.staleness; });
-  each("peer_silent_seconds", "gauge", "Time since the last status report.", [](Peer p) { return p.silent_s; });
+  each("peer_silent_seconds", "gauge", "Time since the last status report.",
+       [](Peer p) { return p.silent_s; });
   return text;
 }
 

@@ -15,12 +15,12 @@
 #include "base/file.h"
 #include "runtime/control/addresses.h"
 #include "runtime/control/key.h"
-#include "runtime/metrics/json.h"
-#include "runtime/monitor/status_reports.h"
 #include "runtime/dashboard/http_server.h"
 #include "runtime/dashboard/kubeflow.h"
 #include "runtime/dashboard/live_run.h"
 #include "runtime/dashboard/live_text.h"
+#include "runtime/metrics/json.h"
+#include "runtime/monitor/status_reports.h"
 
 namespace gossamer {
 namespace {
@@ -60,14 +60,16 @@ class Dashboard final : public RunObserver, private HttpServer::Site {
   ~Dashboard() override {
     server_.reset();  // its thread uses the other members
     std::error_code ignored;
-    if (!directory_.empty() && wrote_address_) std::filesystem::remove(directory_ + "/" + kWatchFile, ignored);
+    if (!directory_.empty() && wrote_address_)
+      std::filesystem::remove(directory_ + "/" + kWatchFile, ignored);
   }
 
   Result<> serve(HttpServer::Options options) {
     endpoint_.loopback = options.token.empty();
     const std::uint16_t wanted = options.port;
     // Reuse the previous port, so that open browser tabs reconnect after an aggregator change or a resume.
-    if (const auto before = read_dashboard_address(directory_); wanted == 0 && before && before->host == endpoint_.host)
+    if (const auto before = read_dashboard_address(directory_);
+        wanted == 0 && before && before->host == endpoint_.host)
       if (const auto endpoint = control::parse_host_port(before->address)) options.port = endpoint->port;
     auto server = HttpServer::start(options, *this);
     if (!server && server.error().code == Errc::address_in_use) {
@@ -92,10 +94,11 @@ class Dashboard final : public RunObserver, private HttpServer::Site {
 
   // RunObserver, called on the training thread
   void status_report(PeerId peer, const StatusReport& status_report) override {
-    if (peer == aggregator_ && status_report.seconds >= kAnnounceAfterSeconds && !std::exchange(announced_, true)) {
+    if (peer == aggregator_ && status_report.seconds >= kAnnounceAfterSeconds &&
+        !std::exchange(announced_, true)) {
       // Other users may be able to read the log, so it omits the token.
       endpoint_.loopback ? log_.info("watch this run at http://{}/", endpoint_.address)
-                      : log_.info("watch this run: gossamer watch {}", endpoint_.address);
+                         : log_.info("watch this run: gossamer watch {}", endpoint_.address);
     }
     post_update([=, this](Time now) { run_.status_report(peer, status_report, now); });
   }
@@ -138,9 +141,9 @@ class Dashboard final : public RunObserver, private HttpServer::Site {
   Duration refresh(const Publish& publish) override {
     publish("run", run_text());
     publish("log", events_json(run_));
-    if (std::exchange(charts_version_, run_.samples_version()) != run_.samples_version()) publish("charts", charts_html(run_));
-    publish("now",
-         state_json(run_, clock_.now()));  // last, because clients disconnect at the end of the run
+    if (std::exchange(charts_version_, run_.samples_version()) != run_.samples_version())
+      publish("charts", charts_html(run_));
+    publish("now", state_json(run_, clock_.now()));  // last, because clients disconnect at the end of the run
     return std::max(kRefreshEvery, status_report_interval(run_.info().hosts.size()) / 2);
   }
   const std::string& run_text() {

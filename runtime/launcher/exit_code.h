@@ -38,19 +38,18 @@ inline bool is_secondary_failure(Errc code) {
 
 // Returns a human-readable description of an exit code.
 inline std::string_view describe_exit_code(int code) {
-  constexpr std::string_view kDescriptions[] = {
-      "success",
-      "internal error",
-      "invalid config file, flag or environment variable",
-      "an input is missing or corrupt",
-      "operating system error (disk, permissions, limits)",
-      "a peer was lost",
-      "a timeout expired",
-      "not supported by this build or machine",
-      "a network address is already in use",
-      "peers have different versions, configs or keys",
-      "training diverged: a value became NaN or infinite",
-      "aborted by another peer; see that peer's error"};
+  constexpr std::string_view kDescriptions[] = {"success",
+                                                "internal error",
+                                                "invalid config file, flag or environment variable",
+                                                "an input is missing or corrupt",
+                                                "operating system error (disk, permissions, limits)",
+                                                "a peer was lost",
+                                                "a timeout expired",
+                                                "not supported by this build or machine",
+                                                "a network address is already in use",
+                                                "peers have different versions, configs or keys",
+                                                "training diverged: a value became NaN or infinite",
+                                                "aborted by another peer; see that peer's error"};
   if (code >= 0 && code < static_cast<int>(std::size(kDescriptions))) return kDescriptions[code];
   if (code == 126) return "the program could not be started";
   return code == 130 ? "stopped by a signal" : "unknown exit code";

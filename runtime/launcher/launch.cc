@@ -18,9 +18,9 @@
 #include "base/file.h"
 #include "base/file_descriptor.h"
 #include "runtime/launcher/exit_code.h"
+#include "runtime/launcher/peer_environment.h"
 #include "runtime/launcher/processes.h"
 #include "runtime/launcher/stop_signals.h"
-#include "runtime/launcher/peer_environment.h"
 
 namespace gossamer {
 namespace {
@@ -49,9 +49,9 @@ struct Child {
   bool alive = false;
   bool kill_sent = false;
   bool stop_requested = false;
-  bool paused = false;        // suspended at the time of the stop request
-  Time last_ack;                 // from a remote launcher
-  bool abandoned = false;        // an unresponsive remote launcher
+  bool paused = false;     // suspended at the time of the stop request
+  Time last_ack;           // from a remote launcher
+  bool abandoned = false;  // an unresponsive remote launcher
   std::optional<Time> restart_at;
   ExitStatus status;
 };
@@ -67,8 +67,9 @@ bool is_fatal(const ExitStatus& status) {
 }
 
 bool is_secondary_failure(const ExitStatus& status) {
-  return status.signal == 0 && (status.code == exit_code(Errc::peer_gone) ||
-                             status.code == exit_code(Errc::timed_out) || status.code == exit_code(Errc::aborted));
+  return status.signal == 0 &&
+         (status.code == exit_code(Errc::peer_gone) || status.code == exit_code(Errc::timed_out) ||
+          status.code == exit_code(Errc::aborted));
 }
 
 class Launcher {
@@ -112,7 +113,8 @@ class Launcher {
   }
   // Whether the connection to a remote launcher was lost.
   bool is_lost(std::size_t index) const {
-    return !options_.hosts.empty() && (children_[index].abandoned || children_[index].status.code == kSshFailed);
+    return !options_.hosts.empty() &&
+           (children_[index].abandoned || children_[index].status.code == kSshFailed);
   }
   std::string describe(std::size_t index, const ExitStatus& status) const;
   std::string describe_with_last_line(std::size_t index, const ExitStatus& status) const;
@@ -134,13 +136,13 @@ class Launcher {
   std::vector<Child> children_;
   std::vector<std::size_t> failed_;  // in order of exit
   std::optional<Time> kill_at_;      // when the remaining children are killed
-  Time stop_requested_at_;                    // valid if kill_at_ is set
+  Time stop_requested_at_;           // valid if kill_at_ is set
   // When to request a stop: at the end of a grace period or of LaunchOptions::timeout.
   std::optional<Time> stop_at_;
   std::optional<Time> interrupted_at_;  // time of the first stop signal
   bool interrupted_twice_ = false;
   const std::uint64_t initial_oom_kills_ = oom_kill_count();
-  std::set<std::string> reasons_;     // error messages that were already forwarded
+  std::set<std::string> reasons_;              // error messages that were already forwarded
   bool has_parent_ = options_.parent_fd >= 0;  // connected to a main launcher
   Time next_heartbeat_, last_parent_heartbeat_ = clock_.now();
 };
@@ -162,7 +164,8 @@ Result<FileDescriptor> Launcher::send_request(std::size_t index, Child& child) c
   ::fcntl(ends[1], F_SETFL, O_NONBLOCK);
   ::fcntl(ends[1], F_SETPIPE_SZ, static_cast<int>(host.request.size() + 4096));
   if (::write(ends[1], host.request.data(), host.request.size()) != static_cast<ssize_t>(host.request.size()))
-    return fail(Errc::io, fmt::format("the environment ({} bytes) is too large to send to {}; unset variables that the run does not need",
+    return fail(Errc::io, fmt::format("the environment ({} bytes) is too large to send to {}; unset "
+                                      "variables that the run does not need",
                                       host.request.size(), host.name));
   return read_end;
 }
@@ -220,8 +223,7 @@ Result<> Launcher::start(std::size_t index, Child& child) {
   child.last_ack = clock_.now();
   child.pidfd = FileDescriptor(static_cast<int>(::syscall(SYS_pidfd_open, child.pid, 0)));
   if (!child.pidfd)
-    return fail(Errc::unsupported,
-                "cannot monitor child processes: pidfd_open requires Linux 5.3 or later");
+    return fail(Errc::unsupported, "cannot monitor child processes: pidfd_open requires Linux 5.3 or later");
   return {};
 }
 
@@ -265,7 +267,8 @@ void Launcher::poll_once(Duration timeout) {
       std::chrono::ceil<std::chrono::milliseconds>(std::max(timeout, Duration::zero())).count();
   const int ready = ::poll(watched.data(), watched.size(),
                            static_cast<int>(std::min<std::int64_t>(milliseconds, 3'600'000)));
-  if (has_parent_ && watched.back().revents == 0 && clock_.now() - last_parent_heartbeat_ > kHeartbeatTimeout) {
+  if (has_parent_ && watched.back().revents == 0 &&
+      clock_.now() - last_parent_heartbeat_ > kHeartbeatTimeout) {
     print("no heartbeat from the main launcher; stopping the peers on this host\n");
     handle_parent_loss();
   }
@@ -310,7 +313,8 @@ void Launcher::abandon_unresponsive_hosts() {
   const Time now = clock_.now();
   if (options_.hosts.empty() || options_.independent || now - stop_requested_at_ < kStopAckTimeout) return;
   for (Child& child : children_) {
-    if (!child.alive || child.last_ack > stop_requested_at_ || now - child.last_ack < kUnresponsiveTimeout) continue;
+    if (!child.alive || child.last_ack > stop_requested_at_ || now - child.last_ack < kUnresponsiveTimeout)
+      continue;
     child.abandoned = true;
     kill(child);
     kill(child);  // the second call kills ssh itself
@@ -392,14 +396,16 @@ std::string Launcher::describe(std::size_t index, const ExitStatus& status) cons
     return fmt::format("lost the connection to {}{}", name_of(index),
                        children_[index].abandoned ? "; its peers may still be running" : "");
   if (status.signal != 0) {
-    const std::string memory =
-        fmt::format("; possibly out of memory: the OOM killer has killed {} process{} on its host since the run started",
-                    status.oom_kills, status.oom_kills == 1 ? "" : "es");
+    const std::string memory = fmt::format(
+        "; possibly out of memory: the OOM killer has killed {} process{} on its host since the run started",
+        status.oom_kills, status.oom_kills == 1 ? "" : "es");
     return fmt::format("{} was killed by signal {} ({}){}", name_with_host(index), status.signal,
                        ::strsignal(status.signal), status.oom_kills > 0 ? memory : "");
   }
   const std::string text = fmt::format("{} exited with code {}", name_with_host(index), status.code);
-  return options_.user_program && !is_secondary_failure(status) ? text : fmt::format("{}: {}", text, describe_exit_code(status.code));
+  return options_.user_program && !is_secondary_failure(status)
+             ? text
+             : fmt::format("{}: {}", text, describe_exit_code(status.code));
 }
 
 std::string Launcher::describe_with_last_line(std::size_t index, const ExitStatus& status) const {
@@ -451,9 +457,9 @@ void Launcher::reap(std::size_t index, Child& child) {
         "gossamer: {}; {}\n",
         options_.hosts.empty() ? describe(index, child.status) : describe_with_last_line(index, child.status),
         !options_.hosts.empty() ? "continuing without that host if enough peers remain"
-        : restart                 ? fmt::format("restarting it in {:g} s (attempt {} of {})",
-                                              seconds(options_.restart_after), child.status.restarts + 1, options_.restarts)
-                                : fmt::format("not restarting it (membership.restarts: {})", options_.restarts)));
+        : restart ? fmt::format("restarting it in {:g} s (attempt {} of {})", seconds(options_.restart_after),
+                                child.status.restarts + 1, options_.restarts)
+                  : fmt::format("not restarting it (membership.restarts: {})", options_.restarts)));
     return;
   }
   failed_.push_back(index);
@@ -551,7 +557,8 @@ LaunchReport Launcher::report() const {
     while (*report.failed + 1 < children_.size() && !is_root_cause(*report.failed)) ++*report.failed;
   }
   std::size_t killed = 0;
-  for (const Child& child : children_) killed += child.status.killed && !child.paused && !child.abandoned ? 1 : 0;
+  for (const Child& child : children_)
+    killed += child.status.killed && !child.paused && !child.abandoned ? 1 : 0;
   if (interrupted_at_) {
     report.exit_code = exit_code(Errc::interrupted);
     report.message = "stopped by a signal";
@@ -566,18 +573,18 @@ LaunchReport Launcher::report() const {
       report.message += fmt::format("{}{} (restarted {} times)", report.message.empty() ? "" : "; ",
                                     describe_with_last_line(i, status), status.restarts);
   if (killed > 0 && interrupted_twice_)
-    report.message += fmt::format("; {} of {} peers were killed after a second signal", killed, report.statuses.size());
+    report.message +=
+        fmt::format("; {} of {} peers were killed after a second signal", killed, report.statuses.size());
   else if (killed > 0)
-    report.message += fmt::format("; {} of {} {} did not stop within {:g} s and were killed",
-                                  killed, report.statuses.size(), options_.hosts.empty() ? "peers" : "hosts",
+    report.message += fmt::format("; {} of {} {} did not stop within {:g} s and were killed", killed,
+                                  report.statuses.size(), options_.hosts.empty() ? "peers" : "hosts",
                                   seconds(options_.stop_timeout));
   for (std::size_t i = 0; i < children_.size(); ++i)
     if (children_[i].abandoned && (interrupted_at_ || report.failed != i))
       report.message += (report.message.empty() ? "" : "; ") + describe(i, children_[i].status);
   for (std::size_t i = 0; i < children_.size(); ++i)
     if (children_[i].paused && children_[i].status.killed)
-      report.message +=
-          fmt::format("; {} was suspended and had to be killed", name_with_host(i));
+      report.message += fmt::format("; {} was suspended and had to be killed", name_with_host(i));
   return report;
 }
 

@@ -53,20 +53,20 @@ struct TorchrunJob {
 struct LaunchOptions {
   std::string executable = "/proc/self/exe";  // PATH is not searched
   std::string name = "gossamer";              // argv[0]
-  bool user_program = false;  // if set, only exit codes 5, 6 and 11 have Gossamer's meaning
-  std::vector<std::vector<std::string>> arguments;    // per child, without argv[0]
-  std::vector<std::string> environment;               // "NAME=value"; nothing is inherited
+  bool user_program = false;                  // if set, only exit codes 5, 6 and 11 have Gossamer's meaning
+  std::vector<std::vector<std::string>> arguments;   // per child, without argv[0]
+  std::vector<std::string> environment;              // "NAME=value"; nothing is inherited
   Duration stop_timeout = std::chrono::seconds(30);  // see TimeoutOptions
   bool elastic = false;
   std::uint32_t restarts = 0;  // elastic: maximum restarts per child
   Duration restart_after = std::chrono::seconds(1);
-  bool independent = false;          // a child's exit does not affect the others
+  bool independent = false;         // a child's exit does not affect the others
   std::optional<Duration> timeout;  // stop the children after this time
-  int error_descriptor = 2;          // receives the children's output
-  std::size_t first_rank = 0;             // the rank of child 0
-  std::vector<HostLink> hosts;       // one per child; empty if the children are peers
-  std::string host;                  // this host's name in messages; empty in single-host runs
-  int parent_fd = -1;                    // remote launcher: receives the HostLink's signals
+  int error_descriptor = 2;         // receives the children's output
+  std::size_t first_rank = 0;       // the rank of child 0
+  std::vector<HostLink> hosts;      // one per child; empty if the children are peers
+  std::string host;                 // this host's name in messages; empty in single-host runs
+  int parent_fd = -1;               // remote launcher: receives the HostLink's signals
   TorchrunJob torchrun;
 };
 

@@ -16,9 +16,10 @@ namespace gossamer {
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(Destination, name, address, port)
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(TorchrunJob, world_size, node_rank, num_nodes, master_addr, master_port)
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(ProbeReply, address, rendezvous_port, master_port, machine_id)
-NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(LaunchRequest, kind, directory, environment, key, self, by_ssh, network, data_network,
-                                   key_file, addresses, run_config, executable, name, arguments, variables,
-                                   first_rank, host, user_program, elastic, restarts, restart_after_s, stop_timeout_s, torchrun)
+NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(LaunchRequest, kind, directory, environment, key, self, by_ssh, network,
+                                   data_network, key_file, addresses, run_config, executable, name, arguments,
+                                   variables, first_rank, host, user_program, elastic, restarts,
+                                   restart_after_s, stop_timeout_s, torchrun)
 
 namespace {
 
@@ -29,8 +30,9 @@ Result<> read_exactly(int descriptor, char* to, std::size_t size) {
     const ssize_t got = ::read(descriptor, to, size);
     if (got < 0 && errno == EINTR) continue;
     if (got <= 0)
-      return fail(Errc::invalid_argument,
-                  "expected a launch request on standard input; this command is internal to `gossamer run --hosts`");
+      return fail(
+          Errc::invalid_argument,
+          "expected a launch request on standard input; this command is internal to `gossamer run --hosts`");
     to += got;
     size -= static_cast<std::size_t>(got);
   }
@@ -49,7 +51,8 @@ Result<FileInMemory> FileInMemory::make(std::string_view bytes) {
 
 std::string FileInMemory::path() const { return fmt::format("/proc/{}/fd/{}", ::getpid(), file_.number()); }
 
-Result<FileInMemory> attach_run_config(std::string_view text, std::vector<std::vector<std::string>>* arguments) {
+Result<FileInMemory> attach_run_config(std::string_view text,
+                                       std::vector<std::vector<std::string>>* arguments) {
   GOSSAMER_TRY_ASSIGN(FileInMemory file, FileInMemory::make(text));
   for (std::vector<std::string>& args : *arguments) args.insert(args.begin() + 1, file.path());
   return file;
@@ -63,8 +66,10 @@ Result<ProbeReply> parse_probe_reply(const std::string& line) {
   try {
     return nlohmann::json::parse(line).get<ProbeReply>();
   } catch (const nlohmann::json::exception&) {
-    return fail(Errc::corrupt, fmt::format("unexpected reply `{}`; check that all hosts run the same build and "
-                                           "that the remote shell prints nothing on exit", line));
+    return fail(Errc::corrupt,
+                fmt::format("unexpected reply `{}`; check that all hosts run the same build and "
+                            "that the remote shell prints nothing on exit",
+                            line));
   }
 }
 
@@ -83,7 +88,8 @@ Result<LaunchRequest> read_launch_request(int descriptor) {
   if (version != gossamer_version())
     return fail(Errc::version, fmt::format("found gossamer {}, expected {}", gossamer_version(), version));
   const std::size_t size = space == header.npos ? 0 : std::strtoull(header.c_str() + space, nullptr, 10);
-  if (size > kMaxRequestBytes) return fail(Errc::corrupt, "the launch request on standard input is too large");
+  if (size > kMaxRequestBytes)
+    return fail(Errc::corrupt, "the launch request on standard input is too large");
   std::string bytes(size, '\0');
   GOSSAMER_TRY(read_exactly(descriptor, bytes.data(), size));
   const auto parsed = nlohmann::json::from_msgpack(bytes, true, false);

@@ -8,9 +8,9 @@
 #include <utility>
 #include <vector>
 
+#include "base/environment.h"
 #include "base/file_descriptor.h"
 #include "base/result.h"
-#include "base/environment.h"
 #include "runtime/control/preflight.h"
 #include "runtime/launcher/launch.h"
 
@@ -48,7 +48,7 @@ struct LaunchRequest {
 struct ProbeReply {
   std::string address;  // for the rendezvous; empty if the host's name should be used
   std::uint16_t rendezvous_port = 0, master_port = 0;  // two free ports
-  std::string machine_id;  // equal for all names of one host; empty if unknown
+  std::string machine_id;                              // equal for all names of one host; empty if unknown
 };
 
 // A ProbeReply is sent as one line of text. Parsing fails with `corrupt`.
@@ -68,7 +68,8 @@ class FileInMemory {
 
 // Stores the config `text` in memory and inserts its path into each argument list, after `peer`. A file in
 // the output directory could be overwritten by a concurrent launch.
-Result<FileInMemory> attach_run_config(std::string_view text, std::vector<std::vector<std::string>>* arguments);
+Result<FileInMemory> attach_run_config(std::string_view text,
+                                       std::vector<std::vector<std::string>>* arguments);
 
 // Serializes a request, prefixed with the Gossamer version.
 std::string pack(const LaunchRequest& request);

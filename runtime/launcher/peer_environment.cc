@@ -20,7 +20,8 @@ Environment peer_environment(const LaunchOptions& options, std::size_t local_ran
   set("GOSSAMER_LOCAL_WORLD_SIZE", local_world_size);
   // Python block-buffers pipes. A terminal is line-buffered already, and unbuffered writes would let the
   // output of other peers split its lines.
-  if (options.user_program && (rank > 0 || ::isatty(STDOUT_FILENO) == 0)) environment.emplace("PYTHONUNBUFFERED", "1");
+  if (options.user_program && (rank > 0 || ::isatty(STDOUT_FILENO) == 0))
+    environment.emplace("PYTHONUNBUFFERED", "1");
 
   const TorchrunJob& job = options.torchrun;
   if (!job.enabled()) return environment;

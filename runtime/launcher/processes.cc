@@ -3,10 +3,10 @@
 #include <fmt/format.h>
 
 #include <cstdlib>
-#include <string>
-#include <string_view>
 #include <filesystem>
 #include <fstream>
+#include <string>
+#include <string_view>
 
 #include "base/file.h"
 

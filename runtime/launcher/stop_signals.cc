@@ -9,8 +9,8 @@
 #include <cstdint>
 
 #include "base/check.h"
-#include "runtime/launcher/exit_code.h"
 #include "runtime/checkpoint/stop_policy.h"
+#include "runtime/launcher/exit_code.h"
 
 namespace gossamer {
 namespace {

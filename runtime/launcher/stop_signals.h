@@ -37,8 +37,8 @@ class SignalReader {
   int last_ = 0;
 };
 
-// Sets a stop flag on the first stop signal; StopPolicy decides if a later one exits (130). After destruction the
-// signals are ignored, so that a library's handler (libinfinipath's exits with 1) cannot change the exit
+// Sets a stop flag on the first stop signal; StopPolicy decides if a later one exits (130). After destruction
+// the signals are ignored, so that a library's handler (libinfinipath's exits with 1) cannot change the exit
 // code.
 class StopSignals {
  public:

@@ -55,7 +55,8 @@ std::string to_json_line(const IntervalRecord& record) {
   }
   line += "}";
   if (!record.scalars.empty())
-    line += ",\"scalars\":" + nlohmann::json(record.scalars).dump(-1, ' ', false, nlohmann::json::error_handler_t::replace);
+    line += ",\"scalars\":" +
+            nlohmann::json(record.scalars).dump(-1, ' ', false, nlohmann::json::error_handler_t::replace);
   return line + "}";
 }
 
@@ -67,7 +68,8 @@ Result<IntervalRecord> parse_record(std::string_view line) {
   if (const auto* staleness = reader.object("staleness")) {
     for (const auto& [key, value] : staleness->items()) {
       GOSSAMER_TRY_ASSIGN(const PeerId peer, parse_peer(key));
-      if (!value.is_number_unsigned()) return fail(Errc::corrupt, "'staleness' values must be non-negative integers");
+      if (!value.is_number_unsigned())
+        return fail(Errc::corrupt, "'staleness' values must be non-negative integers");
       record.staleness[peer] = value.get<std::uint64_t>();
     }
   }

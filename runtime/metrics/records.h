@@ -32,7 +32,7 @@ struct IntervalRecord {
   double correction_norm = kUnknown;  // 2-norm of the last mixing correction
   // sqrt(mean_i |x_i - average|^2), estimated from sketches
   double consensus_distance = kUnknown;
-  std::map<PeerId, std::uint64_t> staleness;  // by sending neighbour: rounds since its last payload
+  std::map<PeerId, std::uint64_t> staleness;   // by sending neighbour: rounds since its last payload
   std::map<std::string, double> scalars = {};  // logged by the training loop; means over the interval
 
   // Calls `use(key, member)` for each numeric member, in file order.
@@ -61,11 +61,11 @@ struct StatusReport {
   Round round = 0;               // rounds of gossip completed
   std::uint64_t bytes_sent = 0;  // totals of this incarnation
   std::uint64_t bytes_received = 0;
-  double seconds = 0;      // since training started
-  double loss = kUnknown;  // mean since the last report; repeated if no step was taken
-  double wait_s = 0;       // total time blocked on neighbours
-  double waiting_s = 0;    // duration of the current wait, or 0
-  std::vector<PeerId> waiting_for = {};            // neighbours that the current wait depends on
+  double seconds = 0;                    // since training started
+  double loss = kUnknown;                // mean since the last report; repeated if no step was taken
+  double wait_s = 0;                     // total time blocked on neighbours
+  double waiting_s = 0;                  // duration of the current wait, or 0
+  std::vector<PeerId> waiting_for = {};  // neighbours that the current wait depends on
   std::map<PeerId, std::uint64_t> staleness = {};  // as in IntervalRecord
   std::map<PeerId, std::uint64_t> sent_to = {};    // payload bytes by neighbour
 
@@ -129,7 +129,7 @@ struct RunSummary {
   double mean_model_loss = kUnknown;  // of the final model
   double mean_model_accuracy = kUnknown;
   double consensus_distance = kUnknown;  // exact, from the final models
-  double bytes_sent_per_peer = 0;  // mean over peers, counted at the transport
+  double bytes_sent_per_peer = 0;        // mean over peers, counted at the transport
   // Baseline for a float32 ring all-reduce in every step: 2 (n-1)/n * 4N * steps
   double all_reduce_bytes_per_peer = 0;
   double wall_s = 0;

@@ -33,26 +33,31 @@ std::string peer_list(const std::set<PeerId>& peers) {
   return named == peers.size() ? text : text + fmt::format(" and {} others", peers.size() - named);
 }
 
-StallDetector::StallDetector(PeerId self, Duration timeout, Duration report_interval, std::function<std::string(PeerId)> host)
+StallDetector::StallDetector(PeerId self, Duration timeout, Duration report_interval,
+                             std::function<std::string(PeerId)> host)
     : self_(self), timeout_(timeout), report_interval_(report_interval), host_(std::move(host)) {}
 
-void StallDetector::update(PeerId peer, const StatusReport& status_report, Time now) { peers_[peer] = {status_report, now}; }
+void StallDetector::update(PeerId peer, const StatusReport& status_report, Time now) {
+  peers_[peer] = {status_report, now};
+}
 
 // Peers block one after another, so they count as blocked from half the timeout. A blocked peer keeps sending
 // reports, so a stale report means that it has moved on.
 bool StallDetector::waits(const Received& received, Time now) const {
-  return received.status_report.waiting_s >= seconds(timeout_) / 2 && now - received.at < timeout_ + 3 * report_interval_;
+  return received.status_report.waiting_s >= seconds(timeout_) / 2 &&
+         now - received.at < timeout_ + 3 * report_interval_;
 }
 
 std::optional<StallDetector::Message> StallDetector::next_message(Time now, std::optional<PeerId> only) {
   const auto still_waits = [&](const auto& one) {
     const auto received = peers_.find(one.first);
-    return received != peers_.end() && waits(received->second, now) && received->second.status_report.round == one.second;
+    return received != peers_.end() && waits(received->second, now) &&
+           received->second.status_report.round == one.second;
   };
   if (reported_ && std::ranges::none_of(reported_->waiting, still_waits)) {
     Message message{fmt::format("round {} continued after {}", first_round(reported_->waiting),
-                          format_duration(seconds(now - reported_->since))),
-              true};
+                                format_duration(seconds(now - reported_->since))),
+                    true};
     reported_.reset();
     return message;
   }

@@ -22,7 +22,8 @@ class StallDetector {
  public:
   // A peer is stalled once it has waited for `timeout`. `self` is never reported as a straggler, because it
   // must be running to process reports. `host` returns a peer's host name.
-  StallDetector(PeerId self, Duration timeout, Duration report_interval, std::function<std::string(PeerId)> host);
+  StallDetector(PeerId self, Duration timeout, Duration report_interval,
+                std::function<std::string(PeerId)> host);
 
   void update(PeerId peer, const StatusReport& status_report, Time now);
   void remove(PeerId peer) { peers_.erase(peer); }

@@ -60,9 +60,11 @@ Result<RunSummary> parse_summary(std::string_view json) {
   ObjectReader reader(object);
   reader("version", version);
   if (version != kVersion)
-    return fail(Errc::version,
-                fmt::format("unsupported format version {} (expected {}); use the Gossamer release that wrote the file",
-                            version, kVersion));
+    return fail(
+        Errc::version,
+        fmt::format(
+            "unsupported format version {} (expected {}); use the Gossamer release that wrote the file",
+            version, kVersion));
   reader("algorithm", summary.algorithm);
   reader("topology", summary.topology);
   reader("codec", summary.codec);

@@ -5,10 +5,10 @@
 #include <cmath>
 
 #include "base/file.h"
-#include "runtime/report/html.h"
-#include "runtime/metrics/summary.h"
-#include "topologies/analysis/draw.h"
 #include "gossip/algorithms.h"
+#include "runtime/metrics/summary.h"
+#include "runtime/report/html.h"
+#include "topologies/analysis/draw.h"
 
 namespace gossamer {
 namespace {
@@ -32,7 +32,9 @@ double distance_of_sketches(const std::map<PeerId, messages::Record>& records) {
 // fingerprints. The tolerance allows for optimizers that round differently on different hardware.
 Result<> check_replicas(const RunConfig& run, const std::map<PeerId, messages::Record>& records) {
   constexpr double kTolerance = 1e-4;
-  if (find_algorithm(run.algorithm)->exchanges != Exchanges::gradient || run.membership.mode != MembershipMode::fixed) return {};
+  if (find_algorithm(run.algorithm)->exchanges != Exchanges::gradient ||
+      run.membership.mode != MembershipMode::fixed)
+    return {};
   const auto& [first_peer, first] = *records.begin();
   for (const auto& [peer, other] : records) {
     double norm = 0, distance = 0;
@@ -41,9 +43,13 @@ Result<> check_replicas(const RunConfig& run, const std::map<PeerId, messages::R
       distance = std::hypot(distance, first.sketch[i] - other.sketch[i]);
     }
     if (distance > kTolerance * norm)
-      return fail(Errc::diverged,
-                  fmt::format("the replicas of peers {} and {} have diverged by step {} (relative distance {:.2g}), but {} requires identical models; check that all peers use the same optimizer settings and skip the same steps, and that none modifies its weights or reduced gradients on its own",
-                              first_peer, peer, first.record.step, distance / norm, run.algorithm));
+      return fail(
+          Errc::diverged,
+          fmt::format(
+              "the replicas of peers {} and {} have diverged by step {} (relative distance {:.2g}), but {} "
+              "requires identical models; check that all peers use the same optimizer settings and skip the "
+              "same steps, and that none modifies its weights or reduced gradients on its own",
+              first_peer, peer, first.record.step, distance / norm, run.algorithm));
   }
   return {};
 }
@@ -82,8 +88,8 @@ std::string describe_codec(const CompressionOptions& options) {
   }
 }
 
-MetricsAggregator::MetricsAggregator(const RunConfig& run, const Topology& topology, std::size_t parameters, Log& log,
-                   std::string out, std::string transport)
+MetricsAggregator::MetricsAggregator(const RunConfig& run, const Topology& topology, std::size_t parameters,
+                                     Log& log, std::string out, std::string transport)
     : run_(run),
       topology_(topology),
       parameters_(parameters),
@@ -100,7 +106,8 @@ Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) 
     writers_.push_back(std::move(writer));
     GOSSAMER_TRY_ASSIGN(auto rows, read_records(path));
     for (IntervalRecord& row : rows) {
-      existing_totals_[{peer, row.step}] = latest_totals_[peer] = {row.seconds, row.bytes_sent, row.bytes_received};
+      existing_totals_[{peer, row.step}] =
+          latest_totals_[peer] = {row.seconds, row.bytes_sent, row.bytes_received};
       reported_[peer] = row.step;
       completed_until_ = std::max(completed_until_.value_or(0), row.step);
       records_.push_back(std::move(row));
@@ -230,8 +237,9 @@ bool MetricsAggregator::complete() const {
   return true;
 }
 
-Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& result, std::optional<PeerId> hub,
-                                    std::size_t batch_size, std::uint64_t from) {
+Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& result,
+                                             std::optional<PeerId> hub, std::size_t batch_size,
+                                             std::uint64_t from) {
   RunSummary summary;
   summary.hub = hub;
   summary.algorithm = run_.algorithm;

@@ -30,8 +30,8 @@ std::string describe_codec(const CompressionOptions& options);
 class MetricsAggregator {
  public:
   // The references must outlive this object. If `out` is empty, no files are written.
-  MetricsAggregator(const RunConfig& run, const Topology& topology, std::size_t parameters, Log& log, std::string out,
-           std::string transport);
+  MetricsAggregator(const RunConfig& run, const Topology& topology, std::size_t parameters, Log& log,
+                    std::string out, std::string transport);
 
   // Opens the record files. Start::resume keeps the rows up to step `last`, which a previous aggregator or
   // the run before a checkpoint wrote.
@@ -77,7 +77,7 @@ class MetricsAggregator {
     double seconds = 0;
     std::uint64_t bytes_sent = 0, bytes_received = 0;
   };
-  std::map<PeerId, Counts> before_;     // totals of previous incarnations
+  std::map<PeerId, Counts> before_;  // totals of previous incarnations
   // totals in each peer's last row
   // Totals in the rows that were already on disk, by peer and step.
   std::map<PeerId, Counts> latest_totals_;
@@ -87,8 +87,8 @@ class MetricsAggregator {
   std::map<std::uint64_t, std::map<PeerId, messages::Record>> steps_;  // not yet reported by all
   // asynchronous runs: each peer's last record
   std::map<PeerId, messages::Record> latest_;
-  std::size_t async_rows_ = 0;                                         // since the last completed interval
-  std::vector<IntervalRecord> records_;                                // for the report
+  std::size_t async_rows_ = 0;           // since the last completed interval
+  std::vector<IntervalRecord> records_;  // for the report
   std::vector<Status> completed_;
   std::string topology_svg_;
   std::map<PeerId, PeerSummary> summaries_;

@@ -12,18 +12,18 @@
 #include <cstdlib>
 #include <ctime>
 #include <filesystem>
+#include <limits>
 #include <map>
 #include <set>
 #include <system_error>
 #include <thread>
-#include <limits>
 
 #include "base/file.h"
-#include "runtime/control/addresses.h"
 #include "runtime/checkpoint/manifest.h"
+#include "runtime/control/addresses.h"
 #include "runtime/metrics/jsonl.h"
-#include "runtime/monitor/aggregator.h"
 #include "runtime/metrics/summary.h"
+#include "runtime/monitor/aggregator.h"
 
 namespace gossamer {
 namespace {
@@ -65,7 +65,8 @@ bool is_run_output(const std::string& name) {
 // Summarizes an unfinished run from its latest records. Metrics of the averaged model are unknown.
 RunSummary partial_summary(const std::string& run_yaml, const std::vector<IntervalRecord>& records) {
   RunSummary summary{.ended = false};
-  const Overrides overrides{.environment = Environment(), .external_loop = true};  // ignore the trainer section
+  const Overrides overrides{.environment = Environment(),
+                            .external_loop = true};  // ignore the trainer section
   if (const auto run = parse_run_config(run_yaml, kRunConfig, overrides)) {
     summary.algorithm = run->algorithm;
     if (const auto topology = make_topology(run->topology)) summary.topology = (*topology)->name();
@@ -119,7 +120,8 @@ Result<ReportRun> read_output_dir(const std::string& directory) {
   if (names.contains(kSummaryFile)) {
     GOSSAMER_TRY_ASSIGN(run.summary, read_summary((path / kSummaryFile).string()));
   } else if (run.records.empty()) {
-    return fail(Errc::not_found, fmt::format("{} contains neither {} nor any metrics records", directory, kSummaryFile));
+    return fail(Errc::not_found,
+                fmt::format("{} contains neither {} nor any metrics records", directory, kSummaryFile));
   } else {
     run.summary = partial_summary(run.run_yaml, run.records);
   }
@@ -128,9 +130,7 @@ Result<ReportRun> read_output_dir(const std::string& directory) {
 
 Result<std::vector<std::string>> find_output_dirs(const std::string& directory) {
   GOSSAMER_TRY_ASSIGN(const auto names, entries(directory));
-  const auto marks_run = [](const std::string& name) {
-    return name == kSummaryFile || is_record_file(name);
-  };
+  const auto marks_run = [](const std::string& name) { return name == kSummaryFile || is_record_file(name); };
   if (std::ranges::any_of(names, marks_run)) return std::vector<std::string>{directory};
   std::vector<std::string> found;
   for (const std::string& name : names) {
@@ -139,8 +139,11 @@ Result<std::vector<std::string>> find_output_dirs(const std::string& directory) 
       found.push_back(inner);
   }
   if (!found.empty()) return found;
-  return fail(Errc::not_found, fmt::format("no run found in {} or its immediate subdirectories; pass an output directory of `gossamer run`",
-                                           directory));
+  return fail(
+      Errc::not_found,
+      fmt::format(
+          "no run found in {} or its immediate subdirectories; pass an output directory of `gossamer run`",
+          directory));
 }
 
 Result<> make_output_directory(const std::string& directory) {
@@ -161,8 +164,7 @@ Result<std::string> make_new_directory(const std::string& name, const std::strin
   const std::time_t now = std::time(nullptr);
   std::tm local{};
   ::localtime_r(&now, &local);
-  const std::string number =
-      job.empty() ? fmt::format("{:%Y%m%d-%H%M%S}", local) : job;
+  const std::string number = job.empty() ? fmt::format("{:%Y%m%d-%H%M%S}", local) : job;
   const std::string first = fmt::format("out/{}-{}", name, number);
   std::string directory = first;
   // Creating the directory is atomic, so concurrent runs get different names.
@@ -226,11 +228,14 @@ Result<> clear_results(const DirectoryLock& lock, bool force) {
     return name == kRunConfig || name == kHostsFile || name == kLockFile;
   });
   if (error) return system_failure("cannot read output directory", directory, error.value());
-  
+
   if (!force && !empty)
-    return fail(Errc::invalid_argument, fmt::format("output directory {} is not empty; choose another with --out, or overwrite it with --force",
-                                                    directory));
-  
+    return fail(
+        Errc::invalid_argument,
+        fmt::format(
+            "output directory {} is not empty; choose another with --out, or overwrite it with --force",
+            directory));
+
   for (const fs::directory_entry& entry : fs::directory_iterator(directory, error)) {
     if (!is_run_output(entry.path().filename().string()) || !entry.is_regular_file(error)) continue;
     if (!fs::remove(entry, error))
@@ -243,7 +248,9 @@ Result<> prepare_output(const DirectoryLock& lock, bool force) {
   const std::string root = checkpoint_root(lock.directory());
   std::error_code ignored;
   if (!list_checkpoints(root).empty() && !fs::exists(fs::path(lock.directory()) / kSummaryFile, ignored))
-    return fail(Errc::invalid_argument, fmt::format("{} contains checkpoints of an unfinished run; continue it with --resume, or remove the checkpoints", lock.directory()));
+    return fail(Errc::invalid_argument, fmt::format("{} contains checkpoints of an unfinished run; continue "
+                                                    "it with --resume, or remove the checkpoints",
+                                                    lock.directory()));
   GOSSAMER_TRY(clear_results(lock, force));
   prune_checkpoints(root, 0, std::numeric_limits<std::uint64_t>::max());
   fs::remove(root, ignored);
@@ -265,10 +272,10 @@ Result<> prepare_to_resume(const DirectoryLock& lock, bool force) {
   if (!list_checkpoints(checkpoint_root(directory)).empty()) return {};
   std::error_code ignored;
   if (!force && fs::exists(fs::path(directory) / kSummaryFile, ignored))
-    return fail(
-        Errc::invalid_argument,
-        fmt::format("{} contains results but no checkpoint to resume from; choose another directory with --out, or overwrite it with --force",
-                    directory));
+    return fail(Errc::invalid_argument,
+                fmt::format("{} contains results but no checkpoint to resume from; choose another directory "
+                            "with --out, or overwrite it with --force",
+                            directory));
   // Another host may have the manifest for checkpoint files that are stored here, so they stay.
   return clear_results(lock, true);
 }

@@ -45,7 +45,8 @@ class DirectoryLock {
   const std::string& directory() const { return directory_; }
 
  private:
-  DirectoryLock(std::string directory, FileDescriptor file) : directory_(std::move(directory)), file_(std::move(file)) {}
+  DirectoryLock(std::string directory, FileDescriptor file)
+      : directory_(std::move(directory)), file_(std::move(file)) {}
 
   std::string directory_;
   FileDescriptor file_;
@@ -60,7 +61,8 @@ Result<> make_output_directory(const std::string& directory);
 // Fails if the directory is not empty, unless `force` is set, which removes the previous run's results.
 Result<> clear_results(const DirectoryLock& lock, bool force);
 
-// Like clear_results(), but also removes the checkpoints of a finished run. Fails on those of an unfinished run.
+// Like clear_results(), but also removes the checkpoints of a finished run. Fails on those of an unfinished
+// run.
 Result<> prepare_output(const DirectoryLock& lock, bool force);
 // Keeps all files if there are checkpoints. Otherwise prepares for a new run.
 Result<> prepare_to_resume(const DirectoryLock& lock, bool force);

@@ -9,15 +9,14 @@
 #include <filesystem>
 #include <utility>
 
-#include "gossip/algorithms.h"
-#include "runtime/monitor/output_dir.h"
-#include "runtime/checkpoint/safetensors.h"
-#include "runtime/report/table.h"
 #include "base/text.h"
+#include "gossip/algorithms.h"
+#include "runtime/checkpoint/safetensors.h"
+#include "runtime/monitor/output_dir.h"
+#include "runtime/report/table.h"
 
 namespace gossamer {
 namespace {
-
 
 constexpr std::uint64_t kIntervalsPerRun = 100;
 constexpr std::uint64_t kIntervalsPerDoubling = 32;  // if the run length is unknown
@@ -52,9 +51,9 @@ Result<> Reporter::share_directory(Session& session, const std::function<Result<
     return !setup_.out.empty() || (session.joining() && clock_.now() > deadline);
   }));
   if (setup_.out.empty())
-    return fail(Errc::timed_out,
-                fmt::format("did not receive the output directory from the running peers within {:g} s (timeouts.join); pass it with --out",
-                            seconds(run_.timeouts.join)));
+    return fail(Errc::timed_out, fmt::format("did not receive the output directory from the running peers "
+                                             "within {:g} s (timeouts.join); pass it with --out",
+                                             seconds(run_.timeouts.join)));
   return make_output_directory(setup_.out);  // the file system may not be shared
 }
 
@@ -152,7 +151,8 @@ void Reporter::send_row() {
   row.loss = losses_ ? interval_loss_ / static_cast<double>(losses_) : kUnknown;
   row.test_loss = evaluation_.loss;
   row.accuracy = evaluation_.accuracy;
-  for (const auto& [name, total] : std::exchange(scalars_, {})) row.scalars[name] = total.first / static_cast<double>(total.second);
+  for (const auto& [name, total] : std::exchange(scalars_, {}))
+    row.scalars[name] = total.first / static_cast<double>(total.second);
   interval_loss_ = 0;
   losses_ = 0;
   evaluation_ = {kUnknown, kUnknown};
@@ -242,7 +242,8 @@ Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_
     std::filesystem::remove(setup_.out + "/" + kSummaryFile, ignored);
   }
   const std::string& transport = setup_.transport.empty() ? run_.transport.backend : setup_.transport;
-  aggregator_ = std::make_unique<MetricsAggregator>(run_, topology_, layout_.size(), log_, setup_.out, transport);
+  aggregator_ =
+      std::make_unique<MetricsAggregator>(run_, topology_, layout_.size(), log_, setup_.out, transport);
   if (resumed)
     GOSSAMER_TRY(aggregator_->open(RecordWriter::Start::resume, *resumed));
   else
@@ -260,16 +261,16 @@ Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_
   if (setup_.show_progress) status_ = std::make_unique<StatusLine>(make_status_line(STDOUT_FILENO));
   if (!setup_.observe) return {};
   RunInfo info{.name = run_.name,
-                 .algorithm = run_.algorithm,
-                 .codec = describe_codec(run_.compression),
-                 .transport = transport,
-                 .topology = &topology_,
-                 .parameters = layout_.size(),
-                 .steps = setup_.length.steps,
-                 .epochs = setup_.length.epochs,
-                 .aggregator = session_->rank(),
-                 .out = setup_.out,
-                 .stall = run_.timeouts.stall};
+               .algorithm = run_.algorithm,
+               .codec = describe_codec(run_.compression),
+               .transport = transport,
+               .topology = &topology_,
+               .parameters = layout_.size(),
+               .steps = setup_.length.steps,
+               .epochs = setup_.length.epochs,
+               .aggregator = session_->rank(),
+               .out = setup_.out,
+               .stall = run_.timeouts.stall};
   for (PeerId peer = 0; peer < session_->peers(); ++peer) {
     info.hosts.push_back(session_->host(peer));
     info.present.push_back(session_->member(peer));
@@ -291,9 +292,11 @@ Result<> Reporter::exchange_status_reports() {
   show_progress();
   const Duration deadlock_time = status_reports_->deadlock_time();
   if (deadlock_time < kDeadlockFactor * run_.timeouts.stall) return {};
-  return fail(Errc::timed_out,
-              fmt::format("all peers have been waiting for each other for {}; check the network that the data transport uses",
-                          format_duration(seconds(deadlock_time))));
+  return fail(
+      Errc::timed_out,
+      fmt::format(
+          "all peers have been waiting for each other for {}; check the network that the data transport uses",
+          format_duration(seconds(deadlock_time))));
 }
 
 // Long runs have few records, so the status line advances the step and time between them.
@@ -310,12 +313,13 @@ void Reporter::show_progress() {
 Result<> Reporter::waiting() {
   if (session_ == nullptr) return {};  // before begin()
   if (diverged_after_)
-    return fail(
-        Errc::diverged,
-        fmt::format("the model has NaN or infinite values after step {}; use a smaller learning rate, or check for a batch with a non-finite loss",
-                    *diverged_after_));
+    return fail(Errc::diverged,
+                fmt::format("the model has NaN or infinite values after step {}; use a smaller learning "
+                            "rate, or check for a batch with a non-finite loss",
+                            *diverged_after_));
   if (setup_.on_wait) GOSSAMER_TRY(setup_.on_wait());
-  if (const std::optional<PeerId> aggregator = session_->aggregator(); aggregator && aggregator != known_aggregator_) {
+  if (const std::optional<PeerId> aggregator = session_->aggregator();
+      aggregator && aggregator != known_aggregator_) {
     known_aggregator_ = aggregator;
     if (aggregator == session_->rank()) {
       if (written_) {  // some peers may have missed the message
@@ -325,7 +329,8 @@ Result<> Reporter::waiting() {
       GOSSAMER_TRY(become_aggregator(true));
     }
     for (const std::string& row : rows_) GOSSAMER_TRY(session_->send(*aggregator, messages::kRecord, row));
-    if (!packed_summary_.empty()) GOSSAMER_TRY(session_->send(*aggregator, messages::kSummary, packed_summary_));
+    if (!packed_summary_.empty())
+      GOSSAMER_TRY(session_->send(*aggregator, messages::kSummary, packed_summary_));
   }
   if (known_aggregator_) GOSSAMER_TRY(exchange_status_reports());
   if (!aggregator_) return {};
@@ -368,7 +373,8 @@ void Reporter::warn_if_diverging(double distance) {
   const Algorithm* algorithm = find_algorithm(run_.algorithm);
   const bool has_step_size = algorithm != nullptr && algorithm->step_size;
   log_.warn(
-      "the consensus distance keeps growing (now {:.3g}); if the loss grows too, use a smaller {}learning rate or a better connected topology",
+      "the consensus distance keeps growing (now {:.3g}); if the loss grows too, use a smaller {}learning "
+      "rate or a better connected topology",
       distance, has_step_size ? "mixing.step_size, a smaller " : "");
 }
 
@@ -405,7 +411,8 @@ Result<> Reporter::write_results(const FinalResults& results) {
   const std::optional<PeerId> hub = session_->server();
   if (hub == session_->rank()) GOSSAMER_TRY(save_result(model));
   packed_summary_ = messages::pack(summary);
-  if (known_aggregator_) GOSSAMER_TRY(session_->send(*known_aggregator_, messages::kSummary, packed_summary_));
+  if (known_aggregator_)
+    GOSSAMER_TRY(session_->send(*known_aggregator_, messages::kSummary, packed_summary_));
   GOSSAMER_TRY(session_->wait([this] {
     written_ = written_ || !session_->receive(messages::kWritten).empty();
     return written_ || (aggregator_ && aggregator_->complete());
@@ -421,7 +428,8 @@ Result<> Reporter::write_run_results(const FinalResults& results) {
     if (results.evaluate_averaged) result = results.evaluate_averaged();
     GOSSAMER_TRY(save_result(results.averaged));
   }
-  if (const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), shown_.loss); !warning.empty())
+  if (const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), shown_.loss);
+      !warning.empty())
     log_.warn("{}", warning);
   GOSSAMER_TRY_ASSIGN(const RunSummary summary,
                       aggregator_->finish(result, hub, setup_.batch_size, counted_from_));

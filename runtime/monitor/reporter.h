@@ -17,10 +17,10 @@
 #include "base/log.h"
 #include "runtime/config/run_config.h"
 #include "runtime/metrics/messages.h"
-#include "runtime/monitor/status_reports.h"
 #include "runtime/monitor/aggregator.h"
 #include "runtime/monitor/output_dir.h"
 #include "runtime/monitor/run_observer.h"
+#include "runtime/monitor/status_reports.h"
 #include "runtime/report/status_line.h"
 #include "runtime/session/session.h"
 
@@ -38,17 +38,16 @@ struct ReporterSetup {
   std::uint64_t samples = 0;   // size of this peer's data shard
   std::size_t batch_size = 0;  // 0 if unknown
   std::string out;             // an existing output directory; empty to write no files
-  
+
   // hold each record until the next step, to include later log() calls
   // Optional. Called on the first aggregator after it has locked `out` and before it writes there.
   bool defer_records = false;
   std::function<Result<>(const DirectoryLock& lock)> prepare_out;
-  std::string transport;   // name for the summary; defaults to the configured backend
+  std::string transport;       // name for the summary; defaults to the configured backend
   bool show_progress = false;  // the aggregator prints a status line and a final table
   std::function<bool()> interrupted;
-  std::function<Result<>()>
-      on_wait;               // optional; called periodically while the session blocks
-  MakeObservers observe = {};  // optional; called when this peer becomes the aggregator
+  std::function<Result<>()> on_wait;  // optional; called periodically while the session blocks
+  MakeObservers observe = {};         // optional; called when this peer becomes the aggregator
 };
 
 // Totals of the other processes of a multi-process peer.
@@ -158,7 +157,7 @@ class Reporter final : public SessionObserver {
   double wall_s_ = 0;
   Duration computed_{};
   NodeCounts others_;
-  Duration waited_{};                    // for neighbours, until the last step
+  Duration waited_{};                        // for neighbours, until the last step
   std::optional<SessionStats> final_stats_;  // set by finish()
 
   std::uint64_t interval_ = 0;  // steps between records; 0: grows with the run
@@ -167,24 +166,24 @@ class Reporter final : public SessionObserver {
   std::uint64_t losses_ = 0;
   Evaluation evaluation_{kUnknown, kUnknown};
   std::map<std::string, std::pair<double, std::uint64_t>> scalars_;  // sum and count
-  std::optional<messages::Record> row_;  // not yet sent
+  std::optional<messages::Record> row_;                              // not yet sent
   std::optional<std::uint64_t> diverged_after_;
 
   std::optional<StatusReports> status_reports_;
 
-  std::optional<DirectoryLock> directory_lock_;  // held by the aggregator
-  Time next_lock_attempt_;                        // next attempt to take the lock
-  std::unique_ptr<MetricsAggregator> aggregator_;     // null on other peers
+  std::optional<DirectoryLock> directory_lock_;    // held by the aggregator
+  Time next_lock_attempt_;                         // next attempt to take the lock
+  std::unique_ptr<MetricsAggregator> aggregator_;  // null on other peers
   std::vector<std::unique_ptr<RunObserver>> observers_;
   std::unique_ptr<StatusLine> status_;
   Status shown_;
   std::optional<double> first_loss_;  // of the first interval, mean over all peers
-  std::string aggregator_failure_;      // describes how the previous aggregator failed
+  std::string aggregator_failure_;    // describes how the previous aggregator failed
   std::vector<double> growing_;       // the current streak of increasing consensus distances
   std::optional<PeerId> known_aggregator_ = 0;
   bool written_ = false;          // the results are on disk
   std::deque<std::string> rows_;  // resent to a new aggregator in elastic runs
-  std::string packed_summary_;        // resent to a new aggregator
+  std::string packed_summary_;    // resent to a new aggregator
 };
 
 }  // namespace gossamer

@@ -46,8 +46,9 @@ std::optional<PeerId> StatusReports::backup_of(PeerId aggregator) const {
   return std::nullopt;
 }
 
-Result<std::vector<std::pair<PeerId, StatusReport>>> StatusReports::exchange(std::uint64_t step, double since_start,
-                                                               PeerId aggregator) {
+Result<std::vector<std::pair<PeerId, StatusReport>>> StatusReports::exchange(std::uint64_t step,
+                                                                             double since_start,
+                                                                             PeerId aggregator) {
   const Time now = clock_.now();
   std::vector<std::pair<PeerId, StatusReport>> received;
   for (const auto& [peer, bytes] : session_.receive(messages::kStatusReport)) {
@@ -58,8 +59,10 @@ Result<std::vector<std::pair<PeerId, StatusReport>>> StatusReports::exchange(std
     next_ = now + every_;
     StatusReport status_report = take(step, since_start);
     const bool recording = aggregator == session_.rank();
-    const bool for_aggregator = status_report.waiting_s > 0 && std::ranges::count(status_report.waiting_for, aggregator) > 0;
-    if (!recording) GOSSAMER_TRY(session_.send(aggregator, messages::kStatusReport, messages::pack(status_report)));
+    const bool for_aggregator =
+        status_report.waiting_s > 0 && std::ranges::count(status_report.waiting_for, aggregator) > 0;
+    if (!recording)
+      GOSSAMER_TRY(session_.send(aggregator, messages::kStatusReport, messages::pack(status_report)));
     if (recording || for_aggregator || notified_backup_)
       if (const auto backup = backup_of(aggregator))
         GOSSAMER_TRY(session_.send(*backup, messages::kStatusReport, messages::pack(status_report)));

@@ -34,11 +34,12 @@ class StatusReports {
   // Sends a report if one is due, and returns the received reports, including the aggregator's own. Call it
   // between steps and while the session blocks. Errors: corrupt.
   Result<std::vector<std::pair<PeerId, StatusReport>>> exchange(std::uint64_t step, double since_start,
-                                                         PeerId aggregator);
+                                                                PeerId aggregator);
 
   // Returns the next stall message. The backup reports only stalls that the aggregator causes.
   std::optional<StallDetector::Message> stalls(PeerId aggregator) {
-    return stalls_.next_message(clock_.now(), aggregator == session_.rank() ? std::nullopt : std::optional(aggregator));
+    return stalls_.next_message(clock_.now(),
+                                aggregator == session_.rank() ? std::nullopt : std::optional(aggregator));
   }
   Duration deadlock_time() const { return stalls_.deadlock_time(clock_.now()); }
   void gone(PeerId peer) { stalls_.remove(peer); }
@@ -51,8 +52,8 @@ class StatusReports {
   const Clock& clock_;
   Duration every_;
   Time next_;
-  double loss_ = kUnknown;    // mean over `losses_` steps, or the last reported value
-  std::uint64_t losses_ = 0;  // since the last report
+  double loss_ = kUnknown;        // mean over `losses_` steps, or the last reported value
+  std::uint64_t losses_ = 0;      // since the last report
   bool notified_backup_ = false;  // that this peer is waiting for the aggregator
   StallDetector stalls_;
 };

@@ -65,8 +65,8 @@ struct NodeMembers::Page {
 Result<std::unique_ptr<NodeMembers>> NodeMembers::join(NodePosition position) {
   if (position.size < 1 || position.size > kSizeMax || position.rank >= position.size)
     return fail(Errc::invalid_argument,
-                fmt::format("a node can have 1 to {} processes; got local rank {} and local world size {}", kSizeMax, position.rank,
-                            position.size));
+                fmt::format("a node can have 1 to {} processes; got local rank {} and local world size {}",
+                            kSizeMax, position.rank, position.size));
   std::unique_ptr<NodeMembers> members(new NodeMembers(std::move(position)));
   members->deadline_ = members->clock_.now() + members->position_.timeout;
   members->watched_.resize(members->size());
@@ -84,9 +84,11 @@ Result<std::unique_ptr<NodeMembers>> NodeMembers::join(NodePosition position) {
     if (rank == members->rank()) continue;
     members->watched_[rank] = FileDescriptor(static_cast<int>(::syscall(SYS_pidfd_open, process, 0)));
     if (!members->watched_[rank])
-      return fail(Errc::peer_gone,
-                  fmt::format("process {} of this node (pid {}) exited during the rendezvous, or is in another PID namespace",
-                              rank, process));
+      return fail(
+          Errc::peer_gone,
+          fmt::format(
+              "process {} of this node (pid {}) exited during the rendezvous, or is in another PID namespace",
+              rank, process));
   }
   members->deadline_.reset();
   // No process may exit before all others monitor it.
@@ -103,8 +105,10 @@ Result<> NodeMembers::serve_page() {
   if (::bind(listener.number(), address.get(), address.size) != 0 ||
       ::listen(listener.number(), kSizeMax) != 0)
     return errno == EADDRINUSE
-               ? fail(Errc::address_in_use, fmt::format("node name `{}` is already in use on this host; give each run a unique name",
-                                                        position_.name))
+               ? fail(
+                     Errc::address_in_use,
+                     fmt::format("node name `{}` is already in use on this host; give each run a unique name",
+                                 position_.name))
                : system_failure("cannot listen on", position_.name, errno);
   std::size_t served = 1;
   return until(
@@ -141,8 +145,8 @@ Result<> NodeMembers::open_page() {
         if (memory && memory->bytes().size() >= sizeof(Page))
           memory_ = std::move(*memory);
         else
-          problem =
-              memory ? Error{Errc::corrupt, "process 0 of this node runs a different Gossamer version"} : memory.error();
+          problem = memory ? Error{Errc::corrupt, "process 0 of this node runs a different Gossamer version"}
+                           : memory.error();
         return true;
       },
       [] { return std::string("process 0 of this node"); }));
@@ -206,7 +210,8 @@ Result<std::vector<std::string>> NodeMembers::all_gather_chunk(std::string_view 
 
 Result<std::vector<SharedMemory>> NodeMembers::open_all(const SharedMemory& own) {
   const SharedHandle handle = own.handle();
-  GOSSAMER_TRY_ASSIGN(const auto handles, all_gather({reinterpret_cast<const char*>(&handle), sizeof handle}));
+  GOSSAMER_TRY_ASSIGN(const auto handles,
+                      all_gather({reinterpret_cast<const char*>(&handle), sizeof handle}));
   std::vector<SharedMemory> all(size());
   for (std::size_t rank = 0; rank < size(); ++rank) {
     SharedHandle other;
@@ -219,8 +224,6 @@ Result<std::vector<SharedMemory>> NodeMembers::open_all(const SharedMemory& own)
   GOSSAMER_TRY(all_gather(""));  // the owner must keep the memory until all have mapped it
   return all;
 }
-
-
 
 void NodeMembers::set_counter(Counter which, double number) { page().counters[rank()][which] = number; }
 

@@ -28,7 +28,7 @@ struct NodePosition {
   std::size_t rank = 0;  // local rank
   std::size_t size = 1;
   Duration timeout = std::chrono::seconds(60);  // for the rendezvous
-  std::function<bool()> interrupted = {};        // optional; polled while blocked
+  std::function<bool()> interrupted = {};       // optional; polled while blocked
 };
 
 class NodeMembers {
@@ -49,14 +49,13 @@ class NodeMembers {
   // Collective. Maps every process's shared memory, by rank. Errors: see all_gather() and
   // SharedMemory::open().
   Result<std::vector<SharedMemory>> open_all(const SharedMemory& own);
-  
 
   // Counters that each process publishes and the others can read at any time.
   enum Counter : std::size_t {
     sent,
     received,
     squared_norm,
-    
+
     counter_count
   };
   void set_counter(Counter which, double number);
@@ -87,7 +86,7 @@ class NodeMembers {
   SteadyClock clock_;
   SharedMemory memory_;
   std::vector<FileDescriptor> watched_;  // pidfds by rank; none for this process
-  unsigned sequence_ = 0;                    // number of all_gather_chunk() calls
+  unsigned sequence_ = 0;                // number of all_gather_chunk() calls
 };
 
 }  // namespace gossamer

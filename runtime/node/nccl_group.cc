@@ -10,9 +10,9 @@
 #include <optional>
 #include <thread>
 
+#include "base/dynamic_library.h"
 #include "runtime/node/nccl.h"
 #include "runtime/node/node_group.h"
-#include "base/dynamic_library.h"
 
 namespace gossamer {
 namespace {
@@ -31,7 +31,8 @@ class OnDevice {
     void* context = nullptr;
     if (driver->bind(get, "cuDeviceGet") && driver->bind(retain, "cuDevicePrimaryCtxRetain") &&
         driver->bind(release_, "cuDevicePrimaryCtxRelease_v2") && driver->bind(push, "cuCtxPushCurrent_v2") &&
-        driver->bind(pop_, "cuCtxPopCurrent_v2") && get(&handle_, device) == 0 && retain(&context, handle_) == 0)
+        driver->bind(pop_, "cuCtxPopCurrent_v2") && get(&handle_, device) == 0 &&
+        retain(&context, handle_) == 0)
       current_ = push(context) == 0;
   }
   ~OnDevice() {
@@ -62,7 +63,8 @@ class NcclGroup final : public NodeGroup {
     }
     if (communicator_ == nullptr) return;
     // Destroying a non-blocking communicator does not wait for a failed process.
-    if (!error_ && nccl_.ncclCommFinalize(communicator_) != nccl::kSuccess) (void)wait_until_enqueued("finalization");
+    if (!error_ && nccl_.ncclCommFinalize(communicator_) != nccl::kSuccess)
+      (void)wait_until_enqueued("finalization");
     if (communicator_ != nullptr) (void)nccl_.ncclCommDestroy(communicator_);
   }
 
@@ -78,7 +80,8 @@ class NcclGroup final : public NodeGroup {
     if (!on_device)
       return fail(Errc::unsupported, fmt::format("this process cannot use CUDA device {}", device));
     const std::lock_guard lock(mutex_);
-    GOSSAMER_TRY(complete(nccl_.ncclCommInitRankConfig(&communicator_, size, id, rank, &config), "initialization"));
+    GOSSAMER_TRY(
+        complete(nccl_.ncclCommInitRankConfig(&communicator_, size, id, rank, &config), "initialization"));
     stop_ = FileDescriptor(::eventfd(0, EFD_CLOEXEC));
     watch_ = std::thread([this] { watch(); });
     return {};
@@ -160,7 +163,7 @@ class NcclGroup final : public NodeGroup {
       if (const auto text = members_.lost()) abort({Errc::peer_gone, *text});
       if (!error_ && clock_.now() > end)
         abort({Errc::timed_out, fmt::format("NCCL, {}: the GPUs of this node did not respond within {:g} s",
-                                              operation, seconds(kNcclTimeout))});
+                                            operation, seconds(kNcclTimeout))});
       GOSSAMER_TRY(current_status());
       std::this_thread::sleep_for(kNcclPause);
     }

@@ -14,8 +14,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kSlices =
-    "slices";  // carries the rendezvous port of each local rank
+constexpr std::string_view kSlices = "slices";  // carries the rendezvous port of each local rank
 
 // Tensors that cross the slice boundary are flattened.
 Layout slice_of_layout(const Layout& whole, std::size_t begin, std::size_t size) {
@@ -140,8 +139,12 @@ class NodeSession final : public Session {
   }
 
   Result<> barrier() override { return inter_node_->barrier(); }
-  Result<> broadcast(std::span<std::byte> bytes, PeerId root) override { return inter_node_->broadcast(bytes, root); }
-  Result<std::vector<std::string>> all_gather(std::string_view bytes) override { return inter_node_->all_gather(bytes); }
+  Result<> broadcast(std::span<std::byte> bytes, PeerId root) override {
+    return inter_node_->broadcast(bytes, root);
+  }
+  Result<std::vector<std::string>> all_gather(std::string_view bytes) override {
+    return inter_node_->all_gather(bytes);
+  }
 
   Result<Vector> flush(Vector model, double lr) override {
     GOSSAMER_TRY(inter_node_->flush(slice(model), lr));
@@ -149,7 +152,9 @@ class NodeSession final : public Session {
     return model;
   }
 
-  Result<> reanchor(Vector model, std::optional<std::uint64_t> step) override { return inter_node_->reanchor(slice(model), step); }
+  Result<> reanchor(Vector model, std::optional<std::uint64_t> step) override {
+    return inter_node_->reanchor(slice(model), step);
+  }
 
   Result<Vector> save(Vector model, double lr, Writer& to) override {
     GOSSAMER_TRY(inter_node_->save(slice(model), lr, to));

@@ -20,8 +20,8 @@ struct XAxisStyle {
 };
 // In the order of kXAxes.
 constexpr XAxisStyle kXAxisStyles[] = {{"x-step", "steps per peer", Unit::count},
-                            {"x-time", "elapsed time", Unit::seconds},
-                            {"x-bytes", "bytes sent per peer", Unit::bytes}};
+                                       {"x-time", "elapsed time", Unit::seconds},
+                                       {"x-bytes", "bytes sent per peer", Unit::bytes}};
 
 // Returns the name of the matching formatter in report.js.
 std::string_view unit_name(Unit unit) {
@@ -119,7 +119,8 @@ std::string draw(const Chart& chart, const Plot& plot, const XAxisStyle& axis, s
     for (const Line* each : {&line.line, &line.low, &line.high}) include(*each);
   include(plot.low);
   include(plot.high);
-  if (!ys.any) return fmt::format("<p class=\"none {}\">{}</p>", axis.css_class, escape_html(chart.empty_text));
+  if (!ys.any)
+    return fmt::format("<p class=\"none {}\">{}</p>", axis.css_class, escape_html(chart.empty_text));
   if (axis.unit == Unit::bytes && xs.high <= 0)
     return fmt::format("<p class=\"none {}\">No bytes were sent.</p>", axis.css_class);
 
@@ -169,7 +170,8 @@ std::string colour_class(int colour) {
 
 std::string chart_figure(const Chart& chart, std::size_t points) {
   std::string out = "<figure class=\"chart\">" + caption(chart.title, chart.explanation);
-  for (std::size_t i = 0; i < chart.plots.size(); ++i) out += draw(chart, chart.plots[i], kXAxisStyles[i], points);
+  for (std::size_t i = 0; i < chart.plots.size(); ++i)
+    out += draw(chart, chart.plots[i], kXAxisStyles[i], points);
   if (!chart.note.empty()) out += fmt::format("<p class=\"note\">{}</p>", escape_html(chart.note));
   return out + "</figure>\n";
 }
@@ -192,12 +194,14 @@ std::string cost_figure(const std::vector<CostPoint>& dots) {
   const Axis x = make_axis(log ? bytes.low / padding : 0, log ? bytes.high * padding : bytes.high * 1.05,
                            Unit::bytes, log, AxisLimits::exact);
   const double y_padding = (accuracy.high - accuracy.low) * 0.1;
-  const Axis y = make_axis(accuracy.low - y_padding, accuracy.high + y_padding, Unit::fraction, false, AxisLimits::round);
+  const Axis y = make_axis(accuracy.low - y_padding, accuracy.high + y_padding, Unit::fraction, false,
+                           AxisLimits::round);
   out += "<div class=\"plot\"><svg role=\"img\" width=\"100%\" height=\"100%\" aria-label=\"" + title + "\">";
   append_axes(out, x, "bytes sent per peer", y);
 
   // Place the labels from top to bottom, moving each down if it would overlap the previous one.
-  std::sort(shown.begin(), shown.end(), [](const CostPoint* a, const CostPoint* b) { return a->accuracy > b->accuracy; });
+  std::sort(shown.begin(), shown.end(),
+            [](const CostPoint* a, const CostPoint* b) { return a->accuracy > b->accuracy; });
   constexpr double kNameHeight = 7;  // percent of the plot
   constexpr std::size_t kMaxLabels = 10;
   double lowest = -kNameHeight;

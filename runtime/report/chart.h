@@ -30,7 +30,7 @@ struct ChartLine {
 // The data for one x axis.
 struct Plot {
   std::vector<ChartLine> lines;
-  Line low, high;    // optional band over all peers; both edges have the same x values
+  Line low, high;       // optional band over all peers; both edges have the same x values
   double x_extent = 0;  // the x axis extends at least this far, which aligns related charts
 };
 
@@ -39,8 +39,8 @@ struct Chart {
   std::string explanation;
   Unit unit = Unit::number;
   bool log = false;
-  std::array<Plot, 3> plots = {};                 // in the order of kXAxes
-  std::string note = "";                          // below the chart
+  std::array<Plot, 3> plots = {};       // in the order of kXAxes
+  std::string note = "";                // below the chart
   std::string empty_text = "No data.";  // shown in place of an empty plot
 };
 

@@ -16,8 +16,8 @@
 #include <optional>
 #include <set>
 
-#include "runtime/report/chart.h"
 #include "base/text.h"
+#include "runtime/report/chart.h"
 
 namespace gossamer {
 namespace {
@@ -77,9 +77,11 @@ bool spans_decades(const std::vector<IntervalRecord>& records) {
 std::string tiles(const RunSummary& s) {
   std::string out = "<div class=\"tiles\">";
   const auto tile = [&](const std::string& value, const std::string& description) {
-    out += fmt::format("<div class=\"tile\"><b>{}</b><span>{}</span></div>", cell(value), escape_html(description));
+    out += fmt::format("<div class=\"tile\"><b>{}</b><span>{}</span></div>", cell(value),
+                       escape_html(description));
   };
-  const std::string model = s.hub ? fmt::format("the parameter server (peer {})", *s.hub) : "the averaged model";
+  const std::string model =
+      s.hub ? fmt::format("the parameter server (peer {})", *s.hub) : "the averaged model";
   tile(format_percent(s.mean_model_accuracy), "accuracy of " + model);
   tile(format_number(s.mean_model_loss), "loss of " + model);
   tile(format_bytes(s.bytes_sent_per_peer), "sent per peer");
@@ -192,9 +194,8 @@ std::string run_charts(const ReportRun& run, const Detail& detail) {
       const auto zeros = std::count_if(run.records.begin(), run.records.end(),
                                        [](const IntervalRecord& r) { return r.consensus_distance == 0; });
       if (zeros > 0)
-        chart.note = fmt::format(
-            "{} records of exactly 0 (identical models) cannot be shown on a log scale.",
-            zeros);
+        chart.note =
+            fmt::format("{} records of exactly 0 (identical models) cannot be shown on a log scale.", zeros);
     }
     figures += chart_figure(chart, detail.points);
   }
@@ -252,10 +253,11 @@ std::string peer_table(const ReportRun& run, const Detail& detail) {
   }
   out = fmt::format(fmt::runtime(assets::kPeerTableHtml), fmt::arg("rows", out));
   if (peers.size() < run.summary.peers.size())
-    fmt::format_to(to,
-                   "<p class=\"note\">Showing {} of {} peers: the least accurate and those that waited longest. "
-"See summary.json for all peers.</p>",
-                   peers.size(), run.summary.peers.size());
+    fmt::format_to(
+        to,
+        "<p class=\"note\">Showing {} of {} peers: the least accurate and those that waited longest. "
+        "See summary.json for all peers.</p>",
+        peers.size(), run.summary.peers.size());
   return out;
 }
 

@@ -42,7 +42,8 @@ std::string comparison_text(const std::vector<std::pair<std::string, RunSummary>
         '?');
     if (!s.ended) shown += ", unfinished";
     double local_accuracy = s.peers.empty() ? kUnknown : 0;
-    for (const PeerSummary& peer : s.peers) local_accuracy += peer.accuracy / static_cast<double>(s.peers.size());
+    for (const PeerSummary& peer : s.peers)
+      local_accuracy += peer.accuracy / static_cast<double>(s.peers.size());
     rows.push_back(
         {std::move(shown), format_percent(s.mean_model_accuracy), format_percent(local_accuracy),
          format_number(s.consensus_distance, 2), format_number(s.mean_model_loss),
@@ -51,9 +52,9 @@ std::string comparison_text(const std::vector<std::pair<std::string, RunSummary>
                                                         : kUnknown),
          format_duration(s.wall_s)});
   }
-  return text_table(
-      {"run", "averaged model", "local models", "consensus distance", "loss", "bytes per peer", "vs all-reduce", "wall time"},
-      rows);
+  return text_table({"run", "averaged model", "local models", "consensus distance", "loss", "bytes per peer",
+                     "vs all-reduce", "wall time"},
+                    rows);
 }
 
 }  // namespace gossamer

@@ -16,7 +16,8 @@ Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm stat
 }  // namespace
 
 MemoryView AlgorithmState::model_bytes() const {
-  return {reinterpret_cast<std::byte*>(data_.model().data()), data_.model().size_bytes(), data_.stream().kind()};
+  return {reinterpret_cast<std::byte*>(data_.model().data()), data_.model().size_bytes(),
+          data_.stream().kind()};
 }
 
 Result<> AlgorithmState::broadcast_initial_model() {
@@ -44,7 +45,8 @@ std::vector<ConfigField> AlgorithmState::fingerprint(PeerId rank) const {
 
 Result<> AlgorithmState::check_fingerprint(PeerId rank, Reader& from) const {
   if (from.text() != kStateFormat && from.ok())
-    return fail(Errc::invalid_argument, "the algorithm state was saved by an incompatible Gossamer version; load only the model");
+    return fail(Errc::invalid_argument,
+                "the algorithm state was saved by an incompatible Gossamer version; load only the model");
   std::map<std::string, std::pair<std::string, std::string>> fields;  // saved and current value
   for (auto count = from.get<std::uint64_t>(); count > 0 && from.ok(); --count) {
     const std::string name = from.text();
@@ -55,7 +57,8 @@ Result<> AlgorithmState::check_fingerprint(PeerId rank, Reader& from) const {
   for (const auto& [name, values] : fields)
     if (values.first != values.second)
       return fail(Errc::invalid_argument,
-                  fmt::format("the algorithm state was saved with a different configuration ({} was '{}' and is now '{}'); restore that setting, or load only the model",
+                  fmt::format("the algorithm state was saved with a different configuration ({} was '{}' and "
+                              "is now '{}'); restore that setting, or load only the model",
                               name, values.first, values.second));
   return {};
 }
@@ -94,10 +97,13 @@ Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from)
   GOSSAMER_TRY(valid);
   for (PeerId peer = 0; peer < rounds.size(); ++peer) {
     if (rounds[peer].empty())
-      return fail(Errc::invalid_argument, fmt::format("peer {} rejected its saved algorithm state; see its error", peer));
+      return fail(Errc::invalid_argument,
+                  fmt::format("peer {} rejected its saved algorithm state; see its error", peer));
     if (rounds[peer] != rounds[rank] && !data_.engine().traits().asynchronous)
       return fail(Errc::invalid_argument,
-                  fmt::format("the algorithm state is from round {}, but another peer's is from round {}; load states that were saved together", round, rounds[peer]));
+                  fmt::format("the algorithm state is from round {}, but another peer's is from round {}; "
+                              "load states that were saved together",
+                              round, rounds[peer]));
   }
   {
     const auto guard = data_.lock();

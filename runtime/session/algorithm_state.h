@@ -16,7 +16,8 @@ class AlgorithmState {
   };
 
   // The references must outlive this object.
-  AlgorithmState(const ExchangeOptions& options, const Layout& layout, DataPlane& data, VectorExchange& exchange, Collectives& collectives)
+  AlgorithmState(const ExchangeOptions& options, const Layout& layout, DataPlane& data,
+                 VectorExchange& exchange, Collectives& collectives)
       : options_(options), layout_(layout), data_(data), exchange_(exchange), collectives_(collectives) {}
 
   // Whether the mixers are still as Session::start() left them.

@@ -20,8 +20,8 @@ namespace gossamer {
 
 class Barrier {
  public:
-  static constexpr std::string_view kReached = "reached";  // member to aggregator
-  static constexpr std::string_view kReleased = "released";          // aggregator to member
+  static constexpr std::string_view kReached = "reached";    // member to aggregator
+  static constexpr std::string_view kReleased = "released";  // aggregator to member
 
   Barrier(PeerId self, std::size_t peers) : self_(self), reports_(peers) {}
 

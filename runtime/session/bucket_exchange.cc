@@ -12,7 +12,8 @@ Result<> BucketExchange::publish(std::size_t bucket, std::span<float> range, dou
   PartialGroup& partial = partial_[index];
   if (partial.published == 0) partial.begin = begin;
   if (partial.begin != begin)
-    return fail(Errc::invalid_argument, "bucket_mib: auto requires all buckets to be ranges of one contiguous vector");
+    return fail(Errc::invalid_argument,
+                "bucket_mib: auto requires all buckets to be ranges of one contiguous vector");
   in_step_ = true;
   if (++partial.published < mixers.group_size(index)) return {};
   partial.published = 0;
@@ -35,9 +36,11 @@ void BucketExchange::defer_step() {
 }
 
 Result<> BucketExchange::wait_bucket(std::size_t bucket, std::span<float> range) {
-  if (pending_ == 0) return fail(Errc::invalid_argument, "wait_bucket() was called, but no bucket is pending");
+  if (pending_ == 0)
+    return fail(Errc::invalid_argument, "wait_bucket() was called, but no bucket is pending");
   if (bucket != next_pending())
-    return fail(Errc::invalid_argument, fmt::format("wait_bucket() must be called in order; the next bucket is {}", next_pending()));
+    return fail(Errc::invalid_argument,
+                fmt::format("wait_bucket() must be called in order; the next bucket is {}", next_pending()));
   GOSSAMER_TRY(wait_.for_engine([&] { return data_.engine().open_rounds(bucket) == 0; }));
   const auto guard = data_.lock();
   data_.engine().apply(bucket, range);
@@ -47,8 +50,10 @@ Result<> BucketExchange::wait_bucket(std::size_t bucket, std::span<float> range)
 
 Result<> BucketExchange::require_none_pending() const {
   if (pending_ == 0) return {};
-  return fail(Errc::invalid_argument,
-              fmt::format("bucket {} of the previous step is still pending; call wait_bucket() for every bucket", next_pending()));
+  return fail(
+      Errc::invalid_argument,
+      fmt::format("bucket {} of the previous step is still pending; call wait_bucket() for every bucket",
+                  next_pending()));
 }
 
 }  // namespace gossamer

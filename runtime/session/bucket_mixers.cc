@@ -10,7 +10,11 @@ namespace gossamer {
 
 BucketMixers::BucketMixers(const ExchangeOptions& options, const SessionWorld& world, PeerId rank,
                            const Topology& topology, const Compressor& compressor, const Layout& layout)
-    : options_(options), world_(world), rank_(rank), topology_(topology), compressor_(compressor),
+    : options_(options),
+      world_(world),
+      rank_(rank),
+      topology_(topology),
+      compressor_(compressor),
       buckets_(split_into_buckets(options, layout)) {}
 
 Result<std::unique_ptr<Mixer>> BucketMixers::make_mixer(const Layout& layout, std::size_t index) const {
@@ -65,8 +69,10 @@ std::size_t BucketMixers::group_size(std::size_t group) const {
 std::vector<std::size_t> BucketMixers::plan(std::span<const float> ready, const ExchangeCost& cost) const {
   std::vector<BucketCost> costs;
   for (std::size_t i = 0; i < buckets_.size(); ++i)
-    costs.push_back({std::llround(static_cast<double>(ready[i]) * 1e9), fused_size(mixers_[i]->payload_capacity())});
-  return merge_buckets(costs, cost, {max_concurrent_exchanges(options_, buckets_.size()), payload_size_max()});
+    costs.push_back(
+        {std::llround(static_cast<double>(ready[i]) * 1e9), fused_size(mixers_[i]->payload_capacity())});
+  return merge_buckets(costs, cost,
+                       {max_concurrent_exchanges(options_, buckets_.size()), payload_size_max()});
 }
 
 std::size_t BucketMixers::payload_size_max() const {

@@ -14,8 +14,8 @@ namespace gossamer {
 class BucketMixers {
  public:
   // The references must outlive this object.
-  BucketMixers(const ExchangeOptions& options, const SessionWorld& world, PeerId rank, const Topology& topology,
-               const Compressor& compressor, const Layout& layout);
+  BucketMixers(const ExchangeOptions& options, const SessionWorld& world, PeerId rank,
+               const Topology& topology, const Compressor& compressor, const Layout& layout);
 
   // Creates fresh mixers. Must be called before all other methods, and again to discard the algorithm state.
   Result<> reset();

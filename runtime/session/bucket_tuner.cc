@@ -17,7 +17,8 @@ std::int64_t to_nanoseconds(float seconds) { return std::llround(static_cast<dou
 LinearTime fit_line(std::size_t small, std::int64_t small_ns, std::size_t large, std::int64_t large_ns) {
   LinearTime line;
   if (large > small)
-    line.ps_per_byte = std::max<std::int64_t>(large_ns - small_ns, 0) * 1000 / static_cast<std::int64_t>(large - small);
+    line.ps_per_byte =
+        std::max<std::int64_t>(large_ns - small_ns, 0) * 1000 / static_cast<std::int64_t>(large - small);
   line.startup_ns = std::max<std::int64_t>(small_ns - line.of(small), 0);
   return line;
 }
@@ -37,7 +38,8 @@ Result<> BucketTuner::gradient_ready(std::size_t bucket, bool first_of_step) {
 Result<> BucketTuner::round_completed() { return ++rounds_ == kWarmupRounds ? tune() : Result<>(); }
 
 // Returns when all peers have switched. The average serves as a barrier on the data transport.
-Result<> BucketTuner::switch_groups(std::span<const EngineBucket> groups, Round next_round, const EngineStats& stats) {
+Result<> BucketTuner::switch_groups(std::span<const EngineBucket> groups, Round next_round,
+                                    const EngineStats& stats) {
   {
     const auto guard = data_.lock();
     data_.engine().set_buckets(groups, next_round, stats);
@@ -64,7 +66,8 @@ Result<float> BucketTuner::time_round(std::size_t vectors, std::size_t elements,
   GOSSAMER_TRY(switch_groups(groups, 0, stats));
   GOSSAMER_TRY(exchange_.blocking_round(values.span(), 1));  // aligns the peers
   const Time start = world_.clock->now();
-  for (Round round = 0; round < kTimedRounds; ++round) GOSSAMER_TRY(exchange_.blocking_round(values.span(), 1));
+  for (Round round = 0; round < kTimedRounds; ++round)
+    GOSSAMER_TRY(exchange_.blocking_round(values.span(), 1));
   return static_cast<float>(seconds(world_.clock->now() - start) / kTimedRounds);
 }
 
@@ -78,7 +81,8 @@ Result<> BucketTuner::tune() {
   std::size_t bytes[2];  // of the small and the large payload
   for (const std::size_t large : {0, 1}) {
     for (const std::size_t vectors : {1, kConcurrentProbes}) {
-      GOSSAMER_TRY_ASSIGN(times.emplace_back(), time_round(vectors, large ? DataPlane::kProbeSizeMax : kSmallProbe, stats));
+      GOSSAMER_TRY_ASSIGN(times.emplace_back(),
+                          time_round(vectors, large ? DataPlane::kProbeSizeMax : kSmallProbe, stats));
     }
     bytes[large] = probes_.back()->mixers.front()->payload_capacity();
   }
@@ -89,7 +93,8 @@ Result<> BucketTuner::tune() {
   const auto rounds = mean.span().subspan(ready_.size());
   const auto total = [&](std::size_t large) { return to_nanoseconds(rounds[2 * large]); };
   const auto busy = [&](std::size_t large) {
-    return std::max<std::int64_t>(to_nanoseconds(rounds[2 * large + 1]) - total(large), 0) / (kConcurrentProbes - 1);
+    return std::max<std::int64_t>(to_nanoseconds(rounds[2 * large + 1]) - total(large), 0) /
+           (kConcurrentProbes - 1);
   };
   const ExchangeCost cost{.busy = fit_line(bytes[0], busy(0), bytes[1], busy(1)),
                           .total = fit_line(bytes[0], total(0), bytes[1], total(1))};

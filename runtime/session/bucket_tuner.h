@@ -15,8 +15,13 @@ namespace gossamer {
 class BucketTuner {
  public:
   // The references must outlive this object. `log` may be null.
-  BucketTuner(const SessionWorld& world, DataPlane& data, VectorExchange& exchange, Collectives& collectives, Log* log)
-      : world_(world), data_(data), exchange_(exchange), collectives_(collectives), log_(log),
+  BucketTuner(const SessionWorld& world, DataPlane& data, VectorExchange& exchange, Collectives& collectives,
+              Log* log)
+      : world_(world),
+        data_(data),
+        exchange_(exchange),
+        collectives_(collectives),
+        log_(log),
         ready_(data.mixers().buckets().size()) {}
 
   Result<> gradient_ready(std::size_t bucket, bool first_of_step);

@@ -34,20 +34,24 @@ std::string CallChecker::describe_conflict(const Call& other) const {
     return fmt::format("called {} at step {}", latest_.name, latest_.position.step);
   if (other.sequence <= latest_.sequence) return {};
   if (position_.stage > other.position.stage) return "has finished";
-  if (compare_steps && other.position.step < position_.step) return fmt::format("is already at step {}", position_.step);
+  if (compare_steps && other.position.step < position_.step)
+    return fmt::format("is already at step {}", position_.step);
   return {};
 }
 
 Result<> CallChecker::check() {
   for (const auto& [peer, bytes] : messenger_.take(kStalledCallTopic)) {
     Reader reader(bytes);
-    Call call{reader.get<std::uint64_t>(), {reader.get<SessionStage>(), reader.get<std::uint64_t>()}, reader.text()};
+    Call call{reader.get<std::uint64_t>(),
+              {reader.get<SessionStage>(), reader.get<std::uint64_t>()},
+              reader.text()};
     if (reader.ok()) announced_[peer] = std::move(call);
   }
   for (const auto& [peer, call] : announced_)
     if (const std::string conflict = describe_conflict(call); !conflict.empty())
       return fail(Errc::invalid_argument,
-                  fmt::format("peer {} called {} at step {}, but this peer {}; all peers must make the same collective calls at the same step",
+                  fmt::format("peer {} called {} at step {}, but this peer {}; all peers must make the same "
+                              "collective calls at the same step",
                               peer, call.name, call.position.step, conflict));
   return {};
 }

@@ -40,8 +40,12 @@ class ChunkRelay {
  public:
   // Without a `source`, the buffer is already complete.
   ChunkRelay(Messenger& messenger, Stream& stream, MemoryView buffer, std::optional<PeerId> source)
-      : messenger_(messenger), device_(buffer.kind == MemoryKind::host ? nullptr : &stream), buffer_(buffer),
-        source_(source.value_or(0)), received_(source ? 0 : buffer.size), requested_(received_) {}
+      : messenger_(messenger),
+        device_(buffer.kind == MemoryKind::host ? nullptr : &stream),
+        buffer_(buffer),
+        source_(source.value_or(0)),
+        received_(source ? 0 : buffer.size),
+        requested_(received_) {}
 
   bool complete() const { return received_ == buffer_.size; }
   PeerId source() const { return source_; }
@@ -60,7 +64,8 @@ class ChunkRelay {
       if (device_) GOSSAMER_TRY(device_->finish());
       received_ += chunk.size();
     }
-    for (; requested_ < std::min(buffer_.size, received_ + kChunksInFlight * kChunkSize); requested_ += kChunkSize) {
+    for (; requested_ < std::min(buffer_.size, received_ + kChunksInFlight * kChunkSize);
+         requested_ += kChunkSize) {
       Writer request;
       request.put<std::uint64_t>(requested_);
       messenger_.send(source_, kChunkRequestTopic, request.string());
@@ -73,7 +78,8 @@ class ChunkRelay {
       requests_[peer].push_back(Reader(bytes).get<std::uint64_t>());
     for (auto& [peer, offsets] : requests_)
       for (; !offsets.empty() && offsets.front() < received_; offsets.pop_front())
-        messenger_.send(peer, kChunkTopic, string_of(OnHost<std::byte>(device_, chunk_at(buffer_, offsets.front())).span()));
+        messenger_.send(peer, kChunkTopic,
+                        string_of(OnHost<std::byte>(device_, chunk_at(buffer_, offsets.front())).span()));
   }
 
  private:
@@ -87,8 +93,10 @@ class ChunkRelay {
 
 }  // namespace
 
-// Sends `value` to the coordinator and returns the result of `reduce` on all peers. Calls `serve` while waiting.
-Result<std::string> Collectives::all_reduce(std::string_view value, const Reducer& reduce, const std::function<void()>& serve) {
+// Sends `value` to the coordinator and returns the result of `reduce` on all peers. Calls `serve` while
+// waiting.
+Result<std::string> Collectives::all_reduce(std::string_view value, const Reducer& reduce,
+                                            const std::function<void()>& serve) {
   const PeerId coordinator = *peers_.aggregator();
   Writer contribution;
   contribution.text(calls_.name());
@@ -127,8 +135,10 @@ Result<> Collectives::coordinate(const Reducer& reduce, const std::function<void
     value = reader.text();
     if (!reader.ok()) return malformed_collective(peer);
     if (call != calls_.name())
-      error = fmt::format("peer {} called {}, but peer {} called {}; all peers must make the same collective calls in the same order",
-                          peers_.rank(), calls_.name(), peer, call);
+      error = fmt::format(
+          "peer {} called {}, but peer {} called {}; all peers must make the same collective calls in the "
+          "same order",
+          peers_.rank(), calls_.name(), peer, call);
   }
   Writer reply;
   reply.text(error);
@@ -146,7 +156,8 @@ std::string Collectives::hash(MemoryView buffer) {
   const auto guard = data_.lock();
   std::uint64_t hash = 0;
   for (std::size_t offset = 0; offset < buffer.size; offset += kChunkSize) {
-    const OnHost<std::byte> chunk(buffer.kind == MemoryKind::host ? nullptr : &data_.stream(), chunk_at(buffer, offset));
+    const OnHost<std::byte> chunk(buffer.kind == MemoryKind::host ? nullptr : &data_.stream(),
+                                  chunk_at(buffer, offset));
     hash = XXH3_64bits_withSeed(chunk.span().data(), chunk.span().size(), hash);
   }
   return fmt::format("{:016x}", hash);

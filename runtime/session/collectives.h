@@ -1,8 +1,8 @@
 // Collective operations over all peers.
 //
-// Byte collectives use the control plane. Each starts with a round trip to a coordinator, which checks that all
-// peers are in the same call. Bulk data is then streamed in chunks along a chain, so every peer sends it at most
-// once and needs only constant extra memory. Averages use the engine's ring on the data transport.
+// Byte collectives use the control plane. Each starts with a round trip to a coordinator, which checks that
+// all peers are in the same call. Bulk data is then streamed in chunks along a chain, so every peer sends it
+// at most once and needs only constant extra memory. Averages use the engine's ring on the data transport.
 #pragma once
 
 #include <functional>
@@ -17,7 +17,8 @@ namespace gossamer {
 class Collectives {
  public:
   // The references must outlive this object.
-  Collectives(Messenger& messenger, DataPlane& data, PeerTracker& peers, WaitLoop& wait, const CallChecker& calls)
+  Collectives(Messenger& messenger, DataPlane& data, PeerTracker& peers, WaitLoop& wait,
+              const CallChecker& calls)
       : messenger_(messenger), data_(data), peers_(peers), wait_(wait), calls_(calls) {}
 
   // See the Session methods of the same names.
@@ -35,7 +36,8 @@ class Collectives {
   using Contributions = std::map<PeerId, std::string>;
   using Reducer = std::function<std::string(const Contributions&)>;
 
-  Result<std::string> all_reduce(std::string_view value, const Reducer& reduce, const std::function<void()>& serve = {});
+  Result<std::string> all_reduce(std::string_view value, const Reducer& reduce,
+                                 const std::function<void()>& serve = {});
   Result<> coordinate(const Reducer& reduce, const std::function<void()>& serve);
   std::string hash(MemoryView buffer);
 

@@ -3,9 +3,9 @@
 #include <fmt/format.h>
 #include <xxhash.h>
 
-#include <sstream>
 #include <fmt/ranges.h>
 #include <algorithm>
+#include <sstream>
 
 namespace gossamer {
 
@@ -34,17 +34,21 @@ std::vector<ConfigField> settings_of(RunConfig run) {
   std::erase_if(fields, [](const ConfigField& field) { return field.value.empty(); });
   constexpr std::size_t kDisplayedMax = 80;
   for (ConfigField& field : fields)
-    if (field.value.size() > kDisplayedMax || field.value.ends_with('\n')) field = fingerprint(field.name, field.value);
+    if (field.value.size() > kDisplayedMax || field.value.ends_with('\n'))
+      field = fingerprint(field.name, field.value);
   return fields;
 }
 
 std::vector<ConfigField> algorithm_fields(const ExchangeOptions& options, const Layout& layout) {
-  constexpr std::string_view kSections[] = {"algorithm", "topology", "mixing", "compression", "synchronization", "outer", "overlap", "priority_scheduling", "bucket_mib"};
+  constexpr std::string_view kSections[] = {"algorithm",       "topology", "mixing",  "compression",
+                                            "synchronization", "outer",    "overlap", "priority_scheduling",
+                                            "bucket_mib"};
   RunConfig config;
   static_cast<ExchangeOptions&>(config) = options;
   std::vector<ConfigField> fields = settings_of(config);
   std::erase_if(fields, [&](const ConfigField& field) {
-    return field.name == "topology.peers" || std::ranges::count(kSections, field.name.substr(0, field.name.find('.'))) == 0;
+    return field.name == "topology.peers" ||
+           std::ranges::count(kSections, field.name.substr(0, field.name.find('.'))) == 0;
   });
   std::string shapes;
   for (const Tensor& tensor : layout.tensors()) shapes += fmt::format("[{}]", fmt::join(tensor.shape, ","));

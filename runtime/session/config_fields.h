@@ -5,9 +5,9 @@
 #include <string_view>
 #include <vector>
 
+#include "base/layout.h"
 #include "runtime/config/run_config.h"
 #include "runtime/control/control.h"
-#include "base/layout.h"
 
 namespace gossamer {
 

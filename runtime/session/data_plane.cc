@@ -46,7 +46,9 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                      .run = mix_seed(exchange.seeds.exchange, layout.size()),
                      .payload_size_max = payload_size,
                      .window = window_for(exchange, mixers_->buckets().size()),
-                     .zero_copy_min_bytes = exchange.transport.zero_copy ? TransportSetup{}.zero_copy_min_bytes : kZeroCopyDisabled,
+                     .zero_copy_min_bytes = exchange.transport.zero_copy
+                                                ? TransportSetup{}.zero_copy_min_bytes
+                                                : kZeroCopyDisabled,
                      .resend_after = world_.resend_after,
                      .checksum = exchange.transport.checksum,
                      .memory = stream().kind()},

@@ -42,7 +42,7 @@ struct DriverSetup {
   Engine& engine;
   Fabric& fabric;
   const Clock& clock;
-  int wake_fd = -1;     // readable while the control plane has events
+  int wake_fd = -1;         // readable while the control plane has events
   bool background = false;  // run the engine concurrently with the caller
   Duration spin{};
 };

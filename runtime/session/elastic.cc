@@ -33,7 +33,8 @@ Elastic::Elastic(MembershipSetup setup, const Topology& graph, const Synchroniza
 
 void Elastic::died(PeerId peer, Incarnation incarnation) {
   if (engine_.traits().server == peer && !error_)
-    error_ = Error{Errc::peer_gone, fmt::format("the parameter server (peer {}) was lost; restart the run, or use a decentralized algorithm such as ad-psgd",
+    error_ = Error{Errc::peer_gone, fmt::format("the parameter server (peer {}) was lost; restart the run, "
+                                                "or use a decentralized algorithm such as ad-psgd",
                                                 peer)};
   requesters_.erase(peer);
   membership_.died(peer, incarnation);
@@ -67,8 +68,8 @@ void Elastic::request_state() {
 
 Result<> Elastic::receive(PeerId from, std::string_view topic, std::string_view bytes) {
   if (topic == kViews) {
-    GOSSAMER_TRY(
-        membership_.receive(from, std::as_bytes(std::span(bytes.data(), bytes.size())), engine_.next_round()));
+    GOSSAMER_TRY(membership_.receive(from, std::as_bytes(std::span(bytes.data(), bytes.size())),
+                                     engine_.next_round()));
     advance();
   } else if (topic == kStateRequest) {
     if (!member_) messages_.push_back({from, kState, ""});
@@ -93,7 +94,8 @@ Result<> Elastic::load_state(PeerId from, std::string_view bytes) {
   const auto step = reader.get<std::uint64_t>();
   first_step_ = reader.get<std::uint64_t>();
   if (!reader.ok() || received.size() != model.size())
-    return fail(Errc::corrupt, fmt::format("peer {} sent a truncated model or one of a different size", from));
+    return fail(Errc::corrupt,
+                fmt::format("peer {} sent a truncated model or one of a different size", from));
   GOSSAMER_TRY(state_.load(reader));
   if (!reader.ok()) return fail(Errc::corrupt, fmt::format("peer {} sent truncated training state", from));
   state_.set_step(step);
@@ -115,7 +117,8 @@ Result<> Elastic::serve_state(std::span<const float> model) {
   for (auto rest = writer.view(); !rest.empty();) {
     const auto chunk = rest.first(std::min(kStateChunkSize, rest.size()));
     rest = rest.subspan(chunk.size());
-    for (const PeerId peer : requesters_) messages_.push_back({peer, kState, (rest.empty() ? kLastChunk : kMoreChunks) + string_of(chunk)});
+    for (const PeerId peer : requesters_)
+      messages_.push_back({peer, kState, (rest.empty() ? kLastChunk : kMoreChunks) + string_of(chunk)});
   }
   requesters_.clear();
   return {};

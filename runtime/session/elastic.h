@@ -31,8 +31,8 @@ class Elastic {
   static constexpr std::string_view kState = "state";  // a chunk of the state; empty if the sender has none
 
   // `graph` is the full topology. The references, except `synchronization`, must outlive this object.
-  Elastic(MembershipSetup setup, const Topology& graph, const SynchronizationOptions& synchronization, Engine& engine,
-          ModelState& state, Stream& stream);
+  Elastic(MembershipSetup setup, const Topology& graph, const SynchronizationOptions& synchronization,
+          Engine& engine, ModelState& state, Stream& stream);
 
   void died(PeerId peer, Incarnation incarnation);
   void returned(PeerId peer, Incarnation incarnation);
@@ -84,10 +84,10 @@ class Elastic {
   std::uint64_t first_step_ = state_.step();
   // Used on joining peers only.
   bool has_state_ = false;
-  std::string partial_state_;  // chunks received so far
-  std::optional<PeerId> donor_;  // the peer that was asked for the state
+  std::string partial_state_;     // chunks received so far
+  std::optional<PeerId> donor_;   // the peer that was asked for the state
   std::set<PeerId> non_members_;  // peers that are joining themselves
-  std::set<PeerId> requesters_;      // joining peers that wait for this peer's state
+  std::set<PeerId> requesters_;   // joining peers that wait for this peer's state
   std::vector<Message> messages_;
   std::vector<JoiningPeer> joining_peers_;
   std::optional<Error> error_;

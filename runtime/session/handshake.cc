@@ -39,7 +39,8 @@ Result<> check_connectivity(const SessionWorld& world, const Roster& roster, Log
   }
   const std::vector<std::string> errors = unreachable(destinations, world.host);
   if (errors.empty()) return {};
-  for (std::size_t i = 1; log && i < errors.size(); ++i) log->error("peer {} ({}) {}", self.rank, self.host, errors[i]);
+  for (std::size_t i = 1; log && i < errors.size(); ++i)
+    log->error("peer {} ({}) {}", self.rank, self.host, errors[i]);
   return fail(Errc::io, fmt::format("peer {} ({}) {}", self.rank, self.host, errors.front()));
 }
 

@@ -15,7 +15,8 @@ constexpr std::string_view kAbortedTopic = "aborted";  // the sender was stopped
 }  // namespace
 
 Result<> PeerTracker::rendezvous() {
-  GOSSAMER_TRY_ASSIGN(roster_, world_.control->join(make_session_handshake(world_), [this] { return !check_interrupted(); }));
+  GOSSAMER_TRY_ASSIGN(
+      roster_, world_.control->join(make_session_handshake(world_), [this] { return !check_interrupted(); }));
   barrier_ = Barrier(rank(), size());
   for (const Roster::Entry& peer : roster_.peers) {
     presence_.push_back(peer.alive ? Presence::alive : Presence::failed);
@@ -33,7 +34,8 @@ void PeerTracker::start_elastic(ModelState& state) {
                         .ended = std::vector<Incarnation>(size()),
                         .rounds_shared = !data_.engine().traits().asynchronous,
                         .member = !roster_.started};
-  for (const Roster::Entry& peer : roster_.peers) (peer.alive ? setup.alive : setup.ended)[peer.rank] = peer.incarnation;
+  for (const Roster::Entry& peer : roster_.peers)
+    (peer.alive ? setup.alive : setup.ended)[peer.rank] = peer.incarnation;
   elastic_ = std::make_unique<Elastic>(std::move(setup), data_.topology(), options_.exchange.synchronization,
                                        data_.engine(), state, data_.stream());
   // Replay the failures since the rendezvous.
@@ -44,8 +46,9 @@ void PeerTracker::start_elastic(ModelState& state) {
 bool PeerTracker::is_participant(PeerId peer) const {
   if (!is_elastic()) return true;
   const Incarnation incarnation = roster_.peers[peer].incarnation;
-  return is_alive(peer) && (position_.stage >= SessionStage::finished ? elastic_->view().has(peer, incarnation)
-                                                                      : incarnation == initial_[peer]);
+  return is_alive(peer) &&
+         (position_.stage >= SessionStage::finished ? elastic_->view().has(peer, incarnation)
+                                                    : incarnation == initial_[peer]);
 }
 
 // Even an elastic run needs rank 0 until it has broadcast the initial model.
@@ -99,13 +102,16 @@ Result<> PeerTracker::handle_events(bool has_events, bool between_steps) {
 
 Result<> PeerTracker::handle_death(const Death& death) {
   Roster::Entry& peer = roster_.peers[death.rank];
-  if (shutting_down_ || (presence_[death.rank] == Presence::aborted && death.incarnation == peer.incarnation)) {
+  if (shutting_down_ ||
+      (presence_[death.rank] == Presence::aborted && death.incarnation == peer.incarnation)) {
     presence_[death.rank] = Presence::failed;
     return {};
   }
   std::string text = death.pid == 0
-      ? fmt::format("peer {} is gone: {} (incarnation {}, whose start was not reported)", death.rank, name(death.cause), death.incarnation)
-      : fmt::format("peer {} on {} (pid {}) is gone: {}, silent for {:.1f} s", death.rank, death.host, death.pid, name(death.cause), seconds(death.silent));
+                         ? fmt::format("peer {} is gone: {} (incarnation {}, whose start was not reported)",
+                                       death.rank, name(death.cause), death.incarnation)
+                         : fmt::format("peer {} on {} (pid {}) is gone: {}, silent for {:.1f} s", death.rank,
+                                       death.host, death.pid, name(death.cause), seconds(death.silent));
   if (is_required(death.rank)) {
     failure_reported_ = true;
     if (is_elastic()) text += "; it had not finished broadcasting the initial model";
@@ -121,7 +127,8 @@ void PeerTracker::handle_restart(const Roster::Entry& peer) {
   roster_.peers[peer.rank] = peer;
   presence_[peer.rank] = Presence::alive;
   events_.push_back({Event::Kind::returned, peer.rank,
-                     fmt::format("peer {} is back: pid {} on {}, incarnation {}", peer.rank, peer.pid, peer.host, peer.incarnation),
+                     fmt::format("peer {} is back: pid {} on {}, incarnation {}", peer.rank, peer.pid,
+                                 peer.host, peer.incarnation),
                      peer.host});
   if (elastic_) elastic_->returned(peer.rank, peer.incarnation);
 }
@@ -134,7 +141,8 @@ Result<> PeerTracker::handle_aborts() {
         return fail(topic == kFailedTopic ? Errc::aborted : Errc::peer_gone,
                     fmt::format("peer {} on {} aborted: {}", peer, roster_.peers[peer].host, reason));
       }
-      events_.push_back({Event::Kind::aborted, peer, fmt::format("peer {} aborted: {}; continuing without it", peer, reason)});
+      events_.push_back({Event::Kind::aborted, peer,
+                         fmt::format("peer {} aborted: {}; continuing without it", peer, reason)});
       remove(peer, Presence::aborted);
     }
   }
@@ -166,20 +174,25 @@ void PeerTracker::remove(PeerId peer, Presence presence) {
 
 Result<> PeerTracker::advance_elastic(bool between_steps) {
   for (const std::string_view topic : {Elastic::kViews, Elastic::kStateRequest, Elastic::kState})
-    for (const auto& [peer, bytes] : messenger_.take(topic)) GOSSAMER_TRY(elastic_->receive(peer, topic, bytes));
-  if (between_steps || position_.stage == SessionStage::finishing) GOSSAMER_TRY(elastic_->serve_state(data_.model()));
-  for (auto& message : elastic_->take_messages()) messenger_.send(message.to, message.topic, std::move(message.bytes));
+    for (const auto& [peer, bytes] : messenger_.take(topic))
+      GOSSAMER_TRY(elastic_->receive(peer, topic, bytes));
+  if (between_steps || position_.stage == SessionStage::finishing)
+    GOSSAMER_TRY(elastic_->serve_state(data_.model()));
+  for (auto& message : elastic_->take_messages())
+    messenger_.send(message.to, message.topic, std::move(message.bytes));
 
   for (const auto& [peer, incarnation] : elastic_->take_joining_peers()) {
     GOSSAMER_TRY(data_.add_peer(roster_.peers[peer], incarnation));
     // In a joining peer's first view every member is new, which is not worth an event.
-    if (view_) events_.push_back({Event::Kind::entered, peer, fmt::format("peer {} is a member again", peer)});
+    if (view_)
+      events_.push_back({Event::Kind::entered, peer, fmt::format("peer {} is a member again", peer)});
   }
   if (const View& view = elastic_->view(); elastic_->member() && view_ != view.number) {
     view_ = view.number;
     if (world_.on_view) world_.on_view(view);
     if (std::exchange(aggregator_, view.aggregator) != view.aggregator)
-      events_.push_back({Event::Kind::aggregator, view.aggregator, fmt::format("peer {} is now the metrics aggregator", view.aggregator)});
+      events_.push_back({Event::Kind::aggregator, view.aggregator,
+                         fmt::format("peer {} is now the metrics aggregator", view.aggregator)});
   }
   if (elastic_->error() && !shutting_down_ && !missed_run()) return Failure(*elastic_->error());
   return {};
@@ -189,17 +202,21 @@ Result<> PeerTracker::advance_barrier() {
   if (position_.stage != SessionStage::joined)
     barrier_.set_members(aggregator_, elastic_ ? elastic_->view().incarnations : initial_);
   for (const std::string_view topic : {Barrier::kReached, Barrier::kReleased})
-    for (const auto& [peer, bytes] : messenger_.take(topic)) GOSSAMER_TRY(barrier_.receive(peer, topic, bytes));
-  for (auto& message : barrier_.take_messages()) messenger_.send(message.to, message.topic, std::move(message.bytes));
+    for (const auto& [peer, bytes] : messenger_.take(topic))
+      GOSSAMER_TRY(barrier_.receive(peer, topic, bytes));
+  for (auto& message : barrier_.take_messages())
+    messenger_.send(message.to, message.topic, std::move(message.bytes));
   return {};
 }
 
 Error PeerTracker::diagnose(Error error) {
   if (error.code != Errc::peer_gone || failure_reported_) return error;
-  const Time deadline = world_.clock->now() + std::min<Duration>(options_.exchange.timeouts.heartbeat, std::chrono::seconds(1));
+  const Time deadline =
+      world_.clock->now() + std::min<Duration>(options_.exchange.timeouts.heartbeat, std::chrono::seconds(1));
   while (world_.clock->now() < deadline) {
     const auto status = poll();
-    if (!status && (status.error().code == Errc::peer_gone || status.error().code == Errc::aborted)) return status.error();
+    if (!status && (status.error().code == Errc::peer_gone || status.error().code == Errc::aborted))
+      return status.error();
     data_.driver().sleep(std::chrono::milliseconds(5));
   }
   return error;
@@ -209,7 +226,8 @@ void PeerTracker::abort(const Error& error) {
   // Every peer sees the failures that the control plane reports. A failure that only this peer's transport
   // detected must be forwarded.
   const bool lost_peer = error.code == Errc::peer_gone;
-  const bool own_fault = !lost_peer && error.code != Errc::interrupted && error.code != Errc::timed_out && error.code != Errc::evicted;
+  const bool own_fault = !lost_peer && error.code != Errc::interrupted && error.code != Errc::timed_out &&
+                         error.code != Errc::evicted;
   if (lost_peer ? !failure_reported_ && !is_elastic() : error.code != Errc::aborted)
     for (PeerId peer = 0; peer < size(); ++peer)
       if (peer != rank()) messenger_.send(peer, own_fault ? kFailedTopic : kAbortedTopic, error.message);

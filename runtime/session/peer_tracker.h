@@ -31,8 +31,8 @@ class PeerTracker {
   std::size_t size() const { return roster_.peers.size(); }
   bool is_elastic() const { return options_.exchange.membership.mode == MembershipMode::elastic; }
   bool is_member(PeerId peer) const { return elastic_ ? elastic_->view().has(peer) : peer < size(); }
-  // Whether the peer takes part in collectives. In an elastic run these are the surviving initial peers before
-  // training, and the live members after it.
+  // Whether the peer takes part in collectives. In an elastic run these are the surviving initial peers
+  // before training, and the live members after it.
   bool is_participant(PeerId peer) const;
   std::optional<PeerId> aggregator() const { return aggregator_; }
   std::uint32_t view() const { return view_.value_or(0); }

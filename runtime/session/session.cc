@@ -4,11 +4,11 @@
 
 #include <algorithm>
 
+#include "kernels/vector.h"
 #include "runtime/session/algorithm_state.h"
 #include "runtime/session/bucket_exchange.h"
 #include "runtime/session/bucket_tuner.h"
 #include "runtime/session/handshake.h"
-#include "kernels/vector.h"
 #include "runtime/session/transport_log.h"
 
 namespace gossamer {
@@ -48,7 +48,8 @@ class PeerSession final : public Session {
     if (status) status = catch_out_of_memory([this] { return data_.open(layout_, peers_.roster()); });
     if (!status) abort(status.error());  // the other peers are already waiting for this one
     GOSSAMER_TRY(status);
-    if (data_.mixers().auto_tuned()) tuner_.emplace(world_, data_, exchange_, collectives_, rank() == 0 ? options_.log : nullptr);
+    if (data_.mixers().auto_tuned())
+      tuner_.emplace(world_, data_, exchange_, collectives_, rank() == 0 ? options_.log : nullptr);
     return {};
   }
 
@@ -61,19 +62,26 @@ class PeerSession final : public Session {
   bool joining() const override { return peers_.roster().started; }
   std::uint32_t view() const override { return peers_.view(); }
   bool exchanged() const override { return exchanged_; }
-  bool next_step_exchanges() const override { return !exchanges_gradients() && schedule_.exchanges_after(position_.step + 1); }
+  bool next_step_exchanges() const override {
+    return !exchanges_gradients() && schedule_.exchanges_after(position_.step + 1);
+  }
   bool exchanges_gradients() const override { return data_.exchanges_gradients(); }
-  bool needs_gradients() const override { return exchanges_gradients() || data_.engine().traits().corrects_gradient; }
+  bool needs_gradients() const override {
+    return exchanges_gradients() || data_.engine().traits().corrects_gradient;
+  }
   std::span<const Bucket> buckets() const override { return data_.mixers().buckets(); }
   bool bucketed() const override {
-    return options_.exchange.overlap == Overlap::layerwise && (exchanges_gradients() || next_step_exchanges());
+    return options_.exchange.overlap == Overlap::layerwise &&
+           (exchanges_gradients() || next_step_exchanges());
   }
 
   Result<> start(ModelState& state) override { return start(state.model(), &state); }
 
   Result<> start(std::span<float> model) override {
     if (peers_.is_elastic())
-      return fail(Errc::invalid_argument, "an elastic run transfers state to joining peers; pass a ModelState to start(), or use membership.mode: fixed");
+      return fail(Errc::invalid_argument,
+                  "an elastic run transfers state to joining peers; pass a ModelState to start(), or use "
+                  "membership.mode: fixed");
     return start(model, nullptr);
   }
 
@@ -98,7 +106,8 @@ class PeerSession final : public Session {
     const StreamGuard stream(data_, model);
     if (needs_gradients() && !std::exchange(has_gradient_, false))
       return fail(Errc::invalid_argument,
-                  fmt::format("{} needs the gradients; call gradient() before the optimizer in every step", options_.exchange.algorithm));
+                  fmt::format("{} needs the gradients; call gradient() before the optimizer in every step",
+                              options_.exchange.algorithm));
     if (logs_transport_) log_transport();
     data_.set_model(model.span());
     exchanged_ = false;
@@ -130,7 +139,8 @@ class PeerSession final : public Session {
     }
     {
       const auto guard = data_.lock();
-      data_.mixers().mixer(bucket).gradient(data_.stream(), {.round = data_.engine().next_round(), .learning_rate = lr}, gradient.span());
+      data_.mixers().mixer(bucket).gradient(
+          data_.stream(), {.round = data_.engine().next_round(), .learning_rate = lr}, gradient.span());
     }
     return exchanges_gradients() ? layerwise_.publish(bucket, gradient.span(), lr) : Result<>();
   }
@@ -150,10 +160,13 @@ class PeerSession final : public Session {
   Result<> set_local_steps(std::uint32_t steps) override {
     GOSSAMER_TRY(require(SessionStage::training, "set_local_steps()"));
     if (steps == 0) return fail(Errc::invalid_argument, "the number of local steps must be at least 1");
-    if (peers_.is_elastic()) return fail(Errc::invalid_argument, "the number of local steps cannot change in an elastic run");
+    if (peers_.is_elastic())
+      return fail(Errc::invalid_argument, "the number of local steps cannot change in an elastic run");
     if (exchanges_gradients())
-      return fail(Errc::invalid_argument, "this algorithm exchanges gradients in every step and has no local steps");
-    if (steps != schedule_.local_steps) schedule_.local_sgd_start_step = std::max(schedule_.local_sgd_start_step, position_.step);
+      return fail(Errc::invalid_argument,
+                  "this algorithm exchanges gradients in every step and has no local steps");
+    if (steps != schedule_.local_steps)
+      schedule_.local_sgd_start_step = std::max(schedule_.local_sgd_start_step, position_.step);
     schedule_.local_steps = steps;
     return {};
   }
@@ -172,7 +185,8 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(exchange_.drain(lr));
     GOSSAMER_TRY(serve_remaining_rounds(lr));
     // Once everything is delivered, stats() is final. A peer admitted later would change the final models.
-    GOSSAMER_TRY(wait_.for_control([this] { return data_.engine().drained() && (!peers_.elastic() || peers_.elastic()->close()); }));
+    GOSSAMER_TRY(wait_.for_control(
+        [this] { return data_.engine().drained() && (!peers_.elastic() || peers_.elastic()->close()); }));
     GOSSAMER_TRY(collectives_.all_max(0));
     // Asynchronous neighbours could start exchanges until they reached the barrier.
     if (!exchanges_gradients()) exchange_.apply(data_.model());
@@ -190,7 +204,9 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(check_vector(mean, own.size));
     GOSSAMER_TRY(layerwise_.require_none_pending());
     if (peers_.is_elastic() && own.data == mean.data)
-      return fail(Errc::invalid_argument, "an elastic run cannot average in place, because it retries after a failure; pass a separate output vector");
+      return fail(Errc::invalid_argument,
+                  "an elastic run cannot average in place, because it retries after a failure; pass a "
+                  "separate output vector");
     const StreamGuard stream(data_, own);
     const CallChecker::Scope call(calls_, fmt::format("average() of {} elements", own.size));
     return collectives_.average(own.span(), mean.span());
@@ -205,7 +221,8 @@ class PeerSession final : public Session {
   Result<> broadcast(std::span<std::byte> bytes, PeerId root) override {
     GOSSAMER_TRY(check_collective("broadcast()"));
     GOSSAMER_TRY(check_rank(root));
-    const CallChecker::Scope call(calls_, fmt::format("broadcast() of {} bytes from peer {}", bytes.size(), root));
+    const CallChecker::Scope call(calls_,
+                                  fmt::format("broadcast() of {} bytes from peer {}", bytes.size(), root));
     return collectives_.broadcast({bytes.data(), bytes.size()}, root);
   }
 
@@ -233,7 +250,8 @@ class PeerSession final : public Session {
     const CallChecker::Scope call(calls_, "save()");
     data_.set_model(model.span());
     GOSSAMER_TRY(state_.flush(lr));
-    GOSSAMER_TRY(state_.save(rank(), {position_.step, schedule_.local_steps, schedule_.local_sgd_start_step}, to));
+    GOSSAMER_TRY(
+        state_.save(rank(), {position_.step, schedule_.local_steps, schedule_.local_sgd_start_step}, to));
     saved_step_ = position_.step;
     return relocated(model);
   }
@@ -241,7 +259,9 @@ class PeerSession final : public Session {
   Result<> load(Reader& from) override {
     GOSSAMER_TRY(require(SessionStage::training, "load()"));
     GOSSAMER_TRY(require_fixed("loading the algorithm state"));
-    if (!state_.is_initial()) return fail(Errc::invalid_argument, "the algorithm state can be loaded only once, before the first step");
+    if (!state_.is_initial())
+      return fail(Errc::invalid_argument,
+                  "the algorithm state can be loaded only once, before the first step");
     const CallChecker::Scope call(calls_, "load()");
     GOSSAMER_TRY_ASSIGN(const auto saved, state_.load(rank(), from));
     position_.step = saved.step;
@@ -253,7 +273,8 @@ class PeerSession final : public Session {
   Result<> reanchor(Vector model, std::optional<std::uint64_t> step) override {
     GOSSAMER_TRY(check_step_call("reanchor()", model));
     GOSSAMER_TRY(check_collective("replacing the weights"));
-    if (layerwise_.in_step()) return fail(Errc::invalid_argument, "the weights cannot be replaced in the middle of a bucketed step");
+    if (layerwise_.in_step())
+      return fail(Errc::invalid_argument, "the weights cannot be replaced in the middle of a bucketed step");
     const StreamGuard stream(data_, model);
     const CallChecker::Scope call(calls_, "reanchor()");
     data_.set_model(model.span());
@@ -270,7 +291,9 @@ class PeerSession final : public Session {
     return {};
   }
 
-  Messenger::Messages receive(std::string_view topic) override { return messenger_.take(fmt::format("/{}", topic)); }
+  Messenger::Messages receive(std::string_view topic) override {
+    return messenger_.take(fmt::format("/{}", topic));
+  }
 
   // `done` may call back into the session, so it must run outside the wait loop's lock.
   Result<> wait(const std::function<bool()>& done) override {
@@ -309,15 +332,18 @@ class PeerSession final : public Session {
  private:
   Result<> require(SessionStage stage, std::string_view call) const {
     if (position_.stage == stage) return {};
-    constexpr std::string_view kStages[] = {"before start()", "between start() and finish()", "during finish()",
-                                            "after finish()", "during leave()", "after leave() or abort()"};
-    return fail(Errc::invalid_argument, fmt::format("{} must be called {}, not {}", call, kStages[static_cast<int>(stage)],
-                                                    kStages[static_cast<int>(position_.stage)]));
+    constexpr std::string_view kStages[] = {"before start()",  "between start() and finish()",
+                                            "during finish()", "after finish()",
+                                            "during leave()",  "after leave() or abort()"};
+    return fail(Errc::invalid_argument,
+                fmt::format("{} must be called {}, not {}", call, kStages[static_cast<int>(stage)],
+                            kStages[static_cast<int>(position_.stage)]));
   }
 
   Result<> require_fixed(std::string_view operation) const {
     if (!peers_.is_elastic()) return {};
-    return fail(Errc::unsupported, fmt::format("{} is not supported in an elastic run; use membership.mode: fixed", operation));
+    return fail(Errc::unsupported,
+                fmt::format("{} is not supported in an elastic run; use membership.mode: fixed", operation));
   }
 
   Result<> check_rank(PeerId peer) const {
@@ -327,11 +353,14 @@ class PeerSession final : public Session {
 
   Result<> check_vector(Vector vector, std::size_t size) const {
     if (vector.kind != data_.stream().kind())
-      return fail(Errc::unsupported, vector.kind == MemoryKind::host
-                      ? "this session expects vectors in GPU memory (SessionOptions::device), but got host memory"
-                      : "this session expects vectors in host memory; set SessionOptions::device to use a GPU");
+      return fail(
+          Errc::unsupported,
+          vector.kind == MemoryKind::host
+              ? "this session expects vectors in GPU memory (SessionOptions::device), but got host memory"
+              : "this session expects vectors in host memory; set SessionOptions::device to use a GPU");
     if (vector.size != size || (vector.data == nullptr && size > 0))
-      return fail(Errc::invalid_argument, fmt::format("expected a vector of {} elements, got {}", size, vector.data ? vector.size : 0));
+      return fail(Errc::invalid_argument, fmt::format("expected a vector of {} elements, got {}", size,
+                                                      vector.data ? vector.size : 0));
     return {};
   }
 
@@ -344,14 +373,17 @@ class PeerSession final : public Session {
   Result<> check_bucket_call(std::string_view call, bool allowed, std::size_t bucket, Vector range) const {
     GOSSAMER_TRY(require(SessionStage::training, call));
     if (!allowed || bucket >= buckets().size())
-      return fail(Errc::invalid_argument, fmt::format("{} is not valid for bucket {} in this step; check bucketed() and buckets()", call, bucket));
+      return fail(Errc::invalid_argument,
+                  fmt::format("{} is not valid for bucket {} in this step; check bucketed() and buckets()",
+                              call, bucket));
     return check_vector(range, buckets()[bucket].layout.size());
   }
 
   Result<> check_collective(std::string_view call) const {
     if (position_.stage == SessionStage::finished) return {};
     if (position_.stage != SessionStage::joined) GOSSAMER_TRY(require(SessionStage::training, call));
-    return state_.is_initial() && !joining() ? Result<>() : require_fixed(fmt::format("{} during training", call));
+    return state_.is_initial() && !joining() ? Result<>()
+                                             : require_fixed(fmt::format("{} during training", call));
   }
 
   Vector relocated(Vector model) const {
@@ -377,11 +409,17 @@ class PeerSession final : public Session {
     const Elastic& elastic = *peers_.elastic();
     const Duration timeout = options_.exchange.timeouts.join;
     const Time deadline = world_.clock->now() + timeout;
-    GOSSAMER_TRY(wait_.for_control([&] { return peers_.missed_run() || elastic.member() || world_.clock->now() > deadline; }));
+    GOSSAMER_TRY(wait_.for_control(
+        [&] { return peers_.missed_run() || elastic.member() || world_.clock->now() > deadline; }));
     GOSSAMER_TRY(leave_if_run_missed());
     if (!elastic.member())
-      return fail(Errc::timed_out, fmt::format("the running peers did not admit this peer within {:g} s; check that they are making progress, or increase timeouts.join", seconds(timeout)));
-    peers_.notify({Event::Kind::joined, rank(), fmt::format("member of view {} from round {} on", elastic.view().number, data_.stats().next_round)});
+      return fail(Errc::timed_out,
+                  fmt::format("the running peers did not admit this peer within {:g} s; check that they are "
+                              "making progress, or increase timeouts.join",
+                              seconds(timeout)));
+    peers_.notify(
+        {Event::Kind::joined, rank(),
+         fmt::format("member of view {} from round {} on", elastic.view().number, data_.stats().next_round)});
     return {};
   }
 
@@ -401,8 +439,8 @@ class PeerSession final : public Session {
     return tuner_ ? tuner_->round_completed() : Result<>();
   }
 
-  // Contributes the final model, or zero gradients, to the rounds of peers that are still training. The barrier
-  // yields the last round of any peer, so the result does not depend on timing.
+  // Contributes the final model, or zero gradients, to the rounds of peers that are still training. The
+  // barrier yields the last round of any peer, so the result does not depend on timing.
   Result<> serve_remaining_rounds(double lr) {
     const Engine& engine = data_.engine();
     const bool asynchronous = engine.traits().asynchronous;
@@ -413,7 +451,8 @@ class PeerSession final : public Session {
       bool needed = false;
       GOSSAMER_TRY(wait_.for_control([&] {
         const bool behind = barrier.released() && engine.next_round() < barrier.result();
-        needed = engine.can_publish() && (asynchronous ? engine.needs_publish() : behind || engine.requested_round().has_value());
+        needed = engine.can_publish() &&
+                 (asynchronous ? engine.needs_publish() : behind || engine.requested_round().has_value());
         return needed || (barrier.released() && !behind && !engine.held());
       }));
       if (!needed) break;

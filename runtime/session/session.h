@@ -87,14 +87,14 @@ class ModelState {
 // A membership change or a stall.
 struct Event {
   enum class Kind : std::uint8_t {
-    died,      // a peer failed
-    left,      // a peer left before its last step
-    returned,  // a peer restarted and may become a member
-    entered,   // a restarted peer became a member
-    aborted,   // a peer aborted; `text` has the reason
+    died,        // a peer failed
+    left,        // a peer left before its last step
+    returned,    // a peer restarted and may become a member
+    entered,     // a restarted peer became a member
+    aborted,     // a peer aborted; `text` has the reason
     aggregator,  // the metrics aggregator changed
-    joined,    // this peer joined a run in progress
-    stalled,   // this peer has been blocked for timeouts.stall
+    joined,      // this peer joined a run in progress
+    stalled,     // this peer has been blocked for timeouts.stall
   };
   Kind kind;
   PeerId peer = 0;
@@ -114,13 +114,13 @@ class SessionObserver {
 };
 
 struct SessionOptions {
-  ExchangeOptions exchange;     // must be equal on all peers
+  ExchangeOptions exchange;                // must be equal on all peers
   std::vector<ConfigField> config_fields;  // further values that must be equal on all peers
-  std::optional<PeerId> rank;  // default: any free rank
+  std::optional<PeerId> rank;              // default: any free rank
   // host:port of any peer. Rank 0 listens there if the address is its own.
   std::string rendezvous;
   bool first_on_host = false;  // as in ControlOptions
-  std::string launch;  // as in ControlOptions
+  std::string launch;          // as in ControlOptions
   // Allows exchange() to return the model at a different address, which saves a copy.
   bool moves_model = false;
   // The CUDA device that holds all vectors. Default: host memory.
@@ -138,7 +138,7 @@ SessionOptions session_options_for(const LaunchInfo& launch);
 struct SessionStats {
   Round rounds = 0;      // completed by this incarnation
   Round next_round = 0;  // in the run's global numbering
-  Round cut_short = 0;  // rounds that lost a required peer
+  Round cut_short = 0;   // rounds that lost a required peer
   // Payloads that arrived after their round had completed (backup workers).
   std::uint64_t dropped = 0;
   std::uint64_t bytes_sent = 0, bytes_received = 0;
@@ -223,17 +223,18 @@ class Session {
   // alias `own`. Call it between steps; elastic runs support it only after finish() and without aliasing.
   virtual Result<> average(Vector own, Vector mean) = 0;
 
-  // Collectives on host memory of any size, available from join() to leave(). All peers must make the same calls
-  // in the same order; a mismatch fails with invalid_argument, at the latest after timeouts.stall. Elastic runs
-  // support them among the initial peers before the first step, and among all members after finish().
+  // Collectives on host memory of any size, available from join() to leave(). All peers must make the same
+  // calls in the same order; a mismatch fails with invalid_argument, at the latest after timeouts.stall.
+  // Elastic runs support them among the initial peers before the first step, and among all members after
+  // finish().
   virtual Result<> barrier() = 0;
   // Copies the root's bytes into the equally sized buffers of all other peers, using constant extra memory.
   virtual Result<> broadcast(std::span<std::byte> bytes, PeerId root) = 0;
   // Returns every peer's bytes by rank. Sizes may differ. The entries of absent peers are empty.
   virtual Result<std::vector<std::string>> all_gather(std::string_view bytes) = 0;
 
-  // Collective. In the stale and async modes, completes and applies all exchanges in flight, so that the models
-  // form a consistent snapshot. Does nothing in sync mode. Requires fixed membership.
+  // Collective. In the stale and async modes, completes and applies all exchanges in flight, so that the
+  // models form a consistent snapshot. Does nothing in sync mode. Requires fixed membership.
   virtual Result<Vector> flush(Vector model, double lr) = 0;
   // Collective. Call it after replacing the weights. Discards pending corrections and restarts the algorithm
   // state (replicas, trackers, outer optimizer) from the new models, which may differ and are not modified.
@@ -264,8 +265,6 @@ class Session {
   virtual Result<> leave() = 0;
   // Leaves the run early and sends the reason to the other peers.
   virtual void abort(const Error& error) = 0;
-
- 
 };
 
 }  // namespace gossamer

@@ -6,16 +6,16 @@
 #include <set>
 #include <thread>
 
+#include "base/interfaces.h"
+#include "base/version.h"
 #include "kernels/cuda/cuda.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/launch_info.h"
-#include "base/version.h"
 #include "runtime/control/addresses.h"
 #include "runtime/session/config_fields.h"
 #include "runtime/session/engine_driver.h"
 #include "runtime/session/session.h"
 #include "runtime/session/world.h"
-#include "base/interfaces.h"
 #include "transports/factory/transports.h"
 
 namespace gossamer {

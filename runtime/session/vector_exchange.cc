@@ -52,7 +52,8 @@ Result<> VectorExchange::reduce_gradient(std::span<float> gradient, double lr) {
 
 Result<> VectorExchange::mix_model(double lr) {
   const Engine& engine = data_.engine();
-  GOSSAMER_TRY(wait_.for_engine([&] { return (free_running_ || !outstanding_ || engine.open_rounds() == 0) && engine.can_publish(); }));
+  GOSSAMER_TRY(wait_.for_engine(
+      [&] { return (free_running_ || !outstanding_ || engine.open_rounds() == 0) && engine.can_publish(); }));
   if (!free_running_ && !late_) return blocking_round(data_.model(), lr);
   GOSSAMER_TRY(publish(data_.model(), lr));
   return free_running_ || delayed_ ? Result<>() : wait_.for_rounds();

@@ -12,11 +12,14 @@ class VectorExchange {
  public:
   // `data` and `wait` must outlive this object.
   VectorExchange(const ExchangeOptions& options, DataPlane& data, WaitLoop& wait)
-      : data_(data), wait_(wait), free_running_(is_free_running(options)), late_(applies_late(options)),
+      : data_(data),
+        wait_(wait),
+        free_running_(is_free_running(options)),
+        late_(applies_late(options)),
         delayed_(options.overlap == Overlap::delayed) {}
 
-  // Replaces the gradient with the average. With delayed overlap that is the previous step's average, and zero
-  // in the first step.
+  // Replaces the gradient with the average. With delayed overlap that is the previous step's average, and
+  // zero in the first step.
   Result<> reduce_gradient(std::span<float> gradient, double lr);
   Result<> mix_model(double lr);
 
@@ -27,7 +30,8 @@ class VectorExchange {
   // Applies the corrections that are ready.
   void apply(std::span<float> vector);
 
-  // Waits for the rounds in flight, but keeps delayed results pending, so that saving does not affect training.
+  // Waits for the rounds in flight, but keeps delayed results pending, so that saving does not affect
+  // training.
   Result<> prepare_save();
   // These require the engine's lock and no open round. They cover the delayed results.
   void save(Writer& to) const;

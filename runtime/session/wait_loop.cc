@@ -20,7 +20,8 @@ Result<> WaitLoop::wait(bool for_engine, const Condition& done) {
     auto guard = data_.lock();
     if (done()) break;
     waiting_since_ = start;
-    auto status = for_engine && !data_.engine().held() ? data_.driver().wait(guard) : data_.driver().pause(guard);
+    auto status =
+        for_engine && !data_.engine().held() ? data_.driver().wait(guard) : data_.driver().pause(guard);
     guard.unlock();
     if (!status) return Failure(peers_.diagnose(std::move(status).error()));
     GOSSAMER_TRY(peers_.poll());
@@ -41,11 +42,12 @@ void WaitLoop::report_stall(Duration waited) {
   const Round round = data_.engine().rounds_closed();
   guard.unlock();
   if (missing.empty())
-    peers_.notify({Event::Kind::stalled, peers_.rank(), fmt::format("waiting for the other peers for {:.0f} s", seconds(waited))});
+    peers_.notify({Event::Kind::stalled, peers_.rank(),
+                   fmt::format("waiting for the other peers for {:.0f} s", seconds(waited))});
   else
     peers_.notify({Event::Kind::stalled, missing.front(),
-                   fmt::format("round {} has waited for peer{} {} for {:.0f} s", round, missing.size() > 1 ? "s" : "",
-                               fmt::join(missing, ", "), seconds(waited))});
+                   fmt::format("round {} has waited for peer{} {} for {:.0f} s", round,
+                               missing.size() > 1 ? "s" : "", fmt::join(missing, ", "), seconds(waited))});
   // A rejoined peer has missed earlier calls, so its sequence numbers are not comparable.
   if (peers_.roster().started) return;
   for (const Roster::Entry& peer : peers_.roster().peers)

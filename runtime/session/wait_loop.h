@@ -17,7 +17,8 @@ class WaitLoop {
   using Condition = std::function<bool()>;
 
   // The references must outlive this object.
-  WaitLoop(const SessionOptions& options, const Clock& clock, DataPlane& data, PeerTracker& peers, CallChecker& calls)
+  WaitLoop(const SessionOptions& options, const Clock& clock, DataPlane& data, PeerTracker& peers,
+           CallChecker& calls)
       : options_(options), clock_(clock), data_(data), peers_(peers), calls_(calls) {}
 
   // These differ in what wakes the thread: progress of the engine, or a control message.

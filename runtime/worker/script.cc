@@ -17,7 +17,8 @@ namespace gossamer {
 namespace {
 
 // The launcher determines the number of peers. A topology file may provide the rendezvous.
-Result<LaunchInfo> detect_script_launch(const ScriptOptions& options, const RunConfig& config, const Environment& environment) {
+Result<LaunchInfo> detect_script_launch(const ScriptOptions& options, const RunConfig& config,
+                                        const Environment& environment) {
   GOSSAMER_TRY_ASSIGN(LaunchFlags defaults, launch_flags_from_topology(config.topology, ""));
   defaults.peers.reset();
   defaults.alone = true;
@@ -26,10 +27,13 @@ Result<LaunchInfo> detect_script_launch(const ScriptOptions& options, const RunC
   const std::size_t world_size = node.group.size * node.num_nodes;
   const auto launched = detect_launch_info({}, environment, defaults);
   if (launched && launched->source != "alone" && launched->peers != world_size)
-    return fail(Errc::invalid_argument,
-                fmt::format("torch.distributed has {} processes, but {} started {}; call init_process_group() for all processes, and create each node's group with new_group()",
-                            world_size, launched->source, launched->peers));
-  return detect_launch_info({.rank = node.node_rank, .peers = node.num_nodes, .rendezvous = node.rendezvous}, environment, defaults);
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("torch.distributed has {} processes, but {} started {}; call init_process_group() for "
+                    "all processes, and create each node's group with new_group()",
+                    world_size, launched->source, launched->peers));
+  return detect_launch_info({.rank = node.node_rank, .peers = node.num_nodes, .rendezvous = node.rendezvous},
+                            environment, defaults);
 }
 
 std::vector<ConfigField> consistency_fields(const ScriptOptions& options, const Layout& layout) {
@@ -37,7 +41,8 @@ std::vector<ConfigField> consistency_fields(const ScriptOptions& options, const 
   std::vector<ConfigField> fields;
   for (const Tensor& tensor : layout.tensors())
     if (!options.node && fields.size() < kNamedShapesMax)
-      fields.push_back({fmt::format("shape of {}", tensor.name), fmt::format("[{}]", fmt::join(tensor.shape, ","))});
+      fields.push_back(
+          {fmt::format("shape of {}", tensor.name), fmt::format("[{}]", fmt::join(tensor.shape, ","))});
   for (const auto& [name, value] : options.consistency) fields.push_back(fingerprint(name, value));
   return fields;
 }
@@ -77,13 +82,16 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
   }
   GOSSAMER_TRY(check_run(config));
   if (config.priority_scheduling)
-    return fail(Errc::unsupported, "priority_scheduling is not supported in training scripts, whose optimizers update all layers at once; remove it");
+    return fail(Errc::unsupported,
+                "priority_scheduling is not supported in training scripts, whose optimizers update all "
+                "layers at once; remove it");
   if (options.node) GOSSAMER_TRY(check_slices(config));
   GOSSAMER_TRY(check_dashboard_setting(config.report.watch));
 
   GOSSAMER_TRY_ASSIGN(const LogLevel level, log_level(environment));
   const PeerId rank = script->launch.rank;
-  const std::string name = options.node ? fmt::format("node {}.{}", rank, options.node->group.rank) : fmt::format("peer {}", rank);
+  const std::string name =
+      options.node ? fmt::format("node {}.{}", rank, options.node->group.rank) : fmt::format("peer {}", rank);
   script->log = options.make_log ? options.make_log(name, level) : std::make_unique<Log>(name, level);
   return script;
 }
@@ -95,9 +103,11 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
     GOSSAMER_TRY_ASSIGN(const ReservedPort port, reserve_port());
     script.launch.rendezvous = fmt::format("127.0.0.1:{}", port.number);
   }
-  GOSSAMER_TRY(find_rendezvous(script.launch, environment, config.control_interface, config.timeouts.join, options.interrupted));
+  GOSSAMER_TRY(find_rendezvous(script.launch, environment, config.control_interface, config.timeouts.join,
+                               options.interrupted));
 
-  WorkerOptions worker{.session = session_options_for(script.launch), .layout = std::move(layout),
+  WorkerOptions worker{.session = session_options_for(script.launch),
+                       .layout = std::move(layout),
                        .reporter = {.defer_records = true, .interrupted = options.interrupted}};
   worker.session.config_fields = consistency_fields(options, worker.layout);
   worker.session.device = options.device;
@@ -115,7 +125,10 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   if (worker.local_group.is_leader()) {
     worker.reporter.observe = dashboard_observers(config.report.watch, *script.log);
     const bool force = options.force || !value_of(environment, "GOSSAMER_FORCE").empty();
-    if (output_dir) worker.choose_output_dir = [&script, output_dir, force] { return create_script_output(script, *output_dir, force); };
+    if (output_dir)
+      worker.choose_output_dir = [&script, output_dir, force] {
+        return create_script_output(script, *output_dir, force);
+      };
   }
 
   script.worker = std::make_unique<Worker>(config, std::move(worker), script.clock, *script.log);

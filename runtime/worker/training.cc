@@ -79,7 +79,7 @@ TrainingPeer::TrainingPeer(const RunConfig& run, TrainingSetup setup, const Cloc
       setup_(std::move(setup)),
       clock_(clock),
       log_(log),
-      
+
       stream_(*setup_.stream) {
   if (setup_.device)
     static_cast<DeviceStream&>(stream_).call([this](void* stream) -> Result<> {
@@ -101,9 +101,14 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
                        .layout = task.layout(),
                        .join = join,
                        .local_group = local_group(),
-                       .reporter = {.length = length_, .samples = task.samples(), .batch_size = task.batch_size(),
-                                    .out = setup_.out, .prepare_out = setup_.prepare_out, .transport = setup_.transport,
-                                    .show_progress = setup_.show_progress, .interrupted = [this] { return interrupted(); },
+                       .reporter = {.length = length_,
+                                    .samples = task.samples(),
+                                    .batch_size = task.batch_size(),
+                                    .out = setup_.out,
+                                    .prepare_out = setup_.prepare_out,
+                                    .transport = setup_.transport,
+                                    .show_progress = setup_.show_progress,
+                                    .interrupted = [this] { return interrupted(); },
                                     .observe = setup_.observe},
                        .choose_output_dir = setup_.choose_out,
                        .data_fingerprint = data};
@@ -119,7 +124,8 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
   }
   worker_->abort(status.error());
   // Stopping all peers of an elastic run makes the last ones lose their quorum, which is not a failure.
-  if (status.error().code == Errc::peer_gone && run_.membership.mode == MembershipMode::elastic && setup_.interrupted && setup_.interrupted())
+  if (status.error().code == Errc::peer_gone && run_.membership.mode == MembershipMode::elastic &&
+      setup_.interrupted && setup_.interrupted())
     return fail(Errc::interrupted, "asked to stop");
   return status;
 }
@@ -127,7 +133,9 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
 LocalGroup TrainingPeer::local_group() const {
   NodeMembers* const node = setup_.node;
   if (node == nullptr) return {};
-  return {.rank = node->rank(), .size = node->size(), .collective = [node](const std::string& message) { return node->all_gather(message); }};
+  return {.rank = node->rank(), .size = node->size(), .collective = [node](const std::string& message) {
+            return node->all_gather(message);
+          }};
 }
 
 Result<> TrainingPeer::build_trainer() {
@@ -145,8 +153,9 @@ Result<> TrainingPeer::build_trainer() {
   if (optimizer.lr_scale == 0) optimizer.lr_scale = lr_scale(run_, peers);
   GOSSAMER_TRY_ASSIGN(optimizer_, make_optimizer(optimizer, task.layout().size(), &stream_));
   if (setup_.wrap_optimizer) optimizer_ = setup_.wrap_optimizer(std::move(optimizer_));
-  trainer_ = std::make_unique<Trainer>(task, *optimizer_, training.optimizer, training.schedule,
-                                       length_.epochs, stream_, initial_model_.span(), length_.steps_per_epoch);
+  trainer_ =
+      std::make_unique<Trainer>(task, *optimizer_, training.optimizer, training.schedule, length_.epochs,
+                                stream_, initial_model_.span(), length_.steps_per_epoch);
   return {};
 }
 
@@ -167,9 +176,7 @@ Result<> TrainingPeer::begin() {
   return worker_->claim_checkpoint_dir(checkpoint_dir_);
 }
 
-void TrainingPeer::model_updated(Vector model) {
-  trainer_->set_model(model.span());
-}
+void TrainingPeer::model_updated(Vector model) { trainer_->set_model(model.span()); }
 
 Result<StateDict> TrainingPeer::save(bool with_parameters) {
   trainer_->save(saved_);
@@ -178,7 +185,9 @@ Result<StateDict> TrainingPeer::save(bool with_parameters) {
   StateDict state{.metadata = saved_.view()};
   if (!with_parameters) return state;
   for (const Tensor& tensor : task().layout().tensors())
-    state.tensors.push_back({tensor.name, "F32", tensor.shape, std::as_bytes(trainer_->model().subspan(tensor.offset, tensor.count)), stream_.kind(), true});
+    state.tensors.push_back({tensor.name, "F32", tensor.shape,
+                             std::as_bytes(trainer_->model().subspan(tensor.offset, tensor.count)),
+                             stream_.kind(), true});
   return state;
 }
 
@@ -186,9 +195,13 @@ Result<> TrainingPeer::load(const StateDict& state, StateSource source) {
   if (source != StateSource::peer) {
     Safetensors saved;
     for (const StateTensor& tensor : state.tensors)
-      saved.tensors.push_back({tensor.name, tensor.dtype, tensor.shape, {reinterpret_cast<const char*>(tensor.bytes.data()), tensor.bytes.size()}});
+      saved.tensors.push_back({tensor.name,
+                               tensor.dtype,
+                               tensor.shape,
+                               {reinterpret_cast<const char*>(tensor.bytes.data()), tensor.bytes.size()}});
     std::vector<float> staging(setup_.device ? trainer_->model().size() : 0);
-    GOSSAMER_TRY(copy_tensors(saved, task().layout(), setup_.device ? std::span(staging) : trainer_->model()));
+    GOSSAMER_TRY(
+        copy_tensors(saved, task().layout(), setup_.device ? std::span(staging) : trainer_->model()));
     if (setup_.device) from_host<float>(&stream_, staging, trainer_->model());
     GOSSAMER_TRY(stream_.finish());
   }
@@ -242,7 +255,7 @@ Result<> TrainingPeer::train() {
     worker_->count_step(last_loss_, computed);
     // Records describe the model after the exchange. Steps after the final checkpoint are not recorded,
     // because the resumed run repeats them.
-    
+
     if (worker_->reporter().due(trainer_->steps()) && !is_done() && !worker_->stopping()) {
       if (evaluation_due()) GOSSAMER_TRY(wait_pending_buckets());  // the task cannot evaluate during a step
       record_deferred_ = pending_buckets_ > 0;
@@ -256,7 +269,7 @@ Result<> TrainingPeer::train() {
   if (skipped_steps_ > 0)
     log_.info("skipped the gradients of {} of {} steps to catch up with its neighbours", skipped_steps_,
               trainer_->steps());
-  
+
   if (setup_.throttle) setup_.throttle->end();
   return worker_->finish(trainer_->learning_rate(), [this] {
     if (run_.report.evaluate_every_epochs > 0) log_evaluation();
@@ -332,13 +345,18 @@ Result<> TrainingPeer::write_results() {
   if (!wanted || !local_group().is_leader()) return {};
   const OnHost<float> own(&stream_, model), all(&stream_, mean);
   GOSSAMER_TRY(stream_.finish());
-  return worker_->write_results({.distance = std::sqrt(squared_distance(own.span(), all.span())), .local = evaluate(model), .evaluate_averaged = [&] { return evaluate(mean); }, .model = own.span(), .averaged = all.span()});
+  return worker_->write_results({.distance = std::sqrt(squared_distance(own.span(), all.span())),
+                                 .local = evaluate(model),
+                                 .evaluate_averaged = [&] { return evaluate(mean); },
+                                 .model = own.span(),
+                                 .averaged = all.span()});
 }
 
 void TrainingPeer::compute_gradient() {
   last_loss_ = trainer_->compute_gradient();
   if (double max_norm = run_.trainer.optimizer.clip; max_norm > 0) {
-    if (worker_->session().exchanges_gradients()) max_norm /= std::sqrt(static_cast<double>(worker_->session().peers()));
+    if (worker_->session().exchanges_gradients())
+      max_norm /= std::sqrt(static_cast<double>(worker_->session().peers()));
     const double norm = std::sqrt(squared_norm(stream_, trainer_->gradient()));
     if (norm > max_norm) scale(stream_, static_cast<float>(max_norm / norm), trainer_->gradient());
   }
@@ -349,7 +367,8 @@ void TrainingPeer::compute_gradient() {
 Result<> TrainingPeer::wait_next_bucket() {
   const Time start = clock_.now();
   const std::size_t bucket = worker_->session().buckets().size() - pending_buckets_;
-  const std::size_t offset = worker_->session().buckets()[bucket].offset, count = worker_->session().buckets()[bucket].layout.size();
+  const std::size_t offset = worker_->session().buckets()[bucket].offset,
+                    count = worker_->session().buckets()[bucket].layout.size();
   const bool gradients = worker_->session().exchanges_gradients();
   const std::span<float> vector = gradients ? trainer_->gradient() : trainer_->model();
   GOSSAMER_TRY(worker_->session().wait_bucket(bucket, this->vector(vector.subspan(offset, count))));
@@ -374,7 +393,8 @@ Result<> TrainingPeer::compute_bucketed() {
   std::size_t ready = 0;
   const auto needed = [&](std::size_t bucket) -> Result<> {
     if (pending_buckets_ == 0) return {};
-    if (setup_.throttle) setup_.throttle->reach(forward_share(buckets[bucket].offset, trainer_->model().size()));
+    if (setup_.throttle)
+      setup_.throttle->reach(forward_share(buckets[bucket].offset, trainer_->model().size()));
     GOSSAMER_TRY(wait_next_bucket());
     if (setup_.throttle && pending_buckets_ == 0) setup_.throttle->model_ready();
     return {};

@@ -13,8 +13,8 @@
 #include "kernels/buffer.h"
 #include "runtime/config/run_config.h"
 #include "runtime/node/members.h"
-#include "trainer/trainer.h"
 #include "runtime/worker/worker.h"
+#include "trainer/trainer.h"
 
 namespace gossamer {
 
@@ -43,12 +43,11 @@ struct TrainingSetup {
   std::optional<int> device;
   std::unique_ptr<Stream> stream = std::make_unique<Stream>();
   std::unique_ptr<Task> task;
-  std::uint64_t samples = 0;  // size of the full training set
-  std::uint64_t data = 0;     // hash of the training and test sets; must be equal on all peers
-  NodeMembers* node =
-      nullptr;  // for a multi-process peer; only local rank 0 has `out`
-  bool checkpoints = false;  // save checkpoints in `out` as configured
-  bool resume = false;       // resume from the newest checkpoint in `out`, if any
+  std::uint64_t samples = 0;    // size of the full training set
+  std::uint64_t data = 0;       // hash of the training and test sets; must be equal on all peers
+  NodeMembers* node = nullptr;  // for a multi-process peer; only local rank 0 has `out`
+  bool checkpoints = false;     // save checkpoints in `out` as configured
+  bool resume = false;          // resume from the newest checkpoint in `out`, if any
   // As in ReporterSetup.
   std::string out;
   std::function<Result<>(const DirectoryLock&)> prepare_out;
@@ -112,7 +111,7 @@ class TrainingPeer final : private TrainingState {
   bool is_lagging();
   Result<> update_and_exchange();
   Result<> adapt_local_steps();
-  
+
   bool evaluation_due() const;
   void log_evaluation();
   Result<> record();
@@ -122,26 +121,25 @@ class TrainingPeer final : private TrainingState {
   TrainingSetup setup_;
   const Clock& clock_;
   Log& log_;
-  
+
   Stream& stream_;
   void* cuda_stream_ = nullptr;  // native handle of `stream_`; null on the host
 
-  
   RunLength length_;
   double gradient_scale_ = 1;
   Buffer<float> initial_model_;
   std::unique_ptr<Optimizer> optimizer_;
   std::unique_ptr<Trainer> trainer_;
   std::unique_ptr<Worker> worker_;
-  Writer saved_;  // backs the result of save()
+  Writer saved_;                // backs the result of save()
   std::string checkpoint_dir_;  // empty until training starts, and without checkpoints
   std::optional<Time> stop_requested_;
   double last_loss_ = 0;
-  std::size_t pending_buckets_ = 0;           // of the last step; see Session::wait_bucket()
-  Duration bucket_wait_{};                 // spent in wait_bucket() during this step
-  bool record_deferred_ = false;          // record once the pending buckets are complete
-  bool catching_up_ = false;             // skipping gradients to catch up
-  Round behind_ = 0;                    // lag behind the neighbours before this step
+  std::size_t pending_buckets_ = 0;  // of the last step; see Session::wait_bucket()
+  Duration bucket_wait_{};           // spent in wait_bucket() during this step
+  bool record_deferred_ = false;     // record once the pending buckets are complete
+  bool catching_up_ = false;         // skipping gradients to catch up
+  Round behind_ = 0;                 // lag behind the neighbours before this step
   std::uint64_t skipped_steps_ = 0;
   double first_loss_ = 0, losses_ = 0;  // AdaComm: first interval's mean and current interval's sum
 };

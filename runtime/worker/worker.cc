@@ -19,7 +19,8 @@ namespace {
 constexpr std::size_t kSketchSize = 256;  // estimates a squared norm to within about 9 %
 
 // Sums the sketches of all slices of a multi-process peer, and returns the totals of the other processes.
-Result<NodeCounts> combine_slices(const LocalGroup& group, const SessionStats& stats, std::vector<double>& sketch) {
+Result<NodeCounts> combine_slices(const LocalGroup& group, const SessionStats& stats,
+                                  std::vector<double>& sketch) {
   Writer writer;
   writer.array(std::span<const double>(sketch));
   writer.put(stats.bytes_sent);
@@ -36,7 +37,9 @@ Result<NodeCounts> combine_slices(const LocalGroup& group, const SessionStats& s
     others.bytes_sent += reader.get<std::uint64_t>();
     others.bytes_received += reader.get<std::uint64_t>();
     others.correction_norm = std::hypot(others.correction_norm, reader.get<double>());
-    if (!reader.ok()) return fail(Errc::invalid_argument, "the processes of this node must make the same calls at the same step");
+    if (!reader.ok())
+      return fail(Errc::invalid_argument,
+                  "the processes of this node must make the same calls at the same step");
   }
   return others;
 }
@@ -44,7 +47,10 @@ Result<NodeCounts> combine_slices(const LocalGroup& group, const SessionStats& s
 }  // namespace
 
 Worker::Worker(const RunConfig& config, WorkerOptions options, const Clock& clock, Log& log)
-    : config_(config), options_(std::move(options)), clock_(clock), log_(log),
+    : config_(config),
+      options_(std::move(options)),
+      clock_(clock),
+      log_(log),
       full_layout_(options_.full_size > 0 ? Layout::flat(options_.full_size) : options_.layout) {}
 
 Worker::~Worker() = default;
@@ -57,7 +63,8 @@ Result<> Worker::join() {
   if (options_.session.device) {
     GOSSAMER_TRY_ASSIGN(device_stream_, make_cuda_stream(*options_.session.device));
   }
-  return options_.choose_output_dir ? reporter_->share_directory(*session_, options_.choose_output_dir) : Result<>();
+  return options_.choose_output_dir ? reporter_->share_directory(*session_, options_.choose_output_dir)
+                                    : Result<>();
 }
 
 Result<> Worker::connect() {
@@ -65,8 +72,10 @@ Result<> Worker::connect() {
   options.exchange = config_;
   options.observer = reporter_.get();
   options.log = &log_;
-  GOSSAMER_TRY_ASSIGN(auto session, options_.join ? options_.join(std::move(options), options_.layout) : Session::join(std::move(options), options_.layout));
-  checkpoints_ = std::make_unique<CheckpointCoordinator>(config_, *session, options_.local_group, clock_, log_);
+  GOSSAMER_TRY_ASSIGN(auto session, options_.join ? options_.join(std::move(options), options_.layout)
+                                                  : Session::join(std::move(options), options_.layout));
+  checkpoints_ =
+      std::make_unique<CheckpointCoordinator>(config_, *session, options_.local_group, clock_, log_);
   session_ = std::move(session);
   return {};
 }
@@ -79,7 +88,8 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
     GOSSAMER_TRY_ASSIGN(point, load_checkpoint(resume_from));
   }
   const bool continues_metrics = point && point->same_config;
-  GOSSAMER_TRY(reporter_->begin(*session_, continues_metrics ? std::optional(point->manifest.step) : std::nullopt));
+  GOSSAMER_TRY(
+      reporter_->begin(*session_, continues_metrics ? std::optional(point->manifest.step) : std::nullopt));
   GOSSAMER_TRY(session_->start(*this));
   if (session_->joining() || !point) state.model_updated(state.model());
   if (point) {
@@ -150,13 +160,15 @@ void Worker::count_step(double loss, Duration compute_time) {
 
 Result<> Worker::record(double lr) {
   // Sketches are comparable only with equal seeds, and asynchronous peers are compared at different steps.
-  std::uint64_t seed = mix_seed(config_.seeds.exchange, config_.synchronization.mode == Synchronization::async ? 0 : steps_);
+  std::uint64_t seed =
+      mix_seed(config_.seeds.exchange, config_.synchronization.mode == Synchronization::async ? 0 : steps_);
   const bool sliced = options_.full_size > 0;
   if (sliced) seed = mix_seed(seed, options_.local_group.rank);
   std::vector<double> values(kSketchSize);
   sketch(OnHost<float>(device_stream(), model().span()).span(), seed, values);
   if (sliced) {
-    GOSSAMER_TRY_ASSIGN(const NodeCounts others, combine_slices(options_.local_group, session_->stats(), values));
+    GOSSAMER_TRY_ASSIGN(const NodeCounts others,
+                        combine_slices(options_.local_group, session_->stats(), values));
     reporter_->set_node_counts(others);
   }
   reporter_->record(steps_, lr, std::move(values));
@@ -227,7 +239,8 @@ Manifest Worker::describe_run() const {
 }
 
 Result<std::optional<ResumePoint>> Worker::load_checkpoint(const std::string& directory) {
-  GOSSAMER_TRY_ASSIGN(auto point, find_resume_point(*session_, options_.local_group, directory, describe_run(), log_));
+  GOSSAMER_TRY_ASSIGN(auto point,
+                      find_resume_point(*session_, options_.local_group, directory, describe_run(), log_));
   if (!point) {
     if (is_root()) log_.info("no checkpoint in {}; starting from step 0", directory);
     return point;
@@ -235,10 +248,16 @@ Result<std::optional<ResumePoint>> Worker::load_checkpoint(const std::string& di
   // A run whose length is given in epochs keeps its epoch when the global batch size changes.
   const RunLength& length = options_.reporter.length;
   const bool by_epoch = length.steps_per_epoch > 0 && config_.trainer.steps == 0 && !point->same_config;
-  const std::uint64_t step = by_epoch ? static_cast<std::uint64_t>(std::llround(point->manifest.epoch * length.steps_per_epoch)) : point->manifest.step;
+  const std::uint64_t step =
+      by_epoch ? static_cast<std::uint64_t>(std::llround(point->manifest.epoch * length.steps_per_epoch))
+               : point->manifest.step;
   if (length.steps > 0 && step > length.steps)
-    return fail(Errc::invalid_argument, fmt::format("the checkpoint in {} is at step {}, but the run ends at step {}; increase trainer.epochs or trainer.steps", directory, step, length.steps));
-  if (const auto loaded = state_->load(point->state, point->exact ? StateSource::exact : StateSource::averaged); !loaded)
+    return fail(Errc::invalid_argument, fmt::format("the checkpoint in {} is at step {}, but the run ends at "
+                                                    "step {}; increase trainer.epochs or trainer.steps",
+                                                    directory, step, length.steps));
+  if (const auto loaded =
+          state_->load(point->state, point->exact ? StateSource::exact : StateSource::averaged);
+      !loaded)
     return fail(checkpoint_path(directory, point->manifest.step), loaded.error());
   point->file.release_pages();
   set_step(step);
@@ -255,7 +274,8 @@ Result<> Worker::restore_algorithm(const ResumePoint& point) {
 
 Result<StateSource> Worker::resume(const std::string& directory) {
   if (session_->joining()) return StateSource::peer;
-  if (state_ == nullptr || last_lr_ || steps_ > 0) return fail(Errc::invalid_argument, "resume() must be called once, before the first step");
+  if (state_ == nullptr || last_lr_ || steps_ > 0)
+    return fail(Errc::invalid_argument, "resume() must be called once, before the first step");
   GOSSAMER_TRY_ASSIGN(const auto point, load_checkpoint(directory));
   if (!point) return StateSource::none;
   GOSSAMER_TRY(restore_algorithm(*point));
@@ -294,7 +314,8 @@ Result<> Worker::write_state(StateFileWriter& file) {
 }
 
 Result<> Worker::save_checkpoint(const std::string& directory, std::uint32_t keep) {
-  GOSSAMER_TRY(checkpoints_->save(directory, keep, describe_run(), [this](StateFileWriter& file) { return write_state(file); }));
+  GOSSAMER_TRY(checkpoints_->save(directory, keep, describe_run(),
+                                  [this](StateFileWriter& file) { return write_state(file); }));
   step_started_ = clock_.now();
   return {};
 }
@@ -318,7 +339,8 @@ Result<> Worker::write_results(const FinalResults& results) {
 Result<> Worker::leave() {
   if (finished_) return session_->leave();
   GOSSAMER_TRY_ASSIGN(const CheckpointStatus last, checkpoints_->wait());
-  if (stopping() && last.error.empty() && session_->aggregator() == session_->rank() && options_.local_group.is_leader())
+  if (stopping() && last.error.empty() && session_->aggregator() == session_->rank() &&
+      options_.local_group.is_leader())
     log_.info("stopped after saving a checkpoint at step {}", last.step);
   if (!elastic()) return session_->leave();
   session_->abort({Errc::interrupted, "asked to stop"});
@@ -329,7 +351,8 @@ void Worker::abort(const Error& error) {
   if (reporter_) reporter_->failed(error);
   if (!session_) return;
   if (error.code == Errc::peer_gone && elastic() && !checkpoint_dir_.empty() && state_ && state_->can_save())
-    checkpoints_->save_emergency(checkpoint_dir_, describe_run(), [this](StateFileWriter& file) { return write_state(file); });
+    checkpoints_->save_emergency(checkpoint_dir_, describe_run(),
+                                 [this](StateFileWriter& file) { return write_state(file); });
   session_->abort(error);
 }
 

@@ -139,13 +139,15 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{"wait: 10 sec", "run.yaml:1:7: wait: `sec` is not a unit of time; use ns, us, ms, s, min or h"},
         Bad{"wait: 0 s", "run.yaml:1:7: wait: 0 s is out of range; it must be in (0, 9200000000] s"},
         Bad{"wait: soon",
-            "run.yaml:1:7: wait: `soon` is not a duration; use a number and a unit, such as `10 s` or `500 ms`"},
+            "run.yaml:1:7: wait: `soon` is not a duration; use a number and a unit, such as `10 s` or `500 "
+            "ms`"},
         Bad{"size: 5 MO",
             "run.yaml:1:7: size: `MO` is not a unit of size; use B, kB, MB, GB, KiB, MiB or GiB"},
         Bad{"size: -5 MB",
             "run.yaml:1:7: size: `-5 MB` is not a size; use a number and a unit, such as `64 MiB`"},
         Bad{"list: 3", "run.yaml:1:7: list: got a single value, expected a list such as [1, 2]"},
-        Bad{"list:\n  - 1\n  - x", "run.yaml:3:5: list[1]: `x` is not an integer; the value must be at least 0"},
+        Bad{"list:\n  - 1\n  - x",
+            "run.yaml:3:5: list[1]: `x` is not an integer; the value must be at least 0"},
         Bad{"map: 3", "run.yaml:1:6: map: got a single value, expected a mapping such as {key: value}"},
         Bad{"text: [a]", "run.yaml:1:7: text: got a list, expected text"},
         Bad{"text:\nflag: true", "run.yaml:1:1: text: missing value; specify text or remove the key"},
@@ -159,21 +161,24 @@ TEST(Yaml, ReportsFirstError) {
   auto document = parsed("a: x\nb: y\n");
   document.root().count("b", 0);
   document.root().count("a", 0);
-  EXPECT_EQ(message(document.finish()), "run.yaml:2:4: b: `y` is not an integer; the value must be at least 0");
+  EXPECT_EQ(message(document.finish()),
+            "run.yaml:2:4: b: `y` is not an integer; the value must be at least 0");
 }
 
 TEST(Yaml, SyntaxErrorsIncludePosition) {
   EXPECT_EQ(rejection("a: [1, 2\nb: 3\n").substr(0, 21), "run.yaml:2:2: invalid")
       << rejection("a: [1, 2\nb: 3\n");
   EXPECT_EQ(rejection("a: 1\n\tb: 2\n").rfind("run.yaml:2:", 0), 0u) << rejection("a: 1\n\tb: 2\n");
-  EXPECT_EQ(rejection("a: *nothing\n").rfind("run.yaml:1:4: invalid YAML: ", 0), 0u) << rejection("a: *nothing\n");
+  EXPECT_EQ(rejection("a: *nothing\n").rfind("run.yaml:1:4: invalid YAML: ", 0), 0u)
+      << rejection("a: *nothing\n");
   EXPECT_EQ(rejection(std::string_view("a: \0", 4)), "run.yaml: not a text file (contains a NUL byte)");
 }
 
 TEST(Yaml, RejectsDuplicateKeysAndUnsupportedSyntax) {
   EXPECT_EQ(rejection("a: 1\nb: {x: 1, x: 2}\n"),
             "run.yaml:2:11: duplicate key `x` (first defined on line 2); remove one");
-  EXPECT_EQ(rejection("a: 1\na: 2\n"), "run.yaml:2:1: duplicate key `a` (first defined on line 1); remove one");
+  EXPECT_EQ(rejection("a: 1\na: 2\n"),
+            "run.yaml:2:1: duplicate key `a` (first defined on line 1); remove one");
   EXPECT_EQ(rejection("a: 1\n---\nb: 2\n").substr(0, 11), "run.yaml:2:");
   EXPECT_NE(rejection("a: !!binary x\n").find("tag"), std::string::npos);
   EXPECT_NE(rejection("x: &x {a: 1}\ny:\n  <<: *x\n").find("run.yaml:3:3: merge keys"), std::string::npos);

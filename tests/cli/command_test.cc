@@ -15,11 +15,11 @@
 #include <thread>
 
 #include "base/file.h"
+#include "base/version.h"
 #include "cli/doctor.h"
-#include "runtime/launcher/exit_code.h"
 #include "cli/run_command.h"
 #include "runtime/config/option_list.h"
-#include "base/version.h"
+#include "runtime/launcher/exit_code.h"
 #include "runtime/monitor/output_dir.h"
 #include "transports/libfabric/ofi.h"
 #include "transports/ucx/ucx.h"
@@ -56,7 +56,8 @@ class Command : public testing::Test {
     EXPECT_NE(binary, "") << "COMMAND_UNDER_TEST is not set; run this test through Meson";
     Outcome outcome;
     std::FILE* pipe = ::popen(
-        ("cd '" + directory_ + "' && " + environment + " '" + binary + "' " + arguments + " 2>&1").c_str(), "r");
+        ("cd '" + directory_ + "' && " + environment + " '" + binary + "' " + arguments + " 2>&1").c_str(),
+        "r");
     if (pipe == nullptr) return outcome;
     char piece[4096];
     for (std::size_t got; (got = std::fread(piece, 1, sizeof piece, pipe)) > 0;)
@@ -113,8 +114,7 @@ TEST_F(Command, RejectsInvalidConfigAndVariables) {
 
 TEST_F(Command, RejectsInvalidUserCommand) {
   expect("run --", 2, "expected a command after --");
-  expect("run --peers 2 sh train.sh", 2,
-         "unknown argument train.sh; put the command to launch after --");
+  expect("run --peers 2 sh train.sh", 2, "unknown argument train.sh; put the command to launch after --");
   expect("run -- sh", 2, "the number of peers is not set; use --peers, or specify a config file");
   expect("run none.yaml -- sh", 3, "cannot read none.yaml");
   expect("run small.yaml -- sh", 2, "use --transport ucx");
@@ -294,8 +294,8 @@ TEST(Docs, ExampleConfigIsValid) {
   const std::string text = page("run-file.md");
   const std::size_t begin = text.find("```yaml\n"), end = text.find("```", begin + 8);
   ASSERT_NE(end, std::string::npos);
-  const auto run =
-      parse_run_config(text.substr(begin + 8, end - begin - 8), "run-file.md", {.environment = Environment{}});
+  const auto run = parse_run_config(text.substr(begin + 8, end - begin - 8), "run-file.md",
+                                    {.environment = Environment{}});
   ASSERT_TRUE(run) << run.error().message;
   EXPECT_EQ(run->algorithm, "choco-sgd");
 }

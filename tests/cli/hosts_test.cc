@@ -71,10 +71,10 @@ TEST(Hosts, AreRestoredOnResume) {
 
 TEST(LaunchRequest, RoundTrips) {
   const LaunchRequest request{.kind = LaunchRequest::Kind::launch,
-                    .environment = {{"NAME", "not UTF-8: \xff\n"}},
-                    .arguments = {{"a", ""}, {"b"}},
-                    .first_rank = 7,
-                    .elastic = true};
+                              .environment = {{"NAME", "not UTF-8: \xff\n"}},
+                              .arguments = {{"a", ""}, {"b"}},
+                              .first_rank = 7,
+                              .elastic = true};
   int ends[2];
   ASSERT_EQ(::pipe(ends), 0);
   ASSERT_TRUE(write_all(ends[1], pack(request) + "next", "pipe"));

@@ -7,10 +7,10 @@
 
 #include "cli/commands.h"
 #include "runtime/metrics/jsonl.h"
-#include "runtime/monitor/output_dir.h"
 #include "runtime/metrics/summary.h"
-#include "tests/runtime/report/sample_run.h"
+#include "runtime/monitor/output_dir.h"
 #include "tests/base/temp_dir.h"
+#include "tests/runtime/report/sample_run.h"
 
 namespace gossamer {
 namespace {
@@ -48,7 +48,8 @@ TEST(ReportCommand, ReadsOutputDirectories) {
   EXPECT_EQ(run->records.size(), 60u);
   EXPECT_EQ(run->run_yaml, "algorithm: d-psgd\n");
 
-  const auto report = make_report({.directories = {dir / "dense", dir / "sparse"}, .output = dir / "out.html"});
+  const auto report =
+      make_report({.directories = {dir / "dense", dir / "sparse"}, .output = dir / "out.html"});
   ASSERT_TRUE(report) << report.error().message;
   EXPECT_THAT(report->table, HasSubstr("\ndense"));
   EXPECT_THAT(report->table, HasSubstr("10.0 kB         1.00 %"));
@@ -68,7 +69,8 @@ TEST(ReportCommand, ExpandsParentDirectory) {
   EXPECT_EQ(report->page, dir / "report.html");
   EXPECT_LT(report->table.find("\na "), report->table.find("\nb "));
   write_run(sample_run("", 1, 5), dir / "b/a");
-  const auto twice = make_report({.directories = {dir / "a", dir / "b/a", dir / "a"}, .output = dir / "r.html"});
+  const auto twice =
+      make_report({.directories = {dir / "a", dir / "b/a", dir / "a"}, .output = dir / "r.html"});
   ASSERT_TRUE(twice);
   EXPECT_THAT(twice->table, HasSubstr("/a "));
 }
@@ -79,7 +81,8 @@ TEST(ReportCommand, ReportsMissingFiles) {
   EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message,
               HasSubstr("pass an output directory of `gossamer run`"));
   put(dir / "peer-0.jsonl", "");
-  EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message, HasSubstr("nor any metrics records"));
+  EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message,
+              HasSubstr("nor any metrics records"));
   put(dir / "summary.json", "{");
   EXPECT_EQ(make_report({.directories = {dir.path()}}).error().code, Errc::corrupt);
   EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message, HasSubstr("summary.json: "));
@@ -111,8 +114,7 @@ TEST(ReportCommand, SetsExitCode) {
   const auto run = [](std::vector<std::string> args) {
     testing::internal::CaptureStdout();
     testing::internal::CaptureStderr();
-    const int code =
-        run_command_line({.name = "gossamer", .help = "", .commands = {report_command()}}, args);
+    const int code = run_command_line({.name = "gossamer", .help = "", .commands = {report_command()}}, args);
     return std::tuple(code, testing::internal::GetCapturedStdout(), testing::internal::GetCapturedStderr());
   };
   const auto [good, out, quiet] = run({"report", dir / "a", "-o", dir / "x.html"});

@@ -8,8 +8,8 @@
 #include <nlohmann/json.hpp>
 #include <sstream>
 
-#include "gossip/algorithms.h"
 #include "cli/commands.h"
+#include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/run_config.h"
 #include "topologies/topology_file.h"
@@ -21,7 +21,7 @@ class TopologyCommand : public ::testing::Test {
  protected:
   TopologyCommand()
       : directory_(std::filesystem::temp_directory_path() /
-                ("gossamer-topology-command-" + std::to_string(getpid()))) {
+                   ("gossamer-topology-command-" + std::to_string(getpid()))) {
     std::filesystem::create_directories(directory_);
   }
   ~TopologyCommand() override { std::filesystem::remove_all(directory_); }
@@ -89,8 +89,9 @@ TEST_F(TopologyCommand, CheckAgreesWithRunValidation) {
     EXPECT_EQ(reported.size(), algorithms().size());
     for (const Algorithm& algorithm : algorithms()) {
       const std::string word(algorithm.name);
-      const auto run_config = parse_run_config("{algorithm: " + word + ", trainer: {task: quadratic}}", "run",
-                                           {.sets = {{"topology.file", file}}, .environment = Environment{}});
+      const auto run_config =
+          parse_run_config("{algorithm: " + word + ", trainer: {task: quadratic}}", "run",
+                           {.sets = {{"topology.file", file}}, .environment = Environment{}});
       ASSERT_TRUE(run_config) << run_config.error().message;
       const auto starts = check_compatibility(*run_config);
       EXPECT_EQ(reported[word]["fits"], starts.has_value()) << word << " on " << name;
@@ -98,7 +99,8 @@ TEST_F(TopologyCommand, CheckAgreesWithRunValidation) {
       accepted[word] += starts.has_value();
     }
   }
-  for (const auto& [word, count] : accepted) EXPECT_GT(count, 0u) << word << " supports none of the topologies";
+  for (const auto& [word, count] : accepted)
+    EXPECT_GT(count, 0u) << word << " supports none of the topologies";
 }
 
 TEST_F(TopologyCommand, MakeAcceptsAllOptionTypes) {

@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
-PREFIX = f'gsc-{os.getpid()}'
+PREFIX = f"gsc-{os.getpid()}"
 
 
 def require(*programs):
     """Skips the test unless all programs, given as (name, Debian package), are installed."""
     for program, package in programs:
-        if not shutil.which(program, path=f'{os.environ["PATH"]}:/usr/sbin:/sbin'):
-            pytest.skip(f'{program} is not installed (Debian: {package})')
+        if not shutil.which(program, path=f"{os.environ['PATH']}:/usr/sbin:/sbin"):
+            pytest.skip(f"{program} is not installed (Debian: {package})")
 
 
 def run(*args, **options):
@@ -31,8 +31,8 @@ def wait_until(condition, description, seconds=60):
     """Polls `condition` until it is true, and fails the test on timeout."""
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, f'timed out after {seconds} s waiting for {description}'
-        time.sleep(.05)
+        assert time.monotonic() < deadline, f"timed out after {seconds} s waiting for {description}"
+        time.sleep(0.05)
 
 
 class Host:
@@ -40,17 +40,52 @@ class Host:
 
     def __init__(self, name, namespace, directory):
         self.name = name
-        script = (f'hostname {name}; mount --bind {directory}/hosts /etc/hosts; mount --bind /dev/null /etc/resolv.conf; '
-                  'mount -t tmpfs tmpfs /dev/shm; mkdir -p /run/sshd; echo ready; cat')
-        self.init_process = subprocess.Popen(['ip', 'netns', 'exec', namespace, 'unshare', '--mount', '--uts', '--ipc', '--pid', '--fork',
-                                        '--mount-proc', '--kill-child', 'bash', '-c', f'{script}; exit'],
-                                       stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        assert self.init_process.stdout.readline() == 'ready\n', f'cannot create host {name}'
-        self.first = int(Path(f'/proc/{self.init_process.pid}/task/{self.init_process.pid}/children').read_text())
+        script = (
+            f"hostname {name}; mount --bind {directory}/hosts /etc/hosts; mount --bind /dev/null /etc/resolv.conf; "
+            "mount -t tmpfs tmpfs /dev/shm; mkdir -p /run/sshd; echo ready; cat"
+        )
+        self.init_process = subprocess.Popen(
+            [
+                "ip",
+                "netns",
+                "exec",
+                namespace,
+                "unshare",
+                "--mount",
+                "--uts",
+                "--ipc",
+                "--pid",
+                "--fork",
+                "--mount-proc",
+                "--kill-child",
+                "bash",
+                "-c",
+                f"{script}; exit",
+            ],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        assert self.init_process.stdout.readline() == "ready\n", f"cannot create host {name}"
+        self.first = int(
+            Path(f"/proc/{self.init_process.pid}/task/{self.init_process.pid}/children").read_text()
+        )
 
     def args(self, command):
-        return ['nsenter', '--target', str(self.first), '--mount', '--uts', '--ipc', '--net', '--pid', 'env', '-C', os.getcwd(),
-                *command]
+        return [
+            "nsenter",
+            "--target",
+            str(self.first),
+            "--mount",
+            "--uts",
+            "--ipc",
+            "--net",
+            "--pid",
+            "env",
+            "-C",
+            os.getcwd(),
+            *command,
+        ]
 
     def start(self, *command, **options):
         return subprocess.Popen(self.args(command), **options)
@@ -60,8 +95,10 @@ class Host:
 
     def processes(self, text):
         """Returns the PID and command line of each process that matches the pattern."""
-        found = subprocess.run(self.args(['pgrep', '--full', '--list-full', text]), capture_output=True, text=True).stdout
-        return [line for line in found.splitlines() if 'pgrep' not in line]
+        found = subprocess.run(
+            self.args(["pgrep", "--full", "--list-full", text]), capture_output=True, text=True
+        ).stdout
+        return [line for line in found.splitlines() if "pgrep" not in line]
 
 
 class Cluster:
@@ -76,46 +113,69 @@ class Cluster:
 
     def __enter__(self):
         if os.geteuid() != 0:
-            pytest.skip('needs root for network namespaces')
-        require(('ip', 'iproute2'))
+            pytest.skip("needs root for network namespaces")
+        require(("ip", "iproute2"))
         self.close()
-        lines = [f'10.80.0.{i + 1} n{i + 1}' for i in range(self.count)]
-        (self.directory / 'hosts').write_text('\n'.join(['127.0.0.1 localhost', *lines, '']))
+        lines = [f"10.80.0.{i + 1} n{i + 1}" for i in range(self.count)]
+        (self.directory / "hosts").write_text("\n".join(["127.0.0.1 localhost", *lines, ""]))
         try:
-            run('ip', 'netns', 'add', f'{PREFIX}-hub')
+            run("ip", "netns", "add", f"{PREFIX}-hub")
             for network in range(self.networks):
-                run('ip', '-n', f'{PREFIX}-hub', 'link', 'add', f'br{network}', 'type', 'bridge')
-                run('ip', '-n', f'{PREFIX}-hub', 'link', 'set', f'br{network}', 'up')
+                run("ip", "-n", f"{PREFIX}-hub", "link", "add", f"br{network}", "type", "bridge")
+                run("ip", "-n", f"{PREFIX}-hub", "link", "set", f"br{network}", "up")
             for i in range(self.count):
-                namespace = f'{PREFIX}-n{i + 1}'
-                run('ip', 'netns', 'add', namespace)
-                run('ip', '-n', namespace, 'link', 'set', 'lo', 'up')
+                namespace = f"{PREFIX}-n{i + 1}"
+                run("ip", "netns", "add", namespace)
+                run("ip", "-n", namespace, "link", "set", "lo", "up")
                 for network in range(self.networks):
-                    interface, port = f'eth{network}', f'port{i}-{network}'
-                    run('ip', 'link', 'add', interface, 'netns', namespace, 'type', 'veth', 'peer', 'name', port, 'netns', f'{PREFIX}-hub')
-                    run('ip', '-n', f'{PREFIX}-hub', 'link', 'set', port, 'master', f'br{network}', 'up')
-                    run('ip', '-n', namespace, 'addr', 'add', f'10.{80 + network}.0.{i + 1}/24', 'dev', interface)
-                    run('ip', '-n', namespace, 'link', 'set', interface, 'up')
-                self.hosts.append(Host(f'n{i + 1}', namespace, self.directory))
+                    interface, port = f"eth{network}", f"port{i}-{network}"
+                    run(
+                        "ip",
+                        "link",
+                        "add",
+                        interface,
+                        "netns",
+                        namespace,
+                        "type",
+                        "veth",
+                        "peer",
+                        "name",
+                        port,
+                        "netns",
+                        f"{PREFIX}-hub",
+                    )
+                    run("ip", "-n", f"{PREFIX}-hub", "link", "set", port, "master", f"br{network}", "up")
+                    run(
+                        "ip",
+                        "-n",
+                        namespace,
+                        "addr",
+                        "add",
+                        f"10.{80 + network}.0.{i + 1}/24",
+                        "dev",
+                        interface,
+                    )
+                    run("ip", "-n", namespace, "link", "set", interface, "up")
+                self.hosts.append(Host(f"n{i + 1}", namespace, self.directory))
         except subprocess.CalledProcessError as error:
             self.close()
-            pytest.skip(f'cannot create network namespaces: {error.stderr.strip()}')
+            pytest.skip(f"cannot create network namespaces: {error.stderr.strip()}")
         return self
 
     def __exit__(self, *_):
         self.close()
 
-    def set_links(self, host, state='down', networks=None):
+    def set_links(self, host, state="down", networks=None):
         """Disconnects a host from the given networks (default: all), or reconnects it with state='up'."""
         for network in networks or range(self.networks):
-            run('ip', '-n', f'{PREFIX}-hub', 'link', 'set', f'port{host}-{network}', state)
+            run("ip", "-n", f"{PREFIX}-hub", "link", "set", f"port{host}-{network}", state)
 
     def close(self):
         for host in self.hosts:
             host.init_process.kill()
             host.init_process.wait()
         self.hosts = []
-        for namespace in run('ip', 'netns').split():
-            owner = re.fullmatch(r'gsc-(\d+)-\w+', namespace)
-            if owner and (namespace.startswith(PREFIX) or not Path(f'/proc/{owner[1]}').exists()):
-                run('ip', 'netns', 'del', namespace)
+        for namespace in run("ip", "netns").split():
+            owner = re.fullmatch(r"gsc-(\d+)-\w+", namespace)
+            if owner and (namespace.startswith(PREFIX) or not Path(f"/proc/{owner[1]}").exists()):
+                run("ip", "netns", "del", namespace)

@@ -17,16 +17,16 @@ from pathlib import Path
 
 import pytest
 from hosts import require, wait_until
-from runs import GOSSAMER, RUN, cluster, wait_for, slurm, ssh, start
+from runs import GOSSAMER, RUN, cluster, slurm, ssh, start, wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / 'tests' / 'docs'))
+sys.path.append(str(ROOT / "tests" / "docs"))
 
 import run_pages  # noqa: E402
 
 pytestmark = pytest.mark.full
 
-TRAIN = '''
+TRAIN = """
 import gossamer, numpy
 model = numpy.zeros(3, 'float32')
 session = gossamer.Session(model, algorithm='d-psgd', out=None)
@@ -35,208 +35,247 @@ for step in range(100):
     session.exchange(model, .1)
 session.finish(model)
 assert session.world_size == 8 and abs(model[0] - 3.5) < .01, model
-'''
-PAGE = (ROOT / 'docs' / 'clusters.md').read_text()
-GPU_PAGE = (ROOT / 'docs' / 'gpu.md').read_text()
+"""
+PAGE = (ROOT / "docs" / "clusters.md").read_text()
+GPU_PAGE = (ROOT / "docs" / "gpu.md").read_text()
 
 
 @functools.cache
 def prepare():
     """Writes the files that the page refers to, and returns the environment for its commands."""
     directory = cluster().directory
-    (directory / 'run.yaml').write_text(RUN.replace('peers: 4', 'peers: 8'))
-    (directory / 'train.py').write_text(TRAIN)
-    return {'PATH': f'{Path(GOSSAMER).parent}:{os.environ["PATH"]}', 'GOSSAMER_SSH': ssh().command,
-            'OMPI_MCA_plm_rsh_agent': ssh().command, 'OMPI_ALLOW_RUN_AS_ROOT': 1, 'OMPI_ALLOW_RUN_AS_ROOT_CONFIRM': 1}
+    (directory / "run.yaml").write_text(RUN.replace("peers: 4", "peers: 8"))
+    (directory / "train.py").write_text(TRAIN)
+    return {
+        "PATH": f"{Path(GOSSAMER).parent}:{os.environ['PATH']}",
+        "GOSSAMER_SSH": ssh().command,
+        "OMPI_MCA_plm_rsh_agent": ssh().command,
+        "OMPI_ALLOW_RUN_AS_ROOT": 1,
+        "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": 1,
+    }
 
 
 def blocks(title):
     """Yields the language, text and `not run` annotation of each code block in a section."""
-    begin = PAGE.index(f'\n## {title}\n') if title else 0
-    section = PAGE[begin:PAGE.find('\n## ', begin + 1)]
+    begin = PAGE.index(f"\n## {title}\n") if title else 0
+    section = PAGE[begin : PAGE.find("\n## ", begin + 1)]
     for block in run_pages.BLOCK.finditer(section):
         mark = run_pages.NOT_RUN.search(section, 0, block.start())
-        if mark or block[1] == 'text':
+        if mark or block[1] == "text":
             yield block[1], block[2], mark and mark[1]
 
 
 def run(title, **env):
     """Runs a section and returns the output of its last command."""
-    output = ''
+    output = ""
     env = prepare() | env
     for language, text, mark in blocks(title):
-        if language == 'text':
+        if language == "text":
             run_pages.compare(text, output)
-        elif text.startswith('#!') or language == 'yaml':
-            (cluster().directory / re.search('# (.*)', text)[1]).write_text(text)
-        elif 'pages_test.py' in mark:
-            lines = [text + '# on n1', text + '# on n2'] if 'on each host' in mark else text.splitlines()
-            hosts = [re.search(r'# on n(\d)$', line) for line in lines]
+        elif text.startswith("#!") or language == "yaml":
+            (cluster().directory / re.search("# (.*)", text)[1]).write_text(text)
+        elif "pages_test.py" in mark:
+            lines = [text + "# on n1", text + "# on n2"] if "on each host" in mark else text.splitlines()
+            hosts = [re.search(r"# on n(\d)$", line) for line in lines]
             if not any(hosts):
                 lines, hosts = [text], [None]
-            running = [start('bash', '-euo', 'pipefail', '-c', line, host=int(host[1]) - 1 if host else 0, **env)
-                       for line, host in zip(lines, hosts)]
-            output = ''.join(wait_for(item) for item in running)
+            running = [
+                start("bash", "-euo", "pipefail", "-c", line, host=int(host[1]) - 1 if host else 0, **env)
+                for line, host in zip(lines, hosts)
+            ]
+            output = "".join(wait_for(item) for item in running)
     return output
 
 
 def test_introduction():
-    pytest.importorskip('numpy')
-    run('')
+    pytest.importorskip("numpy")
+    run("")
 
 
 def test_ssh():
-    run('ssh')
+    run("ssh")
 
 
 def test_slurm():
-    job = re.search(r'Submitted batch job (\d+)', run('Slurm', GOSSAMER_TRAINER_MIN_STEP_TIME='50ms', **slurm().env))[1]
-    out = cluster().directory / f'out/run-{job}.0'
+    job = re.search(
+        r"Submitted batch job (\d+)", run("Slurm", GOSSAMER_TRAINER_MIN_STEP_TIME="50ms", **slurm().env)
+    )[1]
+    out = cluster().directory / f"out/run-{job}.0"
 
     def state():
-        return slurm().run('squeue', '--noheader', '--format=%T', '-j', job, check=False).strip()
+        return slurm().run("squeue", "--noheader", "--format=%T", "-j", job, check=False).strip()
 
     def has_metrics():
-        file = out / 'peer-7.jsonl'
+        file = out / "peer-7.jsonl"
         return file.exists() and file.stat().st_size > 0
-    wait_until(has_metrics, 'the first metrics')
-    slurm().run('scancel', '--signal=USR1', job)
-    wait_until(lambda: state() == 'PENDING', 'the job to be queued again')
-    log = cluster().directory / f'slurm-{job}.out'
+
+    wait_until(has_metrics, "the first metrics")
+    slurm().run("scancel", "--signal=USR1", job)
+    wait_until(lambda: state() == "PENDING", "the job to be queued again")
+    log = cluster().directory / f"slurm-{job}.out"
 
     def resume_count():
-        return len(re.findall(r'resuming from step [1-9]\d* of', log.read_text()))
-    slurm().run('scontrol', 'update', f'jobid={job}', 'starttime=now+2')
-    wait_until(resume_count, 'the second start')
-    victim = cluster().hosts[1].processes('gossamer peer run.yaml')[-1].split()[0]
-    cluster().hosts[1].run('kill', '-KILL', victim)
-    wait_until(lambda: state() == 'PENDING', 'the job to be queued again after the loss of a peer')
-    assert re.findall(r'(.*)gossamer: peer \d on n2 \(pid \d+\) is gone', log.read_text()) == ['[peer 0] '], log.read_text()
-    assert re.search(r'gossamer: run `gossamer peer out/run-\d+.0 --resume` to resume from step', log.read_text()), log.read_text()
-    slurm().run('scontrol', 'update', f'jobid={job}', 'starttime=now+2')
-    wait_until((out / 'model.safetensors').exists, 'the model', 60)
+        return len(re.findall(r"resuming from step [1-9]\d* of", log.read_text()))
+
+    slurm().run("scontrol", "update", f"jobid={job}", "starttime=now+2")
+    wait_until(resume_count, "the second start")
+    victim = cluster().hosts[1].processes("gossamer peer run.yaml")[-1].split()[0]
+    cluster().hosts[1].run("kill", "-KILL", victim)
+    wait_until(lambda: state() == "PENDING", "the job to be queued again after the loss of a peer")
+    assert re.findall(r"(.*)gossamer: peer \d on n2 \(pid \d+\) is gone", log.read_text()) == ["[peer 0] "], (
+        log.read_text()
+    )
+    assert re.search(
+        r"gossamer: run `gossamer peer out/run-\d+.0 --resume` to resume from step", log.read_text()
+    ), log.read_text()
+    slurm().run("scontrol", "update", f"jobid={job}", "starttime=now+2")
+    wait_until((out / "model.safetensors").exists, "the model", 60)
     assert resume_count() == 2, log.read_text()
-    wait_until(lambda: not state(), 'the end of the job')
-    [again] = [text for _, text, _ in blocks('Slurm') if 'peer out/run-1234.0 --resume' in text]
-    output = wait_for(start('bash', '-c', again.replace('1234', job), **slurm().env, **prepare()))
-    assert 'resuming from step' in output, output
+    wait_until(lambda: not state(), "the end of the job")
+    [again] = [text for _, text, _ in blocks("Slurm") if "peer out/run-1234.0 --resume" in text]
+    output = wait_for(start("bash", "-c", again.replace("1234", job), **slurm().env, **prepare()))
+    assert "resuming from step" in output, output
 
 
 def test_requeue_exit_codes():
     """Runs the job script with a fake srun that exits with a given status, and a fake scontrol."""
-    [script] = [text for _, text, _ in blocks('Slurm') if text.startswith('#!')]
+    [script] = [text for _, text, _ in blocks("Slurm") if text.startswith("#!")]
     with tempfile.TemporaryDirectory() as directory:
-        for name, text in (('srun', 'exit $STATUS'), ('scontrol', 'echo "$@"')):
-            Path(directory, name).write_text(f'#!/bin/sh\n{text}\n')
+        for name, text in (("srun", "exit $STATUS"), ("scontrol", 'echo "$@"')):
+            Path(directory, name).write_text(f"#!/bin/sh\n{text}\n")
             Path(directory, name).chmod(0o755)
 
         def run_script(status):
-            result = subprocess.run(['bash', '-c', script], cwd=directory, text=True, stdout=subprocess.PIPE,
-                                   env={'PATH': f'{directory}:{os.environ["PATH"]}', 'STATUS': str(status), 'SLURM_JOB_ID': '7'})
+            result = subprocess.run(
+                ["bash", "-c", script],
+                cwd=directory,
+                text=True,
+                stdout=subprocess.PIPE,
+                env={"PATH": f"{directory}:{os.environ['PATH']}", "STATUS": str(status), "SLURM_JOB_ID": "7"},
+            )
             return result.returncode, result.stdout
+
         for status in 0, 1, 2, 4, 9, 10, 11:  # a retry would give the same result
-            assert run_script(status) == (status, ''), status
+            assert run_script(status) == (status, ""), status
         for status in 5, 6, 130, 137, 138:  # 138: SIGUSR1 arrived before the handler was installed
-            assert run_script(status) == (status, 'requeue 7\n'), status
-        summary = Path(directory, 'out', 'run-7.0', 'summary.json')
+            assert run_script(status) == (status, "requeue 7\n"), status
+        summary = Path(directory, "out", "run-7.0", "summary.json")
         summary.parent.mkdir(parents=True)
         summary.touch()
-        assert run_script(137) == (0, ''), 'an elastic run finished despite a killed peer'
+        assert run_script(137) == (0, ""), "an elastic run finished despite a killed peer"
 
 
 def test_scancel_does_not_requeue():
-    [script] = [text for _, text, _ in blocks('Slurm') if text.startswith('#!')]
-    (cluster().directory / 'job.sh').write_text(script)
-    job = re.search(r'\d+', wait_for(start('sbatch', 'job.sh', GOSSAMER_TRAINER_MIN_STEP_TIME='1s', **slurm().env, **prepare())))[0]
-    wait_until((cluster().directory / f'out/run-{job}.0/peer-7.jsonl').exists, 'the peers')
-    slurm().run('scancel', job)
-    wait_until(lambda: not any(host.processes('gossamer peer') for host in cluster().hosts), 'the peers to exit')
-    wait_until(lambda: 'COMPLETING' not in slurm().run('scontrol', 'show', 'job', job), 'the job to exit')
-    assert 'JobState=CANCELLED' in slurm().run('scontrol', 'show', 'job', job), slurm().run('scontrol', 'show', 'job', job)
+    [script] = [text for _, text, _ in blocks("Slurm") if text.startswith("#!")]
+    (cluster().directory / "job.sh").write_text(script)
+    job = re.search(
+        r"\d+",
+        wait_for(start("sbatch", "job.sh", GOSSAMER_TRAINER_MIN_STEP_TIME="1s", **slurm().env, **prepare())),
+    )[0]
+    wait_until((cluster().directory / f"out/run-{job}.0/peer-7.jsonl").exists, "the peers")
+    slurm().run("scancel", job)
+    wait_until(
+        lambda: not any(host.processes("gossamer peer") for host in cluster().hosts), "the peers to exit"
+    )
+    wait_until(lambda: "COMPLETING" not in slurm().run("scontrol", "show", "job", job), "the job to exit")
+    assert "JobState=CANCELLED" in slurm().run("scontrol", "show", "job", job), slurm().run(
+        "scontrol", "show", "job", job
+    )
 
 
 def test_infiniband_example():
     directory = cluster().directory
-    (directory / 'examples').symlink_to(ROOT / 'examples')
-    [[_, command, _]] = blocks('Slurm with InfiniBand')
+    (directory / "examples").symlink_to(ROOT / "examples")
+    [[_, command, _]] = blocks("Slurm with InfiniBand")
     command = command.replace("'n[1-8]'", "'n[1-2]' --nodes=2 --ntasks-per-node=4 --parsable")
 
     def submit(**env):
-        job = wait_for(start('sh', '-c', command, **slurm().env, **prepare(), **env)).strip()
-        wait_until(lambda: not slurm().run('squeue', '--noheader', '-j', job), 'the job to exit')
-        return job, slurm().run('scontrol', 'show', 'job', job) + (directory / f'slurm-{job}.out').read_text()
+        job = wait_for(start("sh", "-c", command, **slurm().env, **prepare(), **env)).strip()
+        wait_until(lambda: not slurm().run("squeue", "--noheader", "-j", job), "the job to exit")
+        return job, slurm().run("scontrol", "show", "job", job) + (directory / f"slurm-{job}.out").read_text()
 
-    job, log = submit(GOSSAMER_TRANSPORT_UCX_TLS='tcp,sm,self')
-    assert 'JobState=COMPLETED' in log, log
-    out = directory / f'out/config-{job}.0'
-    assert 'two switches' in (out / 'run.yaml').read_text()
-    assert json.loads((out / 'summary.json').read_text())['mean_model']['accuracy'] > 0.9
-    if not list(Path('/sys/class/infiniband').glob('*')):
+    job, log = submit(GOSSAMER_TRANSPORT_UCX_TLS="tcp,sm,self")
+    assert "JobState=COMPLETED" in log, log
+    out = directory / f"out/config-{job}.0"
+    assert "two switches" in (out / "run.yaml").read_text()
+    assert json.loads((out / "summary.json").read_text())["mean_model"]["accuracy"] > 0.9
+    if not list(Path("/sys/class/infiniband").glob("*")):
         _, log = submit()
-        assert 'JobState=FAILED' in log and 'Restarts=0' in log, log
+        assert "JobState=FAILED" in log and "Restarts=0" in log, log
 
 
 def test_sweep_job_array():
     directory = cluster().directory
-    (directory / 'sweep.yaml').write_text('base: run.yaml\nseeds: 2\npoints: 1\nbudget: {steps: 5}\ngrid: {peers: [2, 3, 4]}\n')
-    merge = re.search(r'Submitted batch job (\d+)', run('Sweeps as job arrays', **slurm().env))[1]
-    wait_until((directory / 'out/sweep/report.html').exists, 'the merge job')
-    assert '; 0 runs to do' in (directory / f'slurm-{merge}.out').read_text()
-    wait_for(start(GOSSAMER, 'sweep', 'sweep.yaml', '--out', 'unsharded'))
-    assert (directory / 'out/sweep/results.csv').read_text() == (directory / 'unsharded/results.csv').read_text()
+    (directory / "sweep.yaml").write_text(
+        "base: run.yaml\nseeds: 2\npoints: 1\nbudget: {steps: 5}\ngrid: {peers: [2, 3, 4]}\n"
+    )
+    merge = re.search(r"Submitted batch job (\d+)", run("Sweeps as job arrays", **slurm().env))[1]
+    wait_until((directory / "out/sweep/report.html").exists, "the merge job")
+    assert "; 0 runs to do" in (directory / f"slurm-{merge}.out").read_text()
+    wait_for(start(GOSSAMER, "sweep", "sweep.yaml", "--out", "unsharded"))
+    assert (directory / "out/sweep/results.csv").read_text() == (
+        directory / "unsharded/results.csv"
+    ).read_text()
 
 
 def test_mpi():
-    require(('mpirun', 'openmpi-bin'))
-    run('MPI')
+    require(("mpirun", "openmpi-bin"))
+    run("MPI")
 
 
 def test_torchrun():
-    if not shutil.which('torchrun', path=prepare()['PATH']):
-        pytest.skip('PyTorch is not installed')
-    run('torchrun')
+    if not shutil.which("torchrun", path=prepare()["PATH"]):
+        pytest.skip("PyTorch is not installed")
+    run("torchrun")
 
 
 def test_manual_launch():
-    run('Manual launch')
+    run("Manual launch")
 
 
 def test_kubernetes():
     """Emulates each pod with the command, DNS name and environment that the Job specifies."""
-    [[_, text, _]] = blocks('Kubernetes')
-    command = [arg.strip(' "') for arg in re.search(r'command: \[(.*)\]', text)[1].split(',')]
-    key = cluster().directory / 'secret'
-    subprocess.run(f'umask 077; openssl rand -hex 32 > {shlex.quote(str(key))}', shell=True, check=True)
-    pods = [start(*command, host=rank % 3, GOSSAMER_RANK=rank, GOSSAMER_KEY_FILE=key, **prepare()) for rank in range(4)]
-    with (cluster().directory / 'hosts').open('a') as names:
-        names.write('10.80.0.1 train-0.train\n')
+    [[_, text, _]] = blocks("Kubernetes")
+    command = [arg.strip(' "') for arg in re.search(r"command: \[(.*)\]", text)[1].split(",")]
+    key = cluster().directory / "secret"
+    subprocess.run(f"umask 077; openssl rand -hex 32 > {shlex.quote(str(key))}", shell=True, check=True)
+    pods = [
+        start(*command, host=rank % 3, GOSSAMER_RANK=rank, GOSSAMER_KEY_FILE=key, **prepare())
+        for rank in range(4)
+    ]
+    with (cluster().directory / "hosts").open("a") as names:
+        names.write("10.80.0.1 train-0.train\n")
     for pod in pods:
         wait_for(pod)
-    assert (cluster().directory / 'out/train/model.safetensors').exists()
+    assert (cluster().directory / "out/train/model.safetensors").exists()
 
 
 def test_nodes_as_peers():
-    if not shutil.which('torchrun', path=prepare()['PATH']):
-        pytest.skip('PyTorch is not installed')
-    [script] = [block[2] for block in run_pages.BLOCK.finditer(GPU_PAGE) if block[2].startswith('# nodes.py')]
-    [command] = re.findall(r'^gossamer run --hosts .*', GPU_PAGE, re.M)
-    (cluster().directory / 'nodes.py').write_text(script)
-    output = wait_for(start('sh', '-c', command, **prepare()))
+    if not shutil.which("torchrun", path=prepare()["PATH"]):
+        pytest.skip("PyTorch is not installed")
+    [script] = [block[2] for block in run_pages.BLOCK.finditer(GPU_PAGE) if block[2].startswith("# nodes.py")]
+    [command] = re.findall(r"^gossamer run --hosts .*", GPU_PAGE, re.M)
+    (cluster().directory / "nodes.py").write_text(script)
+    output = wait_for(start("sh", "-c", command, **prepare()))
     for rank in range(4):
-        assert f'process {rank} of 4, node {rank // 2} of 2: loss' in output, output
-    (cluster().directory / 'dies.py').write_text(script.replace('    loss.backward()', '    loss.backward()\n    if step == 50 and gossip.rank == 3: '
-                                                             'import os; os.kill(os.getpid(), 9)'))
-    output = wait_for(start('sh', '-c', command.replace('nodes.py', 'dies.py'), **prepare()), 5)
-    assert 'peer 3 (n2) was killed by signal 9' in output.splitlines()[-1], output
+        assert f"process {rank} of 4, node {rank // 2} of 2: loss" in output, output
+    (cluster().directory / "dies.py").write_text(
+        script.replace(
+            "    loss.backward()",
+            "    loss.backward()\n    if step == 50 and gossip.rank == 3: import os; os.kill(os.getpid(), 9)",
+        )
+    )
+    output = wait_for(start("sh", "-c", command.replace("nodes.py", "dies.py"), **prepare()), 5)
+    assert "peer 3 (n2) was killed by signal 9" in output.splitlines()[-1], output
 
 
 def test_several_networks():
-    run('Several networks')
+    run("Several networks")
 
 
 def test_troubleshooting_quotes_real_messages():
     program = Path(GOSSAMER).read_bytes()
-    messages = re.findall(r'^\|[^|`]*`([^`]+)`', PAGE[PAGE.index('\n## Troubleshooting'):], re.M)
+    messages = re.findall(r"^\|[^|`]*`([^`]+)`", PAGE[PAGE.index("\n## Troubleshooting") :], re.M)
     assert len(messages) > 5
     for message in messages:
         assert message.encode() in program, message

@@ -13,15 +13,15 @@ from ssh import Ssh
 
 ROOT = Path(__file__).resolve().parents[2]
 
-GOSSAMER = os.environ['COMMAND_UNDER_TEST']
-RUN = f'''algorithm: d-psgd
+GOSSAMER = os.environ["COMMAND_UNDER_TEST"]
+RUN = f"""algorithm: d-psgd
 topology: {{family: ring, peers: 4}}
 trainer:
   task: mlp
   hidden: [16]
   data: {{format: idx, images: {ROOT}/examples/data/digits-images.idx3.gz, labels: {ROOT}/examples/data/digits-labels.idx1.gz}}
   steps: 40
-'''
+"""
 
 
 _cleanup = contextlib.ExitStack()
@@ -30,10 +30,10 @@ _cleanup = contextlib.ExitStack()
 @functools.cache
 def cluster():
     """Returns the current module's three-host cluster, creating it on first use."""
-    directory = _cleanup.enter_context(tempfile.TemporaryDirectory(prefix='gossamer-cluster-'))
+    directory = _cleanup.enter_context(tempfile.TemporaryDirectory(prefix="gossamer-cluster-"))
     hosts = _cleanup.enter_context(Cluster(3, directory, networks=2))
     _cleanup.callback(os.chdir, os.getcwd())
-    (hosts.directory / 'run.yaml').write_text(RUN)
+    (hosts.directory / "run.yaml").write_text(RUN)
     return hosts
 
 
@@ -50,9 +50,11 @@ def ssh():
 @functools.cache
 def expected():
     """Returns the reference model from a single-host run."""
-    out = cluster().directory / 'expected'
-    subprocess.run([GOSSAMER, 'run', str(cluster().directory / 'run.yaml'), '--quiet', '--out', str(out)], check=True)
-    return (out / 'model.safetensors').read_bytes()
+    out = cluster().directory / "expected"
+    subprocess.run(
+        [GOSSAMER, "run", str(cluster().directory / "run.yaml"), "--quiet", "--out", str(out)], check=True
+    )
+    return (out / "model.safetensors").read_bytes()
 
 
 def shut_down():
@@ -65,20 +67,27 @@ def shut_down():
 def start(*command, host=0, **env):
     """Starts a command on a host, in the shared directory."""
     os.chdir(cluster().directory)
-    settings = [f'{name}={value}' for name, value in env.items()]
-    return cluster().hosts[host].start('env', *settings, *map(str, command), text=True, stdout=subprocess.PIPE,
-                                       stderr=subprocess.STDOUT)
+    settings = [f"{name}={value}" for name, value in env.items()]
+    return (
+        cluster()
+        .hosts[host]
+        .start(
+            "env", *settings, *map(str, command), text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        )
+    )
 
 
 def wait_for(process, status=0):
     output = process.communicate(timeout=100)[0]
-    assert process.returncode == status, f'{process.args} exited with {process.returncode}:\n{output}'
+    assert process.returncode == status, f"{process.args} exited with {process.returncode}:\n{output}"
     return output
 
 
 def assert_reference_model(out):
-    assert (cluster().directory / out / 'model.safetensors').read_bytes() == expected(), f'{out} differs from the single-host model'
+    assert (cluster().directory / out / "model.safetensors").read_bytes() == expected(), (
+        f"{out} differs from the single-host model"
+    )
 
 
 def peer(out, *extra):
-    return [GOSSAMER, 'peer', 'run.yaml', '--quiet', '--out', out, *extra]
+    return [GOSSAMER, "peer", "run.yaml", "--quiet", "--out", out, *extra]

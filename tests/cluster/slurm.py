@@ -6,7 +6,7 @@ import subprocess
 
 from hosts import require, wait_until
 
-CONFIGURATION = '''ClusterName=test
+CONFIGURATION = """ClusterName=test
 SlurmctldHost=n1
 AuthType=auth/munge
 AuthInfo=socket={directory}/munge/socket
@@ -33,48 +33,68 @@ MinJobAge=300
 KillWait=5
 NodeName=n[1-{nodes}] CPUs=16 State=UNKNOWN
 PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP
-'''
+"""
 
 
 class Slurm:
     """A Slurm cluster. Client commands run on the first host: slurm.run('srun', '-n', '2', 'hostname')."""
 
     def __init__(self, cluster):
-        require(('slurmctld', 'slurm-wlm'), ('munged', 'munge'))
-        self.cluster, self.directory = cluster, cluster.directory / 'slurm'
-        self.env = {'SLURM_CONF': str(self.directory / 'slurm.conf')}
+        require(("slurmctld", "slurm-wlm"), ("munged", "munge"))
+        self.cluster, self.directory = cluster, cluster.directory / "slurm"
+        self.env = {"SLURM_CONF": str(self.directory / "slurm.conf")}
         self.daemons = []
 
     def __enter__(self):
-        munge = self.directory / 'munge'
-        for directory in (self.directory, munge, self.directory / 'state'):
+        munge = self.directory / "munge"
+        for directory in (self.directory, munge, self.directory / "state"):
             directory.mkdir()
             directory.chmod(0o755)
-        (self.directory / 'slurm.conf').write_text(CONFIGURATION.format(directory=self.directory, nodes=len(self.cluster.hosts)))
-        (self.directory / 'cgroup.conf').write_text('CgroupPlugin=cgroup/v1\n')  # required by slurmd
-        (munge / 'key').write_bytes(b'a key for tests only' * 4)
-        (munge / 'key').chmod(0o600)
+        (self.directory / "slurm.conf").write_text(
+            CONFIGURATION.format(directory=self.directory, nodes=len(self.cluster.hosts))
+        )
+        (self.directory / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # required by slurmd
+        (munge / "key").write_bytes(b"a key for tests only" * 4)
+        (munge / "key").chmod(0o600)
         first = self.cluster.hosts[0]
-        files = {'socket': 'socket', 'key-file': 'key', 'pid-file': 'pid', 'log-file': 'log', 'seed-file': 'seed'}
-        self._start(first, 'munged', '--foreground', '--force', *(f'--{option}={munge}/{file}' for option, file in files.items()))
-        wait_until((munge / 'socket').exists, 'munged')
-        self._start(first, 'slurmctld', '-D')
+        files = {
+            "socket": "socket",
+            "key-file": "key",
+            "pid-file": "pid",
+            "log-file": "log",
+            "seed-file": "seed",
+        }
+        self._start(
+            first,
+            "munged",
+            "--foreground",
+            "--force",
+            *(f"--{option}={munge}/{file}" for option, file in files.items()),
+        )
+        wait_until((munge / "socket").exists, "munged")
+        self._start(first, "slurmctld", "-D")
         for host in self.cluster.hosts:
-            self._start(host, 'slurmd', '-D', '-N', host.name)
-        wait_until(lambda: 'idle\n' == self.run('sinfo', '--noheader', '--format=%t', check=False), 'the Slurm nodes')
+            self._start(host, "slurmd", "-D", "-N", host.name)
+        wait_until(
+            lambda: "idle\n" == self.run("sinfo", "--noheader", "--format=%t", check=False), "the Slurm nodes"
+        )
         return self
 
     def _start(self, host, program, *args):
-        path = shutil.which(program, path=f'{os.environ["PATH"]}:/usr/sbin')
-        log = open(self.directory / f'{program}.{host.name}.err', 'w')
+        path = shutil.which(program, path=f"{os.environ['PATH']}:/usr/sbin")
+        log = open(self.directory / f"{program}.{host.name}.err", "w")
         self.daemons.append(host.start(*self.args(path, *args), stdout=subprocess.DEVNULL, stderr=log))
 
     def args(self, *command):
-        return ['env', *(f'{name}={value}' for name, value in self.env.items()), *command]
+        return ["env", *(f"{name}={value}" for name, value in self.env.items()), *command]
 
     def run(self, *command, check=True):
-        result = subprocess.run(self.cluster.hosts[0].args(self.args(*command)), capture_output=True, text=True)
-        assert result.returncode == 0 or not check, f'{command} exited with {result.returncode}:\n{result.stdout}{result.stderr}'
+        result = subprocess.run(
+            self.cluster.hosts[0].args(self.args(*command)), capture_output=True, text=True
+        )
+        assert result.returncode == 0 or not check, (
+            f"{command} exited with {result.returncode}:\n{result.stdout}{result.stderr}"
+        )
         return result.stdout
 
     def __exit__(self, *_):

@@ -30,9 +30,9 @@ double accuracy(const Method& method, int seeds, int epochs) {
   double sum = 0;
   for (int seed = 1; seed <= seeds; ++seed) {
     const std::string out = scratch / std::to_string(seed);
-    Args sets = {"transport={backend: loopback}",     "topology={family: ring, peers: 8}",
-                  "trainer.schedule.kind=cosine",   "trainer.epochs=" + std::to_string(epochs),
-                  "report.evaluate_every_epochs=0", "seed=" + std::to_string(seed)};
+    Args sets = {"transport={backend: loopback}",  "topology={family: ring, peers: 8}",
+                 "trainer.schedule.kind=cosine",   "trainer.epochs=" + std::to_string(epochs),
+                 "report.evaluate_every_epochs=0", "seed=" + std::to_string(seed)};
     if (method.example == kAllReduce.example) sets[1] = "topology={family: complete, peers: 8}";
     sets.insert(sets.end(), method.sets.begin(), method.sets.end());
     const ProcessResult run = gossamer(digits(method.example, out, sets), scratch);

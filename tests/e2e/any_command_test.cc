@@ -17,14 +17,15 @@ TEST(AnyCommand, ExportsRankAndSettings) {
   const std::string file =
       scratch.file("run.yaml", "algorithm: d-psgd\ntopology: {family: ring, peers: 3}\n");
   const Args args = {"run",     file,
-                       "--out",   scratch / "out",
-                       "--force", "--verbose",
-                       "--set",   "compression.codec=top-k",
-                       "--set",   "seed=4",
-                       "--",      "sh",
-                       "-c",      "env > $1/$GOSSAMER_RANK",
-                       "--quiet", scratch.directory()};
-  const ProcessResult result = gossamer(args, scratch, {{"GOSSAMER_SEED", "3"}, {"GOSSAMER_OVERLAP", "delayed"}});
+                     "--out",   scratch / "out",
+                     "--force", "--verbose",
+                     "--set",   "compression.codec=top-k",
+                     "--set",   "seed=4",
+                     "--",      "sh",
+                     "-c",      "env > $1/$GOSSAMER_RANK",
+                     "--quiet", scratch.directory()};
+  const ProcessResult result =
+      gossamer(args, scratch, {{"GOSSAMER_SEED", "3"}, {"GOSSAMER_OVERLAP", "delayed"}});
   ASSERT_EQ(result.code, 0) << result.err;
   EXPECT_FALSE(std::filesystem::exists(scratch / "out")) << "the launcher must leave this to the peers";
   std::string rendezvous;
@@ -48,19 +49,22 @@ TEST(AnyCommand, ExportsRankAndSettings) {
 TEST(AnyCommand, RepeatedHostsGetDistinctLocalRanks) {
   for (const char* hostfile : {"localhost\nlocalhost\nlocalhost\n", "localhost:2\n127.0.0.1:1\n"}) {
     const Scratch scratch;
-    const ProcessResult result = gossamer({"run", "--hosts", scratch.file("nodes", hostfile), "--peers", "3", "--", "sh", "-c",
-                                "echo $GOSSAMER_LOCAL_RANK $LOCAL_RANK $LOCAL_WORLD_SIZE > $0/$RANK", scratch.directory()},
-                               scratch);
+    const ProcessResult result =
+        gossamer({"run", "--hosts", scratch.file("nodes", hostfile), "--peers", "3", "--", "sh", "-c",
+                  "echo $GOSSAMER_LOCAL_RANK $LOCAL_RANK $LOCAL_WORLD_SIZE > $0/$RANK", scratch.directory()},
+                 scratch);
     ASSERT_EQ(result.code, 0) << result.err;
-    EXPECT_EQ(contents(scratch / "0") + contents(scratch / "1") + contents(scratch / "2"), "0 0 3\n1 1 3\n2 2 3\n");
+    EXPECT_EQ(contents(scratch / "0") + contents(scratch / "1") + contents(scratch / "2"),
+              "0 0 3\n1 1 3\n2 2 3\n");
   }
 }
 
 TEST(AnyCommand, TranslatesDeprecatedKeys) {
   const Scratch scratch;
-  const ProcessResult result = gossamer({"run", "--peers", "1", "--set", "synchrony=bulk", "--set", "outer.lr=0.5", "--", "sh", "-c",
-                              "echo $GOSSAMER_SYNCHRONIZATION_MODE $GOSSAMER_OUTER_LR $GOSSAMER_OUTER_RATE"},
-                             scratch, {{"GOSSAMER_OUTER_RATE", "2"}});
+  const ProcessResult result =
+      gossamer({"run", "--peers", "1", "--set", "synchrony=bulk", "--set", "outer.lr=0.5", "--", "sh", "-c",
+                "echo $GOSSAMER_SYNCHRONIZATION_MODE $GOSSAMER_OUTER_LR $GOSSAMER_OUTER_RATE"},
+               scratch, {{"GOSSAMER_OUTER_RATE", "2"}});
   EXPECT_EQ(result.out, "sync 0.5\n") << result.err;
   EXPECT_NE(result.err.find("`bulk` is deprecated; use `sync`"), std::string::npos) << result.err;
 }
@@ -78,10 +82,11 @@ while not os.path.exists(sys.argv[1]):
 print('gossamer: peer 1 is gone', file=sys.stderr)
 sys.exit(5)
 )");
-  const ProcessResult result = gossamer({"run", "--peers", "3", "--", kPython, script, scratch / "failed"}, scratch);
+  const ProcessResult result =
+      gossamer({"run", "--peers", "3", "--", kPython, script, scratch / "failed"}, scratch);
   EXPECT_EQ(result.code, 1);
-  EXPECT_TRUE(result.err.ends_with(
-      "gossamer: peer 1 exited with code 1; last output: ValueError: no such batch\n"))
+  EXPECT_TRUE(
+      result.err.ends_with("gossamer: peer 1 exited with code 1; last output: ValueError: no such batch\n"))
       << result.err;
 }
 
@@ -104,8 +109,7 @@ except KeyboardInterrupt:
 )");
   Process run({"run", "--peers", "2", "--", kPython, script, scratch.directory()}, scratch);
   for (const char* worker : {"00", "01", "10", "11"})
-    ASSERT_TRUE(eventually(kTimeout, [&] { return std::filesystem::exists(scratch / worker); }))
-        << run.err();
+    ASSERT_TRUE(eventually(kTimeout, [&] { return std::filesystem::exists(scratch / worker); })) << run.err();
   EXPECT_EQ(processes_with(script).size(), 7u) << "the launcher, two peers with two workers each";
   run.send(SIGINT);
   const ProcessResult result = run.wait();
@@ -135,8 +139,7 @@ TEST(AnyCommand, KillsPeerAfterStopTimeout) {
   run.send(SIGTERM);
   const ProcessResult result = run.wait();
   EXPECT_EQ(result.code, 130) << result.err;
-  EXPECT_NE(result.err.find("did not stop within 1 s and were killed"), std::string::npos)
-      << result.err;
+  EXPECT_NE(result.err.find("did not stop within 1 s and were killed"), std::string::npos) << result.err;
 }
 
 TEST(AnyCommand, ElasticRunRestartsPeer) {
@@ -158,14 +161,16 @@ TEST(AnyCommand, ReportsOomKill) {
   const std::string directory = "/sys/fs/cgroup/memory/gossamer-" + std::to_string(::getpid());
   std::error_code error;
   if (!std::filesystem::create_directory(directory, error))
-    GTEST_SKIP() << "needs permission to create a memory cgroup (v1): " << directory << ": " << error.message();
+    GTEST_SKIP() << "needs permission to create a memory cgroup (v1): " << directory << ": "
+                 << error.message();
   const ProcessResult result = gossamer(
       {"run", "--peers", "1", "--", "sh", "-c",
        "echo 20M > $0/memory.limit_in_bytes; echo $$ > $0/cgroup.procs; exec tail /dev/zero", directory},
       scratch);
   std::filesystem::remove(directory, error);
   EXPECT_EQ(result.code, 5) << result.err;
-  EXPECT_NE(result.err.find("peer 0 was killed by signal 9 (Killed); possibly out of memory: the OOM killer has killed "),
+  EXPECT_NE(result.err.find(
+                "peer 0 was killed by signal 9 (Killed); possibly out of memory: the OOM killer has killed "),
             std::string::npos)
       << result.err;
 }

@@ -13,7 +13,7 @@ namespace gossamer::e2e {
 namespace {
 
 const Args kQuick = {"bench",   "transport", "--repeat", "1", "--round-trips",  "20", "--latency-sizes", "8",
-                      "--links", "2",         "--wakes",  "5", "--idle-seconds", "0.2"};
+                     "--links", "2",         "--wakes",  "5", "--idle-seconds", "0.2"};
 
 TEST(BenchTransport, MeasuresAgainstReferences) {
   Scratch scratch;
@@ -151,9 +151,9 @@ TEST(BenchTransport, MeasuresDeviceMemory) {
   const char* const path = std::getenv("LD_LIBRARY_PATH");
   Args args = kQuick;
   args.insert(args.end(), {"--sizes", "1048576", "--json", "--wires", "loopback,libfabric-shm", "--memory",
-                             "cuda", "--staged"});
-  const ProcessResult run = gossamer(args, scratch,
-                             {{"LD_LIBRARY_PATH", scratch.directory() + (path ? std::string(":") + path : "")}});
+                           "cuda", "--staged"});
+  const ProcessResult run = gossamer(
+      args, scratch, {{"LD_LIBRARY_PATH", scratch.directory() + (path ? std::string(":") + path : "")}});
   ASSERT_EQ(run.code, 0) << run.err;
   const auto report = nlohmann::json::parse(run.out);
   EXPECT_EQ(report["memory"], "cuda");

@@ -21,7 +21,7 @@ namespace {
 
 constexpr std::size_t kPeers = 16;
 constexpr std::size_t kMaxAbsent = 4;
-constexpr double kStepTime = 0.1;          // seconds
+constexpr double kStepTime = 0.1;     // seconds
 constexpr double kRoundTimeout = 10;  // seconds
 // Seconds between suspensions. They are rarer than kills, because a suspended peer blocks a synchronous
 // run until the heartbeat timeout (1 s), while a kill is detected immediately.
@@ -94,14 +94,14 @@ TEST_P(Chaos, SurvivorsKeepThroughputAndLoss) {
     }
     return all;
   };
-  const ProcessResult baseline =
-      gossamer(args(scratch / "baseline", {"transport={backend: loopback}", "report.interval_steps=0"}), scratch);
+  const ProcessResult baseline = gossamer(
+      args(scratch / "baseline", {"transport={backend: loopback}", "report.interval_steps=0"}), scratch);
   ASSERT_EQ(baseline.code, 0) << baseline.err;
   const double undisturbed = summary(scratch / "baseline")["mean_model"]["loss"];
 
-  Process run(
-      args(out, {"membership={mode: elastic, restarts: 100000, restart_after: 1 s}", "trainer.min_step_time=100 ms"}),
-      scratch);
+  Process run(args(out, {"membership={mode: elastic, restarts: 100000, restart_after: 1 s}",
+                         "trainer.min_step_time=100 ms"}),
+              scratch);
   ASSERT_TRUE(eventually(kTimeout, [&] {
     return names_in(out).size() > kPeers && !contents(out + "/peer-0.jsonl").empty();
   })) << run.err();
@@ -112,7 +112,7 @@ TEST_P(Chaos, SurvivorsKeepThroughputAndLoss) {
     return std::chrono::duration<double>(std::chrono::steady_clock::now() - started).count();
   };
   std::map<std::size_t, std::size_t> absent;  // rank -> number of joins before it failed
-  std::map<std::size_t, pid_t> stopped;     // suspended peers
+  std::map<std::size_t, pid_t> stopped;       // suspended peers
   std::map<std::size_t, double> wake_at;
   std::size_t kills = 0, first_kills = 0, stops = 0;
   double next = 2, next_stop = 10;
@@ -173,9 +173,10 @@ TEST_P(Chaos, SurvivorsKeepThroughputAndLoss) {
   std::cout << GetParam().label << ": " << steps << " steps in " << lasted << " s; " << kills << " killed ("
             << first_kills << " times rank 0), " << stops << " stopped, "
             << count(result.err, "is gone: heartbeat timeout") << " evicted after a heartbeat timeout, "
-            << count(result.err, "] info    member of view") << " rejoins; relative throughput " << 100 * sum.relative_throughput()
-            << " % (slowest peer " << 100 * slowest << " %), longest wait " << sum.longest << " s; loss "
-            << loss << ", undisturbed " << undisturbed << " (" << 100 * (loss / undisturbed - 1) << " %)\n";
+            << count(result.err, "] info    member of view") << " rejoins; relative throughput "
+            << 100 * sum.relative_throughput() << " % (slowest peer " << 100 * slowest << " %), longest wait "
+            << sum.longest << " s; loss " << loss << ", undisturbed " << undisturbed << " ("
+            << 100 * (loss / undisturbed - 1) << " %)\n";
 }
 
 INSTANTIATE_TEST_SUITE_P(, Chaos,

@@ -146,8 +146,8 @@ ProcessResult Process::wait(Duration timeout) {
   result.out = text_of(out_);
   result.err = text_of(err_);
   EXPECT_FALSE(result.timed_out) << "still running after " << seconds(timeout) << " s; stderr:\n"
-                           << result.err << "\nthread states:\n"
-                           << where;
+                                 << result.err << "\nthread states:\n"
+                                 << where;
   return result;
 }
 

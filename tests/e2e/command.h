@@ -77,7 +77,8 @@ class Process {
   std::chrono::steady_clock::time_point started_;
 };
 
-ProcessResult gossamer(const Args& arguments, const Scratch& directory, const Process::Variables& variables = {});
+ProcessResult gossamer(const Args& arguments, const Scratch& directory,
+                       const Process::Variables& variables = {});
 
 // Returns run_args() for the digits example of `algorithm`.
 Args digits(const std::string& algorithm, const std::string& out, const Args& sets = {});

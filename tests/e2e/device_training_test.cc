@@ -95,15 +95,15 @@ TEST_P(DeviceConfigs, MatchesCpu) {
 }
 
 TEST_F(DeviceTraining, ResumeIsBitwiseIdentical) {
-  const Args sets = {"checkpoint={every: 15 steps}",
-                      "trainer.optimizer={name: adamw, learning_rate: 0.003}"};
+  const Args sets = {"checkpoint={every: 15 steps}", "trainer.optimizer={name: adamw, learning_rate: 0.003}"};
   ASSERT_EQ(run("out", sets, "cuda").code, 0);
   const std::string uninterrupted = contents(scratch_ / "out/model.safetensors");
   for (const char* device : {"cuda", "cpu"}) {
     const ProcessResult resumed = run("out", sets, device, {"--resume"});
     ASSERT_EQ(resumed.code, 0) << resumed.err;
     EXPECT_EQ(rows(scratch_ / "out", 0).back()["step"], 40);
-    EXPECT_EQ(contents(scratch_ / "out/model.safetensors") == uninterrupted, device == std::string("cuda")) << device;
+    EXPECT_EQ(contents(scratch_ / "out/model.safetensors") == uninterrupted, device == std::string("cuda"))
+        << device;
   }
 }
 
@@ -113,7 +113,8 @@ TEST_F(DeviceTraining, LogsGpuSharing) {
                 scratch_ / "out", "--set", "trainer.device=cuda", "--set", "trainer.steps=1"},
                scratch_, {{"CUDA_VISIBLE_DEVICES", "0"}});
   EXPECT_EQ(result.code, 0);
-  for (const char* part : {"[peer 0] info    training on GPU 0, ", "only 1 GPU visible to at least 2 peers on this host"})
+  for (const char* part :
+       {"[peer 0] info    training on GPU 0, ", "only 1 GPU visible to at least 2 peers on this host"})
     EXPECT_NE(result.err.find(part), std::string::npos) << "no `" << part << "` in: " << result.err;
 }
 

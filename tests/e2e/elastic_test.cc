@@ -43,25 +43,26 @@ class Elastic : public testing::Test {
 
   // The long join and stop timeouts make a test fail if the run waits for either.
   static std::string file() {
-    return shared_->file("run.yaml",
-                         "topology: {family: ring, peers: 8}\n"
-                         "trainer:\n"
-                         "  task: logistic\n"
-                         "  data: {format: idx, images: train.images, labels: train.labels, "
-                         "test_images: test.images, test_labels: test.labels}\n"
-                         "  optimizer: {learning_rate: 0.5}\n"
-                         "  schedule: {kind: cosine}\n"
-                         "  steps: " +
-                             std::to_string(kSteps) +
-                             "\n"
-                             "report: {interval_steps: 5, evaluate_every_epochs: 0}\n"
-                             "timeouts: {heartbeat_interval: 300 ms, heartbeat: 3 s, join: 60 min, stop: 60 min}\n");
+    return shared_->file(
+        "run.yaml",
+        "topology: {family: ring, peers: 8}\n"
+        "trainer:\n"
+        "  task: logistic\n"
+        "  data: {format: idx, images: train.images, labels: train.labels, "
+        "test_images: test.images, test_labels: test.labels}\n"
+        "  optimizer: {learning_rate: 0.5}\n"
+        "  schedule: {kind: cosine}\n"
+        "  steps: " +
+            std::to_string(kSteps) +
+            "\n"
+            "report: {interval_steps: 5, evaluate_every_epochs: 0}\n"
+            "timeouts: {heartbeat_interval: 300 ms, heartbeat: 3 s, join: 60 min, stop: 60 min}\n");
   }
 
   // Launches an elastic run in the background.
   void start(Args sets = {}) {
-    sets.insert(sets.begin(),
-                {"membership={mode: elastic, restarts: 3, restart_after: 50 ms}", "trainer.min_step_time=20 ms"});
+    sets.insert(sets.begin(), {"membership={mode: elastic, restarts: 3, restart_after: 50 ms}",
+                               "trainer.min_step_time=20 ms"});
     run_ = std::make_unique<Process>(with({"run", file(), "--out", out()}, sets), scratch_);
   }
   bool wait_for_step(int step) const {
@@ -102,7 +103,8 @@ class Elastic : public testing::Test {
     double& loss = known[sets];
     const std::string baseline = scratch_ / "baseline";
     sets.push_back("transport={backend: loopback}");
-    const ProcessResult result = gossamer(with({"run", file(), "--quiet", "--out", baseline}, sets), scratch_);
+    const ProcessResult result =
+        gossamer(with({"run", file(), "--quiet", "--out", baseline}, sets), scratch_);
     EXPECT_EQ(result.code, 0) << result.err;
     return loss = summary(baseline)["mean_model"]["loss"];
   }
@@ -377,8 +379,7 @@ TEST_F(AggregatorFailover, ParameterServerLossIsFatal) {
   signal(0);
   const ProcessResult result = run_->wait();
   EXPECT_EQ(result.code, 5) << result.err;
-  EXPECT_NE(result.err.find("the parameter server (peer 0) was lost"), std::string::npos)
-      << result.err;
+  EXPECT_NE(result.err.find("the parameter server (peer 0) was lost"), std::string::npos) << result.err;
   EXPECT_TRUE(all_exited(out()));
 }
 
@@ -429,7 +430,8 @@ TEST_F(ElasticCheckpoints, IncludeAllPeersAfterStaggeredStop) {
   const std::string end = run_->wait().err;
   const ProcessResult resumed = gossamer({"run", out(), "--resume"}, scratch_);
   EXPECT_EQ(resumed.code, 0) << resumed.err;
-  EXPECT_NE(resumed.err.find("starting from the average of 8 saved models"), std::string::npos) << end << resumed.err;
+  EXPECT_NE(resumed.err.find("starting from the average of 8 saved models"), std::string::npos)
+      << end << resumed.err;
 }
 
 TEST_F(ElasticCheckpoints, DoNotWaitForEarlierIncarnation) {
@@ -460,11 +462,10 @@ TEST_F(Elastic, ManuallyRestartedPeerRejoins) {
   const Port port;
   const std::string run = file();
   const auto peer = [&](std::size_t rank, const Args& more) {
-    Args args = {"peer",    run, "--rank",       std::to_string(rank),
-                   "--peers", "8", "--rendezvous", port.address()};
+    Args args = {"peer", run, "--rank", std::to_string(rank), "--peers", "8", "--rendezvous", port.address()};
     args.insert(args.end(), more.begin(), more.end());
-    return std::make_unique<Process>(with(args, {"membership={mode: elastic}", "trainer.min_step_time=20 ms"}),
-                                     scratch_);
+    return std::make_unique<Process>(
+        with(args, {"membership={mode: elastic}", "trainer.min_step_time=20 ms"}), scratch_);
   };
   std::vector<std::unique_ptr<Process>> peers;
   for (std::size_t rank = 0; rank < kPeers; ++rank) peers.push_back(peer(rank, {"--out", out()}));

@@ -99,7 +99,8 @@ class Algorithms : public testing::TestWithParam<Method> {
   std::string out(const std::string& name = "out") const { return scratch_ / name; }
   // Writes the results to out(name).
   ProcessResult run(const char* task, const Args& sets, const std::string& name = "out") {
-    const ProcessResult result = gossamer(run_args(scratch_.file(name + ".yaml", task), out(name), sets), scratch_);
+    const ProcessResult result =
+        gossamer(run_args(scratch_.file(name + ".yaml", task), out(name), sets), scratch_);
     EXPECT_EQ(result.code, 0) << result.err;
     return result;
   }

@@ -18,16 +18,14 @@ class Joining : public testing::Test {
  protected:
   Args peer(int rank, const std::string& rendezvous, const Args& sets = {}) const {
     Args args = {"peer",         file_,      "--rank", std::to_string(rank), "--peers",  "4",
-                   "--rendezvous", rendezvous, "--out",  scratch_ / "out",     "--verbose"};
+                 "--rendezvous", rendezvous, "--out",  scratch_ / "out",     "--verbose"};
     for (const std::string& set : sets) {
       args.push_back("--set");
       args.push_back(set);
     }
     return args;
   }
-  std::unique_ptr<Process> start(const Args& args) const {
-    return std::make_unique<Process>(args, scratch_);
-  }
+  std::unique_ptr<Process> start(const Args& args) const { return std::make_unique<Process>(args, scratch_); }
 
   Scratch scratch_;
   std::string file_ = scratch_.file("run.yaml",
@@ -98,7 +96,8 @@ TEST_F(Joining, PeersWithoutSharedMemoryNeedTcp) {
   if (rejected.empty()) GTEST_SKIP() << "needs permission to create namespaces (root)";
   EXPECT_NE((rejected[0].err + rejected[1].err).find("set transport.ucx_tls to tcp,self"), std::string::npos)
       << rejected[0].err << rejected[1].err;
-  for (const ProcessResult& result : run({"transport.ucx_tls=tcp,self"})) EXPECT_EQ(result.code, 0) << result.err;
+  for (const ProcessResult& result : run({"transport.ucx_tls=tcp,self"}))
+    EXPECT_EQ(result.code, 0) << result.err;
 }
 
 TEST_F(Joining, TimeoutNamesMissingRank) {
@@ -113,7 +112,8 @@ TEST_F(Joining, TimeoutNamesMissingRank) {
         result.err, std::regex("gossamer: rendezvous timed out after .*missing: ranks? ([^;]*2|1-3)")))
         << result.err;
   }
-  EXPECT_EQ(names_in(scratch_ / "out"), std::vector<std::string>{}) << "a failed rendezvous must not write files";
+  EXPECT_EQ(names_in(scratch_ / "out"), std::vector<std::string>{})
+      << "a failed rendezvous must not write files";
 }
 
 TEST_F(Joining, RejectsDuplicateRank) {
@@ -162,7 +162,7 @@ TEST_F(Joining, PropagatesStartupFailure) {
       if (each == rank) continue;
       EXPECT_EQ(result.code, 11) << result.err;
       EXPECT_TRUE(std::regex_search(result.err, std::regex("gossamer: peer " + std::to_string(rank) +
-                                                        " \\(host .*\\) failed before it joined: ")))
+                                                           " \\(host .*\\) failed before it joined: ")))
           << result.err;
     }
   }
@@ -183,10 +183,10 @@ TEST_F(Joining, RaisesSoftOpenFileLimit) {
 // Environment modules set such variables for every package.
 TEST_F(Joining, IgnoresUnrelatedVariables) {
   const ProcessResult result = gossamer(run_args(file_, scratch_ / "out"), scratch_,
-                             {{"GOSSAMER_HOME", "/opt"},
-                              {"GOSSAMER_ROOT", "/opt"},
-                              {"GOSSAMER_DIR", "/opt"},
-                              {"GOSSAMER_VERSION", "1"}});
+                                        {{"GOSSAMER_HOME", "/opt"},
+                                         {"GOSSAMER_ROOT", "/opt"},
+                                         {"GOSSAMER_DIR", "/opt"},
+                                         {"GOSSAMER_VERSION", "1"}});
   EXPECT_EQ(result.code, 0) << result.err;
   EXPECT_EQ(result.err.find("GOSSAMER_"), std::string::npos) << result.err;
 }
@@ -211,8 +211,8 @@ TEST_F(Joining, ComparesDatasetsByContent) {
     for (const int rank : {0, 1}) {
       const std::string from = rank == 0 ? scratch_.directory() : directory;
       Args args = peer(rank, port.address(),
-                         {"trainer={task: logistic, steps: 20, data: {format: idx, images: " + from +
-                          "/train.images, labels: " + from + "/train.labels}}"});
+                       {"trainer={task: logistic, steps: 20, data: {format: idx, images: " + from +
+                        "/train.images, labels: " + from + "/train.labels}}"});
       *(std::ranges::find(args, "--peers") + 1) = "2";
       peers.push_back(start(args));
     }
@@ -223,7 +223,8 @@ TEST_F(Joining, ComparesDatasetsByContent) {
   std::filesystem::remove_all(scratch_ / "out");
   const ProcessResult other = run(scratch_ / "other");
   EXPECT_EQ(other.code, 9);
-  EXPECT_NE(other.err.find("mismatch in data between the joining peer and the coordinator; "), std::string::npos)
+  EXPECT_NE(other.err.find("mismatch in data between the joining peer and the coordinator; "),
+            std::string::npos)
       << other.err;
 }
 
@@ -233,10 +234,11 @@ TEST_F(Joining, ReportsPortInUse) {
   const auto other = start(peer(0, port.address(), {"timeouts.join=60 min"}));
   ASSERT_TRUE(other->wait_for_stderr("rendezvous for")) << other->err();
   for (const Port* taken : {&silent, &port}) {
-    const ProcessResult result = start(peer(0, taken->address(), {"timeouts.join=60 min", "trainer.steps=21"}))->wait();
+    const ProcessResult result =
+        start(peer(0, taken->address(), {"timeouts.join=60 min", "trainer.steps=21"}))->wait();
     EXPECT_EQ(result.code, 8) << result.err;
     EXPECT_NE(result.err.find("port " + std::to_string(taken->number()) +
-                           " of this host is in use by another program"),
+                              " of this host is in use by another program"),
               std::string::npos)
         << result.err;
   }
@@ -291,8 +293,8 @@ TEST_F(Joining, OtherRanksWaitForKeyOfRank0) {
 }
 
 TEST_F(Joining, RejectsWorldSizeMismatch) {
-  const ProcessResult result = gossamer({"peer", file_, "--rank", "0", "--rendezvous", "127.0.0.1:1"}, scratch_,
-                             {{"GOSSAMER_PEERS", "3"}});
+  const ProcessResult result = gossamer({"peer", file_, "--rank", "0", "--rendezvous", "127.0.0.1:1"},
+                                        scratch_, {{"GOSSAMER_PEERS", "3"}});
   EXPECT_EQ(result.code, 2) << result.err;
   EXPECT_NE(result.err.find("the topology has 4 peers, but the world size is 3"), std::string::npos)
       << result.err;

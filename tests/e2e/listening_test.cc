@@ -72,8 +72,8 @@ TEST_P(Listening, LocalRunUsesOnlyLoopback) {
 }
 
 std::vector<const char*> transports() {
-  std::vector<const char*> all = {"{backend: ucx}", "{backend: ucx, interface: lo}", "{backend: ucx, ucx_tls: tcp}",
-                                  "{backend: loopback}"};
+  std::vector<const char*> all = {"{backend: ucx}", "{backend: ucx, interface: lo}",
+                                  "{backend: ucx, ucx_tls: tcp}", "{backend: loopback}"};
 #ifdef GOSSAMER_HAVE_LIBFABRIC
   all.push_back("{backend: libfabric}");
 #endif

@@ -66,11 +66,12 @@ INSTANTIATE_TEST_SUITE_P(
 
 TEST(Tasks, TimedRunDoesNotWaitForStraggler) {
   const Scratch scratch;
-  const std::string file = scratch.file("timed.yaml",
-                                        "algorithm: ad-psgd\n"
-                                        "topology: {family: ring, peers: 4}\n"
-                                        "trainer: {task: quadratic, dimension: 50, time: 2 s, min_step_time: 10 ms,\n"
-                                        "          straggler: {peer: 2, factor: 20}}\n");
+  const std::string file =
+      scratch.file("timed.yaml",
+                   "algorithm: ad-psgd\n"
+                   "topology: {family: ring, peers: 4}\n"
+                   "trainer: {task: quadratic, dimension: 50, time: 2 s, min_step_time: 10 ms,\n"
+                   "          straggler: {peer: 2, factor: 20}}\n");
   const std::string out = scratch / "out";
   const ProcessResult run = gossamer(run_args(file, out), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
@@ -90,11 +91,11 @@ TEST(Tasks, TimedRunDoesNotWaitForStraggler) {
 
 TEST(Tasks, SweepSamplesAsyncRunByTime) {
   const Scratch scratch;
-  scratch.file(
-      "base.yaml",
-      "algorithm: ad-psgd\n"
-      "topology: {family: ring, peers: 3}\n"
-      "trainer: {task: quadratic, dimension: 50, steps: 60, min_step_time: 10 ms, straggler: {peer: 2, factor: 4}}\n");
+  scratch.file("base.yaml",
+               "algorithm: ad-psgd\n"
+               "topology: {family: ring, peers: 3}\n"
+               "trainer: {task: quadratic, dimension: 50, steps: 60, min_step_time: 10 ms, straggler: {peer: "
+               "2, factor: 4}}\n");
   const std::string file = scratch.file("real.yaml", "base: base.yaml\nengine: run\nseeds: 1\npoints: 8\n");
   const std::string out = scratch / "out";
   const ProcessResult sweep = gossamer({"sweep", file, "--out", out}, scratch);

@@ -15,7 +15,8 @@ TEST(Nodes, MatchFlatAllReduce) {
   const std::string flat = scratch / "flat", nodes = scratch / "nodes";
   ASSERT_EQ(gossamer(digits("all-reduce", flat, {"topology.peers=4", "trainer.epochs=3"}), scratch).code, 0);
   const ProcessResult run = gossamer(
-      digits("all-reduce", nodes, {"topology.peers=2", "node.local_world_size=2", "trainer.epochs=3"}), scratch);
+      digits("all-reduce", nodes, {"topology.peers=2", "node.local_world_size=2", "trainer.epochs=3"}),
+      scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   const Json one = summary(flat), other = summary(nodes);
   EXPECT_NEAR(other["mean_model"]["loss"].get<double>(), one["mean_model"]["loss"].get<double>(), 1e-3);
@@ -69,7 +70,7 @@ TEST(Nodes, ResumeBitwise) {
   const Scratch scratch;
   const std::string out = scratch / "out", stopped = scratch / "stopped";
   const Args sets = {"topology={family: ring, peers: 2}", "node.local_world_size=2", "trainer.steps=60",
-                      "checkpoint={every: 25 steps}", "report.interval_steps=5"};
+                     "checkpoint={every: 25 steps}", "report.interval_steps=5"};
   const ProcessResult first = gossamer(digits("choco-sgd", out, sets), scratch);
   ASSERT_EQ(first.code, 0) << first.err;
   const std::string uninterrupted = models(out);
@@ -90,7 +91,8 @@ TEST(Nodes, ResumeBitwise) {
   const ProcessResult result = run.wait();
   EXPECT_EQ(result.code, 130) << result.err;
   EXPECT_NE(result.err.find("--resume` to resume from step"), std::string::npos) << result.err;
-  const ProcessResult rest = gossamer({"run", stopped, "--resume", "--set", "trainer.min_step_time=0 s"}, scratch);
+  const ProcessResult rest =
+      gossamer({"run", stopped, "--resume", "--set", "trainer.min_step_time=0 s"}, scratch);
   ASSERT_EQ(rest.code, 0) << rest.err;
   EXPECT_TRUE(models(stopped) == uninterrupted);
 
@@ -106,7 +108,8 @@ TEST(Nodes, RejectUnsupportedSettings) {
                                           {"overlap=layerwise", "use overlap: delayed"},
                                           {"membership.mode=elastic", "use membership: {mode: fixed}"},
                                           {"transport.backend=loopback", "use transport: {backend: ucx}"}}) {
-    const ProcessResult run = gossamer(digits("d-psgd", scratch / "out", {"node.local_world_size=2", set}), scratch);
+    const ProcessResult run =
+        gossamer(digits("d-psgd", scratch / "out", {"node.local_world_size=2", set}), scratch);
     EXPECT_EQ(run.code, 2) << set;
     EXPECT_NE(run.err.find(message), std::string::npos) << run.err;
   }

@@ -157,7 +157,8 @@ TEST(MetricsRecords, AreDenserAtStart) {
   const Scratch scratch;
   const std::string file =
       scratch.file("run.yaml", "trainer: {task: quadratic, steps: 5000}\ntopology: {peers: 2}\n");
-  const ProcessResult run = gossamer(run_args(file, scratch / "out", {"transport={backend: loopback}"}), scratch);
+  const ProcessResult run =
+      gossamer(run_args(file, scratch / "out", {"transport={backend: loopback}"}), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   std::vector<std::uint64_t> steps;
   for (const Json& row : rows(scratch / "out", 0)) steps.push_back(row["step"]);
@@ -213,7 +214,8 @@ TEST_F(OutputFiles, ReportIsSelfContained) {
 }
 
 TEST_F(OutputFiles, ReportCommandReadsTheDirectory) {
-  const ProcessResult report = gossamer({"report", out(), "--json", "-o", *scratch_ / "again.html"}, *scratch_);
+  const ProcessResult report =
+      gossamer({"report", out(), "--json", "-o", *scratch_ / "again.html"}, *scratch_);
   ASSERT_EQ(report.code, 0) << report.err;
   const Json list = Json::parse(report.out, nullptr, false);
   ASSERT_TRUE(list.is_array()) << report.out;

@@ -39,13 +39,14 @@ TEST_P(Reproducibility, HoldsAcrossTransportsAndRepeats) {
   const std::string loopback = models("loopback", {"transport={backend: loopback}"});
   ASSERT_GT(loopback.size(), 9u * 17226 * 4);
   EXPECT_TRUE(models("tcp", {"transport.ucx_tls=tcp,self"}) == loopback) << "UCX over TCP";
-  EXPECT_TRUE(models("shared", {"transport.ucx_tls=sm,self"}) == loopback)
-      << "UCX over shared memory";
-  EXPECT_TRUE(models("copied", {"transport={backend: ucx, ucx_tls: \"sm,self\", zero_copy: false}"}) == loopback)
+  EXPECT_TRUE(models("shared", {"transport.ucx_tls=sm,self"}) == loopback) << "UCX over shared memory";
+  EXPECT_TRUE(models("copied", {"transport={backend: ucx, ucx_tls: \"sm,self\", zero_copy: false}"}) ==
+              loopback)
       << "without zero-copy";
   EXPECT_TRUE(models("spinning", {"transport={backend: ucx, ucx_tls: \"sm,self\", spin: 50 us}"}) == loopback)
       << "with peers that spin before they sleep";
-  EXPECT_TRUE(models("again", {"transport.ucx_tls=sm,self"}) == loopback) << "two runs with the same seed differ";
+  EXPECT_TRUE(models("again", {"transport.ucx_tls=sm,self"}) == loopback)
+      << "two runs with the same seed differ";
   EXPECT_FALSE(models("other", {"transport={backend: loopback}", "seed=2"}) == loopback)
       << "the seed has no effect";
 }
@@ -61,7 +62,8 @@ TEST_P(LibfabricReproducibility, MatchesLoopback) {
 }
 
 #ifdef GOSSAMER_HAVE_LIBFABRIC
-INSTANTIATE_TEST_SUITE_P(Methods, LibfabricReproducibility, testing::Values(Method{"d_psgd_ring", "d-psgd", {}}),
+INSTANTIATE_TEST_SUITE_P(Methods, LibfabricReproducibility,
+                         testing::Values(Method{"d_psgd_ring", "d-psgd", {}}),
                          [](const auto& info) { return info.param.label; });
 #else
 GTEST_ALLOW_UNINSTANTIATED_PARAMETERIZED_TEST(LibfabricReproducibility);

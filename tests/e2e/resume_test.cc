@@ -9,8 +9,8 @@
 #include <thread>
 
 #include "gossip/algorithms.h"
-#include "tests/e2e/command.h"
 #include "tests/base/temp_dir.h"
+#include "tests/e2e/command.h"
 
 namespace gossamer::e2e {
 namespace {
@@ -72,7 +72,8 @@ std::vector<Kind> kinds(bool asynchronous) {
     all.back().sets.push_back(more);
   }
   all.push_back({"outer_optimizer", {"synchronization.local_steps=3", "outer={lr: 0.7, momentum: 0.5}"}});
-  all.push_back({"exact_averages", {"synchronization.average_every=4", "outer.momentum=0.3", "overlap=delayed"}});
+  all.push_back(
+      {"exact_averages", {"synchronization.average_every=4", "outer.momentum=0.3", "overlap=delayed"}});
   all.push_back({"adaptive_steps", {"synchronization.local_steps=9", "trainer.adapt_every=15"}});
   all.push_back({"all_reduce_delayed", {"algorithm=all-reduce", "overlap=delayed"}});
   return all;
@@ -142,7 +143,8 @@ TEST_P(Signals, CheckpointBeforeExit) {
     EXPECT_EQ(result.code, 130) << result.err;
     EXPECT_NE(result.err.find("stopped after saving a checkpoint"), std::string::npos) << result.err;
   }
-  const ProcessResult resumed = gossamer({"run", scratch_ / "out", "--resume", "--set", "trainer.min_step_time=0 s"}, scratch_);
+  const ProcessResult resumed =
+      gossamer({"run", scratch_ / "out", "--resume", "--set", "trainer.min_step_time=0 s"}, scratch_);
   EXPECT_EQ(resumed.code, 0) << resumed.err;
   EXPECT_TRUE(models("out") == models("whole"));
 }
@@ -159,9 +161,9 @@ TEST_F(Resuming, KilledAtRandomMomentsIsBitwiseIdentical) {
   for (int kill = 0; kill < kills; ++kill) {
     // Start over regularly, so that the kills cover all phases of the run.
     if (kill % 4 == 0) fs::remove_all(scratch_ / "out");
-    Process run(
-        {"run", file_, "--out", scratch_ / "out", "--resume", "--set", sets[0], "--set", "trainer.min_step_time=4 ms"},
-        scratch_);
+    Process run({"run", file_, "--out", scratch_ / "out", "--resume", "--set", sets[0], "--set",
+                 "trainer.min_step_time=4 ms"},
+                scratch_);
     std::this_thread::sleep_for(std::chrono::milliseconds(50 + random() % 400));
     run.send(SIGKILL);
     run.wait();
@@ -193,7 +195,8 @@ TEST_F(Resuming, MissingFileOrNewWorldSizeUsesAveragedModel) {
   fs::remove(checkpoint("out", 50) + "/peer-2.safetensors");
   const ProcessResult resumed = run("out", {}, {"--resume"});
   EXPECT_EQ(resumed.code, 0) << resumed.err;
-  EXPECT_NE(resumed.err.find("starting from the average of 3 saved models"), std::string::npos) << resumed.err;
+  EXPECT_NE(resumed.err.find("starting from the average of 3 saved models"), std::string::npos)
+      << resumed.err;
   EXPECT_EQ(rows(scratch_ / "out", 3).back()["step"], 60);
 
   ASSERT_EQ(run("more", {}).code, 0);
@@ -214,7 +217,8 @@ TEST_F(Resuming, ChangedSettingsUseAveragedModel) {
     const ProcessResult resumed = gossamer({"run", scratch_ / copy, "--resume", "--set", other}, scratch_);
     EXPECT_EQ(resumed.code, 0) << resumed.err;
     EXPECT_NE(resumed.err.find("settings or batch size differ"), std::string::npos) << other << resumed.err;
-    EXPECT_NE(resumed.err.find("starting from the average of 4 saved models"), std::string::npos) << resumed.err;
+    EXPECT_NE(resumed.err.find("starting from the average of 4 saved models"), std::string::npos)
+        << resumed.err;
   }
 }
 
@@ -230,7 +234,8 @@ TEST_F(Resuming, RejectsDifferentDataSplit) {
     EXPECT_EQ(resumed.code, 2) << resumed.err;
     EXPECT_NE(resumed.err.find("different dataset or train/test split"), std::string::npos) << resumed.err;
   }
-  const ProcessResult resumed = gossamer({"run", scratch_ / "out", "--resume", "--set", "trainer.epochs=3"}, scratch_);
+  const ProcessResult resumed =
+      gossamer({"run", scratch_ / "out", "--resume", "--set", "trainer.epochs=3"}, scratch_);
   EXPECT_EQ(resumed.code, 0) << resumed.err;
 }
 
@@ -242,8 +247,8 @@ TEST_F(Resuming, RemovesFilesOfDroppedPeers) {
   EXPECT_EQ(fewer.code, 0) << fewer.err;
   EXPECT_EQ(names_in(scratch_ / "out"),
             (Args{"checkpoints", "model-0.safetensors", "model-1.safetensors", "model-3.txt",
-                   "model.safetensors", "peer-0.jsonl", "peer-1.jsonl", "peer-notes", "report.html",
-                   "run.yaml", "summary.json", "topology.svg"}));
+                  "model.safetensors", "peer-0.jsonl", "peer-1.jsonl", "peer-notes", "report.html",
+                  "run.yaml", "summary.json", "topology.svg"}));
 }
 
 TEST_F(Resuming, TrafficBaselineIsNotDoubleCounted) {
@@ -258,9 +263,9 @@ TEST_F(Resuming, TrafficBaselineIsNotDoubleCounted) {
 // Otherwise a requeued job would find the summary and exit immediately.
 TEST_F(Resuming, RemovesSummaryOfExtendedRun) {
   ASSERT_EQ(run("out", {}).code, 0);
-  Process longer(
-      {"run", scratch_ / "out", "--resume", "--set", "trainer.steps=500", "--set", "trainer.min_step_time=20 ms"},
-      scratch_);
+  Process longer({"run", scratch_ / "out", "--resume", "--set", "trainer.steps=500", "--set",
+                  "trainer.min_step_time=20 ms"},
+                 scratch_);
   ASSERT_TRUE(longer.wait_for_stderr("resuming from step")) << longer.err();
   EXPECT_FALSE(fs::exists(scratch_ / "out/summary.json"));
 }
@@ -271,7 +276,8 @@ TEST_F(Resuming, ElasticRunUsesAveragedModel) {
   for (const Args& now : {sets, Args{"membership.mode=fixed"}}) {
     const ProcessResult resumed = run("out", now, {"--resume"});
     EXPECT_EQ(resumed.code, 0) << resumed.err;
-    EXPECT_NE(resumed.err.find("starting from the average of 4 saved models"), std::string::npos) << resumed.err;
+    EXPECT_NE(resumed.err.find("starting from the average of 4 saved models"), std::string::npos)
+        << resumed.err;
   }
 }
 
@@ -309,8 +315,7 @@ TEST_F(Resuming, RejectsIncompatibleConfig) {
   EXPECT_NE(other.err.find("the saved model does not match"), std::string::npos) << other.err;
   const ProcessResult shorter = run("out", {"trainer.steps=40"}, {"--resume"});
   EXPECT_EQ(shorter.code, 2);
-  EXPECT_NE(shorter.err.find("is at step 50, but the run ends at step 40"), std::string::npos)
-      << shorter.err;
+  EXPECT_NE(shorter.err.find("is at step 50, but the run ends at step 40"), std::string::npos) << shorter.err;
   const ProcessResult optimizer = run("out", {"trainer.optimizer.momentum=0.9"}, {"--resume"});
   EXPECT_EQ(optimizer.code, 2);
   EXPECT_NE(optimizer.err.find("momentum was enabled or disabled"), std::string::npos) << optimizer.err;
@@ -332,7 +337,8 @@ TEST_F(Resuming, RequeuedFinishedJobExits) {
   slurm["SLURM_RESTART_COUNT"] = "1";
   const ProcessResult resumed = gossamer(args, scratch_, slurm);
   EXPECT_EQ(resumed.code, 0) << resumed.err;
-  EXPECT_NE(resumed.err.find("the run in out/run-7.0 has already finished"), std::string::npos) << resumed.err;
+  EXPECT_NE(resumed.err.find("the run in out/run-7.0 has already finished"), std::string::npos)
+      << resumed.err;
 }
 
 TEST_F(Resuming, OnlyOneConcurrentRunGetsDirectory) {
@@ -355,8 +361,8 @@ TEST_F(Resuming, OnlyOneConcurrentRunGetsDirectory) {
 TEST_F(Resuming, RejectsDirectoryInUse) {
   for (const std::string transport : {"ucx", "loopback"}) {
     const std::string out = scratch_ / transport;
-    Process first({"run", file_, "--out", out, "--transport", transport, "--set", "trainer.min_step_time=50 ms",
-                   "--set", "trainer.steps=200"},
+    Process first({"run", file_, "--out", out, "--transport", transport, "--set",
+                   "trainer.min_step_time=50 ms", "--set", "trainer.steps=200"},
                   scratch_);
     ASSERT_TRUE(eventually(kTimeout, [&] { return fs::exists(out + "/checkpoints/25/manifest.json"); }))
         << first.err();
@@ -389,9 +395,9 @@ TEST_F(Resuming, RejectedRunKeepsCheckpointInProgress) {
   first.send(SIGSTOP);
   fs::create_directories(out + "/checkpoints/1000");
   const Port port;
-  const ProcessResult second = gossamer({"peer", out, "--resume", "--transport", "ucx", "--peers", "1", "--rank", "0",
-                                 "--rendezvous", port.address()},
-                                scratch_);
+  const ProcessResult second = gossamer({"peer", out, "--resume", "--transport", "ucx", "--peers", "1",
+                                         "--rank", "0", "--rendezvous", port.address()},
+                                        scratch_);
   EXPECT_EQ(second.code, 2) << second.err;
   EXPECT_NE(second.err.find("is in use by another run"), std::string::npos) << second.err;
   EXPECT_TRUE(fs::exists(out + "/checkpoints/1000"));
@@ -399,7 +405,7 @@ TEST_F(Resuming, RejectedRunKeepsCheckpointInProgress) {
 
 TEST_F(Resuming, FailedCheckpointIsNotFatal) {
   const Args sets = {"trainer.dimension=50000", "trainer.optimizer.momentum=0.9",
-                      "transport={backend: loopback}"};
+                     "transport={backend: loopback}"};
   // The peers inherit this limit, which fits a model but not a model plus its momentum.
   const test::FileSizeLimit limit(300'000);
   const ProcessResult result = run("out", sets);

@@ -16,7 +16,7 @@ class Termination : public testing::TestWithParam<const char*> {
  protected:
   Args sets() const {
     Args sets = {"trainer.steps=10000000", "report.interval_steps=1", "report.evaluate_every_epochs=0",
-                  "timeouts={heartbeat_interval: 300 ms, heartbeat: 3 s, join: 30 s, stop: 60 min}"};
+                 "timeouts={heartbeat_interval: 300 ms, heartbeat: 3 s, join: 30 s, stop: 60 min}"};
     if (*GetParam() != '\0') sets.push_back("transport.ucx_tls=" + std::string(GetParam()));
     return sets;
   }
@@ -86,13 +86,13 @@ TEST_P(Termination, ReportsSuspendedPeerOnce) {
   ASSERT_EQ(::kill(victim, SIGSTOP), 0);
   const ProcessResult result = run.wait();
   EXPECT_EQ(result.code, 5) << result.err;
-  EXPECT_NE(result.err.find("peer 3 was suspended and had to be killed"), std::string::npos)
-      << result.err;
+  EXPECT_NE(result.err.find("peer 3 was suspended and had to be killed"), std::string::npos) << result.err;
   // Every survivor reports the dead peer's rank, host, PID and time since its last heartbeat. The launcher
   // prints only one of these lines.
   const std::regex line("\\[peer \\d\\] gossamer: peer 3 on \\S+ \\(pid " + std::to_string(victim) +
                         "\\) is gone: heartbeat timeout, silent for [3-9]\\.");
-  EXPECT_EQ(std::distance(std::sregex_iterator(result.err.begin(), result.err.end(), line), {}), 1) << result.err;
+  EXPECT_EQ(std::distance(std::sregex_iterator(result.err.begin(), result.err.end(), line), {}), 1)
+      << result.err;
   EXPECT_TRUE(all_exited(out()));
   expect_nothing_unfinished();
 }
@@ -104,7 +104,7 @@ TEST_P(Termination, ManuallyStartedPeersReportKilledPeer) {
   std::vector<std::unique_ptr<Process>> peers;
   for (int rank = 0; rank < 8; ++rank) {
     Args args = {"peer",         file,           "--quiet", "--rank", std::to_string(rank), "--peers", "8",
-                   "--rendezvous", port.address(), "--out",   out()};
+                 "--rendezvous", port.address(), "--out",   out()};
     for (const std::string& set : sets()) {
       args.push_back("--set");
       args.push_back(set);

@@ -86,7 +86,8 @@ INSTANTIATE_TEST_SUITE_P(
             2,
             {"aggregate", "per-edge"}},
         Bad{"slow_peer_that_does_not_exist",
-            "topology: {family: ring, peers: 4}\ntrainer: {task: quadratic, straggler: {peer: 4, factor: 2}}\n",
+            "topology: {family: ring, peers: 4}\ntrainer: {task: quadratic, straggler: {peer: 4, factor: "
+            "2}}\n",
             2,
             {"run.yaml:2:", "rank 4 is out of range"}},
         Bad{"missing_data",
@@ -111,7 +112,8 @@ TEST(CorruptData, IsReportedBeforeTraining) {
   const std::string data = source_root() + "/examples/data/";
   const std::string images = contents(data + "digits-images.idx3.gz");
   const std::string truncated = scratch.file("cut.gz", images.substr(0, images.size() / 2));
-  const ProcessResult run = gossamer(digits("d-psgd", scratch / "out", {"trainer.data.images=" + truncated}), scratch);
+  const ProcessResult run =
+      gossamer(digits("d-psgd", scratch / "out", {"trainer.data.images=" + truncated}), scratch);
   EXPECT_EQ(run.code, 3) << run.err;
   EXPECT_NE(run.err.find(truncated), std::string::npos) << run.err;
   const auto left = names_in(scratch / "out");
@@ -122,7 +124,7 @@ TEST(CorruptData, IsReportedBeforeTraining) {
 TEST(Gpu, MissingGpuIsReportedBeforeLaunch) {
   const Scratch scratch;
   const ProcessResult run = gossamer(digits("d-psgd", scratch / "out", {"trainer.device=cuda"}), scratch,
-                             {{"CUDA_VISIBLE_DEVICES", ""}});
+                                     {{"CUDA_VISIBLE_DEVICES", ""}});
   EXPECT_EQ(run.code, 7) << run.err;
   for (const char* part : {"no CUDA", "trainer.device: cpu"})
     EXPECT_NE(run.err.find(part), std::string::npos) << "no `" << part << "` in: " << run.err;

@@ -37,8 +37,8 @@ TEST_P(Waiting, UsesUnderTenPercentCpu) {
   const Scratch scratch;
   const std::string out = scratch / "out";
   // Seven peers wait 90% of the time.
-  Args sets = {"trainer.min_step_time=50 ms", "trainer.straggler={peer: 3, factor: 10}", "trainer.steps=100000",
-                "report.interval_steps=1", "report.evaluate_every_epochs=0"};
+  Args sets = {"trainer.min_step_time=50 ms", "trainer.straggler={peer: 3, factor: 10}",
+               "trainer.steps=100000", "report.interval_steps=1", "report.evaluate_every_epochs=0"};
   sets.insert(sets.end(), GetParam().sets.begin(), GetParam().sets.end());
   Process run(digits("d-psgd", out, sets), scratch);
   ASSERT_TRUE(eventually(kTimeout,
@@ -67,7 +67,8 @@ TEST_P(Waiting, UsesUnderTenPercentCpu) {
 }
 
 INSTANTIATE_TEST_SUITE_P(, Waiting,
-                         testing::Values(Variant{"shared_memory", {}}, Variant{"tcp", {"transport.ucx_tls=tcp,self"}},
+                         testing::Values(Variant{"shared_memory", {}},
+                                         Variant{"tcp", {"transport.ucx_tls=tcp,self"}},
                                          Variant{"spinning_first", {"transport.spin=50 us"}},
                                          Variant{"delayed", {"overlap=delayed"}},
                                          Variant{"stale", {"synchronization={mode: stale, stale: 2}"}}),
@@ -76,10 +77,11 @@ INSTANTIATE_TEST_SUITE_P(, Waiting,
 // The summary must show the straggler's slowdown and its neighbours' waiting time.
 TEST(Straggler, DelaysItsNeighbours) {
   const Scratch scratch;
-  const ProcessResult run = gossamer(digits("d-psgd", scratch / "out",
-                                    {"trainer.min_step_time=10 ms", "trainer.straggler={peer: 3, factor: 10}",
-                                     "trainer.steps=20", "transport={backend: loopback}"}),
-                             scratch);
+  const ProcessResult run =
+      gossamer(digits("d-psgd", scratch / "out",
+                      {"trainer.min_step_time=10 ms", "trainer.straggler={peer: 3, factor: 10}",
+                       "trainer.steps=20", "transport={backend: loopback}"}),
+               scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   const Json all = summary(scratch / "out");
   for (std::size_t peer = 0; peer < 8; ++peer) {

@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "base/serial.h"
-#include "transports/common/shm_transport.h"
 #include "transports/common/shm_registry.h"
+#include "transports/common/shm_transport.h"
 
 using namespace gossamer;
 
@@ -67,9 +67,9 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   while (input.ok() && input.left() > 0) {
     switch (input.get<std::uint8_t>() % 4) {
       case 0: {
-        ring::Message message{
-            .kind = static_cast<wire::Kind>(input.get<std::uint8_t>() % 8),
-            .notification_size = static_cast<std::uint16_t>(input.get<std::uint16_t>() % (kNotificationSizeMax + 1))};
+        ring::Message message{.kind = static_cast<wire::Kind>(input.get<std::uint8_t>() % 8),
+                              .notification_size = static_cast<std::uint16_t>(input.get<std::uint16_t>() %
+                                                                              (kNotificationSizeMax + 1))};
         message.body_size = static_cast<std::uint32_t>(input.get<std::uint16_t>() %
                                                        (ring::kBytesMax - message.notification_size + 1));
         message.region = input.get<std::uint8_t>();

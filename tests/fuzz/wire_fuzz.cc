@@ -48,8 +48,8 @@ void connect_peers(wire::Address address) {
   FabricEvents events;
   if (link && victim->notify(link, std::as_bytes(std::span("here", 4))) == Errc::ok) {
     other->poll(&events);
-    require(events.notifications.size() == (honest ? 1 : events.notifications.size()) && events.notifications.size() <= 1 &&
-            events.completions.empty());
+    require(events.notifications.size() == (honest ? 1 : events.notifications.size()) &&
+            events.notifications.size() <= 1 && events.completions.empty());
     events.clear();
   } else {
     require(!honest);

@@ -52,7 +52,8 @@ void drive(EngineGroup& group, const std::set<PeerId>& peers, std::uint64_t orde
     const auto stepped = engine.step();
     ASSERT_TRUE(stepped) << stepped.error().message;
     group.clock().advance(std::chrono::microseconds(10));
-    if (std::ranges::all_of(selected, [&](PeerId peer) { return group[peer].engine->average_status().has_value(); }))
+    if (std::ranges::all_of(selected,
+                            [&](PeerId peer) { return group[peer].engine->average_status().has_value(); }))
       return;
   }
 }

@@ -170,7 +170,8 @@ TEST_F(SingleEngine, TimeoutNamesPeerWithoutCredit) {
   world_.clock.advance(std::chrono::seconds(6));
   const auto late = engine_->step();
   ASSERT_FALSE(late);
-  EXPECT_NE(late.error().message.find("peer 3 is not accepting payloads"), std::string::npos) << late.error().message;
+  EXPECT_NE(late.error().message.find("peer 3 is not accepting payloads"), std::string::npos)
+      << late.error().message;
 }
 
 TEST_F(SingleEngine, LostPeerFailsOnlyWhenNeeded) {

@@ -39,7 +39,8 @@ class RandomMatching final : public Topology {
     std::vector<PeerId> order(peers_);
     std::iota(order.begin(), order.end(), PeerId{0});
     std::shuffle(order.begin(), order.end(), random);
-    const auto position = static_cast<std::size_t>(std::find(order.begin(), order.end(), self) - order.begin());
+    const auto position =
+        static_cast<std::size_t>(std::find(order.begin(), order.end(), self) - order.begin());
     if ((position ^ 1) >= peers_) return {};
     const std::vector<Edge> edges = {{order[position ^ 1], 0.5}};
     return {0.5, edges, edges};

@@ -37,7 +37,8 @@ TEST_P(EngineGraphs, ZeroCopyInPlaceIsBitwiseIdentical) {
   const auto topology = graph(GetParam(), n);
   for (const std::size_t max_open_rounds : {1, 3})
     for (const CodecId codec : {CodecId::none, CodecId::bf16}) {
-      EngineGroupOptions options{.dimension = 5000, .max_open_rounds = max_open_rounds, .compression = {.codec = codec}};
+      EngineGroupOptions options{
+          .dimension = 5000, .max_open_rounds = max_open_rounds, .compression = {.codec = codec}};
       EngineGroup plain(*topology, options);
       options.trainer_waits = true;
       options.zero_copy_min_bytes = 1;
@@ -51,7 +52,8 @@ TEST_P(EngineGraphs, ZeroCopyInPlaceIsBitwiseIdentical) {
         EXPECT_EQ(a.correction_norm, b.correction_norm);
         EXPECT_EQ(a.payloads_received, b.payloads_received);
         EXPECT_EQ(a.rounds, b.rounds);
-        EXPECT_GT(zero_copy[id].node.transport->traffic().bytes_sent, zero_copy[id].node.fabric->traffic().bytes_sent)
+        EXPECT_GT(zero_copy[id].node.transport->traffic().bytes_sent,
+                  zero_copy[id].node.fabric->traffic().bytes_sent)
             << "zero-copy was not used";
       }
     }
@@ -119,8 +121,9 @@ TEST(EngineInPlace, RejectsInfiniteLocalModel) {
 TEST(EngineInPlace, PublishesFromSendBuffer) {
   const auto topology = graph("ring", 4);
   for (const std::size_t buffers : {2, 256}) {  // 2 forces a fallback to the trainer's memory
-    EngineGroup group(*topology,
-                {.dimension = 5000, .trainer_waits = true, .zero_copy_min_bytes = 1, .send_buffers_max = buffers});
+    EngineGroup group(
+        *topology,
+        {.dimension = 5000, .trainer_waits = true, .zero_copy_min_bytes = 1, .send_buffers_max = buffers});
     EngineGroup plain(*topology, {.dimension = 5000});
     group.run(20, 3);
     plain.run(20, 3);
@@ -244,7 +247,8 @@ class EngineStale : public ::testing::TestWithParam<std::size_t> {};
 TEST_P(EngineStale, PreservesMean) {
   for (const char* family : {"ring", "one-peer-exponential"}) {
     const auto topology = graph(family, 8);
-    EngineGroup group(*topology, {.max_open_rounds = GetParam(), .window = static_cast<std::uint32_t>(GetParam()) + 1});
+    EngineGroup group(*topology,
+                      {.max_open_rounds = GetParam(), .window = static_cast<std::uint32_t>(GetParam()) + 1});
     const auto mean = group.mean();
     bool overlapped = false;
     std::mt19937_64 random(4);

@@ -55,15 +55,15 @@ TEST_P(EveryAlgorithm, RejectsUnsupportedCodecs) {
 
 TEST_P(EveryAlgorithm, ValidatesStaleness) {
   const auto topology = graph_for(GetParam(), 8);
-  const std::string message =
-      rejection(std::string(GetParam().name), *topology, {}, [](MixerSetup& setup) { setup.max_open_rounds = 2; });
+  const std::string message = rejection(std::string(GetParam().name), *topology, {},
+                                        [](MixerSetup& setup) { setup.max_open_rounds = 2; });
   EXPECT_EQ(message.empty(), GetParam().rounds_overlap) << message;
 }
 
 TEST_P(EveryAlgorithm, ValidatesBackupWorkers) {
   const auto topology = graph_for(GetParam(), 8);
   const std::string message = rejection(std::string(GetParam().name), *topology, {},
-                                   [](MixerSetup& setup) { setup.backup_workers = 1; });
+                                        [](MixerSetup& setup) { setup.backup_workers = 1; });
   EXPECT_EQ(message.empty(), GetParam().drops_late) << message;
 }
 
@@ -212,7 +212,8 @@ class Naive final : public Mixer {
     auto edge = info.edges->in.begin();
     for (const Arrival& arrival : arrivals) {
       std::fill_n(received_.data(), received_.size(), 0.f);
-      GOSSAMER_TRY(setup_.compressor->add_decoded(stream, arrival.bytes, *setup_.layout, 1, received_.span()));
+      GOSSAMER_TRY(
+          setup_.compressor->add_decoded(stream, arrival.bytes, *setup_.layout, 1, received_.span()));
       while (edge->peer != arrival.from) ++edge;
       for (std::size_t i = 0; i < sum_.size(); ++i)
         sum_[i] += static_cast<float>(edge->weight) * (received_[i] - model_[i]);
@@ -328,7 +329,8 @@ TEST(PowerGossip, RemovesRankOneDifference) {
     for (std::size_t k = 0; k < 5; ++k) network.model(1)[5 * i + k] = static_cast<float>((i + 1.) * (2. - k));
   const double start = network.spread(network.mean());
   ASSERT_TRUE(network.round());
-  EXPECT_GT(network.spread(network.mean()), 1e-3 * start) << "a random direction removes only some of the difference";
+  EXPECT_GT(network.spread(network.mean()), 1e-3 * start)
+      << "a random direction removes only some of the difference";
   ASSERT_TRUE(network.round());
   EXPECT_LT(network.spread(network.mean()), 1e-9 * start);
 }

@@ -78,7 +78,8 @@ TEST(MergeBuckets, HandlesExtremeCosts) {
   const FusionLimits limits{4, 1 << 20};
   const auto merged = [&](LinearTime time) { return merge_buckets(buckets, {time, time}, limits); };
   EXPECT_EQ(merged({1'000'000, 0}), Firsts{0}) << "high start-up cost";
-  EXPECT_EQ(merged({0, 999}), (Firsts{0, 1, 2, 3})) << "each exchange ends just before the next layer is ready";
+  EXPECT_EQ(merged({0, 999}), (Firsts{0, 1, 2, 3}))
+      << "each exchange ends just before the next layer is ready";
   EXPECT_EQ(merged({0, 100}), (Firsts{0, 1})) << "only the last exchange is exposed";
 }
 

@@ -79,10 +79,12 @@ class Network {
                                                      .payload_size_max = peer->mixer->payload_capacity(),
                                                      .resend_after = std::chrono::milliseconds(20)},
                                       *peer->fabric, clock_);
-      peer->engine = std::make_unique<Engine>(
-          EngineSetup{
-              .self = id, .peers = n, .vector_size = options_.dimension, .max_open_rounds = options_.max_open_rounds},
-          clock_, topology_, *peer->mixer, *peer->transport, peer->stream);
+      peer->engine =
+          std::make_unique<Engine>(EngineSetup{.self = id,
+                                               .peers = n,
+                                               .vector_size = options_.dimension,
+                                               .max_open_rounds = options_.max_open_rounds},
+                                   clock_, topology_, *peer->mixer, *peer->transport, peer->stream);
       peer->model.resize(options_.dimension);
       peers_.push_back(std::move(peer));
     }

@@ -202,8 +202,7 @@ TEST(Sgp, NoMassIsLostWhileRoundsOverlap) {
     engine.publish(network.model(turn % 6), 0);
   }
   ASSERT_TRUE(network.finish());
-  EXPECT_NEAR(flight.weight, 0, 1e-9)
-      << "no mass may be in flight once all rounds have closed";
+  EXPECT_NEAR(flight.weight, 0, 1e-9) << "no mass may be in flight once all rounds have closed";
 }
 
 TEST(Sgp, RoundedPayloadsKeepTheMass) {

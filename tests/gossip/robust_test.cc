@@ -57,7 +57,8 @@ double honest_error(NetworkOptions options) {
   }
   double largest = 0;
   for (PeerId p = attackers; p < n; ++p)
-    for (std::size_t i = 0; i < d; ++i) largest = std::max(largest, std::abs(network.model(p)[i] - honest[i]));
+    for (std::size_t i = 0; i < d; ++i)
+      largest = std::max(largest, std::abs(network.model(p)[i] - honest[i]));
   return largest;
 }
 
@@ -68,8 +69,8 @@ TEST(ClippedGossip, ResistsSignFlipping) {
 
 TEST(ClippedGossip, RejectsNegativeBound) {
   for (const double tau : {-1., std::nan("")})
-    EXPECT_NE(rejection("clipped-gossip", *graph("ring", 4), {}, [&](MixerSetup& setup) { setup.clip = tau; }),
-              "");
+    EXPECT_NE(
+        rejection("clipped-gossip", *graph("ring", 4), {}, [&](MixerSetup& setup) { setup.clip = tau; }), "");
 }
 
 // Injects a NaN into its payloads.

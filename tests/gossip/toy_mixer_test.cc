@@ -51,7 +51,8 @@ class Bubble final : public Mixer {
     double far = 0;
     for (const Arrival& arrival : arrivals) {
       std::fill_n(received_.data(), received_.size(), 0.f);
-      GOSSAMER_TRY(setup_.compressor->add_decoded(stream, arrival.bytes, *setup_.layout, 1, received_.span()));
+      GOSSAMER_TRY(
+          setup_.compressor->add_decoded(stream, arrival.bytes, *setup_.layout, 1, received_.span()));
       const double distance = squared_distance(received_.span(), model_);
       if (distance <= far) continue;
       far = distance;

@@ -26,7 +26,9 @@ inline std::unique_ptr<Topology> graph(const std::string& family, std::size_t pe
 // Each peer has its own optimum c_i and curvature a_i.
 inline double curvature(PeerId peer) { return 0.5 + 0.25 * (peer % 4); }
 inline double centre(PeerId peer, std::size_t i) { return std::sin(3. * peer + i) + 0.5 * peer; }
-inline double gradient_at(PeerId peer, std::size_t i, double x) { return curvature(peer) * (x - centre(peer, i)); }
+inline double gradient_at(PeerId peer, std::size_t i, double x) {
+  return curvature(peer) * (x - centre(peer, i));
+}
 
 // The minimum of the sum of all f_i.
 inline double optimum(std::size_t peers, std::size_t i) {
@@ -111,8 +113,8 @@ inline double largest_error(Network& network) {
 
 // The error text of make_mixer(), empty if it succeeds.
 inline std::string rejection(const std::string& algorithm, const Topology& topology,
-                           CompressionOptions compression = {},
-                           const std::function<void(MixerSetup&)>& adjust = {}) {
+                             CompressionOptions compression = {},
+                             const std::function<void(MixerSetup&)>& adjust = {}) {
   const Layout layout = Layout::flat(10);
   const auto compressor = make_compressor(compression).value();
   MixerSetup setup{.self = 0,

@@ -70,7 +70,8 @@ TEST_P(Trees, IsExactAfterDiameterRounds) {
     for (PeerId p = 0; p < n; ++p) {
       const auto near =
           std::count_if(distance[p].begin(), distance[p].end(), [&](int k) { return k >= 1 && k <= t; });
-      EXPECT_EQ(received_count(network.mixer(p), tree->at(0, p).in.size(), d), static_cast<std::uint64_t>(near))
+      EXPECT_EQ(received_count(network.mixer(p), tree->at(0, p).in.size(), d),
+                static_cast<std::uint64_t>(near))
           << "round " << t;
     }
     if (t < diameter) {
@@ -81,7 +82,8 @@ TEST_P(Trees, IsExactAfterDiameterRounds) {
     for (std::size_t i = 0; i < d; ++i) EXPECT_NEAR(network.model(p)[i], mean[i], 1e-6);
 }
 
-// x_i = 1/n sum over j of the model that j published dist(i,j) - 1 rounds ago; x_i replaces models that have not arrived yet.
+// x_i = 1/n sum over j of the model that j published dist(i,j) - 1 rounds ago; x_i replaces models that have
+// not arrived yet.
 TEST_P(Trees, DelaysModelsByDistance) {
   const auto tree = graph(GetParam().first, GetParam().second);
   const std::size_t n = tree->peer_count(), d = 3;
@@ -138,7 +140,8 @@ TEST_P(Servers, AllPeersGetTheMean) {
           for (std::size_t i = 0; i < d; ++i) ASSERT_NEAR(network.model(p)[i], mean[i], 2e-6);
       }
       if (std::string(GetParam()) != "parameter-server-models") {
-        for (PeerId p = 1; p < n; ++p) EXPECT_EQ(network.model(p), network.model(0)) << "must be bitwise identical";
+        for (PeerId p = 1; p < n; ++p)
+          EXPECT_EQ(network.model(p), network.model(0)) << "must be bitwise identical";
       }
     }
 }

@@ -10,8 +10,8 @@
 #include <memory>
 #include <string>
 
-#include "kernels/cuda/cuda.h"
 #include "benchmarks/device_measure.h"
+#include "kernels/cuda/cuda.h"
 #include "tests/gpu/sort.h"
 #include "tests/kernels/device_cases.h"
 #include "tests/kernels/emulated_stream.h"

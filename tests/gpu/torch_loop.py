@@ -12,16 +12,16 @@ try:
 
     import gossamer
 except ImportError as missing:
-    sys.exit(f'skipped: {missing}')
+    sys.exit(f"skipped: {missing}")
 
 
 def peer(mode: str) -> torch.Tensor:
-    device = 'cpu' if mode == 'cpu' else 'cuda'
+    device = "cpu" if mode == "cpu" else "cuda"
     torch.manual_seed(1)
     model = torch.nn.Sequential(torch.nn.Linear(64, 512), torch.nn.Tanh(), torch.nn.Linear(512, 8)).to(device)
-    with torch.cuda.stream(torch.cuda.Stream()) if mode == 'side stream' else contextlib.nullcontext():
-        optimizer = torch.optim.SGD(model.parameters(), lr=.05)
-        gossip = gossamer.join(model, optimizer, 'd-psgd', out=None)
+    with torch.cuda.stream(torch.cuda.Stream()) if mode == "side stream" else contextlib.nullcontext():
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        gossip = gossamer.join(model, optimizer, "d-psgd", out=None)
         batches = torch.Generator().manual_seed(gossip.rank)
         for _ in range(50):
             x = torch.randn(256, 64, generator=batches).to(device)
@@ -33,11 +33,13 @@ def peer(mode: str) -> torch.Tensor:
     return torch.cat([parameter.detach().cpu().flatten() for parameter in model.parameters()])
 
 
-if __name__ == '__main__':
+if __name__ == "__main__":
     # The launcher forks, so CUDA must not be initialized in this process.
-    if not torch.backends.cuda.is_built() or not os.path.exists('/dev/nvidiactl'):
-        sys.exit('skipped: no GPU is available to PyTorch')
-    expected = gossamer.launch(peer, 2, 'cpu')[0]
-    for mode in 'default stream', 'side stream':
+    if not torch.backends.cuda.is_built() or not os.path.exists("/dev/nvidiactl"):
+        sys.exit("skipped: no GPU is available to PyTorch")
+    expected = gossamer.launch(peer, 2, "cpu")[0]
+    for mode in "default stream", "side stream":
         difference = (gossamer.launch(peer, 2, mode)[0] - expected).abs().max().item()
-        print(f'{"passed" if difference < 1e-4 else "FAILED"} torch on the {mode}: the models differ by {difference:.2g}')
+        print(
+            f"{'passed' if difference < 1e-4 else 'FAILED'} torch on the {mode}: the models differ by {difference:.2g}"
+        )

@@ -95,7 +95,8 @@ std::vector<std::byte> with_word(std::vector<std::byte> bytes, std::size_t offse
 }
 
 // Decodes into a zero vector and returns the error message, or "accepted".
-inline std::string decode_status(const Compressor& codec, std::span<const std::byte> bytes, const Layout& layout) {
+inline std::string decode_status(const Compressor& codec, std::span<const std::byte> bytes,
+                                 const Layout& layout) {
   Stream stream;
   std::vector<float> target(layout.size());
   const auto done = codec.add_decoded(stream, bytes, layout, 1.0f, target);
@@ -104,7 +105,8 @@ inline std::string decode_status(const Compressor& codec, std::span<const std::b
   return done.error().message;
 }
 
-#define EXPECT_REJECTED(codec, bytes, layout, why) \
-  EXPECT_NE(decode_status(codec, bytes, layout).find(why), std::string::npos) << decode_status(codec, bytes, layout)
+#define EXPECT_REJECTED(codec, bytes, layout, why)                            \
+  EXPECT_NE(decode_status(codec, bytes, layout).find(why), std::string::npos) \
+      << decode_status(codec, bytes, layout)
 
 }  // namespace gossamer

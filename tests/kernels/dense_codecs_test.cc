@@ -43,7 +43,8 @@ TEST(DenseCodecs, MatchAcrossImplementationsAndThreadCounts) {
             ASSERT_TRUE(used.has_value());
             std::vector<float> out(layout.size());
             const WeightedPayload payloads[] = {{bytes, 0.3f}, {bytes, 0.6f}};
-            ASSERT_TRUE(instance->decode(*stream, payloads, layout,
+            ASSERT_TRUE(instance
+                            ->decode(*stream, payloads, layout,
                                      {.target = DecodeTo::difference, .out = out, .local = old})
                             .has_value());
             if (expected.empty()) {
@@ -77,10 +78,12 @@ TEST(DenseCodecs, ImplementAllDecodeTargets) {
     ASSERT_TRUE(instance->decode(stream, both, layout, {.target = DecodeTo::add, .out = added}).has_value());
     ASSERT_TRUE(
         instance->decode(stream, both, layout, {.target = DecodeTo::assign, .out = assigned}).has_value());
-    ASSERT_TRUE(
-        instance->decode(stream, both, layout, {.target = DecodeTo::difference, .out = difference, .local = local})
-            .has_value());
-    ASSERT_TRUE(instance->decode(stream, one, layout,
+    ASSERT_TRUE(instance
+                    ->decode(stream, both, layout,
+                             {.target = DecodeTo::difference, .out = difference, .local = local})
+                    .has_value());
+    ASSERT_TRUE(instance
+                    ->decode(stream, one, layout,
                              {.target = DecodeTo::replica, .out = replica, .local = local, .sum = sum})
                     .has_value());
     ASSERT_TRUE(
@@ -113,7 +116,8 @@ TEST(DenseCodecs, UpdateErrorFeedbackResidual) {
     std::vector<std::byte> bytes(instance->capacity(layout));
     const auto used = instance->encode_feedback(stream, x, error, layout, 3, reconstructed, bytes);
     ASSERT_TRUE(used.has_value());
-    EXPECT_TRUE(bitwise_equal(reconstructed, decoded(*instance, std::span(bytes).first(*used), layout))) << instance->name();
+    EXPECT_TRUE(bitwise_equal(reconstructed, decoded(*instance, std::span(bytes).first(*used), layout)))
+        << instance->name();
     for (std::size_t i = 0; i < n; ++i)
       ASSERT_EQ(error[i], (x[i] + before[i]) - reconstructed[i]) << instance->name() << " " << i;
   }
@@ -398,10 +402,10 @@ TEST(Qsgd, UsesSmallestSufficientBitWidth) {
 
 TEST(TernGrad, EqualsQsgdWithOneLevel) {
   const auto x = normal_vector(600);
-  EXPECT_TRUE(
-      bitwise_equal(round_trip(*compressor({.codec = CodecId::terngrad, .unbiased = true}), x, Layout::flat(600)),
-                round_trip(*compressor({.codec = CodecId::qsgd, .levels = 1, .unbiased = true}), x,
-                           Layout::flat(600))));
+  EXPECT_TRUE(bitwise_equal(
+      round_trip(*compressor({.codec = CodecId::terngrad, .unbiased = true}), x, Layout::flat(600)),
+      round_trip(*compressor({.codec = CodecId::qsgd, .levels = 1, .unbiased = true}), x,
+                 Layout::flat(600))));
 }
 
 TEST(Natural, RoundsToAdjacentPowerOfTwo) {

@@ -54,7 +54,7 @@ struct Codecs {
 
 // Compares host and device encoding of a vector in all three EncodeOf modes.
 std::string compare_encode(DeviceStream& stream, const Codecs& codecs, const Layout& layout,
-                          const std::vector<float>& x, const std::vector<float>& memory, std::size_t shift) {
+                           const std::vector<float>& x, const std::vector<float>& memory, std::size_t shift) {
   for (const EncodeOf source : {EncodeOf::plain, EncodeOf::difference, EncodeOf::feedback}) {
     const std::size_t capacity = codecs.host->capacity(layout);
     std::vector<std::byte> bytes(capacity);
@@ -70,8 +70,8 @@ std::string compare_encode(DeviceStream& stream, const Codecs& codecs, const Lay
                                               : codec.encode_feedback(on, of, m, layout, 7, s, to);
     };
     const auto expected = encode(*codecs.host, host_stream, x, old, reconstructed, bytes);
-    const auto got = encode(*codecs.device, stream, x_device.span(), old_device.span(), reconstructed_device.span(),
-                            bytes_device.span());
+    const auto got = encode(*codecs.device, stream, x_device.span(), old_device.span(),
+                            reconstructed_device.span(), bytes_device.span());
     const std::string which = "source " + std::to_string(static_cast<int>(source)) + ", n " +
                               std::to_string(x.size()) + ", shift " + std::to_string(shift) + ": ";
     if (expected.has_value() != got.has_value())
@@ -83,7 +83,8 @@ std::string compare_encode(DeviceStream& stream, const Codecs& codecs, const Lay
                expected.error().message + "'";
       const auto left = old_device.to_host();
       for (std::size_t i = 0; i < left.size(); ++i)
-        if (std::isfinite(old[i]) && !std::isfinite(left[i])) return which + "a non-finite value reached the replica or residual";
+        if (std::isfinite(old[i]) && !std::isfinite(left[i]))
+          return which + "a non-finite value reached the replica or residual";
       continue;
     }
     if (*expected != *got)
@@ -130,8 +131,8 @@ std::string check_invalid_input(DeviceStream& stream, const CompressionOptions& 
 
 // Compares all outputs and errors of host and device decoding.
 std::string compare_decode(DeviceStream& stream, const Codecs& codecs, const Layout& layout,
-                          const std::vector<std::vector<std::byte>>& payloads, DecodeTo target,
-                          std::size_t shift) {
+                           const std::vector<std::vector<std::byte>>& payloads, DecodeTo target,
+                           std::size_t shift) {
   const std::size_t n = layout.size();
   const bool replica = target == DecodeTo::replica, wide = target == DecodeTo::wide;
   std::vector<float> out = wide ? std::vector<float>() : edge_case_vector(n, 0, 3),
@@ -207,7 +208,8 @@ std::string check_decode(DeviceStream& stream, const CompressionOptions& options
         if (auto found = compare_decode(stream, codecs, layout, some, target, kind % 2); !found.empty())
           return found;
         if (kind == 0 && !single)
-          if (auto found = compare_decode(stream, codecs, layout, {}, target, 0); !found.empty()) return found;
+          if (auto found = compare_decode(stream, codecs, layout, {}, target, 0); !found.empty())
+            return found;
       }
     }
   // More payloads than fit in one pass.
@@ -282,13 +284,13 @@ std::string check_top_k(DeviceStream& stream) {
       const Codecs codecs({.codec = CodecId::top_k, .ratio = ratio});
       const Layout layout = Layout::flat(kCount);
       if (auto found = compare_encode(stream, codecs, layout, vectors[which],
-                                     which == 0 ? replica : std::vector<float>(kCount), which % 2);
+                                      which == 0 ? replica : std::vector<float>(kCount), which % 2);
           !found.empty())
         return "ratio " + std::to_string(ratio) + ", vector " + std::to_string(which) + ", " + found;
       if (which + 1 == vectors.size()) continue;
       if (auto found =
               compare_decode(stream, codecs, layout, {encoded(*codecs.host, vectors[which], layout, 1)},
-                            DecodeTo::add, which % 2);
+                             DecodeTo::add, which % 2);
           !found.empty())
         return "ratio " + std::to_string(ratio) + ", vector " + std::to_string(which) + ", " + found;
     }

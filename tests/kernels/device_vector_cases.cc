@@ -6,8 +6,8 @@
 #include "kernels/device/vector.h"
 #include "kernels/low_rank.h"
 #include "kernels/vector.h"
-#include "tests/kernels/edge_cases.h"
 #include "tests/kernels/device_cases.h"
+#include "tests/kernels/edge_cases.h"
 #include "tests/kernels/on_device.h"
 
 namespace gossamer {
@@ -32,7 +32,8 @@ std::string check_elementwise(DeviceStream& stream) {
           }
           weighted_sum(host_terms, out);
           weighted_sum(stream, device_terms, in_place ? on_device[0].span() : separate.span());
-          if (auto found = difference("mix", in_place ? on_device[0].to_host() : separate.to_host(), out); !found.empty())
+          if (auto found = difference("mix", in_place ? on_device[0].to_host() : separate.to_host(), out);
+              !found.empty())
             return std::to_string(n) + " " + found;
         }
   const auto x = edge_case_vector(3000, 0, 1);
@@ -136,8 +137,10 @@ std::string check_reductions(DeviceStream& stream) {
   for (const std::size_t n : {0u, 1u, 31u, 33u, 4095u, 4096u, 4097u, 140001u}) {
     const auto x = edge_case_vector(n, 0, 1), y = edge_case_vector(n, 3, 2);
     const OnDevice<float> x_device(stream, x, n % 2), y_device(stream, y, 0);
-    if (must(dot(stream, x_device.span(), y_device.span())) != dot(x, y)) return "wrong dot product for size " + std::to_string(n);
-    if (must(squared_norm(stream, x_device.span())) != squared_norm(x)) return "wrong norm for size " + std::to_string(n);
+    if (must(dot(stream, x_device.span(), y_device.span())) != dot(x, y))
+      return "wrong dot product for size " + std::to_string(n);
+    if (must(squared_norm(stream, x_device.span())) != squared_norm(x))
+      return "wrong norm for size " + std::to_string(n);
     if (must(squared_distance(stream, x_device.span(), y_device.span())) != squared_distance(x, y))
       return "wrong distance for size " + std::to_string(n);
   }
@@ -176,7 +179,8 @@ std::string check_power_iteration(DeviceStream& stream) {
     if (on_host.has_value() != (trial < 2) || on_device.has_value() != on_host.has_value())
       return "wrong detection of non-finite columns";
     if (!on_device) continue;
-    if (*on_device != *on_host || on_host->front() != (trial == 1 ? 6u : 0u)) return "wrong mask of zeroed columns";
+    if (*on_device != *on_host || on_host->front() != (trial == 1 ? 6u : 0u))
+      return "wrong mask of zeroed columns";
     for (const Side side : {Side::right, Side::left}) {
       must(multiply(host, matrices, kRank, side, x, y, body));
       must(multiply(stream, matrices, kRank, side, x_device.span(), y_device.span(), body_device.span()));
@@ -206,8 +210,8 @@ std::string check_training_kernels(DeviceStream& stream) {
     const OnDevice<float> on_device[] = {{stream, x, 0}, {stream, m, 1}, {stream, v, 2}};
     const auto step = make(g.data(), host[0].data(), host[1].data(), host[2].data());
     for (std::uint64_t i = 0; i < kCount; ++i) step(i);
-    const auto same =
-        make(grads.span().data(), on_device[0].span().data(), on_device[1].span().data(), on_device[2].span().data());
+    const auto same = make(grads.span().data(), on_device[0].span().data(), on_device[1].span().data(),
+                           on_device[2].span().data());
     stream.launch(Each<std::decay_t<decltype(same)>>{same, kCount});
     for (int i = 0; i < 3 && found.empty(); ++i) found = difference(name, on_device[i].to_host(), host[i]);
   };
@@ -221,7 +225,9 @@ std::string check_training_kernels(DeviceStream& stream) {
   compare("bias", [](const float* grad, float* model, float*, float*) {
     return AddBias{grad, kClasses, true, model};
   });
-  compare("relu backward", [](const float* grad, float* model, float*, float*) { return ReluBackward{grad, model}; });
+  compare("relu backward", [](const float* grad, float* model, float*, float*) {
+    return ReluBackward{grad, model};
+  });
   if (!found.empty()) return found;
 
   // Row r holds sample kSamples - 1 - r, whose label is its index modulo kClasses.
@@ -238,7 +244,7 @@ std::string check_training_kernels(DeviceStream& stream) {
   for (const LossKind kind : {LossKind::softmax, LossKind::logistic}) {
     const std::uint32_t outputs = kind == LossKind::softmax ? kClasses : 1;
     stream.launch(ComputeLoss{kind, kRows, outputs, from.span().data(), rows.span().data(),
-                           classes.span().data(), nullptr, 0.5f, grads.span().data(), losses.data()});
+                              classes.span().data(), nullptr, 0.5f, grads.span().data(), losses.data()});
     std::vector<RowLoss> results(kRows);
     stream.download(losses.data(), results.data(), kRows * sizeof(RowLoss));
     const std::vector<float> on_device = grads.to_host();

@@ -14,7 +14,7 @@ namespace gossamer {
 inline constexpr std::size_t kEdgeCaseKinds = 9;
 
 inline std::vector<float> edge_case_vector(std::size_t count, std::size_t kind, std::uint64_t seed,
-                                         float bound = 0x1p120f) {
+                                           float bound = 0x1p120f) {
   Random random(seed, Purpose::test, count, kind);
   std::vector<float> x(count);
   for (std::size_t i = 0; i < count; ++i) {

@@ -9,8 +9,8 @@
 #include "kernels/draws.h"
 #include "kernels/implementations.h"
 #include "kernels/reduce.h"
-#include "tests/kernels/edge_cases.h"
 #include "tests/kernels/codec_cases.h"
+#include "tests/kernels/edge_cases.h"
 
 namespace gossamer {
 namespace {
@@ -64,7 +64,8 @@ std::vector<Quantizer> quantizers() {
   for (std::size_t c = 0; c < kCodes; ++c) {
     const auto code = static_cast<Code>(c);
     Quantizer quantizer{.code = code};
-    if (is_stochastic(code)) quantizer.levels = code == Code::stochastic8 ? 127 : code == Code::stochastic4 ? 7 : 1;
+    if (is_stochastic(code))
+      quantizer.levels = code == Code::stochastic8 ? 127 : code == Code::stochastic4 ? 7 : 1;
     quantizer.divisor = static_cast<float>(quantizer.levels);
     all.push_back(quantizer);
     if (!is_stochastic(code)) continue;
@@ -89,8 +90,8 @@ std::string code_name(const testing::TestParamInfo<std::size_t>& info) {
                                           "nearest8",    "nearest4", "stochastic8", "stochastic4",
                                           "stochastic2", "sign",     "natural"};
   const Quantizer quantizer = quantizers()[info.param];
-  return std::string(kNames[static_cast<std::size_t>(quantizer.code)]) + "_" + std::to_string(quantizer.levels) +
-         (quantizer.norm == Norm::two ? "_two" : "_max");
+  return std::string(kNames[static_cast<std::size_t>(quantizer.code)]) + "_" +
+         std::to_string(quantizer.levels) + (quantizer.norm == Norm::two ? "_two" : "_max");
 }
 
 TEST(Implementations, AreNamedAndComplete) {
@@ -116,13 +117,16 @@ TEST_P(EachCode, EncodeMatchesReference) {
       const auto x = edge_case_vector(n, kind, 1), memory = edge_case_vector(n, kind, 2);
       for (const EncodeOf source : {EncodeOf::plain, EncodeOf::difference, EncodeOf::feedback}) {
         const bool one_scale =
-            kind == 1 && (quantizer_.code == Code::sign || (is_stochastic(quantizer_.code) && quantizer_.norm == Norm::max));
-        const Encoding expected = encoded_by(scalar_kernels(), quantizer_, source, x, memory, 0, one_scale, false);
+            kind == 1 && (quantizer_.code == Code::sign ||
+                          (is_stochastic(quantizer_.code) && quantizer_.norm == Norm::max));
+        const Encoding expected =
+            encoded_by(scalar_kernels(), quantizer_, source, x, memory, 0, one_scale, false);
         ASSERT_TRUE(expected.done || kind == 7 || kind == 5) << n << " " << kind;
         for (const Kernels* kernels : all_kernels())
           for (const std::size_t shift : {0u, 1u, 3u})
             for (const bool streaming : {false, true}) {
-              const Encoding got = encoded_by(*kernels, quantizer_, source, x, memory, shift, one_scale, streaming);
+              const Encoding got =
+                  encoded_by(*kernels, quantizer_, source, x, memory, shift, one_scale, streaming);
               ASSERT_EQ(got.done, expected.done) << kernels->name;
               if (!got.done) continue;
               ASSERT_EQ(got.codes, expected.codes) << kernels->name << " n " << n << " kind " << kind
@@ -150,7 +154,8 @@ TEST_P(EachCode, RejectsNaNAndInfinityAtEveryPosition) {
           const Encoding got =
               encoded_by(*kernels, quantizer_, source, with, std::vector<float>(600, 0.5f), 0, false, false);
           ASSERT_FALSE(got.done) << kernels->name << " " << at;
-          for (const float m : got.memory) ASSERT_TRUE(std::isfinite(m)) << "a non-finite value reached the replica or residual";
+          for (const float m : got.memory)
+            ASSERT_TRUE(std::isfinite(m)) << "a non-finite value reached the replica or residual";
         }
 }
 
@@ -230,8 +235,11 @@ TEST_P(EachCode, KeepsReplicasIdentical) {
     const Encoding sent = encoded_by(*kernels, quantizer_, EncodeOf::difference, x, replica, 0, false, false);
     auto received = replica;
     const CodedTiles from{.codes = sent.codes.data(), .scales = sent.scales.data()};
-    kernels->decode(
-        {.quantizer = quantizer_, .target = DecodeTo::add, .from = {&from, 1}, .count = n, .out = received.data()});
+    kernels->decode({.quantizer = quantizer_,
+                     .target = DecodeTo::add,
+                     .from = {&from, 1},
+                     .count = n,
+                     .out = received.data()});
     EXPECT_TRUE(bitwise_equal(received, sent.memory)) << kernels->name;
   }
 }
@@ -406,7 +414,7 @@ TEST(Implementations, FactorProductsMatchReference) {
                 row(shape.columns + 1, 7.0f);
             kernels.matmul(m, {right.data(), shape.columns + 1}, rank, {to_left.data(), shape.rows});
             kernels.transposed_matmul(m, {left.data(), shape.rows + 1}, rank,
-                                     {to_right.data(), shape.columns});
+                                      {to_right.data(), shape.columns});
             kernels.outer({left.data() + shape.rows - 1, shape.rows + 1}, {right.data(), shape.columns + 1},
                           rank, row.data(), shape.columns);
             EXPECT_EQ(row.back(), 7.0f);

@@ -250,20 +250,20 @@ TEST(LowRank, RejectsInvalidPayloads) {
   ASSERT_EQ(decode_status(*codec, bytes, layout), "accepted");
   EXPECT_REJECTED(*codec, with_word<std::uint32_t>(bytes, 12, 1), layout, "levels");
   EXPECT_REJECTED(*codec, bytes, layout_of({{30, 20}, {6, 40}, {5}}),
-                 "different tensor layout");  // same size, different shapes
+                  "different tensor layout");  // same size, different shapes
   EXPECT_REJECTED(*codec, bytes, layout_of({{20, 30}, {6, 40}, {6}}), "bytes");
   // The first matrix is 20 x 30, which is wide, so its right factor is the orthonormal one.
   const std::size_t left = 64, right = left + 4 * 2 * 20, vector = right + 4 * 2 * 30 + 4 * 2 * 46;
   EXPECT_REJECTED(*codec, with_word(bytes, right + 8, 2.5f), layout, "magnitudes must be at most 2");
-  EXPECT_REJECTED(*codec, with_word(bytes, left, -0x1p121f), layout,
-                 "factors at element 0 of tensor 't0'");
+  EXPECT_REJECTED(*codec, with_word(bytes, left, -0x1p121f), layout, "factors at element 0 of tensor 't0'");
   EXPECT_REJECTED(*codec, with_word(bytes, right - 4, std::nanf("")), layout, "magnitudes");
   EXPECT_REJECTED(*codec, with_word(bytes, vector + 4, std::numeric_limits<float>::infinity()), layout,
-                 "NaN or infinite");
+                  "NaN or infinite");
   // The largest factors that a decoder accepts give finite values.
   auto largest = bytes;
   for (std::size_t at = left; at < right; at += 4) largest = with_word(std::move(largest), at, 0x1p120f);
-  for (std::size_t at = right; at < right + 4 * 2 * 30; at += 4) largest = with_word(std::move(largest), at, 2.0f);
+  for (std::size_t at = right; at < right + 4 * 2 * 30; at += 4)
+    largest = with_word(std::move(largest), at, 2.0f);
   EXPECT_TRUE(all_finite(decoded(*codec, largest, layout)));
 }
 

@@ -86,7 +86,8 @@ TEST(Vector, MixMatchesUnfusedOperations) {
       }
       const Layout layout = Layout::flat(n);
       std::vector<float> d(n);
-      ASSERT_TRUE(codec->decode(one, payloads, layout, {.target = DecodeTo::difference, .out = d, .local = x}));
+      ASSERT_TRUE(
+          codec->decode(one, payloads, layout, {.target = DecodeTo::difference, .out = d, .local = x}));
       auto expected = x;
       axpy(1, d, expected);
       for (Stream* stream : {&one, static_cast<Stream*>(&threads)}) {

@@ -7,6 +7,7 @@ import subprocess
 import networkx as nx
 import numpy as np
 import pytest
+
 from gossamer._topology import to_topology_config
 
 WRITERS = {
@@ -56,7 +57,9 @@ def assert_close(actual, expected, tolerance=1e-13):
 class TestGraph:
     def test_ignores_other_attributes(self, tmp_path, suffix):
         graph = nx.Graph()
-        graph.add_edges_from([(2, 0), (2, 3), (2, 1), (1, 3)], km=170.5, colour="#f00", note="a, 'weight': 3 }")
+        graph.add_edges_from(
+            [(2, 0), (2, 3), (2, 1), (1, 3)], km=170.5, colour="#f00", note="a, 'weight': 3 }"
+        )
         assert_close(load(write(graph, tmp_path, suffix))[0], metropolis(graph, range(4)))
 
     @pytest.mark.parametrize("names", [["Köln", "O'Hare", "Bonn"], [(0, 1), (0, 0), (1, 0)]])
@@ -146,7 +149,9 @@ def test_schedule(tmp_path):
 
 def test_tensors():
     tensor = pytest.importorskip("torch").tensor(PUSH_SUM, requires_grad=True)
-    assert to_topology_config(tensor) == to_topology_config(tensor.to_sparse()) == to_topology_config(PUSH_SUM)
+    assert (
+        to_topology_config(tensor) == to_topology_config(tensor.to_sparse()) == to_topology_config(PUSH_SUM)
+    )
 
 
 def test_rejects_invalid_matrices(tmp_path):

@@ -17,10 +17,10 @@ using sim::Checkers;
 using sim::SimulationSetup;
 using testing_support::at_peer;
 using testing_support::Biased;
-using testing_support::must_simulate;
-using testing_support::small_run;
 using testing_support::describe;
 using testing_support::ForwardingMixer;
+using testing_support::must_simulate;
+using testing_support::small_run;
 
 const sim::Violation* find(const sim::SimulationOutcome& outcome, std::string_view checker) {
   const auto found = std::find_if(outcome.violations.begin(), outcome.violations.end(),

@@ -16,8 +16,8 @@
 namespace gossamer {
 namespace {
 
-using testing_support::must_simulate;
 using testing_support::describe;
+using testing_support::must_simulate;
 
 std::string label(const Algorithm& algorithm, std::span<const Choice> over) {
   std::string text(algorithm.name);

@@ -19,11 +19,11 @@ using std::chrono::milliseconds;
 using std::chrono::seconds;
 using testing_support::at_peer;
 using testing_support::Biased;
+using testing_support::describe;
+using testing_support::ForwardingMixer;
 using testing_support::must_simulate;
 using testing_support::recoverable_faults;
 using testing_support::small_run;
-using testing_support::describe;
-using testing_support::ForwardingMixer;
 
 struct Case {
   std::string name;
@@ -31,7 +31,7 @@ struct Case {
 };
 
 RunConfig elastic(const std::string& algorithm, const std::string& family, std::size_t peers,
-                std::uint64_t steps = 60) {
+                  std::uint64_t steps = 60) {
   RunConfig run = small_run(algorithm, family, peers, steps);
   run.membership.mode = MembershipMode::elastic;
   run.topology.seed = 3;
@@ -94,14 +94,15 @@ std::vector<Scenario> scenarios() {
     if (back) one.restart_after = milliseconds(*back);
     return one;
   };
-  return {{"one crash", {crash(2, 103)}},
-          {"crash and rejoin", {crash(2, 103, 150)}},
-          {"simultaneous crashes", {crash(2, 103, 150), crash(5, 103, 120), crash(6, 104)}},
-          {"proposer crashes during a view change", {crash(3, 103, 200), crash(0, 114, 200)}},
-          {"successive proposers crash", {crash(3, 103, 200), crash(0, 114, 200), crash(1, 126, 200)}},
-          {"donor crashes during state transfer", {crash(2, 103, 60), crash(1, 164, 100), crash(0, 175, 150)}},
-          {"repeated crashes",
-           {crash(2, 60, 40), crash(2, 160, 40), crash(2, 260, 40), crash(4, 165, 40), crash(4, 330, 60)}}};
+  return {
+      {"one crash", {crash(2, 103)}},
+      {"crash and rejoin", {crash(2, 103, 150)}},
+      {"simultaneous crashes", {crash(2, 103, 150), crash(5, 103, 120), crash(6, 104)}},
+      {"proposer crashes during a view change", {crash(3, 103, 200), crash(0, 114, 200)}},
+      {"successive proposers crash", {crash(3, 103, 200), crash(0, 114, 200), crash(1, 126, 200)}},
+      {"donor crashes during state transfer", {crash(2, 103, 60), crash(1, 164, 100), crash(0, 175, 150)}},
+      {"repeated crashes",
+       {crash(2, 60, 40), crash(2, 160, 40), crash(2, 260, 40), crash(4, 165, 40), crash(4, 330, 60)}}};
 }
 
 SimulationSetup jittery_setup(const RunConfig& run, std::uint64_t seed) {

@@ -64,23 +64,23 @@ TEST(Files, FaultsRoundTrip) {
 
 TEST(Files, ErrorsIncludeLocation) {
   for (const auto& [text, expected] : {std::pair{"latency: {uniform: [50 us, 10 us]}", "swap"},
-                                   {"latency: {normal: 1 s}", "no distribution"},
-                                   {"latensy: 1 s", "latency"},
-                                   {"bandwidth: fast Gbit/s", "1 Gbit/s"},
-                                   {"as_if: {parameters: 25 Q}", "25.6 M"},
-                                   {"racks: [{peers: 3-1}]", "0-7"},
-                                   {"racks: [{peers: 0-3}, {peers: [3, 4]}]", "another rack"},
-                                   {"latency: {uniform: [1 s]}", "two durations"}}) {
+                                       {"latency: {normal: 1 s}", "no distribution"},
+                                       {"latensy: 1 s", "latency"},
+                                       {"bandwidth: fast Gbit/s", "1 Gbit/s"},
+                                       {"as_if: {parameters: 25 Q}", "25.6 M"},
+                                       {"racks: [{peers: 3-1}]", "0-7"},
+                                       {"racks: [{peers: 0-3}, {peers: [3, 4]}]", "another rack"},
+                                       {"latency: {uniform: [1 s]}", "two durations"}}) {
     const auto rejected = parse_network(text, "net.yaml");
     ASSERT_FALSE(rejected) << text;
     EXPECT_NE(rejected.error().message.find(expected), std::string::npos) << rejected.error().message;
     EXPECT_EQ(rejected.error().message.find("net.yaml:1:"), 0u) << rejected.error().message;
   }
   for (const auto& [text, expected] : {std::pair{"loss: 1", "0.9"},
-                                   {"partitions: [{until: 1 s}]", "no peers"},
-                                   {"pauses: [{at: 1 s, length: 1 s}]", "peer"},
-                                   {"pauses: [{at: 1 s, every: 2 s, length: 1 s}]", "keep one"},
-                                   {"partitions: [{from: 2 s, until: 1 s, peers: [0]}]", "later"}}) {
+                                       {"partitions: [{until: 1 s}]", "no peers"},
+                                       {"pauses: [{at: 1 s, length: 1 s}]", "peer"},
+                                       {"pauses: [{at: 1 s, every: 2 s, length: 1 s}]", "keep one"},
+                                       {"partitions: [{from: 2 s, until: 1 s, peers: [0]}]", "later"}}) {
     const auto rejected = parse_faults(text, "faults.yaml");
     ASSERT_FALSE(rejected) << text;
     EXPECT_NE(rejected.error().message.find(expected), std::string::npos) << rejected.error().message;

@@ -10,10 +10,10 @@
 namespace gossamer {
 namespace {
 
+using testing_support::describe;
 using testing_support::layerwise_run;
 using testing_support::must_simulate;
 using testing_support::small_run;
-using testing_support::describe;
 using testing_support::train_over_loopback;
 
 constexpr double kSeparate = 1e-6, kAuto = 0, kWhole = 1024;  // bucket_mib

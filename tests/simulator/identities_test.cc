@@ -12,9 +12,9 @@
 namespace gossamer {
 namespace {
 
+using testing_support::describe;
 using testing_support::must_simulate;
 using testing_support::small_run;
-using testing_support::describe;
 using Models = std::vector<std::vector<float>>;
 
 constexpr std::size_t kPeers = 8;

@@ -17,9 +17,9 @@
 namespace gossamer {
 namespace {
 
+using testing_support::describe;
 using testing_support::must_simulate;
 using testing_support::small_run;
-using testing_support::describe;
 using Vector64 = std::vector<double>;
 using Models64 = std::vector<Vector64>;  // by peer
 
@@ -467,11 +467,11 @@ TEST(OuterOptimizer, SupportsOverlap) {
 TEST(Methods, OptionsRoundTrip) {
   RunConfig run = run_of("ring");
   run.synchronization = {.backup_workers = 1,
-                   .max_lag = 9,
-                   .local_steps = 7,
-                   .mixing_steps = 3,
-                   .local_sgd_start_step = 11,
-                   .average_every = 5};
+                         .max_lag = 9,
+                         .local_steps = 7,
+                         .mixing_steps = 3,
+                         .local_sgd_start_step = 11,
+                         .average_every = 5};
   run.outer = {.lr = 0.7, .momentum = 0.5, .nesterov = true, .pull = 0.3};
   run.compression = {.codec = CodecId::top_k, .ratio = 0.1};
   run.ratio_warmup = 90;
@@ -502,7 +502,8 @@ TEST(Synchronization, StepsAndExchangesAgree) {
   for (const std::uint64_t from : {0, 1, 7})
     for (const std::uint32_t local : {1u, 2u, 5u})
       for (const std::uint32_t mixing : {1u, 3u}) {
-        const SynchronizationOptions synchronization{.local_steps = local, .mixing_steps = mixing, .local_sgd_start_step = from};
+        const SynchronizationOptions synchronization{
+            .local_steps = local, .mixing_steps = mixing, .local_sgd_start_step = from};
         std::uint64_t exchanges = 0;
         for (std::uint64_t step = 1; step < 60; ++step) {
           const bool wanted = step <= from || (step - from - 1) % (local - 1 + mixing) >= local - 1;

@@ -9,16 +9,17 @@
 namespace gossamer {
 namespace {
 
+using testing_support::describe;
 using testing_support::layerwise_run;
 using testing_support::must_simulate;
 using testing_support::small_run;
-using testing_support::describe;
 using testing_support::train_over_loopback;
 
 constexpr double kSeparate = 1e-6;  // bucket_mib
 
 class PrioritySchedulingAlgorithms : public testing::TestWithParam<Algorithm> {};
-INSTANTIATE_TEST_SUITE_P(, PrioritySchedulingAlgorithms, testing::ValuesIn(algorithms().begin(), algorithms().end()),
+INSTANTIATE_TEST_SUITE_P(, PrioritySchedulingAlgorithms,
+                         testing::ValuesIn(algorithms().begin(), algorithms().end()),
                          testing_support::name_of_test);
 
 TEST_P(PrioritySchedulingAlgorithms, IsBitwiseIdentical) {

@@ -21,9 +21,12 @@ NetworkOptions line_network(std::size_t peers, const std::string& link) {
 
 TEST(Routing, UsesDirectLinkOrLowestLatencyPath) {
   const NetworkOptions network =
-      parse_network("links: [{from: 0, to: 1, latency: 1 ms, loss: 0.5}, {from: 1, to: 2, latency: 2 ms},"
-                    " {from: 2, to: 3, latency: 4 ms, loss: 0.5}, {from: 0, to: 2, latency: 50 ms},"
-                    " {from: 3, to: 0, latency: 1 ms, both_ways: false}]", "net").value();
+      parse_network(
+          "links: [{from: 0, to: 1, latency: 1 ms, loss: 0.5}, {from: 1, to: 2, latency: 2 ms},"
+          " {from: 2, to: 3, latency: 4 ms, loss: 0.5}, {from: 0, to: 2, latency: 50 ms},"
+          " {from: 3, to: 0, latency: 1 ms, both_ways: false}]",
+          "net")
+          .value();
   Router router(network, 4);
   EXPECT_EQ(router.route(0, 3)->mean_latency(), std::chrono::milliseconds(7));
   EXPECT_EQ(router.route(0, 3)->loss, 0.75);
@@ -34,12 +37,14 @@ TEST(Routing, UsesDirectLinkOrLowestLatencyPath) {
 TEST(Routing, AppliesWhenUnlistedPairsAreUndefined) {
   const std::string latency = "links: [{from: 0, to: 1, latency: 9 ms}]\n",
                     bandwidth = "links: [{from: 0, to: 1, bandwidth: 1 MB/s}]\n";
-  for (const std::string& yaml : {latency, bandwidth + "latency: 1 ms", latency + "latency: 1 ms\nrouted: true"}) {
+  for (const std::string& yaml :
+       {latency, bandwidth + "latency: 1 ms", latency + "latency: 1 ms\nrouted: true"}) {
     const auto valid = validate(parse_network(yaml, "net").value(), {}, 3);
     ASSERT_FALSE(valid) << yaml;
     EXPECT_NE(valid.error().message.find("no path from peer 1 to peer 2"), std::string::npos);
   }
-  for (const std::string& yaml : {latency + "latency: 1 ms", latency + "routed: false", bandwidth + "bandwidth: 1 GB/s"})
+  for (const std::string& yaml :
+       {latency + "latency: 1 ms", latency + "routed: false", bandwidth + "bandwidth: 1 GB/s"})
     EXPECT_TRUE(validate(parse_network(yaml, "net").value(), {}, 3)) << yaml;
   EXPECT_FALSE(parse_network("routed: true\nracks: [{peers: 0-1}]", "net"));
 }
@@ -62,7 +67,8 @@ TEST(Routing, AddsLatenciesAndSharesBandwidth) {
   for (const auto& [link, expected] : {std::pair{"latency: 20 ms", 0.065}, {"bandwidth: 4 MB/s", 4.005}}) {
     NetworkOptions network = line_network(4, link);
     network.parameters = 1e6;
-    EXPECT_NEAR(round_time(network_times(network, 4, 4e6), std::vector{read_matrix(*complete, 0)}), expected, 1e-3);
+    EXPECT_NEAR(round_time(network_times(network, 4, 4e6), std::vector{read_matrix(*complete, 0)}), expected,
+                1e-3);
     const auto simulated = [&](std::uint64_t steps) {
       const RunConfig run = testing_support::small_run("d-psgd", "complete", 4, steps);
       return testing_support::must_simulate({.run = run, .network = network}).seconds;
@@ -74,14 +80,15 @@ TEST(Routing, AddsLatenciesAndSharesBandwidth) {
 class SlurmNetwork : public testing::Test {
  protected:
   Result<NetworkOptions> load(const std::string& options) {
-    std::ofstream(directory_ / "topology.conf") << "# Two pods. The first has redundant spines.\n"
-                                                   "SwitchName=core Level=2 Nodes=n[01-06] Switches=spine[0-2]\n"
-                                                   "SwitchName=spine0 Switches=leaf[0-1]\n"
-                                                   "SwitchName=spine1 Switches=leaf[0-1]\n"
-                                                   "SwitchName=spine2 Switches=leaf2\n"
-                                                   "switchname=leaf0 NODES=n[01-02] LinkSpeed=100  # comment\r\n"
-                                                   "SwitchName=leaf1 Nodes=n03,\\\nn04\n"
-                                                   "SwitchName=leaf2 Nodes=n[05,06]";
+    std::ofstream(directory_ / "topology.conf")
+        << "# Two pods. The first has redundant spines.\n"
+           "SwitchName=core Level=2 Nodes=n[01-06] Switches=spine[0-2]\n"
+           "SwitchName=spine0 Switches=leaf[0-1]\n"
+           "SwitchName=spine1 Switches=leaf[0-1]\n"
+           "SwitchName=spine2 Switches=leaf2\n"
+           "switchname=leaf0 NODES=n[01-02] LinkSpeed=100  # comment\r\n"
+           "SwitchName=leaf1 Nodes=n03,\\\nn04\n"
+           "SwitchName=leaf2 Nodes=n[05,06]";
     std::ofstream(directory_ / "net.yaml") << "slurm: {file: topology.conf, " << options << "}";
     return load_network(directory_ / "net.yaml");
   }

@@ -28,7 +28,7 @@ inline std::string name_of_test(const testing::TestParamInfo<Algorithm>& info) {
 
 // A quadratic with a different optimum per peer, so that incorrect mixing changes the result.
 inline RunConfig small_run(const std::string& algorithm, const std::string& family, std::size_t peers,
-                         std::uint64_t steps = 20) {
+                           std::uint64_t steps = 20) {
   RunConfig run;
   run.name = "small";
   run.algorithm = algorithm;

@@ -12,13 +12,14 @@
 namespace gossamer {
 namespace {
 
+using testing_support::describe;
 using testing_support::must_simulate;
 using testing_support::small_run;
-using testing_support::describe;
 
 sim::SimulationOutcome serve(const char* algorithm, double factor, PeerId slow) {
   sim::SimulationSetup setup{.run = small_run(algorithm, "star", 8, 60)};
-  if (std::string(algorithm) == "parameter-server-async") setup.run.synchronization.mode = Synchronization::async;
+  if (std::string(algorithm) == "parameter-server-async")
+    setup.run.synchronization.mode = Synchronization::async;
   setup.network.latency = {.base = std::chrono::milliseconds(1)};
   setup.network.compute = {.base = std::chrono::milliseconds(10)};
   setup.network.stragglers = {{.peer = slow, .factor = factor}};
@@ -28,7 +29,8 @@ sim::SimulationOutcome serve(const char* algorithm, double factor, PeerId slow) 
 }
 
 TEST(Servers, AsyncServerToleratesStraggler) {
-  EXPECT_GT(serve("parameter-server", 10, 3).peers[1].finished_s, 60 * 0.1) << "a synchronous server must be delayed";
+  EXPECT_GT(serve("parameter-server", 10, 3).peers[1].finished_s, 60 * 0.1)
+      << "a synchronous server must be delayed";
   const auto even = serve("parameter-server-async", 1, 3), uneven = serve("parameter-server-async", 10, 3);
   EXPECT_GE(uneven.peers[3].finished_s, 60 * 0.1);
   for (PeerId peer = 0; peer < 8; ++peer) {
@@ -59,8 +61,8 @@ class Staleness final : public testing_support::ForwardingMixer {
   std::uint64_t pushes_ = 0;
 };
 
-// A push is as stale as the number of pushes by others during its step.  If all workers are equally fast, that
-// is one per other worker.  A worker that needs ten times as long sees ten times as many.
+// A push is as stale as the number of pushes by others during its step.  If all workers are equally fast,
+// that is one per other worker.  A worker that needs ten times as long sees ten times as many.
 TEST(Servers, StalenessGrowsWithStepTime) {
   sim::SimulationSetup setup{.run = small_run("parameter-server-async", "star", 8, 100)};
   setup.run.synchronization.mode = Synchronization::async;
@@ -85,9 +87,8 @@ TEST(Servers, StalenessGrowsWithStepTime) {
     if (worker == 3) {
       EXPECT_NEAR(median, 60, 8) << "ten pushes of each of the six others";
     } else {
-      EXPECT_NEAR(median, 5, 2)
-          << "worker " << worker
-          << ": about one push from each of the five other fast workers";
+      EXPECT_NEAR(median, 5, 2) << "worker " << worker
+                                << ": about one push from each of the five other fast workers";
       EXPECT_LE(pushes.back(), 20u) << "worker " << worker;
     }
   }

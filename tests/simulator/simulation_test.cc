@@ -12,10 +12,10 @@ namespace {
 
 using sim::SimulationOutcome;
 using sim::SimulationSetup;
+using testing_support::describe;
 using testing_support::must_simulate;
 using testing_support::recoverable_faults;
 using testing_support::small_run;
-using testing_support::describe;
 using testing_support::train_over_loopback;
 
 // Enables `overlap: layerwise` with one bucket per tensor.
@@ -34,9 +34,9 @@ RunConfig choco(const std::string& family, std::size_t peers) {
 }
 
 std::vector<RunConfig> sync_runs() {
-  std::vector<RunConfig> runs = {small_run("d-psgd", "ring", 5), small_run("d-psgd", "one-peer-exponential", 8),
-                               small_run("all-reduce", "ring", 4), choco("ring", 5),
-                               choco("one-peer-hypercube", 8)};
+  std::vector<RunConfig> runs = {
+      small_run("d-psgd", "ring", 5), small_run("d-psgd", "one-peer-exponential", 8),
+      small_run("all-reduce", "ring", 4), choco("ring", 5), choco("one-peer-hypercube", 8)};
   runs.push_back(small_run("d-psgd", "ring", 5));
   runs.back().overlap = Overlap::delayed;
   runs.push_back(small_run("d-psgd", "ring", 5));
@@ -319,7 +319,8 @@ TEST(Simulation, SupportsTimeLimit) {
   setup.run.algorithm = "d-psgd";
   const auto rejected = simulate(setup);
   ASSERT_FALSE(rejected);
-  EXPECT_NE(rejected.error().message.find("use trainer.steps"), std::string::npos) << rejected.error().message;
+  EXPECT_NE(rejected.error().message.find("use trainer.steps"), std::string::npos)
+      << rejected.error().message;
 }
 
 // If graphs alternate, later rounds may close while an old one waits for a slow peer.  The bound counts from
@@ -371,10 +372,10 @@ TEST(Simulation, BucketingIsBitwiseIdentical) {
        {"d-psgd", "choco-sgd", "gradient-tracking", "qg-dsgdm", "relay-sgd", "parameter-server", "d2"}) {
     const std::string_view name = algorithm;
     RunConfig run = small_run(algorithm,
-                            name == "parameter-server" ? "star"
-                            : name == "relay-sgd"      ? "binary-tree"
-                                                       : "ring",
-                            5);
+                              name == "parameter-server" ? "star"
+                              : name == "relay-sgd"      ? "binary-tree"
+                                                         : "ring",
+                              5);
     if (name == "choco-sgd") {
       run.compression = {.codec = CodecId::top_k, .ratio = 0.25};
       run.mixing.step_size = 0.4;  // `auto` depends on the bucket

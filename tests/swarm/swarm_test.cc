@@ -1,8 +1,9 @@
 // Random runs over random networks with random faults, each from one seed.
 //
-// The seed decides algorithm, codec, graph, peers, synchronization, overlap, local steps, order of mixing, times,
-// bandwidths and clocks.  It also decides which kinds of faults happen, and how often.  Each kind is often
-// off, because a run then gets further with the others.  A new algorithm takes part without a change here.
+// The seed decides algorithm, codec, graph, peers, synchronization, overlap, local steps, order of mixing,
+// times, bandwidths and clocks.  It also decides which kinds of faults happen, and how often.  Each kind is
+// often off, because a run then gets further with the others.  A new algorithm takes part without a change
+// here.
 //
 // Each run must end, no checker may report a violation, and all numbers must be finite.  A sync run must give
 // bitwise the same models as over a network without faults.
@@ -118,7 +119,7 @@ RunConfig draw_run(Draw& draw, std::uint64_t seed) {
                               CodecId::int8,      CodecId::int4,    CodecId::terngrad, CodecId::natural,
                               CodecId::threshold, CodecId::low_rank};
   constexpr CodecId kExact[] = {CodecId::none, CodecId::fp16, CodecId::bf16};
-  run.compression.codec = algorithm.fp32_only   ? CodecId::none
+  run.compression.codec = algorithm.fp32_only      ? CodecId::none
                           : algorithm.lossy_codecs ? draw.of(kAny)
                                                    : draw.of(kExact);
   run.compression.ratio = 0.05 + draw.real(0.5);
@@ -172,7 +173,8 @@ void draw_network(Draw& draw, std::size_t peers, sim::SimulationSetup* setup) {
   if (draw.chance(0.4)) faults.reject = draw.real(0.5);
   if (draw.chance(0.25)) {
     const Duration from = draw.time(100, 500000);
-    sim::PartitionFault cut{.from = from, .until = from + draw.time(1000, 3000000), .one_way = draw.chance(0.5)};
+    sim::PartitionFault cut{
+        .from = from, .until = from + draw.time(1000, 3000000), .one_way = draw.chance(0.5)};
     for (PeerId peer = 0; peer < peers; ++peer)
       if (draw.chance(0.5)) cut.peers.push_back(peer);
     if (!cut.peers.empty()) faults.partitions.push_back(std::move(cut));
@@ -255,7 +257,8 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
     if (Draw around(mix_seed(seed, 3)); around.chance(0.5)) {
       RunConfig run = setup.run;
       if (around.chance(0.6)) run.outer = {.lr = 0.5 + around.real(0.5), .momentum = around.real(0.5)};
-      if (around.chance(0.4)) run.synchronization.average_every = static_cast<std::uint32_t>(around.between(1, 5));
+      if (around.chance(0.4))
+        run.synchronization.average_every = static_cast<std::uint32_t>(around.between(1, 5));
       if (check_run(run)) setup.run = std::move(run);
     }
     if (Draw backup(mix_seed(seed, 4)); backup.chance(0.5)) {
@@ -271,14 +274,14 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
 }
 
 std::string describe(const sim::SimulationSetup& setup, const sim::SimulationOutcome& outcome) {
-  std::string text =
-      fmt::format("{} on {} of {}, codec {}, synchronization {}, overlap {}, {} steps{}\n", setup.run.algorithm,
-                  setup.run.topology.schedule.front().family, setup.run.topology.peers,
-                  static_cast<int>(setup.run.compression.codec), static_cast<int>(setup.run.synchronization.mode),
-                  name(setup.run.overlap), setup.run.trainer.steps,
-                  setup.run.membership.mode == MembershipMode::elastic
-                      ? fmt::format(", {} crashes", setup.faults.crashes.size())
-                      : "");
+  std::string text = fmt::format("{} on {} of {}, codec {}, synchronization {}, overlap {}, {} steps{}\n",
+                                 setup.run.algorithm, setup.run.topology.schedule.front().family,
+                                 setup.run.topology.peers, static_cast<int>(setup.run.compression.codec),
+                                 static_cast<int>(setup.run.synchronization.mode), name(setup.run.overlap),
+                                 setup.run.trainer.steps,
+                                 setup.run.membership.mode == MembershipMode::elastic
+                                     ? fmt::format(", {} crashes", setup.faults.crashes.size())
+                                     : "");
   if (outcome.error) text += outcome.error->message + "\n";
   for (const sim::Violation& violation : outcome.violations)
     text += fmt::format("violation of {} at peer {}, round {}, {:.6g} s: {}\n", violation.checker,
@@ -301,7 +304,8 @@ bool lost_quorum(const sim::SimulationSetup& setup, const sim::SimulationOutcome
   if (setup.run.membership.mode != MembershipMode::elastic || outcome.violations_found > 0 || !outcome.error)
     return false;
   // If rank 0 dies before all peers have its model, the run ends.
-  if (outcome.error->message.find("had not finished broadcasting the initial model") != std::string::npos) return true;
+  if (outcome.error->message.find("had not finished broadcasting the initial model") != std::string::npos)
+    return true;
   if (outcome.error->code == Errc::peer_gone &&
       outcome.error->message.find("members are left") != std::string::npos)
     return true;
@@ -333,12 +337,13 @@ void one(std::uint64_t seed, Tally* tally) {
   }
   EXPECT_TRUE(outcome->good()) << describe(*setup, *outcome);
   EXPECT_TRUE(std::isfinite(outcome->consensus_distance)) << describe(*setup, *outcome);
-  if (setup->run.synchronization.mode == Synchronization::sync && setup->run.synchronization.backup_workers == 0 && !elastic) {
+  if (setup->run.synchronization.mode == Synchronization::sync &&
+      setup->run.synchronization.backup_workers == 0 && !elastic) {
     const auto baseline = sim::simulate(
         {.run = setup->run, .seed = seed, .check = false, .verify_replicas = setup->verify_replicas});
     ASSERT_TRUE(baseline);
     EXPECT_EQ(baseline->models_hash, outcome->models_hash) << "faults changed the models\n"
-                                                       << describe(*setup, *outcome);
+                                                           << describe(*setup, *outcome);
   }
   if (seed % 8 == 0) {
     const auto again = sim::simulate(*setup);

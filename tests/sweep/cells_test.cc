@@ -154,7 +154,8 @@ TEST_F(Cells, ReportsInvalidFiles) {
             std::string::npos);
   EXPECT_NE(rejection("grid: {rate: [0.1, 0.3]}\n").find("is not a config key"), std::string::npos)
       << "a suffix of learning_rate must not resolve to it";
-  EXPECT_NE(rejection("grid: {peers: [4]}\nfigures: [{y_range: [90, 100]}]\n").find("90 %"), std::string::npos);
+  EXPECT_NE(rejection("grid: {peers: [4]}\nfigures: [{y_range: [90, 100]}]\n").find("90 %"),
+            std::string::npos);
   const std::string conflict =
       rejection("grid: {overlap: {none: {}, late: {algorithm: d-psgd, overlap: delayed}}}\n");
   EXPECT_NE(conflict.find("which the axis name `overlap` refers to"), std::string::npos) << conflict;
@@ -165,7 +166,8 @@ TEST_F(Cells, ReportsInvalidFiles) {
   EXPECT_NE(conflict.find("such as `overlap kind`"), std::string::npos) << conflict;
   EXPECT_NE(rejection("grid: {peers: [4, 8]}\ntables: [{value: difference}]\n").find("compare: {to: "),
             std::string::npos);
-  EXPECT_NE(rejection("grid: {peers: [4, 8]}\nfigures: [{y: difference}]\n"), "") << "differences are only available in tables";
+  EXPECT_NE(rejection("grid: {peers: [4, 8]}\nfigures: [{y: difference}]\n"), "")
+      << "differences are only available in tables";
   const std::string typo = rejection("grid: {topology: {A: {familie: ring}}}\n");
   EXPECT_NE(typo.find("did you mean `topology.family`?"), std::string::npos) << typo;
   const std::string grid = "grid: {algorithm: [d-psgd, sgp], peers: [4, 8], alpha: {a: {}, b: {}}}\n";

@@ -57,7 +57,8 @@ TEST_F(Presentation, InterpolatesTableAtMilestone) {
   // At step 15 the accuracy is below its limit by the mean of 1/10 and 1/20.
   EXPECT_NEAR(at({"bytes", 1.5e6})[0].accuracy.mean, 0.815 - 0.075, 1e-12);
   EXPECT_NEAR(at({"time", 1.5})[0].steps.mean, 15, 1e-12);
-  EXPECT_NEAR(at({"steps", 400})[0].accuracy.mean, 0.815 - 0.05, 1e-12) << "a shorter run reports its final value";
+  EXPECT_NEAR(at({"steps", 400})[0].accuracy.mean, 0.815 - 0.05, 1e-12)
+      << "a shorter run reports its final value";
   EXPECT_NEAR(at({"accuracy", 0.84})[2].seconds.mean, 1.5, 1e-12) << "the mean of 1.6 and 1.4";
   EXPECT_NE(at({"accuracy", 0.84})[0].missing, "") << "A never reaches the target";
   TableSpec until = plain;
@@ -222,8 +223,7 @@ TEST_F(Presentation, MarksPoorLocalModels) {
   const std::string text = table_text(file_, {}, rows), tex = table_tex(file_, {}, rows);
   EXPECT_NE(text.find("A & B   76.5 ± 6.4‡"), std::string::npos) << text;
   EXPECT_EQ(text.find("86.5 ± 6.4‡"), std::string::npos) << text;
-  EXPECT_NE(text.find("\n‡ local models are worse by more than 5 points"), std::string::npos)
-      << text;
+  EXPECT_NE(text.find("\n‡ local models are worse by more than 5 points"), std::string::npos) << text;
   EXPECT_NE(tex.find("$^{\\ddagger}$"), std::string::npos) << tex;
 }
 

@@ -51,7 +51,8 @@ TEST(SurveySweep, AcceptsAllCells) {
     ASSERT_TRUE(file) << file.error().message;
     const auto cells = sweep::make_cells(*file);
     ASSERT_TRUE(cells) << cells.error().message;
-    for (const sweep::Cell& cell : *cells) EXPECT_EQ(cell.rejected, "") << sweep::combination_label(*file, cell.at);
+    for (const sweep::Cell& cell : *cells)
+      EXPECT_EQ(cell.rejected, "") << sweep::combination_label(*file, cell.at);
   }
 }
 

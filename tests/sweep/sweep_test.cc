@@ -13,8 +13,8 @@ class Sweep : public SweepFiles {
  protected:
   std::string run(const std::string& text, bool dry_run = false) {
     write("small.yaml", "base: base.yaml\n" + text);
-    const auto output =
-        run_sweep({.file = directory_ / "small.yaml", .out = directory_ / "out", .jobs = 2, .dry_run = dry_run});
+    const auto output = run_sweep(
+        {.file = directory_ / "small.yaml", .out = directory_ / "out", .jobs = 2, .dry_run = dry_run});
     EXPECT_TRUE(output) << output.error().message;
     return output.value_or("");
   }
@@ -106,7 +106,9 @@ TEST_F(Sweep, ShardsMatchUnshardedSweep) {
     const std::string expected = read("out/results.csv");
     std::filesystem::remove_all(directory_ / "out");
     for (const int index : {1, 2, 0}) {
-      const auto output = run_sweep({.file = directory_ / "small.yaml", .out = directory_ / "out", .jobs = 2,
+      const auto output = run_sweep({.file = directory_ / "small.yaml",
+                                     .out = directory_ / "out",
+                                     .jobs = 2,
                                      .shard = std::to_string(index) + "/3"});
       ASSERT_TRUE(output) << output.error().message;
       EXPECT_NE(output->find(" of " + std::to_string(runs[index]) + " runs"), std::string::npos) << *output;
@@ -121,7 +123,8 @@ TEST_F(Sweep, ShardsMatchUnshardedSweep) {
 TEST_F(Sweep, RejectsInvalidShard) {
   write("small.yaml", "base: base.yaml\n");
   for (const char* shard : {"3/3", "0/0", "1", "/", "-1/2", "0/2x"}) {
-    const auto output = run_sweep({.file = directory_ / "small.yaml", .out = directory_ / "out", .shard = shard});
+    const auto output =
+        run_sweep({.file = directory_ / "small.yaml", .out = directory_ / "out", .shard = shard});
     ASSERT_FALSE(output) << shard;
     EXPECT_NE(output.error().message.find("zero-based"), std::string::npos);
   }

@@ -82,7 +82,8 @@ TEST_F(TunedSweep, WarnsOncePerMethod) {
   EXPECT_TRUE(warnings[1].starts_with("method B: the best trainer.optimizer.learning_rate is the largest"))
       << warnings[1];
   const bool all = tried.contains(std::to_string(0.1));
-  EXPECT_NE(warnings[1].find(all ? "try larger values" : "increase `trials`"), std::string::npos) << warnings[1];
+  EXPECT_NE(warnings[1].find(all ? "try larger values" : "increase `trials`"), std::string::npos)
+      << warnings[1];
 }
 
 TEST_F(TunedSweep, HalvingPromotesBestCandidates) {
@@ -92,7 +93,8 @@ TEST_F(TunedSweep, HalvingPromotesBestCandidates) {
   TrialRunner runs = trials();
   Tuning tuning(file_, cells_);
   ASSERT_TRUE(tuning.load_cached(runs));
-  for (const Trial& trial : tuning.first_stage()) EXPECT_EQ(trial.run.trainer.steps, 20u) << "half of the run";
+  for (const Trial& trial : tuning.first_stage())
+    EXPECT_EQ(trial.run.trainer.steps, 20u) << "half of the run";
   ASSERT_TRUE(tuning.run(runs));
   const std::string csv = tuning.csv();
   EXPECT_NE(csv.find("4,0.1,40,"), std::string::npos) << csv;
@@ -129,8 +131,7 @@ TEST_F(TunedSweep, ScoresOnValidationSplit) {
   EXPECT_EQ(validation->train->samples, 60u);
   ASSERT_EQ(validation->test->samples, 20u);
   for (const float x : validation->test->x)
-    EXPECT_EQ(std::ranges::count(all->test->x, x), 0)
-        << "a test sample leaked into the validation set";
+    EXPECT_EQ(std::ranges::count(all->test->x, x), 0) << "a test sample leaked into the validation set";
   EXPECT_FALSE(parse("seeds: {count: 1, vary: [split]}\ngrid: {peers: [2]}\ntune: {learning_rate: [0.1]}\n"));
 }
 
@@ -200,7 +201,8 @@ TEST_F(TunedSweep, TimeBudgetLetsAsyncPeersRunAhead) {
   EXPECT_NEAR(static_cast<double>(ends[1].step), sync, 2) << "all wait for the slow peer";
   EXPECT_NEAR(static_cast<double>(ends[3].step), 300, 5);
   EXPECT_NEAR(static_cast<double>(ends[4].step), async, 5) << "only one peer is slow";
-  EXPECT_LT(ends[2].step, 0.8 * static_cast<double>(ends[5].step)) << "pauses also block synchronous neighbours";
+  EXPECT_LT(ends[2].step, 0.8 * static_cast<double>(ends[5].step))
+      << "pauses also block synchronous neighbours";
 }
 
 // The timing trial must predict the duration of the full simulation for each seed.
@@ -276,7 +278,8 @@ TEST_F(TunedSweep, SkipsKeysSetByVariant) {
   TrialRunner runs = trials();
   Tuning tuning(file_, cells_);
   ASSERT_TRUE(tuning.load_cached(runs));
-  EXPECT_EQ(tuning.first_stage().size(), 3 + 1u) << "a single candidate must not reduce the other methods' budget";
+  EXPECT_EQ(tuning.first_stage().size(), 3 + 1u)
+      << "a single candidate must not reduce the other methods' budget";
   EXPECT_TRUE(tuning.sampling_warnings().empty());
   ASSERT_TRUE(tuning.run(runs));
   tuning.apply(cells_);

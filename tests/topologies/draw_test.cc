@@ -54,7 +54,8 @@ TEST(Layout, KeepsPeersInBoundsWithoutOverlap) {
         ASSERT_TRUE(positions[i].x >= -1e-9 && positions[i].x <= 1 + 1e-9 && positions[i].y >= -1e-9 &&
                     positions[i].y <= 1 + 1e-9);
         for (std::size_t j = 0; j < i; ++j)
-          nearest = std::min(nearest, std::hypot(positions[i].x - positions[j].x, positions[i].y - positions[j].y));
+          nearest =
+              std::min(nearest, std::hypot(positions[i].x - positions[j].x, positions[i].y - positions[j].y));
       }
       EXPECT_GT(nearest, 0.12 / static_cast<double>(n));
     }

@@ -51,9 +51,9 @@ class Directory {
 TEST(TopologyYaml, ReadsEdgesWithAndWithoutWeights) {
   const auto spec =
       expect_ok(yaml("peers: 4\n"
-                "graph: {edges: [[0, 1], [1, 2, 0.25], [2, 3], [3, 0]]}\n"
-                "weights: metropolis\n"
-                "seed: 7\n"));
+                     "graph: {edges: [[0, 1], [1, 2, 0.25], [2, 3], [3, 0]]}\n"
+                     "weights: metropolis\n"
+                     "seed: 7\n"));
   EXPECT_EQ(spec.peers, 4u);
   EXPECT_EQ(spec.seed, 7u);
   EXPECT_EQ(spec.weights, WeightRule::metropolis);
@@ -74,10 +74,10 @@ TEST(TopologyYaml, ReadsNestedAndFlatFamily) {
 TEST(TopologyYaml, ReadsNamedPeers) {
   const auto spec =
       expect_ok(yaml("peers:\n"
-                "  - {name: anna, host: node01, port: 7001}\n"
-                "  - {name: ben, host: node02}\n"
-                "  - carl\n"
-                "graph:\n  edges: [[anna, ben], [ben, carl], [2, 0]]\n"));
+                     "  - {name: anna, host: node01, port: 7001}\n"
+                     "  - {name: ben, host: node02}\n"
+                     "  - carl\n"
+                     "graph:\n  edges: [[anna, ben], [ben, carl], [2, 0]]\n"));
   EXPECT_EQ(spec.members,
             (std::vector<PeerSpec>{{"anna", "node01", 7001}, {"ben", "node02", 0}, {"carl", "", 0}}));
   EXPECT_EQ(spec.schedule[0].edges, (std::vector<EdgeSpec>{{0, 1, {}}, {1, 2, {}}, {2, 0, {}}}));
@@ -86,10 +86,10 @@ TEST(TopologyYaml, ReadsNamedPeers) {
 TEST(TopologyYaml, ReadsSchedulesOfGraphsAndFamilies) {
   const auto spec =
       expect_ok(yaml("peers: 4\n"
-                "schedule:\n"
-                "  - {family: one-peer-hypercube}\n"
-                "  - {edges: [[0, 1], [2, 3]], rounds: 3}\n"
-                "  - {edges: [[0, 1, 0.5], [1, 0, 0.5]], directed: true, rounds: 2}\n"));
+                     "schedule:\n"
+                     "  - {family: one-peer-hypercube}\n"
+                     "  - {edges: [[0, 1], [2, 3]], rounds: 3}\n"
+                     "  - {edges: [[0, 1, 0.5], [1, 0, 0.5]], directed: true, rounds: 2}\n"));
   ASSERT_EQ(spec.schedule.size(), 3u);
   EXPECT_EQ(spec.schedule[1].rounds, 3u);
   EXPECT_TRUE(spec.schedule[2].directed);
@@ -183,7 +183,8 @@ TEST(TopologyYaml, ReportsErrorLocations) {
     ASSERT_FALSE(spec) << c.text;
     EXPECT_EQ(spec.error().code, Errc::invalid_argument) << c.text;
     EXPECT_TRUE(spec.error().message.starts_with(c.position)) << c.text << "\n" << spec.error().message;
-    EXPECT_NE(spec.error().message.find(c.expected), std::string::npos) << c.text << "\n" << spec.error().message;
+    EXPECT_NE(spec.error().message.find(c.expected), std::string::npos) << c.text << "\n"
+                                                                        << spec.error().message;
   }
 }
 
@@ -238,7 +239,8 @@ TEST(EdgeList, ImportsDecentralizePyAndNetworkxForms) {
               5.1e-4);  // every edge in both directions
   EXPECT_NEAR(gap(expect_ok(load_topology(data("small-world-32.edges")))), .120,
               5.1e-4);  // "u v {}" without a header
-  const auto weighted = expect_ok(import_edge_list("3\n# a comment\n0 1 0.25\n\n1 2 0.5 # another\n", "w.edges"));
+  const auto weighted =
+      expect_ok(import_edge_list("3\n# a comment\n0 1 0.25\n\n1 2 0.5 # another\n", "w.edges"));
   EXPECT_EQ(weighted.weights, WeightRule::given);
   EXPECT_EQ(weighted.schedule[0].edges, (std::vector<EdgeSpec>{{0, 1, 0.25}, {1, 2, 0.5}}));
   EXPECT_EQ(expect_ok(import_edge_list("0 1\r\n1 2\r\n", "crlf.edges")).peers, 3u);
@@ -257,7 +259,7 @@ void rejects(Result<TopologySpec> (*import)(std::string_view, const std::string&
   EXPECT_EQ(spec.error().code, Errc::invalid_argument);
   EXPECT_TRUE(spec.error().message.starts_with(bad.position)) << bad.text << "\n" << spec.error().message;
   EXPECT_NE(spec.error().message.find(bad.expected), std::string::npos) << bad.text << "\n"
-                                                                    << spec.error().message;
+                                                                        << spec.error().message;
 }
 
 TEST(EdgeList, RejectsMalformedLines) {

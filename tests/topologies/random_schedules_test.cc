@@ -92,7 +92,8 @@ TEST(RandomMatching, SamplesPartnersUniformly) {
     const std::size_t choices = n % 2 == 0 ? n - 1 : n;
     EXPECT_EQ(visited.size(), choices);
     const double expected = static_cast<double>(kRounds) / static_cast<double>(choices);
-    for (const auto& [partner, count] : visited) EXPECT_NEAR(count, expected, 5 * std::sqrt(expected)) << partner;
+    for (const auto& [partner, count] : visited)
+      EXPECT_NEAR(count, expected, 5 * std::sqrt(expected)) << partner;
   }
 }
 

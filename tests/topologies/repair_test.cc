@@ -235,7 +235,8 @@ TEST_P(RepairEveryFamily, PreservesStochasticityAndConnectivity) {
 INSTANTIATE_TEST_SUITE_P(Sizes, RepairEveryFamily, ::testing::Values(2, 3, 4, 5, 8, 9, 12, 16, 23));
 
 // Expects `repaired` to equal `small` after renumbering the live peers in ascending order.
-void expect_equal_up_to_ranks(const Topology& repaired, const std::vector<bool>& absent, const Topology& small) {
+void expect_equal_up_to_ranks(const Topology& repaired, const std::vector<bool>& absent,
+                              const Topology& small) {
   std::vector<PeerId> live;
   for (PeerId r = 0; r < absent.size(); ++r)
     if (!absent[r]) live.push_back(r);

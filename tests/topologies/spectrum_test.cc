@@ -143,8 +143,7 @@ TEST(Gap, RandomFamiliesResembleNetworkx) {
       four += draw("random-regular", {{"degree", {4}}});
       small += draw("small-world", {{"nearest", {4}}, {"rewire", {.3}}});
     }
-    const double wide =
-        s.n <= 32 ? 1.8 : 1.45;  // six 32-node networkx small worlds ranged from .070 to .120
+    const double wide = s.n <= 32 ? 1.8 : 1.45;  // six 32-node networkx small worlds ranged from .070 to .120
     EXPECT_GT(three, s.three / wide);
     EXPECT_LT(three, s.three * wide);
     EXPECT_GT(four, s.four / wide);

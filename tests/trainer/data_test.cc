@@ -101,9 +101,7 @@ TEST_F(Idx, RejectsMismatchedCounts) {
                  {"2 labels", "3 samples", "images", "labels", "from the same dataset"});
 }
 
-TEST_F(Idx, DetectsSwappedFiles) {
-  expect_failure(read(labels_, images_), Errc::corrupt, {"swapped"});
-}
+TEST_F(Idx, DetectsSwappedFiles) { expect_failure(read(labels_, images_), Errc::corrupt, {"swapped"}); }
 
 TEST_F(Idx, RejectsInvalidDimensions) {
   expect_failure(read(idx(0x08, {0xffffffff, 0xffffffff, 0xffffffff, 0xffffffff}, "xy"), labels_),
@@ -124,10 +122,10 @@ TEST(WholeFile, RejectsCorruptGzip) {
   const std::string zipped = gzipped(directory, text);
   EXPECT_EQ(*read_whole_file(directory.file("good.gz", zipped)), text);
 
-  expect_failure(read_whole_file(directory.file("short.gz", zipped.substr(0, zipped.size() / 2))), Errc::corrupt,
-                 {"short.gz", "truncated", "download the file again"});
-  expect_failure(read_whole_file(directory.file("cut.gz", zipped.substr(0, zipped.size() - 4))), Errc::corrupt,
-                 {"truncated"});
+  expect_failure(read_whole_file(directory.file("short.gz", zipped.substr(0, zipped.size() / 2))),
+                 Errc::corrupt, {"short.gz", "truncated", "download the file again"});
+  expect_failure(read_whole_file(directory.file("cut.gz", zipped.substr(0, zipped.size() - 4))),
+                 Errc::corrupt, {"truncated"});
   std::string flipped = zipped;
   flipped[zipped.size() - 8] = static_cast<char>(flipped[zipped.size() - 8] ^ 1);  // in the checksum
   expect_failure(read_whole_file(directory.file("flipped.gz", flipped)), Errc::corrupt,
@@ -137,7 +135,8 @@ TEST(WholeFile, RejectsCorruptGzip) {
 
 TEST(WholeFile, ReportsUnreadableFiles) {
   const ScratchDirectory directory;
-  expect_failure(read_whole_file(directory.path("absent.csv")), Errc::not_found, {"absent.csv", "No such file"});
+  expect_failure(read_whole_file(directory.path("absent.csv")), Errc::not_found,
+                 {"absent.csv", "No such file"});
   expect_failure(read_whole_file(directory.file("empty.csv", "")), Errc::corrupt, {"empty"});
   expect_failure(read_whole_file(directory.path("")), Errc::io, {"directory"});
 }
@@ -389,7 +388,8 @@ TEST(Split, HandlesTinyClassesAndDatasets) {
   ASSERT_TRUE(sets);
   for (const auto* subset : {sets->train.get(), sets->test.get()})
     EXPECT_EQ(std::count(subset->labels.begin(), subset->labels.end(), 1), 1);
-  expect_failure(split(synthetic_dataset(1, 1, 0), 0.2, 1), Errc::invalid_argument, {"1 samples cannot be split"});
+  expect_failure(split(synthetic_dataset(1, 1, 0), 0.2, 1), Errc::invalid_argument,
+                 {"1 samples cannot be split"});
 }
 
 TEST(Split, PreservesSparseRows) {
@@ -436,7 +436,8 @@ TEST(DataOptions, RejectsInvalidValues) {
   expect_failure(with([](auto& o) { o.label_column = "middle"; }), Errc::invalid_argument,
                  {"'middle'", "first, last"});
   expect_failure(with([](auto& o) { o.separator = ", "; }), Errc::invalid_argument, {"one character"});
-  expect_failure(with([](auto& o) { o.separator = "."; }), Errc::invalid_argument, {"cannot appear in a number"});
+  expect_failure(with([](auto& o) { o.separator = "."; }), Errc::invalid_argument,
+                 {"cannot appear in a number"});
   expect_failure(load_data({}, 1), Errc::invalid_argument, {"no dataset specified"});
 }
 

@@ -12,7 +12,8 @@ TEST(Cublas, ReportsMissingLibraryOrSymbol) {
   EmulatedStream stream;
   expect_failure(Cublas::load(stream, "libcublas-missing.so"), Errc::unsupported,
                  {"cannot load cuBLAS (libcublas-missing.so", "LD_LIBRARY_PATH", "trainer.device: cpu"});
-  expect_failure(Cublas::load(stream, "libc.so.6"), Errc::unsupported, {"missing the symbol cublasGetStatusName"});
+  expect_failure(Cublas::load(stream, "libc.so.6"), Errc::unsupported,
+                 {"missing the symbol cublasGetStatusName"});
 }
 
 TEST(DeviceOptimizers, MatchHostAcrossCheckpoint) {

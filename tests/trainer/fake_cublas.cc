@@ -58,9 +58,10 @@ cublasStatus_t cublasSetMathMode(cublasHandle_t handle, cublasMath_t mode) {
 // c = alpha op(a) op(b) + beta c, with column-major matrices.
 cublasStatus_t cublasSgemm_v2(cublasHandle_t handle, cublasOperation_t transpose_a,
                               cublasOperation_t transpose_b, int m, int n, int k, const float* alpha,
-                              const float* a, int lda, const float* b, int ldb, const float* beta,
-                              float* c, int ldc) {
-  const bool a_transposed = static_cast<int>(transpose_a) == 1, b_transposed = static_cast<int>(transpose_b) == 1;
+                              const float* a, int lda, const float* b, int ldb, const float* beta, float* c,
+                              int ldc) {
+  const bool a_transposed = static_cast<int>(transpose_a) == 1,
+             b_transposed = static_cast<int>(transpose_b) == 1;
   if (!of(handle).float32 || std::min({m, n, k}) < 0 || lda < std::max(1, a_transposed ? k : m) ||
       ldb < std::max(1, b_transposed ? n : k) || ldc < std::max(1, m))
     return kInvalidValue;

@@ -27,7 +27,8 @@ double skew(const Dataset& data, const Shards& shards) {
   return sum;
 }
 
-Shards make_shards(const Dataset& data, const PartitionOptions& options, std::size_t peers, std::uint64_t seed = 1) {
+Shards make_shards(const Dataset& data, const PartitionOptions& options, std::size_t peers,
+                   std::uint64_t seed = 1) {
   auto shards = partition(data, options, peers, seed);
   if (!shards) ADD_FAILURE() << shards.error().message;
   return shards ? *shards : Shards();
@@ -95,8 +96,7 @@ TEST(Partition, DirichletSkewDecreasesWithAlpha) {
   }
   EXPECT_TRUE(std::is_sorted(skews.rbegin(), skews.rend()));
   EXPECT_GT(skews.front(), 0.6);
-  EXPECT_LT(skews.back(), iid)
-      << "a large alpha must split classes more evenly than random sampling";
+  EXPECT_LT(skews.back(), iid) << "a large alpha must split classes more evenly than random sampling";
 }
 
 TEST(Partition, ByLabelGivesEachPeerFewClasses) {

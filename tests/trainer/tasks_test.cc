@@ -115,7 +115,8 @@ TEST_P(EveryTask, NotifiesObserverOncePerTensor) {
   ASSERT_EQ(sink.needed.size(), tensors.size());
   ASSERT_EQ(sink.ranges.size(), tensors.size());
   for (std::size_t i = 0; i < tensors.size(); ++i) {
-    EXPECT_EQ(sink.needed[i], std::pair(tensors[i].offset, tensors[i].count)) << "needs() must follow layer order";
+    EXPECT_EQ(sink.needed[i], std::pair(tensors[i].offset, tensors[i].count))
+        << "needs() must follow layer order";
     const Tensor& tensor = tensors[tensors.size() - 1 - i];
     EXPECT_EQ(sink.ranges[i], std::pair(tensor.offset, tensor.count)) << tensor.name;
     EXPECT_TRUE(std::equal(sink.copies[i].begin(), sink.copies[i].end(),
@@ -222,7 +223,8 @@ TEST(Quadratic, MeanGradientVanishesAtOptimum) {
     (*task)->loss_and_gradient(stream, (*task)->optimum(), 0, gradient, nullptr);
     for (std::size_t k = 0; k < 30; ++k) sum[k] += static_cast<double>(gradient[k]);
     EXPECT_NEAR((*task)->evaluate(stream, (*task)->optimum()).loss, 0, 1e-12);
-    EXPECT_GT((*task)->evaluate(stream, (*task)->local_optimum()).loss, 0.1) << "local and global optima must differ";
+    EXPECT_GT((*task)->evaluate(stream, (*task)->local_optimum()).loss, 0.1)
+        << "local and global optima must differ";
     EXPECT_NEAR((*task)->loss_and_gradient(stream, (*task)->local_optimum(), 0, gradient, nullptr), 0, 1e-12);
   }
   for (const double s : sum) EXPECT_NEAR(s, 0, 1e-5);
@@ -244,7 +246,8 @@ TEST(Quadratic, HasRequestedConditionNumber) {
   const auto rayleigh = [&](const std::vector<double>& direction) {
     std::vector<float> x(30), g(30);
     double square = 0, curve = 0;
-    for (std::size_t k = 0; k < 30; ++k) x[k] = (*task)->local_optimum()[k] + static_cast<float>(direction[k]);
+    for (std::size_t k = 0; k < 30; ++k)
+      x[k] = (*task)->local_optimum()[k] + static_cast<float>(direction[k]);
     (*task)->loss_and_gradient(stream, x, 0, g, nullptr);
     for (std::size_t k = 0; k < 30; ++k) {
       square += direction[k] * direction[k];

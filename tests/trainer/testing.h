@@ -49,7 +49,7 @@ inline DataOptions digits() {
 // Returns Gaussian features with a different mean per class, and labels assigned round-robin. If `classes` is
 // 0, returns a regression dataset with random targets.
 inline Dataset synthetic_dataset(std::size_t samples, std::size_t features, std::uint32_t classes,
-                       std::uint64_t seed = 1) {
+                                 std::uint64_t seed = 1) {
   Dataset set;
   set.name = "synthetic";
   set.samples = samples;

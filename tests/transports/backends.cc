@@ -2,8 +2,8 @@
 #include "tests/transports/fabric_harness.h"
 #include "tests/transports/fake_cuda.h"
 #include "tests/transports/faulty.h"
-#include "transports/loopback.h"
 #include "transports/libfabric/ofi.h"
+#include "transports/loopback.h"
 #include "transports/ucx/ucx.h"
 
 namespace gossamer::testing {
@@ -112,7 +112,8 @@ std::vector<Backend> probe_device_backends() {
       ofi("libfabric_tcp_staged",
           {.provider = "tcp", .interface = "lo", .use_shared_memory = false, .device = staged}),
       ofi("libfabric_shm_staged", {.provider = "shm", .device = staged}),
-      ofi("libfabric_verbs_staged", {.provider = "verbs;ofi_rxm", .use_shared_memory = false, .device = staged}),
+      ofi("libfabric_verbs_staged",
+          {.provider = "verbs;ofi_rxm", .use_shared_memory = false, .device = staged}),
       with_gpu({"loopback_GPU", [direct] { return std::make_unique<LoopbackWorld>(direct); }, "", true,
                 direct.memory}),
       with_gpu(ucx("ucx_tcp_GPU", {.tls = "tcp,cuda_copy,self", .interface = "lo", .device = direct}, true)),

@@ -134,7 +134,8 @@ TEST_P(ChannelBackends, ReturnsMulticastBufferOnce) {
     header.used = 70'000;
     nodes[0].transport->send(buffer, header, std::span(others).first(2), false);
     // Wait until the first two receivers have the payload.
-    ASSERT_TRUE(until(all, [&] { return !nodes[1].events.arrivals.empty() && !nodes[2].events.arrivals.empty(); }));
+    ASSERT_TRUE(
+        until(all, [&] { return !nodes[1].events.arrivals.empty() && !nodes[2].events.arrivals.empty(); }));
     nodes[0].poll();
     EXPECT_FALSE(nodes[0].transport->lease()) << "returned before the last receiver";
     nodes[0].transport->send(buffer, header, std::span(others).subspan(2), true);

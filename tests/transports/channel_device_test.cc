@@ -132,7 +132,8 @@ TEST_F(DeviceLoopback, ReportsDeviceErrorDuringChecksum) {
   EXPECT_EQ(b.events.faults[0].peer, 1u);
   EXPECT_EQ(b.events.faults[0].error.code, Errc::io);
   EXPECT_EQ(b.events.faults[0].error.message,
-            "payload 1 from peer 0 cannot be verified: CUDA device 0, copying 100 bytes: unspecified launch failure (719)");
+            "payload 1 from peer 0 cannot be verified: CUDA device 0, copying 100 bytes: unspecified launch "
+            "failure (719)");
   ASSERT_TRUE(world_.until({&a, &b}, [&] { return a.transport->has_credit(1); }));
   a.send(2, 100, 1);
   ASSERT_TRUE(world_.until({&a, &b}, [&] { return b.events.arrivals.size() == 1; }));
@@ -178,7 +179,9 @@ TEST_F(DeviceLoopback, DeclinesZeroCopyPayload) {
   EXPECT_TRUE(victim.events.faults.empty());
   p.poll();
   EXPECT_EQ(
-      std::ranges::count_if(p.events.notifications, [](const Notification& notification) { return is_control(notification, 4); }), 1);
+      std::ranges::count_if(p.events.notifications,
+                            [](const Notification& notification) { return is_control(notification, 4); }),
+      1);
   p.notify(p.payload(1, 10));
   victim.poll();
   ASSERT_EQ(victim.events.arrivals.size(), 1u);

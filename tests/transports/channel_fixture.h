@@ -278,7 +278,7 @@ struct RawPeer {
     return bytes;
   }
   std::vector<std::byte> zero_copy(Sequence sequence, std::uint64_t used, std::uint64_t offset,
-                              const RemoteRegion& region) const {
+                                   const RemoteRegion& region) const {
     Writer writer = prefix(3);
     writer.bytes(payload(sequence, used));
     writer.put(offset);

@@ -55,7 +55,8 @@ class ChannelHostile : public ChannelFixture {
     attacker_.poll();
     return victim_.events.faults;
   }
-  void expect_fault(std::span<const std::byte> notification, Errc code, const std::string& word, PeerId expected_peer = 1) {
+  void expect_fault(std::span<const std::byte> notification, Errc code, const std::string& word,
+                    PeerId expected_peer = 1) {
     const auto& faults = inject(notification);
     ASSERT_EQ(faults.size(), 1u) << word;
     EXPECT_EQ(faults[0].error.code, code) << faults[0].error.message;
@@ -207,15 +208,17 @@ TEST_P(ChannelHostile, RepliesToHelloAtMostOnce) {
     inject(attacker_.hello(ask));
     victim_.poll();
     attacker_.poll();
-    answers += static_cast<int>(
-        std::count_if(attacker_.events.notifications.begin(), attacker_.events.notifications.end(), is_hello));
+    answers += static_cast<int>(std::count_if(attacker_.events.notifications.begin(),
+                                              attacker_.events.notifications.end(), is_hello));
   }
   EXPECT_LE(answers, 500);
   ask.flags = 3;
   for (int i = 0; i < 500; ++i) {
     inject(attacker_.hello(ask));
     attacker_.poll();
-    EXPECT_EQ(std::count_if(attacker_.events.notifications.begin(), attacker_.events.notifications.end(), is_hello), 0);
+    EXPECT_EQ(
+        std::count_if(attacker_.events.notifications.begin(), attacker_.events.notifications.end(), is_hello),
+        0);
   }
   EXPECT_TRUE(victim_.events.faults.empty());
 }
@@ -233,7 +236,8 @@ TEST_P(ChannelHostile, IsolatesMutatedNotifications) {
       case 0: notification = attacker_.hello(); break;
       case 1: notification = attacker_.ack(random() % 4, random() % 4); break;
       case 2:
-        notification = attacker_.payload(random() % 6, random() % 110, static_cast<std::uint32_t>(random() % 2));
+        notification =
+            attacker_.payload(random() % 6, random() % 110, static_cast<std::uint32_t>(random() % 2));
         break;
       default:
         notification.resize(random() % (kNotificationSizeMax + 1));
@@ -244,7 +248,9 @@ TEST_P(ChannelHostile, IsolatesMutatedNotifications) {
       switch (random() % 3) {
         case 0: notification[at] ^= static_cast<std::byte>(1u << random() % 8); break;
         case 1: notification[at] = static_cast<std::byte>(random()); break;
-        default: notification.resize(std::min<std::size_t>(kNotificationSizeMax, random() % 2 ? at : notification.size() + at));
+        default:
+          notification.resize(
+              std::min<std::size_t>(kNotificationSizeMax, random() % 2 ? at : notification.size() + at));
       }
     }
     faults += inject(notification).size();

@@ -257,8 +257,7 @@ TEST_P(ChannelReconnect, IgnoresStaleCompletion) {
   world_.clock.advance(std::chrono::seconds(10));
   const auto puts = a.fabric->traffic().puts_sent;
   a.poll();
-  EXPECT_EQ(a.fabric->traffic().puts_sent, puts)
-      << "retransmitted while the first put was in flight";
+  EXPECT_EQ(a.fabric->traffic().puts_sent, puts) << "retransmitted while the first put was in flight";
   hooks->after_poll = [&](FabricEvents* events) {
     events->completions.insert(events->completions.end(), withheld.begin(), withheld.end());
     withheld.clear();

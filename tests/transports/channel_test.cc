@@ -123,7 +123,8 @@ INSTANTIATE_TEST_SUITE_P(
     ::testing::Combine(
         ::testing::Values(StreamCase{"none", {}, 10000, 4, false}, StreamCase{"one_slot", {}, 1000, 1, true},
                           StreamCase{"reject", {.reject = .3}},
-                          StreamCase{"delay", {.delay_completion = .2, .delay_notification = .3, .reorder = .5}},
+                          StreamCase{"delay",
+                                     {.delay_completion = .2, .delay_notification = .3, .reorder = .5}},
                           StreamCase{"drop", {.drop_put = .05, .drop_notification = .05}},
                           StreamCase{"drop_one_slot", {.drop_put = .1, .drop_notification = .1}, 500, 1},
                           StreamCase{"duplicate", {.duplicate_notification = .2}},

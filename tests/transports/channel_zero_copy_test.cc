@@ -92,11 +92,13 @@ TEST_F(ChannelZeroCopy, ReadsLargePayloadInPlace) {
   ASSERT_TRUE(world_.until({&a, &b}, [&] { return b.events.arrivals.size() == 2; }));
   EXPECT_EQ(hooks->allocated.size(), 2u) << "each payload has a buffer";
   EXPECT_TRUE(contains_address(b.events.arrivals[0].bytes, hooks->allocated[0]));
-  EXPECT_FALSE(contains_address(b.events.arrivals[1].bytes, hooks->allocated[1])) << "small payloads are copied";
+  EXPECT_FALSE(contains_address(b.events.arrivals[1].bytes, hooks->allocated[1]))
+      << "small payloads are copied";
   EXPECT_EQ(first_difference(b.events.arrivals[0].bytes, 1), 100u);
   EXPECT_EQ(first_difference(b.events.arrivals[1].bytes, 2), 19u);
   const auto notifications = a.fabric->traffic().bytes_sent - before - 19;
-  EXPECT_EQ(a.transport->traffic().bytes_sent - before, notifications + 119) << "zero-copy bytes count as sent";
+  EXPECT_EQ(a.transport->traffic().bytes_sent - before, notifications + 119)
+      << "zero-copy bytes count as sent";
   EXPECT_EQ(b.transport->traffic().bytes_received - b.fabric->traffic().bytes_received, 100u);
 }
 
@@ -235,7 +237,8 @@ TEST_F(ChannelZeroCopy, FallsBackToCopy) {
     }));
     EXPECT_TRUE(a.events.faults.empty() && b.events.faults.empty());
     EXPECT_TRUE(world_.until({&a, &b}, [&] { return a.transport->drained() && b.transport->drained(); }));
-    EXPECT_EQ(a.transport->traffic().bytes_sent, a.fabric->traffic().bytes_sent) << "no bytes count as zero-copy";
+    EXPECT_EQ(a.transport->traffic().bytes_sent, a.fabric->traffic().bytes_sent)
+        << "no bytes count as zero-copy";
     EXPECT_GT(a.transport->traffic().bytes_sent, before + 20 * 50);
     // All buffers have returned.
     for (std::size_t i = 0; i < TransportSetup{}.send_buffers_max; ++i)
@@ -410,7 +413,8 @@ TEST_F(ChannelZeroCopyHostile, DeclinesUnknownRegion) {
   EXPECT_TRUE(victim_.events.faults.empty());
   attacker_.poll();
   std::size_t declined = 0;
-  for (const Notification& notification : attacker_.events.notifications) declined += is_control(notification, 4);
+  for (const Notification& notification : attacker_.events.notifications)
+    declined += is_control(notification, 4);
   EXPECT_EQ(declined, 2u);
   // A declined payload may still arrive as a copy.
   attacker_.notify(attacker_.payload(1, 10));

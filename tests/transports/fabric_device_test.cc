@@ -3,8 +3,8 @@
 
 #include "tests/transports/fabric_fixture.h"
 #include "tests/transports/fake_cuda.h"
-#include "transports/loopback.h"
 #include "transports/libfabric/ofi.h"
+#include "transports/loopback.h"
 #include "transports/ucx/ucx.h"
 
 namespace gossamer::testing {
@@ -26,12 +26,12 @@ class FabricDevice : public FabricFixture {
     fill_region(source, 0, size, number);
     const auto target = open(link, sink.remote());
     ASSERT_EQ(put_with_retry(link,
-                            {.source = &source,
-                             .size = size,
-                             .target = target.get(),
-                             .notification = as_notification(number),
-                             .token = number},
-                            {&sender, &receiver}),
+                             {.source = &source,
+                              .size = size,
+                              .target = target.get(),
+                              .notification = as_notification(number),
+                              .token = number},
+                             {&sender, &receiver}),
               Errc::ok);
     ASSERT_TRUE(wait_until({&sender, &receiver}, [&] {
       return !receiver.events.notifications.empty() && !sender.events.completions.empty();
@@ -98,8 +98,11 @@ TEST_P(FabricDevice, ReadErrorSendsNothing) {
   for (const std::size_t size : {std::size_t{100}, std::size_t{100'000}}) {
     const auto source = allocate(sender, size);
     exchange(sender, receiver, *link, *source, *sink, size);  // the device works
-    const Put put{
-        .source = source.get(), .size = size, .target = target.get(), .notification = as_notification(size), .token = 1};
+    const Put put{.source = source.get(),
+                  .size = size,
+                  .target = target.get(),
+                  .notification = as_notification(size),
+                  .token = 1};
     {
       const fake_cuda::FailingCopies broken;
       EXPECT_EQ(link->put(put), Errc::io);

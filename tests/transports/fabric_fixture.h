@@ -82,7 +82,7 @@ class FabricFixture : public ::testing::TestWithParam<Backend> {
     write(region, offset, bytes);
   }
   static std::size_t first_mismatch(const Region& region, std::size_t offset, std::size_t size,
-                                 std::uint64_t seed) {
+                                    std::uint64_t seed) {
     if (region.memory().kind == MemoryKind::host)
       return first_difference(region.memory().bytes().subspan(offset, size), seed);
     return first_difference(read(region, offset, size), seed);

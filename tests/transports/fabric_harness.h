@@ -85,7 +85,8 @@ inline std::span<const std::byte> pattern(std::uint64_t seed) {
   static const auto table = [] {
     std::vector<std::byte> bytes(2 * kPeriod);
     std::minstd_rand random;
-    for (std::size_t i = 0; i < kPeriod; ++i) bytes[i] = bytes[i + kPeriod] = static_cast<std::byte>(random() >> 8);
+    for (std::size_t i = 0; i < kPeriod; ++i)
+      bytes[i] = bytes[i + kPeriod] = static_cast<std::byte>(random() >> 8);
     return bytes;
   }();
   return {table.data() + seed * 7919 % kPeriod, kPeriod};

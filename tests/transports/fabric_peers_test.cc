@@ -19,9 +19,11 @@ TEST_P(FabricPeers, CompletesPutsWhenPeerLeaves) {
   auto link = connect(sender, receiver);
   auto target = open(*link, sink->remote());
   const std::uint64_t first = 0;
-  ASSERT_EQ(
-      link->put({.source = source.get(), .size = kSize, .target = target.get(), .notification = as_notification(first)}),
-      Errc::ok);
+  ASSERT_EQ(link->put({.source = source.get(),
+                       .size = kSize,
+                       .target = target.get(),
+                       .notification = as_notification(first)}),
+            Errc::ok);
   // Connect first, because the receiver only sends a bye message to peers that it knows.
   ASSERT_TRUE(wait_until({&sender, &receiver}, [&] {
     return sender.events.completions.size() == 1 && receiver.events.notifications.size() == 1;
@@ -40,7 +42,8 @@ TEST_P(FabricPeers, CompletesPutsWhenPeerLeaves) {
   receiver.fabric.reset();
   EXPECT_TRUE(wait_until(
       {&sender}, [&] { return sender.events.completions.size() == started && !sender.events.down.empty(); }))
-      << started - sender.events.completions.size() << " puts never completed, down: " << sender.events.down.size();
+      << started - sender.events.completions.size()
+      << " puts never completed, down: " << sender.events.down.size();
   EXPECT_EQ(sender.events.down, std::vector{link->id()}) << "reported once";
   for (const Completion& end : sender.events.completions)
     EXPECT_TRUE(end.status == Errc::ok || end.status == Errc::peer_gone);
@@ -65,8 +68,9 @@ TEST_P(FabricPeers, IsolatesPeerFailure) {
   const std::uint64_t hello = 0;
   ASSERT_EQ(doomed_link->notify(as_notification(hello)), Errc::ok);
   ASSERT_EQ(stable_link->notify(as_notification(hello)), Errc::ok);
-  ASSERT_TRUE(wait_until({&sender, &doomed, &stable},
-                         [&] { return !doomed.events.notifications.empty() && !stable.events.notifications.empty(); }));
+  ASSERT_TRUE(wait_until({&sender, &doomed, &stable}, [&] {
+    return !doomed.events.notifications.empty() && !stable.events.notifications.empty();
+  }));
   stable.events.clear();
   std::size_t doomed_puts = 0;
   for (std::uint64_t i = 1; i <= 20; ++i) {
@@ -78,12 +82,12 @@ TEST_P(FabricPeers, IsolatesPeerFailure) {
         {.source = source.get(), .size = kSize, .target = doomed_target.get(), .token = 1000 + i});
     if (status == Errc::ok) ++doomed_puts;
     ASSERT_EQ(put_with_retry(*stable_link,
-                            {.source = source.get(),
-                             .size = kSize,
-                             .target = stable_target.get(),
-                             .notification = as_notification(i),
-                             .token = i},
-                            {&sender, &stable}),
+                             {.source = source.get(),
+                              .size = kSize,
+                              .target = stable_target.get(),
+                              .notification = as_notification(i),
+                              .token = i},
+                             {&sender, &stable}),
               Errc::ok);
   }
   // The notification may arrive before the put completes.
@@ -125,11 +129,14 @@ TEST_P(FabricPeers, ReconnectsToRestartedPeer) {
     auto sink = allocate(receiver, 5000);
     auto link = connect(sender, receiver);
     auto target = open(*link, sink->remote());
-    ASSERT_EQ(
-        link->put({.source = source.get(), .size = 5000, .target = target.get(), .notification = as_notification(round)}),
-        Errc::ok);
-    ASSERT_TRUE(wait_until({&sender, &receiver},
-                           [&] { return !receiver.events.notifications.empty() && !sender.events.completions.empty(); }));
+    ASSERT_EQ(link->put({.source = source.get(),
+                         .size = 5000,
+                         .target = target.get(),
+                         .notification = as_notification(round)}),
+              Errc::ok);
+    ASSERT_TRUE(wait_until({&sender, &receiver}, [&] {
+      return !receiver.events.notifications.empty() && !sender.events.completions.empty();
+    }));
     EXPECT_EQ(first_mismatch(*sink, 0, 5000, 4), 5000u);
     sender.events.clear();
     sink.reset();
@@ -305,10 +312,12 @@ TEST_P(FabricPeers, SleepsWhenIdle) {
   ASSERT_TRUE(wait_until({&sides[0], &sides[1]}, [&] { return !sides[1].events.notifications.empty(); }));
   // Once the connection is established, nothing may interrupt a sleep. It is longer than any backoff timer.
   const auto sleeps_undisturbed = [&] {
-    pollfd descriptors[2] = {{sides[0].fabric->wait_fd(), POLLIN, 0}, {sides[1].fabric->wait_fd(), POLLIN, 0}};
+    pollfd descriptors[2] = {{sides[0].fabric->wait_fd(), POLLIN, 0},
+                             {sides[1].fabric->wait_fd(), POLLIN, 0}};
     return sides[0].fabric->arm() && sides[1].fabric->arm() && ::poll(descriptors, 2, 25) == 0;
   };
-  EXPECT_TRUE(wait_until({&sides[0], &sides[1]}, sleeps_undisturbed)) << "the idle fabrics kept their thread busy";
+  EXPECT_TRUE(wait_until({&sides[0], &sides[1]}, sleeps_undisturbed))
+      << "the idle fabrics kept their thread busy";
 }
 
 TEST_P(FabricPeers, TransfersBetweenSleepingThreads) {
@@ -337,9 +346,11 @@ TEST_P(FabricPeers, TransfersBetweenSleepingThreads) {
   });
   for (std::uint64_t i = 0; i < kPuts; ++i) {
     fill_region(*source, 0, kSize, i);
-    ASSERT_EQ(
-        link->put({.source = source.get(), .size = kSize, .target = target.get(), .notification = as_notification(i)}),
-        Errc::ok);
+    ASSERT_EQ(link->put({.source = source.get(),
+                         .size = kSize,
+                         .target = target.get(),
+                         .notification = as_notification(i)}),
+              Errc::ok);
     ASSERT_TRUE(wait_until({&sender}, [&] {
       return !sender.events.completions.empty() && !sender.events.notifications.empty();
     })) << i;

@@ -223,7 +223,8 @@ class Mesh {
 
   void serve(std::vector<Peer>& peers) {
     fabric_->poll(&events_);
-    for (const Notification& notification : events_.notifications) ++received_[from_notification<std::uint64_t>(notification)];
+    for (const Notification& notification : events_.notifications)
+      ++received_[from_notification<std::uint64_t>(notification)];
     events_.clear();
     for (Peer& peer : peers) {
       if (peer.asked == 0) continue;

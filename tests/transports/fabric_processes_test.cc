@@ -66,7 +66,8 @@ class FabricProcesses : public ::testing::TestWithParam<TransportCase> {
   void exchange(const Path& path, std::uint64_t number, std::size_t size) {
     fill(source_->memory().bytes().first(size), number);
     ASSERT_EQ(put(path, number, size), Errc::ok);
-    ASSERT_TRUE(wait_until({&me_}, [&] { return !me_.events.notifications.empty() && !me_.events.completions.empty(); }));
+    ASSERT_TRUE(wait_until(
+        {&me_}, [&] { return !me_.events.notifications.empty() && !me_.events.completions.empty(); }));
     const auto bytes = me_.events.notifications[0].bytes();
     EXPECT_EQ(std::string(reinterpret_cast<const char*>(bytes.data()), bytes.size()),
               std::to_string(number) + " good");
@@ -103,8 +104,8 @@ TEST_P(FabricProcesses, IsolatesKilledPeer) {
   for (std::uint64_t i = 0; i < 1000; ++i)
     if (put(to_doomed, 10'000 + i, 100'000) == Errc::ok) ++accepted;
   EXPECT_LE(accepted, me_.fabric->limits().puts_in_flight_max);
-  EXPECT_TRUE(
-      wait_until({&me_}, [&] { return !me_.events.down.empty() && me_.events.completions.size() == accepted; }))
+  EXPECT_TRUE(wait_until(
+      {&me_}, [&] { return !me_.events.down.empty() && me_.events.completions.size() == accepted; }))
       << me_.events.completions.size() << " of " << accepted << " completed";
   EXPECT_EQ(me_.events.down, std::vector{to_doomed.link->id()});
   EXPECT_EQ(put(to_doomed, 99, 10), Errc::peer_gone);
@@ -122,8 +123,9 @@ TEST_P(FabricProcesses, IsolatesKilledPeer) {
   // Destroying the link must complete every put.
   to_doomed.close();
   for (int i = 0; i < 100; ++i) me_.poll();
-  completed += static_cast<std::size_t>(std::count_if(me_.events.completions.begin(), me_.events.completions.end(),
-                                                  [](const Completion& end) { return end.token >= 10'000; }));
+  completed +=
+      static_cast<std::size_t>(std::count_if(me_.events.completions.begin(), me_.events.completions.end(),
+                                             [](const Completion& end) { return end.token >= 10'000; }));
   EXPECT_EQ(completed, accepted);
   EXPECT_EQ(stable.finish(), 0);
   me_.fabric.reset();  // must not wait for the dead peer

@@ -84,19 +84,19 @@ void FabricConformance::stress(std::uint64_t puts, std::uint64_t seed) {
 
 // Sends one put, and checks that it writes all of its bytes and no others.
 void FabricConformance::one_put(Side& sender, Side& receiver, const Region& source, const Region& sink,
-                            Link& link, const Target& target, std::size_t from, std::size_t to,
-                            std::size_t size, std::uint64_t number) {
+                                Link& link, const Target& target, std::size_t from, std::size_t to,
+                                std::size_t size, std::uint64_t number) {
   fill_region(source, from, size, number);
   const auto before = read(sink, to + size, 1);
   ASSERT_EQ(put_with_retry(link,
-                          {.source = &source,
-                           .source_offset = from,
-                           .size = size,
-                           .target = &target,
-                           .target_offset = to,
-                           .notification = as_notification(number),
-                           .token = number},
-                          {&sender, &receiver}),
+                           {.source = &source,
+                            .source_offset = from,
+                            .size = size,
+                            .target = &target,
+                            .target_offset = to,
+                            .notification = as_notification(number),
+                            .token = number},
+                           {&sender, &receiver}),
             Errc::ok);
   ASSERT_TRUE(wait_until({&sender, &receiver}, [&] {
     return !receiver.events.notifications.empty() && !sender.events.completions.empty();
@@ -145,8 +145,9 @@ TEST_P(FabricConformance, SupportsCallerOwnedMemory) {
                        .notification = as_notification(label),
                        .token = 1}),
             Errc::ok);
-  ASSERT_TRUE(wait_until({&sender, &receiver},
-                         [&] { return !receiver.events.notifications.empty() && !sender.events.completions.empty(); }));
+  ASSERT_TRUE(wait_until({&sender, &receiver}, [&] {
+    return !receiver.events.notifications.empty() && !sender.events.completions.empty();
+  }));
   EXPECT_EQ(first_mismatch(**sink, 0, kSize, 5), kSize);
 }
 
@@ -251,8 +252,10 @@ TEST_P(FabricConformance, RejectsOutOfBoundsPuts) {
   EXPECT_EQ(put(0, 2, ~std::size_t{0}), Errc::invalid_argument) << "offset + size wraps around";
   EXPECT_EQ(put(~std::size_t{0}, 2, 0), Errc::invalid_argument);
   std::vector<std::byte> long_notification(kNotificationSizeMax + 1);
-  EXPECT_EQ(link->put({.source = source.get(), .size = 1, .target = target.get(), .notification = long_notification}),
-            Errc::invalid_argument);
+  EXPECT_EQ(
+      link->put(
+          {.source = source.get(), .size = 1, .target = target.get(), .notification = long_notification}),
+      Errc::invalid_argument);
   EXPECT_EQ(link->notify(long_notification), Errc::invalid_argument);
   EXPECT_EQ(put(0, 1000, 0), Errc::ok) << "a valid put still works";
   EXPECT_TRUE(wait_until({&sender, &receiver}, [&] {

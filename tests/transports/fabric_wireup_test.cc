@@ -86,8 +86,8 @@ class FabricWireUp : public ::testing::TestWithParam<TransportCase> {
       if (i == to) continue;
       const RemoteRegion& region = peers[i].region;
       delivered = delivered && child.send(peers[i].address) && child.send(region.key) &&
-             child.send(std::string(reinterpret_cast<const char*>(&region.address), 8)) &&
-             child.send(std::string(reinterpret_cast<const char*>(&region.size), 8));
+                  child.send(std::string(reinterpret_cast<const char*>(&region.address), 8)) &&
+                  child.send(std::string(reinterpret_cast<const char*>(&region.size), 8));
     }
     EXPECT_TRUE(delivered);
   }
@@ -104,18 +104,18 @@ class FabricWireUp : public ::testing::TestWithParam<TransportCase> {
 TEST_P(FabricWireUp, SurvivesKillsDuringConnect) { repeat(GetParam().kind == "libfabric" ? 2 : 8); }
 
 using FabricWireUpChaos = FabricWireUp;
-TEST_P(FabricWireUpChaos, SurvivesKillsDuringConnect) {
-  repeat(GetParam().kind == "libfabric" ? 60 : 400);
-}
+TEST_P(FabricWireUpChaos, SurvivesKillsDuringConnect) { repeat(GetParam().kind == "libfabric" ? 60 : 400); }
 
 // libfabric's shm is tested only with mapped memory, so that its own queues are not used. If a process is
 // killed while it holds the lock of its queue, the next sender hangs inside libfabric (1.17;
 // docs/transports.md).
-const auto kTransports = ::testing::Values(
-    TransportCase{"tcp", "ucx", "tcp,self", "lo"}, TransportCase{"shared_memory", "ucx", "posix,sysv,self", ""},
-    TransportCase{"libfabric_tcp", "libfabric", "tcp", "lo", false}, TransportCase{"libfabric_shm", "libfabric", "shm", ""});
+const auto kTransports = ::testing::Values(TransportCase{"tcp", "ucx", "tcp,self", "lo"},
+                                           TransportCase{"shared_memory", "ucx", "posix,sysv,self", ""},
+                                           TransportCase{"libfabric_tcp", "libfabric", "tcp", "lo", false},
+                                           TransportCase{"libfabric_shm", "libfabric", "shm", ""});
 INSTANTIATE_TEST_SUITE_P(Over, FabricWireUp, kTransports, [](const auto& info) { return info.param.name; });
-INSTANTIATE_TEST_SUITE_P(Over, FabricWireUpChaos, kTransports, [](const auto& info) { return info.param.name; });
+INSTANTIATE_TEST_SUITE_P(Over, FabricWireUpChaos, kTransports,
+                         [](const auto& info) { return info.param.name; });
 
 }  // namespace
 }  // namespace gossamer::testing

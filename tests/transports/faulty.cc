@@ -230,7 +230,9 @@ const FaultCounts& FaultyFabric::counts() const { return state_->counts; }
 
 std::string_view FaultyFabric::name() const { return "faulty"; }
 
-std::string FaultyFabric::description() const { return "fault injection over " + state_->inner->description(); }
+std::string FaultyFabric::description() const {
+  return "fault injection over " + state_->inner->description();
+}
 
 FabricLimits FaultyFabric::limits() const {
   FabricLimits limits = state_->inner->limits();

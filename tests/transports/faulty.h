@@ -18,8 +18,8 @@ struct FaultOptions {
   std::uint64_t seed = 1;
 
   // Faults that a reliable fabric may have.
-  double reject = 0;        // put() and notify() return would_block although there is room
-  double delay_completion = 0;   // a Completion is returned some polls late
+  double reject = 0;              // put() and notify() return would_block although there is room
+  double delay_completion = 0;    // a Completion is returned some polls late
   double delay_notification = 0;  // a notification is returned some polls late, after newer ones
   unsigned delay_polls_max = 8;
   double reorder = 0;  // shuffles the notifications of one poll
@@ -28,7 +28,7 @@ struct FaultOptions {
   double truncate_put = 0;
 
   // Faults that only an unreliable fabric may have. With any of them, limits().reliable is false.
-  double drop_put = 0;          // nothing arrives, although the put completes with ok
+  double drop_put = 0;                // nothing arrives, although the put completes with ok
   double drop_notification = 0;       // a standalone notification is lost
   double duplicate_notification = 0;  // a notification is returned twice, the second time some polls later
 };

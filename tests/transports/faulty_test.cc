@@ -54,7 +54,8 @@ struct Pair {
   }
   std::map<std::uint64_t, int> notifications() const {
     std::map<std::uint64_t, int> times;
-    for (const Notification& notification : to.events.notifications) ++times[from_notification<std::uint64_t>(notification)];
+    for (const Notification& notification : to.events.notifications)
+      ++times[from_notification<std::uint64_t>(notification)];
     return times;
   }
 
@@ -94,7 +95,8 @@ TEST(Faulty, ReorderedNotificationsFollowTheirData) {
   }
   pair.settle();
   std::vector<std::uint64_t> order;
-  for (const Notification& notification : pair.to.events.notifications) order.push_back(from_notification<std::uint64_t>(notification));
+  for (const Notification& notification : pair.to.events.notifications)
+    order.push_back(from_notification<std::uint64_t>(notification));
   EXPECT_EQ(order.size(), 60u);
   EXPECT_FALSE(std::is_sorted(order.begin(), order.end()));
   for (const auto& [number, times] : pair.notifications()) {
@@ -210,7 +212,8 @@ TEST(Faulty, IsDeterministic) {
       pair.to.poll();
     }
     pair.settle();
-    for (const Notification& notification : pair.to.events.notifications) trace.push_back(from_notification<std::uint64_t>(notification));
+    for (const Notification& notification : pair.to.events.notifications)
+      trace.push_back(from_notification<std::uint64_t>(notification));
     for (const Completion& completion : pair.from.events.completions) trace.push_back(completion.token);
     return trace;
   };

@@ -22,8 +22,10 @@ struct TransportCase {
 
 inline Result<std::unique_ptr<Fabric>> make_fabric(const TransportCase& config) {
   if (config.kind == "ucx")
-    return make_ucx(
-        {.tls = config.transport, .interface = config.network, .use_shared_memory = config.maps, .abandon_polls = 20});
+    return make_ucx({.tls = config.transport,
+                     .interface = config.network,
+                     .use_shared_memory = config.maps,
+                     .abandon_polls = 20});
   return make_ofi({.provider = config.transport,
                    .interface = config.network,
                    .use_shared_memory = config.maps,

@@ -98,8 +98,8 @@ class TopologyChecker {
     properties_ = topology_.properties();
     const bool too_many =
         properties_.degree && *properties_.degree > kMaxEdges / n_ / std::max<std::size_t>(report_.window, 1);
-    const bool known =
-        properties_.beta && properties_.symmetric && properties_.bipartite && properties_.connected && properties_.doubly_stochastic;
+    const bool known = properties_.beta && properties_.symmetric && properties_.bipartite &&
+                       properties_.connected && properties_.doubly_stochastic;
     if (!options_.use_theory) properties_ = {};
     if (too_many && known && options_.use_theory) {
       structure_from_theory();
@@ -129,7 +129,7 @@ class TopologyChecker {
   Failure too_large() const {
     return fail(Errc::unsupported,
                 fmt::format("{} with {} peers is too large to analyse (more than {} edges in {} rounds); "
-"check it with fewer peers",
+                            "check it with fewer peers",
                             report_.name, n_, kMaxEdges, report_.window));
   }
 
@@ -173,7 +173,8 @@ class TopologyChecker {
     double in_weight = 0;
     for (const auto& m : rounds_.matrices)
       for (const auto& e : m.entry) in_weight += e.weight;
-    if (edges != out_edges_ || std::abs(in_weight - out_weight_) > kWeightTolerance * static_cast<double>(edges + 1))
+    if (edges != out_edges_ ||
+        std::abs(in_weight - out_weight_) > kWeightTolerance * static_cast<double>(edges + 1))
       return fail(Errc::invalid_argument,
                   fmt::format("{} is inconsistent: its {} incoming edges do not match its {} outgoing edges",
                               report_.name, edges, out_edges_));
@@ -214,7 +215,8 @@ class TopologyChecker {
     sort_unique(&out);
     std::size_t edges = 0;
     for (PeerId i = 0; i < n_; ++i) {
-      std::set_union(in[i].begin(), in[i].end(), out[i].begin(), out[i].end(), std::back_inserter(adjacency[i]));
+      std::set_union(in[i].begin(), in[i].end(), out[i].begin(), out[i].end(),
+                     std::back_inserter(adjacency[i]));
       edges += adjacency[i].size();
     }
     const auto reaches_all = [this](const std::vector<std::vector<PeerId>>& next) {

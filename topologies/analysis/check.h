@@ -43,9 +43,9 @@ struct TopologyReport {
   std::optional<MixingPrediction> prediction;
   // uncompressed float32 bytes sent, averaged over peers and rounds
   double bytes_per_peer_per_round = 0;
-  double busiest_bytes_per_round = 0;              // maximum over peers and rounds
-  std::string method;                              // how the eigenvalues were computed
-  double residual = 0;  // error bound of the eigenvalue; 0 for closed forms
+  double busiest_bytes_per_round = 0;  // maximum over peers and rounds
+  std::string method;                  // how the eigenvalues were computed
+  double residual = 0;                 // error bound of the eigenvalue; 0 for closed forms
   double lambda_min_residual = 0;
 };
 

@@ -140,7 +140,8 @@ Peers tour(const NetworkTimes& times) {
   for (std::size_t start = 0; start < std::min(times.peers, kStarts); ++start) {
     Peers path = tour_from(times, static_cast<PeerId>(start));
     double length = 0;
-    for (std::size_t i = 0; i < path.size(); ++i) length += times.transfer_time(path[i], path[(i + 1) % path.size()]);
+    for (std::size_t i = 0; i < path.size(); ++i)
+      length += times.transfer_time(path[i], path[(i + 1) % path.size()]);
     if (length >= shortest * (1 - 1e-9)) continue;
     shortest = length;
     std::rotate(path.begin(), std::find(path.begin(), path.end(), PeerId{0}), path.end());
@@ -206,7 +207,8 @@ GraphSpec graph_of(const Topology& topology, Round round, const Peers& positions
     graph.directed |= topology.at(round, i).in != topology.at(round, i).out;
   for (PeerId i = 0; i < topology.peer_count(); ++i)
     for (const Edge& edge : topology.at(round, i).out)
-      if (graph.directed || edge.peer > i) graph.edges.push_back({positions[i], positions[edge.peer], edge.weight});
+      if (graph.directed || edge.peer > i)
+        graph.edges.push_back({positions[i], positions[edge.peer], edge.weight});
   return graph;
 }
 
@@ -300,7 +302,8 @@ class TopologySearch {
     auto rounds = all_rounds(**topology);
     for (const MixingMatrix& w : rounds)
       if (*std::min_element(w.self.begin(), w.self.end()) < 0) return;
-    if (std::any_of(entries_.begin(), entries_.end(), [&](const Entry& entry) { return same_schedule(entry.rounds, rounds); }))
+    if (std::any_of(entries_.begin(), entries_.end(),
+                    [&](const Entry& entry) { return same_schedule(entry.rounds, rounds); }))
       return;
     Candidate candidate{.name = std::move(name),
                         .spec = spec,
@@ -353,7 +356,8 @@ class TopologySearch {
 }  // namespace
 
 Result<std::vector<Candidate>> design_topology(const NetworkTimes& times, double eta) {
-  if (times.peers < 2) return fail(Errc::invalid_argument, "topology design requires at least 2 peers; increase --peers");
+  if (times.peers < 2)
+    return fail(Errc::invalid_argument, "topology design requires at least 2 peers; increase --peers");
   return TopologySearch(times).candidates(eta);
 }
 

@@ -47,7 +47,10 @@ struct Frame {
 class TopologyRenderer {
  public:
   TopologyRenderer(const Topology& topology, const DrawOptions& options)
-      : topology_(topology), options_(options), n_(topology.peer_count()), positions_(layout_peers(topology)) {
+      : topology_(topology),
+        options_(options),
+        n_(topology.peer_count()),
+        positions_(layout_peers(topology)) {
     circular_ = uses_circular_layout(topology.name());
     grid_ = topology.name() == "torus";
     if (!options.distances.empty()) {
@@ -62,7 +65,8 @@ class TopologyRenderer {
     // Bound the work spent on finding duplicate rounds in large schedules.
     constexpr std::size_t kMaxComparedEdges = 200'000;
     std::size_t compared = 0;
-    for (; covered_rounds_ < period && (covered_rounds_ < options.max_rounds || compared < kMaxComparedEdges); ++covered_rounds_) {
+    for (; covered_rounds_ < period && (covered_rounds_ < options.max_rounds || compared < kMaxComparedEdges);
+         ++covered_rounds_) {
       Panel panel{.first = covered_rounds_, .lines = lines_of(topology, covered_rounds_)};
       compared += panel.lines.size() + n_;
       if (const auto same = std::ranges::find(panels_, panel.lines, &Panel::lines); same != panels_.end())
@@ -82,16 +86,18 @@ class TopologyRenderer {
     }
     for (std::size_t i = 0; i < n_; ++i)
       for (std::size_t j = 0; j < i; ++j)
-        nearest_ = std::min(nearest_, std::hypot(positions_[i].x - positions_[j].x, positions_[i].y - positions_[j].y));
+        nearest_ = std::min(nearest_,
+                            std::hypot(positions_[i].x - positions_[j].x, positions_[i].y - positions_[j].y));
     for (PeerId i = 0; i < n_; ++i) degree_ = std::max(degree_, topology.at(0, i).out.size());
   }
 
   std::string draw() {
-    const std::size_t columns = panel_count_ == 1 ? 1 : std::min<std::size_t>(panel_count_, panel_count_ <= 4 ? panel_count_ : 4);
+    const std::size_t columns =
+        panel_count_ == 1 ? 1 : std::min<std::size_t>(panel_count_, panel_count_ <= 4 ? panel_count_ : 4);
     const std::size_t rows = (panel_count_ + columns - 1) / columns;
-    const double cell = panel_count_ == 1   ? 640
-                        : columns <= 2 ? 360
-                                       : 280,
+    const double cell = panel_count_ == 1 ? 640
+                        : columns <= 2    ? 360
+                                          : 280,
                  gap = 16, head = 74, foot = options_.legend ? 64 : 16;
     const double width = std::max(560.0, static_cast<double>(columns) * (cell + gap) + gap);
     const double height = head + static_cast<double>(rows) * (cell + gap) + foot;
@@ -260,8 +266,9 @@ class TopologyRenderer {
     sample(max_weight_, directed_);
     if (min_weight_ < max_weight_ * (1 - 1e-9)) sample(min_weight_, directed_);
     if (x + 200 > width) return;
-    out_ += fmt::format("<text class=\"note\" x=\"{:.1f}\" y=\"{:.1f}\" font-size=\"12\">{}</text>\n", x,
-                        y + 4, directed_ ? "arrows point from sender to receiver" : "edges are bidirectional");
+    out_ +=
+        fmt::format("<text class=\"note\" x=\"{:.1f}\" y=\"{:.1f}\" font-size=\"12\">{}</text>\n", x, y + 4,
+                    directed_ ? "arrows point from sender to receiver" : "edges are bidirectional");
   }
 
   const Topology& topology_;
@@ -270,8 +277,8 @@ class TopologyRenderer {
   std::vector<Position> positions_;
   std::vector<Area> areas_;
   std::vector<Panel> panels_;
-  std::size_t panel_count_ = 1;  // number of panels
-  std::size_t covered_rounds_ = 0;    // number of leading rounds that the panels cover
+  std::size_t panel_count_ = 1;     // number of panels
+  std::size_t covered_rounds_ = 0;  // number of leading rounds that the panels cover
   std::size_t degree_ = 0;
   bool circular_ = false, grid_ = false, directed_ = false;
   double min_weight_ = 1e300, max_weight_ = 0;
@@ -284,7 +291,8 @@ std::string draw_placeholder(const Topology& topology, const DrawOptions& option
   return fmt::format(
       "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"gossamer-topology\" role=\"img\" viewBox=\"0 0 560 "
       "150\" width=\"560\" "
-      "height=\"150\">\n<title>{0}</title>\n<style>{1}</style>\n<rect class=\"card\" x=\"8\" y=\"8\" width=\"544\" "
+      "height=\"150\">\n<title>{0}</title>\n<style>{1}</style>\n<rect class=\"card\" x=\"8\" y=\"8\" "
+      "width=\"544\" "
       "height=\"134\" rx=\"14\"/>\n"
       "<text class=\"title\" x=\"28\" y=\"58\" font-size=\"20\">{0}</text>\n"
       "<text class=\"note\" x=\"28\" y=\"88\" font-size=\"13\">{2} peers: too many to draw (up to {3} are "

@@ -52,7 +52,7 @@ std::vector<Position> grid(std::size_t n, std::size_t columns, bool serpentine) 
   for (std::size_t i = 0; i < n; ++i) {
     const std::size_t row = i / columns, column = i % columns;
     positions[i] = {static_cast<double>(serpentine && row % 2 == 1 ? columns - 1 - column : column),
-                 static_cast<double>(row)};
+                    static_cast<double>(row)};
   }
   return positions;
 }
@@ -172,7 +172,8 @@ bool is_tree(const Adjacency& adjacency) {
   std::size_t ends = 0;
   for (const auto& list : adjacency) ends += list.size();
   if (ends != 2 * (adjacency.size() - 1)) return false;
-  return count_reachable(adjacency.size(), [&](PeerId at) { return std::span(adjacency[at]); }) == adjacency.size();
+  return count_reachable(adjacency.size(), [&](PeerId at) { return std::span(adjacency[at]); }) ==
+         adjacency.size();
 }
 
 // Centres the positions in the unit square, preserving the aspect ratio unless it is extreme.
@@ -187,7 +188,8 @@ void fit(std::vector<Position>* positions) {
              flat_y = bottom - top < 0.6 * extent && bottom > top;
   const double sx = (flat_x ? 0.6 / (right - left) : 1 / extent),
                sy = (flat_y ? 0.6 / (bottom - top) : 1 / extent);
-  for (auto& p : *positions) p = {0.5 + (p.x - (left + right) / 2) * sx, 0.5 + (p.y - (top + bottom) / 2) * sy};
+  for (auto& p : *positions)
+    p = {0.5 + (p.x - (left + right) / 2) * sx, 0.5 + (p.y - (top + bottom) / 2) * sy};
 }
 
 }  // namespace
@@ -219,8 +221,9 @@ std::vector<Position> layout_map(std::size_t peers, const std::vector<double>& d
         const double dx = positions[i].x - positions[j].x, dy = positions[i].y - positions[j].y,
                      distance = std::hypot(dx, dy);
         if (distance >= min_distance) continue;
-        const Position away = distance > 1e-6 ? Position{dx / distance, dy / distance}
-                                           : on_circle(static_cast<double>(i) / static_cast<double>(peers));
+        const Position away = distance > 1e-6
+                                  ? Position{dx / distance, dy / distance}
+                                  : on_circle(static_cast<double>(i) / static_cast<double>(peers));
         const double push = (min_distance - distance) / 2;
         positions[i].x += away.x * push, positions[i].y += away.y * push;
         positions[j].x -= away.x * push, positions[j].y -= away.y * push;
@@ -254,7 +257,7 @@ std::vector<Area> layout_groups(std::size_t peers, const std::vector<DrawOptions
     const auto inside = circle(area.group.peers.size());
     for (std::size_t k = 0; k < inside.size(); ++k)
       (*positions)[area.group.peers[k]] = {area.corner.x + area.width * (0.5 + 0.36 * inside[k].x),
-                                        area.corner.y + area.height * (0.5 + 0.36 * inside[k].y)};
+                                           area.corner.y + area.height * (0.5 + 0.36 * inside[k].y)};
   }
   return areas;
 }

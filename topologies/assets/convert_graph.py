@@ -30,7 +30,9 @@ def to_node_link(graph: nx.Graph) -> dict:
         "multigraph": graph.is_multigraph(),
         "graph": {"name": graph.name},
         "nodes": [{"id": node} for node in graph],
-        "edges": [{"source": u, "target": v, "weight": w} for u, v, w in graph.edges(data="weight", default=default)],
+        "edges": [
+            {"source": u, "target": v, "weight": w} for u, v, w in graph.edges(data="weight", default=default)
+        ],
     }
 
 

@@ -20,10 +20,10 @@
 #include <utility>
 
 #include "base/check.h"
-#include "transports/fabric.h"
-#include "transports/common/shm_transport.h"
 #include "transports/common/shared_memory.h"
+#include "transports/common/shm_transport.h"
 #include "transports/common/wire.h"
+#include "transports/fabric.h"
 
 namespace gossamer {
 
@@ -79,7 +79,7 @@ class CoreFabric final : public Fabric {
   class CoreTarget final : public Target {
    public:
     CoreTarget(CoreLink& link, const wire::RegionKey& key, SharedMemory mapped,
-              std::optional<RemoteState> remote_state)
+               std::optional<RemoteState> remote_state)
         : link_(link), key_(key), mapped_(std::move(mapped)), remote_state_(std::move(remote_state)) {
       ++link_.targets_;
     }
@@ -105,7 +105,7 @@ class CoreFabric final : public Fabric {
    public:
     // Exactly one of `shm_link` and `library` is set. A local link connects through the library on demand.
     CoreLink(Shared shared, wire::Address address, std::shared_ptr<ShmTransport::LinkState> shm_link,
-            std::shared_ptr<LinkState> library)
+             std::shared_ptr<LinkState> library)
         : shared_(std::move(shared)),
           address_(std::move(address)),
           shm_link_(std::move(shm_link)),
@@ -117,7 +117,9 @@ class CoreFabric final : public Fabric {
     }
 
     Result<std::unique_ptr<Target>> open(const RemoteRegion& remote) override {
-      const auto gone = [] { return fail(Errc::peer_gone, "cannot open the region: the peer has disconnected"); };
+      const auto gone = [] {
+        return fail(Errc::peer_gone, "cannot open the region: the peer has disconnected");
+      };
       if (down()) return gone();
       GOSSAMER_TRY_ASSIGN(const wire::RegionKey key, wire::check_key(remote, address_.nonce));
       if (shm_link_ && key.memory.size != 0)
@@ -127,7 +129,8 @@ class CoreFabric final : public Fabric {
         GOSSAMER_TRY_ASSIGN(library_, shared_.core->connect(address_, id()));
       }
       if (library_->down) return gone();
-      return std::make_unique<CoreTarget>(*this, key, SharedMemory(), shared_.core->open_remote(*library_, key));
+      return std::make_unique<CoreTarget>(*this, key, SharedMemory(),
+                                          shared_.core->open_remote(*library_, key));
     }
 
     Result<std::unique_ptr<Mapping>> map(const RemoteRegion& remote) override {
@@ -138,7 +141,8 @@ class CoreFabric final : public Fabric {
                     "cannot map the region: the peer runs on another host or as another user");
       if (key.memory.size == 0)
         return fail(Errc::unsupported, "cannot map the region: it is caller-owned or device memory");
-      if (key.memory.size != key.size) return fail(Errc::corrupt, "the region size does not match its shared-memory handle");
+      if (key.memory.size != key.size)
+        return fail(Errc::corrupt, "the region size does not match its shared-memory handle");
       GOSSAMER_TRY_ASSIGN(SharedMemory memory, SharedMemory::open(key.memory, SharedMemory::Access::read));
       return std::make_unique<CoreMapping>(std::move(memory));
     }
@@ -154,16 +158,16 @@ class CoreFabric final : public Fabric {
         return down() ? Errc::peer_gone
                       : shared_.core->put(library_, put, source ? source->state() : nullptr,
                                           target ? target->remote_state() : nullptr);
-      return shared_.shm->put(
-          shm_link_, put, put.size > 0 ? source->state()->memory.data + put.source_offset : nullptr,
-          source ? source->state()->device.get() : nullptr, target ? target->region() : 0,
-          target ? target->bytes() : std::span<std::byte>());
+      return shared_.shm->put(shm_link_, put,
+                              put.size > 0 ? source->state()->memory.data + put.source_offset : nullptr,
+                              source ? source->state()->device.get() : nullptr, target ? target->region() : 0,
+                              target ? target->bytes() : std::span<std::byte>());
     }
 
     Errc notify(std::span<const std::byte> notification) override {
       if (notification.size() > kNotificationSizeMax) return Errc::invalid_argument;
       return shm_link_ ? shared_.shm->notify(shm_link_, notification)
-                        : shared_.core->notify(library_, notification);
+                       : shared_.core->notify(library_, notification);
     }
 
     std::uint32_t id() const override { return shm_link_ ? shm_link_->id : library_->id; }
@@ -192,8 +196,8 @@ class CoreFabric final : public Fabric {
  public:
   static Result<std::unique_ptr<Fabric>> make(std::shared_ptr<Core> core) {
     if (core->options().puts_in_flight_max == 0)
-      return fail(Errc::invalid_argument, "a " + std::string(Core::kName) +
-                                              " fabric requires puts_in_flight_max to be at least 1");
+      return fail(Errc::invalid_argument,
+                  "a " + std::string(Core::kName) + " fabric requires puts_in_flight_max to be at least 1");
     std::shared_ptr<ShmTransport> shm;
     if (core->uses_shared_memory()) {
       auto made = ShmTransport::make(core->nonce(), core->options().puts_in_flight_max);
@@ -217,10 +221,8 @@ class CoreFabric final : public Fabric {
     // The text before the first semicolon summarizes the transports in use.
     if (shm_->traffic().notifications_sent > 0)
       text = (core_->traffic().notifications_sent > 0 ? "shared memory and " : "shared memory; ") + text;
-    text +=
-        "; peers on the same host use mapped memory and shared-memory rings";
-    if (!shm_->device_error().empty())
-      text += " (last device error: " + shm_->device_error() + ")";
+    text += "; peers on the same host use mapped memory and shared-memory rings";
+    if (!shm_->device_error().empty()) text += " (last device error: " + shm_->device_error() + ")";
     if (!shm_->mapping_error().empty()) text += " (last mapping error: " + shm_->mapping_error() + ")";
     return text;
   }
@@ -242,9 +244,7 @@ class CoreFabric final : public Fabric {
     return total;
   }
   DeviceMemory* device() const override { return core_->options().device.memory.get(); }
-  std::string address() const override {
-    return core_->address(shm_ ? shm_->address() : std::string());
-  }
+  std::string address() const override { return core_->address(shm_ ? shm_->address() : std::string()); }
 
   Result<std::unique_ptr<Region>> allocate(std::size_t size) override {
     return new_region({nullptr, size, MemoryKind::host});

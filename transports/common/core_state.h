@@ -9,11 +9,11 @@
 #include <utility>
 #include <vector>
 
-#include "transports/device_memory.h"
-#include "transports/fabric.h"
 #include "transports/common/shared_memory.h"
 #include "transports/common/waiter.h"
 #include "transports/common/wire.h"
+#include "transports/device_memory.h"
+#include "transports/fabric.h"
 
 namespace gossamer {
 
@@ -28,7 +28,7 @@ struct LinkTo {
   std::uint32_t id = 0;
   std::shared_ptr<Endpoint> endpoint;  // null if the peer could not be reached
   std::size_t puts = 0;                // accepted puts that poll() has not reported as complete
-  std::size_t notifications = 0;             // standalone notifications not yet sent
+  std::size_t notifications = 0;       // standalone notifications not yet sent
   bool down = false;
   bool reported_down = false;
 };
@@ -47,7 +47,7 @@ struct RegionMemory {
   std::shared_ptr<DeviceMemory> device;  // null for host memory
   SharedMemory shared;                   // backs `memory` if the fabric allocated it on the host
   bool allocated = false;                // `memory` is owned by the fabric rather than the caller
-  std::size_t pending_puts = 0;            // puts from this region that poll() has not reported as complete
+  std::size_t pending_puts = 0;          // puts from this region that poll() has not reported as complete
 };
 
 // Events that poll() has not returned yet.
@@ -129,7 +129,7 @@ class CoreState {
       GOSSAMER_TRY_ASSIGN(region->memory.data, region->device->allocate(memory.size));
     } else {
       GOSSAMER_TRY_ASSIGN(region->shared, uses_shared_memory() ? SharedMemory::create(memory.size)
-                                                            : SharedMemory::create_unshared(memory.size));
+                                                               : SharedMemory::create_unshared(memory.size));
       region->memory.data = region->shared.bytes().data();
     }
     region->allocated = true;
@@ -179,8 +179,8 @@ class CoreState {
   std::unordered_map<std::uint32_t, std::shared_ptr<LinkState>> links_;     // by id
   PendingEvents<LinkState, Region> pending_;
   Traffic traffic_;
-  std::uint64_t rejected_ = 0;   // received messages that were invalid or addressed an unknown region
-  std::string device_error_;  // the last device copy error
+  std::uint64_t rejected_ = 0;  // received messages that were invalid or addressed an unknown region
+  std::string device_error_;    // the last device copy error
   std::uint64_t next_region_ = 1;
 };
 

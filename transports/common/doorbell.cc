@@ -53,7 +53,8 @@ Result<RemoteDoorbell> RemoteDoorbell::open(const DoorbellHandle& handle) {
   struct stat file_stat {};
   // Check before opening, because opening a device can have side effects.
   const auto matches_handle = [&] {
-    return S_ISFIFO(file_stat.st_mode) && file_stat.st_dev == handle.device && file_stat.st_ino == handle.inode;
+    return S_ISFIFO(file_stat.st_mode) && file_stat.st_dev == handle.device &&
+           file_stat.st_ino == handle.inode;
   };
   if (::stat(path.c_str(), &file_stat) != 0 || !matches_handle())
     return fail(Errc::peer_gone,
@@ -61,7 +62,8 @@ Result<RemoteDoorbell> RemoteDoorbell::open(const DoorbellHandle& handle) {
   // Open the pipe for reading too, so that ringing for a dead process does not raise SIGPIPE.
   bell.pipe_ = FileDescriptor(::open(path.c_str(), O_RDWR | O_CLOEXEC | O_NONBLOCK));
   if (!bell.pipe_ || ::fstat(bell.pipe_.number(), &file_stat) != 0 || !matches_handle())
-    return fail(Errc::io, "cannot open the wake-up pipe " + path + " of a local peer: " + std::strerror(errno));
+    return fail(Errc::io,
+                "cannot open the wake-up pipe " + path + " of a local peer: " + std::strerror(errno));
   return bell;
 }
 

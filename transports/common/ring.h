@@ -24,8 +24,8 @@
 #include "base/check.h"
 #include "base/result.h"
 #include "transports/common/doorbell.h"
-#include "transports/fabric.h"
 #include "transports/common/wire.h"
+#include "transports/fabric.h"
 
 namespace gossamer::ring {
 
@@ -67,11 +67,12 @@ static_assert(sizeof(Slot) == 576);
 struct Layout {
   RingHeader header;
   alignas(64) std::atomic<std::uint32_t> writer_waiting;  // set by the writer, cleared by the reader
-  alignas(64) std::atomic<std::uint64_t> read_count;       // written by the reader: messages that it has read
-  alignas(64) std::atomic<ReaderStatus> reader_status;           // written by the reader
+  alignas(64) std::atomic<std::uint64_t> read_count;      // written by the reader: messages that it has read
+  alignas(64) std::atomic<ReaderStatus> reader_status;    // written by the reader
   std::array<Slot, kSlots> slots;
 };
-static_assert(std::atomic<std::uint64_t>::is_always_lock_free && std::atomic<ReaderStatus>::is_always_lock_free);
+static_assert(std::atomic<std::uint64_t>::is_always_lock_free &&
+              std::atomic<ReaderStatus>::is_always_lock_free);
 inline constexpr std::size_t kSize = sizeof(Layout);
 
 class Writer {
@@ -92,7 +93,8 @@ class Writer {
   // Appends a message. The caller must ring the reader's doorbell afterwards.
   // REQUIRES: check_space() returned ok; `notification` and `body` match the sizes in `message` and fit in
   // kBytesMax.
-  void write(const Message& message, std::span<const std::byte> notification, std::span<const std::byte> body) {
+  void write(const Message& message, std::span<const std::byte> notification,
+             std::span<const std::byte> body) {
     Slot& slot = layout_->slots[written_ % kSlots];
     slot.message = message;
     std::byte* const to = slot.bytes.data();
@@ -152,7 +154,8 @@ class Reader {
     if (sequence != read_ + 1) return Errc::corrupt;
     *message = next.message;
     read_once();
-    if (message->notification_size > kNotificationSizeMax || message->body_size > kBytesMax - message->notification_size)
+    if (message->notification_size > kNotificationSizeMax ||
+        message->body_size > kBytesMax - message->notification_size)
       return Errc::corrupt;
     *bytes = std::span(next.bytes).first(message->notification_size + message->body_size);
     return Errc::ok;
@@ -166,7 +169,8 @@ class Reader {
   bool publish_read_count(bool fence) {
     layout_->read_count.store(read_, std::memory_order_release);
     if (fence) std::atomic_thread_fence(std::memory_order_seq_cst);
-    return layout_->writer_waiting.load(std::memory_order_relaxed) != 0 && layout_->writer_waiting.exchange(0) != 0;
+    return layout_->writer_waiting.load(std::memory_order_relaxed) != 0 &&
+           layout_->writer_waiting.exchange(0) != 0;
   }
 
  private:

@@ -25,9 +25,7 @@ Failure system_failure(const std::string& what, int error) {
     case EPERM:
       return fail(Errc::unsupported,
                   text + " (its owner runs as another user, or /proc is mounted with hidepid)");
-    default:
-      return fail(Errc::io,
-                  text + "; check free memory, the container's memory limit and ulimit -n");
+    default: return fail(Errc::io, text + "; check free memory, the container's memory limit and ulimit -n");
   }
 }
 
@@ -82,8 +80,8 @@ Result<SharedMemory> SharedMemory::create(std::size_t size) {
                       map(size, PROT_READ | PROT_WRITE, MAP_SHARED, file.number(), what));
   memory.descriptor_ = std::move(file);
   memory.handle_ = {static_cast<std::uint64_t>(::getpid()),
-                    static_cast<std::uint64_t>(memory.descriptor_.number()), file_stat.st_dev, file_stat.st_ino,
-                    size};
+                    static_cast<std::uint64_t>(memory.descriptor_.number()), file_stat.st_dev,
+                    file_stat.st_ino, size};
   return memory;
 }
 
@@ -96,8 +94,10 @@ Result<SharedMemory> SharedMemory::create_unshared(std::size_t size) {
 Result<SharedHandle> SharedMemory::find(std::uint64_t process, std::uint64_t descriptor) {
   const std::string path = path_of(process, descriptor);
   struct stat file_stat {};
-  if (::stat(path.c_str(), &file_stat) != 0) return system_failure("cannot find the shared memory " + path, errno);
-  if (!S_ISREG(file_stat.st_mode) || file_stat.st_size < 0) return fail(Errc::corrupt, path + " is not a shared-memory file");
+  if (::stat(path.c_str(), &file_stat) != 0)
+    return system_failure("cannot find the shared memory " + path, errno);
+  if (!S_ISREG(file_stat.st_mode) || file_stat.st_size < 0)
+    return fail(Errc::corrupt, path + " is not a shared-memory file");
   return SharedHandle{process, descriptor, file_stat.st_dev, file_stat.st_ino,
                       static_cast<std::uint64_t>(file_stat.st_size)};
 }

@@ -15,16 +15,18 @@ namespace gossamer {
 namespace {
 
 constexpr std::size_t kChecksPerPoll = 1;  // in addition to the recently active peers
-constexpr int kFlushRounds = 200;         // 1 ms each
+constexpr int kFlushRounds = 200;          // 1 ms each
 
 }  // namespace
 
-Result<std::shared_ptr<ShmTransport>> ShmTransport::make(std::uint64_t nonce, std::size_t puts_in_flight_max) {
+Result<std::shared_ptr<ShmTransport>> ShmTransport::make(std::uint64_t nonce,
+                                                         std::size_t puts_in_flight_max) {
   std::shared_ptr<ShmTransport> transport(new ShmTransport(nonce, puts_in_flight_max));
   transport->machine_ = wire::this_machine();
   transport->user_ = wire::this_user();
   if (transport->machine_ == 0 || transport->user_ == 0)
-    return fail(Errc::unsupported, "shared memory is unavailable: other processes cannot access this process through /proc");
+    return fail(Errc::unsupported,
+                "shared memory is unavailable: other processes cannot access this process through /proc");
   GOSSAMER_TRY_ASSIGN(transport->bell_, Doorbell::make());
   GOSSAMER_TRY_ASSIGN(transport->registry_, SharedMemory::create(sizeof(RegistryLayout)));
   GOSSAMER_TRY_ASSIGN(transport->waiter_, Waiter::make());
@@ -63,13 +65,15 @@ std::shared_ptr<ShmTransport::LinkState> ShmTransport::connect(const wire::Addre
   links_.emplace(link->id, link);
   link->endpoint = find_or_add_peer(address.nonce, address.process, bell);
   const bool connected = link->endpoint && !link->endpoint->gone;
-  if (!connected || (!link->endpoint->out && !announce_ring(registry_handle, *link->endpoint))) mark_lost(*link);
+  if (!connected || (!link->endpoint->out && !announce_ring(registry_handle, *link->endpoint)))
+    mark_lost(*link);
   return link;
 }
 
 // Returns the local peer, connecting to it if it is new. Null if it is dead or cannot be reached.
-std::shared_ptr<ShmTransport::LocalPeer> ShmTransport::find_or_add_peer(std::uint64_t nonce, const wire::Process& process,
-                                                        const DoorbellHandle& bell) {
+std::shared_ptr<ShmTransport::LocalPeer> ShmTransport::find_or_add_peer(std::uint64_t nonce,
+                                                                        const wire::Process& process,
+                                                                        const DoorbellHandle& bell) {
   if (const auto known = peers_.find(nonce); known != peers_.end()) return known->second;
   auto opened = RemoteDoorbell::open(bell);
   if (!opened) {
@@ -91,7 +95,8 @@ bool ShmTransport::announce_ring(const SharedHandle& registry_handle, LocalPeer&
     mapping_error_ = std::move(message);
     return false;
   };
-  if (registry_handle.size < sizeof(RegistryLayout)) return record_error("the ring registry of a local peer is too small");
+  if (registry_handle.size < sizeof(RegistryLayout))
+    return record_error("the ring registry of a local peer is too small");
   auto registry_memory = SharedMemory::open(registry_handle);
   if (!registry_memory) return record_error(registry_memory.error().message);
   auto memory = SharedMemory::create(ring::kSize);
@@ -103,7 +108,8 @@ bool ShmTransport::announce_ring(const SharedHandle& registry_handle, LocalPeer&
       ring::RingHeader{
           .from = nonce_, .to = peer.nonce, .process = wire::this_process(), .bell = bell_.handle()});
   const SharedHandle& handle = peer.out_memory.handle();
-  if (!reinterpret_cast<RegistryLayout*>(registry_memory->bytes().data())->announce(handle.process, handle.descriptor)) {
+  if (!reinterpret_cast<RegistryLayout*>(registry_memory->bytes().data())
+           ->announce(handle.process, handle.descriptor)) {
     peer.out.reset();
     return record_error("the ring registry of a local peer is full; the peer has stopped polling");
   }
@@ -127,12 +133,11 @@ bool ShmTransport::open_ring(std::uint64_t process, std::uint64_t descriptor) {
   }
   ring::Reader in(memory->bytes());
   const ring::RingHeader header = in.header();
-  if (header.magic != ring::RingHeader::kMagic || header.to != nonce_ ||
-      header.from == 0 || header.process.id != process ||
-      header.bell.word.process != process || in.reader_status() != ring::ReaderStatus::none)
+  if (header.magic != ring::RingHeader::kMagic || header.to != nonce_ || header.from == 0 ||
+      header.process.id != process || header.bell.word.process != process ||
+      in.reader_status() != ring::ReaderStatus::none)
     return false;
-  const std::shared_ptr<LocalPeer> peer =
-      find_or_add_peer(header.from, header.process, header.bell);
+  const std::shared_ptr<LocalPeer> peer = find_or_add_peer(header.from, header.process, header.bell);
   if (!peer || peer->gone) return false;
   peer->in_memory = std::move(*memory);
   peer->in.emplace(in);
@@ -142,8 +147,9 @@ bool ShmTransport::open_ring(std::uint64_t process, std::uint64_t descriptor) {
 }
 
 SharedMemory ShmTransport::map(const wire::RegionKey& key) {
-  auto mapped = key.memory.size == key.size ? SharedMemory::open(key.memory)
-                                            : fail(Errc::corrupt, "the region size does not match its shared-memory handle");
+  auto mapped = key.memory.size == key.size
+                    ? SharedMemory::open(key.memory)
+                    : fail(Errc::corrupt, "the region size does not match its shared-memory handle");
   if (mapped) return std::move(*mapped);
   mapping_error_ = mapped.error().message;
   return {};
@@ -246,8 +252,7 @@ void ShmTransport::poll(FabricEvents* events) {
   }
   if (slept || ++polls_ % kPollsPerProcessCheck == 0)
     for (const std::uint64_t nonce : waiter_.take_exited())
-      if (const auto dead = peers_.find(nonce); dead != peers_.end())
-        mark_lost(*dead->second, true, events);
+      if (const auto dead = peers_.find(nonce); dead != peers_.end()) mark_lost(*dead->second, true, events);
   if (any_gone_) remove_departed();
   if (!completions_.empty() || !down_.empty()) flush_events(events);
 }
@@ -275,8 +280,7 @@ bool ShmTransport::all_rings_accepted() {
   FabricEvents ignored;
   if (registry().has_announcements()) open_announced_rings();
   for (const std::uint64_t nonce : waiter_.take_exited())
-    if (const auto dead = peers_.find(nonce); dead != peers_.end())
-      mark_lost(*dead->second, true, &ignored);
+    if (const auto dead = peers_.find(nonce); dead != peers_.end()) mark_lost(*dead->second, true, &ignored);
   for (const auto& peer : poll_order_) check(*peer, &ignored);
   remove_departed();
   return std::ranges::all_of(poll_order_, [](const auto& peer) {
@@ -324,7 +328,7 @@ Errc ShmTransport::check_space(LocalPeer& peer) {
 }
 
 Errc ShmTransport::put(const std::shared_ptr<LinkState>& link, const Put& put, const std::byte* data,
-                     DeviceMemory* device, std::uint64_t region, std::span<std::byte> to) {
+                       DeviceMemory* device, std::uint64_t region, std::span<std::byte> to) {
   if (link->down || !open_) return Errc::peer_gone;
   if (link->puts >= puts_in_flight_max_) return Errc::would_block;
   LocalPeer& peer = *link->endpoint;
@@ -412,8 +416,9 @@ std::byte* ShmTransport::destination(const ring::Message& message) {
 
 // Returns false if the message is invalid or addresses an unknown region.
 bool ShmTransport::deliver(const ring::Message& message, std::span<const std::byte> bytes,
-                         FabricEvents* events) {
-  const auto notification = bytes.first(message.notification_size), body = bytes.subspan(message.notification_size);
+                           FabricEvents* events) {
+  const auto notification = bytes.first(message.notification_size),
+             body = bytes.subspan(message.notification_size);
   switch (message.kind) {
     case wire::Kind::notification:
       if (!body.empty() || message.size != 0) return false;

@@ -29,13 +29,13 @@
 #include <vector>
 
 #include "transports/common/core_state.h"
-#include "transports/device_memory.h"
 #include "transports/common/doorbell.h"
-#include "transports/fabric.h"
 #include "transports/common/ring.h"
 #include "transports/common/shared_memory.h"
 #include "transports/common/waiter.h"
 #include "transports/common/wire.h"
+#include "transports/device_memory.h"
+#include "transports/fabric.h"
 
 namespace gossamer {
 
@@ -55,8 +55,8 @@ class ShmTransport {
 
     SharedMemory out_memory;
     std::optional<ring::Writer> out;
-    bool ring_accepted = false;    // the local peer has mapped `out_memory`
-    bool blocked = false;  // a caller got would_block for this ring
+    bool ring_accepted = false;  // the local peer has mapped `out_memory`
+    bool blocked = false;        // a caller got would_block for this ring
 
     SharedMemory in_memory;
     std::optional<ring::Reader> in;
@@ -127,7 +127,7 @@ class ShmTransport {
   void open_announced_rings();
   bool open_ring(std::uint64_t process, std::uint64_t descriptor);
   std::shared_ptr<LocalPeer> find_or_add_peer(std::uint64_t nonce, const wire::Process& process,
-                                  const DoorbellHandle& bell);
+                                              const DoorbellHandle& bell);
 
   void wake_blocked_writer(LocalPeer& peer);
   // Delivers the messages in the local peer's ring.
@@ -169,7 +169,7 @@ class ShmTransport {
 
   std::unordered_map<std::uint64_t, std::shared_ptr<LocalPeer>> peers_;  // by nonce
   std::vector<std::shared_ptr<LocalPeer>> poll_order_;  // the same peers, for round-robin polling
-  std::array<LocalPeer*, 8> active_{};           // the recently active ones
+  std::array<LocalPeer*, 8> active_{};                  // the recently active ones
   std::size_t next_active_ = 0, next_ = 0;
   bool any_gone_ = false;
 

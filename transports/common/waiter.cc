@@ -36,10 +36,13 @@ Result<Waiter> Waiter::make() {
 
 Result<> Waiter::watch(int descriptor) {
   if (add(epoll_, descriptor)) return {};
-  return fail(Errc::io, std::string("cannot add a descriptor to the fabric's epoll set: ") + std::strerror(errno));
+  return fail(Errc::io,
+              std::string("cannot add a descriptor to the fabric's epoll set: ") + std::strerror(errno));
 }
 
-void Waiter::unwatch(int descriptor) { (void)::epoll_ctl(epoll_.number(), EPOLL_CTL_DEL, descriptor, nullptr); }
+void Waiter::unwatch(int descriptor) {
+  (void)::epoll_ctl(epoll_.number(), EPOLL_CTL_DEL, descriptor, nullptr);
+}
 
 void Waiter::wake_after(long nanoseconds) {
   if (timer_set_) {

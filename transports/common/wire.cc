@@ -65,8 +65,9 @@ Result<Address> unpack(std::string_view bytes) {
   address.endpoint = reader.text();
   address.shm_address = reader.text();
   // The libraries do not validate their addresses, so a corrupt address must not reach them.
-  if (!verify_checksum(reader, bytes) || address.endpoint.empty() || address.endpoint.size() > kEndpointAddressMax ||
-      address.protocol_id.size() > kProtocolIdMax || address.shm_address.size() > kShmAddressMax)
+  if (!verify_checksum(reader, bytes) || address.endpoint.empty() ||
+      address.endpoint.size() > kEndpointAddressMax || address.protocol_id.size() > kProtocolIdMax ||
+      address.shm_address.size() > kShmAddressMax)
     return fail(Errc::corrupt, "the peer's fabric address is truncated or corrupt");
   return address;
 }
@@ -74,11 +75,13 @@ Result<Address> unpack(std::string_view bytes) {
 Result<> check_reachable(const Address& address, std::string_view own) {
   if (address.protocol_id != own)
     return fail(Errc::version,
-                "the remote peer uses `" + address.protocol_id + "`, but this peer uses `" + std::string(own) +
+                "the remote peer uses `" + address.protocol_id + "`, but this peer uses `" +
+                    std::string(own) +
                     "`; all peers need the same transport.backend, transport.provider and library version");
   if (address.network != 0 && address.network != this_network())
     return fail(Errc::invalid_argument,
-                "a peer on another host advertises a loopback address; set transport.interface to a network that both hosts share");
+                "a peer on another host advertises a loopback address; set transport.interface to a network "
+                "that both hosts share");
   return {};
 }
 

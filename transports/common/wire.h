@@ -17,21 +17,21 @@
 
 #include "base/file_descriptor.h"
 #include "base/result.h"
-#include "transports/fabric.h"
 #include "transports/common/shared_memory.h"
+#include "transports/fabric.h"
 
 namespace gossamer::wire {
 
 inline constexpr std::uint32_t kMagic = 0x32465347;  // "GSF2"; the digit is the version
 
 enum class Kind : std::uint16_t {
-  put = 1,      // data for a region, and a notification
-  notification = 2,   // a notification without data
-  hello = 3,    // the sender has connected; the body starts with its address, `size` bytes long
-  rejected = 4,  // a put addressed an unknown region; the link is broken
-  bye = 5,      // the sender is being destroyed
-  written = 6,   // a notification; the sender has already written its `size` bytes into the region
-  fragment = 7,     // part of a put; more fragments or the final `put` follow
+  put = 1,           // data for a region, and a notification
+  notification = 2,  // a notification without data
+  hello = 3,         // the sender has connected; the body starts with its address, `size` bytes long
+  rejected = 4,      // a put addressed an unknown region; the link is broken
+  bye = 5,           // the sender is being destroyed
+  written = 6,       // a notification; the sender has already written its `size` bytes into the region
+  fragment = 7,      // part of a put; more fragments or the final `put` follow
 };
 
 struct Header {

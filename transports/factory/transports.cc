@@ -7,9 +7,9 @@ Result<std::unique_ptr<Fabric>> make_fabric(const FabricOptions& options) {
   if (options.kind == "libfabric") return make_ofi(options.ofi);
   if (options.kind == "loopback") {
     if (!options.hub)
-      return fail(
-          Errc::invalid_argument,
-          "the loopback backend only connects threads that share a LoopbackHub; use `ucx` or `libfabric` between processes");
+      return fail(Errc::invalid_argument,
+                  "the loopback backend only connects threads that share a LoopbackHub; use `ucx` or "
+                  "`libfabric` between processes");
     return make_loopback(options.hub, options.loopback);
   }
   return fail(Errc::invalid_argument,

@@ -5,8 +5,8 @@
 #include <string>
 
 #include "transports/fabric.h"
-#include "transports/loopback.h"
 #include "transports/libfabric/ofi.h"
+#include "transports/loopback.h"
 #include "transports/ucx/ucx.h"
 
 namespace gossamer {

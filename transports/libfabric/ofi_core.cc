@@ -10,9 +10,9 @@
 #include <array>
 #include <cstring>
 
+#include "base/interfaces.h"
 #include "base/serial.h"
 #include "transports/common/core_fabric.h"
-#include "base/interfaces.h"
 
 namespace gossamer::ofi {
 namespace {
@@ -25,7 +25,7 @@ constexpr std::size_t kNameMax = 512;
 // affect more than one link: in libfabric 1.17, tcp resets the connection and shm hangs.
 constexpr std::size_t kRetired = 256, kRetiredPinned = 8;
 constexpr int kFlushRounds = 50, kFlushIntervalMs = 4;  // bound the flush at shutdown
-constexpr long kSleepMinNs = 50'000;  // initial sleep; doubles while idle
+constexpr long kSleepMinNs = 50'000;                    // initial sleep; doubles while idle
 constexpr long kSleepMaxNs = 10'000'000;
 constexpr unsigned kEmptyWakesMax = 64, kShortSleepsMax = 256;
 constexpr long kSleepMaxUnwatchedNs = 5'000'000;
@@ -49,7 +49,8 @@ Result<> Core::open() {
   fi_info* info = provider_.info.get();
   const std::string provider = info->fabric_attr->prov_name;
   const auto open_error = [&](const char* what, long error) {
-    return fail(Errc::unsupported, format_error("libfabric provider " + provider + " failed in " + what, error));
+    return fail(Errc::unsupported,
+                format_error("libfabric provider " + provider + " failed in " + what, error));
   };
   const auto own = [](auto& owned, auto* raw) { owned.reset(raw); };
   fid_fabric* fabric = nullptr;
@@ -97,16 +98,19 @@ Result<> Core::open() {
   // Messages up to the provider's inject size complete immediately, so use it as the limit if it leaves room
   // for data.
   const std::size_t overhead = sizeof(wire::Header) + kNotificationSizeMax;
-  body_max_ = info->tx_attr->inject_size >= 2 * overhead ? std::min(info->tx_attr->inject_size - overhead, kBodyMax)
-                                                      : kBodyMax;
+  body_max_ = info->tx_attr->inject_size >= 2 * overhead
+                  ? std::min(info->tx_attr->inject_size - overhead, kBodyMax)
+                  : kBodyMax;
   body_max_ = std::min(body_max_, std::max(info->ep_attr->max_msg_size, overhead) - overhead);
   if (body_max_ == 0)
     return fail(Errc::unsupported, "libfabric provider " + provider + " limits messages to " +
-                                       std::to_string(info->ep_attr->max_msg_size) + " bytes, which is too small; choose another transport.provider");
+                                       std::to_string(info->ep_attr->max_msg_size) +
+                                       " bytes, which is too small; choose another transport.provider");
   chunk_ = info->ep_attr->max_msg_size;
   protocol_id_ = "libfabric " + ofi_version() + " " + provider + ", protocol " +
-             std::to_string(info->ep_attr->protocol) + "." + std::to_string(info->ep_attr->protocol_version) +
-             ", messages of " + std::to_string(overhead + body_max_) + " bytes";
+                 std::to_string(info->ep_attr->protocol) + "." +
+                 std::to_string(info->ep_attr->protocol_version) + ", messages of " +
+                 std::to_string(overhead + body_max_) + " bytes";
   if (info->addr_format == FI_SOCKADDR_IN || info->addr_format == FI_SOCKADDR_IN6 ||
       info->addr_format == FI_SOCKADDR) {
     sockaddr_storage where{};
@@ -137,7 +141,8 @@ Result<> Core::open_queue() {
     attributes.wait_obj = FI_WAIT_NONE;
     error = fi_cq_open(domain_->domain.get(), &attributes, &queue, nullptr);
   }
-  if (error != 0) return fail(Errc::unsupported, format_error("libfabric cannot open a completion queue", error));
+  if (error != 0)
+    return fail(Errc::unsupported, format_error("libfabric cannot open a completion queue", error));
   completions_.reset(queue);
   if (can_wait_) {
     if (const int failed = fi_control(&queue->fid, FI_GETWAIT, &queue_fd_); failed != 0 || queue_fd_ < 0)
@@ -188,8 +193,8 @@ Result<Owned<fid_mr>> Core::register_memory(MemoryView memory, std::uint64_t acc
   }
   if (error == 0) return owned;
   return fail(Errc::io, format_error("libfabric cannot register " + std::to_string(memory.size) + " bytes" +
-                                (on_device ? " of device memory" : ""),
-                            error) +
+                                         (on_device ? " of device memory" : ""),
+                                     error) +
                             "; check free memory and the locked-memory limit (ulimit -l)");
 }
 
@@ -205,7 +210,8 @@ Result<> Core::check_device_support() {
   if (registered) return {};
   return fail(Errc::unsupported, registered.error().message + "; this libfabric does not support " +
                                      device.name() +
-                                     "; install a build configured --with-cuda (and load nvidia-peermem for InfiniBand), or set transport.gpu_memory to staged");
+                                     "; install a build configured --with-cuda (and load nvidia-peermem for "
+                                     "InfiniBand), or set transport.gpu_memory to staged");
 }
 
 Result<std::shared_ptr<RegionState>> Core::map(MemoryView memory) {
@@ -272,13 +278,14 @@ std::string Core::description() const {
       protocol_id_ + ", domain " + (info.domain_attr->name != nullptr ? info.domain_attr->name : "?");
   if (!own_network_.empty())
     text += "; advertises " + own_network_ + (provider_.loopback ? " (loopback: this host only)" : "");
-  text += provider_.writes ? "; large puts use one-sided writes, with the notification sent " : "; puts use messages";
+  text += provider_.writes ? "; large puts use one-sided writes, with the notification sent "
+                           : "; puts use messages";
   if (provider_.writes) text += provider_.ordered ? "immediately" : "after delivery";
   if (!connect_error_.empty()) text += " (last connection error: " + connect_error_ + ")";
   text += device_text();
-  text += can_wait_                  ? "; waits on the provider's descriptor"
+  text += can_wait_              ? "; waits on the provider's descriptor"
           : provider_.local_only ? "; waits on a doorbell"
-                                     : "; polls at least once per millisecond";
+                                 : "; polls at least once per millisecond";
   return text;
 }
 

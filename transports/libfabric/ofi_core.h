@@ -216,11 +216,11 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   bool ignores_queue_fd_ = false;  // queue_fd_ is not watched, see arm()
   std::optional<Doorbell> bell_;   // set if the completion queue has no descriptor
   long sleep_ns_ = 0;
-  std::string own_name_;      // libfabric's address of the endpoint
-  std::string own_network_;   // the endpoint's IP address
-  std::string connect_error_;     // the last error from connecting to a local peer
-  std::size_t body_max_ = 0;  // maximum inline data per message, in bytes
-  std::size_t chunk_ = 0;     // maximum bytes per write
+  std::string own_name_;       // libfabric's address of the endpoint
+  std::string own_network_;    // the endpoint's IP address
+  std::string connect_error_;  // the last error from connecting to a local peer
+  std::size_t body_max_ = 0;   // maximum inline data per message, in bytes
+  std::size_t chunk_ = 0;      // maximum bytes per write
 
   std::unique_ptr<std::byte[]> receive_memory_;
   std::vector<std::unique_ptr<Operation>> receives_;
@@ -234,10 +234,10 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   std::vector<Outgoing*> spare_;
   std::vector<std::unique_ptr<Operation>> writes_;
   std::vector<Operation*> spare_writes_;
-  std::size_t fragments_ = 0;      // fragments in flight
+  std::size_t fragments_ = 0;  // fragments in flight
   std::size_t queued_ = 0;     // messages in the queues of all endpoints
   std::size_t in_flight_ = 0;  // incomplete operations, excluding receives
-  std::size_t abandoned_ = 0;   // the subset of in_flight_ that was abandoned
+  std::size_t abandoned_ = 0;  // the subset of in_flight_ that was abandoned
 
   std::deque<std::shared_ptr<RegionState>> retired_;  // destroyed regions that late writes may still reach
   std::unordered_map<std::uint64_t, std::shared_ptr<Endpoint>> lost_;  // endpoints that have failed, by nonce

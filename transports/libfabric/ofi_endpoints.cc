@@ -85,7 +85,8 @@ void Core::receive_hello(const wire::Header& header, std::span<const std::byte> 
     fail_endpoint(address->nonce, options_.abandon_polls);
     found = endpoints_.end();
   }
-  const std::shared_ptr<Endpoint> endpoint = found != endpoints_.end() ? found->second : open_endpoint(*address);
+  const std::shared_ptr<Endpoint> endpoint =
+      found != endpoints_.end() ? found->second : open_endpoint(*address);
   if (endpoint) endpoint->received = header.sequence;
 }
 

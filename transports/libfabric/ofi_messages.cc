@@ -255,9 +255,10 @@ Core::Step Core::post_message(Outgoing& outgoing) {
   Endpoint& endpoint = *outgoing.endpoint;
   outgoing.header.sequence = endpoint.sent + 1;
   std::memcpy(outgoing.message.bytes, &outgoing.header, sizeof outgoing.header);
-  const Step step = record_post(fi_send(endpoint_.get(), outgoing.message.bytes, outgoing.message_size,
-                                  outgoing.message.descriptor, endpoint.address, &outgoing.message.context),
-                          outgoing);
+  const Step step =
+      record_post(fi_send(endpoint_.get(), outgoing.message.bytes, outgoing.message_size,
+                          outgoing.message.descriptor, endpoint.address, &outgoing.message.context),
+                  outgoing);
   if (step != Step::posted) return step;
   endpoint.sent = outgoing.header.sequence;
   outgoing.message_posted = true;
@@ -356,14 +357,15 @@ void Core::received(Operation& operation, std::size_t size) {
   }
   std::memcpy(&header, operation.bytes, sizeof header);
   const std::size_t rest = size - sizeof header;
-  if (header.magic != wire::kMagic || header.notification_size > kNotificationSizeMax || header.notification_size > rest) {
+  if (header.magic != wire::kMagic || header.notification_size > kNotificationSizeMax ||
+      header.notification_size > rest) {
     ++rejected_;
     return;
   }
   const std::span notification(operation.bytes + sizeof header, header.notification_size);
   const std::span body(notification.data() + notification.size(), rest - notification.size());
-  const bool has_body =
-      header.kind == wire::Kind::put || header.kind == wire::Kind::fragment || header.kind == wire::Kind::hello;
+  const bool has_body = header.kind == wire::Kind::put || header.kind == wire::Kind::fragment ||
+                        header.kind == wire::Kind::hello;
   if (has_body ? header.size != body.size() : !body.empty()) {
     ++rejected_;
     return;

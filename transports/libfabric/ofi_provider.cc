@@ -34,7 +34,8 @@ struct Features {
 Info query_providers(const std::string& provider, const Features& features) {
   const Info hints(fi_allocinfo());
   if (!hints) return nullptr;
-  hints->caps = FI_MSG | (features.writes ? FI_RMA : 0) | (features.device ? FI_HMEM : 0) | features.extra_capabilities;
+  hints->caps =
+      FI_MSG | (features.writes ? FI_RMA : 0) | (features.device ? FI_HMEM : 0) | features.extra_capabilities;
   hints->mode = FI_CONTEXT | FI_CONTEXT2;
   hints->ep_attr->type = FI_EP_RDM;
   hints->domain_attr->threading = FI_THREAD_DOMAIN;
@@ -66,7 +67,8 @@ NetworkAddress network_of(const fi_info& info) {
 
 // True if `wanted` selects this network. A verbs domain matches by adapter ("mlx5_0") or by interface
 // ("ib0").
-bool matches_network(const fi_info& info, const std::string& wanted, const std::vector<NetworkAddress>& interfaces) {
+bool matches_network(const fi_info& info, const std::string& wanted,
+                     const std::vector<NetworkAddress>& interfaces) {
   NetworkAddress address = network_of(info);
   if (address_matches(wanted, address)) return true;
   if (info.nic != nullptr && info.nic->device_attr != nullptr && info.nic->device_attr->name != nullptr &&
@@ -117,7 +119,8 @@ std::string explain_socket_provider(const std::string& selected, const std::vect
           "libfabric selected provider {} although {} is available; check transport.provider and "
           "transport.interface",
           selected, provider);
-  return "libfabric has no usable RDMA provider; check FI_PROVIDER, that `fi_info -l` lists verbs, efa or cxi, "
+  return "libfabric has no usable RDMA provider; check FI_PROVIDER, that `fi_info -l` lists verbs, efa or "
+         "cxi, "
          "and that the device has an active port (verbs also needs an IP address on it)";
 }
 
@@ -129,12 +132,14 @@ std::string format_error(const std::string& what, long error) {
 Result<Provider> select_provider(const OfiOptions& options) {
   if (fi_version() == 0)
     return fail(Errc::unsupported,
-                "cannot load libfabric.so.1; install libfabric1 (Debian, Ubuntu) or libfabric (Fedora, RHEL, conda-forge), or add its directory to LD_LIBRARY_PATH");
+                "cannot load libfabric.so.1; install libfabric1 (Debian, Ubuntu) or libfabric (Fedora, RHEL, "
+                "conda-forge), or add its directory to LD_LIBRARY_PATH");
   bool any = false;
   std::set<std::string> without_device;
   for (Features features : kFeatureSets) {
     if (options.device.is_direct()) {
-      if (without_device.empty()) without_device = names_of(query_providers(options.provider, features).get());
+      if (without_device.empty())
+        without_device = names_of(query_providers(options.provider, features).get());
       if (!features.writes) break;  // without one-sided writes, device memory would have to be copied
       features.device = true;
     }
@@ -148,20 +153,21 @@ Result<Provider> select_provider(const OfiOptions& options) {
     selected.info->tx_attr->op_flags = 0;  // set for each operation instead
     selected.writes = features.writes;
     selected.ordered = features.ordered;
-    const Info remote =
-        query_providers(best->fabric_attr->prov_name, {features.writes, features.ordered, features.device, FI_REMOTE_COMM});
+    const Info remote = query_providers(best->fabric_attr->prov_name,
+                                        {features.writes, features.ordered, features.device, FI_REMOTE_COMM});
     selected.local_only = !remote;
     selected.loopback = network_of(*best).loopback;
     return selected;
   }
   const std::string no_provider = "libfabric " + ofi_version() + " has no provider" +
-                               (options.provider.empty() ? "" : " `" + options.provider + "`");
+                                  (options.provider.empty() ? "" : " `" + options.provider + "`");
   if (!any && !without_device.empty())
-    return fail(Errc::unsupported,
-                no_provider + " that supports device memory (FI_HMEM): found only " +
-                    fmt::format("{}", fmt::join(without_device, ", ")) +
-                    "; install a libfabric configured --with-cuda with the verbs, efa or cxi provider, or set transport.gpu_memory to staged");
-  const std::string available = "; available providers: " + fmt::format("{}", fmt::join(ofi_providers(), ", "));
+    return fail(Errc::unsupported, no_provider + " that supports device memory (FI_HMEM): found only " +
+                                       fmt::format("{}", fmt::join(without_device, ", ")) +
+                                       "; install a libfabric configured --with-cuda with the verbs, efa or "
+                                       "cxi provider, or set transport.gpu_memory to staged");
+  const std::string available =
+      "; available providers: " + fmt::format("{}", fmt::join(ofi_providers(), ", "));
   if (any)
     return fail(Errc::invalid_argument,
                 "libfabric" + (options.provider.empty() ? "" : " provider " + options.provider) +

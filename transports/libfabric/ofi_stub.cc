@@ -5,7 +5,8 @@ namespace gossamer {
 
 Result<std::unique_ptr<Fabric>> make_ofi(const OfiOptions&) {
   return fail(Errc::unsupported,
-              "this build has no libfabric support; install libfabric-dev (Debian, Ubuntu) or libfabric-devel (Fedora, RHEL) 1.17 or newer, and rebuild with -Dlibfabric=enabled");
+              "this build has no libfabric support; install libfabric-dev (Debian, Ubuntu) or "
+              "libfabric-devel (Fedora, RHEL) 1.17 or newer, and rebuild with -Dlibfabric=enabled");
 }
 
 std::string ofi_version() { return {}; }

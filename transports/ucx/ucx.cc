@@ -47,8 +47,11 @@ Result<> check_cuda_support(ucp_context_h context, const std::string& tls) {
     return fail(Errc::unsupported,
                 what + " with transports '" + tls +
                     "': add cuda_copy (and cuda_ipc for GPUs on one host) to transport.ucx_tls or UCX_TLS");
-  return fail(Errc::unsupported, what +
-                                     " on this host: install a UCX configured --with-cuda (package ucx-cuda in some distributions) and check the driver with nvidia-smi, or set transport.gpu_memory to staged");
+  return fail(
+      Errc::unsupported,
+      what +
+          " on this host: install a UCX configured --with-cuda (package ucx-cuda in some distributions) and "
+          "check the driver with nvidia-smi, or set transport.gpu_memory to staged");
 }
 
 }  // namespace ucx
@@ -71,7 +74,9 @@ UcxResources ucx_resources() {
     if (ucx::api().uct_component_query(components[i], &attributes) != UCS_OK) continue;
     resources.has_verbs |= std::string_view(attributes.name) == "ib";
     attributes.field_mask = UCT_COMPONENT_ATTR_FIELD_MD_RESOURCE_COUNT;
-    if (ucx::api().uct_component_query(components[i], &attributes) != UCS_OK || attributes.md_resource_count == 0) continue;
+    if (ucx::api().uct_component_query(components[i], &attributes) != UCS_OK ||
+        attributes.md_resource_count == 0)
+      continue;
     std::vector<uct_md_resource_desc_t> domains(attributes.md_resource_count);
     attributes.field_mask = UCT_COMPONENT_ATTR_FIELD_MD_RESOURCES;
     attributes.md_resources = domains.data();
@@ -93,7 +98,8 @@ bool ucx_supports_cuda(const std::string& tls) {
   params.field_mask = UCP_PARAM_FIELD_FEATURES;
   params.features = UCP_FEATURE_AM;
   ucp_context_h handle = nullptr;
-  if (ucx::api().ucp_init_version(UCP_API_MAJOR, UCP_API_MINOR, &params, config.get(), &handle) != UCS_OK) return false;
+  if (ucx::api().ucp_init_version(UCP_API_MAJOR, UCP_API_MINOR, &params, config.get(), &handle) != UCS_OK)
+    return false;
   return ucx::supports_cuda(ucx::Context(handle).handle);
 }
 

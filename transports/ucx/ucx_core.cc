@@ -34,7 +34,8 @@ std::string status_text(ucs_status_t status) { return api().ucs_status_string(st
 const char* shared_memory_hint() {
   constexpr std::uint64_t kEnough = std::uint64_t{16} << 20;
   struct statvfs file_stat {};
-  if (::statvfs("/dev/shm", &file_stat) == 0 && std::uint64_t{file_stat.f_bavail} * file_stat.f_frsize >= kEnough)
+  if (::statvfs("/dev/shm", &file_stat) == 0 &&
+      std::uint64_t{file_stat.f_bavail} * file_stat.f_frsize >= kEnough)
     return "";
   return "; /dev/shm is almost full: remove stale files, or start the container with --shm-size=1g";
 }
@@ -69,8 +70,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
 
   ucp_config_t* raw_config = nullptr;
   if (const ucs_status_t status = api().ucp_config_read(nullptr, nullptr, &raw_config); status != UCS_OK)
-    return fail(Errc::invalid_argument,
-                "invalid UCX_* environment variable: " + status_text(status));
+    return fail(Errc::invalid_argument, "invalid UCX_* environment variable: " + status_text(status));
   const Config config(raw_config);
   // Without this setting, connecting to a host that is switched off blocks for minutes. UCX 1.13 needs the
   // first name; 1.22 rejects it and needs the second.
@@ -99,8 +99,8 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
                   "invalid UCX setting UCX_" + key + "=" + value + ": " + status_text(status));
   // A shared-memory queue element must fit any message without a body; see Endpoint.
   (void)api().ucp_config_modify(config.get(), "MM_FIFO_ELEM_SIZE", kQueueElementSize);
-  const std::string effective =
-      capture_output([&](FILE* to) { api().ucp_config_print(config.get(), to, nullptr, UCS_CONFIG_PRINT_CONFIG); });
+  const std::string effective = capture_output(
+      [&](FILE* to) { api().ucp_config_print(config.get(), to, nullptr, UCS_CONFIG_PRINT_CONFIG); });
   core->tls_ = setting(effective, "TLS");
   // wire_up_timeout replaces the UCX timeout; see Endpoint.
   if (may_wire_up(core->tls_) &&
@@ -122,17 +122,18 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   params.field_mask = UCP_PARAM_FIELD_FEATURES;
   params.features = UCP_FEATURE_AM | UCP_FEATURE_WAKEUP;
   ucp_context_h context = nullptr;
-  if (const ucs_status_t status = api().ucp_init_version(UCP_API_MAJOR, UCP_API_MINOR, &params, config.get(), &context); status != UCS_OK)
-    return fail(Errc::unsupported, "cannot initialize UCX with transports '" + core->tls_ +
-                                       "' on devices '" + core->devices_ + "': " + status_text(status) +
+  if (const ucs_status_t status =
+          api().ucp_init_version(UCP_API_MAJOR, UCP_API_MINOR, &params, config.get(), &context);
+      status != UCS_OK)
+    return fail(Errc::unsupported, "cannot initialize UCX with transports '" + core->tls_ + "' on devices '" +
+                                       core->devices_ + "': " + status_text(status) +
                                        "; list the available transports with `ucx_info -d`");
   core->context_ = std::make_shared<Context>(context);
   if (core->tls_ != "self" && !reaches_others(context))
-    return fail(
-        Errc::unsupported,
-        "UCX cannot reach other processes with transports '" + core->tls_ + "' on devices '" +
-            core->devices_ +
-            "'; list the available transports with `ucx_info -d` (rc, ud and dc need an RDMA device and rdma-core)");
+    return fail(Errc::unsupported, "UCX cannot reach other processes with transports '" + core->tls_ +
+                                       "' on devices '" + core->devices_ +
+                                       "'; list the available transports with `ucx_info -d` (rc, ud and dc "
+                                       "need an RDMA device and rdma-core)");
   if (options.device.is_direct()) GOSSAMER_TRY(check_cuda_support(context, core->tls_));
 
   ucp_worker_params_t worker_params{};
@@ -141,8 +142,8 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   worker_params.thread_mode = UCS_THREAD_MODE_SERIALIZED;
   if (const ucs_status_t status = api().ucp_worker_create(context, &worker_params, &core->worker_);
       status != UCS_OK)
-    return fail(Errc::unsupported, "cannot create a UCX worker for transports '" + core->tls_ + "': " + status_text(status) +
-                                       shared_memory_hint());
+    return fail(Errc::unsupported, "cannot create a UCX worker for transports '" + core->tls_ +
+                                       "': " + status_text(status) + shared_memory_hint());
   ucp_worker_attr_t attributes{};
   attributes.field_mask = UCP_WORKER_ATTR_FIELD_MAX_AM_HEADER;
   if (const ucs_status_t status = api().ucp_worker_query(core->worker_, &attributes); status != UCS_OK)
@@ -150,8 +151,10 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   if (attributes.max_am_header < sizeof(Header) + kNotificationSizeMax)
     return fail(Errc::unsupported, "UCX transports '" + core->tls_ + "' limit message headers to " +
                                        std::to_string(attributes.max_am_header) + " bytes, but " +
-                                       std::to_string(sizeof(Header) + kNotificationSizeMax) + " are required; change transport.ucx_tls");
-  if (const ucs_status_t status = api().ucp_worker_get_efd(core->worker_, &core->worker_fd_); status != UCS_OK)
+                                       std::to_string(sizeof(Header) + kNotificationSizeMax) +
+                                       " are required; change transport.ucx_tls");
+  if (const ucs_status_t status = api().ucp_worker_get_efd(core->worker_, &core->worker_fd_);
+      status != UCS_OK)
     return fail(Errc::unsupported,
                 "UCX transports '" + core->tls_ + "' do not support wake-up events: " + status_text(status));
   GOSSAMER_TRY_ASSIGN(core->waiter_, Waiter::make());
@@ -165,7 +168,8 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   handler.id = kMessageId;
   handler.cb = &Core::on_message;
   handler.arg = core.get();
-  if (const ucs_status_t status = api().ucp_worker_set_am_recv_handler(core->worker_, &handler); status != UCS_OK)
+  if (const ucs_status_t status = api().ucp_worker_set_am_recv_handler(core->worker_, &handler);
+      status != UCS_OK)
     return fail(Errc::unsupported, "cannot register the UCX active-message handler: " + status_text(status));
 
   core->nonce_ = wire::new_nonce();
@@ -202,8 +206,10 @@ std::string Core::transport_summary() const {
 }
 
 std::string Core::tcp_fallback_cause() const {
-  const std::string enabled = capture_output([&](FILE* to) { api().ucp_context_print_info(context_->handle, to); });
-  if (!mentions_rdma_transport(enabled)) return explain_missing_rdma(ucx_resources(), *load_ucx(), tls_, devices_);
+  const std::string enabled =
+      capture_output([&](FILE* to) { api().ucp_context_print_info(context_->handle, to); });
+  if (!mentions_rdma_transport(enabled))
+    return explain_missing_rdma(ucx_resources(), *load_ucx(), tls_, devices_);
   for (const auto& [nonce, endpoint] : endpoints_) {
     const std::string used = endpoint->direct ? "" : lanes(endpoint->handle);
     if (used.find(" tcp/") != std::string::npos && !mentions_rdma_transport(used))
@@ -213,11 +219,12 @@ std::string Core::tcp_fallback_cause() const {
 }
 
 std::string Core::description() const {
-  std::string text = "UCX " + ucx_version() + transport_summary() + "; transports " + tls_ + ", devices " + devices_ +
-                     (loopback_only_ ? " (loopback: this host only)" : "") + "; advertises " +
+  std::string text = "UCX " + ucx_version() + transport_summary() + "; transports " + tls_ + ", devices " +
+                     devices_ + (loopback_only_ ? " (loopback: this host only)" : "") + "; advertises " +
                      advertised(devices_) + "; puts use active messages" + device_text();
   for (const auto& [nonce, endpoint] : endpoints_) {
-    text += (endpoint->detects_failures ? "; lanes (with failure detection):" : "; lanes (without failure detection):") +
+    text += (endpoint->detects_failures ? "; lanes (with failure detection):"
+                                        : "; lanes (without failure detection):") +
             lanes(endpoint->handle);
     break;  // one endpoint as an example
   }
@@ -263,7 +270,8 @@ void Core::forget(const std::shared_ptr<LinkState>& link) {
 template <class Predicate>
 void Core::abort(Predicate&& matches) {
   for (const auto& outgoing : outgoing_) {
-    if (!outgoing->link || outgoing->kind() == Kind::notification || outgoing->abandoned || !matches(*outgoing->link))
+    if (!outgoing->link || outgoing->kind() == Kind::notification || outgoing->abandoned ||
+        !matches(*outgoing->link))
       continue;
     outgoing->abandoned = true;
     if (std::exchange(outgoing->waits_for_room, false)) --waiting_for_room_;
@@ -332,8 +340,7 @@ void Core::poll(FabricEvents* events) {
   if (worker_ == nullptr) return;
   for (int i = 0; i < kProgressMax && api().ucp_worker_progress(worker_) != 0; ++i) {
     blocked_sleep_ns_ = 0;
-    if (!pending_.empty())
-      break;  // over TCP, checking for more events costs a system call
+    if (!pending_.empty()) break;  // over TCP, checking for more events costs a system call
   }
   if (std::exchange(slept_, false) || ++polls_ % kPollsPerProcessCheck == 0) {
     for (const std::uint64_t nonce : waiter_.take_exited()) fail_endpoint(nonce);
@@ -428,7 +435,8 @@ void Core::shutdown() {
     // wire-up reply aborts the process (UCX 1.13.1, ucp_worker_destroy: "got REP message"). This worker is
     // therefore leaked: without progress it runs no callbacks, and its sockets and queues end with the
     // process.
-    for (int i = 0; i < kProgressMax && api().ucp_worker_progress(worker_) != 0; ++i) {  // close what can be closed
+    for (int i = 0; i < kProgressMax && api().ucp_worker_progress(worker_) != 0;
+         ++i) {  // close what can be closed
     }
     context_->abandoned = true;
   }

@@ -108,8 +108,8 @@ struct Endpoint {
   bool detects_failures = false;  // UCX reports failures of the peer
   bool failed = false;
   bool needs_handshake = false;  // see above
-  bool wires_up = false;        // the hello starts a wire-up
-  bool broken = false;          // UCX has reported a failure
+  bool wires_up = false;         // the hello starts a wire-up
+  bool broken = false;           // UCX has reported a failure
   unsigned wire_up_ticks = 0;
   // The NIC only detects a dead peer while sending, so RDMA endpoints send periodic keepalives, one at a
   // time.
@@ -117,11 +117,11 @@ struct Endpoint {
   bool hello_sent = false;  // our hello was sent or, if it starts a wire-up, posted
   // our hello is posted but incomplete
   std::shared_ptr<bool> hello_in_flight = std::make_shared<bool>(false);
-  bool hello_received = false;  // the peer's hello has arrived
-  bool direct = false;          // over shared memory, see above
-  unsigned attempts = 0;        // failed attempts to send the hello
-  std::uint64_t fragmented_puts = 0;     // number of fragmented puts
-  bool used = false;            // messages were sent or are held
+  bool hello_received = false;        // the peer's hello has arrived
+  bool direct = false;                // over shared memory, see above
+  unsigned attempts = 0;              // failed attempts to send the hello
+  std::uint64_t fragmented_puts = 0;  // number of fragmented puts
+  bool used = false;                  // messages were sent or are held
   std::vector<Held> held;
 
   bool is_open() const { return !needs_handshake || (hello_sent && (hello_received || !detects_failures)); }
@@ -159,7 +159,7 @@ struct Outgoing {
   std::unique_ptr<std::byte[]> staged;  // a host copy of the bytes, if they come from a device
   std::shared_ptr<bool> is_in_flight;   // cleared on completion
   bool waits_for_room = false;          // counted in waiting_for_room_
-  bool abandoned = false;                // reported as complete although UCX still holds it
+  bool abandoned = false;               // reported as complete although UCX still holds it
   std::uint64_t token = 0;
 };
 static_assert(sizeof(Outgoing::Message) == sizeof(Header) + kNotificationSizeMax, "no padding");
@@ -282,7 +282,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   int worker_fd_ = -1;  // owned by the worker
   long blocked_sleep_ns_ = 0;
   bool shared_memory_ = false;
-  bool fragment_puts_ = false;         // fragments large puts instead of using rendezvous
+  bool fragment_puts_ = false;  // fragments large puts instead of using rendezvous
   bool loopback_only_ = false;  // its addresses are valid on this host only
   std::string tls_, devices_;
 
@@ -293,12 +293,12 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   };
   std::vector<ReceivedHello> received_hellos_;  // received hellos; handled after UCX's callbacks
   std::size_t unsent_hellos_ = 0;               // endpoints whose hello was not sent
-  std::size_t rdma_endpoints_ = 0;            // the number of endpoints_ that use an RDMA device
-  FileDescriptor rdma_timer_;                 // a timer that ticks while there are such endpoints
+  std::size_t rdma_endpoints_ = 0;              // the number of endpoints_ that use an RDMA device
+  FileDescriptor rdma_timer_;                   // a timer that ticks while there are such endpoints
   struct Rejection {
     std::uint64_t from = 0, to = 0;  // sender and receiver of the rejected message
   };
-  std::vector<Rejection> rejections_;                                    // to be sent after UCX's callbacks
+  std::vector<Rejection> rejections_;  // to be sent after UCX's callbacks
   std::unordered_map<std::uint64_t, ReceivedFragments> received_fragments_;  // by nonce
   std::vector<Closing> closing_;
   std::vector<void*> requests_;  // UCX requests to close or flush endpoints

@@ -105,8 +105,8 @@ void Core::send_hello(Endpoint& endpoint) {
   } else {
     ucp_request_param_t params{};
     params.op_attr_mask = UCP_OP_ATTR_FLAG_FORCE_IMM_CMPL;
-    const bool sent = api().ucp_am_send_nbx(endpoint.handle, kMessageId, &header, sizeof header, address.data(),
-                                      address.size(), &params) == nullptr;
+    const bool sent = api().ucp_am_send_nbx(endpoint.handle, kMessageId, &header, sizeof header,
+                                            address.data(), address.size(), &params) == nullptr;
     // Not connected yet, or the local peer's queue is full: try again later. If the connection fails, UCX
     // calls on_error().
     if (!sent && (!endpoint.direct || ++endpoint.attempts < kDirectAttempts)) return;
@@ -133,7 +133,8 @@ void Core::advance_connections() {
       fail_endpoint(address->nonce);
       found = endpoints_.end();
     }
-    const std::shared_ptr<Endpoint> endpoint = found != endpoints_.end() ? found->second : open_endpoint(*address);
+    const std::shared_ptr<Endpoint> endpoint =
+        found != endpoints_.end() ? found->second : open_endpoint(*address);
     if (!endpoint || !endpoint->needs_handshake || std::exchange(endpoint->hello_received, true)) continue;
     if (endpoint->is_open()) send_held(*endpoint);
   }
@@ -157,8 +158,7 @@ void Core::advance_connections() {
 
 void Core::add_rdma_endpoint() {
   if (rdma_endpoints_++ > 0) return;
-  const auto timeout =
-      std::chrono::duration_cast<std::chrono::nanoseconds>(options_.wire_up_timeout).count();
+  const auto timeout = std::chrono::duration_cast<std::chrono::nanoseconds>(options_.wire_up_timeout).count();
   const long tick = std::max<long>(timeout / kTicks, 1);
   itimerspec ticks{};
   ticks.it_value = ticks.it_interval = {.tv_sec = tick / 1'000'000'000, .tv_nsec = tick % 1'000'000'000};

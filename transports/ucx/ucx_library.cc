@@ -91,7 +91,8 @@ struct LoadedLibrary {
 Result<LoadedLibrary> load_library() {
   auto library = DynamicLibrary::open(library_candidates());
   if (!library)
-    return fail(Errc::unsupported, fmt::format("cannot load UCX ({}); {}", library.error().message, kInstallHint));
+    return fail(Errc::unsupported,
+                fmt::format("cannot load UCX ({}); {}", library.error().message, kInstallHint));
   LoadedLibrary loaded{.path = library->path()};
   if (!is_supported(library->find<GetVersion>("ucp_get_version")))
     return fail(Errc::unsupported, fmt::format("the UCX at {} is too old; {}", loaded.path, kInstallHint));

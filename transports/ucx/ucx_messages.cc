@@ -70,8 +70,9 @@ Errc Core::send_now(Outgoing* outgoing, ucp_ep_h endpoint, const void* data, std
     // Lets the receiver reject the message even if it has no link to this fabric.
     params.flags = UCP_AM_SEND_FLAG_REPLY;
   }
-  void* request = api().ucp_am_send_nbx(endpoint, kMessageId, &outgoing->message,
-                                  sizeof(Header) + outgoing->message.header.notification_size, data, size, &params);
+  void* request =
+      api().ucp_am_send_nbx(endpoint, kMessageId, &outgoing->message,
+                            sizeof(Header) + outgoing->message.header.notification_size, data, size, &params);
   if (UCS_PTR_IS_ERR(request)) {
     const ucs_status_t status = UCS_PTR_STATUS(request);
     return status == UCS_ERR_NO_RESOURCE || status == UCS_ERR_NO_MEMORY ? Errc::would_block : Errc::peer_gone;
@@ -244,9 +245,11 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
   }
   std::memcpy(&header, message, sizeof header);
   const std::span notification(static_cast<const std::byte*>(message) + sizeof header,
-                         message_size - sizeof header);
-  if (header.magic != wire::kMagic || header.notification_size != notification.size() || notification.size() > kNotificationSizeMax ||
-      (header.kind != Kind::put && header.kind != Kind::fragment && header.kind != Kind::hello && size != 0)) {
+                               message_size - sizeof header);
+  if (header.magic != wire::kMagic || header.notification_size != notification.size() ||
+      notification.size() > kNotificationSizeMax ||
+      (header.kind != Kind::put && header.kind != Kind::fragment && header.kind != Kind::hello &&
+       size != 0)) {
     ++core.rejected_;
     return UCS_OK;
   }
@@ -359,7 +362,8 @@ void Core::receive_fragment(const Header& header) {
 bool Core::has_all_fragments(const Header& header) const {
   if (header.kind == Kind::fragment || header.sequence == 0) return true;
   const auto count = received_fragments_.find(header.from);
-  return count != received_fragments_.end() && (count->second.put | count->second.fragments) == header.sequence;
+  return count != received_fragments_.end() &&
+         (count->second.put | count->second.fragments) == header.sequence;
 }
 
 void Core::on_received(void* request, ucs_status_t status, std::size_t, void* user_data) {
@@ -373,7 +377,7 @@ void Core::received(Incoming& incoming, ucs_status_t status) {
   bool written = status == UCS_OK && !region.retired;
   if (written && incoming.bounce) {
     written = copy_bytes(region.device.get(), incoming.bounce.get(), region.memory.data + incoming.offset,
-                        incoming.size, &device_error_);
+                         incoming.size, &device_error_);
   } else if (written && region.device) {
     const auto settled = region.device->flush_remote_writes();
     if (!settled) device_error_ = settled.error().message;

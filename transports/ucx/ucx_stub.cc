@@ -4,9 +4,10 @@
 namespace gossamer {
 
 Result<std::string> load_ucx() {
-  return fail(Errc::unsupported,
-              "this build has no UCX support; install libucx-dev (Debian, Ubuntu) or ucx-devel (Fedora, RHEL) "
-              "1.13 or newer, and rebuild with -Ducx=enabled");
+  return fail(
+      Errc::unsupported,
+      "this build has no UCX support; install libucx-dev (Debian, Ubuntu) or ucx-devel (Fedora, RHEL) "
+      "1.13 or newer, and rebuild with -Ducx=enabled");
 }
 
 Result<std::unique_ptr<Fabric>> make_ucx(const UcxOptions&) { return Failure(load_ucx().error()); }

@@ -42,7 +42,7 @@ bool allows_shared_memory(std::string_view tls) {
 bool may_use_rdma(std::string_view tls) {
   std::error_code error;
   return selects_any(tls, {"all", "ib", "rc", "rc_v", "rc_x", "rc_verbs", "rc_mlx5", "dc", "dc_x", "dc_mlx5",
-                            "ud", "ud_v", "ud_x", "ud_verbs", "ud_mlx5"}) &&
+                           "ud", "ud_v", "ud_x", "ud_verbs", "ud_mlx5"}) &&
          !std::filesystem::is_empty("/sys/class/infiniband", error) && !error;
 }
 
@@ -52,7 +52,7 @@ bool needs_shared_memory(std::string_view tls) {
 
 bool may_wire_up(std::string_view tls) {
   return may_use_rdma(tls) && selects_any(tls, {"all", "ib", "rc", "rc_v", "rc_x", "rc_verbs", "rc_mlx5",
-                                                 "dc", "dc_x", "dc_mlx5"});
+                                                "dc", "dc_x", "dc_mlx5"});
 }
 
 bool are_loopback(std::string_view devices) {
@@ -84,8 +84,8 @@ bool mentions_rdma_transport(const std::string& text) {
   return false;
 }
 
-std::string explain_missing_rdma(const UcxResources& resources, std::string_view library, std::string_view tls,
-                                 std::string_view devices) {
+std::string explain_missing_rdma(const UcxResources& resources, std::string_view library,
+                                 std::string_view tls, std::string_view devices) {
   if (std::ranges::any_of(resources.transports, mentions_rdma_transport))
     return fmt::format(
         "UCX is restricted to transports '{}' on devices '{}'; check transport.ucx_tls, transport.interface, "
@@ -93,7 +93,8 @@ std::string explain_missing_rdma(const UcxResources& resources, std::string_view
         tls, devices);
   if (!resources.has_verbs)
     return fmt::format(
-        "the UCX at {} has no InfiniBand (verbs) support; install rdma-core and a UCX from your distribution, "
+        "the UCX at {} has no InfiniBand (verbs) support; install rdma-core and a UCX from your "
+        "distribution, "
         "conda-forge or NIC vendor, and add it to LD_LIBRARY_PATH if necessary",
         library);
   return "UCX cannot open any RDMA device; check that `ibv_devinfo` shows an active port and that "

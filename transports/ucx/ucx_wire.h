@@ -44,7 +44,7 @@ bool mentions_rdma_transport(const std::string& text);
 
 // Explains why a context has no RDMA transport although the host has RDMA devices. `library` is the path of
 // UCX; `tls` and `devices` are the effective UCX_TLS and UCX_NET_DEVICES.
-std::string explain_missing_rdma(const UcxResources& resources, std::string_view library, std::string_view tls,
-                                 std::string_view devices);
+std::string explain_missing_rdma(const UcxResources& resources, std::string_view library,
+                                 std::string_view tls, std::string_view devices);
 
 }  // namespace gossamer::ucx

@@ -26,8 +26,13 @@ class CheckpointFiles : public testing::Test {
     EXPECT_TRUE(file.write(state_, bytes_of("counters"), nullptr));
     file.append(bytes_of("algo"));
     file.append(bytes_of("rithm"));
-    const Manifest manifest{.step = step, .sequence = next_sequence(root_, independent_since.has_value()), .epoch = 0.5,
-                            .algorithm = "d-psgd", .peers = 4, .files = {file.finish().value()}, .independent_since = independent_since};
+    const Manifest manifest{.step = step,
+                            .sequence = next_sequence(root_, independent_since.has_value()),
+                            .epoch = 0.5,
+                            .algorithm = "d-psgd",
+                            .peers = 4,
+                            .files = {file.finish().value()},
+                            .independent_since = independent_since};
     EXPECT_TRUE(write_manifest(root_, manifest));
     return manifest;
   }
@@ -41,7 +46,8 @@ class CheckpointFiles : public testing::Test {
   const TempDir dir_;
   const std::string root_ = dir_.path();
   const std::vector<float> weight_ = {1, 2, 3, 4, 5, 6};
-  StateDict state_{{{"mask", "U8", {3}, bytes_of("abc")}, {"weight", "F32", {2, 3}, std::as_bytes(std::span(weight_)), MemoryKind::host, true}},
+  StateDict state_{{{"mask", "U8", {3}, bytes_of("abc")},
+                    {"weight", "F32", {2, 3}, std::as_bytes(std::span(weight_)), MemoryKind::host, true}},
                    bytes_of("metadata")};
 };
 
@@ -53,7 +59,8 @@ TEST_F(CheckpointFiles, RoundTrip) {
   ASSERT_EQ(file->state().tensors.size(), 2u);
   for (const std::size_t i : {0, 1}) {
     const StateTensor &read = file->state().tensors[i], &written = state_.tensors[i];
-    EXPECT_EQ(std::tie(read.name, read.dtype, read.shape, read.is_model), std::tie(written.name, written.dtype, written.shape, written.is_model));
+    EXPECT_EQ(std::tie(read.name, read.dtype, read.shape, read.is_model),
+              std::tie(written.name, written.dtype, written.shape, written.is_model));
     EXPECT_EQ(string_of(read.bytes), string_of(written.bytes));
   }
   EXPECT_EQ(reinterpret_cast<std::uintptr_t>(file->state().tensors[1].bytes.data()) % alignof(float), 0u);
@@ -100,7 +107,8 @@ TEST_F(CheckpointFiles, RejectOtherModel) {
   Layout other;
   other.add("weight", {3, 2});
   std::vector<float> values(6);
-  const auto copied = copy_tensors(parse_safetensors(contents(dir_ / "3/peer-0.safetensors")).value(), other, values);
+  const auto copied =
+      copy_tensors(parse_safetensors(contents(dir_ / "3/peer-0.safetensors")).value(), other, values);
   ASSERT_FALSE(copied);
   EXPECT_EQ(copied.error().code, Errc::invalid_argument);
   EXPECT_THAT(copied.error().message, HasSubstr("'weight' has shape [2, 3], expected [3, 2]"));
@@ -118,8 +126,10 @@ TEST_F(CheckpointFiles, PruningKeepsNewestAndUnrelatedFiles) {
   const StateFileWriter in_progress(root_, 5, 0, 0);
   prune_checkpoints(root_, 2, 4);
   EXPECT_THAT(steps(), ElementsAre(4, 2));
-  for (const char* kept : {"notes", "1/plot.png", "5/peer-0.safetensors"}) EXPECT_TRUE(std::filesystem::exists(dir_ / kept)) << kept;
-  for (const char* removed : {"9", "1/peer-0.safetensors"}) EXPECT_FALSE(std::filesystem::exists(dir_ / removed)) << removed;
+  for (const char* kept : {"notes", "1/plot.png", "5/peer-0.safetensors"})
+    EXPECT_TRUE(std::filesystem::exists(dir_ / kept)) << kept;
+  for (const char* removed : {"9", "1/peer-0.safetensors"})
+    EXPECT_FALSE(std::filesystem::exists(dir_ / removed)) << removed;
 }
 
 TEST_F(CheckpointFiles, GroupIndependentCheckpointsByIncident) {

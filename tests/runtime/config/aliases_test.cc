@@ -93,7 +93,8 @@ TEST_F(Aliases, EveryDeprecatedKeyWorksFromEverySource) {
 
 TEST_F(Aliases, RenamesNestedSection) {
   EXPECT_EQ(parse("trainer: {slow: {peer: 1, factor: 3}}").value().trainer.straggler.factor, 3);
-  EXPECT_EQ(warnings_, std::vector<std::string>{"run.yaml:1:11: `trainer.slow` is deprecated; use `trainer.straggler`"});
+  EXPECT_EQ(warnings_,
+            std::vector<std::string>{"run.yaml:1:11: `trainer.slow` is deprecated; use `trainer.straggler`"});
 }
 
 TEST_F(Aliases, DeprecatedHeartbeatIsTheInterval) {
@@ -104,12 +105,13 @@ TEST_F(Aliases, DeprecatedHeartbeatIsTheInterval) {
 }
 
 TEST_F(Aliases, RenamesValueAndShorthand) {
-  for (const Overrides& overrides : {Overrides{.sets = {{"synchronization.mode", "bulk"}}},
-                                     Overrides{.sets = {{"synchrony", "{mode: bulk}"}}},
-                                     Overrides{.sets = {{"synchrony", "bulk"}}},
-                                     Overrides{.environment = Environment{{"GOSSAMER_SYNCHRONY", "bulk"}}},
-                                     Overrides{.arguments = {{"synchrony", "\"bulk\""}}}}) {
-    EXPECT_EQ(parse("synchronization: {mode: stale}", overrides).value().synchronization.mode, Synchronization::sync);
+  for (const Overrides& overrides :
+       {Overrides{.sets = {{"synchronization.mode", "bulk"}}},
+        Overrides{.sets = {{"synchrony", "{mode: bulk}"}}}, Overrides{.sets = {{"synchrony", "bulk"}}},
+        Overrides{.environment = Environment{{"GOSSAMER_SYNCHRONY", "bulk"}}},
+        Overrides{.arguments = {{"synchrony", "\"bulk\""}}}}) {
+    EXPECT_EQ(parse("synchronization: {mode: stale}", overrides).value().synchronization.mode,
+              Synchronization::sync);
     ASSERT_FALSE(warnings_.empty());
     EXPECT_TRUE(warnings_.back().ends_with("`bulk` is deprecated; use `sync`")) << warnings_.back();
   }

@@ -76,7 +76,8 @@ TEST_F(ConfigInheritance, ErrorsNameSourceFile) {
   EXPECT_NE(circular.error().message.find("circular"), std::string::npos) << circular.error().message;
   const auto flag = load({kTask}, {.sets = {{"base", "other.yaml"}}});
   ASSERT_FALSE(flag);
-  EXPECT_NE(flag.error().message.find("can only be set in a config file"), std::string::npos) << flag.error().message;
+  EXPECT_NE(flag.error().message.find("can only be set in a config file"), std::string::npos)
+      << flag.error().message;
 }
 
 }  // namespace

@@ -49,11 +49,11 @@ TEST(LaunchInfo, AppliesPrecedence) {
 
 TEST(LaunchInfo, PrefersMpirunInsideSlurm) {
   const auto info = detect_launch_info({}, {{"SLURM_PROCID", "0"},
-                                     {"SLURM_STEP_NUM_TASKS", "1"},
-                                     {"OMPI_COMM_WORLD_RANK", "2"},
-                                     {"OMPI_COMM_WORLD_SIZE", "4"},
-                                     {"MASTER_ADDR", "head"},
-                                     {"MASTER_PORT", "29500"}});
+                                            {"SLURM_STEP_NUM_TASKS", "1"},
+                                            {"OMPI_COMM_WORLD_RANK", "2"},
+                                            {"OMPI_COMM_WORLD_SIZE", "4"},
+                                            {"MASTER_ADDR", "head"},
+                                            {"MASTER_PORT", "29500"}});
   ASSERT_TRUE(info) << info.error().message;
   EXPECT_EQ(info->rank, 2u);
   EXPECT_EQ(info->peers, 4u);
@@ -127,14 +127,14 @@ TEST(LaunchInfo, DetectsLauncherStore) {
   EXPECT_EQ(detect_launch_info({}, torchrun)->rendezvous, "head:29500");
   // srun --mpi=pmi2 uses a different protocol.
   const auto srun = detect_launch_info({}, {{"PMI_RANK", "1"},
-                                    {"PMI_SIZE", "4"},
-                                    {"PMI_FD", "6"},
-                                    {"PMI_JOBID", "8.0"},
-                                    {"SLURM_PROCID", "1"},
-                                    {"SLURM_STEP_NUM_TASKS", "4"},
-                                    {"SLURM_JOB_ID", "8"},
-                                    {"SLURM_STEP_ID", "0"},
-                                    {"SLURM_STEP_NODELIST", "n[1-2]"}});
+                                            {"PMI_SIZE", "4"},
+                                            {"PMI_FD", "6"},
+                                            {"PMI_JOBID", "8.0"},
+                                            {"SLURM_PROCID", "1"},
+                                            {"SLURM_STEP_NUM_TASKS", "4"},
+                                            {"SLURM_JOB_ID", "8"},
+                                            {"SLURM_STEP_ID", "0"},
+                                            {"SLURM_STEP_NODELIST", "n[1-2]"}});
   ASSERT_TRUE(srun) << srun.error().message;
   EXPECT_EQ(srun->rendezvous.substr(0, 4), "n1:2");
 }
@@ -174,16 +174,21 @@ TEST(LaunchInfo, DetectsLocalWorldSize) {
   const auto local = [](const Environment& environment, const char* rendezvous = "a:1",
                         std::vector<std::string> hosts = {}) {
     const LaunchInfo info =
-        detect_launch_info({.rank = 3, .peers = 5, .rendezvous = rendezvous}, environment, {.hosts = hosts}).value();
-    return std::to_string(info.local_rank) + "/" + std::to_string(info.local_world_size) + (info.local_rank_known ? "" : "?");
+        detect_launch_info({.rank = 3, .peers = 5, .rendezvous = rendezvous}, environment, {.hosts = hosts})
+            .value();
+    return std::to_string(info.local_rank) + "/" + std::to_string(info.local_world_size) +
+           (info.local_rank_known ? "" : "?");
   };
   EXPECT_EQ(local({{"GOSSAMER_LOCAL_RANK", "1"}, {"GOSSAMER_LOCAL_WORLD_SIZE", "3"}}), "1/3");
   EXPECT_EQ(local({{"LOCAL_RANK", "1"}, {"LOCAL_WORLD_SIZE", "3"}}), "1/3");
   EXPECT_EQ(local({{"OMPI_COMM_WORLD_LOCAL_RANK", "1"}, {"OMPI_COMM_WORLD_LOCAL_SIZE", "3"}}), "1/3");
   EXPECT_EQ(local({{"MPI_LOCALRANKID", "1"}, {"MPI_LOCALNRANKS", "3"}}), "1/3");
   for (const auto& [node, expected] : {std::pair("0", "0/2"), std::pair("1", "0/2"), std::pair("2", "0/1")})
-    EXPECT_EQ(local({{"SLURM_STEP_NUM_TASKS", "5"}, {"SLURM_STEP_TASKS_PER_NODE", "2(x2),1"},
-                     {"SLURM_NODEID", node}, {"SLURM_LOCALID", "0"}}), expected);
+    EXPECT_EQ(local({{"SLURM_STEP_NUM_TASKS", "5"},
+                     {"SLURM_STEP_TASKS_PER_NODE", "2(x2),1"},
+                     {"SLURM_NODEID", node},
+                     {"SLURM_LOCALID", "0"}}),
+              expected);
   EXPECT_EQ(local({{"SLURM_LOCALID", "0"}}, "127.0.0.1:1"), "3/5") << "started manually from a batch script";
   EXPECT_EQ(local({}, "a:1", {"a", "b", "a", "b", "b"}), "1/3");
   EXPECT_EQ(local({}), "0/1?");

@@ -123,7 +123,8 @@ RunConfig random_run(std::uint64_t seed) {
   if (random.below(2) == 0) t.steps = 1 + random.below(1000);
   if (t.steps == 0) t.epochs = real(100);
   t.min_step_time = std::chrono::milliseconds(random.below(1000));
-  if (random.below(2) == 0) t.straggler = {.peer = static_cast<PeerId>(random.below(2)), .factor = 1.5 + real(9)};
+  if (random.below(2) == 0)
+    t.straggler = {.peer = static_cast<PeerId>(random.below(2)), .factor = 1.5 + real(9)};
   run.transport.backend = pick("ucx", "libfabric", "loopback");
   run.control_interface = run.transport.interface = pick("", "eth0", "10.0.0.0/8");
   if (run.transport.backend == "ucx") run.transport.ucx_tls = pick("", "tcp,self", "^ib");

@@ -230,12 +230,13 @@ TEST(RunConfig, WarnsOnlyAboutLikelyTypos) {
   environment["GOSSAMER_TRAINER_EPOCH"] = "3";
   environment["GOSSAMER_TRAINER_LEARNING_RATE"] = "3";
   environment["GOSSAMER_SEDE"] = "3";
-  EXPECT_EQ(
-      misspelled_variables(environment),
-      (std::vector<std::string>{
-          "ignoring environment variable GOSSAMER_SEDE, which matches no config key; did you mean `GOSSAMER_SEED`?",
-          "ignoring environment variable GOSSAMER_TRAINER_EPOCH, which matches no config key; did you mean `GOSSAMER_TRAINER_EPOCHS`?",
-          "ignoring environment variable GOSSAMER_TRAINER_LEARNING_RATE, which matches no config key; `gossamer keys` lists the keys"}));
+  EXPECT_EQ(misspelled_variables(environment),
+            (std::vector<std::string>{"ignoring environment variable GOSSAMER_SEDE, which matches no config "
+                                      "key; did you mean `GOSSAMER_SEED`?",
+                                      "ignoring environment variable GOSSAMER_TRAINER_EPOCH, which matches "
+                                      "no config key; did you mean `GOSSAMER_TRAINER_EPOCHS`?",
+                                      "ignoring environment variable GOSSAMER_TRAINER_LEARNING_RATE, which "
+                                      "matches no config key; `gossamer keys` lists the keys"}));
   EXPECT_EQ(rejection(kSmall, {.environment = environment}), "no error");
 }
 
@@ -284,14 +285,16 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{QUADRATIC "compression: {codec: qsgd, bits: 17}",
             "run.yaml:2:34: compression.bits: 17 is out of range; it must be in [2, 8]"},
         Bad{QUADRATIC "compression: {codec: qsgd, bits: 5}",
-            "run.yaml:2:34: compression.bits: must be 2, 4 or 8; use `levels` for other precisions up to 8 bits"},
+            "run.yaml:2:34: compression.bits: must be 2, 4 or 8; use `levels` for other precisions up to 8 "
+            "bits"},
         Bad{QUADRATIC "compression: {codec: int8, scales: single}",
             "run.yaml:2:36: compression.scales: does not apply to codec: int8; remove it, or set codec: "
             "qsgd or sign"},
         Bad{QUADRATIC "compression: {codec: sign, norm: two}",
             "run.yaml:2:34: compression.norm: does not apply to codec: sign; remove it, or set codec: qsgd"},
         Bad{QUADRATIC "compression: {codec: qsgd, bits: 4, levels: 15}",
-            "run.yaml:2:34: compression.bits: conflicts with levels (levels = 2^(bits-1) - 1); set only one of them"},
+            "run.yaml:2:34: compression.bits: conflicts with levels (levels = 2^(bits-1) - 1); set only one "
+            "of them"},
         Bad{QUADRATIC "compression: {codec: top-k, bits: 4}",
             "run.yaml:2:35: compression.bits: does not apply to codec: top-k; remove it, or set codec: "
             "qsgd"},
@@ -303,7 +306,8 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{QUADRATIC "synchronization: {mode: async, max_skips: 0}",
             "run.yaml:2:43: synchronization.max_skips: 0 is out of range; it must be in [1, 1000000]"},
         Bad{QUADRATIC "synchronization: {stale: 2}",
-            "run.yaml:2:26: synchronization.stale: does not apply to mode: sync; remove it, or set mode: stale"},
+            "run.yaml:2:26: synchronization.stale: does not apply to mode: sync; remove it, or set mode: "
+            "stale"},
         Bad{QUADRATIC "mixing: {step_size: 1.5}",
             "run.yaml:2:21: mixing.step_size: 1.5 is out of range; it must be in (0, 1]"},
         Bad{QUADRATIC "overlap: delay",
@@ -314,12 +318,16 @@ INSTANTIATE_TEST_SUITE_P(
             "run.yaml:2:13: bucket_mib: does not apply to overlap: none; remove it, or set overlap: "
             "layerwise"},
         Bad{QUADRATIC "timeouts: {heartbeat_interval: 10 s, heartbeat: 11 s}",
-            "run.yaml:2:49: timeouts.heartbeat: the heartbeat interval (10 s) is too long for the timeout (11 s); set timeouts.heartbeat to at least 3 times timeouts.heartbeat_interval"},
-        Bad{QUADRATIC "name: a/b", "run.yaml:2:7: name: is used as a directory name, so it must not be empty or contain /"},
+            "run.yaml:2:49: timeouts.heartbeat: the heartbeat interval (10 s) is too long for the timeout "
+            "(11 s); set timeouts.heartbeat to at least 3 times timeouts.heartbeat_interval"},
+        Bad{QUADRATIC "name: a/b",
+            "run.yaml:2:7: name: is used as a directory name, so it must not be empty or contain /"},
         Bad{QUADRATIC "transport: {backend: ucx, provider: tcp}",
-            "run.yaml:2:37: transport.provider: does not apply to backend: ucx; remove it, or set backend: libfabric"},
+            "run.yaml:2:37: transport.provider: does not apply to backend: ucx; remove it, or set backend: "
+            "libfabric"},
         Bad{QUADRATIC "transport: {backend: loopback, ucx_tls: tcp}",
-            "run.yaml:2:41: transport.ucx_tls: does not apply to backend: loopback; remove it, or set backend: ucx"},
+            "run.yaml:2:41: transport.ucx_tls: does not apply to backend: loopback; remove it, or set "
+            "backend: ucx"},
         Bad{"trainer: {task: mlp}", "run.yaml:1:10: trainer.data.format: required key is missing"},
         Bad{"trainer: {task: mlp, data: {format: idx, images: a}}",
             "run.yaml:1:28: trainer.data.labels: required key is missing"},
@@ -332,9 +340,11 @@ INSTANTIATE_TEST_SUITE_P(
             "run.yaml:1:63: trainer.optimizer.momentum: does not apply to name: adamw; remove it, or set "
             "name: sgd"},
         Bad{"trainer: {task: quadratic, optimizer: {nesterov: true}}",
-            "run.yaml:1:39: trainer.optimizer: nesterov requires momentum; set momentum (for example, 0.9) or disable nesterov"},
+            "run.yaml:1:39: trainer.optimizer: nesterov requires momentum; set momentum (for example, 0.9) "
+            "or disable nesterov"},
         Bad{"trainer: {task: quadratic, schedule: {kind: step, milestones: [3, 2]}}",
-            "run.yaml:1:38: trainer.schedule: milestone 2 is 2; milestones must be positive and strictly increasing"},
+            "run.yaml:1:38: trainer.schedule: milestone 2 is 2; milestones must be positive and strictly "
+            "increasing"},
         Bad{"trainer: {task: quadratic, batch_size: 0}",
             "run.yaml:1:40: trainer.batch_size: 0 is out of range; it must be in [1, 1000000000]"},
         Bad{"trainer: {task: quadratic", "run.yaml:2:1: invalid YAML: end of map flow not found"},
@@ -363,7 +373,8 @@ TEST(RunConfig, ReportsMissingFiles) {
       << missing.error().message;
   std::filesystem::create_directory(directory + "/data");
   ASSERT_TRUE(write_file_atomically(directory + "/data/x.csv", std::string_view("1,2\n")));
-  const auto found = load_run_config(path, {.environment = Environment{{"GOSSAMER_DATA", directory + "/data"}}});
+  const auto found =
+      load_run_config(path, {.environment = Environment{{"GOSSAMER_DATA", directory + "/data"}}});
   ASSERT_TRUE(found) << found.error().message;
   EXPECT_EQ(found->trainer.data.file, directory + "/data/x.csv");
   const auto none = load_run_config(directory + "/none.yaml", no_environment());

@@ -2,10 +2,10 @@
 #include <gtest/gtest.h>
 
 #include "runtime/control/addresses.h"
-#include "runtime/control/rendezvous_state.h"
-#include "runtime/control/send_window.h"
 #include "runtime/control/mailbox.h"
 #include "runtime/control/membership_log.h"
+#include "runtime/control/rendezvous_state.h"
+#include "runtime/control/send_window.h"
 
 namespace gossamer::control {
 namespace {
@@ -100,7 +100,8 @@ TEST(RendezvousState, ListsMissingAndRejectedPeers) {
   const auto rejection = state.add(join_of(2, 3, 6), kLocal);
   ASSERT_TRUE(rejection);
   EXPECT_EQ(rejection->code(), wire::Rejection::DUPLICATE);
-  EXPECT_NE(state.timeout_report().find("rejected: rank 2 (host h3"), std::string::npos) << state.timeout_report();
+  EXPECT_NE(state.timeout_report().find("rejected: rank 2 (host h3"), std::string::npos)
+      << state.timeout_report();
   ASSERT_FALSE(state.add(join_of(std::nullopt, 4, 6), kLocal));
   EXPECT_EQ(state.missing(), "3 peers among ranks 0 and 3-5");
   state.remove(2);
@@ -282,7 +283,6 @@ TEST(Mailbox, DropsMessagesOfPreviousIncarnation) {
   EXPECT_TRUE(drained);
   EXPECT_TRUE(mailbox.receive(std::nullopt, Duration::zero(), drained).empty());
 }
-
 
 TEST(MembershipLog, KeepsLatestChangePerRank) {
   MembershipLog updates;

@@ -149,7 +149,8 @@ TEST(Join, TimeoutListsMissingRanks) {
   }
   for (const auto& result : results)
     EXPECT_NE(error_of(result).find("missing: ranks 2 and 4"), std::string::npos) << error_of(result);
-  EXPECT_NE(error_of(results[1]).find("; disconnected: rank 3 (host "), std::string::npos) << error_of(results[1]);
+  EXPECT_NE(error_of(results[1]).find("; disconnected: rank 3 (host "), std::string::npos)
+      << error_of(results[1]);
 }
 
 TEST(Join, TimeoutNamesUnreachableAddress) {
@@ -208,44 +209,44 @@ TEST_P(IncompatiblePeer, IsRejectedWithReason) {
 
 INSTANTIATE_TEST_SUITE_P(
     All, IncompatiblePeer,
-    testing::Values(Mismatch{"SameRank", [](ControlOptions& o) { o.rank = 1; }, Errc::invalid_argument,
-                           "rank 1 is taken by pid"},
-                    Mismatch{"OtherVersion", [](ControlOptions& o) { o.software_version = "other"; },
-                           Errc::version, "version is 'other' on the joining peer but 'test' on the coordinator"},
-                    Mismatch{"OtherConfig", [](ControlOptions& o) { o.run_hash = 0x99; }, Errc::version,
-                           "mismatch in configuration or model"},
-                    Mismatch{"OtherSetting",
-                           [](ControlOptions& o) {
-                             o.run_hash = 0x99;
-                             o.config_fields[1].value = "0.2";
-                           },
-                           Errc::version, "rate is 0.2 on the joining peer but 0.1 on the coordinator; use"},
-                    Mismatch{"OtherModel",
-                           [](ControlOptions& o) {
-                             o.run_hash = 0x99;
-                             o.config_fields[2].value = "#77";
-                           },
-                           Errc::version, "mismatch in model between the joining peer and the coordinator; use"},
-                    Mismatch{"OneSettingMore",
-                           [](ControlOptions& o) {
-                             o.run_hash = 0x99;
-                             o.config_fields.push_back({"momentum", "0.9"});
-                           },
-                           Errc::version, "momentum is 0.9 on the joining peer but unset on the coordinator"},
-                    Mismatch{"OneSettingLess",
-                           [](ControlOptions& o) {
-                             o.run_hash = 0x99;
-                             o.config_fields.erase(o.config_fields.begin());
-                           },
-                           Errc::version, "steps is unset on the joining peer but 20 on the coordinator"},
-                    Mismatch{"OtherSize", [](ControlOptions& o) { o.peers = 4; }, Errc::version,
-                           "number of peers is 4"},
-                    Mismatch{"RankTooLarge",
-                           [](ControlOptions& o) {
-                             o.peers = 9;
-                             o.rank = 7;
-                           },
-                           Errc::invalid_argument, "rank 7 does not exist in a run of 3 peers"}),
+    testing::Values(
+        Mismatch{"SameRank", [](ControlOptions& o) { o.rank = 1; }, Errc::invalid_argument,
+                 "rank 1 is taken by pid"},
+        Mismatch{"OtherVersion", [](ControlOptions& o) { o.software_version = "other"; }, Errc::version,
+                 "version is 'other' on the joining peer but 'test' on the coordinator"},
+        Mismatch{"OtherConfig", [](ControlOptions& o) { o.run_hash = 0x99; }, Errc::version,
+                 "mismatch in configuration or model"},
+        Mismatch{"OtherSetting",
+                 [](ControlOptions& o) {
+                   o.run_hash = 0x99;
+                   o.config_fields[1].value = "0.2";
+                 },
+                 Errc::version, "rate is 0.2 on the joining peer but 0.1 on the coordinator; use"},
+        Mismatch{"OtherModel",
+                 [](ControlOptions& o) {
+                   o.run_hash = 0x99;
+                   o.config_fields[2].value = "#77";
+                 },
+                 Errc::version, "mismatch in model between the joining peer and the coordinator; use"},
+        Mismatch{"OneSettingMore",
+                 [](ControlOptions& o) {
+                   o.run_hash = 0x99;
+                   o.config_fields.push_back({"momentum", "0.9"});
+                 },
+                 Errc::version, "momentum is 0.9 on the joining peer but unset on the coordinator"},
+        Mismatch{"OneSettingLess",
+                 [](ControlOptions& o) {
+                   o.run_hash = 0x99;
+                   o.config_fields.erase(o.config_fields.begin());
+                 },
+                 Errc::version, "steps is unset on the joining peer but 20 on the coordinator"},
+        Mismatch{"OtherSize", [](ControlOptions& o) { o.peers = 4; }, Errc::version, "number of peers is 4"},
+        Mismatch{"RankTooLarge",
+                 [](ControlOptions& o) {
+                   o.peers = 9;
+                   o.rank = 7;
+                 },
+                 Errc::invalid_argument, "rank 7 does not exist in a run of 3 peers"}),
     [](const auto& info) { return info.param.label; });
 
 TEST(Join, RejectsLatePeer) {

@@ -33,7 +33,6 @@ class Failures : public testing::TestWithParam<PeerId> {
     });
     return results;
   }
-
 };
 
 TEST_P(Failures, PropagateWithoutTimeout) {

@@ -6,8 +6,8 @@
 
 #include <atomic>
 #include <chrono>
-#include <cstring>
 #include <cstdio>
+#include <cstring>
 #include <functional>
 #include <memory>
 #include <optional>
@@ -81,7 +81,8 @@ class TestLog : public Log {
 
  private:
   static inline int next_id_ = 0;
-  const std::string path_ = fmt::format("{}/control_test_{}_{}.log", testing::TempDir(), ::getpid(), next_id_++);
+  const std::string path_ =
+      fmt::format("{}/control_test_{}_{}.log", testing::TempDir(), ::getpid(), next_id_++);
 };
 
 // A single-use barrier for the ranks in [first, end).
@@ -99,7 +100,7 @@ inline bool barrier(Control& control, PeerId first, PeerId end) {
 class Peers {
  public:
   explicit Peers(std::size_t peers, const std::function<void(ControlOptions&)>& adjust = {})
-      :  adjust_(adjust) {
+      : adjust_(adjust) {
     for (PeerId rank = 0; rank < peers; ++rank) {
       ControlOptions options = test_options(peers, rank, rank == 0 ? "" : controls[0]->address());
       if (adjust) adjust(options);

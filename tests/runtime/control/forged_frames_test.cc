@@ -101,7 +101,8 @@ TEST_F(ForgedFrames, EvictsDuplicateIncarnations) {
   EXPECT_EQ(rejection.code(), wire::Rejection::EVICTED) << rejection.reason();
   for (;;) {
     const wire::Frame updates = first.link.read_frame();
-    ASSERT_NE(updates.message_case(), wire::Frame::MESSAGE_NOT_SET) << "the first process was not notified of its eviction";
+    ASSERT_NE(updates.message_case(), wire::Frame::MESSAGE_NOT_SET)
+        << "the first process was not notified of its eviction";
     if (!updates.has_changes() || !updates.changes().changes(0).has_departure()) continue;
     const wire::Departure& departure = updates.changes().changes(0).departure();
     EXPECT_EQ(departure.rank(), 4u);
@@ -189,7 +190,8 @@ TEST_F(ForgedFrames, MergesChangesInAnyOrder) {
   fake.sync();
   EXPECT_EQ(history.current(), "-4.1 +4.2 -3.1 -3.5");
   EXPECT_TRUE(run[2].membership_status());
-  EXPECT_TRUE(eventually([&] { return !run[3].membership_status(); })) << "rank 3 must learn that it was evicted";
+  EXPECT_TRUE(eventually([&] { return !run[3].membership_status(); }))
+      << "rank 3 must learn that it was evicted";
   const auto roster = run.restart(3, 2);
   ASSERT_TRUE(roster) << roster.error().message;
   EXPECT_EQ(roster->peers[3].incarnation, 6u);

@@ -105,7 +105,7 @@ TEST(Churn, MembershipConverges) {
   Random random(20261122, Purpose::test);
   const auto draw = [&](std::uint32_t below) { return static_cast<PeerId>(random() % below); };
   std::vector<Incarnation> incarnations(kPeers, 1);
-  
+
   for (int round = 0; round < kRounds; ++round) {
     std::vector<PeerId> victims = {draw(3) == 0 ? draw(2) : draw(kPeers)};
     if (draw(4) == 0) victims.push_back((victims[0] + 1 + draw(kPeers - 1)) % kPeers);
@@ -122,9 +122,9 @@ TEST(Churn, MembershipConverges) {
       const Incarnation incarnation = processes.started(victim);
       ASSERT_GT(incarnation, incarnations[victim]) << "rank " << victim << ", " << processes.log_path(victim);
       incarnations[victim] = incarnation;
-      }
+    }
   }
-  
+
   std::string expected = "state";
   for (const Incarnation incarnation : incarnations) expected += " " + std::to_string(incarnation);
   for (PeerId rank = 0; rank < kPeers; ++rank) {

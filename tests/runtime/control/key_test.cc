@@ -7,9 +7,9 @@
 #include <filesystem>
 #include <fstream>
 
-#include "runtime/control/rendezvous_state.h"
 #include "runtime/control/key.h"
 #include "runtime/control/printable.h"
+#include "runtime/control/rendezvous_state.h"
 #include "runtime/control/warnings.h"
 #include "tests/runtime/control/fixture.h"
 #include "tests/runtime/control/raw_client.h"
@@ -185,18 +185,20 @@ TEST_P(DifferentKeys, FailOnlyTheClient) {
   const auto rejected = start(1, first->address(), GetParam().client)->join("");
   ASSERT_FALSE(rejected);
   EXPECT_EQ(rejected.error().code, Errc::version);
-  EXPECT_NE(rejected.error().message.find(GetParam().expected), std::string::npos) << rejected.error().message;
-  EXPECT_NE(rejected.error().message.find("GOSSAMER_KEY_FILE"), std::string::npos) << rejected.error().message;
+  EXPECT_NE(rejected.error().message.find(GetParam().expected), std::string::npos)
+      << rejected.error().message;
+  EXPECT_NE(rejected.error().message.find("GOSSAMER_KEY_FILE"), std::string::npos)
+      << rejected.error().message;
   EXPECT_TRUE(start(1, first->address(), GetParam().coordinator)->join(""));
   coordinator.join();
 }
 
-INSTANTIATE_TEST_SUITE_P(All, DifferentKeys,
-                         testing::Values(Difference{"Another", kKey, kOther,
-                                                    "this peer uses /home/b/key"},
-                                         Difference{"ClientWithoutKey", kKey, {}, "the client has none"},
-                                         Difference{"CoordinatorWithoutKey", {}, kKey, "has a different key or none"}),
-                         [](const auto& info) { return info.param.label; });
+INSTANTIATE_TEST_SUITE_P(
+    All, DifferentKeys,
+    testing::Values(Difference{"Another", kKey, kOther, "this peer uses /home/b/key"},
+                    Difference{"ClientWithoutKey", kKey, {}, "the client has none"},
+                    Difference{"CoordinatorWithoutKey", {}, kKey, "has a different key or none"}),
+    [](const auto& info) { return info.param.label; });
 
 // ---- Unauthenticated clients
 
@@ -222,13 +224,10 @@ TEST(Keyed, RevealsNothingWithoutKey) {
     client.send(bytes);
     const wire::Rejection rejection = client.rejection();
     EXPECT_EQ(rejection.code(), wire::Rejection::KEY);
-    EXPECT_EQ(
-        rejection.reason(),
-        "this run requires a key, but the client has none; set GOSSAMER_KEY_FILE");
+    EXPECT_EQ(rejection.reason(), "this run requires a key, but the client has none; set GOSSAMER_KEY_FILE");
   }
   RawClient client(run[0].address());
-  client.send(
-      std::string("\x16\x03\x01\x00\x04\x02\x00\x00\x00", 9));  // a ServerHello
+  client.send(std::string("\x16\x03\x01\x00\x04\x02\x00\x00\x00", 9));  // a ServerHello
   EXPECT_LE(client.read_all().size(), 7u) << "expected only a TLS alert";
   in_parallel(3, [&](std::size_t i) {
     EXPECT_TRUE(barrier(run[i], 0, 3));

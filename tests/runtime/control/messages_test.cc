@@ -133,9 +133,7 @@ TEST(Messages, RejectsInvalidSend) {
 TEST(Messages, ReceiveReturnsOnTimeoutOrDeath) {
   Peers run(3);
   EXPECT_TRUE(run[0].receive(150ms).empty());
-  std::thread killer([&] {
-    run.controls[1].reset();
-  });
+  std::thread killer([&] { run.controls[1].reset(); });
   EXPECT_TRUE(run[0].receive(kNever).empty());
   killer.join();
   EXPECT_EQ(run[0].deaths().size(), 1u);

@@ -80,12 +80,12 @@ std::string with_limit(int resource, rlim_t soft, rlim_t hard, const std::functi
 TEST(Preflight, RaisesOrReportsResourceLimits) {
   EXPECT_EQ(with_limit(RLIMIT_NOFILE, 100, 500, [] { return check_open_files(145); }), "");
   EXPECT_EQ(with_limit(RLIMIT_NOFILE, 100, 500,
-                  [] {
-                    rlimit limit{};
-                    (void)check_open_files(145).size();
-                    ::getrlimit(RLIMIT_NOFILE, &limit);
-                    return std::to_string(limit.rlim_cur);
-                  }),
+                       [] {
+                         rlimit limit{};
+                         (void)check_open_files(145).size();
+                         ::getrlimit(RLIMIT_NOFILE, &limit);
+                         return std::to_string(limit.rlim_cur);
+                       }),
             "500");
   EXPECT_EQ(with_limit(RLIMIT_NOFILE, 100, 500, [] { return check_open_files(300); }),
             "this process may open 500 files, but a run of 300 peers needs 964: raise the hard limit "

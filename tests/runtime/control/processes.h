@@ -111,7 +111,8 @@ class Processes {
     std::string event;
     Incarnation incarnation = 0;
     fields >> event >> addresses_[rank] >> incarnation;
-    if (event != "started") ADD_FAILURE() << "rank " << rank << " reported '" << text << "'; " << log_path(rank);
+    if (event != "started")
+      ADD_FAILURE() << "rank " << rank << " reported '" << text << "'; " << log_path(rank);
     return event == "started" ? incarnation : 0;
   }
   // The address of a peer that has started.
@@ -178,16 +179,17 @@ class Processes {
       if (!(*control)->receive(20ms).empty()) return 5;
       for (const Death& death : (*control)->deaths()) {
         emit("death " + std::to_string(death.rank) + " " + std::string(name(death.cause)) + " pid " +
-            std::to_string(death.pid) + " " + std::to_string(death.silent / 1ms));
+             std::to_string(death.pid) + " " + std::to_string(death.silent / 1ms));
         // The death of an unseen incarnation follows the death of an earlier one, with no rejoin in between.
         const bool unseen =
             death.pid == 0 && incarnations[death.rank] < 0 && death.incarnation > -incarnations[death.rank];
-        if (!unseen && incarnations[death.rank] != death.incarnation) emit("error: death of an incarnation that was not alive");
+        if (!unseen && incarnations[death.rank] != death.incarnation)
+          emit("error: death of an incarnation that was not alive");
         incarnations[death.rank] = -std::int64_t{death.incarnation};
       }
       for (const Roster::Entry& entry : (*control)->rejoined()) {
         emit("rejoined " + std::to_string(entry.rank) + " " + std::to_string(entry.incarnation) + " pid " +
-            std::to_string(entry.pid));
+             std::to_string(entry.pid));
         if (incarnations[entry.rank] > 0 || -incarnations[entry.rank] >= entry.incarnation)
           emit("error: rejoin without a preceding death");
         incarnations[entry.rank] = entry.incarnation;

@@ -121,8 +121,8 @@ TEST(Rejoin, WorksWithSingleSurvivor) {
   ASSERT_TRUE(run.restart(1, 0));
   EXPECT_EQ(run.rosters[1].peers[0].incarnation, 2u);
   EXPECT_EQ(EventHistory(run[0]).until("+1.2"), "+1.2");
-  EXPECT_TRUE(
-      eventually([history = std::make_shared<EventHistory>(run[2])] { return history->current().size() == 19; }));
+  EXPECT_TRUE(eventually(
+      [history = std::make_shared<EventHistory>(run[2])] { return history->current().size() == 19; }));
   expect_all_connected(run);
 }
 
@@ -230,8 +230,7 @@ TEST(Rejoin, TimeoutSuggestsLivePeer) {
   ASSERT_FALSE(roster);
   EXPECT_EQ(roster.error().code, Errc::timed_out);
   EXPECT_NE(error_of(roster).find(dead), std::string::npos) << error_of(roster);
-  EXPECT_NE(error_of(roster).find("use the address of a live peer"), std::string::npos)
-      << error_of(roster);
+  EXPECT_NE(error_of(roster).find("use the address of a live peer"), std::string::npos) << error_of(roster);
 }
 
 struct Mismatch {
@@ -261,17 +260,18 @@ TEST_P(IncompatibleRejoin, IsRejectedWithReason) {
 INSTANTIATE_TEST_SUITE_P(
     All, IncompatibleRejoin,
     testing::Values(Mismatch{"OtherVersion", [](ControlOptions& o) { o.software_version = "other"; },
-                           Errc::version, "version is 'other' on the joining peer but 'test' on the running peers"},
+                             Errc::version,
+                             "version is 'other' on the joining peer but 'test' on the running peers"},
                     Mismatch{"OtherConfig", [](ControlOptions& o) { o.run_hash = 0x99; }, Errc::version,
-                           "mismatch in configuration or model"},
+                             "mismatch in configuration or model"},
                     Mismatch{"NotElastic", [](ControlOptions& o) { o.elastic = false; }, Errc::version,
-                           "elastic is false on the joining peer"},
+                             "elastic is false on the joining peer"},
                     Mismatch{"RankTooLarge",
-                           [](ControlOptions& o) {
-                             o.peers = 9;
-                             o.rank = 7;
-                           },
-                           Errc::invalid_argument, "rank 7 does not exist in a run of 3 peers"}),
+                             [](ControlOptions& o) {
+                               o.peers = 9;
+                               o.rank = 7;
+                             },
+                             Errc::invalid_argument, "rank 7 does not exist in a run of 3 peers"}),
     [](const auto& info) { return info.param.label; });
 
 TEST(Rejoin, RequiresElasticRun) {
@@ -345,9 +345,7 @@ TEST(Rejoin, WakesWaitingThreads) {
   ASSERT_EQ(::poll(&waiting, 1, 20000), 1);
   ASSERT_EQ(run[0].deaths().size(), 1u);
   EXPECT_EQ(::poll(&waiting, 1, 0), 0);
-  std::thread receiver([&] {
-    EXPECT_TRUE(run[0].receive("note", kNever).empty());
-  });
+  std::thread receiver([&] { EXPECT_TRUE(run[0].receive("note", kNever).empty()); });
   ASSERT_TRUE(run.restart(2, 1));
   receiver.join();
   ASSERT_EQ(::poll(&waiting, 1, 20000), 1);

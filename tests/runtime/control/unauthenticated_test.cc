@@ -44,7 +44,8 @@ const std::vector<InvalidCase>& invalid_inputs() {
       {"an oversized chunk", header(kMagic, 2, 1u << 30) + std::string(10000, 'x'),
        "a chunk of 1073741824 bytes"},
       {"a body that does not parse", header(kMagic, 4, 0) + "\xff\xff\xff\xff", "cannot parse"},
-      {"a message from a newer version", header(kMagic, 4, 0) + std::string("\xfa\x3e\x01\x41", 4), "unknown message type"},
+      {"a message from a newer version", header(kMagic, 4, 0) + std::string("\xfa\x3e\x01\x41", 4),
+       "unknown message type"},
       {"an empty frame", header(kMagic, 0, 0), "unknown message type"},
       {"an unexpected message", ping(), "neither Join nor Hello"},
       {"a ping with a payload", header(kMagic, 2, 8) + std::string("\x42\x00", 2) + std::string(8, 'x'),
@@ -61,7 +62,8 @@ TEST(InvalidInput, IsRejectedDuringRun) {
     RawClient client(run[0].address());
     client.send(bad.bytes);
     const wire::Rejection rejection = client.rejection();
-    EXPECT_NE(rejection.reason().find(bad.expected), std::string::npos) << bad.label << ": " << rejection.reason();
+    EXPECT_NE(rejection.reason().find(bad.expected), std::string::npos)
+        << bad.label << ": " << rejection.reason();
     EXPECT_EQ(run.log.problems(), problems + 1) << bad.label;
   }
   in_parallel(3, [&](std::size_t i) {

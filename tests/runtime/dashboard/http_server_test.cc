@@ -102,7 +102,8 @@ TEST_F(HttpServerTest, RequiresToken) {
   EXPECT_THAT(fetch(get("/secret", "localhost", "Authorization: Basic 0123456789abcdef\r\n")),
               StartsWith("HTTP/1.1 401"));
   EXPECT_THAT(fetch(get("/secret?a=b&token=0123456789abcdef", "n1")), HasSubstr("confidential"));
-  EXPECT_THAT(fetch(get("/secret", "n1", "Authorization: Bearer 0123456789abcdef\r\n")), HasSubstr("confidential"));
+  EXPECT_THAT(fetch(get("/secret", "n1", "Authorization: Bearer 0123456789abcdef\r\n")),
+              HasSubstr("confidential"));
 }
 
 TEST_F(HttpServerTest, SurvivesMalformedRequests) {

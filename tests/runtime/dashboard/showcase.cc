@@ -34,9 +34,9 @@ StatusReport status_report_of(const Topology& topology, PeerId peer, double seco
   const auto whole = static_cast<std::uint64_t>(step);
   const PeerId slow = static_cast<PeerId>(topology.peer_count() / 3);
   StatusReport status_report{.step = whole,
-              .round = whole,
-              .seconds = seconds,
-              .loss = loss_at(step) * (1 + 0.2 * noise(peer, whole))};
+                             .round = whole,
+                             .seconds = seconds,
+                             .loss = loss_at(step) * (1 + 0.2 * noise(peer, whole))};
   status_report.wait_s = seconds * (peer == slow ? 0.02 : 0.12 + 0.1 * noise(peer, 7));
   for (Round round = whole < topology.period() ? 0 : whole - topology.period(); round <= whole; ++round) {
     const Neighbourhood edges = topology.at(round, peer);
@@ -54,7 +54,8 @@ StatusReport status_report_of(const Topology& topology, PeerId peer, double seco
     return edge.peer == n * 5 / 8 ? n : std::min(offset, n - offset);  // skip the dead peer
   };
   if (!edges.in.empty()) status_report.waiting_for = {std::ranges::min(edges.in, {}, distance).peer};
-  if (!status_report.waiting_for.empty() && status_report.waiting_for.front() == slow) status_report.staleness[slow] = 9;
+  if (!status_report.waiting_for.empty() && status_report.waiting_for.front() == slow)
+    status_report.staleness[slow] = 9;
   return status_report;
 }
 
@@ -67,15 +68,15 @@ int main(int argc, char** argv) {
   const auto topology = make_topology(spec);
   if (!topology) return fmt::print(stderr, "{}\n", topology.error().message), 2;
   RunInfo info{.name = "digits-choco",
-                 .algorithm = "choco-sgd",
-                 .codec = "qsgd, 4 bits",
-                 .transport = "ucx",
-                 .topology = topology->get(),
-                 .parameters = 17226,
-                 .steps = kSteps,
-                 .epochs = 30,
-                 .out = "",
-                 .stall = std::chrono::seconds(5)};
+               .algorithm = "choco-sgd",
+               .codec = "qsgd, 4 bits",
+               .transport = "ucx",
+               .topology = topology->get(),
+               .parameters = 17226,
+               .steps = kSteps,
+               .epochs = 30,
+               .out = "",
+               .stall = std::chrono::seconds(5)};
   for (std::size_t peer = 0; peer < spec.peers; ++peer) {
     info.hosts.push_back(fmt::format("n{}", peer * 4 / spec.peers + 1));
     info.present.push_back(true);
@@ -109,21 +110,18 @@ int main(int argc, char** argv) {
   const auto pass = [] { std::this_thread::sleep_for(std::chrono::milliseconds(1200)); };
   if (scene == "stalled") {
     const PeerId slow = static_cast<PeerId>(spec.peers / 3), dead = static_cast<PeerId>(spec.peers * 5 / 8);
-    page.event({Event::Kind::died, 1,
-                "lost peer 1 on n1 (pid 4711): connection reset; training continues"});
+    page.event({Event::Kind::died, 1, "lost peer 1 on n1 (pid 4711): connection reset; training continues"});
     pass();
     page.event({Event::Kind::returned, 1, "peer 1 restarted: pid 4790 on n1, incarnation 2", "n1"});
     pass();
     page.event({Event::Kind::entered, 1, "peer 1 rejoined"});
     pass();
     if (spec.peers > 4)
-      page.event(
-          {Event::Kind::died, dead,
-           fmt::format("lost peer {} on {} (pid 4712): heartbeat timeout; training continues", dead,
-                       info.hosts[dead])});
+      page.event({Event::Kind::died, dead,
+                  fmt::format("lost peer {} on {} (pid 4712): heartbeat timeout; training continues", dead,
+                              info.hosts[dead])});
     pass();
-    page.stall(fmt::format("round 1130: peers 1 and 3 are waiting for peer {} ({})", slow,
-                           info.hosts[slow]),
+    page.stall(fmt::format("round 1130: peers 1 and 3 are waiting for peer {} ({})", slow, info.hosts[slow]),
                false);
   }
   if (scene == "ended") {

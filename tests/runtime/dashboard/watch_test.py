@@ -142,7 +142,9 @@ def test_page_follows_run_to_completion():
         )
         with run.paused(4):
             expect_page(
-                tab, f"/^Round [0-9]+: peers 3 and 5 are waiting for peer 4 /.test({BANNER})", "which peer is paused"
+                tab,
+                f"/^Round [0-9]+: peers 3 and 5 are waiting for peer 4 /.test({BANNER})",
+                "which peer is paused",
             )
             expect_page(
                 tab,

@@ -132,7 +132,9 @@ TEST_F(Launch, SucceedsIfAllChildrenSucceed) {
 }
 
 TEST_F(Launch, ReportsFailureAndStopsOthers) {
-  const auto report = launch(shells({"exec sleep 30", "echo no such data >&2; exit 3", "exec sleep 30"}), frozen_clock_).value();
+  const auto report =
+      launch(shells({"exec sleep 30", "echo no such data >&2; exit 3", "exec sleep 30"}), frozen_clock_)
+          .value();
   ASSERT_TRUE(report.failed);
   EXPECT_EQ(*report.failed, 1u);
   EXPECT_EQ(report.exit_code, 3);
@@ -159,7 +161,10 @@ TEST_F(Launch, PrefersRootCauseOverSecondaryFailure) {
 
 // Stopping the aborting peer while it notifies the others would change its exit code.
 TEST_F(Launch, WaitsForAbortingPeer) {
-  const auto report = launch(shells({"trap 'exit 130' TERM; sleep 0.3 & wait; exit 2", "exit 11", "exec sleep 30"}), frozen_clock_).value();
+  const auto report =
+      launch(shells({"trap 'exit 130' TERM; sleep 0.3 & wait; exit 2", "exit 11", "exec sleep 30"}),
+             frozen_clock_)
+          .value();
   EXPECT_EQ(report.statuses[2].signal, SIGTERM);
   ASSERT_TRUE(report.failed);
   EXPECT_EQ(*report.failed, 0u) << report.message;
@@ -167,10 +172,10 @@ TEST_F(Launch, WaitsForAbortingPeer) {
 }
 
 TEST_F(Launch, WaitsForFailingUserProgram) {
-  LaunchOptions options = shells(
-      {"echo peer 1 is gone >&2; exit 5",
-       "while ! grep -q gone $TEST_DIR/lines; do sleep 0.02; done; sleep 0.3; echo 'ValueError: x' >&2; exit 1",
-       "exec sleep 30"});
+  LaunchOptions options = shells({"echo peer 1 is gone >&2; exit 5",
+                                  "while ! grep -q gone $TEST_DIR/lines; do sleep 0.02; done; sleep 0.3; "
+                                  "echo 'ValueError: x' >&2; exit 1",
+                                  "exec sleep 30"});
   options.user_program = true;
   const auto report = launch(options, frozen_clock_);
   ASSERT_TRUE(report);
@@ -197,8 +202,7 @@ TEST_F(Launch, KillsChildAfterStopTimeout) {
   EXPECT_GE(seconds(clock_.now() - begin), 0.3);
   EXPECT_TRUE(report.statuses[0].killed);
   EXPECT_EQ(report.exit_code, 2);
-  EXPECT_NE(report.message.find("1 of 2 peers did not stop within 0.3 s and were killed"),
-            std::string::npos)
+  EXPECT_NE(report.message.find("1 of 2 peers did not stop within 0.3 s and were killed"), std::string::npos)
       << report.message;
 }
 
@@ -266,9 +270,11 @@ TEST_F(Launch, ElasticRunRespectsRestartLimit) {
   EXPECT_EQ(report.statuses[1].restarts, 2u);
   EXPECT_EQ(report.statuses[1].code, 4);
   EXPECT_EQ(report.message,
-            "peer 1 exited with code 4: operating system error (disk, permissions, limits); last output: out of luck (restarted 2 times)");
+            "peer 1 exited with code 4: operating system error (disk, permissions, limits); last output: out "
+            "of luck (restarted 2 times)");
   const std::string text = lines();
-  for (const char* line : {"gossamer: peer 1 exited with code 4: operating system error (disk, permissions, limits); restarting it in 0.15 s (attempt 1 of 2)\n",
+  for (const char* line : {"gossamer: peer 1 exited with code 4: operating system error (disk, permissions, "
+                           "limits); restarting it in 0.15 s (attempt 1 of 2)\n",
                            "(attempt 2 of 2)\n", "not restarting it (membership.restarts: 2)\n"})
     EXPECT_NE(text.find(line), std::string::npos) << line << " is not in\n" << text;
 }
@@ -370,7 +376,8 @@ class LaunchProcess : public Launch {
 TEST_F(Launch, SendsRequestHeartbeatAndSignalToHost) {
   LaunchOptions options = shells(
       {"read request; echo $request > $TEST_DIR/request; head -c 2 | od -An -tu1 > $TEST_DIR/bytes; exit 130",
-       "until [ -s $TEST_DIR/request ]; do sleep 0.02; done; sleep 0.2; echo connection closed >&2; exit 255"});
+       "until [ -s $TEST_DIR/request ]; do sleep 0.02; done; sleep 0.2; echo connection closed >&2; exit "
+       "255"});
   options.hosts = {{"n1", "do this\n"}, {"n2", "\n"}};
   const auto report = launch(options, clock_);
   ASSERT_TRUE(report) << report.error().message;
@@ -444,7 +451,8 @@ TEST_F(LaunchProcess, ChildrenDieWithLauncher) {
 }
 
 TEST_F(LaunchProcess, CtrlCStopsChildrenGracefully) {
-  start({"trap 'echo 1 . > $TEST_DIR/asked; exit 0' TERM; echo $$ . > $TEST_DIR/a; while :; do sleep 0.02; done"},
+  start({"trap 'echo 1 . > $TEST_DIR/asked; exit 0' TERM; echo $$ . > $TEST_DIR/a; while :; do sleep 0.02; "
+         "done"},
         std::chrono::seconds(5));
   ASSERT_TRUE(eventually([&] { return number("a") > 0; }));
   ::kill(launcher_, SIGINT);

@@ -91,7 +91,8 @@ TEST(RecordLine, RejectsWrongTypes) {
                            R"({"peer":4294967296})", R"({"staleness":[]})", R"({"staleness":{"x":1}})",
                            R"({"staleness":{"1":-1}})", R"({} {})"})
     EXPECT_FALSE(parse_record(line)) << line;
-  EXPECT_THAT(parse_record(R"({"step":-1})").error().message, HasSubstr("'step' should be a non-negative integer"));
+  EXPECT_THAT(parse_record(R"({"step":-1})").error().message,
+              HasSubstr("'step' should be a non-negative integer"));
   EXPECT_THAT(parse_record("{\"a\":" + std::string(1'000'000, '[')).error().code, Errc::corrupt);
 }
 

@@ -15,7 +15,7 @@ class StallDetection : public testing::Test {
  protected:
   void status_report(PeerId peer, Round round, double waiting_s, std::vector<PeerId> waiting_for = {}) {
     stalls_.update(peer, {.round = round, .waiting_s = waiting_s, .waiting_for = std::move(waiting_for)},
-                  now_);
+                   now_);
   }
   // Peer 4 stops reporting. Its neighbours block on it, and their neighbours block on them.
   void peer_4_is_slow_for(int duration_s) {
@@ -34,11 +34,13 @@ class StallDetection : public testing::Test {
     collect_message();
   }
   void collect_message() {
-    if (const auto message = stalls_.next_message(now_)) reported_.push_back((message->over ? "over: " : "") + message->text);
+    if (const auto message = stalls_.next_message(now_))
+      reported_.push_back((message->over ? "over: " : "") + message->text);
   }
 
   Time now_{1'000'000'000'000};
-  StallDetector stalls_{0, 5 * kSecond, kSecond, [](PeerId peer) { return fmt::format("n{}", peer / 2 + 1); }};
+  StallDetector stalls_{0, 5 * kSecond, kSecond,
+                        [](PeerId peer) { return fmt::format("n{}", peer / 2 + 1); }};
   std::vector<std::string> reported_;
 };
 
@@ -49,7 +51,7 @@ TEST_F(StallDetection, ReportsEndOfWaitChain) {
   peer_4_is_slow_for(30);
   all_running(317);
   EXPECT_EQ(reported_, Lines({"round 315: peers 3 and 5 are waiting for peer 4 (n3), last seen 5 s ago",
-                          "over: round 315 continued after 31.0 s"}));
+                              "over: round 315 continued after 31.0 s"}));
 }
 
 TEST_F(StallDetection, IgnoresShortWait) {
@@ -95,7 +97,8 @@ TEST_F(StallDetection, ReportsLastPeerAtBarrier) {
   all_running(99);
   for (const PeerId peer : {0, 1, 2, 3, 4, 5, 7}) status_report(peer, 100, 6);
   collect_message();
-  EXPECT_EQ(reported_, Lines({"round 100: peers 0, 1, 2 and 4 others are waiting for peer 6 (n4), last seen 0 s ago"}));
+  EXPECT_EQ(reported_,
+            Lines({"round 100: peers 0, 1, 2 and 4 others are waiting for peer 6 (n4), last seen 0 s ago"}));
 }
 
 TEST_F(StallDetection, ReportsSeveralStragglers) {
@@ -106,8 +109,8 @@ TEST_F(StallDetection, ReportsSeveralStragglers) {
   status_report(5, 10, 6, {4, 6});
   status_report(7, 10, 6, {6});
   collect_message();
-  EXPECT_EQ(reported_,
-            Lines({"round 10: peers 1 and 3 are waiting for peer 2 (n2), last seen 6 s ago; peers 4 and 6 are also blocking other peers"}));
+  EXPECT_EQ(reported_, Lines({"round 10: peers 1 and 3 are waiting for peer 2 (n2), last seen 6 s ago; peers "
+                              "4 and 6 are also blocking other peers"}));
 }
 
 TEST_F(StallDetection, DetectsDeadlock) {

@@ -40,7 +40,8 @@ constexpr bool same_signature(ncclResult_t (*)(Real...), int (*)(Own...)) {
 }
 namespace gossamer::nccl {
 #define COMPARE(name, parameters) \
-  static_assert(same_signature(static_cast<decltype(&::name)>(nullptr), static_cast<int(*) parameters>(nullptr)));
+  static_assert(                  \
+      same_signature(static_cast<decltype(&::name)>(nullptr), static_cast<int(*) parameters>(nullptr)));
 GOSSAMER_NCCL_FUNCTIONS(COMPARE)
 #undef COMPARE
 }  // namespace gossamer::nccl
@@ -132,8 +133,8 @@ void run(void* data) {
   }
 }
 
-int enqueue_call(void* communicator, Kind kind, const void* from, void* to, std::size_t count, int type, int root,
-        void* stream) {
+int enqueue_call(void* communicator, Kind kind, const void* from, void* to, std::size_t count, int type,
+                 int root, void* stream) {
   auto* const self = static_cast<Communicator*>(communicator);
   if (self == nullptr || type != nccl::kFloat32 || root < 0 || root >= self->ranks) return kInvalidArgument;
   if (self->inside.exchange(1) != 0) return kInvalidUsage;  // concurrent call

@@ -84,8 +84,7 @@ void load_fake_nccl() {
           },
   };
   void* const library = ::dlopen("libnccl.so.2", RTLD_NOW | RTLD_LOCAL);
-  GOSSAMER_CHECK(library != nullptr,
-                 "the fake NCCL is not built: ninja tests/runtime/node/libnccl.so.2");
+  GOSSAMER_CHECK(library != nullptr, "the fake NCCL is not built: ninja tests/runtime/node/libnccl.so.2");
   auto* const use = reinterpret_cast<decltype(&fake_nccl_use)>(::dlsym(library, "fake_nccl_use"));
   GOSSAMER_CHECK(use != nullptr,
                  "this is the real NCCL; set LD_LIBRARY_PATH as tests/runtime/node/meson.build does");
@@ -119,8 +118,8 @@ struct Member {
 };
 
 // Runs the body in the four processes of one node.
-std::vector<ProcessOutput> on_a_node(const std::function<Result<std::string>(Member&, std::size_t rank)>& body,
-                            std::size_t size = 4) {
+std::vector<ProcessOutput> on_a_node(
+    const std::function<Result<std::string>(Member&, std::size_t rank)>& body, std::size_t size = 4) {
   const std::string name = unique_name();
   return run_processes(size, [&](std::size_t rank) -> std::string {
     auto member = Member::join(name, rank, size);
@@ -171,7 +170,6 @@ TEST_P(NodeOfLength, AveragesGathersAndBroadcasts) {
 }
 
 TEST(Node, KilledProcessUnblocksOthers) {
-  
   const auto outputs = on_a_node([](Member& member, std::size_t rank) -> Result<std::string> {
     Buffer<float> vector(&member.stream, 1000);
     GOSSAMER_TRY(member.group->average(vector.span(), &member.stream));
@@ -182,7 +180,7 @@ TEST(Node, KilledProcessUnblocksOthers) {
     GOSSAMER_TRY(member.group->check());
     return "the failure was not detected";
   });
-  
+
   EXPECT_EQ(outputs[2].signal, SIGKILL);
   for (const std::size_t rank : {0, 1, 3})
     EXPECT_TRUE(outputs[rank].text.starts_with("process 2 of this node (pid "))
@@ -201,7 +199,8 @@ TEST(Node, MismatchedOperationsFailEverywhere) {
     if (again) return "the group is still usable";
     return good ? "no error" : good.error().message;
   });
-  for (const ProcessOutput& each : outputs) EXPECT_NE(each.text.find("invalid usage"), std::string::npos) << each.text;
+  for (const ProcessOutput& each : outputs)
+    EXPECT_NE(each.text.find("invalid usage"), std::string::npos) << each.text;
 }
 
 TEST(Node, RejectsVectorsInHostMemory) {
@@ -211,7 +210,8 @@ TEST(Node, RejectsVectorsInHostMemory) {
     member.leave();
     return done ? "no error" : done.error().message;
   });
-  for (const ProcessOutput& each : outputs) EXPECT_NE(each.text.find("invalid argument"), std::string::npos) << each.text;
+  for (const ProcessOutput& each : outputs)
+    EXPECT_NE(each.text.find("invalid argument"), std::string::npos) << each.text;
 }
 
 TEST(Node, RejectsMixedNcclVersions) {
@@ -243,8 +243,8 @@ TEST(Node, ExplainsMissingOrOldNccl) {
 TEST(Node, ReportsMissingProcesses) {
   const std::string name = unique_name();
   const auto outputs = run_processes(2, [&](std::size_t rank) -> std::string {
-    const auto members = NodeMembers::join(
-        {.name = name, .rank = rank, .size = 3, .timeout = std::chrono::milliseconds(300)});
+    const auto members =
+        NodeMembers::join({.name = name, .rank = rank, .size = 3, .timeout = std::chrono::milliseconds(300)});
     return members ? "met" : members.error().message;
   });
   EXPECT_EQ(outputs[0].text.find("1 of the 3 processes of this node did not join within 0.3 s"), 0)

@@ -4,9 +4,9 @@
 #include <cmath>
 
 #include "base/random.h"
+#include "base/text.h"
 #include "runtime/report/axis.h"
 #include "runtime/report/series.h"
-#include "base/text.h"
 
 namespace gossamer {
 namespace {

@@ -11,9 +11,9 @@
 namespace gossamer {
 namespace {
 
-using test::sample_run;
 using test::extract_svgs;
 using test::find_xml_error;
+using test::sample_run;
 using testing::HasSubstr;
 using testing::Not;
 
@@ -60,7 +60,7 @@ TEST(Report, ShowsSummary) {
   EXPECT_THAT(page, HasSubstr("width:20.0%"));  // waiting
   EXPECT_THAT(page, HasSubstr("algorithm: d-psgd\n"));
   EXPECT_THAT(page, HasSubstr("prefers-color-scheme: dark"));
-  EXPECT_EQ(extract_svgs(page).size(), 9u + 5u);               // three charts by three axes; five swatches
+  EXPECT_EQ(extract_svgs(page).size(), 9u + 5u);          // three charts by three axes; five swatches
   EXPECT_EQ(count(page, "data-name=\"peer 3\" d="), 9u);  // one line per peer in each
   EXPECT_EQ(count(page, "data-name=\"mean of peers\" d="), 9u);
 }

@@ -44,8 +44,8 @@ class BarrierGroup {
           next = i;
       const Envelope envelope = std::move(in_flight_[next]);
       in_flight_.erase(in_flight_.begin() + static_cast<std::ptrdiff_t>(next));
-      EXPECT_TRUE(
-          barriers_[envelope.message.to].receive(envelope.from, envelope.message.topic, envelope.message.bytes));
+      EXPECT_TRUE(barriers_[envelope.message.to].receive(envelope.from, envelope.message.topic,
+                                                         envelope.message.bytes));
       if (random.below(10) == 0) return;
     }
   }

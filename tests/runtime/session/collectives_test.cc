@@ -85,7 +85,8 @@ TEST(Collectives, MismatchedCallsFailOnAllPeers) {
     });
     for (const auto& result : results) {
       ASSERT_FALSE(result) << mismatch;
-      EXPECT_NE(result.error().message.find("the same collective calls"), std::string::npos) << mismatch << ": " << result.error().message;
+      EXPECT_NE(result.error().message.find("the same collective calls"), std::string::npos)
+          << mismatch << ": " << result.error().message;
     }
   }
 }
@@ -99,17 +100,19 @@ TEST(Collectives, ElasticBroadcastSurvivesRelayFailure) {
   constexpr std::size_t kFloats = 3'000'000;
   ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
   exchange.membership.mode = MembershipMode::elastic;
-  const auto results = run_peers(exchange, kFloats, [&](Session& session) -> Result<> {
-    std::vector<float> model(kFloats, session.rank() == 0 ? 7 : 0);
-    if (session.rank() == 1) watched = model.data();
-    testing_support::ModelAt state{std::span(model)};
-    GOSSAMER_TRY(session.start(state));
-    EXPECT_TRUE(model == std::vector<float>(kFloats, 7));
-    GOSSAMER_TRY(session.finish(std::span(model), 0));
-    GOSSAMER_TRY_ASSIGN(const auto gathered, session.all_gather("x"));
-    EXPECT_EQ(gathered, (std::vector<std::string>{"x", "", "x"}));
-    return session.leave();
-  }, {.observer = &observer});
+  const auto results = run_peers(exchange, kFloats,
+                                 [&](Session& session) -> Result<> {
+                                   std::vector<float> model(kFloats, session.rank() == 0 ? 7 : 0);
+                                   if (session.rank() == 1) watched = model.data();
+                                   testing_support::ModelAt state{std::span(model)};
+                                   GOSSAMER_TRY(session.start(state));
+                                   EXPECT_TRUE(model == std::vector<float>(kFloats, 7));
+                                   GOSSAMER_TRY(session.finish(std::span(model), 0));
+                                   GOSSAMER_TRY_ASSIGN(const auto gathered, session.all_gather("x"));
+                                   EXPECT_EQ(gathered, (std::vector<std::string>{"x", "", "x"}));
+                                   return session.leave();
+                                 },
+                                 {.observer = &observer});
   EXPECT_FALSE(results[1]);
   for (const PeerId rank : {0, 2}) EXPECT_TRUE(results[rank]) << results[rank].error().message;
 }

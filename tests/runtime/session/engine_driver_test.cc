@@ -85,7 +85,6 @@ TEST(EngineDriver, SpinningIsBounded) {
   auto guard = driver.lock();
   ASSERT_TRUE(driver.wait(guard));
   EXPECT_EQ(network.engine(0).open_rounds(), 1u);
-  
 }
 
 }  // namespace

@@ -111,8 +111,8 @@ std::vector<Kind> kinds() {
 
 struct Invariants {
   std::uint64_t exchanges = 0;
-  double drift = 0;        // relative error of the sum of all models, in the worst coordinate
-  double weights = 0;      // sum of the push-sum weights
+  double drift = 0;                   // relative error of the sum of all models, in the worst coordinate
+  double weights = 0;                 // sum of the push-sum weights
   std::size_t diverged_replicas = 0;  // replicas that differ between both ends
 };
 
@@ -128,8 +128,9 @@ Invariants exchange(const Kind& kind, std::uint64_t wanted, bool drops_one = fal
                                 MixerSetup ours = setup;
                                 ours.step_size = kind.step_size;
                                 ours.verify_replicas = kind.algorithm == "choco-sgd";
-                                return std::make_unique<DelayedMixer>(make_mixer(kind.algorithm, ours).value(),
-                                                              setup.self, drops_one && setup.self == 2);
+                                return std::make_unique<DelayedMixer>(
+                                    make_mixer(kind.algorithm, ours).value(), setup.self,
+                                    drops_one && setup.self == 2);
                               }});
   network.randomise(5);
   const bool asynchronous = network.mixer(0).traits().asynchronous, push_sum = kind.algorithm == "sgp";
@@ -159,8 +160,7 @@ Invariants exchange(const Kind& kind, std::uint64_t wanted, bool drops_one = fal
     const auto wait_for = [&](auto&& holds) -> Result<> {
       auto guard = driver.lock();
       while (!holds()) {
-        if (failed || std::chrono::steady_clock::now() > until)
-          return fail(Errc::timed_out, "no progress");
+        if (failed || std::chrono::steady_clock::now() > until) return fail(Errc::timed_out, "no progress");
         GOSSAMER_TRY(driver.wait(guard));
       }
       return {};

@@ -253,7 +253,8 @@ TEST(Session, SupportsUnevenStepCounts) {
       rounds[session.rank()] = session.stats().rounds;
       return session.leave();
     });
-    EXPECT_TRUE(exchange.synchronization.mode == Synchronization::async || rounds == std::vector<Round>(4, 15))
+    EXPECT_TRUE(exchange.synchronization.mode == Synchronization::async ||
+                rounds == std::vector<Round>(4, 15))
         << algorithm;
   }
 }
@@ -368,7 +369,9 @@ TEST(Session, UnmatchedAverageFails) {
     });
     std::string outcome;
     for (const auto& result : results) outcome += result ? "no error\n" : result.error().message + "\n";
-    EXPECT_NE(outcome.find("peer 0 called average() of 2 elements at step " + std::to_string(unmatched_step)), std::string::npos) << outcome;
+    EXPECT_NE(outcome.find("peer 0 called average() of 2 elements at step " + std::to_string(unmatched_step)),
+              std::string::npos)
+        << outcome;
     EXPECT_EQ(outcome.find("no error"), std::string::npos) << outcome;
   }
 }

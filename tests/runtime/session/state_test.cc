@@ -178,7 +178,8 @@ void expect_fresh_start(const ExchangeOptions& exchange, float spread) {
       return end(session, model);
     });
   }
-  for (PeerId peer = 0; peer < 4; ++peer) EXPECT_EQ(results[0][peer].model, results[1][peer].model) << "peer " << peer;
+  for (PeerId peer = 0; peer < 4; ++peer)
+    EXPECT_EQ(results[0][peer].model, results[1][peer].model) << "peer " << peer;
 }
 
 TEST_P(Reanchor, ForgetsHistory) { expect_fresh_start(exchange_for(GetParam()), 0); }
@@ -217,7 +218,8 @@ TEST(AlgorithmStateLoad, RejectsOtherTopologyWithoutEffect) {
       if (family == "path") {
         Reader reader(states[session.rank()].view());
         const auto loaded = session.load(reader);
-        EXPECT_TRUE(!loaded && loaded.error().message.find("was 'ring' and is now 'path'") != std::string::npos);
+        EXPECT_TRUE(!loaded &&
+                    loaded.error().message.find("was 'ring' and is now 'path'") != std::string::npos);
       }
       GOSSAMER_TRY(train(session, model, 0, 3));
       GOSSAMER_TRY(session.save(std::span(model), kLr, states[session.rank()]));
@@ -261,8 +263,7 @@ TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
             std::string::npos);
   EXPECT_NE(load(kFloats + 1, [&](PeerId p) { return late[p]; }).find("saved with a different configuration"),
             std::string::npos);
-  EXPECT_NE(load(kFloats, [&](PeerId) { return std::string("short"); }).find("truncated"),
-            std::string::npos);
+  EXPECT_NE(load(kFloats, [&](PeerId) { return std::string("short"); }).find("truncated"), std::string::npos);
 }
 
 }  // namespace

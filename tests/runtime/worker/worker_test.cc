@@ -28,22 +28,28 @@ struct Script final : TrainingState {
                      {"bf16", "BF16", {}, std::as_bytes(std::span(&bf16, 1)), MemoryKind::host, true},
                      {"fp16", "F16", {}, std::as_bytes(std::span(&fp16, 1)), MemoryKind::host, true}},
                     std::as_bytes(std::span(note))};
-    if (with_parameters) state.tensors.push_back({"weights", "F32", {weights.size()}, std::as_bytes(std::span(weights)), MemoryKind::host, true});
+    if (with_parameters)
+      state.tensors.push_back(
+          {"weights", "F32", {weights.size()}, std::as_bytes(std::span(weights)), MemoryKind::host, true});
     return state;
   }
 
   Result<> load(const StateDict& state, StateSource) override {
-    const std::map<std::string, void*> targets = {{"weights", weights.data()}, {"momentum", momentum.data()}, {"bf16", &bf16}, {"fp16", &fp16}};
-    for (const StateTensor& tensor : state.tensors) std::memcpy(targets.at(tensor.name), tensor.bytes.data(), tensor.bytes.size());
+    const std::map<std::string, void*> targets = {
+        {"weights", weights.data()}, {"momentum", momentum.data()}, {"bf16", &bf16}, {"fp16", &fp16}};
+    for (const StateTensor& tensor : state.tensors)
+      std::memcpy(targets.at(tensor.name), tensor.bytes.data(), tensor.bytes.size());
     note = string_of(state.metadata);
     return {};
   }
 
   Result<> train(Worker& worker, int steps, float lr = 0.1f) {
     for (std::vector<float> gradient(momentum.size()); steps > 0; --steps) {
-      for (std::size_t i = 0; i < gradient.size(); ++i) gradient[i] = weights[i] - static_cast<float>(rank + i);
+      for (std::size_t i = 0; i < gradient.size(); ++i)
+        gradient[i] = weights[i] - static_cast<float>(rank + i);
       GOSSAMER_TRY(worker.session().gradient(std::span(gradient), lr));
-      for (std::size_t i = 0; i < gradient.size(); ++i) weights[i] -= lr * (momentum[i] = momentum[i] / 2 + gradient[i]);
+      for (std::size_t i = 0; i < gradient.size(); ++i)
+        weights[i] -= lr * (momentum[i] = momentum[i] / 2 + gradient[i]);
       GOSSAMER_TRY(worker.step(lr, 1));
     }
     return {};
@@ -62,7 +68,8 @@ class WorkerTest : public testing::Test {
 
   // Returns each peer's error message, which is empty on success.
   std::vector<std::string> run(const std::string& yaml, std::size_t peers, const Body& body) {
-    const auto config = parse_run_config(yaml, "test", {.peers = peers, .transport = "loopback", .external_loop = true});
+    const auto config =
+        parse_run_config(yaml, "test", {.peers = peers, .transport = "loopback", .external_loop = true});
     if (!config) return {config.error().message};
     const ReservedPort port = reserve_port().value();
     const auto hub = std::make_shared<LoopbackHub>();
@@ -72,8 +79,12 @@ class WorkerTest : public testing::Test {
       Script script;
       script.rank = rank;
       script.weights.resize(size_);
-      Worker worker(*config, {.session = {.rank = rank, .rendezvous = fmt::format("127.0.0.1:{}", port.number), .hub = hub},
-                              .layout = Layout::flat(size_), .reporter = {.out = output_dir_}}, clock, log);
+      Worker worker(
+          *config,
+          {.session = {.rank = rank, .rendezvous = fmt::format("127.0.0.1:{}", port.number), .hub = hub},
+           .layout = Layout::flat(size_),
+           .reporter = {.out = output_dir_}},
+          clock, log);
       Result<> status = worker.join();
       if (status) status = worker.start(script);
       if (status) status = body(worker, script);
@@ -92,9 +103,13 @@ class WorkerTest : public testing::Test {
     return errors;
   }
 
-  void must_run(const std::string& yaml, std::size_t peers, const Body& body) { EXPECT_THAT(run(yaml, peers, body), Each("")) << yaml; }
+  void must_run(const std::string& yaml, std::size_t peers, const Body& body) {
+    EXPECT_THAT(run(yaml, peers, body), Each("")) << yaml;
+  }
 
-  std::string root(const Script& script) const { return dir_ / (local_disks_ ? std::to_string(script.rank) : "shared"); }
+  std::string root(const Script& script) const {
+    return dir_ / (local_disks_ ? std::to_string(script.rank) : "shared");
+  }
 
   // Saves three peers at step 7 into `saved_`, and their weights 9 steps later into `continued_`.
   void save(const std::string& yaml) {
@@ -115,13 +130,15 @@ class WorkerTest : public testing::Test {
   void expect_averaged(const std::string& yaml, std::size_t peers, const std::vector<PeerId>& sources) {
     std::vector<float> mean(size_);
     for (const PeerId source : sources)
-      for (std::size_t i = 0; i < size_; ++i) mean[i] += saved_[source].weights[i] / static_cast<float>(sources.size());
+      for (std::size_t i = 0; i < size_; ++i)
+        mean[i] += saved_[source].weights[i] / static_cast<float>(sources.size());
     must_run(yaml, peers, [&](Worker& worker, Script& script) -> Result<> {
       GOSSAMER_TRY_ASSIGN(const StateSource source, worker.resume(root(script)));
       EXPECT_EQ(source, StateSource::averaged);
       EXPECT_EQ(worker.steps(), 7u);
       EXPECT_EQ(script.note, "epoch 3");
-      EXPECT_TRUE(std::ranges::any_of(sources, [&](PeerId peer) { return saved_[peer].momentum == script.momentum; }));
+      EXPECT_TRUE(std::ranges::any_of(sources,
+                                      [&](PeerId peer) { return saved_[peer].momentum == script.momentum; }));
       if (sources.size() == 3) {
         EXPECT_EQ(script.bf16, 0x4040);  // 3
         EXPECT_EQ(script.fp16, 0x4200);
@@ -183,7 +200,8 @@ TEST_F(WorkerTest, UnusableCheckpointIsAnError) {
   };
   must_run(kChoco, 3, resume);
   save(kChoco);
-  for (int peer = 0; peer < 3; ++peer) test::put(dir_ / fmt::format("shared/7/peer-{}.safetensors", peer), "garbage");
+  for (int peer = 0; peer < 3; ++peer)
+    test::put(dir_ / fmt::format("shared/7/peer-{}.safetensors", peer), "garbage");
   EXPECT_THAT(run(kChoco, 3, resume), Each(HasSubstr("none is usable")));
   test::put(dir_ / "shared/7/manifest.json", "{");
   EXPECT_THAT(run(kChoco, 3, resume), Each(HasSubstr("manifest.json is damaged")));
@@ -240,7 +258,9 @@ TEST_F(WorkerTest, RejoiningPeerReceivesStateAndStepOfResumedRun) {
 }
 
 TEST_F(WorkerTest, DetectsDivergedReplicas) {
-  must_run("algorithm: all-reduce", 3, [](Worker& worker, Script& script) { return script.train(worker, 5 + static_cast<int>(script.rank)); });
+  must_run("algorithm: all-reduce", 3, [](Worker& worker, Script& script) {
+    return script.train(worker, 5 + static_cast<int>(script.rank));
+  });
   const auto errors = run("algorithm: all-reduce", 3, [](Worker& worker, Script& script) -> Result<> {
     GOSSAMER_TRY(script.train(worker, 3));
     GOSSAMER_TRY(script.train(worker, 1, script.rank == 2 ? 0 : 0.1f));  // one peer skips an update
@@ -269,7 +289,8 @@ TEST_F(LargeState, ResumesMoreThan4GibOfAlgorithmState) {
     script.weights.back() = 5;
     return worker.save_checkpoint(root(script), 1);
   });
-  EXPECT_GT(std::filesystem::file_size(dir_ / "shared/0/peer-0.safetensors"), size_ * sizeof(float) + (std::uint64_t{1} << 32));
+  EXPECT_GT(std::filesystem::file_size(dir_ / "shared/0/peer-0.safetensors"),
+            size_ * sizeof(float) + (std::uint64_t{1} << 32));
   must_run(yaml, 1, [&](Worker& worker, Script& script) -> Result<> {
     GOSSAMER_TRY_ASSIGN(const StateSource source, worker.resume(root(script)));
     EXPECT_EQ(source, StateSource::exact);

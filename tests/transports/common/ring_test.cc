@@ -23,14 +23,16 @@ class Ring : public ::testing::Test {
     auto memory = SharedMemory::create(ring::kSize);
     EXPECT_TRUE(memory) << memory.error().message;
     memory_ = std::move(*memory);
-    writer_ = std::make_unique<ring::Writer>(
-        memory_.bytes(), ring::RingHeader{.from = 2, .to = 1, .process = {}, .bell = {}});
+    writer_ = std::make_unique<ring::Writer>(memory_.bytes(),
+                                             ring::RingHeader{.from = 2, .to = 1, .process = {}, .bell = {}});
     reader_ = std::make_unique<ring::Reader>(memory_.bytes());
   }
 
   ring::Layout& layout() { return *reinterpret_cast<ring::Layout*>(memory_.bytes().data()); }
 
-  static std::size_t notification_size(std::uint64_t number) { return number * 2654435761u % (kNotificationSizeMax + 1); }
+  static std::size_t notification_size(std::uint64_t number) {
+    return number * 2654435761u % (kNotificationSizeMax + 1);
+  }
   static std::size_t body_size(std::uint64_t number) {
     return number * 40503u % (ring::kBytesMax - notification_size(number) + 1);
   }
@@ -55,7 +57,8 @@ class Ring : public ::testing::Test {
     ring::Message message;
     std::span<const std::byte> bytes;
     if (const Errc status = reader.peek(&message, &bytes); status != Errc::ok) return status;
-    const bool good = message.kind == wire::Kind::put && message.notification_size == notification_size(number) &&
+    const bool good = message.kind == wire::Kind::put &&
+                      message.notification_size == notification_size(number) &&
                       message.body_size == body_size(number) && message.region == number &&
                       message.offset == ~number && message.size == number + 1 &&
                       first_difference(bytes, number) == notification_size(number) + body_size(number);

@@ -57,9 +57,9 @@ class Hostile {
     memory_ = std::move(*SharedMemory::create(ring::kSize));
     writer_ =
         std::make_unique<ring::Writer>(memory_.bytes(), ring::RingHeader{.from = nonce,
-                                                                           .to = to != 0 ? to : victim.nonce,
-                                                                           .process = wire::this_process(),
-                                                                           .bell = bell_.handle()});
+                                                                         .to = to != 0 ? to : victim.nonce,
+                                                                         .process = wire::this_process(),
+                                                                         .bell = bell_.handle()});
     const std::string where = victim.all->address();
     Reader reader(std::as_bytes(std::span(where)));
     (void)reader.get<std::uint64_t>();
@@ -88,7 +88,8 @@ TEST(ShmTransport, ConnectsAndShutsDown) {
   const auto link = a.all->connect(b.address());
   ASSERT_TRUE(link);
   const std::uint64_t word = 42;
-  EXPECT_EQ(a.all->notify(link, as_notification(word)), Errc::ok) << "the receiver does not have to poll first";
+  EXPECT_EQ(a.all->notify(link, as_notification(word)), Errc::ok)
+      << "the receiver does not have to poll first";
   ASSERT_TRUE(wait_for({&b}, [&] { return !b.events.notifications.empty(); }));
   EXPECT_EQ(from_notification<std::uint64_t>(b.events.notifications[0]), word);
   b.all->close();
@@ -131,10 +132,12 @@ TEST(ShmTransport, ReceivesFrom60Peers) {
     std::vector<std::uint64_t> senders;
     for (std::uint64_t i = 0; i < kPeers; ++i)
       if (round == 0 || random() % 9 == 0) senders.push_back(i);
-    for (const std::uint64_t i : senders) ASSERT_EQ(peers[i]->all->notify(links[i], as_notification(i)), Errc::ok);
+    for (const std::uint64_t i : senders)
+      ASSERT_EQ(peers[i]->all->notify(links[i], as_notification(i)), Errc::ok);
     ASSERT_TRUE(wait_for({&hub}, [&] { return hub.events.notifications.size() == senders.size(); })) << round;
     std::vector<std::uint64_t> received;
-    for (const Notification& notification : hub.events.notifications) received.push_back(from_notification<std::uint64_t>(notification));
+    for (const Notification& notification : hub.events.notifications)
+      received.push_back(from_notification<std::uint64_t>(notification));
     std::ranges::sort(received);
     EXPECT_EQ(received, senders);
     hub.events.clear();
@@ -178,7 +181,8 @@ TEST(ShmTransport, DrainsRingOfDeadPeer) {
       if (me.events.down.empty()) notifications_before_down = me.events.notifications.size();
       return !me.events.down.empty();
     }));
-    EXPECT_EQ(me.events.notifications.size(), 100u) << notifications_before_down << " arrived in earlier polls";
+    EXPECT_EQ(me.events.notifications.size(), 100u)
+        << notifications_before_down << " arrived in earlier polls";
     for (std::uint64_t number = 0; number < me.events.notifications.size(); ++number)
       EXPECT_EQ(from_notification<std::uint64_t>(me.events.notifications[number]), number);
     EXPECT_EQ(me.events.down, std::vector{link->id});
@@ -224,11 +228,12 @@ TEST(ShmTransport, DataIsVisibleAfterNotification) {
   for (const std::size_t size :
        {std::size_t{0}, std::size_t{1}, ring::kBytesMax - 8, ring::kBytesMax - 7, from.size() - 1}) {
     std::ranges::fill(to, std::byte{0});
-    ASSERT_EQ(a.all->put(link, {.size = size, .notification = as_notification(label), .token = ++token}, from.data(),
-                         nullptr, 9, to),
+    ASSERT_EQ(a.all->put(link, {.size = size, .notification = as_notification(label), .token = ++token},
+                         from.data(), nullptr, 9, to),
               Errc::ok);
-    ASSERT_TRUE(wait_for({&a, &b}, [&] { return !b.events.notifications.empty() && !a.events.completions.empty(); }))
-        << size;
+    ASSERT_TRUE(wait_for({&a, &b}, [&] {
+      return !b.events.notifications.empty() && !a.events.completions.empty();
+    })) << size;
     EXPECT_EQ(from_notification<std::uint64_t>(b.events.notifications[0]), label);
     EXPECT_EQ(a.events.completions[0].token, token);
     EXPECT_EQ(a.events.completions[0].status, Errc::ok);
@@ -280,7 +285,8 @@ TEST(ShmTransport, RejectsOutOfBoundsMessage) {
     std::vector<std::byte> body(invalid.body_size, std::byte{0xee});
     attacker.writer().write(invalid, {}, body);
     victim.poll();
-    EXPECT_EQ(attacker.reader_status(), ring::ReaderStatus::rejected) << static_cast<int>(invalid.kind) << " at " << invalid.offset;
+    EXPECT_EQ(attacker.reader_status(), ring::ReaderStatus::rejected)
+        << static_cast<int>(invalid.kind) << " at " << invalid.offset;
     EXPECT_TRUE(victim.events.empty());
     EXPECT_TRUE(std::ranges::all_of(memory, [](std::byte b) { return b == std::byte{0}; }));
   }
@@ -345,17 +351,18 @@ TEST(ShmTransport, ToleratesConcurrentCorruption) {
     });
     for (std::uint64_t i = 0; i < 50; ++i) {
       attacker.writer().write({.kind = wire::Kind::put,
-                           .notification_size = 8,
-                           .body_size = 100,
-                           .region = 5,
-                           .offset = 10 * i,
-                           .size = 100},
-                          as_notification(i), std::span(memory).first(100));
+                               .notification_size = 8,
+                               .body_size = 100,
+                               .region = 5,
+                               .offset = 10 * i,
+                               .size = 100},
+                              as_notification(i), std::span(memory).first(100));
       victim.poll();
     }
     stop = true;
     scribbler.join();
-    for (const Notification& notification : victim.events.notifications) EXPECT_LE(notification.size, kNotificationSizeMax);
+    for (const Notification& notification : victim.events.notifications)
+      EXPECT_LE(notification.size, kNotificationSizeMax);
     victim.events.clear();
   }
 }

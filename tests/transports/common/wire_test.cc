@@ -7,11 +7,11 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "transports/common/doorbell.h"
 #include "base/interfaces.h"
+#include "transports/common/doorbell.h"
+#include "transports/common/waiter.h"
 #include "transports/libfabric/ofi.h"
 #include "transports/ucx/ucx.h"
-#include "transports/common/waiter.h"
 
 namespace gossamer::testing {
 namespace {

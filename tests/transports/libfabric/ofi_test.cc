@@ -34,8 +34,8 @@ TEST(Ofi, ExplainsSocketProvider) {
   EXPECT_EQ(ofi::explain_socket_provider("verbs;ofi_rxm", {verbs, tcp}), "");
   EXPECT_TRUE(ofi::explain_socket_provider("tcp;ofi_rxm", {verbs, tcp})
                   .starts_with("libfabric selected provider tcp;ofi_rxm although " + verbs));
-  EXPECT_TRUE(
-      ofi::explain_socket_provider("net", {tcp, "shm (shm)"}).starts_with("libfabric has no usable RDMA provider"));
+  EXPECT_TRUE(ofi::explain_socket_provider("net", {tcp, "shm (shm)"})
+                  .starts_with("libfabric has no usable RDMA provider"));
 }
 
 TEST(OfiShm, RemovesStaleFilesAfterPidReuse) {

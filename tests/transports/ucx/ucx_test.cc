@@ -37,13 +37,14 @@ struct Pair {
     for (const std::size_t size :
          {std::size_t{1}, std::size_t{200}, std::size_t{9'000}, std::size_t{100'000}, kSize}) {
       fill(source->memory().bytes().first(size), ++number);
-      ASSERT_EQ(
-          link->put(
-              {.source = source.get(), .size = size, .target = target.get(), .notification = as_notification(number)}),
-          Errc::ok);
-      ASSERT_TRUE(
-          wait_until({&sender, &receiver},
-                     [&] { return !receiver.events.notifications.empty() && !sender.events.completions.empty(); }))
+      ASSERT_EQ(link->put({.source = source.get(),
+                           .size = size,
+                           .target = target.get(),
+                           .notification = as_notification(number)}),
+                Errc::ok);
+      ASSERT_TRUE(wait_until(
+          {&sender, &receiver},
+          [&] { return !receiver.events.notifications.empty() && !sender.events.completions.empty(); }))
           << size << " bytes did not arrive";
       EXPECT_EQ(from_notification<std::uint64_t>(receiver.events.notifications[0]), number);
       EXPECT_EQ(sender.events.completions[0].status, Errc::ok);
@@ -63,12 +64,12 @@ TEST(Ucx, MapsLocalPeerMemory) {
 // The key has a valid checksum, which does not protect against a hostile peer.
 TEST(Ucx, FallsBackToMessagesOnInvalidHandle) {
   using Mutation = std::function<void(SharedHandle&)>;
-  for (const Mutation& invalid :
-       {Mutation([](SharedHandle& handle) { handle.process = 1; }),
-        Mutation([](SharedHandle& handle) { handle.descriptor = 0; }),
-        Mutation([](SharedHandle& handle) { ++handle.inode; }), Mutation([](SharedHandle& handle) { ++handle.device; }),
-        Mutation([](SharedHandle& handle) { handle.size *= 2; }),
-        Mutation([](SharedHandle& handle) { handle.size = 1; })}) {
+  for (const Mutation& invalid : {Mutation([](SharedHandle& handle) { handle.process = 1; }),
+                                  Mutation([](SharedHandle& handle) { handle.descriptor = 0; }),
+                                  Mutation([](SharedHandle& handle) { ++handle.inode; }),
+                                  Mutation([](SharedHandle& handle) { ++handle.device; }),
+                                  Mutation([](SharedHandle& handle) { handle.size *= 2; }),
+                                  Mutation([](SharedHandle& handle) { handle.size = 1; })}) {
     Pair pair;
     RemoteRegion region = pair.sink->remote();
     auto key = wire::unpack_region_key(region.key);

@@ -286,15 +286,15 @@ TEST(Docs, ListExitCodesAndVariables) {
 }
 
 TEST(Docs, KeyReferenceIsCurrent) {
-  EXPECT_NE(page("run-file.md").find(options_as_markdown()), std::string::npos)
+  EXPECT_NE(page("configuration.md").find(options_as_markdown()), std::string::npos)
       << "the key reference is out of date; replace it with the output of `gossamer keys`";
 }
 
 TEST(Docs, ExampleConfigIsValid) {
-  const std::string text = page("run-file.md");
+  const std::string text = page("configuration.md");
   const std::size_t begin = text.find("```yaml\n"), end = text.find("```", begin + 8);
   ASSERT_NE(end, std::string::npos);
-  const auto run = parse_run_config(text.substr(begin + 8, end - begin - 8), "run-file.md",
+  const auto run = parse_run_config(text.substr(begin + 8, end - begin - 8), "configuration.md",
                                     {.environment = Environment{}});
   ASSERT_TRUE(run) << run.error().message;
   EXPECT_EQ(run->algorithm, "choco-sgd");

@@ -12,6 +12,21 @@ void Layout::add(std::string name, std::vector<std::size_t> shape) {
   size_ += count;
 }
 
+Layout Layout::slice(std::size_t offset, std::size_t count) const {
+  if (count == size_) return *this;
+  Layout slice;
+  slice.excluded_ = size_ - count;
+  for (std::size_t i = 0; i < tensors_.size() && slice.size_ < count; ++i) {
+    const Tensor& tensor = tensors_[i];
+    if (tensor.offset + tensor.count <= offset) continue;
+    const std::size_t skipped = offset + slice.size_ - tensor.offset;
+    if (slice.tensors_.empty()) slice.origin_ = {offset, i, skipped};
+    const std::size_t covered = std::min(tensor.count - skipped, count - slice.size_);
+    slice.add(tensor.name, covered == tensor.count ? tensor.shape : std::vector{covered});
+  }
+  return slice;
+}
+
 Layout Layout::flat(std::size_t count) {
   Layout layout;
   layout.add("", {count});

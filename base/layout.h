@@ -32,7 +32,22 @@ class Layout {
   std::size_t size() const { return size_; }  // total number of elements
   const std::vector<Tensor>& tensors() const { return tensors_; }
 
+  // Where a slice begins in the layout that it was taken from. All zero for other layouts.
+  struct Origin {
+    std::size_t offset = 0;         // in elements, from the start of the vector
+    std::size_t tensor = 0;         // index of the first tensor
+    std::size_t tensor_offset = 0;  // in elements, from the start of that tensor
+  };
+
+  // Returns the layout of `count` elements from `offset`. Partially covered tensors become one-dimensional.
+  // REQUIRES: the range is within this layout, which is not itself a slice.
+  Layout slice(std::size_t offset, std::size_t count) const;
+  const Origin& origin() const { return origin_; }
+  std::size_t full_size() const { return size_ + excluded_; }  // size() before slicing
+
  private:
+  Origin origin_;
+  std::size_t excluded_ = 0;
   std::vector<Tensor> tensors_;
   std::size_t size_ = 0;
 };

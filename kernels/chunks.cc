@@ -11,6 +11,8 @@ namespace gossamer {
 
 ChunkTable::ChunkTable(const Layout& layout, Scope scope, Code code) {
   hash_ = 0xcbf29ce484222325u;  // FNV-1a, a word at a time
+  const Layout::Origin& origin = layout.origin();
+  const std::size_t skipped = scope == Scope::model ? origin.offset : origin.tensor_offset;
   const auto add = [&](std::size_t number, std::size_t first, std::size_t count) {
     hash_ = (hash_ ^ count) * 0x100000001b3u;
     if (count == 0) return;
@@ -19,6 +21,7 @@ ChunkTable::ChunkTable(const Layout& layout, Scope scope, Code code) {
                        .first_tile = tiles_,
                        .first_part = parts_,
                        .codes = code_bytes_,
+                       .skipped_tiles = first == 0 ? skipped / kTile : 0,
                        .number = static_cast<std::uint32_t>(number)});
     tiles_ += tile_count(count);
     parts_ += (count + kSumChunk - 1) / kSumChunk;
@@ -30,15 +33,18 @@ ChunkTable::ChunkTable(const Layout& layout, Scope scope, Code code) {
   }
   const std::vector<Tensor>& tensors = layout.tensors();
   chunks_.reserve(tensors.size());
-  for (std::size_t t = 0; t < tensors.size(); ++t) add(t, tensors[t].offset, tensors[t].count);
+  for (std::size_t t = 0; t < tensors.size(); ++t)
+    add(origin.tensor + t, tensors[t].offset, tensors[t].count);
 }
 
 std::string describe_element(const Layout& layout, std::size_t element) {
   for (const Tensor& tensor : layout.tensors())
     if (element >= tensor.offset && element - tensor.offset < tensor.count)
-      return tensor.name.empty()
-                 ? fmt::format("element {}", element)
-                 : fmt::format("element {} of tensor '{}'", element - tensor.offset, tensor.name);
+      return tensor.name.empty() ? fmt::format("element {}", layout.origin().offset + element)
+                                 : fmt::format("element {} of tensor '{}'",
+                                               tensor.offset == 0 ? layout.origin().tensor_offset + element
+                                                                  : element - tensor.offset,
+                                               tensor.name);
   return fmt::format("element {}", element);
 }
 

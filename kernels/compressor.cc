@@ -7,6 +7,7 @@
 
 #include "base/check.h"
 #include "kernels/codecs.h"
+#include "kernels/tile_payload.h"
 
 namespace gossamer {
 
@@ -39,6 +40,29 @@ std::size_t keep_count(double ratio, std::size_t count) {
   const double k = std::floor(ratio * static_cast<double>(count));
   // The product may have been rounded up past `count`.
   return k < 1 ? 1 : std::min(static_cast<std::size_t>(k), count);
+}
+
+std::size_t next_split_point(const CompressionOptions& options, const Layout& layout, std::size_t from) {
+  switch (options.codec) {
+    case CodecId::none:
+    case CodecId::fp16:
+    case CodecId::bf16: return std::min(from, layout.size());
+    case CodecId::top_k:
+    case CodecId::random_k:
+    case CodecId::threshold:
+    case CodecId::low_rank: return layout.size();
+    default: break;
+  }
+  if (options.one_scale) return layout.size();
+  const ChunkTable table = TilePayload(options).table(layout);
+  for (const Chunk& chunk : table.chunks()) {
+    const std::size_t end = chunk.first + chunk.count;
+    if (from > end) continue;
+    const std::size_t point = chunk.first + tile_count(from - chunk.first) * kTile;
+    // A remainder shorter than a tile would get a different quantizer.
+    return point + kTile <= end ? point : end;
+  }
+  return layout.size();
 }
 
 Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& options,

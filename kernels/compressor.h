@@ -158,6 +158,11 @@ struct CompressionOptions {
   bool unbiased = false;               // random-k, qsgd, terngrad: unbiased instead of contractive
 };
 
+// Returns the first position >= `from` at which a vector can be split, or layout.size() if there is none.
+// Encoding the slices (Layout::slice) with the same seed gives the same values as encoding the whole vector.
+// Codecs that select elements or compute scales across a whole tensor cannot be split.
+std::size_t next_split_point(const CompressionOptions& options, const Layout& layout, std::size_t from);
+
 struct Kernels;
 
 // Creates a host codec. `kernels` selects the implementation (null: best_kernels()); it must outlive the

@@ -176,7 +176,7 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
                           .memory = from_element(input.memory),
                           .reconstructed = from_element(input.reconstructed),
                           .count = std::min<std::size_t>(tiles * kTile, chunk.count - first),
-                          .first_tile = tile,
+                          .first_tile = chunk.skipped_tiles + tile,
                           .key = key,
                           .chunk = chunk.number,
                           .codes = codes + chunk.codes + tile * tile_stride(quantizer_.code, kTile),

@@ -106,14 +106,15 @@ enum class EncodeOf : std::uint8_t {
 
 // A range of a vector that is compressed independently (kernels/chunks.h).
 struct Chunk {
-  std::size_t first = 0;         // offset in the vector
-  std::size_t count = 0;         // number of elements
-  std::uint64_t first_tile = 0;  // global index of its first tile
-  std::uint64_t first_part = 0;  // global index of its first block of kSumChunk elements
-  std::size_t codes = 0;         // byte offset within the code section (host) or the payload (device)
-  std::size_t scales = 0;        // device only: byte offset of its first scale in the payload
-  std::uint32_t number = 0;      // tensor index in the layout; selects the random stream
-  float divisor = 1;             // device only: Quantizer::divisor for this chunk
+  std::size_t first = 0;            // offset in the vector
+  std::size_t count = 0;            // number of elements
+  std::uint64_t first_tile = 0;     // global index of its first tile
+  std::uint64_t first_part = 0;     // global index of its first block of kSumChunk elements
+  std::size_t codes = 0;            // byte offset within the code section (host) or the payload (device)
+  std::size_t scales = 0;           // device only: byte offset of its first scale in the payload
+  std::uint64_t skipped_tiles = 0;  // tiles cut off by Layout::slice(); offsets the random numbers
+  std::uint32_t number = 0;         // tensor index in the layout; selects the random stream
+  float divisor = 1;                // device only: Quantizer::divisor for this chunk
 };
 
 // The arguments of Kernels::encode: consecutive tiles of one chunk.

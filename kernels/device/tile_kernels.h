@@ -118,6 +118,7 @@ struct Encode {
       Location at{.first = chunk.first + tile * kTile,
                   .count = static_cast<unsigned>(left < kTile ? left : kTile),
                   .tile = tile,
+                  .random_tile = chunk.skipped_tiles + tile,
                   .number = chunk.number,
                   .codes = work.payload + chunk.codes + tile * tile_stride(kCode, kTile),
                   .scale = work.measures != nullptr || !has_scale(kCode)
@@ -140,6 +141,7 @@ struct Encode {
     std::uint64_t first;
     unsigned count;
     std::uint64_t tile;
+    std::uint64_t random_tile;  // selects the random numbers
     std::uint32_t number;
     std::byte* codes;
     std::byte* scale;
@@ -227,7 +229,7 @@ struct Encode {
       Philox4 random{};
       if constexpr (uses_rng(kCode))
         random = CodecDraws(CodecDraws::Key{work.key})
-                     .words(DrawUse::rounding, at.number, at.tile * kLanes + lane);
+                     .words(DrawUse::rounding, at.number, at.random_tile * kLanes + lane);
       GOSSAMER_UNROLL
       for (int i = 0; i < 4; ++i) {
         codes[lane].v[i] = code_of(values[lane].v[i], scaling, random[i] & 0xffffu);
@@ -318,8 +320,9 @@ struct Encode {
       const auto encode = [&](std::size_t i) {
         std::uint32_t r16 = 0;
         if constexpr (uses_rng(kCode)) {
-          const Philox4 words = CodecDraws(CodecDraws::Key{work.key})
-                                    .words(DrawUse::rounding, at.number, at.tile * kLanes + i % 128 / 4);
+          const Philox4 words =
+              CodecDraws(CodecDraws::Key{work.key})
+                  .words(DrawUse::rounding, at.number, at.random_tile * kLanes + i % 128 / 4);
           r16 = i < kTile / 2 ? words[i % 4] & 0xffffu : words[i % 4] >> 16;
         }
         const float v = work.v[at.first + i];

@@ -146,20 +146,86 @@ Result<> Transport::open(PeerId id, bool receive) {
     peer.hello_due = true;
   }
   if (receive) peer.receive = true;
-  if (peer.receive && !peer.mailbox) {
+  if (peer.receive) GOSSAMER_TRY(grant_mailbox(peer));
+  send_pending(peer);
+  return {};
+}
+
+std::size_t Transport::assigned_mailboxes() const {
+  return static_cast<std::size_t>(
+      std::ranges::count_if(peers_, [](const auto& peer) { return peer.second->mailbox != nullptr; }));
+}
+
+Result<> Transport::grant_mailbox(Peer& peer) {
+  if (peer.mailbox && !peer.grant.revoked()) return {};
+  if (!peer.mailbox && !free_mailboxes_.empty()) {
+    peer.mailbox = std::move(free_mailboxes_.back());
+    free_mailboxes_.pop_back();
+  } else if (!peer.mailbox) {
     GOSSAMER_TRY_ASSIGN(peer.mailbox, allocate(slot_size(setup_) * setup_.window));
+  }
+  peer.receive = true;
+  if (peer.grant.revoked()) {
+    peer.grant.advance();
+  } else {
     peer.hello_due = true;
     peer.hello_confirmed = false;
   }
-  send_pending(peer);
   return {};
+}
+
+void Transport::set_active_senders(const std::set<PeerId>& senders) {
+  const bool scarce = assigned_mailboxes() + senders.size() > setup_.mailboxes_max;
+  awaiting_mailbox_.clear();
+  for (auto& [id, peer] : peers_) {
+    if (senders.contains(id)) {
+      if (peer->grant.revoked()) awaiting_mailbox_.push_back(id);
+    } else if (scarce && peer->mailbox && peer->hello_confirmed && !peer->grant.revoked()) {
+      peer->receive = false;
+      peer->grant.advance();
+    }
+  }
+}
+
+// Returns revoked mailboxes to the pool once they are unused, and grants them to active senders. The mailbox
+// of a lost peer is never reused, because that peer might still write to it.
+void Transport::reassign_mailboxes() {
+  for (auto& [id, peer] : peers_) {
+    if (!peer->mailbox || !peer->grant.revoked() || !peer->grant.acknowledged) continue;
+    if (!peer->held.empty() || !peer->out_of_order.empty()) continue;
+    free_mailboxes_.push_back(std::move(peer->mailbox));
+    if (assigned_mailboxes() + free_mailboxes_.size() > setup_.mailboxes_max) free_mailboxes_.pop_back();
+  }
+  std::erase_if(awaiting_mailbox_, [&](PeerId id) {
+    Peer* const peer = find(id);
+    if (!peer || peer->gone || !peer->grant.revoked()) return true;
+    return (peer->mailbox || assigned_mailboxes() < setup_.mailboxes_max) && grant_mailbox(*peer);
+  });
+}
+
+// The time at which the current grant or revocation must be sent or retransmitted.
+Time Transport::grant_deadline(const Peer& peer) const {
+  const Peer::Grant& grant = peer.grant;
+  if (grant.acknowledged || (grant.sent && reliable_)) return Time{std::numeric_limits<std::int64_t>::max()};
+  return grant.sent ? *grant.sent + retry_interval(grant.attempts - 1) : Time{};
+}
+
+void Transport::send_grant(Peer& peer) {
+  Writer writer = begin_notification(NotificationKind::grant, setup_, peer.incarnation);
+  writer.put(peer.grant.epoch);
+  write_region(writer, peer.grant.revoked() ? RemoteRegion{} : peer.mailbox->remote());
+  if (peer.link->notify(writer.view()) != Errc::ok) return;
+  peer.grant.sent = clock_.now();
+  ++peer.grant.attempts;
 }
 
 bool Transport::has_credit(PeerId to) const {
   const auto found = peers_.find(to);
   if (found == peers_.end()) return false;
   const Peer& peer = *found->second;
-  if (peer.gone || !peer.target || peer.sent >= peer.remote_consumed + peer.slots) return false;
+  if (peer.gone || !peer.target || peer.remote_grant.revoked() ||
+      peer.sent >= peer.remote_consumed + peer.slots)
+    return false;
   // On an unreliable fabric, a retransmission that is still in flight would overwrite the next payload in its
   // slot.
   return reliable_ || peer.unacked.empty() || peer.sent < peer.unacked.front().sequence - 1 + peer.slots;
@@ -381,7 +447,7 @@ void Transport::send_hello(Peer& peer) {
   Writer writer = begin_notification(NotificationKind::hello, setup_, peer.incarnation);
   writer.put(setup_.run);
   writer.put<std::uint64_t>(setup_.payload_size_max);
-  writer.put<std::uint32_t>((peer.target ? 1u : 0u) | (peer.hello_confirmed ? 2u : 0u));
+  writer.put<std::uint32_t>((peer.slots > 0 ? 1u : 0u) | (peer.hello_confirmed ? 2u : 0u));
   writer.put<std::uint32_t>(peer.mailbox ? setup_.window : 0);
   writer.put<std::uint64_t>(peer.mailbox ? slot_size(setup_) : 0);
   write_region(writer, peer.mailbox ? peer.mailbox->remote() : RemoteRegion{});
@@ -460,6 +526,13 @@ void Transport::send_pending(Peer& peer) {
   }
   if (peer.hello_due) send_hello(peer);
   if (peer.ack_due) acknowledge(peer);
+  if (now >= grant_deadline(peer)) send_grant(peer);
+  if (peer.grant_ack_due()) {
+    if (peer.remote_grant.revoked()) peer.target.reset();
+    Writer writer = begin_notification(NotificationKind::grant_ack, setup_, peer.incarnation);
+    writer.put(peer.remote_grant.epoch);
+    peer.remote_grant.acknowledged = peer.link->notify(writer.view()) == Errc::ok;
+  }
   while (!peer.declined.empty()) {
     Writer writer = begin_notification(NotificationKind::declined, setup_, peer.incarnation);
     writer.put(*peer.declined.begin());
@@ -506,6 +579,7 @@ void Transport::poll(TransportEvents* events) {
   for (const std::uint32_t link : fabric_events_.down)
     if (const auto found = links_.find(link); found != links_.end())
       if (Peer* peer = find(found->second)) mark_lost(*peer, events);
+  if (shares_mailboxes()) reassign_mailboxes();
   for (auto& [id, peer] : peers_) send_pending(*peer);
   events->faults.insert(events->faults.end(), device_faults_.begin(), device_faults_.end());
   device_faults_.clear();
@@ -551,7 +625,9 @@ Time Transport::next_deadline() const {
     if (peer->hello_due) next = std::min(next, clock_.now() + std::chrono::milliseconds(1));
     if (!peer->hello_confirmed && peer->hello_sent)
       next = std::min(next, *peer->hello_sent + retry_interval(peer->hellos));
-    if (peer->ack_due || !peer->declined.empty())
+    if (!peer->grant.acknowledged)
+      next = std::min(next, std::max(grant_deadline(*peer), clock_.now() + std::chrono::milliseconds(1)));
+    if (peer->ack_due || peer->grant_ack_due() || !peer->declined.empty())
       next = std::min(next, clock_.now() + std::chrono::milliseconds(1));
     for (const Unacked& sent : peer->unacked) {
       if (sent.in_flight || !sent.retained) continue;

@@ -4,6 +4,10 @@
 // mailbox of `window` slots for each sender. Each payload occupies one slot until the receiver releases it. A
 // sender without a free slot has no credit (see has_credit()) and must not send.
 //
+// Mailboxes come from a pool shared by all senders. On a time-varying graph the receiver revokes the
+// mailboxes of past senders and grants them to upcoming ones (see set_active_senders()), so memory depends on
+// the number of concurrent senders rather than on the number of peers.
+//
 // Large payloads for a peer on the same host (Target::mapped()) use zero-copy: only a notification is sent,
 // and the receiver reads the payload directly from the send buffer. All receivers share one buffer, which is
 // reused after each of them has released the payload. A receiver that disconnects without releasing may still
@@ -29,6 +33,7 @@
 #include <map>
 #include <memory>
 #include <optional>
+#include <set>
 #include <span>
 #include <string>
 #include <string_view>
@@ -55,6 +60,9 @@ struct TransportSetup {
   std::uint64_t run = 0;             // run ID; peers with a different ID are rejected
   std::size_t payload_size_max = 0;  // size of the largest payload, in bytes
   std::uint32_t window = 2;          // mailbox slots per sender, 1 to 64
+  // Size of the mailbox pool. open() never waits for another peer to return a mailbox: if none is free, it
+  // allocates an extra one, and the pool shrinks again when the next is returned.
+  std::size_t mailboxes_max = std::numeric_limits<std::size_t>::max();
   std::size_t send_buffers_max = 256;
   // Minimum payload size for zero-copy transfers to local peers. kZeroCopyDisabled copies all payloads.
   std::size_t zero_copy_min_bytes = std::size_t{64} << 10;
@@ -142,6 +150,13 @@ class Transport {
   // fabric has no device; any fabric error.
   Result<> open(PeerId peer, bool receive);
 
+  // Whether the pool is too small to give every peer a permanent mailbox.
+  bool shares_mailboxes() const { return setup_.mailboxes_max < setup_.peers - 1; }
+
+  // Declares the peers that are sending now or will send next. If the pool is running out, the mailboxes of
+  // all others are revoked. Active senders whose mailbox was revoked get a new one as soon as one is free.
+  void set_active_senders(const std::set<PeerId>& senders);
+
   bool has_credit(PeerId to) const;
 
   // True if the link to this peer is saturated, so that another payload would only be queued.
@@ -178,6 +193,7 @@ class Transport {
   // The time by which poll() must be called, even if the fabric's descriptor does not become readable.
   Time next_deadline() const;
 
+  std::uint32_t window() const { return setup_.window; }
   std::size_t payload_size_max() const { return setup_.payload_size_max; }
   // The fabric's traffic counters, plus zero-copy payloads.
   Traffic traffic() const;
@@ -214,6 +230,14 @@ class Transport {
   Peer* find(PeerId peer) const;
   void send_hello(Peer& peer);
   void acknowledge(Peer& peer);
+  std::size_t assigned_mailboxes() const;
+  Result<> grant_mailbox(Peer& peer);
+  void reassign_mailboxes();
+  void send_grant(Peer& peer);
+  Time grant_deadline(const Peer& peer) const;
+  bool open_target(Peer& peer, const RemoteRegion& mailbox, TransportEvents* events);
+  void on_grant(Peer& peer, Reader& reader, TransportEvents* events);
+  void on_grant_ack(Peer& peer, Reader& reader, TransportEvents* events);
   static std::size_t count_in_flight(const Peer& peer);
   static void update_pipeline_depth(Peer& peer, Duration elapsed);
   void fail_sends(Peer& peer, std::vector<Delivery>* deliveries);
@@ -262,6 +286,8 @@ class Transport {
   std::size_t zero_copy_buffers_ = 0;
   std::uint64_t zero_copy_bytes_sent_ = 0, zero_copy_bytes_received_ = 0;
   std::map<PeerId, std::uint64_t> sent_to_;
+  std::vector<std::unique_ptr<Region>> free_mailboxes_;
+  std::vector<PeerId> awaiting_mailbox_;  // active senders whose mailbox was revoked
   std::vector<Retired> retired_;
   std::vector<Delivery> dropped_;     // sends to dropped peers, reported by the next poll()
   std::vector<Fault> device_faults_;  // local device errors, reported by the next poll()

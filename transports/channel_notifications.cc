@@ -71,6 +71,12 @@ void Transport::on_notification(std::span<const std::byte> notification, Transpo
     case NotificationKind::request:
       if (current) on_request(*peer, reader, events);
       return;
+    case NotificationKind::grant:
+      if (current) on_grant(*peer, reader, events);
+      return;
+    case NotificationKind::grant_ack:
+      if (current) on_grant_ack(*peer, reader, events);
+      return;
     case NotificationKind::ping:
       if (current) on_ping(*peer, reader, events);
       return;
@@ -119,14 +125,8 @@ void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* 
   if (!peer->link)
     if (const auto opened = open(peer->id, false); !opened)
       return fault(opened.error().code, opened.error().message);
-  if (slots > 0 && !peer->target) {
-    auto target = peer->link->open(region);
-    // The peer has died since it sent this hello.
-    if (!target && target.error().code == Errc::peer_gone) return mark_lost(*peer, events);
-    if (!target)
-      return fault(target.error().code,
-                   fmt::format("cannot open the mailbox of peer {}: {}", peer->id, target.error().message));
-    peer->target = std::move(*target);
+  if (slots > 0 && peer->slots == 0) {
+    if (!open_target(*peer, region, events)) return;
     peer->slots = slots;
     peer->slot_size = size;
   }
@@ -139,6 +139,39 @@ void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* 
   if (opened_our_mailbox || !peer->mailbox) peer->hello_confirmed = true;
   if (!handshake_done) peer->hello_due = true;
   send_pending(*peer);
+}
+
+bool Transport::open_target(Peer& peer, const RemoteRegion& mailbox, TransportEvents* events) {
+  auto target = peer.link->open(mailbox);
+  if (target) {
+    peer.target = std::move(*target);
+  } else if (target.error().code == Errc::peer_gone) {
+    mark_lost(peer, events);  // it has died since it granted the mailbox
+  } else {
+    fault(peer.id, target.error().code,
+          fmt::format("cannot open the mailbox of peer {}: {}", peer.id, target.error().message), events);
+  }
+  return peer.target != nullptr;
+}
+
+void Transport::on_grant(Peer& peer, Reader& reader, TransportEvents* events) {
+  const Peer::Grant grant{.epoch = reader.get<std::uint64_t>(), .acknowledged = false};
+  const RemoteRegion mailbox = read_region(reader);
+  if (!reader.ok() || peer.slots == 0 || (!grant.revoked() && mailbox.size / peer.slots < peer.slot_size))
+    return fault(peer.id, Errc::corrupt, fmt::format("peer {} sent an invalid mailbox grant", peer.id),
+                 events);
+  if (grant.epoch < peer.remote_grant.epoch) return;
+  // If the target is still open, the revocation was never acknowledged, so the mailbox is unchanged.
+  if (!grant.revoked() && !peer.target && !open_target(peer, mailbox, events)) return;
+  peer.remote_grant = grant;
+}
+
+void Transport::on_grant_ack(Peer& peer, Reader& reader, TransportEvents* events) {
+  const auto epoch = reader.get<std::uint64_t>();
+  if (!reader.ok() || epoch > peer.grant.epoch)
+    return fault(peer.id, Errc::corrupt,
+                 fmt::format("peer {} acknowledged an unknown mailbox grant", peer.id), events);
+  if (epoch == peer.grant.epoch) peer.grant.acknowledged = true;
 }
 
 void Transport::on_ack(Peer& peer, Reader& reader, TransportEvents* events) {
@@ -169,7 +202,8 @@ Transport::Peer* Transport::check_payload(const PayloadHeader& header, Transport
   const auto fault = [&](std::string text) {
     this->fault(header.sender, Errc::corrupt, std::move(text), events);
   };
-  if (!peer->mailbox) {
+  // A duplicate may outlive the mailbox that it was sent to.
+  if (!peer->mailbox && header.sequence > peer->received) {
     fault(fmt::format("peer {} sent a payload, but has no mailbox on this peer", header.sender));
   } else if (header.used > setup_.payload_size_max) {
     fault(fmt::format("peer {} sent a payload of {} bytes, but the maximum is {}", header.sender, header.used,

@@ -24,7 +24,9 @@ enum class NotificationKind : std::uint16_t {
   zero_copy = 3,
   declined = 4,
   request = 5,
-  ping = 6
+  ping = 6,
+  grant = 7,
+  grant_ack = 8
 };
 
 inline Writer begin_notification(NotificationKind kind, const TransportSetup& setup, Incarnation to) {
@@ -152,6 +154,24 @@ struct Transport::Peer {
   std::uint64_t lru_clock = 0;
   std::set<Sequence> declined;  // unmappable zero-copy payloads, not yet reported to the sender
   bool ack_due = false;
+
+  // The hello grants the first mailbox, as epoch 0. Later epochs alternately revoke and grant one.
+  struct Grant {
+    std::uint64_t epoch = 0;
+    bool acknowledged = true;
+    std::optional<Time> sent = {};
+    unsigned attempts = 0;
+
+    bool revoked() const { return epoch % 2 == 1; }
+    void advance() { *this = {.epoch = epoch + 1, .acknowledged = false}; }
+  };
+  Grant grant;         // of our mailbox to the peer
+  Grant remote_grant;  // of the peer's mailbox to us
+
+  // A revocation is acknowledged only after the last put into the mailbox has completed and arrived.
+  bool grant_ack_due() const {
+    return !remote_grant.acknowledged && (!remote_grant.revoked() || unacked.empty());
+  }
 
   bool hello_due = false;
   bool hello_confirmed = false;  // the peer has confirmed our current hello

@@ -43,7 +43,7 @@ endif
 if libfabric_dep.found()
   test('libfabric', executable('ofi_test', 'libfabric/ofi_test.cc', dependencies: [libfabric_dep, transports_dep, gtest_dep]), protocol: 'gtest', env: through_fabrics)
 endif
-channel_test = executable('channel_test', 'channel_test.cc', 'channel_peer_changes_test.cc', 'channel_hostile_test.cc',
+channel_test = executable('channel_test', 'channel_test.cc', 'channel_peer_changes_test.cc', 'channel_pool_test.cc', 'channel_hostile_test.cc',
   'channel_backends_test.cc', 'channel_device_test.cc', 'channel_zero_copy_test.cc', link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
 test('channel', channel_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=-*/ChannelBackends.*:OnDevice/*')

@@ -57,7 +57,7 @@ std::vector<std::vector<float>> expected(const Topology& topology, std::size_t r
 // One peer, which exchanges its model but does not train.
 Result<> exchange_models(const Exchange& exchange, PeerId self, const std::string& rendezvous,
                          ControlSocket& control) {
-  SessionOptions options{.rank = self, .rendezvous = rendezvous, .moves_model = true};
+  SessionOptions options{.rank = self, .rendezvous = rendezvous};
   options.exchange.topology = family_spec("ring", exchange.peers);
   options.exchange.transport.backend = exchange.transport;
   options.exchange.transport.zero_copy = !exchange.copy;

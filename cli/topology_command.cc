@@ -12,9 +12,11 @@
 
 #include "base/file.h"
 #include "base/nearest.h"
+#include "base/text.h"
 #include "cli/commands.h"
 #include "cli/topology_design.h"
 #include "gossip/algorithms.h"
+#include "runtime/config/buffer_plan.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/presets.h"
 #include "topologies/analysis/check.h"
@@ -138,12 +140,15 @@ struct Check {
 };
 
 // Checks whether `algorithm`, with its preset settings, supports the topology.
-Result<> fits(const Algorithm& algorithm, const TopologySpec& topology) {
+// Fails if the algorithm's preset does not support the topology.
+Result<MemoryEstimate> fits(const Algorithm& algorithm, const TopologySpec& spec, const Topology& topology,
+                            std::size_t parameters) {
   RunConfig run;
   run.algorithm = algorithm.name;
   apply_preset(algorithm, run);
-  run.topology = topology;
-  return check_compatibility(run);
+  run.topology = spec;
+  GOSSAMER_TRY(check_compatibility(run));
+  return BufferPlan(run, topology, Layout::flat(parameters)).estimate();
 }
 
 Result<> check(const Check& c) {
@@ -155,10 +160,14 @@ Result<> check(const Check& c) {
   std::string text = to_text(report) + "\n";
   auto json = nlohmann::ordered_json::parse(to_json(report));
   for (const Algorithm& algorithm : algorithms()) {
-    const auto fit = fits(algorithm, spec);
+    const auto fit = fits(algorithm, spec, *topology, c.parameters);
     const std::string reason = fit ? "" : fit.error().message;
-    text += fmt::format("{:<28}{}\n", algorithm.name, fit ? "supported" : "unsupported: " + reason);
+    text += fmt::format("{:<28}{}\n", algorithm.name,
+                        fit ? fmt::format("supported, about {} of extra memory",
+                                          format_bytes(static_cast<double>(fit->total())))
+                            : "unsupported: " + reason);
     json["algorithms"][std::string(algorithm.name)] = {{"fits", fit.has_value()}, {"reason", reason}};
+    if (fit) json["algorithms"][std::string(algorithm.name)]["memory_bytes"] = fit->total();
   }
   constexpr auto replace = nlohmann::ordered_json::error_handler_t::replace;
   fmt::print("{}", c.json ? json.dump(2, ' ', false, replace) + "\n" : text);
@@ -167,20 +176,22 @@ Result<> check(const Check& c) {
 
 Command check() {
   const auto c = std::make_shared<Check>();
-  return {.name = "check",
-          .help = "Report a topology's mixing rate, communication cost and compatible algorithms",
-          .arguments =
-              {{"FILE", &c->file, kFile, "", true},
-               {"--json", &c->json, "Print JSON"},
-               {"--parameters", &c->parameters, "Model size for the traffic estimate; default 1000000", "N"},
-               {.name = "--eta",
-                .value = &c->eta,
-                .help = "Learning rate times curvature, for the convergence prediction; default 0.01",
-                .type = "X",
-                .min = 1e-4,
-                .max = 0.9},
-               {"--compute", &c->compute, "Compute all values numerically, even if a closed form is known"}},
-          .run = [c] { return end(check(*c)); }};
+  return {
+      .name = "check",
+      .help = "Report a topology's mixing rate, communication cost and compatible algorithms",
+      .arguments = {{"FILE", &c->file, kFile, "", true},
+                    {"--json", &c->json, "Print JSON"},
+                    {"--parameters", &c->parameters,
+                     "Model size for the traffic and memory estimates; default 1000000", "N"},
+                    {.name = "--eta",
+                     .value = &c->eta,
+                     .help = "Learning rate times curvature, for the convergence prediction; default 0.01",
+                     .type = "X",
+                     .min = 1e-4,
+                     .max = 0.9},
+                    {"--compute", &c->compute,
+                     "Compute all values numerically, even if a closed form is known"}},
+      .run = [c] { return end(check(*c)); }};
 }
 
 struct Draw {

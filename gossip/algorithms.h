@@ -13,6 +13,7 @@
 #include "base/layout.h"
 #include "base/result.h"
 #include "gossip/mixer.h"
+#include "gossip/scratch.h"
 #include "kernels/compressor.h"
 #include "topologies/topology.h"
 
@@ -31,11 +32,11 @@ struct MixerSetup {
   Stream* stream = nullptr;
   double step_size = 1;  // CHOCO's gamma
   ReplicaForm replicas = ReplicaForm::automatic;
-  bool verify_replicas = false;  // attach a hash of the replica to each payload and verify it
-  bool elastic = false;          // membership may change
-  // rounds in flight: 1 + synchronization.stale
+  bool bf16_replicas = false;       // choco-sgd: store per-edge replicas in bf16
+  bool verify_replicas = false;     // attach a hash of the replica to each payload and verify it
+  bool elastic = false;             // membership may change
+  std::size_t max_open_rounds = 1;  // rounds in flight: 1 + synchronization.stale
   // Number of payloads that may be missing when a round completes.
-  std::size_t max_open_rounds = 1;
   std::size_t backup_workers = 0;
   double momentum = 0.9;  // qg-dsgdm's beta and mu; decentlam's beta; motef's 1 - lambda
   double clip = std::numeric_limits<double>::infinity();  // clipped-gossip's tau: a distance between models
@@ -44,6 +45,11 @@ struct MixerSetup {
   std::size_t rank = 1;              // power-gossip: columns of each basis
   std::size_t power_iterations = 1;  // power-gossip: phases of a round
   std::uint64_t seed = 1;
+  // Share one pool among all mixers that use the same stream.
+  std::shared_ptr<ScratchPool> pool = std::make_shared<ScratchPool>();
+
+  // Returns a temporary with the size of the layout.
+  Scratch scratch() const { return {pool, stream, layout->size()}; }
 };
 
 // What an algorithm requires of the mixing matrix W, from the weakest to the strongest.
@@ -77,11 +83,16 @@ struct Algorithm {
   bool drops_late = false;
   bool lossy_codecs = false;  // supports all codecs; otherwise only none, fp16, bf16 and `codecs`
   std::span<const CodecId> codecs = {};
-  bool fp32_only = false;          // supports only the codec none
-  bool elastic = false;            // supports membership changes
-  bool needs_full_vector = false;  // cannot be split into buckets
-  bool own_momentum = false;       // requires optimizer: sgd without momentum
-  bool step_size = false;          // uses MixerSetup::step_size
+  bool fp32_only = false;           // supports only the codec none
+  bool elastic = false;             // supports membership changes
+  bool needs_full_vector = false;   // cannot be split into buckets
+  bool needs_full_tensors = false;  // cannot be split into chunks
+  bool own_momentum = false;        // requires optimizer: sgd without momentum
+  bool step_size = false;           // uses MixerSetup::step_size
+  // For memory estimates: persistent state, in multiples of the fp32 model, and vectors per payload.
+  double state_vectors = 0;
+  double (*graph_state_vectors)(const MixerSetup&) = nullptr;  // additional state that depends on the graph
+  std::size_t payload_vectors = 1;
   Result<std::unique_ptr<Mixer>> (*make)(const MixerSetup&) = nullptr;
 };
 

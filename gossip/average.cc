@@ -44,7 +44,10 @@ void Average::begin(const View& view, std::span<const float> vector, std::span<f
   GOSSAMER_CHECK(slice_max > 0, "payload capacity is below Engine::kPayloadSizeMin");
   const std::size_t stripe_max = slice_max * ring_.size();
   stripes_ = (vector.size() + stripe_max - 1) / stripe_max;
-  pipeline_depth_ = std::clamp<std::size_t>(stripes_, 1, 2);
+  // Small slices need a deeper pipeline to keep the same number of bytes in flight.
+  const std::size_t depth =
+      std::clamp<std::size_t>(transport_.window(), 2, 2 * kSliceBytesMax / (slice_max * sizeof(double)));
+  pipeline_depth_ = std::clamp<std::size_t>(stripes_, 1, depth);
   stripes_ = (stripes_ + pipeline_depth_ - 1) / pipeline_depth_ * pipeline_depth_;
   messages_ = stripes_ * phases();
   sent_ = used_ = 0;

@@ -3,13 +3,11 @@
 #include <fmt/format.h>
 #include <algorithm>
 #include <cmath>
-#include <cstring>
 #include <limits>
 #include <numeric>
 #include <utility>
 
 #include "base/check.h"
-#include "kernels/device/stream.h"
 #include "kernels/vector.h"
 #include "topologies/repair.h"
 #include "topologies/topology_spec.h"
@@ -17,31 +15,14 @@
 namespace gossamer {
 namespace {
 
-// vector = a * vector + add
-void affine_apply(Stream& stream, double a, std::span<const float> add, std::span<float> vector) {
-  if (a == 0) return copy(stream, add, vector);
-  if (a == 1) return axpy(stream, 1, add, vector);
-  const WeightedVector terms[] = {{static_cast<float>(a), vector}, {1, add}};
-  weighted_sum(stream, terms, vector);
-}
-
-std::span<float> sized(Stream& stream, Buffer<float>& vector, std::size_t size) {
-  if (vector.size() != size) vector = Buffer<float>(&stream, size);
-  return vector.span();
-}
-
 void drop_edges(PeerId peer, Neighbourhood& edges) {
   const auto ends_there = [&](const Edge& edge) { return edge.peer == peer; };
   std::erase_if(edges.in, ends_there);
   std::erase_if(edges.out, ends_there);
 }
 
-std::span<float> floats(const SendBuffer& buffer, std::size_t count) {
-  return {reinterpret_cast<float*>(buffer.bytes.address()), count};
-}
-
 // "peer 1, peer 3"
-std::string senders(std::span<const Arrival> arrivals) {
+std::string format_senders(std::span<const Arrival> arrivals) {
   std::string text;
   for (const Arrival& arrival : arrivals)
     text += fmt::format("{}peer {}", text.empty() ? "" : ", ", arrival.from);
@@ -52,17 +33,25 @@ std::string senders(std::span<const Arrival> arrivals) {
 
 BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::size_t size,
                            const Clock& clock, const Topology& topology, Mixer& mixer, Transport& transport,
-                           Stream& stream)
+                           Stream& stream, std::shared_ptr<ScratchPool> scratch)
     : setup_(setup),
       bucket_(bucket),
-      size_(size),
       clock_(clock),
       topology_(topology),
       mixer_(mixer),
       traits_(mixer.traits()),
+      in_place_(setup.trainer_waits && setup.max_open_rounds == 1 && !traits_.asynchronous),
       transport_(transport),
-      stream_(stream) {
+      stream_(stream),
+      scratch_(std::move(scratch)),
+      inbox_(transport, stream) {
   GOSSAMER_CHECK(setup.max_open_rounds >= 1, "max_open_rounds must be at least 1");
+  for (const Bucket& chunk : mixer.chunks())
+    chunks_.push_back({chunk.offset, chunk.layout.size(), {stream, chunk.layout.size()}});
+  if (chunks_.empty()) chunks_.push_back({0, size, {stream, size}});
+  GOSSAMER_CHECK(bucket < 1u << kBucketBits && chunks_.size() < 1u << (32 - kBucketBits),
+                 "too many buckets or chunks");
+  GOSSAMER_CHECK(chunks_.size() == 1 || setup.backup_workers == 0, "backup workers require a single chunk");
   for (std::size_t slot = setup.max_open_rounds; slot > 0; --slot) slots_.push_back(slot - 1);
   views_.push_back(with_graph(View::first(setup_.peers)));
   if (traits_.asynchronous) requesters_ = neighbours();
@@ -135,35 +124,34 @@ void BucketEngine::install(const View& next) {
       requesters_.push_back(peer);
 }
 
-// Removes a peer that left from all open rounds and drops its payloads.
+// Removes a peer that left from all open rounds. Finished chunks keep its contribution, and the others are
+// mixed without it.
 void BucketEngine::forget(PeerId peer) {
   transport_.drop_peer(peer);
-  std::erase_if(waiting_, [&](const auto& waiting) {
-    if (waiting.second.from != peer) return false;
-    release(waiting.second);
-    return true;
-  });
-  std::erase_if(missing_, [&](const Key& key) { return key.from == peer; });
+  inbox_.release_all(peer);
+  std::erase_if(missing_, [&](const Inbox::Key& key) { return key.from == peer; });
   for (auto& [number, round] : open_) {
-    bool cut = std::erase_if(round.awaits, [&](const Await& await) { return await.from == peer; }) > 0;
-    for (Pending& pending : round.sends) cut = std::erase(pending.what.to, peer) > 0 || cut;
-    drop_served(round.sends);
+    bool cut = false;
+    for (Exchange& exchange : round.exchanges) {
+      cut |= std::erase_if(exchange.awaits, [&](const Await& await) { return await.from == peer; }) > 0;
+      cut |= drop_receiver(exchange, peer);
+      enqueue(round, exchange);
+    }
     drop_edges(peer, round.edges);
     stats_.cut_short += cut;
   }
-  for (Reply& reply : replies_) {
-    for (Pending& pending : reply.sends) std::erase(pending.what.to, peer);
-    drop_served(reply.sends);
-  }
+  for (Exchange& reply : replies_) drop_receiver(reply, peer);
 }
 
-// Drops payloads that have no receivers left.
-void BucketEngine::drop_served(std::vector<Pending>& sends) {
-  std::erase_if(sends, [&](const Pending& pending) {
-    if (!pending.what.to.empty()) return false;
-    if (pending.buffer && !pending.kept) transport_.return_buffer(*pending.buffer);
-    return true;
-  });
+// Returns whether a payload was still addressed to `peer`.
+bool BucketEngine::drop_receiver(Exchange& exchange, PeerId peer) {
+  bool dropped = false;
+  for (Pending& pending : exchange.sends) {
+    dropped |= std::erase(pending.what.to, peer) > 0;
+    if (pending.what.to.empty() && pending.buffer) transport_.return_buffer(*pending.buffer);
+  }
+  std::erase_if(exchange.sends, [](const Pending& pending) { return pending.what.to.empty(); });
+  return dropped;
 }
 
 // Rounds can close out of order, so the limit applies to the age of the oldest open round.
@@ -173,201 +161,157 @@ bool BucketEngine::can_publish() const {
   return open_.empty() || next_round_ - open_.begin()->first < setup_.max_open_rounds;
 }
 
-void BucketEngine::publish(std::span<const float> vector, double learning_rate) {
+void BucketEngine::publish(std::span<float> vector, double learning_rate) {
   GOSSAMER_CHECK(can_publish(), "publish() while too many rounds are open");
   GOSSAMER_CHECK(!correction_ready(), "publish() before the last correction was applied");
-  if (traits_.asynchronous) copy(stream_, vector, sized(stream_, snapshot_, size_));
-  published_ = true;
-  if (traits_.asynchronous && !open_.empty()) {
-    ++stats_.skipped;
-    ++skips_;
-    owed_ = true;
-    return;
+  const bool first = !std::exchange(published_, true);
+  if (traits_.asynchronous) {
+    for (Chunk& chunk : chunks_) {
+      if (first) chunk.snapshot = Buffer<float>(&stream_, chunk.size);
+      copy(stream_, vector.subspan(chunk.offset, chunk.size), chunk.snapshot.span());
+    }
+    owed_ = !open_.empty();
+    if (owed_) {
+      ++stats_.skipped;
+      ++skips_;
+      return;
+    }
   }
-  owed_ = false;
+  if (in_place_) vector_ = vector;
+
   while (view_ends()) next_view();
   OpenRound& round = open_[next_round_];
   round.edges = graph(views_.front()).at(next_round_, setup_.self);
   for (std::size_t later = 1; later < views_.size(); ++later)
     for (const PeerId peer : changed(views_[later - 1].view, views_[later].view))
       drop_edges(peer, round.edges);
-  round.info = {next_round_,
-                setup_.self,
-                setup_.peers,
-                &round.edges,
-                learning_rate,
-                slots_.back(),
-                views_.front().view.number};
+  round.info = {.round = next_round_++,
+                .self = setup_.self,
+                .peers = setup_.peers,
+                .edges = &round.edges,
+                .learning_rate = learning_rate,
+                .slot = slots_.back(),
+                .view = views_.front().view.number};
   slots_.pop_back();
   round.opened = clock_.now();
-  ++next_round_;
-  std::span<const float> snapshot = vector;
-  // On a device, encoding here would block the training thread until its kernels finish.
-  const bool at_once = stream_.kind() == MemoryKind::host || setup_.trainer_waits;
-  if (traits_.payload_is_snapshot && at_once && !round.edges.out.empty()) {
-    if (home_) {
-      GOSSAMER_CHECK(vector.data() == floats(*home_, size_).data(),
-                     "publish() requires the vector returned by apply()");
-      round.kept = home_;
-      home_shown_ = true;
-    } else if (const auto buffer =
-                   transport_.lease()) {  // without a free buffer the payload is encoded later
-      round.kept = *buffer;
-    }
-  }
-  round.info.payload_kept = round.kept.has_value();
-  if (traits_.asynchronous) {
-    snapshot = snapshot_.span();
-  } else if (!round.kept && setup_.max_open_rounds == 1) {
-    copy(stream_, vector, sized(stream_, snapshot_, size_));
-    snapshot = snapshot_.span();
-  } else if (!round.kept) {
-    if (!snapshots_.empty()) {
-      round.snapshot = std::move(snapshots_.back());
-      snapshots_.pop_back();
-    }
-    copy(stream_, vector, sized(stream_, round.snapshot, size_));
-    snapshot = round.snapshot.span();
-  }
-  Plan plan = mixer_.begin(stream_, round.info, snapshot);
-  for (const Await& await : plan.await)
-    if (std::ranges::none_of(plan.send, [&](const Outgoing& what) {
-          return std::ranges::find(what.to, await.from) != what.to.end();
-        }))
-      round.unaware.push_back(await.from);
   round.request_due = round.opened + round.timeout;
+  round.exchanges.resize(chunks_.size());
+  for (std::uint32_t index = 0; index < chunks_.size(); ++index) begin(round, index, vector);
+
+  if (!first || !traits_.asynchronous) return;
+  while (const Arrival* const early = inbox_.first_from_round(0)) {
+    if (!gone_.contains(early->from))
+      if (const auto served = serve_request(*early); !served) failed_ = served.error();
+    inbox_.release(Inbox::key_of(*early));
+  }
+}
+
+void BucketEngine::begin(OpenRound& round, std::uint32_t index, std::span<const float> vector) {
+  Chunk& chunk = chunks_[index];
+  Exchange& exchange = round.exchanges[index];
+  exchange.info = round.info;
+  exchange.info.chunk = index;
+  std::span<const float> snapshot = vector.subspan(chunk.offset, chunk.size);
+  if (traits_.asynchronous) {
+    snapshot = chunk.snapshot.span();
+  } else if (!in_place_) {
+    exchange.snapshot = chunk.store.snapshot(snapshot);
+    snapshot = exchange.snapshot.span();
+  }
+
+  Plan plan = mixer_.begin(stream_, exchange.info, snapshot);
+  for (const Await& await : plan.await) {
+    const auto reaches_sender = [&](const Outgoing& what) {
+      return std::ranges::find(what.to, await.from) != what.to.end();
+    };
+    if (std::ranges::none_of(plan.send, reaches_sender)) round.unaware.insert(await.from);
+  }
+  // Rotate the receivers, or the same ones would be served last and drop this peer's payload in every round.
   for (Outgoing& what : plan.send) {
-    // Rotate the receivers, or the same ones would be served last and drop this peer's payload in every
-    // round.
-    if (setup_.backup_workers > 0 && !what.to.empty())
-      std::rotate(what.to.begin(),
-                  what.to.begin() +
-                      static_cast<std::ptrdiff_t>(mix_seed(setup_.self, round.info.round) % what.to.size()),
-                  what.to.end());
-    round.sends.push_back({std::move(what), std::nullopt, {}});
+    if (setup_.backup_workers == 0 || what.to.empty()) continue;
+    const auto shift = static_cast<std::ptrdiff_t>(mix_seed(setup_.self, round.info.round) % what.to.size());
+    std::rotate(what.to.begin(), what.to.begin() + shift, what.to.end());
   }
-  round.awaits = std::move(plan.await);
-  if (traits_.asynchronous) collect_result(round.info);
-  if (!early_.empty()) reply_to_early_requests();
-  if (!round.kept) return;
-  GOSSAMER_CHECK(round.sends.size() == 1, "payload_is_snapshot requires exactly one payload");
-  Pending& payload = round.sends.front();
-  payload.buffer = round.kept;
-  payload.kept = true;
-  if (const auto encoded = encode(round.info, payload); !encoded) failed_ = encoded.error();
+  if (!plan.send.empty()) exchange.state = Exchange::State::deferred;
+  set_plan(exchange, std::move(plan));
+  enqueue(round, exchange);
+  if (traits_.asynchronous) collect_result(exchange);
 }
 
-std::span<float> BucketEngine::apply(std::span<float> vector) {
-  if (!home_) first_home_ = vector;
-  if (!unmixed_.empty()) {
-    OpenRound& round = unmixed_.mapped();
-    std::optional<SendBuffer> buffer;
-    const std::span<float> to = elsewhere(vector, &buffer);
-    const auto moved = mixer_.mix(stream_, round.info, round.last, vector, to);
-    for (const Arrival& arrival : round.last) release(arrival);
-    if (moved) {
-      stats_.correction_norm = std::sqrt(*moved);
-    } else {
-      failed_ = fail(fmt::format("round {}, payloads from {}", round.info.round, senders(round.last)),
-                     moved.error())
-                    .value();
-    }
-    finish(round);
-    unmixed_ = {};
-    move_home(buffer);
-    return to;
-  }
-  if (home_shown_ && open_.empty()) {
-    std::optional<SendBuffer> buffer;
-    const std::span<float> to = elsewhere(vector, &buffer);
-    copy(stream_, vector, to);
-    move_home(buffer);
-    vector = to;
-  }
-  if (pending_) affine_apply(stream_, a_, sum_.span(), vector);
-  pending_ = false;
-  return vector;
+void BucketEngine::set_plan(Exchange& exchange, Plan plan) {
+  for (Outgoing& what : plan.send) exchange.sends.push_back({std::move(what), std::nullopt, {}});
+  exchange.awaits = std::move(plan.await);
+  exchange.grace_deadline.reset();
 }
 
-// Memory that the vector may be written to: a send buffer, which is stored in `buffer`, or, if none is free,
-// the trainer's own memory, which no neighbour reads.
-std::span<float> BucketEngine::elsewhere(std::span<float> vector, std::optional<SendBuffer>* buffer) {
-  if (!vector_moves()) return vector;
-  const auto leased = transport_.lease();
-  if (!leased) return first_home_;
-  *buffer = *leased;
-  return floats(*leased, size_);
+void BucketEngine::enqueue(OpenRound& round, Exchange& exchange) {
+  if (exchange.state == Exchange::State::deferred || exchange.state == Exchange::State::done) return;
+  if (!std::exchange(exchange.queued, true)) round.queue.push_back(&exchange);
 }
 
-void BucketEngine::move_home(std::optional<SendBuffer> buffer) {
-  if (home_) transport_.return_buffer(*home_);
-  home_ = buffer;
-  home_shown_ = false;
+void BucketEngine::apply(std::span<float> vector) {
+  if (!std::exchange(correction_ready_, false)) return;
+  GOSSAMER_CHECK(!in_place_ || vector.data() == vector_.data(), "apply() requires the published vector");
+  for (Chunk& chunk : chunks_) chunk.store.apply(vector.subspan(chunk.offset, chunk.size));
+}
+
+void BucketEngine::cancel() {
+  if (in_place_ && !open_.empty() && !failed_)
+    failed_ = Error{Errc::interrupted, "an earlier exchange did not complete; start a new session"};
+}
+
+void BucketEngine::save_correction(Writer& to) const {
+  for (const Chunk& chunk : chunks_) chunk.store.save(to);
+}
+
+void BucketEngine::load_correction(Reader& from) {
+  for (Chunk& chunk : chunks_) chunk.store.load(from);
+  correction_ready_ = std::ranges::any_of(chunks_, [](const Chunk& chunk) { return chunk.store.pending(); });
+}
+
+double BucketEngine::squared_correction_norm() const {
+  double sum = 0;
+  for (const Chunk& chunk : chunks_) sum += chunk.squared_norm;
+  return sum;
 }
 
 void BucketEngine::lost(std::span<const PeerId> peers) { gone_.insert(peers.begin(), peers.end()); }
 
-// Releases the slot and the buffers of a closed round.
-void BucketEngine::finish(OpenRound& round) {
-  slots_.push_back(round.info.slot);
-  if (round.snapshot.size() > 0) snapshots_.push_back(std::move(round.snapshot));
-  const auto kept = std::exchange(round.kept, std::nullopt);
-  if (kept && !(home_ && home_->index == kept->index)) transport_.return_buffer(*kept);
+// Asynchronous peers do not share rounds, so any potential neighbour may send a request at any time.
+void BucketEngine::listen() {
+  if (!traits_.asynchronous || !published_) return;
+  for (const PeerId peer : requesters_)
+    if (!gone_.contains(peer))
+      if (const auto opened = transport_.open(peer, true); !opened) gone_.insert(peer);
 }
 
-Result<> BucketEngine::advance() {
-  if (failed_) return Failure(*failed_);
-  for (auto& reply : replies_) {
-    drop_gone(reply.sends);
-    GOSSAMER_TRY(pump_sends(reply.info, reply.sends));
-  }
-  std::erase_if(replies_, [](const Reply& reply) { return reply.sends.empty(); });
-  for (auto next = open_.begin(); next != open_.end();) {
-    OpenRound& round = next->second;
-    GOSSAMER_TRY_ASSIGN(const bool closed, advance(round));
-    if (!closed) {
-      GOSSAMER_TRY(check(round));
-      request(round);
-      ++next;
-      continue;
-    }
-    // Any remaining payload has an unknown phase, or a sender that is not a neighbour in this round.
-    if (const auto left = waiting_.lower_bound({round.info.round, 0, 0});
-        left != waiting_.end() && left->first.round == round.info.round)
-      return unexpected_payload(left->second);
-    ++stats_.rounds;
-    skips_ = 0;
-    if (!round.last.empty()) {
-      unmixed_ = open_.extract(next++);
-      continue;
-    }
-    if (!traits_.asynchronous) collect_result(round.info);
-    finish(round);
-    next = open_.erase(next);
-  }
-  return check_missing();
-}
-
-// Stores a payload until its round needs it.
 Result<> BucketEngine::take(const Arrival& arrival) {
   ++stats_.payloads_received;
-  has_phases_ |= arrival.header.phase > 0;
-  const Key key{arrival.header.round, arrival.header.phase, arrival.from};
-  Round& last = stats_.last_from[arrival.from];
-  last = std::max(last, arrival.header.round);
+  const Inbox::Key key = Inbox::key_of(arrival);
+  if (key.chunk >= chunks_.size())
+    return fail(Errc::corrupt, fmt::format("peer {} sent a payload for chunk {}, but bucket {} has {} chunks",
+                                           key.from, key.chunk, bucket_, chunks_.size()));
+  Round& last = stats_.last_from[key.from];
+  last = std::max(last, key.round);
   if (missing_.erase(key) > 0) {
     ++stats_.dropped;
     transport_.release(arrival);
     return {};
   }
-  if (traits_.asynchronous && !awaited(key)) {
-    const auto taken = published_ ? reply(arrival) : keep(arrival);
+
+  const auto round = open_.find(key.round);
+  Exchange* const exchange = round == open_.end() ? nullptr : &round->second.exchanges[key.chunk];
+  if (traits_.asynchronous &&
+      !(exchange && std::ranges::count(exchange->awaits, Await{key.from, key.phase}))) {
+    // average() can open mailboxes before the first publish(). Early requests must not block its payloads.
+    if (!published_) return inbox_.insert(arrival) ? inbox_.spill(key.from) : unexpected_payload(arrival);
+    const auto served = serve_request(arrival);
     transport_.release(arrival);
-    return taken;
+    return served;
   }
-  // A payload for a closed round, or a duplicate, violates the protocol.
-  const bool late = arrival.header.round < next_round_ && !open_.contains(arrival.header.round);
-  if (late || !waiting_.emplace(key, arrival).second) return unexpected_payload(arrival);
+  const bool late = exchange ? exchange->state == Exchange::State::done : key.round < next_round_;
+  if (late || !inbox_.insert(arrival)) return unexpected_payload(arrival);
+  if (exchange) enqueue(round->second, *exchange);
   return {};
 }
 
@@ -375,22 +319,248 @@ void BucketEngine::take(const Request& request) {
   requested_ = std::max(requested_, std::optional(request.round));
 }
 
+// Passes a request to an asynchronous mixer and queues the reply.
+Result<> BucketEngine::serve_request(const Arrival& arrival) {
+  Exchange reply;
+  reply.info = {.round = arrival.header.round,
+                .self = setup_.self,
+                .peers = setup_.peers,
+                .view = view().number,
+                .chunk = chunk_of(arrival.header)};
+  const auto mixed = mix(reply, {&arrival, 1});
+  GOSSAMER_TRY(stream_.finish());  // the buffer is released next
+  if (!mixed) return fail(fmt::format("payload from peer {}", arrival.from), mixed.error());
+  if (!reply.sends.empty()) replies_.push_back(std::move(reply));
+  return {};
+}
+
+Result<> BucketEngine::advance(std::size_t& window) {
+  if (failed_) return Failure(*failed_);
+  for (Exchange& reply : replies_) {
+    for (const PeerId peer : gone_) drop_receiver(reply, peer);
+    GOSSAMER_TRY(send(reply));
+  }
+  std::erase_if(replies_, [](const Exchange& reply) { return reply.sends.empty(); });
+
+  for (auto next = open_.begin(); next != open_.end();) {
+    OpenRound& round = next->second;
+    if (const auto advanced = advance(round, window); !advanced) {
+      failed_ = advanced.error();
+      return advanced;
+    }
+    window -= std::min(window, round.active);
+    if (round.first_unfinished < chunks_.size()) {
+      GOSSAMER_TRY(check(round));
+      request(round);
+      ++next;
+      continue;
+    }
+    // Any remaining payload has an unknown phase, or a sender that is not a neighbour in this round.
+    if (const Arrival* left = inbox_.first_from_round(next->first); left && left->header.round == next->first)
+      return unexpected_payload(*left);
+    ++stats_.rounds;
+    skips_ = 0;
+    correction_ready_ |= in_place_;
+    slots_.push_back(round.info.slot);
+    next = open_.erase(next);
+  }
+  return check_missing();
+}
+
+// Visits each queued exchange once, and starts deferred ones as others finish.
+Result<> BucketEngine::advance(OpenRound& round, std::size_t window) {
+  using State = Exchange::State;
+  for (std::size_t blocked = 0;;) {
+    for (; round.active < window && round.next_deferred < chunks_.size(); ++round.next_deferred) {
+      Exchange& exchange = round.exchanges[round.next_deferred];
+      if (exchange.state != State::deferred) continue;
+      exchange.state = State::active;
+      ++round.active;
+      enqueue(round, exchange);
+    }
+    if (blocked == round.queue.size()) break;
+
+    Exchange& exchange = *round.queue[blocked];
+    const bool was_active = exchange.state == State::active;
+    GOSSAMER_TRY(advance(round, exchange));
+    if (exchange.state == State::done) {
+      round.active -= was_active;
+    } else if (!exchange.sends.empty() || exchange.grace_deadline) {
+      ++blocked;  // waits for credit or time, whereas an arrival queues its exchange again
+      continue;
+    }
+    exchange.queued = false;
+    round.queue.erase(round.queue.begin() + static_cast<std::ptrdiff_t>(blocked));
+  }
+  while (round.first_unfinished < chunks_.size() &&
+         round.exchanges[round.first_unfinished].state == State::done)
+    ++round.first_unfinished;
+  return {};
+}
+
+// Runs the phases of one chunk until it is blocked or done.
+Result<> BucketEngine::advance(OpenRound& round, Exchange& exchange) {
+  while (exchange.state != Exchange::State::done) {
+    // A peer can send only after it was granted a mailbox.
+    for (const Await& await : exchange.awaits)
+      if (!gone_.contains(await.from)) GOSSAMER_TRY(transport_.open(await.from, true));
+    GOSSAMER_TRY(send(exchange));
+    // Mixing may overwrite what the unsent payloads are encoded from.
+    if (!exchange.sends.empty()) break;
+    if (exchange.awaits.empty()) {
+      if (!traits_.asynchronous) collect_result(exchange);
+      exchange.state = Exchange::State::done;
+      break;
+    }
+    GOSSAMER_TRY_ASSIGN(const bool received, receive(round, exchange));
+    if (!received) break;
+  }
+  return {};
+}
+
+// Encodes the payload into its buffer and fills in its header.
+Result<> BucketEngine::encode(Exchange& exchange, Pending& pending) {
+  const RoundInfo& info = exchange.info;
+  GOSSAMER_TRY_ASSIGN(const Encoded encoded,
+                      mixer_.encode(stream_, info, pending.what, pending.buffer->bytes.range()));
+  GOSSAMER_TRY(stream_.finish());  // the fabric reads the buffer next
+  pending.header = {.codec = static_cast<std::uint16_t>(encoded.codec),
+                    .view = info.view,
+                    .phase = pending.what.phase,
+                    .kind = pending.what.kind,
+                    .round = info.round,
+                    .count = encoded.count,
+                    .used = encoded.used,
+                    .bucket = info.chunk << kBucketBits | bucket_};
+  if (traits_.asynchronous) collect_result(exchange);
+  return {};
+}
+
+// Encodes and sends payloads to the receivers that have credit.
+Result<> BucketEngine::send(Exchange& exchange) {
+  for (Pending& pending : exchange.sends) {
+    std::vector<PeerId> ready;
+    for (const PeerId to : pending.what.to) {
+      if (gone_.contains(to)) continue;
+      GOSSAMER_TRY(transport_.open(to, false));
+      if (transport_.has_credit(to) && !(setup_.prioritize_first_buckets && transport_.busy(to)))
+        ready.push_back(to);
+    }
+    if (ready.empty()) continue;
+    if (!pending.buffer) {
+      const auto buffer = transport_.lease();
+      if (!buffer && buffer.error().code == Errc::would_block) continue;
+      if (!buffer) return Failure(buffer.error());
+      pending.buffer = *buffer;
+      if (const auto encoded = encode(exchange, pending); !encoded) {
+        transport_.return_buffer(*std::exchange(pending.buffer, std::nullopt));
+        return encoded;
+      }
+    }
+    std::erase_if(pending.what.to, [&](PeerId to) { return std::ranges::find(ready, to) != ready.end(); });
+    transport_.send(*pending.buffer, pending.header, ready, pending.what.to.empty());
+    if (pending.what.to.empty()) pending.buffer.reset();
+    stats_.payloads_sent += ready.size();
+  }
+  std::erase_if(exchange.sends, [](const Pending& pending) { return pending.what.to.empty(); });
+  return {};
+}
+
+// Mixes the payloads of the current phase once all have arrived. Returns whether the phase completed.
+Result<bool> BucketEngine::receive(OpenRound& round, Exchange& exchange) {
+  const RoundInfo& info = exchange.info;
+  std::vector<Arrival> arrivals;
+  std::vector<Await> missing;
+  for (const Await& await : exchange.awaits) {
+    const Arrival* const arrival = inbox_.find(key_of(exchange, await));
+    if (!arrival) {
+      missing.push_back(await);
+      if (missing.size() > setup_.backup_workers) return false;
+      continue;
+    }
+    if (arrival->header.view != info.view && !traits_.asynchronous)
+      return fail(Errc::corrupt,
+                  fmt::format("peer {} sent a payload for round {} in view {}, but this peer is in view {}",
+                              await.from, info.round, arrival->header.view, info.view));
+    arrivals.push_back(*arrival);
+  }
+  if (!missing.empty() && !skip_missing(round, exchange, missing)) return false;
+
+  std::ranges::sort(arrivals, {}, &Arrival::from);
+  const auto mixed = mix(exchange, arrivals);
+  GOSSAMER_TRY(stream_.finish());
+  for (const Arrival& arrival : arrivals) inbox_.release(Inbox::key_of(arrival));
+  if (mixed) return true;
+  return fail(fmt::format("round {}, payloads from {}", info.round, format_senders(arrivals)), mixed.error());
+}
+
+Result<> BucketEngine::mix(Exchange& exchange, std::span<const Arrival> arrivals) {
+  if (in_place_ && traits_.mixes_in_one_pass) {
+    Chunk& chunk = chunks_[exchange.info.chunk];
+    GOSSAMER_TRY_ASSIGN(chunk.squared_norm, mixer_.mix(stream_, exchange.info, arrivals,
+                                                       vector_.subspan(chunk.offset, chunk.size)));
+    set_plan(exchange, {});
+    exchange.state = Exchange::State::done;
+    return {};
+  }
+  GOSSAMER_TRY_ASSIGN(Plan plan, mixer_.arrived(stream_, exchange.info, arrivals));
+  set_plan(exchange, std::move(plan));
+  if (traits_.asynchronous) collect_result(exchange);
+  return {};
+}
+
+// Applies the mixer's result to the trainer's vector, or stores it for apply().
+void BucketEngine::collect_result(Exchange& exchange) {
+  Chunk& chunk = chunks_[exchange.info.chunk];
+  Scratch add(scratch_, &stream_, chunk.size);
+  const auto affine = mixer_.result(stream_, exchange.info, add.span());
+  chunk.store.recycle(std::move(exchange.snapshot));
+  if (!affine) return;
+  chunk.squared_norm = affine->squared_norm ? *affine->squared_norm : squared_norm(stream_, add.span());
+  if (in_place_)
+    return affine_apply(stream_, affine->a, add.span(), vector_.subspan(chunk.offset, chunk.size));
+  if (traits_.asynchronous) affine_apply(stream_, affine->a, add.span(), chunk.snapshot.span());
+  chunk.store.accumulate(affine->a, add.span());
+  correction_ready_ = true;
+}
+
+std::vector<PeerId> BucketEngine::blocked_senders() const {
+  std::vector<PeerId> senders;
+  if (open_.empty()) return senders;
+  const OpenRound& round = open_.begin()->second;
+  const Exchange& oldest = round.exchanges[round.first_unfinished];
+  for (const Await& await : oldest.awaits)
+    if (transport_.mailbox_full(await.from) && !inbox_.find(key_of(oldest, await)))
+      senders.push_back(await.from);
+  return senders;
+}
+
+void BucketEngine::add_senders(std::set<PeerId>& senders) const {
+  for (const auto& [number, round] : open_)
+    for (const Exchange& exchange : round.exchanges)
+      for (const Await& await : exchange.awaits) senders.insert(await.from);
+  for (const Inbox::Key& key : missing_) senders.insert(key.from);
+  const Neighbourhood next = graph(views_.back()).at(next_round_, setup_.self);
+  for (const Edge& edge : next.in) senders.insert(edge.peer);
+}
+
 std::optional<Round> BucketEngine::requested_round() const {
-  std::optional<Round> newest = requested_;
-  if (!waiting_.empty()) newest = std::max(newest, std::optional(waiting_.rbegin()->first.round));
-  return newest >= next_round_ ? newest : std::nullopt;
+  const std::optional<Round> latest = std::max(requested_, inbox_.latest_round());
+  return latest >= next_round_ ? latest : std::nullopt;
+}
+
+bool BucketEngine::needs_request(const OpenRound& round) {
+  const bool started = round.next_deferred > 0;
+  return !round.queue.empty() || (started && !round.unaware.empty());
 }
 
 // A peer that has finished training opens a round only on request.
 void BucketEngine::request(OpenRound& round) {
-  if ((round.unaware.empty() && round.sends.empty()) || clock_.now() < round.request_due) return;
-  std::erase_if(round.unaware, [&](PeerId peer) {
-    return std::ranges::none_of(round.awaits, [&](const Await& await) {
-      return await.from == peer && !waiting_.contains({round.info.round, await.phase, peer});
-    });
-  });
-  std::set<PeerId> peers(round.unaware.begin(), round.unaware.end());
-  for (const Pending& pending : round.sends) peers.insert(pending.what.to.begin(), pending.what.to.end());
+  if (!needs_request(round) || clock_.now() < round.request_due) return;
+  const std::set<PeerId> missing = missing_senders(round);
+  std::erase_if(round.unaware, [&](PeerId peer) { return !missing.contains(peer); });
+  std::set<PeerId> peers = unserved_receivers(round);
+  peers.insert(round.unaware.begin(), round.unaware.end());
   for (const PeerId peer : peers)
     if (!gone_.contains(peer))
       transport_.request(
@@ -399,220 +569,18 @@ void BucketEngine::request(OpenRound& round) {
   round.request_due = clock_.now() + round.timeout;
 }
 
-Failure BucketEngine::unexpected_payload(const Arrival& arrival) const {
-  return fail(
-      Errc::corrupt,
-      fmt::format("peer {} sent an unexpected payload for round {} phase {} (this peer is at round {})",
-                  arrival.from, arrival.header.round, arrival.header.phase, next_round_));
-}
-
-// Drops replies to peers that are gone.
-void BucketEngine::drop_gone(std::vector<Pending>& sends) {
-  for (Pending& pending : sends)
-    std::erase_if(pending.what.to, [&](PeerId to) { return gone_.contains(to); });
-  drop_served(sends);
-}
-
-// Returns whether the round has closed.
-Result<bool> BucketEngine::advance(OpenRound& round) {
-  for (;;) {
-    // An awaited peer can send only after it was granted a mailbox.
-    for (const Await& await : round.awaits)
-      if (!gone_.contains(await.from)) GOSSAMER_TRY(transport_.open(await.from, true));
-    GOSSAMER_TRY_ASSIGN(const bool all_sent, pump_sends(round.info, round.sends));
-    // Phases do not overlap: the payloads of a phase may depend on the arrivals of the one before.
-    if (!all_sent) return false;
-    if (round.awaits.empty()) return true;
-    GOSSAMER_TRY_ASSIGN(const bool advanced, pump_arrivals(round));
-    if (!advanced) return false;
-  }
-}
-
-// Encodes the payload into its buffer and fills in its header.
-Result<> BucketEngine::encode(const RoundInfo& info, Pending& pending) {
-  GOSSAMER_TRY_ASSIGN(const Encoded encoded,
-                      mixer_.encode(stream_, info, pending.what, pending.buffer->bytes.range()));
-  GOSSAMER_TRY(stream_.finish());  // the fabric reads the buffer next
-  pending.header.codec = static_cast<std::uint16_t>(encoded.codec);
-  pending.header.phase = pending.what.phase;
-  pending.header.kind = pending.what.kind;
-  pending.header.round = info.round;
-  pending.header.view = info.view;
-  pending.header.bucket = bucket_;
-  pending.header.count = encoded.count;
-  pending.header.used = encoded.used;
-  if (traits_.asynchronous) collect_result(info);
-  return {};
-}
-
-// Encodes and sends payloads to receivers that have credit.  Returns whether all were sent.
-Result<bool> BucketEngine::pump_sends(const RoundInfo& info, std::vector<Pending>& sends) {
-  for (Pending& pending : sends) {
-    std::vector<PeerId> now;
-    for (const PeerId to : pending.what.to) {
-      if (gone_.contains(to)) continue;
-      GOSSAMER_TRY(transport_.open(to, false));
-      if (transport_.has_credit(to) && !(setup_.prioritize_first_buckets && transport_.busy(to)))
-        now.push_back(to);
-    }
-    if (now.empty()) continue;
-    if (!pending.buffer) {
-      auto buffer = transport_.lease();
-      if (!buffer) {
-        if (buffer.error().code == Errc::would_block) continue;
-        return Failure(buffer.error());
-      }
-      pending.buffer = *buffer;
-      if (auto encoded = encode(info, pending); !encoded) {
-        transport_.return_buffer(*std::exchange(pending.buffer, std::nullopt));
-        return Failure(encoded.error());
-      }
-    }
-    std::erase_if(pending.what.to,
-                  [&](PeerId to) { return std::find(now.begin(), now.end(), to) != now.end(); });
-    transport_.send(*pending.buffer, pending.header, now, pending.what.to.empty() && !pending.kept);
-    stats_.payloads_sent += now.size();
-  }
-  std::erase_if(sends, [](const Pending& pending) { return pending.what.to.empty(); });
-  return sends.empty();
-}
-
-// Once all payloads of the phase have arrived, passes them to the mixer and starts the next phase. Returns
-// whether the phase completed.
-Result<bool> BucketEngine::pump_arrivals(OpenRound& round) {
-  std::vector<Arrival> here;
-  std::vector<Await> missing;
-  for (const Await& await : round.awaits) {
-    const auto arrived = waiting_.find({round.info.round, await.phase, await.from});
-    if (arrived == waiting_.end()) {
-      missing.push_back(await);
-      if (missing.size() > setup_.backup_workers) return false;
-      continue;
-    }
-    if (arrived->second.header.view != round.info.view && !traits_.asynchronous)
-      return fail(Errc::corrupt,
-                  fmt::format("peer {} sent a payload for round {} in view {}, but this peer is in view {}",
-                              await.from, round.info.round, arrived->second.header.view, round.info.view));
-    here.push_back(arrived->second);
-  }
-  if (!missing.empty() && !skip_missing(round, missing)) return false;
-  std::sort(here.begin(), here.end(), [](const Arrival& a, const Arrival& b) { return a.from < b.from; });
-  if (mixes_late()) {
-    for (const Arrival& arrival : here)
-      waiting_.erase({arrival.header.round, arrival.header.phase, arrival.from});
-    round.last = std::move(here);
-    round.awaits.clear();
-    return true;
-  }
-  auto plan = mixer_.arrived(stream_, round.info, here);
-  GOSSAMER_TRY(stream_.finish());
-  for (const Arrival& arrival : here) {
-    waiting_.erase({arrival.header.round, arrival.header.phase, arrival.from});
-    release(arrival);
-  }
-  if (!plan)
-    return fail(fmt::format("round {}, payloads from {}", round.info.round, senders(here)), plan.error());
-  if (traits_.asynchronous) collect_result(round.info);
-  for (Outgoing& what : plan->send) round.sends.push_back({std::move(what), std::nullopt, {}});
-  round.awaits = std::move(plan->await);
-  return true;
-}
-
-// Whether apply() mixes the payloads straight into the trainer's vector.
-bool BucketEngine::mixes_late() const {
-  return setup_.trainer_waits && setup_.max_open_rounds == 1 && traits_.mixes_in_one_pass &&
-         !traits_.asynchronous;
-}
-
-// Adds the mixer's result to the pending correction and, for asynchronous mixers, to the snapshot.
-void BucketEngine::collect_result(const RoundInfo& info) {
-  const auto affine = mixer_.result(stream_, info, sized(stream_, add_, size_));
-  if (!affine) return;
-  stats_.correction_norm =
-      std::sqrt(affine->squared_norm ? *affine->squared_norm : squared_norm(stream_, add_.span()));
-  if (traits_.asynchronous) affine_apply(stream_, affine->a, add_.span(), snapshot_.span());
-  if (!pending_) {
-    a_ = affine->a;
-    std::swap(add_, sum_);
-    pending_ = true;
-  } else {
-    a_ *= affine->a;
-    affine_apply(stream_, affine->a, add_.span(), sum_.span());
-  }
-}
-
-bool BucketEngine::awaited(const Key& key) const {
-  const auto round = open_.find(key.round);
-  if (round == open_.end()) return false;
-  const auto& awaits = round->second.awaits;
-  return std::find(awaits.begin(), awaits.end(), Await{key.from, key.phase}) != awaits.end();
-}
-
-Result<> BucketEngine::check(const OpenRound& round) const {
-  for (const PeerId peer : waiting_for(round))
-    if (gone_.contains(peer) && !setup_.elastic)
-      return fail(Errc::peer_gone,
-                  fmt::format("lost the connection to peer {} in round {}", peer, round.info.round));
-  if (const Duration open_for = clock_.now() - round.opened; open_for >= setup_.round_timeout)
-    return fail(Errc::timed_out,
-                fmt::format("round {} timed out after {:.1f} s (limit {:.1f} s): {}", round.info.round,
-                            seconds(open_for), seconds(setup_.round_timeout), describe_waiting(round)));
-  return {};
-}
-
-std::vector<PeerId> BucketEngine::waiting_for() const {
-  std::vector<PeerId> peers;
-  for (const auto& [number, round] : open_) {
-    const auto these = waiting_for(round);
-    peers.insert(peers.end(), these.begin(), these.end());
-  }
-  if (lag_limit_reached()) peers.push_back(missing_.begin()->from);
-  std::sort(peers.begin(), peers.end());
-  peers.erase(std::unique(peers.begin(), peers.end()), peers.end());
-  return peers;
-}
-
-std::vector<PeerId> BucketEngine::waiting_for(const OpenRound& round) const {
-  std::vector<PeerId> peers;
-  for (const Await& await : round.awaits)
-    if (!waiting_.contains({round.info.round, await.phase, await.from})) peers.push_back(await.from);
-  for (const Pending& pending : round.sends)
-    peers.insert(peers.end(), pending.what.to.begin(), pending.what.to.end());
-  return peers;
-}
-
-std::string BucketEngine::describe_waiting(const OpenRound& round) const {
-  std::string text;
-  for (const Await& await : round.awaits)
-    if (!waiting_.contains({round.info.round, await.phase, await.from}))
-      text += fmt::format("{}no payload from peer {}", text.empty() ? "" : ", ", await.from);
-  for (const Pending& pending : round.sends)
-    for (const PeerId to : pending.what.to)
-      text += fmt::format("{}peer {} is not accepting payloads", text.empty() ? "" : ", ", to);
-  return text.empty() ? "all payloads have arrived" : text;
-}
-
-Time BucketEngine::next_deadline() const {
-  Time next{std::numeric_limits<std::int64_t>::max()};
-  for (const auto& [number, round] : open_) {
-    next = std::min(next, round.grace_deadline.value_or(round.opened + setup_.round_timeout));
-    if (!round.unaware.empty() || !round.sends.empty()) next = std::min(next, round.request_due);
-  }
-  return next;
-}
-
 // Backup workers: completes a phase without its missing payloads, provided that at least one has arrived.
 //
 // Among equally fast neighbours, the same one could arrive last in every round and never contribute. Late
 // payloads therefore get a grace period of 1/8 of the time that the others took.
-bool BucketEngine::skip_missing(OpenRound& round, const std::vector<Await>& missing) {
-  if (missing.size() == round.awaits.size()) return false;
+bool BucketEngine::skip_missing(OpenRound& round, Exchange& exchange, const std::vector<Await>& missing) {
+  if (missing.size() == exchange.awaits.size()) return false;
   const Time now = clock_.now();
-  if (!round.grace_deadline) round.grace_deadline = now + (now - round.opened) / 8;
-  if (now < *round.grace_deadline) return false;
+  if (!exchange.grace_deadline) exchange.grace_deadline = now + (now - round.opened) / 8;
+  if (now < *exchange.grace_deadline) return false;
   double rest = 1;
   for (const Await& await : missing) {
-    missing_.insert({round.info.round, await.phase, await.from});
+    missing_.insert(key_of(exchange, await));
     for (const Edge& edge : round.edges.in)
       if (edge.peer == await.from) rest -= edge.weight;
   }
@@ -632,94 +600,76 @@ bool BucketEngine::lag_limit_reached() const {
 // even a peer that has finished training learns of the round.
 Result<> BucketEngine::check_missing() const {
   if (setup_.elastic) return {};
-  for (const Key& key : missing_)
+  for (const Inbox::Key& key : missing_)
     if (gone_.contains(key.from))
       return fail(Errc::peer_gone, fmt::format("lost the connection to peer {}, which is behind in round {}",
                                                key.from, key.round));
   return {};
 }
 
-void BucketEngine::save_correction(Writer& to) const {
-  to.put<std::uint8_t>(pending_);
-  if (!pending_) return;
-  to.put(a_);
-  to.array(OnHost<float>(&stream_, sum_.span()).span());
-}
-
-void BucketEngine::load_correction(Reader& from) {
-  pending_ = from.get<std::uint8_t>() != 0;
-  if (!pending_) return;
-  a_ = from.get<double>();
-  std::vector<float> sum(size_);
-  from.array(std::span(sum));
-  if (sum_.size() != size_) sum_ = Buffer<float>(&stream_, size_);
-  from_host<float>(&stream_, sum, sum_.span());
-}
-
-// Mailbox slots are freed in order, so a payload for a later phase can block all others and deadlock a ring.
-// Copying it out frees its slot.
-Result<> BucketEngine::make_room() {
-  if (!has_phases_ || traits_.asynchronous) return {};
-  for (auto& [key, arrival] : waiting_) {
-    if (copies_.contains(key) || !transport_.mailbox_full(arrival.from)) continue;
-    Buffer<std::byte>& copy = copies_[key] = copy_of(arrival);
-    GOSSAMER_TRY(stream_.finish());
-    transport_.release(arrival);
-    arrival.bytes = {copy.span().data(), copy.size(), arrival.bytes.device()};
+std::set<PeerId> BucketEngine::missing_senders(const OpenRound& round) const {
+  std::set<PeerId> peers;
+  for (const Exchange& exchange : round.exchanges) {
+    if (exchange.state == Exchange::State::deferred) continue;
+    for (const Await& await : exchange.awaits)
+      if (!inbox_.find(key_of(exchange, await))) peers.insert(await.from);
   }
-  return {};
+  return peers;
 }
 
-Buffer<std::byte> BucketEngine::copy_of(const Arrival& arrival) {
-  const std::span<const std::byte> from = arrival.bytes.range();
-  Buffer<std::byte> copy(&stream_, from.size());
-  if (stream_.kind() == MemoryKind::host)
-    std::ranges::copy(from, copy.span().begin());
-  else
-    static_cast<DeviceStream&>(stream_).copy(from.data(), copy.span().data(), from.size());
-  return copy;
+std::set<PeerId> BucketEngine::unserved_receivers(const OpenRound& round) {
+  std::set<PeerId> peers;
+  for (const Exchange* exchange : round.queue)
+    for (const Pending& pending : exchange->sends)
+      peers.insert(pending.what.to.begin(), pending.what.to.end());
+  return peers;
 }
 
-void BucketEngine::release(const Arrival& arrival) {
-  if (copies_.erase({arrival.header.round, arrival.header.phase, arrival.from}) == 0)
-    transport_.release(arrival);
-}
-
-// Asynchronous peers do not share rounds, so any potential neighbour may send a request at any time.
-void BucketEngine::listen() {
-  if (!traits_.asynchronous || !published_) return;
-  for (const PeerId peer : requesters_)
-    if (!gone_.contains(peer))
-      if (const auto opened = transport_.open(peer, true); !opened) gone_.insert(peer);
-}
-
-// Passes a request to an asynchronous mixer and queues the reply.
-Result<> BucketEngine::reply(const Arrival& arrival) {
-  const RoundInfo info{
-      .round = arrival.header.round, .self = setup_.self, .peers = setup_.peers, .view = view().number};
-  auto plan = mixer_.arrived(stream_, info, {&arrival, 1});
-  GOSSAMER_TRY(stream_.finish());  // the buffer is released next
-  if (!plan) return fail(fmt::format("payload from peer {}", arrival.from), plan.error());
-  collect_result(info);
-  Reply reply{info, {}};
-  for (Outgoing& what : plan->send) reply.sends.push_back({std::move(what), std::nullopt, {}});
-  if (!reply.sends.empty()) replies_.push_back(std::move(reply));
-  return {};
-}
-
-// average() can open mailboxes before the first publish(), so requests may arrive early.
-Result<> BucketEngine::keep(const Arrival& arrival) {
-  early_.push_back({arrival, copy_of(arrival)});
-  return stream_.finish();
-}
-
-void BucketEngine::reply_to_early_requests() {
-  for (Early& early : std::exchange(early_, {})) {
-    early.arrival.bytes = {early.bytes.span().data(), early.bytes.span().size(),
-                           early.arrival.bytes.device()};
-    if (gone_.contains(early.arrival.from)) continue;
-    if (const auto replies_sent = reply(early.arrival); !replies_sent) failed_ = replies_sent.error();
+std::vector<PeerId> BucketEngine::waiting_for() const {
+  std::set<PeerId> peers;
+  for (const auto& [number, round] : open_) {
+    peers.merge(missing_senders(round));
+    peers.merge(unserved_receivers(round));
   }
+  if (lag_limit_reached()) peers.insert(missing_.begin()->from);
+  return {peers.begin(), peers.end()};
+}
+
+Result<> BucketEngine::check(const OpenRound& round) const {
+  if (!setup_.elastic && !gone_.empty()) {
+    std::set<PeerId> needed = missing_senders(round);
+    needed.merge(unserved_receivers(round));
+    for (const PeerId peer : needed)
+      if (gone_.contains(peer))
+        return fail(Errc::peer_gone,
+                    fmt::format("lost the connection to peer {} in round {}", peer, round.info.round));
+  }
+  const Duration elapsed = clock_.now() - round.opened;
+  if (elapsed < setup_.round_timeout) return {};
+  std::string causes;
+  for (const PeerId peer : missing_senders(round)) causes += fmt::format("; no payload from peer {}", peer);
+  for (const PeerId peer : unserved_receivers(round))
+    causes += fmt::format("; peer {} is not accepting payloads", peer);
+  return fail(Errc::timed_out,
+              fmt::format("round {} timed out after {:.1f} s (limit {:.1f} s){}", round.info.round,
+                          seconds(elapsed), seconds(setup_.round_timeout), causes));
+}
+
+Failure BucketEngine::unexpected_payload(const Arrival& arrival) const {
+  return fail(
+      Errc::corrupt,
+      fmt::format("peer {} sent an unexpected payload for round {} phase {} (this peer is at round {})",
+                  arrival.from, arrival.header.round, arrival.header.phase, next_round_));
+}
+
+Time BucketEngine::next_deadline() const {
+  Time next{std::numeric_limits<std::int64_t>::max()};
+  for (const auto& [number, round] : open_) {
+    next =
+        std::min(next, round.exchanges.front().grace_deadline.value_or(round.opened + setup_.round_timeout));
+    if (needs_request(round)) next = std::min(next, round.request_due);
+  }
+  return next;
 }
 
 }  // namespace gossamer

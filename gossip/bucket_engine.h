@@ -1,5 +1,6 @@
 // Runs the rounds of one bucket. The topology selects the neighbours, the mixer encodes and decodes payloads,
-// and the transport carries them. The correction is stored here until the trainer applies it.
+// and the transport carries them. Each chunk of the bucket passes through its phases
+// independently, so encoding, transfer and mixing are pipelined.
 //
 // Engine (engine.h) owns one BucketEngine per bucket, polls the shared transport and dispatches payloads. The
 // rules for rounds and views in engine.h apply to each bucket separately.
@@ -20,8 +21,11 @@
 #include "base/clock.h"
 #include "base/memory.h"
 #include "base/result.h"
+#include "gossip/chunk_store.h"
 #include "gossip/engine.h"
+#include "gossip/inbox.h"
 #include "gossip/mixer.h"
+#include "gossip/scratch.h"
 #include "gossip/view.h"
 #include "kernels/buffer.h"
 #include "topologies/topology.h"
@@ -34,7 +38,8 @@ class BucketEngine {
   // `bucket` is the ID used in payload headers and `size` the number of elements. All references must outlive
   // this object.
   BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::size_t size, const Clock& clock,
-               const Topology& topology, Mixer& mixer, Transport& transport, Stream& stream);
+               const Topology& topology, Mixer& mixer, Transport& transport, Stream& stream,
+               std::shared_ptr<ScratchPool> scratch);
 
   Mixer& mixer() { return mixer_; }
   const MixerTraits& traits() const { return traits_; }
@@ -47,18 +52,20 @@ class BucketEngine {
   const View& view() const { return views_.back().view; }
   std::vector<PeerId> neighbours() const;
   bool needs_publish() const {
-    return traits_.asynchronous && !published_ && (setup_.elastic || requested_ || !early_.empty());
+    return traits_.asynchronous && !published_ && (setup_.elastic || requested_ || inbox_.latest_round());
   }
   bool needs_exchange() const { return traits_.server && owed_ && open_.empty(); }
-  void publish(std::span<const float> vector, double learning_rate);
+  void publish(std::span<float> vector, double learning_rate);
   std::size_t open_rounds() const { return open_.size(); }
-  bool correction_ready() const { return pending_ || !unmixed_.empty(); }
-  // Serializes the pending correction, if any. REQUIRES: !EngineSetup::trainer_waits.
+  bool correction_ready() const { return correction_ready_; }
+  // Serializes the pending correction, if any.
   void save_correction(Writer& to) const;
   void load_correction(Reader& from);
-  std::span<float> apply(std::span<float> vector);
+  void apply(std::span<float> vector);
+  void cancel();
   std::vector<PeerId> waiting_for() const;
   const EngineStats& stats() const { return stats_; }
+  double squared_correction_norm() const;
   Round next_round() const { return next_round_; }
   std::optional<Round> requested_round() const;
 
@@ -67,8 +74,16 @@ class BucketEngine {
   void listen();  // async only: opens channels for incoming requests
   Result<> take(const Arrival& arrival);
   void take(const Request& request);
-  Result<> advance();
-  Result<> make_room();
+  // Starts chunks while fewer than `window` are in flight, and subtracts those in flight from `window`.
+  Result<> advance(std::size_t& window);
+
+  // Senders whose full mailbox keeps out a payload that the oldest unfinished chunk needs.
+  std::vector<PeerId> blocked_senders() const;
+  Result<> spill(PeerId sender) { return inbox_.spill(sender); }
+
+  // Adds the senders of the open rounds and of the next round.
+  void add_senders(std::set<PeerId>& senders) const;
+  Round oldest_round() const { return open_.empty() ? next_round_ : open_.begin()->first; }
 
   // The time at which advance() must run even if nothing arrives.
   Time next_deadline() const;
@@ -80,120 +95,112 @@ class BucketEngine {
   static constexpr Duration kRequestAfter = std::chrono::milliseconds(10);
   static constexpr Duration kRequestAfterMax = std::chrono::minutes(1);
 
-  struct Key {
-    Round round;
-    Phase phase;
-    PeerId from;
-    friend auto operator<=>(const Key&, const Key&) = default;
+  struct Chunk {
+    std::size_t offset, size;
+    ChunkStore store;
+    Buffer<float> snapshot = {};  // async only: persists between rounds
+    double squared_norm = 0;      // of the last correction
   };
   struct Pending {  // a payload not yet sent to all of its receivers
     Outgoing what;
-    std::optional<SendBuffer> buffer;  // set when the payload is encoded
+    std::optional<SendBuffer> buffer;  // set once the payload is encoded
     PayloadHeader header;
-    bool kept = false;  // the buffer belongs to the round (OpenRound::kept)
+  };
+  // The progress of one chunk in one round.
+  struct Exchange {
+    // An exchange that starts by sending is `deferred` until the window has room, and `active` afterwards.
+    // One that starts by receiving is `passive`; its senders' windows limit it.
+    enum class State : std::uint8_t { deferred, active, passive, done };
+    State state = State::passive;
+    bool queued = false;  // is in OpenRound::queue
+    RoundInfo info;
+    std::vector<Pending> sends;
+    std::vector<Await> awaits;
+    Buffer<float> snapshot;              // unless the round is asynchronous or in place
+    std::optional<Time> grace_deadline;  // backup workers: end of the wait for stragglers
   };
   struct OpenRound {
     RoundInfo info;
     Neighbourhood edges;
-    std::vector<Pending> sends;
-    std::vector<Await> awaits;
-    Buffer<float> snapshot;          // only if rounds overlap
-    std::optional<SendBuffer> kept;  // the payload, if it serves as the snapshot
-    std::vector<Arrival> last;       // payloads that apply() will mix
+    std::vector<Exchange> exchanges;  // by chunk
+    std::deque<Exchange*> queue;      // exchanges that may be able to progress, in FIFO order
+    std::size_t active = 0;           // number of active exchanges
+    std::size_t next_deferred = 0;    // no earlier exchange is deferred
+    std::size_t first_unfinished = 0;
     Time opened;
-    std::optional<Time> grace_deadline;  // backup workers: end of the wait for stragglers
-    std::vector<PeerId> unaware;         // senders that learn of this round only through a request
+    std::set<PeerId> unaware;  // senders that learn of this round only through a request
     Duration timeout = kRequestAfter;
     Time request_due;
   };
-  struct Reply {  // reply to an asynchronous request
-    RoundInfo info;
-    std::vector<Pending> sends;
-  };
-
-  struct Early {  // asynchronous request received before the first publish()
-    Arrival arrival;
-    Buffer<std::byte> bytes;  // a copy, because the average needs the mailbox
-  };
-
   struct ViewGraph {  // a view and the graph of its members
     View view;
     std::unique_ptr<Topology> reduced;  // set if some ranks are not members
   };
 
+  // Membership.
   const Topology& graph(const ViewGraph& view) const { return view.reduced ? *view.reduced : topology_; }
   ViewGraph with_graph(const View& view) const;
   bool view_ends() const;
   void next_view();
   void forget(PeerId peer);
-  Result<> reply(const Arrival& arrival);
-  Result<> keep(const Arrival& arrival);
-  Buffer<std::byte> copy_of(const Arrival& arrival);
-  void release(const Arrival& arrival);
-  void reply_to_early_requests();
-  Failure unexpected_payload(const Arrival& arrival) const;
-  void drop_gone(std::vector<Pending>& sends);
-  void drop_served(std::vector<Pending>& sends);
-  Result<bool> advance(OpenRound& round);
-  Result<> encode(const RoundInfo& info, Pending& pending);
-  void finish(OpenRound& round);
-  bool mixes_late() const;
-  bool vector_moves() const {
-    return mixes_late() && traits_.payload_is_snapshot && size_ == setup_.vector_size;
-  }
-  std::span<float> elsewhere(std::span<float> vector, std::optional<SendBuffer>* buffer);
-  void move_home(std::optional<SendBuffer> buffer);
-  Result<bool> pump_sends(const RoundInfo& info, std::vector<Pending>& sends);
-  Result<bool> pump_arrivals(OpenRound& round);
-  bool skip_missing(OpenRound& round, const std::vector<Await>& missing);
+  bool drop_receiver(Exchange& exchange, PeerId peer);
+
+  // Rounds.
+  void begin(OpenRound& round, std::uint32_t index, std::span<const float> vector);
+  static void set_plan(Exchange& exchange, Plan plan);
+  static void enqueue(OpenRound& round, Exchange& exchange);
+  Result<> advance(OpenRound& round, std::size_t window);
+  Result<> advance(OpenRound& round, Exchange& exchange);
+  Result<> encode(Exchange& exchange, Pending& pending);
+  Result<> send(Exchange& exchange);
+  Result<bool> receive(OpenRound& round, Exchange& exchange);
+  Result<> mix(Exchange& exchange, std::span<const Arrival> arrivals);
+  void collect_result(Exchange& exchange);
+  Result<> serve_request(const Arrival& arrival);
+  static bool needs_request(const OpenRound& round);
+  void request(OpenRound& round);
+
+  // Backup workers.
+  bool skip_missing(OpenRound& round, Exchange& exchange, const std::vector<Await>& missing);
   bool lag_limit_reached() const;
   Result<> check_missing() const;
-  void collect_result(const RoundInfo& info);
-  bool awaited(const Key& key) const;
-  void request(OpenRound& round);
+
+  // Diagnostics.
+  static Inbox::Key key_of(const Exchange& exchange, const Await& await) {
+    return {exchange.info.round, exchange.info.chunk, await.phase, await.from};
+  }
+  std::set<PeerId> missing_senders(const OpenRound& round) const;
+  static std::set<PeerId> unserved_receivers(const OpenRound& round);
   Result<> check(const OpenRound& round) const;
-  std::string describe_waiting(const OpenRound& round) const;
-  std::vector<PeerId> waiting_for(const OpenRound& round) const;
+  Failure unexpected_payload(const Arrival& arrival) const;
 
   EngineSetup setup_;
   std::uint32_t bucket_;
-  std::size_t size_;
   const Clock& clock_;
   const Topology& topology_;
   Mixer& mixer_;
   const MixerTraits traits_;
+  const bool in_place_;
   Transport& transport_;
   Stream& stream_;
+  std::shared_ptr<ScratchPool> scratch_;
 
+  std::vector<Chunk> chunks_;
+  std::span<float> vector_;      // in place: the trainer's vector, while a round is open
   std::deque<ViewGraph> views_;  // the front applies to the next round
   bool published_ = false;       // publish() has been called
   bool owed_ = false;            // the last publish() was skipped
+  bool correction_ready_ = false;
   Round next_round_ = 0;
   std::size_t skips_ = 0;  // consecutive skipped exchanges
   std::map<Round, OpenRound> open_;
-  std::vector<Buffer<float>> snapshots_;  // free list
-  std::vector<std::size_t> slots_;        // free list
-  std::vector<Reply> replies_;
-  std::vector<Early> early_;
-
-  // Allocated when first used.
-  Buffer<float> snapshot_;
-  Buffer<float> add_;  // output of Mixer::result()
-  Buffer<float> sum_;  // accumulated pending correction
-  double a_ = 1;
-  bool pending_ = false;
-  std::optional<SendBuffer> home_;  // the send buffer that holds the trainer's vector, if any
-  bool home_shown_ = false;         // published, so neighbours may be reading it: do not modify
-  std::span<float> first_home_;     // the trainer's memory
-  std::map<Round, OpenRound>::node_type unmixed_;  // the closed round that apply() will mix
-  std::optional<Error> failed_;                    // error in publish() or apply(), returned by advance()
-
-  std::map<Key, Arrival> waiting_;           // early arrivals; they occupy mailbox slots
-  std::map<Key, Buffer<std::byte>> copies_;  // early arrivals copied out by make_room()
-  bool has_phases_ = false;                  // rounds have more than one phase
-  std::set<Key> missing_;                    // late payloads of rounds that have already closed
-  std::optional<Round> requested_;           // the latest round that a peer has requested
-  std::vector<PeerId> requesters_;           // asynchronous: peers that may send requests
+  std::vector<std::size_t> slots_;  // free values of RoundInfo::slot
+  std::vector<Exchange> replies_;   // to asynchronous requests
+  std::optional<Error> failed_;     // returned by every later advance()
+  Inbox inbox_;
+  std::set<Inbox::Key> missing_;    // late payloads of rounds that have already closed
+  std::optional<Round> requested_;  // the latest round that a peer has requested
+  std::vector<PeerId> requesters_;  // async: peers that may send requests
   std::set<PeerId> gone_;
   EngineStats stats_;
 };

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <algorithm>
 #include <cmath>
+#include <set>
 
 #include "base/check.h"
 #include "gossip/average.h"
@@ -32,13 +33,14 @@ Engine::Engine(EngineSetup setup, const Clock& clock, const Topology& topology,
 void Engine::make_buckets(std::span<const EngineBucket> buckets) {
   buckets_.assign(buckets.begin(), buckets.end());
   engines_.clear();
+  const auto scratch = std::make_shared<ScratchPool>();
   std::size_t end = 0;
   for (const EngineBucket& bucket : buckets_) {
     GOSSAMER_CHECK(bucket.offset == end, "buckets must be contiguous");
     end += bucket.count;
     engines_.push_back(std::make_unique<BucketEngine>(setup_, static_cast<std::uint32_t>(engines_.size()),
                                                       bucket.count, clock_, topology_, *bucket.mixer,
-                                                      transport_, stream_));
+                                                      transport_, stream_, scratch));
   }
   GOSSAMER_CHECK(!buckets_.empty() && end == setup_.vector_size, "buckets must cover the whole vector");
 }
@@ -97,14 +99,19 @@ bool Engine::needs_publish() const { return engines_.front()->needs_publish(); }
 
 bool Engine::needs_exchange() const { return engines_.front()->needs_exchange(); }
 
-void Engine::publish(std::span<const float> vector, double learning_rate) {
+void Engine::publish(std::span<float> vector, double learning_rate) {
   for (std::size_t bucket = 0; bucket < buckets_.size(); ++bucket)
     publish(bucket, vector.subspan(buckets_[bucket].offset, buckets_[bucket].count), learning_rate);
 }
 
-void Engine::publish(std::size_t bucket, std::span<const float> range, double learning_rate) {
+void Engine::publish(std::size_t bucket, std::span<float> range, double learning_rate) {
   GOSSAMER_CHECK(!held_, "publish() while the engine is held");
+  const Round round = next_round();
   engines_[bucket]->publish(range, learning_rate);
+  if (next_round() == round || traits().asynchronous || !transport_.shares_mailboxes()) return;
+  std::set<PeerId> senders;
+  for (const auto& engine : engines_) engine->add_senders(senders);
+  transport_.set_active_senders(senders);
 }
 
 std::size_t Engine::open_rounds() const {
@@ -120,11 +127,13 @@ bool Engine::correction_ready() const {
                      [](const auto& engine) { return engine->correction_ready(); });
 }
 
-std::span<float> Engine::apply(std::span<float> vector) {
-  if (engines_.size() == 1) return engines_.front()->apply(vector);
+void Engine::apply(std::span<float> vector) {
   for (std::size_t bucket = 0; bucket < buckets_.size(); ++bucket)
     engines_[bucket]->apply(vector.subspan(buckets_[bucket].offset, buckets_[bucket].count));
-  return vector;
+}
+
+void Engine::cancel() {
+  for (auto& engine : engines_) engine->cancel();
 }
 
 void Engine::apply(std::size_t bucket, std::span<float> range) { engines_[bucket]->apply(range); }
@@ -165,16 +174,35 @@ Result<> Engine::step_buckets() {
       GOSSAMER_TRY(average_->take(arrival));
       continue;
     }
-    if (arrival.header.bucket >= engines_.size())
+    const std::uint32_t bucket = bucket_of(arrival.header);
+    if (bucket >= engines_.size())
       return fail(Errc::corrupt,
                   fmt::format("peer {} sent a payload for bucket {}, but this peer has {} buckets",
-                              arrival.from, arrival.header.bucket, engines_.size()));
-    GOSSAMER_TRY(engines_[arrival.header.bucket]->take(arrival));
+                              arrival.from, bucket, engines_.size()));
+    GOSSAMER_TRY(engines_[bucket]->take(arrival));
   }
-  for (auto& engine : engines_) GOSSAMER_TRY(engine->advance());
-  if (engines_.size() > 1)
-    for (auto& engine : engines_) GOSSAMER_TRY(engine->make_room());
+  GOSSAMER_TRY(advance_buckets());
   return average_->advance();
+}
+
+// All peers order their chunks in the same way: by round, bucket and position. The exchange cannot deadlock,
+// because a peer's first unfinished chunk is always within its window and can always receive.
+Result<> Engine::advance_buckets() {
+  std::vector<BucketEngine*> order;
+  for (auto& engine : engines_) order.push_back(engine.get());
+  if (!setup_.prioritize_first_buckets) std::ranges::reverse(order);  // as produced by the backward pass
+  std::ranges::stable_sort(order, {}, &BucketEngine::oldest_round);
+
+  std::size_t window = setup_.max_active_chunks;
+  for (BucketEngine* engine : order) GOSSAMER_TRY(engine->advance(window));
+
+  // Mailbox slots are freed in FIFO order. If later payloads have overtaken the one needed first, move them
+  // out.
+  const auto first = std::ranges::find_if(order, &BucketEngine::open_rounds);
+  if (first == order.end()) return {};
+  for (const PeerId sender : (*first)->blocked_senders())
+    for (BucketEngine* engine : order) GOSSAMER_TRY(engine->spill(sender));
+  return {};
 }
 
 Time Engine::next_deadline() const {
@@ -201,7 +229,7 @@ std::vector<PeerId> Engine::waiting_for() const {
 
 EngineStats Engine::stats() const {
   EngineStats all = engines_.front()->stats();
-  double square = all.correction_norm * all.correction_norm;
+  double square = engines_.front()->squared_correction_norm();
   for (std::size_t bucket = 1; bucket < engines_.size(); ++bucket) {
     const EngineStats& one = engines_[bucket]->stats();
     all.rounds = std::min(all.rounds, one.rounds);
@@ -210,13 +238,13 @@ EngineStats Engine::stats() const {
     all.dropped += one.dropped;
     all.payloads_sent += one.payloads_sent;
     all.payloads_received += one.payloads_received;
-    square += one.correction_norm * one.correction_norm;
+    square += engines_[bucket]->squared_correction_norm();
     for (const auto& [peer, round] : one.last_from) {
       const auto [last, inserted] = all.last_from.emplace(peer, round);
       if (!inserted) last->second = std::min(last->second, round);
     }
   }
-  if (engines_.size() > 1) all.correction_norm = std::sqrt(square);
+  all.correction_norm = std::sqrt(square);
   if (all.rounds == 0 && before_.rounds > 0) all.correction_norm = before_.correction_norm;
   all.rounds += before_.rounds;
   all.payloads_sent += before_.payloads_sent;

@@ -14,6 +14,10 @@
 // Buckets. The vector may be split into buckets, in the same way on all peers. Each bucket has its own mixer
 // and rounds, and all share the transport. A round is closed when it is closed for every bucket.
 //
+// Chunks. A bucket is streamed in the chunks that its mixer reports (chunked_mixer.h). Chunks start in a
+// fixed order, oldest round first, and at most EngineSetup::max_active_chunks are in flight, so transport
+// buffers and temporaries do not grow with the vector. A chunk is mixed either completely or not at all.
+//
 // Views. install() applies a membership change. Earlier rounds finish without the members that left, and the
 // view's first round starts after they have closed.
 //
@@ -24,6 +28,7 @@
 #pragma once
 
 #include <cstdint>
+#include <limits>
 #include <map>
 #include <memory>
 #include <optional>
@@ -52,9 +57,10 @@ struct EngineSetup {
   // Number of payloads that may be missing when a phase completes. At least one must arrive.
   std::size_t backup_workers = 0;
   std::size_t max_lag = 0;  // maximum age of a missing payload, in rounds
-  // The trainer does not write the vector between publish() and apply(), and continues at the address that
-  // apply() returns. apply() can then mix directly into a send buffer, which saves copies.
+  // The trainer does not access the vector between publish() and apply(). Unless rounds overlap or are
+  // asynchronous, step() then mixes the vector in place, without a snapshot.
   bool trainer_waits = false;
+  std::size_t max_active_chunks = std::numeric_limits<std::size_t>::max();  // over all buckets and rounds
   // Submit only enough payloads to keep the network busy, and send the lowest waiting bucket next.
   bool prioritize_first_buckets = false;
   Duration round_timeout = std::chrono::seconds(60);
@@ -135,9 +141,9 @@ class Engine {
 
   // Opens the next round with a snapshot of `vector`. If an asynchronous exchange is still open, only updates
   // the snapshot. REQUIRES: can_publish() and no pending correction.
-  void publish(std::span<const float> vector, double learning_rate);
+  void publish(std::span<float> vector, double learning_rate);
   // Publishes one bucket. Each round publishes every bucket once, in any order.
-  void publish(std::size_t bucket, std::span<const float> range, double learning_rate);
+  void publish(std::size_t bucket, std::span<float> range, double learning_rate);
 
   // Number of rounds that are open for at least one bucket.
   std::size_t open_rounds() const;
@@ -145,13 +151,16 @@ class Engine {
 
   // Whether a closed round is waiting for apply().
   bool correction_ready() const;
-  // Applies all pending corrections (vector = a * vector + add) and returns the vector's new location. It
-  // moves only with EngineSetup::trainer_waits, into transport memory that is valid until the next apply()
-  // and writable until the next publish().
-  std::span<float> apply(std::span<float> vector);
+  // Applies all pending corrections: vector = a * vector + add. If the engine mixes in place, this only
+  // acknowledges the round, and `vector` must be the published one.
+  void apply(std::span<float> vector);
+
+  // Stops accessing a vector that is being mixed in place, after the trainer has stopped waiting for the
+  // round. If there is such a round, step() fails from then on.
+  void cancel();
   // Applies the corrections of one bucket whose rounds have closed.
   void apply(std::size_t bucket, std::span<float> range);
-  // Saves and restores pending corrections. REQUIRES: !EngineSetup::trainer_waits.
+  // Saves and restores pending corrections.
   void save_corrections(Writer& to) const;
   void load_corrections(Reader& from);
 
@@ -197,6 +206,7 @@ class Engine {
  private:
   void make_buckets(std::span<const EngineBucket> buckets);
   Result<> step_buckets();
+  Result<> advance_buckets();
 
   EngineSetup setup_;
   const Clock& clock_;

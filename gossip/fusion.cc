@@ -88,7 +88,7 @@ class FusedMixer final : public Mixer {
   std::string_view name() const override { return buckets_.front().mixer->name(); }
   MixerTraits traits() const override {
     MixerTraits traits = buckets_.front().mixer->traits();
-    traits.payload_is_snapshot = traits.mixes_in_one_pass = false;
+    traits.mixes_in_one_pass = false;
     return traits;
   }
   std::size_t payload_capacity() const override {

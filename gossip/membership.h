@@ -145,10 +145,9 @@ class Membership {
   std::uint32_t rejected_ = 0;      // latest view rejected for an outdated ballot
   std::optional<PeerId> proposer_;  // proposer of view_, while the view may need forwarding
   std::optional<Proposal> proposal_;
-  std::vector<Incarnation> ended_;  // latest dead incarnation of each rank
-  // latest incarnation of each rank that has asked to join
+  std::vector<Incarnation> ended_;          // latest dead incarnation of each rank
+  std::vector<Incarnation> join_requests_;  // latest incarnation of each rank that has asked to join
   // State of a joining peer.
-  std::vector<Incarnation> join_requests_;
   bool join_requested_ = false;
   struct Invitation {
     Ballot ballot;  // of the view

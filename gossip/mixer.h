@@ -53,7 +53,7 @@ struct RoundInfo {
   double learning_rate = 0;              // of the preceding local step
   std::size_t slot = 0;                  // unique among open rounds; less than max_open_rounds
   std::uint32_t view = 0;                // number of the view that the round belongs to
-  bool payload_kept = false;             // see MixerTraits::payload_is_snapshot
+  std::uint32_t chunk = 0;               // index into Mixer::chunks()
 };
 
 // A payload that is encoded once and sent to every peer in `to`.
@@ -106,12 +106,8 @@ struct Mass {
 
 struct MixerTraits {
   Exchanges exchanges = Exchanges::model;
-  bool asynchronous = false;  // peers do not share rounds
-  bool exactly_once = false;  // payloads are differences, so none may be lost or repeated
-  // The mixer sends one payload, a plain copy of the vector.  The engine then uses this payload as the
-  // snapshot: it calls encode() right after begin() and keeps the payload until result() or mix()
-  // (RoundInfo::payload_kept).  This saves a copy, or two if the vector already is stored in a send buffer.
-  bool payload_is_snapshot = false;
+  bool asynchronous = false;          // peers do not share rounds
+  bool exactly_once = false;          // payloads are differences, so none may be lost or repeated
   bool mixes_in_one_pass = false;     // implements mix()
   bool corrects_gradient = false;     // implements gradient()
   bool uses_graph = true;             // false if the algorithm has its own schedule (all-reduce)
@@ -130,15 +126,18 @@ class Mixer {
   // Upper bound on the bytes that encode() writes.
   virtual std::size_t payload_capacity() const = 0;
 
+  // The ranges that are exchanged independently; empty if the vector is not split. The calls of a round then
+  // apply to one chunk each. Algorithms do not override this; see chunked_mixer.h.
+  virtual std::span<const Bucket> chunks() const { return {}; }
+
   // Called before the first round if all peers start from the same vector. Used to initialize replicas.
   virtual void start(std::span<const float> /*common*/) {}
 
   // Changes the gradient before the optimizer uses it (tracking, quasi-global momentum).
   virtual void gradient(Stream&, const RoundInfo&, std::span<float> /*gradient*/) {}
 
-  // Starts a round. `snapshot` is the published vector. It is valid and constant until this round's result(),
-  // or only until encode() if the payload is kept. For asynchronous mixers it stays valid and changes with
-  // every correction.
+  // Starts a round. `snapshot` is the published vector. It holds the same values in every call up to this
+  // round's result(). For asynchronous mixers it stays valid and changes with every correction.
   virtual Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) = 0;
 
   virtual Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
@@ -151,11 +150,10 @@ class Mixer {
   // Writes every element of `add`.  Only asynchronous mixers may return no value, which means no correction.
   virtual std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) = 0;
 
-  // Replaces arrived() and result() if the trainer has not changed its vector since publish(): to = vector +
-  // correction, in one pass.  `to` may be `vector`.  Returns the squared 2-norm of the correction.  After an
-  // error `to` is undefined.
+  // Optional fusion of arrived() and result(), used if the snapshot is the trainer's vector. Adds the
+  // correction to `vector` and returns its squared 2-norm. After an error `vector` is undefined.
   virtual Result<double> mix(Stream&, const RoundInfo&, std::span<const Arrival> /*arrivals*/,
-                             std::span<const float> /*vector*/, std::span<float> /*to*/) {
+                             std::span<float> /*vector*/) {
     return fail(Errc::internal, "this algorithm does not mix in place");
   }
 

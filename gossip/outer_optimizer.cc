@@ -17,13 +17,15 @@ class OuterOptimizer final : public Mixer {
         setup_(setup),
         trainer_waits_(trainer_waits),
         slow_(setup.stream, setup.layout->size()),
-        momentum_(setup.stream, options.momentum == 0 ? 0 : setup.layout->size()),
-        sent_(setup.stream, share() == 1 ? 0 : setup.layout->size()) {}
+        momentum_(setup.stream, options.momentum == 0 ? 0 : setup.layout->size()) {
+    std::size_t& staged = setup.pool->staging().size;
+    if (share() != 1) staged = std::max(staged, setup.layout->size());
+  }
 
   std::string_view name() const override { return inner_->name(); }
   MixerTraits traits() const override {
     MixerTraits traits = inner_->traits();
-    traits.payload_is_snapshot = traits.mixes_in_one_pass = false;
+    traits.mixes_in_one_pass = false;
     return traits;
   }
   std::size_t payload_capacity() const override { return inner_->payload_capacity(); }
@@ -38,26 +40,26 @@ class OuterOptimizer final : public Mixer {
   }
 
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
-    trained_ = to_mix_ = snapshot;
+    trained_ = snapshot;
     if (!started_) copy(stream, snapshot, slow_.span());  // a joining peer's first displacement is unknown
-    if (share() != 1) {
-      blend(stream, 1 - share(), slow_.span(), share(), snapshot, 1, sent_.span());
-      to_mix_ = sent_.span();
-    }
-    return inner_->begin(stream, info, to_mix_);
+    setup_.pool->staging().owner = nullptr;
+    return inner_->begin(stream, info, stage(stream));
   }
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
+    stage(stream);
     return inner_->encode(stream, info, what, out);
   }
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    stage(stream);
     return inner_->arrived(stream, info, arrivals);
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
+    const std::span<const float> sent = stage(stream);
     const auto mixed = inner_->result(stream, info, add);
     if (!mixed) return mixed;
-    if (mixed->a != 0) blend(stream, mixed->a, to_mix_, 1, add, 1, add);
+    if (mixed->a != 0) blend(stream, mixed->a, sent, 1, add, 1, add);
     const std::span<float> slow = slow_.span(), momentum = momentum_.span();
     const float beta = static_cast<float>(options_.momentum), pull = static_cast<float>(options_.pull);
     const bool initialized = std::exchange(started_, true);
@@ -102,15 +104,24 @@ class OuterOptimizer final : public Mixer {
   // weight of the displacement in the sent vector
   double share() const { return options_.lr / options_.pull; }
 
+  // Returns `sent`, the inner mixer's snapshot. It is recomputed from phi and theta instead of being stored.
+  std::span<const float> stage(Stream& stream) {
+    if (share() == 1) return trained_;
+    ScratchPool::Staging& staging = setup_.pool->staging();
+    if (staging.buffer.size() < staging.size) staging.buffer = Buffer<float>(setup_.stream, staging.size);
+    const std::span<float> sent = staging.buffer.span().first(trained_.size());
+    if (std::exchange(staging.owner, this) != this)
+      blend(stream, 1 - share(), slow_.span(), share(), trained_, 1, sent);
+    return sent;
+  }
+
   std::unique_ptr<Mixer> inner_;
   const OuterOptions options_;
   const MixerSetup setup_;
   const bool trainer_waits_;
-  Buffer<float> slow_;      // phi
-  Buffer<float> momentum_;  // m
-  Buffer<float> sent_;
+  Buffer<float> slow_;              // phi
+  Buffer<float> momentum_;          // m
   std::span<const float> trained_;  // theta in the current round
-  std::span<const float> to_mix_;   // input of the inner mixer
   bool started_ = false;            // phi is initialized
 };
 

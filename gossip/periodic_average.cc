@@ -17,12 +17,12 @@ class PeriodicAverage final : public Mixer {
   std::string_view name() const override { return mixer_->name(); }
   MixerTraits traits() const override {
     MixerTraits traits = mixer_->traits();
-    traits.payload_is_snapshot = traits.mixes_in_one_pass = false;
+    traits.mixes_in_one_pass = false;
     traits.uses_graph = false;  // any peer may be a neighbour
     return traits;
   }
   std::size_t payload_capacity() const override {
-    return std::max(mixer_->payload_capacity(), average_->payload_capacity());
+    return std::max(every_ == 1 ? 0 : mixer_->payload_capacity(), average_->payload_capacity());
   }
 
   void start(std::span<const float> common) override {

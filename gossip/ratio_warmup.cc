@@ -55,6 +55,11 @@ class WarmupMixer final : public Mixer {
     return inner_->result(stream, info, add);
   }
 
+  Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                     std::span<float> vector) override {
+    codec_.enter(info.round);
+    return inner_->mix(stream, info, arrivals, vector);
+  }
   void view(const View& view, const Topology& graph, std::span<const PeerId> changed) override {
     inner_->view(view, graph, changed);
   }

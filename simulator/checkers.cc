@@ -375,8 +375,6 @@ class WatchedMixer final : public Mixer {
     auto encoded = inner_->encode(stream, info, what, out);
     if (!encoded) return encoded;
     checkers_.encoded(self_, info.round, what, out.first(encoded->used));
-    if (info.payload_kept)
-      snapshots_[info.round] = {reinterpret_cast<const float*>(out.data()), snapshots_[info.round].size()};
     partner_ = what.to.size() == 1 ? std::optional(what.to.front()) : std::nullopt;
     for (const PeerId to : what.to)
       if (const auto replica = inner_->replica(to, Replica::own); !replica.empty())
@@ -408,13 +406,13 @@ class WatchedMixer final : public Mixer {
   }
 
   Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<const float> vector, std::span<float> to) override {
+                     std::span<float> vector) override {
     take(info.round, arrivals);
     const std::vector<float> before(vector.begin(), vector.end());
-    auto moved = inner_->mix(stream, info, arrivals, vector, to);
+    auto moved = inner_->mix(stream, info, arrivals, vector);
     if (!moved) return moved;
-    std::vector<float> correction(to.size());
-    for (std::size_t i = 0; i < to.size(); ++i) correction[i] = to[i] - before[i];
+    std::vector<float> correction(vector.size());
+    for (std::size_t i = 0; i < vector.size(); ++i) correction[i] = vector[i] - before[i];
     checkers_.corrected(self_, info.round, 1, before, correction,
                         arrivals.size() == 1 ? std::optional(arrivals.front().from) : std::nullopt);
     snapshots_.erase(info.round);
@@ -463,8 +461,8 @@ class WatchedMixer final : public Mixer {
 
 class WatchedOptimizer final : public Optimizer {
  public:
-  WatchedOptimizer(std::unique_ptr<Optimizer> inner, PeerId self, std::vector<WatchedBucket> buckets)
-      : inner_(std::move(inner)), self_(self), buckets_(std::move(buckets)) {}
+  WatchedOptimizer(std::unique_ptr<Optimizer> inner, PeerId self, std::vector<WatchedChunk> chunks)
+      : inner_(std::move(inner)), self_(self), chunks_(std::move(chunks)) {}
 
   void begin(double learning_rate) override { inner_->begin(learning_rate); }
 
@@ -472,13 +470,13 @@ class WatchedOptimizer final : public Optimizer {
              std::span<float> model) override {
     before_.assign(model.begin(), model.end());
     inner_->apply(stream, offset, gradient, model);
-    for (const WatchedBucket& bucket : buckets_) {
-      if (bucket.offset + bucket.count <= offset || bucket.offset >= offset + model.size()) continue;
-      GOSSAMER_CHECK(bucket.offset >= offset && bucket.offset + bucket.count <= offset + model.size(),
+    for (const WatchedChunk& chunk : chunks_) {
+      if (chunk.offset + chunk.count <= offset || chunk.offset >= offset + model.size()) continue;
+      GOSSAMER_CHECK(chunk.offset >= offset && chunk.offset + chunk.count <= offset + model.size(),
                      "an optimizer update must cover whole buckets");
-      const std::size_t at = bucket.offset - offset;
-      bucket.checkers->stepped(self_, std::span(before_).subspan(at, bucket.count),
-                               model.subspan(at, bucket.count));
+      const std::size_t at = chunk.offset - offset;
+      chunk.checkers->stepped(self_, std::span(before_).subspan(at, chunk.count),
+                              model.subspan(at, chunk.count));
     }
   }
   void save(Writer& writer) const override { inner_->save(writer); }
@@ -487,7 +485,7 @@ class WatchedOptimizer final : public Optimizer {
  private:
   std::unique_ptr<Optimizer> inner_;
   PeerId self_;
-  std::vector<WatchedBucket> buckets_;
+  std::vector<WatchedChunk> chunks_;
   std::vector<float> before_;
 };
 
@@ -498,8 +496,8 @@ std::unique_ptr<Mixer> watch(std::unique_ptr<Mixer> mixer, PeerId self, Checkers
 }
 
 std::unique_ptr<Optimizer> watch(std::unique_ptr<Optimizer> optimizer, PeerId self,
-                                 std::vector<WatchedBucket> buckets) {
-  return std::make_unique<WatchedOptimizer>(std::move(optimizer), self, std::move(buckets));
+                                 std::vector<WatchedChunk> chunks) {
+  return std::make_unique<WatchedOptimizer>(std::move(optimizer), self, std::move(chunks));
 }
 
 }  // namespace gossamer::sim

@@ -172,12 +172,12 @@ class Checkers {
 
 // Wraps `mixer` so that its calls are reported to `checkers`.
 std::unique_ptr<Mixer> watch(std::unique_ptr<Mixer> mixer, PeerId self, Checkers& checkers);
-// Each bucket has its own checkers.
-struct WatchedBucket {
+// Each chunk has its own checkers.
+struct WatchedChunk {
   std::size_t offset = 0, count = 0;
   Checkers* checkers = nullptr;
 };
 std::unique_ptr<Optimizer> watch(std::unique_ptr<Optimizer> optimizer, PeerId self,
-                                 std::vector<WatchedBucket> buckets);
+                                 std::vector<WatchedChunk> chunks);
 
 }  // namespace gossamer::sim

@@ -72,9 +72,9 @@ Result<> Simulation::step(Peer& peer) {
   if (!setup_.check) return {};
   // Buffers are not freed when neighbours leave.
   const std::size_t links = peer.peak_links = std::max(peer.peak_links, network_->links(peer.id));
-  const std::size_t buckets = checkers_.size();
-  const std::size_t payloads = 2 * window_for(run_, buckets) * links +
-                               max_open_rounds(run_) * links * max_concurrent_exchanges(run_, buckets) + 8;
+  const BufferLimits limits = buffers_->limits(std::max(peer.payload_size, Engine::kPayloadSizeMin));
+  const std::size_t exchanges = max_open_rounds(run_) * max_concurrent_exchanges(run_, checkers_.size());
+  const std::size_t payloads = (2 * limits.window + std::min(exchanges, limits.active_chunks)) * links + 8;
   checkers_.front()->memory(peer.id, network_->memory(peer.id),
                             (peer.payload_size + 63) / 64 * 64 * payloads);
   return {};

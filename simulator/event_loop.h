@@ -11,6 +11,7 @@
 
 #include "base/log.h"
 #include "base/random.h"
+#include "runtime/config/buffer_plan.h"
 #include "runtime/worker/training.h"
 #include "simulator/checkers.h"
 #include "simulator/control.h"
@@ -49,7 +50,7 @@ struct Peer {
   Random compute;
   double factor = 1;
   std::size_t peak_links = 0;
-  std::vector<Mixer*> mixers;  // one for each bucket
+  std::vector<Mixer*> mixers;  // one per chunk
   std::size_t payload_size = 0;
   PeerOutcome outcome;
 
@@ -85,7 +86,7 @@ class Simulation {
   Result<> enlarge(const Layout& layout);
   Result<> make_checkers(const Layout& layout);
   Duration progress_bound() const;
-  std::span<const float> range(const Peer& peer, std::size_t bucket) const;
+  std::span<const float> range(const Peer& peer, std::size_t chunk) const;
 
   void wake(PeerId id) { schedule(*peers_[id], queue_.now()); }
   void schedule(Peer& peer, Time when);
@@ -111,7 +112,9 @@ class Simulation {
   EventQueue queue_;
   std::unique_ptr<Network> network_;
   std::unique_ptr<SimControlBus> bus_;
-  std::vector<std::unique_ptr<Checkers>> checkers_;  // one per bucket; empty if checks are disabled
+  std::vector<std::unique_ptr<Checkers>> checkers_;  // one per chunk; empty if checks are disabled
+  std::vector<WatchedChunk> chunks_;                 // the range that each of them checks
+  std::optional<BufferPlan> buffers_;
   std::vector<std::unique_ptr<Peer>> peers_;
   std::vector<std::unique_ptr<Peer>> past_;  // earlier incarnations, still referenced by events
   Split data_;

@@ -167,10 +167,7 @@ Result<> Simulation::begin(Peer& peer) {
                setup_.curve_points);
   if (setup_.check)
     setup.wrap_optimizer = [this, &peer](std::unique_ptr<Optimizer> optimizer) {
-      std::vector<WatchedBucket> watched;
-      for (const Bucket& bucket : split_into_buckets(run_, peer.training->task().layout()))
-        watched.push_back({bucket.offset, bucket.layout.size(), checkers_[watched.size()].get()});
-      return watch(std::move(optimizer), peer.id, std::move(watched));
+      return watch(std::move(optimizer), peer.id, chunks_);
     };
   peer.training = std::make_unique<TrainingPeer>(run_, std::move(setup), *peer.clock, log_);
   peer.fiber = std::make_unique<Fiber>([this, &peer] {
@@ -202,13 +199,13 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
   };
   const bool merges = run_.overlap == Overlap::layerwise && run_.bucket_mib == 0;
   world.wrap_mixer = [this, &peer, merges](std::unique_ptr<Mixer> mixer, const Bucket& of,
-                                           std::size_t bucket) {
+                                           std::size_t chunk) {
     if (setup_.wrap) mixer = setup_.wrap(peer.id, std::move(mixer));
     if (merges)  // all buckets may be fused, and calibration sends fp32
       peer.payload_size += fused_size(mixer->payload_capacity()) + of.layout.size() * sizeof(float);
     else
       peer.payload_size = std::max(peer.payload_size, mixer->payload_capacity());
-    if (setup_.check) mixer = watch(std::move(mixer), peer.id, *checkers_[bucket]);
+    if (setup_.check) mixer = watch(std::move(mixer), peer.id, *checkers_[chunk]);
     peer.mixers.push_back(mixer.get());
     return mixer;
   };
@@ -217,8 +214,8 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
     late_change_ |= peer.finished && others_finished(peer);
     for (auto& checkers : checkers_) checkers->installed(peer.id, view);
     if (peer.incarnation == 1 || std::exchange(peer.trains, true)) return;
-    for (std::size_t bucket = 0; bucket < checkers_.size(); ++bucket)
-      checkers_[bucket]->started(peer.id, range(peer, bucket));
+    for (std::size_t chunk = 0; chunk < checkers_.size(); ++chunk)
+      checkers_[chunk]->started(peer.id, range(peer, chunk));
   };
   auto session = Session::join(std::move(options), std::move(layout), std::move(world));
   if (!session) {
@@ -266,30 +263,36 @@ Result<> Simulation::enlarge(const Layout& layout) {
   };
   const double large_bytes = bytes_of(large);
   if (run_.bucket_mib > 0) run_.bucket_mib /= size;  // match the large model's bucket count
+  run_.buffer_mib /= size;                           // and its chunk count, unless the size is automatic
   const double encoded = size * large_bytes / bytes_of(layout);
   network_->enlarge(ranks ? encoded : size, encoded);
   return {};
 }
 
-// Creates checkers for each bucket. A temporary mixer provides the traits.
+// Creates checkers for each chunk. A temporary mixer provides the traits.
 Result<> Simulation::make_checkers(const Layout& layout) {
   if (!setup_.check || !checkers_.empty()) return {};
   GOSSAMER_TRY_ASSIGN(const auto compressor, compose_codec(run_));
+  buffers_.emplace(run_, *topology_, layout);
+  std::size_t index = 0;
   for (const Bucket& bucket : split_into_buckets(run_, layout)) {
     GOSSAMER_TRY_ASSIGN(const auto mixer,
                         compose_mixer(run_, mixer_setup(run_, 0, *topology_, *compressor, bucket.layout)));
-    checkers_.push_back(std::make_unique<Checkers>(
-        CheckSetup{.peers = topology_->peer_count(),
-                   .vector_size = bucket.layout.size(),
-                   .max_open_rounds = max_open_rounds(run_),
-                   .backup_workers = run_.synchronization.backup_workers,
-                   .max_lag = max_lag(run_),
-                   .topology = topology_.get(),
-                   .traits = mixer->traits(),
-                   .keeps_mean = keeps_mean(*find_algorithm(run_.algorithm), run_.compression.codec) &&
-                                 !run_.outer.active() && run_.synchronization.backup_workers == 0,
-                   .progress_bound = progress_bound()},
-        queue_));
+    for (const Bucket& chunk : buffers_->chunks(index++)) {
+      checkers_.push_back(std::make_unique<Checkers>(
+          CheckSetup{.peers = topology_->peer_count(),
+                     .vector_size = chunk.layout.size(),
+                     .max_open_rounds = max_open_rounds(run_),
+                     .backup_workers = run_.synchronization.backup_workers,
+                     .max_lag = max_lag(run_),
+                     .topology = topology_.get(),
+                     .traits = mixer->traits(),
+                     .keeps_mean = keeps_mean(*find_algorithm(run_.algorithm), run_.compression.codec) &&
+                                   !run_.outer.active() && run_.synchronization.backup_workers == 0,
+                     .progress_bound = progress_bound()},
+          queue_));
+      chunks_.push_back({bucket.offset + chunk.offset, chunk.layout.size(), checkers_.back().get()});
+    }
   }
   return {};
 }
@@ -298,9 +301,8 @@ Duration Simulation::progress_bound() const {
   return setup_.progress_bound > Duration{} ? setup_.progress_bound : Duration(std::chrono::minutes(2));
 }
 
-std::span<const float> Simulation::range(const Peer& peer, std::size_t bucket) const {
-  const Bucket& one = peer.training->session()->buckets()[bucket];
-  return peer.training->local_model().subspan(one.offset, one.layout.size());
+std::span<const float> Simulation::range(const Peer& peer, std::size_t chunk) const {
+  return peer.training->local_model().subspan(chunks_[chunk].offset, chunks_[chunk].count);
 }
 
 // Returns the peers included in the metrics.
@@ -388,8 +390,8 @@ Result<SimulationOutcome> Simulation::collect_results() {
     PeerOutcome& one = peer->outcome;
     if (const Session* session = peer->training->session()) {
       const bool here = whole && !one.crashed && !one.error;
-      for (std::size_t bucket = 0; here && bucket < checkers_.size(); ++bucket)
-        checkers_[bucket]->at_rest(peer->id, range(*peer, bucket), peer->mixers[bucket]->mass());
+      for (std::size_t chunk = 0; here && chunk < checkers_.size(); ++chunk)
+        checkers_[chunk]->at_rest(peer->id, range(*peer, chunk), peer->mixers[chunk]->mass());
       const PeerSummary words = peer->training->summary();
       one.steps = words.steps;
       one.rounds = words.rounds;

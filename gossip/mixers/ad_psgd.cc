@@ -31,11 +31,7 @@ constexpr std::uint16_t kHalf = 1, kThird = 2;
 
 class AdPsgd final : public Mixer {
  public:
-  explicit AdPsgd(const MixerSetup& setup)
-      : setup_(setup),
-        sent_(setup.stream, setup.layout->size()),
-        received_(setup.stream, setup.layout->size()),
-        delta_(setup.stream, setup.layout->size()) {}
+  explicit AdPsgd(const MixerSetup& setup) : setup_(setup), sent_(setup.scratch()), delta_(setup.scratch()) {}
 
   std::string_view name() const override { return "ad-psgd"; }
   MixerTraits traits() const override { return {.asynchronous = true, .exactly_once = true}; }
@@ -56,21 +52,23 @@ class AdPsgd final : public Mixer {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing& what,
                          std::span<std::byte> out) override {
+    Scratch decoded = setup_.scratch();
     if (what.kind == kRequest) return encode_vector(stream, setup_, snapshot_, 0, out, sent_.span());
     const auto asked = requests_.find(what.to.front());
     GOSSAMER_TRY_ASSIGN(const Encoded encoded,
-                        encode_vector(stream, setup_, snapshot_, 0, out, received_.span()));
-    move(stream, what.kind, asked->second.span(), received_.span());
-    free_.push_back(std::move(asked->second));
+                        encode_vector(stream, setup_, snapshot_, 0, out, decoded.span()));
+    move(stream, what.kind, asked->second.span(), decoded.span());
     requests_.erase(asked);
     return encoded;
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo&, std::span<const Arrival> arrivals) override {
+    Scratch received = setup_.scratch();
     const Arrival& arrival = arrivals.front();
-    if (arrival.header.kind == kHalf || arrival.header.kind == kThird) {
-      GOSSAMER_TRY(decode_vector(stream, setup_, arrival, received_.span()));
-      move(stream, arrival.header.kind, received_.span(), sent_.span());
+    if (sent_.acquired() && (arrival.header.kind == kHalf || arrival.header.kind == kThird)) {
+      GOSSAMER_TRY(decode_vector(stream, setup_, arrival, received.span()));
+      move(stream, arrival.header.kind, received.span(), sent_.span());
+      sent_.release();
       awaiting_reply_ = false;
       return Plan{};
     }
@@ -78,11 +76,8 @@ class AdPsgd final : public Mixer {
       return fail(Errc::corrupt,
                   fmt::format("peer {} sent a duplicate request or a payload of unknown kind {}",
                               arrival.from, arrival.header.kind));
-    Buffer<float> theirs =
-        free_.empty() ? Buffer<float>(setup_.stream, setup_.layout->size()) : std::move(free_.back());
-    if (!free_.empty()) free_.pop_back();
-    GOSSAMER_TRY(decode_vector(stream, setup_, arrival, theirs.span()));
-    requests_.emplace(arrival.from, std::move(theirs));
+    GOSSAMER_TRY(decode_vector(stream, setup_, arrival, received.span()));
+    requests_.emplace(arrival.from, std::move(received));
     Plan plan;
     plan.send.push_back(
         {.id = 0, .phase = kReply, .kind = awaiting_reply_ ? kThird : kHalf, .to = {arrival.from}});
@@ -90,9 +85,7 @@ class AdPsgd final : public Mixer {
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    if (!moved_) return std::nullopt;
-    moved_ = false;
-    return additive_correction(stream, delta_.span(), add);
+    return take_correction(stream, delta_, add);
   }
 
   // Discards requests from peers that left.
@@ -103,16 +96,13 @@ class AdPsgd final : public Mixer {
  private:
   void move(Stream& stream, std::uint16_t kind, std::span<const float> theirs, std::span<const float> own) {
     add_difference(stream, 0, kind == kThird ? 1 / 3.f : 0.5f, theirs, own, delta_.span());
-    moved_ = true;
   }
 
   MixerSetup setup_;
-  std::span<const float> snapshot_;  // changes with every correction
-  Buffer<float> sent_;               // the vector sent in the open request
-  Buffer<float> received_, delta_;
-  std::map<PeerId, Buffer<float>> requests_;  // requests waiting for a reply
-  std::vector<Buffer<float>> free_;
-  bool moved_ = false;
+  std::span<const float> snapshot_;     // changes with every correction
+  Scratch sent_;                        // the vector sent in the open request
+  Scratch delta_;                       // the correction, until result()
+  std::map<PeerId, Scratch> requests_;  // requests waiting for a reply
   bool awaiting_reply_ = false;
 };
 

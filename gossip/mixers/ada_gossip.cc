@@ -96,6 +96,7 @@ Algorithm ada_gossip_algorithm() {
           .shape = Shape::fixed,
           .lossy_codecs = true,
           .step_size = true,
+          .state_vectors = 4,
           .make = make_ada_gossip};
 }
 

@@ -143,6 +143,7 @@ Algorithm all_gather_algorithm() {
           .exchanges = Exchanges::gradient,
           .lossy_codecs = true,
           .own_momentum = true,
+          .state_vectors = 4,
           .make = make_all_gather};
 }
 

@@ -143,6 +143,8 @@ Algorithm beer_algorithm() {
           .lossy_codecs = true,
           .own_momentum = true,
           .step_size = true,
+          .state_vectors = 10,
+          .payload_vectors = 2,
           .make = make_beer};
 }
 
@@ -156,6 +158,8 @@ Algorithm motef_algorithm() {
           .lossy_codecs = true,
           .own_momentum = true,
           .step_size = true,
+          .state_vectors = 10,
+          .payload_vectors = 2,
           .make = make_motef};
 }
 

@@ -30,6 +30,7 @@
 #include "gossip/algorithms.h"
 #include "gossip/mixers/aggregate.h"
 #include "gossip/mixers/mixers.h"
+#include "gossip/mixers/replica_store.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
@@ -48,19 +49,6 @@ class Choco : public Mixer {
   }
 
  protected:
-  Result<Encoded> encode_towards(Stream& stream, const RoundInfo& info, const Outgoing& what,
-                                 std::span<const float> x, std::span<float> replica,
-                                 std::span<std::byte> out) {
-    GOSSAMER_TRY_ASSIGN(std::size_t used,
-                        setup_.compressor->encode_difference(stream, x, replica, *setup_.layout,
-                                                             codec_seed(setup_, info, what.id), out));
-    if (what.kind & kHashed) {
-      put_number(stream, hash_of(replica), out.subspan(used));
-      used += kNumberSize;
-    }
-    return Encoded{used, setup_.compressor->codec(), setup_.layout->size()};
-  }
-
   // Returns the payload without its optional trailing hash.
   Result<std::span<const std::byte>> codec_bytes(const Arrival& arrival) const {
     GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
@@ -95,16 +83,12 @@ class Choco : public Mixer {
 
 class ChocoPerEdge final : public Choco {
  public:
-  explicit ChocoPerEdge(const MixerSetup& setup) : Choco(setup), sum_(setup.stream, setup.layout->size()) {}
+  explicit ChocoPerEdge(const MixerSetup& setup) : Choco(setup), replicas_(setup_), sum_(setup.scratch()) {}
 
-  void start(std::span<const float> common) override {
-    common_ = Buffer<float>(setup_.stream, common.size());
-    copy(setup_, common, common_.span());
-  }
+  void start(std::span<const float> common) override { replicas_.start(common); }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
     snapshot_ = snapshot;
-    clear(stream, sum_.span());
     Plan plan;
     for (const Edge& edge : info.edges->out)
       plan.send.push_back({.id = edge.peer, .phase = 0, .kind = kind(), .to = {edge.peer}});
@@ -114,108 +98,97 @@ class ChocoPerEdge final : public Choco {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
-    return encode_towards(stream, info, what, snapshot_, replicas(what.to.front()).own.span(), out);
+    const ReplicaStore::Key key{what.to.front(), Replica::own};
+    Scratch scratch = setup_.scratch();
+    GOSSAMER_TRY_ASSIGN(const std::span<float> own, replicas_.checkout(key, scratch));
+    GOSSAMER_TRY_ASSIGN(std::size_t used,
+                        setup_.compressor->encode_difference(stream, snapshot_, own, *setup_.layout,
+                                                             codec_seed(setup_, info, what.id), out));
+    GOSSAMER_TRY(replicas_.commit(key, own));
+    if (what.kind & kHashed) {
+      put_number(stream, hash_of(replicas_.storage(key)), out.subspan(used));
+      used += kNumberSize;
+    }
+    return Encoded{used, setup_.compressor->codec(), setup_.layout->size()};
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    auto edge = info.edges->in.begin();
+    Scratch their_scratch = setup_.scratch(), own_scratch = setup_.scratch();
     for (const Arrival& arrival : arrivals) {
-      GOSSAMER_TRY_ASSIGN(const auto bytes, codec_bytes(arrival));
-      Replicas& pair = replicas(arrival.from);
-      while (edge->peer != arrival.from) ++edge;
-      const WeightedPayload q{bytes, gamma() * static_cast<float>(edge->weight)};
-      if (mirrored(*edge, info.edges->out)) {  // theirs += q;  sum += weight (theirs - own)
-        GOSSAMER_TRY(setup_.compressor->decode(stream, {&q, 1}, *setup_.layout,
-                                               {.target = DecodeTo::replica,
-                                                .out = pair.theirs.span(),
-                                                .local = pair.own.span(),
-                                                .sum = sum_.span()}));
-      } else {
-        GOSSAMER_TRY(setup_.compressor->add_decoded(stream, bytes, *setup_.layout, 1, pair.theirs.span()));
-        axpy(stream, q.weight, pair.theirs.span(), sum_.span());
+      const ReplicaStore::Key key{arrival.from, Replica::theirs};
+      GOSSAMER_TRY_ASSIGN(const auto q, codec_bytes(arrival));
+      GOSSAMER_TRY_ASSIGN(const std::span<float> theirs, replicas_.checkout(key, their_scratch));
+      const Edge edge{arrival.from, weight_from(*info.edges, arrival.from)};
+      const WeightedPayload payload{q, gamma() * static_cast<float>(edge.weight)};
+      std::span<float> own;
+      if (mirrored(edge, info.edges->out)) {
+        GOSSAMER_TRY_ASSIGN(own, replicas_.checkout({arrival.from, Replica::own}, own_scratch));
       }
-      GOSSAMER_TRY(verify(stream, arrival, pair.theirs.span()));
+      // theirs += q; sum += weight (theirs - own). One pass suffices unless `theirs` is rounded in between.
+      if (!own.empty() && !setup_.bf16_replicas) {
+        GOSSAMER_TRY(setup_.compressor->decode(
+            stream, {&payload, 1}, *setup_.layout,
+            {.target = DecodeTo::replica, .out = theirs, .local = own, .sum = sum(stream)}));
+      } else {
+        GOSSAMER_TRY(setup_.compressor->add_decoded(stream, q, *setup_.layout, 1, theirs));
+        GOSSAMER_TRY(replicas_.commit(key, theirs));
+        if (own.empty())
+          axpy(stream, payload.weight, theirs, sum(stream));
+        else
+          add_difference(stream, payload.weight, theirs, own, sum(stream));
+      }
+      GOSSAMER_TRY(verify(stream, arrival, replicas_.storage(key)));
     }
     return Plan{};
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
-    for (const Edge& edge : info.edges->out)
-      if (!mirrored(edge, info.edges->in))
-        axpy(stream, -gamma() * static_cast<float>(edge.weight), replicas(edge.peer).own.span(), sum_.span());
-    return additive_correction(stream, sum_.span(), add);
+    Scratch scratch = setup_.scratch();
+    for (const Edge& edge : info.edges->out) {
+      if (mirrored(edge, info.edges->in)) continue;
+      // encode() has just validated this replica, so only a device error can occur, which the stream reports.
+      if (const auto own = replicas_.checkout({edge.peer, Replica::own}, scratch))
+        axpy(stream, -gamma() * static_cast<float>(edge.weight), *own, sum(stream));
+    }
+    const Affine correction = additive_correction(stream, sum(stream), add);
+    sum_.release();
+    return correction;
   }
 
-  // Replicas shared with a joining peer start at 0, because it does not know the initial model.
   void view(const View& view, const Topology&, std::span<const PeerId> changed) override {
-    for (const PeerId peer : changed) edges_.erase(peer);
-    incarnations_ = view.incarnations;
+    replicas_.change_view(view, changed);
   }
 
   std::span<const float> replica(PeerId peer, Replica which) const override {
-    const auto found = edges_.find(peer);
-    if (found == edges_.end()) return {};
-    return which == Replica::own ? found->second.own.span() : found->second.theirs.span();
+    return replicas_.storage({peer, which});
   }
 
-  void save(Writer& writer) const override {
-    save_vector(setup_, writer, common_);
-    writer.put<std::uint64_t>(edges_.size());
-    for (const auto& [peer, pair] : edges_) {
-      writer.put(peer);
-      save_vector(setup_, writer, pair.own);
-      save_vector(setup_, writer, pair.theirs);
-    }
-  }
-
+  void save(Writer& writer) const override { replicas_.save(writer); }
   Result<> load(Reader& reader) override {
-    edges_.clear();
-    const bool none = Reader(reader).get<std::uint64_t>() == 0;
-    common_ = Buffer<float>(setup_.stream, none ? 0 : setup_.layout->size());
-    load_vector(setup_, reader, common_);
-    for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left) {
-      Replicas& pair = replicas(reader.get<PeerId>());
-      load_vector(setup_, reader, pair.own);
-      load_vector(setup_, reader, pair.theirs);
-    }
+    replicas_.load(reader);
     return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for choco-sgd");
   }
 
  private:
-  struct Replicas {
-    Buffer<float> own;     // the neighbour's replica of this peer's model
-    Buffer<float> theirs;  // replica of the neighbour's model
-  };
-
   // Whether the edge has both directions with the same weight.
   static bool mirrored(const Edge& edge, const std::vector<Edge>& others) {
     return std::find(others.begin(), others.end(), edge) != others.end();
   }
 
-  Replicas& replicas(PeerId peer) {
-    auto found = edges_.find(peer);
-    if (found == edges_.end()) {
-      found = edges_
-                  .emplace(peer, Replicas{Buffer<float>(setup_.stream, setup_.layout->size()),
-                                          Buffer<float>(setup_.stream, setup_.layout->size())})
-                  .first;
-      if (common_.size() > 0 && (incarnations_.empty() || incarnations_[peer] == 1)) {
-        copy(setup_, common_.span(), found->second.own.span());
-        copy(setup_, common_.span(), found->second.theirs.span());
-      }
-    }
-    return found->second;
+  std::span<float> sum(Stream& stream) {
+    if (!sum_.acquired()) clear(stream, sum_.span());
+    return sum_.span();
   }
 
-  Buffer<float> common_;  // initial value of new replicas; zeros if empty
-  std::map<PeerId, Replicas> edges_;
-  std::vector<Incarnation> incarnations_;  // by rank; empty: all are in their first incarnation
-  Buffer<float> sum_;
+  ReplicaStore replicas_;
+  Scratch sum_;
 };
 
 class ChocoAggregate final : public Choco {
  public:
   explicit ChocoAggregate(const MixerSetup& setup) : Choco(setup), models_(setup) {}
+
+  MixerTraits traits() const override { return {.exactly_once = true, .mixes_in_one_pass = true}; }
 
   void start(std::span<const float> common) override { models_.start(common); }
 
@@ -243,6 +216,21 @@ class ChocoAggregate final : public Choco {
     return Affine{.squared_norm = narrow(stream, setup_.step_size, models_.sum(), add)};
   }
 
+  // Works in blocks, because codecs such as top-k do not allow the vector to be split into chunks.
+  Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                     std::span<float> vector) override {
+    constexpr std::size_t kBlock = std::size_t{1} << 20;
+    GOSSAMER_TRY(arrived(stream, info, arrivals));
+    double norm = 0;
+    for (std::size_t at = 0; at < vector.size(); at += kBlock) {
+      const std::size_t count = std::min(kBlock, vector.size() - at);
+      Scratch correction(setup_.pool, setup_.stream, count);
+      norm += narrow(stream, setup_.step_size, models_.sum().subspan(at, count), correction.span());
+      axpy(stream, 1, correction.span(), vector.subspan(at, count));
+    }
+    return norm;
+  }
+
   void save(Writer& writer) const override { models_.save(writer); }
   Result<> load(Reader& reader) override {
     models_.load(reader);
@@ -252,6 +240,15 @@ class ChocoAggregate final : public Choco {
  private:
   Aggregate models_;
 };
+
+bool uses_edge_replicas(const MixerSetup& setup) {
+  return setup.replicas == ReplicaForm::per_edge || setup.topology->period() != 1 || setup.elastic ||
+         setup.bf16_replicas;
+}
+
+double choco_state_vectors(const MixerSetup& setup) {
+  return uses_edge_replicas(setup) ? ReplicaStore::max_vectors(setup) : 3;
+}
 
 Result<std::unique_ptr<Mixer>> make_choco(const MixerSetup& setup) {
   if (!(setup.step_size > 0 && setup.step_size <= 1))
@@ -267,8 +264,10 @@ Result<std::unique_ptr<Mixer>> make_choco(const MixerSetup& setup) {
     return fail(Errc::invalid_argument,
                 "mixing.replicas: aggregate does not support membership.mode: elastic; use mixing.replicas: "
                 "per-edge");
-  if (setup.replicas == ReplicaForm::per_edge || !is_static || setup.elastic)
-    return std::make_unique<ChocoPerEdge>(setup);
+  if (setup.replicas == ReplicaForm::aggregate && setup.bf16_replicas)
+    return fail(Errc::invalid_argument,
+                "mixing.replicas: aggregate cannot be stored in bf16; use mixing.replicas: per-edge");
+  if (uses_edge_replicas(setup)) return std::make_unique<ChocoPerEdge>(setup);
   return std::make_unique<ChocoAggregate>(setup);
 }
 
@@ -284,6 +283,7 @@ Algorithm choco_algorithm() {
           .lossy_codecs = true,
           .elastic = true,
           .step_size = true,
+          .graph_state_vectors = choco_state_vectors,
           .make = make_choco};
 }
 

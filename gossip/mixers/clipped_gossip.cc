@@ -80,6 +80,7 @@ Algorithm clipped_gossip_algorithm() {
           .drops_late = true,
           .elastic = true,
           .needs_full_vector = true,
+          .state_vectors = 3,
           .make = make_clipped_gossip};
 }
 

@@ -67,12 +67,53 @@ void add_difference(Stream& stream, double weight, std::span<const float> receiv
 
 Result<Plan> add_neighbours(Stream& stream, const MixerSetup& setup, const RoundInfo& info,
                             std::span<const Arrival> arrivals, std::span<const float> decoded,
-                            std::span<float> received, std::span<float> sum, double factor) {
+                            std::span<float> sum, double factor) {
+  Scratch scratch = setup.scratch();
+  const std::span<float> received = scratch.span();
   for (const Arrival& arrival : arrivals) {
     GOSSAMER_TRY(decode_vector(stream, setup, arrival, received));
     add_difference(stream, factor * weight_from(*info.edges, arrival.from), received, decoded, sum);
   }
   return Plan{};
+}
+
+Plan NeighbourSum::begin(const RoundInfo& info, std::span<const float> x) {
+  local_ = x;
+  return exchange_with_neighbours(*info.edges);
+}
+
+Result<Encoded> NeighbourSum::encode(Stream& stream, std::span<std::byte> out) {
+  GOSSAMER_TRY_ASSIGN(const std::size_t used,
+                      setup_.compressor->encode(stream, local_, *setup_.layout, 0, out));
+  if (setup_.compressor->codec() != CodecId::none) {
+    GOSSAMER_TRY(decode_vector(stream, setup_, out.first(used), decoded_.span()));
+    local_ = decoded_.span();
+  }
+  return Encoded{used, setup_.compressor->codec(), local_.size()};
+}
+
+Result<Plan> NeighbourSum::add(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                               double scale) {
+  std::vector<WeightedPayload> payloads;
+  for (const Arrival& arrival : arrivals) {
+    GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), local_.size()));
+    payloads.push_back(
+        {arrival.bytes.range(), static_cast<float>(scale * weight_from(*info.edges, arrival.from))});
+  }
+  GOSSAMER_TRY(
+      setup_.compressor->decode(stream, payloads, *setup_.layout,
+                                {.target = DecodeTo::difference, .out = sum_.span(), .local = local_}));
+  return Plan{};
+}
+
+std::span<const float> NeighbourSum::sum(Stream& stream) {
+  if (!sum_.acquired()) clear(stream, sum_.span());
+  return sum_.span();
+}
+
+void NeighbourSum::release() {
+  decoded_.release();
+  sum_.release();
 }
 
 std::uint64_t codec_seed(const MixerSetup& setup, const RoundInfo& info, std::uint32_t payload) {
@@ -86,6 +127,13 @@ void copy(const MixerSetup& setup, std::span<const float> from, std::span<float>
 
 Affine additive_correction(Stream& stream, std::span<const float> move, std::span<float> add) {
   return {.squared_norm = copy_and_norm(stream, move, add)};
+}
+
+std::optional<Affine> take_correction(Stream& stream, Scratch& correction, std::span<float> add) {
+  if (!correction.acquired()) return std::nullopt;
+  const Affine affine = additive_correction(stream, correction.span(), add);
+  correction.release();
+  return affine;
 }
 
 }  // namespace gossamer

@@ -28,8 +28,7 @@ class D2 final : public Mixer {
       : setup_(setup),
         correction_(setup.stream, setup.layout->size()),
         z_(setup.stream, setup.layout->size()),
-        decoded_(setup.stream, setup.layout->size()),
-        received_(setup.stream, setup.layout->size()) {}
+        decoded_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "d2"; }
   MixerTraits traits() const override { return {.exactly_once = true}; }
@@ -47,8 +46,7 @@ class D2 final : public Mixer {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(),
-                          correction_.span());
+    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), correction_.span());
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
@@ -64,7 +62,7 @@ class D2 final : public Mixer {
  private:
   MixerSetup setup_;
   Buffer<float> correction_;  // c
-  Buffer<float> z_, decoded_, received_;
+  Buffer<float> z_, decoded_;
 };
 
 Result<std::unique_ptr<Mixer>> make_d2(const MixerSetup& setup) {
@@ -95,6 +93,7 @@ Algorithm d2_algorithm() {
           .weights = Weights::symmetric,
           .shape = Shape::fixed,
           .keeps_mean = true,
+          .state_vectors = 3,
           .make = make_d2};
 }
 

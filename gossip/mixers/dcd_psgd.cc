@@ -82,6 +82,7 @@ Algorithm dcd_psgd_algorithm() {
           .weights = Weights::symmetric,
           .shape = Shape::fixed,
           .lossy_codecs = true,
+          .state_vectors = 4,
           .make = make_dcd_psgd};
 }
 

@@ -28,10 +28,8 @@ namespace {
 
 class DecentLam final : public Mixer {
  public:
-  explicit DecentLam(const MixerSetup& setup) : setup_(setup), steps_(setup) {
-    for (auto* vector : {&momentum_, &decoded_, &received_, &sum_})
-      *vector = Buffer<float>(setup.stream, setup.layout->size());
-  }
+  explicit DecentLam(const MixerSetup& setup)
+      : setup_(setup), momentum_(setup.stream, setup.layout->size()), steps_(setup) {}
 
   std::string_view name() const override { return "decentlam"; }
   MixerTraits traits() const override { return {.corrects_gradient = true}; }
@@ -42,29 +40,28 @@ class DecentLam final : public Mixer {
   }
 
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
-    snapshot_ = snapshot;
-    clear(stream, sum_.span());
     steps_.begin(stream);
-    return exchange_with_neighbours(*info.edges);
+    return neighbours_.begin(info, snapshot);
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
                          std::span<std::byte> out) override {
-    return encode_vector(stream, setup_, snapshot_, 0, out, decoded_.span());
+    return neighbours_.encode(stream, out);
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sum_.span());
+    return neighbours_.add(stream, info, arrivals);
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
     const auto beta = static_cast<float>(setup_.momentum);
-    const WeightedVector terms[] = {{1, sum_.span()},
+    const WeightedVector terms[] = {{1, neighbours_.sum(stream)},
                                     {-beta * static_cast<float>(steps_.rates()), momentum_.span()}};
     weighted_sum(stream, terms, add);
     if (steps_.rates() > 0)  // the direction is undefined at a learning rate of 0
-      add_difference(stream, beta, static_cast<float>(1 / steps_.rates()), steps_.moved(), sum_.span(),
-                     momentum_.span());
+      add_difference(stream, beta, static_cast<float>(1 / steps_.rates()), steps_.moved(),
+                     neighbours_.sum(stream), momentum_.span());
+    neighbours_.release();
     return Affine{};
   }
 
@@ -80,10 +77,9 @@ class DecentLam final : public Mixer {
 
  private:
   MixerSetup setup_;
-  std::span<const float> snapshot_;
   Buffer<float> momentum_;  // m
   LocalSteps steps_;
-  Buffer<float> decoded_, received_, sum_;
+  NeighbourSum neighbours_{setup_};
 };
 
 Result<std::unique_ptr<Mixer>> make_decentlam(const MixerSetup& setup) {
@@ -103,6 +99,7 @@ Algorithm decentlam_algorithm() {
           .shape = Shape::fixed,
           .elastic = true,
           .own_momentum = true,
+          .state_vectors = 3,
           .make = make_decentlam};
 }
 

@@ -19,7 +19,7 @@ namespace {
 class DeepSqueeze final : public Mixer {
  public:
   explicit DeepSqueeze(const MixerSetup& setup) : setup_(setup) {
-    for (auto* vector : {&error_, &decoded_, &received_, &sum_})
+    for (auto* vector : {&error_, &decoded_, &sum_})
       *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
@@ -43,8 +43,7 @@ class DeepSqueeze final : public Mixer {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sum_.span(),
-                          setup_.step_size);
+    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), sum_.span(), setup_.step_size);
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
@@ -63,7 +62,7 @@ class DeepSqueeze final : public Mixer {
   std::span<const float> snapshot_;
   Buffer<float> error_;    // e
   Buffer<float> decoded_;  // c of this peer
-  Buffer<float> received_, sum_;
+  Buffer<float> sum_;
 };
 
 Result<std::unique_ptr<Mixer>> make_deep_squeeze(const MixerSetup& setup) {
@@ -84,6 +83,7 @@ Algorithm deep_squeeze_algorithm() {
           .lossy_codecs = true,
           .elastic = true,
           .step_size = true,
+          .state_vectors = 3,
           .make = make_deep_squeeze};
 }
 

@@ -27,68 +27,37 @@ class Dpsgd final : public Mixer {
  public:
   explicit Dpsgd(const MixerSetup& setup)
       : setup_(setup),
-        damping_(std::sin(std::numbers::pi / (4 * static_cast<double>(setup.max_open_rounds) - 2))),
-        open_(setup.max_open_rounds) {
-    if (!exact())
-      for (Open& open : open_) open.rounded = Buffer<float>(setup.stream, setup.layout->size());
+        damping_(std::sin(std::numbers::pi / (4 * static_cast<double>(setup.max_open_rounds) - 2))) {
+    for (std::size_t slot = 0; slot < setup.max_open_rounds; ++slot) rounds_.emplace_back(setup_);
   }
 
   std::string_view name() const override { return "d-psgd"; }
   MixerTraits traits() const override {
-    return {.payload_is_snapshot = exact(), .mixes_in_one_pass = exact()};
+    return {.mixes_in_one_pass = setup_.compressor->codec() == CodecId::none};
   }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
-    Open& open = open_[info.slot];
-    open.model = snapshot;
-    open.mixed = false;
-    return exchange_with_neighbours(*info.edges);
+    return rounds_[info.slot].begin(info, snapshot);
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
                          std::span<std::byte> out) override {
-    Open& open = open_[info.slot];
-    if (exact() && info.payload_kept && reinterpret_cast<const std::byte*>(open.model.data()) == out.data())
-      return Encoded{open.model.size_bytes(), setup_.compressor->codec(), open.model.size()};
-    GOSSAMER_TRY_ASSIGN(const std::size_t used,
-                        setup_.compressor->encode(stream, open.model, *setup_.layout, 0, out));
-    if (!exact()) {
-      GOSSAMER_TRY(decode_vector(stream, setup_, out.first(used), open.rounded.span()));
-      open.model = open.rounded.span();
-    } else if (info.payload_kept) {
-      open.model = {reinterpret_cast<const float*>(out.data()), setup_.layout->size()};
-    }
-    return Encoded{used, setup_.compressor->codec(), setup_.layout->size()};
+    return rounds_[info.slot].encode(stream, out);
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    Open& open = open_[info.slot];
-    auto edge = info.edges->in.begin();
-    std::vector<WeightedPayload> models;
-    for (const Arrival& arrival : arrivals) {
-      GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
-      while (edge->peer != arrival.from) ++edge;
-      models.push_back({arrival.bytes.range(), static_cast<float>(damping_ * edge->weight)});
-    }
-    // Decode and accumulate all payloads in one pass.
-    if (open.sum.size() == 0) open.sum = Buffer<float>(setup_.stream, setup_.layout->size());
-    open.mixed = true;
-    GOSSAMER_TRY(setup_.compressor->decode(
-        stream, models, *setup_.layout,
-        {.target = DecodeTo::difference, .out = open.sum.span(), .local = open.model}));
-    return Plan{};
+    return rounds_[info.slot].add(stream, info, arrivals, damping_);
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
-    Open& open = open_[info.slot];
-    if (open.mixed) return additive_correction(stream, open.sum.span(), add);
-    clear(stream, add);  // no neighbours in this round
-    return Affine{};
+    const Affine correction = additive_correction(stream, rounds_[info.slot].sum(stream), add);
+    rounds_[info.slot].release();
+    return correction;
   }
 
   Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<const float> vector, std::span<float> to) override {
+                     std::span<float> vector) override {
     auto edge = info.edges->in.begin();
     std::vector<WeightedVector> models;
     for (const Arrival& arrival : arrivals) {
@@ -100,9 +69,7 @@ class Dpsgd final : public Mixer {
       models.push_back({static_cast<float>(damping_ * edge->weight),
                         {reinterpret_cast<const float*>(arrival.bytes.address()), vector.size()}});
     }
-    if (const auto moved = gossamer::mix(stream, models, vector, to)) return *moved;
-    if (to.data() != vector.data() && !all_finite(stream, vector))
-      return fail(Errc::diverged, "the local model has a value that is NaN or infinite");
+    if (const auto moved = gossamer::mix(stream, models, vector, vector)) return *moved;
     for (std::size_t i = 0; i < models.size(); ++i)
       if (!all_finite(stream, models[i].x))
         return fail(Errc::corrupt,
@@ -111,17 +78,9 @@ class Dpsgd final : public Mixer {
   }
 
  private:
-  struct Open {
-    std::span<const float> model;  // as the neighbours decode it
-    Buffer<float> sum, rounded;
-    bool mixed = false;  // sum is complete
-  };
-
-  bool exact() const { return setup_.compressor->codec() == CodecId::none; }
-
   MixerSetup setup_;
-  double damping_;  // 1 unless rounds overlap
-  std::vector<Open> open_;
+  double damping_;                    // 1 unless rounds overlap
+  std::vector<NeighbourSum> rounds_;  // by RoundInfo::slot
 };
 
 Result<std::unique_ptr<Mixer>> make_dpsgd(const MixerSetup& setup) { return std::make_unique<Dpsgd>(setup); }

@@ -24,7 +24,7 @@ namespace {
 class EcdPsgd final : public Mixer {
  public:
   explicit EcdPsgd(const MixerSetup& setup) : setup_(setup) {
-    for (auto* vector : {&model_, &estimate_, &move_, &sent_, &decoded_, &received_})
+    for (auto* vector : {&model_, &estimate_, &move_, &sent_, &decoded_})
       *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
@@ -57,8 +57,7 @@ class EcdPsgd final : public Mixer {
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     copy(stream, decoded_.span(), sent_.span());
-    GOSSAMER_TRY(
-        add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sent_.span()));
+    GOSSAMER_TRY(add_neighbours(stream, setup_, info, arrivals, decoded_.span(), sent_.span()));
     const double share = 2 / static_cast<double>(t_);
     blend(stream, 1 - share, estimate_.span(), share, sent_.span(), 1, estimate_.span());
     return Plan{};
@@ -86,7 +85,7 @@ class EcdPsgd final : public Mixer {
   std::uint64_t t_ = 1;     // t of the last round
   Buffer<float> model_;     // x after the last round
   Buffer<float> estimate_;  // u
-  Buffer<float> move_, sent_, decoded_, received_;
+  Buffer<float> move_, sent_, decoded_;
 };
 
 constexpr CodecId kEcdCodecs[] = {CodecId::qsgd, CodecId::int8};
@@ -106,6 +105,7 @@ Algorithm ecd_psgd_algorithm() {
       .weights = Weights::symmetric,
       .shape = Shape::fixed,
       .codecs = kEcdCodecs,
+      .state_vectors = 5,
       .make = make_ecd_psgd};
 }
 

@@ -23,10 +23,7 @@ constexpr std::size_t kShareSize = sizeof(double);
 
 class Gosgd final : public Mixer {
  public:
-  explicit Gosgd(const MixerSetup& setup)
-      : setup_(setup),
-        received_(setup.stream, setup.layout->size()),
-        delta_(setup.stream, setup.layout->size()) {}
+  explicit Gosgd(const MixerSetup& setup) : setup_(setup), delta_(setup.scratch()) {}
 
   std::string_view name() const override { return "gosgd"; }
   MixerTraits traits() const override { return {.asynchronous = true, .exactly_once = true}; }
@@ -46,15 +43,17 @@ class Gosgd final : public Mixer {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
                          std::span<std::byte> out) override {
+    Scratch decoded = setup_.scratch();
     weight_ /= 2;
     put_number(stream, weight_, out);
-    GOSSAMER_TRY_ASSIGN(Encoded encoded, encode_vector(stream, setup_, snapshot_, 0, out.subspan(kShareSize),
-                                                       received_.span()));
+    GOSSAMER_TRY_ASSIGN(Encoded encoded,
+                        encode_vector(stream, setup_, snapshot_, 0, out.subspan(kShareSize), decoded.span()));
     encoded.used += kShareSize;
     return encoded;
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo&, std::span<const Arrival> arrivals) override {
+    Scratch received = setup_.scratch();
     const Arrival& arrival = arrivals.front();
     GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
     if (arrival.bytes.size() < kShareSize)
@@ -65,18 +64,16 @@ class Gosgd final : public Mixer {
                   fmt::format("peer {} sent the weight {}, which is not between 0 and the number "
                               "of peers",
                               arrival.from, weight));
-    GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().subspan(kShareSize), received_.span()));
+    GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().subspan(kShareSize), received.span()));
     weight_ += weight;
     if (!(weight > 0)) return Plan{};
-    add_difference(stream, 0, static_cast<float>(weight / weight_), received_.span(), snapshot_,
+    add_difference(stream, 0, static_cast<float>(weight / weight_), received.span(), snapshot_,
                    delta_.span());
-    moved_ = true;
     return Plan{};
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    if (!std::exchange(moved_, false)) return std::nullopt;
-    return additive_correction(stream, delta_.span(), add);
+    return take_correction(stream, delta_, add);
   }
 
   void save(Writer& writer) const override { writer.put(weight_); }
@@ -90,8 +87,7 @@ class Gosgd final : public Mixer {
   MixerSetup setup_;
   std::span<const float> snapshot_;  // changes with every correction
   double weight_ = 1;                // a
-  Buffer<float> received_, delta_;
-  bool moved_ = false;
+  Scratch delta_;                    // the correction, until result()
 };
 
 Result<std::unique_ptr<Mixer>> make_gosgd(const MixerSetup& setup) { return std::make_unique<Gosgd>(setup); }

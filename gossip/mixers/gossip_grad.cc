@@ -24,8 +24,7 @@ class GossipGrad final : public Mixer {
  public:
   explicit GossipGrad(const MixerSetup& setup)
       : setup_(setup), period_(std::max<std::uint64_t>(setup.topology->period(), 1)) {
-    for (auto* vector : {&model_, &update_, &decoded_, &received_, &sum_})
-      *vector = Buffer<float>(setup.stream, setup.layout->size());
+    for (auto* vector : {&model_, &update_}) *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
   std::string_view name() const override { return "gossip-grad"; }
@@ -37,22 +36,23 @@ class GossipGrad final : public Mixer {
     add_difference(stream, 0, 1, snapshot, model_.span(), update_.span());
     if (models) copy(stream, snapshot, update_.span());
     copy(stream, snapshot, model_.span());
-    clear(stream, sum_.span());
-    return exchange_with_neighbours(*info.edges);
+    return neighbours_.begin(info, update_.span());
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
                          std::span<std::byte> out) override {
-    return encode_vector(stream, setup_, update_.span(), 0, out, decoded_.span());
+    return neighbours_.encode(stream, out);
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sum_.span());
+    return neighbours_.add(stream, info, arrivals);
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    axpy(stream, 1, sum_.span(), model_.span());
-    return additive_correction(stream, sum_.span(), add);
+    axpy(stream, 1, neighbours_.sum(stream), model_.span());
+    const Affine correction = additive_correction(stream, neighbours_.sum(stream), add);
+    neighbours_.release();
+    return correction;
   }
 
   void save(Writer& writer) const override {
@@ -70,7 +70,8 @@ class GossipGrad final : public Mixer {
   std::uint64_t period_;
   std::uint64_t rounds_ = 0;
   Buffer<float> model_;  // x after the last round
-  Buffer<float> update_, decoded_, received_, sum_;
+  Buffer<float> update_;
+  NeighbourSum neighbours_{setup_};
 };
 
 Result<std::unique_ptr<Mixer>> make_gossip_grad(const MixerSetup& setup) {
@@ -85,6 +86,7 @@ Algorithm gossip_grad_algorithm() {
           .source = "Daily et al. 2018, arXiv 1803.05880",
           .weights = Weights::doubly,
           .keeps_mean = true,
+          .state_vectors = 2,
           .make = make_gossip_grad};
 }
 

@@ -21,7 +21,7 @@ namespace {
 class GradientTracking final : public Mixer {
  public:
   explicit GradientTracking(const MixerSetup& setup) : setup_(setup) {
-    for (auto* vector : {&tracker_, &old_, &published_, &decoded_x_, &decoded_y_, &received_, &sum_})
+    for (auto* vector : {&tracker_, &old_, &published_, &decoded_x_, &decoded_y_, &sum_})
       *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
@@ -51,14 +51,15 @@ class GradientTracking final : public Mixer {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    Scratch received = setup_.scratch();
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), 2 * setup_.layout->size()));
       const std::size_t half = arrival.bytes.size() / 2;  // the supported codecs have a fixed size
       const double weight = weight_from(*info.edges, arrival.from);
-      GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().first(half), received_.span()));
-      add_difference(stream, weight, received_.span(), decoded_x_.span(), sum_.span());
-      GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().subspan(half), received_.span()));
-      add_difference(stream, weight, received_.span(), decoded_y_.span(), tracker_.span());
+      GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().first(half), received.span()));
+      add_difference(stream, weight, received.span(), decoded_x_.span(), sum_.span());
+      GOSSAMER_TRY(decode_vector(stream, setup_, arrival.bytes.range().subspan(half), received.span()));
+      add_difference(stream, weight, received.span(), decoded_y_.span(), tracker_.span());
     }
     return Plan{};
   }
@@ -90,7 +91,7 @@ class GradientTracking final : public Mixer {
   Buffer<float> tracker_;    // y
   Buffer<float> old_;        // the last gradient; zero before the first, so that y starts as g
   Buffer<float> published_;  // y at the start of the current round
-  Buffer<float> decoded_x_, decoded_y_, received_, sum_;
+  Buffer<float> decoded_x_, decoded_y_, sum_;
 };
 
 Result<std::unique_ptr<Mixer>> make_gradient_tracking(const MixerSetup& setup) {
@@ -107,6 +108,8 @@ Algorithm gradient_tracking_algorithm() {
           .keeps_mean = true,
           .elastic = true,
           .own_momentum = true,
+          .state_vectors = 6,
+          .payload_vectors = 2,
           .make = make_gradient_tracking};
 }
 

@@ -19,24 +19,23 @@ namespace {
 class HalvingDoubling final : public Mixer {
  public:
   explicit HalvingDoubling(const MixerSetup& setup)
-      : setup_(setup),
-        levels_(static_cast<Phase>(std::bit_width(setup.peers) - 1)),
-        sum_(setup.stream, setup.layout->size()) {}
+      : setup_(setup), levels_(static_cast<Phase>(std::bit_width(setup.peers) - 1)), sum_(setup.scratch()) {}
 
   std::string_view name() const override { return "all-reduce-halving-doubling"; }
   MixerTraits traits() const override { return {.exchanges = Exchanges::gradient, .uses_graph = false}; }
   std::size_t payload_capacity() const override {
-    return (sum_.size() + 1) / 2 * sizeof(float) + sizeof(float);
+    return (setup_.layout->size() + 1) / 2 * sizeof(float) + sizeof(float);
   }
 
-  Plan begin(Stream& stream, const RoundInfo&, std::span<const float> snapshot) override {
-    copy(stream, snapshot, sum_.span());
+  Plan begin(Stream&, const RoundInfo&, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
     phase_ = 0;
     return plan();
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing& what,
                          std::span<std::byte> out) override {
+    if (what.phase == 0) copy(stream, snapshot_, sum_.span());
     const auto range = outgoing(what.phase);
     copy(stream, range, {reinterpret_cast<float*>(out.data()), range.size()});
     return Encoded{range.size_bytes(), CodecId::none, range.size()};
@@ -59,8 +58,9 @@ class HalvingDoubling final : public Mixer {
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    const WeightedVector mean{1.f / static_cast<float>(setup_.peers), sum_.span()};
+    const WeightedVector mean{1.f / static_cast<float>(setup_.peers), levels_ == 0 ? snapshot_ : sum_.span()};
     weighted_sum(stream, {&mean, 1}, add);
+    sum_.release();
     return Affine{.a = 0};
   }
 
@@ -68,7 +68,8 @@ class HalvingDoubling final : public Mixer {
   // The range of `peer` after `level` halvings: n / 2^level slices.
   std::span<float> range(std::size_t peer, std::size_t level) {
     const std::size_t n = setup_.peers, width = n >> level, first = peer & ~(width - 1);
-    const std::size_t begin = sum_.size() * first / n, end = sum_.size() * (first + width) / n;
+    const std::size_t begin = setup_.layout->size() * first / n,
+                      end = setup_.layout->size() * (first + width) / n;
     return sum_.span().subspan(begin, end - begin);
   }
 
@@ -95,7 +96,8 @@ class HalvingDoubling final : public Mixer {
 
   MixerSetup setup_;
   Phase levels_;
-  Buffer<float> sum_;
+  std::span<const float> snapshot_;
+  Scratch sum_;
   Phase phase_ = 0;
 };
 

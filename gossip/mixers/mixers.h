@@ -36,11 +36,34 @@ double weight_from(const Neighbourhood& edges, PeerId from);
 void add_difference(Stream& stream, double weight, std::span<const float> received,
                     std::span<const float> own, std::span<float> sum);
 
-// Computes sum += factor * sum_j w_ij (x_j - decoded) for payloads written by encode_vector(), with
-// `received` as scratch space. Returns an empty plan.
+// Computes sum += factor * sum_j w_ij (x_j - decoded) for payloads written by encode_vector().
+// Returns an empty plan.
 Result<Plan> add_neighbours(Stream& stream, const MixerSetup& setup, const RoundInfo& info,
                             std::span<const Arrival> arrivals, std::span<const float> decoded,
-                            std::span<float> received, std::span<float> sum, double factor = 1);
+                            std::span<float> sum, double factor = 1);
+
+// Computes scale * sum_j w_ij (Q(x_j) - Q(x_i)) for one round. Both ends of an edge use the same decoded
+// values, so the sums cancel over all peers for any codec Q. Holds memory only from encode() to release().
+class NeighbourSum {
+ public:
+  // `setup` must outlive this object.
+  explicit NeighbourSum(const MixerSetup& setup)
+      : setup_(setup), decoded_(setup.scratch()), sum_(setup.scratch()) {}
+
+  // `x` must not change until add() has returned.
+  Plan begin(const RoundInfo& info, std::span<const float> x);
+  Result<Encoded> encode(Stream& stream, std::span<std::byte> out);
+  Result<Plan> add(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   double scale = 1);
+  // Zero if nothing has arrived.
+  std::span<const float> sum(Stream& stream);
+  void release();
+
+ private:
+  const MixerSetup& setup_;
+  std::span<const float> local_;  // Q(x_i) once it is encoded
+  Scratch decoded_, sum_;
+};
 
 // Seeds the codec for this sender, round and payload.  Receivers need no seed.
 std::uint64_t codec_seed(const MixerSetup& setup, const RoundInfo& info, std::uint32_t payload);
@@ -85,5 +108,7 @@ void load_vector(const MixerSetup& setup, Reader& reader, Buffer<T>& vector) {
 
 // Implements result() for a precomputed correction: copies it to `add` and computes its norm in one pass.
 Affine additive_correction(Stream& stream, std::span<const float> move, std::span<float> add);
+// The same for asynchronous mixers. Releases `correction`, and returns nullopt if it was not acquired.
+std::optional<Affine> take_correction(Stream& stream, Scratch& correction, std::span<float> add);
 
 }  // namespace gossamer

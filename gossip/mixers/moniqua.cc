@@ -29,8 +29,7 @@ class Moniqua final : public Mixer {
  public:
   explicit Moniqua(const MixerSetup& setup)
       : setup_(setup), period_(static_cast<float>(2 * setup.bound / (1 - kCodecError))) {
-    for (auto* vector : {&decoded_, &received_, &sum_})
-      *vector = Buffer<float>(setup.stream, setup.layout->size());
+    for (auto* vector : {&decoded_, &sum_}) *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
   std::string_view name() const override { return "moniqua"; }
@@ -47,11 +46,12 @@ class Moniqua final : public Mixer {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
                          std::span<std::byte> out) override {
-    copy(stream, snapshot_, received_.span());
-    wrap_modulo(stream, period_, {}, received_.span());
+    Scratch received = setup_.scratch();
+    copy(stream, snapshot_, received.span());
+    wrap_modulo(stream, period_, {}, received.span());
     GOSSAMER_TRY_ASSIGN(Encoded encoded,
-                        encode_vector(stream, setup_, received_.span(), mix_seed(setup_.seed, info.round),
-                                      out, decoded_.span()));
+                        encode_vector(stream, setup_, received.span(), mix_seed(setup_.seed, info.round), out,
+                                      decoded_.span()));
     wrap_modulo(stream, period_, snapshot_, decoded_.span());
     put_number(stream, squared_norm(stream, decoded_.span()), out.subspan(encoded.used));
     encoded.used += kNormSize;
@@ -59,21 +59,22 @@ class Moniqua final : public Mixer {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    Scratch received = setup_.scratch();
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
       const std::span<const std::byte> bytes = arrival.bytes.range();
       if (bytes.size() < kNormSize)
         return fail(Errc::corrupt, fmt::format("peer {} sent a payload without its norm", arrival.from));
       GOSSAMER_TRY_ASSIGN(const double norm, get_number<double>(stream, bytes.last(kNormSize)));
-      GOSSAMER_TRY(decode_vector(stream, setup_, bytes.first(bytes.size() - kNormSize), received_.span()));
-      wrap_modulo(stream, period_, snapshot_, received_.span());
-      if (squared_norm(stream, received_.span()) != norm)
+      GOSSAMER_TRY(decode_vector(stream, setup_, bytes.first(bytes.size() - kNormSize), received.span()));
+      wrap_modulo(stream, period_, snapshot_, received.span());
+      if (squared_norm(stream, received.span()) != norm)
         return fail(
             Errc::diverged,
             fmt::format("the models of this peer and peer {} differ by more than mixing.bound ({}) in an "
                         "element; use a larger bound, or a smaller learning rate",
                         arrival.from, setup_.bound));
-      add_difference(stream, weight_from(*info.edges, arrival.from), received_.span(), decoded_.span(),
+      add_difference(stream, weight_from(*info.edges, arrival.from), received.span(), decoded_.span(),
                      sum_.span());
     }
     return Plan{};
@@ -88,7 +89,7 @@ class Moniqua final : public Mixer {
   float period_;  // B
   std::span<const float> snapshot_;
   Buffer<float> decoded_;  // y of this peer
-  Buffer<float> received_, sum_;
+  Buffer<float> sum_;
 };
 
 constexpr CodecId kMoniquaCodecs[] = {CodecId::int8, CodecId::int4, CodecId::qsgd, CodecId::fp8};
@@ -112,6 +113,7 @@ Algorithm moniqua_algorithm() {
           .drops_late = true,
           .codecs = kMoniquaCodecs,
           .elastic = true,
+          .state_vectors = 2,
           .make = make_moniqua};
 }
 

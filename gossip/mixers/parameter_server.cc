@@ -21,10 +21,7 @@ constexpr Phase kUp = 0, kDown = 1;
 class ParameterServer final : public Mixer {
  public:
   ParameterServer(const MixerSetup& setup, Exchanges exchanges)
-      : setup_(setup),
-        exchanges_(exchanges),
-        mean_(setup.stream, setup.layout->size()),
-        received_(setup.stream, setup.layout->size()) {}
+      : setup_(setup), exchanges_(exchanges), mean_(setup.scratch()) {}
 
   std::string_view name() const override {
     return exchanges_ == Exchanges::gradient ? "parameter-server" : "parameter-server-models";
@@ -32,9 +29,8 @@ class ParameterServer final : public Mixer {
   MixerTraits traits() const override { return {.exchanges = exchanges_}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
     snapshot_ = snapshot;
-    copy(stream, snapshot, mean_.span());
     Plan plan;
     if (is_server(info)) {
       for (const Edge& worker : info.edges->in) plan.await.push_back({worker.peer, kUp});
@@ -46,16 +42,19 @@ class ParameterServer final : public Mixer {
     return plan;
   }
 
-  Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
+  Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing& what,
                          std::span<std::byte> out) override {
+    Scratch decoded = setup_.scratch();
+    if (what.phase == kUp) return encode_vector(stream, setup_, snapshot_, 0, out, decoded.span());
     // The server adopts the decoded value, so that all peers stay bitwise identical with rounding codecs.
     GOSSAMER_TRY_ASSIGN(const Encoded encoded,
-                        encode_vector(stream, setup_, mean_.span(), 0, out, received_.span()));
-    copy(stream, received_.span(), mean_.span());
+                        encode_vector(stream, setup_, mean_.span(), 0, out, decoded.span()));
+    copy(stream, decoded.span(), mean_.span());
     return encoded;
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    Scratch received = setup_.scratch();
     if (!is_server(info)) {
       GOSSAMER_TRY(decode_vector(stream, setup_, arrivals.front(), mean_.span()));
       return Plan{};
@@ -67,8 +66,8 @@ class ParameterServer final : public Mixer {
         axpy(stream, 1, snapshot_, mean_.span());
         own_is_in = true;
       }
-      GOSSAMER_TRY(decode_vector(stream, setup_, arrival, received_.span()));
-      axpy(stream, 1, received_.span(), mean_.span());
+      GOSSAMER_TRY(decode_vector(stream, setup_, arrival, received.span()));
+      axpy(stream, 1, received.span(), mean_.span());
     }
     if (!own_is_in) axpy(stream, 1, snapshot_, mean_.span());
     scale(stream, 1.f / static_cast<float>(arrivals.size() + 1), mean_.span());
@@ -80,6 +79,7 @@ class ParameterServer final : public Mixer {
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
     copy(stream, mean_.span(), add);
+    mean_.release();
     if (exchanges_ == Exchanges::gradient) return Affine{.a = 0};
     // An additive correction preserves concurrent local steps.
     axpy(stream, -1, snapshot_, add);
@@ -95,7 +95,7 @@ class ParameterServer final : public Mixer {
   MixerSetup setup_;
   Exchanges exchanges_;
   std::span<const float> snapshot_;
-  Buffer<float> mean_, received_;
+  Scratch mean_;
 };
 
 Result<std::unique_ptr<Mixer>> make_parameter_server(const MixerSetup& setup) {

@@ -160,6 +160,7 @@ Algorithm parameter_server_async_algorithm() {
           .shape = Shape::star,
           .asynchronous = true,
           .elastic = true,
+          .state_vectors = 3,
           .make = make_parameter_server_async};
 }
 

@@ -258,6 +258,8 @@ Algorithm power_gossip_algorithm() {
           .keeps_mean = true,
           .fp32_only = true,
           .elastic = true,
+          .needs_full_tensors = true,
+          .state_vectors = 1,
           .make = make_power_gossip};
 }
 

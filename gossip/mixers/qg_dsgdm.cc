@@ -21,10 +21,8 @@ namespace {
 
 class QgDsgdm final : public Mixer {
  public:
-  explicit QgDsgdm(const MixerSetup& setup) : setup_(setup), steps_(setup) {
-    for (auto* vector : {&momentum_, &decoded_, &received_, &sum_})
-      *vector = Buffer<float>(setup.stream, setup.layout->size());
-  }
+  explicit QgDsgdm(const MixerSetup& setup)
+      : setup_(setup), momentum_(setup.stream, setup.layout->size()), steps_(setup) {}
 
   std::string_view name() const override { return "qg-dsgdm"; }
   MixerTraits traits() const override { return {.corrects_gradient = true}; }
@@ -36,27 +34,27 @@ class QgDsgdm final : public Mixer {
   }
 
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
-    snapshot_ = snapshot;
-    clear(stream, sum_.span());
     steps_.begin(stream);
-    return exchange_with_neighbours(*info.edges);
+    return neighbours_.begin(info, snapshot);
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
                          std::span<std::byte> out) override {
-    return encode_vector(stream, setup_, snapshot_, 0, out, decoded_.span());
+    return neighbours_.encode(stream, out);
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sum_.span());
+    return neighbours_.add(stream, info, arrivals);
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    const Affine affine = additive_correction(stream, sum_.span(), add);
-    if (!(steps_.rates() > 0)) return affine;  // the direction is undefined at a learning rate of 0
-    const auto mu = static_cast<float>(setup_.momentum);
-    const auto per_rate = static_cast<float>((1 - setup_.momentum) / steps_.rates());
-    add_difference(stream, mu, per_rate, steps_.moved(), sum_.span(), momentum_.span());
+    const Affine affine = additive_correction(stream, neighbours_.sum(stream), add);
+    if (steps_.rates() > 0) {  // the direction is undefined at a learning rate of 0
+      const auto mu = static_cast<float>(setup_.momentum);
+      const auto per_rate = static_cast<float>((1 - setup_.momentum) / steps_.rates());
+      add_difference(stream, mu, per_rate, steps_.moved(), neighbours_.sum(stream), momentum_.span());
+    }
+    neighbours_.release();
     return affine;
   }
 
@@ -73,10 +71,9 @@ class QgDsgdm final : public Mixer {
 
  private:
   MixerSetup setup_;
-  std::span<const float> snapshot_;
   Buffer<float> momentum_;  // m
   LocalSteps steps_;
-  Buffer<float> decoded_, received_, sum_;
+  NeighbourSum neighbours_{setup_};
 };
 
 Result<std::unique_ptr<Mixer>> make_qg_dsgdm(const MixerSetup& setup) {
@@ -97,6 +94,7 @@ Algorithm qg_dsgdm_algorithm() {
           .drops_late = true,
           .elastic = true,
           .own_momentum = true,
+          .state_vectors = 3,
           .make = make_qg_dsgdm};
 }
 

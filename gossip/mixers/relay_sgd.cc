@@ -132,6 +132,10 @@ class RelaySgd final : public Mixer {
   Buffer<float> message_, decoded_;
 };
 
+double relayed_sums(const MixerSetup& setup) {
+  return static_cast<double>(setup.topology->at(0, setup.self).in.size());
+}
+
 Result<std::unique_ptr<Mixer>> make_relay_sgd(const MixerSetup& setup) {
   return std::make_unique<RelaySgd>(setup);
 }
@@ -147,6 +151,8 @@ Algorithm relay_sgd_algorithm() {
       .shape = Shape::tree,
       .drops_late = true,
       .elastic = true,
+      .state_vectors = 2,
+      .graph_state_vectors = relayed_sums,
       .make = make_relay_sgd};
 }
 

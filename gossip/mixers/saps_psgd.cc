@@ -20,8 +20,7 @@ namespace {
 class SapsPsgd final : public Mixer {
  public:
   explicit SapsPsgd(const MixerSetup& setup) : setup_(setup) {
-    for (auto* vector : {&decoded_, &received_, &sum_})
-      *vector = Buffer<float>(setup.stream, setup.layout->size());
+    for (auto* vector : {&decoded_, &sum_}) *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
   std::string_view name() const override { return "saps-psgd"; }
@@ -41,7 +40,7 @@ class SapsPsgd final : public Mixer {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), received_.span(), sum_.span());
+    return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), sum_.span());
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
@@ -51,7 +50,7 @@ class SapsPsgd final : public Mixer {
  private:
   MixerSetup setup_;
   std::span<const float> snapshot_;
-  Buffer<float> decoded_, received_, sum_;
+  Buffer<float> decoded_, sum_;
 };
 
 constexpr CodecId kSapsCodecs[] = {CodecId::random_k};
@@ -71,6 +70,7 @@ Algorithm saps_psgd_algorithm() {
           .drops_late = true,
           .codecs = kSapsCodecs,
           .elastic = true,
+          .state_vectors = 2,
           .make = make_saps_psgd};
 }
 

@@ -37,8 +37,7 @@ class Sgp final : public Mixer {
   explicit Sgp(const MixerSetup& setup)
       : setup_(setup),
         x_(setup.stream, setup.layout->size()),
-        expected_(setup.stream, setup.layout->size()),
-        received_(setup.stream, setup.layout->size()) {}
+        expected_(setup.stream, setup.layout->size()) {}
 
   std::string_view name() const override { return "sgp"; }
   MixerTraits traits() const override { return {.exactly_once = true}; }
@@ -59,19 +58,21 @@ class Sgp final : public Mixer {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
                          std::span<std::byte> out) override {
+    Scratch decoded = setup_.scratch();
     put_number(stream, weight_, out);
     // Subtract the decoded value, so that the rounding error stays with this peer and mass is conserved.
     GOSSAMER_TRY_ASSIGN(Encoded encoded, encode_vector(stream, setup_, x_.span(), 0, out.subspan(kWeightSize),
-                                                       received_.span()));
+                                                       decoded.span()));
     encoded.used += kWeightSize;
     double leaving = 0;
     for (const Edge& edge : info.edges->out) leaving += edge.weight;
-    gain(stream, -leaving, received_.span());
+    gain(stream, -leaving, decoded.span());
     weight_ -= leaving * weight_;
     return encoded;
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    Scratch received = setup_.scratch();
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
       if (arrival.bytes.size() < kWeightSize)
@@ -83,9 +84,9 @@ class Sgp final : public Mixer {
             fmt::format("peer {} sent the push-sum weight {}, which is not between 0 and the number of peers",
                         arrival.from, weight));
       GOSSAMER_TRY(
-          decode_vector(stream, setup_, arrival.bytes.range().subspan(kWeightSize), received_.span()));
+          decode_vector(stream, setup_, arrival.bytes.range().subspan(kWeightSize), received.span()));
       const double share = weight_from(*info.edges, arrival.from);
-      gain(stream, share, received_.span());
+      gain(stream, share, received.span());
       weight_ += share * weight;
     }
     return Plan{};
@@ -134,7 +135,6 @@ class Sgp final : public Mixer {
   MixerSetup setup_;
   Buffer<float> x_;         // push-sum numerator
   Buffer<float> expected_;  // the trainer's model, excluding new local steps
-  Buffer<float> received_;
   double weight_ = 1;
   bool started_ = false;
 };
@@ -150,6 +150,7 @@ Algorithm sgp_algorithm() {
           .weights = Weights::columns,
           .rounds_overlap = true,
           .elastic = true,
+          .state_vectors = 2,
           .make = make_sgp};
 }
 

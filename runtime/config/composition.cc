@@ -67,11 +67,6 @@ std::size_t max_concurrent_exchanges(const ExchangeOptions& options, std::size_t
   return options.overlap == Overlap::layerwise && options.bucket_mib == 0 ? kMaxAutoExchanges : buckets;
 }
 
-std::uint32_t window_for(const ExchangeOptions& options, std::size_t buckets) {
-  const std::size_t payloads = (2 + max_lag(options)) * max_concurrent_exchanges(options, buckets);
-  return static_cast<std::uint32_t>(std::clamp<std::size_t>(payloads, 2, 64));
-}
-
 double step_size(const ExchangeOptions& options, const Compressor& compressor, const Layout& layout) {
   if (options.mixing.step_size != 0) return options.mixing.step_size;
   const StepRules rules = step_rules(options.compression);
@@ -104,6 +99,7 @@ MixerSetup mixer_setup(const ExchangeOptions& options, PeerId self, const Topolo
           .replicas = mixing.replicas == "per-edge"    ? ReplicaForm::per_edge
                       : mixing.replicas == "aggregate" ? ReplicaForm::aggregate
                                                        : ReplicaForm::automatic,
+          .bf16_replicas = mixing.replica_dtype == "bf16",
           .verify_replicas = mixing.verify_replicas,
           .elastic = options.membership.mode == MembershipMode::elastic,
           .max_open_rounds = max_open_rounds(options),
@@ -136,7 +132,9 @@ Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, con
     return options.outer.active()
                ? with_outer_optimizer(std::move(mixer), options.outer, setup, model_is_stable)
                : std::move(mixer);
-  GOSSAMER_TRY_ASSIGN(auto average, find_algorithm("all-reduce")->make(setup));
+  MixerSetup uncompressed = setup;
+  uncompressed.compressor = nullptr;
+  GOSSAMER_TRY_ASSIGN(auto average, find_algorithm("all-reduce")->make(uncompressed));
   if (options.outer.active() || !model_is_stable)
     average = with_outer_optimizer(std::move(average), options.outer, setup, model_is_stable);
   return with_periodic_average(std::move(mixer), std::move(average), every);

@@ -24,10 +24,6 @@ std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Lay
 // The maximum number of bucket exchanges in flight.
 std::size_t max_concurrent_exchanges(const ExchangeOptions& options, std::size_t buckets);
 
-// The number of slots per channel. Each bucket needs one for the current payload and one for the next, or
-// buckets could deadlock on each other's slots. Backup workers add one per round of lag.
-std::uint32_t window_for(const ExchangeOptions& options, std::size_t buckets);
-
 // Returns `mixing.step_size`, resolving `auto` from the codec's contraction factor: more accurate codecs
 // allow larger steps. Returns 0 if no step size converges.
 double step_size(const ExchangeOptions& options, const Compressor& compressor, const Layout& layout);

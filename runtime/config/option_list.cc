@@ -56,6 +56,10 @@ void add_run(RunConfig& run, Options& options) {
               "buffers have the size of the largest. Small buckets are sent earlier, large ones have less "
               "overhead; `auto` [tunes the size](algorithms.md#tensor-fusion) in the first rounds",
               {"overlap", "layerwise"});
+  options.add(
+      "buffer_mib", number_or_auto(run.buffer_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
+      "size in MiB of the receive buffers that all neighbours share; `auto` is a quarter of the fp32 model, "
+      "between 16 and 256. Increase it on links with a large bandwidth-delay product ([details](memory.md))");
   options.add("priority_scheduling", flag(run.priority_scheduling),
               "send queued buckets of the first layers first, and [start the next forward "
               "pass](algorithms.md#priority-scheduling) as soon as they are exchanged",
@@ -197,6 +201,9 @@ void add_exchange(RunConfig& run, Options& options) {
   options.add(
       "mixing.replicas", choice(mixing.replicas, {"auto", "per-edge", "aggregate"}),
       "choco-sgd: keep one replica per edge, or only their weighted sum, which requires a static graph");
+  options.add("mixing.replica_dtype", choice(mixing.replica_dtype, {"fp32", "bf16"}),
+              "choco-sgd: `bf16` halves the memory of per-edge replicas; models then agree only up to bf16 "
+              "precision");
   options.add("mixing.verify_replicas", flag(mixing.verify_replicas),
               "choco-sgd: send an 8-byte replica hash with each payload and exit with code 3 on a mismatch. "
               "Intended for tests; costs one pass over the model per edge");

@@ -47,7 +47,6 @@ class NodeSession final : public Session {
     }
     GOSSAMER_TRY_ASSIGN(
         group_, options.device ? make_nccl_group(members_, *options.device) : make_host_group(members_));
-    options.moves_model = false;
     const std::size_t size = slice_size(layout.size(), members_.size()), begin = size * members_.rank();
     Layout slice = slice_of_layout(layout, begin, std::min(size, layout.size() - begin));
     const std::size_t rank = members_.rank();

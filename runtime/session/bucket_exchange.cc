@@ -26,7 +26,7 @@ Result<> BucketExchange::complete_step(std::span<float> vector) {
   GOSSAMER_TRY(wait_.for_rounds());
   in_step_ = false;
   const auto guard = data_.lock();
-  data_.apply(vector);
+  data_.engine().apply(vector);
   return {};
 }
 

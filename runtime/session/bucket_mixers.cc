@@ -4,6 +4,7 @@
 #include <cmath>
 #include <numeric>
 
+#include "gossip/chunked_mixer.h"
 #include "runtime/config/composition.h"
 
 namespace gossamer {
@@ -15,20 +16,34 @@ BucketMixers::BucketMixers(const ExchangeOptions& options, const SessionWorld& w
       rank_(rank),
       topology_(topology),
       compressor_(compressor),
+      buffers_(options, topology, layout),
       buckets_(split_into_buckets(options, layout)) {}
 
-Result<std::unique_ptr<Mixer>> BucketMixers::make_mixer(const Layout& layout, std::size_t index) const {
+MixerSetup BucketMixers::setup_for(const Layout& layout, std::size_t index) const {
   MixerSetup setup = mixer_setup(options_, rank_, topology_, compressor_, layout, index);
   setup.stream = world_.stream.get();
   setup.verify_replicas = setup.verify_replicas || world_.verify_replicas;
-  return compose_mixer(options_, setup);
+  return setup;
+}
+
+Result<std::unique_ptr<Mixer>> BucketMixers::make_mixer(const Layout& layout, std::size_t index) const {
+  return compose_mixer(options_, setup_for(layout, index));
 }
 
 Result<> BucketMixers::reset() {
   for (auto& mixer : std::exchange(mixers_, {})) replaced_.push_back(std::move(mixer));
+  std::size_t chunk_index = 0;
   for (const Bucket& bucket : buckets_) {
-    GOSSAMER_TRY_ASSIGN(auto mixer, make_mixer(bucket.layout, mixers_.size()));
-    if (world_.wrap_mixer) mixer = world_.wrap_mixer(std::move(mixer), bucket, mixers_.size());
+    // All chunks use the step size and seed of their bucket, so that chunking does not affect the results.
+    MixerSetup setup = setup_for(bucket.layout, mixers_.size());
+    setup.pool = scratch_;
+    const auto make = [&](const Bucket& chunk) {
+      setup.layout = &chunk.layout;
+      auto mixer = compose_mixer(options_, setup);
+      if (mixer && world_.wrap_mixer) *mixer = world_.wrap_mixer(std::move(*mixer), chunk, chunk_index++);
+      return mixer;
+    };
+    GOSSAMER_TRY_ASSIGN(auto mixer, make_chunked_mixer(buffers_.chunks(mixers_.size()), make));
     mixers_.push_back(std::move(mixer));
   }
   if (!auto_tuned()) {

@@ -4,8 +4,10 @@
 #include <memory>
 #include <vector>
 
+#include "gossip/algorithms.h"
 #include "gossip/engine.h"
 #include "gossip/fusion.h"
+#include "runtime/config/buffer_plan.h"
 #include "runtime/config/options.h"
 #include "runtime/session/world.h"
 
@@ -25,6 +27,7 @@ class BucketMixers {
   void release_replaced() { replaced_.clear(); }
 
   std::span<const Bucket> buckets() const { return buckets_; }
+  const BufferPlan& buffers() const { return buffers_; }
   Mixer& mixer(std::size_t bucket) const { return *mixers_[bucket]; }
   std::span<const EngineBucket> groups() const { return groups_; }
   std::size_t group_of(std::size_t bucket) const;
@@ -40,11 +43,15 @@ class BucketMixers {
   Result<std::unique_ptr<Mixer>> make_mixer(const Layout& layout, std::size_t index) const;
 
  private:
+  MixerSetup setup_for(const Layout& layout, std::size_t index) const;
+
   const ExchangeOptions& options_;
   const SessionWorld& world_;
   PeerId rank_;
   const Topology& topology_;
   const Compressor& compressor_;
+  BufferPlan buffers_;
+  std::shared_ptr<ScratchPool> scratch_ = std::make_shared<ScratchPool>();
   std::vector<Bucket> buckets_;
   std::vector<std::unique_ptr<Mixer>> mixers_, fused_, replaced_;
   std::vector<std::size_t> firsts_;

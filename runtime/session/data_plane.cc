@@ -3,12 +3,27 @@
 #include <algorithm>
 #include <numeric>
 
+#include "base/log.h"
 #include "base/random.h"
+#include "base/text.h"
 #include "runtime/config/composition.h"
 #include "runtime/session/handshake.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
+namespace {
+
+Result<> log_memory(const BufferPlan& plan, Log& log) {
+  constexpr std::size_t kNegligible = std::size_t{32} << 20;
+  GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, plan.estimate());
+  const auto bytes = [](std::size_t count) { return format_bytes(static_cast<double>(count)); };
+  if (memory.total() >= kNegligible)
+    log.info("the exchange needs about {} per peer (algorithm state {}, snapshots {}, buffers {})",
+             bytes(memory.total()), bytes(memory.state), bytes(memory.snapshots), bytes(memory.buffers));
+  return {};
+}
+
+}  // namespace
 
 bool is_free_running(const ExchangeOptions& options) {
   const Algorithm* const algorithm = find_algorithm(options.algorithm);
@@ -33,19 +48,22 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
 
   mixers_ = std::make_unique<BucketMixers>(exchange, world_, roster.self, *topology_, *compressor_, layout);
   GOSSAMER_TRY(mixers_->reset());
+  if (roster.self == 0 && options_.log) GOSSAMER_TRY(log_memory(mixers_->buffers(), *options_.log));
   std::size_t payload_size = std::max(Engine::kPayloadSizeMin, mixers_->payload_size_max());
   if (mixers_->auto_tuned()) {
     const Layout probe = Layout::flat(std::min(layout.size(), kProbeSizeMax));
     GOSSAMER_TRY_ASSIGN(const auto mixer, mixers_->make_mixer(probe, 0));
     payload_size = std::max(payload_size, mixer->payload_capacity());
   }
+  const BufferLimits limits = mixers_->buffers().limits(payload_size);
   transport_ = std::make_unique<Transport>(
       TransportSetup{.self = roster.self,
                      .peers = peers,
                      .incarnation = roster.peers[roster.self].incarnation,
                      .run = mix_seed(exchange.seeds.exchange, layout.size()),
                      .payload_size_max = payload_size,
-                     .window = window_for(exchange, mixers_->buckets().size()),
+                     .window = limits.window,
+                     .mailboxes_max = limits.mailboxes,
                      .zero_copy_min_bytes = exchange.transport.zero_copy
                                                 ? TransportSetup{}.zero_copy_min_bytes
                                                 : kZeroCopyDisabled,
@@ -61,7 +79,8 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                   .max_skips = exchange.synchronization.max_skips,
                   .backup_workers = exchange.synchronization.backup_workers,
                   .max_lag = max_lag(exchange),
-                  .trainer_waits = options_.moves_model && !background && !applies_late(exchange),
+                  .trainer_waits = !background && !applies_late(exchange),
+                  .max_active_chunks = limits.active_chunks,
                   .prioritize_first_buckets = exchange.priority_scheduling,
                   .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
                   .elastic = elastic},
@@ -88,12 +107,6 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
 Result<> DataPlane::add_peer(const Roster::Entry& peer, Incarnation incarnation) {
   GOSSAMER_TRY_ASSIGN(const SessionHandshake handshake, parse_session_handshake(peer));
   return transport_->set_peer(peer.rank, handshake.fabric_address, incarnation);
-}
-
-std::span<float> DataPlane::apply(std::span<float> vector) {
-  const std::span<float> mixed = engine_->apply(vector);
-  if (vector.data() == model_.data()) model_ = mixed;
-  return mixed;
 }
 
 SessionStats DataPlane::stats() const {

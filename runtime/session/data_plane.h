@@ -41,11 +41,9 @@ class DataPlane {
   const Topology& topology() const { return *topology_; }
   bool exchanges_gradients() const { return engine_->traits().exchanges == Exchanges::gradient; }
 
-  // The current location of the model, which apply() keeps up to date.
+  // The current location of the model.
   std::span<float> model() const { return model_; }
   void set_model(std::span<float> model) { model_ = model; }
-  // Applies the pending corrections and returns the vector's new location. Requires the lock.
-  std::span<float> apply(std::span<float> vector);
 
   // Takes the lock. Leaves the wait times at zero.
   SessionStats stats() const;

@@ -121,8 +121,6 @@ struct SessionOptions {
   std::string rendezvous;
   bool first_on_host = false;  // as in ControlOptions
   std::string launch;          // as in ControlOptions
-  // Allows exchange() to return the model at a different address, which saves a copy.
-  bool moves_model = false;
   // The CUDA device that holds all vectors. Default: host memory.
   std::optional<int> device;
   std::shared_ptr<LoopbackHub> hub;     // connects in-process peers with the loopback backend
@@ -185,8 +183,8 @@ class Session {
 
   // Averages or corrects the gradient in place, before the optimizer step. Required if needs_gradients().
   virtual Result<> gradient(Vector gradient, double lr) = 0;
-  // Mixes the model after the optimizer step and returns its location. With SessionOptions::moves_model, that
-  // may be writable memory of the session, which stays valid until the next call.
+  // Mixes the model in place after the optimizer step, and returns it. If the exchange fails, some chunks of
+  // the model may already be mixed.
   virtual Result<Vector> exchange(Vector model, double lr) = 0;
 
   // Whether the last exchange() communicated, as opposed to ending a local step.

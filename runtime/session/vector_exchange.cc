@@ -6,23 +6,28 @@ namespace gossamer {
 
 void VectorExchange::apply(std::span<float> vector) {
   const auto guard = data_.lock();
-  data_.apply(vector);
+  data_.engine().apply(vector);
 }
 
 // Returns the vector's new location.
-Result<std::span<float>> VectorExchange::publish(std::span<float> vector, double lr) {
+Result<> VectorExchange::publish(std::span<float> vector, double lr) {
   // One lock covers both calls, so that no correction can arrive between them.
   auto guard = data_.lock();
-  if (!data_.exchanges_gradients()) vector = data_.apply(vector);
+  if (!data_.exchanges_gradients()) data_.engine().apply(vector);
   data_.engine().publish(vector, lr);
   outstanding_ = true;
-  GOSSAMER_TRY(wait_.progress(std::move(guard)));
-  return vector;
+  return wait_.progress(std::move(guard));
 }
 
 Result<> VectorExchange::blocking_round(std::span<float> vector, double lr) {
-  GOSSAMER_TRY_ASSIGN(vector, publish(vector, lr));
-  GOSSAMER_TRY(wait_.for_rounds());
+  auto status = publish(vector, lr);
+  if (status) status = wait_.for_rounds();
+  if (!status) {
+    // The caller may free the vector as soon as this call returns.
+    const auto guard = data_.lock();
+    data_.engine().cancel();
+    return status;
+  }
   apply(vector);
   outstanding_ = false;
   return {};

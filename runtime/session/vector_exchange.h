@@ -40,7 +40,7 @@ class VectorExchange {
 
  private:
   bool keeps_correction() const { return late_ && !free_running_ && !data_.exchanges_gradients(); }
-  Result<std::span<float>> publish(std::span<float> vector, double lr);
+  Result<> publish(std::span<float> vector, double lr);
 
   DataPlane& data_;
   WaitLoop& wait_;

@@ -29,7 +29,7 @@ struct SessionWorld {
   double size_multiplier = 1;    // simulated elements per real model element
   bool verify_replicas = false;  // overrides mixing.verify_replicas
   // Optional hooks that decorate each bucket's mixer and observe each view that this peer enters.
-  std::function<std::unique_ptr<Mixer>(std::unique_ptr<Mixer>, const Bucket&, std::size_t part)> wrap_mixer;
+  std::function<std::unique_ptr<Mixer>(std::unique_ptr<Mixer>, const Bucket&, std::size_t chunk)> wrap_mixer;
   std::function<void(const View&)> on_view;
 };
 

@@ -95,7 +95,6 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
   options.config_fields = settings_of(run_);
   options.config_fields.push_back({"data", "#" + data});
   options.config_fields.push_back({"--resume", setup_.resume ? "given" : "not given"});
-  options.moves_model = true;
   options.device = setup_.device;
   WorkerOptions worker{.session = std::move(options),
                        .layout = task.layout(),

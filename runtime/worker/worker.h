@@ -48,7 +48,7 @@ class TrainingState {
 
   // The flat vector that this process exchanges. Called often, so it must be cheap.
   virtual Vector model() = 0;
-  // The runtime may have written to the vector. It has moved only with SessionOptions::moves_model.
+  // The runtime may have written to the vector.
   virtual void model_updated(Vector) {}
   // The step count changed because the worker resumed or rejoined.
   virtual void step_restored(std::uint64_t) {}

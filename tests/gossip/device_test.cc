@@ -51,6 +51,11 @@ std::vector<Kind> kinds() {
       {"choco_top_k", "ring", {.algorithm = "choco-sgd", .compression = top_k}},
       {"choco_qsgd_one_peer", "one-peer-hypercube", {.algorithm = "choco-sgd", .compression = qsgd}},
       {"choco_sign", "ring", {.algorithm = "choco-sgd", .compression = sign}},
+      {"choco_bf16_replicas",
+       "one-peer-exponential",
+       {.algorithm = "choco-sgd", .compression = qsgd, .bf16_replicas = true, .chunk = 1024}},
+      {"all_reduce_bf16", "ring", {.algorithm = "all-reduce", .compression = bf16, .trainer_waits = true}},
+      {"outer_chunked", "ring", {.trainer_waits = true, .outer = {.lr = 0.7, .momentum = 0.5}, .chunk = 701}},
       {"deep_squeeze", "ring", {.algorithm = "deep-squeeze", .compression = sign}},
       {"all_reduce", "ring", {.algorithm = "all-reduce"}},
       {"all_gather_top_k", "ring", {.algorithm = "all-gather", .compression = top_k}},
@@ -156,24 +161,26 @@ TEST_P(GossipOnDevice, MatchesHostOnGpu) {
 
 // Checks the table in docs/gpu.md: device memory in model sizes, including the model.
 TEST(GossipOnDevice, MemoryMatchesDocumentation) {
-  const std::map<std::string, double> documented = {{"d_psgd", 10},
-                                                    {"choco_qsgd_one_peer", 10},
-                                                    {"choco_sign", 7},
-                                                    {"all_reduce", 6},
-                                                    {"gradient_tracking", 21}};
+  const std::map<std::string, double> documented = {{"d_psgd", 1.1},
+                                                    {"choco_qsgd_one_peer", 5.1},
+                                                    {"choco_sign", 4.1},
+                                                    {"all_reduce", 1.3},
+                                                    {"gradient_tracking", 7.2}};
   std::size_t seen = 0;
   for (const Kind& kind : kinds()) {
     const auto row = documented.find(kind.name);
     if (row == documented.end()) continue;
     EngineGroupOptions options = kind.options;
-    options.dimension = 200'000;
+    options.chunk = 4096;
+    options.dimension = 64 * options.chunk;
+    options.trainer_waits = true;
     options.memory.device = testing::fake_cuda::device();
     options.make_stream = [] { return std::make_unique<GuardedStream>(); };
     const auto topology = graph(kind.family, 4);
     EngineGroup group(*topology, options);
     group.run(3, 1);
-    const double vectors = static_cast<double>(testing::fake_cuda::bytes_in_use()) / 4 / 800'000;
-    EXPECT_NEAR(vectors, row->second, 0.5) << kind.name;
+    const double vectors = static_cast<double>(testing::fake_cuda::bytes_in_use()) / 4 / (1 << 20);
+    EXPECT_NEAR(vectors, row->second, 0.2) << kind.name;
     ++seen;
   }
   EXPECT_EQ(seen, documented.size());

@@ -14,6 +14,7 @@
 
 #include "base/random.h"
 #include "gossip/algorithms.h"
+#include "gossip/chunked_mixer.h"
 #include "gossip/engine.h"
 #include "gossip/outer_optimizer.h"
 #include "kernels/buffer.h"
@@ -73,6 +74,8 @@ struct EngineGroupOptions {
   bool elastic = false;
   std::size_t rank = 1, power_iterations = 1;  // power-gossip
   OuterOptions outer = {};
+  bool bf16_replicas = false;
+  std::size_t chunk = 0;  // elements per chunk; 0 does not split the model
   // Location of vectors and payloads: the host, or `memory.device` with one stream per peer.
   testing::PayloadMemory memory;
   std::function<std::unique_ptr<DeviceStream>()> make_stream;
@@ -89,7 +92,7 @@ class EngineGroup {
     std::unique_ptr<Engine> engine;
     std::vector<float> model;       // host storage
     Buffer<float> model_on_device;  // device storage
-    std::span<float> at;            // current location of the model
+    std::span<float> at;            // whichever of the two is in use
 
     std::vector<float> values() const {
       const OnHost<float> copy(stream.get(), at);
@@ -115,17 +118,27 @@ class EngineGroup {
                              .compressor = compressor_.get(),
                              .stream = peer.stream.get(),
                              .step_size = 0.3,
+                             .bf16_replicas = options.bf16_replicas,
                              .elastic = options.elastic,
                              .max_open_rounds = options.max_open_rounds,
                              .backup_workers = options.backup_workers,
                              .rank = options.rank,
                              .power_iterations = options.power_iterations,
                              .seed = options.seed};
-      auto mixer = make_mixer(options.algorithm, setup);
-      EXPECT_TRUE(mixer) << mixer.error().message;
-      peer.mixer = options.outer.active()
-                       ? with_outer_optimizer(std::move(*mixer), options.outer, setup, true)
-                       : std::move(*mixer);
+      std::vector<Bucket> chunks;
+      const std::size_t stride = options.chunk > 0 ? options.chunk : layout_.size();
+      for (std::size_t at = 0; at < layout_.size(); at += stride)
+        chunks.push_back({at, layout_.slice(at, std::min(stride, layout_.size() - at))});
+      const auto make = [&](const Bucket& chunk) {
+        MixerSetup chunk_setup = setup;
+        chunk_setup.layout = &chunk.layout;
+        auto mixer = make_mixer(options.algorithm, chunk_setup);
+        EXPECT_TRUE(mixer) << mixer.error().message;
+        if (options.outer.active())
+          *mixer = with_outer_optimizer(std::move(*mixer), options.outer, chunk_setup, true);
+        return mixer;
+      };
+      peer.mixer = make_chunked_mixer(std::move(chunks), make).value();
       peer.node =
           world_.make({.self = id,
                        .peers = n,
@@ -139,17 +152,19 @@ class EngineGroup {
                         peer.hooks = made.get();
                         return made;
                       });
-      peer.engine =
-          std::make_unique<Engine>(EngineSetup{.self = id,
-                                               .peers = n,
-                                               .vector_size = options.dimension,
-                                               .max_open_rounds = options.max_open_rounds,
-                                               .backup_workers = options.backup_workers,
-                                               .max_lag = options.max_lag,
-                                               .trainer_waits = options.trainer_waits,
-                                               .round_timeout = options.round_timeout,
-                                               .elastic = options.elastic},
-                                   world_.clock, topology_, *peer.mixer, *peer.node.transport, *peer.stream);
+      peer.engine = std::make_unique<Engine>(
+          EngineSetup{
+              .self = id,
+              .peers = n,
+              .vector_size = options.dimension,
+              .max_open_rounds = options.max_open_rounds,
+              .backup_workers = options.backup_workers,
+              .max_lag = options.max_lag,
+              .trainer_waits = options.trainer_waits,
+              .max_active_chunks = options.chunk > 0 ? options.window : EngineSetup{}.max_active_chunks,
+              .round_timeout = options.round_timeout,
+              .elastic = options.elastic},
+          world_.clock, topology_, *peer.mixer, *peer.node.transport, *peer.stream);
       peer.model.resize(options.dimension);
       Random random(options.seed, Purpose::test, id);
       for (float& value : peer.model) value = static_cast<float>(random.normal());
@@ -175,7 +190,7 @@ class EngineGroup {
     Peer& peer = *peers_[id];
     const auto stepped = peer.engine->step();
     ASSERT_TRUE(stepped) << "peer " << id << ": " << stepped.error().message;
-    peer.at = peer.engine->apply(peer.at);
+    peer.engine->apply(peer.at);
     if (peer.engine->can_publish() && peer.engine->next_round() < rounds) peer.engine->publish(peer.at, 0);
   }
 
@@ -199,7 +214,7 @@ class EngineGroup {
       }
       ahead = std::max(ahead, largest - smallest);
       if (done) {
-        for (auto& peer : peers_) peer->at = peer->engine->apply(peer->at);
+        for (auto& peer : peers_) peer->engine->apply(peer->at);
         return ahead;
       }
     }

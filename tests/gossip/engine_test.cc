@@ -79,17 +79,17 @@ TEST(EngineInPlace, ZeroCopyLeavesMailboxesUntouched) {
 TEST(EngineInPlace, NanErrorNamesSender) {
   const auto topology = graph("ring", 3);
   EngineGroup group(*topology, {.dimension = 100, .trainer_waits = true, .zero_copy_min_bytes = 1});
-  for (PeerId id = 0; id < 3; ++id) group.advance_peer(id, 1);
-  for (int turn = 0; turn < 10; ++turn)
-    for (PeerId id = 0; id < 3; ++id) ASSERT_TRUE(group[id].engine->step());
-  ASSERT_EQ(group[0].engine->open_rounds(), 0u);
-  ASSERT_TRUE(group[0].engine->correction_ready());
+  group.run(1, 3);
+  for (const PeerId id : {1u, 2u}) {
+    group[id].engine->publish(group[id].at, 0);
+    ASSERT_TRUE(group[id].engine->step());
+  }
   // Peer 1 is hostile: it changes a payload that peer 0 is about to read.
   for (const MemoryView memory : group[1].hooks->allocated) {
     const float nan = std::nanf("");
     std::memcpy(memory.data + 40, &nan, sizeof nan);
   }
-  group[0].at = group[0].engine->apply(group[0].at);
+  group[0].engine->publish(group[0].at, 0);
   const auto stepped = group[0].engine->step();
   ASSERT_FALSE(stepped);
   EXPECT_EQ(stepped.error().code, Errc::corrupt);
@@ -101,14 +101,14 @@ TEST(EngineInPlace, RejectsInfiniteLocalModel) {
   const auto topology = graph("ring", 3);
   for (const bool later : {false, true}) {
     EngineGroup group(*topology, {.dimension = 100, .trainer_waits = true, .zero_copy_min_bytes = 1});
-    if (later) group.run(2, 3);  // the vector lies where it is published from
+    if (later) group.run(2, 3);
     group[2].at[7] = std::numeric_limits<float>::infinity();
     group[2].engine->publish(group[2].at, 0);
     for (const PeerId id : {0u, 1u}) group[id].engine->publish(group[id].at, 0);
     for (PeerId id = 0; id < 2; ++id)
       for (int turn = 0; turn < 10; ++turn) {
         ASSERT_TRUE(group[id].engine->step());
-        if (later || turn == 0) static_cast<void>(group[2].engine->step());
+        static_cast<void>(group[2].engine->step());
       }
     group[2].engine->apply(group[2].at);
     const auto own = group[2].engine->step();
@@ -117,28 +117,35 @@ TEST(EngineInPlace, RejectsInfiniteLocalModel) {
   }
 }
 
-// A mixed model is stored in a send buffer, from which it is published without a copy.
-TEST(EngineInPlace, PublishesFromSendBuffer) {
+TEST(EngineInPlace, StreamsThroughFewSendBuffers) {
   const auto topology = graph("ring", 4);
-  for (const std::size_t buffers : {2, 256}) {  // 2 forces a fallback to the trainer's memory
-    EngineGroup group(
-        *topology,
-        {.dimension = 5000, .trainer_waits = true, .zero_copy_min_bytes = 1, .send_buffers_max = buffers});
-    EngineGroup plain(*topology, {.dimension = 5000});
-    group.run(20, 3);
-    plain.run(20, 3);
+  EngineGroup plain(*topology, {.dimension = 5000});
+  plain.run(5, 3);
+  for (const std::size_t buffers : {2, 256}) {
+    EngineGroup group(*topology, {.dimension = 5000,
+                                  .trainer_waits = true,
+                                  .zero_copy_min_bytes = 1,
+                                  .send_buffers_max = buffers,
+                                  .chunk = 128});
+    group.run(5, 3);
     for (PeerId id = 0; id < group.size(); ++id) {
-      EXPECT_TRUE(std::ranges::equal(group[id].at, plain[id].at));
-      if (buffers > 2) {
-        EXPECT_NE(group[id].at.data(), group[id].model.data());
-      }
-      // Neighbours may read a published vector, so apply() must not change it.
-      const std::vector<float> before(group[id].at.begin(), group[id].at.end());
-      group[id].engine->publish(group[id].at, 0);
-      EXPECT_EQ(group[id].engine->apply(group[id].at).data(), group[id].at.data()) << "nothing to apply yet";
-      EXPECT_TRUE(std::ranges::equal(group[id].at, before));
+      EXPECT_EQ(group[id].model, plain[id].model);
+      EXPECT_LE(group[id].hooks->allocated.size(), 2u + 4) << "two mailboxes and two windows of send buffers";
     }
   }
+}
+
+TEST(EngineInPlace, CancelStopsAccessToVector) {
+  const auto topology = graph("complete", 2);
+  EngineGroup group(*topology, {.trainer_waits = true});
+  group.run(1, 3);
+  group[1].model[0] += 1;
+  const std::vector<float> before = group[0].model;
+  for (PeerId id = 0; id < 2; ++id) group[id].engine->publish(group[id].at, 0);
+  group[0].engine->cancel();
+  ASSERT_TRUE(group[1].engine->step());
+  EXPECT_FALSE(group[0].engine->step());
+  EXPECT_EQ(group[0].model, before);
 }
 
 // Synchronous rounds compute x <- W_t x regardless of timing.

@@ -50,8 +50,7 @@ class UnevenInputs : public ::testing::TestWithParam<Run> {
       ASSERT_TRUE(stepped) << "peer " << id << ": " << stepped.error().message;
       std::span<float> exchanged = gradients ? std::span<float>(gradient[id]) : peer.at;
       if (engine.correction_ready()) {
-        exchanged = engine.apply(exchanged);
-        if (!gradients) peer.at = exchanged;
+        engine.apply(exchanged);
         if (gradients && engine.next_round() <= steps[id])
           for (std::size_t i = 0; i < peer.at.size(); ++i) peer.at[i] -= 0.1f * exchanged[i];
       }
@@ -93,6 +92,7 @@ TEST_P(UnevenInputs, UnevenInputsAreDeterministic) {
   ASSERT_FALSE(models.empty());
   for (const std::uint64_t order : {2, 3, 4}) EXPECT_EQ(run({}, order), models);
   EXPECT_EQ(run({.window = 1}, 5), models) << "with one slot in each mailbox";
+  EXPECT_EQ(run({.trainer_waits = true, .chunk = 2}, 5), models) << "in chunks";
   if (GetParam().algorithm != std::string("d-psgd")) return;
   EXPECT_FALSE(run({.max_open_rounds = 3}, 6).empty()) << "with rounds that overlap";
   EXPECT_EQ(run({.trainer_waits = true, .zero_copy_min_bytes = 1}, 7), models) << "mixed in place";

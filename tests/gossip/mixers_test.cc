@@ -368,6 +368,53 @@ TEST(AllReduce, MeanIsBitwiseIdenticalOnAllPeers) {
     }
 }
 
+TEST(AllReduce, HalfPrecisionHalvesTraffic) {
+  for (const auto& [codec, precision] : {std::pair{CodecId::bf16, 0x1p-8}, {CodecId::fp16, 0x1p-11}}) {
+    const std::size_t n = 5, d = 20'001;
+    const auto complete = graph("complete", n);
+    Network network(*complete, {.algorithm = "all-reduce", .compression = {.codec = codec}, .dimension = d});
+    network.randomise(9);
+    const auto mean = network.mean();
+    ASSERT_TRUE(network.round());
+    for (PeerId i = 1; i < n; ++i) EXPECT_EQ(network.model(i), network.model(0));
+    EXPECT_LT(distance(network.mean(), mean) / length(mean), precision);
+    EXPECT_NEAR(static_cast<double>(network.fabric(0).traffic().bytes_sent) / (2 * d), 2. * (n - 1) / n, 0.1);
+  }
+}
+
+TEST(AllReduce, PropagatesNonFiniteValues) {
+  const auto complete = graph("complete", 3);
+  for (const CodecId codec : {CodecId::none, CodecId::bf16, CodecId::fp16})
+    for (PeerId source = 0; source < 3; ++source) {
+      Network network(*complete,
+                      {.algorithm = "all-reduce", .compression = {.codec = codec}, .dimension = 9});
+      network.model(source)[4] = INFINITY;
+      ASSERT_TRUE(network.round());
+      for (PeerId i = 0; i < 3; ++i) EXPECT_FALSE(std::isfinite(network.model(i)[4]));
+      // The next round is unaffected, and large values do not overflow fp16 when they are summed.
+      for (PeerId i = 0; i < 3; ++i) network.model(i).assign(9, 49152);
+      ASSERT_TRUE(network.round());
+      EXPECT_EQ(network.model(0), std::vector<float>(9, 49152));
+    }
+}
+
+TEST(Choco, Bf16ReplicasPreserveMeanAndConverge) {
+  for (const char* family : {"ring", "one-peer-exponential"}) {
+    const auto topology = graph(family, 8);
+    Network network(*topology, {.algorithm = "choco-sgd",
+                                .compression = {.codec = CodecId::qsgd},
+                                .step_size = 0.5,
+                                .verify_replicas = true,
+                                .dimension = 300,
+                                .adjust = [](MixerSetup& setup) { setup.bf16_replicas = true; }});
+    network.randomise(6);
+    const auto mean = network.mean();
+    for (int round = 0; round < 120; ++round) ASSERT_TRUE(network.round());
+    EXPECT_LT(distance(network.mean(), mean) / length(mean), 1e-5) << family;
+    EXPECT_LT(std::sqrt(network.spread(mean) / 8) / length(mean), 0x1p-8) << family;
+  }
+}
+
 TEST(AllReduce, IntegersAverageExactly) {
   const auto complete = graph("complete", 4);
   Network network(*complete, {.algorithm = "all-reduce", .dimension = 10});

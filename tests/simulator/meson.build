@@ -1,6 +1,6 @@
 # The tests of the simulator.
 simulator_test_deps = [simulator_dep, gtest_dep]
-test('simulator', executable('simulator_test', 'checkers_test.cc', 'elastic_test.cc', 'files_test.cc', 'priority_scheduling_test.cc', 'fusion_test.cc', 'identities_test.cc', 'methods_test.cc', 'round_time_test.cc', 'routing_test.cc', 'server_test.cc', 'simulation_test.cc', dependencies: simulator_test_deps),
+test('simulator', executable('simulator_test', 'checkers_test.cc', 'elastic_test.cc', 'files_test.cc', 'priority_scheduling_test.cc', 'fusion_test.cc', 'identities_test.cc', 'methods_test.cc', 'round_time_test.cc', 'routing_test.cc', 'server_test.cc', 'simulation_test.cc', 'streaming_test.cc', dependencies: simulator_test_deps),
   protocol: 'gtest', timeout: 120)
 # The table of combinations: allowed ones run, and others are refused.
 combinations_test = executable('combinations_test', 'combinations_test.cc', dependencies: simulator_test_deps)

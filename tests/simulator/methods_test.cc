@@ -291,10 +291,10 @@ class RecordingMixer final : public testing_support::ForwardingMixer {
   RecordingMixer(std::unique_ptr<Mixer> inner, std::vector<std::vector<PeerId>>& received)
       : ForwardingMixer(std::move(inner)), received_(received) {}
   Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<const float> vector, std::span<float> to) override {
+                     std::span<float> vector) override {
     received_.emplace_back();
     for (const Arrival& arrival : arrivals) received_.back().push_back(arrival.from);
-    return inner_->mix(stream, info, arrivals, vector, to);
+    return inner_->mix(stream, info, arrivals, vector);
   }
 
  private:

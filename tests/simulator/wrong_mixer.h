@@ -34,8 +34,8 @@ class ForwardingMixer : public Mixer {
     return inner_->result(stream, info, add);
   }
   Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<const float> vector, std::span<float> to) override {
-    return inner_->mix(stream, info, arrivals, vector, to);
+                     std::span<float> vector) override {
+    return inner_->mix(stream, info, arrivals, vector);
   }
   void view(const View& view, const Topology& graph, std::span<const PeerId> changed) override {
     inner_->view(view, graph, changed);
@@ -59,9 +59,9 @@ class Biased : public ForwardingMixer {
     return affine;
   }
   Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<const float> vector, std::span<float> to) override {
-    const auto moved = inner_->mix(stream, info, arrivals, vector, to);
-    to[0] += bias(info);
+                     std::span<float> vector) override {
+    const auto moved = inner_->mix(stream, info, arrivals, vector);
+    vector[0] += bias(info);
     return moved;
   }
 

@@ -243,6 +243,11 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
       run.priority_scheduling = buckets.chance(0.5);
       if (check_run(run)) setup.run = std::move(run);
     }
+    // Tiny buffers split the model into many chunks, so that faults strike in the middle of a transfer.
+    if (Draw buffers(mix_seed(seed, 5)); buffers.chance(0.5)) {
+      setup.run.buffer_mib = static_cast<double>(buffers.between(32, 512)) * sizeof(float) / (1 << 20);
+      if (buffers.chance(0.3)) setup.run.mixing.replica_dtype = "bf16";
+    }
     draw_network(draw, setup.run.topology.peers, &setup);
     if (Draw churn(mix_seed(seed, 1)); find_algorithm(setup.run.algorithm)->elastic && churn.chance(0.5)) {
       sim::SimulationSetup baseline = setup;
@@ -339,10 +344,12 @@ void one(std::uint64_t seed, Tally* tally) {
   EXPECT_TRUE(std::isfinite(outcome->consensus_distance)) << describe(*setup, *outcome);
   if (setup->run.synchronization.mode == Synchronization::sync &&
       setup->run.synchronization.backup_workers == 0 && !elastic) {
+    RunConfig unchunked = setup->run;
+    unchunked.buffer_mib = 0;
     const auto baseline = sim::simulate(
-        {.run = setup->run, .seed = seed, .check = false, .verify_replicas = setup->verify_replicas});
+        {.run = unchunked, .seed = seed, .check = false, .verify_replicas = setup->verify_replicas});
     ASSERT_TRUE(baseline);
-    EXPECT_EQ(baseline->models_hash, outcome->models_hash) << "faults changed the models\n"
+    EXPECT_EQ(baseline->models_hash, outcome->models_hash) << "faults or chunking changed the models\n"
                                                            << describe(*setup, *outcome);
   }
   if (seed % 8 == 0) {

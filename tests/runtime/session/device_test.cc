@@ -20,7 +20,6 @@ struct Run {
   std::string name, algorithm, family;
   Overlap overlap = Overlap::none;
   CompressionOptions compression = {};
-  bool moves_model = false;
 };
 void PrintTo(const Run& run, std::ostream* out) { *out << run.name; }
 
@@ -33,7 +32,6 @@ Models train(const Run& run, bool on_device) {
   exchange.overlap = run.overlap;
   exchange.mixing.step_size = 0.5;
   SessionOptions options;
-  options.moves_model = run.moves_model;
   if (on_device) options.device = 0;
   Models models(4);
   must_run(
@@ -93,7 +91,8 @@ class SessionOnADevice : public ::testing::TestWithParam<Run> {
 INSTANTIATE_TEST_SUITE_P(
     Every, SessionOnADevice,
     ::testing::Values(
-        Run{"d_psgd", "d-psgd", "ring"}, Run{"d_psgd_in_place", "d-psgd", "ring", Overlap::none, {}, true},
+        Run{"d_psgd", "d-psgd", "ring"},
+        Run{"d_psgd_bf16", "d-psgd", "ring", Overlap::none, {.codec = CodecId::bf16}},
         Run{"d_psgd_delayed", "d-psgd", "ring", Overlap::delayed},
         Run{"choco", "choco-sgd", "one-peer-hypercube", Overlap::none, {.codec = CodecId::qsgd}},
         Run{"all_reduce", "all-reduce", "ring"},

@@ -30,7 +30,6 @@ constexpr double kLr = 0.1;
 struct Loop {
   std::uint64_t steps = 20;
   OptimizerOptions optimizer = {.learning_rate = kLr};
-  bool moves_model = false;
 };
 
 std::vector<std::vector<float>> train(const ExchangeOptions& exchange, std::size_t dimension,
@@ -49,14 +48,14 @@ std::vector<std::vector<float>> train(const ExchangeOptions& exchange, std::size
       optimizer->begin(lr);
       optimizer->apply(stream, 0, gradient, model);
       GOSSAMER_TRY_ASSIGN(const Vector mixed, session.exchange(model, lr));
-      EXPECT_TRUE(loop.moves_model || mixed.data == model.data());
+      EXPECT_TRUE(mixed.data == model.data());
       model = mixed.host();
     }
     GOSSAMER_TRY_ASSIGN(const Vector last, session.finish(model, lr));
     models[session.rank()].assign(last.data, last.data + last.size);
     return session.leave();
   };
-  must_run(exchange, dimension, body, {.moves_model = loop.moves_model});
+  must_run(exchange, dimension, body);
   return models;
 }
 
@@ -97,7 +96,6 @@ TEST(Session, AdaptThenCombineIsStepThenMix) {
   Matrix x = starts(5, 4);
   for (std::uint64_t t = 0; t < 20; ++t) x = mix_ring(step(x, x, t));
   expect_near(train(exchange_of("d-psgd", "ring", 5), 4, {}), x, 1e-5);
-  expect_near(train(exchange_of("d-psgd", "ring", 5), 4, {.moves_model = true}), x, 1e-5);
 }
 
 // x_{t+1} = W x_t - eta g(x_t), the gradient at the old x; the exchange of the last step's model is applied

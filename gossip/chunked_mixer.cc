@@ -1,0 +1,82 @@
+#include "gossip/chunked_mixer.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace gossamer {
+namespace {
+
+class ChunkedMixer final : public Mixer {
+ public:
+  explicit ChunkedMixer(std::vector<Bucket> chunks) : chunks_(std::move(chunks)) {}
+
+  Result<> make_mixers(const MakeChunkMixer& make) {
+    for (const Bucket& chunk : chunks_) {
+      GOSSAMER_TRY_ASSIGN(auto mixer, make(chunk));
+      capacity_ = std::max(capacity_, mixer->payload_capacity());
+      mixers_.push_back(std::move(mixer));
+    }
+    return {};
+  }
+
+  std::string_view name() const override { return mixers_.front()->name(); }
+  MixerTraits traits() const override { return mixers_.front()->traits(); }
+  std::size_t payload_capacity() const override { return capacity_; }
+  std::span<const Bucket> chunks() const override { return chunks_; }
+
+  void start(std::span<const float> common) override {
+    for (std::size_t i = 0; i < mixers_.size(); ++i) mixers_[i]->start(range(i, common));
+  }
+  void gradient(Stream& stream, const RoundInfo& info, std::span<float> gradient) override {
+    for (std::size_t i = 0; i < mixers_.size(); ++i) mixers_[i]->gradient(stream, info, range(i, gradient));
+  }
+
+  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
+    return mixers_[info.chunk]->begin(stream, info, snapshot);
+  }
+  Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
+                         std::span<std::byte> out) override {
+    return mixers_[info.chunk]->encode(stream, info, what, out);
+  }
+  Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    return mixers_[info.chunk]->arrived(stream, info, arrivals);
+  }
+  std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
+    return mixers_[info.chunk]->result(stream, info, add);
+  }
+  Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                     std::span<float> vector) override {
+    return mixers_[info.chunk]->mix(stream, info, arrivals, vector);
+  }
+
+  void view(const View& view, const Topology& graph, std::span<const PeerId> changed) override {
+    for (const auto& mixer : mixers_) mixer->view(view, graph, changed);
+  }
+  void save(Writer& writer) const override {
+    for (const auto& mixer : mixers_) mixer->save(writer);
+  }
+  Result<> load(Reader& reader) override {
+    for (const auto& mixer : mixers_) GOSSAMER_TRY(mixer->load(reader));
+    return {};
+  }
+
+ private:
+  template <class Float>
+  std::span<Float> range(std::size_t chunk, std::span<Float> vector) const {
+    return vector.subspan(chunks_[chunk].offset, chunks_[chunk].layout.size());
+  }
+
+  const std::vector<Bucket> chunks_;
+  std::vector<std::unique_ptr<Mixer>> mixers_;
+  std::size_t capacity_ = 0;
+};
+
+}  // namespace
+
+Result<std::unique_ptr<Mixer>> make_chunked_mixer(std::vector<Bucket> chunks, const MakeChunkMixer& make) {
+  auto mixer = std::make_unique<ChunkedMixer>(std::move(chunks));
+  GOSSAMER_TRY(mixer->make_mixers(make));
+  return mixer;
+}
+
+}  // namespace gossamer

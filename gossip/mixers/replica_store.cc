@@ -1,0 +1,126 @@
+#include "gossip/mixers/replica_store.h"
+
+#include <set>
+
+#include "gossip/mixers/mixers.h"
+#include "kernels/device/codecs.h"
+#include "kernels/vector.h"
+#include "topologies/topology_spec.h"
+
+namespace gossamer {
+namespace {
+
+bool edges_are_known(const MixerSetup& setup) { return !setup.elastic && setup.topology->period() > 0; }
+
+// The replicas used during one period of the graph; none if it is aperiodic.
+std::set<ReplicaStore::Key> scheduled_replicas(const MixerSetup& setup) {
+  std::set<ReplicaStore::Key> keys;
+  for (Round round = 0; round < setup.topology->period(); ++round) {
+    const Neighbourhood edges = setup.topology->at(round, setup.self);
+    for (const Edge& edge : edges.out) keys.emplace(edge.peer, Replica::own);
+    for (const Edge& edge : edges.in) keys.emplace(edge.peer, Replica::theirs);
+  }
+  return keys;
+}
+
+}  // namespace
+
+ReplicaStore::ReplicaStore(const MixerSetup& setup) : setup_(setup) {
+  if (!setup.bf16_replicas) return;
+  const CompressionOptions bf16{.codec = CodecId::bf16};
+  bf16_ =
+      (stream().kind() == MemoryKind::host ? make_compressor(bf16) : make_device_compressor(bf16)).value();
+}
+
+double ReplicaStore::max_vectors(const MixerSetup& setup) {
+  const std::size_t replicas = setup.topology->period() > 0
+                                   ? scheduled_replicas(setup).size()
+                                   : 2 * potential_neighbours(*setup.topology, setup.self).size();
+  return static_cast<double>(replicas + !edges_are_known(setup)) * (setup.bf16_replicas ? 0.5 : 1);
+}
+
+Buffer<float> ReplicaStore::allocate() const {
+  if (!bf16_) return Buffer<float>(setup_.stream, setup_.layout->size());
+  return Buffer<float>(setup_.stream, aligned(bf16_->capacity(*setup_.layout)) / sizeof(float));
+}
+
+Result<> ReplicaStore::pack(std::span<const float> values, Buffer<float>& to) {
+  if (to.size() == 0) to = allocate();
+  if (bf16_) {
+    GOSSAMER_TRY(bf16_->encode(stream(), values, *setup_.layout, 0, std::as_writable_bytes(to.span())));
+  } else {
+    copy(stream(), values, to.span());
+  }
+  return {};
+}
+
+Result<> ReplicaStore::unpack(const Buffer<float>& from, std::span<float> values) {
+  const WeightedPayload stored{std::as_bytes(from.span()).first(bf16_->capacity(*setup_.layout))};
+  return bf16_->decode(stream(), {&stored, 1}, *setup_.layout, {.target = DecodeTo::assign, .out = values});
+}
+
+void ReplicaStore::start(std::span<const float> common) {
+  if (edges_are_known(setup_)) {
+    for (const Key& key : scheduled_replicas(setup_)) started_ = pack(common, replicas_[key]);
+  } else {
+    replicas_.clear();
+    started_ = pack(common, initial_);
+  }
+}
+
+void ReplicaStore::change_view(const View& view, std::span<const PeerId> changed) {
+  for (const PeerId peer : changed)
+    for (const Replica which : {Replica::own, Replica::theirs}) replicas_.erase({peer, which});
+  incarnations_ = view.incarnations;
+}
+
+Result<std::span<float>> ReplicaStore::checkout(Key key, Scratch& scratch) {
+  if (!started_) return Failure(started_.error());
+  Buffer<float>& replica = replicas_[key];
+  if (replica.size() == 0) {
+    replica = allocate();
+    if (initial_.size() > 0 && (incarnations_.empty() || incarnations_[key.first] == 1)) {
+      copy(stream(), initial_.span(), replica.span());
+    } else if (bf16_) {
+      clear(stream(), scratch.span());
+      GOSSAMER_TRY(pack(scratch.span(), replica));
+    }
+  }
+  if (!bf16_) return replica.span();
+  GOSSAMER_TRY(unpack(replica, scratch.span()));
+  return scratch.span();
+}
+
+Result<> ReplicaStore::commit(Key key, std::span<float> values) {
+  if (!bf16_) return {};
+  GOSSAMER_TRY(pack(values, replicas_.at(key)));
+  return unpack(replicas_.at(key), values);
+}
+
+std::span<const float> ReplicaStore::storage(Key key) const {
+  const auto found = replicas_.find(key);
+  return found == replicas_.end() ? std::span<const float>() : found->second.span();
+}
+
+void ReplicaStore::save(Writer& writer) const {
+  writer.put<std::uint8_t>(initial_.size() > 0);
+  save_vector(setup_, writer, initial_);
+  writer.put<std::uint64_t>(replicas_.size());
+  for (const auto& [key, replica] : replicas_) {
+    writer.put(key.first);
+    writer.put(key.second);
+    save_vector(setup_, writer, replica);
+  }
+}
+
+void ReplicaStore::load(Reader& reader) {
+  replicas_.clear();
+  initial_ = reader.get<std::uint8_t>() != 0 ? allocate() : Buffer<float>();
+  load_vector(setup_, reader, initial_);
+  for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left) {
+    const Key key{reader.get<PeerId>(), reader.get<Replica>()};
+    load_vector(setup_, reader, replicas_[key] = allocate());
+  }
+}
+
+}  // namespace gossamer

@@ -1,0 +1,58 @@
+// Per-edge replicas of a vector, stored in fp32 or bf16.
+//
+// Each direction of an edge has one replica, which exists only if that direction is used. Both ends apply the
+// same updates and the same rounding, so their copies stay bitwise identical.
+#pragma once
+
+#include <map>
+#include <memory>
+#include <span>
+#include <utility>
+#include <vector>
+
+#include "gossip/algorithms.h"
+
+namespace gossamer {
+
+class ReplicaStore {
+ public:
+  using Key = std::pair<PeerId, Replica>;
+
+  // `setup` must outlive the store.
+  explicit ReplicaStore(const MixerSetup& setup);
+
+  // Memory use once every edge has been active, in multiples of the fp32 vector.
+  static double max_vectors(const MixerSetup& setup);
+
+  // Resets all replicas to `common`. Without this call they start at zero.
+  void start(std::span<const float> common);
+  // Drops the replicas shared with `changed`. A joining peer does not know `common`, so they restart at zero.
+  void change_view(const View& view, std::span<const PeerId> changed);
+
+  // Returns a replica as fp32, using `scratch` if necessary. After modifying the values, call commit(), which
+  // also rounds them to the storage type.
+  Result<std::span<float>> checkout(Key key, Scratch& scratch);
+  Result<> commit(Key key, std::span<float> values);
+
+  // The stored representation, for hashing. Empty if the replica does not exist.
+  std::span<const float> storage(Key key) const;
+
+  void save(Writer& writer) const;
+  void load(Reader& reader);
+
+ private:
+  Stream& stream() { return setup_.stream ? *setup_.stream : host_; }
+  Buffer<float> allocate() const;
+  Result<> pack(std::span<const float> values, Buffer<float>& to);
+  Result<> unpack(const Buffer<float>& from, std::span<float> values);
+
+  const MixerSetup& setup_;
+  Stream host_;
+  std::unique_ptr<Compressor> bf16_;  // null for fp32 storage
+  std::map<Key, Buffer<float>> replicas_;
+  Buffer<float> initial_;                  // for edges that are not known in advance
+  std::vector<Incarnation> incarnations_;  // by rank; empty in the first view
+  Result<> started_;                       // outcome of start()
+};
+
+}  // namespace gossamer

@@ -1,0 +1,171 @@
+#include "runtime/config/buffer_plan.h"
+
+#include <algorithm>
+#include <bit>
+#include <limits>
+
+#include "gossip/algorithms.h"
+#include "runtime/config/composition.h"
+#include "topologies/topology_spec.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::size_t kBytesPerMib = std::size_t{1} << 20;
+constexpr std::size_t kUnlimited = std::numeric_limits<std::size_t>::max();
+constexpr std::size_t kMinSlots = 32;             // the budget holds at least this many fp32 chunks
+constexpr std::size_t kMinChunkBytes = 64 << 10;  // per-message costs dominate below this size
+constexpr std::size_t kMaxChunks = 1 << 16;
+constexpr std::size_t kSampledRanks = 64, kSampledRounds = 8;
+
+std::size_t buffer_budget(const ExchangeOptions& options, std::size_t model_bytes) {
+  if (options.buffer_mib > 0) return static_cast<std::size_t>(options.buffer_mib * kBytesPerMib);
+  return std::clamp(model_bytes / 4, 16 * kBytesPerMib, 256 * kBytesPerMib);
+}
+
+// Whether splitting a bucket leaves the algorithm's results unchanged.
+bool can_stream(const ExchangeOptions& options, const Algorithm& algorithm) {
+  // Backup workers must drop whole models, and leave whole rounds in a straggler's mailbox.
+  if (options.synchronization.backup_workers > 0) return false;
+  if (options.overlap == Overlap::layerwise && options.bucket_mib == 0) return false;
+  return !algorithm.needs_full_vector && !algorithm.needs_full_tensors;
+}
+
+}  // namespace
+
+BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology, const Layout& model)
+    : options_(options),
+      topology_(topology),
+      model_bytes_(model.size() * sizeof(float)),
+      budget_(buffer_budget(options, model_bytes_)),
+      uses_ring_(options.algorithm == "all-reduce" || options.synchronization.average_every > 0),
+      only_ring_(options.algorithm == "all-reduce" || options.synchronization.average_every == 1) {
+  if (const Algorithm* const algorithm = find_algorithm(options.algorithm)) {
+    asynchronous_ = algorithm->asynchronous;
+    senders_vary_ =
+        topology.period() != 1 && algorithm->exchanges == Exchanges::model && !asynchronous_ && !only_ring_;
+    streams_ = can_stream(options, *algorithm);
+  }
+  // Every peer computes the plan, so large graphs are sampled. For a tiny model the degree is irrelevant.
+  const std::size_t peers = topology.peer_count();
+  const std::size_t ranks = 2 * peers * model_bytes_ <= budget_ ? 1 : std::min(peers, kSampledRanks);
+  for (std::size_t i = 0; i < ranks; ++i) {
+    const auto rank = static_cast<PeerId>(i * peers / ranks);
+    if (const std::size_t senders = count_senders(rank); senders > senders_) {
+      senders_ = senders;
+      busiest_ = rank;
+    }
+  }
+  for (const Bucket& bucket : split_into_buckets(options, model))
+    chunk_count_ += chunks_.emplace_back(split(bucket.layout)).size();
+}
+
+std::size_t BufferPlan::count_senders(PeerId rank) const {
+  const std::size_t others = topology_.peer_count() - 1;
+  if (only_ring_) return 1;
+  if (options_.algorithm == "all-gather") return others;
+  if (options_.algorithm == "all-reduce-halving-doubling")
+    return static_cast<std::size_t>(std::bit_width(others));
+  if (asynchronous_) return potential_neighbours(topology_, rank).size();
+  std::size_t senders = 0;
+  for (Round round = 0; round < (senders_vary_ ? kSampledRounds : 1); ++round)
+    senders = std::max(senders, topology_.at(round, rank).in.size());
+  return senders;
+}
+
+// Time-varying graphs need mailboxes for the open rounds, the next round, and two rounds that are being
+// revoked.
+std::size_t BufferPlan::mailboxes_needed() const {
+  if (!senders_vary_) return senders_;
+  return std::min(senders_ * (max_open_rounds(options_) + 3), topology_.peer_count() - 1);
+}
+
+std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
+  const std::size_t peers = topology_.peer_count(), size = bucket.size();
+  const std::size_t slots = std::max({kMinSlots, 2 * mailboxes_needed(), uses_ring_ ? 4 * peers : 0});
+  const std::size_t bytes = std::max({budget_ / slots, std::min(budget_ / kMinSlots, kMinChunkBytes),
+                                      model_bytes_ / kMaxChunks, sizeof(float)});
+  const std::size_t target = bytes / sizeof(float);
+  if (!streams_ || size <= target * (only_ring_ ? peers : 1)) return {{0, bucket}};
+
+  // A chunk that spanned two slices of a ring all-reduce would make the windows of their owners wait for each
+  // other, so slices are split separately.
+  const std::size_t slices = uses_ring_ ? peers : 1;
+  std::vector<Bucket> chunks;
+  for (std::size_t slice = 1, begin = 0; slice <= slices; ++slice) {
+    const std::size_t slice_end = size * slice / slices;
+    while (begin < slice_end) {
+      const std::size_t end =
+          next_split_point(options_.compression, bucket, std::min(begin + target, slice_end));
+      if (end > slice_end) return {{0, bucket}};
+      chunks.push_back({begin, bucket.slice(begin, end - begin)});
+      begin = end;
+    }
+  }
+  return chunks;
+}
+
+BufferLimits BufferPlan::limits(std::size_t payload_bytes) const {
+  constexpr std::size_t kMaxWindow = 64;
+  const std::size_t slots = budget_ / std::max<std::size_t>(payload_bytes, 1);
+
+  // With room for the current and the next round, and for a straggler's lag, a sender never waits for credit.
+  const std::size_t per_round = max_concurrent_exchanges(options_, chunk_count_);
+  std::size_t window = std::min((2 + max_lag(options_)) * per_round, kMaxWindow);
+  BufferLimits limits{.mailboxes = kUnlimited, .active_chunks = kUnlimited};
+  if (streams_) {
+    // One sender gets at most a quarter of the budget, because its send buffers mirror the window.
+    window = std::clamp<std::size_t>(slots / std::max<std::size_t>(mailboxes_needed(), 4), 2, window);
+    if (window < 2 * per_round) limits.active_chunks = window;
+    // Each active chunk circles the ring twice, and all of them can pile up at one slow peer.
+    if (uses_ring_)
+      limits.active_chunks =
+          std::min(limits.active_chunks, std::max<std::size_t>(slots / (2 * topology_.peer_count()), 2));
+  }
+  if (senders_vary_) limits.mailboxes = std::max(mailboxes_needed(), slots / window);
+  limits.window = static_cast<std::uint32_t>(window);
+  return limits;
+}
+
+Result<MemoryEstimate> BufferPlan::estimate() const {
+  const Algorithm* const algorithm = find_algorithm(options_.algorithm);
+  if (!algorithm) return fail(Errc::not_found, "unknown algorithm '" + options_.algorithm + "'");
+  GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(options_));
+  const std::size_t peers = topology_.peer_count();
+
+  double state = algorithm->state_vectors;
+  if (algorithm->graph_state_vectors)
+    state += algorithm->graph_state_vectors(
+        mixer_setup(options_, busiest_, topology_, *codec, chunks_[0][0].layout));
+  const bool late =
+      options_.overlap == Overlap::delayed || options_.mixing.order == MixingOrder::combine_then_adapt;
+  if (options_.outer.active() || (late && options_.synchronization.average_every > 0))
+    state += options_.outer.momentum != 0 ? 2 : 1;
+
+  std::size_t snapshots = 0;
+  if (asynchronous_ || (options_.overlap == Overlap::delayed && algorithm->exchanges == Exchanges::gradient))
+    snapshots = 2;
+  else if (late || options_.overlap == Overlap::layerwise || max_open_rounds(options_) > 1)
+    snapshots = max_open_rounds(options_);
+
+  std::size_t chunk_bytes = 0, payload = 0;
+  for (const std::vector<Bucket>& bucket : chunks_)
+    for (const Bucket& chunk : bucket) {
+      const std::size_t size = chunk.layout.size();
+      chunk_bytes = std::max(chunk_bytes, size * sizeof(float));
+      if (uses_ring_)
+        payload = std::max(payload, std::min(size, chunk.layout.full_size() / peers) * sizeof(float));
+      if (!only_ring_)
+        payload = std::max(payload, algorithm->payload_vectors * codec->capacity(chunk.layout));
+    }
+  const BufferLimits limit = limits(payload);
+  const std::size_t mailboxes =
+      senders_vary_ ? std::min(limit.mailboxes, potential_neighbours(topology_, busiest_).size()) : senders_;
+  const std::size_t active = std::min(limit.active_chunks, chunk_count_);
+  const std::size_t temporaries = 1 + std::min(active * (uses_ring_ ? 2 * peers : 1), chunk_count_);
+  return MemoryEstimate{.state = static_cast<std::size_t>(state * static_cast<double>(model_bytes_)),
+                        .snapshots = snapshots * model_bytes_,
+                        .buffers = (mailboxes + 1) * limit.window * payload + temporaries * chunk_bytes};
+}
+
+}  // namespace gossamer

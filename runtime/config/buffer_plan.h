@@ -1,0 +1,67 @@
+// Derives chunk sizes, flow-control windows and the mailbox pool from `buffer_mib`. See docs/memory.md.
+//
+// The plan depends only on the configuration and the layout, so all peers compute the same one.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include "base/layout.h"
+#include "base/result.h"
+#include "runtime/config/options.h"
+#include "topologies/topology.h"
+
+namespace gossamer {
+
+struct BufferLimits {
+  std::uint32_t window = 0;       // TransportSetup::window
+  std::size_t mailboxes = 0;      // TransportSetup::mailboxes_max
+  std::size_t active_chunks = 0;  // EngineSetup::max_active_chunks
+};
+
+// Bytes that the exchange needs on one peer, excluding the model, gradient, optimizer and fabric library.
+struct MemoryEstimate {
+  std::size_t state = 0;      // algorithm and outer optimizer
+  std::size_t snapshots = 0;  // copies that let training continue during an exchange
+  std::size_t buffers = 0;    // mailboxes, send buffers and temporaries
+
+  std::size_t total() const { return state + snapshots + buffers; }
+};
+
+class BufferPlan {
+ public:
+  // `options` and `topology` must outlive the plan.
+  BufferPlan(const ExchangeOptions& options, const Topology& topology, const Layout& model);
+
+  // The chunks of one of the buckets of split_into_buckets(), with offsets relative to the bucket.
+  const std::vector<Bucket>& chunks(std::size_t bucket) const { return chunks_[bucket]; }
+
+  // `payload_bytes` is the largest payload capacity of any mixer.
+  BufferLimits limits(std::size_t payload_bytes) const;
+
+  // For the best-connected peer. Fails if the algorithm or codec is invalid.
+  Result<MemoryEstimate> estimate() const;
+
+ private:
+  std::size_t count_senders(PeerId rank) const;
+  std::size_t mailboxes_needed() const;
+  std::vector<Bucket> split(const Layout& bucket) const;
+
+  const ExchangeOptions& options_;
+  const Topology& topology_;
+  std::size_t model_bytes_;
+  std::size_t budget_;  // bytes
+  bool uses_ring_;      // some rounds are a ring all-reduce
+  bool only_ring_;      // all rounds are
+  bool asynchronous_ = false;
+  bool senders_vary_ = false;  // from round to round, as given by the topology
+  bool streams_ = false;       // buckets may be split, and windows may be shorter than a round
+  PeerId busiest_ = 0;
+  std::size_t senders_ = 1;  // concurrent senders of that peer
+  std::vector<std::vector<Bucket>> chunks_;
+  std::size_t chunk_count_ = 0;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,142 @@
+// Tests the streaming exchange: results do not depend on chunking, memory is bounded, and peers may fail
+// while a model is in transit.
+#include <gtest/gtest.h>
+
+#include <map>
+#include <set>
+
+#include "runtime/config/buffer_plan.h"
+#include "tests/simulator/runs.h"
+#include "tests/simulator/wrong_mixer.h"
+
+namespace gossamer {
+namespace {
+
+using std::chrono::milliseconds;
+using testing_support::describe;
+using testing_support::must_simulate;
+using testing_support::small_run;
+
+constexpr double kMibPerFloat = 4. / (1 << 20);
+
+// Compares a run in chunks of at most `chunk` elements with the same run in one chunk.
+void expect_independent_of_chunks(RunConfig run, double chunk) {
+  const auto whole = must_simulate({.run = run});
+  run.buffer_mib = 32 * chunk * kMibPerFloat;
+  const auto streamed = must_simulate({.run = run});
+  EXPECT_TRUE(streamed.good()) << describe(streamed);
+  EXPECT_GT(streamed.network.puts, whole.network.puts) << "the model was not split";
+  EXPECT_TRUE(streamed.models == whole.models);
+}
+
+TEST(Streaming, SynchronousAlgorithmsAreBitwiseIdentical) {
+  for (const Algorithm& algorithm : algorithms()) {
+    if (algorithm.asynchronous || algorithm.needs_full_vector || algorithm.needs_full_tensors) continue;
+    SCOPED_TRACE(algorithm.name);
+    RunConfig run = run_of(algorithm, {}).value();
+    run.trainer = small_run("", "ring", 8, 3).trainer;
+    run.trainer.task.dimension = 43;
+    run.compression = {.codec = algorithm.fp32_only ? CodecId::none : CodecId::bf16};
+    run.ratio_warmup = 0;
+    expect_independent_of_chunks(run, 2);
+  }
+}
+
+TEST(Streaming, BlockCodecsAreBitwiseIdentical) {
+  for (const CodecId codec :
+       {CodecId::qsgd, CodecId::terngrad, CodecId::natural, CodecId::sign, CodecId::int4})
+    for (const Scope scope : {Scope::tensor, Scope::model}) {
+      SCOPED_TRACE(codec_name(codec));
+      RunConfig run = small_run("choco-sgd", "ring", 3, 3);
+      run.trainer.task.dimension = 2500;
+      run.trainer.task.tensors = 3;
+      run.compression = {.codec = codec, .scope = scope};
+      expect_independent_of_chunks(run, 300);
+    }
+}
+
+TEST(Streaming, OverlapAndOuterOptimizerAreBitwiseIdentical) {
+  for (const Overlap overlap : {Overlap::none, Overlap::delayed, Overlap::layerwise})
+    for (const std::uint32_t average_every : {0u, 1u, 3u}) {
+      RunConfig run = small_run("d-psgd", "one-peer-exponential", 5, 6);
+      run.trainer.task.dimension = 47;
+      run.trainer.task.tensors = 2;
+      run.bucket_mib = kMibPerFloat;
+      run.overlap = overlap;
+      run.outer = {.lr = 0.7, .momentum = 0.9, .nesterov = true};
+      run.synchronization.average_every = average_every;
+      expect_independent_of_chunks(run, 2);
+    }
+}
+
+TEST(Streaming, RegisteredMemoryIsIndependentOfPeerCount) {
+  constexpr std::size_t kSize = 4096;
+  for (const char* family : {"random-matching", "complete"})
+    for (const std::size_t peers : {4, 12}) {
+      RunConfig run = small_run("d-psgd", family, peers, family == std::string("complete") ? 2 : 24);
+      run.trainer.task.dimension = kSize;
+      run.buffer_mib = kSize / 4 * kMibPerFloat;
+      const auto outcome = must_simulate({.run = run, .check = false});
+      EXPECT_TRUE(outcome.good()) << describe(outcome);
+      const auto topology = make_topology(run.topology).value();
+      const MemoryEstimate estimate = BufferPlan(run, *topology, Layout::flat(kSize)).estimate().value();
+      for (const auto& peer : outcome.peers) {
+        EXPECT_LE(peer.peak_memory, kSize * sizeof(float) / 2) << family << ", " << peers << " peers";
+        EXPECT_NEAR(static_cast<double>(peer.peak_memory) / static_cast<double>(estimate.total()), 1, 0.3);
+      }
+    }
+}
+
+TEST(Streaming, BuffersOfLargeModelsStayBelow512Mib) {
+  for (const char* algorithm : {"all-reduce", "d-psgd"})
+    for (const char* family : {"ring", "one-peer-exponential", "complete"}) {
+      const RunConfig run = small_run(algorithm, family, 64);
+      const auto topology = make_topology(run.topology).value();
+      EXPECT_LE(BufferPlan(run, *topology, Layout::flat(1'200'000'000)).estimate().value().total(),
+                512u << 20);
+    }
+}
+
+// Counts the chunks that arrive from rank 2 in each round.
+class ChunkCounter final : public testing_support::ForwardingMixer {
+ public:
+  ChunkCounter(std::unique_ptr<Mixer> inner, std::map<Round, int>& counts)
+      : ForwardingMixer(std::move(inner)), counts_(counts) {}
+  Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    for (const Arrival& arrival : arrivals) counts_[info.round] += arrival.from == 2;
+    return inner_->arrived(stream, info, arrivals);
+  }
+
+ private:
+  std::map<Round, int>& counts_;
+};
+
+TEST(Streaming, SurvivesCrashInTheMiddleOfAModel) {
+  constexpr int kChunks = 24;
+  for (const char* algorithm : {"d-psgd", "choco-sgd", "sgp"}) {
+    bool partial = false;
+    for (const int crash_ms : {70, 77, 84}) {
+      sim::SimulationSetup setup{.run = small_run(algorithm, "ring", 5, 10)};
+      setup.run.trainer.task.dimension = 2 * kChunks;
+      setup.run.buffer_mib = 64 * kMibPerFloat;
+      setup.run.compression.codec = CodecId::bf16;
+      setup.run.membership.mode = MembershipMode::elastic;
+      setup.network.compute = {.base = milliseconds(1)};
+      setup.network.latency = {.base = milliseconds(1)};
+      setup.faults.crashes = {{.peer = 2, .at = milliseconds(crash_ms), .restart_after = milliseconds(20)}};
+      std::map<Round, int> counts;
+      setup.wrap = [&](PeerId peer, std::unique_ptr<Mixer> mixer) -> std::unique_ptr<Mixer> {
+        if (peer != 1) return mixer;
+        return std::make_unique<ChunkCounter>(std::move(mixer), counts);
+      };
+      const auto outcome = must_simulate(setup);
+      EXPECT_TRUE(outcome.good()) << algorithm << ": " << describe(outcome);
+      EXPECT_EQ(outcome.view, 2u);
+      for (const auto& [round, count] : counts) partial |= count > 0 && count < kChunks;
+    }
+    EXPECT_TRUE(partial) << algorithm << ": no crash interrupted a model";
+  }
+}
+
+}  // namespace
+}  // namespace gossamer

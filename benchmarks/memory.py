@@ -108,7 +108,10 @@ def main() -> int:
         case = CASES[name]
         for peers in args.peers:
             join, training, finish = measure(case, peers, args.mib, args.steps)
-            print(f"| {name} | {peers} | {training:.2f} | {case.limit} | {join:.2f} | {finish:.2f} |", flush=True)
+            print(
+                f"| {name} | {peers} | {training:.2f} | {case.limit} | {join:.2f} | {finish:.2f} |",
+                flush=True,
+            )
             exceeded |= training > case.limit
     return int(exceeded)
 

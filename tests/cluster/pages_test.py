@@ -22,7 +22,7 @@ from runs import GOSSAMER, RUN, cluster, slurm, ssh, start, wait_for
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "tests" / "docs"))
 
-import run_pages  # noqa: E402
+import page_runner  # noqa: E402
 
 pytestmark = pytest.mark.full
 
@@ -59,10 +59,10 @@ def blocks(title):
     """Yields the language, text and `not run` annotation of each code block in a section."""
     begin = PAGE.index(f"\n## {title}\n") if title else 0
     section = PAGE[begin : PAGE.find("\n## ", begin + 1)]
-    for block in run_pages.BLOCK.finditer(section):
-        mark = run_pages.NOT_RUN.search(section, 0, block.start())
-        if mark or block[1] == "text":
-            yield block[1], block[2], mark and mark[1]
+    for block in page_runner.BLOCK.finditer(section):
+        mark, language, text = block.groups()
+        if mark or language == "text":
+            yield language, text, mark
 
 
 def run(title, **env):
@@ -71,7 +71,7 @@ def run(title, **env):
     env = prepare() | env
     for language, text, mark in blocks(title):
         if language == "text":
-            run_pages.compare(text, output)
+            page_runner.compare_output(text, output)
         elif text.startswith("#!") or language == "yaml":
             (cluster().directory / re.search("# (.*)", text)[1]).write_text(text)
         elif "pages_test.py" in mark:
@@ -253,7 +253,7 @@ def test_kubernetes():
 def test_nodes_as_peers():
     if not shutil.which("torchrun", path=prepare()["PATH"]):
         pytest.skip("PyTorch is not installed")
-    [script] = [block[2] for block in run_pages.BLOCK.finditer(GPU_PAGE) if block[2].startswith("# nodes.py")]
+    [script] = [text for _, _, text in page_runner.BLOCK.findall(GPU_PAGE) if text.startswith("# nodes.py")]
     [command] = re.findall(r"^gossamer run --hosts .*", GPU_PAGE, re.M)
     (cluster().directory / "nodes.py").write_text(script)
     output = wait_for(start("sh", "-c", command, **prepare()))

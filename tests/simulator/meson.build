@@ -2,7 +2,7 @@
 simulator_test_deps = [simulator_dep, gtest_dep]
 test('simulator', executable('simulator_test', 'checkers_test.cc', 'elastic_test.cc', 'files_test.cc', 'priority_scheduling_test.cc', 'fusion_test.cc', 'identities_test.cc', 'methods_test.cc', 'round_time_test.cc', 'routing_test.cc', 'server_test.cc', 'simulation_test.cc', 'streaming_test.cc', dependencies: simulator_test_deps),
   protocol: 'gtest', timeout: 120)
-# The table of combinations: allowed ones run, and others are refused.
+# Checks the compatibility table: supported combinations must run, and the others must be rejected.
 combinations_test = executable('combinations_test', 'combinations_test.cc', dependencies: simulator_test_deps)
 test('combinations', combinations_test, protocol: 'gtest', timeout: 120)
 test('all-combinations', combinations_test, protocol: 'gtest', timeout: 900, suite: 'long', env: {'GOSSAMER_COMBINATIONS': 'all'})

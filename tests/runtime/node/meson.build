@@ -1,4 +1,4 @@
-# A node's GPUs over a stand-in for NCCL; where nccl.h is there the compiler compares it with the real one.
+# Tests GPU node groups with a fake NCCL. If nccl.h is installed, the compiler checks the fake against it.
 fake_nccl = shared_library('nccl', 'fake_nccl.cc', soversion: '2', include_directories: root_inc,
   dependencies: [cudart_dep.partial_dependency(compile_args: true)])
 test('node', executable('node_test', 'node_test.cc', '../../kernels/guarded_cuda.cc', '../../transports/fake_cuda.cc',

@@ -1,0 +1,80 @@
+site_name: Gossamer
+site_description: Decentralized, gossip-based data-parallel training
+strict: true
+
+nav:
+  - Home: index.md
+  - Installation: installation.md
+  - Tutorials:
+      - Train a PyTorch model: tutorial-pytorch.md
+      - Compare algorithms: tutorial-comparison.md
+  - How-to guides:
+      - python.md
+      - clusters.md
+      - gpu.md
+      - checkpoints.md
+      - monitoring.md
+      - sweep.md
+      - simulator.md
+      - session.md
+  - Concepts:
+      - algorithms.md
+      - topologies.md
+      - compression.md
+      - security.md
+      - architecture.md
+      - transports.md
+      - control-plane.md
+      - kernels.md
+  - Reference:
+      - api.md
+      - commands.md
+      - configuration.md
+      - tasks-and-data.md
+      - report.md
+      - Wire protocol: gossip/PROTOCOL.md
+      - survey.md
+      - measurements.md
+  - Development:
+      - CONTRIBUTING.md
+      - testing.md
+      - CHANGELOG.md
+
+theme:
+  name: material
+  font: false  # the site must work without internet access
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+
+hooks:
+  - tools/mkdocs_hooks.py
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [python]
+          options:
+            allow_inspection: false  # parse the sources, so that the site builds without compiling
+            docstring_section_style: list
+            filters: ["!^_"]
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_heading: true
+            show_source: false

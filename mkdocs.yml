@@ -21,6 +21,7 @@ nav:
       - algorithms.md
       - topologies.md
       - compression.md
+      - memory.md
       - security.md
       - architecture.md
       - transports.md

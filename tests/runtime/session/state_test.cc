@@ -246,7 +246,6 @@ TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
   });
   const auto load = [&](std::size_t floats, const std::function<std::string(PeerId)>& state) {
     std::string errors;
-    std::mutex mutex;
     for (const auto& result : run_peers(exchange, floats, [&](Session& session) -> Result<> {
            std::vector<float> model(floats);
            GOSSAMER_TRY(session.start(model));

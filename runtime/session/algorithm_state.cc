@@ -99,11 +99,9 @@ Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from)
     if (rounds[peer].empty())
       return fail(Errc::invalid_argument,
                   fmt::format("peer {} rejected its saved algorithm state; see its error", peer));
-    if (rounds[peer] != rounds[rank] && !data_.engine().traits().asynchronous)
+    if (rounds[peer] != rounds[0] && !data_.engine().traits().asynchronous)
       return fail(Errc::invalid_argument,
-                  fmt::format("the algorithm state is from round {}, but another peer's is from round {}; "
-                              "load states that were saved together",
-                              round, rounds[peer]));
+                  fmt::format("peer 0 has algorithm state from round {}, but peer {} from round {}; load states that were saved together", rounds[0], peer, rounds[peer]));
   }
   {
     const auto guard = data_.lock();

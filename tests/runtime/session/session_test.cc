@@ -539,18 +539,19 @@ class JoiningPeer : public testing::Test {
   const std::shared_ptr<LoopbackHub> hub_ = std::make_shared<LoopbackHub>();
   std::unique_ptr<Session> joining_;
   std::vector<std::thread> others_;
+  // The threads outlive the test body, so their flags cannot be local to it.
+  std::atomic<bool> restarted_ = false, aborted_ = false, done_ = false;
 };
 
 // The members finish before they can admit the peer.
 TEST_F(JoiningPeer, StopsWhenRunFinishes) {
-  std::atomic<bool> returned = false;
   begin(3, [&](Session& session, State& state) -> Result<> {
-    GOSSAMER_TRY(session.wait([&] { return returned.load(); }));
+    GOSSAMER_TRY(session.wait([&] { return restarted_.load(); }));
     GOSSAMER_TRY(session.finish(state.model(), kLr));
     return session.leave();
   });
   ASSERT_TRUE(joining_);
-  returned = true;
+  restarted_ = true;
   const Time until = SteadyClock().now() + std::chrono::seconds(20);
   const auto waited = joining_->wait([&] { return SteadyClock().now() > until; });
   ASSERT_FALSE(waited) << "the wait did not end";
@@ -559,26 +560,25 @@ TEST_F(JoiningPeer, StopsWhenRunFinishes) {
 
 // The aborting peer does not know of the joining peer yet, so it does not notify it.
 TEST_F(JoiningPeer, SurvivesAbortOfMember) {
-  std::atomic<bool> returned = false, gone = false, over = false;
   begin(4, [&](Session& session, State& state) -> Result<> {
     if (session.rank() == 1) {
-      while (!returned) std::this_thread::sleep_for(std::chrono::milliseconds(1));
+      while (!restarted_) std::this_thread::sleep_for(std::chrono::milliseconds(1));
       session.abort({Errc::interrupted, "asked to stop"});
-      gone = true;
+      aborted_ = true;
       return {};
     }
-    GOSSAMER_TRY(session.wait([&] { return over.load(); }));
+    GOSSAMER_TRY(session.wait([&] { return done_.load(); }));
     GOSSAMER_TRY(session.finish(state.model(), kLr));
     return session.leave();
   });
   ASSERT_TRUE(joining_);
-  returned = true;
-  const auto outcome = joining_->wait([&] { return gone.load(); });
+  restarted_ = true;
+  const auto outcome = joining_->wait([&] { return aborted_.load(); });
   EXPECT_TRUE(outcome) << outcome.error().message;
   const Time later = SteadyClock().now() + std::chrono::milliseconds(200);
   const auto waited = joining_->wait([&] { return SteadyClock().now() > later; });
   EXPECT_TRUE(waited) << waited.error().message;
-  over = true;
+  done_ = true;
 }
 
 TEST(ExchangeOptions, ParsesConfigWithoutTrainer) {

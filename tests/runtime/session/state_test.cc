@@ -219,7 +219,7 @@ TEST(AlgorithmStateLoad, RejectsOtherTopologyWithoutEffect) {
         Reader reader(states[session.rank()].view());
         const auto loaded = session.load(reader);
         EXPECT_TRUE(!loaded &&
-                    loaded.error().message.find("was 'ring' and is now 'path'") != std::string::npos);
+                    loaded.error().message.find("is now '{family: path}'") != std::string::npos);
       }
       GOSSAMER_TRY(train(session, model, 0, 3));
       GOSSAMER_TRY(session.save(std::span(model), kLr, states[session.rank()]));
@@ -258,7 +258,7 @@ TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
     return errors;
   };
   EXPECT_NE(load(kFloats, [&](PeerId p) { return p == 1 ? early[p] : late[p]; })
-                .find("is from round 2, but another peer's is from round 4"),
+                .find("peer 0 has algorithm state from round 4, but peer 1 from round 2"),
             std::string::npos);
   EXPECT_NE(load(kFloats + 1, [&](PeerId p) { return late[p]; }).find("saved with a different configuration"),
             std::string::npos);

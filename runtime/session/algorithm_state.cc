@@ -100,8 +100,9 @@ Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from)
       return fail(Errc::invalid_argument,
                   fmt::format("peer {} rejected its saved algorithm state; see its error", peer));
     if (rounds[peer] != rounds[0] && !data_.engine().traits().asynchronous)
-      return fail(Errc::invalid_argument,
-                  fmt::format("peer 0 has algorithm state from round {}, but peer {} from round {}; load states that were saved together", rounds[0], peer, rounds[peer]));
+      return fail(Errc::invalid_argument, fmt::format("peer 0 has algorithm state from round {}, but peer {} "
+                                                      "from round {}; load states that were saved together",
+                                                      rounds[0], peer, rounds[peer]));
   }
   {
     const auto guard = data_.lock();

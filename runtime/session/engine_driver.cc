@@ -78,14 +78,18 @@ Result<> EngineDriver::spin(const Progress& progress, Time last) {
 }
 
 Result<> EngineDriver::pause(std::unique_lock<std::mutex>& guard) {
+  // The caller may be waiting for acknowledgements, which do not signal the control descriptor.
+  constexpr std::chrono::milliseconds kDeliveryPoll(5);
+  const bool delivered = engine_.drained();
   if (thread_.joinable()) {
     guard.unlock();
     pollfd control{wake_fd_, POLLIN, 0};
-    ::poll(&control, 1, static_cast<int>(kSleepMax.count()));
+    ::poll(&control, 1, static_cast<int>((delivered ? kSleepMax : kDeliveryPoll).count()));
     guard.lock();
     return progress(guard);
   }
   GOSSAMER_TRY(engine_.step());
+  if (!delivered && engine_.drained()) return {};
   if (fabric_.arm()) sleep(engine_.next_deadline(), wake_fd_);
   return engine_.step();
 }

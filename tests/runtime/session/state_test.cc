@@ -218,8 +218,7 @@ TEST(AlgorithmStateLoad, RejectsOtherTopologyWithoutEffect) {
       if (family == "path") {
         Reader reader(states[session.rank()].view());
         const auto loaded = session.load(reader);
-        EXPECT_TRUE(!loaded &&
-                    loaded.error().message.find("is now '{family: path}'") != std::string::npos);
+        EXPECT_TRUE(!loaded && loaded.error().message.find("is now '{family: path}'") != std::string::npos);
       }
       GOSSAMER_TRY(train(session, model, 0, 3));
       GOSSAMER_TRY(session.save(std::span(model), kLr, states[session.rank()]));

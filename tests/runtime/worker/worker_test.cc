@@ -158,7 +158,7 @@ class WorkerTest : public testing::Test {
 };
 
 const std::string kChoco = "algorithm: choco-sgd\n";
-const std::string kDiloco = 
+const std::string kDiloco =
     "algorithm: d-psgd\nsynchronization: {local_steps: 3, average_every: 1}\n"
     "outer: {lr: 0.7, momentum: 0.9, nesterov: true}\n";
 const std::string kElastic = "algorithm: d-psgd\nmembership: {mode: elastic}\n";

@@ -37,7 +37,7 @@ std::optional<std::size_t> tensor_size(std::string_view dtype, std::span<const s
 Result<std::string> safetensors_header(std::span<const TensorHeader> tensors, const Metadata& metadata,
                                        std::size_t min_size = 0);
 
-// Writes the flat vector `values` as F32 tensors with the names and shapes of `layout`.  Atomic: readers see
+// Writes the flat vector `values` as F32 tensors with the names and shapes of `layout`. Atomic: readers see
 // the old file or the new one.
 // REQUIRES: values.size() == layout.size().
 Result<> write_safetensors(const std::string& path, std::span<const float> values, const Layout& layout,

@@ -15,7 +15,7 @@ namespace gossamer {
 
 inline constexpr double kUnknown = std::numeric_limits<double>::quiet_NaN();  // written as null
 
-// One per interval and peer.  Counters are totals since the start of the run.
+// One per interval and peer. Counters are totals since the start of the run.
 struct IntervalRecord {
   PeerId peer = 0;
   std::uint64_t step = 0;

@@ -24,7 +24,7 @@ struct UniqueId {
   char bytes[128];
 };
 
-// The first fields of ncclConfig_t.  `size` and `version` tell the library that there are no more.
+// The first fields of ncclConfig_t. `size` and `version` tell the library that there are no more.
 struct Config {
   std::size_t size = sizeof(Config);
   unsigned magic = 0xcafebeef;

@@ -70,7 +70,7 @@ TEST(OnAGpu, TimesOneGibExchange) {
   }
 }
 
-// One process of a node that has a single GPU.  Returns an exit code.
+// One process of a node that has a single GPU. Returns an exit code.
 int average_over_nccl(const std::string& name, std::size_t rank, std::size_t size) {
   ::alarm(60);
   // NCCL rejects two ranks on one GPU, so each rank pretends to be on a different host.

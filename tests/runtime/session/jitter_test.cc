@@ -249,7 +249,7 @@ TEST_P(Jitter, PreservesInvariants) { expect_invariants(GetParam(), 10'000); }
 class LongJitter : public testing::TestWithParam<Kind> {};
 TEST_P(LongJitter, PreservesInvariants) { expect_invariants(GetParam(), 100'000); }
 
-// The ignored correction leaves an error of 0.25 in the sum of all models.  The sum stays below 1,500,
+// The ignored correction leaves an error of 0.25 in the sum of all models. The sum stays below 1,500,
 // because 5 peers take at most 9 steps of 0.01 in each of 2,000 rounds.
 TEST(JitterControl, DetectsOneDroppedCorrection) {
   EXPECT_GT(exchange(kinds().front(), 10'000, true).drift, 1e-4);

@@ -37,7 +37,7 @@ class Ssh:
         client = cluster.hosts[0].args(self.command.split())
         for host in cluster.hosts:
             wait_until(
-                lambda: (
+                lambda host=host: (
                     subprocess.run([*client, host.name, "true"], stderr=subprocess.DEVNULL).returncode == 0
                 ),
                 f"sshd on {host.name}",

@@ -11,6 +11,7 @@
 
 #include "base/log.h"
 #include "base/random.h"
+#include "gossip/engine.h"
 #include "runtime/config/buffer_plan.h"
 #include "runtime/worker/training.h"
 #include "simulator/checkers.h"

@@ -10,6 +10,8 @@
 #include "gossip/fusion.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
+#include "runtime/session/driver.h"
+#include "runtime/session/world.h"
 #include "simulator/event_loop.h"
 #include "topologies/topology_spec.h"
 #include "trainer/partition.h"

@@ -2,6 +2,7 @@
 
 import gc
 import math
+import traceback
 import warnings
 
 import torch
@@ -13,6 +14,29 @@ from ._communicator import Communicator
 from ._node import Node, has_process_group
 from ._tensors import local
 from .errors import ConfigError
+
+# Maps the module in which a framework calls the optimizer to the class that supports that framework.
+_INTEGRATIONS = {
+    "transformers.trainer": "transformers.GossipTrainer",
+    "accelerate.optimizer": "accelerate.GossipAccelerator",
+    "lightning.pytorch.core.optimizer": "lightning.GossipStrategy",
+    "pytorch_lightning.core.optimizer": "lightning.GossipStrategy",
+}
+
+
+def reject_framework_loops() -> None:
+    """Raises ConfigError if called from the optimizer step of a framework that is unaware of the peers."""
+    for frame, _ in reversed(list(traceback.walk_stack(None))):
+        module = frame.f_globals.get("__name__", "")
+        if module == "accelerate.optimizer":
+            state = getattr(frame.f_locals.get("self"), "gradient_state", None)
+            if not (state and state.in_dataloader):  # the script shards its own data
+                continue
+        if module in _INTEGRATIONS:
+            raise ConfigError(
+                f"{module.partition('.')[0]} cannot shard data, evaluate or save correctly after join(); "
+                f"use gossamer.integrations.{_INTEGRATIONS[module]} instead"
+            )
 
 
 def reject_ddp_wrappers(model: torch.nn.Module, node: Node | None) -> None:
@@ -35,7 +59,8 @@ def reject_ddp_wrappers(model: torch.nn.Module, node: Node | None) -> None:
         if is_wrapped():
             raise ConfigError(
                 "the model is also wrapped in DistributedDataParallel; remove the wrapper, or restrict it "
-                "to one node and pass its process group to join(node_group=...)"
+                "to one node and pass its process group to join(node_group=...); if Trainer, Accelerate or "
+                "Lightning added it, use gossamer.integrations instead of join()"
             )
 
 

@@ -63,6 +63,7 @@ def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any
     with reserve_port() as rendezvous, reserve_port() as store, selectors.DefaultSelector() as pipes:
         environment = {
             "GOSSAMER_RENDEZVOUS": f"127.0.0.1:{rendezvous.getsockname()[1]}",
+            "OMP_NUM_THREADS": "1",  # Accelerate would otherwise raise the thread count again
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": str(store.getsockname()[1]),
             **dict.fromkeys(["GOSSAMER_PEERS", "WORLD_SIZE", "LOCAL_WORLD_SIZE"], str(peers)),

@@ -224,7 +224,7 @@ class Anchor:
             trainable = any(parameter.requires_grad for parameter in module.parameters(recurse=False))
             if comm.mixes_models and trainable and not isinstance(module, torch.jit.ScriptModule):
                 comm.peer.cleanup.enter_context(
-                    module.register_load_state_dict_post_hook(_LoadHook(self._loaded))
+                    module.register_load_state_dict_post_hook(LocalHook(self._loaded))
                 )
 
     def _loaded(self) -> None:
@@ -253,8 +253,8 @@ class Anchor:
         return hash(tuple(map(checksum, self._flat.parameters)))
 
 
-class _LoadHook:
-    """A ``load_state_dict()`` hook that does not follow the model into copies and pickles."""
+class LocalHook:
+    """A module hook that does not follow the model into copies and pickles."""
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = callback
@@ -264,4 +264,4 @@ class _LoadHook:
 
     def __reduce__(self) -> tuple[Any, ...]:
         # sys.audit() serves as a standard-library no-op, so a pickled model loads without Gossamer.
-        return functools.partial, (sys.audit, "gossamer.load_state_dict")
+        return functools.partial, (sys.audit, "gossamer.hook")

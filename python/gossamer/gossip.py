@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from . import _rng
 from ._communicator import Communicator
 from ._core import ErrorCode, StateSource
-from ._diagnostics import reject_ddp_wrappers
+from ._diagnostics import reject_ddp_wrappers, reject_framework_loops
 from ._export import export_model
 from ._hooks import OptimizerSet, StepHooks, unwrap_optimizer
 from ._lr_scale import LrScale
@@ -182,7 +182,7 @@ class Gossip:
                 self._lr_scale,
                 accumulation_steps=gradient_accumulation_steps,
                 check_overflow=check_overflow,
-                before_update=lambda: self._require_local_model("optimizer.step()"),
+                before_update=self._before_update,
                 end_step=self._end_step,
             )
             self._signals = StopSignals()
@@ -284,6 +284,15 @@ class Gossip:
         if self._replica.is_averaged:
             raise ConfigError(f"{operation} is not allowed inside averaged_model(); exit the block first")
         self._check_model()
+
+    def _before_update(self) -> None:
+        if self._steps_taken == 0:
+            self._check_training_loop()
+        self._require_local_model("optimizer.step()")
+
+    def _check_training_loop(self) -> None:
+        if self.world_size > 1:
+            reject_framework_loops()
 
     def _end_step(self) -> None:
         loss, self._pending_loss = self._pending_loss, math.nan

@@ -1,0 +1,117 @@
+"""Behaviour that all framework integrations share."""
+
+import contextlib
+import shutil
+import warnings
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from .._replica import LocalHook
+from ..errors import ConfigError
+from ..gossip import Gossip
+
+# Names the per-peer state in a framework's checkpoint.
+PEER_STATE = "gossamer_peer_state"
+
+
+class FrameworkGossip(Gossip):
+    """A peer whose training loop, data sharding and checkpoints belong to a framework.
+
+    Args:
+        model: The model, already on its device.
+        settings: Arguments of ``Gossip``. ``out`` defaults to None, because the framework writes the results.
+        world_size: Number of processes over which the framework shards the data.
+        sharding_remedy: What to do if that is not the number of processes in the run.
+    """
+
+    def __init__(
+        self, model: nn.Module, settings: Mapping[str, Any], world_size: int, sharding_remedy: str
+    ) -> None:
+        if "gradient_accumulation_steps" in settings:
+            raise ConfigError("set gradient accumulation in the framework, not in Gossamer's settings")
+        arguments: dict[str, Any] = {"out": None, **settings}
+        super().__init__(model, **arguments)
+        with self._comm.worker(recoverable=False) as worker:
+            if worker.elastic:
+                raise ConfigError(
+                    "the framework's process group does not support elastic membership; remove the "
+                    "'membership' setting and restart from a checkpoint after a failure"
+                )
+            if world_size != self.world_size:
+                raise ConfigError(
+                    f"the run has {self.world_size} processes, but the framework shards the data over "
+                    f"{world_size}; {sharding_remedy}"
+                )
+
+    def _check_training_loop(self) -> None:
+        """Accepts the framework's loop, which a plain ``join()`` rejects."""
+
+    @property
+    def has_peer_state(self) -> bool:
+        """Whether an exact resume needs more than the framework saves for DDP."""
+        return self.active and self._comm.header is None
+
+    def save_peer_state(self, directory: Path) -> None:
+        """Collective: replaces ``directory`` with every peer's model, optimizer and algorithm state."""
+        if self.local_rank == 0:  # state from an earlier run would override the framework's new checkpoint
+            shutil.rmtree(directory, ignore_errors=True)
+        if self.has_peer_state:
+            self.barrier()
+            self.save(directory, keep=1, found=True)
+            self.wait_for_checkpoint()
+
+    def load_peer_state(self, directory: Path) -> None:
+        """Collective: restores ``save_peer_state()``, after the framework has loaded its own checkpoint."""
+        if self.has_peer_state and self.step == 0 and not self.resume(directory, read_only=True):
+            self.warn(f"no per-peer state in {directory}; all peers resume from the checkpoint's model")
+
+    def register_scaler(self, scaler: Any, schedulers: Sequence[Any] = ()) -> None:
+        """Saves the state that differs between peers once one of them has skipped an overflowed step."""
+        if scaler is None or not self.has_peer_state:
+            return
+        self.register_state(scaler=scaler)
+        for index, scheduler in enumerate(schedulers):
+            with contextlib.suppress(ConfigError):  # needs pickling, so the framework's copy has to do
+                self.register_state(**{f"scheduler_{index}": scheduler})
+
+    def log_loss(self, loss: Tensor) -> None:
+        """Records the loss for the dashboard and the report."""
+        if self.active:
+            self.log(loss.detach().mean())
+
+    def logger_metrics(self) -> dict[str, float]:
+        """Returns ``metrics()`` under the names used in the framework's loggers."""
+        return {f"gossip/{name}": value for name, value in self.metrics().items() if name != "step"}
+
+    def warn(self, message: str) -> None:
+        """Warns on rank 0 only."""
+        if self.rank == 0:
+            warnings.warn(message, stacklevel=2)
+
+    def warn_about_barrier(self, feature: str, remedy: str) -> None:
+        """Reports a framework feature that cancels the benefit of gossip."""
+        if self.mixes_models:
+            self.warn(f"{feature} makes all peers wait for each other in every step; {remedy}")
+
+    def warn_if_local(self, message: str) -> None:
+        """Warns if the model currently has this peer's own weights instead of the average."""
+        if self.active and self.mixes_models and self._steps_taken and not self._replica.is_averaged:
+            self.warn(message)
+
+    def warn_on_local_export(self, module: nn.Module, message: str) -> None:
+        """Calls ``warn_if_local()`` whenever the script takes the module's ``state_dict()``."""
+        hook = LocalHook(lambda: self.warn_if_local(message))
+        self._peer.cleanup.enter_context(module.register_state_dict_pre_hook(hook))
+
+
+def averaged(gossip: Gossip | None) -> contextlib.AbstractContextManager[Any]:
+    """Returns ``gossip.averaged_model()`` during training, and a no-op before and after it."""
+    return gossip.averaged_model() if gossip and gossip.active else contextlib.nullcontext()
+
+
+def no_sync(gossip: Gossip | None) -> contextlib.AbstractContextManager[None]:
+    """Returns ``gossip.no_sync()`` during training, and a no-op before and after it."""
+    return gossip.no_sync() if gossip and gossip.active else contextlib.nullcontext()

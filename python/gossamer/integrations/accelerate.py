@@ -1,0 +1,201 @@
+"""Decentralized training with Hugging Face Accelerate."""
+
+import contextlib
+import shutil
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from accelerate import Accelerator
+from accelerate.data_loader import DataLoaderDispatcher
+from accelerate.utils import DDPCommunicationHookType
+from torch import Tensor, nn
+
+from ..errors import ConfigError, PeerLostError
+from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
+
+__all__ = ["GossipAccelerator"]
+
+
+class GossipAccelerator(Accelerator):
+    """An ``Accelerator`` that trains the prepared models with Gossamer instead of DDP.
+
+    Evaluate and export inside ``averaged_model()``, and call ``end_training()`` at the end.
+
+    Args:
+        *args: Arguments of ``Accelerator``.
+        gossip: Arguments of ``gossamer.Gossip``, such as ``{"algorithm": "d-psgd", "topology": "ring"}``.
+        **kwargs: Arguments of ``Accelerator``.
+
+    Attributes:
+        gossip: The ``Gossip`` handle, or None until a trainable model has been prepared.
+
+    Raises:
+        ConfigError: Accelerate is configured for anything other than plain data parallelism.
+    """
+
+    def __init__(self, *args: Any, gossip: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
+        self.gossip: FrameworkGossip | None = None
+        self._trained_models: list[nn.Module] = []
+        self._joined_models = 0
+        self._preparing = False
+        super().__init__(*args, **kwargs)
+        self._gossip_settings = settings_for(self, gossip)
+
+    def prepare(self, *args: Any, **kwargs: Any) -> Any:
+        """Prepares the objects, and joins the run if they include a trainable model."""
+        self._preparing = True
+        try:
+            prepared = super().prepare(*args, **kwargs)
+        finally:
+            self._preparing = False
+        self._join()
+        for loader in self._dataloaders:
+            check_data_loader(self.gossip, loader)
+        return prepared
+
+    def prepare_model(
+        self, model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False
+    ) -> nn.Module:
+        """Applies device placement, mixed precision and compilation, but no DDP wrapper."""
+        prepared = super().prepare_model(model, device_placement, evaluation_mode=True)
+        trainable = not evaluation_mode and any(p.requires_grad for p in model.parameters())
+        if trainable and prepared not in self._trained_models:
+            self._trained_models.append(prepared)
+        if not self._preparing:
+            self._join()
+        return prepared
+
+    def _join(self) -> None:
+        models, settings = self._trained_models, self._gossip_settings
+        if len(models) == self._joined_models:
+            return
+        if self.gossip and self.gossip.active:  # a run cannot gain parameters, so start a new one
+            if self.gossip.step == 0:
+                settings = {**settings, "force": True}
+            self.gossip.finish()
+        self.gossip = FrameworkGossip(
+            models[0] if len(models) == 1 else nn.ModuleList(models),
+            settings,
+            self.num_processes,
+            "pass cpu=True to GossipAccelerator when training without GPUs",
+        )
+        self._joined_models = len(models)
+        for model in models:
+            self.gossip.warn_on_local_export(
+                getattr(model, "_orig_mod", model),
+                "state_dict() returns one peer's local model; to save the average, call it inside "
+                "`with accelerator.averaged_model():` or after accelerator.end_training()",
+            )
+
+    def _register_state(self, gossip: FrameworkGossip) -> None:
+        gossip.attach(*self._optimizers)
+        gossip.register_scaler(self.scaler, self._schedulers)
+
+    def averaged_model(self) -> contextlib.AbstractContextManager[Any]:
+        """Collective: temporarily replaces the prepared models with their averages over all peers."""
+        return averaged(self.gossip)
+
+    def no_sync(self, model: nn.Module) -> contextlib.AbstractContextManager[None]:
+        """Suspends gradient reduction for all prepared models."""
+        return no_sync(self.gossip)
+
+    def backward(self, loss: Tensor, **kwargs: Any) -> None:
+        """Runs the backward pass and records the loss."""
+        if self.gossip and self.gossip.active:
+            self.gossip.attach(*self._optimizers)
+            self.gossip.log_loss(loss)
+        super().backward(loss, **kwargs)
+
+    def join_uneven_inputs(self, *args: Any, **kwargs: Any) -> Any:
+        """Raises ConfigError, because this method only works on DDP wrappers."""
+        raise ConfigError("join_uneven_inputs() requires DDP; remove it and keep even_batches=True")
+
+    def gather_for_metrics(self, *args: Any, **kwargs: Any) -> Any:
+        """Gathers values from all processes, and warns if they come from evaluating the local models."""
+        if self.gossip and not any(model.training for model in self._trained_models):
+            self.gossip.warn_if_local(
+                "each peer is evaluating its local model; evaluate inside `with accelerator.averaged_model():`"
+            )
+        return super().gather_for_metrics(*args, **kwargs)
+
+    def log(self, values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        """Sends the values and the ``gossip/*`` metrics to all trackers."""
+        metrics = self.gossip.logger_metrics() if self.gossip and self.gossip.active else {}
+        super().log({**metrics, **values}, *args, **kwargs)
+
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
+        """Collective: saves the averaged model."""
+        with self._saving("save_model()"):
+            super().save_model(*args, **kwargs)
+
+    def save_state(self, *args: Any, **kwargs: Any) -> Any:
+        """Collective: saves a regular checkpoint of the averaged model, and per-peer state inside it."""
+        with self._saving("save_state()"):
+            directory = super().save_state(*args, **kwargs)
+        if self.gossip and self.gossip.active:
+            self._register_state(self.gossip)
+            self.gossip.save_peer_state(Path(directory, PEER_STATE))
+        else:
+            shutil.rmtree(Path(directory, PEER_STATE), ignore_errors=True)
+        return directory
+
+    @contextlib.contextmanager
+    def _saving(self, method: str) -> Iterator[None]:
+        # Under plain all-reduce the main process may save alone, as with DDP.
+        try:
+            with averaged(self.gossip if self.gossip and self.gossip.has_peer_state else None):
+                yield
+        except PeerLostError as error:
+            error.args = (f"{error}; check that all processes call {method}, not only the main process",)
+            raise
+
+    def load_state(self, *args: Any, **kwargs: Any) -> None:
+        """Collective: loads a checkpoint. After the first step, all peers get its averaged model."""
+        directories: list[str] = []  # Accelerate may choose the directory itself
+        with self.register_load_state_pre_hook(lambda _, directory: directories.append(directory)):
+            super().load_state(*args, **kwargs)
+        if self.gossip and self.gossip.active:
+            self._register_state(self.gossip)
+            self.gossip.load_peer_state(Path(directories[0], PEER_STATE))
+
+    def free_memory(self, *objects: Any) -> Any:
+        """Collective: finishes the run and releases the prepared objects."""
+        self._finish()
+        self.gossip = None
+        return super().free_memory(*objects)
+
+    def end_training(self) -> None:
+        """Collective: replaces the models with their averages, and closes the run and the trackers."""
+        self._finish()
+        super().end_training()
+
+    def _finish(self) -> None:
+        if self.gossip:
+            self.gossip.finish()
+        self._trained_models, self._joined_models = [], 0
+
+
+def settings_for(accelerator: Accelerator, settings: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Adds the accelerator's DDP options to ``settings``. Raises ConfigError for unsupported options."""
+    kind = accelerator.distributed_type.value
+    parallelism = accelerator.parallelism_config
+    if parallelism and parallelism.total_size > parallelism.dp_replicate_size:
+        kind = "parallelism_config"
+    if kind != "NO" and not kind.startswith("MULTI_"):
+        raise ConfigError(
+            f"this integration replaces DDP and cannot be combined with {kind}; disable it, or use FSDP2 "
+            "with gossamer.join(node_group=...) in a plain PyTorch loop"
+        )
+    result = dict(settings or {})
+    if ddp := accelerator.ddp_handler:
+        if ddp.comm_hook != DDPCommunicationHookType.NO:
+            raise ConfigError("comm_hook requires DDP; use Gossamer's 'compression' setting instead")
+        result.setdefault("broadcast_buffers", ddp.broadcast_buffers is not False)
+    return result
+
+
+def check_data_loader(gossip: FrameworkGossip | None, loader: Any) -> None:
+    """Warns if rank 0 broadcasts every batch, which is the default for iterable data sets."""
+    if gossip and isinstance(loader, DataLoaderDispatcher):
+        gossip.warn_about_barrier("dispatching batches from rank 0", "set dispatch_batches=False")

@@ -1,0 +1,210 @@
+"""Decentralized training with PyTorch Lightning."""
+
+import contextlib
+import inspect
+import os
+import shutil
+import signal
+import uuid
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from lightning.pytorch import Callback, Trainer
+from lightning.pytorch.plugins.environments import SLURMEnvironment
+from lightning.pytorch.strategies import DDPStrategy
+
+from .._peer import StrPath
+from ..errors import ConfigError
+from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
+
+__all__ = ["GossipStrategy"]
+
+_IGNORED_DDP_OPTIONS = ("find_unused_parameters", "gradient_as_bucket_view", "static_graph", "bucket_cap_mb")
+_DDP_HOOK_OPTIONS = ("ddp_comm_state", "ddp_comm_hook", "ddp_comm_wrapper", "model_averaging_period")
+
+
+class GossipStrategy(DDPStrategy):
+    """A Lightning strategy that uses Gossamer instead of DDP.
+
+    Validation, checkpoints and the final model use the average over all peers. Per-peer state is saved in the
+    directory ``NAME.ckpt.gossamer`` next to each checkpoint.
+
+    Args:
+        **kwargs: Arguments of ``gossamer.Gossip``, such as ``algorithm`` and ``topology``, and of
+            ``DDPStrategy``, such as ``start_method`` and ``process_group_backend``.
+
+    Attributes:
+        gossip: The ``Gossip`` handle of the latest ``fit()`` call, or None.
+
+    Raises:
+        ConfigError: A DDP communication hook was given.
+    """
+
+    def __init__(self, **kwargs: Any) -> None:
+        for name in _DDP_HOOK_OPTIONS:
+            if kwargs.get(name) is not None:
+                raise ConfigError(f"{name} requires DDP; use the 'compression' setting instead")
+        inherited = kwargs.keys() & inspect.signature(DDPStrategy).parameters.keys()
+        super().__init__(**{name: kwargs.pop(name) for name in inherited})
+        self.gossip: FrameworkGossip | None = None
+        self._settings = {name: value for name, value in kwargs.items() if name not in _IGNORED_DDP_OPTIONS}
+        self._validation = contextlib.ExitStack()
+        self._loaded_path: StrPath = ""
+        self._in_signal_handler = False
+
+    @property
+    def _running(self) -> FrameworkGossip | None:
+        """The handle, if it can take part in collectives now."""
+        return self.gossip if self.gossip and self.gossip.active and not self._in_signal_handler else None
+
+    def configure_ddp(self) -> None:
+        """Joins the run instead of wrapping the model."""
+        assert self.lightning_module is not None
+        trainer: Any = self.lightning_module.trainer
+        self.gossip = FrameworkGossip(
+            self.lightning_module,
+            self._settings,
+            self.world_size,
+            "set Trainer(devices=..., num_nodes=...) to match the launcher",
+        )
+        self.gossip.register_scaler(getattr(self.precision_plugin, "scaler", None))
+        others = [callback for callback in trainer.callbacks if not isinstance(callback, _RunCallback)]
+        trainer.callbacks = [_RunCallback(self), *others]
+        if self._layer_sync:
+            self.gossip.warn_about_barrier("sync_batchnorm", "disable it")
+        if self.gossip.mixes_models:
+            _handle_sigterm_locally(trainer)
+
+    def setup_optimizers(self, trainer: Trainer) -> None:
+        """Creates the optimizers and attaches them to the run."""
+        super().setup_optimizers(trainer)
+        if gossip := self._running:
+            gossip.attach(*(optimizer for optimizer in self.optimizers if optimizer.param_groups))
+
+    def block_backward_sync(self) -> Any:
+        """Suspends gradient reduction during gradient accumulation."""
+        return no_sync(self.gossip)
+
+    def on_train_start(self) -> None:
+        """Prepares for the checkpoint that Lightning saves when Slurm preempts the job."""
+        if not self._running:  # tuners run the training loop several times in one fit()
+            self.configure_ddp()
+        slurm = self.cluster_environment
+        if not (isinstance(slurm, SLURMEnvironment) and slurm.auto_requeue and slurm.requeue_signal):
+            return
+        requeue: Any = signal.getsignal(slurm.requeue_signal)
+
+        def requeue_without_collectives(*args: Any) -> None:
+            self._in_signal_handler = True  # peers are at different steps, possibly inside an exchange
+            try:
+                requeue(*args)
+            finally:
+                self._in_signal_handler = False
+
+        if callable(requeue):  # Lightning restores the original handlers after fit()
+            signal.signal(slurm.requeue_signal, requeue_without_collectives)
+
+    def on_validation_end(self) -> None:
+        """Restores the local model, after all callbacks have seen the averaged one."""
+        self._validation.close()
+
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        """Collective: returns the state of the averaged model."""
+        with averaged(self._running):
+            return super().lightning_module_state_dict()
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        """Collective: saves the per-peer state and then the checkpoint that refers to it."""
+        gossip, version = self._running, None
+        if gossip and gossip.has_peer_state and "optimizer_states" in checkpoint:
+            # With a unique name, a crash while overwriting last.ckpt leaves the old pair of files intact.
+            filepath, version = gossip.broadcast((os.fspath(filepath), uuid.uuid4().hex))
+            if "://" in filepath:
+                gossip.warn("per-peer state is not saved to URLs; use a local path for an exact resume")
+            else:
+                gossip.save_peer_state(_peer_state_dir(filepath) / version)
+                checkpoint[PEER_STATE] = version
+        super().save_checkpoint(checkpoint, filepath, storage_options)
+        for directory in _peer_state_dir(filepath).glob("*") if self.is_global_zero else ():
+            if directory.name != version:
+                shutil.rmtree(directory, ignore_errors=True)
+
+    def remove_checkpoint(self, filepath: Any) -> None:
+        """Deletes a checkpoint and its per-peer state."""
+        super().remove_checkpoint(filepath)
+        if self.local_rank == 0:
+            shutil.rmtree(_peer_state_dir(filepath), ignore_errors=True)
+
+    def load_checkpoint(self, checkpoint_path: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Reads a checkpoint and remembers where its per-peer state is."""
+        self._loaded_path = os.path.realpath(checkpoint_path)  # last.ckpt may be a link
+        return super().load_checkpoint(checkpoint_path, *args, **kwargs)
+
+    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        """Collective: restores rank 0's optimizers, and then this peer's own state if it was saved."""
+        super().load_optimizer_state_dict(checkpoint)
+        if gossip := self._running:
+            gossip.load_peer_state(_peer_state_dir(self._loaded_path) / checkpoint.get(PEER_STATE, ""))
+
+    def teardown(self) -> None:
+        """Finishes the run if the training loop was skipped."""
+        self._finish()
+        super().teardown()
+
+    def _finish(self) -> None:
+        self._validation.close()
+        if self.gossip:
+            self.gossip.finish()
+
+
+class _RunCallback(Callback):
+    """Hooks that must precede those of other callbacks and the module. A strategy's own hooks run last."""
+
+    def __init__(self, strategy: GossipStrategy) -> None:
+        self._strategy = strategy
+        self._logged_step = 0
+
+    def on_validation_start(self, trainer: Trainer, pl_module: Any) -> None:
+        self._strategy._validation.enter_context(averaged(self._strategy.gossip))
+
+    def on_train_batch_end(
+        self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
+    ) -> None:
+        if not (gossip := self._strategy._running):
+            return
+        if isinstance(outputs, Mapping) and outputs.get("loss") is not None:
+            gossip.log_loss(outputs["loss"] * trainer.accumulate_grad_batches)
+        step, interval = trainer.global_step, trainer.log_every_n_steps
+        if interval and step % interval == 0 and step != self._logged_step:
+            self._logged_step = step
+            for logger in trainer.loggers:
+                logger.log_metrics(gossip.logger_metrics(), step - 1)
+
+    def on_train_end(self, trainer: Trainer, pl_module: Any) -> None:
+        self._strategy._finish()
+
+    def on_exception(self, trainer: Trainer, pl_module: Any, exception: BaseException) -> None:
+        # Leaving first releases the neighbours, and keeps an emergency checkpoint from waiting for them.
+        if self._strategy.gossip:
+            self._strategy.gossip.abort(exception)
+
+
+def _handle_sigterm_locally(trainer: Any) -> None:
+    """Removes the broadcast of a SIGTERM flag before every batch, for which Lightning has no option.
+
+    A process that receives the signal still stops after its batch, and then aborts the run.
+    """
+    signals, launcher = trainer._signal_connector, trainer.strategy.launcher
+
+    def notify(number: int, _: object) -> None:
+        if launcher and not signals.received_sigterm:
+            launcher.kill(number)
+        signals.received_sigterm = True
+
+    signals._sigterm_notifier_fn = notify
+    trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
+
+
+def _peer_state_dir(checkpoint: StrPath) -> Path:
+    return Path(f"{os.fspath(checkpoint)}.gossamer")

@@ -1,0 +1,143 @@
+"""Decentralized training with the Hugging Face ``Trainer``."""
+
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
+
+from ..errors import ConfigError
+from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
+from .accelerate import check_data_loader, settings_for
+
+__all__ = ["GossipTrainer"]
+
+
+class GossipTrainer(Trainer):
+    """A ``Trainer`` that uses Gossamer instead of DDP.
+
+    Evaluation, checkpoints and the final model use the average over all peers. To extend another trainer,
+    list this class first: ``class MyTrainer(GossipTrainer, Seq2SeqTrainer)``.
+
+    Args:
+        *args: Arguments of ``Trainer``.
+        gossip: Arguments of ``gossamer.Gossip``, such as ``{"algorithm": "d-psgd", "topology": "ring"}``.
+        **kwargs: Arguments of ``Trainer``.
+
+    Attributes:
+        gossip: The ``Gossip`` handle of the latest ``train()`` call, or None.
+
+    Raises:
+        ConfigError: The training arguments ask for anything other than plain data parallelism.
+    """
+
+    def __init__(self, *args: Any, gossip: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
+        self.gossip: FrameworkGossip | None = None
+        super().__init__(*args, **kwargs)
+        self._gossip_settings = settings_for(self.accelerator, gossip)
+        if self.args.auto_find_batch_size:
+            raise ConfigError(
+                "auto_find_batch_size would restart one peer without the others; set "
+                "per_device_train_batch_size instead"
+            )
+
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Joins the run, trains, and leaves the averaged (or best) model in ``model``."""
+        if resume_from_checkpoint is True:  # Trainer reports the error if there is none
+            resume_from_checkpoint = get_last_checkpoint(self.args.output_dir) or True
+        average_tokens = self.args.average_tokens_across_devices
+        callback = _RunCallback(self, resume_from_checkpoint)
+        self.callback_handler.callbacks.insert(0, callback)  # the others then see the final average
+        try:
+            return super().train(resume_from_checkpoint, *args, **kwargs)
+        except BaseException as error:
+            if self.gossip:
+                self.gossip.abort(error)
+            raise
+        finally:
+            self.remove_callback(callback)
+            self.args.average_tokens_across_devices = average_tokens
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Tensor:
+        """Runs one forward and backward pass. Only the last pass of a step reduces gradients."""
+        with no_sync(None if self.accelerator.sync_gradients else self.gossip):
+            loss = super().training_step(*args, **kwargs)
+        if self.gossip:
+            self.gossip.log_loss(loss * self.current_gradient_accumulation_steps)
+        return loss
+
+    def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
+        """Collective: evaluates the averaged model."""
+        with averaged(self.gossip):
+            return super().evaluate(*args, **kwargs)
+
+    def predict(self, *args: Any, **kwargs: Any) -> Any:
+        """Collective: predicts with the averaged model."""
+        with averaged(self.gossip):
+            return super().predict(*args, **kwargs)
+
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
+        """Saves the averaged model. During training, all processes must call it."""
+        with averaged(self.gossip if self.gossip and self.gossip.mixes_models else None):
+            super().save_model(*args, **kwargs)
+
+    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        """Logs the values, adding the ``gossip/*`` metrics to each training loss."""
+        if self.gossip and self.gossip.active:
+            self.gossip.log(test_loss=logs.get("eval_loss"), accuracy=logs.get("eval_accuracy"))
+            if "loss" in logs:
+                logs.update(self.gossip.logger_metrics())
+        super().log(logs, *args, **kwargs)
+
+    # Trainer has no public hooks for the following three methods.
+
+    def _wrap_model(self, model: nn.Module, training: bool = True, dataloader: Any = None) -> nn.Module:
+        model = super()._wrap_model(model, training, dataloader)
+        # Evaluation mode only omits the DDP wrapper, and Accelerate does not prepare a model twice.
+        return self.accelerator.prepare_model(model, evaluation_mode=True) if training else model
+
+    def _save_checkpoint(self, model: nn.Module, trial: Any) -> None:
+        # The new checkpoint must be complete by the time that Trainer deletes older ones.
+        checkpoint = Path(self._get_output_dir(trial), f"{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}")
+        if self.gossip and not self.args.save_only_model:
+            self.gossip.save_peer_state(checkpoint / PEER_STATE)
+        else:
+            shutil.rmtree(checkpoint / PEER_STATE, ignore_errors=True)
+        super()._save_checkpoint(model, trial)
+
+    def _load_best_model(self) -> None:
+        if self.gossip:  # on_train_end() comes later, and would mix pending updates into the best model
+            self.gossip.finish()
+        super()._load_best_model()
+
+
+class _RunCallback(TrainerCallback):
+    """Joins after Trainer has restored its own checkpoint, and finishes when training ends."""
+
+    def __init__(self, trainer: GossipTrainer, checkpoint: str | None) -> None:
+        self._trainer, self._checkpoint = trainer, checkpoint
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        trainer = self._trainer
+        trainer.gossip = gossip = FrameworkGossip(
+            objects["model"],
+            trainer._gossip_settings,
+            args.world_size,
+            "pass use_cpu=True to TrainingArguments when training without GPUs",
+        )
+        gossip.attach(objects["optimizer"])
+        gossip.register_scaler(trainer.accelerator.scaler, [objects["lr_scheduler"]])
+        if self._checkpoint:
+            gossip.load_peer_state(Path(self._checkpoint, PEER_STATE))
+        if gossip.mixes_models:
+            args.average_tokens_across_devices = False  # needs an all-gather in every step
+        if args.include_num_input_tokens_seen != "no":
+            gossip.warn_about_barrier("include_num_input_tokens_seen", "disable it")
+        check_data_loader(gossip, objects["train_dataloader"])
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        if self._trainer.gossip:
+            self._trainer.gossip.finish()

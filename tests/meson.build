@@ -27,6 +27,7 @@ pytest_suites = {
 }
 if build_binding
   subdir('python')
+  pytest_suites += {'frameworks': {'args': ['frameworks']}}
   foreach name : ['cluster', 'docs', 'packaging']
     pytest_suites += {name: {'args': [name], 'suite': ['full', name]}}
   endforeach

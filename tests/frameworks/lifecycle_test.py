@@ -1,0 +1,301 @@
+"""Evaluation, checkpoints, logging and failures when peers have different models."""
+
+import math
+import multiprocessing
+import os
+import signal
+from dataclasses import replace
+from statistics import mean
+
+import pytest
+import torch
+from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs
+from architectures import CLASSES, Task
+from entry_points import (
+    ENTRY_POINTS,
+    FRAMEWORKS,
+    OPTIMIZERS,
+    TRAIN,
+    Job,
+    launch,
+    load_weights,
+    rank,
+    run,
+    train,
+    training_arguments,
+    validation_loss,
+)
+from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from transformers import Seq2SeqTrainer, Seq2SeqTrainingArguments
+
+import gossamer
+from gossamer.integrations.accelerate import GossipAccelerator
+from gossamer.integrations.transformers import GossipTrainer
+
+CHOCO = {"algorithm": "choco-sgd", "topology": "ring", "compression": "sign", "mixing": {"step_size": 0.4}}
+LOCAL_ONLY = {"algorithm": "d-psgd", "synchronization": {"local_steps": 1000}}
+ALGORITHMS = {
+    "d-psgd": {"algorithm": "d-psgd"},
+    "choco-sgd": CHOCO,
+    "ad-psgd": {"algorithm": "ad-psgd"},
+    "diloco": {
+        "algorithm": "d-psgd",
+        "synchronization": {"local_steps": 4, "average_every": 1},  # checkpoints fall between exchanges
+        "outer": {"lr": 0.7, "momentum": 0.9, "nesterov": True},
+    },
+}
+full = pytest.mark.full
+
+
+def assert_equal(actual, expected):
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0)
+
+
+def resumed(job, **changes):
+    return replace(job, directory=job.directory / "resumed", resume=job.checkpoint(0), **changes)
+
+
+def tensorboard_values(directory, name):
+    logs = [EventAccumulator(str(file)).Reload() for file in directory.rglob("events.out.*")]
+    return [e.value for log in logs for tag in log.Tags()["scalars"] if name in tag for e in log.Scalars(tag)]
+
+
+@pytest.mark.parametrize("entry_point", ["wrapper", *FRAMEWORKS])
+@pytest.mark.parametrize(
+    "algorithm", [pytest.param(a, marks=() if a == "choco-sgd" else full) for a in ALGORITHMS]
+)
+def test_learn_save_reload_resume(tmp_path, entry_point, algorithm):
+    job = Job(entry_point, tmp_path, ALGORITHMS[algorithm], epochs=3, save=True)
+    first, second = run(job)
+    assert sorted(first.samples + second.samples) == sorted(3 * list(range(len(TRAIN))))
+    assert_equal(first.weights, second.weights)
+    assert validation_loss(first.weights) < math.log(CLASSES) / 2
+    saved = [load_weights(job.checkpoint(epoch)) for epoch in range(3)]
+    assert first.validation_losses == pytest.approx(list(map(validation_loss, saved)), abs=1e-5)
+    if algorithm != "diloco":  # finishing applies one more outer step
+        torch.testing.assert_close(saved[-1], dict(first.weights))
+    if entry_point in FRAMEWORKS:
+        assert tensorboard_values(tmp_path, "gossip/bytes_sent")[-1] > 0
+
+    for actual, expected in zip(run(resumed(job)), (first, second)):
+        assert len(actual.losses) == 12
+        if algorithm == "ad-psgd":
+            assert validation_loss(actual.weights) < first.validation_losses[0]
+        else:
+            assert actual.losses == expected.losses[6:]
+            assert_equal(actual.weights, expected.weights)
+
+
+@full
+@pytest.mark.parametrize("entry_point", FRAMEWORKS)
+@pytest.mark.parametrize(
+    "before, peers_before, after, peers_after",
+    [
+        pytest.param(ALGORITHMS["diloco"], 3, ALGORITHMS["diloco"], 2, id="peers"),
+        pytest.param(CHOCO, 3, {**CHOCO, "topology": "star"}, 3, id="topology"),
+        pytest.param(CHOCO, 2, {**CHOCO, "compression": "qsgd"}, 2, id="codec"),
+        pytest.param(None, 2, CHOCO, 2, id="from-ddp"),
+    ],
+)
+def test_resume_with_other_settings(tmp_path, entry_point, before, peers_before, after, peers_after):
+    job = Job(entry_point, tmp_path, before, epochs=4, save=True)
+    original = run(job, peers_before)[0]
+    result = run(replace(resumed(job, gossip=after), resume=job.checkpoint(2), epochs=5), peers_after)[0]
+    steps = len(original.losses) // 4
+    assert mean(result.losses[:steps]) < 1.5 * mean(original.losses[2 * steps :])
+    assert max(result.validation_losses[-2:]) < original.validation_losses[2] + 0.02
+
+
+@full
+@pytest.mark.parametrize("entry_point", FRAMEWORKS)
+def test_resume_after_one_peer_skipped_a_step(tmp_path, entry_point):
+    job = Job(entry_point, tmp_path, CHOCO, epochs=2, save=True, loss_scaling=True)
+    expected = run(replace(job, on_batch=lambda i, loss: loss * math.inf if (i, rank()) == (2, 1) else loss))
+    assert_equal(run(resumed(job))[0].weights, expected[0].weights)
+
+
+def unlearn_after_first_epoch(index, loss):
+    return loss if index < 6 else -100 * loss
+
+
+@full
+def test_trainer_loads_best_model(tmp_path):
+    options = {"load_best_model_at_end": True, "save_total_limit": 1, "lr_scheduler_type": "constant"}
+    job = Job("trainer", tmp_path, ALGORITHMS["diloco"], epochs=4, save=True, options=options)
+    for result in run(replace(job, on_batch=unlearn_after_first_epoch)):
+        assert min(result.validation_losses) < result.validation_losses[-1]
+        assert validation_loss(result.weights) == pytest.approx(min(result.validation_losses), abs=1e-5)
+    assert len(list(tmp_path.glob("checkpoint-*"))) == 1
+
+
+@full
+def test_lightning_keeps_best_and_last(tmp_path):
+    savers = [
+        ModelCheckpoint(tmp_path, "best", monitor="validation_loss", save_on_train_epoch_end=False),
+        ModelCheckpoint(tmp_path, "{epoch}", save_last=True),
+    ]
+    job = Job("lightning", tmp_path, CHOCO, epochs=3, save=True, options={"callbacks": savers})
+    losses = run(replace(job, on_batch=unlearn_after_first_epoch))[0].validation_losses
+    assert min(losses) < losses[-1]
+    assert validation_loss(load_weights(tmp_path / "best.ckpt")) == pytest.approx(min(losses), abs=1e-5)
+    owners = sorted(state.parent.stem for state in tmp_path.glob("*.gossamer/*"))
+    assert owners == ["best.ckpt", "epoch=2.ckpt", "last.ckpt"]
+
+
+@full
+def test_lightning_saves_on_sigterm(tmp_path):
+    def terminate_one_peer(index, loss):
+        if (index, rank()) == (2, 1):
+            signal.raise_signal(signal.SIGTERM)
+        return loss
+
+    def peer():
+        options = {"callbacks": [OnExceptionCheckpoint(tmp_path)]}
+        with pytest.raises(SystemExit if rank() == 1 else gossamer.Error):
+            train(Job("lightning", tmp_path, CHOCO, save=True, on_batch=terminate_one_peer, options=options))
+
+    launch(peer)
+    assert validation_loss(load_weights(tmp_path / "on_exception.ckpt")) < math.log(CLASSES)
+
+
+def hold_back(slow_rank):
+    """Returns a batch hook that keeps one rank in its second batch until the other reaches its last."""
+    reached = multiprocessing.Event()
+
+    def on_batch(index, loss):
+        if (index, rank()) == (1, slow_rank):
+            assert reached.wait(60), "the other peer is waiting for this one"
+        elif index == 5:
+            reached.set()
+        return loss
+
+    return on_batch
+
+
+@pytest.mark.parametrize("entry_point", FRAMEWORKS)
+def test_no_barrier_per_step(tmp_path, entry_point):
+    run(Job(entry_point, tmp_path, LOCAL_ONLY, on_batch=hold_back(0)))
+
+
+@full
+@pytest.mark.parametrize("slow_rank", [0, 1])
+def test_async_straggler_reaches_framework_collective(tmp_path, slow_rank):
+    run(Job("trainer", tmp_path, ALGORITHMS["ad-psgd"], save=True, on_batch=hold_back(slow_rank)))
+
+
+@full
+def test_token_counting_is_no_barrier(tmp_path):
+    on_batch = hold_back(0)
+
+    def peer():
+        model = Task("llama").network
+        data = [{"input_ids": sample["tokens"], "labels": sample["tokens"]} for sample in TRAIN]
+        arguments = training_arguments(Job("trainer", tmp_path, None))
+        trainer = GossipTrainer(model, arguments, train_dataset=data, gossip=LOCAL_ONLY)
+        model.register_forward_pre_hook(lambda *_: on_batch(trainer.state.global_step, None))
+        trainer.train()
+
+    launch(peer)
+
+
+@full
+@pytest.mark.parametrize("entry_point", FRAMEWORKS)
+def test_report_has_training_loss(tmp_path, entry_point):
+    losses = run(Job(entry_point, tmp_path, {**CHOCO, "out": tmp_path / "out"}, accumulation=2))[0].losses
+    recorded = gossamer.results(tmp_path / "out").query("peer == 0")["loss"].dropna()
+    assert min(losses) - 1e-4 <= recorded.mean() <= max(losses)
+
+
+@full
+def test_accelerate_warns_about_local_model():
+    def peer():
+        accelerator = GossipAccelerator(cpu=True, gossip=LOCAL_ONLY)
+        model = accelerator.prepare(torch.nn.Linear(2, 1))
+        accelerator.backward(model(torch.randn(2)))
+        OPTIMIZERS["sgd"](model.parameters()).step()
+        with pytest.warns(match="one peer's local model"):
+            model.eval().state_dict()
+        with pytest.warns(match="evaluating its local model"):
+            accelerator.gather_for_metrics(torch.zeros(1))
+        accelerator.end_training()
+
+    launch(peer, 1)
+
+
+@full
+def test_accelerate_rejects_saving_on_one_rank(tmp_path):
+    def peer():
+        accelerator = GossipAccelerator(cpu=True, gossip={"algorithm": "d-psgd"})
+        model = accelerator.prepare(torch.nn.Linear(2, 1))
+        optimizer = OPTIMIZERS["sgd"](model.parameters())
+        with pytest.raises(gossamer.Error) as error:
+            for _ in range(2):
+                accelerator.backward(model(torch.randn(2)))
+                optimizer.step()
+                if accelerator.is_main_process:
+                    accelerator.save_state(tmp_path)
+        return str(error.value)
+
+    assert "all processes call save_state()" in launch(peer)[0]
+
+
+@full
+def test_trainer_subclass_trains_twice(tmp_path):
+    class Translator(GossipTrainer, Seq2SeqTrainer):
+        pass
+
+    def peer():
+        data = [{"input_ids": sample["tokens"], "labels": sample["tokens"]} for sample in TRAIN]
+        arguments = Seq2SeqTrainingArguments(tmp_path, use_cpu=True, max_steps=2, learning_rate=0.01)
+        trainer = Translator(Task("t5").network, arguments, train_dataset=data, gossip=CHOCO)
+        for _ in range(2):
+            before = trainer.evaluate(data)["eval_loss"]
+            trainer.train()
+            assert trainer.evaluate(data)["eval_loss"] < before
+        return trainer.model.state_dict()
+
+    first, second = launch(peer)
+    assert_equal(first, second)
+    reloaded = Task("t5").network.from_pretrained(tmp_path / "checkpoint-2")
+    torch.testing.assert_close(reloaded.state_dict(), first)
+
+
+FP16_HOOK = DistributedDataParallelKwargs(comm_hook=DDPCommunicationHookType.FP16)
+
+
+@full
+@pytest.mark.parametrize(
+    "entry_point, settings, options, remedy",
+    [
+        ("trainer", {}, {"use_cpu": False}, "pass use_cpu=True"),
+        ("trainer", {}, {"auto_find_batch_size": True}, "set per_device_train_batch_size"),
+        ("trainer", {"gradient_accumulation_steps": 2}, {}, "set gradient accumulation in the framework"),
+        ("accelerate", {}, {"cpu": False}, "pass cpu=True"),
+        ("accelerate", {}, {"kwargs_handlers": [FP16_HOOK]}, "'compression' setting"),
+        ("lightning", {"ddp_comm_hook": print}, {}, "requires DDP"),
+        ("lightning", {"membership": {"mode": "elastic"}}, {}, "restart from a checkpoint"),
+    ],
+)
+def test_rejects_unsupported_setup(tmp_path, monkeypatch, entry_point, settings, options, remedy):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    with pytest.raises(gossamer.Error, match=f"ConfigError: .*{remedy}"):
+        run(Job(entry_point, tmp_path, {"algorithm": "d-psgd", **settings}, options=options))
+
+
+@full
+@pytest.mark.parametrize("entry_point", FRAMEWORKS)
+@pytest.mark.parametrize("distributed", [False, True])
+def test_rejects_plain_join(tmp_path, entry_point, distributed):
+    def peer():
+        task = Task("convnet")
+        gossamer.join(task, algorithm="d-psgd", out=None)
+        job = Job(entry_point, tmp_path, None)
+        if not distributed:
+            os.environ.update(WORLD_SIZE="1", LOCAL_WORLD_SIZE="1", RANK="0")
+            del os.environ["LOCAL_RANK"]
+            job.options = {"strategy": "auto"} if entry_point == "lightning" else {}
+        ENTRY_POINTS[entry_point](job, task, OPTIMIZERS["sgd"](task.parameters()), None)
+
+    with pytest.raises(gossamer.Error, match=r"ConfigError: .*gossamer\.integrations"):
+        launch(peer)

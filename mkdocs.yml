@@ -10,6 +10,8 @@ nav:
       - Compare algorithms: tutorial-comparison.md
   - How-to guides:
       - python.md
+      - migrating-from-ddp.md
+      - frameworks.md
       - clusters.md
       - gpu.md
       - checkpoints.md

@@ -95,24 +95,24 @@ Result<> exchange_models(const Exchange& exchange, PeerId self, const std::strin
 
 Result<double> measure_exchange(const Exchange& exchange) {
   GOSSAMER_TRY_ASSIGN(const ReservedPort port, reserve_port());
-  std::vector<std::unique_ptr<ServerHandle>> sides;
+  std::vector<std::unique_ptr<ServerHandle>> workers;
   for (std::size_t rank = 0; rank < exchange.peers; ++rank) {
     GOSSAMER_TRY_ASSIGN(
-        auto side, ServerHandle::process(
-                       "exchange", fmt::format("{} {} {} {} {} {} {} {}", rank, port.number, exchange.peers,
-                                               exchange.parameters, exchange.rounds, int{exchange.copy},
-                                               exchange.spin_us, exchange.transport)));
-    sides.push_back(std::move(side));
+        auto worker, ServerHandle::process(
+                         "exchange", fmt::format("{} {} {} {} {} {} {} {}", rank, port.number, exchange.peers,
+                                                 exchange.parameters, exchange.rounds, int{exchange.copy},
+                                                 exchange.spin_us, exchange.transport)));
+    workers.push_back(std::move(worker));
   }
   // A failing process prints its own error; the parent only sees the socket close.
   const auto receive_from = [&](std::size_t rank) -> Result<std::string> {
-    auto text = sides[rank]->control().receive();
+    auto text = workers[rank]->control().receive();
     if (!text) return fail(fmt::format("benchmark peer {}", rank), text.error());
     return text;
   };
   for (std::size_t rank = 0; rank < exchange.peers; ++rank)
     GOSSAMER_TRY(receive_from(rank).map([](const std::string&) {}));
-  for (const auto& side : sides) side->control().send("go");
+  for (const auto& worker : workers) worker->control().send("go");
   double longest = 0;
   for (std::size_t rank = 0; rank < exchange.peers; ++rank) {
     GOSSAMER_TRY_ASSIGN(const std::string seconds, receive_from(rank));

@@ -19,9 +19,9 @@ double seconds_of(int warm_up, int rounds, const Round& round) {
   MPI_Barrier(MPI_COMM_WORLD);
   const double start = MPI_Wtime();
   for (int i = 0; i < rounds; ++i) round();
-  const double mine = (MPI_Wtime() - start) / rounds;
+  const double local_time = (MPI_Wtime() - start) / rounds;
   double longest = 0;
-  MPI_Allreduce(&mine, &longest, 1, MPI_DOUBLE, MPI_MAX, MPI_COMM_WORLD);
+  MPI_Allreduce(&local_time, &longest, 1, MPI_DOUBLE, MPI_MAX, MPI_COMM_WORLD);
   return longest;
 }
 

@@ -14,7 +14,7 @@ void copy_memory(const float* from, float* to, std::size_t count);
 // The result depends on all words, so that the compiler keeps the reads.
 unsigned read_memory(const float* from, std::size_t count);
 
-// Reads three vectors and writes one that depends on them: mixing without its arithmetic.
+// Reads three vectors and writes one, which reproduces the memory traffic of mixing.
 void merge_memory(const float* x, const float* y, const float* z, float* to, std::size_t count);
 
 }  // namespace gossamer::bench

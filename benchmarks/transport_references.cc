@@ -65,7 +65,7 @@ Result<std::vector<double>> last_numbers(const std::vector<std::string>& server_
 template <class Copy>
 Result<double> copy_bandwidth(Workload workload, Copy&& copy) {
   std::vector<double> times;
-  // Enough copies that reading the clock does not matter.
+  // Batch the copies to amortize the cost of reading the clock.
   const std::size_t batch =
       std::max<std::size_t>(1, (std::size_t{1} << 20) / std::max<std::size_t>(1, workload.size));
   for (std::size_t i = 0; i < workload.count; ++i) {

@@ -47,7 +47,7 @@ struct RendezvousPoint {
 
   std::string address() const;  // host:port
 };
-// Probes `hosts` (empty: this machine) and chooses the rendezvous on the first one. Entries that turn out to
+// Probes `hosts` (default: this host) and chooses the rendezvous on the first one. Entries that turn out to
 // be the same machine are merged. The error lists every host that is unreachable or cannot run the job.
 Result<RendezvousPoint> choose_rendezvous(std::vector<Host>& hosts, const std::string& network);
 

@@ -29,9 +29,9 @@ std::vector<Argument> with_overrides(Overrides& overrides, std::vector<Argument>
 struct RunArguments {
   std::string file;                  // config file; optional with a command
   std::vector<std::string> command;  // empty selects the built-in trainer
-  std::string hosts;                 // see parse_hosts(); empty: this machine
+  std::string hosts;                 // see parse_hosts(); defaults to this machine
   Overrides overrides;
-  std::string out;      // empty: out/<name>-<time>
+  std::string out;      // defaults to out/<name>-<time>
   bool force = false;   // allow a non-empty output directory
   bool resume = false;  // resume from the checkpoints in `out`
   bool quiet = false;
@@ -43,7 +43,7 @@ struct PeerArguments {
   Overrides overrides;
   std::string rank;  // a number, or a peer name from the topology file
   std::string rendezvous;
-  std::string out;      // empty: rank 0 chooses out/<name>-<job or time>
+  std::string out;      // if empty, rank 0 chooses out/<name>-<job or time>
   bool force = false;   // allow a non-empty output directory
   bool resume = false;  // resume from the checkpoints in `out`
   bool quiet = false;
@@ -54,7 +54,7 @@ struct PeerArguments {
 struct PeerProcess {
   LaunchInfo launch;  // counts processes, not node groups
   RunConfig run;      // topology.peers * local_world_size == launch.peers
-  std::string out;    // an existing directory; empty: rank 0 chooses it
+  std::string out;    // an existing directory; if empty, rank 0 chooses it
   std::function<Result<>(const DirectoryLock&)> prepare_out;  // see TrainingSetup
   std::function<Result<std::string>()> choose_out;
   bool resume = false;

@@ -22,7 +22,7 @@ namespace {
 struct Design {
   std::string network, compute, out, picture;
   std::size_t peers = 0, shown = 12;
-  std::size_t parameters = 0;  // 0: use the network file's value
+  std::size_t parameters = 0;  // if 0, uses the network file's value
   double eta = CheckOptions{}.eta;
   bool json = false;
 };

@@ -88,14 +88,14 @@ GOSSAMER_HD inline Scaling scaling_of(const Quantizer& quantizer, float measure)
   return {};
 }
 
-// ---- Conversions between floats and codes.  Magnitudes of `x` are below rejected_bits().
+// ---- Conversions between floats and codes. Magnitudes of `x` are below rejected_bits().
 
 GOSSAMER_HD inline std::uint32_t to_bf16(float x) {
   const std::uint32_t bits = float_bits(x);
   return (bits + 0x7fffu + ((bits >> 16) & 1u)) >> 16;
 }
 
-// Rounds to nearest even.  REQUIRES: |v| < 2^15.
+// Rounds to nearest even. REQUIRES: |v| < 2^15.
 GOSSAMER_HD inline std::uint32_t to_half(float v) {
   const std::uint32_t magnitude = magnitude_bits(v);
   // Below 2^-14, fp16 values are multiples of 2^-24. That is the float32 spacing in [0.5, 1), so adding 0.5
@@ -132,7 +132,7 @@ GOSSAMER_HD inline float from_e4m3(std::uint32_t code) {
   return float_of(float_bits(magnitude < (1u << 23) ? small : normal) | (code & 0x80u) << 24);
 }
 
-// Rounds to nearest even.  REQUIRES: |v| < 2^22.
+// Rounds to nearest even. REQUIRES: |v| < 2^22.
 GOSSAMER_HD inline std::int32_t to_nearest(float v) {
   // The float32 spacing in [2^23, 2^24) is 1, so the addition performs the rounding.
   return static_cast<std::int32_t>(float_bits(v + 0x1.8p23f)) - 0x4b400000;

@@ -127,7 +127,7 @@ class Compressor {
   Result<> decode(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
                   const DecodeInto& into) const;
 
-  // target += scale * decoded(encoded).  Errors: corrupt, with target untouched.
+  // target += scale * decoded(encoded). Errors: corrupt, with target untouched.
   Result<> add_decoded(Stream& stream, std::span<const std::byte> encoded, const Layout& layout, float scale,
                        std::span<float> target) const {
     const WeightedPayload one{encoded, scale};
@@ -165,7 +165,7 @@ std::size_t next_split_point(const CompressionOptions& options, const Layout& la
 
 struct Kernels;
 
-// Creates a host codec. `kernels` selects the implementation (null: best_kernels()); it must outlive the
+// Creates a host codec. `kernels` selects the implementation (default: best_kernels()); it must outlive the
 // codec and does not affect the results. Errors: invalid_argument for invalid options.
 Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& options,
                                                     const Kernels* kernels = nullptr);

@@ -36,7 +36,7 @@ struct Kernels {
   std::uint32_t (*largest)(const float* x, const float* y, std::size_t count) = nullptr;
   // Returns the largest magnitude in an f32 or bf16 payload. `codes` may be unaligned.
   std::uint32_t (*largest_coded)(Code code, const std::byte* codes, std::size_t count) = nullptr;
-  // The sum of at most kSumChunk terms, in the order of kernels/reduce.h.  For magnitudes `y` may be null.
+  // The sum of at most kSumChunk terms, in the order of kernels/reduce.h. For magnitudes `y` may be null.
   double (*sum)(SumOf terms, const float* x, const float* y, std::size_t count) = nullptr;
 
   void (*copy)(const float* from, float* to, std::size_t count, bool streaming) = nullptr;
@@ -69,7 +69,7 @@ struct Kernels {
   // right = M^T left, for at most kFactorRows rows.
   void (*transposed_matmul)(const MatrixRows& m, FactorView left, std::size_t rank,
                             FactorOut right) = nullptr;
-  // out = elements 0 .. count-1 of one row of left right^T.  `left.data` points to that row in the first
+  // out = elements 0 .. count-1 of one row of left right^T. `left.data` points to that row in the first
   // column.
   void (*outer)(FactorView left, FactorView right, std::size_t rank, float* out, std::size_t count) = nullptr;
 };

@@ -38,7 +38,7 @@ double chunk_sum(std::size_t count, Term term) {
   return fold_lanes(lanes);
 }
 
-// Adds the sums of chunks 0 .. chunks-1.  Calls sum_of(chunk) in ascending order.
+// Adds the sums of chunks 0 .. chunks-1. Calls sum_of(chunk) in ascending order.
 template <class SumOfChunk>
 double sum_of_chunks(std::size_t chunks, SumOfChunk sum_of) {
   double total[kSumLanes] = {};

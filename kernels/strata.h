@@ -40,7 +40,7 @@ class Strata {
     return CodecDraws(CodecDraws::Key{key_}).words(DrawUse::strata, chunk_, i);
   }
 
-  // The index drawn in stratum j.  `word` must be words(j / 4)[j % 4].
+  // The index drawn in stratum j. `word` must be words(j / 4)[j % 4].
   GOSSAMER_HD std::uint64_t index(std::uint64_t j, std::uint32_t word) const {
     const std::uint64_t size = length_ + (j < longer_ ? 1 : 0);
     // 32 random bits cover strata of up to 2^32 groups. For larger strata, the random shift still makes all

@@ -27,7 +27,7 @@ void copy(Stream& stream, std::span<const float> from, std::span<float> to);
 // to = from. Returns squared_norm(from), computed in the same pass.
 double copy_and_norm(Stream& stream, std::span<const float> from, std::span<float> to);
 
-// to = a x, multiplied in double and rounded once.  Returns |to|^2.
+// to = a x, multiplied in double and rounded once. Returns |to|^2.
 double narrow(Stream& stream, double a, std::span<const double> x, std::span<float> to);
 
 // y = 0
@@ -41,15 +41,15 @@ void scale(Stream& stream, float a, std::span<float> y);
 void axpy(float a, std::span<const float> x, std::span<float> y);
 void axpy(Stream& stream, float a, std::span<const float> x, std::span<float> y);
 
-// out = (a * out) + (w * (x - y)).  With a = 0, `out` need not be initialized.  `out` may be x or y.
+// out = (a * out) + (w * (x - y)). With a = 0, `out` need not be initialized. `out` may be x or y.
 void add_difference(Stream& stream, float a, float w, std::span<const float> x, std::span<const float> y,
                     std::span<float> out);
 
-// out = ((a * x) + (b * y)) / divisor, computed in fp64 and rounded once.  `out` may be x or y.
+// out = ((a * x) + (b * y)) / divisor, computed in fp64 and rounded once. `out` may be x or y.
 void blend(Stream& stream, double a, std::span<const float> x, double b, std::span<const float> y,
            double divisor, std::span<float> out);
 
-// out = x + y in fp64, or y if x is empty.  `out` may be x.
+// out = x + y in fp64, or y if x is empty. `out` may be x.
 void widen(Stream& stream, std::span<const double> x, std::span<const float> y, std::span<double> out);
 
 // x = x - period * round((x - near) / period): the value congruent to x modulo `period` that is closest to

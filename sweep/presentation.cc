@@ -76,8 +76,8 @@ std::string heading_of(const SweepFile& file, std::size_t axis, std::size_t valu
     return *end == '\0' || std::ranges::find(kVague, variant.name) != std::end(kVague);
   };
   const std::string& name = file.grid[axis].variants[value].name;
-  const bool vague = std::ranges::any_of(file.grid[axis].variants, needs_name);
-  return vague ? fmt::format("{} {}", file.grid[axis].name, name) : name;
+  const bool needs_axis_name = std::ranges::any_of(file.grid[axis].variants, needs_name);
+  return needs_axis_name ? fmt::format("{} {}", file.grid[axis].name, name) : name;
 }
 
 // Formats the values of the axes that are not in `used`, for example "IID, peers 16".

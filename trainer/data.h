@@ -21,7 +21,7 @@ struct Dataset {
   std::string name;
   std::size_t samples = 0;
   std::size_t features = 0;
-  std::uint32_t classes = 0;  // 0: regression
+  std::uint32_t classes = 0;  // 0 for regression
 
   // Dense data with shape [samples, features], row-major. Empty for a sparse dataset.
   std::vector<float> x;

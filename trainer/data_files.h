@@ -20,7 +20,7 @@ struct RawDataset {
 // Reads a file, decompressing it if it is gzipped.
 Result<std::string> read_whole_file(const std::string& path);
 
-// The readers use `scale` (0: no scaling), `regression` and their format-specific options. They ignore the
+// The readers use `scale` (unless it is 0), `regression` and their format-specific options. They ignore the
 // paths in `options`.
 Result<RawDataset> read_idx(const std::string& images, const std::string& labels, const DataOptions& options);
 Result<RawDataset> read_csv(const std::string& path, const DataOptions& options);

@@ -39,11 +39,11 @@ struct OptimizerOptions {
   double clip = 0;          // maximum gradient norm, enforced by the caller; 0 disables clipping
   double weight_decay = 0;  // sgd: added to the gradient (L2); adamw: decoupled (Loshchilov and Hutter 2019)
   double beta1 = 0.9, beta2 = 0.999, epsilon = 1e-8;  // adamw
-  // adamw: learning-rate multiplier that compensates for the small local batch. 0: automatic, or else 1.
+  // adamw: learning-rate multiplier for the small local batch. 0 means automatic (1 if never resolved).
   double lr_scale = 0;
 };
 
-// Creates an optimizer whose state is on the device of `stream` (null: the host). The stream must outlive it.
+// Creates an optimizer whose state is on the device of `stream` (CPU if null). The stream must outlive it.
 Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& options,
                                                   std::size_t parameter_count, Stream* stream = nullptr);
 

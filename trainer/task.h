@@ -55,7 +55,7 @@ class Task {
   virtual double loss_and_gradient(Stream& stream, std::span<const float> model, std::uint64_t step,
                                    std::span<float> gradient, StepObserver* observer) = 0;
 
-  // Evaluates the model on at most `max_samples` test samples (0: all).
+  // Evaluates the model on at most `max_samples` test samples, or on all if it is 0.
   virtual Evaluation evaluate(Stream& stream, std::span<const float> model,
                               std::uint64_t max_samples = 0) = 0;
 };

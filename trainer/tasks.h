@@ -38,7 +38,7 @@ struct TaskOptions {
   std::size_t dimension = 100;  // quadratic: length of x
   std::size_t tensors = 1;      // quadratic: number of roughly equal tensors that x is split into
   double condition = 10;        // quadratic: A's eigenvalues are log-spaced in [1/condition, 1]
-  double heterogeneity = 1;     // quadratic: standard deviation of c_i between peers; 0: all are equal
+  double heterogeneity = 1;     // quadratic: standard deviation of c_i between peers; 0 for IID data
   double noise = 0;             // quadratic: standard deviation of one sample's gradient, per coordinate
   std::uint64_t steps_per_epoch = 100;  // quadratic: nominal epoch length
 };

@@ -108,7 +108,7 @@ struct Transport::MappedBuffer {
 // A received payload, stored in the sender's buffer or in a mailbox slot.
 struct Transport::StoredPayload {
   PayloadHeader header;
-  MappedBuffer* from = nullptr;  // null: in the mailbox
+  MappedBuffer* from = nullptr;  // null if the payload is in the mailbox
   std::size_t offset = 0;
   bool released = false;
 };

@@ -46,7 +46,7 @@ enum class DevicePath : std::uint8_t {
 
 // Fabric option that selects a device.
 struct Device {
-  std::shared_ptr<DeviceMemory> memory;  // null: host memory only
+  std::shared_ptr<DeviceMemory> memory;  // null if only host memory is used
   DevicePath path = DevicePath::direct;
 
   bool is_direct() const { return memory && path == DevicePath::direct; }

@@ -218,7 +218,7 @@ class Fabric {
   // A descriptor that becomes readable when poll() may have work to do, or -1 if the fabric has none (the
   // simulator).
   virtual int wait_fd() const = 0;
-  // Prepares for sleeping on wait_fd(). False: events are pending, so call poll() before sleeping.
+  // Prepares for sleeping on wait_fd(). Returns false if events are pending; call poll() first.
   virtual bool arm() = 0;
 };
 

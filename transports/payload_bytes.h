@@ -19,7 +19,7 @@ template <class Byte>  // std::byte, or const std::byte
 class PayloadBytes {
  public:
   PayloadBytes() = default;
-  // `device` must outlive this object. Null: host memory.
+  // `device` must outlive this object. Pass null for host memory.
   PayloadBytes(Byte* address, std::size_t size, DeviceMemory* device)
       : address_(address), size_(size), device_(device) {}
   // Host memory.

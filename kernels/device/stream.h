@@ -24,7 +24,7 @@ class DeviceStream : public Stream {
   Result<> finish() override = 0;
 
   // Makes future work on this stream wait for all work currently enqueued on `other`, which is a cudaStream_t
-  // on the same device (null: the default stream).
+  // on the same device (null for the default stream).
   virtual void wait_for_stream(void* other) = 0;
   // Makes future work on `other` wait for all work currently enqueued on this stream.
   virtual void signal_stream(void* other) = 0;

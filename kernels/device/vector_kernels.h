@@ -122,7 +122,7 @@ struct Widen {
   }
 };
 
-// x -= period * round((x - near) / period): the value congruent to x that is closest to `near` (null: 0).
+// x -= period * round((x - near) / period): the value congruent to x that is closest to `near` (0 if null).
 struct WrapModulo {
   float period = 1;
   const float* near = nullptr;
@@ -210,7 +210,7 @@ struct Mix {
   }
 };
 
-// Copies floats, or multiplies doubles by a and rounds them once.  Also sums the squares of `to`.
+// Copies floats, or multiplies doubles by a and rounds them once. Also sums the squares of `to`.
 template <class From>
 struct CopyAndSquare {
   double a = 1;  // only for doubles

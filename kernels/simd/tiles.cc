@@ -277,7 +277,7 @@ HWY_INLINE void write_codes(Draws& draws, std::uint64_t tile, const float* v, co
       draws.words(words);
     }
     for (std::size_t i = 0; i < kQuarter; i += 2 * kLanes) {
-      // Elements i, 64 + i, 128 + i and 192 + i may share a byte.  Elements i and 128 + i share a random
+      // Elements i, 64 + i, 128 + i and 192 + i may share a byte. Elements i and 128 + i share a random
       // word, and so do the other two.
       VU c[4][2];
       for (std::size_t s = 0; s < 2; ++s)

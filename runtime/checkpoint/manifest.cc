@@ -122,7 +122,7 @@ Result<Manifest> parse_manifest(std::string_view json) {
   const auto* const files = reader.array("files");
   GOSSAMER_TRY(reader.done());
   if (files == nullptr || manifest.local_world_size == 0)
-    return fail(Errc::corrupt, "the manifest is incomplete");
+    return fail(Errc::corrupt, "the manifest has missing or invalid fields");
   for (const nlohmann::json& entry : *files) {
     if (!entry.is_object()) return fail(Errc::corrupt, "'files' must contain objects");
     CheckpointFile& file = manifest.files.emplace_back();

@@ -46,7 +46,7 @@ struct TrainerOptions {
 };
 
 struct ReportOptions {
-  std::uint64_t interval_steps = 0;  // steps between metrics records; 0: 1% of the run
+  std::uint64_t interval_steps = 0;  // steps between metrics records; 0 means 1% of the run
   double evaluate_every_epochs = 1;  // test-set evaluation of the local model; 0 disables it
   bool save_models = true;
   std::string watch;  // dashboard: a port, address:port or "off"; empty picks a free port

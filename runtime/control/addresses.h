@@ -41,7 +41,7 @@ IpAddress primary_address();
 // The resolved form of ControlOptions::host.
 struct ListenAddress {
   IpAddress bind;         // unspecified: all interfaces
-  std::string advertise;  // empty: peers use the source address of the connection
+  std::string advertise;  // if empty, peers use the source address of the connection
   bool loopback_only = false;
 };
 Result<ListenAddress> resolve_listen_address(const std::string& host);

@@ -11,7 +11,7 @@
 namespace gossamer {
 
 struct Key {
-  std::string secret;  // empty: connections are plain TCP
+  std::string secret;  // if empty, connections are plain TCP
   std::string file;    // path of the key file, for error messages
 };
 

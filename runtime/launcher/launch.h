@@ -9,8 +9,8 @@
 //   mismatch, divergence or too few peers. Once one child succeeds, the others have two seconds to exit.
 // - When a child exits, the rest of its process group is killed.
 //
-// Rank 0 inherits stdout. All other output is forwarded line by line to stderr, with a prefix such as "[peer
-// 3] " unless the line already has one. See peer_environment.h for the children's environment.
+// Rank 0 inherits stdout. All other output is forwarded line by line to stderr, with a prefix such as
+// "[peer 3] " unless the line already has one. See peer_environment.h for the children's environment.
 //
 // In a multi-host run (cli/hosts.h), each child is the connection to a remote launcher.
 #pragma once
@@ -53,7 +53,7 @@ struct TorchrunJob {
 struct LaunchOptions {
   std::string executable = "/proc/self/exe";  // PATH is not searched
   std::string name = "gossamer";              // argv[0]
-  bool user_program = false;                  // if set, only exit codes 5, 6 and 11 have Gossamer's meaning
+  bool user_program = false;                  // if set, only secondary-failure exit codes are interpreted
   std::vector<std::vector<std::string>> arguments;   // per child, without argv[0]
   std::vector<std::string> environment;              // "NAME=value"; nothing is inherited
   Duration stop_timeout = std::chrono::seconds(30);  // see TimeoutOptions
@@ -76,7 +76,7 @@ struct ExitStatus {
   bool killed = false;  // by the launcher
   // After any other SIGKILL: the number of OOM kills on this machine since the launcher started.
   std::uint64_t oom_kills = 0;
-  std::string last_line;       // of its output
+  std::string last_line;       // last line of the child's output
   std::uint32_t restarts = 0;  // the other fields describe the last attempt
 
   bool succeeded() const { return code == 0 && signal == 0; }
@@ -84,8 +84,8 @@ struct ExitStatus {
 
 struct LaunchReport {
   std::vector<ExitStatus> statuses;
-  // The first child that failed. Root causes take precedence over secondary failures (exit codes 5, 6 and
-  // 11). Empty if the run succeeded, even if an elastic run lost peers.
+  // The first child that failed. Root causes take precedence over secondary failures (peer lost, evicted
+  // or aborted). Empty if the run succeeded, even if an elastic run lost peers.
   std::optional<std::size_t> failed;
   int exit_code = 0;    // the launcher's exit code
   std::string message;  // which peer failed and why; empty if all succeeded

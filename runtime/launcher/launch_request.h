@@ -26,8 +26,8 @@ struct LaunchRequest {
   bool by_ssh = false;   // the receiver is a remote host
 
   // For probe (before a run) and examine (`gossamer doctor`).
-  std::string network;                              // control plane; empty: the network of the ssh connection
-  std::string data_network;                         // empty: any
+  std::string network;                              // control plane; defaults to the network that ssh uses
+  std::string data_network;                         // empty allows any network
   std::string key_file;                             // path of the shared key
   std::vector<std::vector<Destination>> addresses;  // for reach: indexed by [host][network]
 

@@ -157,10 +157,10 @@ class Reporter final : public SessionObserver {
   double wall_s_ = 0;
   Duration computed_{};
   NodeCounts others_;
-  Duration waited_{};                        // for neighbours, until the last step
+  Duration waited_{};                        // time spent waiting for neighbours, up to the last step
   std::optional<SessionStats> final_stats_;  // set by finish()
 
-  std::uint64_t interval_ = 0;  // steps between records; 0: grows with the run
+  std::uint64_t interval_ = 0;  // steps between records; if 0, the interval grows with the step count
   std::uint64_t interval_step_ = 0;
   double interval_seconds_ = 0, interval_loss_ = 0;
   std::uint64_t losses_ = 0;

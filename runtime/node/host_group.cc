@@ -34,16 +34,19 @@ class HostGroup final : public NodeGroup {
       std::copy(chunk.begin(), chunk.end(), area(rank()).own);
       GOSSAMER_TRY(barrier());
       // Each member computes the mean of its slice.
-      const std::span<float> mine = slice_of(std::span(area(rank()).means, chunk.size()), rank(), size());
-      const std::size_t begin = static_cast<std::size_t>(mine.data() - area(rank()).means);
-      std::copy_n(area(0).own + begin, mine.size(), mine.data());
+      const std::span<float> local_slice =
+          slice_of(std::span(area(rank()).means, chunk.size()), rank(), size());
+      const std::size_t begin = static_cast<std::size_t>(local_slice.data() - area(rank()).means);
+      std::copy_n(area(0).own + begin, local_slice.size(), local_slice.data());
       for (std::size_t other = 1; other < size(); ++other)
-        axpy(1, {area(other).own + begin, mine.size()}, mine);
-      scale(1 / static_cast<float>(size()), mine);
+        axpy(1, {area(other).own + begin, local_slice.size()}, local_slice);
+      scale(1 / static_cast<float>(size()), local_slice);
       GOSSAMER_TRY(barrier());
       for (std::size_t other = 0; other < size(); ++other) {
-        const auto theirs = slice_of(std::span<const float>(area(other).means, chunk.size()), other, size());
-        std::copy(theirs.begin(), theirs.end(), chunk.begin() + (theirs.data() - area(other).means));
+        const auto remote_slice =
+            slice_of(std::span<const float>(area(other).means, chunk.size()), other, size());
+        std::copy(remote_slice.begin(), remote_slice.end(),
+                  chunk.begin() + (remote_slice.data() - area(other).means));
       }
       return {};
     });
@@ -57,8 +60,8 @@ class HostGroup final : public NodeGroup {
         const std::size_t begin = std::min(at, slice.size());
         return slice.subspan(begin, std::min(kFloats, slice.size() - begin));
       };
-      const std::span<float> mine = chunk_of(rank());
-      std::copy(mine.begin(), mine.end(), area(rank()).own);
+      const std::span<float> local_slice = chunk_of(rank());
+      std::copy(local_slice.begin(), local_slice.end(), area(rank()).own);
       GOSSAMER_TRY(barrier());
       for (std::size_t other = 0; other < size(); ++other)
         if (other != rank()) std::copy_n(area(other).own, chunk_of(other).size(), chunk_of(other).data());

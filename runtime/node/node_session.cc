@@ -205,7 +205,8 @@ class NodeSession final : public Session {
   };
 
   static Result<> buckets_unsupported() {
-    return fail(Errc::invalid_argument, "multi-process peers do not support bucketed exchanges");
+    return fail(Errc::invalid_argument,
+                "multi-process peers do not support layerwise overlap; set overlap to none or delayed");
   }
 
   // Broadcasts the rendezvous ports of node 0.
@@ -225,8 +226,8 @@ class NodeSession final : public Session {
   }
 
   Vector slice(Vector whole) const {
-    const std::span<float> mine = slice_of(whole.span(), members_.rank(), members_.size());
-    return {mine.data(), mine.size(), whole.kind, whole.stream};
+    const std::span<float> local_slice = slice_of(whole.span(), members_.rank(), members_.size());
+    return {local_slice.data(), local_slice.size(), whole.kind, whole.stream};
   }
 
   Result<> gather(Vector whole) {

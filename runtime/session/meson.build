@@ -1,4 +1,4 @@
-# One peer of a run, for processes that own their training loop.
+# The Session API, through which a training loop communicates with other peers.
 session_lib = static_library('gossamer_session',
   'algorithm_state.cc', 'barrier.cc', 'bucket_exchange.cc', 'bucket_mixers.cc', 'bucket_tuner.cc',
   'call_checker.cc', 'collectives.cc', 'config_fields.cc', 'data_plane.cc', 'elastic.cc', 'engine_driver.cc',

@@ -9,7 +9,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kFailedTopic = "failed";    // the sender had an error of its own
+constexpr std::string_view kFailedTopic = "failed";    // the sender failed with a local error
 constexpr std::string_view kAbortedTopic = "aborted";  // the sender was stopped or lost another peer
 
 }  // namespace

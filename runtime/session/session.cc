@@ -274,7 +274,8 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(check_step_call("reanchor()", model));
     GOSSAMER_TRY(check_collective("replacing the weights"));
     if (layerwise_.in_step())
-      return fail(Errc::invalid_argument, "the weights cannot be replaced in the middle of a bucketed step");
+      return fail(Errc::invalid_argument,
+                  "the weights cannot be replaced during a layerwise exchange; finish the step first");
     const StreamGuard stream(data_, model);
     const CallChecker::Scope call(calls_, "reanchor()");
     data_.set_model(model.span());

@@ -294,7 +294,7 @@ bool TrainingPeer::is_lagging() {
   return catching_up_ ? before > 0 : behind_ > std::max(1u, run_.synchronization.max_lag / 2);
 }
 
-// AdaComm (Wang and Joshi, MLSys 2019): far from the optimum, peers may drift; near it they must agree.
+// AdaComm (Wang and Joshi, MLSys 2019): communicates more often as the training loss decreases.
 Result<> TrainingPeer::adapt_local_steps() {
   const std::uint64_t every = run_.trainer.adapt_every;
   if (every == 0) return {};

@@ -150,7 +150,7 @@ TEST_P(Chaos, SurvivorsKeepThroughputAndLoss) {
   for (const auto& [peer, pid] : stopped) EXPECT_EQ(::kill(pid, SIGCONT), 0);
 
   const ProcessResult result = run.wait(from_seconds(duration() + 60));
-  const double lasted = elapsed();
+  const double duration_s = elapsed();
   ASSERT_EQ(result.code, 0) << result.err;
   EXPECT_GT(kills, duration() / 8);
   EXPECT_EQ(result.err.find("replica mismatch"), std::string::npos) << result.err;
@@ -170,8 +170,8 @@ TEST_P(Chaos, SurvivorsKeepThroughputAndLoss) {
   EXPECT_GE(slowest, 0.9);
   const double loss = all["mean_model"]["loss"];
   EXPECT_NEAR(loss, undisturbed, 0.01 * undisturbed);
-  std::cout << GetParam().label << ": " << steps << " steps in " << lasted << " s; " << kills << " killed ("
-            << first_kills << " times rank 0), " << stops << " stopped, "
+  std::cout << GetParam().label << ": " << steps << " steps in " << duration_s << " s; " << kills
+            << " killed (" << first_kills << " times rank 0), " << stops << " stopped, "
             << count(result.err, "is gone: heartbeat timeout") << " evicted after a heartbeat timeout, "
             << count(result.err, "] info    member of view") << " rejoins; relative throughput "
             << 100 * sum.relative_throughput() << " % (slowest peer " << 100 * slowest << " %), longest wait "

@@ -34,16 +34,16 @@ T must(Result<T> result) {
 // Connects to a local peer through a mutated shared-memory address.
 void connect_peers(wire::Address address) {
   const auto victim = must(ShmTransport::make(1)), other = must(ShmTransport::make(2));
-  std::string theirs = other->address();
+  std::string remote_address = other->address();
   const std::string& change = address.shm_address;
   const bool honest =
-      std::ranges::all_of(change.substr(0, theirs.size()), [](char byte) { return byte == 0; });
-  for (std::size_t i = 0; i < std::min(change.size(), theirs.size()); ++i)
-    theirs[i] = static_cast<char>(theirs[i] ^ change[i]);
+      std::ranges::all_of(change.substr(0, remote_address.size()), [](char byte) { return byte == 0; });
+  for (std::size_t i = 0; i < std::min(change.size(), remote_address.size()); ++i)
+    remote_address[i] = static_cast<char>(remote_address[i] ^ change[i]);
   address.nonce = 2;
   address.machine = wire::this_machine();
   address.process = wire::this_process();
-  address.shm_address = theirs;
+  address.shm_address = remote_address;
   const auto link = victim->connect(must(wire::unpack(wire::pack(address))));
   FabricEvents events;
   if (link && victim->notify(link, std::as_bytes(std::span("here", 4))) == Errc::ok) {

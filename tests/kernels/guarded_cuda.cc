@@ -2,7 +2,7 @@
 #include "kernels/cuda/cuda.h"
 #include "tests/kernels/guarded_stream.h"
 
-// For tests/trainer/fake_cublas.cc.
+// Called by tests/trainer/fake_cublas.cc.
 void run_on_guarded_stream(void* stream, std::function<void()> kernel);
 void run_on_guarded_stream(void* stream, std::function<void()> kernel) {
   static_cast<gossamer::testing::GuardedStream*>(stream)->run(std::move(kernel));

@@ -35,7 +35,7 @@ double relative_error(const CompressionOptions& options, std::span<const float> 
   return squared_error(x, round_trip(*compressor(options), x, layout, seed)) / squared(x);
 }
 
-double largest_product(std::span<const float> columns, std::size_t rank) {
+double orthonormality_error(std::span<const float> columns, std::size_t rank) {
   const std::size_t height = columns.size() / rank;
   double worst = 0;
   for (std::size_t a = 0; a < rank; ++a)
@@ -61,14 +61,14 @@ TEST(LowRank, ProductsAreCorrectForAnyThreadCount) {
       add_product(serial, best_kernels(), -0.5f, left, right, rank, product);
       for (std::size_t k = 0; k < rank; ++k) {
         for (std::size_t i = 0; i < rows; ++i) {
-          double sum = 0, of_product = 0;
+          double sum = 0, expected_product = 0;
           for (std::size_t j = 0; j < columns; ++j)
             sum += (static_cast<double>(x[i * columns + j]) - y[i * columns + j]) * right[k * columns + j];
           for (std::size_t c = 0; c < rank; ++c)
-            of_product += static_cast<double>(left[c * rows + i]) * right[c * columns + k % columns];
+            expected_product += static_cast<double>(left[c * rows + i]) * right[c * columns + k % columns];
           ASSERT_NEAR(to_left[k * rows + i], sum, 1e-5 * std::sqrt(columns) + 1e-5);
-          ASSERT_NEAR(product[i * columns + k % columns], y[i * columns + k % columns] - 0.5 * of_product,
-                      1e-5);
+          ASSERT_NEAR(product[i * columns + k % columns],
+                      y[i * columns + k % columns] - 0.5 * expected_product, 1e-5);
         }
         for (std::size_t j = 0; j < columns; ++j) {
           double sum = 0;
@@ -98,7 +98,7 @@ TEST(Orthonormalise, PreservesSpanOfNearlyParallelColumns) {
           columns[k * height + i] = columns[i] + static_cast<float>(separation) * columns[k * height + i];
       const auto before = columns;
       ASSERT_EQ(orthonormalise(stream, best_kernels(), columns, 4), 0u) << height << " " << separation;
-      EXPECT_LT(largest_product(columns, 4), 3e-7) << height << " " << separation;
+      EXPECT_LT(orthonormality_error(columns, 4), 3e-7) << height << " " << separation;
       for (std::size_t k = 0; k < 4; ++k) {  // each column lies in the new span
         std::vector<double> rest(height);
         for (std::size_t i = 0; i < height; ++i) rest[i] = before[k * height + i];
@@ -128,19 +128,19 @@ TEST(Orthonormalise, ZeroesDependentAndTinyColumns) {
     column(columns, 2)[i] = 3 * column(columns, 0)[i] - column(columns, 1)[i];
   EXPECT_EQ(orthonormalise(stream, best_kernels(), columns, 4), 1u << 2);
   for (const float value : column(columns, 2)) EXPECT_EQ(value, 0);
-  EXPECT_LT(largest_product(columns, 4), 3e-7);
+  EXPECT_LT(orthonormality_error(columns, 4), 3e-7);
 
   columns = base;
   for (float& value : column(columns, 0)) value *= 1e-42f;  // denormals
   std::fill_n(column(columns, 3).begin(), kHeight, -0.0f);
   EXPECT_EQ(orthonormalise(stream, best_kernels(), columns, 4), 0b1001u);
-  EXPECT_LT(largest_product(columns, 4), 3e-7);
+  EXPECT_LT(orthonormality_error(columns, 4), 3e-7);
 
   columns = base;  // much smaller and much larger than 1, but still valid
   for (float& value : column(columns, 1)) value *= 1e-25f;
   for (float& value : column(columns, 2)) value *= 1e36f;
   EXPECT_EQ(orthonormalise(stream, best_kernels(), columns, 4), 0u);
-  EXPECT_LT(largest_product(columns, 4), 3e-7);
+  EXPECT_LT(orthonormality_error(columns, 4), 3e-7);
 
   for (const float bad : {std::nanf(""), std::numeric_limits<float>::infinity()}) {
     columns = base;
@@ -274,7 +274,7 @@ TEST(LowRank, KeepsReplicasIdentical) {
   Stream serial;
   ThreadedStream two(2);
   const auto x = normal_vector(layout.size(), 1), local = normal_vector(layout.size(), 2);
-  std::vector<float> replica(layout.size()), theirs(layout.size()), sum(layout.size());
+  std::vector<float> replica(layout.size()), remote_replica(layout.size()), sum(layout.size());
   std::vector<std::byte> bytes(codec->capacity(layout));
   for (std::uint64_t round = 0; round < 60; ++round) {
     ASSERT_TRUE(codec->encode_difference(two, x, replica, layout, round, bytes).has_value());
@@ -282,11 +282,11 @@ TEST(LowRank, KeepsReplicasIdentical) {
     auto expected = sum;
     ASSERT_TRUE(codec
                     ->decode(serial, {&one, 1}, layout,
-                             {.target = DecodeTo::replica, .out = theirs, .local = local, .sum = sum})
+                             {.target = DecodeTo::replica, .out = remote_replica, .local = local, .sum = sum})
                     .has_value());
-    ASSERT_TRUE(bitwise_equal(theirs, replica)) << round;
+    ASSERT_TRUE(bitwise_equal(remote_replica, replica)) << round;
     for (std::size_t i = 0; i < sum.size(); ++i)
-      ASSERT_EQ(sum[i], expected[i] + 0.25f * (theirs[i] - local[i]));
+      ASSERT_EQ(sum[i], expected[i] + 0.25f * (remote_replica[i] - local[i]));
   }
   EXPECT_LT(squared_error(x, replica), 1e-6 * squared(x));
 }

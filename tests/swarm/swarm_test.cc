@@ -1,15 +1,15 @@
 // Random runs over random networks with random faults, each from one seed.
 //
 // The seed decides algorithm, codec, graph, peers, synchronization, overlap, local steps, order of mixing,
-// times, bandwidths and clocks.  It also decides which kinds of faults happen, and how often.  Each kind is
-// often off, because a run then gets further with the others.  A new algorithm takes part without a change
+// times, bandwidths and clocks. It also decides which kinds of faults happen, and how often. Each kind is
+// often off, because a run then gets further with the others. A new algorithm takes part without a change
 // here.
 //
-// Each run must end, no checker may report a violation, and all numbers must be finite.  A sync run must give
+// Each run must end, no checker may report a violation, and all numbers must be finite. A sync run must give
 // bitwise the same models as over a network without faults.
 //
-// If the algorithm allows elastic runs, peers crash and rejoin in half of them.  Less than half of the peers
-// are gone at a time.  A smaller view may still lose its majority while peers agree on it; the run may then
+// If the algorithm allows elastic runs, peers crash and rejoin in half of them. Less than half of the peers
+// are gone at a time. A smaller view may still lose its majority while peers agree on it; the run may then
 // end with that error.
 //
 //     swarm                      100 seeds, as the test suite does

@@ -60,7 +60,7 @@ class HookedFabric final : public ForwardingFabric {
 // The location of a test's payloads.
 struct PayloadMemory {
   std::string name;
-  std::shared_ptr<DeviceMemory> device;  // null: host memory
+  std::shared_ptr<DeviceMemory> device;  // null for host memory
   std::string missing;                   // skip reason; empty if available
 };
 inline std::vector<PayloadMemory> payload_memories() {

@@ -33,7 +33,7 @@ struct Backend {
   // False if a destroyed fabric is indistinguishable from a slow one when connecting (UCX over shared
   // memory).
   bool sees_connect_failures = true;
-  std::shared_ptr<DeviceMemory> device;  // the device whose memory is tested; null: host memory
+  std::shared_ptr<DeviceMemory> device;  // the device whose memory is tested; null for host memory
 };
 
 // All backends; `missing` is set for those that cannot be tested here.

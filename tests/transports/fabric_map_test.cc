@@ -100,10 +100,10 @@ TEST_P(FabricMap, MapsOnlyPeerAllocations) {
         << mapping.error().message;
   }
   // Caller-owned memory is not mapped, because the caller may free it at any time.
-  std::vector<std::byte> mine(10'000);
-  auto of_caller = owner.fabric->add_region({mine.data(), mine.size()});
-  ASSERT_TRUE(of_caller);
-  const auto mapping = to_owner->map((*of_caller)->remote());
+  std::vector<std::byte> caller_memory(10'000);
+  auto caller_region = owner.fabric->add_region({caller_memory.data(), caller_memory.size()});
+  ASSERT_TRUE(caller_region);
+  const auto mapping = to_owner->map((*caller_region)->remote());
   ASSERT_FALSE(mapping);
   EXPECT_EQ(mapping.error().code, Errc::unsupported);
 }

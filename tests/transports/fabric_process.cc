@@ -218,7 +218,7 @@ class Mesh {
     std::string address;
     std::unique_ptr<Link> link;
     std::unique_ptr<Target> target;
-    std::uint64_t asked = 0;  // the number still to be sent; 0: none
+    std::uint64_t asked = 0;  // the number still to be sent, or 0
   };
 
   void serve(std::vector<Peer>& peers) {

@@ -131,9 +131,9 @@ TEST_P(FabricConformance, DeliversUnalignedPutsUpTo64MiB) {
 TEST_P(FabricConformance, SupportsCallerOwnedMemory) {
   Side sender = make_side(), receiver = make_side();
   constexpr std::size_t kSize = 300'000;
-  CallerMemory mine(kSize), theirs(kSize);
-  auto source = sender.fabric->add_region(mine.view());
-  auto sink = receiver.fabric->add_region(theirs.view());
+  CallerMemory source_memory(kSize), sink_memory(kSize);
+  auto source = sender.fabric->add_region(source_memory.view());
+  auto sink = receiver.fabric->add_region(sink_memory.view());
   ASSERT_TRUE(source && sink);
   fill_region(**source, 0, kSize, 5);
   auto link = connect(sender, receiver);

@@ -13,7 +13,7 @@ std::string driver();  // the path of the driver library
 
 std::shared_ptr<DeviceMemory> device();
 
-// Lets the next `copies` copies succeed and all later ones fail. -1: all succeed.
+// Lets the next `copies` copies succeed and all later ones fail. Pass -1 to disable failures.
 void fail_after(int copies);
 int flushes();
 std::size_t bytes_in_use();

@@ -138,7 +138,7 @@ CUresult cuDeviceGetPCIBusId(char* bus, int size, CUdevice) {
   std::strncpy(bus, "0000:1B:00.0", static_cast<std::size_t>(size));
   return result(kSuccess);
 }
-// 0: this device needs a flush after writes of network adapters.
+// Reports 0, meaning that NIC writes to this device need a flush.
 CUresult cuDeviceGetAttribute(int* value, CUdevice_attribute, CUdevice) {
   *value = 0;
   return result(kSuccess);

@@ -96,7 +96,7 @@ bool ShmTransport::announce_ring(const SharedHandle& registry_handle, LocalPeer&
     return false;
   };
   if (registry_handle.size < sizeof(RegistryLayout))
-    return record_error("the ring registry of a local peer is too small");
+    return record_error("a local peer's shared-memory connection table is truncated");
   auto registry_memory = SharedMemory::open(registry_handle);
   if (!registry_memory) return record_error(registry_memory.error().message);
   auto memory = SharedMemory::create(ring::kSize);
@@ -111,7 +111,8 @@ bool ShmTransport::announce_ring(const SharedHandle& registry_handle, LocalPeer&
   if (!reinterpret_cast<RegistryLayout*>(registry_memory->bytes().data())
            ->announce(handle.process, handle.descriptor)) {
     peer.out.reset();
-    return record_error("the ring registry of a local peer is full; the peer has stopped polling");
+    return record_error(
+        "a local peer is not accepting shared-memory connections; check whether it is suspended");
   }
   peer.bell->ring();
   return true;

@@ -174,7 +174,7 @@ class ShmTransport {
   bool any_gone_ = false;
 
   std::unordered_map<std::uint64_t, MemoryView> regions_;
-  std::pair<std::uint64_t, MemoryView> last_region_;  // cache of the region used last; id 0: none
+  std::pair<std::uint64_t, MemoryView> last_region_;  // most recently used region; the id is 0 if unset
   std::unordered_map<std::uint32_t, std::shared_ptr<LinkState>> links_;
   // Events that poll() has not returned yet.
   std::vector<CompletedPut> completions_;

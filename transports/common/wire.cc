@@ -113,7 +113,7 @@ Result<RegionKey> check_key(const RemoteRegion& region, std::uint64_t nonce) {
 
 namespace {
 
-// Hashes the boot id, the given namespaces and `user`. 0: the boot id cannot be read.
+// Hashes the boot id, the given namespaces and `user`. Returns 0 if the boot id cannot be read.
 std::uint64_t identity(std::initializer_list<const char*> namespaces, const std::string& user = {}) {
   std::string text;
   std::ifstream file("/proc/sys/kernel/random/boot_id");

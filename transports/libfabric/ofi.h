@@ -31,9 +31,9 @@
 namespace gossamer {
 
 struct OfiOptions {
-  // "tcp", "net", "shm", "verbs;ofi_rxm", "efa", ... Empty: libfabric chooses.
+  // "tcp", "net", "shm", "verbs;ofi_rxm", "efa", ... If empty, libfabric chooses.
   std::string provider;
-  // The network: the name of an interface or of a libfabric domain, a subnet, or an address. Empty: the
+  // Selects the network by interface, libfabric domain, subnet or address. Defaults to the
   // provider's first network that is not a loopback, if there is one.
   std::string interface;
 

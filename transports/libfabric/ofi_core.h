@@ -150,8 +150,8 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
  private:
   // Puts that are abandoned unless they complete within `polls_left` polls.
   struct Closing {
-    std::shared_ptr<Endpoint> endpoint;  // set: all puts to this endpoint
-    std::shared_ptr<LinkState> link;     // set: the puts of this link
+    std::shared_ptr<Endpoint> endpoint;  // if set, selects all puts to this endpoint
+    std::shared_ptr<LinkState> link;     // if set, selects the puts of this link
     std::size_t polls_left = 0;
   };
 

@@ -35,8 +35,8 @@
 namespace gossamer {
 
 struct UcxOptions {
-  // UCX's transports, for example "tcp,self", "posix,sysv,self" or "rc,sm,self". Empty: UCX_TLS, or all that
-  // UCX finds. Two peers need a transport in common.
+  // UCX's transports, for example "tcp,self", "posix,sysv,self" or "rc,sm,self". Defaults to UCX_TLS, or
+  // to all available transports. Two peers need a transport in common.
   std::string tls;
   // Selects the network by interface, subnet or address ("eth0", "10.1.0.0/16"). Any other value is a
   // comma-separated list of devices ("mlx5_0:1"). If empty, uses UCX_NET_DEVICES or all devices.

@@ -313,7 +313,7 @@ void Core::sweep_requests() {
 }
 
 void Core::sweep_failures() {
-  // An endpoint without failure reports cannot be closed if its peer is gone; UCX destroys it with the
+  // An endpoint without error handling cannot be closed after its peer exits; UCX destroys it with the
   // worker. An endpoint in its wire-up is never closed, see Endpoint.
   std::erase_if(failed_, [&](const std::shared_ptr<Endpoint>& endpoint) {
     if (!endpoint->detects_failures || endpoint->handle == nullptr || endpoint->is_wiring()) return false;

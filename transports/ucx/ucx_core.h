@@ -70,7 +70,7 @@ struct RegionState : RegionMemory {
 
   std::shared_ptr<Context> context;
   ucp_mem_h handle = nullptr;
-  bool retired = false;  // its Region is gone
+  bool retired = false;  // its Region was destroyed
 };
 
 // A message that waits until its connection is open, or until a local peer's queue has room.

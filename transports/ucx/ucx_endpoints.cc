@@ -64,7 +64,7 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const Address& address) {
   auto endpoint = std::make_shared<Endpoint>();
   endpoint->core = this;
   endpoint->nonce = address.nonce;
-  // UCX's shared memory does not support endpoints with failure reports. If they were requested, UCX would
+  // UCX's shared memory does not support endpoints with error handling. If it were requested, UCX would
   // silently use a slower transport between two processes of one host.
   const bool is_local = machine_ != 0 && address.machine == machine_;
   // UCX does not detect a dead peer over shared memory, so watch its process instead.

@@ -31,7 +31,7 @@ class Processes {
         reports_(peers, -1),
         buffers_(peers),
         addresses_(peers) {
-    // Rank 0 starts first, because the others need its address.  This process has no threads, so it can fork.
+    // Rank 0 starts first, because the others need its address. This process has no threads, so it can fork.
     int address_pipe[2];
     if (::pipe(address_pipe) != 0) throw std::runtime_error("pipe");
     std::string address;

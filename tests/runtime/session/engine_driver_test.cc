@@ -17,7 +17,7 @@ namespace {
 using testing_support::Network;
 using testing_support::NetworkOptions;
 
-// A fabric with slow calls. visited() tells whether a thread is in one of them.
+// A fabric with slow calls. visited() returns whether a thread is in one of them.
 class Slow final : public testing::ForwardingFabric {
  public:
   using ForwardingFabric::ForwardingFabric;

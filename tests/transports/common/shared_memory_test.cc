@@ -105,17 +105,17 @@ TEST(SharedMemory, RejectsOversizedUnsharedAllocation) {
 }
 
 TEST(SharedMemory, IsZeroedAndShared) {
-  const SharedMemory mine = create();
-  ASSERT_EQ(mine.bytes().size(), kSize);
-  EXPECT_TRUE(std::ranges::all_of(mine.bytes(), [](std::byte byte) { return byte == std::byte{0}; }));
-  const auto yours = SharedMemory::open(mine.handle());
-  ASSERT_TRUE(yours) << yours.error().message;
-  ASSERT_EQ(yours->bytes().size(), kSize);
-  EXPECT_NE(yours->bytes().data(), mine.bytes().data());
-  yours->bytes()[kSize - 1] = std::byte{1};
-  mine.bytes()[0] = std::byte{2};
-  EXPECT_EQ(mine.bytes()[kSize - 1], std::byte{1});
-  EXPECT_EQ(yours->bytes()[0], std::byte{2});
+  const SharedMemory created = create();
+  ASSERT_EQ(created.bytes().size(), kSize);
+  EXPECT_TRUE(std::ranges::all_of(created.bytes(), [](std::byte byte) { return byte == std::byte{0}; }));
+  const auto imported = SharedMemory::open(created.handle());
+  ASSERT_TRUE(imported) << imported.error().message;
+  ASSERT_EQ(imported->bytes().size(), kSize);
+  EXPECT_NE(imported->bytes().data(), created.bytes().data());
+  imported->bytes()[kSize - 1] = std::byte{1};
+  created.bytes()[0] = std::byte{2};
+  EXPECT_EQ(created.bytes()[kSize - 1], std::byte{1});
+  EXPECT_EQ(imported->bytes()[0], std::byte{2});
 }
 
 TEST(SharedMemory, OutlivesOwner) {

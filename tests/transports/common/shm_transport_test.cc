@@ -20,9 +20,9 @@ namespace {
 
 struct Peer {
   explicit Peer(std::uint64_t nonce) : nonce(nonce) {
-    auto made = ShmTransport::make(nonce);
-    EXPECT_TRUE(made) << made.error().message;
-    all = std::move(*made);
+    auto created = ShmTransport::make(nonce);
+    EXPECT_TRUE(created) << created.error().message;
+    transport = std::move(*created);
   }
   wire::Address address() const {
     return {.nonce = nonce,
@@ -31,12 +31,12 @@ struct Peer {
             .process = wire::this_process(),
             .protocol_id = "none",
             .endpoint = "none",
-            .shm_address = all->address()};
+            .shm_address = transport->address()};
   }
-  void poll() { all->poll(&events); }
+  void poll() { transport->poll(&events); }
 
   std::uint64_t nonce;
-  std::shared_ptr<ShmTransport> all;
+  std::shared_ptr<ShmTransport> transport;
   FabricEvents events;
 };
 
@@ -50,9 +50,9 @@ bool wait_for(std::vector<Peer*> peers, const std::function<bool()>& done) {
 }
 
 // A malicious peer that writes arbitrary data into its ring to the victim.
-class Hostile {
+class MaliciousPeer {
  public:
-  explicit Hostile(const Peer& victim, std::uint64_t nonce = 666, std::uint64_t to = 0) {
+  explicit MaliciousPeer(const Peer& victim, std::uint64_t nonce = 666, std::uint64_t to = 0) {
     bell_ = std::move(*Doorbell::make());
     memory_ = std::move(*SharedMemory::create(ring::kSize));
     writer_ =
@@ -60,7 +60,7 @@ class Hostile {
                                                                          .to = to != 0 ? to : victim.nonce,
                                                                          .process = wire::this_process(),
                                                                          .bell = bell_.handle()});
-    const std::string where = victim.all->address();
+    const std::string where = victim.transport->address();
     Reader reader(std::as_bytes(std::span(where)));
     (void)reader.get<std::uint64_t>();
     DoorbellHandle bell;
@@ -85,17 +85,17 @@ class Hostile {
 
 TEST(ShmTransport, ConnectsAndShutsDown) {
   Peer a(1), b(2);
-  const auto link = a.all->connect(b.address());
+  const auto link = a.transport->connect(b.address());
   ASSERT_TRUE(link);
   const std::uint64_t word = 42;
-  EXPECT_EQ(a.all->notify(link, as_notification(word)), Errc::ok)
+  EXPECT_EQ(a.transport->notify(link, as_notification(word)), Errc::ok)
       << "the receiver does not have to poll first";
   ASSERT_TRUE(wait_for({&b}, [&] { return !b.events.notifications.empty(); }));
   EXPECT_EQ(from_notification<std::uint64_t>(b.events.notifications[0]), word);
-  b.all->close();
+  b.transport->close();
   ASSERT_TRUE(wait_for({&a}, [&] { return !a.events.down.empty(); }));
   EXPECT_EQ(a.events.down, std::vector{link->id});
-  EXPECT_EQ(a.all->notify(link, as_notification(word)), Errc::peer_gone);
+  EXPECT_EQ(a.transport->notify(link, as_notification(word)), Errc::peer_gone);
   for (int i = 0; i < 1000; ++i) a.poll();
   EXPECT_EQ(a.events.down.size(), 1u) << "reported once";
 }
@@ -104,17 +104,17 @@ TEST(ShmTransport, RequiresSameHostAndUser) {
   Peer a(1), b(2);
   wire::Address elsewhere = b.address();
   ++elsewhere.machine;
-  EXPECT_FALSE(a.all->connect(elsewhere));
+  EXPECT_FALSE(a.transport->connect(elsewhere));
   wire::Address silent = b.address();
   silent.shm_address.clear();
-  EXPECT_FALSE(a.all->connect(silent));
+  EXPECT_FALSE(a.transport->connect(silent));
   wire::Address other_user = b.address();
   other_user.shm_address[0] ^= 1;
-  EXPECT_FALSE(a.all->connect(other_user));
+  EXPECT_FALSE(a.transport->connect(other_user));
   wire::Address truncated = b.address();
   truncated.shm_address.pop_back();
-  EXPECT_FALSE(a.all->connect(truncated));
-  EXPECT_TRUE(a.all->connect(b.address()));
+  EXPECT_FALSE(a.transport->connect(truncated));
+  EXPECT_TRUE(a.transport->connect(b.address()));
 }
 
 TEST(ShmTransport, ReceivesFrom60Peers) {
@@ -124,7 +124,7 @@ TEST(ShmTransport, ReceivesFrom60Peers) {
   std::vector<std::shared_ptr<ShmTransport::LinkState>> links;
   for (std::uint64_t i = 0; i < kPeers; ++i) {
     peers.push_back(std::make_unique<Peer>(100 + i));
-    links.push_back(peers.back()->all->connect(hub.address()));
+    links.push_back(peers.back()->transport->connect(hub.address()));
     ASSERT_TRUE(links.back());
   }
   std::mt19937_64 random(3);
@@ -133,7 +133,7 @@ TEST(ShmTransport, ReceivesFrom60Peers) {
     for (std::uint64_t i = 0; i < kPeers; ++i)
       if (round == 0 || random() % 9 == 0) senders.push_back(i);
     for (const std::uint64_t i : senders)
-      ASSERT_EQ(peers[i]->all->notify(links[i], as_notification(i)), Errc::ok);
+      ASSERT_EQ(peers[i]->transport->notify(links[i], as_notification(i)), Errc::ok);
     ASSERT_TRUE(wait_for({&hub}, [&] { return hub.events.notifications.size() == senders.size(); })) << round;
     std::vector<std::uint64_t> received;
     for (const Notification& notification : hub.events.notifications)
@@ -150,32 +150,32 @@ TEST(ShmTransport, DrainsRingOfDeadPeer) {
     int to_child[2], from_child[2];
     ASSERT_EQ(::pipe(to_child), 0);
     ASSERT_EQ(::pipe(from_child), 0);
-    const std::string mine = wire::pack(me.address());
+    const std::string parent_address = wire::pack(me.address());
     const pid_t child = ::fork();
     if (child == 0) {
       ::alarm(60);
       Peer other(2);
-      const auto link = other.all->connect(*wire::unpack(mine));
+      const auto link = other.transport->connect(*wire::unpack(parent_address));
       if (!link) ::_exit(1);
       write_message(from_child[1], wire::pack(other.address()));
       std::string go;
       if (!read_message(to_child[0], &go)) ::_exit(2);
       for (std::uint64_t number = 0; number < 100; ++number)
-        if (other.all->notify(link, as_notification(number)) != Errc::ok) ::_exit(3);
+        if (other.transport->notify(link, as_notification(number)) != Errc::ok) ::_exit(3);
       write_message(from_child[1], "sent");
       for (;;) ::pause();
     }
     ASSERT_GT(child, 0);
-    std::string theirs, sent_ok;
-    ASSERT_TRUE(read_message(from_child[0], &theirs));
-    const auto link = me.all->connect(*wire::unpack(theirs));
+    std::string child_address, sent_ok;
+    ASSERT_TRUE(read_message(from_child[0], &child_address));
+    const auto link = me.transport->connect(*wire::unpack(child_address));
     ASSERT_TRUE(link);
     me.poll();  // opens the ring
     write_message(to_child[1], "go");
     ASSERT_TRUE(read_message(from_child[0], &sent_ok));
     ::kill(child, SIGKILL);
     ::waitpid(child, nullptr, 0);
-    (void)me.all->arm();  // the next poll checks all local peers, also the dead one
+    (void)me.transport->arm();  // the next poll checks all local peers, also the dead one
     std::size_t notifications_before_down = 0;
     ASSERT_TRUE(wait_for({&me}, [&] {
       if (me.events.down.empty()) notifications_before_down = me.events.notifications.size();
@@ -195,41 +195,41 @@ TEST(ShmTransport, DrainsRingOfDeadPeer) {
 
 TEST(ShmTransport, WakesSenderWhenRingHasSpace) {
   Peer a(1), b(2);
-  const auto link = a.all->connect(b.address());
+  const auto link = a.transport->connect(b.address());
   ASSERT_TRUE(link);
   std::uint64_t sent = 0;
-  while (a.all->notify(link, as_notification(sent)) == Errc::ok) ++sent;
+  while (a.transport->notify(link, as_notification(sent)) == Errc::ok) ++sent;
   EXPECT_EQ(sent, ring::kSlots);
-  ASSERT_TRUE(wait_for({&a}, [&] { return a.all->arm(); }));
-  pollfd descriptor{a.all->fd(), POLLIN, 0};
+  ASSERT_TRUE(wait_for({&a}, [&] { return a.transport->arm(); }));
+  pollfd descriptor{a.transport->fd(), POLLIN, 0};
   EXPECT_EQ(::poll(&descriptor, 1, 20), 0) << "nothing has changed yet";
   b.poll();
   EXPECT_EQ(b.events.notifications.size(), sent);
   EXPECT_EQ(::poll(&descriptor, 1, static_cast<int>(std::chrono::milliseconds(kTimeout).count())), 1);
   a.poll();
-  EXPECT_EQ(a.all->notify(link, as_notification(sent)), Errc::ok);
+  EXPECT_EQ(a.transport->notify(link, as_notification(sent)), Errc::ok);
 
   // arm() must detect space that was freed after would_block.
-  while (a.all->notify(link, as_notification(sent)) == Errc::ok) ++sent;
+  while (a.transport->notify(link, as_notification(sent)) == Errc::ok) ++sent;
   b.poll();
   a.poll();
-  EXPECT_FALSE(a.all->arm());
+  EXPECT_FALSE(a.transport->arm());
 }
 
 TEST(ShmTransport, DataIsVisibleAfterNotification) {
   Peer a(1), b(2);
-  const auto link = a.all->connect(b.address());
+  const auto link = a.transport->connect(b.address());
   ASSERT_TRUE(link);
   std::vector<std::byte> from(300'001), to(300'001);
   fill(from, 5);
-  b.all->add_region(9, {to.data(), to.size(), MemoryKind::host});
+  b.transport->add_region(9, {to.data(), to.size(), MemoryKind::host});
   const std::uint64_t label = 77;
   std::uint64_t token = 0;
   for (const std::size_t size :
        {std::size_t{0}, std::size_t{1}, ring::kBytesMax - 8, ring::kBytesMax - 7, from.size() - 1}) {
     std::ranges::fill(to, std::byte{0});
-    ASSERT_EQ(a.all->put(link, {.size = size, .notification = as_notification(label), .token = ++token},
-                         from.data(), nullptr, 9, to),
+    ASSERT_EQ(a.transport->put(link, {.size = size, .notification = as_notification(label), .token = ++token},
+                               from.data(), nullptr, 9, to),
               Errc::ok);
     ASSERT_TRUE(wait_for({&a, &b}, [&] {
       return !b.events.notifications.empty() && !a.events.completions.empty();
@@ -242,14 +242,14 @@ TEST(ShmTransport, DataIsVisibleAfterNotification) {
     a.events.clear();
     b.events.clear();
   }
-  EXPECT_EQ(a.all->traffic().bytes_sent, b.all->traffic().bytes_received);
+  EXPECT_EQ(a.transport->traffic().bytes_sent, b.transport->traffic().bytes_received);
 }
 
 TEST(ShmTransport, IsolatesCorruptRing) {
   Peer victim(1), friendly(2);
-  const auto link = friendly.all->connect(victim.address());
+  const auto link = friendly.transport->connect(victim.address());
   ASSERT_TRUE(link);
-  Hostile attacker(victim);
+  MaliciousPeer attacker(victim);
   ASSERT_TRUE(attacker.announce());
   const std::uint64_t word = 1;
   attacker.writer().write({.notification_size = 8}, as_notification(word), {});
@@ -261,7 +261,7 @@ TEST(ShmTransport, IsolatesCorruptRing) {
   attacker.layout().slots[1].sequence = 2;  // correct again, but too late
   for (int i = 0; i < 100; ++i) victim.poll();
   EXPECT_EQ(victim.events.notifications.size(), 1u);
-  ASSERT_EQ(friendly.all->notify(link, as_notification(word)), Errc::ok);
+  ASSERT_EQ(friendly.transport->notify(link, as_notification(word)), Errc::ok);
   EXPECT_TRUE(wait_for({&victim}, [&] { return victim.events.notifications.size() == 2; }));
 }
 
@@ -279,8 +279,8 @@ TEST(ShmTransport, RejectsOutOfBoundsMessage) {
         ring::Message{.kind = static_cast<Kind>(999)}}) {
     Peer victim(1);
     std::vector<std::byte> memory(100);
-    victim.all->add_region(5, {memory.data(), memory.size(), MemoryKind::host});
-    Hostile attacker(victim);
+    victim.transport->add_region(5, {memory.data(), memory.size(), MemoryKind::host});
+    MaliciousPeer attacker(victim);
     ASSERT_TRUE(attacker.announce());
     std::vector<std::byte> body(invalid.body_size, std::byte{0xee});
     attacker.writer().write(invalid, {}, body);
@@ -295,7 +295,7 @@ TEST(ShmTransport, RejectsOutOfBoundsMessage) {
 // Writes registry entries that refer to no ring, or to a ring for another fabric.
 TEST(ShmTransport, IgnoresInvalidAnnouncements) {
   Peer victim(1);
-  Hostile other(victim, 666, 99);  // a ring for another fabric
+  MaliciousPeer other(victim, 666, 99);  // a ring for another fabric
   ASSERT_TRUE(other.announce());
   std::mt19937_64 random(5);
   const auto me = static_cast<std::uint64_t>(::getpid());
@@ -307,7 +307,7 @@ TEST(ShmTransport, IgnoresInvalidAnnouncements) {
   }
   EXPECT_EQ(other.reader_status(), ring::ReaderStatus::none);
   EXPECT_TRUE(victim.events.empty());
-  Hostile attacker(victim);
+  MaliciousPeer attacker(victim);
   attacker.layout().header.magic ^= 1;
   ASSERT_TRUE(attacker.announce());
   victim.poll();
@@ -320,12 +320,12 @@ TEST(ShmTransport, IgnoresInvalidAnnouncements) {
 
 TEST(ShmTransport, InvalidReadCountBreaksLink) {
   Peer a(1), b(2);
-  const auto link = a.all->connect(b.address());
+  const auto link = a.transport->connect(b.address());
   ASSERT_TRUE(link);
   std::uint64_t sent = 0;
-  while (a.all->notify(link, as_notification(sent)) == Errc::ok) ++sent;
+  while (a.transport->notify(link, as_notification(sent)) == Errc::ok) ++sent;
   reinterpret_cast<ring::Layout*>(link->endpoint->out_memory.bytes().data())->read_count = ~std::uint64_t{0};
-  EXPECT_EQ(a.all->notify(link, as_notification(sent)), Errc::peer_gone);
+  EXPECT_EQ(a.transport->notify(link, as_notification(sent)), Errc::peer_gone);
   a.poll();
   EXPECT_EQ(a.events.down, std::vector{link->id});
 }
@@ -335,9 +335,9 @@ TEST(ShmTransport, InvalidReadCountBreaksLink) {
 TEST(ShmTransport, ToleratesConcurrentCorruption) {
   Peer victim(1);
   std::vector<std::byte> memory(1000);
-  victim.all->add_region(5, {memory.data(), memory.size(), MemoryKind::host});
+  victim.transport->add_region(5, {memory.data(), memory.size(), MemoryKind::host});
   for (int round = 0; round < 30; ++round) {
-    Hostile attacker(victim, 1000 + static_cast<std::uint64_t>(round));
+    MaliciousPeer attacker(victim, 1000 + static_cast<std::uint64_t>(round));
     ASSERT_TRUE(attacker.announce());
     std::atomic<bool> stop{false};
     std::thread scribbler([&] {

@@ -48,9 +48,9 @@ TEST(OfiShm, RemovesStaleFilesAfterPidReuse) {
   const int count = std::stoi(name.substr(stem.size()));
   // Imitate the files of two killed processes: a complete one, and one that was just created.
   const std::string whole = "/dev/shm/" + stem + std::to_string(count + 1),
-                    begun = "/dev/shm/" + stem + std::to_string(count + 2);
+                    empty_file = "/dev/shm/" + stem + std::to_string(count + 2);
   fs::copy_file("/dev/shm/" + name, whole);
-  std::ofstream(begun).close();
+  std::ofstream(empty_file).close();
   {
     auto second = make_shm(), third = make_shm();
     ASSERT_TRUE(second) << second.error().message;

@@ -5,6 +5,7 @@ The mean of n peers' updates is therefore up to sqrt(n) times smaller than DDP's
 docs/algorithms.md.
 """
 
+import copy
 import math
 from typing import Any, Literal
 
@@ -84,8 +85,9 @@ def _probe_decoupled_decay(kind: type, group: dict[str, Any]) -> bool:
     lr, decay = 0.125, 0.25
     weight = torch.ones(2, 2, device=group["params"][0].device, requires_grad=True)
     weight.grad = torch.zeros_like(weight)
-    options = {key: value for key, value in group.items() if key != "param_names"}
+    options = {key: value for key, value in group.items() if key not in ("params", "param_names")}
     try:
+        options = copy.deepcopy(options)  # a group may hold mutable state, such as a step counter
         with torch.random.fork_rng(devices=[]):
             kind([{**options, "params": [weight], "lr": lr, "weight_decay": decay}], lr=lr).step()
     except Exception as error:

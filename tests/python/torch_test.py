@@ -581,3 +581,21 @@ def test_warns_about_identical_batches(algorithm, identical):
         return sum("identical batches" in str(warning.message) for warning in caught)
 
     assert launch(run, 2) == [identical, 0]
+
+
+def test_lr_scale_preserves_group_state():
+    class CountingOptimizer(torch.optim.Optimizer):
+        def __init__(self, params, lr):
+            super().__init__(params, {"lr": lr, "betas": (0.9, 0.99), "eps": 1e-8, "weight_decay": 0.1})
+
+        def step(self):
+            self.param_groups[0]["step"].add_(1)
+
+    def run():
+        model, steps = mlp(), torch.tensor(7)
+        optimizer = CountingOptimizer([{"params": model.parameters(), "step": steps}], lr=0.1)
+        with join(model, optimizer, "d-psgd"):
+            train(model, optimizer, 1)
+        return steps.item()
+
+    assert launch(run, 2) == [8, 8]

@@ -4,7 +4,7 @@ import contextlib
 import functools
 import hashlib
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from typing import Any
 
 import torch
@@ -40,8 +40,7 @@ class Replica:
 
     def singular_vectors(self) -> set[str]:
         """Returns the buffers of spectral norm. Their signs are arbitrary, so they must not be averaged."""
-        names = self.buffers().keys()
-        return {name for name in names if {name[:-2] + "_u", name[:-2] + "_v"} <= names}
+        return _singular_vectors(self.buffers().keys())
 
     def broadcast_initial_state(self) -> None:
         """Copies rank 0's frozen parameters and buffers. The worker broadcasts the trainable parameters."""
@@ -120,6 +119,14 @@ class Replica:
         self._flat.write()
         return distance
 
+    def average_module(self, module: torch.nn.Module) -> None:
+        """Collective: averages the parameters and buffers of another module in place."""
+        buffers = dict(module.named_buffers())
+        tensors = {**dict(module.named_parameters()), **buffers}
+        with torch.inference_mode(False):
+            for tensor, value in self._combine(tensors, None, _singular_vectors(buffers.keys())):
+                assign(tensor, value)
+
     def _swap(self, replacements: list[tuple[Tensor, Tensor]]) -> list[tuple[Tensor, Tensor]]:
         self._flat.reshard()
         torch.clear_autocast_cache()  # it holds casts of the old values
@@ -140,10 +147,15 @@ class Replica:
         """Returns common values for the buffers and frozen parameters that differ between processes."""
         self._find_modified_frozen()
         tensors = {**self.buffers(), **{name: self._flat.frozen[name] for name in self.unique_frozen}}
+        return list(self._combine(tensors, source, self.singular_vectors()))
+
+    def _combine(
+        self, tensors: dict[str, Tensor], source: int | None, excluded: set[str]
+    ) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yields each differing tensor with its mean, or with the value of peer ``source`` if that is set."""
         names, root = self._compare(tensors, strict=False)
         if source is not None:
             root = self._comm.ranks_by_node[source][0]
-        combined, excluded = [], self.singular_vectors()
         for name in names:
             tensor = tensors[name]
             value = self._fetch(tensor, root)
@@ -153,8 +165,7 @@ class Replica:
                 difference = torch.where(local(tensor) == value, 0, local(tensor) - wide)
                 mean = wide + self._comm.average(shard_like(tensor, difference))
                 value = torch.where(mean.isfinite(), mean, wide).to(value.dtype)
-            combined.append((tensor, value))
-        return combined
+            yield tensor, value
 
     def _compare(self, tensors: dict[str, Tensor], strict: bool) -> tuple[list[str], int]:
         """Returns the names of the tensors whose values differ between processes, and the lowest live rank.
@@ -199,6 +210,10 @@ def assign(tensor: Tensor, value: Tensor) -> None:
             target.copy_(value)
     else:
         tensor.data = value.to(tensor.device)
+
+
+def _singular_vectors(names: Set[str]) -> set[str]:
+    return {name for name in names if {name[:-2] + "_u", name[:-2] + "_v"} <= names}
 
 
 def _digest(tensor: Tensor) -> str:

@@ -276,6 +276,22 @@ class Gossip:
         with self._replica.averaged():
             yield self.model
 
+    def average_module(self, module: nn.Module) -> None:
+        """Collective: averages a copy of the model, such as its EMA, over all peers in place.
+
+        A moving average tracks the local model, so it differs between peers. Call this before evaluating or
+        exporting it, and before ``finish()``. The result equals the moving average of the averaged model.
+
+        Args:
+            module: A module with the same structure on all processes. Integer buffers come from rank 0.
+
+        Raises:
+            ConfigError: The module shares trainable parameters with the joined model.
+        """
+        if any(id(parameter) in self._comm.flat.index for parameter in module.parameters()):
+            raise ConfigError("average_module() is for copies of the model; use averaged_model() instead")
+        self._replica.average_module(module)
+
     def _check_model(self) -> None:
         self._comm.flat.validate()
         self._anchor.check()

@@ -25,7 +25,12 @@ from entry_points import (
     training_arguments,
     validation_loss,
 )
-from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
+from lightning.pytorch.callbacks import (
+    ModelCheckpoint,
+    OnExceptionCheckpoint,
+    StochasticWeightAveraging,
+    WeightAveraging,
+)
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from transformers import Seq2SeqTrainer, Seq2SeqTrainingArguments
 
@@ -259,6 +264,24 @@ def test_trainer_subclass_trains_twice(tmp_path):
     assert_equal(first, second)
     reloaded = Task("t5").network.from_pretrained(tmp_path / "checkpoint-2")
     torch.testing.assert_close(reloaded.state_dict(), first)
+
+
+def test_lightning_weight_averaging(tmp_path):
+    saver = ModelCheckpoint(tmp_path, "checkpoint-{epoch}", save_top_k=-1, auto_insert_metric_name=False)
+    options = {"callbacks": [WeightAveraging(), saver]}
+    job = Job("lightning", tmp_path, CHOCO, epochs=2, save=True, options=options)
+    first, second = run(job)
+    assert_equal(first.weights, second.weights)
+    assert_equal(load_weights(job.checkpoint(1)), first.weights)
+    assert first.validation_losses[-1] == pytest.approx(validation_loss(first.weights), abs=1e-5)
+    assert_equal(run(resumed(job))[1].weights, first.weights)
+
+
+@full
+def test_lightning_stochastic_weight_averaging(tmp_path):
+    options = {"callbacks": [StochasticWeightAveraging(0.01, swa_epoch_start=1)]}
+    first, second = run(Job("lightning", tmp_path, CHOCO, architecture="gpt2", epochs=2, options=options))
+    assert_equal(first.weights, second.weights)
 
 
 FP16_HOOK = DistributedDataParallelKwargs(comm_hook=DDPCommunicationHookType.FP16)

@@ -599,3 +599,23 @@ def test_lr_scale_preserves_group_state():
         return steps.item()
 
     assert launch(run, 2) == [8, 8]
+
+
+def test_average_module_matches_average_of_averaged_models():
+    def run():
+        model = mlp(norm=True)
+        optimizer = sgd(model)
+        actual, expected = (torch.optim.swa_utils.AveragedModel(model) for _ in range(2))
+        with join(model, optimizer, "d-psgd", synchronization={"local_steps": 100}) as gossip:
+            for step in range(4):
+                train(model, optimizer, 1, step)
+                actual.update_parameters(model)
+                with gossip.averaged_model():
+                    expected.update_parameters(model)
+                if step % 2:
+                    gossip.average_module(actual)
+            with raises("use averaged_model()"):
+                gossip.average_module(model)
+        assert_close(actual.state_dict(), expected.state_dict())
+
+    launch(run, 3)

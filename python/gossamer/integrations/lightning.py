@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from lightning.pytorch import Callback, Trainer
+from lightning.pytorch.callbacks import StochasticWeightAveraging, WeightAveraging
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.strategies import DDPStrategy
 
@@ -111,6 +112,7 @@ class GossipStrategy(DDPStrategy):
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Collective: returns the state of the averaged model."""
+        self._average_callback_models()
         with averaged(self._running):
             return super().lightning_module_state_dict()
 
@@ -152,6 +154,19 @@ class GossipStrategy(DDPStrategy):
         self._finish()
         super().teardown()
 
+    def _average_callback_models(self) -> None:
+        """Collective: averages the EMA and SWA models, which would otherwise reflect only the local model."""
+        gossip = self._running
+        if not (gossip and gossip.mixes_models):
+            return
+        trainer: Any = gossip.model.trainer
+        for callback in trainer.callbacks:
+            if (
+                isinstance(callback, WeightAveraging | StochasticWeightAveraging)
+                and callback._average_model is not None
+            ):
+                gossip.average_module(callback._average_model)
+
     def _finish(self) -> None:
         self._validation.close()
         if self.gossip:
@@ -166,6 +181,7 @@ class _RunCallback(Callback):
         self._logged_step = 0
 
     def on_validation_start(self, trainer: Trainer, pl_module: Any) -> None:
+        self._strategy._average_callback_models()
         self._strategy._validation.enter_context(averaged(self._strategy.gossip))
 
     def on_train_batch_end(
@@ -182,6 +198,7 @@ class _RunCallback(Callback):
                 logger.log_metrics(gossip.logger_metrics(), step - 1)
 
     def on_train_end(self, trainer: Trainer, pl_module: Any) -> None:
+        self._strategy._average_callback_models()
         self._strategy._finish()
 
     def on_exception(self, trainer: Trainer, pl_module: Any, exception: BaseException) -> None:

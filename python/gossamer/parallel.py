@@ -76,6 +76,15 @@ class GossipDataParallel(nn.Module):
             args, kwargs = tree_map_only(torch.Tensor, lambda tensor: tensor.to(device), (args, kwargs))
         return self.module(*args, **kwargs)
 
+    @property
+    def require_backward_grad_sync(self) -> bool:
+        """Whether ``backward()`` reduces gradients. Assigning it is an alternative to ``no_sync()``."""
+        return self.gossip._hooks.sync
+
+    @require_backward_grad_sync.setter
+    def require_backward_grad_sync(self, value: bool) -> None:
+        self.gossip._hooks.sync = value
+
     def no_sync(self) -> AbstractContextManager[None]:
         """Suspends gradient reduction. See ``Gossip.no_sync()``."""
         return self.gossip.no_sync()

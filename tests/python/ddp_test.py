@@ -196,6 +196,19 @@ def test_reentrant_checkpointing(settings):
     compare_with_ddp(script, **settings)
 
 
+def test_require_backward_grad_sync():
+    def script(wrap):
+        model, gradients = wrap(mlp()), []
+        for step in range(3):
+            model.require_backward_grad_sync = step == 2
+            loss_of(model, step).backward()
+            gradients.append(model.module[0].weight.grad.clone())
+        sgd(model).step()
+        return model, gradients
+
+    compare_with_ddp(script)
+
+
 def test_two_optimizers():
     def script(wrap):
         model = wrap(mlp(seed=rank()))

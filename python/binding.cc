@@ -163,6 +163,14 @@ class PythonState final : public TrainingState {
   std::map<std::string, std::span<const std::byte>> loading_;
 };
 
+// Whether Session::gradient() returns the mean of the current gradients, keeps no state and tolerates
+// overflow. all-gather does not qualify, because it applies momentum and error feedback even without a codec.
+bool averages_gradients(const RunConfig& config) {
+  return find_algorithm(config.algorithm)->exchanges == Exchanges::gradient &&
+         config.algorithm != "all-gather" && config.overlap != Overlap::delayed &&
+         (config.compression.codec == CodecId::none || config.algorithm == "all-reduce");
+}
+
 // The arguments for joining. Python chooses the layout after configure() has resolved the config.
 struct Options : ScriptOptions {
   Layout layout;
@@ -336,10 +344,7 @@ void bind_options(nb::module_& module) {
            [](Options& options, std::size_t size) { options.node.value().parameters = size; })
       .def("reduces_exactly", [](Options& options) {
         const RunConfig& config = options.configure();
-        // all-gather applies momentum and error feedback even without a codec.
-        return find_algorithm(config.algorithm)->exchanges == Exchanges::gradient &&
-               config.algorithm != "all-gather" && config.compression.codec == CodecId::none &&
-               config.overlap != Overlap::delayed;
+        return averages_gradients(config) && config.compression.codec == CodecId::none;
       });
 }
 
@@ -361,6 +366,7 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("asynchronous", [](Self self) { return self.algorithm().asynchronous; })
       .def_prop_ro("requires_plain_sgd", [](Self self) { return self.algorithm().own_momentum; })
       .def_prop_ro("exchanges_gradients", [](Self self) { return self.session().exchanges_gradients(); })
+      .def_prop_ro("averages_gradients", [](Self self) { return averages_gradients(self.config()); })
       .def_prop_ro("needs_gradients", [](Self self) { return self.session().needs_gradients(); })
       .def_prop_ro("steps", [](Self self) { return self.worker().steps(); })
       .def_prop_ro("exchanged", [](Self self) { return self.session().exchanged(); })

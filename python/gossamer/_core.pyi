@@ -96,6 +96,7 @@ class Worker:
     asynchronous: bool
     requires_plain_sgd: bool
     exchanges_gradients: bool
+    averages_gradients: bool
     needs_gradients: bool
     steps: int
     exchanged: bool

@@ -193,13 +193,14 @@ class StepHooks:
         self._comm, self._flat = comm, comm.flat
         self._optimizers, self._reducer, self._lr_scale = optimizers, reducer, lr_scale
         self._accumulation_steps = accumulation_steps
-        self._check_overflow = check_overflow and not reducer.is_exact
+        self._check_overflow = check_overflow and not comm.peer.worker.averages_gradients
         self._before_update, self._end_step = before_update, end_step
         self._first_backward = True
         self._backward_passes = 0  # since the last optimizer step
         self._reduced = False  # Reducer.reduce() has seen the current gradients
         self._exchanged = False  # Reducer.exchange_for_step() has run in this step
         self._just_ended = False  # there was no backward pass since the last step ended
+        self._unchecked: set[int] = set()  # gradients not yet checked for overflow
         self._stepped: set[Optimizer] = set()
         # Optimizers whose overflowed step was already counted. None stands for one that is not yet known.
         self._overflowed: dict[Optimizer | None, RemovableHandle] = {}
@@ -233,8 +234,10 @@ class StepHooks:
         if self._reduced:
             self._reducer.reduce()
         self.batch_check.end_backward()
+        self._unchecked |= indices
         if self._reduced and self._check_overflow:
-            self._count_overflowed_steps(indices)
+            self._count_overflowed_steps(self._unchecked)
+            self._unchecked.clear()
 
     def _count_overflowed_steps(self, indices: set[int]) -> None:
         finite = _are_finite([self._flat.parameters[index].grad for index in indices], self._flat.device)

@@ -33,8 +33,7 @@ class Reducer:
                 f"overlap='layerwise' sends gradients during backward, but {worker.algorithm} exchanges "
                 "parameters; use overlap='delayed'"
             )
-        self.is_exact = comm.header is not None
-        self.exchanges_in_backward = self.is_exact or bool(self._buckets)
+        self.exchanges_in_backward = worker.averages_gradients or bool(self._buckets)
         self.exchanges_in_step = worker.needs_gradients and not self.exchanges_in_backward
         self._node = comm.node if comm.node and not comm.node.reduces_gradients else None
         self._is_root = worker.rank == 0 if self._flat.sharded else comm.rank == 0

@@ -261,7 +261,7 @@ class Gossip:
         Use it to evaluate or export the model during training. Floating-point buffers are averaged, and
         other buffers come from rank 0. Under all-reduce, all buffers come from rank 0. Except with FSDP2, a
         ``state_dict()`` taken inside the block keeps the averaged values afterwards. Nested blocks and blocks
-        after ``finish()`` do nothing.
+        after ``finish()`` do nothing. Changes to an averaged copy are discarded at the end of the block.
 
         Yields:
             The joined model.

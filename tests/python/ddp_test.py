@@ -66,7 +66,9 @@ def test_optimizers(name):
     compare_with_ddp(script)
 
 
-@overlaps
+@pytest.mark.parametrize(
+    "settings", [{}, LAYERWISE, {"compression": "fp16", "atol": 1e-3}], ids=["blocking", "layerwise", "fp16"]
+)
 @pytest.mark.parametrize("no_sync", [False, True])
 @pytest.mark.parametrize("fused", [False, True])
 def test_scaler_accumulation_and_clipping(settings, no_sync, fused):

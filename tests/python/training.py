@@ -1,6 +1,7 @@
 """Small models and training loops for the tests. Peers are forks of the test process, so they start quickly."""
 
 import contextlib
+import gc
 import os
 
 import pytest
@@ -10,6 +11,7 @@ from torch import nn
 import gossamer
 
 torch.set_num_threads(1)
+gc.freeze()  # otherwise every fork copies and scans the objects that importing PyTorch created
 
 
 @contextlib.contextmanager

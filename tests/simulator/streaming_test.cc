@@ -46,7 +46,7 @@ TEST(Streaming, BlockCodecsAreBitwiseIdentical) {
   for (const CodecId codec :
        {CodecId::qsgd, CodecId::terngrad, CodecId::natural, CodecId::sign, CodecId::int4})
     for (const Scope scope : {Scope::tensor, Scope::model}) {
-      SCOPED_TRACE(codec_name(codec));
+      SCOPED_TRACE(static_cast<int>(codec));
       RunConfig run = small_run("choco-sgd", "ring", 3, 3);
       run.trainer.task.dimension = 2500;
       run.trainer.task.tensors = 3;

@@ -7,6 +7,7 @@
 #include <cstring>
 #include <set>
 
+#include "gossip/algorithms.h"
 #include "kernels/codes.h"
 
 namespace gossamer {
@@ -161,7 +162,11 @@ class ResumeSearch {
     if (replicas.empty()) return std::nullopt;
     const Manifest& newest = manifests.front();
     ResumePoint point{.manifest = newest, .same_config = same_config(newest)};
-    GOSSAMER_TRY_ASSIGN(point.file, obtain_file(replicas));
+    // Peers that average gradients stay identical only if they start with the same optimizer state.
+    const Algorithm* const saved = find_algorithm(newest.algorithm);
+    const bool states_agree = saved && saved->exchanges == Exchanges::gradient && !newest.elastic;
+    const std::size_t candidates = session_.exchanges_gradients() && !states_agree ? 1 : replicas.size();
+    GOSSAMER_TRY_ASSIGN(point.file, obtain_file(std::span(replicas).first(candidates)));
     point.state = point.file.state();
     for (StateTensor& tensor : point.state.tensors) {
       const auto* const format = std::ranges::find(kFloatFormats, tensor.dtype, &FloatFormat::dtype);
@@ -225,7 +230,7 @@ class ResumeSearch {
 
   // Returns the file that provides the state that is not averaged: preferably this rank's own, then any
   // readable one, and otherwise one that another peer sends.
-  Result<StateFile> obtain_file(std::vector<SavedReplica>& replicas) {
+  Result<StateFile> obtain_file(std::span<SavedReplica> replicas) {
     std::size_t preferred = session_.rank();
     for (std::size_t i = 0; i < replicas.size(); ++i)
       if (replicas[i].entry.peer == session_.rank()) preferred = i;

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ._communicator import Communicator
 from ._node import Node, has_process_group
-from ._tensors import local
+from ._tensors import checksum, local
 from .errors import ConfigError
 
 # Maps the module in which a framework calls the optimizer to the class that supports that framework.
@@ -61,6 +61,27 @@ def reject_ddp_wrappers(model: torch.nn.Module, node: Node | None) -> None:
                 "the model is also wrapped in DistributedDataParallel; remove the wrapper, or restrict it "
                 "to one node and pass its process group to join(node_group=...); if Trainer, Accelerate or "
                 "Lightning added it, use gossamer.integrations instead of join()"
+            )
+
+
+class ManualUpdateCheck:
+    """Rejects a loop that updates the weights without an optimizer, because it would never communicate."""
+
+    _MAX_VERSIONS = 4  # methods such as SAM perturb the weights before their first step
+
+    def __init__(self) -> None:
+        self._parameter: Tensor | None = None
+        self._checksums: set[int] = set()
+
+    def observe(self, parameter: Tensor) -> None:
+        """Takes a parameter that has a gradient. Call it after each backward pass until an optimizer steps."""
+        if self._parameter is None:
+            self._parameter = parameter
+        self._checksums.add(checksum(self._parameter))
+        if len(self._checksums) > self._MAX_VERSIONS:
+            raise ConfigError(
+                "the weights change without optimizer.step(), so the peers would never communicate; pass a "
+                "torch.optim.Optimizer of the model's own parameters to attach(), or use plain all-reduce"
             )
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import gc
 import inspect
 import math
 import zlib
@@ -15,7 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.hooks import RemovableHandle
 
 from ._communicator import Communicator
-from ._diagnostics import IdenticalBatchCheck, reject_ddp_wrappers
+from ._diagnostics import IdenticalBatchCheck, ManualUpdateCheck, reject_ddp_wrappers
 from ._lr_scale import LrScale
 from ._parameters import FlatParameters
 from ._reducer import Reducer
@@ -44,6 +45,8 @@ class OptimizerSet:
     Attributes:
         attached: All known optimizers.
         idle: Those that a training step does not wait for, because they missed an earlier one.
+        stepped: Those that have stepped in the current training step.
+        expected: Restored optimizers that are not attached yet, by name, and whether each has stepped.
         on_attach: Called after an optimizer was added.
     """
 
@@ -51,12 +54,16 @@ class OptimizerSet:
         self._comm, self._index = comm, comm.flat.index
         self.attached: list[Optimizer] = []
         self.idle: set[Optimizer] = set()
+        self.stepped: set[Optimizer] = set()
+        self.expected: dict[str, bool] = {}
         self.on_attach: Callable[[], None] = lambda: None
 
     def attach(self, optimizer: Optimizer) -> None:
         if optimizer not in self.attached:
             self.validate(optimizer)
             self.attached.append(optimizer)
+            if self._key(optimizer) not in self.expected:  # the script now uses other optimizers
+                self.expected.clear()
             self.on_attach()
 
     def discover(self, optimizer: Optimizer) -> None:
@@ -65,6 +72,19 @@ class OptimizerSet:
         self.attached = [other for other in self.attached if self._key(other) != self._key(optimizer)]
         self.idle = {*self.idle.intersection(self.attached), optimizer}
         self.attach(optimizer)
+
+    def find_unattached(self) -> list[tuple[str, Optimizer]]:
+        """Returns the names and instances of the process's other optimizers."""
+        return [
+            (self._key(value), value)
+            for value in gc.get_objects()
+            if issubclass(type(value), Optimizer)
+            and "param_groups" in vars(value)
+            and value not in self.attached
+        ]
+
+    def all_stepped(self) -> bool:
+        return self.stepped | self.idle >= set(self.attached) and all(self.expected.values())
 
     def validate(self, optimizer: Optimizer) -> None:
         worker = self._comm.peer.worker
@@ -174,6 +194,8 @@ class StepHooks:
 
     Attributes:
         sync: False inside ``no_sync()``.
+        wrapper_called: Whether ``GossipDataParallel`` ran a forward pass in this step, or None if it never
+            has. As with DDP, a backward pass that bypasses the wrapper does not communicate.
     """
 
     def __init__(
@@ -189,6 +211,8 @@ class StepHooks:
         end_step: Callable[[], None],
     ) -> None:
         self.sync = True
+        self.wrapper_called: bool | None = None
+        self._update_check = ManualUpdateCheck()
         self.batch_check = IdenticalBatchCheck(comm)
         self._comm, self._flat = comm, comm.flat
         self._optimizers, self._reducer, self._lr_scale = optimizers, reducer, lr_scale
@@ -201,7 +225,6 @@ class StepHooks:
         self._exchanged = False  # Reducer.exchange_for_step() has run in this step
         self._just_ended = False  # there was no backward pass since the last step ended
         self._unchecked: set[int] = set()  # gradients not yet checked for overflow
-        self._stepped: set[Optimizer] = set()
         # Optimizers whose overflowed step was already counted. None stands for one that is not yet known.
         self._overflowed: dict[Optimizer | None, RemovableHandle] = {}
         cleanup = comm.peer.cleanup
@@ -212,10 +235,14 @@ class StepHooks:
         cleanup.callback(lr_scale.restore)
         cleanup.callback(reducer.release)
 
+    def _bypassed_wrapper(self) -> bool:
+        return self.wrapper_called is False and self._reducer.exchanges_in_backward
+
     def _should_sync(self) -> bool:
         wrappers = self._comm.node.wrappers if self._comm.node else ()
         return (
             self.sync
+            and not self._bypassed_wrapper()
             and (self._backward_passes + 1) % self._accumulation_steps == 0
             and all(wrapper.require_backward_grad_sync for wrapper in wrappers)
         )
@@ -229,10 +256,11 @@ class StepHooks:
 
     def _on_backward_end(self, indices: set[int]) -> None:
         self._reduced = self._should_sync()
-        self._backward_passes += 1
+        self._backward_passes += not self._bypassed_wrapper()
         self._just_ended = False
-        if self._reduced:
-            self._reducer.reduce()
+        self._reducer.end_backward(self._reduced)
+        if indices and not self._optimizers.attached and not self._reducer.exchanges_in_backward:
+            self._update_check.observe(self._flat.parameters[max(indices)])
         self.batch_check.end_backward()
         self._unchecked |= indices
         if self._reduced and self._check_overflow:
@@ -254,7 +282,7 @@ class StepHooks:
         owners: dict[Optimizer | None, set[int]] = {
             optimizer: indices.intersection(self._optimizers.indices(optimizer))
             for optimizer in self._optimizers.attached
-            if optimizer not in self._stepped and optimizer not in self._optimizers.idle
+            if optimizer not in self._optimizers.stepped and optimizer not in self._optimizers.idle
         }
         if not overflowed:
             self._forget_overflow(None)
@@ -314,8 +342,8 @@ class StepHooks:
 
     def _prepare_update(self, optimizer: Optimizer) -> None:
         if not self._already_counted(optimizer):
-            if optimizer in self._stepped:
-                self._optimizers.idle = set(self._optimizers.attached) - self._stepped
+            if optimizer in self._optimizers.stepped:
+                self._optimizers.idle = set(self._optimizers.attached) - self._optimizers.stepped
                 self._finish_step()
                 self._just_ended = False
             if not self._reduced:  # gradients were assigned by hand or computed under no_sync()
@@ -355,12 +383,15 @@ class StepHooks:
 
     def _count_step(self, optimizer: Optimizer | None) -> None:
         if optimizer is not None:
-            self._stepped.add(optimizer)
-        if self._stepped | self._optimizers.idle >= set(self._optimizers.attached):
+            self._optimizers.stepped.add(optimizer)
+        if self._optimizers.all_stepped():
             self._finish_step()
 
     def _finish_step(self) -> None:
-        self._stepped.clear()
+        self._optimizers.stepped.clear()
+        self._optimizers.expected.clear()
+        if self.wrapper_called:
+            self.wrapper_called = False
         self._reduced = self._exchanged = False
         self._just_ended = True
         self._end_step()

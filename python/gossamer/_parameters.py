@@ -1,5 +1,6 @@
 """Maps a model's trainable parameters to the flat float32 vector that the runtime exchanges."""
 
+import collections
 import itertools
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -7,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ._tensors import CHUNK_SIZE, clean_name, is_sharded, local
+from ._tensors import CHUNK_SIZE, clean_name, is_sharded, local, storage_users
 from .errors import ConfigError
 
 
@@ -20,6 +21,11 @@ def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
     found = {clean_name(name): value for name, value in model.named_parameters() if value.requires_grad}
     if not found:
         raise ConfigError("the model has no trainable parameters; set requires_grad before joining")
+    if ignored := getattr(model, "_ddp_params_and_buffers_to_ignore", None):
+        raise ConfigError(
+            f"{min(ignored)} is excluded from DDP, but all parameters and buffers of a joined model are "
+            "synchronized; move it to a separate module with its own optimizer"
+        )
     for name, parameter in found.items():
         if nn.parameter.is_lazy(parameter) or parameter.is_meta:
             raise ConfigError(
@@ -38,9 +44,10 @@ def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
 class FlatParameters:
     """The trainable parameters as one vector.
 
-    Float32 parameters are moved into the vector, so exchanging them needs no copy. 16-bit parameters and
-    FSDP2 shards keep their own memory and are copied by ``read()`` and ``write()``. For 16-bit parameters the
-    vector keeps the rounding error, so that small mixing corrections accumulate instead of vanishing.
+    Float32 parameters are moved into the vector, so exchanging them needs no copy. 16-bit parameters, FSDP2
+    shards and parameters that share memory with other tensors stay where they are, and are copied by
+    ``read()`` and ``write()``. For 16-bit parameters the vector keeps the rounding error, so that small
+    mixing corrections accumulate instead of vanishing.
 
     Args:
         model: The model, which is not modified until ``bind()``.
@@ -63,7 +70,9 @@ class FlatParameters:
         self.data = self.new_vector()
         self.views = self.split(self.data)
         self.low_precision = [i for i, f in enumerate(self._formats) if f.dtype != torch.float32]
-        self._copied = set(range(len(self.names)) if self.sharded else self.low_precision)
+        self._copied = set(
+            range(len(self.names)) if self.sharded else [*self.low_precision, *self._find_aliased()]
+        )
         self._slots = list(self._find_slots())
 
     def new_vector(self) -> Tensor:
@@ -78,10 +87,7 @@ class FlatParameters:
         Passing through DLPack gives each tensor its own storage object. With ordinary views, safetensors and
         Accelerate would treat all parameters as tied, and saving one would write the whole vector.
         """
-        return [
-            torch.from_dlpack(vector[start:end]).as_strided(meta.shape, meta.stride())
-            for meta, (start, end) in zip(self._formats, itertools.pairwise(self.offsets), strict=True)
-        ]
+        return [self._view(vector, index) for index in range(len(self.parameters))]
 
     def layout(self) -> list[tuple[str, tuple[int, ...]]]:
         """Returns the names and shapes of the vector's non-empty tensors."""
@@ -116,7 +122,12 @@ class FlatParameters:
                 )
         if self.sharded:
             return
+        base = self.data.data_ptr()
         for index, (parameter, view) in enumerate(zip(self.parameters, self.views, strict=True)):
+            if view.data_ptr() != base + view.element_size() * self.offsets[index] and view.numel():
+                # share_memory() has moved the storage out of the vector.
+                view = self.views[index] = self._view(self.data, index).copy_(view)
+                self._copied.add(index)
             if parameter.data_ptr() == view.data_ptr():
                 continue
             expected = self._formats[index].dtype, view.device, view.shape
@@ -150,6 +161,20 @@ class FlatParameters:
         if self.sharded:
             reshard(self.model)
 
+    def _view(self, vector: Tensor, index: int) -> Tensor:
+        meta, part = self._formats[index], vector[self.offsets[index] : self.offsets[index + 1]]
+        # Taking `data` drops the base tensor, which would count as a second user of the storage.
+        return torch.from_dlpack(part).as_strided(meta.shape, meta.stride()).data
+
+    def _find_aliased(self) -> Iterator[int]:
+        """Yields the parameters whose aliases would stop following them if they moved into the vector."""
+        addresses = collections.Counter(parameter.data_ptr() for parameter in self.parameters)
+        for index, parameter in enumerate(self.parameters):
+            # Storage that is not resizable belongs to a mapped file or to the vector of an earlier run.
+            has_views = parameter.untyped_storage().resizable() and storage_users(parameter) > 1
+            if has_views or addresses[parameter.data_ptr()] > 1:
+                yield index
+
     def _find_slots(self) -> Iterator[tuple[Any, str, object, str]]:
         """Yields where each parameter and submodule is registered, to detect replacements cheaply."""
         if self.sharded:  # FSDP2 swaps parameters during every forward pass
@@ -166,6 +191,9 @@ class FlatParameters:
                 f"'{changed}' was replaced after the model joined, so it is not exchanged; call "
                 "load_state_dict() without assign=True, or finish building the model before joining"
             )
+        for name, parameter in self.model.named_parameters():
+            if clean_name(name) in self.frozen:
+                self.frozen[clean_name(name)] = parameter
         self._slots = list(self._find_slots())
 
 

@@ -8,15 +8,19 @@ import torch
 from torch import Tensor
 
 from ._communicator import Communicator
-from ._tensors import local, shard_like
+from ._tensors import local, shard_like, storage_users
 from .errors import ConfigError
+
+# Stands in for zeros in a sparse gradient, so that their rows survive the reduction in dense form. SparseAdam
+# updates a row whose gradient is zero, but not a missing row.
+_EXPLICIT_ZERO = 2.0**-100
 
 
 class Reducer:
     """Collects gradients in a flat vector and passes it to the node group and the algorithm.
 
-    Float32 gradients alias the vector, as with DDP's ``gradient_as_bucket_view=True``. Algorithms that only
-    mix models never allocate it.
+    Float32 gradients alias the vector, which is reused unless the script still holds an earlier gradient.
+    Algorithms that only mix models never allocate it.
 
     Attributes:
         exchanges_in_backward: The algorithm runs at the end of each synchronized backward pass.
@@ -41,6 +45,7 @@ class Reducer:
         self._views = self._flat.split(self._vector) if self._vector.numel() else []
         starts = [start for start, _ in self._buckets]
         self._bucket_of = [bisect.bisect_right(starts, offset) - 1 for offset in self._flat.offsets[:-1]]
+        self._collecting = False
         self._reset()
 
     def _reset(self) -> None:
@@ -66,6 +71,11 @@ class Reducer:
             # All peers send in the same order. Bucket 0 holds the header, which is known only at the end.
             while self._next_bucket > 0 and not self._waiting[self._next_bucket]:
                 self._send_bucket()
+
+    def end_backward(self, sync: bool) -> None:
+        if sync:
+            self.reduce()
+        self._collecting = False
 
     def reduce(self) -> None:
         """Completes the reductions that belong to a backward pass."""
@@ -109,13 +119,30 @@ class Reducer:
         self._comm.send_bucket(self._vector, self._next_bucket, *self._buckets[self._next_bucket])
         self._next_bucket -= 1
 
+    def _holds_discarded_gradient(self) -> bool:
+        """Whether the script refers to a part of the vector that is no longer a parameter's ``grad``."""
+        for parameter, view in zip(self._flat.parameters, self._views, strict=True):
+            gradient = parameter.grad
+            if storage_users(view) > 1 and (
+                gradient is None or gradient.is_sparse or local(gradient).data_ptr() != view.data_ptr()
+            ):
+                return True
+        return False
+
     def _collect(self, index: int) -> None:
+        if not self._collecting and self._holds_discarded_gradient():
+            self._vector = self._flat.new_vector()
+            self._views = self._flat.split(self._vector)
+        self._collecting = True
         parameter, view = self._flat.parameters[index], self._views[index]
         gradient = parameter.grad
         if gradient is None:
             view.zero_()
         elif gradient.is_sparse:
-            view.zero_().add_(gradient.detach().float())
+            rows = gradient.detach().to(torch.float32, copy=True).coalesce()
+            if self._header:
+                rows.values().masked_fill_(rows.values() == 0, _EXPLICIT_ZERO)
+            view.zero_().add_(rows)
         elif local(gradient).data_ptr() != view.data_ptr():
             view.copy_(local(gradient))
             if gradient.dtype == view.dtype and not gradient.requires_grad:
@@ -129,6 +156,7 @@ class Reducer:
                 self._collect(index)
             gradient = parameter.grad
             usage.append((False, False) if gradient is None else (not gradient.is_sparse, gradient.is_sparse))
+        self._collecting = False
         return self._vector.new_tensor(usage)
 
     def _exchange(self, usage: Tensor, lr: float) -> Tensor:

@@ -1,5 +1,6 @@
 """Operations on the whole model: the initial broadcast, averaging, and tracking loaded weights."""
 
+import collections
 import contextlib
 import functools
 import hashlib
@@ -8,7 +9,7 @@ from collections.abc import Callable, Iterator, Set
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from ._communicator import Communicator
 from ._tensors import as_bytes, checksum, clean_name, is_dense, is_sharded, local, shard_like
@@ -55,6 +56,8 @@ class Replica:
     def omitted_parameters(self) -> set[str]:
         """Returns the frozen parameters that files leave out: an unmodified base model, as with LoRA."""
         self._find_modified_frozen()
+        if self._comm.world_size == 1 and not any(hasattr(m, "peft_config") for m in self._model.modules()):
+            return set()  # only a comparison between processes reveals a random initialization
         omitted = self._flat.frozen.keys() - self.unique_frozen
         size = sum(self._flat.frozen[name].numel() for name in omitted)
         return omitted if size > sum(parameter.numel() for parameter in self._flat.parameters) else set()
@@ -86,12 +89,21 @@ class Replica:
                 self._comm.combine_models(vector, source)
                 views = self._flat.split(vector)
                 swapped += [(p, v.to(p.dtype)) for p, v in zip(self._flat.parameters, views, strict=True)]
+        originals = [(value.dtype, value.shape, _version(value)) for _, value in swapped]
         self._swapped = self._swap(swapped)
         try:
             yield
         finally:
-            self._swap(self._swapped)
-            self._swapped = None
+            swapped, self._swapped = self._swap(self._swapped), None
+        modified = [
+            (tensor, value)
+            for (tensor, value), (dtype, shape, version) in zip(swapped, originals, strict=True)
+            if (value.dtype, value.shape) == (dtype, shape) and _version(value) != version
+        ]
+        # If only buffers changed, they are statistics of the averaged model and do not fit the local one.
+        if any(isinstance(tensor, nn.Parameter) for tensor, _ in modified):
+            for tensor, value in modified:
+                assign(tensor, value)
 
     @contextlib.contextmanager
     def unaveraged(self) -> Iterator[None]:
@@ -216,6 +228,11 @@ def _singular_vectors(names: Set[str]) -> set[str]:
     return {name for name in names if {name[:-2] + "_u", name[:-2] + "_v"} <= names}
 
 
+def _version(tensor: Tensor) -> int | None:
+    """Returns a value that changes with a dense tensor's contents."""
+    return checksum(tensor) if is_dense(tensor) else None
+
+
 def _digest(tensor: Tensor) -> str:
     parts = [tensor]
     if not is_dense(tensor):
@@ -234,35 +251,59 @@ class Anchor:
     def __init__(self, comm: Communicator) -> None:
         self._comm, self._flat = comm, comm.flat
         self._checksum: int | None = None  # of the weights that the state belongs to, until they are trained
-        self._suspect = False
-        for module in self._flat.model.modules():
+        self._verify = False
+        # Since the last check: how often each module was loaded, and the checksum before the first load.
+        self._loads: collections.Counter[nn.Module] = collections.Counter()
+        self._before_loads: int | None = None
+        # One load_state_dict() call visits a shared module once per name.
+        self._visits = collections.Counter(
+            m for _, m in self._flat.model.named_modules(remove_duplicate=False)
+        )
+        for module in self._visits:
             trainable = any(parameter.requires_grad for parameter in module.parameters(recurse=False))
             if comm.mixes_models and trainable and not isinstance(module, torch.jit.ScriptModule):
+                count = LocalHook(functools.partial(self._loads.update, [module]))
+                comm.peer.cleanup.enter_context(module.register_load_state_dict_post_hook(count))
                 comm.peer.cleanup.enter_context(
-                    module.register_load_state_dict_post_hook(LocalHook(self._loaded))
+                    module.register_load_state_dict_pre_hook(LocalHook(self._loading))
                 )
 
-    def _loaded(self) -> None:
-        self._suspect = True
+    def _loading(self) -> None:
+        if not self._loads and self._before_loads is None:
+            self._before_loads = self._current_checksum()
 
     def mark(self, *, verify: bool = False) -> None:
         """Records that the state fits the weights. With ``verify``, the next check compares them again."""
         if self._comm.mixes_models:
-            self._checksum, self._suspect = self._current_checksum(), verify
+            self.clear()
+            self._checksum, self._verify = self._current_checksum(), verify
+
+    def forget_undone_loads(self) -> None:
+        """Ignores weights that were loaded only temporarily, which one rank may do alone to evaluate them."""
+        reloaded = any(count > self._visits[module] for module, count in self._loads.items())
+        if reloaded and self._before_loads == self._current_checksum():
+            self._loads.clear()
+            self._before_loads = None
 
     def check(self) -> None:
         """Re-anchors if the weights were replaced. Collective, but only after weights were loaded."""
-        if self._suspect:
+        self.forget_undone_loads()
+        if self._verify or self._loads:
             changed = self._checksum != self._current_checksum()
             if any(self._comm.all_gather(changed).values()):
                 self.reset()
-        self._checksum, self._suspect = None, False
+        self.clear()
 
     def reset(self) -> None:
         self._flat.bind()
         with self._comm.updating_model() as worker:
             worker.reanchor()
-        self._checksum, self._suspect = None, False
+        self.clear()
+
+    def clear(self) -> None:
+        self._checksum = self._before_loads = None
+        self._verify = False
+        self._loads.clear()
 
     def _current_checksum(self) -> int:
         return hash(tuple(map(checksum, self._flat.parameters)))

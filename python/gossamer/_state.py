@@ -1,7 +1,9 @@
 """Collects and restores a process's training state. The C++ worker owns the checkpoint files and protocol."""
 
+import copy
 import json
 import warnings
+import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
@@ -56,6 +58,10 @@ class TrainingState:
         self._objects: dict[str, Stateful] = {}
         self._pending_objects: dict[str, Any] = {}
         self._pending_optimizers: dict[str, Any] = {}
+        # Optimizers that have received their saved hyperparameters in this step, and those values.
+        self._restored_groups: weakref.WeakKeyDictionary[Optimizer, Any] = weakref.WeakKeyDictionary()
+        # Unattached optimizers whose hyperparameters the script may have changed since they were restored.
+        self._preloaded: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._lagging: set[str] = set()
         optimizers.on_attach = self._load_pending
 
@@ -68,9 +74,13 @@ class TrainingState:
             encode(value.state_dict(), name, {})  # fail now rather than at the first checkpoint
         self._objects.update(objects)
         self._load_pending()
-        self.advance_schedulers(self._comm.peer.worker.steps)
+        self._advance_schedulers(self._comm.peer.worker.steps)
 
-    def advance_schedulers(self, step: int) -> None:
+    def end_step(self) -> None:
+        self._restored_groups.clear()
+        self._advance_schedulers(self._comm.peer.worker.steps - 1)  # the script steps them once more
+
+    def _advance_schedulers(self, step: int) -> None:
         """Brings per-step schedulers up to date after rejoining, as the run continued during the transfer."""
         for name in self._lagging & self._objects.keys():
             self._lagging.remove(name)
@@ -95,6 +105,7 @@ class TrainingState:
             "omitted": {name: self._replica.frozen_checksums.get(name) for name in sorted(omitted)},
             "modules": {name: module.get_extra_state() for name, module in self._stateful_modules().items()},
             "optimizers": {**self._pending_optimizers, **optimizers},
+            "stepped": [k for k, v in self._optimizers.by_name().items() if v in self._optimizers.stepped],
             "objects": {**self._pending_objects, **{k: v.state_dict() for k, v in self._objects.items()}},
             "per_step": [
                 k for k, v in self._objects.items() if getattr(v, "last_epoch", None) == self._comm.steps > 0
@@ -139,6 +150,15 @@ class TrainingState:
         for name, module in self._stateful_modules().items():
             module.set_extra_state(state["modules"][name])
         self._pending_optimizers, self._pending_objects = dict(state["optimizers"]), dict(state["objects"])
+        if source == StateSource.EXACT:
+            self._optimizers.expected = {
+                name: name in state["stepped"]
+                for name, saved in state["optimizers"].items()
+                if not saved["idle"]
+            }
+            if self._optimizers.by_name().keys() - state["optimizers"].keys():
+                self._optimizers.expected.clear()
+        self._preload_hyperparameters()
         self._load_pending()
         missing = self._objects.keys() - state["objects"].keys()
         if state["optimizers"]:
@@ -200,15 +220,53 @@ class TrainingState:
                 stacklevel=2,
             )
 
+    def _preload_hyperparameters(self) -> None:
+        """Restores the learning rates of existing optimizers that will only be attached at their first step.
+
+        Restoring them at that step would overwrite a rate that the script has set for it.
+        """
+        self._preloaded.clear()
+        if missing := self._pending_optimizers.keys() - self._optimizers.by_name().keys():
+            for name, optimizer in self._optimizers.find_unattached():
+                if name in missing:
+                    self._restore_groups(optimizer, self._pending_optimizers[name]["param_groups"])
+                    self._preloaded.add(optimizer)
+
+    def _restore_groups(self, optimizer: Optimizer, groups: list[dict[str, Any]]) -> None:
+        self._restored_groups[optimizer] = groups
+        for group, saved in zip(optimizer.param_groups, groups, strict=False):
+            group.update(copy.deepcopy(saved), params=group["params"])
+
+    def _load_optimizer(self, name: str, optimizer: Optimizer, state: dict[str, Any]) -> None:
+        in_first_step = optimizer in self._optimizers.idle
+        if state.pop("idle"):
+            self._optimizers.idle.add(optimizer)
+        if self._optimizers.expected.pop(name, False):
+            self._optimizers.stepped.add(optimizer)
+        self._restored_groups[optimizer] = state["param_groups"]
+        if optimizer in self._preloaded:
+            state["param_groups"] = optimizer.state_dict()["param_groups"]
+        elif in_first_step and any(
+            "initial_lr" not in saved and saved.get("lr") != group.get("lr")
+            for group, saved in zip(optimizer.param_groups, state["param_groups"], strict=False)
+        ):
+            warnings.warn(
+                "this step uses the checkpoint's learning rate instead of the script's; create the optimizer "
+                "before resume(), or attach() it before setting the rate",
+                stacklevel=2,
+            )
+        optimizer.load_state_dict(_reshard_state(optimizer, state) if self._flat.sharded else state)
+
     def _load_pending(self) -> None:
         for name, optimizer in self._optimizers.by_name().items():
             if state := dict(self._pending_optimizers.pop(name, {})):
-                if state.pop("idle"):
-                    self._optimizers.idle.add(optimizer)
-                optimizer.load_state_dict(_reshard_state(optimizer, state) if self._flat.sharded else state)
+                self._load_optimizer(name, optimizer, state)
         for name, value in self._objects.items():
             if name in self._pending_objects:
                 value.load_state_dict(self._pending_objects.pop(name))
+                # A scheduler that was created after resume() has reset the learning rate.
+                if isinstance(value, LRScheduler) and value.optimizer in self._restored_groups:
+                    self._restore_groups(value.optimizer, self._restored_groups[value.optimizer])
 
     def _parameters(self) -> dict[str, Tensor]:
         return {**dict(zip(self._flat.names, self._flat.parameters, strict=True)), **self._flat.frozen}

@@ -46,7 +46,16 @@ def checksum(tensor: Tensor) -> int:
     data = as_bytes(tensor if is_dense(tensor) else tensor.to_dense())
     if tensor.element_size() > 1:
         data = data.view(torch.int16 if tensor.element_size() == 2 else torch.int32)
-    return int(sum(chunk.sum() for chunk in data.split(CHUNK_SIZE // 16)))
+    chunks = data.split(CHUNK_SIZE // 16)
+    # Distinct odd weights make the sum depend on the order. The products may wrap around.
+    weights = torch.arange(len(chunks[0]), dtype=torch.int32, device=data.device).mul_(2).add_(1)
+    return int(sum((chunk * weights[: len(chunk)]).sum() * (2 * i + 1) for i, chunk in enumerate(chunks)))
+
+
+def storage_users(tensor: Tensor) -> int:
+    """Returns the number of tensors, including this one, that share its storage."""
+    storage = tensor.untyped_storage()
+    return torch._C._storage_Use_Count(storage._cdata) - 1  # the Python storage object also counts
 
 
 def clean_name(name: str) -> str:

@@ -251,6 +251,7 @@ class Gossip:
 
         This happens automatically after ``load_state_dict()`` and for changes before the first step.
         """
+        self._anchor.clear()
         self._require_local_model("reanchor()")
         self._anchor.reset()
 
@@ -260,8 +261,8 @@ class Gossip:
 
         Use it to evaluate or export the model during training. Floating-point buffers are averaged, and
         other buffers come from rank 0. Under all-reduce, all buffers come from rank 0. Except with FSDP2, a
-        ``state_dict()`` taken inside the block keeps the averaged values afterwards. Nested blocks and blocks
-        after ``finish()`` do nothing. Changes to an averaged copy are discarded at the end of the block.
+        ``state_dict()`` taken inside the block keeps the averaged values afterwards. Weights that the block
+        loads or modifies are kept. Nested blocks and blocks after ``finish()`` do nothing.
 
         Yields:
             The joined model.
@@ -275,6 +276,7 @@ class Gossip:
                 worker.flush(self._optimizers.lr())
         with self._replica.averaged():
             yield self.model
+            self._anchor.forget_undone_loads()
 
     def average_module(self, module: nn.Module) -> None:
         """Collective: averages a copy of the model, such as its EMA, over all peers in place.
@@ -294,7 +296,8 @@ class Gossip:
 
     def _check_model(self) -> None:
         self._comm.flat.validate()
-        self._anchor.check()
+        if not self._replica.is_averaged:
+            self._anchor.check()
 
     def _require_local_model(self, operation: str) -> None:
         if self._replica.is_averaged:
@@ -318,7 +321,7 @@ class Gossip:
         elif self._steps_taken == 2:  # every regular optimizer has been attached by now
             self._state.warn_about_unused()
         self._comm.step(self._optimizers.lr(), loss)
-        self._state.advance_schedulers(self.step - 1)  # the script steps them once more
+        self._state.end_step()
 
     # Collectives
 

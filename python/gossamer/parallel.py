@@ -31,7 +31,7 @@ class GossipDataParallel(nn.Module):
         process_group: Must contain all processes. To use DDP within nodes, see ``node_group``.
         bucket_cap_mb: Bucket size in MiB for ``overlap="layerwise"``.
         find_unused_parameters: Ignored. Unused parameters are always supported.
-        gradient_as_bucket_view: Ignored. Reduced float32 gradients are always views.
+        gradient_as_bucket_view: Ignored. Gradients are views whenever that is safe.
         static_graph: Ignored.
         **kwargs: Arguments of ``Gossip``, such as ``algorithm``, ``topology`` and ``broadcast_buffers``.
 
@@ -71,6 +71,8 @@ class GossipDataParallel(nn.Module):
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Calls the wrapped module. Never communicates, so one rank can evaluate alone."""
+        if torch.is_grad_enabled() and "gossip" in self.__dict__:
+            self.gossip._hooks.wrapper_called = True
         if self.device_ids:
             device = self.device_ids[0]
             args, kwargs = tree_map_only(torch.Tensor, lambda tensor: tensor.to(device), (args, kwargs))

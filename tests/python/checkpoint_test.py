@@ -385,3 +385,132 @@ def test_rejoining_peer_receives_all_state():
         return received
 
     assert launch(run, 3) == [(0.1, 0, 0), (0.001, 9, 4), (0.1, 0, 0)]
+
+
+def assert_resumes_bitwise(run, directory):
+    """Compares run(directory, until) with and without an interruption after 4 of 8 iterations."""
+    expected = launch(run, 2, directory / "uninterrupted", 8)
+    launch(run, 2, directory / "resumed", 4)
+    assert_identical(launch(run, 2, directory / "resumed", 8), expected)
+
+
+def test_resume_keeps_manual_lr(tmp_path):
+    def run(directory, until):
+        model = mlp()
+        with join(model, None, "all-reduce") as gossip:
+            optimizer = adamw(model)
+            gossip.resume(directory)
+            for step in range(gossip.step, until):
+                optimizer.param_groups[0]["lr"] = 0.1 / (1 + step)
+                train(model, optimizer, 1, step)
+            gossip.save(directory)
+            return flat(model)
+
+    assert_resumes_bitwise(run, tmp_path)
+
+
+def test_scheduler_created_after_resume(tmp_path):
+    def run(directory, until):
+        model = mlp()
+        optimizer = adamw(model)
+        with join(model, optimizer) as gossip:
+            gossip.resume(directory)
+            scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 0.01)
+            gossip.register_state(scheduler=scheduler)
+            for step in range(gossip.step, until):
+                train(model, optimizer, 1, step)
+                scheduler.step()
+            gossip.save(directory)
+            return flat(model)
+
+    assert_resumes_bitwise(run, tmp_path)
+
+
+@pytest.mark.parametrize(("attach", "period"), [(False, 1), (False, 3), (True, 3)])
+def test_resume_with_two_optimizers(tmp_path, attach, period):
+    def run(directory, until):
+        model = mlp()
+        first, second = adamw(model[0]), adamw(model[2])
+        with join(model, [first, second] if attach else None, "d-psgd") as gossip:
+            for step in range(gossip.resume(directory).get("iteration", 0), until):
+                model.zero_grad()
+                train(model, first, 1, step)
+                if (step + 1) % period == 0:
+                    second.step()
+            gossip.save(directory, iteration=until)
+            return flat(model), gossip.step
+
+    assert_resumes_bitwise(run, tmp_path)
+
+
+def test_all_reduce_resumes_gossip_checkpoint(tmp_path):
+    """The saved optimizer states differ between peers, but replicas need identical ones."""
+    launch(resume_and_train, 2, tmp_path, 3, algorithm="d-psgd")
+    first, second = launch(resume_and_train, 2, tmp_path, 6, algorithm="all-reduce")
+    assert first[0] == 3
+    assert_identical(first[2], second[2])
+
+
+@pytest.mark.parametrize("ranks", [[0], [0, 1]])
+def test_temporary_weights_do_not_reanchor(ranks):
+    """Scripts load other weights, such as a moving average, for evaluation and then restore their own."""
+
+    def run(ranks):
+        model = mlp()
+        with join(model, **DILOCO):
+            train(model, sgd(model), 3)
+            if rank() in ranks:
+                backup = copy.deepcopy(model.state_dict())
+                model.load_state_dict(mlp(seed=5).state_dict())
+                model.load_state_dict(backup)
+            train(model, sgd(model), 3)
+        return flat(model)
+
+    assert_identical(launch(run, 2, ranks), launch(run, 2, []))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_weights_loaded_into_averaged_model_are_kept(dtype):
+    def run():
+        model, best = mlp(norm=True).to(dtype), mlp(seed=5, norm=True).to(dtype)
+        with join(model, **DILOCO) as gossip:
+            train(model, sgd(model), 3)
+            with gossip.averaged_model():
+                model.load_state_dict(best.state_dict())
+            assert_identical(model.state_dict(), best.state_dict())
+            train(model, sgd(model, lr=0), 4)
+        assert_close(flat(model), flat(best))
+
+    launch(run, 2)
+
+
+@pytest.mark.parametrize("change", ["none", "replace", "permute"])
+def test_frozen_parameters_are_not_lost(tmp_path, change):
+    """A single peer cannot tell a pretrained base from a random one."""
+
+    def run():
+        model, fresh = mlp(), mlp(seed=5 if change == "none" else 1)
+        for module in model, fresh:
+            module[0].requires_grad_(False)
+        with join(model) as gossip:
+            if change == "replace":
+                model[0].load_state_dict(mlp(seed=9)[0].state_dict(), assign=True)
+            elif change == "permute":
+                model[0].weight.copy_(model[0].weight.flip(0))
+            gossip.save(tmp_path)
+        with join(fresh) as gossip:
+            gossip.resume(tmp_path)
+        assert_identical(flat(fresh), flat(model))
+
+    launch(run, 1 if change == "none" else 2)
+
+
+def test_checkpoint_survives_exception_after_save(tmp_path):
+    def run():
+        with pytest.raises(MemoryError), join(mlp()) as gossip:
+            values = gossip.resume(tmp_path)
+            gossip.save(tmp_path, epoch=1)
+            raise MemoryError
+        return values
+
+    assert [launch(run, 2), launch(run, 2)] == [[{}] * 2, [{"epoch": 1}] * 2]

@@ -289,3 +289,77 @@ def test_detects_diverged_replicas():
 
     with raises("replicas"):
         launch(run, 2)
+
+
+@overlaps
+def test_gradients_survive_zero_grad(settings):
+    """Multi-task methods keep one gradient, without copying it, while they compute the next."""
+
+    def script(wrap):
+        model = wrap(mlp(seed=rank()))
+        gradients = []
+        for task in range(3):
+            model.zero_grad()
+            loss_of(model, task).backward()
+            gradients.append([parameter.grad.flatten() for parameter in model.parameters()])
+        return model, gradients
+
+    compare_with_ddp(script, **settings)
+
+
+def test_gradient_memory_is_reused():
+    model, addresses = mlp(), set()
+    with join(model, None, "all-reduce"):
+        for _ in range(3):
+            train(model, sgd(model), 1)
+            addresses.add(model[0].weight.grad.data_ptr())
+    assert len(addresses) == 1
+
+
+def test_aliased_parameters():
+    def script(wrap):
+        torch.manual_seed(rank())
+        module = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 6))
+        module[2].weight = nn.Parameter(module[0].weight.t())
+        bias = module.state_dict()["0.bias"]
+        model = wrap(module)
+        return model, (train(model, sgd(model), 3), bias)
+
+    compare_with_ddp(script)
+
+
+def test_sparse_rows_with_zero_gradient():
+    def script(wrap):
+        torch.manual_seed(rank())
+        model = wrap(nn.Embedding(6, 4, sparse=True))
+        optimizer = torch.optim.SparseAdam(model.parameters(), lr=0.1)
+        for weight in 1, 0:
+            optimizer.zero_grad()
+            (weight * model(torch.tensor([rank()]))).square().sum().backward()
+            optimizer.step()
+        return model, []
+
+    compare_with_ddp(script)
+
+
+@overlaps
+def test_backward_through_inner_module_is_local(settings):
+    """Rank 0 alone computes gradients between steps, as for a saliency map."""
+
+    def script(wrap):
+        model = wrap(mlp(seed=rank()))
+        optimizer = sgd(model)
+        for step in range(3):
+            train(model, optimizer, 1, step)
+            if rank() == 0:
+                loss_of(model.module, 99).backward()
+        return model, []
+
+    compare_with_ddp(script, **settings)
+
+
+def test_rejects_ignored_parameters():
+    model = mlp()
+    DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["0.bias"])
+    with raises("0.bias", "separate module"):
+        join(model).finish()

@@ -619,3 +619,24 @@ def test_average_module_matches_average_of_averaged_models():
         assert_close(actual.state_dict(), expected.state_dict())
 
     launch(run, 3)
+
+
+def test_shared_memory_is_exchanged():
+    """Sending a state dict to another process also moves the parameters to shared memory."""
+
+    def run():
+        model = mlp(seed=rank())
+        with join(model, None, "d-psgd"):
+            train(model.share_memory(), sgd(model), 10)
+        return flat(model)
+
+    assert_identical(launch(run, 2)[0], launch(train_peer, 2, algorithm="d-psgd")[0][1])
+
+
+def test_rejects_updates_without_optimizer():
+    model = mlp()
+    with raises("without optimizer.step()"), join(model, None, "d-psgd"):
+        for step in range(10):
+            loss_of(model, step).backward()
+            for parameter in model.parameters():
+                parameter.data -= 0.1 * parameter.grad

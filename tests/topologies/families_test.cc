@@ -309,7 +309,7 @@ TEST(MakeTopology, RejectsInvalidSpecs) {
       {"no hops", family_spec("circulant", 4), "needs hops"},
       {"k too large", family_spec("base", 3, {{"k", {3}}}), "at most 2"},
       {"metropolis on directed edges", weighted(family_spec("static-exponential", 8), WeightRule::metropolis),
-       "direction"},
+       "require an undirected graph"},
       {"own weights", weighted(family_spec("base", 8), WeightRule::lazy), "own weights"},
       {"explicit family", weighted(family_spec("ring", 8), WeightRule::given), "edge list"},
       {"out of range", edges(3, {{0, 3, {}}}), "valid ranks are 0 to 2"},

@@ -34,10 +34,10 @@ if build_binding
 endif
 foreach name, entry : pytest_suites
   # These take longest, so they start first.
-  test(name, python, priority: 100, timeout: 900, suite: entry.get('suite', name), workdir: meson.current_source_dir(),
+  test(name, python, priority: 100, timeout: 600, suite: entry.get('suite', name), workdir: meson.current_source_dir(),
     args: ['-m', 'pytest', '--junitxml=' + meson.project_build_root() / name + '.xml'] + entry['args'],
     env: entry.get('env', {}) + {'BUILD_UNDER_TEST': meson.project_build_root()})
 endforeach
 
 # These suites run only when named. tests/run has the same list.
-add_test_setup('default', exclude_suites: ['vm', 'chaos', 'long', 'bench'], is_default: true)
+add_test_setup('default', exclude_suites: ['vm', 'chaos', 'long'], is_default: true)

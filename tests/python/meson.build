@@ -9,6 +9,7 @@ endforeach
 
 pytest_suites += {
   'python': {'args': ['python', '--ignore=python/device_test.py']},
+  'python-long': {'args': ['python', '-m', 'long'], 'suite': 'long'},
   'python-device': {
     'args': ['python/device_test.py'],
     'env': {'SITE_UNDER_TEST': 'site-device', 'LD_LIBRARY_PATH': fs.parent(libcuda.full_path())},

@@ -18,6 +18,7 @@ sys.path.insert(0, str(SITE))
 os.environ.update(
     BUILD_UNDER_TEST=str(BUILD_DIR),
     COMMAND_UNDER_TEST=str(CLI),
+    OMP_WAIT_POLICY="passive",  # spinning threads starve each other when tests run in parallel
     PYTHONPATH=str(SITE),
     PATH=os.pathsep.join([str(CLI.parent), str(Path(sys.executable).parent), os.environ["PATH"]]),
 )

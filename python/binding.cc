@@ -419,6 +419,12 @@ void bind_training(nb::class_<PythonWorker>& type) {
   type.def("reanchor", blocking(&Worker::reanchor));
   type.def("finish",
            [](Self self, double lr) { self.call([&](Worker& worker) { return worker.finish(lr); }); });
+  type.def("drain_checkpoint", [](Self self) {
+    self.call([](Worker& worker) -> Result<> {
+      worker.drain_checkpoint();
+      return {};
+    });
+  });
   type.def("leave", blocking(&Worker::leave));
   type.def("abort", [](Self self, Errc code, const nb::bytes& message) {
     const Error error{code, to_string(message)};

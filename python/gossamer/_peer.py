@@ -153,7 +153,7 @@ class Peer:
         try:
             if isinstance(error, SystemExit):
                 with contextlib.suppress(Error):
-                    self.worker.wait_for_checkpoint()
+                    self.worker.drain_checkpoint()
             self.worker.abort(code, message.encode(errors="replace"))
         finally:
             self._close()

@@ -171,7 +171,7 @@ Result<> CheckpointCommitter::poll_group() {
   return poll();
 }
 
-Result<CheckpointStatus> CheckpointCommitter::wait() {
+Result<CheckpointStatus> CheckpointCommitter::wait(const std::function<bool()>& expired) {
   // Background threads cannot wake the session, so wait for them briefly before it sleeps.
   constexpr Duration kThreadWait = std::chrono::milliseconds(50);
   GOSSAMER_TRY(session_.wait([&] { return !flushing_.valid() || is_ready(flushing_, kThreadWait); }));
@@ -180,7 +180,7 @@ Result<CheckpointStatus> CheckpointCommitter::wait() {
     do {
       if (status) status = poll();
     } while (status && (is_ready(committing_, kThreadWait) || is_ready(cleaning_, kThreadWait)));
-    return !status || !busy();
+    return !status || !busy() || (expired && expired());
   }));
   GOSSAMER_TRY(status);
   GOSSAMER_TRY_ASSIGN(const auto errors, group_.all_gather(status_.error));

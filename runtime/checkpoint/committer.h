@@ -7,6 +7,7 @@
 // Not thread-safe.
 #pragma once
 
+#include <functional>
 #include <future>
 #include <map>
 #include <memory>
@@ -48,8 +49,9 @@ class CheckpointCommitter {
   Result<> poll();
   // Also collects the results of the local group. All its processes must call this between the same steps.
   Result<> poll_group();
-  // Blocks until busy() is false. Collective within the local group.
-  Result<CheckpointStatus> wait();
+  // Blocks until busy() is false. Collective within the local group. `expired` is polled once this process's
+  // file is on disk, and ends the wait for the other peers.
+  Result<CheckpointStatus> wait(const std::function<bool()>& expired = {});
   // Waits for local disk activity only.
   void join_threads();
 

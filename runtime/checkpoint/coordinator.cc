@@ -65,6 +65,17 @@ Result<> CheckpointCoordinator::poll() {
   return committer_.decline(request.leader, request.step);
 }
 
+void CheckpointCoordinator::drain(Duration timeout) {
+  std::optional<Time> deadline;
+  const auto result = committer_.wait([&] {
+    if (!deadline) deadline = clock_.now() + timeout;
+    return clock_.now() >= *deadline;
+  });
+  if (committer_.busy())
+    log_.warn("exiting before the checkpoint at step {} is committed: {}", status().step,
+              result ? "other peers did not confirm it within timeouts.stop" : result.error().message);
+}
+
 Result<> CheckpointCoordinator::poll_group() { return committer_.poll_group(); }
 
 std::vector<PeerId> CheckpointCoordinator::members() const {

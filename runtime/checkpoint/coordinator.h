@@ -30,7 +30,8 @@ class CheckpointCoordinator {
   Result<bool> should_checkpoint(std::uint64_t step, const CheckpointOptions& schedule);
   Result<> save(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
   Result<CheckpointStatus> wait() { return committer_.wait(); }
-  bool busy() const { return committer_.busy(); }
+  // Like wait(), but waits at most `timeout` for the other peers, and only logs failures.
+  void drain(Duration timeout);
   void request_stop();
   bool stopping() const { return stopping_; }
   bool should_stop() const { return stopping_ && !committer_.busy(); }

@@ -17,7 +17,6 @@ namespace gossamer {
 namespace {
 
 constexpr std::size_t kSketchSize = 256;  // estimates a squared norm to within about 9 %
-constexpr Duration kCommitTimeoutOnAbort = std::chrono::seconds(10);
 
 // Sums the sketches of all slices of a multi-process peer, and returns the totals of the other processes.
 Result<NodeCounts> combine_slices(const LocalGroup& group, const SessionStats& stats,
@@ -349,16 +348,10 @@ Result<> Worker::leave() {
 }
 
 void Worker::abort(const Error& error) {
-  // The session still works after an application error, so a checkpoint in progress can be committed. The
-  // wait is bounded because other peers may be blocked elsewhere. A local group would need a blocking
-  // collective.
-  if (session_ && error.code == Errc::internal && options_.local_group.size == 1) {
-    const Time deadline = clock_.now() + kCommitTimeoutOnAbort;
-    const auto done = [&] {
-      return !checkpoints_->busy() || !checkpoints_->poll() || clock_.now() >= deadline;
-    };
-    (void)session_->wait(done).has_value();
-  }
+  // The session still works after an application error, so a checkpoint in progress can be committed.
+  // A local group would need a blocking collective.
+  if (session_ && checkpoints_ && error.code == Errc::internal && options_.local_group.size == 1)
+    drain_checkpoint();
   if (reporter_) reporter_->failed(error);
   if (!session_) return;
   if (error.code == Errc::peer_gone && elastic() && !checkpoint_dir_.empty() && state_ && state_->can_save())

@@ -136,6 +136,8 @@ class Worker final : private ModelState {
   Result<> save_checkpoint(const std::string& directory, std::uint32_t keep);
   // Blocks until the last checkpoint is committed or has failed.
   Result<CheckpointStatus> wait_for_checkpoint() { return checkpoints_->wait(); }
+  // The same before an early exit. Other peers may be blocked elsewhere, so they get only timeouts.stop.
+  void drain_checkpoint() { checkpoints_->drain(config_.timeouts.stop); }
   // Requests a final checkpoint. With fixed membership all peers then stop, otherwise only this one.
   void request_stop() { checkpoints_->request_stop(); }
   // The final checkpoint has been started, so later steps will be lost.

@@ -505,6 +505,19 @@ def test_frozen_parameters_are_not_lost(tmp_path, change):
     launch(run, 1 if change == "none" else 2)
 
 
+def test_exit_after_save_does_not_wait_forever_for_blocked_peer(tmp_path):
+    exited = multiprocessing.Event()
+
+    def run():
+        with pytest.raises(SystemExit), join(mlp(), timeouts={"stop": "1 s"}) as gossip:
+            gossip.save(tmp_path)
+            assert gossip.rank == 1 or exited.wait(120)
+            raise SystemExit
+        exited.set()
+
+    launch(run, 2)
+
+
 def test_checkpoint_survives_exception_after_save(tmp_path):
     def run():
         with pytest.raises(MemoryError), join(mlp()) as gossip:

@@ -72,7 +72,7 @@ NetworkTimes published(const std::vector<std::vector<double>>& km) {
   constexpr double kBits = 44'961'717;
   const std::size_t n = km.size() + 1;
   NetworkTimes times = flat(n, 25.4e-3);
-  times.card = kBits / 10e9;
+  times.nic = kBits / 10e9;
   for (std::size_t i = 0; i < n; ++i)
     for (std::size_t j = i + 1; j < n; ++j)
       times.latency[i * n + j] = times.latency[j * n + i] = 4e-3 + .0085e-3 * km[i][j - i - 1];
@@ -108,7 +108,7 @@ TEST(RoundTime, MatchesPublishedValues) {
 
 TEST(RoundTime, AccountsForSharedResources) {
   NetworkTimes times = flat(8, 1);
-  times.card = 0.5;
+  times.nic = 0.5;
   const auto cube = make_topology(family_spec("one-peer-hypercube", 8));
   ASSERT_TRUE(cube);
   std::vector<MixingMatrix> rounds;
@@ -132,7 +132,7 @@ TEST(RoundTime, AccountsForSharedResources) {
 
 TEST(Design, PrefersIntraRackRounds) {
   NetworkTimes times = flat(16, 5e-3);
-  times.card = 1e-3;
+  times.nic = 1e-3;
   for (PeerId i = 0; i < 16; ++i) times.rack[i] = i % 2;  // racks are not contiguous in rank
   connect_racks(times, 20e-3);
   const auto found = design_topology(times, 0.05);
@@ -162,7 +162,7 @@ TEST(Design, InfersGroupsFromLatencies) {
 
 TEST(Design, FindsNoGroupsInUniformNetwork) {
   NetworkTimes times = flat(16, 5e-3);
-  times.card = 5e-3;
+  times.nic = 5e-3;
   const auto found = design_topology(times, 0.05);
   ASSERT_TRUE(found);
   for (const Candidate& one : *found) EXPECT_EQ(one.name.find("inside"), std::string::npos);

@@ -11,7 +11,7 @@
 namespace gossamer {
 
 double NetworkTimes::transfer_time(PeerId i, PeerId j) const {
-  double busy = std::max(card, link[i * peers + j]);
+  double busy = std::max(nic, link[i * peers + j]);
   for (const std::size_t hop : route[i * peers + j]) busy = std::max(busy, shared[hop]);
   return latency[i * peers + j] + busy;
 }
@@ -36,11 +36,11 @@ class Recurrence {
     for (PeerId i = 0; i < n; ++i) waits_.push_back({i, i, times.compute[i]});
     busy_.resize(n * n);
     for (const auto* payloads : {&sends, &receives})
-      for (PeerId i = 0; i < n; ++i) busy_.push_back((*payloads)[i] * times.card);
+      for (PeerId i = 0; i < n; ++i) busy_.push_back((*payloads)[i] * times.nic);
     busy_.insert(busy_.end(), load.begin(), load.end());
     each([&](PeerId from, PeerId to) {
       busy_[from * n + to] = times.link[from * n + to];
-      double busy = std::max(std::max(sends[from], receives[to]) * times.card, times.link[from * n + to]);
+      double busy = std::max(std::max(sends[from], receives[to]) * times.nic, times.link[from * n + to]);
       for (const std::size_t hop : times.route[from * n + to]) busy = std::max(busy, load[hop]);
       waits_.push_back({from, to, times.compute[from] + times.latency[from * n + to] + busy});
     });

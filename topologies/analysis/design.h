@@ -22,7 +22,7 @@ struct NetworkTimes {
   std::vector<double> compute;    // local step time of each peer
   std::vector<double> latency;    // from i to j, at [i * peers + j]
   std::vector<double> link;       // transmission time of a payload from i to j, at [i * peers + j]
-  double card = 0;                // time for a NIC to send or receive a payload
+  double nic = 0;                 // time for a NIC to send or receive a payload
   std::vector<std::size_t> rack;  // rack index of each peer
   std::vector<double> shared;  // transmission time of a payload on each shared link, such as a rack's uplink
   std::vector<std::vector<std::size_t>> route;  // indices into `shared` from i to j, at [i * peers + j]

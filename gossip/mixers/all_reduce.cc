@@ -44,6 +44,7 @@ class RingAllReduce final : public Mixer {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing& what,
                          std::span<std::byte> out) override {
+    if (slice(local_, what.phase).empty()) return Encoded{0, codec_, 0};
     if (exact()) {
       const auto values = slice(what.phase == 0 ? local_ : sum_.span(), what.phase);
       copy(stream, values, {reinterpret_cast<float*>(out.data()), values.size()});
@@ -64,6 +65,7 @@ class RingAllReduce final : public Mixer {
     const bool reduces = ++phase_ < peers();
     const std::span<float> sum = slice(sum_.span(), phase_);
     GOSSAMER_TRY(check_payload(arrival, codec_, sum.size()));
+    if (sum.empty()) return plan();
     if (!exact()) {
       if (reduces) divide(stream, slice(local_, phase_), sum);
       GOSSAMER_TRY(decode(stream, arrival.bytes.range(), reduces ? DecodeTo::add : DecodeTo::assign, sum));
@@ -106,14 +108,17 @@ class RingAllReduce final : public Mixer {
     return chunk.subspan(boundary(index), boundary(index + 1) - boundary(index));
   }
 
-  // Advances to the next phase in which this chunk receives something.
+  // Advances to the next phase in which this chunk receives something. An unsplit vector also sends its
+  // empty slices, because fused buckets must go through the same phases.
   Plan plan() {
     const auto next = static_cast<PeerId>((setup_.self + 1) % peers());
     const auto previous = static_cast<PeerId>((setup_.self + peers() - 1) % peers());
+    const bool unsplit = local_.size() == setup_.layout->full_size();
+    const auto sends = [&](std::size_t phase) { return unsplit || !slice(local_, phase).empty(); };
     Plan plan;
     for (; phase_ < 2 * (peers() - 1); ++phase_) {
-      if (!slice(local_, phase_).empty()) plan.send.push_back({.phase = phase_, .to = {next}});
-      if (slice(local_, phase_ + 1u).empty()) continue;
+      if (sends(phase_)) plan.send.push_back({.phase = phase_, .to = {next}});
+      if (!sends(phase_ + 1u)) continue;
       plan.await.push_back({previous, phase_});
       break;
     }

@@ -250,7 +250,7 @@ SimulationSetup two_return_at_the_end(const char* algorithm, int control_ms, int
 // the other waited forever for its reply.
 TEST(ElasticSimulation, LateJoinerRepliesToLaterJoiner) {
   for (const char* algorithm : {"ad-psgd", "gosgd"}) {
-    const auto outcome = must_simulate(two_return_at_the_end(algorithm, 5, 18, 18));
+    const auto outcome = must_simulate(two_return_at_the_end(algorithm, 5, 13, 13));
     EXPECT_TRUE(outcome.good()) << algorithm << ": " << describe(outcome);
     for (const PeerId peer : {2u, 3u}) {
       EXPECT_EQ(outcome.peers[peer].incarnations, 2u) << algorithm;
@@ -263,7 +263,7 @@ TEST(ElasticSimulation, LateJoinerRepliesToLaterJoiner) {
 // exchanges were lost.
 TEST(ElasticSimulation, AdmitsNoPeerAfterFinish) {
   for (const char* algorithm : {"ad-psgd", "gosgd"}) {
-    const auto outcome = must_simulate(two_return_at_the_end(algorithm, 8, 12, 18));
+    const auto outcome = must_simulate(two_return_at_the_end(algorithm, 8, 4, 10));
     EXPECT_TRUE(outcome.good()) << algorithm << ": " << describe(outcome);
   }
 }

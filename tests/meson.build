@@ -23,7 +23,7 @@ subdir('vm')
 pytest_suites = {
   'scripts': {'args': ['scripts']},
   'dashboard-e2e': {'args': ['runtime/dashboard']},
-  'torchrun-environment': {'args': ['e2e'], 'suite': 'e2e'},
+  'torchrun-environment': {'args': ['e2e'], 'suite': ['e2e', 'full']},
 }
 if build_binding
   subdir('python')

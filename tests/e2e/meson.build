@@ -3,6 +3,9 @@ e2e_command = static_library('e2e_command', 'command.cc', 'synthetic.cc', depend
 e2e_env = environment({'COMMAND_UNDER_TEST': gossamer_exe.full_path(), 'SOURCE_ROOT': meson.project_source_root(),
            'OPENBLAS_NUM_THREADS': '1'})
 e2e_env.append('ASAN_OPTIONS', 'fast_unwind_on_malloc=0')
+# These run in the default tier.
+e2e_default = ['e2e-any-command', 'e2e-joining', 'e2e-nodes', 'e2e-output-files', 'e2e-termination', 'e2e-validation',
+  'e2e-every-algorithm', 'e2e-async-algorithms', 'e2e-resume-every-algorithm', 'e2e-elastic-kinds']
 foreach name, file : {
     'e2e-reproducibility': 'reproducibility_test.cc',
     'e2e-modes': 'modes_test.cc',
@@ -16,7 +19,7 @@ foreach name, file : {
     'e2e-nodes': 'nodes_test.cc',
   }
   test(name, executable(fs.stem(file), file, link_with: e2e_command, cpp_args: libfabric_dep.found() ? '-DGOSSAMER_HAVE_LIBFABRIC' : [], dependencies: [json_dep.as_system(), base_dep, gtest_dep]),
-    protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: 'e2e')
+    protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: name in e2e_default ? 'e2e' : ['e2e', 'full'])
 endforeach
 
 test('e2e-bench', executable('bench_test', 'bench_test.cc', link_with: e2e_command,
@@ -27,12 +30,12 @@ test('e2e-bench', executable('bench_test', 'bench_test.cc', link_with: e2e_comma
 every_algorithm_test = executable('every_algorithm_test', 'every_algorithm_test.cc', link_with: e2e_command,
   dependencies: [json_dep.as_system(), gossip_dep, xxhash_dep, base_dep, gtest_dep])
 foreach name, filter : {'e2e-every-algorithm': '*SyncAlgorithms.*:Algorithms.*', 'e2e-async-algorithms': '*AsyncAlgorithms.*'}
-  test(name, every_algorithm_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: 'e2e', args: '--gtest_filter=' + filter)
+  test(name, every_algorithm_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: name in e2e_default ? 'e2e' : ['e2e', 'full'], args: '--gtest_filter=' + filter)
 endforeach
 
 resume_test = executable('resume_test', 'resume_test.cc', link_with: e2e_command, dependencies: [json_dep.as_system(), gossip_dep, base_dep, gtest_dep])
 foreach name, filter : {'e2e-resume': 'Resuming.*:*Signals.*', 'e2e-resume-every-algorithm': '*Kind.*'}
-  test(name, resume_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: 'e2e', args: '--gtest_filter=' + filter)
+  test(name, resume_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: name in e2e_default ? 'e2e' : ['e2e', 'full'], args: '--gtest_filter=' + filter)
 endforeach
 many_kills = e2e_env
 many_kills.set('GOSSAMER_KILLS', '300')
@@ -42,7 +45,7 @@ test('chaos-checkpoints', resume_test, protocol: 'gtest', env: many_kills, depen
 # These tests mostly sleep, so they run as three parallel groups.
 elastic_test = executable('elastic_test', 'elastic_test.cc', link_with: e2e_command, dependencies: [json_dep.as_system(), base_dep, gtest_dep])
 foreach name, filter : {'e2e-elastic': 'Elastic.*:ElasticCheckpoints.*', 'e2e-aggregator-failover': 'AggregatorFailover.*', 'e2e-elastic-kinds': '*ElasticKinds.*'}
-  test(name, elastic_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: 'e2e', args: '--gtest_filter=' + filter)
+  test(name, elastic_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: name in e2e_default ? 'e2e' : ['e2e', 'full'], args: '--gtest_filter=' + filter)
 endforeach
 
 chaos_test = executable('chaos_test', 'chaos_test.cc', link_with: e2e_command, dependencies: [json_dep.as_system(), base_dep, gtest_dep])
@@ -53,14 +56,14 @@ endforeach
 
 hostile_test = executable('hostile_test', 'hostile_test.cc', link_with: e2e_command, cpp_args: control_asio_args,
   dependencies: [json_dep.as_system(), control_dep, boost_dep, base_dep, gtest_dep])
-test('e2e-hostile', hostile_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: 'e2e',
+test('e2e-hostile', hostile_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: ['e2e', 'full'],
   args: '--gtest_filter=*/3000')
 test('e2e-hostile-long', hostile_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 900, is_parallel: false,
   suite: ['e2e', 'chaos'], args: '--gtest_filter=*/100000')
 
 accuracy_test = executable('accuracy_test', 'accuracy_test.cc', link_with: e2e_command,
   dependencies: [json_dep.as_system(), base_dep, gtest_dep])
-test('e2e-accuracy', accuracy_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: 'e2e',
+test('e2e-accuracy', accuracy_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: ['e2e', 'full'],
   args: '--gtest_filter=Accuracy.*')
 test('e2e-accuracy-long', accuracy_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 900,
   suite: ['e2e', 'long'], args: '--gtest_filter=AccuracyOfFiveSeeds.*')
@@ -75,5 +78,5 @@ device_env.set('LD_LIBRARY_PATH', meson.project_build_root() / 'tests' / 'transp
 device_training_test = executable('device_training_test', 'device_training_test.cc', link_with: e2e_command,
   dependencies: [json_dep.as_system(), base_dep, gtest_dep])
 test('e2e-training-device', device_training_test, protocol: 'gtest', env: device_env, depends: [gossamer_guarded, libcuda, libcublas],
-  timeout: 180, suite: 'e2e')
-test('e2e-training-gpu', device_training_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: 'e2e')
+  timeout: 180, suite: ['e2e', 'full'])
+test('e2e-training-gpu', device_training_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: ['e2e', 'full'])

@@ -4,5 +4,5 @@ test('simulator', executable('simulator_test', 'checkers_test.cc', 'elastic_test
   protocol: 'gtest', timeout: 120)
 # Checks the compatibility table: supported combinations must run, and the others must be rejected.
 combinations_test = executable('combinations_test', 'combinations_test.cc', dependencies: simulator_test_deps)
-test('combinations', combinations_test, protocol: 'gtest', timeout: 120)
+test('combinations', combinations_test, protocol: 'gtest', timeout: 120, suite: 'full')
 test('all-combinations', combinations_test, protocol: 'gtest', timeout: 900, suite: 'long', env: {'GOSSAMER_COMBINATIONS': 'all'})

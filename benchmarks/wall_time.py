@@ -26,9 +26,9 @@ EXAMPLE = ROOT / "examples" / "torch" / "gpt.py"
 PEERS = 4
 BASELINE = "no communication"
 METHODS = {  # name: arguments, colour
-    "DistributedDataParallel": (["--method", "ddp", "--rate", "16e-3"], "#888888"),
-    "PostLocalSGD": (["--method", "post-local-sgd", "--rate", "16e-3"], "#d08a2c"),
-    "Gossamer": (["--method", "gossip", "--rate", "8e-3"], "#1f6fb2"),
+    "DistributedDataParallel": (["--method", "ddp", "--lr", "16e-3"], "#888888"),
+    "PostLocalSGD": (["--method", "post-local-sgd", "--lr", "16e-3"], "#d08a2c"),
+    "Gossamer": (["--method", "gossip", "--lr", "8e-3"], "#1f6fb2"),
 }
 
 

@@ -27,10 +27,8 @@ class Block(nn.Module):
         super().__init__()
         self.norm1, self.norm2 = nn.LayerNorm(WIDTH, bias=False), nn.LayerNorm(WIDTH, bias=False)
         self.qkv, self.proj = nn.Linear(WIDTH, 3 * WIDTH, bias=False), nn.Linear(WIDTH, WIDTH, bias=False)
-        self.up, self.dsaved = (
-            nn.Linear(WIDTH, 4 * WIDTH, bias=False),
-            nn.Linear(4 * WIDTH, WIDTH, bias=False),
-        )
+        self.up = nn.Linear(WIDTH, 4 * WIDTH, bias=False)
+        self.down = nn.Linear(4 * WIDTH, WIDTH, bias=False)
 
     def forward(self, x):
         queries, keys, values = (
@@ -90,7 +88,7 @@ def main():
     )
     parser.add_argument("text", nargs="?", help="text file to train on")
     parser.add_argument("--steps", type=int, default=2000)
-    parser.add_argument("--lr", "--rate", type=float, default=2e-3, help="peak learning rate")
+    parser.add_argument("--lr", type=float, default=2e-3, help="peak learning rate")
     parser.add_argument("--batch", type=int, default=12, help="batch size per process")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--method", default="gossip", choices=["gossip", "ddp", "post-local-sgd", "none"])

@@ -109,7 +109,7 @@ def test_commands(installed, tmp_path):
     run(cli, "simulate", EXAMPLE, "--set", "trainer.epochs=1", cwd=tmp_path)
     script = "import gossamer; print('version', gossamer.__version__)"
     output = run(cli, "run", "--peers", "2", "--", installed / "python", "-c", script, cwd=tmp_path)
-    assert output.count(f"version {version}") == 2
+    assert output == f"version {version}\n"  # only rank 0 writes to stdout
 
 
 def test_trains_torch_model(installed, tmp_path):

@@ -119,7 +119,7 @@ class Session:
         with self._peer.guard(recoverable=False) as worker:
             worker.set_model(model)
             worker.finish(lr)
-            local = model.copy()
+            local = model.copy() if self.output_dir else model  # the report compares it with the average
             if worker.server is None:
                 worker.average(local, model)
             else:

@@ -23,6 +23,18 @@ Result<> log_memory(const BufferPlan& plan, Log& log) {
   return {};
 }
 
+// Whether rounds are limited by memory bandwidth: uncompressed models are mixed directly from the send
+// buffers of other processes on this host. Simulated peers have no address.
+bool is_memory_bound(const ExchangeOptions& exchange, const Roster& roster) {
+  const Roster::Entry& self = roster.peers[roster.self];
+  const auto is_local = [&](const Roster::Entry& peer) {
+    return peer.host == self.host && peer.address == self.address;
+  };
+  return exchange.algorithm == "d-psgd" && exchange.compression.codec == CodecId::none &&
+         exchange.synchronization.average_every == 0 && exchange.transport.zero_copy &&
+         !self.address.empty() && std::ranges::all_of(roster.peers, is_local);
+}
+
 }  // namespace
 
 bool is_free_running(const ExchangeOptions& options) {
@@ -55,7 +67,11 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
     GOSSAMER_TRY_ASSIGN(const auto mixer, mixers_->make_mixer(probe, 0));
     payload_size = std::max(payload_size, mixer->payload_capacity());
   }
-  const BufferLimits limits = mixers_->buffers().limits(payload_size);
+  BufferLimits limits = mixers_->buffers().limits(payload_size);
+  // With no latency to hide, a deeper pipeline only evicts chunks from the CPU cache before they are mixed.
+  if (!background && stream().kind() == MemoryKind::host && is_memory_bound(exchange, roster) &&
+      limits.active_chunks <= limits.window)
+    limits.active_chunks = 1;
   transport_ = std::make_unique<Transport>(
       TransportSetup{.self = roster.self,
                      .peers = peers,

@@ -1,6 +1,7 @@
 """The NumPy front end."""
 
 import numpy
+import pytest
 import safetensors.torch
 import torch
 from training import assert_close, raises, rank
@@ -25,6 +26,24 @@ def test_converges_to_mean_of_optima(tmp_path):
     assert_close(
         safetensors.torch.load_file(tmp_path / "model.safetensors"), {"model": torch.full((2, 3), 1.5)}
     )
+
+
+@pytest.mark.parametrize("topology", ["ring", "star", "one-peer-exponential", "random-matching"])
+@pytest.mark.parametrize("backend", ["ucx", "libfabric"])
+def test_chunking_does_not_change_results(topology, backend):
+    def run(buffer_mib):
+        model = numpy.zeros(400_000, "float32")
+        generator = numpy.random.default_rng(rank())
+        settings = {"buffer_mib": buffer_mib, "transport": {"backend": backend}}
+        with gossamer.Session(model, "d-psgd", topology, out=None, **settings) as session:
+            for _ in range(8 + session.rank):
+                model += generator.random(model.size, "float32")
+                session.exchange(model, 0.1)
+            local = model.copy()
+            session.finish(model)
+        return local, model
+
+    numpy.testing.assert_array_equal(launch(lambda: run(2), 6), launch(lambda: run(256), 6))
 
 
 def test_rejects_unsuitable_arrays():

@@ -31,7 +31,7 @@ using Clock = std::chrono::steady_clock;
 constexpr std::size_t kWindow = 16;  // sends and receives in flight
 constexpr std::chrono::seconds kTimeout{30};
 
-// One endpoint, one buffer, one peer.
+// A libfabric endpoint with one registered buffer, connected to a single peer.
 class BareEndpoint {
  public:
   Result<> open(const TransportConfig& transport, bool can_sleep, std::size_t size_max) {
@@ -112,7 +112,7 @@ class BareEndpoint {
     return {};
   }
 
-  // Each starts one operation, and waits if the queue is full.
+  // write(), send() and receive() each post one operation, and block while the queue is full.
   Result<> write(std::size_t size) {
     return start(
         [&] { return fi_write(endpoint_.get(), memory_, size, descriptor(), peer_, base_, key_, next()); });
@@ -183,7 +183,7 @@ class BareEndpoint {
   std::size_t turn_ = 0;
 };
 
-// Formats a command for the server: kind, message size and message count.
+// Formats a server command. `kind` is 'l' (latency), 's' (send bandwidth) or 'w' (write bandwidth).
 std::string command(char kind, Workload workload) {
   return std::string(1, kind) + std::to_string(workload.size) + " " + std::to_string(workload.count);
 }
@@ -228,7 +228,7 @@ class BareMeasurement final : public Measurement {
   Result<> begin(const std::string& text) {
     if (!server_->control().send(text))
       return fail(Errc::peer_gone, "the libfabric baseline server has exited");
-    // wait until the server has posted its receives
+    // Wait until the server has posted its receives.
     return server_->control().receive().map([](const std::string&) {});
   }
 

@@ -16,7 +16,7 @@ namespace gossamer {
 
 struct KernelCase {
   std::string name;
-  double bytes = 0;         // vector memory traffic per element
+  double bytes = 0;         // bytes of vector memory traffic per element
   bool read_bound = false;  // compare with read bandwidth instead of copy bandwidth
   std::function<Result<>()> run;
   // Size of the payload that `run` reads or writes, and the number of passes over it.
@@ -37,7 +37,7 @@ struct KernelCase {
 // Vectors of equal length. x, y and z are approximately normally distributed.
 struct KernelVectors {
   std::span<float> x, y, z, out;
-  std::span<float> scratch = {};  // on the host only
+  std::span<float> scratch = {};  // empty in device benchmarks
   std::span<std::byte> payload;
   static std::size_t payload_capacity(std::size_t elements) { return 4 * elements + elements / 32 + 4096; }
 };

@@ -23,8 +23,8 @@ namespace gossamer {
 namespace {
 
 struct Time {
-  double clock = 0;
-  double cpu = 0;  // CPU seconds per thread
+  double clock = 0;  // wall-clock seconds
+  double cpu = 0;    // CPU seconds per thread
 };
 
 double now(clockid_t clock) {
@@ -224,7 +224,7 @@ Result<KernelRow> HostBench::measure(const KernelCase& entry, Stream& stream, st
   }
   result.set_times(seconds, limits, limit_bytes);
   if (!entry.run_baseline) return result;
-  // Do not divide the CPU time of a single-threaded baseline.
+  // Divide the CPU time by the thread count only if the baseline is multithreaded.
   std::vector<double> baseline_times;
   for (std::size_t r = 0; r < 3; ++r) {
     GOSSAMER_TRY_ASSIGN(const Time time,

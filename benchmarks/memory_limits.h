@@ -8,10 +8,10 @@
 
 namespace gossamer::bench {
 
-// With AVX-512, each store writes a whole cache line, as in the STREAM benchmark.
+// Copies a vector. With AVX-512, each store writes a whole cache line, as in the STREAM benchmark.
 void copy_memory(const float* from, float* to, std::size_t count);
 
-// The result depends on all words, so that the compiler keeps the reads.
+// Reads a vector. The result depends on every element, so the compiler cannot remove the reads.
 unsigned read_memory(const float* from, std::size_t count);
 
 // Reads three vectors and writes one, which reproduces the memory traffic of mixing.

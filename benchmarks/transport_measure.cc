@@ -28,8 +28,8 @@ constexpr int kYieldInterval = 256;   // idle polls before yielding, in case bot
 // Name prefixes that tell the server to use device memory.
 const std::string kDirect = "cuda:", kStaged = "cuda-staged:";
 
-constexpr int kMaxSleepMs = 100;  // maximum sleep
-constexpr std::chrono::milliseconds kFallAsleep{2};
+constexpr int kMaxSleepMs = 100;                     // longest sleep between checks of the control socket
+constexpr std::chrono::milliseconds kFallAsleep{2};  // time for the server to go to sleep
 // Warm-up time, which also lets the scheduler move the two sides to separate cores.
 constexpr std::chrono::milliseconds kWarmUp{300};
 constexpr std::size_t kPerSample = 16;  // round trips per sample, to amortize reading the clock
@@ -83,7 +83,7 @@ Result<std::unique_ptr<Region>> allocate(Fabric& fabric, std::size_t size, int v
   return region;
 }
 
-// This clock is the same in all processes of this host.
+// Returns a monotonic timestamp that is comparable across the processes of this host.
 std::uint64_t nanoseconds() {
   return static_cast<std::uint64_t>(
       std::chrono::duration_cast<std::chrono::nanoseconds>(Clock::now().time_since_epoch()).count());

@@ -59,8 +59,8 @@ Result<std::unique_ptr<FabricMeasurement>> measure_fabric(const TransportConfig&
                                                           std::size_t size_max);
 
 // Mode of the libfabric baseline: messages, one-sided writes (bandwidth only), or messages with a waitable
-// completion queue. Gossamer uses a waitable queue, which adds latency to every message. Errors: unsupported
-// if the provider lacks such a queue or the size exceeds its limit.
+// completion queue, which Gossamer uses and which adds latency. measure_bare_libfabric() returns
+// Errc::unsupported if the provider has no waitable queue or `size_max` exceeds its message size limit.
 enum class Bare { send, write, send_with_descriptor };
 Result<std::unique_ptr<Measurement>> measure_bare_libfabric(const TransportConfig& transport, Bare kind,
                                                             std::size_t size_max);

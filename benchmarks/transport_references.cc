@@ -20,7 +20,7 @@ namespace {
 
 constexpr int kTimeoutSeconds = 60;
 
-// A port that was free a moment ago.
+// Returns a free port. It is not reserved, so another process could still take it.
 Result<std::string> free_port() {
   return reserve_port().map([](const ReservedPort& port) { return std::to_string(port.number); });
 }

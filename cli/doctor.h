@@ -17,7 +17,7 @@ struct LaunchRequest;
 struct Finding {
   enum class State {
     found,
-    missing,  // optional; training works without it
+    missing,  // an optional component is absent; training still works
     problem,  // training will fail or be slow
   };
   std::string name;

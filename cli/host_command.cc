@@ -45,7 +45,7 @@ Result<ProbeReply> probe(const LaunchRequest& request) {
   } else if (request.by_ssh) {
     address = ssh_server_address(process_environment());
   }
-  // A GOSSAMER_SSH wrapper that is not ssh may give each name its own resources on the same machine.
+  // Omit the machine ID under a non-ssh GOSSAMER_SSH wrapper, which may run separate hosts on one machine.
   const bool wrapped = request.by_ssh && !process_environment().contains("SSH_CONNECTION");
   return ProbeReply{address, port.number, master_port.number, wrapped ? "" : machine_id()};
 }

@@ -310,7 +310,7 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
     if (!run_config.empty()) {
       GOSSAMER_TRY_ASSIGN(file, attach_run_config(run_config, &options.arguments));
     }
-    // User programs get torchrun's thread count instead of a share of the cores.
+    // User programs get torchrun's default thread count; built-in trainers divide the cores evenly.
     const auto cores = options.torchrun.enabled() ? std::nullopt : std::optional(usable_cores());
     const auto all = child_environment(environment, cores, options.arguments.size());
     options.environment.insert(options.environment.begin(), all.begin(), all.end());
@@ -347,7 +347,7 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
   LaunchOptions all = connections(hosts, requests);
   all.user_program = options.user_program;
   all.elastic = options.elastic;
-  // Remote launchers must time out first.
+  // Wait longer than the per-host launchers, so that they can kill and report their own peers.
   all.stop_timeout = options.stop_timeout + std::chrono::seconds(5);
   return launch(all, clock);
 }

@@ -40,7 +40,7 @@ std::vector<Result<std::string>> query_hosts(const std::vector<Host>& hosts, Lau
 std::string to_text(const std::vector<Host>& hosts);
 
 struct RendezvousPoint {
-  std::string host;  // of rank 0
+  std::string host;  // the host of rank 0
   std::uint16_t port = 0;
   std::uint16_t master_port = 0;                // a second free port, for torch.distributed
   std::vector<ReservedPort> reservations = {};  // keep both ports free if the run is local

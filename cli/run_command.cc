@@ -269,7 +269,7 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
       return process.out;
     };
   }
-  // Only the initial metrics aggregator calls this, because a rejoining peer finds the directory in use.
+  // Only the initial metrics aggregator calls this. A rejoining peer must leave the directory unchanged.
   process.prepare_out = [&](const DirectoryLock& lock) {
     return prepare_directory(lock, process.run, process.resume, arguments.force);
   };

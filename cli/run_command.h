@@ -50,7 +50,7 @@ struct PeerArguments {
   bool verbose = false;
 };
 
-// The inputs of one peer process, or thread with the loopback transport.
+// The inputs of one peer, which is a process or, with the loopback transport, a thread.
 struct PeerProcess {
   LaunchInfo launch;  // counts processes, not node groups
   RunConfig run;      // topology.peers * local_world_size == launch.peers
@@ -73,7 +73,7 @@ Result<> run_peer(const PeerProcess& process);
 // Returns the visible GPUs for `trainer.device: cuda`. Fails if there are none.
 Result<std::vector<CudaDevice>> training_gpus();
 
-// Both print errors to stderr and return the exit code.
+// Both functions print errors to stderr and return the exit code.
 //
 // run_command() starts one process per peer, each of which calls `peer_main`. With the loopback transport it
 // starts one thread per peer instead.

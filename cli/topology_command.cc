@@ -139,8 +139,8 @@ struct Check {
   double eta = CheckOptions{}.eta;
 };
 
-// Checks whether `algorithm`, with its preset settings, supports the topology.
-// Fails if the algorithm's preset does not support the topology.
+// Estimates the extra memory that `algorithm` needs on the topology with its preset settings. Fails if the
+// algorithm does not support the topology.
 Result<MemoryEstimate> fits(const Algorithm& algorithm, const TopologySpec& spec, const Topology& topology,
                             std::size_t parameters) {
   RunConfig run;

@@ -25,7 +25,7 @@ using bench::TransportConfig;
 using bench::Workload;
 
 struct Flags {
-  std::vector<std::string> wires;
+  std::vector<std::string> wires;  // names of the transports to measure
   std::vector<std::size_t> sizes = {8, 4096, 65536, 1 << 20, 16 << 20, 256 << 20};
   std::vector<std::size_t> latency_sizes = {8, 4096};
   std::size_t links = 8;
@@ -42,7 +42,7 @@ struct Flags {
 
 // One table row: `repeat` interleaved measurements of Gossamer and the references.
 struct Row {
-  std::string wire, what;  // latency, bandwidth, wake, idle
+  std::string wire, what;  // transport name; metric (latency, bandwidth, wake or idle)
   std::size_t size = 0, links = 1;
   std::vector<double> ours;
   std::vector<double> p99;  // `wake` rows only; `ours` holds the corresponding medians
@@ -183,7 +183,7 @@ class Bench {
     return rows_.emplace_back(Row{wire, what, size, links, {}, {}});
   }
 
-  // Measures the rows `wake` and `idle`.
+  // Measures wake-up latency and idle CPU usage.
   Result<> sleep(const TransportConfig& wire) {
     if (flags_.wakes > 0) {
       GOSSAMER_TRY_ASSIGN(auto ours, bench::measure_fabric(wire, 1, 8));

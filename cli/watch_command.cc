@@ -48,7 +48,7 @@ std::string joined(const Json& peers, std::size_t limit) {
   return fmt::format("{}{}", fmt::join(names, ", "), more ? ", ..." : "");
 }
 
-// Scales the values to their range, logarithmically if they span more than a factor of 50.
+// Renders a one-line bar chart. Uses a log scale if the values span more than a factor of 50.
 std::string sparkline(const std::vector<double>& values) {
   constexpr std::string_view kBlocks[] = {"▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"};
   if (values.empty()) return "";
@@ -249,7 +249,7 @@ Result<std::string> dashboard_address_of(const std::string& target) {
           dashboard->host, port, dashboard->address));
 }
 
-// A dashboard on a public address requires a token, which is then appended to the URL in `page`.
+// Connects to a dashboard. If it requires an access token, appends the token to the URL in `page`.
 Result<EventClient> connect(const std::string& address, std::string* page) {
   auto client = EventClient::open(address, "", kConnectTimeout);
   if (client || client.error().code != Errc::version) return client;

@@ -515,7 +515,7 @@ Duration Transport::retry_interval(unsigned repeated) const {
                   std::max(kMaxInterval, setup_.resend_after));
 }
 
-// Sends all pending messages to a peer: hello, acknowledgement, payloads and probe.
+// Sends all pending control messages, payloads and retransmissions to a peer.
 void Transport::send_pending(Peer& peer) {
   if (!peer.link || peer.gone) return;
   const Time now = clock_.now();

@@ -96,8 +96,8 @@ struct Delivery {
   Errc status = Errc::ok;  // ok: delivered; peer_gone: delivery is unknown
 };
 
-// Asks a peer to participate in a round, when no payload informs it that the round has started. Does not
-// consume a credit.
+// Asks a peer to participate in a round. Needed when the peer receives no payload that would signal the start
+// of the round. Does not consume a credit.
 struct Request {
   PeerId peer = 0;           // the recipient when sending, the sender in TransportEvents
   std::uint32_t bucket = 0;  // this field and the next two match the round's PayloadHeader
@@ -157,7 +157,7 @@ class Transport {
   // all others are revoked. Active senders whose mailbox was revoked get a new one as soon as one is free.
   void set_active_senders(const std::set<PeerId>& senders);
 
-  bool has_credit(PeerId to) const;
+  bool has_credit(PeerId to) const;  // true if the peer's mailbox has a free slot
 
   // True if the link to this peer is saturated, so that another payload would only be queued.
   bool busy(PeerId to) const;
@@ -215,7 +215,7 @@ class Transport {
     std::size_t size = 0;  // bytes; 0 for zero-copy, which uses no network bandwidth
     Round round = 0;
     Time ready;              // time of the send() call
-    bool overtaken = false;  // a payload of a later round has stopped waiting for this put
+    bool overtaken = false;  // a later round's put has timed out waiting for this one
   };
   // The mailbox and mapped buffers of a dropped peer, kept until their arrivals are released.
   struct Retired {

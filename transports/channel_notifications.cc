@@ -135,7 +135,7 @@ void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* 
     peer->round_trip_valid = peer->hello_received;
   }
   peer->hello_received = true;
-  // Our current hello is confirmed if the peer has opened its mailbox, or if it grants no mailbox.
+  // Our hello is confirmed once the peer has opened our mailbox, or immediately if we granted none.
   if (opened_our_mailbox || !peer->mailbox) peer->hello_confirmed = true;
   if (!handshake_done) peer->hello_due = true;
   send_pending(*peer);
@@ -146,7 +146,7 @@ bool Transport::open_target(Peer& peer, const RemoteRegion& mailbox, TransportEv
   if (target) {
     peer.target = std::move(*target);
   } else if (target.error().code == Errc::peer_gone) {
-    mark_lost(peer, events);  // it has died since it granted the mailbox
+    mark_lost(peer, events);  // the peer died after granting the mailbox
   } else {
     fault(peer.id, target.error().code,
           fmt::format("cannot open the mailbox of peer {}: {}", peer.id, target.error().message), events);
@@ -202,7 +202,7 @@ Transport::Peer* Transport::check_payload(const PayloadHeader& header, Transport
   const auto fault = [&](std::string text) {
     this->fault(header.sender, Errc::corrupt, std::move(text), events);
   };
-  // A duplicate may outlive the mailbox that it was sent to.
+  // A duplicate may arrive after its mailbox was revoked, which is not an error.
   if (!peer->mailbox && header.sequence > peer->received) {
     fault(fmt::format("peer {} sent a payload, but has no mailbox on this peer", header.sender));
   } else if (header.used > setup_.payload_size_max) {

@@ -128,7 +128,7 @@ struct Transport::Peer {
   bool gone = false;
 
   // Send state.
-  std::unique_ptr<Target> target;  // the remote mailbox; null until the peer's hello arrives
+  std::unique_ptr<Target> target;  // the remote mailbox; null unless currently granted
   std::uint64_t slot_size = 0;
   std::uint32_t slots = 0;
   Sequence sent = 0;
@@ -155,7 +155,7 @@ struct Transport::Peer {
   std::set<Sequence> declined;  // unmappable zero-copy payloads, not yet reported to the sender
   bool ack_due = false;
 
-  // The hello grants the first mailbox, as epoch 0. Later epochs alternately revoke and grant one.
+  // A mailbox grant. The hello grants epoch 0; afterwards odd epochs revoke and even epochs grant.
   struct Grant {
     std::uint64_t epoch = 0;
     bool acknowledged = true;
@@ -165,8 +165,8 @@ struct Transport::Peer {
     bool revoked() const { return epoch % 2 == 1; }
     void advance() { *this = {.epoch = epoch + 1, .acknowledged = false}; }
   };
-  Grant grant;         // of our mailbox to the peer
-  Grant remote_grant;  // of the peer's mailbox to us
+  Grant grant;         // the mailbox that we granted to the peer
+  Grant remote_grant;  // the mailbox that the peer granted to us
 
   // A revocation is acknowledged only after the last put into the mailbox has completed and arrived.
   bool grant_ack_due() const {

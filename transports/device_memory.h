@@ -15,7 +15,7 @@
 
 namespace gossamer {
 
-// One device. Thread-safe.
+// Manages the memory of one GPU. Thread-safe.
 class DeviceMemory {
  public:
   virtual ~DeviceMemory() = default;

@@ -292,7 +292,7 @@ class LoopbackLink final : public Link {
     return Errc::would_block;
   }
 
-  // Only this link adds to its share of the inbox, so the room found by inbox_has_room() is still free.
+  // Queues a notification. The limit is per link, so the space found by inbox_has_room() is still free.
   Errc deliver(std::span<const std::byte> notification, std::uint64_t put_size) {
     const std::lock_guard lock(peer_->mutex);
     if (!peer_->open) return Errc::peer_gone;

@@ -22,7 +22,7 @@ class PayloadBytes {
   // `device` must outlive this object. Pass null for host memory.
   PayloadBytes(Byte* address, std::size_t size, DeviceMemory* device)
       : address_(address), size_(size), device_(device) {}
-  // Host memory.
+  // Creates a view of host memory.
   template <class Range>
   requires(!requires(Range of) { of.device(); } && std::convertible_to<Range, std::span<Byte>>)
       PayloadBytes(Range&& host)
@@ -62,6 +62,6 @@ class PayloadBytes {
 
 }  // namespace gossamer
 
-// The bytes outlive this view.
+// The view is non-owning, so its iterators stay valid after it is destroyed.
 template <class Byte>
 inline constexpr bool std::ranges::enable_borrowed_range<gossamer::PayloadBytes<Byte>> = true;

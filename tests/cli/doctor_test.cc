@@ -68,7 +68,7 @@ TEST_F(DoctorGpus, FallsBackToEthernet) {
 
 TEST_F(DoctorGpus, SelectsGpuByLocalRank) {
   const std::vector<Gpu> all = machine("dgx-h100");
-  // CUDA_VISIBLE_DEVICES=7,0
+  // Equivalent to CUDA_VISIBLE_DEVICES=7,0.
   const Finding finding = describe_gpus(visible({"0000:df:00.0", "0000:1b:00.0"}), all, 3);
   EXPECT_THAT(finding.detail, HasSubstr("a peer started here uses GPU 1"));
   EXPECT_THAT(finding.items, ElementsAre("GPU 0, H100, at 0000:df:00.0, with mlx5_11 on its PCI switch",

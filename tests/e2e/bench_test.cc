@@ -28,7 +28,7 @@ TEST(BenchTransport, MeasuresAgainstReferences) {
     wires.insert(row["wire"]);
     EXPECT_GT(row["median"].get<double>(), 0) << row.dump();
     EXPECT_EQ(row["runs"].size(), 1u);
-    // A reference that measured something has a positive result.
+    // Every baseline that ran must report a positive result.
     const nlohmann::json others = row.contains("others") ? row["others"] : nlohmann::json::object();
     for (const auto& [name, other] : others.items()) EXPECT_GT(other["median"].get<double>(), 0) << name;
     if (row["what"] == "bandwidth" && row["links"] == 1) {

@@ -14,7 +14,7 @@
 namespace gossamer::e2e {
 namespace {
 
-constexpr std::size_t kPeers = 4;  // in every preset
+constexpr std::size_t kPeers = 4;  // all presets use this number of peers
 
 // Each peer has a different optimum, so an incorrect exchange changes the result.
 constexpr const char* kSmall =
@@ -97,7 +97,7 @@ std::vector<Method> sync_methods() {
 class Algorithms : public testing::TestWithParam<Method> {
  protected:
   std::string out(const std::string& name = "out") const { return scratch_ / name; }
-  // Writes the results to out(name).
+  // Trains with the YAML config `task` and writes the results to out(name).
   ProcessResult run(const char* task, const Args& sets, const std::string& name = "out") {
     const ProcessResult result =
         gossamer(run_args(scratch_.file(name + ".yaml", task), out(name), sets), scratch_);
@@ -162,7 +162,7 @@ INSTANTIATE_TEST_SUITE_P(, AsyncAlgorithms, testing::ValuesIn(async_methods()),
 
 TEST_P(AsyncAlgorithms, Train) {
   run(kSmall, GetParam().sets);
-  // In GoSGD a straggler sends rarely and accumulates weight, so other peers barely move it.
+  // In GoSGD a straggler sends rarely and accumulates mixing weight, so its model lags behind the others.
   expect_trained(GetParam().label == "gosgd" ? 1.5 : 0.5);
 }
 

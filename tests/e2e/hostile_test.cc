@@ -101,7 +101,7 @@ class Hostile : public testing::TestWithParam<int> {};
 TEST_P(Hostile, ConnectionsDoNotAffectTraining) {
   const Scratch scratch;
   const std::string key(64, 'a');
-  // Sizes the run for 500 connections per second, which even two loaded cores exceed.
+  // Training outlasts the attack at 500 connections per second, a rate that even a loaded machine exceeds.
   const std::string file = scratch.file("run.yaml",
                                         "topology: {family: ring, peers: 4}\n"
                                         "trainer: {task: quadratic, dimension: 1000, steps: " +

@@ -73,7 +73,7 @@ TEST_F(Joining, NamedPeersUseTopologyAndKeepExistingOutput) {
   EXPECT_NE(unknown.err.find("did you mean `ben`?"), std::string::npos) << unknown.err;
 }
 
-// Like containers that share a network namespace but no IPC namespace.
+// Simulates containers that share a network namespace but have separate IPC namespaces.
 TEST_F(Joining, PeersWithoutSharedMemoryNeedTcp) {
   const Port port(false);
   const Args sets = {"topology={family: ring, peers: 2}"};
@@ -180,7 +180,7 @@ TEST_F(Joining, RaisesSoftOpenFileLimit) {
   EXPECT_EQ(result.code, 0) << result.err;
 }
 
-// Environment modules set such variables for every package.
+// On HPC clusters, `module load` sets variables such as <PACKAGE>_HOME and <PACKAGE>_ROOT.
 TEST_F(Joining, IgnoresUnrelatedVariables) {
   const ProcessResult result = gossamer(run_args(file_, scratch_ / "out"), scratch_,
                                         {{"GOSSAMER_HOME", "/opt"},
@@ -244,7 +244,7 @@ TEST_F(Joining, ReportsPortInUse) {
   }
 }
 
-// Under a launcher, no replacement will arrive. Manually started peers would keep waiting for one.
+// A launcher never replaces a rejected peer, so the other peers must fail instead of waiting.
 TEST_F(Joining, ConfigMismatchUnderLauncherFailsAllPeers) {
   const Port port(false);
   std::vector<std::unique_ptr<Process>> peers;

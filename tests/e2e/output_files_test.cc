@@ -70,7 +70,7 @@ TEST_P(Bytes, MatchWireFormat) {
     EXPECT_EQ(one["steps"], expected.rounds);
     sum += one["bytes_sent"].get<double>();
     received += one["bytes_received"].get<double>();
-    // The last row belongs to the last step; acknowledgements of the last payloads follow.
+    // The last record is written before the final acknowledgements are sent, so it may be slightly low.
     const double last = rows(scratch / "out", peer).back()["bytes_sent"];
     EXPECT_LE(last, one["bytes_sent"].get<double>());
     EXPECT_GE(last, one["bytes_sent"].get<double>() - 36 * 4 * expected.payloads);

@@ -153,7 +153,7 @@ INSTANTIATE_TEST_SUITE_P(Resuming, Signals, testing::Values(SIGINT, SIGTERM, SIG
                          [](const auto& info) { return std::string(::sigabbrev_np(info.param)); });
 
 TEST_F(Resuming, KilledAtRandomMomentsIsBitwiseIdentical) {
-  const char* const times = std::getenv("GOSSAMER_KILLS");  // tests/e2e/meson.build
+  const char* const times = std::getenv("GOSSAMER_KILLS");  // set in tests/e2e/meson.build
   const int kills = times ? std::atoi(times) : 8;
   const Args sets = {"checkpoint={every: 3 steps}"};
   ASSERT_EQ(run("whole", sets).code, 0);
@@ -222,7 +222,7 @@ TEST_F(Resuming, ChangedSettingsUseAveragedModel) {
   }
 }
 
-// Training samples would leak into the test set.
+// Resuming with a different split would leak training samples into the test set.
 TEST_F(Resuming, RejectsDifferentDataSplit) {
   ASSERT_EQ(
       gossamer(digits("d-psgd", scratch_ / "out", {"trainer.epochs=2", "checkpoint.every=5 steps"}), scratch_)
@@ -260,7 +260,7 @@ TEST_F(Resuming, TrafficBaselineIsNotDoubleCounted) {
   EXPECT_EQ(bytes(), once);
 }
 
-// Otherwise a requeued job would find the summary and exit immediately.
+// A stale summary would make a requeued job treat the run as finished and exit immediately.
 TEST_F(Resuming, RemovesSummaryOfExtendedRun) {
   ASSERT_EQ(run("out", {}).code, 0);
   Process longer({"run", scratch_ / "out", "--resume", "--set", "trainer.steps=500", "--set",

@@ -21,7 +21,7 @@ void write_two_classes(const Scratch& directory, std::size_t train, std::size_t 
   const auto uniform = [&] { return static_cast<double>((state = mix_seed(state, 1)) >> 11) * 0x1p-53; };
   for (const auto& [name, samples] : {std::pair<std::string, std::size_t>{"train", train}, {"test", test}}) {
     std::string images, labels;
-    append(images, 0x00000802);  // bytes, two dimensions
+    append(images, 0x00000802);  // IDX magic number: unsigned bytes, two dimensions
     append(images, static_cast<std::uint32_t>(samples));
     append(images, kFeatures);
     append(labels, 0x00000801);

@@ -16,7 +16,7 @@ namespace {
 
 struct Bad {
   const char* label;
-  std::string text;  // of run.yaml
+  std::string text;  // contents of run.yaml
   int code;
   std::vector<std::string> fragments;  // substrings of the error message
 };
@@ -150,7 +150,7 @@ TEST(OutputDirectory, RejectsNonEmptyDirectory) {
   EXPECT_EQ(contents(file), kQuadratic);
 }
 
-// One disk has space for two models, the other not even for the averaged model.
+// Parameters: tmpfs size and expected exit code. The larger disk fits two models, the smaller one none.
 class FullDisk : public testing::TestWithParam<std::pair<const char*, int>> {};
 
 TEST_P(FullDisk, PrioritizesResultAndLeavesNoPartialFiles) {

@@ -9,7 +9,7 @@ using namespace gossamer;
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   Overrides overrides;
-  overrides.environment.emplace();  // empty, instead of this process's variables
+  overrides.environment.emplace();  // ignore this process's environment variables
   const auto run = parse_run_config({reinterpret_cast<const char*>(data), size}, "fuzz.yaml", overrides);
   if (!run) {
     if (run.error().message.empty()) std::abort();

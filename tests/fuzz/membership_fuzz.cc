@@ -42,7 +42,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   std::vector<Round> next(kPeers);
   std::vector<Incarnation> incarnations(kPeers, 1);
   std::vector<std::uint32_t> number(kPeers);
-  bool joining = (mode & 2) != 0;  // peer 3, until it is in a view
+  bool joining = (mode & 2) != 0;  // peer 3 is not a member yet
   for (PeerId self = 0; self < kPeers; ++self) number[self] = peers[self].view().number;
   const auto check_outputs = [&](PeerId self) {
     for (auto& message : peers[self].take_messages()) {
@@ -62,7 +62,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     // The control plane authenticates senders, and never delivers a peer's own messages or failure to it.
     const PeerId self = (op >> 4) % kPeers, other = (self + 1 + (op >> 6) % (kPeers - 1)) % kPeers;
     switch (op & 7) {
-      case 0:  // a message arrives; in case 1 it may arrive again
+      case 0:  // deliver a message; case 1 also keeps it for redelivery
       case 1: {
         if (in_flight.empty()) break;
         const std::size_t at = input.get<std::uint8_t>() % in_flight.size();

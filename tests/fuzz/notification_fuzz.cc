@@ -215,7 +215,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
       for (const std::byte byte : std::span(bytes).first(arrival.bytes.size()))
         sum = static_cast<std::uint8_t>(sum + static_cast<std::uint8_t>(byte));
       static volatile std::uint8_t sink = 0;
-      sink = sink + sum;  // every byte was read
+      sink = sink + sum;  // keeps the compiler from removing the reads
       held.push_back({arrival, incarnation[arrival.from]});
     }
     for (PeerId peer : {1u, 2u})
@@ -230,7 +230,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     const auto op = input.get<std::uint8_t>();
     const PeerId peer = 1 + (op >> 7);
     switch (op & 15) {
-      case 0: {  // plain bytes
+      case 0: {  // a notification of arbitrary bytes
         const auto bytes = input.bytes(std::min<std::size_t>(input.left(), input.get<std::uint8_t>() * 2u));
         stub.notifications.emplace_back(bytes.begin(), bytes.end());
         break;

@@ -58,7 +58,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     for (const Notification& notification : events.notifications)
       if (notification.size > kNotificationSizeMax) std::abort();
     delivered += events.notifications.size();
-    if (!events.completions.empty() || !events.down.empty()) std::abort();  // it has no links
+    if (!events.completions.empty() || !events.down.empty()) std::abort();  // the victim never sends
     events.clear();
   };
   Reader input(std::as_bytes(std::span(data, size)));

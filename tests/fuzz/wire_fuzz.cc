@@ -57,7 +57,7 @@ void connect_peers(wire::Address address) {
   victim->poll(&events);
   require(events.notifications.empty() && events.down.size() <= 1);
   if (link) victim->forget(link);
-  // Closed in this order, neither fabric waits for the other.
+  // Close the receiver first, so that the sender does not wait for it.
   other->close();
   victim->close();
 }

@@ -74,11 +74,11 @@ std::vector<Backend> probe_host_backends() {
       {"loopback", [] { return std::make_unique<LoopbackWorld>(); }, ""},
       {"faulty_without_faults", [] { return std::make_unique<FaultlessWorld>(); }, ""},
       ucx("ucx_tcp", {.tls = "tcp,self", .interface = "lo"}, true),
-      // The receiver fetches large puts, as over RDMA.
+      // Forces the rendezvous protocol for large puts, which is otherwise used only over RDMA.
       ucx("ucx_tcp_rendezvous", {.tls = "tcp,self", .interface = "lo", .settings = {{"RNDV_THRESH", "8K"}}},
           true),
       ucx("ucx_shared_memory", {.tls = "posix,sysv,self"}, false),
-      // As if local peers could not map each other's memory.
+      // Simulates local peers that cannot map each other's memory.
       ucx("ucx_shared_memory_by_messages", {.tls = "posix,sysv,self", .use_shared_memory = false}, false),
       ucx("ucx_rc", {.tls = "rc_v,self", .wire_up_timeout = std::chrono::seconds(2) * kTimeoutScale}, true),
       ucx("ucx_ud", {.tls = "ud_v,self"}, true),

@@ -17,7 +17,7 @@ class ChannelBackendsFixture : public ::testing::TestWithParam<Backend> {
     EXPECT_EQ(fake_cuda::bytes_in_use(), in_use_) << "device memory leaked";
   }
 
-  // Payloads are in memory of the backend's device, if it has one.
+  // Returns a setup that uses device memory if the backend has a device.
   static TransportSetup setup(PeerId id, std::size_t payload_size_max, std::size_t peers = 2) {
     return {.self = id,
             .peers = peers,

@@ -108,7 +108,7 @@ class DeviceLoopback : public ::testing::Test {
   ChannelWorld world_{{"device", fake_cuda::device(), ""}};
 };
 
-// The payload's slot is free again, and later payloads arrive.
+// After the error, the payload's mailbox slot must be freed so that later payloads arrive.
 TEST_F(DeviceLoopback, ReportsDeviceErrorDuringChecksum) {
   TransportSetup setup = ChannelWorld::setup(0);
   setup.checksum = true;

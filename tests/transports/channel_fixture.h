@@ -102,7 +102,7 @@ inline std::uint32_t magic_of(const Notification& notification) {
   return magic;
 }
 inline bool is_payload(const Notification& notification) { return magic_of(notification) == kPayloadMagic; }
-// The kind of a control notification follows magic and version.
+// True for a control notification of the given kind, which is stored after the magic number and version.
 inline bool is_control(const Notification& notification, std::uint16_t kind) {
   std::uint16_t found = 0;
   if (is_payload(notification) || notification.size < 8) return false;

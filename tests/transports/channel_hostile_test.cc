@@ -97,7 +97,7 @@ TEST_P(ChannelHostile, RejectsInvalidHello) {
   EXPECT_FALSE(victim_.transport->has_credit(1));
 }
 
-// Otherwise payloads would overlap or exceed the mailbox.
+// With undersized slots, payloads would overlap or overflow the mailbox.
 TEST_P(ChannelHostile, RejectsUndersizedSlots) {
   expect_fault(attacker_.hello({.slot_size = 99}), Errc::corrupt, "slots of 99 bytes");
   EXPECT_FALSE(victim_.transport->has_credit(1));

@@ -71,7 +71,7 @@ TEST_P(ChannelPeerChanges, DropsRequestWithoutLink) {
   EXPECT_EQ(opened.error().code, Errc::invalid_argument);
 }
 
-// An earlier Transport on the same fabric may have started the put.
+// The completion may belong to a put from an earlier Transport on the same fabric.
 TEST_P(ChannelCompletion, IgnoresUnknownCompletion) {
   Node a = world_.make(ChannelWorld::setup(0), [](std::unique_ptr<Fabric> inner) {
     auto hooks = std::make_unique<HookedFabric>(std::move(inner));
@@ -120,7 +120,7 @@ TEST_P(ChannelPeerChanges, DropPeerFailsPendingSends) {
   a_.transport->drop_peer(1);
   world_.settle({&a_});
   EXPECT_EQ(a_.events.deliveries.size(), 2u);
-  // All buffers have returned.
+  // All send buffers must be back in the pool.
   std::vector<SendBuffer> all;
   for (std::size_t i = 0; i < TransportSetup{}.send_buffers_max; ++i) {
     auto buffer = a_.transport->lease();
@@ -168,7 +168,7 @@ TEST_P(ChannelPeerChanges, RestartsSequenceForNewIncarnation) {
                            [&] { return a_.transport->has_credit(1) && second.transport->has_credit(0); }));
   // The first incarnation still sends messages; they are ignored.
   if (b_.transport->has_credit(0)) b_.send(99, 50, 0);
-  b_.transport->release(Arrival{.from = 0});  // not in a mailbox of that peer, so nothing happens
+  b_.transport->release(Arrival{.from = 0});  // an unknown arrival is ignored
   second.send(10, 50, 0);
   a_.send(20, 50, 1);
   world_.settle({&a_, &b_, &second}, 500);
@@ -279,7 +279,7 @@ TEST_P(ChannelCompletion, DestructorWaitsForPuts) {
   EXPECT_TRUE(left.completions.empty()) << "the Transport was destroyed before its puts completed";
 }
 
-// A manual clock does not advance in the destructor, so it must keep polling for a delayed completion.
+// A manual clock never advances during destruction. The destructor must still wait for a late completion.
 TEST_P(ChannelCompletion, DestructorPollsWithFrozenClock) {
   HookedFabric* hooks = nullptr;
   Node b = world_.make(ChannelWorld::setup(1));

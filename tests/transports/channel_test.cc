@@ -199,7 +199,7 @@ TEST_P(ChannelCredits, MatchWindowAndReturnOnRelease) {
   EXPECT_TRUE(world_.until({&a, &b}, [&] { return b.events.arrivals.size() == 4; }));
 }
 
-// The acknowledgement that frees the last slot is lost, and no repeated payload causes another one.
+// The acknowledgement that returns the only credit is lost, so the sender must probe for another one.
 TEST_P(ChannelCredits, RecoverFromLostAck) {
   HookedFabric* hooks = nullptr;
   const auto unreliable = [&](std::unique_ptr<Fabric> inner) {
@@ -429,8 +429,8 @@ TEST_P(ChannelBasics, DrainsOnlyAfterAcks) {
   EXPECT_EQ(a.events.deliveries[0].status, Errc::ok);
 }
 
-// Otherwise models of 2^k floats could be a multiple of 256 MiB apart, which slows down mixing (see
-// docs/measurements.md).
+// Without padding, models of 2^k floats could be a multiple of 256 MiB apart in memory, which slows down
+// mixing (see docs/measurements.md).
 TEST(ChannelBasics, LargeSlotsAreAnOddMultipleOf8KiB) {
   for (const std::size_t payload : {std::size_t{1} << 20, std::size_t{1} << 22, (std::size_t{1} << 22) + 8,
                                     (std::size_t{1} << 22) - 8192}) {

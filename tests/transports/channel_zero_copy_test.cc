@@ -180,7 +180,7 @@ TEST_F(ChannelZeroCopy, PayloadOutlivesSender) {
                            [&] { return second.transport->drained() && !second.events.deliveries.empty(); }));
 }
 
-// The sender has dropped the receiver, and the receiver does not know.
+// The receiver keeps reading, unaware that the sender has dropped it.
 TEST_F(ChannelZeroCopy, DroppedReceiverCanStillRead) {
   HookedFabric* hooks = nullptr;
   TransportSetup setup = zero_copy_setup(0);
@@ -240,7 +240,7 @@ TEST_F(ChannelZeroCopy, FallsBackToCopy) {
     EXPECT_EQ(a.transport->traffic().bytes_sent, a.fabric->traffic().bytes_sent)
         << "no bytes count as zero-copy";
     EXPECT_GT(a.transport->traffic().bytes_sent, before + 20 * 50);
-    // All buffers have returned.
+    // All send buffers must be back in the pool.
     for (std::size_t i = 0; i < TransportSetup{}.send_buffers_max; ++i)
       ASSERT_TRUE(a.transport->lease()) << i;
   }
@@ -277,7 +277,7 @@ TEST_F(ChannelZeroCopy, SlowReaderDoesNotBlockOthers) {
     EXPECT_EQ(first_difference(slow.events.arrivals[i].bytes, i + 1), 100u);
 }
 
-// Otherwise a sender that replaces its buffers would fill this peer's address space with unused memory.
+// Without eviction, the receiver would keep a mapping of every buffer that the sender has ever used.
 TEST_F(ChannelZeroCopy, UnmapsUnusedBuffers) {
   std::size_t mapped = 0;
   Node b = world_.make(zero_copy_setup(1), [&](std::unique_ptr<Fabric> inner) {

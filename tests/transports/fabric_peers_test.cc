@@ -145,7 +145,7 @@ TEST_P(FabricPeers, ReconnectsToRestartedPeer) {
     EXPECT_EQ(sender.events.down, std::vector{link->id()});
     sender.events.clear();
   }
-  // Connect to the address of a peer that does not return.
+  // Connect to the address of a destroyed fabric.
   auto late = sender.fabric->connect(old_address);
   ASSERT_TRUE(late);
   if (sees_connect_failures()) {
@@ -310,7 +310,7 @@ TEST_P(FabricPeers, SleepsWhenIdle) {
   auto link = connect(sides[0], sides[1]);
   ASSERT_EQ(link->notify(as_notification(std::uint64_t{1})), Errc::ok);
   ASSERT_TRUE(wait_until({&sides[0], &sides[1]}, [&] { return !sides[1].events.notifications.empty(); }));
-  // Once the connection is established, nothing may interrupt a sleep. It is longer than any backoff timer.
+  // Once connected, idle fabrics must sleep for 25 ms, which is longer than any backoff timer.
   const auto sleeps_undisturbed = [&] {
     pollfd descriptors[2] = {{sides[0].fabric->wait_fd(), POLLIN, 0},
                              {sides[1].fabric->wait_fd(), POLLIN, 0}};

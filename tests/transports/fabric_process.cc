@@ -206,7 +206,7 @@ class Mesh {
       if (text.size() != space + 1 + peers.size()) return 5;
       for (std::size_t i = 0; i < peers.size(); ++i) peers[i].asked = text[space + 1 + i] == '1' ? number : 0;
     }
-    fabric_.reset();  // before its regions, because some puts may never complete
+    fabric_.reset();  // destroy it before its regions, because some puts may never complete
     for (Peer& peer : peers) peer.target.reset();
     return 0;
   }

@@ -135,7 +135,7 @@ TEST_P(FabricProcesses, RemovesShmFilesOfKilledPeer) {
   Child child(GetParam(), "sink");
   const Path path = connect_to(child);
   ASSERT_NO_FATAL_FAILURE(exchange(path, 1, 100'000));
-  // libfabric's shm names its files in this way; other transports have no files there.
+  // libfabric's shm provider prefixes its files with "PID:". No other transport creates such files.
   const auto kept = [prefix = std::to_string(child.number()) + ':'] {
     return std::ranges::count_if(std::filesystem::directory_iterator("/dev/shm"), [&](const auto& file) {
       return file.path().filename().string().starts_with(prefix);
@@ -150,7 +150,7 @@ TEST_P(FabricProcesses, CompletesPutsToPeerKilledMidTransfer) {
   Child child(GetParam(), "stuck");
   Path path = connect_to(child);
   ASSERT_NO_FATAL_FAILURE(exchange(path, 1, 1000));
-  // The receiver does not poll, so puts that need it cannot finish.
+  // The receiver has stopped polling, so puts that depend on its progress stay in flight.
   std::size_t accepted = 0;
   for (std::uint64_t i = 0; i < 200; ++i)
     if (put(path, 10 + i, 4 << 20) == Errc::ok) ++accepted;

@@ -158,7 +158,7 @@ TEST_P(FabricConformance, AllocatedMemoryIsZeroed) {
     ASSERT_EQ(region->memory().size, size);
     const auto bytes = read(*region, 0, size);
     EXPECT_TRUE(std::all_of(bytes.begin(), bytes.end(), [](std::byte b) { return b == std::byte{0}; }));
-    fill_region(*region, 0, size, 3);  // would show if the memory is reused without clearing it
+    fill_region(*region, 0, size, 3);  // exposes reuse of this memory without zeroing
   }
 }
 

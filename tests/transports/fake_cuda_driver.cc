@@ -15,7 +15,7 @@
 #include <vector>
 
 #if __has_include(<cuda.h>)
-#include <cuda.h>  // the compiler then compares the declarations here and in cuda_memory.cc with the real ones
+#include <cuda.h>  // lets the compiler check this file against the real CUDA declarations
 static_assert(CU_POINTER_ATTRIBUTE_SYNC_MEMOPS == 6 &&
               CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING == 118);
 static_assert(CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER == 100 &&
@@ -53,11 +53,11 @@ struct Gpu {
   std::map<CUdeviceptr, Allocation> allocations;
   std::size_t in_use = 0;
   int retained = 0;
-  int running = 0;  // kernels
+  int running = 0;  // number of emulated kernels that are running
   std::atomic<int> copies_until_failure{-1};
   std::atomic<int> flushes{0};
 
-  // Returns the address that the CPU can use instead; null if the range exceeds its allocation.
+  // Translates an address to its CPU-accessible mapping. Returns null if the range exceeds its allocation.
   std::byte* cpu_address(CUdeviceptr address, std::size_t size) {
     const std::lock_guard lock(mutex);
     const auto above = allocations.upper_bound(address);
@@ -82,7 +82,7 @@ bool has_context() {
 
 extern "C" {
 
-// For tests, see fake_cuda.h.
+// Test hooks; see fake_cuda.h.
 void fake_cuda_fail_after(int copies) { gpu.copies_until_failure = copies; }
 int fake_cuda_flushes() { return gpu.flushes; }
 std::size_t fake_cuda_bytes_in_use() {

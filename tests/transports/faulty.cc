@@ -157,7 +157,7 @@ class FaultyLink final : public Link {
   bool is_down() const { return !state_->inner || state_->down.contains(inner_->id()); }
 
   bool reject() {
-    // While earlier puts wait, later ones are rejected too, so that resume() keeps the order of each link.
+    // Reject new operations until the backlog from pause() is sent, to preserve their order.
     const bool full = waiting_.size() >= limit_ || (!state_->paused && !waiting_.empty());
     if (!full && !state_->chance(state_->options.reject)) return false;
     if (!full) ++state_->counts.rejected;

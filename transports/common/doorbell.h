@@ -16,7 +16,7 @@
 namespace gossamer {
 
 struct DoorbellHandle {
-  SharedHandle word;
+  SharedHandle word;             // shared memory that holds the Doorbell::State
   std::uint64_t descriptor = 0;  // write end of the pipe in the owner's process
   std::uint64_t device = 0, inode = 0;
 };

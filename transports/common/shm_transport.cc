@@ -14,8 +14,8 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kChecksPerPoll = 1;  // in addition to the recently active peers
-constexpr int kFlushRounds = 200;          // 1 ms each
+constexpr std::size_t kChecksPerPoll = 1;  // peers checked round-robin, besides the active ones
+constexpr int kFlushRounds = 200;          // close() waits 1 ms per round
 
 }  // namespace
 

@@ -72,13 +72,13 @@ class ShmTransport {
   // The value of wire::Address::shm_address.
   std::string address() const;
 
-  // Returns null if that fabric has to be reached through the library.
+  // Connects to a local peer. Returns null if the peer is reachable only through the network library.
   std::shared_ptr<LinkState> connect(const wire::Address& address);
   void forget(const std::shared_ptr<LinkState>& link);
   // Marks a link as down after its library connection broke. False if this is not a link to a local peer.
   bool lose_link(std::uint32_t id);
 
-  // Host memory only.
+  // Registers host memory as a target for puts from local peers.
   void add_region(std::uint64_t id, MemoryView memory) { regions_.emplace(id, memory); }
   void remove_region(std::uint64_t id) {
     regions_.erase(id);
@@ -169,7 +169,7 @@ class ShmTransport {
 
   std::unordered_map<std::uint64_t, std::shared_ptr<LocalPeer>> peers_;  // by nonce
   std::vector<std::shared_ptr<LocalPeer>> poll_order_;  // the same peers, for round-robin polling
-  std::array<LocalPeer*, 8> active_{};                  // the recently active ones
+  std::array<LocalPeer*, 8> active_{};                  // recently active peers, read by every poll
   std::size_t next_active_ = 0, next_ = 0;
   bool any_gone_ = false;
 

@@ -22,15 +22,15 @@ class Waiter {
   Result<> watch(int descriptor);
   void unwatch(int descriptor);
 
-  // Sets the timer to less than one second from now; 0 disables it. Makes no system call if it stays
-  // disabled.
+  // Sets the wake-up timer. `nanoseconds` must be less than one second; 0 disables the timer, which costs no
+  // system call if it is already disabled.
   void wake_after(long nanoseconds);
 
   // Watches a process under a caller-chosen ID. Returns false if it has already exited. A process that cannot
   // be watched is assumed to be alive.
   bool watch(const wire::Process& process, std::uint64_t id);
   void forget(std::uint64_t id);
-  // Returns the IDs of exited processes, each once. Creates a system call if any process is watched.
+  // Returns the IDs of exited processes, each once. Makes a system call if any process is watched.
   std::vector<std::uint64_t> take_exited();
 
  private:

@@ -103,7 +103,7 @@ std::uint64_t this_machine();
 // Identifies the network namespace.
 std::uint64_t this_network();
 // A hash of the user, group and user namespace. Processes with the same value can open each other's files in
-// /proc. 0 if no process can.
+// /proc. 0 if other processes cannot access this one.
 std::uint64_t this_user();
 Process this_process();
 // The start time of a process on this host; 0 if it does not exist or is hidden.

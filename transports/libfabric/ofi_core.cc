@@ -17,7 +17,7 @@
 namespace gossamer::ofi {
 namespace {
 
-// Receive buffers; further messages wait in the provider or at the sender.
+// Number of posted receive buffers. Further messages are queued by the provider or the sender.
 constexpr std::size_t kReceives = 128;
 constexpr std::size_t kBodyMax = 8 << 10;  // below the providers' eager threshold
 constexpr std::size_t kNameMax = 512;

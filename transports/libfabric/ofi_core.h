@@ -135,14 +135,14 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
     return !endpoints_.empty() || !closing_.empty() || in_flight_ > abandoned_ || !unposted_.empty() ||
            !pending_.empty();
   }
-  // Called when a peer is reached without libfabric.
+  // Called when a peer is connected through ShmTransport instead of libfabric.
   void on_shm_connect(const wire::Address& address);
   // Called when ShmTransport detects that a peer has shut down or crashed.
   void on_peer_left(std::uint64_t nonce, bool died);
   void shutdown();
 
   const std::string& protocol_id() const { return protocol_id_; }
-  // `shm_address` is stored in wire::Address.
+  // Returns this fabric's packed wire::Address, which includes `shm_address`.
   std::string address(std::string shm_address = {}) const;
   std::string description() const;
   std::string tcp_fallback_cause() const;

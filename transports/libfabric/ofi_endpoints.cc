@@ -31,7 +31,7 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const wire::Address& address) {
   DoorbellHandle bell;
   const bool has_doorbell = reader.get<std::uint8_t>() != 0;
   if (has_doorbell) reader.array(std::span(&bell, 1));
-  // The provider does not validate a name and assumes that it is as long as its own.
+  // The provider does not validate addresses, and assumes that binary ones are as long as its own.
   const bool is_text = provider_.info->addr_format == FI_ADDR_STR;
   if (!reader.ok() || name.empty() || (is_text ? name.back() != '\0' : name.size() != own_name_.size()))
     return nullptr;

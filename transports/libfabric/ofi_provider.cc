@@ -45,9 +45,9 @@ Info query_providers(const std::string& provider, const Features& features) {
   if (features.device) hints->domain_attr->mr_mode |= FI_MR_HMEM;
   hints->tx_attr->msg_order = hints->rx_attr->msg_order =
       features.ordered ? kMessagesBehindWrites : kMessagesInOrder;
-  // Without this order the sender has to know when a write was delivered.
+  // If messages can overtake writes, the sender must wait for delivery before it sends the notification.
   if (features.writes && !features.ordered) hints->tx_attr->op_flags = FI_DELIVERY_COMPLETE;
-  // Freed together with the hints.
+  // fi_freeinfo() frees the copied name.
   if (!provider.empty()) hints->fabric_attr->prov_name = ::strdup(provider.c_str());
   fi_info* found = nullptr;
   if (fi_getinfo(kVersion, nullptr, nullptr, 0, hints.get(), &found) != 0) return nullptr;

@@ -90,7 +90,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
                       "` (transport.interface); list the interfaces with `ip -brief address`");
     settings.emplace_back("NET_DEVICES", fmt::format("{}", fmt::join(interfaces, ",")));
   }
-  // No wire-up before the first message, see Endpoint. Has an effect in UCX 1.11 and later.
+  // Defer UCX's wire-up until the first message; see Endpoint.
   (void)api().ucp_config_modify(config.get(), "RESOLVE_REMOTE_EP_ID", "n");
   for (const auto& [key, value] : settings)
     if (const ucs_status_t status = api().ucp_config_modify(config.get(), key.c_str(), value.c_str());
@@ -110,7 +110,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   // two peers that send to each other. A round took 1.07 s with rendezvous and 0.83 s without (see
   // docs/measurements.md).
   const std::string rendezvous = setting(effective, "RNDV_THRESH");
-  // The defaults of 1.13 and of 1.22.
+  // These are the default values in UCX 1.13 and 1.22.
   const bool is_default = rendezvous == "auto" || rendezvous == "intra:auto,inter:auto";
   core->fragment_puts_ = rendezvous == "inf" || (is_default && !may_use_rdma(core->tls_));
   if (core->fragment_puts_) (void)api().ucp_config_modify(config.get(), "RNDV_THRESH", "inf");
@@ -380,7 +380,7 @@ bool Core::progress_until(int rounds, Done&& done) {
   }
 }
 
-// True if no message is waiting for shared-memory queue space, in which case UCX cannot be armed.
+// True if the worker can be armed, which means that no message is waiting for shared-memory queue space.
 bool Core::is_quiescent() { return api().ucp_worker_arm(worker_) == UCS_OK; }
 
 bool Core::any_wiring() const {
@@ -436,7 +436,7 @@ void Core::shutdown() {
     // therefore leaked: without progress it runs no callbacks, and its sockets and queues end with the
     // process.
     for (int i = 0; i < kProgressMax && api().ucp_worker_progress(worker_) != 0;
-         ++i) {  // close what can be closed
+         ++i) {  // let pending endpoint closes finish
     }
     context_->abandoned = true;
   }

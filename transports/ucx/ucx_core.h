@@ -108,14 +108,14 @@ struct Endpoint {
   bool detects_failures = false;  // UCX reports failures of the peer
   bool failed = false;
   bool needs_handshake = false;  // see above
-  bool wires_up = false;         // the hello starts a wire-up
+  bool wires_up = false;         // RDMA: the hello triggers UCX's connection setup
   bool broken = false;           // UCX has reported a failure
   unsigned wire_up_ticks = 0;
   // The NIC only detects a dead peer while sending, so RDMA endpoints send periodic keepalives, one at a
   // time.
   std::shared_ptr<bool> ping_in_flight = std::make_shared<bool>(false);
   bool hello_sent = false;  // our hello was sent or, if it starts a wire-up, posted
-  // our hello is posted but incomplete
+  // True while our hello is posted but not yet complete.
   std::shared_ptr<bool> hello_in_flight = std::make_shared<bool>(false);
   bool hello_received = false;        // the peer's hello has arrived
   bool direct = false;                // over shared memory, see above
@@ -190,7 +190,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
     return !endpoints_.empty() || !failed_.empty() || !closing_.empty() || !requests_.empty() ||
            !incoming_.empty() || !pending_.empty();
   }
-  // Called when a peer is reached without UCX.
+  // Called when a peer is connected through ShmTransport instead of UCX.
   void on_shm_connect(const wire::Address&) {}
   // Called when ShmTransport detects that a peer has shut down or crashed.
   void on_peer_left(std::uint64_t nonce, bool /*died*/) {
@@ -199,13 +199,13 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   void shutdown();
 
   std::string protocol_id() const { return ucx::protocol_id(); }
-  // `shm_address` is stored in wire::Address.
+  // Returns this fabric's packed wire::Address, which includes `shm_address`.
   std::string address(std::string shm_address = {}) const;
   std::string description() const;
   std::string tcp_fallback_cause() const;
 
  private:
-  // A large put whose bytes UCX is fetching.
+  // A large incoming put that UCX is receiving with the rendezvous protocol.
   struct Incoming {
     Core* core = nullptr;
     std::shared_ptr<RegionState> region;

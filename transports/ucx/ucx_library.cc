@@ -40,7 +40,7 @@ bool is_outdated(const std::string& candidate) {
   constexpr int kOutdated = 3;
   const pid_t child = ::fork();
   if (child == 0) {
-    // Another thread may have held a lock during the fork. This also rules out DynamicLibrary::open().
+    // Locks held during the fork could deadlock the child, so set an alarm and avoid DynamicLibrary::open().
     ::signal(SIGALRM, SIG_DFL);
     ::alarm(30);
     void* const handle = ::dlopen(candidate.c_str(), RTLD_LAZY | RTLD_LOCAL);

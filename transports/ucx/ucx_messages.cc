@@ -78,7 +78,7 @@ Errc Core::send_now(Outgoing* outgoing, ucp_ep_h endpoint, const void* data, std
     return status == UCS_ERR_NO_RESOURCE || status == UCS_ERR_NO_MEMORY ? Errc::would_block : Errc::peer_gone;
   }
   if (request == nullptr) {
-    sent(outgoing, Errc::ok);  // UCX calls no callback in this case
+    sent(outgoing, Errc::ok);  // completed immediately, so UCX invokes no callback
   } else if (outgoing->link && !outgoing->link->endpoint->detects_failures &&
              !std::exchange(outgoing->waits_for_room, true)) {
     ++waiting_for_room_;
@@ -118,7 +118,7 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
     if (data == nullptr) status = Errc::io;
   }
   if (status != Errc::ok) {
-    // Nothing was started.
+    // The device copy failed; the cleanup is below.
   } else if (fragment_puts_ && put.size > kFragmentSize) {
     // UCX reassembles multi-segment messages in a temporary buffer, whereas a single segment is copied
     // directly while it is still in the cache. A put has at most 2^16 fragments.
@@ -274,7 +274,7 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
                       [&](const ReceivedHello& hello) { return hello.from == header.from; });
         core.fail_endpoint(header.from);
         return UCS_OK;
-      case Kind::written:  // sent by libfabric fabrics and in rings only
+      case Kind::written:  // used only by libfabric and ShmTransport
       case Kind::rejected: break;
     }
   } catch (const std::bad_alloc&) {

@@ -62,7 +62,7 @@ bool are_loopback(std::string_view devices) {
     if (!address.loopback) return false;
     any = true;
   }
-  // In "lo,mlx5_0:1" one device is not an interface.
+  // Require a single entry, because the loop above misses RDMA devices, as in "lo,mlx5_0:1".
   const auto interfaces = 1 + std::ranges::count(devices, ',');
   return any && interfaces == 1;
 }

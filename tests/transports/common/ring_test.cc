@@ -102,7 +102,7 @@ TEST_F(Ring, RequestsWakeUpWhenFull) {
   for (std::uint64_t number = 1; number < written; ++number) ASSERT_EQ(read(*reader_, number), Errc::ok);
 }
 
-// Simulates a writer that is killed before it stores the sequence.
+// Simulates a writer that is killed before it stores the sequence number.
 TEST_F(Ring, HidesPartialMessage) {
   for (std::uint64_t number = 0; number < 2 * ring::kSlots; ++number) {
     ring::Slot& next = layout().slots[number % ring::kSlots];
@@ -175,8 +175,8 @@ TEST_F(Ring, NeverReadsOutOfBounds) {
   std::size_t corrupt = 0;
   for (int round = 0; round < 20'000; ++round) {
     if (write(*writer_, written) == Errc::ok) ++written;
-    // Mostly overwrite the fields of the next message with plausible numbers, otherwise any place in the
-    // slots.
+    // Corrupt a header field of the next message 75% of the time, and a random word of any slot otherwise.
+    // Most of the written values are plausible sequence numbers.
     const std::size_t next = offsetof(ring::Layout, slots) + reads % ring::kSlots * sizeof(ring::Slot);
     const std::size_t at = random() % 4 != 0 ? next + random() % 5 * 8
                                              : offsetof(ring::Layout, slots) +
@@ -193,7 +193,7 @@ TEST_F(Ring, NeverReadsOutOfBounds) {
     }
     corrupt += status == Errc::corrupt;
     if (status == Errc::would_block) continue;
-    reader_->pop();  // continue after a corrupt message, although users of a ring stop there
+    reader_->pop();  // unlike a real reader, continue after a corrupt message
     ++reads;
     (void)reader_->publish_read_count(true);
   }

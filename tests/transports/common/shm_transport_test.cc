@@ -175,7 +175,7 @@ TEST(ShmTransport, DrainsRingOfDeadPeer) {
     ASSERT_TRUE(read_message(from_child[0], &sent_ok));
     ::kill(child, SIGKILL);
     ::waitpid(child, nullptr, 0);
-    (void)me.transport->arm();  // the next poll checks all local peers, also the dead one
+    (void)me.transport->arm();  // makes the next poll check for dead peers
     std::size_t notifications_before_down = 0;
     ASSERT_TRUE(wait_for({&me}, [&] {
       if (me.events.down.empty()) notifications_before_down = me.events.notifications.size();
@@ -258,7 +258,7 @@ TEST(ShmTransport, IsolatesCorruptRing) {
   EXPECT_EQ(attacker.reader_status(), ring::ReaderStatus::accepted);
   attacker.layout().slots[1].sequence = 12345;
   ASSERT_TRUE(wait_for({&victim}, [&] { return attacker.reader_status() == ring::ReaderStatus::corrupt; }));
-  attacker.layout().slots[1].sequence = 2;  // correct again, but too late
+  attacker.layout().slots[1].sequence = 2;  // repairing the ring must not revive it
   for (int i = 0; i < 100; ++i) victim.poll();
   EXPECT_EQ(victim.events.notifications.size(), 1u);
   ASSERT_EQ(friendly.transport->notify(link, as_notification(word)), Errc::ok);
@@ -330,7 +330,7 @@ TEST(ShmTransport, InvalidReadCountBreaksLink) {
   EXPECT_EQ(a.events.down, std::vector{link->id});
 }
 
-// A thread overwrites the ring while it is read. Not under ThreadSanitizer, because this race is intended.
+// A thread overwrites the ring while it is read. ThreadSanitizer would report this intentional race.
 #ifndef __SANITIZE_THREAD__
 TEST(ShmTransport, ToleratesConcurrentCorruption) {
   Peer victim(1);

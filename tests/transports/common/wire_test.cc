@@ -70,7 +70,7 @@ TEST(WireAddress, RejectsLoopbackOfOtherHost) {
   EXPECT_NE(rejected.error().message.find("transport.interface"), std::string::npos);
 }
 
-// Fabrics of two libraries, and of two providers of the same library.
+// Covers two libfabric providers, and libfabric against UCX.
 TEST(WireAddress, RejectsIncompatibleBackends) {
   auto shm = make_ofi({.provider = "shm"}), tcp = make_ofi({.provider = "tcp", .interface = "lo"});
   if (!shm || !tcp) GTEST_SKIP() << (shm ? tcp : shm).error().message;

@@ -61,7 +61,7 @@ TEST(Ucx, MapsLocalPeerMemory) {
   EXPECT_EQ(pair.sender.fabric->description().find("last mapping error"), std::string::npos);
 }
 
-// The key has a valid checksum, which does not protect against a hostile peer.
+// A malicious peer can send a key with a valid checksum but an invalid shared-memory handle.
 TEST(Ucx, FallsBackToMessagesOnInvalidHandle) {
   using Mutation = std::function<void(SharedHandle&)>;
   for (const Mutation& invalid : {Mutation([](SharedHandle& handle) { handle.process = 1; }),

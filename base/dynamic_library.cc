@@ -34,7 +34,7 @@ class SignalHandlerGuard {
   stack_t stack_{};
 };
 
-// Without it, one thread could save, and later restore, the handlers of a library that another is loading.
+// Serializes loading, so that one thread cannot save and restore handlers installed by another thread's load.
 std::mutex loader_mutex;
 
 }  // namespace

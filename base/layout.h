@@ -32,7 +32,7 @@ class Layout {
   std::size_t size() const { return size_; }  // total number of elements
   const std::vector<Tensor>& tensors() const { return tensors_; }
 
-  // Where a slice begins in the layout that it was taken from. All zero for other layouts.
+  // Position of a slice within its parent layout. All zero if this layout is not a slice.
   struct Origin {
     std::size_t offset = 0;         // in elements, from the start of the vector
     std::size_t tensor = 0;         // index of the first tensor
@@ -47,7 +47,7 @@ class Layout {
 
  private:
   Origin origin_;
-  std::size_t excluded_ = 0;
+  std::size_t excluded_ = 0;  // elements of the parent layout outside this slice
   std::vector<Tensor> tensors_;
   std::size_t size_ = 0;
 };

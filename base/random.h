@@ -119,7 +119,7 @@ class Random {
     }
   }
 
-  // Fisher-Yates.
+  // Shuffles `range` in place (Fisher-Yates).
   template <class Range>
   void shuffle(Range& range) {
     for (std::uint64_t i = range.size(); i > 1; --i) std::swap(range[i - 1], range[below(i)]);

@@ -11,7 +11,7 @@ namespace {
 
 constexpr std::string_view kUnknownText = "-";
 
-// Three significant digits without an exponent, for values from 0 to about 1000.
+// Formats a value from 0 to about 1000 with three significant digits and no exponent.
 std::string three_digits(double value) {
   const int decimals = value >= 99.95 ? 0 : value >= 9.995 ? 1 : 2;
   return fmt::format("{:.{}f}", value, decimals);

@@ -87,7 +87,7 @@ class YamlValue {
   // Records an error at this value. `message` has the format "cause; remedy".
   void fail(std::string message, Errc code = Errc::invalid_argument) const;
   std::string yaml() const;     // single-line YAML, suitable for YamlDocument::set()
-  std::uint32_t layer() const;  // 0 if the value is from the file or absent
+  std::uint32_t layer() const;  // override layer passed to set(); 0 if from the file or absent
   std::string origin() const;   // the file name, or the origin passed to set()
   const std::string& path() const { return path_; }
 

@@ -50,7 +50,7 @@ struct State {
   std::map<std::uint32_t, Spellings> layer_spellings;
   std::vector<std::string> deprecations;
 
-  std::optional<Error> first;
+  std::optional<Error> first;  // first recorded error
   bool first_is_missing = false;
 
   // The keys accessed in each mapping. Mappings are listed in order of first access.

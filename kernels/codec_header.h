@@ -37,11 +37,11 @@ struct CodecHeader {
   std::uint32_t magic = kCodecMagic;
   std::uint16_t version = kCodecVersion;
   std::uint16_t codec = 0;   // CodecId
-  std::uint8_t code = 0;     // Code of the values
+  std::uint8_t code = 0;     // element format (enum Code)
   std::uint8_t norm = 0;     // Norm used by the quantizer
   std::uint8_t scope = 0;    // Scope
   std::uint8_t flags = 0;    // kOneScale, kUnbiased
-  std::uint32_t levels = 0;  // stochastic codes: s; low-rank: the rank
+  std::uint32_t levels = 0;  // number of quantization levels, or the rank for low-rank
   std::uint64_t count = 0;   // number of elements
   std::uint64_t used = 0;    // payload size in bytes, including this header
   std::uint64_t seed = 0;    // random-k only: lets the decoder regenerate the indices

@@ -63,7 +63,7 @@ struct DecodeInto {
   std::span<float> out = {};          // used by all targets except wide
   std::span<const float> local = {};  // used by difference and replica
   std::span<float> sum = {};          // used by replica
-  std::span<double> wide = {};        // used by wide
+  std::span<double> wide = {};        // fp64 accumulator, used by target wide
   double wide_weight = 1;
 };
 
@@ -135,7 +135,7 @@ class Compressor {
   }
 
  private:
-  // Implemented by each codec. All arguments except the size of `encoded` have already been validated.
+  // Codec hooks. Encode and decode arguments are already validated, except for the size of `encoded`.
   virtual MemoryKind memory() const { return MemoryKind::host; }
   virtual Result<std::size_t> encode_vector(Stream& stream, const EncodeInput& input, const Layout& layout,
                                             std::uint64_t seed, std::span<std::byte> encoded) const = 0;
@@ -150,7 +150,7 @@ struct CompressionOptions {
   double ratio = 0.01;                 // top-k, random-k: fraction of elements to keep (at least one)
   double threshold = 1e-3;             // threshold: minimum magnitude to keep
   CodecId values = CodecId::none;      // top-k, threshold, random-k: codec for the kept values
-  std::uint32_t levels = 7;            // qsgd: s in [1, 127]; uses 2 bits if s = 1, 4 if s <= 7, else 8
+  std::uint32_t levels = 7;            // qsgd: in [1, 127]; 2 bits for 1 level, 4 for up to 7, else 8
   Norm norm = Norm::max;               // qsgd: norm used for normalization
   bool one_scale = false;              // qsgd, sign: one scale per chunk instead of per tile
   std::uint32_t rank = 2;              // low-rank: approximation rank in [1, 4]

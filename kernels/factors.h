@@ -119,8 +119,8 @@ GOSSAMER_HD inline void rotate_row(float* columns, std::size_t stride, std::size
   }
 }
 
-// initial_value() returns element `e` of the flattened random factor that starts a power iteration: an odd
-// multiple of 2^-16 in (-1, 1). Its 16 random bits come from word e mod 4 of Philox index e / 8
+// These two functions generate element `e` of the flattened random factor that starts a power iteration: an
+// odd multiple of 2^-16 in (-1, 1). Its 16 random bits come from word e mod 4 of Philox index e / 8
 // (kernels/draws.h), using the low half if e mod 8 < 4 and the high half otherwise.
 GOSSAMER_HD inline Philox4 initial_words(const CodecDraws& draws, std::uint32_t chunk, std::uint64_t e) {
   return draws.words(DrawUse::low_rank, chunk, e / 8);

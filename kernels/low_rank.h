@@ -45,8 +45,8 @@ std::optional<std::uint64_t> orthonormalise(Stream& stream, const Kernels& kerne
 void add_product(Stream& stream, const Kernels& kernels, float weight, std::span<const float> left,
                  std::span<const float> right, std::size_t rank, std::span<float> sum);
 
-// The following batched versions process all matrices of a vector on the stream's device, in a fixed number
-// of launches. `body` holds the factors at the offsets given by each chunk. They return any device error.
+// Side selects a factor in the batched functions below. They process all matrices of a vector on the stream's
+// device and return any device error. `body` holds the factors at the offsets given by each chunk.
 // REQUIRES: rank <= 4 on a GPU.
 enum class Side : bool { left, right };
 
@@ -59,8 +59,8 @@ Result<> multiply(Stream& stream, std::span<const LowRankChunk> matrices, std::s
 Result<> add_body(Stream& stream, std::span<const LowRankChunk> chunks, std::size_t rank, float weight,
                   std::span<const float> body, std::span<float> sum);
 
-// Synchronizes the stream and returns each matrix's mask of zeroed columns. Fails with diverged if a column
-// is not finite.
+// Orthonormalizes the factors on `side`, synchronizes the stream and returns each matrix's mask of zeroed
+// columns. Errors: diverged if a column is not finite.
 Result<std::vector<std::uint64_t>> orthonormalise(Stream& stream, std::span<const LowRankChunk> matrices,
                                                   std::size_t rank, Side side, std::span<float> body);
 

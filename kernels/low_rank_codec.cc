@@ -96,7 +96,7 @@ void LowRankCodec::make(EncodeOf source, const float* x, const float* memory, st
   kernels_.weighted_sum(std::span(terms).first(source == EncodeOf::plain ? 1 : 2), 0, to, count, false);
 }
 
-// Returns false if a column is not finite.
+// Factorizes `m` into `body` by power iteration. Returns false if a factor column is not finite.
 bool LowRankCodec::factor(Stream& stream, const MatrixOf& m, const LowRankChunk& chunk, std::uint64_t seed,
                           Body* body) const {
   const std::span<float> left(body->data() + chunk.at, format_.rank * m.rows),

@@ -9,8 +9,8 @@ namespace gossamer {
 namespace {
 
 // Returns omega in E|x - Q(x)|^2 <= omega |x|^2 for stochastic rounding of n elements to s levels of the max
-// norm. In the worst case, all other elements are the same fraction a of the largest, and each has variance a
-// (u - a) with u = 1/s. The maximum is at a = (sqrt(1 + (n-1) u^2) - 1) / ((n-1) u).
+// norm. In the worst case, every element but the largest is the same fraction f of it, with variance f*(u-f)
+// for u = 1/s. The maximum is at f = (sqrt(1 + (n-1) u^2) - 1) / ((n-1) u).
 double variance_of_max_norm(double n, double s) { return (std::sqrt(1 + (n - 1) / (s * s)) - 1) / 2; }
 
 // The corresponding bound for the 2-norm (Alistarh et al., QSGD, lemma 3.1).
@@ -82,7 +82,7 @@ double contraction_of(const TileOptions& options, std::size_t count) {
       const double omega = variance(options, count);
       return (needs_division(options, count) ? 1 / (1 + omega) : 1 - omega) - 1e-6;
     }
-    // |x|_1^2 / (n |x|_2^2) for the worst case, a one-hot vector; about 2/pi for Gaussian data
+    // d = |x|_1^2 / (n |x|_2^2), which is 1/n in the worst case (one-hot) and about 2/pi for Gaussian data.
     case Code::sign: return 1 / n - (n == 1 ? 1e-6 : 0);
     case Code::natural: return 7.0 / 8 - 1e-4;
   }

@@ -14,7 +14,7 @@ struct TileOptions {
   bool unbiased = false;   // values are never divided by 1 + omega (see quantizer_for)
 };
 
-// REQUIRES: options.codec is a dense codec.
+// Returns the quantization settings of a codec. REQUIRES: options.codec is a dense codec.
 TileOptions tile_options(const CompressionOptions& options);
 
 // Returns the quantizer for chunks of `count` elements. If a stochastic format has relative variance omega >=

@@ -81,7 +81,7 @@ class SparseCodec final : public Compressor {
                                    : static_cast<double>(k) / static_cast<double>(chunk.count);
       const double of_values =
           contraction_of(values_, drawn() ? groups_of(options_.ratio, chunk.count).values() : k);
-      // Unbiased: E|x - Q|^2 = (1/p - 1 + (1 - d)/p) |x|^2
+      // The unbiased variant has E|x - Q(x)|^2 = (1/p - 1 + (1 - d)/p) |x|^2, with p = share, d = of_values.
       worst = std::min(worst, options_.unbiased ? 2 - (2 - of_values) / share : share * of_values);
     }
     return std::max(0.0, worst);

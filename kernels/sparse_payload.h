@@ -47,7 +47,7 @@ struct SparsePayload {
   CompressionOptions options;
   TileOptions values;
 
-  bool drawn() const { return options.codec == CodecId::random_k; }
+  bool drawn() const { return options.codec == CodecId::random_k; }  // indices derive from the seed
   ChunkTable table(const Layout& layout) const {
     return ChunkTable(layout, options.scope, values.quantizer.code);
   }

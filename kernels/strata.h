@@ -35,12 +35,12 @@ class Strata {
     offset_ = multiply_high(std::uint64_t{r[1]} << 32 | r[0], count);
   }
 
-  // The random words of strata 4 i .. 4 i + 3.
+  // Returns one random word for each of the strata 4i to 4i + 3.
   GOSSAMER_HD Philox4 words(std::uint64_t i) const {
     return CodecDraws(CodecDraws::Key{key_}).words(DrawUse::strata, chunk_, i);
   }
 
-  // The index drawn in stratum j. `word` must be words(j / 4)[j % 4].
+  // Returns the index sampled from stratum j. `word` must be words(j / 4)[j % 4].
   GOSSAMER_HD std::uint64_t index(std::uint64_t j, std::uint32_t word) const {
     const std::uint64_t size = length_ + (j < longer_ ? 1 : 0);
     // 32 random bits cover strata of up to 2^32 groups. For larger strata, the random shift still makes all

@@ -50,7 +50,7 @@ constexpr bool has_scale(Code code) { return code != Code::f32 && code != Code::
 constexpr bool is_stochastic(Code code) { return code >= Code::stochastic8 && code <= Code::stochastic2; }
 constexpr bool uses_rng(Code code) { return is_stochastic(code) || code == Code::natural; }
 
-// Returns run(std::integral_constant<Code, code>()).
+// Dispatches a run-time Code to a template: returns run(std::integral_constant<Code, code>()).
 template <class Run>
 auto with_code(Code code, const Run& run) {
   switch (code) {
@@ -112,7 +112,7 @@ struct Chunk {
   std::uint64_t first_part = 0;     // global index of its first block of kSumChunk elements
   std::size_t codes = 0;            // byte offset within the code section (host) or the payload (device)
   std::size_t scales = 0;           // device only: byte offset of its first scale in the payload
-  std::uint64_t skipped_tiles = 0;  // tiles cut off by Layout::slice(); offsets the random numbers
+  std::uint64_t skipped_tiles = 0;  // tiles before a Layout::slice(); added to the RNG tile index
   std::uint32_t number = 0;         // tensor index in the layout; selects the random stream
   float divisor = 1;                // device only: Quantizer::divisor for this chunk
 };
@@ -155,7 +155,7 @@ struct DecodeTiles {
   Quantizer quantizer;
   DecodeTo target = DecodeTo::add;
   std::span<const CodedTiles> from;  // added in this order
-  std::size_t count = 0;             // as in EncodeTiles
+  std::size_t count = 0;             // elements; a multiple of 256 unless the range ends the chunk
   const float* local = nullptr;
   float* out = nullptr;
   float* sum = nullptr;

@@ -10,7 +10,7 @@
 
 namespace gossamer {
 
-// Errors: corrupt if the sizes differ.
+// Checks the payload size in bytes. Errors: corrupt if it differs from `expected`.
 Result<> check_size(std::string_view codec, std::size_t size, std::size_t expected);
 // Compares a payload's header with the expected one. The seed is ignored, and `used` must equal the payload
 // size.

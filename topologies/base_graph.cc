@@ -41,7 +41,7 @@ std::optional<std::vector<std::size_t>> fewest_factors(
 }
 
 // Averages n = f_1 f_2 ... peers exactly, in one round per factor. In round m, peers average in groups of
-// f_m. The peers of a group differ only in digit m of their numbers, written in the mixed radix f_1, f_2, ...
+// f_m. The peers of a group differ only in digit m of their ranks, written in the mixed radix f_1, f_2, ...
 class HyperHypercube {
  public:
   HyperHypercube() = default;
@@ -152,13 +152,13 @@ class SimpleBase {
   }
 
   std::size_t peers_ = 0, rounds_ = 0, warm_up_ = 0;
-  HyperHypercube whole_;     // if n has only prime factors up to k+1
-  std::vector<Part> parts_;  // otherwise
+  HyperHypercube whole_;     // used if no prime factor of n exceeds k+1
+  std::vector<Part> parts_;  // used for all other n
 };
 
 // The full Base-(k+1) graph. Let n = p q, where p contains all prime factors up to k+1. First, p groups of q
-// peers each run the simple graph. Then the p peers with the same index in their group average. The simple
-// graph on all n peers is used instead if it is no longer.
+// peers each run the simple graph. Then the p peers with the same index in their group average. If that saves
+// no rounds, the simple graph on all n peers is used instead.
 class Base final : public Topology {
  public:
   Base(std::size_t peers, std::size_t k) : peers_(peers), group_(peers), inner_(peers, k) {

@@ -65,8 +65,8 @@ class CirculantRule final : public GraphRule {
       peers->push_back(static_cast<PeerId>((self + (backwards ? peers_ - h : h)) % peers_));
     std::sort(peers->begin(), peers->end());
   }
-  // The sum of 1 - exp(-2 pi i k h / n) over the hops h. The real part uses half angles, because 1 - cos(x)
-  // loses digits for small x.
+  // Returns the k-th Laplacian eigenvalue as (real, imaginary): the sum of 1 - exp(-2 pi i k h / n) over the
+  // hops h. The half-angle formula avoids cancellation in 1 - cos(x) for small x.
   std::pair<double, double> symbol(std::size_t k) const {
     double real = 0, imaginary = 0;
     for (const std::size_t h : hops_) {

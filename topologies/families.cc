@@ -140,7 +140,7 @@ TopologyProperties exact_schedule_properties(const Topology& topology, std::stri
   properties.connected = properties.doubly_stochastic = properties.symmetric = true;
   properties.beta = properties.second_modulus = 0;
   properties.exact_after = topology.period();
-  if (topology.period() == 1) properties.lambda_min = 0;  // W is J itself
+  if (topology.period() == 1) properties.lambda_min = 0;  // W is the exact averaging matrix
   properties.source = source;
   return properties;
 }

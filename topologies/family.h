@@ -51,7 +51,7 @@ struct Family {
 std::span<const Family> families();
 const Family* find_family(std::string_view name);
 
-// Returns the properties of a schedule of symmetric matrices whose product over one period is J.
+// Returns the properties of a schedule of symmetric matrices that averages exactly in one period.
 TopologyProperties exact_schedule_properties(const Topology& topology, std::string_view source);
 
 // Checks that every option exists and that its values have the right kind and range.

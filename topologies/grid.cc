@@ -84,8 +84,8 @@ class PathRule final : public GraphRule {
   }
 };
 
-// Peers are in row-major order: the last coordinate varies fastest. A side of 2 has one edge per peer, not
-// two; a side of 1 has none.
+// Peers are in row-major order: the last coordinate varies fastest. Each dimension gives a peer two
+// neighbours, except that a dimension of size 2 gives one and a dimension of size 1 gives none.
 class TorusRule final : public GraphRule {
  public:
   explicit TorusRule(std::vector<std::size_t> shape) : GraphRule(1, 0), shape_(std::move(shape)) {
@@ -109,7 +109,7 @@ class TorusRule final : public GraphRule {
   }
   std::optional<LaplacianExtremes> laplacian() const override {
     if (peers_ < 2) return std::nullopt;
-    // An eigenvalue of a product graph is a sum of one eigenvalue per side.
+    // Each Laplacian eigenvalue of a torus is a sum of one ring eigenvalue per dimension.
     LaplacianExtremes ends{std::numeric_limits<double>::infinity(), 0};
     for (const std::size_t side : shape_) {
       if (side < 2) continue;

@@ -114,8 +114,8 @@ Result<MatchaPlan> plan_matcha(const Topology& graph, double budget) {
   if (n == 1) return plan;
   plan.matchings = decompose(n, edges);
   plan.active = activation(plan.matchings, n, budget);
-  // E[W^T W] - J = I - J - 2 w L + w^2 (L^2 + 2 V), L the mean and V the variance of the active Laplacian.
-  // Its largest eigenvalue is a convex function of the weight w.
+  // E[W^T W] - J = I - J - 2 w L + w^2 (L^2 + 2 V), where L is the mean and V the variance of the sampled
+  // Laplacian. Its largest eigenvalue is convex in the weight w, so ternary search finds the minimum.
   const auto size = static_cast<Eigen::Index>(n);
   Dense mean = Dense::Zero(size, size), variance = Dense::Zero(size, size);
   for (std::size_t j = 0; j < plan.matchings.size(); ++j) {

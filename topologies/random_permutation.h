@@ -53,7 +53,7 @@ class RandomPermutation {
 
   std::size_t count_;
   int low_bits_, high_bits_;
-  // 12 Feistel rounds gave measurably non-uniform pairings for 5 or 6 peers.
+  // One key per Feistel round. With only 12 rounds, pairings of 5 or 6 peers were measurably non-uniform.
   std::array<std::uint64_t, 24> keys_;
 };
 

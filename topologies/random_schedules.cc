@@ -73,7 +73,7 @@ Neighbourhood epidemic(const Shape& shape, Random random, std::size_t self) {
 }
 
 // Song et al., "Communication-Efficient Topologies for Decentralized Learning with O(1) Consensus Rate"
-// (NeurIPS 2022), with the step 1/2: W = I/2 + A/2, A = I/n + (n-1)/n P, P a random shift or matching.
+// (NeurIPS 2022), with step size 1/2: W = (I + A)/2 and A = I/n + (n-1)/n P for a random shift or matching P.
 double equidyn_weight(const Shape& shape) {
   return static_cast<double>(shape.peers - 1) / static_cast<double>(2 * shape.peers);
 }
@@ -117,7 +117,7 @@ class RandomSchedule final : public Topology {
   Neighbourhood at(Round round, PeerId self) const override {
     GOSSAMER_CHECK(self < shape_.peers, "peer rank is out of range for the topology");
     if (shape_.peers == 1) return {};
-    // The constant separates this random stream from the static families' (stream, attempt).
+    // The constant makes this random stream independent of those used by static random graphs.
     return rule_(shape_, Random(seed_, Purpose::topology, mix_seed(stream_, 0x6672657368), round), self);
   }
   TopologyProperties properties() const override { return properties_; }

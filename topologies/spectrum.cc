@@ -159,7 +159,7 @@ Result<ExtremeValues> extreme_values(std::size_t n, const std::vector<SparseEntr
       return values;
     }
     values.largest = shift - 1 / inverse->largest;
-    // d(shift - 1/nu) = d(nu) / nu^2.
+    // Propagate the residual through lambda = shift - 1/nu, whose derivative is 1/nu^2.
     values.largest_residual = inverse->largest_residual / (inverse->largest * inverse->largest);
     values.method = fmt::format("shift-invert Lanczos on a sparse Cholesky factor, {} steps", inverse->steps);
     return values;

@@ -63,8 +63,8 @@ class Topology {
   // aperiodic.
   virtual std::size_t period() const = 0;
 
-  // Returns the edges of `self` in `round`. Structured families take O(degree) time. REQUIRES: self <
-  // peer_count().
+  // Returns the edges of `self` in `round`. Structured families take O(degree) time.
+  // REQUIRES: self < peer_count().
   virtual Neighbourhood at(Round round, PeerId self) const = 0;
 
   virtual TopologyProperties properties() const { return {}; }

@@ -122,7 +122,7 @@ void read_family(const YamlMap& map, GraphSpec* graph) {
     }
 }
 
-// `map` holds `family` with its options, or `edges`.
+// Reads one graph from a mapping that has either `family` and its options, or `edges`.
 GraphSpec read_graph(const YamlMap& map, const TopologySpec& spec, bool in_schedule) {
   GraphSpec graph;
   if (map.has("family")) {

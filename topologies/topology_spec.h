@@ -25,7 +25,7 @@ enum class WeightRule : std::uint8_t {
   max_degree,     // 1 / (1 + largest degree of the graph): the same for every edge; needs undirected edges
   lazy,           // (I + W) / 2 of the standard rule: no eigenvalue below 0
   best_constant,  // I - a L for the Laplacian L and the optimal a; self weights may be <= 0; undirected only
-  given,          // "explicit" in files: the third entry of every edge
+  given,          // `weights: explicit` in files: each edge is [from, to, weight]
 };
 
 std::string_view name(WeightRule rule);

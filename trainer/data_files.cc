@@ -59,7 +59,7 @@ struct Idx {
   double at(std::size_t i) const { return type.value(bytes.data() + start + i * type.size); }
 };
 
-// IDX: two zero bytes, the type, the number of dimensions, each dimension as a big-endian u32, the values.
+// Format: two zero bytes, a type byte, the dimension count, one big-endian u32 per dimension, then the data.
 Result<Idx> read_idx_file(const std::string& path) {
   Idx idx;
   GOSSAMER_TRY_ASSIGN(idx.bytes, read_whole_file(path));

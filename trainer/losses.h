@@ -20,8 +20,8 @@ struct BatchLoss {
   std::uint64_t correct = 0;  // number of correctly classified samples
 };
 
-// In the following functions, `scores` has shape [rows, outputs]. If `grad` is not null, it receives scale *
-// d loss / d score. It may alias `scores`.
+// In the following functions, `scores` (the logits) has shape [rows, outputs]. If `grad` is not null, it
+// receives the gradient with respect to the scores, multiplied by `scale`. It may alias `scores`.
 
 // Softmax cross-entropy.
 BatchLoss softmax_loss(std::size_t rows, std::size_t classes, const float* scores, const std::int32_t* labels,
@@ -32,7 +32,7 @@ BatchLoss logistic_loss(std::size_t rows, const float* scores, const std::int32_
 // Half the squared error, with one score per row. `correct` is always 0.
 BatchLoss squared_loss(std::size_t rows, const float* scores, const float* targets, float scale, float* grad);
 
-// l2/2 * |weights|^2.
+// Returns the L2 regularization term, l2/2 * |weights|^2.
 double penalty(double l2, std::span<const float> weights);
 
 // The validated arguments of make_task().

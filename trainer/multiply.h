@@ -15,7 +15,7 @@ namespace gossamer {
 // a(i, k) is data[i * row + k * column], so that a transposed matrix needs no copy.
 struct StridedMatrix {
   const float* data;
-  std::size_t row, column;
+  std::size_t row, column;  // strides in elements
 };
 
 // c(i, j) += sum over k of a(i, k) * b(k, j), for i < rows, j < columns, k < depth.

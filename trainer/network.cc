@@ -47,7 +47,7 @@ void Network::initialise(std::uint64_t seed, std::span<float> model) const {
     Random random(seed, Purpose::initial_model, l);
     if (torch_) {
       const double bound = 1 / std::sqrt(static_cast<double>(layer.in));
-      // weight and bias are adjacent
+      // The bias directly follows the weight, so one loop initializes both.
       for (float& w : model.subspan(layer.weight, (layer.in + 1) * layer.out))
         w = static_cast<float>(bound * (2 * random.uniform() - 1));
     }

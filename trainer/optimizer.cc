@@ -81,7 +81,7 @@ class OptimizerBase : public Optimizer {
   std::uint64_t steps_ = 0;
 };
 
-// Momentum as in Sutskever et al. 2013, but without the learning rate in the buffer.
+// SGD with momentum as in torch.optim.SGD: unlike Sutskever et al. 2013, the buffer omits the learning rate.
 class Sgd final : public OptimizerBase {
  public:
   Sgd(const OptimizerOptions& options, std::size_t count, Stream* stream)

@@ -39,7 +39,7 @@ struct OptimizerOptions {
   double clip = 0;          // maximum gradient norm, enforced by the caller; 0 disables clipping
   double weight_decay = 0;  // sgd: added to the gradient (L2); adamw: decoupled (Loshchilov and Hutter 2019)
   double beta1 = 0.9, beta2 = 0.999, epsilon = 1e-8;  // adamw
-  // adamw: learning-rate multiplier for the small local batch. 0 means automatic (1 if never resolved).
+  // adamw: multiplies the learning rate and epsilon to compensate for small local batches. 0 means automatic.
   double lr_scale = 0;
 };
 

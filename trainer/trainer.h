@@ -51,7 +51,7 @@ class Trainer {
   // Sets the step count, for example so that a late-joining peer matches the others.
   void set_step(std::uint64_t step) { step_ = step; }
 
-  // Saves and loads the step count and the optimizer's state, but not the model. REQUIRES: can_save().
+  // Saves the step count and optimizer state, but not the model, for load(). REQUIRES: can_save().
   void save(Writer& writer) const;
   // False while an update is partially applied or deferred. Computing a gradient alone changes no state.
   bool can_save() const { return applied_ == 0 && !deferred_; }

@@ -27,7 +27,7 @@ struct CudaDevice {
 // Returns a non-empty list of devices. Errors: unsupported if CUDA support, the driver or a GPU is missing.
 Result<std::vector<CudaDevice>> cuda_devices();
 
-// Errors: unsupported; invalid_argument if there is no such device.
+// Creates a stream on a GPU. Errors: unsupported; invalid_argument if there is no such device.
 Result<std::unique_ptr<DeviceStream>> make_cuda_stream(int device);
 
 }  // namespace gossamer

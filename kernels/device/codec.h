@@ -25,8 +25,8 @@ class DeviceCodec : public Compressor {
  protected:
   explicit DeviceCodec(std::unique_ptr<Compressor> host) : host_(std::move(host)) {}
 
-  // Build the error for data that a kernel rejected. They repeat the operation on a host copy of the data, so
-  // that host and device codecs report the same message.
+  // These functions build the error for data that a kernel rejected. They repeat the operation on a host
+  // copy, so that host and device codecs report the same message.
   Failure diagnose_input(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
                          std::uint64_t seed) const;
   Failure diagnose_payloads(DeviceStream& stream, std::span<const WeightedPayload> payloads,

@@ -11,7 +11,7 @@
 
 namespace gossamer {
 
-// Errors: invalid_argument, as for make_compressor().
+// Creates a GPU codec. Errors: invalid_argument for invalid options, as in make_compressor().
 Result<std::unique_ptr<Compressor>> make_device_compressor(const CompressionOptions& options);
 
 }  // namespace gossamer

@@ -41,7 +41,7 @@ struct DecodeWork {
   DecodePass into;
   bool one_scale = false;
   const std::byte* from[kPayloadsPerPass] = {};
-  Chunks chunks;
+  Chunks chunks;  // chunk table of the dense vector
   Status* status = nullptr;
 };
 
@@ -216,7 +216,7 @@ struct Check {
   Status* status = nullptr;
 
   static constexpr std::uint64_t kPerWarp = 4 * kTile;
-  static constexpr std::size_t kSeed = offsetof(CodecHeader, seed);  // not compared
+  static constexpr std::size_t kSeed = offsetof(CodecHeader, seed);  // the header check skips the seed
 
   GOSSAMER_HD std::uint64_t warps() const {
     return 1 + ceil_div(scales > values ? scales : values, kPerWarp);

@@ -48,8 +48,8 @@ inline void multiply_transposed(DeviceStream& stream, const Matrices& matrices, 
   stream.launch(FoldBlocks{matrices, rank, sums, body});
 }
 
-// Scratch sizes: `grams` needs kPairs values per block of kSumChunk rows, and `inverses` needs
-// kMaxDeviceRank^2 values per factor.
+// Orthonormalizes the factors with two CholeskyQR passes. `grams` needs kPairs values per block of kSumChunk
+// rows, and `inverses` needs kMaxDeviceRank^2 values per factor.
 inline void orthonormalise(DeviceStream& stream, const Factors& factors, unsigned rank, float* body,
                            double* grams, double* inverses, Status* status) {
   for (int pass = 0; pass < 2; ++pass) {

@@ -17,7 +17,7 @@
 namespace gossamer::device {
 
 inline constexpr unsigned kMaxDeviceRank = 4;
-// distinct entries of a Gram matrix
+// Number of distinct entries in a symmetric Gram matrix.
 inline constexpr unsigned kPairs = kMaxDeviceRank * (kMaxDeviceRank + 1) / 2;
 inline constexpr std::uint64_t kFloatsPerWarp = 4 * kTile;
 
@@ -314,7 +314,7 @@ struct Expand {
   unsigned rank = 0;
   bool updates_residual = false;  // one body only: v = local + out; out = v - decoded; sum = decoded
   DecodePass into;
-  const float* from[kPayloadsPerPass] = {};  // the bodies
+  const float* from[kPayloadsPerPass] = {};  // one body per payload
   const Status* status = nullptr;
 
   GOSSAMER_HD std::uint64_t warps() const { return ceil_div(slices.elements, kFloatsPerWarp); }

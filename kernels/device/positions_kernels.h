@@ -59,9 +59,9 @@ struct Positions {
   }
 };
 
-// Counts the indices in each row into Counts::a. For `words`, the count of a 65,536-element block is assigned
-// to the block's first row. `bytes` needs two passes: the first counts offset bytes, and the second uses
-// their prefix sums to count elements.
+// Counts the indices in each row into Counts::a. For PositionForm::words, the count of a 65,536-element block
+// is assigned to its first row. PositionForm::bytes needs two passes: the first counts offset bytes, and the
+// second uses their prefix sums to count elements.
 struct CountPositions {
   Positions from;
   Rows written;  // second pass only: the counts from the first pass
@@ -231,7 +231,7 @@ struct ReadPositions {
 
 // Validates the scales of all chunks or, for unscaled formats, the values.
 struct CheckValues {
-  Chunks chunks;  // the selections
+  Chunks chunks;  // each chunk's range of selected elements
   Code code = Code::f32;
   const std::byte* payload = nullptr;
   Status* status = nullptr;

@@ -26,7 +26,7 @@ GOSSAMER_HD inline unsigned lowest_bit(std::uint32_t bits) {
 #endif
 }
 
-// kSumChunk elements of a chunk; the last row of a chunk may be shorter.
+// The unit of work of one warp: kSumChunk consecutive elements, or fewer at the end of a chunk.
 struct Row {
   std::uint32_t chunk;
   std::uint64_t at;     // offset within the chunk
@@ -46,7 +46,7 @@ struct Counts {
   std::uint64_t a = 0, b = 0;
 };
 
-// Rows holds the per-row counts and their totals per group of kRowsPerGroup rows (see SumGroups), so that a
+// Per-row counts are also summed in groups of this many rows (Rows::groups, computed by SumGroups), so that a
 // prefix sum needs to read only a few entries.
 inline constexpr std::uint64_t kRowsPerGroup = 1024;
 struct Rows {

@@ -51,9 +51,9 @@ GOSSAMER_HD inline bool ends_255(const std::uint64_t* indices, std::uint64_t j, 
   return j == 254 || indices[j - 255] / 256 != block;
 }
 
-// Counts these padding bytes in each row of a selection.
+// Counts the zero padding bytes (see ends_255()) in each row of a selection.
 struct CountExtraZeros {
-  Chunks chunks;  // the selections
+  Chunks chunks;  // each chunk's range of selected elements
   const SparseChunk* sparse = nullptr;
   const std::uint64_t* indices = nullptr;
   Counts* rows = nullptr;
@@ -76,7 +76,7 @@ struct CountExtraZeros {
 
 // Writes each chunk's block header: k and the size of the index data.
 struct WriteBlockHeaders {
-  Chunks chunks;  // the selections
+  Chunks chunks;  // each chunk's range of selected elements
   const SparseChunk* sparse = nullptr;
   std::byte* payload = nullptr;
 
@@ -96,7 +96,7 @@ struct WriteBlockHeaders {
 // Encodes the indices of each chunk.
 // REQUIRES: the destination is zero-filled.
 struct WritePositions {
-  Chunks chunks;  // the selections
+  Chunks chunks;  // each chunk's range of selected elements
   const SparseChunk* sparse = nullptr;
   Rows extras;
   const std::uint64_t* indices = nullptr;
@@ -168,7 +168,7 @@ struct RandomKParams {
 // Generates the random-k indices and, unless `v.x` is null, gathers their values.
 struct Draw {
   Vector v;
-  Chunks chunks;  // the selections
+  Chunks chunks;  // each chunk's range of selected elements
   const SparseChunk* sparse = nullptr;
   const RandomKParams* random_k_params = nullptr;
   std::uint64_t* indices = nullptr;
@@ -205,7 +205,7 @@ struct Scatter {
   ScatterTo target = ScatterTo::add;
   float weight = 1;
   double wide_weight = 1;
-  Chunks chunks;  // the selections
+  Chunks chunks;  // each chunk's range of selected elements
   const SparseChunk* sparse = nullptr;
   const std::uint64_t* indices = nullptr;
   const float* values = nullptr;

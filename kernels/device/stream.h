@@ -20,7 +20,7 @@ namespace gossamer {
 class DeviceStream : public Stream {
  public:
   MemoryKind kind() const override { return MemoryKind::cuda; }
-  // Errors: unsupported or internal, with the driver's message. The stream is unusable after an error.
+  // Synchronizes. Errors: unsupported or internal, with the driver's message; the stream is then unusable.
   Result<> finish() override = 0;
 
   // Makes future work on this stream wait for all work currently enqueued on `other`, which is a cudaStream_t
@@ -34,10 +34,10 @@ class DeviceStream : public Stream {
   virtual void call(const std::function<Result<>(void* stream)>& functions) = 0;
 
   virtual void launch(const device::Work& work) = 0;
-  // `host` may be reused as soon as the call returns.
+  // Copies `size` bytes to the device. `host` may be reused as soon as the call returns.
   virtual void upload(const void* host, void* device, std::size_t size) = 0;
   virtual void download(const void* device, void* host, std::size_t size) = 0;  // complete after finish()
-  // device to device; no overlap
+  // Copies within device memory. The ranges must not overlap.
   virtual void copy(const void* from, void* to, std::size_t size) = 0;
   virtual void clear(void* device, std::size_t size) = 0;  // fills with zeros
 
@@ -45,8 +45,8 @@ class DeviceStream : public Stream {
   virtual Result<std::byte*> allocate(std::size_t size) = 0;
   virtual void release(std::byte* memory) = 0;
 
-  // scratch() returns at least `size` bytes that remain valid until the next call with the same slot. Errors:
-  // as for allocate().
+  // Number of independent scratch buffers. scratch() returns at least `size` bytes that remain valid until
+  // the next call with the same slot, and fails like allocate().
   static constexpr unsigned kSlots = 2;
   virtual Result<std::byte*> scratch(std::size_t size, unsigned slot = 0) = 0;
 

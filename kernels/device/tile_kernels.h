@@ -23,7 +23,7 @@ struct Chunks {
   const Chunk* table = nullptr;
   std::uint32_t count = 0;
   std::uint64_t tiles = 0;
-  std::uint64_t parts = 0;
+  std::uint64_t parts = 0;  // number of kSumChunk-element blocks
 };
 
 // Error flags shared by the kernels of one call. Zeroed before the first launch.
@@ -141,7 +141,7 @@ struct Encode {
     std::uint64_t first;
     unsigned count;
     std::uint64_t tile;
-    std::uint64_t random_tile;  // selects the random numbers
+    std::uint64_t random_tile;  // tile index for the RNG counter
     std::uint32_t number;
     std::byte* codes;
     std::byte* scale;

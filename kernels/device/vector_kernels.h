@@ -53,7 +53,7 @@ struct WeightedSum {
   }
 };
 
-// elementwise() calls body(i) for each element of warp `index`, in a kernel with elementwise_warps() warps.
+// Element-wise kernels launch elementwise_warps() warps, each of which processes this many elements.
 inline constexpr std::uint64_t kElementsPerWarp = 32 * kLanes;
 GOSSAMER_HD inline std::uint64_t elementwise_warps(std::uint64_t count) {
   return ceil_div(count, kElementsPerWarp);

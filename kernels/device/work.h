@@ -1,4 +1,4 @@
-// The variant of all launchable work items, and their mapping to kernels.
+// Work, a std::variant of all launchable work items, and the mapping from work items to kernels.
 #pragma once
 
 #include <cstdint>
@@ -30,8 +30,8 @@ using Work = std::variant<
     // Training.
     Each<SgdStep>, Each<AdamwStep>, Each<AddBias>, Each<ReluBackward>, GatherRows, ComputeLoss>;
 
-// Calls run(kernel), where the kernel is the specialization for the work's Code, or else the work item
-// itself.
+// Calls run(kernel). Encode and decode work is dispatched to the kernel for its element format (Code). Every
+// other work item is its own kernel.
 template <class Run>
 void with_kernel(const EncodeWork& work, Run run) {
   with_code(work.quantizer.code, [&](auto code) { run(Encode<decltype(code)::value>{work}); });

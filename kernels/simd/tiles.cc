@@ -121,7 +121,7 @@ HWY_INLINE VU encode_lanes(VF x, VF factor, VU scale, VU r16) {
     const VU exponent = hn::ShiftRight<23>(hn::Add(magnitudes(x), hn::ShiftLeft<7>(r16)));
     const VU under = hn::Sub(hn::ShiftRight<23>(scale), exponent);
     const VU code = hn::Or(hn::ShiftRight<24>(sign_bits(x)), hn::Add(under, set(1)));
-    // `under` is never negative, because the scale is above all elements.
+    // The exponent difference `under` is never negative, because the scale exceeds all magnitudes.
     const auto kept = hn::RebindMask(
         U(), hn::And(hn::Lt(ints(under), ints(set(127))), hn::Gt(ints(exponent), ints(set(0)))));
     return hn::IfThenElseZero(kept, code);

@@ -365,7 +365,7 @@ HWY_INLINE std::size_t find_in(const float* x, const float* y, std::size_t count
   const auto element = [=](std::size_t i) { return kDifference ? x[i] - y[i] : x[i]; };
   std::size_t found = 0, i = 0;
   const auto take = [&](std::uint64_t mask, std::size_t to) {
-    // An empty mask gives element i.
+    // An empty mask writes element i as a placeholder, which is not counted in `found`.
     const auto at = static_cast<std::uint32_t>(i + (static_cast<std::size_t>(std::countr_zero(mask)) & 63));
     indices[to] = at;
     values[to] = element(at);

@@ -22,7 +22,7 @@ double cub_sort_seconds(std::size_t elements) {
   void* scratch = nullptr;
   std::size_t size = 0;
   cudaEvent_t begin = nullptr, end = nullptr;
-  std::vector<float> matmul;
+  std::vector<float> matmul;  // sort times in milliseconds
   bool good =
       cudaMalloc(&in, 4 * elements) == cudaSuccess && cudaMalloc(&out, 4 * elements) == cudaSuccess &&
       cub::DeviceRadixSort::SortKeysDescending(nullptr, size, in, out, elements, 0, 31) == cudaSuccess &&

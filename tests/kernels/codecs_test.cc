@@ -444,7 +444,7 @@ TEST(Threshold, KeepsElementsAtOrAboveThreshold) {
     const auto q = decoded(*codec, bytes, Layout::flat(n));
     for (std::size_t i = 0; i < n; ++i) ASSERT_EQ(q[i], std::abs(x[i]) >= 1.5f ? x[i] : 0.0f);
   }
-  // All elements reach the threshold, then none.
+  // Extreme cases: every element reaches the threshold, or none does.
   const std::vector<float> all(3000, -1.5f), none(3000, 1.4f);
   EXPECT_EQ(round_trip(*codec, all, Layout::flat(3000)), all);
   EXPECT_LE(encoded(*codec, all, Layout::flat(3000)).size(), codec->capacity(Layout::flat(3000)));
@@ -536,7 +536,7 @@ TEST(RandomK, SamplesGroupsForLargeK) {
 }
 
 TEST(RandomK, SamplesUniformly) {
-  constexpr std::size_t kN = 37, kK = 11, kDraws = 20000;  // 11 strata, four of them longer
+  constexpr std::size_t kN = 37, kK = 11, kDraws = 20000;  // four of the 11 strata have an extra element
   const auto codec = compressor({.codec = CodecId::random_k, .ratio = 11.5 / 37});
   std::vector<double> hits(kN);
   const std::vector<float> ones(kN, 1.0f);

@@ -119,7 +119,7 @@ TEST_P(Codecs, HaveDocumentedSize) {
   const CompressionOptions& options = GetParam().options;
   for (const Layout& layout : {edge_case_layout(), Layout::flat(1), Layout::flat(257), Layout::flat(4096),
                                Layout::flat(0), Layout()}) {
-    // none and bf16 have no scope: the layout is one block.
+    // The codecs `none` and `bf16` ignore the scope and encode the whole vector as one chunk.
     const bool scopeless = options.codec == CodecId::none || options.codec == CodecId::bf16;
     std::size_t size = 0;
     if (const auto of = tile_sizes(options)) {
@@ -197,7 +197,7 @@ std::vector<std::vector<float>> vectors_to_contract(std::size_t count) {
   std::vector<std::vector<float>> vectors;
   vectors.push_back(normal_vector(count));
   vectors.emplace_back(count, -0.25f);                // all ties
-  vectors.emplace_back(count, 0.0f)[count / 2] = -3;  // the worst vector for sign
+  vectors.emplace_back(count, 0.0f)[count / 2] = -3;  // one-hot: the worst case for the sign codec
   auto wide = normal_vector(count, 2);                // fourteen orders of magnitude
   for (std::size_t i = 0; i < count; ++i) wide[i] *= std::pow(10.0f, static_cast<float>(i % 15) - 7);
   vectors.push_back(wide);

@@ -10,7 +10,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kScalesAt = 64, kCodesAt = 128;  // for at most 16 tiles
+constexpr std::size_t kScalesAt = 64, kCodesAt = 128;  // byte offsets in a payload of at most 16 tiles
 
 const CodecId kDense[] = {CodecId::none, CodecId::fp16, CodecId::bf16,     CodecId::fp8,  CodecId::int8,
                           CodecId::int4, CodecId::qsgd, CodecId::terngrad, CodecId::sign, CodecId::natural};
@@ -188,7 +188,7 @@ TEST(Fp16, MatchesCompilerFloat16) {
     if (std::abs(value) < 16384) x.push_back(value);
   }
   for (std::size_t i = 0; i < x.size(); i += 256)
-    x[i] = 16384;  // the largest element of each block, so that its scale is 1
+    x[i] = 16384;  // the largest element of each tile, so that its scale is 1
   const auto bytes = encoded(*codec, x, Layout::flat(x.size()));
   for (std::size_t i = 0; i < x.size(); ++i) {
     ASSERT_EQ(scale_at(bytes, i / 256), 1.0f);
@@ -266,7 +266,7 @@ TEST(NearestIntegers, RoundToNearestEven) {
       for (std::size_t i = tile; i < std::min<std::size_t>(900, tile + 256); ++i)
         ASSERT_LE(std::abs(q[i] - x[i]), largest / levels * 0.500001f);
     }
-    // The largest element equals `levels`, so levels are integers.
+    // The largest element equals `levels`, so the scale is 1 and values are rounded to integers.
     std::vector<float> ties = {levels, 0.5f, 1.5f, 2.5f, -0.5f, -1.5f, -2.5f, 3.4999f, -3.4999f};
     const auto rounded = round_trip(*instance, ties, Layout::flat(ties.size()));
     EXPECT_EQ(rounded, (std::vector<float>{levels, 0, 2, 2, 0, -2, -2, 3, -3}));

@@ -37,10 +37,10 @@ inline std::vector<float> edge_case_vector(std::size_t count, std::size_t kind, 
         do x[i] = std::bit_cast<float>(random());
         while (!(std::abs(x[i]) < bound));
         break;
-      case 6:  // around the smallest scale
+      case 6:  // near kMinScale, below which tiles are flushed to zero
         x[i] = normal * 0x1p-81f;
         break;
-      case 7:  // large
+      case 7:  // near the largest encodable magnitude
         x[i] = normal * 0x1p115f;
         break;
       case 8:  // all equal

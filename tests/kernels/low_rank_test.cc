@@ -183,7 +183,7 @@ TEST(LowRank, PowerIterationImprovesProjection) {
     EXPECT_LT(mean, before) << iterations;
     before = mean;
   }
-  // The best approximation, from many iterations with more columns than the codec uses.
+  // Compute the optimal approximation as a reference, using many power iterations at a higher rank.
   Stream stream;
   std::vector<float> left(8 * kRows), right = normal_vector(8 * kColumns, 9);
   const MatrixOf m{EncodeOf::plain, x.data(), nullptr, kRows, kColumns};

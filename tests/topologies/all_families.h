@@ -39,7 +39,7 @@ inline std::vector<Sample> all_families(std::size_t n, bool with_weights = true)
   if (n > 2) add("base", {{"k", {2}}});
   if (n > 4) add("base", {{"k", {4}}});
   add("binary-tree");
-  // Keep the sides short, because each group is a complete graph.
+  // Keep the grid dimensions small, because each group is a complete graph.
   if (n % 1000 == 0)
     add("grid-groups", {{"shape", {10, 10, 10, static_cast<double>(n / 1000)}}});
   else if (n % 2 == 0 && n < 1000)

@@ -364,7 +364,7 @@ TEST(ExplicitWeights, AllowDirectedSelfWeights) {
   ASSERT_TRUE(report);
   EXPECT_TRUE(report->column_stochastic);
   EXPECT_FALSE(report->row_stochastic);
-  EXPECT_NEAR(report->second_eigenvalue_modulus, 0.1, 1e-12);  // trace 0.9 = 1 - 0.1
+  EXPECT_NEAR(report->second_eigenvalue_modulus, 0.1, 1e-12);  // eigenvalues are 1 and -0.1 (trace 0.9)
 }
 
 }  // namespace

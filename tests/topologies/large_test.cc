@@ -58,7 +58,7 @@ TEST(LargeTopology, GapsMatchAsymptotics) {
     EXPECT_TRUE(t);
     return check_topology(**t)->spectral_gap;
   };
-  // 4 pi^2 / (3 n^2) is 1.3e-9 here. 1 - cos(x) would have 7 correct digits; half angles keep them all.
+  // The ring's gap is only 1.3e-9. The half-angle formula avoids the cancellation in 1 - cos(x).
   EXPECT_NEAR(gap("ring") / (4 * M_PI * M_PI / (3 * n * n)), 1, 1e-6);
   EXPECT_NEAR(gap("path") / (M_PI * M_PI / (3 * n * n)), 1, 1e-6);
   EXPECT_NEAR(gap("star") * n, 1, 1e-6);

@@ -15,7 +15,7 @@
 namespace gossamer {
 namespace {
 
-// W of one round: (receiver, sender) -> weight, with the self weights.
+// The mixing matrix W of one round, including self weights: (receiver, sender) -> weight.
 using Matrix = std::map<std::pair<PeerId, PeerId>, double>;
 
 // Reads W, checking that edge lists are sorted and that both endpoints report bitwise identical weights.

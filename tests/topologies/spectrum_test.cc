@@ -19,7 +19,7 @@ namespace {
 
 using std::numbers::pi;
 
-// Computes all numbers from the matrices, without closed forms.
+// Analyses the topology numerically, without using closed forms.
 TopologyReport computed(const TopologySpec& spec) {
   const auto t = make_topology(spec);
   EXPECT_TRUE(t) << t.error().message;
@@ -348,7 +348,7 @@ TEST(Spectrum, SolversMatchKnownValues) {
   // For a directed graph, beta is a singular value, not an eigenvalue.
   const auto one_way = computed(family_spec("ring", 501, {{"directed", {1}}}));
   EXPECT_NEAR(one_way.beta, std::cos(pi / 501), 1e-4);
-  // Uniform weights on a path are similar to a symmetric matrix: the walk (I + A)(I + D)^-1.
+  // With uniform weights, W = (I + A)(I + D)^-1, which a similarity transform makes symmetric.
   const auto walk = computed(with(WeightRule::uniform, family_spec("path", 1500)));
   EXPECT_TRUE(walk.column_stochastic);
   EXPECT_FALSE(walk.row_stochastic);

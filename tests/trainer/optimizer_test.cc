@@ -43,19 +43,19 @@ TEST(Sgd, AppliesPlainUpdate) {
 }
 
 TEST(Sgd, MomentumAccumulatesGradients) {
-  // v: 2, 1/2*2 - 1 = 0, 1/2*0 + 4 = 4
+  // Momentum buffer after each step: 2, 0.5 * 2 - 1 = 0, 0.5 * 0 + 4 = 4.
   EXPECT_EQ(sequence(sgd(0.5), 0.5, 4, {2, -1, 4}), (std::vector<float>{3, 3, 1}));
 }
 
 TEST(Sgd, NesterovLooksAhead) {
-  // v: 2, 0, 4; direction g + v/2: 3, -1, 6
+  // The momentum buffer v is 2, 0, 4, so the Nesterov updates g + v/2 are 3, -1, 6.
   EXPECT_EQ(sequence(sgd(0.5, true), 0.5, 4, {2, -1, 4}), (std::vector<float>{2.5, 3, 0}));
 }
 
 TEST(Sgd, WeightDecayIsPartOfTheGradient) {
-  // g + x/4: 2 + 1 = 3; 2 + 2.5/4 = 2.625
+  // Gradients with weight decay, g + x/4: 2 + 4/4 = 3, then 2 + 2.5/4 = 2.625.
   EXPECT_EQ(sequence(sgd(0, false, 0.25), 0.5, 4, {2, 2}), (std::vector<float>{2.5, 1.1875}));
-  // v: 3; 1.5 + 2.625 = 4.125
+  // With momentum, the buffer is 3, then 0.5 * 3 + 2.625 = 4.125.
   EXPECT_EQ(sequence(sgd(0.5, false, 0.25), 0.5, 4, {2, 2}), (std::vector<float>{2.5, 0.4375}));
 }
 

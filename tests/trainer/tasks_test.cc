@@ -184,7 +184,7 @@ TEST_P(EveryTask, GradientDescentLowersTheLoss) {
     last = task->loss_and_gradient(stream, model, step, gradient, nullptr);
   }
   EXPECT_LT(last, 0.95 * first);
-  // The regression targets are random, so the model of that task cannot generalise.
+  // The regression targets are random, so the linear model cannot generalize to the test set.
   if (GetParam().options.kind != "linear") {
     EXPECT_LT(task->evaluate(stream, model).loss, before);
   }

@@ -39,9 +39,9 @@ struct TopologyReport {
   double per_round_gap = 0;  // 1 - (1 - spectral_gap)^(1/window): compares schedules of different lengths
   std::optional<double> lambda_min;                // smallest eigenvalue; set only for a static symmetric W
   std::optional<std::size_t> rounds_to_consensus;  // rounds until the product equals J, if ever
-  // set if W is doubly stochastic and small enough to enumerate
+  // Set only if W is doubly stochastic and small enough to enumerate its edges.
   std::optional<MixingPrediction> prediction;
-  // uncompressed float32 bytes sent, averaged over peers and rounds
+  // Uncompressed float32 bytes sent, averaged over peers and rounds.
   double bytes_per_peer_per_round = 0;
   double busiest_bytes_per_round = 0;  // maximum over peers and rounds
   std::string method;                  // how the eigenvalues were computed

@@ -28,8 +28,8 @@ struct DrawOptions {
   std::vector<double> distances;
 };
 
-// draw_svg() renders a placeholder for more peers than this, or for more than 20 times as many edges in round
-// 0.
+// draw_svg() renders a placeholder if the topology has more peers than this, or if its first round has more
+// than 20 * kMaxDrawnPeers edges.
 inline constexpr std::size_t kMaxDrawnPeers = 2000;
 
 std::string draw_svg(const Topology& topology, const DrawOptions& options = {});

@@ -29,7 +29,7 @@ Adjacency union_of_rounds(const Topology& t) {
   return adjacency;
 }
 
-// Peer 0 at the top, clockwise.
+// Returns the point on the unit circle that is `turn` revolutions clockwise from the top.
 Position on_circle(double turn) { return {std::sin(2 * pi * turn), -std::cos(2 * pi * turn)}; }
 
 std::vector<Position> circle(std::size_t n) {
@@ -97,7 +97,7 @@ std::vector<Position> cube(std::size_t n) {
   return best;
 }
 
-// A tree in layers by distance from the root. Leaves are evenly spaced; a parent is above the middle of its
+// Lays out a tree with one layer per depth. Leaves are evenly spaced, and each parent is centred above its
 // children.
 std::vector<Position> layers(const Adjacency& adjacency, PeerId root) {
   const std::size_t n = adjacency.size();

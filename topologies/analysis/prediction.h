@@ -14,9 +14,9 @@ namespace gossamer {
 
 // One round's W in compressed sparse row format, with each row sorted by peer.
 struct MixingMatrix {
-  std::vector<std::size_t> start{0};
-  std::vector<Edge> entry;  // off-diagonal entries
-  std::vector<double> self;
+  std::vector<std::size_t> start{0};  // row offsets into `entry`
+  std::vector<Edge> entry;            // off-diagonal entries
+  std::vector<double> self;           // diagonal entries (self weights)
 
   void apply(const std::vector<double>& x, std::vector<double>* y) const {
     y->resize(self.size());

@@ -15,7 +15,7 @@ constexpr std::string_view kOutcomeTopic = "checkpoint-outcome";  // from the le
 constexpr std::string_view kRestartTopic = "checkpoint-restart";
 constexpr const char* kDeclined = "a peer had already finished training";
 
-// Runs at a lower priority than training.
+// Runs `work` on a new thread with a lower priority than training.
 template <class Work>
 auto in_background(Work work) {
   return std::async(std::launch::async, [work = std::move(work)]() mutable {
@@ -111,7 +111,7 @@ Result<> CheckpointCommitter::handle_messages() {
     std::erase(job_->writers, peer);
     leader_lost |= peer == job_->leader;
   }
-  // The files stay, because the leader may have committed them before it failed.
+  // Keep the files, because the leader may have committed them before it failed.
   if (leader_lost)
     status_.error = fmt::format("peer {} was lost while committing it", std::exchange(job_, {})->leader);
   return {};

@@ -29,16 +29,16 @@ class CheckpointCommitter {
   struct Job {
     std::string root;
     std::uint32_t keep = 1;
-    Manifest manifest;  // without files
+    Manifest manifest;  // the file list is filled in at commit time
     PeerId leader = 0;
-    std::vector<PeerId> writers;  // needed on the leader only
+    std::vector<PeerId> writers;  // peers that must report a file; used by the leader only
   };
 
   // The references must outlive this object.
   CheckpointCommitter(Session& session, const LocalGroup& group, Log& log)
       : session_(session), group_(group), log_(log) {}
 
-  // REQUIRES: !busy().
+  // Starts flushing and committing `file` in the background. REQUIRES: !busy().
   void submit(Job job, std::unique_ptr<StateFileWriter> file);
   // Cancels a checkpoint that was requested after this peer's last step.
   Result<> decline(PeerId leader, std::uint64_t step);
@@ -47,7 +47,7 @@ class CheckpointCommitter {
 
   // Makes progress without blocking. Safe to call while the session waits.
   Result<> poll();
-  // Also collects the results of the local group. All its processes must call this between the same steps.
+  // Like poll(), but also gathers the local group's results. Collective within the local group.
   Result<> poll_group();
   // Blocks until busy() is false. Collective within the local group. `expired` is polled once this process's
   // file is on disk, and ends the wait for the other peers.
@@ -82,9 +82,9 @@ class CheckpointCommitter {
   Log& log_;
   std::optional<Job> job_;
   std::shared_future<Report> flushing_;
-  std::map<PeerId, Report> reports_;  // on the leader
-  std::future<Report> committing_;    // on the leader
-  std::future<void> cleaning_;
+  std::map<PeerId, Report> reports_;  // leader only: the files that each peer has flushed
+  std::future<Report> committing_;    // leader only: writes the manifest
+  std::future<void> cleaning_;        // removes old and uncommitted files
   CheckpointStatus status_;
   std::uint64_t last_committed_ = 0;
   bool declined_ = false;

@@ -10,7 +10,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::string_view kWantedTopic = "checkpoint-wanted";    // to the aggregator
-constexpr std::string_view kRequestTopic = "checkpoint-request";  // from the aggregator: the step
+constexpr std::string_view kRequestTopic = "checkpoint-request";  // from the aggregator; carries the step
 
 constexpr std::uint8_t kSave = 1, kStop = 2;  // reasons for a pause
 
@@ -171,8 +171,8 @@ Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep
   committer_.submit(std::move(job), std::move(file));
   last_save_ = interval_start_ = clock_.now();
   stopping_ = elastic_ ? stop_requested_ : stop_agreed_;
-  // An elastic peer keeps training until the commit, because the others may need its payloads to reach
-  // theirs.
+  // Only fixed-membership runs block here. An elastic peer keeps training until the commit, because the
+  // other peers may need its payloads to finish their current step and save.
   if (stopping_ && !elastic_) GOSSAMER_TRY(committer_.wait());
   return {};
 }

@@ -65,13 +65,13 @@ class CheckpointCoordinator {
   const bool elastic_, asynchronous_;
   CheckpointCommitter committer_;
   PauseCoordinator pauses_;
-  std::uint64_t decisions_ = 0;  // the unit of pauses_, because callers may not ask in every step
+  std::uint64_t decisions_ = 0;  // should_checkpoint() calls, which pauses_ counts in place of steps
   std::uint64_t first_step_ = 0;
   Time interval_start_;
   std::optional<Time> last_save_;
   bool stop_requested_ = false;
   bool stop_agreed_ = false;  // the next checkpoint is the final one
-  bool stopping_ = false;
+  bool stopping_ = false;     // the final checkpoint has been started
   bool finished_ = false;
   bool save_wanted_ = false;               // elastic: a stopping peer needs a checkpoint
   std::optional<ElasticRequest> request_;  // elastic: the checkpoint to save next

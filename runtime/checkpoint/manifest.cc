@@ -16,7 +16,7 @@ namespace {
 namespace fs = std::filesystem;
 
 constexpr const char* kManifestName = "manifest.json";
-constexpr const char* kPickleMarker = "complete";  // committed the pickle checkpoints of earlier releases
+constexpr const char* kPickleMarker = "complete";  // marks a pickle checkpoint from an earlier release
 constexpr std::size_t kManifestSizeMax = std::size_t{64} << 20;
 
 std::set<std::string> list_names(const std::string& directory, std::vector<std::string>* errors = nullptr) {
@@ -197,7 +197,7 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
   for (const std::string& directory : list_names(root)) {
     const auto old = parse_step(directory);
     if (!old || *old == step || kept.contains(*old) || (*old > step && !committed.contains(*old))) continue;
-    // Manifests go first, so that a crash cannot leave a committed checkpoint without its files.
+    // Remove the manifests first, so that a crash cannot leave a committed checkpoint without its files.
     remove_files_if(root, *old, is_manifest);
     remove_files_if(root, *old, [&](const std::string& name) {
       return is_state_file(name) && (*old < step || is_listed(listing, *old, name));

@@ -40,9 +40,9 @@ struct Manifest {
   std::uint32_t local_world_size = 1;
   bool sharded = false;
   bool elastic = false;        // elastic runs save no algorithm state
-  std::string settings, data;  // fingerprints
+  std::string settings, data;  // fingerprints of the config and the dataset
   std::vector<CheckpointFile> files;
-  // Set if one peer saved independently. Its state can be averaged with that of other peers after this step.
+  // Set if one peer saved independently. The state may be averaged with others saved after this step.
   std::optional<std::uint64_t> independent_since;
 
   const CheckpointFile* find(PeerId peer, std::size_t local_rank) const;
@@ -71,9 +71,9 @@ std::uint64_t next_sequence(const std::string& root, bool independent);
 // Commits a checkpoint whose files are on disk.
 Result<> write_manifest(const std::string& root, const Manifest& manifest);
 
-// These never remove unrelated files. They ignore errors, because leftovers are harmless.
-//
-// Keeps the newest `keep` checkpoints, and uncommitted ones from `step` on, which may be in progress.
+// Removes all but the newest `keep` checkpoints. Uncommitted ones from `step` on are kept, because they may
+// still be in progress. This function and the next never remove unrelated files, and they ignore errors
+// because leftover files are harmless.
 void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step);
 // Removes the files of `peer` at `step` that no manifest lists.
 void remove_uncommitted_files(const std::string& root, std::uint64_t step, PeerId peer);

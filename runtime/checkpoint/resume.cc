@@ -56,7 +56,7 @@ struct SavedReplica {
   std::string error;
 };
 
-// Every process runs the same steps and makes the same decisions.
+// Implements find_resume_point(). All processes make the same collective calls and reach the same decision.
 class ResumeSearch {
  public:
   ResumeSearch(Session& session, const LocalGroup& group, const std::string& root, const Manifest& run,
@@ -124,7 +124,7 @@ class ResumeSearch {
     return {};
   }
 
-  // Rank 0 goes first, so that the other peers have nothing to add on a shared file system.
+  // Merges the manifests of all hosts. Rank 0 sends first, and the others send only those that it lacks.
   Result<std::vector<Manifest>> gather_manifests() {
     const CheckpointListing local = list_checkpoints(root_);
     GOSSAMER_TRY(all_succeeded(local.errors.empty() ? "" : local.errors.front()));
@@ -253,7 +253,7 @@ class ResumeSearch {
     return file ? *file : StateFile::parse(copy->span(), copy);
   }
 
-  // Each reader broadcasts the sum of its replicas, so the result is bitwise identical on all peers.
+  // Averages one tensor. Readers broadcast their partial sums, so all peers get bitwise identical results.
   Result<> average(const std::vector<SavedReplica>& replicas, const StateTensor& tensor,
                    const FloatFormat& format, std::span<std::byte> mean) {
     std::set<PeerId> readers;

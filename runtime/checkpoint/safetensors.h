@@ -47,7 +47,7 @@ Result<> write_safetensors(const std::string& path, std::span<const float> value
 struct Safetensors {
   struct Tensor {
     std::string name;
-    std::string type;  // "F32"
+    std::string type;  // dtype name, e.g. "F32"
     std::vector<std::size_t> shape;
     std::string_view bytes;
   };

@@ -48,7 +48,7 @@ class StateFile {
  public:
   // Maps a file and verifies its checksum. Errors: not_found, io, corrupt.
   static Result<StateFile> open(const std::string& root, std::uint64_t step, const CheckpointFile& entry);
-  // `bytes` must stay valid, which `owner` can ensure.
+  // Parses `bytes` without copying them. The result holds `owner`, if given, to keep that memory alive.
   static Result<StateFile> parse(std::span<const std::byte> bytes, std::shared_ptr<const void> owner = {});
 
   std::span<const std::byte> bytes() const { return bytes_; }

@@ -25,7 +25,7 @@ std::size_t buffer_budget(const ExchangeOptions& options, std::size_t model_byte
 
 // Whether splitting a bucket leaves the algorithm's results unchanged.
 bool can_stream(const ExchangeOptions& options, const Algorithm& algorithm) {
-  // Backup workers must drop whole models, and leave whole rounds in a straggler's mailbox.
+  // With backup workers, a late model must be dropped as a whole, and stragglers must buffer entire rounds.
   if (options.synchronization.backup_workers > 0) return false;
   if (options.overlap == Overlap::layerwise && options.bucket_mib == 0) return false;
   return !algorithm.needs_full_vector && !algorithm.needs_full_tensors;

@@ -16,9 +16,9 @@
 namespace gossamer {
 
 struct BufferLimits {
-  std::uint32_t window = 0;       // TransportSetup::window
-  std::size_t mailboxes = 0;      // TransportSetup::mailboxes_max
-  std::size_t active_chunks = 0;  // EngineSetup::max_active_chunks
+  std::uint32_t window = 0;       // flow-control window; see TransportSetup::window
+  std::size_t mailboxes = 0;      // receive pool size; see TransportSetup::mailboxes_max
+  std::size_t active_chunks = 0;  // chunks in flight; see EngineSetup::max_active_chunks
 };
 
 // Bytes that the exchange needs on one peer, excluding the model, gradient, optimizer and fabric library.
@@ -41,7 +41,7 @@ class BufferPlan {
   // `payload_bytes` is the largest payload capacity of any mixer.
   BufferLimits limits(std::size_t payload_bytes) const;
 
-  // For the best-connected peer. Fails if the algorithm or codec is invalid.
+  // Estimates the memory use of the peer with the most senders. Fails if the algorithm or codec is invalid.
   Result<MemoryEstimate> estimate() const;
 
  private:
@@ -54,12 +54,12 @@ class BufferPlan {
   std::size_t model_bytes_;
   std::size_t budget_;  // bytes
   bool uses_ring_;      // some rounds are a ring all-reduce
-  bool only_ring_;      // all rounds are
+  bool only_ring_;      // all rounds are a ring all-reduce
   bool asynchronous_ = false;
-  bool senders_vary_ = false;  // from round to round, as given by the topology
+  bool senders_vary_ = false;  // the set of senders changes from round to round
   bool streams_ = false;       // buckets may be split, and windows may be shorter than a round
-  PeerId busiest_ = 0;
-  std::size_t senders_ = 1;  // concurrent senders of that peer
+  PeerId busiest_ = 0;         // the sampled peer with the most senders
+  std::size_t senders_ = 1;    // number of peers that send to busiest_ concurrently
   std::vector<std::vector<Bucket>> chunks_;
   std::size_t chunk_count_ = 0;
 };

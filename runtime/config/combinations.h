@@ -20,10 +20,10 @@ namespace gossamer {
 // One value of a setting, and the config keys that select it.
 struct Choice {
   struct Setting {
-    std::string_view key;  // "synchronization.mode"
+    std::string_view key;  // e.g. "synchronization.mode"
     std::string_view value;
   };
-  std::string_view knob;   // "synchronization"
+  std::string_view knob;   // name of the setting, e.g. "synchronization"
   std::string_view value;  // column title, e.g. "sync"
   std::vector<Setting> settings;
 };

@@ -22,14 +22,14 @@ struct StepRules {
   StepRule deep_squeeze;  // smaller, because it compresses models, not differences
   StepRule beer;          // also motef; smaller for coarse codecs, as trackers are noisier than models
 };
-constexpr double kAdaDistance = 0.03;  // scales choco-sgd's step size to ada-gossip's, which is a distance
+constexpr double kAdaDistance = 0.03;  // ratio of ada-gossip's step size (a distance) to choco-sgd's
 
 StepRules step_rules(const CompressionOptions& codec) {
   switch (codec.codec) {
     case CodecId::top_k: return {{1, 0.6}, {1, 0.8}, {1, 0.6}};
     case CodecId::random_k: return {{1, 1}, {1, 1.4}, {1, 1}};
     case CodecId::low_rank: return {{1, 0.8}, {1, 0.9}, {1, 0.8}};
-    // The contraction bound of sign is far too pessimistic, and threshold has none.
+    // Use constants: the sign codec's contraction bound is far too loose, and the threshold codec has none.
     case CodecId::sign: return {{0.5, 0}, {0.2, 0}, {0.5, 0}};
     case CodecId::threshold: return {};
     default: break;
@@ -76,7 +76,7 @@ double step_size(const ExchangeOptions& options, const Compressor& compressor, c
   const std::string& algorithm = options.algorithm;
   if (algorithm == "deep-squeeze") return apply(rules.deep_squeeze);
   double choco = apply(rules.choco_sgd);
-  // Momentum accumulates past compression errors, and those of sign do not shrink with the differences.
+  // Outer momentum accumulates compression errors, which for the sign codec do not shrink near consensus.
   if (options.compression.codec == CodecId::sign) choco *= 1 - options.outer.momentum;
   if (algorithm == "choco-sgd") return choco;
   if (algorithm == "beer" || algorithm == "motef") return apply(rules.beer);

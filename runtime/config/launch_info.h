@@ -36,7 +36,7 @@ struct LaunchInfo {
   bool one_host = false;       // all peers are on this machine
   bool first_on_host = false;  // rank 0 may not be on the rendezvous host; see ControlOptions
   std::string job;             // Slurm job and step ID, e.g. "1234.0"
-  std::string launch;          // see ControlOptions
+  std::string launch;          // identifies the launcher job; see ControlOptions::launch
   bool requeued = false;       // Slurm restarted this job
 
   std::shared_ptr<const ReservedPort> port;  // reserves the rendezvous port until rank 0 listens
@@ -46,7 +46,7 @@ struct LaunchFlags {
   std::optional<std::size_t> rank;
   std::optional<std::size_t> peers;
   std::string rendezvous;
-  bool alone = false;                   // as a default: run as a single peer if no launcher is detected
+  bool alone = false;                   // in `defaults` only: run as one peer if there is no launcher
   std::vector<std::string> hosts = {};  // host of each rank, if a topology file lists them
 };
 

@@ -34,13 +34,13 @@ struct OptionValue {
 };
 
 struct Option {
-  std::string key;    // "trainer.optimizer.momentum"
+  std::string key;    // dotted path, e.g. "trainer.optimizer.momentum"
   OptionValue value;  // `set` and `text` are empty for topology keys, which read_topology() parses
   std::string_view help;
   // Restricts the option to configs in which `key` has one of `values`.
   struct Condition {
     std::string_view key;
-    std::string_view values;  // "top-k, random-k"
+    std::string_view values;  // comma-separated, e.g. "top-k, random-k"
     bool hidden = false;      // omit the condition from the reference
   } condition = {};
   std::string_view default_text = {};  // "required", or a description of the default

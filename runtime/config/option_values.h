@@ -133,7 +133,7 @@ inline OptionValue levels(std::uint32_t& field) {
   return value;
 }
 
-// Omitted from the output if it equals the top-level seed.
+// A seed option. It is omitted from the YAML output if it equals the top-level seed `all`.
 inline OptionValue seed(std::uint64_t& field, const std::uint64_t& all) {
   OptionValue value = count(field);
   value.text = [&field, &all] { return field == all ? "" : fmt::format("{}", field); };
@@ -152,7 +152,7 @@ inline OptionValue number_or_auto(double& field, NumberRange range) {
           [&field] { return field == 0 ? "auto" : yaml_number(field); }};
 }
 
-// "10 min", "500 steps" or "never".
+// Accepts a duration ("10 min"), a step count ("500 steps") or "never".
 inline OptionValue checkpoint_interval(CheckpointOptions& options) {
   return {"duration, `N steps`, or never",
           [&options](const YamlValue& value, const Paths&) {

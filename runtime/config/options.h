@@ -39,7 +39,7 @@ struct SynchronizationOptions {
   // Steps and exchanges are numbered from 1.
   bool exchanges_after(std::uint64_t step) const { return exchanges_in(step) > exchanges_in(step - 1); }
   std::uint64_t exchanges_in(std::uint64_t steps) const;  // number of exchanges in the first `steps` steps
-  std::uint64_t step_of(std::uint64_t exchange) const;    // the step before `exchange`; 0 for 0
+  std::uint64_t step_of(std::uint64_t exchange) const;    // the step that ends with `exchange`; 0 maps to 0
 };
 
 enum class MixingOrder : std::uint8_t { adapt_then_combine, combine_then_adapt };
@@ -54,7 +54,7 @@ struct MixingOptions {
   double momentum = 0.9;               // qg-dsgdm, decentlam, motef
   double clip = 1;                     // clipped-gossip: clipping radius
   double bound = 1;                    // moniqua: maximum element-wise difference between neighbours
-  std::size_t rank = 1;                // power-gossip
+  std::size_t rank = 1;                // power-gossip: rank of the approximation
   std::size_t power_iterations = 1;    // power-gossip: exchanges per round
 };
 
@@ -76,11 +76,11 @@ struct TransportOptions {
 };
 
 struct TimeoutOptions {
-  Duration join = std::chrono::seconds(60);  // for all peers to join
+  Duration join = std::chrono::seconds(60);  // time allowed for all peers to join
   Duration heartbeat_interval = std::chrono::seconds(1);
-  Duration heartbeat = std::chrono::seconds(10);  // without a heartbeat, before a peer is declared dead
-  Duration stall = std::chrono::seconds(5);       // before a wait is reported as a stall
-  Duration stop = std::chrono::seconds(30);       // for a peer to exit after a stop request
+  Duration heartbeat = std::chrono::seconds(10);  // a peer that is silent for this long is declared dead
+  Duration stall = std::chrono::seconds(5);       // a longer wait is reported as a stall
+  Duration stop = std::chrono::seconds(30);       // time allowed to exit after a stop request
 };
 
 enum class MembershipMode : std::uint8_t {

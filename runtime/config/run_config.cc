@@ -25,7 +25,7 @@ constexpr std::size_t kFileMax = 16u << 20;
 // Mutually exclusive ways to specify the graph.
 constexpr const char* kGraphKeys[] = {"file", "family", "edges", "graph", "schedule"};
 
-// Layers of YamlDocument::set.
+// Precedence levels for YamlDocument::set(). Higher levels win; the config file shares level 0.
 constexpr std::uint32_t kFromPreset = 0, kFromProgram = 1, kFromEnvironment = 2, kFromFlags = 3;
 
 std::string_view leaf_of(std::string_view key) { return key.substr(key.rfind('.') + 1); }

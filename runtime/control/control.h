@@ -75,10 +75,10 @@ struct ControlOptions {
   // A peer that sends nothing for this long is declared dead.
   Duration heartbeat_timeout = std::chrono::seconds(10);
 
-  // Memory limits in bytes. A single message may exceed either limit, and is then sent alone.
-  // Maximum queued for one peer. Beyond it, send() returns would_block.
+  // The maximum number of bytes queued for one peer. Beyond it, send() returns would_block. A single message
+  // may exceed this limit or the next one, and is then sent alone.
   std::size_t send_limit = std::size_t{256} << 20;
-  // Maximum waiting for receive(). Beyond it, senders are throttled.
+  // The maximum number of bytes waiting for receive(). Beyond it, senders are throttled.
   std::size_t inbox_limit = std::size_t{256} << 20;
 };
 

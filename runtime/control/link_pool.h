@@ -21,7 +21,7 @@ using Instant = Timer::time_point;
 
 inline Instant steady_now() { return Timer::clock_type::now(); }
 
-// How long the remote side has to read the last frames of a connection, and to read a rejection.
+// How long the remote side has to read the remaining frames after a normal close and after a rejection.
 inline constexpr Duration kCloseTimeout = std::chrono::seconds(2);
 inline constexpr Duration kRejectionTimeout = std::chrono::seconds(1);
 

@@ -22,7 +22,7 @@ class PeerConnections final : private Link::Handler {
     // A frame arrived or a connection was requested. Either restarts the heartbeat timeout.
     virtual void on_activity(PeerId rank) = 0;
     virtual void on_peer_failure(PeerId rank, wire::Departure::Kind kind) = 0;
-    // An error from these two is a protocol violation by the sender.
+    // An error returned by on_chunk() or on_ack() is treated as a protocol violation by the sender.
     virtual Result<> on_chunk(PeerId rank, const wire::Chunk& chunk, const std::string& payload) = 0;
     virtual Result<> on_ack(PeerId rank, const wire::Ack& ack) = 0;
     // The outbound connection is ready for more data.
@@ -67,14 +67,14 @@ class PeerConnections final : private Link::Handler {
   enum class State : std::uint8_t { closed, connecting, ready };
   struct Peer {
     LinkPtr inbound, outbound;
-    State state = State::closed;  // of the outbound connection
+    State state = State::closed;  // state of the outbound connection
     std::optional<Instant> refused_since;
     std::unique_ptr<Timer> retry_timer;
-    std::uint64_t sent_sequence = 0;  // the membership log has been sent up to here
+    std::uint64_t sent_sequence = 0;  // last membership log entry sent to this peer
     bool leave_announced = false;
   };
   struct Leave {
-    std::uint64_t sequence;  // of the last log entry before the leave message
+    std::uint64_t sequence;  // last membership log entry before the leave message
     Instant deadline;
   };
 

@@ -78,8 +78,8 @@ std::vector<std::string> probe_batch(const Destination* first, std::size_t count
   return problems;
 }
 
-// Raises the soft limit to the hard limit if it is below `needed`. The result is less than `needed` only if
-// that is not enough, and is then the new limit.
+// If the soft limit is below `needed`, raises it to the hard limit and returns the new value. Otherwise
+// returns RLIM_INFINITY.
 rlim_t raise_limit(int resource, rlim_t needed) {
   rlimit limit{};
   if (::getrlimit(resource, &limit) != 0 || limit.rlim_cur >= needed) return RLIM_INFINITY;

@@ -33,7 +33,7 @@ class ProbeListener {
 };
 
 struct Destination {
-  std::string name;     // "peer 5 (n3)"
+  std::string name;     // for error messages, e.g. "peer 5 (n3)"
   std::string address;  // an IP address
   std::uint16_t port = 0;
 };

@@ -12,7 +12,7 @@ using boost::system::error_code;
 
 namespace {
 
-// Together with the longest transport address, these fit in one frame.
+// These limits keep a Join message within one frame, even with the longest transport address.
 constexpr std::size_t kMaxConfigBytes = std::size_t{24} << 10;
 constexpr std::size_t kMaxFailureBytes = std::size_t{6} << 10;
 

@@ -17,7 +17,7 @@ namespace {
 constexpr Duration kReplyTimeout = std::chrono::seconds(3);
 constexpr auto kMinBackoff = std::chrono::milliseconds(20);
 constexpr auto kMaxBackoff = std::chrono::milliseconds(500);
-// Early failures are normal while the other peers start. This many take about two seconds.
+// Connection failures are normal while peers start, so log only after this many (about two seconds).
 constexpr std::size_t kFailuresBeforeLogging = 8;
 // A rejoining peer assumes that the run has ended after this many failures, plus two per fallback address.
 constexpr std::size_t kMaxRejoinFailures = 6;

@@ -22,7 +22,7 @@ void RendezvousCoordinator::progress() {
     if (state_->complete()) complete();
     return;
   }
-  // In an elastic run, FAILED refers to this process. It frees the port at once for its replacement.
+  // In an elastic run, FAILED means that this process failed. Return now to free the port for its restart.
   if (options_.elastic && failure_->code == wire::Rejection::FAILED) return done_(Failure(failure_->error));
   // This process may exit once join() returns, so wait until the clients have read the error. After an early
   // failure, also wait for peers that have yet to connect, which would otherwise run into their timeout.

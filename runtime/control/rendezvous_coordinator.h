@@ -63,7 +63,7 @@ class RendezvousCoordinator final : private Link::Handler {
   std::optional<RendezvousState> state_;
   std::map<std::uint64_t, LinkPtr> clients_;  // by instance ID
   std::optional<PendingFailure> failure_;
-  std::set<std::string> checked_hosts_;  // for clock skew
+  std::set<std::string> checked_hosts_;  // hosts whose clock skew has been checked
 };
 
 }  // namespace gossamer::control

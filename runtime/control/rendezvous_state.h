@@ -23,7 +23,7 @@ inline constexpr std::size_t kTransportAddressLimit = std::size_t{96} << 10;
 // Formats sorted ranks as "2", "2 and 5" or "2-7, 9 and 40 more".
 std::string list_ranks(const std::vector<PeerId>& ranks);
 
-// Returns a rejection if `join` is incompatible with `own`. The message calls `own` by `reference_name`.
+// Returns a rejection if `join` is incompatible with `own`, which the message refers to as `reference_name`.
 std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const wire::Join& join,
                                                    std::string_view reference_name);
 

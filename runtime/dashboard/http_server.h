@@ -29,7 +29,7 @@ class HttpServer {
   };
 
   struct Page {
-    std::string type;  // "text/html"
+    std::string type;  // MIME type, e.g. "text/html"
     std::string text;
   };
 

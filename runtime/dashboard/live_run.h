@@ -26,12 +26,12 @@ struct LivePeer {
   Round round = 0;
   double loss = kUnknown;
   double step_s = kUnknown;                          // recent mean step time
-  double waiting_share = kUnknown;                   // fraction of it spent waiting
+  double waiting_share = kUnknown;                   // fraction of the step time spent waiting
   double bytes_per_s = kUnknown;                     // recent send rate
   std::uint64_t bytes_sent = 0, bytes_received = 0;  // summed over all incarnations
   double wait_s = 0;
   double waiting_s = 0;             // duration of the current wait
-  std::vector<PeerId> waiting_for;  // the peers that block it
+  std::vector<PeerId> waiting_for;  // the peers that this peer is blocked on
   double silent_s = kUnknown;       // time since the last status report
   std::uint64_t staleness = 0;      // maximum over the neighbours, in rounds
 };
@@ -103,9 +103,9 @@ class LiveRun {
     bool present = true;
     std::optional<StatusReport> status_report;  // the latest report
     Time last_report;
-    double loss = kUnknown;  // the latest known value
-    Counters from, next;     // rates are measured since `from`, which `next` later replaces
-    std::uint64_t sent_before = 0, received_before = 0;  // by previous incarnations
+    double loss = kUnknown;                              // the latest known value
+    Counters from, next;                                 // start of the current and of the next rate window
+    std::uint64_t sent_before = 0, received_before = 0;  // byte totals of previous incarnations
   };
 
   void add(const LiveSample& sample, Time now);
@@ -119,7 +119,7 @@ class LiveRun {
   std::size_t points_per_sample_ = 1, points_in_last_sample_ = 0;
   std::uint64_t samples_version_ = 1;
   Time sampled_;
-  bool status_reports_sampled_ = false;  // since the last call of interval()
+  bool status_reports_sampled_ = false;  // a status report has added a sample since the last interval()
   std::deque<LiveEvent> events_;
   std::string end_;
   std::optional<RunSummary> result_;

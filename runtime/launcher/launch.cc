@@ -50,7 +50,7 @@ struct Child {
   bool kill_sent = false;
   bool stop_requested = false;
   bool paused = false;     // suspended at the time of the stop request
-  Time last_ack;           // from a remote launcher
+  Time last_ack;           // last acknowledgement from a remote launcher
   bool abandoned = false;  // an unresponsive remote launcher
   std::optional<Time> restart_at;
   ExitStatus status;
@@ -308,7 +308,7 @@ void Launcher::send_heartbeats() {
     if (child.input) signal(child, 0);
 }
 
-// If such a host recovers, it finds the connection closed and stops its peers.
+// Disconnects from hosts that ignore a stop request. If one recovers, it sees the EOF and stops its peers.
 void Launcher::abandon_unresponsive_hosts() {
   const Time now = clock_.now();
   if (options_.hosts.empty() || options_.independent || now - stop_requested_at_ < kStopAckTimeout) return;
@@ -369,7 +369,7 @@ void Launcher::forward_line(std::size_t index, std::string_view line) {
                     prefix = options_.hosts.empty() ? name : "[peer ";
   // Log lines start with a timestamp, so the prefix need not be at the start.
   const bool named = line.substr(0, 40).find(prefix) != std::string_view::npos;
-  // A peer's earlier output does not explain the loss of its host.
+  // Track the last line for the exit report. For a remote launcher, ignore lines that its peers printed.
   if (!line.empty() && (options_.hosts.empty() || !named || is_report(line)))
     children_[index].status.last_line = line;
   if (is_report(line) || is_duplicate_error(line)) return;  // report() covers these
@@ -542,8 +542,8 @@ LaunchReport Launcher::report() const {
     return !status.killed && status.signal != SIGTERM && !is_secondary_failure(status) &&
            (status.signal != 0 || (status.code != 130 && !(status.code == 1 && children_[i].stop_requested)));
   };
-  // Lower is more likely the cause. A stopped user program may have failed earlier, because Python exceptions
-  // also exit with 1.
+  // A lower value means a more likely root cause. A user program that exits with 1 after a stop request may
+  // still be the cause, because an uncaught Python exception produces the same code.
   const auto cause_rank = [&](std::size_t i) {
     return is_root_cause(i) ? 0 : options_.user_program && children_[i].status.code == 1 ? 1 : 2;
   };

@@ -25,13 +25,13 @@ struct LaunchRequest {
   std::size_t self = 0;  // index of the receiving host
   bool by_ssh = false;   // the receiver is a remote host
 
-  // For probe (before a run) and examine (`gossamer doctor`).
-  std::string network;                              // control plane; defaults to the network that ssh uses
+  // Used by Kind::probe (before a run) and Kind::examine (`gossamer doctor`).
+  std::string network;                              // control network; defaults to the one that ssh uses
   std::string data_network;                         // empty allows any network
   std::string key_file;                             // path of the shared key
-  std::vector<std::vector<Destination>> addresses;  // for reach: indexed by [host][network]
+  std::vector<std::vector<Destination>> addresses;  // Kind::reach: addresses to test, by [host][network]
 
-  // For launch; see LaunchOptions.
+  // Used by Kind::launch; see LaunchOptions.
   std::string run_config;  // YAML for the built-in trainer
   std::string executable, name;
   std::vector<std::vector<std::string>> arguments;

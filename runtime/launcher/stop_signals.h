@@ -37,9 +37,9 @@ class SignalReader {
   int last_ = 0;
 };
 
-// Sets a stop flag on the first stop signal; StopPolicy decides if a later one exits (130). After destruction
-// the signals are ignored, so that a library's handler (libinfinipath's exits with 1) cannot change the exit
-// code.
+// Sets a stop flag on the first stop signal. StopPolicy decides whether a later signal exits immediately with
+// code 130. After destruction the signals are ignored, so that a handler installed by a library (such as
+// libinfinipath) cannot change the exit code.
 class StopSignals {
  public:
   StopSignals();

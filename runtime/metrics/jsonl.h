@@ -16,10 +16,10 @@
 
 namespace gossamer {
 
-// "peer-3.jsonl"
+// Returns the name of a peer's metrics file, e.g. "peer-3.jsonl".
 std::string record_file_name(PeerId peer);
 
-// One row, without the line break.
+// Serializes a record as one line of JSON, without the trailing newline.
 std::string to_json_line(const IntervalRecord& record);
 
 // Ignores unknown keys and keeps the defaults for missing ones, for compatibility between versions. A value
@@ -33,7 +33,7 @@ Result<std::vector<IntervalRecord>> read_records(const std::string& path);
 // Appends rows to a file. Not thread-safe.
 class RecordWriter {
  public:
-  enum class Start { fresh, resume };  // resume keeps the existing rows, except a torn last line
+  enum class Start { fresh, resume };  // resume keeps the existing rows, except a truncated last line
 
   // With Start::resume, rows after step `last` are removed.
   static Result<RecordWriter> open(const std::string& path, Start start = Start::fresh,

@@ -23,10 +23,10 @@ struct IntervalRecord {
   double epoch = 0;
   double seconds = 0;           // since training started
   double loss = kUnknown;       // mean training loss of the interval
-  double test_loss = kUnknown;  // of the local model; unknown if not evaluated in this interval
+  double test_loss = kUnknown;  // test loss of the local model; NaN if not evaluated
   double accuracy = kUnknown;
   double learning_rate = 0;
-  double samples_per_s = 0;      // of the interval
+  double samples_per_s = 0;      // throughput during the interval
   std::uint64_t bytes_sent = 0;  // counted at the transport
   std::uint64_t bytes_received = 0;
   double correction_norm = kUnknown;  // 2-norm of the last mixing correction
@@ -69,7 +69,7 @@ struct StatusReport {
   std::map<PeerId, std::uint64_t> staleness = {};  // as in IntervalRecord
   std::map<PeerId, std::uint64_t> sent_to = {};    // payload bytes by neighbour
 
-  // Calls `use(key, member)` for each number.
+  // Calls `use(key, member)` for each numeric member.
   template <class StatusReport, class Use>
   static void each_member(StatusReport& status_report, Use&& use) {
     use("step", status_report.step);
@@ -88,15 +88,15 @@ struct PeerSummary {
   std::string host;
   std::uint64_t steps = 0;
   Round rounds = 0;
-  std::uint64_t samples = 0;  // size of its data shard
-  double loss = kUnknown;     // on the test set, at the end
+  std::uint64_t samples = 0;  // size of this peer's data shard
+  double loss = kUnknown;     // test loss of the final local model
   double accuracy = kUnknown;
   double distance = kUnknown;  // 2-norm of local model minus averaged model
   std::uint64_t bytes_sent = 0;
   std::uint64_t bytes_received = 0;
   double wall_s = 0;
   double compute_s = 0;  // forward pass, backward pass and optimizer
-  double wait_s = 0;     // blocked on neighbours
+  double wait_s = 0;     // time spent waiting for neighbours
 
   // Calls `use(key, member)` for each member, in file order.
   template <class Summary, class Use>
@@ -126,7 +126,7 @@ struct RunSummary {
   std::uint64_t seed = 0;
   std::size_t parameters = 0;
   std::optional<PeerId> hub;          // parameter server whose model replaces the averaged model
-  double mean_model_loss = kUnknown;  // of the final model
+  double mean_model_loss = kUnknown;  // test loss of the final averaged model
   double mean_model_accuracy = kUnknown;
   double consensus_distance = kUnknown;  // exact, from the final models
   double bytes_sent_per_peer = 0;        // mean over peers, counted at the transport

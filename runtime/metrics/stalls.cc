@@ -41,8 +41,8 @@ void StallDetector::update(PeerId peer, const StatusReport& status_report, Time 
   peers_[peer] = {status_report, now};
 }
 
-// Peers block one after another, so they count as blocked from half the timeout. A blocked peer keeps sending
-// reports, so a stale report means that it has moved on.
+// Whether a peer is blocked. The threshold is half the timeout, because peers block at different times.
+// A blocked peer keeps sending reports, so a peer whose report is stale does not count.
 bool StallDetector::waits(const Received& received, Time now) const {
   return received.status_report.waiting_s >= seconds(timeout_) / 2 &&
          now - received.at < timeout_ + 3 * report_interval_;
@@ -81,7 +81,7 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
     if (waits_now) longest = std::max(longest, received.status_report.waiting_s);
   }
   if (longest < seconds(timeout_)) return std::nullopt;
-  std::map<PeerId, std::set<PeerId>> blocked_by;  // by the peer that they wait for
+  std::map<PeerId, std::set<PeerId>> blocked_by;  // maps a straggler to the peers that wait for it
   bool all_for_neighbours = true;
   for (const PeerId peer : waiting) {
     const std::vector<PeerId>& neighbours = peers_.at(peer).status_report.waiting_for;

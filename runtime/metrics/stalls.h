@@ -66,7 +66,7 @@ class StallDetector {
   Duration backoff_{};  // delay after the last message
 };
 
-// "peer 3", "peers 3 and 5", "peers 1, 2 and 3", "peers 1, 2, 3 and 60 others".
+// Formats ranks as "peer 3", "peers 3 and 5" or "peers 1, 2, 3 and 60 others".
 std::string peer_list(const std::set<PeerId>& peers);
 
 }  // namespace gossamer

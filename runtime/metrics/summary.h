@@ -14,7 +14,7 @@ namespace gossamer {
 // Returns indented, newline-terminated JSON with a fixed key order. Non-finite numbers become null.
 std::string to_json(const RunSummary& summary);
 
-// [{"name": ..., "summary": {...}}...]
+// Serializes several runs as [{"name": ..., "summary": {...}}, ...].
 std::string to_json(std::span<const std::pair<std::string, RunSummary>> runs);
 
 // Ignores unknown keys and keeps the defaults for missing ones. Rejects wrong types and other format

@@ -13,7 +13,7 @@
 namespace gossamer {
 namespace {
 
-// Returns sqrt(mean_i |S x_i - mean(S x)|^2).
+// Estimates the consensus distance as sqrt(mean_i |s_i - mean(s)|^2), where s_i is peer i's model sketch.
 double distance_of_sketches(const std::map<PeerId, messages::Record>& records) {
   const std::size_t size = records.begin()->second.sketch.size();
   if (size == 0) return kUnknown;

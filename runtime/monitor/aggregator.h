@@ -78,17 +78,17 @@ class MetricsAggregator {
     std::uint64_t bytes_sent = 0, bytes_received = 0;
   };
   std::map<PeerId, Counts> before_;  // totals of previous incarnations
-  // totals in each peer's last row
-  // Totals in the rows that were already on disk, by peer and step.
+  // Cumulative counters. latest_totals_ holds those of each peer's most recent row. existing_totals_ holds
+  // those of the rows that open() found on disk, by peer and step.
   std::map<PeerId, Counts> latest_totals_;
   std::map<std::pair<PeerId, std::uint64_t>, Counts> existing_totals_;
   std::optional<std::uint64_t> completed_until_;
   std::vector<RecordWriter> writers_;
-  std::map<std::uint64_t, std::map<PeerId, messages::Record>> steps_;  // not yet reported by all
-  // asynchronous runs: each peer's last record
+  std::map<std::uint64_t, std::map<PeerId, messages::Record>> steps_;  // steps that await more records
+  // Asynchronous runs only: each peer's most recent record.
   std::map<PeerId, messages::Record> latest_;
-  std::size_t async_rows_ = 0;           // since the last completed interval
-  std::vector<IntervalRecord> records_;  // for the report
+  std::size_t async_rows_ = 0;           // records received since the last completed interval
+  std::vector<IntervalRecord> records_;  // all rows, kept for the HTML report
   std::vector<Status> completed_;
   std::string topology_svg_;
   std::map<PeerId, PeerSummary> summaries_;

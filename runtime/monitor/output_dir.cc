@@ -276,7 +276,7 @@ Result<> prepare_to_resume(const DirectoryLock& lock, bool force) {
                 fmt::format("{} contains results but no checkpoint to resume from; choose another directory "
                             "with --out, or overwrite it with --force",
                             directory));
-  // Another host may have the manifest for checkpoint files that are stored here, so they stay.
+  // Keep local checkpoint files, because another host may have the manifest that lists them.
   return clear_results(lock, true);
 }
 

@@ -61,12 +61,12 @@ Result<> make_output_directory(const std::string& directory);
 // Fails if the directory is not empty, unless `force` is set, which removes the previous run's results.
 Result<> clear_results(const DirectoryLock& lock, bool force);
 
-// Like clear_results(), but also removes the checkpoints of a finished run. Fails on those of an unfinished
-// run.
+// Like clear_results(), but also removes the checkpoints of a finished run. Fails if the directory contains
+// checkpoints of an unfinished run.
 Result<> prepare_output(const DirectoryLock& lock, bool force);
 // Keeps all files if there are checkpoints. Otherwise prepares for a new run.
 Result<> prepare_to_resume(const DirectoryLock& lock, bool force);
-// Calls one of the two functions above, then writes run.yaml.
+// Calls prepare_to_resume() if `resume` is set and prepare_output() otherwise, then writes run.yaml.
 Result<> prepare_directory(const DirectoryLock& lock, const RunConfig& run, bool resume, bool force);
 
 // Removes the records and models of ranks >= `peers`, after a run has resumed with fewer peers.

@@ -57,7 +57,7 @@ Result<> Reporter::share_directory(Session& session, const std::function<Result<
   return make_output_directory(setup_.out);  // the file system may not be shared
 }
 
-// A rejoining peer may have been started without --out.
+// Sends the output directory to a rejoining peer, which may have been started without --out.
 Result<> Reporter::send_directory(PeerId joining) {
   if (setup_.out.empty()) return {};
   return session_->send(joining, messages::kDirectory, std::filesystem::absolute(setup_.out).string());

@@ -39,10 +39,10 @@ struct ReporterSetup {
   std::size_t batch_size = 0;  // 0 if unknown
   std::string out;             // an existing output directory; empty to write no files
 
-  // hold each record until the next step, to include later log() calls
-  // Optional. Called on the first aggregator after it has locked `out` and before it writes there.
+  // If set, each record is sent at the next step instead of immediately, so that it includes the log() calls
+  // that the training loop makes in between.
   bool defer_records = false;
-  std::function<Result<>(const DirectoryLock& lock)> prepare_out;
+  std::function<Result<>(const DirectoryLock& lock)> prepare_out;  // optional; runs once `out` is locked
   std::string transport;       // name for the summary; defaults to the configured backend
   bool show_progress = false;  // the aggregator prints a status line and a final table
   std::function<bool()> interrupted;
@@ -84,7 +84,7 @@ class Reporter final : public SessionObserver {
   // Training time in seconds, including the time before a checkpoint.
   double elapsed() const { return before_.seconds + seconds(clock_.now() - started_); }
 
-  // Counts a step. `loss` may be NaN. `computed` excludes the time spent in the session.
+  // Counts a step. `loss` may be NaN. `computed` is the compute time, which excludes session calls.
   void count_step(double loss, Duration computed);
   // Adds a scalar to the next record; see Worker::log().
   void log(std::string_view name, double value);
@@ -163,11 +163,11 @@ class Reporter final : public SessionObserver {
   std::uint64_t interval_ = 0;  // steps between records; if 0, the interval grows with the step count
   std::uint64_t interval_step_ = 0;
   double interval_seconds_ = 0, interval_loss_ = 0;
-  std::uint64_t losses_ = 0;
+  std::uint64_t losses_ = 0;  // number of terms in interval_loss_
   Evaluation evaluation_{kUnknown, kUnknown};
-  std::map<std::string, std::pair<double, std::uint64_t>> scalars_;  // sum and count
-  std::optional<messages::Record> row_;                              // not yet sent
-  std::optional<std::uint64_t> diverged_after_;
+  std::map<std::string, std::pair<double, std::uint64_t>> scalars_;  // sum and count per name
+  std::optional<messages::Record> row_;                              // the record that has not been sent yet
+  std::optional<std::uint64_t> diverged_after_;  // step at which the model was found to be non-finite
 
   std::optional<StatusReports> status_reports_;
 
@@ -177,12 +177,12 @@ class Reporter final : public SessionObserver {
   std::vector<std::unique_ptr<RunObserver>> observers_;
   std::unique_ptr<StatusLine> status_;
   Status shown_;
-  std::optional<double> first_loss_;  // of the first interval, mean over all peers
+  std::optional<double> first_loss_;  // mean loss of all peers in the first interval
   std::string aggregator_failure_;    // describes how the previous aggregator failed
   std::vector<double> growing_;       // the current streak of increasing consensus distances
   std::optional<PeerId> known_aggregator_ = 0;
   bool written_ = false;          // the results are on disk
-  std::deque<std::string> rows_;  // resent to a new aggregator in elastic runs
+  std::deque<std::string> rows_;  // recent records, resent if the aggregator changes
   std::string packed_summary_;    // resent to a new aggregator
 };
 

@@ -53,8 +53,8 @@ class StatusReports {
   Duration every_;
   Time next_;
   double loss_ = kUnknown;        // mean over `losses_` steps, or the last reported value
-  std::uint64_t losses_ = 0;      // since the last report
-  bool notified_backup_ = false;  // that this peer is waiting for the aggregator
+  std::uint64_t losses_ = 0;      // number of losses since the last report
+  bool notified_backup_ = false;  // the backup was told that this peer is waiting for the aggregator
   StallDetector stalls_;
 };
 

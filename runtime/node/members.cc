@@ -56,7 +56,7 @@ struct NodeMembers::Page {
     std::array<char, kSlotSize> bytes;
   };
   std::array<std::atomic<long>, kSizeMax> processes;
-  std::atomic<std::size_t> first_lost;  // 1 + rank of the first failure, which causes the others
+  std::atomic<std::size_t> first_lost;  // 1 + rank of the first process to exit; 0 if none has
   std::array<std::array<std::atomic<double>, counter_count>, kSizeMax> counters;
   // Double-buffered: a process may write its next message while others still read the previous one.
   std::array<std::array<Slot, kSizeMax>, 2> slots;
@@ -161,7 +161,7 @@ Result<> NodeMembers::check_alive() const {
 }
 
 Result<> NodeMembers::until(const std::function<bool()>& done, const std::function<std::string()>& what) {
-  // Checkpoint decisions are gathered in every step, so back off gradually.
+  // This can run in every training step (for checkpoint decisions), so yield before starting to sleep.
   constexpr int kYields = 100;
   for (int i = 0; i < kYields; ++i) {
     if (done()) return {};

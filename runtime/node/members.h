@@ -33,7 +33,7 @@ struct NodePosition {
 
 class NodeMembers {
  public:
-  static constexpr std::size_t kSizeMax = 64;    // processes
+  static constexpr std::size_t kSizeMax = 64;    // maximum number of processes per node
   static constexpr std::size_t kSlotSize = 256;  // bytes per all_gather_chunk()
 
   // Blocks until all processes have joined. Errors: timed_out, peer_gone, interrupted, address_in_use,
@@ -82,7 +82,7 @@ class NodeMembers {
   Result<> until(const std::function<bool()>& done, const std::function<std::string()>& what);
 
   NodePosition position_;
-  std::optional<Time> deadline_;  // of the rendezvous
+  std::optional<Time> deadline_;  // set only during the rendezvous
   SteadyClock clock_;
   SharedMemory memory_;
   std::vector<FileDescriptor> watched_;  // pidfds by rank; none for this process

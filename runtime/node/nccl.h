@@ -61,6 +61,6 @@ Result<const Library*> load();
 // Loads the library with the given name. Exposed for tests.
 Result<Library> open(const char* name);
 
-std::string version_text(int version);  // "2.28.9"
+std::string version_text(int version);  // formats 22809 as "2.28.9"
 
 }  // namespace gossamer::nccl

@@ -16,7 +16,7 @@ namespace {
 
 constexpr std::string_view kSlices = "slices";  // carries the rendezvous port of each local rank
 
-// Tensors that cross the slice boundary are flattened.
+// Returns the layout of elements [begin, begin + size). Tensors that cross a boundary are flattened.
 Layout slice_of_layout(const Layout& whole, std::size_t begin, std::size_t size) {
   Layout slice;
   for (const Tensor& tensor : whole.tensors()) {

@@ -86,8 +86,8 @@ void linear_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisL
   }
 }
 
-// Rounds a decimal logarithm down to that of 1, 2 or 5 times a power of ten. -round_down(-exponent) rounds
-// up, because 1/2 and 1/5 are 5 and 2 tenths.
+// Takes log10(x), rounds x down to 1, 2 or 5 times a power of ten, and returns the log10 of the result.
+// -round_down(-exponent) rounds up, because the reciprocals of such numbers have the same form.
 double round_down(double exponent) {
   const double whole = std::floor(exponent + 1e-9), rest = exponent + 1e-9 - whole;
   return whole + (rest >= std::log10(5.0) ? std::log10(5.0) : rest >= std::log10(2.0) ? std::log10(2.0) : 0);

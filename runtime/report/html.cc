@@ -24,13 +24,13 @@ namespace {
 
 // A level of detail. The report uses the first entry of kDetails that fits in kMaxReportBytes.
 struct Detail {
-  std::size_t points;         // per line
-  std::size_t peer_lines;     // above this, draw a band and the mean
-  std::size_t peer_rows;      // per run
-  std::size_t text_bytes;     // per config file
-  std::size_t drawing_bytes;  // per topology image
-  std::size_t runs;           // runs with their own section
-  std::size_t rows;           // in the comparison table
+  std::size_t points;         // maximum points per line
+  std::size_t peer_lines;     // with more peers than this, draw a band and the mean
+  std::size_t peer_rows;      // maximum rows in a run's peer table
+  std::size_t text_bytes;     // maximum size of an embedded config file
+  std::size_t drawing_bytes;  // maximum size of an embedded topology image
+  std::size_t runs;           // maximum runs with their own section
+  std::size_t rows;           // maximum rows in the comparison table
 };
 constexpr std::array<Detail, 4> kDetails = {{{240, 12, 1000, 65536, 400'000, 24, 300},
                                              {120, 8, 200, 32768, 120'000, 12, 200},

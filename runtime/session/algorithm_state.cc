@@ -119,7 +119,7 @@ Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from)
 
 Result<> AlgorithmState::reanchor() {
   GOSSAMER_TRY(exchange_.prepare_save());
-  // Replicas and outer optimizers need the same anchor everywhere. If the models differ, that is their mean.
+  // Replicas and outer optimizers must restart from the same model on all peers. Use the mean if they differ.
   GOSSAMER_TRY_ASSIGN(const bool equal, collectives_.all_equal(model_bytes()));
   Buffer<float> mean(&data_.stream(), equal ? 0 : layout_.size());
   if (!equal) {

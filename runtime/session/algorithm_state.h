@@ -1,4 +1,4 @@
-// Saves, loads and re-anchors the state of the algorithm. All operations are collective.
+// Saves and loads the algorithm state, and resets it when the weights are replaced. All calls are collective.
 #pragma once
 
 #include "runtime/session/collectives.h"

@@ -29,7 +29,7 @@ class Barrier {
   void reach(std::uint64_t number);
   // Whether every member has entered the last barrier that this peer entered.
   bool released() const { return released_ >= reached_; }
-  // The maximum number of the last barrier. REQUIRES: released(), after at least one reach().
+  // The largest number that any member passed to the last barrier. REQUIRES: released(), after a reach().
   std::uint64_t result() const { return result_; }
 
   // Call whenever the aggregator or the members may have changed.
@@ -50,8 +50,8 @@ class Barrier {
  private:
   struct Report {
     std::uint64_t reached = 0;  // barriers entered
-    std::uint64_t number = 0;   // passed to the last barrier
-    bool waits = false;         // has not been released yet
+    std::uint64_t number = 0;   // argument of the member's last reach()
+    bool waits = false;         // the member has not been released yet
   };
 
   void report();

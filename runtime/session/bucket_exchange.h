@@ -26,7 +26,7 @@ class BucketExchange {
 
  private:
   struct PartialGroup {
-    float* begin = nullptr;  // of the group in the caller's vector
+    float* begin = nullptr;  // start of the group in the caller's vector
     std::size_t published = 0;
   };
 

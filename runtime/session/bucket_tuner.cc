@@ -64,7 +64,7 @@ Result<float> BucketTuner::time_round(std::size_t vectors, std::size_t elements,
   // Probe rounds are numbered from 0, so that a late request for one cannot be taken for a future round.
   static_assert(kTimedRounds < kWarmupRounds);
   GOSSAMER_TRY(switch_groups(groups, 0, stats));
-  GOSSAMER_TRY(exchange_.blocking_round(values.span(), 1));  // aligns the peers
+  GOSSAMER_TRY(exchange_.blocking_round(values.span(), 1));  // untimed round that synchronizes the peers
   const Time start = world_.clock->now();
   for (Round round = 0; round < kTimedRounds; ++round)
     GOSSAMER_TRY(exchange_.blocking_round(values.span(), 1));
@@ -78,7 +78,7 @@ Result<> BucketTuner::tune() {
   guard.unlock();
 
   std::vector<float> times = ready_;
-  std::size_t bytes[2];  // of the small and the large payload
+  std::size_t bytes[2];  // sizes of the small and the large payload
   for (const std::size_t large : {0, 1}) {
     for (const std::size_t vectors : {1, kConcurrentProbes}) {
       GOSSAMER_TRY_ASSIGN(times.emplace_back(),

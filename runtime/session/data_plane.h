@@ -41,11 +41,11 @@ class DataPlane {
   const Topology& topology() const { return *topology_; }
   bool exchanges_gradients() const { return engine_->traits().exchanges == Exchanges::gradient; }
 
-  // The current location of the model.
+  // The caller's model vector, as passed to the most recent Session call.
   std::span<float> model() const { return model_; }
   void set_model(std::span<float> model) { model_ = model; }
 
-  // Takes the lock. Leaves the wait times at zero.
+  // Acquires the lock itself. The wait times are left at zero for the session to fill in.
   SessionStats stats() const;
 
  private:

@@ -1,7 +1,7 @@
 // Membership changes and state transfer in elastic runs.
 //
-// Forwards control-plane events to the Membership protocol and installs its views in the engine. The class
-// performs no I/O: its owner delivers the messages.
+// Forwards control-plane events to the Membership protocol and installs its views (numbered member lists)
+// in the engine. The class performs no I/O: its owner delivers the messages.
 //
 // A joining peer requests the training state from its lowest-ranked live neighbour and then asks to become a
 // member. It starts at the first round of the view that admits it, with a model that is a few rounds old.
@@ -54,7 +54,7 @@ class Elastic {
   };
   std::vector<Message> take_messages();
 
-  // Members added since the last call. Register them with the transport before the next Engine::step().
+  // take_joining_peers() returns new members. Register them with the transport before Engine::step().
   struct JoiningPeer {
     PeerId peer = 0;
     Incarnation incarnation = 0;
@@ -78,7 +78,7 @@ class Elastic {
   const Topology& graph_;
   Engine& engine_;
   ModelState& state_;
-  Stream& stream_;  // of the model's device
+  Stream& stream_;  // stream of the device that holds the model
   Membership membership_;
   bool member_;
   std::uint64_t first_step_ = state_.step();

@@ -10,7 +10,7 @@ namespace gossamer {
 
 struct SessionHandshake {
   std::string fabric_address;
-  std::string host;  // on the data network; empty if it is the control plane's address
+  std::string host;  // address on the data network; empty if it equals the control plane's
   std::uint16_t probe_port = 0;
 };
 

@@ -76,7 +76,7 @@ class PeerTracker {
 
   Roster roster_;
   std::vector<Presence> presence_;
-  std::vector<Incarnation> initial_;  // at the rendezvous
+  std::vector<Incarnation> initial_;  // each rank's incarnation at the rendezvous
   std::unique_ptr<Elastic> elastic_;
   Barrier barrier_{0, 1};
   std::optional<PeerId> aggregator_;

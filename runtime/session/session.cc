@@ -184,7 +184,7 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(peers_.poll());
     GOSSAMER_TRY(exchange_.drain(lr));
     GOSSAMER_TRY(serve_remaining_rounds(lr));
-    // Once everything is delivered, stats() is final. A peer admitted later would change the final models.
+    // Wait for delivery so that stats() is final, and stop admitting peers, which would change the models.
     GOSSAMER_TRY(wait_.for_control(
         [this] { return data_.engine().drained() && (!peers_.elastic() || peers_.elastic()->close()); }));
     GOSSAMER_TRY(collectives_.all_max(0));
@@ -482,11 +482,11 @@ class PeerSession final : public Session {
   SessionPosition position_;
   SynchronizationOptions schedule_ = options_.exchange.synchronization;
   std::optional<std::uint64_t> saved_step_;
-  bool has_gradient_ = false;  // in the current step
+  bool has_gradient_ = false;  // gradient() was called in the current step
   bool exchanged_ = false;
   bool logs_transport_ = false;
 
-  std::optional<BucketTuner> tuner_;  // before data_, whose engine may refer to the tuner's mixers
+  std::optional<BucketTuner> tuner_;  // declared first: the engine in data_ may use the tuner's mixers
   Messenger messenger_{*world_.control};
   DataPlane data_{options_, world_};
   PeerTracker peers_{options_, world_, position_, messenger_, data_};

@@ -14,7 +14,7 @@
 // The caller owns the loop, the optimizer and the vectors. Peers may take different numbers of steps. For a
 // skipped update, call exchange() with the unchanged model. A peer may pause between calls for any length of
 // time; the others wait and report a stall. A peer failure ends the wait with an error or, in an elastic run,
-// with a new view.
+// with a new view. A view is a numbered list of the current members.
 //
 // A session writes no files and prints nothing. See runtime/worker/worker.h for metrics and checkpoints.
 //
@@ -134,8 +134,8 @@ struct LaunchInfo;
 SessionOptions session_options_for(const LaunchInfo& launch);
 
 struct SessionStats {
-  Round rounds = 0;      // completed by this incarnation
-  Round next_round = 0;  // in the run's global numbering
+  Round rounds = 0;      // rounds completed since this peer (re)joined
+  Round next_round = 0;  // counted from the start of the run
   Round cut_short = 0;   // rounds that lost a required peer
   // Payloads that arrived after their round had completed (backup workers).
   std::uint64_t dropped = 0;
@@ -146,7 +146,7 @@ struct SessionStats {
   std::map<PeerId, std::uint64_t> sent_to;    // payload bytes by neighbour, excluding headers
   Duration waited{};                          // total time blocked
   Duration waiting{};                         // duration of the current wait; included in `waited`
-  std::vector<PeerId> waiting_for;            // the neighbours that open rounds need
+  std::vector<PeerId> waiting_for;            // neighbours whose payloads are outstanding
 };
 
 class Session {
@@ -168,7 +168,7 @@ class Session {
   // The peer that aggregates metrics: rank 0, or its successor after a failure. Empty on a joining peer
   // before start().
   virtual std::optional<PeerId> aggregator() const = 0;
-  virtual bool member(PeerId peer) const = 0;  // in the latest view
+  virtual bool member(PeerId peer) const = 0;  // whether the peer is currently a member
   // The parameter server, if the algorithm has one whose model is the result of the run.
   virtual std::optional<PeerId> server() const = 0;
 
@@ -214,7 +214,7 @@ class Session {
   // a part of the gradient if exchanges_gradients(). Other exchanges fail until all buckets are complete.
   virtual Result<> wait_bucket(std::size_t bucket, Vector range) = 0;
 
-  // Call after the last step. Completes pending rounds and serves the other peers until all have finished.
+  // Call after the last step. Completes pending rounds and keeps exchanging until all peers have finished.
   virtual Result<Vector> finish(Vector model, double lr) = 0;
 
   // Collective. Computes the mean of equally sized vectors, bitwise identical on all members. `mean` may
@@ -252,11 +252,11 @@ class Session {
   // Returns the pending messages of a topic with their senders.
   virtual std::vector<std::pair<PeerId, std::string>> receive(std::string_view topic) = 0;
 
-  // Serves the neighbours until `done` returns true. It is checked after each event and every 100 ms.
+  // Blocks until `done` returns true, while still responding to peers. Polls it on events and every 100 ms.
   virtual Result<> wait(const std::function<bool()>& done) = 0;
 
   virtual SessionStats stats() const = 0;
-  // The number of the latest view.
+  // The sequence number of the latest view. It increases whenever the membership changes.
   virtual std::uint32_t view() const = 0;
 
   // Call after finish(), or directly after a final save(). Blocks until all members are leaving.

@@ -79,7 +79,7 @@ Result<Key> key_for(const SessionOptions& options) {
                          key.error().message);
     return Key();
   }
-  constexpr Duration kTimeout = std::chrono::seconds(5);  // for rank 0 to create it in a shared home
+  constexpr Duration kTimeout = std::chrono::seconds(5);  // time for rank 0 to create a shared key file
   const SteadyClock clock;
   const Time end = clock.now() + kTimeout;
   auto key = load_key();

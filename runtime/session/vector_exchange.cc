@@ -9,7 +9,7 @@ void VectorExchange::apply(std::span<float> vector) {
   data_.engine().apply(vector);
 }
 
-// Returns the vector's new location.
+// Starts a round without waiting for it. A model first receives the corrections that are ready.
 Result<> VectorExchange::publish(std::span<float> vector, double lr) {
   // One lock covers both calls, so that no correction can arrive between them.
   auto guard = data_.lock();

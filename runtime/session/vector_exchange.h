@@ -33,7 +33,7 @@ class VectorExchange {
   // Waits for the rounds in flight, but keeps delayed results pending, so that saving does not affect
   // training.
   Result<> prepare_save();
-  // These require the engine's lock and no open round. They cover the delayed results.
+  // Save, restore or drop the delayed results. REQUIRES: the engine's lock is held and no round is open.
   void save(Writer& to) const;
   void load(Reader& from);
   void discard_pending();

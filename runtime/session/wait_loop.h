@@ -21,7 +21,7 @@ class WaitLoop {
            CallChecker& calls)
       : options_(options), clock_(clock), data_(data), peers_(peers), calls_(calls) {}
 
-  // These differ in what wakes the thread: progress of the engine, or a control message.
+  // Block until `done` is true. for_engine() wakes on engine progress, for_control() on control messages.
   Result<> for_engine(const Condition& done) { return wait(true, done); }
   Result<> for_control(const Condition& done) { return wait(false, done); }
 

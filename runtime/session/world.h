@@ -20,7 +20,7 @@ struct SessionWorld {
   std::unique_ptr<Fabric> fabric;
   std::unique_ptr<ControlPlane> control;
   MakeDriver make_driver;
-  std::unique_ptr<Stream> stream = {};  // of the vectors' device; null for the host
+  std::unique_ptr<Stream> stream = {};  // stream of the device that holds the vectors; null on the host
   // The address at which other hosts test their connectivity on the data network before training starts.
   std::string host = {};  // defaults to the control plane's address
   ProbeListener probe_listener = {};
@@ -28,7 +28,7 @@ struct SessionWorld {
   Duration resend_after = TransportSetup{}.resend_after;
   double size_multiplier = 1;    // simulated elements per real model element
   bool verify_replicas = false;  // overrides mixing.verify_replicas
-  // Optional hooks that decorate each bucket's mixer and observe each view that this peer enters.
+  // Optional hooks that decorate each chunk's mixer and observe each membership view that this peer enters.
   std::function<std::unique_ptr<Mixer>(std::unique_ptr<Mixer>, const Bucket&, std::size_t chunk)> wrap_mixer;
   std::function<void(const View&)> on_view;
 };

@@ -334,7 +334,7 @@ Result<> TrainingPeer::record() {
   return worker_->record(trainer_->learning_rate());
 }
 
-// The mean overwrites the gradient, which is no longer needed.
+// Averages the final models and writes the results. The average reuses the gradient buffer.
 Result<> TrainingPeer::write_results() {
   const bool wanted = !worker_->reporter().directory().empty() || setup_.show_progress;
   if (!wanted && local_group().size == 1) return {};
@@ -425,7 +425,7 @@ Result<> TrainingPeer::update_and_exchange() {
   }
   GOSSAMER_TRY(worker_->exchange(lr));
   if (trainer_->model().data() != initial_model_.span().data())
-    initial_model_ = {};  // the model has moved into the session's memory
+    initial_model_ = {};  // free the buffer if the trainer no longer uses it
   if (moved) trainer_->finish_step();
   return {};
 }

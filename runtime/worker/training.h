@@ -34,7 +34,7 @@ class StepThrottle {
   virtual void pause(Duration) = 0;
   // Called once per step, when the previous step's model is complete and not yet modified.
   virtual void model_ready() {}
-  // After the last step.
+  // Called after the last step.
   virtual void end() {}
 };
 
@@ -56,7 +56,7 @@ struct TrainingSetup {
   bool show_progress = false;
   std::function<bool()> interrupted;
   MakeObservers observe = {};
-  // optional
+  // Optional. Slows down steps to emulate other hardware.
   std::unique_ptr<StepThrottle> throttle;
   std::function<std::unique_ptr<Optimizer>(std::unique_ptr<Optimizer>)> wrap_optimizer;  // optional
 };
@@ -92,7 +92,7 @@ class TrainingPeer final : private TrainingState {
   bool can_save() const override { return trainer_->can_save() && pending_buckets_ == 0; }
   Result<> load(const StateDict& state, StateSource source) override;
 
-  // Attaches the memory kind and the stream.
+  // Wraps `floats` in a Vector with the memory kind and stream of the training device.
   Vector vector(std::span<float> floats) const {
     return {floats.data(), floats.size(), stream_.kind(), cuda_stream_};
   }
@@ -135,8 +135,8 @@ class TrainingPeer final : private TrainingState {
   std::string checkpoint_dir_;  // empty until training starts, and without checkpoints
   std::optional<Time> stop_requested_;
   double last_loss_ = 0;
-  std::size_t pending_buckets_ = 0;  // of the last step; see Session::wait_bucket()
-  Duration bucket_wait_{};           // spent in wait_bucket() during this step
+  std::size_t pending_buckets_ = 0;  // unfinished buckets of the last step; see Session::wait_bucket()
+  Duration bucket_wait_{};           // time spent in wait_bucket() during this step
   bool record_deferred_ = false;     // record once the pending buckets are complete
   bool catching_up_ = false;         // skipping gradients to catch up
   Round behind_ = 0;                 // lag behind the neighbours before this step

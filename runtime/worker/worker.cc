@@ -82,7 +82,7 @@ Result<> Worker::connect() {
 
 Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   state_ = &state;
-  // Load first, so that a checkpoint that does not fit leaves the output directory unchanged.
+  // Load first, so that an incompatible checkpoint leaves the output directory unchanged.
   std::optional<ResumePoint> point;
   if (!resume_from.empty() && !session_->joining()) {
     GOSSAMER_TRY_ASSIGN(point, load_checkpoint(resume_from));
@@ -326,7 +326,7 @@ Result<> Worker::finish(double lr, const std::function<void()>& evaluate) {
   finished_ = true;
   if (!session_->exchanges_gradients()) state_->model_updated(final_model);
   if (evaluate) evaluate();
-  // Deferred records have the learning rate of their own step, which a scheduler may have changed since.
+  // A deferred record uses the last step's learning rate, because a scheduler may already have changed `lr`.
   GOSSAMER_TRY(record(options_.reporter.defer_records ? last_lr_.value_or(lr) : lr));
   GOSSAMER_TRY(checkpoints_->wait());
   return {};

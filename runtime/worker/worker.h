@@ -48,9 +48,9 @@ class TrainingState {
 
   // The flat vector that this process exchanges. Called often, so it must be cheap.
   virtual Vector model() = 0;
-  // The runtime may have written to the vector.
+  // Called after the runtime may have modified the vector.
   virtual void model_updated(Vector) {}
-  // The step count changed because the worker resumed or rejoined.
+  // Called with the new step count after the worker has resumed or rejoined.
   virtual void step_restored(std::uint64_t) {}
 
   // Returns views that stay valid until release(). `with_parameters` is true for a checkpoint. It is false
@@ -68,7 +68,7 @@ struct WorkerOptions {
   using Join = std::function<Result<std::unique_ptr<Session>>(SessionOptions, Layout)>;
 
   SessionOptions session;  // the worker fills in `exchange`, `observer` and `log`
-  Layout layout;           // of TrainingState::model()
+  Layout layout;           // tensor names and shapes of TrainingState::model()
   Join join = {};          // default: Session::join()
   LocalGroup local_group = {};
   // If model() is this process's slice of the peer's vector: the size of the full vector. Otherwise 0.
@@ -76,7 +76,7 @@ struct WorkerOptions {
   ReporterSetup reporter = {};
   // Called on rank 0 after the rendezvous to create the output directory. Default: use `reporter.out`.
   std::function<Result<std::string>()> choose_output_dir = {};
-  std::string data_fingerprint = {};  // checkpoints with a different one are rejected
+  std::string data_fingerprint = {};  // identifies the dataset; must match when resuming
 };
 
 class Worker final : private ModelState {
@@ -120,7 +120,7 @@ class Worker final : private ModelState {
   // Collective. See Session::flush() and Session::reanchor().
   Result<> flush(double lr);
   Result<> reanchor();
-  // Collective. The step count and Session::save(), for callers that have their own checkpoint format.
+  // Collective. Save or restore the step count and the algorithm state, for custom checkpoint formats.
   Result<> save_algorithm_state(Writer& to);
   Result<> load_algorithm_state(Reader& from);
 
@@ -136,19 +136,19 @@ class Worker final : private ModelState {
   Result<> save_checkpoint(const std::string& directory, std::uint32_t keep);
   // Blocks until the last checkpoint is committed or has failed.
   Result<CheckpointStatus> wait_for_checkpoint() { return checkpoints_->wait(); }
-  // The same before an early exit. Other peers may be blocked elsewhere, so they get only timeouts.stop.
+  // Like wait_for_checkpoint(), but waits at most timeouts.stop for other peers. Use it before an early exit.
   void drain_checkpoint() { checkpoints_->drain(config_.timeouts.stop); }
   // Requests a final checkpoint. With fixed membership all peers then stop, otherwise only this one.
   void request_stop() { checkpoints_->request_stop(); }
-  // The final checkpoint has been started, so later steps will be lost.
+  // Whether the final checkpoint has been started. Later steps will not be saved.
   bool stopping() const { return checkpoints_->stopping(); }
-  // The final checkpoint is complete; call leave(). In elastic runs this is some steps after the save.
+  // Whether the final checkpoint is complete; if so, call leave(). Elastic runs need a few more steps first.
   bool should_stop() const { return checkpoints_->should_stop(); }
 
-  // After the last step. Serves the other peers until all have finished, calls `evaluate` (which may log()),
-  // and writes the last record.
+  // Call after the last step. Keeps exchanging until all peers have finished, calls `evaluate` (which may
+  // call log()), and writes the last record.
   Result<> finish(double lr, const std::function<void()>& evaluate = {});
-  // After finish(), on all peers or on none. Writes the summary and the report.
+  // Writes the summary and the report. Call it after finish(), on all peers or on none.
   Result<> write_results(const FinalResults& results);
   Result<> leave();
   // Reports `error` to the other peers. An elastic run that has lost its quorum saves a checkpoint first.

@@ -136,7 +136,7 @@ TEST(RunConfig, DerivesStepSizeFromCodec) {
       << fits.error().message;
 }
 
-// Otherwise the error would mention lazy weights, which the user never set.
+// If the preset's lazy weights were applied, the error would mention a setting that the user never made.
 TEST(RunConfig, PresetWeightsSkipFamiliesWithOwnWeights) {
   const RunConfig changing =
       parsed("algorithm: d2\ntopology: {family: one-peer-hypercube, peers: 8}\n" + std::string(kSmall));

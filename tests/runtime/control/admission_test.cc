@@ -14,7 +14,7 @@ TEST(Admission, FailsOverWhenLeaderDies) {
     ASSERT_TRUE(roster) << error_of(roster);
     EXPECT_FALSE(roster->peers[0].alive);
   });
-  run.log.wait_for("is waiting to rejoin");  // at rank 0
+  run.log.wait_for("is waiting to rejoin");  // logged by rank 0, the leader
   run.kill(0);
   run.log.wait_for("is waiting to rejoin", 2);
   previous.reset();
@@ -59,7 +59,7 @@ TEST(Admission, RedirectsWhenLowerRankRejoins) {
     ASSERT_TRUE(roster) << error_of(roster);
     EXPECT_EQ(roster->peers[0].incarnation, 2u);
   });
-  run.log.wait_for("is waiting to rejoin");  // at rank 1
+  run.log.wait_for("is waiting to rejoin");  // logged by rank 1, the current leader
   ASSERT_TRUE(run.restart(0, 2));
   run.log.wait_for("is waiting to rejoin", 2);
   previous.reset();

@@ -245,7 +245,7 @@ TEST(Mailbox, OrdersEventsByIncarnation) {
   EXPECT_EQ(rejoined(), std::vector<Incarnation>{2}) << "a graceful leave has no death to wait for";
 }
 
-// Other peers may have seen that incarnation join and acted on it.
+// The death must be reported even without a rejoin, because other peers may have seen the incarnation join.
 TEST(Mailbox, ReportsDeathOfUnseenIncarnation) {
   Mailbox mailbox(100);
   ASSERT_TRUE(mailbox.open());

@@ -343,7 +343,7 @@ TEST(Deaths, AreReportedOncePerSurvivor) {
     EXPECT_EQ(sent.error().code, Errc::peer_gone);
   }
   in_parallel(6, [&](std::size_t i) { EXPECT_TRUE(barrier(run[i + 1], 1, 7)); });
-  // Each new connection of the barrier has delivered the death again.
+  // The barrier opened new connections, which resend the death. It must not be reported twice.
   for (std::size_t rank = 1; rank < 7; ++rank) EXPECT_TRUE(run[rank].deaths().empty());
 }
 

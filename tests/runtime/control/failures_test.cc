@@ -1,4 +1,4 @@
-// Peers that fail before they join.
+// Tests how the rendezvous handles peers that fail before they join.
 #include <regex>
 
 #include "tests/runtime/control/fixture.h"
@@ -65,8 +65,8 @@ TEST_F(Failures, ElasticRunWaitsForReplacement) {
   }
 }
 
-// One rank of the job has different settings. So does a stray process from another job, which must not
-// matter.
+// One rank has different settings, which must fail the whole job. A mismatched process from another job is
+// rejected without affecting this one.
 TEST(ConfigMismatch, WithinOneJobFailsAllPeers) {
   for (const PeerId different : {2, 0}) {
     TestLog log;

@@ -75,7 +75,7 @@ TEST(RestartAfterSuspend, ToleratesSuspendedLeader) {
   all_start(processes);
   processes.signal(0, SIGSTOP);
   processes.kill(3);
-  processes.restart(3, processes.address(4));  // which redirects it to rank 0
+  processes.restart(3, processes.address(4));  // rank 4 redirects it to the suspended rank 0
   EXPECT_EQ(processes.started(3), 2u);
   const pid_t stopped = processes.pid(0);
   processes.kill(0);

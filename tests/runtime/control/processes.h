@@ -223,7 +223,7 @@ inline void all_start(Processes& processes) {
   for (PeerId rank = 0; rank < processes.size(); ++rank) ASSERT_EQ(processes.started(rank), 1u) << rank;
 }
 
-// The survivors leave without reporting any other death.
+// Stops the survivors and checks that they leave without reporting another death.
 inline void all_leave(Processes& processes, const std::vector<PeerId>& survivors) {
   for (const PeerId rank : survivors) processes.signal(rank, SIGTERM);
   for (const PeerId rank : survivors) EXPECT_EQ(processes.line(rank), "left") << rank;

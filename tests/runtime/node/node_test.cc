@@ -117,7 +117,7 @@ struct Member {
   void leave() { (void)members->all_gather(""); }
 };
 
-// Runs the body in the four processes of one node.
+// Runs `body` in each of the `size` processes of one node.
 std::vector<ProcessOutput> on_a_node(
     const std::function<Result<std::string>(Member&, std::size_t rank)>& body, std::size_t size = 4) {
   const std::string name = unique_name();
@@ -251,7 +251,7 @@ TEST(Node, ReportsMissingProcesses) {
       << outputs[0].text;
 }
 
-// X <- (W (x) P) X: two nodes of two processes, each of which gossips a slice on its device.
+// Two nodes of two processes must mix with kron(W, P), where W mixes the nodes and P averages within a node.
 TEST(Node, MatchesKroneckerMixing) {
   constexpr std::size_t kFloats = 2048, kSlice = kFloats / 2, kSteps = 8;
   constexpr float kRate = 0.25f, kWeight = 0.3f;

@@ -56,12 +56,12 @@ TEST(Report, ShowsSummary) {
   EXPECT_THAT(page, HasSubstr("<b>93.75 %</b><span>accuracy of the averaged model"));
   EXPECT_THAT(page, HasSubstr("<b>500 kB</b><span>sent per peer"));
   EXPECT_THAT(page, HasSubstr("<b>50.00 %</b><span>of all-reduce traffic (1.00 MB)"));
-  EXPECT_THAT(page, HasSubstr("width:70.0%"));  // computing
-  EXPECT_THAT(page, HasSubstr("width:20.0%"));  // waiting
+  EXPECT_THAT(page, HasSubstr("width:70.0%"));  // compute-time bar
+  EXPECT_THAT(page, HasSubstr("width:20.0%"));  // wait-time bar
   EXPECT_THAT(page, HasSubstr("algorithm: d-psgd\n"));
   EXPECT_THAT(page, HasSubstr("prefers-color-scheme: dark"));
   EXPECT_EQ(extract_svgs(page).size(), 9u + 5u);          // three charts by three axes; five swatches
-  EXPECT_EQ(count(page, "data-name=\"peer 3\" d="), 9u);  // one line per peer in each
+  EXPECT_EQ(count(page, "data-name=\"peer 3\" d="), 9u);  // once in each of the nine plots
   EXPECT_EQ(count(page, "data-name=\"mean of peers\" d="), 9u);
 }
 

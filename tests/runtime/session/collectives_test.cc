@@ -92,7 +92,7 @@ TEST(Collectives, MismatchedCallsFailOnAllPeers) {
 }
 
 TEST(Collectives, ElasticBroadcastSurvivesRelayFailure) {
-  // Fails on the thread of peer 1 once it has the first chunk. The model is larger than the transfer window.
+  // Interrupts peer 1 after its first chunk. The model exceeds the window, so the transfer is incomplete.
   static thread_local const float* watched = nullptr;
   struct : SessionObserver {
     bool interrupted() override { return watched && *watched != 0; }

@@ -82,7 +82,7 @@ Models train(const Run& run, bool on_device) {
   return models;
 }
 
-// The emulated device, or a real one if there is one (tests/runtime/meson.build).
+// Runs on an emulated device, or on a real GPU if available (see tests/runtime/meson.build).
 class SessionOnADevice : public ::testing::TestWithParam<Run> {
   void SetUp() override {
     if (const auto devices = cuda_devices(); !devices) GTEST_SKIP() << devices.error().message;

@@ -52,7 +52,7 @@ class Slow final : public testing::ForwardingFabric {
 TEST(EngineDriver, LockExcludesBackgroundThread) {
   const auto topology = make_topology(family_spec("complete", 2)).value();
   const auto hub = std::make_shared<LoopbackHub>();
-  Slow* fabric = nullptr;  // peer 0's
+  Slow* fabric = nullptr;  // the fabric of peer 0
   Network network(*topology, {.make_fabric = [&](PeerId id) -> std::unique_ptr<Fabric> {
                                 auto made = std::make_unique<Slow>(make_loopback(hub).value());
                                 if (id == 0) fabric = made.get();

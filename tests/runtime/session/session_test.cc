@@ -98,8 +98,8 @@ TEST(Session, AdaptThenCombineIsStepThenMix) {
   expect_near(train(exchange_of("d-psgd", "ring", 5), 4, {}), x, 1e-5);
 }
 
-// x_{t+1} = W x_t - eta g(x_t), the gradient at the old x; the exchange of the last step's model is applied
-// at the end.
+// Expects x_{t+1} = W x_t - lr g(x_t), where the gradient is computed before mixing. finish() applies the
+// last exchange.
 TEST(Session, CombineThenAdaptMixesTheOldModel) {
   Matrix x = starts(5, 4);
   x = step(x, x, 0);
@@ -138,7 +138,7 @@ TEST(Session, LocalStepsMayChange) {
     EXPECT_EQ(session.set_local_steps(0).error().code, Errc::invalid_argument);
     std::string exchanges;
     for (int step = 0; step < 10; ++step) {
-      if (step == 4) GOSSAMER_TRY(session.set_local_steps(2));  // counted from here
+      if (step == 4) GOSSAMER_TRY(session.set_local_steps(2));  // the new interval starts at this step
       GOSSAMER_TRY(session.exchange(std::span(model), kLr));
       exchanges += session.exchanged() ? 'x' : '-';
     }
@@ -156,7 +156,7 @@ TEST(Session, LocalStepsMayChange) {
   });
 }
 
-// On a complete graph, every peer of D-PSGD takes the steps of SGD on the average gradient.
+// On a complete graph, D-PSGD is equivalent to SGD on the average gradient.
 TEST(Session, DpsgdOnACompleteGraphIsAveragedSgd) {
   const std::size_t n = 4, d = 6;
   std::vector<double> x(d);
@@ -222,7 +222,7 @@ TEST(Session, OnePeerIsSgd) {
     expect_near(train(exchange_of(algorithm, "complete", 1), 4, {.steps = 25}), {x}, 1e-5);
 }
 
-// If gamma is almost 0, each peer trains alone.
+// With a consensus step size (gamma) near 0, the peers train independently.
 TEST(Session, ChocoWithAVanishingGammaIsLocalSgd) {
   Matrix x = starts(4, 4);
   for (std::uint64_t t = 0; t < 20; ++t) x = step(x, x, t);

@@ -35,7 +35,7 @@ inline ExchangeOptions exchange_of(const std::string& algorithm, const std::stri
   return exchange;
 }
 
-// Returns what each peer's body returned.
+// Runs `body` on one thread per peer and returns the results by rank.
 inline std::vector<Result<>> run_peers(const ExchangeOptions& exchange, const Layout& layout,
                                        const Body& body, SessionOptions options = {}) {
   const std::size_t peers = exchange.topology.peers;

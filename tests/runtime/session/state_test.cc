@@ -27,7 +27,7 @@ struct Saved {
   std::string state;
 };
 
-// Steps `first` to `last` - 1 of stochastic gradient descent towards a point that changes with every step.
+// Runs SGD steps [first, last) towards a target that changes with every step.
 Result<> train(Session& session, std::vector<float>& model, std::uint64_t first, std::uint64_t last) {
   std::vector<float> gradient(kFloats);
   for (std::uint64_t step = first; step < last; ++step) {

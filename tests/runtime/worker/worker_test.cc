@@ -140,7 +140,7 @@ class WorkerTest : public testing::Test {
       EXPECT_TRUE(std::ranges::any_of(sources,
                                       [&](PeerId peer) { return saved_[peer].momentum == script.momentum; }));
       if (sources.size() == 3) {
-        EXPECT_EQ(script.bf16, 0x4040);  // 3
+        EXPECT_EQ(script.bf16, 0x4040);  // 3, the mean of 1, 2 and 6
         EXPECT_EQ(script.fp16, 0x4200);
       }
       GOSSAMER_TRY(script.train(worker, 20, 0));

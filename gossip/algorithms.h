@@ -43,7 +43,7 @@ struct MixerSetup {
   // moniqua's theta: maximum element-wise difference between models
   double bound = 16;
   std::size_t rank = 1;              // power-gossip: columns of each basis
-  std::size_t power_iterations = 1;  // power-gossip: phases of a round
+  std::size_t power_iterations = 1;  // power-gossip: iterations per round
   std::uint64_t seed = 1;
   // Share one pool among all mixers that use the same stream.
   std::shared_ptr<ScratchPool> pool = std::make_shared<ScratchPool>();
@@ -55,9 +55,9 @@ struct MixerSetup {
 // What an algorithm requires of the mixing matrix W, from the weakest to the strongest.
 enum class Weights : std::uint8_t {
   any,        // does not use W
-  columns,    // columns sum to 1: what a peer keeps and what it sends
-  doubly,     // rows and columns sum to 1
-  symmetric,  // doubly, with the same weight in both directions of every edge
+  columns,    // column stochastic: each peer's self weight and outgoing weights sum to 1
+  doubly,     // doubly stochastic: rows and columns sum to 1
+  symmetric,  // doubly stochastic, with the same weight in both directions of every edge
 };
 
 // What an algorithm requires of the graph.
@@ -65,7 +65,7 @@ enum class Shape : std::uint8_t {
   any,
   fixed,         // the same in every round
   tree,          // fixed, undirected, no cycle
-  star,          // a tree with a server
+  star,          // one central peer connected to all others
   power_of_two,  // any graph with 2^k peers
 };
 

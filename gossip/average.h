@@ -78,14 +78,14 @@ class Average {
   std::span<const float> vector_;
   std::span<float> mean_;
   std::vector<PeerId> ring_;
-  std::size_t position_ = 0;        // this peer's index in ring_
-  std::size_t pipeline_depth_ = 1;  // stripes in flight, to overlap transfer and summation
-  std::size_t stripes_ = 0;         // each stripe has one slice per member
-  std::uint64_t messages_ = 0;      // per link
-  std::uint64_t sent_ = 0, used_ = 0;
-  std::deque<Arrival> arrivals_;     // received but not yet processed
-  std::deque<SendBuffer> outgoing_;  // processed but not yet forwarded
-  std::map<PeerId, Call> requests_;  // the latest call that each peer has requested
+  std::size_t position_ = 0;           // this peer's index in ring_
+  std::size_t pipeline_depth_ = 1;     // stripes in flight, to overlap transfer and summation
+  std::size_t stripes_ = 0;            // each stripe has one slice per member
+  std::uint64_t messages_ = 0;         // messages to send, and to receive, in this call
+  std::uint64_t sent_ = 0, used_ = 0;  // messages sent and processed so far
+  std::deque<Arrival> arrivals_;       // received but not yet processed
+  std::deque<SendBuffer> outgoing_;    // processed but not yet forwarded
+  std::map<PeerId, Call> requests_;    // the latest call that each peer has requested
   Duration timeout_{};
   Time request_due_;
 };

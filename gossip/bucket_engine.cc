@@ -21,7 +21,7 @@ void drop_edges(PeerId peer, Neighbourhood& edges) {
   std::erase_if(edges.out, ends_there);
 }
 
-// "peer 1, peer 3"
+// Returns a list such as "peer 1, peer 3".
 std::string format_senders(std::span<const Arrival> arrivals) {
   std::string text;
   for (const Arrival& arrival : arrivals)
@@ -386,7 +386,7 @@ Result<> BucketEngine::advance(OpenRound& round, std::size_t window) {
     if (exchange.state == State::done) {
       round.active -= was_active;
     } else if (!exchange.sends.empty() || exchange.grace_deadline) {
-      ++blocked;  // waits for credit or time, whereas an arrival queues its exchange again
+      ++blocked;  // stays queued, because new credit and deadlines do not enqueue it
       continue;
     }
     exchange.queued = false;
@@ -405,7 +405,7 @@ Result<> BucketEngine::advance(OpenRound& round, Exchange& exchange) {
     for (const Await& await : exchange.awaits)
       if (!gone_.contains(await.from)) GOSSAMER_TRY(transport_.open(await.from, true));
     GOSSAMER_TRY(send(exchange));
-    // Mixing may overwrite what the unsent payloads are encoded from.
+    // Finish sending first, because mixing may overwrite the source data of unsent payloads.
     if (!exchange.sends.empty()) break;
     if (exchange.awaits.empty()) {
       if (!traits_.asynchronous) collect_result(exchange);
@@ -554,7 +554,7 @@ bool BucketEngine::needs_request(const OpenRound& round) {
   return !round.queue.empty() || (started && !round.unaware.empty());
 }
 
-// A peer that has finished training opens a round only on request.
+// Asks unresponsive peers to open this round. A peer that has finished training does so only on request.
 void BucketEngine::request(OpenRound& round) {
   if (!needs_request(round) || clock_.now() < round.request_due) return;
   const std::set<PeerId> missing = missing_senders(round);

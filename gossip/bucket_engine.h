@@ -77,7 +77,7 @@ class BucketEngine {
   // Starts chunks while fewer than `window` are in flight, and subtracts those in flight from `window`.
   Result<> advance(std::size_t& window);
 
-  // Senders whose full mailbox keeps out a payload that the oldest unfinished chunk needs.
+  // Returns the senders that the oldest unfinished chunk is waiting for, but whose mailbox is full.
   std::vector<PeerId> blocked_senders() const;
   Result<> spill(PeerId sender) { return inbox_.spill(sender); }
 
@@ -116,7 +116,7 @@ class BucketEngine {
     RoundInfo info;
     std::vector<Pending> sends;
     std::vector<Await> awaits;
-    Buffer<float> snapshot;              // unless the round is asynchronous or in place
+    Buffer<float> snapshot;              // empty in async and in-place rounds
     std::optional<Time> grace_deadline;  // backup workers: end of the wait for stragglers
   };
   struct OpenRound {
@@ -195,7 +195,7 @@ class BucketEngine {
   std::size_t skips_ = 0;  // consecutive skipped exchanges
   std::map<Round, OpenRound> open_;
   std::vector<std::size_t> slots_;  // free values of RoundInfo::slot
-  std::vector<Exchange> replies_;   // to asynchronous requests
+  std::vector<Exchange> replies_;   // unsent replies to asynchronous requests
   std::optional<Error> failed_;     // returned by every later advance()
   Inbox inbox_;
   std::set<Inbox::Key> missing_;    // late payloads of rounds that have already closed

@@ -133,8 +133,8 @@ std::optional<PeerId> Membership::next_proposer() const {
   return first;
 }
 
-// A peer that rejected a view for its outdated ballot may be the only one without that view once the proposer
-// it promised has failed. It then proposes too, and learns the current view from the replies.
+// Whether this peer should propose. Besides the regular proposer, a peer does so if it rejected a view
+// because of a promise to a proposer that has since failed. It learns the current view from the replies.
 bool Membership::proposes() const {
   if (next_proposer() == setup_.self) return true;
   if (rejected_ <= view_.number || promised_.number <= view_.number) return false;
@@ -227,7 +227,7 @@ void Membership::count_promises() {
   const auto continues = [&](PeerId peer) {
     return view_.has(peer) && next.has(peer, view_.incarnations[peer]);
   };
-  // terminates at this peer at the latest
+  // If the aggregator left, choose the lowest surviving rank. This peer survives, so the loop terminates.
   for (PeerId peer = 0; !continues(next.aggregator); ++peer) next.aggregator = peer;
   const Ballot ballot = proposal_->ballot;
   Writer writer = begin(Kind::install);

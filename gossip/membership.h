@@ -82,7 +82,7 @@ class Membership {
   // Returns outgoing messages. They require reliable, ordered delivery while both peers are alive.
   std::vector<Message> take_messages();
 
-  // Whether this peer must not start a round, because a view change is in progress or take_views() is due.
+  // Whether this peer must not start a round: a view is being decided, or take_views() has yet to return it.
   bool frozen() const {
     return !fresh_.empty() || (setup_.rounds_shared && member_ && promised_.number > view_.number);
   }
@@ -138,7 +138,7 @@ class Membership {
   bool member_;
   View view_;
   std::vector<Incarnation> before_;  // the members of the previous view
-  std::vector<View> fresh_;          // for take_views()
+  std::vector<View> fresh_;          // views not yet returned by take_views()
   Ballot chosen_;                    // ballot of view_
   Ballot promised_;
   std::uint32_t attempts_ = 0;
@@ -159,8 +159,8 @@ class Membership {
       deferred_prepare_;  // latest prepare that arrived before its base view
   std::vector<Message> messages_;
   std::vector<Incarnation> reported_;  // latest incarnation of each rank reported by the control plane
-  std::vector<Message> early_;         // for incarnations that the control plane cannot reach yet
-  bool closed_ = false;                // this peer or a promising member has called close()
+  std::vector<Message> early_;         // messages for peers whose address is still unknown
+  bool closed_ = false;                // close() was called here or reported in a promise
   std::optional<Error> error_;
 };
 

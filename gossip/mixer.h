@@ -50,7 +50,7 @@ struct RoundInfo {
   PeerId self = 0;
   std::size_t peers = 0;
   const Neighbourhood* edges = nullptr;  // this round's edges and weights
-  double learning_rate = 0;              // of the preceding local step
+  double learning_rate = 0;              // used in the preceding local step
   std::size_t slot = 0;                  // unique among open rounds; less than max_open_rounds
   std::uint32_t view = 0;                // number of the view that the round belongs to
   std::uint32_t chunk = 0;               // index into Mixer::chunks()
@@ -82,7 +82,7 @@ struct Encoded {
   std::uint64_t count = 0;  // elements of the encoded vector
 };
 
-// model = a * model + add.  With a = 1 the trainer may change the model during the round; a = 0 replaces the
+// model = a * model + add. With a = 1 the trainer may change the model during the round; a = 0 replaces the
 // model.
 struct Affine {
   double a = 1;
@@ -147,7 +147,7 @@ class Mixer {
   // request, info.round is the sender's round.
   virtual Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) = 0;
 
-  // Writes every element of `add`.  Only asynchronous mixers may return no value, which means no correction.
+  // Writes every element of `add`. Only asynchronous mixers may return no value, which means no correction.
   virtual std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) = 0;
 
   // Optional fusion of arrived() and result(), used if the snapshot is the trainer's vector. Adds the
@@ -165,7 +165,7 @@ class Mixer {
   // For the simulator's checkers: the replica shared with `peer`, as of the last payload encoded (own) or
   // received (theirs). Empty if the algorithm keeps no per-edge replicas.
   virtual std::span<const float> replica(PeerId, Replica) const { return {}; }
-  // For the simulator's checkers.  No value if the algorithm is not push-sum, or before its first round.
+  // For the simulator's checkers. No value if the algorithm is not push-sum, or before its first round.
   virtual std::optional<Mass> mass() const { return std::nullopt; }
 
   // Save and restore the algorithm state for checkpoints.

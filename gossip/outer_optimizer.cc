@@ -101,7 +101,7 @@ class OuterOptimizer final : public Mixer {
   }
 
  private:
-  // weight of the displacement in the sent vector
+  // Returns the weight of the displacement in the sent vector.
   double share() const { return options_.lr / options_.pull; }
 
   // Returns `sent`, the inner mixer's snapshot. It is recomputed from phi and theta instead of being stored.

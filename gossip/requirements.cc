@@ -72,7 +72,7 @@ Result<> check_weights(const Algorithm& algorithm, const MixerSetup& setup) {
   return {};
 }
 
-// Undirected, connected, n-1 edges.
+// Whether the graph is static, undirected and connected, with n - 1 edges.
 bool is_tree(const Topology& topology) {
   const std::size_t n = topology.peer_count();
   if (topology.period() != 1) return false;

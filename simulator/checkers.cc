@@ -272,7 +272,7 @@ void Checkers::check_progress() {
     if (left_[peer] || queue_.now() - progress_[peer] <= setup_.progress_bound) continue;
     violate("progress", peer, begun_[peer],
             fmt::format("no step and no correction for {:.3g} s", seconds(queue_.now() - progress_[peer])));
-    progress_[peer] = queue_.now();  // one report per bound
+    progress_[peer] = queue_.now();  // report at most once per progress_bound
   }
 }
 
@@ -452,10 +452,10 @@ class WatchedMixer final : public Mixer {
   PeerId self_;
   Checkers& checkers_;
   bool asynchronous_;
-  std::map<Round, std::span<const float>> snapshots_;  // of open rounds
+  std::map<Round, std::span<const float>> snapshots_;  // one per open round
   std::map<Round, std::vector<Await>> awaits_;         // expected in the current phase
   std::span<const float> live_;
-  std::optional<PeerId> partner_;  // of the last payload encoded or delivered
+  std::optional<PeerId> partner_;  // peer of the latest payload
   bool view_is_new_ = false;
 };
 

@@ -128,7 +128,7 @@ class Checkers {
   };
   struct Ledger {
     std::vector<double> model;
-    std::vector<double> own;  // without corrections
+    std::vector<double> own;  // initial model plus local steps only
     double scale = 0;
     bool kept = true;  // false after a correction that replaced the model
   };
@@ -148,11 +148,11 @@ class Checkers {
   std::uint64_t found_ = 0;
 
   std::vector<Round> begun_;                               // rounds started per peer
-  std::map<Key, std::vector<std::uint64_t>> payloads_;     // hashes of what was encoded and not yet delivered
+  std::map<Key, std::vector<std::uint64_t>> payloads_;     // hashes of undelivered payloads
   std::set<Key> unwanted_;                                 // dropped by the receiver before being encoded
   std::map<Key, std::uint64_t> replicas_;                  // hashes at the owner, not yet compared
   std::map<std::pair<std::uint32_t, Round>, Sum> rounds_;  // keyed by view number and round
-  std::map<std::pair<Process, Process>, Sum> pairs_;       // asynchronous
+  std::map<std::pair<Process, Process>, Sum> pairs_;       // async: corrections per pair
   Sum whole_;                                              // asynchronous corrections that belong to no pair
   std::uint64_t sums_checked_ = 0;
   Sum mass_;
@@ -167,7 +167,7 @@ class Checkers {
   std::vector<View> newest_;                       // the last view that each peer has installed
   std::map<std::uint32_t, KnownView> views_;       // by number
   std::vector<std::vector<StartedRound>> recent_;  // the last rounds that each peer has started
-  std::vector<bool> joining_;                      // returned and has not started a round yet
+  std::vector<bool> joining_;                      // rejoined, but no round started yet
 };
 
 // Wraps `mixer` so that its calls are reported to `checkers`.

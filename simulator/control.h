@@ -115,7 +115,7 @@ class SimControlBus {
   Delay delay_;
   std::uint64_t seed_;
   std::function<void(PeerId)> wake_;
-  std::vector<State> now_;
+  std::vector<State> now_;  // true current state of each rank
   std::vector<PeerState> peer_states_;
   std::map<std::tuple<PeerId, Incarnation, PeerId>, Wire> wires_;
   std::map<std::pair<PeerId, PeerId>, Wire> update_wires_;  // keyed by (subject, receiver)

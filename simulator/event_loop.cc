@@ -30,7 +30,7 @@ void Simulation::run(Peer& peer) {
   if (peer.state == Peer::State::ended) return;
   if (queue_.now() < peer.frozen_until) return schedule(peer, peer.frozen_until);
   if (peer.state == Peer::State::waits) return resume(peer);
-  if (!peer.beside || peer.engine_error) return;  // its only thread is busy
+  if (!peer.beside || peer.engine_error) return;  // no background engine to step
   if (const auto stepped = step(peer); !stepped) {
     peer.engine_error = stepped.error();
     return;

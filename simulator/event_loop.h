@@ -39,7 +39,7 @@ struct Peer {
   State state = State::waits;
   Engine* engine = nullptr;  // set by join()
   Fabric* fabric = nullptr;
-  bool beside = false;
+  bool beside = false;                // the engine runs in the background
   bool finished = false;              // its last step is done
   bool trains = false;                // included in the metrics
   std::uint64_t begun = 0;            // completed steps at the last sample() call
@@ -49,7 +49,7 @@ struct Peer {
   Time wake_at = EventQueue::kNever;
   std::uint64_t wake_number = 0;
   Random compute;
-  double factor = 1;
+  double factor = 1;  // step time multiplier for stragglers
   std::size_t peak_links = 0;
   std::vector<Mixer*> mixers;  // one per chunk
   std::size_t payload_size = 0;
@@ -114,7 +114,7 @@ class Simulation {
   std::unique_ptr<Network> network_;
   std::unique_ptr<SimControlBus> bus_;
   std::vector<std::unique_ptr<Checkers>> checkers_;  // one per chunk; empty if checks are disabled
-  std::vector<WatchedChunk> chunks_;                 // the range that each of them checks
+  std::vector<WatchedChunk> chunks_;                 // vector range of each checkers_ entry
   std::optional<BufferPlan> buffers_;
   std::vector<std::unique_ptr<Peer>> peers_;
   std::vector<std::unique_ptr<Peer>> past_;  // earlier incarnations, still referenced by events

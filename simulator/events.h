@@ -46,7 +46,7 @@ class EventQueue {
   std::uint64_t executed() const { return executed_; }
   Time next() const { return queue_.top().when; }
 
-  // Runs the next event.  REQUIRES: not empty.
+  // Runs the next event. REQUIRES: not empty.
   void step() {
     // Moving the callback out of the const top() is safe, because the ordering does not depend on it.
     Event& top = const_cast<Event&>(queue_.top());

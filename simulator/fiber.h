@@ -16,7 +16,7 @@ class Fiber {
   Fiber(const Fiber&) = delete;
   Fiber& operator=(const Fiber&) = delete;
 
-  // Runs the function until it calls pause() or ends.  REQUIRES: not ended(), and not called from within.
+  // Runs the function until it calls pause() or ends. REQUIRES: not ended(), and not called from within.
   void resume();
   // Yields from inside the fiber. Returns at the next resume().
   void pause();

@@ -50,7 +50,7 @@ struct Network::Endpoint {
   Traffic traffic;
   // The NIC serves its links round-robin, one piece at a time.
   std::map<std::uint32_t, std::deque<std::shared_ptr<Transfer>>> sending;  // by link
-  std::deque<std::uint32_t> turns;
+  std::deque<std::uint32_t> turns;                                         // links waiting for the NIC
   bool nic_busy = false;
   Time nic_receive_idle;  // when the NIC's receive side becomes idle
   std::map<std::uint64_t, std::shared_ptr<Memory>> regions;
@@ -85,9 +85,9 @@ struct Network::Transfer {
   std::size_t lands = 0;              // bytes written by a lost put
   std::size_t unsent = 0, piece = 0;  // bytes not sent by the NIC; size of its last piece
   Time link_free;                     // when the link has finished transmitting it
-  Duration latency{}, held{};
-  Duration back{};                // delay from delivery to the sender's completion
-  std::optional<Duration> again;  // delay of the duplicate notification
+  Duration latency{}, held{};         // held: extra delay that causes reordering
+  Duration back{};                    // delay from delivery to the sender's completion
+  std::optional<Duration> again;      // delay of the duplicate notification
 };
 
 namespace {
@@ -444,7 +444,7 @@ void Network::send_piece(const std::shared_ptr<Endpoint>& from) {
   });
 }
 
-// The last byte has left the sender's NIC.
+// Schedules the arrival of a message whose last byte has left the sender's NIC.
 void Network::leave(const std::shared_ptr<Transfer>& transfer) {
   const Time now = queue_.now();
   Path& route = path(transfer->from->peer, transfer->to->peer);
@@ -460,7 +460,7 @@ void Network::leave(const std::shared_ptr<Transfer>& transfer) {
   queue_.at(arrival, [this, transfer] { reach(transfer); });
 }
 
-// The last piece reaches the receiver's NIC, which receives one piece after another.
+// Queues the last piece of a message at the receiver's NIC, then delivers the message.
 void Network::reach(const std::shared_ptr<Transfer>& transfer) {
   const Duration needed = time_for(transfer->piece, options_.card_bandwidth);
   Time& nic = transfer->to->nic_receive_idle;

@@ -44,7 +44,7 @@ class Network {
           std::uint64_t seed, std::function<void(PeerId)> wake);
   ~Network();
 
-  // Each call starts a new incarnation of the peer.  The fabric must be destroyed before the network.
+  // Each call starts a new incarnation of the peer. The fabric must be destroyed before the network.
   std::unique_ptr<Fabric> make_fabric(PeerId peer);
 
   // Emulates a larger model: payload sizes are multiplied by `plain` for fp32 and by `encoded` for other

@@ -57,7 +57,7 @@ std::optional<Duration> read_restart(const YamlMap& map) {
   return value.present() ? std::optional(value.duration()) : std::nullopt;
 }
 
-// Bytes per second: "125 MB", "125 MB/s" or "1 Gbit/s".
+// Parses "125 MB", "125 MB/s" or "1 Gbit/s" into bytes per second.
 double read_bandwidth(const YamlMap& map, std::string_view key) {
   const YamlValue value = map.find(key);
   return value.present() ? static_cast<double>(value.rate()) : 0;
@@ -74,7 +74,7 @@ double read_size(const YamlValue& value) {
   return number * factor;
 }
 
-// "0-7", "0-3, 8" or a list of numbers.
+// Parses ranks given as "0-7", "0-3, 8" or a YAML list.
 std::vector<PeerId> read_peers(const YamlValue& value) {
   std::vector<PeerId> peers;
   if (value.is_list()) {
@@ -133,8 +133,8 @@ void read_slurm(const YamlMap& map, const std::string& directory, NetworkOptions
   }
 }
 
-// If links set a latency or bandwidth that the file does not define for other pairs, connecting those pairs
-// directly would invent links that are faster than the real ones.
+// Routing is the default if `links` sets a latency or bandwidth that has no top-level value. Otherwise
+// unlisted pairs would get direct links that are faster than the listed ones.
 bool is_routed_by_default(const YamlMap& top, const NetworkOptions& network) {
   return network.racks.empty() && std::ranges::any_of(network.links, [&](const LinkOptions& link) {
            return (link.latency && !top.has("latency")) ||

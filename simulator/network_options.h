@@ -71,7 +71,7 @@ struct NetworkOptions {
   std::vector<RackOptions> pods;  // switches above the racks, lowest level first; `latency` is unused
   std::size_t slurm_peers = 0;    // peer count implied by the `slurm` section, or 0
 
-  // The rack of a peer, or racks.size().
+  // Returns the index of the peer's rack, or racks.size() if it has none.
   std::size_t rack_of(PeerId peer) const;
   // Whether any delay or loss is random.
   bool random() const;

@@ -265,7 +265,7 @@ Result<> Simulation::enlarge(const Layout& layout) {
   };
   const double large_bytes = bytes_of(large);
   if (run_.bucket_mib > 0) run_.bucket_mib /= size;  // match the large model's bucket count
-  run_.buffer_mib /= size;                           // and its chunk count, unless the size is automatic
+  run_.buffer_mib /= size;                           // match its chunk count; 0 stays automatic
   const double encoded = size * large_bytes / bytes_of(layout);
   network_->enlarge(ranks ? encoded : size, encoded);
   return {};

@@ -12,7 +12,7 @@
 namespace gossamer::sweep {
 namespace {
 
-constexpr std::uint64_t kNever = 1'000'000'000'000;  // steps
+constexpr std::uint64_t kNever = 1'000'000'000'000;  // a step interval that is never reached
 
 // Returns one override layer per axis. Axes that are config keys come first, so named variants take
 // precedence.

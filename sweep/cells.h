@@ -25,7 +25,7 @@ struct Cell {
 // or an axis value is invalid, or if every cell is rejected.
 Result<std::vector<Cell>> make_cells(const SweepFile& file);
 
-// Builds the config of one combination. `extra` takes precedence over the grid. Fails if the settings are
+// Builds the config of one combination. `more` takes precedence over the grid. Fails if the settings are
 // incompatible.
 Result<RunConfig> make_run(const SweepFile& file, const std::vector<std::size_t>& at, std::uint64_t seed,
                            const Overrides& more = {});

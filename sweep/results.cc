@@ -48,7 +48,7 @@ double final_score(const CellResult& cell, bool classification) {
   return classification ? cell.points.back().accuracy : cell.points.back().loss;
 }
 
-// "0.123 ± 0.004"
+// Returns text such as "0.123 ± 0.004".
 std::string number_text(const Interval& interval, int digits = 3) {
   if (!std::isfinite(interval.half_width)) return format_number(interval.mean, digits);
   return fmt::format("{} ± {}", format_number(interval.mean, digits), format_number(interval.half_width, 2));
@@ -68,7 +68,7 @@ std::string difference_text(const Interval& difference, bool classification) {
 // With engine: run, the initial model is not evaluated. If the first evaluation already meets the target,
 // there is nothing to interpolate from, so that evaluation is returned.
 std::optional<TrialPoint> point_at(const std::vector<TrialPoint>& points, const Milestone& at) {
-  // negate the loss so that higher is always better
+  // Negate the loss so that higher is always better.
   const double sign = at.metric == "loss" ? -1 : 1, amount = sign * at.amount;
   const auto value = [&](const TrialPoint& point) { return sign * value_of(point, at.metric); };
   const auto next =

@@ -18,9 +18,9 @@ struct CellResult {
   std::string tuned;    // tuned values, for example "learning_rate 0.3"
   std::string missing;  // why there is no result (incompatible settings or a failed run), otherwise empty
   std::vector<TrialPoint> points;
-  bool ended_early = false;  // ended before the milestone passed to results_at()
-  bool unreached = false;    // never reached the accuracy or loss passed to results_at()
-  bool reaches_accuracy = false;
+  bool ended_early = false;        // ended before the milestone passed to results_at()
+  bool unreached = false;          // never reached the accuracy or loss passed to results_at()
+  bool reaches_accuracy = false;   // the milestone is an accuracy of the averaged model
   std::string override_note = {};  // see Cell
 };
 

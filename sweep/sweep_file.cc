@@ -54,7 +54,7 @@ class KeyResolver {
     for (const std::string& key : known) {
       if (key == token || key.starts_with(token + ".")) return token;
       if (key.ends_with("." + token) || key.ends_with("_" + token))
-        keys.insert(key);  // makes the name ambiguous
+        keys.insert(key);  // a match after "_" only counts towards ambiguity
       const std::size_t nested = key.find("." + token + ".");
       if (nested != key.npos) sections.insert(key.substr(0, nested + 1 + token.size()));
     }

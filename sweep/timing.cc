@@ -11,7 +11,7 @@ namespace gossamer::sweep {
 namespace {
 
 constexpr std::uint64_t kRounds = 24;  // a multiple of the periods of most schedules
-// length of a timing trial when step times vary
+// Bounds on the length of a timing trial when step times vary.
 constexpr std::uint64_t kMinTimingSteps = 1440, kMaxTimingSteps = 10'000;
 
 bool is_network_independent(const Trial& trial) {
@@ -156,7 +156,7 @@ Result<std::vector<CellTrial>> prepare_trials(const SweepFile& file, const std::
   for (CellTrial& entry : prepared) {
     if (!entry.timing || (file.budget.bytes == 0 && file.budget.seconds == 0)) continue;
     Budget budget = file.budget;
-    // the peers enforce the time limit
+    // Peers enforce trainer.time themselves, so do not convert that limit into steps.
     if (entry.trial.run.trainer.time > Duration::zero()) budget.seconds = 0;
     const bool timed = trials[*entry.timing].failed.empty();  // cell_result() reports a failure
     entry.trial.run.trainer.steps =

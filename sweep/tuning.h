@@ -24,7 +24,7 @@ struct TunedGroup {
   std::vector<std::size_t> at;  // the combination used for tuning
   std::vector<Tunable> keys;
   std::vector<Candidate> candidates;  // sorted best first after scoring
-  // steps until every candidate's first exchange, or first global average if it has one
+  // Minimum trial length, so that every candidate reaches its first exchange and any first global average.
   std::uint64_t min_steps = 1;
 };
 

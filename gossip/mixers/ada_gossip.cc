@@ -7,9 +7,9 @@
 //     h_i += C(x_i - h_i);      r = sum_j w_ij (h_j - h_i);      v = beta v + (1 - beta) r^2
 //     x_i += r min(1, gamma / sqrt(v / (1 - beta^t)))
 //
-// So gamma is a distance: about how far a parameter moves towards its neighbours in one round.  A parameter
-// on which the peers agree up to gamma moves all the way.  The step sizes differ between peers, so the mean
-// of all models is not preserved.
+// gamma is therefore a distance: roughly how far a parameter moves towards its neighbours in one round.
+// Parameters that differ from the neighbours' by less than gamma are fully averaged. Step sizes differ
+// between peers, so the mean of the models is not preserved.
 #include <fmt/format.h>
 #include <cmath>
 

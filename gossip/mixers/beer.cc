@@ -7,10 +7,10 @@
 //     h_i += C(x_i - h_i);      x_i += gamma sum_j w_ij (h_j - h_i)
 //     k_i += C(v_i - k_i);      v_i += gamma sum_j w_ij (k_j - k_i)
 //
-// That is gradient tracking over two exchanges of choco.cc.  v tracks the mean of all m, however different
-// the peers' data are.  lambda = 1 is BEER.  MoTEF averages the noise of the batches in m.  Both start with
-// v = m = g.  The authors mix x with the replicas of the previous round; here, as in choco.cc, the exchange
-// comes first.
+// This is gradient tracking with CHOCO compression (choco.cc) of both the model x and the tracker v, which
+// follows the global mean of m even with heterogeneous data. BEER uses lambda = 1; MoTEF uses lambda < 1 to
+// average out mini-batch noise. Both start with v = m = g. The papers mix x with the previous round's
+// replicas, whereas this implementation updates the replicas first, as choco.cc does.
 //
 // gradient() replaces the gradient by v, and the optimizer (plain SGD) takes the step.
 #include <fmt/format.h>

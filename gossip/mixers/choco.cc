@@ -1,26 +1,26 @@
 // CHOCO-SGD: Koloskova, Stich, Jaggi, ICML 2019; Koloskova, Lin, Stich, Jaggi, ICLR 2020.
 //
-// Both ends of an edge hold the same replica h of the sender's model.  The sender compresses the difference
-// between its model and the replica.  Both ends add the *decoded* difference to the replica.  Models move
+// Both ends of an edge hold the same replica h of the sender's model. The sender compresses the difference
+// between its model and the replica. Both ends add the *decoded* difference to the replica. Models move
 // towards the neighbours' replicas:
 //
 //     q_i = Q(x_i - h_i);   h_i += q_i  at i and at its neighbours
 //     x_i += gamma * sum_j w_ij (h_j - h_i)
 //
-// (the order of the ICML paper: exchange, then gossip; with `overlap: delayed` the same lines are the
-// order of the ICLR paper).  Momentum and weight decay belong to the local step and are not touched.
+// This is the order of the ICML paper: exchange, then gossip. `overlap: delayed` gives the order of the ICLR
+// paper. Momentum and weight decay are left to the local optimizer.
 //
-// If all peers start from one model, replicas start there too (start()), so the first differences are as
-// small as later ones.  Otherwise replicas start at 0, as in the papers.
+// If all peers share an initial model, start() copies it to the replicas, which keeps the first differences
+// small. Otherwise replicas start at 0, as in the papers.
 //
-// Two forms:
+// Replicas are stored in one of two forms:
 //
-// * aggregate: one own replica and one sum for all neighbours (aggregate.h).  Correct only while W never
-//   changes, so it is rejected on schedules.
-// * per edge: a replica for each direction of each edge, touched when that edge is active.  One payload per
-//   edge.  Works on any schedule and preserves the mean exactly: one end of an edge adds gamma w (h_ji -
-//   h_ij), the other end subtracts it.  If an edge has only one direction, its head adds gamma w h and its
-//   tail subtracts it, so W need only be doubly stochastic.
+//  * aggregate: this peer's replica and one weighted sum over all neighbours (aggregate.h). Requires a
+//    constant W, so time-varying graphs are rejected.
+//  * per edge: one replica and one payload for each direction of each edge. Supports time-varying graphs and
+//    preserves the mean, because one end of an edge adds gamma w (h_ji - h_ij) and the other subtracts it.
+//    On a directed edge, the receiver adds gamma w h and the sender subtracts it, so W must be doubly
+//    stochastic but need not be symmetric.
 #include <fmt/format.h>
 #include <xxhash.h>
 #include <algorithm>

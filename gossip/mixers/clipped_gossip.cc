@@ -3,9 +3,9 @@
 //
 //     x_i <- x_i + sum_j w_ij clip(x_j - x_i, tau),       clip(v, tau) = v min(1, tau / |v|)
 //
-// so no neighbour, whatever it sends, moves a peer by more than w_ij tau a round.  Payloads that do not
-// decode or contain NaN are ignored.  The mean is preserved only while nothing is clipped.  With tau infinite
-// this is D-PSGD; with tau = 0 models never mix.
+// Clipping limits any neighbour's influence to w_ij tau per round. Payloads that fail to decode or contain
+// NaN are ignored. The mean is preserved only while nothing is clipped. With infinite tau this is D-PSGD;
+// with tau = 0 the models never mix.
 #include <fmt/format.h>
 #include <cmath>
 

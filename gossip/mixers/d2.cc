@@ -2,15 +2,15 @@
 //
 //     x_{t+1} = W (2 x_t - x_{t-1} - eta_t g_t + eta_{t-1} g_{t-1}),      x_1 = W (x_0 - eta_0 g_0)
 //
-// The published vector is s_t = x_t - eta_t g_t, and c_{t-1} = x_t - s_{t-1} is the correction of the
-// previous round, so the bracket is z_t = s_t + c_{t-1} and
+// Let s_t = x_t - eta_t g_t be the published vector and c_{t-1} = x_t - s_{t-1} the previous correction. The
+// term in parentheses is then z_t = s_t + c_{t-1}, and each round computes
 //
 //     c_t = c_{t-1} + sum_j w_ij (z_j - z_i)
 //
-// is all that a round computes.  No gradient is stored, and each gradient counts with the learning rate of
-// its own step. All c sum to zero, so the mean is that of D-PSGD.
+// This form stores no gradient and remains correct when the learning rate changes. The corrections sum to
+// zero over all peers, so the mean is preserved as in D-PSGD.
 //
-// Stable only while the smallest eigenvalue of W is above -1/3.  A ring of an even number of peers with
+// Stable only while the smallest eigenvalue of W is above -1/3. A ring of an even number of peers with
 // weights 1/3 has exactly -1/3.
 #include <fmt/format.h>
 

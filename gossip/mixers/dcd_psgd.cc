@@ -3,18 +3,18 @@
 //
 //     x_half = sum_j w_ij x_j - eta g_i;      z_i = x_half - x_i;      x_i += C(z_i)
 //
-// Every peer moves by the compressed difference only.  So its neighbours know its model exactly (h in
-// aggregate.h), if all peers start from one model (start()).  What compression drops of a step is not stored:
-// the next gradient and the neighbours' models point there again.  So top-k with 1 % learns much more slowly
-// than choco-sgd.  With codec none this is D-PSGD, each gradient taken before the models of its round are
-// mixed.
+// Each peer applies only the compressed update, so its neighbours can track its model exactly
+// (h in aggregate.h), provided that all peers share an initial model. There is no error
+// feedback: whatever compression drops is lost, so top-k at 1 % converges much more slowly
+// than with choco-sgd. Without compression this is D-PSGD with gradients computed before
+// mixing.
 //
-// The published vector is s = x - eta g.  So x_half = s + r with r = sum_j w_ij (x_j - x_i) of the models
-// before this round, and the correction is h - s.
+// The published vector is s = x - eta g, so x_half = s + r, where r = sum_j w_ij (x_j - x_i) uses the models
+// from before this round. The correction is h - s.
 //
-// The errors of unbiased random codecs grow with the difference.  They diverge where they send little
-// (random-k below about half of the elements, qsgd below 8 bits in the authors' experiments).  Codecs that
-// contract do not.
+// The error of an unbiased stochastic codec grows with the update, so training diverges under aggressive
+// compression (random-k below about 50 %, or qsgd below 8 bits in the paper's experiments). Contractive
+// codecs such as top-k remain stable.
 #include "gossip/algorithms.h"
 #include "gossip/mixers/aggregate.h"
 #include "gossip/mixers/mixers.h"

@@ -3,18 +3,18 @@
 //
 //     d = (x_i - sum_j w_ij (x_j - eta g_j)) / eta;      m = beta m + d;      x_i -= eta m
 //
-// so the momentum follows the mixed step.  The usual order, in which momentum precedes mixing, amplifies the
-// disagreement of peers with different data by 1 / (1 - beta)^2.
+// Momentum thus accumulates the update after mixing. Applying it before mixing, as is usual, amplifies the
+// bias from heterogeneous data by 1 / (1 - beta)^2.
 //
-// The published vector is s = x - eta g.  With c = sum_j w_ij (s_j - s_i), the sum above is s + c, so that
+// The published vector is s = x - eta g. With c = sum_j w_ij (s_j - s_i), the sum above is s + c, so that
 //
 //     x_i' = s + c - eta beta m;      m' = beta m + (eta g - c) / eta
 //
-// In the absence of gradients that is x_{t+1} = W x_t + beta (x_t - x_{t-1}), which converges for every fixed
-// symmetric W.  On schedules and directed graphs the models drift apart.
+// Without gradients this reduces to x_{t+1} = W x_t + beta (x_t - x_{t-1}), which converges for every fixed
+// symmetric W. On time-varying or directed graphs the models drift apart.
 //
-// After several local steps eta g is their sum, and eta the sum of their rates.  The optimizer must be plain
-// SGD, because the momentum is here.  With momentum 0 this is D-PSGD.
+// With several local steps, eta g and eta are summed over those steps. The mixer applies the momentum, so the
+// optimizer must be plain SGD. With momentum 0 this is D-PSGD.
 #include <fmt/format.h>
 #include <utility>
 

@@ -4,8 +4,8 @@
 //     v = x + e;      c = C(v);      e = v - c          with x after the local step
 //     x <- x + gamma sum_j w_ij (c_j - c_i)
 //
-// There are no replicas, so any schedule works.  But the codec compresses whole models, not differences that
-// shrink, so the codec's error limits how closely peers agree.
+// It keeps no replicas, so it supports time-varying graphs. However, it compresses whole models rather than
+// shrinking differences, so the compression error limits how closely peers agree.
 #include <fmt/format.h>
 
 #include "base/random.h"

@@ -2,16 +2,16 @@
 //
 //     x_i <- x_i + sum_j w_ij (x_j - x_i)        over this round's neighbours j
 //
-// computed as a correction to the published snapshot, so that a gradient step taken meanwhile is preserved.
-// With symmetric weights all corrections sum to zero, so the mean is preserved.
+// The update is an additive correction computed from the snapshot, so concurrent gradient steps are kept.
+// With symmetric weights the corrections sum to zero over all peers, which preserves the mean.
 //
 // With a rounding codec (fp16, bf16) the difference is taken between the rounded models of both ends,
 // Q(x_j) - Q(x_i), which preserves the mean where Q(x_j) - x_i would not.
 //
-// If rounds overlap (synchronization: stale), a correction may be s rounds late.  Then x <- x + l (x of s
-// rounds ago), with l an eigenvalue of W - I in [-2, 0], diverges unless -l < 2 sin(pi / (2 (2s + 1))) (Levin
-// and May 1976, on delayed linear maps).  So each correction is damped by sin(pi / (2 (2s + 1))): 1/2, 0.309,
-// 0.223, ... for s = 1, 2, 3.
+// With `synchronization: stale`, a correction may be s rounds late. For an eigenvalue l of W - I, which lies
+// in [-2, 0], the recurrence x_{t+1} = x_t + l x_{t-s} is stable only if -l < 2 sin(pi / (2 (2s + 1)))
+// (Levin and May 1976). Corrections are therefore damped by sin(pi / (2 (2s + 1))), which is 0.5, 0.309 and
+// 0.223 for s = 1, 2 and 3.
 #include <fmt/format.h>
 #include <cmath>
 #include <numbers>

@@ -1,16 +1,16 @@
 // ECD-PSGD: Tang, Gan, Zhang, Zhang, Liu, "Communication Compression for Decentralized Training", NeurIPS
 // 2018, algorithm 2 (extrapolation compression).
 //
-//     x' = sum_j w_ij y_j - eta g_i;      z_i = (1 - t/2) x_i + t/2 x'_i;      y_j <- (1 - 2/t) y_j + 2/t
-//     C(z_j)
+//     x'_i = sum_j w_ij y_j - eta g_i;   z_i = (1 - t/2) x_i + t/2 x'_i
+//     y_j <- (1 - 2/t) y_j + 2/t C(z_j)
 //
-// y_j is the shared estimate of x_j.  If C is exact, then y = x.  Otherwise the extrapolation z averages
-// the errors of C over the rounds, so that they shrink with 1/t.  But z grows with t where a model moves, and
-// so does the error of a codec with few bits.  Use 8 bits or more.
+// y_j is the shared estimate of x_j, and equals x_j if the codec C is lossless. Otherwise extrapolation
+// averages the compression errors over the rounds, so they decay as 1/t. While the model is changing,
+// however, z grows with t, and so does its quantization error. Use at least 8 bits.
 //
-// t begins at 2, where z is the model itself, so that no peer has to know the others' start.  A peer keeps
-// u_i = sum_j w_ij y_j instead of each y_j.  The published vector is s = x - eta g, so the correction is u -
-// x.
+// t starts at 2, where z equals the model, so peers need not know each other's initial models.
+// Each peer stores only u_i = sum_j w_ij y_j rather than every y_j.
+// The published vector is s = x - eta g, so the correction is u - x.
 #include <algorithm>
 
 #include "base/random.h"

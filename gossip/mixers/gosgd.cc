@@ -3,11 +3,11 @@
 //     i sends:      a_i /= 2;      (x_i, a_i) to a random neighbour r
 //     r receives:   x_r = (a_r x_r + a_i x_i) / (a_r + a_i);      a_r += a_i
 //
-// No peer waits for a reply.  The weights a sum to the number of peers, payloads in flight included, and
-// without gradients the mean of all models weighted by a never changes.  The paper sends with a probability p
-// after each step; here that is every step, or every local_steps-th.
+// No peer waits for a reply. Including payloads in flight, the weights a_i sum to the number of peers, and
+// mixing preserves the weighted mean of the models. The paper sends with probability p after each step; this
+// implementation sends once every `local_steps` steps.
 //
-// x_r moves by a_i / (a_r + a_i) of the difference, so a gradient step taken meanwhile is preserved.
+// The update is the additive correction (x_i - x_r) a_i / (a_r + a_i), which keeps concurrent local steps.
 #include <fmt/format.h>
 #include <cmath>
 
@@ -86,7 +86,7 @@ class Gosgd final : public Mixer {
  private:
   MixerSetup setup_;
   std::span<const float> snapshot_;  // changes with every correction
-  double weight_ = 1;                // a
+  double weight_ = 1;                // a_i
   Scratch delta_;                    // the correction, until result()
 };
 

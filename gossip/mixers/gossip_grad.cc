@@ -4,11 +4,11 @@
 //     x_i <- x_i - eta (g_i + g_j) / 2          with a different partner j in each step
 //
 // Peers exchange updates, not models: d = s - x, the published vector minus the model before the local steps.
-// With plain SGD d is -eta g.  On other graphs x_i <- s_i + sum_j w_ij (d_j - d_i).
+// With plain SGD d is -eta g. On other graphs x_i <- s_i + sum_j w_ij (d_j - d_i).
 //
-// Updates alone exert no force that pulls the models together, and the models drift apart until training
-// fails.  So in one of kPeriods periods of the schedule the peers exchange models instead.  A period of
-// one-peer-exponential averages the models of 2^k peers exactly.
+// Averaging only the updates lets the models drift apart until training fails, so peers exchange models
+// instead during one out of every kPeriods periods of the topology. With 2^k peers, one period of
+// one-peer-exponential averages the models exactly.
 #include <fmt/format.h>
 
 #include "gossip/algorithms.h"

@@ -3,12 +3,12 @@
 //
 //     y_i <- (W y)_i + g_i(new) - g_i(old);      x_i <- (W (x - eta y))_i;      y = g at the start
 //
-// y tracks the average of all gradients: the sum of all y equals the sum of all gradients in every step,
-// however different the peers' data are.  gradient() replaces the gradient by y, and the optimizer (plain
-// SGD) takes the step.  One payload carries x and y.
+// y tracks the global average gradient: in every step the trackers sum to the sum of all gradients, even with
+// heterogeneous data. gradient() replaces the gradient with y, and the optimizer (plain SGD) takes the step.
+// Each payload carries both x and y.
 //
-// Corrections are differences between what both ends of an edge sent, so they keep the sum of y.  A gradient
-// that comes during a round is added to y independently.
+// Both ends of an edge compute their corrections from the same decoded values, which preserves the sum of y.
+// Gradients computed during a round are added to y independently.
 #include <fmt/format.h>
 
 #include "gossip/algorithms.h"

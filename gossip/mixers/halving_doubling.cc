@@ -1,10 +1,10 @@
 // All-reduce by recursive halving and doubling (Thakur, Rabenseifner, Gropp, IJHPCA 2005), for n a power of
 // two.
 //
-// The vector is split into n slices, and each peer starts with the range of all slices.  In each of log2 n
+// The vector is split into n slices, and each peer starts with the range of all slices. In each of log2 n
 // phases, a peer sends one half of its range to a partner, gets the partner's sum of the other half, and adds
-// it.  The partner's distance halves in each phase.  Then log2 n phases pass the finished ranges back.  This
-// sends as many bytes as the ring, 2 (n-1)/n of the vector, in 2 log2 n instead of 2 (n-1) phases.  One peer
+// it. The partner's distance halves in each phase. Then log2 n phases pass the finished ranges back. This
+// sends as many bytes as the ring, 2 (n-1)/n of the vector, in 2 log2 n instead of 2 (n-1) phases. One peer
 // finishes each slice, so all peers get bitwise identical results.
 #include <fmt/format.h>
 #include <bit>

@@ -32,7 +32,7 @@ Result<> decode_vector(Stream& stream, const MixerSetup& setup, std::span<const 
 // The weight of the edge from `from` in this round.
 double weight_from(const Neighbourhood& edges, PeerId from);
 
-// sum += weight * (theirs - own)
+// sum += weight * (received - own)
 void add_difference(Stream& stream, double weight, std::span<const float> received,
                     std::span<const float> own, std::span<float> sum);
 
@@ -65,7 +65,7 @@ class NeighbourSum {
   Scratch decoded_, sum_;
 };
 
-// Seeds the codec for this sender, round and payload.  Receivers need no seed.
+// Seeds the codec for this sender, round and payload. Receivers need no seed.
 std::uint64_t codec_seed(const MixerSetup& setup, const RoundInfo& info, std::uint32_t payload);
 
 // Size of a scalar field (count, size or hash) in a payload. put_number() and get_number() access such fields
@@ -108,7 +108,7 @@ void load_vector(const MixerSetup& setup, Reader& reader, Buffer<T>& vector) {
 
 // Implements result() for a precomputed correction: copies it to `add` and computes its norm in one pass.
 Affine additive_correction(Stream& stream, std::span<const float> move, std::span<float> add);
-// The same for asynchronous mixers. Releases `correction`, and returns nullopt if it was not acquired.
+// additive_correction() for async mixers. Releases `correction`; returns nullopt if it was not acquired.
 std::optional<Affine> take_correction(Stream& stream, Scratch& correction, std::span<float> add);
 
 }  // namespace gossamer

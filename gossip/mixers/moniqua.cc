@@ -1,17 +1,17 @@
 // Moniqua: Lu, De Sa, "Moniqua: Modulo Quantized Communication in Decentralized SGD", ICML 2020.
 //
 // If no element of x_j differs from x_i by more than theta, then i needs to know x_j only up to multiples of
-// a period B > 2 theta.  So a peer sends its model modulo B, which is small and needs few bits, and the
+// a period B > 2 theta. So a peer sends its model modulo B, which is small and needs few bits, and the
 // receiver takes the value that is closest to its local model:
 //
 //     q_i = C(x_i mod B);      y_i = the value closest to x_i that is q_i + k B, for an integer k
 //     x_i += sum_j w_ij (y_j - y_i)
 //
-// Nothing is stored between rounds.  B = 2 theta / (1 - e) leaves room for the error of the codec, e B / 2.
+// Nothing is stored between rounds. B = 2 theta / (1 - e) leaves room for the error of the codec, e B / 2.
 //
-// A difference beyond theta would be wrong by B silently.  So each payload carries |y_i|^2, and
-// the receiver compares it with the square of its own y_j, which is bitwise identical if and only if all k
-// are right. All peers use the same random numbers in a round, so that the errors of equal models cancel.
+// A difference larger than theta would silently be decoded with an error of B. To detect this, each payload
+// carries the squared norm of y, which the receiver compares with that of its reconstruction. All peers use
+// the same random numbers in a round, so the quantization errors of equal models cancel.
 #include <fmt/format.h>
 
 #include "base/random.h"

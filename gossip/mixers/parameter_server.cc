@@ -3,9 +3,9 @@
 //     phase 0: every worker sends its vector to the server;    server := mean of all, its own included
 //     phase 1: the server sends the mean to every worker;      worker := mean
 //
-// The server is a peer that trains like the others.  `parameter-server` averages gradients, which equals
-// large-batch training under any optimizer; `parameter-server-models` averages models.  The server sums in
-// ascending order of peers, and all peers use its result.  With `synchronization.backup_workers` the mean is
+// The server is a peer that trains like the others. `parameter-server` averages gradients, which equals
+// large-batch training under any optimizer; `parameter-server-models` averages models. The server sums in
+// ascending order of peers, and all peers use its result. With `synchronization.backup_workers` the mean is
 // that of the vectors that arrive in time (Chen et al., "Revisiting Distributed Synchronous SGD", 2016).
 #include <fmt/format.h>
 

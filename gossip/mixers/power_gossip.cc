@@ -1,20 +1,20 @@
 // PowerGossip: Vogels, Karimireddy, Jaggi, "Practical Low-Rank Communication Compression in Decentralized
 // Deep Learning", NeurIPS 2020, arXiv 2008.01425.
 //
-// For every edge and every matrix of the model, both ends hold an identical orthonormal basis b of
-// `rank` columns.  In each iteration, an end sends its matrix times b.  From both products each end computes
-// how the difference D of the two matrices acts on b:
+// For each edge and weight matrix, both peers hold the same orthonormal basis b with `rank` columns. In each
+// iteration, each peer sends the product of its matrix and b. Subtracting the two products gives the
+// projection of the matrices' difference D onto b:
 //
 //     b on the left side:   q = D^T b,   D ~ b q^T,   next b = orthonormal(q), on the right side
 //     b on the right side:  q = D b,     D ~ q b^T,   next b = orthonormal(q), on the left side
 //     x_i += w_ij (approximation of x_j - x_i)
 //
-// This is a power iteration that runs while the models move.  It needs no replica, no error feedback and no
-// tuning.  D is always "higher rank minus lower rank", so both ends compute an identical q and
-// next basis.  Their updates differ only in sign, which preserves the mean.
+// This is a power iteration interleaved with training, and needs no replicas, error feedback or tuning. D is
+// always the matrix of the peer with the higher ID minus the other's, so both compute the same q and next
+// basis. Their updates differ only in sign, which preserves the mean.
 //
-// With several iterations per round, each is a phase.  Tensors that are not matrices, or that have a side of
-// at most `rank`, are sent uncompressed in phase 0.
+// Each iteration is one phase of the round. Tensors that are not matrices, or that have at most `rank` rows
+// or columns, are sent uncompressed in phase 0.
 #include <fmt/format.h>
 #include <map>
 

@@ -4,11 +4,11 @@
 //     d = beta m + g;      x_half = x - eta d;      x' = sum_j w_ij x_half_j
 //     m <- mu m + (1 - mu) (x - x') / eta,          mu = beta
 //
-// so the momentum follows the movement of the mixed model, not the gradients of this peer's own data.
+// Momentum thus follows the displacement of the mixed model rather than the local gradients.
 //
-// x - x' is the sum of eta d over the local steps since the last exchange, minus the correction of the round.
-// It is divided by the sum of eta over these steps.  The optimizer must be plain SGD, because the momentum is
-// here.  With momentum 0 this is D-PSGD.
+// With several local steps, x - x' is the sum of eta d over those steps minus the round's correction, and is
+// divided by the sum of their learning rates. The mixer applies the momentum, so the optimizer must be plain
+// SGD. With momentum 0 this is D-PSGD.
 #include <fmt/format.h>
 
 #include "gossip/algorithms.h"

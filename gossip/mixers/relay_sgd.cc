@@ -7,11 +7,11 @@
 //     c_{i->j} = 1   + sum of c_{k->i} of the previous round, likewise: how many models m contains
 //     x_i <- ( x_i (n - sum_k c_{k->i}) + sum_k m_{k->i} ) / n
 //
-// After as many rounds as the tree's diameter, the sum contains one model of every peer, as many rounds old
-// as that peer is edges away.  So the average is uniform, however different the peers' data are.  If models
-// are missing, x_i takes their place.
+// Once the number of rounds reaches the tree's diameter, the sum contains one model from every peer, delayed
+// by one round per intermediate peer. All peers therefore have equal weight, which helps with heterogeneous
+// data. x_i substitutes for models that have not arrived yet.
 //
-// Both sums are over n models, so the mean is taken in fp64.
+// The correction is the difference of two large sums, so it is computed in fp64.
 #include <fmt/format.h>
 #include <map>
 
@@ -115,8 +115,8 @@ class RelaySgd final : public Mixer {
 
  private:
   struct Received {
-    Buffer<float> sum;        // m, the last one from this neighbour
-    std::uint64_t count = 0;  // c
+    Buffer<float> sum;        // latest m from this neighbour
+    std::uint64_t count = 0;  // c: number of models in `sum`
   };
 
   void reset_neighbours(const Topology& tree) {

@@ -3,12 +3,12 @@
 //
 //     x_i <- (1 - m_t) x_i + m_t (x_i + x_j) / 2          element by element, with one partner j
 //
-// The mask m_t is drawn from a seed that all peers share, so both ends send the same elements.  No element
-// that was not sent is mixed, so nothing has to be remembered and the mean is preserved.  The codec random-k
-// is the mask; its payload holds values and no positions.
+// The mask m_t is sampled from a shared seed, so both peers send the same elements. Only those elements are
+// mixed, so the algorithm is stateless and preserves the mean. The random-k codec implements the mask, and
+// its payloads contain values but no indices.
 //
-// The partner is the topology's: a schedule of pairs.  On other graphs all neighbours' masked models are
-// mixed, with the weights of W.
+// The topology selects the partner, normally from a sequence of matchings. On other graphs, the masked models
+// of all neighbours are mixed with the weights of W.
 #include "base/random.h"
 #include "gossip/algorithms.h"
 #include "gossip/mixers/mixers.h"

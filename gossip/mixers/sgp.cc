@@ -1,26 +1,26 @@
 // Stochastic gradient push: Assran, Loizou, Ballas, Rabbat, ICML 2019 (push-sum: Kempe, Dobra, Gehrke, FOCS
 // 2003).
 //
-// Every peer holds a share x of the mass of all models and a weight w.  It trains the ratio z = x / w:
+// Each peer holds a push-sum numerator x and a weight w, and computes gradients at the ratio z = x / w:
 //
 //     x_i <- x_i - eta g(z_i)
 //     to each out-neighbour j: (p_ji x_i, p_ji w_i);   keep (p_ii x_i, p_ii w_i)
 //     x_i += sum of received shares,   w_i += sum of received weights;   z_i = x_i / w_i
 //
-// Only the weights of each sender must sum to 1, so edges may be one-way and peers may have different numbers
-// of receivers. Payloads in flight included, the sums of all x and of all w never change.  If W is doubly
-// stochastic, every w stays 1 and this is D-PSGD.
+// W only has to be column stochastic, so edges may be directed and out-degrees may differ. Mixing conserves
+// the sums of x and of w over all peers and payloads in flight. If W is doubly stochastic, every w stays 1
+// and this is D-PSGD.
 //
-// The payload carries x and w unscaled, and the receiver multiplies them by p_ji, the weight of the edge.  So
-// one payload serves all receivers.  The sender's own share shrinks when the payload is encoded.  If rounds
+// The payload carries x and w unscaled, and the receiver multiplies them by p_ji, the weight of the edge. So
+// one payload serves all receivers. The sender's own share shrinks when the payload is encoded. If rounds
 // overlap (the paper's overlapped SGP), late arrivals are added to the present x and w.
 //
-// The trainer's model is z.  Its local steps are the published vector minus the vector that the mixer
-// expected.  They are added to x in full: the gradient step is taken on x, not on w z.
+// The trainer's model is z. The mixer recovers the local updates as the published vector minus expected_, and
+// adds them to x without scaling by w, because SGP applies gradient steps to x.
 //
-// w is a double, also in payloads, because with many receivers it becomes too small for 16 bits.  Products
-// are computed in fp64, because three times the float nearest to 1/3 is more than 1, and this error would
-// add up over the rounds.
+// w is stored and sent in fp64, because with many receivers it underflows 16-bit formats. Products are also
+// computed in fp64, because fp32 weights such as 1/3 do not sum to exactly 1, and the error would accumulate
+// over the rounds.
 #include <fmt/format.h>
 
 #include "gossip/algorithms.h"

@@ -71,7 +71,7 @@ TEST_P(AdPsgd, ExchangeNeverIncreasesSpread) {
   EXPECT_LT(last, 1e-3 * static_cast<double>(network.size()));
 }
 
-// A slow peer exchanges several times per publication, and its snapshot moves each time.
+// A slow peer serves several requests per publish(), and each one updates its snapshot.
 TEST(AdPsgdTiming, SlowPeerRepliesBetweenSteps) {
   const auto topology = graph("complete", 6);
   Network network(*topology, {.algorithm = "ad-psgd", .dimension = 3});

@@ -18,7 +18,7 @@ using testing_support::graph;
 
 using Vectors = std::vector<std::vector<float>>;
 
-// Multiples of 1/1024 below 1024, whose sums have no rounding in fp64.
+// Returns random multiples of 1/1024, whose sums are exact in fp64.
 Vectors numbers(std::size_t peers, std::size_t size, std::uint64_t seed = 1) {
   std::mt19937_64 random(seed);
   Vectors vectors(peers, std::vector<float>(size));

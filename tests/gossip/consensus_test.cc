@@ -1,8 +1,8 @@
-// Consensus without gradients: the traces of compressed gossip on a ring of 25, through the real engine.
+// Compares the convergence of compressed gossip on a ring of 25 peers with reference traces.
 //
-// The numbers were computed independently in fp64 for this set-up: W = 1/3, d = 2000, starts from
-// normal_distribution over mt19937_64(7); value = sum_i |x_i - mean_0|^2 / initial.  They are compared within
-// a factor 2, above 1e-10, where float32 models still resolve them; the mean may drift by 1e-5 relative.
+// The traces were computed independently in fp64, with weights 1/3, 2000 elements and normal initial values
+// from mt19937_64(7). Each value is sum_i |x_i - mean_0|^2 relative to round 0, and must match within a
+// factor of 2. Values below 1e-10 are omitted, because fp32 models cannot resolve them.
 #include <gtest/gtest.h>
 
 #include <cmath>

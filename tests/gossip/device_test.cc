@@ -27,7 +27,7 @@ struct Kind {
 
 void PrintTo(const Kind& kind, std::ostream* out) { *out << kind.name; }
 
-// A wide and a tall matrix, one that is sent uncompressed, and vectors between them.
+// Returns a layout with wide, tall and incompressible matrices, interleaved with vectors.
 Layout matrices() {
   Layout layout;
   layout.add("bias", {7});

@@ -153,7 +153,7 @@ TEST_F(SingleEngine, TimesOutAtDeadline) {
 }
 
 TEST_F(SingleEngine, TimeoutNamesPeerWithoutCredit) {
-  // Peer 3's window of 8 is full when it consumes nothing; the engine then waits to send.
+  // Peer 3 never releases its payloads, so the engine runs out of credit after 8 rounds.
   for (Round round = 0; round < 9; ++round) {
     send(1, round);
     send(3, round);

@@ -1,4 +1,4 @@
-// Engines on one thread, over a loopback fabric and a manual clock.  The test decides which engine is stepped
+// Engines on one thread, over a loopback fabric and a manual clock. The test decides which engine is stepped
 // next.
 #pragma once
 
@@ -194,7 +194,7 @@ class EngineGroup {
     if (peer.engine->can_publish() && peer.engine->next_round() < rounds) peer.engine->publish(peer.at, 0);
   }
 
-  // Steps all peers in random order until each has closed `rounds` rounds.  Returns the largest lead of one
+  // Steps all peers in random order until each has closed `rounds` rounds. Returns the largest lead of one
   // peer over another, in rounds.
   Round run(Round rounds, std::uint64_t order) {
     std::mt19937_64 random(order);

@@ -1,4 +1,4 @@
-// Several engines together: mixing matrices, means, overlapping rounds, memory.
+// Tests groups of engines: mixing matrices, mean preservation, overlapping rounds and memory use.
 #include "gossip/engine.h"
 
 #include <algorithm>
@@ -44,7 +44,7 @@ TEST_P(EngineGraphs, ZeroCopyInPlaceIsBitwiseIdentical) {
       options.zero_copy_min_bytes = 1;
       EngineGroup zero_copy(*topology, options);
       plain.run(rounds, 5);
-      zero_copy.run(rounds, 5);  // the order matters where rounds overlap
+      zero_copy.run(rounds, 5);  // same seed, because overlapping rounds depend on timing
       for (PeerId id = 0; id < n; ++id) {
         EXPECT_TRUE(std::ranges::equal(zero_copy[id].at, plain[id].at))
             << "peer " << id << ", " << max_open_rounds << " rounds open";
@@ -70,8 +70,8 @@ TEST(EngineInPlace, ZeroCopyLeavesMailboxesUntouched) {
       written +=
           static_cast<std::size_t>(std::ranges::any_of(bytes, [](std::byte b) { return b != std::byte{0}; }));
     }
-    // Up to three: neighbours may still read the payloads of the last two rounds when this peer publishes the
-    // next one.
+    // Up to three send buffers are written, because neighbours may still be reading the last two rounds'
+    // payloads when this peer publishes the next one.
     EXPECT_LE(written, 3u) << "send buffers; the mailboxes are still all zero";
   }
 }
@@ -179,7 +179,7 @@ TEST_P(EngineGraphs, MatchesMixingMatrix) {
   EXPECT_GT(ahead, 1u) << "no peer ran ahead, so nothing was tested";
 }
 
-// Also with a lossy codec and replicas.
+// Results must not depend on timing, even with a lossy codec and replicas.
 TEST_P(EngineGraphs, SyncRoundsAreReproducible) {
   const auto topology = graph(GetParam(), 8);
   const EngineGroupOptions options{
@@ -199,7 +199,7 @@ INSTANTIATE_TEST_SUITE_P(StaticAndChanging, EngineGraphs,
                            return name;
                          });
 
-// Each engine evaluates the schedule by itself, and partners agree.
+// Engines evaluate the random schedule independently, and must agree on their partners.
 TEST(EngineSchedule, RandomMatchingIsConsistent) {
   constexpr std::size_t n = 10, rounds = 60;
   const auto topology = graph("random-matching", n);

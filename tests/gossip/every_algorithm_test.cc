@@ -231,7 +231,7 @@ class Naive final : public Mixer {
   AlignedBuffer<float> received_, sum_;
 };
 
-// With the same codec, naive gossip loses the mean and stalls, and CHOCO does not.
+// With the same codec, naive gossip drifts from the mean and stalls, whereas CHOCO converges.
 TEST(NaiveQuantizedGossip, DriftsAndStallsWhereChocoDoesNot) {
   const auto ring = graph("ring", 8);
   const CompressionOptions compression{.codec = CodecId::qsgd, .levels = 63, .unbiased = true};
@@ -288,7 +288,7 @@ std::map<PeerId, Bases> bases_of(const Mixer& mixer) {
   return all;
 }
 
-// On a ring and on a schedule.
+// Covers a static and a time-varying graph.
 TEST_P(PowerGossipRanks, PreservesMeanAndSharesBases) {
   for (const char* family : {"ring", "one-peer-hypercube"}) {
     const auto topology = graph(family, 8);

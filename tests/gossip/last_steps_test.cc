@@ -28,7 +28,7 @@ struct Run {
 
 class UnevenInputs : public ::testing::TestWithParam<Run> {
  protected:
-  // Returns each peer's final vector.  `order` seeds the order in which peers are stepped.
+  // Returns each peer's final vector. `order` seeds the order in which peers are stepped.
   std::vector<std::vector<float>> run(EngineGroupOptions options, std::uint64_t order) {
     const std::vector<Round>& steps = GetParam().steps;
     const auto topology = graph(GetParam().family, steps.size());

@@ -1,6 +1,6 @@
-// Views under failures, rejoins and late messages.  Two peers never install different views with the same
-// number.  No peer begins the first round of a view before it installs the view.  All live peers end in one
-// view.
+// Tests the membership protocol under failures, rejoins and delayed messages. Views with the same number must
+// be equal, a peer must install a view before starting its first round, and all live peers must finish in the
+// same view.
 #include "gossip/membership.h"
 
 #include <gtest/gtest.h>
@@ -16,7 +16,7 @@
 namespace gossamer {
 namespace {
 
-// Peers that begin rounds at random, and connections that deliver messages in order at random times.
+// Simulates peers that start rounds at random, connected by FIFO channels with random delays.
 class Cluster {
  public:
   Cluster(std::size_t peers, std::uint64_t seed)
@@ -50,7 +50,7 @@ class Cluster {
 
   bool alive(PeerId id) const { return peers_.contains(id); }
 
-  // Whether more than half of every installed view would be left without this peer.
+  // Whether every installed view would keep a majority if peer `without` failed.
   bool can_spare(PeerId without) const {
     for (const auto& [id, peer] : peers_) {
       if (!peer.admitted) continue;
@@ -278,8 +278,8 @@ TEST(Membership, MalformedMessagesAreRejected) {
   EXPECT_TRUE(membership.receive(1, good, 0));
 }
 
-// A view may name a new incarnation before the control plane does.  Messages to it must wait for the control
-// plane.
+// A view may include a new incarnation before the control plane has reported its address. Messages to that
+// incarnation must be held until then.
 TEST(Membership, InvitationWaitsForAddress) {
   Membership zero({.self = 0, .incarnation = 1, .alive = {1, 1, 1}}),
       one({.self = 1, .incarnation = 1, .alive = {1, 1, 1}});

@@ -198,7 +198,7 @@ TEST_P(ChocoEveryCodec, AggregateFormKeepsTheMean) {
   EXPECT_LT(distance(network.mean(), mean) / length(mean), 1e-5);
 }
 
-// r_i = sum_j w_ij (h_j - h_i).
+// The stored aggregate must equal r_i = sum_j w_ij (h_j - h_i).
 TEST(Choco, AggregateMatchesReplicas) {
   const std::size_t n = 8, d = 200;
   const auto ring = graph("ring", n);
@@ -239,10 +239,10 @@ TEST(Choco, RejectsAggregateOnTimeVaryingGraph) {
   EXPECT_NE(mixer.error().message.find("per-edge"), std::string::npos);
 }
 
-// CHOCO-Gossip, theorem 2 (Koloskova, Stich, Jaggi, ICML 2019). Let rho be the spectral gap, b the norm of I
-// - W, and d the least share of the square that the codec keeps. With gamma = rho^2 d / (16 rho + rho^2 + 4
-// b^2 + 2 rho b^2 - 8 rho d), the squared distances to the mean and to the replicas shrink by 1 - rho^2 d /
-// 82 in every round.
+// Theorem 2 of Koloskova, Stich and Jaggi (ICML 2019). Let rho be the spectral gap, b = |I - W|, and d the
+// minimum fraction of the squared norm that the codec keeps. With
+//     gamma = rho^2 d / (16 rho + rho^2 + 4 b^2 + 2 rho b^2 - 8 rho d),
+// the squared distances to the mean and to the replicas shrink by a factor of 1 - rho^2 d / 82 per round.
 TEST(Choco, MeetsTheoreticalRate) {
   struct Case {
     CompressionOptions codec;

@@ -32,7 +32,7 @@ struct NetworkOptions {
   std::size_t dimension = 0;
   std::vector<std::size_t> shape = {};  // tensor shape; flat if empty
   std::size_t max_open_rounds = 1;
-  std::function<void(MixerSetup&)> adjust = {};                        // sets what is not listed above
+  std::function<void(MixerSetup&)> adjust = {};                        // sets other MixerSetup fields
   std::function<std::unique_ptr<Mixer>(const MixerSetup&)> make = {};  // overrides `algorithm`
 };
 
@@ -109,7 +109,7 @@ class Network {
       for (float& value : model(id)) value = static_cast<float>(normal(generator));
   }
 
-  // Independent standard normals.
+  // Fills the models with i.i.d. standard normal values.
   void randomise(std::uint64_t seed) {
     for (PeerId id = 0; id < size(); ++id) {
       Random random(seed, Purpose::test, id);
@@ -117,7 +117,7 @@ class Network {
     }
   }
 
-  // One round of all peers.
+  // Runs one round on all peers.
   Result<> round() {
     for (auto& peer : peers_) peer->engine->publish(peer->model, 0);
     return finish();

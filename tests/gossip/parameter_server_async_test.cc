@@ -174,7 +174,7 @@ TEST(AsyncServer, ReportsServerRank) {
   for (PeerId p = 0; p < 4; ++p) EXPECT_EQ(network.mixer(p).traits().server, 1u);
 }
 
-// The server accepts only pushes of workers, and a worker only answers of the server.
+// The server accepts only pushes from workers, and workers accept only replies from the server.
 TEST(AsyncServer, RejectsUnexpectedPayloads) {
   const auto topology = graph("star", 3);
   Network network(*topology, server(1));

@@ -1,4 +1,4 @@
-// SGP: its equations, the conservation of mass, and the ratio, which converges to the mean.
+// Tests SGP: its update equations, conservation of mass and convergence to the mean.
 #include <gtest/gtest.h>
 
 #include <cstring>
@@ -10,7 +10,7 @@ namespace {
 
 using namespace testing_support;
 
-// Directed, strongly connected, with different numbers of receivers.
+// Returns a strongly connected directed graph with unequal out-degrees.
 std::unique_ptr<Topology> irregular_digraph() {
   TopologySpec spec;
   spec.peers = 6;
@@ -218,7 +218,7 @@ TEST(Sgp, RoundedPayloadsKeepTheMass) {
   for (std::size_t i = 0; i < 40; ++i) EXPECT_NEAR(after[i], before[i], 1e-4);
 }
 
-// 1/3 is not exact in float.  Products in float would add 3e-8 of the mass in every round.
+// 1/3 is not exact in float. Products in float would add 3e-8 of the mass in every round.
 TEST(Sgp, InexactWeightsConserveMass) {
   const auto topology = graph("ring", 9);
   Network network(*topology, {.algorithm = "sgp", .dimension = 1});

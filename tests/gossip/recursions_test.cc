@@ -18,7 +18,7 @@ using namespace testing_support;
 constexpr std::size_t kPeers = 10, kSize = 12;
 constexpr double kEta = 0.1;
 constexpr int kSteps = 60;
-constexpr double kNear = 1e-5;  // relative to models of size 1 to 5
+constexpr double kNear = 1e-5;  // tolerance for parameters of magnitude 1 to 5
 
 using Vector = std::vector<double>;
 using Codec = std::function<Vector(const Vector&)>;
@@ -159,7 +159,7 @@ TEST(Beer, MatchesGradientTrackingUncompressed) {
   EXPECT_LT(largest_difference(models(*beer), models(*tracking)), kNear);
 }
 
-// Peers with different optima and 3 of 12 elements sent: BEER reaches the common optimum, CHOCO does not.
+// With heterogeneous objectives and top-3 compression, BEER reaches the global optimum but CHOCO does not.
 TEST(Beer, ReachesGlobalOptimum) {
   const Graph graph;
   const auto error = [&](const char* algorithm) {
@@ -207,7 +207,7 @@ TEST(DecentLam, MatchesReference) {
   });
 }
 
-// y_i = C(x_i mod B) + k B, as close to x_i as possible;  at j the same y_i from x_j;  x_i += (W y)_i - y_i
+// x_i += sum_j w_ij (y_j - y_i), where y_j = C(x_j mod B) + k B for the k that brings it closest to x_i
 TEST(Moniqua, MatchesReference) {
   const double bound = 6, period = 2 * bound / (1 - 1. / 7);
   const Graph graph;
@@ -284,7 +284,7 @@ TEST(SapsPsgd, PairsAverageTheSameElements) {
     }
   }
   EXPECT_GT(met, kPeers * kSteps / 2);
-  // After 60 draws of a tenth, 0.9^60 of 1000 elements have never been sent: 2.
+  // Each of the 60 rounds samples 10 %, so only about 1000 * 0.9^60 = 2 elements are never sent.
   EXPECT_LT(std::count(times.begin(), times.end(), 0u), 20);
 }
 

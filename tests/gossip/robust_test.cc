@@ -37,8 +37,8 @@ TEST(ClippedGossip, BoundsNeighbourInfluence) {
   EXPECT_NEAR(network.model(0)[0], 0.5 / 3, 1e-6);
 }
 
-// Two of ten peers send their models times -10.  With clipping, the honest peers agree on a model near their
-// starts.  With plain gossip they do not.
+// Two of ten peers attack by sending -10 times the honest mean. Returns the largest deviation of an honest
+// peer from the initial honest mean.
 double honest_error(NetworkOptions options) {
   const std::size_t n = 10, attackers = 2, d = 20;
   const auto complete = graph("complete", n);

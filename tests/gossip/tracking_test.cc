@@ -59,7 +59,7 @@ TEST(GradientTracking, TrackersSumToGradients) {
   }
 }
 
-// If peers have different optima, tracking and D2 reach the common one with a constant rate; D-PSGD does not.
+// With heterogeneous data and a constant learning rate, D-PSGD is biased but tracking and D2 are not.
 TEST(Heterogeneity, TrackingAndD2RemoveBias) {
   const auto ring = graph("ring", 7, WeightRule::lazy);
   const auto error = [&](const char* algorithm) {
@@ -152,7 +152,7 @@ TEST(QuasiGlobal, MatchesDpsgdWithoutMomentum) {
 }
 
 TEST(QuasiGlobal, AccumulatesLocalSteps) {
-  // A single peer does not mix.  After two local steps its displacement per learning rate is the mean of both
+  // A single peer does not mix. After two local steps its displacement per learning rate is the mean of both
   // directions.
   const auto alone = graph("complete", 1);
   Network network(*alone, {.algorithm = "qg-dsgdm", .dimension = 1, .adjust = [](MixerSetup& setup) {
@@ -202,7 +202,7 @@ TEST_P(Resumed, ResumesBitwise) {
   Network straight(*topology, options), resumed(*topology, options), cut_off(*topology, options);
   straight.randomise(8);
   train(straight, 7, 0.05);
-  // A resumed run continues to count rounds.  Here the engine starts at 0, which makes no difference on a
+  // A resumed run continues to count rounds. Here the engine starts at 0, which makes no difference on a
   // static graph.
   for (PeerId p = 0; p < 5; ++p) {
     Writer writer;

@@ -89,7 +89,7 @@ TEST(Checkers, DetectsCorruptPayload) {
   const auto* once = find(outcome, "once");
   ASSERT_TRUE(once) << describe(outcome);
   EXPECT_NE(once->what.find("not what was sent"), std::string::npos) << once->what;
-  // Damaged bytes may not parse.  If they do, the replicas differ in the same round.
+  // Damaged bytes may not parse. If they do, the replicas differ in the same round.
   const auto* replica = find(outcome, "replica");
   EXPECT_TRUE(outcome.error || (replica && replica->round <= once->round + 1)) << describe(outcome);
   setup.run.transport.checksum = true;
@@ -219,8 +219,8 @@ TEST_F(CheckerEvents, DetectsWrongFirstRound) {
   EXPECT_TRUE(violated(checkers_, "view"));
 }
 
-// In the view without the third peer the corrections of two members sum to zero.  The round in which the
-// third died is not checked.
+// The round in which peer 2 fails is not checked. In the next view, the corrections of the two remaining
+// members must sum to zero.
 TEST_F(CheckerEvents, ChecksMeanPerView) {
   const std::array<float, 2> snapshot{1, 2}, up{0.5f, 0}, down{-0.5f, 0}, wrong{-0.25f, 0};
   checkers_.corrected(0, 0, 1, snapshot, up);

@@ -70,8 +70,8 @@ sim::SimulationSetup small(RunConfig run) {
   run.trainer.steps = 24;
   run.trainer.optimizer.learning_rate = 0.1;
   run.compression.ratio = 0.25;
-  // DeepSqueeze compresses whole models.  In a few steps only a small step size brings the peers closer than
-  // the error of a coarse codec.
+  // DeepSqueeze compresses whole models, so lossy codecs cause large errors. A short run needs a small step
+  // size to keep the peers close.
   if (run.algorithm == "deep-squeeze" && run.compression.codec != CodecId::none) run.mixing.step_size = 0.05;
   // With the preset's 0.9, delayed sparse gradients need more steps to converge.
   if (run.algorithm == "all-gather") run.mixing.momentum = 0.5;

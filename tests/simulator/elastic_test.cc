@@ -268,8 +268,8 @@ TEST(ElasticSimulation, AdmitsNoPeerAfterFinish) {
   }
 }
 
-// A view may name a new incarnation before the control plane reports where to find it.  The invitation and
-// the transport must not use the earlier incarnation.
+// A view may include a new incarnation before the control plane reports its address. Invitations and payloads
+// must not be sent to the previous incarnation.
 TEST(ElasticSimulation, ViewMayPrecedeRejoinNotification) {
   for (const char* algorithm : {"d-psgd", "ad-psgd"})
     for (std::uint64_t seed = 1; seed <= 60; ++seed) {
@@ -338,8 +338,8 @@ TEST(ElasticSimulation, DetectsMeanDriftInLaterView) {
   for (const auto& one : outcome.violations) EXPECT_EQ(one.checker, "mean") << describe(outcome);
 }
 
-// The hello of a neighbour that has just died may name a mailbox that cannot be opened any more.  That must
-// not end the run.
+// A handshake from a neighbour that has just crashed may refer to a mailbox that no longer exists. This must
+// not fail the run.
 TEST(ElasticSimulation, IgnoresHandshakeFromDeadPeer) {
   for (std::uint64_t seed = 1; seed <= 4; ++seed) {
     SimulationSetup setup = jittery_setup(elastic("d-psgd", "random-regular", 8), seed);

@@ -65,7 +65,7 @@ TEST(FusedRun, RejectsElasticAndBackupWorkers) {
   }
 }
 
-// Mailboxes free their slots in order, and each round of a ring has many phases.
+// Ring all-reduce has many phases per bucket, which compete for mailbox slots that are freed in FIFO order.
 TEST(Layerwise, BucketsDoNotDeadlockOnCredits) {
   RunConfig run = small_run("all-reduce", "complete", 4, 5);
   run.trainer.task = {.kind = "quadratic", .dimension = 64, .tensors = 32};

@@ -38,7 +38,7 @@ double gap(const Models& a, const Models& b) {
   return largest;
 }
 
-// Each peer trains alone.
+// Returns the models that the peers reach without communication.
 Models alone(const RunConfig& run) {
   Models all;
   Stream stream;
@@ -60,7 +60,7 @@ Models alone(const RunConfig& run) {
   return all;
 }
 
-// On a complete graph the average of the neighbours is the average of all peers, whatever the architecture.
+// Every algorithm that computes the exact global average is equivalent to large-batch SGD.
 TEST(Identities, ExactAveragingMatchesLargeBatch) {
   const Models big = models(run_of("all-reduce", "complete"));
   EXPECT_GT(gap(big, alone(run_of("all-reduce"))), 0.1) << "the test would be vacuous";

@@ -227,7 +227,7 @@ TEST(Methods, GossipPGA) {
   for (PeerId p = 1; p < kPeers; ++p) EXPECT_EQ(models[p], models[0]);
 }
 
-// Li et al. 2019: I1 = 3 steps alone, then I2 = 2 with an exchange each.
+// Li et al. 2019: I1 = 3 local steps, then I2 = 2 steps with an exchange each.
 TEST(Methods, PdSgd) {
   RunConfig run = run_of("random-regular");
   run.synchronization.local_steps = 4;
@@ -339,7 +339,7 @@ TEST(Methods, Hop) {
   EXPECT_EQ(dropped, missed) << "each missing payload came later";
 }
 
-// Otherwise the peers that are served first would dominate the model.
+// Dropping payloads from equally fast peers would bias the model towards those that are served first.
 TEST(Methods, HopDropsNothingAtEqualSpeed) {
   RunConfig run = run_of("ring");
   run.synchronization.backup_workers = 1;
@@ -382,7 +382,7 @@ TEST(Methods, HopStragglerCatchesUp) {
     }
 }
 
-// Chen et al. 2016: the server averages the gradients that have come, so that all peers keep one model.
+// Chen et al. 2016: the server averages the gradients that arrive in time, and all models stay identical.
 TEST(Methods, ParameterServerBackupWorkers) {
   RunConfig run = run_of("star");
   run.algorithm = "parameter-server";

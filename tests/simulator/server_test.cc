@@ -61,8 +61,8 @@ class Staleness final : public testing_support::ForwardingMixer {
   std::uint64_t pushes_ = 0;
 };
 
-// A push is as stale as the number of pushes by others during its step.  If all workers are equally fast,
-// that is one per other worker.  A worker that needs ten times as long sees ten times as many.
+// The staleness of a push is the number of other pushes during its step: one per other worker at equal
+// speeds, and ten times as many for a worker that is ten times slower.
 TEST(Servers, StalenessGrowsWithStepTime) {
   sim::SimulationSetup setup{.run = small_run("parameter-server-async", "star", 8, 100)};
   setup.run.synchronization.mode = Synchronization::async;

@@ -138,8 +138,8 @@ TEST(Simulation, ModelsLatencyAndCompute) {
   EXPECT_NEAR(outcome.peers[0].compute_s, 0.1, 1e-9);
 }
 
-// A payload of 4064 bytes takes 4 ms at 1 MB/s.  Two payloads of one sender share its NIC, but not the
-// links.  Two senders to one receiver share the receiver's NIC.
+// A payload of 4064 bytes takes 4 ms at 1 MB/s. Two payloads of one sender share its NIC, but not the
+// links. Two senders to one receiver share the receiver's NIC.
 TEST(Simulation, ModelsBandwidth) {
   SimulationSetup setup{.run = small_run("d-psgd", "complete", 3, 20)};
   setup.run.trainer.task.dimension = 1000;
@@ -171,8 +171,8 @@ TEST(Simulation, ModelsSharedUplink) {
   EXPECT_GT(must_simulate(setup).seconds, 20 * 0.015) << "a round trip takes 30 ms and covers two rounds";
 }
 
-// Rounds with two neighbours alternate with rounds with one, so the peers drift apart by a piece of a
-// payload.  A NIC needs 128 ms per payload, which makes 192 ms per round.
+// Rounds alternate between two neighbours and one, so peers fall slightly out of step. Each payload occupies
+// the NIC for 128 ms, so a round should take 192 ms on average.
 TEST(Simulation, SendsOldestRoundFirst) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 8, 12), .check = false};
   setup.run.topology.schedule.push_back({.edges = {{0, 4}, {1, 5}, {2, 6}, {3, 7}}});
@@ -323,8 +323,8 @@ TEST(Simulation, SupportsTimeLimit) {
       << rejected.error().message;
 }
 
-// If graphs alternate, later rounds may close while an old one waits for a slow peer.  The bound counts from
-// the oldest open round.
+// On a time-varying graph, later rounds may close while an earlier one waits for a straggler. Staleness is
+// measured from the oldest open round.
 TEST(Simulation, StalenessIsBoundedOnASchedule) {
   SimulationSetup setup{.run = small_run("d-psgd", "base", 11, 40)};
   setup.run.synchronization = {.mode = Synchronization::stale, .stale = 2};
@@ -333,7 +333,7 @@ TEST(Simulation, StalenessIsBoundedOnASchedule) {
   EXPECT_TRUE(outcome.good()) << describe(outcome);
 }
 
-// A slow peer makes every correction as late as the bound allows.  Without damping, the models of a ring
+// A slow peer makes every correction as late as the bound allows. Without damping, the models of a ring
 // would oscillate without bound.
 TEST(Simulation, ConvergesAtMaximumStaleness) {
   for (const char* algorithm : {"d-psgd", "sgp"})
@@ -354,7 +354,7 @@ TEST(Simulation, ConvergesAtMaximumStaleness) {
       }
 }
 
-// If gradient tracking did not wait for its exchange, it would use whichever tracker has arrived by then.
+// With delayed overlap, the corrected gradient would depend on when the exchange happens to complete.
 TEST(Simulation, RejectsDelayedGradientCorrection) {
   for (const char* algorithm : {"gradient-tracking", "qg-dsgdm"}) {
     SimulationSetup setup{.run = small_run(algorithm, "ring", 4)};

@@ -9,7 +9,7 @@
 
 namespace gossamer::testing_support {
 
-// Forwards all calls; subclasses make the mistakes.
+// Forwards all calls. Subclasses override methods to inject bugs.
 class ForwardingMixer : public Mixer {
  public:
   explicit ForwardingMixer(std::unique_ptr<Mixer> inner) : inner_(std::move(inner)) {}

@@ -1,16 +1,16 @@
-// Random runs over random networks with random faults, each from one seed.
+// Swarm testing: simulates random configurations, networks and faults, each reproducible from one seed.
 //
-// The seed decides algorithm, codec, graph, peers, synchronization, overlap, local steps, order of mixing,
-// times, bandwidths and clocks. It also decides which kinds of faults happen, and how often. Each kind is
-// often off, because a run then gets further with the others. A new algorithm takes part without a change
-// here.
+// The seed selects the algorithm, codec, graph, peer count, synchronization, overlap, local steps, mixing
+// order, delays, bandwidths and clocks, as well as the types and rates of faults. Each fault type is often
+// disabled, so that it does not mask bugs that the others would expose. Newly registered algorithms are
+// included automatically.
 //
-// Each run must end, no checker may report a violation, and all numbers must be finite. A sync run must give
-// bitwise the same models as over a network without faults.
+// Every run must terminate with finite results and no checker violations. Synchronous runs must be bitwise
+// identical to a fault-free run.
 //
-// If the algorithm allows elastic runs, peers crash and rejoin in half of them. Less than half of the peers
-// are gone at a time. A smaller view may still lose its majority while peers agree on it; the run may then
-// end with that error.
+// For algorithms that support elastic membership, half of the runs include crashes and rejoins. Fewer than
+// half of the peers are down at any time. A reduced view can still lose its quorum during a view change, so
+// that error is accepted.
 //
 //     swarm                      100 seeds, as the test suite does
 //     swarm --seeds 5000         5000 seeds
@@ -64,7 +64,7 @@ class Draw {
   auto& of(const List& list) {
     return list[random_.below(std::size(list))];
   }
-  // Log-uniform.
+  // Samples a duration log-uniformly.
   Duration time(double min_us, double max_us) {
     return from_seconds(min_us * std::pow(max_us / min_us, random_.uniform()) * 1e-6);
   }
@@ -224,7 +224,7 @@ void draw_churn(Draw& draw, double length, sim::SimulationSetup* setup) {
     if (draw.chance(0.5)) pause.restart_after = draw.time(us / 1000, us / 2);
 }
 
-// Returns nothing if this seed draws no valid run.
+// Returns nullopt if the seed yields no valid configuration.
 std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
   Draw draw(seed);
   for (int attempt = 0; attempt < 100; ++attempt) {

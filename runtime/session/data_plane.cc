@@ -71,7 +71,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
   // With no latency to hide, a deeper pipeline only evicts chunks from the CPU cache before they are mixed.
   if (!background && stream().kind() == MemoryKind::host && is_memory_bound(exchange, roster) &&
       limits.active_chunks <= limits.window)
-    limits.active_chunks = 1;
+    limits.active_chunks = 2;
   transport_ = std::make_unique<Transport>(
       TransportSetup{.self = roster.self,
                      .peers = peers,

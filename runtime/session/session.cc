@@ -122,7 +122,7 @@ class PeerSession final : public Session {
       GOSSAMER_TRY(exchange_.mix_model(lr));
       if (tuner_) GOSSAMER_TRY(tuner_->round_completed());
     }
-    return relocated(model);
+    return model;
   }
 
   Result<> gradient(std::size_t bucket, Vector gradient, double lr) override {
@@ -192,7 +192,7 @@ class PeerSession final : public Session {
     if (!exchanges_gradients()) exchange_.apply(data_.model());
     if (logs_transport_) log_transport();
     position_.stage = SessionStage::finished;
-    return relocated(model);
+    return model;
   }
 
   Result<> average(Vector own, Vector mean) override {
@@ -240,7 +240,7 @@ class PeerSession final : public Session {
     if (!is_free_running(options_.exchange)) return model;
     const CallChecker::Scope call(calls_, "flush()");
     GOSSAMER_TRY(state_.flush(lr));
-    return relocated(model);
+    return model;
   }
 
   Result<Vector> save(Vector model, double lr, Writer& to) override {
@@ -253,7 +253,7 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(
         state_.save(rank(), {position_.step, schedule_.local_steps, schedule_.local_sgd_start_step}, to));
     saved_step_ = position_.step;
-    return relocated(model);
+    return model;
   }
 
   Result<> load(Reader& from) override {
@@ -385,11 +385,6 @@ class PeerSession final : public Session {
     if (position_.stage != SessionStage::joined) GOSSAMER_TRY(require(SessionStage::training, call));
     return state_.is_initial() && !joining() ? Result<>()
                                              : require_fixed(fmt::format("{} during training", call));
-  }
-
-  Vector relocated(Vector model) const {
-    model.data = data_.model().data();
-    return model;
   }
 
   Result<> start(Vector model, ModelState* state) {

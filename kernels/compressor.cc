@@ -45,7 +45,6 @@ std::size_t keep_count(double ratio, std::size_t count) {
 std::size_t next_split_point(const CompressionOptions& options, const Layout& layout, std::size_t from) {
   switch (options.codec) {
     case CodecId::none:
-    case CodecId::fp16:
     case CodecId::bf16: return std::min(from, layout.size());
     case CodecId::top_k:
     case CodecId::random_k:

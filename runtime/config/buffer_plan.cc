@@ -95,8 +95,9 @@ std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
   for (std::size_t slice = 1, begin = 0; slice <= slices; ++slice) {
     const std::size_t slice_end = size * slice / slices;
     while (begin < slice_end) {
-      const std::size_t end =
-          next_split_point(options_.compression, bucket, std::min(begin + target, slice_end));
+      std::size_t end = std::min(begin + target, slice_end);
+      // The ring encodes each slice separately, so it does not follow the codec's blocks.
+      if (!only_ring_) end = next_split_point(options_.compression, bucket, end);
       if (end > slice_end) return {{0, bucket}};
       chunks.push_back({begin, bucket.slice(begin, end - begin)});
       begin = end;

@@ -51,7 +51,8 @@ class DcdPsgd final : public Mixer {
     return models_.add(stream, info, arrivals);
   }
 
-  std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
+  std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
+    if (info.edges->out.empty()) return std::nullopt;  // a single peer keeps its local update
     add_difference(stream, 0, 1, models_.own(), snapshot_, add);
     return Affine{};
   }

@@ -63,7 +63,8 @@ class EcdPsgd final : public Mixer {
     return Plan{};
   }
 
-  std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
+  std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
+    if (info.edges->out.empty()) return std::nullopt;  // a single peer keeps its local update
     return additive_correction(stream, move_.span(), add);
   }
 

@@ -271,7 +271,12 @@ Result<> prepare_to_resume(const DirectoryLock& lock, bool force) {
   const std::string& directory = lock.directory();
   if (!list_checkpoints(checkpoint_root(directory)).empty()) return {};
   std::error_code ignored;
-  if (!force && fs::exists(fs::path(directory) / kSummaryFile, ignored))
+  const bool has_results =
+      std::ranges::any_of(fs::directory_iterator(directory, ignored), [](const auto& entry) {
+        const std::string name = entry.path().filename();
+        return name == kSummaryFile || (name.starts_with("model") && is_run_output(name));
+      });
+  if (!force && has_results)
     return fail(Errc::invalid_argument,
                 fmt::format("{} contains results but no checkpoint to resume from; choose another directory "
                             "with --out, or overwrite it with --force",

@@ -97,7 +97,7 @@ std::vector<PeerId> read_peers(const YamlValue& value) {
           fmt::format("{} is not a valid list of ranks; expected a value such as 0-7 or [0, 1, 5]", text));
       return {};
     }
-    for (PeerId peer = first; peer <= last; ++peer) peers.push_back(peer);
+    for (PeerId offset = 0; offset <= last - first; ++offset) peers.push_back(first + offset);
     if (more) at = std::find_if(at + 1, end, [](char c) { return c != ' '; });
   }
   return peers;

@@ -255,7 +255,19 @@ Result<TopologySpec> load_topology(const std::string& path) {
   std::string extension = std::filesystem::path(path).extension().string();
   std::transform(extension.begin(), extension.end(), extension.begin(),
                  [](unsigned char c) { return std::tolower(c); });
-  if (extension == ".yaml" || extension == ".yml") return load_yaml(path);
+  if (extension == ".yaml" || extension == ".yml") {
+    // A YAML file can refer to another one with `file`, which recurses into this function.
+    constexpr int kMaxDepth = 8;
+    thread_local int depth = 0;
+    if (depth == kMaxDepth)
+      return fail(Errc::invalid_argument,
+                  fmt::format("{}: `file` references are nested more than {} deep; check for a cycle", path,
+                              kMaxDepth));
+    ++depth;
+    Result<TopologySpec> spec = load_yaml(path);
+    --depth;
+    return spec;
+  }
   using Import = Result<TopologySpec> (*)(std::string_view, const std::string&);
   const Import import = extension == ".json"      ? import_node_link
                         : extension == ".edges"   ? import_edge_list

@@ -164,7 +164,8 @@ inline OptionValue checkpoint_interval(CheckpointOptions& options) {
             const std::uint64_t steps = std::strtoull(text.c_str(), &rest, 10);
             while (*rest == ' ') ++rest;
             if (rest == std::string_view("steps") || rest == std::string_view("step")) {
-              if (steps == 0) value.fail("must be at least 1 step; use `never` to disable checkpoints");
+              if (steps == 0 || text.find('-') != std::string::npos)
+                value.fail("must be at least 1 step; use `never` to disable checkpoints");
               options.every_steps = steps;
             } else {
               options.every = value.duration({.min = 0, .max = 31'536'000, .exclusive_min = true});

@@ -22,6 +22,7 @@ subdir('vm')
 # Each entry is one pytest process. Paths are relative to this directory.
 pytest_suites = {
   'scripts': {'args': ['scripts']},
+  'cli-edge-cases': {'args': ['cli']},
   'dashboard-e2e': {'args': ['runtime/dashboard']},
   'torchrun-environment': {'args': ['e2e'], 'suite': ['e2e', 'full']},
 }

@@ -22,7 +22,7 @@ double cub_sort_seconds(std::size_t elements) {
   void* scratch = nullptr;
   std::size_t size = 0;
   cudaEvent_t begin = nullptr, end = nullptr;
-  std::vector<float> matmul;  // sort times in milliseconds
+  std::vector<float> times;  // sort times in milliseconds
   bool good =
       cudaMalloc(&in, 4 * elements) == cudaSuccess && cudaMalloc(&out, 4 * elements) == cudaSuccess &&
       cub::DeviceRadixSort::SortKeysDescending(nullptr, size, in, out, elements, 0, 31) == cudaSuccess &&
@@ -36,12 +36,12 @@ double cub_sort_seconds(std::size_t elements) {
     float milliseconds = 0;
     good = good && cudaEventSynchronize(end) == cudaSuccess &&
            cudaEventElapsedTime(&milliseconds, begin, end) == cudaSuccess;
-    if (r > 0) matmul.push_back(milliseconds);
+    if (r > 0) times.push_back(milliseconds);
   }
   for (void* memory : {static_cast<void*>(in), static_cast<void*>(out), scratch}) cudaFree(memory);
   if (!good) return -1;
-  std::sort(matmul.begin(), matmul.end());
-  return 1e-3 * static_cast<double>(matmul[2]);
+  std::sort(times.begin(), matmul.end());
+  return 1e-3 * static_cast<double>(times[2]);
 }
 
 }  // namespace gossamer

@@ -393,12 +393,12 @@ TEST(Methods, ParameterServerBackupWorkers) {
     setup.run.synchronization.backup_workers = backup;
     return must_simulate(setup);
   };
-  const auto all = waiting(0), largest = waiting(2);
-  EXPECT_TRUE(largest.good()) << describe(largest);
-  for (PeerId p = 1; p < kPeers; ++p) EXPECT_EQ(largest.models[p], largest.models[0]);
-  EXPECT_GT(largest.peers[0].dropped, kSteps / 2);
-  EXPECT_LT(largest.seconds, 0.8 * all.seconds);
-  EXPECT_LT(largest.loss, 1.1 * all.loss);
+  const auto all = waiting(0), backup = waiting(2);
+  EXPECT_TRUE(backup.good()) << describe(backup);
+  for (PeerId p = 1; p < kPeers; ++p) EXPECT_EQ(backup.models[p], backup.models[0]);
+  EXPECT_GT(backup.peers[0].dropped, kSteps / 2);
+  EXPECT_LT(backup.seconds, 0.8 * all.seconds);
+  EXPECT_LT(backup.loss, 1.1 * all.loss);
 }
 
 // Lin et al., ICLR 2018: momentum correction, factor masking, local clipping and sparsity warm-up.

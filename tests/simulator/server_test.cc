@@ -46,17 +46,17 @@ TEST(Servers, AsyncServerToleratesStraggler) {
 class Staleness final : public testing_support::ForwardingMixer {
  public:
   Staleness(std::unique_ptr<Mixer> inner, std::map<PeerId, std::vector<std::uint64_t>>* seen)
-      : ForwardingMixer(std::move(inner)), decoded_(*seen) {}
+      : ForwardingMixer(std::move(inner)), staleness_(*seen) {}
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     const PeerId from = arrivals.front().from;
     if (const auto last = answered_.find(from); last != answered_.end())
-      decoded_[from].push_back(pushes_ - last->second);
+      staleness_[from].push_back(pushes_ - last->second);
     answered_[from] = ++pushes_;
     return inner_->arrived(stream, info, arrivals);
   }
 
  private:
-  std::map<PeerId, std::vector<std::uint64_t>>& decoded_;
+  std::map<PeerId, std::vector<std::uint64_t>>& staleness_;
   std::map<PeerId, std::uint64_t> answered_;
   std::uint64_t pushes_ = 0;
 };

@@ -122,7 +122,7 @@ TEST(Barrier, RejectsMalformedMessages) {
   barrier.set_members(0, {1, 1});
   EXPECT_FALSE(barrier.receive(1, Barrier::kReached, "short"));
   EXPECT_FALSE(barrier.receive(1, Barrier::kReleased, std::string(9, '\xff')));
-  EXPECT_FALSE(barrier.receive(7, Barrier::kReached, std::string(24, '\0')));
+  EXPECT_FALSE(barrier.receive(7, Barrier::kReached, std::string(32, '\0')));
 }
 
 }  // namespace

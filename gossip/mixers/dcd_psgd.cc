@@ -52,7 +52,10 @@ class DcdPsgd final : public Mixer {
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
-    if (info.edges->out.empty()) return std::nullopt;  // a single peer keeps its local update
+    if (info.edges->out.empty()) {  // a single peer keeps its local update
+      clear(stream, add);
+      return Affine{};
+    }
     add_difference(stream, 0, 1, models_.own(), snapshot_, add);
     return Affine{};
   }

@@ -64,7 +64,10 @@ class EcdPsgd final : public Mixer {
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
-    if (info.edges->out.empty()) return std::nullopt;  // a single peer keeps its local update
+    if (info.edges->out.empty()) {  // a single peer keeps its local update
+      clear(stream, add);
+      return Affine{};
+    }
     return additive_correction(stream, move_.span(), add);
   }
 

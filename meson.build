@@ -59,7 +59,14 @@ hwy_dep = dependency('libhwy', version: '>=1.0')
 cli11_dep = dependency('CLI11', version: '>=2.1')
 protobuf_dep = dependency('protobuf', version: '>=3.21')
 protoc = find_program('protoc')
-boost_dep = dependency('boost', version: '>=1.74')
+boost_dep = dependency('boost', version: '>=1.74', required: false)
+if not boost_dep.found()
+  # Recent Meson versions miss a Boost that has no compiled libraries. Only its headers are needed.
+  if not cpp.compiles('#include <boost/version.hpp>\nstatic_assert(BOOST_VERSION >= 107400);', name: 'Boost headers')
+    error('Boost 1.74 or later not found: run `tools/setup run`, or see docs/installation.md')
+  endif
+  boost_dep = declare_dependency(compile_args: '-DBOOST_ALL_NO_LIB')
+endif
 openssl_dep = dependency('openssl', version: '>=3.0')
 
 # Headers only: transports/ucx/ucx_library.cc loads the library at run time.

@@ -119,8 +119,10 @@ class Reporter final : public SessionObserver {
   void save(Writer& to) const;
   Result<> load(Reader& from);
 
- private:
+  // Logs an event and records it as an incident.
   void event(const Event& event) override;
+
+ private:
   bool interrupted() override { return setup_.interrupted && setup_.interrupted(); }
 
   Result<> become_aggregator(bool takes_over, std::optional<std::uint64_t> resumed = {});

@@ -84,7 +84,7 @@ class ModelState {
   virtual Result<> load(Reader&) { return {}; }
 };
 
-// A membership change or a stall.
+// A membership change, a stall or a fault.
 struct Event {
   enum class Kind : std::uint8_t {
     died,        // a peer failed
@@ -95,6 +95,11 @@ struct Event {
     aggregator,  // the metrics aggregator changed
     joined,      // this peer joined a run in progress
     stalled,     // this peer has been blocked for timeouts.stall
+    // Only the peer that detects one of the following receives the event.
+    hung,         // a training thread stopped making progress
+    quorum_lost,  // too few members are reachable to continue
+    reconnected,  // a broken data link was re-established
+    bad_update,   // a non-finite or implausibly large update was rejected
   };
   Kind kind;
   PeerId peer = 0;

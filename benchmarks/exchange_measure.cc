@@ -68,10 +68,7 @@ Result<> exchange_models(const Exchange& exchange, PeerId self, const std::strin
   std::span<float> model = memory.span();
   for (std::size_t i = 0; i < model.size(); ++i) model[i] = initial_value(self, i);
   const auto rounds = [&](std::size_t count) -> Result<> {
-    for (std::size_t round = 0; round < count; ++round) {
-      GOSSAMER_TRY_ASSIGN(const Vector mixed, session->exchange(model, 0));
-      model = mixed.host();
-    }
+    for (std::size_t round = 0; round < count; ++round) GOSSAMER_TRY(session->exchange(model, 0));
     return {};
   };
   GOSSAMER_TRY(rounds(kExchangeWarmUp));

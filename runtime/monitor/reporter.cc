@@ -166,13 +166,13 @@ void Reporter::send_row() {
     (void)session_->send(*known_aggregator_, messages::kRecord, std::move(packed)).has_value();
 }
 
-Result<Vector> Reporter::finish(Vector model, double learning_rate) {
+Result<> Reporter::finish(Vector model, double learning_rate) {
   wall_s_ = elapsed();
   waited_ = stats().waited;
   status_reports_->send_next_now();
-  GOSSAMER_TRY_ASSIGN(const Vector finished, session_->finish(model, learning_rate));
+  GOSSAMER_TRY(session_->finish(model, learning_rate));
   final_stats_ = stats();
-  return finished;
+  return {};
 }
 
 SessionStats Reporter::stats() const {

@@ -103,7 +103,7 @@ class Reporter final : public SessionObserver {
   Result<> waiting() override;
 
   // Stops the clock and calls Session::finish().
-  Result<Vector> finish(Vector model, double learning_rate);
+  Result<> finish(Vector model, double learning_rate);
 
   // Writes the models and sends this peer's summary. Blocks until the aggregator has written the results.
   Result<> write_results(const FinalResults& results);

@@ -101,10 +101,10 @@ class NodeSession final : public Session {
     GOSSAMER_TRY(inter_node_->gradient(slice(gradient), lr));
     return gather(gradient);
   }
-  Result<Vector> exchange(Vector model, double lr) override {
+  Result<> exchange(Vector model, double lr) override {
     GOSSAMER_TRY(inter_node_->exchange(slice(model), lr));
     if (exchanged()) GOSSAMER_TRY(gather(model));
-    return model;
+    return {};
   }
   bool exchanged() const override { return inter_node_->exchanged(); }
   bool next_step_exchanges() const override { return inter_node_->next_step_exchanges(); }
@@ -119,10 +119,9 @@ class NodeSession final : public Session {
   Result<> publish(std::size_t, Vector, double) override { return buckets_unsupported(); }
   Result<> wait_bucket(std::size_t, Vector) override { return buckets_unsupported(); }
 
-  Result<Vector> finish(Vector model, double lr) override {
+  Result<> finish(Vector model, double lr) override {
     GOSSAMER_TRY(inter_node_->finish(slice(model), lr));
-    GOSSAMER_TRY(gather(model));
-    return model;
+    return gather(model);
   }
   Result<> average(Vector own, Vector mean) override {
     if (copier_) {
@@ -145,20 +144,18 @@ class NodeSession final : public Session {
     return inter_node_->all_gather(bytes);
   }
 
-  Result<Vector> flush(Vector model, double lr) override {
+  Result<> flush(Vector model, double lr) override {
     GOSSAMER_TRY(inter_node_->flush(slice(model), lr));
-    GOSSAMER_TRY(gather(model));
-    return model;
+    return gather(model);
   }
 
   Result<> reanchor(Vector model, std::optional<std::uint64_t> step) override {
     return inter_node_->reanchor(slice(model), step);
   }
 
-  Result<Vector> save(Vector model, double lr, Writer& to) override {
+  Result<> save(Vector model, double lr, Writer& to) override {
     GOSSAMER_TRY(inter_node_->save(slice(model), lr, to));
-    GOSSAMER_TRY(gather(model));
-    return model;
+    return gather(model);
   }
   Result<> load(Reader& from) override { return inter_node_->load(from); }
 

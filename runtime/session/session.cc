@@ -100,7 +100,7 @@ class PeerSession final : public Session {
     return exchanges_gradients() ? exchange_.reduce_gradient(gradient.span(), lr) : Result<>();
   }
 
-  Result<Vector> exchange(Vector model, double lr) override {
+  Result<> exchange(Vector model, double lr) override {
     GOSSAMER_TRY(require(SessionStage::training, "exchange()"));
     GOSSAMER_TRY(check_vector(model, layout_.size()));
     const StreamGuard stream(data_, model);
@@ -111,7 +111,7 @@ class PeerSession final : public Session {
     if (logs_transport_) log_transport();
     data_.set_model(model.span());
     exchanged_ = false;
-    if (exchanges_gradients()) return model;
+    if (exchanges_gradients()) return {};
     GOSSAMER_TRY(layerwise_.require_none_pending());
     GOSSAMER_TRY(peers_.poll());
     state_.mark_modified();
@@ -122,7 +122,7 @@ class PeerSession final : public Session {
       GOSSAMER_TRY(exchange_.mix_model(lr));
       if (tuner_) GOSSAMER_TRY(tuner_->round_completed());
     }
-    return model;
+    return {};
   }
 
   Result<> gradient(std::size_t bucket, Vector gradient, double lr) override {
@@ -176,7 +176,7 @@ class PeerSession final : public Session {
     return peers_.poll(true);
   }
 
-  Result<Vector> finish(Vector model, double lr) override {
+  Result<> finish(Vector model, double lr) override {
     GOSSAMER_TRY(check_step_call("finish()", model));
     const StreamGuard stream(data_, model);
     data_.set_model(model.span());
@@ -192,7 +192,7 @@ class PeerSession final : public Session {
     if (!exchanges_gradients()) exchange_.apply(data_.model());
     if (logs_transport_) log_transport();
     position_.stage = SessionStage::finished;
-    return model;
+    return {};
   }
 
   Result<> average(Vector own, Vector mean) override {
@@ -232,18 +232,18 @@ class PeerSession final : public Session {
     return collectives_.all_gather(bytes);
   }
 
-  Result<Vector> flush(Vector model, double lr) override {
+  Result<> flush(Vector model, double lr) override {
     GOSSAMER_TRY(check_step_call("flush()", model));
     GOSSAMER_TRY(require_fixed("flush()"));
     const StreamGuard stream(data_, model);
     data_.set_model(model.span());
-    if (!is_free_running(options_.exchange)) return model;
+    if (!is_free_running(options_.exchange)) return {};
     const CallChecker::Scope call(calls_, "flush()");
     GOSSAMER_TRY(state_.flush(lr));
-    return model;
+    return {};
   }
 
-  Result<Vector> save(Vector model, double lr, Writer& to) override {
+  Result<> save(Vector model, double lr, Writer& to) override {
     GOSSAMER_TRY(check_step_call("save()", model));
     GOSSAMER_TRY(require_fixed("saving the algorithm state"));
     const StreamGuard stream(data_, model);
@@ -253,7 +253,7 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(
         state_.save(rank(), {position_.step, schedule_.local_steps, schedule_.local_sgd_start_step}, to));
     saved_step_ = position_.step;
-    return model;
+    return {};
   }
 
   Result<> load(Reader& from) override {

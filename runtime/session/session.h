@@ -188,9 +188,9 @@ class Session {
 
   // Averages or corrects the gradient in place, before the optimizer step. Required if needs_gradients().
   virtual Result<> gradient(Vector gradient, double lr) = 0;
-  // Mixes the model in place after the optimizer step, and returns it. If the exchange fails, some chunks of
+  // Mixes the model in place after the optimizer step. If the exchange fails, some chunks of
   // the model may already be mixed.
-  virtual Result<Vector> exchange(Vector model, double lr) = 0;
+  virtual Result<> exchange(Vector model, double lr) = 0;
 
   // Whether the last exchange() communicated, as opposed to ending a local step.
   virtual bool exchanged() const = 0;
@@ -220,7 +220,7 @@ class Session {
   virtual Result<> wait_bucket(std::size_t bucket, Vector range) = 0;
 
   // Call after the last step. Completes pending rounds and keeps exchanging until all peers have finished.
-  virtual Result<Vector> finish(Vector model, double lr) = 0;
+  virtual Result<> finish(Vector model, double lr) = 0;
 
   // Collective. Computes the mean of equally sized vectors, bitwise identical on all members. `mean` may
   // alias `own`. Call it between steps; elastic runs support it only after finish() and without aliasing.
@@ -238,7 +238,7 @@ class Session {
 
   // Collective. In the stale and async modes, completes and applies all exchanges in flight, so that the
   // models form a consistent snapshot. Does nothing in sync mode. Requires fixed membership.
-  virtual Result<Vector> flush(Vector model, double lr) = 0;
+  virtual Result<> flush(Vector model, double lr) = 0;
   // Collective. Call it after replacing the weights. Discards pending corrections and restarts the algorithm
   // state (replicas, trackers, outer optimizer) from the new models, which may differ and are not modified.
   // `step` replaces the step count. Elastic runs support it only before the first step, with equal models.
@@ -247,7 +247,7 @@ class Session {
   // Collective. Calls flush() and serializes the algorithm state (round, replicas, residuals, trackers) with
   // a configuration fingerprint. The caller saves the model and the optimizer. In sync mode, a resumed run is
   // bitwise identical to an uninterrupted one. Requires fixed membership.
-  virtual Result<Vector> save(Vector model, double lr, Writer& to) = 0;
+  virtual Result<> save(Vector model, double lr, Writer& to) = 0;
   // Collective, between start() and the first step. Restores this peer's state from save(). State from a
   // different rank or configuration is rejected with invalid_argument and has no effect; use reanchor().
   virtual Result<> load(Reader& from) = 0;

@@ -148,8 +148,8 @@ bool Worker::next_step_reads_model() const {
 
 Result<> Worker::exchange(double lr) {
   last_lr_ = lr;
-  GOSSAMER_TRY_ASSIGN(const Vector mixed, session_->exchange(model(), lr));
-  if (session_->exchanged()) state_->model_updated(mixed);
+  GOSSAMER_TRY(session_->exchange(model(), lr));
+  if (session_->exchanged()) state_->model_updated(model());
   return {};
 }
 
@@ -202,8 +202,8 @@ Result<> Worker::load(Reader& from) {
 
 Result<> Worker::flush(double lr) {
   if (config_.synchronization.mode == Synchronization::sync) return {};
-  GOSSAMER_TRY_ASSIGN(const Vector flushed, session_->flush(model(), lr));
-  state_->model_updated(flushed);
+  GOSSAMER_TRY(session_->flush(model(), lr));
+  state_->model_updated(model());
   return {};
 }
 
@@ -211,8 +211,8 @@ Result<> Worker::reanchor() { return session_->reanchor(model()); }
 
 Result<> Worker::save_algorithm_state(Writer& to) {
   to.put(steps_);
-  GOSSAMER_TRY_ASSIGN(const Vector flushed, session_->save(model(), last_lr_.value_or(0), to));
-  if (config_.synchronization.mode != Synchronization::sync) state_->model_updated(flushed);
+  GOSSAMER_TRY(session_->save(model(), last_lr_.value_or(0), to));
+  if (config_.synchronization.mode != Synchronization::sync) state_->model_updated(model());
   return {};
 }
 
@@ -322,9 +322,9 @@ Result<> Worker::save_checkpoint(const std::string& directory, std::uint32_t kee
 
 Result<> Worker::finish(double lr, const std::function<void()>& evaluate) {
   checkpoints_->finish();
-  GOSSAMER_TRY_ASSIGN(const Vector final_model, reporter_->finish(model(), lr));
+  GOSSAMER_TRY(reporter_->finish(model(), lr));
   finished_ = true;
-  if (!session_->exchanges_gradients()) state_->model_updated(final_model);
+  if (!session_->exchanges_gradients()) state_->model_updated(model());
   if (evaluate) evaluate();
   // A deferred record uses the last step's learning rate, because a scheduler may already have changed `lr`.
   GOSSAMER_TRY(record(options_.reporter.defer_records ? last_lr_.value_or(lr) : lr));

@@ -67,12 +67,11 @@ Models train(const Run& run, bool on_device) {
           axpy(*stream, -0.1f, gradient.span(), at);
           // Cover both completed and pending device work.
           if (step % 2 == 0) GOSSAMER_TRY(stream->finish());
-          GOSSAMER_TRY_ASSIGN(const Vector moved, session.exchange(vector(at), 0.1));
-          at = moved.span();
+          GOSSAMER_TRY(session.exchange(vector(at), 0.1));
         }
-        GOSSAMER_TRY_ASSIGN(const Vector last, session.finish(vector(at), 0.1));
-        GOSSAMER_TRY(session.average(vector(last.span()), vector(mean.span())));
-        for (const std::span<float> result : {last.span(), mean.span()}) {
+        GOSSAMER_TRY(session.finish(vector(at), 0.1));
+        GOSSAMER_TRY(session.average(vector(at), vector(mean.span())));
+        for (const std::span<float> result : {at, mean.span()}) {
           const OnHost<float> copy(stream.get(), result);
           models[session.rank()].insert(models[session.rank()].end(), copy.span().begin(), copy.span().end());
         }

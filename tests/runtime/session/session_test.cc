@@ -47,12 +47,10 @@ std::vector<std::vector<float>> train(const ExchangeOptions& exchange, std::size
       GOSSAMER_TRY(session.gradient(std::span(gradient), lr));
       optimizer->begin(lr);
       optimizer->apply(stream, 0, gradient, model);
-      GOSSAMER_TRY_ASSIGN(const Vector mixed, session.exchange(model, lr));
-      EXPECT_TRUE(mixed.data == model.data());
-      model = mixed.host();
+      GOSSAMER_TRY(session.exchange(model, lr));
     }
-    GOSSAMER_TRY_ASSIGN(const Vector last, session.finish(model, lr));
-    models[session.rank()].assign(last.data, last.data + last.size);
+    GOSSAMER_TRY(session.finish(model, lr));
+    models[session.rank()] = memory;
     return session.leave();
   };
   must_run(exchange, dimension, body);

@@ -95,7 +95,7 @@ GOSSAMER_HD inline std::uint32_t to_bf16(float x) {
   return (bits + 0x7fffu + ((bits >> 16) & 1u)) >> 16;
 }
 
-// Rounds to nearest even. REQUIRES: |v| < 2^15.
+// Rounds to nearest even. REQUIRES: |v| < 65520.
 GOSSAMER_HD inline std::uint32_t to_half(float v) {
   const std::uint32_t magnitude = magnitude_bits(v);
   // Below 2^-14, fp16 values are multiples of 2^-24. That is the float32 spacing in [0.5, 1), so adding 0.5

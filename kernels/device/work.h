@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <variant>
 
+#include "kernels/device/convert_kernels.h"
 #include "kernels/device/decode_kernels.h"
 #include "kernels/device/low_rank_kernels.h"
 #include "kernels/device/positions_kernels.h"
@@ -27,6 +28,8 @@ using Work = std::variant<
     ReadBlockHeaders, CountPositions, CheckPositions, ReadPositions, CheckValues,
     // Low rank.
     InitFactors, MatMul, TransposedMatMul, FoldBlocks, Gram, Whiten, Rotate, CopyBody, Expand,
+    // 16-bit models.
+    Each<Load16Bit>, Each<Store16Bit>, MaxMagnitude,
     // Training.
     Each<SgdStep>, Each<AdamwStep>, Each<AddBias>, Each<ReluBackward>, GatherRows, ComputeLoss>;
 

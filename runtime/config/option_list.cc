@@ -64,6 +64,10 @@ void add_run(RunConfig& run, Options& options) {
               "send queued buckets of the first layers first, and [start the next forward "
               "pass](algorithms.md#priority-scheduling) as soon as they are exchanged",
               {"overlap", "layerwise"});
+  options.add("max_weight_growth", count(run.max_weight_growth, {.min = 0, .max = 1'000'000'000}),
+              "an update is [rejected](containment.md) if it makes a weight this many times larger than both "
+              "1 and the "
+              "largest earlier weight of its tensor; 0 rejects only NaN and infinity");
   const auto add_seed = [&](std::string key, std::uint64_t& field, std::string_view help) {
     options.add(std::move(key), seed(field, seeds.exchange), help, {}, "`seed`");
   };

@@ -128,6 +128,8 @@ struct ExchangeOptions {
   std::string control_interface;  // like transport.interface; empty uses the route to the rendezvous
   TimeoutOptions timeouts;
   MembershipOptions membership;
+  std::uint32_t max_weight_growth =
+      100;  // see runtime/session/update_guard.h; 0 rejects only non-finite weights
   Seeds seeds;
 };
 

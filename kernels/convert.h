@@ -1,0 +1,28 @@
+// Reads and writes a VectorView as fp32 values.
+//
+// All arguments are in the stream's memory. No function synchronizes a device, and the results are bitwise
+// identical on the host and on a device.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <span>
+
+#include "base/memory.h"
+#include "base/vector_view.h"
+
+namespace gossamer {
+
+// to = from, which is exact.
+void read_view(Stream& stream, VectorView from, std::span<float> to);
+
+// to = from. Without `counter`, 16-bit elements are rounded to nearest even. With it, element i is rounded
+// stochastically with random bits derived from `counter` + i, so that changes smaller than the spacing of the
+// format are preserved in expectation (Gupta et al., ICML 2015). Representable values never change.
+void write_view(Stream& stream, std::span<const float> from, VectorView to,
+                std::optional<std::uint64_t> counter = {});
+
+// Raises *max_bits to the fp32 bit pattern of the largest magnitude in `x`. NaN is larger than infinity.
+void update_max_magnitude(Stream& stream, VectorView x, std::uint32_t* max_bits);
+
+}  // namespace gossamer

@@ -35,13 +35,16 @@ auto catch_out_of_memory(const Call& call) -> decltype(call()) {
   }
 }
 
+// Where a Buffer of a device stream is stored. Kernels access pinned host memory over PCIe.
+enum class Placement : std::uint8_t { device, pinned_host };
+
 // A move-only buffer of `count` zero-initialized elements. The stream must outlive the buffer; a null stream
 // selects host memory. Throws std::bad_alloc (DeviceOutOfMemory on a device) if allocation fails.
 template <class T>
 class Buffer {
  public:
   Buffer() = default;
-  Buffer(Stream* stream, std::size_t count) {
+  Buffer(Stream* stream, std::size_t count, Placement placement = Placement::device) {
     if (count == 0) return;
     if (stream == nullptr || stream->kind() == MemoryKind::host) {
       host_ = AlignedBuffer<T>(count);
@@ -49,7 +52,9 @@ class Buffer {
       return;
     }
     auto& device = static_cast<DeviceStream&>(*stream);
-    const auto memory = device.allocate(count * sizeof(T));
+    const bool pinned = placement == Placement::pinned_host;
+    const auto memory =
+        pinned ? device.allocate_pinned(count * sizeof(T)) : device.allocate(count * sizeof(T));
     if (!memory) throw DeviceOutOfMemory(memory.error().message);
     device_ = &device;
     span_ = {reinterpret_cast<T*>(*memory), count};

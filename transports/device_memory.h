@@ -28,6 +28,16 @@ class DeviceMemory {
   virtual Result<std::byte*> allocate(std::size_t size) = 0;
   virtual void release(std::byte* memory) = 0;
 
+  // Returns an uninitialized host buffer for staging. On a GPU it is pinned and comes from a pool, to which
+  // it returns with its last reference. Throws std::bad_alloc.
+  virtual std::shared_ptr<std::byte[]> staging_buffer(std::size_t size) {
+    return std::shared_ptr<std::byte[]>(new std::byte[size]);
+  }
+
+  // Make this device current on the calling thread, and restore the previous one. See DeviceScope.
+  virtual bool push_context() { return false; }
+  virtual void pop_context() {}
+
   // Synchronously copies `size` bytes between any combination of host and device memory. Device work that
   // writes to `from` must have finished. Errors: io.
   virtual Result<> copy(const std::byte* from, std::byte* to, std::size_t size) = 0;
@@ -50,6 +60,22 @@ struct Device {
   DevicePath path = DevicePath::direct;
 
   bool is_direct() const { return memory && path == DevicePath::direct; }
+};
+
+// Selects a direct device for the duration of a call into a network library. UCX and libfabric use the
+// calling thread's CUDA context, and either fail or create one on GPU 0 if there is none.
+class DeviceScope {
+ public:
+  explicit DeviceScope(const Device& device)
+      : memory_(device.is_direct() && device.memory->push_context() ? device.memory.get() : nullptr) {}
+  ~DeviceScope() {
+    if (memory_ != nullptr) memory_->pop_context();
+  }
+  DeviceScope(const DeviceScope&) = delete;
+  DeviceScope& operator=(const DeviceScope&) = delete;
+
+ private:
+  DeviceMemory* const memory_;
 };
 
 // Copies `size` bytes to or from a region. `device` is null for host memory. On failure, returns false and

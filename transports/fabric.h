@@ -190,6 +190,8 @@ class Fabric {
   // If traffic to other hosts uses TCP instead of RDMA, returns the cause and a remedy; otherwise an empty
   // string. Meant for hosts that have RDMA devices, and most accurate once links are connected.
   virtual std::string tcp_fallback_cause() const { return {}; }
+  // The most recent error message of the network library or the device, or empty. Explains failed links.
+  virtual std::string last_error() const { return {}; }
   virtual FabricLimits limits() const = 0;
   virtual Traffic traffic() const = 0;
   // The device used by allocate_device(), or null. Valid for the lifetime of the fabric.

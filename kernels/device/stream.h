@@ -22,6 +22,11 @@ class DeviceStream : public Stream {
   MemoryKind kind() const override { return MemoryKind::cuda; }
   // Synchronizes. Errors: unsupported or internal, with the driver's message; the stream is then unusable.
   Result<> finish() override = 0;
+  // Returns whether all enqueued work is complete or has failed, so that finish() will not block.
+  virtual bool idle() { return true; }
+  // Blocks until the work enqueued so far is complete. Unlike finish(), it may run concurrently with other
+  // calls.
+  virtual void wait_idle() const {}
 
   // Makes future work on this stream wait for all work currently enqueued on `other`, which is a cudaStream_t
   // on the same device (null for the default stream).
@@ -43,6 +48,10 @@ class DeviceStream : public Stream {
 
   // Allocates device memory aligned to 256 bytes. Errors: unsupported if out of memory.
   virtual Result<std::byte*> allocate(std::size_t size) = 0;
+  // Allocates pinned host memory. Kernels and copy() accept it like device memory, and download() into it
+  // does not block. Errors: unsupported if out of memory.
+  virtual Result<std::byte*> allocate_pinned(std::size_t size) { return allocate(size); }
+  // Frees memory of either kind. Work that is already enqueued on this stream may still use it.
   virtual void release(std::byte* memory) = 0;
 
   // Number of independent scratch buffers. scratch() returns at least `size` bytes that remain valid until

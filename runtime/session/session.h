@@ -49,6 +49,7 @@
 
 namespace gossamer {
 
+class DeviceAllocator;  // kernels/cuda/cuda.h
 class LoopbackHub;
 struct SessionWorld;  // runtime/session/world.h
 
@@ -135,6 +136,8 @@ struct SessionOptions {
   std::string launch;          // as in ControlOptions
   // The CUDA device that holds all vectors. Default: host memory.
   std::optional<int> device;
+  // Provides device memory for the algorithm state and snapshots. Default: the CUDA driver.
+  std::shared_ptr<DeviceAllocator> allocator;
   std::shared_ptr<LoopbackHub> hub;     // connects in-process peers with the loopback backend
   SessionObserver* observer = nullptr;  // outlives the session
   Log* log = nullptr;                   // optional; outlives the session

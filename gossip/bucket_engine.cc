@@ -251,6 +251,7 @@ void BucketEngine::enqueue(OpenRound& round, Exchange& exchange) {
 
 void BucketEngine::apply(std::span<float> vector) {
   if (!std::exchange(correction_ready_, false)) return;
+  largest_correction_ = std::max(largest_correction_, std::sqrt(squared_correction_norm()));
   GOSSAMER_CHECK(!in_place_ || vector.data() == vector_.data(), "apply() requires the published vector");
   for (Chunk& chunk : chunks_) chunk.store.apply(vector.subspan(chunk.offset, chunk.size));
 }

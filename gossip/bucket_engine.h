@@ -66,6 +66,7 @@ class BucketEngine {
   std::vector<PeerId> waiting_for() const;
   const EngineStats& stats() const { return stats_; }
   double squared_correction_norm() const;
+  double largest_correction() const { return largest_correction_; }
   Round next_round() const { return next_round_; }
   std::optional<Round> requested_round() const;
 
@@ -191,6 +192,7 @@ class BucketEngine {
   bool published_ = false;       // publish() has been called
   bool owed_ = false;            // the last publish() was skipped
   bool correction_ready_ = false;
+  double largest_correction_ = 0;
   Round next_round_ = 0;
   std::size_t skips_ = 0;  // consecutive skipped exchanges
   std::map<Round, OpenRound> open_;

@@ -154,6 +154,7 @@ void Engine::average(std::span<const float> vector, std::span<float> mean) {
 std::optional<Errc> Engine::average_status() const { return average_->outcome(); }
 
 Result<> Engine::step() {
+  if (setup_.before_step) GOSSAMER_TRY(setup_.before_step());
   return catch_out_of_memory([this] { return step_buckets(); });
 }
 
@@ -250,6 +251,12 @@ EngineStats Engine::stats() const {
   all.payloads_sent += before_.payloads_sent;
   all.payloads_received += before_.payloads_received;
   return all;
+}
+
+double Engine::largest_correction() const {
+  double largest = 0;
+  for (const auto& engine : engines_) largest = std::max(largest, engine->largest_correction());
+  return largest;
 }
 
 Round Engine::rounds_closed() const {

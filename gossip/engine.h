@@ -28,6 +28,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <limits>
 #include <map>
 #include <memory>
@@ -65,6 +66,8 @@ struct EngineSetup {
   bool prioritize_first_buckets = false;
   Duration round_timeout = std::chrono::seconds(60);
   bool elastic = false;  // a lost peer is not an error; rounds wait for the next view
+  // Optional. Runs at the start of step(), so an error prevents published vectors from being sent.
+  std::function<Result<>()> before_step = {};
 };
 
 struct EngineStats {
@@ -193,6 +196,8 @@ class Engine {
   std::vector<PeerId> waiting_for() const;
 
   EngineStats stats() const;
+  // An upper bound on the 2-norm of any correction that was applied to a bucket.
+  double largest_correction() const;
   Round rounds_closed() const;  // stats().rounds
   Round next_round() const;     // the first round that some bucket has not opened
   // The latest round that a neighbour needs and this peer has not opened; always nullopt for asynchronous

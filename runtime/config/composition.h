@@ -48,4 +48,7 @@ double lr_scale(const ExchangeOptions& options, std::size_t peers);
 double gradient_scale(const ExchangeOptions& options, std::uint64_t own_samples, std::uint64_t all_samples,
                       std::size_t peers);
 
+// Whether the algorithm keeps no state about earlier vectors, so that a Session accepts Vector::segments.
+bool supports_segments(const ExchangeOptions& options);
+
 }  // namespace gossamer

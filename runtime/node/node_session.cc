@@ -106,6 +106,8 @@ class NodeSession final : public Session {
     if (exchanged()) GOSSAMER_TRY(gather(model));
     return {};
   }
+  Result<> check_model(Vector model) override { return inter_node_->check_model(slice(model)); }
+  Result<> accept_model(Vector model) override { return inter_node_->accept_model(slice(model)); }
   bool exchanged() const override { return inter_node_->exchanged(); }
   bool next_step_exchanges() const override { return inter_node_->next_step_exchanges(); }
   Result<> set_local_steps(std::uint32_t steps) override { return inter_node_->set_local_steps(steps); }

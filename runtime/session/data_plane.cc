@@ -87,6 +87,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                      .checksum = exchange.transport.checksum,
                      .memory = stream().kind()},
       *world_.fabric, *world_.clock);
+  update_guard_ = std::make_unique<UpdateGuard>(layout, stream(), exchange.max_weight_growth);
   engine_ = std::make_unique<Engine>(
       EngineSetup{.self = roster.self,
                   .peers = peers,
@@ -99,7 +100,8 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                   .max_active_chunks = limits.active_chunks,
                   .prioritize_first_buckets = exchange.priority_scheduling,
                   .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
-                  .elastic = elastic},
+                  .elastic = elastic,
+                  .before_step = [this] { return complete_update_check(); }},
       *world_.clock, *topology_, mixers_->groups(), *transport_, stream());
 
   // Polling costs time per registered peer, so register only those that are needed. A joining peer registers
@@ -123,6 +125,22 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
 Result<> DataPlane::add_peer(const Roster::Entry& peer, Incarnation incarnation) {
   GOSSAMER_TRY_ASSIGN(const SessionHandshake handshake, parse_session_handshake(peer));
   return transport_->set_peer(peer.rank, handshake.fabric_address, incarnation);
+}
+
+Result<> DataPlane::check_update(VectorView range, std::size_t offset, bool wait) {
+  const auto guard = lock();
+  update_guard_->measure(range, offset);
+  return wait || stream().kind() == MemoryKind::host ? complete_update_check() : Result<>();
+}
+
+Result<> DataPlane::complete_update_check() {
+  return update_guard_->check(exchanges_gradients() ? 0 : engine_->largest_correction());
+}
+
+Result<> DataPlane::accept_model(VectorView model, bool trained) {
+  const auto guard = lock();
+  GOSSAMER_TRY(complete_update_check());  // an earlier snapshot may still be waiting to be sent
+  return update_guard_->accept(model, trained);
 }
 
 SessionStats DataPlane::stats() const {

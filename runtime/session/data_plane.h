@@ -8,6 +8,7 @@
 
 #include "runtime/session/bucket_mixers.h"
 #include "runtime/session/session.h"
+#include "runtime/session/update_guard.h"
 #include "runtime/session/world.h"
 #include "transports/channel.h"
 
@@ -45,13 +46,21 @@ class DataPlane {
   std::span<float> model() const { return model_; }
   void set_model(std::span<float> model) { model_ = model; }
 
+  // These pass weights to the UpdateGuard and acquire the lock. Unless `wait` is set, device memory is
+  // checked asynchronously, and the engine returns the error instead of sending.
+  Result<> check_update(VectorView range, std::size_t offset, bool wait);
+  Result<> accept_model(VectorView model, bool trained);
+
   // Acquires the lock itself. The wait times are left at zero for the session to fill in.
   SessionStats stats() const;
 
  private:
+  Result<> complete_update_check();
+
   const SessionOptions& options_;
   const SessionWorld& world_;
   std::span<float> model_;
+  std::unique_ptr<UpdateGuard> update_guard_;
   std::unique_ptr<Topology> topology_;
   std::unique_ptr<Compressor> compressor_;
   std::unique_ptr<BucketMixers> mixers_;

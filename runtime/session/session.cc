@@ -111,6 +111,7 @@ class PeerSession final : public Session {
     if (logs_transport_) log_transport();
     data_.set_model(model.span());
     exchanged_ = false;
+    GOSSAMER_TRY(data_.check_update(model.view(), 0, false));
     if (exchanges_gradients()) return {};
     GOSSAMER_TRY(layerwise_.require_none_pending());
     GOSSAMER_TRY(peers_.poll());
@@ -148,6 +149,7 @@ class PeerSession final : public Session {
   Result<> publish(std::size_t bucket, Vector range, double lr) override {
     GOSSAMER_TRY(check_bucket_call("publish()", bucketed() && !exchanges_gradients(), bucket, range));
     const StreamGuard stream(data_, range);
+    GOSSAMER_TRY(data_.check_update(range.view(), buckets()[bucket].offset, false));
     return layerwise_.publish(bucket, range.span(), lr);
   }
 
@@ -155,6 +157,18 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(check_bucket_call("wait_bucket()", true, bucket, range));
     const StreamGuard stream(data_, range);
     return layerwise_.wait_bucket(bucket, range.span());
+  }
+
+  Result<> check_model(Vector model) override {
+    GOSSAMER_TRY(check_vector(model, layout_.size()));
+    const StreamGuard stream(data_, model);
+    return data_.check_update(model.view(), 0, true);
+  }
+
+  Result<> accept_model(Vector model) override {
+    GOSSAMER_TRY(check_vector(model, layout_.size()));
+    const StreamGuard stream(data_, model);
+    return data_.accept_model(model.view(), position_.step > 0);
   }
 
   Result<> set_local_steps(std::uint32_t steps) override {
@@ -180,6 +194,7 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(check_step_call("finish()", model));
     const StreamGuard stream(data_, model);
     data_.set_model(model.span());
+    GOSSAMER_TRY(data_.check_update(model.view(), 0, true));
     position_.stage = SessionStage::finishing;
     GOSSAMER_TRY(peers_.poll());
     GOSSAMER_TRY(exchange_.drain(lr));
@@ -279,6 +294,7 @@ class PeerSession final : public Session {
     const StreamGuard stream(data_, model);
     const CallChecker::Scope call(calls_, "reanchor()");
     data_.set_model(model.span());
+    GOSSAMER_TRY(data_.accept_model(model.view(), step.value_or(position_.step) > 0));
     GOSSAMER_TRY(state_.reanchor());
     position_.step = step.value_or(position_.step);
     if (peers_.elastic()) peers_.elastic()->set_first_step(position_.step);
@@ -398,6 +414,7 @@ class PeerSession final : public Session {
     world_.probe_listener = {};  // all peers have finished their connectivity checks
     logs_transport_ = !joining() && options_.log && !options_.hub;
     position_ = {SessionStage::training, state ? state->step() : 0};
+    GOSSAMER_TRY(accept_model(model));
     return peers_.poll();
   }
 

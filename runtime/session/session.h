@@ -202,6 +202,13 @@ class Session {
   // the model may already be mixed.
   virtual Result<> exchange(Vector model, double lr) = 0;
 
+  // Fails with Errc::diverged if the model is non-finite or implausibly large (update_guard.h). Waits for the
+  // device. exchange(), publish() and finish() make this check themselves before they send anything.
+  virtual Result<> check_model(Vector model) = 0;
+  // Declares that the weights were loaded, so that their size is not mistaken for a bad update. start() and
+  // reanchor() imply it.
+  virtual Result<> accept_model(Vector model) = 0;
+
   // Whether the last exchange() communicated, as opposed to ending a local step.
   virtual bool exchanged() const = 0;
   // Whether the next exchange() will read and mix the model.

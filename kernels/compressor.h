@@ -109,6 +109,7 @@ class Compressor {
   }
 
   // Error feedback: encodes v = x + residual, then sets residual = v - Q(v) and reconstructed = Q(v).
+  // On error, no element of the residual becomes non-finite.
   Result<std::size_t> encode_feedback(Stream& stream, std::span<const float> x, std::span<float> residual,
                                       const Layout& layout, std::uint64_t seed,
                                       std::span<float> reconstructed, std::span<std::byte> encoded) const {

@@ -16,6 +16,7 @@
 #include "kernels/select.h"
 #include "kernels/sparse_payload.h"
 #include "kernels/strata.h"
+#include "kernels/vector.h"
 #include "kernels/wire.h"
 
 namespace gossamer {
@@ -186,9 +187,12 @@ const char* SparseCodec::validate_values(const std::byte* from, std::size_t k) c
 Result<std::size_t> SparseCodec::encode_with_feedback(Stream& stream, const EncodeInput& input,
                                                       const Layout& layout, std::uint64_t seed,
                                                       std::span<std::byte> encoded) const {
-  const std::span<float> residual = input.memory;
-  for (std::size_t i = 0; i < residual.size(); ++i) residual[i] = input.x[i] + residual[i];
-  GOSSAMER_TRY_ASSIGN(const std::size_t used, encode(stream, residual, layout, seed, encoded));
+  // The residual changes only once the sum is accepted. random-k would check only the selected elements.
+  const std::span<float> residual = input.memory, sum = input.reconstructed;
+  for (std::size_t i = 0; i < sum.size(); ++i) sum[i] = input.x[i] + residual[i];
+  if (drawn() && !all_finite(stream, sum)) return non_finite_feedback(name());
+  GOSSAMER_TRY_ASSIGN(const std::size_t used, encode(stream, sum, layout, seed, encoded));
+  copy(stream, sum, residual);
   const WeightedPayload one{encoded.first(used)};
   GOSSAMER_TRY(decode(stream, {&one, 1}, layout, {.target = DecodeTo::assign, .out = input.reconstructed}));
   for (std::size_t i = 0; i < residual.size(); ++i) residual[i] -= input.reconstructed[i];

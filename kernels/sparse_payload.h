@@ -73,4 +73,8 @@ struct SparsePayload {
   }
 };
 
+inline Failure non_finite_feedback(std::string_view codec) {
+  return fail(Errc::diverged, std::string(codec) + ": a value is NaN or infinite");
+}
+
 }  // namespace gossamer

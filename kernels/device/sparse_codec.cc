@@ -242,8 +242,16 @@ std::vector<RandomKParams> SparseCodec::random_k_params(const ChunkTable& chunks
 Result<std::size_t> SparseCodec::encode_with_feedback(DeviceStream& stream, const EncodeInput& input,
                                                       const Layout& layout, std::uint64_t seed,
                                                       std::span<std::byte> encoded) const {
-  axpy(stream, 1, input.x, input.memory);
-  GOSSAMER_TRY_ASSIGN(const std::size_t used, encode(stream, input.memory, layout, seed, encoded));
+  // The residual changes only once the sum is accepted. random-k would check only the selected elements.
+  const std::span<float> sum = input.reconstructed;
+  copy(stream, input.x, sum);
+  axpy(stream, 1, input.memory, sum);
+  if (format_.drawn()) {
+    GOSSAMER_TRY_ASSIGN(const bool finite, all_finite(stream, sum));
+    if (!finite) return non_finite_feedback(name());
+  }
+  GOSSAMER_TRY_ASSIGN(const std::size_t used, encode(stream, sum, layout, seed, encoded));
+  copy(stream, sum, input.memory);
   const WeightedPayload one{encoded.first(used)};
   GOSSAMER_TRY(decode(stream, {&one, 1}, layout, {.target = DecodeTo::assign, .out = input.reconstructed}));
   axpy(stream, -1, input.reconstructed, input.memory);

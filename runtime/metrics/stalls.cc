@@ -38,7 +38,15 @@ StallDetector::StallDetector(PeerId self, Duration timeout, Duration report_inte
     : self_(self), timeout_(timeout), report_interval_(report_interval), host_(std::move(host)) {}
 
 void StallDetector::update(PeerId peer, const StatusReport& status_report, Time now) {
-  peers_[peer] = {status_report, now};
+  Received& last = peers_[peer];
+  const bool same_wait =
+      last.status_report.waiting_s > 0 && status_report.waiting_s > last.status_report.waiting_s;
+  if (!same_wait)
+    last.last_sent.reset();
+  else if (status_report.sent_to != last.status_report.sent_to)
+    last.last_sent = now;
+  last.status_report = status_report;
+  last.at = now;
 }
 
 // Whether a peer is blocked. The threshold is half the timeout, because peers block at different times.
@@ -106,7 +114,11 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
   for (const PeerId peer : slow ? others : waiting) stall.waiting[peer] = peers_.at(peer).status_report.round;
   const Round round = first_round(stall.waiting);
   if (!slow) {
-    stall.text = fmt::format("round {}: {} are waiting for each other", round, peer_list(waiting));
+    // A large model on a slow link blocks all peers, but its chunks keep moving.
+    for (const PeerId peer : waiting)
+      if (const auto sent = peers_.at(peer).last_sent; sent && now - *sent < timeout_) return std::nullopt;
+    stall.text = fmt::format("round {}: {} are waiting for the data network, which is slow or down", round,
+                             peer_list(waiting));
     return stall;
   }
   rest.erase(*slow);
@@ -122,7 +134,9 @@ Duration StallDetector::deadlock_time(Time now) const {
   const auto stall = current(now);
   if (!stall || stall->slow || stall->waiting.size() < peers_.size()) return {};
   double shortest = peers_.at(stall->waiting.begin()->first).status_report.waiting_s;
-  for (const auto& [peer, received] : peers_) shortest = std::min(shortest, received.status_report.waiting_s);
+  for (const auto& [peer, received] : peers_)
+    shortest = std::min(
+        shortest, received.last_sent ? seconds(now - *received.last_sent) : received.status_report.waiting_s);
   return from_seconds(shortest);
 }
 

@@ -37,7 +37,7 @@ class StallDetector {
   // Returns the stall in progress, if any.
   std::optional<Stall> current(Time now) const;
 
-  // How long all peers have been blocked on each other; 0 if any peer is running.
+  // How long all peers have been blocked without sending a payload; 0 if any peer is running.
   Duration deadlock_time(Time now) const;
 
   struct Message {
@@ -52,6 +52,7 @@ class StallDetector {
   struct Received {
     StatusReport status_report;
     Time at;
+    std::optional<Time> last_sent = {};  // the last report that showed new payloads during the current wait
   };
 
   bool waits(const Received& received, Time now) const;

@@ -122,6 +122,26 @@ TEST_F(StallDetection, DetectsDeadlock) {
   EXPECT_EQ(stalls_.deadlock_time(now_), 4 * kSecond) << "peer 3 was running until 4 s ago";
 }
 
+TEST_F(StallDetection, SlowTransferIsNotAStall) {
+  double waited = 0;
+  const auto wait_one_second = [&](std::uint64_t sent) {
+    now_ = now_ + kSecond;
+    ++waited;
+    for (const PeerId peer : {0, 1})
+      stalls_.update(peer, {.waiting_s = waited, .waiting_for = {1 - peer}, .sent_to = {{1 - peer, sent}}},
+                     now_);
+    collect_message();
+  };
+  for (std::uint64_t sent = 1; sent <= 700; ++sent) wait_one_second(sent);
+  EXPECT_EQ(reported_, Lines());
+  EXPECT_EQ(stalls_.deadlock_time(now_), Duration{});
+
+  for (int i = 0; i < 10; ++i) wait_one_second(700);
+  EXPECT_EQ(reported_,
+            Lines({"round 0: peers 0 and 1 are waiting for the data network, which is slow or down"}));
+  EXPECT_EQ(stalls_.deadlock_time(now_), 10 * kSecond);
+}
+
 TEST_F(StallDetection, IgnoresRemovedPeer) {
   all_running(315);
   peer_4_is_slow_for(3);

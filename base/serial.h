@@ -76,8 +76,7 @@ class Reader {
   // Returns the next `size` bytes. Fails and returns an empty span if fewer remain.
   std::span<const std::byte> bytes(std::size_t size) {
     if (size > rest_.size()) {
-      ok_ = false;
-      rest_ = {};
+      fail();
       return {};
     }
     const auto head = rest_.first(size);
@@ -88,17 +87,19 @@ class Reader {
   template <class T>
   requires std::is_trivially_copyable_v<T>
   void array(std::span<T> to) {
-    if (get<std::uint64_t>() != to.size()) {
-      ok_ = false;
-      rest_ = {};
-      return;
-    }
+    if (get<std::uint64_t>() != to.size()) return fail();
     if (const auto from = bytes(to.size_bytes()); from.size() == to.size_bytes() && !from.empty())
       std::memcpy(to.data(), from.data(), from.size());
   }
   std::string text() {
     const auto size = get<std::uint64_t>();
     return string_of(bytes(size));
+  }
+
+  // Marks the input as invalid.
+  void fail() {
+    ok_ = false;
+    rest_ = {};
   }
 
   bool ok() const { return ok_; }

@@ -52,9 +52,19 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::
   GOSSAMER_CHECK(bucket < 1u << kBucketBits && chunks_.size() < 1u << (32 - kBucketBits),
                  "too many buckets or chunks");
   GOSSAMER_CHECK(chunks_.size() == 1 || setup.backup_workers == 0, "backup workers require a single chunk");
+  reserve();
   for (std::size_t slot = setup.max_open_rounds; slot > 0; --slot) slots_.push_back(slot - 1);
   views_.push_back(with_graph(View::first(setup_.peers)));
   if (traits_.asynchronous) requesters_ = neighbours();
+}
+
+// Allocates the snapshots and the temporary of collect_result(), so that rounds allocate no vectors.
+void BucketEngine::reserve() {
+  for (Chunk& chunk : chunks_) {
+    if (traits_.asynchronous) chunk.snapshot = Buffer<float>(&stream_, chunk.size);
+    if (!in_place_) chunk.store.reserve(setup_.max_open_rounds);
+    if (!in_place_ || !traits_.mixes_in_one_pass) scratch_->put(scratch_->take(&stream_, chunk.size));
+  }
 }
 
 void BucketEngine::resume(Round next_round) {
@@ -166,10 +176,8 @@ void BucketEngine::publish(std::span<float> vector, double learning_rate) {
   GOSSAMER_CHECK(!correction_ready(), "publish() before the last correction was applied");
   const bool first = !std::exchange(published_, true);
   if (traits_.asynchronous) {
-    for (Chunk& chunk : chunks_) {
-      if (first) chunk.snapshot = Buffer<float>(&stream_, chunk.size);
+    for (Chunk& chunk : chunks_)
       copy(stream_, vector.subspan(chunk.offset, chunk.size), chunk.snapshot.span());
-    }
     owed_ = !open_.empty();
     if (owed_) {
       ++stats_.skipped;

@@ -138,6 +138,8 @@ class BucketEngine {
     std::unique_ptr<Topology> reduced;  // set if some ranks are not members
   };
 
+  void reserve();
+
   // Membership.
   const Topology& graph(const ViewGraph& view) const { return view.reduced ? *view.reduced : topology_; }
   ViewGraph with_graph(const View& view) const;

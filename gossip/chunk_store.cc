@@ -3,6 +3,7 @@
 #include <cstdint>
 #include <utility>
 
+#include "gossip/vector_io.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
@@ -12,6 +13,10 @@ void affine_apply(Stream& stream, double a, std::span<const float> add, std::spa
   if (a == 1) return axpy(stream, 1, add, vector);
   const WeightedVector terms[] = {{static_cast<float>(a), vector}, {1, add}};
   weighted_sum(stream, terms, vector);
+}
+
+void ChunkStore::reserve(std::size_t copies) {
+  while (free_.size() < copies) free_.emplace_back(&stream_, size_);
 }
 
 Buffer<float> ChunkStore::allocate() {
@@ -51,17 +56,15 @@ void ChunkStore::save(Writer& to) const {
   to.put<std::uint8_t>(pending());
   if (!pending()) return;
   to.put(a_);
-  to.array(OnHost<float>(&stream_, correction_.span()).span());
+  write_array(&stream_, correction_.span(), to);
 }
 
 void ChunkStore::load(Reader& from) {
   recycle(std::move(correction_));
   if (from.get<std::uint8_t>() == 0) return;
   a_ = from.get<double>();
-  std::vector<float> values(size_);
-  from.array(std::span(values));
   correction_ = allocate();
-  from_host<float>(&stream_, values, correction_.span());
+  read_array(&stream_, from, correction_.span());
 }
 
 }  // namespace gossamer

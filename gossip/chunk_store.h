@@ -21,6 +21,9 @@ class ChunkStore {
   ChunkStore(Stream& stream, std::size_t size) : stream_(stream), size_(size) {}
   ChunkStore(ChunkStore&&) = default;
 
+  // Allocates memory for this many concurrent snapshots and corrections.
+  void reserve(std::size_t copies);
+
   // Returns a copy of `values`. Pass it to recycle() when it is no longer needed.
   Buffer<float> snapshot(std::span<const float> values);
   void recycle(Buffer<float> buffer);

@@ -7,14 +7,15 @@
 
 #include "base/check.h"
 #include "gossip/average.h"
+#include "gossip/broadcast.h"
 #include "gossip/bucket_engine.h"
 #include "kernels/buffer.h"
 
 namespace gossamer {
 namespace {
 
-// Bucket ID reserved for the payloads of average().
-constexpr std::uint32_t kAverageBucket = ~std::uint32_t{0};
+// Bucket IDs reserved for the payloads of average() and broadcast().
+constexpr std::uint32_t kAverageBucket = ~std::uint32_t{0}, kBroadcastBucket = kAverageBucket - 1;
 
 }  // namespace
 
@@ -28,6 +29,7 @@ Engine::Engine(EngineSetup setup, const Clock& clock, const Topology& topology,
     : setup_(setup), clock_(clock), topology_(topology), transport_(transport), stream_(stream) {
   make_buckets(buckets);
   average_ = std::make_unique<Average>(setup.self, kAverageBucket, clock, transport, stream);
+  broadcast_ = std::make_unique<Broadcast>(kBroadcastBucket, transport, stream);
 }
 
 void Engine::make_buckets(std::span<const EngineBucket> buckets) {
@@ -46,7 +48,7 @@ void Engine::make_buckets(std::span<const EngineBucket> buckets) {
 }
 
 void Engine::set_buckets(std::span<const EngineBucket> buckets, Round next_round, const EngineStats& before) {
-  GOSSAMER_CHECK(open_rounds() == 0 && !correction_ready() && !setup_.elastic,
+  GOSSAMER_CHECK(open_rounds() == 0 && !setup_.elastic,
                  "set_buckets() requires fixed membership and no round in progress");
   before_ = before;
   setup_.vector_size = buckets.back().offset + buckets.back().count;
@@ -83,6 +85,7 @@ void Engine::enter(const View& view, Round first_round) {
 }
 
 void Engine::install(const View& view) {
+  broadcast_->cancel();
   average_->members_changed();
   for (auto& engine : engines_) {
     GOSSAMER_CHECK(engine->next_round() == next_round(),
@@ -153,6 +156,8 @@ void Engine::average(std::span<const float> vector, std::span<float> mean) {
 
 std::optional<Errc> Engine::average_status() const { return average_->outcome(); }
 
+bool Engine::in_collective() const { return !average_status() || !broadcast_->status(); }
+
 Result<> Engine::step() {
   if (setup_.before_step) GOSSAMER_TRY(setup_.before_step());
   return catch_out_of_memory([this] { return step_buckets(); });
@@ -175,6 +180,10 @@ Result<> Engine::step_buckets() {
       GOSSAMER_TRY(average_->take(arrival));
       continue;
     }
+    if (arrival.header.bucket == kBroadcastBucket) {
+      broadcast_->take(arrival);
+      continue;
+    }
     const std::uint32_t bucket = bucket_of(arrival.header);
     if (bucket >= engines_.size())
       return fail(Errc::corrupt,
@@ -183,6 +192,7 @@ Result<> Engine::step_buckets() {
     GOSSAMER_TRY(engines_[bucket]->take(arrival));
   }
   GOSSAMER_TRY(advance_buckets());
+  GOSSAMER_TRY(broadcast_->advance());
   return average_->advance();
 }
 
@@ -219,6 +229,7 @@ bool Engine::drained() const {
 
 std::vector<PeerId> Engine::waiting_for() const {
   std::vector<PeerId> peers = average_->waiting_for();
+  if (const auto peer = broadcast_->waiting_for()) peers.push_back(*peer);
   for (const auto& engine : engines_) {
     const auto these = engine->waiting_for();
     peers.insert(peers.end(), these.begin(), these.end());

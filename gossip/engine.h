@@ -46,6 +46,7 @@
 namespace gossamer {
 
 class Average;
+class Broadcast;
 class BucketEngine;
 
 struct EngineSetup {
@@ -121,8 +122,8 @@ class Engine {
   // publish().
   void resume(Round next_round);
   // Replaces the buckets, starting at `next_round`. stats() continues from `before`. All peers must call this
-  // after the same round and synchronize, for example with average(), before publishing again. REQUIRES: no
-  // open round, no pending correction and fixed membership.
+  // after the same round and synchronize, for example with average(), before publishing again. Pending
+  // corrections are discarded. REQUIRES: no open round and fixed membership.
   void set_buckets(std::span<const EngineBucket> buckets, Round next_round, const EngineStats& before);
   // Sets the first view and round of a joining peer. Call before the first publish().
   void enter(const View& view, Round first_round);
@@ -182,6 +183,11 @@ class Engine {
   // they must agree on the status before using the result.
   std::optional<Errc> average_status() const;
 
+  // The chain broadcast (broadcast.h), which step() drives and install() cancels.
+  Broadcast& broadcast() { return *broadcast_; }
+  // Whether an average or a broadcast is in progress.
+  bool in_collective() const;
+
   // Makes progress on the transport, rounds and average. Errors are fatal: a lost neighbour, a timeout or a
   // protocol violation.
   Result<> step();
@@ -221,6 +227,7 @@ class Engine {
   std::vector<EngineBucket> buckets_;
   std::vector<std::unique_ptr<BucketEngine>> engines_;
   std::unique_ptr<Average> average_;
+  std::unique_ptr<Broadcast> broadcast_;
   EngineStats before_;  // totals before the last set_buckets()
   bool held_ = false;
   TransportEvents events_;

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <span>
 
-#include "kernels/device/stream.h"
+#include "gossip/vector_io.h"
 
 namespace gossamer {
 
@@ -41,11 +41,7 @@ Result<> Inbox::spill(PeerId from) {
     if (key.from != from || entry.copy) continue;
     const std::span<const std::byte> bytes = entry.arrival.bytes.range();
     const std::span<std::byte> to = entry.copy.emplace(&stream_, bytes.size()).span();
-    if (stream_.kind() == MemoryKind::host)
-      std::ranges::copy(bytes, to.begin());
-    else
-      static_cast<DeviceStream&>(stream_).copy(bytes.data(), to.data(), to.size());
-    GOSSAMER_TRY(stream_.finish());
+    GOSSAMER_TRY(copy_bytes(stream_, bytes, to));
     transport_.release(entry.arrival);
     entry.arrival.bytes = {to.data(), to.size(), entry.arrival.bytes.device()};
   }

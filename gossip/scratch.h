@@ -15,6 +15,9 @@ namespace gossamer {
 
 class ScratchPool {
  public:
+  // Elements per temporary, for passes that process a large vector in blocks.
+  static constexpr std::size_t kBlockSize = std::size_t{1} << 20;
+
   // Returns a buffer of at least `size` elements with unspecified contents.
   Buffer<float> take(Stream* stream, std::size_t size) {
     if (const auto fit = free_.lower_bound(size); fit != free_.end())

@@ -76,7 +76,7 @@ Result<> Simulation::step(Peer& peer) {
   const std::size_t exchanges = max_open_rounds(run_) * max_concurrent_exchanges(run_, checkers_.size());
   const std::size_t payloads = (2 * limits.window + std::min(exchanges, limits.active_chunks)) * links + 8;
   checkers_.front()->memory(peer.id, network_->memory(peer.id),
-                            (peer.payload_size + 63) / 64 * 64 * payloads);
+                            peer.reserved + (peer.payload_size + 63) / 64 * 64 * payloads);
   return {};
 }
 

@@ -51,6 +51,7 @@ struct Peer {
   Random compute;
   double factor = 1;  // step time multiplier for stragglers
   std::size_t peak_links = 0;
+  std::size_t reserved = 0;    // bytes registered at start-up
   std::vector<Mixer*> mixers;  // one per chunk
   std::size_t payload_size = 0;
   PeerOutcome outcome;

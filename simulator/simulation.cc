@@ -103,6 +103,26 @@ double consensus(const std::vector<const Peer*>& peers, std::vector<double>* mea
   return std::sqrt(sum / static_cast<double>(peers.size()));
 }
 
+// The factor by which per-chunk headers inflate the payloads. They are negligible in a large model.
+Result<double> chunk_overhead(const ExchangeOptions& options, const Topology& topology,
+                              const Layout& layout) {
+  GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(options));
+  const BufferPlan plan(options, topology, layout);
+  const auto capacity = [&](const Layout& range) {
+    const auto mixer = compose_mixer(options, mixer_setup(options, 0, topology, *codec, range));
+    // The payloads of a ring all-reduce cover only a part of the range.
+    const bool whole = mixer && (*mixer)->traits().uses_graph && options.synchronization.average_every == 0;
+    return static_cast<double>(whole ? (*mixer)->payload_capacity() : range.size());
+  };
+  double chunked = 0, unsplit = 0;
+  std::size_t index = 0;
+  for (const Bucket& bucket : split_into_buckets(options, layout)) {
+    unsplit += capacity(bucket.layout);
+    for (const Bucket& chunk : plan.chunks(index++)) chunked += capacity(chunk.layout);
+  }
+  return chunked / unsplit;
+}
+
 }  // namespace
 
 // Completes in-flight puts before their memory is freed, then unwinds unfinished peers.
@@ -195,6 +215,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
                                    [this, &peer](Duration at_most) { wait(peer, queue_.now() + at_most); });
   world.make_driver = [this, &peer](const DriverSetup& setup) {
     peer.engine = &setup.engine;
+    peer.reserved = network_->memory(peer.id);
     peer.beside = setup.background;
     const bool elastic = run_.membership.mode == MembershipMode::elastic;
     return std::make_unique<SimDriver>(*this, peer, elastic ? kWaitMaxElastic : kWaitMax);
@@ -265,9 +286,17 @@ Result<> Simulation::enlarge(const Layout& layout) {
   };
   const double large_bytes = bytes_of(large);
   if (run_.bucket_mib > 0) run_.bucket_mib /= size;  // match the large model's bucket count
-  run_.buffer_mib /= size;                           // match its chunk count; 0 stays automatic
+  // Chunks make a simulation much slower. By default they are emulated only if payloads of different rounds
+  // can compete for a NIC, which whole models would exaggerate.
+  const bool rounds_compete =
+      max_open_rounds(run_) > 1 ||
+      (topology_->period() == 0 && run_.synchronization.mode == Synchronization::sync);
+  if (rounds_compete)
+    run_.buffer_mib = static_cast<double>(buffer_budget(run_, large.size() * sizeof(float))) / (1 << 20);
+  run_.buffer_mib /= size;  // match the large model's chunk count; 0 stays automatic
+  GOSSAMER_TRY_ASSIGN(const double overhead, chunk_overhead(run_, *topology_, layout));
   const double encoded = size * large_bytes / bytes_of(layout);
-  network_->enlarge(ranks ? encoded : size, encoded);
+  network_->enlarge((ranks ? encoded : size) / overhead, encoded / overhead);
   return {};
 }
 

@@ -88,6 +88,20 @@ Result<std::unique_ptr<Region>> Transport::allocate(std::size_t size) {
   return setup_.memory == MemoryKind::host ? fabric_.allocate(size) : fabric_.allocate_device(size);
 }
 
+Result<> Transport::reserve(std::size_t mailboxes, std::size_t send_buffers) {
+  while (assigned_mailboxes() + free_mailboxes_.size() < mailboxes) {
+    GOSSAMER_TRY_ASSIGN(auto mailbox, allocate(slot_size(setup_) * setup_.window));
+    free_mailboxes_.push_back(std::move(mailbox));
+  }
+  while (buffers_.size() < std::min(send_buffers, setup_.send_buffers_max)) {
+    auto buffer = std::make_unique<Buffer>();
+    GOSSAMER_TRY_ASSIGN(buffer->region, allocate(slot_size(setup_)));
+    free_buffers_.push_back(static_cast<std::uint32_t>(buffers_.size()));
+    buffers_.push_back(std::move(buffer));
+  }
+  return {};
+}
+
 PayloadBytes<std::byte> Transport::bytes_of(const Region& region) const {
   const MemoryView memory = region.memory();
   return {memory.data, memory.size, memory.kind == MemoryKind::host ? nullptr : fabric_.device()};
@@ -503,9 +517,15 @@ void Transport::unpin_zero_copy(Peer& peer, Sequence consumed) {
 
 Traffic Transport::traffic() const {
   Traffic traffic = fabric_.traffic();
-  traffic.bytes_sent += zero_copy_bytes_sent_;
-  traffic.bytes_received += zero_copy_bytes_received_;
+  traffic.bytes_sent += zero_copy_bytes_sent_ - traffic_at_reset_.bytes_sent;
+  traffic.bytes_received += zero_copy_bytes_received_ - traffic_at_reset_.bytes_received;
   return traffic;
+}
+
+void Transport::reset_traffic() {
+  traffic_at_reset_ = {};
+  traffic_at_reset_ = traffic();
+  sent_to_.clear();
 }
 
 // Exponential backoff, because retransmissions and their acknowledgements alone could saturate a slow link.

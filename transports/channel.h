@@ -138,6 +138,10 @@ class Transport {
   Transport(const Transport&) = delete;
   Transport& operator=(const Transport&) = delete;
 
+  // Allocates mailboxes and send buffers in advance. Both pools still grow on demand.
+  // Errors: unsupported as in open(); any fabric error.
+  Result<> reserve(std::size_t mailboxes, std::size_t send_buffers);
+
   // Registers a peer's fabric address. A newer incarnation replaces all state of the previous one; an older
   // one is ignored. Errors: invalid_argument if `peer` is out of range or the local rank.
   Result<> set_peer(PeerId peer, std::string address, Incarnation incarnation);
@@ -199,6 +203,8 @@ class Transport {
   Traffic traffic() const;
   // Payload bytes passed to send() for each receiver, excluding headers.
   const std::map<PeerId, std::uint64_t>& sent_to() const { return sent_to_; }
+  // Restarts the byte counts of traffic() and sent_to() at zero.
+  void reset_traffic();
 
  private:
   struct Prefix;
@@ -285,6 +291,7 @@ class Transport {
   std::uint64_t next_generation_ = 1;
   std::size_t zero_copy_buffers_ = 0;
   std::uint64_t zero_copy_bytes_sent_ = 0, zero_copy_bytes_received_ = 0;
+  Traffic traffic_at_reset_;
   std::map<PeerId, std::uint64_t> sent_to_;
   std::vector<std::unique_ptr<Region>> free_mailboxes_;
   std::vector<PeerId> awaiting_mailbox_;  // active senders whose mailbox was revoked

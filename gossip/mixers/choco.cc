@@ -219,7 +219,7 @@ class ChocoAggregate final : public Choco {
   // Works in blocks, because codecs such as top-k do not allow the vector to be split into chunks.
   Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
                      std::span<float> vector) override {
-    constexpr std::size_t kBlock = std::size_t{1} << 20;
+    constexpr std::size_t kBlock = ScratchPool::kBlockSize;
     GOSSAMER_TRY(arrived(stream, info, arrivals));
     double norm = 0;
     for (std::size_t at = 0; at < vector.size(); at += kBlock) {

@@ -8,6 +8,7 @@
 
 #include "base/result.h"
 #include "gossip/algorithms.h"
+#include "gossip/vector_io.h"
 #include "kernels/buffer.h"
 
 namespace gossamer {
@@ -96,14 +97,11 @@ void copy(const MixerSetup& setup, std::span<const float> from, std::span<float>
 // Serializes a state vector for Mixer::save().
 template <class T>
 void save_vector(const MixerSetup& setup, Writer& writer, const Buffer<T>& vector) {
-  writer.array(OnHost<T>(setup.stream, vector.span()).span());
+  write_array(setup.stream, vector.span(), writer);
 }
 template <class T>
 void load_vector(const MixerSetup& setup, Reader& reader, Buffer<T>& vector) {
-  if (setup.stream == nullptr || setup.stream->kind() == MemoryKind::host) return reader.array(vector.span());
-  std::vector<T> loaded(vector.size());
-  reader.array(std::span(loaded));
-  from_host<T>(setup.stream, loaded, vector.span());
+  read_array(setup.stream, reader, vector.span());
 }
 
 // Implements result() for a precomputed correction: copies it to `add` and computes its norm in one pass.

@@ -23,25 +23,39 @@ std::set<ReplicaStore::Key> scheduled_replicas(const MixerSetup& setup) {
   return keys;
 }
 
-}  // namespace
-
-ReplicaStore::ReplicaStore(const MixerSetup& setup) : setup_(setup) {
-  if (!setup.bf16_replicas) return;
-  const CompressionOptions bf16{.codec = CodecId::bf16};
-  bf16_ =
-      (stream().kind() == MemoryKind::host ? make_compressor(bf16) : make_device_compressor(bf16)).value();
-}
-
-double ReplicaStore::max_vectors(const MixerSetup& setup) {
+// The number of buffers once every edge has been active.
+std::size_t max_replicas(const MixerSetup& setup) {
   const std::size_t replicas = setup.topology->period() > 0
                                    ? scheduled_replicas(setup).size()
                                    : 2 * potential_neighbours(*setup.topology, setup.self).size();
-  return static_cast<double>(replicas + !edges_are_known(setup)) * (setup.bf16_replicas ? 0.5 : 1);
+  return replicas + !edges_are_known(setup);
 }
 
-Buffer<float> ReplicaStore::allocate() const {
-  if (!bf16_) return Buffer<float>(setup_.stream, setup_.layout->size());
-  return Buffer<float>(setup_.stream, aligned(bf16_->capacity(*setup_.layout)) / sizeof(float));
+}  // namespace
+
+ReplicaStore::ReplicaStore(const MixerSetup& setup) : setup_(setup) {
+  const bool on_host = stream().kind() == MemoryKind::host;
+  const CompressionOptions bf16{.codec = CodecId::bf16};
+  if (setup.bf16_replicas) bf16_ = (on_host ? make_compressor(bf16) : make_device_compressor(bf16)).value();
+  // Large simulations use only a fraction of the possible edges of a random graph.
+  if (on_host && setup.topology->period() == 0) return;
+  for (std::size_t left = max_replicas(setup); left > 0; --left)
+    reserved_.emplace_back(setup.stream, storage_size());
+}
+
+double ReplicaStore::max_vectors(const MixerSetup& setup) {
+  return static_cast<double>(max_replicas(setup)) * (setup.bf16_replicas ? 0.5 : 1);
+}
+
+std::size_t ReplicaStore::storage_size() const {
+  return bf16_ ? aligned(bf16_->capacity(*setup_.layout)) / sizeof(float) : setup_.layout->size();
+}
+
+Buffer<float> ReplicaStore::allocate() {
+  if (reserved_.empty()) return Buffer<float>(setup_.stream, storage_size());
+  Buffer<float> buffer = std::move(reserved_.back());
+  reserved_.pop_back();
+  return buffer;
 }
 
 Result<> ReplicaStore::pack(std::span<const float> values, Buffer<float>& to) {
@@ -115,7 +129,10 @@ void ReplicaStore::save(Writer& writer) const {
 
 void ReplicaStore::load(Reader& reader) {
   replicas_.clear();
-  initial_ = reader.get<std::uint8_t>() != 0 ? allocate() : Buffer<float>();
+  if (reader.get<std::uint8_t>() == 0)
+    initial_ = {};
+  else if (initial_.size() == 0)
+    initial_ = allocate();
   load_vector(setup_, reader, initial_);
   for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left) {
     const Key key{reader.get<PeerId>(), reader.get<Replica>()};

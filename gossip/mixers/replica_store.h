@@ -42,7 +42,8 @@ class ReplicaStore {
 
  private:
   Stream& stream() { return setup_.stream ? *setup_.stream : host_; }
-  Buffer<float> allocate() const;
+  std::size_t storage_size() const;
+  Buffer<float> allocate();
   Result<> pack(std::span<const float> values, Buffer<float>& to);
   Result<> unpack(const Buffer<float>& from, std::span<float> values);
 
@@ -50,6 +51,7 @@ class ReplicaStore {
   Stream host_;
   std::unique_ptr<Compressor> bf16_;  // null for fp32 storage
   std::map<Key, Buffer<float>> replicas_;
+  std::vector<Buffer<float>> reserved_;
   Buffer<float> initial_;                  // for edges that are not known in advance
   std::vector<Incarnation> incarnations_;  // by rank; empty in the first view
   Result<> started_;                       // outcome of start()

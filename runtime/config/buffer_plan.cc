@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <bit>
 #include <limits>
+#include <numeric>
 
 #include "gossip/algorithms.h"
 #include "runtime/config/composition.h"
@@ -18,11 +19,6 @@ constexpr std::size_t kMinChunkBytes = 64 << 10;  // per-message costs dominate 
 constexpr std::size_t kMaxChunks = 1 << 16;
 constexpr std::size_t kSampledRanks = 64, kSampledRounds = 8;
 
-std::size_t buffer_budget(const ExchangeOptions& options, std::size_t model_bytes) {
-  if (options.buffer_mib > 0) return static_cast<std::size_t>(options.buffer_mib * kBytesPerMib);
-  return std::clamp(model_bytes / 4, 16 * kBytesPerMib, 256 * kBytesPerMib);
-}
-
 // Whether splitting a bucket leaves the algorithm's results unchanged.
 bool can_stream(const ExchangeOptions& options, const Algorithm& algorithm) {
   // With backup workers, a late model must be dropped as a whole, and stragglers must buffer entire rounds.
@@ -32,6 +28,11 @@ bool can_stream(const ExchangeOptions& options, const Algorithm& algorithm) {
 }
 
 }  // namespace
+
+std::size_t buffer_budget(const ExchangeOptions& options, std::size_t model_bytes) {
+  if (options.buffer_mib > 0) return static_cast<std::size_t>(options.buffer_mib * kBytesPerMib);
+  return std::clamp(model_bytes / 4, 16 * kBytesPerMib, 256 * kBytesPerMib);
+}
 
 BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology, const Layout& model)
     : options_(options),
@@ -125,48 +126,94 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes) const {
   }
   if (senders_vary_) limits.mailboxes = std::max(mailboxes_needed(), slots / window);
   limits.window = static_cast<std::uint32_t>(window);
+  // The last payloads of a round may still be in flight when the next one starts.
+  limits.send_buffers = window + window / 4;
   return limits;
 }
 
-Result<MemoryEstimate> BufferPlan::estimate() const {
+bool BufferPlan::in_place() const {
+  if (asynchronous_ || options_.synchronization.mode == Synchronization::stale) return false;
+  // The session keeps a private copy of a delayed gradient.
+  if (options_.overlap == Overlap::delayed)
+    return find_algorithm(options_.algorithm)->exchanges == Exchanges::gradient;
+  return options_.overlap == Overlap::none && options_.mixing.order != MixingOrder::combine_then_adapt;
+}
+
+std::size_t BufferPlan::mailboxes(const BufferLimits& limits, PeerId rank) const {
+  if (!senders_vary_) return count_senders(rank);
+  return std::min(limits.mailboxes, potential_neighbours(topology_, rank).size());
+}
+
+std::size_t BufferPlan::payload_size(const Algorithm& algorithm, const Compressor& codec) const {
+  std::size_t payload = 0;
+  for (const std::vector<Bucket>& bucket : chunks_)
+    for (const Bucket& chunk : bucket) {
+      const std::size_t slice =
+          std::min(chunk.layout.size(), chunk.layout.full_size() / topology_.peer_count());
+      if (uses_ring_) payload = std::max(payload, slice * sizeof(float));
+      if (!only_ring_) payload = std::max(payload, algorithm.payload_vectors * codec.capacity(chunk.layout));
+    }
+  return payload;
+}
+
+bool BufferPlan::mixes_in_one_pass(const Compressor& codec) const {
+  const Layout probe = Layout::flat(1);
+  const auto mixer = compose_mixer(options_, mixer_setup(options_, 0, topology_, codec, probe));
+  return mixer && (*mixer)->traits().mixes_in_one_pass && in_place();
+}
+
+std::vector<std::size_t> BufferPlan::temporaries() const {
+  const Algorithm* const algorithm = find_algorithm(options_.algorithm);
+  const auto codec = compose_codec(options_);
+  if (!algorithm || !codec) return {};
+  std::vector<std::size_t> sizes;
+  for (const std::vector<Bucket>& bucket : chunks_)
+    for (const Bucket& chunk : bucket) sizes.push_back(chunk.layout.size());
+  std::ranges::sort(sizes, std::greater());
+  const std::size_t largest = sizes.front();
+  if (mixes_in_one_pass(**codec)) return {std::min(largest, ScratchPool::kBlockSize)};
+
+  // Each chunk in flight holds one temporary, and the chunk being mixed up to two more.
+  const std::size_t active = std::min(limits(payload_size(*algorithm, **codec)).active_chunks, sizes.size());
+  sizes.resize(std::min(active * (uses_ring_ ? 2 * topology_.peer_count() : 1), sizes.size()));
+  const bool decodes_own = !algorithm->lossy_codecs && (*codec)->codec() != CodecId::none;
+  const bool is_split = chunk_count_ > chunks_.size();
+  sizes.insert(sizes.end(), is_split || options_.mixing.replica_dtype == "bf16" ? 2 : decodes_own, largest);
+  return sizes;
+}
+
+Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
   const Algorithm* const algorithm = find_algorithm(options_.algorithm);
   if (!algorithm) return fail(Errc::not_found, "unknown algorithm '" + options_.algorithm + "'");
   GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(options_));
-  const std::size_t peers = topology_.peer_count();
 
   double state = algorithm->state_vectors;
   if (algorithm->graph_state_vectors)
     state += algorithm->graph_state_vectors(
-        mixer_setup(options_, busiest_, topology_, *codec, chunks_[0][0].layout));
+        mixer_setup(options_, rank.value_or(busiest_), topology_, *codec, chunks_[0][0].layout));
   const bool late =
       options_.overlap == Overlap::delayed || options_.mixing.order == MixingOrder::combine_then_adapt;
   if (options_.outer.active() || (late && options_.synchronization.average_every > 0))
     state += options_.outer.momentum != 0 ? 2 : 1;
 
   std::size_t snapshots = 0;
-  if (asynchronous_ || (options_.overlap == Overlap::delayed && algorithm->exchanges == Exchanges::gradient))
+  if (asynchronous_)
     snapshots = 2;
   else if (late || options_.overlap == Overlap::layerwise || max_open_rounds(options_) > 1)
     snapshots = max_open_rounds(options_);
 
-  std::size_t chunk_bytes = 0, payload = 0;
-  for (const std::vector<Bucket>& bucket : chunks_)
-    for (const Bucket& chunk : bucket) {
-      const std::size_t size = chunk.layout.size();
-      chunk_bytes = std::max(chunk_bytes, size * sizeof(float));
-      if (uses_ring_)
-        payload = std::max(payload, std::min(size, chunk.layout.full_size() / peers) * sizeof(float));
-      if (!only_ring_)
-        payload = std::max(payload, algorithm->payload_vectors * codec->capacity(chunk.layout));
-    }
+  const std::size_t payload = payload_size(*algorithm, *codec);
   const BufferLimits limit = limits(payload);
-  const std::size_t mailboxes =
-      senders_vary_ ? std::min(limit.mailboxes, potential_neighbours(topology_, busiest_).size()) : senders_;
-  const std::size_t active = std::min(limit.active_chunks, chunk_count_);
-  const std::size_t temporaries = 1 + std::min(active * (uses_ring_ ? 2 * peers : 1), chunk_count_);
+  const std::size_t payloads =
+      topology_.peer_count() == 1
+          ? 0
+          : mailboxes(limit, rank.value_or(busiest_)) * limit.window + limit.send_buffers;
+  // The engine has one more temporary, for the correction of the largest chunk.
+  const std::vector<std::size_t> sizes = temporaries();
+  const std::size_t elements = std::accumulate(sizes.begin(), sizes.end(), sizes.front());
   return MemoryEstimate{.state = static_cast<std::size_t>(state * static_cast<double>(model_bytes_)),
                         .snapshots = snapshots * model_bytes_,
-                        .buffers = (mailboxes + 1) * limit.window * payload + temporaries * chunk_bytes};
+                        .buffers = payloads * payload + elements * sizeof(float)};
 }
 
 }  // namespace gossamer

@@ -5,30 +5,39 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <vector>
 
 #include "base/layout.h"
+#include "base/memory.h"
 #include "base/result.h"
 #include "runtime/config/options.h"
 #include "topologies/topology.h"
 
 namespace gossamer {
 
+struct Algorithm;
+
 struct BufferLimits {
   std::uint32_t window = 0;       // flow-control window; see TransportSetup::window
   std::size_t mailboxes = 0;      // receive pool size; see TransportSetup::mailboxes_max
   std::size_t active_chunks = 0;  // chunks in flight; see EngineSetup::max_active_chunks
+  std::size_t send_buffers = 0;   // to reserve at start-up
 };
 
 // Bytes that the exchange needs on one peer, excluding the model, gradient, optimizer and fabric library.
 struct MemoryEstimate {
-  std::size_t state = 0;      // algorithm and outer optimizer
-  std::size_t snapshots = 0;  // copies that let training continue during an exchange
-  std::size_t buffers = 0;    // mailboxes, send buffers and temporaries
+  std::size_t state = 0;       // algorithm and outer optimizer
+  std::size_t snapshots = 0;   // copies that let training continue during an exchange
+  std::size_t buffers = 0;     // mailboxes, send buffers and temporaries
+  std::size_t host_state = 0;  // state that stays on the host even if the model is on a device
 
-  std::size_t total() const { return state + snapshots + buffers; }
+  std::size_t total() const { return state + snapshots + buffers + host_state; }
 };
+
+// The size of the receive pool in bytes.
+std::size_t buffer_budget(const ExchangeOptions& options, std::size_t model_bytes);
 
 class BufferPlan {
  public:
@@ -41,12 +50,26 @@ class BufferPlan {
   // `payload_bytes` is the largest payload capacity of any mixer.
   BufferLimits limits(std::size_t payload_bytes) const;
 
-  // Estimates the memory use of the peer with the most senders. Fails if the algorithm or codec is invalid.
-  Result<MemoryEstimate> estimate() const;
+  // Estimates the memory use of `rank`, by default the peer with the most senders. Fails if the algorithm or
+  // codec is invalid.
+  Result<MemoryEstimate> estimate(std::optional<PeerId> rank = {}) const;
+
+  // Whether the engine mixes the published vector in place; see EngineSetup::trainer_waits.
+  bool in_place() const;
+  // Whether the pools are filled at start-up. For a small host model that would only waste descriptors.
+  bool preallocates(MemoryKind memory) const {
+    return topology_.peer_count() > 1 && (memory != MemoryKind::host || model_bytes_ > budget_);
+  }
+  // The number of mailboxes that `rank` uses.
+  std::size_t mailboxes(const BufferLimits& limits, PeerId rank) const;
+  // The sizes, in elements, of the temporaries that the mixers hold at the same time.
+  std::vector<std::size_t> temporaries() const;
 
  private:
   std::size_t count_senders(PeerId rank) const;
   std::size_t mailboxes_needed() const;
+  std::size_t payload_size(const Algorithm& algorithm, const Compressor& codec) const;
+  bool mixes_in_one_pass(const Compressor& codec) const;
   std::vector<Bucket> split(const Layout& bucket) const;
 
   const ExchangeOptions& options_;

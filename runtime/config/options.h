@@ -121,7 +121,8 @@ struct ExchangeOptions {
   Overlap overlap = Overlap::none;
   // Layerwise overlap: minimum bucket size in MiB; 0 tunes it from measured exchange costs.
   double bucket_mib = 1;
-  double buffer_mib = 0;  // size of the receive pool; 0 derives it from the model size
+  double buffer_mib = 0;     // size of the receive pool; 0 derives it from the model size
+  bool check_memory = true;  // fail at start-up if the estimate exceeds the available host memory
   bool priority_scheduling =
       false;  // layerwise overlap: start the next step as soon as the first layers are exchanged
   TransportOptions transport;

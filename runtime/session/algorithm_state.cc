@@ -5,6 +5,7 @@
 #include <map>
 
 #include "runtime/session/config_fields.h"
+#include "runtime/session/model_broadcast.h"
 
 namespace gossamer {
 namespace {
@@ -20,8 +21,11 @@ MemoryView AlgorithmState::model_bytes() const {
           data_.stream().kind()};
 }
 
-Result<> AlgorithmState::broadcast_initial_model() {
-  GOSSAMER_TRY(collectives_.broadcast(model_bytes(), 0));
+Result<> AlgorithmState::broadcast_initial_model(PeerTracker& peers, WaitLoop& wait) {
+  // Peers often have the model already, from a common seed or file.
+  GOSSAMER_TRY_ASSIGN(const bool equal, collectives_.all_equal(model_bytes()));
+  const std::span<std::byte> buffers[] = {model_bytes().bytes()};
+  if (!equal) GOSSAMER_TRY(broadcast_model(buffers, data_, peers, wait, collectives_));
   const auto guard = data_.lock();
   data_.engine().start(data_.model());
   return {};
@@ -121,12 +125,8 @@ Result<> AlgorithmState::reanchor() {
   GOSSAMER_TRY(exchange_.prepare_save());
   // Replicas and outer optimizers must restart from the same model on all peers. Use the mean if they differ.
   GOSSAMER_TRY_ASSIGN(const bool equal, collectives_.all_equal(model_bytes()));
-  Buffer<float> mean(&data_.stream(), equal ? 0 : layout_.size());
-  if (!equal) {
-    if (options_.membership.mode == MembershipMode::elastic)
-      return fail(Errc::invalid_argument, "all peers of an elastic run must load the same weights");
-    GOSSAMER_TRY(collectives_.average(data_.model(), mean.span()));
-  }
+  if (!equal && options_.membership.mode == MembershipMode::elastic)
+    return fail(Errc::invalid_argument, "all peers of an elastic run must load the same weights");
   {
     const auto guard = data_.lock();
     Engine& engine = data_.engine();
@@ -134,12 +134,32 @@ Result<> AlgorithmState::reanchor() {
       exchange_.discard_pending();
       GOSSAMER_TRY(data_.mixers().reset());
       engine.set_buckets(data_.mixers().groups(), engine.next_round(), engine.stats());
-      data_.mixers().release_replaced();
     }
-    engine.start(equal ? data_.model() : mean.span());
+    if (equal) engine.start(data_.model());
     GOSSAMER_TRY(data_.stream().finish());
   }
+  if (!equal) GOSSAMER_TRY(start_from_mean());
   return collectives_.barrier();
+}
+
+// Initializes the mixers with the mean of all models. Averages a few chunks at a time to bound the memory.
+Result<> AlgorithmState::start_from_mean() {
+  constexpr std::size_t kChunksPerAverage = 8;
+  GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, data_.mixers().buffers().estimate());
+  if (memory.state + memory.host_state == 0) return {};
+  for (std::span<const EngineBucket> rest = data_.mixers().chunks(); !rest.empty();) {
+    const auto chunks = rest.first(std::min(kChunksPerAverage, rest.size()));
+    rest = rest.subspan(chunks.size());
+    const std::size_t begin = chunks.front().offset,
+                      count = chunks.back().offset + chunks.back().count - begin;
+    Buffer<float> mean(&data_.stream(), count);
+    GOSSAMER_TRY(collectives_.average(data_.model().subspan(begin, count), mean.span()));
+    const auto guard = data_.lock();
+    for (const EngineBucket& chunk : chunks)
+      chunk.mixer->start(mean.span().subspan(chunk.offset - begin, chunk.count));
+    GOSSAMER_TRY(data_.stream().finish());
+  }
+  return {};
 }
 
 }  // namespace gossamer

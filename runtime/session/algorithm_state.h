@@ -24,8 +24,10 @@ class AlgorithmState {
   bool is_initial() const { return initial_; }
   void mark_modified() { initial_ = false; }
 
+  // Copies rank 0's model to all peers and initializes the mixers with it.
+  Result<> broadcast_initial_model(PeerTracker& peers, WaitLoop& wait);
+
   // See the Session methods of the same names.
-  Result<> broadcast_initial_model();
   Result<> flush(double lr);
   Result<> save(PeerId rank, const Schedule& schedule, Writer& to);
   Result<Schedule> load(PeerId rank, Reader& from);
@@ -33,6 +35,7 @@ class AlgorithmState {
 
  private:
   MemoryView model_bytes() const;
+  Result<> start_from_mean();
   std::vector<ConfigField> fingerprint(PeerId rank) const;
   Result<> check_fingerprint(PeerId rank, Reader& from) const;
 

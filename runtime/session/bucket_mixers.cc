@@ -31,16 +31,22 @@ Result<std::unique_ptr<Mixer>> BucketMixers::make_mixer(const Layout& layout, st
 }
 
 Result<> BucketMixers::reset() {
-  for (auto& mixer : std::exchange(mixers_, {})) replaced_.push_back(std::move(mixer));
-  std::size_t chunk_index = 0;
+  fused_.clear();
+  mixers_.clear();
+  chunks_.clear();
+  const auto scratch = std::make_shared<ScratchPool>();
+  if (buffers_.preallocates(world_.stream->kind()))
+    for (const std::size_t size : buffers_.temporaries())
+      scratch->put(Buffer<float>(world_.stream.get(), size));
   for (const Bucket& bucket : buckets_) {
     // All chunks use the step size and seed of their bucket, so that chunking does not affect the results.
     MixerSetup setup = setup_for(bucket.layout, mixers_.size());
-    setup.pool = scratch_;
+    setup.pool = scratch;
     const auto make = [&](const Bucket& chunk) {
       setup.layout = &chunk.layout;
       auto mixer = compose_mixer(options_, setup);
-      if (mixer && world_.wrap_mixer) *mixer = world_.wrap_mixer(std::move(*mixer), chunk, chunk_index++);
+      if (mixer && world_.wrap_mixer) *mixer = world_.wrap_mixer(std::move(*mixer), chunk, chunks_.size());
+      if (mixer) chunks_.push_back({bucket.offset + chunk.offset, chunk.layout.size(), mixer->get()});
       return mixer;
     };
     GOSSAMER_TRY_ASSIGN(auto mixer, make_chunked_mixer(buffers_.chunks(mixers_.size()), make));

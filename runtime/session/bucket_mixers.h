@@ -20,16 +20,19 @@ class BucketMixers {
                const Topology& topology, const Compressor& compressor, const Layout& layout);
 
   // Creates fresh mixers. Must be called before all other methods, and again to discard the algorithm state.
+  // Frees the previous mixers first, so pass groups() to the engine before it runs again.
   Result<> reset();
   // Starts a group at each of the bucket indices in `firsts`.
   void regroup(std::vector<std::size_t> firsts);
-  // Frees the mixers that reset() and regroup() replaced. Call it once the engine uses the new groups().
+  // Frees the mixers that regroup() replaced. Call it once the engine uses the new groups().
   void release_replaced() { replaced_.clear(); }
 
   std::span<const Bucket> buckets() const { return buckets_; }
   const BufferPlan& buffers() const { return buffers_; }
   Mixer& mixer(std::size_t bucket) const { return *mixers_[bucket]; }
   std::span<const EngineBucket> groups() const { return groups_; }
+  // The mixer of each chunk, with its offset in the model.
+  std::span<const EngineBucket> chunks() const { return chunks_; }
   std::size_t group_of(std::size_t bucket) const;
   std::size_t group_size(std::size_t group) const;
 
@@ -51,11 +54,10 @@ class BucketMixers {
   const Topology& topology_;
   const Compressor& compressor_;
   BufferPlan buffers_;
-  std::shared_ptr<ScratchPool> scratch_ = std::make_shared<ScratchPool>();
   std::vector<Bucket> buckets_;
   std::vector<std::unique_ptr<Mixer>> mixers_, fused_, replaced_;
   std::vector<std::size_t> firsts_;
-  std::vector<EngineBucket> groups_;
+  std::vector<EngineBucket> groups_, chunks_;
 };
 
 }  // namespace gossamer

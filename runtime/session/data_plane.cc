@@ -3,25 +3,13 @@
 #include <algorithm>
 #include <numeric>
 
-#include "base/log.h"
 #include "base/random.h"
-#include "base/text.h"
 #include "runtime/config/composition.h"
 #include "runtime/session/handshake.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
 namespace {
-
-Result<> log_memory(const BufferPlan& plan, Log& log) {
-  constexpr std::size_t kNegligible = std::size_t{32} << 20;
-  GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, plan.estimate());
-  const auto bytes = [](std::size_t count) { return format_bytes(static_cast<double>(count)); };
-  if (memory.total() >= kNegligible)
-    log.info("the exchange needs about {} per peer (algorithm state {}, snapshots {}, buffers {})",
-             bytes(memory.total()), bytes(memory.state), bytes(memory.snapshots), bytes(memory.buffers));
-  return {};
-}
 
 // Whether rounds are limited by memory bandwidth: uncompressed models are mixed directly from the send
 // buffers of other processes on this host. Simulated peers have no address.
@@ -60,7 +48,6 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
 
   mixers_ = std::make_unique<BucketMixers>(exchange, world_, roster.self, *topology_, *compressor_, layout);
   GOSSAMER_TRY(mixers_->reset());
-  if (roster.self == 0 && options_.log) GOSSAMER_TRY(log_memory(mixers_->buffers(), *options_.log));
   std::size_t payload_size = std::max(Engine::kPayloadSizeMin, mixers_->payload_size_max());
   if (mixers_->auto_tuned()) {
     const Layout probe = Layout::flat(std::min(layout.size(), kProbeSizeMax));
@@ -88,6 +75,11 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                      .memory = stream().kind()},
       *world_.fabric, *world_.clock);
   update_guard_ = std::make_unique<UpdateGuard>(layout, stream(), exchange.max_weight_growth);
+  if (const BufferPlan& plan = mixers_->buffers(); plan.preallocates(stream().kind())) {
+    const auto reserved = transport_->reserve(plan.mailboxes(limits, roster.self), limits.send_buffers);
+    if (!reserved && stream().kind() != MemoryKind::host) throw DeviceOutOfMemory(reserved.error().message);
+    GOSSAMER_TRY(reserved);
+  }
   engine_ = std::make_unique<Engine>(
       EngineSetup{.self = roster.self,
                   .peers = peers,
@@ -96,7 +88,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                   .max_skips = exchange.synchronization.max_skips,
                   .backup_workers = exchange.synchronization.backup_workers,
                   .max_lag = max_lag(exchange),
-                  .trainer_waits = !background && !applies_late(exchange),
+                  .trainer_waits = mixers_->buffers().in_place(),
                   .max_active_chunks = limits.active_chunks,
                   .prioritize_first_buckets = exchange.priority_scheduling,
                   .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
@@ -141,6 +133,11 @@ Result<> DataPlane::accept_model(VectorView model, bool trained) {
   const auto guard = lock();
   GOSSAMER_TRY(complete_update_check());  // an earlier snapshot may still be waiting to be sent
   return update_guard_->accept(model, trained);
+}
+
+void DataPlane::reset_traffic() {
+  const auto guard = lock();
+  transport_->reset_traffic();
 }
 
 SessionStats DataPlane::stats() const {

@@ -29,7 +29,7 @@ class DataPlane {
 
   // Builds the parts that need no rank, so that a bad config fails before the rendezvous.
   Result<> configure();
-  // Builds the rest, after the rendezvous.
+  // Builds the rest, after the rendezvous. Throws std::bad_alloc if memory runs out.
   Result<> open(const Layout& layout, const Roster& roster);
   // Registers a peer's address with the transport. Requires the lock.
   Result<> add_peer(const Roster::Entry& peer, Incarnation incarnation);
@@ -53,6 +53,8 @@ class DataPlane {
 
   // Acquires the lock itself. The wait times are left at zero for the session to fill in.
   SessionStats stats() const;
+  // Excludes the traffic so far from stats(), which reports training traffic. Acquires the lock itself.
+  void reset_traffic();
 
  private:
   Result<> complete_update_check();

@@ -47,17 +47,24 @@ struct DriverSetup {
   Duration spin{};
 };
 
-// Converts to true if, since construction, a round has completed or Engine::can_publish() has changed.
+// Converts to true if, since construction, a round or collective has completed or Engine::can_publish() has
+// changed.
 class Progress {
  public:
   explicit Progress(const Engine& engine)
-      : engine_(engine), open_(engine.open_rounds()), free_(engine.can_publish()) {}
-  explicit operator bool() const { return engine_.open_rounds() < open_ || engine_.can_publish() != free_; }
+      : engine_(engine),
+        open_(engine.open_rounds()),
+        free_(engine.can_publish()),
+        in_collective_(engine.in_collective()) {}
+  explicit operator bool() const {
+    return engine_.open_rounds() < open_ || engine_.can_publish() != free_ ||
+           engine_.in_collective() != in_collective_;
+  }
 
  private:
   const Engine& engine_;
   std::size_t open_;
-  bool free_;
+  bool free_, in_collective_;
 };
 
 using MakeDriver = std::function<std::unique_ptr<Driver>(const DriverSetup&)>;

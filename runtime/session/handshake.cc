@@ -13,12 +13,14 @@ std::string make_session_handshake(const SessionWorld& world) {
   writer.text(world.fabric->address());
   writer.text(world.host);
   writer.put(world.probe_listener.port());
+  for (const MemoryLimit& limit : world.memory_limits) writer.put(limit.id);
   return writer.string();
 }
 
 Result<SessionHandshake> parse_session_handshake(const Roster::Entry& peer) {
   Reader reader(peer.transport_address);
   SessionHandshake handshake{reader.text(), reader.text(), reader.get<std::uint16_t>()};
+  while (reader.left() > 0) handshake.memory_limits.push_back(reader.get<std::uint64_t>());
   if (!reader.ok())
     return fail(Errc::corrupt, fmt::format("peer {} on {} sent a malformed address", peer.rank, peer.host));
   return handshake;

@@ -12,6 +12,7 @@ struct SessionHandshake {
   std::string fabric_address;
   std::string host;  // address on the data network; empty if it equals the control plane's
   std::uint16_t probe_port = 0;
+  std::vector<std::uint64_t> memory_limits = {};  // values of MemoryLimit::id
 };
 
 std::string make_session_handshake(const SessionWorld& world);

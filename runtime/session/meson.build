@@ -4,6 +4,7 @@ session_lib = static_library('gossamer_session',
   'call_checker.cc', 'collectives.cc', 'config_fields.cc', 'data_plane.cc', 'elastic.cc', 'engine_driver.cc',
   'handshake.cc', 'messenger.cc', 'peer_tracker.cc', 'session.cc', 'session_join.cc', 'vector_exchange.cc',
   'transport_log.cc', 'update_guard.cc', 'wait_loop.cc',
+  'memory_check.cc', 'model_broadcast.cc',
   include_directories: root_inc,
   dependencies: [control_dep, config_dep, gossip_dep, transports_dep, kernels_dep, cuda_dep, topologies_dep, base_dep, fmt_dep, xxhash_dep, threads_dep],
   override_options: unity, install: true)

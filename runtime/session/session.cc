@@ -9,6 +9,7 @@
 #include "runtime/session/bucket_exchange.h"
 #include "runtime/session/bucket_tuner.h"
 #include "runtime/session/handshake.h"
+#include "runtime/session/memory_check.h"
 #include "runtime/session/transport_log.h"
 
 namespace gossamer {
@@ -45,7 +46,7 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(data_.configure());
     GOSSAMER_TRY(peers_.rendezvous());
     auto status = check_connectivity(world_, peers_.roster(), options_.log);
-    if (status) status = catch_out_of_memory([this] { return data_.open(layout_, peers_.roster()); });
+    if (status) status = allocate();
     if (!status) abort(status.error());  // the other peers are already waiting for this one
     GOSSAMER_TRY(status);
     if (data_.mixers().auto_tuned())
@@ -347,6 +348,15 @@ class PeerSession final : public Session {
   }
 
  private:
+  Result<> allocate() {
+    const MemoryCheck memory(options_, world_, data_.topology(), layout_, peers_.roster());
+    return memory.allocate([this]() -> Result<> {
+      GOSSAMER_TRY(data_.open(layout_, peers_.roster()));
+      exchange_.reserve(layout_.size());
+      return {};
+    });
+  }
+
   Result<> require(SessionStage stage, std::string_view call) const {
     if (position_.stage == stage) return {};
     constexpr std::string_view kStages[] = {"before start()",  "between start() and finish()",
@@ -410,7 +420,7 @@ class PeerSession final : public Session {
     const CallChecker::Scope call(calls_, "start()");
     data_.set_model(model.span());
     if (peers_.is_elastic()) peers_.start_elastic(*state);
-    GOSSAMER_TRY(joining() ? wait_for_admission() : state_.broadcast_initial_model());
+    GOSSAMER_TRY(joining() ? wait_for_admission() : state_.broadcast_initial_model(peers_, wait_));
     world_.probe_listener = {};  // all peers have finished their connectivity checks
     logs_transport_ = !joining() && options_.log && !options_.hub;
     position_ = {SessionStage::training, state ? state->step() : 0};

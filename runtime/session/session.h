@@ -141,6 +141,7 @@ struct SessionOptions {
   std::shared_ptr<LoopbackHub> hub;     // connects in-process peers with the loopback backend
   SessionObserver* observer = nullptr;  // outlives the session
   Log* log = nullptr;                   // optional; outlives the session
+  std::size_t local_world_size = 1;     // processes per peer that have a session; for the memory check
 };
 
 struct LaunchInfo;

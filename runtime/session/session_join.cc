@@ -218,6 +218,7 @@ Result<std::unique_ptr<Session>> Session::join(SessionOptions options, Layout la
     decline(options, world.error(), interrupted);
     return Failure(world.error());
   }
+  if (options.exchange.check_memory) world->memory_limits = host_memory_limits();
   return join(std::move(options), std::move(layout), std::move(*world));
 }
 

@@ -1,8 +1,24 @@
 #include "runtime/session/vector_exchange.h"
 
+#include "gossip/vector_io.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
+
+// The engine's thread may still be reducing the delayed gradient.
+VectorExchange::~VectorExchange() {
+  if (!outstanding_ || delayed_gradient_.size() == 0) return;
+  const auto guard = data_.lock();
+  data_.engine().cancel();
+}
+
+void VectorExchange::reserve(std::size_t size) {
+  constexpr std::size_t kSwapBlockSize = std::size_t{1} << 20;
+  if (!delayed_ || !data_.exchanges_gradients()) return;
+  const auto guard = data_.lock();
+  delayed_gradient_ = Buffer<float>(&data_.stream(), size);
+  swap_block_ = Buffer<float>(&data_.stream(), std::min(size, kSwapBlockSize));
+}
 
 void VectorExchange::apply(std::span<float> vector) {
   const auto guard = data_.lock();
@@ -38,21 +54,19 @@ Result<> VectorExchange::reduce_gradient(std::span<float> gradient, double lr) {
   GOSSAMER_TRY(wait_.for_engine([&] { return engine.open_rounds() == 0 && engine.can_publish(); }));
   if (!delayed_) return blocking_round(gradient, lr);
 
+  // Swap the new gradient with the previous average, and let the engine reduce it in place.
+  apply(delayed_gradient_.span());
   Stream& stream = data_.stream();
-  Buffer<float> average;
-  if (std::exchange(delayed_is_reduced_, false)) std::swap(average, delayed_gradient_);
-  if (delayed_gradient_.size() == 0) delayed_gradient_ = Buffer<float>(&stream, gradient.size());
-  copy(stream, gradient, delayed_gradient_.span());
-  if (average.size() > 0) {
-    copy(stream, average.span(), gradient);
-    GOSSAMER_TRY(stream.finish());
-  } else if (outstanding_) {
-    apply(gradient);
-  } else {
-    clear(stream, gradient);
+  auto guard = data_.lock();
+  for (std::size_t at = 0; at < gradient.size(); at += swap_block_.size()) {
+    const std::size_t count = std::min(swap_block_.size(), gradient.size() - at);
+    const auto block = swap_block_.span().first(count), delayed = delayed_gradient_.span().subspan(at, count);
+    copy(stream, delayed, block);
+    copy(stream, gradient.subspan(at, count), delayed);
+    copy(stream, block, gradient.subspan(at, count));
   }
-  GOSSAMER_TRY(publish(delayed_gradient_.span(), lr));
-  return {};
+  guard.unlock();
+  return publish(delayed_gradient_.span(), lr);
 }
 
 Result<> VectorExchange::mix_model(double lr) {
@@ -81,38 +95,26 @@ Result<> VectorExchange::drain(double lr) {
 
 Result<> VectorExchange::prepare_save() {
   GOSSAMER_TRY(wait_.for_rounds());
-  if (data_.exchanges_gradients() && std::exchange(outstanding_, false)) {
-    apply(delayed_gradient_.span());
-    delayed_is_reduced_ = true;
-  }
+  if (data_.exchanges_gradients() && std::exchange(outstanding_, false)) apply(delayed_gradient_.span());
   return wait_.for_delivery();
 }
 
 void VectorExchange::save(Writer& to) const {
-  to.put<std::uint8_t>(delayed_is_reduced_);
-  if (delayed_is_reduced_) to.array(OnHost<float>(&data_.stream(), delayed_gradient_.span()).span());
+  to.put<std::uint8_t>(delayed_gradient_.size() > 0);
+  if (delayed_gradient_.size() > 0) write_array(&data_.stream(), delayed_gradient_.span(), to);
   if (keeps_correction()) data_.engine().save_corrections(to);
 }
 
 void VectorExchange::load(Reader& from) {
-  delayed_is_reduced_ = from.get<std::uint8_t>() != 0;
-  if (delayed_is_reduced_) {
-    std::vector<float> average(data_.model().size());
-    from.array(std::span(average));
-    delayed_gradient_ = Buffer<float>(&data_.stream(), average.size());
-    from_host<float>(&data_.stream(), average, delayed_gradient_.span());
-  }
+  if (from.get<std::uint8_t>() != 0) read_array(&data_.stream(), from, delayed_gradient_.span());
   if (!keeps_correction()) return;
   data_.engine().load_corrections(from);
   outstanding_ = data_.engine().correction_ready();
 }
 
 void VectorExchange::discard_pending() {
-  outstanding_ = delayed_is_reduced_ = false;
-  if (!data_.engine().correction_ready()) return;
-  Buffer<float> discarded(&data_.stream(), data_.model().size());
-  data_.engine().apply(discarded.span());
-  (void)data_.stream().finish().has_value();  // the next finish() repeats a device error
+  outstanding_ = false;
+  if (delayed_gradient_.size() > 0) clear(data_.stream(), delayed_gradient_.span());
 }
 
 }  // namespace gossamer

@@ -17,6 +17,10 @@ class VectorExchange {
         free_running_(is_free_running(options)),
         late_(applies_late(options)),
         delayed_(options.overlap == Overlap::delayed) {}
+  ~VectorExchange();
+
+  // Allocates the buffers for vectors of `size` elements. Call it once, after DataPlane::open().
+  void reserve(std::size_t size);
 
   // Replaces the gradient with the average. With delayed overlap that is the previous step's average, and
   // zero in the first step.
@@ -36,7 +40,7 @@ class VectorExchange {
   // Save, restore or drop the delayed results. REQUIRES: the engine's lock is held and no round is open.
   void save(Writer& to) const;
   void load(Reader& from);
-  void discard_pending();
+  void discard_pending();  // Engine::set_buckets() drops the engine's corrections
 
  private:
   bool keeps_correction() const { return late_ && !free_running_ && !data_.exchanges_gradients(); }
@@ -45,9 +49,9 @@ class VectorExchange {
   DataPlane& data_;
   WaitLoop& wait_;
   const bool free_running_, late_, delayed_;
-  bool outstanding_ = false;  // a published round has not been applied
-  Buffer<float> delayed_gradient_;
-  bool delayed_is_reduced_ = false;  // delayed_gradient_ already holds the average for the next step
+  bool outstanding_ = false;        // a published round has not been applied
+  Buffer<float> delayed_gradient_;  // the previous step's gradient; its average once the round has closed
+  Buffer<float> swap_block_;
 };
 
 }  // namespace gossamer

@@ -6,6 +6,7 @@
 #include <memory>
 
 #include "base/clock.h"
+#include "base/host_memory.h"
 #include "base/layout.h"
 #include "gossip/mixer.h"
 #include "runtime/control/control.h"
@@ -31,6 +32,8 @@ struct SessionWorld {
   // Optional hooks that decorate each chunk's mixer and observe each membership view that this peer enters.
   std::function<std::unique_ptr<Mixer>(std::unique_ptr<Mixer>, const Bucket&, std::size_t chunk)> wrap_mixer;
   std::function<void(const View&)> on_view;
+  // Read before the rendezvous, when no peer has allocated its buffers yet.
+  std::vector<MemoryLimit> memory_limits = {};
 };
 
 }  // namespace gossamer

@@ -72,6 +72,7 @@ Result<> Worker::connect() {
   options.exchange = config_;
   options.observer = reporter_.get();
   options.log = &log_;
+  options.local_world_size = options_.local_group.size;
   GOSSAMER_TRY_ASSIGN(auto session, options_.join ? options_.join(std::move(options), options_.layout)
                                                   : Session::join(std::move(options), options_.layout));
   checkpoints_ =

@@ -138,7 +138,7 @@ class KubeflowProgress final : public RunObserver {
     });
   }
   void event(const Event&) override {}
-  void stall(const std::string&, bool) override {}
+  void incident(const Incident&) override {}
   void ended(const RunSummary& summary) override {
     change([&] {
       done_ = true;

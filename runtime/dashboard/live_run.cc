@@ -58,6 +58,7 @@ void LiveRun::status_report(PeerId id, const StatusReport& report, Time now) {
     peer.from = std::exchange(peer.next, counters);
   }
   if (!std::isnan(report.loss)) peer.loss = report.loss;
+  if (!peer.status_report || report.bytes_sent != peer.status_report->bytes_sent) peer.last_sent = now;
   peer.status_report = report;
   peer.last_report = now;
   stalls_.update(id, report, now);
@@ -102,18 +103,27 @@ void LiveRun::add(const LiveSample& sample, Time now) {
   points_in_last_sample_ = points_per_sample_ *= 2;
 }
 
-void LiveRun::event(const Event& event, Time now) {
+void LiveRun::event(const Event& event) {
   using Kind = Event::Kind;
   const bool gone = event.kind == Kind::died || event.kind == Kind::left || event.kind == Kind::aborted;
   const bool joined = event.kind == Kind::returned || event.kind == Kind::entered;
   if ((gone || joined) && event.peer < peers_.size()) peers_[event.peer].present = joined;
   if (event.kind == Kind::returned && event.peer < peers_.size()) info_.hosts[event.peer] = event.host;
   if (gone) stalls_.remove(event.peer);
-  add_event(gone ? LiveEvent::Kind::bad : LiveEvent::Kind::good, event.text, now);
 }
 
-void LiveRun::stall(const std::string& text, bool over, Time now) {
-  add_event(over ? LiveEvent::Kind::good : LiveEvent::Kind::bad, text, now);
+void LiveRun::incident(const Incident& incident) {
+  ++incident_counts_[static_cast<std::size_t>(incident.kind)];
+  if (incident.kind == Incident::Kind::checkpoint || incident.kind == Incident::Kind::resume)
+    checkpoint_ = incident;
+  // Routine checkpoints would push the faults out of the list.
+  if (incident.kind != Incident::Kind::checkpoint)
+    add_event(incident.is_fault() ? LiveEvent::Kind::bad : LiveEvent::Kind::good, incident.text,
+              incident.seconds);
+}
+
+double LiveRun::checkpoint_age(Time now) const {
+  return checkpoint_ ? std::max(0.0, seconds(now) - checkpoint_->seconds) : kUnknown;
 }
 
 void LiveRun::ended(const RunSummary& summary, Time now) {
@@ -128,17 +138,17 @@ void LiveRun::ended(const RunSummary& summary, Time now) {
   result_ = summary;
   end_ = fmt::format("the run finished after {}", format_duration(summary.wall_s));
   ended_ = now;
-  add_event(LiveEvent::Kind::good, end_, now);
+  add_event(LiveEvent::Kind::good, end_, seconds(now));
 }
 
 void LiveRun::failed(const std::string& reason, Time now) {
   end_ = reason;
   ended_ = now;
-  add_event(LiveEvent::Kind::bad, reason, now);
+  add_event(LiveEvent::Kind::bad, reason, seconds(now));
 }
 
-void LiveRun::add_event(LiveEvent::Kind kind, std::string text, Time now) {
-  events_.push_back({seconds(now), kind, std::move(text)});
+void LiveRun::add_event(LiveEvent::Kind kind, std::string text, double at) {
+  events_.push_back({at, kind, std::move(text)});
   if (events_.size() > kMaxEvents) events_.pop_front();
 }
 
@@ -184,13 +194,30 @@ std::vector<LivePeer> LiveRun::peers(Time now) const {
         peer.waiting_s = report.waiting_s;
         peer.waiting_for = report.waiting_for;
       }
+      if (peer.state == LivePeer::State::stopped ||
+          gossamer::seconds(ended_.value_or(now) - known.last_report) > timeout) {
+        peer.step_s = peer.waiting_share = peer.bytes_per_s = kUnknown;
+      } else if (known.present &&
+                 std::min(peer.waiting_s, gossamer::seconds(known.last_report - known.last_sent)) >=
+                     kRateWindow) {
+        // The rate window advances with steps, so it still covers the time before the stall.
+        peer.step_s = kUnknown;
+        peer.waiting_share = 1;
+        peer.bytes_per_s = 0;
+      }
     }
-    if (!known.present) peer.state = LivePeer::State::gone;
+    if (known.present) continue;
+    peer.state = LivePeer::State::gone;
+    peer.loss = kUnknown;
+    peer.staleness = 0;
+    peer.waiting_s = 0;
+    peer.waiting_for.clear();
   }
   return all;
 }
 
-std::vector<LiveEdge> LiveRun::edges() const {
+std::vector<LiveEdge> LiveRun::edges(Time now) const {
+  const std::vector<LivePeer> senders = peers(now);
   std::vector<LiveEdge> all;
   for (PeerId from = 0; from < peers_.size(); ++from) {
     const PeerState& known = peers_[from];
@@ -200,7 +227,10 @@ std::vector<LiveEdge> LiveRun::edges() const {
       const auto before = known.from.sent_to.find(to);
       const std::uint64_t recent_bytes = bytes - (before == known.from.sent_to.end() ? 0 : before->second);
       if (recent_bytes == 0 || elapsed <= 0 || to >= peers_.size() || !peers_[to].present) continue;
-      LiveEdge edge{.from = from, .to = to, .bytes_per_s = static_cast<double>(recent_bytes) / elapsed};
+      LiveEdge edge{
+          .from = from,
+          .to = to,
+          .bytes_per_s = senders[from].bytes_per_s > 0 ? static_cast<double>(recent_bytes) / elapsed : 0};
       if (peers_[to].status_report)
         if (const auto rounds = peers_[to].status_report->staleness.find(from);
             rounds != peers_[to].status_report->staleness.end())

@@ -66,15 +66,21 @@ class LiveRun {
   // Inputs, which mirror the RunObserver methods.
   void status_report(PeerId peer, const StatusReport& status_report, Time now);
   void interval(const Status& mean, Time now);
-  void event(const Event& event, Time now);
-  void stall(const std::string& text, bool over, Time now);
+  void event(const Event& event);
+  void incident(const Incident& incident);
   void ended(const RunSummary& summary, Time now);
   void failed(const std::string& reason, Time now);
 
   const RunInfo& info() const { return info_; }
   std::vector<LivePeer> peers(Time now) const;
-  std::vector<LiveEdge> edges() const;
+  std::vector<LiveEdge> edges(Time now) const;
   const std::deque<LiveEvent>& events() const { return events_; }
+  std::uint64_t incident_count(Incident::Kind kind) const {
+    return incident_counts_[static_cast<std::size_t>(kind)];
+  }
+  // The step of the last checkpoint and the training time since then, in seconds; kUnknown if there is none.
+  double checkpoint_step() const { return checkpoint_ ? static_cast<double>(checkpoint_->step) : kUnknown; }
+  double checkpoint_age(Time now) const;
   const std::vector<LiveSample>& samples() const { return samples_; }
   // Changes whenever samples() does.
   std::uint64_t samples_version() const { return samples_version_; }
@@ -103,13 +109,14 @@ class LiveRun {
     bool present = true;
     std::optional<StatusReport> status_report;  // the latest report
     Time last_report;
+    Time last_sent;                                      // of the last report that showed new traffic
     double loss = kUnknown;                              // the latest known value
     Counters from, next;                                 // start of the current and of the next rate window
     std::uint64_t sent_before = 0, received_before = 0;  // byte totals of previous incarnations
   };
 
   void add(const LiveSample& sample, Time now);
-  void add_event(LiveEvent::Kind kind, std::string text, Time now);
+  void add_event(LiveEvent::Kind kind, std::string text, double at);
 
   RunInfo info_;
   std::vector<PeerState> peers_;
@@ -121,6 +128,8 @@ class LiveRun {
   Time sampled_;
   bool status_reports_sampled_ = false;  // a status report has added a sample since the last interval()
   std::deque<LiveEvent> events_;
+  std::array<std::uint64_t, Incident::kKindNames.size()> incident_counts_{};
+  std::optional<Incident> checkpoint_;
   std::string end_;
   std::optional<RunSummary> result_;
 };

@@ -120,7 +120,7 @@ std::string run_json(const LiveRun& run) {
 
 std::string state_json(const LiveRun& run, Time now) {
   const LiveSample mean = run.mean();
-  std::vector<LiveEdge> edges = run.edges();
+  std::vector<LiveEdge> edges = run.edges(now);
   const std::size_t all_edges = edges.size();
   if (edges.size() > kMaxEdges) {  // keep the stalest edges, breaking ties pseudo-randomly
     const auto key = [](const LiveEdge& edge) {
@@ -142,6 +142,10 @@ std::string state_json(const LiveRun& run, Time now) {
                       {"consensus_distance", mean.consensus_distance},
                       {"losses", losses},
                       {"stalled", run.stalled(now)},
+                      {"checkpoint_step", run.checkpoint_step()},
+                      {"checkpoint_age_s", run.checkpoint_age(now)},
+                      {"failures", run.incident_count(Incident::Kind::failure)},
+                      {"joins", run.incident_count(Incident::Kind::join)},
                       {"end", run.end()},
                       {"peers", OrderedJson::array()},
                       {"edges", OrderedJson::array()},
@@ -230,6 +234,13 @@ std::string metrics_text(const LiveRun& run, Time now) {
   gauge("accuracy_ratio", mean.accuracy, "Mean test accuracy of the local models.");
   gauge("consensus_distance", mean.consensus_distance,
         "Root mean square distance of the local models from the averaged model.");
+  gauge("stalled", run.stalled(now).empty() ? 0 : 1, "Whether peers have been blocked for timeouts.stall.");
+  gauge("checkpoint_step", run.checkpoint_step(), "Step of the last checkpoint; NaN if there is none.");
+  gauge("checkpoint_age_seconds", run.checkpoint_age(now), "Training time since the last checkpoint.");
+  describe("incidents_total", "counter", "Faults, recoveries and checkpoints, by kind.");
+  for (std::size_t kind = 0; kind < Incident::kKindNames.size(); ++kind)
+    fmt::format_to(to, "gossamer_incidents_total{{kind=\"{}\"}} {}\n", Incident::kKindNames[kind],
+                   run.incident_count(static_cast<Incident::Kind>(kind)));
 
   const std::vector<LivePeer> peers = run.peers(now);
   const auto each = [&](std::string_view name, std::string_view type, std::string_view help, auto value) {

@@ -106,13 +106,13 @@ class Dashboard final : public RunObserver, private HttpServer::Site {
     post_update([=, this](Time now) { run_.interval(mean, now); });
   }
   void event(const Event& event) override {
-    post_update([=, this](Time now) {
-      run_.event(event, now);
+    post_update([=, this](Time) {
+      run_.event(event);
       run_text_.clear();  // the list of hosts may have changed
     });
   }
-  void stall(const std::string& text, bool over) override {
-    post_update([=, this](Time now) { run_.stall(text, over, now); });
+  void incident(const Incident& incident) override {
+    post_update([=, this](Time) { run_.incident(incident); });
   }
   void ended(const RunSummary& summary) override {
     post_update([=, this](Time now) { run_.ended(summary, now); });

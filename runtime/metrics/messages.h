@@ -16,6 +16,7 @@ namespace gossamer::messages {
 inline constexpr std::string_view kRecord = "record";        // from a peer: one interval
 inline constexpr std::string_view kStatusReport = "status";  // from a peer, every second
 inline constexpr std::string_view kSummary = "summary";      // from a peer: its final metrics
+inline constexpr std::string_view kIncident = "incident";    // from a peer: an incident that only it saw
 inline constexpr std::string_view kWritten = "written";      // from the aggregator: results are written
 inline constexpr std::string_view kDirectory = "outdir";     // from the aggregator: the output directory
 

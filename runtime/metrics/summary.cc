@@ -65,6 +65,7 @@ Result<RunSummary> parse_summary(std::string_view json) {
         fmt::format(
             "unsupported format version {} (expected {}); use the Gossamer release that wrote the file",
             version, kVersion));
+  reader("ended", summary.ended);
   reader("algorithm", summary.algorithm);
   reader("topology", summary.topology);
   reader("codec", summary.codec);

@@ -116,6 +116,7 @@ Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) 
   std::map<std::uint64_t, std::vector<const IntervalRecord*>> found;
   for (const IntervalRecord& row : records_) found[row.step].push_back(&row);
   for (const auto& [step, rows] : found) completed_.push_back(mean_of(rows));
+  GOSSAMER_TRY_ASSIGN(incidents_, read_incidents(out_));
   topology_svg_ = draw_svg(topology_, {});
   return write_file_atomically(out_ + "/topology.svg", topology_svg_);
 }
@@ -154,6 +155,22 @@ Result<> MetricsAggregator::add_summary(PeerId from, std::string_view bytes) {
   summary.bytes_received += before_[from].bytes_received;
   summaries_[from] = std::move(summary);
   return {};
+}
+
+void MetricsAggregator::add_incident(const Incident& incident) {
+  incidents_.push_back(incident);
+  if (out_.empty()) return;
+  if (const auto written = append_incident(out_, incident); !written && !std::exchange(write_failed_, true))
+    log_.error("{}", written.error().message);
+}
+
+double MetricsAggregator::run_seconds(PeerId peer, double peer_seconds) const {
+  if (const auto before = before_.find(peer); before != before_.end())
+    return before->second.seconds + peer_seconds;
+  // The offset is unknown until the peer's first record arrives.
+  return records_.empty()
+             ? peer_seconds
+             : std::max(peer_seconds, std::ranges::max(records_, {}, &IntervalRecord::seconds).seconds);
 }
 
 void MetricsAggregator::left(PeerId peer) {
@@ -283,7 +300,8 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
                          .summary = summary,
                          .records = records_,
                          .run_yaml = to_yaml(run_),
-                         .topology_svg = topology_svg_});
+                         .topology_svg = topology_svg_,
+                         .incidents = incidents_});
   GOSSAMER_TRY(write_file_atomically(out_ + "/report.html", report_html(report)));
   return summary;
 }

@@ -15,6 +15,7 @@
 #include "base/log.h"
 #include "base/result.h"
 #include "runtime/config/run_config.h"
+#include "runtime/metrics/incidents.h"
 #include "runtime/metrics/jsonl.h"
 #include "runtime/metrics/messages.h"
 #include "runtime/metrics/records.h"
@@ -40,6 +41,12 @@ class MetricsAggregator {
   // Adds a message from a peer. Errors: corrupt, or diverged if replicas that must be identical differ.
   Result<> add_record(PeerId from, std::string_view bytes);
   Result<> add_summary(PeerId from, std::string_view bytes);
+
+  // Appends to the incident log. incidents() includes the entries that open() found on disk.
+  void add_incident(const Incident& incident);
+  const std::vector<Incident>& incidents() const { return incidents_; }
+  // Converts a peer's training time, which restarts when it rejoins, to the time since the start of the run.
+  double run_seconds(PeerId peer, double peer_seconds) const;
 
   // Returns the steps that all peers have reported since the last call, averaged over the peers.
   std::vector<Status> intervals();
@@ -89,6 +96,7 @@ class MetricsAggregator {
   std::map<PeerId, messages::Record> latest_;
   std::size_t async_rows_ = 0;           // records received since the last completed interval
   std::vector<IntervalRecord> records_;  // all rows, kept for the HTML report
+  std::vector<Incident> incidents_;
   std::vector<Status> completed_;
   std::string topology_svg_;
   std::map<PeerId, PeerSummary> summaries_;

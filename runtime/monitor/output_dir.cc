@@ -58,8 +58,9 @@ Result<std::set<std::string>> entries(const std::string& directory) {
 
 // Matches the files that a run writes, except run.yaml, which is overwritten.
 bool is_run_output(const std::string& name) {
-  return name == "summary.json" || name == kWatchFile || name == "report.html" || name == "topology.svg" ||
-         name == "model.safetensors" || name.starts_with("peer-") || name.starts_with("model-");
+  return name == "summary.json" || name == kWatchFile || name == kIncidentFile || name == "report.html" ||
+         name == "topology.svg" || name == "model.safetensors" || name.starts_with("peer-") ||
+         name.starts_with("model-");
 }
 
 // Summarizes an unfinished run from its latest records. Metrics of the averaged model are unknown.
@@ -115,6 +116,7 @@ Result<ReportRun> read_output_dir(const std::string& directory) {
     GOSSAMER_TRY_ASSIGN(std::vector<IntervalRecord> records, read_records((path / name).string()));
     std::move(records.begin(), records.end(), std::back_inserter(run.records));
   }
+  GOSSAMER_TRY_ASSIGN(run.incidents, read_incidents(directory));
   GOSSAMER_TRY_ASSIGN(run.run_yaml, read_if_exists(path / kRunConfig));
   GOSSAMER_TRY_ASSIGN(run.topology_svg, read_if_exists(path / kDrawingFile));
   if (names.contains(kSummaryFile)) {

@@ -26,6 +26,20 @@ constexpr std::size_t kRowsKept = 1000;
 // A deadlock that lasts this multiple of timeouts.stall is treated as a network failure.
 constexpr int kDeadlockFactor = 120;
 
+std::optional<Incident::Kind> incident_kind(Event::Kind kind) {
+  switch (kind) {
+    case Event::Kind::died: return Incident::Kind::failure;
+    case Event::Kind::left:
+    case Event::Kind::aborted: return Incident::Kind::departure;
+    case Event::Kind::entered: return Incident::Kind::join;
+    case Event::Kind::hung: return Incident::Kind::hang;
+    case Event::Kind::quorum_lost: return Incident::Kind::quorum_loss;
+    case Event::Kind::reconnected: return Incident::Kind::reconnect;
+    case Event::Kind::bad_update: return Incident::Kind::bad_update;
+    default: return std::nullopt;
+  }
+}
+
 }  // namespace
 
 Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout& layout, ReporterSetup setup,
@@ -65,6 +79,7 @@ Result<> Reporter::send_directory(PeerId joining) {
 
 Result<> Reporter::begin(Session& session, std::optional<std::uint64_t> resumed) {
   session_ = &session;
+  rank_ = session.rank();
   status_reports_.emplace(session, clock_, run_.timeouts.stall);
   started_ = clock_.now();
   if (session.joining()) {
@@ -207,10 +222,16 @@ Result<> Reporter::load(Reader& from) {
   return from.ok() ? Result<>() : fail(Errc::corrupt, "the metrics counters in the checkpoint are truncated");
 }
 
-// All peers receive the same events, so only the aggregator logs them above debug level. Stalls are logged
-// from the status reports instead, which identify the straggler.
+// All peers receive the same membership events, so only the aggregator logs them above debug level. Stalls
+// are logged from the status reports instead, which identify the straggler.
 void Reporter::event(const Event& event) {
   if (event.kind == Event::Kind::aggregator) return;  // the new aggregator logs this
+  const std::optional<Incident::Kind> kind = incident_kind(event.kind);
+  if (event.kind >= Event::Kind::hung) {
+    log_.warn("{}", event.text);
+    if (kind) add_incident({*kind, event.peer, event.text, steps_});
+    return;
+  }
   if (event.kind == Event::Kind::stalled || (!aggregator_ && event.kind != Event::Kind::joined)) {
     log_.debug("{}", event.text);
   } else if (event.kind == Event::Kind::returned || event.kind == Event::Kind::entered ||
@@ -219,7 +240,10 @@ void Reporter::event(const Event& event) {
   } else if (!event.text.empty()) {
     log_.warn("{}", event.text);
   }
-  if (event.kind == Event::Kind::died && event.peer == known_aggregator_) aggregator_failure_ = event.text;
+  if (kind && aggregator_)
+    add_incident({*kind, event.peer, event.text, steps_});
+  else if (kind && (event.peer == known_aggregator_ || !unrecorded_changes_.empty()))
+    unrecorded_changes_.push_back({*kind, event.peer, event.text, steps_});
   if (!aggregator_) return;
   if (event.kind == Event::Kind::died || event.kind == Event::Kind::left ||
       event.kind == Event::Kind::aborted) {
@@ -227,9 +251,48 @@ void Reporter::event(const Event& event) {
     status_reports_->gone(event.peer);
   }
   if (event.kind == Event::Kind::returned) (void)send_directory(event.peer).has_value();
-  if (event.kind == Event::Kind::entered) aggregator_->rejoined(event.peer, elapsed());
+  if (event.kind == Event::Kind::entered) aggregator_->rejoined(event.peer, run_seconds());
   if (event.kind == Event::Kind::stalled) return;
   for (const auto& observer : observers_) observer->event(event);
+}
+
+double Reporter::run_seconds() const {
+  return aggregator_ ? aggregator_->run_seconds(rank_, elapsed()) : elapsed();
+}
+
+void Reporter::add_incident(Incident incident) {
+  if (!aggregator_) return unsent_incidents_.push_back(std::move(incident));
+  incident.seconds = run_seconds();
+  aggregator_->add_incident(incident);
+  for (const auto& observer : observers_) observer->incident(incident);
+}
+
+Result<> Reporter::exchange_incidents() {
+  if (!session_->member(*known_aggregator_)) return {};
+  for (const Incident& incident : std::exchange(unsent_incidents_, {}))
+    GOSSAMER_TRY(session_->send(*known_aggregator_, messages::kIncident, to_json_line(incident)));
+  if (!aggregator_) return {};
+  for (const auto& [peer, bytes] : session_->receive(messages::kIncident)) {
+    GOSSAMER_TRY_ASSIGN(Incident incident, parse_incident(bytes));
+    add_incident(std::move(incident));
+  }
+  return {};
+}
+
+void Reporter::checkpoint_completed(std::uint64_t step, const std::string& error) {
+  if (error.empty() && aggregator_)
+    add_incident(
+        {Incident::Kind::checkpoint, rank_, fmt::format("saved a checkpoint at step {}", step), step});
+  // With fixed membership, all peers share the outcome.
+  if (!error.empty() && (aggregator_ || run_.membership.mode == MembershipMode::elastic))
+    add_incident({Incident::Kind::checkpoint_failure, rank_,
+                  fmt::format("the checkpoint at step {} failed: {}", step, error), step});
+}
+
+void Reporter::resumed(std::uint64_t step) {
+  if (aggregator_)
+    add_incident(
+        {Incident::Kind::resume, rank_, fmt::format("resumed from the checkpoint at step {}", step), step});
 }
 
 Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_t> resumed) {
@@ -249,7 +312,10 @@ Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_
   else
     GOSSAMER_TRY(aggregator_->open(takes_over ? RecordWriter::Start::resume : RecordWriter::Start::fresh));
   if (takes_over) {
-    if (!aggregator_failure_.empty()) log_.warn("{}", aggregator_failure_);
+    for (const Incident& change : unrecorded_changes_) {
+      log_.warn("{}", change.text);
+      add_incident(change);
+    }
     log_.warn("peer {} is now the metrics aggregator and writes to {}", session_->rank(), setup_.out);
     for (PeerId peer = 0; peer < session_->peers(); ++peer) {
       if (session_->member(peer)) continue;
@@ -276,17 +342,21 @@ Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_
     info.present.push_back(session_->member(peer));
   }
   observers_ = setup_.observe(info);
+  for (const auto& observer : observers_)
+    for (const Incident& incident : aggregator_->incidents()) observer->incident(incident);
   return {};
 }
 
 Result<> Reporter::exchange_status_reports() {
-  GOSSAMER_TRY_ASSIGN(const auto received, status_reports_->exchange(steps_, elapsed(), *known_aggregator_));
+  GOSSAMER_TRY_ASSIGN(const auto received,
+                      status_reports_->exchange(steps_, run_seconds(), *known_aggregator_));
   if (received.empty()) return {};
   for (const auto& observer : observers_)
     for (const auto& [peer, status_report] : received) observer->status_report(peer, status_report);
   if (const auto message = status_reports_->stalls(*known_aggregator_)) {
     message->over ? log_.info("{}", message->text) : log_.warn("{}", message->text);
-    for (const auto& observer : observers_) observer->stall(message->text, message->over);
+    add_incident(
+        {message->over ? Incident::Kind::stall_end : Incident::Kind::stall, rank_, message->text, steps_});
   }
   if (!aggregator_) return {};
   show_progress();
@@ -328,11 +398,13 @@ Result<> Reporter::waiting() {
       }
       GOSSAMER_TRY(become_aggregator(true));
     }
+    unrecorded_changes_.clear();
     for (const std::string& row : rows_) GOSSAMER_TRY(session_->send(*aggregator, messages::kRecord, row));
     if (!packed_summary_.empty())
       GOSSAMER_TRY(session_->send(*aggregator, messages::kSummary, packed_summary_));
   }
   if (known_aggregator_) GOSSAMER_TRY(exchange_status_reports());
+  if (known_aggregator_) GOSSAMER_TRY(exchange_incidents());
   if (!aggregator_) return {};
   if (!directory_lock_ && !setup_.out.empty() && clock_.now() >= next_lock_attempt_) {
     // A paused previous aggregator holds the lock until it learns that it was replaced.
@@ -395,6 +467,12 @@ PeerSummary Reporter::summary() const {
 void Reporter::failed(const Error& reason) {
   if (status_) status_->clear();
   for (const auto& observer : observers_) observer->failed(reason.message);
+  const Incident stop{Incident::Kind::stop, rank_, fmt::format("peer {} stopped: {}", rank_, reason.message),
+                      steps_, run_seconds()};
+  if (aggregator_) return aggregator_->add_incident(stop);
+  // With fixed membership, a lost aggregator has no successor to record why the run ended.
+  if (rank_ == 1 && reason.code == Errc::peer_gone && !setup_.out.empty())
+    (void)append_incident(setup_.out, stop).has_value();
 }
 
 Result<> Reporter::write_results(const FinalResults& results) {

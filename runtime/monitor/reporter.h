@@ -121,6 +121,9 @@ class Reporter final : public SessionObserver {
 
   // Logs an event and records it as an incident.
   void event(const Event& event) override;
+  // Record the outcome of a checkpoint (`error` is empty on success), and that training resumed from one.
+  void checkpoint_completed(std::uint64_t step, const std::string& error);
+  void resumed(std::uint64_t step);
 
  private:
   bool interrupted() override { return setup_.interrupted && setup_.interrupted(); }
@@ -129,6 +132,9 @@ class Reporter final : public SessionObserver {
   SessionStats stats() const;  // includes the totals before a checkpoint
   Result<> send_directory(PeerId joining);
   Result<> exchange_status_reports();
+  double run_seconds() const;
+  void add_incident(Incident incident);
+  Result<> exchange_incidents();
   void show_progress();
   void send_row();
   void show();
@@ -145,6 +151,7 @@ class Reporter final : public SessionObserver {
   const Clock& clock_;
   Log& log_;
   Session* session_ = nullptr;
+  PeerId rank_ = 0;
 
   // Totals restored from a checkpoint.
   struct Before {
@@ -180,12 +187,15 @@ class Reporter final : public SessionObserver {
   std::unique_ptr<StatusLine> status_;
   Status shown_;
   std::optional<double> first_loss_;  // mean loss of all peers in the first interval
-  std::string aggregator_failure_;    // describes how the previous aggregator failed
   std::vector<double> growing_;       // the current streak of increasing consensus distances
   std::optional<PeerId> known_aggregator_ = 0;
   bool written_ = false;          // the results are on disk
   std::deque<std::string> rows_;  // recent records, resent if the aggregator changes
   std::string packed_summary_;    // resent to a new aggregator
+
+  std::vector<Incident> unsent_incidents_;  // held until an aggregator is reachable
+  // Membership changes since the aggregator failed. All peers see them, and its successor records them.
+  std::vector<Incident> unrecorded_changes_;
 };
 
 }  // namespace gossamer

@@ -6,6 +6,7 @@
 #include <string>
 #include <vector>
 
+#include "runtime/metrics/incidents.h"
 #include "runtime/metrics/records.h"
 #include "runtime/report/status_line.h"
 #include "runtime/session/session.h"
@@ -37,8 +38,8 @@ class RunObserver {
   virtual void interval(const Status& mean) = 0;
   // The membership has changed.
   virtual void event(const Event& event) = 0;
-  // A stall has been detected or, if `over` is set, has ended.
-  virtual void stall(const std::string& text, bool over) = 0;
+  // An incident has been recorded. A new observer first receives the earlier incidents of the run.
+  virtual void incident(const Incident& incident) = 0;
 
   // One of these is the last call, unless the aggregator exits before the run ends.
   virtual void ended(const RunSummary& summary) = 0;

@@ -6,6 +6,7 @@
 #include <cmath>
 #include <iterator>
 #include <string_view>
+#include <utility>
 
 #include "base/text.h"
 
@@ -78,12 +79,17 @@ void append_axes(std::string& out, const Axis& x, std::string_view x_title, cons
 }
 
 void append_line(std::string& out, const ChartLine& line, const Box& box, bool log, std::size_t points) {
-  const Line kept = downsample(line.line, points, log);
   std::string path, marks;
-  for (const Point& p : kept) {
-    const std::string at = box.point(p);
-    path += (path.empty() ? "M" : " ") + at;
-    if (kept.size() <= kMaxMarkers) marks += fmt::format("M{}h0", at);
+  const std::size_t total = line.line.size();
+  for (auto begin = line.line.begin(), end = begin; begin != line.line.end(); begin = end) {
+    end = std::find_if(begin + 1, line.line.end(), [](const Point& p) { return p.after_gap; });
+    const Line segment(begin, end);
+    const char* separator = "M";
+    for (const Point& p : downsample(segment, points * segment.size() / total, log)) {
+      const std::string at = box.point(p);
+      path += std::exchange(separator, " ") + at;
+      if (std::min(total, points) <= kMaxMarkers || segment.size() == 1) marks += fmt::format("M{}h0", at);
+    }
   }
   const auto to = std::back_inserter(out);
   if (!marks.empty()) fmt::format_to(to, "<path class=\"k {}\" d=\"{}\"/>", colour_class(line.colour), marks);

@@ -3,6 +3,7 @@
 #include <axis_bar.html.h>
 #include <comparison_table.html.h>
 #include <fmt/format.h>
+#include <incident_table.html.h>
 #include <peer_table.html.h>
 #include <report.css.h>
 #include <report.html.h>
@@ -74,9 +75,18 @@ bool spans_decades(const std::vector<IntervalRecord>& records) {
   return low > 0 && high / low > 50;
 }
 
-std::string tiles(const RunSummary& s) {
+// Returns the mean loss in the last interval that has one.
+double last_training_loss(const std::vector<IntervalRecord>& records) {
+  const Line mean = envelope(peer_lines(records, ChartMetric::loss, XAxis::step, false)).mean;
+  return mean.empty() ? kUnknown : mean.back().y;
+}
+
+// Unknown values have no tile.
+std::string tiles(const ReportRun& run) {
+  const RunSummary& s = run.summary;
   std::string out = "<div class=\"tiles\">";
   const auto tile = [&](const std::string& value, const std::string& description) {
+    if (value == "-") return;
     out += fmt::format("<div class=\"tile\"><b>{}</b><span>{}</span></div>", cell(value),
                        escape_html(description));
   };
@@ -84,6 +94,8 @@ std::string tiles(const RunSummary& s) {
       s.hub ? fmt::format("the parameter server (peer {})", *s.hub) : "the averaged model";
   tile(format_percent(s.mean_model_accuracy), "accuracy of " + model);
   tile(format_number(s.mean_model_loss), "loss of " + model);
+  if (std::isnan(s.mean_model_loss))
+    tile(format_number(last_training_loss(run.records)), "last finite training loss");
   tile(format_bytes(s.bytes_sent_per_peer), "sent per peer");
   tile(format_percent(ratio(s)),
        s.all_reduce_bytes_per_peer > 0
@@ -92,6 +104,16 @@ std::string tiles(const RunSummary& s) {
   tile(format_duration(s.wall_s), "wall time");
   tile(s.samples_per_s > 0 ? format_count(s.samples_per_s) + "/s" : "-", "total sample throughput");
   tile(format_number(s.consensus_distance, 3), "final consensus distance");
+  for (const auto& [kind, name] :
+       {std::pair(Incident::Kind::failure, "peer failures"), std::pair(Incident::Kind::join, "joins"),
+        std::pair(Incident::Kind::stall, "stalls")})
+    if (const auto count = std::ranges::count(run.incidents, kind, &Incident::kind); count > 0)
+      tile(std::to_string(count), name);
+  const auto checkpoint = std::ranges::find(run.incidents.rbegin(), run.incidents.rend(),
+                                            Incident::Kind::checkpoint, &Incident::kind);
+  if (checkpoint != run.incidents.rend())
+    tile(format_duration(std::max(0.0, s.wall_s - checkpoint->seconds)),
+         fmt::format("since the checkpoint at step {}", checkpoint->step));
   return out + "</div>\n";
 }
 
@@ -172,7 +194,7 @@ std::string run_charts(const ReportRun& run, const Detail& detail) {
     if (chart.log && !consensus) chart.explanation += "; logarithmic";
     for (std::size_t i = 0; i < chart.plots.size(); ++i) {
       Plot& plot = chart.plots[i];
-      const auto lines = peer_lines(run.records, text.metric, kXAxes[i], consensus);
+      const auto lines = peer_lines(run.records, text.metric, kXAxes[i], consensus, run.incidents);
       Envelope all = envelope(lines);
       if (lines.size() > std::max<std::size_t>(detail.peer_lines, 1)) {
         plot.low = std::move(all.low);
@@ -189,6 +211,7 @@ std::string run_charts(const ReportRun& run, const Detail& detail) {
         averaged = true;
       }
     }
+    if (text.metric == ChartMetric::accuracy && chart.plots[0].lines.empty()) continue;
     if (text.metric == ChartMetric::loss) chart.note = loss_note(run.records);
     if (consensus) {
       const auto zeros = std::count_if(run.records.begin(), run.records.end(),
@@ -261,6 +284,25 @@ std::string peer_table(const ReportRun& run, const Detail& detail) {
   return out;
 }
 
+// Lists the most recent incidents, except routine checkpoints.
+std::string incident_table(std::vector<Incident> incidents, const Detail& detail) {
+  constexpr std::size_t kMaxTextLength = 2000;
+  std::erase_if(incidents,
+                [](const Incident& incident) { return incident.kind == Incident::Kind::checkpoint; });
+  if (incidents.empty()) return "";
+  const std::size_t shown = std::min(incidents.size(), detail.peer_rows);
+  std::string rows;
+  for (const Incident& incident : std::span(incidents).last(shown))
+    rows += fmt::format("<tr><td>{}</td><td>{}</td><td class=\"t\">{}</td><td class=\"t\">{}</td></tr>\n",
+                        format_duration(incident.seconds), incident.step, incident.kind_name(),
+                        escape_html(clip(incident.text, kMaxTextLength)));
+  std::string out = fmt::format(fmt::runtime(assets::kIncidentTableHtml), fmt::arg("rows", rows));
+  if (shown < incidents.size())
+    out += fmt::format("<p class=\"note\">Showing the last {} of {} incidents. See {} for all of them.</p>",
+                       shown, incidents.size(), kIncidentFile);
+  return out;
+}
+
 std::string run_config(const std::string& yaml, const Detail& detail) {
   if (yaml.empty()) return "";
   const bool truncated = yaml.size() > detail.text_bytes;
@@ -271,8 +313,8 @@ std::string run_config(const std::string& yaml, const Detail& detail) {
 }
 
 std::string run_body(const ReportRun& run, const Detail& detail) {
-  return tiles(run.summary) + run_charts(run, detail) + "<h3>Peers</h3>" + peer_table(run, detail) +
-         run_config(run.run_yaml, detail);
+  return tiles(run) + run_charts(run, detail) + incident_table(run.incidents, detail) + "<h3>Peers</h3>" +
+         peer_table(run, detail) + run_config(run.run_yaml, detail);
 }
 
 std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& detail) {
@@ -332,7 +374,8 @@ std::string comparison_charts(const std::vector<ReportRun>& runs, const Detail& 
     if (consensus) chart.explanation += "; logarithmic";
     for (std::size_t i = 0; i < chart.plots.size(); ++i)
       for (std::size_t r = 0; r < shown; ++r) {
-        Line mean = envelope(peer_lines(runs[r].records, text.metric, kXAxes[i], consensus)).mean;
+        Line mean =
+            envelope(peer_lines(runs[r].records, text.metric, kXAxes[i], consensus, runs[r].incidents)).mean;
         if (!mean.empty())
           chart.plots[i].lines.push_back({entries[r].name, entries[r].colour, std::move(mean)});
       }

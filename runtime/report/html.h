@@ -8,6 +8,7 @@
 #include <string>
 #include <vector>
 
+#include "runtime/metrics/incidents.h"
 #include "runtime/metrics/records.h"
 
 namespace gossamer {
@@ -20,6 +21,7 @@ struct ReportRun {
   std::vector<IntervalRecord> records;  // from all peers, in any order
   std::string run_yaml;                 // the resolved config file
   std::string topology_svg;             // optional
+  std::vector<Incident> incidents = {};
 };
 
 struct ReportInput {

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cmath>
 #include <map>
+#include <set>
 
 namespace gossamer {
 namespace {
@@ -51,16 +52,26 @@ double progress(const IntervalRecord& record, XAxis x_axis) {
 }
 
 std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, ChartMetric metric, XAxis x_axis,
-                                 bool positive) {
-  std::map<PeerId, Line> lines;
+                                 bool positive, std::span<const Incident> incidents) {
+  std::map<PeerId, std::vector<std::pair<Point, double>>> timed_points;
   for (const IntervalRecord& record : records) {
     const Point point{progress(record, x_axis), metric_of(record, metric)};
     if (std::isfinite(point.x) && std::isfinite(point.y) && (!positive || point.y > 0))
-      lines[record.peer].push_back(point);
+      timed_points[record.peer].emplace_back(point, record.seconds);
   }
+  std::map<PeerId, std::set<double>> join_times;
+  for (const Incident& incident : incidents)
+    if (incident.kind == Incident::Kind::join) join_times[incident.peer].insert(incident.seconds);
   std::vector<PeerLine> out;
-  for (auto& [peer, line] : lines) {
-    std::stable_sort(line.begin(), line.end(), [](const Point& a, const Point& b) { return a.x < b.x; });
+  for (auto& [peer, points] : timed_points) {
+    std::ranges::stable_sort(points, {}, [](const auto& timed) { return timed.first.x; });
+    const std::set<double>& joins = join_times[peer];
+    Line line;
+    for (std::size_t i = 0; i < points.size(); ++i) {
+      line.push_back(points[i].first);
+      line.back().after_gap =
+          i > 0 && joins.upper_bound(points[i - 1].second) != joins.upper_bound(points[i].second);
+    }
     out.push_back({peer, std::move(line)});
   }
   return out;
@@ -94,7 +105,7 @@ Envelope envelope(std::span<const PeerLine> lines) {
       if (next == points.size()) break;
       if (points[next].x == grid[i]) {
         cells[i].add(points[next].y);
-      } else if (next > 0) {
+      } else if (next > 0 && !points[next].after_gap) {
         const Point a = points[next - 1], b = points[next];
         cells[i].add(a.y + (b.y - a.y) * (grid[i] - a.x) / (b.x - a.x));
       }

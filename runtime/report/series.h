@@ -5,6 +5,7 @@
 #include <span>
 #include <vector>
 
+#include "runtime/metrics/incidents.h"
 #include "runtime/metrics/records.h"
 
 namespace gossamer {
@@ -16,6 +17,7 @@ inline constexpr XAxis kXAxes[] = {XAxis::step, XAxis::seconds, XAxis::bytes};
 struct Point {
   double x = 0;
   double y = 0;
+  bool after_gap = false;  // the line is undefined between the previous point and this one
 };
 using Line = std::vector<Point>;  // ascending in x, all values finite
 
@@ -28,12 +30,13 @@ struct PeerLine {
 };
 
 // Returns one line per peer that has data, ordered by rank. Non-finite values are omitted. With `positive`
-// (for log scales), values <= 0 are omitted too.
+// (for log scales), values <= 0 are omitted too. A line has a gap wherever `incidents` shows that its peer
+// rejoined.
 std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, ChartMetric metric, XAxis x_axis,
-                                 bool positive);
+                                 bool positive, std::span<const Incident> incidents = {});
 
 // The pointwise mean, minimum and maximum of several lines. Lines with different x values are interpolated on
-// a uniform grid, over the range that at least half of them cover.
+// a uniform grid, over the range that at least half of them cover. Gaps are not interpolated.
 struct Envelope {
   Line mean, low, high;
 };

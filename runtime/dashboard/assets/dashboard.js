@@ -244,7 +244,7 @@
       const late = roundsLate(pair.age),
         stale = late >= 8 ? 3 : late >= 4 ? 2 : late >= 2 ? 1 : 0;
       setClass(edge.path, "e s" + stale + (edge.on ? " on" : ""));
-      edge.path.style.strokeWidth = Math.max(minWidth, (maxWidth * pair.bytes) / max).toFixed(1);
+      edge.path.style.strokeWidth = Math.max(minWidth, (maxWidth * pair.bytes) / (max || 1)).toFixed(1);
       if (pair.directed && pairs.size <= 200) edge.path.setAttribute("marker-end", "url(#tip" + stale + ")");
     }
     setText($("width"), max > 0 ? "width: up to " + format.bytes(max) + "/s" : "");
@@ -433,10 +433,13 @@
     const members = now.peers.filter((p) => p.state !== "gone" && p.state !== "unheard");
     const result = now.result || {};
     const values = [
-      [orDash(result.loss ?? now.loss, format.number), now.result ? "loss, averaged model" : "training loss"],
+      [
+        orDash(result.loss ?? now.loss, format.number),
+        Number.isFinite(result.loss) ? "loss, averaged model" : "training loss",
+      ],
       [
         orDash(result.accuracy ?? now.accuracy, format.percent),
-        now.result ? "accuracy, averaged model" : "accuracy",
+        Number.isFinite(result.accuracy) ? "accuracy, averaged model" : "accuracy",
       ],
       [
         orDash(result.consensus_distance ?? now.consensus_distance, (v) => String(Number(v.toPrecision(3)))),
@@ -449,7 +452,10 @@
         formatCount(members.length) + (members.length < run.peers ? " of " + formatCount(run.peers) : ""),
         run.peers === 1 ? "active peer" : "active peers",
       ],
-    ].filter(([value, name]) => value !== "\u2013" || !name.startsWith("accuracy"));
+      [orDash(now.checkpoint_age_s, formatAge), "since the last checkpoint"],
+      [orDash(now.failures || null, formatCount), "peer failures"],
+      [orDash(now.joins || null, formatCount), "joins"],
+    ].filter(([value]) => value !== "\u2013");
     const box = $("tiles");
     while (box.children.length > values.length) box.lastChild.remove();
     values.forEach(([value, name], i) => {
@@ -601,7 +607,7 @@
     const log = JSON.parse(data).reverse(),
       box = $("log");
     box.textContent = "";
-    setText($("no-events"), log.length ? "" : "No peer has stalled, died or rejoined.");
+    setText($("no-events"), log.length ? "" : "No incidents.");
     for (const event of log) {
       const item = document.createElement("li"),
         dot = document.createElement("i"),

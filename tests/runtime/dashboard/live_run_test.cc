@@ -59,8 +59,8 @@ TEST_F(LiveRunTest, ComputesRecentRates) {
   EXPECT_NEAR(peer.step_s, 0.1, 1e-9);
   EXPECT_NEAR(peer.waiting_share, 0.25, 1e-9);
   EXPECT_NEAR(peer.bytes_per_s, 2000, 1e-6);
-  EXPECT_EQ(run_.edges().size(), 8u);
-  EXPECT_NEAR(run_.edges()[0].bytes_per_s, 1000, 1e-6);
+  EXPECT_EQ(run_.edges(now()).size(), 8u);
+  EXPECT_NEAR(run_.edges(now())[0].bytes_per_s, 1000, 1e-6);
   EXPECT_NEAR(run_.seconds_left(now()), 81, 1);
 }
 
@@ -69,21 +69,52 @@ TEST_F(LiveRunTest, TracksSilentAndDeadPeers) {
   until(30, 3);
   EXPECT_EQ(run_.peers(now())[3].state, State::silent);
   EXPECT_NEAR(run_.peers(now())[3].silent_s, 11, 1e-6);
-  run_.event({Event::Kind::died, 3, "peer 3 is gone"}, now());
+  run_.event({Event::Kind::died, 3, "peer 3 is gone"});
   EXPECT_EQ(run_.peers(now())[3].state, State::gone);
   EXPECT_TRUE(std::isnan(run_.peers(now())[3].step_s)) << "a dead peer has no step time";
   EXPECT_FALSE(std::isnan(run_.peers(now())[2].step_s));
-  EXPECT_EQ(run_.edges().size(), 4u) << "the edges of peer 3 must be removed";
-  run_.event({Event::Kind::entered, 3, "peer 3 is a member again"}, now());
+  EXPECT_EQ(run_.edges(now()).size(), 4u) << "the edges of peer 3 must be removed";
+  run_.event({Event::Kind::entered, 3, "peer 3 is a member again"});
   until(33);
   EXPECT_EQ(run_.peers(now())[3].state, State::training);
+}
+
+TEST_F(LiveRunTest, HidesRatesOfSilentPeer) {
+  until(20);
+  until(30, 3);
+  for (const char* rate : {"step_s", "bytes_per_s", "waiting_share"}) {
+    EXPECT_TRUE(state()["peers"][3][rate].is_null()) << rate;
+    EXPECT_FALSE(state()["peers"][2][rate].is_null()) << rate;
+  }
+  for (const LiveEdge& edge : run_.edges(now())) EXPECT_EQ(edge.bytes_per_s == 0, edge.from == 3);
+}
+
+TEST_F(LiveRunTest, BlockedPeerSendsNothing) {
+  until(20);
+  for (StatusReport report = training_report(2, 19); seconds_ < 27; until(seconds_ + 1, 2)) {
+    ++report.seconds, ++report.wait_s, ++report.waiting_s;
+    run_.status_report(2, report, now());
+  }
+  EXPECT_EQ(run_.peers(now())[2].bytes_per_s, 0);
+  EXPECT_EQ(run_.peers(now())[2].waiting_share, 1);
+}
+
+TEST_F(LiveRunTest, ExportsIncidentsAndCheckpointAge) {
+  until(20);
+  EXPECT_THAT(metrics_text(run_, now()), testing::HasSubstr("\ngossamer_checkpoint_age_seconds NaN\n"));
+  run_.incident({Incident::Kind::failure, 3, "lost peer 3", 50, 5});
+  run_.incident({Incident::Kind::checkpoint, 0, "saved", 80, 8});
+  run_.incident({Incident::Kind::join, 3, "peer 3 joined", 90, 9});
   EXPECT_EQ(run_.events().size(), 2u);
+  for (const char* line : {"checkpoint_age_seconds 12\n", "checkpoint_step 80\n", "{kind=\"failure\"} 1\n",
+                           "{kind=\"join\"} 1\n", "{kind=\"stall\"} 0\n"})
+    EXPECT_THAT(metrics_text(run_, now()), testing::HasSubstr(line));
 }
 
 TEST_F(LiveRunTest, UpdatesHostOnRejoin) {
   until(5);
-  run_.event({Event::Kind::died, 1, "peer 1 is gone"}, now());
-  run_.event({Event::Kind::returned, 1, "peer 1 is back", "n5"}, now());
+  run_.event({Event::Kind::died, 1, "peer 1 is gone"});
+  run_.event({Event::Kind::returned, 1, "peer 1 is back", "n5"});
   EXPECT_EQ(state()["peers"][1]["host"], "n5");
   EXPECT_EQ(Json::parse(run_json(run_))["hosts"], Json({"n1", "n5", "n2", "<b>"}));
   EXPECT_THAT(metrics_text(run_, now()), testing::HasSubstr("gossamer_peer_up{peer=\"1\",host=\"n5\"} 1"));

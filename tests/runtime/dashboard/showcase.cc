@@ -107,22 +107,22 @@ int main(int argc, char** argv) {
   };
   const double now = static_cast<double>(until) * kStep;
   for (double back = 30; back >= 0; back -= 1) status_reports(now - back, false);
-  const auto pass = [] { std::this_thread::sleep_for(std::chrono::milliseconds(1200)); };
+  page.incident({Incident::Kind::checkpoint, 0, "", 1000, 1000 * kStep});
   if (scene == "stalled") {
     const PeerId slow = static_cast<PeerId>(spec.peers / 3), dead = static_cast<PeerId>(spec.peers * 5 / 8);
-    page.event({Event::Kind::died, 1, "lost peer 1 on n1 (pid 4711): connection reset; training continues"});
-    pass();
-    page.event({Event::Kind::returned, 1, "peer 1 restarted: pid 4790 on n1, incarnation 2", "n1"});
-    pass();
-    page.event({Event::Kind::entered, 1, "peer 1 rejoined"});
-    pass();
-    if (spec.peers > 4)
-      page.event({Event::Kind::died, dead,
-                  fmt::format("lost peer {} on {} (pid 4712): heartbeat timeout; training continues", dead,
-                              info.hosts[dead])});
-    pass();
-    page.stall(fmt::format("round 1130: peers 1 and 3 are waiting for peer {} ({})", slow, info.hosts[slow]),
-               false);
+    page.incident(
+        {Incident::Kind::failure, 1, "lost peer 1 on n1 (pid 4711): connection reset", 400, 400 * kStep});
+    page.incident({Incident::Kind::join, 1, "peer 1 rejoined", 500, 500 * kStep});
+    if (spec.peers > 4) {
+      page.event({Event::Kind::died, dead, ""});
+      page.incident({Incident::Kind::failure, dead,
+                     fmt::format("lost peer {} on {} (pid 4712): heartbeat timeout", dead, info.hosts[dead]),
+                     900, 900 * kStep});
+    }
+    page.incident(
+        {Incident::Kind::stall, 0,
+         fmt::format("round 1130: peers 1 and 3 are waiting for peer {} ({})", slow, info.hosts[slow]), until,
+         now});
   }
   if (scene == "ended") {
     page.ended({.mean_model_loss = 0.0967,

@@ -5,6 +5,8 @@
 
 #include <regex>
 
+#include "runtime/report/series.h"
+#include "tests/base/temp_dir.h"
 #include "tests/runtime/report/sample_run.h"
 #include "tests/topologies/xml_check.h"
 
@@ -145,7 +147,7 @@ TEST(Report, HandlesMissingData) {
   EXPECT_THAT(page, HasSubstr("No bytes were sent."));
   EXPECT_THAT(page, HasSubstr("3 of 3 peers have no finite loss in their last interval."));
   EXPECT_THAT(page, HasSubstr("60 records of exactly 0"));
-  EXPECT_THAT(page, HasSubstr("<b>\u2013</b><span>accuracy of the averaged model"));
+  EXPECT_THAT(page, testing::Not(HasSubstr("<b>\u2013</b>")));
 }
 
 TEST(Report, HandlesExtremeValues) {
@@ -176,6 +178,42 @@ TEST(Report, RespectsSizeLimit) {
   const std::string page = report_html({std::string(100'000, 't'), runs});
   expect_valid_page(page);
   EXPECT_THAT(page, HasSubstr("of 300 runs"));
+}
+
+TEST(Incidents, AppearInReport) {
+  ReportRun run = test::sample_run("run", 2, 10);
+  run.incidents = {{Incident::Kind::failure, 1, "lost <peer> 1", 30, 3},
+                   {Incident::Kind::checkpoint, 0, "saved", 80, 70}};
+  const std::string page = report_html({.runs = {run}});
+  EXPECT_THAT(page, HasSubstr("lost &lt;peer&gt; 1"));
+  EXPECT_THAT(page, HasSubstr("<b>1</b><span>peer failures"));
+  EXPECT_THAT(page, HasSubstr("<b>30.0 s</b><span>since the checkpoint at step 80"));
+}
+
+TEST(Incidents, DeadPeerIsNotInterpolated) {
+  ReportRun run = test::sample_run("run", 2, 10);
+  for (IntervalRecord& record : run.records) record.loss = record.peer == 0 ? 1 : 3;
+  std::erase_if(run.records, [](const auto& r) { return r.peer == 1 && r.step > 30 && r.step < 80; });
+  run.incidents = {{Incident::Kind::join, 1, "", 75, 7.5}};
+  std::vector<double> means;
+  for (const Point& point :
+       envelope(peer_lines(run.records, ChartMetric::loss, XAxis::step, false, run.incidents)).mean)
+    means.push_back(point.y);
+  EXPECT_THAT(means, testing::ElementsAre(2, 2, 2, 1, 1, 1, 1, 2, 2, 2));
+  EXPECT_THAT(report_html({.runs = {run}}),
+              testing::ContainsRegex("data-name=\"peer 1\" d=\"M[0-9. ]+M[0-9. ]+\""));
+}
+
+TEST(Incidents, LogSurvivesTruncatedLine) {
+  const test::TempDir dir;
+  EXPECT_TRUE(read_incidents(dir / ".").value().empty());
+  ASSERT_TRUE(append_incident(dir / ".", {Incident::Kind::failure, 1, "first"}));
+  std::filesystem::resize_file(dir / kIncidentFile, 10);
+  ASSERT_TRUE(append_incident(dir / ".", {Incident::Kind::hang, 2, "two\nlines", 7, 1.5}));
+  const std::vector<Incident> incidents = read_incidents(dir / ".").value();
+  ASSERT_EQ(incidents.size(), 1u);
+  EXPECT_EQ(to_json_line(incidents[0]),
+            R"({"kind":"hang","peer":2,"step":7,"seconds":1.5,"text":"two\nlines"})");
 }
 
 }  // namespace

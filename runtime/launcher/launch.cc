@@ -30,7 +30,7 @@ constexpr int kSshFailed = 255;  // ssh's exit code for a failed or lost connect
 constexpr std::size_t kMaxLineBytes = std::size_t{1} << 16;
 // How long to wait for remaining output after the children have exited.
 constexpr Duration kDrainTimeout = std::chrono::seconds(2);
-// Elastic runs: how long the other children may keep running after one has succeeded.
+// Elastic runs: how long the other built-in peers may keep running after one has succeeded.
 constexpr Duration kExitGracePeriod = std::chrono::seconds(2);
 // After a secondary failure: how long the peer with the root cause has to print its error and exit.
 constexpr Duration kRootCauseGracePeriod = std::chrono::seconds(5);
@@ -141,6 +141,7 @@ class Launcher {
   std::optional<Time> stop_at_;
   std::optional<Time> interrupted_at_;  // time of the first stop signal
   bool interrupted_twice_ = false;
+  bool finished_ = false;  // a child of an elastic run has succeeded
   const std::uint64_t initial_oom_kills_ = oom_kill_count();
   std::set<std::string> reasons_;              // error messages that were already forwarded
   bool has_parent_ = options_.parent_fd >= 0;  // connected to a main launcher
@@ -444,12 +445,20 @@ void Launcher::reap(std::size_t index, Child& child) {
     child.status.signal = std::exchange(child.status.code, 0) - kSignalCode;
   if (options_.independent) return;
   if (options_.elastic && child.status.succeeded()) {
-    // The results are written, so any peer that is still running rejoined too late.
-    for (Child& other : children_) other.restart_at.reset();
-    if (!kill_at_) stop_at_ = clock_.now() + std::min(options_.stop_timeout, kExitGracePeriod);
+    // The results are written, so a built-in peer that is still running rejoined too late. A user program may
+    // have more work to do, such as uploading the model.
+    finished_ = true;
+    for (Child& other : children_) {
+      other.restart_at.reset();
+      if (!options_.user_program || !other.alive || !is_paused(other.pid)) continue;
+      other.paused = true;
+      kill(other);
+    }
+    if (!kill_at_ && !options_.user_program)
+      stop_at_ = clock_.now() + std::min(options_.stop_timeout, kExitGracePeriod);
   }
   if (child.status.succeeded()) return;
-  if (options_.elastic && (kill_at_ || stop_at_)) return;
+  if (options_.elastic && (kill_at_ || stop_at_ || finished_)) return;
   if (options_.elastic && !is_fatal(child.status)) {
     const bool restart = child.status.restarts < options_.restarts;
     if (restart) child.restart_at = clock_.now() + options_.restart_after;
@@ -552,7 +561,7 @@ LaunchReport Launcher::report() const {
   for (std::size_t i = 0; report.failed && cause_rank(*report.failed) > 0 && i < children_.size(); ++i)
     if (is_lost(i)) report.failed = i;
   // An elastic run fails if no child succeeded.
-  if (options_.elastic && !report.failed && !interrupted_at_ && !stop_at_) {
+  if (options_.elastic && !report.failed && !interrupted_at_ && !stop_at_ && !finished_) {
     report.failed = 0;
     while (*report.failed + 1 < children_.size() && !is_root_cause(*report.failed)) ++*report.failed;
   }

@@ -6,7 +6,8 @@
 // - If a child fails, the others are stopped in the same way. If that child only reacted to another's
 //   failure, the stop is delayed by a few seconds, so that the root cause can still be reported.
 // - In an elastic run, a failed child is restarted unless its exit code is fatal: invalid input, version
-//   mismatch, divergence or too few peers. Once one child succeeds, the others have two seconds to exit.
+//   mismatch, divergence or too few peers. Once one child succeeds, none is restarted. Built-in peers then
+//   have two seconds to exit, and user programs run to completion.
 // - When a child exits, the rest of its process group is killed.
 //
 // Rank 0 inherits stdout. All other output is forwarded line by line to stderr, with a prefix such as
